@@ -21,6 +21,7 @@ func (a *Agent) runLink(ctx context.Context) error {
 		}
 		var s *session
 		if err == nil {
+			a.link.expectRush(a.returnTime())
 			s, err = a.connect(ctx, patience(rounds))
 			if err != nil && ctx.Err() == nil {
 				err = a.notConnected(ctx, err, rounds)
@@ -219,8 +220,7 @@ func patience(rounds int) time.Duration {
 // in step. In a large cluster it goes further: members whom all agents ask within a few seconds have nobody's answer ready in time, and
 // who begins anew makes it more.
 func (a *Agent) backoff(rounds int) time.Duration {
-	all := time.Duration(a.fleet.Load()) * perAgent
-	limit := min(max(maxBackoff, min(all, mostBackoff)), 100*time.Millisecond<<min(rounds, 10))
+	limit := min(max(maxBackoff, a.returnTime()), 100*time.Millisecond<<min(rounds, 10))
 	return limit/2 + spread(limit/2)
 }
 

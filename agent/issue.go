@@ -79,6 +79,9 @@ func (a *Agent) launch(ctx context.Context, w *workload, f *flight, ev identity.
 	var key keyPair
 	err := tokenNeeded(w.who, ev.Token)
 	if err == nil {
+		err = a.link.outage() // callers ask again and again meanwhile, and each key would be made in vain
+	}
+	if err == nil {
 		key, err = a.newKey(ctx)
 	}
 	r := &issueRequest{w: w, f: f, cacheKey: cacheKey(w.who, ev.Token), evidence: cloneEvidence(ev), key: key}

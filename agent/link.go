@@ -47,6 +47,7 @@ type link struct {
 	last     time.Time            // when the last session ended
 	hung     int                  // sessions in a row that ended because the member did not answer a probe
 	hungAt   time.Time            // the last of them
+	rushEnds time.Time            // see expectRush
 }
 
 func (l *link) init() {
@@ -108,9 +109,23 @@ func (l *link) why() error {
 	case l.sess != nil:
 		return nil
 	case l.reason != nil:
-		return fmt.Errorf("%w: no member of the cluster can be used: %v", identity.ErrUnavailable, l.reason)
+		return errNoMember(l.reason)
 	}
 	return fmt.Errorf("%w: connecting to a member of the cluster", identity.ErrUnavailable)
+}
+
+// outage is like why, but nil too while the first round over the members is under way.
+func (l *link) outage() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.reason == nil {
+		return nil
+	}
+	return errNoMember(l.reason)
+}
+
+func errNoMember(reason error) error {
+	return fmt.Errorf("%w: no member of the cluster can be used: %v", identity.ErrUnavailable, reason)
 }
 
 func (l *link) status() (member string, revision uint64) {
@@ -145,7 +160,7 @@ func (l *link) acquire(ctx context.Context) (*session, error) {
 			return s, nil
 		}
 		if reason != nil {
-			return nil, fmt.Errorf("%w: no member of the cluster can be used: %v", identity.ErrUnavailable, reason)
+			return nil, errNoMember(reason)
 		}
 		select {
 		case <-changed:
@@ -263,6 +278,8 @@ func (a *Agent) connect(ctx context.Context, patience time.Duration) (best *sess
 		s    *session
 		err  error
 	}
+	slack := a.link.slack()
+	patience += slack
 	var second *session // it lags: for want of another
 	var enough <-chan time.Time
 	addrs := a.addresses()
@@ -326,7 +343,7 @@ func (a *Agent) connect(ctx context.Context, patience time.Duration) (best *sess
 			}
 			last[r.addr], failed, next = r.err, append(failed, r.addr), true
 		case <-beside.C:
-			next = !reached.Load() || time.Since(begun) >= busyAfter
+			next = !reached.Load() || time.Since(begun) >= busyAfter+slack
 		case <-enough:
 			return second, nil
 		case <-again.C:

@@ -56,7 +56,7 @@ type session struct {
 	calls   int         // owned by link.mu
 	retired bool        // owned by link.mu
 
-	probeTimeout func() time.Duration // see link.hung
+	link *link // says how long the member has to answer
 }
 
 // dial makes a connection that nothing has used yet; patience is how long it may take to be made. reached, unless nil, is set once
@@ -109,7 +109,7 @@ func (a *Agent) open(ctx context.Context, addr string, patience time.Duration, r
 	if err != nil {
 		return nil, err
 	}
-	s := &session{addr: addr, conn: conn, connectedAs: own, probeTimeout: a.link.probeTimeout, wake: make(chan struct{}, 1), done: make(chan struct{})}
+	s := &session{addr: addr, conn: conn, connectedAs: own, link: &a.link, wake: make(chan struct{}, 1), done: make(chan struct{})}
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context
 	sctx, s.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -185,11 +185,12 @@ func (s *session) stopSync() {
 // try runs one call. A member that hangs is told from one that takes its time (it may be asking an API server) by a probe
 // beside the call: any answer will do.
 func (s *session) try(ctx context.Context, f func(context.Context, *session) error) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	slack := s.link.slack()
+	ctx, cancel := context.WithTimeout(ctx, callTimeout+slack)
 	defer cancel()
 	ctx, hung := context.WithCancelCause(ctx)
 	defer hung(nil)
-	defer time.AfterFunc(probeAfter, func() { s.probe(ctx, hung) }).Stop()
+	defer time.AfterFunc(probeAfter+slack, func() { s.probe(ctx, hung) }).Stop()
 	err := f(ctx, s)
 	if cause := context.Cause(ctx); err != nil && errors.Is(cause, errHung) {
 		return cause
@@ -200,7 +201,7 @@ func (s *session) try(ctx context.Context, f func(context.Context, *session) err
 // probe asks the member for its health until ctx ends, and calls hung when it does not answer.
 func (s *session) probe(ctx context.Context, hung context.CancelCauseFunc) {
 	for ctx.Err() == nil {
-		pctx, cancel := context.WithTimeout(ctx, s.probeTimeout())
+		pctx, cancel := context.WithTimeout(ctx, s.link.probeTimeout())
 		_, err := healthv1.NewHealthClient(s.conn).Check(pctx, &healthv1.HealthCheckRequest{})
 		cancel()
 		if ctx.Err() == nil && status.Code(err) == codes.DeadlineExceeded {
