@@ -28,10 +28,16 @@ type session struct {
 	token     string
 	own       bool // made by a login of this client, for nobody else
 	renewable bool
+	capped    bool          // it has reached its maximum TTL, though a lookup still calls it renewable
+	denied    bool          // the server denied the last renewal
+	unknown   bool          // the server denied the lookup
 	renewAt   time.Time     // at half its life; zero: never
 	endsAt    time.Time     // zero: never
 	life      time.Duration // the longest that it is known to have had left
 }
+
+// ending reports whether the token is from a file, and will expire because the server does not renew it.
+func (s *session) ending() bool { return !s.own && (!s.renewable || s.denied) && !s.endsAt.IsZero() }
 
 // auth is what a login answers.
 type auth struct {
@@ -95,7 +101,13 @@ func (c *Client) replace(ctx context.Context, fresh session) {
 	old := c.token
 	if fresh.token == old.token {
 		fresh.life = max(fresh.life, old.life)
-		fresh.renewable = fresh.renewable && (old.renewable || fresh.endsAt.After(old.endsAt.Add(time.Second)))
+		if !fresh.endsAt.After(old.endsAt.Add(time.Second)) { // nobody else has renewed it
+			fresh.capped, fresh.denied = old.capped, old.denied
+		}
+		fresh.renewable = fresh.renewable && !fresh.capped
+		if fresh.denied {
+			fresh.renewAt = old.renewAt
+		}
 		if fresh.endsAt.IsZero() && !old.endsAt.IsZero() { // the server tells nothing of it any longer: it has ended, and another may be written
 			fresh.endsAt, fresh.renewAt = old.endsAt, c.cfg.Now().Add(maxLook)
 		}
@@ -126,14 +138,14 @@ func (c *Client) Close() error {
 // somebody must write another into the file. Zero: nobody needs to.
 func (c *Client) Ending() time.Time {
 	s := c.last.Load()
-	if s == nil || s.token == "" || s.own || s.renewable || s.endsAt.IsZero() || s.endsAt.Sub(c.cfg.Now()) > s.life/3 {
+	if s == nil || !s.ending() || s.endsAt.Sub(c.cfg.Now()) > s.life/3 {
 		return time.Time{}
 	}
 	return s.endsAt
 }
 
 // renew renews the token; where that fails, the token serves on, while it lasts, and the next call tries again. One
-// that the server denies is given up. The caller holds turn.
+// from a login is given up if the server denies it. The caller holds turn.
 func (c *Client) renew(ctx context.Context, now time.Time) {
 	if !c.token.renewable {
 		// It cannot be renewed, so log in anew, while the old one still lasts.
@@ -151,8 +163,8 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 	switch {
 	case errors.Is(err, ErrDenied) && old.own:
 		c.replace(ctx, session{})
-	case errors.Is(err, ErrDenied): // it may serve for all else
-		c.token.renewable = false
+	case errors.Is(err, ErrDenied): // it may serve for all else, and the policy may be mended
+		c.token.denied = true
 		c.reread(now)
 	case err != nil || a.Auth == nil:
 		c.postpone(now)
@@ -162,21 +174,22 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 		c.token = newSession(now, *a.Auth)
 		c.token.own, c.token.life = old.own, max(c.token.life, old.life)
 		if !old.endsAt.IsZero() && !c.token.endsAt.IsZero() && !c.token.endsAt.After(old.endsAt.Add(time.Second)) {
-			c.token.renewable = false
+			c.token.renewable, c.token.capped = false, true
 			c.reread(now)
 		}
 	}
 }
 
-// reread has the file looked at soon whose token is not renewed any longer.
+// reread schedules the next try soon for a token from a file that the server does not renew.
 func (c *Client) reread(now time.Time) {
-	if s := &c.token; !s.own && !s.renewable && !s.endsAt.IsZero() {
+	if s := &c.token; s.ending() {
 		s.renewAt = now.Add(min(max(s.endsAt.Sub(now)/10, maxLook), mostReread))
 	}
 }
 
-// postpone puts the next renewal at half of what is left.
+// postpone puts the next renewal at a quarter of what is left. Once nothing is left, there is no hurry.
 func (c *Client) postpone(now time.Time) {
+	c.token.renewAt = now.Add(maxLook)
 	if left := c.token.endsAt.Sub(now); left > 0 {
 		c.token.renewAt = now.Add(max(left/4, minLook))
 	}
@@ -220,7 +233,7 @@ func (c *Client) enter(ctx context.Context, now time.Time) (session, error) {
 	switch err := c.call(ctx, http.MethodGet, "auth/token/lookup-self", token, nil, &answer{Data: &look}); {
 	case errors.Is(err, ErrDenied):
 		// A bad token, or a policy that does not let it look at itself; what is asked for next tells. Read it anew in time.
-		return session{token: token, renewAt: now.Add(defaultLife)}, nil
+		return session{token: token, unknown: true, renewAt: now.Add(defaultLife)}, nil
 	case err != nil:
 		return session{}, fmt.Errorf("looking the token up: %w", err)
 	}
@@ -269,6 +282,17 @@ func (c *Client) Run(ctx context.Context) error {
 	}
 }
 
+// followFile takes up a new token in TokenFile: the next start uses that one, so that one must be renewed. A token that
+// the server does not know replaces none. The caller holds turn.
+func (c *Client) followFile(ctx context.Context, now time.Time) {
+	if token, err := readSecret(c.cfg.TokenFile, true); err != nil || token == c.token.token {
+		return
+	}
+	if fresh, err := c.enter(ctx, now); err == nil && (!fresh.unknown || c.token.token == "") {
+		c.replace(ctx, fresh)
+	}
+}
+
 // look renews the token if that is due, and returns the time until it is to be looked at again.
 func (c *Client) look(ctx context.Context) time.Duration {
 	select {
@@ -278,10 +302,8 @@ func (c *Client) look(ctx context.Context) time.Duration {
 		return maxLook
 	}
 	now := c.cfg.Now()
-	if c.token.token == "" && c.cfg.TokenFile != "" { // nobody may need it for as long as it lasts; a login can wait until somebody does
-		if fresh, err := c.enter(ctx, now); err == nil {
-			c.token = fresh
-		}
+	if c.cfg.TokenFile != "" { // nobody may need it for as long as it lasts; a login can wait until somebody does
+		c.followFile(ctx, now)
 	}
 	if c.token.token == "" || c.token.renewAt.IsZero() {
 		return maxLook

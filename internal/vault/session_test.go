@@ -1,0 +1,96 @@
+package vault
+
+import (
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+	"time"
+)
+
+// runFor does what Run does for d, by the fake's clock.
+func (f *fake) runFor(t *testing.T, c *Client, d time.Duration) {
+	for end := f.time().Add(d); f.time().Before(end); {
+		f.add(c.look(t.Context()))
+	}
+}
+
+func (f *fake) set(change func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	change()
+}
+
+// Once its token has expired, a client whose login is refused must not try every second.
+func TestRefusedLoginBacksOff(t *testing.T) {
+	f := newFake(t)
+	c := f.client(t, approle(t, "sid-1"))
+	mustEcho(t, c)
+	c.token.renewable = false // as at its maximum TTL
+	if err := os.WriteFile(c.cfg.AppRole.SecretIDFile, []byte("sid-expired"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	f.runFor(t, c, f.life)
+	f.set(func() { f.calls = nil })
+	f.runFor(t, c, 10*time.Minute)
+	if n := len(f.calls); n > 10 {
+		t.Errorf("%d logins in ten minutes", n)
+	}
+}
+
+// The next start uses the token in the file, so that one must be renewed, even if the previous one still works.
+func TestReplacedTokenIsRenewed(t *testing.T) {
+	f := newFake(t)
+	f.tokens["s.root"], f.tokens["s.other"] = time.Hour, time.Hour
+	renewed := false
+	f.handle = func(_ http.ResponseWriter, r *http.Request) bool {
+		renewed = renewed || strings.HasSuffix(r.URL.Path, "renew-self") && r.Header.Get("X-Vault-Token") == "s.other"
+		return false
+	}
+	c := f.client(t)
+	mustEcho(t, c)
+	if err := os.WriteFile(c.cfg.TokenFile, []byte("s.other"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	f.runFor(t, c, 45*time.Minute)
+	if !renewed {
+		t.Error("the token in the file was not renewed")
+	}
+}
+
+// A wrong token in the file must not replace one that works.
+func TestWrongTokenReplacesNone(t *testing.T) {
+	f := newFake(t)
+	c := f.client(t)
+	mustEcho(t, c)
+	if err := os.WriteFile(c.cfg.TokenFile, []byte("s.mistyped"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	f.runFor(t, c, 2*maxLook)
+	mustEcho(t, c)
+}
+
+// A policy that denies the renewal for a while must not end renewals for good.
+func TestDeniedRenewalIsTriedAgain(t *testing.T) {
+	f := newFake(t)
+	end, deny := f.time().Add(time.Hour), true
+	f.handle = func(w http.ResponseWriter, r *http.Request) bool {
+		f.tokens["s.root"] = end.Sub(f.now)
+		if deny && !strings.HasSuffix(r.URL.Path, "lookup-self") {
+			w.WriteHeader(http.StatusForbidden)
+			return true
+		}
+		return false
+	}
+	c := f.client(t)
+	f.runFor(t, c, 45*time.Minute)
+	wantErr(t, echo(c), ErrDenied)
+	if c.Ending().IsZero() {
+		t.Error("no warning while the renewal is denied")
+	}
+	f.set(func() { deny = false })
+	f.runFor(t, c, 5*time.Minute)
+	if f.renewed != 1 || !c.Ending().IsZero() {
+		t.Errorf("renewed %d times, and said to end at %v", f.renewed, c.Ending())
+	}
+}
