@@ -118,7 +118,10 @@ func loadMark(dir, name string, newest uint64) (seq uint64, err error) {
 	if err != nil {
 		return 0, fmt.Errorf("reading %s: %w", path, err)
 	}
-	return min(m.Seq, newest), nil // a log that lost its end, or began anew, gives the numbers again
+	if m.Seq > newest { // a log that lost its end, or began anew, gives the numbers again: the mark must not cover them
+		return newest, saveMark(dir, name, newest)
+	}
+	return m.Seq, nil
 }
 
 func saveMark(dir, name string, seq uint64) error {

@@ -245,3 +245,16 @@ func TestMark(t *testing.T) {
 		t.Error("no error for a folder that is not there")
 	}
 }
+
+// A mark beyond the end of the log must not cover the records that get those numbers later.
+func TestMarkBeyondTheLog(t *testing.T) {
+	dir := privateDir(t)
+	if err := saveMark(dir, "x", 1000); err != nil {
+		t.Fatal(err)
+	}
+	for _, newest := range []uint64{7, 500} { // two starts while the collector is away
+		if got, err := loadMark(dir, "x", newest); got != 7 || err != nil {
+			t.Errorf("with %d records the collector is said to have %d: %v", newest, got, err)
+		}
+	}
+}
