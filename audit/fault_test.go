@@ -459,3 +459,29 @@ func find2(t *testing.T, dir string) string {
 	}
 	return r.Details.Get("damaged")
 }
+
+// Another program takes every byte that retention frees. The removal is recorded as soon as there is room, so that
+// verify does not report it as tampering.
+func TestRemovalIsRecordedLate(t *testing.T) {
+	dir := privateDir(t)
+	l := start(t, dir, func(c *Config) { c.MaxSize = MaxLine })
+	record(t, l.Log, 1000)
+	l.stop()
+	if err := os.Remove(filepath.Join(dir, reserveName)); err != nil {
+		t.Fatal(err)
+	}
+	f := &faulty{dir: dir, quota: 1}
+	full, err := New(Config{Member: l.cfg.Member, Dir: dir, MaxSize: MaxLine, open: f.open, space: f.space})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer full.files.close()
+	full.begin()
+	if files, err := listFiles(dir); err != nil || files[0] == 1 || !full.stuck() {
+		t.Fatalf("want a log that is stuck and has removed a file: %v, %v", files, err)
+	}
+	f.quota = 1 << 40
+	full.mend()
+	full.finish()
+	wantClean(t, dir, nil)
+}

@@ -93,6 +93,8 @@ type Log struct {
 	unsigned   uint64 // records since the last checkpoint
 	checked    time.Time
 	swept      time.Time
+	gone       []string // files that retention removed while there was no room to record it
+	goneUpTo   uint64   // the last record in them
 	unsignable bool
 	begun      bool   // LogOpened is recorded
 	saidFull   bool   // LogFull is

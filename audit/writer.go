@@ -496,9 +496,11 @@ func (l *Log) sweep() {
 		keep = math.MaxInt64
 	}
 	names, upTo := l.files.expired(l.cfg.Now(), keep, l.bound)
-	if len(names) == 0 {
+	all := slices.Concat(l.gone, names)
+	if len(all) == 0 {
 		return
 	}
+	upTo = max(upTo, l.goneUpTo)
 	remove := func(names ...string) {
 		for _, n := range names {
 			if err := os.Remove(filepath.Join(l.cfg.Dir, n)); err != nil {
@@ -507,14 +509,17 @@ func (l *Log) sweep() {
 		}
 	}
 	e := Event{
-		Action: LogRemoved, Outcome: OK, Who: Who{Kind: "self"}, Subjects: names[:min(len(names), maxSubjects)],
-		Details: Details{{"up_to", strconv.FormatUint(upTo, 10)}, {"files", strconv.Itoa(len(names))}},
+		Action: LogRemoved, Outcome: OK, Who: Who{Kind: "self"}, Subjects: all[:min(len(all), maxSubjects)],
+		Details: Details{{"up_to", strconv.FormatUint(upTo, 10)}, {"files", strconv.Itoa(len(all))}},
 	}
 	err := l.put([]*call{l.ownCall(e)})
-	if isFull(err) {
-		// The last run has spent the reserve, and the disk is full still: the oldest file makes room for the record, at once. Only a crash
-		// in this moment leaves it missing unexplained.
+	if isFull(err) && len(names) > 0 {
+		// The reserve is spent, and the disk is full still: the oldest file makes room for the record. If another
+		// program takes that room, a later sweep records it. Only a stop before then leaves it missing unexplained.
 		remove(names[0])
+		if left, err := listFiles(l.cfg.Dir); err == nil && len(left) > 0 && fileName(left[0]) != names[0] {
+			l.gone, l.goneUpTo = append(l.gone, names[0]), left[0]-1
+		}
 		names = names[1:]
 		if err = l.files.reopen(); err == nil {
 			err = l.put([]*call{l.ownCall(e)})
@@ -523,6 +528,7 @@ func (l *Log) sweep() {
 	if err != nil {
 		return // the next record finds out why
 	}
+	l.gone = nil
 	remove(names...)
 	l.cfg.Log.Info("took away old audit files", "files", e.Subjects, "up_to", upTo)
 }
