@@ -645,6 +645,14 @@ func TestFederationFromAnotherMember(t *testing.T) {
 	if err != nil || list.Federations[0].Status.GetLastError() == "" || list.Federations[0].Status.Failures != 1 {
 		t.Errorf("%v, %v", list, err)
 	}
+	// A follower's status names a partner that fails again and again.
+	f.mu.Lock()
+	f.status["partner.org"] = identity.FederationStatus{Failures: toleratedFailures, LastError: "it is away"}
+	f.mu.Unlock()
+	st, err := follows.admin(t).Status(ctx, &adminv1.Empty{})
+	if err != nil || !strings.Contains(strings.Join(st.Degraded, "\n"), "countersign federation show partner.org") {
+		t.Errorf("%v, %v", st, err)
+	}
 	// It is for members only, and only the one that leads answers.
 	for who, cert := range map[string]*tls.Certificate{"guest": nil, "workload": leads.certificate(t, "/ns/prod/sa/web"), "former member": leads.certificate(t, "/countersign/agent/x")} {
 		if _, err := memberv1.NewRefreshingClient(leads.dial(t, cert)).State(ctx, &memberv1.RefreshStateRequest{}); err == nil {
