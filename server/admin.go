@@ -243,8 +243,9 @@ func (s adminService) CreateEntry(ctx context.Context, req *adminv1.Entry) (*adm
 		return nil, err
 	}
 	e.ID, e.Revision = newID(), 0
-	e.PowerSince = s.powerFrom(ctx, nil, e)
-	kept, err := s.cfg.Writes.CreateEntry(ctx, s.cfg.Now(), *e)
+	now := s.entryTime(ctx, e)
+	e.PowerSince = s.powerFrom(ctx, now, nil, e)
+	kept, err := s.cfg.Writes.CreateEntry(ctx, now, *e)
 	if err != nil {
 		return nil, fmt.Errorf("creating the entry: %w", err)
 	}
@@ -262,6 +263,7 @@ func (s adminService) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adm
 	if err != nil {
 		return nil, err
 	}
+	now := s.entryTime(ctx, e)
 	if old, ok := s.cfg.State.Entry(req.Id); ok {
 		if err := s.mayBegin(old, e); err != nil {
 			return nil, err
@@ -269,9 +271,9 @@ func (s adminService) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adm
 		if e.ManagedBy == "" {
 			e.ManagedBy = old.ManagedBy // who does not say by what it is managed does not mean that it is no longer
 		}
-		e.PowerSince = s.powerFrom(ctx, old, e)
+		e.PowerSince = s.powerFrom(ctx, now, old, e)
 	}
-	kept, err := s.cfg.Writes.UpdateEntry(ctx, s.cfg.Now(), *e, req.Revision)
+	kept, err := s.cfg.Writes.UpdateEntry(ctx, now, *e, req.Revision)
 	if err != nil {
 		return nil, fmt.Errorf("updating entry %q: %w", req.Id, err)
 	}

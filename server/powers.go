@@ -25,10 +25,18 @@ const (
 	powerTime = 2 * time.Minute
 )
 
+// entryTime is the time at which an entry is written. One that gives power goes by the majority's clock: by a clock
+// that is behind, SVIDs that other members issued earlier would gain the power.
+func (s *Server) entryTime(ctx context.Context, e *identity.Entry) time.Time {
+	if s.cfg.State.Level() < levelSince || !e.Powerful() {
+		return s.cfg.Now()
+	}
+	return s.timeOnRecord(ctx)
+}
+
 // powerFrom is what a change that begins an entry's power is to say of when; zero: at once, for it is not new. All members may be in contact and one
 // still not have heard of the entry, so this is never "now": see beginSoon. old is what the entry takes the place of, or nil.
-func (s *Server) powerFrom(ctx context.Context, old, e *identity.Entry) time.Time {
-	now := s.cfg.Now()
+func (s *Server) powerFrom(ctx context.Context, now time.Time, old, e *identity.Entry) time.Time {
 	if s.cfg.State.Level() < levelSince || !e.Begins(old, now) {
 		return time.Time{}
 	}
@@ -59,7 +67,7 @@ const soonTime = 3 * time.Second
 
 // beginSoon has the power of an entry just written begin before the operator has his answer, unless a member is away.
 func (s *Server) beginSoon(ctx context.Context, kept identity.Entry) identity.Entry {
-	if !kept.PowerSince.After(s.cfg.Now()) {
+	if !kept.PowerSince.After(s.entryTime(ctx, &kept)) {
 		return kept
 	}
 	ctx, stop := context.WithTimeout(ctx, soonTime)
@@ -72,7 +80,7 @@ func (s *Server) beginSoon(ctx context.Context, kept identity.Entry) identity.En
 		if len(s.lag(all, kept.Revision)) == 0 {
 			next := kept
 			next.PowerSince = time.Time{}
-			if begun, err := s.cfg.Writes.UpdateEntry(ctx, s.cfg.Now(), next, kept.Revision); err == nil {
+			if begun, err := s.cfg.Writes.UpdateEntry(ctx, s.entryTime(ctx, &next), next, kept.Revision); err == nil {
 				return begun
 			}
 			return kept // the leader goes on trying

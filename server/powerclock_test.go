@@ -1,0 +1,49 @@
+package server
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+)
+
+// An admin asks a member whose clock is behind. SVIDs that the other members issued earlier must not gain the power.
+func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
+	r := newRotor(t)
+	r.asOfLevel(levelSince)
+	r.crowd(nil)
+	health := r.srv.cfg.Cluster.Health
+	r.srv.cfg.Cluster.Health = func(ctx context.Context) ([]MemberHealth, error) {
+		all, err := health(ctx)
+		for i := range all {
+			all[i].Applied = 1 << 40
+		}
+		return all, err
+	}
+	const behind = 3 * time.Hour
+	r.jump(-behind)
+	check := func(what string, e *adminv1.Entry, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+		now := r.now.Add(behind)
+		if kept, _ := r.state.Entry(e.Id); kept.Empowers(now.Add(-time.Minute)) || !kept.Empowers(now) {
+			t.Errorf("%s at %v, its power begins at %v", what, now, kept.PowerSince)
+		}
+	}
+	admin := adminService{Server: r.srv}
+	e, err := admin.CreateEntry(t.Context(), &adminv1.Entry{
+		SpiffeId: "spiffe://example.org/boss", Selectors: []string{"k8s:cluster:c", "k8s:ns:ops"}, Admin: true,
+		ExpiresAt: timestamppb.New(r.now.Add(behind + time.Hour)),
+	})
+	check("created", e, err)
+
+	r.now = r.now.Add(2 * time.Hour) // it has expired for all members but this one
+	e.ExpiresAt = nil
+	e, err = admin.UpdateEntry(t.Context(), e)
+	check("prolonged", e, err)
+}
