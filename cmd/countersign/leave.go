@@ -18,6 +18,8 @@ const (
 	// leaveTime is how long a member tries to leave the cluster before it ends: the chart gives a pod a minute for all.
 	leaveTime = 40 * time.Second
 	leaveAsk  = 3 * time.Second // for how many pods there are to be
+	// leaveTries bounds those questions: while the API server is away, they delay every end of a member.
+	leaveTries = 3
 	// leftFile in the data folder says that the member left the cluster: what else is there is of no use to it.
 	leftFile = "left"
 )
@@ -29,16 +31,26 @@ type scale interface {
 
 // surplus returns which pods the StatefulSet has no place for any more. One that is gone, or is to have no pods at all, is stopped, and not made smaller.
 func surplus(ctx context.Context, s scale, statefulSet string) (func(pod string) bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, leaveAsk)
-	defer cancel()
-	first, end, err := s.Ordinals(ctx)
-	if errors.Is(err, identity.ErrNotFound) {
-		first, end, err = 0, 0, nil
-	}
+	first, end, err := askOrdinals(ctx, s)
 	return func(pod string) bool {
 		ordinal, ok := kube.Ordinal(statefulSet, pod)
 		return ok && first < end && (ordinal < first || ordinal >= end)
 	}, err
+}
+
+// askOrdinals asks more than once: from 3 members to 1, one lost answer would leave the last one without a majority.
+func askOrdinals(ctx context.Context, s scale) (first, end int, err error) {
+	for try := 1; ; try++ {
+		once, cancel := context.WithTimeout(ctx, leaveAsk)
+		first, end, err = s.Ordinals(once)
+		cancel()
+		if errors.Is(err, identity.ErrNotFound) {
+			return 0, 0, nil
+		}
+		if err == nil || try == leaveTries || !sleepFor(ctx, time.Second) {
+			return first, end, err
+		}
+	}
 }
 
 // leave is for when this member has been told to end. A pod that the StatefulSet was made smaller by leaves the cluster first, while the others are there to

@@ -7,6 +7,7 @@ import (
 	"os"
 	"slices"
 	"testing"
+	"testing/synctest"
 
 	"countersign.io/countersign/identity"
 )
@@ -48,6 +49,29 @@ func TestSurplus(t *testing.T) {
 			t.Errorf("%s of %+v: leaves %v, %v", c.pod, c.scale, leaves(c.pod), err)
 		}
 	}
+}
+
+// lossyScale wants one member, and loses its first answers.
+type lossyScale struct{ lost int }
+
+func (l *lossyScale) Ordinals(ctx context.Context) (first, end int, err error) {
+	if l.lost--; l.lost >= 0 {
+		<-ctx.Done()
+	}
+	if ctx.Err() != nil {
+		return 0, 0, ctx.Err()
+	}
+	return 0, 1, nil
+}
+
+// TestSurplusAfterLostAnswers checks that a member still leaves when the API server answers only its third question.
+func TestSurplusAfterLostAnswers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		leaves, err := surplus(t.Context(), &lossyScale{lost: 2}, "countersign")
+		if err != nil || !leaves("countersign-2") {
+			t.Errorf("the member keeps its vote: %v", err)
+		}
+	})
 }
 
 // TestForget: the folder of a member that left is as a new one's, but for its audit log and its key-encryption key, wherever a crash broke that off.
