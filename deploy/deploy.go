@@ -248,6 +248,13 @@ func parse(chart *chartFile) (*template.Template, []string, error) {
 		raw, err := yaml.Marshal(v)
 		return strings.TrimSuffix(string(raw), "\n"), err
 	}
+	funcs["fromYaml"] = func(text string) (map[string]any, error) {
+		out := map[string]any{}
+		err := yaml.Unmarshal([]byte(text), &out)
+		return out, err
+	}
+	// Like helm template, this asks no cluster and finds nothing.
+	funcs["lookup"] = func(_, _, _, _ string) map[string]any { return map[string]any{} }
 	funcs["include"] = func(name string, data any) (string, error) {
 		var text strings.Builder
 		err := t.ExecuteTemplate(&text, name, data)

@@ -90,7 +90,9 @@ func TestRenderDefaults(t *testing.T) {
 		"PodDisruptionBudget/countersign", "Role/countersign-members", "RoleBinding/countersign-members", "Service/countersign",
 		"Service/countersign-members", "ServiceAccount/countersign", "ServiceAccount/countersign-agent", "StatefulSet/countersign",
 		"ValidatingAdmissionPolicy/countersign-agent", "ValidatingAdmissionPolicy/countersign-members",
+		"ValidatingAdmissionPolicy/countersign-trust-domain",
 		"ValidatingAdmissionPolicyBinding/countersign-agent", "ValidatingAdmissionPolicyBinding/countersign-members",
+		"ValidatingAdmissionPolicyBinding/countersign-trust-domain",
 	}
 	if ids := slices.Sorted(maps.Keys(got)); !slices.Equal(ids, want) {
 		t.Errorf("rendered %v, want %v", ids, want)
@@ -496,7 +498,7 @@ func FuzzValues(f *testing.F) {
 		"Role/countersign-controller", "RoleBinding/countersign-controller", "Deployment/countersign-controller", "NetworkPolicy/countersign-controller",
 		"ClusterRole/countersign-agent", "ClusterRoleBinding/countersign-agent",
 	}
-	for _, part := range []string{"members", "agent", "controller"} {
+	for _, part := range []string{"members", "agent", "controller", "edits", "trust-domain"} {
 		known = append(known, "ValidatingAdmissionPolicy/countersign-"+part, "ValidatingAdmissionPolicyBinding/countersign-"+part)
 	}
 	f.Fuzz(func(t *testing.T, text string) {

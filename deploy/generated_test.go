@@ -195,7 +195,9 @@ configMapGenerator:
 }
 
 // anywhere takes out what says the namespace: an overlay may have another, which kustomize writes into subjects, and not into this.
+// An overlay has its own trust domain too, so the label for that goes as well.
 func anywhere(raw []byte) []byte {
+	raw = regexp.MustCompile(`(?m)^ +countersign.io/trust-domain-hash: .*\n`).ReplaceAll(raw, nil)
 	return bytes.ReplaceAll(raw, []byte("  annotations:\n    countersign.io/namespace: countersign\n"), nil)
 }
 
@@ -282,7 +284,7 @@ func TestKustomize(t *testing.T) {
 	chart := render(t, deploy.Options{NewSpace: true, Keep: true, Values: map[string]any{"trustDomain": "example.org"}})
 	plain := func(o object) string { // without the hash, and without what only says where it is from
 		var v map[string]any
-		if err := yaml.Unmarshal([]byte(o.text), &v); err != nil {
+		if err := yaml.Unmarshal(anywhere([]byte(o.text)), &v); err != nil {
 			t.Fatal(err)
 		}
 		if o.Kind == "ConfigMap" {

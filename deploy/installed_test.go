@@ -12,6 +12,7 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 	rbacv1 "k8s.io/api/rbac/v1"
+	"k8s.io/apimachinery/pkg/labels"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/deploy"
@@ -292,6 +293,24 @@ func TestOneOfEach(t *testing.T) {
 		slices.Sort(have)
 		if !slices.Equal(have, want) {
 			t.Errorf("with %q there are policies %v, want %v", text, have, want)
+		}
+	}
+}
+
+// TestNamespacesSelector checks that the chart itself, and so Helm, refuses the selectors that members cannot parse.
+func TestNamespacesSelector(t *testing.T) {
+	for _, selector := range []string{
+		"", " ", "a", "!a", "a=", "a==b", " a != b , c ", "countersign.io/bundle=true", "A_b.c=D-e", "a>1",
+		"a in (b, c),d notin(e)", "a in ()", "a in (b,)",
+		"a b", "a: b", "a=b,", "=b", "!a=b", "a in b", "a in (b", "a=b=c", "*", "a=*", "a/b/c", "A/b", "a>b", "{a=b}",
+		"a=" + strings.Repeat("b", 64),
+	} {
+		_, want := labels.Parse(selector)
+		_, err := deploy.Render(deploy.Options{Values: map[string]any{
+			"trustDomain": "example.org", "bundle": map[string]any{"namespaces": selector},
+		}})
+		if (err == nil) != (want == nil) || err != nil && !strings.Contains(err.Error(), "is no label selector") {
+			t.Errorf("%q: the chart says %v, and a member %v", selector, err, want)
 		}
 	}
 }

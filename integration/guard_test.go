@@ -104,7 +104,7 @@ func TestSecondInstallation(t *testing.T) {
 	install := func(more string) string {
 		return strings.Replace(documented(t, "KUBERNETES.md", installLine), " | ", " "+more+" | ", 1)
 	}
-	const members, agents = "--set resources=true --set agent.enabled=false --set 'members.agentAccounts=[countersign-agents/countersign-agent]'", "-n countersign-agents --set members.enabled=false --set 'agent.servers=[countersign.countersign.svc:8443]'"
+	const members, agents = "--set resources=true --set agent.enabled=false --set 'members.agentAccounts=[countersign-agents/countersign-agent]'", "-n countersign-agents --set openshift=true --set members.enabled=false --set 'agent.servers=[countersign.countersign.svc:8443]'"
 	m.ok(install(members))
 	m.ok(install(agents))
 	m.ok(install(members)) // as upgrades
@@ -132,6 +132,21 @@ func TestSecondInstallation(t *testing.T) {
 	if out := m.ok("kubectl get statefulsets,daemonsets -n other -o name; kubectl get csidriver csi.countersign.io -o jsonpath='{.spec.tokenRequests[0].audience}'"); out != "countersign" {
 		t.Errorf("of the second there are, or the driver's audience is, %q", out)
 	}
+	if out := m.ok("kubectl get clusterrole countersign-agent -o yaml"); !strings.Contains(out, "- privileged") {
+		t.Errorf("the first installation's agents lost their SecurityContextConstraints:\n%s", out)
+	}
+
+	// In the same namespace, only its trust domain tells a second installation from an upgrade.
+	const versions = "kubectl get -n countersign statefulset,cm,sa,svc,role,networkpolicy,pdb " +
+		"-o jsonpath='{.items[*].metadata.resourceVersion}'"
+	before = m.ok(versions)
+	another := strings.Replace(install(members), "example.org", "other.example", 1)
+	m.refuses(another+" --dry-run=server", "another trust domain")
+	if _, _, err := m.run(another); err == nil || m.ok(versions) != before {
+		t.Errorf("an installation with another trust domain changed the first one: %v", err)
+	}
+	m.ok(install(members))
+
 	// Where the first is gone, there may be another.
 	m.ok("countersign uninstall kube " + members + " | kubectl delete --ignore-not-found -f -")
 	m.ok("countersign uninstall kube " + agents + " | kubectl delete --ignore-not-found -f -")

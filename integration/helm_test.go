@@ -22,7 +22,8 @@ func TestHelmRelease(t *testing.T) {
 		t.Fatal(err)
 	}
 	install := documented(t, "KUBERNETES.md", "helm install countersign")
-	m.ok(strings.Replace(install, "deploy/chart", first, 1) + " --set members.config.x509_ttl=30m,resources=true,members.replicas=5")
+	m.ok(strings.Replace(install, "deploy/chart", first, 1) + " --set members.config.x509_ttl=30m,resources=true,members.replicas=5" +
+		" --set bundle.namespaces='a b'") // invalid, which the first chart did not notice: it must not block an upgrade
 	upgrade := documented(t, "KUBERNETES.md", "helm upgrade countersign")
 	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1))
 	state := func() string {
@@ -37,11 +38,25 @@ func TestHelmRelease(t *testing.T) {
 	if _, faults, err := m.run(strings.Replace(upgrade, "VERSION", "v3", 1) + " --set members.config.x509_tll=1h"); err == nil || !strings.Contains(faults, "x509_tll") || state() != before {
 		t.Errorf("a misspelt setting: %v: %s", err, faults)
 	}
+	m.refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set bundle.namespaces='c d'", "is no label selector")
 	if _, faults, err := m.run("helm install second deploy/chart -n other --create-namespace --set trustDomain=other.example"); err == nil || !strings.Contains(faults, "invalid ownership metadata") {
 		t.Errorf("a second release: %v: %s", err, faults)
 	}
 	m.ok(documented(t, "KUBERNETES.md", "helm rollback countersign"))
 	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1))
+
+	m.refuses("kubectl label -n countersign cm countersign countersign.io/trust-domain-hash=0 --overwrite --dry-run=server",
+		"another trust domain") // the policy is in force
+	m.refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set trustDomain=other.example", "another trust domain")
+
+	// A restore scales the members to zero behind Helm's back, and the documented upgrade brings them back.
+	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1) + " --set backup.volume.persistentVolumeClaim.claimName=b,backup.keySecret=k")
+	m.ok(documented(t, "KUBERNETES.md", "kubectl scale statefulset"))
+	m.ok(strings.Replace(upgrade, "image.tag=VERSION", "backup.restore=newest", 1))
+	m.ok("kubectl get -n countersign cm countersign -o yaml | grep 'restore: newest'")
+	if got := state(); got != before {
+		t.Errorf("after the upgrade that restores: %s, want %s", got, before)
+	}
 
 	m.ok("kubectl create -n countersign -f - <<< '{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data-countersign-0}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'")
 	m.ok(documented(t, "KUBERNETES.md", "helm uninstall countersign"))

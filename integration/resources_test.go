@@ -327,6 +327,9 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		t.Helper()
 		w.eventually(fmt.Sprintf("the pod is %v", want), func() error {
 			got, err := ask(token)
+			if err != nil && strings.Contains(err.Error(), "connect anew") { // nobody renews the asker's short SVID
+				ask = askerOfAll(w.world)
+			}
 			for i := range got {
 				got[i] = strings.TrimPrefix(got[i], id(""))
 			}
@@ -398,6 +401,10 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		{"other values", object{"podSelector": in("api", "db")}, "countersign.io/may-lose='" + id(had) + "'"},
 		{"another's DNS name", object{"dnsNames": []string{"db.prod.svc"}}, "service in another namespace"},
 		{"a DNS name", object{"dnsNames": []string{"web.{k8s:ns}.svc", "{k8s:ns}.example.org"}}, ""},
+		{"the default ID first", object{"keepDefaultID": "First"}, ""},
+		{"no default ID, at once", nil, "keepDefaultID: Last"},
+		{"the default ID last", object{"keepDefaultID": "Last"}, ""},
+		{"no default ID", nil, ""},
 		{"a value more", object{"podSelector": in("web", "api")}, ""},
 		{"yet one more", object{"podSelector": in("web", "api", "db")}, ""},
 		{"any value", object{"podSelector": whatever}, ""},

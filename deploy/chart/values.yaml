@@ -6,7 +6,8 @@ trustDomain: ""
 # The name by which the members know this Kubernetes cluster. Each cluster that one trust domain serves has another.
 cluster: main
 
-# The audience of pods' and agents' tokens: that of the kube cluster's registration, which is "countersign" where the members make it.
+# The audience of pods' and agents' tokens. The members register their kube cluster with it once: a later change also needs
+# "countersign kube add --replace --audience".
 audience: countersign
 
 image:
@@ -162,7 +163,7 @@ networkPolicy:
 openshift: false
 
 # Admission policies by which the API server refuses a second installation of the same parts, which would break the first,
-# and edits of a WorkloadIdentity that would take from pods the ID that they have.
+# a change of trustDomain, and edits of a WorkloadIdentity that would take from pods the ID that they have.
 guard: true
 
 # For Prometheus: /metrics of members (port 8080) and agents (8081).

@@ -5,6 +5,8 @@ app.kubernetes.io/part-of: countersign
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
+{{- /* For trustdomain.yaml. A trust domain may be longer than a label's value. */}}
+countersign.io/trust-domain-hash: {{ .Values.trustDomain | sha256sum | trunc 16 | quote }}
 {{- end }}
 
 {{- define "countersign.tag" -}}
@@ -22,6 +24,21 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{/* YAML reads an off without quotes as false. */}}
 {{- define "countersign.trustBundle" -}}
 {{ ternary "off" .Values.bundle.clusterTrustBundle (eq (toString .Values.bundle.clusterTrustBundle) "false") }}
+{{- end }}
+
+{{/* Refuses a bundle.namespaces that is not a label selector. A release that already runs with that value may be upgraded. */}}
+{{- define "countersign.checkNamespaces" -}}
+{{- $selector := .Values.bundle.namespaces | default "" -}}
+{{- $name := `[A-Za-z0-9]([-\w.]{0,61}[A-Za-z0-9])?` -}}
+{{- $key := printf `([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?%s` $name -}}
+{{- $value := printf `\s*(%s)?\s*` $name -}}
+{{- $term := printf `\s*(!\s*%[1]s|%[1]s(\s*(==?|!=)%[2]s|\s*[<>]\s*\d+|\s+(not)?in\s*\(%[2]s(,%[2]s)*\))?)\s*` $key $value -}}
+{{- if not (regexMatch (printf `^(\s*|%[1]s(,%[1]s)*)$` $term) $selector) -}}
+{{- $running := lookup "v1" "ConfigMap" .Release.Namespace "countersign" | dig "data" "server.yaml" "{}" | fromYaml -}}
+{{- if ne $selector (dig "kubernetes" "bundle" "namespaces" "" $running | toString) -}}
+{{- fail (printf "bundle.namespaces %q is no label selector, such as countersign.io/bundle=true" $selector) -}}
+{{- end -}}
+{{- end -}}
 {{- end }}
 
 {{- define "countersign.server.yaml" -}}

@@ -21,6 +21,8 @@ metadata:
   labels:
     app.kubernetes.io/name: countersign-agent
     {{- include "countersign.labels" . | nindent 4 }}
+  annotations:
+    countersign.io/namespace: {{ .Release.Namespace }}
 {{- with include "countersign.constraints" (dict "root" . "name" "privileged") }}
 rules:
   {{- . }}

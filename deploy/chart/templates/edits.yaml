@@ -35,6 +35,10 @@ spec:
       messageExpression: >-
         string(oldObject.status.podsMatched) + ' pods have ' + variables.id + ' and would lose it at once, though others may know them by it:'
         + ' make a second WorkloadIdentity for the new ID, which they then have as well.' + variables.how
+    - expression: variables.may || oldObject.spec.?keepDefaultID.orValue('') != 'First' || has(object.spec.keepDefaultID)
+      messageExpression: >-
+        string(oldObject.status.podsMatched) + ' pods present their default ID and would lose it at once:'
+        + ' set keepDefaultID: Last first.' + variables.how
     # What the new selectors ask for, those before asked for too.
     - expression: >-
         variables.may || ['podSelector', 'namespaceSelector'].all(s,

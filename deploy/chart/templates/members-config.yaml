@@ -1,4 +1,5 @@
 {{- if .Values.members.enabled }}
+{{- include "countersign.checkNamespaces" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -579,6 +579,38 @@ spec:
         'namespace ' + variables.there + ' has the agents of this cluster already, which a second installation would break. Uninstall those first; or delete namespace '
         + variables.here + ' to give this one up (not by uninstall kube, which takes along what both share)'
 ---
+# Source: countersign/templates/trustdomain.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: countersign-trust-domain
+  labels:
+    app.kubernetes.io/name: countersign
+    app.kubernetes.io/part-of: countersign
+    app.kubernetes.io/instance: countersign
+    app.kubernetes.io/version: "dev"
+    helm.sh/chart: countersign-0.1.0
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    objectSelector:
+      matchExpressions: [{key: countersign.io/trust-domain-hash, operator: Exists}]
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [configmaps, serviceaccounts, services]}
+      - apiGroups: [apps, networking.k8s.io, policy, rbac.authorization.k8s.io, storage.k8s.io]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: ["*"]
+  variables:
+    - {name: before, expression: "oldObject.metadata.?labels[?'countersign.io/trust-domain-hash'].orValue('')"}
+    - {name: after, expression: "object.metadata.?labels[?'countersign.io/trust-domain-hash'].orValue('')"}
+  validations:
+    - expression: variables.before == '' || variables.after == '' || variables.before == variables.after
+      reason: Forbidden
+      message: >-
+        this belongs to an installation with another trust domain, which the change would break: correct trustDomain, or
+        uninstall first. If the installed value is the wrong one: kubectl delete validatingadmissionpolicybinding countersign-trust-domain
+---
 # Source: countersign/templates/once.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -610,6 +642,21 @@ spec:
   policyName: countersign-agent
   validationActions: [Deny]
   paramRef: {name: countersign-agent, parameterNotFoundAction: Allow}
+---
+# Source: countersign/templates/trustdomain.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: countersign-trust-domain
+  labels:
+    app.kubernetes.io/name: countersign
+    app.kubernetes.io/part-of: countersign
+    app.kubernetes.io/instance: countersign
+    app.kubernetes.io/version: "dev"
+    helm.sh/chart: countersign-0.1.0
+spec:
+  policyName: countersign-trust-domain
+  validationActions: [Deny]
 ---
 # What a printed installation must not take along when the same output is handed to kubectl delete: the namespace, with the CA's volumes, and
 # the definitions, with every resource. The label is the way out. Policies cannot guard policies, so the finalizers are what keeps these two in
