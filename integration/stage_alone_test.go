@@ -4,6 +4,7 @@ package integration
 
 import (
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 
@@ -111,4 +112,30 @@ func TestStageAgentless(t *testing.T) {
 			t.Errorf("with a token for %q: %s, and it said %q", audience, pod.Status.Phase, said)
 		}
 	}
+}
+
+// TestStageExamples runs the pods of docs/KUBERNETES.md. Only their images, names and trust domain are the test's.
+func TestStageExamples(t *testing.T) {
+	p := onStage(t)
+	p.withBundle()
+	p.account("default")
+	page, err := os.ReadFile("../docs/KUBERNETES.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	example := func(heading string) string {
+		_, text, _ := strings.Cut(string(page), "\n## "+heading+"\n")
+		_, text, _ = strings.Cut(text, "```yaml\n")
+		text, _, _ = strings.Cut(text, "```")
+		return strings.NewReplacer(
+			"example.org", kubeDomain, "metadata: {", "metadata: {namespace: "+p.ns+", ",
+			"image: countersign-agent", "image: "+agentImage,
+			"image: web", "image: "+appImage+"\n      command: [/pod, follow]",
+			"{runAsNonRoot: true,", "{runAsUser: 1000, runAsNonRoot: true,", // the test's image names no user
+			"image: report", "image: "+agentImage+"\n          args: [--help]",
+		).Replace(text)
+	}
+	p.apply(example("Agentless"))
+	p.start("web", example("Sidecar")).identity()
+	p.terminal().ok("kubectl wait -n " + p.ns + " --for=condition=Complete job/report --timeout=2m")
 }
