@@ -4,7 +4,7 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration thirdparty soak bench generate man clean
+.PHONY: help demo test build image race fuzz lint integration nodes thirdparty soak bench generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -46,6 +46,9 @@ lint: ## Formatting, vet, staticcheck, tidy module files
 
 integration: ## A whole Kubernetes, mount namespaces, faults, clients not ours (root; installs what it needs)
 	./integration/run
+
+nodes: ## The default chart on four kubelets: drain, eviction, a reboot and a lost node (root)
+	NODES=1 ./integration/run -run '^TestNodesDrainedAndLost$$'
 
 thirdparty: ## The tests with a real Vault, Helm and gVisor, which take a quarter of an hour to build (root)
 	THIRDPARTY=1 ./integration/run -run '^Test(Vault|RenderedAsHelmDoes|HelmRelease|StageSandboxed)'

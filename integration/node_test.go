@@ -101,11 +101,16 @@ func startNode() (n *node.Node, err error) {
 	nodes.Lock()
 	nodes.all = append(nodes.all, n)
 	nodes.Unlock()
+	return n, n.Build(ctx, appImageOf(programs))
+}
+
+// appImageOf makes appImage from a folder of static programs.
+func appImageOf(programs string) node.Image {
 	app := node.Image{Name: appImage}
 	for _, p := range []string{"pod", "other", "workload", "countersign-agent"} {
 		app.Programs = append(app.Programs, filepath.Join(programs, p))
 	}
-	return n, n.Build(ctx, app)
+	return app
 }
 
 // TestNode shows that the node is a Kubernetes: pods run, have tokens and names, and end.

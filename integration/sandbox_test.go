@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/integration/node"
 )
 
 // tokenVolume is where a pod has its token.
@@ -58,7 +59,7 @@ func newKubelet(t *testing.T, ctx context.Context, c *cluster.Cluster, socket st
 		t.Fatal(err)
 	}
 	n := &kubelet{t: t, ctx: ctx, c: c, socket: socket, bin: dir}
-	name := "cs-it-" + random(4)
+	name := node.GroupName(random(4))
 	for _, h := range hierarchies(t) {
 		dir := filepath.Join(h, name)
 		if err := os.Mkdir(dir, 0o755); err != nil {

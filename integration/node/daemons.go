@@ -62,9 +62,11 @@ state = "/run/containerd"
 		return err
 	}
 	config += sandbox
-	network := fmt.Sprintf(`{"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": %q, "isGateway": true, "ipam": {
-  "type": "host-local", "dataDir": %q, "ranges": [[{"subnet": %q, "rangeStart": "10.88.0.10"}]], "routes": [{"dst": "0.0.0.0/0"}]}}]}
-`, Bridge, n.path("ipam"), subnet)
+	// All nodes share one subnet, and the first node is its gateway.
+	from, to := n.podRange()
+	network := fmt.Sprintf(`{"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": %q, "isGateway": %t, "ipam": {
+  "type": "host-local", "dataDir": %q, "ranges": [[{"subnet": %q, "rangeStart": %q, "rangeEnd": %q}]], "routes": [{"dst": "0.0.0.0/0"}]}}]}
+`, Bridge, n.first == nil, n.path("ipam"), subnet, from, to)
 	if err := errors.Join(writeFile(n.path("containerd.toml"), config, 0o644), writeFile(n.path("cni/pods.conflist"), network, 0o644)); err != nil {
 		return err
 	}
@@ -113,7 +115,7 @@ nodeStatusUpdateFrequency: 2s
 		return err
 	}
 	return n.daemon(ctx, "kubelet", filepath.Join(n.conf.Bin, "kubenode"), "kubelet", "--config="+n.path("kubelet.yaml"),
-		"--kubeconfig="+n.path("pki/kubelet.kubeconfig"), "--hostname-override="+Name, "--node-ip="+Address)
+		"--kubeconfig="+n.path("pki/kubelet.kubeconfig"), "--hostname-override="+n.Name(), "--node-ip="+n.address())
 }
 
 // groups are the folders of this node in each cgroup hierarchy.
@@ -144,8 +146,12 @@ func (n *Node) makeGroups() error {
 		}
 		if _, err := os.Stat(filepath.Join(g, "cpu.shares")); err == nil {
 			n.slice = filepath.Join(g, "system")
-			// The whole node before what else is on the machine.
-			if err := errors.Join(os.Mkdir(n.slice, 0o755), os.WriteFile(filepath.Join(g, "cpu.shares"), []byte("8192"), 0)); err != nil {
+			// The whole node before what else is on the machine. Workers divide the first node's share.
+			shares := "8192"
+			if n.first != nil {
+				shares = "1024"
+			}
+			if err := errors.Join(os.Mkdir(n.slice, 0o755), os.WriteFile(filepath.Join(g, "cpu.shares"), []byte(shares), 0)); err != nil {
 				return fmt.Errorf("making a control group: %w", err)
 			}
 		}

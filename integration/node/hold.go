@@ -14,10 +14,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// What the node's network looks like inside; two nodes can have the same, each in a namespace of its own.
+// What the node's network looks like inside; two clusters can have the same, each in namespaces of its own.
 const (
 	Bridge     = "cni0"
-	Address    = "10.88.0.1" // of the node
+	Address    = "10.88.0.1" // of the first node
 	subnet     = "10.88.0.0/16"
 	APIService = "10.96.0.1"  // of the service kubernetes
 	DNSService = "10.96.0.10" // of the name server
@@ -56,8 +56,8 @@ type holder struct {
 	gone    error                    // set once hold has ended
 }
 
-func newHolder(binary, dir string, log io.Writer) (*holder, error) {
-	h := &holder{cmd: exec.Command(binary, dir), waiting: map[int]chan Answer{}, ended: map[string]chan struct{}{}}
+func newHolder(binary, dir, address string, log io.Writer) (*holder, error) {
+	h := &holder{cmd: exec.Command(binary, dir, address), waiting: map[int]chan Answer{}, ended: map[string]chan struct{}{}}
 	h.cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: unix.CLONE_NEWPID | unix.CLONE_NEWNS | unix.CLONE_NEWNET, Setpgid: true}
 	h.cmd.Stderr = log
 	in, err := h.cmd.StdinPipe()

@@ -20,10 +20,7 @@ type Installation struct {
 // Install makes images of the programs, applies what countersign install kube prints, and waits until the members and the agent
 // are ready.
 func (n *Node) Install(ctx context.Context, i Installation) error {
-	image := func(name, user string) Image {
-		return Image{Name: "node.test/" + name + ":it", Programs: []string{filepath.Join(i.Programs, name)}, Entrypoint: []string{"/" + name}, User: user}
-	}
-	if err := n.Build(ctx, image("countersign", "65532:65532"), image("countersign-agent", "")); err != nil {
+	if err := n.Build(ctx, i.Images()...); err != nil {
 		return err
 	}
 	if err := n.Volumes(ctx, i.Members); err != nil {
@@ -41,6 +38,14 @@ func (n *Node) Install(ctx context.Context, i Installation) error {
 	}
 	_, err = n.WaitReady(ctx, "countersign", "app.kubernetes.io/name=countersign-agent", 1)
 	return err
+}
+
+// Images returns the images that the installation asks for.
+func (i Installation) Images() []Image {
+	image := func(name, user string) Image {
+		return Image{Name: "node.test/" + name + ":it", Programs: []string{filepath.Join(i.Programs, name)}, Entrypoint: []string{"/" + name}, User: user}
+	}
+	return []Image{image("countersign", "65532:65532"), image("countersign-agent", "")}
 }
 
 // Render is what Install applies, with more arguments of countersign install kube.

@@ -3,6 +3,8 @@
 // of their own, so that they touch nothing of the machine's but control groups, and end with the process that started them. It
 // needs root, iproute2, and what integration/run builds and unpacks.
 //
+// AddWorker adds nodes, each with its own namespaces, kubelet and containerd. DefaultStorageClass provisions volumes.
+//
 // There is no kube-proxy: of all services with an address of their own, only "kubernetes" and the name server work.
 package node
 
@@ -24,7 +26,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 )
 
-// Name is what the API server calls the node.
+// Name is what the API server calls the first node.
 const Name = "node-1"
 
 // KubeletDir is the kubelet's folder, as the node sees it.
@@ -47,7 +49,8 @@ type Config struct {
 	APIFlags []string
 }
 
-// Node is a Kubernetes of one node. Its methods can be called concurrently.
+// Node is a node of Kubernetes: the first one, which runs the control plane, or a worker. Its methods can be called
+// concurrently, except for AddWorker, PowerOff, PowerOn and Close.
 type Node struct {
 	URL  string       // of the API server, within the node
 	HTTP *http.Client // reaches it as its administrator
@@ -57,11 +60,16 @@ type Node struct {
 	slice string // folder of the control groups of its daemons; empty: there are none
 	hold  *holder
 
+	first   *Node   // runs the control plane; nil: this node does
+	index   int     // 0 for the first node
+	workers []*Node // only the first node has them
+
 	mu    sync.Mutex // guards kinds
 	kinds map[string]map[string]kind
 
-	stop context.CancelFunc // of what runs in this process
-	done sync.WaitGroup
+	background context.Context // of what runs in this process
+	stop       context.CancelFunc
+	done       sync.WaitGroup
 }
 
 // Start starts a node and waits until it is ready for pods. What it started ends with Close, or with this process.
@@ -74,19 +82,23 @@ func Start(ctx context.Context, conf Config) (*Node, error) {
 			return nil, fmt.Errorf("starting a node: %w: make integration builds and unpacks it", err)
 		}
 	}
-	n := &Node{conf: conf, group: "cs-it-" + filepath.Base(conf.Dir), kinds: map[string]map[string]kind{}, URL: "https://" + Address}
-	var background context.Context
-	background, n.stop = context.WithCancel(context.Background())
-	if err := n.start(ctx, background); err != nil {
+	n := &Node{conf: conf, group: GroupName(filepath.Base(conf.Dir)), kinds: map[string]map[string]kind{}, URL: "https://" + Address}
+	n.background, n.stop = context.WithCancel(context.Background())
+	if err := n.start(ctx); err != nil {
 		return nil, errors.Join(fmt.Errorf("starting a node: %w", err), n.Close())
 	}
 	return n, nil
 }
 
+// GroupName names a control group after this process. That lets integration/run tell what a dead process left behind
+// from the groups of a run beside it.
+func GroupName(suffix string) string { return fmt.Sprintf("cs-it-%d-%s", os.Getpid(), suffix) }
+
 // deb is a file of a Debian package.
 func (c Config) deb(name string) string { return filepath.Join(c.Debs, "usr", name) }
 
-func (n *Node) start(ctx, background context.Context) error {
+// boot makes the namespaces and the control groups.
+func (n *Node) boot() error {
 	if err := os.MkdirAll(n.path("log"), 0o755); err != nil {
 		return err
 	}
@@ -95,19 +107,24 @@ func (n *Node) start(ctx, background context.Context) error {
 		return err
 	}
 	defer log.Close()
-	if n.hold, err = newHolder(n.conf.Hold, n.conf.Dir, log); err != nil {
+	if n.hold, err = newHolder(n.conf.Hold, n.conf.Dir, n.address(), log); err != nil {
 		return err
 	}
-	if err := n.makeGroups(); err != nil {
+	return n.makeGroups()
+}
+
+func (n *Node) start(ctx context.Context) error {
+	if err := n.boot(); err != nil {
 		return err
 	}
 	if err := n.StartAPI(ctx); err != nil {
 		return err
 	}
+	var err error
 	if n.HTTP, err = n.administrator(); err != nil {
 		return err
 	}
-	if err := n.serveNames(background); err != nil {
+	if err := n.serveNames(n.background); err != nil {
 		return err
 	}
 	for _, start := range []func(context.Context) error{n.startControllers, n.startRuntime, n.StartKubelet} {
@@ -141,11 +158,13 @@ func (n *Node) path(name string) string { return filepath.Join(n.conf.Dir, name)
 // Close ends everything and removes the control groups; the folder is the caller's.
 func (n *Node) Close() error {
 	n.stop()
-	if n.hold != nil {
-		n.hold.close()
+	var err error
+	for _, w := range n.workers {
+		err = errors.Join(err, w.PowerOff())
 	}
+	err = errors.Join(err, n.PowerOff())
 	n.done.Wait()
-	return n.removeGroups()
+	return err
 }
 
 // Log is the last part of what a daemon wrote.

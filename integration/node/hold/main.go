@@ -2,7 +2,7 @@
 // and ends programs as its parent says. It ends when the parent does, however that ends, since then its standard input does; and
 // with process 1 the kernel ends everything in the namespaces: daemons, containers, mounts and network.
 //
-//	hold DIR < requests > answers        (a line of JSON each; see package node)
+//	hold DIR ADDRESS < requests > answers        (a line of JSON each; see package node)
 package main
 
 import (
@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -33,13 +34,13 @@ func main() {
 }
 
 func run() error {
-	if os.Getpid() != 1 || len(os.Args) != 2 {
-		return errors.New("want to be process 1 of new namespaces, and the node's folder")
+	if os.Getpid() != 1 || len(os.Args) != 3 {
+		return errors.New("want to be process 1 of new namespaces, and the node's folder and address")
 	}
 	if err := mounts(os.Args[1]); err != nil {
 		return err
 	}
-	if err := network(); err != nil {
+	if err := network(os.Args[2]); err != nil {
 		return err
 	}
 	h := &holder{out: json.NewEncoder(os.Stdout), children: map[string]*exec.Cmd{}, pids: map[int]bool{}}
@@ -88,15 +89,25 @@ func mounts(dir string) error {
 }
 
 // network makes the bridge that pods are on, up from the start by a pair of interfaces of its own, and the addresses of the
-// services that are served without a kube-proxy: the API server's and the name server's.
-func network() error {
-	for _, args := range []string{
+// services that are served without a kube-proxy: the API server's and the name server's. Only the first node has those.
+func network(address string) error {
+	ip := net.ParseIP(address).To4()
+	if ip == nil {
+		return fmt.Errorf("%q is not an IPv4 address", address)
+	}
+	// A bridge without a fixed MAC address changes it as ports come and go, which leaves stale ARP entries on other nodes.
+	mac := append(net.HardwareAddr{2, 0}, ip...).String()
+	steps := []string{
 		"link set lo up",
-		"link add " + node.Bridge + " type bridge", "addr add " + node.Address + "/16 dev " + node.Bridge, "link set " + node.Bridge + " up",
+		"link add " + node.Bridge + " address " + mac + " type bridge",
+		"addr add " + address + "/16 dev " + node.Bridge, "link set " + node.Bridge + " up",
 		"link add up0 type veth peer name up1", "link set up1 master " + node.Bridge, "link set up0 up", "link set up1 up",
 		"route add default dev " + node.Bridge,
-		"addr add " + node.APIService + "/32 dev lo", "addr add " + node.DNSService + "/32 dev lo",
-	} {
+	}
+	if address == node.Address {
+		steps = append(steps, "addr add "+node.APIService+"/32 dev lo", "addr add "+node.DNSService+"/32 dev lo")
+	}
+	for _, args := range steps {
 		if out, err := exec.Command("ip", strings.Fields(args)...).CombinedOutput(); err != nil {
 			return fmt.Errorf("ip %s: %w: %s", args, err, out)
 		}
