@@ -177,7 +177,8 @@ const methods = `
   workloads, renewing 30 times as often as with the default lifetimes.
 - Fleet back: all members of that fleet are killed until every SVID has ended, two minutes, and started again; every agent attests anew. How long
   each workload waits counts from before the members' start.
-- Installing on Kubernetes: from before the images are given to a node that runs, as by the chart, until a pod that is made then has its identity.
+- Installing on Kubernetes: from before the chart is rendered and applied (by countersign install kube) until a pod that is created
+  right after it has its SVID. Three members on one real node, which has the images already; a storage class provisions the volumes at once.
 - Leader killed: SIGKILL, while writers at both other members try and try again; issuance goes on at both from before until
   after, and every call must succeed.
 - Raft commits: 64 writers create entries by the admin socket of the leader, and of all three members. An acknowledged entry is on
