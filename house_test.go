@@ -27,7 +27,8 @@ var house = map[string][]string{
 	"internal/certfile": {},
 	"internal/vault":    {"internal/certfile"},
 	"seal":              {"internal/durable", "internal/hsm", "internal/vault"},
-	"raft":              {"internal/durable"},
+	"raft":              {"raft/disk", "internal/durable"},
+	"raft/disk":         {"internal/durable"},
 	"config":            {"identity"},
 	"api":               {"identity"},
 	"store":             {"identity", "raft", "internal/durable"},
@@ -48,7 +49,7 @@ var house = map[string][]string{
 }
 
 // agentMustNotLink is what the node agent must never carry: what it does not link, it cannot do, and need not keep in memory.
-var agentMustNotLink = []string{"raft", "store", "ca", "seal", "server", "audit", "backup", "federation", "controller", "deploy", "internal/vault", "internal/hsm"}
+var agentMustNotLink = []string{"raft", "raft/disk", "store", "ca", "seal", "server", "audit", "backup", "federation", "controller", "deploy", "internal/vault", "internal/hsm"}
 
 type source struct {
 	path string // slash-separated, from the root

@@ -15,16 +15,18 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 	bolt "go.etcd.io/bbolt"
+
+	"countersign.io/countersign/raft/disk"
 )
 
 // onRecord is what the member's file says that it had applied.
-func (m *member) onRecord(t *testing.T) (reached, []byte) {
+func (m *member) onRecord(t *testing.T) (disk.Applied, []byte) {
 	t.Helper()
 	b, err := os.ReadFile(filepath.Join(m.dir, "applied"))
 	if errors.Is(err, os.ErrNotExist) {
-		return reached{}, nil
+		return disk.Applied{}, nil
 	}
-	r, parseErr := parseReached(b)
+	r, parseErr := disk.ParseApplied(b)
 	if err != nil || parseErr != nil {
 		t.Fatalf("%q: %v, %v", b, err, parseErr)
 	}
@@ -37,7 +39,7 @@ func (m *member) recorded(t *testing.T) (file []byte) {
 	eventually(t, "it is written down how far the state is", func() bool {
 		r, b := m.onRecord(t)
 		file = b
-		return r.index > 0 && r.index == m.fsm.appliedIndex()
+		return r.Index > 0 && r.Index == m.fsm.appliedIndex()
 	})
 	return file
 }
@@ -49,8 +51,8 @@ func (m *member) whole() error {
 	return m.Whole(ctx)
 }
 
-// TestStateComesBackAlone: after a power cut one member of three that comes back alone has again what was applied, with and without
-// a snapshot, though no leader says what is committed.
+// TestStateComesBackAlone: after a power cut one member of three that comes back alone has again what was applied, with
+// and without a snapshot, though no leader says what is committed.
 func TestStateComesBackAlone(t *testing.T) {
 	t.Parallel()
 	for _, snap := range []int{0, 100, 200} { // so many commands are in the snapshot
@@ -93,8 +95,8 @@ func TestStateComesBackAlone(t *testing.T) {
 	}
 }
 
-// TestCrashAroundTheRecord: whatever a crash, an older release or a bad disk leaves of the record, the member starts, applies nothing
-// that was not committed, knows whether it is whole, and is so once there is a leader.
+// TestCrashAroundTheRecord: whatever a crash, an older release or a bad disk leaves of the record, the member starts,
+// applies nothing that was not committed, knows whether it is whole, and is so once there is a leader.
 func TestCrashAroundTheRecord(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
@@ -107,7 +109,7 @@ func TestCrashAroundTheRecord(t *testing.T) {
 	for _, m := range c.members {
 		m.crash()
 	}
-	r, err := parseReached(last)
+	r, err := disk.ParseApplied(last)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -122,7 +124,7 @@ func TestCrashAroundTheRecord(t *testing.T) {
 		log  string
 	}{
 		"written":                      {file: last, has: abc},
-		"before the last write":        {file: first, has: abc[:1], says: fmt.Sprintf("may have had up to entry %d", r.index)},
+		"before the last write":        {file: first, has: abc[:1], says: fmt.Sprintf("may have had up to entry %d", r.Index)},
 		"before the first write":       {has: nil, says: "may have had up to"},
 		"a clean end":                  {file: last, kept: 3, has: abc},
 		"a clean end of an older one":  {kept: 3, has: abc},
@@ -132,8 +134,8 @@ func TestCrashAroundTheRecord(t *testing.T) {
 		"empty":                        {file: []byte{}, says: "may have had up to", log: "without knowing how far"},
 		"a flipped bit":                {file: flipped, says: "may have had up to", log: "without knowing how far"},
 		"of a newer release":           {file: bytes.Replace(last, []byte("version 1"), []byte("version 2"), 1), says: "may have had up to", log: "without knowing how far"},
-		"of another log":               {file: reached{r.index, r.sum + 1}.marshal(), says: "may have had up to", log: "the log lacks an entry"},
-		"of a log that went on longer": {file: reached{r.index + 7, r.sum}.marshal(), says: fmt.Sprintf("may have had up to entry %d", r.index+7), log: "the log lacks an entry"},
+		"of another log":               {file: disk.Applied{Index: r.Index, Sum: r.Sum + 1}.Marshal(), says: "may have had up to", log: "the log lacks an entry"},
+		"of a log that went on longer": {file: disk.Applied{Index: r.Index + 7, Sum: r.Sum}.Marshal(), says: fmt.Sprintf("may have had up to entry %d", r.Index+7), log: "the log lacks an entry"},
 	} {
 		t.Run(name, func(t *testing.T) { // one after the other: at the addresses of old
 			logged := &syncBuffer{}
@@ -190,7 +192,8 @@ func TestCrashAroundTheRecord(t *testing.T) {
 	}
 }
 
-// TestLongReplayKeepsNobodyWaiting: a member that has much to apply again is open meanwhile, closes, and keeps what is on record.
+// TestLongReplayKeepsNobodyWaiting: a member that has much to apply again is open meanwhile, closes, and keeps what is
+// on record.
 func TestLongReplayKeepsNobodyWaiting(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1, nil)
@@ -222,8 +225,8 @@ func TestLongReplayKeepsNobodyWaiting(t *testing.T) {
 	c.same("a", "b", "c")
 }
 
-// TestUncommittedIsNotApplied: what a leader wrote into its log without a quorum is not in its state after a restart, and it says that
-// it cannot know. Recover decides it.
+// TestUncommittedIsNotApplied: what a leader wrote into its log without a quorum is not in its state after a restart,
+// and it says that it cannot know. Recover decides it.
 func TestUncommittedIsNotApplied(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
@@ -265,8 +268,8 @@ func TestUncommittedIsNotApplied(t *testing.T) {
 	}
 }
 
-// TestOlderReleaseOpensTheFolder holds what this release writes against what the one before accepts: it refuses a log with another
-// bucket, or with a key in "meta" that it does not know, and cares for no other file.
+// TestOlderReleaseOpensTheFolder holds what this release writes against what the one before accepts: it refuses a log
+// with another bucket, or with a key in "meta" that it does not know, and cares for no other file.
 func TestOlderReleaseOpensTheFolder(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1, nil)
@@ -287,7 +290,7 @@ func TestOlderReleaseOpensTheFolder(t *testing.T) {
 				t.Errorf("bucket %q", name)
 			}
 			return b.ForEach(func(k, v []byte) error {
-				if known != nil && !slices.Contains(known, string(k)) || v[0] != recordVersion && string(name) != "meta" {
+				if known != nil && !slices.Contains(known, string(k)) || v[0] != 1 && string(name) != "meta" {
 					t.Errorf("%s has %q", name, k)
 				}
 				return nil
@@ -313,17 +316,7 @@ func TestRecordIsSeldomWritten(t *testing.T) {
 			writes++
 		}
 	}
-	if most := int(time.Since(begun)/reachedEvery) + 2; writes > most {
+	if most := int(time.Since(begun)/appliedSaveInterval) + 2; writes > most {
 		t.Errorf("%d writes in %v, want %d at the most", writes, time.Since(begun), most)
 	}
-}
-
-// FuzzReached: what parses is what would be written.
-func FuzzReached(f *testing.F) {
-	seeds(f)
-	f.Fuzz(func(t *testing.T, b []byte) {
-		if r, err := parseReached(b); err == nil && !bytes.Equal(r.marshal(), b) {
-			t.Fatalf("read %q, would write %q", b, r.marshal())
-		}
-	})
 }

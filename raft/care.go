@@ -22,7 +22,7 @@ const (
 )
 
 // care looks after the membership while this member leads, with raft-autopilot: it gives a member that has been
-// in touch and caught up for StableFor its vote, and removes one that was out of reach for RemoveDeadAfter.
+// reachable and caught up for StableFor its vote, and removes one that was out of reach for RemoveDeadAfter.
 // Autopilot decides; what it decides on, and each change it makes, goes through here.
 type care struct {
 	n     *Node
@@ -45,12 +45,16 @@ type contact struct {
 	down    bool      // as logged
 }
 
-// watchOver runs autopilot until the reign ends.
-func (n *Node) watchOver(reign context.Context) {
-	c := &care{n: n, every: max(10*time.Millisecond, min(n.cfg.StableFor/4, time.Second/2)), seen: map[hraft.ServerID]*contact{}, unmoved: map[hraft.ServerID]string{}}
+// runAutopilot runs autopilot until the reign ends.
+func (n *Node) runAutopilot(reign context.Context) {
+	c := &care{
+		n: n, every: max(10*time.Millisecond, min(n.cfg.StableFor/4, time.Second/2)),
+		seen: map[hraft.ServerID]*contact{}, unmoved: map[hraft.ServerID]string{},
+	}
 	pilot := autopilot.New(careRaft{c}, c,
 		autopilot.WithUpdateInterval(c.every), autopilot.WithReconcileInterval(c.every),
-		autopilot.WithPromoter(&promoter{}), autopilot.WithLogger(newHCLog(n.log, slog.LevelWarn, func() bool { return reign.Err() != nil })))
+		autopilot.WithPromoter(&promoter{}), autopilot.WithLogger(newHCLog(n.log, slog.LevelWarn,
+			func() bool { return reign.Err() != nil })))
 	pilot.Start(reign)
 	<-reign.Done()
 	<-pilot.Stop()
@@ -73,7 +77,9 @@ func (c *care) NotifyState(*autopilot.State) {}
 
 // FetchServerStats implements autopilot.ApplicationIntegration: it asks all at once. It takes more time than
 // autopilot gives it (half a round): one hung member must not make the others look bad.
-func (c *care) FetchServerStats(ctx context.Context, servers map[hraft.ServerID]*autopilot.Server) map[hraft.ServerID]*autopilot.ServerStats {
+func (c *care) FetchServerStats(
+	ctx context.Context, servers map[hraft.ServerID]*autopilot.Server,
+) map[hraft.ServerID]*autopilot.ServerStats {
 	if !c.started.Swap(true) {
 		// Autopilot's start waits for this, a second at the most, and complains: so the first round asks nobody.
 		out := map[hraft.ServerID]*autopilot.ServerStats{}
@@ -85,7 +91,7 @@ func (c *care) FetchServerStats(ctx context.Context, servers map[hraft.ServerID]
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), healthWait)
 	defer cancel()
 	defer context.AfterFunc(c.n.ctx, cancel)()
-	term := c.n.logs.lastTerm(c.n.raft.CurrentTerm())
+	term := c.n.logs.LastTerm(c.n.raft.CurrentTerm())
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	out := map[hraft.ServerID]*autopilot.ServerStats{}
@@ -96,7 +102,7 @@ func (c *care) FetchServerStats(ctx context.Context, servers map[hraft.ServerID]
 			stats := &autopilot.ServerStats{LastContact: math.MaxInt64} // else autopilot goes on with the last it had
 			if id == c.n.self {
 				stats = &autopilot.ServerStats{LastTerm: term, LastIndex: c.n.fsm.appliedIndex()}
-			} else if w, err := c.n.askWord(ctx, Member{ID: string(id), Address: string(s.Address)}); err != nil {
+			} else if w, err := c.n.askStatus(ctx, Member{ID: string(id), Address: string(s.Address)}); err != nil {
 				at = ""
 			} else {
 				at = w.Address
@@ -123,7 +129,7 @@ func (c *care) FetchServerStats(ctx context.Context, servers map[hraft.ServerID]
 
 // readdress puts the address that a member says it has, over a connection that is the member's for sure, into the
 // configuration. Two members that have swapped their addresses cannot get there one by one: raft takes no
-// address twice. They are in touch all the same, by the book; it is only said once.
+// address twice. They are reachable all the same, by the book; it is only said once.
 func (c *care) readdress(id hraft.ServerID, address string) {
 	n := c.n
 	n.changing.Lock()
@@ -140,14 +146,17 @@ func (c *care) readdress(id hraft.ServerID, address string) {
 		n.log.Info("member has a new address", "member", id, "address", address)
 		delete(c.unmoved, id)
 	case c.unmoved[id] != address:
-		n.log.Warn("taking over a member's new address failed; it is tried again", "member", id, "address", address, "error", err)
+		n.log.Warn("taking over a member's new address failed; it is tried again",
+			"member", id, "address", address, "error", err)
 		c.unmoved[id] = address
 	}
 }
 
 // note keeps since when a member has not answered. Time in which nobody was asked does not count: a leader that
 // was suspended for an hour knows nothing about that hour.
-func (c *care) note(now time.Time, servers map[hraft.ServerID]*autopilot.Server, stats map[hraft.ServerID]*autopilot.ServerStats) {
+func (c *care) note(
+	now time.Time, servers map[hraft.ServerID]*autopilot.Server, stats map[hraft.ServerID]*autopilot.ServerStats,
+) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	gap := !c.asked.IsZero() && since(c.asked, now) > 2*(healthWait+c.every)+time.Second
@@ -186,7 +195,8 @@ func (c *care) dead(id hraft.ServerID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	k := c.seen[id]
-	return k != nil && c.n.cfg.RemoveDeadAfter > 0 && !k.failing.IsZero() && k.failed.Sub(k.failing) >= c.n.cfg.RemoveDeadAfter
+	return k != nil && c.n.cfg.RemoveDeadAfter > 0 && !k.failing.IsZero() &&
+		k.failed.Sub(k.failing) >= c.n.cfg.RemoveDeadAfter
 }
 
 // answers tells whether a member answered in the last round.
@@ -269,7 +279,9 @@ func (promoter) CalculatePromotionsAndDemotions(c *autopilot.Config, s *autopilo
 }
 
 // FilterFailedServerRemovals implements autopilot.Promoter.
-func (promoter) FilterFailedServerRemovals(_ *autopilot.Config, _ *autopilot.State, failed *autopilot.FailedServers) *autopilot.FailedServers {
+func (promoter) FilterFailedServerRemovals(
+	_ *autopilot.Config, _ *autopilot.State, failed *autopilot.FailedServers,
+) *autopilot.FailedServers {
 	failed.StaleVoters, failed.StaleNonVoters = nil, nil
 	return failed
 }
@@ -278,7 +290,9 @@ func (promoter) FilterFailedServerRemovals(_ *autopilot.Config, _ *autopilot.Sta
 type careRaft struct{ c *care }
 
 // AddVoter implements autopilot.Raft.
-func (r careRaft) AddVoter(id hraft.ServerID, address hraft.ServerAddress, _ uint64, _ time.Duration) hraft.IndexFuture {
+func (r careRaft) AddVoter(
+	id hraft.ServerID, address hraft.ServerAddress, _ uint64, _ time.Duration,
+) hraft.IndexFuture {
 	return decided{err: r.c.n.giveVote(Member{ID: string(id), Address: string(address)})}
 }
 
@@ -317,7 +331,7 @@ func (r careRaft) GetConfiguration() hraft.ConfigurationFuture { return r.c.n.ra
 
 // Stats implements autopilot.Raft, which reads one of them.
 func (r careRaft) Stats() map[string]string {
-	return map[string]string{"last_log_term": strconv.FormatUint(r.c.n.logs.lastTerm(r.c.n.raft.CurrentTerm()), 10)}
+	return map[string]string{"last_log_term": strconv.FormatUint(r.c.n.logs.LastTerm(r.c.n.raft.CurrentTerm()), 10)}
 }
 
 // State implements autopilot.Raft.

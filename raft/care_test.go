@@ -14,7 +14,7 @@ import (
 	autopilot "github.com/hashicorp/raft-autopilot"
 )
 
-// TestVoteNeedsStability: a new member gets its vote only after it was in touch and caught up for StableFor, also
+// TestVoteNeedsStability: a new member gets its vote only after it was reachable and caught up for StableFor, also
 // from a leader that has just come to lead.
 func TestVoteNeedsStability(t *testing.T) {
 	t.Parallel()

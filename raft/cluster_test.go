@@ -32,9 +32,9 @@ func eventually(t testing.TB, what string, ok func() bool) {
 	t.Fatalf("did not happen within %v: %s", patience, what)
 }
 
-// changesAddress is called by tests in which a leader takes over a new address. Hraft 1.8 writes followerReplication.peer
-// then, and reads the id out of it without a lock: what it reads is the same id before and after, but the race
-// detector rightly complains.
+// changesAddress is called by tests in which a leader takes over a new address. Hraft 1.8 writes
+// followerReplication.peer then, and reads the id out of it without a lock: what it reads is the same id before and
+// after, but the race detector rightly complains.
 func changesAddress(t testing.TB) {
 	if raceDetector {
 		t.Skip("hraft races with itself when an address changes")

@@ -25,7 +25,7 @@ type Config struct {
 	// another answers there; an empty id takes whichever member answers.
 	Dial func(ctx context.Context, id, address string) (net.Conn, error)
 	// Peer names the authenticated member at the other end of a connection from Listener or Dial; "" if it
-	// is not known. Nil knows nobody: then no member's word on its own address is taken.
+	// is not known. Nil knows nobody: then no member's report on its own address is taken.
 	Peer func(net.Conn) string
 	// Info is what this member tells the others of itself, at most MaxInfo bytes; Health shows it. It is
 	// called often and MUST NOT wait. Nil tells nothing.
@@ -51,11 +51,11 @@ type Config struct {
 	// RPCTimeout bounds one exchange with another member, and connecting; default 5 s.
 	RPCTimeout time.Duration
 
-	// StableFor is how long a new member must have been in touch and caught up before it gets its vote;
+	// StableFor is how long a new member must have been reachable and caught up before it gets its vote;
 	// default 2 s.
 	StableFor time.Duration
-	// RemoveDeadAfter is how long a member must have been out of the leader's reach to be removed, so long as
-	// a majority and three voters stay; a new leader counts anew. 0 removes nobody; else at least ten HeartbeatTimeouts.
+	// RemoveDeadAfter is how long a member must have been out of the leader's reach to be removed, so long as a
+	// majority and three voters stay; a new leader counts anew. 0 removes nobody; else at least ten HeartbeatTimeouts.
 	RemoveDeadAfter time.Duration
 
 	// SnapshotThreshold is how many log entries make a snapshot worth taking; default 8192.
@@ -108,9 +108,11 @@ func (c Config) withDefaults() (Config, error) {
 		c.TrailingLogs = 10240
 	}
 	need(c.HeartbeatTimeout >= 20*time.Millisecond, "HeartbeatTimeout is below 20ms")
-	need(c.LeaseTimeout >= 5*time.Millisecond && c.LeaseTimeout <= c.HeartbeatTimeout, "LeaseTimeout is not between 5ms and HeartbeatTimeout")
+	need(c.LeaseTimeout >= 5*time.Millisecond && c.LeaseTimeout <= c.HeartbeatTimeout,
+		"LeaseTimeout is not between 5ms and HeartbeatTimeout")
 	need(c.StableFor > 0, "StableFor is negative")
-	need(c.RemoveDeadAfter == 0 || c.RemoveDeadAfter >= 10*c.HeartbeatTimeout, "RemoveDeadAfter is below ten times HeartbeatTimeout")
+	need(c.RemoveDeadAfter == 0 || c.RemoveDeadAfter >= 10*c.HeartbeatTimeout,
+		"RemoveDeadAfter is below ten times HeartbeatTimeout")
 	need(c.LeaderWait > 0 && c.RPCTimeout > 0, "LeaderWait or RPCTimeout is negative")
 	if err := errors.Join(errs...); err != nil {
 		return c, fmt.Errorf("checking raft configuration: %w", err)

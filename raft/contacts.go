@@ -41,12 +41,12 @@ func (c *contacts) to(ctx context.Context, id, configured string) (*link, error)
 	if l != nil && !l.dead() {
 		return l, nil
 	}
-	to := peerAddress{id, c.n.book.where(id, configured)}
+	to := peerAddress{id, c.n.addresses.lookup(id, configured)}
 	l, err := c.n.connect(ctx, to)
 	if err != nil {
 		return nil, err
 	}
-	c.n.book.found(id, to.Address)
+	c.n.addresses.found(id, to.Address)
 	return l, c.keep(id, l)
 }
 
@@ -117,7 +117,8 @@ func (n *Node) askMember(ctx context.Context, m Member, req request) (answer, er
 		}
 		n.peers.drop(m.ID, l)
 		if again || ctx.Err() != nil {
-			// The member was there, or it would not have been connected to: a question that came to nothing says nothing of where it is.
+			// The member was there, or it would not have been connected to: a question that came to nothing says
+			// nothing of where it is.
 			return answer{}, fmt.Errorf("asking member %s at %s: %w", m.ID, l.to.Address, err)
 		}
 	}

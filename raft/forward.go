@@ -215,7 +215,8 @@ func (l *link) ask(ctx context.Context, req request) (answer, error) {
 	case f := <-reply:
 		return l.outcome(f)
 	default:
-		return answer{}, fmt.Errorf("%w: the connection to the leader at %s ended before its answer: %w", ErrUnknownOutcome, l.to.Address, l.err)
+		return answer{}, fmt.Errorf("%w: the connection to the leader at %s ended before its answer: %w",
+			ErrUnknownOutcome, l.to.Address, l.err)
 	}
 }
 
@@ -285,7 +286,8 @@ func (l *link) read() {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) {
-				l.n.log.Warn("closing the connection to the leader: its answer makes no sense", "address", l.to.Address, "error", err)
+				l.n.log.Warn("closing the connection to the leader: its answer makes no sense",
+					"address", l.to.Address, "error", err)
 			}
 			l.fail(err)
 			return

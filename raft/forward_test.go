@@ -290,8 +290,8 @@ func TestManyOnOneLink(t *testing.T) {
 	wg.Wait()
 }
 
-// TestFollowerLearnsAtOnce: with raft's own word on commits a minute away, the others still apply a lone
-// write. A connection that breaks just then falls back to raft's word, so one write in some must show it.
+// TestFollowerLearnsAtOnce: with raft's own report on commits a minute away, the others still apply a lone
+// write. A connection that breaks just then falls back to raft's report, so one write in some must show it.
 func TestFollowerLearnsAtOnce(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, func(c *Config) { c.commitTimeout = time.Minute })

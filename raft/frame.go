@@ -33,7 +33,7 @@ const (
 	kindRemove  frameKind = 3 // payload: id
 	kindBarrier frameKind = 4 // no payload
 	// kindStatus is answered by any member: its applied index. Since protocol 2 it has a payload, the asker's
-	// word; then the answerer's is the result. An older member ignores the one and sends none.
+	// status; then the answerer's is the result. An older member ignores the one and sends none.
 	kindStatus frameKind = 5
 	kindPing   frameKind = 6 // no payload; answered at once
 

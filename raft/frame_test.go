@@ -9,9 +9,6 @@ import (
 	"path/filepath"
 	"testing"
 	"testing/iotest"
-	"time"
-
-	hraft "github.com/hashicorp/raft"
 )
 
 func header(version, kind byte, id uint64, size uint32) []byte {
@@ -106,71 +103,10 @@ func FuzzFrame(f *testing.F) {
 	})
 }
 
-// FuzzRecord: what parses is what would be written. The sum is fitted, so that the fuzzer gets past it.
-func FuzzRecord(f *testing.F) {
-	seeds(f)
-	f.Fuzz(func(t *testing.T, index uint64, b []byte) {
-		var l hraft.Log
-		if parseRecord(index, b, &l) == nil && len(b) > 0 && b[0] != recordVersion {
-			t.Fatal("parsed another version")
-		}
-		if len(b) < recordSum {
-			return
-		}
-		b = resum(indexKey(index), b)
-		if parseRecord(index, b, &l) != nil {
-			return
-		}
-		again, err := marshalRecord(&l)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if !bytes.Equal(again, b) {
-			t.Fatalf("read %x, would write %x", b, again)
-		}
-		if parseRecord(index+1, b, &l) == nil {
-			t.Fatal("accepted at another index")
-		}
-		b[len(b)/2] ^= 1
-		if parseRecord(index, b, &l) == nil {
-			t.Fatal("accepted with a flipped bit")
-		}
-	})
-}
-
-func TestRecordRoundTrip(t *testing.T) {
-	at := time.Date(2026, 11, 23, 1, 2, 3, 456, time.UTC)
-	for _, want := range []hraft.Log{
-		{Index: 1, Term: 1, Type: hraft.LogConfiguration, Data: []byte("x")},
-		{Index: 1 << 60, Term: 1 << 50, Type: hraft.LogCommand, Data: bytes.Repeat([]byte{1}, 1<<16), Extensions: []byte("ext"), AppendedAt: at},
-		{Index: 3, Term: 2, Type: hraft.LogNoop},
-	} {
-		b, err := marshalRecord(&want)
-		if err != nil {
-			t.Fatal(err)
-		}
-		var got hraft.Log
-		if err := parseRecord(want.Index, b, &got); err != nil {
-			t.Fatal(err)
-		}
-		if got.Index != want.Index || got.Term != want.Term || got.Type != want.Type || !bytes.Equal(got.Data, want.Data) ||
-			!bytes.Equal(got.Extensions, want.Extensions) || !got.AppendedAt.Equal(want.AppendedAt) {
-			t.Errorf("got %+v, want %+v", got, want)
-		}
-		for i := range b { // every single bit counts
-			b[i] ^= 0x40
-			if len(b) < 200 && parseRecord(want.Index, b, &got) == nil {
-				t.Fatalf("accepted with byte %d changed", i)
-			}
-			b[i] ^= 0x40
-		}
-	}
-}
-
 // TestSeedsRead keeps the folder of seeds from being left out of a checkout unnoticed.
 func TestSeedsRead(t *testing.T) {
-	for _, name := range []string{"FuzzFrame", "FuzzRecord"} {
-		if entries, err := os.ReadDir(filepath.Join("testdata", "fuzz", name)); err != nil || len(entries) < 3 {
+	for _, name := range []string{"testdata/fuzz/FuzzFrame", "disk/testdata/fuzz/FuzzRecord"} {
+		if entries, err := os.ReadDir(name); err != nil || len(entries) < 3 {
 			t.Errorf("%s: %d seeds, %v", name, len(entries), err)
 		}
 	}

@@ -6,30 +6,33 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/raft/disk"
 )
 
 // Never is the staleness of a member that has not caught up with any leader since it started.
 const Never = time.Duration(math.MaxInt64)
 
 // freshness knows when this member last had all that a leader had committed. A heartbeat says nothing of
-// that: a member whose disk hangs, or that replays an hour of log, is in touch and an hour behind; a ban in
+// that: a member whose disk hangs, or that replays an hour of log, is reachable and an hour behind; a ban in
 // that hour is one it does not know. So what counts is the time at which a leader named its commit index,
 // once the state machine has got there.
 type freshness struct {
 	raft *hraft.Raft
 	fsm  *fsm
-	logs *logStore
-	// lease is how long before its end a leadership was certain: the last moment of a quorum is a lease before the one it was missed at.
+	logs *disk.Log
+	// lease is how long before its end a leadership was certain: the last moment of a quorum is a lease before the one
+	// it was missed at.
 	lease time.Duration
 
 	mu       sync.Mutex
 	fresh    time.Time // zero: never
-	heardAt  time.Time // the leader's word that is not yet reached; zero: none
+	heardAt  time.Time // the leader's commit index that is not yet reached; zero: none
 	commit   uint64    // what it said
 	leadTerm uint64    // the term in which this member leads and has applied all of its log; 0: none
 }
 
-func newFreshness(r *hraft.Raft, f *fsm, l *logStore, lease time.Duration) *freshness {
+func newFreshness(r *hraft.Raft, f *fsm, l *disk.Log, lease time.Duration) *freshness {
 	return &freshness{raft: r, fsm: f, logs: l, lease: lease}
 }
 
@@ -40,20 +43,20 @@ func (f *freshness) heard(term, commit uint64) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	// While an older word is not reached, it stays: under steady writes the newest never is at once.
+	// While an older commit index is not reached, it stays: under steady writes the newest never is at once.
 	if f.settleLocked() || f.heardAt.IsZero() {
 		f.heardAt, f.commit = time.Now(), commit
 	}
 }
 
-// settleLocked moves fresh forward if the leader's last word is reached, and says whether it did.
+// settleLocked moves fresh forward if the leader's last commit index is reached, and says whether it did.
 func (f *freshness) settleLocked() bool {
 	if f.heardAt.IsZero() {
 		return false
 	}
 	// Our own commit index reaches the leader's only when our log matches the leader's up to there. Of that
 	// stretch, the last command must be applied; raft's own entries never come to the state machine.
-	if f.raft.CommitIndex() < f.commit || f.fsm.appliedIndex() < min(f.commit, f.logs.lastCommand()) {
+	if f.raft.CommitIndex() < f.commit || f.fsm.appliedIndex() < min(f.commit, f.logs.LastCommand()) {
 		return false
 	}
 	if f.heardAt.After(f.fresh) {
@@ -98,8 +101,8 @@ func (f *freshness) staleness() time.Duration {
 	return since(f.fresh, time.Now())
 }
 
-// since is the longer of what the monotonic clock and the wall clock say: the first stands still while a machine is suspended,
-// and a member that slept through a ban must not think itself fresh.
+// since is the longer of what the monotonic clock and the wall clock say: the first stands still while a machine is
+// suspended, and a member that slept through a ban must not think itself fresh.
 func since(t, now time.Time) time.Duration {
 	return max(now.Sub(t), now.Round(0).Sub(t.Round(0)), 0)
 }

@@ -51,26 +51,26 @@ func (n *Node) Health(ctx context.Context) ([]MemberHealth, error) {
 
 func (n *Node) healthOf(ctx context.Context, m Member) MemberHealth {
 	h := MemberHealth{Member: m, LastContact: Never}
-	w := word{}
+	st := status{}
 	if m.ID == n.cfg.ID {
-		w = n.word()
+		st = n.status()
 	} else {
 		ctx, cancel := context.WithTimeout(ctx, healthWait)
 		defer cancel()
 		var err error
-		if w, err = n.askWord(ctx, m); err != nil {
+		if st, err = n.askStatus(ctx, m); err != nil {
 			h.Problem = err.Error()
 			if errors.Is(err, context.DeadlineExceeded) {
 				h.Problem = fmt.Sprintf("no answer within %v: %v", healthWait, err)
 			}
 			return h
 		}
-		if at := n.book.where(m.ID, m.Address); at != m.Address {
+		if at := n.addresses.lookup(m.ID, m.Address); at != m.Address {
 			h.Address = at
 		}
 	}
-	h.Reachable, h.LastContact, h.Info = true, w.Contact, w.Info
-	h.Applied, h.Last, h.Commit = w.Applied, w.Last, w.Commit
+	h.Reachable, h.LastContact, h.Info = true, st.Contact, st.Info
+	h.Applied, h.Last, h.Commit = st.Applied, st.Last, st.Commit
 	return h
 }
 
@@ -131,7 +131,7 @@ func (n *Node) readIndex() (answer, error) {
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, hraft.ErrNotLeader)
 	}
 	// Only commands come to the state machine, so that is what a member can wait for.
-	index, err := n.logs.commandUpTo(commit)
+	index, err := n.logs.CommandUpTo(commit)
 	if err != nil {
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, err)
 	}

@@ -89,9 +89,9 @@ func (t *transport) serve(conn *trackedConn) {
 	}
 }
 
-// passed answers a leader that sends a snapshot of what this member has applied already: raft would go back to the list of members that it
-// holds, and keep that, since it passes over log entries that it has. A leader does so once when a member was removed and joined again
-// under its name: what it had begun for the former one, it still ends.
+// passed answers a leader that sends a snapshot of what this member has applied already: raft would go back to the list
+// of members that it holds, and keep that, since it passes over log entries that it has. A leader does so once when a
+// member was removed and joined again under its name: what it had begun for the former one, it still ends.
 func (t *transport) passed(rpc hraft.RPC) bool {
 	s, ok := rpc.Command.(*hraft.InstallSnapshotRequest)
 	if !ok || s.Term != t.n.raft.CurrentTerm() || s.LastLogIndex > t.n.raft.AppliedIndex() {
@@ -112,8 +112,9 @@ func (t *transport) admit(conn *trackedConn, rpc hraft.RPC) bool {
 	if err == nil {
 		return true
 	}
-	if !conn.ended() && t.n.mux.warns(conn.peer) {
-		t.n.log.Warn("ending the raft connection of a member", "member", conn.peer, "remote", conn.RemoteAddr(), "error", err)
+	if !conn.ended() && t.n.mux.shouldWarn(conn.peer) {
+		t.n.log.Warn("ending the raft connection of a member",
+			"member", conn.peer, "remote", conn.RemoteAddr(), "error", err)
 	}
 	conn.Close()
 	rpc.Respond(nil, err) // whoever waits for it finds the connection closed
@@ -145,7 +146,8 @@ func (t *transport) check(conn *trackedConn, rpc hraft.RPC) error {
 		return nil
 	}
 	if own := t.n.raft.CurrentTerm(); eraOf(term) < eraOf(own) {
-		return fmt.Errorf("its term %d is of the cluster from before a recovery or restore, and this one is at term %d; end that member, and join it again with an empty data folder", term, own)
+		return fmt.Errorf("its term %d is of the cluster from before a recovery or restore, and this one is at term %d; end that member, and join it again with an empty data folder",
+			term, own)
 	}
 	return nil
 }

@@ -58,7 +58,7 @@ func (l *leadership) whenSeen() <-chan struct{} {
 	return l.seen
 }
 
-// watchLeadership follows raft's word on whether this member leads.
+// watchLeadership follows raft's report on whether this member leads.
 func (n *Node) watchLeadership(notify <-chan bool) {
 	defer n.lead.clear()
 	for {
@@ -67,7 +67,7 @@ func (n *Node) watchLeadership(notify <-chan bool) {
 			return
 		case leads := <-notify:
 			if leads {
-				n.ascend()
+				n.becomeLeader()
 				continue
 			}
 			n.lead.clear()
@@ -76,9 +76,9 @@ func (n *Node) watchLeadership(notify <-chan bool) {
 	}
 }
 
-// ascend waits until a new leader has applied its whole log, and announces it. Elected is not yet up to date:
+// becomeLeader waits until a new leader has applied its whole log, and announces it. Elected is not yet up to date:
 // a member that was restarted and elected first replays.
-func (n *Node) ascend() {
+func (n *Node) becomeLeader() {
 	term := n.raft.CurrentTerm()
 	if err := n.await(n.raft.Barrier(0)); err != nil {
 		return // leadership is lost again; raft says so on the channel
@@ -89,7 +89,7 @@ func (n *Node) ascend() {
 	reign, end := context.WithCancel(n.ctx)
 	n.fresh.leads(term)
 	n.lead.set(reign, end)
-	n.spawn(func() { n.watchOver(reign) })
+	n.spawn(func() { n.runAutopilot(reign) })
 }
 
 // watchLeader wakes those who wait for a leader.

@@ -87,11 +87,11 @@ func (m *mux) dispatch(conn *trackedConn) {
 		return
 	}
 	conn.SetReadDeadline(time.Time{})
-	m.sort(conn, first[0])
+	m.setKind(conn, first[0])
 	switch first[0] {
 	case connRaft:
-		if m.n.outcast(conn.peer) {
-			if m.warns(conn.peer) {
+		if m.n.refusesPeer(conn.peer) {
+			if m.shouldWarn(conn.peer) {
 				m.n.log.Warn("refusing the raft connection of a member that this cluster does not have; end that member",
 					"member", conn.peer, "remote", conn.RemoteAddr())
 			}
@@ -113,7 +113,7 @@ func (m *mux) dial(ctx context.Context, id, address string, kind byte) (*tracked
 	conn, err := m.dialOnce(ctx, id, address, kind)
 	switch {
 	case err != nil && id != "":
-		m.n.book.failed(id, address)
+		m.n.addresses.failed(id, address)
 		return nil, fmt.Errorf("dialing member %s at %s: %w", id, address, err)
 	case err != nil:
 		return nil, fmt.Errorf("dialing a member at %s: %w", address, err)
@@ -218,21 +218,21 @@ func (m *mux) track(t *trackedConn) (*trackedConn, error) {
 	}
 	m.conns[t] = struct{}{}
 	m.mu.Unlock()
-	m.crowd(t)
+	m.limitConns(t)
 	return t, nil
 }
 
-// sort notes what an accepted connection is for.
-func (m *mux) sort(t *trackedConn, kind byte) {
+// setKind notes what an accepted connection is for.
+func (m *mux) setKind(t *trackedConn, kind byte) {
 	m.mu.Lock()
 	t.kind, t.since = kind, time.Now()
 	m.mu.Unlock()
-	m.crowd(t)
+	m.limitConns(t)
 }
 
-// crowd ends the oldest connection of a member that has made too many of the kind of this one: a member that was
+// limitConns ends the oldest connection of a member that has made too many of the kind of this one: a member that was
 // restarted leaves some that nothing ends soon, and one that makes more and more has only itself to harm.
-func (m *mux) crowd(t *trackedConn) {
+func (m *mux) limitConns(t *trackedConn) {
 	if !t.accepted || t.peer == "" {
 		return
 	}
@@ -253,15 +253,16 @@ func (m *mux) crowd(t *trackedConn) {
 	if count <= maxPeerConns {
 		return
 	}
-	if m.warns(t.peer) {
-		m.n.log.Warn("a member has too many connections to this one; ending the oldest", "member", t.peer, "limit", maxPeerConns)
+	if m.shouldWarn(t.peer) {
+		m.n.log.Warn("a member has too many connections to this one; ending the oldest",
+			"member", t.peer, "limit", maxPeerConns)
 	}
 	oldest.Close()
 }
 
-// warns tells whether the log is to have a word on a member's connections: every few seconds at most, or the member
-// could fill the disk with it.
-func (m *mux) warns(peer string) bool {
+// shouldWarn tells whether the log is to have a warning on a member's connections: every few seconds at most, or the
+// member could fill the disk with it.
+func (m *mux) shouldWarn(peer string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := time.Now()

@@ -8,6 +8,8 @@ import (
 	"sync"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/raft/disk"
 )
 
 // Entry is one committed command.
@@ -131,14 +133,15 @@ func (f *fsm) applyLocked(logs []*hraft.Log) []any {
 		f.mu.Lock()
 		f.stopped = true
 		f.mu.Unlock()
-		f.fail(fmt.Errorf("applying entry %d: %w; update this member or see the state machine's own error", entries[done].Index, errStopped))
+		f.fail(fmt.Errorf("applying entry %d: %w; update this member or see the state machine's own error",
+			entries[done].Index, errStopped))
 	}
 	return answers
 }
 
-// replay applies at most replayBatch entries of the log behind an index that the machine has, up to a committed one, while raft may
-// give it the same: whoever comes second finds them applied. It returns how far the machine is then.
-func (f *fsm) replay(logs *logStore, at, to uint64) (uint64, error) {
+// replay applies at most replayBatch entries of the log behind an index that the machine has, up to a committed one,
+// while raft may give it the same: whoever comes second finds them applied. It returns how far the machine is then.
+func (f *fsm) replay(logs *disk.Log, at, to uint64) (uint64, error) {
 	f.driving.Lock()
 	defer f.driving.Unlock()
 	at = max(at, f.appliedIndex())
@@ -215,7 +218,8 @@ func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) {
 		return nil, fmt.Errorf("reading the state machine's index: %w", err)
 	}
 	if has < applied {
-		return nil, fmt.Errorf("the state machine is at entry %d but has answered entry %d; keeping the log", has, applied)
+		return nil, fmt.Errorf("the state machine is at entry %d but has answered entry %d; keeping the log",
+			has, applied)
 	}
 	s, err := f.machine.Snapshot()
 	if err != nil {

@@ -41,7 +41,8 @@ func (n *Node) Members() []Member {
 // costs the cluster nothing. It can be called on any member; errors are those of Propose and ErrRefused.
 func (n *Node) AddMember(ctx context.Context, id, address string) error {
 	if id == "" || address == "" || bytes.IndexByte([]byte(id), 0) >= 0 || len(id)+len(address) > 1024 {
-		return fmt.Errorf("adding member %q at %q: id and address are needed, at most 1 KiB together: %w", id, address, ErrRefused)
+		return fmt.Errorf("adding member %q at %q: id and address are needed, at most 1 KiB together: %w",
+			id, address, ErrRefused)
 	}
 	if _, err := n.ask(ctx, request{kindAdd, []byte(id + "\x00" + address)}); err != nil {
 		return fmt.Errorf("adding member %s: %w", id, err)
@@ -102,4 +103,11 @@ func (n *Node) removeNow(payload []byte) (answer, error) {
 	n.changing.Lock()
 	defer n.changing.Unlock()
 	return answer{}, classifyChange(n.raft.RemoveServer(hraft.ServerID(payload), 0, n.cfg.LeaderWait).Error())
+}
+
+// soleVoter returns the configuration of a cluster of one.
+func soleVoter(id, address string) hraft.Configuration {
+	return hraft.Configuration{Servers: []hraft.Server{{
+		Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(address),
+	}}}
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/raft/disk"
 )
 
 // survivor is a cluster of three of which one member is left, stopped.
@@ -171,7 +172,7 @@ func TestRecoverRefuses(t *testing.T) {
 	m.Close()
 	other := cfg
 	other.ID = "m2"
-	if err := Recover(other); !errors.Is(err, ErrForeign) {
+	if err := Recover(other); !errors.Is(err, disk.ErrForeign) {
 		t.Errorf("another's folder: %v", err)
 	}
 	empty := cfg

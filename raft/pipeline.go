@@ -97,7 +97,9 @@ func (p *pipeline) nudge() {
 }
 
 // AppendEntries implements hraft.AppendPipeline.
-func (p *pipeline) AppendEntries(args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) (hraft.AppendFuture, error) {
+func (p *pipeline) AppendEntries(
+	args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse,
+) (hraft.AppendFuture, error) {
 	p.send.Lock()
 	defer p.send.Unlock()
 	f, err := p.AppendPipeline.AppendEntries(args, resp)

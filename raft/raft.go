@@ -4,7 +4,7 @@
 //
 // hashicorp/raft is the consensus; this package decides what it leaves open. In the order of a start:
 //
-//   - Open checks every record of the log before raft reads one (logstore.go), and refuses a folder that
+//   - Open checks every record of the log before raft reads one (package disk), and refuses a folder that
 //     belongs to another member, that another process uses, or whose state machine knows more than the log.
 //   - After a crash the state machine gets again what it had of the log, without a leader (applied.go).
 //   - Members speak over connections that are authenticated before they come here. The first byte tells
@@ -22,13 +22,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"path/filepath"
 	"sync"
 	"sync/atomic"
 
 	hraft "github.com/hashicorp/raft"
 
-	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/raft/disk"
 )
 
 var (
@@ -56,22 +55,22 @@ type Node struct {
 	log  *slog.Logger
 
 	// Made by Open in this order, undone by Close in reverse.
-	lock      interface{ Close() error }
-	logs      *logStore
-	disk      *failStop // logs, as raft writes it
+	folder    *disk.Folder
+	logs      *disk.Log      // the log of folder
+	failStop  *disk.FailStop // logs, as raft writes it
 	fsm       *fsm
 	mux       *mux
 	transport *transport
 	raft      *hraft.Raft
 
-	fresh *freshness
-	lead  leadership
-	out   dialer   // the connection to the leader for forwarded requests
-	peers contacts // connections to each member, for what members ask each other
-	book  *book    // where each member was last
-	gone  removal  // whether this member was removed
-	past  past     // what the state machine had applied before this start
-	door  door     // who was a member
+	fresh     *freshness
+	lead      leadership
+	out       dialer       // the connection to the leader for forwarded requests
+	peers     contacts     // connections to each member, for what members ask each other
+	addresses *addressBook // where each member was last
+	gone      removal      // whether this member was removed
+	past      past         // what the state machine had applied before this start
+	admission admission    // who was a member
 
 	ctx    context.Context // ends when Close stops the goroutines
 	cancel context.CancelFunc
@@ -95,8 +94,8 @@ type Node struct {
 // Open starts the node: it takes the folder, checks the log, brings the state machine up to the newest
 // snapshot if it is behind it, and joins in. The caller closes it with Close.
 //
-// Errors wrap durable.ErrLocked when another process uses the folder, durable.ErrLoose for loose
-// permissions, ErrCorrupt naming the entry when the log is damaged, and ErrForeign when the folder is another member's.
+// Errors wrap durable.ErrLocked when another process uses the folder, durable.ErrLoose for loose permissions,
+// disk.ErrCorrupt naming the entry when the log is damaged, and disk.ErrForeign when the folder is another member's.
 func Open(cfg Config) (_ *Node, err error) {
 	cfg, err = cfg.withDefaults()
 	if err != nil {
@@ -118,63 +117,25 @@ func Open(cfg Config) (_ *Node, err error) {
 			n.undo()
 		}
 	}()
-	if err := durable.PrivateDir(cfg.Dir); err != nil {
-		return nil, fmt.Errorf("opening raft folder: %w", err)
+	if n.folder, err = disk.Open(cfg.Dir, cfg.ID, newHCLog(cfg.Log, slog.LevelError, nil)); err != nil {
+		return nil, err
 	}
-	if n.lock, err = durable.Lock(filepath.Join(cfg.Dir, "lock")); err != nil {
-		return nil, fmt.Errorf("opening raft folder: %w", err)
-	}
-	if n.logs, err = openLogStore(filepath.Join(cfg.Dir, "log.db"), cfg.ID); err != nil {
-		return nil, fmt.Errorf("opening raft log: %w", err)
-	}
-	snaps, err := openSnapshots(cfg.Dir, newHCLog(cfg.Log, slog.LevelError, nil))
-	if err != nil {
-		return nil, fmt.Errorf("opening raft snapshots: %w", err)
-	}
-	n.book = newBook(cfg.ID)
-	n.loadBook()
+	n.logs = n.folder.Log
+	n.addresses = newAddressBook(cfg.ID)
+	n.loadAddresses()
 	n.fsm = newFSM(cfg.Machine, n.fail)
-	restore, err := checkStart(n.logs, snaps, n.fsm)
+	restore, err := n.checkStart()
 	if err != nil {
 		return nil, fmt.Errorf("checking raft folder %s: %w", cfg.Dir, err)
 	}
-	n.past = n.recall(snaps)
+	n.past = n.loadApplied()
 	n.mux = newMux(n)
 	n.transport = newTransport(n)
 	n.fsm.onApplied, n.fsm.onConfigured = n.transport.applied, n.configured
-	if err := n.start(snaps, restore); err != nil {
+	if err := n.start(restore); err != nil {
 		return nil, err
 	}
 	return n, nil
-}
-
-// start makes the raft and the goroutines around it.
-func (n *Node) start(snaps *snapshots, restore bool) error {
-	notify := make(chan bool, 16)
-	conf := n.cfg.hraft(restore, notify)
-	if n.cfg.Bootstrap {
-		if err := bootstrap(conf, n.logs, snaps, n.transport, n.cfg.Address); err != nil {
-			return fmt.Errorf("bootstrapping raft: %w", err)
-		}
-	}
-	n.disk = &failStop{logStore: n.logs, fail: n.fail}
-	r, err := hraft.NewRaft(conf, n.fsm, n.disk, n.disk, snaps, n.transport)
-	if err != nil {
-		return fmt.Errorf("starting raft: %w", errors.Join(err, n.fsm.restoreFailure()))
-	}
-	n.disk.running.Store(true)
-	n.raft = r
-	n.fresh = newFreshness(r, n.fsm, n.logs, n.cfg.LeaseTimeout)
-	n.door.begin(n.Members())
-	n.spawn(n.watchDoor)
-	n.spawn(n.mux.accept)
-	n.spawn(func() { n.watchLeadership(notify) })
-	n.spawn(n.keepInTouch)
-	n.spawn(n.replay)
-	n.spawn(n.remember)
-	n.spawn(func() { n.checkSnapshots(snaps) })
-	n.watchLeader()
-	return nil
 }
 
 // spawn runs f in a goroutine that Close waits for, unless the node is closing already.
@@ -196,22 +157,6 @@ func (n *Node) await(f hraft.Future) error {
 	case <-n.ctx.Done():
 		return ErrClosed
 	}
-}
-
-// bootstrap writes the configuration of a cluster of one, if the folder is empty.
-func bootstrap(conf *hraft.Config, logs *logStore, snaps hraft.SnapshotStore, t hraft.Transport, address string) error {
-	// A crash between the two writes of an earlier bootstrap leaves term 1 and no entry: nothing was voted
-	// for and nobody else knows of it, so it is done again rather than refused for ever.
-	if err := logs.forgetBareTerm(); err != nil {
-		return err
-	}
-	err := hraft.BootstrapCluster(conf, logs, logs, snaps, t, hraft.Configuration{Servers: []hraft.Server{{
-		Suffrage: hraft.Voter, ID: conf.LocalID, Address: hraft.ServerAddress(address),
-	}}})
-	if errors.Is(err, hraft.ErrCantBootstrap) {
-		return nil
-	}
-	return err
 }
 
 // fail records why the node cannot go on; Run returns it.
@@ -258,7 +203,7 @@ func (n *Node) Close() error {
 
 // handOver gives leadership to the most advanced other voter, if there is one.
 func (n *Node) handOver() {
-	if n.raft.State() != hraft.Leader || n.disk.isBroken() { // then it may be without the goroutine that would
+	if n.raft.State() != hraft.Leader || n.failStop.Broken() { // then it may be without the goroutine that would
 		return
 	}
 	others := 0
@@ -296,14 +241,10 @@ func (n *Node) undo() error {
 		n.cfg.Listener.Close()
 	}
 	n.wg.Wait()
-	var errs []error
-	if n.logs != nil {
-		errs = append(errs, n.logs.Close())
+	if n.folder == nil {
+		return nil
 	}
-	if n.lock != nil {
-		errs = append(errs, n.lock.Close())
-	}
-	if err := errors.Join(errs...); err != nil {
+	if err := n.folder.Close(); err != nil {
 		return fmt.Errorf("closing raft: %w", err)
 	}
 	return nil

@@ -31,20 +31,21 @@ func (r *removal) is() bool {
 // no more of it. From then on it asks for no vote. Joining again takes an empty folder, or at least a restart.
 func (n *Node) Removed() <-chan struct{} { return n.gone.done }
 
-// Superseded reports, once Removed is closed, whether it was a restored or recovered cluster that has no place for this member. That one may lack what this
-// member knows: its folder may be all that is left of it.
+// Superseded reports, once Removed is closed, whether it was a restored or recovered cluster that has no place for this
+// member. That one may lack what this member knows: its folder may be all that is left of it.
 func (n *Node) Superseded() bool { return n.gone.is() && n.gone.by }
 
 func (n *Node) removed(by string, superseded bool) {
 	n.gone.once.Do(func() {
 		n.gone.by = superseded
-		n.log.Warn("this member was removed from the cluster; end it, and give it an empty data folder to join again", "learned_from", by)
+		n.log.Warn("this member was removed from the cluster; end it, and give it an empty data folder to join again",
+			"learned_from", by)
 		close(n.gone.done)
 	})
 }
 
-// lacks tells, on the leader only, whether a quorum has agreed that this is none of the members.
-func (n *Node) lacks(ctx context.Context, id string) bool {
+// confirmNonMember reports, on the leader only, whether a quorum has agreed that id is not a member.
+func (n *Node) confirmNonMember(ctx context.Context, id string) bool {
 	if !n.IsLeader() || !n.changing.TryLock() {
 		return false
 	}
@@ -59,11 +60,10 @@ func (n *Node) lacks(ctx context.Context, id string) bool {
 	return confirmed && n.raft.CurrentTerm() == term
 }
 
-// hear takes another member's word on whether this one is still a member. It counts for a member that was one (one
-// that has a configuration: a leader sent it) and only from one of its own cluster: a hint may lead to another. A
-// member that is the only one with a vote is told by nobody.
-func (n *Node) hear(peer string, w word) {
-	if !w.Gone {
+// checkRemoval acts on a status which says that this member was removed. The sender must be in this member's
+// configuration, because a hint may lead to another cluster. A sole voter believes no such status.
+func (n *Node) checkRemoval(peer string, st status) {
+	if !st.Gone {
 		return
 	}
 	known, sole := false, true
@@ -72,6 +72,6 @@ func (n *Node) hear(peer string, w word) {
 		sole = sole && (m.ID == n.cfg.ID) == m.Voter
 	}
 	if known && !sole {
-		n.removed(peer, eraOf(w.LastTerm) > eraOf(n.raft.CurrentTerm()))
+		n.removed(peer, eraOf(st.LastTerm) > eraOf(n.raft.CurrentTerm()))
 	}
 }

@@ -81,41 +81,41 @@ func TestNotRemoved(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
 	m := c.follower()
-	for peer, w := range map[string]word{"m9": {ID: "m9", Gone: true}, "": {ID: "m1", Gone: true}, c.leader().name: {}} {
-		m.hear(peer, w)
+	for peer, w := range map[string]status{"m9": {ID: "m9", Gone: true}, "": {ID: "m1", Gone: true}, c.leader().name: {}} {
+		m.checkRemoval(peer, w)
 		if gone(m) {
 			t.Fatalf("believed %q: %+v", peer, w)
 		}
 	}
 	// Only a leader that a quorum confirms says so.
 	leader := c.leader()
-	eventually(t, "the leader knows who is no member", func() bool { leader = c.leader(); return leader.lacks(within(t), "stranger") })
-	if lacks := leader.lacks(within(t), m.name); lacks {
+	eventually(t, "the leader knows who is no member", func() bool { leader = c.leader(); return leader.confirmNonMember(within(t), "stranger") })
+	if confirmNonMember := leader.confirmNonMember(within(t), m.name); confirmNonMember {
 		t.Error("the leader says that a member is none")
 	}
-	if lacks := m.lacks(within(t), "stranger"); lacks && m != leader {
+	if confirmNonMember := m.confirmNonMember(within(t), "stranger"); confirmNonMember && m != leader {
 		t.Error("a follower says who is no member")
 	}
 	c.isolate(leader, true)
-	if lacks := leader.lacks(within(t), "stranger"); lacks {
+	if confirmNonMember := leader.confirmNonMember(within(t), "stranger"); confirmNonMember {
 		t.Error("a leader that is cut off says who is no member")
 	}
 	// One that was not added yet is not one that was removed.
 	lone := &member{name: "lone", dir: t.TempDir() + "/lone", machine: &machine{}}
 	c.start(lone, false)
-	lone.hear("m1", word{ID: "m1", Gone: true})
+	lone.checkRemoval("m1", status{ID: "m1", Gone: true})
 	if gone(lone) {
 		t.Error("one that never was a member takes itself for removed")
 	}
 	sole := newCluster(t, 1, nil).members[0]
-	sole.hear("m1", word{ID: "m1", Gone: true})
+	sole.checkRemoval("m1", status{ID: "m1", Gone: true})
 	if gone(sole) {
 		t.Error("the only member takes itself for removed")
 	}
 }
 
-// TestSnapshotOfThePast: after a member was removed and joined again under its name, the leader still ends what it had begun for the
-// former one, and sends a snapshot from before. The list of members in it must not count any more.
+// TestSnapshotOfThePast: after a member was removed and joined again under its name, the leader still ends what it had
+// begun for the former one, and sends a snapshot from before. The list of members in it must not count any more.
 func TestSnapshotOfThePast(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)

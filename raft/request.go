@@ -72,7 +72,8 @@ func (g *gauge) drain(limit time.Duration) {
 // ErrNoLeader and ErrUnknownOutcome also wrap ctx's error where that was the reason.
 func (n *Node) Propose(ctx context.Context, cmd []byte) ([]byte, error) {
 	if len(cmd) > MaxCommand {
-		return nil, fmt.Errorf("proposing a command of %d bytes, the limit is %d: %w", len(cmd), MaxCommand, ErrTooLarge)
+		return nil, fmt.Errorf("proposing a command of %d bytes, the limit is %d: %w",
+			len(cmd), MaxCommand, ErrTooLarge)
 	}
 	a, err := n.ask(ctx, request{kind: kindPropose, payload: cmd})
 	if err != nil {
@@ -247,7 +248,8 @@ func classifyChange(err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, hraft.ErrNotLeader), errors.Is(err, hraft.ErrLeadershipTransferInProgress),
-		errors.Is(err, hraft.ErrEnqueueTimeout), errors.Is(err, hraft.ErrLeadershipLost), errors.Is(err, hraft.ErrRaftShutdown):
+		errors.Is(err, hraft.ErrEnqueueTimeout), errors.Is(err, hraft.ErrLeadershipLost), errors.Is(err,
+			hraft.ErrRaftShutdown):
 		return classify(err)
 	default:
 		return fmt.Errorf("%w: %w", ErrRefused, err)

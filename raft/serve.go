@@ -54,7 +54,8 @@ func (n *Node) serve(conn net.Conn) {
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) || errors.Is(err, io.ErrUnexpectedEOF) {
-				n.log.Warn("closing a member's connection: its request makes no sense", "remote", conn.RemoteAddr(), "error", err)
+				n.log.Warn("closing a member's connection: its request makes no sense",
+					"remote", conn.RemoteAddr(), "error", err)
 			}
 			return
 		}
@@ -88,7 +89,8 @@ func (n *Node) serve(conn net.Conn) {
 				err = s.reply(frame{kindNotExecuted, f.id, []byte("too many requests are under way")})
 			}
 		default:
-			n.log.Warn("closing a member's connection: an answer where a request was due", "remote", conn.RemoteAddr(), "kind", byte(f.kind))
+			n.log.Warn("closing a member's connection: an answer where a request was due",
+				"remote", conn.RemoteAddr(), "kind", byte(f.kind))
 			return
 		}
 		if err != nil {
@@ -97,10 +99,12 @@ func (n *Node) serve(conn net.Conn) {
 	}
 }
 
-// stranger tells whether the authenticated asker is none of the members, as far as the leader knows: a member
+// isNonMember tells whether the authenticated asker is none of the members, as far as the leader knows: a member
 // that was removed still has its certificate for a while.
-func (n *Node) stranger(peer string) bool {
-	return peer != "" && n.raft.State() == hraft.Leader && !slices.ContainsFunc(n.Members(), func(m Member) bool { return m.ID == peer })
+func (n *Node) isNonMember(peer string) bool {
+	return peer != "" && n.raft.State() == hraft.Leader && !slices.ContainsFunc(n.Members(), func(m Member) bool {
+		return m.ID == peer
+	})
 }
 
 // handle carries out one request. It is not passed on again: a member that no longer leads says so.
@@ -111,9 +115,9 @@ func (s *served) handle(ctx context.Context, f frame) {
 	err := fmt.Errorf("%w: this member is closing", errNotExecuted)
 	switch {
 	case f.kind == kindStatus:
-		a, err = s.n.tell(ctx, s.peer, f.payload), nil
+		a, err = s.n.answerStatus(ctx, s.peer, f.payload), nil
 	case s.n.closing.Load():
-	case s.n.stranger(s.peer):
+	case s.n.isNonMember(s.peer):
 		err = fmt.Errorf("%w: %q is not a member of this cluster, or no longer", ErrRefused, s.peer)
 	default:
 		a, err = s.n.carryOut(ctx, request{f.kind, f.payload})
@@ -121,7 +125,8 @@ func (s *served) handle(ctx context.Context, f frame) {
 	out := frame{id: f.id}
 	switch {
 	case err == nil && len(a.result) > MaxCommand:
-		out.kind, out.payload = kindUnknown, fmt.Appendf(nil, "it was carried out as entry %d; its result of %d bytes is too large to send", a.index, len(a.result))
+		out.kind, out.payload = kindUnknown, fmt.Appendf(nil,
+			"it was carried out as entry %d; its result of %d bytes is too large to send", a.index, len(a.result))
 	case err == nil:
 		out.kind, out.payload = kindOK, a.payload()
 	case errors.Is(err, errNotExecuted):

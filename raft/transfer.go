@@ -23,7 +23,8 @@ func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	}
 	_, err := n.ask(ctx, request{kindTransfer, []byte(id)})
 	if errors.Is(err, errOld) {
-		err = fmt.Errorf("%w: the leader %s runs an older program; stop that member, and it hands over by itself", ErrRefused, former)
+		err = fmt.Errorf("%w: the leader %s runs an older program; stop that member, and it hands over by itself",
+			ErrRefused, former)
 	}
 	if err != nil {
 		return fmt.Errorf("handing over leadership: %w", err)

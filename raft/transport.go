@@ -53,7 +53,7 @@ func (t *transport) Consumer() <-chan hraft.RPC { return t.rpcs }
 // target is what raft's pool of connections knows a member's present address by. Raft names a member by id and
 // by the address in its configuration, but its stream layer hears only of an address: so the id goes along.
 func (t *transport) target(id hraft.ServerID, configured hraft.ServerAddress) hraft.ServerAddress {
-	return hraft.ServerAddress(string(id) + "\x00" + t.n.book.where(string(id), string(configured)))
+	return hraft.ServerAddress(string(id) + "\x00" + t.n.addresses.lookup(string(id), string(configured)))
 }
 
 // splitTarget undoes target.
@@ -66,12 +66,16 @@ func splitTarget(target hraft.ServerAddress) (id, address string) {
 }
 
 // AppendEntries implements hraft.Transport.
-func (t *transport) AppendEntries(id hraft.ServerID, at hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
+func (t *transport) AppendEntries(
+	id hraft.ServerID, at hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse,
+) error {
 	return t.NetworkTransport.AppendEntries(id, t.target(id, at), args, resp)
 }
 
 // RequestVote implements hraft.Transport.
-func (t *transport) RequestVote(id hraft.ServerID, at hraft.ServerAddress, args *hraft.RequestVoteRequest, resp *hraft.RequestVoteResponse) error {
+func (t *transport) RequestVote(
+	id hraft.ServerID, at hraft.ServerAddress, args *hraft.RequestVoteRequest, resp *hraft.RequestVoteResponse,
+) error {
 	if t.n.gone.is() {
 		return errRemoved
 	}
@@ -79,7 +83,9 @@ func (t *transport) RequestVote(id hraft.ServerID, at hraft.ServerAddress, args 
 }
 
 // RequestPreVote implements hraft.WithPreVote.
-func (t *transport) RequestPreVote(id hraft.ServerID, at hraft.ServerAddress, args *hraft.RequestPreVoteRequest, resp *hraft.RequestPreVoteResponse) error {
+func (t *transport) RequestPreVote(
+	id hraft.ServerID, at hraft.ServerAddress, args *hraft.RequestPreVoteRequest, resp *hraft.RequestPreVoteResponse,
+) error {
 	if t.n.gone.is() {
 		return errRemoved
 	}
@@ -87,11 +93,16 @@ func (t *transport) RequestPreVote(id hraft.ServerID, at hraft.ServerAddress, ar
 }
 
 // InstallSnapshot implements hraft.Transport.
-func (t *transport) InstallSnapshot(id hraft.ServerID, at hraft.ServerAddress, args *hraft.InstallSnapshotRequest, resp *hraft.InstallSnapshotResponse, data io.Reader) error {
+func (t *transport) InstallSnapshot(
+	id hraft.ServerID, at hraft.ServerAddress, args *hraft.InstallSnapshotRequest, resp *hraft.InstallSnapshotResponse,
+	data io.Reader,
+) error {
 	return t.NetworkTransport.InstallSnapshot(id, t.target(id, at), args, resp, data)
 }
 
 // TimeoutNow implements hraft.Transport.
-func (t *transport) TimeoutNow(id hraft.ServerID, at hraft.ServerAddress, args *hraft.TimeoutNowRequest, resp *hraft.TimeoutNowResponse) error {
+func (t *transport) TimeoutNow(
+	id hraft.ServerID, at hraft.ServerAddress, args *hraft.TimeoutNowRequest, resp *hraft.TimeoutNowResponse,
+) error {
 	return t.NetworkTransport.TimeoutNow(id, t.target(id, at), args, resp)
 }

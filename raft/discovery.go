@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"io/fs"
 	"path/filepath"
 	"slices"
@@ -17,21 +16,22 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/raft/disk"
 )
 
-// keepInTouch makes the others know this member's address, learns theirs, and whether this member was removed,
-// until the node closes. While a leader speaks to this member there is nothing to do: the leader's questions
-// carry what it knows. Without one, everybody is asked, wherever they may be.
-func (n *Node) keepInTouch() {
-	path := n.bookPath()
-	defer n.saveBook(path)
+// runDiscovery exchanges addresses with the other members and finds out whether this one was removed, until the node
+// closes. It is idle while there is a leader, whose status requests carry the addresses. Without a leader it asks every
+// member.
+func (n *Node) runDiscovery() {
+	path := n.addressesPath()
+	defer n.saveAddresses(path)
 	tick := time.NewTicker(n.cfg.HeartbeatTimeout)
 	defer tick.Stop()
 	for {
-		if n.outOfTouch() {
-			n.seek()
+		if n.needsDiscovery() {
+			n.discoverPeers()
 		}
-		n.saveBook(path)
+		n.saveAddresses(path)
 		n.peers.expire(time.Now())
 		select {
 		case <-n.ctx.Done():
@@ -41,21 +41,21 @@ func (n *Node) keepInTouch() {
 	}
 }
 
-// outOfTouch tells whether this member should look for the others: it hears of no leader, or the cluster has it at
-// another address.
-func (n *Node) outOfTouch() bool {
+// needsDiscovery reports whether this member has no contact with a leader, or is configured at another address.
+func (n *Node) needsDiscovery() bool {
 	if n.raft.State() == hraft.Leader || n.gone.is() {
 		return false
 	}
 	if n.contact() > 2*n.cfg.HeartbeatTimeout {
 		return true
 	}
-	return slices.ContainsFunc(n.Members(), func(m Member) bool { return m.ID == n.cfg.ID && m.Address != n.cfg.Address })
+	return slices.ContainsFunc(n.Members(), func(m Member) bool {
+		return m.ID == n.cfg.ID && m.Address != n.cfg.Address
+	})
 }
 
-// seek asks all other members, and whoever is at the hinted addresses: each learns by that where this member is,
-// and says where it is and what it knows of the others.
-func (n *Node) seek() {
+// discoverPeers exchanges statuses with all other members and with the addresses in Config.Peers.
+func (n *Node) discoverPeers() {
 	ctx, cancel := context.WithTimeout(n.ctx, min(n.cfg.RPCTimeout, healthWait))
 	defer cancel()
 	members := n.Members()
@@ -65,7 +65,7 @@ func (n *Node) seek() {
 	var wg sync.WaitGroup
 	for _, m := range members {
 		if m.ID != n.cfg.ID {
-			wg.Go(func() { n.askWord(ctx, m) }) // what it says is noted on the way
+			wg.Go(func() { n.askStatus(ctx, m) }) // what it says is noted on the way
 		}
 	}
 	for _, address := range n.cfg.Peers {
@@ -76,9 +76,9 @@ func (n *Node) seek() {
 	wg.Wait()
 }
 
-// askHint asks whoever answers at an address.
+// askHint exchanges statuses with the member that answers at an address.
 func (n *Node) askHint(ctx context.Context, address string) {
-	own, err := n.ownWord()
+	own, err := n.statusRequest()
 	if err != nil {
 		return
 	}
@@ -91,37 +91,39 @@ func (n *Node) askHint(ctx context.Context, address string) {
 	if err != nil || len(a.result) == 0 {
 		return
 	}
-	w, err := parseWord(a.result)
+	st, err := parseStatus(a.result)
 	if err != nil {
-		n.log.Warn("the status of the member at an address of the configuration makes no sense", "address", address, "error", err)
+		n.log.Warn("the status of the member at an address of the configuration makes no sense",
+			"address", address, "error", err)
 		return
 	}
-	if peer := n.peer(l.conn); peer == w.ID {
-		n.learn(peer, w)
-		n.hear(peer, w)
+	if peer := n.peer(l.conn); peer == st.ID {
+		n.learnAddresses(peer, st)
+		n.checkRemoval(peer, st)
 	}
 }
 
-// saveBook writes down where the members are, if that has changed.
-func (n *Node) saveBook(path string) {
+// saveAddresses writes down where the members are, if that has changed.
+func (n *Node) saveAddresses(path string) {
 	ids := map[string]bool{}
 	for _, m := range n.Members() {
 		ids[m.ID] = true
 	}
 	if len(ids) > 0 {
-		n.book.retain(ids)
+		n.addresses.retain(ids)
 	}
-	if err := n.book.save(path); err != nil {
+	if err := n.addresses.save(path); err != nil {
 		n.log.Warn("writing down the members' addresses failed; they will be learned again", "error", err)
 	}
 }
 
-func (n *Node) bookPath() string { return filepath.Join(n.cfg.Dir, "peers.json") }
+func (n *Node) addressesPath() string { return filepath.Join(n.cfg.Dir, "peers.json") }
 
-// loadBook takes the addresses of the last run, before raft starts.
-func (n *Node) loadBook() {
-	if err := n.book.load(n.bookPath()); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		n.log.Warn("going on without the addresses of the last run; they are only hints, and are written anew", "error", err)
+// loadAddresses takes the addresses of the last run, before raft starts.
+func (n *Node) loadAddresses() {
+	if err := n.addresses.load(n.addressesPath()); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		n.log.Warn("going on without the addresses of the last run; they are only hints, and are written anew",
+			"error", err)
 	}
 }
 
@@ -148,7 +150,7 @@ func marshalBook(entries []bookEntry) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("encoding the book of addresses: %w", err)
 	}
-	b, err := json.Marshal(bookFile{bookVersion, crc32.Checksum(raw, castagnoli()), raw})
+	b, err := json.Marshal(bookFile{bookVersion, disk.Checksum(raw), raw})
 	if err != nil {
 		return nil, fmt.Errorf("encoding the book of addresses: %w", err)
 	}
@@ -159,25 +161,25 @@ func marshalBook(entries []bookEntry) ([]byte, error) {
 func parseBook(b []byte) ([]bookEntry, error) {
 	var f bookFile
 	if err := json.Unmarshal(b, &f); err != nil {
-		return nil, fmt.Errorf("%w: %w", err, ErrCorrupt)
+		return nil, fmt.Errorf("%w: %w", err, disk.ErrCorrupt)
 	}
-	if crc32.Checksum(f.Entries, castagnoli()) != f.Sum {
-		return nil, fmt.Errorf("the checksum does not match: %w", ErrCorrupt)
+	if disk.Checksum(f.Entries) != f.Sum {
+		return nil, fmt.Errorf("the checksum does not match: %w", disk.ErrCorrupt)
 	}
 	if f.Version != bookVersion {
 		return nil, fmt.Errorf("version %d, this program reads version %d", f.Version, bookVersion)
 	}
 	var entries []bookEntry
 	if err := json.Unmarshal(f.Entries, &entries); err != nil {
-		return nil, fmt.Errorf("%w: %w", err, ErrCorrupt)
+		return nil, fmt.Errorf("%w: %w", err, disk.ErrCorrupt)
 	}
 	if again, err := marshalBook(entries); err != nil || !bytes.Equal(again, b) {
-		return nil, fmt.Errorf("it is not as it was written: %w", ErrCorrupt)
+		return nil, fmt.Errorf("it is not as it was written: %w", disk.ErrCorrupt)
 	}
 	for _, e := range entries {
 		for _, a := range e.Addresses {
 			if !validAddress(e.ID, a) {
-				return nil, fmt.Errorf("member %.64q at address %.64q: %w", e.ID, a, ErrCorrupt)
+				return nil, fmt.Errorf("member %.64q at address %.64q: %w", e.ID, a, disk.ErrCorrupt)
 			}
 		}
 	}
@@ -185,7 +187,7 @@ func parseBook(b []byte) ([]bookEntry, error) {
 }
 
 // load takes the addresses of the last run as hints, in their order.
-func (b *book) load(path string) error {
+func (b *addressBook) load(path string) error {
 	data, err := durable.ReadPrivateFile(path, maxBookFile)
 	if err != nil {
 		return err
@@ -196,7 +198,7 @@ func (b *book) load(path string) error {
 	}
 	for _, e := range entries {
 		for _, a := range e.Addresses {
-			b.heard(e.ID, a)
+			b.addHint(e.ID, a)
 		}
 	}
 	b.mu.Lock()
@@ -206,7 +208,7 @@ func (b *book) load(path string) error {
 }
 
 // save writes the book if it has changed.
-func (b *book) save(path string) error {
+func (b *addressBook) save(path string) error {
 	b.mu.Lock()
 	changed := b.changed
 	b.changed = false

@@ -147,11 +147,11 @@ func TestShutOut(t *testing.T) {
 	for _, o := range rest {
 		eventually(t, "it knows who leads", func() bool { id, _ := o.Leader(); return id != "" && id != m.name })
 		for _, peer := range []string{m.name, "never one"} {
-			if !o.outcast(peer) {
+			if !o.refusesPeer(peer) {
 				t.Errorf("%s lets %q in", o.name, peer)
 			}
 		}
-		if o.outcast("") || o.outcast(rest[0].name) {
+		if o.refusesPeer("") || o.refusesPeer(rest[0].name) {
 			t.Errorf("%s refuses a member", o.name)
 		}
 		if n := r.asks(o, m.name, 1000); n > 0 {
@@ -189,7 +189,7 @@ func TestUnknownLeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.propose(added, "led by a stranger")
-	eventually(t, "it hears of nobody, and would let in a leader that it does not know", func() bool { return !away.outcast("m4") })
+	eventually(t, "it hears of nobody, and would let in a leader that it does not know", func() bool { return !away.refusesPeer("m4") })
 	for _, o := range []string{"m1", "m2", "m4"} {
 		c.net.set(false, "m3", o)
 	}
@@ -197,7 +197,7 @@ func TestUnknownLeader(t *testing.T) {
 	// One that knows nothing of any cluster lets everybody in: it waits for a leader.
 	lone := &member{name: "lone", dir: filepath.Join(t.TempDir(), "lone"), machine: &machine{}}
 	c.start(lone, false)
-	if lone.outcast("m1") {
+	if lone.refusesPeer("m1") {
 		t.Error("a joiner refuses its leader")
 	}
 }
@@ -208,7 +208,7 @@ func TestSneakedIn(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	m := c.members[0]
 	c.isolate(m, true)
-	eventually(t, "it hears of nobody", func() bool { return !m.outcast("stranger") })
+	eventually(t, "it hears of nobody", func() bool { return !m.refusesPeer("stranger") })
 	conn, err := dialAs(within(t), c.net.dial("stranger"), m.address, connRaft)
 	if err != nil {
 		t.Fatal(err)

@@ -2,10 +2,15 @@ package raft
 
 import (
 	"bytes"
+	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,6 +19,7 @@ import (
 	bolt "go.etcd.io/bbolt"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/raft/disk"
 )
 
 func contains(err error, s string) bool { return err != nil && strings.Contains(err.Error(), s) }
@@ -187,7 +193,7 @@ func edit(t *testing.T, m *member, f func(log *bolt.Bucket, tx *bolt.Tx) error) 
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := db.Update(func(tx *bolt.Tx) error { return f(tx.Bucket(bucketLog()), tx) }); err != nil {
+	if err := db.Update(func(tx *bolt.Tx) error { return f(tx.Bucket([]byte("log")), tx) }); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -208,10 +214,10 @@ func TestDamage(t *testing.T) {
 	}{
 		{"last record torn", false, func(t *testing.T, m *member) {
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error { k, v := last(b); return b.Put(k, v[:len(v)-3]) })
-		}, ErrCorrupt, "log entry {last}: its checksum"},
+		}, disk.ErrCorrupt, "log entry {last}: its checksum"},
 		{"last record torn to nothing", false, func(t *testing.T, m *member) {
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error { k, _ := last(b); return b.Put(k, []byte{}) })
-		}, ErrCorrupt, "log entry {last}: 0 bytes"},
+		}, disk.ErrCorrupt, "log entry {last}: 0 bytes"},
 		{"a byte flipped in the file", false, func(t *testing.T, m *member) {
 			path := filepath.Join(m.dir, "log.db")
 			b, err := os.ReadFile(path)
@@ -234,28 +240,28 @@ func TestDamage(t *testing.T) {
 			if err := os.WriteFile(path, b, 0o600); err != nil {
 				t.Fatal(err)
 			}
-		}, ErrCorrupt, "log entry {command-4}: its checksum"},
+		}, disk.ErrCorrupt, "log entry {command-4}: its checksum"},
 		{"two records swapped", false, func(t *testing.T, m *member) {
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error {
 				v5, v6 := bytes.Clone(b.Get(indexKey(5))), bytes.Clone(b.Get(indexKey(6)))
 				return errors.Join(b.Put(indexKey(5), v6), b.Put(indexKey(6), v5))
 			})
-		}, ErrCorrupt, "log entry 5: its checksum"},
+		}, disk.ErrCorrupt, "log entry 5: its checksum"},
 		{"a record gone from the middle", false, func(t *testing.T, m *member) {
 			m.machine = &machine{}
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error { return b.Delete(indexKey(5)) })
-		}, ErrCorrupt, "the log starts at entry 6"},
+		}, disk.ErrCorrupt, "the log starts at entry 6"},
 		{"a strange key", false, func(t *testing.T, m *member) {
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error { return b.Put([]byte("zz"), []byte("x")) })
-		}, ErrCorrupt, "log key 7a7a"},
+		}, disk.ErrCorrupt, "log key 7a7a"},
 		{"the vote changed", false, func(t *testing.T, m *member) {
 			edit(t, m, func(_ *bolt.Bucket, tx *bolt.Tx) error {
-				b := tx.Bucket(bucketStable())
+				b := tx.Bucket([]byte("stable"))
 				v := bytes.Clone(b.Get([]byte("LastVoteTerm")))
 				v[1] ^= 1
 				return b.Put([]byte("LastVoteTerm"), v)
 			})
-		}, ErrCorrupt, "LastVoteTerm"},
+		}, disk.ErrCorrupt, "LastVoteTerm"},
 		{"a record of a newer program", false, func(t *testing.T, m *member) {
 			edit(t, m, func(b *bolt.Bucket, _ *bolt.Tx) error {
 				k, v := last(b)
@@ -265,7 +271,7 @@ func TestDamage(t *testing.T) {
 		}, nil, "run the newer program"},
 		{"a log of a newer program", false, func(t *testing.T, m *member) {
 			edit(t, m, func(_ *bolt.Bucket, tx *bolt.Tx) error {
-				return tx.Bucket(bucketMeta()).Put([]byte("format"), []byte("2"))
+				return tx.Bucket([]byte("meta")).Put([]byte("format"), []byte("2"))
 			})
 		}, nil, "run the newer program"},
 		{"the file truncated", false, func(t *testing.T, m *member) {
@@ -278,22 +284,22 @@ func TestDamage(t *testing.T) {
 				t.Fatal(err)
 			}
 		}, nil, "log.db"},
-		{"another member's folder", false, func(t *testing.T, m *member) { m.name = "m7" }, ErrForeign, `member "m1", this is member "m7"`},
+		{"another member's folder", false, func(t *testing.T, m *member) { m.name = "m7" }, disk.ErrForeign, `member "m1", this is member "m7"`},
 		{"the log gone, the state there", false, func(t *testing.T, m *member) {
 			if err := os.Remove(filepath.Join(m.dir, "log.db")); err != nil {
 				t.Fatal(err)
 			}
-		}, ErrCorrupt, "the state machine has entry"},
+		}, disk.ErrCorrupt, "the state machine has entry"},
 		{"the snapshot gone", true, func(t *testing.T, m *member) {
 			m.machine = &machine{}
 			if err := os.RemoveAll(filepath.Join(m.dir, "snapshots")); err != nil {
 				t.Fatal(err)
 			}
-		}, ErrCorrupt, "entries are missing"},
+		}, disk.ErrCorrupt, "entries are missing"},
 		{"the snapshot flipped", true, func(t *testing.T, m *member) {
 			m.machine = &machine{}
 			flipSnapshot(t, m)
-		}, ErrCorrupt, "CRC mismatch"},
+		}, disk.ErrCorrupt, "CRC mismatch"},
 		{"loose folder", false, func(t *testing.T, m *member) {
 			if err := os.Chmod(m.dir, 0o755); err != nil {
 				t.Fatal(err)
@@ -314,11 +320,12 @@ func TestDamage(t *testing.T) {
 	}
 }
 
-// resum gives a changed record a sum that fits.
+func indexKey(index uint64) []byte { return binary.BigEndian.AppendUint64(nil, index) }
+
+// resum gives a changed record a matching checksum.
 func resum(key, v []byte) []byte {
-	body := v[:len(v)-recordSum]
-	s := sum(key, body)
-	return append(bytes.Clone(body), byte(s>>24), byte(s>>16), byte(s>>8), byte(s))
+	body := bytes.Clone(v[:len(v)-4])
+	return binary.BigEndian.AppendUint32(body, disk.Checksum(slices.Concat(key, body)))
 }
 
 func flipSnapshot(t *testing.T, m *member) {
@@ -394,7 +401,7 @@ func TestBareTerm(t *testing.T) {
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	s, err := openLogStore(filepath.Join(dir, "log.db"), "m1")
+	s, err := disk.OpenLog(filepath.Join(dir, "log.db"), "m1")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -424,6 +431,136 @@ func TestPermissions(t *testing.T) {
 		}
 		if info.Mode().Perm()&0o077 != 0 {
 			t.Errorf("%s: mode %v", name, info.Mode())
+		}
+	}
+}
+
+// TestFlippedFolder: a byte flipped anywhere in a member's folder. It opens with all that was acknowledged, or says
+// which file is damaged.
+func TestFlippedFolder(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, func(c *Config) { c.TrailingLogs, c.HeartbeatTimeout = 4, 50*time.Millisecond })
+	m := c.members[0]
+	var want []string
+	write := func(n int) {
+		for range n {
+			want = append(want, fmt.Sprint("command-", len(want)))
+			c.propose(m, want[len(want)-1])
+		}
+	}
+	for range 2 {
+		write(10)
+		if err := m.raft.Snapshot().Error(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write(5)
+	m.Close()
+	var files []string
+	err := filepath.WalkDir(m.dir, func(path string, d os.DirEntry, err error) error {
+		if err == nil && d.Type().IsRegular() && d.Name() != "lock" {
+			files = append(files, path)
+		}
+		return err
+	})
+	if err != nil || len(files) < 5 {
+		t.Fatalf("%v, %v", files, err)
+	}
+	opened, refused := 0, 0
+	work := t.TempDir()
+	for _, path := range files {
+		for try := range 6 {
+			dir := filepath.Join(work, fmt.Sprint(opened+refused))
+			if err := os.CopyFS(dir, os.DirFS(m.dir)); err != nil {
+				t.Fatal(err)
+			}
+			if err := errors.Join(os.Chmod(dir, 0o700), os.Chmod(filepath.Join(dir, "snapshots"), 0o700), os.Chmod(filepath.Join(dir, "peers.json"), 0o600)); err != nil && !errors.Is(err, os.ErrNotExist) {
+				t.Fatal(err)
+			}
+			relative, err := filepath.Rel(m.dir, path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			b, err := os.ReadFile(path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			at := rand.IntN(len(b))
+			b[at] ^= 1 << rand.IntN(8)
+			if err := os.WriteFile(filepath.Join(dir, relative), b, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			twin := &member{name: m.name, dir: dir, machine: &machine{}}
+			if try%2 == 1 { // its state is whole: less has to be read
+				twin.machine.State, twin.machine.Applied = m.machine.State, m.machine.Applied
+			}
+			if err := c.tryStart(twin, false); err != nil {
+				refused++
+				if !errors.Is(err, disk.ErrCorrupt) && !errors.Is(err, disk.ErrForeign) && !strings.Contains(err.Error(), "newer program") || !namesFile(err, relative) {
+					t.Errorf("%s, byte %d: %v", relative, at, err)
+				}
+				continue
+			}
+			opened++
+			twin.settled(within(t))
+			if got := twin.machine.all(); !reflect.DeepEqual(got, want) {
+				t.Errorf("%s, byte %d: state %q", relative, at, got)
+			}
+			if got := twin.Members(); len(got) != 1 || got[0].ID != "m1" || got[0].Address != m.address && got[0].Address != twin.address {
+				t.Errorf("%s, byte %d: members %v", relative, at, got)
+			}
+			twin.Close()
+		}
+	}
+	t.Logf("%d opened with everything, %d refused", opened, refused)
+}
+
+// namesFile tells whether an error says which file, or which snapshot, is damaged.
+func namesFile(err error, relative string) bool {
+	name := filepath.Base(relative)
+	if strings.HasPrefix(relative, "snapshots") {
+		name = filepath.Base(filepath.Dir(relative))
+	}
+	return strings.Contains(err.Error(), name)
+}
+
+// TestFailStopMember: a member whose log cannot be written stops and says why, as leader and as follower; the others go
+// on.
+func TestFailStopMember(t *testing.T) {
+	t.Parallel()
+	for _, leads := range []bool{true, false} {
+		c := newCluster(t, 3, nil)
+		m := c.leader()
+		if !leads {
+			m = c.follower()
+		}
+		others := c.others(m)
+		c.propose(m, "before")
+		if err := m.logs.Close(); err != nil {
+			t.Fatal(err)
+		}
+		failed := make(chan error, 1)
+		go func() { failed <- m.Run(context.Background()) }()
+		eventually(t, "the others go on", func() bool {
+			ctx, cancel := context.WithTimeout(within(t), time.Second)
+			defer cancel()
+			_, err := others[0].Propose(ctx, []byte("after"))
+			return err == nil
+		})
+		select {
+		case err := <-failed:
+			if !contains(err, "see to its disk") {
+				t.Errorf("leader %v: %v", leads, err)
+			}
+		case <-within(t).Done():
+			t.Fatalf("leader %v: it does not stop", leads)
+		}
+		closed := make(chan struct{})
+		go func() { defer close(closed); m.Close() }()
+		select {
+		case <-closed:
+		case <-within(t).Done():
+			t.Fatalf("leader %v: it does not close", leads)
 		}
 	}
 }

@@ -153,7 +153,7 @@ func TestSwappedAddresses(t *testing.T) {
 	c.same("before", "from a", "from b")
 }
 
-// TestOnlyOneself: a member's word about its own address counts if it is known to be its own; about another's it
+// TestOnlyOneself: a member's report about its own address counts if it is known to be its own; about another's it
 // is a hint that hides nothing; and of who is no member, nothing is noted.
 func TestOnlyOneself(t *testing.T) {
 	t.Parallel()
@@ -162,34 +162,34 @@ func TestOnlyOneself(t *testing.T) {
 	right := c.members[1].address
 	for _, tc := range []struct {
 		what, peer string
-		w          word
+		w          status
 	}{
-		{"another's name", "m3", word{ID: "m2", Address: "evil:1"}},
-		{"nobody's name", "", word{ID: "m2", Address: "evil:1"}},
-		{"hearsay", "m3", word{ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", "evil:1"}, {"m9", "evil:2"}, {"m1", "evil:3"}}}},
-		{"a stranger", "m9", word{ID: "m9", Address: "evil:4"}},
+		{"another's name", "m3", status{ID: "m2", Address: "evil:1"}},
+		{"nobody's name", "", status{ID: "m2", Address: "evil:1"}},
+		{"hearsay", "m3", status{ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", "evil:1"}, {"m9", "evil:2"}, {"m1", "evil:3"}}}},
+		{"a stranger", "m9", status{ID: "m9", Address: "evil:4"}},
 	} {
-		m.learn(tc.peer, tc.w)
-		if got := m.book.where("m2", right); got != right {
+		m.learnAddresses(tc.peer, tc.w)
+		if got := m.addresses.lookup("m2", right); got != right {
 			t.Errorf("%s: m2 is now at %s", tc.what, got)
 		}
-		for _, p := range m.book.first() {
+		for _, p := range m.addresses.first() {
 			if p.ID != "m2" && p.ID != "m3" {
 				t.Errorf("%s: the book has %v", tc.what, p)
 			}
 		}
 	}
-	m.learn("m9", word{ID: "m9", Address: "evil:4", Peers: []peerAddress{{"m2", "evil:5"}}})
-	m.book.mu.Lock()
-	if slices.Contains(m.book.entries["m2"], "evil:5") {
+	m.learnAddresses("m9", status{ID: "m9", Address: "evil:4", Peers: []peerAddress{{"m2", "evil:5"}}})
+	m.addresses.mu.Lock()
+	if slices.Contains(m.addresses.entries["m2"], "evil:5") {
 		t.Error("a stranger's hearsay is in the book")
 	}
-	m.book.mu.Unlock()
+	m.addresses.mu.Unlock()
 	// Lies without end do not push out where it was last found.
 	for i := range 100 {
-		m.learn("m3", word{ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", fmt.Sprint("evil:", i)}}})
+		m.learnAddresses("m3", status{ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", fmt.Sprint("evil:", i)}}})
 	}
-	if got := m.book.where("m2", right); got != right {
+	if got := m.addresses.lookup("m2", right); got != right {
 		t.Errorf("m2 is now at %s", got)
 	}
 	c.propose(c.members[1], "fine")
@@ -248,15 +248,15 @@ func TestBookDamage(t *testing.T) {
 
 func TestBookRotates(t *testing.T) {
 	t.Parallel()
-	b := newBook("me")
-	b.heard("x", "a")
-	b.heard("x", "b")
-	if got := b.where("x", "c"); got != "a" {
+	b := newAddressBook("me")
+	b.addHint("x", "a")
+	b.addHint("x", "b")
+	if got := b.lookup("x", "c"); got != "a" {
 		t.Errorf("first %s", got)
 	}
 	var tried []string
 	for range 4 {
-		at := b.where("x", "c")
+		at := b.lookup("x", "c")
 		tried = append(tried, at)
 		b.failed("x", at)
 	}
@@ -265,16 +265,16 @@ func TestBookRotates(t *testing.T) {
 	}
 	b.found("x", "c")
 	b.failed("x", "a") // somebody else's attempt of before
-	if got := b.where("x", "a"); got != "c" {
+	if got := b.lookup("x", "a"); got != "c" {
 		t.Errorf("found at c, tried at %s", got)
 	}
-	b.heard("me", "z")
-	b.heard("y", "bad\naddress")
-	if got := b.where("me", ""); got != "" || len(b.first()) != 1 {
+	b.addHint("me", "z")
+	b.addHint("y", "bad\naddress")
+	if got := b.lookup("me", ""); got != "" || len(b.first()) != 1 {
 		t.Errorf("%q, %v", got, b.first())
 	}
 	for i := range 2 * maxBook {
-		b.heard(fmt.Sprint("y", i), "a")
+		b.addHint(fmt.Sprint("y", i), "a")
 	}
 	if n := len(b.first()); n != maxBook {
 		t.Errorf("%d members", n)
@@ -299,13 +299,13 @@ func FuzzBook(f *testing.F) {
 	})
 }
 
-// FuzzWord: whatever another member sends, what is taken over is within bounds, and is what it would send on.
-func FuzzWord(f *testing.F) {
+// FuzzStatus: whatever another member sends, what is taken over is within bounds, and is what it would send on.
+func FuzzStatus(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
-		w, err := parseWord(b)
+		w, err := parseStatus(b)
 		if err != nil {
-			if !errors.Is(err, errWord) {
+			if !errors.Is(err, errStatus) {
 				t.Fatal(err)
 			}
 			return
@@ -317,7 +317,7 @@ func FuzzWord(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		w2, err := parseWord(again)
+		w2, err := parseStatus(again)
 		if len(w.Info) == 0 {
 			w.Info, w2.Info = nil, nil
 		}
@@ -327,9 +327,9 @@ func FuzzWord(f *testing.F) {
 		if err != nil || !reflect.DeepEqual(w, w2) {
 			t.Fatalf("%+v became %+v, %v", w, w2, err)
 		}
-		own := newBook("me")
+		own := newAddressBook("me")
 		for _, p := range w.Peers {
-			own.heard(p.ID, p.Address)
+			own.addHint(p.ID, p.Address)
 		}
 		own.found(w.ID, w.Address)
 		if len(own.entries) > maxBook {

@@ -1,4 +1,4 @@
-package raft
+package disk
 
 import (
 	"bytes"
@@ -161,7 +161,9 @@ func (p *pages) meta(id, at uint64) (metaPage, error) {
 	if u32(b) != boltMagic || u32(b[4:]) != boltVersion || h.Sum64() != u64(b[metaSize-8:]) {
 		return metaPage{}, bad(id, "the checksum of the meta page does not match")
 	}
-	return metaPage{pageSize: uint64(u32(b[8:])), root: u64(b[16:]), freelist: u64(b[32:]), end: u64(b[40:]), txid: u64(b[48:])}, nil
+	return metaPage{
+		pageSize: uint64(u32(b[8:])), root: u64(b[16:]), freelist: u64(b[32:]), end: u64(b[40:]), txid: u64(b[48:]),
+	}, nil
 }
 
 // page reads a page with what overflows from it, once.
@@ -261,7 +263,9 @@ func elements(id uint64, b []byte) (leaf bool, out []element, end int, err error
 }
 
 // tree walks a tree of pages. Its keys must grow, and be at least from; under a branch also below the next one's.
-func (p *pages) tree(id uint64, from, below []byte, depth int, entry func(page uint64, flags uint32, key, val []byte) error) error {
+func (p *pages) tree(
+	id uint64, from, below []byte, depth int, entry func(page uint64, flags uint32, key, val []byte) error,
+) error {
 	if depth == 0 {
 		p.last = nil
 	}

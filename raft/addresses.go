@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-// What the book holds at the most: a member's addresses, and members.
+// The limits of the address book: addresses per member, and members.
 const (
 	maxCandidates = 8
 	maxBook       = 64
@@ -18,10 +18,10 @@ type peerAddress struct {
 	Address string `json:"address"`
 }
 
-// book knows where each member may be. All of it is hints: a connection is made to a member, not to an address
-// (Config.Dial), so a wrong hint costs one failed attempt, after which the next is tried. So nothing here needs
-// an order of events, and a lie about another member cannot hide it.
-type book struct {
+// addressBook holds the candidate addresses of each member. They are only hints: Config.Dial authenticates the member,
+// so a wrong address costs one failed attempt before the next is tried. Updates therefore need no order, and a false
+// report cannot hide a member.
+type addressBook struct {
 	self string
 
 	mu      sync.Mutex
@@ -29,10 +29,12 @@ type book struct {
 	changed bool                // since it was last saved
 }
 
-func newBook(self string) *book { return &book{self: self, entries: map[string][]string{}} }
+func newAddressBook(self string) *addressBook {
+	return &addressBook{self: self, entries: map[string][]string{}}
+}
 
-// where is the address to try for a member that the configuration has at fallback.
-func (b *book) where(id, fallback string) string {
+// lookup returns the address to try for a member that the configuration has at fallback.
+func (b *addressBook) lookup(id, fallback string) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.addLocked(id, fallback)
@@ -42,16 +44,17 @@ func (b *book) where(id, fallback string) string {
 	return fallback
 }
 
-// heard notes an address that somebody else, or the configuration, has of a member.
-func (b *book) heard(id, address string) {
+// addHint records an address that a peer or the configuration reports for a member.
+func (b *addressBook) addHint(id, address string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.addLocked(id, address)
 }
 
-func (b *book) addLocked(id, address string) {
+func (b *addressBook) addLocked(id, address string) {
 	known := b.entries[id]
-	if id == b.self || !validAddress(id, address) || slices.Contains(known, address) || len(known) == 0 && len(b.entries) >= maxBook {
+	if id == b.self || !validAddress(id, address) || slices.Contains(known, address) ||
+		len(known) == 0 && len(b.entries) >= maxBook {
 		return
 	}
 	if len(known) == maxCandidates {
@@ -62,7 +65,7 @@ func (b *book) addLocked(id, address string) {
 }
 
 // found notes that a member is at the address: it was reached there, or said so itself.
-func (b *book) found(id, address string) {
+func (b *addressBook) found(id, address string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.addLocked(id, address)
@@ -75,7 +78,7 @@ func (b *book) found(id, address string) {
 }
 
 // failed notes that a member could not be reached at the address: next time another is tried.
-func (b *book) failed(id, address string) {
+func (b *addressBook) failed(id, address string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if known := b.entries[id]; len(known) > 1 && known[0] == address {
@@ -85,7 +88,7 @@ func (b *book) failed(id, address string) {
 }
 
 // first is the address of each member that is tried first, by id.
-func (b *book) first() []peerAddress {
+func (b *addressBook) first() []peerAddress {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	out := make([]peerAddress, 0, len(b.entries))
@@ -97,7 +100,7 @@ func (b *book) first() []peerAddress {
 }
 
 // retain forgets all members but the named ones.
-func (b *book) retain(ids map[string]bool) {
+func (b *addressBook) retain(ids map[string]bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for id := range b.entries {

@@ -1,10 +1,9 @@
-package raft
+package disk
 
 import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -19,21 +18,21 @@ import (
 // keepSnapshots: the newest, and one to fall back on.
 const keepSnapshots = 2
 
-// snapshots is hraft's store of snapshots in files. Hraft has a checksum over the state, but none over meta.json,
+// Snapshots is hraft's store of snapshots in files. Hraft has a checksum over the state, but none over meta.json,
 // where the snapshot's place in the log and the members are: a flipped bit there would change either unseen. So
 // meta.sum is put beside it. One that is absent is no fault: an older program wrote none, and neither did one that
 // crashed in between.
-type snapshots struct {
+type Snapshots struct {
 	*hraft.FileSnapshotStore
 	path    string
 	damaged map[string]error // by name; found when the folder was opened, never changed after
 }
 
-var _ hraft.SnapshotStore = (*snapshots)(nil)
+var _ hraft.SnapshotStore = (*Snapshots)(nil)
 
-// openSnapshots opens the folder of snapshots, removes what a crash left half written there, and checks what is not
+// OpenSnapshots opens the folder of snapshots, removes what a crash left half written there, and checks what is not
 // part of the state.
-func openSnapshots(dir string, log hclog.Logger) (*snapshots, error) {
+func OpenSnapshots(dir string, log hclog.Logger) (*Snapshots, error) {
 	path := filepath.Join(dir, "snapshots") // the name is hashicorp/raft's
 	if err := durable.PrivateDir(path); err != nil {
 		return nil, err
@@ -42,7 +41,7 @@ func openSnapshots(dir string, log hclog.Logger) (*snapshots, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &snapshots{path: path, damaged: map[string]error{}}
+	s := &Snapshots{path: path, damaged: map[string]error{}}
 	for _, e := range names {
 		switch {
 		case strings.HasSuffix(e.Name(), ".tmp"):
@@ -60,7 +59,7 @@ func openSnapshots(dir string, log hclog.Logger) (*snapshots, error) {
 }
 
 // has tells whether the snapshot is still there.
-func (s *snapshots) has(name string) bool {
+func (s *Snapshots) has(name string) bool {
 	_, err := os.Stat(filepath.Join(s.path, name))
 	return err == nil
 }
@@ -68,7 +67,7 @@ func (s *snapshots) has(name string) bool {
 const maxMeta = 1 << 20
 
 // checkMeta checks the files beside the state of a snapshot.
-func (s *snapshots) checkMeta(name string) error {
+func (s *Snapshots) checkMeta(name string) error {
 	meta, err := readFile(filepath.Join(s.path, name, "meta.json"), maxMeta)
 	if err != nil {
 		return fmt.Errorf("%w: %w", err, ErrCorrupt)
@@ -78,7 +77,8 @@ func (s *snapshots) checkMeta(name string) error {
 		return fmt.Errorf("meta.json: %w: %w", err, ErrCorrupt)
 	}
 	if m.ID != name || !strings.HasPrefix(name, fmt.Sprintf("%d-%d-", m.Term, m.Index)) {
-		return fmt.Errorf("meta.json is that of snapshot %q, of entry %d in term %d: %w", m.ID, m.Index, m.Term, ErrCorrupt)
+		return fmt.Errorf("meta.json is that of snapshot %q, of entry %d in term %d: %w",
+			m.ID, m.Index, m.Term, ErrCorrupt)
 	}
 	sum, err := readFile(filepath.Join(s.path, name, "meta.sum"), 64)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -95,7 +95,7 @@ func (s *snapshots) checkMeta(name string) error {
 
 // metaSum is what is in meta.sum.
 func metaSum(meta []byte) string {
-	return fmt.Sprintf("crc32c %08x\n", crc32.Checksum(meta, castagnoli()))
+	return fmt.Sprintf("crc32c %08x\n", Checksum(meta))
 }
 
 // readFile reads a file that must not be longer than limit.
@@ -111,7 +111,7 @@ func readFile(path string, limit int64) ([]byte, error) {
 }
 
 // damage is all damage that was found on opening, nil if none.
-func (s *snapshots) damage() error {
+func (s *Snapshots) damage() error {
 	var errs []error
 	for _, err := range s.damaged {
 		errs = append(errs, err)
@@ -120,7 +120,7 @@ func (s *snapshots) damage() error {
 }
 
 // List implements hraft.SnapshotStore, without what is damaged.
-func (s *snapshots) List() ([]*hraft.SnapshotMeta, error) {
+func (s *Snapshots) List() ([]*hraft.SnapshotMeta, error) {
 	all, err := s.FileSnapshotStore.List()
 	if err != nil {
 		return nil, err
@@ -135,7 +135,9 @@ func (s *snapshots) List() ([]*hraft.SnapshotMeta, error) {
 }
 
 // Create implements hraft.SnapshotStore.
-func (s *snapshots) Create(v hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, at uint64, t hraft.Transport) (hraft.SnapshotSink, error) {
+func (s *Snapshots) Create(
+	v hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, at uint64, t hraft.Transport,
+) (hraft.SnapshotSink, error) {
 	sink, err := s.FileSnapshotStore.Create(v, index, term, c, at, t)
 	if err != nil {
 		return nil, err
@@ -146,7 +148,7 @@ func (s *snapshots) Create(v hraft.SnapshotVersion, index, term uint64, c hraft.
 // snapshotSink adds meta.sum once the snapshot is in its place.
 type snapshotSink struct {
 	hraft.SnapshotSink
-	s         *snapshots
+	s         *Snapshots
 	cancelled bool
 	closed    bool
 }
@@ -175,4 +177,26 @@ func (k *snapshotSink) Close() error {
 		return fmt.Errorf("writing the checksum of a snapshot: %w", err)
 	}
 	return nil
+}
+
+// Verify reads the state of a snapshot and compares it with its checksum.
+func (s *Snapshots) Verify(id string) error {
+	_, r, err := s.Open(id)
+	if err != nil {
+		return err
+	}
+	return r.Close()
+}
+
+// VerifyAll verifies every snapshot. It returns all damage, including what was found on opening, and err if it could
+// not list the snapshots.
+func (s *Snapshots) VerifyAll() (damage, err error) {
+	damage = s.damage()
+	list, err := s.List()
+	for _, meta := range list {
+		if err := s.Verify(meta.ID); err != nil && s.has(meta.ID) { // a newer one may have replaced it meanwhile
+			damage = errors.Join(damage, fmt.Errorf("snapshot %s: %w: %w", meta.ID, err, ErrCorrupt))
+		}
+	}
+	return damage, err
 }

@@ -1,16 +1,14 @@
-package raft
+package disk
 
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"reflect"
 	"strings"
 	"testing"
-	"time"
 
 	hraft "github.com/hashicorp/raft"
 )
@@ -25,7 +23,7 @@ type contents struct {
 
 // readLog opens a log as Open does and reads it to the end.
 func readLog(path string) (c contents, err error) {
-	s, err := openLogStore(path, "m1")
+	s, err := OpenLog(path, "m1")
 	if err != nil {
 		return c, err
 	}
@@ -49,7 +47,7 @@ func readLog(path string) (c contents, err error) {
 func someLog(t *testing.T, dir string, entries int) string {
 	t.Helper()
 	path := filepath.Join(dir, "log.db")
-	s, err := openLogStore(path, "m1")
+	s, err := OpenLog(path, "m1")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -64,24 +62,19 @@ func someLog(t *testing.T, dir string, entries int) string {
 			t.Fatal(err)
 		}
 	}
-	must := func(err error) {
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	must(s.SetUint64([]byte("CurrentTerm"), 3))
-	must(s.SetUint64([]byte("LastVoteTerm"), 3))
-	must(s.Set([]byte("LastVoteCand"), []byte("m1")))
+	must(t, s.SetUint64([]byte("CurrentTerm"), 3))
+	must(t, s.SetUint64([]byte("LastVoteTerm"), 3))
+	must(t, s.Set([]byte("LastVoteCand"), []byte("m1")))
 	add(entries/2, 100)
 	add(1, 10000) // goes over more than one page
 	for range 10 {
 		add(1, 50)
 	}
-	must(s.DeleteRange(1, uint64(entries/5)))
-	must(s.DeleteRange(next-5, next-1))
+	must(t, s.DeleteRange(1, uint64(entries/5)))
+	must(t, s.DeleteRange(next-5, next-1))
 	next -= 5
 	add(entries/2, 70)
-	must(s.Close())
+	must(t, s.Close())
 	return path
 }
 
@@ -200,7 +193,7 @@ func TestPagesOfAnyLog(t *testing.T) {
 		if _, err := readLog(path); err != nil {
 			t.Errorf("log %d: %v", i, err)
 		}
-		s, err := openLogStore(path, "m1")
+		s, err := OpenLog(path, "m1")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -212,93 +205,4 @@ func TestPagesOfAnyLog(t *testing.T) {
 			t.Errorf("log %d, emptied: %+v, %v", i, c, err)
 		}
 	}
-}
-
-// TestFlippedFolder: a byte flipped anywhere in a member's folder. It opens with all that was acknowledged, or says
-// which file is damaged.
-func TestFlippedFolder(t *testing.T) {
-	t.Parallel()
-	c := newCluster(t, 1, func(c *Config) { c.TrailingLogs, c.HeartbeatTimeout = 4, 50*time.Millisecond })
-	m := c.members[0]
-	var want []string
-	write := func(n int) {
-		for range n {
-			want = append(want, fmt.Sprint("command-", len(want)))
-			c.propose(m, want[len(want)-1])
-		}
-	}
-	for range 2 {
-		write(10)
-		if err := m.raft.Snapshot().Error(); err != nil {
-			t.Fatal(err)
-		}
-	}
-	write(5)
-	m.Close()
-	var files []string
-	err := filepath.WalkDir(m.dir, func(path string, d os.DirEntry, err error) error {
-		if err == nil && d.Type().IsRegular() && d.Name() != "lock" {
-			files = append(files, path)
-		}
-		return err
-	})
-	if err != nil || len(files) < 5 {
-		t.Fatalf("%v, %v", files, err)
-	}
-	opened, refused := 0, 0
-	work := t.TempDir()
-	for _, path := range files {
-		for try := range 6 {
-			dir := filepath.Join(work, fmt.Sprint(opened+refused))
-			if err := os.CopyFS(dir, os.DirFS(m.dir)); err != nil {
-				t.Fatal(err)
-			}
-			if err := errors.Join(os.Chmod(dir, 0o700), os.Chmod(filepath.Join(dir, "snapshots"), 0o700), os.Chmod(filepath.Join(dir, "peers.json"), 0o600)); err != nil && !errors.Is(err, os.ErrNotExist) {
-				t.Fatal(err)
-			}
-			relative, err := filepath.Rel(m.dir, path)
-			if err != nil {
-				t.Fatal(err)
-			}
-			b, err := os.ReadFile(path)
-			if err != nil {
-				t.Fatal(err)
-			}
-			at := rand.IntN(len(b))
-			b[at] ^= 1 << rand.IntN(8)
-			if err := os.WriteFile(filepath.Join(dir, relative), b, 0o600); err != nil {
-				t.Fatal(err)
-			}
-			twin := &member{name: m.name, dir: dir, machine: &machine{}}
-			if try%2 == 1 { // its state is whole: less has to be read
-				twin.machine.State, twin.machine.Applied = m.machine.State, m.machine.Applied
-			}
-			if err := c.tryStart(twin, false); err != nil {
-				refused++
-				if !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrForeign) && !strings.Contains(err.Error(), "newer program") || !namesFile(err, relative) {
-					t.Errorf("%s, byte %d: %v", relative, at, err)
-				}
-				continue
-			}
-			opened++
-			twin.settled(within(t))
-			if got := twin.machine.all(); !reflect.DeepEqual(got, want) {
-				t.Errorf("%s, byte %d: state %q", relative, at, got)
-			}
-			if got := twin.Members(); len(got) != 1 || got[0].ID != "m1" || got[0].Address != m.address && got[0].Address != twin.address {
-				t.Errorf("%s, byte %d: members %v", relative, at, got)
-			}
-			twin.Close()
-		}
-	}
-	t.Logf("%d opened with everything, %d refused", opened, refused)
-}
-
-// namesFile tells whether an error says which file, or which snapshot, is damaged.
-func namesFile(err error, relative string) bool {
-	name := filepath.Base(relative)
-	if strings.HasPrefix(relative, "snapshots") {
-		name = filepath.Base(filepath.Dir(relative))
-	}
-	return strings.Contains(err.Error(), name)
 }

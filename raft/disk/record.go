@@ -1,8 +1,7 @@
-package raft
+package disk
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"hash/crc32"
 	"math"
@@ -10,9 +9,6 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 )
-
-// ErrCorrupt is wrapped when what is on disk is not what was written there.
-var ErrCorrupt = errors.New("damaged on disk")
 
 // A log record, version 1, big endian:
 //
@@ -34,8 +30,11 @@ const (
 
 func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) }
 
+// Checksum returns the CRC-32C of b. The files of a folder use it to detect damage.
+func Checksum(b []byte) uint32 { return crc32.Checksum(b, castagnoli()) }
+
 func sum(key, data []byte) uint32 {
-	return crc32.Update(crc32.Checksum(key, castagnoli()), castagnoli(), data)
+	return crc32.Update(Checksum(key), castagnoli(), data)
 }
 
 func indexKey(index uint64) []byte {
@@ -72,7 +71,8 @@ func parseRecord(index uint64, b []byte, l *hraft.Log) error {
 	}
 	// The sum holds, so from here on a mismatch is a newer writer, not damage.
 	if body[0] != recordVersion {
-		return fmt.Errorf("log entry %d: record version %d, this program reads version %d; run the newer program", index, body[0], recordVersion)
+		return fmt.Errorf("log entry %d: record version %d, this program reads version %d; run the newer program",
+			index, body[0], recordVersion)
 	}
 	ext := uint64(binary.BigEndian.Uint32(body[18:22]))
 	if ext > uint64(len(body)-recordFixed) {
@@ -105,7 +105,8 @@ func parseStable(key, b []byte) ([]byte, error) {
 		return nil, fmt.Errorf("raft's %q: its checksum does not match: %w", key, ErrCorrupt)
 	}
 	if b[0] != recordVersion {
-		return nil, fmt.Errorf("raft's %q: record version %d, this program reads version %d; run the newer program", key, b[0], recordVersion)
+		return nil, fmt.Errorf("raft's %q: record version %d, this program reads version %d; run the newer program",
+			key, b[0], recordVersion)
 	}
 	return append([]byte(nil), b[1:len(b)-recordSum]...), nil
 }

@@ -1,0 +1,35 @@
+package disk
+
+import (
+	"testing"
+
+	hraft "github.com/hashicorp/raft"
+)
+
+// TestCommandUpTo: what a reader waits for is a command, also when the newest committed entry is none.
+func TestCommandUpTo(t *testing.T) {
+	t.Parallel()
+	s, err := OpenLog(t.TempDir()+"/log.db", "m1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	var logs []*hraft.Log
+	for i, typ := range []hraft.LogType{hraft.LogCommand, hraft.LogNoop, hraft.LogCommand, hraft.LogConfiguration, hraft.LogBarrier, hraft.LogCommand, hraft.LogNoop} {
+		logs = append(logs, &hraft.Log{Index: uint64(i + 11), Term: uint64(i), Type: typ})
+	}
+	if got, err := s.CommandUpTo(5); got != 0 || err != nil {
+		t.Errorf("empty: %d, %v", got, err)
+	}
+	if err := s.StoreLogs(logs); err != nil {
+		t.Fatal(err)
+	}
+	for upTo, want := range map[uint64]uint64{10: 0, 11: 11, 12: 11, 13: 13, 15: 13, 16: 16, 17: 16, 99: 16} {
+		if got, err := s.CommandUpTo(upTo); got != want || err != nil {
+			t.Errorf("up to %d: %d, %v; want %d", upTo, got, err, want)
+		}
+	}
+	if s.LastTerm(99) != 6 {
+		t.Errorf("last term %d", s.LastTerm(99))
+	}
+}

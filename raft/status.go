@@ -1,0 +1,176 @@
+package raft
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+)
+
+const (
+	// MaxInfo is how many bytes Config.Info may have. More is not sent.
+	MaxInfo = 4 << 10
+	// maxStatus bounds the size of another member's status: its addresses and its info, with JSON's escapes.
+	maxStatus = 1 << 20
+)
+
+// errStatus is wrapped by every error about another member's status.
+var errStatus = errors.New("bad status of a member")
+
+// status describes a member and the addresses that it knows. Each status request and each answer carries one. Unknown
+// fields are ignored, because a newer member may send more.
+type status struct {
+	ID      string        `json:"id"`
+	Address string        `json:"address"`
+	Peers   []peerAddress `json:"peers,omitempty"` // where the others were, as far as it knows
+	Info    []byte        `json:"info,omitempty"`
+
+	Applied  uint64        `json:"applied,omitempty"`
+	Last     uint64        `json:"last,omitempty"`
+	LastTerm uint64        `json:"last_term,omitempty"`
+	Commit   uint64        `json:"commit,omitempty"`
+	Contact  time.Duration `json:"contact,omitempty"` // since it heard of the leader; 0 on the leader, Never
+	// Member is set in a request if the sender believes that it is or was a member.
+	Member bool `json:"member,omitempty"`
+	// Gone is set in the leader's answer if the sender of the request is not a member.
+	Gone bool `json:"gone,omitempty"`
+
+	old bool // of protocol 1: only Applied was said
+}
+
+func (st status) marshal() ([]byte, error) {
+	b, err := json.Marshal(st)
+	if err != nil {
+		return nil, fmt.Errorf("encoding status: %w", err)
+	}
+	return b, nil
+}
+
+// parseStatus decodes and checks a status.
+func parseStatus(b []byte) (status, error) {
+	var st status
+	if len(b) > maxStatus {
+		return status{}, fmt.Errorf("%d bytes, the limit is %d: %w", len(b), maxStatus, errStatus)
+	}
+	if err := json.Unmarshal(b, &st); err != nil {
+		return status{}, fmt.Errorf("%w: %w", errStatus, err)
+	}
+	switch {
+	case !validAddress(st.ID, st.Address):
+		return status{}, fmt.Errorf("id %.64q at address %.64q: %w", st.ID, st.Address, errStatus)
+	case len(st.Info) > MaxInfo:
+		return status{}, fmt.Errorf("info of %d bytes, the limit is %d: %w", len(st.Info), MaxInfo, errStatus)
+	case len(st.Peers) > maxBook:
+		return status{}, fmt.Errorf("%d members, the limit is %d: %w", len(st.Peers), maxBook, errStatus)
+	case st.Contact < 0:
+		return status{}, fmt.Errorf("last contact %v ago: %w", st.Contact, errStatus)
+	}
+	for _, p := range st.Peers {
+		if !validAddress(p.ID, p.Address) {
+			return status{}, fmt.Errorf("member %.64q at address %.64q: %w", p.ID, p.Address, errStatus)
+		}
+	}
+	return st, nil
+}
+
+// status returns this member's current status.
+func (n *Node) status() status {
+	st := status{
+		ID: n.cfg.ID, Address: n.cfg.Address, Peers: n.addresses.first(),
+		Applied: n.fsm.appliedIndex(), Last: n.raft.LastIndex(), Commit: n.raft.CommitIndex(), Contact: n.contact(),
+	}
+	st.LastTerm = n.logs.LastTerm(n.raft.CurrentTerm())
+	if n.cfg.Info != nil {
+		if info := n.cfg.Info(); len(info) <= MaxInfo {
+			st.Info = info
+		} else {
+			n.log.Error("the info of this member is too large to tell", "bytes", len(info), "limit", MaxInfo)
+		}
+	}
+	return st
+}
+
+// contact is how long ago this member heard of the leader.
+func (n *Node) contact() time.Duration {
+	if n.raft.State() == hraft.Leader {
+		return 0
+	}
+	last := n.raft.LastContact()
+	if last.IsZero() {
+		return Never
+	}
+	return since(last, time.Now())
+}
+
+// answerStatus answers a status request. It trusts the sender's status only for the sender's own address.
+func (n *Node) answerStatus(ctx context.Context, peer string, payload []byte) answer {
+	asker, err := parseStatus(payload)
+	if err != nil {
+		n.log.Warn("a member's status makes no sense", "member", peer, "error", err)
+	} else {
+		n.learnAddresses(peer, asker)
+	}
+	st := n.status()
+	st.Gone = peer != "" && asker.Member && n.confirmNonMember(ctx, peer)
+	b, err := st.marshal()
+	if err != nil {
+		n.log.Error("telling this member's status failed", "error", err)
+		return answer{index: n.fsm.appliedIndex()}
+	}
+	return answer{index: st.Applied, result: b}
+}
+
+// askStatus asks a member for its status. A member of protocol 1 reports only its applied index.
+func (n *Node) askStatus(ctx context.Context, m Member) (status, error) {
+	own, err := n.statusRequest()
+	if err != nil {
+		return status{}, err
+	}
+	a, err := n.askMember(ctx, m, request{kindStatus, own})
+	if err != nil {
+		return status{}, err
+	}
+	if len(a.result) == 0 {
+		return status{ID: m.ID, Address: m.Address, Applied: a.index, Last: a.index, Contact: Never, old: true}, nil
+	}
+	st, err := parseStatus(a.result)
+	if err != nil {
+		return status{}, fmt.Errorf("asking member %s: %w", m.ID, err)
+	}
+	if st.ID != m.ID {
+		return status{}, fmt.Errorf("asking member %s: %q answers: %w", m.ID, st.ID, errOther)
+	}
+	n.learnAddresses(m.ID, st)
+	n.checkRemoval(m.ID, st)
+	return st, nil
+}
+
+// statusRequest encodes this member's status for a request.
+func (n *Node) statusRequest() ([]byte, error) {
+	st := n.status()
+	st.Member = len(n.Members()) > 0 // a leader has sent a configuration, so this member was added once
+	return st.marshal()
+}
+
+// learnAddresses records the addresses in a status. An authenticated peer's own address is preferred from now on; the
+// others are hints. Addresses of non-members are ignored.
+func (n *Node) learnAddresses(peer string, st status) {
+	members := map[string]bool{}
+	for _, m := range n.Members() {
+		members[m.ID] = true
+	}
+	if peer != "" && st.ID == peer && members[peer] {
+		n.addresses.found(peer, st.Address)
+	}
+	if peer != "" && !members[peer] {
+		return // one that was removed, say
+	}
+	for _, p := range st.Peers {
+		if p.ID != peer && members[p.ID] {
+			n.addresses.addHint(p.ID, p.Address)
+		}
+	}
+}
