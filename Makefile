@@ -38,8 +38,8 @@ STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 lint: ## Formatting, vet, staticcheck, tidy module files
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { echo "not gofmt-ed:"; gofmt -l $$(git ls-files '*.go'); exit 1; }
 	$(GO) vet ./...
-	$(GO) vet -tags 'aws gcp azure' ./seal ./ca/... ./cmd/countersign
-	$(GO) vet -tags 'integration faults' ./integration/... ./cmd/countersign
+	$(GO) vet -tags 'aws gcp azure' ./seal ./ca/... ./member/... ./cmd/countersign
+	$(GO) vet -tags 'integration faults' ./integration/... ./member/... ./cmd/countersign
 	cd deploy/image && $(GO) vet ./... && $(GO) mod tidy -diff
 	$(GO) run $(STATICCHECK) ./...
 	$(GO) mod tidy -diff

@@ -26,6 +26,10 @@ var house = map[string][]string{
 	"internal/hsm":      {"internal/durable"},
 	"internal/certfile": {},
 	"internal/vault":    {"internal/certfile"},
+	"internal/input":    {"identity", "internal/certfile"},
+	"internal/health":   {},
+	"internal/metrics":  {},
+	"internal/retry":    {},
 	"seal":              {"internal/durable", "internal/hsm", "internal/vault"},
 	"raft":              {"raft/disk", "internal/durable"},
 	"raft/disk":         {"internal/durable"},
@@ -44,12 +48,17 @@ var house = map[string][]string{
 	"federation":        {"identity"},
 	"controller":        {"identity", "api"},
 	"deploy":            {"identity"},
-	"cmd":               {"*"},
-	"integration":       {"*"},
+	"member": {
+		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
+		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
+		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/retry", "internal/vault",
+	},
+	"cmd":         {"*"},
+	"integration": {"*"},
 }
 
 // agentMustNotLink is what the node agent must never carry: what it does not link, it cannot do, and need not keep in memory.
-var agentMustNotLink = []string{"raft", "raft/disk", "store", "ca", "seal", "server", "audit", "backup", "federation", "controller", "deploy", "internal/vault", "internal/hsm"}
+var agentMustNotLink = []string{"member", "raft", "raft/disk", "store", "ca", "seal", "server", "audit", "backup", "federation", "controller", "deploy", "internal/vault", "internal/hsm"}
 
 type source struct {
 	path string // slash-separated, from the root
@@ -138,11 +147,11 @@ func TestHouseImportsGoDown(t *testing.T) {
 			if !ok || to != own && !slices.Contains(house[own], to) && !slices.Contains(house[own], "*") && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
 			}
-			if to == "controller" && own != "cmd" && own != "controller" {
-				t.Errorf("%s: only cmd imports controller", s.path)
+			if to == "controller" && own != "cmd" && own != "member" && own != "controller" {
+				t.Errorf("%s: only cmd and member import controller", s.path)
 			}
-			if to == "config" && own != "cmd" && own != "integration" {
-				t.Errorf("%s: only cmd imports config", s.path)
+			if to == "config" && own != "cmd" && own != "member" && own != "integration" {
+				t.Errorf("%s: only cmd and member import config", s.path)
 			}
 		}
 	}

@@ -12,9 +12,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/agent"
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
 )
 
 // direct asks a member without an agent: for pods where no agent can run.
@@ -37,13 +37,13 @@ func (d *direct) flags(cmd *cobra.Command) {
 }
 
 func (d *direct) config() (agent.DirectConfig, error) {
-	token, err := cli.ReadFile(d.tokenPath, identity.MaxTokenBytes)
+	token, err := input.ReadFile(d.tokenPath, identity.MaxTokenBytes)
 	if err != nil {
 		return agent.DirectConfig{}, fmt.Errorf("%w: reading the pod's token: %v", identity.ErrInvalid, err)
 	}
 	c := agent.DirectConfig{Servers: d.servers, Pin: d.pin, Token: token}
 	if d.bundle != "" {
-		c.Roots = func() ([][]byte, error) { return cli.ReadBundle(d.bundle) }
+		c.Roots = func() ([][]byte, error) { return input.ReadBundle(d.bundle) }
 	}
 	return c, nil
 }

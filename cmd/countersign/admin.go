@@ -3,8 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"io"
-	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -18,9 +16,6 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 )
-
-// maxInput bounds what an operator's file may hold.
-const maxInput = 1 << 20
 
 func tokenCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "token", Short: "Make one-time tokens by which members and agents join"}
@@ -193,23 +188,4 @@ func orDash(s string) string {
 		return "-"
 	}
 	return s
-}
-
-// readInput reads a small file an operator named; "-" is standard input, "" nothing.
-func readInput(path string) ([]byte, error) {
-	switch path {
-	case "":
-		return nil, nil
-	case "-":
-		data, err := io.ReadAll(io.LimitReader(os.Stdin, maxInput+1))
-		if err == nil && len(data) > maxInput {
-			err = fmt.Errorf("%w: standard input is larger than %d bytes", identity.ErrInvalid, maxInput)
-		}
-		return data, err
-	}
-	data, err := cli.ReadFile(path, maxInput)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
-	}
-	return data, nil
 }

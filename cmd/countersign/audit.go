@@ -2,14 +2,9 @@ package main
 
 import (
 	"context"
-	"crypto"
-	"crypto/rand"
-	"crypto/sha256"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 
@@ -18,85 +13,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/certfile"
 )
-
-// openAudit opens the audit log, with the sinks that the configuration names.
-func (m *member) openAudit() error {
-	outputs, err := auditOutputs(&m.c.Audit, m.c.Name)
-	if err != nil {
-		return err
-	}
-	f := m.c.Audit.File
-	c := audit.Config{
-		Member: m.c.Name, MaxSize: f.MaxSize, Keep: f.Keep, KeepBytes: f.KeepBytes, Reserve: f.Reserve, Outputs: outputs,
-		Deadline: m.c.Audit.Deadline, Sign: m.signCheckpoint, Now: m.hooks.now, Log: m.log,
-		Doubt: func() bool { s := m.serving.Load(); return s == nil || s.TimeInDoubt() },
-	}
-	if !f.Off {
-		c.Dir = f.Dir
-	}
-	m.audit, err = audit.New(c)
-	return err
-}
-
-// auditOutputs are the sinks beside the files. Without files, the best of the others is required: no decision may go unrecorded.
-func auditOutputs(c *config.Audit, member string) ([]audit.Output, error) {
-	var out []audit.Output
-	if c.Stdout {
-		out = append(out, audit.Output{Name: "stdout", Required: c.File.Off && c.Syslog == nil, Sink: audit.Stream(os.Stdout)})
-	}
-	s := c.Syslog
-	if s == nil {
-		return out, nil
-	}
-	conf := &tls.Config{}
-	if s.CAFile != "" {
-		var err error
-		if conf.RootCAs, err = rootsIn("audit.syslog.ca_file", s.CAFile); err != nil {
-			return nil, err
-		}
-	}
-	if s.CertFile != "" {
-		load := func() (*tls.Certificate, error) {
-			cert, err1 := readInput(s.CertFile)
-			key, err2 := readInput(s.KeyFile)
-			if err := errors.Join(err1, err2); err != nil {
-				return nil, err
-			}
-			defer clear(key)
-			pair, err := certfile.KeyPair(cert, key)
-			return &pair, err
-		}
-		if _, err := load(); err != nil {
-			return nil, fmt.Errorf("%w: audit.syslog.cert_file and key_file: %v", identity.ErrInvalid, err)
-		}
-		// Read for each connection: whoever renews it need not restart the member.
-		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return load() }
-	}
-	sink, err := audit.Syslog(audit.SyslogConfig{Address: s.Address, TLS: conf, Member: member})
-	if err != nil {
-		return nil, err
-	}
-	return append(out, audit.Output{Name: "syslog " + s.Address, Required: s.Required || c.File.Off, Sink: sink, Setting: "audit.syslog", Mark: "syslog"}), nil
-}
-
-// signCheckpoint signs with the member's own SVID, so that the trust bundle is all that it takes to verify.
-func (m *member) signCheckpoint(data []byte) (sig []byte, chain [][]byte, err error) {
-	cert, err := m.ca.SigningCertificate()
-	if err != nil {
-		return nil, nil, err
-	}
-	key, ok := cert.PrivateKey.(crypto.Signer)
-	if !ok {
-		return nil, nil, errors.New("the member's key cannot sign")
-	}
-	digest := sha256.Sum256(data)
-	sig, err = key.Sign(rand.Reader, digest[:], crypto.SHA256)
-	return sig, cert.Certificate, err
-}
 
 func auditCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{

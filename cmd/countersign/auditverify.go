@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/input"
 )
 
 func (a *admin) auditVerify() *cobra.Command {
@@ -34,7 +35,7 @@ What is behind the last checkpoint is chained and not signed: whoever owns the d
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c := audit.VerifyConfig{Collected: collected}
 			if bundle != "" {
-				raw, err := readInput(bundle)
+				raw, err := input.Read(bundle)
 				if err != nil {
 					return fmt.Errorf("reading --bundle: %w", err)
 				}

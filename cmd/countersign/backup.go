@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
 	"strconv"
 	"time"
@@ -20,7 +19,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/store"
+	"countersign.io/countersign/member/backups"
 )
 
 func backupCommand(a *admin) *cobra.Command {
@@ -63,11 +62,11 @@ restarted saves nothing, and says so.`,
 			if err != nil {
 				return err
 			}
-			at, name, err := placeOfFile(c.Backup, args[0])
+			at, name, err := backups.LocateFile(c.Backup, args[0])
 			if err != nil {
 				return err
 			}
-			f, err := at.create(cmd.Context(), name, force)
+			f, err := at.Create(cmd.Context(), name, force)
 			if err != nil {
 				return err
 			}
@@ -76,13 +75,14 @@ restarted saves nothing, and says so.`,
 			if err != nil {
 				return err
 			}
-			if err := mayReplace(cmd.Context(), at, name, h); err != nil {
+			if err := backups.CheckReplace(cmd.Context(), at, name, h); err != nil {
 				return err
 			}
 			if err := f.Commit(); err != nil {
 				return err
 			}
-			return a.out.Print(cmd.OutOrStdout(), report{File: args[0], Header: h}, func() cli.Table { return report{File: args[0], Header: h}.table() })
+			r := backups.Report{File: args[0], Header: h}
+			return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) })
 		},
 	}
 	save.Flags().BoolVar(&force, "force", false, "replace FILE if it is there; a backup that a leader confirmed is not replaced by one that none did")
@@ -154,26 +154,26 @@ With the key (--key, or backup.key of the configuration) every byte is verified,
 			if key != "" {
 				c.Backup.Key = key
 			}
-			f, err := openBackup(cmd.Context(), c.Backup, args[0])
+			f, err := backups.Open(cmd.Context(), c.Backup, args[0])
 			if err != nil {
 				return err
 			}
 			defer f.Close()
-			r := report{File: args[0]}
-			if r.Header, err = readHeader(f); err != nil {
+			r := backups.Report{File: args[0]}
+			if r.Header, err = backups.ReadHeader(f); err != nil {
 				return named(args[0], err)
 			}
 			if c.Backup.Key != "" {
-				sum, err := verifyBackup(cmd.Context(), cmd.ErrOrStderr(), c, f, spiffeid.TrustDomain{})
+				sum, err := backups.Verify(cmd.Context(), c, f, spiffeid.TrustDomain{}, readProgress(cmd))
 				if err != nil {
 					return named(args[0], err)
 				}
-				r.State = reportOf(sum)
+				r.State = backups.ReportState(sum)
 			}
-			if err := a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return r.table() }); err != nil || r.State == nil {
+			if err := a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) }); err != nil || r.State == nil {
 				return err
 			}
-			return named(args[0], restorable(r.State.Authorities))
+			return named(args[0], backups.CheckRestorable(r.State.Authorities))
 		},
 	}
 	inspect.Flags().StringVar(&key, "key", "", "URI of the key that opens the backup, such as file:/media/key/kek")
@@ -196,124 +196,7 @@ func named(file string, err error) error {
 	return fmt.Errorf("%s: %w", file, err)
 }
 
-// restorable refuses what is no state of a cluster: members of releases that did not look saved one after a power cut.
-func restorable(authorities int) error {
-	if authorities > 0 {
-		return nil
-	}
-	return fmt.Errorf("%w: the backup holds no authority: the member that made it did not have its state then, and there is nothing to restore: take another one", identity.ErrInvalid)
-}
-
-// mayReplace refuses that an unconfirmed backup takes the place of a confirmed one: whoever saves to one name every night with --force
-// would find it there after a power cut.
-func mayReplace(ctx context.Context, at place, name string, by backup.Header) error {
-	if by.Confirmed {
-		return nil
-	}
-	path := at.path(name)
-	there, err := madeOf(ctx, at, name)
-	switch {
-	case errors.Is(err, fs.ErrNotExist):
-		return nil
-	case !there.Confirmed:
-		return nil
-	case err != nil:
-		return fmt.Errorf("%w: no leader confirmed the new backup, and %s stays, since nobody can tell whether one confirmed that: name another file: %w", identity.ErrPrecondition, path, err)
-	}
-	return fmt.Errorf("%w: no leader confirmed the new backup, and %s stays, since one confirmed that: name another file", identity.ErrPrecondition, path)
-}
-
-// madeOf is what a backup says of itself, as far as that is seen without its key. What is damaged, or no backup, says nothing and is of
-// no worth. With an error nobody knows, and it counts as one that a leader confirmed: it may be.
-func madeOf(ctx context.Context, at place, name string) (backup.Header, error) {
-	unknown := backup.Header{Confirmed: true}
-	f, err := at.open(ctx, name)
-	if err != nil {
-		return unknown, err
-	}
-	defer f.Close()
-	h, err := readHeader(f)
-	var damage *backup.DamageError
-	switch {
-	case errors.As(err, &damage):
-		return backup.Header{}, nil
-	case err != nil: // of a newer release, or not to be read now
-		return unknown, err
-	}
-	return h, nil
-}
-
-// readHeader reads what a backup says of itself, and finds one that ends early.
-func readHeader(f io.ReadSeeker) (backup.Header, error) {
-	size, err := sizeOf(f)
-	if err != nil {
-		return backup.Header{}, fmt.Errorf("reading the backup: %w", err)
-	}
-	h, chunks, err := backup.ReadHeader(f)
-	if err == nil {
-		err = checkLength(size, h.FileSize(chunks))
-	}
-	return h, err
-}
-
-// checkLength finds a file that ends early without its key.
-func checkLength(have, want int64) error {
-	switch {
-	case have < want:
-		return &backup.DamageError{From: have, To: have, Reason: fmt.Sprintf("the file ends here, and lacks the %d bytes that follow", want-have)}
-	case have > want:
-		return &backup.DamageError{From: want, To: want, Reason: "the backup ends before this byte, and the file goes on"}
-	}
-	return nil
-}
-
-// verifyBackup reads the whole file and everything in it.
-func verifyBackup(ctx context.Context, stderr io.Writer, c *config.Server, f io.ReadSeeker, td spiffeid.TrustDomain) (store.Summary, error) {
-	kek, closeKEK, err := openBackupKey(ctx, c)
-	if err != nil {
-		return store.Summary{}, err
-	}
-	defer closeKEK()
-	p := newProgress(stderr, "verifying")
-	defer p.end()
-	r, err := p.rewound(f)
-	if err != nil {
-		return store.Summary{}, err
-	}
-	b, err := backup.Open(ctx, r, kek, td)
-	if err != nil {
-		return store.Summary{}, err
-	}
-	sum, err := store.Inspect(b.State)
-	if err == nil {
-		err = drained(b.State)
-	}
-	if err != nil {
-		return store.Summary{}, fmt.Errorf("reading the state in the backup: %w", err)
-	}
-	if sum.TrustDomain != b.Header.TrustDomain {
-		return store.Summary{}, fmt.Errorf("%w: the backup says that it is of trust domain %q, and its state of %q", identity.ErrInvalid, b.Header.TrustDomain, sum.TrustDomain)
-	}
-	return sum, nil
-}
-
-// drained wants the end: only there the file is known to be whole.
-func drained(r io.Reader) error {
-	n, err := io.Copy(io.Discard, r)
-	if err == nil && n > 0 {
-		err = fmt.Errorf("%w: %d bytes follow the state", identity.ErrInvalid, n)
-	}
-	return err
-}
-
-// report is what is told of a backup.
-type report struct {
-	File   string        `json:"file"`
-	Header backup.Header `json:"header"`
-	State  *stateReport  `json:"state,omitempty"` // only where all was verified
-}
-
-func (r report) table() cli.Table {
+func backupTable(r backups.Report) cli.Table {
 	h := r.Header
 	t := cli.Table{Rows: [][]string{
 		{"file", r.File}, {"trust domain", h.TrustDomain}, {"made", h.CreatedAt.UTC().Format(time.RFC3339) + " by member " + h.Member + ", version " + h.Version},
@@ -323,7 +206,7 @@ func (r report) table() cli.Table {
 	}}
 	if r.State != nil {
 		t.Rows = append(t.Rows, []string{"verified", "every byte"})
-		t.Rows = append(t.Rows, r.State.rows()...)
+		t.Rows = append(t.Rows, stateRows(r.State)...)
 	}
 	return t
 }
@@ -342,4 +225,12 @@ func bytesOf(n int64) string {
 		return fmt.Sprintf("%.1f KiB", float64(n)/(1<<10))
 	}
 	return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20))
+}
+
+func stateRows(s *backups.StateReport) [][]string {
+	return [][]string{
+		{"holds", fmt.Sprintf("revision %d, bundle sequence %d, level %d", s.Revision, s.Sequence, s.Level)},
+		{"", fmt.Sprintf("%d entries, %d kube clusters, %d agents (%d banned), %d join tokens", s.Entries, s.KubeClusters, s.Agents, s.Banned, s.JoinTokens)},
+		{"", fmt.Sprintf("%d authorities, %d members, %d terms of the seal, %d foreign bundles, %d federations", s.Authorities, s.Members, s.SealTerms, s.Foreign, s.Federations)},
+	}
 }

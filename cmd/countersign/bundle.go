@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/workloadapi"
 )
 
@@ -245,7 +246,7 @@ reached, or that was set up anew. A newer one that its endpoint publishes takes 
 			if file == "" {
 				return fmt.Errorf("%w: --file is needed: the bundle to pin; - is standard input", identity.ErrInvalid)
 			}
-			raw, err := readInput(file)
+			raw, err := input.Read(file)
 			if err != nil {
 				return err
 			}

@@ -17,8 +17,8 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
 )
 
 // rootPEM is a root that began ten years ago and has so much left.
@@ -55,11 +55,11 @@ func TestDamagedCertificates(t *testing.T) {
 		"damaged":       {"\n" + root[1:] + root, true},
 	} {
 		write(row.text)
-		if _, err := rootsIn("x509pop.ca_file", path); err != nil {
+		if _, err := input.CertPool("x509pop.ca_file", path); err != nil {
 			t.Errorf("%s: a member does not start: %v", name, err)
 		}
 		var log bytes.Buffer
-		cli.WarnOfDamage(slog.New(slog.NewTextHandler(&log, nil)), "x509pop.ca_file", path)
+		input.WarnOfDamage(slog.New(slog.NewTextHandler(&log, nil)), "x509pop.ca_file", path)
 		if strings.Contains(log.String(), "line 2:") != row.damaged {
 			t.Errorf("%s: the log says %q", name, log.String())
 		}
@@ -69,7 +69,7 @@ func TestDamagedCertificates(t *testing.T) {
 		}
 	}
 	write("nothing")
-	if _, err := rootsIn("x509pop.ca_file", path); !errors.Is(err, identity.ErrInvalid) {
+	if _, err := input.CertPool("x509pop.ca_file", path); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("a file without certificates: %v", err)
 	}
 }

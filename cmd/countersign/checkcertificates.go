@@ -7,28 +7,30 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/member"
 	"countersign.io/countersign/server"
 )
 
 // examineCertificates reads the files: what is damaged in them, and which certificates have ended or soon will.
 func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 	r.Examined = append(r.Examined, "certificates")
-	for _, f := range certificateFiles(c.Server) {
-		raw, err := readInput(f.path)
+	for _, f := range member.CertificateFiles(c.Server) {
+		raw, err := input.Read(f.Path)
 		if err != nil {
 			continue // the member says so itself if it needs it
 		}
 		blocks, err := certfile.Blocks(raw)
 		if err != nil {
-			r.find(isWarning, "certificates", f.path, f.setting+": "+err.Error(), "mend the file, and restart the member")
+			r.find(isWarning, "certificates", f.Path, f.Setting+": "+err.Error(), "mend the file, and restart the member")
 		}
-		if !strings.HasPrefix(f.setting, "ca.upstream.disk.") {
+		if !strings.HasPrefix(f.Setting, "ca.upstream.disk.") {
 			examineEnd(r, f, blocks, now)
 			continue
 		}
 		lasts := false // some root does, so that one which ends has its successor
 		for _, b := range blocks {
-			if cert, err := x509.ParseCertificate(b.Bytes); err == nil && strings.HasSuffix(f.setting, "roots_file") {
+			if cert, err := x509.ParseCertificate(b.Bytes); err == nil && strings.HasSuffix(f.Setting, "roots_file") {
 				what, _ := server.Ending(cert, now)
 				lasts = lasts || what == ""
 			}
@@ -40,19 +42,19 @@ func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 			}
 			switch what, ended := server.Ending(cert, now); {
 			case ended:
-				r.find(isWarning, "certificates", f.path, fmt.Sprintf("%s: line %d: %s", f.setting, b.Line, what), "take it out of the file: nothing is verified by it, and there are programs that refuse a bundle with it")
+				r.find(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s", f.Setting, b.Line, what), "take it out of the file: nothing is verified by it, and there are programs that refuse a bundle with it")
 			case what != "" && lasts:
-				r.find(isNotice, "certificates", f.path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.setting, b.Line, what), "take it out of the file when it has ended")
+				r.find(isNotice, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "take it out of the file when it has ended")
 			case what != "":
-				r.find(isWarning, "certificates", f.path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.setting, b.Line, what), "put its successor into the file, and take it out when it has ended")
+				r.find(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "put its successor into the file, and take it out when it has ended")
 			}
 		}
 	}
 }
 
 // examineEnd tells of the end of a certificate that the member shows, or of the last one that it knows others by: systems' bundles have old ones.
-func examineEnd(r *checkReport, f certificateFile, blocks []certfile.Block, now time.Time) {
-	own := strings.HasSuffix(f.setting, ".cert_file")
+func examineEnd(r *checkReport, f member.CertificateFile, blocks []certfile.Block, now time.Time) {
+	own := strings.HasSuffix(f.Setting, ".cert_file")
 	todo := "put its successor into the file, and restart the member"
 	if own {
 		todo = "renew it, and its key: the member reads both again"
@@ -68,8 +70,8 @@ func examineEnd(r *checkReport, f certificateFile, blocks []certfile.Block, now 
 	}
 	switch what, ended := server.Ending(last, now); {
 	case ended:
-		r.find(isError, "certificates", f.path, f.setting+": "+what, todo)
+		r.find(isError, "certificates", f.Path, f.Setting+": "+what, todo)
 	case what != "":
-		r.find(isWarning, "certificates", f.path, f.setting+": "+what, todo)
+		r.find(isWarning, "certificates", f.Path, f.Setting+": "+what, todo)
 	}
 }

@@ -38,7 +38,7 @@ The exit code is 0 if all is well, 1 if something is not, 5 if no member answers
 						return err
 					}
 				}
-				return health(res)
+				return clusterHealth(res)
 			})
 		},
 	}
@@ -132,8 +132,8 @@ func role(voter, leader bool) string {
 	return "non-voter"
 }
 
-// health is an error, so that scripts see it, if somebody should look after the cluster.
-func health(s *adminv1.ClusterStatusResponse) error {
+// clusterHealth is an error, so that scripts see it, if somebody should look after the cluster.
+func clusterHealth(s *adminv1.ClusterStatusResponse) error {
 	if s.Healthy {
 		return nil
 	}

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -21,6 +22,7 @@ import (
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 func controllerCommand(a *admin) *cobra.Command {
@@ -105,7 +107,7 @@ func untilReached(ctx context.Context, log *slog.Logger, lacking string, f func(
 			log.Warn(lacking+"; trying again", "error", err)
 			said = text
 		}
-		if !sleepFor(ctx, wait) {
+		if !retry.Sleep(ctx, wait) {
 			return err
 		}
 	}
@@ -157,3 +159,9 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string, ch
 	slices.Sort(names)
 	return fmt.Errorf("%w: --cluster %s: no kube cluster of that name is registered (there are: %s): correct it, or register it first (countersign kube add %s)", identity.ErrNotFound, name, strings.Join(names, ", "), name)
 }
+
+// The pauses of a controller that could not start: the API server may be away for long.
+const (
+	controlRetryFirst = time.Second
+	controlRetryMost  = time.Minute
+)

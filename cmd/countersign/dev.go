@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/member"
 )
 
 func devCommand() *cobra.Command {
@@ -82,7 +83,9 @@ log: {level: %q}
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	up := make(chan struct{})
-	g.Go(func() error { return runMember(ctx, server, log, func() { close(up) }) })
+	g.Go(func() error {
+		return member.Run(ctx, server, member.Options{Version: version, Log: log, Ready: func() { close(up) }})
+	})
 	g.Go(func() error {
 		select {
 		case <-ctx.Done():

@@ -27,6 +27,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
 )
 
 // session is a person at a shell, in a home of its own. Commands of this package run in process, the agent's as a process.
@@ -477,7 +478,7 @@ func (s *session) kube() {
 	s.fails(cli.ExitFailure, "countersign kube add test --issuer https://kube.test --jwks-file "+jwks, "already exists")
 	s.formats("countersign kube list")
 	s.ok("countersign kube list", `test +https://kube.test +countersign +jwks \(held\)`)
-	for file, why := range map[string]string{"absent.json": "absent.json", s.home: "not a regular file", s.file("big.json", strings.Repeat(" ", maxInput+1)): "larger than"} {
+	for file, why := range map[string]string{"absent.json": "absent.json", s.home: "not a regular file", s.file("big.json", strings.Repeat(" ", input.MaxBytes+1)): "larger than"} {
 		s.fails(cli.ExitUsage, "countersign kube add other --issuer https://other.test --jwks-file "+file, why)
 	}
 	s.fails(cli.ExitUsage, "countersign kube add other", "issuer")

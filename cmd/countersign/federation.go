@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
 )
 
 func federationCommand(a *admin) *cobra.Command {
@@ -173,7 +174,7 @@ whatever its sequence: for a partner whose trust domain was set up anew.`
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req.TrustDomain = args[0]
 		if bundleFile != "" {
-			raw, err := readInput(bundleFile)
+			raw, err := input.Read(bundleFile)
 			if err != nil {
 				return err
 			}

@@ -3,12 +3,18 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"encoding/pem"
 	"fmt"
 	"io"
 	"log/slog"
+	"math/big"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -18,6 +24,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/member"
 )
 
 // side is a trust domain of one member, in this process.
@@ -43,7 +50,9 @@ func newSide(t *testing.T, td, more string) *side {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	ready, done := make(chan struct{}), make(chan error, 1)
-	go func() { done <- runMember(ctx, s.c, slog.New(slog.DiscardHandler), func() { close(ready) }) }()
+	go func() {
+		done <- member.Run(ctx, s.c, member.Options{Version: version, Log: slog.New(slog.DiscardHandler), Ready: func() { close(ready) }})
+	}()
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
@@ -254,4 +263,28 @@ func fetchRaw(t *testing.T, url string) []byte {
 		t.Fatal(err)
 	}
 	return raw
+}
+
+// writeWebCert writes a self-signed certificate of a host, and its key.
+func writeWebCert(t *testing.T, certFile, keyFile, host string) []byte {
+	t.Helper()
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	tmpl := &x509.Certificate{SerialNumber: big.NewInt(time.Now().UnixNano()), DNSNames: []string{host}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, IsCA: true, BasicConstraintsValid: true, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
+	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	pkcs8, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for file, b := range map[string]*pem.Block{certFile: {Type: "CERTIFICATE", Bytes: der}, keyFile: {Type: "PRIVATE KEY", Bytes: pkcs8}} {
+		if err := os.WriteFile(file, pem.EncodeToMemory(b), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return der
 }

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/member/control"
 )
 
 func installCommand() *cobra.Command {
@@ -151,7 +152,7 @@ func checkInstalled(objects []byte) error {
 			err = checkFile("server.yaml, by the chart and members.config", text, func(c map[string]any) { c["name"] = "countersign-0" }, func(name string, raw []byte) error {
 				c, err := config.ParseServer(name, raw)
 				if err == nil {
-					_, err = namespacesOf(c.Kubernetes.Bundle.Namespaces)
+					_, err = control.ParseNamespaces(c.Kubernetes.Bundle.Namespaces)
 				}
 				return err
 			})

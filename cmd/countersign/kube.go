@@ -1,7 +1,9 @@
 package main
 
 import (
+	"bytes"
 	"context"
+	"encoding/pem"
 	"fmt"
 	"slices"
 	"strings"
@@ -11,6 +13,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/input"
 )
 
 func kubeCommand(a *admin) *cobra.Command {
@@ -43,7 +47,7 @@ themselves. Where not, name both for as long as tokens of the old one last: --is
 				k.Issuer, k.OtherIssuers = issuers[0], issuers[1:]
 			}
 			var err error
-			if k.Jwks, err = readInput(jwksFile); err != nil {
+			if k.Jwks, err = input.Read(jwksFile); err != nil {
 				return err
 			}
 			if caFile != "" {
@@ -150,4 +154,27 @@ func kubeStanding(states []*adminv1.KubeClusterStatus, name string) string {
 		return oneLine("ready; " + strings.Join(states[i].Warnings, "; "))
 	}
 	return "ready"
+}
+
+// wholeCertificates reads a file whose certificates a command puts on record: all of them, or none. They are returned as they were written, for that
+// is what a registration is compared with, unless a member of an earlier version would not find them all there.
+func wholeCertificates(flag, path string) ([]byte, error) {
+	raw, err := input.Read(path)
+	if err != nil {
+		return nil, fmt.Errorf("reading %s: %w", flag, err)
+	}
+	all, err := certfile.Clean(raw)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s %s: %v", identity.ErrInvalid, flag, path, err)
+	}
+	var plain []byte
+	for block, rest := pem.Decode(raw); block != nil; block, rest = pem.Decode(rest) {
+		if block.Type == "CERTIFICATE" {
+			plain = append(plain, pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes})...)
+		}
+	}
+	if !bytes.Equal(plain, all) {
+		return all, nil
+	}
+	return raw, nil
 }

@@ -6,6 +6,10 @@ import (
 	"os"
 	"strings"
 	"time"
+
+	"github.com/spf13/cobra"
+
+	"countersign.io/countersign/member/backups"
 )
 
 // progress tells how far a long work has come: a bar on a terminal, now and then a line elsewhere.
@@ -68,22 +72,12 @@ func (p *progress) end() {
 	}
 }
 
-// rewound reads f from its beginning and tells how far it is.
-func (p *progress) rewound(f io.ReadSeeker) (io.Reader, error) {
-	size, err := sizeOf(f)
-	if err != nil {
-		return nil, fmt.Errorf("reading the backup: %w", err)
+// readProgress shows on the command's standard error how far a backup has been read.
+func readProgress(cmd *cobra.Command) backups.Progress {
+	return func(stage string, r io.Reader, size int64) (io.Reader, func()) {
+		p := newProgress(cmd.ErrOrStderr(), stage)
+		return &watched{r: r, p: p, all: size}, p.end
 	}
-	return &watched{r: f, p: p, all: size}, nil
-}
-
-// sizeOf leaves f at its beginning.
-func sizeOf(f io.Seeker) (int64, error) {
-	size, err := f.Seek(0, io.SeekEnd)
-	if err == nil {
-		_, err = f.Seek(0, io.SeekStart)
-	}
-	return size, err
 }
 
 // watched is a reader with progress.

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"strings"
 	"sync"
 	"testing"
@@ -49,5 +50,28 @@ func TestWorking(t *testing.T) {
 	workingEvery(w, "asking", false, time.Hour, time.Hour)()
 	if got := w.String(); got != "" {
 		t.Errorf("what is done at once says %q", got)
+	}
+}
+
+func TestProgress(t *testing.T) {
+	var b bytes.Buffer
+	p := newProgress(&b, "saving")
+	p.at(1, 100)
+	p.end()
+	if b.Len() > 0 {
+		t.Errorf("at once: %q", b.String())
+	}
+	p.last = p.last.Add(-time.Hour)
+	p.at(50<<20, 100<<20)
+	p.end()
+	if got := b.String(); !strings.HasPrefix(got, "saving: 50.0 MiB of 100.0 MiB, ") || strings.Count(got, "\n") != 1 || strings.ContainsAny(got, "\r\x1b") {
+		t.Errorf("in a pipe: %q", got)
+	}
+	b.Reset()
+	p.bar, p.last = true, p.last.Add(-time.Hour)
+	p.at(50<<20, 100<<20)
+	p.end()
+	if got := b.String(); !strings.Contains(got, "[###############...............]  50%") || !strings.HasSuffix(got, "\n") {
+		t.Errorf("on a terminal: %q", got)
 	}
 }

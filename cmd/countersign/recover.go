@@ -2,23 +2,17 @@ package main
 
 import (
 	"bufio"
-	"context"
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/store"
 )
 
 func recoverCommand() *cobra.Command {
@@ -45,39 +39,18 @@ a majority of them would be the old cluster, and both would issue (split brain).
 	return cmd
 }
 
-// recoverMember changes nothing before the name is confirmed, and holds the folder's lock all the time.
-func recoverMember(c *config.Server, confirm string, in io.Reader, out io.Writer) (err error) {
-	td, err := spiffeid.TrustDomainFromString(c.TrustDomain)
+// recoverMember changes nothing before the name is confirmed.
+func recoverMember(c *config.Server, confirm string, in io.Reader, out io.Writer) error {
+	d, err := datadir.At(c)
 	if err != nil {
-		return fmt.Errorf("%w: trust_domain: %v", identity.ErrInvalid, err)
-	}
-	d := &dataDir{path: c.DataDir, td: td}
-	raw, err := durable.ReadPrivateFile(d.file("member.json"), maxStateFile)
-	if errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%w: data_dir %s holds no member: name the configuration of the one to recover", identity.ErrPrecondition, c.DataDir)
-	}
-	if err != nil {
-		return fmt.Errorf("opening data_dir: %w", err)
-	}
-	if err := d.check(raw, c); err != nil {
 		return err
 	}
-	if d.lock, err = durable.Lock(d.file("lock")); err != nil {
-		return fmt.Errorf("opening data_dir: the member is running: %w", err)
-	}
-	defer func() { err = errors.Join(err, d.lock.Close()) }()
 	changed := false
-	err = raft.Recover(raft.RecoverConfig{Dir: d.file("raft"), ID: c.Name, Address: c.Advertise, Confirm: func(r raft.Recovery) error {
-		explain(out, c, r)
-		if err := confirmed(c.Name, confirm, in, out); err != nil {
-			return err
-		}
+	err = d.Recover(c, func(r raft.Recovery) error {
 		changed = true
-		if err := durable.WriteFile(d.file(recoveredFile), []byte("This member was made a cluster of its own, and has yet to publish a bundle that counts.\n"), 0o600); err != nil {
-			return fmt.Errorf("noting the recovery: %w", err)
-		}
-		return nil
-	}})
+		explain(out, c, r)
+		return confirmed(c.Name, confirm, in, out)
+	})
 	if err != nil {
 		return err
 	}
@@ -137,37 +110,3 @@ func confirmed(name, given string, in io.Reader, out io.Writer) error {
 	}
 	return nil
 }
-
-// recoveredFile is in the data folder from before a recovery until the bundle's sequence is above what the lost members may have
-// given: agents refuse an older bundle, and would refuse all of this cluster's for ever.
-const recoveredFile = "recovered"
-
-// afterRecovery is called while this member leads.
-func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
-	if !exists(m.data.file(recoveredFile)) {
-		return
-	}
-	for {
-		b := m.store.Bundle()
-		if m.store.Level() >= levelRecover && b.Sequence > 0 && !m.store.Behind() {
-			// As after a restore: in Unix seconds it is above whatever was given at less than one change a second; and far above what this
-			// member knows, should the clock be behind.
-			to := max(b.Sequence+identity.RecoveredBy, uint64(max(m.hooks.now().Unix(), 0)))
-			err := w.RaiseSequence(ctx, to)
-			if err == nil {
-				err = os.Remove(m.data.file(recoveredFile))
-			}
-			if err == nil {
-				m.log.Info("the bundle goes on above all that the lost members can have published", "sequence", to)
-				return
-			}
-			m.log.Warn("cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until then: trying again", "error", err)
-		}
-		if !sleepFor(ctx, time.Second) {
-			return
-		}
-	}
-}
-
-// levelRecover is the level from which on the sequence can be raised; a cluster of one gets there by itself.
-const levelRecover = 3

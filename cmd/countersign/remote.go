@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/input"
 )
 
 const (
@@ -93,10 +94,10 @@ func (r *remote) source(ctx context.Context, socket string) (*identitySource, er
 
 func fromFiles(cert, key, bundle string) (*identitySource, error) {
 	svid, err := readPair(fmt.Sprintf("--svid %s with key %s", cert, key), func() (certPEM, keyPEM []byte, err error) {
-		if certPEM, err = readInput(cert); err != nil {
+		if certPEM, err = input.Read(cert); err != nil {
 			return nil, nil, fmt.Errorf("reading --svid: %w", err)
 		}
-		if keyPEM, err = durable.ReadPrivateFile(key, maxInput); err != nil {
+		if keyPEM, err = durable.ReadPrivateFile(key, input.MaxBytes); err != nil {
 			return nil, nil, fmt.Errorf("%w: reading the key of --svid: %v", identity.ErrInvalid, err)
 		}
 		return certPEM, keyPEM, nil
@@ -104,7 +105,7 @@ func fromFiles(cert, key, bundle string) (*identitySource, error) {
 	if err != nil {
 		return nil, err
 	}
-	bundlePEM, err := readInput(bundle)
+	bundlePEM, err := input.Read(bundle)
 	if err != nil {
 		return nil, fmt.Errorf("reading --svid-bundle: %w", err)
 	}

@@ -2,11 +2,8 @@ package main
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,7 +11,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 )
 
@@ -143,78 +139,5 @@ func TestTrustCommands(t *testing.T) {
 		if code == 0 || !strings.Contains(errs, want) {
 			t.Errorf("%s: %d, %q; want %q", line, code, errs, want)
 		}
-	}
-}
-
-// TestIssuedFile: what is damaged is not believed.
-func TestIssuedFile(t *testing.T) {
-	d := &dataDir{path: t.TempDir()}
-	if err := os.Chmod(d.path, 0o700); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := d.loadIssued(); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("of nothing: %v", err)
-	}
-	at := time.Date(2030, 1, 1, 12, 0, 0, 5, time.UTC)
-	for _, until := range []map[string]time.Time{{}, {"": at}, {"aa": at, "bb": at.Add(time.Hour)}} {
-		if err := d.saveIssued(until); err != nil {
-			t.Fatal(err)
-		}
-		got, err := d.loadIssued()
-		if err != nil || got == nil || fmt.Sprint(got) != fmt.Sprint(until) {
-			t.Errorf("%v, %v; want %v", got, err, until)
-		}
-	}
-	good, err := os.ReadFile(d.file("issued.json"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	damaged := func(what string, data []byte) {
-		t.Helper()
-		if err := os.WriteFile(d.file("issued.json"), data, 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := d.loadIssued(); err == nil || got != nil {
-			t.Errorf("%s was taken: %v", what, got)
-		}
-	}
-	for i := range good {
-		if bad := bytes.Clone(good); bad[i] >= '0' && bad[i] <= '9' {
-			bad[i] = '0' + (bad[i]-'0'+1)%10
-			damaged(fmt.Sprint("byte ", i), bad)
-		}
-		damaged(fmt.Sprint("cut off at ", i), good[:i])
-	}
-	damaged("another version", bytes.Replace(good, []byte(`"version":1`), []byte(`"version":2`), 1))
-	if err := os.WriteFile(d.file("issued.json"), good, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Chmod(d.file("issued.json"), 0o666); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := d.loadIssued(); err == nil {
-		t.Error("a file that others can write was taken")
-	}
-}
-
-// TestKeyFor: a member's own way to a key is ca.key or one of ca.old_keys, and no other.
-func TestKeyFor(t *testing.T) {
-	uri := func(object string) string { return "pkcs11:token=t;object=" + object + "?module-path=/lib/m.so" }
-	m := &member{c: &config.Server{CA: config.CA{Key: uri("new"), OldKeys: []string{uri("old"), uri("older")}}}}
-	for object, own := range map[string]string{"new": uri("new"), "old": uri("old"), "older": uri("older")} {
-		// Another member's module may be elsewhere.
-		got, err := m.keysFor(&identity.Authority{Kind: identity.AuthorityX509, ID: "aa", KeyURI: "pkcs11:token=t;object=" + object + "?module-path=/usr/lib/m.so"})
-		if err != nil || !slices.Equal(got, []string{own}) {
-			t.Errorf("%s: %q, %v", object, got, err)
-		}
-	}
-	if got, err := m.keysFor(&identity.Authority{Kind: identity.AuthorityX509, ID: "aa", KeyURI: uri("another")}); err == nil || len(got) > 0 || !strings.Contains(err.Error(), "ca.old_keys") {
-		t.Errorf("%q, %v", got, err)
-	}
-	if m.newX509Key()(uri("new")) || !m.newX509Key()(uri("old")) || m.newX509Key()("") {
-		t.Error("which key is another one")
-	}
-	if (&member{c: &config.Server{}}).newX509Key() != nil {
-		t.Error("without ca.key there is another key")
 	}
 }

@@ -2,18 +2,10 @@ package cli
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
-	"io"
-	"net"
-	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -137,31 +129,6 @@ func TestExecute(t *testing.T) {
 	}
 }
 
-func TestReadFile(t *testing.T) {
-	dir := t.TempDir()
-	file, fifo := filepath.Join(dir, "file"), filepath.Join(dir, "fifo")
-	if err := os.WriteFile(file, []byte("12345678"), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	if err := syscall.Mkfifo(fifo, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if got, err := ReadFile(file, 8); err != nil || string(got) != "12345678" {
-		t.Errorf("%q, %v", got, err)
-	}
-	if _, err := ReadFile(file, 7); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "larger than 7 bytes") {
-		t.Errorf("too large: %v", err)
-	}
-	for _, path := range []string{fifo, dir, "/dev/zero"} {
-		if _, err := ReadFile(path, 8); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "not a regular file") {
-			t.Errorf("%s: %v", path, err)
-		}
-	}
-	if _, err := ReadFile(filepath.Join(dir, "absent"), 8); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("absent: %v", err)
-	}
-}
-
 func TestLogger(t *testing.T) {
 	var b bytes.Buffer
 	log := Logger(&b, config.Log{Level: "warn", Format: "json"})
@@ -169,55 +136,5 @@ func TestLogger(t *testing.T) {
 	log.Warn("but this", "key", "value")
 	if got := b.String(); strings.Contains(got, "not this") || !strings.HasPrefix(got, "{") || !strings.Contains(got, `"msg":"but this","key":"value"`) {
 		t.Error(got)
-	}
-}
-
-func TestServeHealth(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	ctx, stop := context.WithCancel(context.Background())
-	why := make(chan error, 1)
-	done := make(chan error, 1)
-	go func() { done <- ServeHealth(ctx, l, func() error { return <-why }, nil) }()
-	ask := func(method, path string) (int, string) {
-		req, err := http.NewRequest(method, "http://"+l.Addr().String()+path, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		res, err := http.DefaultClient.Do(req)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer res.Body.Close()
-		body, _ := io.ReadAll(res.Body)
-		return res.StatusCode, string(body)
-	}
-	why <- errors.New("no leader")
-	if code, body := ask("GET", "/ready"); code != 503 || body != "not ready: no leader\n" {
-		t.Errorf("%d %q", code, body)
-	}
-	why <- nil
-	if code, body := ask("GET", "/ready"); code != 200 || body != "ready\n" {
-		t.Errorf("%d %q", code, body)
-	}
-	if code, _ := ask("GET", "/live"); code != 200 {
-		t.Errorf("/live: %d", code)
-	}
-	if code, _ := ask("GET", "/"); code != 404 {
-		t.Errorf("/: %d", code)
-	}
-	if code, _ := ask("POST", "/ready"); code != 405 {
-		t.Errorf("POST: %d", code)
-	}
-	stop()
-	select {
-	case err := <-done:
-		if err != nil {
-			t.Errorf("stopped: %v", err)
-		}
-	case <-time.After(time.Minute):
-		t.Fatal("it does not stop")
 	}
 }

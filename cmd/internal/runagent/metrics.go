@@ -4,7 +4,7 @@ import (
 	"log/slog"
 
 	"countersign.io/countersign/agent"
-	"countersign.io/countersign/cmd/internal/metrics"
+	"countersign.io/countersign/internal/metrics"
 	"countersign.io/countersign/workloadapi/csi"
 )
 

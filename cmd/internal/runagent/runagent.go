@@ -16,11 +16,12 @@ import (
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/health"
+	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
 )
@@ -64,7 +65,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		return err
 	}
 	defer api.Close() // harmless after its Run
-	health, err := net.Listen("tcp", c.Health)
+	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (health: %s): %w: end what uses the port, or name another", c.Health, err)
 	}
@@ -76,14 +77,14 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 			Audience: c.CSI.Audience, Version: o.Version, Source: a, Forget: a.Forget, API: api, Log: o.Log,
 		})
 		if err != nil {
-			health.Close()
+			healthPort.Close()
 			return fmt.Errorf("starting the CSI driver (csi): %w", err)
 		}
 		ready = func() error { return errors.Join(a.Ready(), api.Ready(), driver.Ready()) }
 	}
 	numbers, err := newMetrics(o.Version, a, driver, ready, o.Log)
 	if err != nil {
-		health.Close()
+		healthPort.Close()
 		return err
 	}
 	if shared != "" {
@@ -98,7 +99,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
-	g.Go(func() error { return cli.ServeHealth(ctx, health, ready, numbers, a.Notes, api.Notes) })
+	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes) })
 	if o.Ready != nil {
 		o.Ready()
 	}
@@ -121,11 +122,11 @@ func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
 		conf.TrustDomain = td
 	}
 	if path := c.BundleFile; path != "" {
-		conf.Roots = func() ([][]byte, error) { return cli.ReadBundle(path) }
+		conf.Roots = func() ([][]byte, error) { return input.ReadBundle(path) }
 		if _, err := conf.Roots(); err != nil {
 			return conf, fmt.Errorf("reading bundle_file: %w", err)
 		}
-		cli.WarnOfDamage(o.Log, "bundle_file", path)
+		input.WarnOfDamage(o.Log, "bundle_file", path)
 	}
 	switch {
 	case c.Attest.JoinTokenFile != "":
@@ -133,10 +134,10 @@ func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
 	case c.Attest.Kube != nil:
 		path := c.Attest.Kube.TokenPath
 		// The kubelet's file may be readable by the pod's group: its mode is the pod's own affair.
-		conf.Credential = agent.KubeToken(c.Attest.Kube.Cluster, func() ([]byte, error) { return cli.ReadFile(path, identity.MaxTokenBytes) })
+		conf.Credential = agent.KubeToken(c.Attest.Kube.Cluster, func() ([]byte, error) { return input.ReadFile(path, identity.MaxTokenBytes) })
 	default:
 		x := c.Attest.X509Pop
-		cli.WarnOfDamage(o.Log, "attest.x509pop.cert_file", x.CertFile)
+		input.WarnOfDamage(o.Log, "attest.x509pop.cert_file", x.CertFile)
 		conf.Credential = agent.X509Pop(func() ([][]byte, crypto.Signer, error) { return loadPair(x.CertFile, x.KeyFile) })
 	}
 	return conf, nil
@@ -192,7 +193,7 @@ func readToken(path string) (node.Token, error) {
 }
 
 func loadPair(certFile, keyFile string) ([][]byte, crypto.Signer, error) {
-	cert, err := cli.ReadFile(certFile, 64<<10)
+	cert, err := input.ReadFile(certFile, 64<<10)
 	if err != nil {
 		return nil, nil, err
 	}

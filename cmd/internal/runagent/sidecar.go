@@ -12,8 +12,9 @@ import (
 
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor"
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/health"
+	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/workloadapi"
 )
 
@@ -34,7 +35,7 @@ type Sidecar struct {
 
 // RunSidecar serves the Workload API to one pod, from inside of it, until ctx ends. Whoever reaches the socket is the pod.
 func RunSidecar(ctx context.Context, c Sidecar) error {
-	token := func() ([]byte, error) { return cli.ReadFile(c.TokenPath, identity.MaxTokenBytes) }
+	token := func() ([]byte, error) { return input.ReadFile(c.TokenPath, identity.MaxTokenBytes) }
 	conf, err := c.agentConfig()
 	if err != nil {
 		return err
@@ -57,20 +58,20 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 		return err
 	}
 	defer api.Close() // harmless after its Run
-	health, err := net.Listen("tcp", c.Health)
+	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (--health %s): %w: end what uses the port, or name another", c.Health, err)
 	}
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
 	numbers, err := newMetrics(c.Version, a, nil, ready, c.Log)
 	if err != nil {
-		health.Close()
+		healthPort.Close()
 		return err
 	}
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
-	g.Go(func() error { return cli.ServeHealth(ctx, health, ready, numbers, a.Notes) })
+	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes) })
 	if c.Ready != nil {
 		c.Ready()
 	}
@@ -87,11 +88,11 @@ func (c *Sidecar) agentConfig() (agent.Config, error) {
 		return conf, fmt.Errorf("%w: name what verifies the members: --bundle-file (or $COUNTERSIGN_BUNDLE_FILE), or --ca-pin ($COUNTERSIGN_CA_PIN), one of the two", identity.ErrInvalid)
 	}
 	if c.BundleFile != "" {
-		conf.Roots = func() ([][]byte, error) { return cli.ReadBundle(c.BundleFile) }
+		conf.Roots = func() ([][]byte, error) { return input.ReadBundle(c.BundleFile) }
 		if _, err := conf.Roots(); err != nil {
 			return conf, fmt.Errorf("reading --bundle-file: %w", err)
 		}
-		cli.WarnOfDamage(c.Log, "--bundle-file", c.BundleFile)
+		input.WarnOfDamage(c.Log, "--bundle-file", c.BundleFile)
 	}
 	return conf, nil
 }

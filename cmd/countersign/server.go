@@ -1,0 +1,37 @@
+package main
+
+import (
+	"github.com/spf13/cobra"
+
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/member"
+)
+
+func serverCommand() *cobra.Command {
+	cmd := &cobra.Command{Use: "server", Short: "Run a member of the CA cluster"}
+	var file string
+	run := &cobra.Command{
+		Use: "run -c FILE", Short: "Run a member until it is interrupted", Args: cobra.NoArgs,
+		Long: `Run a member until it is interrupted. With an empty data folder it joins the cluster of its join token, or, without one,
+begins a new cluster. docs/CONFIG.md lists the settings.`,
+		Example: `  countersign server run -c /etc/countersign/server.yaml
+
+  # server.yaml
+  version: 1
+  trust_domain: example.org
+  advertise: ca-1.example.org:8443
+  # on all but the first, from "countersign token create --server":
+  # join_token_file: /etc/countersign/join`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			c, err := config.LoadServer(file)
+			if err != nil {
+				return err
+			}
+			return member.Run(cmd.Context(), c, member.Options{Version: version, Log: cli.Logger(cmd.ErrOrStderr(), c.Log)})
+		},
+	}
+	run.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file")
+	cmd.AddCommand(run)
+	return cmd
+}

@@ -1,0 +1,172 @@
+package member
+
+import (
+	"bytes"
+	"context"
+	"crypto"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/ca/kmskey"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store"
+)
+
+const (
+	// kmsTimeout bounds what is asked of a KMS or HSM.
+	kmsTimeout = 30 * time.Second
+	// levelExactKey is the level from which on a record may name a key otherwise than ca.key does: releases below it
+	// want the same text.
+	levelExactKey = 3
+	pinInterval   = 10 * time.Second
+)
+
+// x509Key opens ca.key, or makes it, and says where exactly it is; nil if there is none.
+func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) {
+	uri := m.c.CA.Key
+	if uri == "" {
+		return nil
+	}
+	return func(ctx context.Context) (crypto.Signer, string, error) {
+		ctx, cancel := context.WithTimeout(ctx, kmsTimeout)
+		defer cancel()
+		key, err := m.openKMS(ctx, uri, nil)
+		if errors.Is(err, identity.ErrNotFound) {
+			key, err = kmskey.OpenOrCreate(ctx, uri)
+		}
+		if err != nil {
+			return nil, "", fmt.Errorf("opening ca.key: %w", err)
+		}
+		if m.store.Level() < levelExactKey {
+			return key.Signer, uri, nil // pinKeys follows
+		}
+		return key.Signer, key.URI, nil
+	}
+}
+
+// newX509Key reports whether ca.key names another key than the one at uri; nil if there is no ca.key.
+func (m *member) newX509Key() func(uri string) bool {
+	if m.c.CA.Key == "" {
+		return nil
+	}
+	return func(uri string) bool {
+		_, err := kmskey.Match(m.c.CA.Key, uri)
+		return uri != "" && err != nil
+	}
+}
+
+// keyURIs returns the URIs among ca.key and ca.old_keys that match the key of a record. Several match only if one of
+// them names no version.
+func (m *member) keyURIs(a *identity.Authority) (uris []string, err error) {
+	for _, own := range append([]string{m.c.CA.Key}, m.c.CA.OldKeys...) {
+		uri, e := kmskey.Match(own, a.KeyURI)
+		if e == nil {
+			uris = append(uris, uri)
+		} else if err == nil {
+			err = e // that of ca.key
+		}
+	}
+	if len(uris) == 0 {
+		return nil, fmt.Errorf("opening the key of %s authority %s: ca.key, ca.old_keys: %w", a.Kind, a.ID, err)
+	}
+	return uris, nil
+}
+
+// openExternalKey opens an authority's key in a KMS or HSM through this member's own ca.key. Another member may have
+// written the record, so the record must not choose what is opened here, least of all the module that is loaded. If it
+// names another key, nothing is opened.
+func (m *member) openExternalKey(a identity.Authority) (crypto.Signer, error) {
+	key, err := m.findExternalKey(context.Background(), &a)
+	if err != nil {
+		return nil, err
+	}
+	return key.Signer, nil
+}
+
+func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*kmskey.Key, error) {
+	if m.c.CA.Key == "" {
+		return nil, fmt.Errorf("%w: the key of %s authority %s is in a KMS or HSM: set ca.key to what the other members have there (countersign authority list shows where it is), with this machine's module and PIN file",
+			identity.ErrPrecondition, a.Kind, a.ID)
+	}
+	uris, err := m.keyURIs(a)
+	if err != nil {
+		return nil, err
+	}
+	public, err := x509.ParsePKIXPublicKey(a.PublicKey)
+	if err != nil {
+		return nil, fmt.Errorf("%w: the public key of %s authority %s: %v", identity.ErrInvalid, a.Kind, a.ID, err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, kmsTimeout)
+	defer cancel()
+	var errs []error
+	for _, uri := range uris {
+		key, err := m.openKMS(ctx, uri, public)
+		if err != nil {
+			errs = append(errs, fmt.Errorf("opening ca.key: %w", err))
+			continue
+		}
+		if der, err := x509.MarshalPKIXPublicKey(key.Public()); err == nil && bytes.Equal(der, a.PublicKey) {
+			return key, nil
+		}
+		errs = append(errs, fmt.Errorf("%w: the key at ca.key is not the one of %s authority %s: another key has that name now, or that alias",
+			identity.ErrPrecondition, a.Kind, a.ID))
+	}
+	return nil, errors.Join(errs...)
+}
+
+// pinKeys puts on record which version of a key each authority has, where an earlier release has not, so that no member
+// need look for it once the key has more of them. It is for the leader, and ends when there is nothing left to do, or
+// ctx ends.
+func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
+	tick := time.NewTicker(pinInterval)
+	defer tick.Stop()
+	var logged string
+	for {
+		left, err := m.pinKeysOnce(ctx, w)
+		if err != nil && ctx.Err() == nil && err.Error() != logged {
+			logged = err.Error()
+			m.log.Warn("cannot put on record which version an authority's key has: trying again", "error", err)
+		}
+		if !left {
+			return
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+	}
+}
+
+func (m *member) pinKeysOnce(ctx context.Context, w *store.Writer) (left bool, err error) {
+	if m.store.Level() < levelExactKey {
+		return m.c.CA.Key != "", nil
+	}
+	var errs []error
+	for _, a := range m.store.Authorities() {
+		if !kmskey.LacksVersion(a.KeyURI) || !a.State.Vouched() {
+			continue
+		}
+		key, err := m.findExternalKey(ctx, &a)
+		if err == nil {
+			err = w.MoveAuthorityKey(ctx, a.Kind, a.ID, key.URI, a.Revision)
+		}
+		if err != nil {
+			errs = append(errs, err)
+			continue
+		}
+		m.log.Info("it is on record now which version an authority's key has",
+			"kind", a.Kind, "authority", a.ID, "key", key.URI)
+	}
+	return len(errs) > 0, errors.Join(errs...)
+}
+
+// openKey opens an authority's key: the sealed one, or one that is elsewhere.
+func (m *member) openKey(a identity.Authority) (crypto.Signer, error) {
+	if a.KeyURI != "" {
+		return m.openExternalKey(a)
+	}
+	return m.data.OpenAuthorityKey(a)
+}

@@ -1,0 +1,135 @@
+package member
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/backup"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/raft"
+	"countersign.io/countersign/seal"
+)
+
+// confirmTimeout is how long a backup waits for a leader to confirm that this member's state is current; meanwhile the
+// state gets back what it had before a restart, and in a new cluster its authorities.
+const confirmTimeout = 5 * time.Second
+
+// saveBackup writes a backup of this member's state as of now.
+func (m *member) saveBackup(ctx context.Context, w io.Writer) error {
+	kek, closeKEK, err := sealkey.OpenBackup(ctx, m.c)
+	if err != nil {
+		return err
+	}
+	defer closeKEK()
+	confirmed, err := m.checkStateComplete(ctx)
+	if err != nil {
+		return err
+	}
+	snap, keyring, err := m.snapshotWithKeyring()
+	if err != nil {
+		return err
+	}
+	defer snap.Release()
+	h := backup.Header{
+		TrustDomain: m.td.Name(), Member: m.c.Name, Version: m.version, Level: m.store.Level(),
+		CreatedAt: m.hooks.now().UTC().Truncate(time.Second), Revision: m.store.Revision(), Confirmed: confirmed,
+	}
+	// The header states the length, so that a reader notices a truncated backup.
+	n, err := snap.WriteTo(contextWriter{ctx, io.Discard})
+	if err != nil {
+		return err
+	}
+	return backup.Save(ctx, w, kek, h, keyring, n, func(w io.Writer) error {
+		_, err := snap.WriteTo(contextWriter{ctx, w})
+		return err
+	})
+}
+
+// recordBackup audits a scheduled backup. A requested backup is audited as the call that requested it.
+func (m *member) recordBackup(file string, err error) {
+	e := audit.Event{
+		Action: "backup.make", Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: []string{file},
+		Revision: m.store.Revision(),
+	}
+	if id, idErr := identity.MemberID(m.td, m.c.Name); idErr == nil {
+		e.Who.ID = id.String()
+	}
+	if err != nil {
+		e.Outcome, e.Reason = audit.Failed, err.Error()
+	}
+	m.audit.Note("", e)
+}
+
+// checkStateComplete reports whether a leader confirms that this member has all that was acknowledged anywhere. Without
+// a leader a backup is wanted all the more: it then says that it is of what one member knew. But a state that lacks
+// what this very member had is refused: whoever restored it would lose that, and not know.
+func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
+	defer cancel()
+	if err := m.node.ReadBarrier(ctx); err != nil {
+		if missing := m.node.Whole(ctx); missing != nil {
+			return false, fmt.Errorf("%w: no leader answers, and the state of this member, %s, is not whole: %w: start the other members and save again; if they are lost for good, make this member the cluster first (countersign cluster recover)",
+				identity.ErrUnavailable, m.c.Name, missing)
+		}
+		m.log.Warn("making a backup of what this member knows: no leader confirmed that it is all", "error", err)
+	} else {
+		confirmed = true
+	}
+	tick := time.NewTicker(50 * time.Millisecond)
+	defer tick.Stop()
+	for len(m.store.Authorities()) == 0 || m.store.Behind() {
+		select {
+		case <-ctx.Done():
+			return false, fmt.Errorf("%w: the state of this member, %s, has no authority yet, and nothing could be restored from it: save again once countersign status says that it issues",
+				identity.ErrUnavailable, m.c.Name)
+		case <-tick.C:
+		}
+	}
+	return confirmed, nil
+}
+
+// snapshotWithKeyring returns a snapshot and a keyring that opens every sealed value in it: the keyring did not change
+// while the snapshot was taken.
+func (m *member) snapshotWithKeyring() (raft.Snapshot, *seal.Keyring, error) {
+	for range 10 {
+		before := m.data.Keyring.Plain()
+		snap, err := m.store.Snapshot()
+		if err != nil {
+			clear(before)
+			return nil, nil, err
+		}
+		after := m.data.Keyring.Plain()
+		same := bytes.Equal(before, after)
+		clear(before)
+		if same {
+			keyring, err := seal.ParseKeyring(after)
+			clear(after)
+			if err != nil {
+				snap.Release()
+				return nil, nil, err
+			}
+			return snap, keyring, nil
+		}
+		clear(after)
+		snap.Release()
+	}
+	return nil, nil, fmt.Errorf("%w: the seal's keys change all the time: try again", identity.ErrUnavailable)
+}
+
+// contextWriter is a writer that fails once ctx has ended.
+type contextWriter struct {
+	ctx context.Context
+	w   io.Writer
+}
+
+func (e contextWriter) Write(p []byte) (int, error) {
+	if err := e.ctx.Err(); err != nil {
+		return 0, err
+	}
+	return e.w.Write(p)
+}

@@ -1,0 +1,223 @@
+package backups
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/backup"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/store"
+)
+
+// Progress lets a command show how far a backup has been read. It wraps r, which holds size bytes, for one stage of
+// the work. done is called at the end of that stage. A nil Progress shows nothing.
+type Progress func(stage string, r io.Reader, size int64) (wrapped io.Reader, done func())
+
+// Read opens the backup in f with backup.key, from its start, and passes it to use. A zero td accepts any trust domain.
+func Read(
+	ctx context.Context, c *config.Server, f io.ReadSeeker, td spiffeid.TrustDomain, p Progress, stage string,
+	use func(*backup.Backup) error,
+) error {
+	kek, closeKEK, err := sealkey.OpenBackup(ctx, c)
+	if err != nil {
+		return err
+	}
+	defer closeKEK()
+	size, err := sizeOf(f)
+	if err != nil {
+		return fmt.Errorf("reading the backup: %w", err)
+	}
+	r := io.Reader(f)
+	if p != nil {
+		var done func()
+		r, done = p(stage, f, size)
+		defer done()
+	}
+	b, err := backup.Open(ctx, r, kek, td)
+	if err != nil {
+		return err
+	}
+	return use(b)
+}
+
+// Verify reads the whole file and everything in it.
+func Verify(
+	ctx context.Context, c *config.Server, f io.ReadSeeker, td spiffeid.TrustDomain, p Progress,
+) (sum store.Summary, err error) {
+	err = Read(ctx, c, f, td, p, "verifying", func(b *backup.Backup) (err error) {
+		sum, err = store.Inspect(b.State)
+		if err == nil {
+			err = ExpectEOF(b.State)
+		}
+		if err != nil {
+			return fmt.Errorf("reading the state in the backup: %w", err)
+		}
+		if sum.TrustDomain != b.Header.TrustDomain {
+			return fmt.Errorf("%w: the backup says that it is of trust domain %q, and its state of %q",
+				identity.ErrInvalid, b.Header.TrustDomain, sum.TrustDomain)
+		}
+		return nil
+	})
+	return sum, err
+}
+
+// ExpectEOF checks that r is at its end. Only the end proves that a backup is complete.
+func ExpectEOF(r io.Reader) error {
+	n, err := io.Copy(io.Discard, r)
+	if err == nil && n > 0 {
+		err = fmt.Errorf("%w: %d bytes follow the state", identity.ErrInvalid, n)
+	}
+	return err
+}
+
+// CheckRestorable refuses a state without authorities. Earlier releases could save such a state after a power cut.
+func CheckRestorable(authorities int) error {
+	if authorities > 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: the backup holds no authority: the member that made it did not have its state then, and there is nothing to restore: take another one",
+		identity.ErrInvalid)
+}
+
+// ReadHeader reads a backup's header and detects a truncated file.
+func ReadHeader(f io.ReadSeeker) (backup.Header, error) {
+	size, err := sizeOf(f)
+	if err != nil {
+		return backup.Header{}, fmt.Errorf("reading the backup: %w", err)
+	}
+	h, chunks, err := backup.ReadHeader(f)
+	if err == nil {
+		err = checkLength(size, h.FileSize(chunks))
+	}
+	return h, err
+}
+
+// checkLength detects a truncated file without needing its key.
+func checkLength(have, want int64) error {
+	switch {
+	case have < want:
+		return &backup.DamageError{
+			From: have, To: have,
+			Reason: fmt.Sprintf("the file ends here, and lacks the %d bytes that follow", want-have),
+		}
+	case have > want:
+		return &backup.DamageError{
+			From: want, To: want, Reason: "the backup ends before this byte, and the file goes on",
+		}
+	}
+	return nil
+}
+
+// HeaderOf reads a backup's header without its key. A file that is damaged or is no backup has an empty header. If the
+// file cannot be read, HeaderOf returns the error and treats the backup as confirmed, because it may be.
+func HeaderOf(ctx context.Context, at Source, name string) (backup.Header, error) {
+	unknown := backup.Header{Confirmed: true}
+	f, err := at.open(ctx, name)
+	if err != nil {
+		return unknown, err
+	}
+	defer f.Close()
+	h, err := ReadHeader(f)
+	var damage *backup.DamageError
+	switch {
+	case errors.As(err, &damage):
+		return backup.Header{}, nil
+	case err != nil: // of a newer release, or not to be read now
+		return unknown, err
+	}
+	return h, nil
+}
+
+// CheckReplace refuses to replace a confirmed backup with an unconfirmed one. A nightly save to one name with --force
+// would otherwise lose the good backup after a power cut.
+func CheckReplace(ctx context.Context, at Source, name string, by backup.Header) error {
+	if by.Confirmed {
+		return nil
+	}
+	path := at.Path(name)
+	there, err := HeaderOf(ctx, at, name)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	case !there.Confirmed:
+		return nil
+	case err != nil:
+		return fmt.Errorf("%w: no leader confirmed the new backup, and %s stays, since nobody can tell whether one confirmed that: name another file: %w",
+			identity.ErrPrecondition, path, err)
+	}
+	return fmt.Errorf("%w: no leader confirmed the new backup, and %s stays, since one confirmed that: name another file",
+		identity.ErrPrecondition, path)
+}
+
+// sizeOf leaves f at its beginning.
+func sizeOf(f io.Seeker) (int64, error) {
+	size, err := f.Seek(0, io.SeekEnd)
+	if err == nil {
+		_, err = f.Seek(0, io.SeekStart)
+	}
+	return size, err
+}
+
+// Newest finds the backup of the newest state in backup.dir, whichever member made it. It compares revisions, which
+// grow with each write and each restore. But a new cluster counts from one again, and the folder may hold backups of an
+// earlier cluster. So if the times contradict the revisions, the operator must choose.
+func Newest(ctx context.Context, c *config.Server) (string, error) {
+	if c.Backup.Dir == "" {
+		return "", fmt.Errorf("%w: there is no backup.dir: name a backup", identity.ErrInvalid)
+	}
+	at, err := Locate(c.Backup)
+	if err != nil {
+		return "", err
+	}
+	names, err := at.list(ctx)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return "", err
+	}
+	names = slices.DeleteFunc(names, func(name string) bool {
+		return !strings.HasSuffix(strings.TrimSuffix(name, "/"), backupSuffix)
+	})
+	newest, latest := "", ""
+	var best, last backup.Header
+	for _, name := range names {
+		h, err := HeaderOf(ctx, at, name)
+		switch {
+		case errors.Is(err, fs.ErrNotExist): // its member has just made another
+			continue
+		case err != nil:
+			return "", fmt.Errorf("%s may be the newest backup, and cannot be read: name the one that you mean, or move that one away: %w",
+				at.Path(name), err)
+		case h.TrustDomain != c.TrustDomain:
+			continue // damaged, or another's
+		}
+		if newest == "" || h.Revision > best.Revision ||
+			h.Revision == best.Revision &&
+				(h.Confirmed && !best.Confirmed || h.Confirmed == best.Confirmed && h.CreatedAt.After(best.CreatedAt)) {
+			newest, best = name, h
+		}
+		if h.Confirmed && h.CreatedAt.After(last.CreatedAt) { // of others the state may be old
+			latest, last = name, h
+		}
+	}
+	if newest == "" {
+		return "", fmt.Errorf("%w: of the %d backups in %s (backup.dir) none is whole and of trust domain %s",
+			identity.ErrNotFound, len(names), at.Path(""), c.TrustDomain)
+	}
+	if last.Revision < best.Revision && last.CreatedAt.After(best.CreatedAt.Add(maxClockSkew)) {
+		return "", fmt.Errorf("%w: which backup is the newest cannot be told: %s has the higher revision (%d, made %s), and %s was made later (%d, %s), as if they were of two clusters: name the one that you mean, or move those of the other away",
+			identity.ErrPrecondition, at.Path(newest), best.Revision, best.CreatedAt.UTC().Format(time.RFC3339), at.Path(latest), last.Revision, last.CreatedAt.UTC().Format(time.RFC3339))
+	}
+	return at.Path(newest), nil
+}
+
+// maxClockSkew is how much members' clocks may differ without a backup being taken for another cluster's.
+const maxClockSkew = 5 * time.Minute

@@ -1,0 +1,259 @@
+package member
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"golang.org/x/sys/unix"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server"
+	"countersign.io/countersign/store"
+)
+
+// dial connects to the member id or, if id is empty, to any member at the address.
+func (m *member) dial(ctx context.Context, id, address string) (net.Conn, error) {
+	d := tls.Dialer{Config: server.MemberTLS(m.tls, id)}
+	c, err := d.DialContext(ctx, "tcp", address)
+	if err != nil {
+		return nil, err
+	}
+	if m.tap != nil {
+		c = m.tap(c)
+	}
+	return &peerConn{
+		Conn: c, refusals: &m.refusals, id: cmp.Or(id, server.PeerMember(m.td, c)), log: m.log,
+		hasLeaderContact: m.hasLeaderContact,
+	}, nil
+}
+
+// peerConn is a connection to another member that records whether the peer accepts this member's certificate. In TLS
+// 1.3 a refusal arrives with the first read.
+type peerConn struct {
+	net.Conn
+	refusals *refusals
+	id       string
+	log      *slog.Logger
+	once     sync.Once
+	// If this member has contact with a leader, the peer is the one that is behind, and it will catch up.
+	hasLeaderContact func() bool
+}
+
+// NetConn returns the underlying connection, which identifies the peer.
+func (h *peerConn) NetConn() net.Conn { return h.Conn }
+
+func (h *peerConn) Read(p []byte) (int, error) {
+	n, err := h.Conn.Read(p)
+	h.once.Do(func() {
+		var op *net.OpError
+		refused := n == 0 && errors.As(err, &op) && op.Op == "remote error"
+		if h.refusals.record(h.id, refused) && !h.hasLeaderContact() {
+			h.log.Error("another member refuses this member's certificate",
+				"member", h.id, "error", err, "do", h.refusals.advice())
+		}
+	})
+	return n, err
+}
+
+// refusals are the members that refuse this one.
+type refusals struct {
+	self string
+	mu   sync.Mutex
+	by   map[string]bool
+}
+
+// record notes whether a member refused this one, and reports whether the refusal is new.
+func (r *refusals) record(id string, refused bool) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	was := r.by[id]
+	if r.by == nil {
+		r.by = map[string]bool{}
+	}
+	if delete(r.by, id); refused {
+		r.by[id] = true
+	}
+	return refused && !was
+}
+
+func (r *refusals) advice() string {
+	return fmt.Sprintf("it was removed, or it was away while its authority was replaced and has no lasting key on record. On another member: countersign cluster remove %s. Then empty data_dir here, and join with a new token. If no member leads, and none will, since all were off until their root had ended: countersign cluster recover on one of them, and join the others to it",
+		r.self)
+}
+
+// explain says which members refuse this one and what to do. It is empty if none does.
+func (r *refusals) explain() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.by) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s refuse this member's certificate: %s",
+		strings.Join(slices.Sorted(maps.Keys(r.by)), ", "), r.advice())
+}
+
+// checkNotCloned fails if a copy of this data folder runs elsewhere: the two would vote twice and undo each other's
+// work. It probes the address that the cluster has for this member, if that differs from the advertised one.
+func (m *member) checkNotCloned(ctx context.Context) error {
+	for _, x := range m.node.Members() {
+		if x.ID != m.c.Name || x.Address == m.c.Advertise {
+			continue
+		}
+		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+		defer cancel()
+		d := tls.Dialer{Config: server.MemberTLS(m.tls, x.ID)}
+		c, err := d.DialContext(ctx, "tcp", x.Address)
+		if err != nil {
+			return nil // nobody is there any more, or another member
+		}
+		defer c.Close()
+		theirs := c.(*tls.Conn).ConnectionState().PeerCertificates
+		ours, err := m.certificate()
+		if err != nil {
+			return fmt.Errorf("reading this member's certificate: %w", err)
+		}
+		// Each process has its own issuer or self-signed certificate. An equal one means that we reached ourselves by
+		// another name.
+		of := min(1, len(theirs)-1)
+		if len(theirs) == len(ours.Certificate) && bytes.Equal(theirs[of].Raw, ours.Certificate[of]) {
+			return nil
+		}
+		return fmt.Errorf("%w: a member named %q runs at %s already, with the same keys: data_dir %s is a copy of its folder. Two of them would break the cluster's promises: stop that one, or empty this folder and join under another name",
+			identity.ErrPrecondition, x.ID, x.Address, m.c.DataDir)
+	}
+	return nil
+}
+
+// cluster gives the server access to the membership and its health.
+func (m *member) cluster() server.Cluster {
+	return server.Cluster{
+		Staleness: m.node.Staleness,
+		Members: func() []server.MemberStatus {
+			var out []server.MemberStatus
+			for _, x := range m.node.Members() {
+				out = append(out, memberStatus(x))
+			}
+			return out
+		},
+		Health: func(ctx context.Context) ([]server.MemberHealth, error) {
+			all, err := m.node.Health(ctx)
+			var out []server.MemberHealth
+			for _, h := range all {
+				out = append(out, server.MemberHealth{
+					MemberStatus: memberStatus(h.Member), Reachable: h.Reachable, Problem: h.Problem,
+					LastContact: h.LastContact, Applied: h.Applied, Commit: h.Commit, Info: h.Info,
+				})
+			}
+			return out, raftError(err)
+		},
+		AddMember: func(ctx context.Context, id, address string) error {
+			return raftError(m.node.AddMember(ctx, id, address))
+		},
+		RemoveMember:   func(ctx context.Context, id string) error { return raftError(m.node.RemoveMember(ctx, id)) },
+		TransferLeader: func(ctx context.Context, id string) error { return raftError(m.node.TransferLeader(ctx, id)) },
+		ReadBarrier:    func(ctx context.Context) error { return raftError(m.node.ReadBarrier(ctx)) },
+		Removed:        m.node.Removed(),
+		Refused:        m.refusals.explain,
+	}
+}
+
+func memberStatus(x raft.Member) server.MemberStatus {
+	return server.MemberStatus{ID: x.ID, Address: x.Address, Voter: x.Voter, Leader: x.Leader}
+}
+
+// raftError translates an error of package raft into one of package identity.
+func raftError(err error) error {
+	switch {
+	case err == nil, errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+		return err
+	case errors.Is(err, raft.ErrRefused):
+		return fmt.Errorf("%w: %w", identity.ErrPrecondition, err)
+	}
+	return fmt.Errorf("%w: %w", identity.ErrUnavailable, err)
+}
+
+// info describes this member to the others. They ask often, so it never blocks.
+func (m *member) info() []byte {
+	i := server.MemberInfo{
+		Version: m.version, Level: store.Level, StartedAt: m.started.UTC(), Issuing: true, KEK: m.c.Seal.Key,
+	}
+	if err := m.ready(); err != nil {
+		i.Issuing, i.NotIssuingBecause = false, err.Error()
+	}
+	i.Key = m.data.MemberKey.Public
+	if !m.store.Behind() {
+		i.Keys = map[string][]byte{}
+		for _, x := range m.store.Members() {
+			i.Keys[x.ID] = x.Key
+		}
+	}
+	i.Now, i.Admins = m.hooks.now().UTC(), server.AdminsHash(m.adminRoles())
+	i.MaxStaleness = int64(m.c.MaxStaleness / time.Second)
+	if m.serving.Load() != nil && m.backups != nil { // before, it may be being set
+		b := m.backups
+		every, newest := b.Newest()
+		i.BackupEvery, i.BackupAt = max(int64(every/time.Second), 1), newest.UTC()
+	}
+	if s := m.serving.Load(); s != nil {
+		i.Kube, i.Home = s.KubeTroubles(), s.HomeTroubles()
+	}
+	i.KEKTrouble = strings.Join(m.sealTrouble(), "; ")
+	if k := m.data.Keyring; k != nil {
+		i.SealTerms = k.Terms()
+	}
+	var fs unix.Statfs_t
+	if unix.Statfs(m.c.DataDir, &fs) == nil {
+		i.DiskFree, i.DiskTotal = fs.Bavail*uint64(fs.Bsize), fs.Blocks*uint64(fs.Bsize)
+	}
+	raw, err := i.Marshal()
+	if err != nil {
+		m.log.Error("cannot tell the others of this member", "error", err)
+	}
+	return raw
+}
+
+// isDownstream reports whether the ID is of a cluster below ours.
+func (m *member) isDownstream(id spiffeid.ID) bool {
+	_, ok := m.store.Downstream(id.String())
+	return ok
+}
+
+// isAdmin reports whether the ID has an admin's power.
+func (m *member) isAdmin(id spiffeid.ID) bool {
+	s := m.serving.Load()
+	return s != nil && s.IsAdmin(id)
+}
+
+// adminRoles are the admins by configuration, which has been checked.
+func (m *member) adminRoles() map[spiffeid.ID]identity.AdminRole {
+	out := map[spiffeid.ID]identity.AdminRole{}
+	for _, a := range m.c.Admin.IDs {
+		if id, err := spiffeid.FromString(a.ID); err == nil {
+			out[id] = identity.AdminRole(a.Role)
+		}
+	}
+	return out
+}
+
+// dialMember connects to the given member. Like raft, it connects directly and ignores HTTPS_PROXY.
+func (m *member) dialMember(_ context.Context, to identity.Member) (*grpc.ClientConn, error) {
+	conf := server.MemberTLS(m.tls, to.ID)
+	conf.NextProtos = []string{"h2"}
+	return grpc.NewClient("passthrough:///"+to.Address, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
+		grpc.WithNoProxy())
+}

@@ -1,0 +1,218 @@
+// Package control runs the leader's tasks in its own kube cluster, and restarts those that fail.
+package control
+
+import (
+	"cmp"
+	"context"
+	"encoding/pem"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"k8s.io/apimachinery/pkg/labels"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/controller"
+	"countersign.io/countersign/deploy"
+	"countersign.io/countersign/federation"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/store"
+	"countersign.io/countersign/workloadapi"
+)
+
+// The pauses of a controller that could not start: the API server may be away for long.
+const (
+	minRetry = time.Second
+	maxRetry = time.Minute
+)
+
+// Config configures Run. All fields are required.
+type Config struct {
+	Kubernetes  config.Kubernetes
+	TrustDomain spiffeid.TrustDomain
+	AdminSocket string // changes go through it, and are audited like any operator's call
+	State       *store.Store
+	KubeStates  func(context.Context) ([]*adminv1.KubeClusterStatus, error)
+	Federations func(context.Context) (*adminv1.ListFederationsResponse, error)
+	Faults      *Faults
+	Log         *slog.Logger
+}
+
+// Run publishes the bundle and follows custom resources, as far as the configuration asks for it, until ctx ends.
+func Run(ctx context.Context, c Config) {
+	k := c.Kubernetes
+	defer c.Faults.clear() // they are another member's then
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	// The tasks run separately, so that a fault in one does not stop the others.
+	if k.Bundle.ConfigMap != config.BundleOff || k.Bundle.ClusterTrustBundle != config.BundleOff {
+		wg.Go(func() { c.supervise(ctx, "publishing the bundle", c.publishBundle) })
+	}
+	if k.Bundle.Namespaces != "" {
+		wg.Go(func() { c.supervise(ctx, "publishing the bundle in other namespaces", c.publishBundleElsewhere) })
+	}
+	if k.Resources {
+		wg.Go(func() { c.supervise(ctx, "following custom resources", c.followResources) })
+	}
+}
+
+// Faults records why each of the leader's tasks is failing.
+type Faults struct {
+	mu     sync.Mutex
+	faults map[string]string
+}
+
+func (f *Faults) report(part string, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.faults == nil {
+		f.faults = map[string]string{}
+	}
+	if delete(f.faults, part); err != nil {
+		f.faults[part] = err.Error()
+	}
+}
+
+func (f *Faults) clear() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.faults = nil
+}
+
+// List describes the faults for operators.
+func (f *Faults) List() (out []string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, part := range slices.Sorted(maps.Keys(f.faults)) {
+		out = append(out, part+" fails, and is tried again: "+f.faults[part])
+	}
+	return out
+}
+
+func (c Config) supervise(ctx context.Context, task string, run func(context.Context, func(string, error)) error) {
+	var parts sync.Map // that this has reported
+	report := func(part string, err error) {
+		parts.Store(cmp.Or(part, task), nil)
+		c.Faults.report(cmp.Or(part, task), err)
+	}
+	for wait := minRetry; ; wait = min(2*wait, maxRetry) {
+		began := time.Now()
+		err := run(ctx, report)
+		if ctx.Err() != nil {
+			return
+		}
+		parts.Range(func(part, _ any) bool { // the next run finds out anew
+			c.Faults.report(part.(string), nil)
+			return true
+		})
+		report("", err)
+		if time.Since(began) > maxRetry {
+			wait = minRetry
+		}
+		c.Log.Warn(task+" in the kube cluster has ended: trying again",
+			"kube_cluster", c.Kubernetes.Cluster, "error", err)
+		if !retry.Sleep(ctx, wait) {
+			return
+		}
+	}
+}
+
+func (c Config) controllerConfig(report func(string, error)) (controller.Config, error) {
+	k := c.Kubernetes
+	rc, err := kube.RESTConfig(k.Kubeconfig)
+	if err != nil {
+		return controller.Config{}, err
+	}
+	return controller.Config{
+		REST: rc, TrustDomain: c.TrustDomain, Cluster: k.Cluster, Watch: c.State.Watch, Log: c.Log, Report: report,
+	}, nil
+}
+
+func (c Config) publishBundle(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	k := c.Kubernetes
+	cfg.Bundle = controller.BundleConfig{
+		Current: c.State.Bundle, Data: BundleData, Roots: kube.BundlePEM, Namespace: k.Namespace,
+		ClusterTrustBundle: k.Bundle.ClusterTrustBundle != config.BundleOff,
+	}
+	if k.Bundle.ConfigMap != config.BundleOff {
+		cfg.Bundle.ConfigMap = k.Bundle.ConfigMap
+	}
+	return controller.Run(ctx, cfg)
+}
+
+func (c Config) publishBundleElsewhere(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	k := c.Kubernetes
+	cfg.Bundle = controller.BundleConfig{
+		Current: c.State.Bundle, Data: BundleData, Roots: kube.BundlePEM, ConfigMap: k.Bundle.ConfigMap,
+		Namespace: k.Namespace, OthersOnly: true,
+	}
+	if cfg.Bundle.Namespaces, err = ParseNamespaces(k.Bundle.Namespaces); err != nil {
+		return err
+	}
+	return controller.Run(ctx, cfg)
+}
+
+// ParseNamespaces parses a selector of namespaces. It returns nil if none are chosen.
+func ParseNamespaces(selector string) (labels.Selector, error) {
+	if selector == "" {
+		return nil, nil
+	}
+	s, err := labels.Parse(selector)
+	if err != nil {
+		return nil, fmt.Errorf("%w: kubernetes.bundle.namespaces %q is no label selector, such as countersign.io/bundle=true: %v",
+			identity.ErrInvalid, selector, err)
+	}
+	return s, nil
+}
+
+func (c Config) followResources(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	conn, err := grpc.NewClient("unix:"+c.AdminSocket, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return fmt.Errorf("connecting to unix:%s: %w", c.AdminSocket, err)
+	}
+	defer conn.Close()
+	cfg.Resources, cfg.ParseBundle = true, federation.Parse
+	if cfg.Definitions, err = deploy.Definitions(); err != nil {
+		return err
+	}
+	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
+	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
+	return controller.Run(ctx, cfg)
+}
+
+// BundleData is what the ConfigMap holds.
+func BundleData(b *identity.Bundle) (map[string]string, error) {
+	var roots strings.Builder
+	for _, der := range b.X509 {
+		if err := pem.Encode(&roots, &pem.Block{Type: "CERTIFICATE", Bytes: der}); err != nil {
+			return nil, fmt.Errorf("encoding the bundle: %w", err)
+		}
+	}
+	doc, err := workloadapi.MarshalBundle(b)
+	if err != nil {
+		return nil, err
+	}
+	return map[string]string{kube.BundlePEM: roots.String(), kube.BundleJSON: string(doc)}, nil
+}

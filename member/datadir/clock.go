@@ -1,0 +1,48 @@
+package datadir
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"time"
+
+	"countersign.io/countersign/internal/durable"
+)
+
+// clockFile is clock.json: the time when this member last ran. It reveals a clock that is wrong after a start.
+type clockFile struct {
+	Version int       `json:"version"`
+	Seen    time.Time `json:"seen"`
+}
+
+func (d *Dir) SaveTime(t time.Time) error {
+	raw, err := json.Marshal(clockFile{Version: 1, Seen: t})
+	if err != nil {
+		return fmt.Errorf("encoding the time: %w", err)
+	}
+	if err := durable.WriteFile(d.File("clock.json"), raw, 0o600); err != nil {
+		return fmt.Errorf("saving the time: %w", err)
+	}
+	return nil
+}
+
+// LastSeen is what SaveTime was given last; zero: that is not known, and the clock is believed as at the first start.
+func (d *Dir) LastSeen(log *slog.Logger) time.Time {
+	var f clockFile
+	raw, err := durable.ReadPrivateFile(d.File("clock.json"), maxStateFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return time.Time{}
+	}
+	if err == nil {
+		err = cmp.Or(durable.Newer(raw, 1), json.Unmarshal(raw, &f))
+	}
+	if err != nil {
+		log.Warn("it is not known when this member ran last: its clock is believed as it is",
+			"file", d.File("clock.json"), "error", err)
+		return time.Time{}
+	}
+	return f.Seen
+}

@@ -1,0 +1,75 @@
+package datadir
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"log/slog"
+	"time"
+
+	"countersign.io/countersign/internal/durable"
+)
+
+// issuedFile is issued.json. For each authority it holds the latest expiry of anything that this member signed under
+// it. A rotation does not revoke the authority before then. The file holds no secret.
+type issuedFile struct {
+	Version int             `json:"version"`
+	Until   json.RawMessage `json:"until"`
+	CRC32C  uint32          `json:"crc32c"` // of the former's bytes
+}
+
+func (d *Dir) SaveIssued(until map[string]time.Time) error {
+	list, err := json.Marshal(until)
+	if err != nil {
+		return fmt.Errorf("encoding until when what was signed lasts: %w", err)
+	}
+	raw, err := json.Marshal(issuedFile{
+		Version: 1, Until: list, CRC32C: crc32.Checksum(list, crc32.MakeTable(crc32.Castagnoli)),
+	})
+	if err != nil {
+		return fmt.Errorf("encoding until when what was signed lasts: %w", err)
+	}
+	if err := durable.WriteFile(d.File("issued.json"), raw, 0o600); err != nil {
+		return fmt.Errorf("saving until when what was signed lasts: %w", err)
+	}
+	return nil
+}
+
+// loadIssued returns nil and the reason if the expiries are unknown, as after an earlier release or a restore.
+func (d *Dir) loadIssued() (map[string]time.Time, error) {
+	raw, err := durable.ReadPrivateFile(d.File("issued.json"), maxStateFile)
+	if err != nil {
+		return nil, err
+	}
+	if err := durable.Newer(raw, 1); err != nil {
+		return nil, fmt.Errorf("%s: %w", d.File("issued.json"), err)
+	}
+	var f issuedFile
+	until := map[string]time.Time{}
+	err = json.Unmarshal(raw, &f)
+	switch {
+	case err != nil:
+	case f.Version != 1:
+		err = fmt.Errorf("it has version %d", f.Version)
+	case f.CRC32C != crc32.Checksum(f.Until, crc32.MakeTable(crc32.Castagnoli)):
+		err = errors.New("its checksum does not match")
+	default:
+		err = json.Unmarshal(f.Until, &until)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s is damaged: %w", d.File("issued.json"), err)
+	}
+	return until, nil
+}
+
+// IssuedUntil is loadIssued for the server: a member that does not know goes on, and a rotation waits for what it may
+// have signed.
+func (d *Dir) IssuedUntil(log *slog.Logger) map[string]time.Time {
+	until, err := d.loadIssued()
+	if err != nil {
+		log.Warn("it is not known until when what this member signed lasts: a rotation waits for what it may be",
+			"error", err)
+	}
+	return until
+}

@@ -1,0 +1,136 @@
+package datadir
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/seal"
+)
+
+// openKEKs opens seal.key and, if a keyring exists, seal.old_keys. An old key that fails to open is reported only if no
+// key opens the keyring.
+func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.KEK, error) {
+	o, client, err := sealkey.Options(c)
+	if err != nil {
+		return nil, nil, err
+	}
+	if d.Vault != nil { // of the try before
+		_ = d.Vault.Close()
+	}
+	d.Vault = client
+	_, statErr := os.Stat(d.File("keyring"))
+	exists := !errors.Is(statErr, fs.ErrNotExist)
+	// A key file that is gone must not be made anew: it would not open what is there.
+	o.MustExist = exists && len(c.Seal.OldKeys) == 0
+	kek, err := seal.OpenKEK(ctx, cmp.Or(c.Seal.Key, "file:"+d.File("kek")), o)
+	if exists && errors.Is(err, fs.ErrNotExist) {
+		return nil, nil, fmt.Errorf("%w: seal.key: %w: the keyring needs the key that it was wrapped under: restore that key. %s",
+			identity.ErrPrecondition, err, seal.IfLost)
+	}
+	if err != nil {
+		return nil, nil, fmt.Errorf("%w: seal.key: %w", identity.ErrPrecondition, err)
+	}
+	var old []seal.KEK
+	if !exists {
+		return kek, nil, nil
+	}
+	o.MustExist = true
+	for _, uri := range c.Seal.OldKeys {
+		k, err := seal.OpenKEK(ctx, uri, o)
+		if err != nil {
+			k = absentKEK{uri, err, func(ctx context.Context) (seal.KEK, error) { return seal.OpenKEK(ctx, uri, o) }}
+		}
+		old = append(old, k)
+	}
+	return kek, old, nil
+}
+
+// absentKEK is an old key that could not be opened: most often because it is needed no more and was destroyed.
+type absentKEK struct {
+	uri  string
+	err  error
+	open func(context.Context) (seal.KEK, error)
+}
+
+// URI names the key.
+func (k absentKEK) URI() string { return k.uri }
+
+// Wrap fails.
+func (k absentKEK) Wrap(context.Context, []byte, []byte) ([]byte, error) { return nil, k.err }
+
+// Unwrap tries once more to open a key whose service was away, and else fails.
+func (k absentKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, error) {
+	if !errors.Is(k.err, seal.ErrAway) {
+		return nil, k.err
+	}
+	back, err := k.open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return back.Unwrap(ctx, ciphertext, ad)
+}
+
+// openKeyring reads the data keys, and wraps them under seal.key at once where an old key opened them.
+func (d *Dir) openKeyring(ctx context.Context, kek seal.KEK, old []seal.KEK) error {
+	ring, by, err := seal.LoadKeyring(ctx, d.File("keyring"), kek, d.TrustDomain, old...)
+	if err != nil {
+		return fmt.Errorf("%w: opening the keyring: %w", identity.ErrPrecondition, err)
+	}
+	d.Keyring = ring
+	d.DataKeys = &DataKeys{ring: ring, path: d.File("keyring"), td: d.TrustDomain, kek: kek, reseal: d.resealMemberKey}
+	if by == kek {
+		return nil
+	}
+	if err := d.DataKeys.Rewrap(ctx); err != nil {
+		return fmt.Errorf("wrapping the keyring, which %s opened, under seal.key: %w", by.URI(), err)
+	}
+	return nil
+}
+
+// CheckKeyring opens the keyring's file as the next start will.
+func (d *Dir) CheckKeyring(ctx context.Context) error {
+	kek := d.DataKeys.kek
+	if uri := kek.URI(); strings.HasPrefix(uri, "file:") { // it is in memory here: the start reads the file
+		var err error
+		if kek, err = seal.OpenKEK(ctx, uri, seal.Options{MustExist: true}); err != nil {
+			return err
+		}
+	}
+	_, _, err := seal.LoadKeyring(ctx, d.DataKeys.path, kek, d.TrustDomain)
+	return err
+}
+
+// The pauses between attempts while the service that holds the key-encryption key is unavailable.
+const (
+	minRetry = time.Second
+	maxRetry = 30 * time.Second
+)
+
+// waitForKEK retries f while the key's service is unavailable, and reports each failure to Options.Waiting. If that is
+// nil, it calls f once.
+func (d *Dir) waitForKEK(ctx context.Context, f func() error) error {
+	for wait := minRetry; ; wait = min(2*wait, maxRetry) {
+		err := f()
+		if d.waiting == nil {
+			return err
+		}
+		if !errors.Is(err, seal.ErrAway) {
+			d.waiting(nil)
+			return err
+		}
+		d.waiting(err)
+		if !retry.Sleep(ctx, wait) {
+			return fmt.Errorf("waiting for the key-encryption key was interrupted: %w", err)
+		}
+	}
+}

@@ -1,0 +1,117 @@
+package datadir
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io/fs"
+	"os"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/store"
+)
+
+// authoritiesFile is authorities.json: what a member knows of whom to trust before it has its state, and while a
+// rebuilt state is older than that. Keys in it are sealed, as in the log. The first release reads, and writes, the
+// authorities alone.
+type authoritiesFile struct {
+	Version     int             `json:"version"`
+	Authorities json.RawMessage `json:"authorities"`
+	CRC32C      *uint32         `json:"crc32c,omitempty"` // of the former's bytes; what was written before the first release has none
+	Known       json.RawMessage `json:"known,omitempty"`  // a store.Known without its authorities
+	KnownCRC32C *uint32         `json:"known_crc32c,omitempty"`
+}
+
+const damagedAuthorities = "authorities.json.damaged"
+
+func castagnoli(b []byte) *uint32 {
+	sum := crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli))
+	return &sum
+}
+
+// KnownFrom derives the known trust from authorities alone. Its revision is the highest among them.
+func KnownFrom(authorities []identity.Authority) store.Known {
+	k := store.Known{Level: 1, Authorities: authorities}
+	for _, a := range authorities {
+		k.Revision, k.Sequence = max(k.Revision, a.Revision), max(k.Sequence, a.Sequence)
+	}
+	return k
+}
+
+func (d *Dir) SaveKnown(k store.Known) error {
+	authorities, err := json.Marshal(k.Authorities)
+	if err != nil {
+		return fmt.Errorf("encoding the authorities: %w", err)
+	}
+	k.Authorities = nil
+	rest, err := json.Marshal(k)
+	if err != nil {
+		return fmt.Errorf("encoding what this member knows: %w", err)
+	}
+	raw, err := json.Marshal(authoritiesFile{
+		Version: 1, Authorities: authorities, CRC32C: castagnoli(authorities), Known: rest,
+		KnownCRC32C: castagnoli(rest),
+	})
+	if err != nil {
+		return fmt.Errorf("encoding the authorities: %w", err)
+	}
+	if err := durable.WriteFile(d.File("authorities.json"), raw, 0o600); err != nil {
+		return fmt.Errorf("saving the authorities: %w", err)
+	}
+	return nil
+}
+
+// LoadKnown returns nothing on a member that has not seen any authority yet. A file that cannot be read is put aside:
+// the state has it all, or will have once a leader speaks, and the others know this member by its lasting key
+// meanwhile.
+func (d *Dir) LoadKnown(warn func(msg string, args ...any)) (store.Known, error) {
+	path := d.File("authorities.json")
+	raw, err := durable.ReadPrivateFile(path, maxStateFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return store.Known{}, nil
+	}
+	if err != nil {
+		return store.Known{}, fmt.Errorf("reading the authorities: %w", err)
+	}
+	if err := durable.Newer(raw, 1); err != nil {
+		return store.Known{}, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, path, err)
+	}
+	k, err := parseKnown(raw)
+	if err != nil {
+		aside := d.File(damagedAuthorities)
+		warn("authorities.json cannot be read: this member goes on without it", "moved_to", aside, "error", err)
+		if err := os.Rename(path, aside); err != nil {
+			return store.Known{}, fmt.Errorf("putting a damaged authorities.json aside: %w", err)
+		}
+	}
+	return k, nil
+}
+
+func parseKnown(raw []byte) (store.Known, error) {
+	var f authoritiesFile
+	if err := json.Unmarshal(raw, &f); err != nil {
+		return store.Known{}, err
+	}
+	if f.Version != 1 {
+		return store.Known{}, fmt.Errorf("it has version %d", f.Version)
+	}
+	if f.CRC32C != nil && *f.CRC32C != *castagnoli(f.Authorities) ||
+		f.KnownCRC32C != nil && *f.KnownCRC32C != *castagnoli(f.Known) {
+		return store.Known{}, errors.New("its checksum does not match")
+	}
+	var authorities []identity.Authority
+	if err := json.Unmarshal(f.Authorities, &authorities); err != nil {
+		return store.Known{}, err
+	}
+	if f.Known == nil {
+		return KnownFrom(authorities), nil
+	}
+	var k store.Known
+	if err := json.Unmarshal(f.Known, &k); err != nil {
+		return store.Known{}, err
+	}
+	k.Authorities = authorities
+	return k, nil
+}

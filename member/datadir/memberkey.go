@@ -1,0 +1,181 @@
+package datadir
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"math/big"
+	"net/url"
+	"os"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/seal"
+)
+
+// MemberKey is a member's lasting key. All its certificates are for this key, by which other members recognize it.
+type MemberKey struct {
+	Private    *ecdsa.PrivateKey
+	Public     []byte // as records have it
+	SelfSigned *tls.Certificate
+}
+
+// memberKeyFile is member.key: the private scalar, sealed under a data key of the cluster, so that the disk alone does
+// not give it away.
+type memberKeyFile struct {
+	Version int    `json:"version"`
+	Sealed  []byte `json:"sealed"`
+}
+
+const (
+	memberKeyName    = "member.key"
+	maxMemberKeyFile = 4 << 10
+)
+
+func (d *Dir) memberKeyAD() []byte {
+	return []byte("countersign/1|" + d.TrustDomain.Name() + "|member key|" + d.member.Name)
+}
+
+// errDamagedKey means that reading the file again would not help.
+var errDamagedKey = errors.New("it is damaged")
+
+// OpenMemberKey reads the member's lasting key, or makes it. A damaged file is put aside: the member then has another
+// key than the one on record, and says what to do. One that only could not be read just now keeps the member from
+// starting, and is not touched.
+func (d *Dir) OpenMemberKey(log *slog.Logger) error {
+	if d.MemberKey != nil { // made with the folder
+		return nil
+	}
+	scalar, err := d.readMemberKey()
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if !errors.Is(err, errDamagedKey) {
+			return fmt.Errorf("reading this member's lasting key: %w", err)
+		}
+		aside := d.File(memberKeyName + ".damaged")
+		if exists(aside) { // what is there may be the better one
+			aside += "-" + time.Now().UTC().Format("20060102T150405Z")
+		}
+		log.Error("this member's lasting key cannot be read: it makes another one",
+			"file", d.File(memberKeyName), "moved_to", aside, "error", err)
+		if err := os.Rename(d.File(memberKeyName), aside); err != nil {
+			return fmt.Errorf("putting a damaged %s aside: %w", memberKeyName, err)
+		}
+	}
+	if err != nil {
+		if err := d.makeMemberKey(); err != nil {
+			return err
+		}
+		return d.saveMemberKey(d.Keyring) // before anybody is told of it
+	}
+	defer clear(scalar)
+	key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), scalar)
+	if err != nil {
+		return fmt.Errorf("reading this member's lasting key: %w", err)
+	}
+	d.MemberKey, err = newMemberKey(d, key)
+	return err
+}
+
+func (d *Dir) makeMemberKey() error {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return fmt.Errorf("making this member's lasting key: %w", err)
+	}
+	d.MemberKey, err = newMemberKey(d, key)
+	return err
+}
+
+func (d *Dir) readMemberKey() ([]byte, error) {
+	raw, err := durable.ReadPrivateFile(d.File(memberKeyName), maxMemberKeyFile)
+	if err != nil {
+		return nil, err
+	}
+	if err := durable.Newer(raw, 1); err != nil {
+		return nil, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, d.File(memberKeyName), err)
+	}
+	var f memberKeyFile
+	if err := json.Unmarshal(raw, &f); err != nil || f.Version != 1 {
+		return nil, fmt.Errorf("%w: version %d, %v", errDamagedKey, f.Version, err)
+	}
+	scalar, err := d.Keyring.Open(f.Sealed, d.memberKeyAD())
+	if err == nil {
+		_, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), scalar)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %v", errDamagedKey, err)
+	}
+	return scalar, nil
+}
+
+func (d *Dir) saveMemberKey(keyring *seal.Keyring) error {
+	scalar, err := d.MemberKey.Private.Bytes()
+	if err != nil {
+		return fmt.Errorf("encoding this member's lasting key: %w", err)
+	}
+	defer clear(scalar)
+	sealed, err := keyring.Seal(scalar, d.memberKeyAD())
+	if err != nil {
+		return fmt.Errorf("sealing this member's lasting key: %w", err)
+	}
+	raw, err := json.Marshal(memberKeyFile{Version: 1, Sealed: sealed})
+	if err != nil {
+		return fmt.Errorf("encoding this member's lasting key: %w", err)
+	}
+	if err := durable.WriteFile(d.File(memberKeyName), append(raw, '\n'), 0o600); err != nil {
+		return fmt.Errorf("saving this member's lasting key: %w", err)
+	}
+	return nil
+}
+
+// resealMemberKey seals the file under the active data key, because its present one may be about to be dropped.
+func (d *Dir) resealMemberKey(context.Context) error {
+	raw, err := durable.ReadPrivateFile(d.File(memberKeyName), maxMemberKeyFile)
+	if err != nil {
+		return fmt.Errorf("sealing this member's lasting key anew: %w", err)
+	}
+	var f memberKeyFile
+	if err := json.Unmarshal(raw, &f); err == nil {
+		if term, ok := seal.TermOf(f.Sealed); ok && term == d.Keyring.Active() {
+			return nil
+		}
+	}
+	return d.saveMemberKey(d.Keyring)
+}
+
+// newMemberKey adds the self-signed certificate that the member presents while it has no authority.
+func newMemberKey(d *Dir, key *ecdsa.PrivateKey) (*MemberKey, error) {
+	public, err := identity.LastingKey(&key.PublicKey)
+	if err != nil {
+		return nil, err
+	}
+	id, err := identity.MemberID(d.TrustDomain, d.member.Name)
+	if err != nil {
+		return nil, fmt.Errorf("%w: member name %q: %v", identity.ErrInvalid, d.member.Name, err)
+	}
+	tmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(1), URIs: []*url.URL{id.URL()}, KeyUsage: x509.KeyUsageDigitalSignature,
+		BasicConstraintsValid: true,
+		NotBefore:             time.Unix(0, 0).UTC(), NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // RFC 5280, section 4.1.2.5: it has no end
+	}
+	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, &key.PublicKey, key)
+	if err != nil {
+		return nil, fmt.Errorf("making this member's bare certificate: %w", err)
+	}
+	leaf, err := x509.ParseCertificate(der)
+	if err != nil {
+		return nil, fmt.Errorf("making this member's bare certificate: %w", err)
+	}
+	return &MemberKey{
+		Private: key, Public: public, SelfSigned: &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key,
+			Leaf: leaf},
+	}, nil
+}

@@ -1,0 +1,227 @@
+package datadir
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/backup"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/member/backups"
+	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/raft"
+	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store"
+)
+
+// restoringFile marks a restore in progress. It is written first, and removed after member.json is written. A folder
+// with this mark and no member.json holds an interrupted restore.
+const restoringFile = "restoring"
+
+// Restored describes a finished restore and the operator's next steps.
+type Restored struct {
+	Member  string               `json:"member"`
+	DataDir string               `json:"data_dir"`
+	Backup  backups.Report       `json:"backup"`
+	State   *backups.StateReport `json:"state"` // as restored
+	Next    []string             `json:"next"`
+}
+
+// restoreRevision is above every revision that the cluster, or an earlier restore of it, can have given: those go on by
+// one for each write, and this one by a million a second.
+func restoreRevision(of uint64, now time.Time) uint64 {
+	return max(of+1<<32, uint64(now.Unix())<<20)
+}
+
+// Restore makes a member's data folder from a backup. It reads the file twice: to verify it, and to write the folder.
+// Writing a sibling folder and renaming it would need one pass, but cannot replace a mount point, and needs twice the
+// room after an attempt with a damaged file. The second pass authenticates every byte again, so a file that changes in
+// between is detected, and leaves a folder on which no member starts.
+//
+// The file is read twice: once to verify all of it, and once to write. A folder made beside and renamed at the end
+// would need one reading, but cannot take the place of a data folder that is a mount point, which it often is, and
+// wants the room twice when the first try was of a damaged file. The second reading authenticates every byte again, so
+// that a file that changes in between is found too, and leaves a folder that no member starts on.
+func (d *Dir) Restore(
+	ctx context.Context, c *config.Server, path string, now time.Time, p backups.Progress,
+) (*Restored, error) {
+	f, err := backups.Open(ctx, c.Backup, path)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	h, err := backups.ReadHeader(f)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	if h.TrustDomain != d.TrustDomain.Name() {
+		return nil, fmt.Errorf("%w: %s is of trust domain %q, and the configuration is of %q: take a backup of this trust domain, or correct trust_domain",
+			identity.ErrPrecondition, path, h.TrustDomain, d.TrustDomain.Name())
+	}
+	if h.Level > store.Level {
+		return nil, fmt.Errorf("%w: %s is of a cluster at level %d, and this release knows up to %d: use release %s, which made it, or a newer one",
+			identity.ErrPrecondition, path, h.Level, store.Level, h.Version)
+	}
+	if err := d.checkEmpty(); err != nil {
+		return nil, err
+	}
+	sum, err := backups.Verify(ctx, c, f, d.TrustDomain, p)
+	if err == nil {
+		err = backups.CheckRestorable(sum.Authorities)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	res := &Restored{
+		Member: c.Name, DataDir: c.DataDir,
+		Backup: backups.Report{File: path, Header: h, State: backups.ReportState(sum)},
+	}
+	out, err := d.writeRestored(ctx, c, p, f, sum, h.CreatedAt, now)
+	if err != nil {
+		return nil, fmt.Errorf("restoring %s into %s: %w", path, c.DataDir, err)
+	}
+	res.State = backups.ReportState(out)
+	res.Next = nextSteps(sum, h)
+	return res, nil
+}
+
+// checkEmpty refuses a folder that holds anything but the key, the lock and the remains of an interrupted restore.
+func (d *Dir) checkEmpty() error {
+	list, err := os.ReadDir(d.path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("%w: data_dir: %w", identity.ErrPrecondition, err)
+	}
+	var names []string
+	for _, e := range list {
+		names = append(names, e.Name())
+	}
+	if slices.Contains(names, restoringFile) && !slices.Contains(names, "member.json") {
+		return nil
+	}
+	names = slices.DeleteFunc(names, func(n string) bool { return n == "kek" || n == "lock" || n == "lost+found" })
+	if len(names) > 0 {
+		return fmt.Errorf("%w: data_dir %s is not empty (%s): restoring replaces no state: move what is there away, or name another folder",
+			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "))
+	}
+	return nil
+}
+
+// writeRestored writes the folder. A crash before restoringFile is written changes nothing. After that no member starts
+// on the folder until member.json completes it, and another restore first removes the remains.
+func (d *Dir) writeRestored(
+	ctx context.Context, c *config.Server, p backups.Progress, f io.ReadSeeker, sum store.Summary, made, now time.Time,
+) (_ store.Summary, err error) {
+	if d.lock == nil { // or else it is a member that starts
+		if err := durable.PrivateDir(d.path); err != nil {
+			return store.Summary{}, err
+		}
+		lock, err := durable.Lock(d.File("lock"))
+		if err != nil {
+			return store.Summary{}, err
+		}
+		defer lock.Close()
+	}
+	if err := d.checkEmpty(); err != nil { // nobody was kept out when it was asked first
+		return store.Summary{}, err
+	}
+	kek, closeKEK, err := sealkey.Open(ctx, c)
+	if err != nil {
+		return store.Summary{}, err
+	}
+	defer closeKEK()
+	if err := durable.WriteFile(d.File(restoringFile),
+		[]byte("A restore of a backup was begun here and has not ended.\n"), 0o600); err != nil {
+		return store.Summary{}, err
+	}
+	if err := d.removeRestored(); err != nil {
+		return store.Summary{}, err
+	}
+	out, keyring, err := d.restoreState(ctx, c, p, f, sum, now)
+	if err != nil {
+		return store.Summary{}, err
+	}
+	if err := seal.SaveKeyring(ctx, d.File("keyring"), kek, d.TrustDomain, keyring); err != nil {
+		return store.Summary{}, err
+	}
+	// The clock decides which records have expired. This machine may be new, so its clock is not trusted yet.
+	if err := d.SaveTime(made); err != nil {
+		return store.Summary{}, err
+	}
+	// Without authorities.json the member has no certificate until it has its state; it needs none before, being alone.
+	// And it is no bootstrap: should raft/ be lost, it must not begin another cluster under this one's name.
+	raw, err := json.Marshal(memberFile{Version: 1, TrustDomain: c.TrustDomain, Name: c.Name})
+	if err != nil {
+		return store.Summary{}, err
+	}
+	if err := durable.WriteFile(d.File("member.json"), raw, 0o600); err != nil {
+		return store.Summary{}, err
+	}
+	return out, os.Remove(d.File(restoringFile))
+}
+
+// DiscardRestore removes the remains of this member's own interrupted restore.
+func (d *Dir) DiscardRestore() error {
+	if !exists(d.File(restoringFile)) {
+		return nil
+	}
+	if err := errors.Join(d.removeRestored(), os.Remove(d.File(restoringFile))); err != nil {
+		return fmt.Errorf("removing what a restore that broke off has left: %w", err)
+	}
+	return nil
+}
+
+// removeRestored removes the remains of an interrupted restore, except restoringFile.
+func (d *Dir) removeRestored() error {
+	for _, name := range []string{"raft", "raft.restoring", "state", "keyring", "authorities.json"} {
+		if err := os.RemoveAll(d.File(name)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *Dir) restoreState(
+	ctx context.Context, c *config.Server, p backups.Progress, f io.ReadSeeker, sum store.Summary, now time.Time,
+) (out store.Summary, keyring *seal.Keyring, err error) {
+	revision := restoreRevision(sum.Revision, now)
+	err = backups.Read(ctx, c, f, d.TrustDomain, p, "restoring", func(b *backup.Backup) error {
+		keyring = b.Keyring
+		return raft.RestoreSnapshot(d.File("raft"), c.Name, c.Advertise, revision, now, func(w io.Writer) error {
+			var err error
+			if out, err = store.Rewrite(w, b.State, store.RewriteOptions{
+				Now: now, Revision: revision, TrustDomain: d.TrustDomain,
+			}); err != nil {
+				return err
+			}
+			return backups.ExpectEOF(b.State)
+		})
+	})
+	return out, keyring, err
+}
+
+// nextSteps is what only the operator can do.
+func nextSteps(sum store.Summary, h backup.Header) []string {
+	at := h.CreatedAt.UTC().Format(time.RFC3339)
+	out := []string{
+		"make sure that no member of the lost cluster runs, or can come back with its old folder",
+		"start this member: countersign server run (it is the whole cluster now); if the backup is days old, countersign status says how to confirm the time",
+		"let the others join anew, with empty folders: countersign token create --server",
+		fmt.Sprintf("repeat what was changed since %s: of bans, evictions, entries and rotations made later nothing is known (the backup has %d agents, %d of them banned)",
+			at, sum.Agents, sum.Banned),
+		"make new join tokens where some are under way: all are spent",
+		"see to the agents: those that are on record go on once this member has an address that they know, others attest again",
+	}
+	return out
+}

@@ -1,0 +1,55 @@
+package member
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/seal"
+	"countersign.io/countersign/server"
+)
+
+// maxKeyring bounds another member's answer: a full keyring has some 36 KiB.
+const maxKeyring = 64 << 10
+
+// sealing gives the server access to the data keys.
+func (m *member) sealing(w server.SealWriter) server.Sealing {
+	return server.Sealing{
+		Terms: m.store.SealTerms, Writes: w, Keys: m.data.DataKeys, Active: m.data.Keyring.Active, TermOf: seal.TermOf,
+		Open: m.data.Keyring.Open, Retain: m.data.RetainKeys, Rewrap: m.data.DataKeys.Rewrap, Fetch: m.fetchKeyring,
+		Trouble: m.sealTrouble,
+	}
+}
+
+// sealForAll seals a value for replication under the data key that the state calls active. The keyring of a member that
+// has just started may still have another key active.
+func (m *member) sealForAll(plaintext, ad []byte) ([]byte, error) {
+	for _, t := range m.store.SealTerms() {
+		if t.State != identity.SealActive {
+			continue
+		}
+		if err := m.data.Keyring.Activate(t.Number); err != nil {
+			return nil, fmt.Errorf("%w: %w: this member has yet to fetch it", identity.ErrUnavailable, err)
+		}
+	}
+	return m.data.Keyring.Seal(plaintext, ad)
+}
+
+// fetchKeyring asks the given member for its data keys.
+func (m *member) fetchKeyring(ctx context.Context, from identity.Member) ([]byte, error) {
+	conn, err := m.dialMember(ctx, from)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	res, err := memberv1.NewMemberClient(conn).Keyring(ctx, &memberv1.KeyringRequest{},
+		grpc.MaxCallRecvMsgSize(maxKeyring))
+	if err != nil {
+		return nil, api.FromStatus(err)
+	}
+	return res.Keyring, nil
+}

@@ -1,0 +1,51 @@
+package member
+
+import (
+	"crypto/x509"
+	"time"
+
+	"countersign.io/countersign/federation"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/server"
+)
+
+// federation gives the server access to the bundles of other trust domains.
+func (m *member) federation(w server.FederationWriter) (server.Federation, error) {
+	c := m.c
+	var roots *x509.CertPool
+	if file := c.Federation.WebCAFile; file != "" {
+		var err error
+		if roots, err = input.CertPool("federation.web_ca_file", file); err != nil {
+			return server.Federation{}, err
+		}
+	}
+	client := federation.NewClient(federation.ClientConfig{WebRoots: roots, Now: m.hooks.now})
+	f := server.Federation{
+		FederationState: m.store, Writes: w, RefreshHint: c.Federation.RefreshHint, DialMember: m.dialMember,
+		Refresher: federation.NewRefresher(federation.RefresherConfig{Fetch: client.Fetch, Log: m.log}),
+	}
+	if c.Public.Listen != "" {
+		profile := identity.ProfileSPIFFE
+		if c.Public.TLS.CertFile != "" || c.Public.TLS.ACME != nil {
+			profile = identity.ProfileWeb
+		}
+		f.Endpoints = append(f.Endpoints, server.Endpoint{
+			Profile: profile, URL: c.Public.URL + federation.EndpointPath,
+		})
+	}
+	if c.Public.SPIFFEListen != "" {
+		f.Endpoints = append(f.Endpoints, server.Endpoint{
+			Profile: identity.ProfileSPIFFE, URL: c.Public.SPIFFEURL + federation.EndpointPath,
+		})
+	}
+	return f, nil
+}
+
+// publishAhead holds wherever the keys are read, on this member's port or on another's.
+func (m *member) publishAhead(kind identity.AuthorityKind) time.Duration {
+	if m.c.OIDC.Issuer == "" || kind != identity.AuthorityJWT {
+		return 0
+	}
+	return federation.PublishAhead(m.c.OIDC.MaxAge)
+}

@@ -1,0 +1,328 @@
+package member
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/member/backups"
+	"countersign.io/countersign/member/datadir"
+	"countersign.io/countersign/server"
+	"countersign.io/countersign/store"
+)
+
+const (
+	minFormRetry = 500 * time.Millisecond
+	maxFormRetry = 5 * time.Second
+	peerTimeout  = 3 * time.Second // to find out who is at an address
+	// restoreQuiet is how long nobody must have answered before a backup is restored: pods that start together open
+	// their ports within seconds.
+	restoreQuiet = 15 * time.Second
+	// maxPeers is how many of the StatefulSet's pods are looked for: the replicas are not known here, and nobody runs
+	// more members.
+	maxPeers = 16
+)
+
+// formHome is the part of *kube.Home by which a member without data finds out what to do.
+type formHome interface {
+	CheckOwn(name string) error
+	Bundle(ctx context.Context) (*kube.PublishedBundle, error)
+	ConfigMapName() string
+}
+
+// former decides for a pod of the StatefulSet that has no data whether it begins the cluster or joins it. The ConfigMap
+// with the bundle is what decides: pod 0 begins a cluster where there is none, and everybody else, and pod 0 too where
+// there is one, joins.
+type former struct {
+	c       *config.Server
+	td      spiffeid.TrustDomain
+	home    formHome
+	token   func() ([]byte, error) // this pod's own, for the members
+	log     *slog.Logger
+	version string
+	retry   time.Duration // the first; 0: 1 s
+	// dial opens connections to peers; nil: TCP.
+	dial func(ctx context.Context, address string) (net.Conn, error)
+
+	why atomic.Pointer[string] // it is still waiting, for /ready
+
+	began time.Time
+	quiet time.Duration // restoreQuiet, but in tests
+}
+
+func newFormer(c *config.Server, home formHome, version string, log *slog.Logger) (*former, error) {
+	td, err := spiffeid.TrustDomainFromString(c.TrustDomain)
+	if err != nil {
+		return nil, fmt.Errorf("%w: trust_domain: %v", identity.ErrInvalid, err)
+	}
+	return &former{
+		c: c, td: td, home: home, token: joinToken(c), version: version, log: log, began: time.Now(),
+		quiet: restoreQuiet,
+	}, nil
+}
+
+// form gets a cluster for a member without data. It retries until ctx ends, unless waiting cannot mend the error.
+func (f *former) form(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
+	if err := f.home.CheckOwn(f.c.Name); err != nil {
+		return datadir.Origin{}, fmt.Errorf("forming the cluster: %w", err)
+	}
+	logged := ""
+	for wait := max(f.retry, minFormRetry); ; wait = min(2*wait, maxFormRetry) {
+		if f.retry > 0 {
+			wait = f.retry
+		}
+		origin, err := f.formOnce(ctx, d)
+		if err == nil {
+			return origin, nil
+		}
+		if ctx.Err() != nil {
+			return datadir.Origin{}, fmt.Errorf("forming the cluster was interrupted: %w", err)
+		}
+		if errors.Is(err, errCannotBootstrap) {
+			return datadir.Origin{}, err
+		}
+		text := err.Error()
+		f.why.Store(&text)
+		if text != logged {
+			f.log.Warn("this member cannot begin or join the cluster yet: trying again", "error", err)
+		}
+		logged = text
+		if !retry.Sleep(ctx, wait) {
+			return datadir.Origin{}, fmt.Errorf("forming the cluster was interrupted: %w", err)
+		}
+	}
+}
+
+func (f *former) formOnce(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
+	// Remove what the last attempt restored. If this attempt joins, that data would make the member lead its own
+	// cluster.
+	if err := d.DiscardRestore(); err != nil {
+		return datadir.Origin{}, err
+	}
+	published, err := f.home.Bundle(ctx)
+	switch {
+	case errors.Is(err, identity.ErrNotFound):
+		return f.bootstrapOrRestore(ctx, d)
+	case err != nil:
+		return datadir.Origin{}, err
+	case published.TrustDomain != "" && published.TrustDomain != f.td.Name():
+		return datadir.Origin{}, fmt.Errorf("%w: ConfigMap %s is of trust domain %q, and trust_domain here is %q: each trust domain's members need a namespace of their own; if that installation is gone, delete the ConfigMap",
+			identity.ErrPrecondition, f.home.ConfigMapName(), published.TrustDomain, f.td.Name())
+	}
+	roots, err := f.roots(published)
+	if err != nil {
+		return datadir.Origin{}, err
+	}
+	return f.joinByPod(ctx, d, roots)
+}
+
+func (f *former) roots(b *kube.PublishedBundle) ([]*x509.Certificate, error) {
+	ders, err := input.ParseRoots([]byte(b.Data[kube.BundlePEM]))
+	if err != nil {
+		return nil, fmt.Errorf("ConfigMap %s, key %s: %w", f.home.ConfigMapName(), kube.BundlePEM, err)
+	}
+	var out []*x509.Certificate
+	for _, der := range ders {
+		c, err := x509.ParseCertificate(der)
+		if err != nil {
+			return nil, fmt.Errorf("ConfigMap %s, key %s: %w", f.home.ConfigMapName(), kube.BundlePEM, err)
+		}
+		out = append(out, c)
+	}
+	return out, nil
+}
+
+// bootstrapOrRestore handles the case that no bundle is published. Pod 0 starts a cluster unless a member answers: then
+// the ConfigMap was deleted and this volume lost, and a second cluster must not start. The answer is not authenticated,
+// but an impostor can only keep the cluster from starting.
+func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
+	if n, _ := kube.Ordinal(f.c.Kubernetes.StatefulSet, f.c.Name); n != 0 {
+		return datadir.Origin{}, fmt.Errorf("%w: there is no ConfigMap %s yet: pod %s-0 makes it once it has begun the cluster",
+			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet)
+	}
+	for _, p := range f.probePeers(ctx, nil) {
+		if p.err == nil {
+			return datadir.Origin{}, fmt.Errorf("%w: there is no ConfigMap %s, and yet %s answers at %s: this member has lost its volume, and does not begin a second cluster. The leader makes the ConfigMap again within a minute or so; where it does not, its log and its status say why",
+				identity.ErrPrecondition, f.home.ConfigMapName(), p.id, p.address)
+		}
+	}
+	if err := ctx.Err(); err != nil {
+		return datadir.Origin{}, err
+	}
+	if f.c.Backup.Restore != "" {
+		// A pod that still has its volume would run the lost cluster beside the restored one, under the same
+		// authorities.
+		if left := f.quiet - time.Since(f.began); left > 0 {
+			return datadir.Origin{}, fmt.Errorf("%w: a backup is restored once no member of the lost cluster has answered for %v",
+				identity.ErrUnavailable, f.quiet)
+		}
+		if err := f.restoreBackup(ctx, d); err != nil {
+			return datadir.Origin{}, fmt.Errorf("restoring a backup, as backup.restore wants it: %w", err)
+		}
+		return datadir.Origin{Restored: true}, nil
+	}
+	origin, err := newCluster(f.c)
+	if err != nil {
+		return datadir.Origin{}, err
+	}
+	f.log.Info("no bundle is published in this namespace: beginning a new cluster",
+		"config_map", f.home.ConfigMapName())
+	origin.Unclaimed = true
+	return origin, nil
+}
+
+// restoreBackup restores the cluster from a backup. If that fails, the pod keeps waiting and starts no new cluster.
+func (f *former) restoreBackup(ctx context.Context, d *datadir.Dir) error {
+	at, err := backups.Locate(f.c.Backup)
+	if err != nil {
+		return err
+	}
+	path := at.Path(f.c.Backup.Restore)
+	if f.c.Backup.Restore == config.RestoreNewest {
+		if path, err = backups.Newest(ctx, f.c); err != nil {
+			return err
+		}
+	}
+	res, err := d.Restore(ctx, f.c, path, time.Now(), nil)
+	if err != nil {
+		return err
+	}
+	h, s := res.Backup.Header, res.State
+	f.log.Warn("this member has restored the cluster from a backup: repeat what was changed since, bans and evictions above all",
+		"file", path, "made", h.CreatedAt, "by", h.Member, "entries", s.Entries, "agents", s.Agents, "banned_agents", s.Banned)
+	return nil
+}
+
+// joinByPod asks the members that answer, one after the other, by this pod's own token.
+func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Certificate) (datadir.Origin, error) {
+	token, err := f.token()
+	if err != nil {
+		return datadir.Origin{}, fmt.Errorf("reading kubernetes.join_token_path: %w", err)
+	}
+	defer clear(token)
+	conf := server.RootsTLS(roots, d.TrustDomain)
+	var errs []error
+	members := 0
+	for _, p := range f.probePeers(ctx, conf) {
+		if p.err != nil {
+			errs = append(errs, p.err)
+			continue
+		}
+		members++
+		res, err := joinAt(ctx, p.address, conf, &memberv1.JoinRequest{
+			PodToken: strings.TrimSpace(string(token)), Id: f.c.Name, Address: f.c.Advertise, Version: f.version,
+			Level: store.Level, Key: d.MemberKey.Public,
+		})
+		if err == nil {
+			return acceptJoin(d, res)
+		}
+		errs = append(errs, fmt.Errorf("joining by %s: %w", p.address, err))
+		if errors.Is(err, identity.ErrDenied) || errors.Is(err, identity.ErrExists) ||
+			errors.Is(err, identity.ErrPrecondition) {
+			break // an answer: the others would say the same
+		}
+	}
+	if members == 0 {
+		errs = append(errs, fmt.Errorf("%w: ConfigMap %s says that there is a cluster, and no member of it answers. It may be starting. If it is left over from an installation whose volumes are gone, delete it (kubectl -n %s delete configmap %s), and %s-0 begins a new cluster; if the volumes were lost and there is a backup, see docs/BACKUP.md",
+			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.Namespace, kube.BundleConfigMap, f.c.Kubernetes.StatefulSet))
+	}
+	return datadir.Origin{}, errors.Join(errs...)
+}
+
+// peer is the result of probing an address.
+type peer struct {
+	address string
+	id      spiffeid.ID
+	err     error
+}
+
+// addresses are where members may be: cluster.peers, or the other pods of the StatefulSet.
+func (f *former) addresses() (out []string) {
+	if len(f.c.Cluster.Peers) > 0 {
+		return slices.DeleteFunc(slices.Clone(f.c.Cluster.Peers), func(a string) bool { return a == f.c.Advertise })
+	}
+	_, port, err := net.SplitHostPort(f.c.Listen)
+	if err != nil {
+		return nil // the configuration was checked
+	}
+	for i := range maxPeers {
+		pod := f.c.Kubernetes.StatefulSet + "-" + strconv.Itoa(i)
+		if pod != f.c.Name {
+			out = append(out, net.JoinHostPort(f.c.Kubernetes.PodHost(pod), port))
+		}
+	}
+	return out
+}
+
+// probePeers probes all addresses concurrently and verifies the peers with conf. If conf is nil, it believes any peer
+// that claims to be a member of the trust domain. It omits names that do not resolve, unless none does.
+func (f *former) probePeers(ctx context.Context, conf *tls.Config) []peer {
+	addresses := f.addresses()
+	all := make([]peer, len(addresses))
+	var wg sync.WaitGroup
+	for i, a := range addresses {
+		wg.Go(func() { all[i] = f.probePeer(ctx, a, conf) })
+	}
+	wg.Wait()
+	known := slices.DeleteFunc(slices.Clone(all), func(p peer) bool {
+		var dns *net.DNSError
+		return errors.As(p.err, &dns) && dns.IsNotFound
+	})
+	if len(known) == 0 && len(all) > 0 {
+		return all[:1]
+	}
+	return known
+}
+
+func (f *former) probePeer(ctx context.Context, address string, conf *tls.Config) peer {
+	p := peer{address: address}
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+	defer cancel()
+	dial := f.dial
+	if dial == nil {
+		dial = func(ctx context.Context, address string) (net.Conn, error) {
+			return (&net.Dialer{}).DialContext(ctx, "tcp", address)
+		}
+	}
+	raw, err := dial(ctx, address)
+	if err != nil {
+		p.err = fmt.Errorf("asking who is at %s: %w", address, err)
+		return p
+	}
+	defer raw.Close()
+	if conf == nil {
+		conf = &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, InsecureSkipVerify: true} // see ask
+	}
+	c := tls.Client(raw, conf)
+	if err := c.HandshakeContext(ctx); err != nil {
+		p.err = fmt.Errorf("asking who is at %s: %w", address, err)
+		return p
+	}
+	if p.id, err = x509svid.IDFromCert(c.ConnectionState().PeerCertificates[0]); err == nil &&
+		(p.id.TrustDomain() != f.td || identity.RoleOf(p.id) != identity.RoleMember) {
+		err = fmt.Errorf("%w: it is %s, no member of %s", identity.ErrUnauthenticated, p.id, f.td)
+	}
+	if err != nil {
+		p.err = fmt.Errorf("asking who is at %s: %w", address, err)
+	}
+	return p
+}

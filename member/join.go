@@ -1,0 +1,149 @@
+package member
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"countersign.io/countersign/api"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/member/control"
+	"countersign.io/countersign/member/datadir"
+	"countersign.io/countersign/seal"
+	"countersign.io/countersign/server"
+	"countersign.io/countersign/store"
+)
+
+// openDataDir opens the member's data folder. With an empty folder the member first gets a cluster: f decides how, if
+// it is not nil. Otherwise the member joins with its join token or, if it has none, bootstraps a new cluster.
+func (m *member) openDataDir(ctx context.Context, f *former) (*datadir.Dir, error) {
+	origin := func(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
+		switch {
+		case f != nil:
+			return f.form(ctx, d)
+		case m.c.JoinTokenFile == "":
+			return newCluster(m.c)
+		}
+		return m.joinByToken(ctx, d)
+	}
+	return datadir.Open(ctx, m.c, datadir.Options{Origin: origin, Unattended: f != nil, Waiting: m.reportKEKWait})
+}
+
+// errCannotBootstrap marks a fault in the configuration, which retrying cannot mend.
+var errCannotBootstrap = errors.New("a new cluster is not begun")
+
+// newCluster makes the keyring of a new cluster, unless the configuration is invalid. An existing cluster runs with
+// such a configuration and reports itself as degraded.
+func newCluster(c *config.Server) (datadir.Origin, error) {
+	if _, err := control.ParseNamespaces(c.Kubernetes.Bundle.Namespaces); err != nil {
+		return datadir.Origin{}, fmt.Errorf("%w: %w", errCannotBootstrap, err)
+	}
+	keyring, err := seal.NewKeyring()
+	return datadir.Origin{Keyring: keyring, Bootstrap: true}, err
+}
+
+// joinByToken spends the token at the first member that answers.
+func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
+	c := m.c
+	raw, err := durable.ReadPrivateFile(c.JoinTokenFile, node.MaxTokenString+2)
+	if err != nil {
+		return datadir.Origin{}, fmt.Errorf("reading join_token_file: %w", err)
+	}
+	t, err := node.ParseToken(strings.TrimSpace(string(raw)))
+	clear(raw)
+	if err != nil {
+		return datadir.Origin{}, fmt.Errorf("reading join_token_file %s: %w", c.JoinTokenFile, err)
+	}
+	if t.Purpose != identity.JoinServer {
+		return datadir.Origin{}, fmt.Errorf("%w: the token in %s admits an %s: make one with countersign token create --server",
+			identity.ErrInvalid, c.JoinTokenFile, t.Purpose)
+	}
+	tlsConf, err := server.PinnedTLS(t.Pin, d.TrustDomain)
+	if err != nil {
+		return datadir.Origin{}, err
+	}
+	var errs []error
+	for _, addr := range t.Addresses {
+		res, err := joinAt(ctx, addr, tlsConf, &memberv1.JoinRequest{
+			Secret: t.Secret, Id: c.Name, Address: c.Advertise, Version: m.version, Level: store.Level,
+			Key: d.MemberKey.Public,
+		})
+		if err == nil {
+			return acceptJoin(d, res)
+		}
+		errs = append(errs, fmt.Errorf("joining by %s: %w", addr, err))
+		if !errors.Is(err, errWrongCluster) && !errors.Is(err, identity.ErrUnavailable) &&
+			!errors.Is(err, context.DeadlineExceeded) {
+			break // an answer: the token is spent, expired or wrong, and the others would say the same
+		}
+	}
+	return datadir.Origin{}, errors.Join(errs...)
+}
+
+// errWrongCluster means that the peer is not in the token's cluster. The secret was not sent to it.
+var errWrongCluster = fmt.Errorf("%w: not a member of the token's cluster", identity.ErrUnauthenticated)
+
+func joinAt(
+	ctx context.Context, addr string, pinned *tls.Config, req *memberv1.JoinRequest,
+) (*memberv1.JoinResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
+	defer cancel()
+	// gRPC calls a certificate that is refused unavailable; trying that again would not help.
+	stranger := make(chan error, 1)
+	conf := pinned.Clone()
+	conf.VerifyPeerCertificate = func(raw [][]byte, chains [][]*x509.Certificate) error {
+		err := pinned.VerifyPeerCertificate(raw, chains)
+		if err != nil {
+			select {
+			case stranger <- fmt.Errorf("%w: %v", errWrongCluster, err):
+			default:
+			}
+		}
+		return err
+	}
+	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
+		grpc.WithNoProxy())
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	res, err := memberv1.NewMemberClient(conn).Join(ctx, req)
+	select {
+	case err := <-stranger:
+		return nil, err
+	default:
+		return res, api.FromStatus(err)
+	}
+}
+
+func acceptJoin(d *datadir.Dir, res *memberv1.JoinResponse) (datadir.Origin, error) {
+	defer clear(res.Keyring)
+	if res.TrustDomain != d.TrustDomain.Name() {
+		return datadir.Origin{}, fmt.Errorf("%w: the cluster's trust domain is %q, the configuration's %q",
+			identity.ErrInvalid, res.TrustDomain, d.TrustDomain.Name())
+	}
+	var authorities []identity.Authority
+	if err := json.Unmarshal(res.Authorities, &authorities); err != nil {
+		return datadir.Origin{}, fmt.Errorf("%w: reading the cluster's authorities: %v", identity.ErrInvalid, err)
+	}
+	if err := d.SaveKnown(datadir.KnownFrom(authorities)); err != nil {
+		return datadir.Origin{}, err
+	}
+	keyring, err := seal.ParseKeyring(res.Keyring)
+	if err != nil {
+		return datadir.Origin{}, fmt.Errorf("reading the cluster's keyring: %w", err)
+	}
+	return datadir.Origin{Keyring: keyring}, nil
+}

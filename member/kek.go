@@ -1,0 +1,115 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/vault"
+)
+
+// A member whose key-encryption key is in another service waits for it at the start, and warns early if the next start
+// would lack it.
+
+const (
+	// kekCheckInterval is how often a running member tries its key-encryption key, and kekRetryInterval how soon after
+	// a try that failed.
+	kekCheckInterval = 5 * time.Minute
+	kekRetryInterval = 30 * time.Second
+	kekCheckTimeout  = time.Minute // for one try
+)
+
+// reportKEKWait notes that the start waits for the key-encryption key; nil: it does no longer.
+func (m *member) reportKEKWait(err error) {
+	if err == nil {
+		m.kekWait.Store(nil)
+		return
+	}
+	text := err.Error()
+	if was := m.kekWait.Swap(&text); was == nil || *was != text {
+		m.log.Warn("waiting for the key-encryption key, without which this member cannot start: trying again",
+			"seal_key", m.c.Seal.Key, "error", err)
+	}
+}
+
+// kekMonitor tries now and then whether the next start could open the keyring.
+type kekMonitor struct {
+	try func(context.Context) error
+
+	mu    sync.Mutex // guards what follows
+	err   error      // of the last try
+	since time.Time  // when that began to fail
+}
+
+// probe tries the key once.
+func (w *kekMonitor) probe(ctx context.Context, now time.Time) (began, ended bool) {
+	ctx, cancel := context.WithTimeout(ctx, kekCheckTimeout)
+	defer cancel()
+	err := w.try(ctx)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return false, false
+	}
+	began, ended = err != nil && w.err == nil, err == nil && w.err != nil
+	if began {
+		w.since = now
+	}
+	w.err = err
+	return began, ended
+}
+
+// failing returns since when and why the probes fail. The error is nil if the last probe passed.
+func (w *kekMonitor) failing() (since time.Time, why error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.since, w.err
+}
+
+// monitorKEK runs until ctx ends.
+func (m *member) monitorKEK(ctx context.Context) {
+	for wait := m.kekCheckInterval; retry.Sleep(ctx, wait); {
+		began, ended := m.kek.probe(ctx, m.hooks.now())
+		_, err := m.kek.failing()
+		wait = m.kekCheckInterval
+		if err != nil {
+			wait = min(kekRetryInterval, m.kekCheckInterval)
+		}
+		switch {
+		case began:
+			m.log.Warn("the key-encryption key does not open this member's keyring: it runs on, and could not start again",
+				"seal_key", m.c.Seal.Key, "error", err)
+		case ended:
+			m.log.Info("the key-encryption key opens this member's keyring again")
+		}
+	}
+}
+
+// sealTrouble is what keeps this member from its next start, or will.
+func (m *member) sealTrouble() []string {
+	var out []string
+	if since, err := m.kek.failing(); err != nil {
+		out = append(out, fmt.Sprintf("the key-encryption key has not opened this member's keyring since %s: it runs on, and would not start again before that is mended: %v",
+			since.UTC().Format(time.RFC3339), err))
+	}
+	if s := tokenExpiryWarning("seal.vault", m.data.Vault); s != "" {
+		out = append(out, s)
+	}
+	return out
+}
+
+// tokenExpiryWarning says that somebody must write another token for Vault into its file.
+func tokenExpiryWarning(setting string, client *vault.Client) string {
+	if client == nil {
+		return ""
+	}
+	end := client.Ending()
+	if end.IsZero() {
+		return ""
+	}
+	return fmt.Sprintf("the token in %s.token_file lasts until %s, and Vault does not renew it any longer: write a new one into the file",
+		setting, end.UTC().Format(time.RFC3339))
+}

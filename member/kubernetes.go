@@ -1,0 +1,79 @@
+package member
+
+import (
+	"context"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/member/control"
+	"countersign.io/countersign/server"
+)
+
+// newHome makes the client of the kube cluster that this member lives in; nil if none is configured.
+func (m *member) newHome() (*kube.Home, error) {
+	k := m.c.Kubernetes
+	if k.Cluster == "" {
+		return nil, nil
+	}
+	return kube.NewHome(kube.HomeConfig{
+		Cluster: k.Cluster, Kubeconfig: k.Kubeconfig, Namespace: k.Namespace, StatefulSet: k.StatefulSet,
+		OwnToken: joinToken(m.c), Now: m.hooks.now,
+	})
+}
+
+// joinToken reads the pod's token. It ignores the file's mode, which the kubelet sets.
+func joinToken(c *config.Server) func() ([]byte, error) {
+	return func() ([]byte, error) { return input.ReadFile(c.Kubernetes.JoinTokenPath, identity.MaxTokenBytes) }
+}
+
+// homeConfig is what the server does for its kube cluster.
+func (m *member) homeConfig() server.Home {
+	if m.home == nil {
+		return server.Home{}
+	}
+	k := m.c.Kubernetes
+	h := server.Home{
+		API: m.home, Cluster: k.Cluster, Kubeconfig: k.Kubeconfig, Audience: k.Audience, AgentAccounts: k.AgentAccounts,
+		DefaultID: k.DefaultID, Forms: k.Forms(),
+		Troubles: m.controlFaults.List,
+	}
+	if h.Forms {
+		h.Data, h.Unclaimed, h.Claim = control.BundleData, m.data.Unclaimed, m.data.Claim
+		h.Rival = func(err error) {
+			select {
+			case m.rival <- err:
+			default: // one is enough
+			}
+		}
+	}
+	return h
+}
+
+// waitUntilServing waits until this member may serve. A member that started a cluster publishes nothing until it knows
+// that no other cluster was started in its place.
+func (m *member) waitUntilServing(ctx context.Context) bool {
+	tick := time.NewTicker(100 * time.Millisecond)
+	defer tick.Stop()
+	for m.server.Ready() != nil || m.data.Unclaimed() {
+		select {
+		case <-ctx.Done():
+			return false
+		case <-tick.C:
+		}
+	}
+	return true
+}
+
+// runControllers runs the leader's tasks in its kube cluster until ctx ends.
+func (m *member) runControllers(ctx context.Context) {
+	if m.c.Kubernetes.Cluster == "" || !m.waitUntilServing(ctx) {
+		return
+	}
+	control.Run(ctx, control.Config{
+		Kubernetes: m.c.Kubernetes, TrustDomain: m.td, AdminSocket: m.c.AdminSocket, State: m.store,
+		KubeStates: m.server.KubeStates, Federations: m.server.Federations, Faults: &m.controlFaults, Log: m.log,
+	})
+}

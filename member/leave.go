@@ -1,0 +1,139 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/raft"
+)
+
+const (
+	// leaveTimeout is how long a member tries to leave the cluster before it ends: the chart gives a pod a minute for
+	// all.
+	leaveTimeout = 40 * time.Second
+	scaleTimeout = 3 * time.Second // for how many pods there are to be
+	// scaleTries bounds those questions: while the API server is away, they delay every end of a member.
+	scaleTries = 3
+)
+
+// scale is the part of *kube.Home that says which members there are to be: the pods from first on, and before end.
+type scale interface {
+	Ordinals(ctx context.Context) (first, end int, err error)
+}
+
+// surplus returns which pods the StatefulSet was scaled down by. A StatefulSet that is deleted or scaled to zero counts
+// as stopped, and has no surplus.
+func surplus(ctx context.Context, s scale, statefulSet string) (func(pod string) bool, error) {
+	first, end, err := askOrdinals(ctx, s)
+	return func(pod string) bool {
+		ordinal, ok := kube.Ordinal(statefulSet, pod)
+		return ok && first < end && (ordinal < first || ordinal >= end)
+	}, err
+}
+
+// askOrdinals asks more than once: from 3 members to 1, one lost answer would leave the last one without a majority.
+func askOrdinals(ctx context.Context, s scale) (first, end int, err error) {
+	for try := 1; ; try++ {
+		once, cancel := context.WithTimeout(ctx, scaleTimeout)
+		first, end, err = s.Ordinals(once)
+		cancel()
+		if errors.Is(err, identity.ErrNotFound) {
+			return 0, 0, nil
+		}
+		if err == nil || try == scaleTries || !retry.Sleep(ctx, time.Second) {
+			return first, end, err
+		}
+	}
+}
+
+// leave runs at shutdown. A surplus pod leaves the cluster first, while the others are there to agree: from 3 to 1, two
+// pods end at once, and the third alone has no quorum.
+func (m *member) leave(ctx context.Context) {
+	if !m.c.Kubernetes.Forms() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, leaveTimeout)
+	defer cancel()
+	isSurplus, err := surplus(ctx, m.home, m.c.Kubernetes.StatefulSet)
+	if err != nil {
+		m.log.Info("cannot tell whether this member is to leave the cluster before it ends: it stays a member",
+			"error", err)
+	}
+	if !isSurplus(m.c.Name) || m.node.Superseded() {
+		return
+	}
+	m.log.Info("the StatefulSet has no place for this member any more: it leaves the cluster")
+	for wait := 250 * time.Millisecond; ; wait = min(2*wait, 2*time.Second) {
+		err := m.server.Leave(ctx)
+		select {
+		case <-m.node.Removed(): // an earlier try did it, or an operator
+			err = nil
+		default:
+		}
+		if err == nil {
+			break
+		}
+		if errors.Is(err, identity.ErrPrecondition) {
+			m.removeUnreachable(ctx, isSurplus)
+		}
+		if !retry.Sleep(ctx, wait) {
+			m.log.Error("this member ends without having left the cluster, which counts on its vote: start it again by more replicas, or remove it (countersign cluster remove)",
+				"error", err)
+			return
+		}
+	}
+	if err := m.data.MarkLeft(); err != nil {
+		m.log.Warn("cannot note that this member has left: delete its volume before it is to join again", "error", err)
+	}
+}
+
+// removeUnreachable removes the surplus members that went down before they could leave. While they count as voters, the
+// remaining members would have no quorum after this one has left.
+func (m *member) removeUnreachable(ctx context.Context, isSurplus func(pod string) bool) {
+	all, err := m.node.Health(ctx)
+	if err != nil {
+		return // the next try asks again
+	}
+	for _, x := range all {
+		if x.Reachable || x.ID == m.c.Name || !isSurplus(x.ID) {
+			continue
+		}
+		if err := m.server.Release(ctx, x.ID); err != nil {
+			m.log.Info("cannot take out a member that is down, and that the StatefulSet has no place for: trying again",
+				"member", x.ID, "error", err)
+		}
+	}
+}
+
+// rejoinIfRemoved waits until this member learns that it was removed while it was down, for example after
+// cluster.remove_dead_after. On Kubernetes no operator empties its folder, so it exits and the next start does that. A
+// member that is removed while it runs stays out until it is restarted. A member that a restored cluster replaced keeps
+// its data, which may be newer than the backup.
+func (m *member) rejoinIfRemoved(ctx context.Context) error {
+	if !m.c.Kubernetes.Forms() {
+		return nil
+	}
+	select {
+	case <-ctx.Done():
+		return nil
+	case <-m.node.Removed():
+	}
+	if m.node.Superseded() {
+		m.log.Error("the cluster was restored from a backup, or recovered, without this member, whose volume has the state of before: if nobody needs that, delete the volume's claim and the pod, and it joins anew",
+			"claim", "data-"+m.c.Name)
+		return nil
+	}
+	if m.node.Staleness() != raft.Never {
+		return nil
+	}
+	if err := m.data.MarkLeft(); err != nil {
+		return err
+	}
+	return fmt.Errorf("%w: this member was removed from the cluster while it was down: it joins anew when it is started again",
+		identity.ErrUnavailable)
+}

@@ -1,0 +1,418 @@
+// Package member runs one member of the CA cluster. It opens the data folder, bootstraps or joins a cluster, wires
+// the store, Raft, the CA, the audit log and the server together, and shuts them down in order. Start reading at serve.
+//
+// The parts that need no running member are subpackages: datadir, backups, sealkey, control and public.
+package member
+
+import (
+	"context"
+	"crypto"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"golang.org/x/sync/errgroup"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/ca/kmskey"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/health"
+	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/member/backups"
+	"countersign.io/countersign/member/control"
+	"countersign.io/countersign/member/datadir"
+	"countersign.io/countersign/member/public"
+	"countersign.io/countersign/raft"
+	"countersign.io/countersign/seal"
+	"countersign.io/countersign/server"
+	"countersign.io/countersign/store"
+)
+
+// member holds one member's parts in the order in which they are made. close undoes them in reverse.
+type member struct {
+	c       *config.Server
+	log     *slog.Logger
+	version string
+	td      spiffeid.TrustDomain
+	tcp     net.Listener
+	health  net.Listener
+	home    *kube.Home // nil: none is configured
+	rival   chan error // another cluster was begun in this one's place
+	data    *datadir.Dir
+	store   *store.Store
+	ca      *ca.CA
+	pods    *kube.Verifier
+	audit   *audit.Log
+	tls     server.TLSConfig
+	port    *server.Listener
+	admin   net.Listener
+	node    *raft.Node
+	server  *server.Server
+	public  *public.Ports
+	backups *backups.Schedule // nil: none are configured
+	closers []io.Closer
+
+	controlFaults    control.Faults
+	savedRevision    uint64 // revision of what was written last into authorities.json; saveKnown's
+	refusals         refusals
+	peerKeys         peerKeys
+	hooks            hooks
+	tap              func(net.Conn) net.Conn // lets a test read raft's connections inside TLS
+	openKMS          func(ctx context.Context, uri string, public crypto.PublicKey) (*kmskey.Key, error)
+	started          time.Time
+	popRoots         *x509.CertPool
+	serving          atomic.Pointer[server.Server] // set once there is one: health is asked for before
+	forming          atomic.Pointer[former]        // while it looks for its cluster
+	kekWait          atomic.Pointer[string]        // why it waits for its key-encryption key to start
+	upstreamVault    *vault.Client                 // of ca.upstream.vault; nil: there is none
+	kek              kekMonitor
+	kekCheckInterval time.Duration // between two tries of the key-encryption key
+}
+
+// Options are what Run needs besides the configuration.
+type Options struct {
+	Version string // of the program
+	Log     *slog.Logger
+	Ready   func() // if set, it is called once the member can issue
+}
+
+// Run runs a member until ctx ends or the member fails.
+func Run(ctx context.Context, c *config.Server, o Options) error {
+	m := newMember(c, o.Log)
+	m.version = o.Version
+	return m.serve(ctx, o.Ready)
+}
+
+// wallClock returns the time without Go's monotonic reading, which would hide from its callers that the clock was set.
+func wallClock() time.Time { return time.Now().Round(0) }
+
+func newMember(c *config.Server, log *slog.Logger) *member {
+	return &member{
+		c: c, log: log, hooks: newHooks(), started: time.Now(), rival: make(chan error, 1),
+		refusals: refusals{self: c.Name}, openKMS: kmskey.Open, kekCheckInterval: kekCheckInterval,
+	}
+}
+
+func (m *member) serve(ctx context.Context, ready func()) (err error) {
+	c, log := m.c, m.log
+	defer func() { err = errors.Join(err, m.close()) }()
+	if err := m.listen(); err != nil {
+		return err
+	}
+	for _, f := range CertificateFiles(c) {
+		input.WarnOfDamage(log, f.Setting, f.Path)
+	}
+	// Joining, and replaying a long log, take their time: the member is live meanwhile, and says that it is not ready.
+	metricsHandler, err := m.metrics()
+	if err != nil {
+		return err
+	}
+	m.run(ctx, func(ctx context.Context) error {
+		return health.Serve(ctx, m.health, m.ready, metricsHandler, m.healthWarnings)
+	})
+	if err := m.open(ctx); err != nil {
+		return err
+	}
+	// The port serves the others before raft starts, and until it has ended: they need it to agree that we leave.
+	m.run(context.WithoutCancel(ctx), m.port.Run)
+	if err := m.replicate(ctx); err != nil {
+		return err
+	}
+	if err := m.checkNotCloned(ctx); err != nil {
+		return err
+	}
+	m.run(context.WithoutCancel(ctx), m.public.Run)
+	m.serving.Store(m.server)
+	shutdown := ctx
+	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
+	defer stop()
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error {
+		defer stop()
+		select {
+		case <-shutdown.Done():
+			m.leave(ctx)
+		case <-ctx.Done():
+		}
+		return nil
+	})
+	g.Go(func() error { return m.rejoinIfRemoved(ctx) })
+	g.Go(func() error { return m.server.Run(ctx) })
+	g.Go(func() error { return m.store.Run(ctx) })
+	g.Go(func() error { return m.node.Run(ctx) })
+	g.Go(func() error { m.learnPeerKeys(ctx); return nil })
+	g.Go(func() error { m.monitorKEK(ctx); return nil })
+	g.Go(func() error {
+		m.node.Leadership(ctx, func(ctx context.Context) {
+			var wg sync.WaitGroup
+			defer wg.Wait()
+			wg.Go(func() { m.runControllers(ctx) })
+			wg.Go(func() { m.pinKeys(ctx, m.store.Writer(m.node)) })
+			wg.Go(func() { m.afterRecovery(ctx, m.store.Writer(m.node)) })
+			if err := m.server.RunLeader(ctx); err != nil {
+				log.Error("the leader's work ended", "error", err)
+			}
+		})
+		return nil
+	})
+	g.Go(func() error {
+		select {
+		case err := <-m.rival:
+			return err
+		case <-ctx.Done():
+			return nil
+		}
+	})
+	if m.backups != nil {
+		g.Go(func() error { return m.backups.Run(ctx) })
+	}
+	if ready != nil {
+		g.Go(func() error { return m.whenReady(ctx, ready) })
+	}
+	log.Info("member started", "name", c.Name, "trust_domain", c.TrustDomain, "address", m.port.Addr().String(),
+		"version", m.version)
+	return g.Wait()
+}
+
+// close closes the member's parts in the reverse order of their creation.
+func (m *member) close() (err error) {
+	for _, c := range slices.Backward(m.closers) {
+		err = errors.Join(err, c.Close())
+	}
+	return err
+}
+
+type closerFunc func() error
+
+func (f closerFunc) Close() error { return f() }
+
+// run runs f until ctx ends or the member closes.
+func (m *member) run(ctx context.Context, f func(context.Context) error) {
+	ctx, stop := context.WithCancel(ctx)
+	done := make(chan error, 1)
+	go func() { done <- f(ctx) }()
+	m.closers = append(m.closers, closerFunc(func() error { stop(); return <-done }))
+}
+
+// listen binds the ports and the socket. It runs first, so that a conflict is reported before anything is changed or a
+// join token is spent.
+func (m *member) listen() error {
+	c := m.c
+	var err error
+	if c.X509Pop.CAFile != "" {
+		if m.popRoots, err = input.CertPool("x509pop.ca_file", c.X509Pop.CAFile); err != nil {
+			return err
+		}
+	}
+	if m.tcp, err = net.Listen("tcp", c.Listen); err != nil {
+		return fmt.Errorf("listening (listen: %s): %w: end what uses the port, or name another", c.Listen, err)
+	}
+	m.closers = append(m.closers, ignoreClosed(m.tcp))
+	if m.health, err = net.Listen("tcp", c.Health); err != nil {
+		return fmt.Errorf("listening for health (health: %s): %w: end what uses the port, or name another",
+			c.Health, err)
+	}
+	m.closers = append(m.closers, ignoreClosed(m.health))
+	if err := os.MkdirAll(filepath.Dir(c.AdminSocket), 0o755); err != nil {
+		return fmt.Errorf("making the folder of admin_socket: %w", err)
+	}
+	if m.admin, err = server.ListenAdmin(c.AdminSocket); err != nil {
+		return err
+	}
+	m.closers = append(m.closers, ignoreClosed(m.admin))
+	m.public, err = public.Listen(public.Config{
+		Server: c, Log: m.log,
+		// The store and the CA do not exist yet. They will before the ports are served.
+		Bundle: func() *identity.Bundle { return m.store.Bundle() },
+		SVID:   func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return m.ca.EndpointCertificate() },
+	})
+	if err != nil {
+		return err
+	}
+	m.closers = append(m.closers, m.public)
+	return nil
+}
+
+// open makes the parts that need no other member, except to join.
+func (m *member) open(ctx context.Context) error {
+	c := m.c
+	var err error
+	if m.home, err = m.newHome(); err != nil {
+		return err
+	}
+	var f *former
+	if c.Kubernetes.Forms() {
+		if f, err = newFormer(c, m.home, m.version, m.log); err != nil {
+			return err
+		}
+		m.forming.Store(f)
+	}
+	if m.data, err = m.openDataDir(ctx, f); err != nil {
+		return err
+	}
+	m.forming.Store(nil)
+	m.closers = append(m.closers, m.data)
+	m.td = m.data.TrustDomain
+	m.kek.try = m.data.CheckKeyring
+	if m.data.Vault != nil {
+		m.run(context.WithoutCancel(ctx), m.data.Vault.Run)
+	}
+	if err := m.data.OpenMemberKey(m.log); err != nil {
+		return err
+	}
+	if m.store, err = store.Open(store.Config{Dir: m.data.File("state"), TrustDomain: m.td, Log: m.log}); err != nil {
+		return err
+	}
+	m.closers = append(m.closers, m.store)
+	if m.ca, err = ca.New(ca.Config{
+		TrustDomain: m.td, MemberName: c.Name, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, JWTIssuer: c.OIDC.Issuer,
+		MemberKey: m.data.MemberKey.Private, NameConstraint: c.CA.NameConstraint, Now: m.hooks.now, Log: m.log,
+	}); err != nil {
+		return err
+	}
+	if err := m.openAudit(); err != nil {
+		return err
+	}
+	m.run(context.WithoutCancel(ctx), m.audit.Run) // it outlives what is recorded in it
+	if err := m.loadKnown(); err != nil {
+		return err
+	}
+	if m.pods, err = kube.New(kube.Config{Log: m.log, Now: m.hooks.now}); err != nil {
+		return err
+	}
+	m.tls = server.TLSConfig{
+		TrustDomain: m.td, Certificate: m.certificate, Bundle: m.store.Bundle, Authorities: m.store.Authorities,
+		MemberKeys: m.memberKeys, Now: m.hooks.now,
+	}
+	m.port, err = server.NewListener(server.ListenConfig{
+		TCP: m.tcp, TLS: server.ServerTLS(m.tls), Downstream: m.isDownstream, Admin: m.isAdmin, Log: m.log,
+	})
+	return err
+}
+
+// loadKnown loads the saved trust into the store and the CA. They need it while the state is missing or older.
+func (m *member) loadKnown() error {
+	known, err := m.data.LoadKnown(m.log.Error)
+	if err != nil {
+		return err
+	}
+	m.store.Know(known)
+	if all := m.store.Authorities(); len(all) > 0 {
+		if err := m.ca.SetAuthorities(all, m.openKey); err != nil { // /ready says so, too
+			m.log.Warn("this member starts without an authority to sign under: it tries again, and takes what the leader makes",
+				"error", err)
+		}
+	}
+	return nil
+}
+
+// saveKnown writes the state's trust to disk. A crash before that costs little: the others recognize this member by its
+// lasting key.
+func (m *member) saveKnown() error {
+	known := m.store.Known()
+	if known.Revision == m.savedRevision {
+		return nil
+	}
+	if err := m.data.SaveKnown(known); err != nil {
+		return err
+	}
+	m.savedRevision = known.Revision
+	return nil
+}
+
+// certificate returns this member's certificate from an authority or, failing that, the self-signed one, which only
+// members recognize.
+func (m *member) certificate() (*tls.Certificate, error) {
+	if c, err := m.ca.MemberCertificate(); err == nil {
+		return c, nil
+	}
+	return m.data.MemberKey.SelfSigned, nil
+}
+
+// replicate starts raft, and makes what writes through it.
+func (m *member) replicate(ctx context.Context) error {
+	c := m.c
+	var err error
+	m.node, err = raft.Open(raft.Config{
+		ID: c.Name, Address: c.Advertise, Dir: m.data.File("raft"), Machine: m.store, Listener: m.port.Raft(),
+		Dial: m.dial,
+		Peer: func(c net.Conn) string { return server.PeerMember(m.td, c) }, Info: m.info, Check: store.Check,
+		Peers: c.Cluster.Peers, RemoveDeadAfter: max(0, c.Cluster.RemoveDeadAfter), Bootstrap: m.data.Bootstrapped(),
+		Log:               m.log,
+		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
+		TrailingLogs: m.hooks.trailingLogs,
+	})
+	if err != nil {
+		return err
+	}
+	m.closers = append(m.closers, m.node)
+	up, err := m.upstream(ctx)
+	if err != nil {
+		return err
+	}
+	w := m.store.Writer(m.node)
+	fed, err := m.federation(w)
+	if err != nil {
+		return err
+	}
+	m.server, err = server.New(server.Config{
+		TrustDomain: m.td, MemberID: c.Name, Version: m.version, Level: store.Level, Key: m.data.MemberKey.Public,
+		Agents: m.port.Agents(), Guests: m.port.Guests(), Admins: m.port.Admins(), Candidates: m.port.Candidates(),
+		Admin: m.admin, AdminRoles: m.adminRoles(),
+		CA: m.ca, State: server.State{EntryReader: m.store, Registry: m.store, Trust: m.store, Admission: m.store},
+		Writes:  server.Writes{EntryWriter: w, KubeWriter: w, TokenWriter: w, AgentWriter: w, ClusterWriter: w},
+		Pods:    m.pods,
+		Cluster: m.cluster(),
+		Seal:    m.sealForAll, Open: m.openKey, Keyring: func() ([]byte, error) { return m.data.Keyring.Plain(), nil },
+		Keep:     m.saveKnown,
+		Upstream: up, Outside: m.store, Authorities: w, SealTerm: seal.TermOf,
+		IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
+		Absence:  server.Absence{After: max(0, c.Cluster.ForgetAgentsAfter), Absent: m.store.Absent, Writes: w},
+		Rotating: m.rotating(w), Reports: m.askReport, NewX509Key: m.newX509Key(), PublishAhead: m.publishAhead,
+		Home: m.homeConfig(), Federation: fed, Sealing: m.sealing(w), X509Key: m.x509Key(), Backup: m.saveBackup,
+		Degraded:     m.degraded,
+		MaxStaleness: c.MaxStaleness, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, AuthorityTTL: c.CA.TTL,
+		JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint,
+		X509PopRoots: m.popRoots, X509PopKubeCluster: c.X509Pop.KubeCluster,
+		Audit: m.audit, Now: m.hooks.now, Log: m.log,
+		Clock: server.Clock{Seen: m.data.LastSeen(m.log), Keep: m.data.SaveTime},
+	})
+	if b := c.Backup; err == nil && b.Dir != "" {
+		var at backups.Location
+		if at, err = backups.Locate(b); err == nil {
+			m.backups = backups.NewSchedule(backups.ScheduleConfig{
+				Location: at, Member: c.Name, Every: b.Every, Keep: b.Keep,
+				Save: m.saveBackup, Record: m.recordBackup, Log: m.log,
+			})
+		}
+	}
+	return err
+}
+
+// ignoreClosed closes a listener that its user may have closed already.
+func ignoreClosed(l net.Listener) io.Closer {
+	var once sync.Once
+	return closerFunc(func() (err error) {
+		once.Do(func() {
+			if err = l.Close(); errors.Is(err, net.ErrClosed) {
+				err = nil
+			}
+		})
+		return err
+	})
+}

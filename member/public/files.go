@@ -1,0 +1,105 @@
+package public
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"golang.org/x/crypto/acme/autocert"
+
+	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/input"
+)
+
+// certFiles is a certificate in files, read again when they change.
+type certFiles struct {
+	cert, key string
+
+	mu      sync.Mutex
+	loaded  *tls.Certificate // nil before the first
+	stamp   [2]fileStamp     // of what was tried last
+	checked time.Time
+}
+
+type fileStamp struct {
+	size int64
+	mod  time.Time
+}
+
+// reloadInterval is how long changed files may go unseen.
+const reloadInterval = 2 * time.Second
+
+// load returns the newest good certificate; with an error, the one before.
+func (f *certFiles) load(now time.Time) (*tls.Certificate, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.loaded != nil && now.Sub(f.checked) < reloadInterval {
+		return f.loaded, nil
+	}
+	f.checked = now
+	var stamp [2]fileStamp
+	for i, path := range []string{f.cert, f.key} {
+		info, err := os.Stat(path)
+		if err != nil {
+			return f.loaded, err
+		}
+		stamp[i] = fileStamp{info.Size(), info.ModTime()}
+	}
+	if f.loaded != nil && stamp == f.stamp {
+		return f.loaded, nil
+	}
+	var pem [2][]byte
+	for i, path := range []string{f.cert, f.key} {
+		var err error
+		if pem[i], err = input.ReadFile(path, input.MaxBytes); err != nil {
+			return f.loaded, err
+		}
+	}
+	f.stamp = stamp
+	c, err := certfile.KeyPair(pem[0], pem[1])
+	clear(pem[1])
+	if err != nil {
+		return f.loaded, fmt.Errorf("%s and %s: %w", f.cert, f.key, err)
+	}
+	f.loaded = &c
+	return f.loaded, nil
+}
+
+// acmeFiles is the ACME client's cache, in a folder that only the member can read.
+type acmeFiles string
+
+// Get reads a cache entry.
+func (d acmeFiles) Get(_ context.Context, key string) ([]byte, error) {
+	raw, err := durable.ReadPrivateFile(d.file(key), input.MaxBytes)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, autocert.ErrCacheMiss
+	}
+	return raw, err
+}
+
+// Put writes a cache entry atomically, with mode 0600.
+func (d acmeFiles) Put(_ context.Context, key string, data []byte) error {
+	if err := durable.PrivateDir(string(d)); err != nil {
+		return err
+	}
+	return durable.WriteFile(d.file(key), data, 0o600)
+}
+
+// Delete removes a cache entry.
+func (d acmeFiles) Delete(_ context.Context, key string) error {
+	if err := os.Remove(d.file(key)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// file returns a path inside the folder for any key: host names come from the network.
+func (d acmeFiles) file(key string) string { return filepath.Join(string(d), url.QueryEscape(key)) }

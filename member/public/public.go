@@ -1,0 +1,199 @@
+// Package public serves the ports of a member that need no authentication: the bundle endpoint and OIDC discovery.
+package public
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"path/filepath"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/federation"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
+)
+
+// Config configures Listen. Bundle and SVID are not called before Run.
+type Config struct {
+	Server *config.Server
+	Bundle func() *identity.Bundle
+	// SVID returns the bundle endpoint's certificate for the https_spiffe profile.
+	SVID func(*tls.ClientHelloInfo) (*tls.Certificate, error)
+	Log  *slog.Logger
+}
+
+// Ports are a member's public ports.
+type Ports struct {
+	c         Config
+	listeners []net.Listener
+	ports     []*federation.Public
+	acme      *federation.ACME // nil without ACME
+	http      net.Listener     // for ACME's HTTP challenges, or nil
+}
+
+// Listen binds the configured ports, of which there may be none.
+func Listen(c Config) (*Ports, error) {
+	p := &Ports{c: c}
+	if err := p.listen(); err != nil {
+		return nil, errors.Join(err, p.Close())
+	}
+	return p, nil
+}
+
+// Close releases the ports that Run has not closed.
+func (p *Ports) Close() error {
+	var errs []error
+	for _, l := range p.listeners {
+		if err := l.Close(); !errors.Is(err, net.ErrClosed) {
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// listen binds the ports and registers their handlers.
+func (p *Ports) listen() error {
+	c := p.c.Server.Public
+	if c.Listen != "" {
+		certificate, protocols, err := p.webCertificate()
+		if err != nil {
+			return err
+		}
+		if err := p.openPort("public.listen", c.Listen, certificate, protocols); err != nil {
+			return err
+		}
+	}
+	if c.SPIFFEListen != "" {
+		if err := p.openPort("public.spiffe_listen", c.SPIFFEListen, p.c.SVID, nil); err != nil {
+			return err
+		}
+	}
+	endpoint := federation.NewEndpoint(federation.EndpointConfig{
+		Bundle: p.c.Bundle, RefreshHint: p.c.Server.Federation.RefreshHint, Log: p.c.Log,
+	})
+	for _, port := range p.ports {
+		port.Handle(federation.EndpointPath, endpoint)
+	}
+	if c.Listen == "" || p.c.Server.OIDC.Issuer == "" {
+		return nil
+	}
+	// OIDC clients verify against the web's roots, so only that port serves them.
+	oidc := federation.OIDCConfig{
+		Issuer: p.c.Server.OIDC.Issuer, Bundle: p.c.Bundle, MaxAge: p.c.Server.OIDC.MaxAge, Log: p.c.Log,
+	}
+	discovery, err := federation.NewDiscovery(oidc)
+	if err != nil {
+		return err
+	}
+	at, keys := federation.OIDCPaths(p.c.Server.OIDC.Issuer)
+	p.ports[0].Handle(at, discovery)
+	p.ports[0].Handle(keys, federation.NewKeys(oidc))
+	return nil
+}
+
+func (p *Ports) openPort(
+	field, address string, certificate func(*tls.ClientHelloInfo) (*tls.Certificate, error), protocols []string,
+) error {
+	l, err := net.Listen("tcp", address)
+	if err != nil {
+		return fmt.Errorf("listening (%s: %s): %w: end what uses the port, or name another", field, address, err)
+	}
+	p.listeners = append(p.listeners, l)
+	port, err := federation.NewPublic(federation.PublicConfig{
+		TCP: l, Certificate: certificate, Protocols: protocols, Log: p.c.Log,
+	})
+	if err != nil {
+		return err
+	}
+	p.ports = append(p.ports, port)
+	return nil
+}
+
+// Run serves until ctx ends. Without a leader it goes on serving the last known bundle.
+func (p *Ports) Run(ctx context.Context) error {
+	var g errgroup.Group // a port that fails does not stop the others
+	for _, port := range p.ports {
+		g.Go(func() error { return port.Run(ctx) })
+	}
+	if p.acme != nil {
+		g.Go(func() error { return p.acme.Run(ctx) })
+	}
+	if l := p.http; l != nil {
+		s := &http.Server{
+			Handler: p.acme.Challenges(), ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 10 * time.Second,
+			WriteTimeout: 10 * time.Second, IdleTimeout: 10 * time.Second, MaxHeaderBytes: 8 << 10,
+		}
+		g.Go(func() error {
+			stop := context.AfterFunc(ctx, func() { s.Close() })
+			defer stop()
+			if err := s.Serve(l); !errors.Is(err, http.ErrServerClosed) {
+				return fmt.Errorf("serving public.tls.acme.http_listen: %w", err)
+			}
+			return nil
+		})
+	}
+	return g.Wait()
+}
+
+// webCertificate returns the certificate of public.listen and the protocols that the port offers besides HTTP.
+func (p *Ports) webCertificate() (func(*tls.ClientHelloInfo) (*tls.Certificate, error), []string, error) {
+	t := p.c.Server.Public.TLS
+	switch {
+	case t.CertFile != "":
+		files := &certFiles{cert: t.CertFile, key: t.KeyFile}
+		if _, err := files.load(time.Now()); err != nil {
+			return nil, nil, fmt.Errorf("%w: public.tls: %w", identity.ErrInvalid, err)
+		}
+		return func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+			c, err := files.load(time.Now())
+			if err != nil {
+				p.c.Log.Error("cannot use the changed public.tls: going on with the certificate before", "error", err)
+			}
+			return c, nil
+		}, nil, nil
+	case t.ACME != nil:
+		a, err := p.openACME()
+		if err != nil {
+			return nil, nil, err
+		}
+		return a.Certificate, a.Protocols(), nil
+	}
+	return p.c.SVID, nil, nil
+}
+
+func (p *Ports) openACME() (*federation.ACME, error) {
+	c := p.c.Server.Public.TLS.ACME
+	var roots *x509.CertPool
+	if c.CAFile != "" {
+		var err error
+		if roots, err = input.CertPool("public.tls.acme.ca_file", c.CAFile); err != nil {
+			return nil, err
+		}
+	}
+	if c.HTTPListen != "" {
+		l, err := net.Listen("tcp", c.HTTPListen)
+		if err != nil {
+			return nil, fmt.Errorf("listening (public.tls.acme.http_listen: %s): %w: end what uses the port, or name another",
+				c.HTTPListen, err)
+		}
+		p.listeners = append(p.listeners, l)
+		p.http = l
+	}
+	a, err := federation.NewACME(federation.ACMEConfig{
+		Directory: c.Directory, Hosts: c.Hosts, Email: c.Email, HTTP: c.HTTPListen != "", Roots: roots,
+		Cache: acmeFiles(filepath.Join(p.c.Server.DataDir, "acme")), Log: p.c.Log,
+	})
+	if err != nil {
+		return nil, fmt.Errorf("public.tls.acme: %w", err)
+	}
+	p.acme = a
+	return a, nil
+}

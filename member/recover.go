@@ -1,0 +1,41 @@
+package member
+
+import (
+	"context"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/store"
+)
+
+// levelRecover is the level from which on the sequence can be raised; a cluster of one gets there by itself.
+const levelRecover = 3
+
+// afterRecovery is called while this member leads.
+func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
+	if !m.data.RecoveryPending() {
+		return
+	}
+	for {
+		b := m.store.Bundle()
+		if m.store.Level() >= levelRecover && b.Sequence > 0 && !m.store.Behind() {
+			// As after a restore: in Unix seconds it is above whatever was given at less than one change a second; and
+			// far above what this member knows, should the clock be behind.
+			to := max(b.Sequence+identity.RecoveredBy, uint64(max(m.hooks.now().Unix(), 0)))
+			err := w.RaiseSequence(ctx, to)
+			if err == nil {
+				err = m.data.FinishRecovery()
+			}
+			if err == nil {
+				m.log.Info("the bundle goes on above all that the lost members can have published", "sequence", to)
+				return
+			}
+			m.log.Warn("cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until then: trying again",
+				"error", err)
+		}
+		if !retry.Sleep(ctx, time.Second) {
+			return
+		}
+	}
+}

@@ -1,0 +1,30 @@
+package member
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+)
+
+// TestRecoveredMarker: a member that was made a cluster of its own publishes bundles that agents take for newer than
+// all before, and forgets that once they are.
+func TestRecoveredMarker(t *testing.T) {
+	c := testConfig(t)
+	_, _, stop := startMember(t, c)
+	stop()
+	marker := filepath.Join(c.DataDir, "recovered")
+	if err := os.WriteFile(marker, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	began := time.Now()
+	m, _, _ := startMember(t, c)
+	for deadline := began.Add(time.Minute); exists(marker); time.Sleep(5 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatal("the marker stays")
+		}
+	}
+	if got := m.store.Bundle().Sequence; got < uint64(began.Unix()) {
+		t.Errorf("the bundle goes on at %d", got)
+	}
+}

@@ -1,0 +1,96 @@
+// Package sealkey opens the key-encryption keys that a member's configuration names: seal.key and backup.key.
+package sealkey
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/url"
+	"path/filepath"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/seal"
+)
+
+// Open opens seal.key and tests it, so that a fault such as a missing PIN shows before the key is needed.
+func Open(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK func(), err error) {
+	o, client, err := Options(c)
+	if err != nil {
+		return nil, nil, err
+	}
+	kek, err := seal.OpenKEK(ctx, c.Seal.Key, o)
+	if err == nil {
+		err = Try(ctx, kek, c.TrustDomain)
+	}
+	if err != nil {
+		return nil, nil, fmt.Errorf("%w: seal.key: %w", identity.ErrPrecondition, err)
+	}
+	return kek, closer(kek, client), nil
+}
+
+// OpenBackup opens the key that seals and opens backups. It is never made here: nobody would have a copy of it.
+func OpenBackup(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK func(), err error) {
+	o, client, err := Options(c)
+	if err != nil {
+		return nil, nil, err
+	}
+	o.MustExist = true
+	kek, err := seal.OpenKEK(ctx, c.Backup.Key, o)
+	if err != nil {
+		return nil, nil, fmt.Errorf("%w: opening the key of backups (backup.key, or --key): %w",
+			identity.ErrPrecondition, err)
+	}
+	return kek, closer(kek, client), nil
+}
+
+// closer releases a key and its Vault token. Otherwise each backup would leave a token behind.
+func closer(kek seal.KEK, client *vault.Client) func() {
+	return func() {
+		if k, ok := kek.(io.Closer); ok {
+			_ = k.Close()
+		}
+		if client != nil {
+			_ = client.Close()
+		}
+	}
+}
+
+// Options is what key-encryption keys of some kinds need of the configuration. The client, if there is one, is the
+// caller's to close.
+func Options(c *config.Server) (seal.Options, *vault.Client, error) {
+	v := c.Seal.Vault
+	if v == nil {
+		return seal.Options{}, nil, nil
+	}
+	client, err := vault.New(VaultConfig(v))
+	if err != nil {
+		return seal.Options{}, nil, fmt.Errorf("%w: seal.vault: %w", identity.ErrInvalid, err)
+	}
+	return seal.Options{Vault: client}, client, nil
+}
+
+// Try has a key wrap something and open it again.
+func Try(ctx context.Context, kek seal.KEK, trustDomain string) error {
+	_, err := seal.WrapChecked(ctx, kek, make([]byte, 32), []byte("countersign/1|"+trustDomain+"|trial"))
+	return err
+}
+
+// VaultConfig converts the settings of a Vault into the configuration of its client.
+func VaultConfig(v *config.Vault) vault.Config {
+	out := vault.Config{Address: v.Address, CAFile: v.CAFile, Namespace: v.Namespace, TokenFile: v.TokenFile}
+	if a := v.AppRole; a != nil {
+		out.AppRole = &vault.AppRole{Mount: a.Mount, RoleID: a.RoleID, SecretIDFile: a.SecretIDFile}
+	}
+	if k := v.Kubernetes; k != nil {
+		out.Kubernetes = &vault.Kubernetes{Mount: k.Mount, Role: k.Role, TokenPath: k.TokenPath}
+	}
+	return out
+}
+
+// InFolder reports whether a key is a file in a folder.
+func InFolder(uri, dir string) bool {
+	u, err := url.Parse(uri)
+	return err == nil && u.Scheme == "file" && filepath.Dir(u.Path) == filepath.Clean(dir)
+}

@@ -1,0 +1,68 @@
+package member
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// ready says why the member cannot issue now; nil if it can.
+func (m *member) ready() error {
+	if s := m.serving.Load(); s != nil {
+		return s.Ready()
+	}
+	return m.starting()
+}
+
+// whenReady calls ready once the member can issue.
+func (m *member) whenReady(ctx context.Context, ready func()) error {
+	tick := time.NewTicker(20 * time.Millisecond)
+	defer tick.Stop()
+	for m.server.Ready() != nil {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+		}
+	}
+	ready()
+	return nil
+}
+
+// starting explains why there is no server yet.
+func (m *member) starting() error {
+	if text := m.kekWait.Load(); text != nil {
+		return fmt.Errorf("%w: this member waits for its key-encryption key: %s", identity.ErrUnavailable, *text)
+	}
+	if f := m.forming.Load(); f != nil {
+		if text := f.why.Load(); text != nil {
+			return fmt.Errorf("%w: this member is looking for its cluster: %s", identity.ErrUnavailable, *text)
+		}
+	}
+	return fmt.Errorf("%w: this member is starting", identity.ErrUnavailable)
+}
+
+// healthWarnings lists the problems that need attention although the member issues.
+func (m *member) healthWarnings() []string {
+	if s := m.serving.Load(); s != nil {
+		return s.Degraded()
+	}
+	return nil
+}
+
+// degraded lists the parts of this member that do not work as configured.
+func (m *member) degraded() []string {
+	out := m.audit.Degraded()
+	if s := tokenExpiryWarning("ca.upstream.vault", m.upstreamVault); s != "" {
+		out = append(out, s)
+	}
+	if m.backups == nil {
+		return out
+	}
+	if err := m.backups.Health(); err != nil {
+		out = append(out, err.Error())
+	}
+	return out
+}

@@ -1,0 +1,54 @@
+package member
+
+import (
+	"context"
+	"crypto"
+	"fmt"
+
+	"countersign.io/countersign/ca/kmskey"
+	"countersign.io/countersign/ca/upstream"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/vault"
+	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/server"
+)
+
+// upstream makes the configured upstream, if any. It makes no call, so a member starts while the upstream is down.
+func (m *member) upstream(ctx context.Context) (server.Upstream, error) {
+	switch u := m.c.CA.Upstream; {
+	case u.Disk != nil:
+		return upstream.NewDisk(upstream.DiskConfig{
+			CertFile: u.Disk.CertFile, KeyFile: u.Disk.KeyFile, RootsFile: u.Disk.RootsFile, OpenKey: openUpstreamKey,
+			Now:            m.hooks.now,
+			NameConstraint: m.c.CA.NameConstraint,
+		})
+	case u.Vault != nil:
+		client, err := vault.New(sealkey.VaultConfig(&u.Vault.Vault))
+		if err != nil {
+			return nil, fmt.Errorf("%w: ca.upstream.vault: %w", identity.ErrInvalid, err)
+		}
+		m.upstreamVault = client
+		m.closers = append(m.closers, client)
+		if u.Vault.TokenFile != "" { // it must last until this member leads
+			m.run(context.WithoutCancel(ctx), client.Run)
+		}
+		return upstream.NewVault(client, u.Vault.PKI)
+	case u.Countersign != nil:
+		return upstream.NewCountersign(upstream.CountersignConfig{
+			TrustDomain: m.td, Servers: u.Countersign.Servers, Socket: u.Countersign.Socket,
+		})
+	case u.Google != nil:
+		return upstream.NewGoogle(ctx, upstream.GoogleConfig{
+			Authority: u.Google.Authority, Credentials: u.Google.Credentials,
+		})
+	}
+	return nil, nil
+}
+
+func openUpstreamKey(ctx context.Context, uri string, public crypto.PublicKey) (crypto.Signer, error) {
+	key, err := kmskey.Open(ctx, uri, public)
+	if err != nil {
+		return nil, err
+	}
+	return key.Signer, nil
+}
