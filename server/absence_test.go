@@ -11,6 +11,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 const (
@@ -18,7 +19,7 @@ const (
 	absent = 90 * day
 )
 
-// attendance is what a store would be told of agents.
+// attendance records what the leader tells the store about agents.
 type attendance struct {
 	r         *rotor
 	looks     int
@@ -33,38 +34,14 @@ func (a *attendance) SeeAgents(ctx context.Context, now time.Time, ids []string)
 		return a.err
 	}
 	a.looks, a.seen, a.written = a.looks+1, ids, a.written+len(ids)
-	for _, id := range ids {
-		rec, _ := a.r.state.Agent(id)
-		now := *rec
-		now.SeenAt = a.r.now
-		a.r.state.mu.Lock()
-		a.r.state.agentsByID[id] = &now
-		a.r.state.mu.Unlock()
-	}
-	return nil
+	return a.r.state.SeeAgents(ctx, now, ids)
 }
 
-func (a *attendance) absent(before time.Time) (out []string) {
-	agents, _ := a.r.state.Agents("", 1000)
-	for _, x := range agents {
-		if later(x.AttestedAt, x.SeenAt).Before(before) && !slices.Contains(a.forgotten, x.ID) {
-			out = append(out, x.ID)
-		}
-	}
-	return out
-}
+func (a *attendance) absent(before time.Time) []string { return a.r.state.Absent(before) }
 
-func (a *attendance) ForgetAgents(ctx context.Context, _, before time.Time) (int, error) {
-	gone := a.absent(before)
-	for _, id := range gone {
-		if rec, _ := a.r.state.Agent(id); !rec.Banned {
-			if err := a.r.state.EvictAgent(ctx, id); err != nil {
-				return 0, err
-			}
-		}
-	}
-	a.forgotten = append(a.forgotten, gone...)
-	return len(gone), nil
+func (a *attendance) ForgetAgents(ctx context.Context, now, before time.Time) (int, error) {
+	a.forgotten = append(a.forgotten, a.absent(before)...)
+	return a.r.state.ForgetAgents(ctx, now, before)
 }
 
 func newAttendance(t *testing.T) (*rotor, *attendance) {
@@ -73,7 +50,7 @@ func newAttendance(t *testing.T) (*rotor, *attendance) {
 		c.Absence = Absence{After: absent, Absent: func(before time.Time) []string { return a.absent(before) }, Writes: a}
 	})
 	a.r = r
-	r.state.level = levelKeys
+	r.state.ForceLevel(levelKeys)
 	return r, a
 }
 
@@ -153,18 +130,30 @@ func TestForgetsNobodyInDoubt(t *testing.T) {
 		all    bool
 		says   string
 	}{
-		"the first look":                  {func(*rotor, *attendance) {}, false, true, ""},
-		"a member that cannot be asked":   {func(r *rotor, _ *attendance) { delete(r.others, "m2") }, true, false, ""},
-		"a clock that is a year ahead":    {func(r *rotor, _ *attendance) { r.jump(year) }, true, false, "clocks"},
-		"no leader any more":              {func(_ *rotor, a *attendance) { a.err = errors.New("no quorum") }, true, false, "no quorum"},
-		"members that know no such thing": {func(r *rotor, _ *attendance) { r.state.level = 2 }, true, false, ""},
-		"no record of it":                 {func(r *rotor, _ *attendance) { r.audit.set(func() { r.audit.deaf = errors.New("the disk is full") }) }, true, true, "the disk is full"},
+		"the first look":                {func(*rotor, *attendance) {}, false, true, ""},
+		"a member that cannot be asked": {func(r *rotor, _ *attendance) { delete(r.others, "m2") }, true, false, ""},
+		"a clock that is a year ahead":  {func(r *rotor, _ *attendance) { r.jump(year) }, true, false, "clocks"},
+		"no leader any more":            {func(_ *rotor, a *attendance) { a.err = errors.New("no quorum") }, true, false, "no quorum"},
+		"members that know no such thing": {func(r *rotor, _ *attendance) {
+			r.state.Install(func(s *storetest.Snapshot) {
+				for _, a := range s.Agents {
+					a.Later = false
+				}
+			})
+			r.state.ForceLevel(2)
+		}, true, false, ""},
+		"no record of it": {func(r *rotor, _ *attendance) { r.audit.set(func() { r.audit.deaf = errors.New("the disk is full") }) }, true, true, "the disk is full"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, a := newAttendance(t)
 			r.crowd(nil)
 			gone := r.node("gone")
-			r.now = r.now.Add(absent + absent/seenAnew + 2*day)
+			for end := r.now.Add(absent + absent/seenAnew + 2*day); r.now.Before(end); r.now = r.now.Add(day) {
+				r.state.Must(r.state.SeeAgents(t.Context(), r.now, nil)) // the cluster runs all the time
+			}
+			if len(a.absent(r.now.Add(-absent-absent/seenAnew))) != 1 {
+				t.Fatal("the agent does not count as absent")
+			}
 			row.doubt(r, a)
 			all, err := r.srv.lookForAgents(t.Context(), row.forget)
 			if all != row.all || (err == nil) != (row.says == "") || err != nil && !strings.Contains(err.Error(), row.says) {

@@ -315,24 +315,18 @@ func TestJoin(t *testing.T) {
 
 func TestLeader(t *testing.T) {
 	w := newWorld(t)
-	w.state.down = fmt.Errorf("%w: no leader", identity.ErrUnavailable)
+	w.state.Log.Fail(fmt.Errorf("%w: no leader", identity.ErrUnavailable))
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 2)
 	go func() { done <- w.srv.RunLeader(ctx) }()
 	eventually(t, "the leader keeps trying", func() bool { return strings.Contains(w.log.String(), "trying again") })
-	w.state.mu.Lock()
-	w.state.down = nil
-	w.state.mu.Unlock()
+	w.state.Log.Fail(nil)
 	eventually(t, "the leader sweeps", func() bool {
-		w.state.mu.Lock()
-		defer w.state.mu.Unlock()
-		return w.state.swept > 0
+		return w.sweeps.Load() > 0
 	})
 	go func() { done <- w.srv.RunLeader(ctx) }() // a second one for a moment
 	eventually(t, "the second sweeps too", func() bool {
-		w.state.mu.Lock()
-		defer w.state.mu.Unlock()
-		return w.state.swept > 1
+		return w.sweeps.Load() > 1
 	})
 	cancel()
 	for range 2 {

@@ -24,7 +24,7 @@ import (
 // A ban is of the machine: of all agents that its certificates have made, and will make. Only a token that an operator made since lets it in.
 func TestBanIsOfTheMachine(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.asOfLevel(levelKeys)
+	w.state.ForceLevel(levelKeys)
 	w.registerCluster(t)
 	put := func(a identity.Agent, err error) identity.Agent {
 		t.Helper()
@@ -111,7 +111,7 @@ func TestBanIsOfTheMachine(t *testing.T) {
 // A ban that was made while a member ran an older version ends nobody who went on by it then, and lets in nobody whom it kept out.
 func TestBanFromBefore(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.asOfLevel(2)
+	w.state.ForceLevel(2)
 	w.registerCluster(t)
 	pop := func(fingerprint string) identity.Agent {
 		t.Helper()
@@ -139,7 +139,7 @@ func TestBanFromBefore(t *testing.T) {
 	}
 	ban()
 	for _, level := range []uint32{2, levelKeys} {
-		w.asOfLevel(level)
+		w.state.ForceLevel(level)
 		if err := renew(); err != nil {
 			t.Errorf("at level %d the other agent of the node is shut out: %v", level, err)
 		}
@@ -155,7 +155,7 @@ func TestBanFromBefore(t *testing.T) {
 // rotation of keys, which has some in common, concerns nobody.
 func TestAgentsByReplacedKeys(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.state.level = levelKeys
+	w.state.ForceLevel(levelKeys)
 	w.registerCluster(t)
 	attested := func(kind string, ago time.Duration) identity.Agent {
 		t.Helper()

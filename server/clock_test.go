@@ -65,9 +65,7 @@ func (r *rotor) ids() string {
 }
 
 func (r *rotor) swept() int {
-	r.state.mu.Lock()
-	defer r.state.mu.Unlock()
-	return r.state.swept
+	return int(r.sweeps.Load())
 }
 
 // TestClocksOfMembers: who agrees with whom, and whose clock is called wrong.
@@ -484,7 +482,7 @@ func TestKeysBelowStay(t *testing.T) {
 	r := newRotor(t)
 	r.crowd(nil)
 	const below = "spiffe://example.org/below"
-	e := identity.Entry{ID: "below", SPIFFEID: below, Selectors: []identity.Selector{"k8s:ns:ca"}, Downstream: true, ExpiresAt: r.now.Add(30 * 24 * time.Hour)}
+	e := identity.Entry{ID: "below", SPIFFEID: below, Selectors: []identity.Selector{"k8s:cluster:" + cluster, "k8s:ns:ca"}, Downstream: true, ExpiresAt: r.now.Add(30 * 24 * time.Hour)}
 	if _, err := r.state.CreateEntry(t.Context(), r.now, e); err != nil {
 		t.Fatal(err)
 	}

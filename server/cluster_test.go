@@ -24,6 +24,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 func info(edits ...func(*MemberInfo)) []byte {
@@ -258,9 +259,9 @@ func (c *care) config(cfg *Config) {
 	}
 }
 
-func (f *fakeState) memberAddresses() string {
+func (w *world) memberAddresses() string {
 	var out []string
-	for _, m := range f.Members() {
+	for _, m := range w.state.Members() {
 		out = append(out, m.ID+"="+m.Address)
 	}
 	slices.Sort(out)
@@ -352,7 +353,7 @@ func TestRemoveMember(t *testing.T) {
 	if _, err := a.RemoveMember(ctx, &adminv1.NameRequest{Name: "m3"}); err != nil {
 		t.Fatal(err)
 	}
-	if got := w.state.memberAddresses(); got != "m1=m1:8443 m2=m2:8443" {
+	if got := w.memberAddresses(); got != "m1=m1:8443 m2=m2:8443" {
 		t.Errorf("the list is %s", got)
 	}
 	// The leader hands over first, and this member may remove itself.
@@ -414,12 +415,12 @@ func TestTransferLeader(t *testing.T) {
 func TestCareOfMembers(t *testing.T) {
 	c := &care{all: three(nil)}
 	w := newWorld(t, c.config).start(t)
-	eventually(t, "all are registered", func() bool { return w.state.memberAddresses() == "m1=m1:8443 m2=m2:8443 m3=m3:8443" })
+	eventually(t, "all are registered", func() bool { return w.memberAddresses() == "m1=m1:8443 m2=m2:8443 m3=m3:8443" })
 	c.set(func() { c.all = c.all[:2]; c.all[1].Address = "moved:1" })
-	eventually(t, "who moved and who is gone is known", func() bool { return w.state.memberAddresses() == "m1=m1:8443 m2=moved:1" })
+	eventually(t, "who moved and who is gone is known", func() bool { return w.memberAddresses() == "m1=m1:8443 m2=moved:1" })
 	c.set(func() { c.all = nil }) // a member that knows none at all knows nothing
 	w.srv.registerMembers(testContext(t))
-	if got := w.state.memberAddresses(); got != "m1=m1:8443 m2=moved:1" {
+	if got := w.memberAddresses(); got != "m1=m1:8443 m2=moved:1" {
 		t.Errorf("the list is %s", got)
 	}
 }
@@ -439,7 +440,7 @@ func TestLevelRises(t *testing.T) {
 	} {
 		cl := &care{all: three(map[string]func(*MemberHealth){"m3": c.edit})}
 		w := newWorld(t, cl.config)
-		w.state.level = 1
+		w.state.ForceLevel(1)
 		if err := w.srv.raiseLevel(testContext(t)); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -450,7 +451,7 @@ func TestLevelRises(t *testing.T) {
 	// Somebody joined while the others were asked.
 	cl := &care{all: three(nil)}
 	w := newWorld(t, cl.config)
-	w.state.level = 1
+	w.state.ForceLevel(1)
 	w.srv.cfg.Cluster.Health = func(context.Context) ([]MemberHealth, error) { return three(nil)[:2], nil }
 	if err := w.srv.raiseLevel(testContext(t)); err != nil || w.state.Level() != 1 {
 		t.Errorf("with one who was not asked: level %d, %v", w.state.Level(), err)
@@ -524,11 +525,11 @@ func TestJoinOrder(t *testing.T) {
 	mu.Unlock()
 	inner := w.srv.cfg.Cluster.AddMember
 	w.srv.cfg.Cluster.AddMember = func(ctx context.Context, id, address string) error {
-		w.state.mu.Lock()
-		for _, k := range w.state.tokens {
-			k.UsedAt = time.Now()
-		}
-		w.state.mu.Unlock()
+		w.state.Install(func(s *storetest.Snapshot) {
+			for _, k := range s.JoinTokens {
+				k.UsedAt = time.Now()
+			}
+		})
 		return inner(ctx, id, address)
 	}
 	_, err = c.Join(ctx, req("m4", 2))
@@ -540,19 +541,17 @@ func TestJoinOrder(t *testing.T) {
 
 // TestAttestByJoinTokenInOneWrite: at level 2 the token is spent and the agent recorded in one; before, one after the other.
 func TestAttestByJoinTokenInOneWrite(t *testing.T) {
-	w := newWorld(t).start(t)
 	for level, want := range map[uint32]int{1: 0, 2: 1} {
-		w.state.mu.Lock()
-		w.state.level, w.state.admitted = level, 0
-		w.state.mu.Unlock()
+		w := newWorld(t).start(t)
+		w.state.ForceLevel(level)
 		tok := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"})
 		_, pub := newKey(t)
 		svid, err := attest(t, w.dial(t, nil), byJoin(tok.Secret, pub))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, ok := w.state.Agent(svid.SpiffeId); !ok || w.state.admitted != want {
-			t.Errorf("level %d: recorded %t, %d in one write", level, ok, w.state.admitted)
+		if _, ok := w.state.Agent(svid.SpiffeId); !ok || w.state.Log.Proposed("admit_agent") != want {
+			t.Errorf("level %d: recorded %t, %d in one write", level, ok, w.state.Log.Proposed("admit_agent"))
 		}
 		_, err = attest(t, w.dial(t, nil), byJoin(tok.Secret, pub))
 		wantCode(t, err, codes.FailedPrecondition, "used")

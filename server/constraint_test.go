@@ -27,7 +27,7 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w, u := newUpperWorld(t, row.edit)
-			w.state.level = row.level
+			w.state.ForceLevel(row.level)
 			u.constrains = true
 			w.start(t)
 			first := w.x509By(identity.AuthorityActive)

@@ -25,6 +25,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 func newUpperCluster(t *testing.T) *world {
@@ -170,11 +171,7 @@ func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	early := w.certificate(t, "/below")
 	e := w.downstreamEntry(t, "/below")
 	since := func(at time.Time) {
-		w.state.mu.Lock()
-		defer w.state.mu.Unlock()
-		changed := *w.state.entries[e.Id]
-		changed.PowerSince = at
-		w.state.entries[e.Id] = &changed
+		w.state.Install(func(s *storetest.Snapshot) { s.Entries[e.Id].PowerSince = at })
 	}
 	_, pub := newKey(t)
 	c := downstreamv1.NewDownstreamClient(w.dial(t, early))
@@ -216,9 +213,7 @@ func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
 	if _, err := admin.UpdateEntry(ctx, below); err != nil {
 		t.Error(err)
 	}
-	w.state.mu.Lock()
-	w.state.level = levelSince
-	w.state.mu.Unlock()
+	w.state.ForceLevel(levelSince)
 	for _, e := range []*adminv1.Entry{ending, plain} {
 		if _, err := admin.UpdateEntry(ctx, e); err != nil {
 			t.Error(err)

@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // examined is a world whose cluster says what a test has it say.
@@ -152,23 +154,37 @@ func TestExamine(t *testing.T) {
 	}
 }
 
+// mutedTrust keeps changes from its watcher once muted is set.
+type mutedTrust struct {
+	*storetest.State
+	muted atomic.Bool
+}
+
+func (m *mutedTrust) Watch(ctx context.Context, f func([]identity.Change)) error {
+	return m.State.Watch(ctx, func(changes []identity.Change) {
+		if !m.muted.Load() {
+			f(changes)
+		}
+	})
+}
+
 func TestExamineAuthorities(t *testing.T) {
+	trust := &mutedTrust{}
 	x := newExamined(t, func(c *Config) {
+		trust.State, c.State.Trust = c.State.Trust.(*storetest.State), trust
 		c.SealTerm = func(sealed []byte) (uint32, bool) { return 1, strings.HasPrefix(string(sealed), "sealed") }
 	})
 	x.health = threeSay(nil)
 	if got := x.examine(t); len(got) != 0 {
 		t.Fatalf("found %q", got)
 	}
+	trust.muted.Store(true) // the CA keeps its good authority, so the only findings are about the records
 	set := func(edit func(*identity.Authority)) {
-		x.state.mu.Lock()
-		defer x.state.mu.Unlock()
-		x.state.authorities = slices.Clone(x.state.authorities)
-		for i := range x.state.authorities {
-			if a := &x.state.authorities[i]; a.Kind == identity.AuthorityX509 {
+		x.state.EditAuthorities(func(a *identity.Authority) {
+			if a.Kind == identity.AuthorityX509 {
 				edit(a)
 			}
-		}
+		})
 	}
 	life := func(before, left time.Duration) func(*identity.Authority) {
 		return func(a *identity.Authority) { a.NotBefore, a.NotAfter = time.Now().Add(-before), time.Now().Add(left) }
@@ -278,14 +294,14 @@ func TestExamineRotations(t *testing.T) {
 	var rotation identity.Rotation
 	w := newWorld(t, func(c *Config) {
 		c.Rotating.Rotations, c.Rotating.Writes = func() []identity.Rotation { return []identity.Rotation{rotation} }, rotationsOff{}
-		c.Authorities, c.Outside = c.State.EntryReader.(*fakeState), c.State.EntryReader.(*fakeState)
+		c.Authorities, c.Outside = c.State.EntryReader.(*storetest.State), c.State.EntryReader.(*storetest.State)
 	}) // not started: its leader would see to the rotation
 	if err := w.state.PutMember(testContext(t), identity.Member{ID: "m1", Address: "127.0.0.1:1"}); err != nil {
 		t.Fatal(err)
 	}
-	w.state.mu.Lock()
-	w.state.authorities = append(w.state.authorities, identity.Authority{ID: "next", Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Sequence: 50})
-	w.state.mu.Unlock()
+	w.state.Install(func(s *storetest.Snapshot) {
+		s.PutAuthority(identity.Authority{ID: "next", Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Sequence: 50})
+	})
 	stuck := func(phase identity.RotationPhase, age time.Duration) (out []string) {
 		rotation = identity.Rotation{Kind: identity.AuthorityX509, New: "next", Phase: phase, StartedAt: time.Now().Add(-age), PhaseAt: time.Now().Add(-age)}
 		x := &examination{Server: w.srv, now: time.Now(), check: "rotation", out: &adminv1.ExamineResponse{}, left: map[string]int{}}
@@ -330,6 +346,8 @@ func TestExamineRoots(t *testing.T) {
 	expect := func(what string, want ...string) {
 		t.Helper()
 		got := examine()
+		slices.Sort(got) // the bundle is sorted by the bytes of its roots, which are random
+		slices.Sort(want)
 		if len(got) != len(want) {
 			t.Fatalf("%s: found %q, want %q", what, got, want)
 		}
@@ -340,24 +358,18 @@ func TestExamineRoots(t *testing.T) {
 		}
 	}
 	expect("its own authority alone")
-	w.state.mu.Lock()
-	w.state.authorities = []identity.Authority{{ID: "a", Kind: identity.AuthorityX509, State: identity.AuthorityActive, Upstream: "disk:x", Roots: [][]byte{old}}}
-	w.state.mu.Unlock()
 	publish := func(roots ...[]byte) {
-		w.state.mu.Lock()
-		defer w.state.mu.Unlock()
-		b := *w.state.bundle
-		b.X509 = roots
-		w.state.bundle = &b
+		w.state.Install(func(s *storetest.Snapshot) {
+			clear(s.Authorities)
+			s.PutAuthority(identity.Authority{ID: "a", Kind: identity.AuthorityX509, State: identity.AuthorityActive, Upstream: "disk:x", Roots: roots[:1]})
+		})
+		w.state.Commit("put_foreign", now, identity.Foreign{Source: identity.SourceUpstream, X509: roots})
 	}
-	publish(fresh, old, gone)
+	publish(old, fresh, gone)
 	expect("below an upstream", `warning trust bundle: the root ends at`, `warning trust bundle: the root ended at`)
 	publish(fresh)
 	expect("a root that lasts")
 
-	f.mu.Lock()
-	f.all["other.org"] = identity.Federation{TrustDomain: "other.org"}
-	f.mu.Unlock()
 	for _, row := range []struct {
 		roots [][]byte
 		want  []string
@@ -368,9 +380,7 @@ func TestExamineRoots(t *testing.T) {
 		{[][]byte{gone, old}, []string{`warning trust domain other.org: its last root ends at`}},
 		{[][]byte{gone}, []string{`error trust domain other.org: its last root ended at`}},
 	} {
-		f.mu.Lock()
-		f.bundles["other.org"] = &identity.Bundle{X509: row.roots}
-		f.mu.Unlock()
+		f.keep(identity.Federation{TrustDomain: "other.org", Bundle: &identity.FederatedBundle{X509: row.roots}})
 		expect("a partner", row.want...)
 	}
 }
@@ -392,15 +402,11 @@ func TestExaminePartners(t *testing.T) {
 	if got := examine(); len(got) != 0 {
 		t.Errorf("without partners: %q", got)
 	}
-	f.mu.Lock()
-	f.all["other.org"] = identity.Federation{TrustDomain: "other.org"}
-	f.mu.Unlock()
+	f.keep(identity.Federation{TrustDomain: "other.org"})
 	if got := examine(); len(got) != 1 || !strings.HasPrefix(got[0], "error trust domain other.org: there is no bundle") {
 		t.Errorf("without a bundle: %q", got)
 	}
-	f.mu.Lock()
-	f.bundles["other.org"] = foreignBundle(t, "other.org", 3)
-	f.mu.Unlock()
+	f.keep(identity.Federation{TrustDomain: "other.org", Bundle: &identity.FederatedBundle{Sequence: 3, X509: [][]byte{foreignRoot(t, "other.org")}}})
 	for _, row := range []struct {
 		status identity.FederationStatus
 		want   string

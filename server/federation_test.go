@@ -1,7 +1,6 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -32,99 +31,23 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
-// fakeFederation keeps relationships in a map, and does what the contracts in federation.go say.
+// fakeFederation is a Refresher that fetches what the test says.
 type fakeFederation struct {
-	state *fakeState
+	*storetest.State
 
 	mu      sync.Mutex
-	all     map[string]identity.Federation
-	bundles map[string]*identity.Bundle
-	puts    int // of fetched bundles
 	fetch   func(identity.Federation) (*identity.Bundle, error)
 	status  map[string]identity.FederationStatus
 	changes atomic.Int64
 	running atomic.Bool
 }
 
-func (f *fakeFederation) Federations() []identity.Federation {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	var out []identity.Federation
-	for _, x := range f.all {
-		out = append(out, x)
-	}
-	slices.SortFunc(out, func(a, b identity.Federation) int { return cmp.Compare(a.TrustDomain, b.TrustDomain) })
-	return out
-}
-
-func (f *fakeFederation) Federated(td string) *identity.Bundle {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.bundles[td]
-}
-
+// keep stores a relationship without checking it.
 func (f *fakeFederation) keep(x identity.Federation) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.all[x.TrustDomain] = x
-	delete(f.bundles, x.TrustDomain)
-	if x.Bundle != nil {
-		f.bundles[x.TrustDomain] = x.Bundle.Bundle(spiffeid.RequireTrustDomainFromString(x.TrustDomain))
-	}
-}
-
-func (f *fakeFederation) PutFederation(_ context.Context, now time.Time, x identity.Federation, replace bool, ifRevision uint64) (identity.Federation, error) {
-	err := f.state.write(func(rev uint64) (identity.Change, error) {
-		f.mu.Lock()
-		old, ok := f.all[x.TrustDomain]
-		f.mu.Unlock()
-		if ok && !replace {
-			return identity.Change{}, identity.ErrExists
-		}
-		if ifRevision != 0 && ifRevision != old.Revision {
-			return identity.Change{}, identity.ErrPrecondition
-		}
-		x.Revision, x.CreatedAt = rev, now
-		if x.Bundle == nil {
-			x.Bundle = old.Bundle
-		} else {
-			x.Bundle.Pinned, x.Bundle.TakenAt = true, now
-		}
-		f.keep(x)
-		return identity.Change{Federation: x.TrustDomain}, nil
-	})
-	return x, err
-}
-
-func (f *fakeFederation) DeleteFederation(_ context.Context, td string) error {
-	return f.state.write(func(uint64) (identity.Change, error) {
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		delete(f.all, td)
-		delete(f.bundles, td)
-		return identity.Change{Federation: td}, nil
-	})
-}
-
-func (f *fakeFederation) PutFederatedBundle(_ context.Context, now time.Time, td string, of uint64, b identity.FederatedBundle) error {
-	return f.state.write(func(uint64) (identity.Change, error) {
-		f.mu.Lock()
-		x, ok := f.all[td]
-		f.puts++
-		f.mu.Unlock()
-		if !ok || x.Revision != of {
-			return identity.Change{}, identity.ErrPrecondition
-		}
-		if err := x.CheckNext(b.Sequence); err != nil {
-			return identity.Change{}, err
-		}
-		b.TakenAt = now
-		x.Bundle = &b
-		f.keep(x)
-		return identity.Change{Federation: td}, nil
-	})
+	f.Commit("put_federation", time.Now(), map[string]any{"federation": x, "replace": true})
 }
 
 func (f *fakeFederation) Run(ctx context.Context, _ func() []identity.Federation, _ func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
@@ -164,18 +87,14 @@ func (f *fakeFederation) Status(td string) (identity.FederationStatus, bool) {
 
 func (f *fakeFederation) Changed() { f.changes.Add(1) }
 
-func (f *fakeFederation) count() int {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.puts
-}
+func (f *fakeFederation) count() int { return f.Log.Proposed("put_federated_bundle") }
 
 // newFederatedWorld is a world with federation and an endpoint.
 func newFederatedWorld(t *testing.T, edits ...func(*Config)) (*world, *fakeFederation) {
 	t.Helper()
-	f := &fakeFederation{all: map[string]identity.Federation{}, bundles: map[string]*identity.Bundle{}, status: map[string]identity.FederationStatus{}}
+	f := &fakeFederation{status: map[string]identity.FederationStatus{}}
 	w := newWorld(t, append([]func(*Config){func(c *Config) {
-		f.state = c.State.EntryReader.(*fakeState)
+		f.State = c.State.EntryReader.(*storetest.State)
 		c.Federation = Federation{
 			FederationState: f, Writes: f, Refresher: f, Endpoints: []Endpoint{{identity.ProfileSPIFFE, "https://ca.example.org/bundle"}},
 			DialMember: func(context.Context, identity.Member) (*grpc.ClientConn, error) {
@@ -679,7 +598,7 @@ func TestConformance20PublishedBeforeItSigns(t *testing.T) {
 			c.Federation.Endpoints = []Endpoint{{identity.ProfileWeb, "https://ca.example.org/bundle"}}
 		},
 		"there is a partner": func(c *Config) {
-			f := &fakeFederation{all: map[string]identity.Federation{}, bundles: map[string]*identity.Bundle{}}
+			f := &fakeFederation{State: c.State.EntryReader.(*storetest.State)}
 			f.keep(identity.Federation{TrustDomain: "partner.org"})
 			c.Federation.FederationState = f
 		},

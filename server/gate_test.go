@@ -96,13 +96,11 @@ func TestAckGate(t *testing.T) {
 		{"a member has not the key", self(func(s *memberv1.ReportResponse_Self) { s.NoKey = "ca.key names another key" }), []string{"m2=could not sign under it: ca.key names another key"}},
 		{"this member has not the key", func(r *rotor, _ *identity.Authority) {
 			r.srv.opened.Store("")
-			r.state.mu.Lock()
-			defer r.state.mu.Unlock()
-			for i := range r.state.authorities {
-				if r.state.authorities[i].State == identity.AuthorityPrepared {
-					r.state.authorities[i].SealedKey = []byte("sealed under a term that it has not")
+			r.state.EditAuthorities(func(a *identity.Authority) {
+				if a.State == identity.AuthorityPrepared {
+					a.SealedKey = []byte("sealed under a term that it has not")
 				}
-			}
+			})
 		}, []string{"m1=could not sign under it: sealed for another place"}},
 		{"a member cannot be asked", func(r *rotor, _ *identity.Authority) { r.other("m2", nil); delete(r.others, "m2") }, []string{"m2=cannot be asked"}},
 		{"a member ends in the middle", func(r *rotor, _ *identity.Authority) {

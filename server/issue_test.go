@@ -109,7 +109,7 @@ func TestEntriesReplaceTheDefault(t *testing.T) {
 // An entry can leave pods their default ID, first or last: peers that know that one need not know the new one yet.
 func TestEntriesBesideTheDefault(t *testing.T) {
 	w := newWorld(t)
-	w.state.level = levelKeys
+	w.state.ForceLevel(levelKeys)
 	w.start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")

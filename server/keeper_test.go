@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // TestKeeper: what a disk does not take is tried again until it does, and is told meanwhile.
@@ -89,11 +90,10 @@ func TestKeptThoughItCannotSign(t *testing.T) {
 		t.Fatal(err)
 	}
 	next.SealedKey = []byte("under a data key that this member has yet to fetch")
-	w.state.mu.Lock() // the fake's CreateAuthority answers with the active one
-	w.state.authorities[0].State = identity.AuthorityRetiring
-	w.state.mu.Unlock()
-	if _, err := w.state.CreateAuthority(testContext(t), next); err != nil {
-		t.Fatal(err)
-	}
+	w.state.Install(func(s *storetest.Snapshot) { // in one step, so that nothing is kept before the member is unable to sign
+		s.Authorities["x509/"+w.x509By(identity.AuthorityActive).ID].State = identity.AuthorityRetiring
+		s.PutAuthority(next)
+		s.Sequence++
+	})
 	eventually(t, "kept though it cannot sign", func() bool { return w.srv.Ready() != nil && w.kept.Load() > before && !says() })
 }

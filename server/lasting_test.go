@@ -65,7 +65,7 @@ func byID(id string, public []byte) *nodev1.AttestRequest_Lasting {
 // newestWorld has members that all know lasting keys.
 func newestWorld(t testing.TB, edits ...func(*Config)) *world {
 	w := newWorld(t, edits...)
-	w.state.level = levelKeys
+	w.state.ForceLevel(levelKeys)
 	return w.start(t)
 }
 
@@ -82,12 +82,6 @@ func (w *world) joined(t *testing.T) (svid *nodev1.AgentSVID, secret string, svi
 		t.Fatal(err)
 	}
 	return svid, secret, svidKey, key, public
-}
-
-func (w *world) setDown(err error) {
-	w.state.mu.Lock()
-	defer w.state.mu.Unlock()
-	w.state.down = err
 }
 
 func TestAttestByLastingKey(t *testing.T) {
@@ -222,11 +216,11 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 	if err := w.state.SetLevel(testContext(t), levelKeys); err != nil {
 		t.Fatal(err)
 	}
-	w.setDown(fmt.Errorf("%w: no leader", identity.ErrUnavailable))
+	w.state.Log.Fail(fmt.Errorf("%w: no leader", identity.ErrUnavailable))
 	if got := renew(public); got.KeyOnRecord || got.KeyRefused != "" {
 		t.Errorf("without a leader: %v", got)
 	}
-	w.setDown(nil)
+	w.state.Log.Fail(nil)
 	if got := renew(nil); got.KeyOnRecord || got.KeyRefused != "" {
 		t.Errorf("an older agent: %v", got)
 	}

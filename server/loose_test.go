@@ -19,20 +19,11 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// asOfLevel makes what is put on record from here on what comes at that level.
-func (w *world) asOfLevel(level uint32) {
-	w.state.mu.Lock()
-	defer w.state.mu.Unlock()
-	w.state.level = level
-}
-
 // stored puts an entry into the state that no member makes now, as the first release did.
 func (w *world) stored(t *testing.T, e identity.Entry) {
 	t.Helper()
 	e.Selectors = identity.SortSelectors(e.Selectors)
-	if _, err := w.state.CreateEntry(context.Background(), time.Now(), e); err != nil {
-		t.Fatal(err)
-	}
+	w.state.Commit("create_entry", time.Now(), e)
 }
 
 // No new entry makes an admin, or a cluster below, of whoever has a join token, or rules any of the kube clusters.
@@ -76,7 +67,7 @@ func TestLooseEntriesGoOn(t *testing.T) {
 	w.stored(t, identity.Entry{ID: "chief", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:it"}})
 	w.registerCluster(t)
 	early, earlyCert := w.agent(t, "early", "")
-	w.asOfLevel(3)
+	w.state.ForceLevel(3)
 	k, _ := w.state.KubeCluster(cluster)
 	replaced := func(name, issuer string) {
 		t.Helper()

@@ -121,6 +121,7 @@ func TestMemberKeysOnRecord(t *testing.T) {
 	w := newWorld(t)
 	_, mine := bareMember(t, "m1")
 	_, earlier := bareMember(t, "m1")
+	w.state.ForceLevel(levelKeys)
 	w.srv.cfg.Key = mine
 	self := w.srv.cfg.MemberID
 	record := func(key []byte) {

@@ -140,17 +140,13 @@ func TestAttestByKubeToken(t *testing.T) {
 	}
 
 	// Without a leader, who is known comes in again; who is not does not.
-	w.state.mu.Lock()
-	w.state.down = fmt.Errorf("%w: no leader", identity.ErrUnavailable)
-	w.state.mu.Unlock()
+	w.state.Log.Fail(fmt.Errorf("%w: no leader", identity.ErrUnavailable))
 	if _, err := attest(t, conn, byKube(w.podToken(t, mine), cluster, pub)); err != nil {
 		t.Fatalf("a known agent is kept out for want of a leader: %v", err)
 	}
 	_, err = attest(t, conn, byKube(w.podToken(t, pod{ns: "countersign", sa: "agent", name: "agent-y", node: "node-8"}), cluster, pub))
 	wantCode(t, err, codes.Unavailable)
-	w.state.mu.Lock()
-	w.state.down = nil
-	w.state.mu.Unlock()
+	w.state.Log.Fail(nil)
 
 	if err := w.state.BanAgent(testContext(t), "spiffe://example.org/countersign/agent/kube/c1/node-7"); err != nil {
 		t.Fatal(err)

@@ -13,7 +13,7 @@ import (
 // An admin asks a member whose clock is behind. SVIDs that the other members issued earlier must not gain the power.
 func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
 	r := newRotor(t)
-	r.asOfLevel(levelSince)
+	r.state.ForceLevel(levelSince)
 	r.crowd(nil)
 	health := r.srv.cfg.Cluster.Health
 	r.srv.cfg.Cluster.Health = func(ctx context.Context) ([]MemberHealth, error) {

@@ -48,7 +48,7 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 		}
 	}).start(t)
 	started.Store(true)
-	w.asOfLevel(levelSince)
+	w.state.ForceLevel(levelSince)
 	ctx := testContext(t)
 	status := func(path string) error {
 		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(ctx, &adminv1.Empty{})
@@ -149,7 +149,7 @@ func TestPowerWaitsForMembersThatLag(t *testing.T) {
 		}
 	}).start(t)
 	started.Store(true)
-	w.asOfLevel(levelSince)
+	w.state.ForceLevel(levelSince)
 	status := func(path string) error {
 		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(testContext(t), &adminv1.Empty{})
 		return err

@@ -12,6 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // A preview says no exactly where the change would, and changes nothing.
@@ -157,9 +158,8 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	_, err := op.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", Admin: true})
 	wantCode(t, err, codes.PermissionDenied, "needs the role security")
 	// A level that some member holds back.
-	w.state.mu.Lock()
-	w.state.level = 1
-	w.state.mu.Unlock()
+	w.state.Install(func(s *storetest.Snapshot) { clear(s.Entries) }) // some need level 2
+	w.state.ForceLevel(1)
 	_, err = preview.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", AdminRole: "reader"})
 	wantCode(t, err, codes.FailedPrecondition)
 	_, err = preview.RotateSeal(ctx, &adminv1.Empty{})

@@ -8,6 +8,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // TestBackAfterTheEnd: members that were off until their authorities had ended make others, and wait for no agent: none can connect
@@ -122,14 +123,12 @@ func TestReviveSurvives(t *testing.T) {
 				t.Fatal(err)
 			}
 			// An authority of next year signs, as a clock that was ahead had it.
-			if err := r.state.setAuthority(fresh.ID, func(a *identity.Authority) error { a.NotBefore = a.NotBefore.Add(year); return nil }); err != nil {
-				t.Fatal(err)
-			}
+			r.state.Install(func(s *storetest.Snapshot) { s.Authorities["jwt/"+fresh.ID].NotBefore = fresh.NotBefore.Add(year) })
 			if err := r.state.ActivateAuthority(t.Context(), r.now, jwtKind, fresh.ID, false); err != nil {
 				t.Fatal(err)
 			}
 			writes := 0
-			r.state.fault = func() (lost, late error) {
+			r.state.Log.Inject(func() (lost, late error) {
 				if writes++; writes != n+1 {
 					return nil, nil
 				}
@@ -137,7 +136,7 @@ func TestReviveSurvives(t *testing.T) {
 					return nil, errLost
 				}
 				return errLost, nil
-			}
+			})
 			for range 60 {
 				if r.lead(jwtKind) != nil {
 					r.srv.clock = newTimekeeper(r.srv.cfg.Clock, r.srv.cfg.Now) // another leads, who has seen nothing

@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
-	"slices"
 	"testing"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // authorityUnder is an authority below the upstream, and a member that signs under it.
@@ -38,14 +38,6 @@ func (w *world) authorityUnder(t *testing.T, u ca.Upstream, member string) (iden
 		t.Fatal(err)
 	}
 	return a, c
-}
-
-func (f *fakeState) setAuthorities(set func([]identity.Authority) []identity.Authority) {
-	_ = f.write(func(uint64) (identity.Change, error) {
-		f.authorities = set(slices.Clone(f.authorities))
-		f.rebundle()
-		return identity.Change{Bundle: true}, nil
-	})
 }
 
 // Below an upstream the root in the bundle is not the cluster's: what another signs there, and what the cluster has revoked, verifies still.
@@ -75,16 +67,13 @@ func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 	shown := &tls.Certificate{Certificate: svid.Chain, PrivateKey: k}
 	wantCode(t, renew(shown), codes.Unavailable, "no authority of this cluster")
 	old.State = identity.AuthorityRetiring
-	w.state.setAuthorities(func(all []identity.Authority) []identity.Authority { return append(all, old) })
+	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
 	conn := w.dial(t, shown) // one that is there already ends too
 	for _, row := range []struct {
 		state identity.AuthorityState
 		ok    bool
 	}{{identity.AuthorityRetiring, true}, {identity.AuthorityTainted, true}, {identity.AuthorityRevoked, false}} {
-		w.state.setAuthorities(func(all []identity.Authority) []identity.Authority {
-			all[len(all)-1].State = row.state
-			return all
-		})
+		w.state.Install(func(s *storetest.Snapshot) { s.Authorities["x509/"+old.ID].State = row.state })
 		if err := renew(shown); (err == nil) != row.ok {
 			t.Errorf("an agent whose SVID is under a %s authority: %v", row.state, err)
 		}
@@ -105,7 +94,7 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	a, _ := w.agent(t, "a1", "")
 	old, other := w.authorityUnder(t, u, "m1")
 	old.State = identity.AuthorityRetiring
-	w.state.setAuthorities(func(all []identity.Authority) []identity.Authority { return append(all, old) })
+	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
 	k, _ := newKey(t)
 	p, err := other.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromString(a.ID), PublicKey: k.Public()})
 	if err != nil {
@@ -125,10 +114,7 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	w.state.setAuthorities(func(all []identity.Authority) []identity.Authority {
-		all[len(all)-1].State = identity.AuthorityRevoked
-		return all
-	})
+	w.state.Must(w.state.RevokeAuthority(t.Context(), time.Now(), old.Kind, old.ID))
 	for err == nil {
 		_, err = stream.Recv()
 	}

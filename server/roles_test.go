@@ -27,6 +27,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // roleOfRPC is what each RPC must need of a remote admin, written down a second time: who changes one decides it twice.
@@ -494,11 +495,7 @@ func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
 		return err
 	}
 	since := func(at time.Time) {
-		w.state.mu.Lock()
-		defer w.state.mu.Unlock()
-		changed := *w.state.entries[e.Id]
-		changed.PowerSince = at
-		w.state.entries[e.Id] = &changed
+		w.state.Install(func(s *storetest.Snapshot) { s.Entries[e.Id].PowerSince = at })
 	}
 	since(time.Now().Add(-time.Hour))
 	if err := call(early); err != nil {

@@ -78,7 +78,7 @@ func TestRotationSurvives(t *testing.T) {
 				old := r.active(kind)
 				writes := 0
 				r.begin(kind, func(x *identity.Rotation) { x.Taint = kind == x509Kind })
-				r.state.fault = func() (lost, late error) {
+				r.state.Log.Inject(func() (lost, late error) {
 					if writes++; writes != n+1 {
 						return nil, nil
 					}
@@ -86,7 +86,7 @@ func TestRotationSurvives(t *testing.T) {
 						return nil, errLost
 					}
 					return errLost, nil
-				}
+				})
 				fell := false
 				for range 12 {
 					if err := r.lead(kind); err != nil {
@@ -213,7 +213,7 @@ func TestRotationNeedsTheLeader(t *testing.T) {
 // TestRotationAtLevel1: what older members do not know is not begun.
 func TestRotationAtLevel1(t *testing.T) {
 	r := newRotor(t)
-	r.state.level = 1
+	r.state.ForceLevel(1)
 	r.srv.cfg.Rotating.Manual = false
 	r.now = r.now.Add(300 * 24 * time.Hour)
 	r.led(x509Kind)
@@ -375,7 +375,8 @@ func TestRollback(t *testing.T) {
 				wantErr = "--force"
 			}
 			if detail == "half done" {
-				r.state.fault = func() (error, error) { r.state.fault = nil; return nil, errLost } // the old one signs, and that is all
+				once := errLost
+				r.state.Log.Inject(func() (lost, late error) { late, once = once, nil; return nil, late }) // the old one signs, and that is all
 				if err := roll(r, false); err == nil {
 					t.Fatal("it did not notice")
 				}
@@ -441,7 +442,7 @@ func TestRotateTwice(t *testing.T) {
 	// At the same moment: each looked before the other wrote.
 	seen := r.srv.cfg.Rotating.Rotations
 	r.srv.cfg.Rotating.Rotations = func() []identity.Rotation { return nil }
-	wantCode(t, api.ToStatus(errOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))), codes.FailedPrecondition, "moved on")
+	wantCode(t, api.ToStatus(errOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))), codes.FailedPrecondition, "wait for it, or roll it back")
 	r.srv.cfg.Rotating.Rotations = seen
 	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "jwt"}); err != nil {
 		t.Errorf("the other kind: %v", err)

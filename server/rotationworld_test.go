@@ -18,60 +18,6 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-func (f *fakeState) Rotations() []identity.Rotation {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	var out []identity.Rotation
-	for _, r := range f.rotations {
-		out = append(out, r)
-	}
-	return out
-}
-
-func (f *fakeState) PutRotation(_ context.Context, _ time.Time, r identity.Rotation, ifRevision uint64) (identity.Rotation, error) {
-	err := f.write(func(rev uint64) (identity.Change, error) {
-		if f.rotations == nil {
-			f.rotations = map[identity.AuthorityKind]identity.Rotation{}
-		}
-		old, ok := f.rotations[r.Kind]
-		if ifRevision == 0 && ok && !old.Ended() || ifRevision != 0 && old.Revision != ifRevision {
-			return identity.Change{}, fmt.Errorf("%w: the rotation has moved on", identity.ErrPrecondition)
-		}
-		if err := r.Check(); err != nil {
-			return identity.Change{}, err
-		}
-		r.Revision = rev
-		f.rotations[r.Kind] = r
-		return identity.Change{Rotation: true}, nil
-	})
-	return r, err
-}
-
-func (f *fakeState) TaintAuthority(_ context.Context, now time.Time, _ identity.AuthorityKind, id string, spread time.Duration, compromised bool) error {
-	return f.setAuthority(id, func(a *identity.Authority) error {
-		if a.State != identity.AuthorityRetiring && a.State != identity.AuthorityTainted {
-			return fmt.Errorf("%w: authority %s is %s", identity.ErrPrecondition, id, a.State)
-		}
-		a.State, a.TaintedAt, a.Spread = identity.AuthorityTainted, now, spread
-		for i := range f.authorities {
-			if compromised {
-				f.authorities[i].Vouched = nil
-			}
-		}
-		return nil
-	})
-}
-
-func (f *fakeState) RevokeAuthority(_ context.Context, now time.Time, _ identity.AuthorityKind, id string) error {
-	return f.setAuthority(id, func(a *identity.Authority) error {
-		if a.State != identity.AuthorityRetiring && a.State != identity.AuthorityTainted && a.State != identity.AuthorityRevoked {
-			return fmt.Errorf("%w: authority %s is %s", identity.ErrPrecondition, id, a.State)
-		}
-		a.State, a.RevokedAt, a.SealedKey = identity.AuthorityRevoked, now, nil
-		return nil
-	})
-}
-
 // rotor is a member that leads, as far as rotations go: nothing of it runs by itself, and its clock stands still.
 type rotor struct {
 	*world
@@ -171,6 +117,7 @@ func (r *rotor) active(kind identity.AuthorityKind) identity.Authority {
 func (r *rotor) node(name string) identity.Agent {
 	r.t.Helper()
 	a, _ := r.agent(r.t, name, "")
+	r.state.Must(r.state.EvictAgent(r.t.Context(), a.ID)) // or the store would record a second attestation
 	a.AttestedAt = r.now
 	if _, err := r.state.PutAgent(r.t.Context(), a); err != nil {
 		r.t.Fatal(err)
@@ -181,7 +128,7 @@ func (r *rotor) node(name string) identity.Agent {
 // below has an entry for a cluster below.
 func (r *rotor) below() {
 	r.t.Helper()
-	e := identity.Entry{ID: "below", SPIFFEID: "spiffe://example.org/below", Selectors: []identity.Selector{"k8s:ns:ca"}, Downstream: true}
+	e := identity.Entry{ID: "below", SPIFFEID: "spiffe://example.org/below", Selectors: []identity.Selector{"k8s:cluster:" + cluster, "k8s:ns:ca"}, Downstream: true}
 	if _, err := r.state.CreateEntry(r.t.Context(), r.now, e); err != nil {
 		r.t.Fatal(err)
 	}

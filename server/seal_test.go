@@ -22,125 +22,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/storetest"
 )
-
-// sealWorld is what the members agree on: terms, members, and values that are sealed. It does what the store does.
-type sealWorld struct {
-	*fakeState // for what the seal's loops read besides
-	mu         sync.Mutex
-	terms      []identity.SealTerm
-}
-
-func (f *sealWorld) Terms() []identity.SealTerm {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	out := slices.Clone(f.terms)
-	for i := range out {
-		out[i].Holders = slices.Clone(out[i].Holders)
-	}
-	return out
-}
-
-func (f *sealWorld) told(c identity.Change) {
-	_ = f.write(func(uint64) (identity.Change, error) { return c, nil })
-}
-
-func (f *sealWorld) at(number uint32) *identity.SealTerm {
-	for i := range f.terms {
-		if f.terms[i].Number == number {
-			return &f.terms[i]
-		}
-	}
-	return nil
-}
-
-func (f *sealWorld) PutSealTerm(_ context.Context, now time.Time, number uint32, keyID []byte) error {
-	defer f.told(identity.Change{Seal: true})
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, t := range f.terms {
-		if t.State == identity.SealPending && t.Number == number && bytes.Equal(t.KeyID, keyID) {
-			return nil
-		}
-		if t.State == identity.SealPending || t.Number >= number {
-			return fmt.Errorf("%w: term %d", identity.ErrPrecondition, t.Number)
-		}
-	}
-	f.terms = append(f.terms, identity.SealTerm{Number: number, KeyID: keyID, State: identity.SealPending, CreatedAt: now})
-	return nil
-}
-
-func (f *sealWorld) AckSealTerm(_ context.Context, number uint32, member string) error {
-	defer f.told(identity.Change{Seal: true})
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	t := f.at(number)
-	if t == nil {
-		return identity.ErrNotFound
-	}
-	if t.State == identity.SealPending && !slices.Contains(t.Holders, member) {
-		t.Holders = append(t.Holders, member)
-	}
-	return nil
-}
-
-func (f *sealWorld) ActivateSealTerm(_ context.Context, number uint32) error {
-	defer f.told(identity.Change{Seal: true})
-	members := f.Members()
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	t := f.at(number)
-	if t == nil {
-		return identity.ErrNotFound
-	}
-	for _, m := range members {
-		if !slices.Contains(t.Holders, m.ID) {
-			return fmt.Errorf("%w: waits for %s", identity.ErrPrecondition, m.ID)
-		}
-	}
-	for i := range f.terms {
-		if f.terms[i].State == identity.SealActive {
-			f.terms[i].State = identity.SealRetired
-		}
-	}
-	t.State = identity.SealActive
-	return nil
-}
-
-func (f *sealWorld) DropSealTerms(_ context.Context, numbers ...uint32) error {
-	defer f.told(identity.Change{Seal: true})
-	authorities := f.Authorities()
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, n := range numbers {
-		if t := f.at(n); t != nil && t.State == identity.SealActive {
-			return identity.ErrPrecondition
-		}
-	}
-	for _, a := range authorities {
-		if n, ok := seal.TermOf(a.SealedKey); ok && slices.Contains(numbers, n) {
-			return identity.ErrPrecondition
-		}
-	}
-	f.terms = slices.DeleteFunc(f.terms, func(t identity.SealTerm) bool { return slices.Contains(numbers, t.Number) })
-	return nil
-}
-
-func (f *sealWorld) ResealAuthority(_ context.Context, kind identity.AuthorityKind, id string, sealed []byte, ifRevision uint64) error {
-	return f.write(func(rev uint64) (identity.Change, error) {
-		for i := range f.authorities {
-			if a := &f.authorities[i]; a.Kind == kind && a.ID == id {
-				if a.Revision != ifRevision {
-					return identity.Change{}, identity.ErrPrecondition
-				}
-				f.authorities = slices.Clone(f.authorities)
-				f.authorities[i].SealedKey, f.authorities[i].Revision = sealed, rev
-				return identity.Change{Bundle: true}, nil
-			}
-		}
-		return identity.Change{}, identity.ErrNotFound
-	})
-}
 
 // errCrash is what everything answers that a member does after it has died.
 var errCrash = errors.New("the member is dead")
@@ -309,7 +192,8 @@ func (p sealProposer) ResealAuthority(ctx context.Context, k identity.AuthorityK
 // sealSim is a cluster of three whose loops are stepped by hand.
 type sealSim struct {
 	t       testing.TB
-	state   *sealWorld
+	state   *storetest.State
+	td      spiffeid.TrustDomain
 	members []*sealMember
 	now     time.Time
 	orphan  map[string]*orphanWatch
@@ -318,10 +202,7 @@ type sealSim struct {
 
 func newSealSim(t testing.TB) *sealSim {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	s := &sealSim{t: t, state: &sealWorld{fakeState: newFakeState(td)}, now: time.Unix(1e9, 0), orphan: map[string]*orphanWatch{}, plain: map[string][]byte{}}
-	if err := s.state.SetLevel(context.Background(), 2); err != nil {
-		t.Fatal(err)
-	}
+	s := &sealSim{t: t, td: td, state: storetest.New(t, td, 2), now: time.Unix(1e9, 0), orphan: map[string]*orphanWatch{}, plain: map[string][]byte{}}
 	first, err := seal.NewKeyring()
 	if err != nil {
 		t.Fatal(err)
@@ -330,7 +211,7 @@ func newSealSim(t testing.TB) *sealSim {
 		m := &sealMember{t: t, id: id, sim: s, disk: first.Plain(), steps: -1}
 		s.start(m)
 		s.members = append(s.members, m)
-		s.state.members = append(s.state.members, identity.Member{ID: id, Address: id + ":1"})
+		s.state.Must(s.state.PutMember(t.Context(), identity.Member{ID: id, Address: id + ":1"}))
 	}
 	for i := range 3 {
 		a := identity.Authority{ID: fmt.Sprint("a", i), Kind: identity.AuthorityX509, State: identity.AuthorityRetiring, Revision: 1}
@@ -338,7 +219,7 @@ func newSealSim(t testing.TB) *sealSim {
 		if a.SealedKey, err = first.Seal(s.plain[a.ID], identity.AuthorityAD(td, a.Kind, a.ID)); err != nil {
 			t.Fatal(err)
 		}
-		s.state.authorities = append(s.state.authorities, a)
+		s.state.Commit("create_authority", s.now, a)
 	}
 	s.settle()
 	s.check(1)
@@ -353,11 +234,11 @@ func (s *sealSim) start(m *sealMember) {
 	}
 	m.dead, m.steps = false, -1
 	m.Server = &Server{seal: newSealTending(), orphanAfter: orphanAfter, cfg: Config{
-		TrustDomain: s.state.td, MemberID: m.id, State: State{s.state, s.state, s.state, s.state},
+		TrustDomain: s.td, MemberID: m.id, State: State{s.state, s.state, s.state, s.state},
 		Cluster: Cluster{ReadBarrier: func(context.Context) error { return nil }, Health: s.health},
 		Seal:    func(plain, ad []byte) ([]byte, error) { return m.ring.Seal(plain, ad) },
 		Sealing: Sealing{
-			Terms: s.state.Terms, Writes: sealProposer{m}, Keys: m, Active: func() uint32 { return m.ring.Active() }, TermOf: seal.TermOf,
+			Terms: s.state.SealTerms, Writes: sealProposer{m}, Keys: m, Active: func() uint32 { return m.ring.Active() }, TermOf: seal.TermOf,
 			Open: func(c, ad []byte) ([]byte, error) { return m.ring.Open(c, ad) }, Rewrap: func(context.Context) error { return nil }, Retain: m.Retain,
 			Fetch: func(_ context.Context, from identity.Member) ([]byte, error) {
 				for _, o := range s.members {
@@ -389,10 +270,12 @@ func (s *sealSim) health(context.Context) (out []MemberHealth, err error) {
 }
 
 // settle steps everybody that lives until nothing changes, and longer than an orphan may wait. The first that lives leads.
-func (s *sealSim) settle() {
-	s.t.Helper()
+func (s *sealSim) settle() { s.run(40) }
+
+// run steps every live member once a second.
+func (s *sealSim) run(seconds int) {
 	ctx := context.Background()
-	for range 40 {
+	for range seconds {
 		led := false
 		for _, m := range s.members {
 			if m.dead {
@@ -413,7 +296,7 @@ func (s *sealSim) settle() {
 func (s *sealSim) check(min uint32) uint32 {
 	s.t.Helper()
 	var active identity.SealTerm
-	for _, t := range s.state.Terms() {
+	for _, t := range s.state.SealTerms() {
 		switch t.State {
 		case identity.SealActive:
 			if active.Number != 0 {
@@ -443,7 +326,7 @@ func (s *sealSim) check(min uint32) uint32 {
 				s.t.Errorf("%s cannot open its own secret: %v", m.id, err)
 			}
 		}
-		for _, t := range s.state.Terms() {
+		for _, t := range s.state.SealTerms() {
 			if id, ok := disk.KeyID(t.Number); !ok || !bytes.Equal(id, t.KeyID) {
 				s.t.Errorf("%s does not keep the key of term %d", m.id, t.Number)
 			}
@@ -452,7 +335,7 @@ func (s *sealSim) check(min uint32) uint32 {
 			if n, _ := seal.TermOf(a.SealedKey); n != active.Number {
 				s.t.Errorf("%s is sealed under %d, not %d", a.ID, n, active.Number)
 			}
-			got, err := disk.Open(a.SealedKey, identity.AuthorityAD(s.state.td, a.Kind, a.ID))
+			got, err := disk.Open(a.SealedKey, identity.AuthorityAD(s.td, a.Kind, a.ID))
 			if err != nil || !bytes.Equal(got, s.plain[a.ID]) {
 				s.t.Errorf("%s cannot open %s: %v", m.id, a.ID, err)
 			}
@@ -491,7 +374,7 @@ func TestSealRotates(t *testing.T) {
 	fresh := &sealMember{t: t, id: "m4", sim: s, disk: s.members[0].disk[:len(s.members[0].disk)-2*36]}
 	s.members = append(s.members, fresh)
 	s.start(fresh)
-	s.state.members = append(s.state.members, identity.Member{ID: "m4", Address: "m4:1"})
+	s.state.Must(s.state.PutMember(t.Context(), identity.Member{ID: "m4", Address: "m4:1"}))
 	s.settle()
 	s.check(5)
 }
@@ -550,8 +433,8 @@ func TestSealOrphanIsDropped(t *testing.T) {
 		t.Fatal(err)
 	}
 	maker.dead = true
-	if len(s.state.Terms()) != 2 {
-		t.Fatalf("terms: %v", s.state.Terms())
+	if len(s.state.SealTerms()) != 2 {
+		t.Fatalf("terms: %v", s.state.SealTerms())
 	}
 	s.settle()
 	if _, err := s.members[0].rotationProgress(2); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "given up") {
@@ -564,7 +447,7 @@ func TestSealOrphanIsDropped(t *testing.T) {
 	}
 	s.start(maker)
 	mine, _ := maker.KeyID(2)
-	if bytes.Equal(mine, s.state.Terms()[1].KeyID) {
+	if bytes.Equal(mine, s.state.SealTerms()[1].KeyID) {
 		t.Fatal("the maker's key is the cluster's: the test tests nothing")
 	}
 	s.settle()
@@ -574,18 +457,20 @@ func TestSealOrphanIsDropped(t *testing.T) {
 func TestSealRotationRefuses(t *testing.T) {
 	ctx := context.Background()
 	s := newSealSim(t)
-	s.state.level = 1
+	s.state.Install(func(s *storetest.Snapshot) { clear(s.SealTerms) })
+	s.state.ForceLevel(1)
 	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "every member") {
 		t.Errorf("at level 1: %v", err)
 	}
-	s.state.level = 2
+	s = newSealSim(t)
 	// One that is refused leaves no key behind.
 	before := s.members[0].disk
-	s.state.terms = append(s.state.terms, identity.SealTerm{Number: 9, KeyID: s.state.terms[0].KeyID, State: identity.SealRetired})
+	nine := &identity.SealTerm{Number: 9, KeyID: s.state.SealTerms()[0].KeyID, State: identity.SealRetired}
+	s.state.Install(func(s *storetest.Snapshot) { s.SealTerms["0000000009"] = nine })
 	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "data key 9") {
 		t.Errorf("with a key that this member lacks: %v", err)
 	}
-	s.state.terms = s.state.terms[:1]
+	s.state.Must(s.state.DropSealTerms(ctx, 9))
 	s.members[0].cfg.Sealing.Writes = refusing{s.members[0].cfg.Sealing.Writes}
 	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrPrecondition) {
 		t.Errorf("refused: %v", err)
@@ -594,7 +479,7 @@ func TestSealRotationRefuses(t *testing.T) {
 		t.Error("a key that was refused is still on disk")
 	}
 	empty := newSealSim(t)
-	empty.state.terms = nil
+	empty.state.Install(func(s *storetest.Snapshot) { clear(s.SealTerms) })
 	if _, _, err := empty.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("before the first term: %v", err)
 	}
@@ -607,20 +492,19 @@ func (refusing) PutSealTerm(context.Context, time.Time, uint32, []byte) error {
 }
 
 // sealed makes a world's seal real.
-func sealed(t *testing.T, state **sealWorld) func(*Config) {
+func sealed(t *testing.T, state **storetest.State) func(*Config) {
 	ring, err := seal.NewKeyring()
 	if err != nil {
 		t.Fatal(err)
 	}
 	return func(c *Config) {
-		f := c.State.EntryReader.(*fakeState)
-		*state = &sealWorld{fakeState: f}
+		*state = c.State.EntryReader.(*storetest.State)
 		m := &sealMember{t: t, id: "m1", sim: &sealSim{t: t, state: *state}, ring: ring, steps: -1}
 		c.Seal = func(plain, ad []byte) ([]byte, error) { return m.ring.Seal(plain, ad) }
 		c.Keyring = func() ([]byte, error) { return m.ring.Plain(), nil }
 		open := c.Open
 		c.Open = func(a identity.Authority) (crypto.Signer, error) {
-			ad := identity.AuthorityAD(f.td, a.Kind, a.ID)
+			ad := identity.AuthorityAD(c.TrustDomain, a.Kind, a.ID)
 			plain, err := m.ring.Open(a.SealedKey, ad)
 			if err != nil {
 				return nil, err
@@ -629,7 +513,7 @@ func sealed(t *testing.T, state **sealWorld) func(*Config) {
 			return open(a)
 		}
 		c.Sealing = Sealing{
-			Terms: (*state).Terms, Writes: *state, Keys: m, Active: func() uint32 { return m.ring.Active() }, TermOf: seal.TermOf,
+			Terms: (*state).SealTerms, Writes: *state, Keys: m, Active: func() uint32 { return m.ring.Active() }, TermOf: seal.TermOf,
 			Open: func(b, ad []byte) ([]byte, error) { return m.ring.Open(b, ad) }, Rewrap: func(context.Context) error { return nil }, Retain: m.Retain,
 			Fetch: func(context.Context, identity.Member) ([]byte, error) { return nil, identity.ErrUnavailable },
 		}
@@ -641,7 +525,7 @@ func sealed(t *testing.T, state **sealWorld) func(*Config) {
 }
 
 func TestSealRPCs(t *testing.T) {
-	var state *sealWorld
+	var state *storetest.State
 	w := newWorld(t, sealed(t, &state)).start(t)
 	c := w.admin(t)
 	eventually(t, "the first key is on record", func() bool {
@@ -735,9 +619,8 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 	wantCode(t, err, codes.Unauthenticated, "expired")
 	w.ahead.Store(0)
 	// Removed.
-	w.state.mu.Lock()
-	w.state.members = []identity.Member{{ID: "m2", Address: "m2:1"}}
-	w.state.mu.Unlock()
+	w.state.Must(w.state.PutMember(t.Context(), identity.Member{ID: "m2", Address: "m2:1"}))
+	w.state.Must(w.state.RemoveMember(t.Context(), "m1"))
 	_, err = memberv1.NewMemberClient(conn).Keyring(testContext(t), &memberv1.KeyringRequest{})
 	wantCode(t, err, codes.PermissionDenied, "not on the list")
 	if strings.Contains(w.log.String(), "the keyring") && strings.Contains(w.log.String(), "keyring=") {

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"io"
 	"slices"
 	"strings"
 	"testing"
@@ -13,13 +14,14 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/storetest"
 )
 
 // newRotatedSim is a cluster at level 3 whose members have a secret of their own under the first of n data keys.
 func newRotatedSim(t testing.TB, n uint32) *sealSim {
 	t.Helper()
 	s := newSealSim(t)
-	s.state.level = levelDrop
+	s.state.ForceLevel(levelDrop)
 	for _, m := range s.members {
 		var err error
 		if m.local, err = m.ring.Seal([]byte(m.id), nil); err != nil {
@@ -63,27 +65,29 @@ func TestSealDrop(t *testing.T) {
 		t.Errorf("with a member away: %v", err)
 	}
 	s.start(s.members[1])
-	s.state.level = 2
+	s.state.ForceLevel(2)
 	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "every member runs this version") {
 		t.Errorf("at level 2: %v", err)
 	}
-	s.state.level = levelDrop
+	s.state.ForceLevel(levelDrop)
 	s.settle()
 	s.keeps(1, 2, 3)
 	// Something is still sealed under an old one.
-	ad := identity.AuthorityAD(s.state.td, identity.AuthorityX509, "a0")
-	now := s.state.authorities[0].SealedKey
+	ad := identity.AuthorityAD(s.td, identity.AuthorityX509, "a0")
+	now := s.state.Authorities()[0].SealedKey
 	ring, err := seal.ParseKeyring(s.members[0].disk) // its first key seals
 	if err != nil {
 		t.Fatal(err)
 	}
-	if s.state.authorities[0].SealedKey, err = ring.Seal(s.plain["a0"], ad); err != nil {
+	old, err := ring.Seal(s.plain["a0"], ad)
+	if err != nil {
 		t.Fatal(err)
 	}
+	s.state.Must(s.state.ResealAuthority(t.Context(), identity.AuthorityX509, "a0", old, 0))
 	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "authority a0 is still sealed under data key 1") {
 		t.Errorf("with a value under an old data key: %v", err)
 	}
-	s.state.authorities[0].SealedKey = now
+	s.state.Must(s.state.ResealAuthority(t.Context(), identity.AuthorityX509, "a0", now, 0))
 	if got, err := s.drop(2); err != nil || !slices.Equal(got, []uint32{1, 2}) {
 		t.Fatalf("dropped %v, %v", got, err)
 	}
@@ -141,16 +145,17 @@ func TestSealDropCrashes(t *testing.T) {
 // TestSealDropsByItself: a cluster that rotates for years never has so many data keys that it cannot rotate any more.
 func TestSealDropsByItself(t *testing.T) {
 	s := newSealSim(t)
-	s.state.level = levelDrop
+	s.state.ForceLevel(levelDrop)
 	last := uint32(keepTerms + 20)
 	for n := uint32(2); n <= last; n++ {
 		if _, _, err := s.members[n%3].beginRotation(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		s.settle()
+		s.run(5)
 	}
+	s.settle()
 	s.check(last)
-	if got := s.state.Terms(); len(got) != keepTerms || got[0].Number != last-keepTerms+1 {
+	if got := s.state.SealTerms(); len(got) != keepTerms || got[0].Number != last-keepTerms+1 {
 		t.Errorf("%d data keys, from %d on", len(got), got[0].Number)
 	}
 	for _, m := range s.members {
@@ -160,19 +165,19 @@ func TestSealDropsByItself(t *testing.T) {
 	}
 	// Not while somebody might need one.
 	s.members[2].dead = true
-	s.state.members = slices.DeleteFunc(slices.Clone(s.state.members), func(m identity.Member) bool { return m.ID == "m3" }) // or nothing would rotate
+	s.state.Must(s.state.RemoveMember(t.Context(), "m3")) // or nothing would rotate
 	if _, _, err := s.members[0].beginRotation(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	s.settle()
-	if got := len(s.state.Terms()); got != keepTerms+1 {
+	if got := len(s.state.SealTerms()); got != keepTerms+1 {
 		t.Errorf("%d data keys with a member away", got)
 	}
 }
 
 // TestDropSealRPC asks by the admin API, and for a preview.
 func TestDropSealRPC(t *testing.T) {
-	var state *sealWorld
+	var state *storetest.State
 	w := newWorld(t, sealed(t, &state), func(c *Config) {
 		health := c.Cluster.Health
 		c.Cluster.Health = func(ctx context.Context) ([]MemberHealth, error) { // without the one that is gone
@@ -181,18 +186,22 @@ func TestDropSealRPC(t *testing.T) {
 		}
 	}).start(t)
 	c := w.admin(t)
-	eventually(t, "the first key is on record", func() bool { return len(state.Terms()) == 1 && state.Terms()[0].State == identity.SealActive })
+	eventually(t, "the first key is on record", func() bool { return len(state.SealTerms()) == 1 && state.SealTerms()[0].State == identity.SealActive })
 	_, err := c.DropSeal(testContext(t), &adminv1.Empty{})
 	wantCode(t, err, codes.FailedPrecondition, "every member runs this version")
-	state.mu.Lock()
-	state.level = levelDrop
-	state.terms = append([]identity.SealTerm{{Number: 0, State: identity.SealRetired}}, state.terms...)
-	state.mu.Unlock()
+	state.ForceLevel(levelDrop)
+	rotation, err := c.RotateSeal(testContext(t), &adminv1.Empty{})
+	for err == nil {
+		_, err = rotation.Recv()
+	}
+	if !errors.Is(err, io.EOF) {
+		t.Fatal(err)
+	}
 	p, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).DropSeal(testContext(t), &adminv1.Empty{})
-	if err != nil || len(p.Effects) != 1 || !strings.Contains(p.Effects[0], "data key 0 would be dropped") || len(state.Terms()) != 2 {
+	if err != nil || len(p.Effects) != 1 || !strings.Contains(p.Effects[0], "data key 1 would be dropped") || len(state.SealTerms()) != 2 {
 		t.Errorf("the preview says %v, %v", p, err)
 	}
-	if res, err := c.DropSeal(testContext(t), &adminv1.Empty{}); err != nil || !slices.Equal(res.Dropped, []uint32{0}) || len(state.Terms()) != 1 {
+	if res, err := c.DropSeal(testContext(t), &adminv1.Empty{}); err != nil || !slices.Equal(res.Dropped, []uint32{1}) || len(state.SealTerms()) != 1 {
 		t.Errorf("dropped %v, %v", res, err)
 	}
 }

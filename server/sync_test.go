@@ -19,6 +19,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // syncer is an agent's end of a Sync stream.
@@ -521,13 +522,10 @@ func TestResetCatchesUp(t *testing.T) {
 	s1, s2 := w.sync(t, w.dial(t, cert1)), w.sync(t, w.dial(t, cert2))
 	s2.watch(&nodev1.Watch_Workload{Handle: 3, Selectors: []string{"agent:kind:join_token"}})
 	w.wantNothing(s2)
-	w.state.mu.Lock() // as a snapshot does: without a word about each
-	delete(w.state.agentsByID, gone.ID)
-	w.state.entries["e"] = &identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/e", Revision: 9}
-	w.state.mu.Unlock()
-	if err := w.state.write(func(uint64) (identity.Change, error) { return identity.Change{Reset: true}, nil }); err != nil {
-		t.Fatal(err)
-	}
+	w.state.Install(func(s *storetest.Snapshot) {
+		delete(s.Agents, gone.ID)
+		s.Entries["e"] = &storetest.Entry{Entry: identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/e", Revision: 9}}
+	})
 	select { // s1 may have been told of the probe before
 	case <-s1.got:
 	case err := <-s1.end:
@@ -559,10 +557,7 @@ func TestBundleIsPushed(t *testing.T) {
 		t.Fatal(err)
 	}
 	before := w.state.Bundle().Sequence
-	w.state.mu.Lock() // the fake's CreateAuthority answers with the active one
-	w.state.authorities[0].State = identity.AuthorityRetiring
-	w.state.mu.Unlock()
-	if _, err := w.state.CreateAuthority(testContext(t), next); err != nil {
+	if _, err := w.state.PrepareAuthority(testContext(t), time.Now(), next); err != nil {
 		t.Fatal(err)
 	}
 	b := s.next().GetState().GetBundles().GetOwn()
@@ -574,9 +569,7 @@ func TestBundleIsPushed(t *testing.T) {
 // TestEmptyStateKeepsTheCA: a state that is being rebuilt does not take away what the CA had from before.
 func TestEmptyStateKeepsTheCA(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.state.mu.Lock()
-	w.state.authorities = nil
-	w.state.mu.Unlock()
+	w.state.Install(func(s *storetest.Snapshot) { clear(s.Authorities) })
 	w.srv.changed([]identity.Change{{Reset: true}})
 	if err := w.srv.Ready(); err != nil {
 		t.Fatal(err)
@@ -610,9 +603,7 @@ func TestMemberCatchesUp(t *testing.T) {
 		for w.srv.hub.agents() == 0 { // it waits
 			runtime.Gosched()
 		}
-		if err := w.state.write(func(uint64) (identity.Change, error) { return identity.Change{Reset: true}, nil }); err != nil {
-			t.Error(err)
-		}
+		w.state.Install(func(*storetest.Snapshot) {})
 	}()
 	if m, _ := hello(is+1, sequence); m.Revision < is+1 {
 		t.Errorf("it answered at revision %d: want %d", m.Revision, is+1)
@@ -620,11 +611,7 @@ func TestMemberCatchesUp(t *testing.T) {
 	if m, took := hello(is+1000, sequence); m.Revision >= is+1000 || took < catchUpTime {
 		t.Errorf("it answered at revision %d after %v", m.Revision, took)
 	}
-	w.state.mu.Lock()
-	recovered := *w.state.bundle
-	recovered.Sequence += identity.RecoveredBy
-	w.state.bundle = &recovered
-	w.state.mu.Unlock()
+	w.state.Install(func(s *storetest.Snapshot) { s.Sequence += identity.RecoveredBy })
 	if m, took := hello(is+1000, sequence); m.Revision >= is+1000 || took >= catchUpTime {
 		t.Errorf("of another history: revision %d after %v", m.Revision, took)
 	}

@@ -12,6 +12,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 // countedTokens counts the writes of tokens that are to be spent.
@@ -33,15 +34,9 @@ func TestUnknownTokensAreNotWritten(t *testing.T) {
 		cfg.Writes.TokenWriter = c
 	}).start(t)
 	for _, level := range []uint32{1, 2} {
-		w.state.mu.Lock()
-		w.state.level = level
-		w.state.mu.Unlock()
+		w.state.ForceLevel(level)
 		secret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
-		for hash := range w.state.tokens { // it is forgotten
-			w.state.mu.Lock()
-			delete(w.state.tokens, hash)
-			w.state.mu.Unlock()
-		}
+		w.state.Install(func(s *storetest.Snapshot) { clear(s.JoinTokens) }) // it is forgotten
 		_, pub := newKey(t)
 		_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
 		wantCode(t, err, codes.Unauthenticated, "no such join token")
@@ -58,12 +53,12 @@ func TestUnknownTokensAreNotWritten(t *testing.T) {
 func TestUsedTokenIsNotWritten(t *testing.T) {
 	w := newestWorld(t)
 	_, secret, _, _, _ := w.joined(t)
-	before, proven := w.state.admitted, len(w.audit.find(audit.AttestNode, audit.Attempted))
-	w.setDown(identity.ErrUnavailable)
+	before, proven := w.state.Log.Proposed("admit_agent"), len(w.audit.find(audit.AttestNode, audit.Attempted))
+	w.state.Log.Fail(identity.ErrUnavailable)
 	_, pub := newKey(t)
 	_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
 	wantCode(t, err, codes.FailedPrecondition, "used")
-	if again := len(w.audit.find(audit.AttestNode, audit.Attempted)); w.state.admitted != before || again != proven {
-		t.Errorf("%d writes, and %d records of nodes that had proven themselves", w.state.admitted-before, again-proven)
+	if again := len(w.audit.find(audit.AttestNode, audit.Attempted)); w.state.Log.Proposed("admit_agent") != before || again != proven {
+		t.Errorf("%d writes, and %d records of nodes that had proven themselves", w.state.Log.Proposed("admit_agent")-before, again-proven)
 	}
 }

@@ -20,150 +20,6 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// rebundle makes the bundle of what the state has, as the store does. The caller holds mu.
-func (f *fakeState) rebundle() {
-	b := &identity.Bundle{TrustDomain: f.td, Sequence: f.bundle.Sequence + 1, RefreshHint: 5 * time.Minute, JWT: map[string][]byte{}}
-	add := func(ders ...[]byte) {
-		for _, der := range ders {
-			if !contains(b.X509, der) {
-				b.X509 = append(b.X509, der)
-			}
-		}
-	}
-	for _, x := range f.foreign {
-		add(x.X509...)
-		for _, k := range x.JWT {
-			b.JWT[k.ID] = k.PublicKey
-		}
-	}
-	for _, x := range f.authorities {
-		if !x.State.Vouched() {
-			continue
-		}
-		if x.State == identity.AuthorityRetiring || x.State == identity.AuthorityTainted {
-			b.Ending = append(b.Ending, identity.Ending{ID: x.ID, Tainted: x.State == identity.AuthorityTainted, Spread: x.Spread})
-		}
-		switch {
-		case x.Kind == identity.AuthorityJWT:
-			b.JWT[x.ID] = x.PublicKey
-		case len(x.Roots) > 0:
-			add(x.Roots...)
-		default:
-			add(x.Cert)
-		}
-	}
-	f.bundle = b
-}
-
-func (f *fakeState) Foreign() []identity.Foreign {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	var out []identity.Foreign
-	for _, x := range f.foreign {
-		out = append(out, x)
-	}
-	return out
-}
-
-func (f *fakeState) Downstream(id string) (*identity.Entry, bool) {
-	if all := f.DownstreamEntries(id); len(all) > 0 {
-		return all[0], true
-	}
-	return nil, false
-}
-
-func (f *fakeState) DownstreamEntries(id string) (out []*identity.Entry) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, e := range f.entries {
-		if e.Downstream && e.SPIFFEID == id {
-			out = append(out, e)
-		}
-	}
-	return out
-}
-
-func (f *fakeState) DownstreamIDs() []string {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	var out []string
-	for _, e := range f.entries {
-		if e.Downstream {
-			out = append(out, e.SPIFFEID)
-		}
-	}
-	return out
-}
-
-func (f *fakeState) PutForeign(_ context.Context, x identity.Foreign) error {
-	return f.write(func(uint64) (identity.Change, error) {
-		if f.foreign == nil {
-			f.foreign = map[string]identity.Foreign{}
-		}
-		if f.foreign[x.Source] = x; len(x.X509)+len(x.JWT) == 0 {
-			delete(f.foreign, x.Source)
-		}
-		f.rebundle()
-		return identity.Change{Bundle: true}, nil
-	})
-}
-
-func (f *fakeState) PrepareAuthority(_ context.Context, now time.Time, a identity.Authority) (identity.Authority, error) {
-	err := f.write(func(uint64) (identity.Change, error) {
-		a.PreparedAt, a.Sequence = now, f.bundle.Sequence+1
-		f.authorities = append(slices.Clone(f.authorities), a)
-		f.rebundle()
-		return identity.Change{Bundle: true}, nil
-	})
-	return a, err
-}
-
-func (f *fakeState) setAuthority(id string, set func(a *identity.Authority) error) error {
-	return f.write(func(uint64) (identity.Change, error) {
-		f.authorities = slices.Clone(f.authorities)
-		for i := range f.authorities {
-			if f.authorities[i].ID == id {
-				if err := set(&f.authorities[i]); err != nil {
-					return identity.Change{}, err
-				}
-				f.rebundle()
-				return identity.Change{Bundle: true}, nil
-			}
-		}
-		return identity.Change{}, fmt.Errorf("%w: authority %s", identity.ErrNotFound, id)
-	})
-}
-
-func (f *fakeState) ActivateAuthority(_ context.Context, now time.Time, kind identity.AuthorityKind, id string, back bool) error {
-	return f.setAuthority(id, func(a *identity.Authority) error {
-		if back == (a.State == identity.AuthorityPrepared) || a.State == identity.AuthorityRevoked {
-			return fmt.Errorf("%w: authority %s is %s", identity.ErrPrecondition, id, a.State)
-		}
-		for i := range f.authorities {
-			if o := &f.authorities[i]; o.Kind == kind && o.State == identity.AuthorityActive {
-				o.State, o.RetiredAt = identity.AuthorityRetiring, now
-			}
-		}
-		a.State, a.ActivatedAt = identity.AuthorityActive, now
-		return nil
-	})
-}
-
-func (f *fakeState) DropAuthority(_ context.Context, now time.Time, _ identity.AuthorityKind, id string) error {
-	return f.write(func(uint64) (identity.Change, error) {
-		i := slices.IndexFunc(f.authorities, func(a identity.Authority) bool { return a.ID == id })
-		if i < 0 {
-			return identity.Change{}, fmt.Errorf("%w: authority %s", identity.ErrNotFound, id)
-		}
-		if a := f.authorities[i]; a.State != identity.AuthorityPrepared && now.Before(a.NotAfter) {
-			return identity.Change{}, fmt.Errorf("%w: authority %s is %s", identity.ErrPrecondition, id, a.State)
-		}
-		f.authorities = slices.Delete(slices.Clone(f.authorities), i, i+1)
-		f.rebundle()
-		return identity.Change{Bundle: true}, nil
-	})
-}
-
 // upper is an upstream in this process.
 type upper struct {
 	mu     sync.Mutex
@@ -550,11 +406,11 @@ func TestSignedBeforeTheSealChanged(t *testing.T) {
 			TermOf: func(sealed []byte) (uint32, bool) { n, ok := under[string(sealed)]; return n, ok },
 		}
 		u := &upstreamLoop{Server: r.srv, up: up, since: map[string]time.Time{}}
-		r.state.down = identity.ErrUnavailable
+		r.state.Log.Fail(identity.ErrUnavailable)
 		if err := u.renew(t.Context(), nil, false); !errors.Is(err, identity.ErrUnavailable) || up.signings() != 1 {
 			t.Fatalf("without a majority: %v, signed %d", err, up.signings())
 		}
-		r.state.down = nil
+		r.state.Log.Fail(nil)
 		if rotated {
 			active = 2
 		}

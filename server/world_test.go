@@ -39,6 +39,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/storetest"
 )
 
 const (
@@ -47,10 +48,10 @@ const (
 	cluster  = "c1"
 )
 
-// world is one member in this process, with a fake state and a real everything else.
+// world is one member in this process, on the real store with a synchronous log in place of raft.
 type world struct {
 	td       spiffeid.TrustDomain
-	state    *fakeState
+	state    *storetest.State
 	ca       *ca.CA
 	pods     testPods
 	port     *Listener
@@ -64,10 +65,24 @@ type world struct {
 	acks     atomic.Uint64 // see syncer.settle
 	added    chan identity.Member
 	kept     atomic.Int64
+	sweeps   atomic.Int64
 	promoted atomic.Bool // members that joined have a vote
 	stop     context.CancelFunc
 	finished chan error
 	raft     chan net.Conn
+}
+
+// countedSweeps makes the leader sweep at every opportunity, and counts how often it does.
+type countedSweeps struct {
+	*storetest.State
+	n *atomic.Int64
+}
+
+func (countedSweeps) SweepDue(time.Time) bool { return true }
+
+func (c countedSweeps) Sweep(ctx context.Context, now time.Time) error {
+	c.n.Add(1)
+	return c.State.Sweep(ctx, now)
 }
 
 // lockedBuffer collects the log, so that tests can look for what must not be in it.
@@ -116,7 +131,7 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 		added: make(chan identity.Member, 8), finished: make(chan error, 1), raft: make(chan net.Conn, 8),
 	}
 	log := slog.New(slog.NewTextHandler(w.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	w.state = newFakeState(w.td)
+	w.state = storetest.New(t, w.td, 2)
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -143,7 +158,7 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	must(err)
 	cfg := Config{
 		TrustDomain: w.td, MemberID: "m1", Version: "test", Level: 2, Agents: w.port.Agents(), Guests: w.port.Guests(), Admins: w.port.Admins(), Candidates: w.port.Candidates(), Admin: admin,
-		CA: w.ca, State: State{w.state, w.state, w.state, w.state}, Writes: Writes{w.state, w.state, w.state, w.state, w.state}, Pods: w.pods,
+		CA: w.ca, State: State{w.state, w.state, w.state, w.state}, Writes: Writes{w.state, w.state, w.state, w.state, countedSweeps{w.state, &w.sweeps}}, Pods: w.pods,
 		Cluster: Cluster{
 			Staleness: func() time.Duration { return time.Duration(w.stale.Load()) },
 			Members: func() []MemberStatus {
