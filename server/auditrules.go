@@ -57,7 +57,7 @@ func auditRuleFor(method string) (auditRule, bool) {
 	case nodev1.Node_Follow_FullMethodName:
 		return auditRule{action: audit.FollowPod, mode: auditWalk, streams: true}, true
 	case memberv1.Member_Join_FullMethodName:
-		return auditRule{action: audit.JoinMember, mode: auditWalk, on: func(req any) []string { return []string{req.(*memberv1.JoinRequest).Id} }}, true
+		return auditRule{action: audit.JoinMember, mode: auditWalk, on: joinSubject}, true
 	case memberv1.Member_Report_FullMethodName:
 		return auditRule{action: audit.ReportUses, mode: auditWalk}, true // it decides nothing: only refusals are recorded
 	case memberv1.Member_Keyring_FullMethodName:
@@ -83,13 +83,13 @@ func adminAuditRule(method string) (auditRule, bool) {
 	case adminv1.Admin_CreateToken_FullMethodName:
 		return auditRule{action: "admin.create_token", mode: auditChange, with: tokenDetails}, true // its ID: see CreateToken
 	case adminv1.Admin_AddKubeCluster_FullMethodName:
-		return auditRule{action: "admin.add_kube_cluster", mode: auditChange, on: func(req any) []string { return []string{req.(*adminv1.KubeCluster).Name} }, with: kubeDetails}, true
+		return auditRule{action: "admin.add_kube_cluster", mode: auditChange, on: kubeSubject, with: kubeDetails}, true
 	case adminv1.Admin_ListKubeClusters_FullMethodName:
 		return auditRule{action: "admin.list_kube_clusters", mode: auditRead}, true
 	case adminv1.Admin_DeleteKubeCluster_FullMethodName:
 		return auditRule{action: "admin.delete_kube_cluster", mode: auditChange, on: named}, true
 	case adminv1.Admin_CreateEntry_FullMethodName:
-		return auditRule{action: "admin.create_entry", mode: auditChange, on: entrySubjects, with: entryDetails, after: func(resp any) []string { return []string{resp.(*adminv1.Entry).GetId()} }}, true
+		return auditRule{action: "admin.create_entry", mode: auditChange, on: entrySubjects, with: entryDetails, after: createdEntry}, true
 	case adminv1.Admin_UpdateEntry_FullMethodName:
 		return auditRule{action: "admin.update_entry", mode: auditChange, on: entrySubjects, with: entryDetails}, true
 	case adminv1.Admin_DeleteEntry_FullMethodName:
@@ -131,7 +131,7 @@ func adminAuditRule(method string) (auditRule, bool) {
 	case adminv1.Preview_CreateEntry_FullMethodName, adminv1.Preview_UpdateEntry_FullMethodName:
 		return auditRule{action: "admin.preview_entry", mode: auditRead, on: entrySubjects, with: entryDetails}, true
 	case adminv1.Preview_AddKubeCluster_FullMethodName:
-		return auditRule{action: "admin.preview_kube_cluster", mode: auditRead, on: func(req any) []string { return []string{req.(*adminv1.KubeCluster).Name} }, with: kubeDetails}, true
+		return auditRule{action: "admin.preview_kube_cluster", mode: auditRead, on: kubeSubject, with: kubeDetails}, true
 	case adminv1.Preview_DeleteEntry_FullMethodName, adminv1.Preview_DeleteKubeCluster_FullMethodName, adminv1.Preview_BanAgent_FullMethodName,
 		adminv1.Preview_EvictAgent_FullMethodName, adminv1.Preview_RemoveMember_FullMethodName:
 		return auditRule{action: "admin.preview", mode: auditRead, on: named}, true
@@ -142,13 +142,11 @@ func adminAuditRule(method string) (auditRule, bool) {
 	case adminv1.Checkup_Clock_FullMethodName:
 		return auditRule{action: "admin.clock", mode: auditRescue}, true
 	case adminv1.Timekeeping_ConfirmTime_FullMethodName:
-		return auditRule{action: "admin.confirm_time", mode: auditChange, with: func(req any) audit.Details {
-			return audit.Details{{Key: "date", Value: infoText(req.(*adminv1.ConfirmTimeRequest).Date)}}
-		}}, true
+		return auditRule{action: "admin.confirm_time", mode: auditChange, with: dateDetails}, true
 	case adminv1.Mint_MintX509_FullMethodName:
-		return auditRule{action: audit.MintX509, mode: auditWalk, on: func(req any) []string { return []string{req.(*adminv1.MintX509Request).SpiffeId} }}, true
+		return auditRule{action: audit.MintX509, mode: auditWalk, on: mintX509Subject}, true
 	case adminv1.Mint_MintJWT_FullMethodName:
-		return auditRule{action: audit.MintJWT, mode: auditWalk, on: func(req any) []string { return []string{req.(*adminv1.MintJWTRequest).SpiffeId} }}, true
+		return auditRule{action: audit.MintJWT, mode: auditWalk, on: mintJWTSubject}, true
 	case adminv1.Admin_QueryAudit_FullMethodName:
 		return auditRule{action: "admin.query_audit", mode: auditRescue}, true
 	}
@@ -186,9 +184,7 @@ func federationAuditRule(method string) (auditRule, bool) {
 	case adminv1.Federation_UpdateFederation_FullMethodName:
 		return auditRule{action: "admin.update_federation", mode: auditChange, on: federationSubject, with: federationDetails}, true
 	case adminv1.Federation_DeleteFederation_FullMethodName:
-		return auditRule{action: "admin.delete_federation", mode: auditChange, on: federationSubject, with: func(req any) audit.Details {
-			return audit.Details{{Key: "dry_run", Value: strconv.FormatBool(req.(*adminv1.DeleteFederationRequest).DryRun)}}
-		}}, true
+		return auditRule{action: "admin.delete_federation", mode: auditChange, on: federationSubject, with: deleteFederationDetails}, true
 	case adminv1.Federation_ListFederations_FullMethodName:
 		return auditRule{action: "admin.list_federations", mode: auditRead}, true
 	case adminv1.Federation_GetFederation_FullMethodName:
@@ -325,4 +321,22 @@ func kubeDetails(req any) audit.Details {
 		return append(d, audit.Detail{Key: "default_id", Value: "none"})
 	}
 	return append(d, audit.Detail{Key: "default_id", Value: r.DefaultId})
+}
+
+func joinSubject(req any) []string { return []string{req.(*memberv1.JoinRequest).Id} }
+
+func kubeSubject(req any) []string { return []string{req.(*adminv1.KubeCluster).Name} }
+
+func createdEntry(resp any) []string { return []string{resp.(*adminv1.Entry).GetId()} }
+
+func mintX509Subject(req any) []string { return []string{req.(*adminv1.MintX509Request).SpiffeId} }
+
+func mintJWTSubject(req any) []string { return []string{req.(*adminv1.MintJWTRequest).SpiffeId} }
+
+func dateDetails(req any) audit.Details {
+	return audit.Details{{Key: "date", Value: infoText(req.(*adminv1.ConfirmTimeRequest).Date)}}
+}
+
+func deleteFederationDetails(req any) audit.Details {
+	return audit.Details{{Key: "dry_run", Value: strconv.FormatBool(req.(*adminv1.DeleteFederationRequest).DryRun)}}
 }
