@@ -42,7 +42,8 @@ var house = map[string][]string{
 	"audit":             {"identity", "internal/durable"},
 	"backup":            {"identity", "seal", "internal/durable"},
 	"attestor":          {"identity", "internal/certfile"},
-	"server":            {"identity", "api", "ca", "attestor", "audit"},
+	"server":            {"identity", "api", "ca", "attestor", "audit", "server/rpc"},
+	"server/rpc":        {"identity", "api", "audit"},
 	"agent":             {"identity", "api", "attestor", "internal/durable"},
 	"workloadapi":       {"identity", "attestor", "internal/durable"},
 	"federation":        {"identity"},
@@ -58,7 +59,7 @@ var house = map[string][]string{
 }
 
 // agentMustNotLink is what the node agent must never carry: what it does not link, it cannot do, and need not keep in memory.
-var agentMustNotLink = []string{"member", "raft", "raft/disk", "store", "ca", "seal", "server", "audit", "backup", "federation", "controller", "deploy", "internal/vault", "internal/hsm"}
+var agentMustNotLink = []string{"member", "raft", "raft/disk", "store", "ca", "seal", "server", "server/rpc", "audit", "backup", "federation", "controller", "deploy", "internal/vault", "internal/hsm"}
 
 type source struct {
 	path string // slash-separated, from the root

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 const (
@@ -25,7 +26,7 @@ const (
 	maxPage         = 1000
 )
 
-// adminService serves operators. Whoever reaches it is one: see rules.go.
+// adminService serves operators. Whoever reaches it is one: see rpc/calls.go.
 type adminService struct {
 	adminv1.UnimplementedAdminServer
 	*Server
@@ -60,7 +61,7 @@ func (s adminService) CreateToken(ctx context.Context, req *adminv1.CreateTokenR
 	if err := s.cfg.Writes.CreateJoinToken(ctx, token); err != nil {
 		return nil, fmt.Errorf("creating the join token: %w", err)
 	}
-	about(ctx, token.ID, audit.Detail{Key: "expires_at", Value: token.ExpiresAt.Format(time.RFC3339)})
+	rpc.About(ctx, token.ID, audit.Detail{Key: "expires_at", Value: token.ExpiresAt.Format(time.RFC3339)})
 	s.cfg.Log.Info("join token created", "token", token.ID, "purpose", token.Purpose, "kube_cluster", token.KubeCluster, "kube_node", token.KubeNode, "expires_at", token.ExpiresAt)
 	return &adminv1.CreateTokenResponse{Token: text, ExpiresAt: api.TimeToWire(token.ExpiresAt)}, nil
 }
@@ -147,7 +148,7 @@ func (s adminService) AddKubeCluster(ctx context.Context, req *adminv1.KubeClust
 	if err != nil {
 		return nil, fmt.Errorf("registering kube cluster %q: %w", k.Name, err)
 	}
-	s.cfg.Log.Info("kube cluster registered", "kube_cluster", k.Name, "issuer", issuersOf(req), "replaced", req.Replace)
+	s.cfg.Log.Info("kube cluster registered", "kube_cluster", k.Name, "issuer", rpc.IssuersOf(req), "replaced", req.Replace)
 	out := api.KubeClusterToWire(&kept)
 	out.Warnings = warnings
 	return out, nil

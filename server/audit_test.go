@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // fakeAudit keeps events, and fails when told to.
@@ -105,27 +106,27 @@ func (f *fakeAudit) find(action audit.Action, outcome audit.Outcome) []audit.Eve
 func TestEveryRPCHasAnAuditRule(t *testing.T) {
 	w := newWorld(t)
 	n := 0
-	for _, r := range slices.Concat(rpcsOf(w.srv.agents), rpcsOf(w.srv.guests), rpcsOf(w.srv.admin), rpcsOf(w.srv.admins)) {
+	for _, r := range slices.Concat(rpcsOf(w.srv.rpc.Agents), rpcsOf(w.srv.rpc.Guests), rpcsOf(w.srv.rpc.Socket), rpcsOf(w.srv.rpc.Admins)) {
 		n++
-		rule, ok := auditRuleFor(r.method)
-		if !ok || rule.action == "" || rule.mode == 0 {
+		rule := rpc.RowOf(r.method)
+		if rule.Action == "" || rule.Mode == 0 {
 			t.Errorf("%s has no audit rule", r.method)
 			continue
 		}
-		if strings.Contains(r.method, ".Admin/") && (rule.mode == auditNever || rule.mode == auditWalk || !strings.HasPrefix(string(rule.action), "admin.")) {
-			t.Errorf("%s is an operator's: its rule is %v %s", r.method, rule.mode, rule.action)
+		if strings.Contains(r.method, ".Admin/") && (rule.Mode == rpc.AuditNever || rule.Mode == rpc.AuditByHandler || !strings.HasPrefix(string(rule.Action), "admin.")) {
+			t.Errorf("%s is an operator's: its rule is %v %s", r.method, rule.Mode, rule.Action)
 		}
-		if rule.mode == auditNever && strings.HasPrefix(r.method, "/countersign.") {
+		if rule.Mode == rpc.AuditNever && strings.HasPrefix(r.method, "/countersign.") {
 			t.Errorf("%s is never recorded", r.method)
 		}
-		if r.streaming && (rule.on != nil || rule.with != nil) {
+		if r.streaming && (rule.On != nil || rule.With != nil) {
 			t.Errorf("%s is a stream: its first message is not at hand when it is recorded", r.method)
 		}
 	}
 	if n < 40 {
 		t.Fatalf("only %d RPCs", n)
 	}
-	if _, ok := auditRuleFor("/countersign.admin.v1.Admin/New"); ok {
+	if rpc.RowOf("/countersign.admin.v1.Admin/New").Mode != 0 {
 		t.Fatal("a method that is not there has a rule")
 	}
 }
@@ -423,7 +424,7 @@ func TestNoSecretIsRecorded(t *testing.T) {
 	_, _ = admin.AddKubeCluster(call, &adminv1.KubeCluster{Name: "c2", Issuer: "https://x", Audience: "a", Jwks: []byte(jwks)})
 	_, _ = admin.AddKubeCluster(call, &adminv1.KubeCluster{Name: "c3", Issuer: "https://x", Audience: "a", JwksUrl: "https://user:" + secret("SECRETPASSWORD") + "@x/jwks?token=" + secret("SECRETQUERY"), NoDefaultId: true})
 	secret("the keyring") // of Join's answer
-	for _, r := range rpcsOf(w.srv.admin) {
+	for _, r := range rpcsOf(w.srv.rpc.Socket) {
 		if strings.HasPrefix(r.method, "/countersign.") {
 			_ = try(t, dialWith(t, w.socket, insecure.NewCredentials()), r)
 		}

@@ -25,6 +25,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // The callers run in a process of their own, so that the CPU time of this one is the member's.
@@ -191,7 +192,7 @@ func BenchmarkEntryChange(b *testing.B) {
 			var s *session
 			for i := range n {
 				if i%1000 == 0 {
-					s, _ = h.open(caller{}, fmt.Sprintf("agent-%d", i/1000), "")
+					s, _ = h.open(rpc.Caller{}, fmt.Sprintf("agent-%d", i/1000), "")
 				}
 				sel := identity.SortSelectors([]identity.Selector{"k8s:cluster:c1", identity.Selector(fmt.Sprintf("k8s:ns:ns-%d", i%1000)), identity.Selector(fmt.Sprintf("k8s:pod-uid:%d", i)), identity.Selector(fmt.Sprintf("k8s:sa:sa-%d", i))})
 				if err := h.set(s, uint64(i), sel, nil); err != nil {

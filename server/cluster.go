@@ -12,8 +12,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // Cluster is what the member knows of the CA cluster's inner life, as functions, because this package must not
@@ -87,7 +87,7 @@ const (
 	// maxInfo bounds an encoded MemberInfo.
 	maxInfo = 4 << 10
 	// maxInfoText and maxInfoTerms bound its parts, so that it stays below: JSON makes six bytes of some characters.
-	maxInfoText     = 256
+	maxInfoText     = rpc.MaxText
 	maxInfoTerms    = 128
 	maxInfoTroubles = 8
 	// mostStaleness is the longest max_staleness that a configuration may have.
@@ -157,22 +157,16 @@ func (i *MemberInfo) bound() {
 	i.MaxStaleness = min(max(i.MaxStaleness, 0), int64(mostStaleness/time.Second))
 }
 
-// infoText is a text that may be shown on a terminal: one line, of a bounded length.
-func infoText(s string) string {
-	s = identity.Printable(s)
-	if len(s) <= maxInfoText {
-		return s
-	}
-	return strings.ToValidUTF8(s[:maxInfoText-3], "") + "..."
-}
+// infoText makes a text safe for a terminal.
+func infoText(s string) string { return rpc.ShortText(s) }
 
 // PeerMember is the name of the member at the other end of a connection: of one that came through a Listener, or was dialled
 // with MemberTLS. It is empty if that is no member of the trust domain.
 func PeerMember(td spiffeid.TrustDomain, c net.Conn) string {
 	var id spiffeid.ID
 	switch c := c.(type) {
-	case *conn:
-		id = c.caller.id
+	case interface{ PeerID() spiffeid.ID }: // a Listener accepted it
+		id = c.PeerID()
 	case *tls.Conn:
 		certs := c.ConnectionState().PeerCertificates
 		if len(certs) == 0 {
@@ -198,62 +192,4 @@ func memberName(td spiffeid.TrustDomain, id spiffeid.ID) string {
 		return ""
 	}
 	return name
-}
-
-// MetadataStale, set to "true" in a call's metadata, asks for what this member knows, without a leader: it may be of the past.
-const MetadataStale = "countersign-stale"
-
-// statusWait is how long what tells of the cluster's state waits for a leader, before it tells of a cluster without one.
-const statusWait = time.Second
-
-// readBarrier makes an operator's read linearizable: it shows every write that was acknowledged before, on any member.
-func (s *Server) readBarrier(ctx context.Context, method string) error {
-	switch method {
-	case adminv1.Admin_ListKubeClusters_FullMethodName,
-		adminv1.Admin_GetEntry_FullMethodName,
-		adminv1.Admin_ListEntries_FullMethodName,
-		adminv1.Admin_ListAgents_FullMethodName,
-		adminv1.Admin_GetAgent_FullMethodName,
-		adminv1.Admin_GetBundle_FullMethodName,
-		adminv1.Admin_ListAuthorities_FullMethodName,
-		adminv1.Admin_SealStatus_FullMethodName,
-		adminv1.Federation_ListFederations_FullMethodName,
-		adminv1.Federation_GetFederation_FullMethodName,
-		adminv1.Federation_DescribeEndpoint_FullMethodName,
-		adminv1.Preview_CreateEntry_FullMethodName,
-		adminv1.Preview_UpdateEntry_FullMethodName,
-		adminv1.Preview_DeleteEntry_FullMethodName,
-		adminv1.Preview_AddKubeCluster_FullMethodName,
-		adminv1.Preview_DeleteKubeCluster_FullMethodName,
-		adminv1.Preview_BanAgent_FullMethodName,
-		adminv1.Preview_EvictAgent_FullMethodName,
-		adminv1.Preview_RemoveMember_FullMethodName,
-		adminv1.Preview_RotateSeal_FullMethodName,
-		adminv1.Preview_DropSeal_FullMethodName:
-		if wantsStale(ctx) {
-			return nil
-		}
-		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("asking the leader whether this member knows all (--stale shows what it knows): %w", err)
-		}
-	case adminv1.Admin_CreateToken_FullMethodName,
-		adminv1.Admin_DropSeal_FullMethodName,
-		adminv1.Admin_AddKubeCluster_FullMethodName,
-		adminv1.Federation_CreateFederation_FullMethodName,
-		adminv1.Federation_UpdateFederation_FullMethodName,
-		adminv1.Federation_DeleteFederation_FullMethodName,
-		adminv1.Federation_RefreshFederation_FullMethodName:
-		// These look at what is there before they write: what another member acknowledged a moment ago must be.
-		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("asking the leader whether this member knows all: %w", err)
-		}
-	case adminv1.Admin_Status_FullMethodName,
-		adminv1.Admin_ClusterStatus_FullMethodName,
-		adminv1.Checkup_Examine_FullMethodName:
-		// These are asked when there is no leader: what they answer says so.
-		ctx, cancel := context.WithTimeout(ctx, statusWait)
-		defer cancel()
-		_ = s.cfg.Cluster.ReadBarrier(ctx)
-	}
-	return nil
 }

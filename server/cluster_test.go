@@ -24,6 +24,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -558,6 +559,14 @@ func TestAttestByJoinTokenInOneWrite(t *testing.T) {
 	}
 }
 
+// accepted stands for a connection that came through a Listener.
+type accepted struct {
+	net.Conn
+	id spiffeid.ID
+}
+
+func (a accepted) PeerID() spiffeid.ID { return a.id }
+
 func TestPeerMember(t *testing.T) {
 	w := newWorld(t).start(t)
 	dial := func(cert *tls.Certificate, alpn string) *tls.Conn {
@@ -583,7 +592,7 @@ func TestPeerMember(t *testing.T) {
 		t.Fatal("the connection did not arrive")
 	}
 	_, cert := w.agent(t, "a", "")
-	if got := PeerMember(w.td, dial(cert, alpnGRPC)); got != "m1" {
+	if got := PeerMember(w.td, dial(cert, rpc.ALPN)); got != "m1" {
 		t.Errorf("the other end of an agent's connection is %q", got)
 	}
 	a, b := net.Pipe()
@@ -593,7 +602,7 @@ func TestPeerMember(t *testing.T) {
 		t.Errorf("a pipe leads to %q", got)
 	}
 	for path, want := range map[string]string{"/countersign/member/x": "x", "/countersign/member/x/y": "", "/countersign/agent/x": "", "/x": ""} {
-		if got := PeerMember(w.td, &conn{caller: caller{id: spiffeid.RequireFromPath(w.td, path)}}); got != want {
+		if got := PeerMember(w.td, accepted{id: spiffeid.RequireFromPath(w.td, path)}); got != want {
 			t.Errorf("%s: %q, want %q", path, got, want)
 		}
 	}

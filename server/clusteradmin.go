@@ -175,7 +175,7 @@ func (s *Server) Leave(ctx context.Context) error { return s.Release(ctx, s.cfg.
 // Release is Leave for another member that will not come back and cannot do it itself.
 func (s *Server) Release(ctx context.Context, id string) error {
 	req := &adminv1.NameRequest{Name: id}
-	return s.asSelf(ctx, adminv1.Admin_RemoveMember_FullMethodName, req, func(ctx context.Context) (any, error) {
+	return s.rpc.AsSelf(ctx, adminv1.Admin_RemoveMember_FullMethodName, req, func(ctx context.Context) (any, error) {
 		if _, err := s.spare(ctx, req.Name); err != nil {
 			return nil, err
 		}

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 const (
@@ -131,22 +132,22 @@ func (d *downstreams) close(id string) {
 
 // downstreamEntry is the entry by which the caller may have an authority below ours. The rule table has let workloads
 // only as far as this.
-func (s *Server) downstreamEntry(who caller) (*identity.Entry, error) {
-	if who.kind != workload {
-		return nil, fmt.Errorf("%w: an authority below ours is for a workload with a downstream entry, not for %s", identity.ErrDenied, who.kind)
+func (s *Server) downstreamEntry(who rpc.Caller) (*identity.Entry, error) {
+	if who.Kind != rpc.Workload {
+		return nil, fmt.Errorf("%w: an authority below ours is for a workload with a downstream entry, not for %s", identity.ErrDenied, who.Kind)
 	}
 	now := s.cfg.Now()
-	if !now.Before(who.expires) {
+	if !now.Before(who.Expires) {
 		return nil, fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one", identity.ErrUnauthenticated)
 	}
 	if s.cfg.Outside == nil || s.cfg.Authorities == nil {
 		return nil, fmt.Errorf("%w: this member has no clusters below", identity.ErrPrecondition)
 	}
-	entries := slices.DeleteFunc(s.cfg.Outside.DownstreamEntries(who.id.String()), func(e *identity.Entry) bool { return e.Expired(now) })
+	entries := slices.DeleteFunc(s.cfg.Outside.DownstreamEntries(who.ID.String()), func(e *identity.Entry) bool { return e.Expired(now) })
 	if len(entries) == 0 {
-		return nil, fmt.Errorf("%w: no entry marks %s as downstream: countersign entry create --downstream --id %s", identity.ErrDenied, who.id, who.id)
+		return nil, fmt.Errorf("%w: no entry marks %s as downstream: countersign entry create --downstream --id %s", identity.ErrDenied, who.ID, who.ID)
 	}
-	issued := who.issued.Add(backdate)
+	issued := who.Issued.Add(backdate)
 	for _, e := range entries {
 		if e.Empowers(issued) {
 			return e, nil
@@ -155,10 +156,10 @@ func (s *Server) downstreamEntry(who caller) (*identity.Entry, error) {
 	if e := entries[0]; e.PowerSince.After(now) {
 		return nil, fmt.Errorf("%w: entry %s %s", identity.ErrDenied, e.ID, pending(e))
 	}
-	return nil, fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made the ID of a cluster below: get a new one", identity.ErrDenied, issued.UTC().Format(time.RFC3339), who.id)
+	return nil, fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made the ID of a cluster below: get a new one", identity.ErrDenied, issued.UTC().Format(time.RFC3339), who.ID)
 }
 
-func (s *Server) allowDownstream(who caller) (*identity.Entry, error) {
+func (s *Server) allowDownstream(who rpc.Caller) (*identity.Entry, error) {
 	if err := s.Ready(); err != nil {
 		return nil, err
 	}
@@ -166,7 +167,7 @@ func (s *Server) allowDownstream(who caller) (*identity.Entry, error) {
 	if err != nil {
 		return nil, err
 	}
-	id := who.id.String()
+	id := who.ID.String()
 	own, ok := s.downstreams.rates.Get(id)
 	if !ok {
 		own = rate.NewLimiter(downstreamRate, downstreamBurst)
@@ -182,8 +183,8 @@ func (s *Server) allowDownstream(who caller) (*identity.Entry, error) {
 
 // Sign signs the authority of a cluster below.
 func (s downstreamService) Sign(ctx context.Context, req *downstreamv1.SignRequest) (*downstreamv1.SignResponse, error) {
-	who := callOf(ctx)
-	e, err := s.allowDownstream(who.caller)
+	who := rpc.CallOf(ctx)
+	e, err := s.allowDownstream(who.Caller)
 	if err != nil {
 		return nil, err
 	}
@@ -206,14 +207,14 @@ func (s downstreamService) Sign(ctx context.Context, req *downstreamv1.SignReque
 		ttl = min(ttl, e.ExpiresAt.Sub(s.cfg.Now()))
 	}
 	record := audit.Event{
-		Action: audit.IssueDownstream, Outcome: audit.Attempted, Subjects: []string{who.id.String()},
+		Action: audit.IssueDownstream, Outcome: audit.Attempted, Subjects: []string{who.ID.String()},
 		Entry: e.ID, EntryRevision: e.Revision, Revision: s.cfg.State.Revision(), Details: audit.Details{{Key: "ttl", Value: ttl.String()}},
 	}
 	if err := s.audit(ctx, record); err != nil {
 		return nil, err
 	}
 	bundle := s.cfg.State.Bundle() // before the signature: it holds the root of what signs
-	cert, chain, err := s.cfg.CA.SignDownstream(who.id, key, ttl)
+	cert, chain, err := s.cfg.CA.SignDownstream(who.ID, key, ttl)
 	if err != nil {
 		return nil, err
 	}
@@ -225,24 +226,24 @@ func (s downstreamService) Sign(ctx context.Context, req *downstreamv1.SignReque
 	if err := s.audit(ctx, record); err != nil {
 		return nil, err
 	}
-	s.cfg.Log.Info("signed the authority of a cluster below", "caller", who.id.String(), "entry", e.ID, "address", who.addr)
+	s.cfg.Log.Info("signed the authority of a cluster below", "caller", who.ID.String(), "entry", e.ID, "address", who.Addr)
 	return &downstreamv1.SignResponse{Certificate: cert, Chain: chain, Bundle: api.BundleToWire(bundle)}, nil
 }
 
 // Sync takes the JWT keys of a cluster below into our bundle, and tells it our bundle. It ends when the entry does, when
 // the SVID of its connection expires, and when this member cannot issue; the keys then stay until their own end.
 func (s downstreamService) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, workloadv1.Bundle]) error {
-	who := callOf(stream.Context())
-	if _, err := s.allowDownstream(who.caller); err != nil {
+	who := rpc.CallOf(stream.Context())
+	if _, err := s.allowDownstream(who.Caller); err != nil {
 		return err
 	}
-	id := who.id.String()
+	id := who.ID.String()
 	if err := s.downstreams.open(id); err != nil {
 		return err
 	}
 	defer s.downstreams.close(id)
-	s.cfg.Log.Info("a cluster below connected", "caller", id, "address", who.addr)
-	defer s.cfg.Log.Info("a cluster below disconnected", "caller", id, "address", who.addr)
+	s.cfg.Log.Info("a cluster below connected", "caller", id, "address", who.Addr)
+	defer s.cfg.Log.Info("a cluster below disconnected", "caller", id, "address", who.Addr)
 	failed := make(chan error, 1)
 	go func() { failed <- s.takeKeys(stream, id) }()
 	var sent *identity.Bundle
@@ -257,7 +258,7 @@ func (s downstreamService) Sync(stream grpc.BidiStreamingServer[downstreamv1.Key
 		if err := s.Ready(); err != nil {
 			return err
 		}
-		if _, err := s.downstreamEntry(who.caller); err != nil {
+		if _, err := s.downstreamEntry(who.Caller); err != nil {
 			return err
 		}
 		if b, free := s.cfg.State.Bundle(), s.signsUnconstrained(); b != sent || free != sentFree {

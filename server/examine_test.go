@@ -14,6 +14,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -216,7 +217,7 @@ func TestExamineAgents(t *testing.T) {
 	x := newExamined(t)
 	x.health = threeSay(nil)
 	a, _ := x.agent(t, "slow", "")
-	s, err := x.srv.hub.open(caller{}, a.ID, "test")
+	s, err := x.srv.hub.open(rpc.Caller{}, a.ID, "test")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // This file is what entries can name of a pod beyond its token: its labels, those of its namespace, its owner. They are the API
@@ -59,13 +60,13 @@ func (s *Server) checkStillTold(old, k *identity.KubeCluster) error {
 
 // withFacts adds the facts of a pod to what its token proves, if an entry could match by them. sel must be sorted; so is what it
 // returns.
-func (s *Server) withFacts(ctx context.Context, who call, pod *kube.Claims, sel []identity.Selector) ([]identity.Selector, error) {
+func (s *Server) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims, sel []identity.Selector) ([]identity.Selector, error) {
 	if !s.cfg.State.FactsMatter(sel) {
 		return sel, nil
 	}
 	facts, err := s.cfg.Pods.Facts(ctx, pod)
-	if err != nil && who.kind != agent {
-		err = &withheld{err, "an entry for labels or owners could match the pod, and this member cannot tell them now: ask its operators"}
+	if err != nil && who.Kind != rpc.Agent {
+		err = rpc.Withhold(err, "an entry for labels or owners could match the pod, and this member cannot tell them now: ask its operators")
 	}
 	if err != nil {
 		return nil, err

@@ -3,13 +3,10 @@ package server
 import (
 	"bytes"
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -18,6 +15,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // Federation is what the member needs to trust other trust domains, and to say how others come to trust this one; zero: neither.
@@ -113,12 +111,12 @@ func (s *Server) takeFederated(ctx context.Context, f identity.Federation, b *id
 		s.cfg.Log.Warn("a federated bundle changed without its sequence", "trust_domain", f.TrustDomain, "sequence", next.Sequence)
 	}
 	// The outcome is recorded by every member, as a change of the federation.
-	e := audit.Event{Action: audit.FederationTake, Outcome: audit.Attempted, Subjects: []string{f.TrustDomain}, Details: bundleDetails(&next)}
+	e := audit.Event{Action: audit.FederationTake, Outcome: audit.Attempted, Subjects: []string{f.TrustDomain}, Details: rpc.BundleDetails(&next)}
 	if err := s.audit(ctx, e); err != nil {
 		return "", fmt.Errorf("recording it: %w", err)
 	}
 	if err := s.cfg.Federation.Writes.PutFederatedBundle(ctx, s.cfg.Now(), f.TrustDomain, f.Revision, next); err != nil {
-		s.failed(e, err)
+		s.rpc.RecordFailure(e, err)
 		return "", err
 	}
 	s.cfg.Log.Info("a federated bundle was taken", "trust_domain", f.TrustDomain, "sequence", next.Sequence, "x509_authorities", len(next.X509), "jwt_authorities", len(next.JWT))
@@ -140,7 +138,7 @@ func (s *Server) checkNobodyElses(td string, b *identity.FederatedBundle) error 
 		}
 		for _, der := range b.X509 {
 			if slices.ContainsFunc(o.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
-				return fmt.Errorf("%w: the bundle of %q has an X.509 authority (sha256 %s) that is one of %q: is the URL right? Whoever signs for both could take the names of either", identity.ErrPrecondition, td, fingerprint(der), name)
+				return fmt.Errorf("%w: the bundle of %q has an X.509 authority (sha256 %s) that is one of %q: is the URL right? Whoever signs for both could take the names of either", identity.ErrPrecondition, td, rpc.Fingerprint(der), name)
 			}
 		}
 		for kid, key := range b.JWT {
@@ -152,28 +150,6 @@ func (s *Server) checkNobodyElses(td string, b *identity.FederatedBundle) error 
 		}
 	}
 	return nil
-}
-
-func fingerprint(der []byte) string {
-	sum := sha256.Sum256(der)
-	return hex.EncodeToString(sum[:])
-}
-
-// bundleDetails say what is vouched for: the roots by their hash, the JWT keys by their IDs.
-func bundleDetails(b *identity.FederatedBundle) audit.Details {
-	roots := make([]string, len(b.X509))
-	for i, der := range b.X509 {
-		roots[i] = fingerprint(der)
-	}
-	kids := make([]string, 0, len(b.JWT))
-	for kid := range b.JWT {
-		kids = append(kids, infoText(kid))
-	}
-	slices.Sort(kids)
-	return audit.Details{
-		{Key: "sequence", Value: strconv.FormatUint(b.Sequence, 10)},
-		{Key: "x509_sha256", Value: strings.Join(roots, " ")}, {Key: "jwt_kids", Value: strings.Join(kids, " ")},
-	}
 }
 
 // federationChanged takes up changes of relationships, and tells the refresher.
@@ -213,7 +189,7 @@ func (s *Server) noteFederations(changes []identity.Change) {
 			d = append(d, audit.Detail{Key: "endpoint_id", Value: f.EndpointID})
 		}
 		if f.Bundle != nil {
-			d = append(append(d, bundleDetails(f.Bundle)...), audit.Detail{Key: "pinned", Value: strconv.FormatBool(f.Bundle.Pinned)})
+			d = append(append(d, rpc.BundleDetails(f.Bundle)...), audit.Detail{Key: "pinned", Value: strconv.FormatBool(f.Bundle.Pinned)})
 		}
 		note(f.TrustDomain, d)
 	}
@@ -256,7 +232,7 @@ func (s *Server) federatedToWire(tds []string) (out []*workloadv1.Bundle, of []s
 
 // federatedFor are the bundles that go with SVIDs which are about to be handed out, and that the caller may not have yet. A caller
 // without a certificate has none; an agent gets them by its stream, but perhaps not soon enough.
-func (s *Server) federatedFor(who call, results []*workloadv1.X509Result) []*workloadv1.Bundle {
+func (s *Server) federatedFor(who rpc.Call, results []*workloadv1.X509Result) []*workloadv1.Bundle {
 	if !s.cfg.Federation.on() {
 		return nil
 	}
@@ -271,8 +247,8 @@ func (s *Server) federatedFor(who call, results []*workloadv1.X509Result) []*wor
 	}
 	slices.Sort(with)
 	with = slices.Compact(with)
-	if who.agent != nil {
-		with = s.hub.lacking(who.agent.ID, with)
+	if who.Agent != nil {
+		with = s.hub.lacking(who.Agent.ID, with)
 	}
 	out, _ := s.federatedToWire(with)
 	return out

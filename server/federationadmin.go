@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strconv"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -13,11 +12,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
-	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 )
 
-// federationService serves operators. Whoever reaches it is one: see rules.go.
+// federationService serves operators. Whoever reaches it is one: see rpc/calls.go.
 type federationService struct {
 	adminv1.UnimplementedFederationServer
 	*Server
@@ -271,29 +269,4 @@ func (s *Server) relationshipToWire(f *identity.Federation, whole bool) *adminv1
 		out.Bundle = api.BundleToWire(b.Bundle(td))
 	}
 	return out
-}
-
-func federationSubject(req any) []string {
-	r := req.(interface{ GetTrustDomain() string })
-	if td := r.GetTrustDomain(); td != "" {
-		return []string{infoText(td)}
-	}
-	return nil
-}
-
-// federationDetails name whom the partner's names will be believed from.
-func federationDetails(req any) audit.Details {
-	r := req.(*adminv1.PutFederationRequest)
-	d := audit.Details{{Key: "url", Value: identity.RedactURL(infoText(r.Url))}, {Key: "profile", Value: infoText(r.Profile)}, {Key: "dry_run", Value: strconv.FormatBool(r.DryRun)}}
-	if r.EndpointId != "" {
-		d = append(d, audit.Detail{Key: "endpoint_id", Value: infoText(r.EndpointId)})
-	}
-	if b := r.Bundle; b != nil && len(b.X509Authorities) <= identity.MaxFederatedX509 && len(b.JwtAuthorities) <= identity.MaxFederatedJWT {
-		pinned := identity.FederatedBundle{Sequence: b.Sequence, X509: b.X509Authorities, JWT: map[string][]byte{}}
-		for _, k := range b.JwtAuthorities {
-			pinned.JWT[k.GetKid()] = nil
-		}
-		d = append(d, bundleDetails(&pinned)...)
-	}
-	return d
 }

@@ -11,6 +11,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // refreshingService tells the other members what the leader alone knows.
@@ -23,7 +24,7 @@ type refreshingService struct {
 const statesWait = 2 * time.Second
 
 func (s refreshingService) mayAsk(ctx context.Context) error {
-	if _, err := s.currentMember(ctx, callOf(ctx).caller); err != nil {
+	if _, err := s.currentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
 		return err
 	}
 	if !s.cfg.Federation.on() {

@@ -11,6 +11,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 const (
@@ -63,7 +64,7 @@ func (s *Server) podRefused(id string) error {
 // agent's, with the ban of its node's agent and the removal of its kube cluster, and after two minutes at the most: then the pod shows
 // its token again.
 func (s nodeService) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) error {
-	who := callOf(stream.Context())
+	who := rpc.CallOf(stream.Context())
 	hello, err := s.hello(stream, "Follow")
 	if err != nil {
 		return err
@@ -84,10 +85,10 @@ func (s nodeService) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, 
 	if err := s.podRefused(sess.agentID); err != nil {
 		return err
 	}
-	if who.proven != nil {
-		who.proven() // it has proved who it is: strangers must not cost it its connection, nor it them theirs
+	if who.Proven != nil {
+		who.Proven() // it has proved who it is: strangers must not cost it its connection, nor it them theirs
 	}
 	s.catchUp(stream.Context(), hello)
-	s.cfg.Log.Debug("a pod without an agent follows", "pod", sess.agentID, "version", hello.Version, "address", who.addr)
+	s.cfg.Log.Debug("a pod without an agent follows", "pod", sess.agentID, "version", hello.Version, "address", who.Addr)
 	return s.converse(stream, sess, followTime, fmt.Errorf("%w: show the pod's token again", identity.ErrUnavailable))
 }

@@ -13,6 +13,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 func TestFuzzSeedsExist(t *testing.T) {
@@ -54,7 +55,7 @@ func newHubModel(t *testing.T) *hubModel {
 	m := &hubModel{t: t, entries: map[string]*identity.Entry{}}
 	m.h = newHub(func(sel []identity.Selector) ([]*identity.Entry, bool) { return m.matching(sel), true }, time.Now)
 	for i := range 3 {
-		s, err := m.h.open(caller{}, fmt.Sprint("agent-", i), "")
+		s, err := m.h.open(rpc.Caller{}, fmt.Sprint("agent-", i), "")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -184,13 +185,13 @@ func FuzzEvidence(f *testing.F) {
 			return
 		}
 		ev.Token = ""
-		sel, err := (&Server{}).prove(t.Context(), call{caller: caller{kind: agent}, agent: &identity.Agent{Selectors: []identity.Selector{"agent:kind:kube"}}}, &ev)
+		sel, err := (&Server{}).prove(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Agent}, Agent: &identity.Agent{Selectors: []identity.Selector{"agent:kind:kube"}}}, &ev)
 		for _, s := range sel {
 			if err != nil || s.Proven() && s != "agent:kind:kube" {
 				t.Fatalf("proven: %v (error %v)", sel, err)
 			}
 		}
-		if _, err := (&Server{}).prove(t.Context(), call{caller: caller{kind: guest}}, &ev); err == nil {
+		if _, err := (&Server{}).prove(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}}, &ev); err == nil {
 			t.Fatal("a guest has proved something without a token")
 		}
 	})

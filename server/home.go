@@ -14,8 +14,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // Home is the kube cluster that the members live in, as every member is configured; zero: none.
@@ -242,20 +242,9 @@ func (s *Server) registerHome(ctx context.Context) error {
 		Name: h.Cluster, Issuer: issuer, Audience: audience, JwksUrl: homeKeys, Kubeconfig: h.Kubeconfig, TokenReview: true,
 		AgentAccounts: h.AgentAccounts, DefaultId: h.DefaultID,
 	}
-	return s.asSelf(ctx, adminv1.Admin_AddKubeCluster_FullMethodName, req, func(ctx context.Context) (any, error) {
+	return s.rpc.AsSelf(ctx, adminv1.Admin_AddKubeCluster_FullMethodName, req, func(ctx context.Context) (any, error) {
 		return adminService{Server: s}.AddKubeCluster(ctx, req)
 	})
-}
-
-// asSelf does by this member's own decision what operators do by a call, recorded as theirs are.
-func (s *Server) asSelf(ctx context.Context, method string, req any, do func(context.Context) (any, error)) error {
-	ctx, a := s.beginAudit(ctx, caller{}, method)
-	a.who = audit.Who{Kind: "self"}
-	if err := s.attempt(ctx, a, req); err != nil {
-		return err
-	}
-	resp, err := do(ctx)
-	return errors.Join(err, s.ended(ctx, a, resp, err))
 }
 
 // verifyPod asks the API server about the token of a pod that wants to be a member. A stranger waits for his turn, and is told little
@@ -271,7 +260,7 @@ func (s *Server) verifyPod(ctx context.Context, token []byte, name string) (*kub
 	defer release()
 	claims, err := s.cfg.Home.API.VerifyMember(ctx, token, name)
 	if err != nil && !errors.Is(err, identity.ErrDenied) && !errors.Is(err, identity.ErrPrecondition) {
-		err = &withheld{err, "verifying the pod's token: " + kube.Reason(err)}
+		err = rpc.Withhold(err, "verifying the pod's token: "+kube.Reason(err))
 	}
 	return claims, err
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // hub knows which connected agent serves which workload, and finds the workloads that a change concerns: by an
@@ -84,7 +85,7 @@ func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now fu
 }
 
 // open opens the session of an agent; c is its connection.
-func (h *hub) open(c caller, agentID, version string) (*session, error) {
+func (h *hub) open(c rpc.Caller, agentID, version string) (*session, error) {
 	s := newSession(agentID, version)
 	s.caller = c
 	return h.take(s)

@@ -18,13 +18,14 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // This file is the issuing walk, the one way from evidence to an SVID of a workload:
 //
 //	1  can this member decide and sign?              Ready
-//	2  who asks?                                     the rule table (rules.go): an agent with a live record, or a guest
-//	3  is the request within bounds?                 checkBatch, checkAudience, limits.issue
+//	2  who asks?                                     the rule table (rpc/calls.go): an agent with a live record, or a guest
+//	3  is the request within bounds?                 checkBatch, checkAudience, CountSVIDs
 //	4  what is proven?                               prove: the token is verified, its node is the agent's
 //	5  which identities is that?                     entitled: entries, or the kube cluster's default
 //	6  can each be signed as it stands?              ca.PrepareX509, ca.PrepareJWT: no key has been touched so far
@@ -54,11 +55,11 @@ func (s workloadService) IssueX509(ctx context.Context, req *workloadv1.IssueX50
 	if err := s.Ready(); err != nil {
 		return nil, err
 	}
-	who := callOf(ctx)
+	who := rpc.CallOf(ctx)
 	if err := checkBatch(len(req.Requests), who); err != nil {
 		return nil, err
 	}
-	if err := s.limits.issue(who, len(req.Requests)); err != nil {
+	if err := s.rpc.CountSVIDs(who, len(req.Requests)); err != nil {
 		return nil, err
 	}
 	resp := &workloadv1.IssueX509Response{Revision: s.cfg.State.Revision()}
@@ -70,9 +71,9 @@ func (s workloadService) IssueX509(ctx context.Context, req *workloadv1.IssueX50
 		}
 		resp.Results, resp.IssuerChain = results, chain
 		resp.Federated = s.federatedFor(who, results)
-		if who.kind == guest {
+		if who.Kind == rpc.Guest {
 			if e := results[0].Error; e != nil { // one request, and nobody who would look into results
-				return nil, reported{api.ToStatus(api.ErrorFromWire(e))}
+				return nil, rpc.Reported(api.ToStatus(api.ErrorFromWire(e)))
 			}
 			resp.Bundle = api.BundleToWire(s.cfg.State.Bundle())
 		}
@@ -81,7 +82,7 @@ func (s workloadService) IssueX509(ctx context.Context, req *workloadv1.IssueX50
 	return nil, errRenewed
 }
 
-func (s *Server) issueBatch(ctx context.Context, who call, reqs []*workloadv1.X509Request) (results []*workloadv1.X509Result, chain [][]byte, mixed bool) {
+func (s *Server) issueBatch(ctx context.Context, who rpc.Call, reqs []*workloadv1.X509Request) (results []*workloadv1.X509Result, chain [][]byte, mixed bool) {
 	recordCtx := ctx // the time that a batch may take is for its evidence: that it is up is no reason not to record
 	if end, ok := ctx.Deadline(); ok {
 		// Tokens that an API server says nothing about must not cost the whole batch its answer.
@@ -133,7 +134,7 @@ var errRenewed = fmt.Errorf("%w: this member's issuer is being renewed: try agai
 // walk is one request of a batch on its way: one workload, one public key, all its identities or none.
 type walk struct {
 	res      *workloadv1.X509Result
-	caller   caller
+	caller   rpc.Caller
 	grants   []grant
 	prepared []*ca.PreparedX509
 	events   []audit.Event // one for each SVID that is about to be signed
@@ -143,26 +144,26 @@ type walk struct {
 
 // fail ends a walk without anything.
 func (s *Server) fail(ctx context.Context, w *walk, err error) {
-	refusal := s.report(w.caller, workloadv1.Workload_IssueX509_FullMethodName, err)
+	refusal := s.rpc.Report(w.caller, workloadv1.Workload_IssueX509_FullMethodName, err)
 	w.res = &workloadv1.X509Result{Selectors: w.res.Selectors, Error: api.ErrorToWire(refusal)}
 	w.prepared = nil
 	var subjects []string
 	for _, g := range w.grants {
 		subjects = append(subjects, g.id.String())
 	}
-	s.refused(ctx, audit.IssueX509, err, subjects, w.workload)
+	s.rpc.RecordRefusal(ctx, audit.IssueX509, err, subjects, w.workload)
 }
 
 // withdraw records that what was recorded as issued is not to be had: each SVID, by its serial number.
 func (w *walk) withdraw(s *Server, err error) {
 	for _, e := range w.events {
-		s.failed(e, err)
+		s.rpc.RecordFailure(e, err)
 	}
 }
 
 // prepareX509 walks up to the signature.
-func (s *Server) prepareX509(ctx context.Context, who call, req *workloadv1.X509Request) *walk {
-	w := &walk{res: &workloadv1.X509Result{}, caller: who.caller}
+func (s *Server) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1.X509Request) *walk {
+	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller}
 	fail := func(err error) *walk {
 		s.fail(ctx, w, err)
 		return w
@@ -198,11 +199,11 @@ func (s *Server) prepareX509(ctx context.Context, who call, req *workloadv1.X509
 		if err != nil {
 			return fail(fmt.Errorf("preparing the SVID of entry %s: %w", g.entry.ID, err))
 		}
-		e := s.event(ctx, audit.IssueX509, audit.OK)
+		e := s.rpc.Event(ctx, audit.IssueX509, audit.OK)
 		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision = []string{g.id.String()}, w.workload, g.entry.ID, g.entry.Revision, rev
 		e.Serial, e.NotAfter = p.Serial(), p.NotAfter()
 		w.prepared[i], w.events[i] = p, e
-		if who.kind == agent { // it tells what it has, once it has it
+		if who.Kind == rpc.Agent { // it tells what it has, once it has it
 			s.issued.send(p.Authority(), now)
 		} else if err := s.issued.note(p.Authority(), p.NotAfter(), now); err != nil {
 			return fail(err)
@@ -212,7 +213,7 @@ func (s *Server) prepareX509(ctx context.Context, who call, req *workloadv1.X509
 }
 
 // recordBatch records all that is about to be signed, at once. What cannot be recorded is not signed.
-func (s *Server) recordBatch(ctx context.Context, who call, walks []*walk) {
+func (s *Server) recordBatch(ctx context.Context, who rpc.Call, walks []*walk) {
 	var events []audit.Event
 	more := 0 // than one for each request, which were counted
 	for _, w := range walks {
@@ -221,7 +222,7 @@ func (s *Server) recordBatch(ctx context.Context, who call, walks []*walk) {
 			more += len(w.events) - 1
 		}
 	}
-	err := s.limits.issue(who, more)
+	err := s.rpc.CountSVIDs(who, more)
 	if err == nil {
 		err = s.cfg.Audit.Record(ctx, events...)
 	}
@@ -273,11 +274,11 @@ func (s workloadService) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTR
 	if err := s.Ready(); err != nil {
 		return nil, err
 	}
-	who := callOf(ctx)
+	who := rpc.CallOf(ctx)
 	if err := checkAudience(req.Audience); err != nil {
 		return nil, err
 	}
-	if err := s.limits.issue(who, 1); err != nil {
+	if err := s.rpc.CountSVIDs(who, 1); err != nil {
 		return nil, err
 	}
 	resp := &workloadv1.IssueJWTResponse{Revision: s.cfg.State.Revision()}
@@ -303,7 +304,7 @@ func (s workloadService) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTR
 		if prepared[i], err = s.cfg.CA.PrepareJWT(g.id, req.Audience, clamp(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
 			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
 		}
-		e := s.event(ctx, audit.IssueJWT, audit.OK)
+		e := s.rpc.Event(ctx, audit.IssueJWT, audit.OK)
 		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision = []string{g.id.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
 		e.Audience, e.NotAfter, e.Details = req.Audience, prepared[i].ExpiresAt(), audit.Details{{Key: "kid", Value: prepared[i].KeyID()}}
 		events[i] = e
@@ -311,7 +312,7 @@ func (s workloadService) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTR
 			return nil, err
 		}
 	}
-	if err := s.limits.issue(who, len(grants)-1); err != nil {
+	if err := s.rpc.CountSVIDs(who, len(grants)-1); err != nil {
 		return nil, err
 	}
 	if err := s.cfg.Audit.Record(ctx, events...); err != nil {
@@ -321,7 +322,7 @@ func (s workloadService) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTR
 		svid, err := prepared[i].Issue()
 		if err != nil {
 			for _, e := range events { // none of them is handed out
-				s.failed(e, err)
+				s.rpc.RecordFailure(e, err)
 			}
 			return nil, fmt.Errorf("issuing %s: %w", g.id, err)
 		}
@@ -330,19 +331,19 @@ func (s workloadService) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTR
 			IssuedAt: timestamppb.New(svid.IssuedAt), ExpiresAt: timestamppb.New(svid.ExpiresAt),
 		})
 	}
-	if who.kind == guest {
+	if who.Kind == rpc.Guest {
 		resp.Bundle = api.BundleToWire(s.cfg.State.Bundle())
 	}
 	return resp, nil
 }
 
-func checkBatch(n int, who call) error {
+func checkBatch(n int, who rpc.Call) error {
 	switch {
 	case n == 0:
 		return fmt.Errorf("%w: no requests", identity.ErrInvalid)
 	case n > identity.MaxBatch:
 		return fmt.Errorf("%w: %d requests: at the most %d in one call", identity.ErrInvalid, n, identity.MaxBatch)
-	case n > 1 && who.kind == guest:
+	case n > 1 && who.Kind == rpc.Guest:
 		return fmt.Errorf("%w: %d requests: a caller without a certificate asks for itself only, with exactly one", identity.ErrInvalid, n)
 	}
 	return nil
@@ -362,14 +363,14 @@ func checkAudience(aud []string) error {
 
 // prove turns evidence into selectors, sorted: what the token proves, what the API server says of its pod, what the agent may say on
 // its own, and what is known of the agent. Nothing else counts.
-func (s *Server) prove(ctx context.Context, who call, ev *workloadv1.Evidence) ([]identity.Selector, error) {
+func (s *Server) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error) {
 	seen, err := identity.ParseSelectors(ev.GetSelectors())
 	if err != nil {
 		return nil, err
 	}
 	token := ev.GetToken()
 	var pod *kube.Claims
-	if who.kind == guest {
+	if who.Kind == rpc.Guest {
 		if len(seen) > 0 || token == "" {
 			return nil, fmt.Errorf("%w: a caller without a certificate shows its pod's service account token and nothing else", identity.ErrUnauthenticated)
 		}
@@ -386,15 +387,15 @@ func (s *Server) prove(ctx context.Context, who call, ev *workloadv1.Evidence) (
 			return nil, fmt.Errorf("%w: a token of %d bytes: at the most %d", identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 		}
 		vctx := ctx
-		if who.agent != nil {
-			vctx = kube.ShownByAgent(ctx, who.agent.KubeCluster)
+		if who.Agent != nil {
+			vctx = kube.ShownByAgent(ctx, who.Agent.KubeCluster)
 		}
-		claims, err := s.verify(vctx, who.kind, []byte(token))
+		claims, err := s.verify(vctx, who.Kind, []byte(token))
 		if err != nil {
 			return nil, fmt.Errorf("verifying the pod's token: %w", err)
 		}
-		if who.agent != nil {
-			if err := sameNode(who.agent, claims.Cluster, claims.NodeName, claims.Namespace, claims.PodName); err != nil {
+		if who.Agent != nil {
+			if err := sameNode(who.Agent, claims.Cluster, claims.NodeName, claims.Namespace, claims.PodName); err != nil {
 				return nil, err
 			}
 		} else if s.cfg.State.NodeBanned(claims.Cluster, claims.NodeName) {
@@ -403,8 +404,8 @@ func (s *Server) prove(ctx context.Context, who call, ev *workloadv1.Evidence) (
 		}
 		seen, pod = append(seen, claims.Selectors()...), claims
 	}
-	if who.agent != nil {
-		seen = append(seen, who.agent.Selectors...)
+	if who.Agent != nil {
+		seen = append(seen, who.Agent.Selectors...)
 	}
 	seen = identity.SortSelectors(seen)
 	if pod == nil {
@@ -421,8 +422,8 @@ const (
 
 // verify asks what a token proves. Who has proved nothing waits for his turn: a token, even one that he made up, may cost a
 // question to an API server, and how many it may be asked is shared with the agents.
-func (s *Server) verify(ctx context.Context, who kind, token []byte) (*kube.Claims, error) {
-	if who != agent {
+func (s *Server) verify(ctx context.Context, who rpc.Kind, token []byte) (*kube.Claims, error) {
+	if who != rpc.Agent {
 		release, err := s.turn(ctx)
 		if err != nil {
 			return nil, err
@@ -433,8 +434,8 @@ func (s *Server) verify(ctx context.Context, who kind, token []byte) (*kube.Clai
 	if err != nil && !s.verifierCurrent() {
 		return nil, fmt.Errorf("%w: this member is taking up a change of the kube clusters: try again, or another member", identity.ErrUnavailable)
 	}
-	if err != nil && who != agent {
-		err = &withheld{err, "verifying the service account token: " + kube.Reason(err)}
+	if err != nil && who != rpc.Agent {
+		err = rpc.Withhold(err, "verifying the service account token: "+kube.Reason(err))
 	}
 	return claims, err
 }

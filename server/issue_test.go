@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-
 	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
@@ -22,6 +21,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // verify checks an SVID as a consumer would, with go-spiffe and the bundle.
@@ -494,7 +494,7 @@ func TestNotReadyWithoutAuthority(t *testing.T) {
 	if err := w.srv.Ready(); err == nil || !strings.Contains(err.Error(), "authority") {
 		t.Fatalf("error %v: want the reason", err)
 	}
-	ctx := context.WithValue(context.Background(), callKey{}, call{caller: caller{kind: guest}})
+	ctx := rpc.WithCall(context.Background(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}})
 	if _, err := (workloadService{Server: w.srv}).IssueX509(ctx, &workloadv1.IssueX509Request{}); err == nil {
 		t.Fatal("issued")
 	}

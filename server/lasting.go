@@ -112,7 +112,7 @@ func (s *Server) recordKey(ctx context.Context, a *identity.Agent, key []byte) (
 	case s.cfg.State.Level() < levelKeys:
 		return false, "", nil
 	}
-	e := s.event(ctx, audit.KeepKey, audit.OK)
+	e := s.rpc.Event(ctx, audit.KeepKey, audit.OK)
 	e.Subjects, e.Details = []string{a.ID}, audit.Details{keyDetail(key)}
 	if err := s.cfg.Audit.Record(ctx, e); err != nil {
 		return false, "", err
@@ -124,7 +124,7 @@ func (s *Server) recordKey(ctx context.Context, a *identity.Agent, key []byte) (
 		s.cfg.Log.Info("an agent's lasting key is on record", "agent", a.ID)
 		return true, "", nil
 	}
-	s.failed(e, err)
+	s.rpc.RecordFailure(e, err)
 	switch {
 	case errors.Is(err, identity.ErrExists): // told to another member a moment ago
 		return false, other, nil

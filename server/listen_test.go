@@ -2,7 +2,6 @@ package server
 
 import (
 	"bytes"
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -10,12 +9,10 @@ import (
 	"io"
 	"net"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
-	"golang.org/x/time/rate"
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/api"
@@ -138,131 +135,9 @@ func TestPlainGarbage(t *testing.T) {
 			wantClosed(t, c)
 		})
 	}
-	if err := try(t, w.dial(t, nil), rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
+	if err := try(t, w.dial(t, nil), servedRPC{method: "/grpc.health.v1.Health/Check"}); err != nil {
 		t.Fatalf("afterwards nobody is served: %v", err)
 	}
-}
-
-// TestStalledHandshakes fills the port with connections that never speak; the oldest give way, and all end.
-func TestStalledHandshakes(t *testing.T) {
-	w := newWorldOn(t, ListenConfig{MaxStrangers: 4, HandshakeTimeout: time.Hour}).start(t)
-	var stalled []net.Conn
-	for range 12 {
-		c, err := net.Dial("tcp", w.port.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer c.Close()
-		c.Write([]byte{22, 3, 1}) // the beginning of a ClientHello
-		stalled = append(stalled, c)
-	}
-	for _, c := range stalled[:8] {
-		wantClosed(t, c)
-	}
-	if err := try(t, w.dial(t, nil), rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
-		t.Fatalf("nobody else is served: %v", err)
-	}
-	// Agents do not count as strangers and are not thrown out by them.
-	_, cert := w.agent(t, "a1", "")
-	conn := w.dial(t, cert)
-	if err := try(t, conn, rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
-		t.Fatal(err)
-	}
-	for range 8 {
-		c, err := net.Dial("tcp", w.port.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer c.Close()
-	}
-	if err := try(t, conn, rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
-		t.Fatalf("an agent's connection was closed: %v", err)
-	}
-}
-
-func TestHandshakeTimeout(t *testing.T) {
-	w := newWorldOn(t, ListenConfig{HandshakeTimeout: 10 * time.Millisecond})
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- w.port.Run(ctx) }()
-	c, err := net.Dial("tcp", w.port.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer c.Close()
-	wantClosed(t, c)
-	cancel()
-	if err := <-done; err != nil {
-		t.Fatal(err)
-	}
-}
-
-func TestOneAddressHasAShare(t *testing.T) {
-	w := newWorldOn(t, ListenConfig{MaxPerAddress: 3, HandshakeTimeout: time.Hour}).start(t)
-	var open []net.Conn
-	for range 3 {
-		c, err := net.Dial("tcp", w.port.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer c.Close()
-		open = append(open, c)
-	}
-	over, err := net.Dial("tcp", w.port.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer over.Close()
-	wantClosed(t, over)
-	open[0].Close()
-	eventually(t, "the share is free again", func() bool {
-		w.port.mu.Lock()
-		defer w.port.mu.Unlock()
-		return w.port.silent.Len()+w.port.served.Len() == 2
-	})
-	if err := try(t, w.dial(t, nil), rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
-		t.Fatal(err)
-	}
-}
-
-func TestOneAgentHasAShare(t *testing.T) {
-	w := newWorldOn(t, ListenConfig{MaxPerAgent: 2})
-	w.port.crowds = &lineLimit{lines: rate.NewLimiter(0, 1)}
-	w.start(t)
-	_, cert := w.agent(t, "a1", "")
-	_, other := w.agent(t, "a2", "")
-	for range 2 {
-		if err := try(t, w.dial(t, cert), rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for range 3 {
-		wantCode(t, try(t, w.dial(t, cert), rpc{method: "/grpc.health.v1.Health/Check"}), codes.Unavailable)
-	}
-	if n := strings.Count(w.log.String(), "too many connections of one agent"); n != 1 {
-		t.Errorf("%d lines say so, want what the limit allows", n)
-	}
-	if err := try(t, w.dial(t, other), rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
-		t.Fatal(err)
-	}
-}
-
-// TestNothingIsLeftInTheLimits: whoever is gone is not counted.
-func TestNothingIsLeftInTheLimits(t *testing.T) {
-	w := newWorld(t).start(t)
-	_, cert := w.agent(t, "a1", "")
-	for _, c := range []*tls.Certificate{nil, cert, w.certificate(t, "/x")} {
-		conn := w.dial(t, c)
-		if err := try(t, conn, rpc{method: "/grpc.health.v1.Health/Check"}); err != nil {
-			t.Fatal(err)
-		}
-		conn.Close()
-	}
-	eventually(t, "no strangers are counted", func() bool {
-		w.port.mu.Lock()
-		defer w.port.mu.Unlock()
-		return w.port.silent.Len()+w.port.served.Len() == 0 && len(w.port.perAddr) == 0 && len(w.port.perAgent) == 0
-	})
 }
 
 func TestPinnedTLS(t *testing.T) {
@@ -350,52 +225,4 @@ func TestGuestMessagesAreSmall(t *testing.T) {
 	conn := w.dial(t, nil)
 	_, err := attestBig(t, conn)
 	wantCode(t, err, codes.ResourceExhausted)
-}
-
-func TestListenAdmin(t *testing.T) {
-	dir := privateDir(t)
-	path := filepath.Join(dir, "a.sock")
-	l, err := ListenAdmin(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	st, err := os.Stat(path)
-	if err != nil || st.Mode().Perm() != 0o600 {
-		t.Fatalf("mode %v, error %v: want 0600", st.Mode(), err)
-	}
-	if _, err := ListenAdmin(path); !errors.Is(err, identity.ErrExists) || !strings.Contains(err.Error(), "running already") {
-		t.Fatalf("error %v: a socket in use must not be taken", err)
-	}
-	l.(*net.UnixListener).SetUnlinkOnClose(false)
-	l.Close()
-	l, err = ListenAdmin(path) // stale now
-	if err != nil {
-		t.Fatal(err)
-	}
-	l.Close()
-	if _, err := ListenAdmin(filepath.Join(dir, strings.Repeat("x", 108))); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "107") {
-		t.Fatalf("error %v: want the limit named", err)
-	}
-	file := filepath.Join(dir, "file")
-	if err := os.WriteFile(file, []byte("precious"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := ListenAdmin(file); !errors.Is(err, identity.ErrExists) {
-		t.Fatalf("error %v: a file must not be replaced", err)
-	}
-	if b, _ := os.ReadFile(file); string(b) != "precious" {
-		t.Fatal("the file is gone")
-	}
-	for mode, ok := range map[os.FileMode]bool{0o770: false, 0o707: false, 0o777 | os.ModeSticky: true, 0o755: true} {
-		if err := os.Chmod(dir, mode); err != nil {
-			t.Fatal(err)
-		}
-		l, err := ListenAdmin(path)
-		if ok != (err == nil) || !ok && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "chmod go-w")) {
-			t.Errorf("in a folder of mode %v: %v", mode, err)
-		}
-		if err == nil {
-			l.Close()
-		}
-	}
 }

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // memberService admits members.
@@ -69,7 +70,7 @@ func (s memberService) Join(ctx context.Context, req *memberv1.JoinRequest) (*me
 	if err != nil {
 		return nil, fmt.Errorf("reading the keyring: %w", err)
 	}
-	wipeAfter(ctx, keyring)
+	rpc.WipeAfter(ctx, keyring)
 	resp := &memberv1.JoinResponse{TrustDomain: s.cfg.TrustDomain.Name(), Keyring: keyring, Authorities: authorities}
 	for _, m := range s.cfg.State.Members() {
 		resp.Members = append(resp.Members, &memberv1.Peer{Id: m.ID, Address: m.Address})

@@ -17,6 +17,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // bareMember is a member that nothing vouches for but its key.
@@ -97,7 +98,7 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 		"another's key, server":   {client: conf(a, keys), server: conf(other, keys), id: "b", says: "none that this member knows"},
 		"client not on record":    {client: conf(a, keys), server: conf(b, map[string][]byte{"b": keyB}), id: "b", says: "certificate"},
 		"server not on record":    {client: conf(a, map[string][]byte{"a": keyA}), server: conf(b, keys), id: "b", says: "countersign cluster remove b"},
-		"for another protocol":    {client: conf(a, keys), server: conf(b, keys), id: "b", alpn: alpnGRPC, says: "certificate"},
+		"for another protocol":    {client: conf(a, keys), server: conf(b, keys), id: "b", alpn: rpc.ALPN, says: "certificate"},
 		"for admins":              {client: conf(a, keys), server: conf(b, keys), id: "b", alpn: api.ALPNAdmin, says: "certificate"},
 	} {
 		t.Run(name, func(t *testing.T) {

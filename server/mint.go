@@ -43,7 +43,7 @@ func (s mintService) MintX509(ctx context.Context, req *adminv1.MintX509Request)
 	if err != nil {
 		return nil, err
 	}
-	e := s.event(ctx, audit.MintX509, audit.OK)
+	e := s.rpc.Event(ctx, audit.MintX509, audit.OK)
 	e.Subjects, e.Revision, e.Serial, e.NotAfter = []string{id.String()}, s.cfg.State.Revision(), p.Serial(), p.NotAfter()
 	if len(req.DnsNames) > 0 {
 		e.Details = audit.Details{{Key: "dns_names", Value: strings.Join(req.DnsNames, " ")}}
@@ -56,7 +56,7 @@ func (s mintService) MintX509(ctx context.Context, req *adminv1.MintX509Request)
 	}
 	svid, err := p.Issue()
 	if err != nil {
-		s.failed(e, err)
+		s.rpc.RecordFailure(e, err)
 		return nil, err
 	}
 	return &adminv1.MintX509Response{Chain: svid.Chain, Bundle: api.BundleToWire(bundle), Serial: p.Serial(), NotAfter: timestamppb.New(svid.NotAfter)}, nil
@@ -81,7 +81,7 @@ func (s mintService) MintJWT(ctx context.Context, req *adminv1.MintJWTRequest) (
 	if err != nil {
 		return nil, err
 	}
-	e := s.event(ctx, audit.MintJWT, audit.OK)
+	e := s.rpc.Event(ctx, audit.MintJWT, audit.OK)
 	e.Subjects, e.Revision, e.Audience, e.NotAfter = []string{id.String()}, s.cfg.State.Revision(), req.Audience, p.ExpiresAt()
 	e.Details = audit.Details{{Key: "kid", Value: p.KeyID()}}
 	if err := s.issued.note(p.KeyID(), p.ExpiresAt(), s.cfg.Now()); err != nil {
@@ -92,7 +92,7 @@ func (s mintService) MintJWT(ctx context.Context, req *adminv1.MintJWTRequest) (
 	}
 	svid, err := p.Issue()
 	if err != nil {
-		s.failed(e, err)
+		s.rpc.RecordFailure(e, err)
 		return nil, err
 	}
 	return &adminv1.MintJWTResponse{Token: svid.Token, ExpiresAt: timestamppb.New(svid.ExpiresAt), KeyId: p.KeyID()}, nil

@@ -16,13 +16,14 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 const (
 	// maxVersion bounds a version string that a stranger sends.
 	maxVersion = 128
 	// attestTime is how long a whole attestation may take, including a question to an API server and a write.
-	attestTime = 30 * time.Second
+	attestTime = rpc.GuestGrace
 	// refreshTime is how long the new record of an agent that is known already may take: without a leader, the old
 	// record has to do.
 	refreshTime = 2 * time.Second
@@ -151,7 +152,7 @@ func (s *Server) attestKube(ctx context.Context, token, cluster string) (identit
 	if len(token) == 0 || len(token) > identity.MaxTokenBytes {
 		return identity.Agent{}, fmt.Errorf("%w: a token of %d bytes: want 1 to %d", identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
-	claims, err := s.verify(ctx, guest, []byte(token)) // whatever else it is: any may call
+	claims, err := s.verify(ctx, rpc.Guest, []byte(token)) // whatever else it is: any may call
 	if err != nil {
 		return identity.Agent{}, err
 	}
@@ -236,16 +237,16 @@ func (s nodeService) Renew(ctx context.Context, req *nodev1.RenewRequest) (*node
 	if err != nil {
 		return nil, err
 	}
-	who := callOf(ctx)
-	onRecord, refused, err := s.recordKey(ctx, who.agent, req.LastingKey)
+	who := rpc.CallOf(ctx)
+	onRecord, refused, err := s.recordKey(ctx, who.Agent, req.LastingKey)
 	if err != nil {
 		return nil, err
 	}
-	svid, err := s.agentSVID(ctx, audit.RenewAgent, who.agent, key)
+	svid, err := s.agentSVID(ctx, audit.RenewAgent, who.Agent, key)
 	if err != nil {
 		return nil, err
 	}
-	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = node.Reattestable(who.agent.Kind), onRecord, refused
+	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = node.Reattestable(who.Agent.Kind), onRecord, refused
 	return svid, nil
 }
 
@@ -259,7 +260,7 @@ func (s *Server) agentSVID(ctx context.Context, action audit.Action, a *identity
 		return nil, fmt.Errorf("preparing the agent's SVID: %w", err)
 	}
 	s.issued.send(prepared.Authority(), s.cfg.Now())
-	e := s.event(ctx, action, audit.OK)
+	e := s.rpc.Event(ctx, action, audit.OK)
 	e.Subjects, e.Serial, e.NotAfter, e.Revision = []string{a.ID}, prepared.Serial(), prepared.NotAfter(), s.cfg.State.Revision()
 	e.Details = append(append(audit.Details{{Key: "kind", Value: a.Kind}}, nodeOf(a)...), details...)
 	if err := s.cfg.Audit.Record(ctx, e); err != nil {
@@ -267,7 +268,7 @@ func (s *Server) agentSVID(ctx context.Context, action audit.Action, a *identity
 	}
 	svid, err := prepared.Issue()
 	if err != nil {
-		s.failed(e, err)
+		s.rpc.RecordFailure(e, err)
 		return nil, fmt.Errorf("issuing %s: %w", id, err)
 	}
 	return &nodev1.AgentSVID{SpiffeId: id.String(), Chain: svid.Chain, Bundle: api.BundleToWire(s.cfg.State.Bundle())}, nil

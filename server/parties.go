@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/api"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // This file is how the members tell each other what their agents, the clusters below and they themselves have of the bundle, and
@@ -78,7 +79,7 @@ func (s *Server) opens(a *identity.Authority) error {
 // Report tells another member what this one knows.
 func (s memberService) Report(req *memberv1.ReportRequest, stream grpc.ServerStreamingServer[memberv1.ReportResponse]) error {
 	ctx := stream.Context()
-	if _, err := s.currentMember(ctx, callOf(ctx).caller); err != nil {
+	if _, err := s.currentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
 		return err
 	}
 	kind := identity.AuthorityKind(req.Kind)

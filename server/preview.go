@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // previewService says what a change would do. It makes the checks of the change itself, by the same functions where they are this
@@ -177,7 +178,7 @@ func (s previewService) AddKubeCluster(ctx context.Context, req *adminv1.KubeClu
 			}
 		}
 	default:
-		out.add("kube cluster %s would be registered: what issuer %s signs is believed about its pods", k.Name, issuersOf(req))
+		out.add("kube cluster %s would be registered: what issuer %s signs is believed about its pods", k.Name, rpc.IssuersOf(req))
 	}
 	if req.Try {
 		warnings, err := s.tryKube(ctx, old, k)

@@ -12,6 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -171,7 +172,7 @@ func TestPreviewsCountWorkloads(t *testing.T) {
 	w := newWorld(t).start(t)
 	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/a"})
 	a, _ := w.agent(t, "a1", "node-1")
-	s, err := w.srv.hub.open(caller{}, a.ID, "test")
+	s, err := w.srv.hub.open(rpc.Caller{}, a.ID, "test")
 	if err != nil {
 		t.Fatal(err)
 	}

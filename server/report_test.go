@@ -2,65 +2,30 @@ package server
 
 import (
 	"errors"
-	"fmt"
-	"io"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
-	"golang.org/x/time/rate"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
-
-// Strangers must not fill the log; what agents are refused, and what fails inside, is still seen, and so is how much is not.
-func TestStrangersDoNotFillTheLog(t *testing.T) {
-	w := newWorld(t)
-	now := time.Now()
-	w.srv.cfg.Now = func() time.Time { return now } // no time passes
-	denied := fmt.Errorf("%w: no", identity.ErrDenied)
-	lines := func(kind kind, level string) int {
-		n := 0
-		for line := range strings.Lines(w.log.String()) {
-			if strings.Contains(line, "call refused") && strings.Contains(line, "level="+level) && strings.Contains(line, "caller=\""+kind.String()) {
-				n++
-			}
-		}
-		return n
-	}
-	const calls = 10 * strangerBurst
-	for range calls {
-		for _, k := range []kind{guest, workload, agent} {
-			if err := w.srv.report(caller{kind: k}, "/x", denied); err == nil {
-				t.Fatal("a refusal became a success")
-			}
-		}
-	}
-	if n := lines(guest, "INFO") + lines(workload, "INFO"); n != strangerBurst {
-		t.Errorf("%d lines about strangers: want %d", n, strangerBurst)
-	}
-	if n := lines(agent, "INFO"); n != calls {
-		t.Errorf("%d lines about agents: want all %d", n, calls)
-	}
-	for range calls {
-		w.srv.report(caller{kind: guest}, "/x", io.EOF)
-	}
-	if n := lines(guest, "ERROR"); n != strangerBurst {
-		t.Errorf("%d lines about faults: want %d, whatever was refused before", n, strangerBurst)
-	}
-	now = now.Add(time.Second)
-	w.srv.report(caller{kind: guest}, "/x", denied)
-	if want := fmt.Sprintf("left_out_before=%d", 2*calls-strangerBurst); !strings.Contains(w.log.String(), want) {
-		t.Errorf("the log does not say %s", want)
-	}
-}
 
 // Strangers are told what kind of fault it is, and nothing of what is registered; agents and the log get all of it.
 func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
-	w := newWorld(t).start(t)
+	var stopped atomic.Pointer[time.Time]
+	w := newWorld(t, func(c *Config) {
+		c.Now = func() time.Time {
+			if at := stopped.Load(); at != nil {
+				return *at
+			}
+			return time.Now()
+		}
+	}).start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
 	_, pub := newKey(t)
@@ -104,7 +69,7 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 		}
 		w.wantNoSecrets(t, nil, token)
 	}
-	w.srv.refusals.lines.SetLimit(rate.Inf) // what follows is many lines
+	// Each check takes three of the twenty log lines that strangers may cause at once.
 	register(func(*identity.KubeCluster) {})
 	ours := w.podToken(t, pod{aud: "our-own-audience"})
 	check("expired", w.podToken(t, pod{aud: "our-own-audience", exp: -time.Hour}), codes.Unauthenticated, "expired", "ago")
@@ -116,8 +81,11 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 	register(func(k *identity.KubeCluster) { k.TokenReview, k.Kubeconfig = true, "/nowhere/our-own.kubeconfig" })
 	check("API server out of reach", ours, codes.Unavailable, "try again", "/nowhere/our-own.kubeconfig")
 
-	w.srv.refusals.lines.SetLimit(0)
-	w.srv.refusals.lines.SetBurst(0)
+	now := time.Now()
+	stopped.Store(&now) // so strangers earn no new lines
+	for range 100 {
+		w.srv.rpc.Report(rpc.Caller{Kind: rpc.Guest}, "/x", identity.ErrDenied)
+	}
 	_, err := attest(t, guests, byKube(ours, "", pub))
 	wantCode(t, err, codes.Unavailable, "left out why")
 }

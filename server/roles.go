@@ -1,7 +1,6 @@
 package server
 
 import (
-	"context"
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
@@ -10,25 +9,22 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"google.golang.org/grpc/metadata"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
-// This file decides what a remote admin may do. The power is looked up at each call, by the SPIFFE ID, in what this member knows
-// now: an entry that is deleted ends it, whatever SVIDs are still valid. What a method needs is in ruleFor; what a message adds to
-// that is in demand.
-
-// powerLook is how often a stream looks whether its admin still has the power that it needs.
-const powerLook = time.Second
+// This file decides what a remote admin may do. Each call looks up the role by SPIFFE ID in this member's current
+// state, so deleting an entry ends the role even while SVIDs are valid. rpc/calls.go says which role a method needs;
+// demandOf says which messages need more.
 
 // power is the role that a remote admin's SVID gives now, by an entry or by this member's configuration; empty: none.
-func (s *Server) power(c caller) identity.AdminRole {
-	role, now := s.cfg.AdminRoles[c.id], s.cfg.Now()
-	for _, e := range s.cfg.State.AdminEntries(c.id.String()) {
-		if !e.Expired(now) && e.Empowers(c.issued.Add(backdate)) {
+func (s *Server) power(c rpc.Caller) identity.AdminRole {
+	role, now := s.cfg.AdminRoles[c.ID], s.cfg.Now()
+	for _, e := range s.cfg.State.AdminEntries(c.ID.String()) {
+		if !e.Expired(now) && e.Empowers(c.Issued.Add(backdate)) {
 			role = role.Higher(e.Power())
 		}
 	}
@@ -56,9 +52,9 @@ func (s *Server) entryPower(id spiffeid.ID) (role identity.AdminRole) {
 }
 
 // remoteAdmin says why an SVID on a connection for admins may not do what needs a role; nil if it may.
-func (s *Server) remoteAdmin(who caller, method string, need identity.AdminRole) error {
-	if now := s.cfg.Now(); !now.Before(who.expires) {
-		return fmt.Errorf("%w: the SVID that this connection was made with expired at %s: connect anew with a renewed one", identity.ErrUnauthenticated, who.expires.UTC().Format(time.RFC3339))
+func (s *Server) remoteAdmin(who rpc.Caller, method string, need identity.AdminRole) error {
+	if now := s.cfg.Now(); !now.Before(who.Expires) {
+		return fmt.Errorf("%w: the SVID that this connection was made with expired at %s: connect anew with a renewed one", identity.ErrUnauthenticated, who.Expires.UTC().Format(time.RFC3339))
 	}
 	// A member that is cut off may not have heard that somebody is an admin no longer.
 	if stale := s.cfg.Cluster.Staleness(); stale > s.cfg.MaxStaleness {
@@ -66,52 +62,18 @@ func (s *Server) remoteAdmin(who caller, method string, need identity.AdminRole)
 	}
 	have := s.power(who)
 	switch {
-	case have == "" && s.IsAdmin(who.id) && !s.issuedHere(who):
-		return fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster under an authority that it vouches for", identity.ErrDenied, who.id)
-	case have == "" && len(s.pendingOf(who.id)) > 0:
-		return fmt.Errorf("%w: the entry that makes an admin of %s %s", identity.ErrDenied, who.id, pending(s.pendingOf(who.id)[0]))
-	case have == "" && s.entryPower(who.id) != "":
-		return fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made an admin: get a new one", identity.ErrDenied, who.issued.Add(backdate).UTC().Format(time.RFC3339), who.id)
+	case have == "" && s.IsAdmin(who.ID) && !s.issuedHere(who):
+		return fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster under an authority that it vouches for", identity.ErrDenied, who.ID)
+	case have == "" && len(s.pendingOf(who.ID)) > 0:
+		return fmt.Errorf("%w: the entry that makes an admin of %s %s", identity.ErrDenied, who.ID, pending(s.pendingOf(who.ID)[0]))
+	case have == "" && s.entryPower(who.ID) != "":
+		return fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made an admin: get a new one", identity.ErrDenied, who.Issued.Add(backdate).UTC().Format(time.RFC3339), who.ID)
 	case have == "":
-		return fmt.Errorf("%w: %s is no admin: no entry gives it a role (countersign entry create --admin-role ... --id %s), nor does admin.ids of this member", identity.ErrDenied, who.id, who.id)
+		return fmt.Errorf("%w: %s is no admin: no entry gives it a role (countersign entry create --admin-role ... --id %s), nor does admin.ids of this member", identity.ErrDenied, who.ID, who.ID)
 	case !have.Includes(need):
-		return fmt.Errorf("%w: %s needs the role %s, and %s has the role %s", identity.ErrDenied, method, need, who.id, have)
+		return fmt.Errorf("%w: %s needs the role %s, and %s has the role %s", identity.ErrDenied, method, need, who.ID, have)
 	}
 	return nil
-}
-
-// demand is the second half of authorize for a remote admin, once the message is known: what it asks for may need more than its
-// method does, and a change needs the power as of now on any member, not as of when this one last heard.
-func (s *Server) demand(ctx context.Context, a *audited, method string, req any) error {
-	c := callOf(ctx)
-	if c.kind != remote {
-		return nil
-	}
-	if m := a.rule.mode; m == auditChange || m == auditWalk {
-		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("asking the leader who is an admin: %w", err)
-		}
-	}
-	need, why := c.rule.role, ""
-	if more, reason := s.demandOf(req); more != "" {
-		need, why = need.Higher(more), reason
-	}
-	err := s.remoteAdmin(c.caller, method, need)
-	if err != nil && why != "" {
-		a.about(req)
-		return fmt.Errorf("%w (%s)", err, why)
-	}
-	return err
-}
-
-// about tells of a refused change what it was about, as attempt would have.
-func (a *audited) about(req any) {
-	if a.rule.on != nil && req != nil {
-		a.subjects = a.rule.on(req)
-	}
-	if a.rule.with != nil && req != nil {
-		a.details = a.rule.with(req)
-	}
 }
 
 // demandOf is the role that a message needs beyond its method's, and why: else who decides which workload gets which identity
@@ -235,34 +197,6 @@ func (s *Server) mayBegin(old, e *identity.Entry) error {
 	return nil
 }
 
-// whilePowerful runs a stream of a remote admin and ends it once the SVID, or the power, has ended.
-func (s *Server) whilePowerful(ctx context.Context, who caller, method string, run func(context.Context) error) error {
-	ctx, end := context.WithCancelCause(ctx)
-	defer end(nil)
-	need := callOf(ctx).rule.role
-	go func() {
-		tick := time.NewTicker(powerLook)
-		defer tick.Stop()
-		for {
-			select {
-			case <-ctx.Done():
-				return
-			case <-tick.C:
-			}
-			if err := s.remoteAdmin(who, method, need); err != nil {
-				end(err)
-				return
-			}
-		}
-	}()
-	err := run(ctx)
-	// A Send that waits for the client's window ends with the connection, at the latest by its keepalive.
-	if cause := context.Cause(ctx); err != nil && cause != nil && cause != ctx.Err() {
-		return cause
-	}
-	return err
-}
-
 // checkAdmins wants IDs that can be workloads'.
 func (c *Config) checkAdmins() error {
 	for id, role := range c.AdminRoles {
@@ -291,14 +225,4 @@ func AdminsHash(roles map[spiffeid.ID]identity.AdminRole) string {
 	slices.Sort(all)
 	sum := sha256.Sum256([]byte(strings.Join(all, "")))
 	return hex.EncodeToString(sum[:adminsHashBytes/2])
-}
-
-// wantsStale reports whether the caller asked for what this member knows, without a leader.
-func wantsStale(ctx context.Context) bool {
-	md, ok := metadata.FromIncomingContext(ctx)
-	if !ok {
-		return false
-	}
-	v := md.Get(MetadataStale)
-	return len(v) == 1 && v[0] == "true"
 }

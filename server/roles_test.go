@@ -27,6 +27,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -111,7 +112,7 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 	}
 	callers["as h2"] = w.dial(t, w.certificate(t, "/ops/security")) // the right SVID on the port of everybody else
 	want, seen := roleOfRPC(), map[string]bool{}
-	for _, r := range rpcsOf(w.srv.admins) {
+	for _, r := range rpcsOf(w.srv.rpc.Admins) {
 		short := r.method[strings.LastIndexByte(r.method, '.')+1:]
 		need, ok := want[short]
 		if !ok {
@@ -119,7 +120,7 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 			continue
 		}
 		seen[short] = true
-		if got := ruleFor(r.method); got.role != need || got.by&(remote|local) != remote|local {
+		if got := rpc.RowOf(r.method); got.Role != need || got.By&(rpc.Remote|rpc.Local) != rpc.Remote|rpc.Local {
 			t.Errorf("%s: the rule is %+v, want %s", r.method, got, need)
 		}
 		for name, conn := range callers {
@@ -155,7 +156,7 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 			t.Errorf("%s is not served to admins", m)
 		}
 	}
-	if a, b, c := rpcsOf(w.srv.admin), rpcsOf(w.srv.admins), rpcsOf(w.srv.candidates); !slices.Equal(a, b) || !slices.Equal(a, c) {
+	if a, b, c := rpcsOf(w.srv.rpc.Socket), rpcsOf(w.srv.rpc.Admins), rpcsOf(w.srv.rpc.Candidates); !slices.Equal(a, b) || !slices.Equal(a, c) {
 		t.Errorf("on the socket %v\non the port %v\nof candidates %v", a, b, c)
 	}
 }
@@ -471,14 +472,12 @@ func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
 		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).Status(testContext(t), &adminv1.Empty{})
 		wantCode(t, err, codes.PermissionDenied)
 	}
-	w.port.mu.Lock()
-	n, enlisted := w.port.served.Len(), len(w.port.perAgent)
-	w.port.mu.Unlock()
+	n, enlisted := w.port.Counts()
 	if n > 2 || enlisted != 1 {
 		t.Errorf("%d strangers, %d that are known", n, enlisted)
 	}
 	// They get no more memory than guests do.
-	big := &adminv1.Entry{Hint: strings.Repeat("x", maxGuestMessage+1)}
+	big := &adminv1.Entry{Hint: strings.Repeat("x", rpc.MaxGuestMessage+1)}
 	_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).CreateEntry(testContext(t), big)
 	wantCode(t, err, codes.ResourceExhausted, "larger than max")
 	_, err = w.as(t, identity.AdminOperator).CreateEntry(testContext(t), big)

@@ -17,11 +17,12 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // operator calls as one who sits at this member does.
 func (r *rotor) operator() (context.Context, trustService) {
-	return context.WithValue(r.t.Context(), callKey{}, call{caller: caller{kind: local}}), trustService{Server: r.srv}
+	return rpc.WithCall(r.t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Local}}), trustService{Server: r.srv}
 }
 
 // TestRotationWalk takes a rotation from its beginning to its end, and looks at each gate on the way.
@@ -663,7 +664,7 @@ func TestReport(t *testing.T) {
 		}
 	}
 	for i := range partyChunk + 1 {
-		s, err := w.srv.hub.open(caller{}, fmt.Sprint("spiffe://example.org/countersign/agent/join/", i), "test")
+		s, err := w.srv.hub.open(rpc.Caller{}, fmt.Sprint("spiffe://example.org/countersign/agent/join/", i), "test")
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -16,6 +16,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // rotor is a member that leads, as far as rotations go: nothing of it runs by itself, and its clock stands still.
@@ -137,7 +138,7 @@ func (r *rotor) below() {
 // connect opens an agent's stream here; it has said nothing yet.
 func (r *rotor) connect(a identity.Agent) *session {
 	r.t.Helper()
-	s, err := r.srv.hub.open(caller{}, a.ID, "test")
+	s, err := r.srv.hub.open(rpc.Caller{}, a.ID, "test")
 	if err != nil {
 		r.t.Fatal(err)
 	}

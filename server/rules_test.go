@@ -18,27 +18,27 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
-type rpc struct {
+type servedRPC struct {
 	method    string
 	streaming bool
 }
 
-func rpcsOf(s *grpc.Server) []rpc {
-	var out []rpc
+func rpcsOf(s *grpc.Server) []servedRPC {
+	var out []servedRPC
 	for name, info := range s.GetServiceInfo() {
 		for _, m := range info.Methods {
-			out = append(out, rpc{"/" + name + "/" + m.Name, m.IsClientStream || m.IsServerStream})
+			out = append(out, servedRPC{"/" + name + "/" + m.Name, m.IsClientStream || m.IsServerStream})
 		}
 	}
-	slices.SortFunc(out, func(a, b rpc) int { return strings.Compare(a.method, b.method) })
+	slices.SortFunc(out, func(a, b servedRPC) int { return strings.Compare(a.method, b.method) })
 	return out
 }
 
 // try calls an RPC with an empty message and returns how it ended.
-func try(t *testing.T, conn *grpc.ClientConn, r rpc) error {
+func try(t *testing.T, conn *grpc.ClientConn, r servedRPC) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), deadline)
 	defer cancel()
@@ -60,22 +60,22 @@ func try(t *testing.T, conn *grpc.ClientConn, r rpc) error {
 func TestEveryRPCHasARule(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, agentCert := w.agent(t, "a1", "")
-	network := map[kind]*grpc.ClientConn{
-		guest:    w.dial(t, nil),
-		workload: w.dial(t, w.certificate(t, "/ns/prod/sa/web")),
-		member:   w.dial(t, w.certificate(t, "/countersign/member/m1")),
-		agent:    w.dial(t, agentCert),
+	network := map[rpc.Kind]*grpc.ClientConn{
+		rpc.Guest:    w.dial(t, nil),
+		rpc.Workload: w.dial(t, w.certificate(t, "/ns/prod/sa/web")),
+		rpc.Member:   w.dial(t, w.certificate(t, "/countersign/member/m1")),
+		rpc.Agent:    w.dial(t, agentCert),
 	}
-	denied := func(k kind, r rpc) codes.Code {
-		if k == guest && ruleFor(r.method).by&agent != 0 {
+	denied := func(k rpc.Kind, r servedRPC) codes.Code {
+		if k == rpc.Guest && rpc.RowOf(r.method).By&rpc.Agent != 0 {
 			return codes.Unauthenticated
 		}
 		return codes.PermissionDenied
 	}
 	seen := map[string]bool{}
-	for _, srv := range []*grpc.Server{w.srv.agents, w.srv.guests} {
+	for _, srv := range []*grpc.Server{w.srv.rpc.Agents, w.srv.rpc.Guests} {
 		for _, r := range rpcsOf(srv) {
-			if ruleFor(r.method).by == 0 {
+			if rpc.RowOf(r.method).By == 0 {
 				t.Errorf("%s has no rule", r.method)
 			}
 			if seen[r.method] {
@@ -85,14 +85,14 @@ func TestEveryRPCHasARule(t *testing.T) {
 			for k, conn := range network {
 				err := try(t, conn, r)
 				refused := err != nil && status.Code(err) == denied(k, r) && (strings.Contains(err.Error(), "is not for") || strings.Contains(err.Error(), "needs the SVID"))
-				if allowed := ruleFor(r.method).by&k != 0; allowed == refused {
+				if allowed := rpc.RowOf(r.method).By&k != 0; allowed == refused {
 					t.Errorf("%s by %s: %v: the rule allows it: %t", r.method, k, err, allowed)
 				}
 			}
 		}
 	}
 	for _, want := range []string{"Node/Attest", "Node/Renew", "Node/Sync", "Workload/IssueX509", "Workload/IssueJWT", "Member/Join"} {
-		if !slices.ContainsFunc(rpcsOf(w.srv.guests), func(r rpc) bool { return strings.HasSuffix(r.method, want) }) {
+		if !slices.ContainsFunc(rpcsOf(w.srv.rpc.Guests), func(r servedRPC) bool { return strings.HasSuffix(r.method, want) }) {
 			t.Errorf("%s is not served", want)
 		}
 	}
@@ -103,13 +103,13 @@ func TestEveryAdminRPCIsLocal(t *testing.T) {
 	friend := newWorld(t).start(t)
 	no := dialWith(t, stranger.socket, insecure.NewCredentials())
 	yes := dialWith(t, friend.socket, insecure.NewCredentials())
-	rpcs := rpcsOf(friend.srv.admin)
+	rpcs := rpcsOf(friend.srv.rpc.Socket)
 	if len(rpcs) < 15 {
 		t.Fatalf("only %d RPCs on the admin socket", len(rpcs))
 	}
 	for _, r := range rpcs {
-		rule := ruleFor(r.method)
-		if rule.by&local == 0 || rule.role == "" {
+		rule := rpc.RowOf(r.method)
+		if rule.By&rpc.Local == 0 || rule.Role == "" {
 			t.Errorf("%s has no rule for operators", r.method)
 		}
 		if err := try(t, no, r); status.Code(err) != codes.PermissionDenied {
@@ -124,22 +124,14 @@ func TestEveryAdminRPCIsLocal(t *testing.T) {
 	}
 }
 
-func TestOperators(t *testing.T) {
-	for uid, want := range map[uint32]bool{0: true, 4_000_000_000: false} {
-		if rootOrSelf(uid) != want {
-			t.Errorf("uid %d: want %t", uid, want)
-		}
-	}
-}
-
 func TestUnknownMethodHasNoRule(t *testing.T) {
-	if k := ruleFor("/countersign.node.v1.Node/New"); k.by != 0 {
+	if k := rpc.RowOf("/countersign.node.v1.Node/New"); k.By != 0 {
 		t.Fatalf("allowed to %v", k)
 	}
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
 	for _, conn := range []*grpc.ClientConn{w.dial(t, nil), w.dial(t, cert)} {
-		err := try(t, conn, rpc{method: "/countersign.admin.v1.Admin/CreateToken"}) // not on this port
+		err := try(t, conn, servedRPC{method: "/countersign.admin.v1.Admin/CreateToken"}) // not on this port
 		wantCode(t, err, codes.Unimplemented)
 	}
 }
@@ -157,7 +149,7 @@ func TestAgentsThatAreRefused(t *testing.T) {
 	if err := w.state.EvictAgent(ctx, evicted.ID); err != nil {
 		t.Fatal(err)
 	}
-	methods := []rpc{{"/countersign.node.v1.Node/Renew", false}, {"/countersign.node.v1.Node/Sync", true}, {"/countersign.workload.v1.Workload/IssueX509", false}, {"/countersign.workload.v1.Workload/IssueJWT", false}}
+	methods := []servedRPC{{"/countersign.node.v1.Node/Renew", false}, {"/countersign.node.v1.Node/Sync", true}, {"/countersign.workload.v1.Workload/IssueX509", false}, {"/countersign.workload.v1.Workload/IssueJWT", false}}
 	check := func(name string, cert *tls.Certificate, code codes.Code, word string) {
 		t.Helper()
 		conn := w.dial(t, cert)
@@ -180,13 +172,13 @@ func TestGuestsAreRateLimited(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.Limits = Limits{GuestRate: 0.001, GuestBurst: 3, TotalRate: 1e6, TotalBurst: 1e6} }).start(t)
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, nil)
-	r := rpc{method: "/countersign.workload.v1.Workload/IssueX509"}
+	r := servedRPC{method: "/countersign.workload.v1.Workload/IssueX509"}
 	for range 3 {
 		wantCode(t, try(t, conn, r), codes.InvalidArgument)
 	}
 	wantCode(t, try(t, conn, r), codes.ResourceExhausted, "too many calls")
-	wantCode(t, try(t, conn, rpc{method: "/countersign.member.v1.Member/Join"}), codes.ResourceExhausted)
-	wantCode(t, try(t, conn, rpc{"/countersign.node.v1.Node/Attest", true}), codes.ResourceExhausted)
+	wantCode(t, try(t, conn, servedRPC{method: "/countersign.member.v1.Member/Join"}), codes.ResourceExhausted)
+	wantCode(t, try(t, conn, servedRPC{"/countersign.node.v1.Node/Attest", true}), codes.ResourceExhausted)
 	// Agents are not strangers, even from the same address.
 	wantCode(t, try(t, w.dial(t, cert), r), codes.InvalidArgument, "no requests")
 }
@@ -221,43 +213,5 @@ func TestAgentsAreRateLimited(t *testing.T) {
 	}
 	if r := w.issueOne(t, w.dial(t, other), ev); r.Error != nil {
 		t.Errorf("another agent: %v", r.Error)
-	}
-}
-
-func TestLimitsTotal(t *testing.T) {
-	l, err := newLimits(Limits{GuestRate: 0.001, GuestBurst: 1, TotalRate: 0.001, TotalBurst: 2})
-	if err != nil {
-		t.Fatal(err)
-	}
-	addr := func(i int) error { return l.allow(addrOf(stringAddr(fmt.Sprintf("10.0.0.%d:1", i)))) }
-	if err := addr(1); err != nil {
-		t.Fatal(err)
-	}
-	for range 5 { // over its own limit: must not use up the total
-		if err := addr(1); err == nil {
-			t.Fatal("not limited")
-		}
-	}
-	if err := addr(2); err != nil {
-		t.Fatal(err)
-	}
-	if err := addr(3); err == nil || !strings.Contains(err.Error(), identity.ErrUnavailable.Error()) {
-		t.Fatalf("error %v: want the total to say unavailable", err)
-	}
-}
-
-type stringAddr string
-
-func (stringAddr) Network() string  { return "tcp" }
-func (s stringAddr) String() string { return string(s) }
-
-func TestAddressesCountAsOne(t *testing.T) {
-	for _, tc := range []struct{ a, b string }{{"[2001:db8::1]:1", "[2001:db8::ffff]:2"}, {"10.0.0.1:1", "[::ffff:10.0.0.1]:9"}} {
-		if a, b := addrOf(stringAddr(tc.a)), addrOf(stringAddr(tc.b)); a != b || !a.IsValid() {
-			t.Errorf("%s is %v, %s is %v: want one", tc.a, a, tc.b, b)
-		}
-	}
-	if a, b := addrOf(stringAddr("[2001:db8:0:1::1]:1")), addrOf(stringAddr("[2001:db8:0:2::1]:1")); a == b {
-		t.Error("two networks count as one")
 	}
 }

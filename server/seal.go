@@ -13,6 +13,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // Sealing is how the seal's data keys live and change: what the cluster remembers of them, and this member's own. The
@@ -113,7 +114,7 @@ func concernsSeal(c identity.Change) bool {
 // Keyring gives another member the data keys, all that this one has: one that was down while they changed, or all of them
 // while they do. The caller must be on the list of members now, not only have the SVID of one.
 func (s memberService) Keyring(ctx context.Context, _ *memberv1.KeyringRequest) (*memberv1.KeyringResponse, error) {
-	name, err := s.currentMember(ctx, callOf(ctx).caller)
+	name, err := s.currentMember(ctx, rpc.CallOf(ctx).Caller)
 	if err != nil {
 		return nil, err
 	}
@@ -124,19 +125,19 @@ func (s memberService) Keyring(ctx context.Context, _ *memberv1.KeyringRequest) 
 	if err != nil {
 		return nil, fmt.Errorf("reading the keyring: %w", err)
 	}
-	wipeAfter(ctx, plain)
+	rpc.WipeAfter(ctx, plain)
 	s.cfg.Log.Info("data keys given to a member", "member", name)
 	return &memberv1.KeyringResponse{Keyring: plain}, nil
 }
 
-func (s *Server) currentMember(ctx context.Context, c caller) (string, error) {
+func (s *Server) currentMember(ctx context.Context, c rpc.Caller) (string, error) {
 	prefix := "/" + identity.ReservedPath + "/member/"
-	name, ok := strings.CutPrefix(c.id.Path(), prefix)
-	if !ok || c.kind != member || c.id.TrustDomain() != s.cfg.TrustDomain {
+	name, ok := strings.CutPrefix(c.ID.Path(), prefix)
+	if !ok || c.Kind != rpc.Member || c.ID.TrustDomain() != s.cfg.TrustDomain {
 		return "", fmt.Errorf("%w: data keys are for members only", identity.ErrDenied)
 	}
-	if now := s.cfg.Now(); !now.Before(c.expires) {
-		return "", fmt.Errorf("%w: the SVID that this connection was made with expired at %s", identity.ErrUnauthenticated, c.expires.UTC().Format(time.RFC3339))
+	if now := s.cfg.Now(); !now.Before(c.Expires) {
+		return "", fmt.Errorf("%w: the SVID that this connection was made with expired at %s", identity.ErrUnauthenticated, c.Expires.UTC().Format(time.RFC3339))
 	}
 	// A member that was removed must not get keys from one that has yet to hear of it.
 	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
@@ -144,19 +145,19 @@ func (s *Server) currentMember(ctx context.Context, c caller) (string, error) {
 	}
 	// The roots of an upstream are in the bundle, and whoever else signs below them could sign a member's name.
 	if !s.issuedHere(c) {
-		return "", fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster", identity.ErrDenied, c.id)
+		return "", fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster", identity.ErrDenied, c.ID)
 	}
 	for _, m := range s.cfg.State.Members() {
 		if m.ID != name {
 			continue
 		}
 		// A certificate of one that was removed must not count for another that was admitted under its name.
-		if len(m.Key) > 0 && !bytes.Equal(m.Key, (*c.chain)[0].RawSubjectPublicKeyInfo) {
-			return "", fmt.Errorf("%w: %s has another lasting key than the one on record: it is an earlier member of that name, or has lost its member.key; remove it (countersign cluster remove %s) and join it again", identity.ErrDenied, c.id, name)
+		if len(m.Key) > 0 && !bytes.Equal(m.Key, (*c.Chain)[0].RawSubjectPublicKeyInfo) {
+			return "", fmt.Errorf("%w: %s has another lasting key than the one on record: it is an earlier member of that name, or has lost its member.key; remove it (countersign cluster remove %s) and join it again", identity.ErrDenied, c.ID, name)
 		}
 		return name, nil
 	}
-	return "", fmt.Errorf("%w: %s is not on the list of members: it was removed, or is not registered yet", identity.ErrDenied, c.id)
+	return "", fmt.Errorf("%w: %s is not on the list of members: it was removed, or is not registered yet", identity.ErrDenied, c.ID)
 }
 
 // tendSeal keeps this member's data keys what the cluster's state says, until ctx ends.

@@ -1,6 +1,6 @@
 // Package server is a member towards the outside: the TLS port that agents, pods and newcomers call, the Unix socket
 // that operators use, the decision who gets which SVID, and the pushing of what changes. issue.go is the walk from
-// evidence to SVID; rules.go is the one table of who may call what; hub.go finds whom a change concerns.
+// evidence to SVID; rpc/calls.go is the one table of who may call what; hub.go finds whom a change concerns.
 //
 // It knows the replicated state through the interfaces in state.go and does not know how members agree, nor any
 // disk: leadership, sealing and membership arrive as functions.
@@ -22,10 +22,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -36,6 +34,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // Config is all that a Server needs. Every field without "0:" or "empty:" in its comment must be set.
@@ -134,20 +133,16 @@ type Config struct {
 
 // Server is one member's services.
 type Server struct {
-	cfg    Config
-	limits *limits
-	turns  chan struct{} // see verify
-	// what strangers may cause of log lines: refusals, and faults of ours
-	refusals, faults *lineLimit
-	requestPrefix    string // of the IDs of calls, and how many there were
-	requestCount     atomic.Uint64
-	stats            tally
-	stopping         chan struct{} // closed when the member stops
-	seal             sealTending
-	home             homeTending
-	orphanAfter      time.Duration // see settleTerm
-	backups          chan struct{} // a place for each that is being made
-	backupStall      time.Duration
+	cfg         Config
+	rpc         *rpc.Server
+	turns       chan struct{} // see verify
+	stats       tally
+	stopping    chan struct{} // closed when the member stops
+	seal        sealTending
+	home        homeTending
+	orphanAfter time.Duration // see settleTerm
+	backups     chan struct{} // a place for each that is being made
+	backupStall time.Duration
 
 	hub       *hub
 	evicted   evictions
@@ -167,11 +162,6 @@ type Server struct {
 	upstreamWake chan struct{} // has an element when the leader's loop is to look, see runUpstream
 	downstreams  *downstreams
 	health       *health.Server
-	agents       *grpc.Server
-	guests       *grpc.Server
-	admin        *grpc.Server // on the socket
-	admins       *grpc.Server // on the TLS port
-	candidates   *grpc.Server // the same for those who are none
 }
 
 // New checks the configuration and starts nothing.
@@ -190,15 +180,16 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
-	if cfg.operator == nil {
-		cfg.operator = rootOrSelf
-	}
-	limits, err := newLimits(cfg.Limits)
+	s := &Server{cfg: cfg, turns: make(chan struct{}, maxTurns), seal: newSealTending(), orphanAfter: orphanAfter, backups: make(chan struct{}, maxBackups), backupStall: backupStall, health: health.NewServer()}
+	var err error
+	s.rpc, err = rpc.New(rpc.Config{
+		Policy: policy{s}, Audit: cfg.Audit, ReadBarrier: cfg.Cluster.ReadBarrier, Revision: cfg.State.Revision,
+		Limits: cfg.Limits, Operator: cfg.operator, Now: cfg.Now, Log: cfg.Log,
+	})
 	if err != nil {
 		return nil, fmt.Errorf("making the server: %w", err)
 	}
-	s := &Server{cfg: cfg, limits: limits, turns: make(chan struct{}, maxTurns), refusals: newLineLimit(), faults: newLineLimit(), seal: newSealTending(), orphanAfter: orphanAfter, backups: make(chan struct{}, maxBackups), backupStall: backupStall, health: health.NewServer()}
-	s.requestPrefix, s.stopping = newID()[:10]+"-", make(chan struct{})
+	s.stopping = make(chan struct{})
 	s.upstreamWake = make(chan struct{}, 1)
 	s.rotations = rotations{wake: make(chan struct{}, 1), problem: map[identity.AuthorityKind]string{}, waits: map[identity.AuthorityKind]string{}, whole: map[identity.AuthorityKind]whole{}}
 	s.clock = newTimekeeper(cfg.Clock, cfg.Now)
@@ -209,13 +200,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s.hub = newHub(s.matching, cfg.Now)
 	s.hub.steady = s.clock.steady
-	s.agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second})
-	// Whoever proved nothing gets little memory and little time.
-	s.guests = s.newGRPC(handshaken{}, maxGuestMessage, 2, keepalive.ServerParameters{
-		MaxConnectionIdle: 10 * time.Second, MaxConnectionAge: time.Minute, MaxConnectionAgeGrace: attestTime, Time: 10 * time.Second, Timeout: 5 * time.Second,
-	}, grpc.StatsHandler(wiper{}))
-	s.admin = s.newGRPC(localPeer{operator: cfg.operator}, maxAgentMessage, 64, keepalive.ServerParameters{})
-	for _, g := range []*grpc.Server{s.agents, s.guests} {
+	for _, g := range []*grpc.Server{s.rpc.Agents, s.rpc.Guests} {
 		nodev1.RegisterNodeServer(g, nodeService{Server: s})
 		workloadv1.RegisterWorkloadServer(g, workloadService{Server: s})
 		memberv1.RegisterMemberServer(g, memberService{Server: s})
@@ -223,12 +208,7 @@ func New(cfg Config) (*Server, error) {
 		downstreamv1.RegisterDownstreamServer(g, downstreamService{Server: s})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 	}
-	// Connections end now and then, between calls, so that who is no admin any longer is a candidate at the next.
-	s.admins = s.newGRPC(handshaken{}, maxAgentMessage, 64, keepalive.ServerParameters{MaxConnectionIdle: time.Minute, MaxConnectionAge: 5 * time.Minute, Time: 30 * time.Second, Timeout: 10 * time.Second})
-	s.candidates = s.newGRPC(handshaken{}, maxGuestMessage, 2, keepalive.ServerParameters{
-		MaxConnectionIdle: 10 * time.Second, MaxConnectionAge: time.Minute, MaxConnectionAgeGrace: firstFrame, Time: 10 * time.Second, Timeout: 5 * time.Second,
-	})
-	for _, g := range []*grpc.Server{s.admin, s.admins, s.candidates} {
+	for _, g := range []*grpc.Server{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {
 		adminv1.RegisterAdminServer(g, adminService{Server: s})
 		adminv1.RegisterFederationServer(g, federationService{Server: s})
 		adminv1.RegisterTrustServer(g, trustService{Server: s})
@@ -241,15 +221,6 @@ func New(cfg Config) (*Server, error) {
 	}
 	return s, nil
 }
-
-const (
-	maxAgentMessage = 4 << 20  // 50 requests with the largest tokens and selectors are 2.5 MiB
-	maxGuestMessage = 64 << 10 // a token and a key, or a chain of certificates
-	// firstFrame is how long a connection has to start speaking HTTP/2.
-	firstFrame = 10 * time.Second
-	// stopTime is how long calls have to end when the member stops.
-	stopTime = 5 * time.Second
-)
 
 func (c *Config) check() error {
 	var errs []error
@@ -276,22 +247,6 @@ func (c *Config) check() error {
 	return errors.Join(errs...)
 }
 
-func (s *Server) newGRPC(creds credentials.TransportCredentials, maxMessage int, maxStreams uint32, ka keepalive.ServerParameters, more ...grpc.ServerOption) *grpc.Server {
-	return grpc.NewServer(append(more,
-		grpc.Creds(creds),
-		grpc.MaxRecvMsgSize(maxMessage),
-		grpc.MaxConcurrentStreams(maxStreams),
-		grpc.MaxHeaderListSize(16<<10),
-		grpc.ConnectionTimeout(firstFrame),
-		grpc.KeepaliveParams(ka),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
-		// A connection is one agent, idle nearly always.
-		grpc.ReadBufferSize(4<<10),
-		grpc.UnaryInterceptor(s.unary),
-		grpc.StreamInterceptor(s.stream),
-	)...)
-}
-
 // Run serves until ctx ends or a part fails, then lets calls end. It runs Pods and CA too, which nobody else
 // may; the Listener has a Run of its own.
 func (s *Server) Run(ctx context.Context) error {
@@ -314,7 +269,7 @@ func (s *Server) Run(ctx context.Context) error {
 	for _, x := range []struct {
 		srv *grpc.Server
 		on  net.Listener
-	}{{s.agents, s.cfg.Agents}, {s.guests, s.cfg.Guests}, {s.admin, s.cfg.Admin}, {s.admins, s.cfg.Admins}, {s.candidates, s.cfg.Candidates}} {
+	}{{s.rpc.Agents, s.cfg.Agents}, {s.rpc.Guests, s.cfg.Guests}, {s.rpc.Socket, s.cfg.Admin}, {s.rpc.Admins, s.cfg.Admins}, {s.rpc.Candidates, s.cfg.Candidates}} {
 		if x.on == nil {
 			continue
 		}
@@ -334,16 +289,7 @@ func (s *Server) stop() {
 	s.health.Shutdown()
 	s.hub.endAll(fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable), true)
 	s.downstreams.stop()
-	var g errgroup.Group
-	for _, srv := range []*grpc.Server{s.agents, s.guests, s.admin, s.admins, s.candidates} {
-		g.Go(func() error {
-			t := time.AfterFunc(stopTime, srv.Stop)
-			defer t.Stop()
-			srv.GracefulStop()
-			return nil
-		})
-	}
-	g.Wait()
+	s.rpc.Stop()
 }
 
 // ended is nil for what ended because it was to end.
@@ -451,7 +397,7 @@ func (s *Server) takeAuthorities() {
 
 // sessionOver says why a stream is to end; nil: it goes on.
 func (s *Server) sessionOver(x *session) error {
-	if x.caller.chain != nil {
+	if x.caller.Chain != nil {
 		if err := s.checkIssued(x.caller); err != nil {
 			return err
 		}
@@ -468,4 +414,10 @@ func (s *Server) agentGone(id string) error {
 		return goneError(&identity.Agent{ID: id})
 	}
 	return s.mayServe(a)
+}
+
+func orDefault[T ~int | ~int64 | ~float64](p *T, v T) {
+	if *p == 0 {
+		*p = v
+	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 var (
@@ -41,7 +42,7 @@ func bannedWith(a *identity.Agent, other string) error {
 // agent that does not read costs no more memory than one number per workload, and nobody waits for it.
 type session struct {
 	agentID, version string
-	caller           caller // whose stream it is; a pod's has none
+	caller           rpc.Caller // whose stream it is; a pod's has none
 	// proven are the selectors of the one pod that this is the stream of, see Follow; nil: it is an agent's.
 	proven  []identity.Selector
 	watches map[uint64]*watch // guarded by hub.mu

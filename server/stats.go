@@ -9,9 +9,6 @@ import (
 	"countersign.io/countersign/attestor/node"
 )
 
-// lastCode is the last of gRPC's codes.
-const lastCode = codes.Unauthenticated
-
 // Attestations are how many nodes tried to prove themselves in one way.
 type Attestations struct{ Accepted, Refused uint64 }
 
@@ -24,19 +21,11 @@ type Stats struct {
 
 // tally is counted with an atomic addition each: it is in every call's way.
 type tally struct {
-	refused  [lastCode + 1]atomic.Uint64
 	attested [4]struct{ accepted, refused atomic.Uint64 } // in the order of attestKinds
 }
 
 func attestKinds() [4]string {
 	return [4]string{node.KindJoin, node.KindKube, node.KindX509Pop, node.EvidenceLasting}
-}
-
-func (s *tally) refuse(c codes.Code) {
-	if c > lastCode {
-		c = codes.Unknown
-	}
-	s.refused[c].Add(1)
 }
 
 // attest counts an attestation that has ended. What came without evidence of a kind is none.
@@ -62,10 +51,7 @@ func (s *tally) attest(begin *nodev1.AttestRequest_Begin, err error) {
 
 // Stats may be called at any time, and waits for nothing.
 func (s *Server) Stats() Stats {
-	out := Stats{Agents: s.hub.agents(), Refused: map[codes.Code]uint64{}, Attestations: map[string]Attestations{}}
-	for c := codes.OK + 1; c <= lastCode; c++ {
-		out.Refused[c] = s.stats.refused[c].Load()
-	}
+	out := Stats{Agents: s.hub.agents(), Refused: s.rpc.Refusals(), Attestations: map[string]Attestations{}}
 	for i, k := range attestKinds() {
 		a := &s.stats.attested[i]
 		out.Attestations[k] = Attestations{Accepted: a.accepted.Load(), Refused: a.refused.Load()}

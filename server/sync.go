@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 const (
@@ -40,25 +41,25 @@ func (s *Server) hello(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 // Sync is an agent's one stream. It ends when the agent is banned or evicted, when the SVID of its connection
 // expires, and when this member cannot issue: the agent is then better off at another.
 func (s nodeService) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) error {
-	who := callOf(stream.Context())
+	who := rpc.CallOf(stream.Context())
 	hello, err := s.hello(stream, "Sync")
 	if err != nil {
 		return err
 	}
-	sess, err := s.hub.open(who.caller, who.agent.ID, hello.Version)
+	sess, err := s.hub.open(who.Caller, who.Agent.ID, hello.Version)
 	if err != nil {
 		return err
 	}
 	defer s.hub.remove(sess)
 	// Asked once more now that the hub knows the session: a ban between the two would have ended nothing.
-	if _, err := s.liveAgent(who.caller); err != nil {
+	if _, err := s.liveAgent(who.Caller); err != nil {
 		return err
 	}
 	s.catchUp(stream.Context(), hello)
-	s.cfg.Log.Info("agent connected", "agent", who.agent.ID, "version", hello.Version, "address", who.addr)
-	defer s.cfg.Log.Info("agent disconnected", "agent", who.agent.ID, "address", who.addr)
+	s.cfg.Log.Info("agent connected", "agent", who.Agent.ID, "version", hello.Version, "address", who.Addr)
+	defer s.cfg.Log.Info("agent disconnected", "agent", who.Agent.ID, "address", who.Addr)
 
-	return s.converse(stream, sess, who.expires.Sub(s.cfg.Now()),
+	return s.converse(stream, sess, who.Expires.Sub(s.cfg.Now()),
 		fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one", identity.ErrUnauthenticated))
 }
 

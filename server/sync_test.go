@@ -19,6 +19,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -388,7 +389,7 @@ func TestSyncRefusesNonsense(t *testing.T) {
 // What one agent makes a member remember is bounded, and what it gives up is its again.
 func TestHubBoundsAnAgent(t *testing.T) {
 	h := newHub(func([]identity.Selector) ([]*identity.Entry, bool) { return nil, true }, time.Now)
-	s, err := h.open(caller{}, "a", "")
+	s, err := h.open(rpc.Caller{}, "a", "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -416,7 +417,7 @@ func TestHubBoundsAnAgent(t *testing.T) {
 		t.Errorf("%d bytes, %d postings are left of a stream that ended", s.weight, len(h.postings))
 	}
 	// As many as may be, as they usually are.
-	if s, err = h.open(caller{}, "a", ""); err != nil {
+	if s, err = h.open(rpc.Caller{}, "a", ""); err != nil {
 		t.Fatal(err)
 	}
 	for i := range maxWatches {

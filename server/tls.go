@@ -17,10 +17,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
-
-// alpnGRPC is the ALPN protocol of HTTP/2, and so of gRPC.
-const alpnGRPC = "h2"
 
 // TLSConfig is what the member's side of every TLS connection needs.
 type TLSConfig struct {
@@ -151,7 +149,7 @@ func ServerTLS(c TLSConfig) *tls.Config {
 	roots := &bundleSource{td: c.TrustDomain, current: c.Bundle}
 	return &tls.Config{
 		MinVersion:     tls.VersionTLS13,
-		NextProtos:     []string{alpnGRPC, api.ALPNRaft, api.ALPNAdmin},
+		NextProtos:     []string{rpc.ALPN, api.ALPNRaft, api.ALPNAdmin},
 		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return c.Certificate() },
 		ClientAuth:     tls.RequestClientCert,
 		// A resumed session would count for one that was verified: who was removed from the bundle must not come back by
@@ -229,7 +227,7 @@ func PinnedTLS(pin string, td spiffeid.TrustDomain) (*tls.Config, error) {
 	}
 	return &tls.Config{
 		MinVersion:         tls.VersionTLS13,
-		NextProtos:         []string{alpnGRPC},
+		NextProtos:         []string{rpc.ALPN},
 		InsecureSkipVerify: true, // there is no bundle yet: VerifyPeerCertificate verifies against the pin
 		VerifyPeerCertificate: func(raw [][]byte, _ [][]*x509.Certificate) error {
 			return verifyPinned(raw, pin, td)
@@ -243,7 +241,7 @@ func RootsTLS(roots []*x509.Certificate, td spiffeid.TrustDomain) *tls.Config {
 	source := x509bundle.FromX509Authorities(td, roots)
 	return &tls.Config{
 		MinVersion:         tls.VersionTLS13,
-		NextProtos:         []string{alpnGRPC},
+		NextProtos:         []string{rpc.ALPN},
 		InsecureSkipVerify: true, // SVIDs have no host names: VerifyPeerCertificate verifies
 		VerifyPeerCertificate: func(raw [][]byte, _ [][]*x509.Certificate) error {
 			id, _, err := x509svid.ParseAndVerify(raw, source)

@@ -17,6 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // trustService is what operators do with authorities. What it begins, the leader carries out: rotate.go.
@@ -77,11 +78,11 @@ func (s trustService) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	r := identity.Rotation{Kind: kind, Phase: identity.RotationPrepare, Taint: req.Taint || req.Compromised != "", Compromised: req.Compromised != "", Ignore: merged(req.Ignore, nil), Why: "by " + callOf(ctx).name()}
+	r := identity.Rotation{Kind: kind, Phase: identity.RotationPrepare, Taint: req.Taint || req.Compromised != "", Compromised: req.Compromised != "", Ignore: merged(req.Ignore, nil), Why: "by " + rpc.CallOf(ctx).Name()}
 	ack, use := defaultAckDeadline, time.Duration(0)
 	if req.Compromised != "" {
 		ack, use = hastyAckDeadline, hastyUseDeadline
-		r.Why = "authority " + req.Compromised + " is compromised, says " + callOf(ctx).name()
+		r.Why = "authority " + req.Compromised + " is compromised, says " + rpc.CallOf(ctx).Name()
 	}
 	var err1, err2 error
 	r.AckDeadline, err1 = deadlineOr(req.AckDeadline, ack)
@@ -306,7 +307,7 @@ func (s trustService) Rollback(ctx context.Context, req *adminv1.RollbackRequest
 	if !ok || r.Ended() {
 		return nil, fmt.Errorf("%w: no rotation of the %s authority is under way: what is revoked cannot come back, rotate anew instead", identity.ErrPrecondition, kind)
 	}
-	why := "rolled back by " + callOf(ctx).name()
+	why := "rolled back by " + rpc.CallOf(ctx).Name()
 	fresh, made := s.authority(kind, r.New, "")
 	now := s.timeOnRecord(ctx)
 	if r.New == "" || !made || fresh.State == identity.AuthorityPrepared {
@@ -359,17 +360,6 @@ func (s *Server) drop(ctx context.Context, a *identity.Authority) error {
 	return s.changeState(ctx, a, identity.AuthorityRevoked, func() error {
 		return s.cfg.Authorities.DropAuthority(ctx, s.cfg.Now(), a.Kind, a.ID)
 	})
-}
-
-// name is who calls, for people.
-func (c call) name() string {
-	if !c.id.IsZero() {
-		return c.id.String()
-	}
-	if c.kind == local {
-		return fmt.Sprintf("uid %d", c.uid)
-	}
-	return c.kind.String()
 }
 
 // byHand finds the authority that a step is about, and refuses while a rotation takes care of it.
@@ -429,7 +419,7 @@ func (s trustService) gated(ctx context.Context, req *adminv1.AuthorityRequest, 
 		}
 		return fmt.Errorf("%w: authority %s waits for %d of %d: %s; --ignore NAME goes on without one, --force without all", identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
 	}
-	about(ctx, "", audit.Detail{Key: "without", Value: strings.Join(g.names(), " ")})
+	rpc.About(ctx, "", audit.Detail{Key: "without", Value: strings.Join(g.names(), " ")})
 	s.cfg.Log.Warn("an authority is changed without everyone", "authority", a.ID, "without", g.names())
 	return nil
 }
@@ -460,7 +450,7 @@ func (s trustService) PrepareAuthority(ctx context.Context, req *adminv1.Authori
 	if err != nil {
 		return nil, err
 	}
-	about(ctx, string(kind)+" "+a.ID)
+	rpc.About(ctx, string(kind)+" "+a.ID)
 	return answer(&a, identity.AuthorityPrepared, s.ackGate(ctx, &a), false), nil
 }
 

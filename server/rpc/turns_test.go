@@ -1,4 +1,4 @@
-package server
+package rpc
 
 import (
 	"context"
@@ -49,14 +49,16 @@ func (w *world) waits(t *testing.T, n int) {
 	eventually(t, "newcomers wait", func() bool { return int(w.port.turns.queued.Load()) == n })
 }
 
-// While members have all hands full a newcomer waits for longer than a handshake may take. Members and admins do not wait.
+// While all turns are taken, a newcomer may wait longer than the handshake timeout. Members and admins do not wait.
 func TestNewcomersWaitForATurn(t *testing.T) {
 	w := newWorldOn(t, ListenConfig{HandshakeTimeout: time.Second}).start(t)
 	free := w.port.busy()
-	_, cert := w.agent(t, "a1", "")
-	_, first := hello(t, w, cert, alpnGRPC)
+	cert := w.certificate(t, "/countersign/agent/join/a1")
+	_, first := hello(t, w, cert, ALPN)
 	w.waits(t, 1)
-	for alpn, cert := range map[string]*tls.Certificate{api.ALPNRaft: w.certificate(t, "/countersign/member/m1"), api.ALPNAdmin: w.certificate(t, "/x")} {
+	for alpn, cert := range map[string]*tls.Certificate{
+		api.ALPNRaft: w.certificate(t, "/countersign/member/m1"), api.ALPNAdmin: w.certificate(t, "/x"),
+	} {
 		if _, done := hello(t, w, cert, alpn); <-done != nil {
 			t.Errorf("%s waits in the line of the agents", alpn)
 		}
@@ -79,18 +81,18 @@ func TestNewcomersWaitForATurn(t *testing.T) {
 	w.waits(t, 0)
 }
 
-// Where all who may wait do, a newcomer goes: not who is served next.
+// When the line is full, the newcomer is refused and the waiting connections stay.
 func TestLineIsKept(t *testing.T) {
 	w := newWorldOn(t, ListenConfig{MaxStrangers: 1, HandshakeTimeout: time.Hour}).start(t)
 	free := w.port.busy()
-	_, cert := w.agent(t, "a1", "")
+	cert := w.certificate(t, "/countersign/agent/join/a1")
 	var waiting []<-chan error
 	for i := range lineShare {
-		_, done := hello(t, w, cert, alpnGRPC)
+		_, done := hello(t, w, cert, ALPN)
 		waiting = append(waiting, done)
 		w.waits(t, i+1)
 	}
-	if _, done := hello(t, w, cert, alpnGRPC); <-done == nil {
+	if _, done := hello(t, w, cert, ALPN); <-done == nil {
 		t.Error("a newcomer is served out of turn")
 	}
 	w.port.mu.Lock()
@@ -104,26 +106,25 @@ func TestLineIsKept(t *testing.T) {
 	}
 }
 
-// Whose turn has come is served to the end: a crowd that comes after does not throw it out, but for whoever stays for long.
+// A later crowd evicts a served connection only after ServedFor.
 func TestServedBeforeACrowd(t *testing.T) {
 	w := newWorldOn(t, ListenConfig{MaxStrangers: 2, HandshakeTimeout: time.Hour}).start(t)
 	first, second := w.dial(t, nil), w.dial(t, nil)
-	check := rpc{method: "/grpc.health.v1.Health/Check"}
 	for _, c := range []*grpc.ClientConn{first, second} {
-		if err := try(t, c, check); err != nil {
+		if err := checkHealth(t, c); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if _, done := hello(t, w, nil, alpnGRPC); <-done == nil {
+	if _, done := hello(t, w, nil, ALPN); <-done == nil {
 		t.Error("a newcomer takes the place of who is served")
 	}
 	w.port.mu.Lock()
 	w.port.served.Front().Value.(*stranger).since = time.Now().Add(-w.port.cfg.ServedFor)
 	w.port.mu.Unlock()
-	if _, done := hello(t, w, nil, alpnGRPC); <-done != nil {
+	if _, done := hello(t, w, nil, ALPN); <-done != nil {
 		t.Error("who stays for long keeps others out")
 	}
-	if err := try(t, second, check); err != nil {
+	if err := checkHealth(t, second); err != nil {
 		t.Errorf("who came later was thrown out: %v", err)
 	}
 }
@@ -141,15 +142,15 @@ func TestServedBesideAGreedyAddress(t *testing.T) {
 		defer raw.Close()
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
-		go tls.Client(deaf{raw}, w.tlsClient(t, nil, alpnGRPC)).HandshakeContext(ctx)
+		go tls.Client(deaf{raw}, w.tlsClient(t, nil, ALPN)).HandshakeContext(ctx)
 	}
 	eventually(t, "all places are taken", func() bool {
 		w.port.mu.Lock()
 		defer w.port.mu.Unlock()
 		return w.port.served.Len() == most
 	})
-	_, cert := w.agent(t, "a1", "")
-	if _, done := hello(t, w, cert, alpnGRPC); <-done != nil {
+	cert := w.certificate(t, "/countersign/agent/join/a1")
+	if _, done := hello(t, w, cert, ALPN); <-done != nil {
 		t.Error("an agent is kept out")
 	}
 }
@@ -165,31 +166,32 @@ func TestLongHello(t *testing.T) {
 	}
 	defer raw.Close()
 	raw.SetDeadline(time.Now().Add(deadline))
-	long := []string{alpnGRPC}
+	long := []string{ALPN}
 	for range 100 {
 		long = append(long, strings.Repeat("x", 255))
 	}
-	if err := tls.Client(raw, w.tlsClient(t, nil, long...)).Handshake(); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+	err = tls.Client(raw, w.tlsClient(t, nil, long...)).Handshake()
+	if err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("it waits for its turn: %v", err)
 	}
 }
 
-// leavesTheLine has somebody hang up while he waits for his turn.
+// leavesTheLine makes a client hang up while it waits for its turn.
 func (w *world) leavesTheLine(t *testing.T) {
 	t.Helper()
 	free := w.port.busy()
-	gone, _ := hello(t, w, nil, alpnGRPC)
+	gone, _ := hello(t, w, nil, ALPN)
 	w.waits(t, 1)
 	gone.Close()
 	free()
 	eventually(t, "it is known to have left", func() bool { return strings.Contains(w.log.String(), errLeft.Error()) })
 }
 
-// Nobody who is served gives way for who has hung up in the line.
+// No served connection is evicted for a client that hung up in the line.
 func TestNobodyGivesWayForWhoLeft(t *testing.T) {
 	w := newWorldOn(t, ListenConfig{MaxStrangers: 1, HandshakeTimeout: time.Hour, ServedFor: time.Nanosecond}).start(t)
-	served, check := w.dial(t, nil), rpc{method: "/grpc.health.v1.Health/Check"}
-	if err := try(t, served, check); err != nil {
+	served := w.dial(t, nil)
+	if err := checkHealth(t, served); err != nil {
 		t.Fatal(err)
 	}
 	w.port.mu.Lock()
@@ -203,7 +205,7 @@ func TestNobodyGivesWayForWhoLeft(t *testing.T) {
 	}
 }
 
-// Whoever has hung up while it waited is not served, and whoever is slow to go on has no turn meanwhile.
+// A client that hung up while waiting is not served, and a slow client holds no turn.
 func TestTurnsThatNobodyUses(t *testing.T) {
 	w := newWorldOn(t, ListenConfig{HandshakeTimeout: time.Hour}).start(t)
 	w.leavesTheLine(t)
@@ -214,12 +216,12 @@ func TestTurnsThatNobodyUses(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer raw.Close()
-		c := tls.Client(deaf{raw}, w.tlsClient(t, nil, alpnGRPC))
+		c := tls.Client(deaf{raw}, w.tlsClient(t, nil, ALPN))
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
 		go c.HandshakeContext(ctx)
 	}
-	if _, done := hello(t, w, nil, alpnGRPC); <-done != nil {
+	if _, done := hello(t, w, nil, ALPN); <-done != nil {
 		t.Error("nobody else is served")
 	}
 }

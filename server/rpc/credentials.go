@@ -1,4 +1,4 @@
-package server
+package rpc
 
 import (
 	"context"
@@ -39,8 +39,8 @@ func (h handshaken) Clone() credentials.TransportCredentials { return h }
 // OverrideServerName does nothing: there are no names.
 func (handshaken) OverrideServerName(string) error { return nil }
 
-// localPeer asks the kernel who is at the other end of a Unix socket. Root and the user that this process runs as are
-// operators; everybody else gets an answer, and it is no.
+// localPeer asks the kernel who is at the other end of a Unix socket. A user who is no operator may connect, so that
+// its calls get a proper refusal.
 type localPeer struct {
 	handshaken
 	operator func(uid uint32) bool
@@ -48,15 +48,15 @@ type localPeer struct {
 
 func rootOrSelf(uid uint32) bool { return uid == 0 || int(uid) == os.Geteuid() }
 
-// ServerHandshake reads SO_PEERCRED: who connected, not who holds the socket since.
+// ServerHandshake reads SO_PEERCRED, which names the user who connected, even if the socket was passed on since.
 func (l localPeer) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	uid, err := peerUID(c)
 	if err != nil {
 		return nil, nil, fmt.Errorf("reading the peer's credentials: %w", err)
 	}
-	who := caller{uid: uid}
+	who := Caller{uid: uid}
 	if l.operator(uid) {
-		who.kind = local
+		who.Kind = Local
 	}
 	return c, who, nil
 }

@@ -1,4 +1,4 @@
-package server
+package rpc
 
 import (
 	"context"
@@ -7,8 +7,8 @@ import (
 	"google.golang.org/grpc/stats"
 )
 
-// wiper clears what answers held once their calls have ended: an interceptor returns before its answer is encoded. gRPC's and
-// TLS's own buffers are out of reach.
+// wiper clears the secrets in an answer once its call has ended. An interceptor cannot, because it returns before the
+// answer is encoded. The buffers of gRPC and TLS are out of reach.
 type wiper struct{}
 
 type wipeKey struct{}
@@ -18,8 +18,8 @@ type wipeList struct {
 	secrets [][]byte
 }
 
-// wipeAfter has a secret cleared when the call has ended, however it ends. Outside of a call nothing happens.
-func wipeAfter(ctx context.Context, secret []byte) {
+// WipeAfter clears a secret when the call ends, however it ends. It has no effect outside a call on Server.Guests.
+func WipeAfter(ctx context.Context, secret []byte) {
 	if l, ok := ctx.Value(wipeKey{}).(*wipeList); ok {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -32,7 +32,7 @@ func (wiper) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
 	return context.WithValue(ctx, wipeKey{}, &wipeList{})
 }
 
-// HandleRPC clears at the end, which comes after the answer was sent, or was not.
+// HandleRPC clears the secrets at the end of the call, when gRPC needs the answer no longer.
 func (wiper) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	l, ok := ctx.Value(wipeKey{}).(*wipeList)
 	if _, end := s.(*stats.End); !end || !ok {

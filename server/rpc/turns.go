@@ -1,4 +1,4 @@
-package server
+package rpc
 
 import (
 	"context"
@@ -15,45 +15,46 @@ import (
 	"countersign.io/countersign/api"
 )
 
-// turns has newcomers served a few at a time, in the order of their coming. When thousands of agents return at once, all handshakes begun
-// together would end together, after everybody's patience; so what is begun ends soon, and whoever waits has cost nothing yet.
+// turns runs a few handshakes at a time, in order of arrival. If thousands of returning agents began theirs together,
+// all would finish after the clients' timeouts. With turns a handshake that has begun ends soon, and a waiting one has
+// cost nothing yet.
 type turns struct {
 	taken  chan struct{}
 	theirs chan struct{} // by members and admins, who have a line of their own
-	queued atomic.Int64  // who waits
+	queued atomic.Int64  // how many connections wait
 }
 
-// maxWait is how long a newcomer waits for its turn at the most. Agents have less patience.
+// maxWait is the longest wait for a turn. Agents give up sooner.
 const maxWait = 30 * time.Second
 
-// maxHello is how long a newcomer's first message may be: thousands are in memory while they wait. Real ones have 2 KiB.
+// maxHello bounds a ClientHello, because thousands are in memory while they wait. Real ones have 2 KiB.
 const maxHello = 16 << 10
 
 var errLongHello = errors.New("its first message is too long")
 
-// newTurns lets as many compute as keep the processors busy.
+// newTurns allows enough handshakes to keep the processors busy.
 func newTurns() *turns {
 	n := 2 * runtime.GOMAXPROCS(0)
 	return &turns{taken: make(chan struct{}, n), theirs: make(chan struct{}, n)}
 }
 
-// errLeft is a newcomer who hung up while waiting.
+// errLeft means that the client hung up while it waited.
 var errLeft = errors.New("it hung up before its turn")
 
-// turn is a connection whose handshake has a turn from its first message until the answer is out: who is slow to go on holds up nobody.
+// turn is a connection that holds a turn from its ClientHello until the answer is sent, so a slow client delays nobody.
 type turn struct {
 	net.Conn
 	of     *turns
 	queued func() error           // called when it has to wait
-	begun  func(first bool) error // called when its turn has come; first: it is a member's or an admin's, by its own word
+	begun  func(first bool) error // called when its turn has come; first: it claims to be a member or an admin
 
 	once  sync.Once
 	held  chan struct{} // nil: no turn
 	early int           // bytes read before its turn
 }
 
-// configure has the server's configuration give each connection its turn. Members and admins do not wait in the line of the agents:
-// without them nothing is served.
+// configure makes each handshake wait for its turn. Members and admins have their own line, because the cluster serves
+// nobody without them.
 func (t *turns) configure(c *tls.Config) *tls.Config {
 	c = c.Clone()
 	c.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
@@ -62,7 +63,8 @@ func (t *turns) configure(c *tls.Config) *tls.Config {
 			return nil, nil
 		}
 		line := t.taken
-		if slices.Contains(hello.SupportedProtos, api.ALPNRaft) || slices.Contains(hello.SupportedProtos, api.ALPNAdmin) {
+		if slices.Contains(hello.SupportedProtos, api.ALPNRaft) ||
+			slices.Contains(hello.SupportedProtos, api.ALPNAdmin) {
 			line = t.theirs
 		}
 		return nil, conn.wait(hello.Context(), line)
@@ -86,7 +88,7 @@ func (t *turn) wait(ctx context.Context, line chan struct{}) error {
 		}
 	}
 	t.held = line
-	if hungUp(t.Conn) { // before anybody gives way for it
+	if hungUp(t.Conn) { // before another connection is evicted for it
 		t.end()
 		return errLeft
 	}
@@ -97,14 +99,14 @@ func (t *turn) wait(ctx context.Context, line chan struct{}) error {
 	return nil
 }
 
-// end gives the turn to the next.
+// end releases the turn.
 func (t *turn) end() {
 	if t.held != nil {
 		t.once.Do(func() { <-t.held })
 	}
 }
 
-// Read is where the other side has to go on.
+// Read releases the turn, because the handshake now waits for the client.
 func (t *turn) Read(b []byte) (int, error) {
 	t.end()
 	n, err := t.Conn.Read(b)

@@ -1,4 +1,4 @@
-package server
+package rpc
 
 import (
 	"context"
@@ -13,14 +13,14 @@ import (
 	"countersign.io/countersign/api"
 )
 
-// A few lines a second say what strangers do wrong; more would let them fill the disk that the state is on, and bury
-// what agents were refused.
+// Strangers may cause a few log lines a second. More would let them fill the disk that holds the state, and hide the
+// refusals of agents.
 const (
 	strangerLines = 5 // a second
 	strangerBurst = 20
 )
 
-// lineLimit bounds the log lines that callers can cause who have no agent's certificate.
+// lineLimit bounds the log lines that strangers can cause.
 type lineLimit struct {
 	lines   *rate.Limiter
 	leftOut atomic.Uint64 // since the last line
@@ -39,15 +39,18 @@ func (l *lineLimit) allow(now time.Time) (leftOut uint64, ok bool) {
 	return l.leftOut.Swap(0), true
 }
 
-// reported is a status that report made already: it is not logged again, nor worded again.
+// reported is a status that is neither logged nor converted a second time.
 type reported struct{ error }
 
-// report logs a failed call once and makes it fit for the wire.
-func (s *Server) report(c caller, method string, err error) error {
+// Reported marks a status that came from Report, so that a unary handler can return it as it is.
+func Reported(status error) error { return reported{status} }
+
+// Report logs and counts a failed call, and converts its error to a gRPC status.
+func (s *Server) Report(c Caller, method string, err error) error {
 	if done, ok := err.(reported); ok {
 		return done.error
 	}
-	s.stats.refuse(api.Code(err))
+	s.countRefusal(api.Code(err))
 	level := slog.LevelInfo
 	switch api.Code(err) {
 	case codes.Internal:
@@ -55,7 +58,7 @@ func (s *Server) report(c caller, method string, err error) error {
 	case codes.Canceled, codes.Unavailable, codes.ResourceExhausted:
 		level = slog.LevelDebug // the caller went away, or is told to come back: nothing to look into
 	}
-	attrs := []any{"method", method, "caller", c.kind, "id", c.id, "address", c.addr, "error", err}
+	attrs := []any{"method", method, "caller", c.Kind, "id", c.ID, "address", c.Addr, "error", err}
 	var w *withheld
 	if !errors.As(err, &w) || api.Code(err) == codes.Internal {
 		s.logRefusal(c, level, attrs...)
@@ -72,23 +75,24 @@ func (s *Server) report(c caller, method string, err error) error {
 	return api.ToStatusSaying(err, w.instead+": "+where)
 }
 
-// withheld is an error whose text says what is registered here: audiences, hosts, paths. Strangers are told something else
-// instead, and its text is in the log.
+// withheld is an error whose text reveals what is registered here: audiences, hosts, paths.
 type withheld struct {
 	error
 	instead string
 }
 
+// Withhold wraps an error whose text goes only to the log. The caller gets the text in instead.
+func Withhold(err error, instead string) error { return &withheld{err, instead} }
+
 func (w *withheld) Unwrap() error { return w.error }
 
-// logRefusal writes the line, if it is an agent's or an operator's or the strangers have not had too many; it reports whether
-// it did.
-func (s *Server) logRefusal(c caller, level slog.Level, attrs ...any) bool {
+// logRefusal logs a refusal unless strangers have used up their lines. It reports whether it logged.
+func (s *Server) logRefusal(c Caller, level slog.Level, attrs ...any) bool {
 	ctx := context.Background()
 	if !s.cfg.Log.Enabled(ctx, level) {
 		return false
 	}
-	if c.kind&(agent|member|local) == 0 && level > slog.LevelDebug { // who turns Debug on wants to see all
+	if c.Kind&(Agent|Member|Local) == 0 && level > slog.LevelDebug { // debug lines are not limited
 		limit := s.refusals
 		if level >= slog.LevelError {
 			limit = s.faults // faults of ours must not drown in refusals
@@ -103,4 +107,23 @@ func (s *Server) logRefusal(c caller, level slog.Level, attrs ...any) bool {
 	}
 	s.cfg.Log.Log(ctx, level, "call refused", attrs...)
 	return true
+}
+
+// lastCode is the highest of gRPC's codes.
+const lastCode = codes.Unauthenticated
+
+func (s *Server) countRefusal(c codes.Code) {
+	if c > lastCode {
+		c = codes.Unknown
+	}
+	s.byCode[c].Add(1)
+}
+
+// Refusals returns how many calls of this run ended with each error code.
+func (s *Server) Refusals() map[codes.Code]uint64 {
+	out := map[codes.Code]uint64{}
+	for c := codes.OK + 1; c <= lastCode; c++ {
+		out[c] = s.byCode[c].Load()
+	}
+	return out
 }

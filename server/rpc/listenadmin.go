@@ -1,4 +1,4 @@
-package server
+package rpc
 
 import (
 	"errors"
@@ -21,7 +21,8 @@ const maxSocketPath = 107
 // always. The folder must exist. A socket that a dead process left there is replaced; one that answers is not.
 func ListenAdmin(path string) (net.Listener, error) {
 	if len(path) > maxSocketPath {
-		return nil, fmt.Errorf("opening the admin socket: %w: %q has %d bytes, more than the %d that a socket's path may have: choose a shorter one", identity.ErrInvalid, path, len(path), maxSocketPath)
+		return nil, fmt.Errorf("opening the admin socket: %w: %q has %d bytes, more than the %d that "+
+			"a socket's path may have: choose a shorter one", identity.ErrInvalid, path, len(path), maxSocketPath)
 	}
 	if err := checkFolder(filepath.Dir(path)); err != nil {
 		return nil, fmt.Errorf("opening the admin socket: %w", err)
@@ -39,15 +40,16 @@ func ListenAdmin(path string) (net.Listener, error) {
 	return l, nil
 }
 
-// checkFolder refuses a folder that others may write to. They could put a socket of their own into the place of ours, and tell
-// operators a CA pin of theirs.
+// checkFolder refuses a folder that others may write to. They could replace the socket and give operators a false CA
+// pin.
 func checkFolder(dir string) error {
 	st, err := os.Stat(dir)
 	if err != nil {
 		return err
 	}
 	if st.Mode().Perm()&0o022 != 0 && st.Mode()&fs.ModeSticky == 0 {
-		return fmt.Errorf("%w: folder %s can be written to by others, who could put a socket of their own there: chmod go-w %s", identity.ErrInvalid, dir, dir)
+		return fmt.Errorf("%w: folder %s can be written to by others, who could put a socket of their own there: "+
+			"chmod go-w %s", identity.ErrInvalid, dir, dir)
 	}
 	return nil
 }
@@ -61,7 +63,8 @@ func removeStale(path string) error {
 		return err
 	}
 	if st.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("%w: %s is there and is not a socket: move it away, or set another admin_socket", identity.ErrExists, path)
+		return fmt.Errorf("%w: %s is there and is not a socket: move it away, or set another admin_socket",
+			identity.ErrExists, path)
 	}
 	c, err := net.DialTimeout("unix", path, 5*time.Second)
 	if err == nil {

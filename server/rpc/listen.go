@@ -1,4 +1,4 @@
-package server
+package rpc
 
 import (
 	"container/list"
@@ -16,33 +16,38 @@ import (
 	"countersign.io/countersign/api"
 )
 
+// ALPN is the protocol name of HTTP/2, and so of gRPC.
+const ALPN = "h2"
+
 // ListenConfig configures the one TLS port.
 type ListenConfig struct {
 	TCP net.Listener
-	TLS *tls.Config // of ServerTLS
-	// HandshakeTimeout is how long a newcomer has; 0: 10 s.
+	TLS *tls.Config // must verify a client certificate, if one is presented
+	// HandshakeTimeout is how long a handshake may take; 0: 10 s.
 	HandshakeTimeout time.Duration
-	// MaxStrangers is how many connections may be open that have not proved to be an agent's or a member's; 0: 1024. So many
-	// may say nothing yet, and so many be served: beyond it the oldest gives way, so that stalled connections cannot keep others
-	// out. Four times as many may wait for their turn: who is sent away comes again, which costs more than to have it wait.
+	// MaxStrangers bounds the connections of strangers; 0: 1024. That many may be silent, and that many may be served.
+	// Beyond that the oldest is evicted, so that stalled connections cannot keep others out. Four times as many may
+	// wait for their turn, because a refused client comes back, which costs more than letting it wait.
 	MaxStrangers int
-	// ServedFor is how long a newcomer whose turn has come does not give way, but to members and admins; 0: 5 s. When thousands
-	// return at once, each would otherwise throw out another one that is nearly done. An address with many gives way at any time.
+	// ServedFor is how long after its turn a stranger is evicted only for members and admins; 0: 5 s. When thousands
+	// return at once, each would otherwise evict one that is nearly done. It does not protect an address with many
+	// connections.
 	ServedFor time.Duration
-	// MaxPerAddress is how many of them may come from one address (one /64 for IPv6); 0: 64.
+	// MaxPerAddress is how many strangers may come from one address (one /64 for IPv6); 0: 64.
 	MaxPerAddress int
 	// MaxPerAgent is how many connections one agent, or one admin, may have; 0: 16.
 	MaxPerAgent int
-	// Downstream reports whether a workload's ID is a cluster's below ours, whose connections last as an agent's do; nil: none is.
+	// Downstream reports whether an ID is that of a downstream cluster, whose connections last like an agent's; nil:
+	// none is.
 	Downstream func(spiffeid.ID) bool
-	// Admin reports whether an ID has an admin's power; nil: none has. Connections for admins of others stay strangers: they
-	// are told no at their first call.
+	// Admin reports whether an ID has an admin role; nil: none has. Other workloads that connect as admins stay
+	// strangers, and their calls are refused.
 	Admin func(spiffeid.ID) bool
 	Log   *slog.Logger
 }
 
-// Listener finishes each TLS handshake on its own and then hands the connection to whom it is for. Run accepts;
-// the net.Listeners give what has arrived.
+// Listener completes each TLS handshake and then routes the connection by its protocol and caller. Run accepts
+// connections; the net.Listeners deliver them.
 type Listener struct {
 	cfg                                       ListenConfig
 	agents, guests, admins, candidates, peers *queue
@@ -52,16 +57,16 @@ type Listener struct {
 
 	mu       sync.Mutex
 	silent   *list.List // of *stranger, the oldest first, that have said nothing yet
-	line     *list.List // the same, while they wait for a turn: those never give way
+	line     *list.List // the same, while they wait for a turn; these are never evicted
 	served   *list.List // the same, since their turn came
 	perAddr  map[netip.Addr]int
 	perAgent map[spiffeid.ID]int
 }
 
-// lineShare is how many may wait for their turn for each stranger that may be open otherwise.
+// lineShare times MaxStrangers connections may wait for their turn.
 const lineShare = 4
 
-// greedy is how many times as many strangers as a newcomer's address another one has, if its connections give way at any time.
+// An address that has over greedy times as many strangers as a newcomer's address loses the protection of ServedFor.
 const greedy = 4
 
 // stranger is a connection that has not proved to be an agent's or a member's.
@@ -76,9 +81,12 @@ type stranger struct {
 // conn is a connection with its handshake done.
 type conn struct {
 	net.Conn
-	caller caller
-	forget func() // ends its part in the limits; idempotent
+	caller Caller
+	forget func() // stops counting it against the limits; idempotent
 }
+
+// PeerID returns the SPIFFE ID that the other end proved; zero for a guest.
+func (c *conn) PeerID() spiffeid.ID { return c.caller.ID }
 
 func (c *conn) Close() error {
 	c.forget()
@@ -105,7 +113,10 @@ func NewListener(cfg ListenConfig) (*Listener, error) {
 	if cfg.MaxPerAgent <= 0 {
 		cfg.MaxPerAgent = 16
 	}
-	l := &Listener{cfg: cfg, silent: list.New(), line: list.New(), served: list.New(), perAddr: map[netip.Addr]int{}, perAgent: map[spiffeid.ID]int{}, crowds: newLineLimit(), turns: newTurns()}
+	l := &Listener{
+		cfg: cfg, silent: list.New(), line: list.New(), served: list.New(),
+		perAddr: map[netip.Addr]int{}, perAgent: map[spiffeid.ID]int{}, crowds: newLineLimit(), turns: newTurns(),
+	}
 	l.tls = l.turns.configure(cfg.TLS)
 	for _, q := range []**queue{&l.agents, &l.guests, &l.admins, &l.candidates, &l.peers} {
 		*q = newQueue(cfg.TCP.Addr())
@@ -119,11 +130,10 @@ func (l *Listener) Agents() net.Listener { return l.agents }
 // Guests gives the gRPC connections of everybody else.
 func (l *Listener) Guests() net.Listener { return l.guests }
 
-// Admins gives the connections with ALPN api.ALPNAdmin of those who are admins by ListenConfig.Admin, Candidates those of workloads
-// that are not: they get as little memory and time as guests, and are told no.
+// Admins gives the api.ALPNAdmin connections of the callers that ListenConfig.Admin accepts.
 func (l *Listener) Admins() net.Listener { return l.admins }
 
-// Candidates: see Admins.
+// Candidates gives the api.ALPNAdmin connections of all other workloads. They get as little memory and time as guests.
 func (l *Listener) Candidates() net.Listener { return l.candidates }
 
 // Raft gives the connections of other members with ALPN api.ALPNRaft.
@@ -132,7 +142,14 @@ func (l *Listener) Raft() net.Listener { return l.peers }
 // Addr is the port's address.
 func (l *Listener) Addr() net.Addr { return l.cfg.TCP.Addr() }
 
-// Run accepts until ctx ends, then closes the port and what nobody has taken.
+// Counts returns how many strangers are being served, and how many agents and admins have a connection.
+func (l *Listener) Counts() (strangers, known int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.served.Len(), len(l.perAgent)
+}
+
+// Run accepts until ctx ends, then closes the port and the connections that nobody has taken.
 func (l *Listener) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -151,7 +168,7 @@ func (l *Listener) Run(ctx context.Context) error {
 			if errors.Is(err, net.ErrClosed) {
 				return err
 			}
-			// Out of file descriptors, most likely: what is open must be able to end.
+			// The process is probably out of file descriptors: give open connections time to end.
 			l.cfg.Log.Error("cannot accept connections", "error", err)
 			select {
 			case <-time.After(delay):
@@ -162,7 +179,7 @@ func (l *Listener) Run(ctx context.Context) error {
 		}
 		delay = 5 * time.Millisecond
 		if s := l.admit(tcp); s != nil {
-			wg.Go(func() { l.greet(ctx, s) })
+			wg.Go(func() { l.handshake(ctx, s) })
 		}
 	}
 }
@@ -174,7 +191,8 @@ func (l *Listener) close() {
 	}
 }
 
-// admit counts a newcomer in, at the cost of the oldest that says nothing if need be; nil if its address has too many.
+// admit counts a new connection, and evicts the oldest silent one if necessary. It returns nil if the address has too
+// many.
 func (l *Listener) admit(tcp net.Conn) *stranger {
 	s := &stranger{tcp: tcp, addr: addrOf(tcp.RemoteAddr())}
 	l.mu.Lock()
@@ -185,15 +203,15 @@ func (l *Listener) admit(tcp net.Conn) *stranger {
 		return nil
 	}
 	if l.silent.Len() >= l.cfg.MaxStrangers {
-		l.giveWay(l.silent.Front().Value.(*stranger))
+		l.evict(l.silent.Front().Value.(*stranger))
 	}
 	l.perAddr[s.addr]++
 	s.in, s.element = l.silent, l.silent.PushBack(s)
 	return s
 }
 
-// giveWay closes a connection for another one. The caller holds mu.
-func (l *Listener) giveWay(s *stranger) {
+// evict closes a connection to make room for another. The caller holds mu.
+func (l *Listener) evict(s *stranger) {
 	l.forgetLocked(s)
 	l.cfg.Log.Debug("too many strangers: an earlier connection gives way", "address", s.addr)
 	s.tcp.Close()
@@ -207,7 +225,7 @@ func (l *Listener) forget(s *stranger) {
 
 var errCrowd = errors.New("too many newcomers: try again")
 
-// queue has a stranger wait for its turn.
+// queue puts a stranger in line for its turn.
 func (l *Listener) queue(s *stranger) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -218,11 +236,11 @@ func (l *Listener) queue(s *stranger) error {
 	return nil
 }
 
-// serve counts a stranger among those whose turn has come. first: it need not wait for others.
+// serve counts a stranger whose turn has come. If first is set, it may evict another in spite of ServedFor.
 func (l *Listener) serve(s *stranger, first bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if s.element == nil { // it gave way while its first message was read: nobody else does so for it
+	if s.element == nil { // it was evicted during its first message, so it must not evict another
 		return errLeft
 	}
 	if l.served.Len() >= l.cfg.MaxStrangers {
@@ -233,14 +251,14 @@ func (l *Listener) serve(s *stranger, first bool) error {
 				return errCrowd
 			}
 		}
-		l.giveWay(gives)
+		l.evict(gives)
 	}
 	l.move(s, l.served)
 	return nil
 }
 
-// greediest returns the oldest connection that is served of the address with the most strangers: a few machines that open all they may and
-// say no more would keep everybody else out. The caller holds mu.
+// greediest returns the oldest served connection of the address with the most strangers. Without it, a few machines
+// that open connections and stall would keep everybody else out. The caller holds mu.
 func (l *Listener) greediest() *stranger {
 	var most *stranger
 	for e := l.served.Front(); e != nil; e = e.Next() {
@@ -271,8 +289,8 @@ func (l *Listener) forgetLocked(s *stranger) {
 	}
 }
 
-// greet does the handshake and hands the connection on, or closes it.
-func (l *Listener) greet(ctx context.Context, s *stranger) {
+// handshake completes TLS and routes the connection, or closes it.
+func (l *Listener) handshake(ctx context.Context, s *stranger) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	limit := time.AfterFunc(l.cfg.HandshakeTimeout, cancel)
@@ -298,21 +316,23 @@ func (l *Listener) greet(ctx context.Context, s *stranger) {
 	}
 	to := l.route(st.NegotiatedProtocol, c.caller)
 	if to == nil {
-		l.cfg.Log.Debug("refused a connection: its ALPN protocol is not for this caller", "address", s.addr, "alpn", st.NegotiatedProtocol, "caller", c.caller.kind)
+		l.cfg.Log.Debug("refused a connection: its ALPN protocol is not for this caller",
+			"address", s.addr, "alpn", st.NegotiatedProtocol, "caller", c.caller.Kind)
 		c.Close()
 		return
 	}
 	if to == l.admins || to == l.candidates {
-		c.caller.kind = remote
+		c.caller.Kind = Remote
 	}
 	if to != l.guests && to != l.candidates {
 		c.forget() // no stranger any more
 	} else {
-		c.caller.proven = c.forget
+		c.caller.Proven = c.forget
 	}
 	if (to == l.agents || to == l.admins) && !l.enlist(c) {
 		if leftOut, ok := l.crowds.allow(time.Now()); ok {
-			l.cfg.Log.Warn("too many connections of one agent or admin", "caller", c.caller.id, "address", s.addr, "left_out_before", leftOut)
+			l.cfg.Log.Warn("too many connections of one agent or admin",
+				"caller", c.caller.ID, "address", s.addr, "left_out_before", leftOut)
 		}
 		tc.Close()
 		return
@@ -324,7 +344,7 @@ func (l *Listener) greet(ctx context.Context, s *stranger) {
 
 // enlist counts the connection of an agent, or of an admin, until it is closed; false if that one has too many.
 func (l *Listener) enlist(c *conn) bool {
-	id := c.caller.id
+	id := c.caller.ID
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.perAgent[id] >= l.cfg.MaxPerAgent {
@@ -341,25 +361,25 @@ func (l *Listener) enlist(c *conn) bool {
 	return true
 }
 
-func (l *Listener) route(alpn string, c caller) *queue {
-	k := c.kind
+func (l *Listener) route(alpn string, c Caller) *queue {
+	k := c.Kind
 	switch {
-	case alpn == alpnGRPC && k == agent,
-		alpn == alpnGRPC && k == workload && l.cfg.Downstream != nil && l.cfg.Downstream(c.id):
+	case alpn == ALPN && k == Agent,
+		alpn == ALPN && k == Workload && l.cfg.Downstream != nil && l.cfg.Downstream(c.ID):
 		return l.agents
-	case alpn == alpnGRPC:
+	case alpn == ALPN:
 		return l.guests
-	case alpn == api.ALPNAdmin && k == workload && l.cfg.Admin != nil && l.cfg.Admin(c.id):
+	case alpn == api.ALPNAdmin && k == Workload && l.cfg.Admin != nil && l.cfg.Admin(c.ID):
 		return l.admins
-	case alpn == api.ALPNAdmin && k == workload:
+	case alpn == api.ALPNAdmin && k == Workload:
 		return l.candidates
-	case alpn == api.ALPNRaft && k == member:
+	case alpn == api.ALPNRaft && k == Member:
 		return l.peers
 	}
 	return nil
 }
 
-// queue is a net.Listener that gives what is put.
+// queue is a net.Listener that delivers the connections passed to put.
 type queue struct {
 	addr net.Addr
 	ch   chan *conn

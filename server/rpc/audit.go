@@ -1,0 +1,227 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"io"
+	"slices"
+	"strconv"
+	"sync"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/audit"
+)
+
+// RequestIDKey is the gRPC trailer that tells a caller the ID of its call, by which operators find its records.
+const RequestIDKey = "countersign-request"
+
+// nextRequest returns a call ID that is unique across all members and all their runs.
+func (s *Server) nextRequest() string {
+	return s.requestPrefix + strconv.FormatUint(s.requestCount.Add(1), 36)
+}
+
+// callRecord holds what all audit records of one call share.
+type callRecord struct {
+	row     Row
+	request string
+	who     audit.Who
+
+	mu       sync.Mutex
+	subjects []string
+	details  audit.Details
+	tried    bool // it was recorded as attempted
+}
+
+type auditKey struct{}
+
+// auditOf returns the record of the current call, or an empty one outside a call.
+func auditOf(ctx context.Context) *callRecord {
+	if a, ok := ctx.Value(auditKey{}).(*callRecord); ok {
+		return a
+	}
+	return &callRecord{}
+}
+
+// About lets a handler add a subject and details to the last audit record of its call.
+func About(ctx context.Context, subject string, details ...audit.Detail) {
+	a := auditOf(ctx)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if subject != "" && !slices.Contains(a.subjects, subject) {
+		a.subjects = append(a.subjects, subject)
+	}
+	a.details = append(a.details, details...)
+}
+
+// Event starts an audit record of the current call. Outside a call, the actor is this member itself.
+func (s *Server) Event(ctx context.Context, action audit.Action, outcome audit.Outcome) audit.Event {
+	a := auditOf(ctx)
+	e := audit.Event{Action: action, Outcome: outcome, RequestID: a.request, Who: a.who}
+	if e.Who.Kind == "" {
+		e.Who.Kind = "self"
+	}
+	return e
+}
+
+// beginAudit gives the call its ID.
+func (s *Server) beginAudit(ctx context.Context, who Caller, method string) (context.Context, *callRecord) {
+	row, ok := calls[method]
+	if !ok {
+		row = Row{Action: audit.Call, Mode: AuditByHandler} // it admits nobody, and the refusal is recorded
+	}
+	a := &callRecord{row: row, request: s.nextRequest(), who: s.auditWho(ctx, who)}
+	return context.WithValue(ctx, auditKey{}, a), a
+}
+
+func (s *Server) auditWho(ctx context.Context, c Caller) audit.Who {
+	w := audit.Who{Serial: c.serial}
+	switch c.Kind {
+	case Remote:
+		// A caller without a role counts as a workload, whose records the audit log bounds.
+		w.Kind = "workload"
+		if role := s.cfg.Policy.RoleOf(c); role != "" {
+			w.Kind, w.Role = "admin", string(role)
+		}
+	case Guest:
+		w.Kind = "guest"
+	case Workload:
+		w.Kind = "workload"
+	case Member:
+		w.Kind = "member"
+	case Agent:
+		w.Kind = "agent"
+	case Local:
+		w.Kind = "operator"
+	default:
+		w.Kind = "guest"
+	}
+	if !c.ID.IsZero() {
+		w.ID = c.ID.String()
+	}
+	if !c.Addr.IsValid() {
+		w.UID = strconv.FormatUint(uint64(c.uid), 10)
+		return w
+	}
+	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
+		w.Address = p.Addr.String()
+	}
+	return w
+}
+
+// outcomeOf classifies the error of a call. ok is false if the caller merely went away, which needs no record.
+func outcomeOf(err error) (o audit.Outcome, kind string, ok bool) {
+	code := api.Code(err)
+	switch code {
+	case codes.Canceled:
+		return "", "", false
+	case codes.Internal, codes.Unavailable, codes.DeadlineExceeded, codes.Unknown:
+		return audit.Failed, code.String(), !errors.Is(err, io.EOF)
+	}
+	return audit.Refused, code.String(), true
+}
+
+// describe takes the subjects and details of the records from the request.
+func (a *callRecord) describe(req any) {
+	if a.row.On != nil && req != nil {
+		a.subjects = a.row.On(req)
+	}
+	if a.row.With != nil && req != nil {
+		a.details = a.row.With(req)
+	}
+}
+
+// recordAttempt records a change before it is made.
+func (s *Server) recordAttempt(ctx context.Context, a *callRecord, req any) error {
+	a.describe(req)
+	if a.row.Mode != AuditChange {
+		return nil
+	}
+	e := s.Event(ctx, a.row.Action, audit.Attempted)
+	e.Subjects, e.Details = slices.Clone(a.subjects), slices.Clone(a.details)
+	if err := s.cfg.Audit.Record(ctx, e); err != nil {
+		return err
+	}
+	a.tried = true
+	return nil
+}
+
+// recordOutcome records how a call ended. It returns an error if a read must not be answered because its record could
+// not be written.
+func (s *Server) recordOutcome(ctx context.Context, a *callRecord, resp any, err error) error {
+	if a.row.Mode == AuditNever {
+		return nil
+	}
+	e := s.Event(ctx, a.row.Action, audit.OK)
+	a.mu.Lock()
+	e.Subjects, e.Details = slices.Clone(a.subjects), slices.Clone(a.details)
+	a.mu.Unlock()
+	if err != nil {
+		if _, done := err.(reported); done {
+			return nil // the handler recorded it
+		}
+		kind, ok := "", false
+		if e.Outcome, kind, ok = outcomeOf(err); !ok && !a.tried {
+			return nil
+		}
+		if !ok {
+			e.Outcome = audit.Failed
+		}
+		if e.Outcome == audit.Failed && a.row.Streams {
+			return nil // the client reconnects, and the end of a stream decides nothing
+		}
+		if a.tried {
+			kind = "" // each attempt has its outcome
+		}
+		e.Reason = err.Error()
+		s.cfg.Audit.Note(kind, e)
+		return nil
+	}
+	switch a.row.Mode {
+	case AuditChange:
+		if a.row.After != nil && resp != nil {
+			e.Subjects = append(e.Subjects, a.row.After(resp)...)
+		}
+		if r, ok := resp.(interface{ GetRevision() uint64 }); ok {
+			e.Revision = r.GetRevision()
+		} else {
+			e.Revision = s.cfg.Revision()
+		}
+		s.cfg.Audit.Note("", e) // the change is made, so it is too late to refuse
+	case AuditRead:
+		return s.cfg.Audit.Record(ctx, e)
+	case AuditBestEffort:
+		s.cfg.Audit.Note("", e)
+	}
+	return nil
+}
+
+// RecordFailure records that an action failed after it had been recorded as OK.
+func (s *Server) RecordFailure(e audit.Event, err error) {
+	e.Outcome, e.Reason = audit.Failed, err.Error()
+	s.cfg.Audit.Note("", e)
+}
+
+// RecordRefusal records why one request of a batch was refused.
+func (s *Server) RecordRefusal(ctx context.Context, action audit.Action, err error, subjects, workload []string) {
+	outcome, kind, ok := outcomeOf(err)
+	if !ok {
+		return
+	}
+	e := s.Event(ctx, action, outcome)
+	e.Reason, e.Subjects, e.Workload = err.Error(), subjects, workload
+	s.cfg.Audit.Note(kind, e)
+}
+
+// AsSelf runs an operator's method on this member's own initiative, and records it like an operator's call.
+func (s *Server) AsSelf(ctx context.Context, method string, req any, do func(context.Context) (any, error)) error {
+	ctx, a := s.beginAudit(ctx, Caller{}, method)
+	a.who = audit.Who{Kind: "self"}
+	if err := s.recordAttempt(ctx, a, req); err != nil {
+		return err
+	}
+	resp, err := do(ctx)
+	return errors.Join(err, s.recordOutcome(ctx, a, resp, err))
+}

@@ -1,0 +1,171 @@
+package rpc
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	"countersign.io/countersign/identity"
+)
+
+// Kind is what a connection proved about its other end. The zero Kind may do nothing.
+type Kind uint8
+
+// The kinds of callers. A Row combines them with |.
+const (
+	Guest    Kind = 1 << iota // TLS without a certificate
+	Workload                  // an SVID of the trust domain that is neither a member's nor an agent's
+	Member
+	Agent
+	Local  // on the Unix socket, root or the server's own user
+	Remote // a workload on a connection for admins; the Policy knows its role
+)
+
+func (k Kind) String() string {
+	switch k {
+	case Guest:
+		return "a caller without a certificate"
+	case Workload:
+		return "a workload"
+	case Member:
+		return "a member"
+	case Agent:
+		return "an agent"
+	case Local:
+		return "a local operator"
+	case Remote:
+		return "a remote admin"
+	}
+	return "an unknown caller"
+}
+
+// Caller is the other end of a connection.
+type Caller struct {
+	Kind    Kind
+	ID      spiffeid.ID          // of its SVID
+	Chain   *[]*x509.Certificate // the certificates that it presented, its SVID first; nil: none
+	Issued  time.Time            // NotBefore of its SVID
+	Expires time.Time            // NotAfter of its SVID
+	Addr    netip.Addr           // of its TLS connection
+	Proven  func()               // exempts a stranger's connection from the Listener's limits; nil for others
+
+	serial string // of its SVID's certificate, in hex
+	above  *above // of Chain
+	uid    uint32 // on the Unix socket
+}
+
+// Name describes the caller in messages for people.
+func (c Caller) Name() string {
+	if !c.ID.IsZero() {
+		return c.ID.String()
+	}
+	if c.Kind == Local {
+		return fmt.Sprintf("uid %d", c.uid)
+	}
+	return c.Kind.String()
+}
+
+// AuthType makes a caller the grpc AuthInfo of its connection.
+func (Caller) AuthType() string { return "countersign" }
+
+// GetCommonAuthInfo says that what goes over the connection is private: TLS, or a Unix socket.
+func (Caller) GetCommonAuthInfo() credentials.CommonAuthInfo {
+	return credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}
+}
+
+// callerOf returns the caller of a call's connection, or the zero Caller if it has none.
+func callerOf(ctx context.Context) Caller {
+	if p, ok := peer.FromContext(ctx); ok {
+		if c, ok := p.AuthInfo.(Caller); ok {
+			return c
+		}
+	}
+	return Caller{}
+}
+
+// tlsCaller derives the caller from a finished handshake, in which ListenConfig.TLS has verified any certificate.
+func tlsCaller(certs []*x509.Certificate, addr netip.Addr) (Caller, error) {
+	c := Caller{Kind: Guest, Addr: addr}
+	if len(certs) == 0 {
+		return c, nil
+	}
+	id, err := x509svid.IDFromCert(certs[0])
+	if err != nil {
+		return Caller{}, err
+	}
+	c.Chain, c.above = &certs, new(above)
+	c.serial = certs[0].SerialNumber.Text(16)
+	c.ID, c.Issued, c.Expires = id, certs[0].NotBefore, certs[0].NotAfter
+	switch identity.RoleOf(id) {
+	case identity.RoleAgent:
+		c.Kind = Agent
+	case identity.RoleMember:
+		c.Kind = Member
+	default:
+		c.Kind = Workload
+	}
+	return c, nil
+}
+
+// addrOf is the address that limits count: one host's IPv6 addresses count as one.
+func addrOf(a net.Addr) netip.Addr {
+	ap, err := netip.ParseAddrPort(a.String())
+	if err != nil {
+		return netip.Addr{}
+	}
+	ip := ap.Addr().Unmap()
+	if ip.Is6() {
+		p, _ := ip.WithZone("").Prefix(64)
+		return p.Addr()
+	}
+	return ip
+}
+
+// above caches the ID of the authority above a connection's certificate, because finding it verifies signatures.
+type above struct{ authority atomic.Pointer[string] }
+
+// IssuedUnder reports whether a member's issuer signed the caller's certificate, below one of the authorities that is
+// still valid. The bundle cannot tell: it holds an upstream's roots, under which other CAs and revoked authorities
+// verify too.
+func (c Caller) IssuedUnder(authorities []identity.Authority, now time.Time) bool {
+	if c.Chain == nil || len(*c.Chain) < 2 {
+		return false
+	}
+	leaf, issuer := (*c.Chain)[0], (*c.Chain)[1]
+	if !issuer.MaxPathLenZero || issuer.MaxPathLen != 0 || now.After(issuer.NotAfter) {
+		return false
+	}
+	var known *string
+	if c.above != nil {
+		known = c.above.authority.Load()
+	}
+	if known == nil && leaf.CheckSignatureFrom(issuer) != nil {
+		return false
+	}
+	return slices.ContainsFunc(authorities, func(a identity.Authority) bool {
+		if a.Kind != identity.AuthorityX509 || !a.State.Vouched() {
+			return false
+		}
+		if known != nil {
+			return *known == a.ID
+		}
+		cert, err := x509.ParseCertificate(a.Cert)
+		if err != nil || issuer.CheckSignatureFrom(cert) != nil {
+			return false
+		}
+		if c.above != nil {
+			c.above.authority.Store(&a.ID)
+		}
+		return true
+	})
+}

@@ -1,0 +1,226 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"countersign.io/countersign/identity"
+)
+
+// MetadataStale, set to "true" in a call's metadata, asks for this member's own state without the leader's
+// confirmation. The answer may be out of date.
+const MetadataStale = "countersign-stale"
+
+const (
+	// statusWait is how long a confirmIfPossible call waits for a leader.
+	statusWait = time.Second
+	// roleInterval is how often a stream checks that its admin still has the role.
+	roleInterval = time.Second
+)
+
+// Call is what the interceptors established about one call.
+type Call struct {
+	Caller
+	Agent *identity.Agent // the agent's record; nil for other callers, and where the row says asStranger
+}
+
+type callKey struct{}
+
+// WithCall returns the context in which a handler serves the call. Outside this package only tests need it.
+func WithCall(ctx context.Context, c Call) context.Context {
+	return context.WithValue(ctx, callKey{}, c)
+}
+
+// CallOf returns the current call, or the zero Call outside a handler.
+func CallOf(ctx context.Context) Call {
+	c, _ := ctx.Value(callKey{}).(Call)
+	return c
+}
+
+func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	who := callerOf(ctx)
+	ctx, a := s.beginAudit(ctx, who, info.FullMethod)
+	_ = grpc.SetTrailer(ctx, metadata.Pairs(RequestIDKey, a.request)) // the call works without it
+	var resp any
+	c, err := s.admitCall(ctx, a, who, info.FullMethod, req)
+	if err == nil {
+		resp, err = next(WithCall(ctx, c), req)
+	}
+	if auditErr := s.recordOutcome(ctx, a, resp, err); err == nil {
+		err = auditErr
+	}
+	if err != nil {
+		return nil, s.Report(who, info.FullMethod, err)
+	}
+	return resp, nil
+}
+
+func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+	who := callerOf(ss.Context())
+	ctx, a := s.beginAudit(ss.Context(), who, info.FullMethod)
+	ss.SetTrailer(metadata.Pairs(RequestIDKey, a.request))
+	c, err := s.admitCall(ctx, a, who, info.FullMethod, nil)
+	if err == nil && (a.row.Mode == AuditRead || a.row.Mode == AuditBestEffort) {
+		err = s.recordOutcome(ctx, a, nil, nil) // a read is recorded before the first message leaves
+	}
+	if err == nil {
+		run := func(ctx context.Context) error { return next(srv, &callStream{ss, WithCall(ctx, c)}) }
+		if who.Kind == Remote {
+			err = s.whileAdmin(ctx, who, info.FullMethod, run)
+		} else {
+			err = run(ctx)
+		}
+	}
+	if err != nil || a.row.Mode == AuditChange {
+		err = errors.Join(err, s.recordOutcome(ctx, a, nil, err))
+	}
+	if err != nil {
+		return s.Report(who, info.FullMethod, err)
+	}
+	return nil
+}
+
+// callStream carries the call in its context.
+type callStream struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (c *callStream) Context() context.Context { return c.ctx }
+
+// admitCall takes the steps that precede every handler. req is nil for a stream.
+func (s *Server) admitCall(ctx context.Context, a *callRecord, who Caller, method string, req any) (Call, error) {
+	c, err := s.authorize(ctx, &a.row, who, method)
+	if err != nil {
+		return Call{}, err
+	}
+	if err := s.confirmState(ctx, a.row.Leader); err != nil {
+		return Call{}, err
+	}
+	if who.Kind == Remote {
+		if err := s.checkMessage(ctx, a, who, method, req); err != nil {
+			return Call{}, err
+		}
+	}
+	return c, s.recordAttempt(ctx, a, req)
+}
+
+// authorize checks the caller against the row. Then it checks an agent's record, a remote admin's role, or a
+// stranger's limits.
+func (s *Server) authorize(ctx context.Context, row *Row, who Caller, method string) (Call, error) {
+	switch {
+	case who.Kind&row.By != 0:
+	case who.Kind == Guest && row.By&Agent != 0:
+		return Call{}, fmt.Errorf("%w: %s needs the SVID of an agent", identity.ErrUnauthenticated, method)
+	default:
+		return Call{}, fmt.Errorf("%w: %s is not for %s%s", identity.ErrDenied, method, who.Kind, idSuffix(who))
+	}
+	c := Call{Caller: who}
+	var err error
+	switch {
+	case who.Kind == Agent && row.Limit == byCaller:
+		c.Agent, err = s.cfg.Policy.LiveAgent(who)
+	case who.Kind == Remote:
+		if err = s.limits.admin(ctx, who, s.cfg.Policy.RoleOf(who) != ""); err == nil {
+			err = s.cfg.Policy.CheckAdmin(who, method, row.Role)
+		}
+	case who.Kind != Local:
+		err = s.limits.allow(who.Addr)
+		if err == nil && who.Kind == Workload && row.Limit == byCaller { // its rights rest on its SVID
+			err = s.cfg.Policy.CheckIssued(who)
+		}
+	}
+	return c, err
+}
+
+func idSuffix(c Caller) string {
+	if c.ID.IsZero() {
+		return ""
+	}
+	return " (" + c.ID.String() + ")"
+}
+
+// confirmState waits until this member has every write that any member acknowledged before the call.
+func (s *Server) confirmState(ctx context.Context, when confirmation) error {
+	switch when {
+	case confirmUnlessStale:
+		if wantsStale(ctx) {
+			return nil
+		}
+		if err := s.cfg.ReadBarrier(ctx); err != nil {
+			return fmt.Errorf("asking the leader whether this member knows all (--stale shows what it knows): %w", err)
+		}
+	case confirmAlways:
+		if err := s.cfg.ReadBarrier(ctx); err != nil {
+			return fmt.Errorf("asking the leader whether this member knows all: %w", err)
+		}
+	case confirmIfPossible:
+		ctx, cancel := context.WithTimeout(ctx, statusWait)
+		defer cancel()
+		_ = s.cfg.ReadBarrier(ctx)
+	}
+	return nil
+}
+
+// checkMessage checks a remote admin's role a second time. The message may need a higher role than its method, and a
+// change needs the role in the cluster's current state, which this member may not have yet.
+func (s *Server) checkMessage(ctx context.Context, a *callRecord, who Caller, method string, req any) error {
+	if m := a.row.Mode; m == AuditChange || m == AuditByHandler {
+		if err := s.cfg.ReadBarrier(ctx); err != nil {
+			return fmt.Errorf("asking the leader who is an admin: %w", err)
+		}
+	}
+	need, why := a.row.Role, ""
+	if more, reason := s.cfg.Policy.RoleFor(req); more != "" {
+		need, why = need.Higher(more), reason
+	}
+	err := s.cfg.Policy.CheckAdmin(who, method, need)
+	if err != nil && why != "" {
+		a.describe(req)
+		return fmt.Errorf("%w (%s)", err, why)
+	}
+	return err
+}
+
+// whileAdmin runs a stream of a remote admin and ends it when the SVID expires or the admin loses the role.
+func (s *Server) whileAdmin(ctx context.Context, who Caller, method string, run func(context.Context) error) error {
+	ctx, end := context.WithCancelCause(ctx)
+	defer end(nil)
+	need := RowOf(method).Role
+	go func() {
+		tick := time.NewTicker(roleInterval)
+		defer tick.Stop()
+		for {
+			select {
+			case <-ctx.Done():
+				return
+			case <-tick.C:
+			}
+			if err := s.cfg.Policy.CheckAdmin(who, method, need); err != nil {
+				end(err)
+				return
+			}
+		}
+	}()
+	err := run(ctx)
+	// A Send that waits for the client's window ends with the connection, at the latest by its keepalive.
+	if cause := context.Cause(ctx); err != nil && cause != nil && cause != ctx.Err() {
+		return cause
+	}
+	return err
+}
+
+// wantsStale reports whether the caller set MetadataStale.
+func wantsStale(ctx context.Context) bool {
+	md, ok := metadata.FromIncomingContext(ctx)
+	if !ok {
+		return false
+	}
+	v := md.Get(MetadataStale)
+	return len(v) == 1 && v[0] == "true"
+}

@@ -1,0 +1,94 @@
+package rpc
+
+import (
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+func TestLimitsTotal(t *testing.T) {
+	l, err := newLimits(Limits{GuestRate: 0.001, GuestBurst: 1, TotalRate: 0.001, TotalBurst: 2})
+	if err != nil {
+		t.Fatal(err)
+	}
+	addr := func(i int) error { return l.allow(addrOf(stringAddr(fmt.Sprintf("10.0.0.%d:1", i)))) }
+	if err := addr(1); err != nil {
+		t.Fatal(err)
+	}
+	for range 5 { // over its own limit: must not use up the total
+		if err := addr(1); err == nil {
+			t.Fatal("not limited")
+		}
+	}
+	if err := addr(2); err != nil {
+		t.Fatal(err)
+	}
+	if err := addr(3); err == nil || !strings.Contains(err.Error(), identity.ErrUnavailable.Error()) {
+		t.Fatalf("error %v: want the total to say unavailable", err)
+	}
+}
+
+type stringAddr string
+
+func (stringAddr) Network() string  { return "tcp" }
+func (s stringAddr) String() string { return string(s) }
+
+func TestAddressesCountAsOne(t *testing.T) {
+	for _, tc := range []struct{ a, b string }{
+		{"[2001:db8::1]:1", "[2001:db8::ffff]:2"}, {"10.0.0.1:1", "[::ffff:10.0.0.1]:9"},
+	} {
+		if a, b := addrOf(stringAddr(tc.a)), addrOf(stringAddr(tc.b)); a != b || !a.IsValid() {
+			t.Errorf("%s is %v, %s is %v: want one", tc.a, a, tc.b, b)
+		}
+	}
+	if a, b := addrOf(stringAddr("[2001:db8:0:1::1]:1")), addrOf(stringAddr("[2001:db8:0:2::1]:1")); a == b {
+		t.Error("two networks count as one")
+	}
+}
+
+// Strangers must not fill the log. It still shows refusals of agents, internal faults, and how many lines it left out.
+func TestStrangersDoNotFillTheLog(t *testing.T) {
+	w := newWorld(t)
+	now := time.Now()
+	w.srv.cfg.Now = func() time.Time { return now } // no time passes
+	denied := fmt.Errorf("%w: no", identity.ErrDenied)
+	lines := func(kind Kind, level string) int {
+		n := 0
+		for line := range strings.Lines(w.log.String()) {
+			if strings.Contains(line, "call refused") && strings.Contains(line, "level="+level) &&
+				strings.Contains(line, "caller=\""+kind.String()) {
+				n++
+			}
+		}
+		return n
+	}
+	const calls = 10 * strangerBurst
+	for range calls {
+		for _, k := range []Kind{Guest, Workload, Agent} {
+			if err := w.srv.Report(Caller{Kind: k}, "/x", denied); err == nil {
+				t.Fatal("a refusal became a success")
+			}
+		}
+	}
+	if n := lines(Guest, "INFO") + lines(Workload, "INFO"); n != strangerBurst {
+		t.Errorf("%d lines about strangers: want %d", n, strangerBurst)
+	}
+	if n := lines(Agent, "INFO"); n != calls {
+		t.Errorf("%d lines about agents: want all %d", n, calls)
+	}
+	for range calls {
+		w.srv.Report(Caller{Kind: Guest}, "/x", io.EOF)
+	}
+	if n := lines(Guest, "ERROR"); n != strangerBurst {
+		t.Errorf("%d lines about faults: want %d, whatever was refused before", n, strangerBurst)
+	}
+	now = now.Add(time.Second)
+	w.srv.Report(Caller{Kind: Guest}, "/x", denied)
+	if want := fmt.Sprintf("left_out_before=%d", 2*calls-strangerBurst); !strings.Contains(w.log.String(), want) {
+		t.Errorf("the log does not say %s", want)
+	}
+}
