@@ -173,7 +173,7 @@ func largeState(w io.Writer, entries int, authority identity.Authority) error {
 	}
 	for i := range entries {
 		key := fmt.Sprintf("entry-%08d", i)
-		if err := record(1, key, struct { // see store/tables.go
+		if err := record(1, key, struct { // see store/schema.go
 			Created uint64 `json:"created"`
 			identity.Entry
 		}{uint64(i + 1), identity.Entry{

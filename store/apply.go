@@ -22,20 +22,10 @@ type change struct {
 	agent     *identity.Agent
 	agentGone bool // banned (the record stays) or evicted (it does not)
 
-	putKube    *identity.KubeCluster
-	deleteKube string
-
 	vouched *vouched // all of it, when not nil
 
-	members        []*identity.Member // all of them
-	membersChanged bool
-
-	seal        []*identity.SealTerm // all of them
-	sealChanged bool
-
-	rotations        []*identity.Rotation // all of them, when not nil
-	putFederation    *identity.Federation
-	deleteFederation string
+	cached kind      // when not 0: the cached table in which row changed
+	row    cachedRow // without a record: it was removed
 
 	agentsFrom time.Time // when not zero; see clusterRecord
 
@@ -144,7 +134,7 @@ func (a *applier) apply(e raft.Entry) ([]byte, error) {
 		return nil, err
 	}
 	a.index, a.now = e.Index, c.Time.UTC()
-	v, err := h.apply(a, c.Data)
+	v, err := h.apply(a, c)
 	if err == nil {
 		return success(v)
 	}

@@ -84,7 +84,7 @@ func (a *applier) addAuthority(before *vouched, r *identity.Authority) (any, err
 		}
 	}
 	r.NotBefore, r.NotAfter, r.Revision = r.NotBefore.UTC(), r.NotAfter.UTC(), a.index
-	if err := put(a.state, kindAuthority, authorityKey(r), r); err != nil {
+	if err := authorityTable.put(a.state, r); err != nil {
 		return nil, err
 	}
 	return r, a.vouchedChanged(before)
@@ -164,7 +164,7 @@ func (a *applier) activateAuthority(d *activateData) (any, error) {
 		}
 		old := *b
 		old.State, old.Revision, old.RetiredAt = identity.AuthorityRetiring, a.index, a.now
-		if err := put(a.state, kindAuthority, authorityKey(&old), old); err != nil {
+		if err := authorityTable.put(a.state, &old); err != nil {
 			return nil, err
 		}
 	}
@@ -174,7 +174,7 @@ func (a *applier) activateAuthority(d *activateData) (any, error) {
 // replaceAuthority puts an authority in the place of what it was before.
 func (a *applier) replaceAuthority(before *vouched, r *identity.Authority) (any, error) {
 	r.Revision = a.index
-	if err := put(a.state, kindAuthority, authorityKey(r), r); err != nil {
+	if err := authorityTable.put(a.state, r); err != nil {
 		return nil, err
 	}
 	return r, a.vouchedChanged(before)
@@ -205,7 +205,7 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 			}
 			b := *b
 			b.Vouched, b.Revision = nil, a.index
-			if err := put(a.state, kindAuthority, authorityKey(&b), b); err != nil {
+			if err := authorityTable.put(a.state, &b); err != nil {
 				return nil, err
 			}
 			if b.ID == r.ID {
@@ -276,7 +276,7 @@ func (a *applier) dropAuthority(d *authorityData) (any, error) {
 		return nil, fmt.Errorf("%w: authority %s is %s until %s: what it signed counts until then",
 			identity.ErrPrecondition, authorityKey(r), r.State, r.NotAfter.Format(time.RFC3339))
 	}
-	if err := a.table(kindAuthority).Delete([]byte(authorityKey(r))); err != nil {
+	if err := authorityTable.delete(a.state, authorityKey(r)); err != nil {
 		return nil, err
 	}
 	return nil, a.vouchedChanged(before)
@@ -291,7 +291,7 @@ func (a *applier) sweepVouched(limit int) (removed int, err error) {
 	for _, r := range before.authorities {
 		if removed < limit && ended(r, a.now) {
 			removed++
-			err = errors.Join(err, a.table(kindAuthority).Delete([]byte(authorityKey(r))))
+			err = errors.Join(err, authorityTable.delete(a.state, authorityKey(r)))
 		}
 	}
 	for _, f := range before.foreign {

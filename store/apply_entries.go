@@ -17,13 +17,13 @@ func (a *applier) createEntry(e *identity.Entry) (any, error) {
 	if err := errors.Join(r.check(), a.mayBe(e)); err != nil {
 		return nil, err
 	}
-	if a.table(kindEntry).Get([]byte(r.ID)) != nil {
+	if entryTable.has(a.state, r.ID) {
 		return nil, fmt.Errorf("%w: entry %s: choose another ID, or update that one", identity.ErrExists, r.ID)
 	}
 	if err := a.checkRule(&r.Entry); err != nil {
 		return nil, err
 	}
-	if err := put(a.state, kindEntry, r.ID, r); err != nil {
+	if err := entryTable.put(a.state, r); err != nil {
 		return nil, err
 	}
 	if err := a.indexEntry(r); err != nil {
@@ -60,7 +60,7 @@ func (a *applier) checkRule(e *identity.Entry) error {
 }
 
 func (a *applier) entry(id string) (*entryRecord, error) {
-	r, err := get[entryRecord](a.state, kindEntry, id)
+	r, err := entryTable.get(a.state, id)
 	if err == nil && r == nil {
 		err = fmt.Errorf("%w: entry %s: list the entries to see which there are", identity.ErrNotFound, id)
 	}
@@ -91,7 +91,7 @@ func (a *applier) updateEntry(d *updateEntryData) (any, error) {
 		return &old.Entry, nil
 	}
 	r.Revision = a.index
-	if err := put(a.state, kindEntry, r.ID, r); err != nil {
+	if err := entryTable.put(a.state, r); err != nil {
 		return nil, err
 	}
 	if err := errors.Join(a.unindexEntry(old), a.indexEntry(r)); err != nil {
@@ -117,7 +117,7 @@ func (a *applier) deleteEntryByID(d *keyData) (any, error) {
 }
 
 func (a *applier) removeEntry(r *entryRecord) error {
-	if err := errors.Join(a.table(kindEntry).Delete([]byte(r.ID)), a.unindexEntry(r)); err != nil {
+	if err := errors.Join(entryTable.delete(a.state, r.ID), a.unindexEntry(r)); err != nil {
 		return err
 	}
 	a.changed(change{deleteEntry: r.ID})
@@ -137,7 +137,7 @@ func (a *applier) sweep(d *sweepData) (any, error) {
 			}
 			return a.removeEntry(r)
 		case kindJoinToken:
-			j, err := get[identity.JoinToken](a.state, k, key)
+			j, err := tokenTable.get(a.state, key)
 			if err != nil || j == nil {
 				return fmt.Errorf("the expiry index is damaged: join token: %v", err)
 			}

@@ -66,10 +66,10 @@ func empty(f *identity.Foreign) bool { return len(f.X509) == 0 && len(f.JWT) == 
 // storeForeign keeps no record that says nothing.
 func (a *applier) storeForeign(f *identity.Foreign) error {
 	if empty(f) {
-		return a.table(kindForeign).Delete([]byte(f.Source))
+		return foreignTable.delete(a.state, f.Source)
 	}
 	f.Revision = a.index
-	return put(a.state, kindForeign, f.Source, f)
+	return foreignTable.put(a.state, f)
 }
 
 func clash(f *identity.Foreign, id string, key []byte) error {

@@ -42,10 +42,7 @@ func (a *applier) admitMember(m *identity.Member) (any, error) {
 	if err := checkKey("member ID", m.ID); err != nil {
 		return nil, err
 	}
-	if err := put(a.state, kindMember, m.ID, m); err != nil {
-		return nil, err
-	}
-	return nil, a.membersChanged()
+	return nil, memberTable.save(a, m)
 }
 
 // putAgentKey takes the first key that an agent tells, and no other: who has stolen its SVID must not be able to stay.
@@ -68,7 +65,7 @@ func (a *applier) putAgentKey(d *putAgentKeyData) (any, error) {
 }
 
 func (a *applier) storeAgent(r *identity.Agent) error {
-	if err := put(a.state, kindAgent, r.ID, r); err != nil {
+	if err := agentTable.put(a.state, r); err != nil {
 		return err
 	}
 	a.changed(change{agent: r})
@@ -77,7 +74,7 @@ func (a *applier) storeAgent(r *identity.Agent) error {
 
 // seeAgents notes that agents are connected, and that there is a leader who would know.
 func (a *applier) seeAgents(d *seeAgentsData) (any, error) {
-	c, err := get[clusterRecord](a.state, kindCluster, clusterKey)
+	c, err := clusterTable.get(a.state, clusterKey)
 	if err != nil {
 		return nil, err
 	}
@@ -85,11 +82,11 @@ func (a *applier) seeAgents(d *seeAgentsData) (any, error) {
 		c.AgentsFrom = a.now
 	}
 	c.AliveAt = a.now
-	if err := put(a.state, kindCluster, clusterKey, c); err != nil {
+	if err := clusterTable.put(a.state, c); err != nil {
 		return nil, err
 	}
 	for _, id := range d.Agents {
-		r, err := get[identity.Agent](a.state, kindAgent, id)
+		r, err := agentTable.get(a.state, id)
 		if err != nil {
 			return nil, err
 		}
@@ -126,13 +123,13 @@ func isBare(r *identity.Agent) bool {
 
 // forgetAgents removes the records of agents that were not seen since, and keeps little of the banned ones.
 func (a *applier) forgetAgents(d *forgetAgentsData) (any, error) {
-	c, err := get[clusterRecord](a.state, kindCluster, clusterKey)
+	c, err := clusterTable.get(a.state, clusterKey)
 	if err != nil {
 		return nil, err
 	}
 	n := 0
 	for _, id := range d.Agents {
-		r, err := get[identity.Agent](a.state, kindAgent, id)
+		r, err := agentTable.get(a.state, id)
 		if err != nil {
 			return nil, err
 		}
@@ -146,7 +143,7 @@ func (a *applier) forgetAgents(d *forgetAgentsData) (any, error) {
 			}
 			continue
 		}
-		if err := a.table(kindAgent).Delete([]byte(id)); err != nil {
+		if err := agentTable.delete(a.state, id); err != nil {
 			return nil, err
 		}
 		a.changed(change{agent: r, agentGone: true})

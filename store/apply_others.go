@@ -17,7 +17,7 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 	if err := needLevel(a.level, levelOfKube(&k), "a kube cluster that is managed, or has several issuers,"); err != nil {
 		return nil, err
 	}
-	old, err := get[identity.KubeCluster](a.state, kindKubeCluster, k.Name)
+	old, err := kubeTable.get(a.state, k.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -37,10 +37,9 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 		}
 	}
 	k.Revision = a.index
-	if err := put(a.state, kindKubeCluster, k.Name, &k); err != nil {
+	if err := kubeTable.save(a, &k); err != nil {
 		return nil, err
 	}
-	a.changed(change{putKube: &k})
 	if d.EvictAgents {
 		return &k, a.evictAgentsOf(k.Name)
 	}
@@ -48,20 +47,19 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 }
 
 func (a *applier) deleteKubeCluster(d *keyData) (any, error) {
-	if a.table(kindKubeCluster).Get([]byte(d.Key)) == nil {
+	if !kubeTable.has(a.state, d.Key) {
 		return nil, fmt.Errorf("%w: kube cluster %s", identity.ErrNotFound, d.Key)
 	}
-	if err := a.table(kindKubeCluster).Delete([]byte(d.Key)); err != nil {
+	if err := kubeTable.remove(a, d.Key); err != nil {
 		return nil, err
 	}
-	a.changed(change{deleteKube: d.Key})
 	return nil, a.evictAgentsOf(d.Key)
 }
 
 // evictAgentsOf ends the agents that were let in on the word of a kube cluster: it counts no more, and another one may be
 // registered under the same name. Bans stay.
 func (a *applier) evictAgentsOf(cluster string) error {
-	agents, err := all[identity.Agent](a.state, kindAgent)
+	agents, err := agentTable.all(a.state)
 	if err != nil {
 		return err
 	}
@@ -69,7 +67,7 @@ func (a *applier) evictAgentsOf(cluster string) error {
 		if r.Kind != "kube" || r.KubeCluster != cluster || r.Banned {
 			continue
 		}
-		if err := a.table(kindAgent).Delete([]byte(r.ID)); err != nil {
+		if err := agentTable.delete(a.state, r.ID); err != nil {
 			return err
 		}
 		a.changed(change{agent: r, agentGone: true})
@@ -82,7 +80,7 @@ func (a *applier) createJoinToken(j *identity.JoinToken) (any, error) {
 	if err := checkToken(j); err != nil {
 		return nil, err
 	}
-	if a.table(kindJoinToken).Get(j.Hash) != nil || a.tx.Bucket([]byte(bucketTokenIDs)).Get([]byte(j.ID)) != nil {
+	if tokenTable.has(a.state, string(j.Hash)) || a.tx.Bucket([]byte(bucketTokenIDs)).Get([]byte(j.ID)) != nil {
 		return nil, fmt.Errorf("%w: join token %s: make another one", identity.ErrExists, j.ID)
 	}
 	return nil, a.putToken(j)
@@ -94,7 +92,7 @@ func (a *applier) useJoinToken(d *useJoinTokenData) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := put(a.state, kindJoinToken, string(j.Hash), j); err != nil {
+	if err := tokenTable.put(a.state, j); err != nil {
 		return nil, err
 	}
 	return j, nil
@@ -106,7 +104,7 @@ func (a *applier) spent(hash []byte, purpose string) (*identity.JoinToken, error
 	if len(hash) == 0 {
 		return nil, fmt.Errorf("%w: no join token", identity.ErrUnauthenticated)
 	}
-	j, err := get[identity.JoinToken](a.state, kindJoinToken, string(hash))
+	j, err := tokenTable.get(a.state, string(hash))
 	switch {
 	case err != nil:
 		return nil, err
@@ -138,7 +136,7 @@ func (a *applier) admitAgent(d *admitAgentData) (any, error) {
 	if err := errors.Join(storable(j), storable(r)); err != nil {
 		return nil, err
 	}
-	if err := errors.Join(put(a.state, kindJoinToken, string(j.Hash), j), put(a.state, kindAgent, r.ID, r)); err != nil {
+	if err := errors.Join(tokenTable.put(a.state, j), agentTable.put(a.state, r)); err != nil {
 		return nil, err
 	}
 	a.changed(change{agent: r})
@@ -146,7 +144,7 @@ func (a *applier) admitAgent(d *admitAgentData) (any, error) {
 }
 
 func (a *applier) agentRecord(id string) (*identity.Agent, error) {
-	r, err := get[identity.Agent](a.state, kindAgent, id)
+	r, err := agentTable.get(a.state, id)
 	if err == nil && r == nil {
 		err = fmt.Errorf("%w: agent %s: list the agents to see which there are", identity.ErrNotFound, id)
 	}
@@ -158,7 +156,7 @@ func (a *applier) checkAgent(r *identity.Agent) error {
 	if err := checkKey("agent ID", r.ID); err != nil {
 		return err
 	}
-	old, err := get[identity.Agent](a.state, kindAgent, r.ID)
+	old, err := agentTable.get(a.state, r.ID)
 	if err != nil {
 		return err
 	}
@@ -186,7 +184,7 @@ func (a *applier) putAgent(r *identity.Agent) (any, error) {
 	if err := a.checkAgent(r); err != nil {
 		return nil, err
 	}
-	if err := put(a.state, kindAgent, r.ID, r); err != nil {
+	if err := agentTable.put(a.state, r); err != nil {
 		return nil, err
 	}
 	a.changed(change{agent: r})
@@ -203,7 +201,7 @@ func (a *applier) banAgent(d *keyData) (any, error) {
 		r.Revision = a.index
 	}
 	r.Banned, r.BannedMachine = true, machine
-	if err := put(a.state, kindAgent, r.ID, r); err != nil {
+	if err := agentTable.put(a.state, r); err != nil {
 		return nil, err
 	}
 	a.changed(change{agent: r, agentGone: true})
@@ -223,7 +221,7 @@ func (a *applier) evictAgent(d *evictAgentData) (any, error) {
 	if r.Banned && !d.Banned {
 		return nil, fmt.Errorf("%w: agent %s is banned: its record is what keeps it out", identity.ErrPrecondition, r.ID)
 	}
-	if err := a.table(kindAgent).Delete([]byte(r.ID)); err != nil {
+	if err := agentTable.delete(a.state, r.ID); err != nil {
 		return nil, err
 	}
 	r.Banned = false // for the view: it is gone altogether
@@ -238,7 +236,7 @@ func (a *applier) putMember(m *identity.Member) (any, error) {
 	if err := needLevel(a.level, levelOfMember(m), "a member's lasting key"); err != nil {
 		return nil, err
 	}
-	old, err := get[identity.Member](a.state, kindMember, m.ID)
+	old, err := memberTable.get(a.state, m.ID)
 	if err != nil {
 		return nil, err
 	}
@@ -248,24 +246,15 @@ func (a *applier) putMember(m *identity.Member) (any, error) {
 	if old != nil && old.Address == m.Address && bytes.Equal(old.Key, m.Key) {
 		return nil, nil
 	}
-	if err := put(a.state, kindMember, m.ID, m); err != nil {
-		return nil, err
-	}
-	return nil, a.membersChanged()
+	return nil, memberTable.save(a, m)
 }
 
 func (a *applier) removeMember(d *keyData) (any, error) {
-	if a.table(kindMember).Get([]byte(d.Key)) == nil {
+	if !memberTable.has(a.state, d.Key) {
 		return nil, fmt.Errorf("%w: member %s", identity.ErrNotFound, d.Key)
 	}
-	if err := a.table(kindMember).Delete([]byte(d.Key)); err != nil {
+	if err := memberTable.remove(a, d.Key); err != nil {
 		return nil, err
 	}
-	return nil, errors.Join(a.membersChanged(), a.forgetHolder(d.Key))
-}
-
-func (a *applier) membersChanged() error {
-	members, err := all[identity.Member](a.state, kindMember)
-	a.changed(change{members: members, membersChanged: true})
-	return err
+	return nil, a.forgetHolder(d.Key)
 }

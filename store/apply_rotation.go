@@ -19,7 +19,7 @@ func (a *applier) putRotation(d *putRotationData) (any, error) {
 	if err := r.Check(); err != nil {
 		return nil, err
 	}
-	old, err := get[identity.Rotation](a.state, kindRotation, string(r.Kind))
+	old, err := rotationTable.get(a.state, string(r.Kind))
 	if err != nil {
 		return nil, err
 	}
@@ -31,13 +31,5 @@ func (a *applier) putRotation(d *putRotationData) (any, error) {
 	}
 	r.StartedAt, r.PhaseAt, r.NotBefore = r.StartedAt.UTC(), r.PhaseAt.UTC(), r.NotBefore.UTC()
 	r.Revision = a.index
-	if err := put(a.state, kindRotation, string(r.Kind), r); err != nil {
-		return nil, err
-	}
-	all, err := all[identity.Rotation](a.state, kindRotation)
-	if err != nil {
-		return nil, err
-	}
-	a.changed(change{rotations: all})
-	return r, nil
+	return r, rotationTable.save(a, r)
 }

@@ -42,11 +42,11 @@ func checkSealTerm(number uint32, keyID []byte) error {
 }
 
 func (a *applier) sealTerms() ([]*identity.SealTerm, error) {
-	return all[identity.SealTerm](a.state, kindSealTerm)
+	return sealTermTable.all(a.state)
 }
 
 func (a *applier) sealTerm(number uint32) (*identity.SealTerm, error) {
-	t, err := get[identity.SealTerm](a.state, kindSealTerm, sealTermKey(number))
+	t, err := sealTermTable.get(a.state, sealTermKey(number))
 	if err == nil && t == nil {
 		err = fmt.Errorf("%w: seal term %d", identity.ErrNotFound, number)
 	}
@@ -55,13 +55,7 @@ func (a *applier) sealTerm(number uint32) (*identity.SealTerm, error) {
 
 func (a *applier) storeSealTerm(t *identity.SealTerm) error {
 	t.Revision = a.index
-	return put(a.state, kindSealTerm, sealTermKey(t.Number), t)
-}
-
-func (a *applier) sealChanged() error {
-	terms, err := a.sealTerms()
-	a.changed(change{seal: terms, sealChanged: true})
-	return err
+	return sealTermTable.save(a, t)
 }
 
 // putSealTerm may be said again: the proposer may not have heard the answer.
@@ -84,10 +78,7 @@ func (a *applier) putSealTerm(d *putSealTermData) (any, error) {
 		}
 	}
 	t := &identity.SealTerm{Number: d.Number, KeyID: d.KeyID, State: identity.SealPending, CreatedAt: a.now}
-	if err := a.storeSealTerm(t); err != nil {
-		return nil, err
-	}
-	return t, a.sealChanged()
+	return t, a.storeSealTerm(t)
 }
 
 func (a *applier) ackSealTerm(d *ackSealTermData) (any, error) {
@@ -98,7 +89,7 @@ func (a *applier) ackSealTerm(d *ackSealTermData) (any, error) {
 	if !bytes.Equal(t.KeyID, d.KeyID) {
 		return nil, fmt.Errorf("%w: seal term %d has another key than the one that %s says it keeps", identity.ErrPrecondition, d.Number, d.Member)
 	}
-	if a.table(kindMember).Get([]byte(d.Member)) == nil {
+	if !memberTable.has(a.state, d.Member) {
 		return nil, fmt.Errorf("%w: member %s", identity.ErrNotFound, d.Member)
 	}
 	if t.State != identity.SealPending || slices.Contains(t.Holders, d.Member) {
@@ -106,10 +97,7 @@ func (a *applier) ackSealTerm(d *ackSealTermData) (any, error) {
 	}
 	t.Holders = append(t.Holders, d.Member)
 	slices.Sort(t.Holders)
-	if err := a.storeSealTerm(t); err != nil {
-		return nil, err
-	}
-	return t, a.sealChanged()
+	return t, a.storeSealTerm(t)
 }
 
 // activateSealTerm waits for every member on the list: one that lacks the key could not open what is sealed next.
@@ -123,7 +111,7 @@ func (a *applier) activateSealTerm(d *sealTermData) (any, error) {
 	case t.State != identity.SealPending:
 		return nil, fmt.Errorf("%w: seal term %d is %s: only a pending one becomes active", identity.ErrPrecondition, t.Number, t.State)
 	}
-	members, err := all[identity.Member](a.state, kindMember)
+	members, err := memberTable.all(a.state)
 	if err != nil {
 		return nil, err
 	}
@@ -150,10 +138,7 @@ func (a *applier) activateSealTerm(d *sealTermData) (any, error) {
 		}
 	}
 	t.State = identity.SealActive
-	if err := a.storeSealTerm(t); err != nil {
-		return nil, err
-	}
-	return t, a.sealChanged()
+	return t, a.storeSealTerm(t)
 }
 
 func (a *applier) dropSealTerm(d *sealTermData) (any, error) {
@@ -164,18 +149,11 @@ func (a *applier) dropSealTerm(d *sealTermData) (any, error) {
 	if t.State == identity.SealActive {
 		return nil, fmt.Errorf("%w: seal term %d is active: make another one active first", identity.ErrPrecondition, t.Number)
 	}
-	if err := a.table(kindSealTerm).Delete([]byte(sealTermKey(t.Number))); err != nil {
-		return nil, err
-	}
-	return nil, a.sealChanged()
+	return nil, sealTermTable.remove(a, sealTermKey(t.Number))
 }
 
 // dropSealTerms drops all of them or none. One that is not there was dropped before: the proposer may not have heard the answer.
 func (a *applier) dropSealTerms(d *sealTermsData) (any, error) {
-	authorities, err := all[identity.Authority](a.state, kindAuthority)
-	if err != nil {
-		return nil, err
-	}
 	terms, err := a.sealTerms()
 	if err != nil {
 		return nil, err
@@ -185,25 +163,20 @@ func (a *applier) dropSealTerms(d *sealTermsData) (any, error) {
 			return nil, fmt.Errorf("%w: seal term %d is active: make another one active first", identity.ErrPrecondition, t.Number)
 		}
 	}
-	for _, r := range authorities {
-		if n, ok := identity.SealedUnder(r.SealedKey); ok && slices.Contains(d.Numbers, n) {
-			return nil, fmt.Errorf("%w: the key of authority %s is sealed under seal term %d: seal it anew first", identity.ErrPrecondition, authorityKey(r), n)
+	for _, tb := range tables {
+		if err := tb.checkNotSealedUnder(a.state, d.Numbers); err != nil {
+			return nil, err
 		}
 	}
-	dropped := false
 	for _, t := range terms {
 		if !slices.Contains(d.Numbers, t.Number) {
 			continue
 		}
-		dropped = true
-		if err := a.table(kindSealTerm).Delete([]byte(sealTermKey(t.Number))); err != nil {
+		if err := sealTermTable.remove(a, sealTermKey(t.Number)); err != nil {
 			return nil, err
 		}
 	}
-	if !dropped {
-		return nil, nil
-	}
-	return nil, a.sealChanged()
+	return nil, nil
 }
 
 // checkSealed refuses what was sealed under a data key that is dropped, by a member that had not heard of it: nobody could open
@@ -235,9 +208,6 @@ func (a *applier) forgetHolder(member string) error {
 		if err := a.storeSealTerm(t); err != nil {
 			return err
 		}
-		if err := a.sealChanged(); err != nil {
-			return err
-		}
 	}
 	return nil
 }
@@ -246,5 +216,5 @@ func (a *applier) forgetHolder(member string) error {
 func (s *Store) SealTerms() []identity.SealTerm {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return values(s.view.seal)
+	return sealTermTable.list(s.view)
 }

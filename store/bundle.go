@@ -24,10 +24,10 @@ type vouched struct {
 func loadVouched(t state, td spiffeid.TrustDomain, level uint32) (*vouched, error) {
 	v := new(vouched)
 	var err error
-	if v.authorities, err = all[identity.Authority](t, kindAuthority); err != nil {
+	if v.authorities, err = authorityTable.all(t); err != nil {
 		return nil, err
 	}
-	if v.foreign, err = all[identity.Foreign](t, kindForeign); err != nil {
+	if v.foreign, err = foreignTable.all(t); err != nil {
 		return nil, err
 	}
 	v.bundle = makeBundle(td, level, v.authorities, v.foreign)

@@ -17,53 +17,6 @@ const commandVersion = 1
 // maxCommandBytes bounds a command; the largest one is a kube cluster with its JWKS.
 const maxCommandBytes = 2 << 20
 
-// The commands. A name is never used again with another meaning.
-const (
-	createEntry       = "create_entry"
-	updateEntry       = "update_entry"
-	deleteEntry       = "delete_entry"
-	putKubeCluster    = "put_kube_cluster"
-	deleteKubeCluster = "delete_kube_cluster"
-	createJoinToken   = "create_join_token"
-	useJoinToken      = "use_join_token"
-	putAgent          = "put_agent"
-	banAgent          = "ban_agent"
-	evictAgent        = "evict_agent"
-	createAuthority   = "create_authority"
-	putMember         = "put_member"
-	removeMember      = "remove_member"
-	sweep             = "sweep"
-
-	// From level 2 on; set_level is what leads there.
-	setLevel          = "set_level"
-	admitAgent        = "admit_agent"
-	putSealTerm       = "put_seal_term"
-	ackSealTerm       = "ack_seal_term"
-	activateSealTerm  = "activate_seal_term"
-	dropSealTerm      = "drop_seal_term"
-	resealAuthority   = "reseal_authority"
-	prepareAuthority  = "prepare_authority"
-	activateAuthority = "activate_authority"
-	dropAuthority     = "drop_authority"
-	putForeign        = "put_foreign"
-	taintAuthority    = "taint_authority"
-	revokeAuthority   = "revoke_authority"
-	putRotation       = "put_rotation"
-
-	putFederation      = "put_federation"
-	deleteFederation   = "delete_federation"
-	putFederatedBundle = "put_federated_bundle"
-
-	// From level 3 on.
-	admitMember      = "admit_member"
-	dropSealTerms    = "drop_seal_terms"
-	putAgentKey      = "put_agent_key"
-	seeAgents        = "see_agents"
-	forgetAgents     = "forget_agents"
-	raiseSequence    = "raise_sequence"
-	moveAuthorityKey = "move_authority_key"
-)
-
 // command is what follows the version byte.
 type command struct {
 	Type string          `json:"type"`

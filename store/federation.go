@@ -2,7 +2,6 @@ package store
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,18 +28,20 @@ type (
 	}
 )
 
-// federation is a relationship as reads see it: its bundle is made once.
-type federation struct {
-	*identity.Federation
-	bundle *identity.Bundle // nil: none
+// federatedBundle makes the *identity.Bundle that Federated returns; nil if the relationship has none.
+func federatedBundle(f *identity.Federation) any {
+	td, err := spiffeid.TrustDomainFromString(f.TrustDomain)
+	if err != nil || f.Bundle == nil {
+		return nil
+	}
+	return f.Bundle.Bundle(td)
 }
 
-func newFederation(f *identity.Federation) *federation {
-	out := &federation{Federation: f}
-	if td, err := spiffeid.TrustDomainFromString(f.TrustDomain); err == nil && f.Bundle != nil {
-		out.bundle = f.Bundle.Bundle(td)
+func federationRevision(f *identity.Federation) uint64 {
+	if f.Bundle == nil {
+		return f.Revision
 	}
-	return out
+	return max(f.Revision, f.Bundle.Revision)
 }
 
 // checkFederationRecord is the least that reads rely on, of a snapshot's record too.
@@ -64,7 +65,7 @@ func (a *applier) putFederation(d *putFederationData) (any, error) {
 	if f.TrustDomain == a.td.Name() {
 		return nil, fmt.Errorf("%w: %q is the own trust domain", identity.ErrInvalid, f.TrustDomain)
 	}
-	all, err := all[identity.Federation](a.state, kindFederation)
+	all, err := federationTable.all(a.state)
 	if err != nil {
 		return nil, err
 	}
@@ -92,25 +93,17 @@ func (a *applier) putFederation(d *putFederationData) (any, error) {
 			f.Bundle = old.Bundle
 		}
 	}
-	if err := put(a.state, kindFederation, f.TrustDomain, f); err != nil {
-		return nil, err
-	}
-	a.changed(change{putFederation: f})
-	return f, nil
+	return f, federationTable.save(a, f)
 }
 
 func (a *applier) deleteFederation(d *keyData) (any, error) {
 	if err := checkKey("trust domain", d.Key); err != nil {
 		return nil, err
 	}
-	if a.table(kindFederation).Get([]byte(d.Key)) == nil {
+	if !federationTable.has(a.state, d.Key) {
 		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, d.Key)
 	}
-	if err := a.table(kindFederation).Delete([]byte(d.Key)); err != nil {
-		return nil, err
-	}
-	a.changed(change{deleteFederation: d.Key})
-	return nil, nil
+	return nil, federationTable.remove(a, d.Key)
 }
 
 // putFederatedBundle takes what was fetched by a relationship as it still is, unless it is older than what there is: who asked
@@ -119,7 +112,7 @@ func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 	if err := checkKey("trust domain", d.TrustDomain); err != nil {
 		return nil, err
 	}
-	old, err := get[identity.Federation](a.state, kindFederation, d.TrustDomain)
+	old, err := federationTable.get(a.state, d.TrustDomain)
 	switch {
 	case err != nil:
 		return nil, err
@@ -141,23 +134,14 @@ func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 	b.TakenAt, b.Pinned, b.Revision = a.now, false, a.index
 	now := *old
 	now.Bundle = b
-	if err := put(a.state, kindFederation, now.TrustDomain, &now); err != nil {
-		return nil, err
-	}
-	a.changed(change{putFederation: &now})
-	return &now, nil
+	return &now, federationTable.save(a, &now)
 }
 
 // Federations returns the relationships, by trust domain.
 func (s *Store) Federations() []identity.Federation {
 	s.mu.RLock()
-	out := make([]identity.Federation, 0, len(s.view.federations))
-	for _, f := range s.view.federations {
-		out = append(out, *f.Federation)
-	}
-	s.mu.RUnlock()
-	slices.SortFunc(out, func(a, b identity.Federation) int { return cmp.Compare(a.TrustDomain, b.TrustDomain) })
-	return out
+	defer s.mu.RUnlock()
+	return federationTable.list(s.view)
 }
 
 // Federated returns the bundle of another trust domain; nil if there is no relationship, or none yet. The same pointer means the
@@ -165,10 +149,9 @@ func (s *Store) Federations() []identity.Federation {
 func (s *Store) Federated(trustDomain string) *identity.Bundle {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if f := s.view.federations[trustDomain]; f != nil {
-		return f.bundle
-	}
-	return nil
+	_, derived := federationTable.find(s.view, trustDomain)
+	b, _ := derived.(*identity.Bundle)
+	return b
 }
 
 // PutFederation makes a relationship, or replaces one if told to: ErrExists otherwise. A bundle in it is pinned, whatever its

@@ -13,7 +13,6 @@ import (
 
 	"go.etcd.io/bbolt"
 
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/raft"
 )
 
@@ -153,7 +152,7 @@ func fuzzInspect(t *testing.T, raw []byte) {
 		t.Fatalf("%q: %v", raw, err)
 	}
 	err = s.db.View(func(tx *bbolt.Tx) error {
-		tokens, err := all[identity.JoinToken](state{tx}, kindJoinToken)
+		tokens, err := tokenTable.all(state{tx})
 		for _, j := range tokens {
 			if j.UsedAt.IsZero() {
 				t.Fatalf("%q: token %s admits again", raw, j.ID)

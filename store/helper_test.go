@@ -163,12 +163,12 @@ func checkConsistent(t testing.TB, s *Store) {
 			have, want any
 		}{
 			{"revision", have.revision, v.revision}, {"entries", have.entries, v.entries}, {"agents", have.agents, v.agents}, {"banned nodes", have.bannedNodes, v.bannedNodes}, {"nodes shut out", have.outNodes, v.outNodes}, {"names shut out", have.outNames, v.outNames},
-			{"kube clusters", have.kube, v.kube}, {"bundle", have.bundle, v.bundle},
-			{"authorities", values(have.authorities), values(v.authorities)}, {"members", values(have.members), values(v.members)},
+			{"bundle", have.bundle, v.bundle},
+			{"authorities", values(have.authorities), values(v.authorities)},
 			{"level", have.level, v.level}, {"downstream entries", downstreamIDs(have), downstreamIDs(v)},
 			{"admin entries", adminIDs(have), adminIDs(v)},
-			{"federations", have.federations, v.federations},
-			{"foreign keys", values(have.foreign), values(v.foreign)}, {"seal terms", values(have.seal), values(v.seal)},
+			{"cached tables", cachedRows(have), cachedRows(v)},
+			{"foreign keys", values(have.foreign), values(v.foreign)},
 		} {
 			if !reflect.DeepEqual(c.have, c.want) {
 				t.Errorf("%s in memory: %+v\nin the file: %+v", c.name, c.have, c.want)
@@ -195,6 +195,13 @@ func checkConsistent(t testing.TB, s *Store) {
 		t.Fatal(err)
 	}
 	s.view.index.check(t, &s.view.index.root)
+}
+
+func cachedRows(v *view) (out []cachedRow) {
+	for _, tb := range tables {
+		out = append(out, v.cached[tb.info().kind]...)
+	}
+	return out
 }
 
 func downstreamIDs(v *view) map[string][]string {

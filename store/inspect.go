@@ -2,7 +2,6 @@ package store
 
 import (
 	"bufio"
-	"encoding/json"
 	"fmt"
 	"io"
 	"math"
@@ -102,19 +101,8 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 		if err != nil {
 			return err
 		}
-		changed := false
-		switch r := v.(type) {
-		case *identity.JoinToken:
-			if changed = r.UsedAt.IsZero(); changed {
-				r.UsedAt = o.Now.UTC()
-			}
-		case *identity.Member:
-			changed, r.Key = len(r.Key) > 0, nil
-		}
-		if changed {
-			if value, err = json.Marshal(v); err != nil {
-				return err
-			}
+		if value, err = v.rewrite(value, o.Now.UTC()); err != nil {
+			return err
 		}
 		out.record(k, []byte(key), value)
 		return out.err
@@ -149,48 +137,12 @@ func newSummarizer(h snapshotHeader) *summarizer {
 	return &summarizer{Summary: Summary{TrustDomain: h.trustDomain, Revision: h.revision, Sequence: h.sequence}}
 }
 
-func (s *summarizer) add(k kind, key string, value []byte) (any, error) {
+func (s *summarizer) add(k kind, key string, value []byte) (anyRecord, error) {
 	v, err := s.decode(k, key, value)
 	if err != nil {
 		return nil, err
 	}
-	var revision uint64
-	switch r := v.(type) {
-	case *entryRecord:
-		s.Entries++
-		revision = max(r.Created, r.Revision)
-	case *identity.KubeCluster:
-		s.KubeClusters++
-		revision = r.Revision
-	case *identity.JoinToken:
-		s.JoinTokens++
-	case *identity.Agent:
-		s.Agents++
-		if r.Banned {
-			s.Banned++
-		}
-		revision = r.Revision
-	case *identity.Authority:
-		s.Authorities++
-		revision = r.Revision
-	case *identity.Member:
-		s.Members++
-	case *identity.SealTerm:
-		s.SealTerms++
-		revision = r.Revision
-	case *identity.Foreign:
-		s.Foreign++
-		revision = r.Revision
-	case *identity.Rotation:
-		revision = r.Revision
-	case *identity.Federation:
-		s.Federations++
-		revision = r.Revision
-		if r.Bundle != nil {
-			revision = max(revision, r.Bundle.Revision)
-		}
-	}
-	if revision > s.Revision {
+	if revision := v.summarize(&s.Summary); revision > s.Revision {
 		return nil, fmt.Errorf("a record of revision %d in a state of revision %d", revision, s.Revision)
 	}
 	return v, nil

@@ -23,7 +23,7 @@ func (s *Store) Known() Known {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	v := s.view
-	k := Known{Revision: v.revision, Level: v.level, Sequence: v.bundle.Sequence, Authorities: values(v.authorities), Foreign: values(v.foreign), Members: values(v.members)}
+	k := Known{Revision: v.revision, Level: v.level, Sequence: v.bundle.Sequence, Authorities: values(v.authorities), Foreign: values(v.foreign), Members: memberTable.list(v)}
 	if v.known != nil {
 		t := v.known
 		k = Known{Revision: t.revision, Level: t.level, Sequence: t.bundle.Sequence, Authorities: values(t.authorities), Foreign: values(t.foreign), Members: values(t.members)}

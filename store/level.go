@@ -44,7 +44,7 @@ func (c *clusterRecord) check() error {
 }
 
 func (t state) level() (uint32, error) {
-	c, err := get[clusterRecord](t, kindCluster, clusterKey)
+	c, err := clusterTable.get(t, clusterKey)
 	if err != nil || c == nil {
 		return 1, err
 	}
@@ -78,6 +78,13 @@ func levelOfAgent(a *identity.Agent) uint32 {
 		return level2
 	}
 	return 1
+}
+
+func levelOfCluster(c *clusterRecord) uint32 {
+	if !c.AliveAt.IsZero() || !c.AgentsFrom.IsZero() {
+		return level3
+	}
+	return level2
 }
 
 func levelOfMember(m *identity.Member) uint32 {
@@ -155,7 +162,7 @@ func (a *applier) setLevel(d *setLevelData) (any, error) {
 	if d.Level == a.level {
 		return nil, nil
 	}
-	cluster, err := get[clusterRecord](a.state, kindCluster, clusterKey)
+	cluster, err := clusterTable.get(a.state, clusterKey)
 	if err != nil {
 		return nil, err
 	}
@@ -163,7 +170,7 @@ func (a *applier) setLevel(d *setLevelData) (any, error) {
 		cluster = new(clusterRecord)
 	}
 	cluster.Level = d.Level
-	if err := put(a.state, kindCluster, clusterKey, cluster); err != nil {
+	if err := clusterTable.put(a.state, cluster); err != nil {
 		return nil, err
 	}
 	a.level = d.Level

@@ -29,24 +29,31 @@ func (l *loader) load(k kind, key string, value []byte) error {
 	if err != nil {
 		return err
 	}
-	switch r := v.(type) {
-	case *entryRecord:
-		rule := string(ruleKey(&r.Entry))
-		if owner, ok := l.rules[rule]; ok {
-			return fmt.Errorf("entry %s duplicates entry %s", r.ID, owner)
-		}
-		l.rules[rule] = r.ID
-		if !r.ExpiresAt.IsZero() {
-			l.expiry[string(expiryKey(r.ExpiresAt, k, r.ID))] = ""
-		}
-	case *identity.JoinToken:
-		if _, ok := l.tokenIDs[r.ID]; ok {
-			return fmt.Errorf("two join tokens %s", r.ID)
-		}
-		l.tokenIDs[r.ID] = string(r.Hash)
-		l.expiry[string(tokenExpiryKey(r))] = ""
+	if err := v.reindex(l); err != nil {
+		return err
 	}
 	return l.table(k).Put([]byte(key), bytes.Clone(value)) // bbolt keeps it until the transaction ends
+}
+
+func (l *loader) reindexEntry(r *entryRecord) error {
+	rule := string(ruleKey(&r.Entry))
+	if owner, ok := l.rules[rule]; ok {
+		return fmt.Errorf("entry %s duplicates entry %s", r.ID, owner)
+	}
+	l.rules[rule] = r.ID
+	if !r.ExpiresAt.IsZero() {
+		l.expiry[string(expiryKey(r.ExpiresAt, kindEntry, r.ID))] = ""
+	}
+	return nil
+}
+
+func (l *loader) reindexToken(r *identity.JoinToken) error {
+	if _, ok := l.tokenIDs[r.ID]; ok {
+		return fmt.Errorf("two join tokens %s", r.ID)
+	}
+	l.tokenIDs[r.ID] = string(r.Hash)
+	l.expiry[string(tokenExpiryKey(r))] = ""
+	return nil
 }
 
 // recordChecker goes through a snapshot's records, and knows what level they need.
@@ -55,60 +62,21 @@ type recordChecker struct {
 	needed uint32
 }
 
-// decode gives a record as a pointer to its type.
-func (c *recordChecker) decode(k kind, key string, value []byte) (any, error) {
-	switch k {
-	case kindEntry:
-		return decodeRecord(key, value, func(r *entryRecord) (string, error) {
-			c.needed = max(c.needed, levelOfEntry(&r.Entry))
-			return r.ID, r.check()
-		})
-	case kindKubeCluster:
-		return decodeRecord(key, value, func(r *identity.KubeCluster) (string, error) {
-			c.needed = max(c.needed, levelOfKube(r))
-			return r.Name, nil
-		})
-	case kindJoinToken:
-		return decodeRecord(key, value, func(r *identity.JoinToken) (string, error) { return string(r.Hash), checkToken(r) })
-	case kindAgent:
-		return decodeRecord(key, value, func(r *identity.Agent) (string, error) {
-			c.needed = max(c.needed, levelOfAgent(r))
-			return r.ID, nil
-		})
-	case kindAuthority:
-		return decodeRecord(key, value, func(r *identity.Authority) (string, error) {
-			c.needed = max(c.needed, levelOfAuthority(r))
-			return authorityKey(r), nil
-		})
-	case kindMember:
-		return decodeRecord(key, value, func(r *identity.Member) (string, error) {
-			c.needed = max(c.needed, levelOfMember(r))
-			return r.ID, nil
-		})
-	case kindCluster:
-		return decodeRecord(key, value, func(r *clusterRecord) (string, error) {
-			c.level = r.Level
-			if !r.AliveAt.IsZero() || !r.AgentsFrom.IsZero() {
-				c.needed = max(c.needed, level3)
-			}
-			return clusterKey, r.check()
-		})
-	case kindSealTerm:
-		c.needed = max(c.needed, level2)
-		return decodeRecord(key, value, func(r *identity.SealTerm) (string, error) {
-			return sealTermKey(r.Number), checkSealTerm(r.Number, r.KeyID)
-		})
-	case kindForeign:
-		c.needed = max(c.needed, level2)
-		return decodeRecord(key, value, func(r *identity.Foreign) (string, error) { return r.Source, nil })
-	case kindRotation:
-		c.needed = max(c.needed, level2)
-		return decodeRecord(key, value, func(r *identity.Rotation) (string, error) { return string(r.Kind), r.Check() })
-	case kindFederation:
-		c.needed = max(c.needed, level2)
-		return decodeRecord(key, value, func(r *identity.Federation) (string, error) { return r.TrustDomain, checkFederationRecord(r) })
+// decode parses a record and notes the level that it needs.
+func (c *recordChecker) decode(k kind, key string, value []byte) (anyRecord, error) {
+	tb := tableOf(k)
+	if tb == nil {
+		return nil, fmt.Errorf("unknown kind of record %d: it may be a newer version's", k)
 	}
-	return nil, fmt.Errorf("unknown kind of record %d: it may be a newer version's", k)
+	r, err := tb.parse(key, value)
+	if err != nil {
+		return nil, err
+	}
+	c.needed = max(c.needed, r.level())
+	if cluster, ok := r.(parsed[clusterRecord]); ok {
+		c.level = cluster.record.Level
+	}
+	return r, nil
 }
 
 // end is called after the last record.
@@ -117,22 +85,6 @@ func (c *recordChecker) end() error {
 		return fmt.Errorf("%w: the snapshot has level %d, and records in it that level %d brought", identity.ErrInvalid, have, c.needed)
 	}
 	return nil
-}
-
-// decodeRecord checks a record with a func that returns its key.
-func decodeRecord[T any](key string, value []byte, check func(*T) (string, error)) (*T, error) {
-	v := new(T)
-	if err := decodeStrict(value, v); err != nil {
-		return nil, err
-	}
-	own, err := check(v)
-	if err != nil {
-		return nil, err
-	}
-	if own != key {
-		return nil, fmt.Errorf("the record of %q has the key %q", own, key)
-	}
-	return v, nil
 }
 
 func (l *loader) finish() error {

@@ -57,10 +57,10 @@ func (n *snapshot) WriteTo(w io.Writer) (int64, error) {
 	out := newSnapshotWriter(b)
 	t := state{n.tx}
 	out.header(n.td, t.counter(metaApplied), t.counter(metaSequence))
-	for _, k := range kinds() {
-		c := t.table(k).Cursor()
+	for _, tb := range tables {
+		c := tb.info().in(t).Cursor()
 		for key, value := c.First(); key != nil && out.err == nil; key, value = c.Next() {
-			out.record(k, key, value)
+			out.record(tb.info().kind, key, value)
 		}
 	}
 	out.trailer()

@@ -1,5 +1,5 @@
 // Package store is the replicated state: entries, kube clusters, agents, join tokens, authorities, members, the terms of the
-// seal, and what other clusters of the trust domain publish.
+// seal, and what other clusters of the trust domain publish. schema.go declares the tables and the commands.
 //
 // A write is a command that a Writer proposes to the log; every member's Store applies the same commands in the
 // same order (it is the raft package's StateMachine). Apply knows no clock, no randomness and no network: what

@@ -27,14 +27,9 @@ type view struct {
 	outNames    map[string]ban               // by common name of certificates, whose agents are shut out with a banned one
 	downstream  map[string][]*entryRecord    // by SPIFFE ID, those that are, the one that lasts longest first; the slices never change
 	admins      map[string][]*identity.Entry // by SPIFFE ID, those that give power; the slices never change
-	kube        map[string]*identity.KubeCluster
 	*vouched
-	known   *known // what this member knew before its state was rebuilt; nil: the state is as new
-	members []*identity.Member
-	seal    []*identity.SealTerm
-	rotate  []*identity.Rotation
-
-	federations map[string]*federation // by trust domain
+	known  *known               // what this member knew before its state was rebuilt; nil: the state is as new
+	cached map[kind][]cachedRow // the tables that declare notify, each sorted by key
 }
 
 type kubeNode struct{ cluster, name string }
@@ -49,55 +44,19 @@ func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 	t := state{tx}
 	v := &view{
 		revision: t.counter(metaApplied), entries: make(map[string]*entryRecord), index: newMatchIndex(), facts: newFactIndex(),
-		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}), outNodes: make(map[kubeNode]ban), outNames: make(map[string]ban), kube: make(map[string]*identity.KubeCluster),
-		downstream: make(map[string][]*entryRecord), admins: make(map[string][]*identity.Entry), federations: make(map[string]*federation),
+		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}), outNodes: make(map[kubeNode]ban), outNames: make(map[string]ban),
+		downstream: make(map[string][]*entryRecord), admins: make(map[string][]*identity.Entry), cached: make(map[kind][]cachedRow),
 	}
 	var err error
 	if v.level, err = t.level(); err != nil {
 		return nil, err
 	}
-	if c, err := get[clusterRecord](t, kindCluster, clusterKey); err != nil {
-		return nil, err
-	} else if c != nil {
-		v.agentsFrom = c.AgentsFrom
+	for _, tb := range tables {
+		if err := tb.fill(v, t); err != nil {
+			return nil, err
+		}
 	}
-	entries, err := all[entryRecord](t, kindEntry)
-	if err != nil {
-		return nil, err
-	}
-	for _, r := range entries {
-		v.putEntry(r)
-	}
-	agents, err := all[identity.Agent](t, kindAgent)
-	if err != nil {
-		return nil, err
-	}
-	for _, a := range agents {
-		v.putAgent(a)
-	}
-	kube, err := all[identity.KubeCluster](t, kindKubeCluster)
-	if err != nil {
-		return nil, err
-	}
-	for _, k := range kube {
-		v.kube[k.Name] = k
-	}
-	if v.vouched, err = loadVouched(t, td, v.level); err != nil {
-		return nil, err
-	}
-	if v.members, err = all[identity.Member](t, kindMember); err != nil {
-		return nil, err
-	}
-	if v.seal, err = all[identity.SealTerm](t, kindSealTerm); err != nil {
-		return nil, err
-	}
-	if v.rotate, err = all[identity.Rotation](t, kindRotation); err != nil {
-		return nil, err
-	}
-	federations, err := all[identity.Federation](t, kindFederation)
-	for _, f := range federations {
-		v.federations[f.TrustDomain] = newFederation(f)
-	}
+	v.vouched, err = loadVouched(t, td, v.level)
 	return v, err
 }
 
@@ -175,7 +134,7 @@ func (v *view) removeAgent(id string) {
 // apply makes a change visible and says what a watcher is to hear of it.
 func (v *view) apply(c change) identity.Change {
 	out := identity.Change{Revision: c.revision, Agent: c.agent, AgentGone: c.agentGone, Bundle: c.vouched != nil && c.level == 0,
-		Members: c.membersChanged, Seal: c.sealChanged, Level: c.level != 0, Rotation: c.rotations != nil}
+		Level: c.level != 0}
 	switch {
 	case c.putEntry != nil:
 		if old := v.entries[c.putEntry.ID]; old != nil {
@@ -192,30 +151,14 @@ func (v *view) apply(c change) identity.Change {
 		v.removeAgent(c.agent.ID)
 	case c.agent != nil:
 		v.putAgent(c.agent)
-	case c.putKube != nil:
-		out.KubeCluster = c.putKube.Name
-		v.kube[c.putKube.Name] = c.putKube
-	case c.deleteKube != "":
-		out.KubeCluster = c.deleteKube
-		delete(v.kube, c.deleteKube)
-	case c.putFederation != nil:
-		out.Federation = c.putFederation.TrustDomain
-		v.federations[c.putFederation.TrustDomain] = newFederation(c.putFederation)
-	case c.deleteFederation != "":
-		out.Federation = c.deleteFederation
-		delete(v.federations, c.deleteFederation)
+	case c.cached != 0:
+		tableOf(c.cached).updateView(v, c.row, &out)
 	case !c.agentsFrom.IsZero():
 		v.agentsFrom = c.agentsFrom
 	case c.level != 0:
 		v.level, v.vouched = c.level, c.vouched
 	case c.vouched != nil:
 		v.vouched = c.vouched
-	case c.membersChanged:
-		v.members = c.members
-	case c.sealChanged:
-		v.seal = c.seal
-	case c.rotations != nil:
-		v.rotate = c.rotations
 	}
 	return out
 }
@@ -329,7 +272,7 @@ func (s *Store) JoinToken(hash []byte) (identity.JoinToken, bool) {
 	var out identity.JoinToken
 	found := false
 	err := s.db.View(func(tx *bbolt.Tx) error {
-		j, err := get[identity.JoinToken](state{tx}, kindJoinToken, string(hash))
+		j, err := tokenTable.get(state{tx}, string(hash))
 		if j != nil {
 			out, found = *j, true
 		}
@@ -374,20 +317,15 @@ const kindJoinedAgent = "join_token"
 func (s *Store) KubeCluster(name string) (*identity.KubeCluster, bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	k, ok := s.view.kube[name]
-	return k, ok
+	k, _ := kubeTable.find(s.view, name)
+	return k, k != nil
 }
 
 // KubeClusters returns all registrations by name.
 func (s *Store) KubeClusters() []identity.KubeCluster {
 	s.mu.RLock()
-	out := make([]identity.KubeCluster, 0, len(s.view.kube))
-	for _, k := range s.view.kube {
-		out = append(out, *k)
-	}
-	s.mu.RUnlock()
-	slices.SortFunc(out, func(a, b identity.KubeCluster) int { return cmp.Compare(a.Name, b.Name) })
-	return out
+	defer s.mu.RUnlock()
+	return kubeTable.list(s.view)
 }
 
 // Authorities returns all authorities, in whatever state, ordered by kind and ID.
@@ -401,7 +339,7 @@ func (s *Store) Authorities() []identity.Authority {
 func (s *Store) Rotations() []identity.Rotation {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return values(s.view.rotate)
+	return rotationTable.list(s.view)
 }
 
 // Bundle is what the trust domain vouches for; its sequence is 0 while there are no authorities yet.
@@ -418,7 +356,7 @@ func (s *Store) Members() []identity.Member {
 	if s.view.known != nil {
 		return values(s.view.known.members)
 	}
-	return values(s.view.members)
+	return memberTable.list(s.view)
 }
 
 // Counts is how many records of a kind there are.

@@ -64,9 +64,13 @@ func (s *Store) Watch(ctx context.Context, f func([]identity.Change)) error {
 func (s *Store) publish(changes []change, revision uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	told := make([]identity.Change, len(changes))
-	for i, c := range changes {
-		told[i] = s.view.apply(c)
+	told := make([]identity.Change, 0, len(changes))
+	for _, c := range changes {
+		next := s.view.apply(c)
+		// A command may save several records that watchers cannot tell apart.
+		if c.cached == 0 || len(told) == 0 || told[len(told)-1] != next {
+			told = append(told, next)
+		}
 	}
 	s.view.revision = revision
 	if s.view.known.caughtUp(revision) {

@@ -22,60 +22,6 @@ type entryRecord struct {
 	identity.Entry
 }
 
-// kind numbers the tables in snapshots: never change one.
-type kind byte
-
-const (
-	kindEnd kind = iota // of a snapshot
-	kindEntry
-	kindKubeCluster
-	kindJoinToken
-	kindAgent
-	kindAuthority
-	kindMember
-
-	// From level 2 on.
-	kindCluster
-	kindSealTerm
-	kindForeign
-	kindRotation
-	kindFederation
-)
-
-// bucket is where the kind's records are, by the key that the loader's check returns for each.
-func (k kind) bucket() []byte {
-	switch k {
-	case kindEntry:
-		return []byte("entries")
-	case kindKubeCluster:
-		return []byte("kube_clusters")
-	case kindJoinToken:
-		return []byte("join_tokens")
-	case kindAgent:
-		return []byte("agents")
-	case kindAuthority:
-		return []byte("authorities")
-	case kindMember:
-		return []byte("members")
-	case kindCluster:
-		return []byte("cluster")
-	case kindSealTerm:
-		return []byte("seal_terms")
-	case kindForeign:
-		return []byte("foreign")
-	case kindRotation:
-		return []byte("rotations")
-	case kindFederation:
-		return []byte("federations")
-	}
-	return nil
-}
-
-// kinds are those of the tables, whose contents are the state, in the order of snapshots.
-func kinds() []kind {
-	return []kind{kindEntry, kindKubeCluster, kindJoinToken, kindAgent, kindAuthority, kindMember, kindCluster, kindSealTerm, kindForeign, kindRotation, kindFederation}
-}
-
 // The buckets that follow from the tables, and so are not in snapshots.
 const (
 	bucketRules    = "entries_by_rule" // hash of selectors and ID template -> entry ID
@@ -99,8 +45,8 @@ const tokenMemory = 24 * time.Hour
 
 func createBuckets(tx *bbolt.Tx) error {
 	names := [][]byte{[]byte(bucketMeta), []byte(bucketRules), []byte(bucketTokenIDs), []byte(bucketExpiry)}
-	for _, k := range kinds() {
-		names = append(names, k.bucket())
+	for _, tb := range tables {
+		names = append(names, []byte(tb.info().bucket))
 	}
 	for _, name := range names {
 		if _, err := tx.CreateBucketIfNotExists(name); err != nil {
@@ -114,28 +60,7 @@ func createBuckets(tx *bbolt.Tx) error {
 // that the file is damaged or the disk fails.
 type state struct{ tx *bbolt.Tx }
 
-func (t state) table(k kind) *bbolt.Bucket { return t.tx.Bucket(k.bucket()) }
-
-// get returns nil when there is no such key.
-func get[T any](t state, k kind, key string) (*T, error) {
-	raw := t.table(k).Get([]byte(key))
-	if raw == nil {
-		return nil, nil
-	}
-	v := new(T)
-	if err := decodeStrict(raw, v); err != nil {
-		return nil, fmt.Errorf("reading %s %q: %w", k.bucket(), key, err)
-	}
-	return v, nil
-}
-
-func put(t state, k kind, key string, v any) error {
-	raw, err := json.Marshal(v)
-	if err != nil { // a time out of the years 0 to 9999, and nothing else
-		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
-	}
-	return t.table(k).Put([]byte(key), raw)
-}
+func (t state) table(k kind) *bbolt.Bucket { return tableOf(k).info().in(t) }
 
 // storable is for a command that puts two records: it checks both before it puts the first.
 func storable(v any) error {
@@ -211,7 +136,7 @@ func (t state) unindexEntry(r *entryRecord) error {
 }
 
 func (t state) putToken(j *identity.JoinToken) error {
-	if err := put(t, kindJoinToken, string(j.Hash), j); err != nil {
+	if err := tokenTable.put(t, j); err != nil {
 		return err
 	}
 	return errors.Join(
@@ -221,7 +146,7 @@ func (t state) putToken(j *identity.JoinToken) error {
 
 func (t state) deleteToken(j *identity.JoinToken) error {
 	return errors.Join(
-		t.table(kindJoinToken).Delete(j.Hash),
+		tokenTable.delete(t, string(j.Hash)),
 		t.tx.Bucket([]byte(bucketTokenIDs)).Delete([]byte(j.ID)),
 		t.expiry().Delete(tokenExpiryKey(j)))
 }
@@ -265,18 +190,4 @@ func (t state) due(now time.Time, limit int, f func(k kind, key string) error) e
 		}
 	}
 	return nil
-}
-
-// all decodes a table in key order.
-func all[T any](t state, k kind) ([]*T, error) {
-	var out []*T
-	err := t.table(k).ForEach(func(key, raw []byte) error {
-		v := new(T)
-		if err := decodeStrict(raw, v); err != nil {
-			return fmt.Errorf("reading %s %q: %w", k.bucket(), key, err)
-		}
-		out = append(out, v)
-		return nil
-	})
-	return out, err
 }

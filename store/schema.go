@@ -1,0 +1,240 @@
+package store
+
+import (
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// This file declares what the state consists of: its tables and its commands.
+// docs/dev/EXTENDING.md shows how to add one.
+
+// kind numbers the tables in snapshots: never change one.
+type kind byte
+
+const (
+	kindEnd kind = iota // of a snapshot
+	kindEntry
+	kindKubeCluster
+	kindJoinToken
+	kindAgent
+	kindAuthority
+	kindMember
+
+	// From level 2 on.
+	kindCluster
+	kindSealTerm
+	kindForeign
+	kindRotation
+	kindFederation
+)
+
+// tables lists all tables in the order of their kinds, which is their order in a snapshot.
+var tables = []anyTable{
+	&entryTable, &kubeTable, &tokenTable, &agentTable, &authorityTable, &memberTable,
+	&clusterTable, &sealTermTable, &foreignTable, &rotationTable, &federationTable,
+}
+
+var entryTable = table[entryRecord]{
+	tableInfo: tableInfo{kind: kindEntry, bucket: "entries", level: 1},
+	key:       func(r *entryRecord) string { return r.ID },
+	check:     (*entryRecord).check,
+	needs:     func(r *entryRecord) uint32 { return levelOfEntry(&r.Entry) },
+	revision:  func(r *entryRecord) uint64 { return max(r.Created, r.Revision) },
+	count:     func(s *Summary, _ *entryRecord) { s.Entries++ },
+	reindex:   (*loader).reindexEntry,
+	load:      (*view).putEntry,
+}
+
+var kubeTable = table[identity.KubeCluster]{
+	tableInfo: tableInfo{kind: kindKubeCluster, bucket: "kube_clusters", level: 1},
+	key:       func(r *identity.KubeCluster) string { return r.Name },
+	needs:     levelOfKube,
+	revision:  func(r *identity.KubeCluster) uint64 { return r.Revision },
+	count:     func(s *Summary, _ *identity.KubeCluster) { s.KubeClusters++ },
+	notify:    func(c *identity.Change, name string) { c.KubeCluster = name },
+}
+
+// Join tokens are not kept in memory.
+var tokenTable = table[identity.JoinToken]{
+	tableInfo: tableInfo{kind: kindJoinToken, bucket: "join_tokens", level: 1},
+	key:       func(r *identity.JoinToken) string { return string(r.Hash) },
+	check:     checkToken,
+	count:     func(s *Summary, _ *identity.JoinToken) { s.JoinTokens++ },
+	reindex:   (*loader).reindexToken,
+	rewrite: func(r *identity.JoinToken, now time.Time) (changed bool) { // it may have been used since the backup
+		if changed = r.UsedAt.IsZero(); changed {
+			r.UsedAt = now
+		}
+		return changed
+	},
+}
+
+var agentTable = table[identity.Agent]{
+	tableInfo: tableInfo{kind: kindAgent, bucket: "agents", level: 1},
+	key:       func(r *identity.Agent) string { return r.ID },
+	needs:     levelOfAgent,
+	revision:  func(r *identity.Agent) uint64 { return r.Revision },
+	load:      (*view).putAgent,
+	count: func(s *Summary, r *identity.Agent) {
+		s.Agents++
+		if r.Banned {
+			s.Banned++
+		}
+	},
+}
+
+// Authorities and foreign keys reach the view together, with the bundle: see loadVouched.
+var authorityTable = table[identity.Authority]{
+	tableInfo: tableInfo{kind: kindAuthority, bucket: "authorities", level: 1},
+	key:       authorityKey,
+	needs:     levelOfAuthority,
+	revision:  func(r *identity.Authority) uint64 { return r.Revision },
+	count:     func(s *Summary, _ *identity.Authority) { s.Authorities++ },
+	sealed:    func(r *identity.Authority) ([]byte, string) { return r.SealedKey, "the key of authority" },
+}
+
+var memberTable = table[identity.Member]{
+	tableInfo: tableInfo{kind: kindMember, bucket: "members", level: 1},
+	key:       func(r *identity.Member) string { return r.ID },
+	needs:     levelOfMember,
+	count:     func(s *Summary, _ *identity.Member) { s.Members++ },
+	notify:    func(c *identity.Change, _ string) { c.Members = true },
+	rewrite: func(r *identity.Member, _ time.Time) (changed bool) { // its lasting key was lost with its folder
+		changed, r.Key = len(r.Key) > 0, nil
+		return changed
+	},
+}
+
+var clusterTable = table[clusterRecord]{
+	tableInfo: tableInfo{kind: kindCluster, bucket: "cluster", level: level2},
+	key:       func(*clusterRecord) string { return clusterKey },
+	check:     (*clusterRecord).check,
+	needs:     levelOfCluster,
+	load:      func(v *view, r *clusterRecord) { v.agentsFrom = r.AgentsFrom },
+}
+
+var sealTermTable = table[identity.SealTerm]{
+	tableInfo: tableInfo{kind: kindSealTerm, bucket: "seal_terms", level: level2},
+	key:       func(r *identity.SealTerm) string { return sealTermKey(r.Number) },
+	check:     func(r *identity.SealTerm) error { return checkSealTerm(r.Number, r.KeyID) },
+	revision:  func(r *identity.SealTerm) uint64 { return r.Revision },
+	count:     func(s *Summary, _ *identity.SealTerm) { s.SealTerms++ },
+	notify:    func(c *identity.Change, _ string) { c.Seal = true },
+}
+
+var foreignTable = table[identity.Foreign]{
+	tableInfo: tableInfo{kind: kindForeign, bucket: "foreign", level: level2},
+	key:       func(r *identity.Foreign) string { return r.Source },
+	revision:  func(r *identity.Foreign) uint64 { return r.Revision },
+	count:     func(s *Summary, _ *identity.Foreign) { s.Foreign++ },
+}
+
+var rotationTable = table[identity.Rotation]{
+	tableInfo: tableInfo{kind: kindRotation, bucket: "rotations", level: level2},
+	key:       func(r *identity.Rotation) string { return string(r.Kind) },
+	check:     (*identity.Rotation).Check,
+	revision:  func(r *identity.Rotation) uint64 { return r.Revision },
+	notify:    func(c *identity.Change, _ string) { c.Rotation = true },
+}
+
+var federationTable = table[identity.Federation]{
+	tableInfo: tableInfo{kind: kindFederation, bucket: "federations", level: level2},
+	key:       func(r *identity.Federation) string { return r.TrustDomain },
+	check:     checkFederationRecord,
+	revision:  federationRevision,
+	count:     func(s *Summary, _ *identity.Federation) { s.Federations++ },
+	notify:    func(c *identity.Change, trustDomain string) { c.Federation = trustDomain },
+	derive:    federatedBundle,
+}
+
+// The commands. A name is never used again with another meaning.
+const (
+	createEntry       = "create_entry"
+	updateEntry       = "update_entry"
+	deleteEntry       = "delete_entry"
+	putKubeCluster    = "put_kube_cluster"
+	deleteKubeCluster = "delete_kube_cluster"
+	createJoinToken   = "create_join_token"
+	useJoinToken      = "use_join_token"
+	putAgent          = "put_agent"
+	banAgent          = "ban_agent"
+	evictAgent        = "evict_agent"
+	createAuthority   = "create_authority"
+	putMember         = "put_member"
+	removeMember      = "remove_member"
+	sweep             = "sweep"
+
+	// From level 2 on; set_level is what leads there.
+	setLevel          = "set_level"
+	admitAgent        = "admit_agent"
+	putSealTerm       = "put_seal_term"
+	ackSealTerm       = "ack_seal_term"
+	activateSealTerm  = "activate_seal_term"
+	dropSealTerm      = "drop_seal_term"
+	resealAuthority   = "reseal_authority"
+	prepareAuthority  = "prepare_authority"
+	activateAuthority = "activate_authority"
+	dropAuthority     = "drop_authority"
+	putForeign        = "put_foreign"
+	taintAuthority    = "taint_authority"
+	revokeAuthority   = "revoke_authority"
+	putRotation       = "put_rotation"
+
+	putFederation      = "put_federation"
+	deleteFederation   = "delete_federation"
+	putFederatedBundle = "put_federated_bundle"
+
+	// From level 3 on.
+	admitMember      = "admit_member"
+	dropSealTerms    = "drop_seal_terms"
+	putAgentKey      = "put_agent_key"
+	seeAgents        = "see_agents"
+	forgetAgents     = "forget_agents"
+	raiseSequence    = "raise_sequence"
+	moveAuthorityKey = "move_authority_key"
+)
+
+// handlers gives each command the level that it needs and the function that applies it.
+var handlers = map[string]handler{
+	createEntry:       handle(1, (*applier).createEntry),
+	updateEntry:       handle(1, (*applier).updateEntry),
+	deleteEntry:       handle(1, (*applier).deleteEntryByID),
+	putKubeCluster:    handle(1, (*applier).putKubeCluster),
+	deleteKubeCluster: handle(1, (*applier).deleteKubeCluster),
+	createJoinToken:   handle(1, (*applier).createJoinToken),
+	useJoinToken:      handle(1, (*applier).useJoinToken),
+	putAgent:          handle(1, (*applier).putAgent),
+	banAgent:          handle(1, (*applier).banAgent),
+	evictAgent:        handle(1, (*applier).evictAgent),
+	createAuthority:   handle(1, (*applier).createAuthority),
+	putMember:         handle(1, (*applier).putMember),
+	removeMember:      handle(1, (*applier).removeMember),
+	sweep:             handle(1, (*applier).sweep),
+	setLevel:          handle(1, (*applier).setLevel),
+
+	admitAgent:         handle(level2, (*applier).admitAgent),
+	putSealTerm:        handle(level2, (*applier).putSealTerm),
+	ackSealTerm:        handle(level2, (*applier).ackSealTerm),
+	activateSealTerm:   handle(level2, (*applier).activateSealTerm),
+	dropSealTerm:       handle(level2, (*applier).dropSealTerm),
+	resealAuthority:    handle(level2, (*applier).resealAuthority),
+	prepareAuthority:   handle(level2, (*applier).prepareAuthority),
+	activateAuthority:  handle(level2, (*applier).activateAuthority),
+	dropAuthority:      handle(level2, (*applier).dropAuthority),
+	putForeign:         handle(level2, (*applier).putForeign),
+	taintAuthority:     handle(level2, (*applier).taintAuthority),
+	revokeAuthority:    handle(level2, (*applier).revokeAuthority),
+	putRotation:        handle(level2, (*applier).putRotation),
+	putFederation:      handle(level2, (*applier).putFederation),
+	deleteFederation:   handle(level2, (*applier).deleteFederation),
+	putFederatedBundle: handle(level2, (*applier).putFederatedBundle),
+
+	admitMember:      handle(level3, (*applier).admitMember),
+	dropSealTerms:    handle(level3, (*applier).dropSealTerms),
+	putAgentKey:      handle(level3, (*applier).putAgentKey),
+	seeAgents:        handle(level3, (*applier).seeAgents),
+	forgetAgents:     handle(level3, (*applier).forgetAgents),
+	raiseSequence:    handle(level3, (*applier).raiseSequence),
+	moveAuthorityKey: handle(level3, (*applier).moveAuthorityKey),
+}
