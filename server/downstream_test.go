@@ -180,8 +180,8 @@ func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	}
 	b := w.below(t, "/below")
 	b.until(func(map[string]bool) bool { return true })
+	w.ahead.Store(int64(2 * time.Minute)) // first, or the stream may see a power that has yet to begin
 	since(time.Now().Add(time.Minute))
-	w.ahead.Store(int64(2 * time.Minute))
 	_, err := c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
 	wantCode(t, err, codes.PermissionDenied, "get a new one")
 	wantCode(t, b.end(), codes.PermissionDenied, "get a new one")
