@@ -244,7 +244,10 @@ func (s adminService) CreateEntry(ctx context.Context, req *adminv1.Entry) (*adm
 		return nil, err
 	}
 	e.ID, e.Revision = newID(), 0
-	now := s.entryTime(ctx, e)
+	now, err := s.entryTime(ctx, e)
+	if err != nil {
+		return nil, err
+	}
 	e.PowerSince = s.powerFrom(ctx, now, nil, e)
 	kept, err := s.cfg.Writes.CreateEntry(ctx, now, *e)
 	if err != nil {
@@ -264,7 +267,10 @@ func (s adminService) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adm
 	if err != nil {
 		return nil, err
 	}
-	now := s.entryTime(ctx, e)
+	now, err := s.entryTime(ctx, e)
+	if err != nil {
+		return nil, err
+	}
 	if old, ok := s.cfg.State.Entry(req.Id); ok {
 		if err := s.mayBegin(old, e); err != nil {
 			return nil, err

@@ -134,7 +134,8 @@ func aheadOf(d time.Duration) string {
 // outvoted is the error of a member whose clock is contradicted by those of members that are right.
 type outvoted struct {
 	error
-	by []string
+	by    []string
+	ahead time.Duration // how far their clocks are ahead of this one
 }
 
 func (o *outvoted) Unwrap() error { return o.error }
@@ -162,7 +163,7 @@ func (c *clocks) judge() (differs bool, err error) {
 	err = fmt.Errorf("%w: the members' clocks are apart: %s. Set the wrong ones right (NTP): no authority is replaced by age until then, and nothing that has ended is removed",
 		identity.ErrUnavailable, strings.Join(all, "; "))
 	if by := c.right(); by != nil {
-		err = &outvoted{err, by}
+		err = &outvoted{err, by, c.ahead()}
 	}
 	return true, err
 }

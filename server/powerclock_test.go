@@ -2,12 +2,14 @@ package server
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 )
 
 // An admin asks a member whose clock is behind. SVIDs that the other members issued earlier must not gain the power.
@@ -46,4 +48,37 @@ func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
 	e.ExpiresAt = nil
 	e, err = admin.UpdateEntry(t.Context(), e)
 	check("prolonged", e, err)
+}
+
+// Without a majority that agrees on the time, a power could begin hours ago or in a year.
+func TestNoPowerWithoutAnAgreedTime(t *testing.T) {
+	r := newRotor(t)
+	r.state.ForceLevel(levelSince)
+	admin := adminService{Server: r.srv}
+	boss := &adminv1.Entry{
+		SpiffeId: "spiffe://example.org/boss", Selectors: []string{"k8s:cluster:c", "k8s:ns:ops"}, Admin: true,
+		ExpiresAt: timestamppb.New(r.now.Add(24 * time.Hour)),
+	}
+	r.crowd(nil, "m2", "m3")
+	if _, err := admin.CreateEntry(t.Context(), boss); !errors.Is(err, identity.ErrUnavailable) {
+		t.Fatalf("while the others are silent: %v", err)
+	}
+	r.crowd(nil, "m3")
+	e, err := admin.CreateEntry(t.Context(), boss)
+	if err != nil {
+		t.Fatalf("as soon as a majority answers: %v", err)
+	}
+
+	r.now = r.now.Add(2 * time.Hour) // longer than the power waits for m3
+	r.crowd(map[string]time.Duration{"m2": 365 * 24 * time.Hour}, "m3")
+	e.ExpiresAt = nil
+	if _, err := admin.UpdateEntry(t.Context(), e); !errors.Is(err, identity.ErrUnavailable) {
+		t.Errorf("while the only other member is a year ahead: %v", err)
+	}
+	if kept, _ := r.state.Entry(e.Id); !kept.Empowers(r.now) {
+		t.Errorf("the admin has lost the power until %v", kept.PowerSince)
+	}
+	if _, err := admin.DeleteEntry(t.Context(), &adminv1.NameRequest{Name: e.Id}); err != nil {
+		t.Errorf("taking the power away: %v", err)
+	}
 }

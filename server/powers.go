@@ -2,6 +2,8 @@ package server
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -26,12 +28,23 @@ const (
 )
 
 // entryTime is the time at which an entry is written. One that gives power goes by the majority's clock: by a clock
-// that is behind, SVIDs that other members issued earlier would gain the power.
-func (s *Server) entryTime(ctx context.Context, e *identity.Entry) time.Time {
+// that is behind, SVIDs that other members issued earlier would gain the power. Without a majority that agrees on the
+// time, such an entry is not written.
+func (s *Server) entryTime(ctx context.Context, e *identity.Entry) (time.Time, error) {
 	if s.cfg.State.Level() < levelSince || !e.Powerful() {
-		return s.cfg.Now()
+		return s.cfg.Now(), nil
 	}
-	return s.timeOnRecord(ctx)
+	if last := s.clock.last(); last.err != nil && !last.differs {
+		s.clock.note(asked{}) // members that were silent a moment ago may answer now
+	}
+	now, err := s.knownTime(ctx)
+	if o, ok := errors.AsType[*outvoted](err); ok {
+		return now.Add(o.ahead), nil
+	}
+	if err != nil && !s.byItself(err) {
+		return time.Time{}, fmt.Errorf("dating the power that the entry gives: %w", err)
+	}
+	return now, nil
 }
 
 // powerFrom is what a change that begins an entry's power is to say of when; zero: at once, for it is not new. All members may be in contact and one
@@ -48,7 +61,7 @@ func (s *Server) powerFrom(ctx context.Context, now time.Time, old, e *identity.
 		}
 	}
 	all, _ := s.cfg.Cluster.Health(ctx)
-	return s.timeOnRecord(ctx).Add(s.longestStaleness(all) + powerMargin + powerTime).UTC()
+	return now.Add(s.longestStaleness(all) + powerMargin + powerTime).UTC()
 }
 
 // longestStaleness is how long a member may issue that is cut off: the longest that any has told since this one started.
@@ -67,7 +80,7 @@ const soonTime = 3 * time.Second
 
 // beginSoon has the power of an entry just written begin before the operator has his answer, unless a member is away.
 func (s *Server) beginSoon(ctx context.Context, kept identity.Entry) identity.Entry {
-	if !kept.PowerSince.After(s.entryTime(ctx, &kept)) {
+	if now, err := s.entryTime(ctx, &kept); err != nil || !kept.PowerSince.After(now) {
 		return kept
 	}
 	ctx, stop := context.WithTimeout(ctx, soonTime)
@@ -78,9 +91,13 @@ func (s *Server) beginSoon(ctx context.Context, kept identity.Entry) identity.En
 			return kept
 		}
 		if len(s.lag(all, kept.Revision)) == 0 {
+			now, err := s.entryTime(ctx, &kept)
+			if err != nil {
+				return kept
+			}
 			next := kept
 			next.PowerSince = time.Time{}
-			if begun, err := s.cfg.Writes.UpdateEntry(ctx, s.entryTime(ctx, &next), next, kept.Revision); err == nil {
+			if begun, err := s.cfg.Writes.UpdateEntry(ctx, now, next, kept.Revision); err == nil {
 				return begun
 			}
 			return kept // the leader goes on trying
