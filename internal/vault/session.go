@@ -149,11 +149,14 @@ func (c *Client) Ending() time.Time {
 func (c *Client) renew(ctx context.Context, now time.Time) {
 	if !c.token.renewable {
 		// It cannot be renewed, so log in anew, while the old one still lasts.
-		if fresh, err := c.enter(ctx, now); err == nil {
+		switch fresh, err := c.enter(ctx, now); {
+		case err != nil:
+			c.postpone(now)
+		case fresh.unknown && fresh.token != c.token.token && now.Before(c.token.endsAt):
+			c.reread(now) // a token that the server does not know replaces none that still works
+		default:
 			c.replace(ctx, fresh)
 			c.reread(now)
-		} else {
-			c.postpone(now)
 		}
 		return
 	}

@@ -68,6 +68,13 @@ func TestWrongTokenReplacesNone(t *testing.T) {
 	}
 	f.runFor(t, c, 2*maxLook)
 	mustEcho(t, c)
+
+	// The same holds for a token at its maximum TTL, whose file is read for a successor.
+	c.token.renewable, c.token.renewAt, c.token.endsAt = false, f.time(), f.time().Add(time.Hour)
+	f.runFor(t, c, 2*maxLook)
+	if c.token.token != "s.root" {
+		t.Error("the wrong token has replaced one with an hour to live")
+	}
 }
 
 // A policy that denies the renewal for a while must not end renewals for good.
