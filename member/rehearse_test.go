@@ -45,7 +45,8 @@ func TestRehearse(t *testing.T) {
 	if err := os.MkdirAll(filepath.Join(m.testDir(), rehearsalDir, "data", "raft"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	revision := m.store.Revision()
+	// The revision would not do: a leader makes writes of its own.
+	counts, sequence := m.store.Counts(), m.store.Bundle().Sequence
 	res, err := Rehearse(t.Context(), c, newest, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -53,8 +54,8 @@ func TestRehearse(t *testing.T) {
 	if res.Backup.State.Entries != 2 || res.Age < 0 || res.Age > 60 {
 		t.Errorf("it says %+v", res)
 	}
-	if m.store.Revision() != revision || m.server.Ready() != nil {
-		t.Errorf("the member is at revision %d, was at %d: %v", m.store.Revision(), revision, m.server.Ready())
+	if m.store.Counts() != counts || m.store.Bundle().Sequence != sequence || m.server.Ready() != nil {
+		t.Errorf("the member has changed: %+v, before %+v: %v", m.store.Counts(), counts, m.server.Ready())
 	}
 	if _, err := os.Stat(filepath.Join(m.testDir(), rehearsalDir)); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("something is left: %v", err)
