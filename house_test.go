@@ -222,6 +222,25 @@ func TestHouseConventions(t *testing.T) {
 	}
 }
 
+// A package that outgrows the limit has more than one job. The limit of server may only go down.
+func TestHousePackageSizes(t *testing.T) {
+	lines := map[string]int{}
+	for _, s := range sources(t) {
+		if !s.test {
+			lines[s.pkg] += s.n
+		}
+	}
+	for pkg, n := range lines {
+		limit := 7000
+		if pkg == "server" {
+			limit = 13500
+		}
+		if n > limit {
+			t.Errorf("package %s has %d lines, more than %d: move one of its jobs into a new package", pkg, n, limit)
+		}
+	}
+}
+
 func checkFunc(t *testing.T, s source, d *ast.FuncDecl) {
 	if d.Name.Name == "init" && d.Recv == nil {
 		t.Errorf("%s: no init: what must happen happens in main, in order", s.path)
