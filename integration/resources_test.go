@@ -486,7 +486,8 @@ func TestResourcesRefused(t *testing.T) {
 	apply("pinned", object{"spiffeIDTemplate": id("/one"), "namespaceSelector": pinned})
 	w.becomes(k, "workloadidentities", "pinned", "True", "Ready")
 	apply("pinned-again", object{"spiffeIDTemplate": id("/one"), "namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "default"}}})
-	w.becomes(k, "workloadidentities", "pinned-again", "False", "Conflict", "WorkloadIdentity pinned, which is older")
+	// It wins as the older one or, within the same second, by its name.
+	w.becomes(k, "workloadidentities", "pinned-again", "False", "Conflict", "WorkloadIdentity pinned, which")
 	w.admin("entry", "create", "-s", "k8s:ns:ops", "--id", id("/hand/made"))
 	apply("hand", object{"spiffeIDTemplate": id("/hand/{k8s:ns}"), "podSelector": pods})
 	w.becomes(k, "workloadidentities", "hand", "False", "Conflict", "made by an operator")
