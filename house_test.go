@@ -19,7 +19,7 @@ import (
 const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
-// import each other.
+// import each other. Every package may import internal/retry.
 var house = map[string][]string{
 	"identity":          {},
 	"internal/durable":  {},
@@ -52,7 +52,7 @@ var house = map[string][]string{
 	"member": {
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
-		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/retry", "internal/vault",
+		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
 	},
 	"cmd":         {"*"},
 	"integration": {"*"},
@@ -145,7 +145,8 @@ func TestHouseImportsGoDown(t *testing.T) {
 		}
 		for _, imp := range imports(s) {
 			to, ok := owner(imp)
-			if !ok || to != own && !slices.Contains(house[own], to) && !slices.Contains(house[own], "*") && !s.test {
+			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
+			if !ok || to != own && to != "internal/retry" && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
 			}
 			if to == "controller" && own != "cmd" && own != "member" && own != "controller" {
