@@ -55,7 +55,7 @@ const (
 	blameFor          = time.Minute            // a member that failed is tried after the others
 	maxBackoff        = 10 * time.Second       // between rounds over the members
 	mostBackoff       = time.Minute            // the same in a large cluster, where it goes by the number of agents
-	perAgent          = 8 * time.Millisecond   // that much for each: members on two cores take in 125 a second and more
+	perAgent          = 9 * time.Millisecond   // that much for each: members on two cores admit 110 a second and more
 	provenAfter       = time.Second            // a session that lasted so long worked: its end is no reason to wait before the next member
 	maxJWTs           = 4096                   // cached answers
 )
@@ -95,6 +95,7 @@ type Agent struct {
 	log   *slog.Logger
 	state *stateDir // nil without one
 	kept  *kept
+	slot  time.Time // a random moment before the start: see untilNextRound
 
 	before  *trust                     // what the agent believed before it started, as kept on the disk; nil: it was not here, or is configured for another cluster
 	token   atomic.Pointer[node.Token] // read last; nil: none
@@ -175,6 +176,7 @@ func New(cfg Config) (*Agent, error) {
 	if a.jwts, err = lru.New[jwtKey, jwtAnswer](maxJWTs); err != nil {
 		return nil, fmt.Errorf("configuring the agent: %w", err)
 	}
+	a.slot = time.Now().Add(-spread(time.Hour))
 	a.link.init()
 	a.cache.init(a.state != nil)
 	a.cache.pod = cfg.Pod != nil

@@ -75,14 +75,13 @@ const maxRefused = 6
 
 // pause waits before the next round. Who was refused and has nothing new to show does not press; a new join token ends the pause.
 func (a *Agent) pause(ctx context.Context, err error, rounds int) {
-	wait := a.backoff(rounds)
 	join, ok := a.cfg.Credential.(*joinToken)
 	if !ok || transient(err) {
-		sleep(ctx, wait)
+		sleep(ctx, a.untilNextRound(rounds))
 		return
 	}
 	was, _ := join.read()
-	for end := time.Now().Add(maxRefused * wait); ctx.Err() == nil && time.Now().Before(end); {
+	for end := time.Now().Add(maxRefused * a.backoff(rounds)); ctx.Err() == nil && time.Now().Before(end); {
 		sleep(ctx, min(time.Second, time.Until(end)))
 		if now, err := join.read(); err == nil && now.Secret != was.Secret {
 			return

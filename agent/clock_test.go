@@ -103,7 +103,7 @@ func TestFleetIsTold(t *testing.T) {
 // TestBackoff: agents of a large cluster spread their return over what the members can serve.
 func TestBackoff(t *testing.T) {
 	a := &Agent{}
-	for agents, most := range map[uint32]time.Duration{0: maxBackoff, 1000: maxBackoff, 5000: 40 * time.Second, 1 << 31: mostBackoff} {
+	for agents, most := range map[uint32]time.Duration{0: maxBackoff, 1000: maxBackoff, 5000: 45 * time.Second, 1 << 31: mostBackoff} {
 		a.fleet.Store(agents)
 		if d := a.backoff(0); d > 100*time.Millisecond {
 			t.Errorf("%d agents, the first wait: %v", agents, d)

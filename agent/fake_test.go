@@ -211,6 +211,7 @@ type member struct {
 
 	mu        sync.Mutex
 	hangSync  bool
+	slowSync  time.Duration          // before its first message
 	dead      bool                   // answers no probe
 	hangIssue chan struct{}          // closed to let go
 	clock     time.Duration          // what it takes pods' tokens by is so much ahead; those that are none of pods are always good
@@ -419,9 +420,10 @@ func (m *member) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, node
 
 func (m *member) sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) error {
 	var hang bool
+	var slow time.Duration
 	out := make(chan *nodev1.SyncResponse, 100)
 	m.set(func() {
-		hang = m.hangSync
+		hang, slow = m.hangSync, m.slowSync
 		m.streams[out] = struct{}{}
 		m.hellos++
 	})
@@ -430,6 +432,7 @@ func (m *member) sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1
 		<-stream.Context().Done()
 		return nil
 	}
+	sleep(stream.Context(), slow)
 	m.c.mu.Lock()
 	first := m.c.state()
 	m.c.mu.Unlock()

@@ -111,7 +111,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 		return err
 	}
 	begin.PublicKey, begin.LastingKey = key.public, a.kept.told()
-	seen, asked := make(memberSeen, 1), wall()
+	seen, asked, begun := make(memberSeen, 1), wall(), time.Now()
 	var reached atomic.Bool
 	conn, err := a.dial(addr, clientTLS(a.firstContact, nil, seen), patience, &reached)
 	if err != nil {
@@ -152,6 +152,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 		return err
 	}
 	a.clock.answered(a.own.Load().tls.Leaf.NotBefore, asked, wall())
+	a.link.admittedAfter(time.Since(begun))
 	a.log.Info("agent is attested", "credential", c.String())
 	return nil
 }
@@ -327,7 +328,7 @@ func (a *Agent) cfgDomain(t *trust) spiffeid.TrustDomain {
 
 // renewOwn gets a new SVID for the agent's own ID over the session.
 func (a *Agent) renewOwn(ctx context.Context, s *session) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout+a.link.slack())
 	defer cancel()
 	key, err := KeyP256.makePair()
 	if err != nil {

@@ -13,13 +13,45 @@ func (a *Agent) returnTime() time.Duration {
 	return min(time.Duration(a.fleet.Load())*perAgent, mostBackoff)
 }
 
+// untilNextRound is how long to wait after so many failed rounds. In a long outage of a large cluster each agent tries
+// once per returnTime, always at its own moment, so the members see an even rate whenever they return. Random waits
+// below the same limit would bring a third more agents per second at first.
+func (a *Agent) untilNextRound(rounds int) time.Duration {
+	wait, period := a.backoff(rounds), a.returnTime()
+	if period <= maxBackoff || wait < period/2 {
+		return wait
+	}
+	return period - time.Since(a.slot)%period
+}
+
 // expectRush notes that members will be slow for d, if the agent returns from an outage. The loss of one member is no
 // outage, so a failover stays quick.
 func (l *link) expectRush(d time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.reason != nil {
-		l.rushEnds = time.Now().Add(d)
+		l.extendRush(d)
+	}
+}
+
+// rushFactor times the duration of a slow admission is how long the agent expects further slow answers.
+const rushFactor = 8
+
+// admittedAfter notes how long one member took to attest or to connect the agent. A member that answered slowly is
+// busy and not dead. This also covers a rush that outlasts returnTime, and an agent that does not know the fleet's size.
+func (l *link) admittedAfter(took time.Duration) {
+	if took < busyAfter {
+		return
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.extendRush(min(rushFactor*took, mostBackoff))
+}
+
+// extendRush makes the rush last at least d from now. The caller holds mu.
+func (l *link) extendRush(d time.Duration) {
+	if end := time.Now().Add(d); end.After(l.rushEnds) {
+		l.rushEnds = end
 	}
 }
 

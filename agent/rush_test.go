@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"google.golang.org/grpc/connectivity"
 
 	"countersign.io/countersign/identity"
 )
@@ -102,6 +105,101 @@ func TestNoKeyDuringAnOutage(t *testing.T) {
 		defer cancel()
 		if _, err := a.Current(ctx, caller("web")); !errors.Is(err, identity.ErrUnavailable) || ctx.Err() != nil {
 			t.Errorf("got %v, deadline: %v", err, ctx.Err())
+		}
+	})
+}
+
+// TestRushSeenByASlowAdmission: an agent that knows of no outage and no fleet stays with a member that was slow before.
+func TestRushSeenByASlowAdmission(t *testing.T) {
+	for admission, stays := range map[time.Duration]bool{2 * busyAfter: true, busyAfter / 2: false} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.grant("web", web())
+			m, slow := c.memoryMember("a"), make(chan struct{})
+			m.set(func() { m.slowSync, m.hangIssue, m.dead = admission, slow, true })
+			a := run(t, c.config())
+			defer time.AfterFunc(2*callTimeout, func() { close(slow) }).Stop()
+			_, err := a.Current(t.Context(), caller("web"))
+			m.set(func() {
+				if stayed := m.hellos == 1 && err == nil; stayed != stays {
+					t.Errorf("admitted after %v: %d connections, error %v", admission, m.hellos, err)
+				}
+			})
+		})
+	}
+}
+
+// stalledConn delivers nothing while its gate is shut, like a member that is too busy to answer pings.
+type stalledConn struct {
+	net.Conn
+	gate *atomic.Pointer[chan struct{}]
+}
+
+func (c stalledConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if gate := c.gate.Load(); gate != nil && err == nil {
+		<-*gate
+	}
+	return n, err
+}
+
+func TestRushKeepsIdleConnections(t *testing.T) {
+	for rush, want := range map[time.Duration]bool{mostBackoff: true, 0: false} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.memoryMember("a")
+			cfg := c.config()
+			var gate atomic.Pointer[chan struct{}]
+			dial := cfg.Dial
+			cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+				conn, err := dial(ctx, addr)
+				return stalledConn{conn, &gate}, err
+			}
+			a := run(t, cfg)
+			synctest.Wait()
+			a.link.admittedAfter(rush)
+			s, err := a.connect(t.Context(), attemptTimeout)
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer s.close()
+			synctest.Wait()
+			shut := make(chan struct{})
+			gate.Store(&shut)
+			time.Sleep(25 * time.Second)
+			if kept := s.conn.GetState() == connectivity.Ready; kept != want {
+				t.Errorf("in a rush of %v the connection is %v", rush, s.conn.GetState())
+			}
+			close(shut)
+		})
+	}
+}
+
+// TestRushArrivesEvenly: agents that all failed at one moment are spread over the whole period, and keep their slots.
+func TestRushArrivesEvenly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		const agents = 1000
+		var fifths [5]int
+		var a *Agent
+		for range agents {
+			var err error
+			if a, err = New(c.config()); err != nil {
+				t.Fatal(err)
+			}
+			a.fleet.Store(5000)
+			fifths[5*(a.untilNextRound(100)-1)/a.returnTime()]++
+		}
+		if slices.Min(fifths[:]) < agents/10 {
+			t.Errorf("agents per fifth of the period: %v", fifths)
+		}
+		time.Sleep(a.untilNextRound(100) + time.Second)
+		if got := a.untilNextRound(101); got != a.returnTime()-time.Second {
+			t.Errorf("a second after its slot the agent waits %v", got)
+		}
+		if got := a.untilNextRound(1); got > time.Second {
+			t.Errorf("after one failed round the agent waits %v", got)
 		}
 	})
 }

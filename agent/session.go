@@ -82,8 +82,10 @@ func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration,
 		grpc.WithContextDialer(dial),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithIdleTimeout(0),
+		grpc.WithReadBufferSize(4<<10), // TLS buffers whole records already
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: patience}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: min(patience, 2*attemptTimeout)}),
+		// Without the slack, a rush would throw off the agents that are back already, and they would join it again.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: min(patience, 2*attemptTimeout) + a.link.slack()}),
 	)
 	if err != nil {
 		return nil, fmt.Errorf("connecting to %s: %w: %v", addr, identity.ErrInvalid, err)
@@ -103,7 +105,7 @@ func (a *Agent) contacts(own *ownSVID) (verify func() contact, show func() *ownS
 func (a *Agent) open(ctx context.Context, addr string, patience time.Duration, reached *atomic.Bool) (*session, error) {
 	ctx, stop := context.WithTimeout(ctx, patience)
 	defer stop()
-	own := a.own.Load()
+	own, begun := a.own.Load(), time.Now()
 	verify, show := a.contacts(own)
 	conn, err := a.dial(addr, clientTLS(verify, show, nil), patience, reached)
 	if err != nil {
@@ -125,6 +127,7 @@ func (a *Agent) open(ctx context.Context, addr string, patience time.Duration, r
 		}
 		return nil, err
 	}
+	a.link.admittedAfter(time.Since(begun))
 	return s, nil
 }
 
