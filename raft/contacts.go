@@ -115,7 +115,10 @@ func (n *Node) askMember(ctx context.Context, m Member, req request) (answer, er
 		if err == nil || errors.Is(err, errOld) || errors.Is(err, ErrRefused) {
 			return a, err
 		}
-		n.peers.drop(m.ID, l)
+		// A caller that has its quorum cancels the remaining questions. That is no fault of the connection.
+		if !errors.Is(ctx.Err(), context.Canceled) {
+			n.peers.drop(m.ID, l)
+		}
 		if again || ctx.Err() != nil {
 			// The member was there, or it would not have been connected to: a question that came to nothing says
 			// nothing of where it is.
