@@ -1,12 +1,16 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 )
 
@@ -42,6 +46,9 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	}
 	b.say("all members are away, until the last SVID has ended")
 	pause(ctx, fleetTTL+5*time.Second)
+	if err := f.useDefaultLifetimes(); err != nil {
+		return err
+	}
 	o.mu.Lock()
 	o.from = time.Now()
 	o.mu.Unlock()
@@ -50,9 +57,19 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 		if err := f.s.c.LaunchMember(m); err != nil {
 			return err
 		}
+		// Real agents have processors of their own. As one process beside three members they would get a quarter of the
+		// machine, and the run would measure their starvation. So the members get what the agents leave.
+		if err := syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 5); err != nil {
+			return fmt.Errorf("lowering the priority of %s: %w", m.Name, err)
+		}
 	}
 	want, unready, up := int(f.live.Load()), 0, map[string]bool{}
-	for end := time.Now().Add(3 * time.Minute); o.count() < want && time.Now().Before(end) && ctx.Err() == nil; pause(ctx, time.Second) {
+	said := time.Now()
+	for end := time.Now().Add(2 * time.Minute); o.count() < want && time.Now().Before(end) && ctx.Err() == nil; pause(ctx, time.Second) {
+		if time.Since(said) > 5*time.Second {
+			said = time.Now()
+			b.say("%d of %d workloads are back", o.count(), want)
+		}
 		for _, m := range f.s.c.Members {
 			if ready(ctx, m.Health) {
 				up[m.Name] = true
@@ -73,6 +90,22 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	r.add(check{got: float64(unready), bar: 0.5}, "once up, members were not ready %d times", unready)
 	r.note("half of them waited less than %.0f s, 99 %% less than %.0f s, from before the members' start; the agents are on the same cores", o.waits[len(o.waits)/2].Seconds(), o.waits[len(o.waits)*99/100].Seconds())
 	b.sample("FleetBack", len(o.waits), last, "last-s", o.waits[len(o.waits)/2].Seconds(), "p50-s", float64(unready), "not-ready")
+	return nil
+}
+
+// useDefaultLifetimes takes fleetYAML out of the members' settings. Short lifetimes make two minutes stand for an outage
+// of an hour. The return is measured in real time, where no SVID is due again after a minute.
+func (f *fleet) useDefaultLifetimes() error {
+	for _, m := range f.s.c.Members {
+		file := filepath.Join(m.Dir, "server.yaml")
+		settings, err := os.ReadFile(file)
+		if err != nil {
+			return err
+		}
+		if err := os.WriteFile(file, bytes.Replace(settings, []byte(fleetYAML), nil, 1), 0o600); err != nil {
+			return err
+		}
+	}
 	return nil
 }
 
