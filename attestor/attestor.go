@@ -1,30 +1,31 @@
-// Package attestor turns what a caller is into evidence: the agent's half. (The members' half, which
-// verifies evidence, is in attestor/kube and attestor/node.)
+// Package attestor collects evidence about a caller. It is the agent's half of attestation. The members' half, which
+// verifies evidence, is in attestor/kube and attestor/node.
 //
-// A caller is a Peer: a process pinned by a pidfd first, and only then looked at through /proc, so that a
-// reused PID is never mistaken for it. Where it runs is told by its cgroups. Two kinds of evidence follow:
+// A caller is a Peer: a process that is pinned by a pidfd before anything is read from /proc, so that a reused PID is
+// never mistaken for it. Its cgroups say where it runs. There are two kinds of evidence:
 //
-//   - A process in a pod shows the pod's own service account token, bound to our audience, which the agent
-//     reads inside the caller's root and never follows out of it. The token must be bound to the very pod
-//     that the caller's cgroup names. A pod without a token has no identity; it is never taken for a plain
-//     process. Whoever may run code in the pod, as any user, has the pod's identity.
-//   - A plain process shows what the kernel says of it: unix:uid, unix:gid, unix:user, unix:group, unix:path,
-//     and if configured unix:sha256 and systemd:unit. These are the agent's word and prove nothing to a
-//     member that does not trust this agent for it.
+//   - For a process in a pod, the evidence is the pod's service account token for our audience. The agent reads it
+//     inside the caller's root and follows no link out of that root. The token must be bound to the pod that the
+//     caller's cgroup names. A pod without a token has no identity and is never treated as a plain process. Anyone who
+//     may run code in the pod, as any user, has the pod's identity.
+//   - For a plain process, the evidence comes from the kernel: unix:uid, unix:gid, unix:user, unix:group, unix:path,
+//     and if configured unix:sha256 and systemd:unit. The agent only asserts these selectors. They prove nothing to a
+//     member that does not trust this agent for them.
 //
-// What unix:path and unix:sha256 do not say: that the program does what its author meant. A user who may run
-// a program may also run it with a library of their own preloaded, trace it, or connect first, hand the
-// connection on and execute the program then. So an entry should name the user (unix:uid) whose processes
-// are all trusted, or the systemd unit, which an ordinary user cannot choose; path and hash narrow it
-// down further. A path is only told when the agent's host has the caller's very file there: in a mount
-// namespace of its own anyone can have anything as /usr/bin/x. The unit is taken from the cgroup path, which
-// systemd alone lays out above a unit; systemd itself is not asked.
+// unix:path and unix:sha256 do not prove that the program behaves as its author intended. A user who may run a program
+// may also preload a library into it, trace it, or connect first, pass the connection on and then execute the program.
+// An entry should therefore name a user (unix:uid) whose processes are all trusted, or a systemd unit, which an
+// ordinary user cannot choose. Path and hash narrow that down further.
 //
-// What a process was attested to run stands for as long as it runs that (see program): an upgrade of the file on the disk is not one of the
-// process. One that is first attested after its file was replaced has no unix:path.
+// A path is reported only if the agent's host has the caller's own file there, because anyone can put anything at
+// /usr/bin/x in a private mount namespace. The unit is taken from the cgroup path, which only systemd controls above a
+// unit. The agent does not ask systemd.
 //
-// After the evidence is collected the process is looked at again: if it has exited, or has executed another
-// program, there is no evidence.
+// A process keeps its attested path and hash for as long as it runs the same file (see program), even if an upgrade
+// replaces the file on disk. A process that is first attested after its file was replaced has no unix:path.
+//
+// After collecting the evidence, the agent checks the process again. It discards the evidence if the process has exited
+// or has executed another program.
 package attestor
 
 import (
@@ -50,7 +51,7 @@ const (
 	DefaultTimeout      = 10 * time.Second
 )
 
-// Config is what an Attestor needs. The zero Config is a good one.
+// Config configures an Attestor. The zero value is valid.
 type Config struct {
 	// TokenPath is where pods have their token, absolute, inside their own root. Default: DefaultTokenPath.
 	TokenPath string
@@ -63,12 +64,12 @@ type Config struct {
 	Systemd bool
 	// Timeout is how long one attestation may wait for file systems and user databases. Default: DefaultTimeout.
 	Timeout time.Duration
-	// Locate tells where a caller runs. Default: by its cgroups. Only a development agent that plays pods
-	// without a kubelet, and tests, give another: whoever decides this decides which pod a caller is.
+	// Locate determines where a caller runs. Default: by its cgroups. It decides which pod a caller belongs to, so only
+	// tests and a development agent that simulates pods replace it.
 	Locate func(*Peer) (Place, error)
 	// Now is the clock. Default: time.Now.
 	Now func() time.Time
-	// Log gets what keeps evidence incomplete. Default: nowhere.
+	// Log receives the reasons for incomplete evidence. Default: discard.
 	Log *slog.Logger
 }
 
@@ -83,12 +84,12 @@ type Attestor struct {
 
 // Workload is one attested caller.
 type Workload struct {
-	// Key is a stable name of what was attested, of 64 hex digits: two callers with the same pod, container
-	// and selectors have the same Key, in every run of the agent. It says nothing of tokens. Or that of a volume, see VolumeKey.
+	// Key identifies the workload in 64 hex digits. Callers with the same pod, container and selectors have the same
+	// Key, in every run of the agent. It does not depend on the token. For a volume it is a VolumeKey.
 	Key         string
 	PodUID      string // empty: a plain process
 	ContainerID string // may be empty
-	// Evidence belongs to whoever called Attest, who calls Wipe as soon as the token has been used.
+	// Evidence belongs to the caller of Attest, which calls Wipe as soon as it has used the token.
 	Evidence identity.Evidence
 }
 
@@ -98,8 +99,8 @@ func (w *Workload) Wipe() {
 	w.Evidence.Token = nil
 }
 
-// Func attests one caller, again each time it is called: a held connection and what to do with it. Whoever
-// calls it owns the Workload, see Workload.Evidence.
+// Func attests one particular caller, such as the peer of a held connection, anew on each call. The code that calls it
+// owns the Workload; see Workload.Evidence.
 type Func func(context.Context) (*Workload, error)
 
 // New checks the configuration. It starts nothing.
@@ -143,9 +144,9 @@ func New(cfg Config) (*Attestor, error) {
 	return &Attestor{cfg: cfg, names: names{now: cfg.Now, cache: cache}, hasher: h, programs: programs}, nil
 }
 
-// byCgroups reads where the caller's first thread is. One that is exiting, while others of the process live on, is at the
-// root of all version 1 hierarchies (cgroups(7)): a pod's process could so pass for a plain one. The flag is
-// read after the cgroups, and never taken back.
+// byCgroups locates the caller by the cgroups of its main thread. A main thread that exits while other threads live on
+// appears at the root of all version 1 hierarchies (cgroups(7)), so a pod's process could pass for a plain one. We
+// therefore read the exiting flag, which is never cleared, after the cgroups.
 func byCgroups(p *Peer) (Place, error) {
 	data, err := p.cgroups()
 	if err != nil {
@@ -172,7 +173,7 @@ func (a *Attestor) Attest(ctx context.Context, p *Peer) (*Workload, error) {
 	if err != nil {
 		return nil, fmt.Errorf("attesting process %d of user %d: %w", p.pid, p.uid, err)
 	}
-	// Everything above was read of one process in one state only if this holds.
+	// This check proves that all the evidence came from one process running one program.
 	if err := p.Unchanged(); err != nil {
 		w.Wipe()
 		return nil, fmt.Errorf("attesting process %d of user %d: %w", p.pid, p.uid, err)
@@ -213,9 +214,9 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	return w, nil
 }
 
-// selectors are the agent's own words. In a pod, names of users and units would be the host's for things of
-// the pod, so they are left out; its path is that of the pod's own image.
-func (a *Attestor) selectors(p *Peer, place Place, s sight) []identity.Selector {
+// selectors returns the selectors that the agent itself asserts. In a pod it omits the names of users and units,
+// because the host's names do not apply there. A pod's path refers to the pod's own image.
+func (a *Attestor) selectors(p *Peer, place Place, s findings) []identity.Selector {
 	var out []identity.Selector
 	add := func(name, value string) {
 		if value == "" {

@@ -75,7 +75,7 @@ func TestAttestProcess(t *testing.T) {
 		t.Errorf("another process of the same kind: key %q, %v; want %q", again.Key, err, w.Key)
 	}
 
-	// What is opt-in is not there unless asked for.
+	// Opt-in selectors are absent by default.
 	plain, err := newAttestor(t, Config{Locate: at(Place{Unit: "app.service"})}).Attest(t.Context(), p)
 	if err != nil {
 		t.Fatal(err)
@@ -148,7 +148,7 @@ func TestAttestReplacedBinary(t *testing.T) {
 	}
 }
 
-// podCaller runs in a root of its own, which make furnishes.
+// podCaller starts a caller in its own root, which make populates.
 func podCaller(t *testing.T, make func(root string)) *Peer {
 	t.Helper()
 	root := shortDir(t)
@@ -229,8 +229,8 @@ func TestAttestPodRefuses(t *testing.T) {
 	}
 }
 
-// Locate is called after the first look at the process and before the evidence is read: what happens in it
-// happens in the middle of an attestation.
+// Locate runs between the first check of the process and the reading of evidence, so the test uses it to change the
+// caller mid-attestation.
 func TestAttestWhileTheCallerChanges(t *testing.T) {
 	token := podToken(t, podA)
 	tokenFile := filepath.Join(shortDir(t), "token")
@@ -262,8 +262,8 @@ func TestAttestWhileTheCallerChanges(t *testing.T) {
 	}
 }
 
-// The last look at the process comes after the evidence was read. A clock that is asked for the age of a
-// hash serves to change the caller at that time.
+// The last check of the process follows the reading of evidence. The test changes the caller just before it, when the
+// hasher reads the clock.
 func TestAttestChangesAtTheEnd(t *testing.T) {
 	c := startCaller(t, callerOptions{})
 	p := c.peer()
@@ -316,7 +316,7 @@ func TestAttestWhileAnotherHangs(t *testing.T) {
 		t.Errorf("another caller: %v", err)
 	}
 	pod.PodUID = podA
-	if err := a.gate.enter(t.Context(), fmt.Sprintf("pod %s uid %d", podA, os.Geteuid()+1)); err != nil { // who only looks like the pod
+	if err := a.gate.enter(t.Context(), fmt.Sprintf("pod %s uid %d", podA, os.Geteuid()+1)); err != nil { // another user that imitates the pod
 		t.Errorf("another user's: %v", err)
 	}
 	pod.PodUID = podA

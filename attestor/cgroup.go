@@ -18,8 +18,7 @@ type Place struct {
 }
 
 const (
-	// podUID is what the API server gives (RFC 9562), or the hash of its manifest that the kubelet gives to a
-	// static pod.
+	// podUID matches a UID from the API server (RFC 9562), or the manifest hash that the kubelet uses for a static pod.
 	podUID      = `[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}|[0-9a-f]{32}`
 	containerID = `[0-9a-f]{64}`
 )
@@ -32,8 +31,8 @@ var (
 	isUnit      = regexp.MustCompile(`^[a-zA-Z0-9:_.\\@-]+\.(?:service|scope)$`)
 )
 
-// InPod reports whether a /proc/PID/cgroup names a pod that the kubelet can have made: not one below a user's systemd, who names control groups
-// there as he likes. It is good enough to count by, and proves nothing.
+// InPod reports whether a /proc/PID/cgroup names a pod that the kubelet can have created. It excludes cgroups below a
+// user's systemd, which that user can name freely. The result is good enough for accounting, but proves nothing.
 func InPod(cgroups []byte) bool {
 	place, err := parseCgroups(cgroups)
 	return err == nil && place.PodUID != "" && !bytes.Contains(cgroups, []byte("/user.slice/"))
@@ -150,8 +149,8 @@ func podOf(name string, outer []string) (uid string, ok bool) {
 	return uid, within == "kubepods" || within == "burstable" || within == "besteffort"
 }
 
-// unitOf is the outermost service or scope: below it is the unit's own ground, where a user's systemd or the
-// program itself may name cgroups as it likes.
+// unitOf returns the outermost service or scope. Below that, a user's systemd or the program itself can name cgroups
+// freely.
 func unitOf(names []string) string {
 	for _, name := range names {
 		if strings.HasSuffix(name, ".slice") {

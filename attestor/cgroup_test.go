@@ -136,8 +136,9 @@ func TestParseCgroupsRefuses(t *testing.T) {
 	}
 }
 
-// On version 1 the first thread of a process is at the root of every hierarchy once it is exiting, which a pod can make last
-// (by a page that its own file server does not give, say) while its other threads live on. It is not a plain process.
+// With cgroups v1, an exiting main thread appears at the root of every hierarchy. A pod can prolong that state while
+// its other threads live on, for example by a page fault that its own file server never answers. It must not pass for a
+// plain process.
 func TestCgroupsOfExitingThread(t *testing.T) {
 	dir := t.TempDir()
 	if err := os.MkdirAll(filepath.Join(dir, "task", "7"), 0o700); err != nil {

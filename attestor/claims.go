@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Claims are what a service account token says, unverified: a member verifies. They serve to refuse the wrong token before it
-// leaves the node, and to say what is wrong with it. What it does not say is empty.
+// Claims are the unverified claims of a service account token; a member verifies them. The agent uses them to refuse a
+// wrong token before it leaves the node, and to explain why. Missing claims are empty.
 type Claims struct {
 	Audience                                      []string
 	PodUID, PodName, Namespace, ServiceAccountUID string
@@ -19,8 +19,8 @@ type Claims struct {
 	ValidFrom, ExpiresAt                          time.Time
 }
 
-// ReadClaims reads a service account token (a compact JWS, RFC 7515 section 7.1). Errors wrap identity.ErrUnauthenticated, and no part
-// of the token is in one.
+// ReadClaims reads a service account token (a compact JWS, RFC 7515 section 7.1). Errors wrap
+// identity.ErrUnauthenticated and never quote the token.
 func ReadClaims(token []byte) (Claims, error) {
 	bad := func(why string) (Claims, error) {
 		return Claims{}, fmt.Errorf("%w: no service account token: %s", identity.ErrUnauthenticated, why)
@@ -50,7 +50,7 @@ func ReadClaims(token []byte) (Claims, error) {
 	var out Claims
 	if json.Unmarshal(top["aud"], &out.Audience) != nil {
 		var one string
-		if out.Audience = nil; json.Unmarshal(top["aud"], &one) == nil { // RFC 7519 section 4.1.3: one may stand alone
+		if out.Audience = nil; json.Unmarshal(top["aud"], &one) == nil { // RFC 7519 section 4.1.3 allows a single string
 			out.Audience = []string{one}
 		}
 	}
@@ -80,7 +80,7 @@ func timeOf(data json.RawMessage) time.Time {
 	return time.Unix(int64(seconds), 0)
 }
 
-// objectOf reads a reference to an object; what is not there is empty.
+// objectOf reads a reference to an object. Missing fields are empty.
 func objectOf(data json.RawMessage) (name, uid string) {
 	var o map[string]json.RawMessage
 	if json.Unmarshal(data, &o) != nil {

@@ -5,12 +5,12 @@ import (
 	"sync"
 )
 
-// gate lets one inspection in per name at a time. What a caller controls can make a system call wait for
-// ever (a dead network file system, say), and such a call holds a thread: so it is at the most one thread
-// per pod or user, and the others of that pod or user wait, with their contexts, and nobody else does.
+// gate admits one inspection per name at a time. A caller can make a system call block forever, for example on a dead
+// network file system, and such a call holds a thread. The gate limits that to one thread per pod or user. Only
+// inspections of the same pod or user wait, until their contexts end.
 type gate struct {
 	mu   sync.Mutex
-	busy map[string]chan struct{} // closed when the one inside leaves
+	busy map[string]chan struct{} // closed when the current inspection leaves
 }
 
 func (g *gate) enter(ctx context.Context, name string) error {

@@ -16,14 +16,14 @@ import (
 
 const (
 	hashCacheSize = 1024 // executables
-	// A file whose last change is more recent than this when it is hashed could be changed again without its
-	// time stamps showing it, so its hash is not kept.
+	// A hash is not cached if the file changed less than hashSettled ago, because a further change might not show in
+	// its timestamps.
 	hashSettled = 2 * time.Second
 )
 
 var errUnhashed = errors.New("the executable is not hashed")
 
-// version is one content of one file, as far as the kernel tells. Users cannot set the change time.
+// version identifies a file's content by its metadata. Users cannot set the change time.
 type version struct {
 	file         fileID
 	size         uint64
@@ -37,7 +37,7 @@ type hasher struct {
 	log   *slog.Logger
 	cache *lru.Cache[version, string] // "" for one that is over the limit
 
-	fileSystem func(handle int) (int64, error) // the kind; only a test gives another than fileSystemOf
+	fileSystem func(handle int) (int64, error) // returns the file system type; fileSystemOf, except in tests
 }
 
 func newHasher(limit int64, now func() time.Time, log *slog.Logger) (*hasher, error) {
@@ -48,27 +48,28 @@ func newHasher(limit int64, now func() time.Time, log *slog.Logger) (*hasher, er
 	return &hasher{limit: limit, now: now, log: log, cache: cache, fileSystem: fileSystemOf}, nil
 }
 
-// errChanged is of a hash during which the file's change time moved: also when the file was only replaced, and lost its name.
+// errChanged means that the file's change time moved during hashing. That also happens when the file is only unlinked
+// or replaced.
 var errChanged = errors.New("hashing an executable: it changed meanwhile")
 
 // sum gives the hash, in hex, of the executable that an O_PATH descriptor stands for.
 func (h *hasher) sum(handle int) (sum string, err error) {
 	for range 3 {
-		if sum, err = h.once(handle); !errors.Is(err, errChanged) {
+		if sum, err = h.sumOnce(handle); !errors.Is(err, errChanged) {
 			break
 		}
 	}
 	return sum, err
 }
 
-func (h *hasher) once(handle int) (string, error) {
-	// Before the cache: whoever serves a FUSE file system chooses inode numbers, sizes and times, and the device number of one
-	// that is gone is given again, so that another's version could be imitated.
+func (h *hasher) sumOnce(handle int) (string, error) {
+	// Check this before the cache. A FUSE server chooses inode numbers, sizes and times, and device numbers are reused,
+	// so it could imitate the version of another file.
 	kind, err := h.fileSystem(handle)
 	if err != nil {
 		return "", fmt.Errorf("hashing an executable: %w", err)
 	}
-	if kind == unix.FUSE_SUPER_MAGIC { // who can show one content to run and another to hash as well
+	if kind == unix.FUSE_SUPER_MAGIC { // it can also serve one content for execution and another for hashing
 		return "", errUnhashed
 	}
 	v, err := versionOf(handle)

@@ -68,7 +68,7 @@ func helper() error {
 			if err = unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err == nil {
 				err = unix.Mount(f[1], f[2], "", unix.MS_BIND, "")
 			}
-		case "exec": // the connection stays open; whoever is executed answers
+		case "exec": // the connection stays open; the new program answers
 			env := []string{helperRace, fmt.Sprintf("%s=%d", helperFD, fd)}
 			if fd < 0 {
 				env = []string{helperRace, helperSocket + "=later"}

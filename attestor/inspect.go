@@ -11,8 +11,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// sight is what an inspection found; empty strings are what it did not find.
-type sight struct {
+// findings is the result of an inspection. A string is empty if the inspection did not find it.
+type findings struct {
 	token       []byte
 	user, group string
 	path        string // of the executable
@@ -20,19 +20,18 @@ type sight struct {
 	err         error
 }
 
-// inspect does what may wait: it touches file systems that the caller has a say in, and user databases. It
-// does so on a goroutine of its own, which the kernel may hold beyond ctx; see gate. A token that comes too
-// late is zeroed.
-func (a *Attestor) inspect(ctx context.Context, p *Peer, place Place, path string) (sight, error) {
+// inspect does the work that may block: it reads user databases, and file systems that the caller controls. It uses its
+// own goroutine, which the kernel may hold after ctx ends; see gate. A token that arrives too late is zeroed.
+func (a *Attestor) inspect(ctx context.Context, p *Peer, place Place, path string) (findings, error) {
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
 	defer cancel()
-	// The user too: another's process that gives its cgroup the pod's name must not be in the pod's way.
+	// The name includes the user, so that another user cannot block the pod by naming a cgroup after it.
 	name := fmt.Sprintf("pod %s uid %d", place.PodUID, p.uid)
 	if place.PodUID == "" {
 		name = fmt.Sprintf("uid %d on %d:%d", p.uid, p.exe.major, p.exe.minor)
 	}
-	busy := func() (sight, error) {
-		return sight{}, fmt.Errorf("%w: looking into the caller's file system takes too long (%s): %w", identity.ErrUnavailable, name, context.Cause(ctx))
+	busy := func() (findings, error) {
+		return findings{}, fmt.Errorf("%w: looking into the caller's file system takes too long (%s): %w", identity.ErrUnavailable, name, context.Cause(ctx))
 	}
 	if a.gate.enter(ctx, name) != nil {
 		return busy()
@@ -40,14 +39,14 @@ func (a *Attestor) inspect(ctx context.Context, p *Peer, place Place, path strin
 	root, exe, err := handles(p, place)
 	if err != nil {
 		a.gate.leave(name)
-		return sight{}, err
+		return findings{}, err
 	}
-	result := make(chan sight) // unbuffered: either it is taken, or the goroutine still owns the token
+	result := make(chan findings) // unbuffered: either it is taken, or the goroutine still owns the token
 	go func() {
 		defer a.gate.leave(name)
 		defer closeFD(root)
 		defer closeFD(exe)
-		s := a.look(p, place, path, root, exe)
+		s := a.readFindings(p, place, path, root, exe)
 		select {
 		case result <- s:
 		case <-ctx.Done():
@@ -83,7 +82,7 @@ func handles(p *Peer, place Place) (root, exe int, err error) {
 	return root, exe, nil
 }
 
-func (a *Attestor) look(p *Peer, place Place, path string, root, exe int) (s sight) {
+func (a *Attestor) readFindings(p *Peer, place Place, path string, root, exe int) (s findings) {
 	if place.PodUID != "" {
 		tokenPath := a.cfg.TokenPath
 		if place.TokenPath != "" {
@@ -91,7 +90,7 @@ func (a *Attestor) look(p *Peer, place Place, path string, root, exe int) (s sig
 		}
 		token, err := readToken(root, tokenPath)
 		if err != nil {
-			return sight{err: err}
+			return findings{err: err}
 		}
 		s.token = trimSpace(token)
 	} else {
@@ -103,10 +102,11 @@ func (a *Attestor) look(p *Peer, place Place, path string, root, exe int) (s sig
 	return s
 }
 
-// executable is the path and the hash of what a process runs, each empty if it cannot be told. path is what the kernel calls it now.
+// executable returns the path and the hash of a process's executable, each empty if unknown. path is the kernel's
+// current name for the file.
 func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name, sum string, err error) {
-	file, links, lasting := birthOf(exe, "", unix.AT_EMPTY_PATH)
-	if kind, err := fileSystemOf(exe); err != nil || kind == unix.FUSE_SUPER_MAGIC { // who serves it can imitate any file
+	file, links, lasting := statUnique(exe, "", unix.AT_EMPTY_PATH)
+	if kind, err := fileSystemOf(exe); err != nil || kind == unix.FUSE_SUPER_MAGIC { // a FUSE server can imitate any file
 		lasting = false
 	}
 	k := program{pod: place.PodUID, file: file, path: path, alone: links == 1}
@@ -127,7 +127,7 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 			k.sha256 = now
 		case k.sha256 == "":
 			a.cfg.Log.Warn("hashing an executable failed: its process gets no unix:sha256 selector", "pid", p.pid, "error", err)
-		default: // what it was does not stand for it: its owner may have written to it while nobody ran it
+		default: // the old hash is unsafe: the owner may have written to the file while no process ran it
 			return "", "", fmt.Errorf("%w: hashing the executable anew: %w", identity.ErrUnavailable, err)
 		}
 		sum = k.sha256

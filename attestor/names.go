@@ -9,8 +9,8 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 )
 
-// nameFor is how long the name of a user or group is remembered, or that it has none.
-const nameFor = time.Minute
+// nameTTL is how long the name of a user or group, or its absence, is cached.
+const nameTTL = time.Minute
 
 // names looks up users and groups in the agent's own user database, which may ask the network.
 type names struct {
@@ -50,14 +50,14 @@ func (n *names) group(id uint32) string {
 
 func (n *names) get(key nameKey, lookup func(string) (string, error)) string {
 	now := n.now()
-	if e, ok := n.cache.Get(key); ok && now.Sub(e.at) < nameFor {
+	if e, ok := n.cache.Get(key); ok && now.Sub(e.at) < nameTTL {
 		return e.value
 	}
 	value, err := lookup(strconv.FormatUint(uint64(key.id), 10))
 	var noUser user.UnknownUserIdError
 	var noGroup user.UnknownGroupIdError
 	if err != nil && !errors.As(err, &noUser) && !errors.As(err, &noGroup) {
-		e, _ := n.cache.Get(key) // a database that does not answer takes nobody's name away
+		e, _ := n.cache.Get(key) // keep the cached name while the database does not answer
 		return e.value
 	}
 	if err != nil {

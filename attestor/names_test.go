@@ -9,7 +9,7 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 )
 
-// TestNames: a name ends when the database says so, and not when it says nothing.
+// TestNames: a name is dropped when the database denies it, but not when the database fails.
 func TestNames(t *testing.T) {
 	cache, err := lru.New[nameKey, name](8)
 	if err != nil {
@@ -29,7 +29,7 @@ func TestNames(t *testing.T) {
 		{"no such user", "", user.UnknownUserIdError(7), ""},
 		{"no answer after that", "", errors.New("connection refused"), ""},
 	} {
-		now = now.Add(2 * nameFor)
+		now = now.Add(2 * nameTTL)
 		if got := n.get(nameKey{false, 7}, func(string) (string, error) { return step.says, step.err }); got != step.want {
 			t.Errorf("%s: %q, want %q", step.what, got, step.want)
 		}

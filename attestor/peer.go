@@ -22,11 +22,11 @@ var ErrPeerChanged = fmt.Errorf("%w: the caller is no longer the process that co
 // maxProcFile bounds what is read of one file below /proc/PID.
 const maxProcFile = 64 << 10
 
-// Peer is the process that connected, held so that its PID cannot come to mean another one. It keeps two
-// file descriptors open until Close. All methods may be called concurrently, also with Close.
+// Peer is the process that connected, pinned so that its PID cannot come to mean another process. It keeps two file
+// descriptors open until Close. All methods may be called concurrently, also with Close.
 //
-// A Peer says who connected. A process may hand its connection on to others that it trusts; they then speak
-// with its identity, as if they had asked it to speak for them.
+// A process may pass its connection to processes that it trusts. They then act with its identity, as if it relayed
+// their requests.
 type Peer struct {
 	pid      int
 	uid, gid uint32
@@ -92,7 +92,7 @@ func pin(conn *net.UnixConn, pidfdOf func(fd int) (int, error)) (*Peer, error) {
 	return p, nil
 }
 
-// open takes hold of /proc/PID and notes what must not change.
+// open opens /proc/PID and records the executable, which must not change.
 func (p *Peer) open() error {
 	if p.pid <= 0 {
 		return fmt.Errorf("%w: the caller's PID is not visible here: run the agent in the host's PID namespace (hostPID: true)", identity.ErrUnavailable)
@@ -182,7 +182,7 @@ func (p *Peer) Unchanged() error {
 	return nil
 }
 
-// Close lets the process go. Later calls fail with ErrPeerChanged.
+// Close releases the descriptors. Later calls fail with ErrPeerChanged.
 func (p *Peer) Close() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -284,7 +284,8 @@ func (p *Peer) cgroups() ([]byte, error) {
 	return p.readFile("cgroup")
 }
 
-// exiting is about the first thread alone, by a file whose cost does not grow with the threads that the caller makes.
+// exiting reports whether the main thread is exiting. It reads the thread's own stat file, whose cost does not grow
+// with the number of threads.
 func (p *Peer) exiting() (bool, error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
@@ -299,7 +300,7 @@ func (p *Peer) exiting() (bool, error) {
 	return gone, nil
 }
 
-// lineage tells the process from every other that has its PID, and its parent's PID.
+// lineage returns an identifier of the process that is safe against PID reuse, and its parent's PID.
 func (p *Peer) lineage() (self process, parent int, err error) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
@@ -315,7 +316,7 @@ func (p *Peer) lineage() (self process, parent int, err error) {
 	return process{p.pid, started}, int(ppid), err
 }
 
-// readFile reads one of the small files that the kernel makes up. The caller holds mu.
+// readFile reads a small file in /proc/PID. The caller holds mu.
 func (p *Peer) readFile(name string) ([]byte, error) {
 	if p.dir < 0 {
 		return nil, fmt.Errorf("using a closed peer: %w", ErrPeerChanged)

@@ -15,8 +15,8 @@ var (
 // start of the process.
 func parseStartTime(stat []byte) (uint64, error) { return statField(stat, 22) }
 
-// exiting reports whether PF_EXITING (include/linux/sched.h) is in field 9 of /proc/PID/stat: the thread is on its way
-// out, which it may be made to be for long. The flag is never taken back.
+// exiting reports whether PF_EXITING (include/linux/sched.h) is set in field 9 of /proc/PID/stat. A process can keep a
+// thread in that state for a long time. The flag is never cleared.
 func exiting(stat []byte) (bool, error) {
 	const pfExiting = 0x4
 	flags, err := statField(stat, 9)

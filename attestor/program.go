@@ -10,49 +10,49 @@ import (
 
 const (
 	maxPrograms = 16384 // processes whose program is remembered, some 300 bytes each
-	maxForks    = 4     // generations that are looked at for the process that was attested
+	maxForks    = 4     // generations to search for an attested ancestor
 	deletedMark = " (deleted)"
 )
 
-// program is the executable of a process as it was when the process was first attested. It stands for as long as the process runs that
-// file: an upgrade puts another one in its place, and then the path says what the next process will run, not what this one does.
-// It never changes once it is made.
+// program describes a process's executable as of its first attestation. It stays valid while the process runs that
+// file. After an upgrade, the path leads to the file that the next process will run, not to this one. A program is
+// immutable.
 type program struct {
-	pod    string // a pod's path is its image's word, and no plain process may have it
-	file   birth
+	pod    string // a pod's path comes from its image, and must never apply to a plain process
+	file   uniqueFile
 	path   string
-	alone  bool   // the file had no other name: whatever the kernel calls it later, it has been renamed
+	alone  bool   // the file had one link, so any later name is the result of a rename
 	sha256 string // empty: not known
 }
 
-// birth is a file for good: the inode number of one that is gone is given again, but not with the time at which the first was made,
-// which nobody can set.
-type birth struct {
+// uniqueFile identifies a file permanently. An inode number is reused, but not with the same birth time, which users
+// cannot set.
+type uniqueFile struct {
 	fileID
 	made unix.StatxTimestamp
 }
 
-// birthOf looks at a file without asking a file server. ok is false where the file system does not say when a file was made.
-func birthOf(handle int, name string, flags int) (b birth, links uint32, ok bool) {
+// statUnique identifies a file without asking a file server. ok is false if the file system reports no birth time.
+func statUnique(handle int, name string, flags int) (b uniqueFile, links uint32, ok bool) {
 	var st unix.Statx_t
 	err := unix.Statx(handle, name, flags|unix.AT_STATX_DONT_SYNC, unix.STATX_INO|unix.STATX_NLINK|unix.STATX_BTIME, &st)
-	return birth{fileID{st.Dev_major, st.Dev_minor, st.Ino}, st.Btime}, st.Nlink, err == nil && st.Mask&unix.STATX_BTIME != 0
+	return uniqueFile{fileID{st.Dev_major, st.Dev_minor, st.Ino}, st.Btime}, st.Nlink, err == nil && st.Mask&unix.STATX_BTIME != 0
 }
 
-// isOf reports whether this is what a process runs whose executable the kernel calls path. One file can have several names, and be another
-// program under each (busybox): a process that has executed it by another name is not the program that was attested.
-func (k *program) isOf(pod string, file birth, path string) bool {
+// matches reports whether a process that runs file under the name path runs this program. One file can be a different
+// program under each of its names (busybox), so a process that executed it by another name does not match.
+func (k *program) matches(pod string, file uniqueFile, path string) bool {
 	return k != nil && k.pod == pod && k.file == file && (k.alone || path == k.path || path == k.path+deletedMark)
 }
 
-// process is one for good too: a PID comes round again, but not within the clock tick in which it was given.
+// process identifies a process permanently. A PID is reused, but not within the same clock tick.
 type process struct {
 	pid     int
 	started uint64 // clock ticks after boot
 }
 
-// programs are those of the processes that were attested, for when they connect again. An open connection has its own in its Peer, where no
-// crowd of other processes can push it out.
+// programs caches the programs of attested processes for their next connections. An open connection also keeps its
+// program in its Peer, where other processes cannot evict it.
 type programs struct{ cache *lru.Cache[process, *program] }
 
 func newPrograms() (programs, error) {
@@ -63,14 +63,15 @@ func newPrograms() (programs, error) {
 	return programs{cache}, nil
 }
 
-// recall is what was remembered of the process; nil: nothing, or it has executed another program since.
-func (c programs) recall(p *Peer, pod string, file birth, path string) *program {
-	if k := p.program.Load(); k.isOf(pod, file, path) {
+// recall returns the cached program of the process. It returns nil if there is none, or if the process has executed
+// another program since.
+func (c programs) recall(p *Peer, pod string, file uniqueFile, path string) *program {
+	if k := p.program.Load(); k.matches(pod, file, path) {
 		return k
 	}
 	var found *program
-	family(p, file, func(who process, _ *Peer) bool {
-		if k, ok := c.cache.Get(who); ok && k.isOf(pod, file, path) {
+	walkAncestors(p, file, func(proc process, _ *Peer) bool {
+		if k, ok := c.cache.Get(proc); ok && k.matches(pod, file, path) {
 			found = k
 		}
 		return found == nil
@@ -78,29 +79,31 @@ func (c programs) recall(p *Peer, pod string, file birth, path string) *program 
 	return found
 }
 
-// remember notes what a process runs. Those that it was forked from run the same: their next child may come after an upgrade.
+// remember caches the program of a process, and of its ancestors that run the same one, because they may fork their
+// next child after an upgrade.
 func (c programs) remember(p *Peer, k *program) {
 	p.program.Store(k)
-	family(p, k.file, func(who process, at *Peer) bool {
+	walkAncestors(p, k.file, func(proc process, at *Peer) bool {
 		if at != p {
 			if path, err := at.exePath(); err != nil || path != k.path {
 				return false
 			}
-			if own, ok := c.cache.Peek(who); ok && own.file == k.file {
-				return true // what it was attested as itself
+			if own, ok := c.cache.Peek(proc); ok && own.file == k.file {
+				return true // keep the result of the ancestor's own attestation
 			}
 		}
-		c.cache.Add(who, k)
+		c.cache.Add(proc, k)
 		return true
 	})
 }
 
-// family calls do for a process, and then for those that it was forked from as far as they run the same file, until do has had enough.
-func family(p *Peer, file birth, do func(process, *Peer) (more bool)) {
+// walkAncestors calls do for a process, and then for its ancestors as long as they run the same file and do returns
+// true.
+func walkAncestors(p *Peer, file uniqueFile, do func(process, *Peer) (more bool)) {
 	at := p
 	for range maxForks {
-		who, parent, err := at.lineage()
-		if err != nil || !do(who, at) || parent <= 1 {
+		proc, parent, err := at.lineage()
+		if err != nil || !do(proc, at) || parent <= 1 {
 			return
 		}
 		next, err := openProcess(parent)
@@ -108,18 +111,19 @@ func family(p *Peer, file birth, do func(process, *Peer) (more bool)) {
 			return
 		}
 		defer next.Close()
-		// A process whose parent has ended has another one: so this is the parent, and not a later owner of its PID.
+		// An orphan gets a new parent. If the parent's PID is unchanged, we opened the parent and not a later owner of
+		// that PID.
 		if _, still, err := at.lineage(); err != nil || still != parent {
 			return
 		}
-		if b, _, ok := birthOf(next.dir, "exe", 0); !ok || b != file {
+		if b, _, ok := statUnique(next.dir, "exe", 0); !ok || b != file {
 			return
 		}
 		at = next
 	}
 }
 
-// openProcess takes hold of a process that did not connect. What is read through it is all of one process, or fails.
+// openProcess pins a process that did not connect. Every read through the result reaches that same process, or fails.
 func openProcess(pid int) (*Peer, error) {
 	dir, err := unix.Open("/proc/"+strconv.Itoa(pid), unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {

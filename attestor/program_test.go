@@ -97,7 +97,7 @@ func TestProgramReplaced(t *testing.T) {
 	}
 }
 
-// What a process executes is another program, whatever this one was.
+// A process that executes another file becomes another program.
 func TestProgramExecuted(t *testing.T) {
 	a := newAttestor(t, Config{Locate: at(Place{})})
 	start := func(t *testing.T, links int) (c *caller, app string) {
@@ -165,14 +165,14 @@ func TestProgramExecuted(t *testing.T) {
 }
 
 func TestProgramIsOf(t *testing.T) {
-	file := birth{fileID{8, 1, 42}, unix.StatxTimestamp{Sec: 1}}
+	file := uniqueFile{fileID{8, 1, 42}, unix.StatxTimestamp{Sec: 1}}
 	later := file
 	later.made.Sec++
 	k := &program{pod: podA, file: file, path: "/a"}
 	for name, tc := range map[string]struct {
 		k         *program
 		pod, path string
-		file      birth
+		file      uniqueFile
 		want      bool
 	}{
 		"the same":               {k, podA, "/a", file, true},
@@ -182,13 +182,13 @@ func TestProgramIsOf(t *testing.T) {
 		"a pod's, without a pod": {k, "", "/a", file, false},
 		"nothing":                {nil, podA, "/a", file, false},
 	} {
-		if got := tc.k.isOf(tc.pod, tc.file, tc.path); got != tc.want {
+		if got := tc.k.matches(tc.pod, tc.file, tc.path); got != tc.want {
 			t.Errorf("%s: %v", name, got)
 		}
 	}
 }
 
-// A hash is of the file that runs; that it lost its name meanwhile does not take it away.
+// The hash is that of the running file, even if the file is unlinked meanwhile.
 func TestHashWhileReplaced(t *testing.T) {
 	app := copyBinary(t, filepath.Join(t.TempDir(), "app"))
 	a := newAttestor(t, Config{SHA256: true, Locate: at(Place{})})
@@ -207,7 +207,7 @@ func TestHashWhileReplaced(t *testing.T) {
 	}
 }
 
-// TestProgramsRestored: the agent's next process knows what this one attested, of the processes that are the same still.
+// TestProgramsRestored: a restarted agent knows the attested programs of the processes that still run.
 func TestProgramsRestored(t *testing.T) {
 	binary := copyBinary(t, filepath.Join(t.TempDir(), "app"))
 	old := newAttestor(t, Config{Locate: at(Place{})})
@@ -246,8 +246,8 @@ func TestProgramsRestored(t *testing.T) {
 	}
 }
 
-// TestHashOfRewrittenFile: whoever owns a file can write to it while nobody runs it, run it again in the same process, and keep it from being
-// hashed. What it was before does not stand for it then.
+// TestHashOfRewrittenFile: a file's owner can rewrite it while no process runs it, execute it again in the same
+// process, and prevent hashing. The old hash must not be used then.
 func TestHashOfRewrittenFile(t *testing.T) {
 	app := copyBinary(t, filepath.Join(t.TempDir(), "app"))
 	other := copyBinary(t, app+"-other")

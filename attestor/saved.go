@@ -11,7 +11,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// saved is what is remembered of processes, for the agent's next process: an upgrade may replace their files and restart the agent too.
+// saved carries the program cache across a restart of the agent. An upgrade may both replace executables and restart
+// the agent.
 type saved struct {
 	Version  int            `json:"version"`
 	Programs []savedProgram `json:"programs"`
@@ -33,20 +34,20 @@ type savedProgram struct {
 	MadeNS  uint32 `json:"made_ns"`
 }
 
-// Programs is what the attested processes that are alive run, for Restore. It holds no secret, but whoever can change it can give a
-// process another path: it is to be kept where nobody else writes, and not over a reboot.
+// Programs serializes the programs of the live attested processes for Restore. The data is not secret, but anyone who
+// can change it can give a process another path. Store it where only the agent writes, and discard it at a reboot.
 func (a *Attestor) Programs() ([]byte, error) {
 	out := saved{Version: savedVersion}
-	for _, who := range a.programs.cache.Keys() {
-		k, ok := a.programs.cache.Peek(who)
+	for _, proc := range a.programs.cache.Keys() {
+		k, ok := a.programs.cache.Peek(proc)
 		if !ok {
 			continue
 		}
-		if !who.alive() {
-			a.programs.cache.Remove(who)
+		if !proc.alive() {
+			a.programs.cache.Remove(proc)
 			continue
 		}
-		out.Programs = append(out.Programs, savedProgram{PID: who.pid, Started: who.started, Pod: k.pod, Path: k.path, Alone: k.alone, SHA256: k.sha256,
+		out.Programs = append(out.Programs, savedProgram{PID: proc.pid, Started: proc.started, Pod: k.pod, Path: k.path, Alone: k.alone, SHA256: k.sha256,
 			Major: k.file.major, Minor: k.file.minor, Inode: k.file.inode, Made: k.file.made.Sec, MadeNS: k.file.made.Nsec})
 	}
 	slices.SortFunc(out.Programs, func(a, b savedProgram) int { return cmp.Compare(a.PID, b.PID) })
@@ -57,7 +58,7 @@ func (a *Attestor) Programs() ([]byte, error) {
 	return data, nil
 }
 
-// Restore takes up what Programs gave since the machine has started. Processes that have ended since do no harm.
+// Restore loads data that Programs returned since the last boot. Entries of processes that have ended do no harm.
 func (a *Attestor) Restore(data []byte) error {
 	var in saved
 	if err := json.Unmarshal(data, &in); err != nil {
@@ -68,17 +69,17 @@ func (a *Attestor) Restore(data []byte) error {
 	}
 	for _, s := range in.Programs {
 		a.programs.cache.Add(process{s.PID, s.Started}, &program{pod: s.Pod, path: s.Path, alone: s.Alone, sha256: s.SHA256,
-			file: birth{fileID{s.Major, s.Minor, s.Inode}, unix.StatxTimestamp{Sec: s.Made, Nsec: s.MadeNS}}})
+			file: uniqueFile{fileID{s.Major, s.Minor, s.Inode}, unix.StatxTimestamp{Sec: s.Made, Nsec: s.MadeNS}}})
 	}
 	return nil
 }
 
-func (who process) alive() bool {
-	p, err := openProcess(who.pid)
+func (proc process) alive() bool {
+	p, err := openProcess(proc.pid)
 	if err != nil {
 		return false
 	}
 	defer p.Close()
 	now, _, err := p.lineage()
-	return err == nil && now == who
+	return err == nil && now == proc
 }

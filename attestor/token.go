@@ -10,15 +10,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// readToken reads the pod's token at path, resolved inside the folder that root stands for as if that were
-// the root of the file system: the kubelet's symlinks (token -> ..data/token -> ..TIMESTAMP/token) work, and
-// no link, absolute or with .., leads out of it (openat2 with RESOLVE_IN_ROOT, Linux 5.6). The pod rules what
-// is there: nothing but a regular file of a token's size is opened for reading, since opening a device or a
-// FIFO can have effects or wait for ever.
+// readToken reads the pod's token at path. It resolves path as if root were the root of the file system (openat2 with
+// RESOLVE_IN_ROOT, Linux 5.6). The kubelet's symlinks (token -> ..data/token -> ..TIMESTAMP/token) work, and no link
+// leads outside. The pod controls the file, so only a regular file of a token's size is opened for reading: opening a
+// device or a FIFO can have side effects or block forever.
 //
-// The bytes belong to the caller, who zeroes them. Errors wrap identity.ErrDenied where there is no token,
-// identity.ErrUnauthenticated where something else is in its place, and identity.ErrUnavailable where
-// trying again is right.
+// The caller owns the bytes and zeroes them. Errors wrap identity.ErrDenied if there is no token,
+// identity.ErrUnauthenticated if something else is in its place, and identity.ErrUnavailable if a retry may help.
 func readToken(root int, path string) ([]byte, error) {
 	fd, err := unix.Openat2(root, path, &unix.OpenHow{
 		Flags:   unix.O_PATH | unix.O_CLOEXEC,
@@ -42,9 +40,9 @@ func readToken(root int, path string) ([]byte, error) {
 	return token, nil
 }
 
-// readRegular reads the whole file that an O_PATH descriptor stands for, of 1 to limit bytes, and refuses
-// one that changes meanwhile. A file that is replaced by renaming, as the kubelet does, is read as it was;
-// of one that is being written in place a part may be read, and then its signature does not verify.
+// readRegular reads the whole file behind an O_PATH descriptor. It refuses a file that is empty, exceeds limit, or
+// changes meanwhile. If the file is replaced by a rename, as the kubelet does, the old content is read. If it is
+// written in place, a part may be read, whose signature then does not verify.
 func readRegular(handle, limit int) ([]byte, error) {
 	var before, after unix.Stat_t
 	if err := unix.Fstat(handle, &before); err != nil {
@@ -78,7 +76,7 @@ func readRegular(handle, limit int) ([]byte, error) {
 		}
 		n += m
 	}
-	// Not the change time, which is set as well when the kubelet puts another file in this one's place.
+	// Ignore the change time, which also moves when the kubelet replaces the file.
 	if err := unix.Fstat(fd, &after); err != nil || int64(n) != before.Size || after.Size != before.Size || after.Mtim != before.Mtim {
 		clear(buf)
 		return nil, fmt.Errorf("%w: it changed while it was read: try again", identity.ErrUnavailable)

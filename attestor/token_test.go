@@ -106,7 +106,7 @@ func TestReadToken(t *testing.T) {
 	}
 }
 
-// What stands outside of the caller's root, under a name that leads there from the host.
+// A file outside the caller's root is not read, even by a name that would reach it on the host.
 func TestReadTokenStaysInside(t *testing.T) {
 	inside, outside := podToken(t, podA), podToken(t, podB)
 	host := shortDir(t)
@@ -163,8 +163,8 @@ func TestReadTokenFromWholeRoot(t *testing.T) {
 	}
 }
 
-// The token is swapped all the time. By renaming: one token whole is read. In place: that, or an error,
-// or the part of one that was there already, never some of both.
+// The token is swapped continuously. With renames, each read yields one whole token. With writes in place, it may also
+// yield an error or a part of one token, but never a mix.
 func TestReadTokenSwapped(t *testing.T) {
 	short, long := bytes.Repeat([]byte("s"), 1000), bytes.Repeat([]byte("l"), 9000)
 	for name, swap := range map[string]func(dir string, data []byte) error{

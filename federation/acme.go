@@ -22,16 +22,16 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// ACMEConfig is a certificate from an ACME CA (RFC 8555).
+// ACMEConfig configures certificates from an ACME CA (RFC 8555).
 type ACMEConfig struct {
 	Directory string   // https URL
-	Hosts     []string // what the certificates are for, each in one of its own
+	Hosts     []string // each host gets its own certificate
 	Email     string   // for the CA's notices; empty: none
 	// Roots vouch for the directory; nil: the system's.
 	Roots *x509.CertPool
-	// HTTP: challenges may come by http-01, too. Somebody must serve Challenges where the CA looks for them, on port 80.
+	// HTTP also enables http-01 challenges. The caller must then serve Challenges where the CA reaches it on port 80.
 	HTTP bool
-	// Cache keeps the account's key, and the certificates with theirs: nobody else may read it.
+	// Cache stores the account key, the certificates and their keys. It must be private.
 	Cache autocert.Cache
 	Log   *slog.Logger
 }
@@ -46,13 +46,13 @@ type ACME struct {
 
 const (
 	acmeCall = 30 * time.Second
-	// acmeRetryFirst is more than the minute for which autocert answers by its last failure.
+	// acmeRetryFirst exceeds the minute for which autocert caches a failure.
 	acmeRetryFirst = 65 * time.Second
 	acmeRetryMost  = 15 * time.Minute
-	acmeLook       = time.Hour
+	acmeCheckEvery = time.Hour
 )
 
-// NewACME checks the configuration and asks nobody. Who configures a directory has accepted its terms of service.
+// NewACME checks the configuration and makes no request. Configuring a directory accepts its terms of service.
 func NewACME(cfg ACMEConfig) (*ACME, error) {
 	if err := identity.CheckBundleURL(cfg.Directory); err != nil {
 		return nil, fmt.Errorf("ACME directory: %w", err)
@@ -65,7 +65,7 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 		Prompt: autocert.AcceptTOS, Cache: cfg.Cache, HostPolicy: autocert.HostWhitelist(cfg.Hosts...), Email: cfg.Email,
 		Client: &acme.Client{DirectoryURL: cfg.Directory, UserAgent: "countersign", HTTPClient: &http.Client{Transport: &orderURLs{next: transport, of: map[string]string{}}, Timeout: acmeCall}},
 	}}
-	if cfg.HTTP { // before the first order: it says which challenges there are
+	if cfg.HTTP { // must precede the first order, because HTTPHandler enables http-01
 		inner := a.m.HTTPHandler(http.NotFoundHandler())
 		a.challenges = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if host, _, err := net.SplitHostPort(r.Host); err == nil { // the port may be mapped
@@ -77,10 +77,10 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 	return a, nil
 }
 
-// Protocols are what the port must speak for the challenges.
+// Protocols returns the ALPN protocols that the port must offer for challenges.
 func (a *ACME) Protocols() []string { return []string{acme.ALPNProto} }
 
-// Certificate answers a handshake; who names no host gets the first one's.
+// Certificate returns the certificate for a handshake. A client that names no known host gets the first host's.
 func (a *ACME) Certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	if hello.ServerName == "" || !slices.Contains(a.cfg.Hosts, strings.ToLower(strings.TrimSuffix(hello.ServerName, "."))) {
 		named := *hello
@@ -90,7 +90,8 @@ func (a *ACME) Certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error)
 	return a.m.GetCertificate(hello)
 }
 
-// overdue is an error for a certificate that should have been renewed long ago: what renews it tells nobody why it cannot.
+// overdue returns an error for a certificate that should have been renewed long ago. autocert does not report failed
+// renewals.
 func overdue(leaf *x509.Certificate, now time.Time) error {
 	if leaf == nil {
 		return nil
@@ -105,13 +106,14 @@ func overdue(leaf *x509.Certificate, now time.Time) error {
 // Challenges answers http-01, on plain HTTP, and nothing else.
 func (a *ACME) Challenges() http.Handler { return a.challenges }
 
-// Run gets the certificates at once, so that nobody's first handshake waits, says what fails, and tries again, until ctx ends.
+// Run obtains the certificates at once, so that no first handshake has to wait. It logs failures and retries until ctx
+// ends.
 func (a *ACME) Run(ctx context.Context) error {
 	wait := acmeRetryFirst
 	for {
 		var failed error
 		for _, host := range a.cfg.Hosts {
-			// What a browser of today offers: the manager then takes a key on P-256.
+			// Imitate a current browser, so that the manager chooses a P-256 key.
 			hello := &tls.ClientHelloInfo{ServerName: host, SignatureSchemes: []tls.SignatureScheme{tls.ECDSAWithP256AndSHA256},
 				SupportedCurves: []tls.CurveID{tls.CurveP256}, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256}}
 			c, err := a.m.GetCertificate(hello)
@@ -123,7 +125,7 @@ func (a *ACME) Run(ctx context.Context) error {
 				a.cfg.Log.Error("cannot get a certificate from the ACME CA: trying again", "host", host, "directory", a.cfg.Directory, "error", cut(err.Error(), 500), "in", wait)
 			}
 		}
-		next := acmeLook
+		next := acmeCheckEvery
 		if failed != nil {
 			next, wait = wait, min(2*wait, acmeRetryMost)
 		} else {
@@ -137,8 +139,8 @@ func (a *ACME) Run(ctx context.Context) error {
 	}
 }
 
-// orderURLs adds to the answer to a finalization where its order is: x/crypto/acme reads it there, and RFC 8555 (section 7.4)
-// does not make a CA say it again.
+// orderURLs adds the order's URL to the response to a finalization. x/crypto/acme expects it there, but RFC 8555
+// (section 7.4) does not require a CA to repeat it.
 type orderURLs struct {
 	next http.RoundTripper
 

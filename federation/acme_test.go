@@ -41,7 +41,7 @@ func TestNewACMERefuses(t *testing.T) {
 	}
 }
 
-// A certificate that nobody renews is said in time, of whatever lifetime.
+// An overdue renewal is reported in time, whatever the certificate's lifetime.
 func TestOverdue(t *testing.T) {
 	now := time.Now()
 	for _, life := range []time.Duration{6 * 24 * time.Hour, 90 * 24 * time.Hour, 365 * 24 * time.Hour} {
@@ -55,7 +55,7 @@ func TestOverdue(t *testing.T) {
 	}
 }
 
-// A CA that does not say again where an order is, as it need not, is one that x/crypto/acme can work with.
+// x/crypto/acme works with a CA that does not repeat the order's URL, which is optional.
 func TestOrderURLs(t *testing.T) {
 	finalized := 0
 	mux := http.NewServeMux()

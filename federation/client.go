@@ -34,7 +34,7 @@ type ClientConfig struct {
 // Client fetches bundles of other trust domains.
 type Client struct{ cfg ClientConfig }
 
-// maxRedirects is for endpoints that have moved, not for a chase.
+// maxRedirects allows for an endpoint that has moved, but not for long chains.
 const maxRedirects = 3
 
 // NewClient makes a client.
@@ -48,10 +48,11 @@ func NewClient(cfg ClientConfig) *Client {
 	return &Client{cfg}
 }
 
-// Fetch gets the newest bundle that the endpoint of a relationship has. Who may answer is decided by the relationship alone: by
-// https_web whoever has a certificate of the web's for the host, by https_spiffe whoever has an SVID of exactly the endpoint's
-// ID that the newest bundle here verifies, wherever a redirect leads (SPIFFE Federation, section 5.2). The errors wrap
-// identity.ErrUnavailable, or ErrInvalid for what the endpoint answered, or ErrUnauthenticated for who did.
+// Fetch gets the newest bundle from a relationship's endpoint. The relationship alone decides how the server is
+// authenticated, also after a redirect (SPIFFE Federation, section 5.2). https_web needs a Web PKI certificate for the
+// host. https_spiffe needs an SVID with exactly the endpoint's ID, verified by the newest stored bundle.
+//
+// Errors wrap identity.ErrUnavailable, ErrInvalid for a bad response, or ErrUnauthenticated for a wrong server.
 func (c *Client) Fetch(ctx context.Context, f identity.Federation) (*identity.Bundle, error) {
 	if err := identity.CheckFederation(spiffeid.TrustDomain{}, &f); err != nil {
 		return nil, err
@@ -60,7 +61,7 @@ func (c *Client) Fetch(ctx context.Context, f identity.Federation) (*identity.Bu
 	if err != nil {
 		return nil, fmt.Errorf("%w: trust domain: %w", identity.ErrInvalid, err)
 	}
-	conf, who, err := c.tls(td, &f)
+	conf, endpointCheck, err := c.tls(td, &f)
 	if err != nil {
 		return nil, err
 	}
@@ -68,7 +69,7 @@ func (c *Client) Fetch(ctx context.Context, f identity.Federation) (*identity.Bu
 	defer cancel()
 	raw, err := c.get(ctx, f.URL, conf)
 	if err != nil {
-		if why := who.refused(); why != nil {
+		if why := endpointCheck.refused(); why != nil {
 			return nil, fmt.Errorf("%w: %w", identity.ErrUnauthenticated, why)
 		}
 		return nil, err
@@ -79,12 +80,12 @@ func (c *Client) Fetch(ctx context.Context, f identity.Federation) (*identity.Bu
 func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte, error) {
 	t := &http.Transport{
 		Proxy: http.ProxyFromEnvironment, DialContext: c.cfg.Dial, TLSClientConfig: conf, DisableKeepAlives: true,
-		DisableCompression:  true, // a few KiB of it would be gigabytes
+		DisableCompression:  true, // a few compressed KiB could expand to gigabytes
 		TLSHandshakeTimeout: c.cfg.Deadline, ResponseHeaderTimeout: c.cfg.Deadline, MaxResponseHeaderBytes: 64 << 10,
 	}
 	defer t.CloseIdleConnections()
 	client := &http.Client{Transport: t, CheckRedirect: func(req *http.Request, via []*http.Request) error {
-		req.Header.Del("Referer") // where the bundle is read is not the next host's to know
+		req.Header.Del("Referer") // do not disclose the bundle's URL to the next host
 		if len(via) > maxRedirects {
 			return fmt.Errorf("%w: more than %d redirects", identity.ErrInvalid, maxRedirects)
 		}
@@ -101,7 +102,7 @@ func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte
 	req.Header.Set("Accept", "application/json")
 	resp, err := client.Do(req)
 	if err != nil {
-		return nil, unanswered(err)
+		return nil, classifyError(err)
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
@@ -109,10 +110,10 @@ func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte
 	}
 	raw, err := io.ReadAll(io.LimitReader(resp.Body, MaxDocument+1))
 	if err == nil {
-		err = ctx.Err() // the connection that is closed then may seem to end well
+		err = ctx.Err() // a connection that the deadline closed may seem to end cleanly
 	}
 	if err != nil {
-		return nil, fmt.Errorf("reading the document: %w", unanswered(err))
+		return nil, fmt.Errorf("reading the document: %w", classifyError(err))
 	}
 	if len(raw) > MaxDocument {
 		return nil, fmt.Errorf("%w: the endpoint's document has more than %d bytes", identity.ErrInvalid, MaxDocument)
@@ -120,9 +121,9 @@ func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte
 	return raw, nil
 }
 
-// unanswered keeps the sentinel of what this package refused; all else may be better the next time. The URL, which may be one
-// that a redirect made up, with a password in it, is not repeated.
-func unanswered(err error) error {
+// classifyError keeps the sentinel of a refusal and treats other errors as temporary. It strips the URL, which may come
+// from a redirect and contain a password.
+func classifyError(err error) error {
 	var of *url.Error
 	if errors.As(err, &of) {
 		err = of.Err
@@ -137,8 +138,8 @@ func unanswered(err error) error {
 	return fmt.Errorf("%w: %w", identity.ErrUnavailable, plain(err))
 }
 
-// verdict is why an endpoint's SVID was refused. One fetch runs one handshake after the other, and the last one may go on when the
-// fetch has been given up.
+// verdict records why an endpoint's SVID was refused. A fetch runs its handshakes in sequence, but the last one may
+// outlive a cancelled fetch.
 type verdict struct {
 	mu  sync.Mutex
 	err error
@@ -150,19 +151,20 @@ func (v *verdict) refused() error {
 	return v.err
 }
 
-func (v *verdict) say(err error) error {
+func (v *verdict) record(err error) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.err = err
 	return err
 }
 
-// tls is who may answer. There is no session cache: each connection is verified by the newest bundle.
+// tls returns the configuration that authenticates the endpoint. It has no session cache, so the newest bundle verifies
+// each connection.
 func (c *Client) tls(td spiffeid.TrustDomain, f *identity.Federation) (*tls.Config, *verdict, error) {
-	conf, who := Intermediate(), &verdict{}
+	conf, endpointCheck := Intermediate(), &verdict{}
 	if f.Profile == identity.ProfileWeb {
 		conf.RootCAs, conf.Time = c.cfg.WebRoots, c.cfg.Now
-		return conf, who, nil
+		return conf, endpointCheck, nil
 	}
 	want, err := spiffeid.FromString(f.EndpointID)
 	if err != nil {
@@ -181,9 +183,9 @@ func (c *Client) tls(td spiffeid.TrustDomain, f *identity.Federation) (*tls.Conf
 	}
 	conf.InsecureSkipVerify = true // an SVID has no host name: VerifyPeerCertificate verifies
 	conf.VerifyPeerCertificate = func(raw [][]byte, _ [][]*x509.Certificate) error {
-		return who.say(verifyEndpoint(raw, roots, want, c.cfg.Now()))
+		return endpointCheck.record(verifyEndpoint(raw, roots, want, c.cfg.Now()))
 	}
-	return conf, who, nil
+	return conf, endpointCheck, nil
 }
 
 func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, now time.Time) error {
@@ -198,7 +200,7 @@ func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, no
 	if err != nil {
 		return fmt.Errorf("the endpoint's certificate is no SVID: %w", plain(err))
 	}
-	if id != want { // before the chain: it is what an operator can mend
+	if id != want { // checked before the chain, because an operator can fix this
 		return fmt.Errorf("the endpoint is %s, not %s", cut(id.String(), 300), want)
 	}
 	if _, _, err := x509svid.ParseAndVerify(raw, roots, x509svid.WithTime(now)); err != nil {
@@ -209,7 +211,7 @@ func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, no
 	return nil
 }
 
-// oneLine is a text that may be shown on a terminal.
+// oneLine makes text safe to show on a terminal.
 func oneLine(s string) string {
 	return cut(identity.Printable(s), 500)
 }

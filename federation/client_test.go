@@ -64,7 +64,7 @@ func TestConformance22BothProfiles(t *testing.T) {
 	}
 }
 
-// TestConformance23NothingInferred: URL, profile and trust domain are given, and the document's own word for none of them counts
+// TestConformance23NothingInferred: URL, profile and trust domain are configured, and never taken from the document
 // (SPIFFE Federation sections 5.1 and 7.2).
 func TestConformance23NothingInferred(t *testing.T) {
 	p := newPartner(t, "partner.org")
@@ -81,8 +81,8 @@ func TestConformance23NothingInferred(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	// The endpoint serves what it serves: it is taken for the bundle of the trust domain that the relationship names, so keys
-	// that say themselves that they are another's are refused.
+	// The document counts as the bundle of the relationship's trust domain, so keys that name another trust domain are
+	// refused.
 	f := p.relationship(identity.ProfileWeb, url)
 	f.TrustDomain = "other.org"
 	if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "partner.org, not of trust domain \"other.org\"") {
@@ -192,7 +192,7 @@ func TestConformance25ExactEndpointID(t *testing.T) {
 	}
 }
 
-// bad are partners that are no good, each with what is said of it.
+// badPartners returns faulty partners, each with the expected error.
 func badPartners(t *testing.T, p *partner) map[string]struct{ url, says string } {
 	cert := p.svid(p.endpointID())
 	answer := func(code int, body string) string {
@@ -283,7 +283,7 @@ func TestBadPartner(t *testing.T) {
 			}
 		})
 	}
-	// Of the web: a certificate of another host, of nobody's authority, or that has expired.
+	// https_web: a certificate for another host, from an unknown CA, or expired.
 	stranger := newPartner(t, "stranger.org")
 	for name, cert := range map[string]*tls.Certificate{
 		"another host":      p.svid(p.endpointID(), func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"elsewhere.org"} }),

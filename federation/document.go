@@ -61,9 +61,9 @@ func Marshal(b *identity.Bundle, hint time.Duration) ([]byte, error) {
 	return raw, nil
 }
 
-// Parse reads the document of another trust domain's bundle. What it does not know, it ignores: other parameters, keys of
-// another type or another use. What it knows must be right: one fault refuses the whole, since a bundle that is taken in part
-// is another bundle. Its errors wrap identity.ErrInvalid.
+// Parse reads the bundle document of another trust domain. It ignores unknown parameters, key types and key uses. Any
+// fault in a known part rejects the whole document, because a partial bundle is a different bundle. Its errors wrap
+// identity.ErrInvalid.
 func Parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	b, err := parse(td, raw)
 	if err != nil {
@@ -122,7 +122,7 @@ const (
 	maxHintSeconds = 10 * 365 * 24 * 3600
 )
 
-// CheckBounds refuses a bundle that is larger than every agent is to hold.
+// CheckBounds refuses a bundle that is too large for every agent to hold.
 func CheckBounds(b *identity.Bundle) error {
 	size := 0
 	for _, der := range b.X509 {
@@ -220,7 +220,7 @@ func addJWT(b *identity.Bundle, jwk *jose.JSONWebKey) error {
 	return nil
 }
 
-// plain is an error without what it quotes of the document, which may be of any length and hold anything.
+// plain shortens an error, which may quote any amount of untrusted input.
 func plain(err error) error { return errors.New(cut(err.Error(), 200)) }
 
 func cut(s string, n int) string {

@@ -61,7 +61,7 @@ func x509Key(der ...[]byte) string {
 	return string(raw)
 }
 
-// What a document has that nobody here knows is ignored; what is known must be right, or nothing of it counts.
+// Unknown parts of a document are ignored. A fault in a known part rejects all of it.
 func TestParse(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	ec := newKey(t)
@@ -167,7 +167,7 @@ func TestMarshalRefuses(t *testing.T) {
 	}
 }
 
-// FuzzParse: whatever a partner publishes, what is taken comes back the same when it is published again.
+// FuzzParse: every accepted document survives a round trip.
 func FuzzParse(f *testing.F) {
 	seeds, err := filepath.Glob(filepath.Join("testdata", "fuzz", "FuzzParse", "*"))
 	if err != nil || len(seeds) < 4 {

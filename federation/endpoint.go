@@ -19,15 +19,16 @@ const EndpointPath = "/bundle"
 
 // EndpointConfig configures the bundle endpoint.
 type EndpointConfig struct {
-	// Bundle returns the own bundle; the same pointer means the same content. One with sequence 0 is not there yet.
+	// Bundle returns our own bundle. The same pointer means the same content. Sequence 0 means that there is no bundle
+	// yet.
 	Bundle func() *identity.Bundle
 	// RefreshHint is how often partners are to ask.
 	RefreshHint time.Duration
 	Log         *slog.Logger
 }
 
-// NewEndpoint makes the handler of the bundle endpoint: the newest bundle in SPIFFE format, to anybody. The document is made
-// once for each bundle, whoever asks how often.
+// NewEndpoint returns the handler of the bundle endpoint, which serves the newest bundle in SPIFFE format to anyone. It
+// encodes each bundle only once.
 func NewEndpoint(cfg EndpointConfig) http.Handler {
 	return &endpoint{
 		bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.RefreshHint / freshShare,
@@ -35,7 +36,7 @@ func NewEndpoint(cfg EndpointConfig) http.Handler {
 	}
 }
 
-// endpoint serves a document that is made of the own bundle.
+// endpoint serves a document derived from our own bundle.
 type endpoint struct {
 	bundle  func() *identity.Bundle
 	marshal func(*identity.Bundle) ([]byte, error)
@@ -45,15 +46,15 @@ type endpoint struct {
 	doc     atomic.Pointer[served]
 }
 
-// served is a document, and what it was made of.
+// served is an encoded document with its source.
 type served struct {
 	of   *identity.Bundle
 	raw  []byte
 	etag string
 }
 
-// freshShare is which part of the refresh hint a cache on the way may keep the document: what a partner gets is newer than
-// its last poll, and three times the hint, which a rotation waits, is enough.
+// HTTP caches may keep the document for the refresh hint divided by freshShare. A partner then always gets something
+// newer than its last poll, so the three hints that a rotation waits are enough.
 const freshShare = 5
 
 // ServeHTTP answers GET and HEAD.

@@ -44,7 +44,7 @@ func TestEndpointServesTheNewest(t *testing.T) {
 	if first.StatusCode != http.StatusOK || first.Header.Get("Content-Type") != "application/json" || first.Header.Get("Cache-Control") != "public, must-revalidate, max-age=60" {
 		t.Fatalf("%d %v", first.StatusCode, first.Header)
 	}
-	// What the reference library makes of it.
+	// The reference library can parse it.
 	b, err := spiffebundle.Parse(p.td, raw)
 	if err != nil {
 		t.Fatal(err)
@@ -68,7 +68,7 @@ func TestEndpointServesTheNewest(t *testing.T) {
 	if changed.StatusCode != http.StatusOK || changed.Header.Get("ETag") == etag || !bytes.Contains(body(t, changed), []byte(`"spiffe_sequence":8`)) {
 		t.Errorf("a changed bundle: %d", changed.StatusCode)
 	}
-	// Two members say the same, byte for byte: whoever asks them in turn sees no change where there is none.
+	// Two members serve the same bytes, so a client that alternates between them sees no false change.
 	if other := body(t, ask(t, p.endpoint(5*time.Minute), http.MethodGet)); !bytes.Equal(other, body(t, ask(t, h, http.MethodGet))) {
 		t.Error("another member's document differs")
 	}

@@ -13,9 +13,9 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Invite is what one side tells the other for it to federate: where its bundle is, who may serve it, and the bundle as it is
-// now. There is no secret in it; but whoever can change it on the way can have himself trusted in place of its maker, so it
-// travels on a way that both sides trust.
+// Invite holds everything that a partner needs to federate with its author: the bundle's URL, the endpoint's identity,
+// and the current bundle. It is not secret, but it must travel over a channel that both sides trust. An attacker that
+// changed it would be trusted in place of its author.
 type Invite struct {
 	TrustDomain string
 	URL         string
@@ -26,7 +26,7 @@ type Invite struct {
 
 const (
 	invitePrefix = "csf1."
-	// MaxInvite bounds a token: four thirds of the largest bundle, and what is around it.
+	// MaxInvite bounds a token: the largest bundle in base64, plus the other fields.
 	MaxInvite = 128 << 10
 )
 
@@ -43,7 +43,7 @@ type inviteJSON struct {
 
 // Format checks an invite and writes its token.
 func (i *Invite) Format() (string, error) {
-	if err := i.check(); err != nil {
+	if err := i.validate(); err != nil {
 		return "", err
 	}
 	doc, err := Marshal(i.Bundle, i.Bundle.RefreshHint)
@@ -61,7 +61,7 @@ func (i *Invite) Format() (string, error) {
 	return out, nil
 }
 
-func (i *Invite) check() error {
+func (i *Invite) validate() error {
 	f := identity.Federation{TrustDomain: i.TrustDomain, URL: i.URL, Profile: i.Profile, EndpointID: i.EndpointID}
 	if err := identity.CheckFederation(spiffeid.TrustDomain{}, &f); err != nil {
 		return fmt.Errorf("the invite: %w", err)
@@ -75,8 +75,7 @@ func (i *Invite) check() error {
 	return nil
 }
 
-// ParseInvite reads a token; nothing of it is trusted but that it is well formed. Its errors
-// wrap identity.ErrInvalid.
+// ParseInvite reads a token. It checks only that the token is well formed. Its errors wrap identity.ErrInvalid.
 func ParseInvite(token string) (*Invite, error) {
 	if len(token) > MaxInvite {
 		return nil, fmt.Errorf("%w: an invite of %d bytes: at the most %d", identity.ErrInvalid, len(token), MaxInvite)
@@ -106,7 +105,7 @@ func ParseInvite(token string) (*Invite, error) {
 	if i.Bundle, err = Parse(td, j.Bundle); err != nil {
 		return nil, fmt.Errorf("the invite: %w", err)
 	}
-	if err := i.check(); err != nil {
+	if err := i.validate(); err != nil {
 		return nil, err
 	}
 	return i, nil

@@ -108,7 +108,7 @@ func TestInviteOfSeveralLines(t *testing.T) {
 	}
 }
 
-// FuzzInvite: what is read from a token comes back the same from the token that it makes.
+// FuzzInvite: every accepted token survives a round trip.
 func FuzzInvite(f *testing.F) {
 	seeds, err := filepath.Glob(filepath.Join("testdata", "fuzz", "FuzzInvite", "*"))
 	if err != nil || len(seeds) < 3 {

@@ -20,8 +20,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// What consumers of JWTs that know nothing of SPIFFE read, behind the issuer's URL: OpenID Connect Discovery 1.0, section 4, and
-// the keys that it leads to.
+// The paths below the issuer's URL for JWT consumers that do not know SPIFFE: the discovery document (OpenID Connect
+// Discovery 1.0, section 4), and the keys that it points to.
 const (
 	DiscoveryPath = "/.well-known/openid-configuration"
 	KeysPath      = "/keys"
@@ -39,12 +39,12 @@ type OIDCConfig struct {
 	Log    *slog.Logger
 }
 
-// PublishAhead is how long a new key must be published before it signs, where consumers may keep the keys for maxAge: a cache on
-// the way may have had them for as long already, and not every consumer counts that.
+// PublishAhead returns how long a new key must be published before it signs, if consumers may cache the keys for
+// maxAge. An HTTP cache may already have held them that long, and not every consumer accounts for that.
 func PublishAhead(maxAge time.Duration) time.Duration { return 2 * maxAge }
 
-// NewDiscovery makes the handler of DiscoveryPath. It says as much as is true: there is no authorization endpoint, and nobody logs in
-// here.
+// NewDiscovery returns the handler of DiscoveryPath. The document names no authorization endpoint, because there is no
+// login.
 func NewDiscovery(cfg OIDCConfig) (http.Handler, error) {
 	if err := identity.CheckIssuer(cfg.Issuer); err != nil {
 		return nil, fmt.Errorf("making the discovery document: %w", err)
@@ -66,8 +66,8 @@ func NewDiscovery(cfg OIDCConfig) (http.Handler, error) {
 	return &endpoint{bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.MaxAge, anyone: true, marshal: func(*identity.Bundle) ([]byte, error) { return raw, nil }}, nil
 }
 
-// NewKeys makes the handler of KeysPath: the trust domain's own JWT keys, prepared ones too, and no other. Common libraries refuse
-// keys with the use that the SPIFFE bundle gives them, so here they are for signatures, with their algorithm.
+// NewKeys returns the handler of KeysPath. It serves only the trust domain's own JWT keys, including prepared ones.
+// Common libraries refuse the key use of a SPIFFE bundle, so these keys have the use "sig" and name their algorithm.
 func NewKeys(cfg OIDCConfig) http.Handler {
 	return &endpoint{bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.MaxAge, anyone: true, marshal: marshalKeys}
 }
@@ -81,7 +81,7 @@ func marshalKeys(b *identity.Bundle) ([]byte, error) {
 		}
 		alg, ok := algorithmOf(key)
 		if !ok {
-			continue // of a cluster below or above, and of no use to those who read this
+			continue // a key of an upstream or downstream cluster that OIDC consumers cannot use
 		}
 		set.Keys = append(set.Keys, jose.JSONWebKey{Key: key, KeyID: kid, Use: "sig", Algorithm: string(alg)})
 	}

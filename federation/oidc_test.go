@@ -62,7 +62,7 @@ func TestDiscovery(t *testing.T) {
 	}
 }
 
-// TestKeys: what is not a JWT key of the trust domain's is not there, and what is has the use and the algorithm that libraries ask for.
+// TestKeys: only the trust domain's JWT keys are served, with the use and the algorithm that libraries need.
 func TestKeys(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	h := NewKeys(p.oidc())

@@ -1,7 +1,6 @@
-// Package federation is how trust domains that are not one's own come to be trusted, and how they learn whom to trust here:
-// the HTTPS port that anybody may read, with the bundle endpoint on it; the client that fetches a partner's bundle; and the
-// loop that does so at each partner's refresh hint (SPIFFE Federation). It knows no signing, no gRPC and no disk: what it
-// shows, and where what it fetched goes, arrive as functions.
+// Package federation exchanges bundles with other trust domains (SPIFFE Federation). It has the public HTTPS port with
+// the bundle endpoint, the client that fetches a partner's bundle, and the loop that polls each partner at its refresh
+// hint. It does no signing, gRPC or disk access: the caller passes functions that provide and store bundles.
 package federation
 
 import (
@@ -27,10 +26,10 @@ type PublicConfig struct {
 	TCP net.Listener
 	// Certificate is asked for at each handshake.
 	Certificate func(*tls.ClientHelloInfo) (*tls.Certificate, error)
-	// Protocols are more of ALPN than HTTP's: an ACME challenge's.
+	// Protocols are ALPN protocols in addition to HTTP, such as that of an ACME challenge.
 	Protocols []string
-	// MaxConns is how many connections may be open, 0: 1024, and MaxPerAddress how many of one address (one /64 of IPv6), 0: 64.
-	// Beyond MaxConns the oldest gives way.
+	// MaxConns bounds the open connections; 0: 1024. Beyond it, the oldest is evicted. MaxPerAddress bounds those from
+	// one address (one /64 for IPv6); 0: 64.
 	MaxConns, MaxPerAddress int
 	Log                     *slog.Logger
 }
@@ -65,8 +64,8 @@ func NewPublic(cfg PublicConfig) (*Public, error) {
 	return &Public{cfg: cfg, mux: http.NewServeMux()}, nil
 }
 
-// Handle serves what is at a path, to be called before Run. The handler answers GET and HEAD, and must be as cheap as reading
-// memory.
+// Handle registers a handler for a path. Call it before Run. The handler answers GET and HEAD, and must be as cheap as
+// reading memory.
 func (p *Public) Handle(path string, h http.Handler) { p.mux.Handle(path, h) }
 
 // Addr is the port's address.
@@ -85,13 +84,13 @@ func (p *Public) Run(ctx context.Context) error {
 	}
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	defer stop()
-	if err := s.ServeTLS(newCrowd(p.cfg), "", ""); !errors.Is(err, http.ErrServerClosed) {
+	if err := s.ServeTLS(newLimitListener(p.cfg), "", ""); !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("serving the public port: %w", err)
 	}
 	return nil
 }
 
-// debugLines takes what net/http says of strangers, who could fill a log with it.
+// debugLines logs the messages of net/http at debug level, because anonymous clients could flood the log with them.
 type debugLines struct{ log *slog.Logger }
 
 func (d debugLines) Write(p []byte) (int, error) {
@@ -99,35 +98,35 @@ func (d debugLines) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// crowd is a listener that bounds who is connected: nobody proves anything here, so whoever came first gives way.
-type crowd struct {
+// limitListener bounds the open connections. All clients are anonymous, so it evicts the oldest.
+type limitListener struct {
 	net.Listener
 	most, perAddress int
 
 	mu   sync.Mutex
-	open *list.List // of *guest, the oldest first
+	open *list.List // of *limitedConn, the oldest first
 	from map[netip.Addr]int
 }
 
-type guest struct {
+type limitedConn struct {
 	net.Conn
-	of      *crowd
+	of      *limitListener
 	addr    netip.Addr
-	element *list.Element // nil once it is out; guarded by crowd.mu
+	element *list.Element // nil once removed; guarded by limitListener.mu
 }
 
-func newCrowd(cfg PublicConfig) *crowd {
-	return &crowd{Listener: cfg.TCP, most: cfg.MaxConns, perAddress: cfg.MaxPerAddress, open: list.New(), from: map[netip.Addr]int{}}
+func newLimitListener(cfg PublicConfig) *limitListener {
+	return &limitListener{Listener: cfg.TCP, most: cfg.MaxConns, perAddress: cfg.MaxPerAddress, open: list.New(), from: map[netip.Addr]int{}}
 }
 
-// Accept makes room and never waits for it.
-func (c *crowd) Accept() (net.Conn, error) {
+// Accept evicts a connection instead of waiting for room.
+func (c *limitListener) Accept() (net.Conn, error) {
 	for {
 		conn, err := c.Listener.Accept()
 		if err != nil {
 			return nil, err
 		}
-		g := &guest{Conn: conn, of: c, addr: block(conn.RemoteAddr())}
+		g := &limitedConn{Conn: conn, of: c, addr: addressBlock(conn.RemoteAddr())}
 		old, ok := c.admit(g)
 		if old != nil {
 			old.Conn.Close()
@@ -139,14 +138,14 @@ func (c *crowd) Accept() (net.Conn, error) {
 	}
 }
 
-func (c *crowd) admit(g *guest) (old *guest, ok bool) {
+func (c *limitListener) admit(g *limitedConn) (old *limitedConn, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.from[g.addr] >= c.perAddress {
 		return nil, false
 	}
 	if c.open.Len() >= c.most {
-		old = c.open.Front().Value.(*guest)
+		old = c.open.Front().Value.(*limitedConn)
 		c.forget(old)
 	}
 	c.from[g.addr]++
@@ -154,7 +153,7 @@ func (c *crowd) admit(g *guest) (old *guest, ok bool) {
 	return old, true
 }
 
-func (c *crowd) forget(g *guest) {
+func (c *limitListener) forget(g *limitedConn) {
 	if g.element == nil {
 		return
 	}
@@ -166,15 +165,15 @@ func (c *crowd) forget(g *guest) {
 }
 
 // Close may be called more than once.
-func (g *guest) Close() error {
+func (g *limitedConn) Close() error {
 	g.of.mu.Lock()
 	g.of.forget(g)
 	g.of.mu.Unlock()
 	return g.Conn.Close()
 }
 
-// block is the address, or the /64 that an IPv6 one is in: who has one of those has all.
-func block(a net.Addr) netip.Addr {
+// addressBlock returns an IPv4 address itself, and the /64 of an IPv6 address, because one client controls a whole /64.
+func addressBlock(a net.Addr) netip.Addr {
 	ap, err := netip.ParseAddrPort(a.String())
 	if err != nil {
 		return netip.Addr{}

@@ -20,7 +20,7 @@ func TestNewPublicRefuses(t *testing.T) {
 	}
 }
 
-// Several handlers share the port; what none of them serves is not there, and no body is read.
+// Several handlers share the port. Other paths are not found, and no body is read.
 func TestPublicServesSeveral(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -70,14 +70,14 @@ func TestPublicServesSeveral(t *testing.T) {
 	}
 }
 
-// Whoever connects and says nothing keeps nobody out, and one address does not take all.
+// Silent connections keep no client out, and one address cannot take all connections.
 func TestPublicCrowd(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	c := newCrowd(PublicConfig{TCP: l, MaxConns: 3, MaxPerAddress: 4})
+	c := newLimitListener(PublicConfig{TCP: l, MaxConns: 3, MaxPerAddress: 4})
 	accepted := make(chan net.Conn, 16)
 	go func() {
 		for {
@@ -141,7 +141,7 @@ func TestBlockOfAddress(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := block(a); got.String() != want {
+		if got := addressBlock(a); got.String() != want {
 			t.Errorf("%s: %s", in, got)
 		}
 	}

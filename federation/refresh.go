@@ -14,49 +14,48 @@ import (
 
 // RefresherConfig configures a Refresher.
 type RefresherConfig struct {
-	// Fetch asks one endpoint. *Client does.
+	// Fetch gets the bundle from one endpoint; see Client.Fetch.
 	Fetch func(ctx context.Context, f identity.Federation) (*identity.Bundle, error)
 	Log   *slog.Logger
 }
 
-// Refresher asks each partner for its bundle at the partner's refresh hint, or when somebody wants it now. It remembers how
-// that went, and nothing else: what it fetched is given away, and the last good bundle is whoever's who took it.
+// Refresher fetches each partner's bundle at the partner's refresh hint, and on demand. It keeps only the status of
+// each poll. The caller stores the bundles, including the last good one.
 type Refresher struct {
 	cfg RefresherConfig
 
 	mu    sync.Mutex
-	known map[string]*polled // by trust domain
-	wake  chan struct{}      // has an element when there may be something new to do
+	known map[string]*pollState // by trust domain
+	wake  chan struct{}         // tells Run that there may be new work
 }
 
-// polled is how one relationship stands.
-type polled struct {
-	revision uint64 // of the relationship: a changed one begins anew
+// pollState is the polling state of one relationship.
+type pollState struct {
+	revision uint64 // of the relationship; a change resets the state
 	turn     chan struct{}
-	busy     bool // the loop is at it
+	busy     bool // Run is polling it
 	status   identity.FederationStatus
 	interval time.Duration
 }
 
 const (
-	// MinInterval and MaxInterval bound what a partner's hint may make this member do.
+	// MinInterval and MaxInterval bound the polling interval, whatever a partner's hint says.
 	MinInterval = time.Second
 	MaxInterval = time.Hour
-	// width is how many partners are asked at a time: one that is slow keeps nobody else waiting.
-	width = 8
-	// jitter is by how much of the interval a poll may be early or late, in percent, so that those who began together do not
-	// stay together.
+	// maxParallel is how many partners are polled at a time, so that a slow one does not delay the others.
+	maxParallel = 8
+	// jitter is how early or late a poll may be, in percent of the interval. It spreads out polls that began together.
 	jitter = 10
-	// first is within which time partners are asked for the first time by a new leader.
-	first = 2 * time.Second
+	// firstPollWithin is the period over which a new leader spreads its first polls.
+	firstPollWithin = 2 * time.Second
 )
 
 // NewRefresher makes a Refresher that does nothing yet.
 func NewRefresher(cfg RefresherConfig) *Refresher {
-	return &Refresher{cfg: cfg, known: map[string]*polled{}, wake: make(chan struct{}, 1)}
+	return &Refresher{cfg: cfg, known: map[string]*pollState{}, wake: make(chan struct{}, 1)}
 }
 
-// Changed says that there may be other relationships than before.
+// Changed tells Run that the relationships may have changed.
 func (r *Refresher) Changed() {
 	select {
 	case r.wake <- struct{}{}:
@@ -64,7 +63,7 @@ func (r *Refresher) Changed() {
 	}
 }
 
-// Status is how a relationship stands; ok is false for one that was never asked by this member since it leads.
+// Status returns the status of a relationship. ok is false if this member has not polled it since it became leader.
 func (r *Refresher) Status(trustDomain string) (st identity.FederationStatus, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -74,10 +73,11 @@ func (r *Refresher) Status(trustDomain string) (st identity.FederationStatus, ok
 	return identity.FederationStatus{}, false
 }
 
-// Run refreshes what source has until ctx ends, and then forgets how all stood: another member knows better. take is where a
-// bundle goes: it must refuse one whose sequence is below that of the last one, and return only once the new one is kept for
-// good. Its warning says what is odd about a bundle that was taken all the same.
-func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation, take func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
+// Run polls the relationships of source until ctx ends. It then forgets their status, which the next leader tracks.
+//
+// store receives each bundle. It must refuse a sequence below the last one, and return only when the bundle is durable.
+// Its warning describes anything odd about a bundle that it accepted.
+func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation, store func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
 	var wg sync.WaitGroup
 	defer func() {
 		wg.Wait()
@@ -85,7 +85,7 @@ func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation
 		clear(r.known)
 		r.mu.Unlock()
 	}()
-	slots := make(chan struct{}, width)
+	slots := make(chan struct{}, maxParallel)
 	for {
 		due, next := r.due(source(), time.Now())
 		for _, f := range due {
@@ -99,7 +99,7 @@ func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation
 					<-slots
 					r.Changed() // there is a new time to wait for
 				}()
-				_ = r.refresh(ctx, f.TrustDomain, source, take) // its status has it
+				_ = r.refresh(ctx, f.TrustDomain, source, store) // the status records the error
 			})
 		}
 		timer := time.NewTimer(next)
@@ -114,7 +114,7 @@ func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation
 	}
 }
 
-// due takes up the relationships that there are, forgets the others, and returns those to ask now and how long until the next.
+// due brings the known relationships in line with all. It returns those to poll now, and the time until the next poll.
 func (r *Refresher) due(all []identity.Federation, now time.Time) (due []identity.Federation, next time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -122,7 +122,7 @@ func (r *Refresher) due(all []identity.Federation, now time.Time) (due []identit
 	next = MaxInterval
 	for _, f := range all {
 		there[f.TrustDomain] = true
-		p := r.take(f, now)
+		p := r.stateOf(f, now)
 		switch wait := p.status.NextRefresh.Sub(now); {
 		case p.busy:
 		case wait > 0:
@@ -140,33 +140,34 @@ func (r *Refresher) due(all []identity.Federation, now time.Time) (due []identit
 	return due, next
 }
 
-// take is the record of a relationship as it is now. The caller holds mu.
-func (r *Refresher) take(f identity.Federation, now time.Time) *polled {
+// stateOf returns the state for the current revision of a relationship. The caller holds mu.
+func (r *Refresher) stateOf(f identity.Federation, now time.Time) *pollState {
 	p := r.known[f.TrustDomain]
 	if p == nil || p.revision != f.Revision {
-		p = &polled{revision: f.Revision, turn: make(chan struct{}, 1), interval: Interval(f.Bundle)}
-		if f.Bundle != nil && !f.Bundle.Pinned { // it was asked before, by another leader
-			p.status.NextRefresh = now.Add(rand.N(first))
+		p = &pollState{revision: f.Revision, turn: make(chan struct{}, 1), interval: Interval(f.Bundle)}
+		if f.Bundle != nil && !f.Bundle.Pinned { // an earlier leader has polled it
+			p.status.NextRefresh = now.Add(rand.N(firstPollWithin))
 		}
 		r.known[f.TrustDomain] = p
 	}
 	return p
 }
 
-// Refresh asks a partner now, and returns once its bundle is kept, or why not. source and take are as for Run.
-func (r *Refresher) Refresh(ctx context.Context, trustDomain string, source func() []identity.Federation, take func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
-	err := r.refresh(ctx, trustDomain, source, take)
+// Refresh polls a partner now, and returns when its bundle is stored or the poll has failed. source and store are as
+// for Run.
+func (r *Refresher) Refresh(ctx context.Context, trustDomain string, source func() []identity.Federation, store func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
+	err := r.refresh(ctx, trustDomain, source, store)
 	r.Changed()
 	return err
 }
 
-// refresh is one poll. Two of one partner come after each other, and each verifies by the newest bundle.
-func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func() []identity.Federation, take func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
+// refresh runs one poll. Polls of one partner are serialized, and each verifies by the newest bundle.
+func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func() []identity.Federation, store func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
 	_, p, err := r.newest(trustDomain, source)
 	if err != nil {
 		return err
 	}
-	turn := p.turn // p is another one below, if the relationship changes while this waits
+	turn := p.turn // p is replaced below if the relationship changes during the wait
 	select {
 	case turn <- struct{}{}:
 		defer func() { <-turn }()
@@ -180,7 +181,7 @@ func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func
 	b, err := r.cfg.Fetch(ctx, f)
 	warning := ""
 	if err == nil {
-		if warning, err = take(ctx, f, b); err != nil {
+		if warning, err = store(ctx, f, b); err != nil {
 			err = fmt.Errorf("taking the bundle that was fetched: %w", err)
 		}
 	}
@@ -199,22 +200,22 @@ func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func
 			r.cfg.Log.Warn("cannot refresh a federated bundle: keeping the last good one", "trust_domain", f.TrustDomain, "url", identity.RedactURL(f.URL), "error", st.LastError)
 		}
 	}
-	st.NextRefresh = now.Add(wait(p.interval, st.Failures))
+	st.NextRefresh = now.Add(pollDelay(p.interval, st.Failures))
 	return err
 }
 
-func (r *Refresher) newest(trustDomain string, source func() []identity.Federation) (identity.Federation, *polled, error) {
+func (r *Refresher) newest(trustDomain string, source func() []identity.Federation) (identity.Federation, *pollState, error) {
 	for _, f := range source() {
 		if f.TrustDomain == trustDomain {
 			r.mu.Lock()
 			defer r.mu.Unlock()
-			return f, r.take(f, time.Now()), nil
+			return f, r.stateOf(f, time.Now()), nil
 		}
 	}
 	return identity.Federation{}, nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, trustDomain)
 }
 
-// Interval is how often a partner is to be asked that said so in its bundle.
+// Interval returns the polling interval that a partner's bundle asks for.
 func Interval(b *identity.FederatedBundle) time.Duration {
 	if b == nil {
 		return bound(0)
@@ -229,10 +230,10 @@ func bound(hint time.Duration) time.Duration {
 	return max(MinInterval, min(hint, MaxInterval))
 }
 
-// wait is until the next poll. After a failure that is the next interval, too (SPIFFE Federation, section 6.2), and after more
-// of them twice that: never longer, since a partner signs with a new key three intervals after it began to publish it, and
-// may come back from being away in the middle of that.
-func wait(interval time.Duration, failures int) time.Duration {
+// pollDelay returns the time until the next poll. It is one interval, also after a failure (SPIFFE Federation, section
+// 6.2), and two after repeated failures. It is never longer, because a partner signs with a new key three intervals
+// after publishing it, and may recover from an outage within that time.
+func pollDelay(interval time.Duration, failures int) time.Duration {
 	if failures > 1 {
 		interval *= 2
 	}

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// consumer is what keeps relationships and bundles: a store's behaviour in a map.
+// consumer is an in-memory store of relationships and bundles.
 type consumer struct {
 	mu      sync.Mutex
 	rel     map[string]*identity.Federation
@@ -200,7 +200,7 @@ func TestConformance25FailedPollWaits(t *testing.T) {
 	})
 }
 
-// A sequence that goes back is an error that is seen, and changes nothing; so is a consumer that cannot keep the bundle.
+// A lower sequence is reported as an error and changes nothing. So is a failure to store the bundle.
 func TestRefreshKeepsTheLastGood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, c := &fakeFetch{hint: time.Minute, seq: 9}, newConsumer(web("partner.org"))
@@ -260,7 +260,7 @@ func TestRefreshFollowsRelationships(t *testing.T) {
 		}
 		f.set(func() { f.hang = true })
 		c.change(func() {
-			for i := range width - 1 {
+			for i := range maxParallel - 1 {
 				h := web(fmt.Sprintf("hangs%d.org", i))
 				h.Revision = 1
 				c.rel[h.TrustDomain] = &h
@@ -289,7 +289,7 @@ func TestRefreshFollowsRelationships(t *testing.T) {
 	})
 }
 
-// Refresh on demand is at once, tells what is wrong, and counts for the loop.
+// A refresh on demand runs at once, returns its error, and counts as a poll.
 func TestRefreshOnDemand(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, c := &fakeFetch{hint: time.Hour, seq: 1}, newConsumer(web("partner.org"))
@@ -322,7 +322,7 @@ func TestRefreshOnDemand(t *testing.T) {
 	})
 }
 
-// A relationship that changes while one waits for the turn to ask: the new one is asked.
+// If a relationship changes while a poll waits for its turn, the poll uses the new one.
 func TestRefreshOfOneThatChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, c := &fakeFetch{hint: time.Hour, seq: 1, hang: true}, newConsumer(web("partner.org"))
@@ -353,7 +353,7 @@ func TestRefreshOfOneThatChanges(t *testing.T) {
 	})
 }
 
-// The whole way with bad partners: each leaves the last good bundle, and an error to be seen.
+// End to end: each bad partner leaves the last good bundle in place and causes a visible error.
 func TestBadPartnerKeepsTheLastGood(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	good := p.serve(p.svid(p.endpointID()), "/bundle", p.endpoint(time.Minute))

@@ -140,7 +140,7 @@ func (p *partner) endpointID() string {
 	return id.String()
 }
 
-// relationship is what somebody who federates with the partner has on record.
+// relationship returns the record of a federation with the partner.
 func (p *partner) relationship(profile, url string) identity.Federation {
 	f := identity.Federation{TrustDomain: p.td.Name(), URL: url, Profile: profile}
 	if profile == identity.ProfileSPIFFE {

@@ -49,8 +49,8 @@ func marshalJWKS(b *identity.Bundle, keys []jose.JSONWebKey) ([]byte, error) {
 	return out, nil
 }
 
-// jwtKeys are the keys that can verify a JWT-SVID. One of a type that is unknown here is left out: a bundle may
-// hold such keys, and the others stay good (Trust Domain and Bundle section 4.2).
+// jwtKeys returns the keys that can verify a JWT-SVID. It skips keys of unknown types, which a bundle may hold (Trust
+// Domain and Bundle section 4.2).
 func jwtKeys(b *identity.Bundle) map[string]crypto.PublicKey {
 	keys := make(map[string]crypto.PublicKey, len(b.JWT))
 	for kid, der := range b.JWT {

@@ -94,8 +94,8 @@ func TestConformance04Lengths(t *testing.T) {
 	idCases(t, []string{id(2048), td(255)}, []string{id(2049), id(8000), td(256)})
 }
 
-// X509-SVID section 2: exactly one URI SAN. What breaks this is not handed out, and if it were, go-spiffe would
-// not take it.
+// X509-SVID section 2: exactly one URI SAN. The server does not serve an SVID that breaks this rule, and go-spiffe
+// would refuse it.
 func TestConformance05OneURISAN(t *testing.T) {
 	f := start(t)
 	two := f.d.svid("/web", "", "spiffe://example.org/web", "spiffe://example.org/admin")
@@ -366,7 +366,7 @@ func TestConformance30FullStatePushed(t *testing.T) {
 	if got := ids(recv()); got != "spiffe://example.org/one spiffe://example.org/two" {
 		t.Fatalf("an SVID more: %s", got)
 	}
-	f.source.set("web", f.d.update(one, two)) // another value that says the same: nothing is sent, see the next message
+	f.source.set("web", f.d.update(one, two)) // an equal update sends nothing, as the next message shows
 	rotated := f.d.svid("/two", "")
 	f.source.set("web", f.d.update(one, rotated))
 	if m := recv(); string(m.Svids[1].X509SvidKey) != string(rotated.Key) {
@@ -532,8 +532,8 @@ func TestConformance34JWTSVIDByID(t *testing.T) {
 	wantCode(t, err, codes.Internal)
 }
 
-// Workload API section 6.2.3: ValidateJWTSVID as the JWT-SVID standard says; claims are returned; what is not
-// valid is InvalidArgument.
+// Workload API section 6.2.3: ValidateJWTSVID follows the JWT-SVID standard and returns the claims. An invalid token is
+// InvalidArgument.
 func TestConformance36ValidateJWTSVID(t *testing.T) {
 	f := start(t)
 	other := newDomain("other.org")

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// caller is whom a new connection is counted against before it is attested.
+// caller identifies the account that a new connection is charged to before attestation.
 type caller struct {
 	key   string
 	uid   uint32
@@ -31,7 +31,8 @@ type caller struct {
 	group string // outside of pods: the control group, which several users may be in
 }
 
-// user is whom callers of one uid count against together: those in pods apart from those outside, who are others' by that.
+// user returns the account key that all callers with this uid share. The same uid inside and outside of pods counts as
+// two users.
 func (c caller) user() string {
 	key := "user:" + strconv.FormatUint(uint64(c.uid), 10)
 	if c.inPod {
@@ -40,8 +41,8 @@ func (c caller) user() string {
 	return key
 }
 
-// identifyPeer reads who connected. It may be called thousands of times a second by somebody who is refused
-// every time, so it does no more than that.
+// identifyPeer reads the peer's uid and control group. It does no more, because a client that is refused every time can
+// trigger it thousands of times a second.
 func identifyPeer(uc *net.UnixConn) (caller, error) {
 	raw, err := uc.SyscallConn()
 	if err != nil {
@@ -54,10 +55,12 @@ func identifyPeer(uc *net.UnixConn) (caller, error) {
 	}
 	c := caller{uid: cred.Uid}
 	c.key = c.user() + " without a control group"
-	// A PID reused by now names another control group: then the count is wrong by one connection, no more.
+	// If the PID was reused, we read another control group. At worst one connection is then charged to the wrong
+	// account.
 	if group, err := os.ReadFile("/proc/" + strconv.Itoa(int(cred.Pid)) + "/cgroup"); err == nil {
 		sum := sha256.Sum256(group)
-		// The hash, because a path of many lines is no key; its last element, so that a log line tells whose it is.
+		// The key has a hash, because the file has many lines, and the last path element, so that a log line identifies
+		// the caller.
 		c.key, c.inPod = "cgroup:"+hex.EncodeToString(sum[:8])+":"+lastElement(group), attestor.InPod(group)
 		if !c.inPod {
 			c.group = c.key
@@ -77,11 +80,11 @@ func lastElement(group []byte) string {
 // listener hands to gRPC only connections within the limits.
 type listener struct {
 	*socket
-	server *Server
-	own    *Private // nil: the socket of all
+	server  *Server
+	private *Private // nil: the node's public socket
 }
 
-// Accept closes what is over the limit, which a client sees as Unavailable. An error means that the socket
+// Accept closes connections that exceed a limit, which a client sees as Unavailable. An error means that the socket
 // itself is broken or closed.
 func (l *listener) Accept() (net.Conn, error) {
 	for {
@@ -89,7 +92,7 @@ func (l *listener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		c := &conn{UnixConn: uc, server: l.server, own: l.own, closed: make(chan struct{})}
+		c := &conn{UnixConn: uc, server: l.server, private: l.private, closed: make(chan struct{})}
 		c.evidence.collecting = make(chan struct{}, 1)
 		if err := l.admit(c); err != nil {
 			uc.Close()
@@ -101,8 +104,8 @@ func (l *listener) Accept() (net.Conn, error) {
 
 // admit counts the connection against its caller.
 func (l *listener) admit(c *conn) error {
-	if l.own != nil {
-		return l.own.open(c)
+	if l.private != nil {
+		return l.private.open(c)
 	}
 	who, err := l.server.identify(c.UnixConn)
 	if err != nil {
@@ -114,27 +117,27 @@ func (l *listener) admit(c *conn) error {
 // conn is one connection and what is known of its caller.
 type conn struct {
 	*net.UnixConn
-	server *Server
-	own    *Private // whose socket it came to; nil: the socket of all
-	holder holder   // guarded by admission.mu
+	server  *Server
+	private *Private // the private socket that accepted it; nil: the public socket
+	holder  holder   // guarded by admission.mu
 
 	// debt is the work caused since the last Read. Owned by the goroutine that reads, which is the one that taps
 	// calls too.
 	debt int
 
-	peer     atomic.Pointer[attestor.Peer] // set when the caller is pinned, which it is not on a private socket
-	spoken   atomic.Bool                   // the client's preface has come
-	evidence evidence
+	peer        atomic.Pointer[attestor.Peer] // set when the caller is pinned, which it is not on a private socket
+	prefaceSeen atomic.Bool                   // the client's preface has arrived
+	evidence    evidence
 
 	closing sync.Once
 	closed  chan struct{}
 }
 
-// Read pays for what the caller has caused by being slow, which costs nobody else anything: not an error that
-// a client would have to handle, no memory, and the caller's own socket fills up.
+// Read throttles the caller in proportion to the work that it has caused. A delay costs other callers nothing, needs no
+// memory, and gives the client no error to handle: its own socket just fills up.
 func (c *conn) Read(b []byte) (int, error) {
 	n, err := c.UnixConn.Read(b)
-	wait := c.server.admit.pay(c, c.debt+workOfRead+n/bytesPerWork)
+	wait := c.server.admit.chargeWork(c, c.debt+workOfRead+n/bytesPerWork)
 	c.debt = 0
 	if wait <= 0 {
 		return n, err
@@ -158,22 +161,23 @@ func tapCall(ctx context.Context, _ *tap.Info) (context.Context, error) {
 	return ctx, nil
 }
 
-// unchanged reports an error unless the caller is the process that connected, and runs what it ran then. Whoever speaks on a private
-// socket's connection is its workload.
+// unchanged returns an error unless the caller is still the process that connected, running the same program. On a
+// private socket, any process counts as the workload.
 func (c *conn) unchanged() error {
-	if c.own != nil {
+	if c.private != nil {
 		return nil
 	}
 	return c.peer.Load().Unchanged()
 }
 
-// SetDeadline takes gRPC's word for the end of the handshake: it sets a deadline before and lifts it after.
+// SetDeadline also detects the end of the handshake: gRPC sets a deadline before it and clears the deadline after it.
 func (c *conn) SetDeadline(t time.Time) error {
-	c.spoken.Store(t.IsZero())
+	c.prefaceSeen.Store(t.IsZero())
 	return c.UnixConn.SetDeadline(t)
 }
 
-// Close gives back what the connection holds. Calls under way may still use it: they find their caller gone.
+// Close releases the connection's resources. Calls in progress may still use the connection, and find their caller
+// gone.
 func (c *conn) Close() error {
 	err := net.ErrClosed
 	c.closing.Do(func() {
@@ -206,7 +210,7 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 		return nil, nil, fmt.Errorf("%w: not a connection of the Workload API socket", identity.ErrInvalid)
 	}
 	info := authInfo{credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}, c}
-	if c.own != nil { // the socket says who it is
+	if c.private != nil { // the socket identifies the caller
 		return c, info, nil
 	}
 	p, err := attestor.PeerFromConn(c.UnixConn)

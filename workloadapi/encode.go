@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// message is a response as it goes over the wire, encoded once for all who are to get it.
+// message is a response in wire format, encoded once for all its recipients.
 type message struct {
 	data   []byte
 	digest digest
@@ -37,7 +37,7 @@ func encode(m protobuf.Message) (*message, error) {
 	return &message{data, sha256.Sum256(data)}, nil
 }
 
-// codec is gRPC's own for protobuf, but for messages that are encoded already.
+// codec is gRPC's protobuf codec, except that it passes encoded messages through.
 type codec struct{ encoding.CodecV2 }
 
 func newCodec() codec { return codec{encoding.GetCodecV2(proto.Name)} }
@@ -49,13 +49,14 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	return c.CodecV2.Marshal(v)
 }
 
-// views keeps what was made of an update or a bundle for as long as somebody holds that.
+// views caches the encodings of each update and bundle for as long as that value is reachable.
 type views struct {
 	updates cache[identity.Update, updateView]
 	bundles cache[identity.Bundle, bundleView]
 }
 
-// cache maps a pointer to what was made of its value, which must not change, and forgets it with the value.
+// cache maps a pointer to data derived from its value, which must not change. An entry is dropped when the value is
+// garbage collected.
 type cache[K, V any] struct{ m sync.Map } // weak.Pointer[K] -> *V
 
 func (c *cache[K, V]) of(k *K, fresh func(*K) *V) *V {
@@ -70,8 +71,7 @@ func (c *cache[K, V]) of(k *K, fresh func(*K) *V) *V {
 	return v.(*V)
 }
 
-// updateView is the responses that tell an update. It must not point at the update, which would then never be
-// forgotten.
+// updateView holds the responses for one update. It must not point at the update, which would then never be collected.
 type updateView struct {
 	x509, x509Bundles, jwtBundles lazy
 }
@@ -114,7 +114,7 @@ func (v *views) x509(u *identity.Update) (*message, error) {
 			own[svid.ID.TrustDomain()] = true
 			resp.Svids = append(resp.Svids, &workload.X509SVID{
 				SpiffeId: svid.ID.String(), X509Svid: bytes.Join(svid.Chain, nil), X509SvidKey: svid.Key,
-				Bundle: bundle, Hint: hints.take(svid.Hint),
+				Bundle: bundle, Hint: hints.claimHint(svid.Hint),
 			})
 		}
 		for td, b := range u.Bundles {
@@ -156,7 +156,7 @@ func (v *views) jwtBundles(u *identity.Update) (*message, error) {
 	})
 }
 
-// authorities is the X.509 bundle of a trust domain that SVIDs are of: without it they are of no use.
+// authorities returns the X.509 bundle of the SVIDs' trust domain. The SVIDs are useless without it.
 func authorities(u *identity.Update, td spiffeid.TrustDomain) ([]byte, error) {
 	b := u.Bundles[td]
 	if b == nil || len(b.X509) == 0 {
@@ -185,10 +185,10 @@ func checkSVID(s *identity.X509SVID) error {
 	return nil
 }
 
-// uniqueHints keeps hints unique within a response (Workload API section 5.2.1): the first of a kind stays.
+// uniqueHints keeps hints unique within a response (Workload API section 5.2.1). The first SVID with a hint keeps it.
 type uniqueHints map[string]bool
 
-func (h uniqueHints) take(hint string) string {
+func (h uniqueHints) claimHint(hint string) string {
 	if h[hint] {
 		return ""
 	}
@@ -196,7 +196,7 @@ func (h uniqueHints) take(hint string) string {
 	return hint
 }
 
-// bundleView is what is made of one bundle.
+// bundleView holds the data derived from one bundle.
 type bundleView struct {
 	jwks []byte // its JWT keys alone
 	keys map[string]crypto.PublicKey

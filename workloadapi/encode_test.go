@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// What is made of an update is made once, and kept as long as the update, no longer.
+// An update is encoded once, and the encoding lives exactly as long as the update.
 func TestViewsLiveAsLongAsTheirUpdate(t *testing.T) {
 	d := newDomain("example.org")
 	var v views

@@ -17,10 +17,10 @@ import (
 // because evidence goes stale while the process lives: the kubelet replaces a pod's token.
 const evidenceAge = 30 * time.Second
 
-// evidence is what a connection's caller has shown last. It is wiped after evidenceAge, and with the
-// connection.
+// evidence caches the latest evidence of a connection's caller. It is wiped after evidenceAge, or when the connection
+// closes.
 type evidence struct {
-	collecting chan struct{} // holds a token while the first evidence is collected: the other calls wait for it
+	collecting chan struct{} // a semaphore, held while the first evidence is collected; other calls wait for it
 
 	mu       sync.Mutex
 	workload *attestor.Workload // nil: none that is young enough
@@ -28,7 +28,7 @@ type evidence struct {
 	closed   bool
 }
 
-// copy is for a caller that will wipe it; nil when there is none.
+// copy returns a copy that the caller must wipe, or nil if there is no evidence.
 func (e *evidence) copy() *attestor.Workload {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -46,8 +46,8 @@ func (e *evidence) has() bool {
 	return e.workload != nil
 }
 
-// keep takes the workload over.
-func (e *evidence) keep(w *attestor.Workload) {
+// store takes ownership of the workload.
+func (e *evidence) store(w *attestor.Workload) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.drop()
@@ -80,17 +80,17 @@ func (e *evidence) drop() {
 	}
 }
 
-// attest makes sure that the connection's caller has been attested and is the same process still, and returns
-// how to attest it again: see Source.
+// attest makes sure that the connection's caller is attested and is still the same process. It returns a function that
+// attests it again; see Source.
 func (s *Server) attest(ctx context.Context) (attestor.Func, error) {
 	c, ok := connOf(ctx)
 	if !ok {
 		return nil, fmt.Errorf("%w: the call has no caller", identity.ErrUnauthenticated)
 	}
-	if c.own != nil { // its evidence costs nothing, and the newest is the best
+	if c.private != nil { // its evidence is cheap, so always use the newest
 		return c.collect, nil
 	}
-	if err := c.recognise(ctx); err != nil {
+	if err := c.ensureAttested(ctx); err != nil {
 		return nil, err
 	}
 	var asked atomic.Bool
@@ -113,8 +113,8 @@ func sameCaller(ctx context.Context) error {
 	return c.unchanged()
 }
 
-// recognise is on the path of every call.
-func (c *conn) recognise(ctx context.Context) error {
+// ensureAttested attests the caller unless evidence is cached. Every call passes through it.
+func (c *conn) ensureAttested(ctx context.Context) error {
 	if c.evidence.has() {
 		return c.unchanged()
 	}
@@ -124,14 +124,14 @@ func (c *conn) recognise(ctx context.Context) error {
 	case <-ctx.Done():
 		return fmt.Errorf("%w: waiting for an attestation under way: %v", identity.ErrUnavailable, ctx.Err())
 	}
-	if c.evidence.has() { // the call that went before has done it
+	if c.evidence.has() { // an earlier call collected it meanwhile
 		return c.unchanged()
 	}
 	w, err := c.collect(ctx)
 	if err != nil {
 		return err
 	}
-	c.evidence.keep(w)
+	c.evidence.store(w)
 	return nil
 }
 
@@ -139,8 +139,8 @@ func (c *conn) recognise(ctx context.Context) error {
 func (c *conn) collect(ctx context.Context) (*attestor.Workload, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.server.callTimeout)
 	defer cancel()
-	if c.own != nil {
-		return c.own.collect(ctx)
+	if c.private != nil {
+		return c.private.collect(ctx)
 	}
 	w, err := c.server.attestor.Attest(ctx, c.peer.Load())
 	if err != nil {
@@ -150,7 +150,7 @@ func (c *conn) collect(ctx context.Context) (*attestor.Workload, error) {
 		return nil, errors.New("attesting the caller: the attestor returned nothing")
 	}
 	if w.PodUID != "" {
-		if err := c.server.admit.inPod(c, w.PodUID); err != nil {
+		if err := c.server.admit.moveToPod(c, w.PodUID); err != nil {
 			w.Wipe()
 			return nil, err
 		}

@@ -174,7 +174,7 @@ func TestCallerGone(t *testing.T) {
 	}
 	stream := must(client.FetchX509SVID(f.ctx(), &workload.X509SVIDRequest{}))
 	must(stream.Recv())
-	f.only().peer.Load().Close() // which is what it sees of a process that has exited
+	f.only().peer.Load().Close() // a closed peer looks like a process that has exited
 	f.source.set("web", f.d.update(f.d.svid("/rotated", "")))
 	_, err := stream.Recv()
 	wantCode(t, err, codes.PermissionDenied)
@@ -182,7 +182,7 @@ func TestCallerGone(t *testing.T) {
 	wantCode(t, err, codes.PermissionDenied)
 }
 
-// What attestation refuses reaches the caller in the standard's codes, and is tried again at the next call.
+// A failed attestation reaches the caller with the standard's code, and is retried at the next call.
 func TestAttestationRefused(t *testing.T) {
 	f := start(t)
 	var refuse error
@@ -220,7 +220,7 @@ func TestEvidenceWipedWithConnection(t *testing.T) {
 	conn.Close()
 	eventually(t, "the evidence is wiped", func() bool { return !c.evidence.has() })
 	late := &attestor.Workload{Evidence: identity.Evidence{Token: []byte("x")}}
-	c.evidence.keep(late)
+	c.evidence.store(late)
 	if c.evidence.has() || late.Evidence.Token != nil {
 		t.Error("a closed connection keeps evidence")
 	}

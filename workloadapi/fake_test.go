@@ -72,7 +72,7 @@ func (d *domain) bundle() *identity.Bundle {
 	}
 }
 
-// svid issues one; the URI SANs are the ID but where others are given.
+// svid issues an SVID. Its URI SAN is the ID, unless uris are given.
 func (d *domain) svid(path, hint string, uris ...string) identity.X509SVID {
 	id := spiffeid.RequireFromPath(d.td, path)
 	if uris == nil {
@@ -96,7 +96,7 @@ func (d *domain) update(svids ...identity.X509SVID) *identity.Update {
 	return &identity.Update{SVIDs: svids, Bundles: map[spiffeid.TrustDomain]*identity.Bundle{d.td: d.bundle()}}
 }
 
-// token signs claims over those of a good token; a nil value removes the claim. The header's too.
+// token signs a valid token with the given claims and headers overridden. A nil value removes one.
 func (d *domain) token(sub string, claims, header map[string]any) string {
 	all := map[string]any{"sub": sub, "aud": []string{"test"}, "exp": time.Now().Add(time.Hour).Unix(), "iat": time.Now().Unix()}
 	maps.Copy(all, claims)
@@ -380,7 +380,7 @@ func ids(r *workload.X509SVIDResponse) string {
 	return strings.Join(out, " ")
 }
 
-// eventually polls for what happens at its own time in another goroutine.
+// eventually polls until another goroutine makes the condition true.
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.After(30 * time.Second)

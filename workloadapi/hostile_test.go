@@ -111,7 +111,7 @@ func (f *fixture) victim() (served func()) {
 func (f *fixture) held(name string) [kinds]int {
 	f.server.admit.mu.Lock()
 	defer f.server.admit.mu.Unlock()
-	if s := f.server.admit.shares["test:"+name]; s != nil {
+	if s := f.server.admit.accounts["test:"+name]; s != nil {
 		return s.held
 	}
 	return [kinds]int{}
@@ -178,7 +178,7 @@ func TestHostileUser(t *testing.T) {
 	eventually(t, "the user has what is its", func() bool {
 		f.server.admit.mu.Lock()
 		defer f.server.admit.mu.Unlock()
-		s := f.server.admit.shares["user:5"]
+		s := f.server.admit.accounts["user:5"]
 		return s != nil && s.held[connections] == 10
 	})
 	served()
@@ -261,7 +261,7 @@ func TestHostileManyUsers(t *testing.T) {
 	eventually(t, "nothing is counted", func() bool {
 		f.server.admit.mu.Lock()
 		defer f.server.admit.mu.Unlock()
-		for _, s := range f.server.admit.shares {
+		for _, s := range f.server.admit.accounts {
 			if !s.idle() {
 				return false
 			}
@@ -270,8 +270,8 @@ func TestHostileManyUsers(t *testing.T) {
 	})
 }
 
-// Streams that are never read: neither the socket nor, by a window of nothing, the streams. The source is not held
-// up, of the messages only the newest is kept, and all ends with the connection.
+// The client reads neither the socket nor, with a zero window, its streams. The source is not blocked, only the newest
+// message is kept, and everything is freed with the connection.
 func TestHostileNeverReads(t *testing.T) {
 	f := start(t)
 	served := f.victim()
@@ -318,8 +318,8 @@ func heapInUse() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// Frames without end from a client that reads nothing: the server stops reading from it, and keeps no more than
-// what it takes to notice.
+// A client sends frames endlessly and reads nothing. The server stops reading from it, and buffers only enough to
+// detect that.
 func TestHostileFloods(t *testing.T) {
 	for name, write := range map[string]func(*raw) error{
 		"window updates": func(r *raw) error { return r.WriteWindowUpdate(0, 1) },
@@ -403,7 +403,7 @@ func TestHostileRapidResets(t *testing.T) {
 	}
 }
 
-// Connections on which nothing or half a word is said.
+// Connections that send nothing, or stop halfway.
 func TestHostileHalfOpen(t *testing.T) {
 	f := start(t)
 	served := f.victim()
@@ -433,7 +433,7 @@ func TestHostileHalfOpen(t *testing.T) {
 	f.gone("attacker", before+10)
 }
 
-// The server hangs up on who does not say what it came for.
+// The server closes a connection that does not complete its handshake.
 func TestHalfOpenEnds(t *testing.T) {
 	f := start(t, func(s *setup) { s.tune = func(s *Server) { s.handshakeTimeout = time.Second } })
 	c, err := f.dial("attacker")
@@ -531,7 +531,7 @@ func TestHostileHeaders(t *testing.T) {
 	f.gone("attacker", before+10)
 }
 
-// What can be refused by looking at it costs neither an attestation nor the source anything.
+// A malformed request is refused before it reaches the attestor or the source.
 func TestHostileRequests(t *testing.T) {
 	f := start(t)
 	served := f.victim()
@@ -591,21 +591,21 @@ func TestCallsPerSecond(t *testing.T) {
 	served()
 }
 
-// tokens is how many calls the caller's measure of work is good for.
+// tokens returns how many calls the caller's token bucket still allows.
 func (f *fixture) tokens(name string) float64 {
 	f.server.admit.mu.Lock()
 	defer f.server.admit.mu.Unlock()
-	return f.server.admit.shares["test:"+name].work.Tokens() / workPerCall
+	return f.server.admit.accounts["test:"+name].work.Tokens() / workPerCall
 }
 
-// dear lets a caller's measure of work fill up no more, so that what is left of it tells what was paid.
-func (f *fixture) dear(name string) {
+// stopRefill stops a caller's token bucket from refilling, so that its level shows the charges.
+func (f *fixture) stopRefill(name string) {
 	f.server.admit.mu.Lock()
 	defer f.server.admit.mu.Unlock()
-	f.server.admit.share("test:"+name, f.server.admit.limits.CallsPerSecond).work.SetLimit(1e-3)
+	f.server.admit.account("test:"+name, f.server.admit.limits.CallsPerSecond).work.SetLimit(1e-3)
 }
 
-// What a caller is refused by the Source it pays for dearly, and nobody else does. Faults that are not its doing are cheap.
+// A refusal by the Source is expensive for that caller alone. Failures that are not the caller's fault are cheap.
 func TestHostileRefusals(t *testing.T) {
 	for name, tc := range map[string]struct {
 		err  error
@@ -618,8 +618,8 @@ func TestHostileRefusals(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := start(t, withLimits(Limits{CallsPerSecond: 1000}))
-			f.dear("attacker")
-			f.dear("victim")
+			f.stopRefill("attacker")
+			f.stopRefill("victim")
 			served := f.victim()
 			f.source.set("attacker", tc.err)
 			_, err := f.client("attacker").FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}})
@@ -647,7 +647,7 @@ func TestHostileLeavesBeforeRefusal(t *testing.T) {
 			})
 		}
 	})
-	f.dear("attacker")
+	f.stopRefill("attacker")
 	client := f.client("attacker")
 	for i := range 2 {
 		ctx, cancel := context.WithCancel(f.ctx())
@@ -664,7 +664,8 @@ func TestHostileLeavesBeforeRefusal(t *testing.T) {
 	}
 }
 
-// Who asks too early is refused at once, and served as soon as it has an identity; who goes on asking is slowed down.
+// A caller that asks too early is refused at once, and served as soon as it has an identity. One that keeps asking is
+// throttled.
 func TestRefusalsAreSlowedDown(t *testing.T) {
 	f := start(t, withLimits(Limits{CallsPerSecond: 100}))
 	served := f.victim()

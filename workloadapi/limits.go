@@ -17,21 +17,27 @@ type Quota struct {
 	Streams     int // calls under way, also those whose request has not come
 }
 
-// Limits bound what callers can hold and cause. A caller is a container of a pod, by its control group, and once its connection is attested
-// also one user's processes in the pod. Not the pod alone: no member has verified by then that a process is of the pod that its control group
-// names, and whoever may make control groups could use up another's pod. Outside of pods a caller is a user, and there each of his services or
-// sessions by itself, so that one cannot take what the others need. Every caller also counts against its user, so that one who can make control
-// groups without end gains little by it, and no user, root included, may have all there is; but users in pods are others than those of the same
-// uid outside. And a control group of many users may have no more than one user: who can change his uid is one caller still.
+// Limits bound the resources that callers hold and the work that they cause.
 //
-// A private socket (see Private) is a caller by itself, and Total bounds all of them together, beside what the socket of all has.
+// In a pod, a caller is a container, identified by its control group. Once a connection is attested, it also counts
+// against its user's processes in the whole pod. It does not count against the pod alone: no member has yet verified
+// that the process belongs to the pod that its control group names, so anyone who may create control groups could
+// exhaust another pod's quota.
+//
+// Outside of pods, a caller is one service or session of one user, so that none can starve the user's others.
+//
+// Every caller also counts against its user. Creating many control groups therefore gains little, and no user, not even
+// root, can take everything. The same uid inside and outside of pods counts as two users. A control group with many
+// users gets no more than one user does, so changing the uid gains nothing either.
+//
+// A private socket (see Private) is one caller. Total bounds all private sockets together, separately from the public
+// socket.
 //
 // Zero fields mean DefaultLimits.
 type Limits struct {
 	Caller, User, Total Quota
-	// CallsPerSecond of one caller, with bursts of as many; beyond it its connections are read more slowly. It is
-	// true of small calls; 1 KiB received counts like one of them, a connection opened like ten, and a call refused by
-	// the Source like fifty.
+	// CallsPerSecond is one caller's rate and burst of small calls. Beyond it, the caller's connections are read more
+	// slowly. 1 KiB received counts as one call, a new connection as ten, and a call that the Source refuses as fifty.
 	CallsPerSecond int
 }
 
@@ -49,14 +55,14 @@ func DefaultLimits() Limits {
 const (
 	workPerCall  = 16
 	workOfCall   = 10
-	workOfRead   = 1 // or single bytes would come cheap
+	workOfRead   = 1 // otherwise reads of single bytes would be free
 	bytesPerWork = 64
 	workOfConn   = 10 * workPerCall
-	// A refusal is not cached as an identity is: it can cost a member a check of evidence, each time. A burst pays for 80
-	// of them, so that who asks before its identity is there does not notice.
+	// Unlike an identity, a refusal is not cached, so each one can make a member verify evidence. A burst covers 80
+	// refusals, so a workload that asks before its identity exists is not slowed.
 	workOfRefusal = 50 * workPerCall
 
-	// Of connections and of streams, what a private socket may have however much the others hold.
+	// reserved is how many connections and streams a private socket may have, however many the others hold.
 	reserved = 8
 
 	filesPerConn = 3 // the socket and what an attestor.Peer holds
@@ -83,7 +89,7 @@ func (l Limits) withDefaults() (Limits, error) {
 	return l, nil
 }
 
-// kind is what is counted; it indexes share.held and is looked up in a Quota by its limit method.
+// kind is a counted resource. It indexes account.held and selects a limit of a Quota.
 type kind int
 
 const (
@@ -96,53 +102,54 @@ func (q Quota) limit(k kind) int { return [kinds]int{q.Connections, q.Streams}[k
 
 func (k kind) String() string { return [kinds]string{"connections", "streams"}[k] }
 
-// share is what one caller, one user, or everybody together holds. All fields but work are guarded by
-// admission.mu.
-type share struct {
+// account counts the resources of one caller, one user, or all callers together. admission.mu guards all fields except
+// work.
+type account struct {
 	key    string
 	held   [kinds]int
-	work   *rate.Limiter // of callers, and control groups
-	idleAt time.Time     // since when nothing is held
+	work   *rate.Limiter // only for callers and control groups
+	idleAt time.Time     // when it last became idle
 }
 
-func (s *share) idle() bool { return s.held == [kinds]int{} }
+func (s *account) idle() bool { return s.held == [kinds]int{} }
 
-// holder is whom something is counted against: the caller, its user, everybody, of a connection that was renamed the caller that it came as, and
-// outside of pods the control group. Without the last two, a container's root could become many callers by changing its user.
-type holder [5]*share
+// holder lists the accounts that a resource is charged to: the caller, its user, the total, the original caller if
+// attestation moved the connection to a pod, and, outside of pods, the control group. Without the last two, a
+// container's root could become many callers by changing its uid.
+type holder [5]*account
 
-// admission counts. It is the one place where callers meet, so nothing is done under its lock but counting.
+// admission enforces the Limits. All callers share its lock, so nothing but counting is done under it.
 type admission struct {
-	limits Limits
-	log    *slog.Logger
-	told   rate.Sometimes // a flood must not become a flood of log lines
+	limits   Limits
+	log      *slog.Logger
+	logLimit rate.Sometimes // a flood must not become a flood of log lines
 
-	mu     sync.Mutex
-	total  share
-	owned  share             // by the private sockets together
-	shares map[string]*share // callers and users by key; see forget
-	sweep  int               // size of shares at which to forget idle ones
-	conns  map[*conn]struct{}
+	mu           sync.Mutex
+	total        account
+	privateTotal account             // of all private sockets together
+	accounts     map[string]*account // callers and users by key; see dropIdleAccounts
+	sweep        int                 // the number of accounts at which idle ones are dropped
+	conns        map[*conn]struct{}
 }
 
 func newAdmission(l Limits, log *slog.Logger) *admission {
-	return &admission{limits: l, log: log, total: share{key: "all callers"}, owned: share{key: "all volumes"}, told: rate.Sometimes{Interval: 10 * time.Second},
-		shares: map[string]*share{}, sweep: 1024, conns: map[*conn]struct{}{}}
+	return &admission{limits: l, log: log, total: account{key: "all callers"}, privateTotal: account{key: "all volumes"}, logLimit: rate.Sometimes{Interval: 10 * time.Second},
+		accounts: map[string]*account{}, sweep: 1024, conns: map[*conn]struct{}{}}
 }
 
 // open admits a connection, or says why not.
 func (a *admission) open(c *conn, who caller) error {
 	return a.count(func() error {
-		h := holder{a.share(who.key, a.limits.CallsPerSecond), a.share(who.user(), 0), &a.total}
+		h := holder{a.account(who.key, a.limits.CallsPerSecond), a.account(who.user(), 0), &a.total}
 		if who.group != "" {
-			h[4] = a.share(who.group, a.limits.CallsPerSecond*usersOfGroup)
+			h[4] = a.account(who.group, a.limits.CallsPerSecond*usersOfGroup)
 		}
-		for _, s := range []*share{h[0], h[4]} {
+		for _, s := range []*account{h[0], h[4]} {
 			if s != nil && !s.work.AllowN(time.Now(), workOfConn) {
 				return overLimit(s, "connections a second")
 			}
 		}
-		if err := a.take(h, connections); err != nil {
+		if err := a.acquireLocked(h, connections); err != nil {
 			return err
 		}
 		c.holder = h
@@ -151,15 +158,15 @@ func (a *admission) open(c *conn, who caller) error {
 	})
 }
 
-// openPrivate admits a connection to a private socket. It counts against that one, and of what it has beyond its reserve also
-// against what all of them may have, so that none can take from another what that one needs.
+// openPrivate admits a connection to a private socket. The socket's own limit always applies. The limit of all private
+// sockets applies only beyond the socket's reserve, so that no socket can starve another.
 func (a *admission) openPrivate(c *conn, key string) error {
 	return a.count(func() error {
-		h := holder{a.share(key, a.limits.CallsPerSecond), nil, &a.owned}
+		h := holder{a.account(key, a.limits.CallsPerSecond), nil, &a.privateTotal}
 		if !h[0].work.AllowN(time.Now(), workOfConn) {
 			return overLimit(h[0], "connections a second")
 		}
-		if err := a.take(h, connections); err != nil {
+		if err := a.acquireLocked(h, connections); err != nil {
 			return err
 		}
 		c.holder = h
@@ -168,23 +175,23 @@ func (a *admission) openPrivate(c *conn, key string) error {
 	})
 }
 
-// close is the end of a connection that was admitted.
+// close releases an admitted connection.
 func (a *admission) close(c *conn) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	delete(a.conns, c)
-	a.give(c.holder, connections)
+	a.releaseLocked(c.holder, connections)
 }
 
-// inPod says that the connection's caller is in a pod, as far as this node can tell. Its calls under way stay counted
-// where they were taken.
-func (a *admission) inPod(c *conn, uid string) error {
+// moveToPod charges the connection to the pod that attestation on this node found. Calls in progress stay charged to
+// their original accounts.
+func (a *admission) moveToPod(c *conn, uid string) error {
 	return a.count(func() error {
 		key := "pod:" + uid + " " + c.holder[1].key
 		if _, open := a.conns[c]; !open || c.holder[0].key == key {
 			return nil
 		}
-		to := a.share(key, a.limits.CallsPerSecond)
+		to := a.account(key, a.limits.CallsPerSecond)
 		if to.held[connections] >= a.limits.Caller.Connections {
 			return overLimit(to, connections.String())
 		}
@@ -192,49 +199,50 @@ func (a *admission) inPod(c *conn, uid string) error {
 		if c.holder[3] == nil {
 			c.holder[3] = c.holder[0]
 		} else {
-			a.give(holder{c.holder[0]}, connections)
+			a.releaseLocked(holder{c.holder[0]}, connections)
 		}
 		c.holder[0] = to
 		return nil
 	})
 }
 
-// hold takes one of the kind for the connection's caller. The holder returned is to be given to release.
+// hold charges one resource to the connection's caller. Pass the returned holder to release.
 func (a *admission) hold(c *conn, k kind) (h holder, err error) {
 	err = a.count(func() error {
 		h = c.holder
-		return a.take(h, k)
+		return a.acquireLocked(h, k)
 	})
 	return h, err
 }
 
-// count does what may be over a limit. The log is written without the lock.
+// count runs f under the lock. If f reaches a limit, count logs that after unlocking.
 func (a *admission) count(f func() error) error {
 	a.mu.Lock()
 	err := f()
 	a.mu.Unlock()
 	if err != nil {
-		a.told.Do(func() { a.log.Warn("a limit of the Workload API is reached", "error", err) })
+		a.logLimit.Do(func() { a.log.Warn("a limit of the Workload API is reached", "error", err) })
 	}
 	return err
 }
 
-// overLimit is how load is shed: Unavailable (Workload Endpoint section 6), so that clients come back.
-func overLimit(s *share, what string) error {
+// overLimit returns the error for shed load. It maps to Unavailable (Workload Endpoint section 6), so that clients
+// retry.
+func overLimit(s *account, what string) error {
 	return fmt.Errorf("%w: too many %s of %s at the Workload API: close some, or try again later", identity.ErrUnavailable, what, s.key)
 }
 
 func (a *admission) release(h holder, k kind) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.give(h, k)
+	a.releaseLocked(h, k)
 }
 
-// pay charges work to the connection's caller, also as whom it came: that is whose next connection will be refused. It
-// returns how long the caller should wait for it.
-func (a *admission) pay(c *conn, work int) (wait time.Duration) {
+// chargeWork charges work to the connection's caller and returns how long the caller should wait. It also charges the
+// original caller, because that account decides on the next connection.
+func (a *admission) chargeWork(c *conn, work int) (wait time.Duration) {
 	a.mu.Lock()
-	payers := [3]*share{c.holder[0], c.holder[3], c.holder[4]}
+	payers := [3]*account{c.holder[0], c.holder[3], c.holder[4]}
 	a.mu.Unlock()
 	now := time.Now()
 	for _, s := range payers {
@@ -245,7 +253,7 @@ func (a *admission) pay(c *conn, work int) (wait time.Duration) {
 	return wait
 }
 
-func (a *admission) take(h holder, k kind) error {
+func (a *admission) acquireLocked(h holder, k kind) error {
 	for i, q := range [5]Quota{a.limits.Caller, a.limits.User, a.limits.Total, a.limits.Caller, a.limits.User} {
 		if i == 2 && h[1] == nil && h[0].held[k] < reserved {
 			continue
@@ -262,7 +270,7 @@ func (a *admission) take(h holder, k kind) error {
 	return nil
 }
 
-func (a *admission) give(h holder, k kind) {
+func (a *admission) releaseLocked(h holder, k kind) {
 	for _, s := range h {
 		if s == nil {
 			continue
@@ -273,42 +281,42 @@ func (a *admission) give(h holder, k kind) {
 	}
 }
 
-// usersOfGroup is how many users, with all the calls that they may make, a control group outside of pods has room for.
+// usersOfGroup is the call rate of a control group outside of pods, as a multiple of CallsPerSecond.
 const usersOfGroup = 16
 
-// share finds or makes a share; callsPerSecond is 0 of who is not measured by them.
-func (a *admission) share(key string, callsPerSecond int) *share {
-	if s := a.shares[key]; s != nil {
+// account finds or creates an account. callsPerSecond is 0 for an account without a rate limit.
+func (a *admission) account(key string, callsPerSecond int) *account {
+	if s := a.accounts[key]; s != nil {
 		return s
 	}
-	if len(a.shares) >= a.sweep {
-		a.forget()
+	if len(a.accounts) >= a.sweep {
+		a.dropIdleAccounts()
 	}
-	s := &share{key: key, idleAt: time.Now()}
+	s := &account{key: key, idleAt: time.Now()}
 	if callsPerSecond > 0 {
 		n := workPerCall * callsPerSecond
 		s.work = rate.NewLimiter(rate.Limit(n), max(n, workOfConn))
 	}
-	a.shares[key] = s
+	a.accounts[key] = s
 	return s
 }
 
-// forget drops the shares of those who hold nothing, once their measure of work has filled up again: earlier,
-// hanging up would be a way around it. Doubling spreads its cost over the calls that made the shares.
-func (a *admission) forget() {
+// dropIdleAccounts drops the accounts that hold nothing and whose token bucket has refilled. If it dropped them
+// earlier, a caller could evade its rate limit by reconnecting. Doubling the threshold amortizes the cost.
+func (a *admission) dropIdleAccounts() {
 	now := time.Now()
-	for key, s := range a.shares {
+	for key, s := range a.accounts {
 		refilled := s.idleAt.Add(time.Second)
-		if s.work != nil { // refusals may have left it far below nothing
+		if s.work != nil { // refusals may have left the bucket deep in debt
 			if debt := -s.work.TokensAt(s.idleAt); debt > 0 {
 				refilled = refilled.Add(time.Duration(debt / float64(s.work.Limit()) * float64(time.Second)))
 			}
 		}
 		if s.idle() && refilled.Before(now) {
-			delete(a.shares, key)
+			delete(a.accounts, key)
 		}
 	}
-	a.sweep = max(1024, 2*len(a.shares))
+	a.sweep = max(1024, 2*len(a.accounts))
 }
 
 // closeConns closes the connections that match.

@@ -37,7 +37,8 @@ func TestIdentifyPeer(t *testing.T) {
 	}
 }
 
-// A user's flood takes nothing from another: not from one in the same control group, nor, by many of them, from the same uid in pods.
+// One user's flood starves neither another user in the same control group nor, through many control groups, the same
+// uid in pods.
 func TestLimitsAreOfUsers(t *testing.T) {
 	limits := must(Limits{Caller: Quota{Connections: 4}, User: Quota{Connections: 10}, Total: Quota{Connections: 1000}}.withDefaults())
 	a := newAdmission(limits, slog.New(slog.DiscardHandler))
@@ -68,7 +69,7 @@ func TestLimitsAreOfUsers(t *testing.T) {
 	if err := a.open(new(conn), caller{key: "container", uid: 1000, inPod: true}); err != nil {
 		t.Errorf("a pod whose user has the same uid: %v", err)
 	}
-	// Who may change his uid is one caller still.
+	// A caller that can change its uid still counts as one.
 	total = 0
 	for uid := range uint32(100) {
 		total += flood(2000+uid, "container beside kubernetes")
@@ -78,7 +79,7 @@ func TestLimitsAreOfUsers(t *testing.T) {
 	}
 }
 
-// What hanging up leaves behind does not grow, and is not forgotten so soon that hanging up would pay.
+// Idle accounts do not accumulate, but are kept long enough that reconnecting gains nothing.
 func TestSharesAreForgotten(t *testing.T) {
 	a := newAdmission(DefaultLimits(), slog.New(slog.DiscardHandler))
 	for i := range 10000 {
@@ -87,17 +88,17 @@ func TestSharesAreForgotten(t *testing.T) {
 			t.Fatal(err)
 		}
 		a.close(c)
-		for _, s := range a.shares { // as if a second had passed
+		for _, s := range a.accounts { // as if a second had passed
 			s.idleAt = s.idleAt.Add(-2 * time.Second)
 			break
 		}
 		if i%500 == 0 {
-			for _, s := range a.shares {
+			for _, s := range a.accounts {
 				s.idleAt = s.idleAt.Add(-2 * time.Second)
 			}
 		}
 	}
-	if n := len(a.shares); n > 4096 {
+	if n := len(a.accounts); n > 4096 {
 		t.Errorf("%d shares are kept of callers that are gone", n)
 	}
 	c := new(conn)
@@ -105,8 +106,8 @@ func TestSharesAreForgotten(t *testing.T) {
 		t.Fatal(err)
 	}
 	a.close(c)
-	a.forget()
-	if a.shares["quick"] == nil {
+	a.dropIdleAccounts()
+	if a.accounts["quick"] == nil {
 		t.Error("hanging up makes a caller's measure of work new")
 	}
 	c = new(conn)
@@ -114,12 +115,12 @@ func TestSharesAreForgotten(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 100 * 80 { // 100 seconds' worth
-		a.pay(c, workOfRefusal)
+		a.chargeWork(c, workOfRefusal)
 	}
 	a.close(c)
-	a.shares["refused"].idleAt = time.Now().Add(-2 * time.Second)
-	a.forget()
-	if a.shares["refused"] == nil {
+	a.accounts["refused"].idleAt = time.Now().Add(-2 * time.Second)
+	a.dropIdleAccounts()
+	if a.accounts["refused"] == nil {
 		t.Error("what refusals cost is forgotten before it is paid")
 	}
 }

@@ -10,22 +10,25 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Private is one more socket of a Server that stands for one workload: whoever connects to it is that one, and no process is
-// looked at. That is for sockets that only the workload can reach, such as one in a volume that is mounted into its pod alone: where
-// the sandbox of a pod hides its processes (gVisor) there is nothing else to go by.
+// Private is an additional socket of a Server that stands for one workload. Every client that connects is that
+// workload, and no process is inspected. Only the workload must be able to reach the socket, for example through a
+// volume that is mounted into its pod alone. If a sandbox such as gVisor hides a pod's processes, there is no other way
+// to identify them.
 //
-// What its callers hold is counted against it alone. An idle one costs a descriptor and a goroutine that accepts.
+// Its callers' resources are charged to the socket alone. An idle socket costs a descriptor and a goroutine that
+// accepts.
 type Private struct {
 	server *Server
 	attest attestor.Func
-	who    string // in a log and in what is refused
+	who    string // the workload's name in logs and errors
 	socket *socket
 	done   chan struct{} // closed when nothing is accepted any more
 	close  func() error
 }
 
-// Open binds a socket and serves on it until Close, or until the Server stops. attest says who the callers are at each call: it must be
-// cheap, and its error is what they get. who names the workload for people. mode zero means 0777. Errors are those of New.
+// Open binds a socket and serves on it until Close, or until the Server stops. attest identifies the workload at each
+// call. It must be cheap, and callers receive its error. who names the workload in messages. mode zero means 0777.
+// Errors are those of New.
 func (s *Server) Open(path string, mode os.FileMode, who string, attest attestor.Func) (*Private, error) {
 	if attest == nil || who == "" {
 		return nil, fmt.Errorf("%w: a private Workload API socket needs a name and an attestation", identity.ErrInvalid)
@@ -41,13 +44,14 @@ func (s *Server) Open(path string, mode os.FileMode, who string, attest attestor
 	p.close = sync.OnceValue(func() error {
 		err := p.socket.Close()
 		<-p.done
-		s.admit.closeConns(func(c *conn) bool { return c.own == p })
+		s.admit.closeConns(func(c *conn) bool { return c.private == p })
 		return err
 	})
 	go func() {
 		defer close(p.done)
-		// It ends with the socket, or with the server. A socket that breaks is not mended: clients see it, and so does the log.
-		if err := s.grpc.Serve(&listener{socket: socket, server: s, own: p}); err != nil && s.stopping.Err() == nil {
+		// Serve ends with the socket or the server. A broken socket is not repaired: clients notice it, and it is
+		// logged.
+		if err := s.grpc.Serve(&listener{socket: socket, server: s, private: p}); err != nil && s.stopping.Err() == nil {
 			s.log.Debug("a private Workload API socket ended", "socket", path, "error", err)
 		}
 	}()
@@ -60,7 +64,7 @@ func (p *Private) Close() error { return p.close() }
 // open counts a connection against the socket.
 func (p *Private) open(c *conn) error { return p.server.admit.openPrivate(c, "volume:"+p.who) }
 
-// collect asks who the callers are.
+// collect returns the evidence of the socket's workload.
 func (p *Private) collect(ctx context.Context) (*attestor.Workload, error) {
 	w, err := p.attest(ctx)
 	if err != nil {

@@ -101,7 +101,8 @@ func TestPrivate(t *testing.T) {
 	}
 }
 
-// TestPrivateEvidence: every call asks who the caller is, so that the newest token is shown; a caller that is nobody gets nothing.
+// TestPrivateEvidence: every call attests again, so that the newest token is used. A caller without a workload gets
+// nothing.
 func TestPrivateEvidence(t *testing.T) {
 	f := start(t)
 	path := filepath.Join(filepath.Dir(f.path), "v.sock")
@@ -146,7 +147,7 @@ func TestPrivateEvidence(t *testing.T) {
 
 func second[T any](_ T, err error) error { return err }
 
-// TestPrivateLimits: what one volume's callers hold is theirs; when all together hold what there is, each still has its reserve.
+// TestPrivateLimits: each volume has its own quota, and keeps its reserve when the total is exhausted.
 func TestPrivateLimits(t *testing.T) {
 	f := start(t, withLimits(Limits{Caller: Quota{Connections: 20}, Total: Quota{Connections: 30}}))
 	open := func(name string) func() error {

@@ -19,7 +19,7 @@ type pusher struct {
 	err  error    // of a send; final
 }
 
-// push sends the message, now or after the one under way, unless it says what the last one said.
+// push sends the message, now or after the send in progress, unless it equals the previous one.
 func (p *pusher) push(m *message) error {
 	p.mu.Lock()
 	first := p.last == digest{}
@@ -42,7 +42,7 @@ func (p *pusher) push(m *message) error {
 		return nil
 	}
 	// gRPC takes a stream's first message, of whatever size, without waiting for the reader.
-	if next := p.sent(m, p.stream.SendMsg(m)); next != nil {
+	if next := p.finishSend(m, p.stream.SendMsg(m)); next != nil {
 		go p.run(next)
 	}
 	return nil
@@ -50,12 +50,12 @@ func (p *pusher) push(m *message) error {
 
 func (p *pusher) run(m *message) {
 	for m != nil {
-		m = p.sent(m, p.stream.SendMsg(m))
+		m = p.finishSend(m, p.stream.SendMsg(m))
 	}
 }
 
-// sent notes how a send ended and returns what is to be sent next.
-func (p *pusher) sent(m *message, err error) *message {
+// finishSend records the result of a send and returns the next message, if any.
+func (p *pusher) finishSend(m *message, err error) *message {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	next := p.next

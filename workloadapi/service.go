@@ -47,7 +47,7 @@ func (s *Server) updates(stream grpc.ServerStream, view func(*identity.Update) (
 		if len(u.SVIDs) == 0 {
 			return errNoIdentity()
 		}
-		if !first { // a process may leave its connection to another one
+		if !first { // a process may pass its connection to another one
 			if err := sameCaller(ctx); err != nil {
 				return err
 			}
@@ -61,7 +61,7 @@ func (s *Server) updates(stream grpc.ServerStream, view func(*identity.Update) (
 	})
 	switch {
 	case stream.Context().Err() != nil && first:
-		return inVain{stream.Context().Err()}
+		return sourceError{stream.Context().Err()}
 	case stream.Context().Err() != nil:
 		return stream.Context().Err()
 	case s.stopping.Err() != nil:
@@ -69,13 +69,13 @@ func (s *Server) updates(stream grpc.ServerStream, view func(*identity.Update) (
 	case err == nil:
 		return fmt.Errorf("%w: there are no updates at the moment: try again", identity.ErrUnavailable)
 	}
-	return inVain{err}
+	return sourceError{err}
 }
 
-// inVain is an error of a call for which the Source was asked, which may have cost a member something.
-type inVain struct{ error }
+// sourceError marks the error of a call that reached the Source, and so may have caused work at a member.
+type sourceError struct{ error }
 
-func (e inVain) Unwrap() error { return e.error }
+func (e sourceError) Unwrap() error { return e.error }
 
 func errNoIdentity() error {
 	return fmt.Errorf("%w: no identity is issued for this workload: is there an entry that its selectors match?", identity.ErrDenied)
@@ -107,10 +107,10 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 	}
 	svids, err := s.source.FetchJWT(ctx, attest, req.Audience, id)
 	if err != nil {
-		return nil, inVain{err}
+		return nil, sourceError{err}
 	}
 	if len(svids) == 0 {
-		return nil, inVain{errNoIdentity()}
+		return nil, sourceError{errNoIdentity()}
 	}
 	resp := &workload.JWTSVIDResponse{Svids: make([]*workload.JWTSVID, len(svids))}
 	hints := uniqueHints{}
@@ -118,7 +118,7 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 		if !id.IsZero() && svids[i].ID != id {
 			return nil, fmt.Errorf("fetching a JWT-SVID for %s: the source answered with one for %s", id, svids[i].ID)
 		}
-		resp.Svids[i] = &workload.JWTSVID{SpiffeId: svids[i].ID.String(), Svid: svids[i].Token, Hint: hints.take(svids[i].Hint)}
+		resp.Svids[i] = &workload.JWTSVID{SpiffeId: svids[i].ID.String(), Svid: svids[i].Token, Hint: hints.claimHint(svids[i].Hint)}
 	}
 	return resp, nil
 }
@@ -138,10 +138,10 @@ func (s *Server) ValidateJWTSVID(ctx context.Context, req *workload.ValidateJWTS
 	}
 	u, err := s.source.Current(ctx, attest)
 	if err != nil {
-		return nil, inVain{err}
+		return nil, sourceError{err}
 	}
 	if len(u.SVIDs) == 0 {
-		return nil, inVain{errNoIdentity()}
+		return nil, sourceError{errNoIdentity()}
 	}
 	id, claims, err := validateJWT(req.Svid, req.Audience, s.now(), func(td spiffeid.TrustDomain) map[string]crypto.PublicKey {
 		if b := u.Bundles[td]; b != nil {
@@ -179,8 +179,8 @@ func (s *Server) serviceDesc() *grpc.ServiceDesc {
 	return &d
 }
 
-// call is around every call, reflection included.
-func (s *Server) call(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+// intercept wraps every call, including reflection.
+func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	held, err := s.begin(stream.Context())
 	if err != nil {
 		return s.status(info.FullMethod, err)
@@ -190,17 +190,17 @@ func (s *Server) call(srv any, stream grpc.ServerStream, info *grpc.StreamServer
 	if err == nil {
 		return nil
 	}
-	var vain inVain
-	asked := errors.As(err, &vain)
+	var fromSource sourceError
+	asked := errors.As(err, &fromSource)
 	if asked {
-		err = vain.error // status knows gRPC's own only bare
+		err = fromSource.error // status recognizes gRPC's own errors only unwrapped
 	}
 	st := s.status(info.FullMethod, err)
-	// A caller that leaves before it is refused pays too, or leaving would be the way around it: the question goes on.
-	// The Source's other failures are not the caller's doing.
+	// A caller that cancels before it is refused pays too. The request to the member continues, so cancelling would
+	// otherwise evade the charge. The Source's other failures are not the caller's fault.
 	if asked && (status.Code(st) == codes.PermissionDenied || stream.Context().Err() != nil) {
 		if c, ok := connOf(stream.Context()); ok {
-			s.admit.pay(c, workOfRefusal) // what it reads next waits, and not this answer
+			s.admit.chargeWork(c, workOfRefusal) // this delays the next read, not this response
 		}
 	}
 	return st
@@ -219,8 +219,8 @@ func (s *Server) begin(ctx context.Context) (holder, error) {
 	return s.admit.hold(c, streams)
 }
 
-// status is the error in the words of the Workload Endpoint standard, section 6 and appendix A, which knows few
-// codes. The text of an error that wraps no sentinel stays here: it was not written for strangers.
+// status maps an error to the few codes of the Workload Endpoint standard, section 6 and appendix A. An error that
+// wraps no sentinel is only logged, because its text was not written for untrusted callers.
 func (s *Server) status(method string, err error) error {
 	var code codes.Code
 	switch {

@@ -8,12 +8,13 @@ import (
 	"path/filepath"
 )
 
-// share gives the socket a second name, in a folder where nothing else is. Containers mount a folder, since they would lose a single file at the agent's next
-// start; and beside the socket itself lie the keys of all pods of the node, which a container's root could read.
+// share hard-links the socket into an otherwise empty folder. Containers must mount a folder, because the mount of a
+// single file goes stale when the agent restarts. The socket's own folder will not do: it holds the keys of all pods of
+// the node, which a container's root could read.
 func (s *socket) share(path string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed || !s.there() {
+	if s.closed || !s.fileIntact() {
 		return nil
 	}
 	if now, err := os.Lstat(path); err == nil && os.SameFile(now, s.file) {
@@ -35,14 +36,14 @@ func (s *socket) share(path string) error {
 	return nil
 }
 
-// shareAgain keeps the second name, and says once why it cannot.
+// shareAgain restores the shared link if needed. It logs a repeated error only once.
 func (s *Server) shareAgain() {
 	if s.shared == "" {
 		return
 	}
 	err := s.listener.socket.share(s.shared)
-	if err != nil && (s.unshared == nil || s.unshared.Error() != err.Error()) {
+	if err != nil && (s.shareErr == nil || s.shareErr.Error() != err.Error()) {
 		s.log.Error("containers cannot reach the Workload API by the shared folder", "socket", s.shared, "error", err)
 	}
-	s.unshared = err
+	s.shareErr = err
 }

@@ -17,15 +17,15 @@ import (
 // maxPath is what sockaddr_un holds besides the final zero.
 const maxPath = 107
 
-// socket is a bound Unix socket that takes its file away when it closes, and only its own: by then another
-// agent may have put its socket there. See mend for what happens when the file goes first.
+// socket is a bound Unix socket. Close removes its file, unless another agent has put its own socket there meanwhile.
+// rebind handles a file that disappears earlier.
 type socket struct {
 	path   string
-	folder os.FileMode // to make the folder with if it is gone too; zero: it is another's to make
+	folder os.FileMode // the mode for recreating a missing folder; zero: do not recreate it
 
-	mu     sync.Mutex // held while it is bound, so that none is bound after close
+	mu     sync.Mutex // held during a bind, so that none follows Close
 	bound  *net.UnixListener
-	file   os.FileInfo // as it was seen last: what an administrator has changed of it since it was made counts
+	file   os.FileInfo // as last seen, so that an administrator's changes are preserved
 	closed bool
 	lost   error // nil while the file is there
 }
@@ -37,7 +37,7 @@ func listen(path string, mode os.FileMode) (*socket, error) {
 		return nil, err
 	}
 	s := &socket{path: path, bound: l, file: file}
-	s.there() // takes note of the mode
+	s.fileIntact() // takes note of the mode
 	return s, nil
 }
 
@@ -49,7 +49,7 @@ func bind(path string, mode, folder os.FileMode) (*net.UnixListener, os.FileInfo
 		return nil, nil, err
 	}
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: path, Net: "unix"})
-	if errors.Is(err, unix.EADDRINUSE) { // somebody was quicker since clearStale
+	if errors.Is(err, unix.EADDRINUSE) { // another process bound it after clearStale
 		return nil, nil, fmt.Errorf("%w: binding the Workload API socket: %v", identity.ErrExists, err)
 	}
 	if err != nil {
@@ -72,7 +72,7 @@ func (s *socket) current() *net.UnixListener {
 	return s.bound
 }
 
-// AcceptUnix goes on with the next listener when mend has replaced the one that it waits on.
+// AcceptUnix continues with the new listener if rebind replaces the one that it waits on.
 func (s *socket) AcceptUnix() (*net.UnixConn, error) {
 	for {
 		l := s.current()
@@ -104,10 +104,10 @@ func (s *socket) Close() error {
 	return errors.Join(s.bound.Close(), remove(s.path, s.file))
 }
 
-// remove takes the file away if it is still the one that was seen.
+// remove deletes path if it is still the given file.
 func remove(path string, file os.FileInfo) error {
 	now, err := os.Lstat(path)
-	// The time too, because the inode number of a file removed is free for the next one.
+	// Compare the time too, because the inode number of a removed file can be reused.
 	if errors.Is(err, fs.ErrNotExist) || err == nil && (file == nil || !os.SameFile(now, file) || !now.ModTime().Equal(file.ModTime())) {
 		return nil
 	}
@@ -117,8 +117,8 @@ func remove(path string, file os.FileInfo) error {
 	return os.Remove(path)
 }
 
-// checkPath checks the path and makes its folder, unless folder, its mode, is zero. Who may rename in the folder can put its own socket in our
-// place and play the Workload API to everybody, so a folder that others may write to is refused.
+// checkPath checks the path, and creates its folder with the mode folder unless that is zero. It refuses a folder that
+// others may write to, because they could replace our socket and impersonate the Workload API.
 func checkPath(path string, folder os.FileMode) error {
 	if !filepath.IsAbs(path) {
 		return fmt.Errorf("%w: Workload API socket %q: the path must be absolute, because clients are given it as a URI", identity.ErrInvalid, path)

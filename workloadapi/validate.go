@@ -16,8 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// clockSkew is how far another member's clock may be ahead when it says from when a token holds. There is none
-// for the end of a token's life.
+// clockSkew is how far the issuing member's clock may be ahead for a token's nbf. There is no such allowance for exp.
 const clockSkew = 10 * time.Second
 
 // parseID accepts a SPIFFE ID (SPIFFE-ID sections 2 to 2.3).
@@ -45,9 +44,8 @@ func checkAudience(aud string) error {
 	return nil
 }
 
-// validateJWT checks a JWT-SVID for the audience (JWT-SVID standard) and returns whose it is and all its
-// claims. keys are those of a trust domain by kid, nil when it is not trusted. Errors wrap ErrInvalid and never
-// quote the token.
+// validateJWT checks a JWT-SVID for the audience (JWT-SVID standard) and returns its subject and all its claims. keys
+// returns a trust domain's keys by kid, or nil if it is not trusted. Errors wrap ErrInvalid and never quote the token.
 func validateJWT(token, audience string, now time.Time, keys func(spiffeid.TrustDomain) map[string]crypto.PublicKey) (spiffeid.ID, map[string]any, error) {
 	id, claims, err := validate(token, audience, now, keys)
 	if err != nil {

@@ -48,7 +48,7 @@ func TestValidateHeaders(t *testing.T) {
 			}
 		}
 	}
-	// By hand what no library signs: none, and HMAC keyed with what everybody knows, the public key.
+	// Build by hand the tokens that no library signs: alg none, and HMAC with the public key as the secret.
 	payload := strings.Split(d.token(good, nil, nil), ".")[1]
 	b64 := base64.RawURLEncoding.EncodeToString
 	for name, header := range map[string]string{

@@ -1,12 +1,12 @@
-// Package workloadapi serves the SPIFFE Workload API on a Unix socket that every process of the node may
-// connect to (SPIFFE Workload Endpoint and SPIFFE Workload API standards).
+// Package workloadapi serves the SPIFFE Workload API on a Unix socket that every process of the node may connect to
+// (SPIFFE Workload Endpoint and SPIFFE Workload API standards).
 //
-// The callers are not trusted, least of all to be polite: one of them may open connections without end, never
-// read what it asked for, or send frames as fast as it can. Nothing here waits for one caller while it holds
-// what another needs; what one caller can hold (connections, streams) is counted against it,
-// and what it can make the agent do is paid for by reading slower from its own connections. See Limits.
+// Callers are untrusted. One may open connections endlessly, never read its responses, or send frames as fast as it
+// can. The server never waits for one caller while it holds something that another needs. It limits each caller's
+// connections and streams, and throttles a caller that causes much work by reading its connections more slowly. See
+// Limits.
 //
-// What is served comes from a Source; this package says it in the standard's words.
+// The identities come from a Source. This package encodes them as the standard specifies.
 package workloadapi
 
 import (
@@ -31,28 +31,27 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Source knows the identities. Updates and bundles that it hands out are immutable and may be shared between
-// callers. Its errors wrap the identity sentinels: ErrDenied when the workload has no identity, ErrUnavailable
-// when nothing can be told yet. All methods return soon after ctx ends.
+// Source provides the identities. Its updates and bundles are immutable and may be shared between callers. Its errors
+// wrap the identity sentinels: ErrDenied if the workload has no identity, ErrUnavailable if that is not known yet. All
+// methods return soon after ctx ends.
 //
-// The first call of attest answers with what this connection's caller showed at the most 30 s ago, now checked to
-// be the same process still: it costs next to nothing and serves to find a cached identity. Every further call
-// collects evidence anew. What attest returns is the Source's to wipe. An error of attest that wraps
-// attestor.ErrPeerChanged is final.
+// The first call of attest returns evidence that is at most 30 s old, for a caller that was just checked to be the same
+// process. That call is nearly free and serves to find a cached identity. Every further call collects new evidence. The
+// Source must wipe each result. An error of attest that wraps attestor.ErrPeerChanged is final.
 type Source interface {
 	// Updates calls send with the full state at once and again on every change, until ctx ends, send fails,
 	// or the workload has no identity any more, and says which. It MUST NOT call send concurrently; send never
 	// waits for the caller to read.
 	Updates(ctx context.Context, attest attestor.Func, send func(*identity.Update) error) error
-	// Current is the newest state, once.
+	// Current returns the newest state.
 	Current(ctx context.Context, attest attestor.Func) (*identity.Update, error)
 	// FetchJWT issues or finds JWT-SVIDs for one of the workload's identities, or for all when id is zero. An
 	// id that is not the workload's is ErrDenied.
 	FetchJWT(ctx context.Context, attest attestor.Func, audience []string, id spiffeid.ID) ([]identity.JWTSVID, error)
 }
 
-// Attestor finds out what a caller is. It returns soon after ctx ends, whatever file system the caller may have
-// put in its way. Whoever calls it owns the Workload and wipes it.
+// Attestor collects a caller's evidence. It returns soon after ctx ends, even if the caller's file system blocks. The
+// code that calls it owns the Workload and wipes it.
 type Attestor interface {
 	Attest(context.Context, *attestor.Peer) (*attestor.Workload, error)
 }
@@ -63,11 +62,12 @@ type Config struct {
 	Path string
 	// Shared is a second name of the socket, in a folder of its own for containers to mount; empty: none.
 	Shared string
-	// Mode of the socket; zero means 0777: whoever may reach it may connect, and gets what is its own.
+	// Mode of the socket; zero means 0777: any process that can reach it may connect, and gets only its own identities.
 	Mode     os.FileMode
 	Source   Source
 	Attestor Attestor
-	// Pod says who everybody is that connects, at each call, as on a private socket (see Private): the socket is in one pod alone.
+	// Pod is for a socket that only one pod can reach. It identifies every caller, at each call, as on a private socket
+	// (see Private).
 	Pod    attestor.Func
 	Limits Limits // zero fields mean DefaultLimits
 	Log    *slog.Logger
@@ -96,11 +96,11 @@ type Server struct {
 	sockets []*socket // all but the listener's; some may be closed
 
 	shared   string
-	unshared error // why it is not there; New's, then mend's
+	shareErr error // why the shared link is missing; owned by New, then by rebind
 
-	// Only tests change these: there one process plays many callers, and time is short.
-	identify                                 func(*net.UnixConn) (caller, error)
-	handshakeTimeout, callTimeout, lookEvery time.Duration
+	// Only tests change these, to simulate many callers in one process and to shorten waits.
+	identify                                  func(*net.UnixConn) (caller, error)
+	handshakeTimeout, callTimeout, checkEvery time.Duration
 }
 
 // How long a caller may take, and how much it may send in one piece. All of it is generous: a client that
@@ -110,7 +110,7 @@ const (
 	maxHeaderBytes   = 8 << 10
 	streamsPerConn   = 64
 	handshakeTimeout = 10 * time.Second // of a connection that sends nothing, or half a preface
-	pingAfter        = 2 * time.Minute  // without a word from a client: is it there, and reading?
+	pingAfter        = 2 * time.Minute  // of silence from a client, to check that it is alive and reading
 	pingTimeout      = 20 * time.Second
 	idleTimeout      = 30 * time.Minute // of a connection without a stream
 	callTimeout      = 30 * time.Second // of a call that is no stream, and of an attestation
@@ -139,7 +139,7 @@ func New(c Config) (*Server, error) {
 	if n := openFiles() / filesPerConn / 2; n < limits.Total.Connections {
 		c.Log.Warn("the limit of open files allows fewer Workload API connections than configured", "connections", n, "configured", limits.Total.Connections)
 		limits.Total.Connections = n
-		limits.User.Connections = min(limits.User.Connections, max(1, n/2)) // still nobody may have all
+		limits.User.Connections = min(limits.User.Connections, max(1, n/2)) // one user still must not take all
 	}
 	socket, err := listen(c.Path, c.Mode)
 	if err != nil {
@@ -149,11 +149,11 @@ func New(c Config) (*Server, error) {
 		socket.folder = info.Mode().Perm()
 	}
 	s := &Server{source: c.Source, attestor: c.Attestor, log: c.Log, now: c.Now,
-		identify: identifyPeer, handshakeTimeout: handshakeTimeout, callTimeout: callTimeout, lookEvery: lookEvery}
+		identify: identifyPeer, handshakeTimeout: handshakeTimeout, callTimeout: callTimeout, checkEvery: checkEvery}
 	s.admit = newAdmission(limits, c.Log)
 	s.listener = &listener{socket: socket, server: s}
 	if c.Pod != nil {
-		s.listener.own = &Private{server: s, attest: c.Pod, who: "pod", socket: socket}
+		s.listener.private = &Private{server: s, attest: c.Pod, who: "pod", socket: socket}
 	}
 	s.shared = c.Shared
 	s.shareAgain()
@@ -178,9 +178,9 @@ func (s *Server) Run(ctx context.Context) error {
 	g := s.grpc
 	failed := make(chan error, 1)
 	go func() { failed <- g.Serve(s.listener) }()
-	var mending sync.WaitGroup
-	defer mending.Wait()
-	mending.Go(func() { s.mend(s.stopping) })
+	var rebinding sync.WaitGroup
+	defer rebinding.Wait()
+	rebinding.Go(func() { s.rebind(s.stopping) })
 	var err error
 	select {
 	case err = <-failed:
@@ -188,7 +188,7 @@ func (s *Server) Run(ctx context.Context) error {
 	case <-ctx.Done():
 	}
 	s.stop()
-	s.admit.closeConns(func(c *conn) bool { return !c.spoken.Load() }) // gRPC would wait for the preface of each
+	s.admit.closeConns(func(c *conn) bool { return !c.prefaceSeen.Load() }) // gRPC would wait for the preface of each
 	drained := make(chan struct{})
 	go func() { g.GracefulStop(); close(drained) }()
 	timer := time.NewTimer(drainTimeout)
@@ -202,7 +202,7 @@ func (s *Server) Run(ctx context.Context) error {
 	return err
 }
 
-// Close gives the socket and the private ones back: to be called when Run is not, and harmless after it.
+// Close releases the socket and the private sockets. Call it if Run is not called. It is harmless after Run.
 func (s *Server) Close() error {
 	s.stop()
 	s.grpc.Stop()
@@ -220,7 +220,7 @@ func (s *Server) grpcServer() *grpc.Server {
 		grpc.Creds(peerCredentials{}),
 		grpc.ForceServerCodecV2(newCodec()),
 		grpc.InTapHandle(tapCall),
-		grpc.StreamInterceptor(s.call),
+		grpc.StreamInterceptor(s.intercept),
 		grpc.MaxRecvMsgSize(maxMessageBytes),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(streamsPerConn),

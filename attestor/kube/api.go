@@ -29,8 +29,8 @@ const (
 	inCluster          = "in-cluster" // as identity.KubeCluster.Kubeconfig
 	userAgent          = "countersign"
 	maxKubeconfigBytes = 1 << 20
-	maxAnswerBytes     = 64 << 20 // of the API server, but for a watch: a page of 500 pods is below 1 MiB
-	requestsPerSecond  = 200      // to one API server from one member; a flood of tokens must not become its flood
+	maxAnswerBytes     = 64 << 20 // per response, except for watches: a page of 500 pods is below 1 MiB
+	requestsPerSecond  = 200      // per member and API server, so that a flood of tokens does not flood the API server
 )
 
 // The extras of a TokenReview's user that name what a token is bound to.
@@ -41,28 +41,28 @@ const (
 	extraNodeUID  = "authentication.kubernetes.io/node-uid"
 )
 
-// apiServer is the API server of one cluster, as its kubeconfig names it, and what is known of its pods.
+// apiServer holds the client for one cluster's API server, and the cache of its objects.
 type apiServer struct {
 	cfg                 Config
 	cluster, kubeconfig string
 	pods                *podSet
 	// namespaces are by name, replicaSets by UID
 	namespaces, replicaSets objectSet
-	own                     *keySource // the keys that it publishes; fetched when somebody asks for them
-	named                   named
+	own                     *keySource // the keys that it publishes; fetched on demand
+	issuerHistory           issuerHistory
 	wants                   atomic.Pointer[interest] // nil: entries name no facts
 
-	making sync.Mutex // held while the kubeconfig is looked at, which may take its time; it guards the next three
-	made   *apiClient
-	file   os.FileInfo // of the kubeconfig that made was made from
-	tried  time.Time   // when making one failed
+	clientMu sync.Mutex // guards the next three fields; held while the kubeconfig is read, which may be slow
+	current  *apiClient
+	file     os.FileInfo // the kubeconfig that current was built from
+	tried    time.Time   // the last attempt to build a client
 
-	mu          sync.Mutex
-	lost        bool  // the kubeconfig is not there any more
-	fault       error // why there is no client
-	reviewFault error // of the last TokenReview
-	rightFault  error // why there would be none, as far as the API server tells
-	wantsOther  chan struct{}
+	mu              sync.Mutex
+	lost            bool  // the kubeconfig is not there any more
+	fault           error // why there is no client
+	reviewFault     error // of the last TokenReview
+	accessFault     error // why a TokenReview would fail, according to the access review
+	interestChanged chan struct{}
 }
 
 // apiClient is immutable.
@@ -75,25 +75,25 @@ type apiClient struct {
 }
 
 func newAPIServer(cfg Config, cluster, kubeconfig string) *apiServer {
-	a := &apiServer{cfg: cfg, cluster: cluster, kubeconfig: kubeconfig, pods: newPodSet(cfg.MaxTombstones), wantsOther: make(chan struct{})}
+	a := &apiServer{cfg: cfg, cluster: cluster, kubeconfig: kubeconfig, pods: newPodSet(cfg.MaxTombstones), interestChanged: make(chan struct{})}
 	a.own = &keySource{cfg: cfg, cluster: cluster, url: ownKeys, kubeconfig: kubeconfig, api: a}
 	a.namespaces.clear()
 	a.replicaSets.clear()
 	return a
 }
 
-// client makes the client if there is none, or anew if the kubeconfig was replaced; a faulty one is read again no sooner
-// than RetryInterval later. (Files that a kubeconfig points to are watched by client-go itself.)
+// client returns the client. It builds one if there is none or if the kubeconfig was replaced. A faulty kubeconfig is
+// read at most once per RetryInterval. client-go itself watches the files that a kubeconfig points to.
 func (a *apiServer) client() (*apiClient, error) {
-	a.making.Lock()
-	defer a.making.Unlock()
+	a.clientMu.Lock()
+	defer a.clientMu.Unlock()
 	var file os.FileInfo
 	if a.kubeconfig != inCluster {
-		file, _ = os.Stat(a.kubeconfig) // a file that is gone does not undo what was read from it
+		file, _ = os.Stat(a.kubeconfig) // if the file is gone, the existing client stays in use
 	}
-	fault := a.setLost(a.made != nil && file == nil && a.kubeconfig != inCluster)
-	if a.made != nil && (file == nil || os.SameFile(file, a.file) && file.Size() == a.file.Size() && file.ModTime().Equal(a.file.ModTime())) {
-		return a.made, nil
+	fault := a.setLost(a.current != nil && file == nil && a.kubeconfig != inCluster)
+	if a.current != nil && (file == nil || os.SameFile(file, a.file) && file.Size() == a.file.Size() && file.ModTime().Equal(a.file.ModTime())) {
+		return a.current, nil
 	}
 	now := a.cfg.Now()
 	if since := now.Sub(a.tried); fault != nil && since >= 0 && since < a.cfg.RetryInterval {
@@ -102,14 +102,14 @@ func (a *apiServer) client() (*apiClient, error) {
 	a.tried = now
 	c, err := newAPIClient(a.kubeconfig)
 	if err != nil {
-		a.made = nil
+		a.current = nil
 		return nil, a.setFault(fmt.Errorf("%w: kube cluster %q: %v", identity.ErrUnavailable, a.cluster, err))
 	}
-	a.made, a.file = c, file
+	a.current, a.file = c, file
 	return c, a.setFault(nil)
 }
 
-// setLost returns why there was no client until now.
+// setLost records whether the kubeconfig is missing. It returns the error of the last attempt to build a client.
 func (a *apiServer) setLost(lost bool) (fault error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -143,8 +143,8 @@ func (a *apiServer) setReviewFault(err error) {
 	a.reviewFault = err
 }
 
-// RESTConfig reads a kubeconfig, or takes the pod's own credentials where it is "in-cluster". One whose API server anybody could play
-// is refused.
+// RESTConfig reads a kubeconfig, or takes the pod's own credentials for "in-cluster". It refuses a kubeconfig that does
+// not authenticate the API server.
 func RESTConfig(kubeconfig string) (*rest.Config, error) {
 	cfg, err := loadKubeconfig(kubeconfig)
 	if err != nil {
@@ -180,7 +180,7 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 	if err != nil {
 		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
 	}
-	hc := *shared // not to change http.DefaultClient
+	hc := *shared // a copy, because shared may be http.DefaultClient
 	hc.CheckRedirect = refuseRedirect
 
 	scheme := runtime.NewScheme()
@@ -208,7 +208,7 @@ func loadKubeconfig(path string) (*rest.Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("taking in-cluster credentials: %w: give the path of a kubeconfig if this member does not run in a pod of that cluster", err)
 		}
-		// It is an address within the cluster: a proxy to the outside does not know it.
+		// The address is internal to the cluster, so an outbound proxy cannot reach it.
 		cfg.Proxy = func(*http.Request) (*url.URL, error) { return nil, nil }
 		return cfg, nil
 	}
@@ -275,7 +275,7 @@ func (c *apiClient) serves(jwks string) (string, bool) {
 	if !strings.EqualFold(hostPort(u), hostPort(c.host)) && name != "kubernetes.default.svc" && !strings.HasPrefix(name, "kubernetes.default.svc.") {
 		return "", false
 	}
-	// Of an API server below a path (https://HOST/k8s/clusters/ID) the URL has that path already, or is as in the cluster itself.
+	// An API server may live below a path (https://HOST/k8s/clusters/ID). The URL may or may not include that prefix.
 	path := u.EscapedPath()
 	if below, ok := strings.CutPrefix(path, strings.TrimSuffix(c.host.EscapedPath(), "/")+"/"); ok {
 		path = below
@@ -292,7 +292,7 @@ func hostPort(u *url.URL) string {
 
 const reviewRight = "create on tokenreviews.authentication.k8s.io (ClusterRole system:auth-delegator)"
 
-// review asks the cluster's API server about the token, and whether it reads the token as we do.
+// review submits the token to a TokenReview and compares the result with the token's claims.
 func (c *cluster) review(ctx context.Context, t *token) error {
 	client, err := c.api.client()
 	if err != nil {
@@ -304,7 +304,7 @@ func (c *cluster) review(ctx context.Context, t *token) error {
 	var answer authv1.TokenReview
 	if err := client.review.Post().Resource("tokenreviews").Body(ask).Do(rctx).Into(&answer); err != nil {
 		err = c.api.failure(client, "asking for a TokenReview", reviewRight, err, t.raw)
-		if ctx.Err() == nil { // else it says nothing about the API server
+		if ctx.Err() == nil { // a caller that gave up says nothing about the API server
 			c.api.setReviewFault(err)
 		}
 		return err
@@ -313,15 +313,15 @@ func (c *cluster) review(ctx context.Context, t *token) error {
 	return c.checkReview(t, &answer.Status)
 }
 
-// checkReview accepts nothing but a full agreement: where the API server tells less than the token claims, the claim has
-// nobody's word behind it when TokenReview is all there is.
+// checkReview requires the API server to confirm every claim. If a cluster relies on TokenReview alone, nothing else
+// verifies a claim that the review omits.
 func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 	if !s.Authenticated || s.Error != "" {
 		why := ""
 		if s.Error != "" {
 			why = " (" + scrub(s.Error, t.raw) + ")"
 		}
-		return refused(notBacked, "the API server of kube cluster %q does not accept it%s: its pod or service account may be gone", c.Name, why)
+		return refused(reviewRefused, "the API server of kube cluster %q does not accept it%s: its pod or service account may be gone", c.Name, why)
 	}
 	if !slices.Contains(s.Audiences, c.Audience) {
 		return refused(badAudience, "the API server of kube cluster %q does not confirm audience %q", c.Name, c.Audience)
@@ -340,13 +340,13 @@ func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 		{"service account UID", k.ServiceAccount.UID, []string{s.User.UID}, k.ServiceAccount.UID == "" || s.User.UID == ""},
 	} {
 		if !f.optional && !slices.Equal(f.review, []string{f.claim}) {
-			return refused(notBacked, "the API server of kube cluster %q gives %s as its %s, the token %s", c.Name, short(strings.Join(f.review, " ")), f.what, short(f.claim))
+			return refused(reviewRefused, "the API server of kube cluster %q gives %s as its %s, the token %s", c.Name, short(strings.Join(f.review, " ")), f.what, short(f.claim))
 		}
 	}
 	return nil
 }
 
-// podExists asks whether the one pod is there, has not finished, and should not have ended a while ago.
+// podExists asks the API server whether the pod exists, has not finished, and is not overdue to terminate.
 func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID string) (bool, error) {
 	client, err := a.client()
 	if err != nil {
@@ -354,7 +354,7 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)
 	defer cancel()
-	pod, err := a.askObject(ctx, client, "pods", namespace, name)
+	pod, err := a.getObject(ctx, client, "pods", namespace, name)
 	switch {
 	case apierrors.IsNotFound(err):
 		return false, nil
@@ -365,7 +365,8 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 	return string(pod.UID) == podUID && (!ending || a.cfg.Now().Before(at)), nil
 }
 
-// failure words an API server's refusal or silence. secret is a token that the answer might repeat.
+// failure builds the error for a request that was refused or not answered. secret is a token that the response might
+// repeat.
 func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret string) error {
 	hint := "is the API server up, and do the kubeconfig's server and CA fit?"
 	switch {
@@ -383,7 +384,7 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 	return out
 }
 
-// scrub cuts what an API server said to what fits into a log line, and withholds it if it repeats any piece of the secret.
+// scrub shortens an API server's message to fit a log line, and withholds it if it repeats any piece of the secret.
 func scrub(text, secret string) string {
 	const most, piece = 300, 16
 	if len(text) > most {

@@ -16,23 +16,23 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Facts are what an API server says of a pod that its token does not: labels of the pod and of its namespace, and its owner. They are
-// known from the watch, and asked for where the watch does not know yet. Nothing is kept of them but what entries name
-// (identity.Interest), and nothing at all while none does.
+// Facts are the properties of a pod that its token does not carry: its labels, its namespace's labels, and its owner.
+// They come from the watch, or from a request if the watch has not delivered them yet. Only the facts that entries
+// refer to (identity.Interest) are kept.
 
 const (
 	// maxLabels bounds the labels of one pod or namespace that entries name.
 	maxLabels = identity.MaxSelectors / 2
-	// maxFactBytes bounds the texts of one kind of object in one cluster. An object beyond is asked for each time.
+	// maxFactBytes bounds the facts of one kind of object in one cluster. Further objects are requested each time.
 	maxFactBytes = 128 << 20
-	// factsLast is for how long facts count after the watch ended without a successor: as long as the tokens that the kubelets
-	// had then. A member that cannot reach an API server for longer must not go by labels that nobody may remember.
-	factsLast = time.Hour
-	// maxAwaited bounds the ReplicaSets that pods name and the watch has yet to tell of.
+	// factsTTL is how long facts stay valid without a running watch: as long as the tokens that the kubelets held when
+	// it ended. A member that is cut off from an API server for longer must not rely on labels that old.
+	factsTTL = time.Hour
+	// maxAwaited bounds the ReplicaSets that pods name and that the watch has not delivered yet.
 	maxAwaited = 10_000
 )
 
-// interest is identity.Interest as it is used. It is immutable.
+// interest is an identity.Interest prepared for lookups. It is immutable.
 type interest struct {
 	pods, namespaces map[string]struct{} // keys of labels
 	owners           bool
@@ -56,10 +56,10 @@ func (i *interest) equal(o *interest) bool {
 	return i == o || i != nil && o != nil && i.owners == o.owners && maps.Equal(i.pods, o.pods) && maps.Equal(i.namespaces, o.namespaces)
 }
 
-// labels are those of one object that entries name.
+// labels holds those labels of one object that entries name.
 type labels struct {
 	all  []label // sorted by key
-	many bool    // there are more than are kept
+	many bool    // the object has more than maxLabels of them
 }
 
 type label struct{ key, value unique.Handle[string] }
@@ -97,12 +97,12 @@ func (l labels) selectors(label, key string) []identity.Selector {
 	return out
 }
 
-// owner is who controls an object; the zero value: nobody.
+// owner is the controller of an object. The zero value means that it has none.
 type owner struct{ kind, name, uid unique.Handle[string] }
 
 func (o owner) none() bool { return o == owner{} }
 
-// builtin are the API groups of Kubernetes' own controllers. Somebody else's kind of the same name must not pass for one.
+// builtin returns the API version of a built-in controller kind. A custom kind of the same name must not pass for one.
 func builtin(kind string) (apiVersion string) {
 	switch kind {
 	case "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet":
@@ -115,7 +115,7 @@ func builtin(kind string) (apiVersion string) {
 	return ""
 }
 
-// controllerOf is the object's one controller, where it says so in a form that a selector can have.
+// controllerOf returns the object's controller, provided that a selector can express it.
 func controllerOf(m *metav1.PartialObjectMetadata) owner {
 	ref := metav1.GetControllerOfNoCopy(m)
 	if ref == nil {
@@ -134,9 +134,9 @@ func (o owner) selector() identity.Selector {
 	return identity.Selector(identity.SelectorPodOwner + ":" + o.kind.Value() + ":" + o.name.Value())
 }
 
-// facts are what is kept of one object. They are immutable.
+// facts holds the cached properties of one object. It is immutable.
 type facts struct {
-	under *interest // when they were gathered: others know nothing of what another names
+	under *interest // the interest that they were gathered for; they are incomplete for any other
 	labels
 	owner owner
 }
@@ -152,33 +152,33 @@ func (f *facts) bytes() int {
 	return 64 + f.labels.bytes() + 48*len(f.all)
 }
 
-// objectSet is what is known of one kind of object beside the pods: of namespaces by name, of ReplicaSets by UID.
+// objectSet caches the facts of namespaces by name, or of ReplicaSets by UID.
 type objectSet struct {
 	mu      sync.RWMutex
 	all     map[string]*facts
 	size    int
 	fresh   freshness
-	awaited map[string]struct{} // keys that were looked up in vain
+	awaited map[string]struct{} // keys whose lookup missed
 }
 
-// freshness is when the API server was heard of last.
+// freshness records the last contact with the API server.
 type freshness struct {
-	watching bool
-	heard    time.Time // when the last watch ended, or the last list was read; zero: never
+	watching    bool
+	lastContact time.Time // when the last watch ended, or the last list was read; zero: never
 }
 
 func (f *freshness) set(watching bool, now time.Time) {
 	if f.watching && !watching {
-		f.heard = now
+		f.lastContact = now
 	}
 	f.watching = watching
 }
 
 func (f *freshness) good(now time.Time) bool {
-	return f.watching || !f.heard.IsZero() && now.Sub(f.heard) < factsLast
+	return f.watching || !f.lastContact.IsZero() && now.Sub(f.lastContact) < factsTTL
 }
 
-// get returns nil where it cannot be told.
+// get returns nil if the facts are unknown or stale.
 func (s *objectSet) get(key string, under *interest, now time.Time) *facts {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -195,7 +195,7 @@ func (s *objectSet) get(key string, under *interest, now time.Time) *facts {
 	return f
 }
 
-// put returns what was known before, and whether somebody looked for it in vain.
+// put returns the previous facts, and whether a lookup of the key has missed.
 func (s *objectSet) put(key string, f *facts) (old *facts, awaited bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -218,11 +218,11 @@ func (s *objectSet) remove(key string) {
 	delete(s.all, key)
 }
 
-// keepOnly drops what a full list did not have.
+// keepOnly drops the objects that a complete list did not contain.
 func (s *objectSet) keepOnly(listed map[string]struct{}, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.fresh.heard = now
+	s.fresh.lastContact = now
 	for key, f := range s.all {
 		if _, ok := listed[key]; !ok {
 			s.size -= f.bytes()
@@ -243,7 +243,8 @@ func (s *objectSet) setState(watching bool, now time.Time) {
 	s.fresh.set(watching, now)
 }
 
-// SetInterest says which facts of which kube cluster entries name. What is known of an unchanged cluster stays.
+// SetInterest sets, per kube cluster, the facts that entries refer to. A cluster whose interest is unchanged keeps its
+// cache.
 func (v *Verifier) SetInterest(in map[string]identity.Interest) {
 	v.setMu.Lock()
 	defer v.setMu.Unlock()
@@ -255,7 +256,7 @@ func (v *Verifier) SetInterest(in map[string]identity.Interest) {
 	}
 }
 
-// setInterest has the watches begin anew, since what was gathered says nothing of what is named now.
+// setInterest restarts the watches, because the cached facts do not cover a different interest.
 func (a *apiServer) setInterest(i *interest) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -263,18 +264,18 @@ func (a *apiServer) setInterest(i *interest) {
 		return
 	}
 	a.wants.Store(i)
-	close(a.wantsOther)
-	a.wantsOther = make(chan struct{})
+	close(a.interestChanged)
+	a.interestChanged = make(chan struct{})
 }
 
-// wanted is what entries name, and a channel that is closed when they name something else.
+// wanted returns the current interest, and a channel that is closed when it changes.
 func (a *apiServer) wanted() (*interest, <-chan struct{}) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.wants.Load(), a.wantsOther
+	return a.wants.Load(), a.interestChanged
 }
 
-// KnownFacts are the facts of a pod as selectors, from what this member knows by itself; false: it cannot tell.
+// KnownFacts returns a pod's facts as selectors, from the cache alone. It returns false if the cache cannot answer.
 func (v *Verifier) KnownFacts(cluster, namespace, podUID string) ([]identity.Selector, bool) {
 	for _, c := range v.clusters.Load().all {
 		if c.Name == cluster && c.api == nil {
@@ -288,9 +289,12 @@ func (v *Verifier) KnownFacts(cluster, namespace, podUID string) ([]identity.Sel
 	return nil, false
 }
 
-// Facts are the facts of the pod that the claims describe, as selectors: those that entries name, and no others. What the watch does
-// not know is asked for. An error wraps identity.ErrUnavailable where nobody can tell, identity.ErrUnauthenticated where the pod is
-// gone. Of a cluster without a kubeconfig there are none: an entry that names some never matches there, and keeps no pod from what others give.
+// Facts returns, as selectors, those facts of the claims' pod that entries refer to. On a cache miss it asks the API
+// server. An error wraps identity.ErrUnavailable if the facts cannot be determined, and identity.ErrUnauthenticated if
+// the pod is gone.
+//
+// A cluster without a kubeconfig has no facts. An entry that needs facts never matches there, and does not keep a pod
+// from matching other entries.
 func (v *Verifier) Facts(ctx context.Context, claims *Claims) ([]identity.Selector, error) {
 	for _, c := range v.clusters.Load().all {
 		if c.Name != claims.Cluster {
@@ -308,24 +312,24 @@ func (v *Verifier) Facts(ctx context.Context, claims *Claims) ([]identity.Select
 	return nil, fmt.Errorf("%w: kube cluster %q is registered no longer", identity.ErrUnavailable, claims.Cluster)
 }
 
-// facts asks nobody without a client; an error then says that it is not known.
+// facts uses only the cache if client is nil. An error then means that the facts are unknown.
 func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]identity.Selector, error) {
 	want, now := a.wants.Load(), a.cfg.Now()
 	if want == nil {
-		// Entries name facts that this member has yet to be told of.
+		// An entry needs facts, but SetInterest has not been called for it yet.
 		return nil, fmt.Errorf("%w: this member is taking up an entry for labels or owners: try again, or another member", identity.ErrUnavailable)
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)
 	defer cancel()
 	pod := a.pods.facts(c.PodUID, want, now)
 	if pod == nil {
-		m, err := a.askObject(ctx, client, "pods", c.Namespace, c.PodName)
+		m, err := a.getObject(ctx, client, "pods", c.Namespace, c.PodName)
 		if apierrors.IsNotFound(err) || err == nil && string(m.UID) != c.PodUID {
 			a.pods.remove(c.PodUID)
 			return nil, errGone(c)
 		}
 		if err != nil {
-			return nil, a.untold(client, "a pod", "list on pods", err)
+			return nil, a.factsError(client, "a pod", "list on pods", err)
 		}
 		pod = podFacts(m, want)
 	}
@@ -334,9 +338,9 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 	if len(want.namespaces) > 0 {
 		ns := a.namespaces.get(c.Namespace, want, now)
 		if ns == nil {
-			m, err := a.askObject(ctx, client, "namespaces", "", c.Namespace)
+			m, err := a.getObject(ctx, client, "namespaces", "", c.Namespace)
 			if err != nil {
-				return nil, a.untold(client, "a namespace", "get, list and watch on namespaces", err)
+				return nil, a.factsError(client, "a namespace", "get, list and watch on namespaces", err)
 			}
 			ns = namespaceFacts(m, want)
 		}
@@ -356,20 +360,20 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 	return identity.SortSelectors(out), nil
 }
 
-// owners are a pod's controller and, of a ReplicaSet, its own: by what the ReplicaSet says, not by its name. A ReplicaSet that is
-// not there, or another by now, is nobody's.
+// owners returns the pod's controller and, if that is a ReplicaSet, the ReplicaSet's controller. It follows owner
+// references, not names. If the ReplicaSet is gone or was replaced, the pod has no owners.
 func (a *apiServer) owners(ctx context.Context, namespace string, o owner, want *interest, client *apiClient) ([]identity.Selector, error) {
 	if o.kind.Value() != "ReplicaSet" {
 		return []identity.Selector{o.selector()}, nil
 	}
 	set := a.replicaSets.get(o.uid.Value(), want, a.cfg.Now())
 	if set == nil {
-		m, err := a.askObject(ctx, client, "replicasets", namespace, o.name.Value())
+		m, err := a.getObject(ctx, client, "replicasets", namespace, o.name.Value())
 		if apierrors.IsNotFound(err) || err == nil && string(m.UID) != o.uid.Value() {
 			return nil, nil
 		}
 		if err != nil {
-			return nil, a.untold(client, "a ReplicaSet", "get, list and watch on replicasets.apps", err)
+			return nil, a.factsError(client, "a ReplicaSet", "get, list and watch on replicasets.apps", err)
 		}
 		set = replicaSetFacts(m, want)
 	}
@@ -380,8 +384,8 @@ func (a *apiServer) owners(ctx context.Context, namespace string, o owner, want 
 	return out, nil
 }
 
-// askObject asks for one object; a pod that has finished is as one that is not there.
-func (a *apiServer) askObject(ctx context.Context, client *apiClient, resource, namespace, name string) (*metav1.PartialObjectMetadata, error) {
+// getObject requests one object. It reports a finished pod as not found.
+func (a *apiServer) getObject(ctx context.Context, client *apiClient, resource, namespace, name string) (*metav1.PartialObjectMetadata, error) {
 	switch {
 	case client == nil:
 		return nil, identity.ErrUnavailable
@@ -393,7 +397,7 @@ func (a *apiServer) askObject(ctx context.Context, client *apiClient, resource, 
 	switch {
 	case resource == "pods":
 		var found *metav1.PartialObjectMetadata
-		_, err := eachPage(ctx, r.Namespace(namespace), metav1.ListOptions{FieldSelector: "metadata.name=" + name + "," + unfinished}, a.cfg.RequestTimeout, func(page []metav1.PartialObjectMetadata) (news bool, err error) {
+		_, err := eachPage(ctx, r.Namespace(namespace), metav1.ListOptions{FieldSelector: "metadata.name=" + name + "," + unfinished}, a.cfg.RequestTimeout, func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
 			if len(page) == 1 && page[0].Name == name {
 				found = &page[0]
 			}
@@ -409,7 +413,7 @@ func (a *apiServer) askObject(ctx context.Context, client *apiClient, resource, 
 	return r.Namespace(namespace).Get(ctx, name, metav1.GetOptions{})
 }
 
-func (a *apiServer) untold(client *apiClient, what, right string, err error) error {
+func (a *apiServer) factsError(client *apiClient, what, right string, err error) error {
 	if client == nil || client.fault != nil {
 		return err
 	}
@@ -435,11 +439,12 @@ func replicaSetFacts(m *metav1.PartialObjectMetadata, want *interest) *facts {
 	return &facts{under: want, owner: controllerOf(m)}
 }
 
-// podSet is what is known of a cluster's pods.
+// podSet caches a cluster's pods.
 type podSet struct {
 	mu   sync.RWMutex
-	live map[string]*facts // by UID; nil before the first list, and nil of a pod that nothing more is kept of
-	// when a pod's tokens end that was asked to end and is still there: its node may be lost, and nobody confirm its end
+	live map[string]*facts // by UID; nil before the first list; a value is nil if only the UID is kept
+	// ending says when the tokens of each terminating pod stop being valid. Its node may be lost and never confirm its
+	// end.
 	ending map[string]time.Time
 	size   int
 	fault  error
@@ -452,7 +457,7 @@ func newPodSet(tombstones int) *podSet {
 	return &podSet{gone: gone, ending: make(map[string]time.Time)}
 }
 
-// isGone reports whether the pod was seen to go or finish, or should have ended a while ago.
+// isGone reports whether the pod was deleted, has finished, or is overdue to terminate.
 func (p *podSet) isGone(uid string, now time.Time) bool {
 	if p.gone.Contains(uid) {
 		return true
@@ -463,8 +468,8 @@ func (p *podSet) isGone(uid string, now time.Time) bool {
 	return ok && !now.Before(at)
 }
 
-// endOf is when the tokens of a pod that is being deleted are no longer good: a minute after its grace period, as the API server
-// itself has it. ok is false of a pod that goes on.
+// endOf returns when the tokens of a terminating pod stop being valid: a minute after its grace period, which is the
+// API server's own rule. ok is false if the pod is not terminating.
 func endOf(m *metav1.PartialObjectMetadata) (at time.Time, ok bool) {
 	if m.DeletionTimestamp == nil {
 		return time.Time{}, false
@@ -472,8 +477,8 @@ func endOf(m *metav1.PartialObjectMetadata) (at time.Time, ok bool) {
 	return m.DeletionTimestamp.Add(endLeeway), true
 }
 
-// suspect reports whether the pods are being watched and this one is not among them.
-func (p *podSet) suspect(uid string) bool {
+// missingFromWatch reports whether the pods are being watched and this one is not among them.
+func (p *podSet) missingFromWatch(uid string) bool {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	_, live := p.live[uid]
@@ -486,7 +491,7 @@ func (p *podSet) status() (watching bool, pods int, fault error) {
 	return p.fresh.watching, len(p.live), p.fault
 }
 
-// facts returns nil where it cannot be told.
+// facts returns nil if the pod's facts are unknown or stale.
 func (p *podSet) facts(uid string, under *interest, now time.Time) *facts {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
@@ -496,8 +501,8 @@ func (p *podSet) facts(uid string, under *interest, now time.Time) *facts {
 	return nil
 }
 
-// owned are the UIDs of the pods that one of the ReplicaSets controls.
-func (p *podSet) owned(by map[string]struct{}) []string {
+// ownedBy returns the UIDs of the pods that any of the ReplicaSets controls.
+func (p *podSet) ownedBy(by map[string]struct{}) []string {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	var out []string
@@ -512,7 +517,7 @@ func (p *podSet) owned(by map[string]struct{}) []string {
 	return out
 }
 
-// replace takes a full list and returns the UIDs that are no longer there, and those of which other things are known.
+// replace installs a complete list. It returns the UIDs of the pods that are gone, and of those whose facts changed.
 func (p *podSet) replace(live map[string]*facts, ending map[string]time.Time, size int, now time.Time) (gone, changed []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -533,18 +538,18 @@ func (p *podSet) replace(live map[string]*facts, ending map[string]time.Time, si
 			p.gone.Remove(uid)
 		}
 	}
-	p.live, p.ending, p.size, p.fresh.heard = live, ending, size, now
+	p.live, p.ending, p.size, p.fresh.lastContact = live, ending, size, now
 	return gone, changed
 }
 
-// add reports whether what is known of the pod changed.
+// add stores a pod and reports whether its facts changed.
 func (p *podSet) add(m *metav1.PartialObjectMetadata, f *facts) bool {
 	uid := string(m.UID)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.gone.Remove(uid)
 	old, there := p.live[uid]
-	if !there && len(p.live) >= maxPods { // the API server is asked about one that is left out
+	if !there && len(p.live) >= maxPods { // a pod that is left out is looked up at the API server
 		return false
 	}
 	if at, ok := endOf(m); ok {
@@ -567,12 +572,12 @@ func (p *podSet) remove(uid string) {
 	p.gone.Add(uid, struct{}{})
 }
 
-// setState reports whether the fault is news.
+// setState reports whether the fault is a new one.
 func (p *podSet) setState(watching bool, fault error, now time.Time) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	news := fault != nil && (p.fault == nil || p.fault.Error() != fault.Error())
+	isNew := fault != nil && (p.fault == nil || p.fault.Error() != fault.Error())
 	p.fresh.set(watching, now)
 	p.fault = fault
-	return news
+	return isNew
 }

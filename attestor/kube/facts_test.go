@@ -46,7 +46,7 @@ func claimsOf(n int) *Claims {
 	return &Claims{Cluster: "east", Namespace: "prod", PodName: fmt.Sprint("web-", n), PodUID: podUID(n)}
 }
 
-// awaitKnown waits until the verifier knows the facts by itself.
+// awaitKnown waits until the verifier has the facts in its cache.
 func (r *rig) awaitKnown(t *testing.T, changed <-chan string, n int, want ...identity.Selector) {
 	t.Helper()
 	identity.SortSelectors(want)
@@ -73,7 +73,7 @@ func TestFactsFromTheWatch(t *testing.T) {
 	api.changePod(podUID(0), labelled(map[string]string{"app": "web", "secret": "not-named", "empty": ""}))
 	r := newRig(t, time.Now)
 	r.set(t, api.watched(t, jwksOf(t, i)))
-	_, changed := r.runTelling(t)
+	_, changed := r.runWithEvents(t)
 	await(t, api.watching, "the watch")
 	if _, ok := r.KnownFacts("east", "prod", podUID(0)); ok {
 		t.Error("facts are known that nothing names")
@@ -90,7 +90,7 @@ func TestFactsFromTheWatch(t *testing.T) {
 	if got, err := r.Facts(t.Context(), claimsOf(0)); err != nil || len(got) != 4 {
 		t.Errorf("facts %v, %v", got, err)
 	}
-	// A label comes, changes and goes; another one, that nothing names, is no news.
+	// A label is added, changed and removed. A label that no entry names causes no event.
 	api.changePod(podUID(1), labelled(map[string]string{"app": "web"}))
 	r.awaitKnown(t, changed, 1, "k8s:pod-label:app:web", "k8s:pod-label-key:app")
 	api.changePod(podUID(1), labelled(map[string]string{"app": "db"}))
@@ -107,7 +107,7 @@ func TestFactsFromTheWatch(t *testing.T) {
 	if len(changed) > 0 {
 		t.Error("told of a label that nothing names")
 	}
-	// Another label is named: what is known says nothing of it until the list was read again.
+	// Entries name another label: the cache cannot answer until the pods are listed again.
 	r.SetInterest(interestIn(identity.Interest{PodLabels: []string{"other"}}))
 	await(t, api.watching, "the watch of the other label")
 	api.changePod(podUID(2), labelled(map[string]string{"other": "y"}))
@@ -144,21 +144,21 @@ func TestFactsOfNamespacesAndOwners(t *testing.T) {
 	r := newRig(t, time.Now)
 	r.set(t, api.watched(t, jwksOf(t, i)))
 	r.SetInterest(interestIn(identity.Interest{NamespaceLabels: []string{"env"}, Owners: true}))
-	_, changed := r.runTelling(t)
+	_, changed := r.runWithEvents(t)
 	env := []identity.Selector{"k8s:ns-label:env:prod", "k8s:ns-label-key:env"}
 	r.awaitKnown(t, changed, 0, append(env, "k8s:pod-owner:ReplicaSet:web-abc", "k8s:pod-owner:Deployment:web")...)
 	r.awaitKnown(t, changed, 1, append(env, "k8s:pod-owner:StatefulSet:db")...)
 	r.awaitKnown(t, changed, 2, env...)
 	r.awaitKnown(t, changed, 4, env...)
 	r.awaitKnown(t, changed, 5, append(env, "k8s:pod-owner:Rollout:canary")...)
-	// A pod that names a ReplicaSet of another UID is not that one's, whatever its name.
+	// A pod that refers to a ReplicaSet with another UID does not belong to the ReplicaSet of the same name.
 	if _, ok := r.KnownFacts("east", "prod", podUID(3)); ok {
 		t.Error("a ReplicaSet that nobody has seen is known")
 	}
 	if got, err := r.Facts(t.Context(), claimsOf(3)); err != nil || !slices.Equal(got, env) {
 		t.Errorf("facts %v, %v: want those of the namespace", got, err)
 	}
-	// The namespace's labels change: all of its pods are told of.
+	// A change of the namespace's labels is reported for all its pods.
 	for len(changed) > 0 {
 		<-changed
 	}
@@ -167,18 +167,18 @@ func TestFactsOfNamespacesAndOwners(t *testing.T) {
 		t.Errorf("changed: %s", got)
 	}
 	r.awaitKnown(t, changed, 1, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:StatefulSet:db")
-	// The ReplicaSet is orphaned: it is nobody's.
+	// The ReplicaSet is orphaned.
 	api.replicaSets.set("web-abc", podUID(200), func(*metav1.PartialObjectMetadata) {})
 	if got := await(t, changed, "the change"); got != podUID(0) {
 		t.Errorf("changed: %s", got)
 	}
 	r.awaitKnown(t, changed, 0, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:ReplicaSet:web-abc")
-	// One that is seen only after a pod of its was asked about.
+	// A ReplicaSet arrives only after one of its pods was looked up.
 	api.replicaSets.set("web-abd", podUID(201), controlledBy("apps/v1", "Deployment", "web", podUID(300)))
 	r.awaitKnown(t, changed, 3, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:ReplicaSet:web-abc", "k8s:pod-owner:Deployment:web")
 }
 
-// TestFactsAreAskedFor: a new pod must not miss its entry because the watch is late, and what cannot be told is not guessed.
+// TestFactsAreAskedFor: a new pod must not miss its entry because the watch is late, and unknown facts are not guessed.
 func TestFactsAreAskedFor(t *testing.T) {
 	c := newClock()
 	i := newIssuer(t, "key-1", c.now)
@@ -215,8 +215,8 @@ func TestFactsAreAskedFor(t *testing.T) {
 			t.Errorf("pod %s with UID %s: %v", c.PodName, c.PodUID, err)
 		}
 	}
-	// The watch is lost: what it told counts for as long as tokens last, and no longer.
-	_, changed := r.runTelling(t)
+	// When the watch is lost, cached facts stay valid for the lifetime of a token, and no longer.
+	_, changed := r.runWithEvents(t)
 	r.awaitKnown(t, changed, 0, all...)
 	for _, what := range []string{"list pods", "watch pods", "get pods", "list namespaces", "watch namespaces", "get namespaces"} {
 		api.setRefuse(what, 500)
@@ -228,7 +228,7 @@ func TestFactsAreAskedFor(t *testing.T) {
 	if got, err := r.Facts(t.Context(), claimsOf(0)); err != nil || !slices.Equal(got, all) {
 		t.Errorf("just after the watch was lost: %v, %v", got, err)
 	}
-	c.add(factsLast + time.Second)
+	c.add(factsTTL + time.Second)
 	if _, err := r.Facts(t.Context(), claimsOf(0)); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("long after the watch was lost: %v", err)
 	}

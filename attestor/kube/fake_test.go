@@ -40,7 +40,7 @@ const (
 	testUID      = "6a1f1b6c-0c1e-4b39-9d0a-5d1f4a1f9c01"
 )
 
-// deadline is for what must happen; it is never what a test waits for when all is well.
+// deadline bounds waits for expected events. A passing test never reaches it.
 const deadline = 30 * time.Second
 
 // clock is a clock that stands still until it is told to move.
@@ -395,7 +395,7 @@ func (f *fakeAPI) send(e podEvent) {
 	}
 }
 
-// dropWatches ends every watch, and forgets the past: who comes back must list.
+// dropWatches ends every watch and discards the history, so that clients must list again.
 func (f *fakeAPI) dropWatches() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -490,7 +490,8 @@ func (f *fakeAPI) serveList(w http.ResponseWriter, r *http.Request) {
 	json.NewEncoder(w).Encode(l)
 }
 
-// from is where a page of a list begins. again: a page without objects was sent instead, which names the place once more.
+// from returns where a page of a list begins. again means that it has sent an empty page instead, which continues at
+// the same place.
 func (f *fakeAPI) from(w http.ResponseWriter, r *http.Request) (from string, again bool) {
 	from, passed := strings.CutSuffix(r.URL.Query().Get("continue"), "~")
 	if passed || !f.sparse.Load() {

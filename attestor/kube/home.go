@@ -29,7 +29,7 @@ const (
 	BundleConfigMap = "countersign-bundle"
 	// BundlePEM and BundleJSON are its keys: the X.509 authorities as PEM, and the bundle in the SPIFFE format.
 	BundlePEM, BundleJSON = "bundle.pem", "bundle.json"
-	// trustDomainAnnotation says whose bundle it is: the formats of its keys do not.
+	// trustDomainAnnotation names the bundle's trust domain, which neither format carries.
 	trustDomainAnnotation = "countersign.io/trust-domain"
 
 	homeTimeout = 10 * time.Second
@@ -37,13 +37,13 @@ const (
 
 // HomeConfig is what a Home needs. OwnToken is needed by VerifyMember alone.
 type HomeConfig struct {
-	Cluster     string // the name of the kube cluster, for messages and as what Claims say
+	Cluster     string // the name of the kube cluster, for messages and Claims
 	Kubeconfig  string // in-cluster, or a path
 	Namespace   string // of the members
-	StatefulSet string // whose pods the members are; empty: pods do not become members
-	// OwnToken reads this member's own join token, which says what its service account is.
+	StatefulSet string // the members' StatefulSet; empty: pods do not become members
+	// OwnToken reads this member's own join token, which names its service account.
 	OwnToken       func() ([]byte, error)
-	RequestTimeout time.Duration // of one question to the API server; 0: 10 s
+	RequestTimeout time.Duration // per request to the API server; 0: 10 s
 	Now            func() time.Time
 }
 
@@ -56,7 +56,7 @@ type Home struct {
 	api *apiServer
 }
 
-// NewHome checks the configuration and asks nobody.
+// NewHome checks the configuration. It makes no request.
 func NewHome(cfg HomeConfig) (*Home, error) {
 	orDefault(&cfg.RequestTimeout, homeTimeout)
 	if cfg.Cluster == "" || cfg.Kubeconfig == "" || cfg.Now == nil || cfg.StatefulSet != "" && (cfg.Namespace == "" || cfg.OwnToken == nil) {
@@ -66,7 +66,7 @@ func NewHome(cfg HomeConfig) (*Home, error) {
 	return &Home{cfg: cfg, api: newAPIServer(c, cfg.Cluster, cfg.Kubeconfig)}, nil
 }
 
-// Ordinal is the number of the StatefulSet's pod of that name; false if it is none of its pods.
+// Ordinal returns a pod's ordinal in the StatefulSet, or false if the name is not that of one of its pods.
 func Ordinal(statefulSet, pod string) (int, bool) {
 	digits, ok := strings.CutPrefix(pod, statefulSet+"-")
 	if statefulSet == "" || !ok || !ordinalForm.MatchString(digits) {
@@ -78,10 +78,13 @@ func Ordinal(statefulSet, pod string) (int, bool) {
 
 var ordinalForm = regexp.MustCompile(`^(0|[1-9][0-9]{0,3})$`)
 
-// VerifyMember checks that the token is that of the pod of this name, of the members' own StatefulSet, namespace and service account, which
-// is there now. It asks the API server each time: a key that was copied, or known from before, proves nothing here. Errors wrap
-// identity.ErrInvalid for what is no token, ErrUnauthenticated for one that proves nothing, ErrDenied for another pod's, ErrPrecondition
-// where this member is not set up to tell, ErrUnavailable when the API server does not.
+// VerifyMember checks that the token belongs to the named pod, that the pod has the members' StatefulSet, namespace and
+// service account, and that it exists now. It asks the API server each time, because a copied or cached key proves
+// nothing here.
+//
+// Errors wrap identity.ErrInvalid for a malformed token, ErrUnauthenticated for a token that proves nothing, ErrDenied
+// for another pod's token, ErrPrecondition if this member is not configured to verify it, and ErrUnavailable if the API
+// server does not answer.
 func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Claims, error) {
 	if h.cfg.StatefulSet == "" {
 		return nil, fmt.Errorf("%w: this member admits no pods by their tokens: set kubernetes.stateful_set on all members, or make a join token (countersign token create --server)", identity.ErrPrecondition)
@@ -93,7 +96,7 @@ func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Clai
 	if err := t.claims.checkTimes(h.cfg.Now()); err != nil {
 		return nil, err
 	}
-	// For nobody else: whoever else may receive it could show it here.
+	// The token must have no other audience, because any other recipient could replay it here.
 	if !slices.Equal(t.claims.Audience, []string{MemberAudience}) {
 		return nil, refused(badAudience, "it is for audience %s, not for %q alone: set the audience of the serviceAccountToken volume by which members join", short(strings.Join(t.claims.Audience, " ")), MemberAudience)
 	}
@@ -127,7 +130,7 @@ func (h *Home) checkLive(ctx context.Context, claims *Claims) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, h.cfg.RequestTimeout)
 	defer cancel()
-	pod, err := h.api.askObject(ctx, client, "pods", claims.Namespace, claims.PodName)
+	pod, err := h.api.getObject(ctx, client, "pods", claims.Namespace, claims.PodName)
 	switch {
 	case apierrors.IsNotFound(err):
 		return errGone(claims)
@@ -147,7 +150,7 @@ type ownClaims struct {
 	Pod            ref
 }
 
-// own reads who this member is from its own token, which the kubelet keeps there: nobody else can write that.
+// own reads this member's claims from its own token. It trusts the file because only the kubelet can write it.
 func (h *Home) own() (*ownClaims, error) {
 	raw, err := h.cfg.OwnToken()
 	if err != nil {
@@ -162,7 +165,7 @@ func (h *Home) own() (*ownClaims, error) {
 	return &ownClaims{Namespace: k.Namespace, ServiceAccount: k.ServiceAccount, Pod: *k.Pod}, nil
 }
 
-// CheckOwn says why this member could not join by its own token as the member of that name; nil: nothing speaks against it here.
+// CheckOwn returns an error if a local check shows that this member's token cannot admit it under that name.
 func (h *Home) CheckOwn(name string) error {
 	own, err := h.own()
 	switch {
@@ -190,7 +193,8 @@ func (h *Home) Issuer(ctx context.Context) (string, error) {
 	return doc.Issuer, nil
 }
 
-// Ordinals asks which pods the members' StatefulSet is to have: those from first on, and before end. Its error wraps identity.ErrNotFound where that is gone or going.
+// Ordinals returns the ordinals [first, end) that the members' StatefulSet specifies. The error wraps
+// identity.ErrNotFound if the StatefulSet is gone or being deleted.
 func (h *Home) Ordinals(ctx context.Context) (first, end int, err error) {
 	var set struct {
 		metav1.ObjectMeta `json:"metadata"`
@@ -231,7 +235,8 @@ type configMap struct {
 // ConfigMapName says where the bundle is published, for messages.
 func (h *Home) ConfigMapName() string { return h.cfg.Namespace + "/" + BundleConfigMap }
 
-// Bundle reads the ConfigMap. Its error wraps identity.ErrNotFound where there is none, ErrUnavailable where nobody can tell.
+// Bundle reads the ConfigMap. The error wraps identity.ErrNotFound if there is none, and ErrUnavailable if the request
+// fails.
 func (h *Home) Bundle(ctx context.Context) (*PublishedBundle, error) {
 	var out configMap
 	err := h.do(ctx, http.MethodGet, h.configMaps()+"/"+BundleConfigMap, nil, &out, "reading ConfigMap "+h.ConfigMapName(), "get on configmaps in namespace "+h.cfg.Namespace)
@@ -241,7 +246,7 @@ func (h *Home) Bundle(ctx context.Context) (*PublishedBundle, error) {
 	return &PublishedBundle{TrustDomain: out.Annotations[trustDomainAnnotation], Data: out.Data}, nil
 }
 
-// CreateBundle makes the ConfigMap. It never changes one: then its error wraps identity.ErrExists.
+// CreateBundle creates the ConfigMap. If one exists, it stays unchanged and the error wraps identity.ErrExists.
 func (h *Home) CreateBundle(ctx context.Context, b PublishedBundle) error {
 	in := &configMap{
 		TypeMeta: metav1.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
@@ -258,7 +263,7 @@ func (h *Home) configMaps() string {
 	return "/api/v1/namespaces/" + url.PathEscape(h.cfg.Namespace) + "/configmaps"
 }
 
-// do is one call of the API server.
+// do sends one request to the API server.
 func (h *Home) do(ctx context.Context, method, path string, in, out any, doing, right string) error {
 	client, err := h.api.client()
 	if err != nil {
@@ -278,7 +283,7 @@ func (h *Home) do(ctx context.Context, method, path string, in, out any, doing, 
 	return h.api.failure(client, doing, right, err, "")
 }
 
-// call sends and receives JSON. What the API server refuses is a StatusError.
+// call sends and receives JSON. It returns a refusal by the API server as a StatusError.
 func (c *apiClient) call(ctx context.Context, method, path string, in, out any) error {
 	var body io.Reader
 	if in != nil {
@@ -292,7 +297,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, in, out any) 
 	if err != nil {
 		return err
 	}
-	req.Header.Set("Accept", "application/json, application/jwk-set+json") // the latter of keys alone
+	req.Header.Set("Accept", "application/json, application/jwk-set+json") // the second type is for the JWKS
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("User-Agent", userAgent)
 	resp, err := c.http.Do(req)

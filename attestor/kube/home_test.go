@@ -69,8 +69,8 @@ func (f *fakeAPI) home(t *testing.T, i *issuer, edits ...func(*HomeConfig)) *Hom
 
 func forMembers(c map[string]any) { c["aud"] = []string{MemberAudience} }
 
-// believe is a TokenReview that stands behind whatever the token says, as an API server does behind what it signed.
-func believe(tr *authv1.TokenReview) {
+// confirmClaims is a TokenReview that confirms all claims, as an API server does for its own tokens.
+func confirmClaims(tr *authv1.TokenReview) {
 	t, err := parseToken([]byte(tr.Spec.Token))
 	if err != nil {
 		return
@@ -118,7 +118,7 @@ func TestVerifyMember(t *testing.T) {
 			f.setReview(func(tr *authv1.TokenReview) { tr.Status.Error = "invalidated" })
 		}, is: identity.ErrUnauthenticated, says: "invalidated"},
 		"whose audience the API server ignores": {api: func(f *fakeAPI) {
-			f.setReview(func(tr *authv1.TokenReview) { believe(tr); tr.Status.Audiences = nil })
+			f.setReview(func(tr *authv1.TokenReview) { confirmClaims(tr); tr.Status.Audiences = nil })
 		}, is: identity.ErrUnauthenticated, says: "audience"},
 		"while TokenReview is down":      {api: func(f *fakeAPI) { f.setRefuse("review", http.StatusInternalServerError) }, is: identity.ErrUnavailable, says: "TokenReview"},
 		"while TokenReview is forbidden": {api: func(f *fakeAPI) { f.setRefuse("review", http.StatusForbidden) }, is: identity.ErrUnavailable, says: "system:auth-delegator"},
@@ -126,7 +126,7 @@ func TestVerifyMember(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			api := newFakeAPI(t)
-			api.setReview(believe)
+			api.setReview(confirmClaims)
 			api.addPod("web-0", testUID)
 			if row.api != nil {
 				row.api(api)
@@ -165,11 +165,11 @@ func (f *fakeAPI) terminate(uid string) {
 	f.pods[uid] = p
 }
 
-// TestVerifyMemberNeedsItsOwn: a member that cannot tell its own account admits nobody, and one without a StatefulSet neither.
+// TestVerifyMemberNeedsItsOwn: a member admits no pod if it does not know its own account or has no StatefulSet.
 func TestVerifyMemberNeedsItsOwn(t *testing.T) {
 	i := newIssuer(t, "key-1", newClock().now)
 	api := newFakeAPI(t)
-	api.setReview(believe)
+	api.setReview(confirmClaims)
 	api.addPod("web-0", testUID)
 	raw := i.token(t, forMembers)
 	for says, edit := range map[string]func(*HomeConfig){
@@ -245,7 +245,7 @@ func TestOrdinal(t *testing.T) {
 	}
 }
 
-// TestOrdinals: one that is being deleted is gone, whatever it says; one that says nothing has one pod.
+// TestOrdinals: a StatefulSet that is being deleted counts as gone. One without a replica count has one pod.
 func TestOrdinals(t *testing.T) {
 	f := newFakeAPI(t)
 	h := f.home(t, newIssuer(t, "key-1", newClock().now))

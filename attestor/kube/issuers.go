@@ -13,32 +13,34 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// A kube cluster may change the issuer of its tokens: its API server signs with the new one, and takes both for a time. Where the new one is not
-// registered, the cluster is known by its keys, which stay the same, and its API server says whether the issuer is its own. A token is shown to no API
-// server but that of the one cluster that can have signed it: who runs another could use it.
+// A kube cluster may change the issuer of its tokens. Its API server then signs with the new issuer and accepts both
+// for a time. If the new issuer is not registered, we recognize the cluster by its keys, which stay the same, and ask
+// its API server whether the issuer is its own. A token is sent only to the API server of the one cluster that can have
+// signed it, because the operator of any other could replay it.
 
 const (
-	// ownKeys is where every API server has the keys of its tokens.
+	// ownKeys is the URL at which every API server publishes its token keys.
 	ownKeys = "https://kubernetes.default.svc/openid/v1/jwks"
-	// maxNamed bounds the issuers of one cluster that are remembered.
-	maxNamed = 8
+	// maxIssuers bounds the issuers of one cluster that are remembered.
+	maxIssuers = 8
 )
 
-// clusterOf finds the one cluster whose token it is.
+// clusterOf finds the one cluster that issued the token.
 func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 	set, now := v.clusters.Load(), v.cfg.Now()
-	c, err := set.ofIssuer(ctx, t, now)
-	var r *reasoned
+	c, err := set.findByIssuer(ctx, t, now)
+	var r *reasonError
 	if errors.As(err, &r) && (r.why == badIssuer || r.why == badKey) {
-		c, err = set.ofSigner(ctx, t, now, err)
+		c, err = set.findBySigner(ctx, t, now, err)
 	}
 	if same := set.byIssuer[t.claims.Issuer]; len(same) == 1 && errors.As(err, &r) && r.why == badKey && same[0].isShownByAgent(ctx) {
-		same[0].shown.refuse(now, "their key %s is not one of those that it is registered with: if the cluster has new keys, register it again with them", short(t.kid))
+		same[0].outcomes.refuse(now, "their key %s is not one of those that it is registered with: if the cluster has new keys, register it again with them", short(t.kid))
 	}
 	return c, err
 }
 
-// signers are the keys that tell whose token it is: those that the cluster is registered with, or else its API server's own. nil: nobody can tell.
+// signers returns the keys that identify the cluster's tokens: the registered keys, or else those of its API server. It
+// returns nil if there are neither.
 func (c *cluster) signers() *keySource {
 	if c.keys == nil && c.api != nil {
 		return c.api.own
@@ -46,8 +48,9 @@ func (c *cluster) signers() *keySource {
 	return c.keys
 }
 
-// ofSigner finds the cluster of a token whose issuer is registered for none, or for others; no is what is said of it otherwise.
-func (set *clusterSet) ofSigner(ctx context.Context, t *token, now time.Time, no error) (*cluster, error) {
+// findBySigner finds the cluster of a token whose issuer is unregistered, or is registered only for other clusters. It
+// returns refusal if no cluster matches.
+func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time, refusal error) (*cluster, error) {
 	var candidates []*cluster
 	for _, c := range set.all {
 		if c.fault == nil && c.signers() != nil && c.Audience != "" && t.claims.Audience.Contains(c.Audience) && !slices.Contains(c.Issuers(), t.claims.Issuer) {
@@ -66,34 +69,36 @@ func (set *clusterSet) ofSigner(ctx context.Context, t *token, now time.Time, no
 
 	issuer := short(t.claims.Issuer)
 	if len(fits) > 1 {
-		return nil, alike(issuer, fits[0], fits[1])
+		return nil, errAmbiguousKey(issuer, fits[0], fits[1])
 	}
-	for _, c := range candidates { // one whose keys nobody has read may have signed it as well
+	for _, c := range candidates { // a cluster whose keys could not be read may have signed it too
 		n, fault := c.signers().status()
 		if c.api == nil || fault == nil || slices.Contains(fits, c) || len(fits) > 0 && n > 0 || len(fits) == 0 && errors.Is(fault, errForbidden) {
 			continue
 		}
-		return nil, untold(issuer, c, fault)
+		return nil, errSignerUnknown(issuer, c, fault)
 	}
 	if len(fits) == 0 {
-		return nil, no
+		return nil, refusal
 	}
-	if fits[0].TokenReview { // then the token is shown
-		if c, err := set.signedByOther(ctx, t, fits[0], now, no); c != nil || err != nil {
+	if fits[0].TokenReview { // the token will be sent to its API server
+		if c, err := set.signedByOther(ctx, t, fits[0], now, refusal); c != nil || err != nil {
 			return c, err
 		}
 	}
-	err := fits[0].admits(ctx, t.claims.Issuer)
+	err := fits[0].checkIssuer(ctx, t.claims.Issuer)
 	if errors.Is(err, identity.ErrUnauthenticated) {
-		fits[0].shown.refuse(now, "their issuer %s is not registered: name it as well (%s)", issuer, alsoIssuer)
+		fits[0].outcomes.refuse(now, "their issuer %s is not registered: name it as well (%s)", issuer, alsoIssuer)
 	}
 	return fits[0], err
 }
 
-// signedByOther makes sure that no other cluster has signed a token before fit's API server sees it. That fit publishes the key proves nothing: keys are
-// public, and whoever runs an API server could publish another's, and be shown its pods' tokens. So the others' keys must have been read since the token
-// was made. It returns the cluster whose token it is if its issuer is registered for that.
-func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster, now time.Time, no error) (*cluster, error) {
+// signedByOther makes sure that no other cluster signed a token before fit's API server sees it. It is not enough that
+// fit publishes the key: an API server's operator could publish another cluster's public keys in order to receive its
+// pods' tokens. The other clusters' keys must therefore have been read after the token was issued.
+//
+// If another cluster signed the token and is registered with its issuer, signedByOther returns that cluster.
+func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster, now time.Time, refusal error) (*cluster, error) {
 	issued := now
 	if t.claims.IssuedAt != nil {
 		issued = t.claims.IssuedAt.Time()
@@ -110,7 +115,7 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 			continue
 		}
 		o := &other{cluster: c, keys: c.signers()}
-		if o.keys != nil && o.keys.url == "" && c.api != nil { // those that it is registered with may be the ones before
+		if o.keys != nil && o.keys.url == "" && c.api != nil { // its registered keys may be outdated
 			o.keys = c.api.own
 		}
 		others = append(others, o)
@@ -125,28 +130,29 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 		switch {
 		case o.keys == nil:
 		case o.keys.signed(t) && registered:
-			return set.ofIssuer(ctx, t, now)
+			return set.findByIssuer(ctx, t, now)
 		case o.keys.signed(t):
-			return nil, alike(issuer, fit, o.cluster)
-		case o.keys.url == "" && registered: // its keys have changed, or it is not its token: nobody can tell
-			return nil, no
+			return nil, errAmbiguousKey(issuer, fit, o.cluster)
+		case o.keys.url == "" && registered: // either its keys changed or the token is not its own
+			return nil, refusal
 		case o.fault != nil && (registered || o.cluster.keys == nil || o.cluster.keys.url != ""):
-			return nil, untold(issuer, o.cluster, o.fault)
+			return nil, errSignerUnknown(issuer, o.cluster, o.fault)
 		}
 	}
 	return nil, nil
 }
 
-func alike(issuer string, a, b *cluster) error {
+func errAmbiguousKey(issuer string, a, b *cluster) error {
 	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered, and its key belongs to kube clusters %q and %q alike: register the issuer for the one whose it is (%s)", identity.ErrPrecondition, issuer, a.Name, b.Name, alsoIssuer)
 }
 
-func untold(issuer string, c *cluster, fault error) error {
+func errSignerUnknown(issuer string, c *cluster, fault error) error {
 	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered for the kube cluster whose key it has, and whether kube cluster %q has signed it cannot be told (%v): register the issuer where it belongs (%s)", identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
 }
 
-// ofOther reports whether a token that comes to a cluster without keys, by its issuer alone, is another's by all that is known: clusters can have the same issuer.
-func (set *clusterSet) ofOther(t *token, c *cluster) bool {
+// belongsToOther reports whether the known keys attribute a token to another cluster than c, which has no registered
+// keys and matched by issuer alone. Clusters can share an issuer.
+func (set *clusterSet) belongsToOther(t *token, c *cluster) bool {
 	if c.keys != nil || c.api == nil || c.api.own.signed(t) {
 		return false
 	}
@@ -165,41 +171,43 @@ func (t *token) signedFor(candidates []*cluster) (out []*cluster) {
 	return out
 }
 
-// alsoIssuer is for operators.
+// alsoIssuer tells operators how to register a further issuer.
 const alsoIssuer = "countersign kube add --replace with --issuer for each of the cluster's"
 
-// admits says why the cluster does not take a token that it has signed, and whose issuer is not registered for it.
-func (c *cluster) admits(ctx context.Context, issuer string) error {
+// checkIssuer decides on a token that the cluster signed, but whose issuer is not registered for it.
+func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {
 	switch {
 	case c.api == nil:
 		return refused(badIssuer, "kube cluster %q has signed it, and is registered without its issuer %s: register that as well (%s)", c.Name, short(issuer), alsoIssuer)
-	case c.TokenReview: // which says it of every token
+	case c.TokenReview: // the review checks the issuer of every token
 		return nil
 	}
-	named, err := c.api.names(ctx, issuer)
+	known, err := c.api.hasIssuer(ctx, issuer)
 	switch {
 	case err != nil:
 		return fmt.Errorf("verifying service account token: its issuer %s is not registered for kube cluster %q, which has signed it: %w", short(issuer), c.Name, err)
-	case !named:
+	case !known:
 		return refused(badIssuer, "kube cluster %q has signed it, but neither its registration nor its API server names issuer %s", c.Name, short(issuer))
 	}
 	return nil
 }
 
-// named are the issuers that an API server calls its own, or has since this member first asked: tokens of the one before are good until they end.
-type named struct {
-	asked question
+// issuerHistory holds the issuers that an API server has announced since this member first asked. Tokens of an earlier
+// issuer stay valid until they expire.
+type issuerHistory struct {
+	asked sharedRequest
 
 	mu  sync.Mutex
 	all []string // the present one last
 }
 
-// names reports whether the issuer is one of the API server's. It is asked if that is not known, and no more often than for keys.
-func (a *apiServer) names(ctx context.Context, issuer string) (bool, error) {
+// hasIssuer reports whether the issuer is one of the API server's. An unknown issuer causes a request, with the same
+// rate limit as for keys.
+func (a *apiServer) hasIssuer(ctx context.Context, issuer string) (bool, error) {
 	if slices.Contains(a.issuers(), issuer) {
 		return true, nil
 	}
-	err := a.askIssuer(ctx)
+	err := a.refreshIssuer(ctx)
 	if slices.Contains(a.issuers(), issuer) {
 		return true, nil
 	}
@@ -207,21 +215,22 @@ func (a *apiServer) names(ctx context.Context, issuer string) (bool, error) {
 }
 
 func (a *apiServer) issuers() []string {
-	a.named.mu.Lock()
-	defer a.named.mu.Unlock()
-	return a.named.all
+	a.issuerHistory.mu.Lock()
+	defer a.issuerHistory.mu.Unlock()
+	return a.issuerHistory.all
 }
 
-// askIssuer asks the API server for its issuer (OpenID Connect Discovery 1.0, section 4), and returns how that ended the last time.
-func (a *apiServer) askIssuer(ctx context.Context) error {
-	return a.named.asked.put(ctx, &a.cfg, "issuer", a.cluster, func(ctx context.Context) error {
+// refreshIssuer asks the API server for its issuer (OpenID Connect Discovery 1.0, section 4). It returns the error of
+// the latest attempt.
+func (a *apiServer) refreshIssuer(ctx context.Context) error {
+	return a.issuerHistory.asked.do(ctx, &a.cfg, "issuer", a.cluster, func(ctx context.Context) error {
 		issuer, err := a.discover(ctx)
-		n := &a.named
+		n := &a.issuerHistory
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		if err == nil && (len(n.all) == 0 || n.all[len(n.all)-1] != issuer) {
 			all := slices.DeleteFunc(slices.Clone(n.all), func(s string) bool { return s == issuer })
-			n.all = append(all[max(0, len(all)-maxNamed+1):], issuer)
+			n.all = append(all[max(0, len(all)-maxIssuers+1):], issuer)
 		}
 		return err
 	})

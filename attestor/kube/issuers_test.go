@@ -33,7 +33,8 @@ func (f *fakeAPI) publish(t testing.TB, issuer string, signers ...*issuer) {
 	}
 }
 
-// While a cluster changes its issuer, tokens of both are its pods': by the registration, or by what its API server says.
+// While a cluster changes its issuer, tokens of both issuers are accepted if the registration or the API server names
+// them.
 func TestIssuerChanges(t *testing.T) {
 	signer := newIssuer(t, "key-1", time.Now)
 	api := newFakeAPI(t)
@@ -62,7 +63,7 @@ func TestIssuerChanges(t *testing.T) {
 			}
 		})
 	}
-	// What an API server has named once counts while it names another one, and while it is away.
+	// An issuer that the API server once announced stays valid after it announces another, and while it is down.
 	r := newRig(t, time.Now, func(c *Config) { c.FetchInterval = 1 })
 	r.set(t, of(func(k *identity.KubeCluster) { k.Kubeconfig, k.JWKS = kubeconfig, jwksOf(t, signer) }))
 	for _, issuer := range []string{newIssuerURL, "https://newer.example.org"} {
@@ -80,7 +81,7 @@ func TestIssuerChanges(t *testing.T) {
 	}
 }
 
-// An issuer that is registered for nobody opens no door, and shows no token to an API server that may not be its own.
+// An unregistered issuer grants nothing, and its token is not sent to an API server that may not have issued it.
 func TestIssuerOfNobody(t *testing.T) {
 	signer, stranger := newIssuer(t, "key-1", time.Now), newIssuer(t, "key-2", time.Now)
 	east, west := newFakeAPI(t), newFakeAPI(t)
@@ -138,7 +139,7 @@ func TestIssuerOfNobody(t *testing.T) {
 	}
 }
 
-// Who runs an API server may publish the keys of another cluster: he is not shown the tokens of its pods by that.
+// An API server that publishes another cluster's keys does not receive that cluster's tokens.
 func TestIssuerWithKeysOfOthers(t *testing.T) {
 	old, signer, own := newIssuer(t, "key-1", time.Now), newIssuer(t, "key-2", time.Now), newIssuer(t, "key-3", time.Now)
 	const westIssuer = "https://west.example.org"

@@ -36,8 +36,8 @@ const (
 // keySet holds the keys of one JWKS by their kid. It is immutable.
 type keySet map[string][]jose.JSONWebKey
 
-// keySource is where the keys of one cluster come from: a JWKS held offline, or one fetched when an unknown kid is shown
-// and now and then.
+// keySource provides the keys of one cluster. Its JWKS is either held offline, or fetched periodically and whenever a
+// token has an unknown kid.
 type keySource struct {
 	cfg        Config
 	cluster    string
@@ -46,21 +46,22 @@ type keySource struct {
 	caPEM      []byte
 	kubeconfig string
 	api        *apiServer   // may be nil
-	http       *http.Client // nil: by api alone
-	fetched    question
+	http       *http.Client // nil: fetch through api only
+	fetched    sharedRequest
 
 	mu   sync.Mutex
 	keys keySet
-	read time.Time                               // when they were asked for, the last time that they came
+	read time.Time                               // the start of the last successful fetch
 	seen *lru.Cache[[sha256.Size]byte, struct{}] // SHA-256 of tokens that keys signed; replaced with keys
 }
 
-// maxSeen bounds the tokens whose signature is remembered: 100 bytes each. A pod shows one token for most of an hour, at every
-// JWT-SVID and renewal, and a signature of the same bytes under the same keys does not change; all else is checked each time.
+// maxSeen bounds the cache of verified signatures, at 100 bytes per token. A pod presents the same token for most of an
+// hour, with every JWT-SVID and renewal, and the result cannot change while the keys stay the same. All other checks
+// run each time.
 const maxSeen = 8192
 
-// use takes keys into use. What the keys before had signed is forgotten with them.
-func (s *keySource) use(keys keySet) {
+// setKeys installs keys and empties the cache of verified signatures.
+func (s *keySource) setKeys(keys keySet) {
 	seen, _ := lru.New[[sha256.Size]byte, struct{}](maxSeen) // fails only for a size that is not positive
 	s.keys, s.seen = keys, seen
 }
@@ -84,7 +85,7 @@ func (s *keySource) signed(t *token) bool {
 	return true
 }
 
-// newKeySource returns an error where the registration is at fault; it fetches nothing.
+// newKeySource returns an error if the registration is invalid. It fetches nothing.
 func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySource, error) {
 	s := &keySource{cfg: cfg, cluster: k.Name, offline: k.JWKS, url: k.JWKSURL, caPEM: k.CAPEM, kubeconfig: k.Kubeconfig, api: api}
 	if len(k.JWKS) > 0 {
@@ -93,7 +94,7 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 			return nil, fmt.Errorf("reading JWKS of kube cluster %q: %w: %v: give the output of kubectl get --raw /openid/v1/jwks", k.Name, identity.ErrInvalid, err)
 		}
 		s.url = ""
-		s.use(keys)
+		s.setKeys(keys)
 		return s, nil
 	}
 	u, err := url.Parse(k.JWKSURL)
@@ -116,13 +117,13 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 	return s, nil
 }
 
-// errForbidden is that an API server shows its keys to others, and not to this member.
+// errForbidden means that an API server does not let this member read its keys.
 var errForbidden = errors.New("give the cluster a kubeconfig of this API server whose user has ClusterRole system:service-account-issuer-discovery, or hold the JWKS offline")
 
-// refuseRedirect: keys from elsewhere are not the cluster's, and credentials must not travel.
+// refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
-// madeFrom reports whether the source would be made the same from k; a nil source never.
+// madeFrom reports whether k would yield the same source. It is false for a nil source.
 func (s *keySource) madeFrom(k *identity.KubeCluster) bool {
 	return s != nil && bytes.Equal(s.offline, k.JWKS) && (len(s.offline) > 0 || s.url == k.JWKSURL) &&
 		bytes.Equal(s.caPEM, k.CAPEM) && s.kubeconfig == k.Kubeconfig
@@ -140,20 +141,20 @@ func (s *keySource) status() (keys int, fault error) {
 	for _, k := range s.keys {
 		keys += len(k)
 	}
-	return keys, s.fetched.last()
+	return keys, s.fetched.lastError()
 }
 
-// refresh fetches the JWKS unless that was tried less than FetchInterval ago, and returns how the last try ended. All who
-// ask while a fetch is under way wait for that one.
+// refresh fetches the JWKS unless that was tried less than FetchInterval ago. It returns the error of the latest
+// attempt. Concurrent callers share one fetch.
 func (s *keySource) refresh(ctx context.Context) error {
 	if s.url == "" {
 		return nil
 	}
-	return s.fetched.put(ctx, &s.cfg, "JWKS", s.cluster, s.fetchKeys)
+	return s.fetched.do(ctx, &s.cfg, "JWKS", s.cluster, s.fetchKeys)
 }
 
-// readSince makes sure that the keys were read after a token was made: whoever signed it published the key before. It asks at once, but no more often
-// than refresh where that failed.
+// readSince makes sure that the keys were read after a token was issued, because a signer publishes its key before
+// using it. It fetches at once, unless the last attempt failed: then the rate limit of refresh applies.
 func (s *keySource) readSince(ctx context.Context, issued time.Time) error {
 	s.mu.Lock()
 	read := s.read
@@ -162,10 +163,10 @@ func (s *keySource) readSince(ctx context.Context, issued time.Time) error {
 		return nil
 	}
 	cfg := s.cfg
-	if s.fetched.last() == nil {
+	if s.fetched.lastError() == nil {
 		cfg.FetchInterval = 0
 	}
-	return s.fetched.put(ctx, &cfg, "JWKS", s.cluster, s.fetchKeys)
+	return s.fetched.do(ctx, &cfg, "JWKS", s.cluster, s.fetchKeys)
 }
 
 func (s *keySource) fetchKeys(ctx context.Context) error {
@@ -174,24 +175,24 @@ func (s *keySource) fetchKeys(ctx context.Context) error {
 	if err != nil {
 		if errors.Is(err, errForbidden) {
 			err = fmt.Errorf("%w: fetching JWKS of kube cluster %q: %w", identity.ErrUnavailable, s.cluster, err)
-		} else { // whatever else it wraps is not this one's
+		} else { // do not pass on other sentinels that err wraps
 			err = fmt.Errorf("%w: fetching JWKS of kube cluster %q: %v", identity.ErrUnavailable, s.cluster, err)
 		}
 		level := slog.LevelWarn
-		if s.http == nil { // nobody asked for these keys to be used
+		if s.http == nil { // the registration does not rely on these keys
 			level = slog.LevelDebug
 		}
 		s.cfg.Log.Log(context.Background(), level, "cannot fetch the keys of a kube cluster; those known stay in use", "cluster", s.cluster, "error", err)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// Keys that are no longer published are no longer trusted. When nothing can be fetched the old ones stay for as
-	// long as that lasts: pods must be able to renew while the API server is down.
+	// Keys that are no longer published are no longer trusted. While fetches fail, the old keys stay in use without a
+	// time limit, because pods must be able to renew while the API server is down.
 	if err == nil {
 		s.read = began
 	}
 	if err == nil && !reflect.DeepEqual(s.keys, keys) {
-		s.use(keys)
+		s.setKeys(keys)
 	}
 	return err
 }
@@ -231,7 +232,7 @@ func (s *keySource) fetch(ctx context.Context) (keySet, error) {
 	}
 	b, err := io.ReadAll(io.LimitReader(resp.Body, maxJWKSBytes+1))
 	if err == nil {
-		err = ctx.Err() // a server that sees us leave may end its answer in good order, and short
+		err = ctx.Err() // a server that sees us cancel may end a truncated response cleanly
 	}
 	if err != nil {
 		return nil, fmt.Errorf("reading %s: %w", shown, err)
@@ -248,7 +249,7 @@ func (s *keySource) run(ctx context.Context) {
 	t := time.NewTicker(s.cfg.RefreshInterval)
 	defer t.Stop()
 	for {
-		_ = s.refresh(ctx) // logged, and kept for status, where it happens
+		_ = s.refresh(ctx) // refresh logs the error and keeps it for Status
 		select {
 		case <-ctx.Done():
 			return
@@ -257,8 +258,8 @@ func (s *keySource) run(ctx context.Context) {
 	}
 }
 
-// parseJWKS reads a JWK Set (RFC 7517 section 5). Keys of a kind that it does not know are passed over, as the RFC
-// wants; private and symmetric ones make the whole set suspect. No error repeats any of it.
+// parseJWKS reads a JWK Set (RFC 7517 section 5). It skips keys of unknown types, as the RFC asks, and rejects a set
+// that has a private or symmetric key. Errors never quote the input.
 func parseJWKS(b []byte) (keySet, error) {
 	if len(b) > maxJWKSBytes {
 		return nil, fmt.Errorf("the JWKS is larger than %d bytes", maxJWKSBytes)

@@ -73,7 +73,7 @@ func TestFetchedJWKS(t *testing.T) {
 		t.Errorf("%d fetches for one key", n)
 	}
 
-	// The cluster gets a new key: seen at once, if the last fetch is not of just now.
+	// A new key of the cluster is seen at once, unless the last fetch was very recent.
 	k.publish(jwksOf(t, two))
 	if _, err := r.Verify(t.Context(), two.token(t)); !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), `"key-2" is not among the 1`) {
 		t.Errorf("within the interval: %v", err)
@@ -219,7 +219,7 @@ func TestFetchUntrustedServer(t *testing.T) {
 	}
 }
 
-// A caller who leaves does not take the fetch along for those who wait for it too.
+// A caller that cancels does not cancel the fetch for the other waiters.
 func TestFetchOutlivesItsFirstCaller(t *testing.T) {
 	c := newClock()
 	i := newIssuer(t, "key-1", c.now)

@@ -1,16 +1,17 @@
-// Package kube is the members' half of pod attestation. It verifies that a service account token is a pod's own:
-// signed by the kube cluster (JWKS, held offline or fetched), vouched for by its API server (TokenReview), or both;
-// meant for Countersign, bound to a pod and a node, and not of a pod that is gone or has finished.
+// Package kube is the members' half of pod attestation. It verifies a service account token by the kube cluster's keys
+// (a JWKS, held offline or fetched), by a TokenReview, or by both. The token must be meant for Countersign and be bound
+// to a pod and a node, and the pod must not be gone or finished.
 //
-// Tokens are looked at and forgotten: nothing here keeps, logs or repeats one, and no error contains any part of
-// one but the claims that name things (issuer, audience, namespace, pod), quoted and cut short.
+// The package never keeps or logs a token. Errors contain only the claims that name things (issuer, audience,
+// namespace, pod), quoted and shortened.
 //
-// With a kubeconfig a member also watches the cluster's pods, remembering nothing but their UIDs, so that the
-// tokens of a pod are refused, and its identity ended, as soon as it is gone; and, while entries name labels or owners, those
-// labels and owners (facts.go). The kubeconfig's user needs: create on
-// tokenreviews.authentication.k8s.io (ClusterRole system:auth-delegator) for TokenReview; get, list and watch on
-// pods, and for labels of namespaces and owners on namespaces and replicasets.apps; and for a JWKS behind the API server
-// ClusterRole system:service-account-issuer-discovery.
+// With a kubeconfig, a member also watches the cluster's pods, so that it refuses a pod's tokens and ends its identity
+// as soon as the pod is gone. It keeps only the pods' UIDs, and the labels and owners that entries refer to (facts.go).
+// The kubeconfig's user needs:
+//   - for TokenReview, create on tokenreviews.authentication.k8s.io (ClusterRole system:auth-delegator);
+//   - get, list and watch on pods;
+//   - for namespace labels and for owners, the same on namespaces and replicasets.apps;
+//   - for a JWKS behind the API server, ClusterRole system:service-account-issuer-discovery.
 //
 // One faulty cluster (a kubeconfig that cannot be read, a JWKS endpoint that hangs) never affects another.
 package kube
@@ -33,21 +34,21 @@ import (
 type Config struct {
 	Log *slog.Logger
 	Now func() time.Time
-	// MaxTombstones bounds, per cluster, the remembered UIDs of pods that are gone; default 16384. A forgotten one
-	// costs a question to the API server, never an identity.
+	// MaxTombstones bounds, per cluster, the remembered UIDs of pods that are gone; default 16384. Forgetting one costs
+	// a request to the API server, never an identity.
 	MaxTombstones int
 	// FetchInterval is the least time between two fetches of one JWKS, however many unknown key IDs are shown;
 	// default 10 s.
 	FetchInterval time.Duration
 	// RefreshInterval is how often Run fetches each JWKS anew, so that a withdrawn key stops being trusted; default 5 min.
 	RefreshInterval time.Duration
-	// RequestTimeout is for what a pod waits for: one fetch, one TokenReview or one question about a pod; default 3 s. It must
-	// end before the agent gives up on the member (5 s): the pod is to hear that it is the API server that hangs, and the agent not
-	// to look for another member.
+	// RequestTimeout bounds each request that a pod waits for: a fetch, a TokenReview or a pod lookup; default 3 s. It
+	// must be shorter than the agent's timeout for a member (5 s), so that the pod learns that the API server hangs and
+	// the agent does not switch members.
 	RequestTimeout time.Duration
 	// ListTimeout is for one page of the list of pods; default 15 s.
 	ListTimeout time.Duration
-	// WatchTime is how long a watch lasts at the least, and half of how long at the most; default 5 min.
+	// WatchTime is the minimum duration of a watch, and half of the maximum; default 5 min.
 	WatchTime time.Duration
 	// RetryInterval is the wait before a watch is tried again, doubling up to 32 times itself, and the least time between two
 	// readings of a faulty kubeconfig; default 1 s.
@@ -61,7 +62,7 @@ type Verifier struct {
 	setMu    sync.Mutex // held by SetClusters and SetInterest
 	// interests is what SetInterest was given last
 	interests map[string]identity.Interest
-	changed   chan struct{} // tells Run that clusters has changed; of capacity 1
+	changed   chan struct{} // tells Run that clusters has changed
 	running   atomic.Bool
 }
 
@@ -71,14 +72,14 @@ type clusterSet struct {
 	byIssuer map[string][]*cluster
 }
 
-// cluster is one registered kube cluster. It is immutable; keys and api live on from one cluster to the one that
-// replaces it as long as what they were made of stays the same.
+// cluster is one registered kube cluster. It is immutable. Its replacement inherits keys and api if their settings are
+// unchanged.
 type cluster struct {
 	identity.KubeCluster
-	keys  *keySource // nil: TokenReview alone
-	api   *apiServer // nil: no kubeconfig
-	fault error      // not nil: no token of this cluster can be verified; wraps a sentinel
-	shown *shown
+	keys     *keySource // nil: TokenReview alone
+	api      *apiServer // nil: no kubeconfig
+	fault    error      // not nil: no token of this cluster can be verified; wraps a sentinel
+	outcomes *outcomes
 }
 
 // New checks the configuration and starts nothing.
@@ -107,9 +108,9 @@ func orDefault[T ~int | ~int64](p *T, v T) {
 	}
 }
 
-// SetClusters replaces the clusters whose tokens are accepted. What is known of an unchanged cluster (fetched keys, its
-// pods, tombstones) stays. The error joins one error per faulty cluster, naming it; the others work all the same,
-// and a fault that can heal (a kubeconfig not there yet) is tried again when a token needs it.
+// SetClusters replaces the clusters whose tokens are accepted. An unchanged cluster keeps its fetched keys, pods and
+// tombstones. The error joins one error per faulty cluster, and the other clusters still work. A fault that can heal,
+// such as a missing kubeconfig, is retried when a token needs the cluster.
 func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 	v.setMu.Lock()
 	defer v.setMu.Unlock()
@@ -147,9 +148,9 @@ func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 
 // makeCluster returns the cluster even with an error, which may only concern a part of it.
 func (v *Verifier) makeCluster(k identity.KubeCluster, old *cluster) (*cluster, error) {
-	c := &cluster{KubeCluster: k, shown: &shown{}}
+	c := &cluster{KubeCluster: k, outcomes: &outcomes{}}
 	if old != nil && old.Audience == k.Audience && slices.Equal(old.Issuers(), k.Issuers()) {
-		c.shown = old.shown
+		c.outcomes = old.outcomes
 	}
 	if k.Kubeconfig != "" {
 		if old != nil && old.api != nil && old.api.kubeconfig == k.Kubeconfig {
@@ -182,8 +183,8 @@ func (v *Verifier) makeCluster(k identity.KubeCluster, old *cluster) (*cluster, 
 	return c, nil
 }
 
-// faultAmbiguous refuses, among clusters of the same issuer, those without keys: nothing but keys tells whose token
-// it is, and asking every API server would show a token of one cluster to another.
+// faultAmbiguous marks as faulty the clusters that share an issuer and have no keys. Only keys can attribute a token to
+// one of them: asking every API server would disclose one cluster's token to another.
 func faultAmbiguous(same []*cluster) []error {
 	if len(same) < 2 {
 		return nil

@@ -87,7 +87,7 @@ func TestTokenReview(t *testing.T) {
 	}
 }
 
-// What the keys or the form rule out is not shown to the API server.
+// A token with a bad signature or form is not sent to the API server.
 func TestTokenReviewNotAskedForForgeries(t *testing.T) {
 	c := newClock()
 	i, other := newIssuer(t, "key-1", c.now), newIssuer(t, "key-1", c.now)
@@ -195,5 +195,5 @@ func TestKubeconfigHeals(t *testing.T) {
 	if err := os.Remove(path); err != nil {
 		t.Fatal(err)
 	}
-	verify(nil) // what was read of it is not undone
+	verify(nil) // the existing client stays in use
 }

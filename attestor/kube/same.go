@@ -19,12 +19,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// sameTimeout is how long an API server may take to say who issues its tokens.
+// sameTimeout bounds the requests of CheckSame.
 const sameTimeout = 15 * time.Second
 
-// CheckSame says why the API server of a kubeconfig cannot be the one that a kube cluster was registered for; nil: nothing speaks
-// against it. It compares the issuer of tokens and, where the registration holds keys, those. Clusters that have the same issuer, and are
-// registered without keys, cannot be told apart. Errors: ErrPrecondition where it is another one, ErrUnavailable where nobody can tell.
+// CheckSame checks that a kubeconfig's API server can be the one that a kube cluster was registered for. It compares
+// the token issuer and any registered keys, so it cannot distinguish clusters that share an issuer and are registered
+// without keys. The error wraps ErrPrecondition for a different API server, and ErrUnavailable if that cannot be
+// determined.
 func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) error {
 	client, err := newAPIClient(kubeconfig)
 	if err != nil {
@@ -35,7 +36,7 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 	var doc struct {
 		Issuer string `json:"issuer"`
 	}
-	if err := client.ask(ctx, discoveryPath, &doc); err != nil {
+	if err := client.getDiscovery(ctx, discoveryPath, &doc); err != nil {
 		return err
 	}
 	if !slices.Contains(k.Issuers(), doc.Issuer) {
@@ -50,7 +51,7 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 		return fmt.Errorf("%w: kube cluster %q: the keys that it is registered with: %v", identity.ErrPrecondition, k.Name, err)
 	}
 	var raw json.RawMessage
-	if err := client.ask(ctx, "/openid/v1/jwks", &raw); err != nil {
+	if err := client.getDiscovery(ctx, "/openid/v1/jwks", &raw); err != nil {
 		return err
 	}
 	served, err := parseJWKS(raw)
@@ -63,9 +64,11 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 	return nil
 }
 
-// OtherKeys reports whether a registration believes other keys than the one before: whom those let in must then prove itself anew. Of keys that
-// both hold, those count alone: a rotation has some in common. Of others it is only known where they are from; credentials for the same API
-// server change nothing, wherever they are.
+// OtherKeys reports whether a new registration trusts different keys than the old one. Everything that the old keys
+// admitted must then attest again.
+//
+// If both hold a JWKS, one common key is enough, as in a rotation. Otherwise only the source of the keys can be
+// compared. New credentials for the same API server are no change, whatever their path.
 func OtherKeys(before, after *identity.KubeCluster) bool {
 	if len(before.JWKS) > 0 && len(after.JWKS) > 0 {
 		a, err1 := parseJWKS(before.JWKS)
@@ -79,7 +82,8 @@ func OtherKeys(before, after *identity.KubeCluster) bool {
 	return after.JWKSURL == "" && !sameServer(before.Kubeconfig, after.Kubeconfig)
 }
 
-// sameServer reports whether two kubeconfigs are for one API server, as far as this member can read them. It asks nobody.
+// sameServer reports whether this member can read both kubeconfigs and they name the same API server. It makes no
+// request.
 func sameServer(a, b string) bool {
 	if a == b {
 		return true
@@ -92,7 +96,7 @@ func sameServer(a, b string) bool {
 	return strings.TrimSuffix(x.Host, "/") == strings.TrimSuffix(y.Host, "/") && x.TLSClientConfig.ServerName == y.TLSClientConfig.ServerName && shareCA(x.CAData, y.CAData)
 }
 
-// shareCA reports whether two files of roots have a certificate in common, as they have while one is replaced, or the same none.
+// shareCA reports whether two CA files are equal, or have a certificate in common as they do during a rotation.
 func shareCA(a, b []byte) bool {
 	if bytes.Equal(a, b) {
 		return true
@@ -109,8 +113,9 @@ func shareCA(a, b []byte) bool {
 	return false
 }
 
-// ask reads what every account may read, unless the cluster's administrator took that away.
-func (c *apiClient) ask(ctx context.Context, path string, out any) error {
+// getDiscovery reads a discovery document, which every account may read unless the cluster's administrator revoked
+// that.
+func (c *apiClient) getDiscovery(ctx context.Context, path string, out any) error {
 	err := c.call(ctx, http.MethodGet, path, nil, out)
 	switch {
 	case err == nil:
@@ -121,7 +126,7 @@ func (c *apiClient) ask(ctx context.Context, path string, out any) error {
 	return fmt.Errorf("%w: reading %s of the API server, to know it by: %v", identity.ErrUnavailable, path, err)
 }
 
-// shares reports whether a key is in both.
+// shares reports whether the two sets have a key in common.
 func (s keySet) shares(o keySet) bool {
 	for kid, keys := range s {
 		for _, a := range keys {

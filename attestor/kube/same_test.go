@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestCheckSame: a registration is taken for another cluster's where the issuer, or the keys, say so; and nobody is let through where the
-// API server does not tell.
+// TestCheckSame: a different issuer or different keys mean a different cluster. The check also fails if the API server
+// does not answer.
 func TestCheckSame(t *testing.T) {
 	here, other, twin := newIssuer(t, "here", time.Now), newIssuer(t, "other", time.Now), newIssuer(t, "here", time.Now)
 	f := newFakeAPI(t)
@@ -23,7 +23,7 @@ func TestCheckSame(t *testing.T) {
 		if !f.allowed(w, r, "keys") {
 			return
 		}
-		if !strings.Contains(r.Header.Get("Accept"), "application/jwk-set+json") { // it has this alone
+		if !strings.Contains(r.Header.Get("Accept"), "application/jwk-set+json") { // the only type that it serves
 			w.WriteHeader(http.StatusNotAcceptable)
 			return
 		}

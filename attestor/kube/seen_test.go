@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestSeenTokens: that a signature was good is remembered; nothing else is, and not for longer than its key.
+// TestSeenTokens: only the validity of a signature is cached, and only while its key is trusted.
 func TestSeenTokens(t *testing.T) {
 	c := newClock()
 	one, two := newIssuer(t, "key-1", c.now), newIssuer(t, "key-2", c.now)

@@ -17,25 +17,25 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// That the tokens of a cluster cannot be verified is to be known before a pod waits for its identity in vain. So a member asks each API server now and
-// then whether it may, and notes what came of the tokens that it was shown.
+// Operators should learn that a cluster's tokens cannot be verified before a pod fails to get its identity. A member
+// therefore checks its permissions at each API server periodically, and records the outcome of the tokens that it sees.
 
-// Status is how one cluster stands at this member.
+// Status is the state of one cluster at this member.
 type Status struct {
 	Cluster string
-	// Unverified is why no token of the cluster is accepted now, for all that is known here: it may be one of the other three, or what the
-	// registration says is not what its pods show. nil: nothing is known that stands against it.
+	// Unverified says why no token of the cluster is accepted now. It is one of the three faults below, or a mismatch
+	// between the registration and the pods' tokens. nil: no problem is known.
 	Unverified error
-	// Fault is why no token of the cluster can be verified, JWKSFault why its keys could not be fetched the last time
-	// (those known stay in use), APIFault why its API server could not be asked or watched the last time; nil: all is well.
+	// Fault says why no token of the cluster can be verified. JWKSFault is the error of the last fetch of its keys;
+	// known keys stay in use. APIFault is the error of the last request or watch at its API server.
 	Fault, JWKSFault, APIFault error
 	Keys                       int    // how many are known
 	Watching                   bool   // its pods are being watched
 	Pods                       int    // how many are known to exist
-	Issuer                     string // that its API server names; empty: not known
+	Issuer                     string // as announced by its API server; empty: not known
 }
 
-// Status tells how each cluster stands, sorted by name.
+// Status returns the state of each cluster, sorted by name.
 func (v *Verifier) Status() []Status {
 	var out []Status
 	now := v.cfg.Now()
@@ -48,7 +48,7 @@ func (v *Verifier) Status() []Status {
 		if c.api != nil {
 			s.Watching, s.Pods, s.APIFault = c.api.status()
 			if c.TokenReview {
-				review = c.api.reviewable()
+				review = c.api.reviewError()
 			}
 			if review != nil {
 				s.APIFault = review
@@ -65,18 +65,18 @@ func (v *Verifier) Status() []Status {
 		case c.keys != nil && s.Keys == 0:
 			s.Unverified = s.JWKSFault
 		default:
-			s.Unverified = c.shown.trouble(now)
+			s.Unverified = c.outcomes.mismatch(now)
 		}
 		out = append(out, s)
 	}
 	return out
 }
 
-// reviewable is why the API server cannot be asked about tokens.
-func (a *apiServer) reviewable() error {
+// reviewError returns the reason, if any, why TokenReviews fail.
+func (a *apiServer) reviewError() error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, f := range []error{a.fault, a.rightFault, a.reviewFault} {
+	for _, f := range []error{a.fault, a.accessFault, a.reviewFault} {
 		if f != nil {
 			return f
 		}
@@ -84,14 +84,15 @@ func (a *apiServer) reviewable() error {
 	return nil
 }
 
-// look asks the API server, until ctx ends, what only a pod's token would show otherwise.
-func (a *apiServer) look(ctx context.Context) {
+// probe checks the API server periodically until ctx ends. It finds problems that would otherwise appear only with a
+// pod's token.
+func (a *apiServer) probe(ctx context.Context) {
 	for {
 		wait := a.cfg.RefreshInterval / 5
-		if a.askRight(ctx) != nil {
+		if a.checkReviewAccess(ctx) != nil {
 			wait /= 6
 		}
-		_, _ = a.askIssuer(ctx), a.own.refresh(ctx) // kept for who needs to know it
+		_, _ = a.refreshIssuer(ctx), a.own.refresh(ctx) // both keep their results for later callers
 		t := time.NewTimer(wait)
 		select {
 		case <-ctx.Done():
@@ -102,8 +103,8 @@ func (a *apiServer) look(ctx context.Context) {
 	}
 }
 
-// askRight finds out whether this member may ask for TokenReviews.
-func (a *apiServer) askRight(ctx context.Context) error {
+// checkReviewAccess finds out whether this member may ask for TokenReviews.
+func (a *apiServer) checkReviewAccess(ctx context.Context) error {
 	client, err := a.client()
 	if err != nil {
 		return err
@@ -123,28 +124,29 @@ func (a *apiServer) askRight(ctx context.Context) error {
 	case known && !answer.Status.Allowed:
 		err = a.failure(client, "asking whether this member may ask for TokenReviews", reviewRight, apierrors.NewForbidden(authzv1.Resource("tokenreviews"), "", errors.New("it may not")), "")
 	case apierrors.IsForbidden(err), apierrors.IsNotFound(err), apierrors.IsMethodNotSupported(err):
-		err = nil // nobody may ask that there: a TokenReview will show it
+		err = nil // access reviews are unavailable: the next TokenReview will tell
 	case err != nil:
 		err = a.failure(client, "asking whether this member may ask for TokenReviews", reviewRight, err, "")
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.rightFault = err
-	if known && err == nil { // what failed the last time may be long ago
+	a.accessFault = err
+	if known && err == nil { // the last failed review may be long past
 		a.reviewFault = nil
 	}
 	return err
 }
 
-// Try says why no token of a registration could be verified now for want of its API server, and what else of it does not work yet. It changes nothing.
+// Try tests a registration and changes nothing. unusable says why no token could be verified now, for example because
+// the API server is unreachable. warnings lists what else does not work yet.
 func (v *Verifier) Try(ctx context.Context, k identity.KubeCluster) (warnings []string, unusable error) {
 	warn := func(format string, args ...any) { warnings = append(warnings, fmt.Sprintf(format, args...)) }
 	c, err := v.makeCluster(k, nil)
 	if err == nil && c.api != nil {
-		err = c.api.reached(ctx)
+		err = c.api.checkReachable(ctx)
 	}
 	if err == nil && k.TokenReview {
-		err = c.api.askRight(ctx)
+		err = c.api.checkReviewAccess(ctx)
 	}
 	switch {
 	case err != nil && (k.TokenReview || c.fault != nil):
@@ -160,7 +162,7 @@ func (v *Verifier) Try(ctx context.Context, k identity.KubeCluster) (warnings []
 			warn("no token can be verified yet: %v", fault)
 		}
 	}
-	if c.api != nil && err == nil && c.api.askIssuer(ctx) == nil {
+	if c.api != nil && err == nil && c.api.refreshIssuer(ctx) == nil {
 		if all := c.api.issuers(); !slices.Contains(k.Issuers(), all[len(all)-1]) {
 			warn("its API server names issuer %s, which is not among those given: if its issuer changes, name both; else correct it", all[len(all)-1])
 		}
@@ -168,8 +170,8 @@ func (v *Verifier) Try(ctx context.Context, k identity.KubeCluster) (warnings []
 	return warnings, nil
 }
 
-// reached says why the API server does not answer as one.
-func (a *apiServer) reached(ctx context.Context) error {
+// checkReachable returns an error unless the address answers like an API server.
+func (a *apiServer) checkReachable(ctx context.Context) error {
 	client, err := a.client()
 	if err != nil {
 		return err
@@ -184,26 +186,27 @@ func (a *apiServer) reached(ctx context.Context) error {
 }
 
 const (
-	// shownLasts is for how long a refused token says something.
-	shownLasts = time.Hour
-	// shownGrace is for how long a token that was accepted speaks for the registration.
-	shownGrace = 10 * time.Minute
+	// refusalTTL is how long a refused token affects Status.
+	refusalTTL = time.Hour
+	// acceptanceGrace is how long an accepted token outweighs later refusals.
+	acceptanceGrace = 10 * time.Minute
 )
 
-// shown is what came of the cluster's tokens that were shown here: of those that its keys have signed, for anybody can make others.
-type shown struct {
+// outcomes records whether the cluster's recent tokens were accepted. Only tokens that its keys signed count, because
+// anyone can forge others.
+type outcomes struct {
 	mu        sync.Mutex
-	good, bad time.Time // when the last one was accepted, and refused for what the registration says
+	good, bad time.Time // the last acceptance, and the last refusal for a mismatch with the registration
 	why       string
 }
 
-func (s *shown) accept(now time.Time) {
+func (s *outcomes) accept(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.good = now
 }
 
-func (s *shown) refuse(now time.Time, format string, args ...any) {
+func (s *outcomes) refuse(now time.Time, format string, args ...any) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.bad, s.why = now, fmt.Sprintf(format, args...)
@@ -211,41 +214,42 @@ func (s *shown) refuse(now time.Time, format string, args ...any) {
 
 type agentKey struct{}
 
-// ShownByAgent marks calls of Verify for the agent of a node of that cluster. What it shows says something of its own cluster also where no key vouches for
-// it; nobody has a word on another's.
+// ShownByAgent marks calls of Verify made for a node agent of that cluster. The agent's tokens affect the Status of its
+// own cluster even if no known key signed them. An agent has no such influence on other clusters.
 func ShownByAgent(ctx context.Context, cluster string) context.Context {
 	return context.WithValue(ctx, agentKey{}, cluster)
 }
 
 func (c *cluster) isShownByAgent(ctx context.Context) bool { return ctx.Value(agentKey{}) == c.Name }
 
-// recent reports whether a refusal was noted just now: one more need not be looked into.
-func (s *shown) recent(now time.Time) bool {
+// refusedRecently reports whether a refusal was just recorded, so that another one need not be examined.
+func (s *outcomes) refusedRecently(now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	since := now.Sub(s.bad)
 	return since >= 0 && since < time.Minute
 }
 
-func (s *shown) trouble(now time.Time) error {
+func (s *outcomes) mismatch(now time.Time) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.why == "" || now.Sub(s.bad) > shownLasts || !s.good.IsZero() && s.bad.Sub(s.good) < shownGrace {
+	if s.why == "" || now.Sub(s.bad) > refusalTTL || !s.good.IsZero() && s.bad.Sub(s.good) < acceptanceGrace {
 		return nil
 	}
 	return fmt.Errorf("its pods' tokens are refused, the last one at %s: %s", s.bad.UTC().Format(time.RFC3339), s.why)
 }
 
-// noteAudience looks whether a token that is for nobody here is a pod's of one of the clusters: then the two sides of its audience are at odds.
+// noteAudience checks whether a candidate cluster signed a token with an unknown audience. If so, it records that the
+// cluster's pods and its registration disagree on the audience.
 func (t *token) noteAudience(ctx context.Context, candidates []*cluster, now time.Time) {
 	for _, c := range candidates {
 		k := c.signers()
-		if c.fault != nil || k == nil || c.shown.recent(now) {
+		if c.fault != nil || k == nil || c.outcomes.refusedRecently(now) {
 			continue
 		}
 		refreshMissing(ctx, []*keySource{k}, t.kid)
 		if k.signed(t) {
-			c.shown.refuse(now, "they are for audience %s, and it is registered for %q: set the audience of its pods' tokens (the CSIDriver object's tokenRequests, serviceAccountToken volumes), or register it for theirs", short(strings.Join(t.claims.Audience, " ")), c.Audience)
+			c.outcomes.refuse(now, "they are for audience %s, and it is registered for %q: set the audience of its pods' tokens (the CSIDriver object's tokenRequests, serviceAccountToken volumes), or register it for theirs", short(strings.Join(t.claims.Audience, " ")), c.Audience)
 		}
 	}
 }

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// stands waits until what keeps the one cluster's tokens from being verified says what is wanted; empty: nothing does.
-func (r *rig) stands(t *testing.T, want string) {
+// awaitUnverified waits until the only cluster's Status.Unverified contains want. An empty want means no error.
+func (r *rig) awaitUnverified(t *testing.T, want string) {
 	t.Helper()
 	for limit := time.Now().Add(deadline); ; time.Sleep(time.Millisecond) {
 		err := r.Status()[0].Unverified
@@ -26,7 +26,7 @@ func (r *rig) stands(t *testing.T, want string) {
 	}
 }
 
-// That no token will be accepted is known before a pod shows one.
+// Status reports that tokens cannot be verified before any pod presents one.
 func TestStatusBeforeAnyToken(t *testing.T) {
 	signer := newIssuer(t, "key-1", time.Now)
 	api := newFakeAPI(t)
@@ -39,7 +39,7 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 	r := newRig(t, time.Now, often)
 	r.set(t, k)
 	r.run(t)
-	r.stands(t, "")
+	r.awaitUnverified(t, "")
 	for _, c := range []struct {
 		refuse string
 		code   int
@@ -50,15 +50,15 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 		{"rights", http.StatusInternalServerError, "is the API server up"},
 	} {
 		api.setRefuse(c.refuse, c.code)
-		r.stands(t, c.says)
+		r.awaitUnverified(t, c.says)
 		api.setRefuse(c.refuse, 0)
-		r.stands(t, "")
+		r.awaitUnverified(t, "")
 	}
-	api.setRefuse("rights", http.StatusForbidden) // nobody may ask for his rights: that says nothing
+	api.setRefuse("rights", http.StatusForbidden) // a forbidden access review proves nothing
 	if _, err := r.Verify(t.Context(), signer.token(t)); err != nil {
 		t.Error(err)
 	}
-	r.stands(t, "")
+	r.awaitUnverified(t, "")
 	if got := r.Status()[0].Issuer; got != testIssuer {
 		t.Errorf("the API server's issuer is %q", got)
 	}
@@ -71,7 +71,7 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 		t.Error("a kubeconfig that is not there is no fault")
 	}
 	r.run(t)
-	r.stands(t, "each member needs this file")
+	r.awaitUnverified(t, "each member needs this file")
 	raw, err := os.ReadFile(api.kubeconfig(t))
 	if err == nil {
 		err = os.WriteFile(path, raw, 0o600)
@@ -80,7 +80,7 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	api.setRefuse("rights", 0)
-	r.stands(t, "")
+	r.awaitUnverified(t, "")
 	if err := os.Remove(path); err != nil {
 		t.Fatal(err)
 	}
@@ -94,7 +94,7 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 	}
 }
 
-// A registration that does not fit what its pods show is known by the tokens that they show, and not by those of strangers.
+// The pods' tokens reveal a wrong registration. Forged tokens do not affect the status.
 func TestStatusByTokens(t *testing.T) {
 	c := newClock()
 	signer := newIssuer(t, "key-1", c.now)
@@ -109,30 +109,30 @@ func TestStatusByTokens(t *testing.T) {
 	vault := func(c map[string]any) { c["aud"] = []string{"vault"} }
 	refused(newIssuer(t, "key-1", c.now).token(t, vault))
 	refused(newIssuer(t, "key-2", c.now).token(t))
-	r.stands(t, "")
+	r.awaitUnverified(t, "")
 	refused(signer.token(t, vault))
-	r.stands(t, `for audience "vault", and it is registered for "countersign"`)
+	r.awaitUnverified(t, `for audience "vault", and it is registered for "countersign"`)
 	if _, err := r.Verify(t.Context(), signer.token(t)); err != nil {
 		t.Fatal(err)
 	}
-	r.stands(t, "")
+	r.awaitUnverified(t, "")
 	refused(signer.token(t, vault)) // one pod of many
-	r.stands(t, "")
+	r.awaitUnverified(t, "")
 	c.add(20 * time.Minute)
 	refused(signer.token(t, vault))
-	r.stands(t, "vault")
+	r.awaitUnverified(t, "vault")
 	c.add(2 * time.Hour)
-	r.stands(t, "")
+	r.awaitUnverified(t, "")
 	refused(signer.token(t, from(newIssuerURL)))
-	r.stands(t, newIssuerURL)
+	r.awaitUnverified(t, newIssuerURL)
 
 	r.set(t, offline("east", jwksOf(t, newIssuer(t, "key-0", c.now)))) // the cluster's keys before a rotation
 	c.add(2 * time.Hour)
-	for cluster, says := range map[string]string{"west": "", "east": "if the cluster has new keys"} { // each agent has a word on its own
+	for cluster, says := range map[string]string{"west": "", "east": "if the cluster has new keys"} { // an agent affects only its own cluster
 		if _, err := r.Verify(ShownByAgent(t.Context(), cluster), signer.token(t)); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Fatal(err)
 		}
-		r.stands(t, says)
+		r.awaitUnverified(t, says)
 	}
 }
 

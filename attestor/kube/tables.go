@@ -6,14 +6,14 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// podTable keeps of a pod its UID, and the facts that entries name.
+// podTable keeps each pod's UID, and the facts that entries name.
 type podTable struct {
-	a    *apiServer
-	want *interest
-	tell Events
-	next map[string]*facts
-	end  map[string]time.Time
-	size int
+	a      *apiServer
+	want   *interest
+	events Events
+	next   map[string]*facts
+	end    map[string]time.Time
+	size   int
 }
 
 func (t *podTable) begin() {
@@ -42,23 +42,23 @@ func (t *podTable) commit() {
 	gone, changed := t.a.pods.replace(t.next, t.end, t.size, t.a.cfg.Now())
 	t.next, t.end = nil, nil
 	for _, id := range gone {
-		t.tell.Gone(t.a.cluster, id)
+		t.events.Gone(t.a.cluster, id)
 	}
 	for _, id := range changed {
-		t.tell.Changed(t.a.cluster, "", id)
+		t.events.Changed(t.a.cluster, "", id)
 	}
 }
 
 func (t *podTable) put(m *metav1.PartialObjectMetadata) {
 	if id := string(m.UID); uid.MatchString(id) && t.a.pods.add(m, podFacts(m, t.want)) {
-		t.tell.Changed(t.a.cluster, m.Namespace, id)
+		t.events.Changed(t.a.cluster, m.Namespace, id)
 	}
 }
 
 func (t *podTable) drop(m *metav1.PartialObjectMetadata) {
 	if id := string(m.UID); uid.MatchString(id) {
 		t.a.pods.remove(id)
-		t.tell.Gone(t.a.cluster, id)
+		t.events.Gone(t.a.cluster, id)
 	}
 }
 
@@ -76,8 +76,8 @@ func (t *objectTable) begin() { t.seen = make(map[string]struct{}) }
 
 func (t *objectTable) len() int { return len(t.seen) }
 
-// isNews reports whether the fault is another than the last.
-func (t *objectTable) isNews(fault error) bool {
+// isNewFault records the fault and reports whether it differs from the last one.
+func (t *objectTable) isNewFault(fault error) bool {
 	text := ""
 	if fault != nil {
 		text = fault.Error()
@@ -87,41 +87,42 @@ func (t *objectTable) isNews(fault error) bool {
 	return is
 }
 
-// namespaceTable keeps of a namespace the labels that entries name, by its name.
+// namespaceTable keeps the namespace labels that entries name, by namespace.
 type namespaceTable struct {
 	objectTable
-	a    *apiServer
-	want *interest
-	tell Events
-	news []string // of lists, until one is whole
+	a       *apiServer
+	want    *interest
+	events  Events
+	pending []string // changes seen in lists, held until a list completes
 }
 
 func (t *namespaceTable) listed(m *metav1.PartialObjectMetadata) {
 	t.seen[m.Name] = struct{}{}
-	if t.keep(m) {
-		t.news = append(t.news, m.Name)
+	if t.storeFacts(m) {
+		t.pending = append(t.pending, m.Name)
 	}
 }
 
-// commit tells only now: before a first list is whole, nothing of it counts.
+// commit reports the changes. That cannot happen earlier, because the facts do not count until the first list is
+// complete.
 func (t *namespaceTable) commit() {
 	t.a.namespaces.keepOnly(t.seen, t.a.cfg.Now())
-	for _, name := range t.news {
-		t.tell.Changed(t.a.cluster, name, "")
+	for _, name := range t.pending {
+		t.events.Changed(t.a.cluster, name, "")
 	}
-	t.news = nil
+	t.pending = nil
 }
 
-// keep reports whether it is news.
-func (t *namespaceTable) keep(m *metav1.PartialObjectMetadata) bool {
+// storeFacts reports whether the namespace's facts changed.
+func (t *namespaceTable) storeFacts(m *metav1.PartialObjectMetadata) bool {
 	f := namespaceFacts(m, t.want)
 	old, _ := t.a.namespaces.put(m.Name, f)
 	return !f.equal(old)
 }
 
 func (t *namespaceTable) put(m *metav1.PartialObjectMetadata) {
-	if t.keep(m) {
-		t.tell.Changed(t.a.cluster, m.Name, "")
+	if t.storeFacts(m) {
+		t.events.Changed(t.a.cluster, m.Name, "")
 	}
 }
 
@@ -129,34 +130,35 @@ func (t *namespaceTable) drop(m *metav1.PartialObjectMetadata) { t.a.namespaces.
 
 func (t *namespaceTable) setState(watching bool, fault error) bool {
 	t.a.namespaces.setState(watching, t.a.cfg.Now())
-	return t.isNews(fault)
+	return t.isNewFault(fault)
 }
 
-// replicaSetTable keeps of a ReplicaSet its controller, by its UID. It tells of the pods only where one was looked up before its
-// ReplicaSet was known, or the ReplicaSet was orphaned or adopted: a new one has no pods yet.
+// replicaSetTable keeps each ReplicaSet's controller, by UID. A new ReplicaSet has no pods yet, so the table reports
+// pods as changed only if one was looked up before its ReplicaSet was known, or if the ReplicaSet was orphaned or
+// adopted.
 type replicaSetTable struct {
 	objectTable
-	a    *apiServer
-	want *interest
-	tell Events
-	news map[string]struct{} // of lists, until one is whole
+	a       *apiServer
+	want    *interest
+	events  Events
+	pending map[string]struct{} // changes seen in lists, held until a list completes
 }
 
 func (t *replicaSetTable) listed(m *metav1.PartialObjectMetadata) {
 	t.seen[string(m.UID)] = struct{}{}
-	if t.keep(m) {
-		t.news[string(m.UID)] = struct{}{}
+	if t.storeFacts(m) {
+		t.pending[string(m.UID)] = struct{}{}
 	}
 }
 
 func (t *replicaSetTable) commit() {
 	t.a.replicaSets.keepOnly(t.seen, t.a.cfg.Now())
-	t.tellOf(t.news)
-	clear(t.news)
+	t.reportPodsOf(t.pending)
+	clear(t.pending)
 }
 
-// keep reports whether pods may be concerned.
-func (t *replicaSetTable) keep(m *metav1.PartialObjectMetadata) bool {
+// storeFacts reports whether pods may be affected.
+func (t *replicaSetTable) storeFacts(m *metav1.PartialObjectMetadata) bool {
 	id := string(m.UID)
 	if !uid.MatchString(id) {
 		return false
@@ -166,18 +168,18 @@ func (t *replicaSetTable) keep(m *metav1.PartialObjectMetadata) bool {
 	return awaited || old != nil && old.owner != f.owner
 }
 
-func (t *replicaSetTable) tellOf(sets map[string]struct{}) {
+func (t *replicaSetTable) reportPodsOf(sets map[string]struct{}) {
 	if len(sets) == 0 {
 		return
 	}
-	for _, pod := range t.a.pods.owned(sets) {
-		t.tell.Changed(t.a.cluster, "", pod)
+	for _, pod := range t.a.pods.ownedBy(sets) {
+		t.events.Changed(t.a.cluster, "", pod)
 	}
 }
 
 func (t *replicaSetTable) put(m *metav1.PartialObjectMetadata) {
-	if t.keep(m) {
-		t.tellOf(map[string]struct{}{string(m.UID): {}})
+	if t.storeFacts(m) {
+		t.reportPodsOf(map[string]struct{}{string(m.UID): {}})
 	}
 }
 
@@ -187,5 +189,5 @@ func (t *replicaSetTable) drop(m *metav1.PartialObjectMetadata) {
 
 func (t *replicaSetTable) setState(watching bool, fault error) bool {
 	t.a.replicaSets.setState(watching, t.a.cfg.Now())
-	return t.isNews(fault)
+	return t.isNewFault(fault)
 }

@@ -20,7 +20,7 @@ const leeway = 10 * time.Second
 // Claims is what a verified token proves.
 type Claims struct {
 	Cluster, Namespace, ServiceAccount, PodName, PodUID, NodeName string
-	NodeUID                                                       string // empty if the token does not tell
+	NodeUID                                                       string // empty if the token has none
 	ExpiresAt                                                     time.Time
 }
 
@@ -36,8 +36,8 @@ func (c *Claims) Selectors() []identity.Selector {
 	})
 }
 
-// allowedAlgorithms is everything a kube API server signs with (its --service-account-signing-key-file is RSA or
-// ECDSA), and nothing that a public key could be abused for.
+// allowedAlgorithms returns every algorithm that a kube API server signs with (its --service-account-signing-key-file
+// is RSA or ECDSA). None of them lets an attacker use a public key as a secret.
 func allowedAlgorithms() []jose.SignatureAlgorithm {
 	return []jose.SignatureAlgorithm{jose.RS256, jose.RS384, jose.RS512, jose.ES256, jose.ES384, jose.ES512, jose.PS256, jose.PS384, jose.PS512}
 }
@@ -74,11 +74,11 @@ func malformed(format string, args ...any) error {
 }
 
 func refused(why reason, format string, args ...any) error {
-	return &reasoned{fmt.Errorf("verifying service account token: %w: "+format, append([]any{identity.ErrUnauthenticated}, args...)...), why, false}
+	return &reasonError{fmt.Errorf("verifying service account token: %w: "+format, append([]any{identity.ErrUnauthenticated}, args...)...), why, false}
 }
 
-// parseToken reads a compact JWS (RFC 7515 section 3.1) and checks what needs no key and no clock. No text of the parsing
-// libraries gets into an error: it may quote the token.
+// parseToken reads a compact JWS (RFC 7515 section 3.1) and runs the checks that need no key and no clock. Errors omit
+// the messages of the parsing libraries, which may quote the token.
 func parseToken(in []byte) (*token, error) {
 	in = bytes.TrimSpace(in)
 	switch {
@@ -90,7 +90,7 @@ func parseToken(in []byte) (*token, error) {
 		return nil, malformed("it is not three parts with dots between: %s", bindHint)
 	}
 	t := &token{raw: string(in)}
-	// White space inside would pass the base64 decoder, and so would be in what TokenReview is asked about.
+	// The base64 decoder would accept embedded white space, which would then reach the TokenReview.
 	if !identity.IsCompact(in) {
 		return nil, malformed("it has bytes that are not base64url: %s", bindHint)
 	}
@@ -111,7 +111,7 @@ func parseToken(in []byte) (*token, error) {
 	if err := json.Unmarshal(t.jws.UnsafePayloadWithoutVerification(), &t.claims); err != nil {
 		return nil, malformed("its claims are not those of a service account token: %s", bindHint)
 	}
-	if err := t.claims.check(); err != nil {
+	if err := t.claims.checkForm(); err != nil {
 		return nil, err
 	}
 	return t, nil
@@ -123,9 +123,9 @@ var (
 	uid      = regexp.MustCompile(`^[A-Za-z0-9][-A-Za-z0-9._]{0,127}$`)
 )
 
-// check makes sure that every claim that is used later is there, has the form that Kubernetes gives it, and
+// checkForm makes sure that every claim that is used later is there, has the form that Kubernetes gives it, and
 // agrees with the subject.
-func (c *tokenClaims) check() error {
+func (c *tokenClaims) checkForm() error {
 	k := &c.Kubernetes
 	switch {
 	case c.Issuer == "":
@@ -167,7 +167,7 @@ func (c *tokenClaims) username() string {
 	return "system:serviceaccount:" + c.Kubernetes.Namespace + ":" + c.Kubernetes.ServiceAccount.Name
 }
 
-// checkTimes is RFC 7519 section 4.1.4 to 4.1.6.
+// checkTimes implements RFC 7519 sections 4.1.4 to 4.1.6.
 func (c *tokenClaims) checkTimes(now time.Time) error {
 	if exp := c.Expiry.Time(); !now.Before(exp.Add(leeway)) {
 		return refused(expired, "it expired at %s, %s ago: the kubelet renews a projected token in time, so it or its API server is away, the file is a copy, or a clock is wrong", exp.UTC().Format(time.RFC3339), now.Sub(exp).Round(time.Second))
@@ -181,13 +181,14 @@ func (c *tokenClaims) checkTimes(now time.Time) error {
 	return nil
 }
 
-// orEnding is an API server's no, or that the token has expired where that is likely to be why: an API server gives no leeway.
-func (c *tokenClaims) orEnding(no error, now time.Time) error {
-	var r *reasoned
-	if exp := c.Expiry.Time(); errors.As(no, &r) && r.why == notBacked && !now.Add(leeway).Before(exp) {
-		return &reasoned{refused(expired, "it expires at %s, and its API server takes it no longer", exp.UTC().Format(time.RFC3339)), expired, true}
+// explainExpiry turns an API server's refusal into an expiry error if that is the likely cause. An API server allows no
+// leeway.
+func (c *tokenClaims) explainExpiry(refusal error, now time.Time) error {
+	var r *reasonError
+	if exp := c.Expiry.Time(); errors.As(refusal, &r) && r.why == reviewRefused && !now.Add(leeway).Before(exp) {
+		return &reasonError{refused(expired, "it expires at %s, and its API server takes it no longer", exp.UTC().Format(time.RFC3339)), expired, true}
 	}
-	return no
+	return refusal
 }
 
 // proven turns the claims, once verified, into what callers see.
@@ -200,7 +201,7 @@ func (c *tokenClaims) proven(cluster string) *Claims {
 	}
 }
 
-// short quotes what a stranger wrote, cut to what fits into a log line.
+// short quotes untrusted text, shortened to fit a log line.
 func short(s string) string {
 	const most = 100
 	if len(s) > most {

@@ -12,12 +12,17 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Verify checks a service account token and returns what it proves. In this order: form and limits, issuer and
-// audience, signature by the cluster's keys (where it has any), pod not known to be gone or finished, TokenReview (where the
-// cluster asks for it), and the API server's word on a pod that the watch does not know. A malformed token wraps
-// identity.ErrInvalid; one that is not accepted identity.ErrUnauthenticated; and when nobody can tell, because keys or API server
-// are out of reach, identity.ErrUnavailable. A token that has expired, or is not valid yet, is checked too, but for TokenReview: if
-// nothing else speaks against it, the error wraps identity.ErrWrongTime as well.
+// Verify checks a service account token and returns the claims that it proves. It checks, in this order:
+//  1. form and limits;
+//  2. issuer and audience;
+//  3. the signature, if the cluster has keys;
+//  4. that the pod is not known to be gone or finished;
+//  5. a TokenReview, if the cluster asks for one;
+//  6. that the API server knows the pod, if the watch does not.
+//
+// The error wraps identity.ErrInvalid for a malformed token, identity.ErrUnauthenticated for a refused one, and
+// identity.ErrUnavailable if the keys or the API server are unreachable. A token that is expired or not yet valid goes
+// through all checks except the TokenReview. If none refuses it, the error also wraps identity.ErrWrongTime.
 func (v *Verifier) Verify(ctx context.Context, raw []byte) (*Claims, error) {
 	t, err := parseToken(raw)
 	if err != nil {
@@ -28,14 +33,14 @@ func (v *Verifier) Verify(ctx context.Context, raw []byte) (*Claims, error) {
 	if wrongTime == nil {
 		return claims, err
 	}
-	why := reason(Reason(wrongTime)) // strangers are told of the time alone
+	why := reason(Reason(wrongTime)) // unauthenticated callers learn only about the time
 	if errors.Is(err, identity.ErrUnauthenticated) {
-		return nil, &reasoned{err, why, false}
+		return nil, &reasonError{err, why, false}
 	}
-	return nil, &reasoned{wrongTime, why, true}
+	return nil, &reasonError{wrongTime, why, true}
 }
 
-// prove is what remains of Verify when the form is good, and, if live, the times.
+// prove runs the checks of Verify that follow parsing. live says whether the token's times are valid.
 func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, error) {
 	c, err := v.clusterOf(ctx, t)
 	if err != nil {
@@ -50,27 +55,27 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	}
 	if c.TokenReview && live {
 		if err := c.review(ctx, t); err != nil {
-			return nil, t.claims.orEnding(err, v.cfg.Now())
+			return nil, t.claims.explainExpiry(err, v.cfg.Now())
 		}
 	}
-	// After TokenReview too: it accepts the token of a pod that has finished.
+	// This is needed even after a TokenReview, which accepts the token of a finished pod.
 	if c.api != nil {
 		if err := c.checkPod(ctx, claims); err != nil {
 			return nil, err
 		}
 	}
-	// Once more: an API server answers from a cache, and the watch may have told us while we waited for it.
+	// Check again: an API server answers from a cache, and the watch may have reported the pod's end meanwhile.
 	if err := c.checkGone(claims); err != nil {
 		return nil, err
 	}
 	if live {
-		c.shown.accept(v.cfg.Now())
+		c.outcomes.accept(v.cfg.Now())
 	}
 	return claims, nil
 }
 
-// ofIssuer finds the cluster of a token among those that are registered with its issuer: by audience, then by key.
-func (set *clusterSet) ofIssuer(ctx context.Context, t *token, now time.Time) (*cluster, error) {
+// findByIssuer finds the cluster of a token among those that are registered with its issuer: by audience, then by key.
+func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time) (*cluster, error) {
 	var candidates []*cluster
 	var wanted []string
 	for _, c := range set.byIssuer[t.claims.Issuer] {
@@ -87,7 +92,7 @@ func (set *clusterSet) ofIssuer(ctx context.Context, t *token, now time.Time) (*
 		t.noteAudience(ctx, set.byIssuer[t.claims.Issuer], now)
 		return nil, refused(badAudience, "it is for audience %s, not for %s: set the audience of the pod's serviceAccountToken volume", short(strings.Join(t.claims.Audience, " ")), strings.Join(slices.Compact(wanted), " or "))
 	}
-	fits := t.fitting(candidates)
+	fits := t.matching(candidates)
 	if len(fits) == 0 {
 		var sources []*keySource
 		for _, c := range candidates {
@@ -96,13 +101,13 @@ func (set *clusterSet) ofIssuer(ctx context.Context, t *token, now time.Time) (*
 			}
 		}
 		refreshMissing(ctx, sources, t.kid)
-		fits = t.fitting(candidates)
+		fits = t.matching(candidates)
 	}
 	switch len(fits) {
 	case 0:
-		return nil, t.whyNot(ctx, candidates)
+		return nil, t.explainMismatch(ctx, candidates)
 	case 1:
-		if set.ofOther(t, fits[0]) {
+		if set.belongsToOther(t, fits[0]) {
 			return nil, refused(badKey, "its issuer is that of kube cluster %q, and its key is another's", fits[0].Name)
 		}
 		return fits[0], nil
@@ -110,8 +115,8 @@ func (set *clusterSet) ofIssuer(ctx context.Context, t *token, now time.Time) (*
 	return nil, fmt.Errorf("verifying service account token: %w: its key belongs to kube clusters %q and %q alike: register a cluster once, or give each its own audience", identity.ErrPrecondition, fits[0].Name, fits[1].Name)
 }
 
-// fitting are the candidates whose keys signed the token, or the one that has no keys and will be asked by TokenReview.
-func (t *token) fitting(candidates []*cluster) []*cluster {
+// matching returns the candidates whose keys signed the token, or the one that has no keys and relies on TokenReview.
+func (t *token) matching(candidates []*cluster) []*cluster {
 	var out []*cluster
 	for _, c := range candidates {
 		if c.fault == nil && (c.keys == nil || c.keys.signed(t)) {
@@ -121,8 +126,8 @@ func (t *token) fitting(candidates []*cluster) []*cluster {
 	return out
 }
 
-// refreshMissing asks for the newest keys wherever the kid is not known, side by side: one that hangs must
-// not delay another more than it must. How it ended is in each key source.
+// refreshMissing refreshes the sources that lack the kid. It does so concurrently, so that a source that hangs does not
+// delay the others. Each source keeps its own result.
 func refreshMissing(ctx context.Context, sources []*keySource, kid string) {
 	var wg sync.WaitGroup
 	for _, s := range sources {
@@ -133,15 +138,16 @@ func refreshMissing(ctx context.Context, sources []*keySource, kid string) {
 	wg.Wait()
 }
 
-// whyNot says why no candidate fits. A candidate that cannot tell outweighs one that says no: the token may be its.
-func (t *token) whyNot(ctx context.Context, candidates []*cluster) error {
-	var no error
+// explainMismatch says why no candidate matches. An unavailable candidate outweighs one that refuses, because the token
+// may belong to it.
+func (t *token) explainMismatch(ctx context.Context, candidates []*cluster) error {
+	var refusal error
 	for _, c := range candidates {
 		if c.fault != nil {
 			return fmt.Errorf("verifying service account token: %w: kube cluster %q cannot verify any: %v", identity.ErrUnavailable, c.Name, c.fault)
 		}
 		if len(c.keys.find(t.kid)) > 0 {
-			no = refused(badKey, "it is not signed by key %s of kube cluster %q: it was changed on the way, or is of another cluster with the same issuer", short(t.kid), c.Name)
+			refusal = refused(badKey, "it is not signed by key %s of kube cluster %q: it was changed on the way, or is of another cluster with the same issuer", short(t.kid), c.Name)
 			continue
 		}
 		if ctx.Err() != nil {
@@ -151,13 +157,13 @@ func (t *token) whyNot(ctx context.Context, candidates []*cluster) error {
 		switch {
 		case fault != nil:
 			return fmt.Errorf("verifying service account token: key %s is not known yet: %w", short(t.kid), fault)
-		case no == nil && c.keys.url == "":
-			no = refused(badKey, "its key %s is not among the %d in the offline JWKS of kube cluster %q: if the cluster has new keys, register it again with them", short(t.kid), n, c.Name)
-		case no == nil:
-			no = refused(badKey, "its key %s is not among the %d that kube cluster %q publishes", short(t.kid), n, c.Name)
+		case refusal == nil && c.keys.url == "":
+			refusal = refused(badKey, "its key %s is not among the %d in the offline JWKS of kube cluster %q: if the cluster has new keys, register it again with them", short(t.kid), n, c.Name)
+		case refusal == nil:
+			refusal = refused(badKey, "its key %s is not among the %d that kube cluster %q publishes", short(t.kid), n, c.Name)
 		}
 	}
-	return no
+	return refusal
 }
 
 // checkGone refuses the token of a pod that the watch saw go or finish.
@@ -172,10 +178,11 @@ func errGone(claims *Claims) error {
 	return refused(podGone, "pod %s/%s (UID %s) of kube cluster %q is gone or has finished", claims.Namespace, claims.PodName, claims.PodUID, claims.Cluster)
 }
 
-// checkPod asks the API server about a pod that the watch does not know, for it may have gone before the watch began or
-// be too new. When the API server does not answer, what was verified before decides alone: that is what keys are for.
+// checkPod asks the API server about a pod that the watch does not know: the pod may be very new, or have ended before
+// the watch began. If the API server does not answer, the earlier checks decide alone. Keys exist for exactly that
+// case.
 func (c *cluster) checkPod(ctx context.Context, claims *Claims) error {
-	if !c.api.pods.suspect(claims.PodUID) {
+	if !c.api.pods.missingFromWatch(claims.PodUID) {
 		return nil
 	}
 	exists, err := c.api.podExists(ctx, claims.Namespace, claims.PodName, claims.PodUID)
@@ -186,7 +193,7 @@ func (c *cluster) checkPod(ctx context.Context, claims *Claims) error {
 		c.api.cfg.Log.Debug("cannot ask a kube cluster about a pod; its token decides", "cluster", c.Name, "error", err)
 		return nil
 	case !exists:
-		c.api.pods.remove(claims.PodUID) // so that its token costs one question, however often it is shown
+		c.api.pods.remove(claims.PodUID) // so that its token costs one request, however often it is presented
 		return errGone(claims)
 	}
 	return nil

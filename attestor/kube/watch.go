@@ -19,28 +19,29 @@ import (
 
 const (
 	listPage = 500
-	maxPods  = 500_000 // of one cluster: three times what Kubernetes is tested with, and 50 MiB
-	// maxIdlePages is how many pages in a row may have nothing new: so many have the finished pods of the largest cluster.
+	maxPods  = 500_000 // per cluster: three times what Kubernetes is tested with; their UIDs take 50 MiB
+	// maxIdlePages is how many pages in a row may bring no new object. The finished pods of the largest cluster fill
+	// that many.
 	maxIdlePages = 2 * maxPods / listPage
-	// A pod that has finished stays until somebody removes it, and nothing of it runs any more: its identity ends as with a deleted
-	// one's. The watch tells of it when it no longer matches this.
+	// unfinished selects the pods that may still run. A finished pod stays until someone removes it, but its identity
+	// ends like that of a deleted pod. The watch reports a deletion when a pod stops matching.
 	unfinished = "status.phase!=Succeeded,status.phase!=Failed"
-	endLeeway  = time.Minute // that tokens of a pod outlive its grace period, where nobody confirms its end
+	endLeeway  = time.Minute // how long a pod's tokens outlive its grace period if its end is not confirmed
 )
 
-// Events is what Run tells. Both must not block for long.
+// Events are the callbacks of Run. Neither may block for long.
 type Events struct {
-	// Gone is called for each pod that ended, after its tokens are refused already: once per pod.
+	// Gone is called once for each pod that ended. Its tokens are already refused by then.
 	Gone func(cluster, podUID string)
-	// Changed is called when other facts are known of a pod than before, or of all pods of a namespace: podUID is then empty. It may
-	// be called when nothing changed.
+	// Changed is called when the facts of a pod change. An empty podUID means all pods of the namespace. It may be
+	// called although nothing changed.
 	Changed func(cluster, namespace, podUID string)
 }
 
-// Run watches the pods of every cluster that has a kubeconfig, and what else entries name of them, and keeps fetched keys fresh,
-// following SetClusters and SetInterest, until ctx ends; it then returns nil.
-func (v *Verifier) Run(ctx context.Context, tell Events) error {
-	if tell.Gone == nil || tell.Changed == nil {
+// Run watches the pods of every cluster that has a kubeconfig, and the related objects that entries refer to. It also
+// keeps fetched keys fresh. It follows SetClusters and SetInterest until ctx ends, and then returns nil.
+func (v *Verifier) Run(ctx context.Context, events Events) error {
+	if events.Gone == nil || events.Changed == nil {
 		return errors.New("running kube verifier: Gone and Changed must be set")
 	}
 	if !v.running.CompareAndSwap(false, true) {
@@ -62,7 +63,7 @@ func (v *Verifier) Run(ctx context.Context, tell Events) error {
 				want[c.keys] = c.keys.run
 			}
 			if c.api != nil {
-				want[c.api] = func(ctx context.Context) { c.api.run(ctx, tell) }
+				want[c.api] = func(ctx context.Context) { c.api.run(ctx, events) }
 			}
 		}
 		for k, stop := range jobs {
@@ -86,15 +87,15 @@ func (v *Verifier) Run(ctx context.Context, tell Events) error {
 	}
 }
 
-// table takes what a watch of one kind of object tells.
+// table receives the lists and watch events of one kind of object.
 type table interface {
 	begin()                                 // a list begins
-	listed(m *metav1.PartialObjectMetadata) // one of the list
-	len() int                               // how many different ones the list had so far
-	commit()                                // the list is complete: what it did not have is gone
-	put(m *metav1.PartialObjectMetadata)    // it came, or changed
-	drop(m *metav1.PartialObjectMetadata)   // it went
-	setState(watching bool, fault error) (news bool)
+	listed(m *metav1.PartialObjectMetadata) // one object of the list
+	len() int                               // the number of distinct objects listed so far
+	commit()                                // the list is complete: objects that it lacks are gone
+	put(m *metav1.PartialObjectMetadata)    // an object was added or changed
+	drop(m *metav1.PartialObjectMetadata)   // an object was deleted
+	setState(watching bool, fault error) (isNew bool)
 }
 
 // resources are the kinds of objects that are watched, by their names.
@@ -106,11 +107,11 @@ func resources() map[string]schema.GroupVersionResource {
 	}
 }
 
-// run watches the pods, and namespaces and ReplicaSets while an entry names what they say, until ctx ends.
-func (a *apiServer) run(ctx context.Context, tell Events) {
+// run watches the pods until ctx ends. It watches namespaces and ReplicaSets only while an entry needs their facts.
+func (a *apiServer) run(ctx context.Context, events Events) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	wg.Go(func() { a.look(ctx) })
+	wg.Go(func() { a.probe(ctx) })
 	always := func(*interest) bool { return true }
 	for _, w := range []struct {
 		resource string
@@ -118,10 +119,10 @@ func (a *apiServer) run(ctx context.Context, tell Events) {
 		table    func(*interest) table
 		forget   func()
 	}{
-		{"pods", always, func(i *interest) table { return &podTable{a: a, want: i, tell: tell} }, func() {}},
-		{"namespaces", func(i *interest) bool { return i != nil && len(i.namespaces) > 0 }, func(i *interest) table { return &namespaceTable{a: a, want: i, tell: tell} }, a.namespaces.clear},
+		{"pods", always, func(i *interest) table { return &podTable{a: a, want: i, events: events} }, func() {}},
+		{"namespaces", func(i *interest) bool { return i != nil && len(i.namespaces) > 0 }, func(i *interest) table { return &namespaceTable{a: a, want: i, events: events} }, a.namespaces.clear},
 		{"replicasets", func(i *interest) bool { return i != nil && i.owners }, func(i *interest) table {
-			return &replicaSetTable{a: a, want: i, tell: tell, news: make(map[string]struct{})}
+			return &replicaSetTable{a: a, want: i, events: events, pending: make(map[string]struct{})}
 		}, a.replicaSets.clear},
 	} {
 		wg.Go(func() {
@@ -150,7 +151,7 @@ func (a *apiServer) run(ctx context.Context, tell Events) {
 	}
 }
 
-// watch follows one kind of object until ctx ends.
+// watch follows one kind of object until ctx ends. docs/dev/WATCHES.md explains why this is not client-go's reflector.
 func (a *apiServer) watch(ctx context.Context, resource string, to table) {
 	wait := a.cfg.RetryInterval
 	defer to.setState(false, nil)
@@ -176,22 +177,22 @@ func (a *apiServer) watch(ctx context.Context, resource string, to table) {
 	}
 }
 
-// listAndWatch returns when the watch must begin anew with a list; progress says that events came.
+// listAndWatch returns when a new list is needed. progress reports whether any event arrived.
 func (a *apiServer) listAndWatch(ctx context.Context, resource string, to table) (progress bool, err error) {
 	client, err := a.client()
 	if err != nil {
 		return false, err
 	}
-	from, only := client.meta.Resource(resources()[resource]), ""
+	from, selector := client.meta.Resource(resources()[resource]), ""
 	if resource == "pods" {
-		only = unfinished
+		selector = unfinished
 	}
-	revision, err := a.list(ctx, from, only, to)
+	revision, err := a.list(ctx, from, selector, to)
 	if err != nil {
 		return false, a.failure(client, "listing the "+resource, "list on "+resource, err, "")
 	}
 	for {
-		next, err := a.follow(ctx, from, only, revision, to)
+		next, err := a.follow(ctx, from, selector, revision, to)
 		if next != revision {
 			progress = true
 		}
@@ -201,17 +202,17 @@ func (a *apiServer) listAndWatch(ctx context.Context, resource string, to table)
 		if err != nil {
 			return progress, a.failure(client, "watching the "+resource, "watch on "+resource, err, "")
 		}
-		if next == revision { // closed without a word: not to be asked again at once
+		if next == revision { // closed without an event: back off before the next request
 			return progress, nil
 		}
 		revision = next
 	}
 }
 
-// list reads the objects page by page: those that match the field selector.
-func (a *apiServer) list(ctx context.Context, from metadata.Getter, only string, to table) (revision string, err error) {
+// list reads the objects that match the field selector, page by page.
+func (a *apiServer) list(ctx context.Context, from metadata.Getter, selector string, to table) (revision string, err error) {
 	to.begin()
-	revision, err = eachPage(ctx, from, metav1.ListOptions{Limit: listPage, FieldSelector: only}, a.cfg.ListTimeout, func(page []metav1.PartialObjectMetadata) (news bool, err error) {
+	revision, err = eachPage(ctx, from, metav1.ListOptions{Limit: listPage, FieldSelector: selector}, a.cfg.ListTimeout, func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
 		before := to.len()
 		for i := range page {
 			to.listed(&page[i])
@@ -228,9 +229,9 @@ func (a *apiServer) list(ctx context.Context, from metadata.Getter, only string,
 	return revision, err
 }
 
-// eachPage reads a list to its end; timeout is for one page. A page without objects is not the last one while it names another: an API server that
-// filters may have looked through a part where nothing matches. news says whether a page had what none before it had.
-func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.ListOptions, timeout time.Duration, take func([]metav1.PartialObjectMetadata) (news bool, err error)) (revision string, err error) {
+// eachPage reads a list to its end; timeout applies to each page. An empty page with a continue token is not the last
+// one, because the API server may have scanned a range without matches. visit reports whether a page had new objects.
+func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.ListOptions, timeout time.Duration, visit func([]metav1.PartialObjectMetadata) (isNew bool, err error)) (revision string, err error) {
 	for idle := 0; ; {
 		pctx, cancel := context.WithTimeout(ctx, timeout)
 		page, err := from.List(pctx, opts)
@@ -238,14 +239,14 @@ func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.
 		if err != nil {
 			return "", err
 		}
-		news, err := take(page.Items)
+		isNew, err := visit(page.Items)
 		if err != nil {
 			return "", err
 		}
 		if page.Continue == "" {
 			return page.ResourceVersion, nil
 		}
-		if idle++; news {
+		if idle++; isNew {
 			idle = 0
 		}
 		if idle > maxIdlePages || idle > 0 && page.Continue == opts.Continue {
@@ -256,14 +257,14 @@ func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.
 }
 
 // follow watches from the revision until the API server closes the watch, and returns the last revision seen.
-func (a *apiServer) follow(ctx context.Context, from metadata.Getter, only, revision string, to table) (string, error) {
-	// At random, so that members do not all come back at once. An API server that neither speaks nor ends the watch when it was
-	// asked to would keep us believing that no pod ends.
+func (a *apiServer) follow(ctx context.Context, from metadata.Getter, selector, revision string, to table) (string, error) {
+	// The duration is random, so that members do not all reconnect at once. We enforce it ourselves as well: an API
+	// server that stays silent and ignores the timeout would make us believe that no pod ends.
 	last := a.cfg.WatchTime + rand.N(a.cfg.WatchTime)
 	ctx, cancel := context.WithTimeout(ctx, last+a.cfg.WatchTime/10)
 	defer cancel()
 	seconds := int64(last/time.Second) + 1
-	w, err := from.Watch(ctx, metav1.ListOptions{FieldSelector: only, ResourceVersion: revision, AllowWatchBookmarks: true, TimeoutSeconds: &seconds})
+	w, err := from.Watch(ctx, metav1.ListOptions{FieldSelector: selector, ResourceVersion: revision, AllowWatchBookmarks: true, TimeoutSeconds: &seconds})
 	if err != nil {
 		return revision, err
 	}

@@ -14,15 +14,15 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// run starts the verifier and returns what it says is gone; the test's end stops it and waits.
+// run starts the verifier and returns its Gone events. The end of the test stops it and waits.
 func (r *rig) run(t *testing.T) <-chan string {
 	t.Helper()
-	gone, _ := r.runTelling(t)
+	gone, _ := r.runWithEvents(t)
 	return gone
 }
 
-// runTelling returns as well of which pods, or namespaces, other facts are known.
-func (r *rig) runTelling(t *testing.T) (gone, changed chan string) {
+// runWithEvents is like run, and also returns the Changed events.
+func (r *rig) runWithEvents(t *testing.T) (gone, changed chan string) {
 	t.Helper()
 	gone, changed = make(chan string, 1000), make(chan string, 1000)
 	done := make(chan error, 1)
@@ -115,7 +115,7 @@ func TestWatchTellsDeletedPod(t *testing.T) {
 	}
 }
 
-// A pod that has finished is still there, and nothing of it runs: whoever shows its token is somebody else.
+// A finished pod still exists but runs nothing, so its token can only come from someone else.
 func TestWatchTellsFinishedPod(t *testing.T) {
 	for _, review := range []bool{false, true} {
 		t.Run(fmt.Sprintf("TokenReview %v", review), func(t *testing.T) {
@@ -155,7 +155,7 @@ func TestWatchTellsFinishedPod(t *testing.T) {
 	}
 }
 
-// A pod that is to end and whose end nobody confirms, as when its node is lost: its tokens end a minute after its grace period.
+// If a pod's termination is never confirmed, as on a lost node, its tokens end a minute after its grace period.
 func TestWatchEndsPodThatShouldHaveEnded(t *testing.T) {
 	clock := newClock()
 	i := newIssuer(t, "key-1", clock.now)
@@ -328,7 +328,7 @@ func TestWatchAsksAboutUnknownPods(t *testing.T) {
 	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-1", podUID(1)))); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("forgotten tombstone: %v", err)
 	}
-	// What was answered once is not asked again.
+	// The answer is cached.
 	gets := api.gets.Load()
 	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-0", podUID(8)))); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("once more: %v", err)
@@ -336,7 +336,7 @@ func TestWatchAsksAboutUnknownPods(t *testing.T) {
 	if n := api.gets.Load() - gets; n > 1 { // with one tombstone it may have been pushed out
 		t.Errorf("asked %d times", n)
 	}
-	// The API server does not answer, or not us: the signature decides.
+	// If the API server fails or refuses the request, the signature decides.
 	api.setRefuse("get pods", 403)
 	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-7", podUID(7)))); err != nil {
 		t.Errorf("while nobody can be asked: %v", err)

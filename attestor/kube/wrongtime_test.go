@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// A token that nothing but the time speaks against is told from one that is worth nothing at any time.
+// A token that fails only the time check is distinguished from one that is never valid.
 func TestWrongTime(t *testing.T) {
 	c := newClock()
 	i, forger := newIssuer(t, "key-1", c.now), newIssuer(t, "key-1", c.now)
@@ -46,8 +46,8 @@ func TestWrongTime(t *testing.T) {
 	}
 }
 
-// TestWrongTimeOfAReview: an API server takes a token until the second in which it expires, and says no more than no after it. Then, and
-// where there is nothing but TokenReview, the time is all that can be told.
+// TestWrongTimeOfAReview: an API server accepts a token until the second of its expiry, and then refuses it without a
+// reason. In that case, and with TokenReview alone, only the time can be reported.
 func TestWrongTimeOfAReview(t *testing.T) {
 	c := newClock()
 	i := newIssuer(t, "key-1", c.now)

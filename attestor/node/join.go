@@ -67,8 +67,8 @@ func CheckSecret(secret string) error {
 	return nil
 }
 
-// Token is what a join token string carries: all that a newcomer needs for its first contact. It prints without
-// its secret.
+// Token is the content of a join token string: everything that a new agent or member needs for its first contact. It
+// prints without its secret.
 type Token struct {
 	Addresses []string // of members, host:port; the first to answer serves
 	Pin       string   // CA pin: sha256:HEX of the root's SubjectPublicKeyInfo
@@ -192,29 +192,32 @@ func Pin(spki []byte) string {
 	return pinPrefix + hex.EncodeToString(h[:])
 }
 
-// maxShown is more than any member shows: each costs signatures to be checked.
+// maxShown bounds the CA certificates that are examined, because each costs signature checks. No member presents that
+// many.
 const maxShown = 16
 
-// PinnedRoots are those of the CA certificates that a member shows which may be believed by a pin: what has the pinned key, and what
-// that key, or another one that is believed, has signed and that is valid at now. So who has pinned the key of a root can
-// verify the roots after it, even when the certificate of the first has ended: a pin names a key. Anybody can make another certificate of
-// the pinned key; that gains nothing, since the leaf must be signed by it, or by a key that it signed.
+// PinnedRoots returns the CA certificates, among those that a member presents, that a pin makes trustworthy: those with
+// the pinned key, and those that a trusted key signed and that are valid at now. A pin names a key, so a client that
+// pinned one root can verify its successors even after that root's certificate has expired.
+//
+// Anyone can make another certificate for the pinned key. That gains nothing, because the leaf must be signed by that
+// key or by a key that it certified.
 func PinnedRoots(shown []*x509.Certificate, pin string, now time.Time) []*x509.Certificate {
 	shown = shown[:min(len(shown), maxShown)]
-	var believed []*x509.Certificate
+	var trusted []*x509.Certificate
 	for _, c := range shown {
 		if c.IsCA && subtle.ConstantTimeCompare([]byte(Pin(c.RawSubjectPublicKeyInfo)), []byte(pin)) == 1 {
-			believed = append(believed, c)
+			trusted = append(trusted, c)
 		}
 	}
-	for i := 0; i < len(believed); i++ { // it grows
+	for i := 0; i < len(trusted); i++ { // the loop appends to trusted
 		for _, c := range shown {
-			if c.IsCA && !c.Equal(believed[i]) && !slices.ContainsFunc(believed, c.Equal) && !now.Before(c.NotBefore) && !now.After(c.NotAfter) && c.CheckSignatureFrom(believed[i]) == nil {
-				believed = append(believed, c)
+			if c.IsCA && !c.Equal(trusted[i]) && !slices.ContainsFunc(trusted, c.Equal) && !now.Before(c.NotBefore) && !now.After(c.NotAfter) && c.CheckSignatureFrom(trusted[i]) == nil {
+				trusted = append(trusted, c)
 			}
 		}
 	}
-	return believed
+	return trusted
 }
 
 // CheckPin reports whether the string has the form that Pin makes.

@@ -9,27 +9,29 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// EvidenceLasting is the way back of an agent that is on record: proof of its lasting key. It is no kind of its own: the record stays
-// what it was.
+// EvidenceLasting lets a recorded agent attest again by proving its lasting key. It is not a kind of agent: the record
+// stays unchanged.
 const EvidenceLasting = "lasting_key"
 
-// KeepsKey reports whether agents of the kind have a lasting key: those who could not prove themselves again without one. The others
-// get none on record: whoever had stolen an SVID of one could put his own there, and stay.
+// KeepsKey reports whether agents of the kind have a lasting key, which is true of those that could not attest again
+// otherwise. No key is recorded for the others, because the thief of an agent's SVID could register a key and so keep
+// access.
 func KeepsKey(kind string) bool { return kind == KindJoin }
 
-// lastingDomain is as popDomain.
+// lastingDomain has the same purpose as popDomain.
 const lastingDomain = "countersign agent lasting key 1\x00"
 
-// lastingMessage is what is signed. It has a fixed length after the domain. Who relays a challenge gets a proof for the SVID key of
-// the agent that made it, not for his own; and one for this very agent.
+// lastingMessage returns the digest to sign. The message has a fixed length after the domain. It covers the agent's
+// name and SVID key, so an attacker that relays a challenge gets no proof for another key or agent.
 func lastingMessage(challenge, publicKey []byte, name string) [sha256.Size]byte {
 	key, who := sha256.Sum256(publicKey), sha256.Sum256([]byte(name))
 	m := append([]byte(lastingDomain), challenge...)
 	return sha256.Sum256(append(append(m, key[:]...), who[:]...))
 }
 
-// SignLasting is the agent's half: the proof that it holds its lasting key, for one challenge, for the public key (PKIX, DER) that its
-// SVID is to have, and for the name that it asks under: its SPIFFE ID, or the secret of the join token that it has spent.
+// SignLasting is the agent's half: it proves possession of the lasting key. The proof covers one challenge, the public
+// key (PKIX, DER) of the requested SVID, and the agent's name, which is its SPIFFE ID or the secret of its spent join
+// token.
 func SignLasting(key *ecdsa.PrivateKey, challenge, publicKey []byte, name string) ([]byte, error) {
 	if len(challenge) != ChallengeBytes {
 		return nil, fmt.Errorf("proving the lasting key: %w: a challenge of %d bytes, not %d: is this a Countersign member?", identity.ErrInvalid, len(challenge), ChallengeBytes)
@@ -42,9 +44,9 @@ func SignLasting(key *ecdsa.PrivateKey, challenge, publicKey []byte, name string
 	return sig, nil
 }
 
-// VerifyLasting is the member's half. key is the public half as the agent showed it, in the encoding of records. That it is
-// the one on record is for the caller to find out, afterwards: who does not hold the key that he shows learns nothing of
-// records. Malformed input wraps identity.ErrInvalid, a proof that does not hold identity.ErrUnauthenticated.
+// VerifyLasting is the member's half. key is the public key that the agent presented, encoded as in records. The caller
+// must compare it with the recorded key afterwards. In that order, a client without the private key learns nothing
+// about the records. Malformed input wraps identity.ErrInvalid, and a wrong proof identity.ErrUnauthenticated.
 func VerifyLasting(key, challenge, publicKey []byte, name string, signature []byte) error {
 	pub, err := identity.ParseLastingKey(key)
 	if err != nil {

@@ -1,9 +1,11 @@
-// Package node is node attestation, both halves: how an agent proves at first contact which node it is, and
-// what the cluster then records about it. There are three kinds: a join secret, spent once and written down
-// by an operator; the service account token of the agent's own pod (verified by package attestor/kube, whose
-// answer is all that arrives here); and x509pop, a certificate that the node already has together with a
-// proof of its key. The package holds no state and asks nobody: that a secret is spent once is the store's
-// word, and that an agent is not banned is the server's.
+// Package node implements both halves of node attestation: an agent proves at first contact which node it is, and the
+// cluster makes a record of it. There are three kinds of evidence:
+//   - a single-use join secret that an operator created;
+//   - the service account token of the agent's own pod, which package attestor/kube has already verified;
+//   - x509pop: a certificate that the node already has, with a proof of possession of its key.
+//
+// The package holds no state and makes no requests. The store ensures that a secret is spent only once, and the server
+// checks for bans.
 package node
 
 import (
@@ -31,7 +33,7 @@ const (
 	segmentX509Pop = "x509pop"
 )
 
-// KindOf is the kind of the agent with the ID, as records have it; empty: it is no agent's.
+// KindOf returns the kind of the agent with the ID, as spelled in records. It is empty if the ID is not an agent's.
 func KindOf(id spiffeid.ID) string {
 	rest, ok := strings.CutPrefix(id.Path(), "/"+identity.ReservedPath+"/agent/")
 	if !ok {
@@ -79,7 +81,7 @@ func X509PopAgent(td spiffeid.TrustDomain, cluster, cn, fingerprint string, now 
 	return record(td, KindX509Pop, cluster, kubeNode, cn, now, segmentX509Pop, fingerprint)
 }
 
-var dnsLabel = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]*[a-z0-9])?$`) // and at the most 63 bytes: to count them here costs agents memory
+var dnsLabel = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]*[a-z0-9])?$`) // no length limit here: counted repetition would cost agents memory
 
 // NodeNameFromCN is the node that a certificate's common name names: the common name itself if it is one
 // lower-case DNS label (RFC 1123, at the most 63 bytes), else empty.

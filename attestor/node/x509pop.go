@@ -25,8 +25,8 @@ const (
 	maxRSABits     = 8192
 )
 
-// popDomain keeps a signature made here from meaning anything elsewhere. The NUL ends it, so that nothing of what
-// follows can be taken for a part of it.
+// popDomain provides domain separation for these signatures. The NUL keeps the following bytes from being read as part
+// of it.
 const popDomain = "countersign x509pop 1\x00"
 
 // Challenge makes the random bytes that one x509pop proof must cover. The caller uses it for one proof, once.
@@ -36,8 +36,9 @@ func Challenge() []byte {
 	return b
 }
 
-// popMessage is what is signed. It has a fixed length after the domain, so no two (challenge, key) pairs give the same bytes.
-// The SVID's public key is in it: who relays a challenge to a node gets a proof for the node's key, not for his own.
+// popMessage returns the message to sign. It has a fixed length after the domain, so no two (challenge, key) pairs give
+// the same bytes. It covers the SVID's public key, so an attacker that relays a challenge to a node gets a proof only
+// for the node's key.
 func popMessage(challenge, publicKey []byte) []byte {
 	h := sha256.Sum256(publicKey)
 	m := append([]byte(popDomain), challenge...)
@@ -84,12 +85,16 @@ func checkPopKey(pub crypto.PublicKey) error {
 	return fmt.Errorf("%w: its key is a %T: want RSA, ECDSA or Ed25519", identity.ErrInvalid, pub)
 }
 
-// VerifyX509Pop is the member's half. The chain (DER, leaf first) must lead to one of the roots, be valid at now and be
-// good for client authentication; the signature must be the leaf key's over challenge and publicKey (PKIX, DER, of
-// the SVID to be). It returns the leaf's common name as it stands (see NodeNameFromCN before taking it for a node)
-// and, in hex, the SHA-256 of what of the leaf is signed: the signature itself is not in it, since anybody can turn
-// an ECDSA signature into another good one, and a banned agent would be a new one. Malformed input wraps identity.ErrInvalid, a proof that does not hold
-// identity.ErrUnauthenticated, a member without roots identity.ErrPrecondition.
+// VerifyX509Pop is the member's half. The chain (DER, leaf first) must lead to one of the roots, be valid at now, and
+// allow client authentication. The leaf's key must have signed challenge and publicKey (PKIX, DER, of the requested
+// SVID).
+//
+// It returns the leaf's unchecked common name (see NodeNameFromCN), and the SHA-256 of its TBSCertificate in hex. The
+// hash excludes the certificate's signature: ECDSA signatures are malleable, so a banned agent could otherwise return
+// as a new one.
+//
+// The error wraps identity.ErrInvalid for malformed input, identity.ErrUnauthenticated for a wrong proof, and
+// identity.ErrPrecondition if the member has no roots.
 func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, signature []byte, now time.Time) (cn, fingerprint string, err error) {
 	leaf, err := VerifyX509PopChain(chain, roots, now)
 	if err != nil {
@@ -134,7 +139,7 @@ func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x
 		if err != nil {
 			return nil, fmt.Errorf("verifying x509pop certificate: %w: certificate %d: %v", identity.ErrInvalid, i+1, err)
 		}
-		// Of each, before any signature is checked: under a stranger's RSA key of 100000 bits that takes long.
+		// Check every key before any signature, because verifying with an attacker's 100000-bit RSA key is slow.
 		if err := checkPopKey(c.PublicKey); err != nil {
 			return nil, fmt.Errorf("verifying x509pop certificate: certificate %d: %w", i+1, err)
 		}

@@ -147,8 +147,8 @@ func TestX509Pop(t *testing.T) {
 	}
 }
 
-// The signature (r, s) of a certificate is as good as (r, n-s). Who makes one of the other must stay the same agent, or a ban
-// could be shaken off.
+// The certificate signatures (r, s) and (r, n-s) are both valid. They must yield the same agent, or an agent could
+// evade a ban.
 func TestX509PopFingerprintIgnoresSignature(t *testing.T) {
 	root, _ := newCA(t, nil, "root")
 	roots := x509.NewCertPool()

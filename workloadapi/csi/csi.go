@@ -1,14 +1,16 @@
-// Package csi is a driver of the Container Storage Interface for inline volumes of pods, as the kubelet calls it: Identity and Node
-// services, and the kubelet's plugin registration, on Unix sockets that only root may call.
+// Package csi is a Container Storage Interface driver for inline volumes of pods. It serves the Identity and Node
+// services and the kubelet's plugin registration, on Unix sockets that only root may call.
 //
-// A volume is a folder in memory with a Workload API socket, agent.sock, mounted read-only into one pod. The volume is the identity:
-// whoever connects there is that pod, whatever processes its sandbox hides, where the sandbox lets a connection out at all: gVisor does if
-// it is told to, a virtual machine (Kata) never does, and its pods have the files. What proves the identity to a member is
-// the pod's own token, which the kubelet hands over when it mounts the volume and again before the token ends (CSIDriver: tokenRequests,
-// requiresRepublish). No token is written anywhere, and none is in a log or an error.
+// A volume is a folder in memory with a Workload API socket, agent.sock, mounted read-only into one pod. Every client
+// of that socket is that pod, even if a sandbox hides its processes. The sandbox must let the connection out: gVisor
+// does if configured, while a virtual machine (Kata) never does, so its pods use the files.
 //
-// Each volume has a record beside its folder, so that a restart of the agent takes its sockets up again in the same folders. What a crash
-// left half done is taken away at the start, or put right by the kubelet's next call, which is the same one again.
+// The pod's own token proves its identity to a member. The kubelet hands the token over when it mounts the volume, and
+// again before it expires (CSIDriver: tokenRequests, requiresRepublish). No token is written to a file, a log or an
+// error.
+//
+// Each volume has a record beside its folder, so that a restarted agent reopens the sockets in the same folders. Work
+// that a crash left half done is removed at the start, or completed when the kubelet repeats its call.
 package csi
 
 import (
@@ -39,9 +41,9 @@ const (
 	maxVolumes      = 4096             // on one node; the kubelet's limit of pods is far below
 	maxRequestBytes = 512 << 10        // tokens of several audiences, and room
 	waitLimit       = 20 * time.Second // for an identity, in one call: the kubelet shows an error and asks again
-	replyTime       = time.Second      // of a call's deadline, left to tell why
+	replyTime       = time.Second      // reserved from a call's deadline to return the error
 	drainTimeout    = 3 * time.Second
-	staticVersion   = "1.0.0" // of the CSI that the kubelet is told: it looks at the major number
+	staticVersion   = "1.0.0" // the CSI version reported to the kubelet, which checks the major number
 )
 
 // Config of a Driver. All but Log, Forget and Version are required.
@@ -54,7 +56,7 @@ type Config struct {
 	Audience        string // of the pods' tokens
 	Version         string
 	Source          workloadapi.Source
-	Forget          func(key string)    // has the source drop what it holds for a volume that is gone
+	Forget          func(key string)    // makes the source drop its state for a volume that is gone
 	API             *workloadapi.Server // serves the volumes' sockets
 	Log             *slog.Logger
 }
@@ -65,28 +67,28 @@ type Driver struct {
 	csispec.UnimplementedNodeServer
 	registration.UnimplementedRegistrationServer
 
-	cfg  Config
-	log  *slog.Logger
-	dir  *folder
-	unlk func() error // gives the folder's lock back
-	csi  net.Listener
-	reg  net.Listener
+	cfg    Config
+	log    *slog.Logger
+	dir    *folder
+	unlock func() error // releases the folder's lock
+	csi    net.Listener
+	reg    net.Listener
 
-	mu      sync.Mutex
-	volumes map[string]*volume  // by ID
-	busy    map[string]struct{} // IDs that a call is about
-	told    error               // by the kubelet: why it did not take the driver; nil once it did
+	mu              sync.Mutex
+	volumes         map[string]*volume  // by ID
+	busy            map[string]struct{} // IDs with a call in progress
+	registrationErr error               // why the kubelet has not registered the driver; nil once it has
 
 	// Only tests change these.
-	mounts    mounts
-	waitLimit time.Duration
-	retry     time.Duration // of files
-	look      time.Duration // at the clock, likewise
-	now       func() time.Time
-	step      func(name string) error // between the steps of a publication
+	mounts     mounts
+	waitLimit  time.Duration
+	minRetry   time.Duration // for keeper
+	clockEvery time.Duration // for keeper
+	now        func() time.Time
+	step       func(name string) error // between the steps of a publication
 }
 
-// hooks are what tests have instead of root and a tmpfs.
+// hooks let tests run without root and without a tmpfs.
 type hooks struct {
 	memory func(string) (bool, error)
 	caller func(net.Conn) (uint32, error)
@@ -109,9 +111,9 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 		c.Version = "dev"
 	}
 	d := &Driver{cfg: c, log: c.Log, volumes: map[string]*volume{}, busy: map[string]struct{}{}, mounts: h.mounts,
-		waitLimit: waitLimit, retry: retryFirst, look: lookAtClock, now: time.Now, step: func(string) error { return nil },
-		told: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet: does it watch %s?", identity.ErrUnavailable, c.RegistrationDir)}
-	if err := d.check(); err != nil {
+		waitLimit: waitLimit, minRetry: retryFirst, clockEvery: checkClockEvery, now: time.Now, step: func(string) error { return nil },
+		registrationErr: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet: does it watch %s?", identity.ErrUnavailable, c.RegistrationDir)}
+	if err := d.checkConfig(); err != nil {
 		return nil, err
 	}
 	var err error
@@ -122,14 +124,14 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 	if err != nil {
 		return nil, fmt.Errorf("opening csi.dir: %w", err)
 	}
-	d.unlk = sync.OnceValue(lock.Close)
+	d.unlock = sync.OnceValue(lock.Close)
 	if err := d.listen(h.caller); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
 }
 
-func (d *Driver) check() error {
+func (d *Driver) checkConfig() error {
 	c := &d.cfg
 	if c.Source == nil || c.API == nil {
 		return fmt.Errorf("%w: the CSI driver needs a source and a Workload API server", identity.ErrInvalid)
@@ -167,7 +169,8 @@ func (d *Driver) listen(caller func(net.Conn) (uint32, error)) error {
 	return nil
 }
 
-// Run takes up the volumes of an earlier process and serves the kubelet until ctx ends, which is no error. The volumes stay.
+// Run restores the volumes of an earlier process and serves the kubelet until ctx ends, which is no error. The volumes
+// stay mounted.
 func (d *Driver) Run(ctx context.Context) error {
 	defer d.Close()
 	if err := d.restore(); err != nil {
@@ -223,14 +226,15 @@ func (d *Driver) Close() error {
 			errs = append(errs, err)
 		}
 	}
-	return errors.Join(append(errs, d.unlk())...)
+	return errors.Join(append(errs, d.unlock())...)
 }
 
-// Ready is nil once the kubelet has taken the driver. Otherwise pods cannot be given a volume, and it says why.
+// Ready returns nil once the kubelet has registered the driver. Until then pods cannot get a volume, and the error says
+// why.
 func (d *Driver) Ready() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.told
+	return d.registrationErr
 }
 
 // Volumes is how many are mounted.
@@ -240,7 +244,7 @@ func (d *Driver) Volumes() int {
 	return len(d.volumes)
 }
 
-// restore takes up what an earlier process left: a volume that is still mounted is served again, and all else is removed.
+// restore serves the volumes of an earlier process that are still mounted, and removes the rest.
 func (d *Driver) restore() error {
 	kept := func(path string, err error) {
 		d.log.Error("a volume's record cannot be read: its pod has no identity until the kubelet asks again", "path", path, "error", err)
@@ -251,8 +255,8 @@ func (d *Driver) restore() error {
 	}
 	for _, w := range all {
 		name := nameOf(w.ID)
-		at, err := d.mounts.look(d.dir.volume(name), w.place())
-		if err != nil { // not known, so nothing is taken from a pod that may be running
+		at, err := d.mounts.mountedAt(d.dir.volume(name), w.place())
+		if err != nil { // when in doubt, take nothing from a pod that may be running
 			d.log.Error("cannot see whether a volume is mounted: serving it", "volume", w.ID, "error", err)
 			at = ours
 		}
@@ -293,7 +297,7 @@ func (d *Driver) serve(v *volume) error {
 	if err := d.dir.make(name); err != nil {
 		return err
 	}
-	if err := labelForPods(d.dir.volume(name)); err != nil { // where SELinux only warns, or the policy is one's own, pods can do without
+	if err := labelForPods(d.dir.volume(name)); err != nil { // pods need no label under permissive SELinux or a custom policy
 		d.log.Warn("where SELinux enforces, the pod may not be able to open its volume", "pod", v.Pod.Namespace+"/"+v.Pod.Name, "error", err)
 	}
 	if err := d.step("folder"); err != nil {
@@ -308,7 +312,7 @@ func (d *Driver) serve(v *volume) error {
 		return err
 	}
 	if v.Files {
-		v.files = &keeper{v: v, dir: d.dir.volume(name), source: d.cfg.Source, log: d.log, now: d.now, retry: d.retry, look: d.look}
+		v.files = &keeper{v: v, dir: d.dir.volume(name), source: d.cfg.Source, log: d.log, now: d.now, minRetry: d.minRetry, clockEvery: d.clockEvery}
 		v.files.start()
 	}
 	return nil

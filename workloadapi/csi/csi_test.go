@@ -28,10 +28,10 @@ func TestVolume(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	// The same caller is two pods: it is the socket that says which.
+	// One process acts as two pods: the socket determines which.
 	n.wantID(one, 1)
 	n.wantID(two, 2)
-	// Republished: the newest token is what evidence is renewed with, and nothing is mounted again.
+	// After a republish, the evidence has the newest token, and nothing is mounted again.
 	one.VolumeContext[tokensKey] = tokens("countersign", token(uidOf(1), "second"))
 	if err := n.publish(one); err != nil {
 		t.Fatal(err)
@@ -58,7 +58,7 @@ func TestVolume(t *testing.T) {
 	}
 }
 
-// TestUnpublishEndsStreams: who has a stream open when its volume goes loses it.
+// TestUnpublishEndsStreams: removing a volume ends its open streams.
 func TestUnpublishEndsStreams(t *testing.T) {
 	w := newWorld(t)
 	n := w.start()
@@ -186,7 +186,7 @@ func TestRefusals(t *testing.T) {
 	if got := w.source.shown(); len(got) > 0 {
 		t.Errorf("%d tokens left the driver", len(got))
 	}
-	// And with nothing changed it is taken; a key that a newer kubelet may add does no harm.
+	// The unchanged request is accepted, even with a key that a newer kubelet may add.
 	if err := n.publish(w.request(1, kubeletKeys+"new", "x")); err != nil {
 		t.Fatal(err)
 	}
@@ -202,7 +202,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-// TestNotRoot: whoever is not root gets no answer, on either socket.
+// TestNotRoot: neither socket answers a user other than root.
 func TestNotRoot(t *testing.T) {
 	w := newWorld(t)
 	w.uid = func(net.Conn) (uint32, error) { return 1000, nil }
@@ -274,7 +274,7 @@ func TestWait(t *testing.T) {
 	}
 }
 
-// TestAskedAhead: where a pod need not wait, its identity is obtained all the same before its program asks; and that ends with the volume.
+// TestAskedAhead: the identity of a pod that does not wait is prefetched. The prefetch ends with the volume.
 func TestAskedAhead(t *testing.T) {
 	w := newWorld(t)
 	n := w.start(func(d *Driver) { d.waitLimit = time.Hour })
@@ -287,7 +287,7 @@ func TestAskedAhead(t *testing.T) {
 	if err := n.publish(w.request(2, "wait", "false")); err != nil {
 		t.Fatal(err)
 	}
-	if err := n.unpublish(w.request(2)); err != nil { // waits for what asks; the volume's token is wiped by now
+	if err := n.unpublish(w.request(2)); err != nil { // waits for the prefetch; the volume's token is wiped by now
 		t.Fatal(err)
 	}
 	w.source.set(uidOf(3), fmt.Errorf("%w: no entry matches", identity.ErrDenied))
@@ -345,15 +345,15 @@ func TestNothingTold(t *testing.T) {
 func TestTokenWiped(t *testing.T) {
 	v := newVolume(&wanted{ID: "x", Pod: pod{UID: uidOf(1)}})
 	first, second, third := []byte("first"), []byte("second"), []byte("third")
-	v.take(first)
-	v.take(second)
+	v.setToken(first)
+	v.setToken(second)
 	if string(first) != "\x00\x00\x00\x00\x00" || string(second) != "second" {
 		t.Errorf("%q, %q", first, second)
 	}
 	if err := v.close(); err != nil {
 		t.Fatal(err)
 	}
-	v.take(third)
+	v.setToken(third)
 	if strings.Trim(string(second)+string(third), "\x00") != "" {
 		t.Errorf("%q, %q", second, third)
 	}

@@ -69,7 +69,7 @@ func newSource() *fakeSource {
 	return s
 }
 
-// set gives or takes (err) a pod's identity; a new one is another than before.
+// set grants a pod a new identity, or withdraws it if err is set.
 func (s *fakeSource) set(uid string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -158,7 +158,7 @@ func (s *fakeSource) FetchJWT(ctx context.Context, attest attestor.Func, audienc
 	return []identity.JWTSVID{{ID: id, Token: fmt.Sprintf("jwt %d for %s", s.jwts, audience[0]), IssuedAt: s.now(), ExpiresAt: s.now().Add(time.Hour)}}, nil
 }
 
-// fakeMounts remembers instead of mounting. It outlives a driver, as the kernel's table does.
+// fakeMounts only records mounts. It outlives a driver, as the kernel's table does.
 type fakeMounts struct {
 	mu      sync.Mutex
 	at      map[place]os.FileInfo
@@ -166,7 +166,7 @@ type fakeMounts struct {
 	binds   int
 }
 
-func (m *fakeMounts) look(folder string, p place) (seen, error) {
+func (m *fakeMounts) mountedAt(folder string, p place) (mountState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	info, ok := m.at[p]
@@ -228,7 +228,7 @@ func (b *syncBuffer) String() string {
 	return b.b.String()
 }
 
-// world is a node: what outlives an agent.
+// world holds the state of a node that outlives an agent.
 type world struct {
 	t      testing.TB
 	dir    string
@@ -336,7 +336,7 @@ func (w *world) ctx() context.Context {
 
 func uidOf(n int) string { return fmt.Sprintf("0f5c8c3e-0000-4000-8000-%012x", n) }
 
-// token is what the API server would sign for a pod; mark makes it another one.
+// token returns a token like the one that the API server would sign for a pod. mark makes it distinct.
 func token(uid, mark string, change ...func(map[string]any)) string {
 	claims := map[string]any{"aud": []string{"countersign"}, "exp": 4e9, "jti": mark, "kubernetes.io": map[string]any{
 		"namespace": "shop", "pod": map[string]any{"name": "web-" + uid[30:], "uid": uid}, "serviceaccount": map[string]any{"name": "web", "uid": "x"},
@@ -423,7 +423,7 @@ func wantCode(t testing.TB, err error, want codes.Code, text ...string) {
 	}
 }
 
-// eventually polls for what happens at its own time in another goroutine.
+// eventually polls until another goroutine makes the condition true.
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.After(30 * time.Second)

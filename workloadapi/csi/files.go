@@ -20,38 +20,38 @@ import (
 )
 
 const (
-	jwtPrefix   = "jwt-"
-	keyFile     = "key.pem"
-	fetchLimit  = 10 * time.Second // for the JWT-SVIDs of one volume
-	retryFirst  = time.Second
-	retryAtMost = time.Minute
-	lookAtClock = 30 * time.Second // timers stand still while the machine sleeps, and know nothing of a clock that was set
+	jwtPrefix       = "jwt-"
+	keyFile         = "key.pem"
+	fetchLimit      = 10 * time.Second // for the JWT-SVIDs of one volume
+	retryFirst      = time.Second
+	retryAtMost     = time.Minute
+	checkClockEvery = 30 * time.Second // timers stop while the machine sleeps, and ignore changes of the clock
 )
 
 // isSecret reports whether a file's content is to be wiped.
 func isSecret(name string) bool { return name == keyFile || strings.HasPrefix(name, jwtPrefix) }
 
-// keeper keeps the files of one volume as its identity is. What it has written stays when the identity is withdrawn, until it
-// expires, as what a program got from the socket does.
+// keeper keeps the files of one volume up to date with its identity. If the identity is withdrawn, the files stay
+// usable until they expire, just like an SVID that a program got from the socket.
 type keeper struct {
-	v      *volume
-	dir    string
-	source workloadapi.Source
-	log    *slog.Logger
-	now    func() time.Time
-	retry  time.Duration // after the first failure; it doubles up to retryAtMost
-	look   time.Duration // how often the clock is looked at
+	v          *volume
+	dir        string
+	source     workloadapi.Source
+	log        *slog.Logger
+	now        func() time.Time
+	minRetry   time.Duration // after the first failure; it doubles up to retryAtMost
+	clockEvery time.Duration // how often to check the wall clock
 
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 	first  chan struct{} // closed once all files are there
 
-	mu     sync.Mutex
-	update *identity.Update // the newest
-	ended  error            // why the identity is not followed at the moment
-	unmade error            // why the files are not as the identity is
-	wake   chan struct{}    // cap 1: the update is another one
-	again  chan struct{}    // cap 1: watch need not wait any longer
+	mu       sync.Mutex
+	update   *identity.Update // the newest
+	watchErr error            // why the stream of updates has ended
+	writeErr error            // why the files are out of date
+	wake     chan struct{}    // tells write that update has changed
+	again    chan struct{}    // ends the backoff of watch early
 }
 
 // start keeps the files until stop.
@@ -73,28 +73,28 @@ func (k *keeper) wait(ctx context.Context) error {
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if err := errors.Join(k.ended, k.unmade); err != nil {
+	if err := errors.Join(k.watchErr, k.writeErr); err != nil {
 		return fmt.Errorf("%w: the volume's files: %w", identity.ErrUnavailable, err)
 	}
 	return fmt.Errorf("%w: the volume's files could not be written in time", identity.ErrUnavailable)
 }
 
-// failed notes in one of ended and unmade why.
-func (k *keeper) failed(where *error, what string, err error) {
+// recordFailure logs err and stores it in watchErr or writeErr.
+func (k *keeper) recordFailure(where *error, what string, err error) {
 	k.log.Warn(what, "namespace", k.v.Pod.Namespace, "pod", k.v.Pod.Name, "volume", k.v.Volume, "error", err)
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	*where = err
 }
 
-// poke has what went wrong tried again at once: there is a newer token.
-func (k *keeper) poke() {
+// retryNow repeats any failed step at once. It is called when a newer token arrives.
+func (k *keeper) retryNow() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.ended != nil {
+	if k.watchErr != nil {
 		signal(k.again)
 	}
-	if k.unmade != nil {
+	if k.writeErr != nil {
 		signal(k.wake)
 	}
 }
@@ -106,20 +106,20 @@ func signal(c chan struct{}) {
 	}
 }
 
-// watch follows the identity. When it ends, there may be one again.
+// watch follows the identity. It retries when the identity ends, because the pod may get a new one.
 func (k *keeper) watch(ctx context.Context) {
-	for wait := k.retry; ; wait = min(2*wait, retryAtMost) {
+	for wait := k.minRetry; ; wait = min(2*wait, retryAtMost) {
 		err := k.source.Updates(ctx, k.v.attest, func(u *identity.Update) error {
 			k.mu.Lock()
 			defer k.mu.Unlock()
-			k.update, k.ended, wait = u, nil, k.retry
+			k.update, k.watchErr, wait = u, nil, k.minRetry
 			signal(k.wake)
 			return nil
 		})
 		if ctx.Err() != nil {
 			return
 		}
-		k.failed(&k.ended, "the identity for a volume's files ended: asking again", err)
+		k.recordFailure(&k.watchErr, "the identity for a volume's files ended: asking again", err)
 		t := time.NewTimer(wait)
 		select {
 		case <-ctx.Done():
@@ -133,15 +133,15 @@ func (k *keeper) watch(ctx context.Context) {
 	}
 }
 
-// write writes what watch finds, and renews the JWT-SVIDs.
+// write writes the updates that watch receives, and renews the JWT-SVIDs.
 func (k *keeper) write(ctx context.Context) {
 	timer := time.NewTimer(time.Hour)
 	timer.Stop()
 	defer timer.Stop()
-	var held []identity.JWTSVID // as the volume's JWTs; an empty one is none
+	var held []identity.JWTSVID // indexed like the volume's JWTs; an empty element is missing
 	var done bool
 	var due time.Time // when the first of them is to be renewed
-	retry := k.retry
+	minRetry := k.minRetry
 	for {
 		select {
 		case <-ctx.Done():
@@ -149,7 +149,7 @@ func (k *keeper) write(ctx context.Context) {
 		case <-k.wake:
 		case <-timer.C:
 			if left := due.Sub(k.now()); left > 0 {
-				timer.Reset(min(left, k.look))
+				timer.Reset(min(left, k.clockEvery))
 				continue
 			}
 		}
@@ -163,7 +163,7 @@ func (k *keeper) write(ctx context.Context) {
 		if len(k.v.JWTs) > 0 {
 			held, due, err = k.renewJWTs(ctx, u.SVIDs[0].ID, held)
 		}
-		if err == nil || done { // the first time all or nothing; later one is not held up by the other
+		if err == nil || done { // the first write is all or nothing; later a failed JWT does not delay the rest
 			if werr := k.publish(u, held); werr != nil {
 				err = errors.Join(err, werr)
 			} else if err == nil && !done {
@@ -175,24 +175,24 @@ func (k *keeper) write(ctx context.Context) {
 			return
 		}
 		if err != nil {
-			k.failed(&k.unmade, "a volume's files could not be renewed: trying again", err)
+			k.recordFailure(&k.writeErr, "a volume's files could not be renewed: trying again", err)
 			due = time.Time{}
-			timer.Reset(retry)
-			retry = min(2*retry, retryAtMost)
+			timer.Reset(minRetry)
+			minRetry = min(2*minRetry, retryAtMost)
 			continue
 		}
-		retry = k.retry
+		minRetry = k.minRetry
 		k.mu.Lock()
-		k.unmade = nil
+		k.writeErr = nil
 		k.mu.Unlock()
 		if !due.IsZero() {
-			timer.Reset(min(max(due.Sub(k.now()), time.Second), k.look))
+			timer.Reset(min(max(due.Sub(k.now()), time.Second), k.clockEvery))
 		}
 	}
 }
 
-// renewJWTs fetches those of an ID that are past half of their life, and says when the next one is. On an error the others are returned all the
-// same.
+// renewJWTs fetches the ID's JWT-SVIDs that are past half of their lifetime, and returns when the next one is due. If
+// one fails, it still returns the others.
 func (k *keeper) renewJWTs(ctx context.Context, id spiffeid.ID, held []identity.JWTSVID) ([]identity.JWTSVID, time.Time, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchLimit)
 	defer cancel()
@@ -225,9 +225,9 @@ func halfLife(s *identity.JWTSVID) time.Time { return s.IssuedAt.Add(s.ExpiresAt
 
 // publish writes all files as one generation.
 //
-// Whoever reaches the volume may connect to the socket in it and be given the same key, so the key's mode guards nothing that the
-// folder does not. With a group (the pod's fsGroup) the secrets are 0640, as programs demand that look at the mode of their
-// key; without one they are 0644, or a pod whose user is not root could not read them at all.
+// Any process that reaches the volume can get the same key from the socket, so the key's mode adds no protection. With
+// a group (the pod's fsGroup) the secrets are 0640, because some programs check the mode of their key. Without a group
+// they are 0644, or a pod that does not run as root could not read them.
 func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 	mode, gid := os.FileMode(0o644), 0
 	if g := k.v.Group; g != nil {
@@ -245,7 +245,7 @@ func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 		{Name: "svid.pem", Data: certificates(svid.Chain), Mode: 0o644, GID: gid},
 		{Name: "bundle.pem", Data: certificates(bundle.X509), Mode: 0o644, GID: gid},
 	}
-	for td, b := range u.Bundles { // those of federated trust domains, each by itself: they are never merged
+	for td, b := range u.Bundles { // one file per federated trust domain: bundles are never merged
 		if td != svid.ID.TrustDomain() && len(b.X509) > 0 {
 			list = append(list, files.File{Name: "bundle-" + td.Name() + ".pem", Data: certificates(b.X509), Mode: 0o644, GID: gid})
 		}

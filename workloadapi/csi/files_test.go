@@ -74,7 +74,7 @@ func TestFiles(t *testing.T) {
 	w.source.set(uidOf(1), nil) // renewed
 	eventually(t, "the files are renewed", func() bool { return n.read(r, "svid.pem") != before })
 	pair()
-	// The identity is withdrawn: what is there stays, and a new one is taken.
+	// When the identity is withdrawn, the files stay until a new identity replaces them.
 	before = n.read(r, "svid.pem")
 	w.source.set(uidOf(1), fmt.Errorf("%w: the entry is gone", identity.ErrDenied))
 	eventually(t, "it is told", func() bool { return strings.Contains(w.log.String(), "the entry is gone") })
@@ -84,7 +84,7 @@ func TestFiles(t *testing.T) {
 	w.source.set(uidOf(1), nil)
 	eventually(t, "the files are renewed", func() bool { return n.read(r, "svid.pem") != before })
 
-	// A restart takes them up, without a token.
+	// A restart restores them without a token.
 	if err := n.stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -93,7 +93,7 @@ func TestFiles(t *testing.T) {
 	before = n.read(r, "svid.pem")
 	w.source.set(uidOf(1), nil)
 	eventually(t, "the files are renewed", func() bool { return n.read(r, "svid.pem") != before })
-	// The key is zeroes before it is gone: a link of ours to the same file shows it.
+	// The key is zeroed before it is deleted, as our hard link to the file shows.
 	if err := os.Link(filepath.Join(n.folder(r), "..data", "key.pem"), filepath.Join(w.dir, "held")); err != nil {
 		t.Fatal(err)
 	}
@@ -117,7 +117,7 @@ func TestFilesWithoutGroup(t *testing.T) {
 	if k, s := n.mode(r, "key.pem"), n.mode(r, socketName); k != 0o644 || s != 0o777 {
 		t.Errorf("%v, %v", k, s)
 	}
-	// Nobody else comes as far as that.
+	// No other user can reach the folder.
 	for _, dir := range []string{"v", "v/volumes", "v/records"} {
 		if info, err := os.Stat(filepath.Join(w.dir, dir)); err != nil || info.Mode().Perm() != 0o700 {
 			t.Errorf("%s: %v, %v", dir, info.Mode(), err)
@@ -168,7 +168,7 @@ func TestJWTRenewedAfterSleep(t *testing.T) {
 	var slept atomic.Int64
 	now := func() time.Time { return time.Now().Add(time.Duration(slept.Load())) }
 	w.source.now = now
-	n := w.start(func(d *Driver) { d.now, d.look = now, 10*time.Millisecond })
+	n := w.start(func(d *Driver) { d.now, d.clockEvery = now, 10*time.Millisecond })
 	r := w.request(1, "files", "true", "jwtAudiences", "billing")
 	if err := n.publish(r); err != nil {
 		t.Fatal(err)
@@ -199,7 +199,7 @@ func TestFilesWait(t *testing.T) {
 func TestFilesPoked(t *testing.T) {
 	w := newWorld(t)
 	w.source.set(uidOf(1), fmt.Errorf("%w: the token has ended", identity.ErrDenied))
-	n := w.start(func(d *Driver) { d.retry = time.Hour })
+	n := w.start(func(d *Driver) { d.minRetry = time.Hour })
 	r := w.request(1, "files", "true", "wait", "false", "jwtAudiences", "billing")
 	if err := n.publish(r); err != nil {
 		t.Fatal(err)

@@ -16,8 +16,7 @@ func seeds(f *testing.F, name string) {
 	}
 }
 
-// FuzzPublish: whatever the attributes and the target, a request is refused, or it is for the pod of its own target path and token, and its
-// record says the same again.
+// FuzzPublish: a request is either refused, or is for the pod of its target path and token. Its record round-trips.
 func FuzzPublish(f *testing.F) {
 	seeds(f, "FuzzPublish")
 	d := &Driver{cfg: Config{KubeletDir: "/var/lib/kubelet", Audience: "countersign"}}
@@ -62,7 +61,7 @@ func FuzzPublish(f *testing.F) {
 	})
 }
 
-// FuzzTokens: no part of what was given is in an error, and what is returned was in it.
+// FuzzTokens: errors never quote the input, and the result is a part of it.
 func FuzzTokens(f *testing.F) {
 	seeds(f, "FuzzTokens")
 	f.Fuzz(func(t *testing.T, value string) {
@@ -85,7 +84,7 @@ func FuzzRecord(f *testing.F) {
 			t.Fatalf("%+v, %v", w, err)
 		}
 		if err == nil {
-			if err := w.check(); err != nil || strings.ContainsAny(w.Pod.UID+w.Volume+nameOf(w.ID), "/.") {
+			if err := w.validate(); err != nil || strings.ContainsAny(w.Pod.UID+w.Volume+nameOf(w.ID), "/.") {
 				t.Errorf("%+v, %v", w, err)
 			}
 		}

@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// rootOnly closes connections of all but root. The sockets' modes keep others away; this does so where a mode or a folder is not what it
-// should be.
+// rootOnly closes connections from any user but root. The sockets' modes already keep other users out; this guards
+// against a wrong mode or folder.
 type rootOnly struct {
 	net.Listener
 	caller func(net.Conn) (uint32, error)
@@ -58,7 +58,7 @@ func peerUID(c net.Conn) (uint32, error) {
 	return cred.Uid, nil
 }
 
-// server has nothing that shows a request: they hold tokens.
+// server returns a gRPC server that never logs requests, because they hold tokens.
 func (d *Driver) server() *grpc.Server {
 	return grpc.NewServer(
 		grpc.MaxRecvMsgSize(maxRequestBytes),
@@ -74,7 +74,7 @@ func (d *Driver) server() *grpc.Server {
 	)
 }
 
-// toStatus is an error in the words of CSI. The kubelet shows its text as an event of the pod.
+// toStatus maps an error to a CSI status. The kubelet shows its text as an event of the pod.
 func toStatus(err error) error {
 	var code codes.Code
 	switch {
@@ -104,12 +104,12 @@ func (d *Driver) GetInfo(context.Context, *registration.InfoRequest) (*registrat
 	return &registration.PluginInfo{Type: registration.CSIPlugin, Name: Name, Endpoint: d.cfg.Socket, SupportedVersions: []string{staticVersion}}, nil
 }
 
-// NotifyRegistrationStatus is told by the kubelet whether it has taken the driver.
+// NotifyRegistrationStatus receives the result of the driver's registration from the kubelet.
 func (d *Driver) NotifyRegistrationStatus(_ context.Context, r *registration.RegistrationStatus) (*registration.RegistrationStatusResponse, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.told = nil; !r.GetPluginRegistered() {
-		d.told = fmt.Errorf("%w: the kubelet did not register the CSI driver: %s", identity.ErrUnavailable, quote(r.GetError()))
+	if d.registrationErr = nil; !r.GetPluginRegistered() {
+		d.registrationErr = fmt.Errorf("%w: the kubelet did not register the CSI driver: %s", identity.ErrUnavailable, quote(r.GetError()))
 		d.log.Error("the kubelet did not register the CSI driver", "error", quote(r.GetError()))
 		return &registration.RegistrationStatusResponse{}, nil
 	}

@@ -19,28 +19,29 @@ func (p place) parent() string {
 	return filepath.Join("pods", p.podUID, "volumes", "kubernetes.io~csi", p.volume)
 }
 
-// seen is what is found at a place.
-type seen int
+// mountState says what is mounted at a place.
+type mountState int
 
 const (
-	nothing seen = iota // no mount, or no folder
-	ours                // the folder asked for
-	other               // another mount
+	nothing mountState = iota // no mount, or no folder
+	ours                      // the folder asked for
+	other                     // another mount
 )
 
-// mounts is what takes root.
+// mounts holds the operations that need root.
 type mounts interface {
-	// look tells what is mounted at a place.
-	look(folder string, p place) (seen, error)
-	// bind mounts the folder at the place, read-only, nosuid, nodev and noexec from the first moment. What it makes on the way it takes
-	// back when it fails.
+	// mountedAt reports what is mounted at a place.
+	mountedAt(folder string, p place) (mountState, error)
+	// bind mounts the folder at the place, read-only, nosuid, nodev and noexec from the first moment. If it fails, it
+	// removes anything that it created.
 	bind(folder string, p place) error
-	// unbind takes away every mount at the place, and the folder that bind made. Where there is none, that is no error.
+	// unbind removes every mount at the place, and the folder that bind created. It succeeds if there is nothing to
+	// remove.
 	unbind(p place) error
 }
 
-// kernel mounts for real. No path below the kubelet's folder is followed through a symlink: what is found is held by a descriptor, and
-// that is what is mounted on.
+// kernel makes real mounts. It follows no symlink below the kubelet's folder: it opens the target and mounts on that
+// descriptor.
 type kernel struct{ kubeletDir string }
 
 const (
@@ -50,7 +51,7 @@ const (
 
 // parent opens the folder that the kubelet has made for a volume. The error of an absent one wraps unix.ENOENT.
 func (k kernel) parent(p place) (int, error) {
-	// The kubelet's own folder may be a link, as an administrator likes it.
+	// An administrator may have made the kubelet's own folder a symlink.
 	base, err := unix.Open(k.kubeletDir, unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
 		return -1, fmt.Errorf("opening the kubelet's folder %s: %w", k.kubeletDir, err)
@@ -80,7 +81,7 @@ func openFolder(base int, path string) (int, error) {
 	}
 }
 
-func (k kernel) look(folder string, p place) (seen, error) {
+func (k kernel) mountedAt(folder string, p place) (mountState, error) {
 	parent, err := k.parent(p)
 	if errors.Is(err, unix.ENOENT) {
 		return nothing, nil
@@ -158,7 +159,7 @@ func (k kernel) bind(folder string, p place) (err error) {
 		return mountError("taking the volume's folder", err)
 	}
 	defer unix.Close(source)
-	// Before anybody can reach it.
+	// Set the flags before the mount becomes reachable.
 	err = unix.MountSetattr(source, "", unix.AT_EMPTY_PATH, &unix.MountAttr{
 		Attr_set:    unix.MOUNT_ATTR_RDONLY | unix.MOUNT_ATTR_NOSUID | unix.MOUNT_ATTR_NODEV | unix.MOUNT_ATTR_NOEXEC,
 		Propagation: unix.MS_PRIVATE,
@@ -220,7 +221,8 @@ func unmountOne(parent int) (more bool, err error) {
 	if err != nil || !root {
 		return false, err
 	}
-	// Detached, because fd holds it and a container that is slow to end may: nobody new reaches it.
+	// Detach the mount, because fd keeps it busy, and so may a container that is slow to end. No new process can reach
+	// it.
 	if err := unix.Unmount("/proc/self/fd/"+strconv.Itoa(fd), unix.MNT_DETACH); err != nil {
 		return false, mountError("unmounting the volume", err)
 	}

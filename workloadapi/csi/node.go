@@ -15,14 +15,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// NodePublishVolume gives a pod its volume, or a volume that is there its newest token. It may be called again at any time, and does what is
-// left to do.
+// NodePublishVolume mounts a pod's volume, or gives an existing volume its newest token. It is idempotent.
 func (d *Driver) NodePublishVolume(ctx context.Context, req *csispec.NodePublishVolumeRequest) (*csispec.NodePublishVolumeResponse, error) {
 	w, token, err := d.parsePublish(req)
 	if err != nil {
 		return nil, err
 	}
-	done, err := d.begin(w.ID)
+	done, err := d.lockVolume(w.ID)
 	if err != nil {
 		clear(token)
 		return nil, err
@@ -35,8 +34,8 @@ func (d *Driver) NodePublishVolume(ctx context.Context, req *csispec.NodePublish
 	return &csispec.NodePublishVolumeResponse{}, nil
 }
 
-// begin keeps a second call about a volume away.
-func (d *Driver) begin(id string) (done func(), err error) {
+// lockVolume refuses concurrent calls for one volume.
+func (d *Driver) lockVolume(id string) (done func(), err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if _, busy := d.busy[id]; busy {
@@ -56,8 +55,8 @@ func (d *Driver) find(id string) (v *volume, n int) {
 	return d.volumes[id], len(d.volumes)
 }
 
-// publish takes the token over. What it began is taken back on an error, as the kubelet expects of an error that is final; but not from
-// a pod that may be running.
+// publish takes ownership of the token. On an error it rolls back, as the kubelet expects after a final error, unless
+// the pod may already be running.
 func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 	name := nameOf(w.ID)
 	v, n := d.find(w.ID)
@@ -67,16 +66,16 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 			clear(token)
 			return fmt.Errorf("%w: volume %s is mounted with other attributes, or for another pod", identity.ErrExists, w.ID)
 		}
-		v.take(token)
+		v.setToken(token)
 	} else {
 		if n >= maxVolumes {
 			clear(token)
 			return fmt.Errorf("%w: %d volumes are mounted on this node: no more are", identity.ErrExhausted, n)
 		}
 		v = newVolume(w)
-		v.take(token)
+		v.setToken(token)
 	}
-	at, err := d.mounts.look(d.dir.volume(name), w.place())
+	at, err := d.mounts.mountedAt(d.dir.volume(name), w.place())
 	if err != nil {
 		if isNew {
 			_ = v.close()
@@ -85,18 +84,18 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 	}
 	if at == ours && v.socket != nil {
 		if v.files != nil {
-			v.files.poke()
+			v.files.retryNow()
 		}
-		return nil // a newer token for a pod that may be running: it waits for nothing
+		return nil // only a newer token: the pod may be running, so do not wait
 	}
 	if err := d.mount(ctx, v, at); err != nil {
 		d.mu.Lock()
 		delete(d.volumes, v.ID)
 		d.mu.Unlock()
-		if at == ours { // its record could not be read at the start: the folder stays the pod's, and this is tried again
+		if at == ours { // its record was unreadable at the start: the pod keeps the folder, and the kubelet retries
 			return errors.Join(err, v.close())
 		}
-		return errors.Join(err, d.drop(v))
+		return errors.Join(err, d.dropVolume(v))
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -104,9 +103,9 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 	return nil
 }
 
-// mount does all that a volume needs, in an order in which a crash after any step leaves what restore takes away or what the next call
-// completes.
-func (d *Driver) mount(ctx context.Context, v *volume, at seen) error {
+// mount sets a volume up. The steps are ordered so that, after a crash, restore removes the remains or the next call
+// completes them.
+func (d *Driver) mount(ctx context.Context, v *volume, at mountState) error {
 	wait, cancel := context.WithTimeout(ctx, d.waitLimit)
 	defer cancel()
 	if end, ok := ctx.Deadline(); ok {
@@ -115,11 +114,11 @@ func (d *Driver) mount(ctx context.Context, v *volume, at seen) error {
 		defer cancel()
 	}
 	if v.Wait {
-		if err := d.await(wait, v); err != nil {
+		if err := d.awaitIdentity(wait, v); err != nil {
 			return err
 		}
-	} else if v.asking == nil {
-		d.ask(v)
+	} else if v.stopPrefetch == nil {
+		d.prefetchIdentity(v)
 	}
 	if err := d.dir.write(&v.wanted); err != nil {
 		return err
@@ -140,7 +139,7 @@ func (d *Driver) mount(ctx context.Context, v *volume, at seen) error {
 	if at == ours {
 		return nil
 	}
-	if at == other { // of a folder that is no longer there
+	if at == other { // a stale mount of a folder that is gone
 		if err := d.mounts.unbind(v.place()); err != nil {
 			return err
 		}
@@ -151,22 +150,24 @@ func (d *Driver) mount(ctx context.Context, v *volume, at seen) error {
 	return d.step("mount")
 }
 
-// ask has a pod's identity obtained while its containers are being made. What comes of it is told to whoever connects.
-func (d *Driver) ask(v *volume) {
+// prefetchIdentity requests a pod's identity while its containers are being created. Clients learn the result when they
+// connect.
+func (d *Driver) prefetchIdentity(v *volume) {
 	ctx, cancel := context.WithTimeout(context.Background(), d.waitLimit)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		defer cancel()
-		_ = d.await(ctx, v)
+		_ = d.awaitIdentity(ctx, v)
 	}()
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.asking = func() { cancel(); <-done }
+	v.stopPrefetch = func() { cancel(); <-done }
 }
 
-// await returns once the pod has an identity. A refusal is told at once, anything else when ctx ends.
-func (d *Driver) await(ctx context.Context, v *volume) error {
+// awaitIdentity returns once the pod has an identity. It returns a refusal at once, and retries other errors until ctx
+// ends.
+func (d *Driver) awaitIdentity(ctx context.Context, v *volume) error {
 	var last error
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		_, err := d.cfg.Source.Current(ctx, v.attest)
@@ -186,8 +187,8 @@ func (d *Driver) await(ctx context.Context, v *volume) error {
 	}
 }
 
-// drop takes a volume away that is not mounted, or is to be no longer.
-func (d *Driver) drop(v *volume) error {
+// dropVolume closes, unmounts and removes a volume. The volume need not be mounted.
+func (d *Driver) dropVolume(v *volume) error {
 	err := v.close()
 	if errors.Is(err, net.ErrClosed) {
 		err = nil
@@ -196,7 +197,7 @@ func (d *Driver) drop(v *volume) error {
 	return errors.Join(err, d.mounts.unbind(v.place()), d.dir.remove(nameOf(v.ID)))
 }
 
-// NodeUnpublishVolume takes a volume from its pod, whatever there is of it.
+// NodeUnpublishVolume removes a pod's volume, even one that was only partly set up.
 func (d *Driver) NodeUnpublishVolume(_ context.Context, req *csispec.NodeUnpublishVolumeRequest) (*csispec.NodeUnpublishVolumeResponse, error) {
 	id := req.GetVolumeId()
 	if err := checkVolumeID(id); err != nil {
@@ -206,7 +207,7 @@ func (d *Driver) NodeUnpublishVolume(_ context.Context, req *csispec.NodeUnpubli
 	if err != nil {
 		return nil, err
 	}
-	done, err := d.begin(id)
+	done, err := d.lockVolume(id)
 	if err != nil {
 		return nil, err
 	}
@@ -222,13 +223,14 @@ func (d *Driver) NodeUnpublishVolume(_ context.Context, req *csispec.NodeUnpubli
 	if v == nil { // of an earlier process, or none at all
 		v = &volume{wanted: wanted{ID: id, Pod: pod{UID: at.podUID}, Volume: at.volume}}
 	}
-	if err := d.drop(v); err != nil {
+	if err := d.dropVolume(v); err != nil {
 		return nil, fmt.Errorf("unmounting volume %s: %w", id, err)
 	}
 	return &csispec.NodeUnpublishVolumeResponse{}, nil
 }
 
-// NodeGetCapabilities says that the files' group is set here, so that the kubelet does not try to on what is read-only.
+// NodeGetCapabilities announces that the driver sets the files' group, so that the kubelet does not try that on a
+// read-only mount.
 func (d *Driver) NodeGetCapabilities(context.Context, *csispec.NodeGetCapabilitiesRequest) (*csispec.NodeGetCapabilitiesResponse, error) {
 	return &csispec.NodeGetCapabilitiesResponse{Capabilities: []*csispec.NodeServiceCapability{{
 		Type: &csispec.NodeServiceCapability_Rpc{Rpc: &csispec.NodeServiceCapability_RPC{Type: csispec.NodeServiceCapability_RPC_VOLUME_MOUNT_GROUP}},
@@ -250,7 +252,7 @@ func (d *Driver) GetPluginCapabilities(context.Context, *csispec.GetPluginCapabi
 	return &csispec.GetPluginCapabilitiesResponse{}, nil
 }
 
-// Probe answers: whether the agent can get identities is told by its own health.
+// Probe always succeeds. The agent's own health check reports whether it can get identities.
 func (d *Driver) Probe(context.Context, *csispec.ProbeRequest) (*csispec.ProbeResponse, error) {
 	return &csispec.ProbeResponse{}, nil
 }

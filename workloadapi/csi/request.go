@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// What the kubelet puts into a volume's context, besides the attributes of the pod's own.
+// The keys that the kubelet adds to a volume's context, besides the pod's own attributes.
 const (
 	kubeletKeys      = "csi.storage.k8s.io/"
 	ephemeralKey     = kubeletKeys + "ephemeral"
@@ -35,7 +35,8 @@ const (
 	maxJWTs        = 8
 )
 
-// The forms of what names something; lengths apart, since a count in an expression costs each agent memory.
+// The syntax of names. Lengths are checked separately, because counted repetition in an expression costs each agent
+// memory.
 var (
 	isVolumeIDForm = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]*$`)
 	isUIDForm      = regexp.MustCompile(`^[0-9a-f]+-[0-9a-f]+-[0-9a-f]+-[0-9a-f]+-[0-9a-f]+$`)
@@ -55,7 +56,7 @@ func isUID(s string) bool {
 	return len(s) == 36 && s[8] == '-' && s[13] == '-' && s[18] == '-' && s[23] == '-' && isUIDForm.MatchString(s)
 }
 
-// pod is whose volume it is, as the kubelet says.
+// pod is the owner of a volume, according to the kubelet.
 type pod struct {
 	UID            string `json:"uid"`
 	Name           string `json:"name"`
@@ -63,7 +64,7 @@ type pod struct {
 	ServiceAccount string `json:"service_account"`
 }
 
-func (p pod) check() error {
+func (p pod) validate() error {
 	for _, f := range []struct {
 		key, value string
 		form       func(string) bool
@@ -80,7 +81,7 @@ func (p pod) check() error {
 	return nil
 }
 
-// quote shows a value that may be anything.
+// quote shortens and quotes an untrusted value.
 func quote(s string) string {
 	if len(s) > 80 {
 		s = s[:80] + "..."
@@ -119,12 +120,12 @@ func (w *wanted) same(o *wanted) bool {
 		group(w.Group) == group(o.Group) && slices.Equal(w.JWTs, o.JWTs)
 }
 
-// check is for what comes from a record: what a request is checked for as well.
-func (w *wanted) check() error {
+// validate applies the checks for a request to a volume that was read from a record.
+func (w *wanted) validate() error {
 	if err := checkVolumeID(w.ID); err != nil {
 		return err
 	}
-	if err := w.Pod.check(); err != nil {
+	if err := w.Pod.validate(); err != nil {
 		return err
 	}
 	if !isLabel(w.Volume) {
@@ -151,7 +152,7 @@ func checkVolumeID(id string) error {
 	return nil
 }
 
-// parsePublish reads a request and refuses what is missing, unknown or contradictory. The token is the caller's to wipe.
+// parsePublish reads a request and refuses missing, unknown or contradictory values. The caller must wipe the token.
 func (d *Driver) parsePublish(req *csispec.NodePublishVolumeRequest) (*wanted, []byte, error) {
 	w := &wanted{ID: req.GetVolumeId(), Wait: true}
 	if err := checkVolumeID(w.ID); err != nil {
@@ -172,14 +173,14 @@ func (d *Driver) parsePublish(req *csispec.NodePublishVolumeRequest) (*wanted, [
 		return nil, nil, fmt.Errorf("%w: only inline volumes of a pod (spec.volumes[].csi) are served: the volume context's %s is %s, not \"true\"", identity.ErrInvalid, ephemeralKey, quote(values[ephemeralKey]))
 	}
 	w.Pod = pod{UID: values[podUIDKey], Name: values[podNameKey], Namespace: values[podNamespaceKey], ServiceAccount: values[podAccountKey]}
-	if err := w.Pod.check(); err != nil {
+	if err := w.Pod.validate(); err != nil {
 		return nil, nil, err
 	}
 	if at.podUID != w.Pod.UID {
 		return nil, nil, fmt.Errorf("%w: the target path is of pod %s, and the volume context's %s is %s", identity.ErrInvalid, at.podUID, podUIDKey, w.Pod.UID)
 	}
 	w.Volume = at.volume
-	if err := w.attributes(values); err != nil {
+	if err := w.parseAttributes(values); err != nil {
 		return nil, nil, err
 	}
 	token, err := d.tokenOf(w.Pod, values, req.GetSecrets())
@@ -242,9 +243,9 @@ func checkCapability(req *csispec.NodePublishVolumeRequest) (*int, error) {
 	return &gid, nil
 }
 
-// attributes reads those of the pod's own. A key of the kubelet's that is not known here is let pass: a newer one may say more, and it
-// gives nothing.
-func (w *wanted) attributes(values map[string]string) error {
+// parseAttributes reads the pod's own attributes. It ignores unknown keys of the kubelet, because a newer kubelet may
+// add some, and they grant nothing.
+func (w *wanted) parseAttributes(values map[string]string) error {
 	flag := func(key, value string) (bool, error) {
 		if value != "true" && value != "false" {
 			return false, fmt.Errorf("%w: volume attribute %s is %s: want \"true\" or \"false\"", identity.ErrInvalid, key, quote(value))
@@ -280,8 +281,8 @@ func (w *wanted) attributes(values map[string]string) error {
 	return nil
 }
 
-// parseJWTs reads the audiences that there are to be files for, with commas between: NAME=AUDIENCE makes the file jwt-NAME, and
-// AUDIENCE alone, where it is a name as well, jwt-AUDIENCE.
+// parseJWTs reads a comma-separated list of audiences. NAME=AUDIENCE yields the file jwt-NAME. AUDIENCE alone, if it is
+// a valid name, yields jwt-AUDIENCE.
 func parseJWTs(value string) ([]jwtFile, error) {
 	items := strings.Split(value, ",")
 	if len(items) > maxJWTs {
@@ -305,8 +306,8 @@ func parseJWTs(value string) ([]jwtFile, error) {
 	return out, nil
 }
 
-// tokenOf finds the pod's token for our audience, in the volume context or, from kubelets that are told to, in the secrets, and checks
-// that it says to be of this pod. Who says so is for a member to verify.
+// tokenOf finds the pod's token for our audience in the volume context or, if the kubelet is so configured, in the
+// secrets. It checks that the claims name this pod. A member verifies the signature.
 func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, error) {
 	for _, key := range slices.Sorted(maps.Keys(secrets)) {
 		if key != tokensKey {
@@ -327,7 +328,7 @@ func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, erro
 	}
 	c, err := attestor.ReadClaims(token)
 	if err == nil {
-		err = matches(c, p, d.cfg.Audience)
+		err = checkClaims(c, p, d.cfg.Audience)
 	}
 	if err != nil {
 		clear(token)
@@ -336,8 +337,8 @@ func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, erro
 	return token, nil
 }
 
-// matches says in what a token is not the pod's.
-func matches(c attestor.Claims, p pod, audience string) error {
+// checkClaims returns an error for the first claim that does not match the pod or the audience.
+func checkClaims(c attestor.Claims, p pod, audience string) error {
 	if !slices.Contains(c.Audience, audience) {
 		return fmt.Errorf("%w: the token that was handed over is not for the audience %q", identity.ErrUnauthenticated, audience)
 	}

@@ -83,7 +83,7 @@ func TestUnpublishAfterRestart(t *testing.T) {
 	if err := n.stop(); err != nil {
 		t.Fatal(err)
 	}
-	// Its record cannot be read: as of a newer version that was rolled back.
+	// Its record is unreadable, as after the rollback of a newer version.
 	path := filepath.Join(w.dir, "v", "records", nameOf(r.VolumeId)+".json")
 	data := must(os.ReadFile(path))
 	newer := strings.Replace(string(data), `"version":1`, `"version":2`, 1)
@@ -149,7 +149,7 @@ func TestKilled(t *testing.T) {
 			}()
 			// What the kernel does to a process that is killed: its sockets and locks are gone, its files and mounts are not.
 			folder := d.dir.volume(nameOf(r.VolumeId))
-			if err := errors.Join(d.unlk(), d.csi.Close(), d.reg.Close(), api.Close()); err != nil {
+			if err := errors.Join(d.unlock(), d.csi.Close(), d.reg.Close(), api.Close()); err != nil {
 				t.Fatal(err)
 			}
 			n := w.start()
@@ -171,7 +171,7 @@ func TestKilled(t *testing.T) {
 	}
 }
 
-// TestStepFails: an error in place of the kill is told, and leaves nothing.
+// TestStepFails: an error at any step is reported and leaves nothing behind.
 func TestStepFails(t *testing.T) {
 	for _, at := range []string{"record", "folder", "socket", "mount"} {
 		w := newWorld(t)
@@ -188,7 +188,7 @@ func TestStepFails(t *testing.T) {
 	}
 }
 
-// TestLeftovers: what is nobody's is removed at the start, and no symlink is followed on the way.
+// TestLeftovers: orphaned files are removed at the start, without following symlinks.
 func TestLeftovers(t *testing.T) {
 	w := newWorld(t)
 	n := w.start()
@@ -261,7 +261,7 @@ func TestFolderRefused(t *testing.T) {
 	}
 }
 
-// TestSocketsRemoved: a volume's socket that something has removed is there again in the same folder, and so are those that the kubelet calls.
+// TestSocketsRemoved: removed sockets are recreated in place, both a volume's and those that the kubelet calls.
 func TestSocketsRemoved(t *testing.T) {
 	w := newWorld(t)
 	n := w.start()

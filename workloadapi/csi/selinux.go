@@ -10,31 +10,33 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Where SELinux enforces, a container opens only what has a type that is meant for containers, and what lies below /run has none. The kubelet gives it to volumes
-// that are not read-only, and has seLinuxMount for persistent ones alone: to these the driver has to.
+// Under enforcing SELinux, a container can open only files with a container type, which files below /run lack. The
+// kubelet relabels only writable volumes, and seLinuxMount applies only to persistent ones, so the driver has to label
+// its volumes itself.
 
 const (
 	labelName = "security.selinux"
-	// containerFile is the type that every container may read. Which container gets as far as the folder is the mount's affair: so no categories.
+	// containerFile is the type that every container may read. We set no categories, because the mount already decides
+	// which container reaches the folder.
 	containerFile = "container_file_t"
 	maxLabel      = 4096 // the kernel's: a page
 )
 
-// containerLabel is the label USER:ROLE:TYPE:LEVEL for containers in the place of another.
+// containerLabel derives the label (USER:ROLE:TYPE:LEVEL) for containers from an existing one.
 func containerLabel(old string) (string, error) {
 	parts := strings.SplitN(old, ":", 4)
 	if len(parts) < 3 || parts[0] == "" {
 		return "", fmt.Errorf("%q does not have the form of an SELinux label", old)
 	}
 	label := parts[0] + ":object_r:" + containerFile
-	if len(parts) == 4 { // a policy without levels knows none
+	if len(parts) == 4 { // a policy without levels does not accept one
 		label += ":s0"
 	}
 	return label, nil
 }
 
-// labelForPods lets containers open a folder and what is in it. What is made there later has the folder's type from the beginning. The folder itself comes last: a
-// crash on the way is found out by it. Without SELinux there is no label, and nothing to do.
+// labelForPods lets containers open a folder and its content. Files created later inherit the folder's type. The folder
+// is labelled last, so that its label reveals an interrupted run. Without SELinux there is no label, and nothing to do.
 func labelForPods(folder string) error {
 	label, err := newLabel(folder)
 	if err != nil || label == "" {
@@ -52,8 +54,8 @@ func labelForPods(folder string) error {
 	return setLabel(folder, label)
 }
 
-// LabelSocket lets containers open a socket that is for all pods of the node, and the folder that it is in. What else is there already, such as the agent's own
-// keys, stays closed to them.
+// LabelSocket lets containers open the node's public socket and its folder. Other existing files there, such as the
+// agent's own keys, stay closed to them.
 func LabelSocket(path string) error {
 	for _, p := range []string{path, filepath.Dir(path)} {
 		label, err := newLabel(p)

@@ -25,8 +25,8 @@ func TestContainerLabel(t *testing.T) {
 	}
 }
 
-// TestLabelForPods: all that is in a volume gets the type that containers may open, and nothing that a link leads to. There is no SELinux here: the labels are written
-// and read, and nobody goes by them.
+// TestLabelForPods: everything in a volume gets the container type, but link targets do not. The test runs without
+// SELinux: labels are written and read, but not enforced.
 func TestLabelForPods(t *testing.T) {
 	dir, err := os.MkdirTemp("/dev/shm", "cs-")
 	if err != nil {

@@ -55,7 +55,7 @@ func parseTokens(value, audience string) ([]byte, error) {
 			clear(raw)
 		}
 	}()
-	// As it is written, so that no copy of it becomes a string: a token needs no escapes.
+	// Use the raw JSON, so that the token is never copied into a string. A token needs no escapes.
 	t := one["token"]
 	if len(t) < 3 || t[0] != '"' || t[len(t)-1] != '"' {
 		return bad("the one for %q has no token", audience)

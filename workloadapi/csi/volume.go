@@ -21,24 +21,24 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// volume is one that is served.
+// volume is a volume that the driver serves.
 type volume struct {
 	wanted
 	key    string // attestor.Workload.Key
 	socket io.Closer
 	files  *keeper // nil without files
 
-	mu     sync.Mutex
-	asking func() // ends what Driver.ask began; nil: nothing
-	token  []byte // the newest; nil: none since the agent started
-	closed bool
+	mu           sync.Mutex
+	stopPrefetch func() // stops Driver.prefetchIdentity; nil: not started
+	token        []byte // the newest; nil: none since the agent started
+	closed       bool
 }
 
 func newVolume(w *wanted) *volume {
 	return &volume{wanted: *w, key: attestor.VolumeKey(w.Pod.UID, w.ID)}
 }
 
-// attest says who uses the volume's socket: its pod, whoever calls.
+// attest attributes every caller on the volume's socket to its pod.
 func (v *volume) attest(context.Context) (*attestor.Workload, error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -48,8 +48,8 @@ func (v *volume) attest(context.Context) (*attestor.Workload, error) {
 	return &attestor.Workload{Key: v.key, PodUID: v.Pod.UID, Evidence: identity.Evidence{Token: bytes.Clone(v.token)}}, nil
 }
 
-// take puts a newer token in the place of the one before, which is wiped. The volume owns it.
-func (v *volume) take(token []byte) {
+// setToken takes ownership of a newer token and wipes the previous one.
+func (v *volume) setToken(token []byte) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	clear(v.token)
@@ -65,10 +65,10 @@ func (v *volume) close() error {
 	v.closed = true
 	clear(v.token)
 	v.token = nil
-	asking := v.asking
+	stopPrefetch := v.stopPrefetch
 	v.mu.Unlock()
-	if asking != nil {
-		asking()
+	if stopPrefetch != nil {
+		stopPrefetch()
 	}
 	if v.files != nil {
 		v.files.stop()
@@ -79,23 +79,23 @@ func (v *volume) close() error {
 	return v.socket.Close()
 }
 
-// folder is where volumes lie, on memory:
+// folder holds the volumes, on a tmpfs:
 //
 //	lock            held while an agent runs
 //	volumes/HEX/    what a pod sees: agent.sock, and files
-//	records/HEX.json  whose it is
+//	records/HEX.json  the volume's pod and attributes
 //
-// HEX is a hash of the volume ID. A record is written before its folder is made and removed after it: what has no record is nobody's.
+// HEX is a hash of the volume ID. A record is written before its folder is made and removed after it: a folder without a record is an orphan.
 type folder struct{ path string }
 
 const (
 	recordVersion = 1
 	maxRecord     = 64 << 10
 	socketName    = "agent.sock"
-	maxDirBytes   = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path: what a socket's address has room for
+	maxDirBytes   = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path, so that socket addresses fit
 )
 
-// record is a volume over a restart of the agent. It holds no token.
+// record preserves a volume across a restart of the agent. It holds no token.
 type record struct {
 	Version int `json:"version"`
 	wanted
@@ -124,8 +124,8 @@ func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
 	return d, nil
 }
 
-// ownFolder makes a folder that nobody else may enter. One that the kubelet has made for a hostPath lets others read: that is
-// taken back.
+// ownFolder makes a folder that no other user may enter. If the kubelet created it for a hostPath, ownFolder removes
+// the read permission of others.
 func ownFolder(path string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
@@ -166,7 +166,7 @@ func (d *folder) write(w *wanted) error {
 	return nil
 }
 
-// parseRecord is a strict parse: what a request would be refused for is refused here too.
+// parseRecord parses a record strictly, with the same checks as for a request.
 func parseRecord(data []byte) (*wanted, error) {
 	var r record
 	d := json.NewDecoder(bytes.NewReader(data))
@@ -180,13 +180,14 @@ func parseRecord(data []byte) (*wanted, error) {
 	if r.Version != recordVersion {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, recordVersion), fmt.Errorf("it has version %d", r.Version)))
 	}
-	if err := r.check(); err != nil {
+	if err := r.validate(); err != nil {
 		return nil, err
 	}
 	return &r.wanted, nil
 }
 
-// read reads every record. What cannot be read is told to bad and left: the kubelet's next call on that volume puts it right.
+// read reads every record. It reports an unreadable record to bad and leaves it, because the kubelet's next call for
+// that volume repairs it.
 func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 	entries, err := os.ReadDir(d.records())
 	if err != nil {
@@ -197,7 +198,7 @@ func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 		path := filepath.Join(d.records(), e.Name())
 		name, ok := strings.CutSuffix(e.Name(), ".json")
 		if !ok {
-			if strings.HasPrefix(e.Name(), ".") && strings.HasSuffix(e.Name(), ".tmp") { // of a write that a crash ended
+			if strings.HasPrefix(e.Name(), ".") && strings.HasSuffix(e.Name(), ".tmp") { // left by a crash during a write
 				if err := os.Remove(path); err != nil {
 					bad(path, err)
 				}
@@ -254,8 +255,8 @@ func (d *folder) make(name string) error {
 	return nil
 }
 
-// remove takes a volume's folder away, having wiped the keys in it, and then its record. What is not there is no error. No symlink that
-// may have been planted in the folder is followed out of it.
+// remove wipes a volume's keys, deletes its folder, and then deletes its record. Missing parts are no error. It follows
+// no planted symlink out of the folder.
 func (d *folder) remove(name string) error {
 	root, err := os.OpenRoot(d.volumes())
 	if err != nil {
@@ -275,7 +276,7 @@ func (d *folder) remove(name string) error {
 	return nil
 }
 
-// wipe overwrites the secrets that the files of a volume hold. The folder goes at once after it, so what cannot be wiped is left to that.
+// wipe overwrites the secrets in a volume's files. It ignores errors, because the folder is deleted right afterwards.
 func wipe(v *os.Root) {
 	_ = fs.WalkDir(v.FS(), ".", func(path string, e fs.DirEntry, err error) error {
 		if err != nil || !e.Type().IsRegular() || !isSecret(e.Name()) {

@@ -1,8 +1,9 @@
-// Package files keeps a folder of an identity's files for programs that read files.
+// Package files keeps an identity in a folder, for programs that read files.
 //
-// A certificate must never be seen with another one's key, so they change together,
-// as in a Kubernetes volume: each generation is a folder of its own, ..data is a link to the newest, and svid.pem and the others are
-// links through that. The generation before stays until the next. Whoever reads several files opens the folder ..data once, or is told to read again when all are there.
+// A certificate must never be seen with another certificate's key, so all files change together, as in a Kubernetes
+// volume. Each generation has its own folder, ..data links to the newest, and svid.pem and the others link through
+// ..data. The previous generation stays until the next change. A program that reads several files should open the
+// folder ..data once, or reload when it is told that all files are in place.
 package files
 
 import (
@@ -20,15 +21,15 @@ import (
 
 const (
 	dataLink   = "..data"
-	generation = "..at-" // and a random end
+	generation = "..at-" // followed by a random suffix
 )
 
-// File is one of a generation. Its name has no slash and does not begin with a dot.
+// File is one file of a generation. Its name has no slash and does not begin with a dot.
 type File struct {
 	Name string
 	Data []byte
 	Mode os.FileMode
-	GID  int // of its group; 0: as it comes
+	GID  int // 0: the default group
 }
 
 // Publish makes files the newest generation in dir. A crash leaves the one before, and a folder that the next call removes.
@@ -36,7 +37,7 @@ func Publish(dir string, files []File) (err error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return fmt.Errorf("making the folder: %w", err)
 	}
-	for _, f := range files { // what a person put there is not ours to replace
+	for _, f := range files { // never replace a file that someone else put there
 		if info, err := os.Lstat(filepath.Join(dir, f.Name)); err == nil && info.Mode().Type() != fs.ModeSymlink {
 			return fmt.Errorf("%w: %s is there and is no link of ours: move it away, or name another folder", identity.ErrExists, filepath.Join(dir, f.Name))
 		}
@@ -57,7 +58,7 @@ func Publish(dir string, files []File) (err error) {
 		if err := durable.WriteFile(filepath.Join(at, f.Name), f.Data, f.Mode); err != nil {
 			return err
 		}
-		if f.GID != 0 { // nobody finds it before the link below
+		if f.GID != 0 { // readers cannot find the file before it is linked below
 			if err := os.Lchown(filepath.Join(at, f.Name), -1, f.GID); err != nil {
 				return fmt.Errorf("giving %s to its group: %w", f.Name, err)
 			}
@@ -75,10 +76,10 @@ func Publish(dir string, files []File) (err error) {
 			return err
 		}
 	}
-	return removeOld(dir, filepath.Base(at), before) // who is reading the one before may end
+	return removeOld(dir, filepath.Base(at), before) // readers of the previous generation may finish
 }
 
-// relink replaces a link, whole.
+// relink replaces a link atomically.
 func relink(path, target string) error {
 	if old, err := os.Readlink(path); err == nil && old == target {
 		return nil
@@ -96,7 +97,7 @@ func relink(path, target string) error {
 	return nil
 }
 
-// removeOld takes older generations away, keys and all.
+// removeOld deletes older generations, including their keys.
 func removeOld(dir string, kept ...string) error {
 	names, err := os.ReadDir(dir)
 	if err != nil {

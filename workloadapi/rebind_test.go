@@ -14,9 +14,10 @@ import (
 	"countersign.io/countersign/attestor"
 )
 
-func quick(s *setup) { s.tune = func(s *Server) { s.lookEvery = 5 * time.Millisecond } }
+func quick(s *setup) { s.tune = func(s *Server) { s.checkEvery = 5 * time.Millisecond } }
 
-// TestSocketRemoved: a cleaner of temporary files takes a socket away, and its folder: it is made again as it was, and who is connected does not notice.
+// TestSocketRemoved: a cleaner of temporary files removes a socket and its folder. Both are recreated as they were, and
+// connected clients do not notice.
 func TestSocketRemoved(t *testing.T) {
 	f := start(t, quick, func(s *setup) { s.Path = filepath.Join(filepath.Dir(s.Path), "run", "agent.sock") })
 	f.path = f.server.listener.socket.path
@@ -96,13 +97,13 @@ func TestSocketRemoved(t *testing.T) {
 		if _, err := os.Lstat(s.path); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("left behind: %v", err)
 		}
-		if mended, err := s.mend(); mended || err != nil {
-			t.Errorf("made after its end: %v, %v", mended, err)
+		if rebound, err := s.rebind(); rebound || err != nil {
+			t.Errorf("made after its end: %v, %v", rebound, err)
 		}
 	}
 }
 
-// TestSocketInTheWay: what somebody else has put in the socket's place is left alone, and told.
+// TestSocketInTheWay: a foreign file in the socket's place is reported and left alone.
 func TestSocketInTheWay(t *testing.T) {
 	f := start(t, quick)
 	private, _ := f.private("web")

@@ -11,19 +11,19 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// question is what many may want to know of another at once, who is asked once for all of them, and no more often than every FetchInterval.
-type question struct {
+// sharedRequest merges concurrent requests for the same thing into one, and sends at most one per FetchInterval.
+type sharedRequest struct {
 	flight singleflight.Group
 
 	mu    sync.Mutex
 	tried time.Time // start of the last try
-	fault error     // how that ended
+	fault error     // its result
 }
 
-// put asks, unless that was done less than FetchInterval ago, and returns how the last try ended. All who want to know while one is under way wait
-// for that one. what of the cluster it is about is for people.
-func (q *question) put(ctx context.Context, cfg *Config, what, cluster string, ask func(context.Context) error) error {
-	// The try is not the first asker's alone, so it does not end with his context; it ends by itself in RequestTimeout.
+// do calls ask, unless it did so less than FetchInterval ago, and returns the error of the latest attempt. Concurrent
+// callers share one attempt. what and cluster appear in error messages.
+func (q *sharedRequest) do(ctx context.Context, cfg *Config, what, cluster string, ask func(context.Context) error) error {
+	// The attempt is shared, so it does not end with the first caller's context. RequestTimeout bounds it.
 	done := q.flight.DoChan("", func() (any, error) { return nil, q.once(cfg, ask) })
 	select {
 	case <-ctx.Done():
@@ -33,7 +33,7 @@ func (q *question) put(ctx context.Context, cfg *Config, what, cluster string, a
 	}
 }
 
-func (q *question) once(cfg *Config, ask func(context.Context) error) error {
+func (q *sharedRequest) once(cfg *Config, ask func(context.Context) error) error {
 	q.mu.Lock()
 	now := cfg.Now()
 	if since := now.Sub(q.tried); !q.tried.IsZero() && since >= 0 && since < cfg.FetchInterval {
@@ -52,8 +52,8 @@ func (q *question) once(cfg *Config, ask func(context.Context) error) error {
 	return err
 }
 
-// last is how the last try ended.
-func (q *question) last() error {
+// lastError returns the error of the latest attempt.
+func (q *sharedRequest) lastError() error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.fault

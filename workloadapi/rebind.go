@@ -14,19 +14,20 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// lookEvery is how often the files of all sockets are looked at. That is one system call for each, of a microsecond or two; a watch by
-// inotify would say nothing of a folder that was moved or unmounted.
-const lookEvery = 3 * time.Second
+// checkEvery is how often the files of all sockets are checked. Each check is one system call of a microsecond or two.
+// inotify would miss a folder that was moved or unmounted.
+const checkEvery = 3 * time.Second
 
-// mend binds the socket again if its file is gone: a cleaner of temporary files has taken it, and nobody new can connect. Connections that are
-// open stay open, and none waits to be accepted, because none could come since. The file gets the mode and the owner that it had. All that
-// guards the first binding guards this one: what somebody else has put there is neither replaced nor followed.
+// rebind binds the socket again if its file is gone, for example because a cleaner of temporary files removed it. Open
+// connections stay open. None is waiting to be accepted, because no client could connect since. The new file gets the
+// old mode and owner. The checks of the first bind apply, so a file that someone else put there is neither replaced nor
+// followed.
 //
-// mended is true if it was bound; the error says why it could not be.
-func (s *socket) mend() (mended bool, err error) {
+// rebound reports whether it bound the socket. The error says why it could not.
+func (s *socket) rebind() (rebound bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed || s.there() {
+	if s.closed || s.fileIntact() {
 		s.lost = nil
 		return false, nil
 	}
@@ -42,14 +43,15 @@ func (s *socket) mend() (mended bool, err error) {
 		}
 	}
 	s.bound, s.file, s.lost = l, file, nil
-	if !s.there() { // also: takes note of mode and owner
+	if !s.fileIntact() { // this also records mode and owner
 		err = errors.Join(err, errors.New("it was removed again at once"))
 	}
 	return true, errors.Join(err, old.Close())
 }
 
-// there reports whether the file is the one that was bound, whose inode number nothing else can have while it is listened on. The caller holds mu.
-func (s *socket) there() bool {
+// fileIntact reports whether the path still leads to the bound file, whose inode number cannot be reused while we
+// listen. The caller holds mu.
+func (s *socket) fileIntact() bool {
 	now, err := os.Lstat(s.path)
 	switch {
 	case err == nil && os.SameFile(now, s.file):
@@ -61,18 +63,20 @@ func (s *socket) there() bool {
 	return false
 }
 
-// missing says why nobody can connect, as of now or as of the last look.
+// missing returns the reason, if any, why clients cannot connect. Unless now is set, it returns the result of the last
+// check.
 func (s *socket) missing(now bool) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.lost == nil && now && !s.closed && !s.there() {
-		return fmt.Errorf("%w: the Workload API socket %s was removed: it is made again within %v", identity.ErrUnavailable, s.path, lookEvery)
+	if s.lost == nil && now && !s.closed && !s.fileIntact() {
+		return fmt.Errorf("%w: the Workload API socket %s was removed: it is made again within %v", identity.ErrUnavailable, s.path, checkEvery)
 	}
 	return s.lost
 }
 
-// Listen binds a Unix socket as New does: it replaces the file of a process that has died and nothing else, refuses a folder that
-// others may write to, and Close takes away only what it made. Until then, while the Server runs, it is made again if it is removed.
+// Listen binds a Unix socket as New does. It replaces only the stale socket of a dead process, and refuses a folder
+// that others may write to. Close removes only the listener's own file. Until then, a running Server recreates the file
+// if it is removed.
 func (s *Server) Listen(path string, mode os.FileMode) (net.Listener, error) {
 	return s.listen(path, mode)
 }
@@ -94,8 +98,8 @@ func (s *socket) isClosed() bool {
 	return s.closed
 }
 
-// others are all sockets that are open but the socket of all.
-func (s *Server) others() []*socket {
+// otherSockets returns all open sockets except the public one.
+func (s *Server) otherSockets() []*socket {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.sockets = slices.DeleteFunc(s.sockets, (*socket).isClosed)
@@ -107,7 +111,7 @@ func (s *Server) Ready() error { return s.listener.socket.missing(true) }
 
 // Notes say which of the other sockets, such as those of pods' volumes, cannot be reached although the agent is ready.
 func (s *Server) Notes() (notes []string) {
-	for _, l := range s.others() {
+	for _, l := range s.otherSockets() {
 		if err := l.missing(false); err != nil {
 			notes = append(notes, err.Error())
 		}
@@ -120,9 +124,9 @@ func (s *Server) Notes() (notes []string) {
 
 const maxNotes = 10
 
-// mend looks after the files of all sockets until ctx ends.
-func (s *Server) mend(ctx context.Context) {
-	tick := time.NewTicker(s.lookEvery)
+// rebind recreates removed socket files until ctx ends.
+func (s *Server) rebind(ctx context.Context) {
+	tick := time.NewTicker(s.checkEvery)
 	defer tick.Stop()
 	for {
 		select {
@@ -130,11 +134,11 @@ func (s *Server) mend(ctx context.Context) {
 			return
 		case <-tick.C:
 		}
-		for _, l := range append(s.others(), s.listener.socket) {
+		for _, l := range append(s.otherSockets(), s.listener.socket) {
 			before := l.missing(false)
-			mended, err := l.mend()
+			rebound, err := l.rebind()
 			switch {
-			case mended:
+			case rebound:
 				s.log.Warn("a Workload API socket was removed: it has been made again", "socket", l.path, "error", err)
 			case err != nil && (before == nil || before.Error() != err.Error()):
 				s.log.Error("a Workload API socket was removed, and cannot be made again", "socket", l.path, "error", err)
