@@ -20,6 +20,7 @@ import (
 	"golang.org/x/crypto/acme/autocert"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // ACMEConfig configures certificates from an ACME CA (RFC 8555).
@@ -109,8 +110,9 @@ func (a *ACME) Challenges() http.Handler { return a.challenges }
 // Run obtains the certificates at once, so that no first handshake has to wait. It logs failures and retries until ctx
 // ends.
 func (a *ACME) Run(ctx context.Context) error {
-	wait := acmeRetryFirst
+	backoff := retry.Backoff{Min: acmeRetryFirst, Max: acmeRetryMost}
 	for {
+		wait := backoff.Next()
 		var failed error
 		for _, host := range a.cfg.Hosts {
 			// Imitate a current browser, so that the manager chooses a P-256 key.
@@ -125,16 +127,12 @@ func (a *ACME) Run(ctx context.Context) error {
 				a.cfg.Log.Error("cannot get a certificate from the ACME CA: trying again", "host", host, "directory", a.cfg.Directory, "error", cut(err.Error(), 500), "in", wait)
 			}
 		}
-		next := acmeCheckEvery
-		if failed != nil {
-			next, wait = wait, min(2*wait, acmeRetryMost)
-		} else {
-			wait = acmeRetryFirst
+		if failed == nil {
+			backoff.Reset()
+			wait = acmeCheckEvery
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, wait) {
 			return nil
-		case <-time.After(next):
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // RefresherConfig configures a Refresher.
@@ -26,7 +27,7 @@ type Refresher struct {
 
 	mu    sync.Mutex
 	known map[string]*pollState // by trust domain
-	wake  chan struct{}         // tells Run that there may be new work
+	wake  retry.Signal          // tells Run that there may be new work
 }
 
 // pollState is the polling state of one relationship.
@@ -52,16 +53,11 @@ const (
 
 // NewRefresher makes a Refresher that does nothing yet.
 func NewRefresher(cfg RefresherConfig) *Refresher {
-	return &Refresher{cfg: cfg, known: map[string]*pollState{}, wake: make(chan struct{}, 1)}
+	return &Refresher{cfg: cfg, known: map[string]*pollState{}, wake: retry.NewSignal()}
 }
 
 // Changed tells Run that the relationships may have changed.
-func (r *Refresher) Changed() {
-	select {
-	case r.wake <- struct{}{}:
-	default:
-	}
-}
+func (r *Refresher) Changed() { r.wake.Notify() }
 
 // Status returns the status of a relationship. ok is false if this member has not polled it since it became leader.
 func (r *Refresher) Status(trustDomain string) (st identity.FederationStatus, ok bool) {
@@ -102,14 +98,8 @@ func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation
 				_ = r.refresh(ctx, f.TrustDomain, source, store) // the status records the error
 			})
 		}
-		timer := time.NewTimer(next)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
+		if !retry.SleepOrWake(ctx, next, r.wake) {
 			return nil
-		case <-r.wake:
-			timer.Stop()
-		case <-timer.C:
 		}
 	}
 }

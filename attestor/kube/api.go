@@ -23,6 +23,7 @@ import (
 	"k8s.io/client-go/tools/clientcmd"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -62,7 +63,7 @@ type apiServer struct {
 	fault           error // why there is no client
 	reviewFault     error // of the last TokenReview
 	accessFault     error // why a TokenReview would fail, according to the access review
-	interestChanged chan struct{}
+	interestChanged retry.Broadcast
 }
 
 // apiClient is immutable.
@@ -75,7 +76,7 @@ type apiClient struct {
 }
 
 func newAPIServer(cfg Config, cluster, kubeconfig string) *apiServer {
-	a := &apiServer{cfg: cfg, cluster: cluster, kubeconfig: kubeconfig, pods: newPodSet(cfg.MaxTombstones), interestChanged: make(chan struct{})}
+	a := &apiServer{cfg: cfg, cluster: cluster, kubeconfig: kubeconfig, pods: newPodSet(cfg.MaxTombstones)}
 	a.own = &keySource{cfg: cfg, cluster: cluster, url: ownKeys, kubeconfig: kubeconfig, api: a}
 	a.namespaces.clear()
 	a.replicaSets.clear()

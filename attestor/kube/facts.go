@@ -264,15 +264,14 @@ func (a *apiServer) setInterest(i *interest) {
 		return
 	}
 	a.wants.Store(i)
-	close(a.interestChanged)
-	a.interestChanged = make(chan struct{})
+	a.interestChanged.Notify()
 }
 
 // wanted returns the current interest, and a channel that is closed when it changes.
 func (a *apiServer) wanted() (*interest, <-chan struct{}) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.wants.Load(), a.interestChanged
+	return a.wants.Load(), a.interestChanged.Changed()
 }
 
 // KnownFacts returns a pod's facts as selectors, from the cache alone. It returns false if the cache cannot answer.

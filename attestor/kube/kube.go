@@ -28,6 +28,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // Config is what a Verifier needs. Zero durations and counts mean the defaults.
@@ -62,7 +63,7 @@ type Verifier struct {
 	setMu    sync.Mutex // held by SetClusters and SetInterest
 	// interests is what SetInterest was given last
 	interests map[string]identity.Interest
-	changed   chan struct{} // tells Run that clusters has changed
+	changed   retry.Signal // tells Run that clusters has changed
 	running   atomic.Bool
 }
 
@@ -97,7 +98,7 @@ func New(cfg Config) (*Verifier, error) {
 	orDefault(&cfg.ListTimeout, 15*time.Second)
 	orDefault(&cfg.WatchTime, 5*time.Minute)
 	orDefault(&cfg.RetryInterval, time.Second)
-	v := &Verifier{cfg: cfg, changed: make(chan struct{}, 1)}
+	v := &Verifier{cfg: cfg, changed: retry.NewSignal()}
 	v.clusters.Store(&clusterSet{})
 	return v, nil
 }
@@ -139,10 +140,7 @@ func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 	}
 	slices.SortFunc(set.all, func(a, b *cluster) int { return strings.Compare(a.Name, b.Name) })
 	v.clusters.Store(set)
-	select {
-	case v.changed <- struct{}{}:
-	default:
-	}
+	v.changed.Notify()
 	return errors.Join(errs...)
 }
 

@@ -15,6 +15,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // Operators should learn that a cluster's tokens cannot be verified before a pod fails to get its identity. A member
@@ -93,12 +94,8 @@ func (a *apiServer) probe(ctx context.Context) {
 			wait /= 6
 		}
 		_, _ = a.refreshIssuer(ctx), a.own.refresh(ctx) // both keep their results for later callers
-		t := time.NewTimer(wait)
-		select {
-		case <-ctx.Done():
-			t.Stop()
+		if !retry.Sleep(ctx, wait) {
 			return
-		case <-t.C:
 		}
 	}
 }

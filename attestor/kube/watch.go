@@ -15,6 +15,7 @@ import (
 	"k8s.io/client-go/metadata"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -153,7 +154,7 @@ func (a *apiServer) run(ctx context.Context, events Events) {
 
 // watch follows one kind of object until ctx ends. docs/dev/WATCHES.md explains why this is not client-go's reflector.
 func (a *apiServer) watch(ctx context.Context, resource string, to table) {
-	wait := a.cfg.RetryInterval
+	backoff := retry.Backoff{Min: a.cfg.RetryInterval, Max: 32 * a.cfg.RetryInterval}
 	defer to.setState(false, nil)
 	for {
 		progress, err := a.listAndWatch(ctx, resource, to)
@@ -164,16 +165,11 @@ func (a *apiServer) watch(ctx context.Context, resource string, to table) {
 			a.cfg.Log.Warn("cannot watch the "+resource+" of a kube cluster; what ends or changes there is noticed late", "cluster", a.cluster, "error", err)
 		}
 		if progress {
-			wait = a.cfg.RetryInterval
+			backoff.Reset()
 		}
-		t := time.NewTimer(wait/2 + rand.N(wait/2+1))
-		select {
-		case <-ctx.Done():
-			t.Stop()
+		if !retry.Sleep(ctx, retry.Jitter(backoff.Next())) {
 			return
-		case <-t.C:
 		}
-		wait = min(2*wait, 32*a.cfg.RetryInterval)
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/files"
 )
@@ -50,14 +51,14 @@ type keeper struct {
 	update   *identity.Update // the newest
 	watchErr error            // why the stream of updates has ended
 	writeErr error            // why the files are out of date
-	wake     chan struct{}    // tells write that update has changed
-	again    chan struct{}    // ends the backoff of watch early
+	wake     retry.Signal     // tells write that update has changed
+	again    retry.Signal     // ends the backoff of watch early
 }
 
 // start keeps the files until stop.
 func (k *keeper) start() {
 	ctx, cancel := context.WithCancel(context.Background())
-	k.cancel, k.first, k.wake, k.again = cancel, make(chan struct{}), make(chan struct{}, 1), make(chan struct{}, 1)
+	k.cancel, k.first, k.wake, k.again = cancel, make(chan struct{}), retry.NewSignal(), retry.NewSignal()
 	k.wg.Go(func() { k.watch(ctx) })
 	k.wg.Go(func() { k.write(ctx) })
 }
@@ -92,42 +93,30 @@ func (k *keeper) retryNow() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.watchErr != nil {
-		signal(k.again)
+		k.again.Notify()
 	}
 	if k.writeErr != nil {
-		signal(k.wake)
-	}
-}
-
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+		k.wake.Notify()
 	}
 }
 
 // watch follows the identity. It retries when the identity ends, because the pod may get a new one.
 func (k *keeper) watch(ctx context.Context) {
-	for wait := k.minRetry; ; wait = min(2*wait, retryAtMost) {
+	backoff := retry.Backoff{Min: k.minRetry, Max: retryAtMost}
+	for {
 		err := k.source.Updates(ctx, k.v.attest, func(u *identity.Update) error {
 			k.mu.Lock()
 			defer k.mu.Unlock()
-			k.update, k.watchErr, wait = u, nil, k.minRetry
-			signal(k.wake)
+			k.update, k.watchErr = u, nil
+			backoff.Reset()
+			k.wake.Notify()
 			return nil
 		})
 		if ctx.Err() != nil {
 			return
 		}
 		k.recordFailure(&k.watchErr, "the identity for a volume's files ended: asking again", err)
-		t := time.NewTimer(wait)
-		select {
-		case <-ctx.Done():
-		case <-t.C:
-		case <-k.again:
-		}
-		t.Stop()
-		if ctx.Err() != nil {
+		if !retry.SleepOrWake(ctx, backoff.Next(), k.again) || ctx.Err() != nil {
 			return
 		}
 	}
@@ -141,7 +130,7 @@ func (k *keeper) write(ctx context.Context) {
 	var held []identity.JWTSVID // indexed like the volume's JWTs; an empty element is missing
 	var done bool
 	var due time.Time // when the first of them is to be renewed
-	minRetry := k.minRetry
+	backoff := retry.Backoff{Min: k.minRetry, Max: retryAtMost}
 	for {
 		select {
 		case <-ctx.Done():
@@ -177,11 +166,10 @@ func (k *keeper) write(ctx context.Context) {
 		if err != nil {
 			k.recordFailure(&k.writeErr, "a volume's files could not be renewed: trying again", err)
 			due = time.Time{}
-			timer.Reset(minRetry)
-			minRetry = min(2*minRetry, retryAtMost)
+			timer.Reset(backoff.Next())
 			continue
 		}
-		minRetry = k.minRetry
+		backoff.Reset()
 		k.mu.Lock()
 		k.writeErr = nil
 		k.mu.Unlock()
@@ -265,16 +253,4 @@ func certificates(ders [][]byte) []byte {
 		out = append(out, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
 	}
 	return out
-}
-
-// sleep reports whether ctx goes on.
-func sleep(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

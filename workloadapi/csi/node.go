@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // NodePublishVolume mounts a pod's volume, or gives an existing volume its newest token. It is idempotent.
@@ -169,7 +170,8 @@ func (d *Driver) prefetchIdentity(v *volume) {
 // ends.
 func (d *Driver) awaitIdentity(ctx context.Context, v *volume) error {
 	var last error
-	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
+	backoff := retry.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
+	for {
 		_, err := d.cfg.Source.Current(ctx, v.attest)
 		if err == nil {
 			return nil
@@ -181,7 +183,7 @@ func (d *Driver) awaitIdentity(ctx context.Context, v *volume) error {
 		if !ended || last == nil {
 			last = err
 		}
-		if ended || !sleep(ctx, pause) {
+		if ended || !backoff.Wait(ctx) {
 			return fmt.Errorf("%w: the pod has no identity yet: %w (wait: \"false\" would start it all the same)", identity.ErrUnavailable, last)
 		}
 	}
