@@ -36,8 +36,8 @@ func (m *member) openAudit() error {
 	return err
 }
 
-// auditOutputs are the sinks beside the files. Without files, the best of the others is required: no decision may go
-// unrecorded.
+// auditOutputs returns the sinks other than files. If files are off, syslog or else stdout becomes required, because
+// every decision must be recorded.
 func auditOutputs(c *config.Audit, member string) ([]audit.Output, error) {
 	var out []audit.Output
 	if c.Stdout {
@@ -70,7 +70,7 @@ func auditOutputs(c *config.Audit, member string) ([]audit.Output, error) {
 		if _, err := load(); err != nil {
 			return nil, fmt.Errorf("%w: audit.syslog.cert_file and key_file: %v", identity.ErrInvalid, err)
 		}
-		// Read for each connection: whoever renews it need not restart the member.
+		// Read the files for each connection, so that a renewal needs no restart.
 		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return load() }
 	}
 	sink, err := audit.Syslog(audit.SyslogConfig{Address: s.Address, TLS: conf, Member: member})

@@ -15,15 +15,15 @@ import (
 )
 
 const (
-	// kmsTimeout bounds what is asked of a KMS or HSM.
+	// kmsTimeout bounds a request to a KMS or HSM.
 	kmsTimeout = 30 * time.Second
-	// levelExactKey is the level from which on a record may name a key otherwise than ca.key does: releases below it
-	// want the same text.
+	// levelExactKey is the first level at which a record's key URI may differ from ca.key. The first release requires
+	// the same text.
 	levelExactKey = 3
 	pinInterval   = 10 * time.Second
 )
 
-// x509Key opens ca.key, or makes it, and says where exactly it is; nil if there is none.
+// x509Key returns a function that opens or creates ca.key and returns its exact URI. It returns nil without ca.key.
 func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) {
 	uri := m.c.CA.Key
 	if uri == "" {
@@ -116,9 +116,8 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 	return nil, errors.Join(errs...)
 }
 
-// pinKeys puts on record which version of a key each authority has, where an earlier release has not, so that no member
-// need look for it once the key has more of them. It is for the leader, and ends when there is nothing left to do, or
-// ctx ends.
+// pinKeys records each authority's key version where the first release did not, so that members need not search once
+// the key has more versions. It runs on the leader until it is done or ctx ends.
 func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
 	tick := time.NewTicker(pinInterval)
 	defer tick.Stop()

@@ -65,14 +65,14 @@ func (m *member) recordBackup(file string, err error) {
 	m.audit.Note("", e)
 }
 
-// checkStateComplete reports whether a leader confirms that this member has all that was acknowledged anywhere. Without
-// a leader a backup is wanted all the more: it then says that it is of what one member knew. But a state that lacks
-// what this very member had is refused: whoever restored it would lose that, and not know.
+// checkStateComplete reports whether a leader confirms that this member has every acknowledged write. Without a leader
+// a backup matters even more, so it is made and marked as unconfirmed. But it is refused if the state lacks writes that
+// this member once had, because a restore would lose them unnoticed.
 func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 	if err := m.node.ReadBarrier(ctx); err != nil {
-		if missing := m.node.Whole(ctx); missing != nil {
+		if missing := m.node.WaitComplete(ctx); missing != nil {
 			return false, fmt.Errorf("%w: no leader answers, and the state of this member, %s, is not whole: %w: start the other members and save again; if they are lost for good, make this member the cluster first (countersign cluster recover)",
 				identity.ErrUnavailable, m.c.Name, missing)
 		}

@@ -204,7 +204,7 @@ func (m *member) info() []byte {
 	}
 	i.Now, i.Admins = m.hooks.now().UTC(), server.AdminsHash(m.adminRoles())
 	i.MaxStaleness = int64(m.c.MaxStaleness / time.Second)
-	if m.serving.Load() != nil && m.backups != nil { // before, it may be being set
+	if m.serving.Load() != nil && m.backups != nil { // m.backups may still be written until serving is set
 		b := m.backups
 		every, newest := b.Newest()
 		i.BackupEvery, i.BackupAt = max(int64(every/time.Second), 1), newest.UTC()

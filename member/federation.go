@@ -42,7 +42,8 @@ func (m *member) federation(w server.FederationWriter) (server.Federation, error
 	return f, nil
 }
 
-// publishAhead holds wherever the keys are read, on this member's port or on another's.
+// publishAhead returns how long a new key must be published before it signs. That applies whichever member's port
+// serves the keys.
 func (m *member) publishAhead(kind identity.AuthorityKind) time.Duration {
 	if m.c.OIDC.Issuer == "" || kind != identity.AuthorityJWT {
 		return 0

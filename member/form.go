@@ -49,9 +49,8 @@ type formHome interface {
 	ConfigMapName() string
 }
 
-// former decides for a pod of the StatefulSet that has no data whether it begins the cluster or joins it. The ConfigMap
-// with the bundle is what decides: pod 0 begins a cluster where there is none, and everybody else, and pod 0 too where
-// there is one, joins.
+// former decides whether a StatefulSet pod without data starts the cluster or joins it. Pod 0 starts a cluster if the
+// bundle's ConfigMap is absent. In every other case the pod joins.
 type former struct {
 	c       *config.Server
 	td      spiffeid.TrustDomain
@@ -310,7 +309,7 @@ func (f *former) probePeer(ctx context.Context, address string, conf *tls.Config
 	}
 	defer raw.Close()
 	if conf == nil {
-		conf = &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, InsecureSkipVerify: true} // see ask
+		conf = &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, InsecureSkipVerify: true} // see probePeers
 	}
 	c := tls.Client(raw, conf)
 	if err := c.HandshakeContext(ctx); err != nil {

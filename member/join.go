@@ -100,7 +100,7 @@ func joinAt(
 ) (*memberv1.JoinResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
-	// gRPC calls a certificate that is refused unavailable; trying that again would not help.
+	// gRPC reports a refused certificate as Unavailable, although a retry would not help.
 	stranger := make(chan error, 1)
 	conf := pinned.Clone()
 	conf.VerifyPeerCertificate = func(raw [][]byte, chains [][]*x509.Certificate) error {

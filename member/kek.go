@@ -22,7 +22,7 @@ const (
 	kekCheckTimeout  = time.Minute // for one try
 )
 
-// reportKEKWait notes that the start waits for the key-encryption key; nil: it does no longer.
+// reportKEKWait records why the start waits for the key-encryption key; nil ends the wait.
 func (m *member) reportKEKWait(err error) {
 	if err == nil {
 		m.kekWait.Store(nil)
@@ -88,7 +88,7 @@ func (m *member) monitorKEK(ctx context.Context) {
 	}
 }
 
-// sealTrouble is what keeps this member from its next start, or will.
+// sealTrouble lists the problems that would prevent this member's next start, now or soon.
 func (m *member) sealTrouble() []string {
 	var out []string
 	if since, err := m.kek.failing(); err != nil {

@@ -13,15 +13,15 @@ import (
 )
 
 const (
-	// leaveTimeout is how long a member tries to leave the cluster before it ends: the chart gives a pod a minute for
-	// all.
+	// leaveTimeout is how long a member tries to leave the cluster at shutdown. The chart gives a pod a minute to
+	// terminate.
 	leaveTimeout = 40 * time.Second
-	scaleTimeout = 3 * time.Second // for how many pods there are to be
-	// scaleTries bounds those questions: while the API server is away, they delay every end of a member.
+	scaleTimeout = 3 * time.Second // for reading the number of replicas
+	// scaleTries bounds those reads, because they delay every shutdown while the API server is down.
 	scaleTries = 3
 )
 
-// scale is the part of *kube.Home that says which members there are to be: the pods from first on, and before end.
+// scale is the part of *kube.Home that returns the desired range of pod ordinals; end is exclusive.
 type scale interface {
 	Ordinals(ctx context.Context) (first, end int, err error)
 }

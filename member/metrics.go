@@ -82,7 +82,7 @@ func outcomes() []string {
 	return []string{string(audit.Attempted), string(audit.OK), string(audit.Refused), string(audit.Failed)}
 }
 
-// metrics reads what is there already: a scrape asks no other member and no API server.
+// metrics uses only local data: a scrape contacts no other member and no API server.
 func (m *member) metrics() (*metrics.Metrics, error) {
 	return metrics.New(m.version, metricsTable(), func(set metrics.Sink) {
 		set("countersign_ready", metrics.Bool(m.ready() == nil))
@@ -92,7 +92,7 @@ func (m *member) metrics() (*metrics.Metrics, error) {
 			set("countersign_disk_size_bytes", float64(fs.Blocks)*float64(fs.Bsize))
 		}
 		if m.serving.Load() == nil {
-			return // the rest is being made
+			return // the other parts are still starting
 		}
 		m.collectCluster(set)
 		m.collectState(set)

@@ -54,7 +54,7 @@ func (p *peerKeys) clear() {
 
 // hasLeaderContact reports whether a leader was heard a moment ago.
 func (m *member) hasLeaderContact() bool {
-	s := m.serving.Load() // raft is there before it
+	s := m.serving.Load() // m.node is set before serving
 	return s != nil && m.node.Staleness() < leaderContactWindow
 }
 

@@ -20,8 +20,8 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 	for {
 		b := m.store.Bundle()
 		if m.store.Level() >= levelRecover && b.Sequence > 0 && !m.store.Behind() {
-			// As after a restore: in Unix seconds it is above whatever was given at less than one change a second; and
-			// far above what this member knows, should the clock be behind.
+			// As after a restore, the time in Unix seconds exceeds any sequence reached at less than one change a
+			// second. RecoveredBy covers a clock that is behind.
 			to := max(b.Sequence+identity.RecoveredBy, uint64(max(m.hooks.now().Unix(), 0)))
 			err := w.RaiseSequence(ctx, to)
 			if err == nil {

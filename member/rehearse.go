@@ -28,14 +28,13 @@ import (
 )
 
 const (
-	// rehearsalDir is made beside data_dir, which has the room for it, or where that folder cannot be written to, among
-	// temporary files.
+	// rehearsalDir is created beside data_dir, where there is room, or in the temporary folder if that fails.
 	rehearsalDir = "countersign-rehearsal"
 	// rehearsalTimeout is how long a restored member may take until it signs: one member elects itself in a second, and
 	// reads a large state in a minute.
 	rehearsalTimeout = 10 * time.Minute
-	// rehearsalRoom is how many times a backup's size a rehearsal must find free: it has a snapshot and a state made of
-	// it, and the member beside it is to notice nothing.
+	// rehearsalRoom is the free space that a rehearsal needs, in multiples of the backup's size. It covers a snapshot,
+	// the state built from it, and a margin for the running member.
 	rehearsalRoom = 4
 )
 
@@ -81,7 +80,7 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 			Keep: time.Hour}, Deadline: c.Audit.Deadline},
 	}
 	own.Seal.OldKeys = nil
-	if sealkey.InFolder(c.Seal.Key, c.DataDir) { // lost with it: who restores has another
+	if sealkey.InFolder(c.Seal.Key, c.DataDir) { // the key would be lost with the folder, so a real restore has another
 		own.Seal.Key = "file:" + filepath.Join(own.DataDir, "kek")
 	}
 	d, err := datadir.At(own)

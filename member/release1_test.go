@@ -97,7 +97,7 @@ func TestFirstReleaseState(t *testing.T) {
 			if err := m.replicate(ctx); err != nil {
 				t.Fatal(err)
 			}
-			if err := m.node.Whole(ctx); err != nil {
+			if err := m.node.WaitComplete(ctx); err != nil {
 				t.Fatal(err)
 			}
 			snap, err := m.store.Snapshot()

@@ -12,7 +12,7 @@ const (
 	maxBook       = 64
 )
 
-// peerAddress is where a member was.
+// peerAddress is a member's last known address.
 type peerAddress struct {
 	ID      string `json:"id"`
 	Address string `json:"address"`
@@ -25,7 +25,7 @@ type addressBook struct {
 	self string
 
 	mu      sync.Mutex
-	entries map[string][]string // by member, never empty; what is tried first comes first
+	entries map[string][]string // by member, never empty, in the order in which they are tried
 	changed bool                // since it was last saved
 }
 
@@ -58,13 +58,13 @@ func (b *addressBook) addLocked(id, address string) {
 		return
 	}
 	if len(known) == maxCandidates {
-		known = known[:maxCandidates-1] // the first is where it was last found: it stays
+		known = known[:maxCandidates-1] // keep the first, where the member was last reached
 	}
 	b.entries[id] = append(known, address)
 	b.changed = true
 }
 
-// found notes that a member is at the address: it was reached there, or said so itself.
+// found prefers an address at which the member was reached, or which it reported itself.
 func (b *addressBook) found(id, address string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -87,7 +87,7 @@ func (b *addressBook) failed(id, address string) {
 	}
 }
 
-// first is the address of each member that is tried first, by id.
+// first returns each member's preferred address, sorted by ID.
 func (b *addressBook) first() []peerAddress {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -111,7 +111,7 @@ func (b *addressBook) retain(ids map[string]bool) {
 	}
 }
 
-// validAddress tells whether an id and an address are such as AddMember takes, and can be kept in the book.
+// validAddress reports whether AddMember and the address book accept the ID and the address.
 func validAddress(id, address string) bool {
 	if id == "" || address == "" || len(id)+len(address) > 1024 {
 		return false

@@ -48,7 +48,7 @@ func (m *member) recorded(t *testing.T) (file []byte) {
 func (m *member) whole() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
-	return m.Whole(ctx)
+	return m.WaitComplete(ctx)
 }
 
 // TestStateComesBackAlone: after a power cut one member of three that comes back alone has again what was applied, with
@@ -77,7 +77,7 @@ func TestStateComesBackAlone(t *testing.T) {
 				m.machine = &machine{}
 			}
 			c.start(m, false)
-			if err := m.Whole(within(t)); err != nil {
+			if err := m.WaitComplete(within(t)); err != nil {
 				t.Fatal(err)
 			}
 			if got := m.machine.all(); !slices.Equal(got, want) {
@@ -263,7 +263,7 @@ func TestUncommittedIsNotApplied(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.start(m, false)
-	if err := m.Whole(within(t)); err != nil || m.machine.has("lost") != 1 {
+	if err := m.WaitComplete(within(t)); err != nil || m.machine.has("lost") != 1 {
 		t.Errorf("recovered: state %q, whole: %v", m.machine.all(), err)
 	}
 }

@@ -24,16 +24,16 @@ type Config struct {
 	// Dial makes an authenticated connection to the member with this id at the address. It MUST fail when
 	// another answers there; an empty id takes whichever member answers.
 	Dial func(ctx context.Context, id, address string) (net.Conn, error)
-	// Peer names the authenticated member at the other end of a connection from Listener or Dial; "" if it
-	// is not known. Nil knows nobody: then no member's report on its own address is taken.
+	// Peer names the authenticated member at the other end of a connection from Listener or Dial, or "" if it is
+	// unknown. If Peer is nil, members' reports of their own addresses are ignored.
 	Peer func(net.Conn) string
-	// Info is what this member tells the others of itself, at most MaxInfo bytes; Health shows it. It is
-	// called often and MUST NOT wait. Nil tells nothing.
+	// Info describes this member to the others in at most MaxInfo bytes; Health returns it. It is called often and MUST
+	// NOT block. It may be nil.
 	Info func() []byte
-	// Check is asked on the leader before a command goes into the log. A command that it returns an error
-	// for is refused (ErrRefused, with that error's text) and changes nothing. Nil lets all pass.
+	// Check, if set, is called on the leader before a command enters the log. If it fails, the command is refused with
+	// ErrRefused and that error's text.
 	Check func(cmd []byte) error
-	// Peers are addresses where other members may be found, in case all that is known of them is out of date.
+	// Peers are further addresses to try if all known addresses of the other members are out of date.
 	Peers []string
 	// Bootstrap makes this member the first of a new cluster if its folder is empty, and is ignored otherwise.
 	Bootstrap bool
@@ -54,8 +54,9 @@ type Config struct {
 	// StableFor is how long a new member must have been reachable and caught up before it gets its vote;
 	// default 2 s.
 	StableFor time.Duration
-	// RemoveDeadAfter is how long a member must have been out of the leader's reach to be removed, so long as a
-	// majority and three voters stay; a new leader counts anew. 0 removes nobody; else at least ten HeartbeatTimeouts.
+	// RemoveDeadAfter is how long a member must be unreachable before the leader removes it, provided that a majority
+	// and three voters remain. A new leader starts counting again. It is 0 for never, or at least ten
+	// HeartbeatTimeouts.
 	RemoveDeadAfter time.Duration
 
 	// SnapshotThreshold is how many log entries make a snapshot worth taking; default 8192.

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// contacts keeps a forwarding connection to each member that is asked about itself: by the leader all the time,
-// by others now and then.
+// contacts keeps a forwarding connection to each member for status and term requests. The leader sends those
+// continually, other members occasionally.
 type contacts struct {
 	n *Node
 
@@ -30,8 +30,8 @@ func (c *contacts) close() {
 	clear(c.links)
 }
 
-// to is a live connection to a member, made now if need be.
-func (c *contacts) to(ctx context.Context, id, configured string) (*link, error) {
+// linkTo returns a live connection to a member, and dials if there is none.
+func (c *contacts) linkTo(ctx context.Context, id, configured string) (*link, error) {
 	c.mu.Lock()
 	l := c.links[id]
 	if l != nil {
@@ -50,7 +50,7 @@ func (c *contacts) to(ctx context.Context, id, configured string) (*link, error)
 	return l, c.keep(id, l)
 }
 
-// keep takes a new connection in the place of the former.
+// keep stores a new connection and retires the previous one.
 func (c *contacts) keep(id string, l *link) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -66,7 +66,7 @@ func (c *contacts) keep(id string, l *link) error {
 	return nil
 }
 
-// drop ends a connection that did not answer in time: the next question makes a new one.
+// drop retires a connection that did not answer in time, so that the next request dials again.
 func (c *contacts) drop(id string, l *link) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -76,8 +76,8 @@ func (c *contacts) drop(id string, l *link) {
 	l.retire()
 }
 
-// only ends the connections to all members but these.
-func (c *contacts) only(ids map[string]bool) {
+// retainLinks retires the connections to all members but these.
+func (c *contacts) retainLinks(ids map[string]bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for id, l := range c.links {
@@ -88,7 +88,7 @@ func (c *contacts) only(ids map[string]bool) {
 	}
 }
 
-// idleAfter is how long a connection stays that nobody asks on: the leader asks all the time, others seldom.
+// idleAfter is how long an unused connection stays open. Only the leader uses its connections continually.
 const idleAfter = 30 * time.Second
 
 // expire ends the connections that nobody has used for a while.
@@ -103,11 +103,11 @@ func (c *contacts) expire(now time.Time) {
 	}
 }
 
-// askMember asks a member, on a connection that stays. A member that was restarted has ended the old one, which
-// may show only now: then a new one is tried.
+// askMember sends a request over the member's persistent connection. A restart of the member may have closed that
+// connection unnoticed, so it retries once on a new one.
 func (n *Node) askMember(ctx context.Context, m Member, req request) (answer, error) {
 	for again := false; ; again = true {
-		l, err := n.peers.to(ctx, m.ID, m.Address)
+		l, err := n.peers.linkTo(ctx, m.ID, m.Address)
 		if err != nil {
 			return answer{}, err
 		}
@@ -120,8 +120,7 @@ func (n *Node) askMember(ctx context.Context, m Member, req request) (answer, er
 			n.peers.drop(m.ID, l)
 		}
 		if again || ctx.Err() != nil {
-			// The member was there, or it would not have been connected to: a question that came to nothing says
-			// nothing of where it is.
+			// The dial succeeded, so the failure does not count against the address.
 			return answer{}, fmt.Errorf("asking member %s at %s: %w", m.ID, l.to.Address, err)
 		}
 	}

@@ -17,7 +17,7 @@ func TestCancelledQuestionKeepsItsConnection(t *testing.T) {
 			to = m
 		}
 	}
-	l, err := asker.peers.to(within(t), to.ID, to.Address)
+	l, err := asker.peers.linkTo(within(t), to.ID, to.Address)
 	if err != nil {
 		t.Fatal(err)
 	}

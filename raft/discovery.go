@@ -43,7 +43,7 @@ func (n *Node) runDiscovery() {
 
 // needsDiscovery reports whether this member has no contact with a leader, or is configured at another address.
 func (n *Node) needsDiscovery() bool {
-	if n.raft.State() == hraft.Leader || n.gone.is() {
+	if n.raft.State() == hraft.Leader || n.removal.happened() {
 		return false
 	}
 	if n.contact() > 2*n.cfg.HeartbeatTimeout {
@@ -60,12 +60,12 @@ func (n *Node) discoverPeers() {
 	defer cancel()
 	members := n.Members()
 	if len(members) == 0 {
-		return // not yet added anywhere: the leader comes by itself
+		return // not added yet: the leader will connect
 	}
 	var wg sync.WaitGroup
 	for _, m := range members {
 		if m.ID != n.cfg.ID {
-			wg.Go(func() { n.askStatus(ctx, m) }) // what it says is noted on the way
+			wg.Go(func() { n.askStatus(ctx, m) }) // askStatus records the answer
 		}
 	}
 	for _, address := range n.cfg.Peers {
@@ -127,7 +127,7 @@ func (n *Node) loadAddresses() {
 	}
 }
 
-// maxBookFile is more than the longest book has.
+// maxBookFile exceeds the size of a full address book.
 const maxBookFile = maxBook * maxCandidates * 8 << 10
 
 const bookVersion = 1
@@ -157,7 +157,7 @@ func marshalBook(entries []bookEntry) ([]byte, error) {
 	return b, nil
 }
 
-// parseBook decodes a book. There is one way to write each, so that any other byte is damage.
+// parseBook decodes an address book. The encoding is canonical, so any deviation is damage.
 func parseBook(b []byte) ([]bookEntry, error) {
 	var f bookFile
 	if err := json.Unmarshal(b, &f); err != nil {

@@ -14,7 +14,7 @@ import (
 type dialer struct {
 	n *Node
 
-	turn chan struct{} // holds one token: who has it may dial; waiting for it ends with the caller's context
+	turn chan struct{} // a lock for dialing; unlike a mutex, waiting for it can be cancelled
 
 	mu      sync.Mutex
 	current *link
@@ -108,7 +108,7 @@ type link struct {
 	protocol uint32        // set before greeted is closed
 }
 
-// connect dials a forwarding connection to a member ("" as id: whoever answers) and starts reading answers.
+// connect dials a forwarding connection to a member (any member if the ID is empty) and starts reading answers.
 func (n *Node) connect(ctx context.Context, to peerAddress) (*link, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.RPCTimeout)
 	defer cancel()
@@ -199,7 +199,7 @@ func (l *link) ask(ctx context.Context, req request) (answer, error) {
 	if ctx.Err() != nil {
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, ctx.Err())
 	}
-	// From the first byte on, the leader may have it all.
+	// Once sending starts, the leader may receive the whole request.
 	if err := l.send(b); err != nil {
 		l.fail(err)
 		return answer{}, fmt.Errorf("%w: sending to the leader at %s: %w", ErrUnknownOutcome, l.to.Address, err)
@@ -254,8 +254,7 @@ func (l *link) outcome(f frame) (answer, error) {
 	}
 }
 
-// pingEvery is also what a link's patience is measured in: a leader that does not answer four pings is gone,
-// even if nothing closes the connection.
+// pingEvery is the interval between pings. A link fails after four unanswered pings, even if the connection stays open.
 func (n *Node) pingEvery() time.Duration { return n.cfg.HeartbeatTimeout }
 
 func (l *link) ping() {
@@ -308,7 +307,7 @@ func (l *link) read() {
 		}
 		l.mu.Lock()
 		reply := l.pending[f.id]
-		delete(l.pending, f.id) // a second answer to one request finds nobody
+		delete(l.pending, f.id) // a duplicate answer is dropped
 		l.mu.Unlock()
 		if reply != nil {
 			reply <- f

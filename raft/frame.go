@@ -107,7 +107,7 @@ func readFrame(r io.Reader) (frame, error) {
 	if n == 0 {
 		return f, nil
 	}
-	// The memory grows with what has come, not with what the header promises.
+	// The buffer grows with the bytes received, not with the length that the header claims.
 	var b bytes.Buffer
 	b.Grow(int(min(n, 64<<10)))
 	if _, err := io.CopyN(&b, r, int64(n)); err != nil {
@@ -120,7 +120,7 @@ func readFrame(r io.Reader) (frame, error) {
 	return f, nil
 }
 
-// answer is what a request came to.
+// answer is the result of a request.
 type answer struct {
 	index  uint64
 	result []byte

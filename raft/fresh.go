@@ -13,22 +13,21 @@ import (
 // Never is the staleness of a member that has not caught up with any leader since it started.
 const Never = time.Duration(math.MaxInt64)
 
-// freshness knows when this member last had all that a leader had committed. A heartbeat says nothing of
-// that: a member whose disk hangs, or that replays an hour of log, is reachable and an hour behind; a ban in
-// that hour is one it does not know. So what counts is the time at which a leader named its commit index,
-// once the state machine has got there.
+// freshness tracks when this member last had everything that a leader had committed. Heartbeats do not show that: a
+// member whose disk hangs, or that replays an hour of log, is reachable but misses the bans of that hour. So it records
+// when a leader announced a commit index, and counts that time once the state machine reaches the index.
 type freshness struct {
 	raft *hraft.Raft
 	fsm  *fsm
 	logs *disk.Log
-	// lease is how long before its end a leadership was certain: the last moment of a quorum is a lease before the one
-	// it was missed at.
+	// lease is subtracted when a leadership ends, because the leader last had a quorum one lease before it noticed the
+	// loss.
 	lease time.Duration
 
 	mu       sync.Mutex
 	fresh    time.Time // zero: never
-	heardAt  time.Time // the leader's commit index that is not yet reached; zero: none
-	commit   uint64    // what it said
+	heardAt  time.Time // when the leader announced commit; zero once that is reached
+	commit   uint64    // the leader's commit index
 	leadTerm uint64    // the term in which this member leads and has applied all of its log; 0: none
 }
 
@@ -36,14 +35,14 @@ func newFreshness(r *hraft.Raft, f *fsm, l *disk.Log, lease time.Duration) *fres
 	return &freshness{raft: r, fsm: f, logs: l, lease: lease}
 }
 
-// heard takes the commit index that a leader of the given term named just now.
-func (f *freshness) heard(term, commit uint64) {
+// observeCommit records the commit index that a leader of the given term has just announced.
+func (f *freshness) observeCommit(term, commit uint64) {
 	if commit == 0 || term < f.raft.CurrentTerm() {
 		return
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	// While an older commit index is not reached, it stays: under steady writes the newest never is at once.
+	// Keep an older commit index until it is reached: under steady writes this member always trails the newest.
 	if f.settleLocked() || f.heardAt.IsZero() {
 		f.heardAt, f.commit = time.Now(), commit
 	}
@@ -93,7 +92,7 @@ func (f *freshness) staleness() time.Duration {
 	if f.leadTerm != 0 && f.raft.State() == hraft.Leader && f.raft.CurrentTerm() == f.leadTerm {
 		return 0
 	}
-	f.endLocked() // whoever asks may see the end before raft tells of it: what was fresh before this member led is long ago
+	f.endLocked() // raft may not have reported the end yet, and f.fresh still predates the leadership
 	f.settleLocked()
 	if f.fresh.IsZero() {
 		return Never

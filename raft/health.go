@@ -19,19 +19,18 @@ type MemberHealth struct {
 	// Reachable tells whether it answered just now; if not, Problem says why.
 	Reachable bool
 	Problem   string
-	// LastContact is how long ago it heard of the leader: 0 on the leader, Never if not since it started, or if
-	// its program is too old to say.
+	// LastContact is the time since it heard from the leader: 0 on the leader, Never if it has not since it started.
 	LastContact time.Duration
-	// Applied is the last entry in its state machine; Last and Commit are the ends of its log and of what it
-	// knows to be committed, which also count raft's own entries. A program too old to say has Commit 0.
+	// Applied is the last entry in its state machine. Last is the end of its log and Commit its commit index; both also
+	// count raft's own entries.
 	Applied, Last, Commit uint64
-	// Info is its Config.Info; nil also if its program is too old to say.
+	// Info is its Config.Info.
 	Info []byte
 }
 
-// Health asks every member, all at once, and waits at most 2 s for each. It can be called on any member and
-// needs no leader: who does not answer is in the list all the same, in the order of Members. It fails only when
-// ctx ends or the node is closed.
+// Health asks all members concurrently and waits at most 2 s for each. It works on any member and needs no leader. The
+// result is in the order of Members and includes those that did not answer. It fails only if ctx ends or the node is
+// closed.
 func (n *Node) Health(ctx context.Context) ([]MemberHealth, error) {
 	if n.closing.Load() {
 		return nil, fmt.Errorf("asking the members: %w", ErrClosed)
@@ -89,16 +88,16 @@ func FailureTolerance(members []MemberHealth) int {
 	return up - (voters/2 + 1)
 }
 
-// ReadBarrier returns once this member has applied every write that was acknowledged anywhere before the call,
-// as Barrier does, without an entry in the log: the leader makes sure that a quorum knows none but it. So a read
-// of this member's state after it is linearizable. Errors are those of Propose but ErrUnknownOutcome.
+// ReadBarrier returns once this member has applied every write that was acknowledged anywhere before the call, so a
+// following read is linearizable. Unlike Barrier it adds no log entry: the leader has a quorum confirm its leadership.
+// It returns the errors of Propose, except ErrUnknownOutcome.
 func (n *Node) ReadBarrier(ctx context.Context) error {
 	a, err := n.ask(ctx, request{kind: kindReadIndex})
 	if errors.Is(err, errOld) {
 		a, err = n.ask(ctx, request{kind: kindBarrier})
 	}
 	if err != nil {
-		// Nothing was to be done, so nothing is in doubt.
+		// A read changes nothing, so its outcome is never in doubt.
 		if errors.Is(err, ErrUnknownOutcome) {
 			err = fmt.Errorf("%w: %v", ErrNoLeader, err)
 			if ctx.Err() != nil {
@@ -110,17 +109,17 @@ func (n *Node) ReadBarrier(ctx context.Context) error {
 	return n.WaitApplied(ctx, a.index)
 }
 
-// readIndex is ReadBarrier on the leader: an index that, once applied, has all that was acknowledged before now.
+// readIndex runs on the leader. It returns an index that covers every write acknowledged so far.
 //
-// hraft's VerifyLeader does not do: it counts non-voters, and answers to what was asked before it was called, so
-// that a leader that was stopped for a minute believes what lies in its buffers. Here each voter is asked anew.
+// hraft's VerifyLeader is not enough. It counts non-voters and answers to earlier requests, so a leader that was
+// suspended for a minute would believe buffered answers. readIndex asks each voter again.
 func (n *Node) readIndex() (answer, error) {
 	if !n.IsLeader() { // then an entry of this term is committed, and the commit index knows all earlier ones
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, hraft.ErrNotLeader)
 	}
 	term := n.raft.CurrentTerm()
 	commit := n.raft.CommitIndex()
-	confirmed, old := n.confirm(n.ctx, term)
+	confirmed, old := n.confirmTerm(n.ctx, term)
 	if !confirmed && old {
 		return n.execute(request{kind: kindBarrier})
 	}
@@ -141,10 +140,9 @@ func (n *Node) readIndex() (answer, error) {
 	return answer{index: index}, nil
 }
 
-// confirm asks the voters for their term and tells whether a quorum knows none above the given one; old tells
-// that there are voters whose program cannot say. A voter of a later leader has its term: if a quorum answers
-// after now, no later leader was elected before now.
-func (n *Node) confirm(ctx context.Context, term uint64) (confirmed, old bool) {
+// confirmTerm reports whether a quorum of voters knows no term above the given one. A voter that elected a later leader
+// has that leader's term, so success proves that none was elected before the call.
+func (n *Node) confirmTerm(ctx context.Context, term uint64) (confirmed, old bool) {
 	ctx, cancel := context.WithTimeout(ctx, min(n.cfg.RPCTimeout, healthWait))
 	defer cancel()
 	type reply struct{ yes, old bool }

@@ -13,8 +13,8 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// inbound is the stream layer of a transport that has one connection: one that a member made to this one. Raft's
-// transport does not say which connection a request came on, and only so it is known whose it is.
+// inbound is a stream layer with a single accepted connection. Raft's transport does not say on which connection a
+// request arrived, so each connection gets its own transport in order to identify the sender.
 type inbound struct {
 	conn   *trackedConn
 	taken  atomic.Bool
@@ -55,7 +55,7 @@ func (t *transport) serve(conn *trackedConn) {
 		Logger:  newHCLog(t.n.log, slog.LevelWarn, func() bool { return conn.ended() || t.n.closing.Load() }),
 	})
 	defer in.Close()
-	if beat := t.heartbeat.Load(); beat != nil { // raft takes heartbeats aside: they must not wait for a disk
+	if beat := t.heartbeat.Load(); beat != nil { // heartbeats bypass the queue, so they never wait for the disk
 		in.SetHeartbeatHandler(func(rpc hraft.RPC) {
 			if t.admit(conn, rpc) {
 				(*beat)(rpc)
@@ -73,9 +73,9 @@ func (t *transport) serve(conn *trackedConn) {
 				return
 			}
 			if a, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok {
-				t.n.fresh.heard(a.Term, a.LeaderCommitIndex)
+				t.n.fresh.observeCommit(a.Term, a.LeaderCommitIndex)
 			}
-			if t.passed(rpc) {
+			if t.skipStaleSnapshot(rpc) {
 				continue
 			}
 			select {
@@ -89,10 +89,11 @@ func (t *transport) serve(conn *trackedConn) {
 	}
 }
 
-// passed answers a leader that sends a snapshot of what this member has applied already: raft would go back to the list
-// of members that it holds, and keep that, since it passes over log entries that it has. A leader does so once when a
-// member was removed and joined again under its name: what it had begun for the former one, it still ends.
-func (t *transport) passed(rpc hraft.RPC) bool {
+// skipStaleSnapshot acknowledges, without installing it, a snapshot that this member has already applied. Raft would
+// revert to the snapshot's membership and keep it, because it skips log entries that it has. A leader sends such a
+// snapshot once if a member was removed and rejoined under the same name: it finishes the transfer that it began for
+// the predecessor.
+func (t *transport) skipStaleSnapshot(rpc hraft.RPC) bool {
 	s, ok := rpc.Command.(*hraft.InstallSnapshotRequest)
 	if !ok || s.Term != t.n.raft.CurrentTerm() || s.LastLogIndex > t.n.raft.AppliedIndex() {
 		return false
@@ -105,10 +106,10 @@ func (t *transport) passed(rpc hraft.RPC) bool {
 // SetHeartbeatHandler implements hraft.Transport. Raft calls it before the first connection is taken.
 func (t *transport) SetHeartbeatHandler(f func(hraft.RPC)) { t.heartbeat.Store(&f) }
 
-// admit checks a request before raft sees it, and ends the connection if it is not to: without an answer, since that
-// would say this member's term.
+// admit checks a request before raft sees it. On failure it closes the connection without an answer, which would reveal
+// this member's term.
 func (t *transport) admit(conn *trackedConn, rpc hraft.RPC) bool {
-	err := t.check(conn, rpc)
+	err := t.checkRPC(conn, rpc)
 	if err == nil {
 		return true
 	}
@@ -117,11 +118,11 @@ func (t *transport) admit(conn *trackedConn, rpc hraft.RPC) bool {
 			"member", conn.peer, "remote", conn.RemoteAddr(), "error", err)
 	}
 	conn.Close()
-	rpc.Respond(nil, err) // whoever waits for it finds the connection closed
+	rpc.Respond(nil, err) // releases the transport's goroutine; the connection is already closed
 	return false
 }
 
-func (t *transport) check(conn *trackedConn, rpc hraft.RPC) error {
+func (t *transport) checkRPC(conn *trackedConn, rpc hraft.RPC) error {
 	if conn.ended() {
 		return net.ErrClosed
 	}
@@ -134,10 +135,10 @@ func (t *transport) check(conn *trackedConn, rpc hraft.RPC) error {
 	switch c := rpc.Command.(type) {
 	case *hraft.AppendEntriesRequest:
 		term = c.Term
-		conn.claims(term)
+		conn.recordLeaderTerm(term)
 	case *hraft.InstallSnapshotRequest:
 		term = c.Term
-		conn.claims(term)
+		conn.recordLeaderTerm(term)
 	case *hraft.RequestVoteRequest:
 		term = c.Term
 	case *hraft.RequestPreVoteRequest:
@@ -152,13 +153,14 @@ func (t *transport) check(conn *trackedConn, rpc hraft.RPC) error {
 	return nil
 }
 
-// eraBits is how many bits of a term count the elections of an era. A cluster begins in era 0, and in a new one each
-// time that it is recovered or restored: no member of an earlier one can have its term by its own elections.
+// eraBits is how many low bits of a term count the elections within an era. A cluster begins in era 0, and each
+// recovery or restore starts a new era. Members of an earlier era cannot reach its terms by elections.
 const eraBits = 20
 
 func eraOf(term uint64) uint64 { return term >> eraBits }
 
-// nextEra is the first term of an era above that of a term: the time in Unix seconds, if that is later.
+// nextEra returns the first term of a later era. The era is the time in Unix seconds, or the next era if that is
+// higher.
 func nextEra(term uint64, now time.Time) uint64 {
 	return max(eraOf(term)+1, uint64(max(0, now.Unix()))) << eraBits
 }

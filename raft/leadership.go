@@ -7,11 +7,11 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// leadership says when this member leads with all earlier writes applied, and wakes those who wait for that
-// or for any leader.
+// leadership tracks whether this member leads with all earlier writes applied. It notifies waiters of that and of any
+// new leader.
 type leadership struct {
 	mu      sync.Mutex
-	current context.Context // of the present reign; nil while not leading
+	current context.Context // ends with the present leadership; nil while not leading
 	end     context.CancelFunc
 	changed chan struct{} // closed and replaced when current changes
 	seen    chan struct{} // closed and replaced when the cluster's leader changes
@@ -33,7 +33,7 @@ func (l *leadership) set(ctx context.Context, end context.CancelFunc) {
 	l.changed = make(chan struct{})
 }
 
-func (l *leadership) get() (reign context.Context, changed <-chan struct{}) {
+func (l *leadership) get() (leading context.Context, changed <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.current, l.changed
@@ -76,8 +76,8 @@ func (n *Node) watchLeadership(notify <-chan bool) {
 	}
 }
 
-// becomeLeader waits until a new leader has applied its whole log, and announces it. Elected is not yet up to date:
-// a member that was restarted and elected first replays.
+// becomeLeader waits until a new leader has applied its whole log, and then announces the leadership. A member that is
+// elected right after a restart still has to replay.
 func (n *Node) becomeLeader() {
 	term := n.raft.CurrentTerm()
 	if err := n.await(n.raft.Barrier(0)); err != nil {
@@ -86,10 +86,10 @@ func (n *Node) becomeLeader() {
 	if n.raft.State() != hraft.Leader || n.raft.CurrentTerm() != term {
 		return
 	}
-	reign, end := context.WithCancel(n.ctx)
+	leading, end := context.WithCancel(n.ctx)
 	n.fresh.leads(term)
-	n.lead.set(reign, end)
-	n.spawn(func() { n.runAutopilot(reign) })
+	n.lead.set(leading, end)
+	n.spawn(func() { n.runAutopilot(leading) })
 }
 
 // watchLeader wakes those who wait for a leader.
@@ -118,15 +118,15 @@ func (n *Node) watchLeader() {
 // applied here. f MUST return soon after its context ends; it is never run twice at once by one call.
 func (n *Node) Leadership(ctx context.Context, f func(context.Context)) {
 	for {
-		reign, changed := n.lead.get()
-		if reign != nil && reign.Err() == nil {
+		leading, changed := n.lead.get()
+		if leading != nil && leading.Err() == nil {
 			fctx, cancel := context.WithCancel(ctx)
-			stop := context.AfterFunc(reign, cancel)
+			stop := context.AfterFunc(leading, cancel)
 			f(fctx)
 			stop()
 			cancel()
 		}
-		// Wait for the end of this reign, or the start of the next; a call that returned early is not repeated.
+		// Wait until this leadership ends or the next begins. A call that returned early is not repeated.
 		select {
 		case <-ctx.Done():
 			return
@@ -140,8 +140,8 @@ func (n *Node) Leadership(ctx context.Context, f func(context.Context)) {
 // IsLeader tells whether this member leads and has applied every earlier write. It may have lost leadership
 // without knowing it yet, for at most the lease.
 func (n *Node) IsLeader() bool {
-	reign, _ := n.lead.get()
-	return reign != nil && reign.Err() == nil && n.raft.State() == hraft.Leader
+	leading, _ := n.lead.get()
+	return leading != nil && leading.Err() == nil && n.raft.State() == hraft.Leader
 }
 
 // Leader is the leader as far as this member knows, or two empty strings.

@@ -31,7 +31,7 @@ type mux struct {
 
 	mu     sync.Mutex
 	conns  map[*trackedConn]struct{}
-	warned map[string]time.Time // when the log last had something of a member's connections
+	warned map[string]time.Time // by member, the time of the last warning about its connections
 	closed bool
 }
 
@@ -108,7 +108,7 @@ func (m *mux) dispatch(conn *trackedConn) {
 	}
 }
 
-// dial connects to the member with this id ("": whoever answers) and says what the connection is for.
+// dial connects to a member (any member if id is empty) and sends the kind of connection.
 func (m *mux) dial(ctx context.Context, id, address string, kind byte) (*trackedConn, error) {
 	conn, err := m.dialOnce(ctx, id, address, kind)
 	switch {
@@ -148,7 +148,7 @@ func (m *mux) dialOnce(ctx context.Context, id, address string, kind byte) (*tra
 	return tracked, nil
 }
 
-// errOther: another member answers where one was looked for.
+// errOther means that a different member answered at the address.
 var errOther = errors.New("another member than the one dialed")
 
 // peer is the authenticated member at the other end of a connection, "" if that is not known.
@@ -170,7 +170,7 @@ func (m *mux) Accept() (net.Conn, error) {
 
 // Dial implements hraft.StreamLayer.
 func (m *mux) Dial(address hraft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	// A member that swallows packets must not keep heartbeats to it waiting once it is back.
+	// A dial whose packets are dropped must not delay heartbeats once the member is back.
 	ctx, cancel := context.WithTimeout(m.n.ctx, min(timeout, max(time.Second, 2*m.n.cfg.HeartbeatTimeout)))
 	defer cancel()
 	id, at := splitTarget(address)
@@ -204,7 +204,7 @@ func (m *mux) Close() error {
 	return err
 }
 
-// track registers a connection. One that was accepted may be one too many.
+// track registers a connection. It refuses an accepted connection above the limit.
 func (m *mux) track(t *trackedConn) (*trackedConn, error) {
 	t.m, t.since, t.done = m, time.Now(), make(chan struct{})
 	m.mu.Lock()
@@ -230,8 +230,8 @@ func (m *mux) setKind(t *trackedConn, kind byte) {
 	m.limitConns(t)
 }
 
-// limitConns ends the oldest connection of a member that has made too many of the kind of this one: a member that was
-// restarted leaves some that nothing ends soon, and one that makes more and more has only itself to harm.
+// limitConns closes a member's oldest connection of t's kind if the member has too many. A restarted member leaves
+// stale connections behind, and a member that keeps dialing then harms only itself.
 func (m *mux) limitConns(t *trackedConn) {
 	if !t.accepted || t.peer == "" {
 		return
@@ -247,7 +247,7 @@ func (m *mux) limitConns(t *trackedConn) {
 		}
 	}
 	if count > maxPeerConns {
-		delete(m.conns, oldest) // at once: another may be counting next
+		delete(m.conns, oldest) // now, so that a concurrent call does not count it
 	}
 	m.mu.Unlock()
 	if count <= maxPeerConns {
@@ -260,8 +260,7 @@ func (m *mux) limitConns(t *trackedConn) {
 	oldest.Close()
 }
 
-// shouldWarn tells whether the log is to have a warning on a member's connections: every few seconds at most, or the
-// member could fill the disk with it.
+// shouldWarn limits the rate of warnings about a member's connections, so that the member cannot fill the disk.
 func (m *mux) shouldWarn(peer string) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -285,7 +284,7 @@ type trackedConn struct {
 	// Under the mux's lock:
 	kind  byte // its first byte; 0 before that came
 	since time.Time
-	until time.Time // when it is to end; zero: not at all
+	until time.Time // when to close it; zero for never
 	leads uint64    // the highest term in which the other end said that it leads
 }
 
@@ -307,8 +306,8 @@ func (t *trackedConn) ended() bool {
 	}
 }
 
-// claims notes that the other end says that it leads.
-func (t *trackedConn) claims(term uint64) {
+// recordLeaderTerm records that the peer claims to lead in the term.
+func (t *trackedConn) recordLeaderTerm(term uint64) {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
 	t.leads = max(t.leads, term)

@@ -101,7 +101,7 @@ func (f *fsm) applyLocked(logs []*hraft.Log) []any {
 		if l.Type == hraft.LogConfiguration && f.onConfigured != nil {
 			f.onConfigured(l.Term, l.Data)
 		}
-		// A machine whose state outlived a restart gets the log again from the snapshot on: what it has, it keeps.
+		// After a restart raft replays the log from the snapshot on. Skip the entries that the machine already has.
 		if l.Type != hraft.LogCommand || l.Index <= applied {
 			continue
 		}
@@ -139,8 +139,8 @@ func (f *fsm) applyLocked(logs []*hraft.Log) []any {
 	return answers
 }
 
-// replay applies at most replayBatch entries of the log behind an index that the machine has, up to a committed one,
-// while raft may give it the same: whoever comes second finds them applied. It returns how far the machine is then.
+// replay applies at most replayBatch entries after index at, up to the committed index to, and returns the index
+// reached. Raft may deliver the same entries concurrently; the second delivery is skipped.
 func (f *fsm) replay(logs *disk.Log, at, to uint64) (uint64, error) {
 	f.driving.Lock()
 	defer f.driving.Unlock()
@@ -212,7 +212,7 @@ func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) {
 	if stopped {
 		return nil, errStopped
 	}
-	// A snapshot lets the log forget. A machine that kept less than it answered for would then have lost it.
+	// A snapshot lets raft compact the log. Entries that the machine acknowledged but did not keep would then be lost.
 	has, err := f.machine.AppliedIndex()
 	if err != nil {
 		return nil, fmt.Errorf("reading the state machine's index: %w", err)

@@ -82,8 +82,8 @@ func (n *Node) addNow(payload []byte) (answer, error) {
 	return answer{}, classifyChange(f.Error())
 }
 
-// giveVote makes a member a voter if it is still one of the cluster: without the second look, a member that
-// was removed while it was asked how far it is would come back.
+// giveVote promotes a member if it is still in the cluster. Without that check, a member that was removed during a
+// status request would be added again.
 func (n *Node) giveVote(m Member) error {
 	n.changing.Lock()
 	defer n.changing.Unlock()

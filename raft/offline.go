@@ -35,13 +35,12 @@ type Recovery struct {
 // Recover makes the member in a folder a cluster of one, for when the other members are lost for good. Nothing
 // may use the folder meanwhile: the error then wraps durable.ErrLocked.
 //
-// All of the member's data stays. That includes the entries at the end of its log that it does not know to be
-// committed: they come into force, also those that no one was told of. What was acknowledged and had not
-// reached this member is lost; of several survivors the one with the highest Term and Last is the one to take.
+// The member keeps all its data. Uncommitted entries at the end of its log take effect, even those that were never
+// acknowledged. Acknowledged writes that had not reached this member are lost, so choose the survivor with the highest
+// Term and Last.
 //
-// The other members of old MUST NOT be started again with their folders: they form the old cluster if they are
-// a majority. This member, and those that join it, refuse what comes in a term from before, so that they cannot
-// overwrite it.
+// The former members MUST NOT be started again with their folders: a majority of them would form the old cluster. This
+// member and those that join it refuse requests from earlier terms, so the former members cannot overwrite them.
 //
 // A crash leaves the folder as it was or recovered. Doing it again changes nothing. Errors wrap disk.ErrForeign when
 // the folder is another member's, disk.ErrCorrupt when it is damaged, fs.ErrNotExist when there is no log in it.
@@ -52,7 +51,7 @@ func Recover(cfg RecoverConfig) error {
 	return nil
 }
 
-// recoverFolder is Recover. step is called after each step; if it fails, that is where a crash was.
+// recoverFolder implements Recover. It calls step after each step; tests fail it to simulate a crash.
 func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 	if !validAddress(cfg.ID, cfg.Address) {
 		return fmt.Errorf("id %q and address %q: both are needed, at most 1 KiB together, in printable characters",
@@ -72,7 +71,7 @@ func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 	}
 	sole := soleVoter(cfg.ID, cfg.Address)
 	if slices.Equal(found.Configuration.Servers, sole.Servers) {
-		return nil // it is one already
+		return nil // already a cluster of one
 	}
 	if cfg.Confirm != nil {
 		shown := Recovery{Last: found.Last, Term: found.Term, Snapshot: found.Snapshot}
@@ -88,8 +87,8 @@ func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 	if err != nil {
 		return err
 	}
-	// The change of the membership is an entry like that of a leader of a later term, so the log says what was
-	// done. It counts as soon as it is in the log, and its only voter commits it.
+	// The new configuration is an ordinary entry of a later term, so the log records the recovery. It takes effect as
+	// soon as it is in the log, and its only voter commits it.
 	err = folder.Log.ForceConfiguration(&hraft.Log{
 		Index: found.Last + 1, Term: nextEra(max(term, found.Term), time.Now()), Type: hraft.LogConfiguration,
 		Data: hraft.EncodeConfiguration(sole),
@@ -100,12 +99,11 @@ func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 	return step("written")
 }
 
-// RestoreSnapshot makes a raft folder in which this member, at its address, is a cluster of one whose state is
-// the snapshot that write writes: one of the state machine's, with the index of its last entry. The
-// folder above dir must exist; dir must be absent or empty.
+// RestoreSnapshot creates a raft folder in which this member is a cluster of one. write supplies a snapshot of the
+// state machine, whose last entry is index. The parent of dir must exist; dir must be absent or empty.
 //
-// The cluster begins at a term made of now, which MUST be later than at any restore before: this member, and those
-// that join it, then refuse what comes in a term of the cluster that the snapshot is of.
+// The first term is derived from now, which MUST be later than at any earlier restore. This member and those that join
+// it then refuse requests from the terms of the original cluster.
 //
 // The folder appears at once and whole: a crash or error before leaves dir as it was, and at most a folder
 // beside it (dir with ".restoring" added) that the next call removes. Errors wrap durable.ErrLocked when a
@@ -118,7 +116,7 @@ func RestoreSnapshot(dir, id, address string, index uint64, now time.Time, write
 	return nil
 }
 
-// restoreFolder is RestoreSnapshot. step is called after each step; if it fails, that is where a crash was.
+// restoreFolder implements RestoreSnapshot. It calls step after each step; tests fail it to simulate a crash.
 func restoreFolder(
 	dir, id, address string, index, term uint64, write func(io.Writer) error, step func(string) error,
 ) error {

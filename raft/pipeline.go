@@ -10,10 +10,9 @@ import (
 // entry is committed. By itself raft says so with the next append, or up to twice CommitTimeout later: a
 // follower would see a lone write some 75 ms late.
 //
-// Why this is safe: what is said is "the entry (index, term) is committed", with that entry as the previous
-// one and its index as the commit index. It is said only after this member applied that entry, so it is
-// true, and remains true whoever leads by the time it arrives. A follower acts on it only if it has exactly
-// that entry, and then, as logs that share an entry share all before it, everything up to it.
+// This is safe. The message is an empty append with the entry (index, term) as the previous entry and index as the
+// commit index. It is sent only after this member applied the entry, so the entry is committed under any later leader
+// too. A follower acts on it only if it has exactly that entry, and logs that share an entry share all earlier ones.
 type pipeline struct {
 	hraft.AppendPipeline
 	t   *transport
@@ -45,7 +44,7 @@ func (t *transport) AppendEntriesPipeline(id hraft.ServerID, target hraft.Server
 	t.pipelines[p] = struct{}{}
 	t.mu.Unlock()
 	t.n.spawn(p.run)
-	go p.drain() // to the end of the pipeline, which raft's shutdown waits for: it must outlive the node's own
+	go p.drain() // not spawned: raft's shutdown waits for the pipeline, so it must outlive the node's goroutines
 	return p, nil
 }
 
@@ -59,9 +58,9 @@ func newPipeline(t *transport, inner hraft.AppendPipeline) *pipeline {
 // Consumer implements hraft.AppendPipeline.
 func (p *pipeline) Consumer() <-chan hraft.AppendFuture { return p.out }
 
-// drain passes on the answers. Raft stops taking them when a follower refuses an append or has a newer term,
-// and may go on sending before it notices; without room for the answers the second such send would wait for
-// ever, with it replication to that follower, and in the end Close.
+// drain passes on the answers. Raft stops reading them when a follower refuses an append or has a newer term, but may
+// keep sending before it notices. Without a buffer the second such send would block for ever, and so would replication
+// to that follower and Close.
 func (p *pipeline) drain() {
 	for {
 		select {
@@ -133,14 +132,14 @@ func (p *pipeline) run() {
 		case <-p.t.n.ctx.Done():
 			return
 		case <-p.wake:
-			p.sayCommitted()
+			p.sendCommitIndex()
 		}
 	}
 }
 
-// sayCommitted sends the newest commit index unless an append has carried it, or one that is under way will:
+// sendCommitIndex sends the newest commit index unless an append has carried it, or one that is under way will:
 // under load it costs nothing.
-func (p *pipeline) sayCommitted() {
+func (p *pipeline) sendCommitIndex() {
 	p.send.Lock()
 	defer p.send.Unlock()
 	p.mu.Lock()

@@ -68,8 +68,8 @@ type Node struct {
 	out       dialer       // the connection to the leader for forwarded requests
 	peers     contacts     // connections to each member, for what members ask each other
 	addresses *addressBook // where each member was last
-	gone      removal      // whether this member was removed
-	past      past         // what the state machine had applied before this start
+	removal   removal      // whether this member was removed
+	lastRun   lastRun      // what the state machine had applied before this start
 	admission admission    // who was a member
 
 	ctx    context.Context // ends when Close stops the goroutines
@@ -77,7 +77,7 @@ type Node struct {
 	wg     sync.WaitGroup // the node's own goroutines
 	wgMu   sync.Mutex     // held to start one, and to end ctx
 
-	changing sync.Mutex // held over a look at the membership and the change that follows from it
+	changing sync.Mutex // held from reading the membership until the resulting change is made
 
 	failOnce sync.Once
 	failed   chan struct{} // closed when the node has stopped by itself
@@ -86,7 +86,7 @@ type Node struct {
 	inflight  gauge // requests given to raft or being answered
 	serving   gauge // connections with other members' requests
 	closing   atomic.Bool
-	goodbye   chan struct{} // closed when the others shall ask elsewhere
+	goodbye   chan struct{} // closed to tell peers to send their requests elsewhere
 	closeOnce sync.Once
 	closeErr  error
 }
@@ -111,7 +111,7 @@ func Open(cfg Config) (_ *Node, err error) {
 	n.lead.init()
 	n.out.init(n)
 	n.peers.init(n)
-	n.gone.init()
+	n.removal.init()
 	defer func() {
 		if err != nil {
 			n.undo()
@@ -128,7 +128,7 @@ func Open(cfg Config) (_ *Node, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("checking raft folder %s: %w", cfg.Dir, err)
 	}
-	n.past = n.loadApplied()
+	n.lastRun = n.loadApplied()
 	n.mux = newMux(n)
 	n.transport = newTransport(n)
 	n.fsm.onApplied, n.fsm.onConfigured = n.transport.applied, n.configured
@@ -188,11 +188,11 @@ func (n *Node) Close() error {
 	n.closeOnce.Do(func() {
 		n.closing.Store(true)
 		if n.raft != nil {
-			// 1. What this leader took, it answers: afterwards nobody is left with an unknown outcome.
+			// 1. Answer the accepted requests, so that no caller is left with an unknown outcome.
 			n.inflight.drain(2 * n.cfg.HeartbeatTimeout)
 			// 2. The connections still work: the next leader may need this member's vote.
 			n.handOver()
-			// 3. What was sent here in the meantime is answered (not executed) before the connection goes.
+			// 3. Answer later requests as not executed before their connections close.
 			close(n.goodbye)
 			n.serving.drain(n.cfg.HeartbeatTimeout)
 		}
@@ -203,7 +203,7 @@ func (n *Node) Close() error {
 
 // handOver gives leadership to the most advanced other voter, if there is one.
 func (n *Node) handOver() {
-	if n.raft.State() != hraft.Leader || n.failStop.Broken() { // then it may be without the goroutine that would
+	if n.raft.State() != hraft.Leader || n.failStop.Broken() { // a failed write may have ended raft's main goroutine
 		return
 	}
 	others := 0

@@ -11,14 +11,14 @@ var errRemoved = errors.New("this member was removed from the cluster")
 
 // removal is whether this member was removed.
 type removal struct {
-	once sync.Once
-	done chan struct{}
-	by   bool // a cluster of a later era said it; set before done is closed
+	once       sync.Once
+	done       chan struct{}
+	superseded bool // the report came from a later era; set before done is closed
 }
 
 func (r *removal) init() { r.done = make(chan struct{}) }
 
-func (r *removal) is() bool {
+func (r *removal) happened() bool {
 	select {
 	case <-r.done:
 		return true
@@ -27,20 +27,20 @@ func (r *removal) is() bool {
 	}
 }
 
-// Removed is closed when this member learns that it is no longer one: from the leader, which it asks when it hears
-// no more of it. From then on it asks for no vote. Joining again takes an empty folder, or at least a restart.
-func (n *Node) Removed() <-chan struct{} { return n.gone.done }
+// Removed is closed when this member learns of its removal. It asks the leader once the heartbeats stop. From then on
+// it requests no votes. Joining again takes an empty folder, or at least a restart.
+func (n *Node) Removed() <-chan struct{} { return n.removal.done }
 
-// Superseded reports, once Removed is closed, whether it was a restored or recovered cluster that has no place for this
-// member. That one may lack what this member knows: its folder may be all that is left of it.
-func (n *Node) Superseded() bool { return n.gone.is() && n.gone.by }
+// Superseded reports, once Removed is closed, whether a restored or recovered cluster excluded this member. This
+// member's folder may then hold the only copy of some writes.
+func (n *Node) Superseded() bool { return n.removal.happened() && n.removal.superseded }
 
 func (n *Node) removed(by string, superseded bool) {
-	n.gone.once.Do(func() {
-		n.gone.by = superseded
+	n.removal.once.Do(func() {
+		n.removal.superseded = superseded
 		n.log.Warn("this member was removed from the cluster; end it, and give it an empty data folder to join again",
 			"learned_from", by)
-		close(n.gone.done)
+		close(n.removal.done)
 	})
 }
 
@@ -49,14 +49,14 @@ func (n *Node) confirmNonMember(ctx context.Context, id string) bool {
 	if !n.IsLeader() || !n.changing.TryLock() {
 		return false
 	}
-	// No change is under way, and what earlier leaders left is committed: so this is what was agreed on.
+	// No change is under way and earlier leaders' changes are committed, so this membership is committed.
 	term, members := n.raft.CurrentTerm(), n.Members()
 	n.changing.Unlock()
 	if len(members) == 0 || slices.ContainsFunc(members, func(m Member) bool { return m.ID == id }) {
 		return false
 	}
 	// It might have been added again by a later leader that this one does not know of.
-	confirmed, _ := n.confirm(ctx, term)
+	confirmed, _ := n.confirmTerm(ctx, term)
 	return confirmed && n.raft.CurrentTerm() == term
 }
 

@@ -16,13 +16,13 @@ var errNotExecuted = errors.New("not executed")
 // retryPause is the wait between attempts when there seems to be a leader, but it did not take the request.
 const retryPause = 20 * time.Millisecond
 
-// request is what only a leader can do.
+// request is an operation that a member asks of another, usually the leader.
 type request struct {
 	kind    frameKind
 	payload []byte
 }
 
-// gauge counts what Close waits for.
+// gauge counts the operations that Close waits for.
 type gauge struct {
 	mu   sync.Mutex
 	n    int
@@ -109,7 +109,7 @@ func (n *Node) WaitApplied(ctx context.Context, index uint64) error {
 // AppliedIndex is the index of the last entry that the state machine has applied.
 func (n *Node) AppliedIndex() uint64 { return n.fsm.appliedIndex() }
 
-// unknown is ErrUnknownOutcome with the reason why nobody waited for the answer.
+// unknown returns ErrUnknownOutcome with the reason why the wait ended.
 func (n *Node) unknown(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("%w: %w", ErrUnknownOutcome, err)
@@ -144,7 +144,7 @@ func (n *Node) ask(ctx context.Context, req request) (answer, error) {
 		if id != "" {
 			last = err
 		}
-		var pause <-chan time.Time // also without a leader: raft forgets to tell of some changes
+		var pause <-chan time.Time // poll even without a leader: raft does not report every change
 		if id == "" {
 			pause = time.After(5 * retryPause)
 		} else {

@@ -99,8 +99,8 @@ func (n *Node) serve(conn net.Conn) {
 	}
 }
 
-// isNonMember tells whether the authenticated asker is none of the members, as far as the leader knows: a member
-// that was removed still has its certificate for a while.
+// isNonMember reports, on the leader, whether the authenticated peer is outside the configuration. A removed member's
+// certificate stays valid for a while.
 func (n *Node) isNonMember(peer string) bool {
 	return peer != "" && n.raft.State() == hraft.Leader && !slices.ContainsFunc(n.Members(), func(m Member) bool {
 		return m.ID == peer

@@ -65,8 +65,8 @@ func (n *Node) bootstrap(conf *hraft.Config) error {
 	return err
 }
 
-// checkSnapshots verifies the snapshots that the start had no need to read, since the state machine has their state:
-// another member may need them, or this one next time. What is damaged is said, and replaced by a new one.
+// checkSnapshots verifies the snapshots that the start did not need to read. Another member or the next start may need
+// them. It logs any damage and takes a new snapshot.
 func (n *Node) checkSnapshots() {
 	damage, err := n.folder.Snapshots.VerifyAll()
 	if err != nil {

@@ -25,7 +25,7 @@ var errStatus = errors.New("bad status of a member")
 type status struct {
 	ID      string        `json:"id"`
 	Address string        `json:"address"`
-	Peers   []peerAddress `json:"peers,omitempty"` // where the others were, as far as it knows
+	Peers   []peerAddress `json:"peers,omitempty"` // the last known addresses of the others
 	Info    []byte        `json:"info,omitempty"`
 
 	Applied  uint64        `json:"applied,omitempty"`
@@ -123,7 +123,7 @@ func (n *Node) answerStatus(ctx context.Context, peer string, payload []byte) an
 	return answer{index: st.Applied, result: b}
 }
 
-// askStatus asks a member for its status. A member of protocol 1 reports only its applied index.
+// askStatus asks a member for its status.
 func (n *Node) askStatus(ctx context.Context, m Member) (status, error) {
 	own, err := n.statusRequest()
 	if err != nil {
@@ -166,7 +166,7 @@ func (n *Node) learnAddresses(peer string, st status) {
 		n.addresses.found(peer, st.Address)
 	}
 	if peer != "" && !members[peer] {
-		return // one that was removed, say
+		return // for example a removed member
 	}
 	for _, p := range st.Peers {
 		if p.ID != peer && members[p.ID] {

@@ -9,10 +9,10 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// TransferLeader gives the lead to the voter with this id, or to the most advanced one if id is empty, and
-// returns once another leads (that one, unless an election came between). It can be called on any member.
-// Handing over to the leader itself changes nothing. Errors are those of Propose; ErrRefused also when there is
-// nobody to hand over to, when the next leader does not answer in time, or when the leader's program is too old.
+// TransferLeader transfers leadership to the voter with this ID, or to the most advanced voter if id is empty. It
+// returns once another member leads, which is that voter unless an election intervened. It works on any member; a
+// transfer to the current leader changes nothing. It returns the errors of Propose, and ErrRefused if there is no other
+// voter or the target does not answer in time.
 func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	if len(id) > 1024 {
 		return fmt.Errorf("handing over leadership: an id of %d bytes: %w", len(id), ErrRefused)
@@ -38,7 +38,7 @@ func (n *Node) TransferLeader(ctx context.Context, id string) error {
 		}
 		select {
 		case <-seen:
-		case <-time.After(retryPause): // raft forgets to tell of some changes
+		case <-time.After(retryPause): // raft does not report every change
 		case <-wait.Done():
 			return fmt.Errorf("handing over leadership: %w", n.noLeader(ctx, nil))
 		}

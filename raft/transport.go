@@ -13,13 +13,13 @@ import (
 // maxPool is how many idle connections raft keeps to each member: heartbeats, appends, votes.
 const maxPool = 3
 
-// transport is raft's own, with an ear on what a leader says it has committed, and one more for each connection that
-// others make. It embeds *NetworkTransport
-// because raft looks for optional methods: without RequestPreVote it would turn pre-vote off and only warn.
+// transport extends raft's transport: it observes the leader's commit index, and serves each accepted connection
+// separately. It embeds *NetworkTransport because raft looks for optional methods. Without RequestPreVote, raft would
+// turn pre-vote off and only warn.
 type transport struct {
 	*hraft.NetworkTransport
 	n    *Node
-	rpcs chan hraft.RPC // what others ask, see inbound.go
+	rpcs chan hraft.RPC // incoming requests, see inbound.go
 
 	heartbeat atomic.Pointer[func(hraft.RPC)]
 
@@ -50,8 +50,8 @@ func newTransport(n *Node) *transport {
 // Consumer implements hraft.Transport.
 func (t *transport) Consumer() <-chan hraft.RPC { return t.rpcs }
 
-// target is what raft's pool of connections knows a member's present address by. Raft names a member by id and
-// by the address in its configuration, but its stream layer hears only of an address: so the id goes along.
+// target returns the key of a member's current address in raft's connection pool. It includes the ID, because raft
+// passes only the address to its stream layer.
 func (t *transport) target(id hraft.ServerID, configured hraft.ServerAddress) hraft.ServerAddress {
 	return hraft.ServerAddress(string(id) + "\x00" + t.n.addresses.lookup(string(id), string(configured)))
 }
@@ -76,7 +76,7 @@ func (t *transport) AppendEntries(
 func (t *transport) RequestVote(
 	id hraft.ServerID, at hraft.ServerAddress, args *hraft.RequestVoteRequest, resp *hraft.RequestVoteResponse,
 ) error {
-	if t.n.gone.is() {
+	if t.n.removal.happened() {
 		return errRemoved
 	}
 	return t.NetworkTransport.RequestVote(id, t.target(id, at), args, resp)
@@ -86,7 +86,7 @@ func (t *transport) RequestVote(
 func (t *transport) RequestPreVote(
 	id hraft.ServerID, at hraft.ServerAddress, args *hraft.RequestPreVoteRequest, resp *hraft.RequestPreVoteResponse,
 ) error {
-	if t.n.gone.is() {
+	if t.n.removal.happened() {
 		return errRemoved
 	}
 	return t.NetworkTransport.RequestPreVote(id, t.target(id, at), args, resp)

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/raft"
 )
 
-// change is what a command did, in the terms of the view and of its watchers.
+// change describes the effect of a command for the view and its watchers.
 type change struct {
 	revision uint64
 
@@ -22,7 +22,7 @@ type change struct {
 	agent     *identity.Agent
 	agentGone bool // banned (the record stays) or evicted (it does not)
 
-	vouched *vouched // all of it, when not nil
+	trust *trust // if not nil, it replaces the view's trust
 
 	cached kind      // when not 0: the cached table in which row changed
 	row    cachedRow // without a record: it was removed
@@ -32,9 +32,9 @@ type change struct {
 	level uint32 // when not 0
 }
 
-// ApplyBatch applies committed commands in order, in one transaction, and returns one result per entry. Entries
-// at or below AppliedIndex were applied before a restart; their results are nil. It returns fewer results than entries
-// when the store stops: at a command it does not know (what came before it stands), or because of the disk.
+// ApplyBatch applies committed commands in order, in one transaction, and returns one result per entry. Entries at or
+// below AppliedIndex were applied before a restart; their results are nil. It returns fewer results than entries if the
+// store stops, either at an unknown command (earlier commands stay applied) or because the disk fails.
 func (s *Store) ApplyBatch(entries []raft.Entry) [][]byte {
 	s.applying.Lock()
 	defer s.applying.Unlock()
@@ -57,15 +57,15 @@ func (s *Store) ApplyBatch(entries []raft.Entry) [][]byte {
 	return b.results
 }
 
-// batch is what applying entries came to.
+// batch is the outcome of applyAll.
 type batch struct {
 	results [][]byte
 	changes []change
 	applied uint64
-	unknown error // why it went no further than results
+	unknown error // set if an unknown command ended the batch early
 }
 
-// applyAll commits what it can. After an error nothing is committed.
+// applyAll commits the entries up to the first unknown command. After an error nothing is committed.
 func (s *Store) applyAll(entries []raft.Entry) (batch, error) {
 	b := batch{applied: s.applied, results: make([][]byte, 0, len(entries))}
 	tx, err := s.db.Begin(true)
@@ -108,14 +108,14 @@ func (s *Store) AppliedIndex() (uint64, error) {
 	return s.applied, nil
 }
 
-// applier runs the commands of one batch. A command checks everything before it changes anything: one that is
-// refused leaves no trace but its index.
+// applier runs the commands of one batch. A command checks everything before it changes anything, so a refused command
+// only advances the applied index.
 type applier struct {
 	state
 	td      spiffeid.TrustDomain
-	level   uint32    // of the cluster, as of the command at hand
-	index   uint64    // of the command at hand
-	now     time.Time // its proposer's
+	level   uint32    // of the cluster, as of the current command
+	index   uint64    // of the current command
+	now     time.Time // by the proposer's clock
 	changes []change
 }
 

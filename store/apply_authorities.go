@@ -24,22 +24,22 @@ type (
 	activateData struct {
 		Kind identity.AuthorityKind `json:"kind"`
 		ID   string                 `json:"id"`
-		Back bool                   `json:"back,omitempty"` // one that signed before signs again
+		Back bool                   `json:"back,omitempty"` // reactivates a former signer
 	}
 	taintData struct {
 		Kind   identity.AuthorityKind `json:"kind"`
 		ID     string                 `json:"id"`
 		Spread time.Duration          `json:"spread,omitempty"`
-		// Compromised: its word for others is worth nothing.
+		// Compromised also discards the certificates by which authorities vouch for their successors.
 		Compromised bool `json:"compromised,omitempty"`
 	}
 )
 
-// maxSpread bounds how long the replacing of what a tainted authority signed may be put off.
+// maxSpread limits the time over which holders replace the SVIDs of a tainted authority.
 const maxSpread = time.Hour
 
-// createAuthority answers with the active authority of the kind if there is one: two leaders in a row that both
-// made one end up with the same.
+// createAuthority returns the active authority of the kind if one exists. Two successive leaders that each created an
+// authority therefore end up with the same one.
 func (a *applier) createAuthority(r *identity.Authority) (any, error) {
 	before, err := a.checkNewAuthority(r)
 	if err != nil {
@@ -50,13 +50,13 @@ func (a *applier) createAuthority(r *identity.Authority) (any, error) {
 			return b, nil
 		}
 		if b.Kind == r.Kind && b.ID == r.ID {
-			break // the answers stay those of level 1
+			break // keeps the result that level 1 gave
 		}
 	}
 	return a.addAuthority(before, r)
 }
 
-func (a *applier) checkNewAuthority(r *identity.Authority) (*vouched, error) {
+func (a *applier) checkNewAuthority(r *identity.Authority) (*trust, error) {
 	err := errors.Join(checkKey("authority ID", r.ID), checkKey("authority kind", string(r.Kind)))
 	if err == nil {
 		err = needLevel(a.level, levelOfAuthority(r), "an authority below an upstream, or with its key elsewhere,")
@@ -67,10 +67,10 @@ func (a *applier) checkNewAuthority(r *identity.Authority) (*vouched, error) {
 	if err != nil {
 		return nil, err
 	}
-	return a.vouched()
+	return a.trust()
 }
 
-func (a *applier) addAuthority(before *vouched, r *identity.Authority) (any, error) {
+func (a *applier) addAuthority(before *trust, r *identity.Authority) (any, error) {
 	for _, b := range before.authorities {
 		if b.Kind == r.Kind && b.ID == r.ID {
 			return nil, fmt.Errorf("%w: authority %s", identity.ErrExists, authorityKey(r))
@@ -78,7 +78,7 @@ func (a *applier) addAuthority(before *vouched, r *identity.Authority) (any, err
 	}
 	if r.Kind == identity.AuthorityJWT {
 		for _, f := range before.foreign {
-			if err := clash(f, r.ID, r.PublicKey); err != nil {
+			if err := checkKeyIDConflict(f, r.ID, r.PublicKey); err != nil {
 				return nil, err
 			}
 		}
@@ -87,7 +87,7 @@ func (a *applier) addAuthority(before *vouched, r *identity.Authority) (any, err
 	if err := authorityTable.put(a.state, r); err != nil {
 		return nil, err
 	}
-	return r, a.vouchedChanged(before)
+	return r, a.trustChanged(before)
 }
 
 func (a *applier) prepareAuthority(r *identity.Authority) (any, error) {
@@ -99,14 +99,14 @@ func (a *applier) prepareAuthority(r *identity.Authority) (any, error) {
 		return nil, err
 	}
 	r.PreparedAt, r.Sequence = a.now, before.bundle.Sequence
-	if !vouchesFor(before.bundle, r) {
-		r.Sequence++ // what vouchedChanged will make it
+	if !bundleHasKey(before.bundle, r) {
+		r.Sequence++ // trustChanged will raise the bundle's sequence to this
 	}
 	return a.addAuthority(before, r)
 }
 
-// vouchesFor reports whether the bundle has all that an authority adds to it.
-func vouchesFor(b *identity.Bundle, r *identity.Authority) bool {
+// bundleHasKey reports whether the bundle already has the key or root that verifies the authority's signatures.
+func bundleHasKey(b *identity.Bundle, r *identity.Authority) bool {
 	if r.Kind == identity.AuthorityJWT {
 		_, ok := b.JWT[r.ID]
 		return ok
@@ -115,7 +115,7 @@ func vouchesFor(b *identity.Bundle, r *identity.Authority) bool {
 	if len(certs) == 0 {
 		certs = [][]byte{r.Cert}
 	}
-	certs = certs[:1] // what it signs is verified by this one
+	certs = certs[:1] // the first root verifies its signatures
 	for _, c := range certs {
 		if !slices.ContainsFunc(b.X509, func(x []byte) bool { return bytes.Equal(x, c) }) {
 			return false
@@ -124,7 +124,7 @@ func vouchesFor(b *identity.Bundle, r *identity.Authority) bool {
 	return true
 }
 
-func (v *vouched) authority(kind identity.AuthorityKind, id string) (*identity.Authority, error) {
+func (v *trust) authority(kind identity.AuthorityKind, id string) (*identity.Authority, error) {
 	for _, r := range v.authorities {
 		if r.Kind == kind && r.ID == id {
 			return r, nil
@@ -133,9 +133,9 @@ func (v *vouched) authority(kind identity.AuthorityKind, id string) (*identity.A
 	return nil, fmt.Errorf("%w: authority %s/%s", identity.ErrNotFound, kind, id)
 }
 
-// activateAuthority has one active authority of the kind at every moment: both changes are one command.
+// activateAuthority also retires the previous authority, so that a kind has exactly one active authority at all times.
 func (a *applier) activateAuthority(d *activateData) (any, error) {
-	before, err := a.vouched()
+	before, err := a.trust()
 	if err != nil {
 		return nil, err
 	}
@@ -171,21 +171,22 @@ func (a *applier) activateAuthority(d *activateData) (any, error) {
 	return a.replaceAuthority(before, &now)
 }
 
-// replaceAuthority puts an authority in the place of what it was before.
-func (a *applier) replaceAuthority(before *vouched, r *identity.Authority) (any, error) {
+// replaceAuthority stores a changed authority.
+func (a *applier) replaceAuthority(before *trust, r *identity.Authority) (any, error) {
 	r.Revision = a.index
 	if err := authorityTable.put(a.state, r); err != nil {
 		return nil, err
 	}
-	return r, a.vouchedChanged(before)
+	return r, a.trustChanged(before)
 }
 
-// taintAuthority gives up an authority that signs no longer. One that signs cannot be: nobody could replace what it signed.
+// taintAuthority marks a retiring authority as tainted. It refuses the active one, because no other authority could
+// replace its SVIDs.
 func (a *applier) taintAuthority(d *taintData) (any, error) {
 	if d.Spread < 0 || d.Spread > maxSpread {
 		return nil, fmt.Errorf("%w: a spread of %v: want 0 to %v", identity.ErrInvalid, d.Spread, maxSpread)
 	}
-	before, err := a.vouched()
+	before, err := a.trust()
 	if err != nil {
 		return nil, err
 	}
@@ -198,7 +199,7 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 	case r.State != identity.AuthorityRetiring && r.State != identity.AuthorityTainted:
 		return nil, fmt.Errorf("%w: authority %s is %s: only a retiring one is tainted; activate another one first", identity.ErrPrecondition, authorityKey(r), r.State)
 	}
-	if d.Compromised { // each of those that vouch for others does so by way of the last one that signed
+	if d.Compromised { // every chain of cross-certificates passes through the last signer
 		for _, b := range before.authorities {
 			if b.Kind != d.Kind || len(b.Vouched) == 0 {
 				continue
@@ -218,9 +219,9 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 	return a.replaceAuthority(before, &now)
 }
 
-// revokeAuthority takes an authority that signs no longer out of the bundle, and its key out of the state.
+// revokeAuthority removes a former signer from the bundle, and its key from the state.
 func (a *applier) revokeAuthority(d *authorityData) (any, error) {
-	before, err := a.vouched()
+	before, err := a.trust()
 	if err != nil {
 		return nil, err
 	}
@@ -242,7 +243,7 @@ func (a *applier) resealAuthority(d *resealData) (any, error) {
 	if err := a.checkSealed(d.SealedKey); err != nil {
 		return nil, err
 	}
-	before, err := a.vouched()
+	before, err := a.trust()
 	if err != nil {
 		return nil, err
 	}
@@ -264,7 +265,7 @@ func (a *applier) resealAuthority(d *resealData) (any, error) {
 }
 
 func (a *applier) dropAuthority(d *authorityData) (any, error) {
-	before, err := a.vouched()
+	before, err := a.trust()
 	if err != nil {
 		return nil, err
 	}
@@ -279,17 +280,17 @@ func (a *applier) dropAuthority(d *authorityData) (any, error) {
 	if err := authorityTable.delete(a.state, authorityKey(r)); err != nil {
 		return nil, err
 	}
-	return nil, a.vouchedChanged(before)
+	return nil, a.trustChanged(before)
 }
 
-// sweepVouched removes retiring authorities and other clusters' keys that have ended by the proposer's clock.
-func (a *applier) sweepVouched(limit int) (removed int, err error) {
-	before, err := a.vouched()
+// sweepTrust removes former signers and other clusters' keys that have expired by the proposer's clock.
+func (a *applier) sweepTrust(limit int) (removed int, err error) {
+	before, err := a.trust()
 	if err != nil {
 		return 0, err
 	}
 	for _, r := range before.authorities {
-		if removed < limit && ended(r, a.now) {
+		if removed < limit && authorityExpired(r, a.now) {
 			removed++
 			err = errors.Join(err, authorityTable.delete(a.state, authorityKey(r)))
 		}
@@ -309,12 +310,12 @@ func (a *applier) sweepVouched(limit int) (removed int, err error) {
 		}
 	}
 	if removed > 0 && err == nil {
-		err = a.vouchedChanged(before)
+		err = a.trustChanged(before)
 	}
 	return removed, err
 }
 
-func ended(r *identity.Authority, now time.Time) bool {
+func authorityExpired(r *identity.Authority, now time.Time) bool {
 	switch r.State {
 	case identity.AuthorityRetiring, identity.AuthorityTainted, identity.AuthorityRevoked:
 		return !now.Before(r.NotAfter)
@@ -322,10 +323,10 @@ func ended(r *identity.Authority, now time.Time) bool {
 	return false
 }
 
-// sweepable reports whether sweepVouched would find something.
-func (v *vouched) sweepable(now time.Time) bool {
+// sweepable reports whether sweepTrust would find something.
+func (v *trust) sweepable(now time.Time) bool {
 	for _, r := range v.authorities {
-		if ended(r, now) {
+		if authorityExpired(r, now) {
 			return true
 		}
 	}

@@ -13,8 +13,8 @@ import (
 func (a *applier) createEntry(e *identity.Entry) (any, error) {
 	r := &entryRecord{Created: a.index, Entry: *e}
 	r.CreatedAt, r.ExpiresAt, r.Revision = a.now, e.ExpiresAt.UTC(), a.index
-	a.since(&r.Entry, nil)
-	if err := errors.Join(r.check(), a.mayBe(e)); err != nil {
+	a.setPowerSince(&r.Entry, nil)
+	if err := errors.Join(r.check(), a.checkEntryLevel(e)); err != nil {
 		return nil, err
 	}
 	if entryTable.has(a.state, r.ID) {
@@ -33,8 +33,9 @@ func (a *applier) createEntry(e *identity.Entry) (any, error) {
 	return &r.Entry, nil
 }
 
-// since is for the state to say, and only where every member keeps it.
-func (a *applier) since(e, old *identity.Entry) {
+// setPowerSince overrides the proposer's PowerSince. The field stays zero at levels at which some member would not
+// store it.
+func (a *applier) setPowerSince(e, old *identity.Entry) {
 	switch {
 	case a.level >= level3:
 		e.Since(old, a.now)
@@ -47,7 +48,7 @@ func (a *applier) since(e, old *identity.Entry) {
 	}
 }
 
-func (a *applier) mayBe(e *identity.Entry) error {
+func (a *applier) checkEntryLevel(e *identity.Entry) error {
 	level, what := needOfEntry(e)
 	return needLevel(a.level, level, what)
 }
@@ -67,8 +68,8 @@ func (a *applier) entry(id string) (*entryRecord, error) {
 	return r, err
 }
 
-// updateEntry keeps the entry's place among those of a workload and its creation time. One that changes nothing
-// gives the entry as it stands, with its revision: agents need not hear of it.
+// updateEntry keeps the entry's creation time and its rank among a workload's entries. An update that changes nothing
+// keeps the revision too, so agents are not notified.
 func (a *applier) updateEntry(d *updateEntryData) (any, error) {
 	old, err := a.entry(d.Entry.ID)
 	if err != nil {
@@ -80,8 +81,8 @@ func (a *applier) updateEntry(d *updateEntryData) (any, error) {
 	}
 	r := &entryRecord{Created: old.Created, Entry: d.Entry}
 	r.CreatedAt, r.ExpiresAt, r.Revision = old.CreatedAt, d.Entry.ExpiresAt.UTC(), old.Revision
-	a.since(&r.Entry, &old.Entry)
-	if err := errors.Join(r.check(), a.mayBe(&d.Entry)); err != nil {
+	a.setPowerSince(&r.Entry, &old.Entry)
+	if err := errors.Join(r.check(), a.checkEntryLevel(&d.Entry)); err != nil {
 		return nil, err
 	}
 	if err := a.checkRule(&r.Entry); err != nil {
@@ -101,7 +102,7 @@ func (a *applier) updateEntry(d *updateEntryData) (any, error) {
 	return &r.Entry, nil
 }
 
-// same compares as stored.
+// same reports whether two values have the same stored form.
 func same(a, b any) bool {
 	x, errX := json.Marshal(a)
 	y, errY := json.Marshal(b)
@@ -124,7 +125,7 @@ func (a *applier) removeEntry(r *entryRecord) error {
 	return nil
 }
 
-// sweep removes what expired by the proposer's clock.
+// sweep removes the records that have expired by the proposer's clock.
 func (a *applier) sweep(d *sweepData) (any, error) {
 	var res sweepResult
 	err := a.due(a.now, d.Limit, func(k kind, key string) error {
@@ -147,7 +148,7 @@ func (a *applier) sweep(d *sweepData) (any, error) {
 	})
 	if err == nil && a.level >= level2 {
 		var n int
-		n, err = a.sweepVouched(d.Limit - res.Removed)
+		n, err = a.sweepTrust(d.Limit - res.Removed)
 		res.Removed += n
 	}
 	return res, err

@@ -10,13 +10,14 @@ import (
 // maxForeign bounds the sources, and so the bundle: every agent and every workload holds it. It is part of Apply's rules.
 const maxForeign = 64
 
-// putForeign replaces all that a source publishes; nothing deletes it. A key ID means one key in the whole trust domain:
-// whoever could publish another key under an ID of ours, or of a third cluster, would make tokens fail that are good.
+// putForeign replaces the keys that a source publishes; an empty set deletes the source. A key ID must name one key in
+// the whole trust domain. Otherwise a source could make valid tokens fail by publishing another key under an ID of this
+// cluster or of a third one.
 func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 	if err := checkKey("source", f.Source); err != nil {
 		return nil, err
 	}
-	before, err := a.vouched()
+	before, err := a.trust()
 	if err != nil {
 		return nil, err
 	}
@@ -27,7 +28,7 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 			continue
 		}
 		for _, k := range f.JWT {
-			if err := clash(b, k.ID, k.PublicKey); err != nil {
+			if err := checkKeyIDConflict(b, k.ID, k.PublicKey); err != nil {
 				return nil, err
 			}
 		}
@@ -58,12 +59,12 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 	if err := a.storeForeign(f); err != nil {
 		return nil, err
 	}
-	return f, a.vouchedChanged(before)
+	return f, a.trustChanged(before)
 }
 
 func empty(f *identity.Foreign) bool { return len(f.X509) == 0 && len(f.JWT) == 0 }
 
-// storeForeign keeps no record that says nothing.
+// storeForeign stores the record, or deletes it if it is empty.
 func (a *applier) storeForeign(f *identity.Foreign) error {
 	if empty(f) {
 		return foreignTable.delete(a.state, f.Source)
@@ -72,7 +73,7 @@ func (a *applier) storeForeign(f *identity.Foreign) error {
 	return foreignTable.put(a.state, f)
 }
 
-func clash(f *identity.Foreign, id string, key []byte) error {
+func checkKeyIDConflict(f *identity.Foreign, id string, key []byte) error {
 	for _, k := range f.JWT {
 		if k.ID == id && !bytes.Equal(k.PublicKey, key) {
 			return fmt.Errorf("%w: key %s is another key than the one that %s publishes under that ID", identity.ErrExists, id, f.Source)

@@ -18,7 +18,7 @@ type (
 	}
 	forgetAgentsData struct {
 		Agents []string  `json:"agents"` // IDs
-		Before time.Time `json:"before"` // those that were seen since stay
+		Before time.Time `json:"before"` // agents seen since then are kept
 	}
 	forgetAgentsResult struct {
 		Forgotten int `json:"forgotten"`
@@ -34,10 +34,12 @@ type (
 	}
 )
 
-// maxSilence is how long a leader may have said nothing of who is connected before the cluster counts as having been off.
+// maxSilence is the longest gap between two see_agents commands after which the cluster still counts as having been
+// running.
 const maxSilence = 7 * 24 * time.Hour
 
-// admitMember replaces the whole record: whoever is admitted anew has another key than the one of that name before.
+// admitMember replaces the whole record, because a newly admitted member has a different key from its predecessor of
+// the same name.
 func (a *applier) admitMember(m *identity.Member) (any, error) {
 	if err := checkKey("member ID", m.ID); err != nil {
 		return nil, err
@@ -45,7 +47,7 @@ func (a *applier) admitMember(m *identity.Member) (any, error) {
 	return nil, memberTable.save(a, m)
 }
 
-// putAgentKey takes the first key that an agent tells, and no other: who has stolen its SVID must not be able to stay.
+// putAgentKey accepts only the first key that an agent reports, so that a thief of its SVID cannot gain lasting access.
 func (a *applier) putAgentKey(d *putAgentKeyData) (any, error) {
 	r, err := a.agentRecord(d.Agent)
 	switch {
@@ -60,7 +62,7 @@ func (a *applier) putAgentKey(d *putAgentKeyData) (any, error) {
 	case len(r.Key) > 0:
 		return r, nil
 	}
-	r.Key = d.Key // its revision stays: it says whether a token has let the agent in since a ban, and a member that lags may tell this later
+	r.Key = d.Key // keep the revision, which dates a join against a ban: a lagging member may report the key late
 	return r, a.storeAgent(r)
 }
 
@@ -72,7 +74,7 @@ func (a *applier) storeAgent(r *identity.Agent) error {
 	return nil
 }
 
-// seeAgents notes that agents are connected, and that there is a leader who would know.
+// seeAgents records that the agents are connected and that a leader is tracking connections.
 func (a *applier) seeAgents(d *seeAgentsData) (any, error) {
 	c, err := clusterTable.get(a.state, clusterKey)
 	if err != nil {
@@ -93,7 +95,7 @@ func (a *applier) seeAgents(d *seeAgentsData) (any, error) {
 		if r == nil || !a.now.After(r.SeenAt) {
 			continue
 		}
-		r.SeenAt = a.now // not a change of what the agent may do: its revision stays
+		r.SeenAt = a.now // the agent's rights do not change, so its revision stays
 		if err := a.storeAgent(r); err != nil {
 			return nil, err
 		}
@@ -102,7 +104,7 @@ func (a *applier) seeAgents(d *seeAgentsData) (any, error) {
 	return nil, nil
 }
 
-// lastSeen is when an agent was there at the latest, as far as anybody knows.
+// lastSeen returns the agent's last known contact, or from if that is later.
 func lastSeen(r *identity.Agent, from time.Time) time.Time {
 	for _, t := range []time.Time{r.AttestedAt, r.SeenAt} {
 		if t.After(from) {
@@ -112,16 +114,17 @@ func lastSeen(r *identity.Agent, from time.Time) time.Time {
 	return from
 }
 
-// bare is all that is kept of a banned agent for ever: what keeps it out, and the others of its machine.
-func bare(r *identity.Agent) *identity.Agent {
+// tombstone returns the part of a banned agent's record that is kept for ever. It keeps out the agent and the other
+// agents of its machine.
+func tombstone(r *identity.Agent) *identity.Agent {
 	return &identity.Agent{ID: r.ID, Kind: r.Kind, KubeCluster: r.KubeCluster, KubeNode: r.KubeNode, Banned: true, BannedMachine: r.BannedMachine, BannedName: r.CommonName(), Revision: r.Revision}
 }
 
-func isBare(r *identity.Agent) bool {
+func isTombstone(r *identity.Agent) bool {
 	return r.Banned && len(r.Selectors) == 0 && len(r.Key) == 0 && r.AttestedAt.IsZero() && r.FirstAt.IsZero() && r.SeenAt.IsZero() && r.KubeAccount == ""
 }
 
-// forgetAgents removes the records of agents that were not seen since, and keeps little of the banned ones.
+// forgetAgents removes the agents that were not seen since d.Before. It reduces banned agents to tombstones.
 func (a *applier) forgetAgents(d *forgetAgentsData) (any, error) {
 	c, err := clusterTable.get(a.state, clusterKey)
 	if err != nil {
@@ -133,12 +136,12 @@ func (a *applier) forgetAgents(d *forgetAgentsData) (any, error) {
 		if err != nil {
 			return nil, err
 		}
-		if r == nil || isBare(r) || !lastSeen(r, c.AgentsFrom).Before(d.Before) {
+		if r == nil || isTombstone(r) || !lastSeen(r, c.AgentsFrom).Before(d.Before) {
 			continue
 		}
 		n++
 		if r.Banned {
-			if err := a.storeAgent(bare(r)); err != nil {
+			if err := a.storeAgent(tombstone(r)); err != nil {
 				return nil, err
 			}
 			continue
@@ -151,10 +154,10 @@ func (a *applier) forgetAgents(d *forgetAgentsData) (any, error) {
 	return forgetAgentsResult{n}, nil
 }
 
-// raiseSequence puts the bundle's sequence above what the cluster may have given before it was recovered from a member that did
-// not know all.
+// raiseSequence raises the bundle's sequence after a recovery. The surviving member may have missed bundles that the
+// cluster published.
 func (a *applier) raiseSequence(d *raiseSequenceData) (any, error) {
-	now, err := a.vouched()
+	now, err := a.trust()
 	if err != nil || d.To <= now.bundle.Sequence {
 		return nil, err
 	}
@@ -162,13 +165,14 @@ func (a *applier) raiseSequence(d *raiseSequenceData) (any, error) {
 		return nil, err
 	}
 	now.bundle.Sequence = d.To
-	a.changed(change{vouched: now})
+	a.changed(change{trust: now})
 	return nil, nil
 }
 
-// moveAuthorityKey names the place of an authority's key more exactly: it must be the same key, which the Writer's caller knows.
+// moveAuthorityKey gives an authority's key a more exact URI. The Writer's caller must have checked that it names the
+// same key.
 func (a *applier) moveAuthorityKey(d *moveAuthorityKeyData) (any, error) {
-	before, err := a.vouched()
+	before, err := a.trust()
 	if err != nil {
 		return nil, err
 	}

@@ -56,8 +56,8 @@ func (a *applier) deleteKubeCluster(d *keyData) (any, error) {
 	return nil, a.evictAgentsOf(d.Key)
 }
 
-// evictAgentsOf ends the agents that were let in on the word of a kube cluster: it counts no more, and another one may be
-// registered under the same name. Bans stay.
+// evictAgentsOf evicts the agents that a kube cluster's tokens attested. That cluster is no longer trusted, and another
+// may be registered under its name. Banned agents stay on record.
 func (a *applier) evictAgentsOf(cluster string) error {
 	agents, err := agentTable.all(a.state)
 	if err != nil {
@@ -86,9 +86,9 @@ func (a *applier) createJoinToken(j *identity.JoinToken) (any, error) {
 	return nil, a.putToken(j)
 }
 
-// useJoinToken admits once. A wrong purpose leaves the token as it was.
+// useJoinToken spends a token. A wrong purpose leaves the token unspent.
 func (a *applier) useJoinToken(d *useJoinTokenData) (any, error) {
-	j, err := a.spent(d.Hash, d.Purpose)
+	j, err := a.spendToken(d.Hash, d.Purpose)
 	if err != nil {
 		return nil, err
 	}
@@ -98,9 +98,9 @@ func (a *applier) useJoinToken(d *useJoinTokenData) (any, error) {
 	return j, nil
 }
 
-// spent is the token as it is to be stored once it has admitted. The look-up is by the hash of a 256-bit secret: how long
-// it takes tells nothing about a secret that the caller does not have.
-func (a *applier) spent(hash []byte, purpose string) (*identity.JoinToken, error) {
+// spendToken returns the token marked as used; the caller stores it. The lookup is by the hash of a 256-bit secret, so
+// its timing reveals nothing about other secrets.
+func (a *applier) spendToken(hash []byte, purpose string) (*identity.JoinToken, error) {
 	if len(hash) == 0 {
 		return nil, fmt.Errorf("%w: no join token", identity.ErrUnauthenticated)
 	}
@@ -118,10 +118,10 @@ func (a *applier) spent(hash []byte, purpose string) (*identity.JoinToken, error
 	return j, nil
 }
 
-// admitAgent spends the token and records the agent, or does neither: a token is not lost to an agent that is refused, and
-// admits no second one.
+// admitAgent spends the token and records the agent, or does neither. A refused agent therefore wastes no token, and a
+// token admits only one agent.
 func (a *applier) admitAgent(d *admitAgentData) (any, error) {
-	j, err := a.spent(d.Hash, identity.JoinAgent)
+	j, err := a.spendToken(d.Hash, identity.JoinAgent)
 	if err != nil {
 		return nil, err
 	}
@@ -151,7 +151,7 @@ func (a *applier) agentRecord(id string) (*identity.Agent, error) {
 	return r, err
 }
 
-// checkAgent makes the record what is to be stored.
+// checkAgent checks the record and sets the fields that the state decides.
 func (a *applier) checkAgent(r *identity.Agent) error {
 	if err := checkKey("agent ID", r.ID); err != nil {
 		return err
@@ -197,7 +197,7 @@ func (a *applier) banAgent(d *keyData) (any, error) {
 	if err != nil || r.Banned && r.BannedMachine == machine {
 		return nil, err
 	}
-	if !r.Banned { // else it stays what it was to those whom a token has let in since
+	if !r.Banned { // a repeated ban must not affect agents that joined by token since the first
 		r.Revision = a.index
 	}
 	r.Banned, r.BannedMachine = true, machine
@@ -224,7 +224,7 @@ func (a *applier) evictAgent(d *evictAgentData) (any, error) {
 	if err := agentTable.delete(a.state, r.ID); err != nil {
 		return nil, err
 	}
-	r.Banned = false // for the view: it is gone altogether
+	r.Banned = false // makes the view remove the record
 	a.changed(change{agent: r, agentGone: true})
 	return nil, nil
 }
@@ -240,7 +240,7 @@ func (a *applier) putMember(m *identity.Member) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if old != nil && len(old.Key) > 0 { // on record once: who could replace it could take the member's place
+	if old != nil && len(old.Key) > 0 { // a caller that could replace the key could impersonate the member
 		m.Key = old.Key
 	}
 	if old != nil && old.Address == m.Address && bytes.Equal(old.Key, m.Key) {

@@ -12,8 +12,8 @@ type putRotationData struct {
 	IfRevision uint64            `json:"if_revision,omitempty"` // 0: there is none under way
 }
 
-// putRotation begins a rotation, or moves one on. Two leaders in a row, or two operators, cannot both: each names the revision
-// that it saw.
+// putRotation begins or advances a rotation. Each proposer names the revision that it saw, so only one of two competing
+// leaders or operators succeeds.
 func (a *applier) putRotation(d *putRotationData) (any, error) {
 	r := &d.Rotation
 	if err := r.Check(); err != nil {

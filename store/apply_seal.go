@@ -14,7 +14,7 @@ type (
 		Number uint32 `json:"number"`
 		KeyID  []byte `json:"key_id"`
 	}
-	// ackSealTermData names the key, so that an answer that comes late does not count for another key of that number.
+	// ackSealTermData names the key, so that a late acknowledgement does not count for another key of that number.
 	ackSealTermData struct {
 		Number uint32 `json:"number"`
 		KeyID  []byte `json:"key_id"`
@@ -28,10 +28,10 @@ type (
 	}
 )
 
-// sealKeyIDBytes is what seal.Keyring.KeyID gives.
+// sealKeyIDBytes is the length of a seal.Keyring.KeyID.
 const sealKeyIDBytes = 16
 
-// sealTermKey sorts as numbers do.
+// sealTermKey pads the number so that keys sort numerically.
 func sealTermKey(n uint32) string { return fmt.Sprintf("%010d", n) }
 
 func checkSealTerm(number uint32, keyID []byte) error {
@@ -58,7 +58,7 @@ func (a *applier) storeSealTerm(t *identity.SealTerm) error {
 	return sealTermTable.save(a, t)
 }
 
-// putSealTerm may be said again: the proposer may not have heard the answer.
+// putSealTerm is idempotent, because the proposer may have missed the result.
 func (a *applier) putSealTerm(d *putSealTermData) (any, error) {
 	if err := checkSealTerm(d.Number, d.KeyID); err != nil {
 		return nil, err
@@ -100,7 +100,8 @@ func (a *applier) ackSealTerm(d *ackSealTermData) (any, error) {
 	return t, a.storeSealTerm(t)
 }
 
-// activateSealTerm waits for every member on the list: one that lacks the key could not open what is sealed next.
+// activateSealTerm requires an acknowledgement from every member. A member without the key could not open newly sealed
+// values.
 func (a *applier) activateSealTerm(d *sealTermData) (any, error) {
 	t, err := a.sealTerm(d.Number)
 	switch {
@@ -152,7 +153,8 @@ func (a *applier) dropSealTerm(d *sealTermData) (any, error) {
 	return nil, sealTermTable.remove(a, sealTermKey(t.Number))
 }
 
-// dropSealTerms drops all of them or none. One that is not there was dropped before: the proposer may not have heard the answer.
+// dropSealTerms drops all of the terms or none. It ignores absent terms, because a proposer that missed the result
+// repeats the command.
 func (a *applier) dropSealTerms(d *sealTermsData) (any, error) {
 	terms, err := a.sealTerms()
 	if err != nil {
@@ -179,8 +181,8 @@ func (a *applier) dropSealTerms(d *sealTermsData) (any, error) {
 	return nil, nil
 }
 
-// checkSealed refuses what was sealed under a data key that is dropped, by a member that had not heard of it: nobody could open
-// it any more.
+// checkSealed refuses a value sealed under a dropped data key, which no member could open. A lagging member may propose
+// such a value.
 func (a *applier) checkSealed(sealed []byte) error {
 	n, ok := identity.SealedUnder(sealed)
 	if !ok || a.level < level3 {
@@ -193,7 +195,7 @@ func (a *applier) checkSealed(sealed []byte) error {
 	return fmt.Errorf("%w: the key is sealed under seal term %d, which is not there: seal it under the active one", identity.ErrPrecondition, n)
 }
 
-// forgetHolder is called when a member goes: one that comes under its name has another disk.
+// forgetHolder withdraws the acknowledgements of a removed member. A successor of the same name has another disk.
 func (a *applier) forgetHolder(member string) error {
 	terms, err := a.sealTerms()
 	if err != nil {

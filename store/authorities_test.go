@@ -102,8 +102,8 @@ func TestAuthorityLife(t *testing.T) {
 		t.Fatal(err)
 	}
 	are(3, "retiring active") // the bundle had both
-	if told := next(); len(told) != 1 || !told[0].Bundle {
-		t.Errorf("told %+v", told)
+	if notified := next(); len(notified) != 1 || !notified[0].Bundle {
+		t.Errorf("told %+v", notified)
 	}
 	if err := w.ActivateAuthority(ctx, now, x, "two", false); err != nil {
 		t.Fatal(err)
@@ -250,8 +250,8 @@ func TestForeign(t *testing.T) {
 	}
 	c := key("c")
 	ok(3, 4, w.PutForeign(ctx, from(two, a, c))) // a is the same key
-	if told := next(); len(told) != 1 || !told[0].Bundle {
-		t.Errorf("told %+v", told)
+	if notified := next(); len(notified) != 1 || !notified[0].Bundle {
+		t.Errorf("told %+v", notified)
 	}
 	ok(3, 4, w.PutForeign(ctx, from(one, b)))
 	ok(4, 3, w.PutForeign(ctx, from(one)))
@@ -427,8 +427,8 @@ func TestAdmitAgent(t *testing.T) {
 	if have, ok := s.Agent(in.ID); !ok || !reflect.DeepEqual(*have, got) || got.Banned || got.KubeNode != "n1" {
 		t.Errorf("admitted %+v", got)
 	}
-	if told := next(); len(told) != 1 || told[0].Agent == nil || told[0].AgentGone {
-		t.Errorf("told %+v", told)
+	if notified := next(); len(notified) != 1 || notified[0].Agent == nil || notified[0].AgentGone {
+		t.Errorf("told %+v", notified)
 	}
 	if j, ok := s.JoinToken(hashOf("bound")); !ok || j.UsedAt != now {
 		t.Errorf("the token is %+v", j)

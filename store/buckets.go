@@ -22,7 +22,7 @@ type entryRecord struct {
 	identity.Entry
 }
 
-// The buckets that follow from the tables, and so are not in snapshots.
+// These buckets are derived from the tables, so snapshots omit them.
 const (
 	bucketRules    = "entries_by_rule" // hash of selectors and ID template -> entry ID
 	bucketTokenIDs = "join_tokens_by_id"
@@ -36,11 +36,11 @@ const (
 	metaSequence = "bundle_sequence"
 )
 
-// maxKeyBytes is above what a Writer lets through (a SPIFFE ID of 2048 bytes) and below what bbolt takes.
+// maxKeyBytes lies between the Writer's limit (a SPIFFE ID of 2048 bytes) and bbolt's.
 const maxKeyBytes = 4096
 
-// tokenMemory is for how long after its expiry a join token is remembered, so that using one again is told from
-// using one that never was.
+// tokenMemory is how long a join token is kept after it expires, so that errors can distinguish a reused token from an
+// unknown one.
 const tokenMemory = 24 * time.Hour
 
 func createBuckets(tx *bbolt.Tx) error {
@@ -62,7 +62,7 @@ type state struct{ tx *bbolt.Tx }
 
 func (t state) table(k kind) *bbolt.Bucket { return tableOf(k).info().in(t) }
 
-// storable is for a command that puts two records: it checks both before it puts the first.
+// storable checks that v can be encoded. A command that writes two records checks both before it writes the first.
 func storable(v any) error {
 	if _, err := json.Marshal(v); err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
@@ -88,7 +88,7 @@ func (t state) setCounter(name string, v uint64) error {
 	return t.tx.Bucket([]byte(bucketMeta)).Put([]byte(name), binary.BigEndian.AppendUint64(nil, v))
 }
 
-// check is the least that the tables rely on; it never gets stricter or looser within a command version.
+// check enforces the invariants that the tables rely on. It must not change within a command version.
 func (r *entryRecord) check() error {
 	if err := checkKey("entry ID", r.ID); err != nil {
 		return err
@@ -176,13 +176,13 @@ func expiryKey(at time.Time, k kind, key string) []byte {
 	return append(append(out, byte(k)), key...)
 }
 
-// due calls f for what expired by now, oldest first, at the most limit times.
+// due calls f for at most limit records that have expired by now, oldest first.
 func (t state) due(now time.Time, limit int, f func(k kind, key string) error) error {
 	end := binary.BigEndian.AppendUint64(nil, uint64(min(now.Unix(), math.MaxInt64-1)+1)^(1<<63))
 	var found [][]byte
 	c := t.expiry().Cursor()
 	for k, _ := c.First(); k != nil && len(found) < limit && bytes.Compare(k, end) < 0; k, _ = c.Next() {
-		found = append(found, bytes.Clone(k)) // not removed under the cursor
+		found = append(found, bytes.Clone(k)) // f must not delete under the cursor
 	}
 	for _, k := range found {
 		if err := f(kind(k[8]), string(k[9:])); err != nil {

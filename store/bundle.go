@@ -14,15 +14,15 @@ import (
 // refreshHint is how often a consumer should read the bundle again (SPIFFE Trust Domain and Bundle, section 4.1.2).
 const refreshHint = 5 * time.Minute
 
-// vouched is what the bundle is made of, and the bundle.
-type vouched struct {
+// trust holds the bundle and the records from which it is built.
+type trust struct {
 	authorities []*identity.Authority
 	foreign     []*identity.Foreign
 	bundle      *identity.Bundle
 }
 
-func loadVouched(t state, td spiffeid.TrustDomain, level uint32) (*vouched, error) {
-	v := new(vouched)
+func loadTrust(t state, td spiffeid.TrustDomain, level uint32) (*trust, error) {
+	v := new(trust)
 	var err error
 	if v.authorities, err = authorityTable.all(t); err != nil {
 		return nil, err
@@ -35,12 +35,12 @@ func loadVouched(t state, td spiffeid.TrustDomain, level uint32) (*vouched, erro
 	return v, nil
 }
 
-func (a *applier) vouched() (*vouched, error) { return loadVouched(a.state, a.td, a.level) }
+func (a *applier) trust() (*trust, error) { return loadTrust(a.state, a.td, a.level) }
 
-// vouchedChanged is called after the tables changed, with what there was before. It counts the bundle's sequence up exactly
-// when what is published of the bundle changed: whether a key still signs is not.
-func (a *applier) vouchedChanged(before *vouched) error {
-	after, err := a.vouched()
+// trustChanged must follow a change of authorities or foreign keys. It increments the bundle's sequence if and only if
+// the published part changed. That part does not say whether a key still signs.
+func (a *applier) trustChanged(before *trust) error {
+	after, err := a.trust()
 	if err != nil {
 		return err
 	}
@@ -50,7 +50,7 @@ func (a *applier) vouchedChanged(before *vouched) error {
 			return err
 		}
 	}
-	a.changed(change{vouched: after})
+	a.changed(change{trust: after})
 	return nil
 }
 
@@ -60,13 +60,13 @@ func published(b *identity.Bundle) *identity.Bundle {
 	return &p
 }
 
-// makeBundle holds every authority that somebody may rely on, and what other clusters of the trust domain publish. From level
-// 2 on an authority below an upstream is there by its root, and by all that the upstream vouched for when it signed unless that has
-// told since what it vouches for now: what it gives up must not stay. The roots are a sorted set; at level 1 they are in the order
-// of the authorities.
+// makeBundle collects every trusted authority and the keys that other clusters of the trust domain publish. From level
+// 2 on, an authority below an upstream contributes its root. It also contributes the other roots that the upstream had
+// when it signed, unless the upstream has reported its current roots since: a withdrawn root must not stay. The roots
+// are a sorted set; at level 1 they are in the order of the authorities.
 func makeBundle(td spiffeid.TrustDomain, level uint32, authorities []*identity.Authority, foreign []*identity.Foreign) *identity.Bundle {
 	b := &identity.Bundle{TrustDomain: td, RefreshHint: refreshHint, JWT: make(map[string][]byte)}
-	told := slices.ContainsFunc(foreign, func(f *identity.Foreign) bool { return f.Source == identity.SourceUpstream && len(f.X509) > 0 })
+	reported := slices.ContainsFunc(foreign, func(f *identity.Foreign) bool { return f.Source == identity.SourceUpstream && len(f.X509) > 0 })
 	for _, r := range authorities {
 		if !r.State.Vouched() {
 			continue
@@ -75,7 +75,7 @@ func makeBundle(td spiffeid.TrustDomain, level uint32, authorities []*identity.A
 			b.Ending = append(b.Ending, identity.Ending{ID: r.ID, Tainted: r.State == identity.AuthorityTainted, Spread: r.Spread})
 		}
 		switch {
-		case r.Kind == identity.AuthorityX509 && len(r.Roots) > 0 && told:
+		case r.Kind == identity.AuthorityX509 && len(r.Roots) > 0 && reported:
 			b.X509 = append(b.X509, r.Roots[0])
 		case r.Kind == identity.AuthorityX509 && len(r.Roots) > 0:
 			b.X509 = append(b.X509, r.Roots...)

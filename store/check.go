@@ -18,7 +18,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// What a Writer refuses before it proposes. Unlike Apply's own rules, these may change between versions.
+// This file has the checks that a Writer makes before it proposes. Unlike Apply's rules, they may change between
+// versions.
 
 // maxNameBytes bounds the IDs that are one path segment.
 const maxNameBytes = 128
@@ -33,13 +34,13 @@ func checkName(what, s string) error {
 	return nil
 }
 
-// checkEntry brings the selectors into order as well. old is what the entry takes the place of, or nil.
+// checkEntry checks an entry and sorts its selectors. old is the entry that it replaces, or nil.
 func (w *Writer) checkEntry(old, e *identity.Entry) error {
 	e.Selectors = identity.SortSelectors(slices.Clone(e.Selectors))
 	if err := errors.Join(checkName("entry ID", e.ID), identity.CheckChange(w.store.td, old, e)); err != nil {
 		return err
 	}
-	return w.need(needOfEntry(e))
+	return w.needLevel(needOfEntry(e))
 }
 
 func checkNewToken(t *identity.JoinToken) error {
@@ -70,10 +71,10 @@ func (w *Writer) checkAgent(a *identity.Agent) error {
 	if _, err := identity.ParseLastingKey(a.Key); err != nil {
 		return err
 	}
-	return w.need(level3, "an agent's lasting key")
+	return w.needLevel(level3, "an agent's lasting key")
 }
 
-// checkAuthority refuses as well what the cluster's level does not have yet.
+// checkAuthority checks an authority, including the level that its fields need.
 func (w *Writer) checkAuthority(a *identity.Authority) error {
 	errs := []error{checkName("authority ID", a.ID)}
 	bad := func(what string) {
@@ -100,7 +101,7 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		bad("unknown kind")
 	}
 	switch a.State {
-	case identity.AuthorityPrepared, identity.AuthorityActive, identity.AuthorityRetiring: // new ones get into no other
+	case identity.AuthorityPrepared, identity.AuthorityActive, identity.AuthorityRetiring: // the only initial states
 	default:
 		bad(fmt.Sprintf("unknown state %q", a.State))
 	}
@@ -119,10 +120,11 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 	if err := errors.Join(errs...); err != nil {
 		return err
 	}
-	return w.need(levelOfAuthority(a), "an authority below an upstream, or with its key elsewhere,")
+	return w.needLevel(levelOfAuthority(a), "an authority below an upstream, or with its key elsewhere,")
 }
 
-// The limits of what an upstream, or another cluster of the trust domain, adds to the bundle: all workloads hold it.
+// These limit what an upstream or another cluster of the trust domain adds to the bundle, because every workload holds
+// it.
 const (
 	maxURIBytes    = 2048
 	maxCerts       = 32 // in a chain, or as roots
@@ -161,7 +163,7 @@ func checkCA(der []byte) error {
 	return nil
 }
 
-// checkForeign brings the roots and the keys into order as well.
+// checkForeign checks and sorts the roots and the keys.
 func (w *Writer) checkForeign(f *identity.Foreign) error {
 	var errs []error
 	bad := func(format string, args ...any) {
@@ -234,7 +236,7 @@ func (w *Writer) checkMember(m *identity.Member) error {
 	}
 	if len(m.Key) > 0 {
 		_, err := identity.ParseLastingKey(m.Key)
-		errs = append(errs, err, w.need(level3, "a member's lasting key"))
+		errs = append(errs, err, w.needLevel(level3, "a member's lasting key"))
 	}
 	return errors.Join(errs...)
 }

@@ -32,7 +32,7 @@ type (
 	putKubeClusterData struct {
 		KubeCluster identity.KubeCluster `json:"kube_cluster"`
 		Replace     bool                 `json:"replace,omitempty"`
-		// EvictAgents: those that the registration before has let in must attest anew. From level 3 on.
+		// EvictAgents makes the agents of the previous registration attest again. It needs level 3.
 		EvictAgents bool `json:"evict_agents,omitempty"`
 	}
 	useJoinTokenData struct {
@@ -45,21 +45,21 @@ type (
 	}
 	evictAgentData struct {
 		Key string `json:"key"`
-		// Banned: a banned one too, whose ban ends. From level 3 on.
+		// Banned allows evicting a banned agent, which ends the ban. It needs level 3.
 		Banned bool `json:"banned,omitempty"`
 	}
 	keyData struct {
 		Key string `json:"key"`
 	}
 	sweepData struct {
-		Limit int `json:"limit"` // at the most so many removals, so that no batch takes long
+		Limit int `json:"limit"` // of removals, so that no batch takes long
 	}
 	sweepResult struct {
 		Removed int `json:"removed"`
 	}
 )
 
-// errUnknownCommand: the log has something that this version cannot apply.
+// errUnknownCommand means that this version cannot apply a log entry.
 var errUnknownCommand = errors.New("a command that this version does not understand: upgrade this member to the version of the others")
 
 func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {

@@ -46,8 +46,8 @@ func TestFlippedByteIsFound(t *testing.T) {
 			}
 			write(t, filepath.Join(dir, n), bad)
 		}
-		var told bytes.Buffer
-		s, err := Open(Config{Dir: dir, TrustDomain: td, Log: slog.New(slog.NewTextHandler(&told, nil))})
+		var notified bytes.Buffer
+		s, err := Open(Config{Dir: dir, TrustDomain: td, Log: slog.New(slog.NewTextHandler(&notified, nil))})
 		if err != nil {
 			t.Fatalf("byte %d of %s: %v", at, name, err)
 		}
@@ -55,8 +55,8 @@ func TestFlippedByteIsFound(t *testing.T) {
 		if index, err := s.AppliedIndex(); err != nil || index != 0 {
 			t.Fatalf("byte %d of %s: opened at %d, %v", at, name, index, err)
 		}
-		if !strings.Contains(told.String(), filepath.Join(dir, dbFile)) || !strings.Contains(told.String(), "rebuilt") || !strings.Contains(told.String(), "damaged") {
-			t.Fatalf("byte %d of %s: the log says %q", at, name, &told)
+		if !strings.Contains(notified.String(), filepath.Join(dir, dbFile)) || !strings.Contains(notified.String(), "rebuilt") || !strings.Contains(notified.String(), "damaged") {
+			t.Fatalf("byte %d of %s: the log says %q", at, name, &notified)
 		}
 		if name == markerFile && at%8 != 0 {
 			return // empty is empty

@@ -7,7 +7,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// factIndex knows of the entries with facts (labels, owners) which pods they could concern, and what there is to be known of those.
+// factIndex indexes the entries that select on facts (labels and owners). It tells which pods they could match, and
+// which facts are needed to decide.
 type factIndex struct {
 	possible *matchIndex         // by their other selectors
 	uses     map[string]*factUse // by kube cluster
@@ -74,7 +75,7 @@ func (s *Store) FactsMatter(sel []identity.Selector) bool {
 	return s.view.facts.possible.root.any(sel)
 }
 
-// Interests are which facts entries name, by kube cluster; of a cluster without any there is none.
+// Interests returns the facts that entries select on, by kube cluster. It omits clusters that have none.
 func (s *Store) Interests() map[string]identity.Interest {
 	s.mu.RLock()
 	defer s.mu.RUnlock()

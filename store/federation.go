@@ -17,7 +17,7 @@ import (
 
 type (
 	putFederationData struct {
-		Federation identity.Federation `json:"federation"` // with a bundle: that one is pinned, whatever there was
+		Federation identity.Federation `json:"federation"` // a bundle in it is pinned and replaces the stored one
 		Replace    bool                `json:"replace,omitempty"`
 		IfRevision uint64              `json:"if_revision,omitempty"` // 0: any
 	}
@@ -44,7 +44,7 @@ func federationRevision(f *identity.Federation) uint64 {
 	return max(f.Revision, f.Bundle.Revision)
 }
 
-// checkFederationRecord is the least that reads rely on, of a snapshot's record too.
+// checkFederationRecord enforces the invariants that reads rely on, for commands and snapshots.
 func checkFederationRecord(f *identity.Federation) error {
 	if err := checkKey("trust domain", f.TrustDomain); err != nil {
 		return err
@@ -55,8 +55,9 @@ func checkFederationRecord(f *identity.Federation) error {
 	return nil
 }
 
-// putFederation makes a relationship, or replaces all that one says. The own trust domain is refused: its bundle comes from
-// its authorities. Without a bundle in the command the one that there is stays: it is the same trust domain's, wherever it is read.
+// putFederation creates or replaces a relationship. It refuses the cluster's own trust domain, whose bundle comes from
+// the authorities. If the command has no bundle, the stored one stays: it belongs to the trust domain, whichever
+// endpoint served it.
 func (a *applier) putFederation(d *putFederationData) (any, error) {
 	f := &d.Federation
 	if err := checkFederationRecord(f); err != nil {
@@ -106,8 +107,8 @@ func (a *applier) deleteFederation(d *keyData) (any, error) {
 	return nil, federationTable.remove(a, d.Key)
 }
 
-// putFederatedBundle takes what was fetched by a relationship as it still is, unless it is older than what there is: who asked
-// an endpoint that lags, or was the leader a moment ago, must not bring back what the partner revoked.
+// putFederatedBundle stores a fetched bundle, unless the relationship has changed or the stored bundle is newer. A
+// lagging endpoint or a former leader must not bring back keys that the partner revoked.
 func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 	if err := checkKey("trust domain", d.TrustDomain); err != nil {
 		return nil, err
@@ -154,8 +155,9 @@ func (s *Store) Federated(trustDomain string) *identity.Bundle {
 	return b
 }
 
-// PutFederation makes a relationship, or replaces one if told to: ErrExists otherwise. A bundle in it is pinned, whatever its
-// sequence; without one the last good one stays. ErrPrecondition: ifRevision is not zero and not the relationship's any more.
+// PutFederation creates a relationship. If one exists, it returns ErrExists unless replace is set. A bundle in f is
+// pinned, whatever its sequence; without one the last good bundle stays. It returns ErrPrecondition if ifRevision is
+// neither zero nor current.
 func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Federation, replace bool, ifRevision uint64) (identity.Federation, error) {
 	err := identity.CheckFederation(w.store.td, &f)
 	if f.Bundle != nil {
@@ -164,7 +166,7 @@ func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Fe
 		err = errors.Join(err, checkFederatedBundle(f.TrustDomain, f.Bundle))
 	}
 	if err == nil {
-		err = w.need(level2, putFederation)
+		err = w.needLevel(level2, putFederation)
 	}
 	if err != nil {
 		return identity.Federation{}, err
@@ -173,13 +175,14 @@ func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Fe
 	return propose[identity.Federation](ctx, w, putFederation, now, putFederationData{Federation: f, Replace: replace, IfRevision: ifRevision})
 }
 
-// DeleteFederation ends a relationship, and forgets its bundle; ErrNotFound.
+// DeleteFederation removes a relationship and its bundle, or returns ErrNotFound.
 func (w *Writer) DeleteFederation(ctx context.Context, trustDomain string) error {
 	return w.do2(ctx, deleteFederation, time.Time{}, keyData{trustDomain})
 }
 
-// PutFederatedBundle keeps what was fetched by the relationship as of a revision. ErrPrecondition: it was changed since, or the
-// bundle is older than the one that there is. ErrNotFound. The same bundle again changes nothing.
+// PutFederatedBundle stores a bundle that was fetched under the given revision of a relationship. It returns
+// ErrPrecondition if the relationship has changed or the stored bundle is newer, and ErrNotFound if the relationship is
+// gone. It is idempotent.
 func (w *Writer) PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64, b identity.FederatedBundle) error {
 	if err := checkFederatedBundle(trustDomain, &b); err != nil {
 		return err
@@ -187,7 +190,7 @@ func (w *Writer) PutFederatedBundle(ctx context.Context, now time.Time, trustDom
 	return w.do2(ctx, putFederatedBundle, now, putFederatedBundleData{TrustDomain: trustDomain, Of: of, Bundle: b})
 }
 
-// checkFederatedBundle brings the authorities into order as well.
+// checkFederatedBundle checks a bundle and sorts its authorities.
 func checkFederatedBundle(td string, b *identity.FederatedBundle) error {
 	var errs []error
 	bad := func(format string, args ...any) {

@@ -41,8 +41,8 @@ func TestFederation(t *testing.T) {
 	if err := w.PutFederatedBundle(ctx, now.Add(time.Second), "partner.org", f.Revision, fetched); err != nil {
 		t.Fatal(err)
 	}
-	if told := next(); len(told) != 1 || told[0].Federation != "partner.org" || told[0].Bundle {
-		t.Errorf("told %+v", told)
+	if notified := next(); len(notified) != 1 || notified[0].Federation != "partner.org" || notified[0].Bundle {
+		t.Errorf("told %+v", notified)
 	}
 	b := s.Federated("partner.org")
 	want := &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString("partner.org"), Sequence: 5, RefreshHint: time.Minute, X509: [][]byte{root}, JWT: fetched.JWT}

@@ -18,13 +18,14 @@ import (
 
 // The files of the state folder.
 const (
-	headerFile = "format.json" // whose state this is, and how it is written: fsynced before anything else
+	headerFile = "format.json" // the trust domain and the format; synced before anything else
 	dbFile     = "state.db"
-	markerFile = "clean.json" // state.db is whole: there only between a clean shutdown and the next start
+	markerFile = "clean.json" // says that state.db is complete; exists only between a clean shutdown and the next start
 )
 
-// formatVersion is that of the folder. A newer one is refused. The format of state.db itself is the level of what it holds,
-// so that an older version, which could not keep that, has it rebuilt, and stops where it does not understand the log.
+// formatVersion is the folder's version; Open refuses a newer one. The format of state.db is the level of its contents.
+// A version that does not know that level rebuilds the file, and stops at the first command that it does not
+// understand.
 const formatVersion = 1
 
 type header struct {
@@ -32,7 +33,8 @@ type header struct {
 	TrustDomain string `json:"trust_domain"`
 }
 
-// checkHeader outlives crashes, unlike state.db, so that a folder of another trust domain is never taken for an empty one.
+// checkHeader checks or creates the header. Unlike state.db, the header survives crashes, so a folder of another trust
+// domain is never mistaken for an empty one.
 func checkHeader(dir string, td spiffeid.TrustDomain) error {
 	path := filepath.Join(dir, headerFile)
 	want := header{Format: formatVersion, TrustDomain: td.Name()}
@@ -61,7 +63,8 @@ func checkHeader(dir string, td spiffeid.TrustDomain) error {
 	return nil
 }
 
-// canonical reports whether v was read from exactly what writeJSON writes of it: JSON forgives a flipped bit in a name.
+// canonical reports whether raw is exactly the encoding of v. Decoding alone would accept a flipped bit in a field's
+// name.
 func canonical(raw []byte, v any) (bool, error) {
 	want, err := encodeJSON(v)
 	return bytes.Equal(raw, want), err
@@ -72,9 +75,9 @@ func encodeJSON(v any) ([]byte, error) {
 	return append(raw, '\n'), err
 }
 
-// marker vouches for state.db as a clean shutdown left it. The checksum finds accidents, wherever in the file they are
-// (bbolt itself has none over its pages), and in the marker; it is no defence against somebody who can write here. Of 1 GiB
-// it takes less than half a second when the file is in memory, and what the disk takes to read it otherwise.
+// marker describes state.db as a clean shutdown left it. The checksum detects accidental damage to the marker or to any
+// part of the file (bbolt has none over its pages). It is no defence against an attacker with write access. For 1 GiB
+// it takes under half a second if the file is cached, and otherwise the time to read the file.
 type marker struct {
 	Format int    `json:"format"` // the level
 	Size   int64  `json:"size"`

@@ -4,7 +4,7 @@ import (
 	"fmt"
 )
 
-// handler is what this version does with a type of command.
+// handler checks and applies one type of command.
 type handler struct {
 	// check says whether this version understands the data: an error wraps errUnknownCommand.
 	check func(c command) error
@@ -53,8 +53,8 @@ func decode(raw []byte) (command, handler, error) {
 	return c, h, nil
 }
 
-// Check reports whether this version understands a command. A leader asks it before it appends a member's command to the log,
-// where one that is not understood would stop every member of this version.
+// Check returns an error if this version does not understand a command. The leader calls it before it appends a command
+// to the log, where an unknown one would stop every member of this version.
 func Check(cmd []byte) error {
 	if len(cmd) > maxCommandBytes {
 		return fmt.Errorf("%w: a command of %d bytes: at the most %d", errUnknownCommand, len(cmd), maxCommandBytes)

@@ -162,7 +162,7 @@ func checkConsistent(t testing.TB, s *Store) {
 			name       string
 			have, want any
 		}{
-			{"revision", have.revision, v.revision}, {"entries", have.entries, v.entries}, {"agents", have.agents, v.agents}, {"banned nodes", have.bannedNodes, v.bannedNodes}, {"nodes shut out", have.outNodes, v.outNodes}, {"names shut out", have.outNames, v.outNames},
+			{"revision", have.revision, v.revision}, {"entries", have.entries, v.entries}, {"agents", have.agents, v.agents}, {"banned nodes", have.bannedNodes, v.bannedNodes}, {"nodes shut out", have.nodeBans, v.nodeBans}, {"names shut out", have.nameBans, v.nameBans},
 			{"bundle", have.bundle, v.bundle},
 			{"authorities", values(have.authorities), values(v.authorities)},
 			{"level", have.level, v.level}, {"downstream entries", downstreamIDs(have), downstreamIDs(v)},

@@ -8,18 +8,18 @@ import (
 
 // matchIndex finds the entries whose selectors are all among a workload's, without looking at the others.
 //
-// It is a tree. An entry hangs below selectors of its own: at the root below the one that has the fewest entries
-// at that time, and where a node gets crowded, below a second one, and so on. A look-up follows the workload's
-// selectors only, so that its cost depends on how many those are (and on how many entries match), not on how many
-// entries there are: not even when each selector alone is common, as namespaces x service accounts are.
+// It is a tree whose edges are selectors. At the root, an entry goes under whichever of its selectors has the fewest
+// entries at that time. When a node gets crowded, its entries move under a second selector, and so on. A lookup follows
+// only the workload's selectors. Its cost depends on their number and on the number of matches, but not on the number
+// of entries. That holds even if each selector alone is common, as with namespaces and service accounts.
 type matchIndex struct {
 	root node
-	home map[string]*node // entry ID -> where it hangs
+	home map[string]*node // entry ID -> its node
 }
 
 type node struct {
 	parent *node
-	via    identity.Selector // below the parent
+	via    identity.Selector // the edge from the parent
 	size   int               // entries here and below
 	own    []*entryRecord
 	kids   map[identity.Selector]*node // nil until the node is crowded; always there at the root
@@ -56,8 +56,8 @@ func (x *matchIndex) place(n *node, r *entryRecord) {
 	}
 }
 
-// choose is the node below n that an entry goes to: below the selector with the fewest entries. It is nil when n is
-// the place: n is not crowded, or the way to n has all the entry's selectors already.
+// choose returns the child of n for an entry: that of the selector with the fewest entries. It returns nil if the entry
+// stays at n, because n is not crowded or the path to n already has all of the entry's selectors.
 func (n *node) choose(r *entryRecord) *node {
 	if n.kids == nil {
 		return nil

@@ -15,7 +15,7 @@ import (
 // Summary is what a snapshot holds.
 type Summary struct {
 	TrustDomain string
-	Revision    uint64 // the log index that it is the state of
+	Revision    uint64 // the index of the last applied command
 	Sequence    uint64 // of the bundle
 	Level       uint32 // see Level
 	Bytes       int64  // of the snapshot
@@ -32,8 +32,8 @@ type Summary struct {
 	Federations  int
 }
 
-// Inspect reads a snapshot to its end and verifies it, in memory that does not grow with it; an error names the byte. Two things
-// only Restore finds: two entries that duplicate each other and two join tokens of one ID, which no store writes.
+// Inspect reads and verifies a whole snapshot in constant memory; an error names the offset. Only Restore detects
+// duplicate entries and join tokens with the same ID, which no store writes.
 func Inspect(r io.Reader) (Summary, error) {
 	in := newSnapshotReader(r)
 	h, err := in.header()
@@ -53,18 +53,19 @@ func Inspect(r io.Reader) (Summary, error) {
 
 // RewriteOptions say how a snapshot becomes the beginning of a restored cluster.
 type RewriteOptions struct {
-	// Now is the restorer's clock: the bundle's sequence goes on above it in Unix seconds, which is above whatever the
-	// cluster gave since the snapshot, at less than one change a second.
+	// Now is the time of the restore. The bundle's sequence is raised to it in Unix seconds. At less than one change a
+	// second, that exceeds every sequence that the cluster published since the snapshot.
 	Now time.Time
-	// Revision is the one that the state gets; 0: the snapshot's own. One below that is refused.
+	// Revision is the state's new revision. Zero keeps the snapshot's; a lower one is refused.
 	Revision uint64
-	// TrustDomain refuses a snapshot of another one; the zero value takes any.
+	// TrustDomain, if set, must be that of the snapshot.
 	TrustDomain spiffeid.TrustDomain
 }
 
-// Rewrite copies a snapshot with another revision, a bundle sequence that was never given, and every join token spent: one that
-// was used after the snapshot was taken must not admit again. Members' lasting keys are lost with their folders. All else stays. It verifies what it reads as Inspect does; after
-// an error what it wrote is no snapshot, and is to be thrown away. The Summary is of what it wrote.
+// Rewrite copies a snapshot with a new revision and an unused bundle sequence. It marks every join token as spent,
+// because one may have been used after the snapshot. It drops the members' lasting keys, which were lost with their
+// folders. It verifies the input as Inspect does; after an error the caller must discard the output. The Summary
+// describes the output.
 func Rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 	s, err := rewrite(w, r, o)
 	if err != nil {

@@ -6,9 +6,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Known is what a member must know before its state is rebuilt: whom to trust, and by which keys the others know each other. It is
-// that of one revision. A state that is rebuilt after a crash begins with the last snapshot, and what that, or the log on the
-// way, says of authorities was true once.
+// Known is the trust that a member needs before its state is rebuilt: the authorities and the members' keys, as of one
+// revision. A rebuild after a crash starts at the last snapshot, so it passes through authorities that are out of date.
 type Known struct {
 	Revision    uint64               `json:"revision"`
 	Level       uint32               `json:"level"`
@@ -18,7 +17,7 @@ type Known struct {
 	Members     []identity.Member    `json:"members,omitempty"`
 }
 
-// Known returns what is to be kept now. It never goes back: while the state is behind it is what Know was given.
+// Known returns the trust to save. It never goes back: while the state is behind, it returns the value given to Know.
 func (s *Store) Known() Known {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -31,23 +30,23 @@ func (s *Store) Known() Known {
 	return k
 }
 
-// Behind reports whether the state is older than what was kept: what it says of all else is of the past.
+// Behind reports whether the state is older than the saved trust. All other reads are then out of date.
 func (s *Store) Behind() bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.view.known != nil
 }
 
-// known is a Known as the view answers it.
+// known is a Known in the view's form.
 type known struct {
 	revision uint64
 	level    uint32
-	*vouched
+	*trust
 	members []*identity.Member
 }
 
-// Know has Authorities, Bundle, Foreign and Members answer with what was kept until the state has got as far. Call it before
-// anything reads.
+// Know makes Authorities, Bundle, Foreign and Members answer from k until the state reaches its revision. Call it
+// before the first read.
 func (s *Store) Know(k Known) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -58,7 +57,7 @@ func (s *Store) Know(k Known) {
 }
 
 func newKnown(td spiffeid.TrustDomain, k Known) *known {
-	out := &known{revision: k.Revision, level: k.Level, vouched: &vouched{authorities: pointers(k.Authorities), foreign: pointers(k.Foreign)}, members: pointers(k.Members)}
+	out := &known{revision: k.Revision, level: k.Level, trust: &trust{authorities: pointers(k.Authorities), foreign: pointers(k.Foreign)}, members: pointers(k.Members)}
 	out.bundle = makeBundle(td, k.Level, out.authorities, out.foreign)
 	out.bundle.Sequence = k.Sequence
 	return out
@@ -74,10 +73,10 @@ func pointers[T any](in []T) []*T {
 
 func (k *known) caughtUp(revision uint64) bool { return k != nil && revision >= k.revision }
 
-// trusted is what the newest revision that this member has ever had says of authorities.
-func (v *view) trusted() *vouched {
+// trusted returns the trust as of the newest revision that this member has ever had.
+func (v *view) trusted() *trust {
 	if v.known != nil {
-		return v.known.vouched
+		return v.known.trust
 	}
-	return v.vouched
+	return v.trust
 }

@@ -9,13 +9,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Level is the highest level that this version knows. A cluster's level says which commands, kinds of records and fields
-// of them its members can all apply: 1 is what there was before levels, 2 adds set_level itself, admit_agent, the seal's
-// terms, the life of authorities and their rotations, what other clusters of the trust domain publish, downstream entries,
-// roles of admin entries, selectors of labels and owners, and federation; 3 adds the lasting keys of members and agents, when an
-// agent was seen, the forgetting of agents, several issuers of a kube cluster, entries beside the default ID, and the commands of writer_level3.go. It is part of the
-// state and only goes up. What a level adds is refused below it, by the Writer before it proposes, since a member that knows
-// less would stop, and by Apply.
+// Level is the highest level that this version knows. A cluster's level says which commands, records and fields all its
+// members can apply. Every log begins at level 1. Level 2 adds set_level itself, admit_agent, the seal's terms, the
+// lifecycle and rotation of authorities, other clusters' keys, downstream entries, admin roles, selectors of labels and
+// owners, and federation. Level 3 adds the lasting keys of members and agents, tracking and forgetting absent agents,
+// several issuers of a kube cluster, entries beside the default ID, and the commands that schema.go lists for it. The
+// level is part of the state and only rises. Apply refuses a feature below its level. The Writer refuses it before
+// proposing, because an older member would stop.
 const Level = 3
 
 // The levels that additions need.
@@ -24,12 +24,11 @@ const (
 	level3 = 3
 )
 
-// clusterRecord is what the state says of itself, under the key clusterKey. There is none at level 1, whose snapshots
-// are those of the version before levels.
+// clusterRecord holds cluster-wide values under clusterKey. It is absent at level 1.
 type clusterRecord struct {
 	Level uint32 `json:"level"`
-	// AliveAt is when a leader last said who is connected; AgentsFrom is when one first did after a long silence. No agent
-	// counts as absent while the cluster was. From level 3 on.
+	// AliveAt is when a leader last reported the connected agents. AgentsFrom is the first such report after a long
+	// gap: the cluster's downtime does not count as an agent's absence. Both need level 3.
 	AliveAt    time.Time `json:"alive_at,omitzero"`
 	AgentsFrom time.Time `json:"agents_from,omitzero"`
 }
@@ -51,7 +50,8 @@ func (t state) level() (uint32, error) {
 	return c.Level, c.check()
 }
 
-// needOfEntry is what an entry needs a level for. Its words are in answers that the log's commands had, so they stay.
+// needOfEntry returns the level that an entry needs, and the reason. The text is part of commands' results, so it must
+// not change.
 func needOfEntry(e *identity.Entry) (uint32, string) {
 	level := levelOfEntry(e)
 	if e.KeepDefault != "" {
@@ -123,15 +123,15 @@ func needLevel(have, need uint32, what string) error {
 		identity.ErrPrecondition, what, need, have)
 }
 
-// Level is what the cluster's members can all apply: see the constant.
+// Level returns the cluster's level; see the constant Level.
 func (s *Store) Level() uint32 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.view.level
 }
 
-// SetLevel raises the cluster's level; a level that it has already is no error, a lower one is ErrPrecondition. The caller
-// knows that every member knows the level: one that does not stops at this command.
+// SetLevel raises the cluster's level. The current level is no error; a lower one is ErrPrecondition. The caller must
+// have checked that every member knows the level, because any other member stops at this command.
 func (w *Writer) SetLevel(ctx context.Context, level uint32) error {
 	if level < 1 || level > Level {
 		return fmt.Errorf("%w: level %d: this version knows 1 to %d", identity.ErrInvalid, level, Level)
@@ -146,7 +146,7 @@ type setLevelData struct {
 	Level uint32 `json:"level"`
 }
 
-// known makes a member stop that does not know what is to come.
+// known fails for a level above this version's, which stops the member.
 func (d *setLevelData) known() error {
 	if d.Level > Level {
 		return fmt.Errorf("level %d, known is %d", d.Level, Level)
@@ -154,7 +154,7 @@ func (d *setLevelData) known() error {
 	return nil
 }
 
-// setLevel brings the bundle into the order of the new level, which is no change of what it says.
+// setLevel also rebuilds the bundle in the new level's order. Its contents and sequence stay the same.
 func (a *applier) setLevel(d *setLevelData) (any, error) {
 	if d.Level < a.level {
 		return nil, fmt.Errorf("%w: the cluster is at level %d, and a level never goes down", identity.ErrPrecondition, a.level)
@@ -174,10 +174,10 @@ func (a *applier) setLevel(d *setLevelData) (any, error) {
 		return nil, err
 	}
 	a.level = d.Level
-	now, err := a.vouched()
+	now, err := a.trust()
 	if err != nil {
 		return nil, err
 	}
-	a.changed(change{level: d.Level, vouched: now})
+	a.changed(change{level: d.Level, trust: now})
 	return nil, nil
 }

@@ -148,7 +148,7 @@ func TestForgetAgents(t *testing.T) {
 	if _, ok := s.Agent(agent("gone").ID); ok {
 		t.Error("an agent that is gone is on record")
 	}
-	if r, ok := s.Agent(agent("banned").ID); !ok || !r.Banned || !isBare(r) {
+	if r, ok := s.Agent(agent("banned").ID); !ok || !r.Banned || !isTombstone(r) {
 		t.Errorf("the banned one is %+v", r)
 	}
 	_, err := w.PutAgent(ctx, agent("banned"))
@@ -243,8 +243,8 @@ func TestKnown(t *testing.T) {
 					t.Fatalf("after %d commands it would keep revision %d", i, k.Revision)
 				}
 				again.ApplyBatch(l.cmds[begin+i : begin+i+1])
-				if told := next(); e.Index == kept.Revision && (!told[len(told)-1].Bundle || !told[len(told)-1].Members) {
-					t.Errorf("caught up without a word: %+v", told)
+				if notified := next(); e.Index == kept.Revision && (!notified[len(notified)-1].Bundle || !notified[len(notified)-1].Members) {
+					t.Errorf("caught up without a word: %+v", notified)
 				}
 			}
 			if again.view.known != nil || fmt.Sprint(again.Authorities(), again.Bundle(), again.Members()) != want {

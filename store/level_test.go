@@ -49,8 +49,8 @@ func TestSetLevel(t *testing.T) {
 	if err := w.SetLevel(ctx, 2); err != nil || s.Level() != 2 {
 		t.Fatalf("level %d, %v", s.Level(), err)
 	}
-	if told := next(); len(told) != 1 || !told[0].Level || told[0].Bundle || told[0].Revision != 2 {
-		t.Errorf("told %+v", told)
+	if notified := next(); len(notified) != 1 || !notified[0].Level || notified[0].Bundle || notified[0].Revision != 2 {
+		t.Errorf("told %+v", notified)
 	}
 	if b := s.Bundle(); b.Sequence != 1 {
 		t.Errorf("the bundle's sequence is %d, and nothing of it changed", b.Sequence)

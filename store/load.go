@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// loader fills the tables of an empty state from a snapshot's records. What follows from them it writes at the end and in
-// the order of its keys: within one transaction bbolt takes keys out of order in quadratic time.
+// loader fills the tables of an empty state from a snapshot's records. It writes the derived buckets last and in key
+// order, because within one transaction bbolt needs quadratic time for unordered keys.
 type loader struct {
 	state
 	recordChecker
@@ -56,9 +56,9 @@ func (l *loader) reindexToken(r *identity.JoinToken) error {
 	return nil
 }
 
-// recordChecker goes through a snapshot's records, and knows what level they need.
+// recordChecker decodes a snapshot's records and tracks the level that they need.
 type recordChecker struct {
-	level  uint32 // that the records say; 0: none, which is 1
+	level  uint32 // from the cluster record; 0 if there is none, which means level 1
 	needed uint32
 }
 

@@ -205,7 +205,7 @@ func TestBannedWith(t *testing.T) {
 		t.Fatal(err)
 	}
 	must[int](t)(w.ForgetAgents(ctx, now.Add(time.Hour), now.Add(time.Minute)))
-	if r, _ := s.Agent(named.ID); !isBare(r) {
+	if r, _ := s.Agent(named.ID); !isTombstone(r) {
 		t.Errorf("%+v", r)
 	}
 	check(s)
@@ -409,8 +409,8 @@ func TestDeleteKubeClusterEvictsItsAgents(t *testing.T) {
 			t.Errorf("%s was evicted", id)
 		}
 	}
-	if told := next(); len(told) != 2 || told[0].KubeCluster != "c" || !told[1].AgentGone || told[1].Agent.ID != gone {
-		t.Errorf("watchers were told %+v", told)
+	if notified := next(); len(notified) != 2 || notified[0].KubeCluster != "c" || !notified[1].AgentGone || notified[1].Agent.ID != gone {
+		t.Errorf("watchers were told %+v", notified)
 	}
 	checkConsistent(t, s)
 }

@@ -70,14 +70,14 @@ func clearBuckets(tx *bbolt.Tx) error {
 	return errors.Join(err, createBuckets(tx))
 }
 
-// snapshotReader knows where it is, for its errors.
+// snapshotReader tracks its offset for error messages.
 type snapshotReader struct {
 	r     io.Reader
 	hash  hash.Hash
 	buf   []byte
 	sum   [4]byte
 	off   int64 // read so far
-	start int64 // of the block at hand
+	start int64 // of the current block
 	crc   uint32
 }
 
@@ -89,7 +89,7 @@ func (in *snapshotReader) bad(format string, args ...any) error {
 	return fmt.Errorf("%w: snapshot damaged at offset %d: "+format, append([]any{identity.ErrInvalid, in.start}, args...)...)
 }
 
-// read gets exactly n bytes, n being bounded by the caller. They are there until the next read.
+// read returns exactly n bytes, which are valid until the next read. The caller bounds n.
 func (in *snapshotReader) read(n int) ([]byte, error) {
 	if n > len(in.buf) {
 		in.buf = make([]byte, max(n, 4096))
@@ -140,8 +140,8 @@ func (in *snapshotReader) load(t state, td string) error {
 	return errors.Join(l.end(), l.finish())
 }
 
-// each calls f for every record, whose checksum is right by then, and checks the end of the snapshot. The value is f's only
-// during the call.
+// each verifies every record's checksum, calls f with the record, and checks the end of the snapshot. The value is
+// valid only during the call.
 func (in *snapshotReader) each(f func(k kind, key string, value []byte) error) error {
 	var lastKind kind
 	var lastKey string

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// result is what applying a command answers, on the wire between members too.
+// result is the outcome of a command. Members also send it to each other.
 type result struct {
 	Code    string          `json:"code,omitempty"` // empty: done
 	Message string          `json:"message,omitempty"`

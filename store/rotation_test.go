@@ -217,7 +217,7 @@ func TestEndingIsNotPublished(t *testing.T) {
 	is()
 	next, _ := startWatch(t, s)
 	next()
-	told := func() {
+	notified := func() {
 		t.Helper()
 		if c := next(); len(c) != 1 || !c[0].Bundle {
 			t.Fatalf("told %+v", c)
@@ -228,7 +228,7 @@ func TestEndingIsNotPublished(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		told()
+		notified()
 	}
 	do(w.ActivateAuthority(ctx, now, x, "a-x509", false))
 	is(identity.Ending{ID: "z-x509"})

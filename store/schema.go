@@ -84,7 +84,7 @@ var agentTable = table[identity.Agent]{
 	},
 }
 
-// Authorities and foreign keys reach the view together, with the bundle: see loadVouched.
+// Authorities and foreign keys reach the view together, with the bundle: see loadTrust.
 var authorityTable = table[identity.Authority]{
 	tableInfo: tableInfo{kind: kindAuthority, bucket: "authorities", level: 1},
 	key:       authorityKey,

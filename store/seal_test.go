@@ -41,8 +41,8 @@ func TestSealTerms(t *testing.T) {
 	next, _ := startWatch(t, s)
 	next() // the reset
 	ok(w.PutSealTerm(ctx, now, 1, keyID("1")))
-	if told := next(); len(told) != 1 || !told[0].Seal {
-		t.Errorf("told %+v", told)
+	if notified := next(); len(notified) != 1 || !notified[0].Seal {
+		t.Errorf("told %+v", notified)
 	}
 	if got := s.SealTerms(); len(got) != 1 || !reflect.DeepEqual(got[0], identity.SealTerm{Number: 1, KeyID: keyID("1"), State: identity.SealPending, CreatedAt: now, Revision: 4}) {
 		t.Fatalf("terms %+v", got)
@@ -145,8 +145,8 @@ func TestRemovedMemberHoldsNothing(t *testing.T) {
 	if err := w.RemoveMember(ctx, "b"); err != nil {
 		t.Fatal(err)
 	}
-	if told := next(); len(told) != 2 || !told[0].Members || !told[1].Seal {
-		t.Errorf("told %+v", told)
+	if notified := next(); len(notified) != 2 || !notified[0].Members || !notified[1].Seal {
+		t.Errorf("told %+v", notified)
 	}
 	putMembers(t, w, "b")
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "fetch its key: b")

@@ -22,7 +22,7 @@ import (
 //	  kind uint8, key length uint16, value length uint32, key, value, CRC-32C of this record uint32
 //	0 uint8, SHA-256 of all before
 //
-// The checksums per record say where a damage is, the hash that there is none.
+// The records' checksums locate damage; the hash covers the whole.
 const (
 	snapshotMagic   = "cs-state"
 	snapshotVersion = 1

@@ -1,19 +1,17 @@
 // Package store is the replicated state: entries, kube clusters, agents, join tokens, authorities, members, the terms of the
 // seal, and what other clusters of the trust domain publish. schema.go declares the tables and the commands.
 //
-// A write is a command that a Writer proposes to the log; every member's Store applies the same commands in the
-// same order (it is the raft package's StateMachine). Apply knows no clock, no randomness and no network: what
-// it needs is in the command, so that the same log gives the same bytes on every member. Two rules follow.
-// What a command may say is checked by the Writer, before it is in the log: such checks may change between
-// versions. What Apply itself refuses depends on the state and the command alone and is part of the command
-// version: changing it means a new version, or a new Level. And a command that this version does not know stops the store:
-// a member that skipped it would have another state than its peers, without anybody noticing. So that members of two versions
-// can be in one cluster, what the newer one adds waits for the cluster's level.
+// A write is a command that a Writer proposes to the log. Every member's Store, which is raft's StateMachine, applies
+// the same commands in the same order. Apply uses no clock, randomness or network, so the same log gives the same bytes
+// on every member. The Writer validates a command before it enters the log, and those checks may change between
+// versions. Apply's own refusals depend only on the state and the command; changing them takes a new command version or
+// a new Level. An unknown command stops the store, because a member that skipped it would silently diverge from its
+// peers. New features therefore wait for the cluster's level, which lets two versions run in one cluster.
 //
-// On disk the state is a bbolt file without fsyncs. A crash throws it away, and raft rebuilds it from its newest
-// snapshot and its log; only a clean shutdown leaves a marker that makes the file count. In memory are the decoded
-// values and the match index, changed under a short lock after the transaction is committed. What reads return is
-// shared and immutable: never modify it.
+// On disk the state is a bbolt file without fsyncs. The file is used again only if a clean shutdown left a marker;
+// after a crash raft rebuilds it from its newest snapshot and its log. Memory holds the decoded values and the match
+// index, which change under a short lock after the transaction commits. Values returned by reads are shared: never
+// modify them.
 package store
 
 import (
@@ -51,10 +49,10 @@ type Store struct {
 	db   *bbolt.DB
 	lock io.Closer
 
-	// applying is held over one batch, restore or close: writers are one at a time.
+	// applying serializes batches, restores and Close.
 	applying sync.Mutex
 	applied  uint64 // index of the last applied command; guarded by applying
-	discard  bool   // the file must not count at the next start; guarded by applying
+	discard  bool   // the next start must rebuild the file; guarded by applying
 
 	mu       sync.RWMutex // guards what follows; never held over I/O
 	view     *view
@@ -141,8 +139,8 @@ func (s *Store) open() error {
 	})
 }
 
-// Run waits until ctx ends (nil) or the store has stopped applying, and says why. A member must not go on then: it
-// would not notice bans.
+// Run returns nil when ctx ends, or the reason when the store stops applying. The member must then exit, because it
+// would miss bans.
 func (s *Store) Run(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
@@ -159,7 +157,7 @@ func (s *Store) Err() error {
 	return s.fault
 }
 
-// stop makes the store apply nothing any more.
+// stop makes the store refuse all further commands.
 func (s *Store) stop(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -20,7 +20,7 @@ type table[T any] struct {
 	key func(*T) string
 
 	// These apply to the records of a snapshot. A command checks its own data.
-	check    func(*T) error          // the least that reads rely on
+	check    func(*T) error          // the invariants that reads rely on
 	needs    func(*T) uint32         // the level that the record's fields need
 	revision func(*T) uint64         // the highest log index in the record
 	count    func(*Summary, *T)      // adds the record to what Inspect reports

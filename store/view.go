@@ -22,19 +22,19 @@ type view struct {
 	index       *matchIndex
 	facts       *factIndex
 	agents      map[string]*identity.Agent
-	bannedNodes map[kubeNode]struct{}        // those that a banned agent speaks for
-	outNodes    map[kubeNode]ban             // those of them whose other agents are shut out too
-	outNames    map[string]ban               // by common name of certificates, whose agents are shut out with a banned one
-	downstream  map[string][]*entryRecord    // by SPIFFE ID, those that are, the one that lasts longest first; the slices never change
-	admins      map[string][]*identity.Entry // by SPIFFE ID, those that give power; the slices never change
-	*vouched
-	known  *known               // what this member knew before its state was rebuilt; nil: the state is as new
+	bannedNodes map[kubeNode]struct{}        // nodes that have a banned agent
+	nodeBans    map[kubeNode]ban             // nodes whose ban covers their other agents too
+	nameBans    map[string]ban               // the same, by the common name of agents' certificates
+	downstream  map[string][]*entryRecord    // downstream entries by SPIFFE ID, latest expiry first; the slices never change
+	admins      map[string][]*identity.Entry // admin entries by SPIFFE ID; the slices never change
+	*trust
+	known  *known               // the saved trust; nil once the state has caught up with it
 	cached map[kind][]cachedRow // the tables that declare notify, each sorted by key
 }
 
 type kubeNode struct{ cluster, name string }
 
-// ban is the last one of several.
+// ban is the latest ban of a node or name.
 type ban struct {
 	agent    string // ID
 	revision uint64
@@ -44,7 +44,7 @@ func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 	t := state{tx}
 	v := &view{
 		revision: t.counter(metaApplied), entries: make(map[string]*entryRecord), index: newMatchIndex(), facts: newFactIndex(),
-		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}), outNodes: make(map[kubeNode]ban), outNames: make(map[string]ban),
+		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}), nodeBans: make(map[kubeNode]ban), nameBans: make(map[string]ban),
 		downstream: make(map[string][]*entryRecord), admins: make(map[string][]*identity.Entry), cached: make(map[kind][]cachedRow),
 	}
 	var err error
@@ -56,7 +56,7 @@ func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 			return nil, err
 		}
 	}
-	v.vouched, err = loadVouched(t, td, v.level)
+	v.trust, err = loadTrust(t, td, v.level)
 	return v, err
 }
 
@@ -67,7 +67,7 @@ func (v *view) putEntry(r *entryRecord) {
 	v.facts.insert(r)
 	if r.Downstream {
 		all := append(slices.Clone(v.downstream[r.SPIFFEID]), r)
-		slices.SortFunc(all, lasts)
+		slices.SortFunc(all, compareExpiry)
 		v.downstream[r.SPIFFEID] = all
 	}
 	if r.Power() != "" {
@@ -91,9 +91,9 @@ func (v *view) removeEntry(id string) {
 	}
 }
 
-// without takes what goes out of a slice that readers may have.
-func without[T any](m map[string][]T, key string, goes func(T) bool) {
-	if rest := slices.DeleteFunc(slices.Clone(m[key]), goes); len(rest) > 0 {
+// without removes the matching elements from m[key]. It copies the slice, because readers may hold it.
+func without[T any](m map[string][]T, key string, matches func(T) bool) {
+	if rest := slices.DeleteFunc(slices.Clone(m[key]), matches); len(rest) > 0 {
 		m[key] = rest
 	} else {
 		delete(m, key)
@@ -109,11 +109,11 @@ func (v *view) putAgent(a *identity.Agent) {
 	if node.name != "" {
 		v.bannedNodes[node] = struct{}{}
 	}
-	if node.name != "" && a.BannedMachine && v.outNodes[node].revision <= b.revision {
-		v.outNodes[node] = b
+	if node.name != "" && a.BannedMachine && v.nodeBans[node].revision <= b.revision {
+		v.nodeBans[node] = b
 	}
-	if name != "" && a.BannedMachine && v.outNames[name].revision <= b.revision {
-		v.outNames[name] = b
+	if name != "" && a.BannedMachine && v.nameBans[name].revision <= b.revision {
+		v.nameBans[name] = b
 	}
 }
 
@@ -124,16 +124,16 @@ func (v *view) removeAgent(id string) {
 		return
 	}
 	clear(v.bannedNodes)
-	clear(v.outNodes)
-	clear(v.outNames)
+	clear(v.nodeBans)
+	clear(v.nameBans)
 	for _, a := range v.agents {
 		v.putAgent(a)
 	}
 }
 
-// apply makes a change visible and says what a watcher is to hear of it.
+// apply makes a change visible and returns the notification for watchers.
 func (v *view) apply(c change) identity.Change {
-	out := identity.Change{Revision: c.revision, Agent: c.agent, AgentGone: c.agentGone, Bundle: c.vouched != nil && c.level == 0,
+	out := identity.Change{Revision: c.revision, Agent: c.agent, AgentGone: c.agentGone, Bundle: c.trust != nil && c.level == 0,
 		Level: c.level != 0}
 	switch {
 	case c.putEntry != nil:
@@ -156,9 +156,9 @@ func (v *view) apply(c change) identity.Change {
 	case !c.agentsFrom.IsZero():
 		v.agentsFrom = c.agentsFrom
 	case c.level != 0:
-		v.level, v.vouched = c.level, c.vouched
-	case c.vouched != nil:
-		v.vouched = c.vouched
+		v.level, v.trust = c.level, c.trust
+	case c.trust != nil:
+		v.trust = c.trust
 	}
 	return out
 }
@@ -224,8 +224,8 @@ func (s *Store) DownstreamEntries(id string) []*identity.Entry {
 	return out
 }
 
-// AdminEntries returns the entries that make an admin of whoever has exactly this SPIFFE ID, in a slice that never changes. Some
-// may have expired and not be swept yet: see Entry.Expired.
+// AdminEntries returns the entries that give an admin role to exactly this SPIFFE ID, in a slice that never changes.
+// Some may have expired and not be swept yet: see Entry.Expired.
 func (s *Store) AdminEntries(id string) []*identity.Entry {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -253,8 +253,8 @@ func (s *Store) PendingPowers(now time.Time) (out []*identity.Entry) {
 	return out
 }
 
-// lasts puts what lasts longer first, and of two that end together the older one.
-func lasts(a, b *entryRecord) int {
+// compareExpiry orders entries by latest expiry, and then oldest first.
+func compareExpiry(a, b *entryRecord) int {
 	switch {
 	case a.ExpiresAt.Equal(b.ExpiresAt):
 		return cmp.Compare(a.Created, b.Created)
@@ -266,8 +266,8 @@ func lasts(a, b *entryRecord) int {
 	return b.ExpiresAt.Compare(a.ExpiresAt)
 }
 
-// JoinToken returns what the cluster remembers of the join secret with that SHA-256, used and expired ones too until they
-// are swept. It admits nobody: that is AdmitAgent and UseJoinToken.
+// JoinToken returns the token whose secret has that SHA-256, including used and expired tokens until they are swept. It
+// spends nothing: see AdmitAgent and UseJoinToken.
 func (s *Store) JoinToken(hash []byte) (identity.JoinToken, bool) {
 	var out identity.JoinToken
 	found := false
@@ -297,16 +297,16 @@ func (s *Store) NodeBanned(cluster, node string) bool {
 	return ok
 }
 
-// BannedWith returns the ID of a banned agent that keeps this one out as well, whichever was there first: one of the same Kubernetes node,
-// or with a certificate of the same name. Only an agent that an operator's join token has let in since then is not concerned. A ban from before
-// level 3 keeps out nobody else who is on record.
+// BannedWith returns the ID of a banned agent whose ban covers a: one of the same Kubernetes node or certificate name,
+// whichever attested first. An agent that joined by token after the ban is exempt. A ban from before level 3 covers no
+// other agent on record.
 func (s *Store) BannedWith(a *identity.Agent) (id string, ok bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if b, ok := s.view.outNodes[kubeNode{a.KubeCluster, a.KubeNode}]; ok && (a.Kind != kindJoinedAgent || a.Revision < b.revision) {
+	if b, ok := s.view.nodeBans[kubeNode{a.KubeCluster, a.KubeNode}]; ok && (a.Kind != kindJoinedAgent || a.Revision < b.revision) {
 		return b.agent, true
 	}
-	b, ok := s.view.outNames[a.CommonName()]
+	b, ok := s.view.nameBans[a.CommonName()]
 	return b.agent, ok
 }
 
@@ -342,7 +342,7 @@ func (s *Store) Rotations() []identity.Rotation {
 	return rotationTable.list(s.view)
 }
 
-// Bundle is what the trust domain vouches for; its sequence is 0 while there are no authorities yet.
+// Bundle returns the trust bundle. Its sequence is 0 until there is an authority.
 func (s *Store) Bundle() *identity.Bundle {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -362,7 +362,7 @@ func (s *Store) Members() []identity.Member {
 // Counts is how many records of a kind there are.
 type Counts struct{ Entries, Agents, Banned int }
 
-// Counts counts; the time that it takes goes by the number of agents.
+// Counts counts the records, in time proportional to the number of agents.
 func (s *Store) Counts() Counts {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -393,9 +393,8 @@ func values[T any](in []*T) []T {
 // DefaultPage is the page size of listings that ask for none.
 const DefaultPage = 500
 
-// Entries returns up to limit entries (0: DefaultPage) in the order of their IDs, after the given one, and the ID to
-// go on after; it is empty at the end. Going through the pages gives every entry that was there all the time exactly
-// once, whatever is created and deleted meanwhile.
+// Entries returns up to limit entries (0: DefaultPage) with IDs above after, in order. next is the after of the next
+// page, or empty at the end. Paging returns each entry that exists throughout exactly once, despite concurrent writes.
 func (s *Store) Entries(after string, limit int) (page []*identity.Entry, next string) {
 	keys, next := s.keys(kindEntry, after, limit)
 	s.mu.RLock()
@@ -408,7 +407,7 @@ func (s *Store) Entries(after string, limit int) (page []*identity.Entry, next s
 	return page, next
 }
 
-// Agents is as Entries, for agents, banned ones too.
+// Agents pages through the agents, including banned ones, as Entries does.
 func (s *Store) Agents(after string, limit int) (page []*identity.Agent, next string) {
 	keys, next := s.keys(kindAgent, after, limit)
 	s.mu.RLock()
@@ -421,8 +420,8 @@ func (s *Store) Agents(after string, limit int) (page []*identity.Agent, next st
 	return page, next
 }
 
-// keys lists from the file, which keeps its keys in order. A command that is being applied may be in the file and not
-// yet in the view, or the other way round; the listing then has the view's word.
+// keys lists from the file, which keeps its keys in order. While a command is being applied, the file and the view may
+// differ; callers then follow the view.
 func (s *Store) keys(k kind, after string, limit int) (page []string, next string) {
 	if limit <= 0 {
 		limit = DefaultPage

@@ -64,23 +64,23 @@ func (s *Store) Watch(ctx context.Context, f func([]identity.Change)) error {
 func (s *Store) publish(changes []change, revision uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	told := make([]identity.Change, 0, len(changes))
+	notified := make([]identity.Change, 0, len(changes))
 	for _, c := range changes {
 		next := s.view.apply(c)
 		// A command may save several records that watchers cannot tell apart.
-		if c.cached == 0 || len(told) == 0 || told[len(told)-1] != next {
-			told = append(told, next)
+		if c.cached == 0 || len(notified) == 0 || notified[len(notified)-1] != next {
+			notified = append(notified, next)
 		}
 	}
 	s.view.revision = revision
 	if s.view.known.caughtUp(revision) {
 		s.view.known = nil
-		told = append(told, identity.Change{Revision: revision, Bundle: true, Members: true})
+		notified = append(notified, identity.Change{Revision: revision, Bundle: true, Members: true})
 	}
-	s.tell(told)
+	s.notifyWatchers(notified)
 }
 
-// replace makes another state visible, whole.
+// replace swaps in a new view and sends watchers a Reset.
 func (s *Store) replace(v *view) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -88,10 +88,10 @@ func (s *Store) replace(v *view) {
 		v.known = known
 	}
 	s.view = v
-	s.tell([]identity.Change{{Revision: v.revision, Reset: true}})
+	s.notifyWatchers([]identity.Change{{Revision: v.revision, Reset: true}})
 }
 
-func (s *Store) tell(changes []identity.Change) {
+func (s *Store) notifyWatchers(changes []identity.Change) {
 	if len(changes) == 0 {
 		return
 	}

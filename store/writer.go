@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/raft"
 )
 
-// Log is where commands become the state. Propose returns what ApplyBatch answered for the command, after it was
-// applied on this member too, so that a read that follows sees the write. An error means that the command may or may
-// not have been applied, unless the error says otherwise.
+// Log replicates commands. Propose returns the command's result from ApplyBatch once this member has applied it too, so
+// a following read sees the write. After an error the command may or may not have been applied, unless the error says
+// otherwise.
 type Log interface {
 	Propose(ctx context.Context, cmd []byte) ([]byte, error)
 }
@@ -74,8 +74,8 @@ func (w *Writer) CreateEntry(ctx context.Context, now time.Time, e identity.Entr
 	return propose[identity.Entry](ctx, w, createEntry, now, e)
 }
 
-// UpdateEntry replaces all that an entry says but its ID and creation time. ErrPrecondition: ifRevision is not zero
-// and not the entry's revision any more.
+// UpdateEntry replaces all fields of an entry except its ID and creation time. It returns ErrPrecondition if ifRevision
+// is neither zero nor current.
 func (w *Writer) UpdateEntry(ctx context.Context, now time.Time, e identity.Entry, ifRevision uint64) (identity.Entry, error) {
 	old, _ := w.store.Entry(e.ID)
 	if err := w.checkEntry(old, &e); err != nil {
@@ -84,23 +84,23 @@ func (w *Writer) UpdateEntry(ctx context.Context, now time.Time, e identity.Entr
 	return propose[identity.Entry](ctx, w, updateEntry, now, updateEntryData{Entry: e, IfRevision: ifRevision})
 }
 
-// DeleteEntry removes an entry; ErrNotFound.
+// DeleteEntry removes an entry, or returns ErrNotFound.
 func (w *Writer) DeleteEntry(ctx context.Context, id string) error {
 	return w.do(ctx, deleteEntry, time.Time{}, keyData{id})
 }
 
-// PutKubeCluster registers a kube cluster, or replaces the one of the same name if told to; ErrExists otherwise.
+// PutKubeCluster registers a kube cluster. If the name is taken, it returns ErrExists unless replace is set.
 func (w *Writer) PutKubeCluster(ctx context.Context, k identity.KubeCluster, replace bool) (identity.KubeCluster, error) {
 	if err := identity.CheckKubeCluster(w.store.td, &k); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	if err := w.need(levelOfKube(&k), "a kube cluster that is managed, or has several issuers,"); err != nil {
+	if err := w.needLevel(levelOfKube(&k), "a kube cluster that is managed, or has several issuers,"); err != nil {
 		return identity.KubeCluster{}, err
 	}
 	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{}, putKubeClusterData{KubeCluster: k, Replace: replace})
 }
 
-// DeleteKubeCluster removes a registration, and evicts the agents that were attested by that cluster's tokens; ErrNotFound.
+// DeleteKubeCluster removes a registration and evicts the agents that its tokens attested, or returns ErrNotFound.
 func (w *Writer) DeleteKubeCluster(ctx context.Context, name string) error {
 	return w.do(ctx, deleteKubeCluster, time.Time{}, keyData{name})
 }
@@ -127,12 +127,13 @@ func (w *Writer) PutAgent(ctx context.Context, a identity.Agent) (identity.Agent
 	return propose[identity.Agent](ctx, w, putAgent, time.Time{}, a)
 }
 
-// BanAgent keeps an agent out for good; banning again does nothing. ErrNotFound.
+// BanAgent bans an agent, or returns ErrNotFound. It is idempotent.
 func (w *Writer) BanAgent(ctx context.Context, id string) error {
 	return w.do(ctx, banAgent, time.Time{}, keyData{id})
 }
 
-// EvictAgent forgets an agent, which must attest again. ErrNotFound; ErrPrecondition: it is banned.
+// EvictAgent removes an agent, which must then attest again. It returns ErrNotFound, or ErrPrecondition for a banned
+// agent.
 func (w *Writer) EvictAgent(ctx context.Context, id string) error {
 	return w.do(ctx, evictAgent, time.Time{}, evictAgentData{Key: id})
 }
@@ -154,7 +155,7 @@ func (w *Writer) PutMember(ctx context.Context, m identity.Member) error {
 	return w.do(ctx, putMember, time.Time{}, m)
 }
 
-// RemoveMember removes a member's registration; ErrNotFound.
+// RemoveMember removes a member's registration, or returns ErrNotFound.
 func (w *Writer) RemoveMember(ctx context.Context, id string) error {
 	return w.do(ctx, removeMember, time.Time{}, keyData{id})
 }

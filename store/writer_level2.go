@@ -8,25 +8,24 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// The writes that level 2 brought. Below it each is ErrPrecondition.
+// The writes in this file need level 2, and return ErrPrecondition below it.
 
-func (w *Writer) need(level uint32, what string) error {
+func (w *Writer) needLevel(level uint32, what string) error {
 	return needLevel(w.store.Level(), level, what)
 }
 
 // do2 is do for a command of level 2.
 func (w *Writer) do2(ctx context.Context, typ string, now time.Time, data any) error {
-	if err := w.need(level2, typ); err != nil {
+	if err := w.needLevel(level2, typ); err != nil {
 		return err
 	}
 	return w.do(ctx, typ, now, data)
 }
 
-// AdmitAgent spends the agent join token with that SHA-256 and records the agent, in one command: an agent that is refused
-// costs no token. Errors are those of UseJoinToken and PutAgent; ErrDenied as well when the token vouches for another
-// node than the agent speaks for.
+// AdmitAgent spends the join token with that SHA-256 and records the agent in one command, so a refused agent wastes no
+// token. It returns the errors of UseJoinToken and PutAgent, and ErrDenied if the token is for another node.
 func (w *Writer) AdmitAgent(ctx context.Context, now time.Time, hash []byte, a identity.Agent) (identity.Agent, error) {
-	if err := w.need(level2, "admitting an agent in one command"); err != nil {
+	if err := w.needLevel(level2, "admitting an agent in one command"); err != nil {
 		return identity.Agent{}, err
 	}
 	if err := w.checkAgent(&a); err != nil {
@@ -35,9 +34,9 @@ func (w *Writer) AdmitAgent(ctx context.Context, now time.Time, hash []byte, a i
 	return propose[identity.Agent](ctx, w, admitAgent, now, admitAgentData{Hash: hash, Agent: a})
 }
 
-// PutSealTerm announces a data key of the seal, by its number (from 1 on) and its key ID (16 bytes): it is pending until every
-// member has it. ErrPrecondition while another one is pending, or when there is one of that number or above; saying the
-// same again while it is pending is no error.
+// PutSealTerm announces a data key by its number (from 1 on) and key ID (16 bytes). The term is pending until every
+// member has the key. It returns ErrPrecondition if another term is pending or the number is not the highest. Repeating
+// it while the term is pending is no error.
 func (w *Writer) PutSealTerm(ctx context.Context, now time.Time, number uint32, keyID []byte) error {
 	if err := checkSealTerm(number, keyID); err != nil {
 		return err
@@ -45,10 +44,10 @@ func (w *Writer) PutSealTerm(ctx context.Context, now time.Time, number uint32, 
 	return w.do2(ctx, putSealTerm, now, putSealTermData{Number: number, KeyID: keyID})
 }
 
-// AckSealTerm says that the member keeps the key of the term that this member's state has under that number: compare its
-// key ID before. ErrNotFound: no such term or member. Of a term that is not pending any more it changes nothing.
+// AckSealTerm records that the member holds the term's key. The caller must first compare the key ID with this member's
+// state. It returns ErrNotFound for an unknown term or member, and changes nothing if the term is no longer pending.
 func (w *Writer) AckSealTerm(ctx context.Context, number uint32, member string) error {
-	if err := w.need(level2, ackSealTerm); err != nil {
+	if err := w.needLevel(level2, ackSealTerm); err != nil {
 		return err
 	}
 	for _, t := range w.store.SealTerms() {
@@ -59,14 +58,14 @@ func (w *Writer) AckSealTerm(ctx context.Context, number uint32, member string) 
 	return fmt.Errorf("%w: seal term %d", identity.ErrNotFound, number)
 }
 
-// ActivateSealTerm makes a pending term the one that seals, and retires the one before. ErrPrecondition: members (named) have
-// not said that they keep its key.
+// ActivateSealTerm activates a pending term and retires the previous one. It returns ErrPrecondition, with their names,
+// if members have not acknowledged the key.
 func (w *Writer) ActivateSealTerm(ctx context.Context, number uint32) error {
 	return w.do2(ctx, activateSealTerm, time.Time{}, sealTermData{number})
 }
 
-// DropSealTerms forgets terms, all or none, for good; ErrPrecondition: one is active, or something is sealed under it. Below level 3
-// it is one, of which the caller knows that nothing is sealed under it: a pending one.
+// DropSealTerms drops all of the terms or none. It returns ErrPrecondition if one is active or a value is sealed under
+// it. Below level 3 Apply does not check for values, so the caller may drop only a single pending term.
 func (w *Writer) DropSealTerms(ctx context.Context, numbers ...uint32) error {
 	if w.store.Level() < level3 && len(numbers) == 1 {
 		return w.do2(ctx, dropSealTerm, time.Time{}, sealTermData{numbers[0]})
@@ -74,8 +73,8 @@ func (w *Writer) DropSealTerms(ctx context.Context, numbers ...uint32) error {
 	return w.do3(ctx, dropSealTerms, time.Time{}, sealTermsData{numbers})
 }
 
-// ResealAuthority replaces the ciphertext of an authority's key by another one of the same key. ErrPrecondition: ifRevision is
-// not zero and not the authority's revision any more, or its key is not sealed here. ErrNotFound.
+// ResealAuthority replaces the ciphertext of an authority's key with another of the same key. It returns ErrNotFound,
+// or ErrPrecondition if the key is external or ifRevision is neither zero nor current.
 func (w *Writer) ResealAuthority(ctx context.Context, kind identity.AuthorityKind, id string, sealedKey []byte, ifRevision uint64) error {
 	return w.do2(ctx, resealAuthority, time.Time{}, resealData{Kind: kind, ID: id, SealedKey: sealedKey, IfRevision: ifRevision})
 }
@@ -89,27 +88,28 @@ func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time, a identity
 	if a.State != identity.AuthorityPrepared {
 		return identity.Authority{}, fmt.Errorf("%w: authority %s: state %q, want %q", identity.ErrInvalid, a.ID, a.State, identity.AuthorityPrepared)
 	}
-	if err := w.need(level2, prepareAuthority); err != nil {
+	if err := w.needLevel(level2, prepareAuthority); err != nil {
 		return identity.Authority{}, err
 	}
 	return propose[identity.Authority](ctx, w, prepareAuthority, now, a)
 }
 
-// ActivateAuthority makes a prepared authority the one that signs, and the one before a retiring one, at once; with back it
-// is one that signed before and is not revoked. Of the active one it is no error; ErrPrecondition of any other, ErrNotFound.
+// ActivateAuthority activates a prepared authority and retires the active one, atomically. With back it reactivates a
+// former signer that is not revoked. It is idempotent. It returns ErrNotFound, or ErrPrecondition for an authority in
+// another state.
 func (w *Writer) ActivateAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, back bool) error {
 	return w.do2(ctx, activateAuthority, now, activateData{Kind: kind, ID: id, Back: back})
 }
 
-// TaintAuthority gives up a retiring authority: what it signed is to be replaced, within spread. If it is compromised, what it and
-// others have vouched for the next ones is forgotten. ErrPrecondition of any other, ErrNotFound; of a tainted one it changes
-// nothing else.
+// TaintAuthority taints a retiring authority, whose SVIDs are then replaced within spread. With compromised it also
+// discards the certificates by which authorities vouch for their successors. Without that, repeating it changes
+// nothing. It returns ErrNotFound, or ErrPrecondition for an authority in another state.
 func (w *Writer) TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, spread time.Duration, compromised bool) error {
 	return w.do2(ctx, taintAuthority, now, taintData{Kind: kind, ID: id, Spread: spread, Compromised: compromised})
 }
 
-// RevokeAuthority takes a retiring or tainted authority out of the bundle, for good. ErrPrecondition of one that signs or is
-// prepared, ErrNotFound; of a revoked one it changes nothing.
+// RevokeAuthority permanently removes a retiring or tainted authority from the bundle. It is idempotent. It returns
+// ErrNotFound, or ErrPrecondition for an active or prepared authority.
 func (w *Writer) RevokeAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error {
 	return w.do2(ctx, revokeAuthority, now, authorityData{Kind: kind, ID: id})
 }
@@ -120,20 +120,21 @@ func (w *Writer) PutRotation(ctx context.Context, now time.Time, r identity.Rota
 	if err := r.Check(); err != nil {
 		return identity.Rotation{}, err
 	}
-	if err := w.need(level2, putRotation); err != nil {
+	if err := w.needLevel(level2, putRotation); err != nil {
 		return identity.Rotation{}, err
 	}
 	return propose[identity.Rotation](ctx, w, putRotation, now, putRotationData{Rotation: r, IfRevision: ifRevision})
 }
 
-// DropAuthority removes an authority that is prepared, or whose NotAfter has passed at now; ErrPrecondition otherwise, ErrNotFound.
+// DropAuthority removes an authority that is prepared or has expired at now. Otherwise it returns ErrPrecondition or
+// ErrNotFound.
 func (w *Writer) DropAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error {
 	return w.do2(ctx, dropAuthority, now, authorityData{Kind: kind, ID: id})
 }
 
-// PutForeign replaces what another cluster of the trust domain publishes in the bundle; with nothing in it the source is
-// forgotten. ErrExists: a key has the ID of another key, of an authority here or of a third cluster. ErrExhausted: too many
-// sources.
+// PutForeign replaces the keys that another cluster of the trust domain publishes in the bundle; an empty set removes
+// the source. It returns ErrExists if this cluster or a third has a different key under one of the IDs, and
+// ErrExhausted if there are too many sources.
 func (w *Writer) PutForeign(ctx context.Context, f identity.Foreign) error {
 	if err := w.checkForeign(&f); err != nil {
 		return err

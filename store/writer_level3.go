@@ -9,16 +9,16 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// The writes that level 3 brought. Below it each is ErrPrecondition.
+// The writes in this file need level 3, and return ErrPrecondition below it.
 
 func (w *Writer) do3(ctx context.Context, typ string, now time.Time, data any) error {
-	if err := w.need(level3, typ); err != nil {
+	if err := w.needLevel(level3, typ); err != nil {
 		return err
 	}
 	return w.do(ctx, typ, now, data)
 }
 
-// AdmitMember registers a member that was admitted just now, with its lasting key, in place of any of that name before.
+// AdmitMember registers a newly admitted member with its lasting key, replacing any member of that name.
 func (w *Writer) AdmitMember(ctx context.Context, m identity.Member) error {
 	if err := w.checkMember(&m); err != nil {
 		return err
@@ -26,7 +26,8 @@ func (w *Writer) AdmitMember(ctx context.Context, m identity.Member) error {
 	return w.do3(ctx, admitMember, time.Time{}, m)
 }
 
-// PutAgentKey puts an agent's lasting key on record, once. ErrExists: there is another one; ErrNotFound; ErrDenied: it is banned.
+// PutAgentKey records an agent's lasting key. It returns ErrNotFound, ErrExists if the agent has another key, or
+// ErrDenied if it is banned.
 func (w *Writer) PutAgentKey(ctx context.Context, agent string, key []byte) error {
 	if _, err := identity.ParseLastingKey(key); err != nil {
 		return err
@@ -34,19 +35,19 @@ func (w *Writer) PutAgentKey(ctx context.Context, agent string, key []byte) erro
 	return w.do3(ctx, putAgentKey, time.Time{}, putAgentKeyData{Agent: agent, Key: key})
 }
 
-// ReplaceKubeCluster is PutKubeCluster for a registration whose tokens are signed by other keys than before: the agents that those let in
-// are evicted in the same step.
+// ReplaceKubeCluster is PutKubeCluster for a registration with new signing keys. The same command evicts the agents
+// that the old keys attested.
 func (w *Writer) ReplaceKubeCluster(ctx context.Context, k identity.KubeCluster) (identity.KubeCluster, error) {
 	if err := identity.CheckKubeCluster(w.store.td, &k); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	if err := w.need(level3, "a kube cluster with other keys"); err != nil {
+	if err := w.needLevel(level3, "a kube cluster with other keys"); err != nil {
 		return identity.KubeCluster{}, err
 	}
 	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{}, putKubeClusterData{KubeCluster: k, Replace: true, EvictAgents: true})
 }
 
-// EndBan is EvictAgent for a banned agent too: it may attest again, and so may whoever was shut out with it.
+// EndBan evicts an agent even if it is banned. The agent, and those that its ban covered, may attest again.
 func (w *Writer) EndBan(ctx context.Context, id string) error {
 	return w.do3(ctx, evictAgent, time.Time{}, evictAgentData{Key: id, Banned: true})
 }
@@ -54,8 +55,8 @@ func (w *Writer) EndBan(ctx context.Context, id string) error {
 // agentBatch bounds the agents of one command.
 const agentBatch = 500
 
-// SeeAgents notes that agents are connected at now. Call it now and then also when there are none to note: after a silence of a
-// week the cluster counts as having been off, and no agent as absent for that time.
+// SeeAgents records that the agents are connected at now. Call it periodically even without agents: a gap of a week
+// counts as the cluster's downtime, during which no agent counts as absent.
 func (w *Writer) SeeAgents(ctx context.Context, now time.Time, ids []string) error {
 	for first := true; first || len(ids) > 0; first = false {
 		n := min(len(ids), agentBatch)
@@ -67,12 +68,12 @@ func (w *Writer) SeeAgents(ctx context.Context, now time.Time, ids []string) err
 	return nil
 }
 
-// ForgetAgents removes the records of the agents that were not seen since before, and returns how many; of banned ones it keeps
-// what keeps them out. It costs no write where there is none.
+// ForgetAgents removes the agents that were not seen since before, and returns their number. It keeps tombstones of
+// banned agents. It proposes nothing if no agent is absent.
 func (w *Writer) ForgetAgents(ctx context.Context, now, before time.Time) (int, error) {
 	total := 0
 	for batch := range slices.Chunk(w.store.Absent(before), agentBatch) {
-		if err := w.need(level3, forgetAgents); err != nil {
+		if err := w.needLevel(level3, forgetAgents); err != nil {
 			return total, err
 		}
 		res, err := propose[forgetAgentsResult](ctx, w, forgetAgents, now, forgetAgentsData{Agents: batch, Before: before.UTC()})
@@ -84,16 +85,16 @@ func (w *Writer) ForgetAgents(ctx context.Context, now, before time.Time) (int, 
 	return total, nil
 }
 
-// Absent are the agents whose records ForgetAgents would change.
+// Absent returns the agents whose records ForgetAgents would change.
 func (s *Store) Absent(before time.Time) []string {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if s.view.agentsFrom.IsZero() { // nobody has watched over them yet
+	if s.view.agentsFrom.IsZero() { // no leader has tracked connections yet
 		return nil
 	}
 	var out []string
 	for id, r := range s.view.agents {
-		if !isBare(r) && lastSeen(r, s.view.agentsFrom).Before(before) {
+		if !isTombstone(r) && lastSeen(r, s.view.agentsFrom).Before(before) {
 			out = append(out, id)
 		}
 	}
@@ -101,13 +102,13 @@ func (s *Store) Absent(before time.Time) []string {
 	return out
 }
 
-// RaiseSequence makes the bundle's sequence at least to; where it is so already nothing changes.
+// RaiseSequence raises the bundle's sequence to the given value, if it is lower.
 func (w *Writer) RaiseSequence(ctx context.Context, to uint64) error {
 	return w.do3(ctx, raiseSequence, time.Time{}, raiseSequenceData{to})
 }
 
-// MoveAuthorityKey names the place of an authority's key by another URI. The caller has made sure that the key there is the same.
-// ErrPrecondition: the authority is not at ifRevision any more, or its key is sealed here. ErrNotFound.
+// MoveAuthorityKey changes the URI of an authority's key. The caller must have checked that it names the same key. It
+// returns ErrNotFound, or ErrPrecondition if ifRevision is out of date or the key is not external.
 func (w *Writer) MoveAuthorityKey(ctx context.Context, kind identity.AuthorityKind, id, uri string, ifRevision uint64) error {
 	if uri == "" || len(uri) > maxURIBytes {
 		return fmt.Errorf("%w: a key's URI of %d bytes: want 1 to %d", identity.ErrInvalid, len(uri), maxURIBytes)

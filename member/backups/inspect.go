@@ -132,7 +132,7 @@ func HeaderOf(ctx context.Context, at Source, name string) (backup.Header, error
 	switch {
 	case errors.As(err, &damage):
 		return backup.Header{}, nil
-	case err != nil: // of a newer release, or not to be read now
+	case err != nil: // from a newer release, or unreadable for now
 		return unknown, err
 	}
 	return h, nil
@@ -197,14 +197,14 @@ func Newest(ctx context.Context, c *config.Server) (string, error) {
 			return "", fmt.Errorf("%s may be the newest backup, and cannot be read: name the one that you mean, or move that one away: %w",
 				at.Path(name), err)
 		case h.TrustDomain != c.TrustDomain:
-			continue // damaged, or another's
+			continue // damaged, or of another trust domain
 		}
 		if newest == "" || h.Revision > best.Revision ||
 			h.Revision == best.Revision &&
 				(h.Confirmed && !best.Confirmed || h.Confirmed == best.Confirmed && h.CreatedAt.After(best.CreatedAt)) {
 			newest, best = name, h
 		}
-		if h.Confirmed && h.CreatedAt.After(last.CreatedAt) { // of others the state may be old
+		if h.Confirmed && h.CreatedAt.After(last.CreatedAt) { // an unconfirmed backup may hold an old state
 			latest, last = name, h
 		}
 	}

@@ -25,21 +25,21 @@ type Schedule struct {
 	keep   int // complete backups of this member
 	save   func(context.Context, io.Writer) error
 	log    *slog.Logger
-	record func(file string, err error) // of each one that was made, or was not
+	record func(file string, err error) // called after each attempt
 
 	now    func() time.Time
 	sleep  func(context.Context, time.Duration) bool // reports whether ctx lasted
 	jitter func(most time.Duration) time.Duration
-	create func(ctx context.Context, name string, replace bool) (File, error) // at's
+	create func(ctx context.Context, name string, replace bool) (File, error) // at.Create, except in tests
 	limit  time.Duration                                                      // of one backup
-	grace  time.Duration                                                      // after that, until what is not done is said to hang
+	grace  time.Duration                                                      // after limit, until an attempt counts as hung
 
 	mu     sync.Mutex
-	since  time.Time // when the one was begun that is being made, or hangs; zero: none
+	since  time.Time // start of the running or hung attempt; zero if there is none
 	fault  error     // of the last try
-	newest time.Time // complete one; zero: none
+	newest time.Time // of the newest complete backup; zero if there is none
 
-	read map[string]backup.Header // of the complete ones, by name; retain's
+	read map[string]backup.Header // cached headers by name; only retain uses it
 }
 
 const (
@@ -71,8 +71,7 @@ func NewSchedule(c ScheduleConfig) *Schedule {
 	}
 }
 
-// Run makes backups until ctx ends. A member goes on without them: what keeps them from being made is in its log and
-// its health.
+// Run makes backups until ctx ends. A failure does not stop the member; it is logged and reported by Health.
 func (s *Schedule) Run(ctx context.Context) error {
 	wait := s.firstDelay(ctx)
 	for failures := 0; s.sleep(ctx, wait); {
@@ -203,7 +202,7 @@ func (s *Schedule) writeFile(
 	name := s.name(at)
 	f, err := s.create(ctx, name, false)
 	if errors.Is(err, identity.ErrExists) {
-		return nil // within one second of another: it was made
+		return nil // a backup was already made in this second
 	}
 	if err != nil {
 		return err
@@ -252,7 +251,7 @@ func (s *Schedule) listComplete(ctx context.Context) ([]dated, error) {
 	return out, nil
 }
 
-// timeOf parses exactly what name writes: the folder may hold what is not ours, or another member's.
+// timeOf parses only this member's backup names. The folder may also hold other files and other members' backups.
 func (s *Schedule) timeOf(name string) (time.Time, bool) {
 	rest, ok := strings.CutPrefix(name, "countersign-"+s.member+"-")
 	if !ok {

@@ -51,7 +51,7 @@ type Config struct {
 // Run publishes the bundle and follows custom resources, as far as the configuration asks for it, until ctx ends.
 func Run(ctx context.Context, c Config) {
 	k := c.Kubernetes
-	defer c.Faults.clear() // they are another member's then
+	defer c.Faults.clear() // the next leader reports its own
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	// The tasks run separately, so that a fault in one does not stop the others.

@@ -29,7 +29,8 @@ func (d *Dir) SaveTime(t time.Time) error {
 	return nil
 }
 
-// LastSeen is what SaveTime was given last; zero: that is not known, and the clock is believed as at the first start.
+// LastSeen returns the last time given to SaveTime. If that is unknown it returns zero, and the clock is trusted as at
+// the first start.
 func (d *Dir) LastSeen(log *slog.Logger) time.Time {
 	var f clockFile
 	raw, err := durable.ReadPrivateFile(d.File("clock.json"), maxStateFile)

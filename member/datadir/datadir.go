@@ -37,7 +37,7 @@ import (
 //	left              the member left its cluster: the rest is forgotten at the next start, see left.go
 //	raft/, state/     the log and the state
 //
-// docs/dev/FORMATS.md has what each may become.
+// docs/dev/FORMATS.md says how each format may change.
 type Dir struct {
 	TrustDomain spiffeid.TrustDomain
 	Keyring     *seal.Keyring // the data keys
@@ -227,7 +227,7 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 		return fmt.Errorf("%w: seal.key: %w", identity.ErrPrecondition, err)
 	}
 	d.member = memberFile{Version: 1, TrustDomain: c.TrustDomain, Name: c.Name}
-	if err := d.makeMemberKey(); err != nil { // whoever admits this member puts it on record
+	if err := d.makeMemberKey(); err != nil { // the admitting member records it
 		return err
 	}
 	origin, err := o.Origin(ctx, d)

@@ -22,8 +22,8 @@ type DataKeys struct {
 	path string
 	td   spiffeid.TrustDomain
 	kek  seal.KEK
-	// reseal seals anew what else this member has sealed on its disk, under the active data key, before others are
-	// dropped; nil: there is nothing. It must not call this type's methods.
+	// reseal, if set, reseals this member's other files under the active data key before keys are dropped. It must not
+	// call this type's methods.
 	reseal func(ctx context.Context) error
 
 	mu sync.Mutex // held while the keyring changes
@@ -35,8 +35,8 @@ func (k *DataKeys) KeyID(number uint32) ([]byte, bool) { return k.ring.KeyID(num
 // Activate implements server.SealKeys.
 func (k *DataKeys) Activate(number uint32) error { return k.ring.Activate(number) }
 
-// change edits a copy of the keyring and saves that. A crash, or an error, leaves file and keyring as they were, or the
-// file with what the keyring has yet to get: then the next change, or the next start, brings it.
+// change edits a copy of the keyring and saves it. A crash or an error leaves the file unchanged or ahead of the
+// keyring in memory. The next change or start brings them together.
 func (k *DataKeys) change(ctx context.Context, edit func(*seal.Keyring) error) error {
 	plain := k.ring.Plain()
 	defer clear(plain)
@@ -112,7 +112,7 @@ func (k *DataKeys) Take(ctx context.Context, plain []byte, number uint32, keyID 
 func (k *DataKeys) Forget(ctx context.Context, number uint32, keyID []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	// The one that the cluster took may have been fetched meanwhile, and others told that it is kept here.
+	// The cluster's key of this number may have been fetched and acknowledged meanwhile.
 	if id, ok := k.ring.KeyID(number); ok && !bytes.Equal(id, keyID) {
 		return nil
 	}
@@ -122,7 +122,7 @@ func (k *DataKeys) Forget(ctx context.Context, number uint32, keyID []byte) erro
 	return k.ring.Drop(number)
 }
 
-// Retain drops the keys that keep does not want. A crash on the way leaves them all, and nothing that needs them.
+// Retain drops the keys that keep rejects. A crash before the save leaves all keys in place.
 func (k *DataKeys) Retain(ctx context.Context, keep func(number uint32) bool) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()

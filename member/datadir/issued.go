@@ -16,7 +16,7 @@ import (
 type issuedFile struct {
 	Version int             `json:"version"`
 	Until   json.RawMessage `json:"until"`
-	CRC32C  uint32          `json:"crc32c"` // of the former's bytes
+	CRC32C  uint32          `json:"crc32c"` // of Until
 }
 
 func (d *Dir) SaveIssued(until map[string]time.Time) error {
@@ -36,7 +36,7 @@ func (d *Dir) SaveIssued(until map[string]time.Time) error {
 	return nil
 }
 
-// loadIssued returns nil and the reason if the expiries are unknown, as after an earlier release or a restore.
+// loadIssued returns nil and the reason if the expiries are unknown, as after a restore.
 func (d *Dir) loadIssued() (map[string]time.Time, error) {
 	raw, err := durable.ReadPrivateFile(d.File("issued.json"), maxStateFile)
 	if err != nil {
@@ -63,8 +63,8 @@ func (d *Dir) loadIssued() (map[string]time.Time, error) {
 	return until, nil
 }
 
-// IssuedUntil is loadIssued for the server: a member that does not know goes on, and a rotation waits for what it may
-// have signed.
+// IssuedUntil returns the saved expiries. If they are unknown it warns and returns nil, and a rotation waits for
+// anything that the member may have signed.
 func (d *Dir) IssuedUntil(log *slog.Logger) map[string]time.Time {
 	until, err := d.loadIssued()
 	if err != nil {

@@ -30,7 +30,7 @@ func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.
 	d.Vault = client
 	_, statErr := os.Stat(d.File("keyring"))
 	exists := !errors.Is(statErr, fs.ErrNotExist)
-	// A key file that is gone must not be made anew: it would not open what is there.
+	// Do not create a missing key file: a new key would not open the keyring.
 	o.MustExist = exists && len(c.Seal.OldKeys) == 0
 	kek, err := seal.OpenKEK(ctx, cmp.Or(c.Seal.Key, "file:"+d.File("kek")), o)
 	if exists && errors.Is(err, fs.ErrNotExist) {

@@ -13,13 +13,12 @@ import (
 	"countersign.io/countersign/store"
 )
 
-// authoritiesFile is authorities.json: what a member knows of whom to trust before it has its state, and while a
-// rebuilt state is older than that. Keys in it are sealed, as in the log. The first release reads, and writes, the
-// authorities alone.
+// authoritiesFile is authorities.json. It holds the trust that a member uses while its state is missing or older. Its
+// keys are sealed, as in the log. The first release reads and writes only the authorities and their checksum.
 type authoritiesFile struct {
 	Version     int             `json:"version"`
 	Authorities json.RawMessage `json:"authorities"`
-	CRC32C      *uint32         `json:"crc32c,omitempty"` // of the former's bytes; what was written before the first release has none
+	CRC32C      *uint32         `json:"crc32c,omitempty"` // of Authorities
 	Known       json.RawMessage `json:"known,omitempty"`  // a store.Known without its authorities
 	KnownCRC32C *uint32         `json:"known_crc32c,omitempty"`
 }
@@ -63,9 +62,9 @@ func (d *Dir) SaveKnown(k store.Known) error {
 	return nil
 }
 
-// LoadKnown returns nothing on a member that has not seen any authority yet. A file that cannot be read is put aside:
-// the state has it all, or will have once a leader speaks, and the others know this member by its lasting key
-// meanwhile.
+// LoadKnown reads the saved trust, which is empty until the member has seen an authority. It moves a damaged file
+// aside: the state has the same data or will get it from a leader, and meanwhile peers recognize this member by its
+// lasting key.
 func (d *Dir) LoadKnown(warn func(msg string, args ...any)) (store.Known, error) {
 	path := d.File("authorities.json")
 	raw, err := durable.ReadPrivateFile(path, maxStateFile)

@@ -48,9 +48,9 @@ func (d *Dir) memberKeyAD() []byte {
 // errDamagedKey means that reading the file again would not help.
 var errDamagedKey = errors.New("it is damaged")
 
-// OpenMemberKey reads the member's lasting key, or makes it. A damaged file is put aside: the member then has another
-// key than the one on record, and says what to do. One that only could not be read just now keeps the member from
-// starting, and is not touched.
+// OpenMemberKey reads or creates the member's lasting key. It moves a damaged file aside; the member's new key then
+// differs from the recorded one, and the member says what to do. Any other read error stops the start and leaves the
+// file alone.
 func (d *Dir) OpenMemberKey(log *slog.Logger) error {
 	if d.MemberKey != nil { // made with the folder
 		return nil
@@ -61,7 +61,7 @@ func (d *Dir) OpenMemberKey(log *slog.Logger) error {
 			return fmt.Errorf("reading this member's lasting key: %w", err)
 		}
 		aside := d.File(memberKeyName + ".damaged")
-		if exists(aside) { // what is there may be the better one
+		if exists(aside) { // the earlier file may be the less damaged one
 			aside += "-" + time.Now().UTC().Format("20060102T150405Z")
 		}
 		log.Error("this member's lasting key cannot be read: it makes another one",
@@ -74,7 +74,7 @@ func (d *Dir) OpenMemberKey(log *slog.Logger) error {
 		if err := d.makeMemberKey(); err != nil {
 			return err
 		}
-		return d.saveMemberKey(d.Keyring) // before anybody is told of it
+		return d.saveMemberKey(d.Keyring) // before any peer learns the key
 	}
 	defer clear(scalar)
 	key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), scalar)

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/raft"
 )
 
-// recoveredFile is in the data folder from before a recovery until the bundle's sequence is above what the lost members
-// may have given: agents refuse an older bundle, and would refuse all of this cluster's for ever.
+// recoveredFile exists from before a recovery until the bundle's sequence exceeds any that the lost members may have
+// published. Otherwise agents would keep refusing this cluster's bundles as older.
 const recoveredFile = "recovered"
 
 // Recover makes the stopped member a cluster of its own. It holds the folder's lock throughout, and changes nothing

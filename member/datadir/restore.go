@@ -36,8 +36,8 @@ type Restored struct {
 	Next    []string             `json:"next"`
 }
 
-// restoreRevision is above every revision that the cluster, or an earlier restore of it, can have given: those go on by
-// one for each write, and this one by a million a second.
+// restoreRevision returns a revision above any that the cluster or an earlier restore can have reached. Revisions grow
+// by one per write, and this value by a million per second.
 func restoreRevision(of uint64, now time.Time) uint64 {
 	return max(of+1<<32, uint64(now.Unix())<<20)
 }
@@ -46,11 +46,6 @@ func restoreRevision(of uint64, now time.Time) uint64 {
 // Writing a sibling folder and renaming it would need one pass, but cannot replace a mount point, and needs twice the
 // room after an attempt with a damaged file. The second pass authenticates every byte again, so a file that changes in
 // between is detected, and leaves a folder on which no member starts.
-//
-// The file is read twice: once to verify all of it, and once to write. A folder made beside and renamed at the end
-// would need one reading, but cannot take the place of a data folder that is a mount point, which it often is, and
-// wants the room twice when the first try was of a damaged file. The second reading authenticates every byte again, so
-// that a file that changes in between is found too, and leaves a folder that no member starts on.
 func (d *Dir) Restore(
 	ctx context.Context, c *config.Server, path string, now time.Time, p backups.Progress,
 ) (*Restored, error) {
@@ -123,7 +118,7 @@ func (d *Dir) checkEmpty() error {
 func (d *Dir) writeRestored(
 	ctx context.Context, c *config.Server, p backups.Progress, f io.ReadSeeker, sum store.Summary, made, now time.Time,
 ) (_ store.Summary, err error) {
-	if d.lock == nil { // or else it is a member that starts
+	if d.lock == nil { // a starting member holds the lock already
 		if err := durable.PrivateDir(d.path); err != nil {
 			return store.Summary{}, err
 		}
@@ -133,7 +128,7 @@ func (d *Dir) writeRestored(
 		}
 		defer lock.Close()
 	}
-	if err := d.checkEmpty(); err != nil { // nobody was kept out when it was asked first
+	if err := d.checkEmpty(); err != nil { // the first check ran without the lock
 		return store.Summary{}, err
 	}
 	kek, closeKEK, err := sealkey.Open(ctx, c)
@@ -211,7 +206,7 @@ func (d *Dir) restoreState(
 	return out, keyring, err
 }
 
-// nextSteps is what only the operator can do.
+// nextSteps lists the steps that are left to the operator.
 func nextSteps(sum store.Summary, h backup.Header) []string {
 	at := h.CreatedAt.UTC().Format(time.RFC3339)
 	out := []string{

@@ -57,8 +57,8 @@ func closer(kek seal.KEK, client *vault.Client) func() {
 	}
 }
 
-// Options is what key-encryption keys of some kinds need of the configuration. The client, if there is one, is the
-// caller's to close.
+// Options returns the settings that some kinds of key-encryption keys need. The caller closes the client, if there is
+// one.
 func Options(c *config.Server) (seal.Options, *vault.Client, error) {
 	v := c.Seal.Vault
 	if v == nil {

@@ -11,9 +11,8 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// Applied is how far a state machine had got: the index of the last command that it had applied, and the sum of that
-// command's record, so that it is not taken for an entry of another log. The file "applied" beside the log has the
-// newest that was written down; releases that do not know it leave it alone.
+// Applied records a state machine's progress: the index of its last command, and the checksum of that record, which
+// distinguishes it from an entry of another log. It is saved in the file "applied", which the first release ignores.
 type Applied struct {
 	Index uint64
 	Sum   uint32
@@ -27,7 +26,7 @@ func (a Applied) Marshal() []byte {
 	return fmt.Appendf(body, ", crc32c %08x\n", Checksum(body))
 }
 
-// ParseApplied decodes the file. There is one way to write each, so that any other byte is damage.
+// ParseApplied decodes the file. The encoding is canonical, so any deviation is damage.
 func ParseApplied(b []byte) (a Applied, err error) {
 	var sum uint32
 	var version int
@@ -43,7 +42,7 @@ func ParseApplied(b []byte) (a Applied, err error) {
 	return a, nil
 }
 
-// AppliedAt is the entry at an index as Applied has it; ok is false if the log has none there.
+// AppliedAt returns the Applied for the entry at index; ok is false if the log has none there.
 func (s *Log) AppliedAt(index uint64) (a Applied, ok bool) {
 	err := s.db.View(func(tx *bolt.Tx) error {
 		if v := tx.Bucket(bucketLog()).Get(indexKey(index)); len(v) >= recordFixed+recordSum {

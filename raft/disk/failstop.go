@@ -13,10 +13,10 @@ import (
 // errLogBroken is what raft gets once a write has failed.
 var errLogBroken = errors.New("the log takes no more writes")
 
-// FailStop is the log as a running raft writes it: after the first write that failed it takes none, and the node stops.
-// To go on would not be safe. bbolt may have the failed transaction in its file, where raft, which believes that it is
-// not there, would put other entries in front of its end; and a kernel that could not write a page once says of the
-// next fsync that all is well. What the file holds is looked at anew when the member starts again.
+// FailStop wraps the log for a running raft. After one failed write it refuses all writes, and the node stops.
+// Continuing would be unsafe. The failed transaction may be in bbolt's file although raft believes otherwise, so raft
+// could put other entries before its end. Also, a kernel that failed to write a page reports success for the next
+// fsync. The next start checks the file again.
 type FailStop struct {
 	*Log
 	fail    func(error)
@@ -67,8 +67,8 @@ func (s *FailStop) DeleteRange(from, to uint64) error {
 	return s.write(func() error { return s.Log.DeleteRange(from, to) })
 }
 
-// Set implements hraft.StableStore. Raft panics when its term or vote cannot be kept: its goroutine ends here instead,
-// with whatever it has deferred, and Run tells why.
+// Set implements hraft.StableStore. Raft would panic if it cannot store its term or vote. Set ends the calling
+// goroutine instead, which runs its deferred calls, and the node's Run returns the reason.
 func (s *FailStop) Set(key, val []byte) error {
 	err := s.write(func() error { return s.Log.Set(key, val) })
 	if err != nil && s.running.Load() {

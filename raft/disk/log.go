@@ -115,7 +115,7 @@ func (s *Log) load(member string) error {
 	})
 }
 
-// checkMeta writes whose log this is into a new file, and compares it with an old one's.
+// checkMeta writes the format and the member's name into a new file, or checks those of an existing file.
 func checkMeta(meta *bolt.Bucket, member string) error {
 	err := meta.ForEach(func(k, _ []byte) error {
 		if string(k) != "format" && string(k) != "member" {
@@ -145,7 +145,7 @@ func checkMeta(meta *bolt.Bucket, member string) error {
 	return nil
 }
 
-// noteLocked takes a stored entry into account. Entries come in order.
+// noteLocked updates the cached indexes for a stored entry. Entries come in order.
 func (s *Log) noteLocked(l *hraft.Log) {
 	if s.first == 0 {
 		s.first = l.Index
@@ -266,9 +266,9 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 	return nil
 }
 
-// DeleteRange implements hraft.LogStore; both ends are included. Compaction deletes from the front, in
-// steps, so that appends get in between: a crash leaves a shorter front. A conflicting end goes in one step:
-// a crash must not leave a hole.
+// DeleteRange implements hraft.LogStore; both ends are included. Compaction deletes a prefix in batches, so that
+// appends can proceed; a crash leaves part of the prefix. A conflicting suffix is deleted in one transaction, because a
+// crash must not leave a gap.
 func (s *Log) DeleteRange(from, to uint64) error {
 	first, _ := s.FirstIndex()
 	step := uint64(deleteBatch)
@@ -297,7 +297,7 @@ func (s *Log) deleteOnce(from, to uint64) error {
 		}
 		k, _ := c.First()
 		if k == nil {
-			return nil // and bbolt's Last would look for ever for an entry in front of pages that are all empty
+			return nil // bbolt's Last would loop for ever if all pages are empty
 		}
 		first = binary.BigEndian.Uint64(k)
 		k, v := c.Last()

@@ -20,8 +20,8 @@ import (
 //	.. data            the rest
 //	-4 CRC-32C of index (8 bytes) and all of the above
 //
-// bbolt checks only its meta pages, so the sum is what notices a flipped bit; the index is summed too, so
-// that a whole record at another's place is noticed.
+// bbolt has checksums only for its meta pages, so this one detects a flipped bit. It covers the index in order to
+// detect a valid record under the wrong key.
 const (
 	recordVersion = 1
 	recordFixed   = 1 + 1 + 8 + 8 + 4

@@ -81,7 +81,7 @@ func (s *Log) lastConfiguration() (c hraft.Configuration, ok bool, err error) {
 	return c, ok, err
 }
 
-// DecodeConfiguration is hraft's, which panics on what it cannot read.
+// DecodeConfiguration wraps hraft's function, which panics on bad input.
 func DecodeConfiguration(b []byte) (c hraft.Configuration, err error) {
 	defer func() {
 		if p := recover(); p != nil {

@@ -18,10 +18,9 @@ import (
 // keepSnapshots: the newest, and one to fall back on.
 const keepSnapshots = 2
 
-// Snapshots is hraft's store of snapshots in files. Hraft has a checksum over the state, but none over meta.json,
-// where the snapshot's place in the log and the members are: a flipped bit there would change either unseen. So
-// meta.sum is put beside it. One that is absent is no fault: an older program wrote none, and neither did one that
-// crashed in between.
+// Snapshots wraps hraft's file store. Hraft has a checksum over the state but none over meta.json, which holds the
+// snapshot's index and the members. So this type adds meta.sum. That file may be absent, because a crash can come
+// between the two writes.
 type Snapshots struct {
 	*hraft.FileSnapshotStore
 	path    string
@@ -30,8 +29,7 @@ type Snapshots struct {
 
 var _ hraft.SnapshotStore = (*Snapshots)(nil)
 
-// OpenSnapshots opens the folder of snapshots, removes what a crash left half written there, and checks what is not
-// part of the state.
+// OpenSnapshots opens the folder of snapshots, removes unfinished ones, and checks the metadata of the others.
 func OpenSnapshots(dir string, log hclog.Logger) (*Snapshots, error) {
 	path := filepath.Join(dir, "snapshots") // the name is hashicorp/raft's
 	if err := durable.PrivateDir(path); err != nil {

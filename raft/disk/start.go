@@ -15,8 +15,8 @@ import (
 //	A > max(S,L)  -             -             refused: the folder is not the one the machine was driven from
 //	any           S             F > S+1       refused: entries are missing
 //
-// When the newest snapshot is damaged an older one will do if the log reaches back to it. What of the log is applied
-// before a leader speaks is decided in raft/applied.go.
+// If the newest snapshot is damaged, an older one is used provided that the log reaches back to it. raft/applied.go
+// decides which entries are applied before there is a leader.
 func (f *Folder) CheckStart(applied uint64) (restore bool, err error) {
 	defer func() {
 		if damage := f.Snapshots.damage(); err != nil && damage != nil {

@@ -116,7 +116,7 @@ func TestRemovalLooksAgain(t *testing.T) {
 	gone := &contact{failing: now.Add(-2 * time.Hour), failed: now}
 	fine := &contact{}
 	try := func(id string, dead ...string) int {
-		k := &care{n: leader.Node, seen: map[hraft.ServerID]*contact{}}
+		k := &pilot{n: leader.Node, seen: map[hraft.ServerID]*contact{}}
 		for _, m := range leader.Members() {
 			k.seen[hraft.ServerID(m.ID)] = fine
 		}
@@ -149,7 +149,7 @@ func TestRemovalLooksAgain(t *testing.T) {
 		t.Errorf("one of three: %d members are left", got)
 	}
 	// A leader that has lost its place without knowing.
-	if got := (&care{n: leader.Node, seen: map[hraft.ServerID]*contact{}}); got.dead("m1") || got.answers("m1") {
+	if got := (&pilot{n: leader.Node, seen: map[hraft.ServerID]*contact{}}); got.dead("m1") || got.answers("m1") {
 		t.Error("something is known of one who was never asked")
 	}
 }
@@ -176,7 +176,7 @@ func TestDead(t *testing.T) {
 		"the leader slept before": {[]round{{0, false, "a"}, {3600, false, "a"}, {3603, false, "a"}, {3606, false, "a"}, {3609, false, "a"}, {3611, false, "a"}}, true},
 		"it moved":                {[]round{{0, false, "a"}, {4, false, "a"}, {8, false, "a"}, {11, false, "b"}}, false},
 	} {
-		k := &care{
+		k := &pilot{
 			n:     &Node{cfg: Config{RemoveDeadAfter: 10 * time.Second, HeartbeatTimeout: time.Second}, log: slog.New(slog.DiscardHandler)},
 			every: time.Second, seen: map[hraft.ServerID]*contact{},
 		}
@@ -186,7 +186,7 @@ func TestDead(t *testing.T) {
 			if r.answered {
 				stats = &autopilot.ServerStats{}
 			}
-			k.note(start.Add(time.Duration(r.at)*time.Second),
+			k.recordRound(start.Add(time.Duration(r.at)*time.Second),
 				map[hraft.ServerID]*autopilot.Server{"x": {ID: "x", Address: hraft.ServerAddress(r.address)}},
 				map[hraft.ServerID]*autopilot.ServerStats{"x": stats})
 		}

@@ -17,14 +17,14 @@ import (
 const (
 	// caughtUp is how many entries a member may lack to count as caught up.
 	caughtUp = 256
-	// minVoters is how many voters a removal of the dead must leave.
+	// minVoters is how many voters must remain after a dead member is removed.
 	minVoters = 3
 )
 
-// care looks after the membership while this member leads, with raft-autopilot: it gives a member that has been
-// reachable and caught up for StableFor its vote, and removes one that was out of reach for RemoveDeadAfter.
-// Autopilot decides; what it decides on, and each change it makes, goes through here.
-type care struct {
+// pilot manages the membership with raft-autopilot while this member leads. It promotes a member that has been
+// reachable and caught up for StableFor, and removes one that has been unreachable for RemoveDeadAfter. Autopilot
+// decides; this type supplies its inputs and carries out its changes.
+type pilot struct {
 	n     *Node
 	every time.Duration
 
@@ -32,37 +32,37 @@ type care struct {
 
 	mu    sync.Mutex
 	seen  map[hraft.ServerID]*contact
-	asked time.Time // end of the last round of questions
+	asked time.Time // end of the last round of status requests
 
-	unmoved map[hraft.ServerID]string // new addresses that could not be taken over, as logged
+	unmoved map[hraft.ServerID]string // new addresses whose failed update was logged
 }
 
-// contact is what is known of one member since this member leads.
+// contact tracks a member's reachability during this leadership.
 type contact struct {
 	address hraft.ServerAddress
-	failing time.Time // the end of the first of the rounds in a row that it did not answer in; zero: it answered
+	failing time.Time // the end of the first of consecutive unanswered rounds; zero if it answered
 	failed  time.Time // the end of the last of them
 	down    bool      // as logged
 }
 
-// runAutopilot runs autopilot until the reign ends.
-func (n *Node) runAutopilot(reign context.Context) {
-	c := &care{
+// runAutopilot runs autopilot until this leadership ends.
+func (n *Node) runAutopilot(leading context.Context) {
+	c := &pilot{
 		n: n, every: max(10*time.Millisecond, min(n.cfg.StableFor/4, time.Second/2)),
 		seen: map[hraft.ServerID]*contact{}, unmoved: map[hraft.ServerID]string{},
 	}
-	pilot := autopilot.New(careRaft{c}, c,
+	auto := autopilot.New(pilotRaft{c}, c,
 		autopilot.WithUpdateInterval(c.every), autopilot.WithReconcileInterval(c.every),
 		autopilot.WithPromoter(&promoter{}), autopilot.WithLogger(newHCLog(n.log, slog.LevelWarn,
-			func() bool { return reign.Err() != nil })))
-	pilot.Start(reign)
-	<-reign.Done()
-	<-pilot.Stop()
-	n.peers.only(nil)
+			func() bool { return leading.Err() != nil })))
+	auto.Start(leading)
+	<-leading.Done()
+	<-auto.Stop()
+	n.peers.retainLinks(nil)
 }
 
 // AutopilotConfig implements autopilot.ApplicationIntegration.
-func (c *care) AutopilotConfig() *autopilot.Config {
+func (c *pilot) AutopilotConfig() *autopilot.Config {
 	return &autopilot.Config{
 		CleanupDeadServers:      c.n.cfg.RemoveDeadAfter > 0,
 		LastContactThreshold:    max(2*time.Second, 4*c.n.cfg.HeartbeatTimeout),
@@ -73,15 +73,16 @@ func (c *care) AutopilotConfig() *autopilot.Config {
 }
 
 // NotifyState implements autopilot.ApplicationIntegration.
-func (c *care) NotifyState(*autopilot.State) {}
+func (c *pilot) NotifyState(*autopilot.State) {}
 
-// FetchServerStats implements autopilot.ApplicationIntegration: it asks all at once. It takes more time than
-// autopilot gives it (half a round): one hung member must not make the others look bad.
-func (c *care) FetchServerStats(
+// FetchServerStats implements autopilot.ApplicationIntegration. It asks all members concurrently. It ignores
+// autopilot's deadline of half a round, so that one hung member does not make the others look unhealthy.
+func (c *pilot) FetchServerStats(
 	ctx context.Context, servers map[hraft.ServerID]*autopilot.Server,
 ) map[hraft.ServerID]*autopilot.ServerStats {
 	if !c.started.Swap(true) {
-		// Autopilot's start waits for this, a second at the most, and complains: so the first round asks nobody.
+		// Autopilot's start waits at most a second for this call and then logs an error, so the first round sends no
+		// requests.
 		out := map[hraft.ServerID]*autopilot.ServerStats{}
 		for id := range servers {
 			out[id] = &autopilot.ServerStats{LastContact: math.MaxInt64}
@@ -99,7 +100,7 @@ func (c *care) FetchServerStats(
 	for id, s := range servers {
 		wg.Go(func() {
 			at := c.n.cfg.Address
-			stats := &autopilot.ServerStats{LastContact: math.MaxInt64} // else autopilot goes on with the last it had
+			stats := &autopilot.ServerStats{LastContact: math.MaxInt64} // otherwise autopilot reuses the last stats
 			if id == c.n.self {
 				stats = &autopilot.ServerStats{LastTerm: term, LastIndex: c.n.fsm.appliedIndex()}
 			} else if w, err := c.n.askStatus(ctx, Member{ID: string(id), Address: string(s.Address)}); err != nil {
@@ -123,14 +124,14 @@ func (c *care) FetchServerStats(
 	for id, at := range moved {
 		c.readdress(id, at)
 	}
-	c.note(time.Now(), servers, out)
+	c.recordRound(time.Now(), servers, out)
 	return out
 }
 
-// readdress puts the address that a member says it has, over a connection that is the member's for sure, into the
-// configuration. Two members that have swapped their addresses cannot get there one by one: raft takes no
-// address twice. They are reachable all the same, by the book; it is only said once.
-func (c *care) readdress(id hraft.ServerID, address string) {
+// readdress puts into the configuration the address that a member reported over an authenticated connection. That fails
+// for two members that swapped addresses, because raft refuses a duplicate address. The address book still reaches
+// them, so the failure is logged only once.
+func (c *pilot) readdress(id hraft.ServerID, address string) {
 	n := c.n
 	n.changing.Lock()
 	defer n.changing.Unlock()
@@ -152,9 +153,9 @@ func (c *care) readdress(id hraft.ServerID, address string) {
 	}
 }
 
-// note keeps since when a member has not answered. Time in which nobody was asked does not count: a leader that
-// was suspended for an hour knows nothing about that hour.
-func (c *care) note(
+// recordRound tracks since when each member has not answered. Time without requests does not count: a leader that was
+// suspended for an hour knows nothing about that hour.
+func (c *pilot) recordRound(
 	now time.Time, servers map[hraft.ServerID]*autopilot.Server, stats map[hraft.ServerID]*autopilot.ServerStats,
 ) {
 	c.mu.Lock()
@@ -168,7 +169,7 @@ func (c *care) note(
 	}
 	for id, s := range servers {
 		k := c.seen[id]
-		if k == nil || k.address != s.Address { // one that was added again, or moved, gets its time anew
+		if k == nil || k.address != s.Address { // start over for a member that was added again or moved
 			k = &contact{address: s.Address}
 			c.seen[id] = k
 		}
@@ -190,8 +191,8 @@ func (c *care) note(
 	}
 }
 
-// dead tells whether a member was out of reach for RemoveDeadAfter, by questions it did not answer.
-func (c *care) dead(id hraft.ServerID) bool {
+// dead reports whether a member has left all requests unanswered for RemoveDeadAfter.
+func (c *pilot) dead(id hraft.ServerID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	k := c.seen[id]
@@ -200,7 +201,7 @@ func (c *care) dead(id hraft.ServerID) bool {
 }
 
 // answers tells whether a member answered in the last round.
-func (c *care) answers(id hraft.ServerID) bool {
+func (c *pilot) answers(id hraft.ServerID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	k := c.seen[id]
@@ -208,7 +209,7 @@ func (c *care) answers(id hraft.ServerID) bool {
 }
 
 // KnownServers implements autopilot.ApplicationIntegration: all of the configuration.
-func (c *care) KnownServers() map[hraft.ServerID]*autopilot.Server {
+func (c *pilot) KnownServers() map[hraft.ServerID]*autopilot.Server {
 	out := map[hraft.ServerID]*autopilot.Server{}
 	for _, m := range c.n.Members() {
 		id := hraft.ServerID(m.ID)
@@ -216,7 +217,7 @@ func (c *care) KnownServers() map[hraft.ServerID]*autopilot.Server {
 			ID: id, Name: m.ID, Address: hraft.ServerAddress(m.Address), NodeStatus: autopilot.NodeAlive,
 			RaftVersion: 3, IsLeader: id == c.n.self,
 		}
-		if m.Voter { // of those that have no vote, any may go: none is needed
+		if m.Voter { // any non-voter may be removed
 			s.NodeType = autopilot.NodeVoter
 		}
 		if c.dead(id) {
@@ -227,9 +228,9 @@ func (c *care) KnownServers() map[hraft.ServerID]*autopilot.Server {
 	return out
 }
 
-// RemoveFailedServer implements autopilot.ApplicationIntegration. Autopilot has seen to it that a majority and
-// minVoters stay; what it saw may have changed, so both are looked at again, under the lock that every change takes.
-func (c *care) RemoveFailedServer(s *autopilot.Server) {
+// RemoveFailedServer implements autopilot.ApplicationIntegration. Autopilot has checked that a majority and minVoters
+// remain. Its view may be out of date, so both are checked again under the membership lock.
+func (c *pilot) RemoveFailedServer(s *autopilot.Server) {
 	n := c.n
 	n.changing.Lock()
 	defer n.changing.Unlock()
@@ -261,9 +262,9 @@ func (c *care) RemoveFailedServer(s *autopilot.Server) {
 		"member", s.ID, "address", s.Address, "after", n.cfg.RemoveDeadAfter)
 }
 
-// promoter is autopilot's own but for two things. It lets a new leader give a vote only after StableFor too,
-// where autopilot's takes everyone for stable at first. And it removes only who is known to have failed: members
-// that the list did not have are no reason.
+// promoter differs from autopilot's in two ways. A new leader also waits StableFor before it promotes, where
+// autopilot's treats all members as stable at first. And it removes only members known to have failed, never those that
+// were merely missing from KnownServers.
 type promoter struct{ autopilot.StablePromoter }
 
 // CalculatePromotionsAndDemotions implements autopilot.Promoter.
@@ -286,58 +287,58 @@ func (promoter) FilterFailedServerRemovals(
 	return failed
 }
 
-// careRaft is what autopilot may do to raft: give a vote.
-type careRaft struct{ c *care }
+// pilotRaft restricts autopilot to one change: promoting a member.
+type pilotRaft struct{ c *pilot }
 
 // AddVoter implements autopilot.Raft.
-func (r careRaft) AddVoter(
+func (r pilotRaft) AddVoter(
 	id hraft.ServerID, address hraft.ServerAddress, _ uint64, _ time.Duration,
 ) hraft.IndexFuture {
 	return decided{err: r.c.n.giveVote(Member{ID: string(id), Address: string(address)})}
 }
 
 // AddNonvoter implements autopilot.Raft, which does not call it.
-func (careRaft) AddNonvoter(hraft.ServerID, hraft.ServerAddress, uint64, time.Duration) hraft.IndexFuture {
+func (pilotRaft) AddNonvoter(hraft.ServerID, hraft.ServerAddress, uint64, time.Duration) hraft.IndexFuture {
 	return decided{err: ErrRefused}
 }
 
 // DemoteVoter implements autopilot.Raft; this promoter demotes nobody.
-func (careRaft) DemoteVoter(hraft.ServerID, uint64, time.Duration) hraft.IndexFuture {
+func (pilotRaft) DemoteVoter(hraft.ServerID, uint64, time.Duration) hraft.IndexFuture {
 	return decided{err: ErrRefused}
 }
 
 // RemoveServer implements autopilot.Raft; removals go through RemoveFailedServer.
-func (careRaft) RemoveServer(hraft.ServerID, uint64, time.Duration) hraft.IndexFuture {
+func (pilotRaft) RemoveServer(hraft.ServerID, uint64, time.Duration) hraft.IndexFuture {
 	return decided{err: ErrRefused}
 }
 
 // LeadershipTransferToServer implements autopilot.Raft; this promoter prefers no leader.
-func (careRaft) LeadershipTransferToServer(hraft.ServerID, hraft.ServerAddress) hraft.Future {
+func (pilotRaft) LeadershipTransferToServer(hraft.ServerID, hraft.ServerAddress) hraft.Future {
 	return decided{err: ErrRefused}
 }
 
-// LastIndex implements autopilot.Raft. What members are compared by is what they have applied. Autopilot takes 0
-// for a cluster that does not exist.
-func (r careRaft) LastIndex() uint64 { return max(1, r.c.n.fsm.appliedIndex()) }
+// LastIndex implements autopilot.Raft. Members are compared by applied index. Autopilot reads 0 as a cluster that does
+// not exist.
+func (r pilotRaft) LastIndex() uint64 { return max(1, r.c.n.fsm.appliedIndex()) }
 
 // Leader implements autopilot.Raft.
-func (r careRaft) Leader() hraft.ServerAddress {
+func (r pilotRaft) Leader() hraft.ServerAddress {
 	address, _ := r.c.n.raft.LeaderWithID()
 	return address
 }
 
 // GetConfiguration implements autopilot.Raft.
-func (r careRaft) GetConfiguration() hraft.ConfigurationFuture { return r.c.n.raft.GetConfiguration() }
+func (r pilotRaft) GetConfiguration() hraft.ConfigurationFuture { return r.c.n.raft.GetConfiguration() }
 
 // Stats implements autopilot.Raft, which reads one of them.
-func (r careRaft) Stats() map[string]string {
+func (r pilotRaft) Stats() map[string]string {
 	return map[string]string{"last_log_term": strconv.FormatUint(r.c.n.logs.LastTerm(r.c.n.raft.CurrentTerm()), 10)}
 }
 
 // State implements autopilot.Raft.
-func (r careRaft) State() hraft.RaftState { return r.c.n.raft.State() }
+func (r pilotRaft) State() hraft.RaftState { return r.c.n.raft.State() }
 
-// decided is a future that is past.
+// decided is a future that has already completed.
 type decided struct{ err error }
 
 // Error implements hraft.Future.
