@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/store"
 )
 
@@ -119,8 +120,6 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 // pinKeys records each authority's key version where the first release did not, so that members need not search once
 // the key has more versions. It runs on the leader until it is done or ctx ends.
 func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
-	tick := time.NewTicker(pinInterval)
-	defer tick.Stop()
 	var logged string
 	for {
 		left, err := m.pinKeysOnce(ctx, w)
@@ -131,10 +130,8 @@ func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
 		if !left {
 			return
 		}
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, pinInterval) {
 			return
-		case <-tick.C:
 		}
 	}
 }

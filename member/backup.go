@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/seal"
@@ -80,14 +81,10 @@ func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err er
 	} else {
 		confirmed = true
 	}
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
 	for len(m.store.Authorities()) == 0 || m.store.Behind() {
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, 50*time.Millisecond) {
 			return false, fmt.Errorf("%w: the state of this member, %s, has no authority yet, and nothing could be restored from it: save again once countersign status says that it issues",
 				identity.ErrUnavailable, m.c.Name)
-		case <-tick.C:
 		}
 	}
 	return confirmed, nil

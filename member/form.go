@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -58,7 +59,7 @@ type former struct {
 	token   func() ([]byte, error) // this pod's own, for the members
 	log     *slog.Logger
 	version string
-	retry   time.Duration // the first; 0: 1 s
+	retry   time.Duration // if set, a fixed delay between attempts
 	// dial opens connections to peers; nil: TCP.
 	dial func(ctx context.Context, address string) (net.Conn, error)
 
@@ -85,10 +86,8 @@ func (f *former) form(ctx context.Context, d *datadir.Dir) (datadir.Origin, erro
 		return datadir.Origin{}, fmt.Errorf("forming the cluster: %w", err)
 	}
 	logged := ""
-	for wait := max(f.retry, minFormRetry); ; wait = min(2*wait, maxFormRetry) {
-		if f.retry > 0 {
-			wait = f.retry
-		}
+	backoff := retry.Backoff{Min: cmp.Or(f.retry, minFormRetry), Max: cmp.Or(f.retry, maxFormRetry)}
+	for {
 		origin, err := f.formOnce(ctx, d)
 		if err == nil {
 			return origin, nil
@@ -105,7 +104,7 @@ func (f *former) form(ctx context.Context, d *datadir.Dir) (datadir.Origin, erro
 			f.log.Warn("this member cannot begin or join the cluster yet: trying again", "error", err)
 		}
 		logged = text
-		if !retry.Sleep(ctx, wait) {
+		if !backoff.Wait(ctx) {
 			return datadir.Origin{}, fmt.Errorf("forming the cluster was interrupted: %w", err)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/server"
 )
@@ -55,13 +56,9 @@ func (m *member) homeConfig() server.Home {
 // waitUntilServing waits until this member may serve. A member that started a cluster publishes nothing until it knows
 // that no other cluster was started in its place.
 func (m *member) waitUntilServing(ctx context.Context) bool {
-	tick := time.NewTicker(100 * time.Millisecond)
-	defer tick.Stop()
 	for m.server.Ready() != nil || m.data.Unclaimed() {
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, 100*time.Millisecond) {
 			return false
-		case <-tick.C:
 		}
 	}
 	return true

@@ -68,7 +68,8 @@ func (m *member) leave(ctx context.Context) {
 		return
 	}
 	m.log.Info("the StatefulSet has no place for this member any more: it leaves the cluster")
-	for wait := 250 * time.Millisecond; ; wait = min(2*wait, 2*time.Second) {
+	backoff := retry.Backoff{Min: 250 * time.Millisecond, Max: 2 * time.Second}
+	for {
 		err := m.server.Leave(ctx)
 		select {
 		case <-m.node.Removed(): // an earlier try did it, or an operator
@@ -81,7 +82,7 @@ func (m *member) leave(ctx context.Context) {
 		if errors.Is(err, identity.ErrPrecondition) {
 			m.removeUnreachable(ctx, isSurplus)
 		}
-		if !retry.Sleep(ctx, wait) {
+		if !backoff.Wait(ctx) {
 			m.log.Error("this member ends without having left the cluster, which counts on its vote: start it again by more replicas, or remove it (countersign cluster remove)",
 				"error", err)
 			return

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // ready says why the member cannot issue now; nil if it can.
@@ -18,13 +19,9 @@ func (m *member) ready() error {
 
 // whenReady calls ready once the member can issue.
 func (m *member) whenReady(ctx context.Context, ready func()) error {
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
 	for m.server.Ready() != nil {
-		select {
-		case <-ctx.Done():
+		if !retry.Sleep(ctx, 20*time.Millisecond) {
 			return nil
-		case <-tick.C:
 		}
 	}
 	ready()

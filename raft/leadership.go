@@ -5,6 +5,8 @@ import (
 	"sync"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 // leadership tracks whether this member leads with all earlier writes applied. It notifies waiters of that and of any
@@ -13,13 +15,8 @@ type leadership struct {
 	mu      sync.Mutex
 	current context.Context // ends with the present leadership; nil while not leading
 	end     context.CancelFunc
-	changed chan struct{} // closed and replaced when current changes
-	seen    chan struct{} // closed and replaced when the cluster's leader changes
-}
-
-func (l *leadership) init() {
-	l.changed = make(chan struct{})
-	l.seen = make(chan struct{})
+	changed retry.Broadcast // when current changes
+	elected retry.Broadcast // when the cluster has a new leader
 }
 
 func (l *leadership) set(ctx context.Context, end context.CancelFunc) {
@@ -29,33 +26,19 @@ func (l *leadership) set(ctx context.Context, end context.CancelFunc) {
 		l.end()
 	}
 	l.current, l.end = ctx, end
-	close(l.changed)
-	l.changed = make(chan struct{})
+	l.changed.Notify()
 }
 
 func (l *leadership) get() (leading context.Context, changed <-chan struct{}) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.current, l.changed
+	return l.current, l.changed.Changed()
 }
 
 // clear is for a member that does not lead.
 func (l *leadership) clear() {
 	var none context.Context
 	l.set(none, nil)
-}
-
-func (l *leadership) leaderSeen() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	close(l.seen)
-	l.seen = make(chan struct{})
-}
-
-func (l *leadership) whenSeen() <-chan struct{} {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.seen
 }
 
 // watchLeadership follows raft's report on whether this member leads.
@@ -107,7 +90,7 @@ func (n *Node) watchLeader() {
 			case <-n.ctx.Done():
 				return
 			case <-seen:
-				n.lead.leaderSeen()
+				n.lead.elected.Notify()
 			}
 		}
 	})

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 // The first byte on a connection between members.
@@ -45,7 +47,7 @@ func newMux(n *Node) *mux {
 func (m *mux) accept() {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	backoff := 5 * time.Millisecond
+	backoff := retry.Backoff{Min: 5 * time.Millisecond, Max: time.Second}
 	for {
 		conn, err := m.n.cfg.Listener.Accept()
 		if err != nil {
@@ -62,12 +64,11 @@ func (m *mux) accept() {
 			select {
 			case <-m.done:
 				return
-			case <-time.After(backoff):
+			case <-time.After(backoff.Next()):
 			}
-			backoff = min(2*backoff, time.Second)
 			continue
 		}
-		backoff = 5 * time.Millisecond
+		backoff.Reset()
 		tracked, err := m.track(&trackedConn{Conn: conn, peer: m.n.peer(conn), accepted: true})
 		if err != nil {
 			m.n.log.Warn("refusing a member's connection", "remote", conn.RemoteAddr(), "error", err)

@@ -9,6 +9,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/raft/disk"
 )
 
@@ -73,16 +74,16 @@ type fsm struct {
 	driving sync.Mutex // held over each use of the machine
 
 	mu         sync.Mutex
-	applied    uint64        // last entry in the state machine
-	advanced   chan struct{} // closed and replaced when applied grows
-	stopped    bool          // the machine refused an entry
-	restoreErr error         // of the last Restore
+	applied    uint64          // last entry in the state machine
+	advanced   retry.Broadcast // when applied grows
+	stopped    bool            // the machine refused an entry
+	restoreErr error           // of the last Restore
 }
 
 var _ hraft.BatchingFSM = (*fsm)(nil)
 
 func newFSM(m StateMachine, fail func(error)) *fsm {
-	return &fsm{machine: m, fail: fail, advanced: make(chan struct{})}
+	return &fsm{machine: m, fail: fail}
 }
 
 // ApplyBatch implements hraft.BatchingFSM. An answer is the machine's []byte, or errStopped.
@@ -181,15 +182,14 @@ func (f *fsm) advance(index uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.applied = index
-	close(f.advanced)
-	f.advanced = make(chan struct{})
+	f.advanced.Notify()
 }
 
 // wait tells whether the entry at index was applied before ctx ended or the node closed.
 func (f *fsm) wait(ctx context.Context, closed <-chan struct{}, index uint64) bool {
 	for {
 		f.mu.Lock()
-		ok, advanced := f.applied >= index, f.advanced
+		ok, advanced := f.applied >= index, f.advanced.Changed()
 		f.mu.Unlock()
 		if ok {
 			return true

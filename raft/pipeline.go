@@ -4,6 +4,8 @@ import (
 	"sync"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 // pipeline is raft's pipeline of appends to one follower, on which the leader also says at once that an
@@ -25,7 +27,7 @@ type pipeline struct {
 	mu    sync.Mutex
 	index uint64 // the newest entry that is applied here
 	term  uint64
-	wake  chan struct{} // has room for one
+	wake  retry.Signal
 	done  chan struct{}
 	once  sync.Once
 }
@@ -51,7 +53,7 @@ func (t *transport) AppendEntriesPipeline(id hraft.ServerID, target hraft.Server
 func newPipeline(t *transport, inner hraft.AppendPipeline) *pipeline {
 	return &pipeline{
 		AppendPipeline: inner, t: t, out: make(chan hraft.AppendFuture, pipelineRoom),
-		wake: make(chan struct{}, 1), done: make(chan struct{}),
+		wake: retry.NewSignal(), done: make(chan struct{}),
 	}
 }
 
@@ -84,14 +86,7 @@ func (t *transport) applied(index, term uint64) {
 		p.mu.Lock()
 		p.index, p.term = index, term
 		p.mu.Unlock()
-		p.nudge()
-	}
-}
-
-func (p *pipeline) nudge() {
-	select {
-	case p.wake <- struct{}{}:
-	default:
+		p.wake.Notify()
 	}
 }
 
@@ -108,7 +103,7 @@ func (p *pipeline) AppendEntries(
 			p.sent = args.Entries[n-1].Index
 		}
 		p.last.Entries = nil
-		p.nudge() // the entry may have been committed by others while this append was on its way here
+		p.wake.Notify() // the entry may have been committed by others while this append was on its way here
 	}
 	return f, err
 }

@@ -108,7 +108,6 @@ func Open(cfg Config) (_ *Node, err error) {
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.inflight.init()
 	n.serving.init()
-	n.lead.init()
 	n.out.init(n)
 	n.peers.init(n)
 	n.removal.init()

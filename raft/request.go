@@ -8,6 +8,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 // errNotExecuted: nothing was done, and another attempt, perhaps at another leader, is safe.
@@ -126,7 +128,7 @@ func (n *Node) ask(ctx context.Context, req request) (answer, error) {
 		if n.closing.Load() {
 			return answer{}, ErrClosed
 		}
-		seen := n.lead.whenSeen() // before looking, so that no change is missed
+		seen := n.lead.elected.Changed() // before looking, so that no change is missed
 		address, id := n.raft.LeaderWithID()
 		var a answer
 		var err error
@@ -144,16 +146,11 @@ func (n *Node) ask(ctx context.Context, req request) (answer, error) {
 		if id != "" {
 			last = err
 		}
-		var pause <-chan time.Time // poll even without a leader: raft does not report every change
+		pause := retryPause
 		if id == "" {
-			pause = time.After(5 * retryPause)
-		} else {
-			pause = time.After(retryPause)
+			pause *= 5 // poll even without a leader: raft does not report every change
 		}
-		select {
-		case <-seen:
-		case <-pause:
-		case <-wait.Done():
+		if !retry.SleepOrWake(wait, pause, seen) {
 			return answer{}, n.noLeader(ctx, last)
 		}
 	}

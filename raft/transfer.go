@@ -4,9 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 // TransferLeader transfers leadership to the voter with this ID, or to the most advanced voter if id is empty. It
@@ -32,14 +33,11 @@ func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	wait, cancel := context.WithTimeout(ctx, n.cfg.LeaderWait)
 	defer cancel()
 	for {
-		seen := n.lead.whenSeen()
+		seen := n.lead.elected.Changed()
 		if now, _ := n.Leader(); now != "" && now != former {
 			return nil
 		}
-		select {
-		case <-seen:
-		case <-time.After(retryPause): // raft does not report every change
-		case <-wait.Done():
+		if !retry.SleepOrWake(wait, retryPause, seen) { // raft does not report every change
 			return fmt.Errorf("handing over leadership: %w", n.noLeader(ctx, nil))
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // maxPending is how many changes wait for a slow watcher before they become one Reset.
@@ -12,7 +13,7 @@ const maxPending = 4096
 
 type watcher struct {
 	pending []identity.Change // guarded by Store.mu
-	wake    chan struct{}     // has one element while pending is not empty
+	wake    retry.Signal
 }
 
 func (w *watcher) add(changes []identity.Change) {
@@ -21,10 +22,7 @@ func (w *watcher) add(changes []identity.Change) {
 	} else {
 		w.pending = append(w.pending, changes...)
 	}
-	select {
-	case w.wake <- struct{}{}:
-	default:
-	}
+	w.wake.Notify()
 }
 
 // Watch calls f with the changes of the state, in order, in batches, until ctx ends or the store is closed; the
@@ -32,7 +30,7 @@ func (w *watcher) add(changes []identity.Change) {
 // misses nothing. The state that f reads is never older than the changes it was given. A watcher that falls too
 // far behind gets a Reset in place of what it missed.
 func (s *Store) Watch(ctx context.Context, f func([]identity.Change)) error {
-	w := &watcher{wake: make(chan struct{}, 1)}
+	w := &watcher{wake: retry.NewSignal()}
 	s.mu.Lock()
 	w.add([]identity.Change{{Revision: s.view.revision, Reset: true}})
 	s.watchers[w] = struct{}{}

@@ -74,7 +74,8 @@ func NewSchedule(c ScheduleConfig) *Schedule {
 // Run makes backups until ctx ends. A failure does not stop the member; it is logged and reported by Health.
 func (s *Schedule) Run(ctx context.Context) error {
 	wait := s.firstDelay(ctx)
-	for failures := 0; s.sleep(ctx, wait); {
+	backoff := retry.Backoff{Min: min(retryBackup, s.every), Max: min(retryBackup<<10, s.every)}
+	for s.sleep(ctx, wait) {
 		at := s.now()
 		err := s.attempt(ctx, at)
 		if ctx.Err() != nil {
@@ -85,13 +86,12 @@ func (s *Schedule) Run(ctx context.Context) error {
 		s.fault = err
 		s.mu.Unlock()
 		if err != nil {
-			wait = min(retryBackup<<min(failures, 10), s.every)
-			failures++
+			wait = backoff.Next()
 			s.log.Error("a scheduled backup failed, earlier ones are kept",
 				"dir", s.at.Path(""), "error", err, "again_in", wait)
 			continue
 		}
-		failures = 0
+		backoff.Reset()
 		// Jitter spreads out the backups of members that started together.
 		wait = s.every - s.jitter(s.every/10)
 	}

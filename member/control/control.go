@@ -105,7 +105,8 @@ func (c Config) supervise(ctx context.Context, task string, run func(context.Con
 		parts.Store(cmp.Or(part, task), nil)
 		c.Faults.report(cmp.Or(part, task), err)
 	}
-	for wait := minRetry; ; wait = min(2*wait, maxRetry) {
+	backoff := retry.Backoff{Min: minRetry, Max: maxRetry}
+	for {
 		began := time.Now()
 		err := run(ctx, report)
 		if ctx.Err() != nil {
@@ -117,11 +118,11 @@ func (c Config) supervise(ctx context.Context, task string, run func(context.Con
 		})
 		report("", err)
 		if time.Since(began) > maxRetry {
-			wait = minRetry
+			backoff.Reset()
 		}
 		c.Log.Warn(task+" in the kube cluster has ended: trying again",
 			"kube_cluster", c.Kubernetes.Cluster, "error", err)
-		if !retry.Sleep(ctx, wait) {
+		if !backoff.Wait(ctx) {
 			return
 		}
 	}

@@ -119,7 +119,8 @@ const (
 // waitForKEK retries f while the key's service is unavailable, and reports each failure to Options.Waiting. If that is
 // nil, it calls f once.
 func (d *Dir) waitForKEK(ctx context.Context, f func() error) error {
-	for wait := minRetry; ; wait = min(2*wait, maxRetry) {
+	backoff := retry.Backoff{Min: minRetry, Max: maxRetry}
+	for {
 		err := f()
 		if d.waiting == nil {
 			return err
@@ -129,7 +130,7 @@ func (d *Dir) waitForKEK(ctx context.Context, f func() error) error {
 			return err
 		}
 		d.waiting(err)
-		if !retry.Sleep(ctx, wait) {
+		if !backoff.Wait(ctx) {
 			return fmt.Errorf("waiting for the key-encryption key was interrupted: %w", err)
 		}
 	}
