@@ -108,9 +108,6 @@ func (c *pilot) FetchServerStats(
 			} else {
 				at = w.Address
 				stats = &autopilot.ServerStats{LastContact: w.Contact, LastTerm: w.LastTerm, LastIndex: w.Applied}
-				if w.old { // it says only how far it is
-					stats.LastContact, stats.LastTerm = 0, term
-				}
 			}
 			mu.Lock()
 			defer mu.Unlock()

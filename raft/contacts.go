@@ -112,7 +112,7 @@ func (n *Node) askMember(ctx context.Context, m Member, req request) (answer, er
 			return answer{}, err
 		}
 		a, err := l.ask(ctx, req)
-		if err == nil || errors.Is(err, errOld) || errors.Is(err, ErrRefused) {
+		if err == nil || errors.Is(err, ErrRefused) {
 			return a, err
 		}
 		// A caller that has its quorum cancels the remaining questions. That is no fault of the connection.

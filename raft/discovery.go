@@ -88,7 +88,7 @@ func (n *Node) askHint(ctx context.Context, address string) {
 	}
 	defer l.retire()
 	a, err := l.ask(ctx, request{kindStatus, own})
-	if err != nil || len(a.result) == 0 {
+	if err != nil {
 		return
 	}
 	st, err := parseStatus(a.result)

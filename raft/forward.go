@@ -103,9 +103,8 @@ type link struct {
 
 	used time.Time // by contacts, under its lock
 
-	greet    sync.Once
-	greeted  chan struct{} // closed when the other side has said its protocol
-	protocol uint32        // set before greeted is closed
+	greet   sync.Once
+	greeted chan struct{} // closed when the other side has answered a ping
 }
 
 // connect dials a forwarding connection to a member (any member if the ID is empty) and starts reading answers.
@@ -154,12 +153,10 @@ func (l *link) retire() {
 	}
 }
 
-// errOld: the other member runs a program that does not know the request. Nothing was sent.
-var errOld = errors.New("the other member runs an older program")
-
-// knows waits until the other side has said its protocol, and tells whether it has this request.
-func (l *link) knows(ctx context.Context, k frameKind) error {
-	if k.since() == 1 {
+// awaitPong holds back a read or a transfer until the peer has answered a ping. If the peer refuses the connection
+// instead, the request was never sent, and the caller can retry it.
+func (l *link) awaitPong(ctx context.Context, k frameKind) error {
+	if k != kindTerm && k != kindReadIndex && k != kindTransfer {
 		return nil
 	}
 	select {
@@ -169,15 +166,12 @@ func (l *link) knows(ctx context.Context, k frameKind) error {
 	case <-ctx.Done():
 		return fmt.Errorf("%w: %w", errNotExecuted, ctx.Err())
 	}
-	if l.protocol < k.since() {
-		return errOld
-	}
 	return nil
 }
 
 // ask sends a request and waits for its answer.
 func (l *link) ask(ctx context.Context, req request) (answer, error) {
-	if err := l.knows(ctx, req.kind); err != nil {
+	if err := l.awaitPong(ctx, req.kind); err != nil {
 		return answer{}, err
 	}
 	reply := make(chan frame, 1)
@@ -265,7 +259,7 @@ func (l *link) ping() {
 		l.fail(err)
 		return
 	}
-	for { // the first at once: its answer says which protocol the other side speaks
+	for { // the first at once: awaitPong waits for its answer
 		if err := l.send(b); err != nil {
 			l.fail(err)
 			return
@@ -293,13 +287,7 @@ func (l *link) read() {
 		}
 		switch f.kind {
 		case kindPong:
-			l.greet.Do(func() {
-				l.protocol = 1
-				if len(f.payload) > 0 {
-					l.protocol = uint32(f.payload[0])
-				}
-				close(l.greeted)
-			})
+			l.greet.Do(func() { close(l.greeted) })
 			continue
 		case kindGoodbye:
 			l.retire()

@@ -93,9 +93,6 @@ func FailureTolerance(members []MemberHealth) int {
 // It returns the errors of Propose, except ErrUnknownOutcome.
 func (n *Node) ReadBarrier(ctx context.Context) error {
 	a, err := n.ask(ctx, request{kind: kindReadIndex})
-	if errors.Is(err, errOld) {
-		a, err = n.ask(ctx, request{kind: kindBarrier})
-	}
 	if err != nil {
 		// A read changes nothing, so its outcome is never in doubt.
 		if errors.Is(err, ErrUnknownOutcome) {
@@ -119,11 +116,7 @@ func (n *Node) readIndex() (answer, error) {
 	}
 	term := n.raft.CurrentTerm()
 	commit := n.raft.CommitIndex()
-	confirmed, old := n.confirmTerm(n.ctx, term)
-	if !confirmed && old {
-		return n.execute(request{kind: kindBarrier})
-	}
-	if !confirmed {
+	if !n.confirmTerm(n.ctx, term) {
 		return answer{}, fmt.Errorf("%w: a quorum did not confirm that this member leads", errNotExecuted)
 	}
 	if n.raft.State() != hraft.Leader || n.raft.CurrentTerm() != term {
@@ -142,12 +135,11 @@ func (n *Node) readIndex() (answer, error) {
 
 // confirmTerm reports whether a quorum of voters knows no term above the given one. A voter that elected a later leader
 // has that leader's term, so success proves that none was elected before the call.
-func (n *Node) confirmTerm(ctx context.Context, term uint64) (confirmed, old bool) {
+func (n *Node) confirmTerm(ctx context.Context, term uint64) bool {
 	ctx, cancel := context.WithTimeout(ctx, min(n.cfg.RPCTimeout, healthWait))
 	defer cancel()
-	type reply struct{ yes, old bool }
 	voters := 0
-	replies := make(chan reply, maxBook)
+	replies := make(chan bool, maxBook)
 	yes, asked := 0, 0
 	for _, m := range n.Members() {
 		switch {
@@ -159,7 +151,7 @@ func (n *Node) confirmTerm(ctx context.Context, term uint64) (confirmed, old boo
 			n.spawn(func() {
 				a, err := n.askMember(ctx, m, request{kind: kindTerm})
 				select {
-				case replies <- reply{err == nil && a.index <= term, errors.Is(err, errOld)}:
+				case replies <- err == nil && a.index <= term:
 				case <-ctx.Done():
 				}
 			})
@@ -167,15 +159,14 @@ func (n *Node) confirmTerm(ctx context.Context, term uint64) (confirmed, old boo
 	}
 	for yes < voters/2+1 && asked > 0 {
 		select {
-		case r := <-replies:
+		case confirmed := <-replies:
 			asked--
-			if r.yes {
+			if confirmed {
 				yes++
 			}
-			old = old || r.old
 		case <-ctx.Done():
-			return false, old
+			return false
 		}
 	}
-	return yes >= voters/2+1, old
+	return yes >= voters/2+1
 }

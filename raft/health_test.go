@@ -118,7 +118,7 @@ func TestReadBarrierOfExLeader(t *testing.T) {
 		t.Error("a read after the barrier is stale")
 	}
 	// A term in which others voted is no longer confirmed, even if this member still led.
-	if yes, _ := c.leader().confirmTerm(within(t), c.leader().raft.CurrentTerm()-1); yes {
+	if yes := c.leader().confirmTerm(within(t), c.leader().raft.CurrentTerm()-1); yes {
 		t.Error("an old term is confirmed")
 	}
 }

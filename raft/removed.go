@@ -56,8 +56,7 @@ func (n *Node) confirmNonMember(ctx context.Context, id string) bool {
 		return false
 	}
 	// It might have been added again by a later leader that this one does not know of.
-	confirmed, _ := n.confirmTerm(ctx, term)
-	return confirmed && n.raft.CurrentTerm() == term
+	return n.confirmTerm(ctx, term) && n.raft.CurrentTerm() == term
 }
 
 // checkRemoval acts on a status which says that this member was removed. The sender must be in this member's

@@ -37,8 +37,6 @@ type status struct {
 	Member bool `json:"member,omitempty"`
 	// Gone is set in the leader's answer if the sender of the request is not a member.
 	Gone bool `json:"gone,omitempty"`
-
-	old bool // of protocol 1: only Applied was said
 }
 
 func (st status) marshal() ([]byte, error) {
@@ -132,9 +130,6 @@ func (n *Node) askStatus(ctx context.Context, m Member) (status, error) {
 	a, err := n.askMember(ctx, m, request{kindStatus, own})
 	if err != nil {
 		return status{}, err
-	}
-	if len(a.result) == 0 {
-		return status{ID: m.ID, Address: m.Address, Applied: a.index, Last: a.index, Contact: Never, old: true}, nil
 	}
 	st, err := parseStatus(a.result)
 	if err != nil {

@@ -22,12 +22,7 @@ func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	if former != "" && former == id {
 		return nil
 	}
-	_, err := n.ask(ctx, request{kindTransfer, []byte(id)})
-	if errors.Is(err, errOld) {
-		err = fmt.Errorf("%w: the leader %s runs an older program; stop that member, and it hands over by itself",
-			ErrRefused, former)
-	}
-	if err != nil {
+	if _, err := n.ask(ctx, request{kindTransfer, []byte(id)}); err != nil {
 		return fmt.Errorf("handing over leadership: %w", err)
 	}
 	wait, cancel := context.WithTimeout(ctx, n.cfg.LeaderWait)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -119,7 +120,9 @@ func TestAuthoritiesFile(t *testing.T) {
 		t.Errorf("%+v, %v", got, err)
 	}
 	// As the first release writes it: of the newest revision that the authorities tell.
-	first := `{"version":1,"authorities":[{"id":"a1","kind":"x509","state":"active","public_key":null,"sealed_key":null,"not_before":"2026-01-01T00:00:00Z","not_after":"2027-01-01T00:00:00Z","revision":7}]}`
+	list := `[{"id":"a1","kind":"x509","state":"active","public_key":null,"sealed_key":null,"not_before":"2026-01-01T00:00:00Z","not_after":"2027-01-01T00:00:00Z","revision":7}]`
+	unsummed := `{"version":1,"authorities":` + list
+	first := fmt.Sprintf(`%s,"crc32c":%d}`, unsummed, *castagnoli([]byte(list)))
 	if err := os.WriteFile(d.File("authorities.json"), []byte(first), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -127,7 +130,7 @@ func TestAuthoritiesFile(t *testing.T) {
 		t.Errorf("of the first release: %+v, %v", got, err)
 	}
 	// It is a copy of what the state has: without it the member goes on.
-	for _, bad := range []string{"", "{", `[]`, strings.Replace(first, `"version":1`, `"version":1,"crc32c":1`, 1)} {
+	for _, bad := range []string{"", "{", `[]`, unsummed + `}`, unsummed + `,"crc32c":1}`} {
 		if err := os.WriteFile(d.File("authorities.json"), []byte(bad), 0o600); err != nil {
 			t.Fatal(err)
 		}

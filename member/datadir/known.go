@@ -96,7 +96,7 @@ func parseKnown(raw []byte) (store.Known, error) {
 	if f.Version != 1 {
 		return store.Known{}, fmt.Errorf("it has version %d", f.Version)
 	}
-	if f.CRC32C != nil && *f.CRC32C != *castagnoli(f.Authorities) ||
+	if f.CRC32C == nil || *f.CRC32C != *castagnoli(f.Authorities) ||
 		f.KnownCRC32C != nil && *f.KnownCRC32C != *castagnoli(f.Known) {
 		return store.Known{}, errors.New("its checksum does not match")
 	}
