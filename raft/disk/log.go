@@ -53,7 +53,7 @@ func OpenLog(path, member string) (s *Log, err error) {
 			s, err = nil, fmt.Errorf("reading %s: %v: %w; "+rejoin, path, p, ErrCorrupt)
 		}
 	}()
-	if err := checkPages(path, string(bucketLog()), string(bucketMeta()), string(bucketStable())); err != nil {
+	if err := checkLayout(path); err != nil {
 		return nil, fmt.Errorf("checking %s: %w; "+rejoin, path, err)
 	}
 	db, err := bolt.Open(path, 0o600, &bolt.Options{
@@ -65,6 +65,10 @@ func OpenLog(path, member string) (s *Log, err error) {
 	})
 	if err != nil {
 		return nil, fmt.Errorf("opening %s: %w", path, err)
+	}
+	if err := db.View(checkTree); err != nil { // before the first write
+		db.Close()
+		return nil, fmt.Errorf("checking %s: %w; "+rejoin, path, err)
 	}
 	s = &Log{db: db}
 	if err := s.load(member); err != nil {

@@ -1,7 +1,6 @@
 package disk
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -10,18 +9,48 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+
+	bolt "go.etcd.io/bbolt"
 )
 
-// bbolt checks its meta pages, and takes the rest of the file on trust. The records have sums of their own, so a
-// flip in one is noticed when it is read; what would not be is a flip in what leads to the records: a count that
-// is one less, a child that is another page, a free page that is not free (and is overwritten later), or a meta
-// page that does not fit, for which bbolt takes the one before, and with it forgets the last write. So Open walks
-// the file before bbolt sees it and checks that all of it is as bbolt writes it, with no page out of place.
+// The records' checksums do not cover the pages that lead to them. checkTree has bbolt check those. But Tx.Check
+// trusts the layout of each page, so checkLayout runs first and covers what bbolt 1.5 cannot (see TestPageDamage):
+//
+//   - An offset or a page number outside the file faults in Check's own goroutine, which ends the process.
+//   - A cycle of pages, or a huge overflow count, keeps Check running until it is out of memory.
+//   - With a damaged meta page bbolt silently uses the older one, and loses the last write or vote.
+//   - A count of entries that is too low hides records, and Check passes.
+//   - Check accepts a meta page on the list of free pages, where a later write could claim it.
+
+// checkTree has bbolt check that the keys are in order and that every page is either reachable or free. It also
+// checks the buckets' names, because an empty bucket would be created in place of a misnamed one.
+func checkTree(tx *bolt.Tx) error {
+	var first error
+	for err := range tx.Check() { // read to the end: the check's goroutine uses tx until then
+		if first == nil {
+			first = fmt.Errorf("the page tree is inconsistent: %w: %w", err, ErrCorrupt)
+		}
+	}
+	if first != nil {
+		return first
+	}
+	var names []string
+	c := tx.Cursor()
+	for name, _ := c.First(); name != nil; name, _ = c.Next() {
+		names = append(names, string(name))
+	}
+	want := []string{string(bucketLog()), string(bucketMeta()), string(bucketStable())}
+	if len(names) > 0 && !slices.Equal(names, want) {
+		return fmt.Errorf("it has the buckets %q instead of %q: %w", names, want, ErrCorrupt)
+	}
+	return nil
+}
 
 const (
-	pageHeader  = 16 // id 8, flags 2, count 2, overflow 4
-	pageElement = 16 // leaf: flags 4, pos 4, ksize 4, vsize 4; branch: pos 4, ksize 4, child 8
-	metaSize    = 64 // magic 4, version 4, page size 4, flags 4, root 8, sequence 8, free list 8, end 8, txid 8, checksum 8
+	pageHeader   = 16 // id 8, flags 2, count 2, overflow 4
+	pageElement  = 16 // leaf: flags 4, pos 4, ksize 4, vsize 4; branch: pos 4, ksize 4, child 8
+	bucketHeader = 16 // root 8, sequence 8
+	metaSize     = 64 // magic 4, version 4, page size 4, flags 4, root 8, sequence 8, free list 8, end 8, txid 8, checksum 8
 
 	pageBranch   = 0x01
 	pageLeaf     = 0x02
@@ -30,8 +59,6 @@ const (
 
 	boltMagic   = 0xED0CDAED
 	boltVersion = 2
-
-	maxDepth = 64 // of a tree of pages; four are a very large log
 )
 
 // pages is a walk over a bbolt file that nobody has open.
@@ -40,12 +67,10 @@ type pages struct {
 	size uint64 // of a page
 	end  uint64 // one more than the last page
 	used []bool // pages that were reached
-	last []byte // the last key that was reached, in the bucket at hand
 }
 
-// checkPages checks the structure of the bbolt file at path. An absent or empty file is fine: bbolt makes it. Its
-// buckets must be the named ones, or none.
-func checkPages(path string, buckets ...string) error {
+// checkLayout checks that bbolt can safely read the file at path. It accepts an absent or empty file.
+func checkLayout(path string) error {
 	f, err := os.Open(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -59,7 +84,7 @@ func checkPages(path string, buckets ...string) error {
 		return err
 	}
 	p := &pages{r: f}
-	if err := p.walk(uint64(info.Size()), buckets); err != nil {
+	if err := p.walk(uint64(info.Size())); err != nil {
 		return fmt.Errorf("%w: %w", err, ErrCorrupt)
 	}
 	return nil
@@ -72,7 +97,7 @@ func bad(page uint64, format string, args ...any) error {
 
 type metaPage struct{ pageSize, root, freelist, end, txid uint64 }
 
-func (p *pages) walk(fileSize uint64, buckets []string) error {
+func (p *pages) walk(fileSize uint64) error {
 	m, err := p.metas(fileSize)
 	if err != nil {
 		return err
@@ -82,40 +107,10 @@ func (p *pages) walk(fileSize uint64, buckets []string) error {
 	}
 	p.end, p.used = m.end, make([]bool, m.end)
 	p.used[0], p.used[1] = true, true
-	free, err := p.freelist(m.freelist)
-	if err != nil {
+	if err := p.checkSubtree(m.root, true); err != nil {
 		return err
 	}
-	names := []string{}
-	err = p.tree(m.root, nil, nil, 0, func(page uint64, flags uint32, key, val []byte) error {
-		if flags != 1 || len(val) < 16 {
-			return bad(page, "%q is not a bucket", key)
-		}
-		names = append(names, string(key))
-		return nil
-	})
-	if err != nil {
-		return err
-	}
-	slices.Sort(buckets)
-	if len(names) > 0 && !slices.Equal(names, buckets) {
-		return fmt.Errorf("it has the buckets %q instead of %q", names, buckets)
-	}
-	// The roots of the buckets are read only now: a walk remembers one last key.
-	err = p.again(m.root, 0, func(page uint64, val []byte) error { return p.bucket(page, val) })
-	if err != nil {
-		return err
-	}
-	for _, id := range free {
-		if id < 2 || id >= p.end || p.used[id] {
-			return bad(id, "it is in use, or outside of the file, and on the list of free pages")
-		}
-		p.used[id] = true
-	}
-	if i := slices.Index(p.used, false); i >= 0 {
-		return bad(uint64(i), "nothing leads to it, and it is not free")
-	}
-	return nil
+	return p.checkFreelist(m.freelist)
 }
 
 // metas reads both meta pages and returns the newer.
@@ -166,8 +161,8 @@ func (p *pages) meta(id, at uint64) (metaPage, error) {
 	}, nil
 }
 
-// page reads a page with what overflows from it, once.
-func (p *pages) page(id uint64, claim bool) ([]byte, error) {
+// readPage reads a page with its overflow. It refuses to read a page twice, which rules out cycles.
+func (p *pages) readPage(id uint64) ([]byte, error) {
 	if id < 2 || id >= p.end {
 		return nil, bad(id, "the file has pages 2 to %d", p.end-1)
 	}
@@ -182,7 +177,7 @@ func (p *pages) page(id uint64, claim bool) ([]byte, error) {
 	if n > p.end-id {
 		return nil, bad(id, "it goes on for %d pages, beyond the end of the file", n)
 	}
-	for i := id; claim && i < id+n; i++ {
+	for i := id; i < id+n; i++ {
 		if p.used[i] {
 			return nil, bad(i, "two places lead to it")
 		}
@@ -195,172 +190,92 @@ func (p *pages) page(id uint64, claim bool) ([]byte, error) {
 	return b, nil
 }
 
-func (p *pages) freelist(id uint64) ([]uint64, error) {
-	b, err := p.page(id, true)
+func (p *pages) checkFreelist(id uint64) error {
+	b, err := p.readPage(id)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if flags := binary.NativeEndian.Uint16(b[8:]); flags != pageFreelist {
-		return nil, bad(id, "flags %#x where the list of free pages belongs", flags)
+		return bad(id, "flags %#x where the list of free pages belongs", flags)
 	}
 	n, b := uint64(binary.NativeEndian.Uint16(b[10:])), b[pageHeader:]
 	if n == 0xFFFF {
 		n, b = binary.NativeEndian.Uint64(b), b[8:]
 	}
 	if n > uint64(len(b)/8) {
-		return nil, bad(id, "%d free pages do not fit into the list", n)
+		return bad(id, "%d free pages do not fit into the list", n)
 	}
-	out := make([]uint64, n)
-	for i := range out {
-		out[i] = binary.NativeEndian.Uint64(b[8*i:])
-	}
-	return out, nil
-}
-
-// element is one of a page.
-type element struct {
-	flags    uint32
-	child    uint64
-	key, val []byte
-}
-
-// elements takes a leaf or branch page apart. All of the space from the first element to the last byte of the last
-// value must be accounted for, so that no count and no length can be another than it was.
-func elements(id uint64, b []byte) (leaf bool, out []element, end int, err error) {
-	if len(b) < pageHeader {
-		return false, nil, 0, bad(id, "%d bytes", len(b))
-	}
-	u32 := func(at int) uint64 { return uint64(binary.NativeEndian.Uint32(b[at:])) }
-	switch flags := binary.NativeEndian.Uint16(b[8:]); flags {
-	case pageLeaf:
-		leaf = true
-	case pageBranch:
-	default:
-		return false, nil, 0, bad(id, "flags %#x where entries belong", flags)
-	}
-	n := int(binary.NativeEndian.Uint16(b[10:]))
-	at := uint64(pageHeader + n*pageElement)
-	if at > uint64(len(b)) || !leaf && n == 0 {
-		return false, nil, 0, bad(id, "%d entries", n)
-	}
-	out = make([]element, n)
-	for i := range out {
-		e := pageHeader + i*pageElement
-		pos, ksize, vsize := u32(e), u32(e+4), uint64(0)
-		if leaf {
-			out[i].flags = uint32(u32(e))
-			pos, ksize, vsize = u32(e+4), u32(e+8), u32(e+12)
-		} else {
-			out[i].child = binary.NativeEndian.Uint64(b[e+8:])
+	for i := range n {
+		free := binary.NativeEndian.Uint64(b[8*i:])
+		if free >= p.end || p.used[free] {
+			return bad(free, "it is in use, or outside of the file, and on the list of free pages")
 		}
-		if uint64(e)+pos != at || ksize == 0 || at+ksize+vsize > uint64(len(b)) {
-			return false, nil, 0, bad(id, "entry %d of %d is not where it belongs", i, n)
-		}
-		out[i].key, out[i].val = b[at:at+ksize], b[at+ksize:at+ksize+vsize]
-		at += ksize + vsize
+		p.used[free] = true
 	}
-	return leaf, out, int(at), nil
+	return nil
 }
 
-// tree walks a tree of pages. Its keys must grow, and be at least from; under a branch also below the next one's.
-func (p *pages) tree(
-	id uint64, from, below []byte, depth int, entry func(page uint64, flags uint32, key, val []byte) error,
-) error {
-	if depth == 0 {
-		p.last = nil
-	}
-	if depth > maxDepth {
-		return bad(id, "more than %d pages deep", maxDepth)
-	}
-	b, err := p.page(id, true)
+// checkSubtree checks a page and the pages below it. The leaves of the top tree hold buckets; all others hold records.
+func (p *pages) checkSubtree(id uint64, top bool) error {
+	b, err := p.readPage(id)
 	if err != nil {
 		return err
 	}
-	leaf, all, _, err := elements(id, b)
-	if err != nil {
-		return err
-	}
-	if depth > 0 && len(all) == 0 {
+	end, err := p.checkElements(id, b, top)
+	if err == nil && end == pageHeader && !top { // bbolt stores an empty bucket inline
 		return bad(id, "no entries")
 	}
-	for i, e := range all {
-		if bytes.Compare(e.key, from) < 0 || below != nil && bytes.Compare(e.key, below) >= 0 {
-			return bad(id, "the key of entry %d of %d is out of order", i, len(all))
-		}
-		if !leaf {
-			next := below
-			if i+1 < len(all) {
-				next = all[i+1].key
-			}
-			if err := p.tree(e.child, e.key, next, depth+1, entry); err != nil {
-				return err
-			}
-			continue
-		}
-		if p.last != nil && bytes.Compare(e.key, p.last) <= 0 {
-			return bad(id, "the key of entry %d of %d is out of order", i, len(all))
-		}
-		p.last = e.key
-		if err := entry(id, e.flags, e.key, e.val); err != nil {
-			return err
-		}
-	}
-	return nil
+	return err
 }
 
-// again visits the entries of a tree that was walked.
-func (p *pages) again(id uint64, depth int, entry func(page uint64, val []byte) error) error {
-	b, err := p.page(id, false)
-	if err != nil {
-		return err
+// checkElements checks a leaf or branch page and returns where its data ends. Keys and values must follow the elements
+// without a gap, so a changed count, offset or length shows.
+func (p *pages) checkElements(id uint64, b []byte, top bool) (end uint64, err error) {
+	u32 := func(at uint64) uint64 { return uint64(binary.NativeEndian.Uint32(b[at:])) }
+	flags, n := binary.NativeEndian.Uint16(b[8:]), uint64(binary.NativeEndian.Uint16(b[10:]))
+	if flags != pageLeaf && flags != pageBranch {
+		return 0, bad(id, "flags %#x where entries belong", flags)
 	}
-	leaf, all, _, err := elements(id, b)
-	if err != nil {
-		return err
+	if end = pageHeader + n*pageElement; end > uint64(len(b)) || flags == pageBranch && n == 0 {
+		return 0, bad(id, "%d entries", n)
 	}
-	for _, e := range all {
-		if leaf {
-			err = entry(id, e.val)
-		} else {
-			err = p.again(e.child, depth+1, entry)
+	for i := uint64(0); i < n && err == nil; i++ {
+		e := pageHeader + i*pageElement
+		pos, ksize, vsize := u32(e), u32(e+4), uint64(0)
+		if flags == pageLeaf {
+			pos, ksize, vsize = u32(e+4), u32(e+8), u32(e+12)
 		}
-		if err != nil {
-			return err
+		if e+pos != end || ksize == 0 || end+ksize+vsize > uint64(len(b)) {
+			return 0, bad(id, "entry %d of %d is not where it belongs", i, n)
+		}
+		key, value := b[end:][:ksize], b[end+ksize:][:vsize]
+		end += ksize + vsize
+		switch {
+		case flags == pageBranch:
+			err = p.checkSubtree(binary.NativeEndian.Uint64(b[e+8:]), top)
+		case top && (u32(e) != 1 || vsize < bucketHeader):
+			err = bad(id, "%q is not a bucket", key)
+		case top:
+			err = p.checkBucket(id, value)
+		case u32(e) != 0:
+			err = bad(id, "entry %x has flags %#x", key, u32(e))
 		}
 	}
-	return nil
+	return end, err
 }
 
-// bucket walks a bucket: its value is the page of its root, or 0 and, behind it, a small page itself.
-func (p *pages) bucket(page uint64, val []byte) error {
-	plain := func(page uint64, flags uint32, key, _ []byte) error {
-		if flags != 0 {
-			return bad(page, "entry %x has flags %#x", key, flags)
-		}
-		return nil
+// checkBucket checks a bucket's value: the number of its root page, or 0 followed by an inline leaf.
+func (p *pages) checkBucket(id uint64, value []byte) error {
+	root, inline := binary.NativeEndian.Uint64(value), value[bucketHeader:]
+	if root != 0 && len(inline) == 0 {
+		return p.checkSubtree(root, false)
 	}
-	if root := binary.NativeEndian.Uint64(val); root != 0 {
-		if len(val) != 16 {
-			return bad(page, "a bucket of %d bytes", len(val))
-		}
-		return p.tree(root, nil, nil, 0, plain)
+	if root != 0 || len(inline) < pageHeader || binary.NativeEndian.Uint16(inline[8:]) != pageLeaf {
+		return bad(id, "a bucket of %d bytes", len(value))
 	}
-	leaf, all, end, err := elements(page, val[16:])
-	if err != nil {
-		return err
+	end, err := p.checkElements(id, inline, false)
+	if err == nil && end != uint64(len(inline)) {
+		return bad(id, "a bucket in it has %d bytes, and uses %d", len(inline), end)
 	}
-	if !leaf || end != len(val)-16 {
-		return bad(page, "a bucket in it has %d bytes, and uses %d", len(val)-16, end)
-	}
-	var last []byte
-	for _, e := range all {
-		if last != nil && bytes.Compare(e.key, last) <= 0 {
-			return bad(page, "the keys of a bucket in it are out of order")
-		}
-		if err := plain(page, e.flags, e.key, e.val); err != nil {
-			return err
-		}
-		last = e.key
-	}
-	return nil
+	return err
 }
