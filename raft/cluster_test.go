@@ -5,16 +5,26 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
+	"runtime"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
+
+// TestMain runs more tests at once than there are cores, because they mostly wait for timeouts. The -parallel flag
+// overrides this.
+func TestMain(m *testing.M) {
+	flag.Set("test.parallel", fmt.Sprint(max(8, runtime.GOMAXPROCS(0))))
+	m.Run()
+}
 
 // patience is how long something that must happen may take on a busy machine.
 const patience = 30 * time.Second
@@ -133,6 +143,8 @@ func (m *machine) all() []string {
 
 // network is loopback TCP whose links can be cut.
 type network struct {
+	host string // on which the members listen
+
 	mu    sync.Mutex
 	cut   map[[2]string]bool
 	conns map[[2]string][]net.Conn
@@ -140,8 +152,16 @@ type network struct {
 	from  map[string]string // local address of a dialed connection -> who dialed
 }
 
+var networks atomic.Uint32
+
+// newNetwork gives each network a loopback address of its own where the system has many. A parallel test then cannot
+// take the port of a member that is stopped.
 func newNetwork() *network {
-	return &network{cut: map[[2]string]bool{}, conns: map[[2]string][]net.Conn{}, names: map[string]string{}, from: map[string]string{}}
+	host := "127.0.0.1"
+	if n := networks.Add(1); runtime.GOOS == "linux" {
+		host = fmt.Sprintf("127.1.%d.%d", byte(n>>8), byte(n))
+	}
+	return &network{host: host, cut: map[[2]string]bool{}, conns: map[[2]string][]net.Conn{}, names: map[string]string{}, from: map[string]string{}}
 }
 
 func pair(a, b string) [2]string {
@@ -293,7 +313,7 @@ func (c *cluster) tryStart(m *member, bootstrap bool) error {
 	c.t.Helper()
 	address := m.address
 	if address == "" {
-		address = "127.0.0.1:0"
+		address = c.net.host + ":0"
 	}
 	l, err := net.Listen("tcp", address)
 	if err != nil {
