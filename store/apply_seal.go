@@ -215,8 +215,4 @@ func (a *applier) forgetHolder(member string) error {
 }
 
 // SealTerms returns the data keys of the seal that the cluster knows of, by number.
-func (s *Store) SealTerms() []identity.SealTerm {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return sealTermTable.list(s.view)
-}
+func (s *Store) SealTerms() []identity.SealTerm { return sealTermTable.readAll(s) }

@@ -139,11 +139,7 @@ func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 }
 
 // Federations returns the relationships, by trust domain.
-func (s *Store) Federations() []identity.Federation {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return federationTable.list(s.view)
-}
+func (s *Store) Federations() []identity.Federation { return federationTable.readAll(s) }
 
 // Federated returns the bundle of another trust domain; nil if there is no relationship, or none yet. The same pointer means the
 // same content.

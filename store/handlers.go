@@ -6,6 +6,7 @@ import (
 
 // handler checks and applies one type of command.
 type handler struct {
+	level uint32 // that the command needs
 	// check says whether this version understands the data: an error wraps errUnknownCommand.
 	check func(c command) error
 	apply func(a *applier, c command) (any, error)
@@ -26,6 +27,7 @@ func handle[T any](level uint32, f func(*applier, *T) (any, error)) handler {
 		return data, nil
 	}
 	return handler{
+		level: level,
 		check: func(c command) error { _, err := decode(c); return err },
 		apply: func(a *applier, c command) (any, error) {
 			data, err := decode(c)
@@ -40,13 +42,22 @@ func handle[T any](level uint32, f func(*applier, *T) (any, error)) handler {
 	}
 }
 
+// handlerOf looks up a command in handlers, and then among those that the tables' declarations provide.
+func handlerOf(typ string) (handler, bool) {
+	h, ok := handlers[typ]
+	for i := 0; !ok && i < len(tables); i++ {
+		h, ok = tables[i].handler(typ)
+	}
+	return h, ok
+}
+
 // decode finds the handler of a command.
 func decode(raw []byte) (command, handler, error) {
 	c, err := decodeCommand(raw)
 	if err != nil {
 		return c, handler{}, err
 	}
-	h, ok := handlers[c.Type]
+	h, ok := handlerOf(c.Type)
 	if !ok {
 		return c, handler{}, fmt.Errorf("%w (command %q)", errUnknownCommand, c.Type)
 	}

@@ -38,6 +38,7 @@ var tables = []anyTable{
 var entryTable = table[entryRecord]{
 	tableInfo: tableInfo{kind: kindEntry, bucket: "entries", level: 1},
 	key:       func(r *entryRecord) string { return r.ID },
+	sample:    `{"created":1,"id":"a","selectors":["k8s:ns:x"],"spiffe_id":"spiffe://example.org/a"}`,
 	check:     (*entryRecord).check,
 	needs:     func(r *entryRecord) uint32 { return levelOfEntry(&r.Entry) },
 	revision:  func(r *entryRecord) uint64 { return max(r.Created, r.Revision) },
@@ -49,6 +50,7 @@ var entryTable = table[entryRecord]{
 var kubeTable = table[identity.KubeCluster]{
 	tableInfo: tableInfo{kind: kindKubeCluster, bucket: "kube_clusters", level: 1},
 	key:       func(r *identity.KubeCluster) string { return r.Name },
+	sample:    `{"name":"c"}`,
 	needs:     levelOfKube,
 	revision:  func(r *identity.KubeCluster) uint64 { return r.Revision },
 	count:     func(s *Summary, _ *identity.KubeCluster) { s.KubeClusters++ },
@@ -59,6 +61,7 @@ var kubeTable = table[identity.KubeCluster]{
 var tokenTable = table[identity.JoinToken]{
 	tableInfo: tableInfo{kind: kindJoinToken, bucket: "join_tokens", level: 1},
 	key:       func(r *identity.JoinToken) string { return string(r.Hash) },
+	sample:    `{"id":"t","hash":"AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="}`,
 	check:     checkToken,
 	count:     func(s *Summary, _ *identity.JoinToken) { s.JoinTokens++ },
 	reindex:   (*loader).reindexToken,
@@ -73,6 +76,7 @@ var tokenTable = table[identity.JoinToken]{
 var agentTable = table[identity.Agent]{
 	tableInfo: tableInfo{kind: kindAgent, bucket: "agents", level: 1},
 	key:       func(r *identity.Agent) string { return r.ID },
+	sample:    `{"id":"a","kind":"kube"}`,
 	needs:     levelOfAgent,
 	revision:  func(r *identity.Agent) uint64 { return r.Revision },
 	load:      (*view).putAgent,
@@ -88,15 +92,18 @@ var agentTable = table[identity.Agent]{
 var authorityTable = table[identity.Authority]{
 	tableInfo: tableInfo{kind: kindAuthority, bucket: "authorities", level: 1},
 	key:       authorityKey,
+	sample:    `{"id":"a","kind":"jwt","state":"active"}`,
 	needs:     levelOfAuthority,
 	revision:  func(r *identity.Authority) uint64 { return r.Revision },
 	count:     func(s *Summary, _ *identity.Authority) { s.Authorities++ },
-	sealed:    func(r *identity.Authority) ([]byte, string) { return r.SealedKey, "the key of authority" },
+	name:      "authority",
+	sealed:    []sealedField[identity.Authority]{{"key", func(r *identity.Authority) *[]byte { return &r.SealedKey }}},
 }
 
 var memberTable = table[identity.Member]{
 	tableInfo: tableInfo{kind: kindMember, bucket: "members", level: 1},
 	key:       func(r *identity.Member) string { return r.ID },
+	sample:    `{"id":"m","address":"h:1"}`,
 	needs:     levelOfMember,
 	count:     func(s *Summary, _ *identity.Member) { s.Members++ },
 	notify:    func(c *identity.Change, _ string) { c.Members = true },
@@ -109,6 +116,7 @@ var memberTable = table[identity.Member]{
 var clusterTable = table[clusterRecord]{
 	tableInfo: tableInfo{kind: kindCluster, bucket: "cluster", level: level2},
 	key:       func(*clusterRecord) string { return clusterKey },
+	sample:    `{"level":2}`,
 	check:     (*clusterRecord).check,
 	needs:     levelOfCluster,
 	load:      func(v *view, r *clusterRecord) { v.agentsFrom = r.AgentsFrom },
@@ -117,6 +125,7 @@ var clusterTable = table[clusterRecord]{
 var sealTermTable = table[identity.SealTerm]{
 	tableInfo: tableInfo{kind: kindSealTerm, bucket: "seal_terms", level: level2},
 	key:       func(r *identity.SealTerm) string { return sealTermKey(r.Number) },
+	sample:    `{"number":1,"key_id":"AAAAAAAAAAAAAAAAAAAAAA==","state":"active"}`,
 	check:     func(r *identity.SealTerm) error { return checkSealTerm(r.Number, r.KeyID) },
 	revision:  func(r *identity.SealTerm) uint64 { return r.Revision },
 	count:     func(s *Summary, _ *identity.SealTerm) { s.SealTerms++ },
@@ -126,6 +135,7 @@ var sealTermTable = table[identity.SealTerm]{
 var foreignTable = table[identity.Foreign]{
 	tableInfo: tableInfo{kind: kindForeign, bucket: "foreign", level: level2},
 	key:       func(r *identity.Foreign) string { return r.Source },
+	sample:    `{"source":"upstream"}`,
 	revision:  func(r *identity.Foreign) uint64 { return r.Revision },
 	count:     func(s *Summary, _ *identity.Foreign) { s.Foreign++ },
 }
@@ -133,6 +143,7 @@ var foreignTable = table[identity.Foreign]{
 var rotationTable = table[identity.Rotation]{
 	tableInfo: tableInfo{kind: kindRotation, bucket: "rotations", level: level2},
 	key:       func(r *identity.Rotation) string { return string(r.Kind) },
+	sample:    `{"kind":"x509","phase":"prepare"}`,
 	check:     (*identity.Rotation).Check,
 	revision:  func(r *identity.Rotation) uint64 { return r.Revision },
 	notify:    func(c *identity.Change, _ string) { c.Rotation = true },
@@ -141,6 +152,7 @@ var rotationTable = table[identity.Rotation]{
 var federationTable = table[identity.Federation]{
 	tableInfo: tableInfo{kind: kindFederation, bucket: "federations", level: level2},
 	key:       func(r *identity.Federation) string { return r.TrustDomain },
+	sample:    `{"trust_domain":"partner.org","bundle":{"sequence":1}}`,
 	check:     checkFederationRecord,
 	revision:  federationRevision,
 	count:     func(s *Summary, _ *identity.Federation) { s.Federations++ },
@@ -196,6 +208,7 @@ const (
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
+// A table that declares stamp or sealed gets its commands without a row here.
 var handlers = map[string]handler{
 	createEntry:       handle(1, (*applier).createEntry),
 	updateEntry:       handle(1, (*applier).updateEntry),

@@ -7,19 +7,22 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
 )
 
 // table declares one kind of replicated record. The declaration provides the bucket, typed reads and writes, the
-// record's place in snapshots, and its checks in Restore, Inspect and Rewrite. Only tableInfo and key are required.
+// record's place in snapshots, and its checks in Restore, Inspect and Rewrite. tableInfo, key and sample are required.
 // The functions must be deterministic, because Apply runs them.
 type table[T any] struct {
 	tableInfo
-	key func(*T) string
+	key    func(*T) string
+	sample string // a valid record as JSON, with which TestEveryTable tests the table
 
-	// These apply to the records of a snapshot. A command checks its own data.
+	// These apply to the records of a snapshot. The declared put uses check and needs too; other commands check
+	// their own data.
 	check    func(*T) error          // the invariants that reads rely on
 	needs    func(*T) uint32         // the level that the record's fields need
 	revision func(*T) uint64         // the highest log index in the record
@@ -28,8 +31,15 @@ type table[T any] struct {
 	// rewrite edits the record when a backup becomes a new cluster.
 	rewrite func(r *T, now time.Time) (changed bool)
 
-	// sealed returns the record's ciphertext and what errors call it. drop_seal_terms keeps the data key that it needs.
-	sealed func(*T) (value []byte, what string)
+	// name is the record's name in commands, messages and additional data, so it never changes. stamp and sealed need
+	// it, and they need a cached table.
+	name string
+	// stamp points to the record's revision, and replaces the revision function. It gives the table the commands
+	// put_NAME and delete_NAME: see proposePut and proposeDelete.
+	stamp func(*T) *uint64
+	// sealed lists the fields that hold ciphertexts. The leader counts and reseals them, their data keys cannot be
+	// dropped, and save refuses a ciphertext under a dropped key.
+	sealed []sealedField[T]
 
 	// notify tells watchers that the record with the key changed. A table that has it is cached: the view holds its
 	// records, commands must change it by save and remove only, and reads use find and list.
@@ -57,6 +67,8 @@ type anyTable interface {
 	parse(key string, value []byte) (anyRecord, error)
 	fill(v *view, t state) error
 	updateView(v *view, row cachedRow, c *identity.Change)
+	handler(typ string) (handler, bool)
+	sealedValues(v *view, td spiffeid.TrustDomain) []identity.SealedValue
 	checkNotSealedUnder(t state, terms []uint32) error
 }
 
@@ -114,23 +126,15 @@ func (tb *table[T]) put(t state, r *T) error {
 // delete removes a record from the file only. The command must tell the view.
 func (tb *table[T]) delete(t state, key string) error { return tb.in(t).Delete([]byte(key)) }
 
-// checkNotSealedUnder refuses if a record needs the data key of one of the terms.
-func (tb *table[T]) checkNotSealedUnder(t state, terms []uint32) error {
-	if tb.sealed == nil {
-		return nil
+// revisionOf returns the highest log index in the record, or 0 if it has none.
+func (tb *table[T]) revisionOf(r *T) uint64 {
+	switch {
+	case tb.stamp != nil:
+		return *tb.stamp(r)
+	case tb.revision != nil:
+		return tb.revision(r)
 	}
-	records, err := tb.all(t)
-	if err != nil {
-		return err
-	}
-	for _, r := range records {
-		value, what := tb.sealed(r)
-		if n, ok := identity.SealedUnder(value); ok && slices.Contains(terms, n) {
-			return fmt.Errorf("%w: %s %s is sealed under seal term %d: seal it anew first",
-				identity.ErrPrecondition, what, tb.key(r), n)
-		}
-	}
-	return nil
+	return 0
 }
 
 // cachedRow is a record of a cached table in the view.
@@ -171,7 +175,13 @@ func (tb *table[T]) fill(v *view, t state) error {
 }
 
 // save writes a record of a cached table. Reads and watchers see it once the batch is committed.
+// It may refuse a sealed field, so a command that writes anything before must call checkSealed first.
 func (tb *table[T]) save(a *applier, r *T) error {
+	for _, f := range tb.sealed {
+		if err := a.checkSealed(*f.value(r)); err != nil {
+			return err
+		}
+	}
 	if err := tb.put(a.state, r); err != nil {
 		return err
 	}
@@ -225,6 +235,21 @@ func (tb *table[T]) list(v *view) []T {
 	return out
 }
 
+// read is find for a caller that does not hold Store.mu.
+func (tb *table[T]) read(s *Store, key string) (*T, bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	r, _ := tb.find(s.view, key)
+	return r, r != nil
+}
+
+// readAll is list for a caller that does not hold Store.mu.
+func (tb *table[T]) readAll(s *Store) []T {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return tb.list(s.view)
+}
+
 // anyRecord is a record of a snapshot, bound to the functions that its table declares.
 type anyRecord interface {
 	level() uint32
@@ -266,10 +291,7 @@ func (p parsed[T]) summarize(s *Summary) (revision uint64) {
 	if p.tb.count != nil {
 		p.tb.count(s, p.record)
 	}
-	if p.tb.revision == nil {
-		return 0
-	}
-	return p.tb.revision(p.record)
+	return p.tb.revisionOf(p.record)
 }
 
 func (p parsed[T]) reindex(l *loader) error {

@@ -315,18 +315,11 @@ const kindJoinedAgent = "join_token"
 
 // KubeCluster returns the registration of that name.
 func (s *Store) KubeCluster(name string) (*identity.KubeCluster, bool) {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	k, _ := kubeTable.find(s.view, name)
-	return k, k != nil
+	return kubeTable.read(s, name)
 }
 
 // KubeClusters returns all registrations by name.
-func (s *Store) KubeClusters() []identity.KubeCluster {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return kubeTable.list(s.view)
-}
+func (s *Store) KubeClusters() []identity.KubeCluster { return kubeTable.readAll(s) }
 
 // Authorities returns all authorities, in whatever state, ordered by kind and ID.
 func (s *Store) Authorities() []identity.Authority {
@@ -336,11 +329,7 @@ func (s *Store) Authorities() []identity.Authority {
 }
 
 // Rotations returns the rotation of each kind that is under way, or was the last.
-func (s *Store) Rotations() []identity.Rotation {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return rotationTable.list(s.view)
-}
+func (s *Store) Rotations() []identity.Rotation { return rotationTable.readAll(s) }
 
 // Bundle returns the trust bundle. Its sequence is 0 until there is an authority.
 func (s *Store) Bundle() *identity.Bundle {
