@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/config"
 )
 
-// TestAuditOutputs: one sink at least must be waited for.
+// At least one sink must be required.
 func TestAuditOutputs(t *testing.T) {
 	syslog := &config.AuditSyslog{Address: "logs.example.org:6514"}
 	for name, tc := range map[string]struct {

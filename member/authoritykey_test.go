@@ -142,7 +142,7 @@ func TestKeyFor(t *testing.T) {
 	}
 }
 
-// What a record says of where a key is, another member said: it must not make this one load anything.
+// Another member wrote the record's key URI, so it must not make this member load a module.
 func TestOpenKeyAtTrustsOnlyItsOwnFile(t *testing.T) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -168,8 +168,7 @@ func TestOpenKeyAtTrustsOnlyItsOwnFile(t *testing.T) {
 	}
 }
 
-// TestAuthorityThatCannotBeOpened: a member starts all the same when it cannot open the key that it kept an authority
-// of, such as one that is in a KMS which is away, and signs once it can.
+// A member starts even if it cannot open a saved authority's key, as when the KMS is down, and signs once it can.
 func TestAuthorityThatCannotBeOpened(t *testing.T) {
 	c := testConfig(t)
 	m, _, stop := startMember(t, c)
@@ -181,7 +180,7 @@ func TestAuthorityThatCannotBeOpened(t *testing.T) {
 	if err := m.data.SaveKnown(known); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.RemoveAll(m.data.File("state")); err != nil { // as after a crash: until it is rebuilt, what was kept counts
+	if err := os.RemoveAll(m.data.File("state")); err != nil { // as after a crash: the saved trust applies until the state is rebuilt
 		t.Fatal(err)
 	}
 	startMember(t, c)

@@ -20,8 +20,7 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 )
 
-// An entry that was a plain one gives a certificate authority to who gets an SVID from then on, and not to who kept
-// one.
+// When a plain entry becomes a downstream entry, only SVIDs issued afterwards can obtain a certificate authority.
 func TestEntryBecomesDownstream(t *testing.T) {
 	var ahead atomic.Int64
 	c := testConfig(t)

@@ -118,7 +118,7 @@ func newFakeMember(t *testing.T, trustDomain string) *fakeMember {
 	return m
 }
 
-// former is a member's of that name, with what it logs.
+// former returns the named member's former and its log.
 func newTestFormer(t *testing.T, name string, home *fakeFormHome, peers ...string) (*datadir.Dir, *former, *bytes.Buffer) {
 	t.Helper()
 	c, err := config.ParseServer("x", fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: %s\ndata_dir: %s\nadvertise: 'own:1'\ncluster: {peers: [%s]}\nkubernetes: {cluster: main, namespace: ns, stateful_set: countersign}\n",
@@ -183,7 +183,7 @@ func TestFormJoins(t *testing.T) {
 	}
 }
 
-// TestFormWaits: what each member without data says for as long as it can neither begin nor join.
+// TestFormWaits checks the messages of a member without data that can neither start nor join a cluster.
 func TestFormWaits(t *testing.T) {
 	m, denies, elsewhere := newFakeMember(t, "example.org"), newFakeMember(t, "example.org"), newFakeMember(t, "other.org")
 	denies.answer = status.Error(codes.PermissionDenied, "wrong account")
@@ -212,7 +212,7 @@ func TestFormWaits(t *testing.T) {
 			done := make(chan error, 1)
 			go func() { _, err := f.form(ctx, d); done <- err }()
 			<-row.home.asked
-			<-row.home.asked // it asks again: the first answer has been said
+			<-row.home.asked // a second request means that the first answer was logged
 			cancel()
 			if err := <-done; err == nil {
 				t.Fatal("it has a cluster")
@@ -232,7 +232,7 @@ func TestFormWaits(t *testing.T) {
 	}
 }
 
-// TestFormChecksItself: a pod whose token is another's is at fault, and no waiting mends that.
+// A pod with another pod's token fails without retrying.
 func TestFormChecksItself(t *testing.T) {
 	d, f, _ := newTestFormer(t, "countersign-0", &fakeFormHome{own: fmt.Errorf("%w: it is another pod", identity.ErrPrecondition)})
 	if _, err := f.form(formContext(t), d); !errors.Is(err, identity.ErrPrecondition) {
@@ -240,8 +240,7 @@ func TestFormChecksItself(t *testing.T) {
 	}
 }
 
-// TestUnclaimedOutlivesACrash: who crashed between beginning the cluster and knowing that it is the one still does not
-// know.
+// A member that crashes between starting a cluster and claiming it is still unclaimed after the restart.
 func TestUnclaimedOutlivesACrash(t *testing.T) {
 	_, f, _ := newTestFormer(t, "countersign-0", &fakeFormHome{})
 	open := func() *datadir.Dir {
@@ -277,7 +276,7 @@ func TestPeersOfAStatefulSet(t *testing.T) {
 	if len(all) != maxPeers-1 || all[0] != "countersign-0.countersign-members.ns.svc:8443" || all[1] != "countersign-2.countersign-members.ns.svc:8443" {
 		t.Fatalf("%v", all)
 	}
-	// The first names resolve, the rest do not: they are not spoken of.
+	// Names that do not resolve are left out of the report.
 	f.dial = func(_ context.Context, address string) (net.Conn, error) {
 		if strings.HasPrefix(address, "countersign-0.") {
 			return nil, errors.New("refused")
@@ -289,8 +288,7 @@ func TestPeersOfAStatefulSet(t *testing.T) {
 	}
 }
 
-// TestFormRestores: pod 0 brings back the lost cluster where it would begin a new one, also after it was killed on the
-// way; and nowhere else.
+// Pod 0 restores a backup only where it would otherwise start a new cluster, even after it was killed during a restore.
 func TestFormRestores(t *testing.T) {
 	lost := testConfig(t)
 	m, w, stop := startMember(t, lost)
@@ -364,8 +362,7 @@ func TestFormRestores(t *testing.T) {
 	}
 }
 
-// A new cluster is not begun with a selector that is none. One that runs with it goes on: its leader says what is not
-// done.
+// An invalid selector prevents a new cluster. An existing cluster keeps running, and its leader reports the fault.
 func TestInvalidNamespaces(t *testing.T) {
 	c := testConfig(t)
 	good := c.Kubernetes

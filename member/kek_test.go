@@ -209,7 +209,7 @@ func TestKeyInVault(t *testing.T) {
 	m.wait(t)
 	stop()
 
-	// What no waiting mends is said at once, and costs nobody his data.
+	// A permanent error is reported at once, and no data is lost.
 	v.set(func() { v.status = http.StatusForbidden })
 	m = launchHere(t, dir, "m1", more, often)
 	if err := <-m.done; !errors.Is(err, seal.ErrDenied) || strings.Contains(err.Error(), "empty") {
@@ -222,8 +222,7 @@ func TestKeyInVault(t *testing.T) {
 	}
 }
 
-// TestKeyFileThatIsGone: the key of a running member is in its memory; that its next start would lack it is said
-// meanwhile.
+// A running member has its key in memory. It warns if the file is gone, because the next start needs it.
 func TestKeyFileThatIsGone(t *testing.T) {
 	m := startHere(t, shortDir(t), "m1", "", func(m *member) { m.kekCheckInterval = 20 * time.Millisecond })
 	if d := m.member.healthWarnings(); len(d) != 0 {

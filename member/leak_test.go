@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/member/internal/leaktest"
 )
 
-// ear keeps what goes over connections, in both directions.
+// ear records the traffic of connections in both directions.
 type ear struct {
 	mu      sync.Mutex
 	in, out map[*eared]*bytes.Buffer
@@ -205,8 +205,7 @@ func TestNothingSecretIsReadable(t *testing.T) {
 			t.Errorf("%s holds %s", where, what)
 		}
 	}
-	// The grep looks where it should, and can see: a known value and the ciphertexts are there, and what is planted is
-	// found.
+	// Check the search itself: it finds a known value, the ciphertexts and a planted secret.
 	if seen != 3 {
 		t.Errorf("found %d key-encryption keys in their files, want 3", seen)
 	}

@@ -138,7 +138,7 @@ func startHere(t *testing.T, dir, name, more string, prepare func(*member)) *tes
 	return m
 }
 
-// launchHere starts a member, with what more sets besides in its file, once prepare has seen it.
+// launchHere starts a member with the extra settings in more, after calling prepare on it.
 func launchHere(t *testing.T, dir, name, more string, prepare func(*member)) *testMember {
 	t.Helper()
 	if err := os.MkdirAll(filepath.Join(dir, name), 0o700); err != nil {

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/config"
 )
 
-// A member that is still looking for its cluster tells that, and nothing that is not there yet.
+// A member that is still looking for its cluster reports that it is not ready, and omits the metrics of missing parts.
 func TestMetricsBeforeReady(t *testing.T) {
 	m := newMember(&config.Server{DataDir: filepath.Join(t.TempDir(), "absent")}, slog.New(slog.DiscardHandler))
 	h, err := m.metrics()
@@ -28,7 +28,7 @@ func TestMetricsBeforeReady(t *testing.T) {
 	}
 }
 
-// Operators find every metric, and each that they find is there.
+// Every metric is documented, and every documented metric exists.
 func TestMetricsPage(t *testing.T) {
 	raw, err := os.ReadFile("../docs/OPERATIONS.md")
 	if err != nil {

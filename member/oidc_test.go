@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestOIDCIsServed: where there is an issuer, behind its own path, and a rotation waits for who keeps the keys; else
-// nothing of it.
+// With an issuer, OIDC discovery is served under the issuer's path and rotations wait for cached keys to expire.
+// Without one, neither happens.
 func TestOIDCIsServed(t *testing.T) {
 	// It is the documents that are looked at, not the certificate, which is an SVID here.
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}, Timeout: time.Minute}

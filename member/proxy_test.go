@@ -49,7 +49,7 @@ func TestMembersUseNoProxy(t *testing.T) {
 	t.Setenv("HTTPS_PROXY", "http://127.0.0.1:"+listen("the proxy"))
 	t.Setenv("NO_PROXY", "")
 	t.Setenv("no_proxy", "")
-	other := "0.0.0.0:" + listen("the member") // this machine, by an address that no proxy is spared for by itself
+	other := "0.0.0.0:" + listen("the member") // a local address that is not exempt from proxies by default
 
 	conf := &tls.Config{InsecureSkipVerify: true, VerifyPeerCertificate: func([][]byte, [][]*x509.Certificate) error { return nil }}
 	if _, err := joinAt(t.Context(), other, conf, &memberv1.JoinRequest{}); err == nil {

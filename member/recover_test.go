@@ -7,8 +7,7 @@ import (
 	"time"
 )
 
-// TestRecoveredMarker: a member that was made a cluster of its own publishes bundles that agents take for newer than
-// all before, and forgets that once they are.
+// A recovered member raises the bundle's sequence above all earlier ones, and then removes the marker.
 func TestRecoveredMarker(t *testing.T) {
 	c := testConfig(t)
 	_, _, stop := startMember(t, c)

@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/seal"
 )
 
-// testdata/release1 is what a member of the first release (commit c55a31e) left that was stopped on 18 December 2026:
-// its data folder, without locks and reserve, and a backup that it made last. Its key is of use for nothing else.
+// testdata/release1 comes from a member of the first release (commit c55a31e) that was stopped on 18 December 2026. It
+// holds the data folder, without locks and reserve, and the last backup. Its key is used nowhere else.
 const release1 = "testdata/release1"
 
 // release1Member is a member of this release with a copy of that folder, on the evening of that day.
@@ -87,7 +87,7 @@ func TestFirstReleaseState(t *testing.T) {
 			}()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			// All of a member but what would write: its server does not run.
+			// Start the member without its server, which would write.
 			if err := errors.Join(m.listen(), m.open(ctx)); err != nil {
 				t.Fatal(err)
 			}

@@ -39,13 +39,13 @@ func token(name string) identity.JoinToken {
 	return identity.JoinToken{ID: name, Hash: h[:], Purpose: identity.JoinAgent, ExpiresAt: time.Now().Add(time.Hour).UTC().Truncate(time.Second)}
 }
 
-// past is what a cluster has given and must not give again.
+// past holds the values that a cluster has issued and must not reuse.
 type past struct {
 	serials            map[string]bool
 	revision, sequence uint64
 }
 
-// live lets the member do what leaves traces: writes, changes of the bundle, certificates.
+// live makes the member write, change the bundle and issue certificates.
 func (p *past) live(t *testing.T, m *member, w *store.Writer, from int) {
 	t.Helper()
 	ctx := context.Background()
@@ -206,8 +206,7 @@ func TestRestoreReusesNothing(t *testing.T) {
 	}
 }
 
-// TestSaveUnderWrites: each backup is the state at one moment, at which all that was acknowledged before its beginning
-// is there.
+// Each backup is a consistent state that includes every write acknowledged before the backup began.
 func TestSaveUnderWrites(t *testing.T) {
 	c := testConfig(t)
 	m, w, _ := startMember(t, c)
@@ -415,7 +414,7 @@ func emptyState(t *testing.T, td string) string {
 	return b.String()
 }
 
-// TestRestoreFolder: what is in data_dir stays there.
+// A restore does not overwrite files in data_dir.
 func TestRestoreFolder(t *testing.T) {
 	c, file := made(t)
 	restore := func() error { _, err := dirOf(t, c).Restore(t.Context(), c, file, time.Now(), nil); return err }
@@ -463,8 +462,8 @@ func TestRestoreFolder(t *testing.T) {
 	}
 }
 
-// TestRestoreDoubtsTheClock: what a member that was restored knows of the time is when its backup was made. By the
-// clock of a new machine that is a year ahead, all that the backup holds would have ended, and be removed.
+// A restored member trusts only the time of its backup. A new machine's clock that is a year ahead would otherwise
+// expire and remove every record.
 func TestRestoreDoubtsTheClock(t *testing.T) {
 	c, file := made(t)
 	res, err := dirOf(t, c).Restore(t.Context(), c, file, time.Now().Add(365*24*time.Hour), nil)
@@ -555,7 +554,7 @@ func TestRestoreCrashes(t *testing.T) {
 	startMember(t, c)
 }
 
-// TestRestoreOfAChangingFile: what was verified is read again, and that reading counts too.
+// A restore verifies the file again during its second pass.
 func TestRestoreOfAChangingFile(t *testing.T) {
 	c, file := made(t)
 	f, err := os.OpenFile(file, os.O_RDWR, 0)

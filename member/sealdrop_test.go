@@ -97,7 +97,7 @@ func TestDropDataKeys(t *testing.T) {
 	rotate("a")
 	have(3, 4)
 
-	// One that is away has a say.
+	// An absent member prevents the drop.
 	end("b")
 	soon, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()

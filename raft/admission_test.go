@@ -110,8 +110,8 @@ func ends(conn net.Conn) bool {
 	return !errors.Is(err, os.ErrDeadlineExceeded)
 }
 
-// TestShutOut: the connections of a member that is removed end, on every member; while there is a leader it gets no
-// other, and disturbs nobody, until it is added again.
+// Every member closes the connections of a removed member. While there is a leader, the removed member cannot reconnect
+// or disturb the cluster until it is added again.
 func TestShutOut(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 4, nil)
@@ -170,7 +170,7 @@ func TestShutOut(t *testing.T) {
 	c.same("x", "back")
 }
 
-// TestUnknownLeader: a leader that was added while a member was cut off is none that it knows, and is let in.
+// A member admits an unknown leader that was added while the member was cut off.
 func TestUnknownLeader(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
@@ -194,7 +194,7 @@ func TestUnknownLeader(t *testing.T) {
 		c.net.set(false, "m3", o)
 	}
 	eventually(t, "it hears of the leader", func() bool { return away.machine.has("led by a stranger") == 1 })
-	// One that knows nothing of any cluster lets everybody in: it waits for a leader.
+	// A member without a configuration admits every peer, because it waits for a leader.
 	lone := &member{name: "lone", dir: filepath.Join(t.TempDir(), "lone"), machine: &machine{}}
 	c.start(lone, false)
 	if lone.refusesPeer("m1") {

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/raft/disk"
 )
 
-// onRecord is what the member's file says that it had applied.
+// onRecord returns the applied index in the member's file.
 func (m *member) onRecord(t *testing.T) (disk.Applied, []byte) {
 	t.Helper()
 	b, err := os.ReadFile(filepath.Join(m.dir, "applied"))
@@ -95,8 +95,8 @@ func TestStateComesBackAlone(t *testing.T) {
 	}
 }
 
-// TestCrashAroundTheRecord: whatever a crash, an older release or a bad disk leaves of the record, the member starts,
-// applies nothing that was not committed, knows whether it is whole, and is so once there is a leader.
+// The member starts in whatever state a crash, an older release or a bad disk left the applied file. It applies only
+// committed entries, knows whether its state is complete, and completes it once there is a leader.
 func TestCrashAroundTheRecord(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
@@ -137,7 +137,7 @@ func TestCrashAroundTheRecord(t *testing.T) {
 		"of another log":               {file: disk.Applied{Index: r.Index, Sum: r.Sum + 1}.Marshal(), says: "may have had up to", log: "the log lacks an entry"},
 		"of a log that went on longer": {file: disk.Applied{Index: r.Index + 7, Sum: r.Sum}.Marshal(), says: fmt.Sprintf("may have had up to entry %d", r.Index+7), log: "the log lacks an entry"},
 	} {
-		t.Run(name, func(t *testing.T) { // one after the other: at the addresses of old
+		t.Run(name, func(t *testing.T) { // sequentially, because they reuse the addresses
 			logged := &syncBuffer{}
 			twins := &cluster{t: t, net: newNetwork()}
 			for _, m := range c.members {
@@ -192,8 +192,7 @@ func TestCrashAroundTheRecord(t *testing.T) {
 	}
 }
 
-// TestLongReplayKeepsNobodyWaiting: a member that has much to apply again is open meanwhile, closes, and keeps what is
-// on record.
+// During a long replay a member opens, can close, and keeps its saved applied index.
 func TestLongReplayKeepsNobodyWaiting(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1, nil)
@@ -225,8 +224,8 @@ func TestLongReplayKeepsNobodyWaiting(t *testing.T) {
 	c.same("a", "b", "c")
 }
 
-// TestUncommittedIsNotApplied: what a leader wrote into its log without a quorum is not in its state after a restart,
-// and it says that it cannot know. Recover decides it.
+// After a restart a leader does not apply entries that had no quorum, and reports that they are in doubt. Recover
+// commits them.
 func TestUncommittedIsNotApplied(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
@@ -268,8 +267,8 @@ func TestUncommittedIsNotApplied(t *testing.T) {
 	}
 }
 
-// TestOlderReleaseOpensTheFolder holds what this release writes against what the one before accepts: it refuses a log
-// with another bucket, or with a key in "meta" that it does not know, and cares for no other file.
+// The previous release must open this release's folder. It refuses unknown buckets and unknown keys in "meta", and
+// ignores other files.
 func TestOlderReleaseOpensTheFolder(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1, nil)

@@ -83,7 +83,7 @@ func TestRemoveDead(t *testing.T) {
 	c.propose(c.leader(), "two of three")
 }
 
-// TestPartitionRemovesNobody: who has no quorum removes nobody, also when it is healed long after.
+// A member without a quorum removes no other, even after a long partition heals.
 func TestPartitionRemovesNobody(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 5, func(c *Config) { c.RemoveDeadAfter = 4 * time.Second })
@@ -154,7 +154,7 @@ func TestRemovalLooksAgain(t *testing.T) {
 	}
 }
 
-// TestDead: a member is dead by unanswered questions, not by time in which none was asked.
+// Only unanswered requests count towards a member's death, not time without requests.
 func TestDead(t *testing.T) {
 	t.Parallel()
 	type round struct {

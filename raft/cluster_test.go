@@ -268,7 +268,7 @@ func (c *cluster) join(name string) *member {
 	return m
 }
 
-// add adds a member by way of another, as often as a starved machine changes leaders meanwhile: twice is once.
+// add adds a member through another. It retries if a starved machine changes leaders; AddMember is idempotent.
 func (c *cluster) add(via *member, name, address string) {
 	c.t.Helper()
 	err := via.AddMember(within(c.t), name, address)

@@ -31,7 +31,7 @@ func (c *cluster) moved(hints map[string]string) {
 		}
 		c.start(m, false)
 	}
-	for _, m := range c.members { // those who are hinted at come first: only then their address is known
+	for _, m := range c.members { // start the targets of hints first, to learn their addresses
 		for _, at := range hints {
 			if at == m.name && m.address == "" {
 				start(m)
@@ -119,7 +119,7 @@ func TestAllAddressesChange(t *testing.T) {
 	c.same("before", "two of three", "three")
 }
 
-// TestMoveWhileOthersRun: one that moves tells the others, whom it finds where they were.
+// A member that moves reports its new address to the others, which it finds at their old ones.
 func TestMoveWhileOthersRun(t *testing.T) {
 	changesAddress(t)
 	t.Parallel()
@@ -135,7 +135,7 @@ func TestMoveWhileOthersRun(t *testing.T) {
 	c.same("moved m1", "moved m2", "moved m3")
 }
 
-// TestSwappedAddresses: two members take each other's address. They do not take each other for the other.
+// Two members swap their addresses and are not mistaken for each other.
 func TestSwappedAddresses(t *testing.T) {
 	changesAddress(t)
 	t.Parallel()
@@ -153,8 +153,8 @@ func TestSwappedAddresses(t *testing.T) {
 	c.same("before", "from a", "from b")
 }
 
-// TestOnlyOneself: a member's report about its own address counts if it is known to be its own; about another's it
-// is a hint that hides nothing; and of who is no member, nothing is noted.
+// An authenticated member's report of its own address is preferred. Its reports about others are only hints, and
+// reports about non-members are ignored.
 func TestOnlyOneself(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
@@ -185,7 +185,7 @@ func TestOnlyOneself(t *testing.T) {
 		t.Error("a stranger's hearsay is in the book")
 	}
 	m.addresses.mu.Unlock()
-	// Lies without end do not push out where it was last found.
+	// No number of false hints displaces the last working address.
 	for i := range 100 {
 		m.learnAddresses("m3", status{ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", fmt.Sprint("evil:", i)}}})
 	}
@@ -196,7 +196,7 @@ func TestOnlyOneself(t *testing.T) {
 	c.same("fine")
 }
 
-// TestBookDamage: a book that is damaged in any byte is said to be, and the member starts without it.
+// Damage to any byte of the address book is reported, and the member starts without the book.
 func TestBookDamage(t *testing.T) {
 	t.Parallel()
 	good, err := marshalBook([]bookEntry{{"m1", []string{"host-1:8443", "10.0.0.1:8443"}}, {"m2", []string{"<&>:1"}}})
@@ -285,7 +285,7 @@ func TestBookRotates(t *testing.T) {
 	}
 }
 
-// FuzzBook: what parses is what would be written. The sum is fitted by the seeds only: damage must not get past it.
+// FuzzBook checks the round trip. Only the seeds have matching checksums: damage must not pass.
 func FuzzBook(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -299,7 +299,7 @@ func FuzzBook(f *testing.F) {
 	})
 }
 
-// FuzzStatus: whatever another member sends, what is taken over is within bounds, and is what it would send on.
+// FuzzStatus checks that every accepted status is within the limits and survives a round trip.
 func FuzzStatus(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {

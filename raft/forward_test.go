@@ -345,7 +345,7 @@ func TestClosing(t *testing.T) {
 	wg.Wait()
 }
 
-// TestGoodbye: a link that was told goodbye takes nothing new, gives what is under way its answer, and closes.
+// After a goodbye a link refuses new requests, delivers the pending answers, and closes.
 func TestGoodbye(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1, nil)

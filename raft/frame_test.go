@@ -78,7 +78,7 @@ func seeds(f *testing.F) {
 	}
 }
 
-// FuzzFrame: what parses is what would be written, and nothing takes more memory than has come in.
+// FuzzFrame checks the round trip, and that memory use is bounded by the input.
 func FuzzFrame(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {

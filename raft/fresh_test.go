@@ -21,8 +21,8 @@ func TestSuspendedMachineIsStale(t *testing.T) {
 	}
 }
 
-// TestEndOfLeadershipIsNotStale: raft is no leader any more some moments before it tells. What this member knew before
-// it led is long ago by then, and it would refuse to issue.
+// Raft reports the end of a leadership with a delay. Meanwhile the member must not fall back to its freshness from
+// before it led, or it would refuse to issue.
 func TestEndOfLeadershipIsNotStale(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	n := c.leader()

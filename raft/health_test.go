@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// TestOnlyTheOneDialed: a member whose certificate is another's is not spoken to, whoever notices.
+// A connection to the wrong member is refused, whether Dial or the node detects it.
 func TestOnlyTheOneDialed(t *testing.T) {
 	t.Parallel()
 	var loose atomic.Bool
@@ -39,7 +39,7 @@ func TestOnlyTheOneDialed(t *testing.T) {
 	}
 }
 
-// TestCheck: what the leader's check refuses never comes into the log, whoever proposes it.
+// A command that the leader's check refuses never enters the log, whichever member proposes it.
 func TestCheck(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, func(c *Config) {
@@ -230,7 +230,7 @@ func TestHealthOfHungMember(t *testing.T) {
 	}
 }
 
-// TestStrangerIsRefused: who is no member (any more) gets nothing done, whatever its certificate says.
+// Requests of a non-member are refused, even with a valid certificate.
 func TestStrangerIsRefused(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)

@@ -141,7 +141,7 @@ func (f *flaky) Snapshot() (Snapshot, error) {
 	return torn{s, f.after}, err
 }
 
-// TestSnapshotFails: a snapshot that cannot be written costs nothing but itself.
+// A failed snapshot has no other effect.
 func TestSnapshotFails(t *testing.T) {
 	t.Parallel()
 	for _, after := range []int{0, 1, 100_000} {

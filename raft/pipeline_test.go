@@ -70,7 +70,7 @@ func TestPipelineNobodyReads(t *testing.T) {
 	}
 }
 
-// TestPipelineSays: what is said about commits is true and needed, and nothing else is said.
+// The pipeline announces a commit only if the announcement is true and needed.
 func TestPipelineSays(t *testing.T) {
 	p, inner := testPipeline(t)
 	next := func() *hraft.AppendEntriesRequest {

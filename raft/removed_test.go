@@ -76,7 +76,7 @@ func TestRemoved(t *testing.T) {
 	}
 }
 
-// TestNotRemoved: neither a lie nor an old truth makes a member give up.
+// A member ignores false and outdated reports of its removal.
 func TestNotRemoved(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
@@ -100,7 +100,7 @@ func TestNotRemoved(t *testing.T) {
 	if confirmNonMember := leader.confirmNonMember(within(t), "stranger"); confirmNonMember {
 		t.Error("a leader that is cut off says who is no member")
 	}
-	// One that was not added yet is not one that was removed.
+	// A member that has not been added yet does not count as removed.
 	lone := &member{name: "lone", dir: t.TempDir() + "/lone", machine: &machine{}}
 	c.start(lone, false)
 	lone.checkRemoval("m1", status{ID: "m1", Gone: true})
@@ -114,8 +114,8 @@ func TestNotRemoved(t *testing.T) {
 	}
 }
 
-// TestSnapshotOfThePast: after a member was removed and joined again under its name, the leader still ends what it had
-// begun for the former one, and sends a snapshot from before. The list of members in it must not count any more.
+// After a member is removed and rejoins under its name, the leader still sends an old snapshot meant for the
+// predecessor. The member must ignore the membership in it.
 func TestSnapshotOfThePast(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)

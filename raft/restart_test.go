@@ -364,7 +364,7 @@ func TestDamagedSnapshotFallsBack(t *testing.T) {
 	c.same("0", "1", "2", "3")
 }
 
-// TestUnfinishedSnapshot: what a crash left half written is removed.
+// A snapshot that a crash left unfinished is removed.
 func TestUnfinishedSnapshot(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1, nil)

@@ -329,7 +329,8 @@ func TestForeignSourcesAreBounded(t *testing.T) {
 	}
 }
 
-// What ended by the proposer's clock goes; what signs or is about to stays, and so does everything at level 1.
+// Sweep removes keys that have expired by the proposer's clock. It keeps active and prepared authorities, and
+// everything at level 1.
 func TestSweepAuthoritiesAndForeign(t *testing.T) {
 	s, w, l := newStore2(t)
 	ctx := t.Context()
@@ -422,7 +423,7 @@ func TestAdmitAgent(t *testing.T) {
 	next, _ := startWatch(t, s)
 	next() // the reset
 	in := on("a", "prod", "n1")
-	in.Banned = true // not the caller's to say
+	in.Banned = true // the store overrides this
 	got := must[identity.Agent](t)(w.AdmitAgent(ctx, now, hashOf("bound"), in))
 	if have, ok := s.Agent(in.ID); !ok || !reflect.DeepEqual(*have, got) || got.Banned || got.KubeNode != "n1" {
 		t.Errorf("admitted %+v", got)

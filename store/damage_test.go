@@ -74,7 +74,7 @@ func TestFlippedByteIsFound(t *testing.T) {
 		flip(markerFile, at)
 	}
 
-	// The header is of the folder, and what it says cannot be had from the log: an operator is told.
+	// The log cannot rebuild the folder's header, so damage to it is reported to the operator.
 	for n, raw := range files {
 		write(t, filepath.Join(dir, n), raw)
 	}
@@ -95,7 +95,7 @@ func TestFlippedByteIsFound(t *testing.T) {
 	}
 }
 
-// What level 2 brought must not be opened by the version before, which would go on without it.
+// A version that knows only level 1 must not open a state of level 2, because it would ignore the new records.
 func TestMarkerSaysTheLevel(t *testing.T) {
 	for level, raise := range map[string]bool{`{"format":1,`: false, `{"format":2,`: true} {
 		dir := stateDir(t)

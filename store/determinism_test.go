@@ -64,7 +64,7 @@ func TestSameLogSameBytes(t *testing.T) {
 	}
 }
 
-// The random log is worth something only if it gets somewhere.
+// The random log is useful only if enough of its commands succeed.
 func TestRandomLogReachesEverything(t *testing.T) {
 	s := openAt(t, stateDir(t))
 	seen := map[string]int{}

@@ -19,7 +19,7 @@ func TestEntryLife(t *testing.T) {
 	ctx := t.Context()
 	in := entryFor("web", "/web", "k8s:ns:prod", "k8s:sa:web")
 	in.Selectors = append(in.Selectors, in.Selectors[0]) // neither sorted nor unique
-	in.Revision, in.CreatedAt = 99, now.Add(time.Hour)   // not the caller's to say
+	in.Revision, in.CreatedAt = 99, now.Add(time.Hour)   // the store overrides this
 	got := must[identity.Entry](t)(w.CreateEntry(ctx, now, in))
 	want := entryFor("web", "/web", "k8s:ns:prod", "k8s:sa:web")
 	want.Revision, want.CreatedAt = 1, now
@@ -191,7 +191,7 @@ func TestListingIsStable(t *testing.T) {
 			t.Fatalf("page of %d up to %q", len(page), next)
 		}
 		after = next
-		if round == 0 { // the very key to go on after goes, and others come before and behind
+		if round == 0 { // delete the page's cursor key, and add keys before and after it
 			for _, id := range []string{"e09", "e03", "e15"} {
 				if err := w.DeleteEntry(ctx, id); err != nil {
 					t.Fatal(err)

@@ -6,7 +6,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestFactIndex: which facts are named, and of which pods, follows the entries as they come, change and go.
+// The fact index follows the entries as they are created, updated and deleted.
 func TestFactIndex(t *testing.T) {
 	v := &view{entries: map[string]*entryRecord{}, index: newMatchIndex(), facts: newFactIndex()}
 	s := &Store{view: v}

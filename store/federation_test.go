@@ -64,7 +64,7 @@ func TestFederation(t *testing.T) {
 	}
 	wantErr(t, w.PutFederatedBundle(ctx, now, "other.org", f.Revision, fetched), identity.ErrNotFound, "other.org")
 
-	// The relationship leads elsewhere now: what is fetched by the old one is not taken, and what there was stays.
+	// After the relationship changes, a bundle fetched under the old revision is refused and the stored one stays.
 	moved := partnerFederation("partner.org")
 	moved.URL = "https://elsewhere.org/bundle"
 	f2 := must[identity.Federation](t)(put(moved, true, f.Revision))
@@ -146,7 +146,7 @@ func TestFederationRefuses(t *testing.T) {
 	if len(l.cmds) != proposed {
 		t.Error("some were proposed")
 	}
-	// Apply has its own word for what matters to the state.
+	// Apply checks the state's invariants itself.
 	cmd, err := encodeCommand(putFederation, now, putFederationData{Federation: partnerFederation("example.org")})
 	if err != nil {
 		t.Fatal(err)

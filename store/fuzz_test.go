@@ -75,7 +75,7 @@ func FuzzCommand(f *testing.F) {
 	})
 }
 
-// What Restore accepts it gives back, byte for byte; anything else changes nothing.
+// An accepted snapshot is written back byte for byte. A refused one changes nothing.
 func FuzzRestore(f *testing.F) {
 	needSeeds(f)
 	s := openAt(f, stateDir(f))
@@ -106,7 +106,8 @@ func fuzzRestore(t *testing.T, s *Store, raw []byte) {
 	checkConsistent(t, s)
 }
 
-// What Inspect accepts can be restored and rewritten, and what is rewritten can be inspected; what it refuses can be neither.
+// Restore and Rewrite accept the snapshots that Inspect accepts and refuse the others. Inspect accepts Rewrite's
+// output.
 func FuzzInspect(f *testing.F) {
 	needSeeds(f)
 	f.Fuzz(func(t *testing.T, raw []byte) { fuzzInspect(t, raw) })

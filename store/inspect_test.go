@@ -233,7 +233,7 @@ func manyTokens(n int) io.Reader {
 	return r
 }
 
-// What a snapshot takes in memory does not depend on its length.
+// The memory needed to read a snapshot does not depend on its length.
 func TestInspectAndRewriteStream(t *testing.T) {
 	peak := func(n int, f func(io.Reader) (Summary, error)) uint64 {
 		var high, m runtime.MemStats

@@ -42,8 +42,8 @@ func writtenLog(t testing.TB, dir string) (log []raft.Entry, answers []string) {
 	return log, answers
 }
 
-// Until every member runs this version, it is the version before: the same answers, the same snapshot to the byte, the same
-// bundle, and no mark in the folder that the other would not know.
+// At level 1 this version matches the version before levels: the same results, snapshot bytes and bundle, and no new
+// marks in the folder.
 func TestLevel1IsTheVersionBefore(t *testing.T) { sameAsBefore(t, "level1", 1) }
 
 // The same of level 2, which is the first release's (testdata/level2: 1200 random commands).
@@ -51,8 +51,8 @@ func TestLevel2IsTheFirstRelease(t *testing.T) { sameAsBefore(t, "level2", 2) }
 
 var update = flag.Bool("update", false, "write testdata/level3 anew")
 
-// Level 3 is this release's: what it computes may change until it is released, and testdata/level3 with it, by -update. After that, it and the
-// flag stay as those of the levels before.
+// Level 3 may change until it is released; -update then rewrites testdata/level3. After the release it is frozen like
+// the earlier levels.
 func TestLevel3Stays(t *testing.T) {
 	if *update {
 		writeLevel3(t)
@@ -60,7 +60,7 @@ func TestLevel3Stays(t *testing.T) {
 	sameAsBefore(t, "level3", 3)
 }
 
-// writeLevel3 is a log of random commands of all levels, what is answered to them, and what comes of it.
+// writeLevel3 writes a log of random commands of all levels, with its results and final state.
 func writeLevel3(t *testing.T) {
 	l := &randomLog{rnd: rand.New(rand.NewPCG(3, 3)), clock: now}
 	l.add(setLevel, setLevelData{2})

@@ -98,7 +98,7 @@ func TestAgentKey(t *testing.T) {
 	if r, _ := s.Agent(a.ID); !bytes.Equal(r.Key, first) {
 		t.Error("the key was replaced")
 	}
-	// Whoever proves the node anew may bring another key, or keep the one there is.
+	// An agent that attests again may bring a new key or keep the recorded one.
 	if r := must[identity.Agent](t)(w.PutAgent(ctx, agent("one"))); !bytes.Equal(r.Key, first) {
 		t.Error("the key is gone after another attestation")
 	}
@@ -130,7 +130,7 @@ func TestForgetAgents(t *testing.T) {
 			t.Fatalf("forgot %d at %v, want %d", n, at, want)
 		}
 	}
-	forget(now.Add(1000*day), 0) // nobody has watched over them
+	forget(now.Add(1000*day), 0) // no leader has tracked connections yet
 	at := now
 	for range 17 {
 		at = at.Add(6 * day)
@@ -199,7 +199,7 @@ func TestMoveAuthorityKey(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// What a member has known once counts until its state has got as far: at every point of the log, and over a snapshot.
+// The saved trust applies until the state reaches its revision, whether by log entries or by a snapshot.
 func TestKnown(t *testing.T) {
 	s, w, l := newStore3(t)
 	ctx := t.Context()
@@ -267,7 +267,7 @@ func TestKnown(t *testing.T) {
 	}
 }
 
-// Since when an entry makes a cluster below is kept from level 3 on. One from before goes on by when it was created.
+// From level 3 on a downstream entry records when its power began. An older entry uses its creation time.
 func TestDownstreamSince(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx := t.Context()
@@ -318,7 +318,7 @@ func TestDownstreamSince(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// What was there before level 3 is told from what came later: kube clusters by their keys, agents by their records.
+// Records from before level 3 are distinguished from later ones: kube clusters by their keys, agents by their records.
 func TestLater(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx := t.Context()
@@ -364,7 +364,7 @@ func TestLater(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// An entry with power that is loose stays as it is, and no new one is made.
+// An existing privileged entry with loose selectors stays, but a new one is refused.
 func TestLooseEntries(t *testing.T) {
 	s, w, l := newStore3(t)
 	ctx := t.Context()
@@ -385,8 +385,8 @@ func TestLooseEntries(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// What an entry from before rests on counts on: over the upgrade, registering the same kube cluster again, another attestation, a change of the
-// entry, and a restore of a backup from before or after the upgrade.
+// The records that an older entry relies on stay valid through the upgrade, a repeated registration of the kube
+// cluster, another attestation, an update of the entry, and a restore from before or after the upgrade.
 func TestLooseEntriesStay(t *testing.T) {
 	s, w, l := newStore2(t)
 	ctx := t.Context()

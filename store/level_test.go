@@ -74,7 +74,7 @@ func TestSetLevel(t *testing.T) {
 	}
 }
 
-// What level 1 does not know is not proposed to it; proposed all the same, it is refused, and changes nothing.
+// At level 1 the Writer proposes no later command. If one is proposed anyway, Apply refuses it and changes nothing.
 func TestBelowLevel2(t *testing.T) {
 	s, w, l := newStore(t)
 	ctx := t.Context()
@@ -159,7 +159,7 @@ func TestHigherLevelStops(t *testing.T) {
 	}
 }
 
-// A snapshot cannot have what its level does not have: the next write would go to members that stop at it.
+// A snapshot must not hold records above its level: the next write would stop older members.
 func TestSnapshotNeedsItsLevel(t *testing.T) {
 	entry := record{kindEntry, "a", `{"created":1,"id":"a","selectors":["k8s:ns:x"],"spiffe_id":"spiffe://example.org/a","downstream":true}`}
 	term := record{kindSealTerm, "0000000001", `{"number":1,"key_id":"AAAAAAAAAAAAAAAAAAAAAA==","state":"active","created_at":"2026-01-01T00:00:00Z"}`}
@@ -198,7 +198,7 @@ func TestSnapshotNeedsItsLevel(t *testing.T) {
 	}
 }
 
-// Check takes what Apply takes, whatever Apply then says to it, and nothing else.
+// Check accepts exactly the commands that Apply understands, including those that Apply refuses.
 func TestCheck(t *testing.T) {
 	for _, e := range randomCommands(rand.New(rand.NewPCG(7, 1)), 300) {
 		if err := Check(e.Data); err != nil {
@@ -305,7 +305,7 @@ func TestAdminEntries(t *testing.T) {
 	are("/ops")
 	are("/other")
 	checkConsistent(t, s)
-	// Since when is the state's to say, from the command's time.
+	// The store sets PowerSince from the command's time.
 	late := admin("late", "/late", identity.AdminReader)
 	late.PowerSince = now.Add(-time.Hour)
 	if e := must[identity.Entry](t)(w.CreateEntry(ctx, now, late)); !e.PowerSince.Equal(now) {

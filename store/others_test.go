@@ -17,7 +17,7 @@ func TestJoinToken(t *testing.T) {
 	ctx := t.Context()
 	tok := token("t1", identity.JoinAgent, now.Add(time.Minute))
 	tok.KubeCluster, tok.KubeNode = "prod", "node-1"
-	tok.UsedAt = now // not the caller's to say
+	tok.UsedAt = now // the store overrides this
 	if err := w.CreateJoinToken(ctx, tok); err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func TestAgents(t *testing.T) {
 	s, w, _ := newStore(t)
 	ctx := t.Context()
 	in := agent("one")
-	in.Banned, in.Revision = true, 9 // not the caller's to say
+	in.Banned, in.Revision = true, 9 // the store overrides this
 	got := must[identity.Agent](t)(w.PutAgent(ctx, in))
 	if got.Banned || got.Revision != 1 {
 		t.Fatalf("put %+v", got)
@@ -155,7 +155,7 @@ func TestNodeBanned(t *testing.T) {
 	}
 }
 
-// A ban is also that of the machine's other agents, whichever came first; but for one that an operator's token has let in since.
+// A ban covers the machine's other agents, whichever attested first, except one that joined by token after the ban.
 func TestBannedWith(t *testing.T) {
 	s, w, _ := newStore3(t)
 	ctx := t.Context()
@@ -195,8 +195,8 @@ func TestBannedWith(t *testing.T) {
 	}
 	without["later token"] = put("later", "join_token", "n", "")
 	check(s)
-	// What is kept of them for ever is enough, and a lasting key that a member tells late, which has not heard of the ban, makes no agent a
-	// later one.
+	// The tombstones are enough for that. A lasting key that a lagging member reports after the ban does not make an
+	// agent count as having joined later.
 	if err := w.PutAgentKey(ctx, joined.ID, lastingKey(t)); err != nil {
 		t.Fatal(err)
 	}
@@ -217,8 +217,8 @@ func TestBannedWith(t *testing.T) {
 	check(openAt(t, dir))
 }
 
-// A ban of before level 3 was of one agent: an upgrade shuts out no other of its machine, until it is made again. Its end lets in everybody whom
-// it kept out.
+// A ban from before level 3 covers one agent, even after an upgrade, until it is repeated. Ending it readmits all
+// agents that it covered.
 func TestBansFromBeforeLevel3(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx := t.Context()
@@ -263,7 +263,7 @@ func TestBansFromBeforeLevel3(t *testing.T) {
 	if !s.NodeBanned("c", "n") {
 		t.Error("the node's pods need an agent no more")
 	}
-	// Though little is kept of it, the ban can be made again, and then is of the machine.
+	// Repeating the ban on a tombstone extends it to the machine.
 	if err := w.SeeAgents(ctx, now, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -283,7 +283,7 @@ func TestBansFromBeforeLevel3(t *testing.T) {
 	put("named", "x509pop", "", "fleet")
 }
 
-// The agents that the tokens of a kube cluster let in go with its keys; others stay.
+// Replacing a kube cluster's keys evicts the agents that its tokens attested, and no others.
 func TestReplaceKubeCluster(t *testing.T) {
 	s, w, _ := newStore3(t)
 	ctx := t.Context()
@@ -341,7 +341,7 @@ func TestKubeClusters(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// Several issuers are known to who runs this version alone: they wait for the last member.
+// Several issuers need level 3, so they wait until the last member is upgraded.
 func TestOtherIssuers(t *testing.T) {
 	k := cluster("c")
 	k.OtherIssuers = []string{"https://old"}
@@ -361,7 +361,7 @@ func TestOtherIssuers(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// So are entries that leave pods their default ID.
+// Entries that keep the default ID also need level 3.
 func TestEntryBesideTheDefault(t *testing.T) {
 	e := entryFor("e", "/e", "k8s:ns:e")
 	e.KeepDefault = identity.DefaultFirst
@@ -376,7 +376,7 @@ func TestEntryBesideTheDefault(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// A cluster's word counts no more once it is deleted, for its agents too: the next one of that name may be another's.
+// Deleting a kube cluster evicts its agents, because another cluster may take its name.
 func TestDeleteKubeClusterEvictsItsAgents(t *testing.T) {
 	s, w, _ := newStore(t)
 	ctx := t.Context()
@@ -470,7 +470,7 @@ func TestMembers(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// TestAgentFirstAt: that an agent was attested before is remembered from level 2 on, and is not the caller's to say.
+// From level 2 on the store records an agent's first attestation, and ignores the caller's value.
 func TestAgentFirstAt(t *testing.T) {
 	for level, want := range map[uint32]time.Time{1: {}, 2: now.Add(time.Minute)} {
 		_, w, _ := newStore(t)

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// in brings an authority of the kind into a state, with another that signs where it does not itself.
+// in puts an authority of the kind into a state. Unless that state is active, another authority signs.
 func in(t testing.TB, w *Writer, kind identity.AuthorityKind, state identity.AuthorityState) {
 	t.Helper()
 	ctx := t.Context()
@@ -58,8 +58,8 @@ func authorityAt(t testing.TB, s *Store, kind identity.AuthorityKind, id string)
 	return identity.Authority{}
 }
 
-// TestAuthorityTransitions takes every step from every state: what is not allowed changes nothing, and one of the kind signs
-// at every moment.
+// TestAuthorityTransitions tries every step from every state. A refused step changes nothing, and one authority of the
+// kind is always active.
 func TestAuthorityTransitions(t *testing.T) {
 	const refused = identity.AuthorityState("refused")
 	const gone = identity.AuthorityState("")
@@ -128,8 +128,7 @@ func TestAuthorityTransitions(t *testing.T) {
 	}
 }
 
-// TestAuthorityTimes: each state's time is that of whoever proposed it, a way back clears what is not so any more, and with
-// the revocation the key is gone.
+// Each transition records the proposer's time. Reactivation clears the obsolete times, and revocation deletes the key.
 func TestAuthorityTimes(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx, x := t.Context(), identity.AuthorityX509
@@ -171,7 +170,8 @@ func TestAuthorityTimes(t *testing.T) {
 	}
 }
 
-// TestPreparedSequence: it is the first bundle's by which what the authority signs is verified, also where the bundle had it before.
+// A prepared authority records the sequence of the first bundle that verifies its signatures, even if the bundle
+// already had its root.
 func TestPreparedSequence(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx, x := t.Context(), identity.AuthorityX509
@@ -199,7 +199,7 @@ func TestPreparedSequence(t *testing.T) {
 	}
 }
 
-// TestEndingIsNotPublished: what signs no longer is told to agents, sorted, and whoever reads the published bundle sees no change.
+// Agents get a sorted list of former signers, and the published bundle does not change.
 func TestEndingIsNotPublished(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx, x := t.Context(), identity.AuthorityX509
@@ -246,7 +246,7 @@ func TestEndingIsNotPublished(t *testing.T) {
 	}
 }
 
-// TestSweepEnded: what signs no longer goes at its end, whatever it is; a revoked one takes nothing out of the bundle with it.
+// Sweep removes every former signer when it expires. Removing a revoked one does not change the bundle.
 func TestSweepEnded(t *testing.T) {
 	for _, state := range []identity.AuthorityState{identity.AuthorityPrepared, identity.AuthorityActive, identity.AuthorityRetiring, identity.AuthorityTainted, identity.AuthorityRevoked} {
 		t.Run(string(state), func(t *testing.T) {
@@ -282,7 +282,7 @@ func rotationOf(kind identity.AuthorityKind, phase identity.RotationPhase) ident
 	return r
 }
 
-// TestPutRotation: of two that begin or move one at once, one does.
+// Only one of two concurrent proposers begins or advances a rotation.
 func TestPutRotation(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx, x := t.Context(), identity.AuthorityX509
@@ -375,7 +375,7 @@ func TestRotationCheck(t *testing.T) {
 	must[identity.Rotation](t)(w.PutRotation(t.Context(), now, r, 0))
 }
 
-// Nothing of it before every member knows it: an older one would stop.
+// These commands wait for the level, because an older member would stop at them.
 func TestRotationBelowLevel2(t *testing.T) {
 	s, w, l := newStore(t)
 	ctx, x := t.Context(), identity.AuthorityX509
@@ -399,7 +399,7 @@ func TestRotationBelowLevel2(t *testing.T) {
 	}
 }
 
-// The bundle of level 1 says nothing that level 1 did not: what is ending is not in it, though the records are there.
+// At level 1 the bundle does not list former signers, although their records exist.
 func TestNoEndingAtLevel1(t *testing.T) {
 	a, b := authority(identity.AuthorityX509, "a"), authority(identity.AuthorityX509, "b")
 	b.State = identity.AuthorityRetiring

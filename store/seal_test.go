@@ -100,7 +100,7 @@ func TestSealTermWithoutMembers(t *testing.T) {
 	wantErr(t, w.ActivateSealTerm(t.Context(), 1), identity.ErrPrecondition)
 }
 
-// What a member said for a key that was dropped does not count for the next one of that number.
+// An acknowledgement of a dropped key does not count for the next key of that number.
 func TestLateAckIsOfItsKey(t *testing.T) {
 	s, w, l := newStore2(t)
 	ctx := t.Context()
@@ -127,7 +127,7 @@ func TestLateAckIsOfItsKey(t *testing.T) {
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "fetch its key: a")
 }
 
-// A member that goes takes its word with it: the next one of its name has another disk.
+// Removing a member withdraws its acknowledgements, because a successor of that name has another disk.
 func TestRemovedMemberHoldsNothing(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx := t.Context()
@@ -178,7 +178,7 @@ func sealedUnder(term byte) []byte {
 	return append([]byte{1, 0, 0, 0, term}, "nonce, ciphertext and tag"...)
 }
 
-// TestDropSealTerms: a data key goes only when nothing is sealed under it, and nothing comes under it afterwards.
+// A data key can be dropped only if no value is sealed under it, and no new value may use it afterwards.
 func TestDropSealTerms(t *testing.T) {
 	s, w, _ := newStore3(t)
 	ctx := t.Context()

@@ -102,7 +102,8 @@ func entryLog(t testing.TB, index uint64, n int) []raft.Entry {
 	return out
 }
 
-// What a watcher was busy for comes as one batch, in order, and a watcher that is too far behind gets one Reset.
+// Changes that arrive while a watcher is busy come as one ordered batch. A watcher that is too far behind gets one
+// Reset.
 func TestWatchSlowConsumer(t *testing.T) {
 	s := openAt(t, stateDir(t))
 	slow, _ := startWatch(t, s)
@@ -151,7 +152,7 @@ func TestWatchSlowConsumer(t *testing.T) {
 	}
 }
 
-// Whoever reads when told, reads no older state.
+// A notified watcher never reads a state older than the notification.
 func TestWatchersConverge(t *testing.T) {
 	s := openAt(t, stateDir(t))
 	const total = 2000

@@ -19,8 +19,8 @@ import (
 	"countersign.io/countersign/seal"
 )
 
-// TestNewestBackup: a folder of backups may outlive a cluster, and hold what nobody here can read. None of another
-// cluster, or an old one, is taken without a word.
+// A folder may hold unreadable backups and those of an earlier cluster. Newest never silently picks an old backup or
+// one of another cluster.
 func TestNewestBackup(t *testing.T) {
 	type one struct {
 		name      string
@@ -75,7 +75,7 @@ func TestNewestBackup(t *testing.T) {
 	}
 }
 
-// TestMayReplace: what --force may put an unconfirmed backup over.
+// TestMayReplace checks which files --force may replace with an unconfirmed backup.
 func TestMayReplace(t *testing.T) {
 	kek, err := seal.OpenFileKEK(filepath.Join(t.TempDir(), "kek"))
 	if err != nil {

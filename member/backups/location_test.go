@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/config"
 )
 
-// TestBackupsInABucket: by schedule, with as many kept as are to be; what the bucket refuses is said, and the member's
-// secret is not.
+// The schedule keeps the configured number of backups in a bucket. It reports refusals without revealing the secret
+// key.
 func TestBackupsInABucket(t *testing.T) {
 	const secret = "the-secret-of-it"
 	s := standin.New(t)
@@ -84,8 +84,7 @@ func TestBackupsInABucket(t *testing.T) {
 	}
 }
 
-// TestBucketThatHangsUp: a backup whose bytes do not come is no damaged one. An older one is not taken for the newest,
-// and it is not removed in the place of that.
+// A failed download is not damage. An older backup is neither chosen as the newest nor removed because of it.
 func TestBucketThatHangsUp(t *testing.T) {
 	key, ring := newKeys(t)
 	s := standin.New(t)

@@ -143,14 +143,13 @@ func newKeys(t *testing.T) (seal.KEK, *seal.Keyring) {
 	return key, ring
 }
 
-// TestScheduleKeepsConfirmed: what was made without a leader pushes out no backup that a leader confirmed, whatever the
-// clock says, and does not pile up either.
+// Unconfirmed backups never push out a confirmed one, whatever the clock says, and do not accumulate.
 func TestScheduleKeepsConfirmed(t *testing.T) {
 	key, ring := newKeys(t)
 	for name, c := range map[string]struct {
 		keep  int
 		made  string // one after the other: "c" confirmed, "u" not, "o" another trust domain's of that name, "+" and "-" the clock is set a year ahead or back, "d" the newest is damaged, "<" the member's folder is put back by four backups
-		files string // what is there then, in the order in which it was made
+		files string // the remaining backups, in order of creation
 	}{
 		"confirmed ones":                  {2, "cccc", "cc"},
 		"no leader for long":              {2, "ccuuuuuu", "ccu"},
@@ -237,8 +236,7 @@ func TestScheduleJitters(t *testing.T) {
 	}
 }
 
-// TestScheduleFails: what cannot be made leaves the earlier ones, no part of a file, an error in the health, and is
-// tried again.
+// A failed backup keeps the earlier ones, leaves no partial file, shows in Health, and is retried.
 func TestScheduleFails(t *testing.T) {
 	s := newScheduled(t, 2)
 	if err := s.Run(context.Background()); err != nil {
@@ -312,7 +310,7 @@ func TestScheduleClockStepsBack(t *testing.T) {
 	}
 }
 
-// hungFile takes nothing until it is let go.
+// hungFile blocks writes until it is released.
 type hungFile struct {
 	File
 	let     chan struct{}
@@ -322,7 +320,7 @@ type hungFile struct {
 func (f hungFile) Write(p []byte) (int, error) { <-f.let; return len(p), nil }
 func (f hungFile) Abort()                      { f.File.Abort(); close(f.aborted) }
 
-// A file system that hangs keeps no state from being let go of, is said, and no second backup is begun meanwhile.
+// If the file system hangs, the schedule releases the state, reports the hang, and starts no second backup.
 func TestScheduleGivesUp(t *testing.T) {
 	s := newScheduled(t, 0)
 	s.limit, s.grace = 50*time.Millisecond, 10*time.Millisecond

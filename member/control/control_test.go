@@ -27,8 +27,7 @@ func (someState) KubeClusters() []identity.KubeCluster {
 	return []identity.KubeCluster{{Name: "main"}, {Name: "edge", Kubeconfig: "/edge"}}
 }
 
-// TestOwnState: what the leader's controller reads it has from the member itself. There is no admin API here that could
-// be asked, and so none that could record it.
+// The controller reads from the member's own state. This test has no admin API, so no read can reach the audit log.
 func TestOwnState(t *testing.T) {
 	own := localAdmin{nil, someState{}, func(context.Context) ([]*adminv1.KubeClusterStatus, error) {
 		return []*adminv1.KubeClusterStatus{{Name: "edge"}}, nil

@@ -52,7 +52,7 @@ func TestDataDirCrashes(t *testing.T) {
 	}
 }
 
-// TestDataDirIncomplete: a member's log or state without its name is not begun anew.
+// A folder with a log or state but no member.json is not initialized again.
 func TestDataDirIncomplete(t *testing.T) {
 	for _, kept := range []string{"raft", "state"} {
 		c := serverConfig(t.TempDir())
@@ -91,7 +91,7 @@ func TestDataDirLocked(t *testing.T) {
 	if err := openClose(t, c); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), `belongs to member "ca-1"`) {
 		t.Errorf("another's: %v", err)
 	}
-	c.Name = "ca-1" // a refused start let the folder go
+	c.Name = "ca-1" // the refused start released the lock
 	if err := openClose(t, c); err != nil {
 		t.Error(err)
 	}
@@ -119,7 +119,7 @@ func TestAuthoritiesFile(t *testing.T) {
 	if got, err := load(); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v, %v", got, err)
 	}
-	// As the first release writes it: of the newest revision that the authorities tell.
+	// The first release writes only the authorities. The revision is then the highest among them.
 	list := `[{"id":"a1","kind":"x509","state":"active","public_key":null,"sealed_key":null,"not_before":"2026-01-01T00:00:00Z","not_after":"2027-01-01T00:00:00Z","revision":7}]`
 	unsummed := `{"version":1,"authorities":` + list
 	first := fmt.Sprintf(`%s,"crc32c":%d}`, unsummed, *castagnoli([]byte(list)))

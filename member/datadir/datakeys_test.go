@@ -72,7 +72,7 @@ func TestSealKeys(t *testing.T) {
 	if !bytes.Equal(plain, kept) {
 		t.Error("taking changed what it was given")
 	}
-	// Only what was asked for came: the two keyrings' first keys differ.
+	// Only the requested key was copied: the two keyrings' first keys still differ.
 	first, _ := a.KeyID(1)
 	if mine, _ := b.KeyID(1); bytes.Equal(first, mine) {
 		t.Error("the first key came along")
@@ -80,7 +80,7 @@ func TestSealKeys(t *testing.T) {
 	if got, ok := b.onDisk(t).KeyID(2); !ok || !bytes.Equal(got, id) || !slices.Equal(b.ring.Terms(), []uint32{1, 2}) {
 		t.Error("the taken key is not on disk")
 	}
-	// In place of one of its own that the cluster did not take; and never of the active one.
+	// A fetched key replaces a local key that the cluster rejected, but never the active key.
 	c := testKeys(t)
 	_, made, err := c.Generate(ctx)
 	if err != nil {
@@ -101,7 +101,7 @@ func TestSealKeys(t *testing.T) {
 	if got, _ := c.onDisk(t).KeyID(2); !bytes.Equal(got, id) {
 		t.Error("the other key is still on disk")
 	}
-	// It made a key 2 too, which lost: what came in its place is not what it forgets.
+	// This member's own key 2 was rejected. Forgetting it must not drop its replacement.
 	if err := c.Forget(ctx, 2, made); err != nil || len(c.ring.Terms()) != 2 || len(c.onDisk(t).Terms()) != 2 {
 		t.Errorf("forgetting the one that is gone: %v, %v", c.ring.Terms(), err)
 	}
@@ -117,7 +117,7 @@ func TestSealKeys(t *testing.T) {
 	}
 }
 
-// What cannot be saved is not in use.
+// A key that cannot be saved is not used.
 func TestSealKeysThatCannotBeSaved(t *testing.T) {
 	ctx := context.Background()
 	a, b := testKeys(t), testKeys(t)
@@ -140,7 +140,7 @@ func TestSealKeysThatCannotBeSaved(t *testing.T) {
 	}
 }
 
-// TestRetain: what else is sealed on the disk is sealed anew before a key goes, or the key stays.
+// A key is dropped only after the member's other files have been resealed.
 func TestRetain(t *testing.T) {
 	ctx := t.Context()
 	k := testKeys(t)
@@ -216,7 +216,7 @@ func TestOpenKEKs(t *testing.T) {
 	if err := open(conf(file("k1"))); err != nil {
 		t.Fatal(err)
 	}
-	// Another key alone does not fit, and is not made for nothing.
+	// A different key alone does not open the keyring, and its file is not created.
 	if err := open(conf(file("k2"))); !errors.Is(err, identity.ErrPrecondition) || !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "k2") {
 		t.Errorf("another key: %v", err)
 	}
@@ -229,7 +229,7 @@ func TestOpenKEKs(t *testing.T) {
 	if err := open(conf(file("k3"))); !errors.Is(err, seal.ErrOpen) || !strings.Contains(err.Error(), "old_keys") {
 		t.Errorf("a key that does not fit: %v", err)
 	}
-	// With the old one named, the keyring moves at once; absent old keys are no matter.
+	// With the old key configured, the keyring is rewrapped at once. Absent old keys are ignored.
 	if err := open(conf(file("k2"), file("gone"), file("k1"))); err != nil {
 		t.Fatal(err)
 	}

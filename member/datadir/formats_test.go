@@ -82,7 +82,7 @@ func TestDataFiles(t *testing.T) {
 	}
 }
 
-// TestNewerDataFiles: what a newer release wrote is no damage, and stays as it is. Without some of it a member goes on.
+// Files of a newer release are not treated as damaged, and stay unchanged. A member can start without some of them.
 func TestNewerDataFiles(t *testing.T) {
 	for name, optional := range map[string]bool{"member.json": false, "keyring": false, "authorities.json": false, "member.key": false, "issued.json": true, "clock.json": true} {
 		t.Run(name, func(t *testing.T) {

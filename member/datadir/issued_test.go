@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// TestIssuedFile: what is damaged is not believed.
+// A damaged issued.json is ignored.
 func TestIssuedFile(t *testing.T) {
 	d := &Dir{path: t.TempDir()}
 	if err := os.Chmod(d.path, 0o700); err != nil {

@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// TestForget: the folder of a member that left is as a new one's, but for its audit log and its key-encryption key,
-// wherever a crash broke that off.
+// The folder of a member that left is emptied except for the audit log and the key-encryption key, even if a crash
+// interrupts that.
 func TestForget(t *testing.T) {
 	d := &Dir{path: t.TempDir()}
 	make := func() {

@@ -70,7 +70,7 @@ func TestMemberKeyFile(t *testing.T) {
 	}
 	d.Close()
 
-	// What could not be read just now, or is a newer release's, is left as it is.
+	// A file that is temporarily unreadable, or from a newer release, stays unchanged.
 	for name, change := range map[string]func(string) error{
 		"group": func(f string) error { return os.Chmod(f, 0o640) },
 		"newer": func(f string) error {

@@ -42,7 +42,7 @@ func writeWebCert(t *testing.T, certFile, keyFile, host string) []byte {
 	return der
 }
 
-// A certificate in files is taken up when it changes; one that is no good leaves the one before.
+// A changed certificate file is reloaded. If it is invalid, the previous certificate stays.
 func TestCertFiles(t *testing.T) {
 	dir := t.TempDir()
 	f := &certFiles{cert: filepath.Join(dir, "cert.pem"), key: filepath.Join(dir, "key.pem")}
@@ -74,7 +74,7 @@ func TestCertFiles(t *testing.T) {
 	shows(second, true)
 }
 
-// What ACME keeps is the member's alone, and no name leads out of the folder.
+// Only the member can read the ACME cache, and no name escapes its folder.
 func TestACMEFiles(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "acme")
 	d := acmeFiles(dir)

@@ -22,7 +22,7 @@ func TestAppliedFile(t *testing.T) {
 	}
 }
 
-// FuzzApplied: what parses is what would be written.
+// FuzzApplied checks that accepted input encodes to the same bytes.
 func FuzzApplied(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {

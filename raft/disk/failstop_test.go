@@ -8,7 +8,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// TestFailStop: after a write that failed there is no other, and what raft would panic on ends its goroutine alone.
+// After a failed write the log refuses all writes. A failure on which raft would panic only ends the calling goroutine.
 func TestFailStop(t *testing.T) {
 	logs, err := OpenLog(filepath.Join(t.TempDir(), "log.db"), "m1")
 	if err != nil {

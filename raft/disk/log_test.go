@@ -6,7 +6,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
-// TestCommandUpTo: what a reader waits for is a command, also when the newest committed entry is none.
+// A reader waits for the newest command, even if the newest committed entry is of another type.
 func TestCommandUpTo(t *testing.T) {
 	t.Parallel()
 	s, err := OpenLog(t.TempDir()+"/log.db", "m1")

@@ -24,7 +24,7 @@ func resum(key, v []byte) []byte {
 	return append(bytes.Clone(body), byte(s>>24), byte(s>>16), byte(s>>8), byte(s))
 }
 
-// FuzzRecord: what parses is what would be written. The sum is fitted, so that the fuzzer gets past it.
+// FuzzRecord checks the round trip. It fixes up the checksum, so that the fuzzer gets past it.
 func FuzzRecord(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, index uint64, b []byte) {
