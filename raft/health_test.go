@@ -128,11 +128,14 @@ func TestTransferLeader(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	for range 2 {
 		for _, to := range c.members {
-			by := c.members[0]
+			by, term := c.members[0], c.leader().raft.CurrentTerm()
 			if err := by.TransferLeader(within(t), to.name); err != nil {
 				t.Fatalf("to %s: %v", to.name, err)
 			}
 			eventually(t, to.name+" leads", func() bool { return to.IsLeader() })
+			if n := to.raft.CurrentTerm() - term; n > 3 { // one, and some that a starved machine adds
+				t.Errorf("the transfer to %s took %d elections", to.name, n)
+			}
 			c.propose(by, "x"+to.name+fmt.Sprint(to.raft.CurrentTerm()))
 		}
 	}

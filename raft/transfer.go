@@ -61,8 +61,10 @@ func (n *Node) transferNow(id string) (answer, error) {
 	case id != "" && !known:
 		return answer{}, fmt.Errorf("%w: %q is not a member with a vote", ErrRefused, id)
 	}
-	f := n.raft.LeadershipTransfer()
-	if id != "" {
+	var f hraft.Future
+	if id == "" {
+		f = n.raft.LeadershipTransfer()
+	} else {
 		f = n.raft.LeadershipTransferToServer(hraft.ServerID(id), hraft.ServerAddress(address))
 	}
 	err := n.await(f)
