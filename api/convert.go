@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// ALPN protocol names that tell apart what shares the one TLS port. gRPC itself is "h2".
+// ALPN protocol names, which separate the protocols that share the TLS port. gRPC itself is "h2".
 const (
 	ALPNRaft = "countersign-raft/1"
 	// ALPNAdmin is gRPC for an admin who shows an SVID: see docs/ADMIN.md.
@@ -37,7 +37,7 @@ func BundleToWire(b *identity.Bundle) *workloadv1.Bundle {
 		out.JwtAuthorities = append(out.JwtAuthorities, &workloadv1.JWTKey{Kid: kid, PublicKey: key})
 	}
 	ending := b.Ending
-	if len(ending) > maxEnding { // a bundle that is refused would be worse than what agents find out at the next one
+	if len(ending) > maxEnding { // agents would refuse a longer list; they learn the rest from a later bundle
 		ending = slices.Clone(ending)
 		slices.SortStableFunc(ending, func(a, b identity.Ending) int { return cmp.Compare(rank(a), rank(b)) })
 		ending = ending[:maxEnding]
@@ -56,7 +56,7 @@ func rank(e identity.Ending) int {
 	return 1
 }
 
-// maxEnding bounds what a bundle says of authorities that end.
+// maxEnding limits how many ending authorities a bundle lists.
 const maxEnding = 64
 
 // BundleFromWire converts a bundle; a malformed trust domain is refused.
@@ -125,7 +125,7 @@ func EntryToWire(e *identity.Entry) *adminv1.Entry {
 	return out
 }
 
-// EntryFromWire converts an entry and parses its selectors; identity.CheckEntry says the rest.
+// EntryFromWire converts an entry and parses its selectors; identity.CheckEntry validates the other fields.
 func EntryFromWire(e *adminv1.Entry) (*identity.Entry, error) {
 	sel, err := identity.ParseSelectors(e.Selectors)
 	if err != nil {

@@ -52,8 +52,8 @@ func Code(err error) codes.Code {
 	return codes.Internal
 }
 
-// ToStatus turns an error into what goes over the wire. The text of an error that wraps no sentinel stays here:
-// it was not written for strangers.
+// ToStatus converts an error to a gRPC status. The text of an error that wraps no sentinel is not sent, because it was
+// not written for remote callers.
 func ToStatus(err error) error {
 	if err == nil {
 		return nil
@@ -61,7 +61,7 @@ func ToStatus(err error) error {
 	return ToStatusSaying(err, err.Error())
 }
 
-// ToStatusSaying is ToStatus with another text for those who may not read the error's.
+// ToStatusSaying is ToStatus with a replacement text, for callers that may not read the error's own.
 func ToStatusSaying(err error, text string) error {
 	code := Code(err)
 	if code == codes.Internal {
@@ -85,7 +85,7 @@ func FromStatus(err error) error {
 	return ErrorFromWire(errorOf(s))
 }
 
-// errorOf is a status as it is told within an answer.
+// errorOf converts a status to the error message that a response embeds.
 func errorOf(s *status.Status) *workloadv1.Error {
 	e := &workloadv1.Error{Code: uint32(s.Code()), Message: s.Message()}
 	for _, d := range s.Details() {
@@ -96,7 +96,7 @@ func errorOf(s *status.Status) *workloadv1.Error {
 	return e
 }
 
-// ErrorToWire is the error of one of several requests: what ToStatus returned.
+// ErrorToWire converts a result of ToStatus to the error of one request in a batch.
 func ErrorToWire(err error) *workloadv1.Error { return errorOf(status.Convert(err)) }
 
 // ErrorFromWire is the inverse of ErrorToWire, with the sentinel wrapped; nil for code OK.
@@ -122,7 +122,7 @@ func FromCode(code codes.Code, message string) error {
 	return fmt.Errorf("%s: %s", code, message)
 }
 
-// remoteError keeps the other side's message, which already names the sentinel, from being doubled.
+// remoteError wraps a sentinel without adding its text, which the peer's message already contains.
 type remoteError struct {
 	sentinel  error
 	message   string
@@ -137,5 +137,5 @@ func (e *remoteError) Error() string {
 }
 func (e *remoteError) Unwrap() error { return e.sentinel }
 
-// Is tells identity.ErrWrongTime, which comes beside the sentinel.
+// Is matches identity.ErrWrongTime, which an error can carry in addition to its sentinel.
 func (e *remoteError) Is(target error) bool { return e.wrongTime && target == identity.ErrWrongTime }

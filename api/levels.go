@@ -12,11 +12,11 @@ import (
 // keepDefaultLevel is the cluster's level from which every member knows Entry.keep_default.
 const keepDefaultLevel = 3
 
-// Levels remembers that members know what it asked about: a cluster's level only goes up.
+// Levels caches which features all members support. That is safe because a cluster's level only goes up.
 type Levels struct{ keepDefault atomic.Bool }
 
-// MayKeepDefault refuses an entry with keep_default while a member may be of a release that does not know it. That one would pass over it without a word,
-// and the entry take from pods the very ID that they are to keep.
+// MayKeepDefault refuses an entry with keep_default while a member may run a release that does not know the field. That
+// member would silently ignore it, and the entry would take from pods the very ID that they should keep.
 func (l *Levels) MayKeepDefault(ctx context.Context, c adminv1.AdminClient, e *adminv1.Entry) error {
 	if e.KeepDefault == "" || l.keepDefault.Load() {
 		return nil

@@ -16,10 +16,10 @@ import (
 // Version of the line format: see docs/AUDIT.md.
 const Version = 1
 
-// MaxLine bounds a line, in bytes with its end.
+// MaxLine is the maximum length of a line in bytes, including the newline.
 const MaxLine = 64 << 10
 
-// The bounds of what is in a line, in bytes as encoded. Together they stay below MaxLine.
+// The limits of a line's fields, in encoded bytes. Their sum is below MaxLine.
 const (
 	maxShort    = 256
 	maxText     = 2100 // a SPIFFE ID has at the most 2048
@@ -37,7 +37,7 @@ const (
 	dateFormat = "2006-01-02T15:04:05Z"
 )
 
-// prefix begins a line: what only the writer knows.
+// appendPrefix appends the start of a line: the sequence number and previous hash, which only the writer knows.
 func appendPrefix(b []byte, seq uint64, prev *[sha256.Size]byte) []byte {
 	b = append(b, `{"v":1,"seq":`...)
 	b = strconv.AppendUint(b, seq, 10)
@@ -46,7 +46,8 @@ func appendPrefix(b []byte, seq uint64, prev *[sha256.Size]byte) []byte {
 	return append(b, '"', ',')
 }
 
-// appendBody appends the rest of a line, without its end. The line is written by hand because every issuance pays for it.
+// appendBody appends the rest of a line, without the newline. The line is encoded by hand because every issuance pays
+// for it.
 func appendBody(b []byte, member string, e *Event, c *Checkpoint) []byte {
 	b = append(b, `"time":"`...)
 	b = appendTime(b, e.Time, timeFormat)
@@ -92,7 +93,7 @@ func appendTime(b []byte, t time.Time, format string) []byte {
 	return clampTime(t).AppendFormat(b, format)
 }
 
-// clampTime keeps to the years that the format has room for.
+// clampTime limits t to the years that the format can represent.
 func clampTime(t time.Time) time.Time {
 	t = t.UTC()
 	switch y := t.Year(); {
@@ -133,7 +134,7 @@ func appendDetails(b []byte, d Details) []byte {
 	at, n, last := len(b), 0, ""
 	for _, x := range d {
 		if x.Key == "" || x.Key == last || len(x.Key) > maxKey || !plain(x.Key) || n == maxDetails {
-			continue // it would not be one object, or not in this order
+			continue // the key would be a duplicate, or out of order
 		}
 		last = x.Key
 		b = appendField(b, x.Key, x.Value, maxDetail)
@@ -172,7 +173,7 @@ func appendNumber(b []byte, name string, n uint64) []byte {
 	return strconv.AppendUint(b, n, 10)
 }
 
-// appendList keeps the first few, and says how many there were more.
+// appendList appends the first values, and the number of those that it omits.
 func appendList(b []byte, name string, values []string, most, limit int) []byte {
 	if len(values) == 0 {
 		return b
@@ -193,8 +194,8 @@ func appendList(b []byte, name string, values []string, most, limit int) []byte 
 	return append(b, ']')
 }
 
-// appendString writes a JSON string of at the most limit bytes between its quotes. Encoding what it decodes to gives the same
-// bytes again.
+// appendString writes a JSON string of at the most limit bytes between its quotes. Decoding the result and encoding it
+// again gives the same bytes.
 func appendString(b []byte, s string, limit int) []byte {
 	b = append(b, '"')
 	if len(s) <= limit && plain(s) {
@@ -225,7 +226,7 @@ func plain(s string) bool {
 	return true
 }
 
-// appendRune escapes what a terminal might act on, or a reader not see.
+// appendRune escapes control characters and invisible characters.
 func appendRune(b []byte, r rune) []byte {
 	switch {
 	case r == '"' || r == '\\':

@@ -7,30 +7,30 @@ import (
 	"time"
 )
 
-// Action is what was done, or asked for. The words before the dot are the part of the member that it happened in.
+// Action names an operation that was performed or requested. The part before the dot names the member's component.
 type Action string
 
-// What members record of their callers. Operators' calls are "admin." and the method, such as admin.create_entry.
+// Actions that callers request. Operators' calls are "admin." and the method, such as admin.create_entry.
 const (
 	IssueX509       Action = "issue.x509"
 	IssueJWT        Action = "issue.jwt"
-	IssueDownstream Action = "issue.downstream" // an authority of a cluster below
+	IssueDownstream Action = "issue.downstream" // the authority of a downstream cluster
 	MintX509        Action = "mint.x509"        // by an admin's decision, without evidence
 	MintJWT         Action = "mint.jwt"
 	PublishKeys     Action = "downstream.publish_keys"
 	AttestNode      Action = "agent.attest"
 	RenewAgent      Action = "agent.renew"
-	KeepKey         Action = "agent.key"    // its lasting key goes on record
-	ForgetAgent     Action = "agent.forget" // it was away for longer than agents may be
+	KeepKey         Action = "agent.key"    // the agent's lasting key is registered
+	ForgetAgent     Action = "agent.forget" // the agent was absent for longer than allowed
 	SyncAgent       Action = "agent.sync"
 	FollowPod       Action = "pod.follow"
 	JoinMember      Action = "member.join"
 	GiveKeyring     Action = "member.keyring" // the seal's data keys, to a member
 	ReportUses      Action = "member.report"
-	Call            Action = "call" // of a method that nobody has a rule for
+	Call            Action = "call" // a call of a method that has no access rule
 )
 
-// What members record of themselves.
+// Actions of the member itself.
 const (
 	AuthorityCreate Action = "authority.create"
 	AuthorityChange Action = "authority.change"
@@ -39,23 +39,23 @@ const (
 	MemberChange    Action = "member.change"
 	SealChange      Action = "seal.change"
 
-	FederationTake   Action = "federation.take"   // a bundle that was fetched, before it is kept
+	FederationTake   Action = "federation.take"   // a fetched bundle, before it is stored
 	FederationChange Action = "federation.change" // a relationship, or its bundle, as every member sees it
 )
 
-// What the log records of itself.
+// Actions of the log itself.
 const (
-	LogOpened     Action = "audit.opened"     // first of each run
-	LogClosed     Action = "audit.closed"     // last of a run that ended well
-	LogCheckpoint Action = "audit.checkpoint" // signs the record before it, and so all before
-	LogWithdrawn  Action = "audit.withdrawn"  // whoever asked for these records had given up: what they announce was not done
+	LogOpened     Action = "audit.opened"     // the first record of each run
+	LogClosed     Action = "audit.closed"     // the last record of a clean shutdown
+	LogCheckpoint Action = "audit.checkpoint" // signs all records before it
+	LogWithdrawn  Action = "audit.withdrawn"  // the caller gave up, so the recorded actions were not performed
 	LogFull       Action = "audit.full"       // the disk is full: decisions are refused
-	LogFailed     Action = "audit.failed"     // a sink does not take records
-	LogRecovered  Action = "audit.recovered"  // it does again
-	LogRemoved    Action = "audit.removed"    // retention takes files away
+	LogFailed     Action = "audit.failed"     // a sink does not accept records
+	LogRecovered  Action = "audit.recovered"  // the sink accepts records again
+	LogRemoved    Action = "audit.removed"    // retention deletes files
 )
 
-// Outcome is how it went.
+// Outcome is the result of an action.
 type Outcome string
 
 // The outcomes. A decision is recorded as OK before it takes effect; where it then fails, a second record of the same request
@@ -63,24 +63,24 @@ type Outcome string
 const (
 	Attempted Outcome = "attempted" // an operator's change, before it is made
 	OK        Outcome = "ok"
-	Refused   Outcome = "refused" // it was not the caller's to have
+	Refused   Outcome = "refused" // the caller was not entitled to it
 	Failed    Outcome = "failed"  // it could not be done
 )
 
-// Who is the one who asked. What is empty is not known.
+// Who identifies the caller. An empty field is unknown.
 type Who struct {
 	Kind    string `json:"kind,omitempty"`   // guest, workload, agent, member, operator (on the socket), admin (by an SVID); self: the member
 	ID      string `json:"id,omitempty"`     // SPIFFE ID
-	Serial  string `json:"serial,omitempty"` // of the certificate that it showed, in hex
+	Serial  string `json:"serial,omitempty"` // of the caller's certificate, in hex
 	Address string `json:"addr,omitempty"`   // host:port of its connection
 	UID     string `json:"uid,omitempty"`    // of an operator, in decimal
 	Role    string `json:"role,omitempty"`   // of an admin, at that time
 }
 
-// proven reports whether the caller is someone we know: what those send is bounded by who they are.
+// proven reports whether the caller is authenticated, so that its records can be limited by its identity.
 func (w *Who) proven() bool { return w.Kind != "guest" && w.Kind != "workload" && w.Kind != "" }
 
-// Detail is one more thing to know about an event.
+// Detail is an additional attribute of an event.
 type Detail struct{ Key, Value string }
 
 // Details are sorted by key in a record.
@@ -96,7 +96,7 @@ func (d Details) Get(key string) string {
 	return ""
 }
 
-// UnmarshalJSON reads the object that the details are in a record.
+// UnmarshalJSON decodes the JSON object that holds a record's details.
 func (d *Details) UnmarshalJSON(raw []byte) error {
 	var m map[string]string
 	dec := json.NewDecoder(bytes.NewReader(raw))
@@ -113,23 +113,24 @@ func (d *Details) UnmarshalJSON(raw []byte) error {
 
 func (d Details) sort() { slices.SortFunc(d, byKey) }
 
-// Event is one thing that happened. No field may hold a token, a key, a PIN or another secret, in any form: where two records
-// are to be recognised as being about one secret, a keyed hash is for the caller to make.
+// Event is one thing that happened. No field may hold a token, a key, a PIN or another secret, in any form. To show
+// that two records concern the same secret, the caller must supply a keyed hash.
 //
-// Texts may be of any bytes: what is not UTF-8 is replaced, and what does not print is escaped. Subjects and details that are too many or
-// too long for one record go on in further ones, but for refusals, where they are cut, as all other texts are.
+// Strings may contain any bytes: invalid UTF-8 is replaced, and unprintable characters are escaped. Subjects and
+// details that do not fit into one record continue in further records. In a refusal they are truncated instead, as all
+// other strings are.
 type Event struct {
 	Action        Action    `json:"action"`
 	Outcome       Outcome   `json:"outcome"`
-	RequestID     string    `json:"request,omitempty"` // of the call; its caller is told it too
+	RequestID     string    `json:"request,omitempty"` // also returned to the caller
 	Who           Who       `json:"who,omitzero"`
 	Subjects      []string  `json:"on,omitempty"` // SPIFFE IDs, entries, agents, clusters: 8 in each record
 	Workload      []string  `json:"workload,omitempty"`
-	Entry         string    `json:"entry,omitempty"` // the rule that it was given by
+	Entry         string    `json:"entry,omitempty"` // the entry that granted the identity
 	EntryRevision uint64    `json:"entry_revision,omitempty"`
-	Revision      uint64    `json:"revision,omitempty"` // of the state: that was decided by, or that the change made
+	Revision      uint64    `json:"revision,omitempty"` // of the state that the decision read, or that the change produced
 	Serial        string    `json:"serial,omitempty"`   // of the certificate issued, in hex
-	NotAfter      time.Time `json:"not_after,omitzero"` // of what was issued
+	NotAfter      time.Time `json:"not_after,omitzero"` // expiry of the issued credential
 	Audience      []string  `json:"audience,omitempty"` // of a JWT-SVID
 	Count         uint64    `json:"count,omitempty"`    // how many events this one stands for; 0: itself
 	Reason        string    `json:"reason,omitempty"`
@@ -147,7 +148,7 @@ type Checkpoint struct {
 type Record struct {
 	Version int    `json:"v"`
 	Seq     uint64 `json:"seq"`  // from 1, without a gap
-	Prev    string `json:"prev"` // hex of the SHA-256 of the line before, without its end; zeros in the first
+	Prev    string `json:"prev"` // hex SHA-256 of the previous line without its newline; zeros in the first record
 	Member  string `json:"member"`
 	Event
 	Checkpoint *Checkpoint `json:"checkpoint,omitempty"`

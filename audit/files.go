@@ -23,14 +23,14 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// A file is named by the first record in it, so that names are in the order of the records.
+// A file is named after its first record's number, so that the names sort in record order.
 const (
 	filePrefix  = "audit-"
 	fileSuffix  = ".jsonl"
 	reserveName = "reserve"
-	// damagedSuffix is of a file that could not be continued under its name.
+	// damagedSuffix marks a damaged file that was renamed because the log could not continue in it.
 	damagedSuffix = ".damaged"
-	// margin is what must be free beside the reserve before a full disk counts as mended.
+	// margin is the free space, in addition to the reserve, at which a disk no longer counts as full.
 	margin = 1 << 20
 )
 
@@ -40,21 +40,21 @@ type head struct {
 	hash [sha256.Size]byte
 }
 
-// disk is what can go wrong on a disk; tests make it.
+// disk lists the file operations that can fail. Tests inject faults through it.
 type disk interface {
 	io.WriterAt
 	Sync() error
 	Truncate(size int64) error
-	Allocate(size int64) error // room for so many bytes from the start, read as zeros where nothing is written
+	Allocate(size int64) error // preallocates the first size bytes; unwritten ones read as zeros
 	Close() error
 }
 
 type osFile struct{ *os.File }
 
-// Sync leaves out what nobody reads, such as the time of the change.
+// Sync skips metadata that the log does not need, such as the modification time.
 func (f osFile) Sync() error { return unix.Fdatasync(int(f.Fd())) }
 
-// Allocate writes the zeros where the file system cannot do without.
+// Allocate writes zeros if the file system does not support fallocate.
 func (f osFile) Allocate(size int64) error {
 	err := unix.Fallocate(int(f.Fd()), 0, 0, size)
 	if errors.Is(err, unix.EOPNOTSUPP) {
@@ -69,37 +69,38 @@ func (zeros) Read(p []byte) (int, error) { clear(p); return len(p), nil }
 
 // files is the log on disk: a folder of its own.
 //
-// The current file ends in zeros, written ahead: with its size and its blocks known to the file system, a sync is one write and one
-// flush of the disk, where it were a commit of the journal too, half as much again of CPU and of waiting, behind all that others have
-// written. The zeros are no part of the log, and are cut when the file is full, when the log is closed, and at a start.
+// The current file ends in zeros that are written in advance. The file system then already knows the file's size and
+// blocks, so a sync costs one write and one disk flush. Otherwise it would also commit the journal, which costs 50 %
+// more CPU and latency and waits for other programs' writes. The zeros are not part of the log. They are truncated when
+// the file is full, when the log is closed, and at startup.
 //
-// What a crash leaves: zeros, a last line without an end, or records that nobody was told of. The first two are cut at the next
-// start, the last are kept: they announce what may not have been done, never the other way round.
+// A crash can leave zeros, an incomplete last line, or unacknowledged records. The next start truncates the first two
+// and keeps the records. So a record may announce an action that was not performed, but no action lacks its record.
 type files struct {
 	dir              string
 	maxSize, reserve int64
 	open             func(path string, flag int) (disk, error)
 	lock             io.Closer
 
-	// The writer's.
+	// Owned by the writer goroutine.
 	f     disk
-	room  int64     // bytes of the file, zeros and all
+	room  int64     // size of the file, including the zeros
 	ahead int       // how many zeros were written last
-	wrote time.Time // when
-	lost  error     // the file must be opened anew
+	wrote time.Time // when they were written
+	lost  error     // if set, the file must be reopened
 
 	mu    sync.Mutex
-	first uint64 // record in the current file, its name
-	size  int64  // of it, as far as it is durable
+	first uint64 // number of the current file's first record, and so its name
+	size  int64  // durable bytes of the current file
 }
 
-// found is what was on the disk at a start.
+// found describes the files as they were at startup.
 type found struct {
 	head
-	cut     int64 // bytes of a line without an end
+	cut     int64 // bytes of an incomplete last line
 	cutHash string
 	cutFile string
-	damage  string // what cannot be continued, and was left as it is
+	damage  string // location of damage that was left in place
 }
 
 func openFiles(c *Config) (*files, found, error) {
@@ -161,8 +162,8 @@ func listFiles(dir string) ([]uint64, error) {
 	return out, nil
 }
 
-// recover finds where the chain ends, cuts a line without an end, and goes on in the newest file, unless that is damaged: then
-// it stays as it is, for verify to tell, and a new one is begun.
+// recover finds the end of the chain, truncates an incomplete line and continues in the newest file. If that file is
+// damaged, recover leaves it for audit verify to report and starts a new one.
 func (s *files) recover() (found, error) {
 	all, err := listFiles(s.dir)
 	if err != nil {
@@ -182,12 +183,13 @@ func (s *files) recover() (found, error) {
 			at.head = h
 			break
 		}
-		// Nothing in it: a crash right after it was begun. The chain ends in the one before.
+		// The file is empty after a crash right after its creation. The chain ends in the previous file.
 	}
 	if s.first == 0 {
 		s.first = at.seq + 1
 		if slices.Contains(all, s.first) {
-			// Damaged from its first line on: its name is needed, and what is in it is kept for whoever looks into it.
+			// The file is damaged from its first line on. The new file needs its name, so rename it and keep it for
+			// investigation.
 			if err := os.Rename(s.path(s.first), s.path(s.first)+damagedSuffix); err != nil {
 				return found{}, err
 			}
@@ -203,7 +205,7 @@ func (s *files) recover() (found, error) {
 	return at, nil
 }
 
-// trim cuts what is behind the records.
+// trim truncates the file after its last record.
 func (s *files) trim() error {
 	if err := s.f.Truncate(s.size); err != nil {
 		return err
@@ -212,7 +214,7 @@ func (s *files) trim() error {
 	return s.f.Sync()
 }
 
-// scan reads a file to its end: the last record in it, and how much of it are whole lines.
+// scan reads a whole file. It returns the last record and the number of bytes in complete lines.
 func (s *files) scan(first uint64, last bool, at *found) (h head, whole int64, err error) {
 	f, err := os.OpenFile(s.path(first), os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if err != nil {
@@ -236,7 +238,7 @@ func (s *files) scan(first uint64, last bool, at *found) (h head, whole int64, e
 			ok = ok && bytes.IndexByte(line, 0) < 0
 		}
 		if !ok {
-			// What comes after cannot be told apart any more.
+			// The rest of the file cannot be split into records.
 			if last {
 				err = at.rest(f, first, n, whole, end)
 			}
@@ -247,11 +249,11 @@ func (s *files) scan(first uint64, last bool, at *found) (h head, whole int64, e
 	}
 }
 
-// sector is what a disk writes whole, or not at all.
+// sector is the number of bytes that a disk writes atomically.
 const sector = 512
 
-// rest judges what is in the newest file behind the last whole line: the remains of a group that a crash kept from becoming
-// durable, or damage. A group that spans sectors may lack the first of them, where the zeros are still.
+// rest classifies the bytes after the newest file's last complete line: they are either the remains of a group that a
+// crash interrupted, or damage. A group that spans sectors may lack its first sectors, which then still hold zeros.
 func (at *found) rest(f io.ReaderAt, first uint64, n int, whole, end int64) error {
 	damage := fmt.Sprintf("%s, line %d", fileName(first), n)
 	if end-whole > maxBytes {
@@ -272,8 +274,8 @@ func (at *found) rest(f io.ReaderAt, first uint64, n int, whole, end int64) erro
 	return nil
 }
 
-// dataEnd is where the zeros at the end of a file begin. What is before it has been written, also where a writer is at it: it
-// writes from front to back.
+// dataEnd returns the offset of a file's trailing zeros. All bytes before it have been written, even during a
+// concurrent write, because the writer writes from front to back.
 func dataEnd(f *os.File) (int64, error) {
 	info, err := f.Stat()
 	if err != nil {
@@ -293,9 +295,9 @@ func dataEnd(f *os.File) (int64, error) {
 	return 0, nil
 }
 
-// ahead is how many zeros are written at once, at the least. Whoever waits for that waits for a commit of the file system's journal, some
-// milliseconds: while they are used up within a second, it is twice as many each time, up to mostAhead, so that it is one
-// record in thousands. A group of more than a quarter of that pays for its own commit.
+// ahead is the minimum number of zeros that are written at once. Writing them delays a caller by a journal commit, a
+// few milliseconds. So the amount doubles, up to mostAhead, whenever it is used up within a second, and only one record
+// in thousands is delayed. A group larger than a quarter of the amount pays for its own commit instead.
 const (
 	ahead     = 256 << 10
 	mostAhead = 4 << 20
@@ -315,7 +317,7 @@ func (s *files) append(lines []byte) error {
 		err = s.f.Sync()
 	}
 	if err != nil {
-		s.lost = err // reopen cuts what may have been written
+		s.lost = err // reopen truncates a partial write
 		return err
 	}
 	s.mu.Lock()
@@ -324,7 +326,7 @@ func (s *files) append(lines []byte) error {
 	return nil
 }
 
-// writeAhead is not to fail for want of room: the lines have theirs.
+// writeAhead extends the file with zeros. A full disk is not an error here, because the lines are already written.
 func (s *files) writeAhead(group int) error {
 	now := time.Now()
 	if s.ahead = 2 * s.ahead; now.Sub(s.wrote) > time.Second {
@@ -341,7 +343,7 @@ func (s *files) writeAhead(group int) error {
 	return err
 }
 
-// reopen takes the file back to what is durable after a failed append.
+// reopen truncates the file to its durable size after a failed append.
 func (s *files) reopen() error {
 	if s.lost == nil {
 		return nil
@@ -362,7 +364,7 @@ func (s *files) reopen() error {
 	return nil
 }
 
-// rotate begins a file with record next. If it cannot, the old one goes on.
+// rotate starts a new file with record next. If that fails, the old file stays in use.
 func (s *files) rotate(next uint64) error {
 	if s.lost != nil {
 		return s.lost
@@ -379,7 +381,7 @@ func (s *files) rotate(next uint64) error {
 		os.Remove(s.path(next))
 		return err
 	}
-	s.f.Close() // all in it is durable
+	s.f.Close() // its content is durable
 	s.f, s.room = f, 0
 	s.mu.Lock()
 	s.first, s.size = next, 0
@@ -387,14 +389,14 @@ func (s *files) rotate(next uint64) error {
 	return nil
 }
 
-// end is the current file, and how much of it may be read.
+// end returns the current file and the number of bytes that may be read from it.
 func (s *files) end() (first uint64, size int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.first, s.size
 }
 
-// takeReserve holds space back on the disk, and fails unless there is some beside it.
+// takeReserve allocates the reserve file. It fails unless margin bytes remain free.
 func (s *files) takeReserve() error {
 	path := filepath.Join(s.dir, reserveName)
 	if info, err := os.Lstat(path); err == nil && info.Size() == s.reserve {
@@ -418,8 +420,9 @@ func (s *files) takeReserve() error {
 	return nil
 }
 
-// spend makes the reserve the current file, with record next the first in it. Its blocks are the log's already: were the reserve taken away
-// instead, whoever fills the disk would have them before the next record. A crash leaves a file of zeros, which is one without records.
+// spend turns the reserve into the current file, starting with record next. That keeps the reserve's blocks: if it were
+// deleted instead, the program that fills the disk would take them before the next record. A crash leaves a file of
+// zeros, which counts as empty.
 func (s *files) spend(next uint64) error {
 	reserve := filepath.Join(s.dir, reserveName)
 	if _, err := os.Lstat(reserve); err != nil {
@@ -428,14 +431,14 @@ func (s *files) spend(next uint64) error {
 	if err := s.trim(); err != nil {
 		return err
 	}
-	if err := os.Rename(reserve, s.path(next)); err != nil { // over the current file, if that has no record
+	if err := os.Rename(reserve, s.path(next)); err != nil { // replaces the current file if that is empty
 		return err
 	}
 	f, err := s.open(s.path(next), os.O_WRONLY)
 	if err != nil {
 		return err
 	}
-	s.f.Close() // all in it is durable
+	s.f.Close() // its content is durable
 	s.f, s.room = f, s.reserve
 	s.mu.Lock()
 	s.first, s.size = next, 0
@@ -443,7 +446,7 @@ func (s *files) spend(next uint64) error {
 	return syncDir(s.dir)
 }
 
-// fileSystem is the size of the one that holds dir, and what is free for us; 0 where it says none.
+// fileSystem returns the total and the available bytes of the file system that holds dir, or 0 if it reports none.
 func fileSystem(dir string) (size, free int64, err error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(dir, &st); err != nil {
@@ -455,8 +458,9 @@ func fileSystem(dir string) (size, free int64, err error) {
 	return bytes(st.Blocks), bytes(st.Bavail), nil
 }
 
-// expired are the files that retention takes away: the oldest, never the current one, and for their size not the one before it either. bound
-// says how much they all may have (0: any), given what they have. upTo is the last record in them.
+// expired returns the files that retention should delete, oldest first. It never returns the current file, and returns
+// the previous one only for its age. Given the total size of the files, bound returns their size limit (0: none). upTo
+// is the last record in the returned files.
 func (s *files) expired(now time.Time, keep time.Duration, bound func(total int64) int64) (names []string, upTo uint64) {
 	all, err := listFiles(s.dir)
 	if err != nil {

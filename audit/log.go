@@ -1,13 +1,15 @@
-// Package audit is the member's memory of what it decided: who asked, for what, what came of it, and by which rule. A decision
-// takes effect only once its record is durable: Record is called before a key signs, and fails when the record cannot be had.
+// Package audit records a member's decisions: the caller, the request, the outcome and the rule that applied. A
+// decision takes effect only once its record is durable: Record is called before a key signs, and fails when the record
+// cannot be written.
 //
-// Records are lines of JSON, each with the hash of the one before, so that none can be changed, left out or moved without the
-// next one showing it. Checkpoints sign the chain with the member's own SVID; what is behind the last checkpoint rests on the
-// disk alone. Verifier checks all of that with nothing but the lines and the trust bundle.
+// Records are lines of JSON, each with the hash of the one before, so that none can be changed, left out or moved
+// without the next one showing it. Checkpoints sign the chain with the member's own SVID; records after the last
+// checkpoint are only as trustworthy as the disk. Verifier checks all of that with nothing but the lines and the trust
+// bundle.
 //
-// One goroutine writes: whoever waits is written together, with one sync. The files come first; other outputs are given
-// what is durable there, each on a goroutine of its own, so that the one that hangs holds up nobody but those who must wait for it.
-// docs/AUDIT.md is the format and what operators do with it.
+// One goroutine writes the records of all waiting callers as a group, with one sync. The files are written first. Each
+// other output then receives the durable records on its own goroutine, so a hung output blocks only the callers that
+// require it. docs/AUDIT.md describes the format and its use.
 package audit
 
 import (
@@ -23,7 +25,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Config is what a Log is made of. Zero values stand for the defaults, where one is named.
+// Config configures a Log. Zero values stand for the defaults, where one is named.
 type Config struct {
 	Member string // name of this member, in every record
 
@@ -31,21 +33,21 @@ type Config struct {
 	Dir       string
 	MaxSize   int64         // bytes of one file; default 64 MiB
 	Keep      time.Duration // how long a full file is kept; default 90 days
-	KeepBytes int64         // how much all files may have, while that leaves room on the disk; 0: 80 % of what others leave them there
-	Reserve   int64         // bytes held back on the disk, to tell what happened when it is full; default 8 MiB
+	KeepBytes int64         // limit of all files together, if the disk has room; 0: 80 % of the space available to them
+	Reserve   int64         // bytes reserved for recording events while the disk is full; default 8 MiB
 
 	Outputs []Output
 	// Deadline is how long a decision waits for its record; default 2 s.
 	Deadline time.Duration
 
-	// Sign signs a checkpoint (SHA-256 of what it is given) with the key of the first certificate of chain (DER). nil: there are no
-	// checkpoints. An error means: not now.
+	// Sign signs a checkpoint (SHA-256 of what it is given) with the key of the first certificate of chain (DER). nil:
+	// there are no checkpoints. After an error the log tries again later.
 	Sign              func([]byte) (sig []byte, chain [][]byte, err error)
-	CheckpointRecords uint64        // after so many records, with the next ones or within a second; default 1000
-	CheckpointEvery   time.Duration // after so long, if there are any; default 1 minute
+	CheckpointRecords uint64        // records between checkpoints; one follows with the next group or within a second; default 1000
+	CheckpointEvery   time.Duration // time between checkpoints if there are new records; default 1 minute
 
 	Now func() time.Time // of records; default time.Now
-	// Doubt reports whether Now may be wrong: no file goes for its age then. Default: never.
+	// Doubt reports whether Now may be wrong, in which case no file is deleted for its age. Default: never.
 	Doubt func() bool
 	Log   *slog.Logger // default: none
 
@@ -60,8 +62,8 @@ const (
 	maxBytes = 8 << 20 // of their records
 	maxGroup = 1 << 20 // bytes that are written and synced at once
 	stopTime = 5 * time.Second
-	// diskShare is how much the files may have of what is theirs or free on the disk, in percent, unless told otherwise: the oldest go before it
-	// is full, for then nothing can be decided any more.
+	// diskShare is the default size limit of the files, in percent of their current size plus the free space. The
+	// oldest files are deleted before the disk is full, because a full disk stops all decisions.
 	diskShare = 80
 )
 
@@ -70,24 +72,24 @@ type Log struct {
 	cfg     Config
 	files   *files // nil: there are none
 	outputs []*output
-	wake    chan struct{} // tells the writer that there is something
+	wake    chan struct{} // wakes the writer
 	flood   flood
 
 	mu        sync.Mutex
 	queue     []*call
 	bytes     int
 	withdrawn []span
-	problem   error     // why nothing can be recorded; nil
-	full      bool      // the problem is a full disk: what is refused is recorded still
-	told      bool      // the process's log was told of the problem
-	busy      time.Time // since when the files are being written; zero: they are not
+	problem   error     // why nothing can be recorded, or nil
+	full      bool      // the problem is a full disk; refusals are still recorded
+	told      bool      // the problem was written to the process's log
+	busy      time.Time // start of the write in progress; zero: none
 	durable   chan struct{}
 	counts    map[Count]uint64
 	failures  uint64
-	around    int  // callers that may be back in moments
-	gathering bool // the writer waits for them; it ends with a word on complete
+	around    int  // callers that are expected to record again shortly
+	gathering bool // the writer is waiting for them, until a signal on complete
 
-	// The writer's.
+	// Owned by the writer goroutine.
 	found      found
 	head       head
 	unsigned   uint64 // records since the last checkpoint
@@ -97,27 +99,27 @@ type Log struct {
 	goneUpTo   uint64   // the last record in them
 	unsignable bool
 	begun      bool   // LogOpened is recorded
-	saidFull   bool   // LogFull is
-	text       []byte // of the last group, to be used again
+	saidFull   bool   // LogFull is recorded
+	text       []byte // the last group's buffer, kept for reuse
 	timer      *time.Timer
 	complete   chan struct{}
 }
 
-// span are records, by number.
+// span is a range of record numbers.
 type span struct{ first, last uint64 }
 
-// call is one call of Record, or a note that nobody waits for. All but the records is guarded by Log.mu.
+// call is one call of Record, or a note that nobody waits for. Log.mu guards all fields except the records.
 type call struct {
 	buf   []byte // the records' bodies, one after another
 	meta  []meta
-	one   [1]meta       // meta's array for the most frequent kind: of one record
+	one   [1]meta       // backs meta in the common case of one record
 	done  chan struct{} // closed once it is settled; nil: nobody waits
 	err   error
 	ended bool
 	gone  bool   // the caller gave up
 	first uint64 // number of the first record, once it is durable in the files
 	need  int    // outputs that must still confirm
-	own   bool   // the log's own: nobody else's if it cannot be written
+	own   bool   // the log's own record: it is dropped if it cannot be written
 }
 
 type meta struct {
@@ -125,7 +127,7 @@ type meta struct {
 	time    time.Time
 	action  Action
 	outcome Outcome
-	count   uint64 // how many events it stands for; 0: it goes on from the one before
+	count   uint64 // how many events the record stands for; 0: it continues the previous record
 }
 
 // New checks the configuration, opens the files and finds where the chain ends. Nothing is recorded before Run.
@@ -191,9 +193,9 @@ func def[T comparable](p *T, v T) {
 	}
 }
 
-// Record returns once the events are durable in the files and handed to every other output that is required. Any error means that
-// what the events announce must not be done; it wraps identity.ErrUnavailable. Events that turn out to be in the log all the
-// same are withdrawn by a later record.
+// Record returns once the events are durable in the files and handed to every other output that is required. Any error
+// means that the caller must not perform the recorded action; it wraps identity.ErrUnavailable. Events that turn out to
+// be in the log all the same are withdrawn by a later record.
 func (l *Log) Record(ctx context.Context, events ...Event) error {
 	if len(events) == 0 {
 		return nil
@@ -252,7 +254,7 @@ func (c *call) put(l *Log, e *Event, cp *Checkpoint, count uint64) {
 	c.meta = append(c.meta, meta{end: len(c.buf), time: e.Time, action: e.Action, outcome: e.Outcome, count: count})
 }
 
-// decides reports whether anything is to come of a call: of all but refusals and failures.
+// decides reports whether the call records a decision, which is any outcome except a refusal or a failure.
 func (c *call) decides() bool {
 	return slices.ContainsFunc(c.meta, func(m meta) bool { return m.outcome != Refused && m.outcome != Failed })
 }
@@ -265,7 +267,7 @@ func (l *Log) enqueue(c *call) error {
 	}
 	most, bytes := maxQueue, maxBytes
 	if c.done == nil {
-		most, bytes = maxQueue/2, maxBytes/2 // notes leave room for those who wait
+		most, bytes = maxQueue/2, maxBytes/2 // notes leave room for callers that wait
 	}
 	if len(l.queue) >= most || l.bytes+len(c.buf) > bytes {
 		return unrecorded("too many records wait to be written")
@@ -289,7 +291,7 @@ func (l *Log) poke() {
 	}
 }
 
-// abandon ends the wait for a call, unless it has ended by itself in this moment.
+// abandon stops waiting for a call, unless the call has just been settled.
 func (l *Log) abandon(c *call, why string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -306,7 +308,7 @@ func (l *Log) abandon(c *call, why string) error {
 	return unrecorded(why)
 }
 
-// withdraw has the next group say that a call's records came to nothing; l.mu is held.
+// withdraw makes the next group record that a call's actions were not performed. The caller holds l.mu.
 func (l *Log) withdraw(c *call) {
 	l.withdrawn = append(l.withdrawn, span{c.first, c.first + uint64(len(c.meta)) - 1})
 	l.poke()
@@ -323,7 +325,7 @@ func (l *Log) settle(c *call, err error) {
 	}
 }
 
-// confirmed counts one output that has a call's records; l.mu is held.
+// confirmed notes that one more output has received a call's records. The caller holds l.mu.
 func (l *Log) confirmed(c *call) {
 	if c.need--; c.need == 0 {
 		l.settle(c, nil)
@@ -351,7 +353,7 @@ func (l *Log) Ready() error {
 	return nil
 }
 
-// Degraded says which of the sinks that no decision waits for do not take records.
+// Degraded describes the optional sinks that do not accept records.
 func (l *Log) Degraded() []string {
 	var out []string
 	for _, o := range l.outputs {
@@ -362,7 +364,8 @@ func (l *Log) Degraded() []string {
 	return out
 }
 
-// Run writes until ctx ends, then what is left, and closes the files and the outputs. What hangs is left behind.
+// Run writes records until ctx ends. It then flushes the queue and closes the files and the outputs. It abandons writes
+// that hang.
 func (l *Log) Run(ctx context.Context) error {
 	outputs, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
@@ -403,7 +406,7 @@ func (l *Log) Run(ctx context.Context) error {
 	return nil
 }
 
-// refuse makes everything fail from now on.
+// refuse fails all queued and future calls.
 func (l *Log) refuse(why error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

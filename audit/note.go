@@ -8,23 +8,24 @@ import (
 	"time"
 )
 
-// Refusals must not fill the disk: whoever proved nothing can have as many as he likes. The first ones of each address and
-// kind are recorded in full, more are counted, and the count is recorded at the end of the interval.
+// Refusals must not fill the disk, although an unauthenticated caller can cause any number of them. The first ones of
+// each address and kind are recorded in full, more are counted, and the count is recorded at the end of the interval.
 const (
 	floodInterval = time.Minute
-	// floodStranger are the records in full, for each address (a /64 of IPv6), action and kind of reason, in an interval;
-	// floodKnown are those of an agent, a member or an operator.
+	// floodStranger is how many refusals are recorded in full per interval, address (for IPv6, per /64), action and
+	// kind of reason. floodKnown is the same limit for an agent, a member or an operator.
 	floodStranger = 5
 	floodKnown    = 50
-	// floodTotal are those of all strangers together.
+	// floodTotal is the limit for all unauthenticated callers together.
 	floodTotal = 600
-	// floodKeys bounds the table, and so the counts that are recorded in an interval: what comes beyond it is counted together.
+	// floodKeys limits the size of the table, and so the number of summaries per interval. Further keys share a count.
 	floodKeys = 512
 )
 
-// Note records an event that nobody waits for: a refusal, or what this member sees happen. It never blocks. kind tells apart why
-// things are refused or fail, such as an error code: it must not be of the caller's making. Refusals and failures that are too
-// many are counted; with an empty kind they never are, but if they cannot be written.
+// Note records an event without waiting for it: a refusal, or a change that this member observes. It never blocks. kind
+// classifies the reason for a refusal or failure, such as by an error code, and must not be controlled by the remote
+// caller. Refusals and failures over the limit are only counted. With an empty kind there is no limit, and an event is
+// counted only if it cannot be written.
 func (l *Log) Note(kind string, e Event) {
 	if e.Time.IsZero() {
 		e.Time = l.cfg.Now()
@@ -43,12 +44,12 @@ func (l *Log) note(e Event) bool { return l.enqueue(l.newCall([]Event{e})) == ni
 type flood struct {
 	mu       sync.Mutex
 	counts   map[floodKey]*floodCount
-	total    int       // recorded in full for strangers in this interval
-	interval time.Time // when it began
+	total    int       // unauthenticated refusals recorded in full in this interval
+	interval time.Time // start of the interval
 }
 
 type floodKey struct {
-	who    Who // what several calls have in common
+	who    Who // only the fields that several calls share
 	action Action
 	kind   string
 }
@@ -71,7 +72,7 @@ func keyOf(kind string, e *Event) floodKey {
 	return k
 }
 
-// hostOf is the address that counts as one: without its port, and of IPv6 the /64.
+// hostOf returns the part of an address that limits apply to: the host, or the /64 for IPv6.
 func hostOf(addr string) string {
 	ap, err := netip.ParseAddrPort(addr)
 	if err != nil {
@@ -105,18 +106,18 @@ func (f *flood) full(kind string, e *Event) bool {
 	return false
 }
 
-// count counts what could not be recorded.
+// count counts an event that could not be recorded.
 func (f *flood) count(kind string, e *Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.of(keyOf(kind, e), e.Time).add(e)
 }
 
-// of is the count of a key; f.mu is held.
+// of returns the count for a key. The caller holds f.mu.
 func (f *flood) of(k floodKey, now time.Time) *floodCount {
 	c, ok := f.counts[k]
 	if !ok && len(f.counts) >= floodKeys {
-		k = floodKey{who: Who{Kind: k.who.Kind}, action: k.action, kind: "many"} // few: kinds and actions are ours
+		k = floodKey{who: Who{Kind: k.who.Kind}, action: k.action, kind: "many"} // bounded: callers choose neither kinds nor actions
 		c, ok = f.counts[k]
 	}
 	if !ok {
@@ -134,10 +135,10 @@ func (c *floodCount) add(e *Event) {
 	c.last, c.outcome = e.Time, e.Outcome
 }
 
-// summarise records what was only counted, once its interval has ended, or all of it.
+// summarise records the counts whose interval has ended, or all counts.
 func (l *Log) summarise(all bool) {
 	if l.stuck() {
-		return // it is counted on
+		return // keep counting
 	}
 	c := &call{}
 	for _, e := range l.flood.due(l.cfg.Now(), all) {
@@ -148,7 +149,7 @@ func (l *Log) summarise(all bool) {
 	}
 }
 
-// due are the summaries of the intervals that have ended, or of all.
+// due returns the summaries of the intervals that have ended, or of all intervals.
 func (f *flood) due(now time.Time, all bool) []Event {
 	f.mu.Lock()
 	defer f.mu.Unlock()

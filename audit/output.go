@@ -12,12 +12,12 @@ import (
 )
 
 const (
-	// maxBacklog is how many bytes wait in memory for an output that does not take them. What comes then it gets from the files, or not at
-	// all if there are none.
+	// maxBacklog limits the bytes queued in memory for a stalled output. The output gets later records from the files,
+	// or misses them if there are no files.
 	maxBacklog = 8 << 20
 	firstWait  = 100 * time.Millisecond
 	mostWait   = 10 * time.Second
-	// A sink that may have lost what it took is made sure of after so long, or so many bytes: that is what it may get twice.
+	// A Confirmer is asked to confirm after this much time or this many bytes, which limits what it may receive twice.
 	sureTime  = time.Minute
 	sureBytes = maxBacklog / 2
 )
@@ -27,25 +27,25 @@ type Line struct {
 	Time    time.Time
 	Action  Action
 	Outcome Outcome
-	Text    []byte // without its end; it must not be changed
+	Text    []byte // without the newline; read-only
 }
 
-// Sink takes lines somewhere.
+// Sink is a destination for lines.
 type Sink interface {
 	// Write must return nil only once the lines have been handed over, and an error soon after ctx ended. After an error it is
 	// called with the same lines again.
 	Write(ctx context.Context, lines []Line) error
-	// Close undoes what Write opened. Write may open it again.
+	// Close closes the sink. A later Write may reopen it.
 	Close() error
 }
 
-// Confirmer is a Sink that can lose what Write handed over. It is given again what is not known to have arrived.
+// Confirmer is a Sink that can lose lines after Write has returned. Unconfirmed lines are sent again.
 type Confirmer interface {
 	Sink
-	// Confirm must return nil only if all that was written since Write opened the sink has arrived. Write opens it anew; with no lines,
-	// it does nothing else.
+	// Confirm must return nil only if every line written since Write opened the sink has arrived. The next Write
+	// reopens the sink; a Write without lines does only that.
 	Confirm(ctx context.Context) error
-	// Lost is closed once something that was written may not arrive; nil if the sink is not open.
+	// Lost returns a channel that is closed once a written line may have been lost, or nil if the sink is not open.
 	Lost() <-chan struct{}
 }
 
@@ -54,37 +54,38 @@ type Output struct {
 	Name     string
 	Required bool
 	Sink     Sink
-	// Setting is where an operator mends it, for the errors; may be empty.
+	// Setting names the output's configuration setting in errors. It may be empty.
 	Setting string
-	// Mark names the file beside the records that keeps how far a Confirmer has everything, so that the next run goes on from there;
-	// empty: each run begins with its own records.
+	// Mark names the file, next to the records, that stores a Confirmer's confirmed position, so that the next run
+	// resumes there. If it is empty, each run sends only its own records.
 	Mark string
 }
 
-// output gives what is durable to a sink, in order.
+// output sends durable records to a sink, in order.
 //
-// Three numbers say where it is: last is durable, sent was handed over, and sure has arrived. When the sink fails or hangs up, sent goes
-// back to sure. What comes next is in the queue or, if that had no room or lost it with the last run, in the files.
+// Three record numbers track its progress: last is durable, sent was handed over, and acked has arrived. When the sink
+// fails or disconnects, sent is reset to acked. The next records come from the queue, or from the files if the queue
+// overflowed or the process restarted.
 type output struct {
 	Output
 	l       *Log
 	wake    chan struct{}
-	confirm Confirmer // nil: what was handed over has arrived
+	confirm Confirmer // nil: a successful Write means that the lines have arrived
 
-	// The goroutine's.
+	// Owned by the output's goroutine.
 	tape   *tape // nil: there are no files
-	doubt  bool  // nobody knows whether the sink takes anything: what it is given counts once it has arrived
+	doubt  bool  // the sink may be broken, so a write counts only once it is confirmed
 	began  time.Time
-	unsure int // bytes that were handed over since then, and may not have arrived
+	unsure int // bytes sent since then that are not confirmed
 
 	mu               sync.Mutex
-	queue            []*batch // what has not been sent; without files, what is not sure
+	queue            []*batch // unsent batches; without files, also unconfirmed ones
 	bytes            int
 	last, sent, sure uint64
-	waits            time.Time // since when there is something to send
+	waits            time.Time // since when records have been waiting to be sent
 	problem          error
-	lost             span // records that were not given, since the last one that was
-	ending           bool // the log ends: make sure of what was sent
+	lost             span // records that the sink missed since the last one that it got
+	ending           bool // the log is stopping, so confirm the sent records
 }
 
 type batch struct {
@@ -114,7 +115,8 @@ func newOutput(l *Log, c Output) *output {
 	return o
 }
 
-// give queues a batch. It never blocks. Where there is no room, its calls fail if they need the sink, which gets it from the files.
+// give queues a batch and never blocks. If the queue is full, the calls that require this sink fail, and the sink later
+// gets the records from the files.
 func (o *output) give(b *batch) {
 	b.at = time.Now()
 	o.mu.Lock()
@@ -165,7 +167,7 @@ func (l *Log) missed(calls []*call, name string) {
 	}
 }
 
-// ready says why a required output is not fit to be waited for, and where to look.
+// ready returns why decisions cannot wait for the output, and which setting to check.
 func (o *output) ready(deadline time.Duration) error {
 	err := o.trouble(deadline)
 	if err != nil && o.Setting != "" {
@@ -186,7 +188,7 @@ func (o *output) trouble(deadline time.Duration) error {
 	return nil
 }
 
-// run hands over what is durable until ctx ends.
+// run sends durable records until ctx ends.
 func (o *output) run(ctx context.Context) {
 	defer o.Sink.Close()
 	wait := firstWait
@@ -211,7 +213,7 @@ func (o *output) run(ctx context.Context) {
 	}
 }
 
-// step does the next thing there is to do, or waits for one.
+// step sends the next batch, or waits for one.
 func (o *output) step(ctx context.Context) error {
 	if o.confirm != nil {
 		select {
@@ -231,7 +233,7 @@ func (o *output) step(ctx context.Context) error {
 		o.mu.Unlock()
 		if well {
 			return o.rest(ctx)
-		} // else nobody may come with a record before it works again
+		} // otherwise probe the sink, because no new record may come until it works again
 	}
 	if len(b.lines) > 0 || o.confirm != nil {
 		if err := o.Sink.Write(ctx, b.lines); err != nil {
@@ -257,7 +259,7 @@ func (o *output) step(ctx context.Context) error {
 	return o.arrived(ctx)
 }
 
-// rest waits for something to send, and makes sure of what was sent when it is time.
+// rest waits for records to send, and confirms the sent ones when that is due.
 func (o *output) rest(ctx context.Context) error {
 	var lost <-chan struct{}
 	var due <-chan time.Time
@@ -289,7 +291,7 @@ func (o *output) rest(ctx context.Context) error {
 	return nil
 }
 
-// arrived notes that the sink has all that was sent, and opens it before somebody waits for it.
+// arrived notes that the sink has confirmed all sent records, and reopens it before a caller has to wait for that.
 func (o *output) arrived(ctx context.Context) error {
 	o.mu.Lock()
 	seq, ending := o.sent, o.ending
@@ -310,7 +312,7 @@ func (o *output) arrived(ctx context.Context) error {
 	return o.Sink.Write(ctx, nil)
 }
 
-// back has all sent again that is not known to have arrived.
+// back rewinds the output, so that all unconfirmed records are sent again.
 func (o *output) back() {
 	if o.confirm == nil {
 		return
@@ -325,7 +327,7 @@ func (o *output) back() {
 	o.sent = o.sure
 }
 
-// forget drops from memory what need not be sent again, or can be had from the files; o.mu is held.
+// forget drops the batches that need no resending or can be read from the files. The caller holds o.mu.
 func (o *output) forget() {
 	upTo := o.sent
 	if o.tape == nil {
@@ -336,16 +338,16 @@ func (o *output) forget() {
 		o.bytes -= b.bytes
 	}
 	if o.queue = slices.Delete(o.queue, 0, n); len(o.queue) == 0 {
-		o.queue = nil // or its array would stay
+		o.queue = nil // release the array
 	}
 }
 
-// after is the place in the queue of the first batch that goes beyond a record; o.mu is held.
+// after returns the index of the first queued batch with records after seq. The caller holds o.mu.
 func (o *output) after(seq uint64) int {
 	return sort.Search(len(o.queue), func(i int) bool { return o.queue[i].last > seq })
 }
 
-// next is what comes after what was sent; nil if there is nothing.
+// next returns the next batch to send, or nil if there is none.
 func (o *output) next() (*batch, error) {
 	o.mu.Lock()
 	if o.sent >= o.last {
@@ -363,7 +365,7 @@ func (o *output) next() (*batch, error) {
 	}
 	o.mu.Unlock()
 	if o.tape == nil {
-		return &batch{first: to + 1, last: to}, nil // it was missed, and that is noted
+		return &batch{first: to + 1, last: to}, nil // these records are already noted as missed
 	}
 	b, err := o.tape.read(from, to)
 	if err != nil {
@@ -377,8 +379,8 @@ func (o *output) next() (*batch, error) {
 	return b, nil
 }
 
-// took confirms a batch to those who wait for it. What the sink missed is noted before it counts as caught up: who waits for that may then
-// end the log.
+// took confirms a batch to the calls that wait for it. It notes missed records before the sink counts as caught up,
+// because a goroutine that waits for the latter may then stop the log.
 func (o *output) took(b *batch) {
 	o.mu.Lock()
 	var calls []*call
@@ -391,7 +393,7 @@ func (o *output) took(b *batch) {
 	}
 	was, lost := o.problem, o.lost
 	if o.sent < o.last {
-		lost = span{} // told once it has caught up
+		lost = span{} // reported once the sink has caught up
 	} else {
 		o.lost = span{}
 	}
@@ -417,7 +419,7 @@ func (o *output) took(b *batch) {
 	}
 }
 
-// noteRecovery is called with o.mu held; the log's own lock is inside of it.
+// noteRecovery records that the sink works again. The caller holds o.mu, which is locked before Log.mu.
 func (o *output) noteRecovery(was error, lost span) {
 	e := Event{Action: LogRecovered, Outcome: OK, Who: Who{Kind: "self"}, Details: Details{{"sink", o.Name}}}
 	if was != nil {
@@ -466,12 +468,12 @@ func (o *output) drain(ctx context.Context) {
 	}
 }
 
-// Stream is a Sink that writes lines to w, such as standard output. What a hung w holds up is this sink alone.
+// Stream is a Sink that writes lines to w, such as standard output. If w hangs, only this sink is blocked.
 func Stream(w io.Writer) Sink { return stream{w} }
 
 type stream struct{ w io.Writer }
 
-// Write writes the lines in one piece, so that others' lines do not get between.
+// Write writes all lines in one call, so that they do not interleave with other writers' lines.
 func (s stream) Write(_ context.Context, lines []Line) error {
 	var b []byte
 	for _, l := range lines {
@@ -481,5 +483,5 @@ func (s stream) Write(_ context.Context, lines []Line) error {
 	return err
 }
 
-// Close leaves w open: it is its owner's.
+// Close leaves w open, because the caller owns it.
 func (stream) Close() error { return nil }

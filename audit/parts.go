@@ -7,17 +7,19 @@ import (
 	"unicode/utf8"
 )
 
-// A record's fields are bounded, and the bounds are a part of the format. What does not fit is not cut, for that would lose what a decision
-// rested on: a long detail goes on under its key with a number, and what is more than one record holds in further records.
+// The size limits of a record's fields are part of the format. Truncating a field would lose the basis of a decision.
+// So a long detail continues under its key plus a number, and an event that exceeds one record continues in further
+// records.
 const (
-	// cutRoom is what appendString keeps for the mark of a cut, also where there is none.
+	// cutRoom is the space that appendString reserves for the truncation mark, even if it does not truncate.
 	cutRoom = len("…")
-	// maxPieces and maxParts bound what one event can cost: they are more than any call has room for.
+	// maxPieces and maxParts limit the cost of one event. No request is large enough to reach them.
 	maxPieces = 99
 	maxParts  = 32
 )
 
-// whole reports whether one record holds all of an event. Of refusals, which are recorded with whatever the caller made up, the beginning is enough.
+// whole reports whether an event needs only one record. A refusal always does: it quotes arbitrary input from the
+// caller, so truncating it is fine.
 func (e *Event) whole() bool {
 	return e.Outcome == Refused || len(e.Subjects) <= maxSubjects && len(e.Details) <= maxDetails &&
 		!slices.ContainsFunc(e.Details, func(d Detail) bool { return !fits(d.Value, maxDetail) }) &&
@@ -30,7 +32,7 @@ func fits(s string, limit int) bool {
 
 func tooLong(s string) bool { return !fits(s, maxShort) }
 
-// parts are the events that say together what one record has no room for. Each is about the same, and says which part it is.
+// parts splits an event that exceeds one record. Each part repeats the common fields and carries its part number.
 func (e *Event) parts() []Event {
 	details := slices.Clone(e.Details)
 	for _, x := range []struct {
@@ -62,7 +64,7 @@ func (e *Event) parts() []Event {
 	}
 	n := max(1, (len(e.Subjects)+maxSubjects-1)/maxSubjects)
 	if len(all) > maxDetails {
-		n = max(n, (len(all)+maxDetails-2)/(maxDetails-1)) // one of each record's says which part it is
+		n = max(n, (len(all)+maxDetails-2)/(maxDetails-1)) // one detail per record holds the part number
 	}
 	n = min(n, maxParts)
 	out := make([]Event, n)
@@ -88,7 +90,7 @@ func chunk[T any](all []T, i, n, size int) []T {
 	return all[from:to]
 }
 
-// pieces cuts a text so that each piece has at the most limit bytes as it is encoded, behind a space where there is one. Put together, they are the text.
+// pieces splits s into pieces of at most limit encoded bytes, after a space if possible. Their concatenation is s.
 func pieces(s string, limit int) (out []string) {
 	var one [12]byte
 	for start := 0; start < len(s); {

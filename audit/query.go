@@ -19,16 +19,16 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Filter selects records. What is empty selects all.
+// Filter selects records. An empty field matches every record.
 type Filter struct {
 	Since, Until time.Time // Until is not included
 	Actions      []Action  // one that ends with "." selects all that begin with it
 	Outcome      Outcome
-	Who          string // a part of the ID, serial, uid or address of who did it
-	Subject      string // a part of what it was done to, of the entry, or of the request
+	Who          string // substring of the caller's ID, serial, uid or address
+	Subject      string // substring of a subject, the entry or the request ID
 }
 
-// empty reports whether every line is selected, without looking into it.
+// empty reports whether the filter matches every line, so that lines need not be parsed.
 func (f *Filter) empty() bool {
 	return f.Since.IsZero() && f.Until.IsZero() && len(f.Actions) == 0 && f.Outcome == "" && f.Who == "" && f.Subject == ""
 }
@@ -54,22 +54,22 @@ func (f *Filter) Match(r *Record) bool {
 		slices.ContainsFunc([]string{r.Entry, r.Serial, r.RequestID}, part(f.Subject))
 }
 
-// Query is what Log.Query is asked.
+// Query holds the parameters of Log.Query.
 type Query struct {
 	Filter
-	Tail   int  // only the newest so many, at the most 10,000; 0: all
-	Follow bool // go on with what is recorded from now on
+	Tail   int  // return only this many of the newest records, at most 10,000; 0: all
+	Follow bool // keep returning new records
 }
 
 // MaxTail bounds Query.Tail.
 const MaxTail = 10000
 
-// slack is how far records in a file may be before the time of the file's first: clocks are set.
+// slack is how much older a record may be than the first record of its file, because clocks get adjusted.
 const slack = time.Hour
 
-// Query calls f with the selected lines of this member's files (without their end), in order, until there are no more, or,
-// following, until ctx ends. It reads what is durable only, and holds up nobody however slow f is; files that retention takes
-// away meanwhile are passed over. Lines that are no records, by damage, are given if the filter is empty.
+// Query calls f with each matching line of this member's files, in order and without the newline. With Follow it
+// continues until ctx ends. It reads only durable records, and a slow f does not block the writer. It skips files that
+// retention deletes meanwhile. Damaged lines are passed to f only if the filter is empty.
 func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) error {
 	if l.files == nil {
 		return fmt.Errorf("%w: this member keeps no audit files (audit.file.off): ask where its records are sent", identity.ErrPrecondition)
@@ -97,19 +97,19 @@ func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) err
 	return err
 }
 
-// reader reads along with the writer. current and size are how far there is something to read, as last seen.
+// reader reads concurrently with the writer. current and size are the last known end of the durable records.
 type reader struct {
 	l       *Log
 	ctx     context.Context
 	filter  *Filter
-	more    <-chan struct{} // closed when there is more than that
+	more    <-chan struct{} // closed when more records are durable
 	current uint64
 	size    int64
-	at      uint64 // the file that follow goes on in
+	at      uint64 // the file in which follow resumes
 	offset  int64
 }
 
-// list are the files to read, the current one last.
+// list returns the files to read, the current one last.
 func (r *reader) list() ([]uint64, error) {
 	all, err := listFiles(r.l.files.dir)
 	if err != nil {
@@ -138,7 +138,7 @@ func (r *reader) all(f func([]byte) error) error {
 	return nil
 }
 
-// begins is the time of a file's first record.
+// begins returns the time of a file's first record.
 func (r *reader) begins(first uint64) (t time.Time, ok bool) {
 	file, err := os.Open(r.l.files.path(first))
 	if err != nil {
@@ -195,11 +195,11 @@ func (r *reader) read(first uint64, f func([]byte) error) error {
 	return err
 }
 
-// readFrom returns how far it came.
+// readFrom returns the offset that it reached.
 func (r *reader) readFrom(first uint64, offset, limit int64, f func([]byte) error) (int64, error) {
 	file, err := os.OpenFile(r.l.files.path(first), os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if errors.Is(err, fs.ErrNotExist) {
-		return offset, nil // retention was faster
+		return offset, nil // retention has deleted the file
 	}
 	if err != nil {
 		return offset, err
@@ -245,7 +245,7 @@ func (r *reader) pass(line []byte, f func([]byte) error) error {
 	return f(line)
 }
 
-// follow goes on from where the others ended.
+// follow streams new records, starting where the initial read ended.
 func (r *reader) follow(f func([]byte) error) error {
 	for {
 		select {

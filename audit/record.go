@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Parse reads one line, with its end or without. It takes nothing but what this package writes, byte for byte: a record has
-// one form. Errors wrap identity.ErrInvalid.
+// Parse reads one line, with or without its newline. It accepts only the exact bytes that this package writes, so a
+// record has one encoding. Errors wrap identity.ErrInvalid.
 func Parse(line []byte) (*Record, error) {
 	line = bytes.TrimSuffix(line, []byte{'\n'})
 	if len(line) >= MaxLine {
@@ -57,7 +57,7 @@ func parseHash(s string) (h [sha256.Size]byte, err error) {
 	return h, err
 }
 
-// parsePrefix reads what chains a line, without the rest.
+// parsePrefix parses only a line's sequence number and previous hash.
 func parsePrefix(line []byte) (seq uint64, prev [sha256.Size]byte, ok bool) {
 	rest, ok := bytes.CutPrefix(line, []byte(`{"v":1,"seq":`))
 	if !ok {
@@ -81,7 +81,8 @@ func parsePrefix(line []byte) (seq uint64, prev [sha256.Size]byte, ok bool) {
 	return seq, prev, bytes.HasSuffix(line, []byte{'}'})
 }
 
-// SignedBytes are what the checkpoint that is record seq signs: its place, and the hash of the record before it.
+// SignedBytes returns the message that the checkpoint with number seq signs: its position and the previous record's
+// hash.
 func SignedBytes(member string, seq uint64, prev string) []byte {
 	return fmt.Appendf(nil, "countersign audit checkpoint 1\n%s\n%d\n%s\n", member, seq, prev)
 }

@@ -18,18 +18,18 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// This file is what a sink catches up by: the files, and how far it has everything.
+// This file lets a sink catch up: it rereads records from the files and stores the sink's confirmed position.
 
 // tape reads records again, in order. It is used by one goroutine.
 type tape struct {
 	files  *files
-	file   uint64 // where it stands: the first record of a file,
-	offset int64  // how far into it,
-	seq    uint64 // and which record is there
+	file   uint64 // the position: a file, named by its first record,
+	offset int64  // the offset in that file,
+	seq    uint64 // and the number of the record at that offset
 }
 
-// read returns the records from one to another, or the first of them. What it says to begin with may be later than asked for, where
-// retention has taken away what was before. There is nothing in it if nothing is left.
+// read returns the records in the range from..to, or a prefix of them. The batch starts later than requested if
+// retention has deleted the first records, and is empty if it has deleted all.
 func (t *tape) read(from, to uint64) (*batch, error) {
 	all, err := listFiles(t.files.dir)
 	if err != nil {
@@ -48,7 +48,7 @@ func (t *tape) readFile(first, from, to uint64) (*batch, error) {
 	b := &batch{}
 	f, err := os.OpenFile(t.files.path(first), os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if errors.Is(err, fs.ErrNotExist) {
-		return b, nil // retention was faster
+		return b, nil // retention has deleted the file
 	}
 	if err != nil {
 		return nil, err
@@ -80,7 +80,7 @@ func (t *tape) readFile(first, from, to uint64) (*batch, error) {
 			Outcome Outcome   `json:"outcome"`
 		}
 		if !ok || seq < from || json.Unmarshal(line, &about) != nil {
-			continue // what is damaged is for verify to tell: here it is a gap
+			continue // skip a damaged line; audit verify reports it
 		}
 		if len(b.lines) == 0 {
 			b.first = seq
@@ -91,8 +91,8 @@ func (t *tape) readFile(first, from, to uint64) (*batch, error) {
 	return b, nil
 }
 
-// mark is how far a sink has everything, in a file beside the records. It is written once a minute at the most, and never for a record:
-// after a crash the sink gets some of them twice.
+// mark is a sink's confirmed position, stored in a file next to the records. It is written at most once a minute, never
+// per record, so the sink receives some records twice after a crash.
 type mark struct {
 	Version int    `json:"version"` // 1
 	Seq     uint64 `json:"seq"`
@@ -100,8 +100,8 @@ type mark struct {
 
 func markPath(dir, name string) string { return filepath.Join(dir, "sent-"+name+".json") }
 
-// loadMark finds where a sink goes on. One that is new begins behind the newest record, and that is kept before it is given any; where
-// the mark cannot be read, the sink gets all there is again.
+// loadMark returns the position at which a sink resumes. A new sink starts after the newest record, and that position
+// is saved before anything is sent. If the mark is unreadable, the sink receives all records again.
 func loadMark(dir, name string, newest uint64) (seq uint64, err error) {
 	path := markPath(dir, name)
 	raw, err := durable.ReadPrivateFile(path, 1<<10)
@@ -118,7 +118,7 @@ func loadMark(dir, name string, newest uint64) (seq uint64, err error) {
 	if err != nil {
 		return 0, fmt.Errorf("reading %s: %w", path, err)
 	}
-	if m.Seq > newest { // a log that lost its end, or began anew, gives the numbers again: the mark must not cover them
+	if m.Seq > newest { // a truncated or restarted log reuses numbers, which the mark must not cover
 		return newest, saveMark(dir, name, newest)
 	}
 	return m.Seq, nil

@@ -5,21 +5,21 @@ import (
 	"time"
 )
 
-// Count is what events are counted by.
+// Count is the key by which events are counted.
 type Count struct {
 	Action  Action
 	Outcome Outcome
 }
 
-// Stats are numbers of this run.
+// Stats holds the statistics of this run.
 type Stats struct {
-	Events   map[Count]uint64 // that are durable; those that one record stands for count each
+	Events   map[Count]uint64 // durable events, including each event of a summary
 	Failures uint64           // writes that failed
 	Waiting  int              // calls that wait for the writer
 	Writing  time.Duration    // how long the write under way has taken; 0: there is none
 }
 
-// Stats waits for nothing but a lock that is held for moments.
+// Stats returns the current statistics. It waits only for a briefly held lock.
 func (l *Log) Stats() Stats {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -16,7 +16,7 @@ import (
 // SyslogConfig is a collector that speaks syslog over TLS.
 type SyslogConfig struct {
 	Address string      // host:port
-	TLS     *tls.Config // RootCAs and, if the collector asks who we are, certificates; the host's name is verified
+	TLS     *tls.Config // RootCAs, and a client certificate if the collector wants one; the host name is verified
 	Member  string      // HOSTNAME of the messages
 	// Timeout is for connecting, and for each write; 0: 5 s.
 	Timeout time.Duration
@@ -27,8 +27,9 @@ type SyslogConfig struct {
 const (
 	// facility 13 is "log audit"; see RFC 5424 section 6.2.1.
 	facility = 13
-	// quietTime is how long a new connection is listened to before it is used, beside what it took to connect: a collector that does not
-	// want us says so once the handshake is over for us (RFC 8446 section 4.4.2.4), or hangs up without a word.
+	// quietTime is how long, in addition to the time it took to connect, a new connection is watched before use. A
+	// collector that rejects the client sends its alert only after the client's handshake has finished (RFC 8446
+	// section 4.4.2.4), or just disconnects.
 	quietTime = 50 * time.Millisecond
 	// answerTime is how long a collector may take to read what it was sent.
 	answerTime = 30 * time.Second
@@ -36,8 +37,8 @@ const (
 
 // Syslog is a Sink that sends each record as the message of an RFC 5424 line, framed by counting (RFC 5425 section 4.3).
 //
-// The protocol has no acknowledgement, but a connection has an end: we end our half, and the collector ends its own once it has
-// read all of ours. That is what Confirm does. Whether the collector then keeps what it has read is its own affair.
+// The protocol has no acknowledgements, so Confirm uses the end of the connection: it closes the sending half, and the
+// collector closes its own half once it has read everything. That does not prove that the collector stores the records.
 func Syslog(c SyslogConfig) (Sink, error) {
 	host, _, err := net.SplitHostPort(c.Address)
 	if err != nil || c.TLS == nil || c.Member == "" {
@@ -59,13 +60,14 @@ type syslog struct {
 	conn *tls.Conn
 	end  *end // of conn
 	buf  []byte
-	// answers: it has ended a connection because we did. mute: it never has, though it kept the connection.
+	// answers is set once the collector has closed a connection in response to our close. mute is set if it never has,
+	// but kept the connection open.
 	answers, mute bool
 }
 
-// end is how the collector hung up.
+// end describes how the collector closed the connection.
 type end struct {
-	gone chan struct{} // closed once it has
+	gone chan struct{} // closed when the connection ends
 	why  error         // io.EOF, or an alert or a reset
 }
 
@@ -77,7 +79,7 @@ func (s *syslog) Write(ctx context.Context, lines []Line) error {
 		}
 	}
 	select {
-	case <-s.end.gone: // a write would not tell at once
+	case <-s.end.gone: // a write would not fail at once
 		s.Close()
 		return fmt.Errorf("sending to %s: it has hung up: %w", s.c.Address, s.end.why)
 	default:
@@ -114,12 +116,12 @@ func (s *syslog) connect(ctx context.Context) error {
 	}
 	s.conn, s.end = conn.(*tls.Conn), &end{gone: make(chan struct{})}
 	if raw, err := s.conn.NetConn().(*net.TCPConn).SyscallConn(); err == nil {
-		// A machine that is gone is noticed by what it does not take, and not after a quarter of an hour.
+		// Detect a dead host by unacknowledged data, instead of after TCP's default of 15 minutes.
 		raw.Control(func(fd uintptr) {
 			unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(s.c.answer.Milliseconds()))
 		})
 	}
-	// Collectors say nothing (RFC 5425 section 4.4): whatever can be read is the end, or a refusal.
+	// Collectors send no data (RFC 5425 section 4.4), so a read returns only on a close or a rejection.
 	go func(c net.Conn, e *end) {
 		if _, e.why = io.Copy(io.Discard, c); e.why == nil {
 			e.why = io.EOF
@@ -140,7 +142,7 @@ func (s *syslog) connect(ctx context.Context) error {
 	}
 }
 
-// hungUp says what to do where the collector has never taken anything.
+// hungUp returns the error for a closed connection, with advice if the collector has never accepted a record.
 func (s *syslog) hungUp() error {
 	if s.answers {
 		return fmt.Errorf("it has hung up: %w", s.end.why)
@@ -177,7 +179,7 @@ func (s *syslog) Confirm(ctx context.Context) error {
 	t := time.NewTimer(s.c.answer)
 	defer t.Stop()
 	var look <-chan time.Time
-	if s.mute { // no end is to come: that its system has everything is all there is to wait for
+	if s.mute { // the collector will not close, so wait only until its kernel has acknowledged all data
 		tick := time.NewTicker(quietTime)
 		defer tick.Stop()
 		look = tick.C
@@ -194,7 +196,7 @@ func (s *syslog) Confirm(ctx context.Context) error {
 			if s.answers || !taken(tcp) {
 				return unsure(fmt.Errorf("it has not ended the connection for %v: is it overloaded or stuck? If another program has taken its place, restart this member", s.c.answer))
 			}
-			s.mute = true // and has kept the connection for so long
+			s.mute = true // the collector kept the connection open until the timeout
 			return nil
 		case <-s.end.gone:
 			waits = false
@@ -207,8 +209,8 @@ func (s *syslog) Confirm(ctx context.Context) error {
 	return nil
 }
 
-// taken reports whether the other side's system has taken all that was written, and has not thrown it away: it does, by a reset, when a
-// program ends a connection that it has not read.
+// taken reports whether the peer's kernel has acknowledged all data and has not discarded it. A kernel discards data,
+// and sends a reset, when a program closes a connection without reading it.
 func taken(c *net.TCPConn) bool {
 	raw, err := c.SyscallConn()
 	if err != nil {

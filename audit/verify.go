@@ -24,18 +24,18 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// FaultKind is what is wrong with a log.
+// FaultKind classifies a fault in a log.
 type FaultKind string
 
 // The kinds.
 const (
-	Altered    FaultKind = "altered"    // it is not what was written
-	Dropped    FaultKind = "dropped"    // it is not there
-	Reordered  FaultKind = "reordered"  // it is behind one that came later
-	Inserted   FaultKind = "inserted"   // it is there twice, or has no place in the chain
-	Restarted  FaultKind = "restarted"  // the log begins anew: what was before is not vouched for
-	BadSigning FaultKind = "signature"  // a checkpoint's signature does not fit what it is to sign
-	Foreign    FaultKind = "foreign"    // it is another member's
+	Altered    FaultKind = "altered"    // the record was changed
+	Dropped    FaultKind = "dropped"    // the record is missing
+	Reordered  FaultKind = "reordered"  // the record follows a later one
+	Inserted   FaultKind = "inserted"   // the record is a duplicate, or not part of the chain
+	Restarted  FaultKind = "restarted"  // a new chain starts, which does not vouch for earlier records
+	BadSigning FaultKind = "signature"  // a checkpoint's signature is invalid
+	Foreign    FaultKind = "foreign"    // the record belongs to another member
 	Unreadable FaultKind = "unreadable" // a file cannot be read, or was set aside as damaged
 )
 
@@ -47,7 +47,7 @@ type Fault struct {
 	To      uint64    `json:"to,omitempty"`     // of the last, if there are several
 	Kind    FaultKind `json:"kind"`             //
 	Detail  string    `json:"detail,omitempty"` //
-	Covered uint64    `json:"covered_by"`       // the first checkpoint with a good signature behind it; 0: none covers it
+	Covered uint64    `json:"covered_by"`       // the first valid checkpoint after the fault; 0: none
 }
 
 // String is the fault in a sentence.
@@ -76,29 +76,30 @@ type Report struct {
 	Ends        time.Time `json:"ends,omitzero"`
 	Checkpoints uint64    `json:"checkpoints"` // with a good signature; all of them if signatures are not checked
 	Signed      uint64    `json:"signed"`      // the newest record that a checkpoint covers
-	Unsigned    uint64    `json:"unsigned"`    // records behind it: whoever has the disk could have changed or cut those
-	Removed     uint64    `json:"removed"`     // retention took away the records up to this one
-	Torn        int       `json:"torn"`        // bytes of a last line without an end: a crash, or a write under way
+	Unsigned    uint64    `json:"unsigned"`    // later records, which anyone with access to the disk could have changed or removed
+	Removed     uint64    `json:"removed"`     // retention deleted the records up to this one
+	Torn        int       `json:"torn"`        // bytes of an incomplete last line, from a crash or a write in progress
 	Faults      []Fault   `json:"faults"`      // in the order of the lines; at the most 100
 	More        uint64    `json:"more_faults"` // beyond those
 }
 
 const (
 	maxFaults = 100
-	// maxKnown is how far back a collector's record may be that came twice.
+	// maxKnown is how many records back a duplicate from a collector is recognised.
 	maxKnown = 1 << 20
 )
 
-// VerifyConfig says what a Verifier goes by.
+// VerifyConfig configures a Verifier.
 type VerifyConfig struct {
-	// Roots is the trust bundle: what the checkpoints' certificates must lead to. nil: signatures are not checked.
+	// Roots is the trust bundle, to which the checkpoints' certificates must chain. nil: signatures are not checked.
 	Roots *x509.CertPool
-	// TrustDomain is that of the members; the zero one: any.
+	// TrustDomain is the members' trust domain. The zero value accepts any.
 	TrustDomain spiffeid.TrustDomain
-	// Whole says that the lines are all that a member has: records may be missing from the front only as far as its retention
-	// has taken them away.
+	// Whole says that the lines are a member's complete log: only records that retention deleted may be missing at the
+	// start.
 	Whole bool
-	// Collected says that the lines are from a collector, which may have some twice and of several runs without files.
+	// Collected says that the lines are from a collector, which may hold duplicates, and several runs of a member that
+	// keeps no files.
 	Collected bool
 }
 
@@ -110,9 +111,10 @@ type Verifier struct {
 	begun bool
 	last  place // of the record that the next one must follow
 	hash  [sha256.Size]byte
-	// junk: the last line was no record, so that what it was cannot be said.
+	// junk is set if the last line could not be parsed, so that its number is unknown.
 	junk bool
-	// doubt is the fault that the next line decides: whether the record before, or what this one says of it, was altered.
+	// doubt is the index of a fault that the next line resolves: either the previous record was altered, or this
+	// record's hash of it.
 	doubt int
 	gaps  []gap
 	good  []uint64                     // checkpoints
@@ -126,7 +128,7 @@ type place struct {
 	seq  uint64
 }
 
-// gap are records that were missing when a later one came: they may come yet.
+// gap is a range of records that were missing when a later one arrived. They may still follow.
 type gap struct {
 	span
 	fault int
@@ -146,19 +148,19 @@ func (v *Verifier) fault(f Fault) int {
 	return len(v.r.Faults) - 1
 }
 
-// Read checks all lines of r. The error is of reading.
+// Read checks all lines of r. It returns only read errors.
 func (v *Verifier) Read(file string, r io.Reader) error {
 	_, err := v.read(file, r, spot{})
 	return err
 }
 
-// spot is how far a file was read: bytes and lines of it.
+// spot is a read position in a file, in bytes and lines.
 type spot struct {
 	offset int64
 	lines  int
 }
 
-// read goes on from a spot, and returns the end of the last line that has one.
+// read continues from a position, and returns the position after the last complete line.
 func (v *Verifier) read(file string, r io.Reader, at spot) (spot, error) {
 	in := bufio.NewReaderSize(r, MaxLine)
 	v.r.Torn = 0
@@ -184,7 +186,7 @@ func (v *Verifier) read(file string, r io.Reader, at spot) (spot, error) {
 	}
 }
 
-// Line checks the next line, given without its end.
+// Line checks the next line, given without its newline.
 func (v *Verifier) Line(file string, n int, line []byte) {
 	at := place{file: file, line: n, seq: v.last.seq + 1}
 	r, err := Parse(line)
@@ -253,7 +255,7 @@ func (v *Verifier) follows(at place, prev, hash [sha256.Size]byte) bool {
 			here.Kind, here.Detail = Restarted, fmt.Sprintf("the log begins anew behind record %d", v.last.seq)
 			v.fault(here)
 		}
-	case v.junk && (at.seq == next || at.seq == next+1): // the line between was named already
+	case v.junk && (at.seq == next || at.seq == next+1): // the line in between is already reported
 	case at.seq == next && prev == v.hash:
 	case at.seq == next && doubt >= 0:
 		f := &v.r.Faults[doubt]
@@ -272,7 +274,7 @@ func (v *Verifier) follows(at place, prev, hash [sha256.Size]byte) bool {
 	return true
 }
 
-// late is for a record with the number of one that should have come before, or has.
+// late handles a record whose number is lower than expected: it is out of order, or a duplicate.
 func (v *Verifier) late(f Fault) {
 	for i, g := range v.gaps {
 		if f.Seq < g.first || f.Seq > g.last {
@@ -352,8 +354,9 @@ func (v *Verifier) Done() Report {
 	}
 	r.Faults = slices.Clone(r.Faults)
 	if v.c.Whole {
-		// What the log says that retention took away is not missing, though an older file is there still, or was while others went. A
-		// collector, or a copy, has no part in that: what it lacks is missing.
+		// A record is not missing if the log says that retention deleted it, even if an older file still exists or
+		// existed during the deletion. Retention does not apply to a collector or a copy, so every gap there is a
+		// fault.
 		r.Faults = slices.DeleteFunc(r.Faults, func(f Fault) bool { return f.Kind == Dropped && f.To <= r.Removed })
 	}
 	for i := range r.Faults {
@@ -375,7 +378,7 @@ func (v *Verifier) Done() Report {
 func VerifyDir(dir string, c VerifyConfig) (Report, error) {
 	c.Whole = true
 	v := NewVerifier(c)
-	var newest uint64 // file that was the last when it was read, up to at
+	var newest uint64 // the last file at the time it was read; at is the position in it
 	var at spot
 	for next := uint64(1); ; {
 		files, err := listFiles(dir)
@@ -384,13 +387,13 @@ func VerifyDir(dir string, c VerifyConfig) (Report, error) {
 		}
 		files = slices.DeleteFunc(files, func(first uint64) bool { return first < next })
 		if len(files) == 0 || len(files) == 1 && files[0] == newest {
-			break // or the member has begun another one meanwhile, and before that written more into this one
+			break // otherwise the member has rotated meanwhile, and may first have appended to this file
 		}
 		if next = files[0]; next != newest {
 			at = spot{}
 		}
 		at, err = v.file(filepath.Join(dir, fileName(next)), at, len(files) == 1)
-		if err != nil && !errors.Is(err, fs.ErrNotExist) { // which retention took away meanwhile
+		if err != nil && !errors.Is(err, fs.ErrNotExist) { // retention may have deleted the file
 			return Report{}, err
 		}
 		if newest = next; len(files) > 1 {
@@ -443,7 +446,7 @@ func (v *Verifier) file(path string, at spot, last bool) (spot, error) {
 	return at, nil
 }
 
-// Hash is the hex of a line's hash, as the record behind it has it.
+// Hash returns a line's hash in hex, as the next record holds it.
 func Hash(line []byte) string {
 	h := sha256.Sum256(bytes.TrimSuffix(line, []byte{'\n'}))
 	return hex.EncodeToString(h[:])

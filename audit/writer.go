@@ -13,9 +13,9 @@ import (
 	"time"
 )
 
-// This file is the one goroutine that writes.
+// This file contains the writer goroutine.
 
-// write is the writer's life.
+// write is the writer's main loop.
 func (l *Log) write(ctx context.Context) {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
@@ -33,9 +33,9 @@ func (l *Log) write(ctx context.Context) {
 	}
 }
 
-// begin takes the reserve and records the start.
+// begin allocates the reserve and records the start.
 func (l *Log) begin() {
-	l.swept = time.Now() // and the first checkpoint is due as soon as there is something to sign with
+	l.swept = time.Now() // the first checkpoint is due as soon as a signing key is available
 	if l.files != nil {
 		if err := l.files.takeReserve(); err != nil && (!isFull(err) || !l.makeRoom()) {
 			l.broken(err, nil)
@@ -63,15 +63,15 @@ func (l *Log) opened() Event {
 	return e
 }
 
-// A sync costs the same for one as for many, so a group waits for the callers that are around: those of the group before, and those
-// that came while it was synced. They are back in moments, or gatherTime is lost once. A caller alone waits for nobody, and a group of
-// gatherBytes is worth its sync as it is.
+// A sync costs the same for one record as for many, so a group waits for the expected callers: those of the previous
+// group and those that arrived during its sync. If they do not return at once, gatherTime is lost one time. A single
+// caller does not wait, and neither does a group of gatherBytes.
 const (
 	gatherTime  = 500 * time.Microsecond // an idle process's timers are up to a millisecond late
 	gatherBytes = 32 << 10
 )
 
-// gather reports whether it waited in vain.
+// gather waits for the expected callers, and reports whether it timed out.
 func (l *Log) gather() bool {
 	l.mu.Lock()
 	if len(l.queue) == 0 || l.around < 2 || l.gathered() {
@@ -90,7 +90,7 @@ func (l *Log) gather() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !l.gathering {
-		<-l.complete // in this moment
+		<-l.complete // the group became complete just now
 		return false
 	}
 	l.gathering = false
@@ -100,7 +100,7 @@ func (l *Log) gather() bool {
 // gathered reports whether a group need not wait any longer; l.mu is held.
 func (l *Log) gathered() bool { return len(l.queue) >= l.around || l.bytes >= gatherBytes }
 
-// drain writes what waits, a group at a time.
+// drain writes the queued calls, one group at a time.
 func (l *Log) drain() {
 	for {
 		vain := l.gather()
@@ -134,7 +134,8 @@ func (l *Log) drain() {
 	}
 }
 
-// take takes a group off the queue. While the log is broken there is nothing to take but what a full disk has room for.
+// take removes a group from the queue. While the log is broken, it returns only the records that may be written on a
+// full disk.
 func (l *Log) take() ([]*call, []span) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -164,7 +165,7 @@ func (l *Log) take() ([]*call, []span) {
 	return calls, spans
 }
 
-// own records something of the log itself; it reports whether that is durable in the files.
+// own records an event of the log itself, and reports whether the record is durable in the files.
 func (l *Log) own(e Event) bool { return l.commit([]*call{l.ownCall(e)}) }
 
 func (l *Log) ownCall(e Event) *call {
@@ -173,8 +174,8 @@ func (l *Log) ownCall(e Event) *call {
 	return c
 }
 
-// commit writes a group; it reports whether that is durable in the files. If it is not, the callers know, and the chain is as
-// it was. On a full disk old files make room first, and nobody need know.
+// commit writes a group and reports whether it is durable in the files. On failure the callers get the error, and the
+// chain is unchanged. On a full disk commit first deletes old files and retries, without the callers noticing.
 func (l *Log) commit(calls []*call) bool {
 	err := l.group(calls)
 	if isFull(err) && l.files != nil && l.makeRoom() {
@@ -188,7 +189,7 @@ func (l *Log) commit(calls []*call) bool {
 	return true
 }
 
-// group writes a group. A checkpoint that is due goes with it, before it, so that nobody waits for a sync of its own.
+// group writes a group. A checkpoint that is due is put in front of it, so that the checkpoint needs no separate sync.
 func (l *Log) group(calls []*call) error {
 	size := 0
 	if l.unsigned >= l.cfg.CheckpointRecords {
@@ -214,10 +215,10 @@ func (l *Log) group(calls []*call) error {
 	return nil
 }
 
-// maxPrefix is what put adds to a record, with the line's end.
+// maxPrefix is the most bytes that writeRecords adds to a record, including the newline.
 const maxPrefix = 128
 
-// maxKept bounds the text that the writer keeps between groups, in bytes.
+// maxKept bounds the buffer that the writer keeps between groups, in bytes.
 const maxKept = 128 << 10
 
 // put chains the records, makes them durable in the files and passes them on.
@@ -229,7 +230,7 @@ func (l *Log) put(calls []*call) error {
 	h := l.head
 	var buf []byte
 	var lines []Line
-	if len(l.outputs) > 0 { // they keep both
+	if len(l.outputs) > 0 { // the outputs retain buf and lines
 		buf, lines = make([]byte, 0, size), make([]Line, 0, n)
 	} else {
 		buf = slices.Grow(l.text[:0], size)
@@ -277,7 +278,7 @@ func (l *Log) append(buf []byte) error {
 	return err
 }
 
-// confirm tells the callers whom only the files kept waiting, and those who read along.
+// confirm releases the callers that waited only for the files, and wakes the queries that follow the log.
 func (l *Log) confirm(calls []*call, first uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -302,7 +303,7 @@ func (l *Log) confirm(calls []*call, first uint64) {
 	l.durable = make(chan struct{})
 }
 
-// broken notes why nothing can be recorded, and tells those whose records were to be. Notes, for which nobody waits, wait.
+// broken stores why nothing can be recorded, and fails the waiting calls. Notes stay queued.
 func (l *Log) broken(err error, calls []*call) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -326,7 +327,7 @@ func (l *Log) broken(err error, calls []*call) {
 	l.queue = append(notes, l.queue...)
 }
 
-// mended is the end of what broken began.
+// mended clears the problem that markBroken stored.
 func (l *Log) mended() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -338,7 +339,7 @@ func (l *Log) mended() {
 	l.poke()
 }
 
-// mend tries to get the log going again. It is called at once, and then every second.
+// mend tries to make a broken log writable again. It is called right after a failure, and then every second.
 func (l *Log) mend() {
 	l.mu.Lock()
 	problem, full := l.problem, l.full
@@ -351,7 +352,7 @@ func (l *Log) mend() {
 	}
 	if full {
 		if !l.saidFull {
-			// There is room for it, and for what is refused, if there was a reserve.
+			// The reserve, if there is one, has room for this record and for refusals.
 			l.files.spend(l.head.seq + 1)
 			l.saidFull = l.put([]*call{l.ownCall(Event{
 				Action: LogFull, Outcome: Failed, Who: Who{Kind: "self"}, Reason: "the disk is full: decisions are refused until there is room; refusals are recorded while the reserve lasts",
@@ -375,7 +376,7 @@ func (l *Log) mend() {
 	l.mended()
 }
 
-// makeRoom takes away old files until the disk has room beside the reserve; it reports whether it has.
+// makeRoom deletes old files until the disk has room in addition to the reserve, and reports whether it succeeded.
 func (l *Log) makeRoom() bool {
 	if l.files.reopen() != nil {
 		return false
@@ -400,10 +401,11 @@ func (l *Log) rotate(group int64) {
 		l.cfg.Log.Warn("cannot begin a new audit file: the old one goes on", "error", err)
 		return
 	}
-	l.swept = time.Time{} // the retention looks at it at the next tick
+	l.swept = time.Time{} // run retention at the next tick
 }
 
-// checkpoint signs what is recorded so far. It begins no file: its place in the chain is in the signature.
+// checkpoint signs the records so far. It does not rotate the file, because the signature covers its position in the
+// chain.
 func (l *Log) checkpoint() {
 	c := l.signed()
 	if c == nil {
@@ -417,7 +419,7 @@ func (l *Log) checkpoint() {
 	l.unsigned = 0
 }
 
-// signed makes a checkpoint over what is recorded so far; nil if there is nothing to sign with.
+// signed returns a checkpoint over the records so far, or nil if no signing key is available.
 func (l *Log) signed() *call {
 	l.checked = time.Now()
 	if l.cfg.Sign == nil {
@@ -437,7 +439,7 @@ func (l *Log) signed() *call {
 			l.cfg.Log.Warn("cannot sign a checkpoint of the audit log: trying again", "error", err)
 		}
 		l.unsignable = true
-		l.checked = l.checked.Add(5*time.Second - l.cfg.CheckpointEvery) // sooner than the next would be
+		l.checked = l.checked.Add(5*time.Second - l.cfg.CheckpointEvery) // retry in 5 s
 		l.unsigned = min(l.unsigned, l.cfg.CheckpointRecords-1)          // at the next tick that is due
 		return nil
 	}
@@ -447,7 +449,7 @@ func (l *Log) signed() *call {
 	return c
 }
 
-// tend is what is done every second.
+// tend does the periodic work, once a second.
 func (l *Log) tend() {
 	l.mend()
 	l.summarise(false)
@@ -461,7 +463,7 @@ func (l *Log) tend() {
 	}
 }
 
-// sweepTime is how often the retention looks at the files: sooner where the disk may fill up by what others write.
+// sweepTime returns the interval between retention runs. It is short if other programs may fill the disk.
 func (l *Log) sweepTime() time.Duration {
 	if l.files != nil {
 		if size, free, err := l.cfg.space(l.cfg.Dir); err == nil && free < size/100*(100-diskShare) {
@@ -471,8 +473,8 @@ func (l *Log) sweepTime() time.Duration {
 	return time.Hour
 }
 
-// bound is how many bytes the files may have, which have total now: what they were told, and no more than leaves room for the reserve and for
-// what comes next. 0: any.
+// bound returns the size limit of the files, given their current total: the configured limit, reduced to leave room for
+// the reserve and for new records. 0 means no limit.
 func (l *Log) bound(total int64) int64 {
 	size, free, err := l.cfg.space(l.cfg.Dir)
 	if err != nil || size == 0 {
@@ -486,7 +488,8 @@ func (l *Log) bound(total int64) int64 {
 	return max(1, min(most, theirs-l.cfg.Reserve-margin))
 }
 
-// sweep takes old files away. That is recorded first: a crash between leaves a file too many, never one missing unexplained.
+// sweep deletes old files. It records the deletion first, so a crash in between leaves an extra file, never an
+// unexplained gap.
 func (l *Log) sweep() {
 	if l.files == nil {
 		return
@@ -539,7 +542,7 @@ func (l *Log) stuck() bool {
 	return l.problem != nil
 }
 
-// finish records the end, signed.
+// finish records the shutdown and signs it.
 func (l *Log) finish() {
 	l.summarise(true)
 	l.drain()

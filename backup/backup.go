@@ -1,7 +1,7 @@
-// Package backup is the file that a cluster can be brought back from: the keyring and a snapshot of the state, sealed
-// together. It does not know what a state is.
+// Package backup reads and writes the file from which a cluster is restored: the keyring and a snapshot of the state,
+// sealed together. It does not interpret the snapshot.
 //
-// A file is, integers big-endian:
+// A file has this layout, with big-endian integers:
 //
 //	"countersign-backup\n"
 //	header length uint32, header (JSON, readable by anybody), CRC-32C of all before uint32
@@ -12,15 +12,15 @@
 //
 //	keyring length uint32, keyring (see seal.Keyring.Plain), the state's snapshot to the end
 //
-// The order above up to the header's checksum is that of every format to come: a release can say of a newer file what it
-// is. The checksums tell damage from a key that does not fit; they are no defence. That is the wrapping, whose
-// additional data is the header's hash, and the chunks: a nonce is the chunk's number and whether it is the last, so
-// that none can be altered, dropped, doubled, moved or put in from another file, and the additional data is the hash of
-// all that precedes the first one. The header says how long the payload is; so a file that ends early is known as such
-// even without the key.
+// Every future format keeps this layout up to the header's checksum, so that a release can identify a newer file. The
+// checksums only distinguish damage from a wrong key. Protection against tampering comes from the key wrapping, whose
+// additional data is the header's hash, and from the chunks. A chunk's nonce is its number and a last-chunk flag, and
+// its additional data is the hash of everything before the first chunk. So no chunk can be altered, dropped,
+// duplicated, moved or copied from another file. The header holds the payload's length, so truncation is detected even
+// without the key.
 //
-// The file key is random, used for one file and never kept: counting nonces is safe. Whoever has the key-encryption key
-// and the file has the trust domain.
+// The file key is random, used for one file and never stored, so counter nonces are safe. Anyone with the
+// key-encryption key and the file controls the trust domain.
 package backup
 
 import (
@@ -37,32 +37,32 @@ import (
 	"countersign.io/countersign/seal"
 )
 
-// Format is the one that this release writes and reads.
+// Format is the format version that this release writes and reads.
 const Format = 1
 
 // maxKeyring is above the largest keyring that package seal makes: 1000 keys of 36 bytes.
 const maxKeyring = 64 << 10
 
-// Header is what anybody may know of a backup.
+// Header is the unencrypted description of a backup.
 type Header struct {
 	Format      int       `json:"format"`
 	TrustDomain string    `json:"trust_domain"`
-	Member      string    `json:"member"`  // who made it
+	Member      string    `json:"member"`  // the member that made the backup
 	Version     string    `json:"version"` // of the release that made it
-	Level       uint32    `json:"level"`   // of the cluster: what a release must know to read the state
+	Level       uint32    `json:"level"`   // the cluster's level, which a release must support to read the state
 	CreatedAt   time.Time `json:"created_at"`
 	Revision    uint64    `json:"revision"`  // of the state
-	Confirmed   bool      `json:"confirmed"` // a leader confirmed that the state lacked nothing that was acknowledged before
+	Confirmed   bool      `json:"confirmed"` // a leader confirmed that the state held every acknowledged write
 	Size        int64     `json:"size"`      // of the payload, in bytes
 	Key         string    `json:"key"`       // URI of the key-encryption key that opens it
 }
 
-// FileSize is how long the whole file is whose chunks begin at the given offset.
+// FileSize returns the size of the whole file, given the offset of its first chunk.
 func (h *Header) FileSize(chunks int64) int64 {
 	return chunks + h.Size + (h.Size+chunkBytes-1)/chunkBytes*tagBytes
 }
 
-// check is of what every reader relies on. The error names the field.
+// check validates the fields that every reader relies on. The error names the field.
 func (h *Header) check() error {
 	td, err := spiffeid.TrustDomainFromString(h.TrustDomain)
 	switch {
@@ -82,8 +82,8 @@ func (h *Header) check() error {
 	return nil
 }
 
-// DamageError says which bytes of a backup are not as they were written: those from From up to, not including, To. Where the
-// two are equal, the file ends, or goes on, where it should not. It wraps identity.ErrInvalid.
+// DamageError reports that the bytes [From, To) of a backup are damaged. If From equals To, the file is truncated or
+// has extra bytes at that offset. It wraps identity.ErrInvalid.
 type DamageError struct {
 	From, To int64
 	Reason   string
@@ -101,8 +101,8 @@ func (e *DamageError) Error() string {
 func (e *DamageError) Unwrap() error { return identity.ErrInvalid }
 
 // Save writes a backup to w. state writes the snapshot, which must have exactly stateBytes bytes: it is counted before,
-// because the header says how long the file is. Save sets the header's Format, Size and Key. It keeps nothing of
-// the keyring.
+// because the header says how long the file is. Save sets the header's Format, Size and Key. It does not retain the
+// keyring.
 func Save(ctx context.Context, w io.Writer, kek seal.KEK, h Header, keyring *seal.Keyring, stateBytes int64, state func(io.Writer) error) error {
 	plain := keyring.Plain()
 	defer clear(plain)
@@ -132,13 +132,13 @@ func Save(ctx context.Context, w io.Writer, kek seal.KEK, h Header, keyring *sea
 type Backup struct {
 	Header  Header
 	Keyring *seal.Keyring
-	// State gives the snapshot to its end. What it has given is authentic; that the file is whole is known at io.EOF only.
-	// Its errors are *DamageError, or those of reading the file.
+	// State reads the snapshot. Every byte that it returns is authenticated, but only io.EOF proves that the file is
+	// complete. Its errors are *DamageError or read errors.
 	State io.Reader
 }
 
-// Open reads a backup's beginning. Its errors wrap *DamageError where the file is not as it was written, and
-// seal.ErrOpen where kek does not fit. Of another trust domain than td (zero: any) it opens nothing.
+// Open reads the start of a backup. Its errors wrap *DamageError if the file is damaged, and seal.ErrOpen if kek is the
+// wrong key. It refuses a backup of any trust domain but td, unless td is zero.
 func Open(ctx context.Context, r io.Reader, kek seal.KEK, td spiffeid.TrustDomain) (*Backup, error) {
 	in := &counted{r: r}
 	p, err := readPreamble(in)
@@ -180,7 +180,7 @@ func readKeyring(body *reader) ([]byte, error) {
 	return plain, nil
 }
 
-// short is for a payload that is authentic and yet too short.
+// short returns the error for a payload that is authentic but too short.
 func short(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: the backup's payload ends within the keyring: it was made wrongly", identity.ErrInvalid)
@@ -188,7 +188,8 @@ func short(err error) error {
 	return err
 }
 
-// ReadHeader reads what is readable without a key, and where the chunks begin. Nothing but a checksum vouches for it.
+// ReadHeader returns the header and the offset of the first chunk. It needs no key, so only a checksum protects the
+// result.
 func ReadHeader(r io.Reader) (h Header, chunks int64, err error) {
 	p, err := readPreamble(&counted{r: r})
 	if err != nil {
@@ -197,7 +198,7 @@ func ReadHeader(r io.Reader) (h Header, chunks int64, err error) {
 	return p.header, p.end, nil
 }
 
-// counted knows how much was read.
+// counted is a reader that counts its bytes.
 type counted struct {
 	r io.Reader
 	n int64

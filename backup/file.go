@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// File is a file that comes to its name whole, or not at all.
+// File is a file that appears under its name atomically.
 type File struct {
 	*os.File
 	path    string
@@ -57,7 +57,7 @@ func (f *File) Commit() error {
 	if err := f.rename(); err != nil {
 		return err
 	}
-	f.Close() // synced: it has nothing to say
+	f.Close() // already synced, so the error does not matter
 	f.File = nil
 	d, err := os.Open(filepath.Dir(f.path))
 	if err != nil {
@@ -75,7 +75,7 @@ func (f *File) rename() error {
 		return os.Rename(f.Name(), f.path)
 	}
 	err := unix.Renameat2(unix.AT_FDCWD, f.Name(), unix.AT_FDCWD, f.path, unix.RENAME_NOREPLACE)
-	if errors.Is(err, unix.EINVAL) || errors.Is(err, unix.ENOSYS) { // a file system without it
+	if errors.Is(err, unix.EINVAL) || errors.Is(err, unix.ENOSYS) { // the file system does not support the flag
 		if err = os.Link(f.Name(), f.path); err == nil {
 			return os.Remove(f.Name())
 		}

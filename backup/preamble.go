@@ -59,7 +59,7 @@ func newWriter(ctx context.Context, w io.Writer, kek seal.KEK, h Header) (*write
 	defer clear(key)
 	rand.Read(key)
 	wrapped, err := seal.WrapChecked(ctx, kek, key, wrapAD(&h, raw))
-	if err != nil && !errors.Is(err, seal.ErrDenied) { // who makes backups need not be able to open them
+	if err != nil && !errors.Is(err, seal.ErrDenied) { // a member that writes backups need not have permission to decrypt them
 		return nil, fmt.Errorf("wrapping the file key under %s: %w", kek.URI(), err)
 	}
 	if len(raw) > maxHeader || len(wrapped) > maxWrapped {
@@ -119,7 +119,7 @@ func readPreamble(in *counted) (*preamble, error) {
 	return p, nil
 }
 
-// parse reads the header, whose checksum has matched: what is wrong with it now was written so.
+// parse reads the header, whose checksum has matched, so any fault in it comes from the writer.
 func (p *preamble) parse() error {
 	from := int64(len(magic) + 4)
 	var any struct{ Format int }
@@ -194,7 +194,8 @@ func (p *preamble) open(ctx context.Context, in *counted, kek seal.KEK) (*reader
 	return newReader(in, aead, p.hash[:], p.header.FileSize(p.end)), nil
 }
 
-// take appends exactly n more bytes to what was read; of a shorter file, what there is.
+// take reads n more bytes and appends them to all. If the file is shorter, it appends the available bytes and returns
+// an error.
 func take(in *counted, all []byte, n int) ([]byte, error) {
 	at := len(all)
 	all = append(all, make([]byte, n)...)

@@ -41,10 +41,10 @@ type writer struct {
 	w      io.Writer
 	aead   cipher.AEAD
 	ad     []byte
-	buf    []byte // of the chunk that is filling up; room for the tag behind it
+	buf    []byte // the current chunk, with capacity for the tag
 	number uint64
 	left   int64 // bytes that the header promises and that are still to come
-	err    error // the first, which stays
+	err    error // the first error; sticky
 }
 
 var errLength = errors.New("the payload is not as long as was announced")
@@ -55,7 +55,7 @@ func (w *writer) Write(p []byte) (int, error) {
 	}
 	n := 0
 	for w.err == nil && n < len(p) {
-		// A full chunk waits for what comes after it: the last one is sealed as the last.
+		// A full chunk is flushed only when more data follows, because the last chunk is sealed differently.
 		if len(w.buf) == chunkBytes {
 			w.flush(false)
 			continue
@@ -75,7 +75,7 @@ func (w *writer) flush(last bool) {
 	w.buf = w.buf[:0]
 }
 
-// close seals the last chunk. A payload that is too short is an error, and the file is then without an end.
+// close seals the last chunk. A payload that is too short is an error, and the file then lacks its last chunk.
 func (w *writer) close() error {
 	if w.err == nil && w.left != 0 {
 		w.err = errLength
@@ -95,9 +95,9 @@ type reader struct {
 	ad     []byte
 	size   int64  // of the whole file
 	buf    []byte // of one chunk
-	plain  []byte // what of buf is opened and not yet given
+	plain  []byte // the decrypted part of buf that is not yet returned
 	number uint64
-	err    error // the first, which stays; io.EOF after the last chunk
+	err    error // the first error; sticky; io.EOF after the last chunk
 }
 
 func newReader(in *counted, aead cipher.AEAD, ad []byte, size int64) *reader {
@@ -118,7 +118,7 @@ func (r *reader) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// next opens one chunk. How long it is follows from the size that the authenticated header says.
+// next decrypts one chunk. Its length follows from the size in the authenticated header.
 func (r *reader) next() error {
 	from := r.in.n
 	if from == r.size {

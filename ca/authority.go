@@ -56,8 +56,8 @@ func NewX509Authority(td spiffeid.TrustDomain, ttl time.Duration, now time.Time)
 }
 
 // NewX509AuthorityAt makes a root of the trust domain, as NewX509Authority does, with a key that stays where it is: in
-// the KMS or HSM at uri, which every member must be able to use. It must be P-256 or P-384. The record is active. Errors
-// wrap identity.ErrInvalid where the key or the URI is at fault, and else what the signer says.
+// the KMS or HSM at uri, which every member must be able to use. It must be P-256 or P-384. The record is active.
+// Errors wrap identity.ErrInvalid where the key or the URI is at fault, and otherwise the signer's error.
 func NewX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri string, ttl time.Duration, now time.Time) (identity.Authority, error) {
 	a, err := newX509AuthorityAt(td, signer, uri, ttl, now)
 	if err != nil {
@@ -195,8 +195,8 @@ func newAuthority(a identity.Authority, pub crypto.PublicKey, priv crypto.Privat
 	return a, pkcs8, nil
 }
 
-// forget clears a key that was only needed to be sealed. It must be ours alone: nobody signs with it afterwards. Go
-// may hold further copies that cannot be reached.
+// forget clears a key that was only needed to be sealed. The caller must own the key and must not sign with it
+// afterwards. Go may hold further copies that cannot be reached.
 func forget(key crypto.PrivateKey) {
 	switch key := key.(type) {
 	case *ecdsa.PrivateKey:
@@ -212,9 +212,9 @@ func forget(key crypto.PrivateKey) {
 	}
 }
 
-// caTemplate is a CA certificate of the trust domain: its SPIFFE ID has no path (X509-SVID section 3.2). The subject
-// is there because RFC 5280 section 4.1.2.6 wants a CA to have one, and its serial number is random, so that verifiers
-// that look issuers up by name are never between two. softcas changes a template, so make one for each use.
+// caTemplate is a CA certificate of the trust domain: its SPIFFE ID has no path (X509-SVID section 3.2). The subject is
+// there because RFC 5280 section 4.1.2.6 wants a CA to have one, and its serial number is random, so that verifiers
+// that look issuers up by name never find two candidates. softcas changes a template, so make one for each use.
 func caTemplate(td spiffeid.TrustDomain, name string, notBefore, notAfter time.Time) *x509.Certificate {
 	var unique [8]byte
 	rand.Read(unique[:])
@@ -257,7 +257,7 @@ func createCA(req *casapi.CreateCertificateAuthorityRequest) (*casapi.CreateCert
 	return cas.CreateCertificateAuthority(req)
 }
 
-// openSigner yields an authority's signer, checked to be the one that the record names.
+// openSigner opens an authority's signer and checks that its public key matches the record.
 func openSigner(a *identity.Authority, pub crypto.PublicKey, open func(identity.Authority) (crypto.Signer, error)) (crypto.Signer, error) {
 	if open == nil {
 		return nil, fmt.Errorf("%w: nothing can open its key", identity.ErrInvalid)

@@ -1,13 +1,14 @@
 // Package ca signs: X.509-SVIDs with this member's own issuer, and JWT-SVIDs with the trust domain's shared key.
 //
-// The trust domain has one x509 authority, a self-signed root or, below an upstream, an intermediate of that. Every member makes itself an intermediate under it,
-// its issuer: a P-256 key that is born in memory and dies there, in a certificate of path length 0. So a member signs without the leader, and the root's key is opened only
-// for the moment in which an issuer is made.
+// The trust domain has one x509 authority, a self-signed root or, below an upstream, an intermediate of that. Every
+// member makes itself an intermediate under it, its issuer: a P-256 key that exists only in memory, in a certificate of
+// path length 0. So a member signs without the leader, and the root's key is opened only for the moment in which an
+// issuer is made.
 //
-// What is signed was linted, and nothing else can be: PrepareX509 and PrepareJWT check the request and the very
-// bytes to be signed, without a key, and return a token that signs those bytes, once.
+// Only linted bytes can be signed: PrepareX509 and PrepareJWT check the request and the very bytes to be signed,
+// without a key, and return a token that signs those bytes, once.
 //
-// The package knows no entries, no files and no leadership: who may have an identity is decided before.
+// The package knows no entries, no files and no leadership. The caller decides who may have an identity.
 package ca
 
 import (
@@ -33,16 +34,17 @@ const (
 	// longest TTL (identity.MaxX509TTL) always fits under it.
 	DefaultIssuerTTL = 48 * time.Hour
 
-	// backdate is how far before now everything starts to be valid, for clocks that are behind ours.
+	// backdate is how long before now a validity period starts, to allow for slow clocks.
 	backdate = identity.Backdate
 
 	minRetry = time.Second
 	maxRetry = 30 * time.Second
-	// maxSleep bounds Run's timer, which a suspended machine stops: the wall clock decides, and is looked at this often.
+	// maxSleep is the longest time between two checks of the wall clock in Run. Timers stop while a machine is
+	// suspended.
 	maxSleep = time.Minute
 )
 
-// Config is what a CA is made of. Zero values stand for the defaults.
+// Config configures a CA. Zero values stand for the defaults.
 type Config struct {
 	TrustDomain spiffeid.TrustDomain
 	MemberName  string           // a path segment, see identity.MemberID
@@ -51,9 +53,10 @@ type Config struct {
 	JWTTTL      time.Duration    // of tokens that ask for none; default identity.DefaultJWTTL
 	JWTIssuer   string           // iss of tokens, an https URL; empty: they have none
 	IssuerTTL   time.Duration    // at least twice X509TTL; default DefaultIssuerTTL
-	// MemberKey is this member's lasting key: that of its certificate in TLS. Default: another one for each certificate.
+	// MemberKey is this member's lasting key, used for its TLS certificate. By default each certificate gets a new key.
 	MemberKey *ecdsa.PrivateKey
-	// NameConstraint constrains what this member signs as a certificate authority to the trust domain's URIs. See constraint.go.
+	// NameConstraint constrains the CA certificates that this member signs to the trust domain's URIs. See
+	// constraint.go.
 	NameConstraint bool
 	Log            *slog.Logger // default: none
 }
@@ -62,34 +65,34 @@ type Config struct {
 type CA struct {
 	cfg    Config
 	member spiffeid.ID
-	state  atomic.Pointer[state] // what signs now; never nil
+	state  atomic.Pointer[state] // the current signers; never nil
 	wake   chan struct{}         // tells Run that state changed
 
-	mu       sync.Mutex // held while state is remade
+	mu       sync.Mutex // held while state is rebuilt
 	want     wanted     // guarded by mu
-	failures int        // of remaking in a row; guarded by mu
+	failures int        // consecutive failed refreshes; guarded by mu
 
 	endpoint endpoint
 }
 
-// wanted is what SetAuthorities was last told.
+// wanted holds the arguments of the last SetAuthorities call.
 type wanted struct {
 	x509    *identity.Authority // the active one, or nil
 	jwt     *identity.Authority
-	vouched map[string]bool // IDs of the authorities that what was prepared a moment ago may still be signed by
+	vouched map[string]bool // IDs of the authorities that may still sign an already prepared SVID
 	open    func(identity.Authority) (crypto.Signer, error)
-	fault   error // of the list itself
+	fault   error // an inconsistency in the list of authorities
 }
 
-// state is everything that signs. It never changes once published; a change publishes another.
+// state holds all signers. It is immutable once published; a change publishes a new state.
 type state struct {
 	issuer  *issuer     // nil: no X.509
 	member  *memberCert // nil if and only if issuer is
 	jwt     *jwtSigner  // nil: no JWT
 	vouched map[string]bool
-	made    time.Time // when, by the clock of that moment
-	problem error     // why the last remaking failed, in part or whole
-	next    time.Time // when something is to be remade; zero: nothing is
+	made    time.Time // the clock's reading when the state was built
+	problem error     // why the last refresh failed, in part or entirely
+	next    time.Time // when the next refresh is due; zero: never
 }
 
 // New checks the configuration. The CA cannot sign before SetAuthorities.
@@ -139,18 +142,19 @@ func setDefault(d *time.Duration, v time.Duration) {
 	}
 }
 
-// SetAuthorities tells the CA which authorities there are, as replicated: at the most one of each kind is active,
-// and only that one signs from now on. (Two are a fault that the error tells; the first signs.) open yields the signer of one of them; it is called for the active ones
-// only, now and each time that an issuer is renewed, and what it returns for x509 is dropped after one signature.
+// SetAuthorities passes the replicated authorities to the CA. At most one of each kind is active, and only that one
+// signs from now on. (If two are active, the first signs and an error is returned.) open returns an authority's signer.
+// It is called only for active authorities, now and at each renewal of the issuer. An x509 signer is dropped after one
+// signature.
 //
-// The swap is atomic: a call of Issue signs under the old authority or the new one. An error says what cannot sign
-// (Ready says so as well), Run tries again, and what the list no longer makes active has stopped signing even so.
+// The swap is atomic: a call of Issue signs under the old authority or the new one. An error names the signer that is
+// unavailable, as Ready does, and Run retries. An authority that is no longer active stops signing even after an error.
 func (c *CA) SetAuthorities(authorities []identity.Authority, open func(identity.Authority) (crypto.Signer, error)) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.want = wanted{vouched: make(map[string]bool), open: open}
 	for _, a := range authorities {
-		// Not a tainted one: what it signs now would have to be replaced at once.
+		// A tainted authority must not sign, because its SVIDs would have to be replaced at once.
 		c.want.vouched[a.ID] = a.State.Vouched() && a.State != identity.AuthorityTainted
 		if a.State != identity.AuthorityActive {
 			continue
@@ -161,7 +165,7 @@ func (c *CA) SetAuthorities(authorities []identity.Authority, open func(identity
 			slot = &c.want.x509
 		case identity.AuthorityJWT:
 			slot = &c.want.jwt
-		default: // a kind of a later version: not ours to sign with
+		default: // ignore a kind that a later version added
 			continue
 		}
 		if *slot != nil {
@@ -182,8 +186,9 @@ func (c *CA) poke() {
 	}
 }
 
-// refresh makes what is missing, of another authority, or past its half-life, and publishes the outcome. What it
-// cannot make anew it keeps, as long as that authority is the active one. The caller holds mu.
+// refresh replaces each signer that is missing, belongs to another authority or is past its half-life, and publishes
+// the result. If it cannot replace a signer, it keeps the old one while that one's authority is active. The caller
+// holds mu.
 func (c *CA) refresh() error {
 	now, old := c.cfg.Now(), c.state.Load()
 	next := &state{vouched: c.want.vouched, made: now}
@@ -216,7 +221,7 @@ func (c *CA) refreshX509(now time.Time, old *state) (*issuer, *memberCert, error
 		is, member = nil, nil
 	}
 	var failed error
-	// One that is not valid yet was made when the clock was ahead.
+	// An issuer that is not valid yet was made when the clock was ahead.
 	if is == nil || !now.Before(is.renewAt) || now.Before(is.cert.NotBefore) {
 		fresh, freshMember, err := c.makeX509(now, want)
 		if err == nil {
@@ -224,7 +229,7 @@ func (c *CA) refreshX509(now time.Time, old *state) (*issuer, *memberCert, error
 		}
 		failed = err
 	}
-	// The issuer stays, while it lasts, and so do the certificates under it.
+	// Keep the issuer while it is valid, and keep renewing the member's certificates under it.
 	due := is != nil && (!now.Before(member.renewAt) || now.Before(member.tls.Leaf.NotBefore))
 	if due && now.Add(identity.MinTTL).Before(is.cert.NotAfter) {
 		fresh, err := c.makeMember(now, is)
@@ -236,7 +241,8 @@ func (c *CA) refreshX509(now time.Time, old *state) (*issuer, *memberCert, error
 	return is, member, failed
 }
 
-// makeX509 makes an issuer and the member's certificate under it: one that cannot make this one is not to make others.
+// makeX509 makes an issuer and the member's certificate under it. An issuer that fails to sign this certificate must
+// not sign any others.
 func (c *CA) makeX509(now time.Time, a *identity.Authority) (*issuer, *memberCert, error) {
 	is, err := c.makeIssuer(now, a)
 	if err != nil {
@@ -265,7 +271,7 @@ func (c *CA) refreshJWT(old *state) (*jwtSigner, error) {
 	return signer, nil
 }
 
-// earliest of the times that are not zero.
+// earliest returns the earlier of two times, ignoring a zero time.
 func earliest(a, b time.Time) time.Time {
 	if a.IsZero() || !b.IsZero() && b.Before(a) {
 		return b
@@ -273,8 +279,8 @@ func earliest(a, b time.Time) time.Time {
 	return a
 }
 
-// Run renews the issuer and the member's certificate at half-life, and tries again what failed. It returns nil when
-// ctx ends.
+// Run renews the issuer and the member's certificate at half-life, and retries after failures. It returns nil when ctx
+// ends.
 func (c *CA) Run(ctx context.Context) error {
 	for {
 		wait := maxSleep
@@ -308,17 +314,17 @@ func (c *CA) renew() error {
 	return c.refresh()
 }
 
-// setBack is how far the clock must have gone back for all that was made by it to be looked at again.
+// setBack is the backward clock step that triggers a refresh.
 const setBack = 5 * time.Second
 
-// due reports whether something is to be remade at now, or the clock was set back since this was made: what follows from it was
-// reckoned by the other time.
+// due reports whether a refresh is due. That includes a clock that was set back, because the state's times were
+// computed from the old clock.
 func (s *state) due(now time.Time) bool {
 	return !s.next.IsZero() && !now.Before(s.next) || now.Before(s.made.Add(-setBack))
 }
 
-// Trouble is why this member could not make anew what it signs X.509-SVIDs with, such as a KMS that is away, and when the present one ends.
-// Without an error there is none, or nothing that signs: then Ready says why.
+// Trouble returns why this member could not renew its issuer, such as an unreachable KMS, and when the current issuer
+// expires. The error is nil if nothing failed, and also if the member cannot sign at all, which Ready reports.
 func (c *CA) Trouble() (ends time.Time, why error) {
 	st := c.state.Load()
 	if _, err := st.x509(c.cfg.Now()); err != nil || st.problem == nil {
@@ -332,7 +338,7 @@ func (c *CA) Trouble() (ends time.Time, why error) {
 func (c *CA) Ready() error {
 	st, now := c.state.Load(), c.cfg.Now()
 	if st.due(now) {
-		c.poke() // Run sleeps by the other clock
+		c.poke() // Run's timer follows the monotonic clock
 	}
 	_, err1 := st.x509(now)
 	_, err2 := st.jwtAt(now)
@@ -363,9 +369,10 @@ func (c *CA) IssuerChain() [][]byte {
 	return nil
 }
 
-// MemberCertificate is what this member shows in TLS: its X.509-SVID, its issuer, what leads from there to the roots
-// and, so that a client that holds nothing but the hash of the root's key can verify at first contact, that root. It is renewed by Run, so
-// ask for each handshake. The error wraps identity.ErrUnavailable. The value is shared: do not modify it.
+// MemberCertificate returns this member's TLS certificate: its X.509-SVID, its issuer, any further intermediates, and
+// the root. The root lets a client that knows only the hash of the root's key verify the chain at first contact. Run
+// renews the certificate, so call this for each handshake. The error wraps identity.ErrUnavailable. The value is
+// shared: do not modify it.
 func (c *CA) MemberCertificate() (*tls.Certificate, error) {
 	m, err := c.state.Load().memberAt(c.cfg.Now())
 	if err != nil {
@@ -374,8 +381,8 @@ func (c *CA) MemberCertificate() (*tls.Certificate, error) {
 	return m.tls, nil
 }
 
-// SigningCertificate is what this member signs its audit log with: an X.509-SVID of the same ID whose key ends with it, so that a
-// stolen one cannot sign records of another time.
+// SigningCertificate returns the X.509-SVID with which this member signs its audit log. It has the member's ID and a
+// key that is used for this certificate only, so a stolen key cannot sign records of another period.
 func (c *CA) SigningCertificate() (*tls.Certificate, error) {
 	m, err := c.state.Load().memberAt(c.cfg.Now())
 	if err != nil {

@@ -17,21 +17,22 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// maxRuledNames is how many DNS names an issuer remembers the ruling of: names come from templates, so there is no end to them.
+// maxRuledNames limits an issuer's cache of checked DNS names. Names come from templates, so their number is unbounded.
 const maxRuledNames = 4096
 
-// dnsRules say which DNS names may be in what an issuer signs: what is above it may be constrained, and one name outside makes the whole
-// certificate worthless. Package x509 judges by a copy of the chain, that has the constraints and nothing else, and a key that nobody trusts.
+// dnsRules decides which DNS names an issuer may sign. Its chain may have name constraints, and one name outside them
+// invalidates the whole certificate. Package x509 makes the decision, on a copy of the chain that has only the
+// constraints and an untrusted key.
 type dnsRules struct {
 	now            time.Time
 	key            *ecdsa.PrivateKey
-	last           *x509.Certificate // of the copy: it signs the trials
+	last           *x509.Certificate // the lowest certificate of the copy, which signs the trial leaves
 	roots, between *x509.CertPool
-	constrained    []string // what is above, for people
+	constrained    []string // descriptions of the constraints, for messages
 	ruled          *lru.Cache[string, bool]
 }
 
-// newDNSRules returns nil where no certificate of the chain says anything of DNS names.
+// newDNSRules returns nil where no certificate of the chain constrains DNS names.
 func newDNSRules(chain []*x509.Certificate) (*dnsRules, error) {
 	says := func(c *x509.Certificate) bool { return len(c.PermittedDNSDomains)+len(c.ExcludedDNSDomains) > 0 }
 	if !slices.ContainsFunc(chain, says) {
@@ -88,7 +89,7 @@ func (r *dnsRules) sign(tmpl *x509.Certificate, n int) (*x509.Certificate, error
 	return x509.ParseCertificate(der)
 }
 
-// check refuses the first name that is outside.
+// check returns an error for the first name that violates a constraint.
 func (r *dnsRules) check(names []string) error {
 	if r == nil {
 		return nil
@@ -112,8 +113,8 @@ func (r *dnsRules) check(names []string) error {
 	return nil
 }
 
-// CheckDNSNames refuses names that a certificate of this member's must not have, because of a name constraint above: with any of them nobody
-// accepts it. It wraps identity.ErrInvalid, and is nil while this member cannot sign.
+// CheckDNSNames refuses names that a name constraint in this member's chain forbids, because verifiers would reject a
+// certificate with any of them. The error wraps identity.ErrInvalid. The result is nil while this member cannot sign.
 func (c *CA) CheckDNSNames(names []string) error {
 	if is := c.state.Load().issuer; is != nil {
 		return is.dnsRules.check(names)
@@ -121,7 +122,7 @@ func (c *CA) CheckDNSNames(names []string) error {
 	return nil
 }
 
-// dnsRules are those of the whole chain, root first.
+// dnsRules returns the rules of the authority's whole chain, starting at the root.
 func (u *authority) dnsRules() (*dnsRules, error) {
 	chain := []*x509.Certificate{u.root}
 	for _, der := range slices.Backward(u.between) {

@@ -15,18 +15,17 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// How long an authority of a cluster below ours lasts: what it gets when it asks for nothing, and at the most.
+// The default and the maximum lifetime of a downstream cluster's authority.
 const (
 	DefaultDownstreamTTL = 7 * 24 * time.Hour
 	MaxDownstreamTTL     = 30 * 24 * time.Hour
 )
 
-// SignDownstream signs the authority of a cluster below ours, directly under the active x509 authority: path length 1.
-// The key must be P-256 or P-384. A TTL of zero is
-// DefaultDownstreamTTL; a longer one than MaxDownstreamTTL, or than the authority has left, is cut short. The subject has
-// the mark of the downstream identity id, by which members tell what it signs from what they do. The chain
-// leads to the roots, without them. Errors wrap identity.ErrInvalid, ErrPrecondition (there is no room below our own
-// authority) or ErrUnavailable.
+// SignDownstream signs the authority of a downstream cluster, directly under the active x509 authority: path length 1.
+// The key must be P-256 or P-384. A TTL of zero is DefaultDownstreamTTL; a longer one than MaxDownstreamTTL, or than
+// the authority has left, is cut short. The subject has the mark of the downstream identity id, by which members
+// distinguish that cluster's certificates from their own. The chain excludes the roots. Errors wrap
+// identity.ErrInvalid, ErrPrecondition (our own authority's path length is too short) or ErrUnavailable.
 func (c *CA) SignDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Duration) (cert []byte, chain [][]byte, err error) {
 	cert, chain, err = c.signDownstream(id, pub, ttl)
 	if err != nil {
@@ -63,7 +62,7 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 	if n := above.cert.MaxPathLen; n >= 0 && n < 2 && (n > 0 || above.cert.MaxPathLenZero) {
 		return nil, nil, fmt.Errorf("%w: this cluster's own authority has a path length of %d, and one below it with its issuers needs 2: put the cluster below under the same upstream instead", identity.ErrPrecondition, n)
 	}
-	// As for an issuer: a rehearsal under a key that nobody trusts, before the authority's is opened.
+	// As for an issuer, rehearse with an untrusted key before opening the authority's key.
 	stand, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, fmt.Errorf("rehearsing: %w", err)

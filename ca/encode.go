@@ -31,7 +31,7 @@ const (
 	derSANCritical    = "\x06\x03\x55\x1d\x11\x01\x01\xff" // OID, critical: the subject is empty
 )
 
-// leaf is what differs from one leaf of an issuer to the next. The times are UTC and whole seconds.
+// leaf holds the fields that differ from one leaf of an issuer to the next. The times are UTC and whole seconds.
 type leaf struct {
 	serial              *big.Int
 	notBefore, notAfter time.Time

@@ -16,14 +16,15 @@ import (
 // endpoint is the certificate of the bundle endpoint, made when it is first asked for.
 type endpoint struct {
 	mu      sync.Mutex
-	under   *issuer // that signed it
+	under   *issuer // the issuer that signed it
 	tls     *tls.Certificate
 	renewAt time.Time
 }
 
-// EndpointCertificate is what this member shows where it serves the trust domain's bundle: an X.509-SVID of the ID that all
-// members' endpoints have (identity.BundleEndpointID), and what leads to the roots, without them. It is made anew at half-life
-// and with each new issuer, so ask for each handshake. The error wraps identity.ErrUnavailable. The value is shared: do not modify it.
+// EndpointCertificate returns the TLS certificate of this member's bundle endpoint: an X.509-SVID of the ID that all
+// members' endpoints have (identity.BundleEndpointID), and its intermediates. It is reissued at half-life and with each
+// new issuer, so ask for each handshake. The error wraps identity.ErrUnavailable. The value is shared: do not modify
+// it.
 func (c *CA) EndpointCertificate() (*tls.Certificate, error) {
 	now := c.cfg.Now()
 	is, err := c.state.Load().x509(now)

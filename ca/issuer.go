@@ -29,7 +29,7 @@ type issuer struct {
 	renewAt   time.Time
 }
 
-// memberCert is what this member shows in TLS.
+// memberCert holds this member's own certificates.
 type memberCert struct {
 	tls     *tls.Certificate
 	signing *tls.Certificate // see SigningCertificate
@@ -43,7 +43,7 @@ func (is *issuer) due() time.Time {
 	return is.renewAt
 }
 
-// chain is a leaf and what leads from it to the roots, without them.
+// chain returns the leaf and its intermediates, without the roots.
 func (is *issuer) chain(leaf []byte) [][]byte {
 	return append([][]byte{leaf, is.cert.Raw}, is.authority.between...)
 }
@@ -55,7 +55,7 @@ func (m *memberCert) due() time.Time {
 	return m.renewAt
 }
 
-// halfLife of what is made now and ends at end.
+// halfLife returns the midpoint between now and end.
 func halfLife(now, end time.Time) time.Time { return now.Add(end.Sub(now) / 2) }
 
 // makeIssuer makes a key and has the authority sign a certificate for it.
@@ -64,7 +64,7 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority) (*issuer, error) {
 	if err != nil {
 		return nil, err
 	}
-	// A rehearsal under a key that nobody trusts: the authority's is not opened for what fails the lint.
+	// Rehearse with an untrusted key, so that the authority's key is not opened for a certificate that fails the lint.
 	stand, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, fmt.Errorf("rehearsing: %w", err)
@@ -92,7 +92,8 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority) (*issuer, error) {
 	}, nil
 }
 
-// signIssuer makes an issuer under parent, to end with it and all above it: path length 0.
+// signIssuer makes an issuer with path length 0 under parent. It expires no later than end, the expiry of parent's
+// chain.
 func (c *CA) signIssuer(now time.Time, parent *x509.Certificate, end time.Time, signer crypto.Signer) (*x509.Certificate, *ecdsa.PrivateKey, error) {
 	tmpl := caTemplate(c.cfg.TrustDomain, c.cfg.MemberName, later(now.Add(-backdate), parent.NotBefore), earlier(now.Add(c.cfg.IssuerTTL), end))
 	tmpl.MaxPathLenZero = true
@@ -147,8 +148,8 @@ func (c *CA) makeMember(now time.Time, is *issuer) (*memberCert, error) {
 	return m, err
 }
 
-// makeOwn issues one, for a new key if none is given, and verifies it as a stranger would. That is also the proof, once
-// for each issuer, that its signatures are good: Issue does not verify every one again.
+// makeOwn issues one of the member's SVIDs, for a new key if key is nil, and verifies it as a peer would. That also
+// proves once per issuer that its signatures are valid, so Issue need not verify each one.
 func (c *CA) makeOwn(now time.Time, is *issuer, key *ecdsa.PrivateKey) (*tls.Certificate, error) {
 	var err error
 	if key == nil {

@@ -105,7 +105,7 @@ func rawSignature(der []byte) ([]byte, error) {
 	return out, nil
 }
 
-// is reports whether the signer is the record's.
+// is reports whether the signer was made from this record.
 func (s *jwtSigner) is(a *identity.Authority) bool {
 	return s != nil && s.kid == a.ID && bytes.Equal(s.publicKey, a.PublicKey) && s.notBefore.Equal(a.NotBefore) && s.notAfter.Equal(a.NotAfter)
 }
@@ -171,7 +171,7 @@ func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*
 	if err != nil {
 		return nil, err
 	}
-	// Tokens carry whole seconds, so that is what we tell.
+	// Tokens carry whole seconds, so the returned times do too.
 	issued := now.UTC().Truncate(time.Second)
 	expires := earlier(now.Add(ttl), signer.notAfter).UTC().Truncate(time.Second)
 	return &PreparedJWT{
@@ -182,7 +182,7 @@ func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*
 	}, nil
 }
 
-// checkAudience: JWT-SVID section 3.2 wants one at least.
+// checkAudience requires at least one audience (JWT-SVID section 3.2).
 func checkAudience(audience []string) error {
 	if len(audience) == 0 {
 		return fmt.Errorf("%w: no audience: name who the token is for", identity.ErrInvalid)
@@ -198,15 +198,15 @@ func checkAudience(audience []string) error {
 	return nil
 }
 
-// KeyID is the kid of the key that will sign, and ExpiresAt the token's end, for who records it before it is signed.
+// KeyID returns the kid of the key that will sign, for the audit record that precedes the signature.
 func (p *PreparedJWT) KeyID() string { return p.signer.kid }
 
-// ExpiresAt is the end of the token's life.
+// ExpiresAt returns the token's expiry.
 func (p *PreparedJWT) ExpiresAt() time.Time { return p.svid.ExpiresAt }
 
-// Issue signs what was prepared. Only the first call can succeed; the error of another wraps
-// identity.ErrPrecondition, and identity.ErrUnavailable says that the trust domain gave the authority up since. The token has the compact serialization and no header but alg, kid and typ (JWT-SVID
-// sections 1 and 2).
+// Issue signs what was prepared. Only the first call can succeed; the error of another wraps identity.ErrPrecondition,
+// and identity.ErrUnavailable says that the trust domain has stopped trusting the authority meanwhile. The token has
+// the compact serialization and no header but alg, kid and typ (JWT-SVID sections 1 and 2).
 func (p *PreparedJWT) Issue() (identity.JWTSVID, error) {
 	if p == nil || p.signer == nil {
 		return identity.JWTSVID{}, errors.New("issuing JWT-SVID: it was not prepared")

@@ -12,15 +12,15 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// What RSA keys are taken. The exponent's floor is that of NIST SP 800-89 section 5.3.3.
+// The limits of RSA keys. The exponent's floor is that of NIST SP 800-89 section 5.3.3.
 const (
 	minRSABits     = 2048
 	maxRSABits     = 4096
 	minRSAExponent = 65537
 )
 
-// ParsePublicKey reads a PKIX SubjectPublicKeyInfo (DER, at the most identity.MaxPublicKeyBytes) and takes what
-// CheckPublicKey takes. The error wraps identity.ErrInvalid.
+// ParsePublicKey reads a PKIX SubjectPublicKeyInfo (DER, at the most identity.MaxPublicKeyBytes) and validates it with
+// CheckPublicKey. The error wraps identity.ErrInvalid.
 func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 	if len(der) > identity.MaxPublicKeyBytes {
 		return nil, fmt.Errorf("%w: public key of %d bytes: at the most %d", identity.ErrInvalid, len(der), identity.MaxPublicKeyBytes)
@@ -35,8 +35,8 @@ func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 	return pub, nil
 }
 
-// CheckPublicKey takes the keys that an X.509-SVID may have: ECDSA on P-256 or P-384 (a point of the curve),
-// Ed25519, and RSA of 2048 to 4096 bits with an odd exponent from 65537 up. The error wraps identity.ErrInvalid.
+// CheckPublicKey accepts the keys that an X.509-SVID may have: ECDSA on P-256 or P-384 (a point of the curve), Ed25519,
+// and RSA of 2048 to 4096 bits with an odd exponent from 65537 up. The error wraps identity.ErrInvalid.
 func CheckPublicKey(pub crypto.PublicKey) error {
 	switch pub := pub.(type) {
 	case *ecdsa.PublicKey:

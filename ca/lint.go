@@ -25,8 +25,8 @@ const (
 	KindRoot   Kind = iota + 1 // an x509 authority, self-signed
 	KindIssuer                 // a member's intermediate
 	KindLeaf                   // an X.509-SVID
-	// KindAuthority is an x509 authority below an upstream. Its maker is not ours: what an upstream may choose is not
-	// linted, only what the standards demand and what the certificates below it need to verify.
+	// KindAuthority is an x509 authority below an upstream. The upstream chooses its profile, so the lint checks only
+	// what the standards require and what the certificates below it need to verify.
 	KindAuthority
 )
 
@@ -43,7 +43,7 @@ type Finding struct {
 	Problem string
 }
 
-// String is both, for people.
+// String returns the problem and the section.
 func (f Finding) String() string { return f.Problem + " (" + f.Section + ")" }
 
 type linter struct {
@@ -58,7 +58,7 @@ func (l *linter) check(ok bool, section, format string, args ...any) {
 }
 
 // Lint checks a parsed certificate of the trust domain against the MUSTs of X509-SVID and of RFC 5280, and against
-// the house's own profile. It does not verify the signature. No finding means that it may be signed or used.
+// Countersign's own profile. It does not verify the signature. No finding means that it may be signed or used.
 func Lint(td spiffeid.TrustDomain, cert *x509.Certificate, kind Kind) []Finding {
 	l := &linter{cert: cert}
 	l.basics(kind)
@@ -118,11 +118,11 @@ func (l *linter) extension(oid ...int) *pkix.Extension {
 	return &l.cert.Extensions[i]
 }
 
-// names checks the subject alternative name: one SPIFFE ID of the trust domain, and DNS names at the most.
+// names checks the subject alternative name: one SPIFFE ID of the trust domain, optional DNS names and nothing else.
 func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	const section = "X509-SVID section 2"
 	san := l.extension(2, 5, 29, 17)
-	if kind == KindAuthority { // it need be no SVID (section 2: of leaves), but one of another trust domain it is not
+	if kind == KindAuthority { // need not be an SVID (section 2 is about leaves), but must not name another trust domain
 		l.check(len(l.cert.URIs) <= 1, section, "%d URI names, more than one", len(l.cert.URIs))
 		if len(l.cert.URIs) == 1 {
 			l.spiffeID(td, kind, l.cert.URIs[0].String())
@@ -216,7 +216,7 @@ func (l *linter) intermediate() {
 	l.check(!bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "it has its issuer's name")
 }
 
-// lintDownstream is the house's own profile of an authority that we sign for a cluster below.
+// lintDownstream checks a downstream cluster's authority against Countersign's own profile.
 func lintDownstream(td spiffeid.TrustDomain, cert *x509.Certificate) []Finding {
 	l := &linter{cert: cert}
 	l.check(cert.MaxPathLen == 1, "X509-SVID section 4.1", "the path length of an authority below is not 1")
@@ -226,7 +226,7 @@ func lintDownstream(td spiffeid.TrustDomain, cert *x509.Certificate) []Finding {
 	return l.findings
 }
 
-// constrained wants no name constraint, or the one that addConstraint makes.
+// constrained checks that the certificate has either no name constraint or the one that addConstraint adds.
 func (l *linter) constrained(td spiffeid.TrustDomain) {
 	c := l.cert
 	l.check(l.extension(2, 5, 29, 30) == nil || Constrained(td, c) && c.PermittedDNSDomainsCritical,

@@ -21,30 +21,29 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Bounds of what an upstream may answer. Every SVID carries the chain.
+// The limits of an upstream's response. Every SVID carries the chain.
 const (
 	maxChain       = 8
 	maxRoots       = 16
 	maxCertificate = 16 << 10 // bytes, DER
-	// minAuthorityLife is how long an authority must have left to be worth taking up.
+	// minAuthorityLife is the least remaining lifetime with which an authority is accepted.
 	minAuthorityLife = 30 * time.Second
 )
 
 // Upstream is a certificate authority above the trust domain's.
 type Upstream interface {
-	// Sign must return a certificate for a certificate authority with the request's key, what leads from it to the roots
-	// (without them, in any order) and the roots, all DER. It should have the request's subject and names, and last for
-	// ttl or less. What it returns is checked by NewX509AuthorityUnder. An error that goes away by itself must wrap
-	// identity.ErrUnavailable.
+	// Sign must return a CA certificate for the request's key, the intermediates (in any order, without the roots) and
+	// the roots, all in DER. The certificate should have the request's subject and names, and be valid for at most ttl.
+	// NewX509AuthorityUnder checks the result. A transient error must wrap identity.ErrUnavailable.
 	Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) (cert []byte, chain, roots [][]byte, err error)
-	// String names it for operators, always in the same way, and tells no secret.
+	// String returns a stable name for operators, without secrets.
 	String() string
 }
 
 // NewX509AuthorityUnder makes a P-256 key and has the upstream sign it. The answer is verified completely, up to a
-// trial of an issuer and a leaf below it, before anything is returned: what an upstream gets wrong takes nothing away
-// from what there is. The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8. Its
-// Roots begin with the one that its chain ends at, and its NotAfter is the earliest of the chain.
+// trial of an issuer and a leaf below it, before anything is returned, so a faulty upstream cannot harm the current
+// authority. The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8. Its Roots
+// begin with the one that its chain ends at, and its NotAfter is the earliest of the chain.
 //
 // Errors name the upstream. They wrap identity.ErrInvalid where its answer is at fault, ErrUnavailable where the dates are.
 func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, ttl time.Duration, now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
@@ -95,7 +94,7 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 	if !key.PublicKey.Equal(cert.PublicKey) {
 		return a, fmt.Errorf("%w: its certificate is for another key than the one that was asked for: look for a cache or a proxy on the way", identity.ErrInvalid)
 	}
-	if err := asError(Lint(td, cert, KindAuthority)); err != nil { // before its absent key ID is what is wrong with it
+	if err := asError(Lint(td, cert, KindAuthority)); err != nil { // lint first, or a missing key ID would hide the real fault
 		return a, err
 	}
 	sent := len(roots)
@@ -129,13 +128,13 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 type authority struct {
 	id      string
 	cert    *x509.Certificate
-	root    *x509.Certificate // that the chain ends at: cert, unless there is an upstream
+	root    *x509.Certificate // the chain's root: cert, unless there is an upstream
 	between [][]byte          // DER, from cert to before root; empty where cert is the root
-	end     time.Time         // the first of the whole chain
+	end     time.Time         // the earliest expiry in the chain
 	record  *identity.Authority
 }
 
-// is reports whether the record is the one that this was made of, as far as certificates go.
+// is reports whether u was parsed from a record with the same ID and certificates as a.
 func (u *authority) is(a *identity.Authority) bool {
 	return u.id == a.ID && bytes.Equal(u.record.Cert, a.Cert) && slices.EqualFunc(u.record.Chain, a.Chain, bytes.Equal) && slices.EqualFunc(u.record.Roots, a.Roots, bytes.Equal) && slices.EqualFunc(u.record.Vouched, a.Vouched, bytes.Equal)
 }
@@ -201,8 +200,8 @@ func (u *authority) selfSigned(td spiffeid.TrustDomain) error {
 	return nil
 }
 
-// below verifies an authority below an upstream: each fault that has a clear name by itself first, the chain as
-// a whole last.
+// below verifies an authority below an upstream. It first checks for faults that have a specific message, and then
+// verifies the whole chain.
 func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now time.Time) error {
 	if err := asError(Lint(td, u.cert, KindAuthority)); err != nil {
 		return err
@@ -232,7 +231,7 @@ func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now ti
 		if err := CheckPublicKey(r.PublicKey); err != nil {
 			return fmt.Errorf("%s: %w", what, err)
 		}
-		// Only the name: verifiers take a root as it is, and an old one may well have signed itself by SHA-1.
+		// Compare only the names: verifiers take a root as it is, and an old one may well have signed itself by SHA-1.
 		if !r.IsCA || !bytes.Equal(r.RawIssuer, r.RawSubject) {
 			return fmt.Errorf("%w: %s is not a self-signed certificate authority", identity.ErrInvalid, what)
 		}
@@ -243,7 +242,7 @@ func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now ti
 	}
 	chains, err := u.cert.Verify(x509.VerifyOptions{Roots: rootPool, Intermediates: between, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
 	if err != nil {
-		// Dates first: that there is no chain may be due to nothing else.
+		// Check the dates first, because they may be the only reason that no chain was found.
 		for i, c := range append([]*x509.Certificate{u.cert}, chain...) {
 			if dates := checkDates(c, now, fmt.Sprintf("certificate %d of its chain (%s)", i, c.Subject)); dates != nil {
 				return dates
@@ -251,7 +250,7 @@ func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now ti
 		}
 		return explain(td, "its chain does not lead to its roots", err)
 	}
-	// The shortest, and among those the one that lasts longest: every SVID carries it.
+	// Choose the shortest chain, because every SVID carries it. Among equals, choose the one that expires last.
 	best := slices.MinFunc(chains, func(a, b []*x509.Certificate) int {
 		if d := len(a) - len(b); d != 0 {
 			return d
@@ -273,7 +272,7 @@ func endOf(chain []*x509.Certificate) time.Time {
 	return end
 }
 
-// weak refuses signatures that can be forged. That of the key itself is the lint's or Verify's.
+// weak refuses signatures that can be forged. The lint and Verify check the key itself.
 func weak(c *x509.Certificate, what string) error {
 	switch c.SignatureAlgorithm {
 	case x509.SHA256WithRSA, x509.SHA384WithRSA, x509.SHA512WithRSA, x509.SHA256WithRSAPSS, x509.SHA384WithRSAPSS, x509.SHA512WithRSAPSS,
@@ -307,7 +306,7 @@ func (u *authority) checkDates(now time.Time) error {
 	return nil
 }
 
-// verifyLeaf verifies a leaf as a stranger would who has the root, and nothing but the chain that is sent along.
+// verifyLeaf verifies a leaf as a peer would, with only the root and the presented chain.
 func (u *authority) verifyLeaf(now time.Time, leaf, issuer *x509.Certificate) error {
 	roots, between := x509.NewCertPool(), x509.NewCertPool()
 	roots.AddCert(u.root)
@@ -328,8 +327,8 @@ func (u *authority) verifyLeaf(now time.Time, leaf, issuer *x509.Certificate) er
 	return nil
 }
 
-// rehearse signs an issuer and a leaf below the authority and verifies them as a stranger would. That finds whatever
-// above forbids them: name constraints, path lengths, key usages. Both are thrown away, with the issuer's key.
+// rehearse signs an issuer and a leaf below the authority and verifies them as a peer would. That finds anything in the
+// chain that forbids them: name constraints, path lengths, key usages. Both are thrown away, with the issuer's key.
 func (u *authority) rehearse(td spiffeid.TrustDomain, key crypto.Signer, now time.Time) error {
 	c, err := New(Config{TrustDomain: td, MemberName: "rehearsal", Now: func() time.Time { return now }})
 	if err != nil {
@@ -346,7 +345,7 @@ func (u *authority) rehearse(td spiffeid.TrustDomain, key crypto.Signer, now tim
 	return nil
 }
 
-// explain says what to do about the faults of a chain that lie above it.
+// explain adds advice to a verification error that the upstream's certificates cause.
 func explain(td spiffeid.TrustDomain, what string, err error) error {
 	var fault x509.CertificateInvalidError
 	if !errors.As(err, &fault) {

@@ -10,12 +10,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// maxVouched bounds what leads from the pins of earlier roots to the present one: every handshake of a member carries it.
+// maxVouched limits the cross-certificates that link earlier roots to the current one. Every handshake of a member
+// carries them.
 const maxVouched = 4
 
-// Vouch has a self-signed authority vouch for the key of the next one, for whoever knows nothing but the hash of the old key, or of one
-// before: the result is for the record's Vouched. It is no part of any SVID, and in no bundle. signer is the old one's. Errors wrap
-// identity.ErrInvalid where one of the two is no self-signed x509 authority.
+// Vouch cross-signs the next authority's key with the old self-signed authority, for clients that have pinned only the
+// old key or an earlier one. The result belongs in the record's Vouched field, and is not part of any SVID or bundle.
+// signer is the old authority's key. Errors wrap identity.ErrInvalid unless both are self-signed x509 authorities.
 func Vouch(old *identity.Authority, signer crypto.Signer, next *identity.Authority, now time.Time) ([][]byte, error) {
 	fail := func(err error) ([][]byte, error) {
 		return nil, fmt.Errorf("having authority %s vouch for %s: %w", old.ID, next.ID, err)

@@ -27,9 +27,9 @@ type PreparedX509 struct {
 	used   atomic.Bool
 }
 
-// PrepareX509 checks a request and lints the certificate that it would give, without touching a key. The ID is one of
-// the trust domain's with a path, and not a member's; what else it may be was decided before. The public key is as
-// CheckPublicKey takes it. A TTL of zero is the default; the certificate never outlives the issuer. Errors wrap
+// PrepareX509 checks a request and lints the certificate that it would give, without touching a key. The ID must be in
+// the trust domain, have a path and not be a member's; the caller has already authorised it. The public key must pass
+// CheckPublicKey. A TTL of zero is the default; the certificate never outlives the issuer. Errors wrap
 // identity.ErrInvalid, identity.ErrDenied (a member's ID) or identity.ErrUnavailable (this member cannot sign now).
 func (c *CA) PrepareX509(iss identity.Issuance) (*PreparedX509, error) {
 	if identity.RoleOf(iss.ID) == identity.RoleMember {
@@ -89,7 +89,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance) (*Pre
 	}}, nil
 }
 
-// lintLeaf parses the bytes that will be signed, with nothing where the signature goes, and lints what comes out.
+// lintLeaf parses the bytes that will be signed, with a placeholder signature, and lints the result.
 func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
 	der, err := wrapSigned(tbs, make([]byte, 64))
 	if err != nil {
@@ -111,19 +111,19 @@ func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
 	return nil
 }
 
-// Serial is the serial number that the certificate will have, in hex, and NotAfter its end, for who records it before it
-// is signed.
+// Serial returns the certificate's serial number in hex, for the audit record that precedes the signature.
 func (p *PreparedX509) Serial() string { return p.serial.Text(16) }
 
-// NotAfter is the end of the certificate's life.
+// NotAfter returns the certificate's expiry.
 func (p *PreparedX509) NotAfter() time.Time { return p.svid.NotAfter }
 
 // Authority is the ID of the x509 authority that it will be under.
 func (p *PreparedX509) Authority() string { return p.issuer.authority.id }
 
 // Issue signs what was prepared. Only the first call can succeed. The chain is the leaf, the issuer and, below an
-// upstream, the authority and what leads from it to the roots, without those. The error wraps identity.ErrPrecondition when the token was used, and identity.ErrUnavailable when the
-// trust domain gave the authority up since: then prepare again.
+// upstream, the authority and its intermediates, without the roots. The error wraps identity.ErrPrecondition when the
+// token was used, and identity.ErrUnavailable when the trust domain has stopped trusting the authority meanwhile: then
+// prepare again.
 func (p *PreparedX509) Issue() (identity.X509SVID, error) {
 	if p == nil || p.issuer == nil {
 		return identity.X509SVID{}, errors.New("issuing X.509-SVID: it was not prepared")
@@ -143,7 +143,7 @@ func (p *PreparedX509) Issue() (identity.X509SVID, error) {
 	return svid, nil
 }
 
-// checkID takes what may be the subject of an SVID (X509-SVID section 3.1, JWT-SVID section 3.1).
+// checkID checks that id may be the subject of an SVID (X509-SVID section 3.1, JWT-SVID section 3.1).
 func (c *CA) checkID(id spiffeid.ID) error {
 	switch {
 	case id.IsZero():

@@ -9,21 +9,22 @@ import (
 
 // Agent is the configuration of a node agent.
 type Agent struct {
-	Version     int      `yaml:"version"`      // of this file's format
-	TrustDomain string   `yaml:"trust_domain"` // needed, but with a join token
-	Servers     []string `yaml:"servers"`      // host:port of members, one at least; the others are learnt. A join token brings its own
-	CAPin       string   `yaml:"ca_pin"`       // sha256:HEX of the CA's public key, from "countersign bundle show". A join token brings its own
+	Version     int      `yaml:"version"`      // the version of this file's format
+	TrustDomain string   `yaml:"trust_domain"` // required, except with a join token
+	Servers     []string `yaml:"servers"`      // host:port of at least one member; the agent learns the others. A join token includes the addresses
+	CAPin       string   `yaml:"ca_pin"`       // sha256:HEX of the CA's public key, from "countersign bundle show". A join token includes the pin
 	// instead of ca_pin: a file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON), read again at each first contact
 	BundleFile string `yaml:"bundle_file"`
 
 	Attest   AgentAttest `yaml:"attest"`
 	Socket   string      `yaml:"socket"`    // the Workload API
-	StateDir string      `yaml:"state_dir"` // keeps live SVIDs over a restart; it must be on tmpfs; "none" switches it off
-	// with a join token: keeps the agent's lasting key over a reboot, by which it is let in again (docs/TRUST.md); on a disk, and this agent's alone.
-	// Default /var/lib/countersign-agent/agent.key, or agent.key in systemd's $STATE_DIRECTORY; "none" switches it off
+	StateDir string      `yaml:"state_dir"` // keeps live SVIDs across a restart; it must be on tmpfs; "none" switches it off
+	// with a join token: keeps the agent's lasting key across a reboot, so that the agent is admitted again
+	// (docs/TRUST.md); it must be on a disk and not shared with another agent. Default
+	// /var/lib/countersign-agent/agent.key, or agent.key in systemd's $STATE_DIRECTORY; "none" switches it off
 	KeyFile  string        `yaml:"key_file"`
 	Health   string        `yaml:"health"`   // host:port of /live, /ready and /metrics, plain HTTP
-	KeyType  string        `yaml:"key_type"` // of workloads' keys: ec-p256, ec-p384, ed25519 or rsa-2048
+	KeyType  string        `yaml:"key_type"` // the type of workloads' keys: ec-p256, ec-p384, ed25519 or rsa-2048
 	Workload AgentWorkload `yaml:"workload"`
 	CSI      *AgentCSI     `yaml:"csi"`
 	Log      Log           `yaml:"log"`
@@ -39,7 +40,7 @@ type AgentAttest struct {
 // AgentKube attests with the agent pod's own service account token.
 type AgentKube struct {
 	Cluster   string `yaml:"cluster"`    // the name given to "countersign kube add"
-	TokenPath string `yaml:"token_path"` // of the agent pod's own token
+	TokenPath string `yaml:"token_path"` // the path of the agent pod's own token
 }
 
 // AgentCerts attests with a certificate and proof of its key.
@@ -48,22 +49,22 @@ type AgentCerts struct {
 	KeyFile  string `yaml:"key_file"`  // PEM, 0600
 }
 
-// AgentWorkload is how callers are told apart.
+// AgentWorkload configures how the agent identifies callers.
 type AgentWorkload struct {
-	TokenPath string `yaml:"token_path"` // of a pod's token, as the pod sees it
+	TokenPath string `yaml:"token_path"` // the path of a pod's token, as the pod sees it
 	SHA256    bool   `yaml:"sha256"`     // also hash each caller's binary (unix:sha256)
-	Systemd   bool   `yaml:"systemd"`    // also tell each caller's systemd unit (systemd:unit)
+	Systemd   bool   `yaml:"systemd"`    // also report each caller's systemd unit (systemd:unit)
 }
 
 // AgentCSI is the CSI driver for pods' volumes: its presence turns it on. It needs root, CAP_SYS_ADMIN, and both folders of the kubelet
 // under the paths that they have on the host.
 type AgentCSI struct {
-	Socket          string `yaml:"socket"`           // of the driver, for the kubelet; its folder must be its own alone
+	Socket          string `yaml:"socket"`           // the driver's socket, for the kubelet; it needs a folder of its own
 	RegistrationDir string `yaml:"registration_dir"` // where the kubelet looks for drivers
 	KubeletDir      string `yaml:"kubelet_dir"`      // the kubelet's --root-dir
-	Dir             string `yaml:"dir"`              // one folder for each volume; on tmpfs, at the most 55 bytes, and its own alone
+	Dir             string `yaml:"dir"`              // holds one folder for each volume; it must be on tmpfs, have a path of at most 55 bytes, and hold nothing else
 	Node            string `yaml:"node"`             // the node's name; default: the environment variable NODE_NAME
-	Audience        string `yaml:"audience"`         // of the pods' tokens, as in tokenRequests of the CSIDriver object
+	Audience        string `yaml:"audience"`         // the audience of the pods' tokens, as in tokenRequests of the CSIDriver object
 }
 
 func (c *AgentCSI) complete() {
@@ -85,7 +86,8 @@ func (c *AgentCSI) check(f *faults) {
 	}
 }
 
-// defaultKeyFile is where a service's own data belongs: a unit with StateDirectory= has a folder that its user can write.
+// defaultKeyFile returns a path in the service's state folder: a unit with StateDirectory= has a folder that its user
+// can write.
 func defaultKeyFile() string {
 	dir, _, _ := strings.Cut(os.Getenv("STATE_DIRECTORY"), ":")
 	if dir == "" {

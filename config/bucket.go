@@ -20,7 +20,7 @@ type Bucket struct {
 
 const bucketScheme = "s3://"
 
-// defaultRegion is what servers other than Amazon's take for theirs.
+// defaultRegion is the region that servers other than Amazon's assume.
 const defaultRegion = "us-east-1"
 
 var (
@@ -28,7 +28,7 @@ var (
 	bucketRegion = regexp.MustCompile(`^[a-zA-Z0-9-]{1,64}$`)
 )
 
-// IsBucket reports whether a place for backups is a bucket, and no folder.
+// IsBucket reports whether a backup location is a bucket rather than a folder.
 func IsBucket(where string) bool { return strings.HasPrefix(where, bucketScheme) }
 
 // ParseBucket reads the URL of a place in S3, or of an object there. Its errors quote nothing that could be a secret.
@@ -73,7 +73,7 @@ func ParseBucket(raw string) (Bucket, error) {
 	return b, b.checkEndpoint(q.Get("insecure"))
 }
 
-// checkEndpoint wants TLS: without it, whoever is on the way can hold back what is there, or take it away.
+// checkEndpoint requires TLS. Without it, an attacker on the path could hide or delete backups.
 func (b Bucket) checkEndpoint(insecure string) error {
 	e, err := url.Parse(b.Endpoint)
 	if err != nil || e.Host == "" || e.User != nil || strings.Trim(e.Path, "/") != "" || e.RawQuery != "" || e.Fragment != "" || e.Scheme != "https" && e.Scheme != "http" {
@@ -89,13 +89,13 @@ func (b Bucket) checkEndpoint(insecure string) error {
 	return nil
 }
 
-// Object is the URL of what has this name below the prefix; of the place itself if that is empty.
+// Object returns the URL of the named object under the prefix, or of the prefix itself if name is empty.
 func (b Bucket) Object(name string) string {
 	u := url.URL{Path: "/" + path.Join(b.Prefix, name)}
 	return bucketScheme + b.Name + u.EscapedPath() + "?" + b.query
 }
 
-// Split takes the URL of an object apart: into where it is, and its name.
+// Split splits an object's URL into its location and its name.
 func (b Bucket) Split() (Bucket, string) {
 	dir, name := path.Split(b.Prefix)
 	b.Prefix = strings.Trim(dir, "/")

@@ -1,6 +1,6 @@
 // Package config is the one versioned file that each binary reads. Parsing is strict: an unknown field, a second
-// document or a version from the future is an error, and every fault is reported at once with its line. Only cmd
-// imports it; the packages take values.
+// document or a version from the future is an error, and every fault is reported at once with its line. Only cmd and
+// member import it; the other packages take values.
 package config
 
 import (
@@ -38,7 +38,7 @@ const (
 	DefaultServerFile  = "/etc/countersign/server.yaml"
 	DefaultAdminSocket = "/run/countersign/admin.sock"
 	DefaultAgentSocket = "/run/countersign/agent.sock"
-	// SharedAgentSocket is the same one in a folder of its own, for pods to mount.
+	// SharedAgentSocket is the agent's socket in a folder of its own, for pods to mount.
 	SharedAgentSocket = "/run/countersign/shared/agent.sock"
 	DefaultDataDir    = "/var/lib/countersign"
 	DefaultStateDir   = "/run/countersign/agent"
@@ -100,7 +100,8 @@ func ParseAgent(name string, data []byte) (*Agent, error) {
 	return &c, report(name, faults, c.Check())
 }
 
-// decode returns every fault of form. What could be decoded is kept, so that Check can add its own.
+// decode returns all syntax and type errors. It keeps the values that it could decode, so that Check can report their
+// faults too.
 func decode(data []byte, into any) error {
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	dec.KnownFields(true)

@@ -18,24 +18,24 @@ const DefaultJoinTokenPath = "/var/run/secrets/countersign.io/join/token"
 
 // Kubernetes is the kube cluster that the members live in. It must be the same on every member.
 type Kubernetes struct {
-	Cluster    string `yaml:"cluster"`    // turns it on: the name under which the leader registers this kube cluster, if it is not yet
+	Cluster    string `yaml:"cluster"`    // the name under which the leader registers this kube cluster, unless it is registered already; setting it enables this section
 	Kubeconfig string `yaml:"kubeconfig"` // in-cluster, or a path
-	Namespace  string `yaml:"namespace"`  // of the members; default: the pod's own
+	Namespace  string `yaml:"namespace"`  // the members' namespace; default: the pod's own
 	// the members are the pods of this StatefulSet, and form the cluster by themselves (docs/KUBERNETES.md says whom that trusts); empty: they do not
 	StatefulSet   string   `yaml:"stateful_set"`
-	JoinTokenPath string   `yaml:"join_token_path"` // of the pod's token by which it joins, for audience countersign-member
-	Audience      string   `yaml:"audience"`        // of its pods' and agents' tokens; for a cluster that the leader registers
+	JoinTokenPath string   `yaml:"join_token_path"` // the path of the token with which the pod joins, for audience countersign-member
+	Audience      string   `yaml:"audience"`        // the audience of the pods' and agents' tokens; for a cluster that the leader registers
 	AgentAccounts []string `yaml:"agent_accounts"`  // service accounts whose pods may be node agents, namespace/name; for a cluster that the leader registers
-	DefaultID     string   `yaml:"default_id"`      // of its pods, as in countersign kube add --default-id; for a cluster that the leader registers
+	DefaultID     string   `yaml:"default_id"`      // the default ID of pods, as in countersign kube add --default-id; for a cluster that the leader registers
 	Bundle        Bundle   `yaml:"bundle"`
 	Resources     bool     `yaml:"resources"` // the leader follows WorkloadIdentity, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says whom that trusts)
 }
 
 // Bundle is where the leader publishes the trust domain's bundle in the kube cluster.
 type Bundle struct {
-	ConfigMap          string `yaml:"config_map"`           // its name; with stateful_set it is countersign-bundle; off: none, as it is where no namespace is known
-	Namespaces         string `yaml:"namespaces"`           // label selector of the namespaces that have it beside the members' own, such as countersign.io/bundle=true; empty: none
-	ClusterTrustBundle string `yaml:"cluster_trust_bundle"` // auto: where the API server has the kind; or off
+	ConfigMap          string `yaml:"config_map"`           // the ConfigMap's name, by default countersign-bundle with stateful_set; off: none, which is the default if no namespace is known
+	Namespaces         string `yaml:"namespaces"`           // label selector of the namespaces that get the ConfigMap in addition to the members' own, such as countersign.io/bundle=true; empty: none
+	ClusterTrustBundle string `yaml:"cluster_trust_bundle"` // auto: publish one if the API server supports the kind; or off
 }
 
 // The values of kubernetes.bundle.
@@ -66,7 +66,7 @@ func (k *Kubernetes) complete() {
 			k.Namespace = strings.TrimSpace(string(raw))
 		}
 	}
-	if k.Namespace == "" && !k.Forms() { // a member outside of the cluster: there is no namespace of its own
+	if k.Namespace == "" && !k.Forms() { // a member outside the kube cluster has no namespace
 		def(&k.Bundle.ConfigMap, BundleOff)
 	}
 	def(&k.Bundle.ConfigMap, bundleName)
@@ -81,20 +81,20 @@ func (k *Kubernetes) advertised(pod, listen string) string {
 	return net.JoinHostPort(k.PodHost(pod), port)
 }
 
-// Lengths are checked apart: an expression that counts is large in memory, and agents link this package.
+// Lengths are checked separately, because counted repetitions make a regexp large and agents link this package.
 var (
 	labelForm = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]*[a-z0-9])?$`)
 	nameForm  = regexp.MustCompile(`^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$`)
 	ordinal   = regexp.MustCompile(`^(0|[1-9][0-9]{0,3})$`)
 )
 
-// isClusterName is as identity.CheckKubeCluster wants it.
+// isClusterName applies the same rule as identity.CheckKubeCluster.
 func isClusterName(s string) bool { return len(s) <= 63 && nameForm.MatchString(s) }
 
-// isKubeLabel is the form of a namespace's name.
+// isKubeLabel reports whether s is a valid namespace name.
 func isKubeLabel(s string) bool { return len(s) <= 63 && labelForm.MatchString(s) }
 
-// isKubeAccount is namespace/name of a service account.
+// isKubeAccount reports whether s is the namespace/name of a service account.
 func isKubeAccount(s string) bool {
 	namespace, name, ok := strings.Cut(s, "/")
 	return ok && isKubeLabel(namespace) && len(name) <= 253 && nameForm.MatchString(name)

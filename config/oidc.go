@@ -7,14 +7,15 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// OIDC is what consumers of JWT-SVIDs go by that know nothing of SPIFFE. With an issuer, public.listen serves the discovery document and the keys. The same on every member.
+// OIDC configures discovery for consumers of JWT-SVIDs that do not know SPIFFE. With an issuer, public.listen serves
+// the discovery document and the keys. It must be the same on every member.
 type OIDC struct {
 	Off    bool          `yaml:"off"`     // no iss in JWT-SVIDs, and nothing is served
 	Issuer string        `yaml:"issuer"`  // https URL, the iss of JWT-SVIDs; default public.url, where that is written in this file
 	MaxAge time.Duration `yaml:"max_age"` // how long consumers may keep the keys, 1s to 24h; a new key is published for twice as long before it signs
 }
 
-// complete is called before a public.url that nobody wrote is derived: it would be another one on each member.
+// complete must run before the default of public.url is derived, because that default differs between members.
 func (o *OIDC) complete(p *Public) {
 	if o.Issuer == "" && !o.Off {
 		o.Issuer = strings.TrimSuffix(p.URL, "/")

@@ -9,17 +9,20 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Public is the HTTPS port that anybody may read, without a certificate of his own: the trust domain's bundle, and what oidc says.
+// Public is the HTTPS port that needs no client certificate. It serves the trust domain's bundle and the OIDC
+// documents.
 type Public struct {
 	Listen string    `yaml:"listen"` // host:port; empty: none
 	URL    string    `yaml:"url"`    // https://host[:port] by which others reach listen, on whichever member; default from advertise and listen
 	TLS    PublicTLS `yaml:"tls"`
-	// host:port of one more port, which shows the bundle endpoint's SVID, beside one with a certificate of the web's: for partners who federate by https_spiffe
+	// host:port of a second port that presents the bundle endpoint's SVID while listen presents a Web PKI certificate;
+	// for partners who federate by https_spiffe
 	SPIFFEListen string `yaml:"spiffe_listen"`
 	SPIFFEURL    string `yaml:"spiffe_url"` // https://host[:port] by which others reach spiffe_listen; default from advertise and spiffe_listen
 }
 
-// PublicTLS is the certificate of public.listen, at the most one kind; without, it shows the bundle endpoint's SVID, which browsers and partners who federate by https_web do not take.
+// PublicTLS is the certificate of public.listen, at the most one kind. Without one, the port presents the bundle
+// endpoint's SVID, which browsers and partners who federate by https_web reject.
 type PublicTLS struct {
 	CertFile string      `yaml:"cert_file"` // PEM, leaf first; read again when it changes
 	KeyFile  string      `yaml:"key_file"`  // PEM
@@ -129,7 +132,7 @@ func (a *PublicACME) check(f *faults) {
 	}
 }
 
-// listenAddress may have no host: it is where to listen, not where to connect.
+// listenAddress checks an address to listen on, which may omit the host.
 func (f *faults) listenAddress(field, addr string) {
 	if h, p, err := net.SplitHostPort(addr); err == nil && h == "" {
 		addr = net.JoinHostPort("0.0.0.0", p)

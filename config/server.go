@@ -16,10 +16,10 @@ import (
 
 // Server is the configuration of a member.
 type Server struct {
-	Version     int    `yaml:"version"`      // of this file's format
-	TrustDomain string `yaml:"trust_domain"` // needed; such as example.org
-	Name        string `yaml:"name"`         // of the member, unique in the cluster, part of its SPIFFE ID; fixed once it has data
-	DataDir     string `yaml:"data_dir"`     // everything the member keeps; it must be its own alone (0700)
+	Version     int    `yaml:"version"`      // the version of this file's format
+	TrustDomain string `yaml:"trust_domain"` // required; such as example.org
+	Name        string `yaml:"name"`         // the member's name, unique in the cluster, part of its SPIFFE ID; fixed once it has data
+	DataDir     string `yaml:"data_dir"`     // holds all of the member's data; it must be private to the member (0700)
 	Listen      string `yaml:"listen"`       // the one TLS port for members, agents and agentless pods
 	Advertise   string `yaml:"advertise"`    // host:port by which the others reach it
 	AdminSocket string `yaml:"admin_socket"` // for operators on this machine: root and the member's own user
@@ -55,10 +55,11 @@ type CA struct {
 	JWTAlgorithm string        `yaml:"jwt_algorithm"` // ES256 or RS256
 	// URI of the x509 authority's key in a KMS or HSM that every member can use, such as pkcs11:..., named on every member; empty: the cluster makes one and keeps it sealed
 	Key string `yaml:"key"`
-	// URIs of keys in the KMS or HSM that the authority had before, until it is rotated away from them
+	// URIs of the authority's previous keys in the KMS or HSM; keep them until the rotation away from them has ended
 	OldKeys  []string `yaml:"old_keys"`
-	Rotation string   `yaml:"rotation"` // auto: prepare the next authority at half of the life of one, and let it sign at five sixths; or manual
-	// constrain what signs SVIDs to the trust domain's URIs, for a root that another trust domain has too. Many verifiers refuse all SVIDs then, see UPSTREAM. It must be the same on every member
+	Rotation string   `yaml:"rotation"` // auto: prepare the next authority at half of the current one's lifetime, and activate it at five sixths; or manual
+	// constrain the CA certificates to the trust domain's URIs, for a root that another trust domain shares. Many
+	// verifiers refuse all SVIDs then, see UPSTREAM. It must be the same on every member
 	NameConstraint bool     `yaml:"name_constraint"`
 	Upstream       Upstream `yaml:"upstream"`
 }
@@ -73,7 +74,7 @@ type Upstream struct {
 
 // UpstreamDisk is a certificate authority in files, read again when they change.
 type UpstreamDisk struct {
-	CertFile  string `yaml:"cert_file"`  // PEM, the signing certificate first, then what leads to the root
+	CertFile  string `yaml:"cert_file"`  // PEM, the signing certificate first, then its chain
 	KeyFile   string `yaml:"key_file"`   // PEM, 0600; or the URI of a KMS or HSM key
 	RootsFile string `yaml:"roots_file"` // PEM; needed unless cert_file ends with a self-signed root
 }
@@ -93,10 +94,10 @@ type UpstreamCountersign struct {
 // UpstreamGoogle is a certificate authority of Google Cloud CAS; only in builds with the tag gcp.
 type UpstreamGoogle struct {
 	Authority   string `yaml:"authority"`        // projects/P/locations/L/caPools/C/certificateAuthorities/A
-	Credentials string `yaml:"credentials_file"` // empty: those of the machine
+	Credentials string `yaml:"credentials_file"` // empty: the machine's credentials
 }
 
-// Vault is how to reach a Vault or OpenBao, and as whom: exactly one way to log in.
+// Vault says how to reach Vault or OpenBao and how to log in. Exactly one login method must be set.
 type Vault struct {
 	Address    string           `yaml:"address"` // https://host:port
 	CAFile     string           `yaml:"ca_file"` // PEM; empty: the system's roots
@@ -120,30 +121,31 @@ type VaultKubernetes struct {
 	TokenPath string `yaml:"token_path"`
 }
 
-// Seal is what the member's keyring is wrapped under on its disk.
+// Seal configures the key that wraps the member's keyring on disk.
 type Seal struct {
 	Key     string   `yaml:"key"`      // URI of the key-encryption key; default file:DATA_DIR/kek
 	OldKeys []string `yaml:"old_keys"` // tried where key does not open the keyring, which is then wrapped under key
 	Vault   *Vault   `yaml:"vault"`    // for transit: keys
 }
 
-// Admins are who may administer the cluster with an SVID, beside those whom entries make admins (docs/ADMIN.md). It should be the
-// same on every member: each goes by its own.
+// Admins lists the SPIFFE IDs that may administer the cluster, in addition to those that entries make admins
+// (docs/ADMIN.md). It should be the same on every member, because each member applies its own list.
 type Admins struct {
 	IDs []AdminID `yaml:"ids"`
 }
 
-// AdminID is one of them.
+// AdminID gives a role to one SPIFFE ID.
 type AdminID struct {
 	ID   string `yaml:"id"`   // SPIFFE ID of the trust domain
 	Role string `yaml:"role"` // reader, operator or security
 }
 
-// Cluster is how the members find and keep each other.
+// Cluster configures discovery and the removal of absent members and agents.
 type Cluster struct {
-	Peers           []string      `yaml:"peers"`             // host:port at which some members may be found, should all have moved since they last met
-	RemoveDeadAfter time.Duration `yaml:"remove_dead_after"` // how long a member is not heard before it is removed, never below quorum; "never" is -1s
-	// how long an agent may be away before its record goes, and it must attest anew, 336h at the least; "never" is -1s. A ban stays for ever. It must be the same on every member
+	Peers           []string      `yaml:"peers"`             // host:port of some members, for the case that all addresses have changed since the last contact
+	RemoveDeadAfter time.Duration `yaml:"remove_dead_after"` // how long a member may be silent before it is removed, never below quorum; "never" is -1s
+	// how long an agent may be absent before its record is deleted and it must attest again, at least 336h; "never" is
+	// -1s. A ban stays for ever. It must be the same on every member
 	ForgetAgentsAfter time.Duration `yaml:"forget_agents_after"`
 }
 
@@ -152,16 +154,16 @@ type Audit struct {
 	File     *AuditFile    `yaml:"file"` // default: in data_dir
 	Stdout   bool          `yaml:"stdout"`
 	Syslog   *AuditSyslog  `yaml:"syslog"`
-	Deadline time.Duration `yaml:"deadline"` // how long a decision waits for its record; after it, it is refused
+	Deadline time.Duration `yaml:"deadline"` // how long a decision waits for its record before it is refused
 }
 
-// AuditFile are files in a folder of their own.
+// AuditFile configures the audit files, which need a folder of their own.
 type AuditFile struct {
 	Dir       string        `yaml:"dir"`        // default: audit in data_dir
-	MaxSize   int64         `yaml:"max_size"`   // bytes of one file
+	MaxSize   int64         `yaml:"max_size"`   // the size limit of one file, in bytes
 	Keep      time.Duration `yaml:"keep"`       // how long a full file is kept
-	KeepBytes int64         `yaml:"keep_bytes"` // how much all files may have; the oldest go first, and sooner where the disk fills up. 0: 80 % of what others leave them on the file system that holds dir
-	Reserve   int64         `yaml:"reserve"`    // bytes held back on the disk, to tell what happened when it is full
+	KeepBytes int64         `yaml:"keep_bytes"` // the size limit of all files together; the oldest are deleted first, and sooner if the disk fills up. 0: 80 % of the space that other data leaves on the file system that holds dir
+	Reserve   int64         `yaml:"reserve"`    // bytes reserved for recording events while the disk is full
 	Off       bool          `yaml:"off"`        // no files: another sink must be set
 }
 
@@ -169,21 +171,22 @@ type AuditFile struct {
 type AuditSyslog struct {
 	Address  string `yaml:"address"` // host:port
 	CAFile   string `yaml:"ca_file"`
-	CertFile string `yaml:"cert_file"` // of this member towards it; empty: none
+	CertFile string `yaml:"cert_file"` // this member's client certificate; empty: none
 	KeyFile  string `yaml:"key_file"`
 	Required bool   `yaml:"required"` // a decision also waits for this sink
 }
 
-// RestoreNewest is the value of backup.restore for the newest one.
+// RestoreNewest is the value of backup.restore that selects the newest backup.
 const RestoreNewest = "newest"
 
-// Backup are scheduled snapshots of the cluster's state, made by this member.
+// Backup configures scheduled snapshots of the cluster's state, made by this member.
 type Backup struct {
 	Dir   string        `yaml:"dir"` // a folder, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
 	Every time.Duration `yaml:"every"`
-	Keep  int           `yaml:"keep"` // how many
+	Keep  int           `yaml:"keep"` // how many backups are kept
 	Key   string        `yaml:"key"`  // URI of the key that opens backups; default seal.key
-	// of a pod of kubernetes.stateful_set that would begin a new cluster: newest, or the name of a file in dir, from which it brings the lost one back instead
+	// newest, or the name of a file in dir: a pod of kubernetes.stateful_set that would begin a new cluster restores
+	// the lost one from this backup instead
 	Restore string `yaml:"restore"`
 	// for a bucket: a file with aws_access_key_id and aws_secret_access_key below [default], 0600; empty: as other clients of S3 find them, by AWS_ACCESS_KEY_ID and so on
 	CredentialsFile string `yaml:"credentials_file"`
@@ -192,8 +195,8 @@ type Backup struct {
 
 // X509Pop lets agents attest with certificates of an existing PKI.
 type X509Pop struct {
-	CAFile      string `yaml:"ca_file"`      // PEM certificates of the PKI by which agents may attest; empty: none may. Each machine needs a common name of its own: a ban goes by it
-	KubeCluster string `yaml:"kube_cluster"` // then the certificate's common name is the agent's node in this cluster
+	CAFile      string `yaml:"ca_file"`      // PEM certificates of the PKI by which agents may attest; empty: none may. Each machine needs a common name of its own, because a ban applies to that name
+	KubeCluster string `yaml:"kube_cluster"` // if set, the certificate's common name is the agent's node in this cluster
 }
 
 func (c *Server) complete() {
@@ -344,7 +347,7 @@ func (c *Server) Check() error {
 	return errors.Join(f.errs...)
 }
 
-// uri wants a key's URI, and nothing in it that must not be seen: it is shown beside what it wraps.
+// uri checks a key's URI. It must contain no secret, because it is stored in the clear next to the wrapped data.
 func (f *faults) uri(field, uri string) {
 	scheme, rest, ok := strings.Cut(uri, ":")
 	switch {

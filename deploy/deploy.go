@@ -1,5 +1,5 @@
-// Package deploy is the Helm chart, embedded, and renders it as Helm does: for those who have no Helm, and for tests. It asks no
-// cluster.
+// Package deploy embeds the Helm chart and renders it as Helm does, for users without Helm and for tests. It contacts
+// no cluster.
 package deploy
 
 import (
@@ -25,17 +25,17 @@ import (
 //go:embed all:chart keep.yaml
 var files embed.FS
 
-// Options are what the chart's objects depend on.
+// Options are the inputs for rendering the chart.
 type Options struct {
-	Release     string         // of Helm; a label of all objects. Default countersign
+	Release     string         // Helm's release name; a label of all objects. Default countersign
 	Namespace   string         // of members and agents. Default countersign
-	KubeVersion string         // of the API server, such as 1.37.2. Default the oldest that the chart is for
+	KubeVersion string         // of the API server, such as 1.37.2. Default the oldest that the chart supports
 	AppVersion  string         // the images' tag where the values name none. Default the chart's own
-	Values      map[string]any // over the chart's own values.yaml; null takes one of those away
-	CRDs        bool           // the definitions of resources too
-	NewSpace    bool           // the namespace too, with the Pod Security label that the pods in it need
-	Keep        bool           // the policy too by which the API server refuses to delete the namespace and the definitions, unless the value guard is false
-	Test        bool           // instead of all else: the pod of helm test
+	Values      map[string]any // override the chart's values.yaml; null removes a value
+	CRDs        bool           // include the CustomResourceDefinitions
+	NewSpace    bool           // include the namespace, with the Pod Security label that the pods in it need
+	Keep        bool           // include the policy by which the API server refuses to delete the namespace and the definitions, unless the value guard is false
+	Test        bool           // render only the pod of helm test
 }
 
 // chartFile is Chart.yaml, and the template's .Chart.
@@ -46,7 +46,7 @@ type chartFile struct {
 	KubeVersion string `json:"kubeVersion"`
 }
 
-// oldest is the first release of Kubernetes that the chart is for: its kubeVersion.
+// oldest is the first release of Kubernetes that the chart supports: its kubeVersion.
 const oldest = "1.30.0"
 
 // Render returns the objects as YAML documents, in the order in which Helm installs them, and byte for byte what helm template
@@ -85,7 +85,7 @@ func Render(o Options) ([]byte, error) {
 	return out.Bytes(), nil
 }
 
-// Warnings says what of the values is accepted and seldom meant. Helm shows the same after an installation.
+// Warnings describes values that are valid but probably unintended. Helm shows the same after an installation.
 func Warnings(o Options) (out []string) {
 	_, values, err := prepare(&o)
 	if err != nil {
@@ -98,8 +98,9 @@ func Warnings(o Options) (out []string) {
 	return out
 }
 
-// Removable returns by name, for kubectl delete, what Render installs with the same options and may go without loss: neither the namespace, with
-// the members' volumes, nor the definitions, with the resources. What was installed last comes first.
+// Removable lists by name, for kubectl delete, the objects that Render installs with the same options and whose
+// deletion loses no data. It omits the namespace, which holds the members' volumes, and the definitions, which hold the
+// resources. The order is the reverse of the installation's.
 func Removable(o Options) ([]byte, error) {
 	if d, _ := o.Values["trustDomain"].(string); d == "" { // no name depends on it
 		o.Values = merge(o.Values, map[string]any{"trustDomain": "example.org"})
@@ -172,7 +173,7 @@ func decode(name string, into any) error {
 	return nil
 }
 
-// merge lays over on base, neither of which it changes. A list replaces a list; null takes away what is below it.
+// merge returns base overridden by over, and modifies neither. A list replaces a list, and null removes a value.
 func merge(base, over map[string]any) map[string]any {
 	out := make(map[string]any, len(base))
 	for k, v := range base {
@@ -203,8 +204,8 @@ type manifest struct {
 	text                              string
 }
 
-// execute renders every template, splits what comes of them into objects, and sorts these as Helm does: by kind, and within one kind as
-// they come in the order of the templates' names.
+// execute renders every template, splits the output into objects, and sorts these as Helm does: by kind, and within one
+// kind as they come in the order of the templates' names.
 func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, error) {
 	t, names, err := parse(chart)
 	if err != nil {
@@ -234,7 +235,7 @@ func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, e
 	return out, nil
 }
 
-// apiVersions are those of a cluster that nobody asked: values say what it has beyond Kubernetes.
+// apiVersions is always empty, because no cluster is contacted. The values say which extensions the cluster has.
 type apiVersions struct{}
 
 // Has is for templates.
@@ -243,7 +244,7 @@ func (apiVersions) Has(string) bool { return false }
 // parse reads the templates with the functions that they may use. The names that it returns are sorted.
 func parse(chart *chartFile) (*template.Template, []string, error) {
 	t := template.New("chart").Option("missingkey=zero")
-	funcs := sprig.HermeticTxtFuncMap() // nothing of the environment, the clock or chance: the same values give the same objects
+	funcs := sprig.HermeticTxtFuncMap() // no environment, clock or randomness, so the same values give the same objects
 	funcs["toYaml"] = func(v any) (string, error) {
 		raw, err := yaml.Marshal(v)
 		return strings.TrimSuffix(string(raw), "\n"), err
@@ -282,7 +283,7 @@ func parse(chart *chartFile) (*template.Template, []string, error) {
 	return t, names, nil
 }
 
-// split parts what one template gave into its objects.
+// split splits one template's output into objects.
 func split(name, text string) ([]manifest, error) {
 	var out []manifest
 	for _, doc := range regexp.MustCompile(`(?:^|\s*\n)---\s*`).Split(strings.TrimSpace(text), -1) {
@@ -362,7 +363,7 @@ func definitions() (names []string, all [][]byte, err error) {
 	return names, all, nil
 }
 
-// namespaceOf is the namespace's own object. Agents need what Pod Security calls privileged; members alone need nothing of it.
+// namespaceOf returns the Namespace object. Agents need the Pod Security level privileged; members do not.
 func namespaceOf(o *Options, values map[string]any) string {
 	level := "restricted"
 	if agent, ok := values["agent"].(map[string]any); ok && agent["enabled"] == true {

@@ -35,12 +35,12 @@ func ReadValues(r io.Reader) (map[string]any, error) {
 	return out, nil
 }
 
-// Merge lays values over others, as -f after -f does. Neither is changed.
+// Merge returns base overridden by over, as a second -f does. It modifies neither.
 func Merge(base, over map[string]any) map[string]any {
 	out := merge(base, nil)
 	for k, v := range over {
 		if v == nil {
-			out[k] = nil // it must still take away what the chart has
+			out[k] = nil // keep the null, which must still remove the chart's default
 			continue
 		}
 		m, ok := v.(map[string]any)
@@ -65,7 +65,7 @@ func Set(values map[string]any, setting string) (map[string]any, error) {
 		return nil, fmt.Errorf("%w: %s: %q is not a YAML value: %v", identity.ErrInvalid, key, text, err)
 	}
 	if text == "" {
-		v = "" // the empty text: null is written as such
+		v = "" // an empty value is the empty string; null must be spelled out
 	}
 	slices.Reverse(keys)
 	for _, k := range keys {
@@ -74,7 +74,8 @@ func Set(values map[string]any, setting string) (map[string]any, error) {
 	return Merge(values, v.(map[string]any)), nil
 }
 
-// checkValues goes by the chart's values.schema.json. Its error names every fault, and where it is.
+// checkValues validates the values against the chart's values.schema.json. Its error names every fault, and where it
+// is.
 func checkValues(values map[string]any) error {
 	raw, err := files.ReadFile("chart/values.schema.json")
 	if err != nil {
@@ -93,7 +94,7 @@ func checkValues(values map[string]any) error {
 	if err != nil {
 		return fmt.Errorf("reading the embedded chart's schema: %w", err)
 	}
-	// As JSON: the schema's numbers are JSON's.
+	// Convert to JSON, because the schema expects JSON numbers.
 	asJSON, err := yaml.Marshal(values)
 	if err == nil {
 		asJSON, err = yaml.YAMLToJSON(asJSON)

@@ -12,9 +12,9 @@ type AdminRole string
 
 // The roles, the lowest first.
 const (
-	AdminReader   AdminRole = "reader"   // sees everything that is no secret
-	AdminOperator AdminRole = "operator" // and decides which workloads and nodes have identities
-	AdminSecurity AdminRole = "security" // and whom the trust domain trusts: keys, members, other clusters, admins
+	AdminReader   AdminRole = "reader"   // reads everything except secrets
+	AdminOperator AdminRole = "operator" // also decides which workloads and nodes have identities
+	AdminSecurity AdminRole = "security" // also decides whom the trust domain trusts: keys, members, other clusters, admins
 )
 
 func (r AdminRole) rank() int {
@@ -48,8 +48,8 @@ func ParseAdminRole(s string) (AdminRole, error) {
 	return "", fmt.Errorf("%w: role %q: want %s, %s or %s", ErrInvalid, s, AdminReader, AdminOperator, AdminSecurity)
 }
 
-// Power is the role that the entry gives to whoever has its SPIFFE ID; empty for nearly all entries. Admin alone, which is older
-// than roles, means the highest.
+// Power is the role that the entry gives to holders of its SPIFFE ID; empty for nearly all entries. Admin alone, which
+// is older than roles, means the highest.
 func (e *Entry) Power() AdminRole {
 	switch {
 	case e.AdminRole != "":
@@ -60,26 +60,27 @@ func (e *Entry) Power() AdminRole {
 	return ""
 }
 
-// powerSlack is what the clocks of the members that issue and that made the entry may differ by, with the second that is cut off in
-// certificates.
+// powerSlack allows for clock skew between the member that issued an SVID and the one that created the entry, and for
+// certificates truncating times to seconds.
 const powerSlack = 2 * time.Second
 
-// Powerful reports whether whoever has the entry's SPIFFE ID may do more than a workload: as an admin, or as a cluster below.
+// Powerful reports whether the entry grants more than a workload's rights: an admin role, or the right to be a
+// downstream cluster.
 func (e *Entry) Powerful() bool { return e.Power() != "" || e.Downstream }
 
-// Empowers reports whether an SVID that was issued at that time has what the entry gives beyond a workload's rights. One from before
-// has not: whoever could have the ID while it was a workload's like any other must not become an admin, or get a certificate
-// authority, by waiting.
+// Empowers reports whether the entry's privileges apply to an SVID issued at that time. They do not apply to an SVID
+// that predates them: a workload that held the ID while it was unprivileged must not become an admin or get a
+// certificate authority just by waiting.
 func (e *Entry) Empowers(issued time.Time) bool {
 	since := e.PowerSince
 	if since.IsZero() {
-		since = e.CreatedAt // it had the power from the first, or a version changed it that did not keep this
+		since = e.CreatedAt // the entry was always privileged, or a version without this field changed it
 	}
 	return !issued.Add(powerSlack).Before(since)
 }
 
-// Since sets when the entry's power began. Where it begins with the change that is at now, it does so at that time, or later if the
-// entry says so.
+// Since sets PowerSince for an entry that replaces old at now. If this change grants the privileges, they start at now,
+// or later if the entry says so.
 func (e *Entry) Since(old *Entry, now time.Time) {
 	switch {
 	case !e.Powerful():
@@ -91,17 +92,18 @@ func (e *Entry) Since(old *Entry, now time.Time) {
 	}
 }
 
-// Begins reports whether the entry has power that the one whose place it takes (nil: none) has not given the same ID until now.
+// Begins reports whether the entry grants privileges that the entry it replaces (nil: none) did not grant to the same
+// ID until now.
 func (e *Entry) Begins(old *Entry, now time.Time) bool {
 	return e.Powerful() && (old == nil || old.Expired(now) || old.PowerSince.After(now) || !old.givesAsMuchAs(e))
 }
 
-// givesAsMuchAs reports whether the entry gives the other one's ID all the power that the other does.
+// givesAsMuchAs reports whether e grants o's ID all the privileges that o does.
 func (e *Entry) givesAsMuchAs(o *Entry) bool {
 	return e.SPIFFEID == o.SPIFFEID && (o.Power() == "" || e.Power().Includes(o.Power())) && (e.Downstream || !o.Downstream)
 }
 
-// checkPower refuses entries by which somebody could make himself an admin.
+// checkPower refuses entries that would let a caller make itself an admin.
 func checkPower(e *Entry, bad func(format string, args ...any)) {
 	if e.AdminRole != "" && e.AdminRole.rank() == 0 {
 		_, err := ParseAdminRole(string(e.AdminRole))
@@ -119,11 +121,12 @@ func checkPower(e *Entry, bad func(format string, args ...any)) {
 	}
 }
 
-// Loose says what is wrong with the entry's selectors for an entry that gives power, and what to write instead; empty: nothing is.
-// Operators may make tokens for agents, with any kube node they say, and whoever rules one of the registered kube clusters has any
-// namespace there: neither must become an admin, or a cluster below, by that alone.
+// Loose explains why the entry's selectors are too broad for a privileged entry, and what to write instead. It returns
+// "" if they are not. An operator can create agent tokens for any kube node, and the administrator of any registered
+// kube cluster controls every namespace there. Neither must be enough to become an admin or a downstream cluster.
 //
-// Entries from before level 3 may be loose. They go on for the kube clusters and agents of that time, and for no later ones.
+// Entries from before level 3 may be loose. They keep applying to the kube clusters and agents of that time, but not to
+// later ones.
 func (e *Entry) Loose() string {
 	pod, kubeAgent, kubeCluster := false, false, false
 	for _, s := range e.Selectors {
@@ -152,7 +155,7 @@ func (e *Entry) Loose() string {
 	return "its selectors rest on a join token, so whoever may make tokens for agents has the power: name the agent (agent:id:...), a pod (k8s:cluster:... and k8s:ns:...), or agents that attest by other means (agent:kind:x509pop, or agent:kind:kube with agent:kube-cluster:...)"
 }
 
-// Extends reports whether the entry gives to anybody whom the one that it takes the place of did not match, or another ID, or more. The
+// Extends reports whether the entry matches a workload that old did not, or grants another ID or more privileges. The
 // selectors of both must be sorted.
 func (e *Entry) Extends(old *Entry) bool {
 	return !Subset(old.Selectors, e.Selectors) || !old.givesAsMuchAs(e)

@@ -11,18 +11,19 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// belowPrefix begins the organizational unit that marks the authority of a cluster below another.
+// belowPrefix begins the organizational unit that marks the authority of a downstream cluster.
 const belowPrefix = "Countersign cluster below "
 
-// BelowMark is the organizational unit of the subject of an authority that is signed for a cluster below: whose downstream
-// entry it is. It stays the same when the authority is renewed, and has less than 64 bytes (RFC 5280 appendix A).
+// BelowMark returns the organizational unit for the subject of a downstream cluster's authority. It identifies the
+// downstream entry's SPIFFE ID. It stays the same when the authority is renewed, and has less than 64 bytes (RFC 5280
+// appendix A).
 func BelowMark(downstream spiffeid.ID) string {
 	sum := sha256.Sum256([]byte(downstream.String()))
 	return belowPrefix + hex.EncodeToString(sum[:16])
 }
 
-// belowMarks are the marks on a chain, sorted. A cluster below cannot get rid of its own: a verified chain from anything that it
-// signed leads through the certificate that has it.
+// belowMarks returns the sorted marks in a chain. A downstream cluster cannot shed its mark, because every verified
+// chain of a certificate that it signed includes the marked authority.
 func belowMarks(chain []*x509.Certificate) []string {
 	var out []string
 	for _, c := range chain {
@@ -36,9 +37,9 @@ func belowMarks(chain []*x509.Certificate) []string {
 	return slices.Compact(out)
 }
 
-// CheckSameCluster refuses, with ErrDenied, a peer whose certificate another cluster of the trust domain issued: one below, which may
-// sign whatever name it likes, or one beside or above. chains are the verified ones of the peer's certificate, own are those that
-// members of this cluster may show.
+// CheckSameCluster refuses, with ErrDenied, a peer whose certificate another cluster of the trust domain issued: a
+// downstream cluster, which can sign any name, a sibling or the upstream. chains are the peer's verified chains, and
+// own are the chains that this cluster's members may present.
 func CheckSameCluster(chains [][]*x509.Certificate, own ...[]*x509.Certificate) error {
 	for _, o := range own {
 		want := belowMarks(o)

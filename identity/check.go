@@ -14,8 +14,8 @@ import (
 // CheckEntry reports every fault of a new entry of the trust domain, joined; nil means that it can be stored.
 func CheckEntry(td spiffeid.TrustDomain, e *Entry) error { return CheckChange(td, nil, e) }
 
-// CheckChange is CheckEntry for one that takes the place of another (nil: of none): an entry with power that is Loose may stay so
-// where the change gives nobody more.
+// CheckChange is CheckEntry for an entry that replaces old (nil: none). A privileged entry that is Loose may stay so if
+// the change grants nothing new.
 func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 	var errs []error
 	bad := func(format string, args ...any) {
@@ -87,7 +87,8 @@ func checkManagedBy(s string, bad func(string, ...any)) {
 	}
 }
 
-// checkIDTemplate fills every placeholder with a sample segment: what fails then fails for every workload.
+// checkIDTemplate fills every placeholder with a sample segment. A template that fails with it fails for every
+// workload.
 func checkIDTemplate(td spiffeid.TrustDomain, s string) error {
 	t, err := ParseTemplate(s)
 	if err != nil {
@@ -99,11 +100,11 @@ func checkIDTemplate(td spiffeid.TrustDomain, s string) error {
 	return t.checkSegments()
 }
 
-// checkSegments refuses two names of Kubernetes that run into each other: {k8s:ns}-{k8s:sa} is a-b-c both for b-c in a and
-// for c in a-b, so whoever may choose one name could have the other workload's ID. A name of Kubernetes has letters,
+// checkSegments refuses two Kubernetes names that run into each other: {k8s:ns}-{k8s:sa} is a-b-c both for b-c in a and
+// for c in a-b, so a user who can choose one name could have the other workload's ID. A Kubernetes name has letters,
 // digits, '-' and '.', so '_' keeps two apart, as '/' does.
 func (t Template) checkSegments() error {
-	open := "" // the k8s placeholder that what follows could run into
+	open := "" // the last k8s placeholder, until a separator follows it
 	for _, p := range t.parts {
 		switch {
 		case strings.ContainsAny(p.literal, "/_"):
@@ -126,7 +127,8 @@ func sample(t Template) []Selector {
 	return SortSelectors(sel)
 }
 
-// Lengths are checked apart from this and other forms here: an expression that counts is large in memory, and agents link this package.
+// This and the other regexps do not check lengths, because counted repetitions make a regexp large and agents link this
+// package.
 var dnsName = regexp.MustCompile(`^(\*\.)?([a-z0-9]([-a-z0-9]*[a-z0-9])?\.)*[a-z0-9]([-a-z0-9]*[a-z0-9])?$`)
 
 func isDNSName(s string) bool {
@@ -165,7 +167,7 @@ var kubeName = regexp.MustCompile(`^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$`)
 
 func isKubeName(s string) bool { return len(s) <= 63 && kubeName.MatchString(s) }
 
-// maxIssuers bounds those of one kube cluster: it has two while they change.
+// maxIssuers limits the issuers of one kube cluster. A cluster has two while it changes its issuer.
 const maxIssuers = 8
 
 // CheckKubeCluster reports every fault of a kube cluster's registration, joined.

@@ -9,10 +9,10 @@ var (
 	ErrInvalid = errors.New("invalid input")
 	// ErrUnauthenticated: the evidence was not accepted.
 	ErrUnauthenticated = errors.New("not authenticated")
-	// ErrWrongTime goes with ErrUnauthenticated: nothing but the time speaks against the evidence, by the clock of who checked it. It has
-	// expired or is not valid yet, so newer evidence, another moment or another member may do.
+	// ErrWrongTime accompanies ErrUnauthenticated if the evidence's only fault is that it is expired or not yet valid
+	// by the verifier's clock. Newer evidence, a later attempt or another member may succeed.
 	ErrWrongTime = errors.New("wrong time")
-	// ErrDenied: the caller is known, and this is not its to have. A workload without identity gets this.
+	// ErrDenied: the caller is authenticated but not entitled. A workload without identity gets this.
 	ErrDenied = errors.New("permission denied")
 	// ErrNotFound: there is no such thing.
 	ErrNotFound = errors.New("not found")
@@ -20,8 +20,8 @@ var (
 	ErrExists = errors.New("already exists")
 	// ErrPrecondition: the state does not allow it (a token already used, a clean-up pending).
 	ErrPrecondition = errors.New("precondition failed")
-	// ErrExhausted: the caller is over its share.
+	// ErrExhausted: the caller has exceeded a limit.
 	ErrExhausted = errors.New("over the limit")
-	// ErrUnavailable: not now, perhaps at another member; trying again is right.
+	// ErrUnavailable: the failure is transient. The caller should retry, perhaps at another member.
 	ErrUnavailable = errors.New("unavailable")
 )

@@ -24,7 +24,7 @@ func factNames() []string {
 // Fact reports whether an API server, and nothing else, proves the selector.
 func (s Selector) Fact() bool { return slices.Contains(factNames(), s.Name()) }
 
-// WithoutFacts are the selectors that are no facts, in a slice of its own where there are any.
+// WithoutFacts returns the selectors that are not facts. It copies the slice if it removes any.
 func WithoutFacts(sel []Selector) []Selector {
 	if !slices.ContainsFunc(sel, Selector.Fact) {
 		return sel
@@ -85,13 +85,13 @@ func checkFact(name, value string) error {
 	return nil
 }
 
-// Interest is which facts of a kube cluster's pods entries name. What nobody names need not be kept.
+// Interest lists the facts about a kube cluster's pods that entries refer to. Other facts need not be cached.
 type Interest struct {
 	PodLabels, NamespaceLabels []string // keys, sorted
 	Owners                     bool
 }
 
-// Empty reports whether no entry names any.
+// Empty reports whether no entry refers to a fact.
 func (i Interest) Empty() bool {
 	return len(i.PodLabels) == 0 && len(i.NamespaceLabels) == 0 && !i.Owners
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// Limits of federation. All bundles that an agent may get together stay below what one message to it can hold.
+// Limits of federation. All bundles that an agent may get together fit into one message.
 const (
 	MaxFederations     = 96
 	MaxFederatedX509   = 32
@@ -36,10 +36,10 @@ type Federation struct {
 	URL         string `json:"url"`
 	Profile     string `json:"profile"`
 	EndpointID  string `json:"endpoint_id,omitempty"` // https_spiffe: the SPIFFE ID that the endpoint must have
-	// Bundle is what the trust domain's identities are verified by; nil: none was pinned, and none fetched yet.
+	// Bundle verifies the trust domain's identities; nil: none was pinned, and none fetched yet.
 	Bundle    *FederatedBundle `json:"bundle,omitempty"`
 	CreatedAt time.Time        `json:"created_at,omitzero"`
-	ManagedBy string           `json:"managed_by,omitempty"` // as of an entry
+	ManagedBy string           `json:"managed_by,omitempty"` // see Entry.ManagedBy
 	Revision  uint64           `json:"revision,omitempty"`   // of the last change of the relationship, its bundle left out
 }
 
@@ -63,13 +63,13 @@ func (b *FederatedBundle) Bundle(td spiffeid.TrustDomain) *Bundle {
 	return out
 }
 
-// SameKeys reports whether two bundles vouch for the same; both have their certificates sorted.
+// SameKeys reports whether two bundles hold the same keys. Their certificates must be sorted.
 func (b *FederatedBundle) SameKeys(o *FederatedBundle) bool {
 	return slices.EqualFunc(b.X509, o.X509, bytes.Equal) && maps.EqualFunc(b.JWT, o.JWT, bytes.Equal)
 }
 
-// CheckNext refuses a bundle that is older than the last one: an endpoint that lags, or somebody who replays an answer, must not
-// bring back what the partner has revoked.
+// CheckNext refuses a bundle that is older than the last one: an endpoint that lags, or a replayed response, must not
+// bring back keys that the partner has revoked.
 func (f *Federation) CheckNext(next uint64) error {
 	if f.Bundle == nil || next >= f.Bundle.Sequence {
 		return nil
@@ -78,12 +78,12 @@ func (f *Federation) CheckNext(next uint64) error {
 		ErrPrecondition, f.TrustDomain, f.Bundle.Sequence, next, f.TrustDomain, f.TrustDomain)
 }
 
-// FederationStatus is how the refreshing of a relationship stands, in the memory of the member that leads.
+// FederationStatus is the refresh status of a relationship. The leader keeps it in memory.
 type FederationStatus struct {
 	LastAttempt, LastSuccess, NextRefresh time.Time
 	Failures                              int    // in a row
 	LastError                             string // of the last attempt; empty: it was good
-	Warning                               string // what is odd in what the partner publishes
+	Warning                               string // an anomaly in the partner's bundle
 }
 
 // BundleEndpointID is the SPIFFE ID of the trust domain's bundle endpoint: the same on every member, because a partner
@@ -92,7 +92,7 @@ func BundleEndpointID(td spiffeid.TrustDomain) (spiffeid.ID, error) {
 	return spiffeid.FromSegments(td, ReservedPath, "bundle-endpoint")
 }
 
-// CheckFederation reports every fault of a relationship of the trust domain, joined; its bundle is the store's to check. The
+// CheckFederation reports every fault of a relationship of the trust domain, joined; the store checks its bundle. The
 // trust domain, the URL and the profile are given, none is inferred (SPIFFE Federation, section 5.1).
 func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 	var errs []error

@@ -29,7 +29,7 @@ const (
 	MaxX509TTL        = 24 * time.Hour
 	MaxJWTTL          = 24 * time.Hour
 	MinTTL            = 5 * time.Second
-	Backdate          = 10 * time.Second // how far before it is signed an SVID begins, for clocks that are behind
+	Backdate          = 10 * time.Second // how long before its signing an SVID becomes valid, for slow clocks
 	DefaultX509TTL    = time.Hour
 	DefaultJWTTL      = 5 * time.Minute
 )
@@ -84,20 +84,21 @@ type Entry struct {
 	FederatesWith []string      `json:"federates_with,omitempty"` // trust domain names
 	Admin         bool          `json:"admin,omitempty"`          // see Power
 	AdminRole     AdminRole     `json:"admin_role,omitempty"`
-	PowerSince    time.Time     `json:"power_since,omitzero"` // the state's: see Since
-	// Downstream: whoever has this identity may ask for a certificate authority below ours, as a CA cluster of the same
+	PowerSince    time.Time     `json:"power_since,omitzero"` // set by the store: see Since
+	// Downstream lets a holder of this identity ask for a certificate authority below ours, as a CA cluster of the same
 	// trust domain does. Its SPIFFE ID has no placeholders.
 	Downstream bool      `json:"downstream,omitempty"`
 	ExpiresAt  time.Time `json:"expires_at,omitzero"`
 	CreatedAt  time.Time `json:"created_at,omitzero"`
-	// ManagedBy is what made it and keeps it as it is, such as workloadidentity/main/web; empty: an operator did. From level 2 on.
+	// ManagedBy names the resource that created and reconciles the entry, such as workloadidentity/main/web; empty: an
+	// operator created it. From level 2 on.
 	ManagedBy string `json:"managed_by,omitempty"`
 	// KeepDefault says that a pod keeps its kube cluster's default ID beside this one: DefaultFirst or DefaultLast. Empty: it does not. From level 3 on.
 	KeepDefault string `json:"keep_default,omitempty"`
 	Revision    uint64 `json:"revision,omitempty"` // of the last change
 }
 
-// Where the default ID is among a pod's identities, of which programs take the first unless they are told otherwise.
+// The position of the default ID among a pod's identities. Programs use the first one by default.
 const (
 	DefaultFirst = "first"
 	DefaultLast  = "last"
@@ -115,9 +116,9 @@ const DefaultKubeID = "/ns/{k8s:ns}/sa/{k8s:sa}"
 type KubeCluster struct {
 	Name   string `json:"name"`
 	Issuer string `json:"issuer"` // the exact iss of its tokens
-	// OtherIssuers are further ones, as while a cluster changes its issuer and has tokens of both. They need level 3.
+	// OtherIssuers are additional issuers, for example while a cluster changes its issuer. They need level 3.
 	OtherIssuers []string `json:"other_issuers,omitempty"`
-	Audience     string   `json:"audience"` // what our tokens must be bound to
+	Audience     string   `json:"audience"` // the audience that tokens must have
 	// JWKS is a JSON Web Key Set held offline; JWKSURL is where to fetch one. At the most one is set.
 	JWKS    []byte `json:"jwks,omitempty"`
 	JWKSURL string `json:"jwks_url,omitempty"`
@@ -130,13 +131,14 @@ type KubeCluster struct {
 	AgentAccounts []string `json:"agent_accounts,omitempty"`
 	// DefaultID is the path template for pods that no entry matches; empty: none.
 	DefaultID string `json:"default_id,omitempty"`
-	ManagedBy string `json:"managed_by,omitempty"` // as of an entry
-	// Later is the state's: the cluster came at level 3 or above, or was replaced since by one with other keys. See Entry.Loose.
+	ManagedBy string `json:"managed_by,omitempty"` // see Entry.ManagedBy
+	// Later is set by the store if the cluster was registered at level 3 or above, or was replaced since by one with
+	// other keys. See Entry.Loose.
 	Later    bool   `json:"later,omitempty"`
 	Revision uint64 `json:"revision,omitempty"`
 }
 
-// Issuers are all of the cluster's.
+// Issuers returns all issuers of the cluster.
 func (k *KubeCluster) Issuers() []string { return append([]string{k.Issuer}, k.OtherIssuers...) }
 
 // Agent is the record of an attested node agent.
@@ -144,31 +146,34 @@ type Agent struct {
 	ID          string     `json:"id"`   // SPIFFE ID
 	Kind        string     `json:"kind"` // join_token, kube, x509pop
 	Selectors   []Selector `json:"selectors,omitempty"`
-	KubeCluster string     `json:"kube_cluster,omitempty"` // the node it may speak for; empty: no pods
+	KubeCluster string     `json:"kube_cluster,omitempty"` // with KubeNode, the node whose pods it may serve; empty: no pods
 	KubeNode    string     `json:"kube_node,omitempty"`
-	// KubeAccount is the "namespace/serviceaccount" that it was attested as, by its pod's token: it is an agent for as long as
-	// the cluster allows the account. Empty: attested otherwise, or on record since before accounts were kept.
+	// KubeAccount is the "namespace/serviceaccount" of the pod token with which the agent attested. The agent stays
+	// admitted while the cluster allows that account. It is empty for other kinds of attestation, and in records older
+	// than this field.
 	KubeAccount string    `json:"kube_account,omitempty"`
 	AttestedAt  time.Time `json:"attested_at,omitzero"`
-	// FirstAt is when it was attested first, if it was again since: the process before may have handed out what this one does
-	// not know of. It is kept from level 2 on.
+	// FirstAt is the time of the first attestation if the agent has attested again since. Its previous process may have
+	// handed out SVIDs that the current one does not know of. From level 2 on.
 	FirstAt time.Time `json:"first_at,omitzero"`
-	// Key is the public half of the agent's lasting key (PKIX DER), which lets it in again when its SVID has ended. From level 3 on.
+	// Key is the public half of the agent's lasting key (PKIX DER), which readmits the agent after its SVID has
+	// expired. From level 3 on.
 	Key []byte `json:"key,omitempty"`
-	// SeenAt is when it was connected, as far as that is kept: days may pass before it is written anew. From level 3 on.
+	// SeenAt is when the agent was last connected. It is coarse: days may pass between updates. From level 3 on.
 	SeenAt time.Time `json:"seen_at,omitzero"`
-	// Later is the state's: the agent came at level 3 or above. See Entry.Loose.
+	// Later is set by the store if the agent was admitted at level 3 or above. See Entry.Loose.
 	Later  bool `json:"later,omitempty"`
 	Banned bool `json:"banned,omitempty"`
-	// BannedMachine is the state's: every agent of the machine is shut out with this one. Not so by a ban from before level 3: the others
-	// went on then, and an upgrade must not end them.
+	// BannedMachine is set by the store if the ban covers every agent of the machine. A ban from before level 3 does
+	// not: the other agents kept working then, and an upgrade must not stop them.
 	BannedMachine bool `json:"banned_machine,omitempty"`
-	// BannedName is the CommonName of a banned agent, once nothing is kept of it but what keeps it out.
+	// BannedName is the CommonName of a banned agent whose record has been reduced to the ban.
 	BannedName string `json:"banned_name,omitempty"`
 	Revision   uint64 `json:"revision,omitempty"`
 }
 
-// CommonName is that of the certificate that the agent was attested by (x509pop); empty: by none, or it has none that can be a selector.
+// CommonName returns the common name of the certificate with which the agent attested (x509pop). It is empty if there
+// was no certificate, or no name that is valid in a selector.
 func (a *Agent) CommonName() string {
 	for _, s := range a.Selectors {
 		if s.Name() == "agent:x509-cn" {
@@ -178,7 +183,7 @@ func (a *Agent) CommonName() string {
 	return a.BannedName
 }
 
-// JoinToken is what the cluster remembers of a one-time join secret: never the secret.
+// JoinToken is the record of a one-time join secret. It never holds the secret.
 type JoinToken struct {
 	ID          string    `json:"id"`
 	Hash        []byte    `json:"hash"` // SHA-256 of the secret, 32 bytes
@@ -195,7 +200,8 @@ const (
 	JoinServer = "server"
 )
 
-// Admits is nil if the token can be spent now for the purpose. Else it says why not: that is for whoever has shown its secret.
+// Admits is nil if the token can be spent now for the purpose. Otherwise it returns the reason, which only a caller
+// that has presented the secret may see.
 func (j *JoinToken) Admits(purpose string, now time.Time) error {
 	switch {
 	case j.Purpose != purpose:
@@ -212,8 +218,8 @@ func (j *JoinToken) Admits(purpose string, now time.Time) error {
 type Member struct {
 	ID      string `json:"id"`      // a path segment, see MemberID
 	Address string `json:"address"` // host:port, one port for members, agents and admins
-	// Key is the public half of the member's lasting key (PKIX DER): the other members know it by that, whatever has become of
-	// its certificates. From level 3 on; empty: it has not told one yet.
+	// Key is the public half of the member's lasting key (PKIX DER). The other members authenticate it by this key,
+	// whatever the state of its certificates. From level 3 on; empty: the member has not registered one yet.
 	Key []byte `json:"key,omitempty"`
 }
 
@@ -229,8 +235,8 @@ const (
 // AuthorityState is where an authority stands in its life: docs/ROTATION.md. Only an active one signs.
 type AuthorityState string
 
-// The states in order. A tainted authority is given up: what it signed is replaced at once, and trusted until then. A
-// revoked one is in the bundle no longer, and its key is gone; the record stays until its end, for operators to see.
+// The states in order. The SVIDs of a tainted authority are replaced at once, and trusted until then. A revoked
+// authority is no longer in the bundle, and its key is deleted. Its record stays visible to operators until it expires.
 const (
 	AuthorityPrepared AuthorityState = "prepared"
 	AuthorityActive   AuthorityState = "active"
@@ -262,35 +268,38 @@ type Authority struct {
 
 	// KeyURI names the key in a KMS or an HSM that every member can use, without a PIN or any other secret.
 	KeyURI string `json:"key_uri,omitempty"`
-	// Of an x509 authority below an upstream: what leads from Cert to the upstream's roots, without them (DER), and
-	// those roots (DER), which are in the bundle instead of Cert. Upstream says whose it is, for operators.
+	// For an x509 authority below an upstream, Chain holds the intermediates between Cert and the upstream's roots
+	// (DER). Roots holds those roots (DER), which are in the bundle instead of Cert. Upstream names the upstream for
+	// operators.
 	Chain    [][]byte `json:"chain,omitempty"`
 	Roots    [][]byte `json:"roots,omitempty"`
 	Upstream string   `json:"upstream,omitempty"`
 
-	// When it got into each state, by the clock of whoever proposed that; zero: it did not, or before this was kept.
+	// When the authority entered each state, by the proposer's clock. Zero: it has not, or the record is older than
+	// these fields.
 	PreparedAt  time.Time `json:"prepared_at,omitzero"`
 	ActivatedAt time.Time `json:"activated_at,omitzero"`
 	RetiredAt   time.Time `json:"retired_at,omitzero"`
 	TaintedAt   time.Time `json:"tainted_at,omitzero"`
 	RevokedAt   time.Time `json:"revoked_at,omitzero"`
-	// Sequence is the bundle's from which on it was in there; zero: since before this was kept.
+	// Sequence is the first bundle sequence that included the authority. Zero: the record is older than this field.
 	Sequence uint64 `json:"sequence,omitempty"`
-	// Vouched leads from the keys of earlier roots to this one's (DER), the newest first: for those who have pinned them.
+	// Vouched holds cross-certificates (DER, newest first) from earlier roots to this one, for clients that pinned an
+	// earlier root.
 	Vouched [][]byte `json:"vouched,omitempty"`
-	// Spread is how long the replacing of what a tainted one signed is to take, so that nothing falls over.
+	// Spread is the period over which a tainted authority's SVIDs are replaced, to avoid overload.
 	Spread time.Duration `json:"spread,omitempty"`
 }
 
-// JWTKey is a JWT key of the same trust domain that another of its clusters signs with: one above ours, or below.
+// JWTKey is a JWT signing key of an upstream or downstream cluster of the same trust domain.
 type JWTKey struct {
 	ID        string    `json:"id"`         // the kid
 	PublicKey []byte    `json:"public_key"` // PKIX DER
 	NotAfter  time.Time `json:"not_after"`
 }
 
-// Foreign is what the bundle has from another cluster of the same trust domain, by source: "upstream", or the SPIFFE ID
-// of a cluster below.
+// Foreign holds the bundle's keys from another cluster of the same trust domain, by source: "upstream", or the SPIFFE
+// ID of a downstream cluster.
 type Foreign struct {
 	Source   string   `json:"source"`
 	X509     [][]byte `json:"x509,omitempty"` // DER roots; only an upstream's
@@ -298,25 +307,26 @@ type Foreign struct {
 	Revision uint64   `json:"revision,omitempty"`
 }
 
-// Above is what an upstream vouches for. Sequence and Ending are another Countersign's.
+// Above holds the keys that an upstream publishes. Sequence and Ending are set only if the upstream is a Countersign
+// cluster.
 type Above struct {
 	Foreign
 	Sequence      uint64   // of its bundle
 	Ending        []Ending // its authorities that sign no longer
-	Unconstrained bool     // it makes no name constraint that earlier versions of Countersign made in its place
+	Unconstrained bool     // the upstream omits the name constraint that earlier versions of Countersign added
 }
 
-// Below is what a cluster tells the one above it.
+// Below is a downstream cluster's report to its upstream.
 type Below struct {
-	Keys  []JWTKey // all that it signs JWT-SVIDs with
-	Acked uint64   // the sequence of the bundle from above that everyone in the cluster has
-	Uses  []string // IDs of the x509 authorities above that anything live in the cluster is under; sorted
+	Keys  []JWTKey // all of its JWT signing keys
+	Acked uint64   // the sequence of the upstream's bundle that the whole cluster has received
+	Uses  []string // IDs of the upstream's x509 authorities that live certificates of the cluster chain to; sorted
 }
 
-// SourceUpstream is the Source of what the cluster above vouches for.
+// SourceUpstream is the Source of the upstream's keys.
 const SourceUpstream = "upstream"
 
-// SealState is where a data key of the seal stands.
+// SealState is the lifecycle state of a data key.
 type SealState string
 
 // The states in order. A pending key seals nothing: the members fetch it. The active one seals; there is one. Retired
@@ -327,12 +337,12 @@ const (
 	SealRetired SealState = "retired"
 )
 
-// SealTerm is what the cluster remembers of a data key of the seal: never the key.
+// SealTerm is the replicated record of a data key. It never holds the key.
 type SealTerm struct {
 	Number    uint32    `json:"number"`
 	KeyID     []byte    `json:"key_id"` // see seal.Keyring.KeyID
 	State     SealState `json:"state"`
-	Holders   []string  `json:"holders,omitempty"` // members that said, while it was pending, that they keep it; sorted
+	Holders   []string  `json:"holders,omitempty"` // members that confirmed storing the key while it was pending; sorted
 	CreatedAt time.Time `json:"created_at"`
 	Revision  uint64    `json:"revision,omitempty"`
 }
@@ -343,8 +353,8 @@ func AuthorityAD(td spiffeid.TrustDomain, kind AuthorityKind, id string) []byte 
 	return []byte("countersign/1|" + td.Name() + "|authority|" + string(kind) + "|" + id)
 }
 
-// SealedUnder returns the number of the data key that a sealed value says it is sealed under, as package seal writes it; false: it
-// is none of that package's.
+// SealedUnder returns the data key number in the header of a sealed value. ok is false if the value is not in the
+// format of package seal.
 func SealedUnder(sealed []byte) (number uint32, ok bool) {
 	if len(sealed) < 5 || sealed[0] != 1 {
 		return 0, false
@@ -359,16 +369,17 @@ type Bundle struct {
 	RefreshHint time.Duration
 	X509        [][]byte          // DER certificates
 	JWT         map[string][]byte // kid -> PKIX DER
-	// Ending are the authorities, own trust domain's only, that sign no longer: sorted by ID.
+	// Ending lists the authorities that no longer sign, sorted by ID. It is set only for the cluster's own trust
+	// domain.
 	Ending []Ending `json:",omitempty"`
 }
 
-// RecoveredBy is what is added to the bundle's sequence at the least when a cluster is recovered from a member that may not have known all.
-// A change adds one.
+// RecoveredBy is the least amount by which the bundle's sequence jumps when a cluster is recovered from a member that
+// may have missed writes. An ordinary change adds one.
 const RecoveredBy = 1 << 20
 
-// Recovered reports whether the cluster whose bundle's sequence was one and is another now was recovered in between: its revisions may be
-// lower than before.
+// Recovered reports whether the cluster was recovered between two bundle sequences. Its revisions may then be lower
+// than before.
 func Recovered(was, is uint64) bool { return is > was && is-was >= RecoveredBy/2 }
 
 // Ending is an authority that is still trusted and signs no longer.
@@ -380,8 +391,8 @@ type Ending struct {
 
 // Evidence is what a caller shows for a workload.
 type Evidence struct {
-	// Selectors are what an agent saw with its own eyes (unix:, systemd:). They are its word alone: an
-	// entry must name agents that may speak it.
+	// Selectors are the agent's own observations (unix:, systemd:). Members cannot verify them, so an entry must name
+	// the agents that may assert them.
 	Selectors []Selector
 	// Token is the pod's own service account token, audience-bound; empty for a plain process.
 	Token []byte
@@ -426,7 +437,7 @@ type Update struct {
 	Bundles map[spiffeid.TrustDomain]*Bundle
 }
 
-// Change is one change of the replicated state, told to watchers in order.
+// Change is one change of the replicated state, delivered to watchers in order.
 type Change struct {
 	Revision uint64
 	// Reset: the state was replaced whole (a snapshot was installed, or the watcher fell behind): read all again.
@@ -436,12 +447,12 @@ type Change struct {
 	// An agent's record; AgentGone says that it was banned or evicted and its streams must end.
 	Agent     *Agent
 	AgentGone bool
-	// KubeCluster is the name of one that was put or deleted.
+	// KubeCluster is the name of a kube cluster that was put or deleted.
 	KubeCluster string
-	Bundle      bool // authorities, or what other clusters of the trust domain publish, and so the bundle, changed
+	Bundle      bool // the bundle changed: its authorities, or the keys of the trust domain's other clusters
 	Members     bool
 	Seal        bool // the seal's terms changed
-	Level       bool // what commands the members may propose changed
+	Level       bool // the level changed, which decides the commands that members may propose
 	Rotation    bool // a rotation began, or moved on
 	// Federation is the trust domain of a relationship that was put or deleted, or whose bundle changed.
 	Federation string

@@ -1,7 +1,7 @@
 package identity
 
-// IsCompact reports whether a token has only the characters of a JWS in compact serialization (RFC 7515 section 7.1): base64url and dots. Go's
-// decoder passes over line breaks, so that one token would have many texts.
+// IsCompact reports whether a token has only the characters of a JWS in compact serialization (RFC 7515 section 7.1):
+// base64url and dots. Go's decoder skips line breaks, so without this check one token would have many encodings.
 func IsCompact[T ~string | ~[]byte](token T) bool {
 	for i := range len(token) {
 		c := token[i]

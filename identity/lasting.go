@@ -9,8 +9,9 @@ import (
 	"fmt"
 )
 
-// A lasting key is a P-256 key that a member, or an agent, makes once and keeps. Its public half is on record from the admission on,
-// so that whoever was away for longer than its certificates lasted, or while their authority was revoked, is still known.
+// A lasting key is a P-256 key that a member, or an agent, makes once and keeps. Its public key is registered at
+// admission. So the cluster still recognises a member or agent whose certificates expired, or whose authority was
+// revoked, while it was absent.
 
 // ParseLastingKey reads the public half of a lasting key (PKIX DER). It must be the one encoding that LastingKey makes, so that
 // records can be compared by their bytes.
@@ -41,7 +42,8 @@ func LastingKey(pub *ecdsa.PublicKey) ([]byte, error) {
 	return der, nil
 }
 
-// LastingKeyID names a lasting key (its public half, as records hold it) where people see it: its SHA-256. That of none is empty.
+// LastingKeyID returns the display name of a lasting key: the SHA-256 of its encoded public key, or "" if there is no
+// key.
 func LastingKeyID(der []byte) string {
 	if len(der) == 0 {
 		return ""

@@ -5,7 +5,7 @@ import (
 	"unicode"
 )
 
-// Printable is what somebody else wrote, with nothing in it that a terminal would act on, and on one line.
+// Printable makes untrusted text safe to print on one line of a terminal.
 func Printable(s string) string {
 	return strings.Map(func(r rune) rune {
 		if r == unicode.ReplacementChar || !unicode.IsPrint(r) {

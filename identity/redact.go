@@ -6,9 +6,9 @@ import (
 	"strings"
 )
 
-// What holds a secret prints without it, in whatever form it gets into a log or an error.
+// Values that hold a secret omit it from every printed form, so that it cannot reach a log or an error.
 
-// RedactURL is a URL, or what was meant to be one, for messages: without user and password, and without what is behind a question mark.
+// RedactURL removes the user, password and query from a possibly malformed URL, for messages.
 func RedactURL(s string) string {
 	head := s
 	if i := strings.IndexAny(s, "?#"); i >= 0 {

@@ -5,8 +5,9 @@ import (
 	"time"
 )
 
-// LiveRoots leaves out of certificates (DER) those that have ended at now: nothing verifies by them, and there are programs that refuse a bundle for
-// one of them. What cannot be parsed stays. since and until bound the time for which the answer is the same; zero: there is no such bound.
+// LiveRoots returns the certificates (DER) that have not expired at now. An expired root verifies nothing, and some
+// programs refuse a bundle that contains one. Certificates that cannot be parsed are kept. The result stays the same
+// between since and until; a zero time means no bound.
 func LiveRoots(certs [][]byte, now time.Time) (live [][]byte, since, until time.Time) {
 	for _, der := range certs {
 		c, err := x509.ParseCertificate(der)

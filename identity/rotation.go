@@ -6,40 +6,43 @@ import (
 	"time"
 )
 
-// RotationPhase is what a rotation is at.
+// RotationPhase is the current step of a rotation.
 type RotationPhase string
 
 // The phases in order. Done and RolledBack end it.
 const (
 	RotationPrepare    RotationPhase = "prepare"    // the new authority is to be made
-	RotationActivate   RotationPhase = "activate"   // it is in the bundle, and waits for whoever must trust it
-	RotationRevoke     RotationPhase = "revoke"     // it signs, and the old one waits until nothing live is under it
+	RotationActivate   RotationPhase = "activate"   // it is in the bundle; waiting until everyone trusts it
+	RotationRevoke     RotationPhase = "revoke"     // it signs; waiting until no live SVID depends on the old one
 	RotationDone       RotationPhase = "done"       // the old one is revoked
-	RotationRolledBack RotationPhase = "rolledback" // the new one is gone before it signed
+	RotationRolledBack RotationPhase = "rolledback" // the new one was removed before it signed
 )
 
 // Rotation is the replacing of one authority by another, as replicated: the last one of its kind, or the one under way.
 type Rotation struct {
 	Kind  AuthorityKind `json:"kind"`
-	New   string        `json:"new,omitempty"` // ID of the authority that comes; empty while it is to be made
-	Old   string        `json:"old,omitempty"` // ID of the one that goes
+	New   string        `json:"new,omitempty"` // ID of the new authority; empty until it is created
+	Old   string        `json:"old,omitempty"` // ID of the old authority
 	Phase RotationPhase `json:"phase"`
 	Why   string        `json:"why"` // who began it, or that it was due
 
 	StartedAt time.Time `json:"started_at"`
 	PhaseAt   time.Time `json:"phase_at"` // when the phase began
 
-	// NotBefore is when the new one signs at the earliest; zero: as soon as everyone trusts it.
+	// NotBefore is when the new authority signs at the earliest; zero: as soon as everyone trusts it.
 	NotBefore time.Time `json:"not_before,omitzero"`
-	// AckDeadline bounds the phase activate, and UseDeadline the phase revoke, each from its beginning: then it goes on without
-	// those that it waits for. Zero: never.
+	// AckDeadline bounds the phase activate, and UseDeadline the phase revoke, each from its beginning. After the
+	// deadline the rotation stops waiting and proceeds. Zero: never.
 	AckDeadline time.Duration `json:"ack_deadline,omitempty"`
 	UseDeadline time.Duration `json:"use_deadline,omitempty"`
-	// Taint has the old one tainted as soon as the new one signs: what it signed is replaced at once, not at half-life.
+	// Taint taints the old authority as soon as the new one signs, so that its SVIDs are replaced at once instead of at
+	// half-life.
 	Taint bool `json:"taint,omitempty"`
-	// Compromised: whoever has pinned the old one, or one before, must not be led to the new one by it.
+	// Compromised forbids cross-signing: a pin of the old authority, or of an earlier one, must not lead a client to
+	// the new one.
 	Compromised bool `json:"compromised,omitempty"`
-	// Ignore are SPIFFE IDs of agents and clusters below, and names of members, that it does not wait for; sorted.
+	// Ignore lists the agents and downstream clusters (by SPIFFE ID) and the members (by name) that the rotation does
+	// not wait for; sorted.
 	Ignore []string `json:"ignore,omitempty"`
 
 	Revision uint64 `json:"revision,omitempty"`
@@ -51,7 +54,7 @@ const MaxIgnored = 1000
 // Ended reports whether there is nothing left to do.
 func (r *Rotation) Ended() bool { return r.Phase == RotationDone || r.Phase == RotationRolledBack }
 
-// Check finds what no rotation can be.
+// Check validates the rotation's fields.
 func (r *Rotation) Check() error {
 	bad := func(format string, args ...any) error {
 		return fmt.Errorf("%w: rotation of %q: "+format, append([]any{ErrInvalid, r.Kind}, args...)...)
@@ -77,6 +80,6 @@ func (r *Rotation) Check() error {
 	return nil
 }
 
-// LastResort reports whether a deadline of the rotation counts for members too: the old authority is compromised, or about to end. Else a
-// member on the list is passed by its name only.
+// LastResort reports whether a deadline of the rotation counts for members too: the old authority is compromised, or
+// about to expire. Otherwise the rotation skips a member only if Ignore names it.
 func (r *Rotation) LastResort() bool { return r.Compromised || !r.NotBefore.IsZero() }

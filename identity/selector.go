@@ -10,8 +10,8 @@ import (
 // Selector is one attested property, "type:name:value", such as "k8s:ns:prod" or "unix:uid:1000".
 type Selector string
 
-// selectorNames lists every selector there is, and whether it is proven: by a verified token, by the API server or by the
-// node's own attestation. The others are an agent's word.
+// selectorProven reports whether a selector name is known, and whether it is proven by a verified token, the API server
+// or the node's attestation. The other selectors are only asserted by an agent.
 func selectorProven(name string) (proven, known bool) {
 	switch name {
 	case "k8s:cluster", "k8s:ns", "k8s:sa", "k8s:pod-name", "k8s:pod-uid", "k8s:node-name",
@@ -73,7 +73,7 @@ func (s Selector) cut() (name, value string, ok bool) {
 func (s Selector) Name() string  { n, _, _ := s.cut(); return n }
 func (s Selector) Value() string { _, v, _ := s.cut(); return v }
 
-// Proven reports whether more than an agent's word stands behind a selector of this name.
+// Proven reports whether a selector of this name is verified, and not only asserted by an agent.
 func (s Selector) Proven() bool { p, _ := selectorProven(s.Name()); return p }
 
 // ParseSelectors checks, sorts and removes duplicates.

@@ -9,7 +9,7 @@ import (
 )
 
 // Template is a SPIFFE ID or DNS name with placeholders {type:name}, filled from the workload's selectors:
-// spiffe://example.org/ns/{k8s:ns}/sa/{k8s:sa}. What fills a placeholder cannot add a path segment.
+// spiffe://example.org/ns/{k8s:ns}/sa/{k8s:sa}. A placeholder's value cannot add a path segment.
 type Template struct {
 	parts []part
 }

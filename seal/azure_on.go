@@ -21,7 +21,7 @@ func openAzure(ctx context.Context, rest string) (KEK, error) {
 	if err != nil || !ok || vault == "" || key == "" || strings.Contains(key, "/") {
 		return nil, fmt.Errorf("azurekeyvault:%s: want azurekeyvault:VAULT/KEY", rest)
 	}
-	// The wrapper would take these before the URI; the other variables, which say who we are, it should have.
+	// These variables would override the URI. The wrapper still needs the other variables, which hold the credentials.
 	for _, env := range []string{azurekeyvault.EnvAzureKeyVaultWrapperVaultName, azurekeyvault.EnvVaultAzureKeyVaultVaultName, azurekeyvault.EnvAzureKeyVaultWrapperKeyName, azurekeyvault.EnvVaultAzureKeyVaultKeyName} {
 		if os.Getenv(env) != "" {
 			return nil, fmt.Errorf("azurekeyvault:%s: the environment variable %s would name another key: unset it", rest, env)

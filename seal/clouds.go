@@ -19,12 +19,12 @@ import (
 type cloudKEK struct {
 	uri     string
 	wrapper wrapping.Wrapper
-	denied  func(error) bool // whether it says that we may not do this
-	busy    func(error) bool // whether it says that it cannot now
+	denied  func(error) bool // reports whether an error means permission denied
+	busy    func(error) bool // reports whether an error is transient
 }
 
-// openCloud configures the wrapper, which asks its KMS about the key. The clouds' usual environment variables and machine
-// credentials apply; which key it is, only the URI says.
+// openCloud configures the wrapper, which asks its KMS about the key. The clouds' usual environment variables and
+// machine credentials apply; only the URI selects the key.
 func openCloud(ctx context.Context, uri string, w wrapping.Wrapper, denied, busy func(error) bool, config map[string]string, more ...wrapping.Option) (KEK, error) {
 	k := &cloudKEK{uri, w, denied, busy}
 	if _, err := w.SetConfig(ctx, append(more, wrapping.WithConfigMap(config))...); k.isAway(err) {
@@ -35,7 +35,7 @@ func openCloud(ctx context.Context, uri string, w wrapping.Wrapper, denied, busy
 	return k, nil
 }
 
-// isAway reports whether the cloud did not answer, or says that it cannot now.
+// isAway reports whether the KMS is unreachable or temporarily unavailable.
 func (k *cloudKEK) isAway(err error) bool {
 	var untrusted *tls.CertificateVerificationError
 	var network net.Error
@@ -67,8 +67,8 @@ func (k *cloudKEK) Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, erro
 	return out, nil
 }
 
-// Unwrap implements KEK. What else the clouds say of a ciphertext they do not say in one way: the error wraps ErrOpen, and says
-// what the cloud said.
+// Unwrap implements KEK. The clouds report a bad ciphertext in different ways, so every unclassified error wraps
+// ErrOpen and quotes the cloud's message.
 func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, error) {
 	blob := &wrapping.BlobInfo{}
 	if err := proto.Unmarshal(ciphertext, blob); err != nil || blob.KeyInfo == nil || len(blob.KeyInfo.WrappedKey) == 0 {
@@ -87,7 +87,7 @@ func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, e
 	return plain, nil
 }
 
-// splitURI parts NAME?a=b, where only the attributes named may be given.
+// splitURI parses NAME?a=b, and refuses attributes that are not in allowed.
 func splitURI(rest string, allowed ...string) (name string, attrs map[string]string, err error) {
 	u, err := url.Parse("x:" + rest)
 	if err != nil || u.Fragment != "" || u.Host != "" || u.User != nil {

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// fileKEKFormat is the first byte of what a file KEK wraps.
+// fileKEKFormat is the first byte of a file KEK's ciphertext.
 const fileKEKFormat = 1
 
 type fileKEK struct {

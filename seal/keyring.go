@@ -55,8 +55,8 @@ func newTerm(number uint32) (*term, error) {
 	return t, nil
 }
 
-// ParseKeyring reads what Plain wrote. It copies: the caller should clear plain. Which key is the active one is for the
-// cluster to say: until Activate is called it is the lowest, which every member has.
+// ParseKeyring reads what Plain wrote. It copies: the caller should clear plain. The cluster decides which key is
+// active: until Activate is called it is the lowest, which every member has.
 func ParseKeyring(plain []byte) (*Keyring, error) {
 	body, ok := cutPrefix(plain, keyringMagic)
 	if !ok {
@@ -103,7 +103,7 @@ func (k *Keyring) Plain() []byte {
 	return out
 }
 
-// Seal encrypts plaintext under the active key. ad says where the ciphertext belongs: Open wants the same.
+// Seal encrypts plaintext under the active key. ad names the ciphertext's context, and Open needs the same ad.
 func (k *Keyring) Seal(plaintext, ad []byte) ([]byte, error) {
 	k.mu.RLock()
 	t := k.find(k.active)
@@ -114,7 +114,7 @@ func (k *Keyring) Seal(plaintext, ad []byte) ([]byte, error) {
 	return t.aead.Seal(out, nil, plaintext, bind(out, ad)), nil
 }
 
-// Open decrypts what Seal made in the same place. The error wraps ErrOpen and says which key it would have taken.
+// Open decrypts a result of Seal with the same ad. The error wraps ErrOpen and names the key that was needed.
 func (k *Keyring) Open(ciphertext, ad []byte) ([]byte, error) {
 	if len(ciphertext) < sealedMinimum {
 		return nil, fmt.Errorf("opening sealed data: %d bytes are too few: %w", len(ciphertext), ErrOpen)

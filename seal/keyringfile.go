@@ -19,8 +19,8 @@ const (
 	maxKeyringFile    = 64 << 10
 )
 
-// keyringFile is the keyring as it rests. KEK is told to the operator when the key does not fit, and decides
-// nothing: a key file that moved still fits.
+// keyringFile is the keyring's format on disk. KEK is used only in the error for a wrong key, so a key file that has
+// moved still works.
 type keyringFile struct {
 	Format      int    `json:"format"`
 	TrustDomain string `json:"trust_domain"`
@@ -32,8 +32,8 @@ func keyringAD(td spiffeid.TrustDomain) []byte {
 	return []byte("countersign/1|" + td.Name() + "|keyring")
 }
 
-// SaveKeyring writes the keyring to path (mode 0600), wrapped under kek and bound to the trust domain, once kek has opened
-// it again. A crash leaves the old file or the new one.
+// SaveKeyring writes the keyring to path (mode 0600), wrapped under kek and bound to the trust domain, after checking
+// that kek can unwrap it. A crash leaves the old file or the new one.
 func SaveKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDomain, k *Keyring) error {
 	plain := k.Plain()
 	defer clear(plain)
@@ -51,10 +51,10 @@ func SaveKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	return nil
 }
 
-// LoadKeyring reads what SaveKeyring wrote, opening it with kek or else with the first of old that fits, and returns the
-// one that did: where that is not kek, SaveKeyring again. The error wraps fs.ErrNotExist where there is no file, and
-// ErrOpen where no key fits. A key that cannot be asked (its service is down, its token absent) is an error too, of all, and wraps
-// ErrAway if that may end by itself.
+// LoadKeyring reads a file that SaveKeyring wrote. It tries kek and then each of old, and returns the key that worked.
+// If that is not kek, the caller should save the keyring again. The error wraps fs.ErrNotExist if there is no file, and
+// ErrOpen if no key fits. It also includes the error of each key that is unreachable (service down, token absent), and
+// wraps ErrAway if that may be transient.
 func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDomain, old ...KEK) (*Keyring, KEK, error) {
 	data, err := durable.ReadPrivateFile(path, maxKeyringFile)
 	if err != nil {
@@ -89,7 +89,7 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	return nil, nil, fmt.Errorf("loading keyring %s: it was wrapped under %s: %w. %s", path, f.KEK, all, advice)
 }
 
-// IfLost is what to do where a key-encryption key is gone and no copy of it is left.
+// IfLost is the advice for a key-encryption key that is lost without a copy.
 const IfLost = "If there is no copy of it anywhere, and other members run: remove this member (countersign cluster remove, on one of them), empty its data folder and join it again. Never do so on all members: the certificate authority would be lost, and only a backup would bring it back"
 
 func parseKeyringFile(data []byte) (*keyringFile, error) {

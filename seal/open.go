@@ -9,21 +9,22 @@ import (
 	"strings"
 )
 
-// ErrKEK says that a key-encryption key cannot be had as its URI names it: a mistake of the configuration, or a key, a
-// token or a module that is not there.
+// ErrKEK says that the key-encryption key at a URI cannot be opened: the configuration is wrong, or the key, token or
+// module is missing.
 var ErrKEK = errors.New("the key-encryption key cannot be used")
 
-// Vault is what transit: keys need of a Vault or OpenBao. *vault.Client is one.
+// Vault is the Vault or OpenBao client that transit: keys need. *vault.Client implements it.
 type Vault interface {
-	// Do sends in as JSON and reads the answer's data into out. It MUST log in by itself, MUST NOT put secrets into errors,
-	// and its error MUST wrap vault.ErrInvalid where the request was refused for what is in it.
+	// Do sends in as JSON and reads the answer's data into out. It MUST log in by itself, MUST NOT put secrets into
+	// errors, and its error MUST wrap vault.ErrInvalid where the request was refused for its content.
 	Do(ctx context.Context, method, path string, in, out any) error
 }
 
 // Options are what some kinds of key need beside their URI.
 type Options struct {
 	Vault Vault // for transit: keys
-	// MustExist: a key file that is absent is an error, and not made. Keys elsewhere are made by the first Wrap only.
+	// MustExist makes a missing key file an error, instead of creating it. Other kinds of key are created only by the
+	// first Wrap.
 	MustExist bool
 }
 
@@ -36,8 +37,8 @@ type Options struct {
 //	gcpkms:projects/P/locations/L/keyRings/R/cryptoKeys/K    of Google Cloud KMS; tag gcp
 //	azurekeyvault:VAULT/KEY    an RSA key of Azure Key Vault; tag azure
 //
-// It may not ask the key's service yet. No secret is in a URI: the clouds' credentials are the machine's, a token's PIN is
-// in a file. Errors wrap ErrKEK.
+// It does not necessarily contact the key's service yet. No secret is in a URI: the clouds' credentials are the
+// machine's, a token's PIN is in a file. Errors wrap ErrKEK.
 func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	scheme, rest, ok := strings.Cut(uri, ":")
 	if !ok {

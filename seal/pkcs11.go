@@ -23,7 +23,7 @@ func openPKCS11(uri string) (KEK, error) {
 	return &tokenKEK{key}, nil
 }
 
-// URI is the key's, without a PIN.
+// URI returns the key's URI, without a PIN.
 func (k *tokenKEK) URI() string { return k.key.URI() }
 
 // Wrap implements KEK.
@@ -50,7 +50,7 @@ func (k *tokenKEK) Unwrap(_ context.Context, ciphertext, ad []byte) ([]byte, err
 	return out, nil
 }
 
-// tokenError tells a token that may be back from one that needs somebody.
+// tokenError wraps a token's transient errors in ErrAway.
 func tokenError(err error) error {
 	if errors.Is(err, hsm.ErrAway) {
 		return fmt.Errorf("%w: %w", ErrAway, err)

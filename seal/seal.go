@@ -1,8 +1,8 @@
-// Package seal encrypts what rests on disk, in the Raft log, in snapshots and in backups. It has two tiers.
-// A Keyring holds the data keys: it is the same on every member and reaches a joiner inside the
-// authenticated join. A KEK, which may be different on each member, wraps the keyring for that member's disk,
-// so that a stolen disk or backup yields nothing without it. The package does not know what it seals: the
-// caller's additional data binds a ciphertext to its place.
+// Package seal encrypts secrets at rest: on disk, in the Raft log, in snapshots and in backups. It has two tiers. A
+// Keyring holds the data keys: it is the same on every member and reaches a joiner inside the authenticated join. A
+// KEK, which may be different on each member, wraps the keyring for that member's disk, so that a stolen disk or backup
+// yields nothing without it. The package does not know what it seals: the caller's additional data binds a ciphertext
+// to its place.
 //
 // Everything is AES-256-GCM with a random 96-bit nonce: one key is good for 2^32 messages.
 package seal
@@ -17,13 +17,13 @@ import (
 )
 
 // ErrOpen says that a ciphertext does not open: it was made under another key, belongs to another place, or was
-// altered. Which of them cannot be told.
+// altered. These cases are indistinguishable.
 var ErrOpen = errors.New("the ciphertext does not open with this key in this place")
 
-// ErrDenied says that we may not open anything with a key, whatever it was wrapped under.
+// ErrDenied says that permission to decrypt with the key is missing, whatever the ciphertext.
 var ErrDenied = errors.New("the key may not be used to open anything")
 
-// ErrAway says that a key's service cannot be asked now, and that trying again is right.
+// ErrAway says that a key's service is temporarily unavailable. The caller should retry.
 var ErrAway = errors.New("the key's service cannot be reached now")
 
 // KEK is a key encryption key: a file here, a KMS or an HSM elsewhere.
@@ -32,15 +32,15 @@ type KEK interface {
 	URI() string
 	// Wrap encrypts plaintext and authenticates ad with it. It MUST NOT keep plaintext.
 	Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, error)
-	// Unwrap MUST fail with an error wrapping ErrOpen unless ciphertext came from Wrap under this key and with this ad. Its
-	// error wraps ErrDenied where the key's service says that this is not allowed to us. Any method's error wraps ErrAway, and not ErrOpen,
-	// where the service is away, sealed or busy.
+	// Unwrap MUST fail with an error wrapping ErrOpen unless ciphertext came from Wrap under this key and with this ad.
+	// Its error wraps ErrDenied where the key's service denies permission. Any method's error wraps ErrAway, and not
+	// ErrOpen, where the service is unreachable, sealed or busy.
 	Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, error)
 }
 
-// WrapChecked wraps plaintext and opens what came of that: what a key's service made wrongly must never be all that is left
-// of a key. Where the only fault is that opening is not allowed to us (ErrDenied), the ciphertext comes with the error: it may
-// be for others to open.
+// WrapChecked wraps plaintext and checks that the result unwraps, so that a faulty ciphertext never becomes the only
+// copy of a key. If the check fails only with ErrDenied, it returns the ciphertext along with the error, because
+// another party may be allowed to unwrap it.
 func WrapChecked(ctx context.Context, kek KEK, plaintext, ad []byte) ([]byte, error) {
 	wrapped, err := kek.Wrap(ctx, plaintext, ad)
 	if err != nil {
@@ -73,8 +73,8 @@ func newAEAD(key []byte) (cipher.AEAD, error) {
 	return cipher.NewGCMWithRandomNonce(block)
 }
 
-// bind is what is authenticated beside the ciphertext: the header, whose length is fixed for its first byte, and
-// then the caller's data. Without the header in it, an attacker could relabel a ciphertext's format or key version.
+// bind returns the additional authenticated data: the header, whose length is fixed for its first byte, and then the
+// caller's data. Without the header in it, an attacker could relabel a ciphertext's format or key version.
 func bind(header, ad []byte) []byte {
 	out := make([]byte, 0, len(header)+len(ad))
 	return append(append(out, header...), ad...)

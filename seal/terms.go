@@ -11,7 +11,7 @@ import (
 	"slices"
 )
 
-// ErrTerm says that a data key cannot be had, or not be had in this way.
+// ErrTerm says that a data key is missing, or that the operation is not allowed on it.
 var ErrTerm = errors.New("no such data key")
 
 // keyIDLabel is what KeyID authenticates: a key never signs it for any other purpose.
@@ -20,7 +20,7 @@ const keyIDLabel = "countersign/1|seal key id"
 // keyIDBytes is the length of a KeyID. Two of 2^64 random keys would share one.
 const keyIDBytes = 16
 
-// TermOf returns the number of the key that a ciphertext says it was sealed under; false if it is none of Seal's.
+// TermOf returns the key number in a ciphertext's header, or false if the ciphertext is not in Seal's format.
 func TermOf(ciphertext []byte) (uint32, bool) {
 	if len(ciphertext) < sealedMinimum || ciphertext[0] != sealFormat {
 		return 0, false
@@ -57,7 +57,7 @@ func (k *Keyring) Activate(number uint32) error {
 	return nil
 }
 
-// Generate adds a random key, numbered above all others, that opens and does not seal before Activate.
+// Generate adds a random key, numbered above all others. The key can open at once, but seals only after Activate.
 func (k *Keyring) Generate() (number uint32, keyID []byte, err error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -73,15 +73,15 @@ func (k *Keyring) Generate() (number uint32, keyID []byte, err error) {
 	return t.number, t.id(), nil
 }
 
-// id tells a key from others, and tells nothing of it: HMAC-SHA256 of a fixed label under the key, cut short.
+// id identifies a key without revealing it: HMAC-SHA256 of a fixed label under the key, truncated.
 func (t *term) id() []byte {
 	h := hmac.New(sha256.New, t.key[:])
 	h.Write([]byte(keyIDLabel))
 	return h.Sum(nil)[:keyIDBytes]
 }
 
-// KeyID is what the cluster keeps of a key, to recognise it: 16 bytes, the same on every member, from which the key
-// cannot be found. False: the keyring does not have that key.
+// KeyID returns the fingerprint by which the cluster recognises a key: 16 bytes, the same on every member, from which
+// the key cannot be found. False: the keyring does not have that key.
 func (k *Keyring) KeyID(number uint32) ([]byte, bool) {
 	k.mu.RLock()
 	defer k.mu.RUnlock()
@@ -92,8 +92,8 @@ func (k *Keyring) KeyID(number uint32) ([]byte, bool) {
 	return t.id(), true
 }
 
-// Merge adds the keys of other that k lacks, and changes nothing else. A key of the same number that is another one is
-// an error, and then nothing is added. It says how many it added.
+// Merge adds the keys of other that k lacks, and changes nothing else. If two different keys have the same number, it
+// fails and adds nothing. It returns the number of added keys.
 func (k *Keyring) Merge(other *Keyring) (added int, err error) {
 	if k == other {
 		return 0, nil
@@ -124,8 +124,8 @@ func (k *Keyring) Merge(other *Keyring) (added int, err error) {
 	return len(fresh), nil
 }
 
-// Drop forgets a key, for good: what is sealed under it does not open here any more. The active one cannot be dropped.
-// The error wraps ErrTerm.
+// Drop deletes a key permanently, so that this keyring can no longer open data sealed under it. The active one cannot
+// be dropped. The error wraps ErrTerm.
 func (k *Keyring) Drop(number uint32) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()

@@ -60,8 +60,8 @@ func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte,
 	}
 	in := map[string]string{"ciphertext": string(ciphertext), "associated_data": base64.StdEncoding.EncodeToString(ad)}
 	if err := k.vault.Do(ctx, http.MethodPost, k.mount+"/decrypt/"+k.key, in, &out); err != nil {
-		// Vault says 400 for a ciphertext of another key or place, for a damaged one, and for a key that is not there. It says so of a
-		// secret ID that has ended, too: then nothing was asked of the key.
+		// Vault returns 400 for a ciphertext of another key or context, for a damaged one, and for a missing key. It
+		// also returns 400 for a login with an expired secret ID, in which case the key was never tried.
 		refused := errors.Is(err, vault.ErrInvalid)
 		if refused && !errors.Is(err, vault.ErrLogin) {
 			return nil, fmt.Errorf("unwrapping with %s: %w: %w", k.URI(), ErrOpen, err)
@@ -78,7 +78,7 @@ func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte,
 	return plain, nil
 }
 
-// transitError tells a Vault that will be back from one that needs somebody.
+// transitError wraps Vault's transient errors in ErrAway.
 func transitError(err error) error {
 	if errors.Is(err, vault.ErrUnavailable) && !errors.Is(err, vault.ErrStranger) {
 		return fmt.Errorf("%w: %w", ErrAway, err)

@@ -1,5 +1,5 @@
-// Package bucket keeps files in a bucket of S3, or of what speaks its protocol: each whole, or not there at all. Nothing in them is secret to it, and nobody there is
-// trusted: who reads a file has to know by itself whether it is what was written.
+// Package bucket stores files atomically in an S3-compatible bucket. It provides neither secrecy nor integrity, and
+// does not trust the service: a reader must authenticate the content itself.
 package bucket
 
 import (
@@ -25,27 +25,28 @@ import (
 const (
 	// partBytes is how much is sent or asked for at once, and held in memory. An upload may have 10,000 parts: 156 GiB.
 	partBytes = 16 << 20
-	// maxNames is how many files are looked at. A prefix with more is not for backups alone.
+	// maxNames limits a listing. A prefix with more objects is not dedicated to backups.
 	maxNames = 100_000
-	// stall is how long a connection may carry nothing.
+	// stall is how long a connection may be idle.
 	stall = 2 * time.Minute
 	tries = 3
 	// keyAge is how long credentials are used until they are read again: those of a mounted Secret change.
 	keyAge = 30 * time.Second
-	// deadAfter is how old an upload is that a crash has left. A younger one may be under way: another cluster's members may have the same names.
+	// deadAfter is the age at which an unfinished upload counts as abandoned. A younger one may be in progress, because
+	// another cluster's members may have the same names.
 	deadAfter = 2 * time.Hour
-	// maxReason is how much is shown of what a server gives as its reason.
+	// maxReason limits how much of a server's error message is shown.
 	maxReason = 300
 )
 
-// Config is where the files are.
+// Config locates the files.
 type Config struct {
 	Endpoint string // http(s)://host[:port]
 	Region   string
 	Name     string         // of the bucket
 	Prefix   string         // of all names; empty, or it ends in "/"
-	Roots    *x509.CertPool // that vouch for the endpoint; nil: the system's
-	// Key is asked for the credentials, now and then.
+	Roots    *x509.CertPool // verify the endpoint; nil: the system's roots
+	// Key returns the credentials. It is called periodically.
 	Key func() (Key, error)
 }
 
@@ -56,7 +57,7 @@ type Bucket struct {
 	part int
 }
 
-// New checks the configuration, and connects to nobody.
+// New checks the configuration. It does not connect.
 func New(c Config) (*Bucket, error) {
 	u, err := url.Parse(c.Endpoint)
 	if err != nil || u.Host == "" {
@@ -84,7 +85,7 @@ func New(c Config) (*Bucket, error) {
 	return &Bucket{cfg: c, core: core, part: partBytes}, nil
 }
 
-// moving is a connection that ends when nothing moves on it.
+// moving is a connection with an idle timeout.
 type moving struct{ net.Conn }
 
 func (c moving) Read(p []byte) (int, error) {
@@ -92,13 +93,13 @@ func (c moving) Read(p []byte) (int, error) {
 	return c.Conn.Read(p)
 }
 
-// Write also gives whoever waits for the answer more time: it comes after the last byte.
+// Write also extends the deadline of a pending Read, because the response follows the request's last byte.
 func (c moving) Write(p []byte) (int, error) {
 	_ = c.SetDeadline(time.Now().Add(stall))
 	return c.Conn.Write(p)
 }
 
-// short cuts off answers that are longer than anything that is asked for.
+// short truncates responses that are longer than any that this package requests.
 type short struct{ http.RoundTripper }
 
 func (s short) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -112,7 +113,7 @@ func (s short) RoundTrip(r *http.Request) (*http.Response, error) {
 	return res, err
 }
 
-// List returns the names of all files, in no folder below.
+// List returns the names of the files directly under the prefix.
 func (b *Bucket) List(ctx context.Context) ([]string, error) {
 	var out []string
 	n := 0
@@ -127,15 +128,16 @@ func (b *Bucket) List(ctx context.Context) ([]string, error) {
 			out = append(out, name)
 		}
 	}
-	return out, ctx.Err() // where ctx ends, so does the list
+	return out, ctx.Err() // the listing ends early if ctx ends
 }
 
-// Remove removes a file. One that is gone is removed.
+// Remove deletes a file. A missing file is not an error.
 func (b *Bucket) Remove(ctx context.Context, name string) error {
 	return b.fault("removing "+b.path(name), b.core.RemoveObject(ctx, b.cfg.Name, b.cfg.Prefix+name, minio.RemoveObjectOptions{}))
 }
 
-// Tidy gives up the uploads that a crash left unfinished, of the files that ours knows. Nobody sees them, and they cost.
+// Tidy aborts the uploads that a crash left unfinished, for the names that ours accepts. Such uploads are invisible but
+// billed.
 func (b *Bucket) Tidy(ctx context.Context, ours func(name string) bool) error {
 	uploads, err := b.core.ListMultipartUploads(ctx, b.cfg.Name, b.cfg.Prefix, "", "", "", 1000)
 	if err != nil {
@@ -153,7 +155,7 @@ func (b *Bucket) Tidy(ctx context.Context, ours func(name string) bool) error {
 
 func (b *Bucket) path(name string) string { return "s3://" + b.cfg.Name + "/" + b.cfg.Prefix + name }
 
-// fault says what went wrong in the server's words, as far as they are fit to be shown.
+// fault wraps an error, and includes the server's message in sanitised form.
 func (b *Bucket) fault(doing string, err error) error {
 	if err == nil {
 		return nil
@@ -173,7 +175,7 @@ func (b *Bucket) fault(doing string, err error) error {
 	switch refused.Code {
 	case minio.NoSuchKey, "NotFound":
 		return fmt.Errorf("%w: %s: %w", identity.ErrNotFound, doing, fs.ErrNotExist)
-	case minio.NoSuchBucket, "InvalidObjectState": // the second: moved to an archive, and not to be read by waiting
+	case minio.NoSuchBucket, "InvalidObjectState": // InvalidObjectState: the object is archived, so retrying does not help
 		kind = identity.ErrPrecondition
 	case minio.AccessDenied, "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken":
 		kind = identity.ErrDenied

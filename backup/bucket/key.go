@@ -18,11 +18,12 @@ import (
 // maxKeyFile is how long a file with credentials may be: it may have many profiles.
 const maxKeyFile = 64 << 10
 
-// Key is by whom requests are signed.
+// Key holds the credentials that sign requests.
 type Key struct{ ID, Secret, Token string }
 
-// FindKey takes the credentials from a file in the format of AWS's own tools. Without one it looks where other clients do: into the environment, and into the file
-// that it names, or that is in the home folder. No error quotes what is in a file.
+// FindKey takes the credentials from a file in the format of AWS's own tools. If file is empty it looks where other
+// clients do: in the environment, then in the file that the environment names, then in the home folder. Errors never
+// quote a file's content.
 func FindKey(file string, env func(string) string) (Key, error) {
 	profile := env("AWS_PROFILE")
 	if file == "" {
@@ -62,7 +63,7 @@ func FindKey(file string, env func(string) string) (Key, error) {
 	return k, nil
 }
 
-// parseKey reads one profile. What stands before any is of the default one.
+// parseKey reads one profile. Lines before the first section belong to the default profile.
 func parseKey(raw []byte, profile string) (k Key) {
 	in := "default"
 	for line := range bytes.Lines(raw) {
@@ -107,5 +108,5 @@ func (k *keeper) Retrieve() (credentials.Value, error) {
 	return credentials.Value{AccessKeyID: key.ID, SecretAccessKey: key.Secret, SessionToken: key.Token, SignerType: credentials.SignatureV4}, nil
 }
 
-// IsExpired is called under the lock of who holds this.
+// IsExpired is called under the lock of the enclosing credentials.Credentials.
 func (k *keeper) IsExpired() bool { return time.Since(k.read) > keyAge }

@@ -11,13 +11,14 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// firstBytes are asked for at first: whoever wants to know what a file is reads no more.
+// firstBytes is the size of the first request. It is enough for a reader that wants only the header.
 const firstBytes = 64 << 10
 
-// errHungUp is not io.ErrUnexpectedEOF: that says of a file that it is damaged, and an older backup would be taken for the newest.
+// errHungUp differs from io.ErrUnexpectedEOF, which would mark the file as damaged, so that an older backup would be
+// chosen as the newest.
 var errHungUp = errors.New("the answer ends early")
 
-// Object is a file to be read, from any place and more than once. It is read in parts, and a part that breaks off is gone on with.
+// Object is a seekable file. It is read in ranges, and an interrupted range is resumed.
 type Object struct {
 	ctx  context.Context
 	b    *Bucket
@@ -27,10 +28,10 @@ type Object struct {
 	off  int64
 	body io.ReadCloser
 	end  int64 // of the part
-	bad  int   // parts in a row that brought nothing
+	bad  int   // consecutive requests that returned no data
 }
 
-// Open finds a file. Its error wraps fs.ErrNotExist if there is none. What is read later is of the same one: if it is replaced, reading fails.
+// Open finds a file. Its error wraps fs.ErrNotExist if there is none. If the file is replaced later, reads fail.
 func (b *Bucket) Open(ctx context.Context, name string) (*Object, error) {
 	info, err := b.core.StatObject(ctx, b.cfg.Name, b.cfg.Prefix+name, minio.StatObjectOptions{})
 	if err != nil {
@@ -39,7 +40,7 @@ func (b *Bucket) Open(ctx context.Context, name string) (*Object, error) {
 	return &Object{ctx: ctx, b: b, name: name, etag: info.ETag, size: info.Size}, nil
 }
 
-// Read reads on.
+// Read implements io.Reader.
 func (o *Object) Read(p []byte) (int, error) {
 	for {
 		if o.off >= o.size {
@@ -74,7 +75,7 @@ func (o *Object) Read(p []byte) (int, error) {
 	}
 }
 
-// ask begins the part that is read next, unless one is under way.
+// ask requests the next range, unless one is being read.
 func (o *Object) ask() error {
 	if o.body != nil {
 		return nil
@@ -104,7 +105,7 @@ func (o *Object) ask() error {
 	return nil
 }
 
-// Seek goes to another place in the file.
+// Seek implements io.Seeker.
 func (o *Object) Seek(offset int64, whence int) (int64, error) {
 	switch whence {
 	case io.SeekCurrent:
@@ -122,7 +123,7 @@ func (o *Object) Seek(offset int64, whence int) (int64, error) {
 	return offset, nil
 }
 
-// Close lets go of the connection. The file can be read on.
+// Close releases the connection. A later Read opens a new one.
 func (o *Object) Close() error {
 	if o.body == nil {
 		return nil

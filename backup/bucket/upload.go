@@ -13,10 +13,10 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// abortTime is how long giving up an upload may take.
+// abortTime is how long aborting an upload may take.
 const abortTime = 3 * time.Second
 
-// Upload is a file that is there once Commit has returned nil, and not before.
+// Upload is a file that becomes visible when Commit succeeds.
 type Upload struct {
 	ctx     context.Context
 	b       *Bucket
@@ -24,7 +24,7 @@ type Upload struct {
 	replace bool
 	buf     []byte // what is not sent yet
 	size    int64
-	id      string // of an upload in parts; empty: it has not come to that
+	id      string // of the multipart upload; empty: none was started
 	parts   []minio.CompletePart
 	done    bool
 }
@@ -32,7 +32,7 @@ type Upload struct {
 // Create begins a file. Unless replace is set, one of that name is refused with identity.ErrExists.
 func (b *Bucket) Create(ctx context.Context, name string, replace bool) (*Upload, error) {
 	if !replace {
-		// By a listing, which gives a reason where it is refused: an answer about one object has no place for that.
+		// Use a listing, because its refusal has a reason. The response to a HEAD request has no body for one.
 		for o := range b.core.ListObjectsIter(ctx, b.cfg.Name, minio.ListObjectsOptions{Prefix: b.cfg.Prefix + name, MaxKeys: 1}) {
 			if o.Err != nil {
 				return nil, b.fault("writing "+b.path(name), o.Err)
@@ -40,13 +40,13 @@ func (b *Bucket) Create(ctx context.Context, name string, replace bool) (*Upload
 			if o.Key == b.cfg.Prefix+name {
 				return nil, fmt.Errorf("%w: %s: name another, or say --force to replace it", identity.ErrExists, b.path(name))
 			}
-			break // the shortest comes first
+			break // an exact match sorts first
 		}
 	}
 	return &Upload{ctx: ctx, b: b, name: name, replace: replace}, nil
 }
 
-// Write sends a part each time that there is more than one.
+// Write buffers p, and uploads a part whenever more than one part is buffered.
 func (u *Upload) Write(p []byte) (n int, err error) {
 	for n < len(p) {
 		if len(u.buf) == u.b.part {
@@ -63,7 +63,7 @@ func (u *Upload) Write(p []byte) (n int, err error) {
 }
 
 func sumOf(b []byte) string {
-	sum := md5.Sum(b) // what the protocol has against damage on the way; the content vouches for itself
+	sum := md5.Sum(b) // the protocol's check for damage in transit; the content is authenticated separately
 	return base64.StdEncoding.EncodeToString(sum[:])
 }
 
@@ -86,7 +86,7 @@ func (u *Upload) send() error {
 	return nil
 }
 
-// Commit gives the file its name. Where the answer is lost it looks whether the file is there.
+// Commit completes the upload. If the response is lost, it checks whether the file exists.
 func (u *Upload) Commit() error {
 	key := u.b.cfg.Prefix + u.name
 	var err error
@@ -102,7 +102,7 @@ func (u *Upload) Commit() error {
 		u.done = true
 		return nil
 	}
-	// Without replace there was none before, and an upload that is unknown by now has ended.
+	// The file is ours if none existed before (no replace), or if the server no longer knows the upload.
 	if !u.replace || minio.ToErrorResponse(err).Code == minio.NoSuchUpload {
 		if there, lost := u.b.Open(u.ctx, u.name); lost == nil && there.size == u.size {
 			u.done = true

@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// azureRef is a key in Azure Key Vault. A vault gives a key a new version when it rotates it, by itself if it is told to, and
-// signs with the newest wherever no version is named.
+// azureRef is a key in Azure Key Vault. A vault gives a key a new version when it rotates it, which it can do
+// automatically, and signs with the newest wherever no version is named.
 type azureRef struct {
 	vault, name, version string
 	environment          string // the cloud; empty: the public one
@@ -32,13 +32,13 @@ func parseAzure(s string) (azureRef, error) {
 	return r, nil
 }
 
-// sameKey reports whether both can be one key: Azure does not tell names apart by their case.
+// sameKey reports whether both references can name the same key. Azure's names are case-insensitive.
 func (r azureRef) sameKey(o azureRef) bool {
 	return strings.EqualFold(r.vault, o.vault) && strings.EqualFold(r.name, o.name) && strings.EqualFold(r.environment, o.environment) &&
 		(r.version == "" || o.version == "" || strings.EqualFold(r.version, o.version))
 }
 
-// String names the key for everybody: who we are to the vault, which may be in the URI too, is each machine's own.
+// String returns a URI that every member can use. It omits the credentials, which are specific to a machine.
 func (r azureRef) String() string {
 	s := "azurekms:name=" + r.name + ";vault=" + r.vault
 	if r.environment != "" {

@@ -42,7 +42,8 @@ func openAzure(ctx context.Context, ref azureRef, public crypto.PublicKey) (*Key
 	return openAzureBy(ctx, client, ref, public)
 }
 
-// azureClient knows the vault, and who we are: what the URI says of that, or the machine's own, by Azure's usual ways.
+// azureClient returns a client for the vault. It uses the credentials in the URI, or else Azure's default credential
+// chain.
 func azureClient(ref azureRef) (*azkeys.Client, error) {
 	conf, suffix := cloud.AzurePublic, "vault.azure.net"
 	switch strings.ToUpper(ref.environment) {
@@ -72,7 +73,8 @@ func azureClient(ref azureRef) (*azkeys.Client, error) {
 	return azkeys.NewClient("https://"+ref.vault+"."+suffix+"/", who, &azkeys.ClientOptions{ClientOptions: options})
 }
 
-// openAzureBy looks at the newest version first: it is the one nearly always, and who may only read keys may not list versions.
+// openAzureBy tries the newest version first. That is nearly always the right one, and permission to read keys does not
+// include listing versions.
 func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, public crypto.PublicKey) (*Key, error) {
 	newest, err := getAzure(ctx, client, ref)
 	if ref.version != "" || public == nil || err == nil && newest.pub.Equal(public) {
@@ -103,7 +105,7 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 	return nil, fmt.Errorf("%w: none of the key's %d versions that can be read is the one that is wanted: restore it, or enable it", identity.ErrNotFound, looked)
 }
 
-// getAzure reads a version's public half; without a version the newest one's.
+// getAzure reads the public key of a version, or of the newest version if ref names none.
 func getAzure(ctx context.Context, client *azkeys.Client, ref azureRef) (*azureKey, error) {
 	res, err := client.GetKey(ctx, ref.name, ref.version, nil)
 	if err != nil {
@@ -124,7 +126,7 @@ func getAzure(ctx context.Context, client *azkeys.Client, ref azureRef) (*azureK
 	return &azureKey{client, ref, pub}, nil
 }
 
-// azureError is one line of what the SDK says on many.
+// azureError condenses the SDK's multi-line error to one line.
 func azureError(err error) error {
 	var e *azcore.ResponseError
 	if !errors.As(err, &e) {

@@ -1,5 +1,5 @@
-// Package kmskey opens P-256 signing keys that are not ours to hold: in a PKCS#11 token, or in a cloud's KMS. They sign for
-// an authority whose key must never be in memory, on disk or in a backup, sealed or not.
+// Package kmskey opens P-256 signing keys that are held externally: in a PKCS#11 token, or in a cloud's KMS. They sign
+// for an authority whose key must never be in memory, on disk or in a backup, sealed or not.
 package kmskey
 
 import (
@@ -18,7 +18,8 @@ import (
 // Key is a P-256 key that signs.
 type Key struct {
 	crypto.Signer
-	// URI names this very key, for every member and for good: what was opened, with the version that was found if it has any.
+	// URI identifies exactly this key, permanently and for every member. It includes the resolved version if the key
+	// has versions.
 	URI string
 }
 
@@ -29,8 +30,8 @@ type Key struct {
 //	cloudkms:projects/P/locations/L/keyRings/R/cryptoKeys/K/cryptoKeyVersions/N    tag gcp
 //	azurekms:name=K;vault=V?version=N        tag azure
 //
-// Of a key in Azure without a version it is the version whose public half is public, or the newest if that is nil. What else has
-// another public half is opened all the same. The key that was opened stays the one that signs, whatever comes after it.
+// For an Azure key without a version, Open picks the version whose public key equals public, or the newest if public is
+// nil. In all other cases it does not compare public. The opened version keeps signing even if newer ones are created.
 //
 // Errors wrap identity.ErrInvalid (the URI, or a key of another kind), ErrNotFound (no such key), ErrUnavailable (its
 // service, token or PIN). They name the key, and hold no secret.
@@ -45,8 +46,8 @@ func Open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 	return s, nil
 }
 
-// Create makes a P-256 key at uri, which must name none yet, and opens it. Only tokens can be asked to: in a
-// cloud, who may use a key is to be settled before it is there.
+// Create generates a P-256 key at uri, where none may exist yet, and opens it. It supports only PKCS#11 tokens, because
+// a cloud key's access policy must be decided before the key exists.
 func Create(_ context.Context, uri string) (*Key, error) {
 	scheme, _, _ := strings.Cut(uri, ":")
 	if scheme != "pkcs11" {
@@ -63,9 +64,9 @@ func Create(_ context.Context, uri string) (*Key, error) {
 	return &Key{s, uri}, nil
 }
 
-// Match returns by which URI to open the key that a record names (theirs), if it is the one that own names: own, with the
-// version that the record has. Only what says which key it is counts: what theirs says of files, a module that would be loaded
-// above all, is neither used nor compared. Where only one of them names a version they match, and the key's public half
+// Match checks that a record's URI (theirs) names the same key as the configured one (own). It returns the URI to open:
+// own, with the record's version. Only attributes that identify the key count. File paths in theirs, above all the
+// module to load, are neither used nor compared. If only one URI names a version they match, and the public key
 // decides. The error wraps identity.ErrPrecondition.
 func Match(own, theirs string) (uri string, err error) {
 	if own == theirs {
@@ -88,19 +89,20 @@ func Match(own, theirs string) (uri string, err error) {
 	return "", fmt.Errorf("%w: %q is not the key at %q: the URIs must be equal, those of tokens in token, serial, object and id, those of Azure in vault, name and version", identity.ErrPrecondition, show(own), show(theirs))
 }
 
-// LacksVersion reports whether a URI names a key that has versions, and none of them: another one may sign by it tomorrow.
+// LacksVersion reports whether a URI names a versioned key without a version, so that it may later resolve to another
+// key.
 func LacksVersion(uri string) bool {
 	a, err := parseAzure(uri)
 	return err == nil && a.version == ""
 }
 
-// OpenOrCreate opens the key, and makes it where there is none and it can be made.
+// OpenOrCreate opens the key, and creates it if it is missing and the backend supports that.
 func OpenOrCreate(ctx context.Context, uri string) (*Key, error) {
 	s, err := Open(ctx, uri, nil)
 	if scheme, _, _ := strings.Cut(uri, ":"); !errors.Is(err, identity.ErrNotFound) || scheme != "pkcs11" {
 		return s, err
 	}
-	if s, err = Create(ctx, uri); errors.Is(err, identity.ErrExists) { // somebody else did
+	if s, err = Create(ctx, uri); errors.Is(err, identity.ErrExists) { // another process created it first
 		return Open(ctx, uri, nil)
 	}
 	return s, err
@@ -122,7 +124,7 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 	case "awskms":
 		s, err = openAWS(ctx, uri)
 	case "cloudkms":
-		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google opens no other
+		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google requires a version
 			return nil, fmt.Errorf("%w: it names no version of the key: append /cryptoKeyVersions/N", identity.ErrInvalid)
 		}
 		s, err = openGCP(ctx, uri)
@@ -141,7 +143,7 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 	return &Key{s, uri}, nil
 }
 
-// sentinel wraps what a caller branches on around a token's error.
+// sentinel wraps a token's error in the matching sentinel of package identity.
 func sentinel(err error) error {
 	kind := identity.ErrUnavailable
 	switch {
@@ -155,7 +157,7 @@ func sentinel(err error) error {
 	return fmt.Errorf("%w: %w", kind, err)
 }
 
-// show is the URI for messages: without what somebody may have put there that does not belong there.
+// show returns the URI for messages, without secrets that it may contain by mistake.
 func show(uri string) string {
 	if a, err := parseAzure(uri); err == nil {
 		return a.String()

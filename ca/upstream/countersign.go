@@ -27,14 +27,14 @@ import (
 
 const (
 	sourceTime = 15 * time.Second // for an agent to give the member its SVID
-	signTime   = 20 * time.Second // for one member above to sign
-	// pause between two rounds over the members above, when the last one ended well: a member there restarts, or our SVID
-	// is a new one.
+	signTime   = 20 * time.Second // for one upstream member to sign
+	// pause separates two rounds over the upstream's members after a successful one, as when a member restarts or our
+	// SVID is renewed.
 	pause     = time.Second
 	maxAnswer = 4 << 20 // bytes
 )
 
-// CountersignConfig is how to reach a cluster above.
+// CountersignConfig says how to reach an upstream cluster.
 type CountersignConfig struct {
 	TrustDomain spiffeid.TrustDomain
 	Servers     []string // host:port of its members
@@ -45,7 +45,7 @@ type CountersignConfig struct {
 // cluster, on this machine, gives it the SVID whose entry is marked downstream.
 type Countersign struct{ cfg CountersignConfig }
 
-// NewCountersign checks the configuration, and asks nobody yet.
+// NewCountersign checks the configuration. It does not connect.
 func NewCountersign(cfg CountersignConfig) (*Countersign, error) {
 	if cfg.TrustDomain.IsZero() || len(cfg.Servers) == 0 || cfg.Socket == "" {
 		return nil, fmt.Errorf("%w: the cluster above needs a trust domain, servers and an agent's socket", identity.ErrInvalid)
@@ -58,7 +58,7 @@ func (c *Countersign) String() string {
 	return "countersign:" + strings.Join(slices.Sorted(slices.Values(c.cfg.Servers)), ",")
 }
 
-// source is this member's SVID in the cluster above, kept up to date by the agent there.
+// source returns this member's SVID in the upstream cluster, which that cluster's agent keeps up to date.
 func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, error) {
 	ctx, cancel := context.WithTimeout(ctx, sourceTime)
 	defer cancel()
@@ -69,7 +69,7 @@ func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, erro
 	return s, nil
 }
 
-// dial is for one member above. It is shown our SVID, and must be a member of the trust domain.
+// dial connects to one upstream member. It presents our SVID, and requires the peer to be a member of the trust domain.
 func (c *Countersign) dial(address string, source *workloadapi.X509Source) (*grpc.ClientConn, error) {
 	conf := &tls.Config{
 		MinVersion: tls.VersionTLS13,
@@ -94,7 +94,7 @@ func (c *Countersign) dial(address string, source *workloadapi.X509Source) (*grp
 			if err != nil {
 				return err
 			}
-			// Another cluster below could pass for the one above, and give us roots of its own.
+			// Another downstream cluster could impersonate the upstream and supply its own roots.
 			if err := identity.CheckSameCluster(chains, svid.Certificates); err != nil {
 				return err
 			}
@@ -105,19 +105,19 @@ func (c *Countersign) dial(address string, source *workloadapi.X509Source) (*grp
 		},
 	}
 	return grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
-		grpc.WithNoProxy(), // as the agent does whose SVID it shows
+		grpc.WithNoProxy(), // like the agent that supplies the SVID
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second}))
 }
 
-// servers are all of them, in an order that spreads callers.
+// servers returns the addresses in random order, to spread the load.
 func (c *Countersign) servers() []string {
 	out := append([]string(nil), c.cfg.Servers...)
 	rand.Shuffle(len(out), func(i, j int) { out[i], out[j] = out[j], out[i] })
 	return out
 }
 
-// Sign asks one member above after the other, until one signs or one says no.
+// Sign asks the upstream's members in turn, until one signs or refuses.
 func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	pub, err := x509.MarshalPKIXPublicKey(req.PublicKey)
 	if err != nil {
@@ -158,7 +158,7 @@ func (c *Countersign) signAt(ctx context.Context, address string, source *worklo
 	return resp, fromStatus(err)
 }
 
-// fromStatus also names what has no name of ours: a deadline is a member that does not answer.
+// fromStatus is api.FromStatus, and also treats an exceeded deadline as an unavailable member.
 func fromStatus(err error) error {
 	err = api.FromStatus(err)
 	if errors.Is(err, context.DeadlineExceeded) {
@@ -167,7 +167,7 @@ func fromStatus(err error) error {
 	return err
 }
 
-// foreign is what a bundle of the cluster above vouches for.
+// foreign converts the upstream cluster's bundle.
 func (c *Countersign) foreign(w *workloadv1.Bundle) (*identity.Above, error) {
 	b, err := api.BundleFromWire(w)
 	if err != nil {
@@ -183,7 +183,8 @@ func (c *Countersign) foreign(w *workloadv1.Bundle) (*identity.Above, error) {
 	return f, nil
 }
 
-// Follow keeps a Sync stream to one member above. It gives up, for a while, when a whole round over them told nothing.
+// Follow keeps a Sync stream open to one upstream member. It returns, to be called again later, if a whole round over
+// the members yields no bundle.
 func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, tell func(*identity.Above, error)) error {
 	source, err := c.source(ctx)
 	if err != nil {
@@ -191,7 +192,7 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, te
 	}
 	defer source.Close()
 	var last identity.Below
-	select { // no member above hears of us before we know our keys: one message would take those of before out
+	select { // wait for our keys before connecting: a message without them would remove the published ones
 	case last = <-keys:
 	case <-ctx.Done():
 		return nil
@@ -234,7 +235,7 @@ func (c *Countersign) syncAt(ctx context.Context, address string, source *worklo
 	if err != nil {
 		return fromStatus(err)
 	}
-	// A refused Send says nothing but that the stream has ended; Recv says why.
+	// A failed Send only means that the stream has ended. Recv returns the reason.
 	_ = stream.Send(belowToWire(*last))
 	received := make(chan error, 1)
 	go func() {

@@ -21,26 +21,27 @@ import (
 	"countersign.io/countersign/internal/certfile"
 )
 
-// settle is how long the files must be quiet before they are read: whoever replaces several does so one by one.
+// settle is how long the files must be quiet before they are read, because several files are replaced one by one.
 const settle = 200 * time.Millisecond
 
 // DiskConfig names the files of a certificate authority.
 type DiskConfig struct {
-	CertFile  string // PEM: the signing certificate first, then what leads to the root
+	CertFile  string // PEM: the signing certificate first, then its chain
 	KeyFile   string // PEM, which nobody else may read; or the URI of a key in a KMS or HSM
 	RootsFile string // PEM; may be empty if CertFile ends with a self-signed root
-	// OpenKey opens the key at a URI, and of several versions the one whose public half is public; nil: files only. A signer that
-	// is an io.Closer is closed after use.
+	// OpenKey opens the key at a URI. Of several versions it picks the one whose public key equals public; nil: files
+	// only. A signer that is an io.Closer is closed after use.
 	OpenKey func(ctx context.Context, uri string, public crypto.PublicKey) (crypto.Signer, error)
 	Now     func() time.Time // nil: time.Now
-	// NameConstraint constrains what is signed to the URIs of its trust domain.
+	// NameConstraint constrains the signed authority to the URIs of its trust domain.
 	NameConstraint bool
 }
 
-// Disk is a certificate authority in files. They are read at each use, so that what is there now is what signs.
+// Disk is a certificate authority in files. They are read at each use, so their current content always signs.
 type Disk struct{ cfg DiskConfig }
 
-// NewDisk reads nothing: files that are missing or wrong are said when they are needed, and what was signed before lasts.
+// NewDisk reads no files. Missing or invalid files are reported on use, and an authority that was signed earlier stays
+// valid.
 func NewDisk(cfg DiskConfig) (*Disk, error) {
 	if cfg.CertFile == "" || cfg.KeyFile == "" {
 		return nil, fmt.Errorf("%w: the upstream on disk needs a certificate file and a key", identity.ErrInvalid)
@@ -65,7 +66,7 @@ type diskCA struct {
 	chain, roots [][]byte // chain begins with cert, unless that is a root itself
 }
 
-// read reads the certificates. As of check, its errors name the setting, since status and /ready show them.
+// read reads the certificates. Like those of openKey, its errors name the setting, since status and /ready show them.
 func (d *Disk) read() (*diskCA, error) {
 	c, err := d.readFiles()
 	if err != nil {
@@ -157,11 +158,11 @@ func (d *Disk) check(ctx context.Context, c *diskCA) (crypto.Signer, error) {
 
 func closeSigner(s crypto.Signer) {
 	if c, ok := s.(io.Closer); ok {
-		_ = c.Close() // it was read from, nothing is lost
+		_ = c.Close() // closing cannot lose data
 	}
 }
 
-// Sign signs the request, for no longer than what signs it lasts.
+// Sign signs the request. The certificate expires no later than its signer.
 func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	c, err := d.read()
 	if err != nil {
@@ -193,7 +194,7 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.
 	}
 	serial := make([]byte, 16)
 	rand.Read(serial)
-	serial[0] |= 0x40 // not short
+	serial[0] |= 0x40 // keep the serial at full length
 	serial[0] &= 0x7f
 	tmpl := &x509.Certificate{
 		SerialNumber: new(big.Int).SetBytes(serial), RawSubject: req.RawSubject, URIs: req.URIs,
@@ -201,7 +202,7 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.
 		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, MaxPathLen: length,
 	}
 	if d.cfg.NameConstraint {
-		tmpl.PermittedURIDomains, tmpl.PermittedDNSDomainsCritical = []string{req.URIs[0].Host}, true // of all name constraints
+		tmpl.PermittedURIDomains, tmpl.PermittedDNSDomainsCritical = []string{req.URIs[0].Host}, true // the flag covers all name constraints
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, c.cert, req.PublicKey, key)
 	if err != nil {
@@ -210,7 +211,7 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.
 	return der, c.chain, c.roots, nil
 }
 
-// roots reads the files as Sign does, so that what would not sign is known before it is needed.
+// rootsNow returns the roots. It checks the files as Sign does, so that a fault shows before a signature is needed.
 func (d *Disk) rootsNow(ctx context.Context) ([][]byte, error) {
 	c, err := d.read()
 	if err != nil {
@@ -227,8 +228,8 @@ func (d *Disk) rootsNow(ctx context.Context) ([][]byte, error) {
 	return c.roots, nil
 }
 
-// Follow tells the roots, and tells them anew when the files change. The folders are watched, not the files: a file that
-// is replaced, and the link to a folder that Kubernetes exchanges, are other files afterwards.
+// Follow reports the roots, now and whenever the files change. It watches the folders, because a watch on a file is
+// lost when the file is replaced or Kubernetes swaps the folder's symlink.
 func (d *Disk) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*identity.Above, error)) error {
 	watcher, err := fsnotify.NewWatcher()
 	if err != nil {
@@ -289,8 +290,8 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake chan<- stru
 	}
 }
 
-// readFile reads a small regular file; links are followed, since that is how Kubernetes mounts secrets. One with a key must
-// not be for others, but for the group's reading.
+// readFile reads a small regular file; links are followed, since that is how Kubernetes mounts secrets. A secret file
+// may be readable by its group, but must give no other access to anyone except its owner.
 func readFile(path string, secret bool) ([]byte, error) {
 	st, err := os.Stat(path)
 	if err != nil {

@@ -26,7 +26,7 @@ type Google struct {
 	cas *cloudcas.CloudCAS
 }
 
-// NewGoogle makes the client; nothing is asked yet.
+// NewGoogle creates the client. It sends no request.
 func NewGoogle(ctx context.Context, cfg GoogleConfig) (*Google, error) {
 	cas, err := cloudcas.New(ctx, casapi.Options{CertificateAuthority: cfg.Authority, CredentialsFile: cfg.Credentials})
 	if err != nil {
@@ -85,7 +85,7 @@ func (g *Google) roots(context.Context) ([][]byte, error) {
 	return [][]byte{resp.RootCertificate.Raw}, nil
 }
 
-// Follow asks for the root every now and then.
+// Follow polls the root.
 func (g *Google) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*identity.Above, error)) error {
 	poll(ctx, nil, g.roots, tell)
 	return nil

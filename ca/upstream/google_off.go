@@ -20,7 +20,7 @@ type GoogleConfig struct {
 // Google is an authority of Google's Certificate Authority Service, in builds with the tag gcp.
 type Google struct{}
 
-// NewGoogle says that this build has no such thing.
+// NewGoogle fails, because this build has no Google client.
 func NewGoogle(context.Context, GoogleConfig) (*Google, error) {
 	return nil, fmt.Errorf("%w: ca.upstream.google: this build has no Google client: build it with -tags gcp", identity.ErrPrecondition)
 }

@@ -1,7 +1,7 @@
-// Package upstream holds the authorities that a trust domain's own can be put below: files on disk, the PKI engine of
-// Vault or OpenBao, another Countersign cluster of the same trust domain, and Google's Certificate Authority Service
-// (build tag gcp). Each signs a request for an intermediate certificate authority and tells what it vouches for; none is
-// trusted to do it right: package ca verifies what they sign. docs/UPSTREAM.md says what each needs.
+// Package upstream implements the upstream authorities that can sign a trust domain's authority: files on disk, the PKI
+// engine of Vault or OpenBao, another Countersign cluster of the same trust domain, and Google's Certificate Authority
+// Service (build tag gcp). Each signs a request for an intermediate certificate authority and reports its roots. None
+// is trusted to be correct: package ca verifies what they sign. docs/UPSTREAM.md says what each needs.
 package upstream
 
 import (
@@ -18,18 +18,19 @@ import (
 )
 
 const (
-	// pollEvery is how often an upstream that does not tell by itself is asked for its roots, and so how soon it is noticed
-	// that it is gone.
+	// pollEvery is the interval for polling the roots of an upstream that cannot push them. It also limits how long an
+	// outage goes unnoticed.
 	pollEvery = 15 * time.Second
 	// maxPEM bounds a file or an answer with certificates, in bytes.
 	maxPEM          = 1 << 20
 	maxCertificates = 32
-	// pathLength is what an authority below gets where the one above has no limit: room for the members' issuers, and for
-	// a cluster below with its issuers.
+	// pathLength is the path length of a signed authority if the upstream sets no limit. It leaves room for the
+	// members' issuers, and for a downstream cluster with its issuers.
 	pathLength = 2
 )
 
-// parsePEM reads certificates and nothing else: a private key next to them would be a mistake that somebody should hear of.
+// parsePEM reads certificates and nothing else: a private key next to them would be a mistake that the operator should
+// hear of.
 func parsePEM(what string, raw []byte) ([]*x509.Certificate, error) {
 	if len(raw) > maxPEM {
 		return nil, fmt.Errorf("%w: %s has more than %d bytes", identity.ErrInvalid, what, maxPEM)
@@ -57,8 +58,9 @@ func parsePEM(what string, raw []byte) ([]*x509.Certificate, error) {
 	return out, nil
 }
 
-// selfSigned tells a root. A root is trusted for its key, so its own signature may be by SHA-1 or MD5, as many old ones are. Go does not check such a
-// signature: the key IDs then tell a root from a certificate of its name under the key before.
+// selfSigned reports whether c is a root. A root is trusted for its key, so its own signature may be by SHA-1 or MD5,
+// as many old ones are. Go does not check such a signature: the key IDs then tell a root from a certificate with the
+// same name that the previous key signed.
 func selfSigned(c *x509.Certificate) bool {
 	if !c.IsCA || !bytes.Equal(c.RawIssuer, c.RawSubject) {
 		return false
@@ -70,7 +72,7 @@ func selfSigned(c *x509.Certificate) bool {
 	return err == nil
 }
 
-// split tells roots from what leads to them, each once, in DER.
+// split separates intermediates from roots, and returns both in DER without duplicates.
 func split(certs []*x509.Certificate) (chain, roots [][]byte) {
 	for _, c := range certs {
 		to := &chain
@@ -84,7 +86,7 @@ func split(certs []*x509.Certificate) (chain, roots [][]byte) {
 	return chain, roots
 }
 
-// poll asks for the roots now, then whenever wake says so, and every now and then; and tells what is new, and errors.
+// poll fetches the roots at once, on each wake-up and every pollEvery. It reports changes and errors.
 func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context) ([][]byte, error), tell func(*identity.Above, error)) {
 	var last [][]byte
 	for failed := true; ; {

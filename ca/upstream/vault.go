@@ -22,7 +22,7 @@ type Vault struct {
 	pki    string
 }
 
-// NewVault takes the mount of the PKI engine, such as "pki". It asks nothing yet.
+// NewVault takes the mount of the PKI engine, such as "pki". It sends no request.
 func NewVault(client *vault.Client, pki string) (*Vault, error) {
 	pki = strings.Trim(pki, "/")
 	if client == nil || pki == "" || strings.Contains(pki, "..") || strings.ContainsAny(pki, "?# ") {
@@ -37,7 +37,7 @@ func (v *Vault) String() string { return "vault:" + v.client.String() + "/" + v.
 // pemList is a list of PEM certificates: an array, or one string with all of them, as different calls answer.
 type pemList []string
 
-// UnmarshalJSON takes either.
+// UnmarshalJSON accepts both forms.
 func (l *pemList) UnmarshalJSON(raw []byte) error {
 	var one string
 	if err := json.Unmarshal(raw, &one); err == nil {
@@ -91,7 +91,7 @@ func (v *Vault) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time
 	return cert[0].Raw, chain, roots, nil
 }
 
-// roots are the self-signed ends of the engine's chain.
+// roots returns the self-signed certificates of the engine's chain.
 func (v *Vault) roots(ctx context.Context) ([][]byte, error) {
 	var out struct {
 		Certificate string  `json:"certificate"`
@@ -115,7 +115,7 @@ func (v *Vault) roots(ctx context.Context) ([][]byte, error) {
 	return roots, nil
 }
 
-// Follow asks for the roots every now and then, and keeps the token alive meanwhile.
+// Follow polls the roots and keeps the token alive.
 func (v *Vault) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*identity.Above, error)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)
@@ -125,7 +125,7 @@ func (v *Vault) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*
 	return <-done
 }
 
-// wrapVault gives the client's errors their names in this house.
+// wrapVault wraps the client's errors in the sentinels of package identity.
 func wrapVault(err error) error {
 	for from, to := range map[error]error{
 		vault.ErrInvalid: identity.ErrInvalid, vault.ErrDenied: identity.ErrDenied,

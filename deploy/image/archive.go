@@ -42,7 +42,7 @@ func writeArchive(file string, idx v1.ImageIndex, imported, tag string, created 
 	return os.Rename(out.Name(), file)
 }
 
-// tarOf packs a folder, in the order of its names, with nothing in it of the machine it was made on.
+// tarOf archives a folder in name order, without any metadata of the build machine.
 func tarOf(out io.Writer, dir fs.FS, created time.Time) error {
 	w := tar.NewWriter(out)
 	err := fs.WalkDir(dir, ".", func(path string, d fs.DirEntry, err error) error {

@@ -51,7 +51,7 @@ func makeImage(ctx context.Context, o *options, p product) (v1.ImageIndex, error
 			return nil, err
 		}
 		images = append(images, mutate.IndexAddendum{Add: img, Descriptor: v1.Descriptor{Platform: &v1.Platform{OS: "linux", Architecture: arch}}})
-		// The platform that no machine has keeps runtimes from taking it for an image to run.
+		// The platform unknown/unknown keeps runtimes from treating the artifact as a runnable image.
 		boms = append(boms, mutate.IndexAddendum{Add: artifact, Descriptor: v1.Descriptor{
 			ArtifactType: bomType, Platform: &v1.Platform{OS: "unknown", Architecture: "unknown"},
 		}})
@@ -84,7 +84,7 @@ func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byt
 	return os.ReadFile(out)
 }
 
-// imageOf puts the layers together: what seldom changes first.
+// imageOf assembles the layers, starting with the one that changes least often.
 func imageOf(o *options, p product, arch string, binary []byte) (v1.Image, error) {
 	base, err := baseLayer(p, o.created)
 	if err != nil {

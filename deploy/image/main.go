@@ -1,6 +1,7 @@
-// Command image builds the container images of Countersign: OCI archives with both architectures and their bills of materials,
-// without a Docker daemon and without a network. The same commit and the same Go release give the same bytes, in whatever folder
-// and on whatever machine. It is a module of its own, so that what it needs reaches no binary of the product.
+// Command image builds the container images of Countersign: OCI archives with both architectures and their bills of
+// materials, without a Docker daemon and without a network. The same commit and the same Go release give the same
+// bytes, in whatever folder and on whatever machine. It is a module of its own, so that its dependencies reach no
+// binary of the product.
 package main
 
 import (
@@ -32,8 +33,9 @@ type product struct {
 	Tags  string // of the build
 }
 
-// products are all of them. A member needs no privilege. The agent is root: it looks into callers' processes and mounts pods' volumes
-// (docs/KUBERNETES.md); it talks to members alone, by the trust domain's own roots. Only members have keys in the clouds' KMS.
+// products returns all images. A member needs no privilege. The agent is root: it looks into callers' processes and
+// mounts pods' volumes (docs/KUBERNETES.md); it talks to members alone, by the trust domain's own roots. Only members
+// have keys in the clouds' KMS.
 func products() []product {
 	return []product{
 		{Name: "countersign", Title: "Countersign member: certificate authority and workload identity server", User: "65532:65532", Roots: true, Tags: "aws,gcp,azure"},
@@ -72,7 +74,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return 0
 }
 
-// parse reads the flags, and asks git for what they and the environment do not say.
+// parse reads the flags, and asks git for the values that neither they nor the environment set.
 func parse(ctx context.Context, args []string, stderr io.Writer) (*options, error) {
 	o := &options{}
 	var archs string
@@ -160,7 +162,7 @@ func makeAll(ctx context.Context, o *options, stdout io.Writer) error {
 	return writeValues(o, stdout)
 }
 
-// writeValues writes what the chart must be told to ask for these images, and no others.
+// writeValues writes the chart values that select exactly these images.
 func writeValues(o *options, stdout io.Writer) error {
 	registry := o.repo
 	if o.push != "" {

@@ -45,8 +45,8 @@ func baseLayer(p product, created time.Time) (v1.Layer, error) {
 	return layerOf(entries, created)
 }
 
-// webRoots are the web's roots as PEM. One that is trusted for certificates of before some date only is left out: a file cannot say
-// so, and such a root is on its way out. So is one that has ended.
+// webRoots returns the Web PKI roots as PEM. It omits expired roots. It also omits roots that are trusted only for
+// certificates issued before some date, because PEM cannot express that and such roots are being phased out.
 func webRoots(now time.Time) ([]byte, error) {
 	var out bytes.Buffer
 	n := 0

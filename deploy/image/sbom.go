@@ -17,8 +17,8 @@ import (
 // bomType is the media type of a bill of materials.
 const bomType = "application/vnd.cyclonedx+json"
 
-// bomOf lists what is in one image, by what its binary says of itself: every module that is linked, with version and checksum, and
-// the Go release; and the web's roots, where the image has them. It names the image by its digest.
+// bomOf lists an image's contents, from its binary's build info: every module that is linked, with version and
+// checksum, and the Go release; and the web's roots, where the image has them. It names the image by its digest.
 func bomOf(o *options, p product, arch string, binary []byte, image v1.Hash) ([]byte, error) {
 	info, err := buildinfo.Read(bytes.NewReader(binary))
 	if err != nil {
@@ -78,7 +78,7 @@ func purl(path, version string) string {
 	return "pkg:golang/" + path + "@" + strings.ReplaceAll(version, "+", "%2B")
 }
 
-// serial makes a UUID (version 8: of our own making, RFC 9562) of the image's digest, so that the same image has the same.
+// serial derives a UUID (version 8, custom; RFC 9562) from the image's digest, so that it is reproducible.
 func serial(h v1.Hash) string {
 	id := sha256.Sum256([]byte("countersign bill of materials " + h.String()))
 	id[6], id[8] = id[6]&0x0f|0x80, id[8]&0x3f|0x80

@@ -1,6 +1,6 @@
-// Package certfile reads PEM files with certificates as people make them: joined by cat where one had no newline at its end, with a byte-order mark or
-// in UTF-16, indented, with comments. Where Go's encoding/pem leaves out in silence what it cannot read, this says the line: a root that is missing
-// is noticed when somebody needs it.
+// Package certfile reads PEM files with certificates as people make them: joined by cat where one had no newline at its
+// end, with a byte-order mark or in UTF-16, indented, with comments. Go's encoding/pem silently skips a block that it
+// cannot read, so a missing root would be noticed only when it is needed. This package reports the line.
 package certfile
 
 import (
@@ -27,7 +27,7 @@ type Block struct {
 // Damage is a part of a PEM block that cannot be read.
 type Damage struct {
 	Line int
-	// Passable: encoding/pem passes over it in silence and reads what follows, so files with it are in use.
+	// Passable is set if encoding/pem silently skips the damage and reads on, so that such files are in use.
 	Passable bool
 }
 
@@ -40,12 +40,13 @@ var (
 	newline = regexp.MustCompile(`\r\n?`)
 	indent  = regexp.MustCompile(`(?m)^[ \t]+`)
 	begin   = regexp.MustCompile(`(?m)(?:^|-----END [A-Z0-9 ]+-----[ \t]*)(-----BEGIN )`)
-	// broken is a line that begins or ends a certificate for a person, but not for a parser. One that is commented out is meant so.
+	// broken matches a line that looks like a certificate's BEGIN or END line but does not parse as one. It ignores
+	// lines that are commented out.
 	broken = regexp.MustCompile(`(?m)^[^#;/\n]*[-\x{2010}-\x{2015}] ?(BEGIN|END) [A-Z0-9 ]*CERTIFICATE`)
 )
 
-// Blocks returns every block of the text. The error is a *Damage, the worst and first, if something is there that cannot be read; the blocks are the
-// others then.
+// Blocks returns every readable block of the text. If a part is unreadable, it also returns a *Damage for the first of
+// the worst faults.
 func Blocks(raw []byte) ([]Block, error) {
 	text, _, err := transform.Bytes(unicode.BOMOverride(transform.Nop), raw)
 	if err != nil {
@@ -55,7 +56,7 @@ func Blocks(raw []byte) ([]Block, error) {
 	var blocks []Block
 	var damage []*Damage
 	line := 1
-	pass := func(between []byte) { // what is not in a block
+	pass := func(between []byte) { // text outside the blocks
 		if at := broken.FindIndex(between); at != nil {
 			damage = append(damage, &Damage{line + bytes.Count(between[:at[0]], []byte("\n")), true})
 		}
@@ -64,7 +65,7 @@ func Blocks(raw []byte) ([]Block, error) {
 	starts := begin.FindAllSubmatchIndex(text, -1)
 	starts = append(starts, []int{0, 0, len(text)})
 	pass(text[:starts[0][2]])
-	last := 0 // how much of damage is before the last block
+	last := 0 // how many elements of damage precede the last block
 	for i := range starts[:len(starts)-1] {
 		all := text[starts[i][2]:starts[i+1][2]]
 		b, rest := pem.Decode(all)
@@ -91,7 +92,8 @@ func Blocks(raw []byte) ([]Block, error) {
 	return blocks, damage[max(0, slices.IndexFunc(damage, func(d *Damage) bool { return !d.Passable }))]
 }
 
-// Passing is for files that are in use: Passing(Blocks(raw)) has no error for what encoding/pem passes over. Say it elsewhere.
+// Passing drops an error of Blocks for damage that encoding/pem skips, so that files in use keep working. The caller
+// should report that damage elsewhere.
 func Passing(blocks []Block, err error) ([]Block, error) {
 	if d := (*Damage)(nil); errors.As(err, &d) && d.Passable && len(blocks) > 0 {
 		return blocks, nil
@@ -99,14 +101,15 @@ func Passing(blocks []Block, err error) ([]Block, error) {
 	return blocks, err
 }
 
-// whole reports whether no line is missing: the first bytes say how many there are.
+// whole reports whether der has the length that its header declares, which shows that no line is missing.
 func whole(der []byte) bool {
 	var v asn1.RawValue
 	rest, err := asn1.Unmarshal(der, &v)
 	return err == nil && len(rest) == 0
 }
 
-// Clean returns the certificates of the text, and nothing else, as every parser takes them. Where the error is not nil these are not all that should be there.
+// Clean returns only the certificates of the text, as canonical PEM. An error means that some are missing from the
+// result.
 func Clean(raw []byte) ([]byte, error) {
 	blocks, err := Blocks(raw)
 	out := encode(blocks)
@@ -128,7 +131,8 @@ func encode(blocks []Block) []byte {
 	return out.Bytes()
 }
 
-// Pool returns the certificates of the text. What is damaged is left out, and so are those of a kind that Go does not know: systems' bundles have some.
+// Pool returns the certificates of the text. It skips damaged ones, and those that Go cannot parse, which some system
+// bundles contain.
 func Pool(raw []byte) (*x509.CertPool, error) {
 	certs, err := Clean(raw)
 	pool := x509.NewCertPool()
@@ -141,7 +145,7 @@ func Pool(raw []byte) (*x509.CertPool, error) {
 	return nil, err
 }
 
-// KeyPair is tls.X509KeyPair for such texts. What is damaged of the chain is left out.
+// KeyPair is tls.X509KeyPair with this package's tolerant parsing. It skips damaged certificates of the chain.
 func KeyPair(cert, key []byte) (tls.Certificate, error) {
 	chain, damage := Clean(cert)
 	if len(chain) == 0 {
@@ -154,5 +158,6 @@ func KeyPair(cert, key []byte) (tls.Certificate, error) {
 	return pair, err
 }
 
-// TrimMark returns a private key's text without the byte-order mark of an editor. It copies nothing, so that who clears the text clears all.
+// TrimMark returns a private key's text without the byte-order mark of an editor. It does not copy, so clearing the
+// argument also clears the result.
 func TrimMark(key []byte) []byte { return bytes.TrimPrefix(key, []byte("\ufeff")) }

@@ -1,6 +1,6 @@
-// Package durable holds what it takes to trust a local file: writes that survive a power cut, folders and
-// files nobody else on the machine can read, and the lock that keeps a second process out. Of what the bytes
-// mean it knows nothing but the version.
+// Package durable holds what it takes to trust a local file: writes that survive a power cut, folders and files nobody
+// else on the machine can read, and the lock that keeps a second process out. It does not interpret a file's content,
+// except for its version.
 package durable
 
 import (
@@ -93,8 +93,9 @@ func PrivateDir(path string) error {
 	return checkPrivate(path, &st, "chmod 0700")
 }
 
-// SharedDir is PrivateDir for a folder on a volume that other pods may have as well, and whose files are safe with them: it may be open to this process's own
-// group. The kubelet opens all that is in a volume to the fsGroup of a pod, and may do it again for each one that comes.
+// SharedDir is PrivateDir for a folder on a volume that other pods may mount, and whose files those pods may safely
+// see. The folder may be open to this process's own group. The kubelet opens a whole volume to a pod's fsGroup, and may
+// do so again for each new pod.
 func SharedDir(path string) error {
 	err := PrivateDir(path)
 	if errors.Is(err, ErrLoose) && OfOwnGroup(path) {
@@ -103,8 +104,8 @@ func SharedDir(path string) error {
 	return err
 }
 
-// OfOwnGroup reports whether nobody but this process's user, root and the process's own group can open what is at path, and the kubelet, or whoever gave
-// the folder the set-group-ID bit, wanted it so.
+// OfOwnGroup reports whether only root and this process's user and group can open the folder at path, and the group's
+// access is deliberate: the folder has the set-group-ID bit, which the kubelet sets.
 func OfOwnGroup(path string) bool {
 	var st unix.Stat_t
 	return unix.Lstat(path, &st) == nil && ofOwnGroup(&st, os.Geteuid(), os.Getegid())
@@ -124,7 +125,7 @@ func OnMemory(path string) (bool, error) {
 	return st.Type == unix.TMPFS_MAGIC || st.Type == unix.RAMFS_MAGIC, nil
 }
 
-// checkPrivate refuses what others could read or change.
+// checkPrivate refuses a file that others could read or change.
 func checkPrivate(path string, st *unix.Stat_t, fix string) error {
 	if uid := os.Geteuid(); st.Uid != 0 && int64(st.Uid) != int64(uid) {
 		return fmt.Errorf("checking %s: it belongs to uid %d, not to this process's uid %d; run: chown %d %s: %w",
@@ -147,7 +148,7 @@ func ReadPrivateFile(path string, max int64) ([]byte, error) {
 	}
 	f := os.NewFile(uintptr(fd), path)
 	defer f.Close()
-	// The checks are of the opened file, not of the path: what is checked is what is read.
+	// Check the opened file instead of the path, so that the file cannot be swapped between the check and the read.
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil {
 		return nil, fmt.Errorf("reading private file %s: %w", path, err)
@@ -169,8 +170,8 @@ func ReadPrivateFile(path string, max int64) ([]byte, error) {
 	return data, nil
 }
 
-// handedOver reports whether a file is of a Secret that the kubelet gives to this pod: it lets the pod's fsGroup read each. It is root's, in memory, on a file
-// system that nobody here can write to, and the group is this process's own.
+// handedOver reports whether a file belongs to a Secret that the kubelet mounted for this pod, and so made readable to
+// the pod's fsGroup. Such a file is owned by root and this process's group, and is on a read-only tmpfs.
 func handedOver(fd int, st *unix.Stat_t) bool {
 	var fs unix.Statfs_t
 	return unix.Fstatfs(fd, &fs) == nil && ofSecret(st, &fs, os.Getegid())
@@ -180,7 +181,8 @@ func ofSecret(st *unix.Stat_t, fs *unix.Statfs_t, group int) bool {
 	return st.Uid == 0 && st.Mode&0o037 == 0 && group != 0 && int64(st.Gid) == int64(group) && fs.Type == unix.TMPFS_MAGIC && fs.Flags&unix.ST_RDONLY != 0
 }
 
-// HandedOver reports whether ReadPrivateFile takes the file at path though its group may read it, for it is of a Secret of this pod's.
+// HandedOver reports whether ReadPrivateFile accepts the group-readable file at path because it belongs to a Secret of
+// this pod.
 func HandedOver(path string) bool {
 	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_NONBLOCK|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -196,7 +198,7 @@ func HandedOver(path string) bool {
 // The file stays: removing it would let two processes lock two different files of one name.
 func Lock(path string) (io.Closer, error) {
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
-	if errors.Is(err, unix.EROFS) { // what is there can still be read, by one process
+	if errors.Is(err, unix.EROFS) { // on a read-only file system, one process can still read the data
 		f, err = os.OpenFile(path, os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	}
 	if err != nil {
@@ -214,8 +216,8 @@ func Lock(path string) (io.Closer, error) {
 	return f, nil
 }
 
-// Newer says that JSON is of a later version, by its field "version" or "format", than the caller reads, and what to do; nil: it is not. A
-// strict parse takes what is new in such a file for damage, and damage is put aside or written over.
+// Newer returns an error with advice if the JSON's "version" or "format" field is higher than reads. Without this check
+// a strict parser would treat the new fields as damage, and the file would be set aside or overwritten.
 func Newer(data []byte, reads int) error {
 	var f struct{ Version, Format int }
 	if err := json.Unmarshal(data, &f); err != nil || max(f.Version, f.Format) <= reads {

@@ -13,8 +13,8 @@ import (
 	"time"
 )
 
-// Serve answers /live, /ready and /metrics on an open listener until ctx ends. ready says nil, or why not.
-// What notes say follows in lines of their own when it is ready. Without metrics (nil) there is no such path.
+// Serve answers /live, /ready and /metrics on an open listener until ctx ends. ready returns nil, or why the process is
+// not ready. A ready response also lists the lines that notes return. If metrics is nil, /metrics is not served.
 func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http.Handler, notes ...func() []string) error {
 	mux := http.NewServeMux()
 	if metrics != nil {
@@ -45,8 +45,8 @@ func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http
 // maxHealthConns is how many connections may ask for health at once.
 const maxHealthConns = 64
 
-// newest is a listener that closes its oldest connection when there are too many. Every process of the machine may ask for
-// health: it must take neither the descriptors that others need, nor the places of those who ask after it.
+// newest is a listener that closes its oldest connection when there are too many. Any local process can connect, and
+// must neither exhaust the file descriptors nor lock out later probes.
 type newest struct {
 	net.Listener
 	mu   sync.Mutex
@@ -58,7 +58,7 @@ type healthConn struct {
 	of *newest
 }
 
-// Accept makes room and never waits for it.
+// Accept closes the oldest connection if necessary, instead of waiting for a free slot.
 func (n *newest) Accept() (net.Conn, error) {
 	c, err := n.Listener.Accept()
 	if err != nil {

@@ -13,17 +13,18 @@ import (
 
 const (
 	aesBytes = 32
-	// aesFormat is the first byte of what AES encrypts: AES-256-GCM with the nonce's length, the nonce, ciphertext and tag.
+	// aesFormat is the first byte of a ciphertext of AES: AES-256-GCM with the nonce's length, the nonce, ciphertext
+	// and tag.
 	aesFormat = 1
 )
 
-// AES is an AES-256 key in a token, used in GCM (CKM_AES_GCM): what is encrypted is authenticated with its place, in one
-// operation that every HSM of the last ten years has. CKM_AES_KEY_WRAP_PAD would wrap keys of the token only on some, and
-// binds nothing to its place; CBC with an HMAC would take two keys that must not be parted.
+// AES is an AES-256 key in a token, used with CKM_AES_GCM. That encrypts the data and authenticates its context in one
+// operation, which every HSM of the last ten years supports. CKM_AES_KEY_WRAP_PAD wraps only the token's own keys on
+// some HSMs, and authenticates no context. CBC with an HMAC would need two keys that must stay together.
 type AES struct{ m *module }
 
-// OpenAES loads the module, finds the token and logs in, so that what is wrong is said at once. The key need not be there:
-// Encrypt makes it.
+// OpenAES loads the module, finds the token and logs in, so that faults are reported at once. The key need not be
+// there: Encrypt makes it.
 func OpenAES(u URI) (*AES, error) {
 	m, err := load(u)
 	if err != nil {
@@ -52,7 +53,7 @@ func (k *AES) find(s *session) (pkcs11.ObjectHandle, error) {
 	return h, nil
 }
 
-// make generates the key: it stays in the token, which does not show it to anyone.
+// make generates the key inside the token, as non-extractable.
 func (k *AES) make(s *session) (pkcs11.ObjectHandle, error) {
 	id := s.uri.ID
 	if len(id) == 0 {
@@ -77,7 +78,8 @@ func (k *AES) make(s *session) (pkcs11.ObjectHandle, error) {
 	if err != nil {
 		return 0, fmt.Errorf("%w: making AES key %s in %s: %w", ErrToken, s.uri.key(), s.uri.token(), err)
 	}
-	// Another member with the same token may have made one too. Two of one name would stop both for good: better neither.
+	// Another member may have generated the key concurrently. Two keys with one name would block both members
+	// permanently, so destroy ours, even if the other member does the same.
 	if _, err := k.find(s); err != nil {
 		return 0, fmt.Errorf("making key %s in %s: somebody else did at the same time: %w", s.uri.key(), s.uri.token(), errors.Join(err, s.ctx.DestroyObject(s.handle, h)))
 	}
@@ -86,7 +88,7 @@ func (k *AES) make(s *session) (pkcs11.ObjectHandle, error) {
 
 // Encrypt encrypts plaintext and authenticates ad with it, inside the token. It makes the key if the token has none.
 func (k *AES) Encrypt(plaintext, ad []byte) ([]byte, error) {
-	plaintext = bytes.Clone(plaintext) // the caller clears its own, perhaps before a token that hangs has read it
+	plaintext = bytes.Clone(plaintext) // the caller may clear its slice before a hung token has read it
 	return use(k.m, func(s *session) ([]byte, error) {
 		defer clear(plaintext)
 		h, err := k.find(s)
@@ -104,7 +106,7 @@ func (k *AES) Encrypt(plaintext, ad []byte) ([]byte, error) {
 	})
 }
 
-// Decrypt opens what Encrypt made under this key with this ad; ErrOpen.
+// Decrypt decrypts a result of Encrypt. The error wraps ErrOpen if the key or ad differs.
 func (k *AES) Decrypt(ciphertext, ad []byte) ([]byte, error) {
 	if len(ciphertext) < 2 || ciphertext[0] != aesFormat || ciphertext[1] == 0 || len(ciphertext) < 2+int(ciphertext[1])+tagBytes {
 		return nil, fmt.Errorf("%w: it is none of a token's", ErrOpen)
@@ -116,7 +118,7 @@ func (k *AES) Decrypt(ciphertext, ad []byte) ([]byte, error) {
 			return nil, err
 		}
 		plain, err := s.decrypt(h, nonce, body, ad)
-		// An earlier release took its own nonce for the one that the token had taken, and left that one at the end of the rest.
+		// An earlier release stored its own nonce instead of the token's, and left the token's at the end of the body.
 		for _, n := range []int{16, nonceBytes} {
 			if at := len(body) - n; errors.Is(err, ErrOpen) && at >= tagBytes {
 				if old, oldErr := s.decrypt(h, body[at:], body[:at], ad); oldErr == nil {

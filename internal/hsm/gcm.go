@@ -17,15 +17,16 @@ const (
 	tagBytes   = tagBits / 8
 )
 
-// encrypt encrypts by AES-GCM, and returns the nonce that the token took.
+// encrypt encrypts by AES-GCM, and returns the nonce that the token used.
 //
-// Most tokens take ours. Those that must make their own differ in what they want to be given, and in how they tell it:
+// Most tokens use the caller's nonce. Those that generate their own differ in the input they require and in how they
+// return it:
 //
 //   - AWS CloudHSM refuses a nonce that is not zero, and writes its own over it.
 //   - A Thales Luna in FIPS mode wants none, or overlooks ours, and appends its own to the ciphertext; a ProtectServer
 //     appends whichever it took.
 //
-// So each is given a random one first, and only where nothing that opens comes of that, zeros, and then none.
+// So encrypt tries a random nonce, then zeros, then no nonce, until the result decrypts.
 func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, body []byte, err error) {
 	random := make([]byte, nonceBytes)
 	rand.Read(random)
@@ -45,7 +46,7 @@ func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, b
 	return nil, nil, fmt.Errorf("%w: encrypting in %s, with a nonce of ours, with zeros in its place, and with none: %w", ErrToken, s.uri.token(), errors.Join(errs...))
 }
 
-// encryptWith gives the token one nonce, and finds the one that it took: the one with which it opens what it made.
+// encryptWith passes one nonce to the token, and finds the nonce that the token used by decrypting the result.
 func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte) (nonce, body []byte, err error) {
 	params := pkcs11.NewGCMParams(ours, ad, tagBits)
 	defer params.Free()
@@ -58,12 +59,13 @@ func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte)
 	}
 	type sealed struct{ nonce, body []byte }
 	found := []sealed{{params.IV(), out}}
-	if more := len(out) - len(plaintext) - tagBytes; more > 0 && more <= 255 { // it is there too, at one of the ends
+	if more := len(out) - len(plaintext) - tagBytes; more > 0 && more <= 255 { // the output includes the nonce, at one of its ends
 		found = []sealed{{out[len(out)-more:], out[:len(out)-more]}, {out[:more], out[more:]}}
 	}
 	var last error
 	for _, f := range found {
-		// A token that takes our zeros for the nonce would use it twice, which gives the plaintext and the key's hash away.
+		// A token that uses our zeros as the nonce would reuse it, which reveals the plaintext and GCM's authentication
+		// key.
 		if len(bytes.Trim(f.nonce, "\x00")) == 0 {
 			last = errors.New("it does not say which nonce it took, or took zeros")
 			continue
@@ -79,7 +81,7 @@ func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte)
 	return nil, nil, last
 }
 
-// decrypt opens what encrypt made; ErrOpen.
+// decrypt reverses encrypt. The error wraps ErrOpen if the token rejects the ciphertext.
 func (s *session) decrypt(h pkcs11.ObjectHandle, nonce, body, ad []byte) ([]byte, error) {
 	params := pkcs11.NewGCMParams(nonce, ad, tagBits)
 	defer params.Free()
@@ -97,6 +99,6 @@ func (s *session) decrypt(h pkcs11.ObjectHandle, nonce, body, ad []byte) ([]byte
 		is(err, pkcs11.CKR_TOKEN_NOT_PRESENT), is(err, pkcs11.CKR_SESSION_CLOSED), is(err, pkcs11.CKR_SESSION_HANDLE_INVALID), is(err, pkcs11.CKR_USER_NOT_LOGGED_IN):
 		return nil, fmt.Errorf("%w: decrypting in %s: %w", ErrAway, s.uri.token(), err)
 	}
-	// Tokens differ in what they call a wrong tag; SoftHSM says general error.
+	// Tokens return different errors for a wrong tag. SoftHSM returns a general error.
 	return nil, fmt.Errorf("%w: key %s of %s: %w", ErrOpen, s.uri.key(), s.uri.token(), err)
 }

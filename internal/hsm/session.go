@@ -26,7 +26,7 @@ type module struct {
 	ctx      *pkcs11.Ctx
 	uri      URI
 	patience time.Duration
-	refused  atomic.Pointer[[sha256.Size]byte] // the PIN that the token refused last, with its file's time, as a hash
+	refused  atomic.Pointer[[sha256.Size]byte] // hash of the last refused PIN and its file's modification time
 }
 
 func load(u URI) (*module, error) {
@@ -51,8 +51,8 @@ type session struct {
 // patience is how long a token may take over one operation, logging in included.
 const patience = 20 * time.Second
 
-// use runs f in a session of its own that is logged in, and gives up on a token that does not answer: nobody can end a call
-// into a module, but who waits for it must not hang with it. Then what f returns is lost.
+// use runs f in a new logged-in session, with a timeout. A call into a module cannot be cancelled, but the caller must
+// not hang with it. After a timeout f's result is discarded.
 func use[T any](m *module, f func(*session) (T, error)) (T, error) {
 	type result struct {
 		value T
@@ -90,7 +90,7 @@ func (m *module) with(f func(*session) error) (err error) {
 	if s.handle, err = m.ctx.OpenSession(s.slot, pkcs11.CKF_SERIAL_SESSION|pkcs11.CKF_RW_SESSION); err != nil {
 		return fmt.Errorf("%w: opening a session with %s: %w", ErrAway, m.uri.token(), err)
 	}
-	// The last session's end logs out, so that no logout of ours ends another's work.
+	// Closing the last session logs out. An explicit logout would break concurrent sessions.
 	defer func() {
 		if e := m.ctx.CloseSession(s.handle); e != nil && err == nil {
 			err = fmt.Errorf("%w: closing the session with %s: %w", ErrToken, m.uri.token(), e)
@@ -134,7 +134,7 @@ func (m *module) findToken() (uint, error) {
 		return found[0], nil
 	case 0:
 		kind := ErrAway
-		if others { // so the module works: it is the URI, most likely
+		if others { // the module works, so the URI is probably wrong
 			kind = ErrToken
 		}
 		return 0, fmt.Errorf("%w: %s shows no %s (in %d slots): is it plugged in and initialised, and may this user see it?", kind, m.uri.Module, m.uri.token(), len(slots))
@@ -181,7 +181,7 @@ func (s *session) login() error {
 	return fmt.Errorf("%w: logging in to %s: %w", ErrAway, s.uri.token(), err)
 }
 
-// once tells one writing of the PIN's file from others.
+// once returns a hash that changes whenever the PIN file is rewritten.
 func (s *session) once(pin []byte) [sha256.Size]byte {
 	text := slices.Clone(pin)
 	if st, err := os.Stat(s.uri.PINSource); err == nil {
@@ -213,7 +213,7 @@ func (s *session) find(class uint) ([]pkcs11.ObjectHandle, error) {
 	return found, nil
 }
 
-// one returns the one key of the class; ErrNoKey, ErrKeyType.
+// one returns the only matching key of the class. Its errors wrap ErrNoKey or ErrKeyType if there is no such key.
 func (s *session) one(class uint) (pkcs11.ObjectHandle, error) {
 	found, err := s.find(class)
 	switch {

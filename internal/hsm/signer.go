@@ -23,8 +23,8 @@ type signer struct {
 	pub *ecdsa.PublicKey
 }
 
-// OpenSigner finds a P-256 key pair; ErrNoKey, ErrKeyType. Its private half stays in the token. The signer may be used for
-// as long as the process lives: each signature has a session of its own.
+// OpenSigner finds a P-256 key pair, or fails with ErrNoKey or ErrKeyType. The private key stays in the token. The
+// signer may be used for as long as the process lives: each signature has a session of its own.
 func OpenSigner(u URI) (crypto.Signer, error) {
 	m, err := load(u)
 	if err != nil {
@@ -37,8 +37,7 @@ func OpenSigner(u URI) (crypto.Signer, error) {
 	return &signer{m, pub}, nil
 }
 
-// CreateSigner makes a P-256 key pair that the token does not give away. One that is there already, with the URI's label
-// and ID, is ErrExists.
+// CreateSigner generates a non-extractable P-256 key pair. It fails with ErrExists if a key has the URI's label and ID.
 func CreateSigner(u URI) (crypto.Signer, error) {
 	m, err := load(u)
 	if err != nil {
@@ -111,7 +110,7 @@ func findPair(s *session) (*ecdsa.PublicKey, error) {
 	if rest, err := asn1.Unmarshal(got[0].Value, &oid); err != nil || len(rest) > 0 || !oid.Equal(p256OID()) {
 		return nil, wrong
 	}
-	point := got[1].Value // a DER OCTET STRING, but of some tokens the bare point
+	point := got[1].Value // a DER OCTET STRING, although some tokens return the bare point
 	var inner []byte
 	if rest, err := asn1.Unmarshal(point, &inner); err == nil && len(rest) == 0 {
 		point = inner

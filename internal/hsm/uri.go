@@ -2,9 +2,9 @@
 // does its work and closes its session: nothing is held that a token's restart or removal could break, and the PIN is
 // in memory only meanwhile.
 //
-// The module is loaded once for the process and stays initialised: PKCS#11 has one state per process and module, so a
-// part that finalises it would take it from all others. That, and a library that panics where a token fails, is why
-// this speaks PKCS#11 itself.
+// The module is loaded once for the process and stays initialised: PKCS#11 has one state per process and module, so
+// finalising it would break all its other users. For that reason, and because a higher-level library panics when a
+// token fails, this package calls PKCS#11 directly.
 package hsm
 
 import (
@@ -18,32 +18,32 @@ import (
 	"strings"
 )
 
-// What a caller branches on.
+// The sentinel errors.
 var (
-	// ErrURI: the URI does not say what is needed, or says it twice.
+	// ErrURI: the URI lacks a required attribute, or repeats one.
 	ErrURI = errors.New("malformed PKCS#11 URI")
 	// ErrNoKey: the token is there, the key is not.
 	ErrNoKey = errors.New("the token has no such key")
-	// ErrKeyType: there is an object of that name which is not a key that can be used so.
+	// ErrKeyType: the named object is not a key of the required type.
 	ErrKeyType = errors.New("the token's key is of another kind")
-	// ErrExists: a key is to be made that is there.
+	// ErrExists: the key to be created already exists.
 	ErrExists = errors.New("the token has the key already")
 	// ErrOpen: the token refused a ciphertext.
 	ErrOpen = errors.New("the ciphertext does not open with the token's key")
 	// ErrDenied: the token's key may not be used to decrypt.
 	ErrDenied = errors.New("the token's key may not decrypt")
-	// ErrPIN: the PIN is missing, or the token refused it. It is in no error.
+	// ErrPIN: the PIN is missing, or the token refused it. No error contains the PIN.
 	ErrPIN = errors.New("the token's PIN")
 	// ErrToken: the module or the token is not there, or failed.
 	ErrToken = errors.New("the PKCS#11 token cannot be used")
-	// ErrAway is an ErrToken that may end by itself: the token does not answer, or none is shown.
+	// ErrAway is an ErrToken that may be transient: the token does not respond, or the module lists no token.
 	ErrAway = fmt.Errorf("%w now", ErrToken)
 )
 
 // maxURI bounds a URI; real ones have some 150 bytes.
 const maxURI = 4096
 
-// URI is a key in a token, as RFC 7512 writes it, as far as it is understood here.
+// URI identifies a key in a token. It supports a subset of RFC 7512.
 type URI struct {
 	Module    string // path of the module; module-path
 	Token     string // label of the token
@@ -73,7 +73,8 @@ func parseURI(s string) (URI, error) {
 	}
 	path, query, _ := strings.Cut(rest, "?")
 	seen := map[string]bool{}
-	// RFC 7512 section 2.3: ';' parts the path, '&' the query. Attributes of the one are taken in the other: several tools write them so.
+	// RFC 7512 section 2.3: ';' separates path attributes, and '&' query attributes. Every attribute is accepted in
+	// both parts, because several tools mix them up.
 	for _, attr := range append(strings.Split(path, ";"), strings.Split(query, "&")...) {
 		if attr == "" {
 			continue
@@ -130,7 +131,7 @@ func (u *URI) set(name, value string) error {
 	return nil
 }
 
-// clip bounds what of a malformed URI is repeated.
+// clip limits how much of a malformed URI an error quotes.
 func clip(s string) string { return s[:min(len(s), 32)] }
 
 func (u *URI) check() error {
@@ -155,12 +156,13 @@ func (u *URI) check() error {
 	return nil
 }
 
-// SameKey reports whether both name one key: by token, serial, object and id. Module, PIN and slot are of one machine.
+// SameKey reports whether both name one key: by token, serial, object and id. Module, PIN and slot are specific to a
+// machine.
 func (u URI) SameKey(o URI) bool {
 	return u.Token == o.Token && u.Serial == o.Serial && u.Object == o.Object && bytes.Equal(u.ID, o.ID)
 }
 
-// String is the URI in one form of the many it may have been written in. It holds no secret.
+// String returns the URI in canonical form. It holds no secret.
 func (u URI) String() string {
 	var path, query []string
 	add := func(to *[]string, name, value string) {
@@ -180,7 +182,7 @@ func (u URI) String() string {
 	return "pkcs11:" + strings.Join(path, ";") + "?" + strings.Join(query, "&")
 }
 
-// escape percent-encodes all that RFC 7512 does not take as it is in either part.
+// escape percent-encodes every byte that RFC 7512 does not allow in both the path and the query.
 func escape(s string) string {
 	var b strings.Builder
 	for i := range len(s) {
@@ -194,7 +196,7 @@ func escape(s string) string {
 	return b.String()
 }
 
-// Key names the key in errors.
+// key names the key in errors.
 func (u URI) key() string {
 	if u.Object != "" {
 		return strconv.Quote(u.Object)

@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// MaxBundleBytes bounds a bundle's file or ConfigMap, maxBundleRoots what is in it: each costs signatures to be checked.
+	// MaxBundleBytes limits a bundle's file or ConfigMap. maxBundleRoots limits its roots, each of which costs
+	// signature checks.
 	MaxBundleBytes = 1 << 20
 	maxBundleRoots = 64
 )
@@ -33,7 +34,8 @@ func ReadBundle(path string) ([][]byte, error) {
 	return roots, nil
 }
 
-// WarnOfDamage says what of a file with PEM certificates cannot be read and is left out. What cannot be opened is whose who needs it.
+// WarnOfDamage logs a warning if part of a PEM file is unreadable and gets skipped. If the file cannot be opened, the
+// code that needs it reports that.
 func WarnOfDamage(log *slog.Logger, setting, path string) {
 	raw, err := ReadFile(path, MaxBundleBytes)
 	if err != nil {
@@ -44,8 +46,9 @@ func WarnOfDamage(log *slog.Logger, setting, path string) {
 	}
 }
 
-// ParseRoots reads the X.509 authorities (DER) from PEM or a SPIFFE bundle. One fault refuses all, for half a bundle would verify half of the
-// members, but for what encoding/pem passes over: see WarnOfDamage. Its errors wrap identity.ErrInvalid.
+// ParseRoots reads the X.509 authorities (DER) from PEM or a SPIFFE bundle. Any fault fails the whole bundle, because
+// half a bundle would verify only half of the members. The exception is damage that encoding/pem skips: see
+// WarnOfDamage. Its errors wrap identity.ErrInvalid.
 func ParseRoots(raw []byte) ([][]byte, error) {
 	raw = bytes.TrimSpace(raw)
 	if len(raw) > MaxBundleBytes {

@@ -1,6 +1,6 @@
-// Package metrics exposes numbers in the text format of Prometheus. A process has one table of what it tells, and a function that reads
-// its state when somebody asks: nothing is kept, and nothing but reading is done. Whoever reaches the port learns numbers and the
-// version: labels come from the table alone, so no name of a workload, a caller or an address can get into one.
+// Package metrics exposes numbers in the text format of Prometheus. A process has one table of metrics, and a function
+// that reads its state at each scrape. A scrape stores and changes nothing. A client of the port learns only numbers
+// and the version: labels come from the table alone, so no name of a workload, a caller or an address can get into one.
 package metrics
 
 import (
@@ -18,7 +18,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 )
 
-// Def is a metric of a table. Its type goes by its name, as names are made: _total is a counter.
+// Def declares a metric. Its name decides its type: a name that ends in _total is a counter.
 type Def struct {
 	Name, Help string
 	Labels     []Label
@@ -40,8 +40,8 @@ type Metrics struct {
 	one      sync.Mutex // a scrape costs memory: the next one waits
 }
 
-// New makes the metrics of a table, and those of the Go runtime and of the process. read is called for each scrape, from one
-// goroutine at a time; it must not wait for anything. The error is one of the table's.
+// New makes the metrics of a table, and those of the Go runtime and of the process. read is called for each scrape,
+// from one goroutine at a time; it must not wait for anything. An error means that the table is invalid.
 func New(version string, table []Def, read func(Sink), log *slog.Logger) (*Metrics, error) {
 	c := &collector{read: read, defs: map[string]*described{}}
 	for _, d := range table {
@@ -66,7 +66,7 @@ func New(version string, table []Def, read func(Sink), log *slog.Logger) (*Metri
 	return m, nil
 }
 
-// ServeHTTP answers with everything or, if something is wrong with it, with nothing.
+// ServeHTTP responds with all metrics, or with an error if any of them is invalid.
 func (m *Metrics) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet {
 		w.Header().Set("Allow", http.MethodGet)
@@ -99,7 +99,7 @@ func (m *Metrics) text() ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-// Time gives a moment, as seconds since 1970; the zero time is not told.
+// Time reports t as seconds since 1970. It omits the zero time.
 func (s Sink) Time(name string, t time.Time, labels ...string) {
 	if !t.IsZero() {
 		s(name, float64(t.UnixMilli())/1000, labels...)
@@ -125,14 +125,14 @@ type collector struct {
 	defs map[string]*described
 }
 
-// Describe is for the library.
+// Describe implements prometheus.Collector.
 func (c *collector) Describe(to chan<- *prometheus.Desc) {
 	for _, d := range c.defs {
 		to <- d.desc
 	}
 }
 
-// Collect is for the library.
+// Collect implements prometheus.Collector.
 func (c *collector) Collect(to chan<- prometheus.Metric) {
 	c.read(func(name string, value float64, labels ...string) {
 		d := c.defs[name]

@@ -13,18 +13,20 @@ import (
 
 const (
 	dialTime = 10 * time.Second
-	// directTime is dialTime where there is a proxy to try next: a firewall that says nothing must not use up the time of a call.
+	// directTime replaces dialTime if there is a proxy to try next, so that a firewall that drops packets does not use
+	// up the call's timeout.
 	directTime = 3 * time.Second
 )
 
-// paths are the two ways to a server where HTTPS_PROXY names a proxy for it. It is reached directly if that can be, since a proxy to the outside
-// often does not know the network that it stands before, and by the proxy if not. The way that did is taken first the next time.
+// paths holds the two routes to a server for which HTTPS_PROXY names a proxy. It tries the direct route first, because
+// an outbound proxy often cannot reach the internal network, and then the proxy. The next request starts with the route
+// that worked.
 type paths struct {
 	direct, proxied *http.Transport
 	byProxy         atomic.Bool
 }
 
-// newTransport is direct as it is where proxy names none for the server.
+// newTransport returns direct itself if no proxy applies to the server.
 func newTransport(direct *http.Transport, server *url.URL, proxy func(*http.Request) (*url.URL, error)) http.RoundTripper {
 	dial := func(limit time.Duration) func(context.Context, string, string) (net.Conn, error) {
 		return (&net.Dialer{Timeout: limit}).DialContext
@@ -46,7 +48,8 @@ func newTransport(direct *http.Transport, server *url.URL, proxy func(*http.Requ
 	return &paths{direct: direct, proxied: proxied}
 }
 
-// RoundTrip is http.RoundTripper's. A request is sent once: the other way is tried only where there was no connection.
+// RoundTrip implements http.RoundTripper. It sends a request at most once: it tries the other route only if it could
+// not connect.
 func (p *paths) RoundTrip(req *http.Request) (*http.Response, error) {
 	first, second, byProxy := p.direct, p.proxied, p.byProxy.Load()
 	if byProxy {
@@ -75,7 +78,7 @@ func (p *paths) RoundTrip(req *http.Request) (*http.Response, error) {
 	return res, other
 }
 
-// CloseIdleConnections is called by http.Client's.
+// CloseIdleConnections is called by http.Client.CloseIdleConnections.
 func (p *paths) CloseIdleConnections() {
 	p.direct.CloseIdleConnections()
 	p.proxied.CloseIdleConnections()

@@ -9,44 +9,46 @@ import (
 )
 
 const (
-	// Run looks at the token at least this often, since a suspended machine stops timers, and at the most this often.
+	// The longest and the shortest interval between Run's checks of the token. Timers stop while a machine is
+	// suspended.
 	maxLook = time.Minute
 	minLook = time.Second
-	// defaultLife is what a token is taken to last whose life the server does not tell: then it is read anew.
+	// defaultLife is how long a token of unknown lifetime is used before it is read again.
 	defaultLife = time.Hour
-	// mostReread is how far apart a file is read whose token is not renewed any longer: somebody may write another.
+	// mostReread is the longest interval between reads of a file whose token is no longer renewed. An operator may
+	// replace the token.
 	mostReread = 10 * time.Minute
-	// A denied call is a reason to log in anew, for the token may be gone. Where that does not help, as with a policy that says no, the
-	// next such login is this long after: each makes a token that the server keeps.
+	// A denied call triggers a new login, because the token may be revoked. If that does not help, as when a policy
+	// denies the call, further logins back off between these limits, because the server stores a token for each.
 	anewFirst, anewMost = time.Minute, 15 * time.Minute
-	// giveBack is how long the server may take to revoke a token. What it does not revoke ends by itself.
+	// giveBack is the timeout for revoking a token. A token that is not revoked expires.
 	giveBack = 2 * time.Second
 )
 
 // session is a token and how long it lasts.
 type session struct {
 	token     string
-	own       bool // made by a login of this client, for nobody else
+	own       bool // created by this client's login, and not shared
 	renewable bool
 	capped    bool          // it has reached its maximum TTL, though a lookup still calls it renewable
 	denied    bool          // the server denied the last renewal
 	unknown   bool          // the server denied the lookup
 	renewAt   time.Time     // at half its life; zero: never
 	endsAt    time.Time     // zero: never
-	life      time.Duration // the longest that it is known to have had left
+	life      time.Duration // the longest remaining lifetime that was seen
 }
 
 // ending reports whether the token is from a file, and will expire because the server does not renew it.
 func (s *session) ending() bool { return !s.own && (!s.renewable || s.denied) && !s.endsAt.IsZero() }
 
-// auth is what a login answers.
+// auth is the response to a login.
 type auth struct {
 	ClientToken   string `json:"client_token"`
 	LeaseDuration int64  `json:"lease_duration"` // seconds
 	Renewable     bool   `json:"renewable"`
 }
 
-// login returns a live token. stale is one that the server did not know any longer, or empty.
+// login returns a live token. stale is a token that the server has just denied, or empty.
 func (c *Client) login(ctx context.Context, stale string) (string, error) {
 	select {
 	case c.turn <- struct{}{}:
@@ -60,7 +62,7 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 		if now.Before(c.anewAt) {
 			return stale, nil
 		}
-		c.anewAt = now.Add(min(anewFirst<<min(c.fruitless, 10), anewMost)) // unless it helps
+		c.anewAt = now.Add(min(anewFirst<<min(c.fruitless, 10), anewMost)) // reset if the login helps
 		c.fruitless++
 	}
 	if s.token != "" && s.token != stale && (s.endsAt.IsZero() || now.Before(s.endsAt)) {
@@ -79,14 +81,14 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 	return fresh.token, nil
 }
 
-// done ends the turn.
+// done publishes the session and releases the lock.
 func (c *Client) done() {
 	s := c.token
 	c.last.Store(&s)
 	<-c.turn
 }
 
-// helped notes that a call was denied for want of a live token, and no longer is.
+// helped resets the login backoff, after a new token has made a denied call succeed.
 func (c *Client) helped(ctx context.Context) {
 	select {
 	case c.turn <- struct{}{}:
@@ -96,7 +98,7 @@ func (c *Client) helped(ctx context.Context) {
 	}
 }
 
-// replace takes another session, and gives the old one's token back if it was made for this client. The caller holds turn.
+// replace installs a session, and revokes the old token if this client's login created it. The caller holds the lock.
 func (c *Client) replace(ctx context.Context, fresh session) {
 	old := c.token
 	if fresh.token == old.token {
@@ -108,7 +110,7 @@ func (c *Client) replace(ctx context.Context, fresh session) {
 		if fresh.denied {
 			fresh.renewAt = old.renewAt
 		}
-		if fresh.endsAt.IsZero() && !old.endsAt.IsZero() { // the server tells nothing of it any longer: it has ended, and another may be written
+		if fresh.endsAt.IsZero() && !old.endsAt.IsZero() { // the lookup no longer works: the token has expired, and the file may get a new one
 			fresh.endsAt, fresh.renewAt = old.endsAt, c.cfg.Now().Add(maxLook)
 		}
 	}
@@ -120,7 +122,7 @@ func (c *Client) replace(ctx context.Context, fresh session) {
 	}
 }
 
-// Close gives the token back that a login has made. It must be the last call.
+// Close revokes the token if a login created it. It must be the last call.
 func (c *Client) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), giveBack)
 	defer cancel()
@@ -134,8 +136,8 @@ func (c *Client) Close() error {
 	return nil
 }
 
-// Ending is when the token in TokenFile ends, or has ended, if the server does not renew it any longer and at the most a third of its life is left:
-// somebody must write another into the file. Zero: nobody needs to.
+// Ending returns the expiry of the token in TokenFile if an operator must replace it: the server no longer renews it,
+// and at most a third of its lifetime is left. Otherwise it returns the zero time.
 func (c *Client) Ending() time.Time {
 	s := c.last.Load()
 	if s == nil || !s.ending() || s.endsAt.Sub(c.cfg.Now()) > s.life/3 {
@@ -144,11 +146,11 @@ func (c *Client) Ending() time.Time {
 	return s.endsAt
 }
 
-// renew renews the token; where that fails, the token serves on, while it lasts, and the next call tries again. One
-// from a login is given up if the server denies it. The caller holds turn.
+// renew renews the token. If that fails, the token stays in use while it is valid, and a later call retries. A token
+// from a login is dropped if the server denies the renewal. The caller holds the lock.
 func (c *Client) renew(ctx context.Context, now time.Time) {
 	if !c.token.renewable {
-		// It cannot be renewed, so log in anew, while the old one still lasts.
+		// Get a new token while the old one is still valid.
 		switch fresh, err := c.enter(ctx, now); {
 		case err != nil:
 			c.postpone(now)
@@ -166,13 +168,13 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 	switch {
 	case errors.Is(err, ErrDenied) && old.own:
 		c.replace(ctx, session{})
-	case errors.Is(err, ErrDenied): // it may serve for all else, and the policy may be mended
+	case errors.Is(err, ErrDenied): // the token may still work for other calls, and the policy may be fixed
 		c.token.denied = true
 		c.reread(now)
 	case err != nil || a.Auth == nil:
 		c.postpone(now)
 	default:
-		// A token at the end of its greatest life is renewed to ever shorter ones: then log in anew.
+		// Near its maximum TTL, a renewal no longer extends the token. A new one is needed then.
 		a.Auth.ClientToken = old.token
 		c.token = newSession(now, *a.Auth)
 		c.token.own, c.token.life = old.own, max(c.token.life, old.life)
@@ -190,7 +192,8 @@ func (c *Client) reread(now time.Time) {
 	}
 }
 
-// postpone puts the next renewal at a quarter of what is left. Once nothing is left, there is no hurry.
+// postpone schedules the next renewal after a quarter of the remaining lifetime, or after maxLook if the token has
+// expired.
 func (c *Client) postpone(now time.Time) {
 	c.token.renewAt = now.Add(maxLook)
 	if left := c.token.endsAt.Sub(now); left > 0 {
@@ -198,7 +201,7 @@ func (c *Client) postpone(now time.Time) {
 	}
 }
 
-// newSession reckons from before the call, so that it is never later than the server.
+// newSession counts the lifetime from before the request, so that its expiry is never later than the server's.
 func newSession(now time.Time, a auth) session {
 	s := session{token: a.ClientToken, renewable: a.Renewable}
 	if a.LeaseDuration > 0 {
@@ -208,7 +211,7 @@ func newSession(now time.Time, a auth) session {
 	return s
 }
 
-// enter logs in.
+// enter logs in, or reads the token file and looks the token up.
 func (c *Client) enter(ctx context.Context, now time.Time) (session, error) {
 	switch cfg := c.cfg; {
 	case cfg.AppRole != nil:
@@ -230,12 +233,13 @@ func (c *Client) enter(ctx context.Context, now time.Time) (session, error) {
 	}
 	var look struct {
 		TTL       int64 `json:"ttl"`          // seconds left; 0: for ever
-		Created   int64 `json:"creation_ttl"` // seconds that it had at first
+		Created   int64 `json:"creation_ttl"` // initial lifetime in seconds
 		Renewable bool  `json:"renewable"`
 	}
 	switch err := c.call(ctx, http.MethodGet, "auth/token/lookup-self", token, nil, &answer{Data: &look}); {
 	case errors.Is(err, ErrDenied):
-		// A bad token, or a policy that does not let it look at itself; what is asked for next tells. Read it anew in time.
+		// Either the token is invalid or its policy forbids the lookup. The next call shows which. Read the file again
+		// later.
 		return session{token: token, unknown: true, renewAt: now.Add(defaultLife)}, nil
 	case err != nil:
 		return session{}, fmt.Errorf("looking the token up: %w", err)
@@ -243,7 +247,7 @@ func (c *Client) enter(ctx context.Context, now time.Time) (session, error) {
 	s := newSession(now, auth{ClientToken: token, LeaseDuration: look.TTL, Renewable: look.Renewable})
 	if life := time.Duration(min(look.Created, 1<<31)) * time.Second; s.life > 0 && life > s.life {
 		s.life = life
-		if half := s.endsAt.Add(-life / 2); half.Before(s.renewAt) { // it is at half of its life since before this client knew it
+		if half := s.endsAt.Add(-life / 2); half.Before(s.renewAt) { // count the half-life from the token's creation, not from this lookup
 			s.renewAt = half
 		}
 	}
@@ -260,7 +264,7 @@ func mount(m, def string) string {
 func (c *Client) exchange(ctx context.Context, now time.Time, mount string, in map[string]string) (session, error) {
 	var a answer
 	if err := c.call(ctx, http.MethodPost, "auth/"+mount+"/login", "", in, &a); err != nil {
-		// A wrong secret ID is a bad request to the server.
+		// The server answers a wrong secret ID with status 400.
 		return session{}, fmt.Errorf("at auth/%s/login: %w", mount, err)
 	}
 	if a.Auth == nil || a.Auth.ClientToken == "" {
@@ -285,8 +289,8 @@ func (c *Client) Run(ctx context.Context) error {
 	}
 }
 
-// followFile takes up a new token in TokenFile: the next start uses that one, so that one must be renewed. A token that
-// the server does not know replaces none. The caller holds turn.
+// followFile adopts a new token in TokenFile. The next start will use that token, so it is the one to renew. The caller
+// holds the lock.
 func (c *Client) followFile(ctx context.Context, now time.Time) {
 	if token, err := readSecret(c.cfg.TokenFile, true); err != nil || token == c.token.token {
 		return
@@ -296,7 +300,7 @@ func (c *Client) followFile(ctx context.Context, now time.Time) {
 	}
 }
 
-// look renews the token if that is due, and returns the time until it is to be looked at again.
+// look renews the token if that is due, and returns the time until the next check.
 func (c *Client) look(ctx context.Context) time.Duration {
 	select {
 	case c.turn <- struct{}{}:
@@ -305,7 +309,7 @@ func (c *Client) look(ctx context.Context) time.Duration {
 		return maxLook
 	}
 	now := c.cfg.Now()
-	if c.cfg.TokenFile != "" { // nobody may need it for as long as it lasts; a login can wait until somebody does
+	if c.cfg.TokenFile != "" { // a file's token could expire before the first call; a login can wait for that call
 		c.followFile(ctx, now)
 	}
 	if c.token.token == "" || c.token.renewAt.IsZero() {

@@ -1,8 +1,8 @@
 // Package vault is a small client of the HTTP API of Vault and OpenBao, as much as a seal and an upstream authority
 // need: it logs in, keeps its token alive, and calls. The seal asks the transit engine, ca/upstream the PKI engine.
 //
-// What the server says is bounded and never trusted: an answer has a size and a time, a redirect is refused, and a
-// token, a secret ID or a service account's token is in no error.
+// The server is not trusted: responses have a size limit and a timeout, and redirects are refused. No error contains a
+// token, a secret ID or a service account token.
 package vault
 
 import (
@@ -24,19 +24,20 @@ import (
 	"countersign.io/countersign/internal/certfile"
 )
 
-// What a caller branches on.
+// The sentinel errors.
 var (
 	// ErrInvalid: the configuration or the request is wrong, or the answer is not what the API promises.
 	ErrInvalid = errors.New("invalid input")
-	// ErrDenied: the server knows us, or does not, and says no.
+	// ErrDenied: the server rejects the token, or denies it the request.
 	ErrDenied = errors.New("permission denied")
 	// ErrNotFound: there is nothing at the path, such as an engine that is mounted elsewhere.
 	ErrNotFound = errors.New("not found")
-	// ErrUnavailable: the server cannot be reached, is sealed, or is too busy; trying again is right.
+	// ErrUnavailable: the server cannot be reached, is sealed, or is too busy; the caller should retry.
 	ErrUnavailable = errors.New("unavailable")
-	// ErrLogin: the call was not made, for want of a token. The error says why by one of the others, too.
+	// ErrLogin: the call was not made, because no token could be obtained. The error also wraps the sentinel of the
+	// cause.
 	ErrLogin = errors.New("logging in")
-	// ErrStranger is an ErrUnavailable that no waiting ends: who answers is not the server that CAFile and Address name.
+	// ErrStranger is a permanent ErrUnavailable: the server's certificate does not match CAFile and Address.
 	ErrStranger = fmt.Errorf("%w: the server's certificate is not trusted", ErrUnavailable)
 )
 
@@ -44,10 +45,10 @@ const (
 	maxAnswer      = 1 << 20  // bytes; a chain of certificates is some KiB
 	maxSecret      = 16 << 10 // bytes of a file with a token or a secret ID
 	defaultTimeout = 20 * time.Second
-	maxMessage     = 500 // bytes of what the server says that go into an error
+	maxMessage     = 500 // bytes of a server's message that an error quotes
 )
 
-// Config is how to reach a server, and as whom: exactly one of TokenFile, AppRole, Kubernetes.
+// Config says how to reach a server and how to log in. Set exactly one of TokenFile, AppRole and Kubernetes.
 type Config struct {
 	Address    string // https://host:port
 	CAFile     string // PEM; empty: the system's roots
@@ -58,7 +59,7 @@ type Config struct {
 
 	Timeout time.Duration    // of one call; 0: 20 s
 	Now     func() time.Time // nil: time.Now
-	// Proxy names the proxy by which a server may be reached; nil: that of HTTPS_PROXY, and none for what NO_PROXY names.
+	// Proxy names the proxy by which a server may be reached; nil: HTTPS_PROXY and NO_PROXY apply.
 	Proxy func(*http.Request) (*url.URL, error)
 }
 
@@ -82,12 +83,12 @@ type Client struct {
 	base *url.URL
 	http *http.Client
 
-	turn      chan struct{} // held, by its one element, while what follows changes
+	turn      chan struct{} // guards the next three fields; a channel, so that waiting can be cancelled
 	token     session
 	fruitless int       // logins in a row that did not help a denied call
-	anewAt    time.Time // until then a denied call is no reason for another
+	anewAt    time.Time // until then a denied call triggers no login
 
-	last atomic.Pointer[session] // token, as it was when a turn ended: for who must not wait
+	last atomic.Pointer[session] // a copy of token as of the last unlock, for readers that must not block
 }
 
 // New checks the configuration, reads CAFile, and starts nothing: it logs in at the first call. Errors wrap ErrInvalid.
@@ -114,7 +115,7 @@ func New(cfg Config) (*Client, error) {
 	c := &Client{cfg: cfg, base: base, turn: make(chan struct{}, 1)}
 	c.http = &http.Client{
 		Timeout: cfg.Timeout,
-		// A redirect would carry the token to whoever the answer names.
+		// A redirect would carry the token to any host that the response names.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		Transport: newTransport(&http.Transport{
 			TLSClientConfig: tlsConf, ForceAttemptHTTP2: true, MaxIdleConns: 4, IdleConnTimeout: time.Minute,
@@ -131,7 +132,7 @@ func (c *Config) check() (*url.URL, error) {
 	}
 	base, err := url.Parse(c.Address)
 	if err != nil || base.Scheme != "https" || base.Host == "" || base.User != nil || base.RawQuery != "" || base.Fragment != "" || strings.Trim(base.Path, "/") != "" {
-		// It is not repeated: it might hold a password.
+		// Do not quote the address, which might hold a password.
 		fault("the address must be https://host:port and no more")
 	}
 	ways := 0
@@ -164,7 +165,7 @@ func loadRoots(path string) (*x509.CertPool, error) {
 	return pool, nil
 }
 
-// String names the server, for people: never who logs in.
+// String names the server for messages. It includes no credentials.
 func (c *Client) String() string {
 	if c.cfg.Namespace != "" {
 		return c.base.Host + "/" + strings.Trim(c.cfg.Namespace, "/")
@@ -172,9 +173,9 @@ func (c *Client) String() string {
 	return c.base.Host
 }
 
-// Do calls path (such as "pki/cert/ca_chain", without /v1/) with in as JSON, unless it is nil, and decodes the
-// answer's data into out, unless that is nil. It logs in first where there is no live token, and once more where the
-// server does not know the token any longer, as far as that can be told: see anewFirst. Errors wrap ErrInvalid, ErrDenied, ErrNotFound or ErrUnavailable.
+// Do calls path (such as "pki/cert/ca_chain", without /v1/) with in as JSON, unless it is nil, and decodes the answer's
+// data into out, unless that is nil. It logs in first where there is no live token, and once more if the server denies
+// the call, subject to a backoff: see anewFirst. Errors wrap ErrInvalid, ErrDenied, ErrNotFound or ErrUnavailable.
 func (c *Client) Do(ctx context.Context, method, path string, in, out any) error {
 	token, err := c.login(ctx, "")
 	if err == nil {
@@ -197,7 +198,7 @@ func (c *Client) Do(ctx context.Context, method, path string, in, out any) error
 	return nil
 }
 
-// answer is every answer of the API, as far as we read it.
+// answer holds the fields of an API response that the client reads.
 type answer struct {
 	Errors []string `json:"errors"`
 	Auth   *auth    `json:"auth"`
@@ -262,7 +263,8 @@ func (c *Client) call(ctx context.Context, method, path, token string, in any, o
 	return nil
 }
 
-// isStranger reports whether a certificate was refused for whose it is. One that has ended will be renewed.
+// isStranger reports whether a certificate was refused for its issuer or name. An expired one does not count, because
+// it will be renewed.
 func isStranger(err error) bool {
 	var root x509.UnknownAuthorityError
 	var name x509.HostnameError
@@ -300,7 +302,7 @@ func statusError(code int, raw []byte, secrets ...any) error {
 	return fmt.Errorf("%w: status %d%s%s", kind, code, hint, said)
 }
 
-// redact takes what must not be told out of what the server said, and bounds it.
+// redact removes secrets from a server's message and truncates it.
 func redact(s string, secrets ...any) string {
 	for _, x := range secrets {
 		switch x := x.(type) {
@@ -326,7 +328,7 @@ func redact(s string, secrets ...any) string {
 	return s
 }
 
-// secretsOf is what a login sends.
+// secretsOf returns the secrets in a request body.
 func secretsOf(in any) []string {
 	if m, ok := in.(map[string]string); ok {
 		return []string{m["secret_id"], m["jwt"], m["plaintext"]}
@@ -334,8 +336,8 @@ func secretsOf(in any) []string {
 	return nil
 }
 
-// readSecret reads a file with a secret. Who else may read or change it is refused, but for the group's reading, by
-// which Kubernetes hands secrets to users other than root.
+// readSecret reads a file with a secret. If private is set, it refuses a file that others can read or change. Read
+// access for the group is allowed, because Kubernetes gives secrets to non-root users that way.
 func readSecret(path string, private bool) (string, error) {
 	if st, err := os.Stat(path); err == nil && private && st.Mode().Perm()&0o027 != 0 {
 		return "", fmt.Errorf("%w: %s can be read or changed by others (mode %04o): chmod 0600", ErrInvalid, path, st.Mode().Perm())

@@ -1,4 +1,5 @@
-// Package standin is a small server that speaks as much of S3 as backups need, for tests. It has one bucket, looks at no signature, and fails as it is told to.
+// Package standin is a small server that speaks as much of S3 as backups need, for tests. It has one bucket, verifies
+// no signatures, and injects faults on request.
 package standin
 
 import (
@@ -22,18 +23,18 @@ import (
 	"time"
 )
 
-// Name is that of the bucket.
+// Name is the bucket's name.
 const Name = "backups"
 
-// ID is the access key's that is let in, with whatever secret.
+// ID is the access key ID that the server accepts, with any secret.
 const ID = "AKIDSTANDIN"
 
 // Server is a bucket in memory.
 type Server struct {
 	URL    string
 	CAFile string
-	// Fault is asked about each request before it is served. A code is the answer in its place; "lost" is for one that is served, and whose answer is lost; "cut" for one
-	// whose answer ends early, and "bare" for one whose answer ends after its head.
+	// Fault is called before each request. If it returns an error code, that is the response. "lost" serves the request
+	// and drops the response, "cut" truncates the response, and "bare" sends only its header.
 	Fault func(*http.Request) string
 	// Begun is when all uploads were begun; zero: long ago.
 	Begun time.Time
@@ -43,7 +44,7 @@ type Server struct {
 	uploads map[string]map[int][]byte // by key
 }
 
-// New starts one, until the test ends.
+// New starts a server that runs until the test ends.
 func New(t *testing.T) *Server {
 	t.Helper()
 	s := &Server{objects: map[string][]byte{}, uploads: map[string]map[int][]byte{}}
@@ -56,21 +57,21 @@ func New(t *testing.T) *Server {
 	return s
 }
 
-// Names are those of all objects, in order.
+// Names returns the sorted names of all objects.
 func (s *Server) Names() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Sorted(maps.Keys(s.objects))
 }
 
-// Unfinished is how many uploads were begun and neither ended nor given up.
+// Unfinished returns the number of uploads that are neither completed nor aborted.
 func (s *Server) Unfinished() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.uploads)
 }
 
-// Put puts an object there, as somebody else would.
+// Put stores an object, as another client would.
 func (s *Server) Put(name string, data []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -12,11 +12,11 @@ import (
 	"testing"
 )
 
-// tokens is how many tokens Run makes. A process of SoftHSM's does not see those that others make later.
+// tokens is how many tokens Run makes. SoftHSM does not see tokens that other processes create later.
 const tokens = 12
 
-// Run runs a package's tests with a folder of SoftHSM's own, with tokens for New; call it from TestMain. SoftHSM reads where
-// its tokens are once in a process.
+// Run runs a package's tests with a private SoftHSM folder that holds tokens for New. Call it from TestMain, because
+// SoftHSM reads its configuration once per process.
 func Run(m *testing.M) int {
 	dir, err := os.MkdirTemp("", "softhsm")
 	if err != nil {
@@ -73,7 +73,7 @@ func Make() (Token, error) {
 	return t, err
 }
 
-// New takes a token of Run's that no other test has, and skips the test where SoftHSM is not installed.
+// New returns an unused one of the tokens that Run made, and skips the test where SoftHSM is not installed.
 func New(t testing.TB) Token {
 	t.Helper()
 	if Module() == "" {

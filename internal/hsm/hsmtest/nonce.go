@@ -12,8 +12,8 @@ import (
 //go:embed testdata/nonce.c
 var nonceSource []byte
 
-// OwnNonce is the token as an HSM shows it that takes no nonce for AES-GCM and makes its own: SoftHSM behind a module that is
-// built here, in C. It tells the nonce as tells says:
+// OwnNonce makes the token behave like an HSM that generates its own AES-GCM nonces, by building a C module that wraps
+// SoftHSM. tells selects how the module returns the nonce:
 //
 //	written    over the caller's, which must be zeros: AWS CloudHSM
 //	appended   to the ciphertext, whatever it is given: a Thales Luna in FIPS mode
