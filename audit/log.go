@@ -23,6 +23,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // Config configures a Log. Zero values stand for the defaults, where one is named.
@@ -72,7 +73,7 @@ type Log struct {
 	cfg     Config
 	files   *files // nil: there are none
 	outputs []*output
-	wake    chan struct{} // wakes the writer
+	wake    retry.Signal // wakes the writer
 	flood   flood
 
 	mu        sync.Mutex
@@ -167,7 +168,7 @@ func New(c Config) (*Log, error) {
 	case c.MaxSize < MaxLine || c.KeepBytes < 0 || c.Reserve < MaxLine || c.Keep < 0 || c.Deadline < 0:
 		return nil, fmt.Errorf("opening the audit log: %w: max_size and reserve must be at least %d bytes, and nothing negative", identity.ErrInvalid, MaxLine)
 	}
-	l := &Log{cfg: c, wake: make(chan struct{}, 1), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour), durable: make(chan struct{}), counts: map[Count]uint64{}, problem: errors.New("it has not been opened yet")}
+	l := &Log{cfg: c, wake: retry.NewSignal(), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour), durable: make(chan struct{}), counts: map[Count]uint64{}, problem: errors.New("it has not been opened yet")}
 	l.flood.init()
 	if c.Dir != "" {
 		var err error
@@ -276,19 +277,12 @@ func (l *Log) enqueue(c *call) error {
 	l.bytes += len(c.buf)
 	switch {
 	case !l.gathering:
-		l.poke()
+		l.wake.Notify()
 	case l.gathered():
 		l.gathering = false
 		l.complete <- struct{}{}
 	}
 	return nil
-}
-
-func (l *Log) poke() {
-	select {
-	case l.wake <- struct{}{}:
-	default:
-	}
 }
 
 // abandon stops waiting for a call, unless the call has just been settled.
@@ -311,7 +305,7 @@ func (l *Log) abandon(c *call, why string) error {
 // withdraw makes the next group record that a call's actions were not performed. The caller holds l.mu.
 func (l *Log) withdraw(c *call) {
 	l.withdrawn = append(l.withdrawn, span{c.first, c.first + uint64(len(c.meta)) - 1})
-	l.poke()
+	l.wake.Notify()
 }
 
 // settle ends a call; l.mu is held.

@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"sync"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -69,7 +71,7 @@ type Output struct {
 type output struct {
 	Output
 	l       *Log
-	wake    chan struct{}
+	wake    retry.Signal
 	confirm Confirmer // nil: a successful Write means that the lines have arrived
 
 	// Owned by the output's goroutine.
@@ -97,7 +99,7 @@ type batch struct {
 }
 
 func newOutput(l *Log, c Output) *output {
-	o := &output{Output: c, l: l, wake: make(chan struct{}, 1), last: l.head.seq, sent: l.head.seq, sure: l.head.seq, waits: time.Now()}
+	o := &output{Output: c, l: l, wake: retry.NewSignal(), last: l.head.seq, sent: l.head.seq, sure: l.head.seq, waits: time.Now()}
 	if l.files != nil {
 		o.tape = &tape{files: l.files}
 	}
@@ -136,14 +138,7 @@ func (o *output) give(b *batch) {
 	}
 	o.queue = append(o.queue, b)
 	o.bytes += b.bytes
-	o.poke()
-}
-
-func (o *output) poke() {
-	select {
-	case o.wake <- struct{}{}:
-	default:
-	}
+	o.wake.Notify()
 }
 
 // miss notes records that the sink does not get; o.mu is held.
@@ -191,25 +186,19 @@ func (o *output) trouble(deadline time.Duration) error {
 // run sends durable records until ctx ends.
 func (o *output) run(ctx context.Context) {
 	defer o.Sink.Close()
-	wait := firstWait
+	backoff := retry.Backoff{Min: firstWait, Max: o.l.cfg.mostWait}
 	for ctx.Err() == nil {
 		err := o.step(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		if err == nil {
-			wait = firstWait
+			backoff.Reset()
 			continue
 		}
 		o.back()
 		o.failed(err)
-		t := time.NewTimer(wait)
-		select {
-		case <-ctx.Done():
-		case <-t.C:
-		}
-		t.Stop()
-		wait = min(2*wait, o.l.cfg.mostWait)
+		backoff.Wait(ctx)
 	}
 }
 
@@ -450,7 +439,7 @@ func (o *output) drain(ctx context.Context) {
 	o.mu.Lock()
 	o.ending = true
 	o.mu.Unlock()
-	o.poke()
+	o.wake.Notify()
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {

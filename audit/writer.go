@@ -336,7 +336,7 @@ func (l *Log) mended() {
 	}
 	l.problem, l.full, l.told = nil, false, false
 	l.saidFull = false
-	l.poke()
+	l.wake.Notify()
 }
 
 // mend tries to make a broken log writable again. It is called right after a failure, and then every second.

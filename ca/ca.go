@@ -27,6 +27,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -66,11 +67,11 @@ type CA struct {
 	cfg    Config
 	member spiffeid.ID
 	state  atomic.Pointer[state] // the current signers; never nil
-	wake   chan struct{}         // tells Run that state changed
+	wake   retry.Signal          // tells Run that state changed
 
-	mu       sync.Mutex // held while state is rebuilt
-	want     wanted     // guarded by mu
-	failures int        // consecutive failed refreshes; guarded by mu
+	mu      sync.Mutex    // held while state is rebuilt
+	want    wanted        // guarded by mu
+	backoff retry.Backoff // between failed refreshes; guarded by mu
 
 	endpoint endpoint
 }
@@ -131,7 +132,7 @@ func New(cfg Config) (*CA, error) {
 	if err != nil {
 		return nil, fmt.Errorf("configuring the CA: %w: member name %q: %v", identity.ErrInvalid, cfg.MemberName, err)
 	}
-	c := &CA{cfg: cfg, member: member, wake: make(chan struct{}, 1)}
+	c := &CA{cfg: cfg, member: member, wake: retry.NewSignal(), backoff: retry.Backoff{Min: minRetry, Max: maxRetry}}
 	c.state.Store(&state{})
 	return c, nil
 }
@@ -175,15 +176,8 @@ func (c *CA) SetAuthorities(authorities []identity.Authority, open func(identity
 		*slot = &a
 	}
 	err := c.refresh()
-	c.poke()
+	c.wake.Notify()
 	return err
-}
-
-func (c *CA) poke() {
-	select {
-	case c.wake <- struct{}{}:
-	default:
-	}
 }
 
 // refresh replaces each signer that is missing, belongs to another authority or is past its half-life, and publishes
@@ -198,10 +192,9 @@ func (c *CA) refresh() error {
 	next.problem = errors.Join(c.want.fault, err1, err2)
 	switch {
 	case next.problem != nil:
-		next.next = now.Add(min(minRetry<<min(c.failures, 10), maxRetry))
-		c.failures++
+		next.next = now.Add(c.backoff.Next())
 	default:
-		c.failures = 0
+		c.backoff.Reset()
 		next.next = earliest(next.issuer.due(), next.member.due())
 	}
 	c.state.Store(next)
@@ -289,15 +282,8 @@ func (c *CA) Run(ctx context.Context) error {
 		} else if !st.next.IsZero() {
 			wait = min(wait, st.next.Sub(now))
 		}
-		timer := time.NewTimer(wait)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
+		if !retry.SleepOrWake(ctx, wait, c.wake) {
 			return nil
-		case <-c.wake:
-			timer.Stop()
-			continue
-		case <-timer.C:
 		}
 		if err := c.renew(); err != nil {
 			c.cfg.Log.Error("renewing what signs failed", "error", err)
@@ -305,6 +291,7 @@ func (c *CA) Run(ctx context.Context) error {
 	}
 }
 
+// renew refreshes the state if that is due.
 func (c *CA) renew() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -338,7 +325,7 @@ func (c *CA) Trouble() (ends time.Time, why error) {
 func (c *CA) Ready() error {
 	st, now := c.state.Load(), c.cfg.Now()
 	if st.due(now) {
-		c.poke() // Run's timer follows the monotonic clock
+		c.wake.Notify() // Run's timer follows the monotonic clock
 	}
 	_, err1 := st.x509(now)
 	_, err2 := st.jwtAt(now)

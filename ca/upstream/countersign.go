@@ -23,6 +23,7 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -213,12 +214,8 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, te
 		if !told {
 			return errors.Join(errs...)
 		}
-		timer := time.NewTimer(pause)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
+		if !retry.Sleep(ctx, pause) {
 			return nil
-		case <-timer.C:
 		}
 	}
 }

@@ -19,6 +19,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/retry"
 )
 
 // settle is how long the files must be quiet before they are read, because several files are replaced one by one.
@@ -249,7 +250,7 @@ func (d *Disk) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*i
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	wake := make(chan struct{}, 1)
+	wake := retry.NewSignal()
 	done := make(chan error, 1)
 	go func() {
 		err := watchFiles(ctx, watcher, wake)
@@ -266,7 +267,7 @@ func (d *Disk) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*i
 	return <-done
 }
 
-func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake chan<- struct{}) error {
+func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake retry.Signal) error {
 	quiet := time.NewTimer(0)
 	<-quiet.C
 	defer quiet.Stop()
@@ -282,10 +283,7 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake chan<- stru
 		case err := <-watcher.Errors:
 			return fmt.Errorf("watching the upstream's files: %w", err)
 		case <-quiet.C:
-			select {
-			case wake <- struct{}{}:
-			default:
-			}
+			wake.Notify()
 		}
 	}
 }

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -105,14 +106,8 @@ func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context)
 			tell(&identity.Above{Foreign: identity.Foreign{Source: identity.SourceUpstream, X509: got}}, nil)
 			failed, last = false, got
 		}
-		timer := time.NewTimer(pollEvery)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
+		if !retry.SleepOrWake(ctx, pollEvery, wake) {
 			return
-		case <-wake:
-			timer.Stop()
-		case <-timer.C:
 		}
 	}
 }

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"net/http"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -62,8 +64,7 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 		if now.Before(c.anewAt) {
 			return stale, nil
 		}
-		c.anewAt = now.Add(min(anewFirst<<min(c.fruitless, 10), anewMost)) // reset if the login helps
-		c.fruitless++
+		c.anewAt = now.Add(c.relogin.Next()) // reset if the login helps
 	}
 	if s.token != "" && s.token != stale && (s.endsAt.IsZero() || now.Before(s.endsAt)) {
 		if !s.renewAt.IsZero() && !now.Before(s.renewAt) {
@@ -92,7 +93,8 @@ func (c *Client) done() {
 func (c *Client) helped(ctx context.Context) {
 	select {
 	case c.turn <- struct{}{}:
-		c.fruitless, c.anewAt = 0, time.Time{}
+		c.relogin.Reset()
+		c.anewAt = time.Time{}
 		c.done()
 	case <-ctx.Done(): // so the next login waits for a minute
 	}
@@ -279,12 +281,8 @@ func (c *Client) exchange(ctx context.Context, now time.Time, mount string, in m
 // renewed by calls alone.
 func (c *Client) Run(ctx context.Context) error {
 	for {
-		timer := time.NewTimer(c.look(ctx))
-		select {
-		case <-ctx.Done():
-			timer.Stop()
+		if !retry.Sleep(ctx, c.look(ctx)) {
 			return nil
-		case <-timer.C:
 		}
 	}
 }

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/retry"
 )
 
 // The sentinel errors.
@@ -83,10 +84,10 @@ type Client struct {
 	base *url.URL
 	http *http.Client
 
-	turn      chan struct{} // guards the next three fields; a channel, so that waiting can be cancelled
-	token     session
-	fruitless int       // logins in a row that did not help a denied call
-	anewAt    time.Time // until then a denied call triggers no login
+	turn    chan struct{} // guards the next three fields; a channel, so that waiting can be cancelled
+	token   session
+	relogin retry.Backoff // between logins that do not help a denied call
+	anewAt  time.Time     // until then a denied call triggers no login
 
 	last atomic.Pointer[session] // a copy of token as of the last unlock, for readers that must not block
 }
@@ -113,6 +114,7 @@ func New(cfg Config) (*Client, error) {
 		}
 	}
 	c := &Client{cfg: cfg, base: base, turn: make(chan struct{}, 1)}
+	c.relogin = retry.Backoff{Min: anewFirst, Max: anewMost}
 	c.http = &http.Client{
 		Timeout: cfg.Timeout,
 		// A redirect would carry the token to any host that the response names.
