@@ -43,6 +43,18 @@ type session struct {
 // ending reports whether the token is from a file, and will expire because the server does not renew it.
 func (s *session) ending() bool { return !s.own && (!s.renewable || s.denied) && !s.endsAt.IsZero() }
 
+// presumedValid reports whether the token should still work at now. A token of unknown lifetime counts as valid only
+// until it is due to be read again, so that tokens whose policy forbids the lookup can succeed each other.
+func (s *session) presumedValid(now time.Time) bool {
+	switch {
+	case !s.endsAt.IsZero():
+		return now.Before(s.endsAt)
+	case s.unknown:
+		return now.Before(s.renewAt)
+	}
+	return s.token != ""
+}
+
 // auth is the response to a login.
 type auth struct {
 	ClientToken   string `json:"client_token"`
@@ -153,13 +165,9 @@ func (c *Client) Ending() time.Time {
 func (c *Client) renew(ctx context.Context, now time.Time) {
 	if !c.token.renewable {
 		// Get a new token while the old one is still valid.
-		switch fresh, err := c.enter(ctx, now); {
-		case err != nil:
+		if err := c.trySuccessor(ctx, now); err != nil {
 			c.postpone(now)
-		case fresh.unknown && fresh.token != c.token.token && now.Before(c.token.endsAt):
-			c.reread(now) // a token that the server does not know replaces none that still works
-		default:
-			c.replace(ctx, fresh)
+		} else {
 			c.reread(now)
 		}
 		return
@@ -185,6 +193,20 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 			c.reread(now)
 		}
 	}
+}
+
+// trySuccessor gets a new token and switches to it, with one exception. A token whose lookup the server denies may be
+// mistyped, so it does not replace a token that is presumed valid. The caller holds the lock.
+func (c *Client) trySuccessor(ctx context.Context, now time.Time) error {
+	fresh, err := c.enter(ctx, now)
+	if err != nil {
+		return err
+	}
+	if fresh.unknown && fresh.token != c.token.token && c.token.presumedValid(now) {
+		return nil
+	}
+	c.replace(ctx, fresh)
+	return nil
 }
 
 // reread schedules the next try soon for a token from a file that the server does not renew.
@@ -293,9 +315,7 @@ func (c *Client) followFile(ctx context.Context, now time.Time) {
 	if token, err := readSecret(c.cfg.TokenFile, true); err != nil || token == c.token.token {
 		return
 	}
-	if fresh, err := c.enter(ctx, now); err == nil && (!fresh.unknown || c.token.token == "") {
-		c.replace(ctx, fresh)
-	}
+	_ = c.trySuccessor(ctx, now) // the next check tries again
 }
 
 // look renews the token if that is due, and returns the time until the next check.

@@ -77,6 +77,33 @@ func TestWrongTokenReplacesNone(t *testing.T) {
 	}
 }
 
+// A token whose policy forbids the lookup is adopted once the previous token is no longer presumed valid.
+func TestSuccessorWithoutLookup(t *testing.T) {
+	for name, previous := range map[string]func(end time.Time) session{
+		"unknown lifetime": func(end time.Time) session { return session{unknown: true, renewAt: end} },
+		"maximum TTL":      func(end time.Time) session { return session{renewAt: end.Add(-time.Hour), endsAt: end} },
+		"renewal denied": func(end time.Time) session {
+			return session{renewable: true, renewAt: end.Add(-time.Hour), endsAt: end}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFake(t)
+			f.set(func() { clear(f.tokens) }) // the server denies every lookup and renewal
+			c := f.client(t)
+			c.token = previous(f.time().Add(10 * time.Minute))
+			c.token.token = "s.previous"
+			f.runFor(t, c, 9*time.Minute)
+			if c.token.token != "s.previous" {
+				t.Fatal("the previous token was replaced while it was valid")
+			}
+			f.runFor(t, c, 3*time.Minute)
+			if c.token.token != "s.root" {
+				t.Error("the token in the file was not adopted")
+			}
+		})
+	}
+}
+
 // A policy that denies the renewal for a while must not end renewals for good.
 func TestDeniedRenewalIsTriedAgain(t *testing.T) {
 	f := newFake(t)
