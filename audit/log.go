@@ -80,11 +80,11 @@ type Log struct {
 	queue     []*call
 	bytes     int
 	withdrawn []span
-	problem   error     // why nothing can be recorded, or nil
-	full      bool      // the problem is a full disk; refusals are still recorded
-	told      bool      // the problem was written to the process's log
-	busy      time.Time // start of the write in progress; zero: none
-	durable   chan struct{}
+	problem   error           // why nothing can be recorded, or nil
+	full      bool            // the problem is a full disk; refusals are still recorded
+	told      bool            // the problem was written to the process's log
+	busy      time.Time       // start of the write in progress; zero: none
+	durable   retry.Broadcast // notified when more records are durable
 	counts    map[Count]uint64
 	failures  uint64
 	around    int  // callers that are expected to record again shortly
@@ -168,7 +168,7 @@ func New(c Config) (*Log, error) {
 	case c.MaxSize < MaxLine || c.KeepBytes < 0 || c.Reserve < MaxLine || c.Keep < 0 || c.Deadline < 0:
 		return nil, fmt.Errorf("opening the audit log: %w: max_size and reserve must be at least %d bytes, and nothing negative", identity.ErrInvalid, MaxLine)
 	}
-	l := &Log{cfg: c, wake: retry.NewSignal(), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour), durable: make(chan struct{}), counts: map[Count]uint64{}, problem: errors.New("it has not been opened yet")}
+	l := &Log{cfg: c, wake: retry.NewSignal(), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour), counts: map[Count]uint64{}, problem: errors.New("it has not been opened yet")}
 	l.flood.init()
 	if c.Dir != "" {
 		var err error

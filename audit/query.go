@@ -78,9 +78,7 @@ func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) err
 		return fmt.Errorf("%w: the newest %d records: at the most %d", identity.ErrInvalid, q.Tail, MaxTail)
 	}
 	r := &reader{l: l, filter: &q.Filter, ctx: ctx}
-	l.mu.Lock()
-	r.more = l.durable
-	l.mu.Unlock()
+	r.more = l.durable.Changed()
 	r.current, r.size = l.files.end()
 	var err error
 	if q.Tail > 0 {
@@ -253,9 +251,7 @@ func (r *reader) follow(f func([]byte) error) error {
 			return r.ctx.Err()
 		case <-r.more:
 		}
-		r.l.mu.Lock()
-		r.more = r.l.durable
-		r.l.mu.Unlock()
+		r.more = r.l.durable.Changed()
 		r.current, r.size = r.l.files.end()
 		files, err := r.list()
 		if err != nil {

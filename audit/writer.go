@@ -299,8 +299,7 @@ func (l *Log) confirm(calls []*call, first uint64) {
 		}
 		l.confirmed(c)
 	}
-	close(l.durable)
-	l.durable = make(chan struct{})
+	l.durable.Notify()
 }
 
 // broken stores why nothing can be recorded, and fails the waiting calls. Notes stay queued.
