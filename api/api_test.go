@@ -42,7 +42,7 @@ func TestErrorsGoThereAndBack(t *testing.T) {
 	}
 }
 
-// The mark goes by a call's status and by the result of one of several requests, and an error without it has none.
+// The wrong-time mark survives both a call's status and a batch result, and other errors do not gain it.
 func TestWrongTimeGoesThereAndBack(t *testing.T) {
 	for _, marked := range []bool{true, false} {
 		err := fmt.Errorf("%w: the token has expired", identity.ErrUnauthenticated)
@@ -104,7 +104,7 @@ func TestEntryGoesThereAndBack(t *testing.T) {
 func TestKubeClusterGoesThereAndBack(t *testing.T) {
 	k := &identity.KubeCluster{Name: "a", Issuer: "i", Audience: "u", JWKS: []byte("x"), Kubeconfig: "/k", TokenReview: true, AgentAccounts: []string{"a/b"}, DefaultID: "/x", Revision: 3, JWKSURL: "u", CAPEM: []byte("p")}
 	got := KubeClusterFromWire(KubeClusterToWire(k))
-	got.Revision = k.Revision // the state gives it, nobody sends it
+	got.Revision = k.Revision // the store assigns it; clients do not send it
 	if !reflect.DeepEqual(got, k) {
 		t.Errorf("%+v", got)
 	}

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// What ends is bounded in what is taken; so nothing longer is sent, and the tainted ones first.
+// Receivers limit the list of ending authorities, so the sender truncates it and puts tainted ones first.
 func TestManyEnding(t *testing.T) {
 	b := &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), JWT: map[string][]byte{}}
 	for i := range 70 {

@@ -22,7 +22,8 @@ func (a *atLevel) ClusterStatus(context.Context, *adminv1.Empty, ...grpc.CallOpt
 	return &adminv1.ClusterStatusResponse{Level: a.level}, nil
 }
 
-// TestMayKeepDefault: a member of the release before would pass over the field, so it is not asked to make such an entry.
+// TestMayKeepDefault: a member of the previous release would ignore the field, so it is not asked to make such an
+// entry.
 func TestMayKeepDefault(t *testing.T) {
 	var l Levels
 	c := &atLevel{level: 2}

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// TestZerosAheadAreNoPart: they are there while the log runs, and gone from a file that is full or closed.
+// TestZerosAheadAreNoPart: the zeros exist while the log runs, and are removed from a file that is full or closed.
 func TestZerosAheadAreNoPart(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir, func(c *Config) { c.MaxSize = MaxLine })
@@ -45,7 +45,7 @@ func TestZerosAheadAreNoPart(t *testing.T) {
 	}
 }
 
-// TestCrashLeavesZeros: what a crash leaves of a group behind the last whole line, by which sectors got to the disk.
+// TestCrashLeavesZeros covers the remains of an interrupted group, depending on which sectors reached the disk.
 func TestCrashLeavesZeros(t *testing.T) {
 	line := append(encode(event(1), nil), '\n')
 	group := bytes.Repeat(line, 8)
@@ -108,7 +108,7 @@ func TestCrashLeavesZeros(t *testing.T) {
 	}
 }
 
-// TestVerifyAndQueryWhileWriting: whoever reads along sees whole lines, never the zeros between.
+// TestVerifyAndQueryWhileWriting: a concurrent reader sees whole lines, never the zeros between.
 func TestVerifyAndQueryWhileWriting(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir, func(c *Config) { c.MaxSize = 4 * MaxLine })
@@ -138,7 +138,7 @@ func TestVerifyAndQueryWhileWriting(t *testing.T) {
 	wantClean(t, dir, nil)
 }
 
-// TestNoRoomAhead: the records have theirs.
+// TestNoRoomAhead: records are written even if there is no room for the zeros after them.
 func TestNoRoomAhead(t *testing.T) {
 	dir := privateDir(t)
 	f := &faulty{limited: true, room: 2 * MaxLine}

@@ -28,7 +28,7 @@ func cpuTime() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// events are made before the clock runs: what they hold is there anyway when something is issued.
+// events builds the events before the timer starts, because an issuance has their content at hand anyway.
 func events() []Event {
 	out := make([]Event, 4096)
 	for i := range out {
@@ -37,11 +37,12 @@ func events() []Event {
 	return out
 }
 
-// memberHeap is about what a member that does nothing else has alive: with less, the collector ran many times as often as in a member.
+// memberHeap is roughly the live heap of an idle member. With less, the garbage collector would run far more often than
+// in a member.
 const memberHeap = 16 << 20
 
-// benchmarkRecord measures what a caller waits for, and what CPU the process spends for each record, the writes and syncs
-// included.
+// benchmarkRecord measures a caller's latency, and the CPU time that the process spends for each record, the writes and
+// syncs included.
 func benchmarkRecord(b *testing.B, callers, batch int) {
 	dir, err := os.MkdirTemp(".", "bench-*") // the disk, not a tmpfs
 	if err != nil {
@@ -94,7 +95,7 @@ func reportRecords(b *testing.B, cpu time.Duration, records int, waits []time.Du
 	b.ReportMetric(float64(waits[len(waits)*99/100].Microseconds())/1000, "p99-ms")
 }
 
-// benchmarkSync is what the disk alone takes for a record: one write into zeros that are there, and one sync. No log can wait less.
+// benchmarkSync measures the lower bound for any log: one write over existing zeros, and one sync.
 func benchmarkSync(b *testing.B) {
 	f, err := os.CreateTemp(".", "bench-*")
 	if err != nil {
@@ -136,8 +137,8 @@ func BenchmarkRecord(b *testing.B) {
 	b.Run("callers=8,batch=50", func(b *testing.B) { benchmarkRecord(b, 8, 50) })
 }
 
-// BenchmarkIssuance is what the log adds to issuing: callers that sign, one record for each signature, against the same callers
-// without a log. Their rate is what the cores give, so it is the most that a member can issue.
+// BenchmarkIssuance measures the cost that the log adds to issuing: callers that sign, one record for each signature,
+// against the same callers without a log. Their rate is CPU-bound, so it is the most that a member can issue.
 func BenchmarkIssuance(b *testing.B) {
 	for _, callers := range []int{8, 64} {
 		for _, batch := range []int{1, 50} {
@@ -207,7 +208,7 @@ func benchmarkIssuance(b *testing.B, callers, batch int) {
 	l.stop()
 }
 
-// BenchmarkEncode is the part of the caller: the line but for its place in the chain.
+// BenchmarkEncode measures the caller's share: encoding a line without its prefix.
 func BenchmarkEncode(b *testing.B) {
 	e := event(1)
 	e.Time = time.Now()

@@ -28,7 +28,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// recordForever tells the number of each event once it is recorded.
+// recordForever prints the number of each event once it is recorded.
 func recordForever(dir string) error {
 	l, err := New(Config{Member: "m1", Dir: dir, Reserve: MaxLine, MaxSize: MaxLine, Deadline: time.Minute})
 	if err != nil {
@@ -56,7 +56,7 @@ func recordForever(dir string) error {
 	return nil
 }
 
-// TestKilledAnywhere: what was acknowledged is there after kill -9, and the chain is whole over all runs.
+// TestKilledAnywhere: acknowledged records survive kill -9, and the chain is whole over all runs.
 func TestKilledAnywhere(t *testing.T) {
 	dir := privateDir(t)
 	told := map[string]bool{}

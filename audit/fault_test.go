@@ -25,14 +25,14 @@ type faulty struct {
 	onSync  bool
 	room    int64 // bytes that may be written yet, if limited
 	limited bool
-	reserve string // the file that gives its room when it goes, as on a real disk; "" once it has
+	reserve string // the file whose deletion frees space, as on a real disk; "" once it is deleted
 	gate    chan struct{}
 	noOpen  bool
-	dir     string // all files in it together may have
-	quota   int64  // so many bytes, if that is not 0
+	dir     string // the folder that quota applies to
+	quota   int64  // limit of all its files together; 0: none
 }
 
-// space is a file system of that size.
+// space reports a file system of quota bytes.
 func (f *faulty) space(string) (size, free int64, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -114,7 +114,7 @@ func (d *faultyFile) WriteAt(p []byte, at int64) (int, error) {
 	return d.disk.WriteAt(p, at)
 }
 
-// regain gives the room of a reserve that is gone; f.mu is held.
+// regain frees the space of a deleted reserve. The caller holds f.mu.
 func (f *faulty) regain() {
 	if _, err := os.Lstat(f.reserve); f.reserve != "" && errors.Is(err, os.ErrNotExist) {
 		f.room, f.reserve = f.room+4000, ""
@@ -150,8 +150,8 @@ func (d *faultyFile) Sync() error {
 	return d.disk.Sync()
 }
 
-// TestDiskFails: whether the bytes got there or not, what failed is not in the log, nothing is decided meanwhile, and it goes
-// on by itself.
+// TestDiskFails: a failed write is not in the log, whether or not its bytes reached the disk. Decisions are refused
+// meanwhile, and the log recovers by itself.
 func TestDiskFails(t *testing.T) {
 	for name, set := range map[string]func(*faulty){
 		"write refused":             func(f *faulty) { f.err = syscall.EIO },
@@ -192,8 +192,8 @@ func TestDiskFails(t *testing.T) {
 	}
 }
 
-// TestHungSync: nobody waits longer than the deadline, memory is bounded, and what got into the log after its caller gave up is
-// withdrawn.
+// TestHungSync: nobody waits longer than the deadline, memory is bounded, and a record that got into the log after its
+// caller gave up is withdrawn.
 func TestHungSync(t *testing.T) {
 	dir := privateDir(t)
 	f := &faulty{}
@@ -246,7 +246,7 @@ func TestHungSync(t *testing.T) {
 	}
 }
 
-// TestHungForGood: the member stops all the same.
+// TestHungForGood: the member can stop even if a write never returns.
 func TestHungForGood(t *testing.T) {
 	f := &faulty{}
 	l := start(t, privateDir(t), func(c *Config) { c.open, c.Deadline, c.stopTime = f.open, 10*time.Millisecond, 50*time.Millisecond })
@@ -263,7 +263,7 @@ func TestHungForGood(t *testing.T) {
 	f.release()
 }
 
-// TestFullDisk: the reserve is for saying so, and for refusals.
+// TestFullDisk: the reserve holds the record of the full disk, and refusals.
 func TestFullDisk(t *testing.T) {
 	dir := privateDir(t)
 	f := &faulty{}
@@ -301,7 +301,7 @@ func TestFullDisk(t *testing.T) {
 	}
 }
 
-// TestFullDiskTakesOldFiles: what retention may take away makes room, and no decision is refused.
+// TestFullDiskTakesOldFiles: deleting old files makes room, and no decision is refused.
 func TestFullDiskTakesOldFiles(t *testing.T) {
 	for name, spent := range map[string]bool{"with the reserve": false, "after the last run spent it": true} {
 		t.Run(name, func(t *testing.T) {
@@ -337,7 +337,8 @@ func TestFullDiskTakesOldFiles(t *testing.T) {
 	}
 }
 
-// TestRemovedIsNotDropped: an older file that could not be taken away, or was read before the others went, makes no fault of those.
+// TestRemovedIsNotDropped: deleted files are not a fault, even if an older file could not be deleted or was read before
+// the deletion.
 func TestRemovedIsNotDropped(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir, func(c *Config) { c.MaxSize, c.KeepBytes = MaxLine, 3*MaxLine })
@@ -398,7 +399,7 @@ func TestTornTail(t *testing.T) {
 	}
 }
 
-// TestCrashLeavesEmptyFile: right after it was begun.
+// TestCrashLeavesEmptyFile covers a crash right after a file's creation.
 func TestCrashLeavesEmptyFile(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir)
@@ -416,7 +417,7 @@ func TestCrashLeavesEmptyFile(t *testing.T) {
 	}
 }
 
-// TestDamagedFile: nothing is taken away, the log goes on, and verify names the line.
+// TestDamagedFile: nothing is deleted, the log goes on, and verify names the line.
 func TestDamagedFile(t *testing.T) {
 	for _, line := range []int{0, 2} {
 		dir := privateDir(t)
@@ -445,7 +446,7 @@ func TestDamagedFile(t *testing.T) {
 	}
 }
 
-// find2 is what the newest file's LogOpened says of damage; the others may not be readable.
+// find2 returns the damage that the newest file's LogOpened reports. The other files may be unreadable.
 func find2(t *testing.T, dir string) string {
 	t.Helper()
 	files, _ := listFiles(dir)

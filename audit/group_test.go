@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestCheckpointGoesWithTheGroup: one that is due costs no sync of its own while there is something to record, and waits for nothing
-// while there is not.
+// TestCheckpointGoesWithTheGroup: a due checkpoint shares the next group's sync, and is written alone if no group
+// comes.
 func TestCheckpointGoesWithTheGroup(t *testing.T) {
 	dir, s, d := privateDir(t), newSigner(t, "m1"), &faulty{}
 	l := start(t, dir, func(c *Config) {
@@ -24,7 +24,7 @@ func TestCheckpointGoesWithTheGroup(t *testing.T) {
 	for range groups {
 		record(t, l.Log, 10)
 	}
-	if n := d.syncs.Load() - before; n > groups*3/2 { // some may be a second's tick's
+	if n := d.syncs.Load() - before; n > groups*3/2 { // the periodic tick may add some
 		t.Errorf("%d syncs for %d groups with a checkpoint each", n, groups)
 	}
 	eventually(t, "the last group is signed too", func() bool {
@@ -67,7 +67,8 @@ func TestCheckpointsGroupFails(t *testing.T) {
 	}
 }
 
-// TestMoreAheadUnderLoad: what is used up within a second is followed by twice as much, up to a bound; what is not, by the least.
+// TestMoreAheadUnderLoad: the amount of zeros doubles, up to a limit, if it is used up within a second. Otherwise it
+// returns to the minimum.
 func TestMoreAheadUnderLoad(t *testing.T) {
 	dir := filepath.Join(privateDir(t), "audit")
 	s, _, err := openFiles(&Config{Dir: dir, MaxSize: 64 << 20, Reserve: MaxLine, Now: time.Now})

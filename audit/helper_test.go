@@ -20,7 +20,7 @@ import (
 	"time"
 )
 
-const patience = time.Minute // for what must happen; never what a test waits for when all is well
+const patience = time.Minute // a timeout that a passing test never reaches
 
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
@@ -107,7 +107,7 @@ func start(t testing.TB, dir string, edits ...func(*Config)) *running {
 
 func startAnyhow(t testing.TB, dir string, edits ...func(*Config)) *running {
 	t.Helper()
-	c := Config{Member: "m1", Dir: dir, Reserve: MaxLine, Deadline: time.Minute, mostWait: 200 * time.Millisecond} // whatever else the machine is at
+	c := Config{Member: "m1", Dir: dir, Reserve: MaxLine, Deadline: time.Minute, mostWait: 200 * time.Millisecond} // the deadline allows for a busy machine
 	for _, e := range edits {
 		e(&c)
 	}
@@ -166,7 +166,7 @@ func lines(t testing.TB, dir string) (out [][]byte) {
 	return out
 }
 
-// durable are the records of an action that a running log has: its files may be in the middle of a write, or go.
+// durable queries a running log for an action's records. Its files may be half written or get deleted meanwhile.
 func (r *running) durable(t testing.TB, a Action) (out []*Record) {
 	t.Helper()
 	if err := r.Query(context.Background(), Query{Filter: Filter{Actions: []Action{a}}}, func(line []byte) error {

@@ -42,7 +42,7 @@ func TestRecordsAreChainedSignedAndFound(t *testing.T) {
 	}
 }
 
-// TestChainGoesOnOverRestarts: and over files.
+// TestChainGoesOnOverRestarts: the chain continues across restarts and across files.
 func TestChainGoesOnOverRestarts(t *testing.T) {
 	dir := privateDir(t)
 	for range 3 {
@@ -149,7 +149,7 @@ func TestRetention(t *testing.T) {
 	if rep.Removed != files[0]-1 {
 		t.Fatalf("it says that %d were removed, the first file begins with %d", rep.Removed, files[0])
 	}
-	// One more that retention did not take.
+	// Delete one more file, which retention did not record.
 	if err := os.Remove(filepath.Join(dir, fileName(files[0]))); err != nil {
 		t.Fatal(err)
 	}
@@ -159,7 +159,7 @@ func TestRetention(t *testing.T) {
 	}
 }
 
-// TestRetentionByAge: a file that is too old goes, but not by a clock that may be wrong.
+// TestRetentionByAge: an old file is deleted, unless the clock may be wrong.
 func TestRetentionByAge(t *testing.T) {
 	dir := privateDir(t)
 	var doubt, asked atomic.Bool
@@ -182,7 +182,7 @@ func TestRetentionByAge(t *testing.T) {
 	wantClean(t, dir, nil)
 }
 
-// diskOf is a file system of a size, with what the folder's log has on it, and what others have.
+// diskOf simulates a file system of the given size that holds the log's files and other programs' data.
 func diskOf(size int64, others *atomic.Int64) func(string) (int64, int64, error) {
 	return func(dir string) (int64, int64, error) {
 		files, err := listFiles(dir)
@@ -198,7 +198,7 @@ func diskOf(size int64, others *atomic.Int64) func(string) (int64, int64, error)
 
 // TestRetentionKeepsRoomOnTheDisk: the oldest files go before the file system is full, whoever fills it.
 func TestRetentionKeepsRoomOnTheDisk(t *testing.T) {
-	const least = margin + MaxLine // beside the files, with the reserve of the tests
+	const least = margin + MaxLine // free space that must remain, including the tests' reserve
 	for name, c := range map[string]struct {
 		size, others, keep int64
 		want               func(files []uint64) bool
@@ -219,7 +219,7 @@ func TestRetentionKeepsRoomOnTheDisk(t *testing.T) {
 			for range 10 {
 				record(t, l.Log, 120)
 			}
-			others.Store(c.others) // no new file is begun behind this
+			others.Store(c.others) // the log does not rotate after this
 			eventually(t, "what is beyond it goes", func() bool {
 				files, err := listFiles(dir)
 				return err == nil && c.want(files)
@@ -378,7 +378,7 @@ func TestFollowOverRotation(t *testing.T) {
 			return nil
 		})
 	}()
-	record(t, l.Log, 600) // while the reader stands
+	record(t, l.Log, 600) // while the reader is blocked
 	close(gate)
 	for last := uint64(0); last < 606; {
 		select {

@@ -96,7 +96,7 @@ func TestRequiredSinkHangs(t *testing.T) {
 		t.Fatalf("recorded: %v", err)
 	}
 	eventually(t, "it says so", func() bool { return l.Ready() != nil })
-	// What got into the files all the same is withdrawn.
+	// A record that reached the files anyway is withdrawn.
 	eventually(t, "the record is withdrawn", func() bool { return len(l.durable(t, LogWithdrawn)) == 1 })
 	// Memory is bounded, however many come.
 	big := event(2)
@@ -125,7 +125,7 @@ func TestRequiredSinkHangs(t *testing.T) {
 	wantClean(t, dir, nil)
 }
 
-// TestRequiredSinkFails: what it has not got is not decided, and it gets it once it works again.
+// TestRequiredSinkFails: a decision fails unless the sink gets its record, and the sink catches up once it works again.
 func TestRequiredSinkFails(t *testing.T) {
 	dir, s := privateDir(t), &fakeSink{}
 	l := start(t, dir, func(c *Config) {
@@ -156,7 +156,8 @@ func (o *output) idle() bool {
 	return o.sent == o.last
 }
 
-// TestBestEffortSinkFails: nobody waits for it. It gets from the files what memory had no room for; without files, what it missed is said.
+// TestBestEffortSinkFails: no caller waits for the sink. It gets records that overflowed the queue from the files.
+// Without files, the log records which ones it missed.
 func TestBestEffortSinkFails(t *testing.T) {
 	for name, dir := range map[string]string{"files": privateDir(t), "no files": ""} {
 		t.Run(name, func(t *testing.T) {
@@ -362,7 +363,7 @@ func TestSyslog(t *testing.T) {
 		}
 		return false
 	})
-	// One that takes nothing: the connection's buffers fill, and a write times out.
+	// A collector that reads nothing: the connection's buffers fill, and a write times out.
 	slow := make(chan struct{})
 	defer close(slow)
 	col.mu.Lock()
@@ -380,7 +381,7 @@ func TestSyslog(t *testing.T) {
 	wantClean(t, dir, nil)
 }
 
-// TestSyslogWithTheWrongCertificate: nothing is sent to whoever it is.
+// TestSyslogWithTheWrongCertificate: nothing is sent to an unverified collector.
 func TestSyslogWithTheWrongCertificate(t *testing.T) {
 	col, other := newCollector(t, "logs.test"), newCollector(t, "logs.test")
 	for name, sink := range map[string]Sink{
@@ -414,7 +415,7 @@ func TestSyslogRefuses(t *testing.T) {
 	}
 }
 
-// TestFrame: what is in a header cannot break out of it.
+// TestFrame: a header field's value cannot break the framing.
 func TestFrame(t *testing.T) {
 	s := &syslog{c: SyslogConfig{Member: "m 1\n\x00é" + strings.Repeat("x", 300)}}
 	b := s.frame(nil, &Line{Time: time.Unix(0, 0), Action: "a b\n", Outcome: Refused, Text: []byte(`{"x":1}`)})

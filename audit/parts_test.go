@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// together is what all records of a request say: each detail put together, and all subjects.
+// together reassembles the details and subjects from all records of a request.
 func together(t *testing.T, all []*Record, request string) (details map[string]string, subjects []string) {
 	t.Helper()
 	details = map[string]string{}
@@ -32,7 +32,8 @@ func together(t *testing.T, all []*Record, request string) (details map[string]s
 	return details, subjects
 }
 
-// TestNothingPromisedIsCut: as much as a partner's bundle, an entry or a token may have is in the log, in records that each release reads.
+// TestNothingPromisedIsCut: the largest allowed bundle, entry or token is logged completely, in records that each
+// release reads.
 func TestNothingPromisedIsCut(t *testing.T) {
 	list := func(n, size int) (out []string) {
 		for i := range n {
@@ -78,7 +79,7 @@ func TestNothingPromisedIsCut(t *testing.T) {
 	}
 }
 
-// TestLongAudienceIsWhole: whoever looks for a token by its audience finds it.
+// TestLongAudienceIsWhole: a search by a long audience finds the token.
 func TestLongAudienceIsWhole(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir)
@@ -92,7 +93,7 @@ func TestLongAudienceIsWhole(t *testing.T) {
 	}
 }
 
-// TestRefusalsAreCut: what a stranger makes up costs one record, and a bounded one.
+// TestRefusalsAreCut: input from an unauthenticated caller costs one record of bounded size.
 func TestRefusalsAreCut(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir)

@@ -116,7 +116,7 @@ func TestSeedsAreThere(t *testing.T) {
 	}
 }
 
-// FuzzParse: what is taken for a record is written as it was read; its prefix says the same.
+// FuzzParse: an accepted record encodes to the same bytes, and parsePrefix agrees with Parse.
 func FuzzParse(f *testing.F) {
 	f.Add(encode(event(1), nil))
 	f.Fuzz(func(t *testing.T, line []byte) {
@@ -138,7 +138,7 @@ func FuzzParse(f *testing.F) {
 	})
 }
 
-// FuzzEncode: whatever it is made of, a record can be read again.
+// FuzzEncode: every encoded record can be parsed.
 func FuzzEncode(f *testing.F) {
 	f.Add("issue.x509", "a reason", "spiffe://example.org/a", "key", "value", int64(1800000000))
 	f.Fuzz(func(t *testing.T, action, reason, subject, key, value string, at int64) {
@@ -153,7 +153,7 @@ func FuzzEncode(f *testing.F) {
 	})
 }
 
-// FuzzVerify: nothing makes the verifier fall over, nor find more faults than it keeps.
+// FuzzVerify: no input makes the verifier panic or exceed its limit of faults.
 func FuzzVerify(f *testing.F) {
 	f.Add([]byte("\n\n"))
 	var log []byte

@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// received checks what a collector has, as audit verify --collected does, and returns it without what came twice.
+// received verifies a collector's records as audit verify --collected does, and returns them without duplicates.
 func (c *collector) received(t *testing.T) (seqs map[uint64]bool, rep Report) {
 	t.Helper()
 	v := NewVerifier(VerifyConfig{Collected: true})
@@ -32,7 +32,7 @@ func (c *collector) received(t *testing.T) (seqs map[uint64]bool, rep Report) {
 	return seqs, v.Done()
 }
 
-// wantAll waits until a collector has every record of a folder from one on, and checks that they are those.
+// wantAll waits until a collector has every record of a folder, starting at from, and compares them.
 func (c *collector) wantAll(t *testing.T, dir string, from uint64) {
 	t.Helper()
 	eventually(t, "the collector has every record", func() bool {
@@ -49,7 +49,8 @@ func (c *collector) wantAll(t *testing.T, dir string, from uint64) {
 	}
 }
 
-// TestRefusedCertificate: under TLS 1.3 the collector says no when we have long begun to send. Without files there is no other record.
+// TestRefusedCertificate: under TLS 1.3 the collector rejects the certificate only after the client has started
+// sending. Without files there is no other record.
 func TestRefusedCertificate(t *testing.T) {
 	other := newCollector(t, "member.test")
 	for name, version := range map[string]uint16{"TLS 1.2": tls.VersionTLS12, "TLS 1.3": tls.VersionTLS13} {
@@ -94,7 +95,7 @@ func TestHungUp(t *testing.T) {
 			})
 			for round := range 3 {
 				record(t, l.Log, 30)
-				// It takes no more, and then it is gone with all that waits in its buffers.
+				// The collector stops reading, and then exits with unread data in its buffers.
 				slow := make(chan struct{})
 				col.set(func() { col.slow = slow })
 				record(t, l.Log, 30)
@@ -118,7 +119,8 @@ func TestHungUp(t *testing.T) {
 	}
 }
 
-// TestRestartWithoutCollector: what waited for it is sent by the next run that reaches it, however the last one ended.
+// TestRestartWithoutCollector: pending records are sent by the next run that reaches the collector, however the last
+// one ended.
 func TestRestartWithoutCollector(t *testing.T) {
 	col, dir := newCollector(t, "logs.test"), privateDir(t)
 	with := func(c *Config) {
@@ -128,7 +130,7 @@ func TestRestartWithoutCollector(t *testing.T) {
 	l := start(t, dir)
 	record(t, l.Log, 20)
 	l.stop()
-	from := uint64(len(lines(t, dir))) + 1 // a new collector does not get what was before it
+	from := uint64(len(lines(t, dir))) + 1 // a new collector gets no earlier records
 	l = start(t, dir, with)
 	record(t, l.Log, 20)
 	eventually(t, "they arrive", func() bool { return len(col.messages()) > 20 })
@@ -150,7 +152,8 @@ func TestRestartWithoutCollector(t *testing.T) {
 	l.stop()
 	col.wantAll(t, dir, from)
 	wantClean(t, dir, nil)
-	// A crash leaves an older mark: some records come twice, none is missing. So it is if the mark cannot be read.
+	// A crash leaves an older mark: some records come twice, none is missing. The same holds if the mark cannot be
+	// read.
 	for _, left := range []string{string(raw), "no JSON"} {
 		if err := os.WriteFile(markPath(dir, "syslog"), []byte(left), 0o600); err != nil {
 			t.Fatal(err)
@@ -167,7 +170,7 @@ func TestRestartWithoutCollector(t *testing.T) {
 		}
 		col.wantAll(t, dir, from)
 	}
-	// Nothing is sent again after a good end.
+	// Nothing is sent again after a clean shutdown.
 	n := len(col.messages())
 	l = start(t, dir, with)
 	l.stop()
@@ -176,7 +179,7 @@ func TestRestartWithoutCollector(t *testing.T) {
 	}
 }
 
-// TestGapHasAName: what retention took away before the collector had it.
+// TestGapHasAName: the log names the records that retention deleted before the collector got them.
 func TestGapHasAName(t *testing.T) {
 	col, dir := newCollector(t, "logs.test"), privateDir(t)
 	with := func(c *Config) {
@@ -215,7 +218,7 @@ func TestGapHasAName(t *testing.T) {
 	}
 }
 
-// TestMark: of another release's, a lost log's, and one that cannot be kept.
+// TestMark covers a mark from another release, one from a lost log, and one that cannot be saved.
 func TestMark(t *testing.T) {
 	dir := privateDir(t)
 	for _, tc := range []struct {

@@ -10,7 +10,8 @@ import (
 	"time"
 )
 
-// TestCollectorThatStays: one that never ends a connection is taken at its word once its system has everything, however long that takes.
+// TestCollectorThatStays: if a collector never closes a connection, its kernel's acknowledgement counts as
+// confirmation, however long it takes.
 func TestCollectorThatStays(t *testing.T) {
 	col := newCollector(t, "logs.test")
 	col.stop()

@@ -36,7 +36,7 @@ func verify(t testing.TB, all [][]byte, c VerifyConfig) Report {
 	return v.Done()
 }
 
-// rechain gives lines from i on the hashes of what is before them, as somebody would who owns the disk.
+// rechain recomputes the hashes from line i on, as an attacker with access to the disk would.
 func rechain(t testing.TB, all [][]byte, i int) {
 	t.Helper()
 	for ; i < len(all); i++ {
@@ -49,7 +49,7 @@ func rechain(t testing.TB, all [][]byte, i int) {
 	}
 }
 
-// TestTampering: each kind, at each record that it can be seen at, is named.
+// TestTampering: the verifier names each kind of tampering at every record where it is detectable.
 func TestTampering(t *testing.T) {
 	good, s := signedLog(t)
 	c := VerifyConfig{Roots: s.roots, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Whole: true}
@@ -77,7 +77,7 @@ func TestTampering(t *testing.T) {
 		} {
 			switch {
 			case tc.kind == Reordered && i == 0, tc.kind == Dropped && i == 0, tc.kind == Dropped && i == last:
-				continue // nothing is before it; the front and the end are below
+				continue // the first record has no predecessor; the next test covers both ends
 			case tc.kind == Altered && tc.name == "altered" && i == last:
 				tc.kind = BadSigning // the last checkpoint's outcome is not signed by it, but it is the last line: nothing can tell
 				continue
@@ -103,7 +103,7 @@ func TestTampering(t *testing.T) {
 	}
 }
 
-// TestTamperingWithTheEnds: the front is told by what retention said, the end only by somebody who knows more.
+// TestTamperingWithTheEnds: retention records reveal a truncated start. A truncated end needs outside knowledge.
 func TestTamperingWithTheEnds(t *testing.T) {
 	good, s := signedLog(t)
 	c := VerifyConfig{Roots: s.roots, Whole: true}
@@ -114,7 +114,7 @@ func TestTamperingWithTheEnds(t *testing.T) {
 	if rep := verify(t, good[5:], VerifyConfig{Roots: s.roots}); len(rep.Faults) != 0 || rep.First != 6 {
 		t.Errorf("a part of a log: %v", rep.Faults)
 	}
-	// Cut at the end: what is left behind the last checkpoint is said to be unsigned.
+	// Truncated at the end: the records after the last checkpoint are reported as unsigned.
 	cut := slices.IndexFunc(good[15:], func(l []byte) bool { return bytes.Contains(l, []byte("audit.checkpoint")) }) + 15
 	if rep := verify(t, good[:cut], c); len(rep.Faults) != 0 || rep.Unsigned == 0 {
 		t.Errorf("cut before a checkpoint: %+v", rep)
@@ -207,7 +207,7 @@ func TestVerifyDirTornInTheMiddle(t *testing.T) {
 	}
 }
 
-// TestCollectorsGap: what a collector lacks is missing, though the member's own retention took it away since.
+// TestCollectorsGap: a gap at a collector is a fault, even if the member's retention has deleted those records since.
 func TestCollectorsGap(t *testing.T) {
 	dir, all := privateDir(t), &fakeSink{}
 	l := start(t, dir, func(c *Config) {

@@ -100,7 +100,7 @@ func TestSaveOpen(t *testing.T) {
 	}
 }
 
-// damaged wants an error that names where.
+// damaged requires an error that locates the damage.
 func damaged(t *testing.T, err error) *DamageError {
 	t.Helper()
 	var d *DamageError
@@ -130,7 +130,7 @@ func TestEveryFlipIsFound(t *testing.T) {
 			t.Fatalf("byte %d of %d: nobody saw it", i, len(file))
 		}
 		d := damaged(t, err)
-		// A header's length that is wrong leads elsewhere: there the range begins with it.
+		// A wrong header length misleads the reader, so the reported range then starts at the length.
 		if at := int64(i); d.From > at || at >= d.To {
 			t.Fatalf("byte %d: the error says %v", i, err)
 		}
@@ -148,7 +148,7 @@ func TestEveryFlipIsFound(t *testing.T) {
 	}
 }
 
-// TestEveryEndIsFound ends the file at each byte.
+// TestEveryEndIsFound truncates the file at each byte.
 func TestEveryEndIsFound(t *testing.T) {
 	k := kek(t)
 	file := save(t, k, keyring(t), payload(2*chunkBytes+5))
@@ -208,7 +208,7 @@ func TestSplicing(t *testing.T) {
 	}
 }
 
-// A header that somebody wrote anew, with checksums that match, does not open.
+// A rewritten header does not open, even with matching checksums.
 func TestForgedHeader(t *testing.T) {
 	k := kek(t)
 	file := save(t, k, keyring(t), payload(100))
@@ -292,7 +292,7 @@ func TestOpenRefuses(t *testing.T) {
 	}
 }
 
-// failingKEK is one that cannot be asked.
+// failingKEK is a KEK whose service is unreachable.
 type failingKEK struct {
 	seal.KEK
 	err error
@@ -413,7 +413,7 @@ func TestFile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// Somebody else's comes in between.
+	// Another process creates the file in the meantime.
 	if err := os.WriteFile(filepath.Join(dir, "c"), []byte("theirs"), 0o600); err != nil {
 		t.Fatal(err)
 	}

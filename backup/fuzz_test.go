@@ -48,7 +48,7 @@ func TestFuzzSeedsExist(t *testing.T) {
 	}
 }
 
-// FuzzOpen: whatever the file, it is read whole, or refused with a reason that the caller can tell.
+// FuzzOpen: whatever the file, it is read whole, or refused with a reason that the caller can classify.
 func FuzzOpen(f *testing.F) {
 	whole := save(f, fixedKEK{}, keyring(f), payload(300))
 	f.Add(whole)

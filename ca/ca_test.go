@@ -49,7 +49,7 @@ func TestNewRefuses(t *testing.T) {
 			t.Errorf("%s: %v, want ErrInvalid", name, err)
 		}
 	}
-	// Two faults at once: both are told.
+	// Two faults at once: both are reported.
 	_, err := New(Config{TrustDomain: testTD(), MemberName: "m1", X509TTL: 1, JWTTTL: 1})
 	if err == nil || !strings.Contains(err.Error(), "X.509 TTL") || !strings.Contains(err.Error(), "JWT TTL") {
 		t.Errorf("two faults: %v", err)

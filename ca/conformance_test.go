@@ -190,7 +190,7 @@ func TestConformance13CompactTokenWithThreeHeaders(t *testing.T) {
 	}
 }
 
-// token issues one and splits it by hand: a library would forgive what the standard does not.
+// token issues a token and splits it by hand: a library would forgive what the standard does not.
 func (r *rig) token(t *testing.T) (header, claims map[string]any) {
 	t.Helper()
 	p, err := r.PrepareJWT(workload(), []string{"db"}, 0)

@@ -8,8 +8,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestNameConstraint looks at whatever is above a leaf, and at what is signed for a cluster below: a critical extension that a verifier does not
-// know makes it refuse the chain.
+// TestNameConstraint looks at a leaf's chain and at a downstream authority: a critical extension that a verifier does
+// not know makes it refuse the chain.
 func TestNameConstraint(t *testing.T) {
 	for _, wanted := range []bool{false, true} {
 		r := newRig(t)

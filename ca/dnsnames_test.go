@@ -27,7 +27,7 @@ func TestDNSNamesOutside(t *testing.T) {
 		"acme.example": true, "db.acme.example": true, "db.acme.test": false, "other.example": false, "notacme.example": false,
 		"secret.acme.example": false, "db.secret.acme.example": false, "notsecret.acme.example": true,
 	} {
-		for range 2 { // the second time it is remembered
+		for range 2 { // the second pass hits the cache
 			req := r.request(t)
 			req.DNSNames = []string{"web.acme.example", name}
 			p, err := r.PrepareX509(req)

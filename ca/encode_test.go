@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// template is the leaf as the standard library is told of it.
+// template returns the leaf as a template for the standard library.
 func (l *leaf) template(pub crypto.PublicKey) *x509.Certificate {
 	u, err := url.Parse(l.id)
 	if err != nil {
@@ -59,7 +59,7 @@ func sameAsLibrary(t *testing.T, is *issuer, l *leaf, pub crypto.PublicKey) {
 	if !bytes.Equal(got, want.RawTBSCertificate) {
 		t.Errorf("the TBSCertificate is not that of x509.CreateCertificate:\n got %x\nwant %x", got, want.RawTBSCertificate)
 	}
-	// And with the library's own signature, the whole.
+	// With the library's signature, the whole certificate is equal too.
 	if wrapped, err := wrapSigned(got, want.Signature); err != nil || !bytes.Equal(wrapped, whole) {
 		t.Errorf("the Certificate is not that of x509.CreateCertificate: %v", err)
 	}
@@ -128,7 +128,7 @@ func FuzzLeafEncoder(f *testing.F) {
 	is, keys := r.state.Load().issuer, publicKeys(f)
 	kinds := []string{"P-256", "P-384", "Ed25519", "RSA-2048"}
 	f.Fuzz(func(t *testing.T, kind uint8, serial []byte, start int64, seconds uint32, path, dns string) {
-		// Whatever comes is turned into something valid, so that hardly an input is wasted.
+		// Turn any input into a valid one, so that few inputs are wasted.
 		path = "/x" + spell(path, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.")
 		id, err := spiffeid.FromPath(r.td, path[:min(len(path), 2000)])
 		if err != nil || len(serial) > 19 {

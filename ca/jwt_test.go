@@ -40,7 +40,7 @@ func TestIssueJWT(t *testing.T) {
 	}
 }
 
-// TestTokensVerify: whatever the numbers of a signature are, of which one in 128 begins with zeros.
+// TestTokensVerify signs many tokens, because in one signature of 128 a number has leading zeros.
 func TestTokensVerify(t *testing.T) {
 	r := newRig(t)
 	a := r.newJWT(t, ES256, time.Hour)
@@ -70,7 +70,7 @@ func TestTokensVerify(t *testing.T) {
 	}
 }
 
-// TestJWTIssuer: tokens name it if there is one, and no claim else.
+// TestJWTIssuer: tokens have an iss claim if an issuer is set, and none otherwise.
 func TestJWTIssuer(t *testing.T) {
 	r := newRig(t)
 	if _, claims := r.token(t); len(claims) != 4 {

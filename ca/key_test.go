@@ -125,7 +125,7 @@ func TestCheckPublicKeyRefuses(t *testing.T) {
 			wantErr(t, CheckPublicKey(pub), identity.ErrInvalid)
 		})
 	}
-	// And no way round it.
+	// Issuance applies the same check.
 	r := newRig(t)
 	for _, pub := range []crypto.PublicKey{nil, newEC(t, elliptic.P224()).Public(), &rsa.PublicKey{N: n, E: 3}} {
 		_, err := r.PrepareX509(identity.Issuance{ID: workload(), PublicKey: pub})
@@ -142,7 +142,7 @@ func TestFuzzSeedsExist(t *testing.T) {
 	}
 }
 
-// What is parsed can be encoded, and comes back as the same key.
+// A parsed key can be encoded, and comes back as the same key.
 func FuzzParsePublicKey(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		pub, err := ParsePublicKey(b)

@@ -32,7 +32,7 @@ func TestClockSetBack(t *testing.T) {
 		if err := r.Ready(); err != nil {
 			t.Errorf("the clock is right: %v", err)
 		}
-		for range 3 { // and nothing is made again and again
+		for range 3 { // nothing is reissued repeatedly
 			before := r.vault.count(x.ID)
 			time.Sleep(2 * maxSleep)
 			if err := r.Ready(); err != nil || r.vault.count(x.ID) != before {
@@ -46,7 +46,7 @@ func TestClockSetBack(t *testing.T) {
 	})
 }
 
-// The member's lasting key is that of its certificate in TLS, whatever is renewed; its audit log is signed by keys that end.
+// The member's TLS certificate keeps the lasting key across renewals. Its audit log is signed with short-lived keys.
 func TestMemberKey(t *testing.T) {
 	key := newP256(t)
 	r := newRig(t, func(c *Config) { c.MemberKey = key })

@@ -160,7 +160,7 @@ func TestAuthorityUnderAnUpstream(t *testing.T) {
 
 func TestEverythingEndsWithWhatIsAbove(t *testing.T) {
 	r := newRig(t)
-	// The intermediate above ends before the authority that it signed: that is the end of it.
+	// The upstream's intermediate expires before the authority that it signed, and so limits the authority's life.
 	u := newAbove(t, r.clock.now, func(_, mid *x509.Certificate) { mid.NotAfter = r.clock.now().Add(30 * time.Minute) })
 	a := r.mustUnder(t, u)
 	if !a.NotAfter.Equal(u.mid.NotAfter) {
@@ -368,7 +368,7 @@ func TestStoredAuthoritiesAreVerifiedAgain(t *testing.T) {
 	}
 }
 
-// otherSigner stands for a KMS whose URI leads to another key than it says.
+// otherSigner simulates a KMS that signs with another key than the one it reports.
 type otherSigner struct{ crypto.Signer }
 
 func (o otherSigner) Sign(random io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {

@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestVouch: whoever has pinned a root verifies the members of the third root after it, also when its certificate has ended; and by
-// no other key.
+// TestVouch: a client that pinned a root verifies members three roots later, even after the pinned certificate has
+// expired. No other key verifies them.
 func TestVouch(t *testing.T) {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	now := time.Now()
@@ -103,13 +103,13 @@ func TestVouch(t *testing.T) {
 	if verifies(shown(roots[1], now), stranger, now) {
 		t.Error("by a stranger's pin")
 	}
-	// A compromised one's successor, for which nobody vouches.
+	// The successor of a compromised root is not cross-signed.
 	alone := roots[1]
 	alone.a.Vouched = nil
 	if verifies(shown(alone, now), roots[0], now) {
 		t.Error("without being vouched for")
 	}
-	// Somebody who shows the pinned root beside his own chain.
+	// An attacker presents the pinned root next to an unrelated chain.
 	if verifies(append(shown(stranger, now), shown(roots[0], now)[1:]...), roots[0], now) {
 		t.Error("a stranger that shows the pinned root")
 	}

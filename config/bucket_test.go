@@ -43,7 +43,7 @@ func TestParseBucket(t *testing.T) {
 	}
 }
 
-// TestBucketObject: what a member says of a backup is what opens it.
+// TestBucketObject: the URL that a member reports for a backup opens that backup.
 func TestBucketObject(t *testing.T) {
 	const place = "s3://backups/prod?endpoint=https://s3.example.org&region=eu-1"
 	b, err := ParseBucket(place)

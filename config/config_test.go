@@ -46,7 +46,8 @@ func TestDefaults(t *testing.T) {
 	}
 }
 
-// TestKeyFileDefaults: an agent that joins by a token has one, where its service may write; the others have none.
+// TestKeyFileDefaults: an agent that joins by a token has a key file, where its service may write; the others have
+// none.
 func TestKeyFileDefaults(t *testing.T) {
 	const joins = "version: 1\nattest: {join_token_file: /x}\n"
 	for _, row := range []struct{ yaml, state, want string }{
@@ -82,7 +83,7 @@ func TestPublicDefaults(t *testing.T) {
 	}
 }
 
-// TestOIDCDefaults: the issuer is what every member says, or nothing.
+// TestOIDCDefaults: the issuer defaults to a URL that all members share, or to none.
 func TestOIDCDefaults(t *testing.T) {
 	for yaml, want := range map[string]string{
 		"": "",
@@ -195,7 +196,7 @@ func FuzzParse(f *testing.F) {
 		f.Fatalf("found %d seeds: %v", len(seeds), err)
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		// What is accepted satisfies Check; what is not has an error; nothing panics.
+		// An accepted file passes Check, any other returns an error, and nothing panics.
 		if s, err := ParseServer("x", data); err == nil && s.Check() != nil {
 			t.Error("accepted a server that Check refuses")
 		}

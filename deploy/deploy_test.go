@@ -148,7 +148,7 @@ func checkRestricted(t *testing.T, pod corev1.PodSpec) {
 	}
 }
 
-// TestTestPodIsOrdinary: helm test proves what an application's pod has, so its pod must have no more.
+// TestTestPodIsOrdinary: helm test stands for an application's pod, so its pod must have no extra privileges.
 func TestTestPodIsOrdinary(t *testing.T) {
 	got := render(t, deploy.Options{Test: true, NewSpace: true, CRDs: true, Values: values(t, "trustDomain: example.org")})
 	if len(got) != 1 {
@@ -190,7 +190,7 @@ func TestAgentHasNoRights(t *testing.T) {
 	}
 }
 
-// definitions are those of the resources alone.
+// definitions names only Countersign's own CustomResourceDefinitions.
 const definitions = "apiextensions.k8s.io customresourcedefinitions workloadidentities.countersign.io,federatedtrustdomains.countersign.io,kubeclusters.countersign.io get,patch"
 
 // TestRights: members have these rights and no other; each switch adds its own.
@@ -227,8 +227,8 @@ func TestRights(t *testing.T) {
 
 const elsewhere = "trustDomain: example.org\ncluster: edge\nmembers: {enabled: false}\nagent: {servers: ['ca-1.example.org:8443', 'ca-2.example.org:8443']}\ncontroller: {enabled: true}\n"
 
-// TestController: the controller of a cluster that the members do not live in has these rights and no other, keeps Pod Security's
-// "restricted", and knows who it is by the CSI volume. Members get none of its rights.
+// TestController: the controller of a cluster that the members do not live in has these rights and no other, keeps Pod
+// Security's "restricted", and gets its identity from the CSI volume. Members get none of its rights.
 func TestController(t *testing.T) {
 	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "9.8.7", Values: values(t, elsewhere)})
 	want := []string{
@@ -329,7 +329,7 @@ func TestElsewhere(t *testing.T) {
 	}
 }
 
-// TestBadValues: what is refused, and what the refusal says.
+// TestBadValues checks which values are refused, and the messages.
 func TestBadValues(t *testing.T) {
 	for _, c := range []struct{ values, want string }{
 		{"", "trustDomain"},

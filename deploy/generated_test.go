@@ -64,7 +64,7 @@ func valueRows(t *testing.T, out *strings.Builder, path, group string, m *yamlv3
 		key, value := m.Content[i], m.Content[i+1]
 		comment := key.HeadComment
 		if at := strings.LastIndex(comment, "\n\n"); at >= 0 {
-			comment = comment[at+2:] // what is above it with an empty line in between is about the file
+			comment = comment[at+2:] // a comment before an empty line describes the file
 		}
 		comment = strings.Join(strings.Fields(strings.ReplaceAll("\n"+comment, "\n# ", " ")), " ")
 		if value.Kind == yamlv3.MappingNode && value.Style != yamlv3.FlowStyle && key.Value != "resources" {
@@ -194,8 +194,8 @@ configMapGenerator:
 	return out
 }
 
-// anywhere takes out what says the namespace: an overlay may have another, which kustomize writes into subjects, and not into this.
-// An overlay has its own trust domain too, so the label for that goes as well.
+// anywhere removes mentions of the namespace that kustomize would not rewrite for an overlay, as it does subjects. It
+// also removes the trust domain's label, because an overlay has its own trust domain.
 func anywhere(raw []byte) []byte {
 	raw = regexp.MustCompile(`(?m)^ +countersign.io/trust-domain-hash: .*\n`).ReplaceAll(raw, nil)
 	return bytes.ReplaceAll(raw, []byte("  annotations:\n    countersign.io/namespace: countersign\n"), nil)
@@ -236,7 +236,7 @@ resources: [controller.yaml]
 `}
 }
 
-// TestKustomizeBase: deploy/kustomize is what the chart gives.
+// TestKustomizeBase: deploy/kustomize matches the rendered chart.
 func TestKustomizeBase(t *testing.T) {
 	for folder, want := range map[string]map[string]string{base: kustomizeBase(t), "kustomize/controller": kustomizeController(t)} {
 		if *update {
@@ -282,7 +282,7 @@ func TestKustomize(t *testing.T) {
 	}
 	built := objects(t, raw)
 	chart := render(t, deploy.Options{NewSpace: true, Keep: true, Values: map[string]any{"trustDomain": "example.org"}})
-	plain := func(o object) string { // without the hash, and without what only says where it is from
+	plain := func(o object) string { // without the hash and the marks of origin
 		var v map[string]any
 		if err := yaml.Unmarshal(anywhere([]byte(o.text)), &v); err != nil {
 			t.Fatal(err)

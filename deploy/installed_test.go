@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/deploy"
 )
 
-// TestReusedValues: helm upgrade --reuse-values renders the chart with the values that the release has, and those know nothing of newer ones.
-// What is missing is as its default.
+// TestReusedValues: helm upgrade --reuse-values renders the chart with the values that the release has, and those know
+// nothing of newer ones. A missing value takes its default.
 func TestReusedValues(t *testing.T) {
 	first, now := values(t, string(mustRead(t, "testdata/values-1.yaml"))), values(t, string(mustRead(t, "chart/values.yaml")))
 	var newer func(old, now map[string]any) map[string]any // each with null, which takes the default away
@@ -60,7 +60,7 @@ func keysOf(m map[string]any) (out []string) {
 	return out
 }
 
-// TestExtras: what members and agents are given beside the chart's own is in their pods, as it was written.
+// TestExtras: the extra settings for members and agents reach their pods unchanged.
 func TestExtras(t *testing.T) {
 	const extras = `
     serviceAccountAnnotations: {iam.gke.io/gcp-service-account: ca@project}
@@ -96,7 +96,8 @@ func TestExtras(t *testing.T) {
 	}
 }
 
-// TestAudience: the value reaches the registration that the members make, and a member's file stays as older members read it where it is the default.
+// TestAudience: the value reaches the registration that the members make, and with the default value a member's file
+// stays readable for older members.
 func TestAudience(t *testing.T) {
 	for audience, want := range map[string]bool{"countersign": false, "ids": true} {
 		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\naudience: "+audience)})
@@ -108,8 +109,8 @@ func TestAudience(t *testing.T) {
 	}
 }
 
-// TestBackups: the members find the volume and its key where their configuration says; and neither a key that is lost with the members nor a restore from nowhere
-// is taken.
+// TestBackups: the members find the volume and its key where their configuration says. The chart refuses a key that
+// would be lost with the members, and a restore without a source.
 func TestBackups(t *testing.T) {
 	const volume = "volume: {persistentVolumeClaim: {claimName: kept}}"
 	for text, want := range map[string]config.Backup{
@@ -220,8 +221,8 @@ func TestTrustBundleOff(t *testing.T) {
 	}
 }
 
-// TestKeep: what is installed by name can be deleted by name, but for what holds the CA and the resources; and those have the label by which the
-// policy keeps them.
+// TestKeep: every installed object can be deleted by name, except those that hold the CA and the resources. Those have
+// the label by which the policy protects them.
 func TestKeep(t *testing.T) {
 	set := values(t, "trustDomain: example.org\nmonitoring: {enabled: true}")
 	all := render(t, deploy.Options{Namespace: "cs", NewSpace: true, CRDs: true, Keep: true, Values: set})
@@ -315,7 +316,8 @@ func TestNamespacesSelector(t *testing.T) {
 	}
 }
 
-// TestLinuxNodes: every pod, that of helm test too, goes to a node on which its image runs, and what the values say of nodes holds beside that.
+// TestLinuxNodes: every pod, that of helm test too, goes to a node on which its image runs, and the node selection in
+// the values applies too.
 func TestLinuxNodes(t *testing.T) {
 	const of = "kubernetes.io/os"
 	set := "trustDomain: example.org\nmembers: {nodeSelector: {disk: ssd}}\nagent: {nodeSelector: {" + of + ": other}}"

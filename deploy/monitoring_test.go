@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/deploy"
 )
 
-// monitor is what the chart's two kinds of the Prometheus operator have.
+// monitor holds the fields of the chart's two Prometheus operator kinds.
 type monitor struct {
 	APIVersion string          `json:"apiVersion"`
 	Kind       string          `json:"kind"`
@@ -49,7 +49,7 @@ func TestMonitors(t *testing.T) {
 			t.Errorf("%s: %+v", id, m.Spec)
 		}
 	}
-	for name, want := range map[string]bool{"countersign-members": true, "countersign": false} { // by which of the two, each member once
+	for name, want := range map[string]bool{"countersign-members": true, "countersign": false} { // only one of the two matches, so each member is scraped once
 		s := into[corev1.Service](t, got["Service/"+name])
 		has := false
 		for _, p := range s.Spec.Ports {
@@ -61,7 +61,8 @@ func TestMonitors(t *testing.T) {
 	}
 }
 
-// Without a word about it there is nothing for Prometheus, and nobody is let in; an empty list of peers would be everybody.
+// By default the chart renders nothing for Prometheus and admits no scraper. An empty list of peers would admit
+// everybody.
 func TestNoScraperIsLetIn(t *testing.T) {
 	for what, text := range map[string]string{
 		"the default": "trustDomain: example.org", "nobody named": "trustDomain: example.org\nmonitoring: {enabled: true}", "an empty list": "trustDomain: example.org\nmonitoring: {enabled: true, from: []}",
@@ -86,7 +87,7 @@ func TestNoScraperIsLetIn(t *testing.T) {
 	}
 }
 
-// Who is named reaches the port of health and no other, whether there is an operator or not.
+// A listed scraper reaches the health port and no other, whether there is an operator or not.
 func TestScrapersAreLetIn(t *testing.T) {
 	for _, text := range []string{withMonitoring, strings.Replace(withMonitoring, "enabled: true", "enabled: false", 1), withMonitoring + "agent: {servers: ['ca.example.org:8443']}\nmembers: {enabled: true}\n"} {
 		got := render(t, deploy.Options{Values: values(t, text)})

@@ -26,8 +26,8 @@ var choices = map[string][]string{
 	"key_type": {"ec-p256", "ec-p384", "ed25519", "rsa-2048"},
 }
 
-// settings is the JSON schema of a configuration file's part: what the pods would refuse for its name or its form is refused with the values, and
-// nothing else is. A scalar may be written in any way that YAML turns into the right type.
+// settings is the JSON schema of a configuration file's part. It refuses exactly the settings whose name or type the
+// pods would refuse. A scalar may be written in any way that YAML turns into the right type.
 func settings(t reflect.Type, path string) map[string]any {
 	switch {
 	case t == reflect.TypeFor[time.Duration]():
@@ -76,7 +76,7 @@ func TestConfigSchema(t *testing.T) {
 	for part, c := range map[string]any{"members": config.Server{}, "agent": config.Agent{}} {
 		s := settings(reflect.TypeOf(c), "")
 		s["type"] = "object"
-		for _, set := range []string{"trust_domain", "name"} { // the chart's and the pods' own
+		for _, set := range []string{"trust_domain", "name"} { // the chart and the pods set these
 			if p := s["properties"].(map[string]any); p[set] != nil {
 				p[set] = false
 			}
@@ -101,7 +101,7 @@ func TestConfigSchema(t *testing.T) {
 	}
 }
 
-// TestConfigSchemaIsNoStricter: whatever the pods read without a fault of form, at any place of the file, Helm takes.
+// TestConfigSchemaIsNoStricter: for every setting, Helm accepts each value that the pods can decode.
 func TestConfigSchemaIsNoStricter(t *testing.T) {
 	doc, err := jsonschema.UnmarshalJSON(bytes.NewReader(mustRead(t, "chart/values.schema.json")))
 	if err != nil {
@@ -169,7 +169,7 @@ func places(t reflect.Type, at []string) (out [][]string) {
 	return out
 }
 
-// TestConfigTypos: a setting that is misspelt, or is none of the few that there are, is refused by its place in the values.
+// TestConfigTypos: a misspelt setting or an invalid choice is refused with its path in the values.
 func TestConfigTypos(t *testing.T) {
 	for _, c := range []struct{ values, want string }{
 		{"members: {config: {x509_tll: 1h}}", "members.config: additional properties 'x509_tll' not allowed"},
@@ -189,7 +189,7 @@ func TestConfigTypos(t *testing.T) {
 	}
 }
 
-// TestConfigFormsStay: what a pod takes the values take too, however it is written.
+// TestConfigFormsStay: the values accept every notation that a pod accepts.
 func TestConfigFormsStay(t *testing.T) {
 	for _, text := range []string{
 		"members: {config: {x509_ttl: 1.5h, max_staleness: 1h30m, cluster: {remove_dead_after: -1s}, audit: {stdout: yes, file: {max_size: 67108864, keep: 0s}}}}",

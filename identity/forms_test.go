@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// oldForms are the checks as they were: one expression each.
+// oldForms returns the earlier checks, each a single regexp.
 func oldForms() map[string]*regexp.Regexp {
 	return map[string]*regexp.Regexp{
 		"dns":   regexp.MustCompile(`^(\*\.)?([a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?\.)*[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$`),
@@ -17,7 +17,7 @@ func oldForms() map[string]*regexp.Regexp {
 	}
 }
 
-// TestFormsAreTheSame: what is checked by length and form is what one expression with counts in it took.
+// TestFormsAreTheSame: the separate checks of length and form accept the same strings as the earlier regexps.
 func TestFormsAreTheSame(t *testing.T) {
 	now := map[string]func(string) bool{"dns": isDNSName, "kube": isKubeName, "label": isLabelName, "kind": isOwnerKind}
 	rng := rand.New(rand.NewPCG(1, 2))

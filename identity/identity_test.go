@@ -226,8 +226,8 @@ func TestAdminEntries(t *testing.T) {
 	}
 }
 
-// Whoever may make tokens for agents, or rules one of the kube clusters, must not become an admin or a cluster below by that. What
-// stands from before may be changed otherwise, and gives nobody more.
+// Creating agent tokens or controlling a kube cluster must not be enough to become an admin or a downstream cluster. An
+// older, loose entry may be changed as long as it grants nothing new.
 func TestPowerRestsOnMore(t *testing.T) {
 	pod, process := Selector("k8s:ns:ops"), Selector("unix:uid:0")
 	for want, all := range map[string][][]Selector{
@@ -292,7 +292,7 @@ func TestPowerSince(t *testing.T) {
 	if !reader.PowerSince.Equal(at(50)) {
 		t.Errorf("less power: since %v", reader.PowerSince)
 	}
-	// Whoever had the ID after the entry's end, and before it was prolonged, has no power.
+	// An SVID issued between the entry's expiry and its extension has no privileges.
 	for end, want := range map[int]time.Time{199: at(200), 200: at(200), 201: at(100)} {
 		ended := Entry{SPIFFEID: reader.SPIFFEID, Downstream: true, ExpiresAt: at(end), PowerSince: at(100)}
 		again := Entry{SPIFFEID: reader.SPIFFEID, Downstream: true, ExpiresAt: at(900)}
@@ -300,7 +300,7 @@ func TestPowerSince(t *testing.T) {
 			t.Errorf("prolonged at 200 after its end at %d: since %v", end, again.PowerSince)
 		}
 	}
-	// One that a version made which did not keep this goes on by when it was created.
+	// An entry from a version without PowerSince uses its creation time.
 	below := Entry{SPIFFEID: reader.SPIFFEID, Downstream: true, CreatedAt: at(50)}
 	changed := below
 	if changed.Since(&below, at(200)); !changed.Empowers(at(60)) || changed.Empowers(at(40)) {
@@ -445,7 +445,8 @@ func FuzzTemplate(f *testing.F) {
 		if err != nil {
 			return
 		}
-		// Whatever the value: of our trust domain, outside the reserved part, and no more segments than the template has.
+		// For any value, the ID is in our trust domain, outside the reserved part, and has no more segments than the
+		// template has.
 		if id.TrustDomain() != td() || RoleOf(id) != RoleWorkload || strings.HasPrefix(id.Path(), "/countersign/") || id.Path() == "" {
 			t.Errorf("%q with %q became %s", tmpl, value, id)
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
-// However they are printed, in a log as well, alone or within something else.
+// Secrets appear in no format and no log, whether the value is printed alone or nested.
 func TestSecretsDoNotPrint(t *testing.T) {
 	const secret = "a secret"
 	id := spiffeid.RequireFromString("spiffe://example.org/web")

@@ -66,7 +66,7 @@ func (f deniedKMS) Decrypt(context.Context, *wrapping.BlobInfo, ...wrapping.Opti
 	return nil, f.err
 }
 
-// TestCloudThatIsAway: a cloud that cannot answer now says nothing of the ciphertext.
+// TestCloudThatIsAway: an unavailable KMS is not reported as a bad ciphertext.
 func TestCloudThatIsAway(t *testing.T) {
 	ctx := t.Context()
 	good, err := testCloud(7).Wrap(ctx, []byte("keys"), nil)

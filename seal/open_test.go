@@ -54,7 +54,7 @@ func TestOpenKEKRefuses(t *testing.T) {
 	}
 }
 
-// testKEK is what every kind of key must do.
+// testKEK checks the contract of every kind of key.
 func testKEK(t *testing.T, k, again, other KEK) {
 	t.Helper()
 	ctx := context.Background()
@@ -96,7 +96,7 @@ func TestTokenKEK(t *testing.T) {
 	if s := open("kek").URI(); strings.Contains(s, tok.PIN) || !strings.HasPrefix(s, "pkcs11:") {
 		t.Errorf("URI %q", s)
 	}
-	// A keyring under a key of the token, and then the key's absence: clear, and not made anew.
+	// Wrap a keyring under a token's key. If the key is then missing, the error says so and no key is generated.
 	ctx := context.Background()
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	path := filepath.Join(t.TempDir(), "keyring")
@@ -176,7 +176,7 @@ func TestTransitKEK(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// A Vault that is down is not a key that does not fit.
+	// An outage of Vault is not reported as a wrong key.
 	v.down = true
 	if _, err := k.Unwrap(context.Background(), b, nil); errors.Is(err, ErrOpen) || !errors.Is(err, vault.ErrUnavailable) {
 		t.Errorf("down: %v", err)

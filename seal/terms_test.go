@@ -38,7 +38,7 @@ func TestActiveTermSealsAllOpen(t *testing.T) {
 	if err := k.Activate(3); !errors.Is(err, ErrTerm) || k.Active() != 2 {
 		t.Errorf("activated what is not there: %v, active %d", err, k.Active())
 	}
-	// After a restart it is the lowest that seals, until the cluster's word is known.
+	// After a restart the lowest key seals, until the cluster names the active one.
 	again, err := ParseKeyring(k.Plain())
 	if err != nil || again.Active() != 1 || !slices.Equal(again.Terms(), []uint32{1, 2}) {
 		t.Errorf("parsed: active %d, terms %v, %v", again.Active(), again.Terms(), err)
@@ -90,7 +90,7 @@ func TestMerge(t *testing.T) {
 	if bytes.Equal(b.terms[2].key[:], make([]byte, keyBytes)) {
 		t.Error("the key was cleared in the other keyring")
 	}
-	// Another key of a number that is there is refused, whole.
+	// A different key with an existing number fails the whole merge.
 	c, err := ParseKeyring(keyring(t).Plain())
 	if err != nil {
 		t.Fatal(err)

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/internal/vault"
 )
 
-// forgetful is a key whose service wraps what it does not open again.
+// forgetful is a key whose service cannot unwrap its own ciphertexts.
 type forgetful struct {
 	KEK
 	opens func(plain []byte) ([]byte, error)
@@ -81,7 +81,7 @@ func TestKeyringInTokensThatMakeTheirNonce(t *testing.T) {
 	if err := SaveKeyring(ctx, path, open(tok), td, old); err != nil {
 		t.Fatal(err)
 	}
-	// It tells its nonce to nobody: what there is stays.
+	// This token hides its nonce, so saving fails and the old file stays.
 	if err := SaveKeyring(ctx, path, open(tok.OwnNonce(t, "silent")), td, keyring(t)); err == nil {
 		t.Error("saved a keyring that cannot be opened")
 	}
@@ -100,7 +100,7 @@ func TestKeyringInTokensThatMakeTheirNonce(t *testing.T) {
 	}
 }
 
-// TestDeniedIsToldApart: that we may not decrypt is no fault of the ciphertext.
+// TestDeniedIsToldApart: a missing permission to decrypt is not reported as a bad ciphertext.
 func TestDeniedIsToldApart(t *testing.T) {
 	ctx := context.Background()
 	v := &fakeVault{}

@@ -52,7 +52,7 @@ func write(t *testing.T, b *Bucket, name string, data []byte, replace bool) erro
 	return u.Commit()
 }
 
-// TestFiles: what was written is read, whether it went in one part or in many, also where answers are lost and break off on the way.
+// TestFiles: files read back as written, in one part or many, even if responses are lost or truncated.
 func TestFiles(t *testing.T) {
 	for name, fault := range map[string]func(r *http.Request, nth int) string{
 		"as it should be": func(*http.Request, int) string { return "" },
@@ -96,7 +96,7 @@ func TestFiles(t *testing.T) {
 	}
 }
 
-// TestAnswerLost: a file that is there was made, though nobody said so.
+// TestAnswerLost: an upload succeeds if the file exists, although the response was lost.
 func TestAnswerLost(t *testing.T) {
 	for _, size := range []int{50, 250} {
 		s := standin.New(t)
@@ -112,7 +112,7 @@ func TestAnswerLost(t *testing.T) {
 	}
 }
 
-// TestRefused: what a server says is told, with what kind of fault it is, and never the secret.
+// TestRefused: an error has the server's message and the right sentinel, and never the secret.
 func TestRefused(t *testing.T) {
 	for code, kind := range map[string]error{"AccessDenied": identity.ErrDenied, "QuotaExceeded": identity.ErrUnavailable, "NoSuchBucket": identity.ErrPrecondition} {
 		s := standin.New(t)
@@ -142,7 +142,7 @@ func TestRefused(t *testing.T) {
 	}
 }
 
-// TestNothingHalf: what was not finished is not there, and costs nothing; what is there is not replaced.
+// TestNothingHalf: an unfinished upload leaves neither a file nor parts, and an existing file is not replaced.
 func TestNothingHalf(t *testing.T) {
 	s := standin.New(t)
 	b := open(t, s, standin.ID)

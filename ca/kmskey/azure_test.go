@@ -32,7 +32,7 @@ import (
 // versions v1, v2 and so on.
 type vault struct {
 	versions []*ecdsa.PrivateKey // nil: disabled
-	noList   bool                // who asks may not list
+	noList   bool                // the caller may not list versions
 	requests []string
 }
 
@@ -153,7 +153,7 @@ func signs(t testing.TB, k *Key, public *ecdsa.PublicKey) {
 	}
 }
 
-// TestAzureVersions: an authority's key stays the one that it is when its vault rotates it.
+// TestAzureVersions: an authority's key keeps its version when the vault rotates the key.
 func TestAzureVersions(t *testing.T) {
 	const bare = "azurekms:name=ca;vault=kv"
 	v := &vault{}
@@ -187,7 +187,7 @@ func TestAzureVersions(t *testing.T) {
 		}
 		signs(t, k, want.public)
 	}
-	// Where the newest is the one, nobody need be allowed to list versions; else it is said who must be.
+	// The newest version needs no permission to list versions. For an older one, the error asks for that permission.
 	v.noList = true
 	if k, err := v.open(t, bare, v.versions[2].Public()); err != nil || k.URI != bare+"?version=v3" {
 		t.Errorf("the newest: %v, %v", k, err)
@@ -195,7 +195,7 @@ func TestAzureVersions(t *testing.T) {
 	if _, err := v.open(t, bare, first); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "permission to list") || strings.Contains(err.Error(), "\n") {
 		t.Errorf("without the permission to list: %v", err)
 	}
-	// The newest is disabled; and the wanted one is.
+	// First the newest version is disabled, then the wanted one.
 	v.noList, v.versions[2] = false, nil
 	if k, err := v.open(t, bare, first); err != nil || k.URI != bare+"?version=v1" {
 		t.Errorf("beside one that is disabled: %v, %v", k, err)

@@ -88,7 +88,7 @@ func TestMatch(t *testing.T) {
 		{own, "pkcs11:object=ca;token=t?module-path=/tmp/evil.so&pin-source=/etc/shadow", own},
 		{own, "pkcs11:token=%74;object=ca?module-path=/m.so", own},
 		{"awskms:key-id=k;region=r", "awskms:key-id=k;region=r", "awskms:key-id=k;region=r"},
-		// Of a key in Azure the record may know the version, or ca.key.
+		// An Azure key's version may come from the record or from ca.key.
 		{azure, azure, azure},
 		{azure, azure + "?version=1a", "azurekms:name=ca;vault=kv;version=1a"},
 		{azure + "?version=1a", azure, azure + "?version=1a"},
@@ -127,7 +127,7 @@ func TestMatch(t *testing.T) {
 	}
 }
 
-// TestShow: a URI can say who we are to a vault, too.
+// TestShow: credentials in a vault's URI are not shown.
 func TestShow(t *testing.T) {
 	if got := show("azurekms:name=ca;vault=kv;client-secret=geheim;client-id=a;tenant-id=b?version=1"); got != "azurekms:name=ca;vault=kv?version=1" {
 		t.Error(got)

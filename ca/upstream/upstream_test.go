@@ -114,7 +114,7 @@ func disk(t testing.TB, cfg DiskConfig) *Disk {
 	return d
 }
 
-// take makes an authority as a member does, with every check that it makes.
+// take makes an authority with all the checks that a member applies.
 func take(up ca.Upstream) (identity.Authority, error) {
 	a, _, err := ca.NewX509AuthorityUnder(context.Background(), trustDomain(), up, 12*time.Hour, time.Now)
 	return a, err
@@ -190,7 +190,7 @@ func TestDiskTakesSHA1FromRootsAlone(t *testing.T) {
 	}
 }
 
-// Files as people make them, and a damaged block that was passed over before anybody named it: what was signed from such files still is.
+// Hand-edited files keep working, including those with a damaged block that earlier releases skipped silently.
 func TestDiskReadsWhatPeopleMake(t *testing.T) {
 	root, other := newCA(t, "root", -1, nil), newCA(t, "other", -1, nil)
 	mid := newCA(t, "mid", 3, root)
@@ -413,7 +413,7 @@ func TestVaultSigns(t *testing.T) {
 	for name, row := range map[string]struct {
 		answer func(csr *x509.CertificateRequest) map[string]any
 		chain  func() []byte
-		want   string // of the error; empty: it is taken
+		want   string // substring of the error; empty: accepted
 	}{
 		"the whole chain": {func(csr *x509.CertificateRequest) map[string]any {
 			return map[string]any{"certificate": mid.sign(t, csr, csr.PublicKey), "issuing_ca": string(pemOf(mid)), "ca_chain": []string{string(pemOf(mid)), string(pemOf(root))}}

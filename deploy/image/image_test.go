@@ -190,8 +190,8 @@ func TestReproducible(t *testing.T) {
 	}
 }
 
-// TestContent: an image holds its binary and what is listed here, with these owners and modes, and nothing else; the binary runs
-// with that as its whole world.
+// TestContent: an image holds its binary and what is listed here, with these owners and modes, and nothing else; the
+// binary runs with only those files.
 func TestContent(t *testing.T) {
 	base := []string{"etc/ 755 0:0", "etc/passwd 644 0:0", "etc/group 644 0:0", "tmp/ 1777 0:0"}
 	roots := []string{"etc/ssl/ 755 0:0", "etc/ssl/certs/ 755 0:0", "etc/ssl/certs/ca-certificates.crt 644 0:0"}
@@ -331,7 +331,7 @@ func TestBillOfMaterials(t *testing.T) {
 	}
 }
 
-// TestValues: by the file of values the chart asks for the names under which the archives are imported, or else pushed.
+// TestValues: the values file selects the names under which the archives are imported or pushed.
 func TestValues(t *testing.T) {
 	raw, err := os.ReadFile(filepath.Join(out(t), "values.yaml"))
 	if want := "image: {registry: \"countersign.io\", tag: \"1.2.3\"}\n"; err != nil || string(raw) != want {
@@ -347,7 +347,7 @@ func TestValues(t *testing.T) {
 	}
 }
 
-// TestClouds: a member's image has what opens keys in the clouds' KMS.
+// TestClouds: a member's image includes the cloud KMS clients.
 func TestClouds(t *testing.T) {
 	_, idx := open(t, out(t), "countersign")
 	rootfs := mutate.Extract(imageFor(t, idx, "amd64"))
@@ -365,7 +365,8 @@ func TestClouds(t *testing.T) {
 	t.Errorf("it was built with %v", info.Settings)
 }
 
-// TestPush: what is pushed is what is in the archive, digest for digest, and a registry that knows referrers lists the bill of materials.
+// TestPush: the pushed image equals the archive, digest for digest, and a registry that knows referrers lists the bill
+// of materials.
 func TestPush(t *testing.T) {
 	top, idx := open(t, out(t), "countersign")
 	if err := validate.Index(idx); err != nil {
@@ -439,7 +440,7 @@ func TestRoots(t *testing.T) {
 	}
 }
 
-// TestTwoArchitectures: of a program that is quickly built, an image for each, and the flags of the environment change nothing.
+// TestTwoArchitectures builds a small program into one image per architecture. Flags in the environment have no effect.
 func TestTwoArchitectures(t *testing.T) {
 	src, dir := t.TempDir(), t.TempDir()
 	for file, text := range map[string]string{

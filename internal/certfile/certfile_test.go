@@ -95,13 +95,13 @@ func TestCleanNamesTheLine(t *testing.T) {
 			t.Errorf("%s: a pool of nothing else", name)
 		}
 	}
-	// At the end it is a file that is being written, or was cut off.
+	// Damage at the end means that the file is truncated or still being written.
 	if blocks, err := Passing(Blocks([]byte(c[0] + c[1][:200]))); len(blocks) != 1 || err == nil {
 		t.Errorf("cut off: %d, %v", len(blocks), err)
 	}
 }
 
-// A chain that lacks a certificate goes on being shown. Where the key's own is missing, the error says what of the file is damaged.
+// A chain that lacks a certificate is still served. If the leaf is missing, the error locates the damage.
 func TestKeyPair(t *testing.T) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

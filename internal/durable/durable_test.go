@@ -33,7 +33,7 @@ func TestWriteFileReplaces(t *testing.T) {
 	onlyFile(t, dir, "key")
 }
 
-// TestWriteFileFails: what cannot be written leaves the old bytes and nothing beside them.
+// TestWriteFileFails: a failed write leaves the old bytes and nothing beside them.
 func TestWriteFileFails(t *testing.T) {
 	dir := t.TempDir()
 	if err := WriteFile(filepath.Join(dir, "absent", "key"), nil, 0o600); !errors.Is(err, fs.ErrNotExist) {
@@ -164,7 +164,7 @@ func TestReadPrivateFile(t *testing.T) {
 	}
 }
 
-// TestFileOfASecret: what the kubelet hands over is readable by the pod's group, and is nobody else's.
+// TestFileOfASecret: a Secret's file may be readable by the pod's group, but by nobody else.
 func TestFileOfASecret(t *testing.T) {
 	for what, c := range map[string]struct {
 		mode, uid, gid uint32
@@ -188,7 +188,8 @@ func TestFileOfASecret(t *testing.T) {
 	}
 }
 
-// TestFolderOfAVolume: what the kubelet opens to the pod's group is no reason to write nothing there any more; what is open to others is.
+// TestFolderOfAVolume: a folder that the kubelet opened to the pod's group is accepted. One that is open to others is
+// refused.
 func TestFolderOfAVolume(t *testing.T) {
 	const dir = unix.S_IFDIR | unix.S_ISGID
 	for what, c := range map[string]struct {

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// Connections that say nothing keep nobody from asking, and do not add up.
+// Idle connections neither block probes nor accumulate.
 func TestHealthUnderSilentConnections(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -39,7 +39,7 @@ func TestHealthUnderSilentConnections(t *testing.T) {
 	if resp.StatusCode != http.StatusServiceUnavailable || string(body) != "not ready: for a reason\n" {
 		t.Errorf("answered %d %q", resp.StatusCode, body)
 	}
-	// The oldest had to go, before its own time was up.
+	// The oldest connection was closed before its timeout.
 	silent[0].SetReadDeadline(time.Now().Add(30 * time.Second))
 	if _, err := silent[0].Read(make([]byte, 1)); err == nil {
 		t.Error("the oldest connection got an answer")

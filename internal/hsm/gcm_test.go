@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/internal/hsm/hsmtest"
 )
 
-// TestTokenMakesItsNonce: what a token encrypts under a nonce of its own opens again, however it tells the nonce; one that does
-// not tell it, or would take the same one twice, encrypts nothing.
+// TestTokenMakesItsNonce: data encrypted under a token's own nonce decrypts, however the token returns the nonce.
+// Encryption fails if the token hides the nonce or would reuse it.
 func TestTokenMakesItsNonce(t *testing.T) {
 	tok := hsmtest.New(t)
 	plain := openAES(t, tok.URI("kek"))
@@ -56,7 +56,8 @@ func TestTokenMakesItsNonce(t *testing.T) {
 	}
 }
 
-// TestNonceLeftBehind opens what an earlier release made with a token that appends its nonce: it noted another one.
+// TestNonceLeftBehind decrypts data of an earlier release, which stored the wrong nonce for a token that appends its
+// own.
 func TestNonceLeftBehind(t *testing.T) {
 	k := openAES(t, hsmtest.New(t).OwnNonce(t, "appended").URI("kek"))
 	b, err := k.Encrypt([]byte("text"), []byte("place"))
@@ -73,7 +74,7 @@ func TestNonceLeftBehind(t *testing.T) {
 	}
 }
 
-// TestWrappedByTheLastRelease opens what the release before tokens' own nonces made.
+// TestWrappedByTheLastRelease decrypts data of the last release without support for tokens' own nonces.
 func TestWrappedByTheLastRelease(t *testing.T) {
 	tok := hsmtest.New(t)
 	k := openAES(t, tok.URI("kek"))

@@ -96,7 +96,7 @@ func TestAES(t *testing.T) {
 	}
 }
 
-// What goes wrong with tokens is told apart, and never with the PIN in it.
+// Each fault of a token has its own error, and no error contains the PIN.
 func TestTokenFaults(t *testing.T) {
 	tok := hsmtest.New(t)
 	k := openAES(t, tok.URI("kek"))
@@ -152,7 +152,7 @@ func TestTokenFaults(t *testing.T) {
 			t.Errorf("%s: the PIN is in the error: %v", name, err)
 		}
 	}
-	// One that fails leaves the others working: the module has one state for all.
+	// One user's failure leaves the others working, although they share the module's state.
 	if got, err := k.Decrypt(sealed, nil); err != nil || string(got) != "x" {
 		t.Errorf("after others' faults: %q, %v", got, err)
 	}
@@ -265,7 +265,7 @@ func TestTokenConcurrently(t *testing.T) {
 	wg.Wait()
 }
 
-// Two that make the key at once: there is one in the end, or none, never two that would stop both.
+// Generating the key twice at once leaves one key or none. Two keys would block both members.
 func TestKeyMadeTwiceAtOnce(t *testing.T) {
 	tok := hsmtest.New(t)
 	k := openAES(t, tok.URI("kek"))

@@ -71,7 +71,7 @@ func TestParseRoots(t *testing.T) {
 			t.Errorf("%s: %d roots, %v", name, len(roots), err)
 		}
 	}
-	// Of a file that has been in use with a damaged block the rest is read.
+	// The rest of a file with a damaged block is still read, because such files are in use.
 	damaged := strings.Replace(pemOf("CERTIFICATE", leaf), "-----END", "END", 1)
 	if roots, err := ParseRoots([]byte(pemOf("CERTIFICATE", a) + damaged + pemOf("CERTIFICATE", b))); err != nil || len(roots) != 2 {
 		t.Errorf("%d roots, %v", len(roots), err)

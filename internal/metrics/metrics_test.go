@@ -61,7 +61,7 @@ func TestNoTimeIsNotTold(t *testing.T) {
 	}
 }
 
-// What is not in the table is a mistake, and might be somebody's name: nothing is told then, not even that name.
+// A metric or label outside the table is a bug and might be a caller's name, so the scrape fails without revealing it.
 func TestOnlyTheTable(t *testing.T) {
 	for what, read := range map[string]func(Sink){
 		"a metric":         func(set Sink) { set("countersign_secret", 1) },

@@ -11,7 +11,7 @@ import (
 	"testing"
 )
 
-// A proxy for whatever is asked of it: all leads to the fake.
+// fakeProxy forwards every request to the fake.
 type fakeProxy struct {
 	*httptest.Server
 	asked   atomic.Int64

@@ -224,7 +224,7 @@ func TestTokenThatCannotBeRenewedAnyLonger(t *testing.T) {
 	f := newFake(t)
 	c := f.client(t, approle(t, "sid-1"))
 	mustEcho(t, c)
-	// The server is away at half-life: the token serves on.
+	// The server is down at half-life, and the token stays in use.
 	f.add(31 * time.Minute)
 	f.handle = func(w http.ResponseWriter, r *http.Request) bool {
 		if strings.HasSuffix(r.URL.Path, "/renew-self") {
@@ -234,13 +234,13 @@ func TestTokenThatCannotBeRenewedAnyLonger(t *testing.T) {
 		return false
 	}
 	mustEcho(t, c)
-	// It has ended: log in anew.
+	// The token has expired, so the client logs in again.
 	f.add(time.Hour)
 	mustEcho(t, c)
 	if f.logins != 2 {
 		t.Fatalf("logged in %d times", f.logins)
 	}
-	// At the end of its greatest life the server renews it for what is left only: log in at half of that.
+	// Near the maximum TTL the server grants only the remaining time. The client logs in after half of that.
 	f.handle = nil
 	f.add(31 * time.Minute)
 	f.life = 29 * time.Minute
@@ -331,7 +331,7 @@ func TestPolicyThatDenies(t *testing.T) {
 	}
 }
 
-// TestTokenInAFile: nobody's calls are needed to keep it alive, it is not ours to revoke, and its end is told in time.
+// TestTokenInAFile: the client renews the token without any calls, never revokes it, and warns before it expires.
 func TestTokenInAFile(t *testing.T) {
 	f := newFake(t)
 	end := f.time().Add(90 * time.Hour)
@@ -365,7 +365,7 @@ func TestTokenInAFile(t *testing.T) {
 	if f.renewed < 3 || told < 9*time.Hour || told > 10*time.Hour {
 		t.Errorf("renewed %d times; its end was told %v before", f.renewed, told)
 	}
-	// Somebody writes another.
+	// An operator writes a new token.
 	f.mu.Lock()
 	f.handle = nil
 	f.tokens["s.other"] = 30 * time.Hour
@@ -383,7 +383,8 @@ func TestTokenInAFile(t *testing.T) {
 	}
 }
 
-// TestTokenInAFileHasEnded: nobody wrote another in time, and that is said for as long as it is so. A new one counts within minutes.
+// TestTokenInAFileHasEnded: the client reports an expired token until it is replaced, and adopts a new one within
+// minutes.
 func TestTokenInAFileHasEnded(t *testing.T) {
 	f := newFake(t)
 	end := f.time().Add(3 * time.Hour)
