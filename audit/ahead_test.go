@@ -86,7 +86,7 @@ func TestCrashLeavesZeros(t *testing.T) {
 			record(t, l.Log, 2)
 			l.stop()
 			if tc.damaged {
-				if find2(t, dir) == "" {
+				if reportedDamage(t, dir) == "" {
 					t.Error("the log does not say that it found damage")
 				}
 				if rep, err := VerifyDir(dir, VerifyConfig{}); err != nil || len(rep.Faults) == 0 {

@@ -440,14 +440,14 @@ func TestDamagedFile(t *testing.T) {
 		if f := rep.Faults[0]; line == 2 && (f.Line != 3 || f.Seq != 3 || f.Kind != Altered) || line == 0 && f.Kind != Unreadable {
 			t.Errorf("%+v", rep.Faults)
 		}
-		if o := find2(t, dir); o == "" {
+		if o := reportedDamage(t, dir); o == "" {
 			t.Error("the log does not say that it found damage")
 		}
 	}
 }
 
-// find2 returns the damage that the newest file's LogOpened reports. The other files may be unreadable.
-func find2(t *testing.T, dir string) string {
+// reportedDamage returns the damage that the newest file's LogOpened reports. The other files may be unreadable.
+func reportedDamage(t *testing.T, dir string) string {
 	t.Helper()
 	files, _ := listFiles(dir)
 	raw, err := os.ReadFile(filepath.Join(dir, fileName(files[len(files)-1])))
@@ -482,7 +482,7 @@ func TestRemovalIsRecordedLate(t *testing.T) {
 		t.Fatalf("want a log that is stuck and has removed a file: %v, %v", files, err)
 	}
 	f.quota = 1 << 40
-	full.mend()
+	full.tryRepair()
 	full.finish()
 	wantClean(t, dir, nil)
 }

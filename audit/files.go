@@ -83,19 +83,19 @@ type files struct {
 	lock             io.Closer
 
 	// Owned by the writer goroutine.
-	f     disk
-	room  int64     // size of the file, including the zeros
-	ahead int       // how many zeros were written last
-	wrote time.Time // when they were written
-	lost  error     // if set, the file must be reopened
+	f         disk
+	allocated int64     // size of the file, including the zeros
+	ahead     int       // how many zeros were written last
+	wrote     time.Time // when they were written
+	lost      error     // if set, the file must be reopened
 
 	mu    sync.Mutex
 	first uint64 // number of the current file's first record, and so its name
 	size  int64  // durable bytes of the current file
 }
 
-// found describes the files as they were at startup.
-type found struct {
+// recovery describes the files as they were at startup.
+type recovery struct {
 	head
 	cut     int64 // bytes of an incomplete last line
 	cutHash string
@@ -103,22 +103,22 @@ type found struct {
 	damage  string // location of damage that was left in place
 }
 
-func openFiles(c *Config) (*files, found, error) {
+func openFiles(c *Config) (*files, recovery, error) {
 	s := &files{dir: c.Dir, maxSize: c.MaxSize, reserve: c.Reserve, open: c.open}
 	if s.open == nil {
 		s.open = openOS
 	}
 	if err := durable.PrivateDir(s.dir); err != nil {
-		return nil, found{}, err
+		return nil, recovery{}, err
 	}
 	var err error
 	if s.lock, err = durable.Lock(filepath.Join(s.dir, "lock")); err != nil {
-		return nil, found{}, err
+		return nil, recovery{}, err
 	}
 	at, err := s.recover()
 	if err != nil {
 		s.lock.Close()
-		return nil, found{}, err
+		return nil, recovery{}, err
 	}
 	return s, at, nil
 }
@@ -164,17 +164,17 @@ func listFiles(dir string) ([]uint64, error) {
 
 // recover finds the end of the chain, truncates an incomplete line and continues in the newest file. If that file is
 // damaged, recover leaves it for audit verify to report and starts a new one.
-func (s *files) recover() (found, error) {
+func (s *files) recover() (recovery, error) {
 	all, err := listFiles(s.dir)
 	if err != nil {
-		return found{}, err
+		return recovery{}, err
 	}
-	var at found
+	var at recovery
 	for i := len(all) - 1; i >= 0; i-- {
 		last := i == len(all)-1
 		h, whole, err := s.scan(all[i], last, &at)
 		if err != nil {
-			return found{}, err
+			return recovery{}, err
 		}
 		if last && at.damage == "" {
 			s.first, s.size = all[i], whole
@@ -191,16 +191,16 @@ func (s *files) recover() (found, error) {
 			// The file is damaged from its first line on. The new file needs its name, so rename it and keep it for
 			// investigation.
 			if err := os.Rename(s.path(s.first), s.path(s.first)+damagedSuffix); err != nil {
-				return found{}, err
+				return recovery{}, err
 			}
 		}
 	}
 	if s.f, err = s.open(s.path(s.first), os.O_WRONLY|os.O_CREATE); err != nil {
-		return found{}, err
+		return recovery{}, err
 	}
 	if err := errors.Join(s.trim(), syncDir(s.dir)); err != nil {
 		s.f.Close()
-		return found{}, err
+		return recovery{}, err
 	}
 	return at, nil
 }
@@ -210,12 +210,12 @@ func (s *files) trim() error {
 	if err := s.f.Truncate(s.size); err != nil {
 		return err
 	}
-	s.room = s.size
+	s.allocated = s.size
 	return s.f.Sync()
 }
 
 // scan reads a whole file. It returns the last record and the number of bytes in complete lines.
-func (s *files) scan(first uint64, last bool, at *found) (h head, whole int64, err error) {
+func (s *files) scan(first uint64, last bool, at *recovery) (h head, whole int64, err error) {
 	f, err := os.OpenFile(s.path(first), os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if err != nil {
 		return h, 0, err
@@ -240,7 +240,7 @@ func (s *files) scan(first uint64, last bool, at *found) (h head, whole int64, e
 		if !ok {
 			// The rest of the file cannot be split into records.
 			if last {
-				err = at.rest(f, first, n, whole, end)
+				err = at.classifyTail(f, first, n, whole, end)
 			}
 			return h, whole, err
 		}
@@ -252,9 +252,9 @@ func (s *files) scan(first uint64, last bool, at *found) (h head, whole int64, e
 // sector is the number of bytes that a disk writes atomically.
 const sector = 512
 
-// rest classifies the bytes after the newest file's last complete line: they are either the remains of a group that a
+// classifyTail classifies the bytes after the newest file's last complete line: they are either the remains of a group that a
 // crash interrupted, or damage. A group that spans sectors may lack its first sectors, which then still hold zeros.
-func (at *found) rest(f io.ReaderAt, first uint64, n int, whole, end int64) error {
+func (at *recovery) classifyTail(f io.ReaderAt, first uint64, n int, whole, end int64) error {
 	damage := fmt.Sprintf("%s, line %d", fileName(first), n)
 	if end-whole > maxBytes {
 		at.damage = damage
@@ -296,11 +296,11 @@ func dataEnd(f *os.File) (int64, error) {
 }
 
 // ahead is the minimum number of zeros that are written at once. Writing them delays a caller by a journal commit, a
-// few milliseconds. So the amount doubles, up to mostAhead, whenever it is used up within a second, and only one record
+// few milliseconds. So the amount doubles, up to maxAhead, whenever it is used up within a second, and only one record
 // in thousands is delayed. A group larger than a quarter of the amount pays for its own commit instead.
 const (
-	ahead     = 256 << 10
-	mostAhead = 4 << 20
+	ahead    = 256 << 10
+	maxAhead = 4 << 20
 )
 
 // append writes lines and makes them durable. On an error, none of them is part of the log.
@@ -309,8 +309,8 @@ func (s *files) append(lines []byte) error {
 		return s.lost
 	}
 	_, err := s.f.WriteAt(lines, s.size)
-	if end := s.size + int64(len(lines)); err == nil && end > s.room {
-		s.room = end
+	if end := s.size + int64(len(lines)); err == nil && end > s.allocated {
+		s.allocated = end
 		err = s.writeAhead(len(lines))
 	}
 	if err == nil {
@@ -332,11 +332,11 @@ func (s *files) writeAhead(group int) error {
 	if s.ahead = 2 * s.ahead; now.Sub(s.wrote) > time.Second {
 		s.ahead = ahead
 	}
-	if s.ahead, s.wrote = min(s.ahead, mostAhead), now; group > s.ahead/4 {
+	if s.ahead, s.wrote = min(s.ahead, maxAhead), now; group > s.ahead/4 {
 		return nil
 	}
-	n, err := s.f.WriteAt(make([]byte, max(0, min(int64(s.ahead), s.maxSize-s.room))), s.room)
-	s.room += int64(n)
+	n, err := s.f.WriteAt(make([]byte, max(0, min(int64(s.ahead), s.maxSize-s.allocated))), s.allocated)
+	s.allocated += int64(n)
 	if isFull(err) {
 		return nil
 	}
@@ -382,7 +382,7 @@ func (s *files) rotate(next uint64) error {
 		return err
 	}
 	s.f.Close() // its content is durable
-	s.f, s.room = f, 0
+	s.f, s.allocated = f, 0
 	s.mu.Lock()
 	s.first, s.size = next, 0
 	s.mu.Unlock()
@@ -396,8 +396,8 @@ func (s *files) end() (first uint64, size int64) {
 	return s.first, s.size
 }
 
-// takeReserve allocates the reserve file. It fails unless margin bytes remain free.
-func (s *files) takeReserve() error {
+// allocateReserve allocates the reserve file. It fails unless margin bytes remain free.
+func (s *files) allocateReserve() error {
 	path := filepath.Join(s.dir, reserveName)
 	if info, err := os.Lstat(path); err == nil && info.Size() == s.reserve {
 		return nil
@@ -420,10 +420,10 @@ func (s *files) takeReserve() error {
 	return nil
 }
 
-// spend turns the reserve into the current file, starting with record next. That keeps the reserve's blocks: if it were
+// spendReserve turns the reserve into the current file, starting with record next. That keeps the reserve's blocks: if it were
 // deleted instead, the program that fills the disk would take them before the next record. A crash leaves a file of
 // zeros, which counts as empty.
-func (s *files) spend(next uint64) error {
+func (s *files) spendReserve(next uint64) error {
 	reserve := filepath.Join(s.dir, reserveName)
 	if _, err := os.Lstat(reserve); err != nil {
 		return err
@@ -439,7 +439,7 @@ func (s *files) spend(next uint64) error {
 		return err
 	}
 	s.f.Close() // its content is durable
-	s.f, s.room = f, s.reserve
+	s.f, s.allocated = f, s.reserve
 	s.mu.Lock()
 	s.first, s.size = next, 0
 	s.mu.Unlock()

@@ -79,14 +79,14 @@ func TestMoreAheadUnderLoad(t *testing.T) {
 	line := append(bytes.Repeat([]byte{'x'}, 32<<10-1), '\n')
 	extend := func() int64 {
 		t.Helper()
-		for room := s.room; s.room == room; {
+		for room := s.allocated; s.allocated == room; {
 			if err := s.append(line); err != nil {
 				t.Fatal(err)
 			}
 		}
-		return s.room - s.size
+		return s.allocated - s.size
 	}
-	for i, want := range []int64{ahead, 2 * ahead, 4 * ahead, 8 * ahead, mostAhead, mostAhead} {
+	for i, want := range []int64{ahead, 2 * ahead, 4 * ahead, 8 * ahead, maxAhead, maxAhead} {
 		if i > 0 {
 			s.wrote = time.Now().Add(time.Hour) // however slow this is
 		}

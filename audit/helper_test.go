@@ -107,7 +107,7 @@ func start(t testing.TB, dir string, edits ...func(*Config)) *running {
 
 func startAnyhow(t testing.TB, dir string, edits ...func(*Config)) *running {
 	t.Helper()
-	c := Config{Member: "m1", Dir: dir, Reserve: MaxLine, Deadline: time.Minute, mostWait: 200 * time.Millisecond} // the deadline allows for a busy machine
+	c := Config{Member: "m1", Dir: dir, Reserve: MaxLine, Deadline: time.Minute, maxWait: 200 * time.Millisecond} // the deadline allows for a busy machine
 	for _, e := range edits {
 		e(&c)
 	}

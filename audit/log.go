@@ -55,7 +55,7 @@ type Config struct {
 	open     func(path string, flag int) (disk, error)      // tests make disks that fail
 	space    func(dir string) (size, free int64, err error) // of the file system; default fileSystem
 	stopTime time.Duration                                  // default stopTime
-	mostWait time.Duration                                  // default mostWait
+	maxWait  time.Duration                                  // default maxWait
 }
 
 const (
@@ -76,34 +76,34 @@ type Log struct {
 	wake    retry.Signal // wakes the writer
 	flood   flood
 
-	mu        sync.Mutex
-	queue     []*call
-	bytes     int
-	withdrawn []span
-	problem   error           // why nothing can be recorded, or nil
-	full      bool            // the problem is a full disk; refusals are still recorded
-	told      bool            // the problem was written to the process's log
-	busy      time.Time       // start of the write in progress; zero: none
-	durable   retry.Broadcast // notified when more records are durable
-	counts    map[Count]uint64
-	failures  uint64
-	around    int  // callers that are expected to record again shortly
-	gathering bool // the writer is waiting for them, until a signal on complete
+	mu            sync.Mutex
+	queue         []*call
+	bytes         int
+	withdrawn     []span
+	problem       error           // why nothing can be recorded, or nil
+	full          bool            // the problem is a full disk; refusals are still recorded
+	problemLogged bool            // the problem was written to the process's log
+	writingSince  time.Time       // start of the write in progress; zero: none
+	durable       retry.Broadcast // notified when more records are durable
+	counts        map[Count]uint64
+	failures      uint64
+	expected      int  // callers that are expected to record again shortly
+	gathering     bool // the writer is waiting for them, until a signal on complete
 
 	// Owned by the writer goroutine.
-	found      found
-	head       head
-	unsigned   uint64 // records since the last checkpoint
-	checked    time.Time
-	swept      time.Time
-	gone       []string // files that retention removed while there was no room to record it
-	goneUpTo   uint64   // the last record in them
-	unsignable bool
-	begun      bool   // LogOpened is recorded
-	saidFull   bool   // LogFull is recorded
-	text       []byte // the last group's buffer, kept for reuse
-	timer      *time.Timer
-	complete   chan struct{}
+	found        recovery
+	head         head
+	unsigned     uint64 // records since the last checkpoint
+	checked      time.Time
+	swept        time.Time
+	removed      []string // files that retention removed while there was no room to record it
+	removedUpTo  uint64   // the last record in them
+	unsignable   bool
+	begun        bool   // LogOpened is recorded
+	fullRecorded bool   // LogFull is recorded
+	text         []byte // the last group's buffer, kept for reuse
+	timer        *time.Timer
+	complete     chan struct{}
 }
 
 // span is a range of record numbers.
@@ -111,16 +111,16 @@ type span struct{ first, last uint64 }
 
 // call is one call of Record, or a note that nobody waits for. Log.mu guards all fields except the records.
 type call struct {
-	buf   []byte // the records' bodies, one after another
-	meta  []meta
-	one   [1]meta       // backs meta in the common case of one record
-	done  chan struct{} // closed once it is settled; nil: nobody waits
-	err   error
-	ended bool
-	gone  bool   // the caller gave up
-	first uint64 // number of the first record, once it is durable in the files
-	need  int    // outputs that must still confirm
-	own   bool   // the log's own record: it is dropped if it cannot be written
+	buf       []byte // the records' bodies, one after another
+	meta      []meta
+	one       [1]meta       // backs meta in the common case of one record
+	done      chan struct{} // closed once it is settled; nil: nobody waits
+	err       error
+	ended     bool
+	abandoned bool   // the caller gave up
+	first     uint64 // number of the first record, once it is durable in the files
+	need      int    // outputs that must still confirm
+	own       bool   // the log's own record: it is dropped if it cannot be written
 }
 
 type meta struct {
@@ -138,7 +138,7 @@ func New(c Config) (*Log, error) {
 	def(&c.Reserve, 8<<20)
 	def(&c.Deadline, 2*time.Second)
 	def(&c.stopTime, stopTime)
-	def(&c.mostWait, mostWait)
+	def(&c.maxWait, maxWait)
 	def(&c.CheckpointRecords, 1000)
 	def(&c.CheckpointEvery, time.Minute)
 	if c.space == nil {
@@ -237,7 +237,7 @@ func (c *call) add(l *Log, e *Event, cp *Checkpoint) {
 	if e.Time.IsZero() {
 		e.Time = l.cfg.Now()
 	}
-	if e.whole() {
+	if e.fitsOneRecord() {
 		c.put(l, e, cp, max(1, e.Count))
 		return
 	}
@@ -292,7 +292,7 @@ func (l *Log) abandon(c *call, why string) error {
 	if c.ended {
 		return c.err
 	}
-	c.ended, c.gone = true, true
+	c.ended, c.abandoned = true, true
 	if i := slices.Index(l.queue, c); i >= 0 {
 		l.queue = slices.Delete(l.queue, i, i+1)
 		l.bytes -= len(c.buf)
@@ -319,8 +319,8 @@ func (l *Log) settle(c *call, err error) {
 	}
 }
 
-// confirmed notes that one more output has received a call's records. The caller holds l.mu.
-func (l *Log) confirmed(c *call) {
+// countConfirmation notes that one more output has received a call's records. The caller holds l.mu.
+func (l *Log) countConfirmation(c *call) {
 	if c.need--; c.need == 0 {
 		l.settle(c, nil)
 	}
@@ -329,7 +329,7 @@ func (l *Log) confirmed(c *call) {
 // Ready says why no decision can be recorded now; nil if one can.
 func (l *Log) Ready() error {
 	l.mu.Lock()
-	problem, busy := l.problem, l.busy
+	problem, busy := l.problem, l.writingSince
 	l.mu.Unlock()
 	if problem == nil && !busy.IsZero() {
 		if d := time.Since(busy); d > l.cfg.Deadline {
@@ -378,7 +378,7 @@ func (l *Log) Run(ctx context.Context) error {
 	select {
 	case <-wrote:
 	case <-end.Done():
-		l.refuse(errors.New("the member has stopped"))
+		l.refuseAll(errors.New("the member has stopped"))
 		return fmt.Errorf("%w: closing the audit log: a write to %s hangs", identity.ErrUnavailable, l.cfg.Dir)
 	}
 	for _, o := range l.outputs {
@@ -400,8 +400,8 @@ func (l *Log) Run(ctx context.Context) error {
 	return nil
 }
 
-// refuse fails all queued and future calls.
-func (l *Log) refuse(why error) {
+// refuseAll fails all queued and future calls.
+func (l *Log) refuseAll(why error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.problem, l.full = why, false

@@ -72,7 +72,7 @@ func TestManyCallersShareOneSync(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	eventually(t, "one is being written", func() bool { l.mu.Lock(); defer l.mu.Unlock(); return !l.busy.IsZero() && len(l.queue) == 0 })
+	eventually(t, "one is being written", func() bool { l.mu.Lock(); defer l.mu.Unlock(); return !l.writingSince.IsZero() && len(l.queue) == 0 })
 	for i := range 100 {
 		wg.Go(func() {
 			if err := l.Record(context.Background(), event(i), event(i+1)); err != nil {
@@ -255,10 +255,10 @@ func TestFloodsAreCounted(t *testing.T) {
 	for i := range floodKeys + 5000 {
 		refused(1, Who{Kind: "guest", Address: fmt.Sprintf("10.%d.%d.9:1", 100+i/256, i%256)})
 	}
-	for range 2 * floodKnown {
+	for range 2 * floodProven {
 		l.Note("Unavailable", Event{Action: RenewAgent, Outcome: Failed, Who: Who{Kind: "agent", ID: "a"}})
 	}
-	for range floodKnown {
+	for range floodProven {
 		l.Note("", Event{Action: RenewAgent, Outcome: Failed, Who: Who{Kind: "operator", UID: "0"}})
 	}
 	if n := len(l.flood.counts); n > floodKeys+10 {
@@ -266,7 +266,7 @@ func TestFloodsAreCounted(t *testing.T) {
 	}
 	l.stop()
 	wantClean(t, dir, nil)
-	if n := len(find(t, dir, RenewAgent)); n != 2*floodKnown+1 {
+	if n := len(find(t, dir, RenewAgent)); n != 2*floodProven+1 {
 		t.Errorf("%d records of failures", n)
 	}
 	full, counted := map[string]int{}, map[string]uint64{}
@@ -289,14 +289,14 @@ func TestFloodsAreCounted(t *testing.T) {
 			total++
 		}
 	}
-	if full["10.1.2.3"] != floodStranger || counted["10.1.2.3"] != 10000-floodStranger {
+	if full["10.1.2.3"] != floodUnproven || counted["10.1.2.3"] != 10000-floodUnproven {
 		t.Errorf("one address: %d in full, %d counted", full["10.1.2.3"], counted["10.1.2.3"])
 	}
-	if full["2001:db8::/64"] != floodStranger || counted["2001:db8::/64"] != 40-floodStranger {
+	if full["2001:db8::/64"] != floodUnproven || counted["2001:db8::/64"] != 40-floodUnproven {
 		t.Errorf("one network: %d in full, %d counted", full["2001:db8::/64"], counted["2001:db8::/64"])
 	}
 	agent := "spiffe://example.org/countersign/agent/a"
-	if full[agent] != floodKnown || counted[agent] != 60-floodKnown {
+	if full[agent] != floodProven || counted[agent] != 60-floodProven {
 		t.Errorf("an agent: %d in full, %d counted", full[agent], counted[agent])
 	}
 	if total > floodTotal {

@@ -12,10 +12,10 @@ import (
 // each address and kind are recorded in full, more are counted, and the count is recorded at the end of the interval.
 const (
 	floodInterval = time.Minute
-	// floodStranger is how many refusals are recorded in full per interval, address (for IPv6, per /64), action and
-	// kind of reason. floodKnown is the same limit for an agent, a member or an operator.
-	floodStranger = 5
-	floodKnown    = 50
+	// floodUnproven is how many refusals are recorded in full per interval, address (for IPv6, per /64), action and
+	// kind of reason. floodProven is the same limit for an agent, a member or an operator.
+	floodUnproven = 5
+	floodProven   = 50
 	// floodTotal is the limit for all unauthenticated callers together.
 	floodTotal = 600
 	// floodKeys limits the size of the table, and so the number of summaries per interval. Further keys share a count.
@@ -30,7 +30,7 @@ func (l *Log) Note(kind string, e Event) {
 	if e.Time.IsZero() {
 		e.Time = l.cfg.Now()
 	}
-	if kind != "" && (e.Outcome == Refused || e.Outcome == Failed) && !l.flood.full(kind, &e) {
+	if kind != "" && (e.Outcome == Refused || e.Outcome == Failed) && !l.flood.allowRecord(kind, &e) {
 		return
 	}
 	if !l.note(e) {
@@ -57,7 +57,7 @@ type floodKey struct {
 type floodCount struct {
 	began       time.Time
 	full        int
-	left        uint64 // only counted
+	suppressed  uint64 // only counted
 	first, last time.Time
 	outcome     Outcome
 }
@@ -86,16 +86,16 @@ func hostOf(addr string) string {
 	return ip.String()
 }
 
-// full reports whether a refusal is to be recorded in full; if not, it is counted.
-func (f *flood) full(kind string, e *Event) bool {
+// allowRecord reports whether a refusal is to be recorded in full; if not, it is counted.
+func (f *flood) allowRecord(kind string, e *Event) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	c := f.of(keyOf(kind, e), e.Time)
+	c := f.countOf(keyOf(kind, e), e.Time)
 	proven := e.Who.proven()
 	if e.Time.Sub(f.interval) >= floodInterval || e.Time.Before(f.interval) {
 		f.interval, f.total = e.Time, 0
 	}
-	if proven && c.full < floodKnown || !proven && c.full < floodStranger && f.total < floodTotal {
+	if proven && c.full < floodProven || !proven && c.full < floodUnproven && f.total < floodTotal {
 		c.full++
 		if !proven {
 			f.total++
@@ -110,11 +110,11 @@ func (f *flood) full(kind string, e *Event) bool {
 func (f *flood) count(kind string, e *Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.of(keyOf(kind, e), e.Time).add(e)
+	f.countOf(keyOf(kind, e), e.Time).add(e)
 }
 
-// of returns the count for a key. The caller holds f.mu.
-func (f *flood) of(k floodKey, now time.Time) *floodCount {
+// countOf returns the count for a key. The caller holds f.mu.
+func (f *flood) countOf(k floodKey, now time.Time) *floodCount {
 	c, ok := f.counts[k]
 	if !ok && len(f.counts) >= floodKeys {
 		k = floodKey{who: Who{Kind: k.who.Kind}, action: k.action, kind: "many"} // bounded: callers choose neither kinds nor actions
@@ -128,10 +128,10 @@ func (f *flood) of(k floodKey, now time.Time) *floodCount {
 }
 
 func (c *floodCount) add(e *Event) {
-	if c.left == 0 {
+	if c.suppressed == 0 {
 		c.first = e.Time
 	}
-	c.left++
+	c.suppressed++
 	c.last, c.outcome = e.Time, e.Outcome
 }
 
@@ -159,11 +159,11 @@ func (f *flood) due(now time.Time, all bool) []Event {
 			continue
 		}
 		delete(f.counts, k)
-		if c.left == 0 {
+		if c.suppressed == 0 {
 			continue
 		}
 		out = append(out, Event{
-			Action: k.action, Outcome: c.outcome, Who: k.who, Count: c.left, Time: now,
+			Action: k.action, Outcome: c.outcome, Who: k.who, Count: c.suppressed, Time: now,
 			Reason: fmt.Sprintf("more of the same kind (%s), which were counted only", k.kind),
 			Details: Details{
 				{"first", c.first.UTC().Format(timeFormat)}, {"last", c.last.UTC().Format(timeFormat)}, {"recorded_in_full", strconv.Itoa(c.full)},

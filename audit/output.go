@@ -18,10 +18,10 @@ const (
 	// or misses them if there are no files.
 	maxBacklog = 8 << 20
 	firstWait  = 100 * time.Millisecond
-	mostWait   = 10 * time.Second
+	maxWait    = 10 * time.Second
 	// A Confirmer is asked to confirm after this much time or this many bytes, which limits what it may receive twice.
-	sureTime  = time.Minute
-	sureBytes = maxBacklog / 2
+	confirmInterval = time.Minute
+	confirmBytes    = maxBacklog / 2
 )
 
 // Line is one record on its way to an output.
@@ -75,19 +75,19 @@ type output struct {
 	confirm Confirmer // nil: a successful Write means that the lines have arrived
 
 	// Owned by the output's goroutine.
-	tape   *tape // nil: there are no files
-	doubt  bool  // the sink may be broken, so a write counts only once it is confirmed
-	began  time.Time
-	unsure int // bytes sent since then that are not confirmed
+	replay       *replayer // nil: there are no files
+	suspect      bool      // the sink may be broken, so a write counts only once it is confirmed
+	began        time.Time
+	unackedBytes int // bytes sent since then that are not confirmed
 
-	mu               sync.Mutex
-	queue            []*batch // unsent batches; without files, also unconfirmed ones
-	bytes            int
-	last, sent, sure uint64
-	waits            time.Time // since when records have been waiting to be sent
-	problem          error
-	lost             span // records that the sink missed since the last one that it got
-	ending           bool // the log is stopping, so confirm the sent records
+	mu                sync.Mutex
+	queue             []*batch // unsent batches; without files, also unconfirmed ones
+	bytes             int
+	last, sent, acked uint64
+	waitingSince      time.Time // since when records have been waiting to be sent
+	problem           error
+	lost              span // records that the sink missed since the last one that it got
+	ending            bool // the log is stopping, so confirm the sent records
 }
 
 type batch struct {
@@ -99,40 +99,40 @@ type batch struct {
 }
 
 func newOutput(l *Log, c Output) *output {
-	o := &output{Output: c, l: l, wake: retry.NewSignal(), last: l.head.seq, sent: l.head.seq, sure: l.head.seq, waits: time.Now()}
+	o := &output{Output: c, l: l, wake: retry.NewSignal(), last: l.head.seq, sent: l.head.seq, acked: l.head.seq, waitingSince: time.Now()}
 	if l.files != nil {
-		o.tape = &tape{files: l.files}
+		o.replay = &replayer{files: l.files}
 	}
 	if o.confirm, _ = c.Sink.(Confirmer); o.confirm == nil {
 		return o
 	}
-	o.doubt = true
-	if o.tape != nil && c.Mark != "" {
+	o.suspect = true
+	if o.replay != nil && c.Mark != "" {
 		seq, err := loadMark(l.files.dir, c.Mark, l.head.seq)
 		if err != nil {
 			l.cfg.Log.Warn("how far an audit sink has all records is not known or cannot be kept: it may get some again", "sink", c.Name, "error", err)
 		}
-		o.sent, o.sure = seq, seq
+		o.sent, o.acked = seq, seq
 	}
 	return o
 }
 
-// give queues a batch and never blocks. If the queue is full, the calls that require this sink fail, and the sink later
+// enqueueBatch queues a batch and never blocks. If the queue is full, the calls that require this sink fail, and the sink later
 // gets the records from the files.
-func (o *output) give(b *batch) {
+func (o *output) enqueueBatch(b *batch) {
 	b.at = time.Now()
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.sent == o.last {
-		o.waits = b.at
+		o.waitingSince = b.at
 	}
 	o.last = b.last
 	if o.bytes+b.bytes > maxBacklog {
-		if o.tape == nil {
-			o.miss(b.first, b.last)
+		if o.replay == nil {
+			o.markMissed(b.first, b.last)
 		}
 		if o.Required {
-			o.l.missed(b.calls, o.Name)
+			o.l.failMissed(b.calls, o.Name)
 		}
 		return
 	}
@@ -141,16 +141,16 @@ func (o *output) give(b *batch) {
 	o.wake.Notify()
 }
 
-// miss notes records that the sink does not get; o.mu is held.
-func (o *output) miss(first, last uint64) {
+// markMissed notes records that the sink does not get; o.mu is held.
+func (o *output) markMissed(first, last uint64) {
 	if o.lost.first == 0 {
 		o.lost.first = first
 	}
 	o.lost.last = last
 }
 
-// missed fails the calls that a required output did not get.
-func (l *Log) missed(calls []*call, name string) {
+// failMissed fails the calls that a required output did not get.
+func (l *Log) failMissed(calls []*call, name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, c := range calls {
@@ -177,7 +177,7 @@ func (o *output) trouble(deadline time.Duration) error {
 	if o.problem != nil {
 		return o.problem
 	}
-	if d := time.Since(o.waits); o.sent < o.last && d > deadline {
+	if d := time.Since(o.waitingSince); o.sent < o.last && d > deadline {
 		return fmt.Errorf("%s has not taken a record for %v: %d wait for it", o.Name, d.Round(time.Second), o.last-o.sent)
 	}
 	return nil
@@ -186,7 +186,7 @@ func (o *output) trouble(deadline time.Duration) error {
 // run sends durable records until ctx ends.
 func (o *output) run(ctx context.Context) {
 	defer o.Sink.Close()
-	backoff := retry.Backoff{Min: firstWait, Max: o.l.cfg.mostWait}
+	backoff := retry.Backoff{Min: firstWait, Max: o.l.cfg.maxWait}
 	for ctx.Err() == nil {
 		err := o.step(ctx)
 		if ctx.Err() != nil {
@@ -196,8 +196,8 @@ func (o *output) run(ctx context.Context) {
 			backoff.Reset()
 			continue
 		}
-		o.back()
-		o.failed(err)
+		o.rewind()
+		o.markFailed(err)
 		backoff.Wait(ctx)
 	}
 }
@@ -207,11 +207,11 @@ func (o *output) step(ctx context.Context) error {
 	if o.confirm != nil {
 		select {
 		case <-o.confirm.Lost():
-			o.back()
+			o.rewind()
 		default:
 		}
 	}
-	b, err := o.next()
+	b, err := o.nextBatch()
 	if err != nil {
 		return err
 	}
@@ -221,48 +221,48 @@ func (o *output) step(ctx context.Context) error {
 		well := o.problem == nil
 		o.mu.Unlock()
 		if well {
-			return o.rest(ctx)
+			return o.awaitWork(ctx)
 		} // otherwise probe the sink, because no new record may come until it works again
 	}
 	if len(b.lines) > 0 || o.confirm != nil {
 		if err := o.Sink.Write(ctx, b.lines); err != nil {
 			return err
 		}
-		if o.unsure == 0 {
+		if o.unackedBytes == 0 {
 			o.began = time.Now()
 		}
-		o.unsure += b.bytes
+		o.unackedBytes += b.bytes
 	}
-	if !o.doubt {
-		o.took(b)
-		if o.confirm == nil || o.unsure < sureBytes && time.Since(o.began) < sureTime {
+	if !o.suspect {
+		o.markSent(b)
+		if o.confirm == nil || o.unackedBytes < confirmBytes && time.Since(o.began) < confirmInterval {
 			return nil
 		}
 	}
 	if err := o.confirm.Confirm(ctx); err != nil {
 		return err
 	}
-	if o.doubt {
-		o.took(b)
+	if o.suspect {
+		o.markSent(b)
 	}
-	return o.arrived(ctx)
+	return o.markAcked(ctx)
 }
 
-// rest waits for records to send, and confirms the sent ones when that is due.
-func (o *output) rest(ctx context.Context) error {
+// awaitWork waits for records to send, and confirms the sent ones when that is due.
+func (o *output) awaitWork(ctx context.Context) error {
 	var lost <-chan struct{}
 	var due <-chan time.Time
 	if o.confirm != nil {
 		lost = o.confirm.Lost()
 		o.mu.Lock()
-		unsure, ending := o.sent > o.sure, o.ending
+		unsure, ending := o.sent > o.acked, o.ending
 		o.mu.Unlock()
-		left := time.Until(o.began.Add(sureTime))
+		left := time.Until(o.began.Add(confirmInterval))
 		if unsure && (ending || left <= 0) {
 			if err := o.confirm.Confirm(ctx); err != nil {
 				return err
 			}
-			return o.arrived(ctx)
+			return o.markAcked(ctx)
 		}
 		if unsure {
 			t := time.NewTimer(left)
@@ -275,25 +275,25 @@ func (o *output) rest(ctx context.Context) error {
 	case <-o.wake:
 	case <-due:
 	case <-lost:
-		o.back()
+		o.rewind()
 	}
 	return nil
 }
 
-// arrived notes that the sink has confirmed all sent records, and reopens it before a caller has to wait for that.
-func (o *output) arrived(ctx context.Context) error {
+// markAcked notes that the sink has confirmed all sent records, and reopens it before a caller has to wait for that.
+func (o *output) markAcked(ctx context.Context) error {
 	o.mu.Lock()
 	seq, ending := o.sent, o.ending
 	o.mu.Unlock()
-	if o.tape != nil && o.Mark != "" {
+	if o.replay != nil && o.Mark != "" {
 		if err := saveMark(o.l.files.dir, o.Mark, seq); err != nil {
 			o.l.cfg.Log.Warn("cannot keep how far an audit sink has all records: it may get some again", "sink", o.Name, "error", err)
 		}
 	}
-	o.doubt, o.unsure = false, 0
+	o.suspect, o.unackedBytes = false, 0
 	o.mu.Lock()
-	o.sure = seq
-	o.forget()
+	o.acked = seq
+	o.trimQueue()
 	o.mu.Unlock()
 	if ending {
 		return nil
@@ -301,28 +301,28 @@ func (o *output) arrived(ctx context.Context) error {
 	return o.Sink.Write(ctx, nil)
 }
 
-// back rewinds the output, so that all unconfirmed records are sent again.
-func (o *output) back() {
+// rewind rewinds the output, so that all unconfirmed records are sent again.
+func (o *output) rewind() {
 	if o.confirm == nil {
 		return
 	}
 	o.confirm.Close()
-	o.doubt, o.unsure = true, 0
+	o.suspect, o.unackedBytes = true, 0
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.sent == o.last {
-		o.waits = time.Now()
+		o.waitingSince = time.Now()
 	}
-	o.sent = o.sure
+	o.sent = o.acked
 }
 
-// forget drops the batches that need no resending or can be read from the files. The caller holds o.mu.
-func (o *output) forget() {
+// trimQueue drops the batches that need no resending or can be read from the files. The caller holds o.mu.
+func (o *output) trimQueue() {
 	upTo := o.sent
-	if o.tape == nil {
-		upTo = o.sure
+	if o.replay == nil {
+		upTo = o.acked
 	}
-	n := o.after(upTo)
+	n := o.indexAfter(upTo)
 	for _, b := range o.queue[:n] {
 		o.bytes -= b.bytes
 	}
@@ -331,20 +331,20 @@ func (o *output) forget() {
 	}
 }
 
-// after returns the index of the first queued batch with records after seq. The caller holds o.mu.
-func (o *output) after(seq uint64) int {
+// indexAfter returns the index of the first queued batch with records after seq. The caller holds o.mu.
+func (o *output) indexAfter(seq uint64) int {
 	return sort.Search(len(o.queue), func(i int) bool { return o.queue[i].last > seq })
 }
 
-// next returns the next batch to send, or nil if there is none.
-func (o *output) next() (*batch, error) {
+// nextBatch returns the next batch to send, or nil if there is none.
+func (o *output) nextBatch() (*batch, error) {
 	o.mu.Lock()
 	if o.sent >= o.last {
 		o.mu.Unlock()
 		return nil, nil
 	}
 	from, to := o.sent+1, o.last
-	if i := o.after(o.sent); i < len(o.queue) {
+	if i := o.indexAfter(o.sent); i < len(o.queue) {
 		b := o.queue[i]
 		if b.first <= from {
 			o.mu.Unlock()
@@ -353,32 +353,32 @@ func (o *output) next() (*batch, error) {
 		to = b.first - 1
 	}
 	o.mu.Unlock()
-	if o.tape == nil {
+	if o.replay == nil {
 		return &batch{first: to + 1, last: to}, nil // these records are already noted as missed
 	}
-	b, err := o.tape.read(from, to)
+	b, err := o.replay.read(from, to)
 	if err != nil {
 		return nil, fmt.Errorf("reading again what it has not got: %w", err)
 	}
 	if b.first > from {
 		o.mu.Lock()
-		o.miss(from, b.first-1)
+		o.markMissed(from, b.first-1)
 		o.mu.Unlock()
 	}
 	return b, nil
 }
 
-// took confirms a batch to the calls that wait for it. It notes missed records before the sink counts as caught up,
+// markSent confirms a batch to the calls that wait for it. It notes missed records before the sink counts as caught up,
 // because a goroutine that waits for the latter may then stop the log.
-func (o *output) took(b *batch) {
+func (o *output) markSent(b *batch) {
 	o.mu.Lock()
 	var calls []*call
-	for i := o.after(o.sent); i < len(o.queue) && o.queue[i].last <= b.last; i++ {
+	for i := o.indexAfter(o.sent); i < len(o.queue) && o.queue[i].last <= b.last; i++ {
 		calls = append(calls, o.queue[i].calls...)
 		o.queue[i].calls = nil
 	}
 	if o.sent = max(o.sent, b.last); o.confirm == nil {
-		o.sure = o.sent
+		o.acked = o.sent
 	}
 	was, lost := o.problem, o.lost
 	if o.sent < o.last {
@@ -390,10 +390,10 @@ func (o *output) took(b *batch) {
 	if again {
 		o.noteRecovery(was, lost)
 	}
-	if i := o.after(o.sent); i < len(o.queue) && o.queue[i].first <= o.sent+1 {
-		o.waits = o.queue[i].at
+	if i := o.indexAfter(o.sent); i < len(o.queue) && o.queue[i].first <= o.sent+1 {
+		o.waitingSince = o.queue[i].at
 	}
-	o.forget()
+	o.trimQueue()
 	o.problem = nil
 	o.mu.Unlock()
 	if again {
@@ -402,7 +402,7 @@ func (o *output) took(b *batch) {
 	if o.Required {
 		o.l.mu.Lock()
 		for _, c := range calls {
-			o.l.confirmed(c)
+			o.l.countConfirmation(c)
 		}
 		o.l.mu.Unlock()
 	}
@@ -420,8 +420,8 @@ func (o *output) noteRecovery(was error, lost span) {
 	o.l.Note(o.Name, e)
 }
 
-// failed notes why a batch could not be handed over, once.
-func (o *output) failed(err error) {
+// markFailed notes why a batch could not be handed over, once.
+func (o *output) markFailed(err error) {
 	err = fmt.Errorf("%s does not take records: %w", o.Name, err)
 	o.mu.Lock()
 	first := o.problem == nil
@@ -444,7 +444,7 @@ func (o *output) drain(ctx context.Context) {
 	defer tick.Stop()
 	for {
 		o.mu.Lock()
-		idle := o.sure == o.last || o.problem != nil
+		idle := o.acked == o.last || o.problem != nil
 		o.mu.Unlock()
 		if idle {
 			return

@@ -18,9 +18,9 @@ const (
 	maxParts  = 32
 )
 
-// whole reports whether an event needs only one record. A refusal always does: it quotes arbitrary input from the
+// fitsOneRecord reports whether an event needs only one record. A refusal always does: it quotes arbitrary input from the
 // caller, so truncating it is fine.
-func (e *Event) whole() bool {
+func (e *Event) fitsOneRecord() bool {
 	return e.Outcome == Refused || len(e.Subjects) <= maxSubjects && len(e.Details) <= maxDetails &&
 		!slices.ContainsFunc(e.Details, func(d Detail) bool { return !fits(d.Value, maxDetail) }) &&
 		!slices.ContainsFunc(e.Audience, tooLong) && !slices.ContainsFunc(e.Workload, tooLong)

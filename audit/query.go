@@ -124,7 +124,7 @@ func (r *reader) all(f func([]byte) error) error {
 	}
 	for i, first := range files {
 		if !r.filter.Since.IsZero() && i+1 < len(files) {
-			if t, ok := r.begins(files[i+1]); ok && t.Add(slack).Before(r.filter.Since) {
+			if t, ok := r.firstRecordTime(files[i+1]); ok && t.Add(slack).Before(r.filter.Since) {
 				continue
 			}
 		}
@@ -136,8 +136,8 @@ func (r *reader) all(f func([]byte) error) error {
 	return nil
 }
 
-// begins returns the time of a file's first record.
-func (r *reader) begins(first uint64) (t time.Time, ok bool) {
+// firstRecordTime returns the time of a file's first record.
+func (r *reader) firstRecordTime(first uint64) (t time.Time, ok bool) {
 	file, err := os.Open(r.l.files.path(first))
 	if err != nil {
 		return t, false

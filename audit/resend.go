@@ -20,8 +20,8 @@ import (
 
 // This file lets a sink catch up: it rereads records from the files and stores the sink's confirmed position.
 
-// tape reads records again, in order. It is used by one goroutine.
-type tape struct {
+// replayer reads records again, in order. It is used by one goroutine.
+type replayer struct {
 	files  *files
 	file   uint64 // the position: a file, named by its first record,
 	offset int64  // the offset in that file,
@@ -30,7 +30,7 @@ type tape struct {
 
 // read returns the records in the range from..to, or a prefix of them. The batch starts later than requested if
 // retention has deleted the first records, and is empty if it has deleted all.
-func (t *tape) read(from, to uint64) (*batch, error) {
+func (t *replayer) read(from, to uint64) (*batch, error) {
 	all, err := listFiles(t.files.dir)
 	if err != nil {
 		return nil, err
@@ -44,7 +44,7 @@ func (t *tape) read(from, to uint64) (*batch, error) {
 	return &batch{first: to + 1, last: to}, nil
 }
 
-func (t *tape) readFile(first, from, to uint64) (*batch, error) {
+func (t *replayer) readFile(first, from, to uint64) (*batch, error) {
 	b := &batch{}
 	f, err := os.OpenFile(t.files.path(first), os.O_RDONLY|unix.O_NOFOLLOW, 0)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -24,8 +24,8 @@ func (l *Log) Stats() Stats {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := Stats{Events: maps.Clone(l.counts), Failures: l.failures, Waiting: len(l.queue)}
-	if !l.busy.IsZero() {
-		s.Writing = time.Since(l.busy)
+	if !l.writingSince.IsZero() {
+		s.Writing = time.Since(l.writingSince)
 	}
 	return s
 }

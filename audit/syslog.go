@@ -189,11 +189,11 @@ func (s *syslog) Confirm(ctx context.Context) error {
 		case <-ctx.Done():
 			return unsure(ctx.Err())
 		case <-look:
-			if taken(tcp) {
+			if peerAcked(tcp) {
 				return nil
 			}
 		case <-t.C:
-			if s.answers || !taken(tcp) {
+			if s.answers || !peerAcked(tcp) {
 				return unsure(fmt.Errorf("it has not ended the connection for %v: is it overloaded or stuck? If another program has taken its place, restart this member", s.c.answer))
 			}
 			s.mute = true // the collector kept the connection open until the timeout
@@ -202,16 +202,16 @@ func (s *syslog) Confirm(ctx context.Context) error {
 			waits = false
 		}
 	}
-	if !errors.Is(s.end.why, io.EOF) || !taken(tcp) {
+	if !errors.Is(s.end.why, io.EOF) || !peerAcked(tcp) {
 		return unsure(s.hungUp())
 	}
 	s.answers, s.mute = true, false
 	return nil
 }
 
-// taken reports whether the peer's kernel has acknowledged all data and has not discarded it. A kernel discards data,
+// peerAcked reports whether the peer's kernel has acknowledged all data and has not discarded it. A kernel discards data,
 // and sends a reset, when a program closes a connection without reading it.
-func taken(c *net.TCPConn) bool {
+func peerAcked(c *net.TCPConn) bool {
 	raw, err := c.SyscallConn()
 	if err != nil {
 		return false

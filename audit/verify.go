@@ -113,12 +113,12 @@ type Verifier struct {
 	hash  [sha256.Size]byte
 	// junk is set if the last line could not be parsed, so that its number is unknown.
 	junk bool
-	// doubt is the index of a fault that the next line resolves: either the previous record was altered, or this
+	// undecided is the index of a fault that the next line resolves: either the previous record was altered, or this
 	// record's hash of it.
-	doubt int
-	gaps  []gap
-	good  []uint64                     // checkpoints
-	known map[uint64][sha256.Size]byte // the newest of a collector's records, by number
+	undecided int
+	gaps      []gap
+	good      []uint64                     // checkpoints
+	known     map[uint64][sha256.Size]byte // the newest of a collector's records, by number
 }
 
 // place is where a record is.
@@ -136,7 +136,7 @@ type gap struct {
 
 // NewVerifier makes a Verifier that has seen nothing.
 func NewVerifier(c VerifyConfig) *Verifier {
-	return &Verifier{c: c, doubt: -1, known: map[uint64][sha256.Size]byte{}}
+	return &Verifier{c: c, undecided: -1, known: map[uint64][sha256.Size]byte{}}
 }
 
 func (v *Verifier) fault(f Fault) int {
@@ -150,18 +150,18 @@ func (v *Verifier) fault(f Fault) int {
 
 // Read checks all lines of r. It returns only read errors.
 func (v *Verifier) Read(file string, r io.Reader) error {
-	_, err := v.read(file, r, spot{})
+	_, err := v.read(file, r, readPosition{})
 	return err
 }
 
-// spot is a read position in a file, in bytes and lines.
-type spot struct {
+// readPosition is a read position in a file, in bytes and lines.
+type readPosition struct {
 	offset int64
 	lines  int
 }
 
 // read continues from a position, and returns the position after the last complete line.
-func (v *Verifier) read(file string, r io.Reader, at spot) (spot, error) {
+func (v *Verifier) read(file string, r io.Reader, at readPosition) (readPosition, error) {
 	in := bufio.NewReaderSize(r, MaxLine)
 	v.r.Torn = 0
 	for {
@@ -192,7 +192,7 @@ func (v *Verifier) Line(file string, n int, line []byte) {
 	r, err := Parse(line)
 	if err != nil {
 		v.fault(Fault{File: file, Line: n, Seq: at.seq, Kind: Altered, Detail: err.Error()})
-		v.junk, v.doubt = true, -1
+		v.junk, v.undecided = true, -1
 		return
 	}
 	hash := sha256.Sum256(line)
@@ -233,8 +233,8 @@ func (v *Verifier) follows(at place, prev, hash [sha256.Size]byte) bool {
 	zero := [sha256.Size]byte{}
 	here := Fault{File: at.file, Line: at.line, Seq: at.seq}
 	next := v.last.seq + 1
-	doubt := v.doubt
-	v.doubt = -1
+	doubt := v.undecided
+	v.undecided = -1
 	switch {
 	case !v.begun:
 		v.r.First = at.seq
@@ -261,21 +261,21 @@ func (v *Verifier) follows(at place, prev, hash [sha256.Size]byte) bool {
 		f := &v.r.Faults[doubt]
 		f.To, f.Detail = v.last.seq, "one of these was altered, or both"
 	case at.seq == next:
-		v.doubt = v.fault(Fault{File: v.last.file, Line: v.last.line, Seq: v.last.seq, Kind: Altered, Detail: "the record behind it has another hash of it"})
+		v.undecided = v.fault(Fault{File: v.last.file, Line: v.last.line, Seq: v.last.seq, Kind: Altered, Detail: "the record behind it has another hash of it"})
 	case at.seq > next:
 		f := v.fault(Fault{File: at.file, Line: at.line, Seq: next, To: at.seq - 1, Kind: Dropped, Detail: fmt.Sprintf("record %d is here", at.seq)})
 		if len(v.gaps) < maxFaults {
 			v.gaps = append(v.gaps, gap{span{next, at.seq - 1}, f})
 		}
 	default:
-		v.late(here)
+		v.reportLate(here)
 		return false
 	}
 	return true
 }
 
-// late handles a record whose number is lower than expected: it is out of order, or a duplicate.
-func (v *Verifier) late(f Fault) {
+// reportLate handles a record whose number is lower than expected: it is out of order, or a duplicate.
+func (v *Verifier) reportLate(f Fault) {
 	for i, g := range v.gaps {
 		if f.Seq < g.first || f.Seq > g.last {
 			continue
@@ -379,7 +379,7 @@ func VerifyDir(dir string, c VerifyConfig) (Report, error) {
 	c.Whole = true
 	v := NewVerifier(c)
 	var newest uint64 // the last file at the time it was read; at is the position in it
-	var at spot
+	var at readPosition
 	for next := uint64(1); ; {
 		files, err := listFiles(dir)
 		if err != nil {
@@ -390,7 +390,7 @@ func VerifyDir(dir string, c VerifyConfig) (Report, error) {
 			break // otherwise the member has rotated meanwhile, and may first have appended to this file
 		}
 		if next = files[0]; next != newest {
-			at = spot{}
+			at = readPosition{}
 		}
 		at, err = v.file(filepath.Join(dir, fileName(next)), at, len(files) == 1)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // retention may have deleted the file
@@ -414,14 +414,14 @@ func VerifyDir(dir string, c VerifyConfig) (Report, error) {
 func VerifyFiles(paths []string, c VerifyConfig) (Report, error) {
 	v := NewVerifier(c)
 	for i, path := range paths {
-		if _, err := v.file(path, spot{}, i == len(paths)-1); err != nil {
+		if _, err := v.file(path, readPosition{}, i == len(paths)-1); err != nil {
 			return Report{}, err
 		}
 	}
 	return v.Done(), nil
 }
 
-func (v *Verifier) file(path string, at spot, last bool) (spot, error) {
+func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, error) {
 	f, err := os.OpenFile(path, os.O_RDONLY|unix.O_NOFOLLOW|unix.O_NONBLOCK, 0)
 	if err != nil {
 		return at, fmt.Errorf("verifying the log: %w", err)

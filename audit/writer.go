@@ -28,7 +28,7 @@ func (l *Log) write(ctx context.Context) {
 			return
 		case <-l.wake:
 		case <-tick.C:
-			l.tend()
+			l.maintain()
 		}
 	}
 }
@@ -37,15 +37,15 @@ func (l *Log) write(ctx context.Context) {
 func (l *Log) begin() {
 	l.swept = time.Now() // the first checkpoint is due as soon as a signing key is available
 	if l.files != nil {
-		if err := l.files.takeReserve(); err != nil && (!isFull(err) || !l.makeRoom()) {
-			l.broken(err, nil)
-			l.mend()
+		if err := l.files.allocateReserve(); err != nil && (!isFull(err) || !l.makeRoom()) {
+			l.markBroken(err, nil)
+			l.tryRepair()
 			return
 		}
 	}
-	if l.own(l.opened()) {
+	if l.recordOwn(l.opened()) {
 		l.begun = true
-		l.mended()
+		l.markRepaired()
 	}
 }
 
@@ -74,7 +74,7 @@ const (
 // gather waits for the expected callers, and reports whether it timed out.
 func (l *Log) gather() bool {
 	l.mu.Lock()
-	if len(l.queue) == 0 || l.around < 2 || l.gathered() {
+	if len(l.queue) == 0 || l.expected < 2 || l.gathered() {
 		l.mu.Unlock()
 		return false
 	}
@@ -98,13 +98,13 @@ func (l *Log) gather() bool {
 }
 
 // gathered reports whether a group need not wait any longer; l.mu is held.
-func (l *Log) gathered() bool { return len(l.queue) >= l.around || l.bytes >= gatherBytes }
+func (l *Log) gathered() bool { return len(l.queue) >= l.expected || l.bytes >= gatherBytes }
 
 // drain writes the queued calls, one group at a time.
 func (l *Log) drain() {
 	for {
 		vain := l.gather()
-		calls, withdrawn := l.take()
+		calls, withdrawn := l.takeGroup()
 		if len(withdrawn) > 0 {
 			c := &call{own: true}
 			for _, s := range withdrawn {
@@ -121,8 +121,8 @@ func (l *Log) drain() {
 		}
 		ok := l.commit(calls)
 		l.mu.Lock()
-		if l.around = len(calls); !vain {
-			l.around += len(l.queue)
+		if l.expected = len(calls); !vain {
+			l.expected += len(l.queue)
 		}
 		if !ok {
 			l.withdrawn = append(withdrawn, l.withdrawn...)
@@ -134,9 +134,9 @@ func (l *Log) drain() {
 	}
 }
 
-// take removes a group from the queue. While the log is broken, it returns only the records that may be written on a
+// takeGroup removes a group from the queue. While the log is broken, it returns only the records that may be written on a
 // full disk.
-func (l *Log) take() ([]*call, []span) {
+func (l *Log) takeGroup() ([]*call, []span) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.problem != nil {
@@ -165,8 +165,8 @@ func (l *Log) take() ([]*call, []span) {
 	return calls, spans
 }
 
-// own records an event of the log itself, and reports whether the record is durable in the files.
-func (l *Log) own(e Event) bool { return l.commit([]*call{l.ownCall(e)}) }
+// recordOwn records an event of the log itself, and reports whether the record is durable in the files.
+func (l *Log) recordOwn(e Event) bool { return l.commit([]*call{l.ownCall(e)}) }
 
 func (l *Log) ownCall(e Event) *call {
 	c := &call{own: true}
@@ -177,20 +177,20 @@ func (l *Log) ownCall(e Event) *call {
 // commit writes a group and reports whether it is durable in the files. On failure the callers get the error, and the
 // chain is unchanged. On a full disk commit first deletes old files and retries, without the callers noticing.
 func (l *Log) commit(calls []*call) bool {
-	err := l.group(calls)
+	err := l.writeGroup(calls)
 	if isFull(err) && l.files != nil && l.makeRoom() {
-		err = l.group(calls)
+		err = l.writeGroup(calls)
 	}
 	if err != nil {
-		l.broken(err, calls)
-		l.mend()
+		l.markBroken(err, calls)
+		l.tryRepair()
 		return false
 	}
 	return true
 }
 
-// group writes a group. A checkpoint that is due is put in front of it, so that the checkpoint needs no separate sync.
-func (l *Log) group(calls []*call) error {
+// writeGroup writes a group. A checkpoint that is due is put in front of it, so that the checkpoint needs no separate sync.
+func (l *Log) writeGroup(calls []*call) error {
 	size := 0
 	if l.unsigned >= l.cfg.CheckpointRecords {
 		size = MaxLine
@@ -201,12 +201,12 @@ func (l *Log) group(calls []*call) error {
 	l.rotate(int64(size))
 	var signed *call
 	if l.unsigned >= l.cfg.CheckpointRecords {
-		if signed = l.signed(); signed != nil {
+		if signed = l.newCheckpoint(); signed != nil {
 			calls = append([]*call{signed}, calls...)
 		}
 	}
 	before := l.head.seq
-	if err := l.put(calls); err != nil {
+	if err := l.writeRecords(calls); err != nil {
 		return err
 	}
 	if signed != nil {
@@ -221,8 +221,8 @@ const maxPrefix = 128
 // maxKept bounds the buffer that the writer keeps between groups, in bytes.
 const maxKept = 128 << 10
 
-// put chains the records, makes them durable in the files and passes them on.
-func (l *Log) put(calls []*call) error {
+// writeRecords chains the records, makes them durable in the files and passes them on.
+func (l *Log) writeRecords(calls []*call) error {
 	size, n := 0, 0
 	for _, c := range calls {
 		size, n = size+len(c.buf)+len(c.meta)*maxPrefix, n+len(c.meta)
@@ -262,18 +262,18 @@ func (l *Log) put(calls []*call) error {
 	l.head, l.unsigned = h, l.unsigned+uint64(n)
 	l.confirm(calls, first)
 	for _, o := range l.outputs {
-		o.give(&batch{lines: lines, bytes: len(buf), calls: calls, first: first, last: h.seq})
+		o.enqueueBatch(&batch{lines: lines, bytes: len(buf), calls: calls, first: first, last: h.seq})
 	}
 	return nil
 }
 
 func (l *Log) append(buf []byte) error {
 	l.mu.Lock()
-	l.busy = time.Now()
+	l.writingSince = time.Now()
 	l.mu.Unlock()
 	err := l.files.append(buf)
 	l.mu.Lock()
-	l.busy = time.Time{}
+	l.writingSince = time.Time{}
 	l.mu.Unlock()
 	return err
 }
@@ -294,23 +294,23 @@ func (l *Log) confirm(calls []*call, first uint64) {
 				c.need++
 			}
 		}
-		if c.gone {
+		if c.abandoned {
 			l.withdraw(c)
 		}
-		l.confirmed(c)
+		l.countConfirmation(c)
 	}
 	l.durable.Notify()
 }
 
-// broken stores why nothing can be recorded, and fails the waiting calls. Notes stay queued.
-func (l *Log) broken(err error, calls []*call) {
+// markBroken stores why nothing can be recorded, and fails the waiting calls. Notes stay queued.
+func (l *Log) markBroken(err error, calls []*call) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.full = l.full || isFull(err); l.full {
 		err = errors.New("the disk with " + l.cfg.Dir + " is full: make room, and it goes on by itself")
 	}
-	if !l.told {
-		l.told = true
+	if !l.problemLogged {
+		l.problemLogged = true
 		l.cfg.Log.Error("the audit log cannot be written: this member makes no decisions", "error", err)
 	}
 	l.problem = err
@@ -326,20 +326,20 @@ func (l *Log) broken(err error, calls []*call) {
 	l.queue = append(notes, l.queue...)
 }
 
-// mended clears the problem that markBroken stored.
-func (l *Log) mended() {
+// markRepaired clears the problem that markBroken stored.
+func (l *Log) markRepaired() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.told {
+	if l.problemLogged {
 		l.cfg.Log.Info("the audit log can be written again")
 	}
-	l.problem, l.full, l.told = nil, false, false
-	l.saidFull = false
+	l.problem, l.full, l.problemLogged = nil, false, false
+	l.fullRecorded = false
 	l.wake.Notify()
 }
 
-// mend tries to make a broken log writable again. It is called right after a failure, and then every second.
-func (l *Log) mend() {
+// tryRepair tries to make a broken log writable again. It is called right after a failure, and then every second.
+func (l *Log) tryRepair() {
 	l.mu.Lock()
 	problem, full := l.problem, l.full
 	l.mu.Unlock()
@@ -350,10 +350,10 @@ func (l *Log) mend() {
 		return
 	}
 	if full {
-		if !l.saidFull {
+		if !l.fullRecorded {
 			// The reserve, if there is one, has room for this record and for refusals.
-			l.files.spend(l.head.seq + 1)
-			l.saidFull = l.put([]*call{l.ownCall(Event{
+			l.files.spendReserve(l.head.seq + 1)
+			l.fullRecorded = l.writeRecords([]*call{l.ownCall(Event{
 				Action: LogFull, Outcome: Failed, Who: Who{Kind: "self"}, Reason: "the disk is full: decisions are refused until there is room; refusals are recorded while the reserve lasts",
 				Details: Details{{"reserve_bytes", strconv.FormatInt(l.cfg.Reserve, 10)}},
 			})}) == nil
@@ -367,12 +367,12 @@ func (l *Log) mend() {
 		e = Event{Action: LogRecovered, Outcome: OK, Who: Who{Kind: "self"}, Reason: problem.Error(), Details: Details{{"sink", "file"}}}
 	}
 	c := l.ownCall(e)
-	if err := l.put([]*call{c}); err != nil {
-		l.broken(err, nil)
+	if err := l.writeRecords([]*call{c}); err != nil {
+		l.markBroken(err, nil)
 		return
 	}
 	l.begun = true
-	l.mended()
+	l.markRepaired()
 }
 
 // makeRoom deletes old files until the disk has room in addition to the reserve, and reports whether it succeeded.
@@ -380,9 +380,9 @@ func (l *Log) makeRoom() bool {
 	if l.files.reopen() != nil {
 		return false
 	}
-	l.files.spend(l.head.seq + 1)
-	l.sweep()
-	return l.files.reopen() == nil && l.files.takeReserve() == nil
+	l.files.spendReserve(l.head.seq + 1)
+	l.applyRetention()
+	return l.files.reopen() == nil && l.files.allocateReserve() == nil
 }
 
 // rotate begins a new file if the group does not fit into this one.
@@ -406,20 +406,20 @@ func (l *Log) rotate(group int64) {
 // checkpoint signs the records so far. It does not rotate the file, because the signature covers its position in the
 // chain.
 func (l *Log) checkpoint() {
-	c := l.signed()
+	c := l.newCheckpoint()
 	if c == nil {
 		return
 	}
-	if err := l.put([]*call{c}); err != nil {
-		l.broken(err, nil)
-		l.mend()
+	if err := l.writeRecords([]*call{c}); err != nil {
+		l.markBroken(err, nil)
+		l.tryRepair()
 		return
 	}
 	l.unsigned = 0
 }
 
-// signed returns a checkpoint over the records so far, or nil if no signing key is available.
-func (l *Log) signed() *call {
+// newCheckpoint returns a checkpoint over the records so far, or nil if no signing key is available.
+func (l *Log) newCheckpoint() *call {
 	l.checked = time.Now()
 	if l.cfg.Sign == nil {
 		l.unsigned = 0
@@ -448,22 +448,22 @@ func (l *Log) signed() *call {
 	return c
 }
 
-// tend does the periodic work, once a second.
-func (l *Log) tend() {
-	l.mend()
+// maintain does the periodic work, once a second.
+func (l *Log) maintain() {
+	l.tryRepair()
 	l.summarise(false)
 	now := time.Now()
 	if due := l.unsigned >= l.cfg.CheckpointRecords || l.unsigned > 0 && now.Sub(l.checked) >= l.cfg.CheckpointEvery; due && !l.stuck() {
 		l.checkpoint()
 	}
-	if every := l.sweepTime(); now.Sub(l.swept) >= every && !l.stuck() {
+	if every := l.retentionInterval(); now.Sub(l.swept) >= every && !l.stuck() {
 		l.swept = now
-		l.sweep()
+		l.applyRetention()
 	}
 }
 
-// sweepTime returns the interval between retention runs. It is short if other programs may fill the disk.
-func (l *Log) sweepTime() time.Duration {
+// retentionInterval returns the interval between retention runs. It is short if other programs may fill the disk.
+func (l *Log) retentionInterval() time.Duration {
 	if l.files != nil {
 		if size, free, err := l.cfg.space(l.cfg.Dir); err == nil && free < size/100*(100-diskShare) {
 			return 10 * time.Second
@@ -472,9 +472,9 @@ func (l *Log) sweepTime() time.Duration {
 	return time.Hour
 }
 
-// bound returns the size limit of the files, given their current total: the configured limit, reduced to leave room for
+// sizeLimit returns the size limit of the files, given their current total: the configured limit, reduced to leave room for
 // the reserve and for new records. 0 means no limit.
-func (l *Log) bound(total int64) int64 {
+func (l *Log) sizeLimit(total int64) int64 {
 	size, free, err := l.cfg.space(l.cfg.Dir)
 	if err != nil || size == 0 {
 		return l.cfg.KeepBytes
@@ -487,9 +487,9 @@ func (l *Log) bound(total int64) int64 {
 	return max(1, min(most, theirs-l.cfg.Reserve-margin))
 }
 
-// sweep deletes old files. It records the deletion first, so a crash in between leaves an extra file, never an
+// applyRetention deletes old files. It records the deletion first, so a crash in between leaves an extra file, never an
 // unexplained gap.
-func (l *Log) sweep() {
+func (l *Log) applyRetention() {
 	if l.files == nil {
 		return
 	}
@@ -497,12 +497,12 @@ func (l *Log) sweep() {
 	if l.cfg.Doubt() { // a clock that is a year ahead makes every file old
 		keep = math.MaxInt64
 	}
-	names, upTo := l.files.expired(l.cfg.Now(), keep, l.bound)
-	all := slices.Concat(l.gone, names)
+	names, upTo := l.files.expired(l.cfg.Now(), keep, l.sizeLimit)
+	all := slices.Concat(l.removed, names)
 	if len(all) == 0 {
 		return
 	}
-	upTo = max(upTo, l.goneUpTo)
+	upTo = max(upTo, l.removedUpTo)
 	remove := func(names ...string) {
 		for _, n := range names {
 			if err := os.Remove(filepath.Join(l.cfg.Dir, n)); err != nil {
@@ -514,23 +514,23 @@ func (l *Log) sweep() {
 		Action: LogRemoved, Outcome: OK, Who: Who{Kind: "self"}, Subjects: all[:min(len(all), maxSubjects)],
 		Details: Details{{"up_to", strconv.FormatUint(upTo, 10)}, {"files", strconv.Itoa(len(all))}},
 	}
-	err := l.put([]*call{l.ownCall(e)})
+	err := l.writeRecords([]*call{l.ownCall(e)})
 	if isFull(err) && len(names) > 0 {
 		// The reserve is spent, and the disk is full still: the oldest file makes room for the record. If another
 		// program takes that room, a later sweep records it. Only a stop before then leaves it missing unexplained.
 		remove(names[0])
 		if left, err := listFiles(l.cfg.Dir); err == nil && len(left) > 0 && fileName(left[0]) != names[0] {
-			l.gone, l.goneUpTo = append(l.gone, names[0]), left[0]-1
+			l.removed, l.removedUpTo = append(l.removed, names[0]), left[0]-1
 		}
 		names = names[1:]
 		if err = l.files.reopen(); err == nil {
-			err = l.put([]*call{l.ownCall(e)})
+			err = l.writeRecords([]*call{l.ownCall(e)})
 		}
 	}
 	if err != nil {
 		return // the next record finds out why
 	}
-	l.gone = nil
+	l.removed = nil
 	remove(names...)
 	l.cfg.Log.Info("took away old audit files", "files", e.Subjects, "up_to", upTo)
 }
@@ -545,8 +545,8 @@ func (l *Log) stuck() bool {
 func (l *Log) finish() {
 	l.summarise(true)
 	l.drain()
-	if !l.stuck() && l.own(Event{Action: LogClosed, Outcome: OK, Who: Who{Kind: "self"}}) {
+	if !l.stuck() && l.recordOwn(Event{Action: LogClosed, Outcome: OK, Who: Who{Kind: "self"}}) {
 		l.checkpoint()
 	}
-	l.refuse(errors.New("the member has stopped"))
+	l.refuseAll(errors.New("the member has stopped"))
 }

@@ -62,8 +62,8 @@ func (h *Header) FileSize(chunks int64) int64 {
 	return chunks + h.Size + (h.Size+chunkBytes-1)/chunkBytes*tagBytes
 }
 
-// check validates the fields that every reader relies on. The error names the field.
-func (h *Header) check() error {
+// validate validates the fields that every reader relies on. The error names the field.
+func (h *Header) validate() error {
 	td, err := spiffeid.TrustDomainFromString(h.TrustDomain)
 	switch {
 	case err != nil || td.Name() != h.TrustDomain:
@@ -140,7 +140,7 @@ type Backup struct {
 // Open reads the start of a backup. Its errors wrap *DamageError if the file is damaged, and seal.ErrOpen if kek is the
 // wrong key. It refuses a backup of any trust domain but td, unless td is zero.
 func Open(ctx context.Context, r io.Reader, kek seal.KEK, td spiffeid.TrustDomain) (*Backup, error) {
-	in := &counted{r: r}
+	in := &countingReader{r: r}
 	p, err := readPreamble(in)
 	if err != nil {
 		return nil, err
@@ -167,7 +167,7 @@ func Open(ctx context.Context, r io.Reader, kek seal.KEK, td spiffeid.TrustDomai
 func readKeyring(body *reader) ([]byte, error) {
 	var n [4]byte
 	if _, err := io.ReadFull(body, n[:]); err != nil {
-		return nil, short(err)
+		return nil, shortPayloadError(err)
 	}
 	length := binary.BigEndian.Uint32(n[:])
 	if length > maxKeyring {
@@ -175,13 +175,13 @@ func readKeyring(body *reader) ([]byte, error) {
 	}
 	plain := make([]byte, length)
 	if _, err := io.ReadFull(body, plain); err != nil {
-		return plain, short(err)
+		return plain, shortPayloadError(err)
 	}
 	return plain, nil
 }
 
-// short returns the error for a payload that is authentic but too short.
-func short(err error) error {
+// shortPayloadError returns the error for a payload that is authentic but too short.
+func shortPayloadError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: the backup's payload ends within the keyring: it was made wrongly", identity.ErrInvalid)
 	}
@@ -191,20 +191,20 @@ func short(err error) error {
 // ReadHeader returns the header and the offset of the first chunk. It needs no key, so only a checksum protects the
 // result.
 func ReadHeader(r io.Reader) (h Header, chunks int64, err error) {
-	p, err := readPreamble(&counted{r: r})
+	p, err := readPreamble(&countingReader{r: r})
 	if err != nil {
 		return Header{}, 0, err
 	}
 	return p.header, p.end, nil
 }
 
-// counted is a reader that counts its bytes.
-type counted struct {
+// countingReader is a reader that counts its bytes.
+type countingReader struct {
 	r io.Reader
 	n int64
 }
 
-func (c *counted) Read(p []byte) (int, error) {
+func (c *countingReader) Read(p []byte) (int, error) {
 	n, err := c.r.Read(p)
 	c.n += int64(n)
 	return n, err

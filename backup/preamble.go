@@ -48,7 +48,7 @@ func wrapAD(h *Header, raw []byte) []byte {
 
 // newWriter draws a file key and writes the preamble.
 func newWriter(ctx context.Context, w io.Writer, kek seal.KEK, h Header) (*writer, error) {
-	if err := h.check(); err != nil {
+	if err := h.validate(); err != nil {
 		return nil, fmt.Errorf("%w: header: %v", identity.ErrInvalid, err)
 	}
 	raw, err := json.Marshal(h)
@@ -82,28 +82,28 @@ func newWriter(ctx context.Context, w io.Writer, kek seal.KEK, h Header) (*write
 }
 
 // readPreamble reads and checks what can be checked without a key.
-func readPreamble(in *counted) (*preamble, error) {
+func readPreamble(in *countingReader) (*preamble, error) {
 	p := &preamble{}
-	all, err := take(in, nil, len(magic))
+	all, err := readMore(in, nil, len(magic))
 	if i := firstDifference(all, []byte(magic)); i < len(all) {
 		return nil, &DamageError{From: int64(i), To: int64(i) + 1, Reason: fmt.Sprintf("a backup begins with %q, and this file does not", magic)}
 	}
 	if err != nil {
 		return nil, err
 	}
-	if all, err = take(in, all, 4); err != nil {
+	if all, err = readMore(in, all, 4); err != nil {
 		return nil, err
 	}
 	n := binary.BigEndian.Uint32(all[len(magic):])
 	if n > maxHeader {
 		return nil, &DamageError{From: int64(len(magic)), To: in.n, Reason: fmt.Sprintf("a header of %d bytes, more than %d", n, maxHeader)}
 	}
-	if all, err = take(in, all, int(n)); err != nil {
+	if all, err = readMore(in, all, int(n)); err != nil {
 		return nil, err
 	}
 	p.raw = all[len(all)-int(n):]
 	want := sum(all)
-	if all, err = take(in, all, sumBytes); err != nil {
+	if all, err = readMore(in, all, sumBytes); err != nil {
 		return nil, err
 	}
 	if !bytes.Equal(all[len(all)-sumBytes:], want) {
@@ -141,7 +141,7 @@ func (p *preamble) parse() error {
 		err = fmt.Errorf("format is %d", p.header.Format)
 	}
 	if err == nil {
-		err = p.header.check()
+		err = p.header.validate()
 	}
 	if err != nil {
 		return &DamageError{From: from, To: from + int64(len(p.raw)), Reason: "the header: " + err.Error()}
@@ -149,9 +149,9 @@ func (p *preamble) parse() error {
 	return nil
 }
 
-func (p *preamble) readWrapped(in *counted, all []byte) error {
+func (p *preamble) readWrapped(in *countingReader, all []byte) error {
 	from := len(all)
-	all, err := take(in, all, 2)
+	all, err := readMore(in, all, 2)
 	if err != nil {
 		return err
 	}
@@ -159,12 +159,12 @@ func (p *preamble) readWrapped(in *counted, all []byte) error {
 	if n > maxWrapped {
 		return &DamageError{From: int64(from), To: in.n, Reason: fmt.Sprintf("a wrapped key of %d bytes, more than %d", n, maxWrapped)}
 	}
-	if all, err = take(in, all, n); err != nil {
+	if all, err = readMore(in, all, n); err != nil {
 		return err
 	}
 	want := sum(all[from:])
 	p.wrapped = all[from+2:]
-	if all, err = take(in, all, sumBytes); err != nil {
+	if all, err = readMore(in, all, sumBytes); err != nil {
 		return err
 	}
 	if !bytes.Equal(all[len(all)-sumBytes:], want) {
@@ -175,7 +175,7 @@ func (p *preamble) readWrapped(in *counted, all []byte) error {
 }
 
 // open unwraps the file key.
-func (p *preamble) open(ctx context.Context, in *counted, kek seal.KEK) (*reader, error) {
+func (p *preamble) open(ctx context.Context, in *countingReader, kek seal.KEK) (*reader, error) {
 	key, err := kek.Unwrap(ctx, p.wrapped, wrapAD(&p.header, p.raw))
 	if err != nil && !errors.Is(err, seal.ErrOpen) {
 		return nil, fmt.Errorf("opening the backup with %s: %w", kek.URI(), err)
@@ -194,9 +194,9 @@ func (p *preamble) open(ctx context.Context, in *counted, kek seal.KEK) (*reader
 	return newReader(in, aead, p.hash[:], p.header.FileSize(p.end)), nil
 }
 
-// take reads n more bytes and appends them to all. If the file is shorter, it appends the available bytes and returns
+// readMore reads n more bytes and appends them to all. If the file is shorter, it appends the available bytes and returns
 // an error.
-func take(in *counted, all []byte, n int) ([]byte, error) {
+func readMore(in *countingReader, all []byte, n int) ([]byte, error) {
 	at := len(all)
 	all = append(all, make([]byte, n)...)
 	got, err := io.ReadFull(in, all[at:])

@@ -90,7 +90,7 @@ func (w *writer) clear() { clear(w.buf[:cap(w.buf)]) }
 
 // reader opens the chunks. It gives no byte of a chunk before that chunk is authenticated.
 type reader struct {
-	in     *counted
+	in     *countingReader
 	aead   cipher.AEAD
 	ad     []byte
 	size   int64  // of the whole file
@@ -100,7 +100,7 @@ type reader struct {
 	err    error // the first error; sticky; io.EOF after the last chunk
 }
 
-func newReader(in *counted, aead cipher.AEAD, ad []byte, size int64) *reader {
+func newReader(in *countingReader, aead cipher.AEAD, ad []byte, size int64) *reader {
 	return &reader{in: in, aead: aead, ad: ad, size: size, buf: make([]byte, chunkBytes+tagBytes)}
 }
 

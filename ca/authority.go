@@ -139,7 +139,7 @@ func newX509Authority(td spiffeid.TrustDomain, alg kmsapi.SignatureAlgorithm, tt
 	if err != nil {
 		return a, nil, fmt.Errorf("making an x509 authority: %w", err)
 	}
-	defer forget(resp.PrivateKey)
+	defer clearKey(resp.PrivateKey)
 	// Nobody trusts the key yet, so here the lint may come after the signature.
 	if err := asError(Lint(td, resp.Certificate, KindRoot)); err != nil {
 		return a, nil, fmt.Errorf("making an x509 authority: %w", err)
@@ -169,7 +169,7 @@ func NewJWTAuthority(alg string, ttl time.Duration, now time.Time) (a identity.A
 	if err != nil {
 		return a, nil, fmt.Errorf("making a JWT authority: making its key: %w", err)
 	}
-	defer forget(resp.PrivateKey)
+	defer clearKey(resp.PrivateKey)
 	return newAuthority(identity.Authority{
 		Kind:      identity.AuthorityJWT,
 		NotBefore: now.Add(-backdate).UTC().Truncate(time.Second),
@@ -195,9 +195,9 @@ func newAuthority(a identity.Authority, pub crypto.PublicKey, priv crypto.Privat
 	return a, pkcs8, nil
 }
 
-// forget clears a key that was only needed to be sealed. The caller must own the key and must not sign with it
+// clearKey clears a key that was only needed to be sealed. The caller must own the key and must not sign with it
 // afterwards. Go may hold further copies that cannot be reached.
-func forget(key crypto.PrivateKey) {
+func clearKey(key crypto.PrivateKey) {
 	switch key := key.(type) {
 	case *ecdsa.PrivateKey:
 		//lint:ignore SA1019 there is no other way to clear it

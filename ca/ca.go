@@ -210,7 +210,7 @@ func (c *CA) refreshX509(now time.Time, old *state) (*issuer, *memberCert, error
 		return nil, nil, nil
 	}
 	is, member := old.issuer, old.member
-	if is != nil && !is.authority.is(want) {
+	if is != nil && !is.authority.matchesRecord(want) {
 		is, member = nil, nil
 	}
 	var failed error
@@ -254,7 +254,7 @@ func (c *CA) refreshJWT(old *state) (*jwtSigner, error) {
 	if want == nil {
 		return nil, nil
 	}
-	if old.jwt.is(want) {
+	if old.jwt.matchesRecord(want) {
 		return old.jwt, nil
 	}
 	signer, err := newJWTSigner(want, c.want.open)

@@ -128,8 +128,8 @@ func third(_ identity.Authority, _ []byte, err error) error { return err }
 
 func TestForgetClearsKeys(t *testing.T) {
 	ec, rs := newP256(t), newRSA(t, 2048)
-	forget(ec)
-	forget(rs)
+	clearKey(ec)
+	clearKey(rs)
 	//lint:ignore SA1019 to see that it is cleared
 	for _, n := range append([]interface{ Bytes() []byte }{ec.D, rs.D}, rs.Primes[0], rs.Primes[1]) {
 		if b := n.Bytes(); len(bytes.Trim(b, "\x00")) != 0 {

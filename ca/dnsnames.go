@@ -17,19 +17,19 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// maxRuledNames limits an issuer's cache of checked DNS names. Names come from templates, so their number is unbounded.
-const maxRuledNames = 4096
+// maxCachedNames limits an issuer's cache of checked DNS names. Names come from templates, so their number is unbounded.
+const maxCachedNames = 4096
 
 // dnsRules decides which DNS names an issuer may sign. Its chain may have name constraints, and one name outside them
 // invalidates the whole certificate. Package x509 makes the decision, on a copy of the chain that has only the
 // constraints and an untrusted key.
 type dnsRules struct {
-	now            time.Time
-	key            *ecdsa.PrivateKey
-	last           *x509.Certificate // the lowest certificate of the copy, which signs the trial leaves
-	roots, between *x509.CertPool
-	constrained    []string // descriptions of the constraints, for messages
-	ruled          *lru.Cache[string, bool]
+	now                  time.Time
+	key                  *ecdsa.PrivateKey
+	last                 *x509.Certificate // the lowest certificate of the copy, which signs the trial leaves
+	roots, intermediates *x509.CertPool
+	constrained          []string // descriptions of the constraints, for messages
+	verdicts             *lru.Cache[string, bool]
 }
 
 // newDNSRules returns nil where no certificate of the chain constrains DNS names.
@@ -38,9 +38,9 @@ func newDNSRules(chain []*x509.Certificate) (*dnsRules, error) {
 	if !slices.ContainsFunc(chain, says) {
 		return nil, nil
 	}
-	r := &dnsRules{now: time.Now(), roots: x509.NewCertPool(), between: x509.NewCertPool()}
+	r := &dnsRules{now: time.Now(), roots: x509.NewCertPool(), intermediates: x509.NewCertPool()}
 	var err error
-	if r.ruled, err = lru.New[string, bool](maxRuledNames); err != nil {
+	if r.verdicts, err = lru.New[string, bool](maxCachedNames); err != nil {
 		return nil, err
 	}
 	if r.key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
@@ -58,7 +58,7 @@ func newDNSRules(chain []*x509.Certificate) (*dnsRules, error) {
 		if r.last, err = r.sign(tmpl, i+1); err != nil {
 			return nil, err
 		}
-		r.between.AddCert(r.last)
+		r.intermediates.AddCert(r.last)
 		r.constrained = append(r.constrained, fmt.Sprintf("%s permits %s, excludes %s", c.Subject, listed(c.PermittedDNSDomains, "all"), listed(c.ExcludedDNSDomains, "none")))
 	}
 	return r, nil
@@ -89,21 +89,21 @@ func (r *dnsRules) sign(tmpl *x509.Certificate, n int) (*x509.Certificate, error
 	return x509.ParseCertificate(der)
 }
 
-// check returns an error for the first name that violates a constraint.
-func (r *dnsRules) check(names []string) error {
+// checkNames returns an error for the first name that violates a constraint.
+func (r *dnsRules) checkNames(names []string) error {
 	if r == nil {
 		return nil
 	}
 	for _, name := range names {
-		good, known := r.ruled.Get(name)
+		good, known := r.verdicts.Get(name)
 		if !known {
 			leaf, err := r.sign(&x509.Certificate{DNSNames: []string{name}}, -1)
 			if err != nil {
 				return fmt.Errorf("trying the DNS name %q: %w", name, err)
 			}
-			_, err = leaf.Verify(x509.VerifyOptions{Roots: r.roots, Intermediates: r.between, CurrentTime: r.now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
+			_, err = leaf.Verify(x509.VerifyOptions{Roots: r.roots, Intermediates: r.intermediates, CurrentTime: r.now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
 			good = err == nil
-			r.ruled.Add(name, good)
+			r.verdicts.Add(name, good)
 		}
 		if !good {
 			return fmt.Errorf("%w: the authorities above this trust domain do not allow the DNS name %q, and nobody would accept a certificate with it: leave it out, or have them allow it (%s)",
@@ -117,7 +117,7 @@ func (r *dnsRules) check(names []string) error {
 // certificate with any of them. The error wraps identity.ErrInvalid. The result is nil while this member cannot sign.
 func (c *CA) CheckDNSNames(names []string) error {
 	if is := c.state.Load().issuer; is != nil {
-		return is.dnsRules.check(names)
+		return is.dnsRules.checkNames(names)
 	}
 	return nil
 }
@@ -125,7 +125,7 @@ func (c *CA) CheckDNSNames(names []string) error {
 // dnsRules returns the rules of the authority's whole chain, starting at the root.
 func (u *authority) dnsRules() (*dnsRules, error) {
 	chain := []*x509.Certificate{u.root}
-	for _, der := range slices.Backward(u.between) {
+	for _, der := range slices.Backward(u.intermediates) {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
 			return nil, err

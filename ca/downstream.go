@@ -85,7 +85,7 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 		return nil, nil, err
 	}
 	c.cfg.Log.Info("signed an authority below", "authority", want.ID, "serial", cert.SerialNumber.Text(16), "not_after", cert.NotAfter)
-	return cert.Raw, append([][]byte(nil), above.between...), nil
+	return cert.Raw, append([][]byte(nil), above.intermediates...), nil
 }
 
 func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.Time, ttl time.Duration, above *authority) (*x509.Certificate, error) {

@@ -45,7 +45,7 @@ func (is *issuer) due() time.Time {
 
 // chain returns the leaf and its intermediates, without the roots.
 func (is *issuer) chain(leaf []byte) [][]byte {
-	return append([][]byte{leaf, is.cert.Raw}, is.authority.between...)
+	return append([][]byte{leaf, is.cert.Raw}, is.authority.intermediates...)
 }
 
 func (m *memberCert) due() time.Time {

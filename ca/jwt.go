@@ -105,8 +105,8 @@ func rawSignature(der []byte) ([]byte, error) {
 	return out, nil
 }
 
-// is reports whether the signer was made from this record.
-func (s *jwtSigner) is(a *identity.Authority) bool {
+// matchesRecord reports whether the signer was made from this record.
+func (s *jwtSigner) matchesRecord(a *identity.Authority) bool {
 	return s != nil && s.kid == a.ID && bytes.Equal(s.publicKey, a.PublicKey) && s.notBefore.Equal(a.NotBefore) && s.notAfter.Equal(a.NotAfter)
 }
 

@@ -51,7 +51,7 @@ type linter struct {
 	findings []Finding
 }
 
-func (l *linter) check(ok bool, section, format string, args ...any) {
+func (l *linter) require(ok bool, section, format string, args ...any) {
 	if !ok {
 		l.findings = append(l.findings, Finding{Section: section, Problem: fmt.Sprintf(format, args...)})
 	}
@@ -71,7 +71,7 @@ func Lint(td spiffeid.TrustDomain, cert *x509.Certificate, kind Kind) []Finding 
 	case KindLeaf:
 		l.leaf()
 	default:
-		l.check(false, "house", "certificate of an unknown kind")
+		l.require(false, "house", "certificate of an unknown kind")
 	}
 	return l.findings
 }
@@ -94,20 +94,20 @@ func (l *linter) basics(kind Kind) {
 	if kind == KindAuthority {
 		least = 1
 	}
-	l.check(c.Version == 3, "RFC 5280 section 4.1.2.1", "version %d, not 3", c.Version)
+	l.require(c.Version == 3, "RFC 5280 section 4.1.2.1", "version %d, not 3", c.Version)
 	n := c.SerialNumber
-	l.check(n != nil && n.Sign() > 0 && n.BitLen() >= least && n.BitLen() <= maxSerialBits,
+	l.require(n != nil && n.Sign() > 0 && n.BitLen() >= least && n.BitLen() <= maxSerialBits,
 		"RFC 5280 section 4.1.2.2", "serial number is not a positive number of %d to %d bits", least, maxSerialBits)
-	l.check(c.NotBefore.Before(c.NotAfter), "RFC 5280 section 4.1.2.5", "it ends before it starts")
-	l.check(len(c.UnhandledCriticalExtensions) == 0, "RFC 5280 section 4.2", "unknown critical extensions %v", c.UnhandledCriticalExtensions)
-	l.check(len(c.SubjectKeyId) > 0, "RFC 5280 section 4.2.1.2", "no subject key identifier")
+	l.require(c.NotBefore.Before(c.NotAfter), "RFC 5280 section 4.1.2.5", "it ends before it starts")
+	l.require(len(c.UnhandledCriticalExtensions) == 0, "RFC 5280 section 4.2", "unknown critical extensions %v", c.UnhandledCriticalExtensions)
+	l.require(len(c.SubjectKeyId) > 0, "RFC 5280 section 4.2.1.2", "no subject key identifier")
 	if err := CheckPublicKey(c.PublicKey); err != nil {
-		l.check(false, "house", "%v", err)
+		l.require(false, "house", "%v", err)
 	}
 	ku := l.extension(2, 5, 29, 15)
-	l.check(ku != nil && ku.Critical, "X509-SVID section 4.3", "key usage is missing or not critical")
+	l.require(ku != nil && ku.Critical, "X509-SVID section 4.3", "key usage is missing or not critical")
 	bc := l.extension(2, 5, 29, 19)
-	l.check(bc != nil && bc.Critical && c.BasicConstraintsValid, "X509-SVID section 4.1", "basic constraints are missing or not critical")
+	l.require(bc != nil && bc.Critical && c.BasicConstraintsValid, "X509-SVID section 4.1", "basic constraints are missing or not critical")
 }
 
 func (l *linter) extension(oid ...int) *pkix.Extension {
@@ -123,43 +123,43 @@ func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	const section = "X509-SVID section 2"
 	san := l.extension(2, 5, 29, 17)
 	if kind == KindAuthority { // need not be an SVID (section 2 is about leaves), but must not name another trust domain
-		l.check(len(l.cert.URIs) <= 1, section, "%d URI names, more than one", len(l.cert.URIs))
+		l.require(len(l.cert.URIs) <= 1, section, "%d URI names, more than one", len(l.cert.URIs))
 		if len(l.cert.URIs) == 1 {
 			l.spiffeID(td, kind, l.cert.URIs[0].String())
 		}
 		return
 	}
 	if san == nil {
-		l.check(false, section, "no subject alternative name")
+		l.require(false, section, "no subject alternative name")
 		return
 	}
-	l.check(san.Critical || !l.emptySubject(), "RFC 5280 section 4.2.1.6", "the subject is empty and the subject alternative name is not critical")
+	l.require(san.Critical || !l.emptySubject(), "RFC 5280 section 4.2.1.6", "the subject is empty and the subject alternative name is not critical")
 	uris, dns, others := countNames(san.Value)
-	l.check(others == 0, section, "names that are neither URI nor DNS name")
-	l.check(uris == 1 && len(l.cert.URIs) == 1, section, "%d URI names, not exactly one", uris)
-	l.check(dns <= identity.MaxDNSNames, "house", "%d DNS names: at the most %d", dns, identity.MaxDNSNames)
+	l.require(others == 0, section, "names that are neither URI nor DNS name")
+	l.require(uris == 1 && len(l.cert.URIs) == 1, section, "%d URI names, not exactly one", uris)
+	l.require(dns <= identity.MaxDNSNames, "house", "%d DNS names: at the most %d", dns, identity.MaxDNSNames)
 	if len(l.cert.URIs) == 1 {
 		l.spiffeID(td, kind, l.cert.URIs[0].String())
 	}
 	for _, name := range l.cert.DNSNames {
 		if err := identity.ParseDNSName(name); err != nil {
-			l.check(false, "house", "%v", err)
+			l.require(false, "house", "%v", err)
 		}
 	}
-	l.check(kind == KindLeaf || dns == 0, "house", "a CA certificate with DNS names")
+	l.require(kind == KindLeaf || dns == 0, "house", "a CA certificate with DNS names")
 }
 
 func (l *linter) spiffeID(td spiffeid.TrustDomain, kind Kind, s string) {
 	id, err := spiffeid.FromString(s)
 	if err != nil || len(s) > 2048 {
-		l.check(false, "X509-SVID section 2", "%.100q is no SPIFFE ID", s)
+		l.require(false, "X509-SVID section 2", "%.100q is no SPIFFE ID", s)
 		return
 	}
-	l.check(id.TrustDomain() == td, "X509-SVID section 3", "%s is not of trust domain %s", id, td.Name())
+	l.require(id.TrustDomain() == td, "X509-SVID section 3", "%s is not of trust domain %s", id, td.Name())
 	if kind == KindLeaf {
-		l.check(id.Path() != "", "X509-SVID section 3.1", "the SPIFFE ID of a leaf has no path")
+		l.require(id.Path() != "", "X509-SVID section 3.1", "the SPIFFE ID of a leaf has no path")
 	} else {
-		l.check(id.Path() == "", "X509-SVID section 3.2", "the SPIFFE ID of a CA has a path")
+		l.require(id.Path() == "", "X509-SVID section 3.2", "the SPIFFE ID of a CA has a path")
 	}
 }
 
@@ -192,36 +192,36 @@ func countNames(der []byte) (uris, dns, others int) {
 
 func (l *linter) authority(td spiffeid.TrustDomain, kind Kind) {
 	c := l.cert
-	l.check(c.IsCA, "X509-SVID section 4.1", "a CA certificate that says it is none")
-	l.check(c.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3", "the key usage of a CA is not keyCertSign alone")
-	l.check(len(c.ExtKeyUsage)+len(c.UnknownExtKeyUsage) == 0, "house", "a CA certificate with extended key usage")
-	l.check(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
-	l.check(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
+	l.require(c.IsCA, "X509-SVID section 4.1", "a CA certificate that says it is none")
+	l.require(c.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3", "the key usage of a CA is not keyCertSign alone")
+	l.require(len(c.ExtKeyUsage)+len(c.UnknownExtKeyUsage) == 0, "house", "a CA certificate with extended key usage")
+	l.require(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
+	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
 	if kind == KindRoot {
-		l.check(bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "a root with another issuer")
+		l.require(bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "a root with another issuer")
 		return
 	}
-	l.check(c.MaxPathLen == 0 && c.MaxPathLenZero, "X509-SVID section 4.1", "the path length of a member's issuer is not 0")
+	l.require(c.MaxPathLen == 0 && c.MaxPathLenZero, "X509-SVID section 4.1", "the path length of a member's issuer is not 0")
 	l.constrained(td)
 }
 
 // intermediate checks an authority below an upstream.
 func (l *linter) intermediate() {
 	c := l.cert
-	l.check(c.IsCA, "X509-SVID section 4.1", "it is not a certificate authority: the upstream issued it for another purpose")
-	l.check(c.KeyUsage&x509.KeyUsageCertSign != 0, "X509-SVID section 4.3", "its key usage does not have keyCertSign")
-	l.check(!c.MaxPathLenZero && c.MaxPathLen != 0, "X509-SVID section 4.1", "its path length is 0: the members' issuers do not fit below it")
-	l.check(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
-	l.check(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
-	l.check(!bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "it has its issuer's name")
+	l.require(c.IsCA, "X509-SVID section 4.1", "it is not a certificate authority: the upstream issued it for another purpose")
+	l.require(c.KeyUsage&x509.KeyUsageCertSign != 0, "X509-SVID section 4.3", "its key usage does not have keyCertSign")
+	l.require(!c.MaxPathLenZero && c.MaxPathLen != 0, "X509-SVID section 4.1", "its path length is 0: the members' issuers do not fit below it")
+	l.require(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
+	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
+	l.require(!bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "it has its issuer's name")
 }
 
 // lintDownstream checks a downstream cluster's authority against Countersign's own profile.
 func lintDownstream(td spiffeid.TrustDomain, cert *x509.Certificate) []Finding {
 	l := &linter{cert: cert}
-	l.check(cert.MaxPathLen == 1, "X509-SVID section 4.1", "the path length of an authority below is not 1")
-	l.check(len(cert.URIs) == 1 && len(cert.DNSNames)+len(cert.IPAddresses)+len(cert.EmailAddresses) == 0, "X509-SVID section 2", "its name is not the trust domain's ID alone")
-	l.check(cert.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3", "the key usage of a CA is not keyCertSign alone")
+	l.require(cert.MaxPathLen == 1, "X509-SVID section 4.1", "the path length of an authority below is not 1")
+	l.require(len(cert.URIs) == 1 && len(cert.DNSNames)+len(cert.IPAddresses)+len(cert.EmailAddresses) == 0, "X509-SVID section 2", "its name is not the trust domain's ID alone")
+	l.require(cert.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3", "the key usage of a CA is not keyCertSign alone")
 	l.constrained(td)
 	return l.findings
 }
@@ -229,18 +229,18 @@ func lintDownstream(td spiffeid.TrustDomain, cert *x509.Certificate) []Finding {
 // constrained checks that the certificate has either no name constraint or the one that addConstraint adds.
 func (l *linter) constrained(td spiffeid.TrustDomain) {
 	c := l.cert
-	l.check(l.extension(2, 5, 29, 30) == nil || Constrained(td, c) && c.PermittedDNSDomainsCritical,
+	l.require(l.extension(2, 5, 29, 30) == nil || Constrained(td, c) && c.PermittedDNSDomainsCritical,
 		"X509-SVID section 4.2", "it has name constraints, and not to the URIs of trust domain %s alone", td.Name())
-	l.check(len(c.AuthorityKeyId) > 0, "RFC 5280 section 4.2.1.1", "no authority key identifier")
+	l.require(len(c.AuthorityKeyId) > 0, "RFC 5280 section 4.2.1.1", "no authority key identifier")
 }
 
 func (l *linter) leaf() {
 	c := l.cert
-	l.check(!c.IsCA, "X509-SVID section 4.1", "a leaf that says it is a CA")
-	l.check(c.KeyUsage == x509.KeyUsageDigitalSignature, "X509-SVID section 4.3", "the key usage of a leaf is not digitalSignature alone")
-	l.check(slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}) && len(c.UnknownExtKeyUsage) == 0,
+	l.require(!c.IsCA, "X509-SVID section 4.1", "a leaf that says it is a CA")
+	l.require(c.KeyUsage == x509.KeyUsageDigitalSignature, "X509-SVID section 4.3", "the key usage of a leaf is not digitalSignature alone")
+	l.require(slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}) && len(c.UnknownExtKeyUsage) == 0,
 		"X509-SVID section 4.4", "the extended key usage of a leaf is not serverAuth and clientAuth")
-	l.check(len(c.AuthorityKeyId) > 0, "RFC 5280 section 4.2.1.1", "no authority key identifier")
+	l.require(len(c.AuthorityKeyId) > 0, "RFC 5280 section 4.2.1.1", "no authority key identifier")
 }
 
 // checkUnder checks a certificate against the one that is to sign it.

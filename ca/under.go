@@ -54,7 +54,7 @@ func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upst
 	if err != nil {
 		return a, nil, fmt.Errorf("making an x509 authority under %s: %w", up, err)
 	}
-	defer forget(key)
+	defer clearKey(key)
 	req, err := newRequest(td, key)
 	if err != nil {
 		return a, nil, fmt.Errorf("making an x509 authority under %s: %w", up, err)
@@ -114,7 +114,7 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 		return a, err
 	}
 	record.NotAfter = above.end
-	record.Chain = slices.Clone(above.between[1:])
+	record.Chain = slices.Clone(above.intermediates[1:])
 	record.Roots = [][]byte{above.root.Raw}
 	for _, r := range roots {
 		if !slices.ContainsFunc(record.Roots, func(x []byte) bool { return bytes.Equal(x, r) }) {
@@ -126,16 +126,16 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 
 // authority is an x509 authority's record, parsed and verified at some moment. It never changes.
 type authority struct {
-	id      string
-	cert    *x509.Certificate
-	root    *x509.Certificate // the chain's root: cert, unless there is an upstream
-	between [][]byte          // DER, from cert to before root; empty where cert is the root
-	end     time.Time         // the earliest expiry in the chain
-	record  *identity.Authority
+	id            string
+	cert          *x509.Certificate
+	root          *x509.Certificate // the chain's root: cert, unless there is an upstream
+	intermediates [][]byte          // DER, from cert to before root; empty where cert is the root
+	end           time.Time         // the earliest expiry in the chain
+	record        *identity.Authority
 }
 
-// is reports whether u was parsed from a record with the same ID and certificates as a.
-func (u *authority) is(a *identity.Authority) bool {
+// matchesRecord reports whether u was parsed from a record with the same ID and certificates as a.
+func (u *authority) matchesRecord(a *identity.Authority) bool {
 	return u.id == a.ID && bytes.Equal(u.record.Cert, a.Cert) && slices.EqualFunc(u.record.Chain, a.Chain, bytes.Equal) && slices.EqualFunc(u.record.Roots, a.Roots, bytes.Equal) && slices.EqualFunc(u.record.Vouched, a.Vouched, bytes.Equal)
 }
 
@@ -176,9 +176,9 @@ func parseAuthority(td spiffeid.TrustDomain, a *identity.Authority, now time.Tim
 	}
 	out := &authority{id: a.ID, cert: cert, record: a}
 	if len(a.Roots) == 0 && len(a.Chain) == 0 && a.Upstream == "" && bytes.Equal(cert.RawIssuer, cert.RawSubject) {
-		err = out.selfSigned(td)
+		err = out.verifySelfSigned(td)
 	} else {
-		err = out.below(td, a, now)
+		err = out.verifyUnderUpstream(td, a, now)
 	}
 	if err == nil {
 		err = out.checkDates(now)
@@ -189,7 +189,7 @@ func parseAuthority(td spiffeid.TrustDomain, a *identity.Authority, now time.Tim
 	return out, nil
 }
 
-func (u *authority) selfSigned(td spiffeid.TrustDomain) error {
+func (u *authority) verifySelfSigned(td spiffeid.TrustDomain) error {
 	if err := asError(Lint(td, u.cert, KindRoot)); err != nil {
 		return err
 	}
@@ -200,9 +200,9 @@ func (u *authority) selfSigned(td spiffeid.TrustDomain) error {
 	return nil
 }
 
-// below verifies an authority below an upstream. It first checks for faults that have a specific message, and then
+// verifyUnderUpstream verifies an authority below an upstream. It first checks for faults that have a specific message, and then
 // verifies the whole chain.
-func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now time.Time) error {
+func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Authority, now time.Time) error {
 	if err := asError(Lint(td, u.cert, KindAuthority)); err != nil {
 		return err
 	}
@@ -217,11 +217,11 @@ func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now ti
 	if len(roots) == 0 {
 		return fmt.Errorf("%w: it comes without a root: nobody could verify what is signed below it. Configure the upstream's roots, or have it answer with its whole chain", identity.ErrInvalid)
 	}
-	if err := weak(u.cert, "its certificate"); err != nil {
+	if err := checkStrength(u.cert, "its certificate"); err != nil {
 		return err
 	}
 	for i, c := range chain {
-		if err := weak(c, fmt.Sprintf("certificate %d of its chain", i+1)); err != nil {
+		if err := checkStrength(c, fmt.Sprintf("certificate %d of its chain", i+1)); err != nil {
 			return err
 		}
 	}
@@ -248,7 +248,7 @@ func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now ti
 				return dates
 			}
 		}
-		return explain(td, "its chain does not lead to its roots", err)
+		return explainChainError(td, "its chain does not lead to its roots", err)
 	}
 	// Choose the shortest chain, because every SVID carries it. Among equals, choose the one that expires last.
 	best := slices.MinFunc(chains, func(a, b []*x509.Certificate) int {
@@ -259,7 +259,7 @@ func (u *authority) below(td spiffeid.TrustDomain, a *identity.Authority, now ti
 	})
 	u.root, u.end = best[len(best)-1], endOf(best)
 	for _, c := range best[:len(best)-1] {
-		u.between = append(u.between, c.Raw)
+		u.intermediates = append(u.intermediates, c.Raw)
 	}
 	return nil
 }
@@ -272,8 +272,8 @@ func endOf(chain []*x509.Certificate) time.Time {
 	return end
 }
 
-// weak refuses signatures that can be forged. The lint and Verify check the key itself.
-func weak(c *x509.Certificate, what string) error {
+// checkStrength refuses signatures that can be forged. The lint and Verify check the key itself.
+func checkStrength(c *x509.Certificate, what string) error {
 	switch c.SignatureAlgorithm {
 	case x509.SHA256WithRSA, x509.SHA384WithRSA, x509.SHA512WithRSA, x509.SHA256WithRSAPSS, x509.SHA384WithRSAPSS, x509.SHA512WithRSAPSS,
 		x509.ECDSAWithSHA256, x509.ECDSAWithSHA384, x509.ECDSAWithSHA512, x509.PureEd25519:
@@ -311,7 +311,7 @@ func (u *authority) verifyLeaf(now time.Time, leaf, issuer *x509.Certificate) er
 	roots, between := x509.NewCertPool(), x509.NewCertPool()
 	roots.AddCert(u.root)
 	between.AddCert(issuer)
-	for _, der := range u.between {
+	for _, der := range u.intermediates {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
 			return err
@@ -340,13 +340,13 @@ func (u *authority) rehearse(td spiffeid.TrustDomain, key crypto.Signer, now tim
 	}
 	_, err = c.makeMember(now, &issuer{authority: u, cert: cert, key: issuerKey, encoder: newLeafEncoder(cert)})
 	if err != nil {
-		return explain(td, "what is signed below it does not verify", err)
+		return explainChainError(td, "what is signed below it does not verify", err)
 	}
 	return nil
 }
 
-// explain adds advice to a verification error that the upstream's certificates cause.
-func explain(td spiffeid.TrustDomain, what string, err error) error {
+// explainChainError adds advice to a verification error that the upstream's certificates cause.
+func explainChainError(td spiffeid.TrustDomain, what string, err error) error {
 	var fault x509.CertificateInvalidError
 	if !errors.As(err, &fault) {
 		return fmt.Errorf("%w: %s: %v", identity.ErrInvalid, what, err)

@@ -58,7 +58,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance) (*Pre
 	if err != nil {
 		return fail(err)
 	}
-	if err := is.dnsRules.check(names); err != nil {
+	if err := is.dnsRules.checkNames(names); err != nil {
 		return fail(err)
 	}
 	if err := CheckPublicKey(iss.PublicKey); err != nil {

@@ -76,7 +76,7 @@ func (c *AgentCSI) complete() {
 	def(&c.Audience, DefaultAudience)
 }
 
-func (c *AgentCSI) check(f *faults) {
+func (c *AgentCSI) validate(f *faults) {
 	f.absolute("csi.socket", c.Socket)
 	f.absolute("csi.registration_dir", c.RegistrationDir)
 	f.absolute("csi.kubelet_dir", c.KubeletDir)
@@ -169,7 +169,7 @@ func (c *Agent) Check() error {
 	}
 	f.absolute("workload.token_path", c.Workload.TokenPath)
 	if c.CSI != nil {
-		c.CSI.check(&f)
+		c.CSI.validate(&f)
 	}
 	f.log(c.Log)
 	return errors.Join(f.errs...)

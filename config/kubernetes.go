@@ -100,7 +100,7 @@ func isKubeAccount(s string) bool {
 	return ok && isKubeLabel(namespace) && len(name) <= 253 && nameForm.MatchString(name)
 }
 
-func (k *Kubernetes) check(f *faults, name, joinTokenFile string) {
+func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	if k.Cluster == "" {
 		if k.StatefulSet != "" || k.Kubeconfig != "" || k.Namespace != "" || k.JoinTokenPath != "" || k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) || k.Resources {
 			f.add("kubernetes.cluster is missing: the name under which the kube cluster is registered turns the others on")
@@ -121,7 +121,7 @@ func (k *Kubernetes) check(f *faults, name, joinTokenFile string) {
 	if len(k.Audience) > identity.MaxAudienceBytes {
 		f.add("kubernetes.audience %q: want at the most %d bytes", k.Audience, identity.MaxAudienceBytes)
 	}
-	k.Bundle.check(f, k)
+	k.Bundle.validate(f, k)
 	if !k.Forms() {
 		return
 	}
@@ -142,7 +142,7 @@ func (k *Kubernetes) check(f *faults, name, joinTokenFile string) {
 	}
 }
 
-func (b *Bundle) check(f *faults, k *Kubernetes) {
+func (b *Bundle) validate(f *faults, k *Kubernetes) {
 	if b.ClusterTrustBundle != BundleAuto && b.ClusterTrustBundle != BundleOff {
 		f.add("kubernetes.bundle.cluster_trust_bundle %q: want %s or %s", b.ClusterTrustBundle, BundleAuto, BundleOff)
 	}

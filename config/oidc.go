@@ -23,7 +23,7 @@ func (o *OIDC) complete(p *Public) {
 	defDuration(&o.MaxAge, 5*time.Minute)
 }
 
-func (o *OIDC) check(f *faults) {
+func (o *OIDC) validate(f *faults) {
 	f.ttl("oidc.max_age", o.MaxAge, time.Second, 24*time.Hour)
 	switch {
 	case o.Issuer == "":

@@ -78,7 +78,7 @@ func urlOf(host, listen string) string {
 	return "https://" + net.JoinHostPort(host, port)
 }
 
-func (p *Public) check(f *faults) {
+func (p *Public) validate(f *faults) {
 	for _, x := range []struct{ name, listen, url string }{{"", p.Listen, p.URL}, {"spiffe_", p.SPIFFEListen, p.SPIFFEURL}} {
 		if x.listen == "" {
 			if x.url != "" {
@@ -111,11 +111,11 @@ func (p *Public) check(f *faults) {
 		f.add("public.spiffe_listen: public.listen shows the SVID already: give that one a certificate of the web's (public.tls), or leave this one out")
 	}
 	if a := t.ACME; a != nil {
-		a.check(f)
+		a.validate(f)
 	}
 }
 
-func (a *PublicACME) check(f *faults) {
+func (a *PublicACME) validate(f *faults) {
 	if err := identity.CheckBundleURL(a.Directory); err != nil {
 		f.add("public.tls.acme.directory: %v", strings.TrimPrefix(err.Error(), identity.ErrInvalid.Error()+": "))
 	}

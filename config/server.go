@@ -285,8 +285,8 @@ func (c *Server) Check() error {
 	if c.CA.JWTAlgorithm != "ES256" && c.CA.JWTAlgorithm != "RS256" {
 		f.add("ca.jwt_algorithm %q: want ES256 or RS256", c.CA.JWTAlgorithm)
 	}
-	c.CA.Upstream.check(&f, c.CA.Key)
-	c.Admin.check(&f, c.TrustDomain)
+	c.CA.Upstream.validate(&f, c.CA.Key)
+	c.Admin.validate(&f, c.TrustDomain)
 	if c.CA.Rotation != RotationAuto && c.CA.Rotation != RotationManual {
 		f.add("ca.rotation: %q: want auto or manual", c.CA.Rotation)
 	}
@@ -296,7 +296,7 @@ func (c *Server) Check() error {
 	if len(c.CA.OldKeys) > 0 && c.CA.Key == "" {
 		f.add("ca.old_keys: without ca.key there is no key to rotate to: name it")
 	}
-	c.Seal.check(&f)
+	c.Seal.validate(&f)
 	for _, p := range c.Cluster.Peers {
 		f.address("cluster.peers", p)
 	}
@@ -306,8 +306,8 @@ func (c *Server) Check() error {
 	if d := c.Cluster.ForgetAgentsAfter; d > 0 && d < 14*24*time.Hour {
 		f.add("cluster.forget_agents_after is %v: it must be at least 336h, or -1s for never: the cluster itself may be off for a week", d)
 	}
-	c.Kubernetes.check(&f, c.Name, c.JoinTokenFile)
-	c.Audit.check(&f)
+	c.Kubernetes.validate(&f, c.Name, c.JoinTokenFile)
+	c.Audit.validate(&f)
 	if IsBucket(c.Backup.Dir) {
 		if _, err := ParseBucket(c.Backup.Dir); err != nil {
 			f.add("backup.dir: %v", err)
@@ -337,8 +337,8 @@ func (c *Server) Check() error {
 	if c.X509Pop.CAFile == "" && c.X509Pop.KubeCluster != "" {
 		f.add("x509pop.kube_cluster without x509pop.ca_file")
 	}
-	c.Public.check(&f)
-	c.OIDC.check(&f)
+	c.Public.validate(&f)
+	c.OIDC.validate(&f)
 	f.ttl("federation.refresh_hint", c.Federation.RefreshHint, time.Second, 24*time.Hour)
 	if c.Federation.WebCAFile != "" {
 		f.absolute("federation.web_ca_file", c.Federation.WebCAFile)
@@ -360,7 +360,7 @@ func (f *faults) uri(field, uri string) {
 	}
 }
 
-func (a *Admins) check(f *faults, trustDomain string) {
+func (a *Admins) validate(f *faults, trustDomain string) {
 	td, err := spiffeid.TrustDomainFromString(trustDomain)
 	seen := map[string]bool{}
 	for _, x := range a.IDs {
@@ -379,17 +379,17 @@ func (a *Admins) check(f *faults, trustDomain string) {
 	}
 }
 
-func (s *Seal) check(f *faults) {
+func (s *Seal) validate(f *faults) {
 	f.uri("seal.key", s.Key)
 	for _, k := range s.OldKeys {
 		f.uri("seal.old_keys", k)
 	}
 	if s.Vault != nil {
-		s.Vault.check(f, "seal.vault")
+		s.Vault.validate(f, "seal.vault")
 	}
 }
 
-func (u *Upstream) check(f *faults, key string) {
+func (u *Upstream) validate(f *faults, key string) {
 	kinds := 0
 	for _, set := range []bool{u.Disk != nil, u.Vault != nil, u.Countersign != nil, u.Google != nil} {
 		if set {
@@ -418,7 +418,7 @@ func (u *Upstream) check(f *faults, key string) {
 		}
 	}
 	if v := u.Vault; v != nil {
-		v.check(f, "ca.upstream.vault")
+		v.validate(f, "ca.upstream.vault")
 	}
 	if c := u.Countersign; c != nil {
 		f.absolute("ca.upstream.countersign.socket", c.Socket)
@@ -447,7 +447,7 @@ func (v *Vault) complete() {
 	}
 }
 
-func (v *Vault) check(f *faults, field string) {
+func (v *Vault) validate(f *faults, field string) {
 	if !strings.HasPrefix(v.Address, "https://") {
 		f.add("%s.address %q: want https://host:port", field, v.Address)
 	}
@@ -471,7 +471,7 @@ func (v *Vault) check(f *faults, field string) {
 	}
 }
 
-func (a *Audit) check(f *faults) {
+func (a *Audit) validate(f *faults) {
 	f.ttl("audit.deadline", a.Deadline, 100*time.Millisecond, time.Minute)
 	if a.File.Off && !a.Stdout && a.Syslog == nil {
 		f.add("audit: file.off leaves no sink: a decision whose record cannot be written is not made; set stdout or syslog")

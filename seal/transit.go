@@ -80,7 +80,7 @@ func (k *transitKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte,
 
 // transitError wraps Vault's transient errors in ErrAway.
 func transitError(err error) error {
-	if errors.Is(err, vault.ErrUnavailable) && !errors.Is(err, vault.ErrStranger) {
+	if errors.Is(err, vault.ErrUnavailable) && !errors.Is(err, vault.ErrUntrusted) {
 		return fmt.Errorf("%w: %w", ErrAway, err)
 	}
 	return err

@@ -27,9 +27,9 @@ const (
 	partBytes = 16 << 20
 	// maxNames limits a listing. A prefix with more objects is not dedicated to backups.
 	maxNames = 100_000
-	// stall is how long a connection may be idle.
-	stall = 2 * time.Minute
-	tries = 3
+	// idleTimeout is how long a connection may be idle.
+	idleTimeout = 2 * time.Minute
+	tries       = 3
 	// keyAge is how long credentials are used until they are read again: those of a mounted Secret change.
 	keyAge = 30 * time.Second
 	// deadAfter is the age at which an unfinished upload counts as abandoned. A younger one may be in progress, because
@@ -71,13 +71,13 @@ func New(c Config) (*Bucket, error) {
 			if err != nil {
 				return nil, err
 			}
-			return moving{conn}, nil
+			return idleConn{conn}, nil
 		},
 		TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: c.Roots}, TLSHandshakeTimeout: 10 * time.Second,
-		ResponseHeaderTimeout: stall, IdleConnTimeout: 30 * time.Second, MaxIdleConnsPerHost: 2, DisableCompression: true,
+		ResponseHeaderTimeout: idleTimeout, IdleConnTimeout: 30 * time.Second, MaxIdleConnsPerHost: 2, DisableCompression: true,
 	}
 	core, err := minio.NewCore(u.Host, &minio.Options{
-		Creds: credentials.New(&keeper{key: c.Key}), Secure: u.Scheme == "https", Transport: short{transport}, Region: c.Region, MaxRetries: tries,
+		Creds: credentials.New(&keyProvider{key: c.Key}), Secure: u.Scheme == "https", Transport: limitedTransport{transport}, Region: c.Region, MaxRetries: tries,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: bucket %s at %s: %v", identity.ErrInvalid, c.Name, c.Endpoint, err)
@@ -85,24 +85,24 @@ func New(c Config) (*Bucket, error) {
 	return &Bucket{cfg: c, core: core, part: partBytes}, nil
 }
 
-// moving is a connection with an idle timeout.
-type moving struct{ net.Conn }
+// idleConn is a connection with an idle timeout.
+type idleConn struct{ net.Conn }
 
-func (c moving) Read(p []byte) (int, error) {
-	_ = c.SetDeadline(time.Now().Add(stall))
+func (c idleConn) Read(p []byte) (int, error) {
+	_ = c.SetDeadline(time.Now().Add(idleTimeout))
 	return c.Conn.Read(p)
 }
 
 // Write also extends the deadline of a pending Read, because the response follows the request's last byte.
-func (c moving) Write(p []byte) (int, error) {
-	_ = c.SetDeadline(time.Now().Add(stall))
+func (c idleConn) Write(p []byte) (int, error) {
+	_ = c.SetDeadline(time.Now().Add(idleTimeout))
 	return c.Conn.Write(p)
 }
 
-// short truncates responses that are longer than any that this package requests.
-type short struct{ http.RoundTripper }
+// limitedTransport truncates responses that are longer than any that this package requests.
+type limitedTransport struct{ http.RoundTripper }
 
-func (s short) RoundTrip(r *http.Request) (*http.Response, error) {
+func (s limitedTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	res, err := s.RoundTripper.RoundTrip(r)
 	if err == nil {
 		res.Body = struct {
@@ -119,7 +119,7 @@ func (b *Bucket) List(ctx context.Context) ([]string, error) {
 	n := 0
 	for o := range b.core.ListObjectsIter(ctx, b.cfg.Name, minio.ListObjectsOptions{Prefix: b.cfg.Prefix}) {
 		if o.Err != nil {
-			return nil, b.fault("listing "+b.path(""), o.Err)
+			return nil, b.wrapError("listing "+b.path(""), o.Err)
 		}
 		if n++; n > maxNames {
 			return nil, fmt.Errorf("%w: %s has more than %d objects: name a prefix for backups alone", identity.ErrExhausted, b.path(""), maxNames)
@@ -133,7 +133,7 @@ func (b *Bucket) List(ctx context.Context) ([]string, error) {
 
 // Remove deletes a file. A missing file is not an error.
 func (b *Bucket) Remove(ctx context.Context, name string) error {
-	return b.fault("removing "+b.path(name), b.core.RemoveObject(ctx, b.cfg.Name, b.cfg.Prefix+name, minio.RemoveObjectOptions{}))
+	return b.wrapError("removing "+b.path(name), b.core.RemoveObject(ctx, b.cfg.Name, b.cfg.Prefix+name, minio.RemoveObjectOptions{}))
 }
 
 // Tidy aborts the uploads that a crash left unfinished, for the names that ours accepts. Such uploads are invisible but
@@ -141,12 +141,12 @@ func (b *Bucket) Remove(ctx context.Context, name string) error {
 func (b *Bucket) Tidy(ctx context.Context, ours func(name string) bool) error {
 	uploads, err := b.core.ListMultipartUploads(ctx, b.cfg.Name, b.cfg.Prefix, "", "", "", 1000)
 	if err != nil {
-		return b.fault("looking for unfinished uploads in "+b.path(""), err)
+		return b.wrapError("looking for unfinished uploads in "+b.path(""), err)
 	}
 	for _, u := range uploads.Uploads {
 		if name, ok := strings.CutPrefix(u.Key, b.cfg.Prefix); ok && ours(name) && time.Since(u.Initiated) > deadAfter {
 			if err := b.core.AbortMultipartUpload(ctx, b.cfg.Name, u.Key, u.UploadID); err != nil {
-				return b.fault("giving up an unfinished upload of "+b.path(name), err)
+				return b.wrapError("giving up an unfinished upload of "+b.path(name), err)
 			}
 		}
 	}
@@ -155,8 +155,8 @@ func (b *Bucket) Tidy(ctx context.Context, ours func(name string) bool) error {
 
 func (b *Bucket) path(name string) string { return "s3://" + b.cfg.Name + "/" + b.cfg.Prefix + name }
 
-// fault wraps an error, and includes the server's message in sanitised form.
-func (b *Bucket) fault(doing string, err error) error {
+// wrapError wraps an error, and includes the server's message in sanitised form.
+func (b *Bucket) wrapError(doing string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -180,10 +180,10 @@ func (b *Bucket) fault(doing string, err error) error {
 	case minio.AccessDenied, "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken":
 		kind = identity.ErrDenied
 	}
-	return fmt.Errorf("%w: %s: %s answers %s: %s", kind, doing, b.cfg.Endpoint, shown(refused.Code), shown(refused.Error()))
+	return fmt.Errorf("%w: %s: %s answers %s: %s", kind, doing, b.cfg.Endpoint, sanitise(refused.Code), sanitise(refused.Error()))
 }
 
-func shown(s string) string {
+func sanitise(s string) string {
 	if len(s) > maxReason {
 		s = s[:maxReason] + "..."
 	}

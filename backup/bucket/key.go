@@ -89,17 +89,17 @@ func parseKey(raw []byte, profile string) (k Key) {
 	return k
 }
 
-// keeper reads the credentials again when they may have changed.
-type keeper struct {
+// keyProvider reads the credentials again when they may have changed.
+type keyProvider struct {
 	key  func() (Key, error)
 	read time.Time
 }
 
-func (k *keeper) RetrieveWithCredContext(*credentials.CredContext) (credentials.Value, error) {
+func (k *keyProvider) RetrieveWithCredContext(*credentials.CredContext) (credentials.Value, error) {
 	return k.Retrieve()
 }
 
-func (k *keeper) Retrieve() (credentials.Value, error) {
+func (k *keyProvider) Retrieve() (credentials.Value, error) {
 	key, err := k.key()
 	if err != nil {
 		return credentials.Value{}, err
@@ -109,4 +109,4 @@ func (k *keeper) Retrieve() (credentials.Value, error) {
 }
 
 // IsExpired is called under the lock of the enclosing credentials.Credentials.
-func (k *keeper) IsExpired() bool { return time.Since(k.read) > keyAge }
+func (k *keyProvider) IsExpired() bool { return time.Since(k.read) > keyAge }

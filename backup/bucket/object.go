@@ -35,7 +35,7 @@ type Object struct {
 func (b *Bucket) Open(ctx context.Context, name string) (*Object, error) {
 	info, err := b.core.StatObject(ctx, b.cfg.Name, b.cfg.Prefix+name, minio.StatObjectOptions{})
 	if err != nil {
-		return nil, b.fault("opening "+b.path(name), err)
+		return nil, b.wrapError("opening "+b.path(name), err)
 	}
 	return &Object{ctx: ctx, b: b, name: name, etag: info.ETag, size: info.Size}, nil
 }
@@ -49,7 +49,7 @@ func (o *Object) Read(p []byte) (int, error) {
 		if len(p) == 0 {
 			return 0, nil
 		}
-		err := o.ask()
+		err := o.requestRange()
 		if err == nil {
 			var n int
 			n, err = o.body.Read(p[:min(int64(len(p)), o.end-o.off)])
@@ -70,13 +70,13 @@ func (o *Object) Read(p []byte) (int, error) {
 		}
 		o.Close()
 		if o.bad++; o.bad >= tries || o.ctx.Err() != nil || errors.Is(err, identity.ErrInvalid) {
-			return 0, o.b.fault("reading "+o.b.path(o.name), err)
+			return 0, o.b.wrapError("reading "+o.b.path(o.name), err)
 		}
 	}
 }
 
-// ask requests the next range, unless one is being read.
-func (o *Object) ask() error {
+// requestRange requests the next range, unless one is being read.
+func (o *Object) requestRange() error {
 	if o.body != nil {
 		return nil
 	}

@@ -35,7 +35,7 @@ func (b *Bucket) Create(ctx context.Context, name string, replace bool) (*Upload
 		// Use a listing, because its refusal has a reason. The response to a HEAD request has no body for one.
 		for o := range b.core.ListObjectsIter(ctx, b.cfg.Name, minio.ListObjectsOptions{Prefix: b.cfg.Prefix + name, MaxKeys: 1}) {
 			if o.Err != nil {
-				return nil, b.fault("writing "+b.path(name), o.Err)
+				return nil, b.wrapError("writing "+b.path(name), o.Err)
 			}
 			if o.Key == b.cfg.Prefix+name {
 				return nil, fmt.Errorf("%w: %s: name another, or say --force to replace it", identity.ErrExists, b.path(name))
@@ -72,14 +72,14 @@ func (u *Upload) send() error {
 	if u.id == "" {
 		id, err := u.b.core.NewMultipartUpload(u.ctx, u.b.cfg.Name, key, minio.PutObjectOptions{})
 		if err != nil {
-			return u.b.fault("writing "+u.b.path(u.name), err)
+			return u.b.wrapError("writing "+u.b.path(u.name), err)
 		}
 		u.id = id
 	}
 	n := len(u.parts) + 1
 	part, err := u.b.core.PutObjectPart(u.ctx, u.b.cfg.Name, key, u.id, n, bytes.NewReader(u.buf), int64(len(u.buf)), minio.PutObjectPartOptions{Md5Base64: sumOf(u.buf)})
 	if err != nil {
-		return u.b.fault("writing "+u.b.path(u.name), err)
+		return u.b.wrapError("writing "+u.b.path(u.name), err)
 	}
 	u.parts = append(u.parts, minio.CompletePart{PartNumber: n, ETag: part.ETag})
 	u.buf = u.buf[:0]
@@ -109,7 +109,7 @@ func (u *Upload) Commit() error {
 			return nil
 		}
 	}
-	return u.b.fault("writing "+u.b.path(u.name), err)
+	return u.b.wrapError("writing "+u.b.path(u.name), err)
 }
 
 // Abort gives up an unfinished file; after Commit has returned nil it does nothing.

@@ -133,7 +133,7 @@ func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest, tt
 	for _, address := range c.servers() {
 		resp, err := c.signAt(ctx, address, source, &downstreamv1.SignRequest{PublicKey: pub, TtlSeconds: int64(ttl / time.Second)})
 		if err == nil {
-			f, err := c.foreign(resp.Bundle)
+			f, err := c.convertBundle(resp.Bundle)
 			if err != nil {
 				return nil, nil, nil, fmt.Errorf("asking %s: %w", address, err)
 			}
@@ -168,8 +168,8 @@ func fromStatus(err error) error {
 	return err
 }
 
-// foreign converts the upstream cluster's bundle.
-func (c *Countersign) foreign(w *workloadv1.Bundle) (*identity.Above, error) {
+// convertBundle converts the upstream cluster's bundle.
+func (c *Countersign) convertBundle(w *workloadv1.Bundle) (*identity.Above, error) {
 	b, err := api.BundleFromWire(w)
 	if err != nil {
 		return nil, err
@@ -186,7 +186,7 @@ func (c *Countersign) foreign(w *workloadv1.Bundle) (*identity.Above, error) {
 
 // Follow keeps a Sync stream open to one upstream member. It returns, to be called again later, if a whole round over
 // the members yields no bundle.
-func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, tell func(*identity.Above, error)) error {
+func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, report func(*identity.Above, error)) error {
 	source, err := c.source(ctx)
 	if err != nil {
 		return err
@@ -200,18 +200,18 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, te
 	}
 	for {
 		var errs []error
-		told := false
+		reported := false
 		for _, address := range c.servers() {
-			err := c.syncAt(ctx, address, source, &last, keys, func(f *identity.Above) { told = true; tell(f, nil) })
+			err := c.syncAt(ctx, address, source, &last, keys, func(f *identity.Above) { reported = true; report(f, nil) })
 			if ctx.Err() != nil {
 				return nil
 			}
 			errs = append(errs, fmt.Errorf("following %s: %w", address, err))
-			if told {
+			if reported {
 				break
 			}
 		}
-		if !told {
+		if !reported {
 			return errors.Join(errs...)
 		}
 		if !retry.Sleep(ctx, pause) {
@@ -220,7 +220,7 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, te
 	}
 }
 
-func (c *Countersign) syncAt(ctx context.Context, address string, source *workloadapi.X509Source, last *identity.Below, keys <-chan identity.Below, tell func(*identity.Above)) error {
+func (c *Countersign) syncAt(ctx context.Context, address string, source *workloadapi.X509Source, last *identity.Below, keys <-chan identity.Below, report func(*identity.Above)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	conn, err := c.dial(address, source)
@@ -242,12 +242,12 @@ func (c *Countersign) syncAt(ctx context.Context, address string, source *worklo
 				received <- fromStatus(err)
 				return
 			}
-			f, err := c.foreign(b)
+			f, err := c.convertBundle(b)
 			if err != nil {
 				received <- err
 				return
 			}
-			tell(f)
+			report(f)
 		}
 	}()
 	for {

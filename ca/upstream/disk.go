@@ -22,8 +22,8 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
-// settle is how long the files must be quiet before they are read, because several files are replaced one by one.
-const settle = 200 * time.Millisecond
+// settleTime is how long the files must be quiet before they are read, because several files are replaced one by one.
+const settleTime = 200 * time.Millisecond
 
 // DiskConfig names the files of a certificate authority.
 type DiskConfig struct {
@@ -144,8 +144,8 @@ func (d *Disk) signer(ctx context.Context, public crypto.PublicKey) (crypto.Sign
 	return nil, fmt.Errorf("%w: %s holds no PEM private key", identity.ErrInvalid, d.cfg.KeyFile)
 }
 
-// check opens the key and compares it with the certificate.
-func (d *Disk) check(ctx context.Context, c *diskCA) (crypto.Signer, error) {
+// openKey opens the key and compares it with the certificate.
+func (d *Disk) openKey(ctx context.Context, c *diskCA) (crypto.Signer, error) {
 	key, err := d.signer(ctx, c.cert.PublicKey)
 	if err != nil {
 		return nil, fmt.Errorf("opening ca.upstream.disk.key_file: %w", err)
@@ -179,7 +179,7 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.
 	if len(req.URIs) != 1 {
 		return nil, nil, nil, fmt.Errorf("%w: the request names %d URIs, not the trust domain alone", identity.ErrInvalid, len(req.URIs))
 	}
-	key, err := d.check(ctx, c)
+	key, err := d.openKey(ctx, c)
 	if err != nil {
 		return nil, nil, nil, err
 	}
@@ -218,7 +218,7 @@ func (d *Disk) rootsNow(ctx context.Context) ([][]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	key, err := d.check(ctx, c)
+	key, err := d.openKey(ctx, c)
 	if err != nil {
 		return nil, err
 	}
@@ -231,7 +231,7 @@ func (d *Disk) rootsNow(ctx context.Context) ([][]byte, error) {
 
 // Follow reports the roots, now and whenever the files change. It watches the folders, because a watch on a file is
 // lost when the file is replaced or Kubernetes swaps the folder's symlink.
-func (d *Disk) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*identity.Above, error)) error {
+func (d *Disk) Follow(ctx context.Context, _ <-chan identity.Below, report func(*identity.Above, error)) error {
 	watcher, err := fsnotify.NewWatcher()
 	if err != nil {
 		return fmt.Errorf("watching the upstream's files: %w", err)
@@ -261,7 +261,7 @@ func (d *Disk) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*i
 		if a != nil {
 			a.Unconstrained = !d.cfg.NameConstraint
 		}
-		tell(a, err)
+		report(a, err)
 	})
 	cancel()
 	return <-done
@@ -279,7 +279,7 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake retry.Signa
 			if !ok {
 				return fmt.Errorf("watching the upstream's files ended")
 			}
-			quiet.Reset(settle)
+			quiet.Reset(settleTime)
 		case err := <-watcher.Errors:
 			return fmt.Errorf("watching the upstream's files: %w", err)
 		case <-quiet.C:

@@ -86,7 +86,7 @@ func (g *Google) roots(context.Context) ([][]byte, error) {
 }
 
 // Follow polls the root.
-func (g *Google) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*identity.Above, error)) error {
-	poll(ctx, nil, g.roots, tell)
+func (g *Google) Follow(ctx context.Context, _ <-chan identity.Below, report func(*identity.Above, error)) error {
+	poll(ctx, nil, g.roots, report)
 	return nil
 }

@@ -88,7 +88,7 @@ func split(certs []*x509.Certificate) (chain, roots [][]byte) {
 }
 
 // poll fetches the roots at once, on each wake-up and every pollEvery. It reports changes and errors.
-func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context) ([][]byte, error), tell func(*identity.Above, error)) {
+func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context) ([][]byte, error), report func(*identity.Above, error)) {
 	var last [][]byte
 	for failed := true; ; {
 		got, err := roots(ctx)
@@ -100,10 +100,10 @@ func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context)
 		}
 		switch {
 		case err != nil:
-			tell(nil, err)
+			report(nil, err)
 			failed = true
 		case failed || !slices.EqualFunc(got, last, bytes.Equal):
-			tell(&identity.Above{Foreign: identity.Foreign{Source: identity.SourceUpstream, X509: got}}, nil)
+			report(&identity.Above{Foreign: identity.Foreign{Source: identity.SourceUpstream, X509: got}}, nil)
 			failed, last = false, got
 		}
 		if !retry.SleepOrWake(ctx, pollEvery, wake) {

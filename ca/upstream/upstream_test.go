@@ -114,8 +114,8 @@ func disk(t testing.TB, cfg DiskConfig) *Disk {
 	return d
 }
 
-// take makes an authority with all the checks that a member applies.
-func take(up ca.Upstream) (identity.Authority, error) {
+// newAuthority makes an authority with all the checks that a member applies.
+func newAuthority(up ca.Upstream) (identity.Authority, error) {
 	a, _, err := ca.NewX509AuthorityUnder(context.Background(), trustDomain(), up, 12*time.Hour, time.Now)
 	return a, err
 }
@@ -134,7 +134,7 @@ func TestDiskSigns(t *testing.T) {
 		"constrained":         {folder(t, pemOf(root), root.keyPEM(t), nil), 0, true},
 	} {
 		row.cfg.NameConstraint = row.constrained
-		a, err := take(disk(t, row.cfg))
+		a, err := newAuthority(disk(t, row.cfg))
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
 			continue
@@ -160,7 +160,7 @@ func TestDiskSigns(t *testing.T) {
 		}
 		return closing{mid.key, &closed}, nil
 	}
-	if _, err := take(disk(t, cfg)); err != nil || !closed {
+	if _, err := newAuthority(disk(t, cfg)); err != nil || !closed {
 		t.Errorf("%v, closed: %t", err, closed)
 	}
 }
@@ -184,7 +184,7 @@ func TestDiskTakesSHA1FromRootsAlone(t *testing.T) {
 		"the root's next key":   {folder(t, pemOf(under, rolled), under.keyPEM(t), nil), "set roots_file"},
 		"and the root below it": {folder(t, pemOf(under, rolled, old), under.keyPEM(t), nil), "SHA-256 or better"},
 	} {
-		if _, err := take(disk(t, row.cfg)); (err == nil) != (row.want == "") || err != nil && !strings.Contains(err.Error(), row.want) {
+		if _, err := newAuthority(disk(t, row.cfg)); (err == nil) != (row.want == "") || err != nil && !strings.Contains(err.Error(), row.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -202,7 +202,7 @@ func TestDiskReadsWhatPeopleMake(t *testing.T) {
 		"a damaged block": {string(pemOf(other))[1:] + string(pemOf(root)), 1},
 	} {
 		cfg := folder(t, pemOf(mid), append([]byte("\ufeff"), mid.keyPEM(t)...), []byte(row.roots))
-		if _, err := take(disk(t, cfg)); err != nil {
+		if _, err := newAuthority(disk(t, cfg)); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 		if roots, err := disk(t, cfg).rootsNow(t.Context()); len(roots) != row.want {
@@ -240,7 +240,7 @@ func TestDiskRefuses(t *testing.T) {
 		"too many":            {folder(t, bytes.Repeat(pemOf(mid), 100), mid.keyPEM(t), nil), "more than 32"},
 		"a mebibyte and more": {folder(t, bytes.Repeat([]byte("-"), maxPEM+1), mid.keyPEM(t), nil), "more than 1048576"},
 	} {
-		if _, err := take(disk(t, row.cfg)); err == nil || !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), row.want) {
+		if _, err := newAuthority(disk(t, row.cfg)); err == nil || !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), row.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -248,13 +248,13 @@ func TestDiskRefuses(t *testing.T) {
 	if err := os.Chmod(cfg.KeyFile, 0o644); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := take(disk(t, cfg)); err == nil || !strings.Contains(err.Error(), "chmod 0600") {
+	if _, err := newAuthority(disk(t, cfg)); err == nil || !strings.Contains(err.Error(), "chmod 0600") {
 		t.Errorf("a key for everybody: %v", err)
 	}
 	if err := os.Remove(cfg.KeyFile); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := take(disk(t, cfg)); !errors.Is(err, identity.ErrUnavailable) {
+	if _, err := newAuthority(disk(t, cfg)); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("an absent key: %v", err)
 	}
 	if _, err := NewDisk(DiskConfig{CertFile: "/x", KeyFile: "pkcs11:a"}); !errors.Is(err, identity.ErrInvalid) {
@@ -262,7 +262,7 @@ func TestDiskRefuses(t *testing.T) {
 	}
 }
 
-// heard is one call of tell.
+// heard is one report of Follow.
 type heard struct {
 	f   *identity.Above
 	err error
@@ -433,7 +433,7 @@ func TestVaultSigns(t *testing.T) {
 		"garbage": {func(*x509.CertificateRequest) map[string]any { return map[string]any{"certificate": "<html>"} }, all, "no PEM certificate"},
 		"nothing": {func(*x509.CertificateRequest) map[string]any { return nil }, all, "no PEM certificate"},
 	} {
-		a, err := take(pkiEngine(t, row.answer, row.chain))
+		a, err := newAuthority(pkiEngine(t, row.answer, row.chain))
 		switch {
 		case row.want == "" && (err != nil || len(a.Chain) != 1 || !bytes.Equal(a.Roots[0], root.cert.Raw) || !strings.HasSuffix(a.Upstream, "/company/pki")):
 			t.Errorf("%s: %+v, %v", name, a.Upstream, err)

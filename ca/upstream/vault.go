@@ -116,11 +116,11 @@ func (v *Vault) roots(ctx context.Context) ([][]byte, error) {
 }
 
 // Follow polls the roots and keeps the token alive.
-func (v *Vault) Follow(ctx context.Context, _ <-chan identity.Below, tell func(*identity.Above, error)) error {
+func (v *Vault) Follow(ctx context.Context, _ <-chan identity.Below, report func(*identity.Above, error)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)
 	go func() { done <- v.client.Run(ctx) }()
-	poll(ctx, nil, v.roots, tell)
+	poll(ctx, nil, v.roots, report)
 	cancel()
 	return <-done
 }

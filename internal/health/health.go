@@ -36,7 +36,7 @@ func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http
 	s := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 5 * time.Second, WriteTimeout: 5 * time.Second, IdleTimeout: 30 * time.Second, MaxHeaderBytes: 8 << 10}
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	defer stop()
-	if err := s.Serve(&newest{Listener: l}); !errors.Is(err, http.ErrServerClosed) {
+	if err := s.Serve(&evictingListener{Listener: l}); !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("serving health: %w", err)
 	}
 	return nil
@@ -45,9 +45,9 @@ func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http
 // maxHealthConns is how many connections may ask for health at once.
 const maxHealthConns = 64
 
-// newest is a listener that closes its oldest connection when there are too many. Any local process can connect, and
+// evictingListener is a listener that closes its oldest connection when there are too many. Any local process can connect, and
 // must neither exhaust the file descriptors nor lock out later probes.
-type newest struct {
+type evictingListener struct {
 	net.Listener
 	mu   sync.Mutex
 	open []*healthConn // the oldest first
@@ -55,11 +55,11 @@ type newest struct {
 
 type healthConn struct {
 	net.Conn
-	of *newest
+	of *evictingListener
 }
 
 // Accept closes the oldest connection if necessary, instead of waiting for a free slot.
-func (n *newest) Accept() (net.Conn, error) {
+func (n *evictingListener) Accept() (net.Conn, error) {
 	c, err := n.Listener.Accept()
 	if err != nil {
 		return nil, err

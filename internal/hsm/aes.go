@@ -31,7 +31,7 @@ func OpenAES(u URI) (*AES, error) {
 		return nil, err
 	}
 	k := &AES{m}
-	if _, err := use(m, k.find); err != nil && !errors.Is(err, ErrNoKey) {
+	if _, err := withTimeout(m, k.find); err != nil && !errors.Is(err, ErrNoKey) {
 		return nil, err
 	}
 	return k, nil
@@ -41,7 +41,7 @@ func OpenAES(u URI) (*AES, error) {
 func (k *AES) URI() string { return k.m.uri.String() }
 
 func (k *AES) find(s *session) (pkcs11.ObjectHandle, error) {
-	h, err := s.one(pkcs11.CKO_SECRET_KEY)
+	h, err := s.findOne(pkcs11.CKO_SECRET_KEY)
 	if err != nil {
 		return 0, err
 	}
@@ -53,8 +53,8 @@ func (k *AES) find(s *session) (pkcs11.ObjectHandle, error) {
 	return h, nil
 }
 
-// make generates the key inside the token, as non-extractable.
-func (k *AES) make(s *session) (pkcs11.ObjectHandle, error) {
+// generateKey generates the key inside the token, as non-extractable.
+func (k *AES) generateKey(s *session) (pkcs11.ObjectHandle, error) {
 	id := s.uri.ID
 	if len(id) == 0 {
 		id = make([]byte, 16)
@@ -89,11 +89,11 @@ func (k *AES) make(s *session) (pkcs11.ObjectHandle, error) {
 // Encrypt encrypts plaintext and authenticates ad with it, inside the token. It makes the key if the token has none.
 func (k *AES) Encrypt(plaintext, ad []byte) ([]byte, error) {
 	plaintext = bytes.Clone(plaintext) // the caller may clear its slice before a hung token has read it
-	return use(k.m, func(s *session) ([]byte, error) {
+	return withTimeout(k.m, func(s *session) ([]byte, error) {
 		defer clear(plaintext)
 		h, err := k.find(s)
 		if errors.Is(err, ErrNoKey) {
-			h, err = k.make(s)
+			h, err = k.generateKey(s)
 		}
 		if err != nil {
 			return nil, err
@@ -112,7 +112,7 @@ func (k *AES) Decrypt(ciphertext, ad []byte) ([]byte, error) {
 		return nil, fmt.Errorf("%w: it is none of a token's", ErrOpen)
 	}
 	nonce, body := ciphertext[2:2+int(ciphertext[1])], ciphertext[2+int(ciphertext[1]):]
-	return use(k.m, func(s *session) ([]byte, error) {
+	return withTimeout(k.m, func(s *session) ([]byte, error) {
 		h, err := k.find(s)
 		if err != nil {
 			return nil, err

@@ -36,7 +36,7 @@ func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, b
 		if err == nil {
 			return nonce, body, nil
 		}
-		if is(err, pkcs11.CKR_KEY_TYPE_INCONSISTENT) || is(err, pkcs11.CKR_KEY_FUNCTION_NOT_PERMITTED) {
+		if hasCode(err, pkcs11.CKR_KEY_TYPE_INCONSISTENT) || hasCode(err, pkcs11.CKR_KEY_FUNCTION_NOT_PERMITTED) {
 			return nil, nil, fmt.Errorf("%w: key %s of %s may not be used by AES-GCM: %w", ErrKeyType, s.uri.key(), s.uri.token(), err)
 		}
 		if len(errs) == 0 || errs[len(errs)-1].Error() != err.Error() {
@@ -86,7 +86,7 @@ func (s *session) decrypt(h pkcs11.ObjectHandle, nonce, body, ad []byte) ([]byte
 	params := pkcs11.NewGCMParams(nonce, ad, tagBits)
 	defer params.Free()
 	if err := s.ctx.DecryptInit(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_GCM, params)}, h); err != nil {
-		if is(err, pkcs11.CKR_KEY_FUNCTION_NOT_PERMITTED) {
+		if hasCode(err, pkcs11.CKR_KEY_FUNCTION_NOT_PERMITTED) {
 			return nil, fmt.Errorf("%w: key %s of %s: %w", ErrDenied, s.uri.key(), s.uri.token(), err)
 		}
 		return nil, fmt.Errorf("%w: decrypting in %s: %w", ErrToken, s.uri.token(), err)
@@ -95,8 +95,8 @@ func (s *session) decrypt(h pkcs11.ObjectHandle, nonce, body, ad []byte) ([]byte
 	switch {
 	case err == nil:
 		return plain, nil
-	case is(err, pkcs11.CKR_DEVICE_ERROR), is(err, pkcs11.CKR_DEVICE_REMOVED), is(err, pkcs11.CKR_DEVICE_MEMORY), is(err, pkcs11.CKR_HOST_MEMORY),
-		is(err, pkcs11.CKR_TOKEN_NOT_PRESENT), is(err, pkcs11.CKR_SESSION_CLOSED), is(err, pkcs11.CKR_SESSION_HANDLE_INVALID), is(err, pkcs11.CKR_USER_NOT_LOGGED_IN):
+	case hasCode(err, pkcs11.CKR_DEVICE_ERROR), hasCode(err, pkcs11.CKR_DEVICE_REMOVED), hasCode(err, pkcs11.CKR_DEVICE_MEMORY), hasCode(err, pkcs11.CKR_HOST_MEMORY),
+		hasCode(err, pkcs11.CKR_TOKEN_NOT_PRESENT), hasCode(err, pkcs11.CKR_SESSION_CLOSED), hasCode(err, pkcs11.CKR_SESSION_HANDLE_INVALID), hasCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN):
 		return nil, fmt.Errorf("%w: decrypting in %s: %w", ErrAway, s.uri.token(), err)
 	}
 	// Tokens return different errors for a wrong tag. SoftHSM returns a general error.

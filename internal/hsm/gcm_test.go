@@ -78,7 +78,7 @@ func TestNonceLeftBehind(t *testing.T) {
 func TestWrappedByTheLastRelease(t *testing.T) {
 	tok := hsmtest.New(t)
 	k := openAES(t, tok.URI("kek"))
-	err := k.m.with(func(s *session) error {
+	err := k.m.withSession(func(s *session) error {
 		_, err := s.ctx.CreateObject(s.handle, []*pkcs11.Attribute{
 			pkcs11.NewAttribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY), pkcs11.NewAttribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
 			pkcs11.NewAttribute(pkcs11.CKA_VALUE, bytes.Repeat([]byte{7}, aesBytes)), pkcs11.NewAttribute(pkcs11.CKA_LABEL, "kek"),

@@ -23,10 +23,10 @@ const maxPIN = 1024
 
 // module is a loaded PKCS#11 module. It is never unloaded, see the package comment.
 type module struct {
-	ctx      *pkcs11.Ctx
-	uri      URI
-	patience time.Duration
-	refused  atomic.Pointer[[sha256.Size]byte] // hash of the last refused PIN and its file's modification time
+	ctx     *pkcs11.Ctx
+	uri     URI
+	timeout time.Duration
+	refused atomic.Pointer[[sha256.Size]byte] // hash of the last refused PIN and its file's modification time
 }
 
 func load(u URI) (*module, error) {
@@ -38,7 +38,7 @@ func load(u URI) (*module, error) {
 	if ctx == nil {
 		return nil, fmt.Errorf("%w: %s is not a PKCS#11 module of this machine's kind", ErrToken, u.Module)
 	}
-	return &module{ctx: ctx, uri: u, patience: patience}, nil
+	return &module{ctx: ctx, uri: u, timeout: operationTimeout}, nil
 }
 
 // session is one login to a token.
@@ -48,12 +48,12 @@ type session struct {
 	handle pkcs11.SessionHandle
 }
 
-// patience is how long a token may take over one operation, logging in included.
-const patience = 20 * time.Second
+// operationTimeout is how long a token may take over one operation, logging in included.
+const operationTimeout = 20 * time.Second
 
-// use runs f in a new logged-in session, with a timeout. A call into a module cannot be cancelled, but the caller must
+// withTimeout runs f in a new logged-in session, with a timeout. A call into a module cannot be cancelled, but the caller must
 // not hang with it. After a timeout f's result is discarded.
-func use[T any](m *module, f func(*session) (T, error)) (T, error) {
+func withTimeout[T any](m *module, f func(*session) (T, error)) (T, error) {
 	type result struct {
 		value T
 		err   error
@@ -61,26 +61,26 @@ func use[T any](m *module, f func(*session) (T, error)) (T, error) {
 	done := make(chan result, 1)
 	go func() {
 		var r result
-		r.err = m.with(func(s *session) (err error) {
+		r.err = m.withSession(func(s *session) (err error) {
 			r.value, err = f(s)
 			return err
 		})
 		done <- r
 	}()
-	timer := time.NewTimer(m.patience)
+	timer := time.NewTimer(m.timeout)
 	defer timer.Stop()
 	select {
 	case r := <-done:
 		return r.value, r.err
 	case <-timer.C:
 		var none T
-		return none, fmt.Errorf("%w: %s has not answered for %v", ErrAway, m.uri.token(), m.patience)
+		return none, fmt.Errorf("%w: %s has not answered for %v", ErrAway, m.uri.token(), m.timeout)
 	}
 }
 
-// with runs f in a session of its own that is logged in.
-func (m *module) with(f func(*session) error) (err error) {
-	if err := m.ctx.Initialize(); err != nil && !is(err, pkcs11.CKR_CRYPTOKI_ALREADY_INITIALIZED) {
+// withSession runs f in a session of its own that is logged in.
+func (m *module) withSession(f func(*session) error) (err error) {
+	if err := m.ctx.Initialize(); err != nil && !hasCode(err, pkcs11.CKR_CRYPTOKI_ALREADY_INITIALIZED) {
 		return fmt.Errorf("%w: initialising %s: %w", ErrAway, m.uri.Module, err)
 	}
 	s := &session{module: m}
@@ -102,7 +102,7 @@ func (m *module) with(f func(*session) error) (err error) {
 	return f(s)
 }
 
-func is(err error, code uint) bool {
+func hasCode(err error, code uint) bool {
 	var e pkcs11.Error
 	return errors.As(err, &e) && uint(e) == code
 }
@@ -162,27 +162,27 @@ func (s *session) login() error {
 	if len(pin) == 0 {
 		return fmt.Errorf("%w is missing: %s is empty", ErrPIN, s.uri.PINSource)
 	}
-	sum := s.once(pin)
+	sum := s.pinFingerprint(pin)
 	if was := s.refused.Load(); was != nil && *was == sum {
 		return fmt.Errorf("%w in %s was refused by %s, and is not tried again, or the token would lock itself: write the right one into the file", ErrPIN, s.uri.PINSource, s.uri.token())
 	}
 	err = s.ctx.Login(s.handle, pkcs11.CKU_USER, string(pin))
 	switch {
-	case err == nil || is(err, pkcs11.CKR_USER_ALREADY_LOGGED_IN):
+	case err == nil || hasCode(err, pkcs11.CKR_USER_ALREADY_LOGGED_IN):
 		return nil
-	case is(err, pkcs11.CKR_PIN_LOCKED):
+	case hasCode(err, pkcs11.CKR_PIN_LOCKED):
 		return fmt.Errorf("%w is locked, after too many wrong ones: unlock %s with its tools", ErrPIN, s.uri.token())
-	case is(err, pkcs11.CKR_PIN_INCORRECT), is(err, pkcs11.CKR_PIN_INVALID), is(err, pkcs11.CKR_PIN_LEN_RANGE), is(err, pkcs11.CKR_PIN_EXPIRED):
+	case hasCode(err, pkcs11.CKR_PIN_INCORRECT), hasCode(err, pkcs11.CKR_PIN_INVALID), hasCode(err, pkcs11.CKR_PIN_LEN_RANGE), hasCode(err, pkcs11.CKR_PIN_EXPIRED):
 		s.refused.Store(&sum)
 		return fmt.Errorf("%w in %s is refused by %s: %w", ErrPIN, s.uri.PINSource, s.uri.token(), err)
-	case is(err, pkcs11.CKR_USER_PIN_NOT_INITIALIZED):
+	case hasCode(err, pkcs11.CKR_USER_PIN_NOT_INITIALIZED):
 		return fmt.Errorf("%w was never set: %s has only its officer's: set a user's PIN", ErrPIN, s.uri.token())
 	}
 	return fmt.Errorf("%w: logging in to %s: %w", ErrAway, s.uri.token(), err)
 }
 
-// once returns a hash that changes whenever the PIN file is rewritten.
-func (s *session) once(pin []byte) [sha256.Size]byte {
+// pinFingerprint returns a hash that changes whenever the PIN file is rewritten.
+func (s *session) pinFingerprint(pin []byte) [sha256.Size]byte {
 	text := slices.Clone(pin)
 	if st, err := os.Stat(s.uri.PINSource); err == nil {
 		text = binary.BigEndian.AppendUint64(text, uint64(st.ModTime().UnixNano()))
@@ -213,8 +213,8 @@ func (s *session) find(class uint) ([]pkcs11.ObjectHandle, error) {
 	return found, nil
 }
 
-// one returns the only matching key of the class. Its errors wrap ErrNoKey or ErrKeyType if there is no such key.
-func (s *session) one(class uint) (pkcs11.ObjectHandle, error) {
+// findOne returns the only matching key of the class. Its errors wrap ErrNoKey or ErrKeyType if there is no such key.
+func (s *session) findOne(class uint) (pkcs11.ObjectHandle, error) {
 	found, err := s.find(class)
 	switch {
 	case err != nil:

@@ -30,7 +30,7 @@ func OpenSigner(u URI) (crypto.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
-	pub, err := use(m, findPair)
+	pub, err := withTimeout(m, findPair)
 	if err != nil {
 		return nil, err
 	}
@@ -43,8 +43,8 @@ func CreateSigner(u URI) (crypto.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
-	pub, err := use(m, func(s *session) (*ecdsa.PublicKey, error) {
-		if _, err := s.one(pkcs11.CKO_PRIVATE_KEY); err == nil {
+	pub, err := withTimeout(m, func(s *session) (*ecdsa.PublicKey, error) {
+		if _, err := s.findOne(pkcs11.CKO_PRIVATE_KEY); err == nil {
 			return nil, fmt.Errorf("%w: %s of %s: choose another label, or open it", ErrExists, u.key(), u.token())
 		} else if !errors.Is(err, ErrNoKey) {
 			return nil, err
@@ -88,11 +88,11 @@ func makePair(s *session) error {
 
 // findPair checks the pair and reads its public half.
 func findPair(s *session) (*ecdsa.PublicKey, error) {
-	private, err := s.one(pkcs11.CKO_PRIVATE_KEY)
+	private, err := s.findOne(pkcs11.CKO_PRIVATE_KEY)
 	if err != nil {
 		return nil, err
 	}
-	public, err := s.one(pkcs11.CKO_PUBLIC_KEY)
+	public, err := s.findOne(pkcs11.CKO_PUBLIC_KEY)
 	if err != nil {
 		return nil, fmt.Errorf("reading the public half: %w", err)
 	}
@@ -131,8 +131,8 @@ func (k *signer) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byt
 		return nil, errors.New("signing in a token: want a digest and what made it")
 	}
 	digest = bytes.Clone(digest)
-	raw, err := use(k.m, func(s *session) ([]byte, error) {
-		h, err := s.one(pkcs11.CKO_PRIVATE_KEY)
+	raw, err := withTimeout(k.m, func(s *session) ([]byte, error) {
+		h, err := s.findOne(pkcs11.CKO_PRIVATE_KEY)
 		if err != nil {
 			return nil, err
 		}

@@ -75,7 +75,7 @@ func TestAES(t *testing.T) {
 		}
 	}
 	// The key cannot be taken out.
-	err := k.m.with(func(s *session) error {
+	err := k.m.withSession(func(s *session) error {
 		h, err := k.find(s)
 		if err != nil {
 			return err
@@ -123,7 +123,7 @@ func TestTokenFaults(t *testing.T) {
 			pkcs11.NewAttribute(pkcs11.CKA_VALUE_LEN, 16), pkcs11.NewAttribute(pkcs11.CKA_LABEL, "small"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true)})
 		return err
 	}
-	if err := k.m.with(small); err != nil {
+	if err := k.m.withSession(small); err != nil {
 		t.Fatal(err)
 	}
 	for name, c := range map[string]struct {
@@ -164,7 +164,7 @@ func TestTokenFaults(t *testing.T) {
 	if _, err := other.Decrypt(sealed, nil); !errors.Is(err, ErrOpen) {
 		t.Errorf("another key opened it: %v", err)
 	}
-	if err := k.m.with(func(s *session) error {
+	if err := k.m.withSession(func(s *session) error {
 		h, err := k.find(s)
 		if err != nil {
 			return err
@@ -217,7 +217,7 @@ func TestSigner(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := m.with(func(s *session) error {
+		if err := m.withSession(func(s *session) error {
 			oid := []byte{0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22}
 			_, _, err := s.ctx.GenerateKeyPair(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_EC_KEY_PAIR_GEN, nil)},
 				[]*pkcs11.Attribute{pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p384"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true), pkcs11.NewAttribute(pkcs11.CKA_EC_PARAMS, oid)},
@@ -286,10 +286,10 @@ func TestTokenThatHangs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.patience = 50 * time.Millisecond
+	m.timeout = 50 * time.Millisecond
 	release := make(chan struct{})
 	defer close(release)
-	_, err = use(m, func(*session) (int, error) { <-release; return 1, nil })
+	_, err = withTimeout(m, func(*session) (int, error) { <-release; return 1, nil })
 	if !errors.Is(err, ErrToken) || !errors.Is(err, ErrAway) || !strings.Contains(err.Error(), "has not answered") {
 		t.Errorf("a token that hangs: %v", err)
 	}

@@ -95,7 +95,7 @@ func parseURI(s string) (URI, error) {
 			return u, err
 		}
 	}
-	return u, u.check()
+	return u, u.validate()
 }
 
 func (u *URI) set(name, value string) error {
@@ -134,7 +134,7 @@ func (u *URI) set(name, value string) error {
 // clip limits how much of a malformed URI an error quotes.
 func clip(s string) string { return s[:min(len(s), 32)] }
 
-func (u *URI) check() error {
+func (u *URI) validate() error {
 	tokens := 0
 	for _, named := range []bool{u.Token != "", u.Serial != "", u.Slot != nil} {
 		if named {

@@ -18,10 +18,10 @@ const (
 	directTime = 3 * time.Second
 )
 
-// paths holds the two routes to a server for which HTTPS_PROXY names a proxy. It tries the direct route first, because
+// routes holds the two routes to a server for which HTTPS_PROXY names a proxy. It tries the direct route first, because
 // an outbound proxy often cannot reach the internal network, and then the proxy. The next request starts with the route
 // that worked.
-type paths struct {
+type routes struct {
 	direct, proxied *http.Transport
 	byProxy         atomic.Bool
 }
@@ -45,12 +45,12 @@ func newTransport(direct *http.Transport, server *url.URL, proxy func(*http.Requ
 		return nil
 	}
 	direct.DialContext = dial(directTime)
-	return &paths{direct: direct, proxied: proxied}
+	return &routes{direct: direct, proxied: proxied}
 }
 
 // RoundTrip implements http.RoundTripper. It sends a request at most once: it tries the other route only if it could
 // not connect.
-func (p *paths) RoundTrip(req *http.Request) (*http.Response, error) {
+func (p *routes) RoundTrip(req *http.Request) (*http.Response, error) {
 	first, second, byProxy := p.direct, p.proxied, p.byProxy.Load()
 	if byProxy {
 		first, second = second, first
@@ -79,7 +79,7 @@ func (p *paths) RoundTrip(req *http.Request) (*http.Response, error) {
 }
 
 // CloseIdleConnections is called by http.Client.CloseIdleConnections.
-func (p *paths) CloseIdleConnections() {
+func (p *routes) CloseIdleConnections() {
 	p.direct.CloseIdleConnections()
 	p.proxied.CloseIdleConnections()
 }

@@ -13,18 +13,18 @@ import (
 const (
 	// The longest and the shortest interval between Run's checks of the token. Timers stop while a machine is
 	// suspended.
-	maxLook = time.Minute
-	minLook = time.Second
+	maxCheckInterval = time.Minute
+	minCheckInterval = time.Second
 	// defaultLife is how long a token of unknown lifetime is used before it is read again.
 	defaultLife = time.Hour
-	// mostReread is the longest interval between reads of a file whose token is no longer renewed. An operator may
+	// maxReread is the longest interval between reads of a file whose token is no longer renewed. An operator may
 	// replace the token.
-	mostReread = 10 * time.Minute
+	maxReread = 10 * time.Minute
 	// A denied call triggers a new login, because the token may be revoked. If that does not help, as when a policy
 	// denies the call, further logins back off between these limits, because the server stores a token for each.
-	anewFirst, anewMost = time.Minute, 15 * time.Minute
-	// giveBack is the timeout for revoking a token. A token that is not revoked expires.
-	giveBack = 2 * time.Second
+	minRelogin, maxRelogin = time.Minute, 15 * time.Minute
+	// revokeTimeout is the timeout for revoking a token. A token that is not revoked expires.
+	revokeTimeout = 2 * time.Second
 )
 
 // session is a token and how long it lasts.
@@ -65,18 +65,18 @@ type auth struct {
 // login returns a live token. stale is a token that the server has just denied, or empty.
 func (c *Client) login(ctx context.Context, stale string) (string, error) {
 	select {
-	case c.turn <- struct{}{}:
-		defer c.done()
+	case c.lock <- struct{}{}:
+		defer c.unlock()
 	case <-ctx.Done():
 		return "", fmt.Errorf("%w: waiting to log in: %v", ErrUnavailable, ctx.Err())
 	}
 	now := c.cfg.Now()
 	s := &c.token
 	if s.own && s.token == stale {
-		if now.Before(c.anewAt) {
+		if now.Before(c.reloginAt) {
 			return stale, nil
 		}
-		c.anewAt = now.Add(c.relogin.Next()) // reset if the login helps
+		c.reloginAt = now.Add(c.relogin.Next()) // reset if the login helps
 	}
 	if s.token != "" && s.token != stale && (s.endsAt.IsZero() || now.Before(s.endsAt)) {
 		if !s.renewAt.IsZero() && !now.Before(s.renewAt) {
@@ -86,34 +86,34 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 			return c.token.token, nil
 		}
 	}
-	fresh, err := c.enter(ctx, now)
+	fresh, err := c.obtainToken(ctx, now)
 	if err != nil {
 		return "", fmt.Errorf("%w: %w", ErrLogin, err)
 	}
-	c.replace(ctx, fresh)
+	c.replaceSession(ctx, fresh)
 	return fresh.token, nil
 }
 
-// done publishes the session and releases the lock.
-func (c *Client) done() {
+// unlock publishes the session and releases the lock.
+func (c *Client) unlock() {
 	s := c.token
 	c.last.Store(&s)
-	<-c.turn
+	<-c.lock
 }
 
-// helped resets the login backoff, after a new token has made a denied call succeed.
-func (c *Client) helped(ctx context.Context) {
+// resetRelogin resets the login backoff, after a new token has made a denied call succeed.
+func (c *Client) resetRelogin(ctx context.Context) {
 	select {
-	case c.turn <- struct{}{}:
+	case c.lock <- struct{}{}:
 		c.relogin.Reset()
-		c.anewAt = time.Time{}
-		c.done()
+		c.reloginAt = time.Time{}
+		c.unlock()
 	case <-ctx.Done(): // so the next login waits for a minute
 	}
 }
 
-// replace installs a session, and revokes the old token if this client's login created it. The caller holds the lock.
-func (c *Client) replace(ctx context.Context, fresh session) {
+// replaceSession installs a session, and revokes the old token if this client's login created it. The caller holds the lock.
+func (c *Client) replaceSession(ctx context.Context, fresh session) {
 	old := c.token
 	if fresh.token == old.token {
 		fresh.life = max(fresh.life, old.life)
@@ -125,12 +125,12 @@ func (c *Client) replace(ctx context.Context, fresh session) {
 			fresh.renewAt = old.renewAt
 		}
 		if fresh.endsAt.IsZero() && !old.endsAt.IsZero() { // the lookup no longer works: the token has expired, and the file may get a new one
-			fresh.endsAt, fresh.renewAt = old.endsAt, c.cfg.Now().Add(maxLook)
+			fresh.endsAt, fresh.renewAt = old.endsAt, c.cfg.Now().Add(maxCheckInterval)
 		}
 	}
 	c.token = fresh
 	if old.own && old.token != fresh.token {
-		ctx, cancel := context.WithTimeout(ctx, giveBack)
+		ctx, cancel := context.WithTimeout(ctx, revokeTimeout)
 		defer cancel()
 		_ = c.call(ctx, http.MethodPost, "auth/token/revoke-self", old.token, map[string]string{}, &answer{})
 	}
@@ -138,12 +138,12 @@ func (c *Client) replace(ctx context.Context, fresh session) {
 
 // Close revokes the token if a login created it. It must be the last call.
 func (c *Client) Close() error {
-	ctx, cancel := context.WithTimeout(context.Background(), giveBack)
+	ctx, cancel := context.WithTimeout(context.Background(), revokeTimeout)
 	defer cancel()
 	select {
-	case c.turn <- struct{}{}:
-		c.replace(ctx, session{})
-		c.done()
+	case c.lock <- struct{}{}:
+		c.replaceSession(ctx, session{})
+		c.unlock()
 	case <-ctx.Done():
 	}
 	c.http.CloseIdleConnections()
@@ -166,9 +166,9 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 	if !c.token.renewable {
 		// Get a new token while the old one is still valid.
 		if err := c.trySuccessor(ctx, now); err != nil {
-			c.postpone(now)
+			c.postponeRenewal(now)
 		} else {
-			c.reread(now)
+			c.scheduleReread(now)
 		}
 		return
 	}
@@ -177,12 +177,12 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 	old := c.token
 	switch {
 	case errors.Is(err, ErrDenied) && old.own:
-		c.replace(ctx, session{})
+		c.replaceSession(ctx, session{})
 	case errors.Is(err, ErrDenied): // the token may still work for other calls, and the policy may be fixed
 		c.token.denied = true
-		c.reread(now)
+		c.scheduleReread(now)
 	case err != nil || a.Auth == nil:
-		c.postpone(now)
+		c.postponeRenewal(now)
 	default:
 		// Near its maximum TTL, a renewal no longer extends the token. A new one is needed then.
 		a.Auth.ClientToken = old.token
@@ -190,7 +190,7 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 		c.token.own, c.token.life = old.own, max(c.token.life, old.life)
 		if !old.endsAt.IsZero() && !c.token.endsAt.IsZero() && !c.token.endsAt.After(old.endsAt.Add(time.Second)) {
 			c.token.renewable, c.token.capped = false, true
-			c.reread(now)
+			c.scheduleReread(now)
 		}
 	}
 }
@@ -198,30 +198,30 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 // trySuccessor gets a new token and switches to it, with one exception. A token whose lookup the server denies may be
 // mistyped, so it does not replace a token that is presumed valid. The caller holds the lock.
 func (c *Client) trySuccessor(ctx context.Context, now time.Time) error {
-	fresh, err := c.enter(ctx, now)
+	fresh, err := c.obtainToken(ctx, now)
 	if err != nil {
 		return err
 	}
 	if fresh.unknown && fresh.token != c.token.token && c.token.presumedValid(now) {
 		return nil
 	}
-	c.replace(ctx, fresh)
+	c.replaceSession(ctx, fresh)
 	return nil
 }
 
-// reread schedules the next try soon for a token from a file that the server does not renew.
-func (c *Client) reread(now time.Time) {
+// scheduleReread schedules the next try soon for a token from a file that the server does not renew.
+func (c *Client) scheduleReread(now time.Time) {
 	if s := &c.token; s.ending() {
-		s.renewAt = now.Add(min(max(s.endsAt.Sub(now)/10, maxLook), mostReread))
+		s.renewAt = now.Add(min(max(s.endsAt.Sub(now)/10, maxCheckInterval), maxReread))
 	}
 }
 
-// postpone schedules the next renewal after a quarter of the remaining lifetime, or after maxLook if the token has
+// postponeRenewal schedules the next renewal after a quarter of the remaining lifetime, or after maxCheckInterval if the token has
 // expired.
-func (c *Client) postpone(now time.Time) {
-	c.token.renewAt = now.Add(maxLook)
+func (c *Client) postponeRenewal(now time.Time) {
+	c.token.renewAt = now.Add(maxCheckInterval)
 	if left := c.token.endsAt.Sub(now); left > 0 {
-		c.token.renewAt = now.Add(max(left/4, minLook))
+		c.token.renewAt = now.Add(max(left/4, minCheckInterval))
 	}
 }
 
@@ -235,8 +235,8 @@ func newSession(now time.Time, a auth) session {
 	return s
 }
 
-// enter logs in, or reads the token file and looks the token up.
-func (c *Client) enter(ctx context.Context, now time.Time) (session, error) {
+// obtainToken logs in, or reads the token file and looks the token up.
+func (c *Client) obtainToken(ctx context.Context, now time.Time) (session, error) {
 	switch cfg := c.cfg; {
 	case cfg.AppRole != nil:
 		secret, err := readSecret(cfg.AppRole.SecretIDFile, true)
@@ -303,7 +303,7 @@ func (c *Client) exchange(ctx context.Context, now time.Time, mount string, in m
 // renewed by calls alone.
 func (c *Client) Run(ctx context.Context) error {
 	for {
-		if !retry.Sleep(ctx, c.look(ctx)) {
+		if !retry.Sleep(ctx, c.maintainToken(ctx)) {
 			return nil
 		}
 	}
@@ -318,26 +318,26 @@ func (c *Client) followFile(ctx context.Context, now time.Time) {
 	_ = c.trySuccessor(ctx, now) // the next check tries again
 }
 
-// look renews the token if that is due, and returns the time until the next check.
-func (c *Client) look(ctx context.Context) time.Duration {
+// maintainToken renews the token if that is due, and returns the time until the next check.
+func (c *Client) maintainToken(ctx context.Context) time.Duration {
 	select {
-	case c.turn <- struct{}{}:
-		defer c.done()
+	case c.lock <- struct{}{}:
+		defer c.unlock()
 	case <-ctx.Done():
-		return maxLook
+		return maxCheckInterval
 	}
 	now := c.cfg.Now()
 	if c.cfg.TokenFile != "" { // a file's token could expire before the first call; a login can wait for that call
 		c.followFile(ctx, now)
 	}
 	if c.token.token == "" || c.token.renewAt.IsZero() {
-		return maxLook
+		return maxCheckInterval
 	}
 	if !now.Before(c.token.renewAt) {
 		c.renew(ctx, now)
 	}
 	if c.token.renewAt.IsZero() {
-		return maxLook
+		return maxCheckInterval
 	}
-	return min(max(c.token.renewAt.Sub(now), minLook), maxLook)
+	return min(max(c.token.renewAt.Sub(now), minCheckInterval), maxCheckInterval)
 }

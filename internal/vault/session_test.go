@@ -11,7 +11,7 @@ import (
 // runFor does what Run does for d, by the fake's clock.
 func (f *fake) runFor(t *testing.T, c *Client, d time.Duration) {
 	for end := f.time().Add(d); f.time().Before(end); {
-		f.add(c.look(t.Context()))
+		f.add(c.maintainToken(t.Context()))
 	}
 }
 
@@ -66,12 +66,12 @@ func TestWrongTokenReplacesNone(t *testing.T) {
 	if err := os.WriteFile(c.cfg.TokenFile, []byte("s.mistyped"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	f.runFor(t, c, 2*maxLook)
+	f.runFor(t, c, 2*maxCheckInterval)
 	mustEcho(t, c)
 
 	// The same holds for a token at its maximum TTL, whose file is read for a successor.
 	c.token.renewable, c.token.renewAt, c.token.endsAt = false, f.time(), f.time().Add(time.Hour)
-	f.runFor(t, c, 2*maxLook)
+	f.runFor(t, c, 2*maxCheckInterval)
 	if c.token.token != "s.root" {
 		t.Error("the wrong token has replaced one with an hour to live")
 	}

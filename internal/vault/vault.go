@@ -38,8 +38,8 @@ var (
 	// ErrLogin: the call was not made, because no token could be obtained. The error also wraps the sentinel of the
 	// cause.
 	ErrLogin = errors.New("logging in")
-	// ErrStranger is a permanent ErrUnavailable: the server's certificate does not match CAFile and Address.
-	ErrStranger = fmt.Errorf("%w: the server's certificate is not trusted", ErrUnavailable)
+	// ErrUntrusted is a permanent ErrUnavailable: the server's certificate does not match CAFile and Address.
+	ErrUntrusted = fmt.Errorf("%w: the server's certificate is not trusted", ErrUnavailable)
 )
 
 const (
@@ -84,17 +84,17 @@ type Client struct {
 	base *url.URL
 	http *http.Client
 
-	turn    chan struct{} // guards the next three fields; a channel, so that waiting can be cancelled
-	token   session
-	relogin retry.Backoff // between logins that do not help a denied call
-	anewAt  time.Time     // until then a denied call triggers no login
+	lock      chan struct{} // guards the next three fields; a channel, so that waiting can be cancelled
+	token     session
+	relogin   retry.Backoff // between logins that do not help a denied call
+	reloginAt time.Time     // until then a denied call triggers no login
 
 	last atomic.Pointer[session] // a copy of token as of the last unlock, for readers that must not block
 }
 
 // New checks the configuration, reads CAFile, and starts nothing: it logs in at the first call. Errors wrap ErrInvalid.
 func New(cfg Config) (*Client, error) {
-	base, err := cfg.check()
+	base, err := cfg.validate()
 	if err != nil {
 		return nil, fmt.Errorf("making the Vault client: %w", err)
 	}
@@ -113,8 +113,8 @@ func New(cfg Config) (*Client, error) {
 			return nil, fmt.Errorf("making the Vault client: %w", err)
 		}
 	}
-	c := &Client{cfg: cfg, base: base, turn: make(chan struct{}, 1)}
-	c.relogin = retry.Backoff{Min: anewFirst, Max: anewMost}
+	c := &Client{cfg: cfg, base: base, lock: make(chan struct{}, 1)}
+	c.relogin = retry.Backoff{Min: minRelogin, Max: maxRelogin}
 	c.http = &http.Client{
 		Timeout: cfg.Timeout,
 		// A redirect would carry the token to any host that the response names.
@@ -127,7 +127,7 @@ func New(cfg Config) (*Client, error) {
 	return c, nil
 }
 
-func (c *Config) check() (*url.URL, error) {
+func (c *Config) validate() (*url.URL, error) {
 	var errs []error
 	fault := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...))
@@ -177,7 +177,7 @@ func (c *Client) String() string {
 
 // Do calls path (such as "pki/cert/ca_chain", without /v1/) with in as JSON, unless it is nil, and decodes the answer's
 // data into out, unless that is nil. It logs in first where there is no live token, and once more if the server denies
-// the call, subject to a backoff: see anewFirst. Errors wrap ErrInvalid, ErrDenied, ErrNotFound or ErrUnavailable.
+// the call, subject to a backoff: see minRelogin. Errors wrap ErrInvalid, ErrDenied, ErrNotFound or ErrUnavailable.
 func (c *Client) Do(ctx context.Context, method, path string, in, out any) error {
 	token, err := c.login(ctx, "")
 	if err == nil {
@@ -189,7 +189,7 @@ func (c *Client) Do(ctx context.Context, method, path string, in, out any) error
 				err = loginErr
 			case fresh != token:
 				if err = c.call(ctx, method, path, fresh, in, &answer{Data: out}); !errors.Is(err, ErrDenied) {
-					c.helped(ctx)
+					c.resetRelogin(ctx)
 				}
 			}
 		}
@@ -238,8 +238,8 @@ func (c *Client) call(ctx context.Context, method, path, token string, in any, o
 	resp, err := c.http.Do(req)
 	if err != nil {
 		kind := ErrUnavailable
-		if isStranger(err) {
-			kind = ErrStranger
+		if isUntrusted(err) {
+			kind = ErrUntrusted
 		}
 		return fmt.Errorf("%w: %s", kind, redact(unwrapURL(err).Error(), token))
 	}
@@ -265,9 +265,9 @@ func (c *Client) call(ctx context.Context, method, path, token string, in any, o
 	return nil
 }
 
-// isStranger reports whether a certificate was refused for its issuer or name. An expired one does not count, because
+// isUntrusted reports whether a certificate was refused for its issuer or name. An expired one does not count, because
 // it will be renewed.
-func isStranger(err error) bool {
+func isUntrusted(err error) bool {
 	var root x509.UnknownAuthorityError
 	var name x509.HostnameError
 	return errors.As(err, &root) || errors.As(err, &name)

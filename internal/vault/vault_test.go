@@ -210,7 +210,7 @@ func TestTokenIsRenewedAtHalfItsLife(t *testing.T) {
 	}
 	// Run does the same where nobody calls.
 	f.add(31 * time.Minute)
-	if wait := c.look(context.Background()); wait < minLook || wait > maxLook || f.renewed != 2 {
+	if wait := c.maintainToken(context.Background()); wait < minCheckInterval || wait > maxCheckInterval || f.renewed != 2 {
 		t.Fatalf("renewed %d times, looks again in %v", f.renewed, wait)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -314,7 +314,7 @@ func TestPolicyThatDenies(t *testing.T) {
 	mustEcho(t, c)
 	// Tokens that end early, such as after a number of uses, are replaced at once, each time.
 	before := f.logins
-	f.add(anewMost)
+	f.add(maxRelogin)
 	for range 5 {
 		f.mu.Lock()
 		for name := range f.tokens {
@@ -351,7 +351,7 @@ func TestTokenInAFile(t *testing.T) {
 	c := f.client(t)
 	told := time.Duration(0)
 	for now := f.time(); now.Before(end); now = f.time() {
-		if wait := c.look(t.Context()); wait < minLook || wait > maxLook {
+		if wait := c.maintainToken(t.Context()); wait < minCheckInterval || wait > maxCheckInterval {
 			t.Fatalf("looks again in %v", wait)
 		}
 		if at := c.Ending(); !at.IsZero() {
@@ -373,8 +373,8 @@ func TestTokenInAFile(t *testing.T) {
 	if err := os.WriteFile(c.cfg.TokenFile, []byte("s.other"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	f.add(mostReread)
-	c.look(t.Context())
+	f.add(maxReread)
+	c.maintainToken(t.Context())
 	if at := c.Ending(); !at.IsZero() {
 		t.Errorf("it still says that the old one ends at %v", at)
 	}
@@ -401,7 +401,7 @@ func TestTokenInAFileHasEnded(t *testing.T) {
 	}
 	c := f.client(t)
 	for f.time().Before(end.Add(24 * time.Hour)) {
-		c.look(t.Context())
+		c.maintainToken(t.Context())
 		f.add(10 * time.Minute)
 		if now := f.time(); now.After(end.Add(-time.Hour)) && !c.Ending().Equal(end) {
 			t.Fatalf("%v after its end it is said to end at %v", now.Sub(end), c.Ending())
@@ -417,8 +417,8 @@ func TestTokenInAFileHasEnded(t *testing.T) {
 	if err := os.WriteFile(c.cfg.TokenFile, []byte("s.other"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	f.add(2 * maxLook)
-	c.look(t.Context())
+	f.add(2 * maxCheckInterval)
+	c.maintainToken(t.Context())
 	if at := c.Ending(); !at.IsZero() {
 		t.Errorf("with another token it still says that one ended at %v", at)
 	}
@@ -490,7 +490,7 @@ func TestSlowAnswer(t *testing.T) {
 	c.http.Transport.(*http.Transport).TLSClientConfig.RootCAs.AddCert(slow.Certificate())
 	wantErr(t, echo(c), ErrUnavailable)
 	// A caller that gives up does not wait for another's login.
-	c.turn <- struct{}{}
+	c.lock <- struct{}{}
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	wantErr(t, c.Do(ctx, http.MethodGet, "echo", nil, nil), ErrUnavailable)
@@ -499,9 +499,9 @@ func TestSlowAnswer(t *testing.T) {
 func TestOnlyTheNamedCAIsTrusted(t *testing.T) {
 	f := newFake(t)
 	mustEcho(t, f.client(t))
-	wantErr(t, echo(f.client(t, func(c *Config) { c.CAFile = "" })), ErrStranger)
+	wantErr(t, echo(f.client(t, func(c *Config) { c.CAFile = "" })), ErrUntrusted)
 	f.Close()
-	if err := echo(f.client(t)); !errors.Is(err, ErrUnavailable) || errors.Is(err, ErrStranger) {
+	if err := echo(f.client(t)); !errors.Is(err, ErrUnavailable) || errors.Is(err, ErrUntrusted) {
 		t.Errorf("a server that is gone: %v", err)
 	}
 }
