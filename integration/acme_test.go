@@ -45,7 +45,7 @@ func startPebble(t *testing.T, tlsPort, httpPort string) (address, dir string, p
 	}
 	lines := bufio.NewScanner(r)
 	found := make(chan string, 1)
-	go func() { // to its end, or the process would stand still
+	go func() { // drain the output, or the process would block
 		for lines.Scan() {
 			if strings.HasPrefix(lines.Text(), "127.0.0.1:") {
 				found <- lines.Text()
@@ -133,7 +133,7 @@ func testACME(t *testing.T, byHTTP bool) {
 		}
 		return errors.New("it is the same")
 	})
-	// The account and the certificates are the member's own.
+	// The account and the certificates are private to the member.
 	files, err := filepath.Glob(filepath.Join(w.Members[0].Dir, "data", "acme", "*"))
 	if err != nil || len(files) < 2 {
 		t.Errorf("%q, %v", files, err)

@@ -42,7 +42,7 @@ func (w *world) again(a *cluster.Agent) {
 	}
 }
 
-// fetch is one X.509-SVID of this process; its serial.
+// fetch fetches an X.509-SVID for this process and returns its serial.
 func (w *world) fetch(a *cluster.Agent) (string, error) {
 	ctx, cancel := context.WithTimeout(w.ctx, 20*time.Second)
 	defer cancel()
@@ -58,7 +58,7 @@ func (w *world) fetch(a *cluster.Agent) (string, error) {
 	return x.Certificates[0].SerialNumber.String(), nil
 }
 
-// notReady waits until a process says that it is not, and why.
+// notReady waits until a process reports that it is not ready, with the given words.
 func (w *world) notReady(health string, words ...string) {
 	w.t.Helper()
 	w.eventually("/ready says why not", func() error {
@@ -145,7 +145,8 @@ func (s *stream) unbroken(t *testing.T) {
 	}
 }
 
-// TestAgentLosesItsState is what neither a join token nor a lasting key can help with: the agent says what to do.
+// TestAgentLosesItsState covers a loss that neither a join token nor a lasting key can repair: the agent says what to
+// do.
 func TestAgentLosesItsState(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "")
@@ -199,8 +200,8 @@ func (w *world) connectedTo() *cluster.Member {
 	return found
 }
 
-// TestAgentFailsOver kills the member that an agent is connected to: the workload's stream stays open, what asks a member is
-// answered by the next, and the next change of an entry arrives.
+// TestAgentFailsOver kills the member that an agent is connected to: the workload's stream stays open, another member
+// answers requests, and the next change of an entry arrives.
 func TestAgentFailsOver(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 3, "")
@@ -404,8 +405,8 @@ func TestAgentX509Pop(t *testing.T) {
 	})
 }
 
-// TestAgentBanned is the end of an agent by an operator's word: its workloads lose at once what it obtained, it says why, and
-// its state folder does not bring anything back.
+// TestAgentBanned bans an agent: its workloads lose their SVIDs at once, the agent says why, and its state folder does
+// not bring anything back.
 func TestAgentBanned(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "")
@@ -449,8 +450,8 @@ func TestAgentBanned(t *testing.T) {
 	})
 }
 
-// TestAgentEvicted is an agent that an operator has forgotten and whose join token is spent: it cannot come back alone, says
-// why, and a new token mends it.
+// TestAgentEvicted evicts an agent whose join token is spent. It cannot return by itself and says why. A new token
+// readmits it.
 func TestAgentEvicted(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "")

@@ -33,7 +33,7 @@ func TestAgentUpgraded(t *testing.T) {
 				member()
 			}
 			a.Stop()
-			w.again(a) // of this version, with what the old one left on the tmpfs
+			w.again(a) // this version, with the old version's state on the tmpfs
 			w.serves(a)
 			if agentFirst {
 				member()

@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/audit"
 )
 
-// TestAuditOnAFullDisk: with no room for records nothing is decided, the reserve says so, and the member goes on by itself once
-// there is room. Then somebody with the disk alters a record, and is found out with the bundle alone.
+// TestAuditOnAFullDisk: with no room for records nothing is decided, the reserve says so, and the member goes on by
+// itself once there is room. Then a record is altered on disk, and verification detects that with the bundle alone.
 func TestAuditOnAFullDisk(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "audit")
 	if err := os.Mkdir(dir, 0o700); err != nil {

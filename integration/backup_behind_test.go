@@ -68,7 +68,7 @@ func (s *survivor) whole(file string, confirmed bool) {
 	}
 }
 
-// refused checks that nothing is saved, and that it is said why.
+// refused checks that the command saves nothing and says why.
 func (s *survivor) refused(r ran, file string) {
 	s.t.Helper()
 	if r.code != exitUnavailable || !strings.Contains(r.errs, "the state of this member, ca-1, is not whole") || !strings.Contains(r.errs, "start the other members") {
@@ -79,8 +79,8 @@ func (s *survivor) refused(r ran, file string) {
 	}
 }
 
-// TestBackupsAfterAPowerCut: a member that comes back alone pushes out no backup that a leader confirmed, and makes none that lacks what
-// the member had.
+// TestBackupsAfterAPowerCut: a member that restarts alone neither evicts a backup that a leader confirmed, nor writes
+// one that lacks state it had before.
 func TestBackupsAfterAPowerCut(t *testing.T) {
 	t.Parallel()
 	s := newSurvivor(t, "dir: DIR/scheduled, every: 1m, keep: 1")
@@ -124,8 +124,8 @@ func TestBackupsAfterAPowerCut(t *testing.T) {
 	s.whole(filepath.Join(s.dir, "with a leader"), true)
 }
 
-// TestBackupOfASurvivor: a member that comes back alone has again all that it is on record to have had, and saves it. One of a release
-// that kept no record does not know, and saves nothing.
+// TestBackupOfASurvivor: a member that restarts alone recovers its state up to its recorded progress, and saves it. If
+// an earlier release recorded no progress, the member saves nothing.
 func TestBackupOfASurvivor(t *testing.T) {
 	t.Parallel()
 	s := newSurvivor(t, "")

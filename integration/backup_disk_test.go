@@ -13,7 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
-// TestBackupOnAFullDisk: what does not fit leaves what was there, and nothing half.
+// TestBackupOnAFullDisk: a backup that does not fit leaves the previous file and no partial one.
 func TestBackupOnAFullDisk(t *testing.T) {
 	w := worldOf(t, 1, "")
 	small := filepath.Join(t.TempDir(), "small")
@@ -54,7 +54,7 @@ func TestBackupOnAFullDisk(t *testing.T) {
 		}
 		w.admin("backup", "inspect", file)
 	}
-	// The member restores onto no full disk either.
+	// A restore onto a full disk fails too.
 	p := newPlace(t, "ca-1", "")
 	if err := os.RemoveAll(file); err != nil {
 		t.Fatal(err)

@@ -107,7 +107,8 @@ func poolOf(t *testing.T, caFile string) *x509.CertPool {
 	return pool
 }
 
-// TestBackupsInS3: members make their backups in a real server's bucket, say what it refuses, and the cluster is rehearsed and brought back from there.
+// TestBackupsInS3: members make their backups in a real server's bucket, and report its refusals. A restore from the
+// bucket is rehearsed and then performed.
 func TestBackupsInS3(t *testing.T) {
 	s := newS3(t, "127.0.0.1")
 	c := &cluster.Cluster{Dir: s.dir}
@@ -187,7 +188,7 @@ func TestBackupsInS3(t *testing.T) {
 	}
 }
 
-// largeFile writes and reads what goes in several parts.
+// largeFile writes and reads a file of several parts.
 func largeFile(t *testing.T, endpoint, caFile string) {
 	t.Helper()
 	b, err := bucket.New(bucket.Config{Endpoint: endpoint, Region: "us-east-1", Name: "backups", Prefix: "large/", Roots: poolOf(t, caFile), Key: func() (bucket.Key, error) { return bucket.Key{ID: s3Key, Secret: s3Secret}, nil }})

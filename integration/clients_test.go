@@ -166,7 +166,7 @@ func (r *rotations) add(counter *int) {
 	*counter++
 }
 
-// fewest is over both sides.
+// fewest returns the lower count of the two sides.
 func (r *rotations) fewest() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -256,7 +256,7 @@ func echo(l net.Listener, r *rotations) {
 			_ = conn.SetDeadline(time.Now().Add(20 * time.Second))
 			var b [4]byte
 			if _, err := io.ReadFull(conn, b[:]); err != nil {
-				return // the dialer tells
+				return // the dialer reports the error
 			}
 			r.saw("client", conn.(*tls.Conn).ConnectionState().PeerCertificates[0])
 			_, _ = conn.Write(b[:])

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// controllerID is who the controllers of these tests are towards members.
+// controllerID is the SPIFFE ID of the controllers in these tests.
 const controllerID = "spiffe://" + trustDomain + "/edge/controller"
 
 // controlled is a kube cluster that the members do not live in, and a controller of its own there: by the account and the rights that the
@@ -117,8 +117,8 @@ func (c *controlled) serials() map[string]bool {
 	return out
 }
 
-// TestControllerRun: two controllers follow the resources of a cluster that the members do not live in. Their SVIDs end and are made
-// anew all the while, the member that they ask dies, and then the one of the two that works.
+// TestControllerRun: two controllers follow the resources of a cluster that the members do not live in. Their SVIDs are
+// renewed continually. The member that they call dies, and then the active controller.
 func TestControllerRun(t *testing.T) {
 	c := newControlled(t, "security")
 	k := c.k
@@ -166,15 +166,15 @@ func TestControllerRun(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The one that works dies; the other was told nothing.
-	if contains(twoLog.all(), worksNow) && !one.Exited() { // one that cannot renew its Lease in time ends, rightly
+	// The active controller dies without notifying the standby.
+	if contains(twoLog.all(), worksNow) && !one.Exited() { // a controller that cannot renew its Lease in time rightly exits
 		t.Error("two controllers work at the same time")
 	}
 	one.Kill()
 	c.apply("workloadidentities", "late", object{"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}}, "spiffeIDTemplate": id("/late")})
 	c.works(twoLog)
 	c.becomes(k, "workloadidentities", "late", "True", "Ready")
-	// What is deleted is undone.
+	// Deleting a resource removes its record.
 	for plural, name := range map[string]string{"workloadidentities": "web", "kubeclusters": "east", "federatedtrustdomains": "partner"} {
 		if err := k.do(http.MethodDelete, resourcesAPI+plural+"/"+name, nil, nil); err != nil {
 			t.Fatal(err)
@@ -190,7 +190,7 @@ func TestControllerRun(t *testing.T) {
 		t.Errorf("left:\n%s", out)
 	}
 
-	// One that is told to end does so in order, and the next need not wait until its Lease is over.
+	// A controller that is stopped shuts down cleanly, so the next one need not wait for the Lease to expire.
 	third, thirdLog := c.start("three")
 	thirdLog.wait(t, c.ctx, "the third to wait", func(l []string) bool { return contains(l, "acquire leader lease") })
 	two.Signal(syscall.SIGTERM)
@@ -203,8 +203,8 @@ func TestControllerRun(t *testing.T) {
 	}
 }
 
-// TestControllerRoles: what the controller's role does not allow is not made, and its resource says so. The role operator is enough for
-// WorkloadIdentity.
+// TestControllerRoles: a resource that the controller's role does not allow is not applied, and its status says so. The
+// role operator is enough for WorkloadIdentity.
 func TestControllerRoles(t *testing.T) {
 	c := newControlled(t, "operator")
 	k := c.k
@@ -223,10 +223,10 @@ func TestControllerRoles(t *testing.T) {
 	if out := c.admin("kube", "list") + c.admin("federation", "list"); strings.Contains(out, "east") || strings.Contains(out, "partner.org") {
 		t.Errorf("made without the role:\n%s", out)
 	}
-	// Nor does the role give it the way to a higher one.
+	// The role does not let the controller gain a higher one.
 	c.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss", "--id", id("/apps/shop/boss"), "--admin-role", "reader")
 	c.apply("workloadidentities", "boss", object{"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}}, "spiffeIDTemplate": id("/apps/shop/boss")})
-	c.eventually("an admin's ID is not to be had", func() error { // by the member's word, or by the controller's, once that has read the entries again
+	c.eventually("an admin's ID is not to be had", func() error { // refused by the member, or by the controller once it has reread the entries
 		var o object
 		if err := k.do(http.MethodGet, resourcesAPI+"workloadidentities/boss", nil, &o); err != nil {
 			return err
@@ -261,7 +261,7 @@ func TestControllerRoles(t *testing.T) {
 	c.hinted("third")
 }
 
-// TestControllerRefused: what keeps a controller from working is said at once, with what to do.
+// TestControllerRefused: a controller that cannot work reports the cause at once, with advice.
 func TestControllerRefused(t *testing.T) {
 	c := newControlled(t, "security")
 	k := c.k
@@ -311,9 +311,9 @@ func TestControllerRefused(t *testing.T) {
 	refused("a kind that is not there", 1, []string{"does not know KubeCluster", "deploy/chart/crds"})
 	k.crd("kubeclusters")
 
-	// No member, and later one.
+	// The first address has no member, and the second has one.
 	p, log := c.startAsking("no member", []string{"127.0.0.1:1", c.Members[1].Address}, "--timeout", "2s")
-	c.works(log) // by the other that it is told of
+	c.works(log) // through the second address
 	p.Stop()
 	alone := newLines()
 	address := c.Members[1].Address
@@ -329,7 +329,7 @@ func TestControllerRefused(t *testing.T) {
 	c.works(alone)
 	p.Stop()
 
-	// No power at all, and no identity at all.
+	// First without a role, then without an identity.
 	c.admin("entry", "delete", c.entry)
 	c.createEntry(append(uidSelectors(), "--id", controllerID)...)
 	c.eventually("the SVID is one without power", func() error { _, err := c.fetch(c.agent); return err })

@@ -53,7 +53,7 @@ func newCSINode(t *testing.T) *csiNode {
 	if err := unix.Mount("tmpfs", filepath.Join(dir, "run"), "tmpfs", 0, "mode=755"); err != nil {
 		t.Skipf("needs to mount: %v", err)
 	}
-	t.Cleanup(func() { // after the agent's end, which is newWorld's
+	t.Cleanup(func() { // runs after newWorld's cleanup has stopped the agent
 		left, _ := os.ReadFile("/proc/self/mountinfo")
 		for line := range strings.Lines(string(left)) {
 			if at := strings.Fields(line)[4]; strings.HasPrefix(at, dir+"/") {
@@ -80,7 +80,7 @@ func newCSINode(t *testing.T) *csiNode {
 func (n *csiNode) kubelet(rest string) string { return filepath.Join(n.dir, "kubelet", rest) }
 func (n *csiNode) socket() string             { return n.kubelet("plugins/csi.countersign.io/csi.sock") }
 
-// starting runs what starts an agent, which is ready once the kubelet has registered its driver.
+// starting starts an agent by calling start. The agent is ready once the kubelet has registered its driver.
 func (n *csiNode) starting(start func() error) {
 	n.t.Helper()
 	ctx, stop := context.WithCancel(n.ctx)
@@ -209,7 +209,8 @@ func (p *csiPod) mounts() (n int) {
 	return n
 }
 
-// TestCSI: two pods, told apart by their volumes alone; what is mounted is read-only; a kill of the agent loses nobody's socket.
+// TestCSI: two pods are identified by their volumes alone, the mounts are read-only, and the sockets survive a kill of
+// the agent.
 func TestCSI(t *testing.T) {
 	n := newCSINode(t)
 	web, db := n.pod("web", "files", "true", "jwtAudiences", "billing"), n.pod("db")
@@ -339,7 +340,7 @@ func TestCSIPlanted(t *testing.T) {
 	if err := p.unpublish(); err != nil {
 		t.Error(err)
 	}
-	// A token that no member takes: the pod does not start, and is told why.
+	// A token that members reject: the pod does not start, and is told why.
 	forged := n.pod("web")
 	tokens := forged.req.VolumeContext["csi.storage.k8s.io/serviceAccount.tokens"]
 	i := strings.LastIndexByte(tokens, '.')
@@ -355,7 +356,7 @@ func TestCSIPlanted(t *testing.T) {
 // TestCSIForged: a call of another user than root is not answered, even where the modes would let it.
 func TestCSIForged(t *testing.T) {
 	n := newCSINode(t)
-	// As another user: the thread that has become one ends with its goroutine.
+	// Call as another user. The thread that changed its user exits with its goroutine.
 	call := func(uid uintptr) error {
 		done := make(chan error, 1)
 		go func() {

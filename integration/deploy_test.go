@@ -24,7 +24,7 @@ import (
 	"countersign.io/countersign/deploy"
 )
 
-// chartValues are what the chart is tried with, one after the other in the same cluster, as upgrades.
+// chartValues returns the values that are applied one after the other in the same cluster, as upgrades.
 func chartValues() []string {
 	return []string{
 		"trustDomain: example.org\n",
@@ -75,7 +75,8 @@ func rendered(t *testing.T, text string, o deploy.Options) []byte {
 	return out
 }
 
-// TestRenderedAsHelmDoes: what countersign install kube prints is byte for byte what helm template does, and Helm refuses what it refuses.
+// TestRenderedAsHelmDoes: countersign install kube prints the same bytes as helm template, and both refuse the same
+// values.
 func TestRenderedAsHelmDoes(t *testing.T) {
 	helm, err := filepath.Abs("helm/bin/helm")
 	if err != nil {
@@ -195,7 +196,7 @@ func (k *kubeAPI) apply(what string, objects []byte) {
 	}
 }
 
-// security labels a namespace with what Pod Security lets in, and warns of what is not in it.
+// secured labels a namespace so that Pod Security enforces the level and warns of violations.
 func (k *kubeAPI) secured(namespace, level string) {
 	k.t.Helper()
 	labels := map[string]string{}
@@ -220,7 +221,7 @@ func TestChartAccepted(t *testing.T) {
 	k.apply("a controller alone", far)
 	k.apply("a controller's pod", podOf(t, "Deployment", far))
 
-	// And Pod Security does look: an agent's pod is refused there.
+	// Pod Security is really enforced: an agent's pod is refused there.
 	agent := rendered(t, "trustDomain: example.org\nguard: false\n", deploy.Options{Namespace: "restricted", KubeVersion: "1.37.2"})
 	var refused map[string]any
 	if err := yaml.Unmarshal(podOf(t, "DaemonSet", agent), &refused); err != nil {
@@ -232,7 +233,7 @@ func TestChartAccepted(t *testing.T) {
 	}
 
 	k.secured("countersign", "privileged")
-	// Some fields of members' claims are for good; what the chart lets one change is not among them.
+	// Some fields of the members' claims are immutable. The chart's values must not change them.
 	for i, values := range append(chartValues(), chartValues()[0]) {
 		k.apply(fmt.Sprintf("values %d", i), rendered(t, values, deploy.Options{KubeVersion: "1.37.2", CRDs: true}))
 	}
@@ -267,7 +268,7 @@ func podOf(t *testing.T, kind string, objects []byte) []byte {
 		if err != nil {
 			t.Fatal(err)
 		}
-		// What is empty and not left out is the API server's to fill in.
+		// Drop the empty fields that the API server fills in.
 		return regexp.MustCompile(`,"status":\{\}|"creationTimestamp":null,?`).ReplaceAll(raw, nil)
 	}
 	t.Fatalf("no %s", kind)

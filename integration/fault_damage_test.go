@@ -27,8 +27,8 @@ type damage struct {
 	spoil func([]byte) []byte
 }
 
-// damages are those of a file of that content: flipped bits all over it, most of them where there is something, and what
-// is left of it when its end was not written, or was written to.
+// damages returns ways to corrupt a file with this content: bit flips throughout, mostly in bytes that are in use,
+// truncation, and extra data at the end.
 func damages(data []byte, rnd *rand.Rand) []damage {
 	var out []damage
 	var full []int
@@ -58,7 +58,7 @@ func damages(data []byte, rnd *rand.Rand) []damage {
 	return append(out, damage{"garbage at its end", func(b []byte) []byte { return append(b, garbage...) }})
 }
 
-// witness is what a member serves: entries, kube clusters and the bundle, as text.
+// witness returns a member's state: entries, kube clusters and the bundle, as text.
 func witness(ctx context.Context, m *cluster.Member) (string, error) {
 	c, done, err := m.AdminConn()
 	if err != nil {
@@ -89,7 +89,8 @@ func witness(ctx context.Context, m *cluster.Member) (string, error) {
 	return out.String(), nil
 }
 
-// veteran makes the folder of a cluster of one that has entries, snapshots, and was killed or stopped; and says what it served.
+// veteran makes the folder of a cluster of one that has entries, snapshots, and was killed or stopped. It also returns
+// the state that the member served.
 func veteran(t *testing.T, ctx context.Context, kill bool) (data, served string) {
 	t.Helper()
 	p := newPlace(t, "ca-1", "")

@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// inject makes a member's system calls fail for a while. The member may go on or give up; one that gave up is started again, as a
-// supervisor does, once the disk works again. It says which of the two happened.
+// inject makes a member's system calls fail for a while. The member may go on or give up; one that gave up is started
+// again, as a supervisor does, once the disk works again. inject reports whether the member gave up.
 func (r *faultRun) inject(m *cluster.Member, lasting time.Duration, paths []string, faults ...string) (gaveUp bool) {
 	r.t.Helper()
 	log := filepath.Join(r.Dir, fmt.Sprintf("strace-%d", r.n))
@@ -42,7 +42,7 @@ func (r *faultRun) inject(m *cluster.Member, lasting time.Duration, paths []stri
 	case <-time.After(wait):
 	}
 	if wait > 0 {
-		m.Signal(syscall.SIGQUIT) // its log has what it hangs on
+		m.Signal(syscall.SIGQUIT) // dumps the goroutines into its log
 		<-m.Done()
 		r.t.Fatalf("%s said that it stops, and did not end: %s", m.Name, lastWords(m, 400))
 	}
@@ -83,7 +83,7 @@ func TestFaultDisk(t *testing.T) {
 				if who == "follower" {
 					m = others[0]
 				}
-				// It may stop, so nothing is expected of it; of the others everything is.
+				// This member may stop, but the others must work fully.
 				r.stands[m.Name].down()
 				gaveUp := r.inject(m, 4*time.Second, nil, c.faults...)
 				t.Logf("%s gave up: %v; its last words: %s", m.Name, gaveUp, lastWords(m, 3))

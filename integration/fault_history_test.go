@@ -20,8 +20,8 @@ import (
 // existing names the entry that is in the way of another.
 var existing = regexp.MustCompile(`entry (\S+) has the same selectors`)
 
-// registers are the entries whose whole history is recorded. One of which an answer was lost is laid aside: each lost answer
-// doubles what the checker must consider.
+// registers are the entries whose whole history is recorded. An entry is retired after a lost answer, because each lost
+// answer doubles what the checker must consider.
 type registers struct {
 	prefix string
 	mu     sync.Mutex // guards what follows
@@ -157,7 +157,7 @@ func (r *faultRun) ask(client int, member string, e *subject, in history.Input) 
 	return out.Result
 }
 
-// readAll reads every register that there was through every member: what was acknowledged must fit what is there at the end.
+// readAll reads every register that there was through every member: the final state must match the acknowledged writes.
 func (r *faultRun) readAll() {
 	for i, m := range r.Members {
 		for _, e := range r.registry.every() {

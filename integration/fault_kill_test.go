@@ -32,7 +32,7 @@ func (f *faultWorld) roles() (leader *cluster.Member, others []*cluster.Member) 
 	return leader, others
 }
 
-// restart starts a member that is down, as a supervisor would, and counts upon it again.
+// restart starts a member that is down, as a supervisor would, and expects it to work again.
 func (r *faultRun) restart(m *cluster.Member) {
 	r.t.Helper()
 	if err := r.RestartMember(r.faultWorld.ctx, m); err != nil {
@@ -128,7 +128,8 @@ func TestFaultKill(t *testing.T) {
 	})
 }
 
-// TestFaultReplace has a member lose its log, which it says, and puts a new one of the same name into its place.
+// TestFaultReplace damages a member's log, checks that the member reports it, and replaces the member with a new one of
+// the same name.
 func TestFaultReplace(t *testing.T) {
 	f := newFaultWorld(t, 5*time.Minute, "", nil)
 	runFault(t, f, "a follower's log torn in half; the member removed and joined again", func(t *testing.T, r *faultRun) {
@@ -136,7 +137,7 @@ func TestFaultReplace(t *testing.T) {
 		m := others[0]
 		r.stands[m.Name].down()
 		m.Kill()
-		// Half of what is in it: bbolt makes its file grow in steps, and what is behind the last page is zeros.
+		// Keep half of the used bytes. bbolt grows its file in steps, so the file ends in zeros.
 		change(t, filepath.Join(m.Dir, "data/raft/log.db"), func(b []byte) []byte { return half(bytes.TrimRight(b, "\x00")) })
 		if err := r.LaunchMember(m); err != nil {
 			t.Fatal(err)

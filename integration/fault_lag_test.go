@@ -19,8 +19,9 @@ import (
 	"countersign.io/countersign/server"
 )
 
-// TestFaultMemberThatLags has the entry of a running workload replaced while one member is cut off from the others. Then that one is all
-// that the agent can reach: it does not know the new entry, and the old one still. The workload keeps what it has.
+// TestFaultMemberThatLags has the entry of a running workload replaced while one member is cut off from the others.
+// Then the agent can reach only that member, which still has the old entry and not the new one. The workload keeps its
+// SVID.
 func TestFaultMemberThatLags(t *testing.T) {
 	f := newFaultWorld(t, 5*time.Minute, "", nil)
 	leader, others := f.roles()
@@ -44,7 +45,7 @@ func TestFaultMemberThatLags(t *testing.T) {
 		}
 		return err
 	}
-	serves := func(m *cluster.Member) error { // whether the agent is at it
+	serves := func(m *cluster.Member) error { // whether the agent is connected to m
 		ctx := metadata.AppendToOutgoingContext(f.ctx, server.MetadataStale, "true")
 		list, err := f.admins[m.Name].ListAgents(ctx, &adminv1.ListRequest{})
 		if err == nil && !slices.ContainsFunc(list.Agents, func(a *adminv1.Agent) bool { return a.Connected }) {

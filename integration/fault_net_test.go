@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// cut loses what each of one side sends to each of the other, in that direction only; a nil member is this machine with its
+// cut drops all packets from one group to the other, in that direction only; a nil member is this machine with its
 // agent and clients.
 func (r *faultRun) cut(from, to []*cluster.Member) { r.wires(from, to, r.Net.Cut) }
 
@@ -32,8 +32,9 @@ func (r *faultRun) wires(from, to []*cluster.Member, do func(from, to string) er
 	}
 }
 
-// TestFaultPartition cuts the members' network in every way that three can be cut. Nobody is told: what is sent is lost. A
-// member that is cut off from the others issues on for max_staleness, which is more than any of this takes; it cannot write.
+// TestFaultPartition cuts the members' network in every way that three can be cut. Packets are dropped silently. A
+// member that is cut off from the others keeps issuing for max_staleness, which is more than any of this takes; it
+// cannot write.
 func TestFaultPartition(t *testing.T) {
 	f := newFaultWorld(t, 8*time.Minute, "", nil)
 	const lasting = 5 * time.Second
@@ -105,7 +106,7 @@ func TestFaultPartition(t *testing.T) {
 		r.mend(side{others[0]}, side{leader})
 	})
 	runFault(t, f, "the member that the agent uses cannot be reached by it", func(t *testing.T, r *faultRun) {
-		// Which one it is does not show: each in turn, both ways.
+		// The agent's member is not known, so cut off each in turn, in both directions.
 		for _, m := range f.Members {
 			r.stands[m.Name].down()
 			r.cut(side{nil}, side{m})

@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/integration/history"
 )
 
-// faultRun is the account of one fault.
+// faultRun tracks the load and its results during one fault.
 type faultRun struct {
 	*faultWorld
 	t        *testing.T
@@ -44,9 +44,9 @@ type faultRun struct {
 	slowest   time.Duration // JWT-SVID through the agent
 }
 
-// runFault breaks something under a full load, and checks everything that is promised whatever breaks. fault returns when it
-// is over and what it killed runs again; it calls healed when nothing was broken any more. What the fault itself makes
-// impossible, it takes down.
+// runFault injects a fault under full load, and checks the guarantees that hold under any fault. fault returns once the
+// fault is over and the killed processes run again, and calls healed at the moment when nothing is broken any more. It
+// must mark as down the processes that the fault necessarily disables.
 func runFault(t *testing.T, f *faultWorld, name string, fault func(t *testing.T, r *faultRun)) {
 	t.Run(name, func(t *testing.T) {
 		if f.stuck {
@@ -198,7 +198,7 @@ func (r *faultRun) look(m *cluster.Member) error {
 		}
 		return history.OneActive(list)
 	}
-	// Nothing is rotated in these tests: what is in the bundle is active.
+	// Nothing is rotated in these tests: every authority in the bundle is active.
 	res, err := r.admins[m.Name].GetBundle(ctx, &adminv1.Empty{})
 	if err != nil {
 		return nil // nothing seen
@@ -258,7 +258,7 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 	}
 }
 
-// progress waits until everything that is not down has done more: recovered.
+// progress waits until every process that is up has completed more work, which shows recovery.
 func (r *faultRun) progress(when string) {
 	r.t.Helper()
 	r.mu.Lock()

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// timeWorld are members whose clocks are wrong by what is in the file "clock" of their folders.
+// timeWorld has members whose clocks are offset by the duration in the file "clock" of their folders.
 type timeWorld struct{ *world }
 
 func newTimeWorld(t *testing.T, members int) timeWorld {
@@ -67,7 +67,7 @@ func (w timeWorld) says(m *cluster.Member, command string, words ...string) {
 	w.t.Helper()
 	w.eventually(command+" on "+m.Name+" says it", func() error {
 		cmd := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign"), append(strings.Fields(command), "--socket", m.Socket)...)
-		said, _ := cmd.CombinedOutput() // its exit code is not the matter
+		said, _ := cmd.CombinedOutput() // the exit code does not matter
 		for _, word := range words {
 			if !strings.Contains(string(said), word) {
 				return fmt.Errorf("%q is not in: %s", word, said)
@@ -77,7 +77,7 @@ func (w timeWorld) says(m *cluster.Member, command string, words ...string) {
 	})
 }
 
-// ownTime is more than what a leader looks at once a minute takes to happen twice.
+// ownTime is long enough for a leader's once-a-minute checks to run twice.
 const ownTime = 130 * time.Second
 
 // TestTimeLeaderAYearAhead: for minutes a leader's clock is more than a year ahead. The authorities, their keys and an entry that ends in

@@ -31,8 +31,9 @@ import (
 	"countersign.io/countersign/integration/issuer"
 )
 
-// faultWorld is a cluster whose members live in network namespaces, and what is done with it all the time: faultRun adds to
-// that one fault and a fresh account. What is counted upon is a stand: down is what the fault takes away by itself.
+// faultWorld is a cluster under constant load whose members run in network namespaces. A faultRun adds one fault and
+// fresh bookkeeping. Each process that must work has a stand, which is marked down while the fault disables the
+// process.
 type faultWorld struct {
 	*world
 	agent   *cluster.Agent
@@ -43,14 +44,14 @@ type faultWorld struct {
 	agentUp *stand
 	serials *history.Serials
 	runs    int
-	stuck   bool // what is broken stayed so
+	stuck   bool // the cluster did not recover from a fault
 	gaps    *gaps
 }
 
 // nets numbers the bridges of this process.
 var nets atomic.Int32
 
-// needTools skips a test that needs what this machine has not.
+// needTools skips the test if a tool is not installed.
 func needTools(t *testing.T, tools ...string) {
 	t.Helper()
 	needRoot(t)
@@ -122,7 +123,7 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string, prepare
 	return f
 }
 
-// adminOf is one connection for a member's whole time: it is made again soon after the member is back.
+// adminOf returns a connection for a member's whole lifetime. It reconnects soon after the member is back.
 func adminOf(t *testing.T, m *cluster.Member) adminv1.AdminClient {
 	t.Helper()
 	conn, err := grpc.NewClient("unix:"+m.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()), soonAgain())
@@ -175,7 +176,7 @@ func (f *faultWorld) certificate(der []byte, from string) error {
 	return err
 }
 
-// gaps watches what a workload at the agent has.
+// gaps records when a workload at the agent had no valid SVID.
 type gaps struct {
 	mu      sync.Mutex // guards what follows
 	until   time.Time  // end of the newest SVID

@@ -62,7 +62,8 @@ func newFaults(t *testing.T) *faults {
 	return f
 }
 
-// verify is the end of each fault: nothing is lost, nothing failed that should not, the workloads noticed nothing.
+// verify runs after each fault. It checks that no write is lost, no call failed unexpectedly, and the workloads noticed
+// nothing.
 func (f *faults) verify(t *testing.T) {
 	t.Helper()
 	f.check(t)
@@ -189,7 +190,7 @@ func TestFaults(t *testing.T) {
 	f.load.stop()
 	f.load.wg.Wait()
 	f.check(t)
-	// Nothing is under way any more: all three have the same.
+	// No write is in flight, so all three members must have the same entries.
 	first, err := f.list(0)
 	if err != nil {
 		t.Fatal(err)
@@ -213,8 +214,8 @@ func TestFaults(t *testing.T) {
 	}
 }
 
-// TestFaultsQuorumLost kills two of three: the third issues on until max_staleness, says why it then does not, and issues again
-// when the others are back. It is a follower the first time, and the leader the second.
+// TestFaultsQuorumLost kills two of three: the third keeps issuing until max_staleness, says why it then stops, and
+// issues again when the others are back. It is a follower the first time, and the leader the second.
 func TestFaultsQuorumLost(t *testing.T) {
 	t.Parallel()
 	const stale = 6 * time.Second
@@ -272,7 +273,7 @@ func TestFaultsQuorumLost(t *testing.T) {
 	}
 }
 
-// until issues from one member until it does not, and checks when and how it ends.
+// until issues from one member until it refuses, and checks when and how it does.
 func (l *load) until(t *testing.T, m *cluster.Member, killed time.Time, stale time.Duration) {
 	t.Helper()
 	conn, err := l.client.Dial(m.Address)
@@ -285,7 +286,7 @@ func (l *load) until(t *testing.T, m *cluster.Member, killed time.Time, stale ti
 	if err != nil {
 		t.Fatal(err)
 	}
-	// A leader needs its lease's time to see that it is none, and a loaded machine its own: more than that it must not take.
+	// A leader needs one lease period to notice that it has lost its quorum, and a loaded machine adds some delay.
 	const slack = 5 * time.Second
 	issued := 0
 	for {

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// sequence is that of a trust domain's own bundle, and the bundle.
+// sequence returns the trust domain's own bundle and its sequence.
 func (w *world) sequence() (n int64, bundle string) {
 	w.t.Helper()
 	bundle = w.admin("bundle", "show", "--format", "spiffe")
@@ -75,7 +75,7 @@ func TestFederatedTrustDomain(t *testing.T) {
 	}
 	follows("the status follows the partner's bundle", next)
 
-	// The partner is away: what is wrong is said, and the last good bundle stays.
+	// The partner is down: the status says so, and the last good bundle stays.
 	partner.Members[0].Kill()
 	o := w.becomes(k, "federatedtrustdomains", "partner", "False", "Failed", "could not be refreshed since", listen)
 	if n, _ := at(o); n != next {
@@ -95,7 +95,7 @@ func TestFederatedTrustDomain(t *testing.T) {
 	}
 	follows("the partner is back", next)
 
-	// A bundle that is none is refused, and what was there before stays.
+	// A malformed bundle is refused, and the previous one stays.
 	bad := object{}
 	for key, v := range spec {
 		bad[key] = v

@@ -65,7 +65,7 @@ func newFormed(t *testing.T, k *kubeAPI, replicas int) *formed {
 	return f
 }
 
-// three starts as many members, and waits until they are one cluster.
+// three starts three members and waits until they form one cluster.
 func (f *formed) three() {
 	f.t.Helper()
 	for i := range 3 {
@@ -81,7 +81,8 @@ func (f *formed) three() {
 	}
 }
 
-// memberKubeconfig is what the chart's Role and ClusterRole let the members' account do, and a kubeconfig as that account.
+// memberKubeconfig grants the members' account the rights of the chart's Role and ClusterRole, and returns its
+// kubeconfig.
 func (k *kubeAPI) memberKubeconfig(ns, account string) string {
 	k.t.Helper()
 	meta := metav1.ObjectMeta{Name: "countersign-members"}
@@ -160,7 +161,7 @@ func (f *formed) token(m *cluster.Member, p kubePod) {
 	}
 }
 
-// notReady waits until the process says on /ready what contains every text.
+// notReady waits until the process's /ready response contains every text.
 func (f *formed) notReady(health string, want ...string) string {
 	f.t.Helper()
 	ctx, cancel := context.WithTimeout(f.k.ctx, time.Minute)
@@ -188,8 +189,8 @@ func (f *formed) notReady(health string, want ...string) string {
 	}
 }
 
-// TestFormByThemselves: three pods of a StatefulSet, started at once, become one cluster, and an agent joins it, without anybody doing
-// anything; and who may not be a member is none.
+// TestFormByThemselves: three pods of a StatefulSet, started at once, become one cluster, and an agent joins it,
+// without an operator. A pod that is not entitled to be a member is refused.
 func TestFormByThemselves(t *testing.T) {
 	k := newKubeAPI(t)
 	f := newFormed(t, k, 4)
@@ -260,8 +261,9 @@ func (f *formed) replicas(n int) {
 	}
 }
 
-// TestFormScaledWhileOneIsLost: of three members one is lost with its node, and then there is to be only one. The other that goes takes out the lost one too,
-// so that the last decides alone; and when there are to be three again, both join by themselves with their old folders.
+// TestFormScaledWhileOneIsLost: one of three members is lost with its node, and the StatefulSet is scaled to one. The
+// departing member also removes the lost one, so that the last has a quorum alone. After scaling back to three, both
+// rejoin by themselves with their old folders.
 func TestFormScaledWhileOneIsLost(t *testing.T) {
 	k := newKubeAPI(t)
 	f := newFormed(t, k, 3)
@@ -293,7 +295,8 @@ func TestFormScaledWhileOneIsLost(t *testing.T) {
 	}
 }
 
-// sidecar is a pod's own: its identity comes by its token alone, a change of the entries by push, and its end with the pod's.
+// sidecar tests a pod's sidecar: it gets the identity by the token alone, receives entry changes by push, and loses the
+// identity when the pod ends.
 func (f *formed) sidecar(t *testing.T, bundle string) {
 	dir, err := os.MkdirTemp("", "cs-pod-")
 	if err != nil {
@@ -365,7 +368,7 @@ func (f *formed) sidecar(t *testing.T, bundle string) {
 	}
 	w.createEntry("--id", "spiffe://"+trustDomain+"/more", "-s", "k8s:ns:shop", "-s", "k8s:sa:lonely", "-s", "k8s:cluster:main")
 	wait("another identity, by push", func(ids []string) bool { return len(ids) == 1 && strings.HasSuffix(ids[0], "/more") })
-	// The members go away: what is held is served on, also to a new caller with another token.
+	// The members stop responding. Cached SVIDs are still served, also to a new caller with another token.
 	for _, m := range f.Members {
 		m.Signal(syscall.SIGSTOP)
 	}
@@ -400,7 +403,7 @@ func (f *formed) sidecar(t *testing.T, bundle string) {
 	}
 }
 
-// contexts are what a stream brings.
+// contexts receives the updates of a stream.
 type contexts struct {
 	update func(*workloadapi.X509Context)
 	ended  func(error)

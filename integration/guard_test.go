@@ -18,7 +18,7 @@ import (
 
 const installLine = "countersign install kube --trust-domain example.org -f bin/image/values.yaml --kube-version"
 
-// terminal is the administrator's.
+// terminal returns a shell with the administrator's kubeconfig.
 func (k *kubeAPI) terminal() *terminal {
 	return newTerminal(k.t, k.ctx, filepath.Join(k.dir, "pki", "admin.kubeconfig"), "image: {registry: registry.example/team, tag: v1}\n")
 }
@@ -37,8 +37,8 @@ func (m *terminal) refuses(line, because string) {
 	}
 }
 
-// TestDeletedByThePipe: who hands what install kube prints to kubectl delete, once or twice, loses what runs and nothing else: not the namespace, with
-// the claims that hold the CA, and not the resources. The same line installs it again.
+// TestDeletedByThePipe: piping the output of install kube to kubectl delete, once or twice, deletes only the running
+// parts: not the namespace, with the claims that hold the CA, and not the resources. The same line installs it again.
 func TestDeletedByThePipe(t *testing.T) {
 	k := newKubeAPI(t, "--allow-privileged=true")
 	m := k.terminal()
@@ -76,7 +76,7 @@ func TestDeletedByThePipe(t *testing.T) {
 	}
 	m.refuses("kubectl delete namespace countersign --dry-run=server", "uninstall kube")
 
-	// By the book: what may go goes, and the rest does when it is said so.
+	// The documented way deletes the replaceable objects first, and the rest only on explicit request.
 	m.ok(documented(t, "KUBERNETES.md", "kubectl delete workloadidentities"))
 	m.ok(documented(t, "KUBERNETES.md", "countersign uninstall kube | kubectl delete"))
 	left := m.ok("kubectl get clusterroles,clusterrolebindings,csidrivers,validatingadmissionpolicies,validatingadmissionpolicybindings -o name | grep countersign; kubectl get all,cm,sa -n countersign -o name")
@@ -96,8 +96,8 @@ func TestDeletedByThePipe(t *testing.T) {
 	}
 }
 
-// TestSecondInstallation: the API server refuses members or agents where another namespace has them, and the first installation is as it was. The
-// documented split over two namespaces is none.
+// TestSecondInstallation: the API server refuses members or agents where another namespace has them, and the first
+// installation is unchanged. The documented split over two namespaces is allowed.
 func TestSecondInstallation(t *testing.T) {
 	k := newKubeAPI(t, "--allow-privileged=true")
 	m := k.terminal()
@@ -147,7 +147,7 @@ func TestSecondInstallation(t *testing.T) {
 	}
 	m.ok(install(members))
 
-	// Where the first is gone, there may be another.
+	// Once the first installation is removed, another is allowed.
 	m.ok("countersign uninstall kube " + members + " | kubectl delete --ignore-not-found -f -")
 	m.ok("countersign uninstall kube " + agents + " | kubectl delete --ignore-not-found -f -")
 	m.ok(install("-n other"))

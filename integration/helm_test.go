@@ -9,8 +9,9 @@ import (
 	"testing"
 )
 
-// TestHelmRelease lives through a release by Helm, as the documentation has it: installed by the first release's chart, upgraded with the values that it
-// has, rolled back, refused where a value is misspelt and where there is one already, and uninstalled without its CA.
+// TestHelmRelease follows a Helm release through its documented life: installed by the first release's chart, upgraded
+// with the values that it has, rolled back, refused where a value is misspelt and where there is one already, and
+// uninstalled without its CA.
 func TestHelmRelease(t *testing.T) {
 	if _, err := os.Stat("helm/bin/helm"); err != nil {
 		t.Skipf("%v: make thirdparty builds it", err)

@@ -19,7 +19,7 @@ import (
 
 const shortTTL = "x509_ttl: 5s\nmax_staleness: 1m\n"
 
-// register tells the members of the kube cluster "kube", in place of what they knew of it.
+// register registers the kube cluster "kube", replacing an earlier registration.
 func register(w *world, how ...string) {
 	w.t.Helper()
 	w.admin(append([]string{"kube", "add", "kube", "--replace", "--issuer", kubeIssuer, "--default-id", identity.DefaultKubeID}, how...)...)
@@ -41,7 +41,7 @@ func asker(w *world) func(token string) (id string, err error) {
 	}
 }
 
-// askerOfAll has an agent ask for all that a pod is, in the order in which programs see it.
+// askerOfAll has an agent ask for all identities of a pod, in the order in which programs see it.
 func askerOfAll(w *world) func(token string) (ids []string, err error) {
 	w.t.Helper()
 	c, err := w.NewClient(w.ctx, "kube/node-1")
@@ -141,7 +141,8 @@ func TestKubeForms(t *testing.T) {
 	}
 }
 
-// TestKubeIssuerChanges: an API server has a new issuer and takes tokens of the one before. The cluster is registered with that, and stays the same one.
+// TestKubeIssuerChanges: an API server has a new issuer and still accepts tokens of the old one. The cluster is
+// registered with the old issuer, and stays the same cluster.
 func TestKubeIssuerChanges(t *testing.T) {
 	const before = "https://before.example.org"
 	k := newKubeAPI(t, "--service-account-issuer="+before)
@@ -188,7 +189,7 @@ func TestKubePodEnds(t *testing.T) {
 	n := newKubelet(t, w.ctx, w.Cluster, a.Socket)
 	for _, f := range []struct {
 		name, kubeconfig string
-		within           time.Duration // generous: what a person is told is the log below
+		within           time.Duration // a generous limit; the measured time is logged below
 	}{
 		{"pods watched", seeing, 15 * time.Second},
 		{"pods not watched", blind, 40 * time.Second},
@@ -414,7 +415,8 @@ func TestKubeDown(t *testing.T) {
 	unavailable("gone, keys and TokenReview")
 }
 
-// TestKubeDownAlone has an API server hang that many pods of a node depend on: what does not depend on it is served as ever.
+// TestKubeDownAlone hangs an API server that many pods of a node depend on. Workloads that do not depend on it are
+// served as usual.
 func TestKubeDownAlone(t *testing.T) {
 	k := newKubeAPI(t)
 	w := newWorld(t, 1, shortTTL)
@@ -479,7 +481,7 @@ func TestKubeTwoClusters(t *testing.T) {
 			t.Errorf("a pod of cluster %s: got %q, want %q", here, out, want)
 		}
 		there := map[string]string{"first": "second", "second": "first"}[here]
-		// As if a pod's volume had been carried over, with all that it says of itself.
+		// Simulate a pod's volume that was copied to the other cluster with all its claims.
 		if out := n.sandbox(pods[there].uid, "systemd", tokens[there]).ask(); !strings.HasPrefix(out, "refused PermissionDenied") {
 			t.Errorf("a pod of cluster %s behind an agent of cluster %s: %s", there, here, out)
 		}
@@ -488,13 +490,14 @@ func TestKubeTwoClusters(t *testing.T) {
 		}
 	}
 
-	// A token that claims to be of one and is signed by the other has no key, whatever else it says; and each API server backs its own alone.
+	// A token with one cluster's claims and the other's signature matches no key, and each API server accepts only its
+	// own tokens.
 	mixed := tokens["first"][:strings.LastIndex(tokens["first"], ".")] + tokens["second"][strings.LastIndex(tokens["second"], "."):]
 	n := newKubelet(t, w.ctx, w.Cluster, node["first"].Socket)
 	if out := n.sandbox(pods["first"].uid, "cgroupfs", mixed).ask(); !strings.HasPrefix(out, "refused") {
 		t.Errorf("a token with the other cluster's signature: %s", out)
 	}
-	// The pods' end in one cluster is nothing to the other's.
+	// Deleting a pod in one cluster does not affect the other cluster's pod.
 	first.delete(pods["first"])
 	w.eventually("a deleted pod's token is refused", func() error {
 		if out := n.sandbox(pods["first"].uid, "systemd", tokens["first"]).ask(); strings.HasPrefix(out, "identity") {
@@ -505,7 +508,7 @@ func TestKubeTwoClusters(t *testing.T) {
 	if out := newKubelet(t, w.ctx, w.Cluster, node["second"].Socket).sandbox(pods["second"].uid, "systemd", tokens["second"]).ask(); !strings.HasPrefix(out, "identity") {
 		t.Errorf("the other cluster's pod of the same name: %s", out)
 	}
-	// An agent's own token is of its cluster too.
+	// An agent's own token is bound to its cluster too.
 	agent := second.pod("shop", "agent", "agent", "node-1")
 	_, _, ready := startKubeAgent(w, "carried", "first", second.token(agent, "countersign"))
 	log := filepath.Join(w.Dir, "carried", "log")

@@ -92,7 +92,7 @@ func newKubeAPI(t *testing.T, flags ...string) *kubeAPI {
 	return k
 }
 
-// do is one call of the administrator's.
+// do makes one call as the administrator.
 func (k *kubeAPI) do(method, path string, in, out any) error {
 	return k.send(method, path, "application/json", in, out)
 }
@@ -133,7 +133,7 @@ func (k *kubeAPI) must(method, path string, in, out any) {
 	}
 }
 
-// namespace makes one, with the service account "default" that a controller would make.
+// namespace creates a namespace, with the service account "default" that a controller would make.
 func (k *kubeAPI) namespace(name string) {
 	k.t.Helper()
 	k.must(http.MethodPost, "/api/v1/namespaces", &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: name}}, nil)

@@ -34,7 +34,7 @@ func (p *play) must(method, path string, in, out any) {
 
 func (p *play) pods() string { return "/api/v1/namespaces/" + p.ns + "/pods" }
 
-// token is one as the kubelet gets it for a pod. It stands for what an attacker has stolen from it.
+// token requests a pod's token as the kubelet does. It stands for a token that an attacker has stolen.
 func (p *play) token(pod *corev1.Pod) string {
 	p.t.Helper()
 	in := &authv1.TokenRequest{Spec: authv1.TokenRequestSpec{
@@ -98,7 +98,7 @@ func (p *play) refused(token, says string) {
 
 func since(from time.Time) time.Duration { return time.Since(from).Round(10 * time.Millisecond) }
 
-// ended takes the errors that a pod's stream saw.
+// errors returns the errors that a pod's stream saw.
 func (r *running) errors() (out []glimpse) {
 	r.p.t.Helper()
 	for _, g := range r.seen() {
@@ -179,7 +179,7 @@ func TestStagePodsEnd(t *testing.T) {
 	}
 }
 
-// TestStageAccountDeleted has a service account go while its pod runs on.
+// TestStageAccountDeleted deletes a service account while its pod keeps running.
 func TestStageAccountDeleted(t *testing.T) {
 	p := onStage(t)
 	p.account("web")
@@ -195,7 +195,7 @@ func TestStageAccountDeleted(t *testing.T) {
 	t.Logf("the stream ended %v after the service account: %s", g.Time.Sub(began).Round(10*time.Millisecond), g.Error)
 }
 
-// TestStageAgentRestarts kills the node's agent. What it served is there again, by the same sockets.
+// TestStageAgentRestarts kills the node's agent. After the restart it serves the same identities on the same sockets.
 func TestStageAgentRestarts(t *testing.T) {
 	p := onStage(t)
 	k := p.talking()
@@ -233,7 +233,7 @@ func TestStageBadVolume(t *testing.T) {
 		p.apply(p.podManifest(name, "web", "\n  volumes: [{name: identity, csi: {driver: csi.countersign.io, readOnly: true, volumeAttributes: "+c.attributes+"}}]\n", volumeMounts, "", "/pod", "pause"))
 		p.event(name, "FailedMount", c.says)
 	}
-	// The kubelet takes nothing out of the volume that is not in it, nor follows what a pod could plant.
+	// The kubelet mounts no subPath that is not in the volume, and follows no link that a pod could plant.
 	for i, c := range []struct{ sub, says string }{{"agent.sock/x", ""}, {"nothing-there", ""}} {
 		name := fmt.Sprint("sub-", i)
 		p.apply(p.podManifest(name, "web", volume, "[{name: identity, mountPath: /run/countersign, readOnly: true, subPath: "+c.sub+"}]", "", "/pod", "pause"))
@@ -257,7 +257,7 @@ func TestStageBadVolume(t *testing.T) {
 	}
 }
 
-// TestStageNoToken has the kubelet hand over tokens for somebody else, and none.
+// TestStageNoToken has the kubelet hand over tokens for another audience, and no tokens.
 func TestStageNoToken(t *testing.T) {
 	p := onStage(t)
 	p.account("web")
@@ -397,8 +397,9 @@ func (p *play) settle() {
 	}
 }
 
-// TestStageTokenEnds has a pod's token end while the API server is away, so that the kubelet cannot renew it. The pod has it from a
-// folder of the node: one as the API server signs it, but of a minute, since that gives none of less than ten.
+// TestStageTokenEnds lets a pod's token expire while the API server is down, so that the kubelet cannot renew it. The
+// API server issues no token for less than ten minutes, so the test signs a one-minute token with its key and mounts
+// that from a folder of the node.
 func TestStageTokenEnds(t *testing.T) {
 	p := onStage(t)
 	p.account("web")
@@ -453,7 +454,7 @@ func TestStageTokenEnds(t *testing.T) {
 	r.until("an SVID by a new token", before, func(g glimpse) bool { return g.Event == "svid" })
 }
 
-// until signs a token anew, with the API server's own key, to end then.
+// until signs a token again with the API server's key, to expire at end.
 func (p *play) until(token string, end time.Time) string {
 	p.t.Helper()
 	pemKey, err := os.ReadFile(filepath.Join(p.n.Dir(), "pki", "sa.key"))

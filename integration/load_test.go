@@ -19,13 +19,13 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// stand is a process that the load counts upon from up, once it is ready, to down, before it is ended.
+// stand tracks when the load expects a process to work: from up, once it is ready, until down, before it is stopped.
 type stand struct {
 	name  string
 	mu    sync.Mutex // guards what follows
 	life  context.Context
 	end   context.CancelFunc
-	began chan struct{} // closed when there is a life
+	began chan struct{} // closed when the process is up
 }
 
 func newStand(name string) *stand { return &stand{name: name, began: make(chan struct{})} }
@@ -64,7 +64,7 @@ func (s *stand) alive(ctx context.Context) context.Context {
 	}
 }
 
-// load uses a cluster all the time and keeps account of what it was told.
+// load calls a cluster continuously and records the responses.
 type load struct {
 	w       *world
 	members []*stand
@@ -86,7 +86,7 @@ type load struct {
 	attempts int
 }
 
-// newLoad is one that does nothing yet.
+// newLoad returns a load that is not started yet.
 func newLoad(w *world) *load {
 	w.t.Helper()
 	l := &load{w: w, agent: newStand("the agent"), created: map[string]string{}, deleted: map[string]bool{}, refused: map[string]string{}, issued: map[string]int{}}
@@ -97,7 +97,7 @@ func newLoad(w *world) *load {
 	l.token = w.token("busy", "node-1")
 	l.ctx, l.stop = context.WithCancel(w.ctx)
 	for _, m := range w.Members {
-		// The client's record, and the pod's kube cluster, reach every member before it is counted upon.
+		// Wait until the client's record and the pod's kube cluster have reached every member.
 		w.eventually(m.Name+" issues", func() error { return l.once(m) })
 	}
 	return l
@@ -176,7 +176,7 @@ func (l *load) issue(m *cluster.Member, s *stand) {
 	}
 }
 
-// fetch asks the agent for what it must ask a member for: it may lose its member, and is to find the next.
+// fetch makes requests that the agent must forward to a member. If the agent loses its member, it must find another.
 func (l *load) fetch(a *cluster.Agent) {
 	for n := 0; ; {
 		life := l.agent.alive(l.ctx)
@@ -292,7 +292,7 @@ func definite(err error) bool {
 	return false
 }
 
-// progress waits until everything that is up has done more: what is meant by going on.
+// progress waits until every process that is up has completed more work.
 func (l *load) progress() {
 	l.w.t.Helper()
 	l.mu.Lock()
@@ -320,8 +320,8 @@ func (l *load) progress() {
 	})
 }
 
-// check compares every member with the account. It may be called while the load goes on: what was acknowledged before is to
-// be there.
+// check compares every member with the recorded responses. It may run during the load: all earlier acknowledged writes
+// must be present.
 func (l *load) check(t *testing.T) {
 	t.Helper()
 	l.mu.Lock()

@@ -42,7 +42,7 @@ func closeNodes() {
 // sharedNode is the node that tests share that do not harm it: bringing one up takes 10 to 20 s. A test has namespaces of its own.
 var sharedNode = sync.OnceValues(func() (*node.Node, error) { return startNode() })
 
-// kubernetes is the shared node, for one test, whose end it tells the reason of a failure.
+// kubernetes returns the shared node, and logs diagnostics if the test fails.
 func kubernetes(t *testing.T) (context.Context, *node.Node) {
 	t.Helper()
 	needRoot(t)

@@ -69,7 +69,7 @@ func webPKI(t *testing.T, dir string) {
 	write("web.key", "PRIVATE KEY", der)
 }
 
-// openidc is a member that serves what consumers read, and an agent.
+// openidc is a member that serves the OIDC documents, and an agent.
 type openidc struct {
 	*world
 	agent  *cluster.Agent
@@ -106,7 +106,7 @@ func (o *openidc) fetch(audience ...string) *jwtsvid.SVID {
 	return svid
 }
 
-// forged are tokens like a good one that must be refused, by what is wrong with them.
+// forged returns invalid variants of a good token, keyed by their fault.
 func (o *openidc) forged(good string) map[string]string {
 	o.t.Helper()
 	parsed, err := jose.ParseSignedCompact(good, []jose.SignatureAlgorithm{jose.ES256})
@@ -157,7 +157,7 @@ func (o *openidc) forged(good string) map[string]string {
 	}
 }
 
-// TestOIDCDocuments: what is served, and how long it may be kept.
+// TestOIDCDocuments checks the served documents and their cache lifetime.
 func TestOIDCDocuments(t *testing.T) {
 	o := newOpenIDC(t, "oidc: {max_age: 7s}\nfederation: {refresh_hint: 1s}\n")
 	raw, err := os.ReadFile(filepath.Join(o.dir, "ca.pem"))
@@ -184,7 +184,7 @@ func TestOIDCDocuments(t *testing.T) {
 	if len(keys.Keys) != 1 || keys.Keys[0].Use != "sig" || keys.Keys[0].Algorithm != "ES256" || !strings.Contains(head.Get("Cache-Control"), "max-age=7") {
 		t.Fatalf("%+v %v", keys, head)
 	}
-	// A prepared key is there before it signs, and signs no sooner than those who kept the keys without it have to ask again.
+	// A prepared key is published before it signs, and signs only after the cached key sets without it have expired.
 	prepared := time.Now()
 	o.admin("bundle", "prepare", "--kind", "jwt")
 	o.eventually("the prepared key is published", func() error {
@@ -309,7 +309,7 @@ func TestOIDCApache(t *testing.T) {
 	})
 }
 
-// apacheConf is docs/OIDC.md's, with what stands around it.
+// apacheConf is the configuration in docs/OIDC.md, completed to a whole file.
 const apacheConf = `Define dir %s
 ServerName localhost
 Listen %s

@@ -99,14 +99,14 @@ func TestPodsTokenReplaced(t *testing.T) {
 	out.wait(t, w.ctx, "the end, without a token", func(l []string) bool { return count(l, "permission denied") > before })
 }
 
-// TestPodsRefused has everything in the token's place that must not be read, and callers that are not whom they seem.
+// TestPodsRefused replaces the token with files that must not be read, and tries callers that disguise themselves.
 func TestPodsRefused(t *testing.T) {
 	k, w, n := podWorld(t)
 	mine, other := k.pod("shop", "mine", "mine", "node-1"), k.pod("shop", "other", "other", "node-1")
 	token, others := k.token(mine, "countersign"), k.token(other, "countersign")
 	granted := "identity spiffe://" + trustDomain + "/ns/shop/sa/mine"
 
-	// The host's file holds the right token: whoever follows a link to it gets the identity, and fails the test.
+	// The host's file holds the right token: an agent that follows a link to it gets the identity, and fails the test.
 	host := filepath.Join(w.Dir, "stolen")
 	if err := os.WriteFile(host, []byte(token), 0o644); err != nil {
 		t.Fatal(err)

@@ -12,8 +12,9 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// TestBinaryReplaced upgrades a program's file while it runs: the process keeps the identity that the entry gives to that path, renewal after
-// renewal. What is started from the new file has it by that entry too, and what is started from the old one has not.
+// TestBinaryReplaced upgrades a program's file while it runs: the process keeps the identity that the entry gives to
+// that path, renewal after renewal. A process started from the new file gets that identity too, and one started from
+// the old file does not.
 func TestBinaryReplaced(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "x509_ttl: 5s\nmax_staleness: 1m\n")
@@ -41,8 +42,9 @@ func TestBinaryReplaced(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	restarted := false // and so there was nobody to ask for a moment
-	// serials are those that the process has had; one that was refused has ended, or says so on a line that is no JSON.
+	restarted := false // the agent is briefly unavailable then
+	// serials returns the serials that the process has received. A refused process exits, or prints a line that is not
+	// JSON.
 	serials := func() map[string]bool {
 		data, err := os.ReadFile(log)
 		if err != nil {

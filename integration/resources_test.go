@@ -60,7 +60,7 @@ func (k *kubeAPI) crds() {
 	}
 }
 
-// crd applies one, and waits until the API server has it.
+// crd applies one definition, and waits until the API server has it.
 func (k *kubeAPI) crd(plural string) {
 	k.t.Helper()
 	raw, err := os.ReadFile("../deploy/chart/crds/" + plural + ".yaml")
@@ -238,13 +238,13 @@ func TestWorkloadIdentity(t *testing.T) {
 	k.label(web, map[string]any{"app": "web"})
 	w.is(token, "/apps/shop/web")
 
-	// A hand edit is put back, and a deletion made good.
+	// The controller reverts a manual edit and a manual deletion.
 	made := w.becomes(k, "workloadidentities", "web", "True", "Ready").at("status", "entries").([]any)[0].(string)
 	w.admin("entry", "update", made, "--id", id("/stolen"))
 	w.is(token, "/apps/shop/web")
 	w.admin("entry", "delete", made)
 	w.is(token, "/apps/shop/web")
-	// By the admin API, on the leader's own socket, and so on record: the edit, and that it was put back.
+	// The controller uses the admin API on the leader's socket, so both the edit and its reversal are in the audit log.
 	if out, err := w.Leader(w.ctx).Admin(w.ctx, w.Bin, "audit", "query", "-o", "json"); err != nil || strings.Count(out, `"action":"admin.update_entry"`) < 2 {
 		t.Errorf("audit: %v %s", err, out)
 	}
@@ -258,7 +258,7 @@ func TestWorkloadIdentity(t *testing.T) {
 			}
 		}
 	}
-	// Another leader goes on, and what is deleted is taken away.
+	// A new leader takes over, and removes the entries of a deleted resource.
 	first := w.Leader(w.ctx)
 	first.Kill()
 	if first == w.Members[0] {
@@ -375,7 +375,7 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		}
 	}
 	const had = "/apps/{k8s:ns}/web"
-	query = "?dryRun=All" // it may take the way back for the edit that it refuses
+	query = "?dryRun=All" // the policy might refuse to undo the edit
 	w.eventually("the policy is in force", func() error {
 		if err := put(object{"spiffeIDTemplate": id("/new/{k8s:ns}/web")}); err == nil {
 			return errors.New("the ID can be changed")
@@ -391,7 +391,7 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 	for _, c := range []struct {
 		what string
 		edit object
-		says string // empty: it is no loss
+		says string // empty: no pod loses its ID
 	}{
 		{"another ID", object{"spiffeIDTemplate": id("/new/{k8s:ns}/web")}, "1 pods have " + id(had)},
 		{"another trust domain", object{"spiffeIDTemplate": "spiffe://elsewhere.org/a/{k8s:ns}"}, "no IDs of another trust domain"},
@@ -422,7 +422,8 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 	ids("/new/shop/web")
 }
 
-// TestResourcesRefused: what is wrong is refused by the API server where a schema can say so, else by a condition and an event.
+// TestResourcesRefused: an invalid resource is refused by the API server where a schema can say so, else by a condition
+// and an event.
 func TestResourcesRefused(t *testing.T) {
 	w := newResources(t)
 	k := w.k
@@ -476,7 +477,7 @@ func TestResourcesRefused(t *testing.T) {
 			t.Fatalf("%s: %v", name, err)
 		}
 	}
-	// What only the controller can tell.
+	// Faults that only the controller can detect.
 	apply("elsewhere", object{"spiffeIDTemplate": "spiffe://elsewhere.org/a/{k8s:ns}", "podSelector": pods})
 	w.becomes(k, "workloadidentities", "elsewhere", "False", "Refused", "not of trust domain")
 	apply("foreign-dns", object{"spiffeIDTemplate": good, "podSelector": pods, "dnsNames": []string{"db.prod.svc"}})
@@ -494,7 +495,7 @@ func TestResourcesRefused(t *testing.T) {
 	w.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss", "--id", id("/boss"), "--admin-role", "operator")
 	apply("boss", object{"spiffeIDTemplate": id("/boss"), "namespaceSelector": pinned})
 	w.becomes(k, "workloadidentities", "boss", "False", "Conflict", id("/boss"))
-	// The older one goes: the other has it.
+	// Once the older resource is deleted, the other gets the ID.
 	if err := k.do(http.MethodDelete, resourcesAPI+"workloadidentities/pinned", nil, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -512,7 +513,7 @@ func TestResourcesRefused(t *testing.T) {
 		return fmt.Errorf("none of %d", len(all.Items))
 	})
 
-	// A kube cluster that was registered by hand is not taken over, and another's IDs are not to be had.
+	// A kube cluster that was registered by hand is not taken over, and another cluster's IDs cannot be claimed.
 	jwks, err := os.ReadFile(k.jwks())
 	if err != nil {
 		t.Fatal(err)
@@ -567,7 +568,8 @@ func TestResourcesRefused(t *testing.T) {
 	})
 }
 
-// TestBundlePublished: where the bundle is to be, it is, as it is now, whatever somebody writes there.
+// TestBundlePublished: the current bundle is published in every configured place, and other writers' changes are
+// reverted.
 func TestBundlePublished(t *testing.T) {
 	w := newResources(t)
 	k := w.k
@@ -637,11 +639,11 @@ func TestBundlePublished(t *testing.T) {
 		return nil
 	})
 
-	// What members may do no longer is known before somebody misses it.
+	// check reports a permission that the members have lost, before it is needed.
 	says := func(words ...string) {
 		t.Helper()
 		w.eventually("check says so", func() error {
-			// Its exit code is that of findings.
+			// The exit code only reflects the findings.
 			out, _ := exec.CommandContext(w.ctx, filepath.Join(w.Bin, "countersign"), "check", "--socket", w.Members[0].Socket).CombinedOutput()
 			for _, word := range words {
 				if !strings.Contains(string(out), word) {

@@ -41,7 +41,7 @@ func newAway(t *testing.T, members int, yaml string) *away {
 	return w
 }
 
-// keysOnRecord waits until each member has told its lasting key, which takes a leader a few seconds at the most.
+// keysOnRecord waits until each member has registered its lasting key, which takes a leader a few seconds at the most.
 func (w *away) keysOnRecord(members int) {
 	w.t.Helper()
 	w.eventually("every member's lasting key is on record", func() error {
@@ -60,7 +60,7 @@ func (w *away) keysOnRecord(members int) {
 	})
 }
 
-// snapshots has every member take one, and then no other for a while.
+// snapshots has every member take a snapshot, and then no other for a while.
 func (w *away) snapshots() {
 	w.t.Helper()
 	for range 25 {
@@ -78,7 +78,7 @@ func (w *away) snapshots() {
 	}
 }
 
-// replaceRoot replaces the x509 authority at once, without anybody who does not answer.
+// replaceRoot replaces the x509 authority at once, without waiting for unreachable parties.
 func (w *away) replaceRoot(m *cluster.Member) {
 	w.t.Helper()
 	for _, step := range []string{"prepare", "activate --force", "revoke --force"} {
@@ -104,7 +104,7 @@ func (w *away) start(members ...*cluster.Member) {
 	}
 }
 
-// agree checks that all have the same of what counts.
+// agree checks that all members have the same state.
 func (w *away) agree() {
 	w.t.Helper()
 	w.eventually("all members agree", func() error {
@@ -157,7 +157,7 @@ func TestMemberReturnsUnderRevokedAuthority(t *testing.T) {
 		w.replaceRoot(w.Members[0])
 	}
 	w.snapshots() // the log that it would need is gone as well
-	// Who leads now joined when it was off, and so did all that it could know the leader by.
+	// The current leader joined while the member was off, so the member knows none of its credentials.
 	fresh, err := w.StartMember(w.ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -206,7 +206,7 @@ func TestClusterReturnsAfterItsRootEnded(t *testing.T) {
 	w.agree()
 }
 
-// The same below an upstream, which has ended as well: each member says what to renew, and that done, nothing else is to be typed.
+// The same with an upstream that has expired too. Each member says what to renew, and nothing else is needed.
 func TestClusterReturnsAfterItsUpstreamEnded(t *testing.T) {
 	t.Parallel()
 	p := newCompanyPKI(t)
@@ -255,7 +255,7 @@ func TestMemberWithItsClockAhead(t *testing.T) {
 	w.agree()
 }
 
-// What is left of a cluster after a recovery from a member that lagged publishes a bundle that agents take.
+// A cluster that was recovered from a lagging member publishes a bundle that agents accept.
 func TestAgentsFollowARecoveredCluster(t *testing.T) {
 	t.Parallel()
 	w := newAway(t, 3, "")

@@ -82,8 +82,8 @@ func ping(addr string, conf *tls.Config) error {
 	return err
 }
 
-// TestRotationNested rotates the cluster above another one: that one is waited for, replaces its own authority, and no handshake
-// between workloads of the two fails. Then the authority above is compromised.
+// TestRotationNested rotates an upstream cluster. The rotation waits for the downstream cluster, which replaces its own
+// authority, and no handshake between workloads of the two fails. Then the authority above is compromised.
 func TestRotationNested(t *testing.T) {
 	t.Parallel()
 	above := newWorld(t, 1, shortLives)

@@ -10,8 +10,9 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// TestRotationPartitioned: an agent is cut off from every member, and the leader dies, in the middle of a rotation. The agent
-// serves on, with the bundle of before; so nothing may sign that it does not trust, and no handshake of its workloads fails.
+// TestRotationPartitioned: an agent is cut off from every member, and the leader dies, in the middle of a rotation. The
+// agent keeps serving the old bundle, so no authority that it does not trust may sign, and no handshake of its
+// workloads fails.
 func TestRotationPartitioned(t *testing.T) {
 	if os.Getuid() != 0 {
 		t.Skip("network namespaces need root")

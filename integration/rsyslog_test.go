@@ -181,8 +181,8 @@ func waitFor(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// TestRsyslog: a real collector that refuses the member's certificate has nothing decided. One that takes it and is killed, three times and
-// once while the member restarts, ends up with every record.
+// TestRsyslog: no decision is made while a real collector refuses the member's certificate. A collector that accepts it
+// ends up with every record, although it is killed three times, and once while the member restarts.
 func TestRsyslog(t *testing.T) {
 	root, err := filepath.Abs("kube/bin/debs")
 	if err != nil {

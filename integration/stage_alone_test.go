@@ -46,13 +46,13 @@ func sidecarOf() string {
 `, agentImage, kubeDomain)
 }
 
-// withBundle has the members publish the bundle in the test's namespace, and no pod in it that has more than restricted pods may.
+// withBundle has the members publish the bundle in the test's namespace, and admits only restricted pods to it.
 func (p *play) withBundle() {
 	p.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: " + p.ns + `, labels: {countersign.io/bundle: "true", pod-security.kubernetes.io/enforce: restricted}}` + "\n")
 }
 
-// TestStageSidecar has a pod its identity from a sidecar, with nothing of the node, in a namespace of restricted pods: it is renewed, and it ends with
-// the pod. A token for somebody else gives none.
+// TestStageSidecar gives a pod its identity from a sidecar, with nothing of the node, in a namespace of restricted
+// pods: it is renewed, and it ends with the pod. A token for another audience gives none.
 func TestStageSidecar(t *testing.T) {
 	p := onStage(t)
 	p.withBundle()
@@ -85,7 +85,8 @@ func TestStageSidecar(t *testing.T) {
 	}
 }
 
-// TestStageAgentless has a pod show its own token to a member, once, and a second one with a token for somebody else refused.
+// TestStageAgentless has a pod show its own token to a member, once, and a second one with a token for another audience
+// refused.
 func TestStageAgentless(t *testing.T) {
 	p := onStage(t)
 	p.withBundle()

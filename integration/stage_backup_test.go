@@ -97,7 +97,7 @@ func TestStageBackup(t *testing.T) {
 
 	p.volumes(1)
 	typed(page[:from])
-	// kubectl warns of what it did not install itself: the stage did.
+	// kubectl warns about the objects that the stage installed without it.
 	if _, faults, err := m.run("countersign install kube --trust-domain " + kubeDomain + " -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err != nil {
 		t.Fatal(faults)
 	}
@@ -132,7 +132,7 @@ func TestStageBackup(t *testing.T) {
 		}
 	}
 
-	// What was written since is in none of the scheduled ones yet.
+	// This write is not in any scheduled backup yet.
 	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none", "--id", "spiffe://"+kubeDomain+"/late"); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}

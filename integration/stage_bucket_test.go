@@ -57,7 +57,7 @@ func TestStageBucket(t *testing.T) {
 	m.ok("head -c 32 /dev/urandom > backup.key && kubectl create secret generic countersign-backup -n countersign --from-file=key=backup.key")
 	m.ok(page[0] + " --from-file=ca.pem")
 	if _, faults, err := m.run("countersign install kube --trust-domain " + kubeDomain + " -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err != nil {
-		t.Fatal(faults) // warnings are of what the stage installed without kubectl
+		t.Fatal(faults) // warnings are expected, about objects that the stage installed without kubectl
 	}
 	p.rolled("with backups in a bucket")
 	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none", "--id", "spiffe://"+kubeDomain+"/in-a-bucket"); err != nil {

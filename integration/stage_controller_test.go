@@ -12,8 +12,9 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// TestStageController: the chart's controller runs in a real kubelet's pods, known to the members by its CSI volume alone, and pods have the
-// IDs that a WorkloadIdentity gives them. The one that works is killed, and the other goes on.
+// TestStageController: the chart's controller runs in a real kubelet's pods, known to the members by its CSI volume
+// alone, and pods have the IDs that a WorkloadIdentity gives them. The active controller is killed, and the other takes
+// over.
 func TestStageController(t *testing.T) {
 	p := onStage(t)
 	const controller = "spiffe://" + kubeDomain + "/controller"
@@ -80,7 +81,7 @@ spec:
 	has("/apps/" + p.ns + "/web")
 	take("one")
 
-	// The pod that holds the Lease goes at once, as with its node.
+	// The pod that holds the Lease vanishes at once, as if its node were lost.
 	holder := func() (who string) {
 		t.Helper()
 		if err := node.WaitFor(p.ctx, p.n, "/apis/coordination.k8s.io/v1/namespaces/countersign/leases", "countersign-controller", "a controller holds the Lease", func(l *object) bool {

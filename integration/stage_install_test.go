@@ -11,15 +11,15 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// terminal is the administrator's of the node's cluster.
+// terminal returns a shell with the administrator's kubeconfig for the node's cluster.
 func (p *play) terminal() *terminal {
 	m := newTerminal(p.t, p.ctx, p.n.Kubeconfig(), "image: {registry: node.test, tag: it}\n")
 	m.enter = p.n.Enter
 	return m
 }
 
-// TestStageScale makes three members one and three again, at once: those that go leave the cluster first, so that the one that stays decides alone, and
-// they join anew with the volumes that they had. A pod's identity outlives it.
+// TestStageScale scales from three members to one and straight back. The departing members leave the cluster first, so
+// that the remaining one has a quorum, and they join anew with the volumes that they had. A pod's identity outlives it.
 func TestStageScale(t *testing.T) {
 	p := onStage(t)
 	p.account("web")
@@ -44,8 +44,8 @@ func TestStageScale(t *testing.T) {
 	count(members)
 }
 
-// TestStageUninstall: a pod that has a volume cannot end once the agents are gone. What the documentation says finds it before, and lets it end
-// afterwards, with no member there. Installed again, it is the same trust domain.
+// TestStageUninstall: a pod that has a volume cannot end once the agents are gone. The documented commands find such a
+// pod beforehand, and release it afterwards without a member. Installed again, it is the same trust domain.
 func TestStageUninstall(t *testing.T) {
 	p := onStage(t)
 	t.Cleanup(func() { // for the tests that follow

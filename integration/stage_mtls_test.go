@@ -19,7 +19,7 @@ type talk struct {
 	at  int // lines that log has taken
 }
 
-// talking starts them, with CSI volumes; neither holds a token, a key or anything else from outside.
+// talking starts the two pods, with CSI volumes; neither holds a token, a key or anything else from outside.
 func (p *play) talking() *talk {
 	p.t.Helper()
 	p.account("backend")
@@ -32,7 +32,7 @@ func (p *play) talking() *talk {
 	return &talk{p: p, out: client.out, log: newEventLog()}
 }
 
-// shaken waits for so many more handshakes; none may have failed ever.
+// shaken waits for that many more handshakes, and checks that none has ever failed.
 func (k *talk) shaken(more int) {
 	k.p.t.Helper()
 	before := -1
@@ -60,7 +60,7 @@ func TestStageRotation(t *testing.T) {
 	k.shaken(50)
 	ctx, cancel := context.WithTimeout(p.ctx, 2*time.Minute)
 	defer cancel()
-	// A member that was removed, by an earlier test, may have signed what lasts for a day. What this one sees lasts 20 s.
+	// A member that an earlier test removed may have signed SVIDs that last a day. This test's SVIDs last 20 s.
 	if out, err := p.admin(ctx, "bundle", "rotate", "--use-deadline", "40s", "--watch"); err != nil {
 		waits, _ := p.admin(p.ctx, "bundle", "status")
 		t.Fatal(p.explain(p.ctx, fmt.Errorf("%w: %s\n%s", err, out, waits)))

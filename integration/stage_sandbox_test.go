@@ -65,7 +65,7 @@ func (r *running) boxed() {
 	r.p.t.Logf("pod %s sees kernel %q", r.pod.Name, got)
 }
 
-// files waits until the files of a volume are another SVID than before, and returns which.
+// files waits until a volume's files hold a new SVID, and returns its serial.
 func (r *running) files(account, before string) (serial string) {
 	r.p.t.Helper()
 	want := fmt.Sprintf("spiffe://%s/ns/%s/sa/%s", kubeDomain, r.p.ns, account)
@@ -98,8 +98,8 @@ func seesProcess(t *testing.T, last string) bool {
 	return false
 }
 
-// TestStageSandboxed has pods in gVisor, of whose processes the node sees none, their identity by the volume: by its socket where runsc
-// lets them connect to it, and by its files wherever it is.
+// TestStageSandboxed gives identities to gVisor pods, whose processes the node cannot see, through the volume: by its
+// socket if runsc allows connecting to it, and always by its files.
 func TestStageSandboxed(t *testing.T) {
 	p := inSandboxes(t)
 	p.account("web")
@@ -131,8 +131,8 @@ func TestStageSandboxed(t *testing.T) {
 	}
 }
 
-// TestStageSandboxedShared has the node's socket take runsc's process that connects for a pod in gVisor for that pod, by the pod's own token,
-// and never for a process of the node's.
+// TestStageSandboxedShared: when runsc connects to the node's socket for a gVisor pod, the agent attests it as that pod
+// by the pod's token, and never as a process of the node.
 func TestStageSandboxedShared(t *testing.T) {
 	p := inSandboxes(t)
 	p.account("web")
@@ -145,8 +145,8 @@ func TestStageSandboxedShared(t *testing.T) {
 	}
 }
 
-// TestStageSandboxedSidecar has a pod in gVisor its identity from a sidecar, where the annotations of docs/KUBERNETES.md have its
-// containers share the volume's sockets.
+// TestStageSandboxedSidecar gives a pod in gVisor its identity from a sidecar, where the annotations of
+// docs/KUBERNETES.md have its containers share the volume's sockets.
 func TestStageSandboxedSidecar(t *testing.T) {
 	p := inSandboxes(t)
 	p.withBundle()

@@ -44,7 +44,7 @@ var sharedStage = sync.OnceValues(func() (*stage, error) {
 	defer cancel()
 	s := &stage{n: n, installed: node.Installation{
 		Countersign: filepath.Join(bin, "countersign"), Programs: programs, TrustDomain: kubeDomain, Members: members,
-		// Lives are short, so that tests see many of them.
+		// Lifetimes are short, so that tests see many renewals.
 		Set: []string{"logFormat=text", "members.config={x509_ttl: 20s, max_staleness: 1m}", "bundle.namespaces=countersign.io/bundle=true"},
 	}}
 	if err := n.Install(ctx, s.installed); err != nil {
@@ -64,7 +64,7 @@ var sharedStage = sync.OnceValues(func() (*stage, error) {
 	return s, nil
 })
 
-// explain adds to an error what the pods of the product wrote last.
+// explain adds the last log lines of the product's pods to an error.
 func (s *stage) explain(ctx context.Context, err error) error {
 	pods, _ := s.n.Pods(ctx, "countersign", "")
 	for _, p := range pods {
@@ -202,7 +202,7 @@ func (p *play) start(name, manifest string) *running {
 	return &running{p, &pod, out}
 }
 
-// follow starts a pod with a CSI volume that prints what its stream sees; more is of its spec.
+// follow starts a pod with a CSI volume that prints what its stream sees; more extends its spec.
 func (p *play) follow(name, account, more string) *running {
 	p.t.Helper()
 	return p.start(name, p.podManifest(name, account, volume, volumeMounts, more, "/pod", "follow"))
@@ -264,11 +264,11 @@ func (r *running) identity() glimpse {
 	return g
 }
 
-// TestStageSharedSocket has a pod its identity by the node's socket, and none where a part of it is missing.
+// TestStageSharedSocket gives a pod its identity by the node's socket, and none where a part of it is missing.
 func TestStageSharedSocket(t *testing.T) {
 	p := onStage(t)
 	p.account("web")
-	// As documented, by the folder with nothing else in it; and as pods from before have it.
+	// Mount the dedicated folder, as documented, and then the folder that older pods mount.
 	only := strings.Replace(shared, "path: /run/countersign,", "path: /run/countersign/shared,", 1)
 	p.start("web", p.podManifest("web", "web", only, sharedMounts, "", "/pod", "follow")).identity()
 	p.start("before", p.podManifest("before", "web", shared, sharedMounts, "", "/pod", "follow")).identity()

@@ -19,7 +19,7 @@ import (
 
 const namespaced = "/namespaces/countersign/"
 
-// rolled waits until the members and the agent are what was applied last, and ready.
+// rolled waits until the members and the agent run the last applied spec and are ready.
 func (p *play) rolled(what string) {
 	p.t.Helper()
 	began := time.Now()
@@ -96,7 +96,7 @@ func TestStageUpgrade(t *testing.T) {
 	p.follow("late", "late", "").identity()
 	p.testPod()
 
-	// What does not start stops the upgrade at the first member.
+	// An image that does not start stops the upgrade at the first member.
 	p.install("--set", "image.tag=real", "--set", "members.image=node.test/missing:1", "--set", "image.pullPolicy=Never")
 	stuck := func(pod *corev1.Pod) bool {
 		for _, s := range pod.Status.ContainerStatuses {

@@ -12,7 +12,7 @@ import (
 	"testing"
 )
 
-// terminal runs what the documentation says as a reader would: in a checkout, with kubectl for one cluster.
+// terminal runs documented commands as a reader would: in a checkout, with kubectl for one cluster.
 type terminal struct {
 	t   *testing.T
 	ctx context.Context
@@ -43,7 +43,7 @@ func newTerminal(t *testing.T, ctx context.Context, kubeconfig, values string) *
 	return &terminal{t, ctx, dir, append(os.Environ(), "HOME="+dir, "PATH="+path, "KUBECONFIG="+kubeconfig), func(f func() error) error { return f() }}
 }
 
-// run is one line of a shell, and what it said.
+// run runs one shell line and returns its output.
 func (m *terminal) run(line string) (stdout, stderr string, err error) {
 	cmd := exec.CommandContext(m.ctx, "bash", "-o", "pipefail", "-c", line)
 	cmd.Dir, cmd.Env = m.dir, m.env
@@ -64,7 +64,8 @@ func (m *terminal) ok(line string) string {
 	return out
 }
 
-// documented is the one line of code of a page of docs/ that begins so. What a test runs is what the page says.
+// documented returns the only code line with this prefix in a page of docs/, so that a test runs exactly the documented
+// command.
 func documented(t *testing.T, page, begins string) string {
 	t.Helper()
 	raw, err := os.ReadFile(filepath.Join("../docs", page))

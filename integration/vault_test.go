@@ -48,7 +48,7 @@ func startVault(t *testing.T) *realVault {
 	}
 	lines := bufio.NewScanner(r)
 	address := make(chan string, 1)
-	go func() { // to its end, or the process would stand still
+	go func() { // drain the output, or the process would block
 		for lines.Scan() {
 			if strings.HasPrefix(lines.Text(), "127.0.0.1:") {
 				address <- lines.Text()

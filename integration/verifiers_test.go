@@ -19,22 +19,22 @@ import (
 	"time"
 )
 
-// verifier is a program, or a library, that programs verify certificates by.
+// verifier is a program or library that verifies certificates.
 type verifier struct {
 	name string
-	// takes: it knows name constraints of URIs.
+	// takes is set if the verifier supports URI name constraints.
 	takes bool
-	// verify must tell of each whether svid.pem in the folder verifies by the roots in the other file.
+	// verify must report for each try whether svid.pem in the folder verifies by the roots in the other file.
 	verify func(w *world, tries []try) []error
 }
 
 type try struct {
 	name, folder, bundle string
-	constraint           bool // refused by who does not know it
+	constraint           bool // refused by verifiers that do not support the constraint
 	refuse               bool // by everybody
 }
 
-// each is for what starts fast.
+// each runs a verifier once per try, which suits programs that start quickly.
 func each(verify func(w *world, folder, bundle string) error) func(*world, []try) []error {
 	return func(w *world, tries []try) []error {
 		out := make([]error, len(tries))
@@ -206,8 +206,8 @@ func verifyByRustls(w *world, uv, folder, bundle string) error {
 	return refusal(w.tool("nothing\n", env, uv, "pip", "compile", "--no-cache", "--no-config", "--default-index", url, "-"))
 }
 
-// TestVerifiers has what programs verify certificates by judge X.509-SVIDs: of a cluster with its own root, of one below an upstream, and of one that has
-// the name constraint, which not all of them know. None may take it by a stranger's root.
+// TestVerifiers runs common verifiers on X.509-SVIDs: of a cluster with its own root, of one below an upstream, and of
+// one with the name constraint, which not all of them support. None may accept an SVID under an unrelated root.
 func TestVerifiers(t *testing.T) {
 	if _, err := os.Stat(pythonPackages); err != nil {
 		t.Skipf("%v: make integration installs it", err)

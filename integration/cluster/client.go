@@ -71,7 +71,7 @@ func (c *Cluster) NewClient(ctx context.Context, kubeNode string) (*Client, erro
 	return cl, nil
 }
 
-// Dial connects to one member; without an SVID yet, as a stranger.
+// Dial connects to one member; without an SVID yet, unauthenticated.
 func (cl *Client) Dial(address string) (*grpc.ClientConn, error) {
 	conf, err := server.PinnedTLS(cl.pin, spiffeid.TrustDomain{})
 	if err != nil {

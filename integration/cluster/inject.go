@@ -10,9 +10,9 @@ import (
 	"time"
 )
 
-// Inject makes system calls of a running process fail or wait, with strace: faults are its -e inject= expressions, such as
-// "fdatasync:error=EIO". paths, if any, are the only files that are meant. It returns when it is in effect; Stop on what it
-// returns ends it, and so does the end of p. What was injected is in the file log.
+// Inject makes system calls of a running process fail or wait, with strace: faults are its -e inject= expressions, such
+// as "fdatasync:error=EIO". paths, if any, limit the faults to those files. Inject returns once the faults are active.
+// They end when the returned process is stopped or p exits. The file log lists the injected faults.
 func (c *Cluster) Inject(ctx context.Context, p *Process, log string, paths []string, faults ...string) (*Process, error) {
 	argv := []string{"strace", "-f", "-qq", "-y", "-o", log, "-p", fmt.Sprint(p.PID())}
 	for _, path := range paths {
@@ -52,7 +52,7 @@ func (c *Cluster) Inject(ctx context.Context, p *Process, log string, paths []st
 	return tracer, nil
 }
 
-// traced reports whether every thread of a process is.
+// traced reports whether every thread of a process is being traced.
 func traced(pid int) bool {
 	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
 	for _, f := range files {
@@ -64,7 +64,7 @@ func traced(pid int) bool {
 	return len(files) > 0
 }
 
-// Pause stops a process for a while, as a machine does that swaps.
+// Pause stops a process for a while, as heavy swapping would.
 func (p *Process) Pause(d time.Duration) {
 	p.Signal(syscall.SIGSTOP)
 	time.Sleep(d)

@@ -17,7 +17,7 @@ type Net struct {
 	nodes map[string]int
 }
 
-// nowhere is a MAC address that nobody has: what is sent there is lost without a word, as on a broken wire.
+// nowhere is an unused MAC address. Packets sent to it are dropped silently, as on a broken link.
 const nowhere = "02:00:00:00:00:01"
 
 // NewNet makes the bridge, under a name that this process's other nets do not have; Close removes it and the namespaces.
@@ -78,10 +78,10 @@ func (n *Net) IP(name string) string {
 
 func (n *Net) space(name string) string { return n.bridge + "-" + name }
 
-// Wrap is what a command line begins with to run in a member's namespace.
+// Wrap returns the command prefix that runs a program in a member's namespace.
 func (n *Net) Wrap(name string) []string { return []string{"ip", "netns", "exec", n.space(name)} }
 
-// Cut loses what one sends to the other, in that direction only; "" is this machine. Neither is told.
+// Cut silently drops the packets from one member to another, in that direction only. "" is this machine.
 func (n *Net) Cut(from, to string) error {
 	return n.at(from, "neigh", "replace", n.IP(to), "lladdr", nowhere, "nud", "permanent")
 }

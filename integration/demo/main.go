@@ -113,7 +113,7 @@ func (s *stage) play(ctx context.Context) error {
 	if err := s.until(ctx, talk, "talking"); err != nil {
 		return err
 	}
-	if err := s.c.AllVote(ctx); err != nil { // a newcomer has none before it has been stable for two seconds
+	if err := s.c.AllVote(ctx); err != nil { // a new member votes only after it has been stable for two seconds
 		return err
 	}
 	if err := s.rotateRoot(ctx); err != nil {
@@ -175,7 +175,7 @@ func (s *stage) rotateRoot(ctx context.Context) error {
 	return nil
 }
 
-// killLeader is the worst that can happen to a cluster of three, and returns how long there was no leader.
+// killLeader kills the leader and returns how long there was no leader.
 func (s *stage) killLeader(ctx context.Context) (time.Duration, error) {
 	leader := s.c.Leader(ctx)
 	if leader == nil {
@@ -239,7 +239,7 @@ func (s *stage) sum(failover time.Duration) error {
 	return nil
 }
 
-// keep leaves the stage standing until the person has seen enough.
+// keep leaves the demo running until the user ends it.
 func (s *stage) keep(ctx context.Context) {
 	live := s.c.Members[0]
 	for _, m := range s.c.Members {

@@ -1,5 +1,6 @@
-// Package history records what clients of a cluster asked and were told, and says afterwards whether one cluster can have
-// told them that: whether reads and writes are linearizable, acknowledged writes are there, and serials are used once.
+// Package history records the requests and responses of a cluster's clients, and checks afterwards that a correct
+// cluster could have produced them: whether reads and writes are linearizable, acknowledged writes are there, and
+// serials are used once.
 package history
 
 import (
@@ -26,17 +27,17 @@ const (
 // Result of an operation.
 type Result string
 
-// The results. An operation that was refused before anything happened is none: it is dropped.
+// The results. An operation that was refused before anything happened is dropped from the history.
 const (
 	OK       Result = "ok"
-	Exists   Result = "exists"    // create: there is one, named in the answer
+	Exists   Result = "exists"    // create: the entry exists, and the answer names it
 	NotFound Result = "not found" // update, delete, get: there is none of that ID
-	Conflict Result = "conflict"  // update: of another revision than the one that was read
+	Conflict Result = "conflict"  // update: the revision has changed since it was read
 	Unknown  Result = "unknown"   // it may have happened, and may yet
 )
 
-// Input is what is asked of one register: the entry of one SPIFFE ID and one set of selectors, of which there is never
-// more than one. Its content is Hint, another one in each write.
+// Input is a request to one register: the entry of one SPIFFE ID and one set of selectors, of which there is never more
+// than one. Its content is Hint, which differs in each write.
 type Input struct {
 	Kind       Kind
 	Key        string // names the register
@@ -45,11 +46,11 @@ type Input struct {
 	Hint       string // create, update
 }
 
-// Output is what was answered.
+// Output is the response to an Input.
 type Output struct {
 	Result   Result
 	ID       string // create: of the entry that was made, or is there
-	Revision uint64 // ok, but for delete
+	Revision uint64 // set if the result is OK, except for delete
 	Hint     string // get
 }
 
@@ -63,13 +64,14 @@ type Recorder struct {
 // NewRecorder starts a history.
 func NewRecorder() *Recorder { return &Recorder{start: time.Now()} }
 
-// Begin notes that a client asks now. The func that it returns takes the answer; if it is not called, nothing was asked.
+// Begin records the start of a request. The returned func records the response. If it is never called, the request is
+// dropped.
 func (r *Recorder) Begin(client int, in Input) func(Output) {
 	call := time.Since(r.start)
 	return func(out Output) {
 		end := time.Since(r.start)
 		if out.Result == Unknown {
-			end = math.MaxInt64 // from its call on, or never, which is the same as after everything else
+			end = math.MaxInt64 // it may take effect any time after its call; never is equivalent to last
 		}
 		r.mu.Lock()
 		defer r.mu.Unlock()
@@ -87,12 +89,12 @@ func (r *Recorder) Len() int {
 // Verdict of a check.
 type Verdict struct {
 	Linearizable bool
-	Unchecked    bool   // it took too long to tell
+	Unchecked    bool   // the check timed out
 	Why          string // not linearizable: an operation that fits nowhere, with those around it
 }
 
-// Check says whether the operations can have been one after the other, each between its call and its answer. limit bounds
-// the search, which is exponential in the worst case.
+// Check reports whether the operations are linearizable: whether each can have taken effect atomically between its call
+// and its answer. limit bounds the search, which is exponential in the worst case.
 func (r *Recorder) Check(limit time.Duration) Verdict {
 	r.mu.Lock()
 	ops := slices.Clone(r.ops)
@@ -154,13 +156,13 @@ func partition(ops []porcupine.Operation) [][]porcupine.Operation {
 	return out
 }
 
-// blame finds the shortest beginning of a register's history that is not linearizable, and shows its end.
+// blame finds the shortest prefix of a register's history that is not linearizable, and shows its end.
 func blame(part []porcupine.Operation, deadline time.Time) string {
 	slices.SortFunc(part, func(a, b porcupine.Operation) int {
 		return int(min(a.Return, math.MaxInt64-1) - min(b.Return, math.MaxInt64-1))
 	})
 	n, _ := slices.BinarySearchFunc(part, true, func(o porcupine.Operation, _ bool) int {
-		// Those answered later than o may have happened before it was: they are there with an unknown outcome.
+		// Operations answered after o may have taken effect before it, so include them with an unknown outcome.
 		var known []porcupine.Operation
 		for _, p := range part {
 			if p.Return > o.Return && p.Call < o.Return {
@@ -196,13 +198,13 @@ func describe(o porcupine.Operation) string {
 // entry is a register's state.
 type entry struct {
 	there    bool
-	id       string // empty: made by a write whose answer is lost, so any
+	id       string // empty: unknown, because the write's answer was lost
 	revision uint64 // 0: likewise
 	hint     string
-	highest  uint64 // revision that was known, which never comes again
+	highest  uint64 // the highest known revision; revisions are never reused
 }
 
-// register is the model. What a lost answer would have told is taken from the first answer that tells it.
+// register is the model. Values from a lost answer are taken from the first later answer that has them.
 func register() porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return entry{} },

@@ -73,7 +73,7 @@ func TestCheckAccepts(t *testing.T) {
 	}
 }
 
-// TestCheckRefuses feeds the checker histories that no single cluster can have told: it must be able to fail.
+// TestCheckRefuses feeds the checker histories that no single cluster can have produced: it must be able to fail.
 func TestCheckRefuses(t *testing.T) {
 	for name, c := range map[string]struct {
 		ops []op

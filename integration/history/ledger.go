@@ -15,15 +15,15 @@ type Ledger struct {
 	unknown int
 }
 
-// NewLedger is an empty one.
+// NewLedger returns an empty Ledger.
 func NewLedger() *Ledger {
 	return &Ledger{made: map[string]string{}, gone: map[string]bool{}, refused: map[string]string{}}
 }
 
-// Made notes an acknowledged entry, by what it is for, and its ID.
+// Made records an acknowledged entry by its name and ID.
 func (l *Ledger) Made(name, id string) { l.set(func() { l.made[name] = id }) }
 
-// Refused notes that an entry was not made, and was said not to be.
+// Refused records that the creation of an entry was definitely refused.
 func (l *Ledger) Refused(name, why string) { l.set(func() { l.refused[name] = why }) }
 
 // Deleted notes that an entry's deletion was acknowledged.
@@ -52,7 +52,8 @@ func (l *Ledger) Unknown() (n int) {
 	return n
 }
 
-// Compare says what a member, once it has heard of all writes, has otherwise than it was told: lost are acknowledged writes.
+// Compare returns the differences between the ledger and the entries of a member that has caught up. lost lists the
+// acknowledged writes that are missing.
 func (l *Ledger) Compare(there map[string]string) (lost, wrong []string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -83,7 +84,7 @@ type Serials struct {
 	twice []string
 }
 
-// NewSerials is an empty one.
+// NewSerials returns an empty Serials.
 func NewSerials() *Serials { return &Serials{seen: map[string]string{}} }
 
 // Add notes a credential: its issuer and serial number (or a JWT's ID), its bytes, and who gave it. The same bytes may come
@@ -114,7 +115,7 @@ func (s *Serials) Twice() []string {
 // Authority is a signing key as some member sees it.
 type Authority struct{ ID, Kind, State string }
 
-// OneActive says what is wrong with a member's authorities: there is at the most one active of each kind.
+// OneActive returns an error if a member has more than one active authority of a kind.
 func OneActive(list []Authority) error {
 	active := map[string]string{}
 	for _, a := range list {

@@ -35,7 +35,7 @@ func (n *Node) administrator() (*http.Client, error) {
 	return rest.HTTPClientFor(conf)
 }
 
-// Kubeconfig is the administrator's, for a process in the node.
+// Kubeconfig returns the administrator's kubeconfig, for a process in the node.
 func (n *Node) Kubeconfig() string { return n.path("pki/admin.kubeconfig") }
 
 // Dial connects to a numeric address in the node's network.
@@ -80,7 +80,7 @@ func (n *Node) request(ctx context.Context, method, path, contentType string, bo
 	return res, nil
 }
 
-// Do is one call of the administrator's: in and out as JSON, nil for none.
+// Do makes one call as the administrator: in and out as JSON, nil for none.
 func (n *Node) Do(ctx context.Context, method, path string, in, out any) error {
 	var body []byte
 	if in != nil {
@@ -121,7 +121,7 @@ type object struct {
 	Items []yaml.Node `yaml:"items"`
 }
 
-// Path is where the API server has an object.
+// objectPath returns an object's path at the API server.
 func (n *Node) objectPath(ctx context.Context, o object) (string, error) {
 	base := "/apis/" + o.APIVersion
 	if !strings.Contains(o.APIVersion, "/") {
@@ -158,8 +158,8 @@ func (n *Node) objectPath(ctx context.Context, o object) (string, error) {
 	return base + "/" + k.Name + "/" + o.Metadata.Name, nil
 }
 
-// Apply applies the documents of a YAML stream, on the server's side, in their order. What a custom resource definition among
-// them defines is waited for.
+// Apply applies the documents of a YAML stream, on the server's side, in their order. It waits for the kinds that
+// custom resource definitions among them define.
 func (n *Node) Apply(ctx context.Context, manifest string) error {
 	return n.each(manifest, false, func(o object, doc []byte) error {
 		return n.poll(ctx, "the kind "+o.Kind, func() error {
@@ -229,14 +229,14 @@ func (n *Node) each(manifest string, backward bool, f func(object, []byte) error
 	return nil
 }
 
-// Event is one of a watch.
+// Event is a watch event.
 type Event struct {
 	Type   string // ADDED, MODIFIED, DELETED
 	Object json.RawMessage
 }
 
-// Watch calls f for each object of a collection and each change, until it says that it has seen enough. It begins anew when the
-// API server ends the watch, or is away.
+// Watch calls f for each object of a collection and each change, until f returns true. It reconnects when the API
+// server ends the watch, or is away.
 func (n *Node) Watch(ctx context.Context, path string, query url.Values, f func(Event) (enough bool, err error)) error {
 	for {
 		enough, err := n.watch(ctx, path, query, f)
@@ -252,7 +252,7 @@ func (n *Node) Watch(ctx context.Context, path string, query url.Values, f func(
 	}
 }
 
-// final is an error that asking again does not help.
+// final is an error that must not be retried.
 type final struct{ error }
 
 func (f final) Unwrap() error { return f.error }
@@ -362,7 +362,7 @@ func (n *Node) WaitReady(ctx context.Context, ns, selector string, count int) (p
 	return pods, err
 }
 
-// PodReady reports whether a pod says so, and is not about to end.
+// PodReady reports whether a pod is ready and not terminating.
 func PodReady(p *corev1.Pod) bool {
 	for _, c := range p.Status.Conditions {
 		if c.Type == corev1.PodReady && c.Status == corev1.ConditionTrue {
@@ -385,7 +385,7 @@ func describe(p *corev1.Pod) string {
 	return out
 }
 
-// Logs are what a pod's container has written; of the only one, where no container is named.
+// Logs returns the output of a pod's container. container may be empty if the pod has only one.
 func (n *Node) Logs(ctx context.Context, ns, pod, container string) (string, error) {
 	res, err := n.request(ctx, http.MethodGet, "/api/v1/namespaces/"+ns+"/pods/"+pod+"/log?container="+container, "application/json", nil)
 	if err != nil {
@@ -434,7 +434,7 @@ func (n *Node) Signal(ctx context.Context, p *corev1.Pod, container string, s sy
 	return err
 }
 
-// containerOf is what the runtime calls a container that runs; the only one, where none is named.
+// containerOf returns the runtime's ID of a running container. container may be empty if the pod has only one.
 func containerOf(p *corev1.Pod, container string) (string, error) {
 	for _, c := range append(p.Status.ContainerStatuses, p.Status.InitContainerStatuses...) {
 		if c.Name != container && container != "" {

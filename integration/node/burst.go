@@ -19,20 +19,20 @@ type Burst struct {
 	Count      int
 	Image      string // has the command pod (integration/pod), in its root
 	Attributes string // of the volumes, as a YAML map
-	// Alone has the same pods without the product: an empty volume, in which the program serves an SVID to itself. It is what the
-	// machine, the kubelet and the program take by themselves.
+	// Alone runs the same pods without the product: an empty volume, in which the program serves an SVID to itself. It
+	// measures the time that the machine, the kubelet and the program take by themselves.
 	Alone bool
 }
 
-// Took is how long one of them took.
+// Took holds the timings of one pod.
 type Took struct {
 	Asked time.Duration // from the request for all of them until the program had its first SVID
 	Began time.Duration // from the program's start until then
-	// Refused is how often the kubelet was told to try again, which it puts off longer each time.
+	// Refused counts the kubelet's retries, each of which backs off longer.
 	Refused int
 }
 
-// Burst starts the pods and tells of each how long it took to have its first SVID. Then it removes them.
+// Burst starts the pods and returns how long each took to get its first SVID. Then it removes them.
 func (n *Node) Burst(ctx context.Context, b Burst) (took []Took, err error) {
 	command, volume := "follow", "csi: {driver: csi.countersign.io, readOnly: true, volumeAttributes: "+b.Attributes+"}"
 	if b.Alone {

@@ -133,8 +133,8 @@ func (n *Node) groups() ([]string, error) {
 	return out, nil
 }
 
-// makeGroups makes what the kubelet wants to find, and a group for the daemons' share of the processors. In version 1, a new group of
-// cpuset has no processors until it is told.
+// makeGroups makes the cgroups that the kubelet expects, and a group for the daemons' share of the processors. In
+// version 1, a new group of cpuset has no processors until they are assigned.
 func (n *Node) makeGroups() error {
 	groups, err := n.groups()
 	if err != nil {
@@ -146,7 +146,7 @@ func (n *Node) makeGroups() error {
 		}
 		if _, err := os.Stat(filepath.Join(g, "cpu.shares")); err == nil {
 			n.slice = filepath.Join(g, "system")
-			// The whole node before what else is on the machine. Workers divide the first node's share.
+			// The node has priority over the machine's other processes. Workers divide the first node's share.
 			shares := "8192"
 			if n.first != nil {
 				shares = "1024"

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// What the node's network looks like inside; two clusters can have the same, each in namespaces of its own.
+// The addresses inside the node's network; two clusters can have the same, each in namespaces of its own.
 const (
 	Bridge     = "cni0"
 	Address    = "10.88.0.1" // of the first node
@@ -35,7 +35,7 @@ type Request struct {
 	Signal int
 }
 
-// Answer is what hold says to a request; or, with ID 0, that it is ready, or that what ran under a name has Ended.
+// Answer is hold's response to a request. With ID 0 it announces that hold is ready, or that a named daemon has Ended.
 type Answer struct {
 	ID     int
 	Error  string

@@ -14,7 +14,7 @@ type Installation struct {
 	Programs    string // folder of the static programs countersign and countersign-agent
 	TrustDomain string
 	Members     int
-	Set         []string // more values, as of countersign install kube
+	Set         []string // more values, as for countersign install kube
 }
 
 // Install makes images of the programs, applies what countersign install kube prints, and waits until the members and the agent
@@ -48,7 +48,7 @@ func (i Installation) Images() []Image {
 	return []Image{image("countersign", "65532:65532"), image("countersign-agent", "")}
 }
 
-// Render is what Install applies, with more arguments of countersign install kube.
+// Render returns the manifest that Install applies, with more arguments of countersign install kube.
 func (i Installation) Render(ctx context.Context, more ...string) (string, error) {
 	args := []string{"install", "kube", "--trust-domain", i.TrustDomain}
 	for _, set := range append([]string{

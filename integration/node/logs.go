@@ -13,7 +13,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 )
 
-// Output is what one run of a container has written, to be read also when the pod has gone.
+// Output is the log of one run of a container. It stays readable after the pod is deleted.
 type Output struct {
 	file *os.File
 	text strings.Builder

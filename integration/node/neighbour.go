@@ -10,9 +10,9 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
-// Neighbour has the API server see a second node that is ready, until the function that it returns is called. There is none: its
-// name says Windows, so that no pod of the product's is meant for it. Where no node at all answers, Kubernetes takes that for a fault
-// of its own and ends no pod; only beside a node that is well is another one lost.
+// Neighbour fakes a second, ready node until the returned function is called. The node claims to run Windows, so that
+// none of the product's pods is scheduled on it. Kubernetes treats a node as lost only if another is healthy: if no
+// node responds, it assumes a fault of its own and evicts no pod.
 func (n *Node) Neighbour(ctx context.Context) (leave func(), err error) {
 	const name, leases = "neighbour", "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 	now := metav1.Now()
@@ -49,7 +49,7 @@ func (n *Node) Neighbour(ctx context.Context) (leave func(), err error) {
 			case <-tick.C:
 			}
 			lease.Spec.RenewTime = &metav1.MicroTime{Time: time.Now()}
-			_ = n.Do(ctx, "PUT", leases+"/"+name, lease, &lease) // an API server that is away hears it the next time
+			_ = n.Do(ctx, "PUT", leases+"/"+name, lease, &lease) // if the API server is down, the next tick retries
 		}
 	}()
 	return func() {

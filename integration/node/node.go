@@ -35,7 +35,7 @@ const KubeletDir = "/var/lib/kubelet"
 // PauseImage is the one that keeps a pod's namespaces.
 const PauseImage = "node.test/pause:1"
 
-// Config says where what a node is made of is.
+// Config locates the programs and files of a node.
 type Config struct {
 	Dir   string // of this node, empty, with a path of 40 characters at the most: sockets live in it
 	Bin   string // has kubeapi and kubenode
@@ -67,7 +67,7 @@ type Node struct {
 	mu    sync.Mutex // guards kinds
 	kinds map[string]map[string]kind
 
-	background context.Context // of what runs in this process
+	background context.Context // for the goroutines in this process
 	stop       context.CancelFunc
 	done       sync.WaitGroup
 }
@@ -135,12 +135,12 @@ func (n *Node) start(ctx context.Context) error {
 	if err := WaitFor(ctx, n, "/api/v1/nodes", Name, "the node is ready", Ready); err != nil {
 		return err
 	}
-	// A controller makes it, and without it no pod can be made there.
+	// A controller creates the account, and no pod can be created without it.
 	any := func(*corev1.ServiceAccount) bool { return true }
 	return WaitFor(ctx, n, "/api/v1/namespaces/default/serviceaccounts", "default", "there is the service account default", any)
 }
 
-// Ready reports whether a node says so.
+// Ready reports whether a node has the condition Ready.
 func Ready(n *corev1.Node) bool {
 	for _, c := range n.Status.Conditions {
 		if c.Type == corev1.NodeReady {
@@ -176,8 +176,8 @@ func (n *Node) Log(name string) string {
 // daemon starts a program in the node.
 func (n *Node) daemon(ctx context.Context, name string, argv ...string) error {
 	if n.slice != "" {
-		// As systemd does: a group for each daemon, beside that of all pods. Without, each of their many processes had as large a share of
-		// the processors as all pods together, those of members and agents among them.
+		// As systemd does: a group for each daemon, beside that of all pods. Otherwise each of their many processes
+		// would get as large a share of the processors as all pods together, those of members and agents among them.
 		argv = append([]string{"/bin/sh", "-ec", `mkdir -p "$0"; echo 0 > "$0/cgroup.procs"; exec "$@"`, filepath.Join(n.slice, name)}, argv...)
 	}
 	path := n.conf.deb("bin") + ":" + n.conf.deb("sbin") + ":" + os.Getenv("PATH")
@@ -237,7 +237,7 @@ func (n *Node) HangAPI(ctx context.Context) error { return n.signal(ctx, "api", 
 // ContinueAPI undoes HangAPI.
 func (n *Node) ContinueAPI(ctx context.Context) error { return n.signal(ctx, "api", unix.SIGCONT) }
 
-// StopKubelet is the node's loss, as far as the API server can tell: pods run on, and nobody speaks for them.
+// StopKubelet makes the node look lost to the API server: its pods keep running, but their status is not reported.
 func (n *Node) StopKubelet(ctx context.Context) error { return n.hold.kill(ctx, "kubelet") }
 
 func (n *Node) signal(ctx context.Context, name string, s syscall.Signal) error {
@@ -245,7 +245,7 @@ func (n *Node) signal(ctx context.Context, name string, s syscall.Signal) error 
 	return err
 }
 
-// poll asks again until there is no error, for what no event tells; a minute at the most.
+// poll retries for at most a minute, for conditions that no event signals.
 func (n *Node) poll(ctx context.Context, what string, ok func() error) error {
 	return n.pollFor(ctx, time.Minute, what, ok)
 }

@@ -8,14 +8,14 @@ import (
 	"path/filepath"
 )
 
-// Handlers of a RuntimeClass for gVisor, where Config.Sandbox says where it is: pods may connect to sockets of the host's, or, as
-// runsc has it unless it is told otherwise, they may not.
+// The RuntimeClass handlers for gVisor, if Config.Sandbox is set. One lets pods connect to the host's sockets. The
+// other forbids that, as runsc does by default.
 const (
 	RunscOpen   = "runsc"
 	RunscClosed = "runsc-closed"
 )
 
-// sandboxConfig writes gVisor's configuration, and returns what containerd's says of it.
+// sandboxConfig writes gVisor's configuration, and returns the matching part of containerd's.
 func (n *Node) sandboxConfig() (string, error) {
 	if n.conf.Sandbox == "" {
 		return "", nil

@@ -15,8 +15,9 @@ import (
 	"google.golang.org/grpc"
 )
 
-// alone is follow without the product: the process itself serves one SVID, made beforehand, at the socket. What it takes is what a
-// program of this kind takes to start, to connect and to be answered on this machine; what follow takes beyond that is the product's.
+// alone is follow without the product: the process itself serves one SVID, made beforehand, at the socket. It measures
+// how long such a program takes to start, connect and get an answer on this machine. Any extra time of follow is due to
+// the product.
 func alone(socket string) error {
 	answer, err := ownSVID()
 	if err != nil {

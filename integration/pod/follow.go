@@ -39,8 +39,8 @@ func (follower) OnX509ContextUpdate(x *workloadapi.X509Context) {
 
 func (follower) OnX509ContextWatchError(err error) { seen{Event: "error", Error: err.Error()}.print() }
 
-// follow prints when it began and all that its stream sees, and does not end when it is asked to, so that the end of its identity
-// can be seen while it lives. It ends in order by SIGUSR1.
+// follow prints its start time and every event of its stream. It ignores requests to terminate, so that the end of its
+// identity can be observed. SIGUSR1 stops it cleanly.
 func follow(socket string) error {
 	seen{Event: "start"}.print()
 	signal.Ignore(syscall.SIGTERM)

@@ -110,7 +110,7 @@ func enter(args []string) error {
 			return fmt.Errorf("entering the control group: %w", err)
 		}
 	}
-	// Namespaces and the root belong to a thread; the program that this one executes takes over this one's.
+	// Namespaces and the root belong to a thread; the executed program inherits those of this thread.
 	runtime.LockOSThread()
 	if err := unix.Unshare(unix.CLONE_NEWNS | unix.CLONE_NEWIPC | unix.CLONE_NEWUTS); err != nil {
 		return fmt.Errorf("making namespaces: %w", err)
@@ -121,7 +121,7 @@ func enter(args []string) error {
 	if err := errors.Join(syscall.Setgroups(nil), syscall.Setresgid(user, user, user), syscall.Setresuid(user, user, user)); err != nil {
 		return fmt.Errorf("becoming user %d: %w", user, err)
 	}
-	// A change of user lifts it, and nobody shall be left behind.
+	// Changing the user clears the parent-death signal, so set it again.
 	if err := unix.Prctl(unix.PR_SET_PDEATHSIG, uintptr(unix.SIGKILL), 0, 0, 0); err != nil {
 		return fmt.Errorf("tying the program's life to its parent's: %w", err)
 	}

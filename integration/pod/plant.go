@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// plant tries all that could mislead whoever looks into the folder later, and then waits.
+// plant tries to create files that could mislead a later reader of the folder, and then waits.
 func plant(dir string) {
 	file := func(name string) string { return filepath.Join(dir, name) }
 	for what, err := range map[string]error{
@@ -70,11 +70,11 @@ func files(dir string) error {
 	return nil
 }
 
-// dial tries to connect, and to be listened to.
+// dial tries to connect and to get a response.
 func dial(socket string) {
 	conn, err := net.Dial("unix", socket)
 	if err == nil {
-		// gRPC over HTTP/2: whoever is served is sent settings.
+		// A gRPC server sends HTTP/2 settings to every client that it serves.
 		_ = conn.SetDeadline(time.Now().Add(5 * time.Second))
 		_, _ = io.WriteString(conn, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")
 		_, err = io.ReadFull(conn, make([]byte, 9))

@@ -8,12 +8,12 @@ import (
 	"time"
 )
 
-// soon is by when a workload has what its entries say, once all is well.
+// soon is how quickly a workload's SVIDs must match its entries in a healthy cluster.
 const soon = 10 * time.Second
 
 const mostTold = 20
 
-// account is what the racks' workloads have, against what the entries say. Its methods may be called from any goroutine.
+// account compares the SVIDs of the racks' workloads with their entries. Its methods may be called from any goroutine.
 type account struct {
 	say func(format string, args ...any)
 
@@ -21,10 +21,10 @@ type account struct {
 	entries map[string]fact    // by SPIFFE ID
 	has     map[string]holding // by workload
 	wrong   counts
-	told    int // of what is wrong; one cause may have hundreds
+	told    int // faults seen; one cause may produce hundreds
 }
 
-// counts are what must stay 0.
+// counts holds the counters that must stay 0.
 type counts struct{ taken, expired, stale int }
 
 func (c counts) String() string {
@@ -32,14 +32,14 @@ func (c counts) String() string {
 		c.taken, c.expired, c.stale, maxStaleness)
 }
 
-// fact is what is known for sure of an entry. While it is being made or deleted there is none, nor when the answer was lost.
+// fact is the known state of an entry. There is none during a creation or deletion, or after a lost answer.
 type fact struct {
 	who   string // the workload that it is for
 	there bool
 	since time.Time
 }
 
-// holding is what a workload's stream has shown it last.
+// holding is the last update on a workload's stream.
 type holding struct {
 	ids         []string
 	from, until time.Time // when all of those are live, by the node's clock
@@ -50,7 +50,7 @@ func newAccount(say func(string, ...any)) *account {
 	return &account{say: say, entries: map[string]fact{}, has: map[string]holding{}}
 }
 
-// tell names the first of what is wrong.
+// tell prints a fault, up to a limit.
 func (a *account) tell(format string, args ...any) {
 	if a.told++; a.told <= mostTold {
 		line, _, _ := strings.Cut(fmt.Sprintf(format, args...), "\n")
@@ -74,7 +74,7 @@ func (a *account) doubts(id string) (there bool) {
 	return there
 }
 
-// take counts what a rack tells.
+// take accounts for a rack's notice.
 func (a *account) take(n notice) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -108,7 +108,7 @@ func (a *account) old(who string, ids []string, how string) {
 	}
 }
 
-// differs says what a workload has and should not, or has not and should, though all has been well for a while.
+// differs describes an SVID that a workload wrongly has or lacks, although the cluster has been healthy for a while.
 func (a *account) differs() (why string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// act is something that happens to the cluster. What it stops stays so: settle starts it again.
+// act is an event that hits the cluster. It leaves stopped processes for settle to restart.
 type act struct {
 	name   string
 	weight int
 	may    func(*world) bool // nil: always
 	do     func(context.Context, *world, *rand.Rand) error
-	// calm: no handshake may fail because of it, whatever command runs beside it. alone: no command does.
+	// calm: no handshake may fail because of it, whatever command runs beside it. alone: no command runs beside it.
 	calm, alone bool
 }
 

@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// edgeActs happen to what is around the cluster. They are drawn apart from the others, so that a seed's choices among those stay as they are.
+// edgeActs affect the cluster's external services. They are drawn apart from the others, so that a seed's choices among
+// those stay as they are.
 func edgeActs() []act {
 	partners := func(away bool) func(*world) bool {
 		return func(w *world) bool { return len(w.edges.partnersThat(away)) > 0 }
@@ -24,11 +25,11 @@ func edgeActs() []act {
 	}
 }
 
-// seldom is for how long everything is off at the most while months pass.
+// seldom is the longest stretch for which everything is off while months pass.
 const seldom = 80 * day
 
-// untilSomethingEnds has the cluster live until something around it nears its end. The members have to name it then, and when it ends nobody
-// may notice.
+// untilSomethingEnds advances time until an external certificate nears its expiry. The members must warn of it, and the
+// expiry must have no visible effect.
 func untilSomethingEnds(ctx context.Context, w *world, r *rand.Rand) error {
 	c := w.edges.next()
 	w.say("      %v pass: %s nears its end", c.due.Sub(w.now()).Round(day), c.what)
@@ -57,7 +58,7 @@ func partnerChangesItsRoot(ctx context.Context, w *world, r *rand.Rand) error {
 	return one(r, w.edges.partnersThat(false)).nextRoot(ctx)
 }
 
-// partnerLeaves has a partner be away for the next rounds, and half of the times for months.
+// partnerLeaves takes a partner down for the next rounds, and in half of the cases for months.
 func partnerLeaves(ctx context.Context, w *world, r *rand.Rand) error {
 	p := one(r, w.edges.partnersThat(false))
 	p.leave()
@@ -68,14 +69,14 @@ func partnerLeaves(ctx context.Context, w *world, r *rand.Rand) error {
 	return nil
 }
 
-// partnerReturns brings one back; half of the times it was set up anew, with keys that nobody knows.
+// partnerReturns brings a partner back. In half of the cases it was reinstalled with unknown keys.
 func partnerReturns(ctx context.Context, w *world, r *rand.Rand) error {
 	p := w.edges.partnersThat(true)[0]
 	if r.IntN(2) == 0 {
 		return p.back()
 	}
 	p.mu.Lock()
-	p.roots, p.first = nil, p.first-100 // the numbers of its bundle begin again, too
+	p.roots, p.first = nil, p.first-100 // its bundle's sequence restarts too
 	p.sequence = p.first
 	p.mu.Unlock()
 	w.say("      %s was set up anew", p.td)
@@ -104,7 +105,7 @@ func (c *collector) back() error {
 	return c.come()
 }
 
-// collectorRefuses has the collector know the members by another authority, until they have a certificate of that one.
+// collectorRefuses changes the collector's client CA, so that it refuses the members until they get new certificates.
 func collectorRefuses(_ context.Context, w *world, _ *rand.Rand) error {
 	c := w.edges.collector
 	c.unsent("refuses the members", func(context.Context) error { return c.admit() })
@@ -115,7 +116,7 @@ func upstreamLosesItsKey(_ context.Context, w *world, _ *rand.Rand) error {
 	return w.edges.upstream.lose()
 }
 
-// finish has everybody be there again, and compares the collector's records with the members'.
+// finish brings everything back up, and compares the collector's records with the members'.
 func (w *world) finish(ctx context.Context) error {
 	for _, p := range w.edges.partnersThat(true) {
 		if err := p.back(); err != nil {
@@ -127,7 +128,7 @@ func (w *world) finish(ctx context.Context) error {
 			return err
 		}
 	}
-	for _, m := range w.machines { // what a member that was removed has not sent yet, it sends when it is one again
+	for _, m := range w.machines { // a removed member sends its remaining records once it has rejoined
 		if !m.in {
 			if err := w.empty(ctx, m); err != nil {
 				return err

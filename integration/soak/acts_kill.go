@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-const downtime = 6 * time.Second // at the most, of what is killed
+const downtime = 6 * time.Second // the longest time that a killed process stays down
 
 func killOne(ctx context.Context, w *world, r *rand.Rand) error {
 	m := one(r, w.members())
@@ -79,7 +79,7 @@ func restartInTurn(ctx context.Context, w *world, r *rand.Rand) error {
 	return nil
 }
 
-// restart ends a member in order, and waits until it is back.
+// restart stops a member cleanly, and waits until it is back.
 func (w *world) restart(ctx context.Context, m *machine) error {
 	m.Stop()
 	if code := m.Code(); code != 0 {
@@ -111,7 +111,7 @@ func (w *world) Close() {
 	w.loseStates(w.nodes, w.racks)
 }
 
-// loseStates is what a reboot does with tmpfs.
+// loseStates deletes the agents' state on tmpfs, as a reboot does.
 func (w *world) loseStates(all []*node, racks []*rackProcess) {
 	for _, n := range all {
 		if dir := cluster.StateDir(w.Dir, n.Name); dir != "none" {

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// join has a machine without a member begin one, and half of the times the leader die meanwhile.
+// join starts a member on a free machine. In half of the cases the leader dies meanwhile.
 func join(ctx context.Context, w *world, r *rand.Rand) error {
 	leader, dies := w.leader(ctx, r).Process, r.IntN(2) == 0
 	if t := time.AfterFunc(upTo(r, 2*time.Second), func() {
@@ -42,7 +42,7 @@ func remove(ctx context.Context, w *world, r *rand.Rand) error {
 	m := one(r, w.members())
 	if _, err := w.admin(ctx, "cluster", "remove", m.Name); err != nil {
 		w.say("      removing: %v", err)
-		return nil // perhaps it was: it says so then, and is joined again
+		return nil // if it was removed after all, it says so and is joined again
 	}
 	m.in = false
 	cut(m.Process)
@@ -131,8 +131,8 @@ func (w *world) recoverFrom(ctx context.Context, left *machine, r *rand.Rand) er
 	return w.rebuild(ctx, left, r)
 }
 
-// rebuild starts the one member that is left, and joins the others to it. Now and then one of them comes back first with its old data,
-// and half of the starts break off.
+// rebuild starts the one member that is left, and joins the others to it. Now and then one of them comes back first
+// with its old data, and half of the starts are interrupted.
 func (w *world) rebuild(ctx context.Context, from *machine, r *rand.Rand) error {
 	if err := w.begin(ctx, from, r); err != nil {
 		return err
@@ -156,8 +156,8 @@ func (w *world) rebuild(ctx context.Context, from *machine, r *rand.Rand) error 
 	return nil
 }
 
-// begin starts a member, perhaps kills it at some step of its start, and waits until it is ready. What does not come of itself is
-// left to settle.
+// begin starts a member, perhaps kills it at some step of its start, and waits until it is ready. settle handles a
+// member that does not become ready.
 func (w *world) begin(ctx context.Context, m *machine, r *rand.Rand) error {
 	if err := w.launch(m); err != nil {
 		return err
@@ -180,7 +180,7 @@ func (w *world) begin(ctx context.Context, m *machine, r *rand.Rand) error {
 	return nil
 }
 
-// command runs one that asks no member. Half of the times it is killed at some step, and typed again.
+// command runs an offline command. In half of the cases it is killed at some step and run again.
 func (w *world) command(ctx context.Context, r *rand.Rand, args ...string) error {
 	run := func(limit time.Duration) error {
 		ctx, cancel := context.WithTimeout(ctx, limit)

@@ -13,12 +13,12 @@ import (
 
 const day = 24 * time.Hour
 
-// wrong is by how much one machine's clock may be off until somebody mends it.
+// wrong returns the possible errors of a machine's clock.
 func wrong() []time.Duration {
 	return []time.Duration{-365 * day, -day, -2 * time.Hour, -10 * time.Second, 10 * time.Second, 2 * time.Hour, day, 365 * day, 4000 * day}
 }
 
-// away is for how long machines may be off.
+// away returns the possible downtimes of machines.
 func away() []time.Duration {
 	return []time.Duration{2 * time.Hour, 2 * day, 40 * day, 100 * day, 200 * day, 400 * day}
 }
@@ -95,7 +95,7 @@ func clocksOfNodes(ctx context.Context, w *world, r *rand.Rand) error {
 	return nil
 }
 
-// keepsAuthorities has this round fail if it ends an authority that signs now, and that nobody is replacing.
+// keepsAuthorities fails the round if it removes an active authority that no rotation is replacing.
 func (w *world) keepsAuthorities(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -153,7 +153,7 @@ func oneOffForMonths(ctx context.Context, w *world, r *rand.Rand) error {
 	return w.live(ctx, 160*day, 40*day, m)
 }
 
-// live lets time pass of which the cluster sees a few seconds now and then. off is a member that sees nothing of it.
+// live advances time in steps, and runs the cluster for a few seconds after each. The member off stays down.
 func (w *world) live(ctx context.Context, d, step time.Duration, off *machine) error {
 	for ; d > 0; d -= step {
 		w.cutMembers()
@@ -162,7 +162,7 @@ func (w *world) live(ctx context.Context, d, step time.Duration, off *machine) e
 			return err
 		}
 		if w.edges.upstream.over() {
-			return nil // nobody could be warned: what the members say when they start is for settle
+			return nil // no warning was possible; settle handles the members' messages at startup
 		}
 		for _, o := range w.members() {
 			if o != off {

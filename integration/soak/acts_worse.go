@@ -29,7 +29,7 @@ func ghost(ctx context.Context, w *world, r *rand.Rand) error {
 	return w.haunt(ctx, m)
 }
 
-// haunt runs a member that is none any more, with the data that it has, and then empties it.
+// haunt runs a removed member, with the data that it has, and then empties it.
 func (w *world) haunt(ctx context.Context, m *machine) error {
 	if err := w.launch(m); err != nil {
 		return err
@@ -46,7 +46,7 @@ func (w *world) haunt(ctx context.Context, m *machine) error {
 	return nil
 }
 
-// loseAFile has a member lose what it can make again.
+// loseAFile deletes a file that a member can rebuild.
 func loseAFile(ctx context.Context, w *world, r *rand.Rand) error {
 	m := one(r, w.members())
 	cut(m.Process)
@@ -61,7 +61,7 @@ func loseAFile(ctx context.Context, w *world, r *rand.Rand) error {
 // agentID finds an agent's name in its log.
 var agentID = regexp.MustCompile(`id=(spiffe://\S+/countersign/agent/\S+)`)
 
-// ban gives a node up. Whatever it tries, it gets nothing until an operator admits it anew.
+// ban bans a node. Whatever it tries, it gets nothing until an operator admits it anew.
 func ban(ctx context.Context, w *world, r *rand.Rand) error {
 	n := one(r, w.nodes)
 	ids := agentID.FindAllStringSubmatch(logFrom(n.Dir, 0), -1)

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// clockEnv names the file by which a process built here has its wall clock wrong.
+// clockEnv names the file that holds the wall clock offset of a process built here.
 const clockEnv = "COUNTERSIGN_SOAK_CLOCK"
 
 // clockSource becomes a file of Go's own package time: a whole process sees the wall clock step, its libraries too, while the

@@ -14,29 +14,29 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
-// nameTime is how long the members may take to name what is due, once all else is well.
+// nameTime is how long the members may take to warn of a due concern, once all else is well.
 const nameTime = time.Minute
 
-// todo is a command or a setting: a warning without one helps nobody.
+// todo matches a command or a setting. A warning without one is not actionable.
 var todo = regexp.MustCompile(`countersign [a-z]+ [a-z]|\b(audit|backup|ca|federation|public|seal)(\.[a-z_]+)+`)
 
-// concern is something around the cluster that hurts it unless somebody sees to it. The members have to name it in time, and to be silent
-// once it was mended.
+// concern is an external problem that harms the cluster unless an operator fixes it. The members must warn of it in
+// time, and stop warning once it is fixed.
 type concern struct {
 	what  string
-	says  *regexp.Regexp              // what tells of it has this
-	due   time.Time                   // from when on it must be named
+	says  *regexp.Regexp              // matches the warning
+	due   time.Time                   // when the warning must start
 	hurts time.Time                   // when it is too late for that; zero: never
-	mend  func(context.Context) error // what an operator does about it; nil: it takes an act
+	mend  func(context.Context) error // the operator's fix; nil: only an act fixes it
 
 	named, mended bool
-	silent        time.Time // by this machine's clock: when it was due first, and not named
+	silent        time.Time // when the warning was first due but missing, by this machine's clock
 }
 
 // warnings are counted once for each concern.
 type warnings struct {
 	inTime, late int
-	unseen       int // what ended while all machines were off, so that nobody could be warned
+	unseen       int // expiries while all machines were off, so that no warning was possible
 }
 
 func (n warnings) String() string {
@@ -52,17 +52,17 @@ func (e *edges) worry(c *concern) *concern {
 	return c
 }
 
-// ends is the concern that a certificate ends. A twelfth of its life is what an operator may need to have the next one made.
+// ends opens the concern that a certificate expires. An operator may need a twelfth of its lifetime to replace it.
 func (e *edges) ends(what string, s *signer, renew func(context.Context) error) {
 	e.worry(&concern{what: what, says: named(s, ""), due: s.NotAfter.Add(-s.NotAfter.Sub(s.NotBefore) / 12), hurts: s.NotAfter, mend: renew})
 }
 
-// named is a certificate's name, and what follows it.
+// named matches a certificate's name followed by then.
 func named(s *signer, then string) *regexp.Regexp {
 	return regexp.MustCompile(regexp.QuoteMeta(`"`+s.Subject.String()+`"`) + then)
 }
 
-// next is what is due first of all that is not due yet.
+// next returns the next concern to become due.
 func (e *edges) next() *concern {
 	var first *concern
 	for _, c := range e.concerns {
@@ -73,11 +73,11 @@ func (e *edges) next() *concern {
 	return first
 }
 
-// saying is a line by which a member says that something needs care.
+// saying is one warning of a member.
 type saying struct {
 	by     *machine
 	text   string
-	status bool // the member's status has it: then it is not well
+	status bool // it is in the member's status, so the member is not healthy
 }
 
 // hears asks every member for its status, and has one of them examine the installation.
@@ -114,13 +114,13 @@ func (w *world) hears(ctx context.Context) (all []saying, err error) {
 	return all, nil
 }
 
-// tended is that an operator did something, after which all must be well again.
+// tended reports that an operator acted, after which the cluster must become healthy again.
 type tended struct{ what string }
 
 func (t *tended) Error() string { return "an operator saw to " + t.what }
 
-// mind reads what needs care, and has an operator see to what is around the cluster. All that is due must be named, and all that is named
-// must be open.
+// mind reads the warnings and applies the operator's fixes. Every due concern must have a warning, and every warning an
+// open concern.
 func (w *world) mind(ctx context.Context) (patient, error) {
 	said, err := w.hears(ctx)
 	if err != nil {

@@ -20,8 +20,9 @@ import (
 	"time"
 )
 
-// edges are what a cluster has around it, as a company runs it: an authority above, partners beside it, and a collector of its audit records.
-// All of them are in this process. They have the right time, whatever the members' clocks show, and their certificates end by it.
+// edges are the cluster's external services: an upstream authority, federation partners, and a collector of its audit
+// records. All of them are in this process. They have the right time, whatever the members' clocks show, and their
+// certificates end by it.
 type edges struct {
 	w         *world
 	dir       string
@@ -62,7 +63,8 @@ func newEdges(ctx context.Context, w *world, dir string, seed uint64) (e *edges,
 	return e, nil
 }
 
-// settings are of a member that keeps its audit records apart from its data: they outlive it, as the collector is to get all of them.
+// settings configures a member to keep its audit records outside its data folder. They must outlive the data, because
+// the collector must get all of them.
 func (e *edges) settings(member string) string {
 	yaml := fmt.Sprintf("federation: {refresh_hint: 1s, web_ca_file: %[1]s}\naudit: {file: {dir: %[2]s}, syslog: {address: %[3]q, ca_file: %[1]s, cert_file: %[4]s, key_file: %[5]s}}\n",
 		e.file("company.pem"), filepath.Join(member, "audit"), e.collector.address, e.file("client.pem"), e.file("client.key"))
@@ -72,7 +74,7 @@ func (e *edges) settings(member string) string {
 	return yaml
 }
 
-// Close ends what serves.
+// Close stops the servers.
 func (e *edges) Close() {
 	for _, p := range e.partners {
 		p.leave()
@@ -80,8 +82,8 @@ func (e *edges) Close() {
 	e.collector.leave()
 }
 
-// newCompany makes the authority that the members know the collector and the web by. They read it when they start: until they have, its
-// servers go on with the one before.
+// newCompany creates the CA by which members verify the collector and the web partner. Members read it at startup, so
+// those servers keep using the previous CA until then.
 func (e *edges) newCompany(ctx context.Context) error {
 	next, err := e.sign(nil, "company root", e.life(300, 600), nil)
 	if err != nil {
@@ -108,8 +110,8 @@ type signer struct {
 	key *ecdsa.PrivateKey
 }
 
-// sign makes a certificate that begins now, and does not outlive what signs it; by is nil for a root. Its name is its own. change may
-// make another thing of it than an authority.
+// sign makes a certificate that begins now, and does not outlive what signs it; by is nil for a root. Its name is
+// unique. It is a CA certificate unless change alters that.
 func (e *edges) sign(by *signer, name string, life time.Duration, change func(*x509.Certificate)) (*signer, error) {
 	e.made++
 	return certify(by, fmt.Sprintf("%s %d", name, e.made), e.w.now(), life, change)
@@ -147,7 +149,7 @@ func certify(by *signer, name string, now time.Time, life time.Duration, change 
 	return &signer{cert, key}, nil
 }
 
-// leaf is what a server shows, made for one connection.
+// leaf makes a server certificate for one connection.
 func leaf(by *signer, now time.Time, change func(*x509.Certificate)) (*tls.Certificate, error) {
 	s, err := certify(by, "a server", now, day, func(t *x509.Certificate) {
 		t.KeyUsage, t.IsCA, t.ExtKeyUsage = x509.KeyUsageDigitalSignature, false, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
@@ -164,14 +166,14 @@ func (e *edges) web(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	return leaf(e.company.Load(), e.w.now(), func(t *x509.Certificate) { t.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)} })
 }
 
-// life is so many days.
+// life returns a random lifetime in a range of days.
 func (e *edges) life(from, to int) time.Duration {
 	return time.Duration(from+e.r.IntN(to-from)) * day
 }
 
 func (e *edges) file(name string) string { return filepath.Join(e.dir, name) }
 
-// put replaces a file as a whole.
+// put replaces a file atomically.
 func (e *edges) put(name string, data []byte) error {
 	next := e.file("." + name)
 	if err := errors.Join(os.WriteFile(next, data, 0o600), os.Rename(next, e.file(name))); err != nil {
@@ -180,7 +182,7 @@ func (e *edges) put(name string, data []byte) error {
 	return nil
 }
 
-// putPair replaces a certificate and its key: the key first, as nobody reads it for the certificate of before.
+// putPair replaces a certificate and its key. The key comes first, because it is not read for the previous certificate.
 func (e *edges) putPair(name string, s *signer) error {
 	der, err := x509.MarshalPKCS8PrivateKey(s.key)
 	if err != nil {

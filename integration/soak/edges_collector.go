@@ -33,7 +33,7 @@ type collector struct {
 	mu       sync.Mutex   // guards the rest, which connections use
 	listener net.Listener // nil: it is away
 	open     map[net.Conn]bool
-	clients  *signer // who may send
+	clients  *signer // the CA of accepted clients
 	have     map[[sha256.Size]byte]bool
 }
 
@@ -48,7 +48,7 @@ func newCollector(e *edges) (c *collector, err error) {
 	return c, errors.Join(c.admit(), c.come())
 }
 
-// replaceClients has the collector refuse every certificate that it knows the members by.
+// replaceClients replaces the client CA, so that the collector refuses the members' current certificates.
 func (c *collector) replaceClients() error {
 	s, err := c.sign(nil, "collector's root for members", 20*365*day, nil)
 	if err != nil {
@@ -99,7 +99,7 @@ func (c *collector) away() bool {
 	return c.listener == nil
 }
 
-// leave ends it as a kill does: what it has not read is lost.
+// leave stops the collector as a kill would, losing unread data.
 func (c *collector) leave() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -172,12 +172,12 @@ func (c *collector) read(conn net.Conn) {
 	}
 }
 
-// written is what the members' files have of their records.
+// written is a record in a member's audit files.
 type written struct {
 	by   *machine
 	seq  uint64
 	hash [sha256.Size]byte
-	// missedTo is the last record that this one says the collector has missed, from missedFrom on; 0: it says nothing of that.
+	// The range of records that this record reports as missed by the collector; 0: none.
 	missedFrom, missedTo uint64
 }
 

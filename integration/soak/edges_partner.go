@@ -30,10 +30,10 @@ type partner struct {
 	*edges
 	td      spiffeid.TrustDomain
 	profile string
-	id      spiffeid.ID // of its endpoint, if that is not known by the web
+	id      spiffeid.ID // of its endpoint, unless that uses the Web PKI
 	address string
 	server  *http.Server // nil: it is away
-	absence *concern     // of that
+	absence *concern     // the concern that it is away
 
 	mu       sync.Mutex // guards the rest, which connections read
 	roots    []*signer  // the first one signs
@@ -87,7 +87,8 @@ func (p *partner) nextRoot(ctx context.Context) error {
 	return nil
 }
 
-// read has the members read the bundle now. Where nobody serves it, or they cannot know who does, an operator gives it to them.
+// read has the members read the bundle now. If the endpoint is down or cannot be authenticated, an operator pins the
+// bundle.
 func (p *partner) read(ctx context.Context) error {
 	name := p.td.Name()
 	if p.server == nil {
@@ -143,7 +144,7 @@ func (p *partner) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	_, _ = w.Write(raw)
 }
 
-// svid is what the endpoint of profile https_spiffe is known by.
+// svid returns the endpoint's certificate for profile https_spiffe.
 func (p *partner) svid(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	p.mu.Lock()
 	by := p.roots[0]
@@ -174,13 +175,13 @@ func (p *partner) leave() {
 	}
 }
 
-// unread is the concern that the members cannot read the bundle; what says so has the words then.
+// unread is the concern that the members cannot read the bundle. The warning must also match then.
 func (p *partner) unread(why, then string, mend func(context.Context) error) *concern {
 	says := regexp.MustCompile(regexp.QuoteMeta(p.td.Name()) + `.* cannot be read.*` + then)
 	return p.worry(&concern{what: p.td.Name() + ", which " + why, says: says, due: p.w.now(), mend: mend})
 }
 
-// trusted compares what a workload is given of the partners with what they publish.
+// trusted compares the partners' bundles that a workload receives with those that they publish.
 func (w *world) trusted(ctx context.Context) (patient, error) {
 	n := w.nodes[0]
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)

@@ -46,7 +46,7 @@ func (e *edges) read(t *testing.T, name string) []byte {
 	return raw
 }
 
-// What is around the cluster is as the product takes it.
+// The product accepts the simulated external services.
 func TestEdges(t *testing.T) {
 	e := edgesIn(t)
 	roots := x509.NewCertPool()
@@ -73,7 +73,8 @@ func TestEdges(t *testing.T) {
 	}
 }
 
-// The collector has what a member sent it, also what it was sent while it was away or refused the member; and what is missing is found.
+// The collector gets all of a member's records, including those from a time when it was down or refused the member.
+// Missing records are detected.
 func TestCollector(t *testing.T) {
 	e := edgesIn(t)
 	c := e.collector

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// upstream is a company's PKI in files, above the trust domain: a root, and what it has signed to sign authorities.
+// upstream is a company's PKI in files, above the trust domain: a root, and an issuing CA.
 type upstream struct {
 	*edges
 	root, issuing *signer
@@ -21,7 +21,8 @@ func newUpstream(e *edges) (*upstream, error) {
 	return u, u.newRoot()
 }
 
-// newRoot replaces all of it. Half of the times the root before stays in the file, as countersign check says, until it has ended.
+// newRoot replaces the whole PKI. In half of the cases the old root stays in the file until it expires, as countersign
+// check advises.
 func (u *upstream) newRoot() error {
 	root, err := u.sign(nil, "upstream root", u.life(600, 900), nil)
 	if err != nil {
@@ -40,7 +41,7 @@ func (u *upstream) newRoot() error {
 	return errors.Join(err, u.newIssuing())
 }
 
-// newIssuing replaces what signs the cluster's authorities.
+// newIssuing replaces the CA that signs the cluster's authorities.
 func (u *upstream) newIssuing() error {
 	s, err := u.sign(u.root, "upstream issuing", u.life(200, 400), nil)
 	if err != nil {
@@ -60,10 +61,10 @@ func (u *upstream) rotate(ctx context.Context) error {
 	return err
 }
 
-// over reports whether it can sign nothing any more.
+// over reports whether the issuing CA has expired.
 func (u *upstream) over() bool { return u != nil && u.w.now().After(u.issuing.NotAfter) }
 
-// renew replaces what signs, and a root that would not last as long as that.
+// renew replaces the issuing CA, and also the root if it would expire first.
 func (u *upstream) renew() error {
 	if u.root.NotAfter.Sub(u.w.now()) < 400*day {
 		return u.newRoot()

@@ -27,7 +27,7 @@ type moving struct {
 	live []made
 }
 
-// made is an entry by its SPIFFE ID and its own.
+// made holds an entry's SPIFFE ID and entry ID.
 type made struct{ name, id string }
 
 // move replaces the entry of the workload whose turn it is: half of the times the old one goes before the new one comes.
@@ -38,7 +38,7 @@ func (w *world) move(ctx context.Context, api adminv1.AdminClient) {
 	agent := int(w.moves.Add(1)) % len(w.moving)
 	m := w.moving[agent]
 	if !m.mu.TryLock() {
-		return // another member still does the last one
+		return // the previous move is still running at another member
 	}
 	defer m.mu.Unlock()
 	old := m.live

@@ -19,7 +19,7 @@ const (
 	keep       = 50 // entries of each writer; it deletes the oldest beyond them
 )
 
-// keepWriting creates and deletes entries through one member, and keeps account of what it was told.
+// keepWriting creates and deletes entries through one member, and records the responses.
 func (w *world) keepWriting(ctx context.Context, name string, api adminv1.AdminClient) {
 	var live []made
 	for n := 0; pause(ctx, writePause); n++ {
@@ -89,14 +89,14 @@ func (w *world) noteName(name string) {
 	w.since = append(w.since, name)
 }
 
-// mark begins a time whose writes may be lost: what a member acknowledges without one from which the cluster goes on later.
+// mark starts a period whose writes may be lost, because the cluster will be recovered from a member that misses them.
 func (w *world) mark() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.since = nil
 }
 
-// forget expects nothing of what was written since mark.
+// forget drops all expectations about the writes since mark.
 func (w *world) forget() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

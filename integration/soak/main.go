@@ -1,7 +1,8 @@
-// Command soak is a long random run: members and agents are killed, stopped, joined, removed, restored, recovered, their clocks set
-// wrong, whole months passed, while operators rotate keys and workloads use what they have. After each round everything must be well
-// again, or say which command to type; nothing acknowledged may be lost, and no two members may disagree. What is around the cluster ends,
-// goes away and comes back as well: each time the members must warn in time, and say what to do.
+// Command soak is a long random run: members and agents are killed, stopped, joined, removed, restored, recovered,
+// their clocks set wrong, whole months passed, while operators rotate keys and workloads use what they have. After each
+// round everything must be well again, or say which command to type; nothing acknowledged may be lost, and no two
+// members may disagree. External services expire, fail and return as well: each time the members must warn in time, and
+// say what to do.
 //
 //	go run ./integration/soak -for 30m -seed 1
 //
@@ -76,10 +77,10 @@ func run(args []string, stdout, stderr io.Writer) int {
 	return 0
 }
 
-// pool is acts that are drawn together. Every third round is of what is around the cluster.
+// pool is a set of acts to draw from. Every third round draws from those of the external services.
 type pool struct {
 	acts    []act
-	numbers uint64 // of its next round's random ones: of either pool they stay as they are, whatever becomes of the other
+	numbers uint64 // selects the next round's random numbers, independently of the other pool
 }
 
 const edgeNumbers = 1 << 32

@@ -16,16 +16,16 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// advice is a command that the product names, and what an operator does who reads it.
+// advice pairs a command that the product suggests with the operator's action.
 type advice struct {
 	says *regexp.Regexp
 	do   func(context.Context, *world, patient) error
 }
 
-// needsToken is what an agent says that is to have a new join token.
+// needsToken matches an agent's request for a new join token.
 var needsToken = regexp.MustCompile(`countersign token create --agent|a new join token has it`)
 
-// known are the advices in the order in which they are looked for: the one that loses least comes first.
+// known returns the advice in matching order, least destructive first.
 func known() []advice {
 	return []advice{
 		{regexp.MustCompile(`of the upstream ended at .* Renew it`), func(_ context.Context, w *world, _ patient) error { return w.renewAbove() }},
@@ -41,7 +41,7 @@ func known() []advice {
 	}
 }
 
-// operate reads what a part that is not well says of itself, and does that. done is false where nothing says what to do.
+// operate reads an unhealthy process's messages and follows their advice. done is false if there is none.
 func (w *world) operate(ctx context.Context, p patient) (done bool, err error) {
 	name, said := w.reads(ctx, p)
 	for _, a := range known() {
@@ -57,13 +57,13 @@ func (w *world) operate(ctx context.Context, p patient) (done bool, err error) {
 	return false, nil
 }
 
-// reads is what the part says in its health and in its log since it was started last.
+// reads returns a process's health response, and its log since the last start.
 func (w *world) reads(ctx context.Context, p patient) (name, said string) {
 	switch {
 	case p.machine != nil:
 		health, ok := ready(ctx, p.machine.Health)
 		from := p.machine.offset
-		if ok { // what kept it from starting before is past
+		if ok { // earlier startup errors no longer apply
 			from = p.machine.latest
 		}
 		status, _ := p.machine.Admin(ctx, w.Bin, "status")
@@ -86,7 +86,7 @@ func logFrom(dir string, offset int) string {
 	return string(raw[max(offset, len(raw)-1<<16):])
 }
 
-// lineWith is the newest line that says it.
+// lineWith returns the newest matching line.
 func lineWith(said string, what *regexp.Regexp) string {
 	lines := strings.Split(said, "\n")
 	for i := len(lines) - 1; i >= 0; i-- {
@@ -105,7 +105,7 @@ func (w *world) renewAbove() error {
 	return nil
 }
 
-// replaceAuthorities rotates what is not being rotated.
+// replaceAuthorities rotates each authority that has no rotation in progress.
 func (w *world) replaceAuthorities(ctx context.Context) error {
 	for _, kind := range []string{"x509", "jwt"} {
 		if _, err := w.admin(ctx, "bundle", "rotate", "--kind", kind, "--ack-deadline", "10s"); err != nil && !strings.Contains(err.Error(), "is under way") {
@@ -125,7 +125,7 @@ func (w *world) pinPartners(ctx context.Context) error {
 	return nil
 }
 
-// goOnWithout has rotations wait no longer for those that they wait for.
+// goOnWithout tells rotations to skip the parties that they are waiting for.
 func (w *world) goOnWithout(ctx context.Context) error {
 	out, err := w.admin(ctx, "bundle", "status", "-o", "json")
 	if err != nil {
@@ -160,7 +160,7 @@ func (w *world) joinAgain(ctx context.Context, m *machine) error {
 		return errors.New("nobody to join again")
 	}
 	cut(m.Process)
-	if _, err := w.admin(ctx, "cluster", "remove", m.Name); err != nil && !strings.Contains(err.Error(), "the members are") { // it may be none any more
+	if _, err := w.admin(ctx, "cluster", "remove", m.Name); err != nil && !strings.Contains(err.Error(), "the members are") { // it may already be removed
 		return err
 	}
 	if err := w.empty(ctx, m); err != nil {
@@ -169,8 +169,9 @@ func (w *world) joinAgain(ctx context.Context, m *machine) error {
 	return w.launch(m)
 }
 
-// admitAgain gives a new join token to an agent, or to those of a rack that are not ready, and to whoever else says that he needs one: after
-// the upstream's root was replaced all do, and an operator sees to the fleet, not to one node after another.
+// admitAgain gives a new join token to an agent, or to those of a rack that are not ready, and to every other agent
+// that asks for one: after the upstream's root was replaced all do, and an operator sees to the fleet, not to one node
+// after another.
 func (w *world) admitAgain(ctx context.Context, p patient) error {
 	if p.node == nil && p.rack == nil {
 		return errors.New("no agent to admit again")

@@ -36,10 +36,10 @@ const (
 	callEvery     = 10 * time.Second // how often a new caller comes for each workload
 )
 
-// workload names a rack's workload by its agent and number: 17/1.
+// workloadName names a rack's workload by its agent and number: 17/1.
 func workloadName(agent, k int) string { return fmt.Sprintf("%d/%d", agent, k) }
 
-// workloadSelectors are what an entry for it has.
+// workloadSelectors returns the selectors of that workload's entry.
 func workloadSelectors(agent, k int) []string {
 	return []string{fmt.Sprintf("unix:uid:%d", firstUID+agent*workloadsEach+k), "agent:kind:join_token"}
 }
@@ -49,8 +49,8 @@ type notice struct {
 	Event string
 	Who   string    `json:",omitempty"` // the workload
 	IDs   []string  `json:",omitempty"`
-	From  time.Time `json:",omitzero"` // the last beginning of those SVIDs
-	Until time.Time `json:",omitzero"` // and the first end
+	From  time.Time `json:",omitzero"` // the latest NotBefore of those SVIDs
+	Until time.Time `json:",omitzero"` // their earliest NotAfter
 	Now   time.Time // by the node's clock
 	Why   string    `json:",omitempty"`
 
@@ -59,11 +59,11 @@ type notice struct {
 
 // Events of a notice.
 const (
-	has     = "has"     // what a workload's stream has shown it: all that it has now
+	has     = "has"     // a stream's update: all of the workload's current SVIDs
 	lost    = "lost"    // its stream has ended, or none could be opened
 	given   = "given"   // what a new caller was given
-	expired = "expired" // a caller was given what had ended
-	agents  = "agents"  // how they are
+	expired = "expired" // a caller was given an expired SVID
+	agents  = "agents"  // the agents' health
 )
 
 type rack struct {
@@ -151,7 +151,7 @@ func (r *rack) supervise(ctx context.Context, i int) {
 	}
 }
 
-// agent is one with its workloads until ctx ends, or it does.
+// agent runs one agent and its workloads, until ctx ends or the agent exits.
 func (r *rack) agent(ctx context.Context, i int) error {
 	var all sync.WaitGroup
 	defer all.Wait()
@@ -162,7 +162,7 @@ func (r *rack) agent(ctx context.Context, i int) error {
 	if err != nil {
 		return err
 	}
-	// A node has an address of its own, and members limit strangers by address.
+	// A node has an address of its own, and members limit unauthenticated callers by address.
 	d := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 2, byte(i>>8), byte(i))}}
 	conf := agent.Config{
 		Servers: token.Addresses, Pin: token.Pin, KeyFile: key, Log: r.log.With("agent", i),
@@ -226,8 +226,8 @@ func (r *rack) workload(ctx context.Context, a *agent.Agent, name, selector stri
 	}
 }
 
-// call asks for a workload's identity as a new caller does. What had ended is asked for again: the clock may have been set after the agent
-// looked at it.
+// call asks for a workload's identity as a new caller does. It retries after an expired SVID: the clock may have been
+// set after the agent looked at it.
 func (r *rack) call(ctx context.Context, a *agent.Agent, attest attestor.Func, name string) {
 	for try := range 2 {
 		u, err := a.Current(ctx, attest)
@@ -240,7 +240,7 @@ func (r *rack) call(ctx context.Context, a *agent.Agent, attest attestor.Func, n
 	}
 }
 
-// serves tells what the agent has given to a workload, and reports whether it was live.
+// serves prints the SVIDs that the agent gave to a workload, and reports whether they were valid.
 func (r *rack) serves(event, name string, u *identity.Update) bool {
 	n := notice{Event: event, Who: name}
 	for _, s := range u.SVIDs {

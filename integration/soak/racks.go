@@ -124,7 +124,7 @@ func (k *rackProcess) Write(data []byte) (int, error) {
 	}
 }
 
-// unwell are the agents that are not ready, and why; an error says that the rack tells nothing.
+// unwell are the agents that are not ready, and why; an error says that the rack does not report.
 func (k *rackProcess) unwell() (map[int]string, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -134,7 +134,7 @@ func (k *rackProcess) unwell() (map[int]string, error) {
 	return maps.Clone(k.ill), nil
 }
 
-// wellRacks returns one whose agents are not all ready, or whose workloads have not what they should.
+// wellRacks returns a rack that has an unready agent, or a workload with the wrong SVIDs.
 func (w *world) wellRacks() (patient, error) {
 	for _, k := range w.racks {
 		ill, err := k.unwell()

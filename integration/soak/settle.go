@@ -15,14 +15,15 @@ import (
 )
 
 const (
-	patience = 30 * time.Second // how long a fault may mend itself before an operator reads what it says
-	// mostOperations is how often an operator does what is said after one round: more would only do the same again.
+	patience = 30 * time.Second // how long a fault may take to heal before an operator steps in
+	// mostOperations limits the operator's actions after one round. More would only repeat them.
 	mostOperations = 10
 	proof          = 15 // handshakes that each workload must make without one that fails
 )
 
-// settle mends the machines, not the product: clocks are right, what was stopped goes on, what has ended is started as a
-// supervisor does. Then all must be well within the limit; where the product names a command, an operator types it.
+// settle repairs the machines, not the product: it corrects clocks, resumes paused processes, and restarts exited ones
+// as a supervisor does. Then all must be well within the limit; where the product names a command, an operator types
+// it.
 func (w *world) settle(ctx context.Context) error {
 	if err := w.setClocks(); err != nil {
 		return err
@@ -82,19 +83,19 @@ func (w *world) settle(ctx context.Context) error {
 	return nil
 }
 
-// violation is what no time mends.
+// violation is a failure that waiting cannot fix.
 type violation struct{ what string }
 
 func (v *violation) Error() string { return v.what }
 
-// patient is what is not well: whose log and readiness an operator reads.
+// patient is an unhealthy process, whose log and readiness an operator reads.
 type patient struct {
 	machine *machine // or
 	node    *node    // or
 	rack    *rackProcess
 }
 
-// supervise starts what has ended, as Restart=always does.
+// supervise restarts exited processes, as Restart=always does.
 func (w *world) supervise() error {
 	for _, m := range w.members() {
 		if m.Exited() {
@@ -120,7 +121,7 @@ func (w *world) supervise() error {
 	return w.startWorkloads()
 }
 
-// well returns who or what is not as it must be after a round.
+// well checks the state after a round, and returns the process that is unhealthy.
 func (w *world) well(ctx context.Context) (patient, error) {
 	for _, m := range w.members() {
 		if said, ok := ready(ctx, m.Health); !ok {
@@ -141,7 +142,7 @@ func (w *world) well(ctx context.Context) (patient, error) {
 		return sick, err
 	}
 	for _, m := range w.members() {
-		w.proofs++ // one whose answer was lost may be there
+		w.proofs++ // a new name, because a write with a lost answer may have succeeded
 		e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/settled/%d", trustDomain, w.proofs), Selectors: []string{"unix:uid:999999", "agent:kind:join_token"}}
 		id, ok := w.write(ctx, m.admin, e)
 		if !ok {
@@ -193,7 +194,7 @@ type view struct {
 	entries     map[string]string
 	authorities []history.Authority
 	sequence    uint64
-	members     int    // that it holds for well
+	members     int    // how many it considers healthy
 	ill         string // why others are not
 }
 

@@ -58,7 +58,7 @@ type world struct {
 	moves    atomic.Uint64
 	callers  []*caller     // all that ever ran
 	later    time.Duration // how far all clocks are ahead of this machine's
-	ahead    atomic.Int64  // the same for now
+	ahead    atomic.Int64  // a copy of later, for the method now
 	edges    *edges
 
 	quiet  sync.RWMutex // writers hold it for reading during a write
@@ -67,7 +67,7 @@ type world struct {
 	since  []string   // names written since the last call of forget
 
 	sequence uint64                        // of the bundle: it never falls
-	must     []func(context.Context) error // what else holds once this round has settled
+	must     []func(context.Context) error // extra checks for when this round has settled
 	proofs   int                           // entries that were made to see whether a member takes writes
 	checks   int                           // that an operator made
 	typed    map[string]int                // what an operator had to do, and how often
@@ -79,8 +79,8 @@ type machine struct {
 	clock  clock
 	in     bool // it is to be a member
 	admin  adminv1.AdminClient
-	offset int // of its log: where the last start but one began, since one that ends at once says why before the next
-	latest int // and the last
+	offset int // log offset of the previous start, which holds the reason if that process exited at once
+	latest int // log offset of the last start
 }
 
 // node is a machine with an agent, a workload that serves and one that calls the next node's.
@@ -109,7 +109,7 @@ func newWorld(ctx context.Context, dir string, o options, out io.Writer) (*world
 		return nil, err
 	}
 	common := w.ServerYAML
-	// An operator's commands go by this one.
+	// The operator's commands use this clock.
 	if err := os.Setenv(clockEnv, here.path); err != nil {
 		return nil, fmt.Errorf("setting the clock's variable: %w", err)
 	}
@@ -282,7 +282,7 @@ func logSize(dir string) int {
 	return int(info.Size())
 }
 
-// empty has a machine forget that it was a member, and hold a token to join by.
+// empty deletes a machine's member data and gives it a join token.
 func (w *world) empty(ctx context.Context, m *machine) error {
 	token, err := w.admin(ctx, "token", "create", "--server")
 	if err != nil {
@@ -315,7 +315,7 @@ type caller struct {
 	rest    []byte
 	ok, bad int
 	inARow  int    // handshakes since the last that failed
-	why     string // the last failed
+	why     string // why the last failure happened
 }
 
 // Write takes the workload's output, a JSON line an event.
@@ -348,7 +348,7 @@ func (c *caller) Write(data []byte) (int, error) {
 	}
 }
 
-// anew has the workload prove itself from now on.
+// anew resets the count of consecutive successful handshakes.
 func (c *caller) anew() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -91,7 +91,7 @@ func (p *program) run(ctx context.Context) error {
 	return p.call(ctx, source, peer)
 }
 
-// watch prints each new SVID; an update may be the bundle's alone.
+// watch prints each new SVID; an update may change only the bundle.
 func (p *program) watch(ctx context.Context, source *workloadapi.X509Source) {
 	for last := ""; ; {
 		if svid, err := source.GetX509SVID(); err == nil {

@@ -1,6 +1,6 @@
-// Command hold is process 1 of a Kubernetes node for tests: of PID, mount and network namespaces of its own, in which it starts
-// and ends programs as its parent says. It ends when the parent does, however that ends, since then its standard input does; and
-// with process 1 the kernel ends everything in the namespaces: daemons, containers, mounts and network.
+// Command hold is process 1 of a Kubernetes node for tests: of PID, mount and network namespaces of its own, in which
+// it starts and ends programs as its parent says. It exits when its standard input closes, which happens however the
+// parent ends. The kernel then ends everything in the namespaces: daemons, containers, mounts and network.
 //
 //	hold DIR ADDRESS < requests > answers        (a line of JSON each; see package node)
 package main
@@ -164,7 +164,7 @@ func (h *holder) do(req node.Request) (node.Answer, error) {
 	return node.Answer{Output: out.String()}, nil
 }
 
-// start starts a daemon, whose end is told.
+// start starts a daemon and reports its exit to the parent.
 func (h *holder) start(req node.Request) error {
 	log, err := os.OpenFile(req.Log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
@@ -209,8 +209,8 @@ func (h *holder) wait(c *exec.Cmd) error {
 	return err
 }
 
-// reap takes leave of what others left behind, which process 1 inherits, such as the shims of containers that have ended. What
-// is waited for is left to who waits.
+// reap reaps the orphans that process 1 inherits, such as the shims of exited containers. It skips the children that
+// another goroutine waits for.
 func (h *holder) reap() {
 	died := make(chan os.Signal, 16)
 	signal.Notify(died, syscall.SIGCHLD)

@@ -30,8 +30,9 @@ func mayLowerScores() bool {
 	return err == nil && data[0].Effective&(1<<unix.CAP_SYS_RESOURCE) != 0
 }
 
-// forgiveScores has containerd's library, which forgives a refused score within a user namespace only, take this process for one in such a
-// namespace: it asks the kernel once and remembers, and for that once finds another file.
+// forgiveScores makes containerd's library believe that this process is in a user namespace, the only case in which it
+// tolerates a refused OOM score. The library reads uid_map once and caches the result, so it is shown another file for
+// that one read.
 func forgiveScores() error {
 	const asked = "/proc/self/uid_map"
 	f, err := os.CreateTemp("", "uid_map-")

@@ -44,7 +44,7 @@ func main() {
 	}
 }
 
-// place is where the control plane is, and what it is of.
+// place holds the control plane's folder, addresses and node.
 type place struct {
 	dir, bind, address string
 	port               int

@@ -86,7 +86,7 @@ users: [{name: %[1]s, user: {client-certificate: %[4]q, client-key: %[5]q}}]
 `, name, server, file("ca.crt"), file(name+".crt"), file(name+".key")), 0o600)
 }
 
-// client is of one that the API server knows by these names.
+// client returns the certificate template for an API client with this user and these groups.
 func client(user string, groups ...string) *x509.Certificate {
 	t := template(user)
 	t.Subject.Organization, t.ExtKeyUsage = groups, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}

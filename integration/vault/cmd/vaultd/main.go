@@ -123,16 +123,16 @@ func (noPlugins) DeprecationStatus(string, consts.PluginType) (consts.Deprecatio
 	return 0, false
 }
 
-// completePaths gives the paths of Vault's own backend the check that the published SDK demands of them. Vault 1.14 is built with
-// the SDK of its own tree, which cannot be had as a module; the nearest that can panics at a path of the enterprise edition, which
-// nobody calls here.
+// completePaths gives the paths of Vault's own backend the check that the published SDK demands of them. Vault 1.14 is
+// built with the SDK of its own tree, which is not published as a module. The nearest published one panics at a path of
+// the enterprise edition, which nobody calls here.
 func completePaths(core *vault.Core) {
 	field := reflect.ValueOf(core).Elem().FieldByName("systemBackend")
 	system := *(**vault.SystemBackend)(unsafe.Pointer(field.UnsafeAddr()))
 	complete(system.Paths)
 }
 
-// transitEngine is transit.Factory, with the same care.
+// transitEngine is transit.Factory, with the same workaround.
 func transitEngine(ctx context.Context, conf *logical.BackendConfig) (logical.Backend, error) {
 	b, err := transit.Backend(ctx, conf)
 	if err != nil {
