@@ -86,7 +86,7 @@ func sources(t *testing.T) []source {
 			}
 			return nil
 		}
-		if !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, ".pb.go") || path == "house_test.go" {
+		if !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, ".pb.go") || filepath.Dir(path) == "." {
 			return nil
 		}
 		data, err := os.ReadFile(path)
