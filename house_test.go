@@ -42,8 +42,9 @@ var house = map[string][]string{
 	"audit":             {"identity", "internal/durable"},
 	"backup":            {"identity", "seal", "internal/durable"},
 	"attestor":          {"identity", "internal/certfile"},
-	"server":            {"identity", "api", "ca", "attestor", "audit", "server/rpc"},
+	"server":            {"identity", "api", "ca", "attestor", "audit", "server/rpc", "internal/retry"}, // see also serverLayers
 	"server/rpc":        {"identity", "api", "audit"},
+	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
 	"agent":             {"identity", "api", "attestor", "internal/durable"},
 	"workloadapi":       {"identity", "attestor", "internal/durable"},
 	"federation":        {"identity"},
@@ -56,6 +57,18 @@ var house = map[string][]string{
 	},
 	"cmd":         {"*"},
 	"integration": {"*"},
+}
+
+// serverLayers orders package server and its subpackages. Each may import only the layers before its own, so the
+// services in one layer reach each other only through the interfaces that they declare.
+var serverLayers = [][]string{
+	{"rpc"},
+	{"peers", "mtls", "usage"},
+	{"checkup", "servertest"},
+	{"access", "clock"},
+	{"census"},
+	{"admission", "authority", "home", "issuance", "membership", "operator", "partners", "push"},
+	{"server"},
 }
 
 // agentMustNotLink is what the node agent must never carry: what it does not link, it cannot do, and need not keep in memory.
@@ -159,6 +172,53 @@ func TestHouseImportsGoDown(t *testing.T) {
 	}
 }
 
+func inServer(pkg string) bool { return strings.HasPrefix(pkg+"/", "server/") }
+
+func TestHouseServerLayers(t *testing.T) {
+	layer := func(pkg string) int {
+		return slices.IndexFunc(serverLayers, func(names []string) bool {
+			return slices.Contains(names, strings.TrimPrefix(pkg, "server/"))
+		})
+	}
+	for _, s := range sources(t) {
+		if !inServer(s.pkg) || s.test {
+			continue
+		}
+		if layer(s.pkg) < 0 {
+			t.Errorf("%s: add package %s to serverLayers", s.path, s.pkg)
+		}
+		for _, imp := range imports(s) {
+			if inServer(imp) && layer(imp) >= layer(s.pkg) {
+				t.Errorf("%s may not import %s: declare an interface, and connect it in server/wire.go", s.path, imp)
+			}
+		}
+	}
+}
+
+// A service that needs more than a dozen things has more than one job. The groups within a Config have the same limit.
+func TestHouseServerConfigs(t *testing.T) {
+	limited := regexp.MustCompile(`^(Config|Settings|Self|Cluster|Ports|Issuing|Disk|Sealing|Sealer|Health)$`)
+	found := 0
+	for _, s := range sources(t) {
+		if !inServer(s.pkg) || s.test {
+			continue
+		}
+		for n := range ast.Preorder(s.file) {
+			spec, ok := n.(*ast.TypeSpec)
+			if !ok || !limited.MatchString(spec.Name.Name) {
+				continue
+			}
+			found++
+			if st, ok := spec.Type.(*ast.StructType); ok && st.Fields.NumFields() > 12 {
+				t.Errorf("%s: %s has %d fields: at most 12", s.path, spec.Name.Name, st.Fields.NumFields())
+			}
+		}
+	}
+	if found < 20 {
+		t.Fatalf("found only %d configurations", found)
+	}
+}
+
 func TestHouseAgentLinksOnlyItsSide(t *testing.T) {
 	all := map[string][]string{}
 	for _, s := range sources(t) {
@@ -223,7 +283,7 @@ func TestHouseConventions(t *testing.T) {
 	}
 }
 
-// A package that outgrows the limit has more than one job. The limit of server may only go down.
+// A package that outgrows the limit has more than one job.
 func TestHousePackageSizes(t *testing.T) {
 	lines := map[string]int{}
 	for _, s := range sources(t) {
@@ -232,10 +292,7 @@ func TestHousePackageSizes(t *testing.T) {
 		}
 	}
 	for pkg, n := range lines {
-		limit := 7000
-		if pkg == "server" {
-			limit = 13500
-		}
+		const limit = 7000
 		if n > limit {
 			t.Errorf("package %s has %d lines, more than %d: move one of its jobs into a new package", pkg, n, limit)
 		}

@@ -22,13 +22,14 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
 )
 
 // dial connects to the member id or, if id is empty, to any member at the address.
 func (m *member) dial(ctx context.Context, id, address string) (net.Conn, error) {
-	d := tls.Dialer{Config: server.MemberTLS(m.tls, id)}
+	d := tls.Dialer{Config: mtls.Member(m.tls, id)}
 	c, err := d.DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, err
@@ -37,7 +38,7 @@ func (m *member) dial(ctx context.Context, id, address string) (net.Conn, error)
 		c = m.tap(c)
 	}
 	return &peerConn{
-		Conn: c, refusals: &m.refusals, id: cmp.Or(id, server.PeerMember(m.td, c)), log: m.log,
+		Conn: c, refusals: &m.refusals, id: cmp.Or(id, mtls.PeerMember(m.td, c)), log: m.log,
 		hasLeaderContact: m.hasLeaderContact,
 	}, nil
 }
@@ -116,7 +117,7 @@ func (m *member) checkNotCloned(ctx context.Context) error {
 		}
 		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
-		d := tls.Dialer{Config: server.MemberTLS(m.tls, x.ID)}
+		d := tls.Dialer{Config: mtls.Member(m.tls, x.ID)}
 		c, err := d.DialContext(ctx, "tcp", x.Address)
 		if err != nil {
 			return nil // nobody is there any more, or another member
@@ -140,21 +141,21 @@ func (m *member) checkNotCloned(ctx context.Context) error {
 }
 
 // cluster gives the server access to the membership and its health.
-func (m *member) cluster() server.Cluster {
-	return server.Cluster{
+func (m *member) cluster() peers.Cluster {
+	return peers.Cluster{
 		Staleness: m.node.Staleness,
-		Members: func() []server.MemberStatus {
-			var out []server.MemberStatus
+		Members: func() []peers.MemberStatus {
+			var out []peers.MemberStatus
 			for _, x := range m.node.Members() {
 				out = append(out, memberStatus(x))
 			}
 			return out
 		},
-		Health: func(ctx context.Context) ([]server.MemberHealth, error) {
+		Health: func(ctx context.Context) ([]peers.MemberHealth, error) {
 			all, err := m.node.Health(ctx)
-			var out []server.MemberHealth
+			var out []peers.MemberHealth
 			for _, h := range all {
-				out = append(out, server.MemberHealth{
+				out = append(out, peers.MemberHealth{
 					MemberStatus: memberStatus(h.Member), Reachable: h.Reachable, Problem: h.Problem,
 					LastContact: h.LastContact, Applied: h.Applied, Commit: h.Commit, Info: h.Info,
 				})
@@ -169,11 +170,12 @@ func (m *member) cluster() server.Cluster {
 		ReadBarrier:    func(ctx context.Context) error { return raftError(m.node.ReadBarrier(ctx)) },
 		Removed:        m.node.Removed(),
 		Refused:        m.refusals.explain,
+		Reports:        m.askReport,
 	}
 }
 
-func memberStatus(x raft.Member) server.MemberStatus {
-	return server.MemberStatus{ID: x.ID, Address: x.Address, Voter: x.Voter, Leader: x.Leader}
+func memberStatus(x raft.Member) peers.MemberStatus {
+	return peers.MemberStatus{ID: x.ID, Address: x.Address, Voter: x.Voter, Leader: x.Leader}
 }
 
 // raftError translates an error of package raft into one of package identity.
@@ -189,7 +191,7 @@ func raftError(err error) error {
 
 // info describes this member to the others. They ask often, so it never blocks.
 func (m *member) info() []byte {
-	i := server.MemberInfo{
+	i := peers.MemberInfo{
 		Version: m.version, Level: store.Level, StartedAt: m.started.UTC(), Issuing: true, KEK: m.c.Seal.Key,
 	}
 	if err := m.ready(); err != nil {
@@ -202,7 +204,7 @@ func (m *member) info() []byte {
 			i.Keys[x.ID] = x.Key
 		}
 	}
-	i.Now, i.Admins = m.hooks.now().UTC(), server.AdminsHash(m.adminRoles())
+	i.Now, i.Admins = m.hooks.now().UTC(), peers.AdminsHash(m.adminRoles())
 	i.MaxStaleness = int64(m.c.MaxStaleness / time.Second)
 	if m.serving.Load() != nil && m.backups != nil { // m.backups may still be written until serving is set
 		b := m.backups
@@ -252,7 +254,7 @@ func (m *member) adminRoles() map[spiffeid.ID]identity.AdminRole {
 
 // dialMember connects to the given member. Like raft, it connects directly and ignores HTTPS_PROXY.
 func (m *member) dialMember(_ context.Context, to identity.Member) (*grpc.ClientConn, error) {
-	conf := server.MemberTLS(m.tls, to.ID)
+	conf := mtls.Member(m.tls, to.ID)
 	conf.NextProtos = []string{"h2"}
 	return grpc.NewClient("passthrough:///"+to.Address, grpc.WithTransportCredentials(credentials.NewTLS(conf)),
 		grpc.WithNoProxy())

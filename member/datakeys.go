@@ -10,16 +10,17 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/seal"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/membership"
 )
 
 // maxKeyring bounds another member's answer: a full keyring has some 36 KiB.
 const maxKeyring = 64 << 10
 
 // sealing gives the server access to the data keys.
-func (m *member) sealing(w server.SealWriter) server.Sealing {
-	return server.Sealing{
-		Terms: m.store.SealTerms, Writes: w, Keys: m.data.DataKeys, Active: m.data.Keyring.Active, TermOf: seal.TermOf,
+func (m *member) sealing() membership.Sealing {
+	return membership.Sealing{
+		Seal: m.sealForAll, Keyring: func() ([]byte, error) { return m.data.Keyring.Plain(), nil },
+		Keys: m.data.DataKeys, Active: m.data.Keyring.Active, TermOf: seal.TermOf,
 		Open: m.data.Keyring.Open, Retain: m.data.RetainKeys, Rewrap: m.data.DataKeys.Rewrap, Fetch: m.fetchKeyring,
 		Trouble: m.sealTrouble,
 	}

@@ -7,22 +7,22 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/partners"
 )
 
 // federation gives the server access to the bundles of other trust domains.
-func (m *member) federation(w server.FederationWriter) (server.Federation, error) {
+func (m *member) federation() (partners.Settings, error) {
 	c := m.c
 	var roots *x509.CertPool
 	if file := c.Federation.WebCAFile; file != "" {
 		var err error
 		if roots, err = input.CertPool("federation.web_ca_file", file); err != nil {
-			return server.Federation{}, err
+			return partners.Settings{}, err
 		}
 	}
 	client := federation.NewClient(federation.ClientConfig{WebRoots: roots, Now: m.hooks.now})
-	f := server.Federation{
-		FederationState: m.store, Writes: w, RefreshHint: c.Federation.RefreshHint, DialMember: m.dialMember,
+	f := partners.Settings{
+		RefreshHint: c.Federation.RefreshHint, DialMember: m.dialMember,
 		Refresher: federation.NewRefresher(federation.RefresherConfig{Fetch: client.Fetch, Log: m.log}),
 	}
 	if c.Public.Listen != "" {
@@ -30,12 +30,12 @@ func (m *member) federation(w server.FederationWriter) (server.Federation, error
 		if c.Public.TLS.CertFile != "" || c.Public.TLS.ACME != nil {
 			profile = identity.ProfileWeb
 		}
-		f.Endpoints = append(f.Endpoints, server.Endpoint{
+		f.Endpoints = append(f.Endpoints, partners.Endpoint{
 			Profile: profile, URL: c.Public.URL + federation.EndpointPath,
 		})
 	}
 	if c.Public.SPIFFEListen != "" {
-		f.Endpoints = append(f.Endpoints, server.Endpoint{
+		f.Endpoints = append(f.Endpoints, partners.Endpoint{
 			Profile: identity.ProfileSPIFFE, URL: c.Public.SPIFFEURL + federation.EndpointPath,
 		})
 	}

@@ -27,7 +27,7 @@ import (
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/datadir"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/store"
 )
 
@@ -217,7 +217,7 @@ func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Ce
 		return datadir.Origin{}, fmt.Errorf("reading kubernetes.join_token_path: %w", err)
 	}
 	defer clear(token)
-	conf := server.RootsTLS(roots, d.TrustDomain)
+	conf := mtls.Roots(roots, d.TrustDomain)
 	var errs []error
 	members := 0
 	for _, p := range f.probePeers(ctx, conf) {

@@ -32,7 +32,7 @@ import (
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/seal"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/mtls"
 )
 
 // fakeFormHome is the namespace of a StatefulSet.
@@ -104,7 +104,7 @@ func newFakeMember(t *testing.T, trustDomain string) *fakeMember {
 		t.Fatal(err)
 	}
 	m := &fakeMember{bundle: &identity.Bundle{TrustDomain: td, Sequence: 1, X509: [][]byte{a.Cert}}}
-	conf := server.ServerTLS(server.TLSConfig{TrustDomain: td, Certificate: c.MemberCertificate, Bundle: func() *identity.Bundle { return m.bundle }})
+	conf := mtls.Server(mtls.Config{TrustDomain: td, Certificate: c.MemberCertificate, Bundle: func() *identity.Bundle { return m.bundle }})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

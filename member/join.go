@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/seal"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/store"
 )
 
@@ -70,7 +70,7 @@ func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origi
 		return datadir.Origin{}, fmt.Errorf("%w: the token in %s admits an %s: make one with countersign token create --server",
 			identity.ErrInvalid, c.JoinTokenFile, t.Purpose)
 	}
-	tlsConf, err := server.PinnedTLS(t.Pin, d.TrustDomain)
+	tlsConf, err := mtls.Pinned(t.Pin, d.TrustDomain)
 	if err != nil {
 		return datadir.Origin{}, err
 	}

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/control"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/home"
 )
 
 // newHome makes the client of the kube cluster that this member lives in; nil if none is configured.
@@ -31,12 +31,12 @@ func joinToken(c *config.Server) func() ([]byte, error) {
 }
 
 // homeConfig is what the server does for its kube cluster.
-func (m *member) homeConfig() server.Home {
+func (m *member) homeConfig() home.Settings {
 	if m.home == nil {
-		return server.Home{}
+		return home.Settings{}
 	}
 	k := m.c.Kubernetes
-	h := server.Home{
+	h := home.Settings{
 		API: m.home, Cluster: k.Cluster, Kubeconfig: k.Kubeconfig, Audience: k.Audience, AgentAccounts: k.AgentAccounts,
 		DefaultID: k.DefaultID, Forms: k.Forms(),
 		Troubles: m.controlFaults.List,

@@ -38,8 +38,11 @@ import (
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/member/public"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/authority"
+	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
 )
 
@@ -58,7 +61,7 @@ type member struct {
 	ca      *ca.CA
 	pods    *kube.Verifier
 	audit   *audit.Log
-	tls     server.TLSConfig
+	tls     mtls.Config
 	port    *server.Listener
 	admin   net.Listener
 	node    *raft.Node
@@ -295,12 +298,12 @@ func (m *member) open(ctx context.Context) error {
 	if m.pods, err = kube.New(kube.Config{Log: m.log, Now: m.hooks.now}); err != nil {
 		return err
 	}
-	m.tls = server.TLSConfig{
+	m.tls = mtls.Config{
 		TrustDomain: m.td, Certificate: m.certificate, Bundle: m.store.Bundle, Authorities: m.store.Authorities,
 		MemberKeys: m.memberKeys, Now: m.hooks.now,
 	}
 	m.port, err = server.NewListener(server.ListenConfig{
-		TCP: m.tcp, TLS: server.ServerTLS(m.tls), Downstream: m.isDownstream, Admin: m.isAdmin, Log: m.log,
+		TCP: m.tcp, TLS: mtls.Server(m.tls), Downstream: m.isDownstream, Admin: m.isAdmin, Log: m.log,
 	})
 	return err
 }
@@ -344,6 +347,12 @@ func (m *member) certificate() (*tls.Certificate, error) {
 	return m.data.MemberKey.SelfSigned, nil
 }
 
+// replicatedState gives the server all reads and commands of the store.
+type replicatedState struct {
+	*store.Store
+	*store.Writer
+}
+
 // replicate starts raft, and makes what writes through it.
 func (m *member) replicate(ctx context.Context) error {
 	c := m.c
@@ -351,7 +360,7 @@ func (m *member) replicate(ctx context.Context) error {
 	m.node, err = raft.Open(raft.Config{
 		ID: c.Name, Address: c.Advertise, Dir: m.data.File("raft"), Machine: m.store, Listener: m.port.Raft(),
 		Dial: m.dial,
-		Peer: func(c net.Conn) string { return server.PeerMember(m.td, c) }, Info: m.info, Check: store.Check,
+		Peer: func(c net.Conn) string { return mtls.PeerMember(m.td, c) }, Info: m.info, Check: store.Check,
 		Peers: c.Cluster.Peers, RemoveDeadAfter: max(0, c.Cluster.RemoveDeadAfter), Bootstrap: m.data.Bootstrapped(),
 		Log:               m.log,
 		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
@@ -365,32 +374,35 @@ func (m *member) replicate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	w := m.store.Writer(m.node)
-	fed, err := m.federation(w)
+	fed, err := m.federation()
 	if err != nil {
 		return err
 	}
 	m.server, err = server.New(server.Config{
-		TrustDomain: m.td, MemberID: c.Name, Version: m.version, Level: store.Level, Key: m.data.MemberKey.Public,
-		Agents: m.port.Agents(), Guests: m.port.Guests(), Admins: m.port.Admins(), Candidates: m.port.Candidates(),
-		Admin: m.admin, AdminRoles: m.adminRoles(),
-		CA: m.ca, State: server.State{EntryReader: m.store, Registry: m.store, Trust: m.store, Admission: m.store},
-		Writes:  server.Writes{EntryWriter: w, KubeWriter: w, TokenWriter: w, AgentWriter: w, ClusterWriter: w},
-		Pods:    m.pods,
-		Cluster: m.cluster(),
-		Seal:    m.sealForAll, Open: m.openKey, Keyring: func() ([]byte, error) { return m.data.Keyring.Plain(), nil },
-		Keep:     m.saveKnown,
-		Upstream: up, Outside: m.store, Authorities: w, SealTerm: seal.TermOf,
-		IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
-		Absence:  server.Absence{After: max(0, c.Cluster.ForgetAgentsAfter), Absent: m.store.Absent, Writes: w},
-		Rotating: m.rotating(w), Reports: m.askReport, NewX509Key: m.newX509Key(), PublishAhead: m.publishAhead,
-		Home: m.homeConfig(), Federation: fed, Sealing: m.sealing(w), X509Key: m.x509Key(), Backup: m.saveBackup,
-		Degraded:     m.degraded,
-		MaxStaleness: c.MaxStaleness, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, AuthorityTTL: c.CA.TTL,
-		JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint,
-		X509PopRoots: m.popRoots, X509PopKubeCluster: c.X509Pop.KubeCluster,
-		Audit: m.audit, Now: m.hooks.now, Log: m.log,
-		Clock: server.Clock{Seen: m.data.LastSeen(m.log), Keep: m.data.SaveTime},
+		Self: peers.Self{
+			TrustDomain: m.td, MemberID: c.Name, Version: m.version, Level: store.Level, Key: m.data.MemberKey.Public,
+			MaxStaleness: c.MaxStaleness, Now: m.hooks.now, Log: m.log,
+		},
+		Ports: server.Ports{
+			Agents: m.port.Agents(), Guests: m.port.Guests(), Admins: m.port.Admins(), Candidates: m.port.Candidates(),
+			Admin: m.admin, AdminRoles: m.adminRoles(),
+		},
+		Issuing: server.Issuing{
+			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
+			X509PopRoots: m.popRoots, X509PopKubeCluster: c.X509Pop.KubeCluster,
+		},
+		Disk: server.Disk{
+			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
+			Clock:  clock.Source{Seen: m.data.LastSeen(m.log), Keep: m.data.SaveTime},
+			Backup: m.saveBackup, Degraded: m.degraded,
+		},
+		Authority: authority.Settings{
+			Open: m.openKey, X509Key: m.x509Key(), NewX509Key: m.newX509Key(), Upstream: up, AuthorityTTL: c.CA.TTL,
+			JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint, PublishAhead: m.publishAhead,
+			Rotating: authority.Rotating{Enabled: true, Manual: c.CA.Rotation == config.RotationManual},
+		},
+		State: replicatedState{m.store, m.store.Writer(m.node)}, Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
+		Sealing: m.sealing(), Federation: fed, Home: m.homeConfig(),
 	})
 	if b := c.Backup; err == nil && b.Dir != "" {
 		var at backups.Location

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/peers"
 )
 
 const (
@@ -85,7 +85,7 @@ func (m *member) learnPeerKeys(ctx context.Context) {
 			continue // it is asked again
 		}
 		for _, h := range all {
-			if info, err := server.ParseMemberInfo(h.Info); err == nil && h.Reachable && h.ID != m.c.Name {
+			if info, err := peers.ParseMemberInfo(h.Info); err == nil && h.Reachable && h.ID != m.c.Name {
 				m.peerKeys.add(info.Keys)
 			}
 		}

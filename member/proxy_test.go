@@ -12,7 +12,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/mtls"
 )
 
 // TestMembersUseNoProxy: HTTPS_PROXY leads out of the network, and the other members are within.
@@ -59,7 +59,7 @@ func TestMembersUseNoProxy(t *testing.T) {
 		t.Errorf("a member that joins calls %s", who)
 	}
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	m := &member{td: td, tls: server.TLSConfig{TrustDomain: td}}
+	m := &member{td: td, tls: mtls.Config{TrustDomain: td}}
 	conn, err := m.dialMember(t.Context(), identity.Member{ID: "ca-2", Address: other})
 	if err != nil {
 		t.Fatal(err)

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/store"
 )
 
@@ -168,7 +168,7 @@ func (m *member) signAlone(ctx context.Context, tcp net.Listener) (err error) {
 	m.node, err = raft.Open(raft.Config{
 		ID: m.c.Name, Address: m.c.Advertise, Dir: m.data.File("raft"), Machine: m.store, Listener: m.port.Raft(),
 		Dial: func(context.Context, string, string) (net.Conn, error) { return nil, errAlone },
-		Peer: func(c net.Conn) string { return server.PeerMember(m.td, c) }, Info: func() []byte { return nil },
+		Peer: func(c net.Conn) string { return mtls.PeerMember(m.td, c) }, Info: func() []byte { return nil },
 		Check: store.Check, Log: m.log,
 	})
 	if err != nil {

@@ -6,16 +6,8 @@ import (
 	"google.golang.org/grpc"
 
 	memberv1 "countersign.io/countersign/api/member/v1"
-	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server"
-	"countersign.io/countersign/store"
 )
-
-// rotating gives the server what it needs to rotate authorities.
-func (m *member) rotating(w *store.Writer) server.Rotating {
-	return server.Rotating{Rotations: m.store.Rotations, Writes: w, Manual: m.c.CA.Rotation == config.RotationManual}
-}
 
 // askReport asks the given member which bundle its agents have.
 func (m *member) askReport(

@@ -10,11 +10,11 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/vault"
 	"countersign.io/countersign/member/sealkey"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/authority"
 )
 
 // upstream makes the configured upstream, if any. It makes no call, so a member starts while the upstream is down.
-func (m *member) upstream(ctx context.Context) (server.Upstream, error) {
+func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 	switch u := m.c.CA.Upstream; {
 	case u.Disk != nil:
 		return upstream.NewDisk(upstream.DiskConfig{

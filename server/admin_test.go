@@ -10,22 +10,22 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	reflectionv1 "google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"google.golang.org/grpc/credentials/insecure"
-
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
 )
 
 func TestEntriesByAdmin(t *testing.T) {
 	w := newWorld(t).start(t)
-	c, ctx := w.admin(t), testContext(t)
+	c, ctx := w.admin(t), servertest.Context(t)
 	good := func() *adminv1.Entry {
 		return &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/x", X509Ttl: durationpb.New(time.Minute)}
 	}
@@ -38,7 +38,7 @@ func TestEntriesByAdmin(t *testing.T) {
 		t.Fatalf("entry %v, error %v", got, err)
 	}
 	_, err = c.CreateEntry(ctx, good())
-	wantCode(t, err, codes.AlreadyExists, e.Id)
+	servertest.WantCode(t, err, codes.AlreadyExists, e.Id)
 	for name, edit := range map[string]func(*adminv1.Entry){
 		"a bad ID":               func(e *adminv1.Entry) { e.SpiffeId = "spiffe://example.org/a//b" },
 		"another trust domain":   func(e *adminv1.Entry) { e.SpiffeId = "spiffe://example.com/a" },
@@ -59,7 +59,7 @@ func TestEntriesByAdmin(t *testing.T) {
 			bad.SpiffeId = "spiffe://example.org/y"
 			edit(bad)
 			_, err := c.CreateEntry(ctx, bad)
-			wantCode(t, err, codes.InvalidArgument)
+			servertest.WantCode(t, err, codes.InvalidArgument)
 		})
 	}
 	e.Hint = "h"
@@ -70,9 +70,9 @@ func TestEntriesByAdmin(t *testing.T) {
 	}
 	e.Revision = rev
 	_, err = c.UpdateEntry(ctx, e)
-	wantCode(t, err, codes.FailedPrecondition)
+	servertest.WantCode(t, err, codes.FailedPrecondition)
 	_, err = c.UpdateEntry(ctx, good())
-	wantCode(t, err, codes.InvalidArgument, "ID")
+	servertest.WantCode(t, err, codes.InvalidArgument, "ID")
 	for i := range 3 {
 		x := good()
 		x.SpiffeId = fmt.Sprintf("spiffe://example.org/n/%d", i)
@@ -95,40 +95,40 @@ func TestEntriesByAdmin(t *testing.T) {
 		t.Fatalf("%d entries listed: want 4", n)
 	}
 	_, err = c.ListEntries(ctx, &adminv1.ListRequest{PageSize: 1001})
-	wantCode(t, err, codes.InvalidArgument)
+	servertest.WantCode(t, err, codes.InvalidArgument)
 	if _, err := c.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id}); err != nil {
 		t.Fatal(err)
 	}
 	_, err = c.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id})
-	wantCode(t, err, codes.NotFound)
+	servertest.WantCode(t, err, codes.NotFound)
 	_, err = c.GetEntry(ctx, &adminv1.NameRequest{Name: e.Id})
-	wantCode(t, err, codes.NotFound)
+	servertest.WantCode(t, err, codes.NotFound)
 }
 
 func TestKubeClustersByAdmin(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
-	c, ctx := w.admin(t), testContext(t)
+	c, ctx := w.admin(t), servertest.Context(t)
 	all, err := c.ListKubeClusters(ctx, &adminv1.ListRequest{})
 	if err != nil || len(all.KubeClusters) != 1 {
 		t.Fatalf("clusters %v, error %v", all, err)
 	}
 	k := all.KubeClusters[0]
 	_, err = c.AddKubeCluster(ctx, k)
-	wantCode(t, err, codes.AlreadyExists)
+	servertest.WantCode(t, err, codes.AlreadyExists)
 	k.Replace, k.DefaultId, k.NoDefaultId = true, "", true
 	if got, err := c.AddKubeCluster(ctx, k); err != nil || got.DefaultId != "" || !got.NoDefaultId {
 		t.Fatalf("cluster %v, error %v", got, err)
 	}
 	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{Name: "x", Issuer: "i", Audience: "a"})
-	wantCode(t, err, codes.InvalidArgument, "no way to verify")
+	servertest.WantCode(t, err, codes.InvalidArgument, "no way to verify")
 	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{Name: "x", Issuer: "i", Audience: "a", Jwks: []byte("{}")})
-	wantCode(t, err, codes.InvalidArgument)
+	servertest.WantCode(t, err, codes.InvalidArgument)
 	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{Name: "x", Issuer: issuer, Audience: "a", Kubeconfig: "/nowhere", TokenReview: true})
-	wantCode(t, err, codes.InvalidArgument, "same issuer")
-	// Two clusters have the same identities only if somebody says so.
+	servertest.WantCode(t, err, codes.InvalidArgument, "same issuer")
+	// Two clusters share identities only if the operator asks for it.
 	k.NoDefaultId = false
-	if _, err := c.AddKubeCluster(ctx, k); err != nil { // again, and not its own rival
+	if _, err := c.AddKubeCluster(ctx, k); err != nil { // a replacement does not conflict with itself
 		t.Fatal(err)
 	}
 	edge := func(edit func(*adminv1.KubeCluster)) error {
@@ -137,7 +137,7 @@ func TestKubeClustersByAdmin(t *testing.T) {
 		_, err := c.AddKubeCluster(ctx, e)
 		return err
 	}
-	wantCode(t, edge(func(*adminv1.KubeCluster) {}), codes.FailedPrecondition, `"c1"`, "/edge/ns/{k8s:ns}/sa/{k8s:sa}")
+	servertest.WantCode(t, edge(func(*adminv1.KubeCluster) {}), codes.FailedPrecondition, `"c1"`, "/edge/ns/{k8s:ns}/sa/{k8s:sa}")
 	for what, edit := range map[string]func(*adminv1.KubeCluster){
 		"its own":            func(e *adminv1.KubeCluster) { e.DefaultId = "/edge" + identity.DefaultKubeID },
 		"none":               func(e *adminv1.KubeCluster) { e.NoDefaultId = true },
@@ -148,12 +148,12 @@ func TestKubeClustersByAdmin(t *testing.T) {
 		}
 	}
 	_, err = c.DeleteKubeCluster(ctx, &adminv1.NameRequest{Name: "nope"})
-	wantCode(t, err, codes.NotFound)
+	servertest.WantCode(t, err, codes.NotFound)
 }
 
 func TestCreateToken(t *testing.T) {
 	w := newWorld(t).start(t)
-	c, ctx := w.admin(t), testContext(t)
+	c, ctx := w.admin(t), servertest.Context(t)
 	for i := range 40 { // more members than a token can name
 		if err := w.state.PutMember(ctx, identity.Member{ID: fmt.Sprintf("x%d", i), Address: fmt.Sprintf("10.0.0.%d:8443", i)}); err != nil {
 			t.Fatal(err)
@@ -191,7 +191,7 @@ func TestCreateToken(t *testing.T) {
 			if name == "unknown a cluster" {
 				want = codes.NotFound
 			}
-			wantCode(t, err, want)
+			servertest.WantCode(t, err, want)
 		})
 	}
 }
@@ -200,7 +200,7 @@ func TestStatus(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
 	w.sync(t, w.dial(t, cert))
-	st, err := w.admin(t).Status(testContext(t), &adminv1.Empty{})
+	st, err := w.admin(t).Status(servertest.Context(t), &adminv1.Empty{})
 	if err != nil || st.TrustDomain != "example.org" || st.MemberId != "m1" || st.LeaderId != "m1" || !st.Issuing || st.AgentsConnected != 1 || len(st.Members) != 1 || st.BundleSequence == 0 {
 		t.Fatalf("status %v, error %v", st, err)
 	}
@@ -208,7 +208,7 @@ func TestStatus(t *testing.T) {
 
 func TestHealthAndReflection(t *testing.T) {
 	w := newWorld(t).start(t)
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	network, socket := healthv1.NewHealthClient(w.dial(t, nil)), dialWith(t, w.socket, insecure.NewCredentials())
 	check := func(want healthv1.HealthCheckResponse_ServingStatus) {
 		t.Helper()
@@ -248,7 +248,7 @@ func TestHealthAndReflection(t *testing.T) {
 
 func TestJoin(t *testing.T) {
 	w := newWorld(t).start(t)
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	c := memberv1.NewMemberClient(w.dial(t, nil))
 	tok := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	for name, req := range map[string]*memberv1.JoinRequest{
@@ -261,7 +261,7 @@ func TestJoin(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := c.Join(ctx, req)
-			wantCode(t, err, codes.InvalidArgument)
+			servertest.WantCode(t, err, codes.InvalidArgument)
 			w.wantNoSecrets(t, err, tok.Secret)
 		})
 	}
@@ -281,27 +281,27 @@ func TestJoin(t *testing.T) {
 		t.Fatalf("answer %v", resp)
 	}
 	for _, a := range authorities {
-		if _, err := w.open(a); err != nil {
+		if _, err := servertest.FakeOpen(a); err != nil {
 			t.Errorf("authority %s does not open: %v", a.ID, err)
 		}
 	}
 	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: tok.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: 2})
-	wantCode(t, err, codes.FailedPrecondition, "used")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "used")
 	late := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	w.ahead.Store(int64(time.Hour))
 	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: late.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: 2})
-	wantCode(t, err, codes.Unauthenticated, "expired")
+	servertest.WantCode(t, err, codes.Unauthenticated, "expired")
 	w.ahead.Store(0)
 	forAgents := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"})
 	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: forAgents.Secret, Id: "m3", Address: "10.0.0.3:8443", Level: 2})
-	wantCode(t, err, codes.PermissionDenied)
+	servertest.WantCode(t, err, codes.PermissionDenied)
 	twice := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: twice.Secret, Id: "m2", Address: "10.0.0.9:8443", Level: 2})
-	wantCode(t, err, codes.AlreadyExists, "10.0.0.2:8443", "choose another name")
+	servertest.WantCode(t, err, codes.AlreadyExists, "10.0.0.2:8443", "choose another name")
 	if len(w.added) != 0 {
 		t.Error("somebody else was added")
 	}
-	// The same again is one whose join broke off, until it has a vote: then its empty log would break the vote's promises.
+	// A member may repeat an interrupted join until it votes. After that, its empty log would break its promises.
 	again := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	if _, err := c.Join(ctx, &memberv1.JoinRequest{Secret: again.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2}); err != nil {
 		t.Errorf("joining again without a vote: %v", err)
@@ -309,7 +309,7 @@ func TestJoin(t *testing.T) {
 	w.promoted.Store(true)
 	voter := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	_, err = c.Join(ctx, &memberv1.JoinRequest{Secret: voter.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
-	wantCode(t, err, codes.AlreadyExists)
+	servertest.WantCode(t, err, codes.AlreadyExists)
 	w.wantNoSecrets(t, err, tok.Secret, late.Secret, forAgents.Secret, twice.Secret, "the keyring")
 }
 
@@ -319,13 +319,13 @@ func TestLeader(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 2)
 	go func() { done <- w.srv.RunLeader(ctx) }()
-	eventually(t, "the leader keeps trying", func() bool { return strings.Contains(w.log.String(), "trying again") })
+	servertest.Eventually(t, "the leader keeps trying", func() bool { return strings.Contains(w.log.String(), "trying again") })
 	w.state.Log.Fail(nil)
-	eventually(t, "the leader sweeps", func() bool {
+	servertest.Eventually(t, "the leader sweeps", func() bool {
 		return w.sweeps.Load() > 0
 	})
 	go func() { done <- w.srv.RunLeader(ctx) }() // a second one for a moment
-	eventually(t, "the second sweeps too", func() bool {
+	servertest.Eventually(t, "the second sweeps too", func() bool {
 		return w.sweeps.Load() > 1
 	})
 	cancel()
@@ -339,7 +339,7 @@ func TestLeader(t *testing.T) {
 		t.Fatalf("authorities %v: want one of each kind", all)
 	}
 	for _, a := range all {
-		if _, err := w.open(a); err != nil {
+		if _, err := servertest.FakeOpen(a); err != nil {
 			t.Errorf("authority %s: %v", a.ID, err)
 		}
 	}
@@ -353,7 +353,7 @@ func TestConfigIsChecked(t *testing.T) {
 	if !errors.Is(err, identity.ErrInvalid) {
 		t.Fatalf("error %v", err)
 	}
-	for _, field := range []string{"TrustDomain", "MemberID", "CA", "State", "Writes", "Pods", "Cluster", "Seal", "Log"} {
+	for _, field := range []string{"TrustDomain", "MemberID", "CA", "State", "Pods", "Cluster", "Seal", "Log"} {
 		if !strings.Contains(err.Error(), field) {
 			t.Errorf("error %q does not name %s", err, field)
 		}

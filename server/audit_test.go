@@ -1,7 +1,6 @@
 package server
 
 import (
-	"cmp"
 	"context"
 	"crypto/x509"
 	"encoding/base64"
@@ -11,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -25,84 +23,11 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 )
 
-// fakeAudit keeps events, and fails when told to.
-type fakeAudit struct {
-	mu     sync.Mutex
-	events []audit.Event
-	down   error             // of Ready and Record
-	deaf   error             // of Record alone
-	before func(audit.Event) // what happens between a record and what it announces
-}
-
-func (f *fakeAudit) Record(_ context.Context, events ...audit.Event) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if err := cmp.Or(f.down, f.deaf); err != nil {
-		return err
-	}
-	f.events = append(f.events, events...)
-	if f.before != nil {
-		for _, e := range events {
-			f.before(e)
-		}
-	}
-	return nil
-}
-
-func (f *fakeAudit) Note(_ string, e audit.Event) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.events = append(f.events, e)
-}
-
-func (f *fakeAudit) Query(ctx context.Context, q audit.Query, yield func([]byte) error) error {
-	f.mu.Lock()
-	events := slices.Clone(f.events)
-	f.mu.Unlock()
-	for _, e := range events {
-		if err := yield(fmt.Appendf(nil, "%s %s", e.Action, e.Outcome)); err != nil {
-			return err
-		}
-	}
-	if q.Follow {
-		<-ctx.Done()
-	}
-	return ctx.Err()
-}
-
-func (f *fakeAudit) Ready() error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.down
-}
-
-func (f *fakeAudit) set(g func()) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	g()
-}
-
-// text is all that was recorded.
-func (f *fakeAudit) text() string {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return fmt.Sprintf("%+v", f.events)
-}
-
-var errAuditDown = fmt.Errorf("%w: the audit log is down", identity.ErrUnavailable)
-
-// find returns the events of an action with an outcome.
-func (f *fakeAudit) find(action audit.Action, outcome audit.Outcome) []audit.Event {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(f.events), func(e audit.Event) bool { return e.Action != action || e.Outcome != outcome })
-}
-
-// TestEveryRPCHasAnAuditRule: whatever any of the servers answers.
+// TestEveryRPCHasAnAuditRule: this covers the methods of all gRPC servers.
 func TestEveryRPCHasAnAuditRule(t *testing.T) {
 	w := newWorld(t)
 	n := 0
@@ -134,8 +59,8 @@ func TestEveryRPCHasAnAuditRule(t *testing.T) {
 func (w *world) wantEvent(t testing.TB, action audit.Action, outcome audit.Outcome) audit.Event {
 	t.Helper()
 	var out audit.Event
-	eventually(t, fmt.Sprintf("%s %s is recorded", action, outcome), func() bool {
-		all := w.audit.find(action, outcome)
+	servertest.Eventually(t, fmt.Sprintf("%s %s is recorded", action, outcome), func() bool {
+		all := w.audit.Find(action, outcome)
 		if len(all) > 0 {
 			out = all[len(all)-1]
 		}
@@ -152,17 +77,17 @@ func TestIssuanceIsRecorded(t *testing.T) {
 	conn := w.dial(t, cert)
 	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/one"})
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/two"})
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	token := w.podToken(t, pod{})
 	reqs := []*workloadv1.X509Request{
 		{Evidence: &workloadv1.Evidence{Token: token}, PublicKey: pub}, {Evidence: &workloadv1.Evidence{Token: "junk"}, PublicKey: pub},
 	}
 	var trailer metadata.MD
-	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: reqs}, grpc.Trailer(&trailer))
+	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: reqs}, grpc.Trailer(&trailer))
 	if err != nil {
 		t.Fatal(err)
 	}
-	events := w.audit.find(audit.IssueX509, audit.OK)
+	events := w.audit.Find(audit.IssueX509, audit.OK)
 	if len(events) != 2 {
 		t.Fatalf("%d records", len(events))
 	}
@@ -188,18 +113,18 @@ func TestIssuanceIsRecorded(t *testing.T) {
 	if refused := w.wantEvent(t, audit.IssueX509, audit.Refused); refused.Reason == "" || refused.RequestID != events[0].RequestID {
 		t.Errorf("the refused one: %+v", refused)
 	}
-	jwt, err := workloadv1.NewWorkloadClient(conn).IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: token}, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/one"})
+	jwt, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: token}, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/one"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := w.audit.find(audit.IssueJWT, audit.OK)
+	got := w.audit.Find(audit.IssueJWT, audit.OK)
 	if len(got) != 1 || !slices.Equal(got[0].Audience, []string{"db"}) || !got[0].NotAfter.Equal(jwt.Svids[0].ExpiresAt.AsTime()) || got[0].Details.Get("kid") == "" {
 		t.Errorf("the JWT-SVID: %+v", got)
 	}
 	w.wantNoSecrets(t, nil, token, jwt.Svids[0].Token, strings.Split(jwt.Svids[0].Token, ".")[2])
 }
 
-// TestNothingIsDoneUnrecorded: whether the log says so beforehand or not.
+// TestNothingIsDoneUnrecorded: this holds whether or not the audit log reports its failure in advance.
 func TestNothingIsDoneUnrecorded(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
@@ -208,11 +133,11 @@ func TestNothingIsDoneUnrecorded(t *testing.T) {
 	entry := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/x"})
 	secret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
 	serverSecret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"}).Secret
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	ev := &workloadv1.Evidence{Token: w.podToken(t, pod{})}
-	ctx, admin := testContext(t), w.admin(t)
-	for name, set := range map[string]func(){"it says so": func() { w.audit.down = errAuditDown }, "it says nothing": func() { w.audit.deaf = errAuditDown }} {
-		w.audit.set(set)
+	ctx, admin := servertest.Context(t), w.admin(t)
+	for name, set := range map[string]func(){"it says so": func() { w.audit.Down = servertest.ErrAuditDown }, "it says nothing": func() { w.audit.Deaf = servertest.ErrAuditDown }} {
+		w.audit.Set(set)
 		before := w.state.Revision()
 		if _, err := workloadv1.NewWorkloadClient(guests).IssueX509(ctx, &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}}); err == nil {
 			t.Errorf("%s: agentless issuance", name)
@@ -221,48 +146,48 @@ func TestNothingIsDoneUnrecorded(t *testing.T) {
 		if err == nil {
 			wantError(t, resp.Results[0], codes.Unavailable, "audit log")
 		} else {
-			wantCode(t, err, codes.Unavailable, "audit log")
+			servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		}
 		_, err = workloadv1.NewWorkloadClient(conn).IssueJWT(ctx, &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
-		wantCode(t, err, codes.Unavailable, "audit log")
+		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = nodev1.NewNodeClient(conn).Renew(ctx, &nodev1.RenewRequest{PublicKey: pub})
-		wantCode(t, err, codes.Unavailable, "audit log")
+		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = attest(t, guests, byJoin(secret, pub))
-		wantCode(t, err, codes.Unavailable, "audit log")
+		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = memberv1.NewMemberClient(guests).Join(ctx, &memberv1.JoinRequest{Secret: serverSecret, Id: "m2", Address: "10.0.0.2:1", Level: 2})
-		wantCode(t, err, codes.Unavailable, "audit log")
+		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = admin.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:ns:y"}, SpiffeId: "spiffe://example.org/y"})
-		wantCode(t, err, codes.Unavailable, "audit log")
+		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = admin.GetEntry(ctx, &adminv1.NameRequest{Name: entry.Id})
-		wantCode(t, err, codes.Unavailable, "audit log")
+		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		if _, err := admin.Status(ctx, &adminv1.Empty{}); err != nil {
 			t.Errorf("%s: an operator cannot find out why: %v", name, err)
 		}
 		if now := w.state.Revision(); now != before {
 			t.Errorf("%s: the state changed from revision %d to %d", name, before, now)
 		}
-		w.audit.set(func() { w.audit.down, w.audit.deaf = nil, nil })
+		w.audit.Set(func() { w.audit.Down, w.audit.Deaf = nil, nil })
 	}
-	if n := len(w.audit.find(audit.IssueX509, audit.OK)) + len(w.audit.find(audit.AttestNode, audit.OK)); n > 0 {
+	if n := len(w.audit.Find(audit.IssueX509, audit.OK)) + len(w.audit.Find(audit.AttestNode, audit.OK)); n > 0 {
 		t.Errorf("%d records of what was not done", n)
 	}
 	// And it goes on, with the tokens unspent.
-	eventually(t, "it issues again", func() bool { return w.srv.Ready() == nil })
+	servertest.Eventually(t, "it issues again", func() bool { return w.srv.Ready() == nil })
 	if _, err := attest(t, guests, byJoin(secret, pub)); err != nil {
 		t.Error(err)
 	}
 }
 
-// TestWhatWasAnnouncedAndFailed has a second record.
+// TestWhatWasAnnouncedAndFailed expects a second record for the failure.
 func TestWhatWasAnnouncedAndFailed(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
 	all := w.state.Authorities()
-	w.audit.set(func() {
-		w.audit.before = func(e audit.Event) { // the authority is given up in between
+	w.audit.Set(func() {
+		w.audit.Before = func(e audit.Event) { // the authority is given up in between
 			if e.Action == audit.IssueX509 || e.Action == audit.IssueJWT || e.Action == audit.RenewAgent {
-				if err := w.ca.SetAuthorities(nil, w.open); err != nil {
+				if err := w.ca.SetAuthorities(nil, servertest.FakeOpen); err != nil {
 					t.Log(err)
 				}
 			}
@@ -270,7 +195,7 @@ func TestWhatWasAnnouncedAndFailed(t *testing.T) {
 	})
 	conn := w.dial(t, cert)
 	again := func() {
-		if err := w.ca.SetAuthorities(all, w.open); err != nil {
+		if err := w.ca.SetAuthorities(all, servertest.FakeOpen); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -278,23 +203,23 @@ func TestWhatWasAnnouncedAndFailed(t *testing.T) {
 	if r.Error == nil {
 		t.Fatal("issued")
 	}
-	ok, failed := w.audit.find(audit.IssueX509, audit.OK), w.audit.find(audit.IssueX509, audit.Failed)
+	ok, failed := w.audit.Find(audit.IssueX509, audit.OK), w.audit.Find(audit.IssueX509, audit.Failed)
 	if len(ok) != 1 || len(failed) == 0 || failed[0].Serial != ok[0].Serial || failed[0].RequestID != ok[0].RequestID || failed[0].Reason == "" {
 		t.Errorf("X.509: announced %+v, failed %+v", ok, failed)
 	}
 	again()
-	if _, err := workloadv1.NewWorkloadClient(conn).IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{})}, Audience: []string{"db"}}); err == nil {
+	if _, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{})}, Audience: []string{"db"}}); err == nil {
 		t.Fatal("issued")
 	}
-	if len(w.audit.find(audit.IssueJWT, audit.Failed)) == 0 {
+	if len(w.audit.Find(audit.IssueJWT, audit.Failed)) == 0 {
 		t.Error("JWT: no record of the failure")
 	}
 	again()
-	_, pub := newKey(t)
-	if _, err := nodev1.NewNodeClient(conn).Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub}); err == nil {
+	_, pub := servertest.NewKey(t)
+	if _, err := nodev1.NewNodeClient(conn).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub}); err == nil {
 		t.Fatal("renewed")
 	}
-	if len(w.audit.find(audit.RenewAgent, audit.Failed)) == 0 {
+	if len(w.audit.Find(audit.RenewAgent, audit.Failed)) == 0 {
 		t.Error("the agent's renewal: no record of the failure")
 	}
 }
@@ -303,7 +228,7 @@ func TestWhatWasAnnouncedAndFailed(t *testing.T) {
 func TestOperatorsCallsAreRecorded(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
-	admin, ctx := w.admin(t), testContext(t)
+	admin, ctx := w.admin(t), servertest.Context(t)
 	a, _ := w.agent(t, "a1", "node-1")
 	gone, _ := w.agent(t, "a2", "node-2")
 	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/one"})
@@ -341,7 +266,7 @@ func TestOperatorsCallsAreRecorded(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.wantEvent(t, "admin.list_entries", audit.OK)
-	if n := len(w.audit.find("admin.list_entries", audit.Attempted)); n != 0 {
+	if n := len(w.audit.Find("admin.list_entries", audit.Attempted)); n != 0 {
 		t.Errorf("a read is recorded %d times before", n)
 	}
 	stream, err := admin.QueryAudit(ctx, &adminv1.AuditQuery{})
@@ -361,7 +286,7 @@ func TestOperatorsCallsAreRecorded(t *testing.T) {
 	}
 }
 
-// TestNoSecretIsRecorded drives everything that carries one, with a log on a disk.
+// TestNoSecretIsRecorded makes every call that carries a secret, with an audit log on disk.
 func TestNoSecretIsRecorded(t *testing.T) {
 	dir := filepath.Join(privateDir(t), "audit")
 	l, err := audit.New(audit.Config{Member: "m1", Dir: dir, Reserve: 1 << 16})
@@ -379,7 +304,7 @@ func TestNoSecretIsRecorded(t *testing.T) {
 	secret := func(s string) string { secrets = append(secrets, s); return s }
 	_, cert := w.agent(t, "a1", "node-1")
 	conn := w.dial(t, cert)
-	call := testContext(t)
+	call := servertest.Context(t)
 
 	good, other := secret(w.podToken(t, pod{})), secret(w.podToken(t, pod{node: "node-9"}))
 	agentToken := secret(w.podToken(t, pod{ns: "countersign", sa: "agent"}))
@@ -387,7 +312,7 @@ func TestNoSecretIsRecorded(t *testing.T) {
 	for _, s := range []string{good, other, agentToken} {
 		secret(strings.Split(s, ".")[2])
 	}
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	for _, token := range []string{good, other, junk} {
 		for _, c := range []*grpc.ClientConn{conn, guests} {
 			ev := &workloadv1.Evidence{Token: token}
@@ -466,10 +391,10 @@ func TestNoSecretIsRecorded(t *testing.T) {
 	}
 }
 
-// TestFollowingDoesNotKeepTheMember: who looks on is told that it stops.
+// TestFollowingDoesNotKeepTheMember: a client that follows the audit log learns that the member is stopping.
 func TestFollowingDoesNotKeepTheMember(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.Audit = followed{c.Audit} }).start(t)
-	stream, err := w.admin(t).QueryAudit(testContext(t), &adminv1.AuditQuery{Follow: true})
+	stream, err := w.admin(t).QueryAudit(servertest.Context(t), &adminv1.AuditQuery{Follow: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -478,7 +403,7 @@ func TestFollowingDoesNotKeepTheMember(t *testing.T) {
 	}
 	w.stop()
 	_, err = stream.Recv()
-	wantCode(t, err, codes.Unavailable, "stopping")
+	servertest.WantCode(t, err, codes.Unavailable, "stopping")
 }
 
 // followed goes on until its reader leaves.

@@ -6,17 +6,18 @@ import (
 	"errors"
 	"io"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc/codes"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/operator"
+	"countersign.io/countersign/server/servertest"
 )
 
 // receive reads a backup to its end.
 func receive(t *testing.T, c adminv1.AdminClient) ([]byte, error) {
 	t.Helper()
-	stream, err := c.SaveBackup(testContext(t), &adminv1.Empty{})
+	stream, err := c.SaveBackup(servertest.Context(t), &adminv1.Empty{})
 	if err != nil {
 		return nil, err
 	}
@@ -64,7 +65,7 @@ func TestSaveBackup(t *testing.T) {
 func TestSaveBackupWithout(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, err := receive(t, w.admin(t))
-	wantCode(t, err, codes.FailedPrecondition, "makes no backups")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "makes no backups")
 }
 
 // endless is a member whose backups have no end, and which tells how each ended.
@@ -91,8 +92,8 @@ func TestSaveBackupIsBounded(t *testing.T) {
 	w, ended := endless(t)
 	w.start(t)
 	c := w.admin(t)
-	ctx, cancel := context.WithCancel(testContext(t))
-	for range maxBackups {
+	ctx, cancel := context.WithCancel(servertest.Context(t))
+	for range operator.MaxBackups {
 		s, err := c.SaveBackup(ctx, &adminv1.Empty{})
 		if err != nil {
 			t.Fatal(err)
@@ -102,24 +103,11 @@ func TestSaveBackupIsBounded(t *testing.T) {
 		}
 	}
 	_, err := receive(t, c)
-	wantCode(t, err, codes.ResourceExhausted, "wait for one to end")
+	servertest.WantCode(t, err, codes.ResourceExhausted, "wait for one to end")
 	cancel()
-	for range maxBackups {
-		if err := <-ended; err == nil || errors.Is(err, errStalled) {
+	for range operator.MaxBackups {
+		if err := <-ended; err == nil || errors.Is(err, operator.ErrStalled) {
 			t.Errorf("without its client it ended with %v", err)
 		}
-	}
-}
-
-// A client that lives and takes nothing is given up.
-func TestSaveBackupStalls(t *testing.T) {
-	w, ended := endless(t)
-	w.srv.backupStall = 50 * time.Millisecond
-	w.start(t)
-	if _, err := w.admin(t).SaveBackup(testContext(t), &adminv1.Empty{}); err != nil {
-		t.Fatal(err)
-	}
-	if err := <-ended; !errors.Is(err, errStalled) {
-		t.Errorf("it ended with %v", err)
 	}
 }

@@ -19,17 +19,20 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
 )
 
-// A ban is of the machine: of all agents that its certificates have made, and will make. Only a token that an operator made since lets it in.
+// A ban covers the machine: all past and future agents of its certificates. Only a token made after the ban readmits
+// it.
 func TestBanIsOfTheMachine(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.state.ForceLevel(levelKeys)
+	w.state.ForceLevel(peers.LevelLastingKeys)
 	w.registerCluster(t)
 	put := func(a identity.Agent, err error) identity.Agent {
 		t.Helper()
 		if err == nil {
-			a, err = w.state.PutAgent(testContext(t), a)
+			a, err = w.state.PutAgent(servertest.Context(t), a)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -49,8 +52,8 @@ func TestBanIsOfTheMachine(t *testing.T) {
 		return put(a, err)
 	}
 	renew := func(a identity.Agent) error {
-		_, pub := newKey(t)
-		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(a.ID).Path()))).Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, pub := servertest.NewKey(t)
+		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(a.ID).Path()))).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	bad := []identity.Agent{pop(cluster, "node-1", "aa"), pop("", "host.example.org", "cc")}
@@ -61,7 +64,7 @@ func TestBanIsOfTheMachine(t *testing.T) {
 			t.Fatalf("%s: %v", a.ID, err)
 		}
 	}
-	preview, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).BanAgent(testContext(t), &adminv1.NameRequest{Name: bad[0].ID})
+	preview, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: bad[0].ID})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -69,23 +72,23 @@ func TestBanIsOfTheMachine(t *testing.T) {
 		t.Errorf("the preview says:\n%s", said)
 	}
 	for _, a := range bad {
-		if _, err := w.admin(t).BanAgent(testContext(t), &adminv1.NameRequest{Name: a.ID}); err != nil {
+		if _, err := w.admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: a.ID}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for _, a := range append(bad, out...) {
-		wantCode(t, renew(a), codes.PermissionDenied, "banned", "countersign token create --agent")
-		if g, err := w.admin(t).GetAgent(testContext(t), &adminv1.NameRequest{Name: a.ID}); err != nil || !g.Banned {
+		servertest.WantCode(t, renew(a), codes.PermissionDenied, "banned", "countersign token create --agent")
+		if g, err := w.admin(t).GetAgent(servertest.Context(t), &adminv1.NameRequest{Name: a.ID}); err != nil || !g.Banned {
 			t.Errorf("%s is shown as an agent: %v, %v", a.ID, g, err)
 		}
 	}
-	// The next certificate of the machine, which a member that has heard of the ban does not take up in the first place.
+	// A member that knows the ban refuses the machine's next certificate at once.
 	for _, next := range []struct{ kube, cn string }{{cluster, "node-1"}, {"", "host.example.org"}} {
 		a, err := node.X509PopAgent(w.td, next.kube, next.cn, "ac", time.Now())
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := w.srv.keepRecord(testContext(t), a); err == nil {
+		if err := w.srv.admission.RecordAgent(servertest.Context(t), a); err == nil {
 			t.Errorf("the next certificate of %s is let in", next.cn)
 		}
 	}
@@ -94,21 +97,21 @@ func TestBanIsOfTheMachine(t *testing.T) {
 			t.Errorf("%s is shut out too: %v", a.ID, err)
 		}
 	}
-	// The end of a ban is the end of all of it, and is not that of an agent that is shut out with another.
-	_, err = w.admin(t).EvictAgent(testContext(t), &adminv1.NameRequest{Name: out[2].ID, Banned: true})
-	wantCode(t, err, codes.FailedPrecondition, "countersign agent evict --banned "+bad[1].ID)
-	_, err = w.admin(t).EvictAgent(testContext(t), &adminv1.NameRequest{Name: bad[1].ID})
-	wantCode(t, err, codes.FailedPrecondition, "--banned")
-	if _, err := w.admin(t).EvictAgent(testContext(t), &adminv1.NameRequest{Name: bad[1].ID, Banned: true}); err != nil {
+	// Ending a ban readmits all agents that it covered. It cannot be ended through an agent that it merely covers.
+	_, err = w.admin(t).EvictAgent(servertest.Context(t), &adminv1.NameRequest{Name: out[2].ID, Banned: true})
+	servertest.WantCode(t, err, codes.FailedPrecondition, "countersign agent evict --banned "+bad[1].ID)
+	_, err = w.admin(t).EvictAgent(servertest.Context(t), &adminv1.NameRequest{Name: bad[1].ID})
+	servertest.WantCode(t, err, codes.FailedPrecondition, "--banned")
+	if _, err := w.admin(t).EvictAgent(servertest.Context(t), &adminv1.NameRequest{Name: bad[1].ID, Banned: true}); err != nil {
 		t.Fatal(err)
 	}
 	if err := renew(out[2]); err != nil {
 		t.Errorf("after the end of the ban: %v", err)
 	}
-	wantCode(t, renew(out[0]), codes.PermissionDenied, "banned")
+	servertest.WantCode(t, renew(out[0]), codes.PermissionDenied, "banned")
 }
 
-// A ban that was made while a member ran an older version ends nobody who went on by it then, and lets in nobody whom it kept out.
+// A ban from a mixed-version cluster keeps its scope: it neither shuts out nor admits further agents.
 func TestBanFromBefore(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.state.ForceLevel(2)
@@ -122,40 +125,40 @@ func TestBanFromBefore(t *testing.T) {
 		return a
 	}
 	for _, a := range []identity.Agent{pop("aa"), pop("bb")} {
-		if err := w.srv.keepRecord(testContext(t), a); err != nil {
+		if err := w.srv.admission.RecordAgent(servertest.Context(t), a); err != nil {
 			t.Fatal(err)
 		}
 	}
 	renew := func() error {
-		_, pub := newKey(t)
-		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(pop("bb").ID).Path()))).Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, pub := servertest.NewKey(t)
+		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(pop("bb").ID).Path()))).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	ban := func() {
 		t.Helper()
-		if _, err := w.admin(t).BanAgent(testContext(t), &adminv1.NameRequest{Name: pop("aa").ID}); err != nil {
+		if _, err := w.admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: pop("aa").ID}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	ban()
-	for _, level := range []uint32{2, levelKeys} {
+	for _, level := range []uint32{2, peers.LevelLastingKeys} {
 		w.state.ForceLevel(level)
 		if err := renew(); err != nil {
 			t.Errorf("at level %d the other agent of the node is shut out: %v", level, err)
 		}
-		if err := w.srv.keepRecord(testContext(t), pop("cc")); !errors.Is(err, identity.ErrDenied) {
+		if err := w.srv.admission.RecordAgent(servertest.Context(t), pop("cc")); !errors.Is(err, identity.ErrDenied) {
 			t.Errorf("at level %d the next certificate of the node: %v", level, err)
 		}
 	}
 	ban()
-	wantCode(t, renew(), codes.PermissionDenied, "banned")
+	servertest.WantCode(t, renew(), codes.PermissionDenied, "banned")
 }
 
-// Who was let in by keys that a kube cluster has no longer must attest anew, and an SVID from before is worth nothing after that either. A
-// rotation of keys, which has some in common, concerns nobody.
+// Agents admitted by a kube cluster's replaced keys must attest again, and their old SVIDs stay invalid afterwards. A
+// key rotation with overlap affects no agent.
 func TestAgentsByReplacedKeys(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.state.ForceLevel(levelKeys)
+	w.state.ForceLevel(peers.LevelLastingKeys)
 	w.registerCluster(t)
 	attested := func(kind string, ago time.Duration) identity.Agent {
 		t.Helper()
@@ -166,7 +169,7 @@ func TestAgentsByReplacedKeys(t *testing.T) {
 			a.KubeAccount = "countersign/agent"
 		}
 		if err == nil {
-			a, err = w.state.PutAgent(testContext(t), a)
+			a, err = w.state.PutAgent(servertest.Context(t), a)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -176,8 +179,8 @@ func TestAgentsByReplacedKeys(t *testing.T) {
 	a, other := attested(node.KindKube, time.Hour), attested(node.KindX509Pop, time.Hour)
 	cert, certOther := w.certificate(t, spiffeid.RequireFromString(a.ID).Path()), w.certificate(t, spiffeid.RequireFromString(other.ID).Path())
 	renew := func(cert *tls.Certificate) error {
-		_, pub := newKey(t)
-		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, pub := servertest.NewKey(t)
+		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	replace := func(issuer string, keys ...crypto.PublicKey) {
@@ -191,23 +194,23 @@ func TestAgentsByReplacedKeys(t *testing.T) {
 			t.Fatal(err)
 		}
 		k := &adminv1.KubeCluster{Name: cluster, Issuer: issuer, Audience: "countersign", Jwks: jwks, AgentAccounts: []string{"countersign/agent"}, Replace: true}
-		if _, err := w.admin(t).AddKubeCluster(testContext(t), k); err != nil {
+		if _, err := w.admin(t).AddKubeCluster(servertest.Context(t), k); err != nil {
 			t.Fatal(err)
 		}
 	}
-	fresh, _ := newKey(t)
+	fresh, _ := servertest.NewKey(t)
 	replace(issuer, w.kubeKey.Public(), fresh.Public())
 	if err := renew(cert); err != nil {
 		t.Errorf("after a rotation of the cluster's keys: %v", err)
 	}
-	stranger, _ := newKey(t)
+	stranger, _ := servertest.NewKey(t)
 	replace("https://another", stranger.Public())
-	wantCode(t, renew(cert), codes.PermissionDenied, "attest again")
+	servertest.WantCode(t, renew(cert), codes.PermissionDenied, "attest again")
 	if err := renew(certOther); err != nil {
 		t.Errorf("an agent by its own certificate: %v", err)
 	}
-	// The node of that name is let in by the new keys: who has an SVID from before has nothing by that.
+	// Admitting the node by the new keys does not revive an old SVID.
 	w.ahead.Store(int64(time.Minute))
 	attested(node.KindKube, -time.Minute)
-	wantCode(t, renew(cert), codes.Unauthenticated, "attest anew")
+	servertest.WantCode(t, renew(cert), codes.Unauthenticated, "attest anew")
 }

@@ -20,14 +20,16 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/servertest"
 )
 
 // nested is the CA of a member named m1 of a cluster below, whose downstream entry has the path.
 func (w *world) nested(t *testing.T, path string) *ca.CA {
 	t.Helper()
 	w.downstreamEntry(t, path)
-	key, pub := newKey(t)
-	res, err := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, path))).Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
+	key, pub := servertest.NewKey(t)
+	res, err := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, path))).Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -49,15 +51,16 @@ func (w *world) nested(t *testing.T, path string) *ca.CA {
 	return c
 }
 
-// Who is given the ID of a cluster below after another one has the same mark as that one. Its members know each other by their lasting keys.
+// A cluster that inherits a downstream ID has the same mark as its predecessor. Its members recognize each other by
+// their lasting keys.
 func TestAnotherClusterOfTheSameID(t *testing.T) {
 	w := newUpperCluster(t)
 	first := w.nested(t, "/below")
-	all, err := w.admin(t).ListEntries(testContext(t), &adminv1.ListRequest{})
+	all, err := w.admin(t).ListEntries(servertest.Context(t), &adminv1.ListRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.admin(t).DeleteEntry(testContext(t), &adminv1.NameRequest{Name: all.Entries[0].Id}); err != nil {
+	if _, err := w.admin(t).DeleteEntry(servertest.Context(t), &adminv1.NameRequest{Name: all.Entries[0].Id}); err != nil {
 		t.Fatal(err)
 	}
 	next := w.nested(t, "/below")
@@ -77,13 +80,13 @@ func TestAnotherClusterOfTheSameID(t *testing.T) {
 		return cert.Certificate, certs
 	}
 	_, own := shown(first)
-	conf := TLSConfig{TrustDomain: w.td, Certificate: first.MemberCertificate, Bundle: w.state.Bundle, MemberKeys: func(string) ([][]byte, bool) {
+	conf := mtls.Config{TrustDomain: w.td, Certificate: first.MemberCertificate, Bundle: w.state.Bundle, MemberKeys: func(string) ([][]byte, bool) {
 		return [][]byte{own[0].RawSubjectPublicKeyInfo}, true
 	}}
 	for c, ok := range map[*ca.CA]bool{first: true, next: false} {
 		raw, certs := shown(c)
-		accepts := ServerTLS(conf).VerifyConnection(tls.ConnectionState{PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft})
-		dials := MemberTLS(conf, "m1").VerifyPeerCertificate(raw, nil)
+		accepts := mtls.Server(conf).VerifyConnection(tls.ConnectionState{PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft})
+		dials := mtls.Member(conf, "m1").VerifyPeerCertificate(raw, nil)
 		for _, err := range []error{accepts, dials} {
 			if (err == nil) != ok {
 				t.Errorf("m1 of the first cluster %v: %v", ok, err)
@@ -92,7 +95,7 @@ func TestAnotherClusterOfTheSameID(t *testing.T) {
 	}
 }
 
-// A cluster below may sign any name of the trust domain, those of members here among them: it is not let in by that.
+// A downstream cluster can sign any name in the trust domain, including our members'. Such certificates are refused.
 func TestClustersBelowAreNotThisOne(t *testing.T) {
 	w := newUpperCluster(t)
 	below := w.nested(t, "/below")
@@ -101,7 +104,7 @@ func TestClustersBelowAreNotThisOne(t *testing.T) {
 		t.Fatal(err)
 	}
 	issued := func(path string) *tls.Certificate {
-		key, _ := newKey(t)
+		key, _ := servertest.NewKey(t)
 		p, err := below.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(w.td, path), PublicKey: key.Public()})
 		if err != nil {
 			t.Fatal(err)
@@ -112,32 +115,32 @@ func TestClustersBelowAreNotThisOne(t *testing.T) {
 		}
 		return &tls.Certificate{Certificate: svid.Chain, PrivateKey: key}
 	}
-	if _, err := memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/countersign/member/m1"))).Keyring(testContext(t), &memberv1.KeyringRequest{}); err != nil {
+	if _, err := memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/countersign/member/m1"))).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if res, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(testContext(t), &memberv1.KeyringRequest{}); err == nil {
+	if res, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err == nil {
 		t.Errorf("a member below got the data keys: %q", res.Keyring)
 	}
 	a, _ := w.agent(t, "a1", "")
-	_, pub := newKey(t)
-	if _, err := nodev1.NewNodeClient(w.dial(t, issued(spiffeid.RequireFromString(a.ID).Path()))).Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub}); err == nil {
+	_, pub := servertest.NewKey(t)
+	if _, err := nodev1.NewNodeClient(w.dial(t, issued(spiffeid.RequireFromString(a.ID).Path()))).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub}); err == nil {
 		t.Error("an agent below passed for one of ours")
 	}
 	w.downstreamEntry(t, "/beside")
-	if _, err := downstreamv1.NewDownstreamClient(w.dial(t, issued("/beside"))).Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub}); err == nil {
+	if _, err := downstreamv1.NewDownstreamClient(w.dial(t, issued("/beside"))).Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err == nil {
 		t.Error("a cluster below got the authority of the one beside it")
 	}
 }
 
-// Below an upstream's root others may sign too, without a mark: they are not given data keys.
+// Other CAs under an upstream's root sign without a mark. Their certificates get no data keys.
 func TestMembersByAnotherAuthorityGetNoKeys(t *testing.T) {
 	w, u := newUpperWorld(t)
 	w.start(t)
 	member := w.certificate(t, "/countersign/member/m1")
-	if _, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(testContext(t), &memberv1.KeyringRequest{}); err != nil {
+	if _, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	a, key, err := ca.NewX509AuthorityUnder(testContext(t), w.td, u, time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -156,18 +159,18 @@ func TestMembersByAnotherAuthorityGetNoKeys(t *testing.T) {
 	if member, err = other.MemberCertificate(); err != nil {
 		t.Fatal(err)
 	}
-	_, err = memberv1.NewMemberClient(w.dial(t, member)).Keyring(testContext(t), &memberv1.KeyringRequest{})
-	wantCode(t, err, codes.PermissionDenied)
+	_, err = memberv1.NewMemberClient(w.dial(t, member)).Keyring(servertest.Context(t), &memberv1.KeyringRequest{})
+	servertest.WantCode(t, err, codes.PermissionDenied)
 }
 
-// Members tell their own from those below and beside on both ends of a connection.
+// Both ends of a connection distinguish their own members from those of downstream and sibling clusters.
 func TestMembersOfOneClusterOnly(t *testing.T) {
 	w := newUpperCluster(t)
-	conf := func(c *ca.CA) TLSConfig {
-		return TLSConfig{TrustDomain: w.td, Certificate: c.MemberCertificate, Bundle: w.state.Bundle}
+	conf := func(c *ca.CA) mtls.Config {
+		return mtls.Config{TrustDomain: w.td, Certificate: c.MemberCertificate, Bundle: w.state.Bundle}
 	}
 	here, below, beside := conf(w.ca), conf(w.nested(t, "/below")), conf(w.nested(t, "/beside"))
-	// One that has yet to take up the authority below another cluster knows that it is on its way.
+	// A member that does not use the new authority under another cluster yet already accepts it.
 	moving := here
 	lower, err := below.Certificate()
 	if err != nil {
@@ -179,7 +182,7 @@ func TestMembersOfOneClusterOnly(t *testing.T) {
 	moved := below
 	moved.Authorities = w.state.Authorities // with the retiring one of its own
 	for name, row := range map[string]struct {
-		server, client TLSConfig
+		server, client mtls.Config
 		ok             bool
 	}{
 		"one cluster":                 {here, here, true},
@@ -194,13 +197,13 @@ func TestMembersOfOneClusterOnly(t *testing.T) {
 		a, b := net.Pipe()
 		done := make(chan error, 1)
 		go func() {
-			s := tls.Server(a, ServerTLS(row.server))
+			s := tls.Server(a, mtls.Server(row.server))
 			err := s.Handshake()
 			a.Close()
 			done <- err
 		}()
-		b.SetDeadline(time.Now().Add(deadline))
-		c := tls.Client(b, MemberTLS(row.client, "m1"))
+		b.SetDeadline(time.Now().Add(servertest.Deadline))
+		c := tls.Client(b, mtls.Member(row.client, "m1"))
 		err := c.Handshake()
 		if err == nil {
 			_, _ = c.Read(make([]byte, 1)) // in TLS 1.3 the server looks at the client last

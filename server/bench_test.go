@@ -12,7 +12,6 @@ import (
 	"log/slog"
 	"os"
 	"os/exec"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -25,7 +24,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/mtls"
 )
 
 // The callers run in a process of their own, so that the CPU time of this one is the member's.
@@ -64,7 +63,7 @@ func runCallers(conf string) error {
 	if err != nil {
 		return err
 	}
-	tlsConf, err := PinnedTLS(c.Pin, spiffeid.TrustDomain{})
+	tlsConf, err := mtls.Pinned(c.Pin, spiffeid.TrustDomain{})
 	if err != nil {
 		return err
 	}
@@ -168,47 +167,14 @@ func benchmarkIssue(b *testing.B, jwt, token bool, batch int) {
 	b.ReportMetric(float64(spent.Microseconds())/float64(calls*batch), "cpu-us/svid")
 }
 
-func BenchmarkIssueX509Batch50(b *testing.B)      { benchmarkIssue(b, false, false, 50) }
-func BenchmarkIssueX509Batch50Token(b *testing.B) { benchmarkIssue(b, false, true, 50) }
-func BenchmarkIssueX509Single(b *testing.B)       { benchmarkIssue(b, false, false, 1) }
-func BenchmarkIssueX509SingleToken(b *testing.B)  { benchmarkIssue(b, false, true, 1) }
-func BenchmarkIssueJWT(b *testing.B)              { benchmarkIssue(b, true, false, 1) }
-func BenchmarkIssueJWTToken(b *testing.B)         { benchmarkIssue(b, true, true, 1) }
+func BenchmarkIssueX509Batch50(b *testing.B) { benchmarkIssue(b, false, false, 50) }
 
-// BenchmarkEntryChange shows that the cost of a change does not grow with the workloads that it does not concern.
-func BenchmarkEntryChange(b *testing.B) {
-	for _, n := range []int{1_000, 10_000, 100_000} {
-		b.Run(fmt.Sprintf("workloads=%d", n), func(b *testing.B) {
-			var mu sync.Mutex
-			e := &identity.Entry{ID: "e", Selectors: []identity.Selector{"k8s:ns:ns-7", "k8s:sa:sa-7"}, Revision: 1}
-			h := newHub(func(sel []identity.Selector) ([]*identity.Entry, bool) {
-				mu.Lock()
-				defer mu.Unlock()
-				if identity.Subset(e.Selectors, sel) {
-					return []*identity.Entry{e}, true
-				}
-				return nil, true
-			}, time.Now)
-			var s *session
-			for i := range n {
-				if i%1000 == 0 {
-					s, _ = h.open(rpc.Caller{}, fmt.Sprintf("agent-%d", i/1000), "")
-				}
-				sel := identity.SortSelectors([]identity.Selector{"k8s:cluster:c1", identity.Selector(fmt.Sprintf("k8s:ns:ns-%d", i%1000)), identity.Selector(fmt.Sprintf("k8s:pod-uid:%d", i)), identity.Selector(fmt.Sprintf("k8s:sa:sa-%d", i))})
-				if err := h.set(s, uint64(i), sel, nil); err != nil {
-					b.Fatal(err)
-				}
-			}
-			b.ResetTimer()
-			for i := range b.N {
-				mu.Lock()
-				next := *e
-				next.Revision = uint64(i + 2)
-				old := e
-				e = &next
-				mu.Unlock()
-				h.apply([]identity.Change{{OldEntry: old, NewEntry: &next}})
-			}
-		})
-	}
-}
+func BenchmarkIssueX509Batch50Token(b *testing.B) { benchmarkIssue(b, false, true, 50) }
+
+func BenchmarkIssueX509Single(b *testing.B) { benchmarkIssue(b, false, false, 1) }
+
+func BenchmarkIssueX509SingleToken(b *testing.B) { benchmarkIssue(b, false, true, 1) }
+
+func BenchmarkIssueJWT(b *testing.B) { benchmarkIssue(b, true, false, 1) }
+
+func BenchmarkIssueJWTToken(b *testing.B) { benchmarkIssue(b, true, true, 1) }

@@ -9,13 +9,15 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/server/servertest"
 )
 
-// TestDNSNamesOutsideTheUpstreams: an SVID that nobody would accept is not made, and takes no other one along.
+// TestDNSNamesOutsideTheUpstreams: an SVID that violates the upstream's constraints is not issued, and the workload's
+// other SVIDs are.
 func TestDNSNamesOutsideTheUpstreams(t *testing.T) {
 	w, u := newUpperWorld(t)
-	u.permits = []string{"acme.example"}
-	u.rotate(t)
+	u.Permits = []string{"acme.example"}
+	u.Rotate(t)
 	w.start(t)
 	w.registerCluster(t)
 	entry := func(path, dns string) *adminv1.Entry {
@@ -23,22 +25,22 @@ func TestDNSNamesOutsideTheUpstreams(t *testing.T) {
 	}
 	for _, call := range []func() error{
 		func() error {
-			_, err := w.admin(t).CreateEntry(testContext(t), entry("/a", "db.other.example"))
+			_, err := w.admin(t).CreateEntry(servertest.Context(t), entry("/a", "db.other.example"))
 			return err
 		},
 		func() error {
-			_, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).CreateEntry(testContext(t), entry("/a", "db.other.example"))
+			_, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).CreateEntry(servertest.Context(t), entry("/a", "db.other.example"))
 			return err
 		},
 	} {
-		wantCode(t, call(), codes.InvalidArgument, `"db.other.example"`, "permits acme.example")
+		servertest.WantCode(t, call(), codes.InvalidArgument, `"db.other.example"`, "permits acme.example")
 	}
 	_, cert := w.agent(t, "a1", "node-1")
 	conn := w.dial(t, cert)
 	issue := func() *workloadv1.X509Result {
 		return w.issueOne(t, conn, &workloadv1.Evidence{Token: w.podToken(t, pod{})})
 	}
-	w.createEntry(t, entry("/template", "{k8s:sa}.other.example")) // what it will be is not known yet
+	w.createEntry(t, entry("/template", "{k8s:sa}.other.example")) // the expanded name is not known yet
 	wantError(t, issue(), codes.PermissionDenied, `"web.other.example"`, "spiffe://example.org/template")
 	w.createEntry(t, entry("/good", "{k8s:sa}.acme.example"))
 	r := issue()

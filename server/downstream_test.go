@@ -25,6 +25,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/authority"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -32,7 +35,6 @@ func newUpperCluster(t *testing.T) *world {
 	t.Helper()
 	var w *world
 	w = newWorldOn(t, ListenConfig{Downstream: func(id spiffeid.ID) bool { _, ok := w.state.Downstream(id.String()); return ok }})
-	w.srv.cfg.Outside, w.srv.cfg.Authorities = w.state, w.state
 	return w.start(t)
 }
 
@@ -49,8 +51,8 @@ func TestDownstreamSign(t *testing.T) {
 	w := newUpperCluster(t)
 	w.downstreamEntry(t, "/below")
 	c := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/below")))
-	key, pub := newKey(t)
-	res, err := c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
+	key, pub := servertest.NewKey(t)
+	res, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -68,7 +70,7 @@ func TestDownstreamSign(t *testing.T) {
 		t.Errorf("it lasts %v", d)
 	}
 	for ttl, want := range map[int64]time.Duration{3600: time.Hour, 1 << 40: ca.MaxDownstreamTTL, 1<<63 - 1: ca.MaxDownstreamTTL} {
-		res, err := c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub, TtlSeconds: ttl})
+		res, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub, TtlSeconds: ttl})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -79,7 +81,7 @@ func TestDownstreamSign(t *testing.T) {
 	// It ends with its entry.
 	w.downstreamEntry(t, "/short", func(e *adminv1.Entry) { e.ExpiresAt = timestamppb.New(time.Now().Add(10 * time.Minute)) })
 	short := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/short")))
-	if res, err = short.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
+	if res, err = short.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
 		t.Fatal(err)
 	}
 	if cert, err = x509.ParseCertificate(res.Certificate); err != nil || time.Until(cert.NotAfter) > 10*time.Minute {
@@ -92,7 +94,7 @@ func TestDownstreamSignRefuses(t *testing.T) {
 	entry := w.downstreamEntry(t, "/below")
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/web"})
 	w.downstreamEntry(t, "/ended", func(e *adminv1.Entry) { e.ExpiresAt = timestamppb.New(time.Now().Add(30 * time.Minute)) })
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	der := func(key any) []byte {
 		out, err := x509.MarshalPKIXPublicKey(key)
 		if err != nil {
@@ -113,11 +115,11 @@ func TestDownstreamSignRefuses(t *testing.T) {
 		"a guest":              {w.dial(t, nil), codes.PermissionDenied},
 	} {
 		c := downstreamv1.NewDownstreamClient(row.conn)
-		_, err := c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
+		_, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 		if status.Code(err) != row.code {
 			t.Errorf("Sign by %s: %v", name, err)
 		}
-		stream, err := c.Sync(testContext(t))
+		stream, err := c.Sync(servertest.Context(t))
 		if err == nil {
 			_, err = stream.Recv()
 		}
@@ -145,27 +147,27 @@ func TestDownstreamSignRefuses(t *testing.T) {
 		"a very negative": {PublicKey: pub, TtlSeconds: -1 << 62},
 		"a short TTL":     {PublicKey: pub, TtlSeconds: 1},
 	} {
-		if _, err := c.Sign(testContext(t), req); status.Code(err) != codes.InvalidArgument {
+		if _, err := c.Sign(servertest.Context(t), req); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	w.ahead.Store(int64(31 * time.Minute))
-	_, err = ended.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
-	wantCode(t, err, codes.PermissionDenied)
+	_, err = ended.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
+	servertest.WantCode(t, err, codes.PermissionDenied)
 	// The SVID of the connection has expired.
 	w.ahead.Store(int64(2 * time.Hour))
-	_, err = c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
-	wantCode(t, err, codes.Unauthenticated)
+	_, err = c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
+	servertest.WantCode(t, err, codes.Unauthenticated)
 	w.ahead.Store(0)
 	// Neither entry nor authority: no more.
 	if err := w.state.DeleteEntry(context.Background(), entry.Id); err != nil {
 		t.Fatal(err)
 	}
-	_, err = c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
-	wantCode(t, err, codes.PermissionDenied)
+	_, err = c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
+	servertest.WantCode(t, err, codes.PermissionDenied)
 }
 
-// Who could have the ID before it was a cluster's below gets no authority by having kept an SVID, nor takes part with its keys.
+// An SVID from before its ID became downstream gets no authority and cannot publish keys.
 func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	w := newUpperCluster(t)
 	early := w.certificate(t, "/below")
@@ -173,30 +175,30 @@ func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	since := func(at time.Time) {
 		w.state.Install(func(s *storetest.Snapshot) { s.Entries[e.Id].PowerSince = at })
 	}
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	c := downstreamv1.NewDownstreamClient(w.dial(t, early))
-	if _, err := c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
+	if _, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
 		t.Fatal(err)
 	}
 	b := w.below(t, "/below")
 	b.until(func(map[string]bool) bool { return true })
 	w.ahead.Store(int64(2 * time.Minute)) // first, or the stream may see a power that has yet to begin
 	since(time.Now().Add(time.Minute))
-	_, err := c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
-	wantCode(t, err, codes.PermissionDenied, "get a new one")
-	wantCode(t, b.end(), codes.PermissionDenied, "get a new one")
+	_, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
+	servertest.WantCode(t, err, codes.PermissionDenied, "get a new one")
+	servertest.WantCode(t, b.end(), codes.PermissionDenied, "get a new one")
 	w.ahead.Store(0)
 	// An entry that has the power for longer still counts.
 	w.downstreamEntry(t, "/below", func(e *adminv1.Entry) { e.Selectors = []string{"k8s:cluster:" + cluster, "k8s:ns:other"} })
-	if _, err := c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
+	if _, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
 		t.Error(err)
 	}
 }
 
-// Below the level from which on the state keeps since when, no change of an entry gives SVIDs from before any power.
+// Below peers.LevelPowerSince, no change of an entry gives power to earlier SVIDs.
 func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
 	w := newUpperCluster(t)
-	ctx, admin := testContext(t), w.admin(t)
+	ctx, admin := servertest.Context(t), w.admin(t)
 	below := w.downstreamEntry(t, "/below")
 	plain := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:x"}, SpiffeId: "spiffe://example.org/x"})
 	ending := w.adminEntry(t, "/boss", identity.AdminReader, func(e *adminv1.Entry) { e.ExpiresAt = timestamppb.New(time.Now().Add(time.Minute)) })
@@ -205,15 +207,15 @@ func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
 	plain.Downstream = true
 	for _, e := range []*adminv1.Entry{ending, plain} {
 		_, err := admin.UpdateEntry(ctx, e)
-		wantCode(t, err, codes.FailedPrecondition, "create it anew")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "create it anew")
 		_, err = adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).UpdateEntry(ctx, e)
-		wantCode(t, err, codes.FailedPrecondition, "create it anew")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "create it anew")
 	}
 	below.Hint = "goes on"
 	if _, err := admin.UpdateEntry(ctx, below); err != nil {
 		t.Error(err)
 	}
-	w.state.ForceLevel(levelSince)
+	w.state.ForceLevel(peers.LevelPowerSince)
 	for _, e := range []*adminv1.Entry{ending, plain} {
 		if _, err := admin.UpdateEntry(ctx, e); err != nil {
 			t.Error(err)
@@ -225,14 +227,14 @@ func TestDownstreamIsRateLimited(t *testing.T) {
 	w := newUpperCluster(t)
 	w.downstreamEntry(t, "/below")
 	w.downstreamEntry(t, "/other")
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	c := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/below")))
 	var err error
 	for i := 0; i < 100 && err == nil; i++ {
-		_, err = c.Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
+		_, err = c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	}
-	wantCode(t, err, codes.ResourceExhausted)
-	_, err = downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/other"))).Sign(testContext(t), &downstreamv1.SignRequest{PublicKey: pub})
+	servertest.WantCode(t, err, codes.ResourceExhausted)
+	_, err = downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/other"))).Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	if err != nil {
 		t.Errorf("another cluster suffers: %v", err)
 	}
@@ -250,7 +252,7 @@ func (w *world) below(t *testing.T, path string) *below {
 
 func belowOn(t *testing.T, conn *grpc.ClientConn) *below {
 	t.Helper()
-	stream, err := downstreamv1.NewDownstreamClient(conn).Sync(testContext(t))
+	stream, err := downstreamv1.NewDownstreamClient(conn).Sync(servertest.Context(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -292,7 +294,7 @@ func (b *below) end() error {
 }
 
 func jwtKey(t *testing.T, kid string, ttl time.Duration) *downstreamv1.Keys_Key {
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	return &downstreamv1.Keys_Key{Kid: kid, PublicKey: pub, NotAfter: timestamppb.New(time.Now().Add(ttl))}
 }
 
@@ -305,25 +307,25 @@ func TestDownstreamSync(t *testing.T) {
 	b.until(func(keys map[string]bool) bool { return len(keys) == 3 && keys["one"] && keys["long"] && !keys["past"] })
 	for _, f := range w.state.Foreign() {
 		for _, k := range f.JWT {
-			if k.NotAfter.After(time.Now().Add(maxForeignKeyLife)) || f.Source != "spiffe://example.org/below" {
+			if k.NotAfter.After(time.Now().Add(authority.MaxForeignKeyLife)) || f.Source != "spiffe://example.org/below" {
 				t.Errorf("%s of %s until %v", k.ID, f.Source, k.NotAfter)
 			}
 		}
 	}
-	// A message is the whole: what is not in it goes.
+	// Each message replaces all keys.
 	b.send(jwtKey(t, "two", time.Hour))
 	b.until(func(keys map[string]bool) bool { return len(keys) == 2 && keys["two"] })
-	// The entry goes: the stream ends, and the keys stay until their end, since what they signed lives on.
+	// Deleting the entry ends the stream. The keys stay until they expire, because their tokens are still valid.
 	if err := w.state.DeleteEntry(context.Background(), entry.Id); err != nil {
 		t.Fatal(err)
 	}
-	wantCode(t, b.end(), codes.PermissionDenied)
+	servertest.WantCode(t, b.end(), codes.PermissionDenied)
 	if w.state.Bundle().JWT["two"] == nil {
 		t.Error("the keys went with the entry")
 	}
 }
 
-// Keys last no longer after their entry than a token that was signed by them before may.
+// Keys outlive their entry by the longest token lifetime at most.
 func TestKeysBelowEndAfterTheirEntry(t *testing.T) {
 	w := newUpperCluster(t)
 	entry := w.downstreamEntry(t, "/below")
@@ -333,9 +335,9 @@ func TestKeysBelowEndAfterTheirEntry(t *testing.T) {
 	if err := w.state.DeleteEntry(context.Background(), entry.Id); err != nil {
 		t.Fatal(err)
 	}
-	wantCode(t, b.end(), codes.PermissionDenied)
-	eventually(t, "the long one ends soon", func() bool {
-		w.srv.endKeysBelow(context.Background())
+	servertest.WantCode(t, b.end(), codes.PermissionDenied)
+	servertest.Eventually(t, "the long one ends soon", func() bool {
+		w.srv.authority.EndKeysBelow(context.Background())
 		for _, k := range w.state.Foreign()[0].JWT {
 			if k.NotAfter.After(time.Now().Add(identity.MaxJWTTL)) {
 				return false
@@ -360,17 +362,17 @@ func TestOnlyDownstreamEntriesGiveTheirIDs(t *testing.T) {
 		return []identity.Selector{"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), "k8s:sa:web"}
 	}
 	for _, ns := range []string{"shop", "ca"} {
-		if g, _, err := w.srv.entitled(sel(ns), time.Now()); err != nil || len(g) != 1 || g[0].id.Path() != "/shop/web" {
+		if g, _, err := w.srv.issuance.Entitled(sel(ns), time.Now()); err != nil || len(g) != 1 || g[0].ID.Path() != "/shop/web" {
 			t.Fatalf("%s: %v, %v", ns, g, err)
 		}
 	}
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:below"}, SpiffeId: "spiffe://example.org/shop/web", Downstream: true})
 	for _, ns := range []string{"shop", "ca"} {
-		if g, _, err := w.srv.entitled(sel(ns), time.Now()); err == nil || len(g) != 0 {
+		if g, _, err := w.srv.issuance.Entitled(sel(ns), time.Now()); err == nil || len(g) != 0 {
 			t.Errorf("%s: %v", ns, g)
 		}
 	}
-	if g, _, err := w.srv.entitled(sel("below"), time.Now()); err != nil || len(g) != 1 {
+	if g, _, err := w.srv.issuance.Entitled(sel("below"), time.Now()); err != nil || len(g) != 1 {
 		t.Errorf("the downstream entry itself: %v, %v", g, err)
 	}
 }
@@ -381,7 +383,7 @@ func TestDownstreamSyncEndsWithItsSVID(t *testing.T) {
 	b := w.below(t, "/below")
 	b.until(func(map[string]bool) bool { return true })
 	w.ahead.Store(int64(2 * time.Hour))
-	wantCode(t, b.end(), codes.Unauthenticated)
+	servertest.WantCode(t, b.end(), codes.Unauthenticated)
 }
 
 func TestDownstreamSyncRefuses(t *testing.T) {
@@ -436,12 +438,12 @@ func TestDownstreamStreamsAreBounded(t *testing.T) {
 	w.downstreamEntry(t, "/below")
 	conn := w.dial(t, w.certificate(t, "/below"))
 	var streams []*below
-	for range maxDownstreamStreams {
+	for range authority.MaxDownstreamStreams {
 		b := belowOn(t, conn)
 		b.until(func(map[string]bool) bool { return true })
 		streams = append(streams, b)
 	}
-	wantCode(t, belowOn(t, conn).end(), codes.ResourceExhausted)
+	servertest.WantCode(t, belowOn(t, conn).end(), codes.ResourceExhausted)
 	// All end when the member stops.
 	w.stop()
 	for _, b := range streams {
@@ -449,27 +451,4 @@ func TestDownstreamStreamsAreBounded(t *testing.T) {
 			t.Fatalf("it ends by %v", err)
 		}
 	}
-	if n := len(w.srv.downstreams.streams); n > maxDownstreamStreams {
-		t.Errorf("%d streams are counted", n)
-	}
-}
-
-func FuzzDownstreamKeys(f *testing.F) {
-	f.Add("kid", []byte{1, 2, 3}, int64(1<<40))
-	f.Add("", []byte{}, int64(-1))
-	w := newWorld(f)
-	w.srv.cfg.Outside, w.srv.cfg.Authorities = w.state, w.state
-	f.Fuzz(func(t *testing.T, kid string, key []byte, end int64) {
-		msg := &downstreamv1.Keys{Keys: []*downstreamv1.Keys_Key{{Kid: kid, PublicKey: key, NotAfter: &timestamppb.Timestamp{Seconds: end}}}}
-		got, err := w.srv.foreignKeys("spiffe://example.org/below", msg)
-		if err != nil {
-			return
-		}
-		for _, k := range got.JWT {
-			if _, err := ca.ParsePublicKey(k.PublicKey); err != nil || k.ID == "" || k.NotAfter.IsZero() || !k.NotAfter.After(w.srv.cfg.Now()) {
-				t.Fatalf("taken: %+v", k)
-			}
-		}
-		_ = identity.Foreign(got)
-	})
 }

@@ -14,33 +14,37 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
-// examined is a world whose cluster says what a test has it say.
+// examined is a world whose members' health the test sets.
 type examined struct {
 	*world
-	health []MemberHealth
+	health []peers.MemberHealth
 	err    error
 }
 
-// madeAt is when a health was made, as its members tell it.
-func madeAt(all []MemberHealth) time.Time {
+// madeAt returns the time that the members report in a health.
+func madeAt(all []peers.MemberHealth) time.Time {
 	for _, h := range all {
-		if info, err := ParseMemberInfo(h.Info); err == nil && h.ID == "m1" {
+		if info, err := peers.ParseMemberInfo(h.Info); err == nil && h.ID == "m1" {
 			return info.Now
 		}
 	}
 	return time.Time{}
 }
 
-// asOf is the health as it would be told now: a test that waits for its turn must not find clocks that are off.
-func asOf(now time.Time, all []MemberHealth) []MemberHealth {
+// asOf moves a health's times to now, so that a delayed test does not find wrong clocks.
+func asOf(now time.Time, all []peers.MemberHealth) []peers.MemberHealth {
 	late := now.Sub(madeAt(all))
 	out := slices.Clone(all)
 	for i, h := range out {
-		info, err := ParseMemberInfo(h.Info)
+		info, err := peers.ParseMemberInfo(h.Info)
 		if err != nil || info.Now.IsZero() {
 			continue
 		}
@@ -52,10 +56,10 @@ func asOf(now time.Time, all []MemberHealth) []MemberHealth {
 	return out
 }
 
-// memberSays is a healthy member's health, with what it tells changed.
-func memberSays(id string, edit func(*MemberHealth, *MemberInfo)) MemberHealth {
-	h := MemberHealth{MemberStatus: MemberStatus{ID: id, Voter: true, Leader: id == "m1"}, Reachable: true, Applied: 10, Commit: 10}
-	info := MemberInfo{Version: "test", Level: 2, StartedAt: time.Now().Add(-time.Hour), DiskFree: 50 << 30, DiskTotal: 100 << 30, Issuing: true, KEK: "pkcs11:x", Now: time.Now().UTC(),
+// memberSays returns a healthy member's health with an edited info.
+func memberSays(id string, edit func(*peers.MemberHealth, *peers.MemberInfo)) peers.MemberHealth {
+	h := peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: id, Voter: true, Leader: id == "m1"}, Reachable: true, Applied: 10, Commit: 10}
+	info := peers.MemberInfo{Version: "test", Level: 2, StartedAt: time.Now().Add(-time.Hour), DiskFree: 50 << 30, DiskTotal: 100 << 30, Issuing: true, KEK: "pkcs11:x", Now: time.Now().UTC(),
 		BackupEvery: 3600, BackupAt: time.Now().Add(-time.Minute)}
 	if edit != nil {
 		edit(&h, &info)
@@ -73,14 +77,14 @@ func memberSays(id string, edit func(*MemberHealth, *MemberInfo)) MemberHealth {
 func newExamined(t *testing.T, edits ...func(*Config)) *examined {
 	x := &examined{}
 	x.world = newWorld(t, append(edits, func(c *Config) {
-		c.Cluster.Health = func(context.Context) ([]MemberHealth, error) { return asOf(time.Now(), x.health), x.err }
+		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) { return asOf(time.Now(), x.health), x.err }
 	})...).start(t)
 	return x
 }
 
 func (x *examined) examine(t *testing.T) (out []string) {
 	t.Helper()
-	res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).Examine(testContext(t), &adminv1.ExamineRequest{})
+	res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).Examine(servertest.Context(t), &adminv1.ExamineRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,8 +100,8 @@ func (x *examined) examine(t *testing.T) (out []string) {
 	return out
 }
 
-func threeSay(edit func(*MemberHealth, *MemberInfo)) []MemberHealth {
-	return []MemberHealth{memberSays("m1", nil), memberSays("m2", nil), memberSays("m3", edit)}
+func threeSay(edit func(*peers.MemberHealth, *peers.MemberInfo)) []peers.MemberHealth {
+	return []peers.MemberHealth{memberSays("m1", nil), memberSays("m2", nil), memberSays("m3", edit)}
 }
 
 func TestExamineFindsNothing(t *testing.T) {
@@ -111,27 +115,27 @@ func TestExamineFindsNothing(t *testing.T) {
 func TestExamine(t *testing.T) {
 	x := newExamined(t)
 	for name, row := range map[string]struct {
-		health []MemberHealth
+		health []peers.MemberHealth
 		want   []string // each of them in one finding, and there are no others
 	}{
-		"one is down":        {threeSay(func(h *MemberHealth, _ *MemberInfo) { h.Reachable, h.Problem = false, "no route" }), []string{"error members member m3: it cannot be reached: no route", "warning members cluster: no further member may fail"}},
-		"no leader":          {[]MemberHealth{memberSays("m1", func(h *MemberHealth, _ *MemberInfo) { h.Leader = false }), memberSays("m2", nil), memberSays("m3", nil)}, []string{"error members cluster: no member leads"}},
-		"one alone":          {[]MemberHealth{memberSays("m1", nil)}, []string{"notice members cluster: there is one member"}},
-		"two":                {[]MemberHealth{memberSays("m1", nil), memberSays("m2", nil)}, []string{"notice members cluster: 2 members survive"}},
-		"does not issue":     {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.Issuing, i.NotIssuingBecause = false, "its disk" }), []string{"error members member m3: it does not issue: its disk"}},
-		"behind":             {threeSay(func(h *MemberHealth, _ *MemberInfo) { h.Applied, h.Commit = 1, 1 }), nil},
-		"clock ahead":        {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.Now = time.Now().Add(4 * time.Second) }), []string{"warning clock member m3: its clock is"}},
-		"clock far behind":   {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.Now = time.Now().Add(-time.Minute) }), []string{"error clock member m3: its clock is 1m0"}},
-		"tells no time":      {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.Now = time.Time{} }), nil},
-		"mixed versions":     {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.Version = "older" }), []string{"warning versions cluster: members run different versions: older on m3; test on m1, m2"}},
-		"disk":               {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.DiskFree = 5 << 30 }), []string{"warning disk member m3: its disk has 5% free"}},
-		"key beside data":    {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.KEK = "file:/var/lib/countersign/kek" }), []string{"warning kek member m3: its key-encryption key is a file"}},
-		"old backup":         {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.BackupAt = time.Now().Add(-3 * time.Hour) }), []string{"error backups member m3: its newest backup is 3h0m"}},
-		"no backup, started": {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.BackupAt = time.Time{} }), nil},
-		"no backup": {threeSay(func(_ *MemberHealth, i *MemberInfo) {
+		"one is down":        {threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Reachable, h.Problem = false, "no route" }), []string{"error members member m3: it cannot be reached: no route", "warning members cluster: no further member may fail"}},
+		"no leader":          {[]peers.MemberHealth{memberSays("m1", func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Leader = false }), memberSays("m2", nil), memberSays("m3", nil)}, []string{"error members cluster: no member leads"}},
+		"one alone":          {[]peers.MemberHealth{memberSays("m1", nil)}, []string{"notice members cluster: there is one member"}},
+		"two":                {[]peers.MemberHealth{memberSays("m1", nil), memberSays("m2", nil)}, []string{"notice members cluster: 2 members survive"}},
+		"does not issue":     {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Issuing, i.NotIssuingBecause = false, "its disk" }), []string{"error members member m3: it does not issue: its disk"}},
+		"behind":             {threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Applied, h.Commit = 1, 1 }), nil},
+		"clock ahead":        {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(4 * time.Second) }), []string{"warning clock member m3: its clock is"}},
+		"clock far behind":   {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(-time.Minute) }), []string{"error clock member m3: its clock is 1m0"}},
+		"tells no time":      {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} }), nil},
+		"mixed versions":     {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Version = "older" }), []string{"warning versions cluster: members run different versions: older on m3; test on m1, m2"}},
+		"disk":               {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 5 << 30 }), []string{"warning disk member m3: its disk has 5% free"}},
+		"key beside data":    {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.KEK = "file:/var/lib/countersign/kek" }), []string{"warning kek member m3: its key-encryption key is a file"}},
+		"old backup":         {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Now().Add(-3 * time.Hour) }), []string{"error backups member m3: its newest backup is 3h0m"}},
+		"no backup, started": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Time{} }), nil},
+		"no backup": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 			i.BackupAt, i.StartedAt = time.Time{}, time.Now().Add(-9*time.Hour)
 		}), []string{"error backups member m3: it has made no backup"}},
-		"other admins": {threeSay(func(_ *MemberHealth, i *MemberInfo) { i.Admins = strings.Repeat("ab", 16) }), []string{"warning admins member m3: admin.ids"}},
+		"other admins": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Admins = strings.Repeat("ab", 16) }), []string{"warning admins member m3: admin.ids"}},
 	} {
 		x.health = row.health
 		got := x.examine(t)
@@ -144,8 +148,8 @@ func TestExamine(t *testing.T) {
 			t.Errorf("%s: found %q", name, got)
 		}
 	}
-	none := func(_ *MemberHealth, i *MemberInfo) { i.BackupEvery = 0 }
-	x.health = []MemberHealth{memberSays("m1", none), memberSays("m2", none), memberSays("m3", none)}
+	none := func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupEvery = 0 }
+	x.health = []peers.MemberHealth{memberSays("m1", none), memberSays("m2", none), memberSays("m3", none)}
 	if got := x.examine(t); len(got) != 1 || !strings.HasPrefix(got[0], "warning backups cluster: no member makes backups") {
 		t.Errorf("found %q", got)
 	}
@@ -172,8 +176,8 @@ func (m *mutedTrust) Watch(ctx context.Context, f func([]identity.Change)) error
 func TestExamineAuthorities(t *testing.T) {
 	trust := &mutedTrust{}
 	x := newExamined(t, func(c *Config) {
-		trust.State, c.State.Trust = c.State.Trust.(*storetest.State), trust
-		c.SealTerm = func(sealed []byte) (uint32, bool) { return 1, strings.HasPrefix(string(sealed), "sealed") }
+		trust.State, c.State = storeOf(c), trust
+		c.Sealing.TermOf = func(sealed []byte) (uint32, bool) { return 1, strings.HasPrefix(string(sealed), "sealed") }
 	})
 	x.health = threeSay(nil)
 	if got := x.examine(t); len(got) != 0 {
@@ -212,16 +216,16 @@ func TestExamineAuthorities(t *testing.T) {
 	}
 }
 
-// An agent that has just not acknowledged yet is given its time; one that still has not is told of.
+// An agent gets time to acknowledge, and is reported after that.
 func TestExamineAgents(t *testing.T) {
 	x := newExamined(t)
 	x.health = threeSay(nil)
 	a, _ := x.agent(t, "slow", "")
-	s, err := x.srv.hub.open(rpc.Caller{}, a.ID, "test")
+	s, err := x.srv.push.OpenSession(rpc.Caller{}, a.ID, "test")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer x.srv.hub.remove(s)
+	defer x.srv.push.RemoveSession(s)
 	if got := x.examine(t); len(got) != 1 || !strings.HasPrefix(got[0], "warning agents agent "+a.ID+": it has acknowledged bundle 0") {
 		t.Errorf("found %q", got)
 	}
@@ -229,45 +233,30 @@ func TestExamineAgents(t *testing.T) {
 
 func TestExamineTellsNotTooMuch(t *testing.T) {
 	x := newExamined(t)
-	x.health = []MemberHealth{memberSays("m1", nil)}
+	x.health = []peers.MemberHealth{memberSays("m1", nil)}
 	for i := range 40 {
-		x.health = append(x.health, memberSays(fmt.Sprintf("n%02d", i), func(_ *MemberHealth, i *MemberInfo) { i.DiskFree = 1 << 30 }))
+		x.health = append(x.health, memberSays(fmt.Sprintf("n%02d", i), func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 1 << 30 }))
 	}
 	got := x.examine(t)
-	if len(got) != maxFindings+1 || !strings.Contains(got[len(got)-1], "20 more of the same") {
+	if len(got) != checkup.MaxFindings+1 || !strings.Contains(got[len(got)-1], "20 more of the same") {
 		t.Errorf("found %d: %q", len(got), got)
 	}
 }
 
-func TestMemberInfoIsBounded(t *testing.T) {
-	i := MemberInfo{Admins: strings.Repeat("x", 4000), BackupEvery: 1 << 60, Now: time.Now(), BackupAt: time.Now(), Version: strings.Repeat("<", 4000), KEK: strings.Repeat("<", 4000), NotIssuingBecause: "x"}
-	raw, err := i.Marshal()
-	if err != nil || len(raw) > maxInfo {
-		t.Fatalf("%d bytes, %v", len(raw), err)
-	}
-	got, err := ParseMemberInfo(raw)
-	if err != nil || got.Admins != "" || got.BackupEvery > 1<<40 {
-		t.Errorf("%+v, %v", got, err)
-	}
-	if got, err := ParseMemberInfo([]byte(`{"backup_every":-5,"admins":"` + strings.Repeat("y", 33) + `"}`)); err != nil || got.BackupEvery != 0 || got.Admins != "" {
-		t.Errorf("%+v, %v", got, err)
-	}
-}
-
-// An agent that no member has seen for a while is told of, unless a member that might have seen it cannot be asked.
+// A long-absent agent is reported, unless a member that might serve it does not answer.
 func TestExamineAbsentAgents(t *testing.T) {
 	x := newExamined(t)
 	x.health = threeSay(nil)
 	gone, _ := x.agent(t, "gone", "")
 	banned, _ := x.agent(t, "banned", "")
-	if err := x.state.BanAgent(testContext(t), banned.ID); err != nil {
+	if err := x.state.BanAgent(servertest.Context(t), banned.ID); err != nil {
 		t.Fatal(err)
 	}
 	if got := x.examine(t); len(got) != 0 {
 		t.Errorf("one that has just been attested: %q", got)
 	}
 	x.ahead.Store(int64(30 * time.Minute))
-	x.health = threeSay(func(_ *MemberHealth, i *MemberInfo) { i.Now = time.Time{} })
+	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} })
 	absent := func() (n int) {
 		for _, f := range x.examine(t) {
 			if strings.Contains(f, "connected to no member") {
@@ -282,7 +271,7 @@ func TestExamineAbsentAgents(t *testing.T) {
 	if n := absent(); n != 1 {
 		t.Errorf("%d are absent", n)
 	}
-	if err := x.state.PutMember(testContext(t), identity.Member{ID: "m2", Address: "127.0.0.1:1"}); err != nil {
+	if err := x.state.PutMember(servertest.Context(t), identity.Member{ID: "m2", Address: "127.0.0.1:1"}); err != nil {
 		t.Fatal(err)
 	}
 	if n := absent(); n != 0 {
@@ -290,53 +279,17 @@ func TestExamineAbsentAgents(t *testing.T) {
 	}
 }
 
-// A rotation that somebody has to help is told of; one that takes its time is not.
-func TestExamineRotations(t *testing.T) {
-	var rotation identity.Rotation
-	w := newWorld(t, func(c *Config) {
-		c.Rotating.Rotations, c.Rotating.Writes = func() []identity.Rotation { return []identity.Rotation{rotation} }, rotationsOff{}
-		c.Authorities, c.Outside = c.State.EntryReader.(*storetest.State), c.State.EntryReader.(*storetest.State)
-	}) // not started: its leader would see to the rotation
-	if err := w.state.PutMember(testContext(t), identity.Member{ID: "m1", Address: "127.0.0.1:1"}); err != nil {
-		t.Fatal(err)
-	}
-	w.state.Install(func(s *storetest.Snapshot) {
-		s.PutAuthority(identity.Authority{ID: "next", Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Sequence: 50})
-	})
-	stuck := func(phase identity.RotationPhase, age time.Duration) (out []string) {
-		rotation = identity.Rotation{Kind: identity.AuthorityX509, New: "next", Phase: phase, StartedAt: time.Now().Add(-age), PhaseAt: time.Now().Add(-age)}
-		x := &examination{Server: w.srv, now: time.Now(), check: "rotation", out: &adminv1.ExamineResponse{}, left: map[string]int{}}
-		x.stuck(testContext(t))
-		for _, f := range x.out.Findings {
-			out = append(out, f.Severity+" "+f.Where+": "+f.What)
-		}
-		return out
-	}
-	if got := stuck(identity.RotationActivate, time.Minute); len(got) != 0 {
-		t.Errorf("a new one: %q", got)
-	}
-	if got := stuck(identity.RotationActivate, 2*time.Hour); len(got) != 1 || !strings.Contains(got[0], "in its phase activate it has waited for 2h0m0s for m1") {
-		t.Errorf("an old one: %q", got)
-	}
-	w.srv.rotations.say(identity.AuthorityX509, "the key cannot be made")
-	if got := stuck(identity.RotationActivate, time.Minute); len(got) != 1 || !strings.Contains(got[0], "the key cannot be made") {
-		t.Errorf("one that fails: %q", got)
-	}
-	if got := stuck(identity.RotationDone, time.Minute); len(got) != 0 {
-		t.Errorf("one that has ended: %q", got)
-	}
-}
-
-// A root that has ended, or ends soon without a successor, is told of: of the bundle, and of partners.
+// An expired root, or one that expires soon without a successor, is reported, both in our bundle and in a partner's.
 func TestExamineRoots(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	now := time.Now()
-	fresh, old, gone := rootUntil(t, now.Add(900*time.Hour)), rootUntil(t, now.Add(20*time.Hour)), rootUntil(t, now.Add(-time.Hour))
+	fresh, old, gone := servertest.RootUntil(t, now.Add(900*time.Hour)), servertest.RootUntil(t, now.Add(20*time.Hour)), servertest.RootUntil(t, now.Add(-time.Hour))
 	name := regexp.MustCompile(`"CN=root [^"]*" `)
 	examine := func() (out []string) {
-		x := &examination{Server: w.srv, now: time.Now(), check: "roots", out: &adminv1.ExamineResponse{}, left: map[string]int{}}
-		x.roots(testContext(t))
-		for _, found := range x.out.Findings {
+		x := &checkup.Report{Now: time.Now()}
+		checks := w.srv.checks()
+		checks[slices.IndexFunc(checks, func(c checkup.Check) bool { return c.Name == "roots" })].Run(t.Context(), x)
+		for _, found := range x.Findings {
 			if found.Todo == "" {
 				t.Errorf("%v says not what to do", found)
 			}
@@ -386,16 +339,13 @@ func TestExamineRoots(t *testing.T) {
 	}
 }
 
-// rotationsOff writes nothing.
-type rotationsOff struct{ RotationWriter }
-
-// A partner that cannot be read is told of: as a notice first, for the next attempt may do.
+// An unreadable partner is first a notice, because the next attempt may succeed.
 func TestExaminePartners(t *testing.T) {
-	w, f := newFederatedWorld(t) // not started: what is known of partners is the test's
+	w, f := newFederatedWorld(t) // not started: the test sets the partners' status
 	examine := func() (out []string) {
-		x := &examination{Server: w.srv, now: time.Now(), check: "federation", out: &adminv1.ExamineResponse{}, left: map[string]int{}}
-		x.partners(testContext(t))
-		for _, found := range x.out.Findings {
+		x := &checkup.Report{Now: time.Now()}
+		w.srv.partners.ExamineEndpoints(servertest.Context(t), x)
+		for _, found := range x.Findings {
 			out = append(out, found.Severity+" "+found.Where+": "+found.What)
 		}
 		return out
@@ -424,11 +374,11 @@ func TestExaminePartners(t *testing.T) {
 		if (len(got) == 1) != (row.want != "") || row.want != "" && !strings.HasPrefix(got[0], row.want) {
 			t.Errorf("%+v: found %q", row.status, got)
 		}
-		if n := w.srv.PartnersUnread(); n != min(1, row.status.Failures) {
+		if n := w.srv.partners.Unread(); n != min(1, row.status.Failures) {
 			t.Errorf("%+v: %d are counted as unread", row.status, n)
 		}
 		long := slices.ContainsFunc(w.srv.Degraded(), func(line string) bool { return strings.Contains(line, "federation with other.org") })
-		if long != (row.status.Failures >= toleratedFailures) {
+		if long != (row.status.Failures >= partners.ToleratedFailures) {
 			t.Errorf("%+v: degraded by it: %t", row.status, long)
 		}
 	}

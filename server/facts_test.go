@@ -13,11 +13,12 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
 )
 
 const byLabel = "spiffe://example.org/by-label"
 
-// seen registers a kube cluster as one whose labels members can tell.
+// seen gives a kube cluster a kubeconfig, so that members can read its labels.
 func seen(k *identity.KubeCluster) { k.Kubeconfig = "/nowhere/kubeconfig" }
 
 func (w *world) labelEntry(t *testing.T) *adminv1.Entry {
@@ -25,7 +26,7 @@ func (w *world) labelEntry(t *testing.T) *adminv1.Entry {
 	return w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:prod", "k8s:pod-label:app:web"}, SpiffeId: byLabel})
 }
 
-// TestLabelsAreTheAPIServersWord: never the agent's.
+// TestLabelsAreTheAPIServersWord: labels come from the API server, never from the agent.
 func TestLabelsAreTheAPIServersWord(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t, seen)
@@ -57,7 +58,8 @@ func TestLabelsAreTheAPIServersWord(t *testing.T) {
 	}
 }
 
-// TestUndecidable: a pod that an entry could match, by labels that nobody can tell now, gets nothing, rather than another identity.
+// TestUndecidable: if an entry could match a pod by labels that are unavailable, the pod gets no identity instead of a
+// different one.
 func TestUndecidable(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t, seen)
@@ -70,16 +72,16 @@ func TestUndecidable(t *testing.T) {
 	}
 	prod, dev := w.podToken(t, pod{}), w.podToken(t, pod{ns: "dev"})
 	wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: prod}), codes.Unavailable, "10.0.0.1 is away")
-	_, err := workloadv1.NewWorkloadClient(conn).IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: prod}, Audience: []string{"x"}})
-	wantCode(t, err, codes.Unavailable)
+	_, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: prod}, Audience: []string{"x"}})
+	servertest.WantCode(t, err, codes.Unavailable)
 	// Without an agent, as with one; but a stranger is not told where the API server is.
-	_, pub := newKey(t)
-	_, err = workloadv1.NewWorkloadClient(guests).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: prod}, PublicKey: pub}}})
-	wantCode(t, err, codes.Unavailable, "labels or owners")
+	_, pub := servertest.NewKey(t)
+	_, err = workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: prod}, PublicKey: pub}}})
+	servertest.WantCode(t, err, codes.Unavailable, "labels or owners")
 	if strings.Contains(err.Error(), "10.0.0.1") {
 		t.Errorf("a stranger was told %v", err)
 	}
-	// Nobody is asked about a pod that no such entry could match.
+	// The API server is not asked about a pod that no such entry could match.
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: dev}); r.Error != nil || r.Svids[0].SpiffeId != "spiffe://example.org/ns/dev/sa/web" {
 		t.Errorf("a pod that no entry for labels could match: %v", r)
 	}
@@ -99,7 +101,7 @@ func TestUndecidable(t *testing.T) {
 	w.pods.facts.asked = nil
 	w.pods.facts.mu.Unlock()
 	// Without the entry there is nothing to ask.
-	if _, err := w.admin(t).DeleteEntry(testContext(t), &adminv1.NameRequest{Name: e.Id}); err != nil {
+	if _, err := w.admin(t).DeleteEntry(servertest.Context(t), &adminv1.NameRequest{Name: e.Id}); err != nil {
 		t.Fatal(err)
 	}
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: prod}); r.Error != nil || len(r.Svids) != 1 {
@@ -144,8 +146,7 @@ func TestSyncFollowsLabels(t *testing.T) {
 		t.Fatalf("result %v", r)
 	}
 	w.wantNothing(s)
-	// The label goes between the decision and the word about it: what the agent says it was issued by is compared with what is
-	// known now, not with what was.
+	// The label is removed between issuance and the agent's report. The report is compared with the current labels.
 	r := w.issueOne(t, conn, evidence[1])
 	w.pods.setFacts("k8s:pod-label:app:db")
 	s.watch(watched(1, r))
@@ -164,7 +165,7 @@ func TestSyncFollowsLabels(t *testing.T) {
 	w.pods.change(t, cluster, "prod", "")
 	s.wantChanged(1)
 	ask(1)
-	// What this member cannot tell by itself is left as it is.
+	// A workload whose labels are not cached is left alone.
 	w.pods.setFacts()
 	w.pods.change(t, cluster, "prod", "")
 	w.wantNothing(s)
@@ -172,8 +173,8 @@ func TestSyncFollowsLabels(t *testing.T) {
 	w.wantNothing(s)
 }
 
-// TestLabelsThatNobodyCanTell: in a kube cluster without a kubeconfig an entry for labels is refused, one from before keeps no pod from what it
-// has by others, and the kubeconfig does not go while entries need it.
+// TestLabelsThatNobodyCanTell: without a kubeconfig, a new entry for labels is refused and an old one does not block
+// other identities. A kubeconfig cannot be removed while entries need it.
 func TestLabelsThatNobodyCanTell(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t, seen)
@@ -181,24 +182,24 @@ func TestLabelsThatNobodyCanTell(t *testing.T) {
 	e := w.labelEntry(t)
 	without := api.KubeClusterToWire(k)
 	without.Kubeconfig, without.Replace = "", true
-	_, err := w.admin(t).AddKubeCluster(testContext(t), without)
-	wantCode(t, err, codes.FailedPrecondition, "--kubeconfig", e.Id)
+	_, err := w.admin(t).AddKubeCluster(servertest.Context(t), without)
+	servertest.WantCode(t, err, codes.FailedPrecondition, "--kubeconfig", e.Id)
 	preview := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials()))
-	_, err = preview.AddKubeCluster(testContext(t), without)
-	wantCode(t, err, codes.FailedPrecondition, e.Id)
+	_, err = preview.AddKubeCluster(servertest.Context(t), without)
+	servertest.WantCode(t, err, codes.FailedPrecondition, e.Id)
 
 	edge := api.KubeClusterToWire(k)
 	edge.Name, edge.Issuer, edge.Kubeconfig, edge.DefaultId = "edge", "https://edge", "", "/edge/{k8s:ns}/{k8s:sa}"
 	early := &adminv1.Entry{Selectors: []string{"k8s:cluster:edge", "k8s:pod-label:app:web"}, SpiffeId: byLabel}
 	w.createEntry(t, early) // before anybody knows the cluster
-	if _, err := w.admin(t).AddKubeCluster(testContext(t), edge); err != nil {
+	if _, err := w.admin(t).AddKubeCluster(servertest.Context(t), edge); err != nil {
 		t.Fatal(err)
 	}
 	late := &adminv1.Entry{Selectors: []string{"k8s:cluster:edge", "k8s:pod-owner:Deployment:web"}, SpiffeId: byLabel}
-	_, err = w.admin(t).CreateEntry(testContext(t), late)
-	wantCode(t, err, codes.FailedPrecondition, "registered without a kubeconfig")
-	_, err = preview.CreateEntry(testContext(t), late)
-	wantCode(t, err, codes.FailedPrecondition, "registered without a kubeconfig")
+	_, err = w.admin(t).CreateEntry(servertest.Context(t), late)
+	servertest.WantCode(t, err, codes.FailedPrecondition, "registered without a kubeconfig")
+	_, err = preview.CreateEntry(servertest.Context(t), late)
+	servertest.WantCode(t, err, codes.FailedPrecondition, "registered without a kubeconfig")
 	late.Selectors = []string{"k8s:cluster:edge", "k8s:ns:prod"}
 	w.createEntry(t, late)
 }

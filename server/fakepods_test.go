@@ -10,14 +10,14 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// testPods is the real verifier; that a pod is gone, and what labels one has, is said by the test.
+// testPods is the real verifier, except that the test sets labels and ends pods.
 type testPods struct {
 	*kube.Verifier
 	tell  chan func(kube.Events)
 	facts *testFacts
 }
 
-// testFacts are what stands for an API server's word, of every pod.
+// testFacts stands in for the API server's facts about every pod.
 type testFacts struct {
 	mu       sync.Mutex
 	known    []identity.Selector // nil: this member cannot tell by itself
@@ -49,7 +49,7 @@ func (p testPods) Facts(ctx context.Context, c *kube.Claims) ([]identity.Selecto
 	return p.facts.asked()
 }
 
-// setFacts changes what is known of all pods; none means that it cannot be told.
+// setFacts sets the facts of all pods; none means unknown.
 func (p testPods) setFacts(sel ...identity.Selector) {
 	p.facts.mu.Lock()
 	defer p.facts.mu.Unlock()

@@ -31,6 +31,10 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/push"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -94,9 +98,9 @@ func newFederatedWorld(t *testing.T, edits ...func(*Config)) (*world, *fakeFeder
 	t.Helper()
 	f := &fakeFederation{status: map[string]identity.FederationStatus{}}
 	w := newWorld(t, append([]func(*Config){func(c *Config) {
-		f.State = c.State.EntryReader.(*storetest.State)
-		c.Federation = Federation{
-			FederationState: f, Writes: f, Refresher: f, Endpoints: []Endpoint{{identity.ProfileSPIFFE, "https://ca.example.org/bundle"}},
+		f.State = storeOf(c)
+		c.Federation = partners.Settings{
+			Refresher: f, Endpoints: []partners.Endpoint{{Profile: identity.ProfileSPIFFE, URL: "https://ca.example.org/bundle"}},
 			DialMember: func(context.Context, identity.Member) (*grpc.ClientConn, error) {
 				return nil, errors.New("nobody is there")
 			},
@@ -123,7 +127,7 @@ func foreignRoot(t testing.TB, td string) []byte {
 
 func foreignBundle(t testing.TB, td string, sequence uint64) *identity.Bundle {
 	t.Helper()
-	_, key := newKey(t)
+	_, key := servertest.NewKey(t)
 	return &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString(td), Sequence: sequence, RefreshHint: time.Minute, X509: [][]byte{foreignRoot(t, td)}, JWT: map[string][]byte{"k": key}}
 }
 
@@ -140,8 +144,8 @@ func (w *world) federation(t testing.TB) adminv1.FederationClient {
 func TestFederationAdmin(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	w.start(t)
-	c, ctx := w.federation(t), testContext(t)
-	if d := w.srv.FederationSettle(); d != 15*time.Minute {
+	c, ctx := w.federation(t), servertest.Context(t)
+	if d := w.srv.partners.PublishAhead(); d != 15*time.Minute {
 		t.Errorf("a new key must wait %v", d)
 	}
 	req := putRequest(t, "partner.org")
@@ -157,11 +161,11 @@ func TestFederationAdmin(t *testing.T) {
 	if _, err = c.CreateFederation(ctx, req); err == nil {
 		t.Error("twice")
 	}
-	events := w.audit.find("admin.create_federation", audit.OK)
+	events := w.audit.Find("admin.create_federation", audit.OK)
 	if len(events) != 2 || !strings.Contains(fmt.Sprint(events[1]), "x509_sha256") || !slices.Equal(events[1].Subjects, []string{"partner.org"}) {
 		t.Errorf("audit: %+v", events)
 	}
-	eventually(t, "every member records the change", func() bool { return len(w.audit.find(audit.FederationChange, audit.OK)) == 1 })
+	servertest.Eventually(t, "every member records the change", func() bool { return len(w.audit.Find(audit.FederationChange, audit.OK)) == 1 })
 
 	list, err := c.ListFederations(ctx, &adminv1.Empty{})
 	if err != nil || len(list.Federations) != 1 || list.Federations[0].Bundle != nil || list.Federations[0].Status != nil || !strings.Contains(list.Federations[0].StatusUnknownBecause, "not asked it yet") {
@@ -173,9 +177,9 @@ func TestFederationAdmin(t *testing.T) {
 		t.Errorf("%v, %v", res, err)
 	}
 	_, err = c.UpdateFederation(ctx, up)
-	wantCode(t, err, codes.FailedPrecondition, "read it again")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "read it again")
 
-	// Entries say when what they federate with has no effect.
+	// Entries warn of a federates_with that has no effect.
 	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod", FederatesWith: []string{"partner.org", "nobody.org"}})
 	if len(e.Warnings) != 1 || !strings.Contains(e.Warnings[0], "nobody.org") {
 		t.Errorf("warnings %q", e.Warnings)
@@ -196,16 +200,16 @@ func TestFederationAdmin(t *testing.T) {
 		t.Error(err)
 	}
 	_, err = c.DeleteFederation(ctx, del)
-	wantCode(t, err, codes.NotFound, "partner.org")
-	eventually(t, "the end is recorded", func() bool {
-		return slices.ContainsFunc(w.audit.find(audit.FederationChange, audit.OK), func(e audit.Event) bool { return strings.Contains(fmt.Sprint(e.Details), "deleted") })
+	servertest.WantCode(t, err, codes.NotFound, "partner.org")
+	servertest.Eventually(t, "the end is recorded", func() bool {
+		return slices.ContainsFunc(w.audit.Find(audit.FederationChange, audit.OK), func(e audit.Event) bool { return strings.Contains(fmt.Sprint(e.Details), "deleted") })
 	})
 	end, err := c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{})
 	if err != nil || end.EndpointId != "spiffe://example.org/countersign/bundle-endpoint" || end.Profile != identity.ProfileSPIFFE || end.Bundle.RefreshHintSeconds != 300 || len(end.Bundle.X509Authorities) != 1 {
 		t.Errorf("%v, %v", end, err)
 	}
 	_, err = c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{Profile: identity.ProfileWeb})
-	wantCode(t, err, codes.FailedPrecondition, "https_web")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "https_web")
 	if f.changes.Load() == 0 || !f.running.Load() {
 		t.Error("the refresher does not run, or was not told")
 	}
@@ -214,7 +218,7 @@ func TestFederationAdmin(t *testing.T) {
 func TestFederationAdminRefuses(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	w.start(t)
-	c, ctx := w.federation(t), testContext(t)
+	c, ctx := w.federation(t), servertest.Context(t)
 	if _, err := c.CreateFederation(ctx, putRequest(t, "third.org")); err != nil {
 		t.Fatal(err)
 	}
@@ -241,7 +245,7 @@ func TestFederationAdminRefuses(t *testing.T) {
 		r := putRequest(t, "partner.org")
 		x.change(r)
 		_, err := c.CreateFederation(ctx, r)
-		wantCode(t, err, x.code, x.says)
+		servertest.WantCode(t, err, x.code, x.says)
 		w.wantNoSecrets(t, err, "hunter2")
 		r.Revision = 0
 		if _, err := c.UpdateFederation(ctx, r); err == nil {
@@ -249,37 +253,38 @@ func TestFederationAdminRefuses(t *testing.T) {
 		}
 	}
 	_, err := c.GetFederation(ctx, &adminv1.NameRequest{Name: "nobody.org"})
-	wantCode(t, err, codes.NotFound, "nobody.org")
+	servertest.WantCode(t, err, codes.NotFound, "nobody.org")
 	_, err = c.RefreshFederation(ctx, &adminv1.NameRequest{Name: "nobody.org"})
-	wantCode(t, err, codes.NotFound, "nobody.org")
-	// Unrecorded, nothing is changed.
-	w.audit.set(func() { w.audit.down = errAuditDown })
+	servertest.WantCode(t, err, codes.NotFound, "nobody.org")
+	// Without an audit record, nothing changes.
+	w.audit.Set(func() { w.audit.Down = servertest.ErrAuditDown })
 	_, err = c.CreateFederation(ctx, putRequest(t, "partner.org"))
-	wantCode(t, err, codes.Unavailable)
-	w.audit.set(func() { w.audit.down = nil })
+	servertest.WantCode(t, err, codes.Unavailable)
+	w.audit.Set(func() { w.audit.Down = nil })
 	if len(f.Federations()) != 1 {
 		t.Errorf("%d relationships", len(f.Federations()))
 	}
 }
 
-// A member that serves no endpoint and federates with nobody has nobody to wait for, and says what to do about invitations.
+// A member that serves no endpoint and federates with nobody has nobody to wait for, and says what to do about
+// invitations.
 func TestFederationOff(t *testing.T) {
 	w := newWorld(t).start(t)
-	c, ctx := w.federation(t), testContext(t)
-	if d := w.srv.FederationSettle(); d != 0 {
+	c, ctx := w.federation(t), servertest.Context(t)
+	if d := w.srv.partners.PublishAhead(); d != 0 {
 		t.Errorf("a new key must wait %v", d)
 	}
 	_, err := c.ListFederations(ctx, &adminv1.Empty{})
-	wantCode(t, err, codes.Unavailable, "no federation")
+	servertest.WantCode(t, err, codes.Unavailable, "no federation")
 	_, err = c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{})
-	wantCode(t, err, codes.FailedPrecondition, "public.listen")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "public.listen")
 }
 
-// What a partner publishes is taken once, refused if it is no good, and costs no write when it is no news.
+// A partner's bundle is stored once, refused if invalid, and causes no write if unchanged.
 func TestTakeFederated(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	w.start(t)
-	c, ctx := w.federation(t), testContext(t)
+	c, ctx := w.federation(t), servertest.Context(t)
 	if _, err := c.CreateFederation(ctx, putRequest(t, "partner.org")); err != nil {
 		t.Fatal(err)
 	}
@@ -292,7 +297,7 @@ func TestTakeFederated(t *testing.T) {
 	if err != nil || res.Sequence != 5 || res.Pinned || res.Status == nil || f.count() != 1 {
 		t.Fatalf("%v, %v", res, err)
 	}
-	if taken := w.audit.find(audit.FederationTake, audit.Attempted); len(taken) != 1 || !strings.Contains(fmt.Sprint(taken[0].Details), "sequence") {
+	if taken := w.audit.Find(audit.FederationTake, audit.Attempted); len(taken) != 1 || !strings.Contains(fmt.Sprint(taken[0].Details), "sequence") {
 		t.Errorf("audit: %+v", taken)
 	}
 	if _, err := refresh(); err != nil || f.count() != 1 {
@@ -311,7 +316,7 @@ func TestTakeFederated(t *testing.T) {
 	} {
 		next = x.b
 		_, err := refresh()
-		wantCode(t, err, codes.FailedPrecondition, x.says)
+		servertest.WantCode(t, err, codes.FailedPrecondition, x.says)
 		list, err := c.ListFederations(ctx, &adminv1.Empty{})
 		if err != nil || !strings.Contains(list.Federations[0].Status.GetLastError(), x.says) {
 			t.Errorf("%s: %v, %v", name, list, err)
@@ -320,7 +325,7 @@ func TestTakeFederated(t *testing.T) {
 	if f.count() != 1 || f.Federated("partner.org") != good {
 		t.Errorf("%d writes", f.count())
 	}
-	// The sequence stands still and the keys do not: taken, and said.
+	// The keys change without the sequence: the bundle is stored with a warning.
 	next = foreignBundle(t, "partner.org", 5)
 	if res, err := refresh(); err != nil || !strings.Contains(res.Status.Warning, "not its sequence") || f.count() != 2 {
 		t.Errorf("%v, %v", res, err)
@@ -330,13 +335,13 @@ func TestTakeFederated(t *testing.T) {
 	if res, err := refresh(); err != nil || res.X509Authorities+res.JwtAuthorities != 0 || res.Sequence != 6 {
 		t.Errorf("%v, %v", res, err)
 	}
-	// Unrecorded, it is not taken.
+	// Without an audit record, the bundle is not stored.
 	next = foreignBundle(t, "partner.org", 7)
-	w.audit.set(func() { w.audit.down = errAuditDown })
-	if _, err := w.srv.takeFederated(ctx, f.Federations()[0], next); !errors.Is(err, identity.ErrUnavailable) || f.Federated("partner.org").Sequence != 6 {
+	w.audit.Set(func() { w.audit.Down = servertest.ErrAuditDown })
+	if _, err := w.srv.partners.StoreBundle(ctx, f.Federations()[0], next); !errors.Is(err, identity.ErrUnavailable) || f.Federated("partner.org").Sequence != 6 {
 		t.Errorf("unrecorded: %v", err)
 	}
-	w.audit.set(func() { w.audit.down = nil })
+	w.audit.Set(func() { w.audit.Down = nil })
 }
 
 func renamed(in map[string][]byte) map[string][]byte {
@@ -362,13 +367,13 @@ func (s *syncer) wantBundles(want ...string) *nodev1.State_Bundles {
 	return b
 }
 
-// TestSyncFederation: an agent gets the bundles of the trust domains that an entry of a workload of its federates with, no others,
-// and nothing when one changes that it does not have.
+// TestSyncFederation: an agent gets exactly the bundles that its workloads' entries federate with, and no message when
+// another bundle changes.
 func TestSyncFederation(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	w.start(t)
 	w.registerCluster(t)
-	c, ctx := w.federation(t), testContext(t)
+	c, ctx := w.federation(t), servertest.Context(t)
 	for _, td := range []string{"a.org", "b.org", "c.org"} {
 		if _, err := c.CreateFederation(ctx, putRequest(t, td)); err != nil {
 			t.Fatal(err)
@@ -382,13 +387,13 @@ func TestSyncFederation(t *testing.T) {
 	put := func(td string, sequence uint64) {
 		t.Helper()
 		i := slices.IndexFunc(f.Federations(), func(x identity.Federation) bool { return x.TrustDomain == td })
-		if _, err := w.srv.takeFederated(ctx, f.Federations()[i], foreignBundle(t, td, sequence)); err != nil {
+		if _, err := w.srv.partners.StoreBundle(ctx, f.Federations()[i], foreignBundle(t, td, sequence)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	issue := func(ns string) *workloadv1.IssueX509Response {
 		t.Helper()
-		_, pub := newKey(t)
+		_, pub := servertest.NewKey(t)
 		resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(ctx, &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{ns: ns})}, PublicKey: pub}}})
 		if err != nil {
 			t.Fatal(err)
@@ -432,7 +437,7 @@ func TestSyncFederation(t *testing.T) {
 	if _, err := w.admin(t).UpdateEntry(ctx, e); err != nil {
 		t.Fatal(err)
 	}
-	// What was granted a moment ago stays for the SVID that is on its way; the entry's new one comes at once.
+	// A recently granted bundle stays for the SVID in transit. The entry's new bundle arrives at once.
 	var last *nodev1.State_Bundles
 	for told := false; last == nil || !told; {
 		m := s.next()
@@ -457,7 +462,7 @@ func TestSyncFederation(t *testing.T) {
 			t.Error("a bundle of a relationship that has ended")
 		}
 	}
-	w.ahead.Store(int64(2 * grantedFor)) // nobody is on his way any longer
+	w.ahead.Store(int64(2 * push.GrantedFor)) // no SVID is in transit any more
 	put("b.org", 5)
 	s.wantBundles("b.org")
 	// The workload that federates is gone, and its bundle with it.
@@ -465,11 +470,6 @@ func TestSyncFederation(t *testing.T) {
 	s.wantBundles()
 	put("b.org", 6)
 	w.wantNothing(s)
-	w.srv.hub.mu.Lock()
-	if n := len(w.srv.hub.federating); n != 0 {
-		t.Errorf("%d trust domains are still said to be federated with", n)
-	}
-	w.srv.hub.mu.Unlock()
 	for len(idle.got) > 0 {
 		if m := idle.next(); m.GetState().GetBundles() != nil {
 			t.Errorf("an agent that federates with nobody got %v", m)
@@ -477,11 +477,11 @@ func TestSyncFederation(t *testing.T) {
 	}
 }
 
-// A federated trust domain's SVIDs are nobody's to our members, whatever they are called: only workloads are given its bundle.
+// Members reject a federated trust domain's SVIDs, whatever their path. Only workloads get its bundle.
 func TestFederatedSVIDIsAStranger(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	w.start(t)
-	key, _ := newKey(t)
+	key, _ := servertest.NewKey(t)
 	root := &x509.Certificate{SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, root, root, key.Public(), key)
 	if err != nil {
@@ -489,7 +489,7 @@ func TestFederatedSVIDIsAStranger(t *testing.T) {
 	}
 	req := putRequest(t, "partner.org")
 	req.Bundle.X509Authorities = [][]byte{der}
-	if _, err := w.federation(t).CreateFederation(testContext(t), req); err != nil || f.Federated("partner.org") == nil {
+	if _, err := w.federation(t).CreateFederation(servertest.Context(t), req); err != nil || f.Federated("partner.org") == nil {
 		t.Fatal(err)
 	}
 	parent, err := x509.ParseCertificate(der)
@@ -507,12 +507,12 @@ func TestFederatedSVIDIsAStranger(t *testing.T) {
 			t.Fatal(err)
 		}
 		conn := w.dial(t, &tls.Certificate{Certificate: [][]byte{cert}, PrivateKey: key})
-		if _, err := memberv1.NewMemberClient(conn).Keyring(testContext(t), &memberv1.KeyringRequest{}); status.Code(err) != codes.Unavailable {
+		if _, err := memberv1.NewMemberClient(conn).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); status.Code(err) != codes.Unavailable {
 			t.Errorf("%s got through the handshake: %v", id, err)
 		}
 	}
-	_, err = memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/web"))).Keyring(testContext(t), &memberv1.KeyringRequest{})
-	wantCode(t, err, codes.PermissionDenied) // one of ours gets as far as that
+	_, err = memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/web"))).Keyring(servertest.Context(t), &memberv1.KeyringRequest{})
+	servertest.WantCode(t, err, codes.PermissionDenied) // one of ours gets as far as that
 }
 
 // A pod without an agent has no stream: its answer brings the bundles.
@@ -520,37 +520,41 @@ func TestGuestGetsFederatedBundles(t *testing.T) {
 	w, _ := newFederatedWorld(t)
 	w.start(t)
 	w.registerCluster(t)
-	if _, err := w.federation(t).CreateFederation(testContext(t), putRequest(t, "a.org")); err != nil {
+	if _, err := w.federation(t).CreateFederation(servertest.Context(t), putRequest(t, "a.org")); err != nil {
 		t.Fatal(err)
 	}
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod", FederatesWith: []string{"a.org"}})
 	for ns, want := range map[string]int{"prod": 1, "dev": 0} {
-		_, pub := newKey(t)
-		resp, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{ns: ns})}, PublicKey: pub}}})
+		_, pub := servertest.NewKey(t)
+		resp, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{ns: ns})}, PublicKey: pub}}})
 		if err != nil || len(resp.Federated) != want {
 			t.Errorf("%s: %v, %v", ns, resp.GetFederated(), err)
 		}
 	}
 }
 
-// Another member shows what the leader knows, and has it ask.
+// A follower shows the leader's status and forwards a refresh to it.
 func TestFederationFromAnotherMember(t *testing.T) {
 	leads, f := newFederatedWorld(t)
 	leads.start(t)
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	f.fetch = func(identity.Federation) (*identity.Bundle, error) {
 		return nil, fmt.Errorf("%w: it is away", identity.ErrUnavailable)
 	}
 	if _, err := leads.federation(t).CreateFederation(ctx, putRequest(t, "partner.org")); err != nil {
 		t.Fatal(err)
 	}
+	var leaderDown atomic.Bool
 	follows, g := newFederatedWorld(t, func(c *Config) {
-		c.Cluster.Members = func() []MemberStatus {
-			return []MemberStatus{{ID: "m1", Address: "x:1", Voter: true}, {ID: "m2", Address: "y:1", Voter: true, Leader: true}}
+		c.Cluster.Members = func() []peers.MemberStatus {
+			return []peers.MemberStatus{{ID: "m1", Address: "x:1", Voter: true}, {ID: "m2", Address: "y:1", Voter: true, Leader: true}}
 		}
 		c.Federation.DialMember = func(_ context.Context, m identity.Member) (*grpc.ClientConn, error) {
 			if m.ID != "m2" || m.Address != "y:1" {
 				t.Errorf("asked %+v", m)
+			}
+			if leaderDown.Load() {
+				return nil, errors.New("nobody is there")
 			}
 			return leads.dial(t, leads.certificate(t, "/countersign/member/m1")), nil
 		}
@@ -559,14 +563,14 @@ func TestFederationFromAnotherMember(t *testing.T) {
 	g.keep(f.Federations()[0])
 	c := follows.federation(t)
 	_, err := c.RefreshFederation(ctx, &adminv1.NameRequest{Name: "partner.org"})
-	wantCode(t, err, codes.Unavailable, "it is away")
+	servertest.WantCode(t, err, codes.Unavailable, "it is away")
 	list, err := c.ListFederations(ctx, &adminv1.Empty{})
 	if err != nil || list.Federations[0].Status.GetLastError() == "" || list.Federations[0].Status.Failures != 1 {
 		t.Errorf("%v, %v", list, err)
 	}
 	// A follower's status names a partner that fails again and again.
 	f.mu.Lock()
-	f.status["partner.org"] = identity.FederationStatus{Failures: toleratedFailures, LastError: "it is away"}
+	f.status["partner.org"] = identity.FederationStatus{Failures: partners.ToleratedFailures, LastError: "it is away"}
 	f.mu.Unlock()
 	st, err := follows.admin(t).Status(ctx, &adminv1.Empty{})
 	if err != nil || !strings.Contains(strings.Join(st.Degraded, "\n"), "countersign federation show partner.org") {
@@ -579,45 +583,46 @@ func TestFederationFromAnotherMember(t *testing.T) {
 		}
 	}
 	_, err = memberv1.NewRefreshingClient(follows.dial(t, follows.certificate(t, "/countersign/member/m1"))).State(ctx, &memberv1.RefreshStateRequest{})
-	wantCode(t, err, codes.Unavailable, "does not lead")
-	// A leader that does not answer is said, and the rest is shown.
-	follows.srv.cfg.Federation.DialMember = func(context.Context, identity.Member) (*grpc.ClientConn, error) {
-		return nil, errors.New("nobody is there")
-	}
+	servertest.WantCode(t, err, codes.Unavailable, "does not lead")
+	// If the leader does not answer, the listing says so and shows the rest.
+	leaderDown.Store(true)
 	list, err = c.ListFederations(ctx, &adminv1.Empty{})
 	if err != nil || !strings.Contains(list.Federations[0].StatusUnknownBecause, "nobody is there") || list.Federations[0].Sequence != 3 {
 		t.Errorf("%v, %v", list, err)
 	}
 }
 
-// TestConformance20PublishedBeforeItSigns: where anybody reads the bundle, a new key is in it for three refresh hints before it
-// signs (SPIFFE Federation section 4.1).
+// TestConformance20PublishedBeforeItSigns: a new key is published for three refresh hints before it signs (SPIFFE
+// Federation, section 4.1).
 func TestConformance20PublishedBeforeItSigns(t *testing.T) {
-	for name, federated := range map[string]func(*Config){
-		"an endpoint is served": func(c *Config) {
-			c.Federation.Endpoints = []Endpoint{{identity.ProfileWeb, "https://ca.example.org/bundle"}}
-		},
-		"there is a partner": func(c *Config) {
-			f := &fakeFederation{State: c.State.EntryReader.(*storetest.State)}
-			f.keep(identity.Federation{TrustDomain: "partner.org"})
-			c.Federation.FederationState = f
-		},
-	} {
-		for _, kind := range []identity.AuthorityKind{x509Kind, jwtKind} {
-			r := newRotor(t)
-			r.srv.cfg.Federation.RefreshHint = 2 * time.Minute
-			federated(&r.srv.cfg)
-			a, err := r.srv.prepareNew(t.Context(), kind, false)
-			if err != nil {
-				t.Fatal(err)
+	for _, endpoint := range []bool{true, false} { // without an endpoint, there is a partner
+		for _, kind := range []string{"x509", "jwt"} {
+			now := time.Now()
+			w, f := newFederatedWorld(t, func(c *Config) {
+				c.Now = func() time.Time { return now }
+				c.Authority.Rotating.Enabled, c.Federation.RefreshHint = true, 2*time.Minute
+				if !endpoint {
+					c.Federation.Endpoints = nil
+				}
+			})
+			if !endpoint {
+				f.keep(identity.Federation{TrustDomain: "partner.org"})
 			}
-			r.srv.ackGate(t.Context(), &a)
-			r.now = r.now.Add(6*time.Minute - time.Second)
-			if g := r.srv.ackGate(t.Context(), &a); g.open() || len(g.waiting) != 1 || g.waiting[0].name != "publishing" {
-				t.Errorf("%s: a second before: %+v", name, g.waiting)
+			trust := w.srv.authority
+			w.state.Must(trust.EnsureAuthorities(t.Context()))
+			w.state.Must(servertest.ErrOf(trust.PrepareAuthority(t.Context(), &adminv1.AuthorityRequest{Kind: kind})))
+			gateAfter := func(d time.Duration) *adminv1.Gate {
+				now = now.Add(d)
+				resp, err := trust.ActivateAuthority(t.Context(), &adminv1.AuthorityRequest{Kind: kind, DryRun: true})
+				w.state.Must(err)
+				return resp.Gate
 			}
-			r.now = r.now.Add(time.Second)
-			waitsFor(t, r.srv.ackGate(t.Context(), &a))
+			if g := gateAfter(6*time.Minute - time.Second); g.Open || len(g.Waiting) != 1 || g.Waiting[0].Name != "publishing" {
+				t.Errorf("endpoint %t, %s: a second before: %v", endpoint, kind, g)
+			}
+			if g := gateAfter(time.Second); !g.Open || g.Ready != g.Total {
+				t.Errorf("endpoint %t, %s: %v", endpoint, kind, g)
+			}
 		}
 	}
 }

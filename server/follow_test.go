@@ -11,6 +11,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/push"
+	"countersign.io/countersign/server/servertest"
 )
 
 type followClient = grpc.BidiStreamingClient[nodev1.SyncRequest, nodev1.SyncResponse]
@@ -18,7 +21,7 @@ type followClient = grpc.BidiStreamingClient[nodev1.SyncRequest, nodev1.SyncResp
 // follow opens the stream of a pod and returns it with the state that came first.
 func (w *world) follow(t *testing.T, token string) (followClient, *nodev1.SyncResponse, error) {
 	t.Helper()
-	stream, err := nodev1.NewNodeClient(w.dial(t, nil)).Follow(testContext(t))
+	stream, err := nodev1.NewNodeClient(w.dial(t, nil)).Follow(servertest.Context(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -40,7 +43,7 @@ func (w *world) defaultRef(t *testing.T) (id string, revision uint64) {
 	if !ok {
 		t.Fatal("not registered")
 	}
-	return DefaultEntryID(cluster), k.Revision
+	return issuance.DefaultEntryID(cluster), k.Revision
 }
 
 func TestFollow(t *testing.T) {
@@ -52,11 +55,13 @@ func TestFollow(t *testing.T) {
 		t.Fatalf("%v, %v", first, err)
 	}
 	id, rev := w.defaultRef(t)
-	// What it says that it is counts for nothing: another pod's entry does not concern it, its own does.
+	// The selectors that the pod claims are ignored: only its own entry affects it.
 	if err := stream.Send(watchOne(1, id, rev, "k8s:ns:bank", "k8s:sa:vault")); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it is watched", func() bool { return w.srv.hub.watching(p.uid) == 1 })
+	servertest.Eventually(t, "it is watched", func() bool {
+		return w.srv.push.CountWorkloads([]identity.Selector{identity.Selector("k8s:pod-uid:" + p.uid)}) == 1
+	})
 	for _, e := range []identity.Entry{
 		{ID: "other", SPIFFEID: "spiffe://example.org/vault", Selectors: []identity.Selector{"k8s:ns:bank", "k8s:sa:vault"}},
 		{ID: "mine", SPIFFEID: "spiffe://example.org/more", Selectors: []identity.Selector{"k8s:ns:shop", "k8s:sa:web"}},
@@ -68,10 +73,10 @@ func TestFollow(t *testing.T) {
 	recvUntil(t, stream, "its entry changed", func(m *nodev1.SyncResponse) bool { return len(m.GetChanged().GetHandles()) == 1 })
 	w.pods.end(t, cluster, p.uid)
 	recvUntil(t, stream, "its pod is gone", func(m *nodev1.SyncResponse) bool { return len(m.GetChanged().GetEnded()) == 1 })
-	if n := w.srv.hub.agents(); n != 0 {
+	if n := w.srv.push.ConnectedAgents(); n != 0 {
 		t.Errorf("it counts as %d agents", n)
 	}
-	for _, p := range w.srv.hub.parties("x", 0, w.srv.cfg.Now()) {
+	for _, p := range w.srv.push.Parties("x", 0, w.srv.cfg.Now()) {
 		t.Errorf("a rotation waits for %+v", p)
 	}
 	_ = stream.CloseSend()
@@ -88,16 +93,6 @@ func recvUntil(t *testing.T, stream followClient, what string, ok func(*nodev1.S
 			return
 		}
 	}
-}
-
-// watching is how many workloads of a pod are known.
-func (h *hub) watching(uid string) int {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if p := h.postings[identity.Selector("k8s:pod-uid:"+uid)]; p != nil {
-		return len(p.watches)
-	}
-	return 0
 }
 
 func TestFollowRefuses(t *testing.T) {
@@ -120,13 +115,13 @@ func TestFollowRefuses(t *testing.T) {
 		}
 	}
 	a, cert := w.agent(t, "a", "node-1")
-	stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Follow(testContext(t))
+	stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Follow(servertest.Context(t))
 	if err == nil {
 		_, err = stream.Recv()
 	}
-	wantCode(t, err, codes.PermissionDenied)
+	servertest.WantCode(t, err, codes.PermissionDenied)
 
-	// A ban of the node's agent, and the end of the kube cluster, end what is open, and keep others out.
+	// Banning the node's agent or deleting the kube cluster ends open streams and refuses new ones.
 	open, _, err := w.follow(t, good)
 	if err != nil {
 		t.Fatal(err)
@@ -150,7 +145,7 @@ func TestFollowRefuses(t *testing.T) {
 	if _, err := open.Recv(); api.Code(api.FromStatus(err)) != codes.PermissionDenied {
 		t.Errorf("after the kube cluster's end: %v", err)
 	}
-	if len(w.audit.find(audit.FollowPod, audit.Refused)) == 0 {
+	if len(w.audit.Find(audit.FollowPod, audit.Refused)) == 0 {
 		t.Error("no refusal is recorded")
 	}
 }
@@ -161,7 +156,7 @@ func TestFollowIsBounded(t *testing.T) {
 	w.registerCluster(t)
 	p := pod{ns: "shop", sa: "web", name: "web-1", uid: "uid-1", node: "node-1"}
 	var oldest followClient
-	for i := range maxSessions + 1 {
+	for i := range push.MaxSessions + 1 {
 		s, _, err := w.follow(t, w.podToken(t, p))
 		if err != nil {
 			t.Fatal(err)
@@ -173,25 +168,13 @@ func TestFollowIsBounded(t *testing.T) {
 	if _, err := oldest.Recv(); api.Code(api.FromStatus(err)) != codes.ResourceExhausted {
 		t.Errorf("the oldest: %v", err)
 	}
-	w.srv.hub.mu.Lock()
-	if w.srv.hub.pods != maxSessions {
-		t.Errorf("%d streams", w.srv.hub.pods)
-	}
-	w.srv.hub.pods = maxPodSessions
-	w.srv.hub.mu.Unlock()
 	p.uid = "uid-2"
-	if _, _, err := w.follow(t, w.podToken(t, p)); api.Code(err) != codes.Unavailable {
-		t.Errorf("one too many: %v", err)
-	}
-	w.srv.hub.mu.Lock()
-	w.srv.hub.pods = maxSessions
-	w.srv.hub.mu.Unlock()
 	s, _, err := w.follow(t, w.podToken(t, p))
 	if err != nil {
 		t.Fatal(err)
 	}
 	id, rev := w.defaultRef(t)
-	for handle := range uint64(maxPodWatches + 1) {
+	for handle := range uint64(push.MaxPodWatches + 1) {
 		_ = s.Send(watchOne(handle, id, rev))
 	}
 	for err == nil {

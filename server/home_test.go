@@ -16,6 +16,8 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/servertest"
 )
 
 // fakeHome is a kube cluster with one ConfigMap, and pods whose tokens are "good for NAME".
@@ -88,9 +90,9 @@ func pemData(b *identity.Bundle) (map[string]string, error) {
 }
 
 // at makes the world live in a kube cluster.
-func (f *fakeHome) at(edits ...func(*Home)) func(*Config) {
+func (f *fakeHome) at(edits ...func(*home.Settings)) func(*Config) {
 	return func(c *Config) {
-		c.Home = Home{API: f, Cluster: "main", Kubeconfig: "in-cluster", AgentAccounts: []string{"ns/countersign-agent"}, Forms: true, Data: pemData}
+		c.Home = home.Settings{API: f, Cluster: "main", Kubeconfig: "in-cluster", AgentAccounts: []string{"ns/countersign-agent"}, Forms: true, Data: pemData}
 		for _, e := range edits {
 			e(&c.Home)
 		}
@@ -100,34 +102,34 @@ func (f *fakeHome) at(edits ...func(*Home)) func(*Config) {
 func TestJoinByPod(t *testing.T) {
 	f := &fakeHome{}
 	w := newWorld(t, f.at()).start(t)
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	c := memberv1.NewMemberClient(w.dial(t, nil))
 	req := func(token, id string) *memberv1.JoinRequest {
 		return &memberv1.JoinRequest{PodToken: token, Id: id, Address: "sts-1.svc:8443", Level: 2}
 	}
 	_, err := c.Join(ctx, req("bad", "sts-1"))
-	wantCode(t, err, codes.Unauthenticated, "verifying the pod's token", "see the member's log")
+	servertest.WantCode(t, err, codes.Unauthenticated, "verifying the pod's token", "see the member's log")
 	if strings.Contains(err.Error(), "the secret reason") || !strings.Contains(w.log.String(), "the secret reason") {
 		t.Errorf("a stranger is told too much, or the log too little: %v", err)
 	}
 	_, err = c.Join(ctx, req("good for sts-2", "sts-1"))
-	wantCode(t, err, codes.PermissionDenied, "pod sts-2 asks to be sts-1")
+	servertest.WantCode(t, err, codes.PermissionDenied, "pod sts-2 asks to be sts-1")
 	both := req("good for sts-1", "sts-1")
 	both.Secret = "x"
 	_, err = c.Join(ctx, both)
-	wantCode(t, err, codes.InvalidArgument, "give one")
+	servertest.WantCode(t, err, codes.InvalidArgument, "give one")
 	old := req("good for sts-1", "sts-1")
 	old.Level = 1
 	_, err = c.Join(ctx, old)
-	wantCode(t, err, codes.FailedPrecondition, "level")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "level")
 	f.set(func() { f.down = fmt.Errorf("%w: the API server at secret.host", identity.ErrUnavailable) })
 	_, err = c.Join(ctx, req("good for sts-1", "sts-1"))
-	wantCode(t, err, codes.Unavailable)
+	servertest.WantCode(t, err, codes.Unavailable)
 	if strings.Contains(err.Error(), "secret.host") {
 		t.Errorf("a stranger is told where the API server is: %v", err)
 	}
 	f.set(func() { f.down = nil })
-	if len(w.added) != 0 || len(w.audit.find(audit.JoinMember, audit.OK)) != 0 || len(w.audit.find(audit.JoinMember, audit.Attempted)) != 0 {
+	if len(w.added) != 0 || len(w.audit.Find(audit.JoinMember, audit.OK)) != 0 || len(w.audit.Find(audit.JoinMember, audit.Attempted)) != 0 {
 		t.Fatal("somebody was admitted")
 	}
 
@@ -138,11 +140,12 @@ func TestJoinByPod(t *testing.T) {
 	if m := <-w.added; m.ID != "sts-1" || m.Address != "sts-1.svc:8443" {
 		t.Fatalf("added %v", m)
 	}
-	events := w.audit.find(audit.JoinMember, audit.OK)
+	events := w.audit.Find(audit.JoinMember, audit.OK)
 	if len(events) != 1 || events[0].Details.Get("pod") != "ns/sts-1" || events[0].Details.Get("pod_uid") != "uid-of-sts-1" || events[0].Details.Get("account") != "countersign" {
 		t.Fatalf("recorded: %+v", events)
 	}
-	// Its join broke off: it has no vote, so it may try again; elsewhere, or once it votes, a blank volume is not that member.
+	// After an interrupted join the pod has no vote and may retry. At another address, or once it votes, a blank volume
+	// is refused.
 	if _, err := c.Join(ctx, req("good for sts-1", "sts-1")); err != nil {
 		t.Errorf("again: %v", err)
 	}
@@ -150,26 +153,26 @@ func TestJoinByPod(t *testing.T) {
 	moved := req("good for sts-1", "sts-1")
 	moved.Address = "elsewhere:8443"
 	_, err = c.Join(ctx, moved)
-	wantCode(t, err, codes.AlreadyExists)
+	servertest.WantCode(t, err, codes.AlreadyExists)
 	w.promoted.Store(true)
 	_, err = c.Join(ctx, req("good for sts-1", "sts-1"))
-	wantCode(t, err, codes.AlreadyExists, "countersign cluster remove sts-1", "volume is blank")
+	servertest.WantCode(t, err, codes.AlreadyExists, "countersign cluster remove sts-1", "volume is blank")
 	if len(w.added) != 0 {
 		t.Error("a member that votes was admitted again")
 	}
-	if text := w.audit.text() + w.log.String(); strings.Contains(text, "good for sts-1") {
+	if text := w.audit.Text() + w.log.String(); strings.Contains(text, "good for sts-1") {
 		t.Error("a token is in the log or the records")
 	}
 }
 
-// TestJoinByPodIsOff: without a StatefulSet a token is nothing, and nobody is asked about it.
+// TestJoinByPodIsOff: without a StatefulSet, a pod's token is refused without asking the API server.
 func TestJoinByPodIsOff(t *testing.T) {
 	f := &fakeHome{}
-	for name, edit := range map[string]func(*Config){"no kube cluster": func(*Config) {}, "no StatefulSet": f.at(func(h *Home) { h.Forms = false })} {
+	for name, edit := range map[string]func(*Config){"no kube cluster": func(*Config) {}, "no StatefulSet": f.at(func(h *home.Settings) { h.Forms = false })} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, edit).start(t)
-			_, err := memberv1.NewMemberClient(w.dial(t, nil)).Join(testContext(t), &memberv1.JoinRequest{PodToken: "good for sts-1", Id: "sts-1", Address: "a:1", Level: 2})
-			wantCode(t, err, codes.FailedPrecondition, "kubernetes.stateful_set")
+			_, err := memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t), &memberv1.JoinRequest{PodToken: "good for sts-1", Id: "sts-1", Address: "a:1", Level: 2})
+			servertest.WantCode(t, err, codes.FailedPrecondition, "kubernetes.stateful_set")
 			if len(w.added) != 0 || f.asked != 0 {
 				t.Error("it was admitted, or asked about")
 			}
@@ -177,11 +180,11 @@ func TestJoinByPodIsOff(t *testing.T) {
 	}
 }
 
-// TestClaim: who begins a cluster serves nobody until the ConfigMap is known to be its own.
+// TestClaim: a member that bootstraps a cluster serves no caller until the ConfigMap is known to be its own.
 func TestClaim(t *testing.T) {
 	f := &fakeHome{down: fmt.Errorf("%w: the API server sleeps", identity.ErrUnavailable)}
 	var claimed atomic.Bool
-	w := newWorld(t, f.at(func(h *Home) {
+	w := newWorld(t, f.at(func(h *home.Settings) {
 		h.Unclaimed = func() bool { return !claimed.Load() }
 		h.Claim = func() error { claimed.Store(true); return nil }
 		h.Rival = func(err error) { t.Errorf("no rival, and yet: %v", err) }
@@ -191,13 +194,16 @@ func TestClaim(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- w.srv.RunLeader(ctx) }()
 	// The API server is down after the cluster was begun, as after a crash between the two.
-	eventually(t, "it says why it waits", func() bool { err := w.srv.unclaimed(); return err != nil && strings.Contains(err.Error(), "sleeps") })
+	servertest.Eventually(t, "it says why it waits", func() bool {
+		err := w.srv.home.CheckClaimed()
+		return err != nil && strings.Contains(err.Error(), "sleeps")
+	})
 	if f.created != 0 || claimed.Load() {
 		t.Fatal("it claimed")
 	}
 	f.set(func() { f.down = nil })
-	eventually(t, "it claims", claimed.Load)
-	if err := w.srv.unclaimed(); err != nil {
+	servertest.Eventually(t, "it claims", claimed.Load)
+	if err := w.srv.home.CheckClaimed(); err != nil {
 		t.Error(err)
 	}
 	f.mu.Lock()
@@ -209,7 +215,7 @@ func TestClaim(t *testing.T) {
 	<-done
 }
 
-// TestRival: a ConfigMap of another cluster ends a member that began one and has served nobody, and is a thing to see to for others.
+// TestRival: another cluster's ConfigMap stops a member that has just bootstrapped, and degrades any other member.
 func TestRival(t *testing.T) {
 	other := newWorld(t).start(t)
 	data, err := pemData(other.state.Bundle())
@@ -225,7 +231,7 @@ func TestRival(t *testing.T) {
 			t.Run(fmt.Sprintf("%s, unclaimed %v", name, unclaimed), func(t *testing.T) {
 				f := &fakeHome{published: published}
 				rival := make(chan error, 100)
-				w := newWorld(t, f.at(func(h *Home) {
+				w := newWorld(t, f.at(func(h *home.Settings) {
 					h.Unclaimed = func() bool { return unclaimed }
 					h.Claim = func() error { return errors.New("it claimed") }
 					h.Rival = func(err error) { rival <- err }
@@ -235,8 +241,8 @@ func TestRival(t *testing.T) {
 				go func() { done <- w.srv.RunLeader(ctx) }()
 				defer func() { cancel(); <-done }()
 				if !unclaimed {
-					eventually(t, "operators are told", func() bool { return strings.Contains(strings.Join(w.srv.Degraded(), " "), "ns/countersign-bundle") })
-					if len(rival) != 0 || w.srv.unclaimed() != nil {
+					servertest.Eventually(t, "operators are told", func() bool { return strings.Contains(strings.Join(w.srv.Degraded(), " "), "ns/countersign-bundle") })
+					if len(rival) != 0 || w.srv.home.CheckClaimed() != nil {
 						t.Error("a cluster that serves was ended")
 					}
 					return
@@ -244,7 +250,7 @@ func TestRival(t *testing.T) {
 				if err := <-rival; !errors.Is(err, identity.ErrExists) || !strings.Contains(err.Error(), "kubectl -n ns delete configmap countersign-bundle") {
 					t.Errorf("%v", err)
 				}
-				if w.srv.unclaimed() == nil {
+				if w.srv.home.CheckClaimed() == nil {
 					t.Error("it serves")
 				}
 			})
@@ -255,14 +261,14 @@ func TestRival(t *testing.T) {
 func TestRegisterHome(t *testing.T) {
 	f := &fakeHome{}
 	w := newWorld(t, f.at()).start(t)
-	eventually(t, "the kube cluster is registered", func() bool { _, ok := w.state.KubeCluster("main"); return ok })
+	servertest.Eventually(t, "the kube cluster is registered", func() bool { _, ok := w.state.KubeCluster("main"); return ok })
 	k, _ := w.state.KubeCluster("main")
 	if k.Issuer != issuer || k.Audience != "countersign" || !k.TokenReview || k.Kubeconfig != "in-cluster" || k.DefaultID != identity.DefaultKubeID || strings.Join(k.AgentAccounts, " ") != "ns/countersign-agent" {
 		t.Errorf("registered: %+v", k)
 	}
-	eventually(t, "it is recorded", func() bool { return len(w.audit.find("admin.add_kube_cluster", audit.OK)) > 0 })
+	servertest.Eventually(t, "it is recorded", func() bool { return len(w.audit.Find("admin.add_kube_cluster", audit.OK)) > 0 })
 	for _, outcome := range []audit.Outcome{audit.Attempted, audit.OK} {
-		if e := w.audit.find("admin.add_kube_cluster", outcome); len(e) != 1 || e[0].Who.Kind != "self" || strings.Join(e[0].Subjects, " ") != "main" {
+		if e := w.audit.Find("admin.add_kube_cluster", outcome); len(e) != 1 || e[0].Who.Kind != "self" || strings.Join(e[0].Subjects, " ") != "main" {
 			t.Errorf("%s: %+v", outcome, e)
 		}
 	}
@@ -270,11 +276,11 @@ func TestRegisterHome(t *testing.T) {
 
 // TestRegisterHomeAudience: the members' own registration has the audience that is configured.
 func TestRegisterHomeAudience(t *testing.T) {
-	w := newWorld(t, (&fakeHome{}).at(func(h *Home) { h.Audience = "ids" })).start(t)
-	eventually(t, "the kube cluster is registered", func() bool { k, ok := w.state.KubeCluster("main"); return ok && k.Audience == "ids" })
+	w := newWorld(t, (&fakeHome{}).at(func(h *home.Settings) { h.Audience = "ids" })).start(t)
+	servertest.Eventually(t, "the kube cluster is registered", func() bool { k, ok := w.state.KubeCluster("main"); return ok && k.Audience == "ids" })
 }
 
-// TestRegisterHomeLeavesAlone: what an operator registered stays, and what it lacks is said.
+// TestRegisterHomeLeavesAlone: an operator's registration stays, and the log names what it lacks.
 func TestRegisterHomeLeavesAlone(t *testing.T) {
 	f := &fakeHome{}
 	w := newWorld(t, f.at())
@@ -283,36 +289,36 @@ func TestRegisterHomeLeavesAlone(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.start(t)
-	eventually(t, "what is missing is said", func() bool {
+	servertest.Eventually(t, "what is missing is said", func() bool {
 		return strings.Contains(w.log.String(), "kube add --replace --agent-account") && strings.Contains(w.log.String(), "ns/countersign-agent")
 	})
 	if k, _ := w.state.KubeCluster("main"); k.Issuer != "https://mine" || k.TokenReview || len(k.AgentAccounts) != 0 {
 		t.Errorf("changed: %+v", k)
 	}
-	if n := len(w.audit.find("admin.add_kube_cluster", audit.Attempted)); n != 0 {
+	if n := len(w.audit.Find("admin.add_kube_cluster", audit.Attempted)); n != 0 {
 		t.Errorf("%d attempts", n)
 	}
 }
 
-// TestRegisterHomeNeedsItsRecord: as for operators, what cannot be recorded is not done.
+// TestRegisterHomeNeedsItsRecord: the registration fails without an audit record, as an operator's would.
 func TestRegisterHomeNeedsItsRecord(t *testing.T) {
 	w := newWorld(t, (&fakeHome{}).at())
-	w.audit.set(func() { w.audit.deaf = errAuditDown })
-	if err := w.srv.registerHome(context.Background()); !errors.Is(err, identity.ErrUnavailable) {
+	w.audit.Set(func() { w.audit.Deaf = servertest.ErrAuditDown })
+	if err := w.srv.home.Register(context.Background()); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("%v", err)
 	}
 	if _, ok := w.state.KubeCluster("main"); ok {
 		t.Error("registered without a record")
 	}
-	// One whose usual default ID another cluster has needs an operator's word.
-	w.audit.set(func() { w.audit.deaf = nil })
+	// If another cluster has the usual default ID, an operator must decide.
+	w.audit.Set(func() { w.audit.Deaf = nil })
 	if _, err := w.state.PutKubeCluster(context.Background(), identity.KubeCluster{Name: "east", Issuer: "https://east", Audience: "x", JWKSURL: "https://east/keys", DefaultID: identity.DefaultKubeID}, false); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.srv.registerHome(context.Background()); !errors.Is(err, identity.ErrPrecondition) {
+	if err := w.srv.home.Register(context.Background()); !errors.Is(err, identity.ErrPrecondition) {
 		t.Errorf("%v", err)
 	}
-	if e := w.audit.find("admin.add_kube_cluster", audit.Refused); len(e) != 1 {
+	if e := w.audit.Find("admin.add_kube_cluster", audit.Refused); len(e) != 1 {
 		t.Errorf("recorded: %+v", e)
 	}
 }

@@ -21,7 +21,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 )
 
 // verify checks an SVID as a consumer would, with go-spiffe and the bundle.
@@ -46,7 +48,7 @@ func (w *world) verify(t *testing.T, svid *workloadv1.X509SVID, issuer [][]byte)
 
 func (w *world) createEntry(t testing.TB, e *adminv1.Entry) *adminv1.Entry {
 	t.Helper()
-	out, err := w.admin(t).CreateEntry(testContext(t), e)
+	out, err := w.admin(t).CreateEntry(servertest.Context(t), e)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,9 +60,9 @@ func TestAgentIssuesForPodWithoutEntry(t *testing.T) {
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
 	conn := w.dial(t, cert)
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	token := w.podToken(t, pod{})
-	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
+	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
 		{Evidence: &workloadv1.Evidence{Token: token, Selectors: []string{"unix:uid:1000"}}, PublicKey: pub},
 	}})
 	if err != nil {
@@ -109,7 +111,7 @@ func TestEntriesReplaceTheDefault(t *testing.T) {
 // An entry can leave pods their default ID, first or last: peers that know that one need not know the new one yet.
 func TestEntriesBesideTheDefault(t *testing.T) {
 	w := newWorld(t)
-	w.state.ForceLevel(levelKeys)
+	w.state.ForceLevel(peers.LevelLastingKeys)
 	w.start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
@@ -140,15 +142,15 @@ func TestEntriesBesideTheDefault(t *testing.T) {
 		want []string
 	}{{identity.DefaultLast, []string{"/new", "/other", usual}}, {"", []string{"/new", "/other"}}} {
 		e.KeepDefault, e.Revision = c.keep, 0
-		if _, err := w.admin(t).UpdateEntry(testContext(t), e); err != nil {
+		if _, err := w.admin(t).UpdateEntry(servertest.Context(t), e); err != nil {
 			t.Fatal(err)
 		}
 		s.wantChanged(1)
 		has(c.want...)
 	}
 	e.KeepDefault = "second"
-	_, err := w.admin(t).UpdateEntry(testContext(t), e)
-	wantCode(t, err, codes.InvalidArgument, "first or last")
+	_, err := w.admin(t).UpdateEntry(servertest.Context(t), e)
+	servertest.WantCode(t, err, codes.InvalidArgument, "first or last")
 }
 
 func TestIssuanceRefuses(t *testing.T) {
@@ -222,7 +224,7 @@ func TestBadPublicKeys(t *testing.T) {
 	_, cert := w.agent(t, "a1", "")
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token"}, SpiffeId: "spiffe://example.org/x"})
 	conn := w.dial(t, cert)
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	weak, err := x509.MarshalPKIXPublicKey(&rsa.PublicKey{N: new(big.Int).Lsh(big.NewInt(1), 1023), E: 65537})
 	if err != nil {
 		t.Fatal(err)
@@ -233,7 +235,7 @@ func TestBadPublicKeys(t *testing.T) {
 
 	for name, der := range map[string][]byte{"none": nil, "garbage": []byte("garbage"), "RSA-1024": weak, "off the curve": off, "trailing bytes": trailing, "too long": make([]byte, 2048)} {
 		t.Run(name, func(t *testing.T) {
-			resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
+			resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
 				{Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:1"}}, PublicKey: der},
 				{Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:1"}}, PublicKey: pub},
 			}})
@@ -252,10 +254,10 @@ func TestBatchBounds(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
 	c := workloadv1.NewWorkloadClient(w.dial(t, cert))
-	_, err := c.IssueX509(testContext(t), &workloadv1.IssueX509Request{})
-	wantCode(t, err, codes.InvalidArgument)
-	_, err = c.IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 51)})
-	wantCode(t, err, codes.InvalidArgument, "at the most 50")
+	_, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{})
+	servertest.WantCode(t, err, codes.InvalidArgument)
+	_, err = c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 51)})
+	servertest.WantCode(t, err, codes.InvalidArgument, "at the most 50")
 }
 
 func TestBatchOfFifty(t *testing.T) {
@@ -264,10 +266,10 @@ func TestBatchOfFifty(t *testing.T) {
 	_, cert := w.agent(t, "a1", "node-1")
 	req := &workloadv1.IssueX509Request{}
 	for i := range 50 {
-		_, pub := newKey(t)
+		_, pub := servertest.NewKey(t)
 		req.Requests = append(req.Requests, &workloadv1.X509Request{PublicKey: pub, Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{name: fmt.Sprintf("p-%d", i), sa: fmt.Sprintf("s-%d", i)})}})
 	}
-	resp, err := workloadv1.NewWorkloadClient(w.dial(t, cert)).IssueX509(testContext(t), req)
+	resp, err := workloadv1.NewWorkloadClient(w.dial(t, cert)).IssueX509(servertest.Context(t), req)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -283,7 +285,7 @@ func TestEntryThatExpires(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, cert)
-	e, err := w.state.CreateEntry(testContext(t), time.Now(), identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x", ExpiresAt: time.Now().Add(10 * time.Minute)})
+	e, err := w.state.CreateEntry(servertest.Context(t), time.Now(), identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x", ExpiresAt: time.Now().Add(10 * time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -311,11 +313,11 @@ func TestAgentless(t *testing.T) {
 	w.registerCluster(t)
 	conn := w.dial(t, nil)
 	c := workloadv1.NewWorkloadClient(conn)
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	token := w.podToken(t, pod{node: "a-node-without-agent"})
 	one := &workloadv1.X509Request{PublicKey: pub, Evidence: &workloadv1.Evidence{Token: token}}
 
-	resp, err := c.IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
+	resp, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -323,7 +325,7 @@ func TestAgentless(t *testing.T) {
 	if resp.Bundle == nil || len(resp.Bundle.X509Authorities) != 1 {
 		t.Fatalf("bundle %v: an agentless caller has no other way to get it", resp.Bundle)
 	}
-	jwt, err := c.IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
+	jwt, err := c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
 	if err != nil || jwt.Bundle == nil {
 		t.Fatalf("JWT %v, error %v", jwt, err)
 	}
@@ -335,7 +337,7 @@ func TestAgentless(t *testing.T) {
 		"no evidence":    {Requests: []*workloadv1.X509Request{{PublicKey: pub}}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			resp, err := c.IssueX509(testContext(t), req)
+			resp, err := c.IssueX509(servertest.Context(t), req)
 			if err == nil {
 				t.Fatalf("answered %v", resp)
 			}
@@ -343,46 +345,50 @@ func TestAgentless(t *testing.T) {
 			if name == "two requests" {
 				want = codes.InvalidArgument
 			}
-			wantCode(t, err, want)
+			servertest.WantCode(t, err, want)
 		})
 	}
 	t.Run("with another's certificate", func(t *testing.T) {
 		c := workloadv1.NewWorkloadClient(w.dial(t, w.certificate(t, "/ns/prod/sa/web")))
-		_, err := c.IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
-		wantCode(t, err, codes.PermissionDenied, "/ns/prod/sa/web")
-		_, err = c.IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
-		wantCode(t, err, codes.PermissionDenied)
+		_, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
+		servertest.WantCode(t, err, codes.PermissionDenied, "/ns/prod/sa/web")
+		_, err = c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
+		servertest.WantCode(t, err, codes.PermissionDenied)
 	})
 	w.wantNoSecrets(t, nil, token)
 	before := strings.Count(w.log.String(), "call refused")
-	_, err = c.IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub}}})
-	wantCode(t, err, codes.Unauthenticated)
+	_, err = c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub}}})
+	servertest.WantCode(t, err, codes.Unauthenticated)
 	if n := strings.Count(w.log.String(), "call refused") - before; n != 1 {
 		t.Errorf("one refusal made %d lines", n)
 	}
 }
 
-// Strangers who keep an API server busy, by tokens that they make up, keep nobody waiting but strangers.
+// Strangers with forged tokens delay only other strangers.
 func TestStrangersTakeTurns(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
-	for range maxTurns {
-		w.srv.turns <- struct{}{}
+	var release func()
+	for range rpc.MaxVerifications {
+		var err error
+		if release, err = w.srv.rpc.WaitForVerification(t.Context()); err != nil {
+			t.Fatal(err)
+		}
 	}
 	ev := &workloadv1.Evidence{Token: w.podToken(t, pod{})}
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	ask := func() error {
-		_, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
+		_, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
 		return err
 	}
-	wantCode(t, ask(), codes.Unavailable, "too many tokens")
+	servertest.WantCode(t, ask(), codes.Unavailable, "too many tokens")
 	_, err := attest(t, w.dial(t, nil), byKube(w.podToken(t, pod{ns: "countersign", sa: "agent"}), cluster, pub))
-	wantCode(t, err, codes.Unavailable, "too many tokens")
+	servertest.WantCode(t, err, codes.Unavailable, "too many tokens")
 	if r := w.issueOne(t, w.dial(t, cert), ev); r.Error != nil {
 		t.Errorf("an agent had to wait: %v", r.Error)
 	}
-	<-w.srv.turns
+	release()
 	for range 2 { // each gives its turn back
 		if err := ask(); err != nil {
 			t.Error(err)
@@ -396,11 +402,11 @@ func TestBanReachesAgentlessPods(t *testing.T) {
 	w.registerCluster(t)
 	a, _ := w.agent(t, "a1", "node-1")
 	c := workloadv1.NewWorkloadClient(w.dial(t, nil))
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	ask := func(node string) error {
 		ev := &workloadv1.Evidence{Token: w.podToken(t, pod{node: node})}
-		_, err := c.IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
-		_, err2 := c.IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
+		_, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
+		_, err2 := c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
 		if (err == nil) != (err2 == nil) {
 			t.Fatalf("X.509: %v, JWT: %v", err, err2)
 		}
@@ -409,10 +415,10 @@ func TestBanReachesAgentlessPods(t *testing.T) {
 	if err := ask("node-1"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.admin(t).BanAgent(testContext(t), &adminv1.NameRequest{Name: a.ID}); err != nil {
+	if _, err := w.admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: a.ID}); err != nil {
 		t.Fatal(err)
 	}
-	wantCode(t, ask("node-1"), codes.PermissionDenied, "node-1", "banned")
+	servertest.WantCode(t, ask("node-1"), codes.PermissionDenied, "node-1", "banned")
 	if err := ask("node-2"); err != nil {
 		t.Errorf("a pod of another node: %v", err)
 	}
@@ -426,7 +432,7 @@ func TestIssueJWT(t *testing.T) {
 	c := workloadv1.NewWorkloadClient(w.dial(t, cert))
 	ev := &workloadv1.Evidence{Selectors: []string{"unix:uid:1", "unix:gid:1"}}
 
-	resp, err := c.IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db", "cache"}})
+	resp, err := c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db", "cache"}})
 	if err != nil || len(resp.Svids) != 2 {
 		t.Fatalf("answer %v, error %v: want both identities", resp, err)
 	}
@@ -442,7 +448,7 @@ func TestIssueJWT(t *testing.T) {
 	if err != nil || svid.ID.String() != "spiffe://example.org/one" {
 		t.Fatalf("SVID %v, error %v", svid, err)
 	}
-	resp, err = c.IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/two"})
+	resp, err = c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/two"})
 	if err != nil || len(resp.Svids) != 1 || resp.Svids[0].SpiffeId != "spiffe://example.org/two" {
 		t.Fatalf("answer %v, error %v", resp, err)
 	}
@@ -464,8 +470,8 @@ func TestIssueJWT(t *testing.T) {
 		"no evidence":        {&workloadv1.IssueJWTRequest{Audience: []string{"db"}}, codes.InvalidArgument},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := c.IssueJWT(testContext(t), tc.req)
-			wantCode(t, err, tc.code)
+			_, err := c.IssueJWT(servertest.Context(t), tc.req)
+			servertest.WantCode(t, err, tc.code)
 		})
 	}
 }
@@ -475,11 +481,11 @@ func TestNotReady(t *testing.T) {
 	_, cert := w.agent(t, "a1", "")
 	c := workloadv1.NewWorkloadClient(w.dial(t, cert))
 	w.stale.Store(int64(2 * time.Hour))
-	_, err := c.IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{}}})
-	wantCode(t, err, codes.Unavailable, "max_staleness", "2h0m0s")
-	_, err = c.IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Audience: []string{"a"}})
-	wantCode(t, err, codes.Unavailable, "max_staleness")
-	st, err := w.admin(t).Status(testContext(t), &adminv1.Empty{})
+	_, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{}}})
+	servertest.WantCode(t, err, codes.Unavailable, "max_staleness", "2h0m0s")
+	_, err = c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Audience: []string{"a"}})
+	servertest.WantCode(t, err, codes.Unavailable, "max_staleness")
+	st, err := w.admin(t).Status(servertest.Context(t), &adminv1.Empty{})
 	if err != nil || st.Issuing || !strings.Contains(st.NotIssuingBecause, "max_staleness") {
 		t.Fatalf("status %v, error %v", st, err)
 	}
@@ -495,7 +501,7 @@ func TestNotReadyWithoutAuthority(t *testing.T) {
 		t.Fatalf("error %v: want the reason", err)
 	}
 	ctx := rpc.WithCall(context.Background(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}})
-	if _, err := (workloadService{Server: w.srv}).IssueX509(ctx, &workloadv1.IssueX509Request{}); err == nil {
+	if _, err := (w.srv.issuance).IssueX509(ctx, &workloadv1.IssueX509Request{}); err == nil {
 		t.Fatal("issued")
 	}
 }

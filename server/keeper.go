@@ -6,44 +6,43 @@ import (
 	"log/slog"
 	"sync"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
-// keepAgain is when the disk is tried again that did not take what the next start needs.
+// keepAgain is the delay after a failed write.
 const keepAgain = 5 * time.Second
 
-// keeper has on the disk what the next start needs to know of whom to trust, see Config.Keep. Its run alone waits for the disk: what the
-// state changes takes effect meanwhile.
+// keeper saves the authorities and members for the next start; see Disk.Keep. Only run waits for the disk, so changes
+// of the state take effect meanwhile.
 type keeper struct {
 	keep func() error
 	log  *slog.Logger
-	wake chan struct{} // cap 1: there may be something new
+	wake retry.Signal // there may be a change to save
 
 	mu  sync.Mutex // guards what follows
 	why error      // why the last try failed; nil: it did not
 }
 
 func newKeeper(keep func() error, log *slog.Logger) *keeper {
-	return &keeper{keep: keep, log: log, wake: make(chan struct{}, 1)}
+	return &keeper{keep: keep, log: log, wake: retry.NewSignal()}
 }
 
-// changed has it written soon.
+// changed schedules a write.
 func (k *keeper) changed() {
-	select {
-	case k.wake <- struct{}{}:
-	default:
-	}
+	k.wake.Notify()
 }
 
-// run writes what has changed until ctx ends, and tries again what fails. It calls written after each success.
+// run saves changes until ctx ends, and retries failed writes. It calls written after each success.
 func (k *keeper) run(ctx context.Context, written func()) error {
 	for {
 		var again <-chan time.Time
-		if len(k.say()) > 0 {
+		if len(k.troubles()) > 0 {
 			again = time.After(keepAgain)
 		}
 		select {
 		case <-ctx.Done():
-			if len(k.wake) > 0 { // the last change came with the end
+			if len(k.wake) > 0 { // a change arrived just before the shutdown
 				k.write()
 			}
 			return nil
@@ -70,8 +69,8 @@ func (k *keeper) write() bool {
 	return err == nil
 }
 
-// say is what somebody should see to, as Degraded has it.
-func (k *keeper) say() []string {
+// troubles describes a failing write, for Degraded.
+func (k *keeper) troubles() []string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.why == nil {

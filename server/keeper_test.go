@@ -13,10 +13,11 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
-// TestKeeper: what a disk does not take is tried again until it does, and is told meanwhile.
+// TestKeeper: a failed write is reported and retried until it succeeds.
 func TestKeeper(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -34,7 +35,7 @@ func TestKeeper(t *testing.T) {
 		is := func(wantTries, wantWritten int32, says string) {
 			t.Helper()
 			synctest.Wait()
-			if said := strings.Join(k.say(), "\n"); tries.Load() != wantTries || written.Load() != wantWritten || (said == "") != (says == "") || !strings.Contains(said, says) {
+			if said := strings.Join(k.troubles(), "\n"); tries.Load() != wantTries || written.Load() != wantWritten || (said == "") != (says == "") || !strings.Contains(said, says) {
 				t.Errorf("%d tries, %d written, says %q; want %d, %d, %q", tries.Load(), written.Load(), said, wantTries, wantWritten, says)
 			}
 		}
@@ -60,8 +61,8 @@ func TestKeeper(t *testing.T) {
 	})
 }
 
-// TestKeptThoughItCannotSign: a member that cannot open an authority's key keeps all the same whom to trust. While the disk takes nothing that
-// is told, and no reason not to issue.
+// TestKeptThoughItCannotSign: a member saves the authorities even if it cannot open their keys. A full disk is reported
+// and does not stop issuance.
 func TestKeptThoughItCannotSign(t *testing.T) {
 	var full atomic.Bool
 	w := newWorld(t, func(c *Config) {
@@ -76,10 +77,10 @@ func TestKeptThoughItCannotSign(t *testing.T) {
 	says := func() bool {
 		return slices.ContainsFunc(w.srv.Degraded(), func(s string) bool { return strings.Contains(s, "no space left on device") })
 	}
-	eventually(t, "kept", func() bool { return w.kept.Load() > 0 && !says() })
+	servertest.Eventually(t, "kept", func() bool { return w.kept.Load() > 0 && !says() })
 	full.Store(true)
-	w.srv.takeAuthorities()
-	eventually(t, "it is told", says)
+	w.srv.loadAuthorities()
+	servertest.Eventually(t, "it is told", says)
 	if err := w.srv.Ready(); err != nil {
 		t.Error(err)
 	}
@@ -95,5 +96,5 @@ func TestKeptThoughItCannotSign(t *testing.T) {
 		s.PutAuthority(next)
 		s.Sequence++
 	})
-	eventually(t, "kept though it cannot sign", func() bool { return w.srv.Ready() != nil && w.kept.Load() > before && !says() })
+	servertest.Eventually(t, "kept though it cannot sign", func() bool { return w.srv.Ready() != nil && w.kept.Load() > before && !says() })
 }

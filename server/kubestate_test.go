@@ -9,15 +9,17 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
 )
 
-// Each member verifies tokens by itself: what keeps one of them from it is said by whichever is asked.
+// Each member verifies tokens itself, and any member reports the problems of all.
 func TestKubeStates(t *testing.T) {
 	x := newExamined(t)
 	x.registerCluster(t) // c1
 	list := func() *adminv1.KubeClusterStatus {
 		t.Helper()
-		res, err := x.admin(t).ListKubeClusters(testContext(t), &adminv1.ListRequest{Status: true})
+		res, err := x.admin(t).ListKubeClusters(servertest.Context(t), &adminv1.ListRequest{Status: true})
 		if err != nil || len(res.KubeClusters) != len(res.Statuses) || res.Statuses[0].Name != "c1" {
 			t.Fatalf("%v, %v", res, err)
 		}
@@ -27,15 +29,15 @@ func TestKubeStates(t *testing.T) {
 	if got := x.examine(t); len(got) != 0 || len(list().Problems)+len(list().Warnings) != 0 {
 		t.Errorf("of one that is well: %q, %v", got, list())
 	}
-	x.health = threeSay(func(_ *MemberHealth, i *MemberInfo) {
-		i.Kube = []KubeTrouble{{Cluster: "c1", What: "reading kubeconfig: it is not there"}, {Cluster: "gone", What: "x"}}
+	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
+		i.Kube = []peers.KubeTrouble{{Cluster: "c1", What: "reading kubeconfig: it is not there"}, {Cluster: "gone", What: "x"}}
 	})
 	const why = "m3: reading kubeconfig: it is not there"
 	if got := x.examine(t); len(got) != 1 || got[0] != "warning kube-clusters kube cluster c1: its pods get nothing new from "+why || !slices.Equal(list().Problems, []string{why}) {
 		t.Errorf("where one cannot: %q, %v", got, list())
 	}
-	x.health = threeSay(func(_ *MemberHealth, i *MemberInfo) {
-		i.Kube = []KubeTrouble{{"c1", "its pods are not watched", true}}
+	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
+		i.Kube = []peers.KubeTrouble{{Cluster: "c1", What: "its pods are not watched", Partly: true}}
 		i.Home = []string{"the bundle is not published: no right"}
 	})
 	if got := x.examine(t); len(got) != 2 || got[0] != "warning kube-clusters kube cluster c1: m3: its pods are not watched" || got[1] != "warning kube-home member m3: the bundle is not published: no right" {
@@ -50,8 +52,8 @@ func TestKubeStates(t *testing.T) {
 	if _, err := x.state.PutKubeCluster(t.Context(), k, false); err != nil {
 		t.Fatal(err)
 	}
-	x.health = []MemberHealth{memberSays("m1", nil)}
-	eventually(t, "check names the kubeconfig that is not there", func() bool {
+	x.health = []peers.MemberHealth{memberSays("m1", nil)}
+	servertest.Eventually(t, "check names the kubeconfig that is not there", func() bool {
 		return slices.ContainsFunc(x.examine(t), func(s string) bool {
 			return strings.HasPrefix(s, "error kube-clusters kube cluster far: its pods get nothing new from m1: ") && strings.Contains(s, "/nowhere/far")
 		})
@@ -61,26 +63,26 @@ func TestKubeStates(t *testing.T) {
 	}
 }
 
-// A registration that would verify nothing is not taken for one, unless somebody says that it is for later.
+// A registration that could verify no token is refused, unless the operator skips the trial.
 func TestTriedKubeCluster(t *testing.T) {
 	w := newWorld(t).start(t)
-	c, ctx := w.admin(t), testContext(t)
+	c, ctx := w.admin(t), servertest.Context(t)
 	k := &adminv1.KubeCluster{Name: "far", Issuer: "https://far", Audience: "a", Kubeconfig: "/nowhere/far", TokenReview: true, Try: true}
 	_, err := c.AddKubeCluster(ctx, k)
-	wantCode(t, err, codes.FailedPrecondition, "/nowhere/far", "--untried")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "/nowhere/far", "--untried")
 	k.Try = false
 	if _, err := c.AddKubeCluster(ctx, k); err != nil {
 		t.Fatal(err)
 	}
-	// What is there is not refused because its API server is away.
+	// An existing registration is not refused because its API server is down.
 	k.Try, k.Replace, k.AgentAccounts = true, true, []string{"countersign/agent"}
 	if got, err := c.AddKubeCluster(ctx, k); err != nil || len(got.Warnings) != 1 || !strings.Contains(got.Warnings[0], "/nowhere/far") {
 		t.Errorf("%v, %v", got, err)
 	}
 	k.Kubeconfig = "/nowhere/else"
 	_, err = c.AddKubeCluster(ctx, k)
-	wantCode(t, err, codes.FailedPrecondition, "/nowhere/else")
-	// Keys that are held need nobody.
+	servertest.WantCode(t, err, codes.FailedPrecondition, "/nowhere/else")
+	// Static keys need no API server.
 	w.registerCluster(t)
 	all, err := c.ListKubeClusters(ctx, &adminv1.ListRequest{})
 	if err != nil {

@@ -18,12 +18,14 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
 )
 
 // lastingKey is an agent's, with its public half as records hold it.
 func lastingKey(t testing.TB) (*ecdsa.PrivateKey, []byte) {
 	t.Helper()
-	key, _ := newKey(t)
+	key, _ := servertest.NewKey(t)
 	public, err := identity.LastingKey(&key.PublicKey)
 	if err != nil {
 		t.Fatal(err)
@@ -34,8 +36,8 @@ func lastingKey(t testing.TB) (*ecdsa.PrivateKey, []byte) {
 // comeBack attests by a lasting key.
 func comeBack(t testing.TB, conn *grpc.ClientConn, key *ecdsa.PrivateKey, e *nodev1.AttestRequest_Lasting) (*nodev1.AgentSVID, error) {
 	t.Helper()
-	_, pub := newKey(t)
-	s, err := nodev1.NewNodeClient(conn).Attest(testContext(t))
+	_, pub := servertest.NewKey(t)
+	s, err := nodev1.NewNodeClient(conn).Attest(servertest.Context(t))
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +67,7 @@ func byID(id string, public []byte) *nodev1.AttestRequest_Lasting {
 // newestWorld has members that all know lasting keys.
 func newestWorld(t testing.TB, edits ...func(*Config)) *world {
 	w := newWorld(t, edits...)
-	w.state.ForceLevel(levelKeys)
+	w.state.ForceLevel(peers.LevelLastingKeys)
 	return w.start(t)
 }
 
@@ -73,7 +75,7 @@ func newestWorld(t testing.TB, edits ...func(*Config)) *world {
 func (w *world) joined(t *testing.T) (svid *nodev1.AgentSVID, secret string, svidKey, key *ecdsa.PrivateKey, public []byte) {
 	t.Helper()
 	secret = w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
-	svidKey, pub := newKey(t)
+	svidKey, pub := servertest.NewKey(t)
 	key, public = lastingKey(t)
 	begin := byJoin(secret, pub)
 	begin.LastingKey = public
@@ -91,7 +93,7 @@ func TestAttestByLastingKey(t *testing.T) {
 	if !svid.KeyOnRecord || svid.Reattestable {
 		t.Errorf("it is told: %v", svid)
 	}
-	before, revision := len(w.audit.text()), w.state.Revision()
+	before, revision := len(w.audit.Text()), w.state.Revision()
 	again, err := comeBack(t, conn, key, byID(svid.SpiffeId, public))
 	if err != nil || again.SpiffeId != svid.SpiffeId || !again.KeyOnRecord || again.Bundle == nil {
 		t.Fatalf("%v, %v", again, err)
@@ -99,11 +101,11 @@ func TestAttestByLastingKey(t *testing.T) {
 	if now := w.state.Revision(); now != revision {
 		t.Errorf("coming back was a write: revision %d, before %d", now, revision)
 	}
-	ok := w.audit.find(audit.AttestNode, audit.OK)
-	if last := ok[len(ok)-1]; len(ok) != 2 || last.Subjects[0] != svid.SpiffeId || last.Details.Get("evidence") != "lasting_key" || last.Details.Get("kind") != "join_token" || len(w.audit.text()) == before {
+	ok := w.audit.Find(audit.AttestNode, audit.OK)
+	if last := ok[len(ok)-1]; len(ok) != 2 || last.Subjects[0] != svid.SpiffeId || last.Details.Get("evidence") != "lasting_key" || last.Details.Get("kind") != "join_token" || len(w.audit.Text()) == before {
 		t.Errorf("recorded: %+v", ok)
 	}
-	// Whose admission's answer was lost knows its token, and not its ID.
+	// An agent that lost the response to its admission knows its token but not its ID.
 	byToken := &nodev1.AttestRequest_Lasting{Key: public, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: secret}}
 	if again, err := comeBack(t, conn, key, byToken); err != nil || again.SpiffeId != svid.SpiffeId {
 		t.Errorf("by its token: %v, %v", again, err)
@@ -123,7 +125,7 @@ func TestAttestByLastingKey(t *testing.T) {
 		"an unspent one":  {Key: otherPublic, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: unspent}},
 	} {
 		_, err := comeBack(t, conn, other, e)
-		wantCode(t, err, codes.Unauthenticated, "countersign token create --agent", "join_token_file")
+		servertest.WantCode(t, err, codes.Unauthenticated, "countersign token create --agent", "join_token_file")
 		if said != "" && err.Error() != said {
 			t.Errorf("%s is told %q, another %q", name, err, said)
 		}
@@ -133,33 +135,33 @@ func TestAttestByLastingKey(t *testing.T) {
 		t.Errorf("the token was spent: %v", err)
 	}
 	_, err = comeBack(t, conn, other, byID(svid.SpiffeId, public)) // the key is public, its proof is not
-	wantCode(t, err, codes.Unauthenticated, "the signature is not by this key")
+	servertest.WantCode(t, err, codes.Unauthenticated, "the signature is not by this key")
 	_, err = comeBack(t, conn, key, byID(svid.SpiffeId, []byte("garbage")))
-	wantCode(t, err, codes.InvalidArgument, "lasting key")
+	servertest.WantCode(t, err, codes.InvalidArgument, "lasting key")
 	_, err = comeBack(t, conn, key, byID("", public))
-	wantCode(t, err, codes.InvalidArgument)
+	servertest.WantCode(t, err, codes.InvalidArgument)
 	_, err = comeBack(t, conn, key, &nodev1.AttestRequest_Lasting{Key: public, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: "short"}})
-	wantCode(t, err, codes.InvalidArgument, "join secret")
+	servertest.WantCode(t, err, codes.InvalidArgument, "join secret")
 	w.wantNoSecrets(t, err, secret, none, unspent)
 	if n := w.srv.Stats().Attestations[node.EvidenceLasting]; n.Accepted != 2 || n.Refused != 11 {
 		t.Errorf("counted: %+v", n)
 	}
 
-	if err := w.state.BanAgent(testContext(t), svid.SpiffeId); err != nil {
+	if err := w.state.BanAgent(servertest.Context(t), svid.SpiffeId); err != nil {
 		t.Fatal(err)
 	}
 	_, err = comeBack(t, conn, key, byID(svid.SpiffeId, public))
-	wantCode(t, err, codes.PermissionDenied, "is banned", "countersign token create --agent")
+	servertest.WantCode(t, err, codes.PermissionDenied, "is banned", "countersign token create --agent")
 	evicted, _, _, key, public := w.joined(t)
-	if err := w.state.EvictAgent(testContext(t), evicted.SpiffeId); err != nil {
+	if err := w.state.EvictAgent(servertest.Context(t), evicted.SpiffeId); err != nil {
 		t.Fatal(err)
 	}
 	_, err = comeBack(t, conn, key, byID(evicted.SpiffeId, public))
-	wantCode(t, err, codes.Unauthenticated, "evicted", "countersign token create --agent")
+	servertest.WantCode(t, err, codes.Unauthenticated, "evicted", "countersign token create --agent")
 }
 
-// TestLastingKeyWhileBehind: a member that may have missed a ban asks a leader first. Where there is none, who is known
-// comes in for as long as the member issues at all, and nobody is told that he is not known.
+// TestLastingKeyWhileBehind: a member that may have missed a ban asks the leader first. Without a leader, it admits
+// known agents as long as it issues, and gives unknown ones no final refusal.
 func TestLastingKeyWhileBehind(t *testing.T) {
 	var barrier func(context.Context) error
 	w := newestWorld(t, func(c *Config) {
@@ -175,7 +177,7 @@ func TestLastingKeyWhileBehind(t *testing.T) {
 	late, _, _, lateKey, latePublic := w.joined(t)
 	barrier = func(ctx context.Context) error { return w.state.BanAgent(ctx, svid.SpiffeId) } // it hears of the ban
 	_, err := comeBack(t, conn, key, byID(svid.SpiffeId, public))
-	wantCode(t, err, codes.PermissionDenied, "is banned")
+	servertest.WantCode(t, err, codes.PermissionDenied, "is banned")
 
 	barrier = func(context.Context) error { return fmt.Errorf("%w: no leader", identity.ErrUnavailable) }
 	if _, err := comeBack(t, conn, lateKey, byID(late.SpiffeId, latePublic)); err != nil {
@@ -183,18 +185,19 @@ func TestLastingKeyWhileBehind(t *testing.T) {
 	}
 	for _, id := range []string{late.SpiffeId, late.SpiffeId + "x"} {
 		_, err = comeBack(t, conn, key, byID(id, public))
-		wantCode(t, err, codes.Unavailable, "no leader")
+		servertest.WantCode(t, err, codes.Unavailable, "no leader")
 	}
 	w.stale.Store(int64(2 * time.Hour))
 	_, err = comeBack(t, conn, lateKey, byID(late.SpiffeId, latePublic))
-	wantCode(t, err, codes.Unavailable, "max_staleness")
+	servertest.WantCode(t, err, codes.Unavailable, "max_staleness")
 	barrier = func(context.Context) error { return errors.New("a fault") }
 	w.stale.Store(0)
 	_, err = comeBack(t, conn, lateKey, byID(late.SpiffeId, latePublic))
-	wantCode(t, err, codes.Internal)
+	servertest.WantCode(t, err, codes.Internal)
 }
 
-// TestRenewRecordsLastingKey is an agent that was admitted by the release before: its key gets on record once, and no other does.
+// TestRenewRecordsLastingKey is an agent that was admitted by the release before: its key gets on record once, and no
+// other does.
 func TestRenewRecordsLastingKey(t *testing.T) {
 	w := newWorld(t).start(t)
 	a, cert := w.agent(t, "old", "node-1")
@@ -203,17 +206,17 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 	client := nodev1.NewNodeClient(w.dial(t, cert))
 	renew := func(lasting []byte) *nodev1.AgentSVID {
 		t.Helper()
-		_, pub := newKey(t)
-		svid, err := client.Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub, LastingKey: lasting})
+		_, pub := servertest.NewKey(t)
+		svid, err := client.Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub, LastingKey: lasting})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return svid
 	}
 	if got := renew(public); got.KeyOnRecord || got.KeyRefused != "" {
-		t.Errorf("below level %d: %v", levelKeys, got)
+		t.Errorf("below level %d: %v", peers.LevelLastingKeys, got)
 	}
-	if err := w.state.SetLevel(testContext(t), levelKeys); err != nil {
+	if err := w.state.SetLevel(servertest.Context(t), peers.LevelLastingKeys); err != nil {
 		t.Fatal(err)
 	}
 	w.state.Log.Fail(fmt.Errorf("%w: no leader", identity.ErrUnavailable))
@@ -225,7 +228,7 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 		t.Errorf("an older agent: %v", got)
 	}
 	if got := renew(public); !got.KeyOnRecord {
-		t.Errorf("at level %d: %v", levelKeys, got)
+		t.Errorf("at level %d: %v", peers.LevelLastingKeys, got)
 	}
 	revision := w.state.Revision()
 	if got := renew(public); !got.KeyOnRecord || w.state.Revision() != revision {
@@ -239,20 +242,20 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 	}
 	conn := w.dial(t, nil)
 	_, err := comeBack(t, conn, other, byID(a.ID, otherPublic))
-	wantCode(t, err, codes.Unauthenticated)
+	servertest.WantCode(t, err, codes.Unauthenticated)
 	if _, err := comeBack(t, conn, key, byID(a.ID, public)); err != nil {
 		t.Error(err)
 	}
-	_, pub := newKey(t)
-	_, err = client.Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub, LastingKey: []byte("garbage")})
-	wantCode(t, err, codes.InvalidArgument, "lasting key")
+	_, pub := servertest.NewKey(t)
+	_, err = client.Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub, LastingKey: []byte("garbage")})
+	servertest.WantCode(t, err, codes.InvalidArgument, "lasting key")
 }
 
-// TestNoLastingKeyForOthers: who has stolen the SVID of an agent that needs no lasting key cannot put one on record to come back by.
+// TestNoLastingKeyForOthers: the thief of an SVID cannot register a lasting key for an agent that needs none.
 func TestNoLastingKeyForOthers(t *testing.T) {
 	w := newestWorld(t)
 	w.registerCluster(t)
-	svidKey, pub := newKey(t)
+	svidKey, pub := servertest.NewKey(t)
 	key, public := lastingKey(t)
 	begin := byKube(w.podToken(t, pod{ns: "countersign", sa: "agent", name: "agent-x", node: "node-7"}), cluster, pub)
 	begin.LastingKey = public
@@ -261,21 +264,10 @@ func TestNoLastingKeyForOthers(t *testing.T) {
 		t.Fatalf("%v, %v", svid, err)
 	}
 	client := nodev1.NewNodeClient(w.dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: svidKey}))
-	got, err := client.Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub, LastingKey: public})
+	got, err := client.Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub, LastingKey: public})
 	if err != nil || got.KeyOnRecord || !strings.Contains(got.KeyRefused, "kube") {
 		t.Errorf("%v, %v", got, err)
 	}
 	_, err = comeBack(t, w.dial(t, nil), key, byID(svid.SpiffeId, public))
-	wantCode(t, err, codes.Unauthenticated)
-}
-
-// TestEvictedAgentIsToldWhatToDo: in words that differ by how it joined.
-func TestEvictedAgentIsToldWhatToDo(t *testing.T) {
-	for id, token := range map[string]bool{"/countersign/agent/join/1": true, "/countersign/agent/kube/c1/node-1": false} {
-		a := identity.Agent{ID: "spiffe://example.org" + id}
-		err := goneError(&a)
-		if !errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "must attest again") || strings.Contains(err.Error(), "join_token_file") != token {
-			t.Errorf("%s: %v", id, err)
-		}
-	}
+	servertest.WantCode(t, err, codes.Unauthenticated)
 }

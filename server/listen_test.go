@@ -18,6 +18,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/servertest"
 )
 
 func (w *world) tlsClient(t *testing.T, cert *tls.Certificate, alpn ...string) *tls.Config {
@@ -32,7 +34,7 @@ func (w *world) tlsClient(t *testing.T, cert *tls.Certificate, alpn ...string) *
 // wantClosed reads until the other side hangs up.
 func wantClosed(t *testing.T, c net.Conn) {
 	t.Helper()
-	c.SetDeadline(time.Now().Add(deadline))
+	c.SetDeadline(time.Now().Add(servertest.Deadline))
 	if _, err := io.Copy(io.Discard, c); errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Fatal("the connection stays open")
 	}
@@ -63,7 +65,7 @@ func TestALPNSplits(t *testing.T) {
 		})
 	}
 	t.Run("raft by a member", func(t *testing.T) {
-		c, err := tls.Dial("tcp", w.port.Addr().String(), MemberTLS(TLSConfig{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle}, "m1"))
+		c, err := tls.Dial("tcp", w.port.Addr().String(), mtls.Member(mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle}, "m1"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -99,7 +101,7 @@ func TestCertificatesThatAreRefused(t *testing.T) {
 			c, err := tls.Dial("tcp", w.port.Addr().String(), w.tlsClient(t, cert, "h2"))
 			if err == nil {
 				defer c.Close()
-				c.SetDeadline(time.Now().Add(deadline))
+				c.SetDeadline(time.Now().Add(servertest.Deadline))
 				if _, err = c.Read(make([]byte, 1)); err == nil {
 					t.Fatal("accepted") // a TLS 1.3 client learns of the refusal at its first read
 				}
@@ -150,7 +152,7 @@ func TestPinnedTLS(t *testing.T) {
 		return node.Pin(root.RawSubjectPublicKeyInfo)
 	}
 	dial := func(pin string, td string) error {
-		conf, err := PinnedTLS(pin, w.td)
+		conf, err := mtls.Pinned(pin, w.td)
 		if err != nil {
 			return err
 		}
@@ -178,21 +180,25 @@ func TestPinnedTLS(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	pinned, err := mtls.Pinned(pinOf(w), w.td)
+	if err != nil {
+		t.Fatal(err)
+	}
 	chain := append(append([][]byte{}, forged.Certificate...), mine.Certificate[len(mine.Certificate)-1])
-	if err := verifyPinned(chain, pinOf(w), w.td); err == nil {
+	if err := pinned.VerifyPeerCertificate(chain, nil); err == nil {
 		t.Fatal("accepted a leaf of another CA next to the pinned root")
 	}
 	// An agent must not pass for a member.
 	_, cert := w.agent(t, "a1", "")
-	if err := verifyPinned(append(append([][]byte{}, cert.Certificate...), mine.Certificate[len(mine.Certificate)-1]), pinOf(w), w.td); err == nil || !strings.Contains(err.Error(), "not a member") {
+	if err := pinned.VerifyPeerCertificate(append(append([][]byte{}, cert.Certificate...), mine.Certificate[len(mine.Certificate)-1]), nil); err == nil || !strings.Contains(err.Error(), "not a member") {
 		t.Fatalf("error %v: want an agent refused", err)
 	}
 }
 
 func TestMemberTLSWantsAMember(t *testing.T) {
 	w := newWorld(t).start(t)
-	conf := TLSConfig{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle}
-	if c, err := tls.Dial("tcp", w.port.Addr().String(), MemberTLS(conf, "m2")); err == nil {
+	conf := mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle}
+	if c, err := tls.Dial("tcp", w.port.Addr().String(), mtls.Member(conf, "m2")); err == nil {
 		c.Close()
 		t.Fatal("m1 passed for m2")
 	}
@@ -212,7 +218,7 @@ func TestMemberTLSWantsAMember(t *testing.T) {
 			c.Close()
 		}
 	}()
-	if c, err := tls.Dial("tcp", l.Addr().String(), MemberTLS(conf, "")); err == nil || !strings.Contains(err.Error(), "not a member") {
+	if c, err := tls.Dial("tcp", l.Addr().String(), mtls.Member(conf, "")); err == nil || !strings.Contains(err.Error(), "not a member") {
 		if c != nil {
 			c.Close()
 		}
@@ -224,5 +230,5 @@ func TestGuestMessagesAreSmall(t *testing.T) {
 	w := newWorld(t).start(t)
 	conn := w.dial(t, nil)
 	_, err := attestBig(t, conn)
-	wantCode(t, err, codes.ResourceExhausted)
+	servertest.WantCode(t, err, codes.ResourceExhausted)
 }

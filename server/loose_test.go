@@ -17,6 +17,8 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/servertest"
 )
 
 // stored puts an entry into the state that no member makes now, as the first release did.
@@ -26,11 +28,11 @@ func (w *world) stored(t *testing.T, e identity.Entry) {
 	w.state.Commit("create_entry", time.Now(), e)
 }
 
-// No new entry makes an admin, or a cluster below, of whoever has a join token, or rules any of the kube clusters.
+// A new entry cannot give power to any holder of a join token, or to the admins of any kube cluster.
 func TestNoPowerByAJoinToken(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
 	w := newWorld(t, func(c *Config) { c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity} }).start(t)
-	ctx, admin := testContext(t), w.admin(t)
+	ctx, admin := servertest.Context(t), w.admin(t)
 	for _, by := range [][]string{{"unix:user:countersign", "agent:kind:join_token"}, {"k8s:ns:ops"}, {"unix:uid:0", "agent:kind:kube"}} {
 		for name, e := range map[string]*adminv1.Entry{
 			"a cluster below":           {SpiffeId: "spiffe://example.org/site-b", Downstream: true},
@@ -39,9 +41,9 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 		} {
 			e.Selectors = by
 			_, err := admin.CreateEntry(ctx, e)
-			wantCode(t, err, codes.InvalidArgument, "so whoever")
+			servertest.WantCode(t, err, codes.InvalidArgument, "so whoever")
 			_, err = adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).CreateEntry(ctx, e)
-			wantCode(t, err, codes.InvalidArgument, "so whoever")
+			servertest.WantCode(t, err, codes.InvalidArgument, "so whoever")
 			if t.Failed() {
 				t.Fatalf("%s by %v", name, by)
 			}
@@ -51,14 +53,14 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 	plain := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/plain"})
 	plain.SpiffeId = chief.String()
 	_, err := admin.UpdateEntry(ctx, plain)
-	wantCode(t, err, codes.InvalidArgument, "admin.ids", "k8s:cluster:NAME")
+	servertest.WantCode(t, err, codes.InvalidArgument, "admin.ids", "k8s:cluster:NAME")
 	w.stored(t, identity.Entry{ID: "old", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:old"}})
 	if _, err := admin.UpdateEntry(ctx, &adminv1.Entry{Id: "old", SpiffeId: chief.String(), Selectors: []string{"k8s:ns:old"}, Hint: "x"}); err != nil {
 		t.Error(err)
 	}
 }
 
-// An entry from before goes on for the kube clusters and agents of that time, and for none that came later.
+// An old entry keeps working for the kube clusters and agents of its time, and for no later ones.
 func TestLooseEntriesGoOn(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
 	w := newWorld(t, func(c *Config) { c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity} }).start(t)
@@ -97,12 +99,12 @@ func TestLooseEntriesGoOn(t *testing.T) {
 		"an admin by configuration":          {pod(cluster, "it"), true},
 		"an admin of a later kube cluster's": {pod("c2", "it"), false},
 	} {
-		_, _, err := w.srv.entitled(row.sel, time.Now())
+		_, _, err := w.srv.issuance.Entitled(row.sel, time.Now())
 		if row.ok && err != nil || !row.ok && (!errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "countersign check")) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	// The operator's way: a token, an agent of his own, and that one's word.
+	// An operator could make a token, run an agent, and have it assert any selector.
 	ev := &workloadv1.Evidence{Selectors: []string{"unix:user:countersign"}}
 	if r := w.issueOne(t, w.dial(t, earlyCert), ev); r.Error != nil {
 		t.Errorf("by the agent of then: %v", r.Error)
@@ -117,22 +119,22 @@ func TestLooseEntriesGoOn(t *testing.T) {
 		t.Fatal(renewed, err)
 	}
 	w.stored(t, identity.Entry{ID: "host", SPIFFEID: "spiffe://example.org/host", Selectors: []identity.Selector{"unix:user:countersign"}, AdminRole: identity.AdminReader})
-	if g, _, err := w.srv.entitled(process(renewed), time.Now()); err != nil || len(g) == 0 {
+	if g, _, err := w.srv.issuance.Entitled(process(renewed), time.Now()); err != nil || len(g) == 0 {
 		t.Errorf("by a renewed certificate: %v, %v", g, err)
 	}
-	// The same registration again makes no other cluster of it, nor does another account for agents.
+	// Repeating a registration, or changing its agent accounts, keeps it the same cluster.
 	k, _ = w.state.KubeCluster(cluster)
 	again := api.KubeClusterToWire(k)
 	again.Replace, again.AgentAccounts = true, []string{"countersign/another"}
-	if _, err := w.admin(t).AddKubeCluster(testContext(t), again); err != nil {
+	if _, err := w.admin(t).AddKubeCluster(servertest.Context(t), again); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := w.srv.entitled(pod(cluster, "ops"), time.Now()); err != nil {
+	if _, _, err := w.srv.issuance.Entitled(pod(cluster, "ops"), time.Now()); err != nil {
 		t.Errorf("after it was registered again: %v", err)
 	}
-	// Another cluster under the same name is another one.
+	// A different cluster under the same name counts as new.
 	replaced(cluster, "https://taken-over")
-	if _, _, err := w.srv.entitled(pod(cluster, "ops"), time.Now()); !errors.Is(err, identity.ErrDenied) {
+	if _, _, err := w.srv.issuance.Entitled(pod(cluster, "ops"), time.Now()); !errors.Is(err, identity.ErrDenied) {
 		t.Errorf("after its issuer changed: %v", err)
 	}
 }
@@ -147,13 +149,13 @@ func TestExamineFindsLooseEntries(t *testing.T) {
 	x.stored(t, identity.Entry{ID: "pod", SPIFFEID: "spiffe://example.org/deployer", Selectors: []identity.Selector{"k8s:ns:ops"}, AdminRole: identity.AdminSecurity})
 	x.stored(t, identity.Entry{ID: "plain", SPIFFEID: "spiffe://example.org/web", Selectors: []identity.Selector{"k8s:ns:web"}})
 	todo := func() map[string]string {
-		res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).Examine(testContext(t), &adminv1.ExamineRequest{})
+		res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).Examine(servertest.Context(t), &adminv1.ExamineRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		out := map[string]string{}
 		for _, f := range res.Findings {
-			if f.Check == "powers" && f.Severity == isError {
+			if f.Check == "powers" && f.Severity == checkup.Error {
 				out[f.Where] = f.Todo
 			}
 		}

@@ -1,56 +1,32 @@
 package server
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"math/big"
 	"net"
-	"net/url"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 )
 
-// bareMember is a member that nothing vouches for but its key.
-func bareMember(t *testing.T, name string) (*tls.Certificate, []byte) {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	id := spiffeid.RequireFromString("spiffe://example.org/countersign/member/" + name)
-	tmpl := &x509.Certificate{SerialNumber: big.NewInt(1), URIs: []*url.URL{id.URL()}, NotBefore: time.Unix(0, 0), NotAfter: time.Unix(1, 0)} // long over
-	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	public, err := identity.LastingKey(&key.PublicKey)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, public
-}
-
-// Members know each other by their lasting keys, whatever their certificates are worth; nobody else is let in by one, and for nothing
-// but what members have among themselves.
+// Members recognize each other by their lasting keys even with invalid certificates. That holds only for members, and
+// only on raft connections.
 func TestMembersKnowEachOtherByKeys(t *testing.T) {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	a, keyA := bareMember(t, "a")
-	b, keyB := bareMember(t, "b")
-	other, _ := bareMember(t, "b") // says that it is b
+	a, keyA := servertest.BareMember(t, "a")
+	b, keyB := servertest.BareMember(t, "b")
+	other, _ := servertest.BareMember(t, "b") // says that it is b
 	keys := map[string][]byte{"a": keyA, "b": keyB}
 	strict := false
-	conf := func(own *tls.Certificate, keys map[string][]byte) TLSConfig {
-		return TLSConfig{
+	conf := func(own *tls.Certificate, keys map[string][]byte) mtls.Config {
+		return mtls.Config{
 			TrustDomain: td, Certificate: func() (*tls.Certificate, error) { return own, nil }, Bundle: func() *identity.Bundle { return &identity.Bundle{TrustDomain: td} },
 			MemberKeys: func(name string) ([][]byte, bool) {
 				if keys[name] == nil {
@@ -86,7 +62,7 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 		return err, <-done
 	}
 	for name, row := range map[string]struct {
-		client, server TLSConfig
+		client, server mtls.Config
 		id             string
 		alpn           string
 		says           string // by either side; empty: both are content
@@ -102,11 +78,11 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 		"for admins":              {client: conf(a, keys), server: conf(b, keys), id: "b", alpn: api.ALPNAdmin, says: "certificate"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			client := MemberTLS(row.client, row.id)
+			client := mtls.Member(row.client, row.id)
 			if row.alpn != "" {
 				client.NextProtos = []string{row.alpn}
 			}
-			errC, errS := shake(client, ServerTLS(row.server))
+			errC, errS := shake(client, mtls.Server(row.server))
 			if row.says == "" && (errC != nil || errS != nil) {
 				t.Errorf("client: %v; server: %v", errC, errS)
 			}
@@ -117,13 +93,12 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 	}
 }
 
-// A key is put on record once. Who has lost his is told what to do, and a member that is the whole cluster helps itself.
+// A key is recorded once. A member that lost its key gets advice, and a single member replaces the record itself.
 func TestMemberKeysOnRecord(t *testing.T) {
-	w := newWorld(t)
-	_, mine := bareMember(t, "m1")
-	_, earlier := bareMember(t, "m1")
-	w.state.ForceLevel(levelKeys)
-	w.srv.cfg.Key = mine
+	_, mine := servertest.BareMember(t, "m1")
+	w := newWorld(t, func(c *Config) { c.Key = mine })
+	_, earlier := servertest.BareMember(t, "m1")
+	w.state.ForceLevel(peers.LevelLastingKeys)
 	self := w.srv.cfg.MemberID
 	record := func(key []byte) {
 		t.Helper()
@@ -132,29 +107,11 @@ func TestMemberKeysOnRecord(t *testing.T) {
 		}
 	}
 	record(mine)
-	if said := w.srv.keyTrouble(); len(said) > 0 {
+	if said := w.srv.membership.KeyTrouble(); len(said) > 0 {
 		t.Errorf("nothing is wrong, and it says %q", said)
 	}
 	record(earlier)
-	if said := w.srv.keyTrouble(); len(said) != 1 || !strings.Contains(said[0], "countersign cluster remove "+self) {
+	if said := w.srv.membership.KeyTrouble(); len(said) != 1 || !strings.Contains(said[0], "countersign cluster remove "+self) {
 		t.Errorf("it says %q", said)
-	}
-}
-
-// Whoever has the folder of an earlier member of a name can sign certificates for it. Where it is known who bears the name now they
-// are worth nothing.
-func TestEarlierMemberOfThatName(t *testing.T) {
-	td := spiffeid.RequireTrustDomainFromString("example.org")
-	own, _ := bareMember(t, "a")
-	leaf, err := x509.ParseCertificate(own.Certificate[0])
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, successor := bareMember(t, "a")
-	for _, strict := range []bool{false, true} {
-		c := TLSConfig{TrustDomain: td, MemberKeys: func(string) ([][]byte, bool) { return [][]byte{successor}, strict }}
-		if _, known, err := c.byLastingKey(leaf); known || (err != nil) != strict {
-			t.Errorf("strict %t: known %t, %v", strict, known, err)
-		}
 	}
 }

@@ -15,17 +15,18 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
 )
 
 func TestMintX509(t *testing.T) {
 	w := newWorld(t).start(t)
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	req := &adminv1.MintX509Request{SpiffeId: "spiffe://example.org/printer", PublicKey: pub, DnsNames: []string{"printer.example.org"}, Ttl: durationpb.New(2 * time.Hour)}
 	for name, c := range map[string]adminv1.MintClient{
 		"operator": adminv1.NewMintClient(dialWith(t, w.socket, insecure.NewCredentials())),
 		"admin":    adminv1.NewMintClient(w.asConn(t, identity.AdminOperator)),
 	} {
-		res, err := c.MintX509(testContext(t), req)
+		res, err := c.MintX509(servertest.Context(t), req)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -48,9 +49,9 @@ func TestMintX509(t *testing.T) {
 		if e.Who.Kind != name || e.Serial != res.Serial || e.Subjects[0] != req.SpiffeId || !e.NotAfter.Equal(leaf.NotAfter) || e.RequestID == "" || e.Details.Get("dns_names") == "" {
 			t.Errorf("recorded as %+v", e)
 		}
-		// Its end is what the authority has to wait for.
+		// A rotation must wait for its expiry.
 		for _, a := range w.state.Authorities() {
-			if a.Kind == identity.AuthorityX509 && w.srv.issued.last(a.ID).Before(leaf.NotAfter) {
+			if a.Kind == identity.AuthorityX509 && w.srv.ledger.LiveUntil(a.ID).Before(leaf.NotAfter) {
 				t.Errorf("of authority %s nothing is known to last until %v", a.ID, leaf.NotAfter)
 			}
 		}
@@ -60,7 +61,7 @@ func TestMintX509(t *testing.T) {
 func TestMintJWT(t *testing.T) {
 	w := newWorld(t).start(t)
 	c := adminv1.NewMintClient(w.asConn(t, identity.AdminOperator))
-	res, err := c.MintJWT(testContext(t), &adminv1.MintJWTRequest{SpiffeId: "spiffe://example.org/ci", Audience: []string{"registry"}, Ttl: durationpb.New(time.Hour)})
+	res, err := c.MintJWT(servertest.Context(t), &adminv1.MintJWTRequest{SpiffeId: "spiffe://example.org/ci", Audience: []string{"registry"}, Ttl: durationpb.New(time.Hour)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,7 +72,7 @@ func TestMintJWT(t *testing.T) {
 	if e.Who.Role != "operator" || e.Subjects[0] != "spiffe://example.org/ci" || e.Audience[0] != "registry" || e.Details.Get("kid") != res.KeyId {
 		t.Errorf("recorded as %+v", e)
 	}
-	if w.srv.issued.last(res.KeyId).Before(res.ExpiresAt.AsTime()) {
+	if w.srv.ledger.LiveUntil(res.KeyId).Before(res.ExpiresAt.AsTime()) {
 		t.Error("nothing is known to last under its key")
 	}
 	w.wantNoSecrets(t, nil, res.Token, strings.Split(res.Token, ".")[2])
@@ -80,8 +81,8 @@ func TestMintJWT(t *testing.T) {
 func TestMintRefuses(t *testing.T) {
 	w := newWorld(t).start(t)
 	c := adminv1.NewMintClient(dialWith(t, w.socket, insecure.NewCredentials()))
-	_, pub := newKey(t)
-	ctx := testContext(t)
+	_, pub := servertest.NewKey(t)
+	ctx := servertest.Context(t)
 	for name, edit := range map[string]func(*adminv1.MintX509Request){
 		"no ID":            func(r *adminv1.MintX509Request) { r.SpiffeId = "" },
 		"a member's ID":    func(r *adminv1.MintX509Request) { r.SpiffeId = "spiffe://example.org/countersign/member/m2" },
@@ -114,23 +115,23 @@ func TestMintRefuses(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if n := len(w.audit.find(audit.MintX509, audit.OK)) + len(w.audit.find(audit.MintJWT, audit.OK)); n != 0 {
+	if n := len(w.audit.Find(audit.MintX509, audit.OK)) + len(w.audit.Find(audit.MintJWT, audit.OK)); n != 0 {
 		t.Errorf("%d were recorded as minted", n)
 	}
 	if e := w.wantEvent(t, audit.MintX509, audit.Refused); e.Who.Kind != "operator" || e.Reason == "" {
 		t.Errorf("recorded as %+v", e)
 	}
-	// What cannot be recorded is not signed.
-	w.audit.set(func() { w.audit.deaf = errAuditDown })
+	// Without an audit record, nothing is signed.
+	w.audit.Set(func() { w.audit.Deaf = servertest.ErrAuditDown })
 	_, err := c.MintX509(ctx, &adminv1.MintX509Request{SpiffeId: "spiffe://example.org/x", PublicKey: pub})
-	wantCode(t, err, codes.Unavailable)
+	servertest.WantCode(t, err, codes.Unavailable)
 	_, err = c.MintJWT(ctx, &adminv1.MintJWTRequest{SpiffeId: "spiffe://example.org/x", Audience: []string{"a"}})
-	wantCode(t, err, codes.Unavailable)
-	w.audit.set(func() { w.audit.deaf = nil })
+	servertest.WantCode(t, err, codes.Unavailable)
+	w.audit.Set(func() { w.audit.Deaf = nil })
 	// A member that may not issue does not mint either.
 	w.stale.Store(int64(2 * time.Hour))
 	_, err = c.MintX509(ctx, &adminv1.MintX509Request{SpiffeId: "spiffe://example.org/x", PublicKey: pub})
-	wantCode(t, err, codes.Unavailable)
+	servertest.WantCode(t, err, codes.Unavailable)
 }
 
 func manyNames(n int) []string {

@@ -8,9 +8,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
 )
 
-// TestPodsAreNotProcesses: what an image says of itself, its user and its path, never makes a pod one of the host's own programs.
+// TestPodsAreNotProcesses: what an image says of itself, its user and its path, never makes a pod one of the host's own
+// programs.
 func TestPodsAreNotProcesses(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
@@ -29,17 +31,18 @@ func TestPodsAreNotProcesses(t *testing.T) {
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil || len(r.Svids) != 1 || r.Svids[0].SpiffeId != "spiffe://example.org/prod-root" {
 		t.Errorf("a pod's root with an entry for it: %v", r)
 	}
-	// One that trusts nobody's word, only the agent, is for whatever runs there.
+	// An entry that names only the agent matches every workload there.
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kube-node:node-1"}, SpiffeId: "spiffe://example.org/any"})
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil || len(r.Svids) != 2 {
 		t.Errorf("an entry for all on the node: %v", r)
 	}
 }
 
-// TestClusterNotTakenUpYet: between a state that knows a kube cluster and a verifier that does not, a member has no opinion. What
-// it refused then would end identities that are good.
+// TestClusterNotTakenUpYet: while the verifier lags behind the state, the member answers "unavailable". A refusal would
+// end valid identities.
 func TestClusterNotTakenUpYet(t *testing.T) {
-	w := newWorld(t).start(t)
+	state := &mutedTrust{}
+	w := newWorld(t, func(c *Config) { state.State, c.State = storeOf(c), state }).start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
 	conn := w.dial(t, cert)
@@ -52,7 +55,10 @@ func TestClusterNotTakenUpYet(t *testing.T) {
 	if err := w.pods.SetClusters(nil); err != nil {
 		t.Fatal(err)
 	}
-	w.srv.clusters.Store(nil)
+	state.muted.Store(true)
+	changed := *k
+	changed.AgentAccounts = nil
+	w.state.Must(servertest.ErrOf(w.state.PutKubeCluster(t.Context(), changed, true)))
 	wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: token}), codes.Unavailable)
 	if err := w.pods.SetClusters([]identity.KubeCluster{*k}); err != nil {
 		t.Fatal(err)
@@ -60,10 +66,9 @@ func TestClusterNotTakenUpYet(t *testing.T) {
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token}); r.Error != nil {
 		t.Errorf("a token that is good: %v", r.Error)
 	}
-	// And as registered anew with other keys, which the verifier has yet to hear of.
-	w.srv.clusters.Store(&map[string]uint64{cluster: k.Revision - 1})
+	// The verifier has not been told of the new revision, which might have other keys.
 	wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: token + "x"}), codes.Unavailable)
-	w.srv.clusters.Store(&map[string]uint64{cluster: k.Revision})
+	w.srv.issuance.LoadClusters()
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token + "x"}); r.Error == nil || codes.Code(r.Error.Code) == codes.Unavailable {
 		t.Errorf("a changed token, with a verifier that knows all: %v", r)
 	}

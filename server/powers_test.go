@@ -13,19 +13,21 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
 )
 
-// A member that is cut off gives an ID to who had it before it was an admin's. What it issues gives no power, and as soon as it has heard
-// of the entry the power begins.
+// A partitioned member still issues a new admin's ID by older entries. Those SVIDs give no power, and the power begins
+// once that member has the entry.
 func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	var away, removed atomic.Bool
 	var started atomic.Bool // it begins alone
-	say := func() []MemberHealth {
-		return threeSay(func(h *MemberHealth, _ *MemberInfo) { h.Reachable = !away.Load() })
+	say := func() []peers.MemberHealth {
+		return threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Reachable = !away.Load() })
 	}
 	w := newWorld(t, func(c *Config) {
 		alone := c.Cluster.Members
-		c.Cluster.Members = func() (out []MemberStatus) {
+		c.Cluster.Members = func() (out []peers.MemberStatus) {
 			if !started.Load() {
 				return alone()
 			}
@@ -36,7 +38,7 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 			}
 			return out
 		}
-		c.Cluster.Health = func(context.Context) ([]MemberHealth, error) {
+		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
 			if !started.Load() {
 				return nil, nil
 			}
@@ -48,8 +50,8 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 		}
 	}).start(t)
 	started.Store(true)
-	w.state.ForceLevel(levelSince)
-	ctx := testContext(t)
+	w.state.ForceLevel(peers.LevelPowerSince)
+	ctx := servertest.Context(t)
 	status := func(path string) error {
 		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(ctx, &adminv1.Empty{})
 		return err
@@ -66,15 +68,15 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	if len(e.Warnings) != 1 {
 		t.Errorf("it warns of %q", e.Warnings)
 	}
-	w.srv.beginPowers(ctx)
-	wantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away")
-	// A change of something else does not help, nor does it make the wait longer, and takes nothing from one who has the power already.
+	w.srv.operator.BeginPowers(ctx)
+	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away")
+	// An unrelated change neither shortens nor extends the wait, and does not suspend an existing power.
 	since := w.state.PendingPowers(time.Now())[0].PowerSince
 	e.Hint = "x"
 	if _, err := w.admin(t).UpdateEntry(ctx, e); err != nil {
 		t.Fatal(err)
 	}
-	wantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away", "countersign cluster remove")
+	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away", "countersign cluster remove")
 	if err := status("/ops/first"); err != nil {
 		t.Error(err)
 	}
@@ -82,7 +84,7 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 		t.Errorf("it was to begin at %v, and now waits as %+v", since, i)
 	}
 
-	// Nobody waits for one that is gone for good: it is said which, and what to do.
+	// The operator learns which member is missing, and how to remove it.
 	res, err := adminv1.NewCheckupClient(dialWith(t, w.socket, insecure.NewCredentials())).Examine(ctx, &adminv1.ExamineRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -94,17 +96,17 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	}
 	gone := w.adminEntry(t, "/ops/gone", identity.AdminReader)
 	removed.Store(true)
-	w.srv.beginPowers(ctx)
+	w.srv.operator.BeginPowers(ctx)
 	if err := status("/ops/gone"); err != nil || len(gone.Warnings) != 1 {
 		t.Errorf("once the member is removed: %v, and before %q", err, gone.Warnings)
 	}
 	removed.Store(false)
 
 	e = w.adminEntry(t, "/ops/back", identity.AdminReader)
-	w.srv.beginPowers(ctx)
-	wantCode(t, status("/ops/back"), codes.PermissionDenied, "a member is away")
+	w.srv.operator.BeginPowers(ctx)
+	servertest.WantCode(t, status("/ops/back"), codes.PermissionDenied, "a member is away")
 	away.Store(false)
-	w.srv.beginPowers(ctx)
+	w.srv.operator.BeginPowers(ctx)
 	if err := status("/ops/back"); err != nil {
 		t.Errorf("entry %s: %v", e.Id, err)
 	}
@@ -127,38 +129,39 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	}
 }
 
-// A member in contact with the leader may be behind in what it has applied: the power begins once it has heard of the entry.
+// A member in contact with the leader may be behind in what it has applied: the power begins once it has heard of the
+// entry.
 func TestPowerWaitsForMembersThatLag(t *testing.T) {
-	members := []MemberStatus{{ID: "m1", Leader: true, Voter: true}, {ID: "m2", Voter: true}}
+	members := []peers.MemberStatus{{ID: "m1", Leader: true, Voter: true}, {ID: "m2", Voter: true}}
 	var started atomic.Bool
 	var applied atomic.Uint64
-	info, err := MemberInfo{Level: 3, MaxStaleness: 7200}.Marshal()
+	info, err := peers.MemberInfo{Level: 3, MaxStaleness: 7200, Now: time.Now()}.Marshal()
 	if err != nil {
 		t.Fatal(err)
 	}
 	w := newWorld(t, func(c *Config) {
 		alone := c.Cluster.Members
-		c.Cluster.Members = func() []MemberStatus {
+		c.Cluster.Members = func() []peers.MemberStatus {
 			if !started.Load() {
 				return alone()
 			}
 			return members
 		}
-		c.Cluster.Health = func(context.Context) ([]MemberHealth, error) {
-			return []MemberHealth{{MemberStatus: members[0], Reachable: true, Applied: 1 << 40}, {MemberStatus: members[1], Reachable: true, Applied: applied.Load(), Info: info}}, nil
+		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
+			return []peers.MemberHealth{{MemberStatus: members[0], Reachable: true, Applied: 1 << 40}, {MemberStatus: members[1], Reachable: true, Applied: applied.Load(), Info: info}}, nil
 		}
 	}).start(t)
 	started.Store(true)
-	w.state.ForceLevel(levelSince)
+	w.state.ForceLevel(peers.LevelPowerSince)
 	status := func(path string) error {
-		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(testContext(t), &adminv1.Empty{})
+		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(servertest.Context(t), &adminv1.Empty{})
 		return err
 	}
 	e := w.adminEntry(t, "/ops/boss", identity.AdminReader)
 	if len(e.Warnings) != 1 {
 		t.Errorf("it warns of %q", e.Warnings)
 	}
-	wantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away")
+	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away")
 	if left := time.Until(w.state.PendingPowers(time.Now())[0].PowerSince); left < 2*time.Hour {
 		t.Errorf("it begins in %v at the latest, and the other member issues for two hours", left)
 	}

@@ -11,16 +11,19 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
 // A preview says no exactly where the change would, and changes nothing.
 func TestPreviewsAreAsTheChanges(t *testing.T) {
-	health := []MemberHealth{memberSays("m1", nil), memberSays("m2", nil), memberSays("m3", nil)}
+	health := []peers.MemberHealth{memberSays("m1", nil), memberSays("m2", nil), memberSays("m3", nil)}
 	w := newWorld(t, func(c *Config) {
-		c.Cluster.Health = func(context.Context) ([]MemberHealth, error) { return health, nil }
+		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) { return health, nil }
 	}).start(t)
 	w.registerCluster(t)
 	a, _ := w.agent(t, "a1", "node-1")
@@ -28,7 +31,7 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	change, preview := adminv1.NewAdminClient(conn), adminv1.NewPreviewClient(conn)
 	plain := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/a"})
 	boss := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:b"}, SpiffeId: "spiffe://example.org/b", AdminRole: "reader"})
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	edited := func(e *adminv1.Entry, f func(*adminv1.Entry)) *adminv1.Entry {
 		c := proto.CloneOf(e)
 		f(c)
@@ -157,33 +160,35 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	// It needs the same as the change: see TestOperatorsCannotRise.
 	op := adminv1.NewPreviewClient(w.asConn(t, identity.AdminOperator))
 	_, err := op.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", Admin: true})
-	wantCode(t, err, codes.PermissionDenied, "needs the role security")
+	servertest.WantCode(t, err, codes.PermissionDenied, "needs the role security")
 	// A level that some member holds back.
 	w.state.Install(func(s *storetest.Snapshot) { clear(s.Entries) }) // some need level 2
 	w.state.ForceLevel(1)
 	_, err = preview.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", AdminRole: "reader"})
-	wantCode(t, err, codes.FailedPrecondition)
+	servertest.WantCode(t, err, codes.FailedPrecondition)
 	_, err = preview.RotateSeal(ctx, &adminv1.Empty{})
-	wantCode(t, err, codes.FailedPrecondition)
+	servertest.WantCode(t, err, codes.FailedPrecondition)
 }
 
-// What a change would touch is counted.
+// A preview counts the affected workloads.
 func TestPreviewsCountWorkloads(t *testing.T) {
 	w := newWorld(t).start(t)
 	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/a"})
 	a, _ := w.agent(t, "a1", "node-1")
-	s, err := w.srv.hub.open(rpc.Caller{}, a.ID, "test")
+	s, err := w.srv.push.OpenSession(rpc.Caller{}, a.ID, "test")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer w.srv.hub.remove(s)
+	defer w.srv.push.RemoveSession(s)
 	for i := range uint64(3) {
-		if err := w.srv.hub.set(s, i, []identity.Selector{"k8s:ns:a"}, []held{{e.Id, e.Revision}}); err != nil {
+		if err := w.srv.push.HandleWatch(s, &nodev1.Watch{Set: []*nodev1.Watch_Workload{{
+			Handle: i, Selectors: []string{"k8s:ns:a"}, Entries: []*nodev1.Watch_EntryRef{{Id: e.Id, Revision: e.Revision}},
+		}}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	c := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials()))
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	for what, call := range map[string]func() (*adminv1.PreviewResponse, error){
 		"3 workloads that agents serve at this member have an SVID by it": func() (*adminv1.PreviewResponse, error) {
 			return c.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id})

@@ -2,14 +2,15 @@ package server
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/health"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
 )
 
 // Ready says why this member cannot issue now; nil if it can. Every issuing call asks it first.
@@ -22,19 +23,13 @@ func (s *Server) Ready() error {
 		return fmt.Errorf("%w: this member was removed from the cluster: stop it; to take part again, empty data_dir and join with a new token", identity.ErrUnavailable)
 	default:
 	}
-	if err := s.cfg.CA.Ready(); err != nil {
-		if why := s.noAuthority(); why != nil {
-			return why
-		}
-		if ended := s.aboveEnded(); ended != "" {
-			return fmt.Errorf("%w: this member cannot sign: %s", identity.ErrUnavailable, ended)
-		}
-		return fmt.Errorf("%w: this member cannot sign yet: %v", identity.ErrUnavailable, err)
+	if err := s.authority.CheckSigning(); err != nil {
+		return err
 	}
 	if err := s.cfg.Audit.Ready(); err != nil {
 		return err
 	}
-	if err := s.unclaimed(); err != nil {
+	if err := s.home.CheckClaimed(); err != nil {
 		return err
 	}
 	if stale := s.cfg.Cluster.Staleness(); stale > s.cfg.MaxStaleness {
@@ -50,19 +45,14 @@ func (s *Server) Ready() error {
 		}
 		return why
 	}
-	// At a start only: the state is fresh a moment before its watchers have taken up what it holds.
+	// At a start, the state is current a moment before its watchers have processed it.
 	if !s.caughtUp.Load() {
-		if !s.verifierCurrent() {
+		if !s.issuance.VerifierCurrent() {
 			return fmt.Errorf("%w: this member is taking up the kube clusters: try again, or another member", identity.ErrUnavailable)
 		}
 		s.caughtUp.Store(true)
 	}
 	return nil
-}
-
-// noLeader reports whether a write failed for want of somebody to decide.
-func noLeader(err error) bool {
-	return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
 }
 
 // healthService is the standard gRPC health service; serving means that this member can issue.
@@ -85,8 +75,8 @@ func (s *Server) refreshHealth() {
 	s.health.SetServingStatus("", st)
 }
 
-// watchReady keeps the health service's watchers informed, and sends the agents elsewhere when this member can no
-// longer tell them what changes.
+// watchReady updates the health service, and ends the agents' streams while this member is not ready, so that they move
+// to another.
 func (s *Server) watchReady(ctx context.Context) error {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
@@ -100,8 +90,8 @@ func (s *Server) watchReady(ctx context.Context) error {
 		case err == nil && (was != nil || first):
 			s.cfg.Log.Info("this member issues")
 		}
-		if err != nil { // every time: streams may have come in while this was not looking
-			s.hub.endAll(err, false)
+		if err != nil { // every time, because streams may have opened since the last check
+			s.push.EndAll(err, false)
 		}
 		was = err
 		select {
@@ -110,4 +100,35 @@ func (s *Server) watchReady(ctx context.Context) error {
 		case <-tick.C:
 		}
 	}
+}
+
+func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
+	if err := s.Ready(); err != nil {
+		x.Add(checkup.Error, "member "+s.cfg.MemberID, "it does not issue: "+err.Error(), "do what that says")
+	}
+	degraded := slices.Concat(s.authority.UpstreamTroubles(), s.keeper.troubles(), s.authority.SigningTrouble())
+	if s.cfg.Degraded != nil {
+		degraded = append(degraded, s.cfg.Degraded()...)
+	}
+	for _, d := range degraded { // the authorities check covers expiring authorities
+		x.Add(checkup.Warning, "member "+s.cfg.MemberID, d, "see to it before it stops issuance")
+	}
+	if err := s.cfg.Audit.Ready(); err != nil {
+		x.Add(checkup.Error, "member "+s.cfg.MemberID, "its audit log takes no records, so it decides nothing: "+err.Error(), "see docs/AUDIT.md")
+	}
+}
+
+// Degraded lists the problems that will stop issuance unless an operator acts, the most urgent first, and anything else
+// that does not work as configured. Ready says whether the member issues now.
+func (s *Server) Degraded() []string {
+	out := append(s.authority.Degraded(), s.home.Troubles()...)
+	for _, t := range s.operator.KubeTroubles() {
+		out = append(out, t.String())
+	}
+	out = slices.Concat(out, s.membership.KeyTrouble(), s.keeper.troubles(), s.partners.Troubles(),
+		s.membership.SealTroubles(), s.authority.SigningTrouble())
+	if s.cfg.Degraded != nil {
+		out = append(out, s.cfg.Degraded()...)
+	}
+	return out
 }

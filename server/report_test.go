@@ -13,6 +13,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 )
 
 // Strangers are told what kind of fault it is, and nothing of what is registered; agents and the log get all of it.
@@ -28,7 +29,7 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 	}).start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	guests, conn := w.dial(t, nil), w.dial(t, cert)
 	register := func(edit func(*identity.KubeCluster)) {
 		t.Helper()
@@ -43,8 +44,8 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 	check := func(name, token string, code codes.Code, class string, full ...string) {
 		t.Helper()
 		ev := &workloadv1.Evidence{Token: token}
-		_, x509 := workloadv1.NewWorkloadClient(guests).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
-		_, jwt := workloadv1.NewWorkloadClient(guests).IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
+		_, x509 := workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
+		_, jwt := workloadv1.NewWorkloadClient(guests).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
 		_, node := attest(t, guests, byKube(token, "", pub))
 		for way, err := range map[string]error{"X.509": x509, "JWT": jwt, "attest": node} {
 			if status.Code(err) != code || !strings.Contains(err.Error(), class) {
@@ -87,5 +88,5 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 		w.srv.rpc.Report(rpc.Caller{Kind: rpc.Guest}, "/x", identity.ErrDenied)
 	}
 	_, err := attest(t, guests, byKube(ours, "", pub))
-	wantCode(t, err, codes.Unavailable, "left out why")
+	servertest.WantCode(t, err, codes.Unavailable, "left out why")
 }

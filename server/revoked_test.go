@@ -15,13 +15,15 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
 // authorityUnder is an authority below the upstream, and a member that signs under it.
 func (w *world) authorityUnder(t *testing.T, u ca.Upstream, member string) (identity.Authority, *ca.CA) {
 	t.Helper()
-	a, key, err := ca.NewX509AuthorityUnder(testContext(t), w.td, u, time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -40,22 +42,22 @@ func (w *world) authorityUnder(t *testing.T, u ca.Upstream, member string) (iden
 	return a, c
 }
 
-// Below an upstream the root in the bundle is not the cluster's: what another signs there, and what the cluster has revoked, verifies still.
-// It must not pass for an agent.
+// Under an upstream's root, certificates of other CAs and of revoked authorities still verify. They must not pass for
+// an agent's.
 func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 	w, u := newUpperWorld(t)
 	w.start(t)
 	a, mine := w.agent(t, "a1", "")
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	renew := func(cert *tls.Certificate) error {
-		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	if err := renew(mine); err != nil {
 		t.Fatal(err)
 	}
 	old, thief := w.authorityUnder(t, u, "m1")
-	k, _ := newKey(t)
+	k, _ := servertest.NewKey(t)
 	p, err := thief.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromString(a.ID), PublicKey: k.Public()})
 	if err != nil {
 		t.Fatal(err)
@@ -65,7 +67,7 @@ func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 		t.Fatal(err)
 	}
 	shown := &tls.Certificate{Certificate: svid.Chain, PrivateKey: k}
-	wantCode(t, renew(shown), codes.Unavailable, "no authority of this cluster")
+	servertest.WantCode(t, renew(shown), codes.Unavailable, "no authority of this cluster")
 	old.State = identity.AuthorityRetiring
 	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
 	conn := w.dial(t, shown) // one that is there already ends too
@@ -77,7 +79,7 @@ func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 		if err := renew(shown); (err == nil) != row.ok {
 			t.Errorf("an agent whose SVID is under a %s authority: %v", row.state, err)
 		}
-		_, err := nodev1.NewNodeClient(conn).Renew(testContext(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, err := nodev1.NewNodeClient(conn).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
 		if (err == nil) != row.ok {
 			t.Errorf("the same by a connection from before: %v", err)
 		}
@@ -95,7 +97,7 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	old, other := w.authorityUnder(t, u, "m1")
 	old.State = identity.AuthorityRetiring
 	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
-	k, _ := newKey(t)
+	k, _ := servertest.NewKey(t)
 	p, err := other.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromString(a.ID), PublicKey: k.Public()})
 	if err != nil {
 		t.Fatal(err)
@@ -104,7 +106,7 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stream, err := nodev1.NewNodeClient(w.dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: k})).Sync(testContext(t))
+	stream, err := nodev1.NewNodeClient(w.dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: k})).Sync(servertest.Context(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -118,10 +120,10 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	for err == nil {
 		_, err = stream.Recv()
 	}
-	wantCode(t, err, codes.Unavailable, "no authority of this cluster")
+	servertest.WantCode(t, err, codes.Unavailable, "no authority of this cluster")
 }
 
-// Members know each other by whatever authority was good when they were last there, and by none that was revoked, on both ends.
+// On both ends, members accept an authority that was valid when they last ran, and refuse a revoked one.
 func TestMembersNotByRevokedAuthorities(t *testing.T) {
 	w, u := newUpperWorld(t)
 	w.start(t)
@@ -130,7 +132,7 @@ func TestMembersNotByRevokedAuthorities(t *testing.T) {
 		"":                         true, // this member has yet to hear of it
 		identity.AuthorityPrepared: true, identity.AuthorityActive: true, identity.AuthorityRetiring: true, identity.AuthorityTainted: true, identity.AuthorityRevoked: false,
 	} {
-		conf := TLSConfig{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle, Authorities: func() []identity.Authority {
+		conf := mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle, Authorities: func() []identity.Authority {
 			if state == "" {
 				return w.state.Authorities()
 			}
@@ -150,8 +152,8 @@ func TestMembersNotByRevokedAuthorities(t *testing.T) {
 			}
 			certs = append(certs, x)
 		}
-		accepts := ServerTLS(conf).VerifyConnection(tls.ConnectionState{PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft})
-		dials := MemberTLS(conf, "m2").VerifyPeerCertificate(shown.Certificate, nil)
+		accepts := mtls.Server(conf).VerifyConnection(tls.ConnectionState{PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft})
+		dials := mtls.Member(conf, "m2").VerifyPeerCertificate(shown.Certificate, nil)
 		for _, err := range []error{accepts, dials} {
 			if (err == nil) != ok || err != nil && !errors.Is(err, identity.ErrUnauthenticated) {
 				t.Errorf("member m2 under a %q authority: %v", state, err)
@@ -159,7 +161,7 @@ func TestMembersNotByRevokedAuthorities(t *testing.T) {
 		}
 		// Its lasting key is enough, whatever became of the authority.
 		conf.MemberKeys = func(string) ([][]byte, bool) { return [][]byte{certs[0].RawSubjectPublicKeyInfo}, true }
-		if err := MemberTLS(conf, "m2").VerifyPeerCertificate(shown.Certificate, nil); err != nil {
+		if err := mtls.Member(conf, "m2").VerifyPeerCertificate(shown.Certificate, nil); err != nil {
 			t.Errorf("member m2 by its lasting key, under a %q authority: %v", state, err)
 		}
 	}

@@ -28,10 +28,11 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
-// roleOfRPC is what each RPC must need of a remote admin, written down a second time: who changes one decides it twice.
+// roleOfRPC repeats the role that each RPC needs, so that a change must be made deliberately in two places.
 func roleOfRPC() map[string]identity.AdminRole {
 	out := map[string]identity.AdminRole{}
 	for role, methods := range map[identity.AdminRole]string{
@@ -161,7 +162,7 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 	}
 }
 
-// What an operator may not do by way of what he may: make himself somebody who may do more.
+// An operator cannot use permitted calls to gain a higher role.
 func TestOperatorsCannotRise(t *testing.T) {
 	w := newUpperCluster(t)
 	boss := w.adminEntry(t, "/boss", identity.AdminSecurity)
@@ -171,8 +172,8 @@ func TestOperatorsCannotRise(t *testing.T) {
 	conn := w.asConn(t, identity.AdminOperator)
 	op, mint := adminv1.NewAdminClient(conn), adminv1.NewMintClient(conn)
 	sec := w.as(t, identity.AdminSecurity)
-	ctx := testContext(t)
-	_, pub := newKey(t)
+	ctx := servertest.Context(t)
+	_, pub := servertest.NewKey(t)
 	entry := func(id string, edit func(*adminv1.Entry)) *adminv1.Entry {
 		e := &adminv1.Entry{Selectors: []string{"k8s:ns:mine"}, SpiffeId: "spiffe://example.org/" + id}
 		if edit != nil {
@@ -244,7 +245,7 @@ func TestOperatorsCannotRise(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	// What is his to do he can; and who has the role can do all of it.
+	// The operator's own calls work, and the higher role may make all of them.
 	if _, err := op.UpdateEntry(ctx, changed(plain, func(e *adminv1.Entry) { e.X509Ttl = durationpb.New(time.Hour) })); err != nil {
 		t.Error(err)
 	}
@@ -281,7 +282,7 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:shop"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:sa}"})
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:other"}, SpiffeId: "spiffe://example.org/shop/web"})
 	given := func(ns, sa string) error {
-		_, _, err := w.srv.entitled([]identity.Selector{"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), identity.Selector("k8s:sa:" + sa)}, time.Now())
+		_, _, err := w.srv.issuance.Entitled([]identity.Selector{"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), identity.Selector("k8s:sa:" + sa)}, time.Now())
 		return err
 	}
 	for _, ns := range []string{"shop", "other"} {
@@ -314,16 +315,16 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 	if err := given("it", "any"); err != nil {
 		t.Errorf("spelt out: %v", err)
 	}
-	if _, err := w.as(t, identity.AdminOperator).CreateEntry(testContext(t), &adminv1.Entry{Selectors: []string{"k8s:ns:mine"}, SpiffeId: chief.String()}); status.Code(err) != codes.PermissionDenied {
+	if _, err := w.as(t, identity.AdminOperator).CreateEntry(servertest.Context(t), &adminv1.Entry{Selectors: []string{"k8s:ns:mine"}, SpiffeId: chief.String()}); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("an operator gives it to another: %v", err)
 	}
 }
 
-// The power is that of this moment, whatever the SVID says.
+// The current state decides the role, whatever the SVID says.
 func TestPowerEnds(t *testing.T) {
 	boss := spiffeid.RequireFromString("spiffe://example.org/chief")
 	w := newWorld(t, func(c *Config) { c.AdminRoles = map[spiffeid.ID]identity.AdminRole{boss: identity.AdminOperator} }).start(t)
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	status1 := func(c adminv1.AdminClient) error { _, err := c.Status(ctx, &adminv1.Empty{}); return err }
 	entry := w.adminEntry(t, "/ops/one", identity.AdminOperator)
 	one := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ops/one")))
@@ -342,7 +343,7 @@ func TestPowerEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = one.EvictAgent(ctx, &adminv1.NameRequest{Name: "x"})
-	wantCode(t, err, codes.PermissionDenied, "has the role reader")
+	servertest.WantCode(t, err, codes.PermissionDenied, "has the role reader")
 	stream, err := one.QueryAudit(ctx, &adminv1.AuditQuery{Follow: true})
 	if err != nil {
 		t.Fatal(err)
@@ -350,11 +351,11 @@ func TestPowerEnds(t *testing.T) {
 	if _, err := w.admin(t).DeleteEntry(ctx, &adminv1.NameRequest{Name: entry.Id}); err != nil {
 		t.Fatal(err)
 	}
-	wantCode(t, status1(one), codes.PermissionDenied, "is no admin")
+	servertest.WantCode(t, status1(one), codes.PermissionDenied, "is no admin")
 	for err = nil; err == nil; {
 		_, err = stream.Recv()
 	}
-	wantCode(t, err, codes.PermissionDenied, "is no admin")
+	servertest.WantCode(t, err, codes.PermissionDenied, "is no admin")
 	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" || e.Who.ID != "spiffe://example.org/ops/one" || e.Who.Serial == "" {
 		t.Errorf("recorded as %+v", e)
 	}
@@ -368,13 +369,13 @@ func TestPowerEnds(t *testing.T) {
 		}
 	}
 	w.ahead.Store(int64(45 * time.Minute))
-	wantCode(t, status1(short), codes.PermissionDenied, "is no admin")
+	servertest.WantCode(t, status1(short), codes.PermissionDenied, "is no admin")
 	if err := status1(chief); err != nil {
 		t.Fatal(err)
 	}
 	// A member that is cut off does not know who is an admin.
 	w.stale.Store(int64(2 * time.Hour))
-	wantCode(t, status1(chief), codes.Unavailable, "who is an admin")
+	servertest.WantCode(t, status1(chief), codes.Unavailable, "who is an admin")
 	if err := status1(w.admin(t)); err != nil {
 		t.Errorf("on the socket: %v", err)
 	}
@@ -384,11 +385,11 @@ func TestPowerEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.ahead.Store(int64(2 * time.Hour))
-	wantCode(t, status1(chief), codes.Unauthenticated, "expired")
+	servertest.WantCode(t, status1(chief), codes.Unauthenticated, "expired")
 	for err = nil; err == nil; {
 		_, err = stream.Recv()
 	}
-	wantCode(t, err, codes.Unauthenticated, "expired")
+	servertest.WantCode(t, err, codes.Unauthenticated, "expired")
 }
 
 // A change needs the power as the cluster knows it, not only as this member does.
@@ -398,11 +399,11 @@ func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
 	w = newWorld(t, func(c *Config) { c.Cluster.ReadBarrier = func(context.Context) error { return barrier() } }).start(t)
 	entry := w.adminEntry(t, "/ops/one", identity.AdminOperator)
 	conn := w.dialAdmin(t, w.certificate(t, "/ops/one"))
-	c, ctx := adminv1.NewAdminClient(conn), testContext(t)
+	c, ctx := adminv1.NewAdminClient(conn), servertest.Context(t)
 	if _, err := c.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent}); err != nil {
 		t.Fatal(err)
 	}
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	calls := map[string]func() error{
 		"a change": func() error {
 			_, err := c.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent})
@@ -425,8 +426,8 @@ func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
 	}
 	// The barrier brings the news.
 	barrier = func() error { return w.state.DeleteEntry(context.Background(), entry.Id) }
-	wantCode(t, calls["a mint"](), codes.PermissionDenied, "is no admin")
-	if n := len(w.audit.find(audit.MintX509, audit.OK)); n != 0 {
+	servertest.WantCode(t, calls["a mint"](), codes.PermissionDenied, "is no admin")
+	if n := len(w.audit.Find(audit.MintX509, audit.OK)); n != 0 {
 		t.Errorf("%d certificates were minted", n)
 	}
 }
@@ -434,14 +435,14 @@ func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
 func TestAdminsAreLimited(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.Limits.AdminRate, c.Limits.AdminBurst = 0.001, 3 }).start(t)
 	a, b := w.as(t, identity.AdminReader), w.as(t, identity.AdminOperator)
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	for range 3 {
 		if _, err := a.Status(ctx, &adminv1.Empty{}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	_, err := a.Status(ctx, &adminv1.Empty{})
-	wantCode(t, err, codes.ResourceExhausted, "too many calls")
+	servertest.WantCode(t, err, codes.ResourceExhausted, "too many calls")
 	if _, err := b.Status(ctx, &adminv1.Empty{}); err != nil {
 		t.Errorf("another admin: %v", err)
 	}
@@ -452,7 +453,7 @@ func TestAdminsWaitForATurn(t *testing.T) {
 	w := newWorld(t, func(c *Config) { c.Limits.AdminRate, c.Limits.AdminBurst = 50, 1 }).start(t)
 	a, began := w.as(t, identity.AdminReader), time.Now()
 	for range 6 {
-		if _, err := a.Status(testContext(t), &adminv1.Empty{}); err != nil {
+		if _, err := a.Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -461,16 +462,16 @@ func TestAdminsWaitForATurn(t *testing.T) {
 	}
 }
 
-// Who has an SVID and no power stays a stranger, whatever he says in the handshake: his connections give way to others'.
+// A caller with an SVID and no role stays a stranger whatever its ALPN, so its connections give way to others.
 func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
 	w := newWorldOn(t, ListenConfig{MaxStrangers: 2}).start(t)
 	admin := w.as(t, identity.AdminReader)
-	if _, err := admin.Status(testContext(t), &adminv1.Empty{}); err != nil {
+	if _, err := admin.Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
 	for range 3 {
-		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).Status(testContext(t), &adminv1.Empty{})
-		wantCode(t, err, codes.PermissionDenied)
+		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).Status(servertest.Context(t), &adminv1.Empty{})
+		servertest.WantCode(t, err, codes.PermissionDenied)
 	}
 	n, enlisted := w.port.Counts()
 	if n > 2 || enlisted != 1 {
@@ -478,19 +479,19 @@ func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
 	}
 	// They get no more memory than guests do.
 	big := &adminv1.Entry{Hint: strings.Repeat("x", rpc.MaxGuestMessage+1)}
-	_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).CreateEntry(testContext(t), big)
-	wantCode(t, err, codes.ResourceExhausted, "larger than max")
-	_, err = w.as(t, identity.AdminOperator).CreateEntry(testContext(t), big)
-	wantCode(t, err, codes.InvalidArgument)
+	_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).CreateEntry(servertest.Context(t), big)
+	servertest.WantCode(t, err, codes.ResourceExhausted, "larger than max")
+	_, err = w.as(t, identity.AdminOperator).CreateEntry(servertest.Context(t), big)
+	servertest.WantCode(t, err, codes.InvalidArgument)
 }
 
-// Who could have an admin's ID before it was one does not become an admin by having kept an SVID.
+// An SVID from before its ID became an admin's gives no role.
 func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
 	w := newWorld(t).start(t)
 	early := w.certificate(t, "/ops/chief") // minted while it was a workload's ID like any other
 	e := w.adminEntry(t, "/ops/chief", identity.AdminSecurity)
 	call := func(c *tls.Certificate) error {
-		_, err := adminv1.NewAdminClient(w.dialAdmin(t, c)).Status(testContext(t), &adminv1.Empty{})
+		_, err := adminv1.NewAdminClient(w.dialAdmin(t, c)).Status(servertest.Context(t), &adminv1.Empty{})
 		return err
 	}
 	since := func(at time.Time) {
@@ -502,7 +503,7 @@ func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
 	}
 	since(time.Now().Add(time.Minute))
 	w.ahead.Store(int64(2 * time.Minute))
-	wantCode(t, call(early), codes.PermissionDenied, "was made an admin: get a new one")
+	servertest.WantCode(t, call(early), codes.PermissionDenied, "was made an admin: get a new one")
 	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" || e.Who.Role != "" {
 		t.Errorf("recorded as %+v", e)
 	}
@@ -513,7 +514,7 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 	w := newUpperCluster(t)
 	w.adminEntry(t, "/boss", identity.AdminSecurity)
 	ok := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/boss")))
-	if _, err := ok.Status(testContext(t), &adminv1.Empty{}); err != nil {
+	if _, err := ok.Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
 	below := w.nested(t, "/below")
@@ -538,7 +539,7 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 		ca *ca.CA
 		td spiffeid.TrustDomain
 	}{"below": {below, w.td}, "foreign": {foreign, td}} {
-		key, _ := newKey(t)
+		key, _ := servertest.NewKey(t)
 		p, err := c.ca.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(c.td, "/boss"), PublicKey: key.Public()})
 		if err != nil {
 			t.Fatal(err)
@@ -548,7 +549,7 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 			t.Fatal(err)
 		}
 		conn := w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})
-		if _, err := adminv1.NewAdminClient(conn).Status(testContext(t), &adminv1.Empty{}); status.Code(err) != codes.Unavailable {
+		if _, err := adminv1.NewAdminClient(conn).Status(servertest.Context(t), &adminv1.Empty{}); status.Code(err) != codes.Unavailable {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -559,10 +560,10 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 	w, u := newUpperWorld(t)
 	w.start(t)
 	w.adminEntry(t, "/boss", identity.AdminSecurity)
-	if _, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/boss"))).Status(testContext(t), &adminv1.Empty{}); err != nil {
+	if _, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/boss"))).Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
-	a, der, err := ca.NewX509AuthorityUnder(testContext(t), w.td, u, time.Hour, time.Now)
+	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -578,7 +579,7 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	key, _ := newKey(t)
+	key, _ := servertest.NewKey(t)
 	p, err := beside.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(w.td, "/boss"), PublicKey: key.Public()})
 	if err != nil {
 		t.Fatal(err)
@@ -587,21 +588,9 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = adminv1.NewAdminClient(w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})).Status(testContext(t), &adminv1.Empty{})
-	wantCode(t, err, codes.PermissionDenied, "not issued by a member of this cluster")
+	_, err = adminv1.NewAdminClient(w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})).Status(servertest.Context(t), &adminv1.Empty{})
+	servertest.WantCode(t, err, codes.PermissionDenied, "not issued by a member of this cluster")
 	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" {
 		t.Errorf("recorded as %+v", e)
-	}
-}
-
-func TestConfiguredAdminsAreChecked(t *testing.T) {
-	for id, role := range map[string]identity.AdminRole{
-		"spiffe://example.org/countersign/member/m1": identity.AdminReader, "spiffe://other.org/x": identity.AdminReader,
-		"spiffe://example.org": identity.AdminReader, "spiffe://example.org/x": "root",
-	} {
-		c := Config{TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), AdminRoles: map[spiffeid.ID]identity.AdminRole{spiffeid.RequireFromString(id): role}}
-		if err := c.checkAdmins(); !errors.Is(err, identity.ErrInvalid) {
-			t.Errorf("%s as %s: %v", id, role, err)
-		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -19,6 +20,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 )
 
 type servedRPC struct {
@@ -40,7 +42,7 @@ func rpcsOf(s *grpc.Server) []servedRPC {
 // try calls an RPC with an empty message and returns how it ended.
 func try(t *testing.T, conn *grpc.ClientConn, r servedRPC) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), deadline)
+	ctx, cancel := context.WithTimeout(context.Background(), servertest.Deadline)
 	defer cancel()
 	if !r.streaming {
 		return conn.Invoke(ctx, r.method, &emptypb.Empty{}, &emptypb.Empty{})
@@ -132,7 +134,7 @@ func TestUnknownMethodHasNoRule(t *testing.T) {
 	_, cert := w.agent(t, "a1", "")
 	for _, conn := range []*grpc.ClientConn{w.dial(t, nil), w.dial(t, cert)} {
 		err := try(t, conn, servedRPC{method: "/countersign.admin.v1.Admin/CreateToken"}) // not on this port
-		wantCode(t, err, codes.Unimplemented)
+		servertest.WantCode(t, err, codes.Unimplemented)
 	}
 }
 
@@ -142,7 +144,7 @@ func TestAgentsThatAreRefused(t *testing.T) {
 	evicted, evictedCert := w.agent(t, "evicted", "")
 	_, goodCert := w.agent(t, "good", "")
 	unknownCert := w.certificate(t, "/countersign/agent/join/unknown")
-	ctx := testContext(t)
+	ctx := servertest.Context(t)
 	if err := w.state.BanAgent(ctx, banned.ID); err != nil {
 		t.Fatal(err)
 	}
@@ -174,13 +176,13 @@ func TestGuestsAreRateLimited(t *testing.T) {
 	conn := w.dial(t, nil)
 	r := servedRPC{method: "/countersign.workload.v1.Workload/IssueX509"}
 	for range 3 {
-		wantCode(t, try(t, conn, r), codes.InvalidArgument)
+		servertest.WantCode(t, try(t, conn, r), codes.InvalidArgument)
 	}
-	wantCode(t, try(t, conn, r), codes.ResourceExhausted, "too many calls")
-	wantCode(t, try(t, conn, servedRPC{method: "/countersign.member.v1.Member/Join"}), codes.ResourceExhausted)
-	wantCode(t, try(t, conn, servedRPC{"/countersign.node.v1.Node/Attest", true}), codes.ResourceExhausted)
+	servertest.WantCode(t, try(t, conn, r), codes.ResourceExhausted, "too many calls")
+	servertest.WantCode(t, try(t, conn, servedRPC{method: "/countersign.member.v1.Member/Join"}), codes.ResourceExhausted)
+	servertest.WantCode(t, try(t, conn, servedRPC{"/countersign.node.v1.Node/Attest", true}), codes.ResourceExhausted)
 	// Agents are not strangers, even from the same address.
-	wantCode(t, try(t, w.dial(t, cert), r), codes.InvalidArgument, "no requests")
+	servertest.WantCode(t, try(t, w.dial(t, cert), r), codes.InvalidArgument, "no requests")
 }
 
 // Each SVID is a record in the audit log: one agent must not fill it.
@@ -204,14 +206,24 @@ func TestAgentsAreRateLimited(t *testing.T) {
 		t.Fatalf("result %v", r)
 	}
 	client := workloadv1.NewWorkloadClient(conn)
-	_, err := client.IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"a"}})
-	wantCode(t, err, codes.ResourceExhausted)
-	_, err = client.IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 2)})
-	wantCode(t, err, codes.ResourceExhausted, "/a1 ")
-	if x, j := len(w.audit.find(audit.IssueX509, audit.OK)), len(w.audit.find(audit.IssueJWT, audit.OK)); x != 6 || j != 0 {
+	_, err := client.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"a"}})
+	servertest.WantCode(t, err, codes.ResourceExhausted)
+	_, err = client.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 2)})
+	servertest.WantCode(t, err, codes.ResourceExhausted, "/a1 ")
+	if x, j := len(w.audit.Find(audit.IssueX509, audit.OK)), len(w.audit.Find(audit.IssueJWT, audit.OK)); x != 6 || j != 0 {
 		t.Errorf("%d X.509-SVIDs and %d JWT-SVIDs are on record, want 6 and none", x, j)
 	}
 	if r := w.issueOne(t, w.dial(t, other), ev); r.Error != nil {
 		t.Errorf("another agent: %v", r.Error)
+	}
+}
+
+func TestFuzzSeedsExist(t *testing.T) {
+	for name, pkg := range map[string]string{
+		"FuzzHub": "push", "FuzzSyncRequest": "push", "FuzzEvidence": "issuance", "FuzzDownstreamKeys": "authority",
+	} {
+		if seeds, _ := filepath.Glob(filepath.Join(pkg, "testdata", "fuzz", name, "*")); len(seeds) == 0 {
+			t.Errorf("%s has no seeds: is testdata there?", name)
+		}
 	}
 }

@@ -19,7 +19,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -86,13 +88,13 @@ func (s *syncer) next() *nodev1.SyncResponse {
 		return m
 	case err := <-s.end:
 		s.t.Fatalf("the stream ended: %v", err)
-	case <-time.After(deadline):
+	case <-time.After(servertest.Deadline):
 		s.t.Fatal("no message")
 	}
 	return nil
 }
 
-// wantChanged waits until the handles, and no others, were told; more than one message may tell them.
+// wantChanged waits for notifications of exactly these handles, in any number of messages.
 func (s *syncer) wantChanged(want ...uint64) {
 	s.t.Helper()
 	var got []uint64
@@ -105,20 +107,15 @@ func (s *syncer) wantChanged(want ...uint64) {
 	}
 }
 
-// settle waits until the member has taken all that was said so far.
+// settle waits until the member has handled all messages sent so far.
 func (s *syncer) settle() {
 	s.t.Helper()
 	want := uint64(1)<<40 + s.w.acks.Add(1) // no other stream's
 	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{Revision: want}}})
-	eventually(s.t, "the member has listened", func() bool {
-		found := false
-		s.w.srv.hub.mu.Lock()
-		defer s.w.srv.hub.mu.Unlock()
-		for sess := range s.w.srv.hub.sessions {
-			rev, _ := sess.acked()
-			found = found || rev == want
-		}
-		return found
+	servertest.Eventually(s.t, "the member has listened", func() bool {
+		return slices.ContainsFunc(s.w.srv.access.ActiveAgents(), func(a identity.Agent) bool {
+			return s.w.srv.push.AgentStatus(a.ID).Revision == want
+		})
 	})
 }
 
@@ -126,7 +123,7 @@ func (s *syncer) settle() {
 func (w *world) wantNothing(s *syncer) {
 	s.t.Helper()
 	s.settle()
-	if err := w.state.PutMember(testContext(s.t), identity.Member{ID: "probe", Address: fmt.Sprintf("probe-%d:1", time.Now().UnixNano())}); err != nil {
+	if err := w.state.PutMember(servertest.Context(s.t), identity.Member{ID: "probe", Address: fmt.Sprintf("probe-%d:1", time.Now().UnixNano())}); err != nil {
 		s.t.Fatal(err)
 	}
 	if m := s.next(); m.GetState().GetMembers() == nil || m.GetState().GetBundles() != nil {
@@ -138,8 +135,8 @@ func (s *syncer) wantEnd(code codes.Code, words ...string) {
 	s.t.Helper()
 	select {
 	case err := <-s.end:
-		wantCode(s.t, err, code, words...)
-	case <-time.After(deadline):
+		servertest.WantCode(s.t, err, code, words...)
+	case <-time.After(servertest.Deadline):
 		s.t.Fatal("the stream goes on")
 	}
 }
@@ -182,14 +179,14 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 	w.wantNothing(s) // concerns nobody here
 
 	e.Hint = "new"
-	e, err := w.admin(t).UpdateEntry(testContext(t), e)
+	e, err := w.admin(t).UpdateEntry(servertest.Context(t), e)
 	if err != nil {
 		t.Fatal(err)
 	}
 	s.wantChanged(1)
 	ask(1)
 
-	if _, err := w.admin(t).DeleteEntry(testContext(t), &adminv1.NameRequest{Name: e.Id}); err != nil {
+	if _, err := w.admin(t).DeleteEntry(servertest.Context(t), &adminv1.NameRequest{Name: e.Id}); err != nil {
 		t.Fatal(err)
 	}
 	s.wantChanged(1)
@@ -200,7 +197,7 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 	k, _ := w.state.KubeCluster(cluster)
 	off := *k
 	off.DefaultID = ""
-	if _, err := w.state.PutKubeCluster(testContext(t), off, true); err != nil {
+	if _, err := w.state.PutKubeCluster(servertest.Context(t), off, true); err != nil {
 		t.Fatal(err)
 	}
 	s.wantChanged(1, 2)
@@ -209,7 +206,7 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 			t.Fatalf("result %v: want none", r)
 		}
 	}
-	w.wantNothing(s) // nothing is what they hold
+	w.wantNothing(s) // they hold no entry
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:c1"}, SpiffeId: "spiffe://example.org/all/{k8s:ns}"})
 	s.wantChanged(1, 2)
 	ask(1)
@@ -224,7 +221,7 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 	if m := s.next().GetChanged(); !slices.Equal(m.GetEnded(), []uint64{1}) || len(m.GetHandles()) != 0 {
 		t.Fatalf("message %v: want the pod's end", m)
 	}
-	if _, err := w.admin(t).DeleteKubeCluster(testContext(t), &adminv1.NameRequest{Name: cluster}); err != nil {
+	if _, err := w.admin(t).DeleteKubeCluster(servertest.Context(t), &adminv1.NameRequest{Name: cluster}); err != nil {
 		t.Fatal(err)
 	}
 	s.wantChanged(1) // its evidence is worth nothing any more
@@ -248,7 +245,7 @@ func TestSyncTellsWhatWasMissed(t *testing.T) {
 	}
 }
 
-// TestSyncIsPatient: an agent that comes back with the same is not told again at once, for ever.
+// TestSyncIsPatient: an agent that keeps reporting the same outdated entries is notified with growing delays.
 func TestSyncIsPatient(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
@@ -259,11 +256,11 @@ func TestSyncIsPatient(t *testing.T) {
 	s.wantChanged(7)
 	const times = 500
 	start, told := time.Now(), 0
-	for range times { // it will not learn: the second telling is a second away, the later ones more
+	for range times { // the second notification comes after a second, and later ones more slowly
 		s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Set: []*nodev1.Watch_Workload{stuck}}}})
 	}
 	s.settle()
-	if err := w.state.PutMember(testContext(t), identity.Member{ID: "probe", Address: "probe:1"}); err != nil {
+	if err := w.state.PutMember(servertest.Context(t), identity.Member{ID: "probe", Address: "probe:1"}); err != nil {
 		t.Fatal(err)
 	}
 	for s.next().GetState().GetMembers() == nil {
@@ -282,7 +279,7 @@ func TestSyncNoticesExpiry(t *testing.T) {
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, cert)
 	s := w.sync(t, conn)
-	e, err := w.state.CreateEntry(testContext(t), time.Now(), identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x", ExpiresAt: time.Now().Add(300 * time.Millisecond)})
+	e, err := w.state.CreateEntry(servertest.Context(t), time.Now(), identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x", ExpiresAt: time.Now().Add(300 * time.Millisecond)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -301,24 +298,24 @@ func TestSyncEnds(t *testing.T) {
 	evicted, cert2 := w.agent(t, "evicted", "")
 	_, cert3 := w.agent(t, "good", "")
 	s1, s2, s3 := w.sync(t, w.dial(t, cert1)), w.sync(t, w.dial(t, cert2)), w.sync(t, w.dial(t, cert3))
-	if _, err := w.admin(t).BanAgent(testContext(t), &adminv1.NameRequest{Name: banned.ID}); err != nil {
+	if _, err := w.admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: banned.ID}); err != nil {
 		t.Fatal(err)
 	}
 	s1.wantEnd(codes.PermissionDenied, "banned")
-	if _, err := w.admin(t).EvictAgent(testContext(t), &adminv1.NameRequest{Name: evicted.ID}); err != nil {
+	if _, err := w.admin(t).EvictAgent(servertest.Context(t), &adminv1.NameRequest{Name: evicted.ID}); err != nil {
 		t.Fatal(err)
 	}
 	s2.wantEnd(codes.PermissionDenied, "evicted")
 	// At once, and not "not yet", though its SVID is new.
 	back := w.openSync(t, w.dial(t, cert2))
 	_, err := back.stream.Recv()
-	wantCode(t, err, codes.PermissionDenied, "evicted")
+	servertest.WantCode(t, err, codes.PermissionDenied, "evicted")
 	w.wantNothing(s3)
 	w.stale.Store(int64(2 * time.Hour))
 	s3.wantEnd(codes.Unavailable, "max_staleness")
 	again := w.openSync(t, w.dial(t, cert3))
 	_, err = again.stream.Recv()
-	wantCode(t, err, codes.Unavailable, "max_staleness")
+	servertest.WantCode(t, err, codes.Unavailable, "max_staleness")
 }
 
 func TestSyncEndsWithTheServer(t *testing.T) {
@@ -332,7 +329,7 @@ func TestSyncEndsWithTheServer(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-	case <-time.After(deadline):
+	case <-time.After(servertest.Deadline):
 		t.Fatal("Run does not end")
 	}
 }
@@ -345,7 +342,7 @@ func TestSyncEndsWithTheSVID(t *testing.T) {
 	s := w.openSync(t, w.dial(t, cert))
 	for {
 		if _, err := s.stream.Recv(); err != nil {
-			wantCode(t, err, codes.Unauthenticated, "expired")
+			servertest.WantCode(t, err, codes.Unauthenticated, "expired")
 			return
 		}
 	}
@@ -364,12 +361,12 @@ func TestSyncRefusesNonsense(t *testing.T) {
 		"empty":              {{}},
 		"hello twice":        {hello, hello},
 		"a bad selector":     {hello, set(&nodev1.Watch_Workload{Selectors: []string{"nonsense"}})},
-		"too many selectors": {hello, set(&nodev1.Watch_Workload{Selectors: manySelectors(maxWatchSelectors + 1)})},
-		"too many entries":   {hello, set(&nodev1.Watch_Workload{Selectors: []string{"unix:uid:1"}, Entries: make([]*nodev1.Watch_EntryRef, maxIdentities+1)})},
-		"a long entry ID":    {hello, set(&nodev1.Watch_Workload{Selectors: []string{"unix:uid:1"}, Entries: []*nodev1.Watch_EntryRef{{Id: strings.Repeat("x", maxEntryID+1)}}})},
+		"too many selectors": {hello, set(&nodev1.Watch_Workload{Selectors: manySelectors(push.MaxWatchSelectors + 1)})},
+		"too many entries":   {hello, set(&nodev1.Watch_Workload{Selectors: []string{"unix:uid:1"}, Entries: make([]*nodev1.Watch_EntryRef, rpc.MaxIdentities+1)})},
+		"a long entry ID":    {hello, set(&nodev1.Watch_Workload{Selectors: []string{"unix:uid:1"}, Entries: []*nodev1.Watch_EntryRef{{Id: strings.Repeat("x", push.MaxEntryID+1)}}})},
 	} {
 		t.Run(name, func(t *testing.T) {
-			stream, err := nodev1.NewNodeClient(conn).Sync(testContext(t))
+			stream, err := nodev1.NewNodeClient(conn).Sync(servertest.Context(t))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -381,53 +378,8 @@ func TestSyncRefusesNonsense(t *testing.T) {
 			for err == nil {
 				_, err = stream.Recv()
 			}
-			wantCode(t, err, codes.InvalidArgument)
+			servertest.WantCode(t, err, codes.InvalidArgument)
 		})
-	}
-}
-
-// What one agent makes a member remember is bounded, and what it gives up is its again.
-func TestHubBoundsAnAgent(t *testing.T) {
-	h := newHub(func([]identity.Selector) ([]*identity.Entry, bool) { return nil, true }, time.Now)
-	s, err := h.open(rpc.Caller{}, "a", "")
-	if err != nil {
-		t.Fatal(err)
-	}
-	long := func(i int) []identity.Selector {
-		return []identity.Selector{identity.Selector(fmt.Sprintf("unix:path:/%06d/%s", i, strings.Repeat("x", 1<<20)))}
-	}
-	n := 0
-	for ; ; n++ {
-		if err = h.set(s, uint64(n), long(n), nil); err != nil {
-			break
-		}
-	}
-	if !errors.Is(err, identity.ErrExhausted) || n == 0 || n > maxWeight>>20 {
-		t.Fatalf("after %d MiB: %v", n, err)
-	}
-	if err := h.set(s, 0, long(0), nil); err != nil { // instead of what it was
-		t.Error(err)
-	}
-	h.unset(s, 1)
-	if err := h.set(s, uint64(n), long(n), nil); err != nil {
-		t.Errorf("after one was given up: %v", err)
-	}
-	h.remove(s)
-	if s.weight != 0 || len(h.postings) != 0 {
-		t.Errorf("%d bytes, %d postings are left of a stream that ended", s.weight, len(h.postings))
-	}
-	// As many as may be, as they usually are.
-	if s, err = h.open(rpc.Caller{}, "a", ""); err != nil {
-		t.Fatal(err)
-	}
-	for i := range maxWatches {
-		sel := []identity.Selector{"agent:id:spiffe://example.org/countersign/agent/kube/east/node-with-a-name-17", "agent:kind:kube", "agent:kube-cluster:east",
-			"agent:kube-node:node-with-a-name-17", "k8s:cluster:east", "k8s:node-name:node-with-a-name-17", "k8s:ns:a-namespace-of-some-team",
-			identity.Selector(fmt.Sprintf("k8s:pod-name:a-deployment-7c9f8d6b5-%05d", i)), identity.Selector(fmt.Sprintf("k8s:pod-uid:0a1b2c3d-0000-4000-8000-%012d", i)),
-			"k8s:sa:the-service-account", "unix:gid:1000", "unix:path:/usr/local/bin/the-server", "unix:uid:1000"}
-		if err := h.set(s, uint64(i), sel, []held{{id: "ABCDEFGHIJKLMNOPQRSTUVWXYZ"}}); err != nil {
-			t.Fatalf("workload %d: %v", i, err)
-		}
 	}
 }
 
@@ -436,14 +388,14 @@ func TestSyncManyStreamsOfOneAgent(t *testing.T) {
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, cert)
 	first := w.sync(t, conn)
-	for range maxSessions {
+	for range push.MaxSessions {
 		w.sync(t, conn)
 	}
 	first.wantEnd(codes.ResourceExhausted, "newer")
 }
 
-// TestStuckAgentBlocksNobody: an agent never reads; what it is told is merged, others are told at once, and its
-// ban still ends it here.
+// TestStuckAgentBlocksNobody: while one agent never reads, others are notified at once, and a ban still ends its
+// session.
 func TestStuckAgentBlocksNobody(t *testing.T) {
 	w := newWorld(t).start(t)
 	stuck, cert1 := w.agent(t, "stuck", "")
@@ -455,7 +407,7 @@ func TestStuckAgentBlocksNobody(t *testing.T) {
 		set[i] = &nodev1.Watch_Workload{Handle: uint64(i + 1<<40), Selectors: sel, Entries: []*nodev1.Watch_EntryRef{{Id: "gone"}}}
 	}
 	slow.watch(set...)
-	eventually(t, "the member knows the workloads", func() bool { return w.srv.hub.status(stuck.ID).workloads == len(set) })
+	servertest.Eventually(t, "the member knows the workloads", func() bool { return w.srv.push.AgentStatus(stuck.ID).Workloads == len(set) })
 	quick := w.sync(t, w.dial(t, cert2))
 	quick.watch(&nodev1.Watch_Workload{Handle: 1, Selectors: sel})
 	e := w.createEntry(t, &adminv1.Entry{Selectors: sel, SpiffeId: "spiffe://example.org/x"})
@@ -463,27 +415,16 @@ func TestStuckAgentBlocksNobody(t *testing.T) {
 		quick.wantChanged(1)
 		e.Hint = fmt.Sprint(i)
 		var err error
-		if e, err = w.admin(t).UpdateEntry(testContext(t), e); err != nil {
+		if e, err = w.admin(t).UpdateEntry(servertest.Context(t), e); err != nil {
 			t.Fatal(err)
 		}
 	}
-	w.srv.hub.mu.Lock()
-	sess := w.srv.hub.byAgent[stuck.ID][0]
-	w.srv.hub.mu.Unlock()
-	sess.mu.Lock()
-	pending := len(sess.mail.changed) + len(sess.mail.ended)
-	sess.mu.Unlock()
-	if pending > len(set) {
-		t.Fatalf("%d handles wait for %d workloads", pending, len(set))
-	}
-	if err := w.state.BanAgent(testContext(t), stuck.ID); err != nil {
+	if err := w.state.BanAgent(servertest.Context(t), stuck.ID); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the stuck session is gone", func() bool { return !w.srv.hub.status(stuck.ID).connected })
-	eventually(t, "nothing of it is left", func() bool {
-		w.srv.hub.mu.Lock()
-		defer w.srv.hub.mu.Unlock()
-		return len(w.srv.hub.postings) == 1 && len(w.srv.hub.sessions) == 1
+	servertest.Eventually(t, "the stuck session is gone", func() bool { return !w.srv.push.AgentStatus(stuck.ID).Connected })
+	servertest.Eventually(t, "nothing of it is left", func() bool {
+		return w.srv.push.CountWorkloads([]identity.Selector{"agent:kind:join_token"}) == 1 && w.srv.push.ConnectedAgents() == 1
 	})
 }
 
@@ -495,9 +436,9 @@ func TestAgentsAreListed(t *testing.T) {
 	s.watch(&nodev1.Watch_Workload{Handle: 1, Selectors: []string{"unix:uid:1"}, Entries: []*nodev1.Watch_EntryRef{{Id: "e"}}}, &nodev1.Watch_Workload{Handle: 2, Selectors: []string{"unix:uid:2"}})
 	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{Revision: 1 << 50, BundleSequence: 2}}})
 	var got *adminv1.Agent
-	eventually(t, "the acknowledgement is seen", func() bool {
+	servertest.Eventually(t, "the acknowledgement is seen", func() bool {
 		var err error
-		if got, err = w.admin(t).GetAgent(testContext(t), &adminv1.NameRequest{Name: a.ID}); err != nil {
+		if got, err = w.admin(t).GetAgent(servertest.Context(t), &adminv1.NameRequest{Name: a.ID}); err != nil {
 			t.Fatal(err)
 		}
 		return got.AckedRevision == 1<<50
@@ -505,11 +446,11 @@ func TestAgentsAreListed(t *testing.T) {
 	if !got.Connected || got.Version != "v1" || got.Workloads != 1 || got.AckedBundleSequence != 2 || got.KubeNode != "node-1" {
 		t.Fatalf("agent %v", got)
 	}
-	all, err := w.admin(t).ListAgents(testContext(t), &adminv1.ListRequest{PageSize: 1})
+	all, err := w.admin(t).ListAgents(servertest.Context(t), &adminv1.ListRequest{PageSize: 1})
 	if err != nil || len(all.Agents) != 1 || all.NextPageToken == "" {
 		t.Fatalf("page %v, error %v", all, err)
 	}
-	all, err = w.admin(t).ListAgents(testContext(t), &adminv1.ListRequest{PageToken: all.NextPageToken})
+	all, err = w.admin(t).ListAgents(servertest.Context(t), &adminv1.ListRequest{PageToken: all.NextPageToken})
 	if err != nil || len(all.Agents) != 1 || all.NextPageToken != "" || all.Agents[0].Connected {
 		t.Fatalf("page %v, error %v", all, err)
 	}
@@ -545,7 +486,7 @@ func TestResetCatchesUp(t *testing.T) {
 
 func TestBundleIsPushed(t *testing.T) {
 	w := newWorld(t).start(t)
-	eventually(t, "the authorities are kept for the next start", func() bool { return w.kept.Load() > 0 })
+	servertest.Eventually(t, "the authorities are kept for the next start", func() bool { return w.kept.Load() > 0 })
 	_, cert := w.agent(t, "a1", "")
 	s := w.sync(t, w.dial(t, cert))
 	w.wantNothing(s)
@@ -554,11 +495,11 @@ func TestBundleIsPushed(t *testing.T) {
 		t.Fatal(err)
 	}
 	next.State = identity.AuthorityPrepared
-	if next.SealedKey, err = fakeSeal(key, identity.AuthorityAD(w.td, next.Kind, next.ID)); err != nil {
+	if next.SealedKey, err = servertest.FakeSeal(key, identity.AuthorityAD(w.td, next.Kind, next.ID)); err != nil {
 		t.Fatal(err)
 	}
 	before := w.state.Bundle().Sequence
-	if _, err := w.state.PrepareAuthority(testContext(t), time.Now(), next); err != nil {
+	if _, err := w.state.PrepareAuthority(servertest.Context(t), time.Now(), next); err != nil {
 		t.Fatal(err)
 	}
 	b := s.next().GetState().GetBundles().GetOwn()
@@ -571,19 +512,19 @@ func TestBundleIsPushed(t *testing.T) {
 func TestEmptyStateKeepsTheCA(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.state.Install(func(s *storetest.Snapshot) { clear(s.Authorities) })
-	w.srv.changed([]identity.Change{{Reset: true}})
+	w.srv.applyChanges([]identity.Change{{Reset: true}})
 	if err := w.srv.Ready(); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// TestMemberCatchesUp: an agent that has seen more at another member is served once this one knows as much, and is told the truth if that
-// takes too long. A recovered cluster's revisions begin anew.
+// TestMemberCatchesUp: an agent that saw a newer revision elsewhere is served once this member has it, or gets the
+// older revision after a timeout. A recovered cluster's revisions start again.
 func TestMemberCatchesUp(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
 	hello := func(revision, sequence uint64) (*nodev1.SyncResponse, time.Duration) {
-		ctx, cancel := context.WithCancel(testContext(t))
+		ctx, cancel := context.WithCancel(servertest.Context(t))
 		defer cancel()
 		stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(ctx)
 		if err != nil {
@@ -601,7 +542,7 @@ func TestMemberCatchesUp(t *testing.T) {
 	}
 	is, sequence := w.state.Revision(), w.state.Bundle().Sequence
 	go func() {
-		for w.srv.hub.agents() == 0 { // it waits
+		for w.srv.push.ConnectedAgents() == 0 { // it waits
 			runtime.Gosched()
 		}
 		w.state.Install(func(*storetest.Snapshot) {})
@@ -609,11 +550,11 @@ func TestMemberCatchesUp(t *testing.T) {
 	if m, _ := hello(is+1, sequence); m.Revision < is+1 {
 		t.Errorf("it answered at revision %d: want %d", m.Revision, is+1)
 	}
-	if m, took := hello(is+1000, sequence); m.Revision >= is+1000 || took < catchUpTime {
+	if m, took := hello(is+1000, sequence); m.Revision >= is+1000 || took < push.CatchUpTime {
 		t.Errorf("it answered at revision %d after %v", m.Revision, took)
 	}
 	w.state.Install(func(s *storetest.Snapshot) { s.Sequence += identity.RecoveredBy })
-	if m, took := hello(is+1000, sequence); m.Revision >= is+1000 || took >= catchUpTime {
+	if m, took := hello(is+1000, sequence); m.Revision >= is+1000 || took >= push.CatchUpTime {
 		t.Errorf("of another history: revision %d after %v", m.Revision, took)
 	}
 }

@@ -12,53 +12,54 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
 // countedTokens counts the writes of tokens that are to be spent.
 type countedTokens struct {
-	TokenWriter
+	State
 	n atomic.Int64
 }
 
 func (c *countedTokens) UseJoinToken(ctx context.Context, now time.Time, hash []byte, purpose string) (identity.JoinToken, error) {
 	c.n.Add(1)
-	return c.TokenWriter.UseJoinToken(ctx, now, hash, purpose)
+	return c.State.UseJoinToken(ctx, now, hash, purpose)
 }
 
 // A secret that somebody made up costs no write.
 func TestUnknownTokensAreNotWritten(t *testing.T) {
 	var c *countedTokens
 	w := newWorld(t, func(cfg *Config) {
-		c = &countedTokens{TokenWriter: cfg.Writes.TokenWriter}
-		cfg.Writes.TokenWriter = c
+		c = &countedTokens{State: cfg.State}
+		cfg.State = c
 	}).start(t)
 	for _, level := range []uint32{1, 2} {
 		w.state.ForceLevel(level)
 		secret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
 		w.state.Install(func(s *storetest.Snapshot) { clear(s.JoinTokens) }) // it is forgotten
-		_, pub := newKey(t)
+		_, pub := servertest.NewKey(t)
 		_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
-		wantCode(t, err, codes.Unauthenticated, "no such join token")
-		_, err = memberv1.NewMemberClient(w.dial(t, nil)).Join(testContext(t), &memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
-		wantCode(t, err, codes.Unauthenticated, "no such join token")
+		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
+		_, err = memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t), &memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
+		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
 	}
 	if n := c.n.Load(); n != 0 {
 		t.Errorf("%d writes", n)
 	}
 }
 
-// Nor does one that was used, nor a record that somebody had proven himself. It is told without a leader too: whoever has used it may
-// have a lasting key to show.
+// A used token causes neither a write nor an attempt record. The refusal needs no leader, so that the agent can go on
+// to show its lasting key.
 func TestUsedTokenIsNotWritten(t *testing.T) {
 	w := newestWorld(t)
 	_, secret, _, _, _ := w.joined(t)
-	before, proven := w.state.Log.Proposed("admit_agent"), len(w.audit.find(audit.AttestNode, audit.Attempted))
+	before, proven := w.state.Log.Proposed("admit_agent"), len(w.audit.Find(audit.AttestNode, audit.Attempted))
 	w.state.Log.Fail(identity.ErrUnavailable)
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
-	wantCode(t, err, codes.FailedPrecondition, "used")
-	if again := len(w.audit.find(audit.AttestNode, audit.Attempted)); w.state.Log.Proposed("admit_agent") != before || again != proven {
+	servertest.WantCode(t, err, codes.FailedPrecondition, "used")
+	if again := len(w.audit.Find(audit.AttestNode, audit.Attempted)); w.state.Log.Proposed("admit_agent") != before || again != proven {
 		t.Errorf("%d writes, and %d records of nodes that had proven themselves", w.state.Log.Proposed("admit_agent")-before, again-proven)
 	}
 }

@@ -32,20 +32,23 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/authority"
+	"countersign.io/countersign/server/membership"
+	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
 const (
-	deadline = 30 * time.Second // for what must happen; never what a test waits for when all is well
-	issuer   = "https://kube.test"
-	cluster  = "c1"
+	issuer  = "https://kube.test"
+	cluster = "c1"
 )
 
 // world is one member in this process, on the real store with a synchronous log in place of raft.
@@ -59,7 +62,7 @@ type world struct {
 	socket   string
 	kubeKey  crypto.Signer // of the kube cluster's tokens: ECDSA, or RSA as most real ones
 	log      *lockedBuffer
-	audit    *fakeAudit
+	audit    *servertest.Audit
 	ahead    atomic.Int64 // of the server's clock
 	stale    atomic.Int64
 	acks     atomic.Uint64 // see syncer.settle
@@ -70,19 +73,6 @@ type world struct {
 	stop     context.CancelFunc
 	finished chan error
 	raft     chan net.Conn
-}
-
-// countedSweeps makes the leader sweep at every opportunity, and counts how often it does.
-type countedSweeps struct {
-	*storetest.State
-	n *atomic.Int64
-}
-
-func (countedSweeps) SweepDue(time.Time) bool { return true }
-
-func (c countedSweeps) Sweep(ctx context.Context, now time.Time) error {
-	c.n.Add(1)
-	return c.State.Sweep(ctx, now)
 }
 
 // lockedBuffer collects the log, so that tests can look for what must not be in it.
@@ -103,22 +93,8 @@ func (l *lockedBuffer) String() string {
 	return l.b.String()
 }
 
-// sealer only looks like one.
-func fakeSeal(plain, ad []byte) ([]byte, error) {
-	return append(append([]byte("sealed|"), ad...), plain...), nil
-}
-
-func (w *world) open(a identity.Authority) (crypto.Signer, error) {
-	der, ok := bytes.CutPrefix(a.SealedKey, append([]byte("sealed|"), identity.AuthorityAD(w.td, a.Kind, a.ID)...))
-	if !ok {
-		return nil, errors.New("sealed for another place")
-	}
-	key, err := x509.ParsePKCS8PrivateKey(der)
-	if err != nil {
-		return nil, err
-	}
-	return key.(crypto.Signer), nil
-}
+// storeOf returns the store of a world that is being configured.
+func storeOf(c *Config) *storetest.State { return c.State.(servertest.CountedSweeps).State }
 
 func newWorld(t testing.TB, edits ...func(*Config)) *world {
 	return newWorldOn(t, ListenConfig{}, edits...)
@@ -127,7 +103,7 @@ func newWorld(t testing.TB, edits ...func(*Config)) *world {
 func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	t.Helper()
 	w := &world{
-		td: spiffeid.RequireTrustDomainFromString("example.org"), log: &lockedBuffer{}, audit: &fakeAudit{},
+		td: spiffeid.RequireTrustDomainFromString("example.org"), log: &lockedBuffer{}, audit: &servertest.Audit{},
 		added: make(chan identity.Member, 8), finished: make(chan error, 1), raft: make(chan net.Conn, 8),
 	}
 	log := slog.New(slog.NewTextHandler(w.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
@@ -148,24 +124,31 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	must(err)
 	lc.TCP, err = net.Listen("tcp", "127.0.0.1:0")
 	must(err)
-	lc.TLS = ServerTLS(TLSConfig{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle, Authorities: w.state.Authorities})
+	lc.TLS = mtls.Server(mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle, Authorities: w.state.Authorities})
 	lc.Log = log
-	lc.Admin = func(id spiffeid.ID) bool { return w.srv.IsAdmin(id) }
+	lc.Admin = func(id spiffeid.ID) bool { return w.srv.access.IsAdmin(id) }
 	w.port, err = NewListener(lc)
 	must(err)
 	w.socket = filepath.Join(privateDir(t), "admin.sock")
 	admin, err := ListenAdmin(w.socket)
 	must(err)
 	cfg := Config{
-		TrustDomain: w.td, MemberID: "m1", Version: "test", Level: 2, Agents: w.port.Agents(), Guests: w.port.Guests(), Admins: w.port.Admins(), Candidates: w.port.Candidates(), Admin: admin,
-		CA: w.ca, State: State{w.state, w.state, w.state, w.state}, Writes: Writes{w.state, w.state, w.state, w.state, countedSweeps{w.state, &w.sweeps}}, Pods: w.pods,
-		Cluster: Cluster{
+		Self: peers.Self{
+			TrustDomain: w.td, MemberID: "m1", Version: "test", Level: 2, Log: log,
+			Now: func() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) },
+		},
+		Ports: Ports{
+			Agents: w.port.Agents(), Guests: w.port.Guests(), Admins: w.port.Admins(), Candidates: w.port.Candidates(), Admin: admin,
+			Limits: Limits{GuestRate: 1e6, GuestBurst: 1e6, TotalRate: 1e6, TotalBurst: 1e6},
+		},
+		CA: w.ca, State: servertest.CountedSweeps{State: w.state, N: &w.sweeps}, Issuing: Issuing{Pods: w.pods},
+		Cluster: peers.Cluster{
 			Staleness: func() time.Duration { return time.Duration(w.stale.Load()) },
-			Members: func() []MemberStatus {
-				out := []MemberStatus{{ID: "m1", Address: w.port.Addr().String(), Voter: true, Leader: true}}
+			Members: func() []peers.MemberStatus {
+				out := []peers.MemberStatus{{ID: "m1", Address: w.port.Addr().String(), Voter: true, Leader: true}}
 				for _, m := range w.state.Members() {
 					if m.ID != "m1" {
-						out = append(out, MemberStatus{ID: m.ID, Address: m.Address, Voter: w.promoted.Load()})
+						out = append(out, peers.MemberStatus{ID: m.ID, Address: m.Address, Voter: w.promoted.Load()})
 					}
 				}
 				return out
@@ -177,14 +160,12 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 			RemoveMember:   func(context.Context, string) error { return nil },
 			TransferLeader: func(context.Context, string) error { return nil },
 			ReadBarrier:    func(context.Context) error { return nil },
-			Health:         func(context.Context) ([]MemberHealth, error) { return nil, nil },
+			Health:         func(context.Context) ([]peers.MemberHealth, error) { return nil, nil },
 		},
-		Seal: fakeSeal, Open: w.open, Keyring: func() ([]byte, error) { return []byte("the keyring"), nil },
-		Keep:   func() error { w.kept.Add(1); return nil },
-		Limits: Limits{GuestRate: 1e6, GuestBurst: 1e6, TotalRate: 1e6, TotalBurst: 1e6},
-		Now:    func() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) },
-		Log:    log,
-		Audit:  w.audit,
+		Sealing:   membership.Sealing{Seal: servertest.FakeSeal, Keyring: func() ([]byte, error) { return []byte("the keyring"), nil }},
+		Authority: authority.Settings{Open: servertest.FakeOpen},
+		Disk:      Disk{Keep: func() error { w.kept.Add(1); return nil }},
+		Audit:     w.audit,
 	}
 	cfg.Clock.Uptime = func() time.Duration { return cfg.Now().Sub(time.Unix(0, 0)) } // tests move the clock as if the time passed
 	for _, e := range edits {
@@ -227,17 +208,8 @@ func (w *world) start(t testing.TB) *world {
 		w.stop()
 		wg.Wait()
 	})
-	eventually(t, "the member issues", func() bool { return w.srv.Ready() == nil && len(w.state.Members()) > 0 })
+	servertest.Eventually(t, "the member issues", func() bool { return w.srv.Ready() == nil && len(w.state.Members()) > 0 })
 	return w
-}
-
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	for end := time.Now().Add(deadline); !ok(); time.Sleep(2 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("never happened: %s", what)
-		}
-	}
 }
 
 // registerCluster registers the kube cluster whose tokens podToken makes.
@@ -254,7 +226,7 @@ func (w *world) registerCluster(t testing.TB, edits ...func(*identity.KubeCluste
 	if _, err := w.state.PutKubeCluster(context.Background(), k, true); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the verifier knows the cluster", func() bool {
+	servertest.Eventually(t, "the verifier knows the cluster", func() bool {
 		_, err := w.pods.Verify(context.Background(), []byte(w.podToken(t, pod{})))
 		return err == nil
 	})
@@ -316,20 +288,6 @@ func (w *world) podToken(t testing.TB, p pod) string {
 	return out
 }
 
-// newKey makes a P-256 key and its public half as it goes over the wire.
-func newKey(t testing.TB) (*ecdsa.PrivateKey, []byte) {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	der, err := x509.MarshalPKIXPublicKey(key.Public())
-	if err != nil {
-		t.Fatal(err)
-	}
-	return key, der
-}
-
 // certificate makes a TLS certificate for an ID, as the CA would sign it. Members make their own.
 func (w *world) certificate(t testing.TB, path string) *tls.Certificate {
 	t.Helper()
@@ -340,7 +298,7 @@ func (w *world) certificate(t testing.TB, path string) *tls.Certificate {
 		}
 		return c
 	}
-	key, _ := newKey(t)
+	key, _ := servertest.NewKey(t)
 	p, err := w.ca.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(w.td, path), PublicKey: key.Public()})
 	if err != nil {
 		t.Fatal(err)
@@ -377,7 +335,7 @@ func (w *world) dial(t testing.TB, cert *tls.Certificate) *grpc.ClientConn {
 	if err != nil {
 		t.Fatal(err)
 	}
-	conf, err := PinnedTLS(node.Pin(root.RawSubjectPublicKeyInfo), w.td)
+	conf, err := mtls.Pinned(node.Pin(root.RawSubjectPublicKeyInfo), w.td)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -410,29 +368,10 @@ func (w *world) admin(t testing.TB) adminv1.AdminClient {
 	return adminv1.NewAdminClient(dialWith(t, w.socket, insecure.NewCredentials()))
 }
 
-func testContext(t testing.TB) context.Context {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), deadline)
-	t.Cleanup(cancel)
-	return ctx
-}
-
-func wantCode(t testing.TB, err error, code codes.Code, words ...string) {
-	t.Helper()
-	if status.Code(err) != code {
-		t.Fatalf("error %v: want code %v", err, code)
-	}
-	for _, word := range words {
-		if !strings.Contains(err.Error(), word) {
-			t.Fatalf("error %q: want it to say %q", err, word)
-		}
-	}
-}
-
 // wantNoSecrets fails if the log or the error contains one.
 func (w *world) wantNoSecrets(t testing.TB, err error, secrets ...string) {
 	t.Helper()
-	all := w.log.String() + w.audit.text()
+	all := w.log.String() + w.audit.Text()
 	if err != nil {
 		all += err.Error()
 	}
@@ -443,19 +382,19 @@ func (w *world) wantNoSecrets(t testing.TB, err error, secrets ...string) {
 	}
 }
 
-// wantError is wantCode for one result of a batch.
+// wantError is WantCode for one result of a batch.
 func wantError(t testing.TB, r *workloadv1.X509Result, code codes.Code, words ...string) {
 	t.Helper()
 	if r.Error == nil || len(r.Svids) != 0 {
 		t.Fatalf("result %v: want an error and nothing else", r)
 	}
-	wantCode(t, status.Error(codes.Code(r.Error.Code), r.Error.Message), code, words...)
+	servertest.WantCode(t, status.Error(codes.Code(r.Error.Code), r.Error.Message), code, words...)
 }
 
 func (w *world) issueOne(t testing.TB, conn *grpc.ClientConn, ev *workloadv1.Evidence) *workloadv1.X509Result {
 	t.Helper()
-	_, pub := newKey(t)
-	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(testContext(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
+	_, pub := servertest.NewKey(t)
+	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -465,7 +404,7 @@ func (w *world) issueOne(t testing.TB, conn *grpc.ClientConn, ev *workloadv1.Evi
 // attest sends one Begin and returns the answer.
 func attest(t testing.TB, conn *grpc.ClientConn, begin *nodev1.AttestRequest_Begin) (*nodev1.AgentSVID, error) {
 	t.Helper()
-	s, err := nodev1.NewNodeClient(conn).Attest(testContext(t))
+	s, err := nodev1.NewNodeClient(conn).Attest(servertest.Context(t))
 	if err != nil {
 		return nil, err
 	}
@@ -479,5 +418,3 @@ func attest(t testing.TB, conn *grpc.ClientConn, begin *nodev1.AttestRequest_Beg
 	}
 	return resp.GetSvid(), nil
 }
-
-var _ memberv1.MemberServer = memberService{}

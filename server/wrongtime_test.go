@@ -11,15 +11,17 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
 )
 
-// Whoever has an SVID must be able to tell a token that is worth nothing now from one that is worth nothing, by each way that it is shown.
+// On every path that takes a token, the holder of an SVID must be able to distinguish a token that is invalid only at
+// this time from an invalid one.
 func TestWrongTimeIsTold(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
 	agents, guests := w.dial(t, cert), w.dial(t, nil)
-	_, pub := newKey(t)
+	_, pub := servertest.NewKey(t)
 	expired := w.podToken(t, pod{exp: -15 * time.Minute})
 	for name, row := range map[string]struct {
 		token string
@@ -32,8 +34,8 @@ func TestWrongTimeIsTold(t *testing.T) {
 	} {
 		ev := &workloadv1.Evidence{Token: row.token}
 		one := &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}}
-		_, guest := workloadv1.NewWorkloadClient(guests).IssueX509(testContext(t), one)
-		_, jwt := workloadv1.NewWorkloadClient(agents).IssueJWT(testContext(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
+		_, guest := workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), one)
+		_, jwt := workloadv1.NewWorkloadClient(agents).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
 		for way, err := range map[string]error{"an agent": api.ErrorFromWire(w.issueOne(t, agents, ev).Error), "a JWT": api.FromStatus(jwt), "a pod by itself": api.FromStatus(guest)} {
 			if err == nil || errors.Is(err, identity.ErrWrongTime) != row.want {
 				t.Errorf("%s, %s: %v", name, way, err)

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/clock"
 )
 
 // The severities, as the member names them.
@@ -138,7 +138,7 @@ func (a *admin) examine(cmd *cobra.Command, r *checkReport) error {
 // compareClocks takes a member's time, told between before and after.
 func compareClocks(r *checkReport, before, told, after time.Time) {
 	r.Examined = append(r.Examined, "clock-here")
-	off := server.ClockOff(told, before, after)
+	off := clock.Offset(told, before, after)
 	d := off.Abs()
 	if d < 2*time.Second {
 		return

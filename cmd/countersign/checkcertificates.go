@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/member"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/checkup"
 )
 
 // examineCertificates reads the files: what is damaged in them, and which certificates have ended or soon will.
@@ -31,7 +31,7 @@ func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 		lasts := false // some root does, so that one which ends has its successor
 		for _, b := range blocks {
 			if cert, err := x509.ParseCertificate(b.Bytes); err == nil && strings.HasSuffix(f.Setting, "roots_file") {
-				what, _ := server.Ending(cert, now)
+				what, _ := checkup.Ending(cert, now)
 				lasts = lasts || what == ""
 			}
 		}
@@ -40,7 +40,7 @@ func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 			if err != nil {
 				continue
 			}
-			switch what, ended := server.Ending(cert, now); {
+			switch what, ended := checkup.Ending(cert, now); {
 			case ended:
 				r.find(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s", f.Setting, b.Line, what), "take it out of the file: nothing is verified by it, and there are programs that refuse a bundle with it")
 			case what != "" && lasts:
@@ -68,7 +68,7 @@ func examineEnd(r *checkReport, f member.CertificateFile, blocks []certfile.Bloc
 	if last == nil {
 		return
 	}
-	switch what, ended := server.Ending(last, now); {
+	switch what, ended := checkup.Ending(last, now); {
 	case ended:
 		r.find(isError, "certificates", f.Path, f.Setting+": "+what, todo)
 	case what != "":

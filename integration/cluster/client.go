@@ -20,7 +20,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/mtls"
 )
 
 // Client speaks to members as an agent does, without being one: to ask a certain member, and to measure.
@@ -73,7 +73,7 @@ func (c *Cluster) NewClient(ctx context.Context, kubeNode string) (*Client, erro
 
 // Dial connects to one member; without an SVID yet, unauthenticated.
 func (cl *Client) Dial(address string) (*grpc.ClientConn, error) {
-	conf, err := server.PinnedTLS(cl.pin, spiffeid.TrustDomain{})
+	conf, err := mtls.Pinned(cl.pin, spiffeid.TrustDomain{})
 	if err != nil {
 		return nil, err
 	}

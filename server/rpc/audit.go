@@ -225,3 +225,19 @@ func (s *Server) AsSelf(ctx context.Context, method string, req any, do func(con
 	resp, err := do(ctx)
 	return errors.Join(err, s.recordOutcome(ctx, a, resp, err))
 }
+
+// Record writes audit events. After an error, the caller must not carry out the recorded action. A missing actor or
+// request ID is taken from ctx.
+func (s *Server) Record(ctx context.Context, events ...audit.Event) error {
+	for i := range events {
+		e := &events[i]
+		base := s.Event(ctx, e.Action, e.Outcome)
+		if e.Who == (audit.Who{}) {
+			e.Who = base.Who
+		}
+		if e.RequestID == "" {
+			e.RequestID = base.RequestID
+		}
+	}
+	return s.cfg.Audit.Record(ctx, events...)
+}

@@ -70,8 +70,9 @@ type Server struct {
 
 	cfg              Config
 	limits           *limits
-	refusals, faults *lineLimit // bound the log lines that strangers cause
-	requestPrefix    string     // of the call IDs of this run
+	verifying        chan struct{} // one element for each token of a stranger that is being verified
+	refusals, faults *lineLimit    // bound the log lines that strangers cause
+	requestPrefix    string        // of the call IDs of this run
 	requestCount     atomic.Uint64
 	byCode           [lastCode + 1]atomic.Uint64 // counts refusals
 }
@@ -102,6 +103,7 @@ func New(cfg Config) (*Server, error) {
 		return nil, err
 	}
 	s := &Server{cfg: cfg, limits: limits, refusals: newLineLimit(), faults: newLineLimit()}
+	s.verifying = make(chan struct{}, MaxVerifications)
 	s.requestPrefix = rand.Text()[:10] + "-"
 	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 64, keepalive.ServerParameters{})
 	s.Agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{

@@ -1,0 +1,90 @@
+// Package access decides from the replicated state whether a caller is a live agent, an allowed pod, a current member
+// or an admin, and which entries may give an admin's ID. Its Service is the rpc.Policy. It writes nothing.
+package access
+
+import (
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+)
+
+// Config is what a Service needs. Only AdminRoles is optional.
+type Config struct {
+	peers.Self
+	State   State
+	Cluster *peers.Cluster
+	// AdminRoles names the admins of this member's configuration, in addition to those that entries make.
+	AdminRoles map[spiffeid.ID]identity.AdminRole
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	entryReader
+	powerReader
+	kubeStore
+	agentReader
+	clusterReader
+}
+
+type entryReader interface {
+	Entry(id string) (*identity.Entry, bool)
+	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
+	Entries(after string, limit int) (entries []*identity.Entry, next string)
+}
+
+type powerReader interface {
+	// AdminEntries returns the entries that give a role to exactly this SPIFFE ID. It runs at every issuance.
+	AdminEntries(id string) []*identity.Entry
+	// PendingPowers returns the entries whose power (identity.Entry.Powerful) begins after now.
+	PendingPowers(now time.Time) []*identity.Entry
+	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
+	Downstream(id string) (*identity.Entry, bool)
+}
+
+type kubeStore interface {
+	KubeCluster(name string) (*identity.KubeCluster, bool)
+	KubeClusters() []identity.KubeCluster
+}
+
+type agentReader interface {
+	Agent(id string) (*identity.Agent, bool)
+	Agents(after string, limit int) (agents []*identity.Agent, next string)
+	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
+	NodeBanned(cluster, node string) bool
+	// BannedWith returns a banned agent whose ban covers a: one with the same Kubernetes node or certificate common
+	// name, whichever came first. It must exempt an agent that joined by token after the ban, and agents that existed
+	// when a ban was made below level 3. It runs at every call of an agent.
+	BannedWith(a *identity.Agent) (id string, ok bool)
+}
+
+type clusterReader interface {
+	Authorities() []identity.Authority
+	Members() []identity.Member
+	Level() uint32
+}
+
+// Service judges callers.
+type Service struct {
+	cfg     Config
+	evicted evictions
+}
+
+// New checks the configured admins.
+func New(cfg Config) (*Service, error) {
+	if err := cfg.checkAdmins(); err != nil {
+		return nil, err
+	}
+	return &Service{cfg: cfg}, nil
+}
+
+// Apply notes which agents were evicted.
+func (s *Service) Apply(changes []identity.Change) {
+	for _, c := range changes {
+		if c.AgentGone && c.Agent != nil {
+			s.evicted.add(c.Agent.ID, s.cfg.Now())
+		}
+	}
+}

@@ -1,0 +1,93 @@
+package access
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+)
+
+// ExaminePowers reports entries whose power waits for a member. It also reports admin and downstream entries with
+// looser selectors than a new entry may have; those keep working for their earlier workloads.
+func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
+	for _, e := range s.cfg.State.PendingPowers(x.Now) {
+		ids := s.cfg.Cluster.Lagging(x.Healths, e.Revision)
+		if e.Expired(x.Now) || len(ids) == 0 || x.HealthErr != nil { // the power is about to begin, or the members did not answer
+			continue
+		}
+		x.Add(checkup.Notice, "entry "+e.ID, fmt.Sprintf("it gives no power yet. It waits for members that have not heard of it (%s), until %s at the latest", strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
+			"bring them up; if one is gone for good, countersign cluster remove "+ids[0])
+	}
+	for after := ""; ; {
+		page, next := s.cfg.State.Entries(after, 1000)
+		for _, e := range page {
+			id, err := spiffeid.FromString(e.SPIFFEID)
+			why := e.Loose()
+			if why == "" || e.Expired(x.Now) || !e.Powerful() && (err != nil || s.cfg.AdminRoles[id] == "") {
+				continue
+			}
+			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("it makes an admin, or a cluster below, of whoever has %s, and %s. It counts only for kube clusters and agents that were there before the upgrade", e.SPIFFEID, why), s.tighteningAdvice(e))
+		}
+		if after = next; after == "" {
+			return
+		}
+	}
+}
+
+// tighteningAdvice tells an operator how to bind an entry to a kube cluster or agent. It gives the whole command if
+// there is only one candidate.
+func (s *Service) tighteningAdvice(e *identity.Entry) string {
+	selectors, rest := "", " --id "+e.SPIFFEID
+	var agents []identity.Selector // that the entry names
+	pod, kubeAgent := false, false
+	for _, s := range e.Selectors {
+		selectors += " -s '" + string(s) + "'"
+		pod = pod || strings.HasPrefix(string(s), "k8s:")
+		kubeAgent = kubeAgent || s == "agent:kind:kube"
+		if strings.HasPrefix(string(s), "agent:") {
+			agents = append(agents, s)
+		}
+	}
+	if role := e.Power(); role != "" {
+		rest += " --admin-role " + string(role)
+	}
+	if e.Downstream {
+		rest += " --downstream"
+	}
+	what, add, names := "kube cluster", " -s k8s:cluster:", []string(nil)
+	switch {
+	case pod || kubeAgent:
+		for _, k := range s.cfg.State.KubeClusters() {
+			names = append(names, k.Name)
+		}
+		if !pod {
+			add = " -s agent:kube-cluster:"
+		}
+	default:
+		what, add = "agent", " -s agent:id:"
+		for _, a := range s.ActiveAgents() {
+			if identity.Subset(agents, a.Selectors) {
+				names = append(names, a.ID)
+			}
+		}
+	}
+	update := "countersign entry update " + e.ID + selectors + add
+	if len(names) == 1 {
+		return update + names[0]
+	}
+	slices.Sort(names)
+	some := strings.Join(names[:min(len(names), 3)], ", ")
+	if len(names) > 3 {
+		some += fmt.Sprintf(" and %d more", len(names)-3)
+	}
+	if some == "" {
+		some = "there is none now"
+	}
+	return fmt.Sprintf("%sNAME, with the %s that is meant (%s); for each further one countersign entry create%s%sNAME%s", update, what, some, selectors, add, rest)
+}

@@ -1,0 +1,43 @@
+package access
+
+import (
+	"fmt"
+	"strings"
+
+	"countersign.io/countersign/identity"
+)
+
+// podIDPrefix starts the session names of agentless pods. It cannot collide with an agent's name, which is a SPIFFE
+// ID.
+const podIDPrefix = "pod:"
+
+// IsPodID reports whether a session name comes from PodID.
+func IsPodID(id string) bool { return strings.HasPrefix(id, podIDPrefix) }
+
+// PodID names the sessions of the pod with these selectors, so that a member can tell later whether it is still served.
+func PodID(sel []identity.Selector) string {
+	var cluster, node, uid string
+	for _, x := range sel {
+		for prefix, to := range map[string]*string{"k8s:cluster:": &cluster, "k8s:node-name:": &node, "k8s:pod-uid:": &uid} {
+			if v, ok := strings.CutPrefix(string(x), prefix); ok {
+				*to = v
+			}
+		}
+	}
+	return podIDPrefix + cluster + "/" + node + "/" + uid
+}
+
+// CheckPod refuses an agentless pod whose kube cluster is not registered or whose node is banned.
+func (s *Service) CheckPod(id string) error {
+	parts := strings.Split(strings.TrimPrefix(id, podIDPrefix), "/")
+	if len(parts) != 3 {
+		return fmt.Errorf("%w: %q names no pod", identity.ErrDenied, id)
+	}
+	if _, ok := s.cfg.State.KubeCluster(parts[0]); !ok {
+		return fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrDenied, parts[0])
+	}
+	if s.cfg.State.NodeBanned(parts[0], parts[1]) {
+		return fmt.Errorf("%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent", identity.ErrDenied, parts[1], parts[0])
+	}
+	return nil
+}

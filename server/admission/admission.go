@@ -1,0 +1,97 @@
+// Package admission attests nodes, records their agents, and signs and renews the agents' own SVIDs.
+package admission
+
+import (
+	"context"
+	"crypto/x509"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+// Config is what a Service needs. Only the x509pop settings are optional.
+type Config struct {
+	peers.Self
+	State   State
+	Cluster *peers.Cluster
+	CA      *ca.CA
+	RPC     *rpc.Server
+	Audit   rpc.Audit
+	Access  Access
+	Issuer  Issuer
+	Ledger  Ledger
+	// Ready must return an error while this member may not issue.
+	Ready func() error
+	// X509PopRoots verify the certificates of nodes that attest by x509pop; nil: no node may.
+	X509PopRoots *x509.CertPool
+	// X509PopKubeCluster is the kube cluster whose nodes those common names identify; empty: such agents serve no pods.
+	X509PopKubeCluster string
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	agentReader
+	agentWriter
+	tokenStore
+	clusterReader
+	KubeCluster(name string) (*identity.KubeCluster, bool)
+}
+
+type agentReader interface {
+	Agent(id string) (*identity.Agent, bool)
+	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
+	NodeBanned(cluster, node string) bool
+	BannedWith(a *identity.Agent) (id string, ok bool)
+}
+
+type agentWriter interface {
+	// PutAgent must refuse a banned agent with identity.ErrDenied.
+	PutAgent(ctx context.Context, a identity.Agent) (identity.Agent, error)
+	// AdmitAgent must atomically spend the join token and store the agent. It needs level 2.
+	AdmitAgent(ctx context.Context, now time.Time, hash []byte, a identity.Agent) (identity.Agent, error)
+	// PutAgentKey must fail with identity.ErrExists if the agent has a different lasting key. It needs level 3.
+	PutAgentKey(ctx context.Context, id string, key []byte) error
+}
+
+type tokenStore interface {
+	// JoinToken returns the token whose secret has this hash, used or not.
+	JoinToken(hash []byte) (identity.JoinToken, bool)
+	// UseJoinToken must succeed at most once for a hash, before the token expires, and only for its purpose.
+	UseJoinToken(ctx context.Context, now time.Time, hash []byte, purpose string) (identity.JoinToken, error)
+}
+
+type clusterReader interface {
+	Bundle() *identity.Bundle
+	Revision() uint64
+	Level() uint32
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	// CheckAgent must refuse an agent that is banned or whose service account is no longer allowed.
+	CheckAgent(a *identity.Agent) error
+}
+
+// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+type Ledger interface {
+	RecordSent(authority string, now time.Time)
+}
+
+// Issuer verifies evidence. *issuance.Service implements it.
+type Issuer interface {
+	// VerifyToken must accept only a valid token of a pod in a registered kube cluster.
+	VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (*kube.Claims, error)
+}
+
+// Service serves Attest and Renew of the Node API.
+type Service struct {
+	cfg   Config
+	stats tally
+}
+
+// New starts nothing.
+func New(cfg Config) *Service { return &Service{cfg: cfg} }

@@ -1,0 +1,133 @@
+package admission
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+
+	"google.golang.org/grpc"
+
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+// An agent that joined by token returns after its SVID has expired by proving its lasting key. The public key was
+// recorded at admission, or at the first renewal after an upgrade.
+
+// errNotKnown is the only answer to a caller without an agent's key. It does not reveal whether the agent exists.
+var errNotKnown = fmt.Errorf("%w: no agent is on record by this name and lasting key. It was evicted, or was away for longer than the cluster remembers agents, or its key never got on record: %s",
+	identity.ErrUnauthenticated, access.NewTokenAdvice(nil))
+
+// attestLasting lets in an agent that is on record with its key. It writes nothing: the record stays as it is.
+func (s *Service) attestLasting(ctx context.Context, stream grpc.BidiStreamingServer[nodev1.AttestRequest, nodev1.AttestResponse], e *nodev1.AttestRequest_Lasting, publicKey []byte) (identity.Agent, error) {
+	var none identity.Agent
+	name := e.GetSpiffeId()
+	if secret := e.GetJoinToken(); secret != "" {
+		if err := node.CheckSecret(secret); err != nil {
+			return none, err
+		}
+		name = secret
+	}
+	if _, err := identity.ParseLastingKey(e.GetKey()); err != nil {
+		return none, err
+	}
+	challenge := node.Challenge()
+	if err := stream.Send(&nodev1.AttestResponse{Step: &nodev1.AttestResponse_Challenge{Challenge: challenge}}); err != nil {
+		return none, err
+	}
+	req, err := stream.Recv()
+	if err != nil {
+		return none, err
+	}
+	if err := node.VerifyLasting(e.Key, challenge, publicKey, name, req.GetProof()); err != nil {
+		return none, err
+	}
+	// This member may not know the agent or its ban yet. Without a leader it decides on its own state, as long as it
+	// issues at all.
+	asking, cancel := context.WithTimeout(ctx, refreshTime)
+	defer cancel()
+	behind := s.cfg.Cluster.ReadBarrier(asking)
+	if behind != nil && !rpc.NoLeader(behind) {
+		return none, behind
+	}
+	a, ok := s.cfg.State.Agent(s.agentNamed(e))
+	switch {
+	case ok && len(a.Key) > 0 && bytes.Equal(a.Key, e.Key):
+	case behind != nil: // the same answer for every name
+		return none, fmt.Errorf("%w: this member cannot make sure that it knows all agents: %v", identity.ErrUnavailable, behind)
+	default:
+		return none, errNotKnown
+	}
+	return *a, s.cfg.Access.CheckAgent(a)
+}
+
+// agentNamed returns the agent ID that the request refers to; empty: none.
+func (s *Service) agentNamed(e *nodev1.AttestRequest_Lasting) string {
+	secret := e.GetJoinToken()
+	if secret == "" {
+		return e.GetSpiffeId()
+	}
+	token, ok := s.cfg.State.JoinToken(node.HashSecret(secret))
+	if !ok {
+		return ""
+	}
+	a, err := node.JoinAgent(s.cfg.TrustDomain, token, s.cfg.Now())
+	if err != nil {
+		return ""
+	}
+	return a.ID
+}
+
+// recordKey stores an agent's lasting key if it has none. It never replaces a key: the thief of an SVID must not be
+// able to register a key to return with. refused explains a refusal to the agent.
+func (s *Service) recordKey(ctx context.Context, a *identity.Agent, key []byte) (onRecord bool, refused string, err error) {
+	if len(key) == 0 {
+		return false, "", nil
+	}
+	if _, err := identity.ParseLastingKey(key); err != nil {
+		return false, "", err
+	}
+	other := fmt.Sprintf("another lasting key is on record for agent %s: its disk was replaced, or somebody else has had its SVID. To let it in by its present one, %s, and then run countersign agent evict %s; countersign agent ban if the SVID was stolen",
+		a.ID, access.NewTokenAdvice(a), a.ID)
+	switch {
+	case !node.KeepsKey(a.Kind):
+		return false, fmt.Sprintf("agents of kind %s prove themselves anew and have no lasting key on record", a.Kind), nil
+	case bytes.Equal(a.Key, key):
+		return true, "", nil
+	case len(a.Key) > 0:
+		return false, other, nil
+	case s.cfg.State.Level() < peers.LevelLastingKeys:
+		return false, "", nil
+	}
+	e := s.cfg.RPC.Event(ctx, audit.KeepKey, audit.OK)
+	e.Subjects, e.Details = []string{a.ID}, audit.Details{keyDetail(key)}
+	if err := s.cfg.Audit.Record(ctx, e); err != nil {
+		return false, "", err
+	}
+	ctx, cancel := context.WithTimeout(ctx, refreshTime)
+	defer cancel()
+	err = s.cfg.State.PutAgentKey(ctx, a.ID, key)
+	if err == nil {
+		s.cfg.Log.Info("an agent's lasting key is on record", "agent", a.ID)
+		return true, "", nil
+	}
+	s.cfg.RPC.RecordFailure(e, err)
+	switch {
+	case errors.Is(err, identity.ErrExists): // another member has just stored a different key
+		return false, other, nil
+	case rpc.NoLeader(err): // the agent sends the key again with its next renewal
+		return false, "", nil
+	}
+	return false, "", fmt.Errorf("recording the agent's lasting key: %w", err) // it was banned or evicted, and this member had yet to hear of it
+}
+
+// keyDetail names a lasting key in a record.
+func keyDetail(key []byte) audit.Detail {
+	return audit.Detail{Key: "lasting_key", Value: identity.LastingKeyID(key)}
+}

@@ -1,0 +1,110 @@
+package authority
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// This file holds a downstream cluster's part in its upstream's rotations. The cluster acknowledges a new bundle once
+// all its parties have it, replaces its authority when the signer is retired, and reports when it no longer uses that
+// signer.
+
+// parentOf is the ID of the authority above that signed an authority.
+func parentOf(a *identity.Authority) string {
+	cert, err := x509.ParseCertificate(a.Cert)
+	if err != nil {
+		return ""
+	}
+	return hex.EncodeToString(cert.AuthorityKeyId)
+}
+
+// below returns this cluster's report to its upstream.
+func (u *upstreamLoop) below() identity.Below {
+	b := identity.Below{Acked: u.acked}
+	for _, a := range u.cfg.State.Authorities() {
+		switch {
+		case !a.State.Vouched():
+		case a.Kind == identity.AuthorityJWT:
+			b.Keys = append(b.Keys, identity.JWTKey{ID: a.ID, PublicKey: a.PublicKey, NotAfter: a.NotAfter})
+		case a.Kind == identity.AuthorityX509:
+			if id := parentOf(&a); id != "" {
+				b.Uses = append(b.Uses, id)
+			}
+		}
+	}
+	b.Uses = merged(b.Uses, nil)
+	return b
+}
+
+// reportUpstream sends the report to the upstream if it has changed.
+func (u *upstreamLoop) reportUpstream() {
+	b := u.below()
+	same := func(a, b identity.JWTKey) bool {
+		return a.ID == b.ID && bytes.Equal(a.PublicKey, b.PublicKey) && a.NotAfter.Equal(b.NotAfter)
+	}
+	if u.keys == nil || len(b.Keys) == 0 || u.sent != nil && u.sent.Acked == b.Acked && slices.Equal(u.sent.Uses, b.Uses) && slices.EqualFunc(u.sent.Keys, b.Keys, same) {
+		return
+	}
+	select { // only the newest report matters
+	case <-u.keys:
+	default:
+	}
+	u.keys <- b
+	u.sent = &b
+}
+
+// acknowledge records when all parties have the upstream's latest bundle. It reports whether any party is still
+// missing.
+func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
+	if u.awaited <= u.acked {
+		return false
+	}
+	now := u.cfg.Now()
+	g := u.bundleGate(u.cfg.Census.Take(ctx, identity.AuthorityX509, ""), u.awaitedOwn, now)
+	if !g.open() {
+		return true
+	}
+	if g.timed { // the gate relied on the clock to skip some parties
+		if _, err := u.cfg.Clock.KnownTime(ctx); err != nil {
+			return true
+		}
+	}
+	u.acked = u.awaited
+	return false
+}
+
+// followEnd begins a rotation when the authority above that signed ours ends.
+func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority, now time.Time) error {
+	u.mu.Lock()
+	above := u.latest
+	u.mu.Unlock()
+	if above == nil || len(above.Ending) == 0 || active == nil || !u.rotates() || u.rotating(identity.AuthorityX509) || u.cfg.Clock.Steady().Before(u.retryAt) {
+		return nil
+	}
+	parent := parentOf(active)
+	i := slices.IndexFunc(above.Ending, func(e identity.Ending) bool { return e.ID == parent })
+	if i < 0 {
+		return nil
+	}
+	r := identity.Rotation{
+		Kind: identity.AuthorityX509, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now, AckDeadline: defaultAckDeadline,
+		Taint: above.Ending[i].Tainted, Why: "the authority above it, " + parent + ", ends",
+	}
+	if r.Taint {
+		r.AckDeadline, r.UseDeadline = urgentAckDeadline, urgentUseDeadline
+	}
+	// Back off, in case the same signer also signs the next authority.
+	u.earlyRenewals++
+	u.retryAt = u.cfg.Clock.Steady().Add(min(upstreamRetryFirst<<min(u.earlyRenewals, 12), earlyRenewalMax))
+	if _, err := u.putRotation(ctx, r, 0); err != nil {
+		return fmt.Errorf("following the cluster above: %w", err)
+	}
+	return nil
+}

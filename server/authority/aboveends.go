@@ -1,0 +1,163 @@
+package authority
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// This file handles upstream certificates that are about to expire, and roots that the upstream has withdrawn.
+
+// mostNotice is the longest advance warning of an upstream certificate's expiry.
+const mostNotice = 365 * 24 * time.Hour
+
+// firstAbove is the certificate above an x509 authority that ends first; nil: there is none.
+func firstAbove(a *identity.Authority) *x509.Certificate {
+	if a.Kind != identity.AuthorityX509 || len(a.Roots) == 0 {
+		return nil
+	}
+	var first *x509.Certificate
+	for _, der := range append([][]byte{a.Roots[0]}, a.Chain...) {
+		if c, err := x509.ParseCertificate(der); err == nil && (first == nil || c.NotAfter.Before(first.NotAfter)) {
+			first = c
+		}
+	}
+	return first
+}
+
+// nearsEnd reports whether a third of a certificate's life is left, or less.
+func nearsEnd(c *x509.Certificate, now time.Time) bool {
+	return c != nil && c.NotAfter.Sub(now) < min(c.NotAfter.Sub(c.NotBefore)/3, mostNotice)
+}
+
+// renewalAdvice tells an operator what to do about an expiring or expired certificate above the active x509 authority.
+func (s *Service) renewalAdvice(a *identity.Authority, now time.Time) string {
+	const hurry = "countersign bundle rotate --kind x509"
+	for _, next := range s.cfg.State.Authorities() {
+		if next.Kind == a.Kind && next.State == identity.AuthorityPrepared && whyUnusable(&next, now) == "" && !nearsEnd(firstAbove(&next), now) {
+			see := "countersign authority list"
+			if s.rotating(a.Kind) {
+				see = "countersign bundle status says for whom it waits"
+			}
+			return "the next authority is below a newer one already, and signs once everyone knows it: wait (" + see + ")"
+		}
+	}
+	switch {
+	case whyUnusable(a, now) != "":
+		return fmt.Sprintf("nothing can be issued. Renew it where %s has it: the leader then has the next authority made by itself, within a minute", a.Upstream)
+	case s.rotating(a.Kind):
+		return fmt.Sprintf("nothing can be issued from then on. Renew it where %s has it: the next authority is below the new one. To have it made at once, wait for the rotation that is under way "+
+			"(countersign bundle status says for whom it waits), and then type %s", a.Upstream, hurry)
+	}
+	return fmt.Sprintf("nothing can be issued from then on. Renew it where %s has it: the next authority is below the new one, and %s has it made at once", a.Upstream, hurry)
+}
+
+// aboveEnded says that a certificate above the active x509 authority has ended, and what to do; empty: none has.
+func (s *Service) aboveEnded() string {
+	a, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
+	if !ok {
+		return ""
+	}
+	now := s.cfg.Now()
+	c := firstAbove(a)
+	if c == nil || now.Before(c.NotAfter) {
+		return ""
+	}
+	return endOfAbove(c, now) + ": " + s.renewalAdvice(a, now)
+}
+
+// endOfAbove names a certificate of the upstream, and its end.
+func endOfAbove(c *x509.Certificate, now time.Time) string {
+	ends := "ends"
+	if !now.Before(c.NotAfter) {
+		ends = "ended"
+	}
+	return fmt.Sprintf("%q of the upstream %s at %s", c.Subject.String(), ends, c.NotAfter.UTC().Format(time.RFC3339))
+}
+
+// UpstreamEnds is when the first certificate above the active x509 authority ends; zero: there is none.
+func (s *Service) UpstreamEnds() time.Time {
+	if a, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive); ok {
+		if c := firstAbove(a); c != nil {
+			return c.NotAfter
+		}
+	}
+	return time.Time{}
+}
+
+// givenUpWait is how long a root must stay withdrawn before the leader revokes the retired authorities under it. The
+// upstream may have omitted the root by mistake, and its other downstream clusters need time to move too.
+const givenUpWait = 24 * time.Hour
+
+// givenUpPoll is how often the leader checks whether a withdrawn root is still in use.
+const givenUpPoll = 10 * time.Minute
+
+// onGivenUp returns the retired, unexpired x509 authorities that keep a withdrawn root in the bundle.
+func onGivenUp(all []identity.Authority, vouched [][]byte, now time.Time) []identity.Authority {
+	if len(vouched) == 0 { // the upstream has not sent its roots
+		return nil
+	}
+	kept := slices.Clone(vouched)
+	var out []identity.Authority
+	for _, a := range all {
+		if a.Kind == identity.AuthorityX509 && (a.State == identity.AuthorityActive || a.State == identity.AuthorityPrepared) {
+			kept = append(kept, a.Anchor())
+		}
+	}
+	for _, a := range all {
+		retired := a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted
+		if a.Kind == identity.AuthorityX509 && retired && len(a.Roots) > 0 && now.Before(a.NotAfter) && !contains(kept, a.Roots[0]) {
+			out = append(out, a)
+		}
+	}
+	return out
+}
+
+// endGivenUp revokes the authorities that keep a withdrawn root in the bundle, once they are unused.
+func (u *upstreamLoop) endGivenUp(ctx context.Context) {
+	u.mu.Lock()
+	vouched := u.latest
+	u.mu.Unlock()
+	if vouched == nil || !u.rotates() || u.cfg.Rotating.Manual || u.rotating(identity.AuthorityX509) {
+		return
+	}
+	given := onGivenUp(u.cfg.State.Authorities(), vouched.X509, u.cfg.Now())
+	now := u.cfg.Clock.Steady()
+	maps.DeleteFunc(u.givenUpAt, func(id string, _ time.Time) bool {
+		return !slices.ContainsFunc(given, func(a identity.Authority) bool { return a.ID == id })
+	})
+	for _, a := range given {
+		at, known := u.givenUpAt[a.ID]
+		if !known {
+			u.givenUpAt[a.ID] = now.Add(givenUpWait)
+		}
+		if !known || now.Before(at) {
+			continue
+		}
+		u.givenUpAt[a.ID] = now.Add(givenUpPoll)
+		if err := u.endUnused(ctx, &a); err != nil && ctx.Err() == nil {
+			u.cfg.Log.Warn("cannot end an authority whose root the upstream has given up: trying again", "authority", a.ID, "error", err)
+		}
+	}
+}
+
+// endUnused revokes a retired authority unless it is still in use.
+func (u *upstreamLoop) endUnused(ctx context.Context, a *identity.Authority) error {
+	if err := u.cfg.Cluster.ReadBarrier(ctx); err != nil {
+		return fmt.Errorf("making sure that this member leads: %w", err)
+	}
+	g := u.useGate(ctx, a)
+	if !g.open() {
+		u.cfg.Log.Debug("an authority whose root the upstream has given up waits", "authority", a.ID, "for", g.names())
+		return nil
+	}
+	if now, err := u.cfg.Clock.KnownTime(ctx); err != nil || now.Before(g.at) {
+		return err
+	}
+	return u.revoke(ctx, a)
+}

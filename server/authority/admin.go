@@ -1,0 +1,360 @@
+package authority
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+func kindOf(name string) (identity.AuthorityKind, error) {
+	switch kind := identity.AuthorityKind(name); kind {
+	case identity.AuthorityX509, identity.AuthorityJWT:
+		return kind, nil
+	}
+	return "", fmt.Errorf("%w: kind %q: want %s or %s", identity.ErrInvalid, rpc.ShortText(name), identity.AuthorityX509, identity.AuthorityJWT)
+}
+
+// checkChangeable returns why this member cannot change authorities now.
+func (s *Service) checkChangeable(ctx context.Context) error {
+	if !s.rotates() {
+		return fmt.Errorf("%w: this member changes no authorities", identity.ErrPrecondition)
+	}
+	if s.cfg.State.Level() < peers.LevelRotation {
+		return fmt.Errorf("%w: authorities cannot be changed until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+	}
+	// Decide on a state that has every acknowledged write.
+	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
+		return fmt.Errorf("asking the leader whether this member knows all: %w", err)
+	}
+	return nil
+}
+
+func checkIgnore(names []string) error {
+	if len(names) > identity.MaxIgnored {
+		return fmt.Errorf("%w: %d names to ignore: at the most %d", identity.ErrInvalid, len(names), identity.MaxIgnored)
+	}
+	for _, n := range names {
+		if n == "" || len(n) > 2048 {
+			return fmt.Errorf("%w: a name to ignore of %d bytes: want the SPIFFE ID of an agent or of a cluster below, or a member's name", identity.ErrInvalid, len(n))
+		}
+	}
+	return nil
+}
+
+// deadlineOr returns the requested deadline, or the default.
+func deadlineOr(asked *durationpb.Duration, otherwise time.Duration) (time.Duration, error) {
+	if asked == nil {
+		return otherwise, nil
+	}
+	if err := asked.CheckValid(); err != nil || asked.AsDuration() < 0 {
+		return 0, fmt.Errorf("%w: a deadline of %v: want 0, which is none, or more", identity.ErrInvalid, asked.AsDuration())
+	}
+	return asked.AsDuration(), nil
+}
+
+// Rotate begins a rotation, which the leader carries out (rotate.go).
+func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*adminv1.Rotation, error) {
+	kind, err := kindOf(req.Kind)
+	if err != nil {
+		return nil, err
+	}
+	r := identity.Rotation{Kind: kind, Phase: identity.RotationPrepare, Taint: req.Taint || req.Compromised != "", Compromised: req.Compromised != "", Ignore: merged(req.Ignore, nil), Why: "by " + rpc.CallOf(ctx).Name()}
+	ack, use := defaultAckDeadline, time.Duration(0)
+	if req.Compromised != "" {
+		ack, use = urgentAckDeadline, urgentUseDeadline
+		r.Why = "authority " + req.Compromised + " is compromised, says " + rpc.CallOf(ctx).Name()
+	}
+	var err1, err2 error
+	r.AckDeadline, err1 = deadlineOr(req.AckDeadline, ack)
+	r.UseDeadline, err2 = deadlineOr(req.UseDeadline, use)
+	if err := errors.Join(err1, err2, checkIgnore(req.Ignore), s.checkChangeable(ctx)); err != nil {
+		return nil, err
+	}
+	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
+	if !ok {
+		return nil, fmt.Errorf("%w: there is no active %s authority to replace yet: try again", identity.ErrUnavailable, kind)
+	}
+	r.Old = active.ID
+	if req.Compromised != "" && req.Compromised != active.ID {
+		return nil, fmt.Errorf("%w: the active %s authority is %s and not %s: of one that signs no longer, countersign authority taint is enough", identity.ErrPrecondition, kind, active.ID, req.Compromised)
+	}
+	if old, ok := s.rotation(kind); ok && !old.Ended() {
+		if req.Compromised != "" && old.Phase == identity.RotationRevoke {
+			// The active authority is compromised, so do not wait for the users of the previous one. That one stays
+			// trusted and retiring.
+			if err := s.mayPrepare(kind); err != nil {
+				return nil, err
+			}
+			r.StartedAt = s.cfg.Clock.TimeOnRecord(ctx)
+			r.PhaseAt = r.StartedAt
+			r.Why += "; authority " + old.Old + ", which was being replaced, is left to be revoked by hand (countersign bundle revoke)"
+			return s.submitRotation(ctx, r, old.Revision, req.DryRun)
+		}
+		if req.Compromised == "" {
+			return nil, fmt.Errorf("%w: a rotation of the %s authority is under way since %s (phase %s): countersign bundle status shows it", identity.ErrPrecondition, kind, old.StartedAt.UTC().Format(time.RFC3339), old.Phase)
+		}
+		// Speed up the running rotation. Its prepared authority is as good as a new one.
+		hurried := old
+		hurried.Compromised = true
+		hurried.Why, hurried.Taint, hurried.AckDeadline, hurried.UseDeadline, hurried.NotBefore = r.Why, true, r.AckDeadline, r.UseDeadline, time.Time{}
+		hurried.Ignore, hurried.PhaseAt = merged(old.Ignore, r.Ignore), s.cfg.Clock.TimeOnRecord(ctx)
+		return s.submitRotation(ctx, hurried, old.Revision, req.DryRun)
+	}
+	if err := s.mayPrepare(kind); err != nil {
+		return nil, err
+	}
+	now := s.cfg.Clock.TimeOnRecord(ctx)
+	r.StartedAt, r.PhaseAt = now, now
+	return s.submitRotation(ctx, r, 0, req.DryRun)
+}
+
+// mayPrepare says why no other authority can be made.
+func (s *Service) mayPrepare(kind identity.AuthorityKind) error {
+	if kind != identity.AuthorityX509 || s.cfg.X509Key == nil || s.cfg.Upstream != nil {
+		return nil
+	}
+	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
+	if ok && s.cfg.NewX509Key != nil && s.cfg.NewX509Key(active.KeyURI) {
+		return nil
+	}
+	return fmt.Errorf("%w: the authority's key is at ca.key, and another needs another key: on every member, move what ca.key names to ca.old_keys, name a new key in ca.key, and restart it; then rotate", identity.ErrPrecondition)
+}
+
+func (s *Service) submitRotation(ctx context.Context, r identity.Rotation, ifRevision uint64, dry bool) (*adminv1.Rotation, error) {
+	if err := r.Check(); err != nil {
+		return nil, err
+	}
+	if dry {
+		out := s.rotationToWire(ctx, r)
+		out.DryRun = true
+		return out, nil
+	}
+	r, err := s.putRotation(ctx, r, ifRevision)
+	if err != nil {
+		return nil, err
+	}
+	return s.rotationToWire(ctx, r), nil
+}
+
+// rotationToWire returns a rotation's status with its gate.
+func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *adminv1.Rotation {
+	out := &adminv1.Rotation{
+		Kind: string(r.Kind), Phase: string(r.Phase), NewAuthority: r.New, OldAuthority: r.Old, Why: r.Why, StartedAt: api.TimeToWire(r.StartedAt),
+		PhaseAt: api.TimeToWire(r.PhaseAt), NotBefore: api.TimeToWire(r.NotBefore), Ignore: r.Ignore, Taint: r.Taint, Problem: s.rotations.problemOf(r.Kind),
+	}
+	var d time.Duration
+	switch r.Phase {
+	case identity.RotationActivate:
+		d = r.AckDeadline
+		if a, ok := s.findAuthority(r.Kind, r.New, ""); ok && a.State == identity.AuthorityPrepared {
+			out.Gate = s.shown.get(&r, func() gate { return s.ackGate(ctx, a) })
+		}
+	case identity.RotationRevoke:
+		d = r.UseDeadline
+		if a, ok := s.findAuthority(r.Kind, r.Old, ""); ok && (a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted) {
+			out.Gate = s.shown.get(&r, func() gate { return s.useGate(ctx, a) })
+		}
+	}
+	if d > 0 {
+		out.Deadline = api.TimeToWire(r.PhaseAt.Add(d))
+	}
+	return out
+}
+
+// gateCache holds the last displayed gate of each kind, so that any number of watchers cause one census per second.
+type gateCache struct {
+	mu   sync.Mutex
+	last map[identity.AuthorityKind]cachedGate
+}
+
+type cachedGate struct {
+	of string // rotation
+	at time.Time
+	g  *adminv1.Gate
+}
+
+func (s *gateCache) get(r *identity.Rotation, look func() gate) *adminv1.Gate {
+	key := fmt.Sprint(r.Revision, r.Phase, r.Ignore)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if last := s.last[r.Kind]; last.of == key && time.Since(last.at) < rotatePoll {
+		return last.g
+	}
+	g := look().ignoring(r.Ignore)
+	if s.last == nil {
+		s.last = map[identity.AuthorityKind]cachedGate{}
+	}
+	s.last[r.Kind] = cachedGate{key, time.Now(), g.toWire()}
+	return s.last[r.Kind].g
+}
+
+func (s *Service) rotationsOf(kind string) ([]identity.Rotation, error) {
+	if !s.rotates() {
+		return nil, fmt.Errorf("%w: this member changes no authorities", identity.ErrPrecondition)
+	}
+	all := s.cfg.State.Rotations()
+	if kind == "" {
+		return all, nil
+	}
+	k, err := kindOf(kind)
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(slices.Clone(all), func(r identity.Rotation) bool { return r.Kind != k }), nil
+}
+
+// GetRotation returns the status of rotations.
+func (s *Service) GetRotation(ctx context.Context, req *adminv1.RotationRequest) (*adminv1.RotationList, error) {
+	all, err := s.rotationsOf(req.Kind)
+	if err != nil {
+		return nil, err
+	}
+	out := &adminv1.RotationList{}
+	for _, r := range all {
+		out.Rotations = append(out.Rotations, s.rotationToWire(ctx, r))
+	}
+	return out, nil
+}
+
+// WatchRotation streams a rotation's status until it ends.
+func (s *Service) WatchRotation(req *adminv1.RotationRequest, stream grpc.ServerStreamingServer[adminv1.Rotation]) error {
+	ctx := stream.Context()
+	if _, err := kindOf(req.Kind); err != nil {
+		return err
+	}
+	var sent *adminv1.Rotation
+	for {
+		all, err := s.rotationsOf(req.Kind)
+		if err != nil {
+			return err
+		}
+		if len(all) == 0 {
+			return fmt.Errorf("%w: the %s authority was never rotated", identity.ErrNotFound, req.Kind)
+		}
+		if now := s.rotationToWire(ctx, all[0]); !proto.Equal(now, sent) {
+			if err := stream.Send(now); err != nil {
+				return err
+			}
+			sent = now
+		}
+		if all[0].Ended() {
+			return nil
+		}
+		select {
+		case <-s.stopping:
+			return fmt.Errorf("%w: this member is stopping: watch at another", identity.ErrUnavailable)
+		default:
+		}
+		if !retry.Sleep(ctx, rotatePoll) {
+			return ctx.Err()
+		}
+	}
+}
+
+// ChangeRotation sets a rotation's ignored parties and deadlines.
+func (s *Service) ChangeRotation(ctx context.Context, req *adminv1.ChangeRotationRequest) (*adminv1.Rotation, error) {
+	kind, err := kindOf(req.Kind)
+	if err := errors.Join(err, checkIgnore(req.Ignore)); err != nil {
+		return nil, err
+	}
+	if err := s.checkChangeable(ctx); err != nil {
+		return nil, err
+	}
+	r, ok := s.rotation(kind)
+	if !ok || r.Ended() {
+		return nil, fmt.Errorf("%w: no rotation of the %s authority is under way", identity.ErrPrecondition, kind)
+	}
+	var err1, err2 error
+	r.Ignore = merged(r.Ignore, req.Ignore)
+	r.AckDeadline, err1 = deadlineOr(req.AckDeadline, r.AckDeadline)
+	r.UseDeadline, err2 = deadlineOr(req.UseDeadline, r.UseDeadline)
+	if err := errors.Join(err1, err2); err != nil {
+		return nil, err
+	}
+	return s.submitRotation(ctx, r, r.Revision, false)
+}
+
+// Rollback undoes a rotation. Before activation it drops the new authority. After activation the old authority signs
+// again, and the new one is revoked like any retired authority.
+func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*adminv1.Rotation, error) {
+	kind, err := kindOf(req.Kind)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkChangeable(ctx); err != nil {
+		return nil, err
+	}
+	r, ok := s.rotation(kind)
+	if !ok || r.Ended() {
+		return nil, fmt.Errorf("%w: no rotation of the %s authority is under way: what is revoked cannot come back, rotate anew instead", identity.ErrPrecondition, kind)
+	}
+	why := "rolled back by " + rpc.CallOf(ctx).Name()
+	fresh, made := s.findAuthority(kind, r.New, "")
+	now := s.cfg.Clock.TimeOnRecord(ctx)
+	if r.New == "" || !made || fresh.State == identity.AuthorityPrepared {
+		// Drop the authority first, because the state allows only one of dropping and activating it. The leader ends a
+		// rotation whose authority is gone.
+		if !req.DryRun && made && r.New != "" {
+			if err := s.dropAuthority(ctx, fresh); err != nil {
+				return nil, fmt.Errorf("%w; if it signs by now, roll back again", err)
+			}
+		}
+		back := r
+		back.Phase, back.PhaseAt, back.Why = identity.RotationRolledBack, now, why
+		out, err := s.submitRotation(ctx, back, r.Revision, req.DryRun)
+		if err == nil || s.cfg.Cluster.ReadBarrier(ctx) != nil {
+			return out, err
+		}
+		if now, ok := s.rotation(kind); ok && now.StartedAt.Equal(r.StartedAt) && now.Phase == identity.RotationRolledBack {
+			return s.rotationToWire(ctx, now), nil
+		}
+		return out, err
+	}
+	old, ok := s.findAuthority(kind, r.Old, "")
+	switch {
+	case !ok || old.State == identity.AuthorityRevoked:
+		return nil, fmt.Errorf("%w: authority %s is revoked: it cannot come back", identity.ErrPrecondition, r.Old)
+	case old.State == identity.AuthorityTainted && !req.Force:
+		return nil, fmt.Errorf("%w: authority %s is tainted: if it is not compromised, go back to it by --force", identity.ErrPrecondition, r.Old)
+	}
+	// A third authority, under a renewed upstream certificate, may be active while the rotation waits to revoke. The
+	// earlier upstream certificate may be expired or close to it.
+	if signs, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && signs.ID != r.New && signs.ID != r.Old {
+		return nil, fmt.Errorf("%w: authority %s has replaced both of this rotation, which merely waits to revoke %s: rotate anew once that is done", identity.ErrPrecondition, signs.ID, r.Old)
+	}
+	back := identity.Rotation{
+		Kind: kind, New: r.Old, Old: r.New, Phase: identity.RotationRevoke, Why: why, StartedAt: now, PhaseAt: now,
+		AckDeadline: r.AckDeadline, UseDeadline: r.UseDeadline, Ignore: r.Ignore,
+	}
+	if req.DryRun {
+		return s.submitRotation(ctx, back, r.Revision, true)
+	}
+	// Activate first. If the second write fails, the leader reports that there is nothing to revoke, and another
+	// rollback completes this one.
+	if old.State != identity.AuthorityActive {
+		if err := s.activate(ctx, old, true); err != nil {
+			return nil, err
+		}
+	}
+	return s.submitRotation(ctx, back, r.Revision, false)
+}
+
+func (s *Service) dropAuthority(ctx context.Context, a *identity.Authority) error {
+	return s.changeState(ctx, a, identity.AuthorityRevoked, func() error {
+		return s.cfg.State.DropAuthority(ctx, s.cfg.Now(), a.Kind, a.ID)
+	})
+}

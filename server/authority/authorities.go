@@ -1,0 +1,121 @@
+package authority
+
+import (
+	"context"
+	"fmt"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+)
+
+// ListAuthorities lists the keys that the trust domain vouches for, by kind, the oldest first.
+func (s *Service) ListAuthorities(context.Context, *adminv1.Empty) (*adminv1.ListAuthoritiesResponse, error) {
+	resp := &adminv1.ListAuthoritiesResponse{}
+	for _, a := range s.cfg.State.Authorities() {
+		out := &adminv1.ListAuthoritiesResponse_Authority{
+			Id: a.ID, Kind: string(a.Kind), State: string(a.State), NotBefore: api.TimeToWire(a.NotBefore), NotAfter: api.TimeToWire(a.NotAfter),
+			Key: "sealed", Upstream: a.Upstream,
+		}
+		switch {
+		case a.KeyURI != "":
+			out.Key = a.KeyURI
+		case len(a.SealedKey) == 0: // it is revoked
+			out.Key = "gone"
+		case s.cfg.SealTerm != nil:
+			out.SealTerm, _ = s.cfg.SealTerm(a.SealedKey)
+		}
+		resp.Authorities = append(resp.Authorities, out)
+	}
+	return resp, nil
+}
+
+// EnsureAuthorities creates the first authority of each kind. A crash or loss of leadership before the proposal leaves
+// nothing, because the key was only in memory. If two leaders propose one, the state keeps the first.
+func (s *Service) EnsureAuthorities(ctx context.Context) error {
+	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
+		if s.hasActive(kind) || kind == identity.AuthorityX509 && s.cfg.Upstream != nil {
+			continue // RunUpstream creates an authority under an upstream
+		}
+		a, err := s.makeAuthority(ctx, kind)
+		if err != nil {
+			return fmt.Errorf("making the %s authority: %w", kind, err)
+		}
+		// The outcome is recorded by every member, as a change of the bundle.
+		if err := s.cfg.RPC.Record(ctx, audit.Event{
+			Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(kind) + " " + a.ID}, NotAfter: a.NotAfter,
+		}); err != nil {
+			return fmt.Errorf("recording the %s authority: %w", kind, err)
+		}
+		kept, err := s.cfg.State.CreateAuthority(ctx, a)
+		if err != nil {
+			return fmt.Errorf("proposing the %s authority: %w", kind, err)
+		}
+		if kept.ID == a.ID {
+			s.cfg.Log.Info("made an authority", "kind", kind, "authority", a.ID, "not_after", a.NotAfter)
+		}
+	}
+	return nil
+}
+
+func (s *Service) hasActive(kind identity.AuthorityKind) bool {
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind == kind && a.State == identity.AuthorityActive {
+			return true
+		}
+	}
+	return false
+}
+
+// makeAuthority returns an authority whose key is sealed, or stays in a KMS or HSM.
+func (s *Service) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (identity.Authority, error) {
+	var a identity.Authority
+	var key []byte
+	var err error
+	if kind == identity.AuthorityX509 && s.cfg.X509Key != nil {
+		signer, uri, err := s.cfg.X509Key(ctx)
+		if err != nil {
+			return identity.Authority{}, err
+		}
+		return ca.NewX509AuthorityAt(s.cfg.TrustDomain, signer, uri, s.cfg.AuthorityTTL, s.cfg.Now())
+	}
+	if kind == identity.AuthorityX509 {
+		a, key, err = ca.NewX509Authority(s.cfg.TrustDomain, s.cfg.AuthorityTTL, s.cfg.Now())
+	} else {
+		a, key, err = ca.NewJWTAuthority(s.cfg.JWTAlgorithm, s.cfg.AuthorityTTL, s.cfg.Now())
+	}
+	if err != nil {
+		return identity.Authority{}, err
+	}
+	defer clear(key)
+	a.SealedKey, err = s.cfg.Seal(key, identity.AuthorityAD(s.cfg.TrustDomain, a.Kind, a.ID))
+	if err != nil {
+		return identity.Authority{}, fmt.Errorf("sealing its key: %w", err)
+	}
+	return a, nil
+}
+
+// findAuthority returns the authority with the kind and ID or, for an empty ID, the one in the given state.
+func (s *Service) findAuthority(kind identity.AuthorityKind, id string, state identity.AuthorityState) (*identity.Authority, bool) {
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind == kind && (id == "" && a.State == state || id != "" && a.ID == id) {
+			return &a, true
+		}
+	}
+	return nil, false
+}
+
+// LoadAuthorities gives the state's authorities to the CA, and reports whether there are any. A state without any is
+// still being rebuilt, and the CA keeps the newer ones from before the restart.
+func (s *Service) LoadAuthorities() (found bool) {
+	all := s.cfg.State.Authorities()
+	if len(all) == 0 {
+		return false
+	}
+	if err := s.cfg.CA.SetAuthorities(all, s.cfg.Open); err != nil {
+		s.cfg.Log.Error("cannot use the authorities", "error", err)
+	}
+	return true
+}

@@ -1,0 +1,214 @@
+// Package authority manages the trust domain's signing authorities. The leader creates them (authorities.go), rotates
+// them (rotate.go) once the gates allow it (gate.go), and renews them under an upstream (upstream.go). Any member serves
+// operators (admin.go, steps.go) and downstream clusters (downstream.go).
+package authority
+
+import (
+	"cmp"
+	"context"
+	"crypto"
+	"time"
+
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
+)
+
+// Config is what a Service needs. Every field is required.
+type Config struct {
+	peers.Self
+	Settings
+	Sealer
+	State   State
+	Cluster *peers.Cluster
+	CA      *ca.CA
+	RPC     *rpc.Server
+	Access  Access
+	Clock   Clock
+	Census  Census
+	Ledger  Ledger
+	// Ready must return an error while this member may not issue.
+	Ready func() error
+}
+
+// Settings say how authorities are made and replaced. Only Open is required.
+type Settings struct {
+	// Open opens an authority's key.
+	Open func(identity.Authority) (crypto.Signer, error)
+	// X509Key opens or creates the x509 authority's key in a KMS or HSM; nil: the leader generates a key and seals it.
+	X509Key func(ctx context.Context) (key crypto.Signer, uri string, err error)
+	// NewX509Key reports whether X509Key opens a different key than the one at this URI; nil: it does not.
+	NewX509Key   func(uri string) bool
+	AuthorityTTL time.Duration // 0: one year
+	JWTAlgorithm string        // empty: ES256
+	// NameConstraint says that the CA and the upstream constrain authorities to the trust domain's URIs.
+	NameConstraint bool
+	// Upstream signs the x509 authority; nil: the leader makes a root.
+	Upstream Upstream
+	Rotating Rotating
+	// PublishAhead returns how long a new key must be published before it signs, for readers that poll; nil or 0: none
+	// do.
+	PublishAhead func(identity.AuthorityKind) time.Duration
+	// RootSettle is how long a new root must be in the bundle before it is used; 0: twice the bundle's refresh hint.
+	RootSettle time.Duration
+}
+
+// Rotating says whether authorities are rotated.
+type Rotating struct {
+	Enabled bool
+	Manual  bool // only operators start rotations
+}
+
+// Sealer protects the keys of authorities.
+type Sealer struct {
+	// Seal seals a key that is about to be replicated.
+	Seal func(plaintext, ad []byte) ([]byte, error)
+	// SealTerm returns the number of the data key that sealed a key; nil: operators do not see it.
+	SealTerm func(sealed []byte) (uint32, bool)
+	// SealedBefore reports whether the authority's key is sealed under a data key that is no longer active.
+	SealedBefore func(*identity.Authority) bool
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	powerReader
+	clusterReader
+	authorityMaker
+	rotationStore
+	foreignStore
+	Agent(id string) (*identity.Agent, bool)
+}
+
+type powerReader interface {
+	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
+	Downstream(id string) (*identity.Entry, bool)
+	// DownstreamIDs returns the SPIFFE IDs of the downstream entries.
+	DownstreamIDs() []string
+	// DownstreamEntries returns the downstream entries with exactly this SPIFFE ID, the longest-lived first.
+	DownstreamEntries(id string) []*identity.Entry
+}
+
+type clusterReader interface {
+	Authorities() []identity.Authority
+	// Bundle never returns nil. The same pointer means the same content.
+	Bundle() *identity.Bundle
+	Members() []identity.Member
+	Revision() uint64
+	Level() uint32
+}
+
+type authorityMaker interface {
+	// CreateAuthority must return the active authority of the kind if one exists, whichever member made it.
+	CreateAuthority(ctx context.Context, a identity.Authority) (identity.Authority, error)
+	PrepareAuthority(ctx context.Context, now time.Time, a identity.Authority) (identity.Authority, error)
+	// ActivateAuthority must retire the active authority in the same step. The new one must be prepared or, with back,
+	// one that signed before and is not revoked.
+	ActivateAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, back bool) error
+	DropAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error
+}
+
+type rotationStore interface {
+	// Rotations returns the current or last rotation of each kind.
+	Rotations() []identity.Rotation
+	// PutRotation must fail with identity.ErrPrecondition unless the kind's rotation has revision ifRevision or, for 0,
+	// none is under way.
+	PutRotation(ctx context.Context, now time.Time, r identity.Rotation, ifRevision uint64) (identity.Rotation, error)
+	// TaintAuthority must remove the certificates by which a compromised authority vouches for others.
+	TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, spread time.Duration, compromised bool) error
+	// RevokeAuthority must fail with identity.ErrPrecondition for an authority that signs.
+	RevokeAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error
+}
+
+type foreignStore interface {
+	Foreign() []identity.Foreign
+	// PutForeign must forget the source if f has no keys or roots.
+	PutForeign(ctx context.Context, f identity.Foreign) error
+}
+
+// Clock tells the time and how far it can be trusted. *clock.Service implements it.
+type Clock interface {
+	stopwatch
+	Doubts() []string
+	Alone() bool
+	// KnownTime must fail unless the time is certain enough for a step that cannot be undone.
+	KnownTime(ctx context.Context) (time.Time, error)
+	TimeOnRecord(ctx context.Context) time.Time
+	TimeToAdd(ctx context.Context) (time.Time, error)
+}
+
+// stopwatch measures elapsed time. Setting the clock must not affect it.
+type stopwatch interface {
+	EventTime(what string, at, now time.Time) (when time.Time, watched bool)
+	Observe(what string, at time.Time)
+	SinceObserved(what string, at time.Time) time.Duration
+	Steady() time.Time
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	ActiveAgents() []identity.Agent
+}
+
+// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+type Ledger interface {
+	LongestTTL(kind identity.AuthorityKind) time.Duration
+}
+
+// Census asks all members what their agents have and use. *census.Service implements it.
+type Census interface {
+	CheckKeyOpens(a *identity.Authority) error
+	// Take must list every member that could not be asked in Failed.
+	Take(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
+}
+
+// Service serves the Trust and Downstream APIs, and runs the leader's loops for authorities.
+type Service struct {
+	cfg          Config
+	stopping     chan struct{} // closed by Stop
+	rotations    rotations
+	shown        gateCache
+	upstream     upstreamHealth
+	upstreamWake retry.Signal // wakes RunUpstream
+	downstreams  *downstreams
+}
+
+// New applies the defaults and starts nothing.
+func New(cfg Config) (*Service, error) {
+	cfg.AuthorityTTL = cmp.Or(cfg.AuthorityTTL, 365*24*time.Hour)
+	cfg.JWTAlgorithm = cmp.Or(cfg.JWTAlgorithm, "ES256")
+	downstreams, err := newDownstreams()
+	if err != nil {
+		return nil, err
+	}
+	return &Service{
+		cfg: cfg, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
+		rotations: rotations{
+			wake: retry.NewSignal(), problem: map[identity.AuthorityKind]string{},
+			waits: map[identity.AuthorityKind]string{}, acked: map[identity.AuthorityKind]fullAck{},
+		},
+	}, nil
+}
+
+// Stop ends the streams of operators and downstream clusters. Call it once.
+func (s *Service) Stop() {
+	close(s.stopping)
+	s.downstreams.stop()
+}
+
+// WakeRotations makes LeadRotations check for a step that is due.
+func (s *Service) WakeRotations() { s.rotations.wake.Notify() }
+
+// WakeUpstream makes RunUpstream check for a step that is due.
+func (s *Service) WakeUpstream() { s.upstreamWake.Notify() }
+
+// WakeDownstreams makes the streams of downstream clusters check for a new bundle.
+func (s *Service) WakeDownstreams() { s.downstreams.bundle.Notify() }
+
+// Downstreams lists the downstream clusters that this member knows, with their use of the authority.
+func (s *Service) Downstreams(authority string) []usage.Party {
+	return s.downstreams.parties(authority)
+}

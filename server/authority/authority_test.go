@@ -1,0 +1,49 @@
+package authority
+
+import (
+	"testing"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/server/servertest"
+)
+
+// The first authorities are recorded before they are stored, and are made once.
+func TestFirstAuthorities(t *testing.T) {
+	m := servertest.NewMember(t)
+	s, err := New(Config{
+		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC,
+		Settings: Settings{Open: servertest.FakeOpen}, Sealer: Sealer{Seal: servertest.FakeSeal},
+	})
+	m.State.Must(err)
+	m.Audit.Down = servertest.ErrAuditDown
+	if err := s.EnsureAuthorities(t.Context()); err == nil || s.LoadAuthorities() || s.CheckSigning() == nil {
+		t.Fatalf("without an audit log: %v, %d authorities", err, len(m.State.Authorities()))
+	}
+	m.Audit.Down = nil
+	for range 2 {
+		m.State.Must(s.EnsureAuthorities(t.Context()))
+	}
+	if n := len(m.Audit.Find(audit.AuthorityCreate, audit.Attempted)); n != 2 || len(m.State.Authorities()) != 2 {
+		t.Errorf("%d records for %d authorities, want one of each kind", n, len(m.State.Authorities()))
+	}
+	s.LoadAuthorities()
+	m.State.Must(s.CheckSigning())
+}
+
+func TestClosedDownstreamStreamsAreNotCounted(t *testing.T) {
+	d, err := newDownstreams()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i := range MaxDownstreamStreams + 1 {
+		if err := d.open("below"); (err == nil) != (i < MaxDownstreamStreams) {
+			t.Fatalf("stream %d: %v", i+1, err)
+		}
+	}
+	for range MaxDownstreamStreams {
+		d.close("below")
+	}
+	if len(d.streams) != 0 {
+		t.Errorf("still counted: %v", d.streams)
+	}
+}

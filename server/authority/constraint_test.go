@@ -1,0 +1,64 @@
+package authority
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
+)
+
+// TestNameConstraintGoesOnce upgrades a cluster whose authority an earlier version had constrained.
+func TestNameConstraintGoesOnce(t *testing.T) {
+	for name, row := range map[string]struct {
+		level      uint32 // 2: some members are of an earlier version
+		edit       func(*Config)
+		constrains bool // the upstream still does it, whatever it says
+		signed     int  // authorities, with the first
+		goes       bool
+		check      string // says this
+	}{
+		"upgraded":                    {peers.LevelLastingKeys, func(*Config) {}, false, 2, true, "notice: it is below a root of yours"},
+		"mixed":                       {2, func(*Config) {}, false, 1, false, "notice: it has a name constraint"},
+		"by hand":                     {peers.LevelLastingKeys, func(c *Config) { c.Rotating.Manual = true }, false, 1, false, "warning: it has a name constraint"},
+		"wanted":                      {peers.LevelLastingKeys, func(c *Config) { c.NameConstraint = true }, false, 1, false, "notice: ca.name_constraint is on"},
+		"an upstream that says wrong": {peers.LevelLastingKeys, func(*Config) {}, true, 2, false, "notice: it has a name constraint"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w, u := newUpperWorld(t, row.edit)
+			w.State.ForceLevel(row.level)
+			u.Constrains = true
+			w.start(t)
+			first := w.x509By(identity.AuthorityActive)
+			if !w.srv.constrained(first) || w.srv.signsUnconstrained() {
+				t.Fatal("the first authority is not constrained")
+			}
+			u.Set(func() { u.Constrains, u.Free = row.constrains, true })
+			if row.signed > 1 {
+				servertest.Eventually(t, "another one is signed", func() bool { return u.Signings() > 1 })
+			}
+			if row.goes {
+				servertest.Eventually(t, "it signs", func() bool { return w.x509By(identity.AuthorityActive).ID != first.ID })
+				if old := w.x509By(identity.AuthorityRetiring); old == nil || old.ID != first.ID {
+					t.Error("what the old one signed is not trusted any longer")
+				}
+			}
+			for range 5 { // and again, when it could be asked again
+				w.pass(time.Hour)
+				servertest.Eventually(t, "the leader looked", func() bool { return len(w.srv.upstreamWake) == 0 })
+			}
+			active := w.x509By(identity.AuthorityActive)
+			if n := u.Signings(); n != row.signed || (active.ID != first.ID) != row.goes || w.srv.constrained(active) == row.goes || w.srv.signsUnconstrained() != row.goes {
+				t.Errorf("%d authorities were signed, want %d; it signs by another: %t, constrained: %t", n, row.signed, active.ID != first.ID, w.srv.constrained(active))
+			}
+			x := &checkup.Report{}
+			w.srv.ExamineConstraint(t.Context(), x)
+			if f := x.Findings; len(f) != 1 || !strings.HasPrefix(f[0].Severity+": "+f[0].What, row.check) {
+				t.Errorf("check says %v, want %s", f, row.check)
+			}
+		})
+	}
+}

@@ -1,0 +1,429 @@
+package authority
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
+)
+
+const (
+	// maxDownstreamKeys is how many JWT keys a cluster below may have in our bundle: two while one is rotated.
+	maxDownstreamKeys = 16
+	// MaxForeignKeyLife is how long a downstream key stays in the bundle unless it is sent again.
+	MaxForeignKeyLife = 400 * 24 * time.Hour
+	// downstreamRate is how many calls a second one downstream identity may make, downstreamBurst how many at once.
+	downstreamRate, downstreamBurst = 1, 20
+	// MaxDownstreamStreams bounds the Sync streams of one downstream identity: one for each member that led.
+	MaxDownstreamStreams = 16
+	// downstreamPoll is how often a Sync stream checks that it is still allowed.
+	downstreamPoll = time.Second
+)
+
+// downstreams is the state that the calls of downstream clusters share.
+type downstreams struct {
+	rates *lru.Cache[string, *rate.Limiter] // by SPIFFE ID
+
+	mu      sync.Mutex
+	streams map[string]int          // open Sync streams by SPIFFE ID
+	reports map[string]clusterBelow // the last report, by SPIFFE ID
+	bundle  retry.Broadcast         // notified when the bundle may have changed
+	stopped bool
+}
+
+func newDownstreams() (*downstreams, error) {
+	rates, err := lru.New[string, *rate.Limiter](1024)
+	if err != nil {
+		return nil, err
+	}
+	return &downstreams{rates: rates, streams: map[string]int{}, reports: map[string]clusterBelow{}}, nil
+}
+
+// clusterBelow is a downstream cluster's report about our bundle.
+type clusterBelow struct {
+	at         time.Time
+	sequence   uint64 // of the bundle that all its parties have
+	reportsUse bool
+	uses       []string // IDs of our authorities that it still uses
+}
+
+func (d *downstreams) setReport(id string, b clusterBelow) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.reports[id] = b
+}
+
+// parties lists the clusters below that this member knows of.
+func (d *downstreams) parties(authority string) []usage.Party {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	out := make([]usage.Party, 0, len(d.reports))
+	for id, b := range d.reports {
+		p := usage.Party{ID: id, Connected: d.streams[id] > 0, Seen: b.at, Sequence: b.sequence, ReportsUse: b.reportsUse}
+		if slices.Contains(b.uses, authority) {
+			p.SVIDs = 1
+		}
+		out = append(out, p)
+	}
+	return out
+}
+
+// stop makes the streams end.
+func (d *downstreams) stop() {
+	d.mu.Lock()
+	d.stopped = true
+	d.mu.Unlock()
+	d.bundle.Notify()
+}
+
+func (d *downstreams) wait() (<-chan struct{}, bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.bundle.Changed(), d.stopped
+}
+
+func (d *downstreams) open(id string) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.streams[id] >= MaxDownstreamStreams {
+		return fmt.Errorf("%w: %s has %d streams here already", identity.ErrExhausted, id, MaxDownstreamStreams)
+	}
+	d.streams[id]++
+	return nil
+}
+
+func (d *downstreams) close(id string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.streams[id]--; d.streams[id] == 0 {
+		delete(d.streams, id)
+	}
+}
+
+// downstreamEntry returns the entry that entitles the caller to a downstream authority. The table of calls admits only
+// workloads.
+func (s *Service) downstreamEntry(who rpc.Caller) (*identity.Entry, error) {
+	if who.Kind != rpc.Workload {
+		return nil, fmt.Errorf("%w: an authority below ours is for a workload with a downstream entry, not for %s", identity.ErrDenied, who.Kind)
+	}
+	now := s.cfg.Now()
+	if !now.Before(who.Expires) {
+		return nil, fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one", identity.ErrUnauthenticated)
+	}
+	entries := slices.DeleteFunc(s.cfg.State.DownstreamEntries(who.ID.String()), func(e *identity.Entry) bool { return e.Expired(now) })
+	if len(entries) == 0 {
+		return nil, fmt.Errorf("%w: no entry marks %s as downstream: countersign entry create --downstream --id %s", identity.ErrDenied, who.ID, who.ID)
+	}
+	issued := who.Issued.Add(rpc.Backdate)
+	for _, e := range entries {
+		if e.Empowers(issued) {
+			return e, nil
+		}
+	}
+	if e := entries[0]; e.PowerSince.After(now) {
+		return nil, fmt.Errorf("%w: entry %s %s", identity.ErrDenied, e.ID, access.ExplainPending(e))
+	}
+	return nil, fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made the ID of a cluster below: get a new one", identity.ErrDenied, issued.UTC().Format(time.RFC3339), who.ID)
+}
+
+func (s *Service) allowDownstream(who rpc.Caller) (*identity.Entry, error) {
+	if err := s.cfg.Ready(); err != nil {
+		return nil, err
+	}
+	e, err := s.downstreamEntry(who)
+	if err != nil {
+		return nil, err
+	}
+	id := who.ID.String()
+	own, ok := s.downstreams.rates.Get(id)
+	if !ok {
+		own = rate.NewLimiter(downstreamRate, downstreamBurst)
+		if prev, ok, _ := s.downstreams.rates.PeekOrAdd(id, own); ok {
+			own = prev
+		}
+	}
+	if !own.Allow() {
+		return nil, fmt.Errorf("%w: too many calls of %s: at the most %d a second", identity.ErrExhausted, id, downstreamRate)
+	}
+	return e, nil
+}
+
+// Sign signs the authority of a cluster below.
+func (s *Service) Sign(ctx context.Context, req *downstreamv1.SignRequest) (*downstreamv1.SignResponse, error) {
+	who := rpc.CallOf(ctx)
+	e, err := s.allowDownstream(who.Caller)
+	if err != nil {
+		return nil, err
+	}
+	key, err := ca.ParsePublicKey(req.PublicKey)
+	if err != nil {
+		return nil, err
+	}
+	if req.TtlSeconds < 0 {
+		return nil, fmt.Errorf("%w: a TTL of %d seconds", identity.ErrInvalid, req.TtlSeconds)
+	}
+	ttl := ca.MaxDownstreamTTL
+	if req.TtlSeconds < int64(ttl/time.Second) { // in seconds, where nothing overflows
+		ttl = time.Duration(req.TtlSeconds) * time.Second
+	}
+	// As with an SVID, the authority must not outlive its entry.
+	if !e.ExpiresAt.IsZero() {
+		if ttl == 0 {
+			ttl = ca.DefaultDownstreamTTL
+		}
+		ttl = min(ttl, e.ExpiresAt.Sub(s.cfg.Now()))
+	}
+	record := audit.Event{
+		Action: audit.IssueDownstream, Outcome: audit.Attempted, Subjects: []string{who.ID.String()},
+		Entry: e.ID, EntryRevision: e.Revision, Revision: s.cfg.State.Revision(), Details: audit.Details{{Key: "ttl", Value: ttl.String()}},
+	}
+	if err := s.cfg.RPC.Record(ctx, record); err != nil {
+		return nil, err
+	}
+	bundle := s.cfg.State.Bundle() // read before signing, so that it holds the signer's root
+	cert, chain, err := s.cfg.CA.SignDownstream(who.ID, key, ttl)
+	if err != nil {
+		return nil, err
+	}
+	record.Outcome = audit.OK
+	if c, err := x509.ParseCertificate(cert); err == nil {
+		record.Serial, record.NotAfter = c.SerialNumber.Text(16), c.NotAfter
+	}
+	// The certificate has not left this member yet. Record its serial number before it does.
+	if err := s.cfg.RPC.Record(ctx, record); err != nil {
+		return nil, err
+	}
+	s.cfg.Log.Info("signed the authority of a cluster below", "caller", who.ID.String(), "entry", e.ID, "address", who.Addr)
+	return &downstreamv1.SignResponse{Certificate: cert, Chain: chain, Bundle: api.BundleToWire(bundle)}, nil
+}
+
+// Sync adds a downstream cluster's JWT keys to our bundle and sends it the bundle. It ends with the entry, when the
+// connection's SVID expires, or when this member cannot issue. The keys then stay until they expire.
+func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, workloadv1.Bundle]) error {
+	who := rpc.CallOf(stream.Context())
+	if _, err := s.allowDownstream(who.Caller); err != nil {
+		return err
+	}
+	id := who.ID.String()
+	if err := s.downstreams.open(id); err != nil {
+		return err
+	}
+	defer s.downstreams.close(id)
+	s.cfg.Log.Info("a cluster below connected", "caller", id, "address", who.Addr)
+	defer s.cfg.Log.Info("a cluster below disconnected", "caller", id, "address", who.Addr)
+	failed := make(chan error, 1)
+	go func() { failed <- s.receiveKeys(stream, id) }()
+	var sent *identity.Bundle
+	var sentFree bool
+	tick := time.NewTicker(downstreamPoll)
+	defer tick.Stop()
+	for {
+		wake, stopped := s.downstreams.wait() // before reading the bundle, so that no change is missed
+		if stopped {
+			return fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+		}
+		if err := s.cfg.Ready(); err != nil {
+			return err
+		}
+		if _, err := s.downstreamEntry(who.Caller); err != nil {
+			return err
+		}
+		if b, free := s.cfg.State.Bundle(), s.signsUnconstrained(); b != sent || free != sentFree {
+			out := api.BundleToWire(b)
+			out.Unconstrained = free
+			if err := stream.Send(out); err != nil {
+				return err
+			}
+			sent, sentFree = b, free
+		}
+		select {
+		case err := <-failed:
+			return err
+		case <-wake:
+		case <-tick.C:
+		case <-stream.Context().Done():
+			return stream.Context().Err()
+		}
+	}
+}
+
+// receiveKeys reads messages until the downstream cluster hangs up. Each may cause a write, so the rate limit of calls
+// applies.
+func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys, workloadv1.Bundle], id string) error {
+	for first := true; ; first = false {
+		msg, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		if !first {
+			if own, ok := s.downstreams.rates.Get(id); ok && !own.Allow() {
+				return fmt.Errorf("%w: too many messages of %s: at the most %d a second", identity.ErrExhausted, id, downstreamRate)
+			}
+		}
+		f, err := s.foreignKeys(id, msg)
+		if err != nil {
+			return err
+		}
+		if len(msg.GetUses()) > usage.MaxUses {
+			return fmt.Errorf("%w: %d authorities in use: at the most %d", identity.ErrInvalid, len(msg.GetUses()), usage.MaxUses)
+		}
+		s.downstreams.setReport(id, clusterBelow{at: s.cfg.Now(), sequence: msg.GetAckedSequence(), reportsUse: msg.GetTells(), uses: msg.GetUses()})
+		if s.hasForeign(f) {
+			continue
+		}
+		var kids []string
+		for _, k := range f.JWT {
+			kids = append(kids, k.ID)
+		}
+		if err := s.cfg.RPC.Record(stream.Context(), audit.Event{Action: audit.PublishKeys, Outcome: audit.OK, Subjects: append([]string{id}, kids...)}); err != nil {
+			return err
+		}
+		if err := s.cfg.State.PutForeign(stream.Context(), f); err != nil {
+			return fmt.Errorf("taking the JWT keys of %s into the bundle: %w", id, err)
+		}
+		s.cfg.Log.Info("took the JWT keys of a cluster below into the bundle", "caller", id, "keys", len(f.JWT))
+	}
+}
+
+// foreignKeys validates a downstream cluster's JWT keys. A key must not have the ID of one of ours, or verifiers would
+// confuse them.
+func (s *Service) foreignKeys(source string, msg *downstreamv1.Keys) (identity.Foreign, error) {
+	f := identity.Foreign{Source: source}
+	if len(msg.Keys) > maxDownstreamKeys {
+		return f, fmt.Errorf("%w: %d JWT keys: at the most %d", identity.ErrInvalid, len(msg.Keys), maxDownstreamKeys)
+	}
+	now := s.cfg.Now()
+	known := map[string]time.Time{} // the expiry of its keys in the bundle
+	for _, old := range s.cfg.State.Foreign() {
+		for _, k := range old.JWT {
+			if old.Source == source {
+				known[k.ID] = k.NotAfter
+			}
+		}
+	}
+	seen := map[string]bool{}
+	for i, k := range msg.Keys {
+		if err := checkKeyID(k.GetKid()); err != nil {
+			return f, fmt.Errorf("JWT key %d: %w", i+1, err)
+		}
+		if seen[k.Kid] {
+			return f, fmt.Errorf("%w: JWT key %q twice", identity.ErrInvalid, k.Kid)
+		}
+		seen[k.Kid] = true
+		if _, err := ca.ParsePublicKey(k.PublicKey); err != nil {
+			return f, fmt.Errorf("JWT key %q: %w", k.Kid, err)
+		}
+		if k.NotAfter == nil || !k.NotAfter.IsValid() {
+			return f, fmt.Errorf("%w: JWT key %q has no end", identity.ErrInvalid, k.Kid)
+		}
+		end := k.NotAfter.AsTime().Truncate(time.Second)
+		if latest := now.Add(MaxForeignKeyLife).UTC().Truncate(24 * time.Hour); end.After(latest) {
+			end = latest
+		}
+		// A key keeps its expiry in the bundle whatever this member's clock says. The leader removes expired keys.
+		if reported := k.NotAfter.AsTime(); known[k.Kid].After(end) && !known[k.Kid].After(reported) {
+			end = known[k.Kid]
+		} else if !now.Before(end) && known[k.Kid].IsZero() {
+			continue
+		}
+		for _, a := range s.cfg.State.Authorities() {
+			if a.Kind == identity.AuthorityJWT && a.ID == k.Kid && !bytes.Equal(a.PublicKey, k.PublicKey) {
+				return f, fmt.Errorf("%w: JWT key %q has the ID of a key of this cluster", identity.ErrExists, k.Kid)
+			}
+		}
+		f.JWT = append(f.JWT, identity.JWTKey{ID: k.Kid, PublicKey: k.PublicKey, NotAfter: end})
+	}
+	return f, nil
+}
+
+func checkKeyID(id string) error {
+	if id == "" || len(id) > rpc.MaxKeyID {
+		return fmt.Errorf("%w: a key ID of %d bytes: want 1 to %d", identity.ErrInvalid, len(id), rpc.MaxKeyID)
+	}
+	for _, r := range id {
+		if r <= ' ' || r > '~' {
+			return fmt.Errorf("%w: key ID %q: want printable ASCII", identity.ErrInvalid, id)
+		}
+	}
+	return nil
+}
+
+// hasForeign reports whether the state already has these keys. A downstream cluster sends them on each new stream.
+func (s *Service) hasForeign(f identity.Foreign) bool {
+	for _, old := range s.cfg.State.Foreign() {
+		if old.Source != f.Source {
+			continue
+		}
+		if len(old.JWT) != len(f.JWT) {
+			return false
+		}
+		byID := map[string]identity.JWTKey{}
+		for _, k := range old.JWT {
+			byID[k.ID] = k
+		}
+		for _, k := range f.JWT {
+			if o, ok := byID[k.ID]; !ok || !bytes.Equal(o.PublicKey, k.PublicKey) || !o.NotAfter.Equal(k.NotAfter) {
+				return false
+			}
+		}
+		return true
+	}
+	return len(f.JWT) == 0
+}
+
+// EndKeysBelow shortens the JWT keys of a cluster whose downstream entry is gone to the longest token lifetime. An
+// operator who deletes the entry does not want to trust the keys for another year.
+func (s *Service) EndKeysBelow(ctx context.Context) {
+	for _, f := range s.cfg.State.Foreign() {
+		short, late := s.shortened(f, s.cfg.Now())
+		if late { // so far only by this member's clock
+			now, err := s.cfg.Clock.KnownTime(ctx)
+			if err != nil {
+				continue
+			}
+			short, late = s.shortened(f, now)
+		}
+		if !late {
+			continue
+		}
+		if err := s.cfg.State.PutForeign(ctx, short); err == nil {
+			s.cfg.Log.Info("no entry marks a cluster as downstream any longer: its JWT keys leave the bundle soon", "cluster", f.Source)
+		} else if ctx.Err() == nil {
+			s.cfg.Log.Warn("cannot end the JWT keys of a cluster below: trying again", "cluster", f.Source, "error", err)
+		}
+	}
+}
+
+// shortened caps the expiry of a cluster's keys if it has no downstream entry. late reports whether any key changed.
+func (s *Service) shortened(f identity.Foreign, now time.Time) (short identity.Foreign, late bool) {
+	e, ok := s.cfg.State.Downstream(f.Source)
+	if f.Source == identity.SourceUpstream || ok && !e.Expired(now) {
+		return f, false
+	}
+	end := now.Add(identity.MaxJWTTL).UTC().Truncate(time.Second)
+	short = identity.Foreign{Source: f.Source, JWT: slices.Clone(f.JWT)}
+	for i := range short.JWT {
+		if k := &short.JWT[i]; k.NotAfter.After(end) {
+			k.NotAfter, late = end, true
+		}
+	}
+	return short, late
+}

@@ -1,0 +1,184 @@
+package authority
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+)
+
+const (
+	// lifeError is the remaining fraction of an authority's lifetime below which the check reports an error.
+	lifeError = 0.04
+	// lifeUpstream replaces checkup.LifeWarn under an upstream, which should have renewed the authority at half-life.
+	lifeUpstream = 0.33
+	// lastHours is the period before an authority's expiry in which it shortens the SVIDs that it signs.
+	lastHours = identity.MaxX509TTL
+	// rotationTime is how long a phase of a rotation may wait for somebody.
+	rotationTime = 30 * time.Minute
+)
+
+// ExamineConstraint explains the consequences of having or lacking a name constraint. See constraint.go.
+func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
+	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
+	if !ok {
+		return
+	}
+	where := "x509 authority " + active.ID
+	switch constrained := s.constrained(active); {
+	case s.cfg.NameConstraint:
+		x.Add(checkup.Notice, where, "ca.name_constraint is on: rustls, Python's cryptography and other verifiers that know no name constraints of URIs refuse every SVID",
+			"unless another trust domain has the same root, take it out on every member and restart them (docs/UPSTREAM.md)")
+	case constrained && s.cfg.Rotating.Manual:
+		x.Add(checkup.Warning, where, "it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID", "countersign bundle rotate")
+	case constrained:
+		x.Add(checkup.Notice, where, "it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
+			"it is replaced when every member here, and of the cluster above if there is one, runs this version and has ca.name_constraint off")
+	case len(active.Roots) > 0:
+		x.Add(checkup.Notice, where, "it is below a root of yours, without a name constraint: another trust domain below the same root could sign names of this one",
+			"if there is one, give each its own root, or set ca.name_constraint on every member of both (docs/UPSTREAM.md)")
+	}
+}
+
+// ExamineRoots checks when the upstream's roots in the bundle expire. ExamineAuthorities covers the cluster's own
+// roots.
+func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
+	own, signing := [][]byte{}, []byte(nil)
+	for _, a := range s.cfg.State.Authorities() {
+		switch {
+		case a.Kind != identity.AuthorityX509:
+		case len(a.Roots) == 0:
+			own = append(own, a.Cert)
+		case a.State == identity.AuthorityActive:
+			signing = a.Roots[0]
+		}
+	}
+	for _, der := range s.cfg.State.Bundle().X509 {
+		c, err := x509.ParseCertificate(der)
+		if err != nil || contains(own, der) {
+			continue
+		}
+		switch what, ended := checkup.Ending(c, x.Now); {
+		case what == "":
+		case bytes.Equal(der, signing):
+			severity := checkup.Warning
+			if ended {
+				severity = checkup.Error
+			}
+			x.Add(severity, "trust bundle", "the root "+what+", and every SVID with it", "have the upstream sign below a newer root (docs/UPSTREAM.md)")
+		case ended:
+			x.Add(checkup.Warning, "trust bundle", "the root "+what+": there are programs that refuse a bundle with it", "take it out of the upstream's roots (ca.upstream.disk.roots_file)")
+		}
+	}
+	s.examineGivenUpRoots(x)
+}
+
+// reportedAsRoot reports whether ExamineRoots already reports the certificate.
+func (s *Service) reportedAsRoot(x *checkup.Report, a *identity.Authority, c *x509.Certificate) bool {
+	what, _ := checkup.Ending(c, x.Now)
+	return what != "" && bytes.Equal(c.Raw, a.Roots[0])
+}
+
+// examineGivenUpRoots reports withdrawn roots that stay in the bundle because of retired authorities.
+func (s *Service) examineGivenUpRoots(x *checkup.Report) {
+	for _, a := range onGivenUp(s.cfg.State.Authorities(), s.upstreamBundle().X509, x.Now) {
+		name := "its root"
+		if c, err := x509.ParseCertificate(a.Roots[0]); err == nil {
+			name = fmt.Sprintf("its root %q", c.Subject.String())
+		}
+		x.Add(checkup.Notice, "x509 authority "+a.ID, name+" is trusted, though the upstream has given it up, until nothing live is below it, or "+a.NotAfter.UTC().Format(time.RFC3339),
+			"nothing, or end it sooner: countersign bundle revoke "+a.ID)
+	}
+}
+
+// ExamineAuthorities checks that each kind has an active authority, when those expire, and how their keys are
+// protected.
+func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
+	active := map[identity.AuthorityKind]bool{}
+	for _, a := range s.cfg.State.Authorities() {
+		if a.State == identity.AuthorityRevoked { // its key is gone, and the record stays for information
+			continue
+		}
+		where := fmt.Sprintf("%s authority %s", a.Kind, a.ID)
+		if a.State == identity.AuthorityActive {
+			active[a.Kind] = true
+			if c := firstAbove(&a); nearsEnd(c, x.Now) && !s.reportedAsRoot(x, &a, c) {
+				severity, left := checkup.Warning, c.NotAfter.Sub(x.Now)
+				if left < lastHours {
+					severity = checkup.Error
+				}
+				x.Add(severity, where, "it is below a certificate that ends: "+endOfAbove(c, x.Now), s.renewalAdvice(&a, x.Now))
+			}
+			left, life := a.NotAfter.Sub(x.Now), a.NotAfter.Sub(a.NotBefore)
+			todo := "rotate it: countersign bundle rotate --kind " + string(a.Kind)
+			if a.Upstream != "" {
+				todo = "it should have been renewed by " + a.Upstream + ": see whether that answers (countersign status)"
+			}
+			warn := checkup.LifeWarn
+			if a.Upstream != "" {
+				warn = lifeUpstream
+			}
+			switch part := float64(left) / float64(max(life, 1)); {
+			case left <= 0:
+				x.Add(checkup.Error, where, "it ended at "+a.NotAfter.UTC().Format(time.RFC3339)+": nothing can be issued under it", todo)
+			case part < lifeError || left < lastHours && life > 4*lastHours:
+				x.Add(checkup.Error, where, "it ends in "+left.Round(time.Minute).String()+", and what it signs with it", todo)
+			case part < warn:
+				x.Add(checkup.Warning, where, "it ends in "+left.Round(time.Hour).String(), todo)
+			}
+		}
+		if len(a.SealedKey) == 0 && a.KeyURI == "" {
+			x.Add(checkup.Error, where, "its key is neither sealed nor elsewhere", "give the authority up, and report this")
+		}
+		if len(a.SealedKey) > 0 && s.cfg.SealTerm != nil {
+			if _, ok := s.cfg.SealTerm(a.SealedKey); !ok {
+				x.Add(checkup.Error, where, "its key is not sealed as this version seals", "give the authority up: what is not sealed may have been read")
+			}
+		}
+	}
+	for _, k := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
+		if !active[k] {
+			x.Add(checkup.Error, "cluster", "there is no active "+string(k)+" authority", "see the leader's log")
+		}
+	}
+}
+
+// ExamineRotations reports rotations that will not proceed without an operator.
+func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
+	if !s.rotates() {
+		return
+	}
+	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
+		r, ok := s.rotation(kind)
+		if !ok || r.Ended() {
+			continue
+		}
+		where, age := string(kind)+" rotation", x.Now.Sub(r.PhaseAt)
+		w := s.rotationToWire(ctx, r)
+		if w.Problem != "" {
+			x.Add(checkup.Warning, where, "it does not go on: "+w.Problem, "see to that; countersign bundle status shows how it stands")
+			continue
+		}
+		var who []string
+		for _, p := range w.GetGate().GetWaiting() {
+			if p.Until == nil {
+				who = append(who, p.Name)
+			}
+		}
+		if len(who) == 0 || age < rotationTime {
+			continue
+		}
+		slices.Sort(who)
+		names := strings.Join(who[:min(len(who), 3)], ", ")
+		if more := len(who) - 3 + int(w.Gate.More); more > 0 {
+			names += fmt.Sprintf(" and %d more", more)
+		}
+		x.Add(checkup.Warning, where, fmt.Sprintf("in its phase %s it has waited for %v for %s", w.Phase, age.Round(time.Minute), names), "bring those up, or countersign bundle change --kind "+string(kind)+" --ignore them")
+	}
+}

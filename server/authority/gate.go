@@ -1,0 +1,308 @@
+package authority
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/usage"
+)
+
+// A gate guards an authority's next state. A key does not sign before every party that must trust it has it, and stays
+// trusted while a valid SVID depends on it. A condition that cannot be verified counts as not met.
+
+// ackSettle is the delay between the last acknowledgement and activation. An acknowledgement means that the agent has
+// forwarded the bundle, not that every workload has read it.
+const ackSettle = 5 * time.Second
+
+// maxNamed is how many waiters a message names.
+const maxNamed = 100
+
+// gate lists the parties that a step waits for.
+type gate struct {
+	ready, total int
+	svids        uint64
+	waiting      []waiter
+	at           time.Time // when it was evaluated, by this member's clock
+	// timed says that the gate skipped a party because, by that clock, the reason to wait has expired.
+	timed bool
+}
+
+type waiter struct {
+	name, because string
+	until         time.Time // when the wait expires; zero: never
+	member        bool      // a member on the list that does not answer, or is behind
+}
+
+func (g *gate) wait(until time.Time, name, because string, args ...any) {
+	g.total++
+	g.waiting = append(g.waiting, waiter{name: name, because: fmt.Sprintf(because, args...), until: until})
+}
+
+func (g *gate) pass() { g.ready, g.total = g.ready+1, g.total+1 }
+
+func (g *gate) waitMember(name, because string, args ...any) {
+	g.wait(time.Time{}, name, because, args...)
+	g.waiting[len(g.waiting)-1].member = true
+}
+
+// lacksMember reports whether a member is waited for.
+func (g *gate) lacksMember() bool {
+	return slices.ContainsFunc(g.waiting, func(w waiter) bool { return w.member })
+}
+
+// ignoring returns the gate without the named waiters.
+func (g gate) ignoring(names []string) gate {
+	before := len(g.waiting)
+	g.waiting = slices.DeleteFunc(slices.Clone(g.waiting), func(w waiter) bool { return slices.Contains(names, w.name) })
+	g.ready += before - len(g.waiting)
+	return g
+}
+
+func (g *gate) open() bool { return len(g.waiting) == 0 }
+
+// names returns the names of the first maxNamed waiters.
+func (g *gate) names() []string {
+	var out []string
+	for _, w := range g.waiting[:min(len(g.waiting), maxNamed)] {
+		out = append(out, w.name)
+	}
+	if more := len(g.waiting) - len(out); more > 0 {
+		out = append(out, fmt.Sprintf("and %d more", more))
+	}
+	return out
+}
+
+func (g *gate) toWire() *adminv1.Gate {
+	slices.SortFunc(g.waiting, func(a, b waiter) int { return cmp.Compare(a.name, b.name) })
+	out := &adminv1.Gate{Ready: uint32(g.ready), Total: uint32(g.total), Svids: g.svids, Open: g.open()}
+	for _, w := range g.waiting {
+		if len(out.Waiting) == maxNamed {
+			out.More = uint32(len(g.waiting) - maxNamed)
+			break
+		}
+		out.Waiting = append(out.Waiting, &adminv1.Gate_Waiting{Name: w.name, Because: w.because, Until: api.TimeToWire(w.until)})
+	}
+	return out
+}
+
+// bundleGate waits for the parties that lack the bundle with this sequence.
+func (s *Service) bundleGate(c census.Result, sequence uint64, now time.Time) gate {
+	g := gate{at: now}
+	g.members(c, func(r census.Report) string {
+		if r.Sequence < sequence {
+			return fmt.Sprintf("it has bundle %d and not %d yet", r.Sequence, sequence)
+		}
+		if r.NoKey != "" {
+			return "it could not sign under it: " + r.NoKey
+		}
+		return ""
+	})
+	behind := func(p usage.Party) string {
+		if p.Sequence < sequence {
+			return fmt.Sprintf("it has acknowledged bundle %d and not %d yet", p.Sequence, sequence)
+		}
+		return ""
+	}
+	for _, rec := range s.cfg.Access.ActiveAgents() {
+		p, known := c.Parties[rec.ID]
+		switch {
+		case p.Connected && behind(p) == "":
+			g.pass()
+		case p.Connected:
+			g.wait(time.Time{}, rec.ID, "%s", behind(p))
+		case s.agentExpired(c, rec, p, now):
+			g.timed = true
+		case known:
+			g.wait(time.Time{}, rec.ID, "it has not been connected to any member since %s", p.Seen.UTC().Format(time.RFC3339))
+		default:
+			g.wait(time.Time{}, rec.ID, "it is connected to no member")
+		}
+	}
+	for _, id := range g.below(s, now) {
+		if p, known := c.Parties[id]; !known || !p.Connected {
+			g.wait(time.Time{}, id, "the cluster below is not connected")
+		} else if why := behind(p); why != "" {
+			g.wait(time.Time{}, id, "%s", why)
+		} else {
+			g.pass()
+		}
+	}
+	return g
+}
+
+// ackGate waits for the parties that lack the bundle with a prepared authority.
+func (s *Service) ackGate(ctx context.Context, a *identity.Authority) gate {
+	now := s.cfg.Now()
+	g := s.bundleGate(s.cfg.Census.Take(ctx, a.Kind, a.ID), a.Sequence, now)
+	since := s.rotations.ackedSince(a, g.open(), now)
+	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
+	if prepared.After(since) {
+		since = prepared
+	}
+	if at := since.Add(ackSettle); now.Before(at) {
+		g.wait(at, "settling", "programs behind the agents read the bundle that they were sent")
+	}
+	if !a.PreparedAt.IsZero() {
+		var ahead time.Duration
+		if s.cfg.PublishAhead != nil {
+			ahead = s.cfg.PublishAhead(a.Kind)
+		}
+		if ahead > 0 {
+			if at := prepared.Add(ahead); now.Before(at) {
+				g.wait(at, "publishing", "whoever reads the published bundle or keys now and then, such as federated trust domains, must have had the time to")
+			} else {
+				g.timed = g.timed || !watched
+			}
+		}
+	}
+	return g
+}
+
+// after adds a wait that expires at the given time, unless that is zero or past.
+func (g *gate) after(at, now time.Time, name, because string) {
+	if now.Before(at) {
+		g.wait(at, name, "%s", because)
+	} else if !at.IsZero() {
+		g.timed = true
+	}
+}
+
+// members adds every member to the gate. lacks returns why a member is not ready.
+func (g *gate) members(c census.Result, lacks func(census.Report) string) {
+	for id, err := range c.Failed {
+		g.waitMember(id, "the member cannot be asked: %v", err)
+	}
+	for _, r := range c.Reports {
+		if why := lacks(r); why != "" {
+			g.waitMember(r.Member, "%s", why)
+		} else {
+			g.pass()
+		}
+	}
+}
+
+// agentExpired reports whether all SVIDs of an agent must have expired: every member has been running for the longest
+// SVID lifetime, and none has seen the agent in that time.
+func (s *Service) agentExpired(c census.Result, rec identity.Agent, p usage.Party, now time.Time) bool {
+	last := rec.AttestedAt
+	if p.Seen.After(last) {
+		last = p.Seen
+	}
+	if c.Oldest.After(last) {
+		last = c.Oldest
+	}
+	return len(c.Failed) == 0 && now.Sub(last) > usage.GoneAfter
+}
+
+// below are the SPIFFE IDs of the entries that are marked downstream.
+func (g *gate) below(s *Service, now time.Time) (out []string) {
+	for _, id := range s.cfg.State.DownstreamIDs() {
+		if e, ok := s.cfg.State.Downstream(id); ok && !e.Expired(now) {
+			out = append(out, id)
+		} else if ok {
+			g.timed = true
+		}
+	}
+	return out
+}
+
+// useGate waits for the parties that hold valid SVIDs under a retired authority.
+func (s *Service) useGate(ctx context.Context, a *identity.Authority) gate {
+	now := s.cfg.Now()
+	g := gate{at: now}
+	if !now.Before(a.NotAfter) { // no SVID outlives its authority, so no member needs to be asked
+		g.timed = true
+		return g
+	}
+	c := s.cfg.Census.Take(ctx, a.Kind, a.ID)
+	// SVIDs of entries expire by bound, because a partitioned member signs for MaxStaleness at most.
+	longest := s.cfg.Ledger.LongestTTL(a.Kind)
+	for _, r := range c.Reports {
+		longest = max(longest, r.Longest)
+	}
+	retired, _ := s.cfg.Clock.EventTime("retired "+a.ID, a.RetiredAt, now)
+	signed := retired.Add(s.cfg.MaxStaleness)
+	bound := signed.Add(longest)
+	// All SVIDs expire by end, including minted ones and those of deleted entries.
+	end := signed.Add(identity.MaxX509TTL)
+	g.members(c, func(r census.Report) string {
+		if r.Signs == a.ID {
+			return "it signs under it still"
+		}
+		return ""
+	})
+	for _, r := range c.Reports {
+		until := clock.Sooner(r.Until, end.Add(usage.MaxAhead)) // a clock that was ahead does not make it last longer
+		if !r.Since.IsZero() {                                  // it may have minted something before
+			until = clock.Later(until, clock.Sooner(r.Since, signed).Add(identity.MaxX509TTL))
+		}
+		g.after(until, now, r.Member, "what it signed and no agent accounts for lasts until then")
+	}
+	if a.Kind == identity.AuthorityX509 {
+		for _, rec := range s.cfg.Access.ActiveAgents() {
+			s.agentUse(&g, c, rec, longest, bound, end, now)
+		}
+		s.goneUses(&g, c, bound, now)
+	}
+	for _, id := range g.below(s, now) {
+		switch p := c.Parties[id]; {
+		case a.Kind == identity.AuthorityJWT: // it has keys of its own
+		case !p.Connected:
+			g.wait(time.Time{}, id, "the cluster below is not connected")
+		case !p.ReportsUse:
+			g.wait(time.Time{}, id, "the cluster below does not tell what is under the authority: it runs an older version")
+		case p.SVIDs > 0:
+			g.wait(time.Time{}, id, "the cluster below has something live under it")
+		default:
+			g.pass()
+		}
+	}
+	return g
+}
+
+func (s *Service) agentUse(g *gate, c census.Result, rec identity.Agent, longest time.Duration, bound, end, now time.Time) {
+	p, known := c.Parties[rec.ID]
+	until := clock.Sooner(p.Until, end)
+	if !rec.FirstAt.IsZero() { // an earlier process of the agent may have handed out SVIDs that this one does not know
+		until = clock.Later(until, clock.Sooner(rec.AttestedAt.Add(longest), bound))
+	}
+	g.svids += uint64(p.SVIDs)
+	switch {
+	case p.Connected && p.ReportsUse && p.SVIDs > 0 && now.Before(end): // all SVIDs expire by end, whatever the agent reports
+		g.wait(end, rec.ID, "it holds %d SVIDs under it", p.SVIDs)
+	case p.Connected && p.ReportsUse && now.Before(until):
+		g.wait(until, rec.ID, "programs that have left it may have an SVID under it")
+	case p.Connected && p.ReportsUse, !now.Before(bound), s.agentExpired(c, rec, p, now):
+		g.timed = g.timed || !p.Connected || !p.ReportsUse || p.SVIDs > 0 || !until.IsZero()
+		g.pass()
+	case p.Connected:
+		g.wait(bound, rec.ID, "it does not tell what it holds under it: it runs an older version")
+	case known:
+		g.wait(bound, rec.ID, "it has not been connected to any member since %s", p.Seen.UTC().Format(time.RFC3339))
+	default:
+		g.wait(bound, rec.ID, "it is connected to no member")
+	}
+}
+
+// goneUses waits for evicted agents. Unlike a banned agent's SVIDs, theirs should work until they expire.
+func (s *Service) goneUses(g *gate, c census.Result, bound, now time.Time) {
+	for id, p := range c.Parties {
+		if _, ok := s.cfg.State.Agent(id); ok || now.Sub(p.Seen) > usage.GoneAfter {
+			continue
+		}
+		if parsed, err := spiffeid.FromString(id); err != nil || identity.RoleOf(parsed) != identity.RoleAgent {
+			continue
+		}
+		g.after(bound, now, id, "it was evicted, and programs behind it may have an SVID under it")
+	}
+}

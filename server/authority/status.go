@@ -1,0 +1,161 @@
+package authority
+
+import (
+	"fmt"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// longWait plus the longest SVID lifetime is how long a phase may take before it needs attention.
+const longWait = 2 * time.Hour
+
+// waitsLong says, on the leader, which rotations have waited for long, and for whom.
+func (s *Service) waitsLong() []string {
+	if !s.rotates() {
+		return nil
+	}
+	var out []string
+	now := s.cfg.Now()
+	s.rotations.mu.Lock()
+	defer s.rotations.mu.Unlock()
+	for _, r := range s.cfg.State.Rotations() {
+		since, _ := s.cfg.Clock.EventTime(phaseOf(&r), r.PhaseAt, now)
+		if r.NotBefore.After(since) {
+			since = r.NotBefore
+		}
+		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" && now.Sub(since) > longWait+s.cfg.Ledger.LongestTTL(r.Kind) {
+			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s: countersign bundle status names them, countersign bundle change --ignore goes on without one",
+				r.Kind, r.Phase, since.UTC().Format(time.RFC3339), waits))
+		}
+	}
+	return out
+}
+
+// upstreamHealth holds the leader's errors with the upstream. It is empty on other members.
+type upstreamHealth struct {
+	mu                           sync.Mutex
+	follow, sign                 error
+	store                        error     // why the upstream's last bundle could not be stored
+	followFailedAt, signFailedAt time.Time // when the errors began
+}
+
+func (h *upstreamHealth) setStore(err error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.store = err
+}
+
+func (h *upstreamHealth) setFollow(err error, now time.Time) (began bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	began = err != nil && h.follow == nil
+	if began {
+		h.followFailedAt = now
+	}
+	h.follow = err
+	return began
+}
+
+func (h *upstreamHealth) setSign(err error, now time.Time) (began bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	began = err != nil && h.sign == nil
+	if began {
+		h.signFailedAt = now
+	}
+	h.sign = err
+	return began
+}
+
+// troubles describes the errors for operators.
+func (h *upstreamHealth) troubles() []string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	var out []string
+	if h.sign != nil {
+		out = append(out, fmt.Sprintf("the upstream has not signed an authority since %s: %v", h.signFailedAt.UTC().Format(time.RFC3339), h.sign))
+	}
+	if h.follow != nil {
+		out = append(out, fmt.Sprintf("the upstream has not told its roots since %s: %v", h.followFailedAt.UTC().Format(time.RFC3339), h.follow))
+	}
+	if h.store != nil {
+		out = append(out, fmt.Sprintf("what the upstream vouches for cannot be stored, and is tried again: %v", h.store))
+	}
+	return out
+}
+
+// Degraded lists the problems with the upstream, the authorities, the time and rotations, the most urgent first.
+func (s *Service) Degraded() []string {
+	out := s.upstream.troubles()
+	now := s.cfg.Now()
+	for _, a := range s.cfg.State.Authorities() {
+		if a.State != identity.AuthorityActive {
+			continue
+		}
+		c := firstAbove(&a)
+		reported := nearsEnd(c, now)
+		if reported {
+			out = append(out, endOfAbove(c, now)+": "+s.renewalAdvice(&a, now))
+		}
+		life, left := a.NotAfter.Sub(a.NotBefore), a.NotAfter.Sub(now)
+		switch {
+		case reported && !a.NotAfter.Before(c.NotAfter): // the authority expires with that certificate
+		case a.Upstream != "" && left < life/3:
+			out = append(out, fmt.Sprintf("the %s authority %s under %s ends at %s and has not been renewed: the leader's log and status say why", a.Kind, a.ID, a.Upstream, a.NotAfter.UTC().Format(time.RFC3339)))
+		case whyUnusable(&a, now) != "":
+			out = append(out, fmt.Sprintf("the %s authority %s %s: countersign bundle rotate --kind %s, unless that is under way (countersign bundle status)", a.Kind, a.ID, whyUnusable(&a, now), a.Kind))
+		case a.Upstream == "" && left < life/10:
+			out = append(out, fmt.Sprintf("the %s authority %s ends at %s: countersign bundle rotate --kind %s, unless that is under way (countersign bundle status)", a.Kind, a.ID, a.NotAfter.UTC().Format(time.RFC3339), a.Kind))
+		}
+	}
+	out = append(out, s.cfg.Clock.Doubts()...)
+	return append(out, s.waitsLong()...)
+}
+
+// SigningTrouble reports that this member cannot renew its issuing certificate.
+func (s *Service) SigningTrouble() []string {
+	ends, why := s.cfg.CA.Trouble()
+	if why == nil {
+		return nil
+	}
+	return []string{fmt.Sprintf("this member cannot renew what it signs with, tries again, and issues until %s: %v", ends.UTC().Format(time.RFC3339), why)}
+}
+
+// upstreamError is why the upstream has signed nothing yet, if that is known.
+func (s *Service) upstreamError() error {
+	if problems := s.upstream.troubles(); len(problems) > 0 {
+		return fmt.Errorf("%w: %s", identity.ErrUnavailable, problems[0])
+	}
+	return nil
+}
+
+// noAuthority returns an error while the upstream has not signed the first authority.
+func (s *Service) noAuthority() error {
+	if s.cfg.Upstream == nil || s.hasActive(identity.AuthorityX509) {
+		return nil
+	}
+	if problems := s.upstream.troubles(); len(problems) > 0 {
+		return fmt.Errorf("%w: there is no x509 authority yet: %s", identity.ErrUnavailable, problems[0])
+	}
+	return fmt.Errorf("%w: there is no x509 authority yet: the leader is asking %s to sign one", identity.ErrUnavailable, s.cfg.Upstream)
+}
+
+// UpstreamTroubles returns the part of Degraded that concerns the connection to the upstream.
+func (s *Service) UpstreamTroubles() []string { return s.upstream.troubles() }
+
+// CheckSigning returns why this member cannot sign, or nil.
+func (s *Service) CheckSigning() error {
+	err := s.cfg.CA.Ready()
+	if err == nil {
+		return nil
+	}
+	if why := s.noAuthority(); why != nil {
+		return why
+	}
+	if ended := s.aboveEnded(); ended != "" {
+		return fmt.Errorf("%w: this member cannot sign: %s", identity.ErrUnavailable, ended)
+	}
+	return fmt.Errorf("%w: this member cannot sign yet: %v", identity.ErrUnavailable, err)
+}

@@ -1,0 +1,181 @@
+package authority
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+)
+
+// manualTarget finds the authority of a manual step. It refuses during a rotation.
+func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityRequest, states ...identity.AuthorityState) (*identity.Authority, error) {
+	kind, err := kindOf(req.Kind)
+	if err := errors.Join(err, checkIgnore(req.Ignore)); err != nil {
+		return nil, err
+	}
+	if len(req.Id) > rpc.MaxKeyID {
+		return nil, fmt.Errorf("%w: an authority's ID of %d bytes", identity.ErrInvalid, len(req.Id))
+	}
+	if err := s.checkChangeable(ctx); err != nil {
+		return nil, err
+	}
+	if s.rotating(kind) {
+		return nil, fmt.Errorf("%w: a rotation of the %s authority is under way and takes care of it: wait, or roll it back (countersign bundle rollback --kind %s)", identity.ErrPrecondition, kind, kind)
+	}
+	var found []identity.Authority
+	var known []string
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind != kind {
+			continue
+		}
+		known = append(known, a.ID+" ("+string(a.State)+")")
+		if req.Id == a.ID || req.Id == "" && slices.Contains(states, a.State) {
+			found = append(found, a)
+		}
+	}
+	switch {
+	case len(states) == 0:
+		return nil, nil
+	case len(found) == 0:
+		return nil, fmt.Errorf("%w: no such %s authority to do that with: there are %s", identity.ErrNotFound, kind, strings.Join(known, ", "))
+	case len(found) > 1:
+		return nil, fmt.Errorf("%w: there are several: name one of %s", identity.ErrInvalid, strings.Join(known, ", "))
+	case !slices.Contains(states, found[0].State):
+		return nil, fmt.Errorf("%w: authority %s is %s", identity.ErrPrecondition, found[0].ID, found[0].State)
+	}
+	return &found[0], nil
+}
+
+// checkGate refuses a manual step while the gate has waiters, unless the request overrides them.
+func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, a *identity.Authority, g gate) error {
+	left := g.ignoring(req.Ignore)
+	if left.open() && g.timed && !req.Force {
+		if _, err := s.cfg.Clock.KnownTime(ctx); err != nil {
+			return fmt.Errorf("whether anybody still needs authority %s goes by the time (--force goes on without all): %w", a.ID, err)
+		}
+	}
+	if len(g.waiting) == 0 {
+		return nil
+	}
+	if !left.open() && !req.Force {
+		var why []string
+		for _, w := range left.waiting[:min(len(left.waiting), 5)] {
+			why = append(why, w.name+": "+w.because)
+		}
+		return fmt.Errorf("%w: authority %s waits for %d of %d: %s; --ignore NAME goes on without one, --force without all", identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
+	}
+	rpc.About(ctx, "", audit.Detail{Key: "without", Value: strings.Join(g.names(), " ")})
+	s.cfg.Log.Warn("an authority is changed without everyone", "authority", a.ID, "without", g.names())
+	return nil
+}
+
+func answer(a *identity.Authority, to identity.AuthorityState, g gate, dry bool) *adminv1.AuthorityResponse {
+	return &adminv1.AuthorityResponse{Kind: string(a.Kind), Id: a.ID, State: string(to), Gate: g.toWire(), DryRun: dry}
+}
+
+// PrepareAuthority makes an authority that is in the bundle and signs nothing.
+func (s *Service) PrepareAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	if _, err := s.manualTarget(ctx, req); err != nil {
+		return nil, err
+	}
+	kind := identity.AuthorityKind(req.Kind)
+	if a, ok := s.findAuthority(kind, "", identity.AuthorityPrepared); ok {
+		return nil, fmt.Errorf("%w: authority %s is prepared already: activate it, or revoke it first", identity.ErrExists, a.ID)
+	}
+	if kind == identity.AuthorityX509 && s.cfg.Upstream != nil {
+		return nil, fmt.Errorf("%w: the authority is below %s: rotate it (countersign bundle rotate), and the leader asks for another", identity.ErrPrecondition, s.cfg.Upstream)
+	}
+	if err := s.mayPrepare(kind); err != nil {
+		return nil, err
+	}
+	if req.DryRun {
+		return answer(&identity.Authority{Kind: kind}, identity.AuthorityPrepared, gate{}, true), nil
+	}
+	a, err := s.prepareNew(ctx, kind, false)
+	if err != nil {
+		return nil, err
+	}
+	rpc.About(ctx, string(kind)+" "+a.ID)
+	return answer(&a, identity.AuthorityPrepared, s.ackGate(ctx, &a), false), nil
+}
+
+// ActivateAuthority lets a prepared authority sign, once everyone has it.
+func (s *Service) ActivateAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	a, err := s.manualTarget(ctx, req, identity.AuthorityPrepared)
+	if err != nil {
+		return nil, err
+	}
+	g := s.ackGate(ctx, a)
+	if req.DryRun {
+		return answer(a, identity.AuthorityActive, g, true), nil
+	}
+	if err := s.checkGate(ctx, req, a, g); err != nil {
+		return nil, err
+	}
+	return answer(a, identity.AuthorityActive, gate{}, false), s.activate(ctx, a, false)
+}
+
+// TaintAuthority makes agents replace all SVIDs of a retired authority.
+func (s *Service) TaintAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	kind, err := kindOf(req.Kind)
+	if err != nil {
+		return nil, err
+	}
+	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
+	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) && !req.DryRun {
+		if err := s.checkChangeable(ctx); err != nil {
+			return nil, err
+		}
+		hurried := r
+		hurried.Taint = true
+		if _, err := s.putRotation(ctx, hurried, r.Revision); err != nil {
+			return nil, err
+		}
+		return &adminv1.AuthorityResponse{Kind: req.Kind, Id: r.Old, State: string(identity.AuthorityTainted)}, nil
+	}
+	a, err := s.manualTarget(ctx, req, identity.AuthorityRetiring)
+	if err != nil {
+		return nil, err
+	}
+	g := s.useGate(ctx, a)
+	if req.DryRun {
+		return answer(a, identity.AuthorityTainted, g, true), nil
+	}
+	err = s.changeState(ctx, a, identity.AuthorityTainted, func() error {
+		return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, s.spreadOf(g), false)
+	})
+	return answer(a, identity.AuthorityTainted, g, false), err
+}
+
+// RevokeAuthority takes an authority out of the bundle, once nothing live is under it.
+func (s *Service) RevokeAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+	states := []identity.AuthorityState{identity.AuthorityRetiring, identity.AuthorityTainted}
+	if req.Id != "" {
+		states = append(states, identity.AuthorityPrepared)
+	}
+	a, err := s.manualTarget(ctx, req, states...)
+	if err != nil {
+		return nil, err
+	}
+	if a.State == identity.AuthorityPrepared {
+		if req.DryRun {
+			return answer(a, identity.AuthorityRevoked, gate{}, true), nil
+		}
+		return answer(a, identity.AuthorityRevoked, gate{}, false), s.dropAuthority(ctx, a)
+	}
+	g := s.useGate(ctx, a)
+	if req.DryRun {
+		return answer(a, identity.AuthorityRevoked, g, true), nil
+	}
+	if err := s.checkGate(ctx, req, a, g); err != nil {
+		return nil, err
+	}
+	err = s.revoke(ctx, a)
+	return answer(a, identity.AuthorityRevoked, gate{}, false), err
+}

@@ -1,0 +1,376 @@
+package authority
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/rpc"
+)
+
+// Upstream is the CA above the trust domain. It signs our authority and supplies the roots that verify it.
+type Upstream interface {
+	ca.Upstream
+	// Follow must call tell with the upstream's roots and, for another Countersign, its JWT keys: at once, after each
+	// change, and on recovering from an error. It must call tell with an error whenever they are unavailable. It
+	// returns when ctx ends, or with an error, after which it is called again. keys yields all of this cluster's JWT
+	// keys, initially and after each change; an upstream may ignore it.
+	Follow(ctx context.Context, keys <-chan identity.Below, tell func(*identity.Above, error)) error
+}
+
+const (
+	upstreamRetryFirst = time.Second
+	upstreamRetryMost  = time.Minute
+	upstreamPoll       = 15 * time.Second // the longest delay; changes of the state also wake the loop
+	// upstreamKeyLife is how long the upstream's JWT keys stay valid after contact is lost.
+	upstreamKeyLife = 30 * 24 * time.Hour
+	// earlyRenewalMax is the longest backoff between renewals before half-life.
+	earlyRenewalMax = time.Hour
+	// lastMoment is how long before the active authority expires the next one is activated, even if parties lack its
+	// root.
+	lastMoment = time.Minute
+)
+
+// upstreamLoop maintains the authority under an upstream. It lives for one term of leadership, and the next leader
+// rebuilds its state.
+type upstreamLoop struct {
+	*Service
+	up   Upstream
+	made *identity.Authority // signed and not stored yet
+
+	// since holds when this leader first saw each root (DER) in the bundle. All parties already trust the active
+	// authority's root. The leader cannot know how long the others have been there.
+	since         map[string]time.Time
+	failures      int
+	earlyRenewals int                  // renewals before half the life was over
+	retryAt       time.Time            // a Clock.Steady time
+	constrains    string               // ID of the active authority that the upstream would not replace by one without our name constraint
+	givenUpAt     map[string]time.Time // the steady time of the next check of each authority under a withdrawn root, by ID
+	keys          chan identity.Below  // of the Follow that runs
+	sent          *identity.Below
+
+	acked               uint64 // the upstream bundle sequence that all parties have
+	awaited, awaitedOwn uint64 // the upstream sequence that they need next, and our sequence that includes it
+
+	mu      sync.Mutex
+	pending *identity.Above // the upstream's bundle, until it is stored; guarded by mu
+	latest  *identity.Above // the upstream's last bundle; guarded by mu
+	news    bool            // a bundle has arrived since the last step; guarded by mu
+}
+
+// RunUpstream renews the x509 authority under the upstream and copies the upstream's bundle, until ctx ends.
+func (s *Service) RunUpstream(ctx context.Context) error {
+	u := &upstreamLoop{Service: s, up: s.cfg.Upstream, since: map[string]time.Time{}, givenUpAt: map[string]time.Time{}}
+	if u.up == nil {
+		u.forgetUpstream(ctx)
+		return nil
+	}
+	defer func() {
+		s.upstream.setFollow(nil, time.Time{})
+		s.upstream.setSign(nil, time.Time{})
+		s.upstream.setStore(nil)
+	}()
+	g, ctx := errgroup.WithContext(ctx)
+	follow := make(chan chan identity.Below, 1)
+	g.Go(func() error { u.follow(ctx, follow); return nil })
+	g.Go(func() error {
+		for wait := time.Duration(0); ; {
+			timer := time.NewTimer(wait)
+			select {
+			case <-ctx.Done():
+				timer.Stop()
+				return nil
+			case u.keys = <-follow:
+				u.sent = nil
+			case <-s.upstreamWake:
+			case <-timer.C:
+			}
+			timer.Stop()
+			wait = u.step(ctx)
+		}
+	})
+	return g.Wait()
+}
+
+// follow calls Follow repeatedly. Each call gets a new channel, because an unread report is stale.
+func (u *upstreamLoop) follow(ctx context.Context, started chan<- chan identity.Below) {
+	backoff := retry.Backoff{Min: upstreamRetryFirst, Max: upstreamRetryMost}
+	for {
+		keys := make(chan identity.Below, 1)
+		select {
+		case started <- keys:
+		case <-ctx.Done():
+			return
+		}
+		begun := u.cfg.Now()
+		err := u.up.Follow(ctx, keys, u.receive)
+		if ctx.Err() != nil {
+			return
+		}
+		if err == nil {
+			err = errors.New("it ended by itself")
+		}
+		u.receive(nil, err)
+		if u.cfg.Now().Sub(begun) > upstreamRetryMost {
+			backoff.Reset()
+		}
+		if !backoff.Wait(ctx) {
+			return
+		}
+	}
+}
+
+func (u *upstreamLoop) receive(f *identity.Above, err error) {
+	if u.upstream.setFollow(err, u.cfg.Now()) {
+		u.cfg.Log.Warn("the upstream does not tell its roots: issuance goes on", "upstream", u.up.String(), "error", err)
+	}
+	if err != nil || f == nil {
+		return
+	}
+	u.mu.Lock()
+	u.pending, u.latest, u.news = f, f, true
+	u.mu.Unlock()
+	u.WakeUpstream()
+}
+
+// step does what is due, and returns the time until something may be due again.
+func (u *upstreamLoop) step(ctx context.Context) time.Duration {
+	u.mu.Lock()
+	news := u.news
+	u.news = false
+	u.mu.Unlock()
+	if news && u.failures > 0 { // an operator may have just repaired the upstream, so retry at once
+		u.failures, u.retryAt = 0, time.Time{}
+	}
+	u.storePending(ctx)
+	waits := u.acknowledge(ctx)
+	u.reportUpstream()
+	wait := u.stepAuthority(ctx)
+	if waits {
+		wait = min(wait, rotatePoll)
+	}
+	return wait
+}
+
+func (u *upstreamLoop) stepAuthority(ctx context.Context) time.Duration {
+	now := u.cfg.Now()
+	var active, prepared *identity.Authority
+	for _, a := range u.cfg.State.Authorities() {
+		switch {
+		case a.Kind != identity.AuthorityX509:
+		case a.State == identity.AuthorityActive:
+			active = &a
+		case a.State == identity.AuthorityPrepared && (prepared == nil || whyUnusable(prepared, now) != ""):
+			prepared = &a
+		}
+	}
+	if prepared != nil && whyUnusable(prepared, now) != "" {
+		if known, err := u.cfg.Clock.KnownTime(ctx); err != nil || whyUnusable(prepared, known) == "" {
+			prepared = nil // ignore it, but do not drop it by a clock that may be wrong
+		}
+	}
+	u.noteRoots(active, now)
+	if prepared != nil {
+		u.upstream.setSign(nil, now) // the authority exists, even if the last attempt reported an error
+		return u.advance(ctx, active, prepared, now)
+	}
+	if err := u.followEnd(ctx, active, now); err != nil && ctx.Err() == nil {
+		u.cfg.Log.Warn("cannot begin a rotation: trying again", "error", err)
+	}
+	wanted := false
+	if r, ok := u.rotation(identity.AuthorityX509); ok && r.Phase == identity.RotationPrepare {
+		wanted = active != nil && active.ID == r.Old
+	}
+	due := active == nil || wanted || u.due(active, now)
+	if !due && !u.constrainedForNothing(active) {
+		u.upstream.setSign(nil, now) // the authority exists, even if the response was lost
+		u.endGivenUp(ctx)
+		return upstreamPoll
+	}
+	if left := u.retryAt.Sub(u.cfg.Clock.Steady()); left > 0 {
+		return min(left, upstreamPoll)
+	}
+	if active != nil && !wanted && !u.givenUp(active) { // its age is the reason
+		if _, err := u.cfg.Clock.TimeToAdd(ctx); err != nil {
+			return upstreamPoll
+		}
+	}
+	if err := u.renew(ctx, active, !due); err != nil {
+		if ctx.Err() != nil {
+			return upstreamPoll
+		}
+		wait := min(upstreamRetryFirst<<min(u.failures, 10), upstreamRetryMost)
+		u.failures++
+		u.retryAt = u.cfg.Clock.Steady().Add(wait)
+		if u.upstream.setSign(err, now) {
+			u.cfg.Log.Warn("the upstream did not sign an authority: trying again", "upstream", u.up.String(), "error", err)
+		}
+		return min(wait, upstreamPoll)
+	}
+	u.failures, u.retryAt = 0, time.Time{}
+	if active != nil && now.Before(halfLife(active)) {
+		// Back off after an early renewal. An upstream that signs under a root it does not publish would trigger
+		// another at once.
+		u.earlyRenewals++
+		u.retryAt = u.cfg.Clock.Steady().Add(min(upstreamRetryFirst<<min(u.earlyRenewals, 12), earlyRenewalMax))
+	}
+	u.upstream.setSign(nil, now)
+	return 0
+}
+
+func halfLife(a *identity.Authority) time.Time {
+	return a.NotBefore.Add(a.NotAfter.Sub(a.NotBefore) / 2)
+}
+
+// due reports whether the active authority is to be replaced: at half its life, or at once if it can sign nothing, or
+// is given up.
+func (u *upstreamLoop) due(active *identity.Authority, now time.Time) bool {
+	return u.givenUp(active) || whyUnusable(active, now) != "" || !now.Before(halfLife(active))
+}
+
+// givenUp reports whether an authority belongs to another upstream, or to a root that the upstream has withdrawn.
+func (u *upstreamLoop) givenUp(active *identity.Authority) bool {
+	if active.Upstream != u.up.String() {
+		return true
+	}
+	u.mu.Lock()
+	vouched := u.latest
+	u.mu.Unlock()
+	return vouched != nil && len(vouched.X509) > 0 && !contains(vouched.X509, active.Anchor())
+}
+
+func contains(certs [][]byte, der []byte) bool {
+	return slices.ContainsFunc(certs, func(c []byte) bool { return bytes.Equal(c, der) })
+}
+
+// renew has the upstream sign a new authority and stores it: the first as active, later ones as prepared. If storing
+// fails, without a quorum or at too low a level, the next call reuses the signed authority. With free, it accepts only
+// an authority without our name constraint.
+func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, free bool) error {
+	if u.made != nil && (u.made.NotAfter.Sub(u.cfg.Now()) < u.made.NotAfter.Sub(u.made.NotBefore)/2 || u.cfg.SealedBefore(u.made)) {
+		u.made = nil
+	}
+	if u.made == nil {
+		ctx, cancel := context.WithTimeout(ctx, rpc.AttestTime)
+		defer cancel()
+		a, key, err := ca.NewX509AuthorityUnder(ctx, u.cfg.TrustDomain, u.up, u.cfg.AuthorityTTL, u.cfg.Now)
+		if err != nil {
+			return err
+		}
+		defer clear(key)
+		if a.SealedKey, err = u.cfg.Seal(key, identity.AuthorityAD(u.cfg.TrustDomain, a.Kind, a.ID)); err != nil {
+			return fmt.Errorf("sealing its key: %w", err)
+		}
+		u.made = &a
+	}
+	a := *u.made
+	if free && u.constrained(&a) { // an upstream member's version or configuration adds the constraint, so retrying would not help
+		u.constrains, u.made = active.ID, nil
+		return nil
+	}
+	// The outcome is recorded by every member, as a change of the bundle.
+	err := u.cfg.RPC.Record(ctx, audit.Event{
+		Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(a.Kind) + " " + a.ID}, NotAfter: a.NotAfter,
+		Details: audit.Details{{Key: "upstream", Value: a.Upstream}},
+	})
+	if err != nil {
+		return fmt.Errorf("recording it: %w", err)
+	}
+	if active == nil {
+		a.State = identity.AuthorityActive
+		a, err = u.cfg.State.CreateAuthority(ctx, a)
+	} else {
+		a.State = identity.AuthorityPrepared
+		a, err = u.cfg.State.PrepareAuthority(ctx, u.cfg.Clock.TimeOnRecord(ctx), a)
+	}
+	if err != nil {
+		return fmt.Errorf("storing what it signed: %w", err)
+	}
+	u.cfg.Clock.Observe("prepared "+a.ID, a.PreparedAt)
+	u.made = nil
+	u.cfg.Log.Info("made an authority under the upstream", "upstream", u.up.String(), "authority", a.ID, "state", a.State, "not_after", a.NotAfter)
+	return nil
+}
+
+// advance activates the prepared authority once everyone who must trust its root had the time to learn it.
+func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.Authority, now time.Time) time.Duration {
+	if prepared.Upstream != u.up.String() || whyUnusable(prepared, now) != "" {
+		if err := u.cfg.State.DropAuthority(ctx, now, prepared.Kind, prepared.ID); err != nil && ctx.Err() == nil {
+			u.cfg.Log.Warn("cannot drop a prepared authority that is of no use any longer: trying again", "authority", prepared.ID, "error", err)
+		}
+		return upstreamRetryFirst
+	}
+	// A rotation in its revoke phase activates nothing, and may wait longer than the active authority lasts.
+	if r, ok := u.rotation(identity.AuthorityX509); ok && !r.Ended() && r.Phase != identity.RotationRevoke {
+		return upstreamPoll // LeadRotations activates it
+	}
+	root := prepared.Anchor()
+	since, seen := u.since[string(root)]
+	at, _ := u.cfg.Clock.EventTime("prepared "+prepared.ID, prepared.PreparedAt, now)
+	if !at.IsZero() && (!seen || at.Before(since)) {
+		since, seen = at, true // the root has been in the bundle at least since the authority was prepared
+	}
+	left := u.settle() - now.Sub(since)
+	switch {
+	case seen && (since.IsZero() || left <= 0):
+		if g := u.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil && active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
+			u.cfg.Log.Debug("the prepared authority waits", "authority", prepared.ID, "for", g.names())
+			return upstreamRetryFirst
+		}
+	case active == nil || active.NotAfter.Sub(now) < lastMoment:
+		u.cfg.Log.Warn("the active authority is at its end: the next one signs, though not everyone may know its root yet", "authority", prepared.ID)
+	case !seen:
+		return upstreamRetryFirst // our own state is behind
+	default:
+		return min(left, upstreamPoll)
+	}
+	if active != nil { // the waits above relied on this member's clock
+		known, err := u.timeToActivate(ctx, active)
+		if err != nil {
+			return upstreamPoll
+		}
+		if known.Before(now) { // the clock was set back, so the step may not be due
+			return upstreamRetryFirst
+		}
+	}
+	if err := u.activate(ctx, prepared, false); err != nil {
+		if ctx.Err() == nil {
+			u.cfg.Log.Warn("cannot activate the prepared authority: trying again", "authority", prepared.ID, "error", err)
+		}
+		return upstreamRetryFirst
+	}
+	u.cfg.Log.Info("activated an authority under the upstream", "authority", prepared.ID, "not_after", prepared.NotAfter)
+	return 0
+}
+
+// settle is how long a root must have been in the bundle before anything is signed below it.
+func (u *upstreamLoop) settle() time.Duration {
+	if u.cfg.RootSettle != 0 {
+		return u.cfg.RootSettle
+	}
+	return 2 * max(u.cfg.State.Bundle().RefreshHint, time.Minute)
+}
+
+func (u *upstreamLoop) noteRoots(active *identity.Authority, now time.Time) {
+	bundle := u.cfg.State.Bundle().X509
+	if active != nil {
+		u.since[string(active.Anchor())] = time.Time{}
+	}
+	for _, der := range bundle {
+		if _, ok := u.since[string(der)]; !ok {
+			u.since[string(der)] = now
+		}
+	}
+	maps.DeleteFunc(u.since, func(der string, _ time.Time) bool { return !contains(bundle, []byte(der)) })
+}

@@ -1,0 +1,143 @@
+package authority
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/peers"
+)
+
+// This file keeps the state's copy of the upstream's bundle up to date.
+
+// normalize removes our own keys and expired roots from the upstream's bundle, and gives an expiry to keys that have
+// none. It uses this member's clock, but never shortens anything in known.
+func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreign) identity.Foreign {
+	now := u.cfg.Now()
+	f := identity.Foreign{Source: identity.SourceUpstream, X509: liveOr(reported.X509, known.X509, now)}
+	own := map[string]bool{}
+	for _, a := range u.cfg.State.Authorities() {
+		own[a.ID] = a.Kind == identity.AuthorityJWT
+	}
+	for _, k := range reported.JWT {
+		if own[k.ID] {
+			continue
+		}
+		if k.NotAfter.IsZero() {
+			k.NotAfter = now.Add(upstreamKeyLife).UTC().Truncate(time.Hour)
+			if i := slices.IndexFunc(known.JWT, func(o identity.JWTKey) bool { return o.ID == k.ID }); i >= 0 {
+				k.NotAfter = clock.Later(k.NotAfter, known.JWT[i].NotAfter)
+			}
+		}
+		f.JWT = append(f.JWT, k)
+	}
+	return f
+}
+
+// liveOr returns the roots that are unexpired or in known. If there are none it returns all, because an expired root is
+// more informative than an empty bundle.
+func liveOr(roots, known [][]byte, now time.Time) [][]byte {
+	live, _, _ := identity.LiveRoots(roots, now)
+	out := slices.DeleteFunc(slices.Clone(roots), func(der []byte) bool { return !contains(live, der) && !contains(known, der) })
+	if len(out) == 0 {
+		return roots
+	}
+	return out
+}
+
+// rootsEnded reports whether the state has a root that has expired since the upstream sent it, or lacks one because a
+// clock was wrong.
+func (u *upstreamLoop) rootsEnded(reported *identity.Above) bool {
+	want, have := liveOr(reported.X509, nil, u.cfg.Now()), u.upstreamBundle().X509
+	return len(have) > 0 && (len(want) != len(have) || slices.ContainsFunc(want, func(der []byte) bool { return !contains(have, der) }))
+}
+
+// upstreamBundle returns the state's copy of the upstream's bundle.
+func (s *Service) upstreamBundle() identity.Foreign {
+	for _, f := range s.cfg.State.Foreign() {
+		if f.Source == identity.SourceUpstream {
+			return f
+		}
+	}
+	return identity.Foreign{}
+}
+
+// sameForeign reports whether the state's copy equals f. Expiry times that normalize assigned may differ while they are
+// far off.
+func (u *upstreamLoop) sameForeign(f identity.Foreign) bool {
+	old := u.upstreamBundle()
+	if len(old.X509) != len(f.X509) || len(old.JWT) != len(f.JWT) {
+		return false
+	}
+	for _, der := range f.X509 {
+		if !contains(old.X509, der) {
+			return false
+		}
+	}
+	soon := u.cfg.Now().Add(upstreamKeyLife / 2)
+	for _, k := range f.JWT {
+		if !slices.ContainsFunc(old.JWT, func(o identity.JWTKey) bool {
+			return o.ID == k.ID && bytes.Equal(o.PublicKey, k.PublicKey) && (o.NotAfter.Equal(k.NotAfter) || o.NotAfter.After(soon) && k.NotAfter.After(soon))
+		}) {
+			return false
+		}
+	}
+	return true
+}
+
+// storePending stores the upstream's last bundle. After a failure, the next step tries again.
+func (u *upstreamLoop) storePending(ctx context.Context) {
+	u.mu.Lock()
+	reported, now := u.pending, u.latest
+	u.mu.Unlock()
+	if reported == nil && now != nil && u.rootsEnded(now) {
+		reported = now
+	}
+	if reported == nil {
+		return
+	}
+	f := u.normalize(reported, identity.Foreign{})
+	err := error(nil)
+	if !u.sameForeign(f) {
+		if _, unknown := u.cfg.Clock.KnownTime(ctx); unknown != nil {
+			f = u.normalize(reported, u.upstreamBundle())
+		}
+		err = u.cfg.State.PutForeign(ctx, f)
+	}
+	switch {
+	case err == nil:
+		u.upstream.setStore(nil)
+		if reported.Sequence > u.awaited {
+			u.awaited, u.awaitedOwn = reported.Sequence, u.cfg.State.Bundle().Sequence
+		}
+		u.mu.Lock()
+		if u.pending == reported {
+			u.pending = nil
+		}
+		u.mu.Unlock()
+	case ctx.Err() == nil:
+		u.upstream.setStore(err)
+	}
+}
+
+// forgetUpstream removes the upstream's bundle once no upstream is configured. Roots that authorities still use stay,
+// because their records hold them.
+func (u *upstreamLoop) forgetUpstream(ctx context.Context) {
+	backoff := retry.Backoff{Min: peers.RetryFirst, Max: upstreamRetryMost}
+	for {
+		if !slices.ContainsFunc(u.cfg.State.Foreign(), func(f identity.Foreign) bool { return f.Source == identity.SourceUpstream }) {
+			return
+		}
+		if err := u.cfg.State.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream}); err == nil {
+			u.cfg.Log.Info("no upstream is configured any longer: what it vouched for is out of the bundle")
+			return
+		}
+		if !backoff.Wait(ctx) {
+			return
+		}
+	}
+}

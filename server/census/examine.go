@@ -1,0 +1,67 @@
+package census
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/checkup"
+)
+
+const (
+	// ackTime is how long an agent may take to acknowledge a bundle.
+	ackTime = 5 * time.Second
+	// absentTime is how long an agent may be away: nodes restart.
+	absentTime = 10 * time.Minute
+)
+
+// ExamineAgents reports agents that lack the current bundle or are connected to no member.
+func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
+	behind, c := s.laggards(ctx)
+	if len(behind) > 0 { // a bundle that has just changed is on its way
+		if !retry.Sleep(ctx, ackTime) {
+			return
+		}
+		again, now := s.laggards(ctx)
+		maps.DeleteFunc(again, func(id string, _ uint64) bool { _, before := behind[id]; return !before })
+		behind, c = again, now
+	}
+	want := s.cfg.State.Bundle().Sequence
+	for _, id := range slices.Sorted(maps.Keys(behind)) {
+		x.Add(checkup.Warning, "agent "+id, fmt.Sprintf("it has acknowledged bundle %d, and the trust domain is at %d: its workloads may not trust what is new", behind[id], want), "see the agent's log; countersign agent evict makes it attest again")
+	}
+	if len(c.Failed) > 0 { // agents may be connected to those members, which another check reports
+		return
+	}
+	for _, a := range s.cfg.Access.ActiveAgents() {
+		if a.Banned || c.Parties[a.ID].Connected {
+			continue
+		}
+		last := a.AttestedAt
+		for _, at := range []time.Time{c.Parties[a.ID].Seen, c.Oldest} { // a member that has just started has seen nobody before
+			if at.After(last) {
+				last = at
+			}
+		}
+		if x.Now.Sub(last) > absentTime {
+			x.Add(checkup.Warning, "agent "+a.ID, "it is connected to no member, at least since "+last.UTC().Format(time.RFC3339), "start it; if its node is gone, countersign agent evict "+a.ID)
+		}
+	}
+}
+
+// laggards are the connected agents that have not acknowledged the present bundle.
+func (s *Service) laggards(ctx context.Context) (map[string]uint64, Result) {
+	out := map[string]uint64{}
+	c := s.Take(ctx, identity.AuthorityX509, "")
+	want := s.cfg.State.Bundle().Sequence
+	for id, p := range c.Parties {
+		if p.Connected && p.Sequence < want {
+			out[id] = p.Sequence
+		}
+	}
+	return out, c
+}

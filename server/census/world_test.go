@@ -1,0 +1,33 @@
+package census
+
+import (
+	"testing"
+	"time"
+
+	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/usage"
+)
+
+// rotor is the service on a member whose clock stands still. It also stands in for package push.
+type rotor struct {
+	*servertest.Member
+	srv *Service
+}
+
+func newRotor(t *testing.T, edit func(*Config)) *rotor {
+	r := &rotor{Member: servertest.NewMember(t).WithAuthorities()}
+	cfg := Config{
+		Self: r.Self, State: r.State, Cluster: r.Cluster, CA: r.CA, RPC: r.RPC, Push: r,
+		Clock:       clock.New(clock.Config{Self: r.Self, Cluster: r.Cluster, Source: clock.Source{Uptime: r.Uptime}}),
+		Ledger:      usage.NewLedger(usage.Config{State: r.State, Now: r.Self.Now}),
+		Downstreams: func(string) []usage.Party { return nil },
+	}
+	edit(&cfg)
+	var err error
+	r.srv, err = New(cfg)
+	r.State.Must(err)
+	return r
+}
+
+func (*rotor) Parties(string, time.Duration, time.Time) []usage.Party { return nil }

@@ -1,0 +1,78 @@
+// Package checkup collects what the services report to an operator: the findings of countersign check, and the effects
+// of a previewed change.
+package checkup
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"strings"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+)
+
+// Check is one named part of an examination.
+type Check struct {
+	Name string
+	Run  func(context.Context, *Report)
+}
+
+// Report holds the input and the findings of one check.
+type Report struct {
+	Now       time.Time // when the members had answered
+	Healths   []peers.MemberHealth
+	Infos     map[string]peers.MemberInfo
+	Took      time.Duration // how long asking the members took
+	HealthErr error
+
+	Check    string
+	Findings []*adminv1.Finding
+	Omitted  int // findings beyond MaxFindings
+}
+
+// Add adds a finding.
+func (x *Report) Add(severity, where, what, todo string) {
+	if len(x.Findings) >= MaxFindings {
+		x.Omitted++
+		return
+	}
+	x.Findings = append(x.Findings, &adminv1.Finding{Severity: severity, Check: x.Check, Where: where, What: what, Todo: todo})
+}
+
+const (
+	// LifeWarn is the remaining fraction of a certificate's lifetime below which a check warns.
+	LifeWarn = 0.15
+	// MaxFindings is how many findings of one check are listed individually.
+	MaxFindings = 20
+)
+
+// Reason returns an error's text without the prefix of identity.ErrUnavailable.
+func Reason(err error) string {
+	return strings.TrimPrefix(err.Error(), identity.ErrUnavailable.Error()+": ")
+}
+
+// The severities of findings.
+const (
+	Error   = "error"
+	Warning = "warning"
+	Notice  = "notice"
+)
+
+// soonRoot is how long before its expiry a root should have a successor, unless LifeWarn of its lifetime is shorter.
+// Replacing a company's root takes time.
+const soonRoot = 90 * 24 * time.Hour
+
+// Ending describes a certificate that has expired or expires soon; empty: neither.
+func Ending(c *x509.Certificate, now time.Time) (what string, ended bool) {
+	name, at := fmt.Sprintf("%q", c.Subject.String()), c.NotAfter.UTC().Format(time.RFC3339)
+	switch left, life := c.NotAfter.Sub(now), c.NotAfter.Sub(c.NotBefore); {
+	case left <= 0:
+		return name + " ended at " + at, true
+	case left < min(soonRoot, time.Duration(LifeWarn*float64(life))):
+		return name + " ends at " + at, false
+	}
+	return "", false
+}

@@ -1,0 +1,69 @@
+package clock
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/rpc"
+)
+
+// clockWarn and clockError bound the difference between two clocks. New SVIDs are backdated by 10 s, so a larger
+// difference makes peers refuse them.
+const clockWarn, clockError = 2 * time.Second, 10 * time.Second
+
+// ConfirmTime trusts this member's clock if it shows the date that the operator gave.
+func (s *Service) ConfirmTime(ctx context.Context, req *adminv1.ConfirmTimeRequest) (*adminv1.ConfirmTimeResponse, error) {
+	day, err := time.Parse(time.DateOnly, req.Date)
+	if err != nil {
+		return nil, fmt.Errorf("%w: date %q: want today's, as in 2006-01-02", identity.ErrInvalid, rpc.ShortText(req.Date))
+	}
+	now := s.cfg.Now().UTC()
+	if now.Before(day.AddDate(0, 0, -1)) || !now.Before(day.AddDate(0, 0, 2)) { // it may be another day where the operator is
+		return nil, fmt.Errorf("%w: you say that today is %s, and the clock of %s says %s: set that right (NTP), or type today's date",
+			identity.ErrPrecondition, req.Date, s.cfg.MemberID, now.Format(time.RFC3339))
+	}
+	if !s.Alone() {
+		if _, err := s.KnownTime(ctx); err != nil {
+			return nil, fmt.Errorf("%w: where several members have a vote, their clocks must agree, and no word stands for that: %v", identity.ErrPrecondition, err)
+		}
+		return &adminv1.ConfirmTimeResponse{Now: timestamppb.New(now)}, nil
+	}
+	if err := s.confirm(); err != nil {
+		return nil, err
+	}
+	s.cfg.Log.Info("an operator confirmed the time", "now", now, "date", req.Date)
+	s.cfg.Confirmed()
+	return &adminv1.ConfirmTimeResponse{Now: timestamppb.New(now)}, nil
+}
+
+// Clock tells the time of this member.
+func (s *Service) Clock(context.Context, *adminv1.ClockRequest) (*adminv1.ClockResponse, error) {
+	return &adminv1.ClockResponse{Now: timestamppb.New(s.cfg.Now())}, nil
+}
+
+// ExamineClocks compares the members' clocks with this one's, allowing for the time that their answers took.
+func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
+	if doubt := s.Doubts(); s.jumped() != 0 && len(doubt) > 0 {
+		x.Add(checkup.Error, "member "+s.cfg.MemberID, doubt[0], "do what that says")
+	}
+	for id, info := range x.Infos {
+		if info.Now.IsZero() || id == s.cfg.MemberID {
+			continue
+		}
+		off := Offset(info.Now, x.Now.Add(-x.Took), x.Now)
+		if d := off.Abs(); d >= clockWarn {
+			severity := checkup.Warning
+			if d >= clockError {
+				severity = checkup.Error
+			}
+			x.Add(severity, "member "+id, fmt.Sprintf("its clock is %v %s that of %s", d.Round(100*time.Millisecond), aheadOf(off), s.cfg.MemberID),
+				"run NTP on both machines: what one issues the other's agents may refuse")
+		}
+	}
+}

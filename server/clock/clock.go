@@ -1,0 +1,45 @@
+// Package clock decides whether a member may trust its clock. timekeeper.go compares the clock with the machine's
+// uptime, and majority.go with the clocks of the other members.
+package clock
+
+import (
+	"context"
+	"time"
+
+	"countersign.io/countersign/server/peers"
+)
+
+// Config is what a Service needs. Only Source is optional.
+type Config struct {
+	peers.Self
+	State     State
+	Cluster   *peers.Cluster
+	Source    Source
+	Jumped    func() // called after the clock was set; must not block
+	Confirmed func() // called after an operator confirmed the time; must not block
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	Level() uint32
+	// SweepDue reports whether Sweep would drop an expired record. It must not block.
+	SweepDue(now time.Time) bool
+	Sweep(ctx context.Context, now time.Time) error
+}
+
+// Service is one member's view of the time.
+type Service struct {
+	cfg Config
+	*timekeeper
+}
+
+// New reads the clock and starts nothing.
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, timekeeper: newTimekeeper(cfg.Source, cfg.Now)}
+}
+
+// Now returns this member's wall clock time, unchecked.
+func (s *Service) Now() time.Time { return s.now() }
+
+// Uptime returns a counter that setting the clock does not affect.
+func (s *Service) Uptime() time.Duration { return s.uptime() }

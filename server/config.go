@@ -1,0 +1,150 @@
+package server
+
+import (
+	"context"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/admission"
+	"countersign.io/countersign/server/authority"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/membership"
+	"countersign.io/countersign/server/operator"
+	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/push"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
+)
+
+// Config is what a Server needs. Federation and Home are optional. In Self, Now defaults to time.Now and MaxStaleness
+// to
+// X509TTL.
+type Config struct {
+	peers.Self
+	Ports
+	Issuing
+	Disk
+	State   State
+	Cluster peers.Cluster
+	CA      *ca.CA
+	// Audit records every decision before it takes effect. A decision that cannot be recorded is not carried out.
+	Audit      Audit
+	Authority  authority.Settings
+	Sealing    membership.Sealing
+	Federation partners.Settings
+	Home       home.Settings
+}
+
+// Ports says where calls arrive and who may make them.
+type Ports struct {
+	// These come from a Listener. Without Admins and Candidates, admins are served only on the socket.
+	Agents, Guests, Admins, Candidates net.Listener
+	Admin                              net.Listener // from ListenAdmin
+	// AdminRoles names the admins of this member's configuration, in addition to those that entries make.
+	AdminRoles map[spiffeid.ID]identity.AdminRole
+	Limits     Limits
+
+	operator func(uid uint32) bool // lets tests choose who may use the Admin socket
+}
+
+// Issuing holds the settings for agents and workloads. Only Pods is required.
+type Issuing struct {
+	Pods               Pods
+	X509TTL, JWTTTL    time.Duration  // the CA's default lifetimes; 0: the defaults of package identity
+	X509PopRoots       *x509.CertPool // see admission.Config
+	X509PopKubeCluster string
+	ForgetAgentsAfter  time.Duration // see census.Config
+}
+
+// Disk gives access to what this member stores outside the replicated state. Only Keep is required.
+type Disk struct {
+	// Keep saves the state's authorities and members, which this member needs after a restart before it has its state
+	// again. One goroutine calls it after each change, and again after an error.
+	Keep func() error
+	// IssuedUntil and KeepIssued are Until and Keep of usage.Config.
+	IssuedUntil map[string]time.Time
+	KeepIssued  func(map[string]time.Time) error
+	Clock       clock.Source
+	Backup      func(ctx context.Context, w io.Writer) error // see operator.Config
+	// Degraded reports problems outside this package, such as failing backups.
+	Degraded func() []string
+}
+
+// State is this member's copy of the replicated state, with the commands that change it. Each service declares the
+// methods that it uses.
+//
+// Every method must be safe for concurrent use. A read must not wait for the network, and must return values that
+// nobody changes afterwards. A command must return only after reads on this member show its change, and must wrap
+// identity.ErrUnavailable when there is no leader.
+type State interface {
+	access.State
+	admission.State
+	authority.State
+	census.State
+	clock.State
+	home.State
+	issuance.State
+	membership.State
+	operator.State
+	partners.State
+	push.State
+	usage.State
+	// Watch calls f with a Reset at once, and then with every change, in order, once reads show it. It returns when ctx
+	// ends.
+	Watch(ctx context.Context, f func([]identity.Change)) error
+}
+
+// Pods verifies the tokens of pods and watches the pods. *kube.Verifier implements it.
+type Pods interface {
+	issuance.Pods
+	operator.Pods
+	// SetInterest sets the labels and owners that entries name, by kube cluster.
+	SetInterest(map[string]identity.Interest)
+	// Run reports each pod that ends or whose facts change, until ctx ends.
+	Run(ctx context.Context, events kube.Events) error
+}
+
+// Audit is the audit log. *audit.Log implements it.
+type Audit interface {
+	rpc.Audit
+	operator.Audit
+	// Ready returns why nothing can be recorded now, or nil.
+	Ready() error
+}
+
+// checkRequired names all required fields that are not set. The services check their own settings.
+func (c *Config) checkRequired() error {
+	var errs []error
+	need := func(ok bool, name string) {
+		if !ok {
+			errs = append(errs, fmt.Errorf("%w: %s is not set", identity.ErrInvalid, name))
+		}
+	}
+	need(!c.TrustDomain.IsZero(), "TrustDomain")
+	need(c.MemberID != "", "MemberID")
+	need(c.Level > 0, "Level")
+	need(c.Agents != nil && c.Guests != nil && c.Admin != nil, "Agents, Guests or Admin")
+	need(c.CA != nil, "CA")
+	need(c.State != nil, "State")
+	need(c.Pods != nil, "Pods")
+	cl := c.Cluster
+	need(cl.Staleness != nil && cl.Members != nil && cl.Health != nil && cl.AddMember != nil && cl.RemoveMember != nil && cl.TransferLeader != nil && cl.ReadBarrier != nil, "Cluster")
+	need(c.Sealing.Seal != nil && c.Authority.Open != nil && c.Sealing.Keyring != nil && c.Keep != nil, "Seal, Open, Keyring or Keep")
+	need(c.Audit != nil, "Audit")
+	need(c.Log != nil, "Log")
+	return errors.Join(errs...)
+}

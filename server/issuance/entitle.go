@@ -1,0 +1,176 @@
+package issuance
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+)
+
+// grant is one identity that a workload is entitled to.
+type grant struct {
+	entry *identity.Entry
+	ID    spiffeid.ID
+	dns   []string
+}
+
+// Entitled returns the identities of a workload with these selectors (sorted), its default identity first, or an error
+// that says why it has none. It skips an entry that cannot be expanded, as long as another can. Matching uses it too,
+// so that notifications agree with issuance.
+func (s *Service) Entitled(sel []identity.Selector, now time.Time) (grants []grant, unusable, err error) {
+	cluster, known := s.clusterOf(sel)
+	if !known {
+		return nil, nil, fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrDenied, cluster)
+	}
+	entries := slices.DeleteFunc(s.cfg.State.Match(sel), func(e *identity.Entry) bool {
+		return e.Expired(now) || cluster != "" && processesOnly(e)
+	})
+	entries = s.withDefault(cluster, entries)
+	if len(entries) == 0 {
+		return nil, nil, fmt.Errorf("%w: no entry matches the workload; it has %v", identity.ErrDenied, sel)
+	}
+	if len(entries) > rpc.MaxIdentities {
+		return nil, nil, fmt.Errorf("%w: %d entries match the workload: at the most %d", identity.ErrPrecondition, len(entries), rpc.MaxIdentities)
+	}
+	for _, e := range entries {
+		g, err := s.expandEntry(e, sel)
+		if err != nil {
+			unusable = errors.Join(unusable, fmt.Errorf("entry %s: %w", e.ID, err))
+			continue
+		}
+		grants = append(grants, g)
+	}
+	if len(grants) == 0 {
+		return nil, nil, unusable
+	}
+	return grants, unusable, nil
+}
+
+// processesOnly reports whether an entry is for host processes: it has a selector that an agent asserts, and none that
+// a pod proves. A pod must not match it. Its image determines its user IDs and paths, so any image could pose as a host
+// daemon.
+func processesOnly(e *identity.Entry) bool {
+	asserted := false
+	for _, s := range e.Selectors {
+		if strings.HasPrefix(string(s), "k8s:") {
+			return false
+		}
+		asserted = asserted || !s.Proven()
+	}
+	return asserted
+}
+
+// clampTTL returns the lifetime to request. An SVID expires with its entry, but lasts at least identity.MinTTL.
+func clampTTL(ttl, standard time.Duration, e *identity.Entry, now time.Time) time.Duration {
+	if e.ExpiresAt.IsZero() {
+		return ttl
+	}
+	if ttl == 0 {
+		ttl = standard
+	}
+	return max(min(ttl, e.ExpiresAt.Sub(now)), identity.MinTTL)
+}
+
+// clusterOf returns a pod's kube cluster and whether it is registered. The name is empty for other workloads.
+func (s *Service) clusterOf(sel []identity.Selector) (name string, known bool) {
+	for _, x := range sel {
+		if x.Name() == "k8s:cluster" {
+			_, known = s.cfg.State.KubeCluster(x.Value())
+			return x.Value(), known
+		}
+	}
+	return "", true
+}
+
+func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant, error) {
+	g := grant{entry: e}
+	t, err := identity.ParseTemplate(e.SPIFFEID)
+	if err != nil {
+		return g, err
+	}
+	if g.ID, err = t.ExpandID(s.cfg.TrustDomain, sel); err != nil {
+		return g, err
+	}
+	// The holder of a downstream ID can have a CA signed, so no template or ordinary entry may give that ID.
+	if !e.Downstream {
+		if d, ok := s.cfg.State.Downstream(g.ID.String()); ok {
+			return g, fmt.Errorf("%w: %s is the ID of a cluster below (entry %s), which only a downstream entry gives", identity.ErrDenied, g.ID, d.ID)
+		}
+	}
+	if err := s.cfg.Access.CheckGrant(e, g.ID, sel); err != nil {
+		return g, err
+	}
+	for _, n := range e.DNSNames {
+		t, err := identity.ParseTemplate(n)
+		if err != nil {
+			return g, err
+		}
+		name, err := t.Expand(sel)
+		if err != nil {
+			return g, err
+		}
+		if err := identity.ParseDNSName(name); err != nil {
+			return g, err
+		}
+		g.dns = append(g.dns, name)
+	}
+	return g, nil
+}
+
+// A kube cluster's pods get its default identity if no entry matches them, or if a matching entry keeps the default.
+
+// DefaultEntryID is the entry ID of the identity that a kube cluster's pods have without any entry.
+func DefaultEntryID(cluster string) string { return "default:" + cluster }
+
+// withDefault adds the default entry to a workload's entries where it applies. The default goes first if any entry asks
+// for that, because peers that rely on the default ID do not know about the other entries.
+func (s *Service) withDefault(cluster string, entries []*identity.Entry) []*identity.Entry {
+	kept, first := len(entries) == 0, false
+	for _, e := range entries {
+		kept, first = kept || e.KeepDefault != "", first || e.KeepDefault == identity.DefaultFirst
+	}
+	if !kept {
+		return entries
+	}
+	d := s.defaultEntry(cluster)
+	switch {
+	case d == nil || slices.ContainsFunc(entries, func(e *identity.Entry) bool { return e.SPIFFEID == d.SPIFFEID }):
+		return entries
+	case first:
+		return slices.Insert(entries, 0, d)
+	}
+	return append(entries, d)
+}
+
+func (s *Service) defaultEntry(cluster string) *identity.Entry {
+	if cluster == "" {
+		return nil
+	}
+	k, ok := s.cfg.State.KubeCluster(cluster)
+	if !ok || k.DefaultID == "" {
+		return nil
+	}
+	return &identity.Entry{ID: DefaultEntryID(cluster), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID, Revision: k.Revision}
+}
+
+// certifiable returns the grants whose DNS names the upstream chain permits. outside explains the others and wraps
+// identity.ErrDenied.
+func (s *Service) certifiable(grants []grant) (can []grant, outside error) {
+	if !slices.ContainsFunc(grants, func(g grant) bool { return s.cfg.CA.CheckDNSNames(g.dns) != nil }) {
+		return grants, nil // the usual case copies nothing
+	}
+	for _, g := range grants {
+		if err := s.cfg.CA.CheckDNSNames(g.dns); err != nil {
+			outside = errors.Join(outside, fmt.Errorf("%w: %s by entry %s: %v", identity.ErrDenied, g.ID, g.entry.ID, err))
+			continue
+		}
+		can = append(can, g)
+	}
+	return can, outside
+}

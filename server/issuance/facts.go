@@ -1,0 +1,68 @@
+package issuance
+
+import (
+	"context"
+	"slices"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+)
+
+// Facts are the properties of a pod beyond its token: its labels, its namespace's labels, and its owner. The member
+// reads them from the API server. Facts that an agent asserts are refused (Prove) or ignored (package push).
+//
+// If an entry could match a pod by its facts and they are unavailable, the pod gets nothing, not even the identities of
+// other entries or the default. With a temporarily different identity, peers would wrongly admit or reject it for no
+// visible reason. The pod keeps its SVIDs until they expire, and gets the reason. If no entry could match, the member
+// does not ask, so an API server outage has no effect. Pods of a kube cluster without a kubeconfig have no facts.
+
+// withFacts adds the facts of a pod to what its token proves, if an entry could match by them. sel must be sorted; so
+// is what it
+// returns.
+func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims, sel []identity.Selector) ([]identity.Selector, error) {
+	if !s.cfg.State.FactsMatter(sel) {
+		return sel, nil
+	}
+	facts, err := s.cfg.Pods.Facts(ctx, pod)
+	if err != nil && who.Kind != rpc.Agent {
+		err = rpc.Withhold(err, "an entry for labels or owners could match the pod, and this member cannot tell them now: ask its operators")
+	}
+	if err != nil {
+		return nil, err
+	}
+	return identity.SortSelectors(append(slices.Clone(sel), facts...)), nil
+}
+
+// Matching returns the entries that issuance would use, for package push. decided is false if the pod's facts are not
+// cached. The pod watch then delivers them and triggers another check.
+func (s *Service) Matching(sel []identity.Selector) (entries []*identity.Entry, decided bool) {
+	if s.cfg.State.FactsMatter(sel) {
+		var cluster, namespace, uid string
+		for _, x := range sel {
+			switch x.Name() {
+			case "k8s:cluster":
+				cluster = x.Value()
+			case "k8s:ns":
+				namespace = x.Value()
+			case "k8s:pod-uid":
+				uid = x.Value()
+			}
+		}
+		facts, ok := s.cfg.Pods.KnownFacts(cluster, namespace, uid)
+		if !ok {
+			return nil, false
+		}
+		sel = identity.SortSelectors(append(slices.Clone(sel), facts...))
+	}
+	grants, _, err := s.Entitled(sel, s.cfg.Now())
+	if err != nil {
+		return nil, true
+	}
+	grants, _ = s.certifiable(grants)
+	out := make([]*identity.Entry, len(grants))
+	for i, g := range grants {
+		out[i] = g.entry
+	}
+	return out, true
+}

@@ -1,0 +1,101 @@
+// Package issuance turns evidence into the SVIDs of workloads. Start reading at issue.go, which lists the steps.
+// prove.go verifies evidence, entitle.go selects the identities, and mint.go signs at an operator's request.
+package issuance
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+// Config is what a Service needs. Every field is required.
+type Config struct {
+	peers.Self
+	State  State
+	CA     *ca.CA
+	RPC    *rpc.Server
+	Audit  rpc.Audit
+	Pods   Pods
+	Access Access
+	Ledger Ledger
+	// Ready must return an error while this member may not issue.
+	Ready func() error
+	// Federated returns the federated bundles that the caller needs with these results.
+	Federated       func(rpc.Call, []*workloadv1.X509Result) []*workloadv1.Bundle
+	X509TTL, JWTTTL time.Duration // the CA's default lifetimes
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	entryReader
+	kubeStore
+	clusterReader
+	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
+	Downstream(id string) (*identity.Entry, bool)
+	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
+	NodeBanned(cluster, node string) bool
+}
+
+type entryReader interface {
+	// Match returns the entries whose selectors are all in sel (sorted), oldest first, possibly with expired ones. The
+	// caller owns the slice. The cost must not depend on the number of entries.
+	Match(sel []identity.Selector) []*identity.Entry
+	// FactsMatter reports whether an entry could match these selectors (sorted) if the pod's labels or owner were
+	// known. It runs at every issuance.
+	FactsMatter(sel []identity.Selector) bool
+}
+
+type kubeStore interface {
+	KubeCluster(name string) (*identity.KubeCluster, bool)
+	KubeClusters() []identity.KubeCluster
+}
+
+type clusterReader interface {
+	Bundle() *identity.Bundle
+	Revision() uint64
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	// CheckGrant must refuse an entry that would give an admin's ID without being meant to.
+	CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.Selector) error
+}
+
+// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+type Ledger interface {
+	// RecordIssued must return nil only once the record is durable.
+	RecordIssued(authority string, notAfter, now time.Time) error
+	RecordSent(authority string, now time.Time)
+}
+
+// Pods verifies the tokens of pods. *kube.Verifier implements it.
+type Pods interface {
+	// Facts returns a pod's labels and owner as selectors; none if they can never be known. It must wrap
+	// identity.ErrUnavailable if they are unknown for now.
+	Facts(ctx context.Context, pod *kube.Claims) ([]identity.Selector, error)
+	// KnownFacts returns the cached facts, or false. It must not block.
+	KnownFacts(cluster, namespace, podUID string) ([]identity.Selector, bool)
+	SetClusters([]identity.KubeCluster) error
+	// Verify must accept only a currently valid token that its kube cluster signed for our audience and bound to a pod
+	// on a node. Errors must wrap identity.ErrUnauthenticated, or ErrUnavailable if it cannot decide.
+	Verify(ctx context.Context, token []byte) (*kube.Claims, error)
+}
+
+// Service serves the Workload and Mint APIs.
+type Service struct {
+	cfg Config
+	// clusters holds the revisions of the kube clusters that the verifier has, by name; nil before LoadClusters.
+	clusters atomic.Pointer[map[string]uint64]
+}
+
+// New starts nothing.
+func New(cfg Config) *Service { return &Service{cfg: cfg} }

@@ -1,0 +1,363 @@
+package issuance
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"countersign.io/countersign/api"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+)
+
+// This file holds the only path from evidence to a workload's SVID:
+//
+//	1  can this member decide and sign?   Config.Ready
+//	2  who is the caller?                 rpc/calls.go admits an agent with a live record, or a guest
+//	3  is the request within bounds?      checkBatch, checkAudience, CountSVIDs
+//	4  what does the evidence prove?      Prove: the token is valid, and its node is the agent's
+//	5  which identities does that give?   Entitled: entries, or the kube cluster's default
+//	6  can each be signed as it stands?   ca.PrepareX509, ca.PrepareJWT: no key has been used so far
+//	7  is it on record?                   Audit.Record: if that fails, nothing is signed
+//	8  sign                               Issue
+//
+// No step writes to the replicated state, so a member without a quorum takes the same path. Decisions rest on this
+// member's own state, whose revision is in the response.
+
+const (
+	// batchWidth is how many requests of a batch are worked on at a time: a token may wait for an API server.
+	batchWidth = 8
+	// answerShare is how much of a caller's time its batch may take, in percent.
+	answerShare = 75
+)
+
+// IssueX509 signs X.509-SVIDs, each request on its own: one that fails does not fail the others.
+func (s *Service) IssueX509(ctx context.Context, req *workloadv1.IssueX509Request) (*workloadv1.IssueX509Response, error) {
+	if err := s.cfg.Ready(); err != nil {
+		return nil, err
+	}
+	who := rpc.CallOf(ctx)
+	if err := checkBatch(len(req.Requests), who); err != nil {
+		return nil, err
+	}
+	if err := s.cfg.RPC.CountSVIDs(who, len(req.Requests)); err != nil {
+		return nil, err
+	}
+	resp := &workloadv1.IssueX509Response{Revision: s.cfg.State.Revision()}
+	// The chain is sent once for the batch. A batch during which the issuer was renewed is done again.
+	for range 2 {
+		results, chain, mixed := s.issueBatch(ctx, who, req.Requests)
+		if mixed {
+			continue
+		}
+		resp.Results, resp.IssuerChain = results, chain
+		resp.Federated = s.cfg.Federated(who, results)
+		if who.Kind == rpc.Guest {
+			if e := results[0].Error; e != nil { // a guest sends one request and expects its error as the status
+				return nil, rpc.Reported(api.ToStatus(api.ErrorFromWire(e)))
+			}
+			resp.Bundle = api.BundleToWire(s.cfg.State.Bundle())
+		}
+		return resp, nil
+	}
+	return nil, errRenewed
+}
+
+func (s *Service) issueBatch(ctx context.Context, who rpc.Call, reqs []*workloadv1.X509Request) (results []*workloadv1.X509Result, chain [][]byte, mixed bool) {
+	recordCtx := ctx // the batch's time limit applies to verifying evidence, not to recording
+	if end, ok := ctx.Deadline(); ok {
+		// An unresponsive API server must not make the whole batch time out.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(end)*answerShare/100)
+		defer cancel()
+	}
+	walks := make([]*walk, len(reqs))
+	var g errgroup.Group
+	g.SetLimit(batchWidth)
+	for i, r := range reqs {
+		g.Go(func() error {
+			walks[i] = s.prepareX509(ctx, who, r)
+			return nil
+		})
+	}
+	g.Wait()
+	s.recordBatch(recordCtx, who, walks)
+	for _, w := range walks {
+		g.Go(func() error {
+			s.signX509(recordCtx, w)
+			return nil
+		})
+	}
+	g.Wait()
+	results = make([]*workloadv1.X509Result, len(reqs))
+	for i, w := range walks {
+		results[i] = w.res
+		switch c := w.chain; {
+		case c == nil:
+		case chain == nil:
+			chain = c
+		default:
+			mixed = mixed || !slices.EqualFunc(chain, c, slices.Equal[[]byte])
+		}
+	}
+	if mixed {
+		for _, w := range walks {
+			if w.res.Error == nil {
+				w.withdraw(s, errRenewed)
+			}
+		}
+	}
+	return results, chain, mixed
+}
+
+var errRenewed = fmt.Errorf("%w: this member's issuer is being renewed: try again", identity.ErrUnavailable)
+
+// walk is one request of a batch in progress: one workload, one public key, and all its identities or none.
+type walk struct {
+	res      *workloadv1.X509Result
+	caller   rpc.Caller
+	grants   []grant
+	prepared []*ca.PreparedX509
+	events   []audit.Event // one for each SVID that is about to be signed
+	workload []string
+	chain    [][]byte // above the leaves
+}
+
+// failWalk ends a request with an error and no SVID.
+func (s *Service) failWalk(ctx context.Context, w *walk, err error) {
+	refusal := s.cfg.RPC.Report(w.caller, workloadv1.Workload_IssueX509_FullMethodName, err)
+	w.res = &workloadv1.X509Result{Selectors: w.res.Selectors, Error: api.ErrorToWire(refusal)}
+	w.prepared = nil
+	var subjects []string
+	for _, g := range w.grants {
+		subjects = append(subjects, g.ID.String())
+	}
+	s.cfg.RPC.RecordRefusal(ctx, audit.IssueX509, err, subjects, w.workload)
+}
+
+// withdraw records, by serial number, that SVIDs already recorded as issued were not handed out.
+func (w *walk) withdraw(s *Service, err error) {
+	for _, e := range w.events {
+		s.cfg.RPC.RecordFailure(e, err)
+	}
+}
+
+// prepareX509 runs steps 4 to 6.
+func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1.X509Request) *walk {
+	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller}
+	fail := func(err error) *walk {
+		s.failWalk(ctx, w, err)
+		return w
+	}
+	key, err := ca.ParsePublicKey(req.GetPublicKey())
+	if err != nil {
+		return fail(err)
+	}
+	sel, err := s.Prove(ctx, who, req.GetEvidence())
+	if err != nil {
+		return fail(err)
+	}
+	w.res.Selectors, w.workload = api.SelectorsToWire(identity.WithoutFacts(sel)), workloadOf(sel) // agents need not know labels
+	now := s.cfg.Now()
+	grants, unusable, err := s.Entitled(sel, now)
+	if err != nil {
+		return fail(err)
+	}
+	w.grants = grants
+	grants, outside := s.certifiable(grants)
+	if len(grants) == 0 {
+		return fail(outside)
+	}
+	if unusable = errors.Join(unusable, outside); unusable != nil {
+		s.cfg.Log.Warn("an entry that matches a workload cannot be used for it", "error", unusable, "selectors", sel)
+	}
+	w.grants = grants
+	rev := s.cfg.State.Revision()
+	w.prepared = make([]*ca.PreparedX509, len(grants))
+	w.events = make([]audit.Event, len(grants))
+	for i, g := range grants {
+		p, err := s.cfg.CA.PrepareX509(identity.Issuance{ID: g.ID, PublicKey: key, DNSNames: g.dns, TTL: clampTTL(g.entry.X509TTL, s.cfg.X509TTL, g.entry, now)})
+		if err != nil {
+			return fail(fmt.Errorf("preparing the SVID of entry %s: %w", g.entry.ID, err))
+		}
+		e := s.cfg.RPC.Event(ctx, audit.IssueX509, audit.OK)
+		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision = []string{g.ID.String()}, w.workload, g.entry.ID, g.entry.Revision, rev
+		e.Serial, e.NotAfter = p.Serial(), p.NotAfter()
+		w.prepared[i], w.events[i] = p, e
+		if who.Kind == rpc.Agent { // the agent reports the SVID once it has it
+			s.cfg.Ledger.RecordSent(p.Authority(), now)
+		} else if err := s.cfg.Ledger.RecordIssued(p.Authority(), p.NotAfter(), now); err != nil {
+			return fail(err)
+		}
+	}
+	return w
+}
+
+// recordBatch records all prepared SVIDs in one write. If that fails, none is signed.
+func (s *Service) recordBatch(ctx context.Context, who rpc.Call, walks []*walk) {
+	var events []audit.Event
+	more := 0 // SVIDs beyond the one per request that is already counted
+	for _, w := range walks {
+		if w.res.Error == nil {
+			events = append(events, w.events...)
+			more += len(w.events) - 1
+		}
+	}
+	err := s.cfg.RPC.CountSVIDs(who, more)
+	if err == nil {
+		err = s.cfg.Audit.Record(ctx, events...)
+	}
+	if err == nil {
+		return
+	}
+	for _, w := range walks {
+		if w.res.Error == nil {
+			w.events = nil
+			s.failWalk(ctx, w, err)
+		}
+	}
+}
+
+// signX509 signs what was recorded.
+func (s *Service) signX509(ctx context.Context, w *walk) {
+	if w.res.Error != nil {
+		return
+	}
+	fail := func(err error) {
+		w.withdraw(s, err)
+		w.chain = nil
+		s.failWalk(ctx, w, err)
+	}
+	svids := make([]*workloadv1.X509SVID, len(w.grants))
+	for i, g := range w.grants {
+		svid, err := w.prepared[i].Issue()
+		if err != nil {
+			fail(fmt.Errorf("issuing %s: %w", g.ID, err))
+			return
+		}
+		if w.chain == nil {
+			w.chain = svid.Chain[1:]
+		} else if !slices.EqualFunc(w.chain, svid.Chain[1:], slices.Equal[[]byte]) {
+			fail(errRenewed)
+			return
+		}
+		svids[i] = &workloadv1.X509SVID{
+			EntryId: g.entry.ID, EntryRevision: g.entry.Revision, SpiffeId: g.ID.String(), Leaf: svid.Chain[0],
+			Hint: g.entry.Hint, FederatesWith: g.entry.FederatesWith,
+			NotBefore: timestamppb.New(svid.NotBefore), NotAfter: timestamppb.New(svid.NotAfter),
+		}
+	}
+	w.res.Svids = svids
+}
+
+// IssueJWT signs JWT-SVIDs for one workload.
+func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) (*workloadv1.IssueJWTResponse, error) {
+	if err := s.cfg.Ready(); err != nil {
+		return nil, err
+	}
+	who := rpc.CallOf(ctx)
+	if err := checkAudience(req.Audience); err != nil {
+		return nil, err
+	}
+	if err := s.cfg.RPC.CountSVIDs(who, 1); err != nil {
+		return nil, err
+	}
+	resp := &workloadv1.IssueJWTResponse{Revision: s.cfg.State.Revision()}
+	sel, err := s.Prove(ctx, who, req.Evidence)
+	if err != nil {
+		return nil, err
+	}
+	now := s.cfg.Now()
+	grants, _, err := s.Entitled(sel, now)
+	if err != nil {
+		return nil, err
+	}
+	if req.SpiffeId != "" {
+		grants = slices.DeleteFunc(grants, func(g grant) bool { return g.ID.String() != req.SpiffeId })
+		if len(grants) == 0 {
+			return nil, fmt.Errorf("%w: the workload is not entitled to %q", identity.ErrDenied, req.SpiffeId)
+		}
+	}
+	prepared := make([]*ca.PreparedJWT, len(grants))
+	events := make([]audit.Event, len(grants))
+	workload := workloadOf(sel)
+	for i, g := range grants {
+		if prepared[i], err = s.cfg.CA.PrepareJWT(g.ID, req.Audience, clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
+			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
+		}
+		e := s.cfg.RPC.Event(ctx, audit.IssueJWT, audit.OK)
+		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision = []string{g.ID.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
+		e.Audience, e.NotAfter, e.Details = req.Audience, prepared[i].ExpiresAt(), audit.Details{{Key: "kid", Value: prepared[i].KeyID()}}
+		events[i] = e
+		if err := s.cfg.Ledger.RecordIssued(prepared[i].KeyID(), prepared[i].ExpiresAt(), now); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.cfg.RPC.CountSVIDs(who, len(grants)-1); err != nil {
+		return nil, err
+	}
+	if err := s.cfg.Audit.Record(ctx, events...); err != nil {
+		return nil, err
+	}
+	for i, g := range grants {
+		svid, err := prepared[i].Issue()
+		if err != nil {
+			for _, e := range events { // none of them is handed out
+				s.cfg.RPC.RecordFailure(e, err)
+			}
+			return nil, fmt.Errorf("issuing %s: %w", g.ID, err)
+		}
+		resp.Svids = append(resp.Svids, &workloadv1.JWTSVID{
+			EntryId: g.entry.ID, EntryRevision: g.entry.Revision, SpiffeId: g.ID.String(), Token: svid.Token, Hint: g.entry.Hint,
+			IssuedAt: timestamppb.New(svid.IssuedAt), ExpiresAt: timestamppb.New(svid.ExpiresAt),
+		})
+	}
+	if who.Kind == rpc.Guest {
+		resp.Bundle = api.BundleToWire(s.cfg.State.Bundle())
+	}
+	return resp, nil
+}
+
+func checkBatch(n int, who rpc.Call) error {
+	switch {
+	case n == 0:
+		return fmt.Errorf("%w: no requests", identity.ErrInvalid)
+	case n > identity.MaxBatch:
+		return fmt.Errorf("%w: %d requests: at the most %d in one call", identity.ErrInvalid, n, identity.MaxBatch)
+	case n > 1 && who.Kind == rpc.Guest:
+		return fmt.Errorf("%w: %d requests: a caller without a certificate asks for itself only, with exactly one", identity.ErrInvalid, n)
+	}
+	return nil
+}
+
+func checkAudience(aud []string) error {
+	if len(aud) == 0 || len(aud) > identity.MaxAudiences {
+		return fmt.Errorf("%w: %d audiences: want 1 to %d", identity.ErrInvalid, len(aud), identity.MaxAudiences)
+	}
+	for _, a := range aud {
+		if a == "" || len(a) > identity.MaxAudienceBytes {
+			return fmt.Errorf("%w: an audience of %d bytes: want 1 to %d", identity.ErrInvalid, len(a), identity.MaxAudienceBytes)
+		}
+	}
+	return nil
+}
+
+// workloadOf returns the selectors that identify the pod or process in an audit record.
+func workloadOf(sel []identity.Selector) []string {
+	var out []string
+	for _, x := range sel {
+		switch x.Name() {
+		case "k8s:cluster", "k8s:ns", "k8s:pod-name", "k8s:pod-uid", "unix:uid", "unix:path", "unix:sha256", "systemd:unit":
+			out = append(out, string(x))
+		}
+	}
+	return out
+}

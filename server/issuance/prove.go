@@ -1,0 +1,124 @@
+package issuance
+
+import (
+	"context"
+	"fmt"
+
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+)
+
+// Prove turns evidence into sorted selectors. They come only from the token's claims, the pod's facts, the selectors
+// that an agent may assert, and the agent's record.
+func (s *Service) Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error) {
+	seen, err := identity.ParseSelectors(ev.GetSelectors())
+	if err != nil {
+		return nil, err
+	}
+	token := ev.GetToken()
+	var pod *kube.Claims
+	if who.Kind == rpc.Guest {
+		if len(seen) > 0 || token == "" {
+			return nil, fmt.Errorf("%w: a caller without a certificate shows its pod's service account token and nothing else", identity.ErrUnauthenticated)
+		}
+	} else if len(seen) == 0 && token == "" {
+		return nil, fmt.Errorf("%w: no evidence: neither selectors nor a token", identity.ErrInvalid)
+	}
+	for _, sel := range seen {
+		if sel.Proven() {
+			return nil, fmt.Errorf("%w: selector %q cannot be asserted, only proven: agents only say unix: and systemd: ones", identity.ErrDenied, sel)
+		}
+	}
+	if token != "" {
+		if len(token) > identity.MaxTokenBytes {
+			return nil, fmt.Errorf("%w: a token of %d bytes: at the most %d", identity.ErrInvalid, len(token), identity.MaxTokenBytes)
+		}
+		vctx := ctx
+		if who.Agent != nil {
+			vctx = kube.ShownByAgent(ctx, who.Agent.KubeCluster)
+		}
+		claims, err := s.VerifyToken(vctx, who.Kind, []byte(token))
+		if err != nil {
+			return nil, fmt.Errorf("verifying the pod's token: %w", err)
+		}
+		if who.Agent != nil {
+			if err := sameNode(who.Agent, claims.Cluster, claims.NodeName, claims.Namespace, claims.PodName); err != nil {
+				return nil, err
+			}
+		} else if s.cfg.State.NodeBanned(claims.Cluster, claims.NodeName) {
+			// The owner of a banned node has its pods' tokens, and must not be able to use them without the agent.
+			return nil, fmt.Errorf("%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent", identity.ErrDenied, claims.NodeName, claims.Cluster)
+		}
+		seen, pod = append(seen, claims.Selectors()...), claims
+	}
+	if who.Agent != nil {
+		seen = append(seen, who.Agent.Selectors...)
+	}
+	seen = identity.SortSelectors(seen)
+	if pod == nil {
+		return seen, nil
+	}
+	return s.withFacts(ctx, who, pod, seen)
+}
+
+// VerifyToken returns a token's claims. A stranger waits for a slot first, because even a forged token may cost a
+// request to an API server, whose capacity the agents share.
+func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (*kube.Claims, error) {
+	if who != rpc.Agent {
+		release, err := s.cfg.RPC.WaitForVerification(ctx)
+		if err != nil {
+			return nil, err
+		}
+		defer release()
+	}
+	claims, err := s.cfg.Pods.Verify(ctx, token)
+	if err != nil && !s.VerifierCurrent() {
+		return nil, fmt.Errorf("%w: this member is taking up a change of the kube clusters: try again, or another member", identity.ErrUnavailable)
+	}
+	if err != nil && who != rpc.Agent {
+		err = rpc.Withhold(err, "verifying the service account token: "+kube.Reason(err))
+	}
+	return claims, err
+}
+
+// sameNode keeps a token from being used anywhere but on the node that its pod runs on: promise 1.
+func sameNode(a *identity.Agent, cluster, node, namespace, pod string) error {
+	if a.KubeNode == "" {
+		return fmt.Errorf("%w: agent %s was attested without a Kubernetes node, so it cannot speak for pods: attest it with its pod's own token (attest.kube), or make its join token with the node (countersign token create --agent --kube-node %s/NODE)", identity.ErrDenied, a.ID, cluster)
+	}
+	if a.KubeCluster != cluster || a.KubeNode != node {
+		return fmt.Errorf("%w: pod %s/%s runs on node %q of kube cluster %q, but agent %s speaks for node %q of kube cluster %q", identity.ErrDenied, namespace, pod, node, cluster, a.ID, a.KubeNode, a.KubeCluster)
+	}
+	return nil
+}
+
+// LoadClusters gives the verifier the registered kube clusters.
+func (s *Service) LoadClusters() {
+	all := s.cfg.State.KubeClusters()
+	if err := s.cfg.Pods.SetClusters(all); err != nil {
+		s.cfg.Log.Error("a kube cluster cannot be used as registered", "error", err)
+	}
+	taken := make(map[string]uint64, len(all))
+	for _, k := range all {
+		taken[k.Name] = k.Revision
+	}
+	s.clusters.Store(&taken)
+}
+
+// VerifierCurrent reports whether the verifier has the state's kube clusters. Reads see a change before watchers do,
+// especially at a start. A token must not be refused in that gap, because a refusal ends an identity.
+func (s *Service) VerifierCurrent() bool {
+	taken := s.clusters.Load()
+	all := s.cfg.State.KubeClusters()
+	if taken == nil || len(all) != len(*taken) {
+		return false
+	}
+	for _, k := range all {
+		if rev, ok := (*taken)[k.Name]; !ok || rev != k.Revision {
+			return false
+		}
+	}
+	return true
+}

@@ -1,0 +1,199 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+const (
+	// diskWarn is the part of a member's disk that should be free.
+	diskWarn = 0.1
+	// oldBackups is how many intervals old the newest scheduled backup may be.
+	oldBackups = 2
+)
+
+// ExamineMembers checks each member's health, the leader, and how many failures the cluster survives.
+func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
+	if x.HealthErr != nil {
+		x.Add(checkup.Error, "cluster", "the members cannot be asked: "+x.HealthErr.Error(), "see countersign cluster status")
+		return
+	}
+	agreed, leader, voters, up := agreedIndex(x.Healths), false, 0, 0
+	for _, h := range x.Healths {
+		leader = leader || h.Leader
+		if h.Voter {
+			voters++
+			if h.Reachable {
+				up++
+			}
+		}
+		lag := agreed - min(agreed, h.Applied)
+		if !h.Reachable {
+			lag = 0
+		}
+		if why := unhealthy(h, x.Infos[h.ID], lag); why != "" {
+			severity := checkup.Error
+			if h.Reachable && !h.Voter {
+				severity = checkup.Notice
+			}
+			x.Add(severity, "member "+h.ID, why, "see its log and countersign cluster status; if it is lost for good, countersign cluster remove "+h.ID)
+		}
+	}
+	switch {
+	case !leader:
+		x.Add(checkup.Error, "cluster", "no member leads: nothing can be changed, and issuance ends after max_staleness", "bring up members until a majority can reach each other; if that is lost for good, see countersign cluster recover --help")
+	case voters == 1:
+		x.Add(checkup.Notice, "cluster", "there is one member: if it is down, nothing is issued", "let two more join: "+s.joinBy())
+	case voters%2 == 0:
+		x.Add(checkup.Notice, "cluster", fmt.Sprintf("%d members survive no more losses than %d", voters, voters-1), "let one more join, or remove one")
+	case up-peers.Quorum(voters) == 0:
+		x.Add(checkup.Warning, "cluster", "no further member may fail: there would be no leader", "bring up the members that are down")
+	}
+}
+
+// joinBy tells an operator how to add members.
+func (s *Service) joinBy() string {
+	if s.cfg.Home.Forms() {
+		return "raise the StatefulSet's replicas (chart: members.replicas), if there are nodes for them"
+	}
+	return "countersign token create --server"
+}
+
+// ExamineVersions checks that all members run one version and that the cluster has its level.
+func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
+	by := map[string][]string{}
+	for id, info := range x.Infos {
+		by[info.Version] = append(by[info.Version], id)
+	}
+	if len(by) > 1 {
+		var all []string
+		for v, ids := range by {
+			slices.Sort(ids)
+			all = append(all, v+" on "+strings.Join(ids, ", "))
+		}
+		slices.Sort(all)
+		x.Add(checkup.Warning, "cluster", "members run different versions: "+strings.Join(all, "; "), "upgrade all to the newest, one at a time (docs/OPERATIONS.md)")
+	}
+	if have := s.cfg.State.Level(); have < s.cfg.Level {
+		x.Add(checkup.Warning, "cluster", fmt.Sprintf("the cluster works at level %d, and this version knows %d", have, s.cfg.Level), "upgrade or remove the members that hold it back: countersign cluster status")
+	}
+}
+
+// ExamineDisks checks the members' free disk space.
+func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
+	for id, info := range x.Infos {
+		if info.DiskTotal > 0 && float64(info.DiskFree) < diskWarn*float64(info.DiskTotal) {
+			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("its disk has %d%% free (%d MiB)", info.DiskFree*100/info.DiskTotal, info.DiskFree>>20), "make room: on a full disk nothing is recorded, and so nothing decided")
+		}
+	}
+}
+
+// ExamineSeal checks the data keys and that every member could open its keyring again.
+func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
+	c := &s.cfg.Sealing
+	trouble := map[string]string{s.cfg.MemberID: strings.Join(s.SealTroubles(), "; ")}
+	for id, info := range x.Infos {
+		if id != s.cfg.MemberID { // this member's own text is more complete
+			trouble[id] = info.KEKTrouble
+		}
+	}
+	for id, what := range trouble {
+		if what != "" {
+			x.Add(checkup.Warning, "member "+id, what, "mend it before that member is restarted, and leave its data folder as it is (docs/SEALING.md)")
+		}
+	}
+	if !c.enabled() {
+		return
+	}
+	active, ok := s.activeTerm()
+	if ok {
+		old := 0
+		for _, a := range s.cfg.State.Authorities() {
+			if n, sealed := c.TermOf(a.SealedKey); len(a.SealedKey) > 0 && sealed && n != active.Number {
+				old++
+			}
+		}
+		if old > 0 {
+			x.Add(checkup.Warning, "cluster", fmt.Sprintf("%d keys are sealed under an old data key", old), "countersign seal rewrap")
+		}
+	}
+	for _, t := range s.cfg.State.SealTerms() {
+		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > 10*time.Minute {
+			x.Add(checkup.Warning, "data key "+strconv.FormatUint(uint64(t.Number), 10), fmt.Sprintf("members are waited for since %v; %s have it", age.Round(time.Minute), strings.Join(t.Holders, ", ")), "bring up the others, or remove them; countersign seal status names them")
+		}
+	}
+	if n := len(s.cfg.State.SealTerms()); n > keepTerms+1 {
+		x.Add(checkup.Warning, "cluster", fmt.Sprintf("there are %d data keys: the old ones cannot be dropped while a member is away", n), "bring up every member, or remove it; countersign seal drop says what else is in the way")
+	}
+	for _, m := range s.sealReports(ctx) {
+		if m.Problem == "" && ok && !slices.Contains(m.Terms, active.Number) {
+			x.Add(checkup.Error, "member "+m.Id, fmt.Sprintf("it does not have data key %d, which is active", active.Number), "see its log: it should have fetched it")
+		}
+	}
+}
+
+// ExamineKEKs checks where the key-encryption keys are. A file gives no protection against someone who has the disk.
+func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
+	for id, info := range x.Infos {
+		if strings.HasPrefix(info.KEK, "file:") {
+			x.Add(checkup.Warning, "member "+id, "its key-encryption key is a file on its machine ("+info.KEK+"): whoever has the disk has both", "name an HSM, a KMS, or Vault in seal.key, or put the file on another disk (docs/SEALING.md)")
+		}
+	}
+}
+
+// ExamineBackups checks that scheduled backups exist and are recent.
+func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
+	some := false
+	for id, info := range x.Infos {
+		if info.BackupEvery <= 0 {
+			continue
+		}
+		some = true
+		every := time.Duration(info.BackupEvery) * time.Second
+		switch age := x.Now.Sub(info.BackupAt); {
+		case info.BackupAt.IsZero() && x.Now.Sub(info.StartedAt) > oldBackups*every:
+			x.Add(checkup.Error, "member "+id, "it has made no backup, though it should every "+every.String(), "see its log, and countersign status there")
+		case !info.BackupAt.IsZero() && age > oldBackups*every+time.Minute:
+			x.Add(checkup.Error, "member "+id, fmt.Sprintf("its newest backup is %v old, and it should make one every %v", age.Round(time.Second), every), "see its log, and countersign status there")
+		}
+	}
+	if !some && len(x.Infos) > 0 {
+		x.Add(checkup.Warning, "cluster", "no member makes backups by itself", "set backup.dir on one or more members, or call countersign backup save from a timer (then --ignore backups)")
+	}
+}
+
+// ExamineAdmins checks that all members configure the same admins, because each uses its own list.
+func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
+	own, ok := x.Infos[s.cfg.MemberID]
+	if !ok {
+		return
+	}
+	for id, info := range x.Infos {
+		if info.Admins != own.Admins && info.Level >= own.Level {
+			x.Add(checkup.Warning, "member "+id, "admin.ids of its configuration differ from those of "+s.cfg.MemberID, "name the same admins on every member: one that does not know them may give their identities away")
+		}
+	}
+}
+
+// ExamineStaleness checks that all members have the same max_staleness. Irreversible steps, such as the start of an
+// admin's power, wait for the longest known value.
+func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
+	own, ok := x.Infos[s.cfg.MemberID]
+	if !ok || own.MaxStaleness == 0 {
+		return
+	}
+	for id, info := range x.Infos {
+		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness {
+			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("max_staleness of its configuration is %v, and %v on %s", time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second, s.cfg.MemberID),
+				"give every member the same: when one is cut off, the others count on it")
+		}
+	}
+}

@@ -1,0 +1,92 @@
+package membership
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+)
+
+const keyRecorded = "a member's lasting key is on record now"
+
+// registerMember puts a member that was admitted just now on the list, with its lasting key.
+func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
+	if s.cfg.State.Level() < peers.LevelLastingKeys || len(m.Key) == 0 {
+		m.Key = nil
+		if err := s.cfg.State.PutMember(ctx, m); err != nil {
+			s.cfg.Log.Warn("cannot tell the agents of a new member yet: the leader will", "member", m.ID, "error", err)
+		}
+		return nil
+	}
+	err := s.cfg.State.AdmitMember(ctx, m)
+	if err == nil {
+		s.cfg.Log.Info(keyRecorded, "member", m.ID)
+		return nil
+	}
+	for _, old := range s.cfg.State.Members() {
+		if old.ID == m.ID && len(old.Key) > 0 && !bytes.Equal(old.Key, m.Key) { // the leader would not replace the old key
+			return fmt.Errorf("registering the new member in the place of an earlier one of its name: %w; remove it (countersign cluster remove %s) and join with another token", err, m.ID)
+		}
+	}
+	s.cfg.Log.Warn("cannot put a new member on the list yet: the leader will", "member", m.ID, "error", err)
+	return nil
+}
+
+// RecordMemberKeys stores the lasting keys of members that were admitted before level 3. Each member reports its own
+// key over an authenticated connection.
+func (s *Service) RecordMemberKeys(ctx context.Context) error {
+	if s.cfg.State.Level() < peers.LevelLastingKeys {
+		return nil
+	}
+	if own, lost := s.lostKey(); lost && s.cfg.Clock.Alone() { // there is no other member to deceive
+		own.Key = s.cfg.Key
+		if err := s.cfg.State.AdmitMember(ctx, own); err != nil {
+			return fmt.Errorf("this member: %w", err)
+		}
+		s.cfg.Log.Info(keyRecorded, "member", own.ID)
+	}
+	lacks := slices.DeleteFunc(s.cfg.State.Members(), func(m identity.Member) bool { return len(m.Key) > 0 })
+	if len(lacks) == 0 {
+		return nil
+	}
+	all, err := s.cfg.Cluster.Health(ctx)
+	if err != nil {
+		return err
+	}
+	for _, h := range all {
+		info, err := peers.ParseMemberInfo(h.Info)
+		i := slices.IndexFunc(lacks, func(m identity.Member) bool { return m.ID == h.ID })
+		if err != nil || !h.Reachable || len(info.Key) == 0 || i < 0 {
+			continue // the next round tries again
+		}
+		m := lacks[i]
+		m.Key = info.Key
+		if err := s.cfg.State.PutMember(ctx, m); err != nil {
+			return fmt.Errorf("member %s: %w", m.ID, err)
+		}
+		s.cfg.Log.Info(keyRecorded, "member", m.ID)
+	}
+	return nil
+}
+
+// lostKey reports whether this member has another lasting key than the one on record.
+func (s *Service) lostKey() (own identity.Member, lost bool) {
+	for _, m := range s.cfg.State.Members() {
+		if m.ID == s.cfg.MemberID {
+			return m, len(m.Key) > 0 && len(s.cfg.Key) > 0 && !bytes.Equal(m.Key, s.cfg.Key)
+		}
+	}
+	return identity.Member{}, false
+}
+
+// KeyTrouble tells an operator what to do if this member has lost its lasting key.
+func (s *Service) KeyTrouble() []string {
+	own, lost := s.lostKey()
+	if !lost {
+		return nil
+	}
+	return []string{fmt.Sprintf("this member has lost its lasting key (member.key) and made another, by which the others do not know it. On another member: countersign cluster remove %s; then empty data_dir here and join it with a new token", own.ID)}
+}

@@ -1,0 +1,207 @@
+package membership
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+)
+
+// orphanAfter is how long a pending key may stay without any acknowledgement before the leader drops it.
+const orphanAfter = 10 * time.Second
+
+// LeadSeal completes changes of the data keys while this member leads, whichever member began them. Each step depends
+// only on the replicated state and may be repeated, so the leader may crash after any of them.
+func (s *Service) LeadSeal(ctx context.Context) {
+	if !s.cfg.Sealing.enabled() {
+		return
+	}
+	var logged string
+	var orphan orphanWatch
+	for wait := peers.RetryFirst; ; {
+		again, err := s.leadSealStep(ctx, &orphan)
+		switch {
+		case err != nil && ctx.Err() == nil:
+			if err.Error() != logged {
+				logged = err.Error()
+				s.cfg.Log.Warn("the seal's change waits: trying again", "error", err)
+			}
+			wait = min(2*wait, peers.RetryMost)
+		case again:
+			wait, logged = peers.RetryFirst, ""
+		default:
+			wait, logged = peers.IdleInterval, ""
+		}
+		timer := time.NewTimer(wait)
+		select {
+		case <-ctx.Done():
+			timer.Stop()
+			return
+		case <-s.seal.leader:
+			timer.Stop()
+			wait = max(peers.RetryFirst, min(wait, peers.RetryMost))
+		case <-timer.C:
+		}
+	}
+}
+
+// orphanWatch records since when this leader has seen a pending key that no member holds.
+type orphanWatch struct {
+	keyID string
+	since time.Time
+}
+
+// leadSealStep takes the next step. It reports whether another may become due without a change of the state.
+func (s *Service) leadSealStep(ctx context.Context, orphan *orphanWatch) (again bool, err error) {
+	if s.cfg.State.Level() < peers.LevelRotation {
+		return false, nil
+	}
+	terms := s.cfg.State.SealTerms()
+	if len(terms) == 0 {
+		return true, s.recordFirstTerm(ctx)
+	}
+	for _, t := range terms {
+		if t.State == identity.SealPending {
+			return true, s.settleTerm(ctx, t, orphan)
+		}
+	}
+	if _, err = s.reseal(ctx, nil); err == nil {
+		err = s.dropOldest(ctx)
+	}
+	return false, err
+}
+
+// recordFirstTerm records the initial key, which every member received on joining or made at bootstrap.
+func (s *Service) recordFirstTerm(ctx context.Context) error {
+	c := &s.cfg.Sealing
+	number := c.Active()
+	id, ok := c.Keys.KeyID(number)
+	if !ok {
+		return fmt.Errorf("%w: this member has no data key %d", identity.ErrUnavailable, number)
+	}
+	if err := s.cfg.State.PutSealTerm(ctx, s.cfg.Now(), number, id); err != nil {
+		return fmt.Errorf("recording data key %d: %w", number, err)
+	}
+	return nil
+}
+
+// settleTerm activates a pending key once every member holds it. It drops a key that no member has: its maker crashed
+// before sharing it, and it seals nothing.
+func (s *Service) settleTerm(ctx context.Context, t identity.SealTerm, orphan *orphanWatch) error {
+	if waiting := s.waitingFor(&t); len(waiting) == 0 {
+		if err := s.cfg.State.ActivateSealTerm(ctx, t.Number); err != nil {
+			return fmt.Errorf("activating data key %d: %w", t.Number, err)
+		}
+		s.cfg.Log.Info("data key active", "term", t.Number)
+		return nil
+	}
+	if len(t.Holders) > 0 || s.holdsTerm(&t) {
+		*orphan = orphanWatch{}
+		return nil
+	}
+	now := s.cfg.Clock.Steady()
+	if orphan.keyID != string(t.KeyID) {
+		*orphan = orphanWatch{string(t.KeyID), now}
+	}
+	if now.Sub(orphan.since) < orphanAfter {
+		return nil
+	}
+	// The key's maker may be alive and slow to acknowledge.
+	if err := s.fetchTerm(ctx, t); err == nil || ctx.Err() != nil {
+		return err
+	}
+	if err := s.cfg.State.DropSealTerms(ctx, t.Number); err != nil {
+		return fmt.Errorf("dropping data key %d, which no member has: %w", t.Number, err)
+	}
+	s.cfg.Log.Warn("data key dropped: the member that made it died before another had it; rotate again", "term", t.Number)
+	return nil
+}
+
+// waitingFor returns the members that have not acknowledged the key, or this member if the list is empty.
+func (s *Service) waitingFor(t *identity.SealTerm) []string {
+	members := s.cfg.State.Members()
+	if len(members) == 0 {
+		return []string{s.cfg.MemberID}
+	}
+	var out []string
+	for _, m := range members {
+		if !slices.Contains(t.Holders, m.ID) {
+			out = append(out, m.ID)
+		}
+	}
+	return out
+}
+
+// reseal seals under the active key all values that are under another, and returns their number. It leaves a
+// concurrently changed value to the next round.
+func (s *Service) reseal(ctx context.Context, progress func(done, total int) error) (int, error) {
+	c := &s.cfg.Sealing
+	active, ok := s.activeTerm()
+	if !ok {
+		return 0, nil
+	}
+	if !s.holdsTerm(&active) {
+		return 0, fmt.Errorf("%w: data key %d is not here yet", identity.ErrUnavailable, active.Number)
+	}
+	if err := c.Keys.Activate(active.Number); err != nil {
+		return 0, err
+	}
+	var old []identity.Authority
+	for _, a := range s.cfg.State.Authorities() {
+		if n, ok := c.TermOf(a.SealedKey); len(a.SealedKey) > 0 && (!ok || n != active.Number) {
+			old = append(old, a)
+		}
+	}
+	var errs []error
+	done := 0
+	for _, a := range old {
+		if err := s.resealAuthority(ctx, &a); err != nil {
+			errs = append(errs, err)
+			continue
+		}
+		done++
+		if progress != nil {
+			if err := progress(done, len(old)); err != nil {
+				return done, err
+			}
+		}
+	}
+	if done > 0 {
+		s.cfg.Log.Info("sealed anew", "values", done, "term", active.Number)
+	}
+	return done, errors.Join(errs...)
+}
+
+func (s *Service) resealAuthority(ctx context.Context, a *identity.Authority) error {
+	ad := identity.AuthorityAD(s.cfg.TrustDomain, a.Kind, a.ID)
+	plain, err := s.cfg.Sealing.Open(a.SealedKey, ad)
+	if err != nil {
+		return fmt.Errorf("opening the key of %s authority %s: %w", a.Kind, a.ID, err)
+	}
+	defer clear(plain)
+	sealed, err := s.cfg.Sealing.Seal(plain, ad)
+	if err != nil {
+		return fmt.Errorf("sealing the key of %s authority %s: %w", a.Kind, a.ID, err)
+	}
+	err = s.cfg.State.ResealAuthority(ctx, a.Kind, a.ID, sealed, a.Revision)
+	if errors.Is(err, identity.ErrPrecondition) || errors.Is(err, identity.ErrNotFound) {
+		return nil // it was resealed or removed meanwhile; the next round checks again
+	}
+	if err != nil {
+		return fmt.Errorf("replacing the sealed key of %s authority %s: %w", a.Kind, a.ID, err)
+	}
+	return nil
+}
+
+func (s *Service) activeTerm() (identity.SealTerm, bool) {
+	for _, t := range s.cfg.State.SealTerms() {
+		if t.State == identity.SealActive {
+			return t, true
+		}
+	}
+	return identity.SealTerm{}, false
+}

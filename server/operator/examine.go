@@ -1,0 +1,33 @@
+package operator
+
+import (
+	"context"
+	"fmt"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+// Examine runs all checks. A check that cannot get its answer reports that as a finding, and the others still run.
+func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*adminv1.ExamineResponse, error) {
+	out := &adminv1.ExamineResponse{MemberId: s.cfg.MemberID, TrustDomain: s.cfg.TrustDomain.Name()}
+	var input checkup.Report
+	began := s.cfg.Clock.Uptime()
+	input.Healths, input.HealthErr = s.cfg.Cluster.Health(ctx)
+	input.Now, input.Took = s.cfg.Now(), s.cfg.Clock.Uptime()-began
+	input.Infos = peers.InfosOf(input.Healths)
+	for _, c := range s.cfg.Checks() {
+		if ctx.Err() != nil {
+			return nil, ctx.Err()
+		}
+		x := input
+		x.Check = c.Name
+		c.Run(ctx, &x)
+		out.Examined, out.Findings = append(out.Examined, c.Name), append(out.Findings, x.Findings...)
+		if x.Omitted > 0 {
+			out.Findings = append(out.Findings, &adminv1.Finding{Severity: checkup.Warning, Check: c.Name, Where: "cluster", What: fmt.Sprintf("%d more of the same", x.Omitted), Todo: "see to the first ones, and check again"})
+		}
+	}
+	return out, nil
+}

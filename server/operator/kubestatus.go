@@ -1,0 +1,111 @@
+package operator
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+// This file reports the status of the kube clusters. Each member verifies tokens with its own kubeconfig and reports
+// its own problems. The member that an operator asks combines the reports.
+
+// KubeTroubles lists this member's problems with kube clusters. It does not block.
+func (s *Service) KubeTroubles() (out []peers.KubeTrouble) {
+	for _, st := range s.cfg.Pods.Status() {
+		switch {
+		case st.Unverified != nil:
+			out = append(out, peers.KubeTrouble{Cluster: st.Cluster, What: trimKubeError(st.Unverified, st.Cluster), Partly: false})
+		case st.JWKSFault != nil:
+			out = append(out, peers.KubeTrouble{Cluster: st.Cluster, What: trimKubeError(st.JWKSFault, st.Cluster), Partly: true})
+		case st.APIFault != nil:
+			out = append(out, peers.KubeTrouble{Cluster: st.Cluster, What: trimKubeError(st.APIFault, st.Cluster), Partly: true})
+		}
+	}
+	return out
+}
+
+// trimKubeError removes the sentinel and the cluster's name from an error, because the surrounding text gives both.
+func trimKubeError(err error, cluster string) string {
+	return strings.TrimPrefix(checkup.Reason(err), fmt.Sprintf("kube cluster %q: ", cluster))
+}
+
+// kubeState is one cluster's status across the members that answered.
+type kubeState struct {
+	name               string
+	problems, warnings map[string][]string // member names, by message
+	nowhere            bool                // no member accepts its pods' tokens
+}
+
+func (s *Service) kubeStates(infos map[string]peers.MemberInfo) []*kubeState {
+	infos = maps.Clone(infos)
+	own := infos[s.cfg.MemberID]
+	own.Kube = s.KubeTroubles() // not truncated
+	infos[s.cfg.MemberID] = own
+	var out []*kubeState
+	for _, k := range s.cfg.State.KubeClusters() {
+		st := &kubeState{name: k.Name, problems: map[string][]string{}, warnings: map[string][]string{}}
+		without := 0
+		for _, id := range slices.Sorted(maps.Keys(infos)) {
+			for _, t := range infos[id].Kube {
+				switch {
+				case t.Cluster != k.Name:
+				case t.Partly:
+					st.warnings[t.What] = append(st.warnings[t.What], id)
+				default:
+					st.problems[t.What] = append(st.problems[t.What], id)
+					without++
+				}
+			}
+		}
+		st.nowhere = without == len(infos)
+		out = append(out, st)
+	}
+	return out
+}
+
+func describeByMember(by map[string][]string) (out []string) {
+	for _, what := range slices.Sorted(maps.Keys(by)) {
+		out = append(out, strings.Join(by[what], ", ")+": "+what)
+	}
+	return out
+}
+
+// KubeStates asks every member for the status of the registered kube clusters.
+func (s *Service) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus, error) {
+	all, err := s.cfg.Cluster.Health(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("asking the members: %w", err)
+	}
+	issuers := map[string]string{}
+	for _, st := range s.cfg.Pods.Status() {
+		issuers[st.Cluster] = st.Issuer
+	}
+	var out []*adminv1.KubeClusterStatus
+	for _, st := range s.kubeStates(peers.InfosOf(all)) {
+		out = append(out, &adminv1.KubeClusterStatus{Name: st.name, Problems: describeByMember(st.problems), Warnings: describeByMember(st.warnings), Issuer: issuers[st.name]})
+	}
+	return out, nil
+}
+
+// ExamineKubeClusters checks that the members accept the tokens of pods.
+func (s *Service) ExamineKubeClusters(_ context.Context, x *checkup.Report) {
+	for _, st := range s.kubeStates(x.Infos) {
+		where, todo := "kube cluster "+st.name, "do what that says; countersign kube list shows how it stands"
+		severity := checkup.Warning
+		if st.nowhere {
+			severity = checkup.Error
+		}
+		for _, what := range slices.Sorted(maps.Keys(st.problems)) {
+			x.Add(severity, where, fmt.Sprintf("its pods get nothing new from %s: %s", strings.Join(st.problems[what], ", "), what), todo)
+		}
+		for _, what := range describeByMember(st.warnings) {
+			x.Add(checkup.Warning, where, what, todo)
+		}
+	}
+}

@@ -1,0 +1,103 @@
+// Package operator serves admins: entries, kube clusters, agents, join tokens, backups, the audit log, previews and
+// countersign check. Package rpc has authorized each call before its handler runs.
+package operator
+
+import (
+	"context"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/usage"
+)
+
+// Config is what a Service needs. Only Backup is optional.
+type Config struct {
+	peers.Self
+	Health
+	State    State
+	Cluster  *peers.Cluster
+	CA       *ca.CA
+	Audit    Audit
+	Pods     Pods
+	Access   Access
+	Clock    Clock
+	Push     Push
+	Partners Partners
+	// Backup writes a backup of the current state, and must return when ctx ends; nil: this member makes none.
+	Backup func(ctx context.Context, w io.Writer) error
+}
+
+// Health reports on the member as a whole.
+type Health struct {
+	Ready    func() error           // why the member does not issue
+	Degraded func() []string        // what needs attention although it issues
+	Checks   func() []checkup.Check // what countersign check runs, in order
+}
+
+// Audit reads the audit log. *audit.Log implements it.
+type Audit interface {
+	// Query calls f with the selected lines, in order.
+	Query(ctx context.Context, q audit.Query, f func(line []byte) error) error
+}
+
+// Clock tells the time and how far it can be trusted. *clock.Service implements it.
+type Clock interface {
+	// EntryTime must return the majority's time for an entry that gives power, or fail.
+	EntryTime(ctx context.Context, e *identity.Entry) (time.Time, error)
+	TimeToAdd(ctx context.Context) (time.Time, error)
+	Uptime() time.Duration
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	ActiveAgents() []identity.Agent
+	CheckAdminSelectors(old, e *identity.Entry) error
+}
+
+// Push knows the agents that are connected to this member. *push.Service implements it.
+type Push interface {
+	Addresses() []string
+	AgentStatus(agentID string) usage.AgentStatus
+	ConnectedAgents() int
+	CountHolders(entry string) int
+	CountWorkloads(sel []identity.Selector) int
+}
+
+// Partners knows the federated trust domains. *partners.Service implements it.
+type Partners interface {
+	EntryWarnings(e *identity.Entry) []string
+	TroublesAtLeader(ctx context.Context) []string
+}
+
+// Pods verifies the tokens of pods. *kube.Verifier implements it.
+type Pods interface {
+	// Status must not wait for an API server.
+	Status() []kube.Status
+}
+
+// Service serves most of the Admin API, and Examine of the Checkup API.
+type Service struct {
+	cfg         Config
+	stopping    chan struct{} // closed by Stop
+	backups     chan struct{} // one element for each running backup
+	backupStall time.Duration
+	staleness   atomic.Int64 // the longest max_staleness that another member has reported
+}
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, stopping: make(chan struct{}), backups: make(chan struct{}, MaxBackups), backupStall: backupStall}
+}
+
+// Stop ends the streams that follow the audit log. Call it once.
+func (s *Service) Stop() { close(s.stopping) }
+
+// Previews returns the previews of the service's changes.
+func (s *Service) Previews() Previews { return Previews{s} }

@@ -1,0 +1,61 @@
+package server
+
+import (
+	"context"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc/codes"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/admission"
+	"countersign.io/countersign/server/peers"
+)
+
+// This file holds the methods of the services that the owner of a Server calls.
+
+// Stats are the counts of this run.
+type Stats struct {
+	Agents       int // that have a Sync stream with this member
+	Refused      map[codes.Code]uint64
+	Attestations map[string]admission.Attestations // by node.Kind..., and node.EvidenceLasting
+}
+
+// Stats may be called at any time and does not block.
+func (s *Server) Stats() Stats {
+	return Stats{Agents: s.push.ConnectedAgents(), Refused: s.rpc.Refusals(), Attestations: s.admission.Attestations()}
+}
+
+// IsAdmin reports whether an identity has any role now, for ListenConfig.Admin.
+func (s *Server) IsAdmin(id spiffeid.ID) bool { return s.access.IsAdmin(id) }
+
+// TimeInDoubt reports whether this member's clock may be wrong. It asks no other member.
+func (s *Server) TimeInDoubt() bool { return s.clock.TimeInDoubt() }
+
+// UpstreamEnds returns when the first certificate above the active x509 authority expires; zero: there is none.
+func (s *Server) UpstreamEnds() time.Time { return s.authority.UpstreamEnds() }
+
+// PartnersUnread counts the partners whose last refresh failed; 0 unless this member leads.
+func (s *Server) PartnersUnread() int { return s.partners.Unread() }
+
+// Federations lists the relationships without an audit record.
+func (s *Server) Federations(ctx context.Context) (*adminv1.ListFederationsResponse, error) {
+	return s.partners.Federations(ctx)
+}
+
+// KubeStates asks every member for the status of the registered kube clusters.
+func (s *Server) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus, error) {
+	return s.operator.KubeStates(ctx)
+}
+
+// KubeTroubles lists this member's problems with registered kube clusters. It does not block.
+func (s *Server) KubeTroubles() []peers.KubeTrouble { return s.operator.KubeTroubles() }
+
+// HomeTroubles lists what this member, as the leader, cannot do in its own kube cluster. It does not block.
+func (s *Server) HomeTroubles() []string { return s.home.Troubles() }
+
+// Leave removes this member from the cluster before it stops for good.
+func (s *Server) Leave(ctx context.Context) error { return s.membership.Leave(ctx) }
+
+// Release removes another member that will not come back.
+func (s *Server) Release(ctx context.Context, id string) error { return s.membership.Release(ctx, id) }

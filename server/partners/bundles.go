@@ -1,0 +1,189 @@
+package partners
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"countersign.io/countersign/api"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+// PublishAhead returns how long a new key must be in the bundle before it signs, so that every partner has read it
+// (SPIFFE Federation, section 4.1). That is three refresh hints if this trust domain has a partner or serves its
+// bundle, and otherwise 0.
+func (s *Service) PublishAhead() time.Duration {
+	f := &s.cfg.Federation
+	if len(f.Endpoints) == 0 && (!f.enabled() || len(s.cfg.State.Federations()) == 0) {
+		return 0
+	}
+	return 3 * f.RefreshHint
+}
+
+// RunLeader refreshes the federated bundles while this member leads.
+func (s *Service) RunLeader(ctx context.Context) {
+	f := &s.cfg.Federation
+	if !f.enabled() {
+		return
+	}
+	if err := f.Refresher.Run(ctx, s.cfg.State.Federations, s.StoreBundle); err != nil && ctx.Err() == nil {
+		s.cfg.Log.Error("the refreshing of federated bundles ended", "error", err)
+	}
+}
+
+// StoreBundle writes a fetched bundle to the replicated state, whose change then notifies the agents. An unchanged or
+// invalid bundle causes no write, however often a partner publishes it.
+func (s *Service) StoreBundle(ctx context.Context, f identity.Federation, b *identity.Bundle) (warning string, err error) {
+	next := identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
+	if err := f.CheckNext(next.Sequence); err != nil {
+		return "", err
+	}
+	if was := f.Bundle; was != nil && was.SameKeys(&next) && was.Sequence == next.Sequence && was.RefreshHint == next.RefreshHint {
+		return "", nil
+	}
+	if err := s.checkDistinctAuthorities(f.TrustDomain, &next); err != nil {
+		return "", err
+	}
+	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !f.Bundle.SameKeys(&next) {
+		warning = fmt.Sprintf("the partner changed its bundle and not its sequence, %d: an older one could be taken for a newer", next.Sequence)
+		s.cfg.Log.Warn("a federated bundle changed without its sequence", "trust_domain", f.TrustDomain, "sequence", next.Sequence)
+	}
+	// The outcome is recorded by every member, as a change of the federation.
+	e := audit.Event{Action: audit.FederationTake, Outcome: audit.Attempted, Subjects: []string{f.TrustDomain}, Details: rpc.BundleDetails(&next)}
+	if err := s.cfg.RPC.Record(ctx, e); err != nil {
+		return "", fmt.Errorf("recording it: %w", err)
+	}
+	if err := s.cfg.State.PutFederatedBundle(ctx, s.cfg.Now(), f.TrustDomain, f.Revision, next); err != nil {
+		s.cfg.RPC.RecordFailure(e, err)
+		return "", err
+	}
+	s.cfg.Log.Info("a federated bundle was taken", "trust_domain", f.TrustDomain, "sequence", next.Sequence, "x509_authorities", len(next.X509), "jwt_authorities", len(next.JWT))
+	return warning, nil
+}
+
+// checkDistinctAuthorities refuses a partner's bundle that contains our authority or another partner's. Its holder
+// could sign names in both trust domains. The usual cause is a wrong URL.
+func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundle) error {
+	others := map[string]*identity.Bundle{s.cfg.TrustDomain.Name(): s.cfg.State.Bundle()}
+	for _, f := range s.cfg.State.Federations() {
+		if f.TrustDomain != td {
+			others[f.TrustDomain] = s.cfg.State.Federated(f.TrustDomain)
+		}
+	}
+	for name, o := range others {
+		if o == nil {
+			continue
+		}
+		for _, der := range b.X509 {
+			if slices.ContainsFunc(o.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
+				return fmt.Errorf("%w: the bundle of %q has an X.509 authority (sha256 %s) that is one of %q: is the URL right? Whoever signs for both could take the names of either", identity.ErrPrecondition, td, rpc.Fingerprint(der), name)
+			}
+		}
+		for kid, key := range b.JWT {
+			for _, k := range o.JWT {
+				if bytes.Equal(k, key) {
+					return fmt.Errorf("%w: the bundle of %q has a JWT key (%q) that is one of %q: is the URL right? Whoever signs for both could take the names of either", identity.ErrPrecondition, td, rpc.ShortText(kid), name)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// WakeRefresher notifies the refresher if a relationship has changed.
+func (s *Service) WakeRefresher(changes []identity.Change) {
+	if !s.cfg.Federation.enabled() || !slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Federation != "" || c.Reset }) {
+		return
+	}
+	s.cfg.Federation.Refresher.Changed()
+}
+
+// AuditChanges records the new state of each changed relationship.
+func (s *Service) AuditChanges(changes []identity.Change) {
+	if !s.cfg.Federation.enabled() {
+		return
+	}
+	changed, reset := map[string]bool{}, false
+	for _, c := range changes {
+		reset = reset || c.Reset
+		if c.Federation != "" {
+			changed[c.Federation] = true
+		}
+	}
+	if !reset && len(changed) == 0 {
+		return
+	}
+	rev := s.cfg.State.Revision()
+	note := func(td string, d audit.Details) {
+		s.cfg.Audit.Note("", audit.Event{Action: audit.FederationChange, Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: []string{td}, Revision: rev, Details: d})
+	}
+	for _, f := range s.cfg.State.Federations() {
+		if !reset && !changed[f.TrustDomain] {
+			continue
+		}
+		delete(changed, f.TrustDomain)
+		d := audit.Details{{Key: "url", Value: identity.RedactURL(f.URL)}, {Key: "profile", Value: f.Profile}}
+		if f.EndpointID != "" {
+			d = append(d, audit.Detail{Key: "endpoint_id", Value: f.EndpointID})
+		}
+		if f.Bundle != nil {
+			d = append(append(d, rpc.BundleDetails(f.Bundle)...), audit.Detail{Key: "pinned", Value: strconv.FormatBool(f.Bundle.Pinned)})
+		}
+		note(f.TrustDomain, d)
+	}
+	for td := range changed {
+		note(td, audit.Details{{Key: "deleted", Value: "true"}})
+	}
+}
+
+// EntryWarnings warns of the trust domains in an entry's federates_with that have no bundle.
+func (s *Service) EntryWarnings(e *identity.Entry) []string {
+	if !s.cfg.Federation.enabled() {
+		return nil
+	}
+	var out []string
+	for _, td := range e.FederatesWith {
+		if s.cfg.State.Federated(td) != nil {
+			continue
+		}
+		what := "there is no federation with it (countersign federation accept, or create)"
+		if slices.ContainsFunc(s.cfg.State.Federations(), func(f identity.Federation) bool { return f.TrustDomain == td }) {
+			what = "its bundle was never fetched (countersign federation show " + td + ")"
+		}
+		out = append(out, fmt.Sprintf("federates_with %s has no effect yet: %s", td, what))
+	}
+	return out
+}
+
+// FederatedToWire returns the available bundles of the trust domains, and their names.
+func (s *Service) FederatedToWire(tds []string) (out []*workloadv1.Bundle, of []string) {
+	if !s.cfg.Federation.enabled() {
+		return nil, nil
+	}
+	for _, td := range tds {
+		if b := s.cfg.State.Federated(td); b != nil {
+			out, of = append(out, api.BundleToWire(b)), append(of, td)
+		}
+	}
+	return out, of
+}
+
+var errNoFederation = fmt.Errorf("%w: this member does no federation", identity.ErrUnavailable)
+
+// leader is the member that leads, and whether that is this one.
+func (s *Service) leader() (m peers.MemberStatus, self bool, err error) {
+	for _, m := range s.cfg.Cluster.Members() {
+		if m.Leader {
+			return m, m.ID == s.cfg.MemberID, nil
+		}
+	}
+	return peers.MemberStatus{}, false, errors.Join(identity.ErrUnavailable, errors.New("no member leads"))
+}

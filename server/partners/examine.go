@@ -1,0 +1,105 @@
+package partners
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/rpc"
+)
+
+// examinePartnerRoots judges by the longest-lived root, because a partner that rotates regularly has a root that
+// expires soon.
+func (s *Service) examinePartnerRoots(x *checkup.Report, where, name string, roots [][]byte) {
+	var last *x509.Certificate
+	gone := 0
+	for _, der := range roots {
+		c, err := x509.ParseCertificate(der)
+		if err != nil {
+			continue
+		}
+		if _, ended := checkup.Ending(c, x.Now); ended {
+			gone++
+		}
+		if last == nil || c.NotAfter.After(last.NotAfter) {
+			last = c
+		}
+	}
+	if last == nil {
+		return
+	}
+	refresh := "countersign federation refresh " + name + "; if that brings no newer root, ask its operators for one"
+	switch what, ended := checkup.Ending(last, x.Now); {
+	case ended:
+		x.Add(checkup.Error, where, "its last root "+what+": nothing of it is trusted", refresh)
+	case what != "":
+		x.Add(checkup.Warning, where, "its last root "+what+": then nothing of it is trusted", refresh)
+	case gone > 0:
+		x.Add(checkup.Notice, where, fmt.Sprintf("%d of its roots have ended: workloads are not given them", gone), "ask its operators to take them out of their bundle")
+	}
+}
+
+// ExamineEndpoints checks that the partners' bundle endpoints can be read. Only the leader fetches from them.
+func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
+	c := &s.cfg.Federation
+	if !c.enabled() {
+		return
+	}
+	all := s.cfg.State.Federations()
+	if len(all) == 0 {
+		return
+	}
+	known, err := s.refreshStates(ctx)
+	if err != nil {
+		x.Add(checkup.Warning, "cluster", "whether partners answer is not known: "+rpc.ShortText(err.Error()), "see to the member that leads, and check again")
+	}
+	for _, f := range all {
+		where := "trust domain " + f.TrustDomain
+		held := s.cfg.State.Federated(f.TrustDomain)
+		if held == nil {
+			x.Add(checkup.Error, where, "there is no bundle of it: nothing of it is trusted", "countersign federation refresh "+f.TrustDomain+" says why")
+		}
+		st := known[f.TrustDomain]
+		if st == nil {
+			continue
+		}
+		if st.Failures > 0 {
+			severity := checkup.Warning
+			if st.Failures < ToleratedFailures {
+				severity = checkup.Notice // the next attempt may succeed
+			}
+			x.Add(severity, where, unreadable(st),
+				"see that its URL is right and reachable from every member (countersign federation show "+f.TrustDomain+"), and ask its operators")
+		}
+		if st.Warning != "" {
+			x.Add(checkup.Warning, where, "what it publishes is odd: "+st.Warning, "ask its operators")
+		}
+	}
+}
+
+func unreadable(st *adminv1.RefreshStatus) string {
+	since := "it has not been read since this leader leads"
+	if at := api.TimeFromWire(st.LastSuccess); !at.IsZero() {
+		since = "it was read last at " + at.UTC().Format(time.RFC3339)
+	}
+	return fmt.Sprintf("its bundle endpoint cannot be read, %d times in a row (%s): %s", st.Failures, since, st.LastError)
+}
+
+// ToleratedFailures is how many attempts in a row may fail before that is more than a notice.
+const ToleratedFailures = 3
+
+// ExamineRoots checks when the partners' roots expire.
+func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
+	if !s.cfg.Federation.enabled() {
+		return
+	}
+	for _, f := range s.cfg.State.Federations() {
+		if b := s.cfg.State.Federated(f.TrustDomain); b != nil {
+			s.examinePartnerRoots(x, "trust domain "+f.TrustDomain, f.TrustDomain, b.X509)
+		}
+	}
+}

@@ -1,0 +1,157 @@
+package peers
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+)
+
+// MemberInfo is what a member reports about itself to the others.
+type MemberInfo struct {
+	Version           string    `json:"version"`
+	Level             uint32    `json:"level"` // the highest that it knows
+	StartedAt         time.Time `json:"started_at,omitzero"`
+	DiskFree          uint64    `json:"disk_free,omitempty"` // bytes, where its data is
+	DiskTotal         uint64    `json:"disk_total,omitempty"`
+	Issuing           bool      `json:"issuing"`
+	NotIssuingBecause string    `json:"not_issuing_because,omitempty"`
+	KEK               string    `json:"kek,omitempty"`         // the URI of its key-encryption key
+	KEKTrouble        string    `json:"kek_trouble,omitempty"` // why that key would keep it from restarting
+	SealTerms         []uint32  `json:"seal_terms,omitempty"`
+	Now               time.Time `json:"now,omitzero"`            // by its clock, at the time of the report
+	BackupEvery       int64     `json:"backup_every,omitempty"`  // seconds between its scheduled backups; 0: it makes none
+	BackupAt          time.Time `json:"backup_at,omitzero"`      // of the newest; zero: none
+	Admins            string    `json:"admins,omitempty"`        // see AdminsHash
+	MaxStaleness      int64     `json:"max_staleness,omitempty"` // seconds; 0: its version does not report it
+	Key               []byte    `json:"key,omitempty"`           // the public half of its lasting key, PKIX DER
+	// Keys are the lasting keys of all members, by name. A member that was away while others joined needs them.
+	Keys map[string][]byte `json:"keys,omitempty"`
+	Kube []KubeTrouble     `json:"kube,omitempty"` // see KubeTroubles
+	Home []string          `json:"home,omitempty"` // see Troubles
+}
+
+const (
+	// maxInfo bounds an encoded MemberInfo.
+	maxInfo = 4 << 10
+	// maxInfoText and maxInfoTerms bound the fields so that the whole fits, although JSON needs six bytes for some
+	// characters.
+	maxInfoText     = rpc.MaxText
+	maxInfoTerms    = 128
+	maxInfoTroubles = 8
+	// mostStaleness is the longest max_staleness that a configuration may have.
+	mostStaleness = 7 * 24 * time.Hour
+)
+
+// Marshal encodes the info in at most 4 KiB. It truncates long texts and omits the oldest terms.
+func (i MemberInfo) Marshal() ([]byte, error) {
+	i.bound()
+	raw, err := json.Marshal(i)
+	if err != nil {
+		return nil, fmt.Errorf("encoding what this member tells of itself: %w", err)
+	}
+	if len(raw) <= maxInfo {
+		return raw, nil
+	}
+	switch { // an operator can also read the kube troubles at the member itself
+	case len(i.Kube) > 0:
+		i.Kube = i.Kube[:len(i.Kube)-1]
+	case len(i.Home) > 0:
+		i.Home = i.Home[:len(i.Home)-1]
+	case i.Keys != nil:
+		i.Keys = nil
+	default:
+		return raw, nil
+	}
+	return i.Marshal()
+}
+
+// ParseMemberInfo decodes another member's info and ignores the fields of newer versions. Without an info it assumes
+// level 1, so that the cluster's level does not rise.
+func ParseMemberInfo(raw []byte) (MemberInfo, error) {
+	i := MemberInfo{Level: 1}
+	if len(raw) == 0 {
+		return i, nil
+	}
+	if len(raw) > maxInfo {
+		return i, fmt.Errorf("%w: a member tells %d bytes of itself: at the most %d", identity.ErrInvalid, len(raw), maxInfo)
+	}
+	if err := json.Unmarshal(raw, &i); err != nil {
+		return MemberInfo{Level: 1}, fmt.Errorf("%w: reading what a member tells of itself: %v", identity.ErrInvalid, err)
+	}
+	i.Level = max(i.Level, 1)
+	i.bound()
+	return i, nil
+}
+
+func (i *MemberInfo) bound() {
+	i.Version, i.NotIssuingBecause, i.KEK = rpc.ShortText(i.Version), rpc.ShortText(i.NotIssuingBecause), rpc.ShortText(i.KEK)
+	i.KEKTrouble = rpc.ShortText(i.KEKTrouble)
+	i.SealTerms = i.SealTerms[max(0, len(i.SealTerms)-maxInfoTerms):]
+	if len(i.Admins) > adminsHashBytes {
+		i.Admins = ""
+	}
+	if len(i.Key) > maxInfoText {
+		i.Key = nil
+	}
+	i.Kube = append([]KubeTrouble(nil), i.Kube[:min(len(i.Kube), maxInfoTroubles)]...) // a copy: the caller's texts stay whole
+	i.Home = append([]string(nil), i.Home[:min(len(i.Home), maxInfoTroubles)]...)
+	for n := range i.Kube {
+		i.Kube[n].Cluster, i.Kube[n].What = rpc.ShortText(i.Kube[n].Cluster), rpc.ShortText(i.Kube[n].What)
+	}
+	for n := range i.Home {
+		i.Home[n] = rpc.ShortText(i.Home[n])
+	}
+	i.BackupEvery = min(max(i.BackupEvery, 0), int64(10*365*24*time.Hour/time.Second))
+	i.MaxStaleness = min(max(i.MaxStaleness, 0), int64(mostStaleness/time.Second))
+}
+
+// KubeTrouble is a member's problem with a registered kube cluster.
+type KubeTrouble struct {
+	Cluster string `json:"cluster"`
+	What    string `json:"what"`
+	Partly  bool   `json:"partly,omitempty"` // tokens of its pods are accepted all the same
+}
+
+func (t KubeTrouble) String() string {
+	if t.Partly {
+		return fmt.Sprintf("kube cluster %s: %s", t.Cluster, t.What)
+	}
+	return fmt.Sprintf("kube cluster %s: this member gives its pods nothing new: %s", t.Cluster, t.What)
+}
+
+// InfosOf decodes the infos of the members that answered.
+func InfosOf(all []MemberHealth) map[string]MemberInfo {
+	out := map[string]MemberInfo{}
+	for _, h := range all {
+		if info, err := ParseMemberInfo(h.Info); err == nil && h.Reachable && len(h.Info) > 0 {
+			out[h.ID] = info
+		}
+	}
+	return out
+}
+
+// adminsHashBytes is how long an AdminsHash is.
+const adminsHashBytes = 32
+
+// AdminsHash lets members compare their configured admins without revealing them. It is empty if there are none.
+func AdminsHash(roles map[spiffeid.ID]identity.AdminRole) string {
+	if len(roles) == 0 {
+		return ""
+	}
+	var all []string
+	for id, role := range roles {
+		all = append(all, id.String()+" "+string(role)+"\n")
+	}
+	slices.Sort(all)
+	sum := sha256.Sum256([]byte(strings.Join(all, "")))
+	return hex.EncodeToString(sum[:adminsHashBytes/2])
+}

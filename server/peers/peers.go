@@ -1,0 +1,109 @@
+// Package peers describes this member and the other members to the services of package server. It holds shared types
+// and no state.
+package peers
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+)
+
+// Self is what every service knows about the member that it runs in.
+type Self struct {
+	TrustDomain spiffeid.TrustDomain
+	MemberID    string // this member's name
+	Version     string
+	Level       uint32 // the highest level that this version knows
+	Key         []byte // the public half of this member's lasting key, PKIX DER; empty: it has none
+	// MaxStaleness is how long this member issues without hearing from a leader.
+	MaxStaleness time.Duration
+	Now          func() time.Time
+	Log          *slog.Logger
+}
+
+// The cluster levels that features need; see docs/OPERATIONS.md.
+const (
+	LevelRoles       = 2 // downstream entries and admin roles
+	LevelRotation    = 2 // rotation of authorities and of data keys
+	LevelLastingKeys = 3 // members and agents have lasting keys on record
+	LevelPowerSince  = 3 // the state records when an entry's power begins, after any kind of change
+	LevelDropKeys    = 3 // the state refuses to drop a data key that still seals a value
+)
+
+const (
+	IdleInterval = time.Minute            // how often an idle background loop checks for work
+	RetryFirst   = 100 * time.Millisecond // a background loop's first delay after an error
+	RetryMost    = 5 * time.Second        // its longest delay
+	// contactTime is how long a member may go without hearing from the leader and still count as in contact.
+	contactTime = 5 * time.Second
+)
+
+// Cluster gives access to the consensus layer, as functions, because the services must not know how members agree.
+// Errors must wrap identity.ErrUnavailable when there is no leader, and identity.ErrPrecondition when the leader
+// refuses.
+type Cluster struct {
+	// Staleness is the time since a leader was last heard: 0 on the leader, very large if none was since the start.
+	Staleness func() time.Duration
+	// Members returns the current members and their roles.
+	Members func() []MemberStatus
+	// Health asks every member for its status. It must work without a leader, and take a few seconds at most.
+	Health func(ctx context.Context) ([]MemberHealth, error)
+	// AddMember admits a member. It must not wait for the new member, which cannot start before it has the answer. It
+	// leaves an existing member with that address unchanged.
+	AddMember func(ctx context.Context, id, address string) error
+	// RemoveMember removes a member from the consensus group.
+	RemoveMember func(ctx context.Context, id string) error
+	// TransferLeader makes another member lead, the named one or, for "", any; it returns once that one does.
+	TransferLeader func(ctx context.Context, id string) error
+	// ReadBarrier returns once this member's State has every write that was acknowledged anywhere before the call.
+	ReadBarrier func(ctx context.Context) error
+	// Removed is closed when this member has learnt that it is a member no longer; nil: never.
+	Removed <-chan struct{}
+	// Refused says which members refuse this one's certificate, and what to do; empty: none. nil: that is not known.
+	Refused func() string
+	// Reports asks another member what its agents have and use; nil: a rotation waits for that member for ever.
+	Reports Reports
+}
+
+// MemberStatus is one member as the consensus layer sees it.
+type MemberStatus struct {
+	ID, Address   string
+	Voter, Leader bool
+}
+
+// MemberHealth is a member's answer to Cluster.Health.
+type MemberHealth struct {
+	MemberStatus
+	Reachable bool
+	Problem   string // why not
+	// LastContact is how long ago the member heard from the leader; 0 on the leader.
+	LastContact time.Duration
+	// Applied and Commit are the last log indexes that the member has applied and knows to be committed.
+	Applied, Commit uint64
+	Info            []byte // an encoded MemberInfo; empty: the member sent none
+}
+
+// Quorum returns the size of a majority.
+func Quorum(voters int) int { return voters/2 + 1 }
+
+// Reports calls Member.Report on exactly the given member.
+type Reports func(ctx context.Context, m identity.Member, req *memberv1.ReportRequest) (grpc.ServerStreamingClient[memberv1.ReportResponse], func(), error)
+
+// Lagging returns the members that are out of contact with the leader or have not applied revision.
+func (c *Cluster) Lagging(all []MemberHealth, revision uint64) (ids []string) {
+	for _, m := range c.Members() {
+		if !slices.ContainsFunc(all, func(h MemberHealth) bool {
+			return h.ID == m.ID && h.Reachable && h.LastContact < contactTime && h.Applied >= revision
+		}) {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
+}

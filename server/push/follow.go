@@ -1,0 +1,63 @@
+package push
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+
+	nodev1 "countersign.io/countersign/api/node/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/rpc"
+)
+
+const (
+	// maxPodSessions bounds this member's streams of agentless pods. Each is a connection.
+	maxPodSessions = 8192
+	// MaxPodWatches exceeds one, because a pod may still have workloads from an earlier token.
+	MaxPodWatches = 4
+	// followTime limits a stream's lifetime. The pod must then show its token again, which fails once the pod is
+	// deleted.
+	followTime = 2 * time.Minute
+)
+
+var (
+	errTooManyPods  = fmt.Errorf("%w: this member serves %d pods without an agent already: use another", identity.ErrUnavailable, maxPodSessions)
+	errTooManyOfPod = fmt.Errorf("%w: a pod follows at the most %d workloads: its own", identity.ErrExhausted, MaxPodWatches)
+)
+
+// Follow is the stream of a pod without an agent (a sidecar). The pod gets an agent's notifications, about itself only.
+// The stream ends like an agent's, and also when the node's agent is banned, when the kube cluster is removed, and
+// after followTime, when the pod must show its token again.
+func (s *Service) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) error {
+	who := rpc.CallOf(stream.Context())
+	hello, err := s.receiveHello(stream, "Follow")
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(stream.Context(), rpc.AttestTime)
+	defer cancel()
+	sel, err := s.cfg.Issuer.Prove(ctx, who, &workloadv1.Evidence{Token: hello.Token})
+	if err != nil {
+		return err
+	}
+	sess := newSession(access.PodID(sel), hello.Version)
+	sess.proven = identity.WithoutFacts(sel)
+	if sess, err = s.hub.addSession(sess); err != nil {
+		return err
+	}
+	defer s.hub.RemoveSession(sess)
+	// Check again now that the hub has the session. A ban since the first check would not have ended it.
+	if err := s.cfg.Access.CheckPod(sess.agentID); err != nil {
+		return err
+	}
+	if who.Proven != nil {
+		who.Proven() // the pod no longer competes with strangers for connections
+	}
+	s.catchUp(stream.Context(), hello)
+	s.cfg.Log.Debug("a pod without an agent follows", "pod", sess.agentID, "version", hello.Version, "address", who.Addr)
+	return s.serveStream(stream, sess, followTime, fmt.Errorf("%w: show the pod's token again", identity.ErrUnavailable))
+}

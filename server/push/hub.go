@@ -1,0 +1,483 @@
+package push
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
+)
+
+// hub tracks which connected agent serves which workload, and finds the workloads that a change affects. An index from
+// selectors to workloads makes the cost depend on the affected workloads only. The hub decides nothing: a notified
+// agent asks again, with evidence.
+type hub struct {
+	// matching returns the entries that issuance would use for these selectors; false: unknown for now.
+	matching func(sel []identity.Selector) ([]*identity.Entry, bool)
+	now      func() time.Time
+	steady   func() time.Time // see Config.Steady
+
+	mu       sync.Mutex
+	sessions map[*Session]struct{}
+	byAgent  map[string][]*Session // the oldest first
+	postings map[identity.Selector]*posting
+	holders  map[string]map[*watch]struct{} // by the ID of an entry that their SVIDs were issued by
+	expiries map[string]*expiry             // by the ID of an entry that will expire and is held
+	seen     map[string]time.Time           // the steady time at which each disconnected agent left, kept for usage.GoneAfter
+	// federating are the streams that get the bundle of a trust domain, see watch.federates
+	federating map[string]map[*Session]struct{}
+	pods       int   // how many sessions are of pods without an agent
+	ended      error // set: no new session
+}
+
+// posting is the workloads that have a selector. Each selector's text is kept once, here.
+type posting struct {
+	sel     identity.Selector
+	watches map[*watch]struct{}
+}
+
+// watch is one workload that an agent serves. A recently refused workload is a watch that holds no entry.
+type watch struct {
+	session  *Session
+	handle   uint64
+	weight   int        // see weigh
+	postings []*posting // sorted by selector
+	held     []held     // sorted by ID
+	// federates are the trust domains that the matching entries federate with, sorted
+	federates []string
+	notified  int // consecutive notifications after which the agent still held the wrong entries
+	retry     *time.Timer
+}
+
+// held is an entry, at a revision, that a workload's SVID was issued by.
+type held struct {
+	id       string
+	revision uint64
+}
+
+type expiry struct {
+	at    time.Time
+	timer *time.Timer
+}
+
+const (
+	// maxWatches bounds one agent. The kubelet's own bound is in the hundreds.
+	maxWatches = 20000
+	// maxWeight bounds the approximate bytes of one stream's workloads. maxWatches typical workloads fit.
+	maxWeight = 32 << 20
+	// MaxWatchSelectors exceeds the asserted and proven selectors of any issuance response.
+	MaxWatchSelectors = 2 * identity.MaxSelectors
+	// MaxSessions is how many streams one agent may have. It may reconnect before this member notices a dead stream.
+	MaxSessions = 4
+	// recheckChunk is how many workloads are compared in one go, so that others are not kept waiting.
+	recheckChunk = 256
+)
+
+func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now func() time.Time) *hub {
+	return &hub{
+		matching: matching, now: now, steady: now,
+		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
+		holders: map[string]map[*watch]struct{}{}, expiries: map[string]*expiry{}, federating: map[string]map[*Session]struct{}{}, seen: map[string]time.Time{},
+	}
+}
+
+// OpenSession opens the session of an agent; c is its connection.
+func (h *hub) OpenSession(c rpc.Caller, agentID, version string) (*Session, error) {
+	s := newSession(agentID, version)
+	s.caller = c
+	return h.addSession(s)
+}
+
+// addSession opens a session.
+func (h *hub) addSession(s *Session) (*Session, error) {
+	agentID := s.agentID
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.ended != nil {
+		return nil, h.ended
+	}
+	if s.proven != nil {
+		if h.pods >= maxPodSessions {
+			return nil, errTooManyPods
+		}
+		h.pods++
+	}
+	same := h.byAgent[agentID]
+	if len(same) >= MaxSessions {
+		same[0].end(errReplaced)
+		h.removeLocked(same[0])
+		same = h.byAgent[agentID]
+	}
+	h.sessions[s] = struct{}{}
+	delete(h.seen, agentID)
+	h.byAgent[agentID] = append(same, s)
+	return s, nil
+}
+
+// RemoveSession forgets a session and its workloads.
+func (h *hub) RemoveSession(s *Session) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.removeLocked(s)
+}
+
+func (h *hub) removeLocked(s *Session) {
+	if _, ok := h.sessions[s]; !ok {
+		return
+	}
+	for _, w := range s.watches {
+		h.dropWatch(w)
+	}
+	delete(h.sessions, s)
+	if s.proven != nil {
+		h.pods--
+	}
+	rest := slices.DeleteFunc(h.byAgent[s.agentID], func(o *Session) bool { return o == s })
+	if len(rest) == 0 {
+		delete(h.byAgent, s.agentID)
+		now := h.steady()
+		if s.proven == nil {
+			h.seen[s.agentID] = now
+		}
+		if len(h.seen) > 2*len(h.byAgent)+1000 {
+			maps.DeleteFunc(h.seen, func(_ string, at time.Time) bool { return now.Sub(at) > usage.GoneAfter })
+		}
+	} else {
+		h.byAgent[s.agentID] = rest
+	}
+}
+
+// setWatch adds or replaces a workload, and notifies the agent if the workload does not hold the matching entries. sel
+// must be sorted and without facts, which this member looks up itself.
+func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds []held) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if _, ok := h.sessions[s]; !ok {
+		return nil // it is ending
+	}
+	w := &watch{session: s, handle: handle, held: holds, weight: weigh(sel, holds)}
+	slices.SortFunc(w.held, func(a, b held) int { return cmp.Compare(a.id, b.id) })
+	w.held = slices.Compact(w.held)
+	if old := s.watches[handle]; old != nil {
+		w.notified = old.notified
+		w.federates, old.federates = old.federates, nil // no bundle is sent again for a workload that was issued anew
+		h.dropWatch(old)
+	}
+	if s.proven != nil && len(s.watches) >= MaxPodWatches {
+		return errTooManyOfPod
+	}
+	if len(s.watches) >= maxWatches || s.weight+w.weight > maxWeight {
+		return errTooManyWatches
+	}
+	s.watches[handle] = w
+	s.weight += w.weight
+	if len(w.held) > 0 {
+		s.holding++
+	}
+	w.postings = make([]*posting, len(sel))
+	for i, x := range sel {
+		p := h.postings[x]
+		if p == nil {
+			p = &posting{sel: x, watches: map[*watch]struct{}{}}
+			h.postings[x] = p
+		}
+		p.watches[w] = struct{}{}
+		w.postings[i] = p
+	}
+	for _, e := range w.held {
+		if h.holders[e.id] == nil {
+			h.holders[e.id] = map[*watch]struct{}{}
+		}
+		h.holders[e.id][w] = struct{}{}
+	}
+	if h.upToDate(w) {
+		w.notified = 0
+		return nil
+	}
+	// A notified agent that reports the same entries again may have asked a member that is behind. Notify it again,
+	// with growing delays.
+	if w.notified == 0 {
+		s.notifyChanged(handle)
+	} else {
+		w.retry = time.AfterFunc(min(time.Second<<min(w.notified-1, 6), time.Minute), func() { h.recheck([]*watch{w}) })
+	}
+	w.notified++
+	return nil
+}
+
+// weigh estimates the memory of a workload's strings and index entries.
+func weigh(sel []identity.Selector, holds []held) int {
+	const each = 64
+	n := each
+	for _, x := range sel {
+		n += each + len(x)
+	}
+	for _, e := range holds {
+		n += each + len(e.id)
+	}
+	return n
+}
+
+func (h *hub) unsetWatch(s *Session, handle uint64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if w := s.watches[handle]; w != nil {
+		h.dropWatch(w)
+		s.cancelNotification(handle)
+	}
+}
+
+func (h *hub) dropWatch(w *watch) {
+	delete(w.session.watches, w.handle)
+	w.session.weight -= w.weight
+	if len(w.held) > 0 {
+		w.session.holding--
+	}
+	for _, p := range w.postings {
+		delete(p.watches, w)
+		if len(p.watches) == 0 {
+			delete(h.postings, p.sel)
+		}
+	}
+	for _, e := range w.held {
+		delete(h.holders[e.id], w)
+		if len(h.holders[e.id]) == 0 {
+			delete(h.holders, e.id)
+			if x := h.expiries[e.id]; x != nil {
+				x.timer.Stop()
+				delete(h.expiries, e.id)
+			}
+		}
+	}
+	if w.retry != nil {
+		w.retry.Stop()
+	}
+	h.federate(w, nil)
+}
+
+// upToDate reports whether a workload holds exactly the matching entries, or those are unknown. It schedules another
+// check for when an entry expires.
+func (h *hub) upToDate(w *watch) bool {
+	sel := make([]identity.Selector, len(w.postings))
+	for i, p := range w.postings {
+		sel[i] = p.sel
+	}
+	entries, decided := h.matching(sel)
+	if !decided {
+		return true
+	}
+	h.federate(w, entries)
+	same := len(entries) == len(w.held)
+	for _, e := range entries {
+		i, ok := slices.BinarySearchFunc(w.held, e.ID, func(x held, id string) int { return cmp.Compare(x.id, id) })
+		same = same && ok && w.held[i].revision == e.Revision
+		if ok && !e.ExpiresAt.IsZero() {
+			h.scheduleExpiry(e)
+		}
+	}
+	return same
+}
+
+func (h *hub) scheduleExpiry(e *identity.Entry) {
+	x := h.expiries[e.ID]
+	if x != nil && x.at.Equal(e.ExpiresAt) {
+		return
+	}
+	if x != nil {
+		x.timer.Stop()
+	}
+	id := e.ID
+	h.expiries[id] = &expiry{at: e.ExpiresAt, timer: time.AfterFunc(e.ExpiresAt.Sub(h.now()), func() {
+		h.mu.Lock()
+		delete(h.expiries, id)
+		concerned := keys(h.holders[id])
+		h.mu.Unlock()
+		h.recheck(concerned)
+	})}
+}
+
+// recheck notifies the agents of the workloads that are out of date.
+func (h *hub) recheck(concerned []*watch) {
+	for chunk := range slices.Chunk(concerned, recheckChunk) {
+		h.mu.Lock()
+		for _, w := range chunk {
+			if w.session.watches[w.handle] == w && !h.upToDate(w) {
+				w.session.notifyChanged(w.handle)
+			}
+		}
+		h.mu.Unlock()
+	}
+}
+
+// Apply passes on changes of the state, which must be visible to matching already.
+func (h *hub) Apply(changes []identity.Change) {
+	concerned := map[*watch]struct{}{}
+	h.mu.Lock()
+	for _, c := range changes {
+		if c.Reset || c.Bundle || c.Members {
+			for s := range h.sessions {
+				s.refresh(c.Reset || c.Bundle, c.Reset || c.Members)
+			}
+		}
+		for s := range h.federating[c.Federation] {
+			s.refresh(true, false)
+		}
+		switch {
+		case c.Reset:
+			for s := range h.sessions {
+				for _, w := range s.watches {
+					concerned[w] = struct{}{}
+				}
+			}
+		case c.AgentGone && c.Agent != nil:
+			for _, s := range slices.Clone(h.byAgent[c.Agent.ID]) {
+				s.end(access.GoneError(c.Agent))
+				h.removeLocked(s)
+			}
+		case c.KubeCluster != "":
+			h.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + c.KubeCluster)}, concerned)
+		case c.OldEntry != nil || c.NewEntry != nil:
+			if c.OldEntry != nil {
+				for w := range h.holders[c.OldEntry.ID] {
+					concerned[w] = struct{}{}
+				}
+			}
+			if c.NewEntry != nil {
+				h.collectWatches(identity.WithoutFacts(c.NewEntry.Selectors), concerned)
+			}
+		}
+	}
+	h.mu.Unlock()
+	h.recheck(keys(concerned))
+}
+
+// PodGone ends the workload of a pod, at every agent that serves it.
+func (h *hub) PodGone(cluster, podUID string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	concerned := map[*watch]struct{}{}
+	h.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + cluster), identity.Selector("k8s:pod-uid:" + podUID)}, concerned)
+	for w := range concerned {
+		w.session.notifyEnded(w.handle)
+	}
+}
+
+// collectWatches adds the workloads that have all of the selectors to into, starting from the rarest.
+func (h *hub) collectWatches(sel []identity.Selector, into map[*watch]struct{}) {
+	var rarest *posting
+	all := make([]*posting, len(sel))
+	for i, x := range sel {
+		if all[i] = h.postings[x]; all[i] == nil {
+			return
+		}
+		if rarest == nil || len(all[i].watches) < len(rarest.watches) {
+			rarest = all[i]
+		}
+	}
+	if rarest == nil {
+		return
+	}
+next:
+	for w := range rarest.watches {
+		for _, p := range all {
+			if _, ok := p.watches[w]; !ok {
+				continue next
+			}
+		}
+		into[w] = struct{}{}
+	}
+}
+
+// EndAll ends every session; for good if closing is set.
+func (h *hub) EndAll(err error, closing bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if closing {
+		h.ended = err
+	}
+	for s := range h.sessions {
+		s.end(err)
+		h.removeLocked(s)
+	}
+}
+
+// endIf ends the sessions for which why returns an error.
+func (h *hub) endIf(why func(*Session) error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for s := range h.sessions {
+		if err := why(s); err != nil {
+			s.end(err)
+			h.removeLocked(s)
+		}
+	}
+}
+
+// AgentStatus describes the agent's newest stream.
+func (h *hub) AgentStatus(agentID string) usage.AgentStatus {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	all := h.byAgent[agentID]
+	if len(all) == 0 {
+		return usage.AgentStatus{}
+	}
+	s := all[len(all)-1]
+	st := usage.AgentStatus{Connected: true, Version: s.version, Workloads: s.holding}
+	st.Revision, st.Sequence = s.acked()
+	return st
+}
+
+// ConnectedAgents is how many agents are connected.
+func (h *hub) ConnectedAgents() int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	n := 0
+	for id := range h.byAgent {
+		if !access.IsPodID(id) {
+			n++
+		}
+	}
+	return n
+}
+
+func keys[K comparable](m map[K]struct{}) []K {
+	out := make([]K, 0, len(m))
+	for k := range m {
+		out = append(out, k)
+	}
+	return out
+}
+
+// PodChanged rechecks the workload of a pod, or all workloads of the namespace if podUID is empty.
+func (h *hub) PodChanged(cluster, namespace, podUID string) {
+	concerned := map[*watch]struct{}{}
+	which := identity.Selector("k8s:pod-uid:" + podUID)
+	if podUID == "" {
+		which = identity.Selector("k8s:ns:" + namespace)
+	}
+	h.mu.Lock()
+	h.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + cluster), which}, concerned)
+	h.mu.Unlock()
+	h.recheck(keys(concerned))
+}
+
+// CountWorkloads returns how many workloads have all the selectors.
+func (h *hub) CountWorkloads(sel []identity.Selector) int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	found := map[*watch]struct{}{}
+	h.collectWatches(sel, found)
+	return len(found)
+}
+
+// CountHolders returns how many workloads have an SVID by the entry.
+func (h *hub) CountHolders(entry string) int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.holders[entry])
+}

@@ -1,0 +1,73 @@
+// Package push notifies connected agents, and pods without an agent, of the changes that concern them. hub.go finds the
+// affected workloads, session.go queues the notifications, and sync.go and follow.go serve the streams.
+package push
+
+import (
+	"context"
+	"time"
+
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+// Config is what a Service needs. Every field is required.
+type Config struct {
+	peers.Self
+	State    State
+	Access   Access
+	Issuer   Issuer
+	Partners Partners
+	// Ready must return an error while this member may not issue.
+	Ready func() error
+	// Steady returns a time that setting the clock does not affect.
+	Steady func() time.Time
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	// AgentCount runs each time an agent connects.
+	AgentCount() int
+	Bundle() *identity.Bundle
+	Members() []identity.Member
+	Revision() uint64
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	CheckIssued(c rpc.Caller) error
+	CheckPod(id string) error
+	CheckServed(id string) error
+	// LiveAgent must refuse a banned or evicted agent and an expired SVID.
+	LiveAgent(c rpc.Caller) (*identity.Agent, error)
+}
+
+// Issuer verifies evidence. *issuance.Service implements it.
+type Issuer interface {
+	// Matching must return the entries that issuance would use. It runs under the hub's lock and must not block.
+	Matching(sel []identity.Selector) (entries []*identity.Entry, decided bool)
+	// Prove must return only selectors that the evidence proves.
+	Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error)
+}
+
+// Partners knows the federated trust domains. *partners.Service implements it.
+type Partners interface {
+	FederatedToWire(tds []string) (out []*workloadv1.Bundle, of []string)
+}
+
+// Service serves Sync and Follow of the Node API.
+type Service struct {
+	cfg Config
+	*hub
+}
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	s := &Service{cfg: cfg, hub: newHub(cfg.Issuer.Matching, cfg.Now)}
+	s.hub.steady = cfg.Steady
+	return s
+}
+
+// EndRefusedSessions ends the streams of callers that this member no longer serves.
+func (s *Service) EndRefusedSessions() { s.hub.endIf(s.checkSession) }

@@ -1,0 +1,264 @@
+package push
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
+)
+
+const (
+	// maxHandles is how many handles go into one message.
+	maxHandles = 4096
+	// MaxEntryID exceeds the length of any entry ID, including a kube cluster's default.
+	MaxEntryID = 128
+)
+
+// receiveHello checks that this member is ready, and reads the first message of the named stream.
+func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], name string) (*nodev1.Hello, error) {
+	if err := s.cfg.Ready(); err != nil {
+		return nil, err
+	}
+	first, err := stream.Recv()
+	if err != nil {
+		return nil, err
+	}
+	hello := first.GetHello()
+	if hello == nil || len(hello.Version) > rpc.MaxVersion {
+		return nil, fmt.Errorf("%w: a %s stream starts with Hello, with a version of at the most %d bytes", identity.ErrInvalid, name, rpc.MaxVersion)
+	}
+	return hello, nil
+}
+
+// Sync is an agent's one stream. It ends when the agent is banned or evicted, when the SVID of its connection
+// expires, and when this member cannot issue: the agent is then better off at another.
+func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) error {
+	who := rpc.CallOf(stream.Context())
+	hello, err := s.receiveHello(stream, "Sync")
+	if err != nil {
+		return err
+	}
+	sess, err := s.hub.OpenSession(who.Caller, who.Agent.ID, hello.Version)
+	if err != nil {
+		return err
+	}
+	defer s.hub.RemoveSession(sess)
+	// Check again now that the hub has the session. A ban since the first check would not have ended it.
+	if _, err := s.cfg.Access.LiveAgent(who.Caller); err != nil {
+		return err
+	}
+	s.catchUp(stream.Context(), hello)
+	s.cfg.Log.Info("agent connected", "agent", who.Agent.ID, "version", hello.Version, "address", who.Addr)
+	defer s.cfg.Log.Info("agent disconnected", "agent", who.Agent.ID, "address", who.Addr)
+
+	return s.serveStream(stream, sess, who.Expires.Sub(s.cfg.Now()),
+		fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one", identity.ErrUnauthenticated))
+}
+
+// serveStream receives and sends until either fails or the session ends. After lasts it returns over. Each direction
+// has its own goroutine, so that a silent or stuck agent cannot keep the stream open. Both end when the handler
+// returns.
+func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session, lasts time.Duration, over error) error {
+	failed := make(chan error, 2)
+	go func() { failed <- s.receiveLoop(stream, sess) }()
+	go func() { failed <- s.sendLoop(stream, sess) }()
+	expired := time.NewTimer(lasts)
+	defer expired.Stop()
+	select {
+	case err := <-failed:
+		return err
+	case <-sess.done:
+		return sess.endError()
+	case <-expired.C:
+		return over
+	case <-stream.Context().Done():
+		return stream.Context().Err()
+	}
+}
+
+// receiveLoop handles the agent's messages until it hangs up.
+func (s *Service) receiveLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session) error {
+	for {
+		req, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		switch m := req.Message.(type) {
+		case *nodev1.SyncRequest_Watch:
+			if err := s.HandleWatch(sess, m.Watch); err != nil {
+				return err
+			}
+		case *nodev1.SyncRequest_Ack:
+			if err := s.HandleAck(sess, m.Ack); err != nil {
+				return err
+			}
+		default:
+			return fmt.Errorf("%w: unexpected message on a Sync stream: after Hello come Watch and Ack", identity.ErrInvalid)
+		}
+	}
+}
+
+// HandleAck records which bundle an agent has and which authorities it uses.
+func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
+	if len(a.GetUses()) > usage.MaxUses {
+		return fmt.Errorf("%w: an Ack with %d authorities: at the most %d", identity.ErrInvalid, len(a.GetUses()), usage.MaxUses)
+	}
+	u := uses{reportsUse: a.GetTells(), by: make(map[string]use, len(a.GetUses())), since: api.TimeFromWire(a.GetSince())}
+	for _, x := range a.GetUses() {
+		if len(x.GetAuthority()) > rpc.MaxKeyID {
+			return fmt.Errorf("%w: an Ack with an authority's ID of %d bytes: at the most %d", identity.ErrInvalid, len(x.GetAuthority()), rpc.MaxKeyID)
+		}
+		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}
+	}
+	// Store the uses first: a census that sees the acknowledgement must see them too.
+	sess.setUses(u)
+	seq := a.GetBundleSequence()
+	if seq > s.cfg.State.Bundle().Sequence {
+		// The bundle comes from a member that is ahead, and the agent will acknowledge this member's next one. Or the
+		// cluster has lost that bundle, and its number says nothing about its content.
+		seq = 0
+	}
+	sess.ack(a.GetRevision(), seq)
+	return nil
+}
+
+// HandleWatch validates and applies an agent's changes to its workloads.
+func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
+	for _, handle := range w.GetUnset() {
+		s.hub.unsetWatch(sess, handle)
+	}
+	for _, wl := range w.GetSet() {
+		if len(wl.Selectors) > MaxWatchSelectors || len(wl.Entries) > rpc.MaxIdentities {
+			return fmt.Errorf("%w: workload %d has %d selectors and %d entries: at the most %d and %d", identity.ErrInvalid, wl.Handle, len(wl.Selectors), len(wl.Entries), MaxWatchSelectors, rpc.MaxIdentities)
+		}
+		sel := make([]identity.Selector, len(wl.Selectors))
+		for i, x := range wl.Selectors {
+			var err error
+			if sel[i], err = identity.ParseSelector(x); err != nil {
+				return err
+			}
+		}
+		if sess.proven != nil { // for an agentless pod, only its token's selectors count
+			sel = sess.proven
+		}
+		holds := make([]held, len(wl.Entries))
+		for i, e := range wl.Entries {
+			if len(e.GetId()) > MaxEntryID {
+				return fmt.Errorf("%w: workload %d has an entry ID of %d bytes: at the most %d", identity.ErrInvalid, wl.Handle, len(e.GetId()), MaxEntryID)
+			}
+			holds[i] = held{id: e.GetId(), revision: e.GetRevision()}
+		}
+		if err := s.hub.setWatch(sess, wl.Handle, identity.SortSelectors(identity.WithoutFacts(sel)), holds); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sendLoop sends the pending notifications with the state at the time of sending.
+func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session) error {
+	for {
+		select {
+		case <-sess.wake:
+		case <-sess.done:
+			return sess.endError()
+		case <-stream.Context().Done():
+			return stream.Context().Err()
+		}
+		m := sess.takeMail()
+		// Read the revision before the data, so that it may be too low but never too high.
+		revision := s.cfg.State.Revision()
+		if m.bundles || m.members {
+			state := &nodev1.State{}
+			var with []string
+			if m.bundles {
+				state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(s.cfg.State.Bundle())}
+				state.Bundles.FederatesWith = s.hub.federatedWith(sess)
+				state.Bundles.Federated, with = s.cfg.Partners.FederatedToWire(state.Bundles.FederatesWith)
+			}
+			if m.members {
+				state.Members = &nodev1.State_Members{Addresses: s.Addresses(), Agents: uint32(s.cfg.State.AgentCount())}
+			}
+			if err := stream.Send(&nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_State{State: state}}); err != nil {
+				return err
+			}
+			if m.bundles {
+				sess.markSent(with)
+			}
+		}
+		// Send ended workloads first, so that the agent does not request them again.
+		for chunk := range slices.Chunk(handles(m.ended), maxHandles) {
+			if err := stream.Send(changedMessage(revision, nil, chunk)); err != nil {
+				return err
+			}
+		}
+		for chunk := range slices.Chunk(handles(m.changed), maxHandles) {
+			if err := stream.Send(changedMessage(revision, chunk, nil)); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+func changedMessage(revision uint64, handles, ended []uint64) *nodev1.SyncResponse {
+	return &nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_Changed{Changed: &nodev1.Changed{Handles: handles, Ended: ended}}}
+}
+
+// Addresses are where agents reach the members.
+func (s *Service) Addresses() []string {
+	members := s.cfg.State.Members()
+	out := make([]string, len(members))
+	for i, m := range members {
+		out[i] = m.Address
+	}
+	return out
+}
+
+const (
+	// CatchUpTime is how long an agent that has seen a newer revision waits for this member. A follower is usually
+	// milliseconds behind. After that the member sends its own revision, and the agent tries another.
+	CatchUpTime = time.Second
+	catchUpPoll = 5 * time.Millisecond // the first delay, which then doubles
+)
+
+// catchUp waits until this member has the revision that the agent saw at another member.
+func (s *Service) catchUp(ctx context.Context, hello *nodev1.Hello) {
+	behind := func() bool {
+		return s.cfg.State.Revision() < hello.GetRevision() && !identity.Recovered(hello.GetBundleSequence(), s.cfg.State.Bundle().Sequence)
+	}
+	if !behind() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, CatchUpTime)
+	defer cancel()
+	backoff := retry.Backoff{Min: catchUpPoll, Max: CatchUpTime} // thousands may wait
+	for behind() {
+		if !backoff.Wait(ctx) {
+			return
+		}
+	}
+}
+
+// checkSession returns why a stream must end, or nil.
+func (s *Service) checkSession(x *Session) error {
+	if x.caller.Chain != nil {
+		if err := s.cfg.Access.CheckIssued(x.caller); err != nil {
+			return err
+		}
+	}
+	return s.cfg.Access.CheckServed(x.agentID)
+}

@@ -1,0 +1,193 @@
+// Package usage records what is still valid under each authority. The services that sign write these records, and
+// rotations read them.
+package usage
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// Config is what a Ledger needs.
+type Config struct {
+	State State
+	// Until is the last value that Keep received, possibly in an earlier process; nil: unknown.
+	Until map[string]time.Time
+	// Keep must make the expiry times, by authority ID, durable before it returns; nil: they stay in memory.
+	Keep            func(map[string]time.Time) error
+	X509TTL, JWTTTL time.Duration // the default lifetimes
+	Now             func() time.Time
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
+	Entries(after string, limit int) (entries []*identity.Entry, next string)
+}
+
+// NewLedger returns a ledger that continues from cfg.Until. Call Save before signing anything.
+func NewLedger(cfg Config) *Ledger {
+	l := &Ledger{cfg: cfg, until: maps.Clone(cfg.Until), sent: map[string]time.Time{}}
+	if l.until == nil {
+		l.until = map[string]time.Time{unknown: cfg.Now().Add(identity.MaxX509TTL).UTC()}
+	}
+	return l
+}
+
+// Ledger records the latest expiry of the SVIDs that this member signed and that no agent or downstream cluster
+// reports: all JWT-SVIDs, and the X.509-SVIDs of agentless callers. It is written to disk before signing. It rounds the
+// expiry up, so that most signatures need no write.
+type Ledger struct {
+	cfg Config
+
+	mu      sync.Mutex
+	until   map[string]time.Time // by authority ID or unknown; equals the copy on disk
+	sent    map[string]time.Time // the last signature for an agent, which reports it later; not saved, because it is lost with the connection
+	longest map[identity.AuthorityKind]time.Duration
+	scanned bool // longest covers all entries, and Apply keeps it current
+}
+
+const (
+	// MaxAhead is the most by which an expiry is rounded up.
+	MaxAhead = 5 * time.Minute
+	// AnswerTime exceeds how long an agent waits for a response. An SVID that it has not reported by then never
+	// arrived.
+	AnswerTime = 10 * time.Second
+	// unknown is the key for SVIDs signed before the ledger began: under any authority, with the longest lifetime.
+	unknown = ""
+)
+
+// Save writes the initial ledger, so that the next start knows neither less nor more than this one.
+func (l *Ledger) Save() error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.cfg.Keep == nil {
+		return nil
+	}
+	return l.cfg.Keep(l.until)
+}
+
+// MarkUnknown records that some member's ledger is lost. SVIDs signed before now may have the longest lifetime.
+func (l *Ledger) MarkUnknown(now time.Time) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	next := maps.Clone(l.until)
+	next[unknown] = now.Add(identity.MaxX509TTL).UTC()
+	if l.cfg.Keep != nil {
+		if err := l.cfg.Keep(next); err != nil {
+			return err
+		}
+	}
+	l.until = next
+	return nil
+}
+
+// KnownSince returns the time before which signatures are unknown; zero: all are known. The mark does not expire,
+// because this member's clock may be wrong.
+func (l *Ledger) KnownSince() time.Time {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if t, ok := l.until[unknown]; ok {
+		return t.Add(-identity.MaxX509TTL)
+	}
+	return time.Time{}
+}
+
+// RecordIssued must be called before signing an SVID that no agent reports. After an error, the caller must not sign.
+func (l *Ledger) RecordIssued(authority string, notAfter, now time.Time) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !notAfter.After(l.until[authority]) {
+		return nil
+	}
+	next := maps.Clone(l.until)
+	if len(next) >= MaxUses { // evict by count, because the clock may be ahead
+		first := slices.MinFunc(slices.Collect(maps.Keys(next)), func(a, b string) int { return next[a].Compare(next[b]) })
+		delete(next, first)
+	}
+	next[authority] = notAfter.Add(min(MaxAhead, notAfter.Sub(now))).UTC()
+	if l.cfg.Keep != nil {
+		if err := l.cfg.Keep(next); err != nil {
+			return fmt.Errorf("%w: this member cannot keep until when what it signs lasts, so it does not sign: %v", identity.ErrUnavailable, err)
+		}
+	}
+	l.until = next
+	return nil
+}
+
+// RecordSent must be called before signing an SVID for an agent.
+func (l *Ledger) RecordSent(authority string, now time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now.After(l.sent[authority]) {
+		maps.DeleteFunc(l.sent, func(_ string, t time.Time) bool { return now.Sub(t) > AnswerTime })
+		l.sent[authority] = now
+	}
+}
+
+// LiveUntil returns when the authority's last recorded SVID expires; zero: there is none. An SVID for an agent counts
+// only until the agent must have reported it.
+func (l *Ledger) LiveUntil(authority string) time.Time {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if t, ok := l.sent[authority]; ok && t.Add(AnswerTime).After(l.until[authority]) {
+		return t.Add(AnswerTime)
+	}
+	return l.until[authority]
+}
+
+// LongestTTL returns the longest SVID lifetime of the default and of all entries that this member has seen since it
+// started, including deleted ones.
+func (l *Ledger) LongestTTL(kind identity.AuthorityKind) time.Duration {
+	l.mu.Lock()
+	scanned := l.scanned
+	l.mu.Unlock()
+	if !scanned {
+		l.scanTTLs()
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return max(l.longest[kind], map[identity.AuthorityKind]time.Duration{identity.AuthorityX509: l.cfg.X509TTL, identity.AuthorityJWT: l.cfg.JWTTTL}[kind])
+}
+
+func (l *Ledger) scanTTLs() {
+	for after, more := "", true; more; more = after != "" {
+		var page []*identity.Entry
+		page, after = l.cfg.State.Entries(after, 1000)
+		l.noteTTLs(page...)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.scanned = true
+}
+
+// noteTTLs records the SVID lifetimes of the entries.
+func (l *Ledger) noteTTLs(entries ...*identity.Entry) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.longest == nil {
+		l.longest = map[identity.AuthorityKind]time.Duration{}
+	}
+	for _, e := range entries {
+		l.longest[identity.AuthorityX509] = max(l.longest[identity.AuthorityX509], e.X509TTL)
+		l.longest[identity.AuthorityJWT] = max(l.longest[identity.AuthorityJWT], e.JWTTTL)
+	}
+}
+
+// Apply notes the lifetimes of new and changed entries.
+func (l *Ledger) Apply(changes []identity.Change) {
+	reset := false
+	for _, c := range changes {
+		reset = reset || c.Reset
+		if c.NewEntry != nil {
+			l.noteTTLs(c.NewEntry)
+		}
+	}
+	if reset {
+		l.scanTTLs()
+	}
+}

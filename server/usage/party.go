@@ -1,0 +1,55 @@
+package usage
+
+import (
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// AgentStatus is what a member knows about an agent's stream.
+type AgentStatus struct {
+	Connected          bool
+	Version            string
+	Revision, Sequence uint64 // acknowledged
+	Workloads          int
+}
+
+// Merge combines two members' reports about one party.
+func (p Party) Merge(o Party) Party {
+	switch {
+	case p.Connected != o.Connected:
+		if o.Connected {
+			p, o = o, p
+		}
+		return p
+	case !p.Connected:
+		if o.Seen.After(p.Seen) {
+			return o
+		}
+		return p
+	}
+	p.Sequence = max(p.Sequence, o.Sequence) // a party never loses a bundle
+	p.ReportsUse = p.ReportsUse && o.ReportsUse
+	p.SVIDs = max(p.SVIDs, o.SVIDs)
+	if o.Until.After(p.Until) {
+		p.Until = o.Until
+	}
+	return p
+}
+
+// Party is an agent or a downstream cluster as one member sees it: its bundle sequence, and its use of one authority.
+type Party struct {
+	ID         string
+	Connected  bool
+	Seen       time.Time // when it was connected last; zero: not since this member started
+	Sequence   uint64
+	ReportsUse bool
+	SVIDs      uint32
+	Until      time.Time // the latest expiry of the SVIDs that it no longer renews
+}
+
+// MaxUses bounds the authorities that one agent may name.
+const MaxUses = 64
+
+// GoneAfter is how long the SVIDs of a disconnected agent can stay valid. After that, rotations do not wait for it.
+const GoneAfter = identity.MaxX509TTL

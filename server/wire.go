@@ -1,0 +1,237 @@
+package server
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/reflection"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/admission"
+	"countersign.io/countersign/server/authority"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/membership"
+	"countersign.io/countersign/server/operator"
+	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/push"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
+)
+
+// makeServices makes each service after the ones that it uses. The few calls in the other direction are closures.
+func (s *Server) makeServices() (err error) {
+	c, cluster := &s.cfg, &s.cfg.Cluster
+	s.access, err = access.New(access.Config{Self: c.Self, State: c.State, Cluster: cluster, AdminRoles: c.AdminRoles})
+	if err != nil {
+		return err
+	}
+	s.rpc, err = rpc.New(rpc.Config{
+		Policy: s.access, Audit: c.Audit, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
+		Limits: c.Limits, Operator: c.operator, Now: c.Now, Log: c.Log,
+	})
+	if err != nil {
+		return err
+	}
+	s.clock = clock.New(clock.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, Source: c.Clock,
+		Jumped:    func() { s.authority.WakeRotations() },
+		Confirmed: func() { s.authority.WakeRotations(); s.authority.WakeUpstream() },
+	})
+	s.ledger = usage.NewLedger(usage.Config{
+		State: c.State, Until: c.IssuedUntil, Keep: c.KeepIssued, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Now: c.Now,
+	})
+	s.partners, err = partners.New(partners.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
+		Federation: c.Federation,
+	})
+	if err != nil {
+		return err
+	}
+	s.issuance = issuance.New(issuance.Config{
+		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Pods: c.Pods, Access: s.access,
+		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,
+		Federated: func(who rpc.Call, results []*workloadv1.X509Result) []*workloadv1.Bundle {
+			return s.push.FederatedFor(who, results)
+		},
+	})
+	s.admission = admission.New(admission.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
+		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
+		X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
+	})
+	s.push = push.New(push.Config{
+		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
+		Steady: s.clock.Steady,
+	})
+	s.operator = operator.New(operator.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Audit: c.Audit, Pods: c.Pods, Access: s.access,
+		Clock: s.clock, Push: s.push, Partners: s.partners, Backup: c.Backup,
+		Health: operator.Health{Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks},
+	})
+	s.home, err = home.New(home.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Operator: s.operator, Home: c.Home,
+	})
+	if err != nil {
+		return err
+	}
+	s.membership, err = membership.New(membership.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Access: s.access, Clock: s.clock,
+		Ledger: s.ledger, Home: s.home, Sealing: c.Sealing, Ready: s.Ready,
+	})
+	if err != nil {
+		return err
+	}
+	s.census, err = census.New(census.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: s.access, Clock: s.clock,
+		Ledger: s.ledger, Push: s.push, Open: c.Authority.Open, ForgetAfter: c.ForgetAgentsAfter,
+		Downstreams: func(id string) []usage.Party { return s.authority.Downstreams(id) },
+	})
+	if err != nil {
+		return err
+	}
+	settings := c.Authority
+	settings.PublishAhead = s.publishAhead
+	s.authority, err = authority.New(authority.Config{
+		Self: c.Self, Settings: settings, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: s.access,
+		Clock: s.clock, Census: s.census, Ledger: s.ledger, Ready: s.Ready,
+		Sealer: authority.Sealer{
+			Seal: c.Sealing.Seal, SealTerm: c.Sealing.TermOf, SealedBefore: s.membership.SealedBefore,
+		},
+	})
+	return err
+}
+
+// publishAhead returns how long partners and the configured readers need to fetch a new key.
+func (s *Server) publishAhead(kind identity.AuthorityKind) time.Duration {
+	ahead := s.partners.PublishAhead()
+	if configured := s.cfg.Authority.PublishAhead; configured != nil {
+		ahead = max(ahead, configured(kind))
+	}
+	return ahead
+}
+
+// These aliases let one struct embed several services.
+type (
+	admissionCalls     = admission.Service
+	authorityCalls     = authority.Service
+	censusCalls        = census.Service
+	clockCalls         = clock.Service
+	issuanceCalls      = issuance.Service
+	membershipCalls    = membership.Service
+	operatorCalls      = operator.Service
+	partnerCalls       = partners.Service
+	pushCalls          = push.Service
+	membershipPreviews = membership.Previews
+	operatorPreviews   = operator.Previews
+)
+
+// These structs combine services into gRPC APIs. The Unsafe interfaces are gRPC's opt-out from default handlers: a
+// method that no service implements, or that two do, fails to compile.
+type (
+	peerAPIs struct {
+		nodev1.UnsafeNodeServer
+		workloadv1.UnsafeWorkloadServer
+		memberv1.UnsafeMemberServer
+		memberv1.UnsafeRefreshingServer
+		*admissionCalls
+		*censusCalls
+		*issuanceCalls
+		*membershipCalls
+		*partnerCalls
+		*pushCalls
+	}
+	downstreamAPI struct {
+		downstreamv1.UnsafeDownstreamServer
+		*authorityCalls
+	}
+	adminAPIs struct {
+		adminv1.UnsafeAdminServer
+		adminv1.UnsafeFederationServer
+		adminv1.UnsafeTrustServer
+		adminv1.UnsafeMintServer
+		adminv1.UnsafeCheckupServer
+		adminv1.UnsafeTimekeepingServer
+		*authorityCalls
+		*clockCalls
+		*issuanceCalls
+		*membershipCalls
+		*operatorCalls
+		*partnerCalls
+	}
+	previewAPI struct {
+		adminv1.UnsafePreviewServer
+		membershipPreviews
+		operatorPreviews
+	}
+)
+
+func (s *Server) registerServices() {
+	peer := &peerAPIs{
+		admissionCalls: s.admission, censusCalls: s.census, issuanceCalls: s.issuance, membershipCalls: s.membership,
+		partnerCalls: s.partners, pushCalls: s.push,
+	}
+	for _, g := range []*grpc.Server{s.rpc.Agents, s.rpc.Guests} {
+		nodev1.RegisterNodeServer(g, peer)
+		workloadv1.RegisterWorkloadServer(g, peer)
+		memberv1.RegisterMemberServer(g, peer)
+		memberv1.RegisterRefreshingServer(g, peer)
+		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
+		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
+	}
+	admin := &adminAPIs{
+		authorityCalls: s.authority, clockCalls: s.clock, issuanceCalls: s.issuance, membershipCalls: s.membership,
+		operatorCalls: s.operator, partnerCalls: s.partners,
+	}
+	preview := previewAPI{membershipPreviews: s.membership.Previews(), operatorPreviews: s.operator.Previews()}
+	for _, g := range []*grpc.Server{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {
+		adminv1.RegisterAdminServer(g, admin)
+		adminv1.RegisterFederationServer(g, admin)
+		adminv1.RegisterTrustServer(g, admin)
+		adminv1.RegisterMintServer(g, admin)
+		adminv1.RegisterCheckupServer(g, admin)
+		adminv1.RegisterPreviewServer(g, preview)
+		adminv1.RegisterTimekeepingServer(g, admin)
+		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
+		reflection.Register(g)
+	}
+}
+
+// checks lists what countersign check runs, in order.
+func (s *Server) checks() []checkup.Check {
+	return []checkup.Check{
+		{Name: "members", Run: s.membership.ExamineMembers},
+		{Name: "issuing", Run: s.examineIssuing},
+		{Name: "clock", Run: s.clock.ExamineClocks},
+		{Name: "versions", Run: s.membership.ExamineVersions},
+		{Name: "disk", Run: s.membership.ExamineDisks},
+		{Name: "authorities", Run: s.authority.ExamineAuthorities},
+		{Name: "roots", Run: func(ctx context.Context, x *checkup.Report) {
+			s.authority.ExamineRoots(ctx, x)
+			s.partners.ExamineRoots(ctx, x)
+		}},
+		{Name: "seal", Run: s.membership.ExamineSeal},
+		{Name: "kek", Run: s.membership.ExamineKEKs},
+		{Name: "backups", Run: s.membership.ExamineBackups},
+		{Name: "admins", Run: s.membership.ExamineAdmins},
+		{Name: "staleness", Run: s.membership.ExamineStaleness},
+		{Name: "rotation", Run: s.authority.ExamineRotations},
+		{Name: "federation", Run: s.partners.ExamineEndpoints},
+		{Name: "agents", Run: s.census.ExamineAgents},
+		{Name: "name-constraint", Run: s.authority.ExamineConstraint},
+		{Name: "powers", Run: s.access.ExaminePowers},
+		{Name: "kube-clusters", Run: s.operator.ExamineKubeClusters},
+		{Name: "kube-home", Run: s.home.Examine},
+	}
+}
