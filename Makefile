@@ -50,8 +50,8 @@ integration: ## A whole Kubernetes, mount namespaces, faults, clients not ours (
 nodes: ## The default chart on four kubelets: drain, eviction, a reboot and a lost node (root)
 	NODES=1 ./integration/run -run '^TestNodesDrainedAndLost$$'
 
-thirdparty: ## The tests with a real Vault, Helm and gVisor, which take a quarter of an hour to build (root)
-	THIRDPARTY=1 ./integration/run -run '^Test(Vault|RenderedAsHelmDoes|HelmRelease|StageSandboxed)'
+thirdparty: ## The tests with Helm and gVisor, which take ten minutes to build (root)
+	THIRDPARTY=1 ./integration/run -run '^Test(RenderedAsHelmDoes|HelmRelease|StageSandboxed)'
 
 SOAK ?= -for 30m
 soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h -seed 1")

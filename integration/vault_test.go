@@ -5,8 +5,10 @@ package integration
 import (
 	"bufio"
 	"context"
+	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -20,49 +22,67 @@ import (
 	"countersign.io/countersign/internal/vault"
 )
 
-// realVault is a Vault 1.14 in a process of its own, see integration/vault.
+// realVault is a Vault server in development mode: in memory, unsealed, on loopback.
 type realVault struct {
-	t             *testing.T
-	proc          *cluster.Process
-	dir, address  string
-	root          *vault.Client
-	caFile, token string
+	t                        *testing.T
+	proc                     *cluster.Process
+	dir, address             string
+	root                     *vault.Client
+	caFile, token, unsealKey string
 }
 
 func startVault(t *testing.T) *realVault {
 	t.Helper()
-	program, err := filepath.Abs("vault/bin/vaultd")
+	program, err := filepath.Abs("vault/bin/vault")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(program); err != nil {
-		t.Skipf("%v: make thirdparty builds it", err)
+		t.Skipf("%v: put Vault there, or install micromamba so that make integration fetches it", err)
 	}
 	v := &realVault{t: t, dir: t.TempDir()}
-	v.caFile, v.token = filepath.Join(v.dir, "ca.pem"), filepath.Join(v.dir, "token")
+	v.caFile, v.token = filepath.Join(v.dir, "vault-ca.pem"), filepath.Join(v.dir, "token")
+	if v.address, err = cluster.FreeAddress(); err != nil {
+		t.Fatal(err)
+	}
+	// Without clustering Vault does not take the next port too.
+	settings := filepath.Join(v.dir, "vault.hcl")
+	if err := os.WriteFile(settings, []byte("disable_clustering = true\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
 	c := &cluster.Cluster{Dir: v.dir}
 	t.Cleanup(c.Close)
 	r, w := io.Pipe()
-	if v.proc, err = c.Start("vaultd", nil, w, program, "-dir", v.dir); err != nil {
+	v.proc, err = c.Start("vault", nil, w, program, "server", "-dev-tls", "-dev-no-store-token",
+		"-dev-tls-cert-dir", v.dir, "-dev-listen-address", v.address, "-config", settings)
+	if err != nil {
 		t.Fatal(err)
 	}
-	lines := bufio.NewScanner(r)
-	address := make(chan string, 1)
-	go func() { // drain the output, or the process would block
-		for lines.Scan() {
-			if strings.HasPrefix(lines.Text(), "127.0.0.1:") {
-				address <- lines.Text()
+	rootToken := make(chan string, 1)
+	go func() { // reads to the end, or the process would block
+		for lines := bufio.NewScanner(r); lines.Scan(); {
+			if key, ok := strings.CutPrefix(lines.Text(), "Unseal Key: "); ok {
+				v.unsealKey = key
+			} else if token, ok := strings.CutPrefix(lines.Text(), "Root Token: "); ok {
+				rootToken <- token
 			}
 		}
 	}()
 	select {
-	case v.address = <-address:
+	case token := <-rootToken:
+		if err := os.WriteFile(v.token, []byte(token), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	case <-v.proc.Done():
+		t.Fatal("Vault ended at its start")
 	case <-time.After(time.Minute):
 		t.Fatal("Vault does not start")
 	}
 	if v.root, err = vault.New(vault.Config{Address: "https://" + v.address, CAFile: v.caFile, TokenFile: v.token}); err != nil {
 		t.Fatal(err)
 	}
+	v.do(http.MethodPost, "sys/mounts/transit", map[string]any{"type": "transit"}, nil)
+	v.do(http.MethodPost, "transit/keys/countersign", map[string]any{}, nil)
 	return v
 }
 
@@ -127,8 +147,6 @@ path "transit/decrypt/countersign" { capabilities = ["update"] }
 func TestVaultUpstreamAndTransit(t *testing.T) {
 	v := startVault(t)
 	root := v.pki()
-	v.do(http.MethodPost, "sys/mounts/transit", map[string]any{"type": "transit"}, nil)
-	v.do(http.MethodPost, "transit/keys/countersign", map[string]any{}, nil)
 	role, secret := v.appRole()
 	login := func(indent string) string {
 		return strings.ReplaceAll(fmt.Sprintf("\naddress: https://%s\nca_file: %s\napprole: {role_id: %s, secret_id_file: %s}", v.address, v.caFile, role, secret), "\n", "\n"+indent)
@@ -173,4 +191,84 @@ func TestVaultUpstreamAndTransit(t *testing.T) {
 		}
 		return err
 	})
+}
+
+// A member renews the token in its file, so it restarts after the token's first lifetime. It waits for a sealed Vault.
+func TestVaultTokenRenewedAndSealed(t *testing.T) {
+	v := startVault(t)
+	v.appRole() // for its policy
+	const period = 20 * time.Second
+	token, file := rand.Text(), filepath.Join(v.dir, "member-token")
+	if err := os.WriteFile(file, []byte(token), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, id := range []string{token, "unrenewed"} {
+		v.do(http.MethodPost, "auth/token/create",
+			map[string]any{"id": id, "policies": []string{"countersign"}, "period": period.String()}, nil)
+	}
+	w := newWorld(t, 1, fmt.Sprintf(
+		"seal:\n  key: transit:transit/countersign\n  vault: {address: 'https://%s', ca_file: %s, token_file: %s}\n",
+		v.address, v.caFile, file))
+	w.eventually("the token that nobody renews expires", func() error {
+		err := v.root.Do(w.ctx, http.MethodPost, "auth/token/lookup", map[string]any{"token": "unrenewed"}, nil)
+		if !errors.Is(err, vault.ErrDenied) {
+			return fmt.Errorf("its lookup gives %v", err)
+		}
+		return nil
+	})
+
+	m := w.Members[0]
+	m.Kill()
+	v.do(http.MethodPost, "auth/token/renew", map[string]any{"token": token}, nil) // fails if it has expired too
+	v.do(http.MethodPost, "sys/seal", map[string]any{}, nil)
+	if err := w.LaunchMember(m); err != nil {
+		t.Fatal(err)
+	}
+	w.eventually("the member says why it waits", func() error {
+		log, err := os.ReadFile(filepath.Join(m.Dir, "log"))
+		if err == nil && !strings.Contains(string(log), "Vault is sealed") {
+			err = errors.New("its log does not say that Vault is sealed")
+		}
+		return err
+	})
+	v.do(http.MethodPost, "sys/unseal", map[string]any{"key": v.unsealKey}, nil)
+	if err := w.WaitReady(w.ctx, m); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Calls that a policy denies cause no stream of logins, and leave no tokens behind.
+func TestVaultPolicyDenies(t *testing.T) {
+	v := startVault(t)
+	role, secret := v.appRole()
+	c, err := vault.New(vault.Config{
+		Address: "https://" + v.address, CAFile: v.caFile, AppRole: &vault.AppRole{RoleID: role, SecretIDFile: secret},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	seen := map[string]bool{}
+	live := func() int {
+		var accessors struct{ Keys []string }
+		v.do("LIST", "auth/token/accessors", nil, &accessors)
+		for _, key := range accessors.Keys {
+			seen[key] = true
+		}
+		return len(accessors.Keys)
+	}
+	before := live()
+	for range 30 {
+		if err := c.Do(t.Context(), http.MethodGet, "sys/mounts", nil, nil); !errors.Is(err, vault.ErrDenied) {
+			t.Fatalf("got %v, want a denial", err)
+		}
+		if n := live() - before; n != 1 {
+			t.Fatalf("the client has %d tokens", n)
+		}
+	}
+	if n := len(seen) - before; n > 2 {
+		t.Errorf("30 denials used %d tokens", n)
+	}
+	if err := c.Close(); err != nil || live() != before {
+		t.Errorf("closing: %v; %d tokens are left", err, live()-before)
+	}
 }
