@@ -116,8 +116,8 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 	active, ok := s.activeTerm()
 	if ok {
 		old := 0
-		for _, a := range s.cfg.State.Authorities() {
-			if n, sealed := c.TermOf(a.SealedKey); len(a.SealedKey) > 0 && sealed && n != active.Number {
+		for _, v := range s.cfg.State.SealedValues() {
+			if n, sealed := c.TermOf(v.Ciphertext); sealed && n != active.Number {
 				old++
 			}
 		}

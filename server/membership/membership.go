@@ -35,8 +35,10 @@ type State interface {
 	clusterReader
 	memberWriter
 	sealStore
-	// ResealAuthority must fail with identity.ErrPrecondition if the authority changed since ifRevision.
-	ResealAuthority(ctx context.Context, kind identity.AuthorityKind, id string, sealedKey []byte, ifRevision uint64) error
+	// SealedValues must return every ciphertext in the state.
+	SealedValues() []identity.SealedValue
+	// Reseal must fail with identity.ErrPrecondition if the value has changed, or identity.ErrNotFound if it is gone.
+	Reseal(ctx context.Context, old identity.SealedValue, ciphertext []byte) error
 }
 
 type tokenStore interface {

@@ -51,8 +51,8 @@ func (p sealProposer) DropSealTerms(ctx context.Context, n ...uint32) error {
 	return p.m.Lasting(func() error { return p.m.sim.state.DropSealTerms(ctx, n...) })
 }
 
-func (p sealProposer) ResealAuthority(ctx context.Context, k identity.AuthorityKind, id string, sealed []byte, rev uint64) error {
-	return p.m.Lasting(func() error { return p.m.sim.state.ResealAuthority(ctx, k, id, sealed, rev) })
+func (p sealProposer) Reseal(ctx context.Context, old identity.SealedValue, sealed []byte) error {
+	return p.m.Lasting(func() error { return p.m.sim.state.Reseal(ctx, old, sealed) })
 }
 
 // sealSim is a cluster of three whose loops are stepped by hand.

@@ -32,12 +32,9 @@ func (s *Service) SealStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.Se
 	}
 	resp := &adminv1.SealStatusResponse{}
 	under := map[uint32]uint64{}
-	for _, a := range s.cfg.State.Authorities() {
-		if len(a.SealedKey) == 0 {
-			continue
-		}
+	for _, v := range s.cfg.State.SealedValues() {
 		resp.Values++
-		if n, ok := c.TermOf(a.SealedKey); ok {
+		if n, ok := c.TermOf(v.Ciphertext); ok {
 			under[n]++
 		}
 	}
@@ -188,12 +185,9 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 		return &adminv1.SealProgress{Phase: "done", Detail: fmt.Sprintf("data key %d has a successor already", number)}, nil
 	}
 	var total, done uint64
-	for _, a := range s.cfg.State.Authorities() {
-		if len(a.SealedKey) == 0 {
-			continue
-		}
+	for _, v := range s.cfg.State.SealedValues() {
 		total++
-		if n, ok := s.cfg.Sealing.TermOf(a.SealedKey); ok && n == number {
+		if n, ok := s.cfg.Sealing.TermOf(v.Ciphertext); ok && n == number {
 			done++
 		}
 	}

@@ -48,9 +48,9 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	if len(retired) == 0 {
 		return nil, nil
 	}
-	for _, a := range s.cfg.State.Authorities() {
-		if n, ok := c.TermOf(a.SealedKey); ok && slices.Contains(retired, n) {
-			return nil, fmt.Errorf("%w: the key of %s authority %s is still sealed under data key %d: the leader seals it anew by itself; try again, or see its log", identity.ErrPrecondition, a.Kind, a.ID, n)
+	for _, v := range s.cfg.State.SealedValues() {
+		if n, ok := c.TermOf(v.Ciphertext); ok && slices.Contains(retired, n) {
+			return nil, fmt.Errorf("%w: the %s is still sealed under data key %d: the leader seals it anew by itself; try again, or see its log", identity.ErrPrecondition, v.Name, n)
 		}
 	}
 	active, _ := s.activeTerm()
@@ -111,8 +111,8 @@ func (s *Service) retainTerms(ctx context.Context) error {
 	for _, t := range s.cfg.State.SealTerms() {
 		known[t.Number] = true
 	}
-	for _, a := range s.cfg.State.Authorities() {
-		if n, ok := s.cfg.Sealing.TermOf(a.SealedKey); ok {
+	for _, v := range s.cfg.State.SealedValues() {
+		if n, ok := s.cfg.Sealing.TermOf(v.Ciphertext); ok {
 			known[n] = true
 		}
 	}

@@ -150,16 +150,16 @@ func (s *Service) reseal(ctx context.Context, progress func(done, total int) err
 	if err := c.Keys.Activate(active.Number); err != nil {
 		return 0, err
 	}
-	var old []identity.Authority
-	for _, a := range s.cfg.State.Authorities() {
-		if n, ok := c.TermOf(a.SealedKey); len(a.SealedKey) > 0 && (!ok || n != active.Number) {
-			old = append(old, a)
+	var old []identity.SealedValue
+	for _, v := range s.cfg.State.SealedValues() {
+		if n, ok := c.TermOf(v.Ciphertext); !ok || n != active.Number {
+			old = append(old, v)
 		}
 	}
 	var errs []error
 	done := 0
-	for _, a := range old {
-		if err := s.resealAuthority(ctx, &a); err != nil {
+	for _, v := range old {
+		if err := s.resealValue(ctx, v); err != nil {
 			errs = append(errs, err)
 			continue
 		}
@@ -176,23 +176,22 @@ func (s *Service) reseal(ctx context.Context, progress func(done, total int) err
 	return done, errors.Join(errs...)
 }
 
-func (s *Service) resealAuthority(ctx context.Context, a *identity.Authority) error {
-	ad := identity.AuthorityAD(s.cfg.TrustDomain, a.Kind, a.ID)
-	plain, err := s.cfg.Sealing.Open(a.SealedKey, ad)
+func (s *Service) resealValue(ctx context.Context, v identity.SealedValue) error {
+	plain, err := s.cfg.Sealing.Open(v.Ciphertext, v.AD)
 	if err != nil {
-		return fmt.Errorf("opening the key of %s authority %s: %w", a.Kind, a.ID, err)
+		return fmt.Errorf("opening the %s: %w", v.Name, err)
 	}
 	defer clear(plain)
-	sealed, err := s.cfg.Sealing.Seal(plain, ad)
+	sealed, err := s.cfg.Sealing.Seal(plain, v.AD)
 	if err != nil {
-		return fmt.Errorf("sealing the key of %s authority %s: %w", a.Kind, a.ID, err)
+		return fmt.Errorf("sealing the %s: %w", v.Name, err)
 	}
-	err = s.cfg.State.ResealAuthority(ctx, a.Kind, a.ID, sealed, a.Revision)
+	err = s.cfg.State.Reseal(ctx, v, sealed)
 	if errors.Is(err, identity.ErrPrecondition) || errors.Is(err, identity.ErrNotFound) {
 		return nil // it was resealed or removed meanwhile; the next round checks again
 	}
 	if err != nil {
-		return fmt.Errorf("replacing the sealed key of %s authority %s: %w", a.Kind, a.ID, err)
+		return fmt.Errorf("replacing the sealed %s: %w", v.Name, err)
 	}
 	return nil
 }
