@@ -1,16 +1,18 @@
-// Package agent is a node's side of Countersign: it proves its node and keeps its own SVID, holds one mTLS
-// connection to a member of the CA cluster with one Sync stream on it, and keeps SVIDs for the workloads that ask.
-// It makes their keys, asks a member with fresh evidence, verifies every answer, renews at half-life while a caller
-// lives, and hands out what it holds (it is the Source of package workloadapi).
+// Package agent is a node's side of Countersign. The agent attests its node, keeps its own SVID, and holds one mTLS
+// connection with one Sync stream to a member of the CA cluster. For each workload it generates a key, requests SVIDs
+// with fresh evidence, verifies the response, and renews at half-life while a caller is connected. It is the Source of
+// package workloadapi.
 //
-// What it trusts: the newest bundle it has seen, and before the first one a CA pin or a given bundle. It takes
-// nothing from a member on its word alone: an SVID must be for the key it made, of the trust domain, and chain to the bundle.
+// The agent trusts the newest bundle that it has seen, and before the first one a CA pin or a configured bundle. It
+// checks everything that a member sends: an SVID must be for the key it made, belong to the trust domain, and chain to
+// the bundle.
 //
-// When the members are away, SVIDs are served until they expire: to a pod's process as long as it shows a token that a member has
-// verified (see cacheKey). Three things end one sooner: a member says that the
-// pod is gone or denies the identity; every reachable member refuses the agent itself; or a member has said that
-// the entries changed and no member confirms the identity within changedGrace. From the moment of such a
-// change the old SVIDs are handed to no new caller.
+// While no member is reachable, the agent serves SVIDs until they expire. A pod's process must still present a token
+// that a member has verified (see cacheKey). An SVID ends earlier in three cases:
+//   - A member reports that the pod is gone, or denies the identity.
+//   - Every reachable member refuses the agent itself.
+//   - A member reports that the entries changed, and no member confirms the identity within changedGrace. No new caller
+//     gets the old SVIDs after such a report.
 package agent
 
 import (
@@ -36,9 +38,9 @@ import (
 
 const (
 	attemptTimeout    = 3 * time.Second        // to connect to one member and get its state: in the first round (see patience)
-	mostPatience      = 24 * time.Second       // for that, after some rounds in vain
-	stagger           = 250 * time.Millisecond // before the next member is tried beside one whose host does not answer
-	busyAfter         = time.Second            // the same for the first one whose host does: it has much to do, and others have no less, or it is frozen
+	maxPatience       = 24 * time.Second       // the same after several failed rounds
+	stagger           = 250 * time.Millisecond // before another member is tried in parallel, if a host does not answer
+	busyAfter         = time.Second            // the same if the host answers: its member is frozen, or as busy as the others
 	retryAddress      = time.Second            // before a member that failed is tried again while others have not answered yet
 	callTimeout       = 5 * time.Second        // one RPC
 	attestNodeTimeout = 30 * time.Second       // to attest this node at one member, which may wait for a leader
@@ -51,12 +53,12 @@ const (
 	attestTimeout     = 5 * time.Second        // to attest one workload anew
 	freshWait         = time.Second            // how long a caller waits for a newer SVID than a live one past half-life
 	changedGrace      = 10 * time.Second       // see the package comment
-	changedRetry      = 200 * time.Millisecond // between questions during the grace
+	changedRetry      = 200 * time.Millisecond // between requests during that grace period
 	blameFor          = time.Minute            // a member that failed is tried after the others
 	maxBackoff        = 10 * time.Second       // between rounds over the members
-	mostBackoff       = time.Minute            // the same in a large cluster, where it goes by the number of agents
-	perAgent          = 9 * time.Millisecond   // that much for each: members on two cores admit 110 a second and more
-	provenAfter       = time.Second            // a session that lasted so long worked: its end is no reason to wait before the next member
+	maxFleetBackoff   = time.Minute            // the same in a large cluster, where it grows with the number of agents
+	perAgent          = 9 * time.Millisecond   // backoff per agent: members on two cores admit at least 110 a second
+	provenAfter       = time.Second            // after a session of this length, the next member is tried without backoff
 	maxJWTs           = 4096                   // cached answers
 )
 
@@ -67,19 +69,20 @@ type Config struct {
 	// Servers are members, host:port; the others are learnt.
 	Servers    []string
 	Credential Credential
-	// Pod reads the service account token of the one pod that is served, in place of Credential: there is no node's agent then, and the
-	// pod asks for itself, without a certificate. It is read at each connection. TrustDomain is needed, StateDir is not for it.
+	// Pod replaces Credential for a sidecar that serves one pod without a node agent or a certificate of its own. It
+	// reads the pod's service account token, and is called for each connection. It requires TrustDomain and excludes
+	// StateDir.
 	Pod func() ([]byte, error)
-	// Pin is sha256:HEX of the root's SubjectPublicKeyInfo: what verifies a member at first contact. Bundle does so too.
+	// Pin is sha256:HEX of the root's SubjectPublicKeyInfo. Pin and Bundle verify a member at first contact.
 	Pin    string
 	Bundle *identity.Bundle
-	// Roots reads the trust domain's X.509 authorities (DER) from where they are published to this node, anew at each first contact,
-	// beside Pin and Bundle; nil: nothing is published.
+	// Roots reads the trust domain's X.509 authorities (DER) as published to this node. It is called at each first
+	// contact, in addition to Pin and Bundle; nil: none are published.
 	Roots func() ([][]byte, error)
-	// StateDir keeps live SVIDs and their keys over a restart. It must be on a tmpfs, and nobody else's; empty: none.
+	// StateDir keeps live SVIDs and their keys across a restart. It must be private and on a tmpfs; empty: none.
 	StateDir string
-	// KeyFile keeps the lasting key of an agent that joins by a token, by which it is let in again after a reboot or a long outage. It
-	// must be on a disk, and nobody else's; empty: it has none. An agent with other evidence needs none, and must not have one.
+	// KeyFile holds the lasting key of an agent that joins by a token. The key readmits the agent after a reboot or a
+	// long outage. The file must be private and on a disk; empty: none. An agent with other evidence must not have one.
 	KeyFile  string
 	KeyType  KeyType // of workloads' keys; empty: KeyP256
 	KubeNode string  // told to members, informational
@@ -97,14 +100,14 @@ type Agent struct {
 	kept  *kept
 	slot  time.Time // a random moment before the start: see untilNextRound
 
-	before  *trust                     // what the agent believed before it started, as kept on the disk; nil: it was not here, or is configured for another cluster
-	token   atomic.Pointer[node.Token] // read last; nil: none
-	trust   atomic.Pointer[trust]      // nil until the first bundle
-	own     atomic.Pointer[ownSVID]    // nil until attested
-	members atomic.Pointer[[]string]   // as pushed; nil until then
-	fleet   atomic.Uint32              // agents that the cluster has
-	trustMu sync.Mutex                 // serialises replacing trust
-	anew    atomic.Bool                // of a pod: members are to be verified as at first contact, see podContact
+	before    *trust                     // from the key file; nil: first start, or configured for another cluster
+	token     atomic.Pointer[node.Token] // read last; nil: none
+	trust     atomic.Pointer[trust]      // nil until the first bundle
+	own       atomic.Pointer[ownSVID]    // nil until attested
+	members   atomic.Pointer[[]string]   // as pushed; nil until then
+	fleet     atomic.Uint32              // agents that the cluster has
+	trustMu   sync.Mutex                 // serialises replacing trust
+	recontact atomic.Bool                // sidecar only: verify members as at first contact; see podContact
 
 	link  link
 	cache cache
@@ -113,13 +116,14 @@ type Agent struct {
 	saves persister
 	early early
 	clock memberClock
-	// What waits for an SVID: pods, whose tokens a member may have to ask a slow API server about, and apart from them processes.
+	// Pods and plain processes have separate queues, because a pod's token may make a member wait for a slow API
+	// server.
 	pods, processes issueQueue
 	jwts            *lru.Cache[jwtKey, jwtAnswer]
 	jwtGo           singleflight.Group
 	jwtsIssued      atomic.Uint64
 	keygen          chan struct{} // bounds the keys being made at once
-	ownSooner       chan struct{} // cap 1: the agent's own SVID is to be renewed sooner than it was
+	ownSooner       chan struct{} // the renewal of the agent's own SVID was moved forward
 	loaded          chan struct{} // closed once the state dir has been read: callers wait for it
 }
 
@@ -129,7 +133,7 @@ func New(cfg Config) (*Agent, error) {
 	bad := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{identity.ErrInvalid}, args...)...))
 	}
-	before, pin := cfg.recall()
+	before, pin := cfg.completeFromKeyFile()
 	if len(cfg.Servers) == 0 {
 		bad("no servers: give at least one member's host:port")
 	}
@@ -150,7 +154,7 @@ func New(cfg Config) (*Agent, error) {
 	if cfg.KeyType == "" {
 		cfg.KeyType = KeyP256
 	}
-	errs = append(errs, cfg.KeyType.check())
+	errs = append(errs, cfg.KeyType.validate())
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
@@ -186,7 +190,7 @@ func New(cfg Config) (*Agent, error) {
 	return a, nil
 }
 
-// firstTrust checks what verifies members at first contact.
+// firstTrust checks the pin and the bundle that verify members at first contact.
 func (a *Agent) firstTrust() error {
 	if a.cfg.Pin == "" && a.cfg.Bundle == nil && a.cfg.Roots == nil {
 		return fmt.Errorf("%w: nothing to verify members by: give a CA pin or a bundle", identity.ErrInvalid)
@@ -209,8 +213,8 @@ func (a *Agent) firstTrust() error {
 	return nil
 }
 
-// Run does the agent's work until ctx ends; it is called once. It returns nil then, or at once an error that no waiting would mend: the state
-// dir cannot be used, or a join token was refused and there is nothing to serve.
+// Run does the agent's work until ctx ends, and then returns nil. Call it once. It returns an error at once if retrying
+// cannot help: the state dir is unusable, or a join token was refused and there is nothing to serve.
 func (a *Agent) Run(ctx context.Context) error {
 	a.openKept()
 	defer a.kept.close()
@@ -222,7 +226,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		defer unlock.Close()
 		a.restore(wall())
 	} else {
-		a.cache.forget(wall())
+		a.cache.markUsesUnknown(wall())
 	}
 	a.resume(wall())
 	close(a.loaded)
@@ -246,9 +250,9 @@ func (a *Agent) Run(ctx context.Context) error {
 		a.finish(r, nil, stopped)
 	}
 	if a.state != nil {
-		a.persistDirty(true) // before the streams end: what is live now is what a restart should find
+		a.persistDirty(true) // before the streams end, so that a restart finds all SVIDs that are live now
 	}
-	a.keep()
+	a.saveKeyFile()
 	a.cache.endStreams(stopped)
 	if err != nil && !errors.Is(err, context.Canceled) {
 		return fmt.Errorf("running the agent: %w", err)
@@ -272,7 +276,7 @@ type Status struct {
 	Stats
 }
 
-// Stats are numbers for whoever watches many agents.
+// Stats are counters and gauges for monitoring.
 type Stats struct {
 	SVIDs         int       `json:"svids"`                 // held for workloads
 	FirstExpiry   time.Time `json:"first_expiry,omitzero"` // of those
@@ -280,8 +284,8 @@ type Stats struct {
 	X509Issued    uint64    `json:"x509_issued"`           // to this agent for workloads, since it started
 	JWTIssued     uint64    `json:"jwt_issued"`
 	Renewed       uint64    `json:"renewed"`        // workloads that were given newer SVIDs
-	Denied        uint64    `json:"denied"`         // questions about workloads to which a member said no
-	Failed        uint64    `json:"failed"`         // that no member answered, for workloads without an SVID
+	Denied        uint64    `json:"denied"`         // requests for workloads that a member refused
+	Failed        uint64    `json:"failed"`         // unanswered requests for workloads without an SVID
 	RenewalFailed uint64    `json:"renewal_failed"` // the same, for workloads that have one still
 	LateTokens    int       `json:"late_tokens"`    // workloads that are not renewed because their pods' tokens are not good at this time
 }
@@ -297,11 +301,11 @@ func (a *Agent) Status() Status {
 	}
 	s.Member, s.Revision = a.link.status()
 	if _, join := a.cfg.Credential.(*joinToken); join {
-		id := a.kept.storedID() // what only this process knows lets nobody in after a reboot
+		id := a.kept.storedID() // only an ID on disk readmits the agent after a reboot
 		known := id != "" && (s.ID == "" || s.ID == id)
 		s.LastingKey = &known
 	}
-	if u := a.saves.told.Load(); u != nil {
+	if u := a.saves.summary.Load(); u != nil {
 		s.Unsaved = u.files
 	}
 	s.Workloads, s.Streams = a.cache.counts()
@@ -317,13 +321,13 @@ func (a *Agent) Status() Status {
 // why not; live SVIDs are served all the same.
 func (a *Agent) Ready() error {
 	if a.cfg.Pod != nil {
-		return a.link.why()
+		return a.link.notReady()
 	}
 	if o := a.own.Load(); o == nil || !wall().Before(o.notAfter) {
-		if err := a.link.why(); err != nil {
+		if err := a.link.notReady(); err != nil {
 			return err
 		}
 		return fmt.Errorf("%w: the agent has no live SVID of its own yet", identity.ErrUnavailable)
 	}
-	return a.link.why()
+	return a.link.notReady()
 }

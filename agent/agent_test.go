@@ -110,7 +110,7 @@ func TestOneQuestionPerWorkload(t *testing.T) {
 		w := a.cache.byKey[cacheKey("key of web", []byte("web"))]
 		return w != nil && w.flight != nil
 	})
-	cancel() // who asked is gone; the answer is kept all the same
+	cancel() // the caller leaves, but the response is still cached
 	wg.Wait()
 	close(hang)
 	for range 20 {
@@ -183,7 +183,7 @@ func TestOddRequestDoesNotSpoilItsBatch(t *testing.T) {
 	wg.Wait()
 }
 
-// An agent that is over its limit is not asked to go elsewhere, and must not make many calls of one.
+// A rate-limited agent neither switches members nor splits its batch into many calls.
 func TestOverTheLimit(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -209,7 +209,7 @@ func TestOverTheLimit(t *testing.T) {
 		}
 		c.issueErr = nil
 	})
-	if err := a.link.why(); err != nil {
+	if err := a.link.notReady(); err != nil {
 		t.Errorf("the member was given up: %v", err)
 	}
 	current(t, a.Agent, caller("web"))
@@ -250,7 +250,7 @@ func TestChanged(t *testing.T) {
 	if u := w.next(); len(u.SVIDs) != 2 {
 		t.Fatalf("got %+v", u.SVIDs)
 	}
-	// The one without a caller cannot be asked about: it is forgotten, and whoever comes next asks anew.
+	// The workload without a caller has no evidence: it is dropped, and its next caller makes a new request.
 	eventually(t, "idle dropped", func() (ok bool) { c.locked(func() { ok = len(c.watched) == 1 }); return ok })
 	if n := a.Status().Workloads; n != 1 {
 		t.Errorf("%d workloads", n)
@@ -359,7 +359,7 @@ func TestBundlePush(t *testing.T) {
 	plain.quiet()
 }
 
-// A foreign bundle that comes with the SVID is there at the workload's first sight of it; the stream's word then counts.
+// A federated bundle that comes with the SVID is in the workload's first update. After that, the Sync stream decides.
 func TestFederatedBundleComesAlong(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -384,12 +384,12 @@ func TestFederatedBundleComesAlong(t *testing.T) {
 	if u := w.next(); u.Bundles[other.TrustDomain].Sequence != 8 {
 		t.Errorf("bundles: %+v", u.Bundles)
 	}
-	// What comes along with another SVID does not undo it.
+	// A bundle that comes with another SVID does not undo the push.
 	c.grant("second", testGrant{entry: "e-s", id: "spiffe://example.org/second", federates: []string{"other.org"}})
 	if u := watchUpdates(t, a.Agent, caller("second")).next(); u.Bundles[other.TrustDomain].Sequence != 8 {
 		t.Errorf("bundles: %+v", u.Bundles)
 	}
-	// A stream that is new says nothing of a trust domain before it was told of the workloads: what is held stays.
+	// A new stream mentions no trust domain until the member knows the workloads. The held bundles stay.
 	push()
 	w.quiet()
 	// A member that lags brings no bundle back.
@@ -415,7 +415,7 @@ func TestFederatedBundleComesAlong(t *testing.T) {
 	}
 }
 
-// A member that passes off a bundle as our own trust domain's by that way is not believed.
+// The agent ignores a federated bundle that claims to be of our own trust domain.
 func TestFederatedBundleOfOurOwn(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")

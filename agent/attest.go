@@ -9,9 +9,9 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// attest proves the node by what the agent has to show. Evidence that is good again and again is shown again. Of an agent
-// that joined by a token, that is its lasting key; a token that may be unspent goes before it: an operator has made that for
-// an agent that is to be another.
+// attest attests the node. Reusable evidence is simply presented again. An agent that joined by a token uses its
+// lasting key, but first tries any token that may be unspent, because an operator creates one to give the agent a new
+// identity.
 func (a *Agent) attest(ctx context.Context, patience time.Duration) error {
 	join, ok := a.cfg.Credential.(*joinToken)
 	if !ok {
@@ -20,12 +20,12 @@ func (a *Agent) attest(ctx context.Context, patience time.Duration) error {
 	token, err := join.read()
 	if err == nil {
 		a.token.Store(&token)
-		join = JoinToken(token.Secret).(*joinToken) // this very one, whatever the file has next
+		join = JoinToken(token.Secret).(*joinToken) // keep this token even if the file changes
 	}
 	lasting := a.kept.credential("")
 	var refused error
 	if lasting == nil || err == nil && !a.kept.spent(token.Secret) {
-		refused = a.attestAnew(ctx, join, token.Secret, patience)
+		refused = a.attestByToken(ctx, join, token.Secret, patience)
 		if refused == nil {
 			a.kept.spend(token.Secret)
 			return nil
@@ -45,9 +45,10 @@ func (a *Agent) attest(ctx context.Context, patience time.Duration) error {
 	return fmt.Errorf("%w; and %w", refused, err)
 }
 
-// attestAnew shows a join token. One that was used may have been so by this very agent, which never heard the answer: its key tells.
-func (a *Agent) attestAnew(ctx context.Context, join *joinToken, secret string, patience time.Duration) error {
-	a.kept.joins(ctx, secret)
+// attestByToken presents a join token. If the token is spent, this agent may have spent it and lost the response, so it
+// then tries its lasting key.
+func (a *Agent) attestByToken(ctx context.Context, join *joinToken, secret string, patience time.Duration) error {
+	a.kept.beginJoin(ctx, secret)
 	refused := a.attestBy(ctx, join, patience)
 	if refused == nil {
 		return nil
@@ -63,17 +64,17 @@ func (a *Agent) attestAnew(ctx context.Context, join *joinToken, secret string, 
 			}
 		}
 	}
-	a.kept.stays()
+	a.kept.abortJoin()
 	return refused
 }
 
-// returns reports whether the agent could be let in without an operator if it had no SVID.
-func (a *Agent) returns() bool { return a.cfg.Credential.reusable() || a.kept.id() != "" }
+// canReattest reports whether the agent could be readmitted without an SVID and without an operator.
+func (a *Agent) canReattest() bool { return a.cfg.Credential.reusable() || a.kept.id() != "" }
 
-// maxRefused is how much longer than others an agent waits before its next try that needs a new join token.
+// maxRefused multiplies the backoff of an agent that needs a new join token.
 const maxRefused = 6
 
-// pause waits before the next round. Who was refused and has nothing new to show does not press; a new join token ends the pause.
+// pause waits before the next round. An agent whose join token was refused waits longer, but a new token ends the wait.
 func (a *Agent) pause(ctx context.Context, err error, rounds int) {
 	join, ok := a.cfg.Credential.(*joinToken)
 	if !ok || transient(err) {

@@ -13,15 +13,16 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// This file is about a node whose clock is not the members': some seconds must cost nothing, and more must be said, and lose nothing.
+// This file handles clock skew between the node and the members. A few seconds must do no harm. More must be reported,
+// and must lose no state.
 
-// clockApart is how far two clocks must be apart to be worth a word: certificates tell whole seconds.
+// clockApart is the least skew that is reported. Certificates have a resolution of one second.
 const clockApart = 5 * time.Second
 
-// errEarly is wrapped where what begins too far in the future to be used will be good once the clock is right.
+// errEarly marks a certificate that begins too far in the future, and will be usable once the clock is right.
 var errEarly = errors.New("not valid yet")
 
-// begins is when a chain's leaf is valid from; zero where it cannot be read.
+// begins returns the NotBefore of a chain's leaf, or zero if the leaf cannot be parsed.
 func begins(chain [][]byte) time.Time {
 	if len(chain) == 0 {
 		return time.Time{}
@@ -47,15 +48,15 @@ func clockHint(c *x509.Certificate, now time.Time) string {
 // memberClock is how far the clock of the member that answered last is ahead of this node's.
 type memberClock struct{ off atomic.Int64 }
 
-// answered takes an SVID that a member signed between a question and now: it begins identity.Backdate before that. What lies between cannot
-// be told apart from the time that the answer took.
+// answered estimates the skew from an SVID that a member signed between asked and now, backdated by identity.Backdate.
+// Skew within that interval cannot be distinguished from latency.
 func (m *memberClock) answered(notBefore, asked, now time.Time) {
-	told, off := notBefore.Add(identity.Backdate+time.Second/2), time.Duration(0) // it was cut to the second
+	signed, off := notBefore.Add(identity.Backdate+time.Second/2), time.Duration(0) // it was cut to the second
 	switch {
-	case told.After(now):
-		off = told.Sub(now)
-	case told.Before(asked):
-		off = told.Sub(asked)
+	case signed.After(now):
+		off = signed.Sub(now)
+	case signed.Before(asked):
+		off = signed.Sub(asked)
 	}
 	m.off.Store(int64(off))
 }
@@ -69,7 +70,7 @@ func (m *memberClock) issued(svids []identity.X509SVID, asked time.Time) {
 // wasSet takes a step of this node's clock into account.
 func (m *memberClock) wasSet(by time.Duration) { m.off.Add(-int64(by)) }
 
-// note is what an operator should know of it; empty: nothing.
+// note describes the skew for operators. It is empty if the skew is small.
 func (m *memberClock) note() string {
 	off := time.Duration(m.off.Load())
 	if off.Abs() < clockApart {
@@ -82,7 +83,8 @@ func (m *memberClock) note() string {
 	return fmt.Sprintf("this node's clock is about %v %s the member's: is it kept by NTP? With more than %v between them certificates count as not valid yet, or as expired", off.Abs().Round(time.Second), how, madeAhead)
 }
 
-// early is files of workloads whose SVIDs were made by a clock that is ahead of this node's: the one that is wrong may be set.
+// early lists the state files whose SVIDs are not valid yet by this node's clock. They are kept because the wrong clock
+// may be corrected.
 type early struct {
 	mu    sync.Mutex
 	paths []string
@@ -94,7 +96,7 @@ func (e *early) add(path string) {
 	e.paths = append(e.paths, path)
 }
 
-func (e *early) take() []string {
+func (e *early) takePaths() []string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	out := e.paths
@@ -102,17 +104,17 @@ func (e *early) take() []string {
 	return out
 }
 
-// restoreEarly tries again to restore what was too early.
+// restoreEarly retries the files whose SVIDs were not valid yet.
 func (a *Agent) restoreEarly(now time.Time) {
 	t := a.trust.Load()
-	for _, path := range a.early.take() {
+	for _, path := range a.early.takePaths() {
 		if err := a.restoreWorkload(path, t, now); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			a.notRestored(path, err)
 		}
 	}
 }
 
-// notRestored keeps a file that may yet be good, and removes another.
+// notRestored keeps a file that may become valid, and removes any other.
 func (a *Agent) notRestored(path string, err error) {
 	if errors.Is(err, errEarly) {
 		a.early.add(path)

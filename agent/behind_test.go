@@ -103,7 +103,8 @@ func (c *cluster) leave(t *testing.T, a *Agent, clock time.Duration, workloads .
 	}
 }
 
-// TestRestartWithAWrongClock: what is not valid yet by a clock that will be set is there when it was set, and until then the cause is told.
+// TestRestartWithAWrongClock: SVIDs that are not valid yet are restored once the clock is corrected. Until then the
+// agent reports the cause.
 func TestRestartWithAWrongClock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

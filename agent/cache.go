@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// workload is one caller with an identity, or with a question about one under way. Its fields are owned by cache.mu, but for
-// who, which never changes; the slices' contents are immutable and shared with whoever was sent them.
+// workload is one caller that has an identity or a pending request. cache.mu guards all fields except who, which never
+// changes. The contents of the slices are immutable and shared with their recipients.
 type workload struct {
 	who       string // attestor.Workload.Key
 	key       string // see cacheKey
@@ -27,15 +27,15 @@ type workload struct {
 	selectors []string // as the member accepted them
 	update    *identity.Update
 	renewAt   time.Time
-	// changedAt is when a member last said that the entries changed, zero when an answer has been had since; an answer
-	// counts if it was decided on minRevision or later.
+	// changedAt is when a member reported that the entries changed; zero once a response has followed. A response
+	// counts only if it was decided at minRevision or later.
 	changedAt   time.Time
 	minRevision uint64
-	ended       uint64   // as of which revision it has lost an entry: an older answer would give that back
+	ended       uint64   // the revision at which it lost an entry, which an older response would restore
 	refused     *refusal // instead of an identity; never changed
 	epoch       uint64   // of the JWTs that belong to it; replaced on a change
 	streams     []*stream
-	handed      bool // somebody was given svids; who asks for JWT-SVIDs alone is not
+	handed      bool // a caller has received svids; requests for JWT-SVIDs do not count
 	flight      *flight
 	late        *lateToken // refused when the workload was to be renewed; nil: none was
 	gone        error      // why it was dropped; it is in no map then
@@ -43,14 +43,14 @@ type workload struct {
 	index       int        // in the heap; -1: not there
 }
 
-// cacheKey is what an identity is found by: the workload and, for a pod, the token that a member took for it. The agent
-// cannot verify a token, and a process outside of pods may be able to give its cgroup the name of one. So whoever
-// looks like a pod but shows another token than the one that was verified must not get what is held for it, nor, by
-// being refused, end it: he is another workload until a member has said that he is the same.
+// cacheKey returns the key under which an identity is cached: the workload and, for a pod, the token that a member
+// accepted. The agent cannot verify tokens, and a plain process may be able to name its cgroup after a pod. A caller
+// that looks like a pod but presents a different token must neither get the pod's identity nor end it by being refused.
+// It therefore counts as another workload until a member confirms it.
 //
-// A volume is known without its token: nobody reaches its socket but the pod that the kubelet mounted it into, and nobody but the kubelet
-// hands over its token. So what is held for it is served also when there is no token, as after a restart of the agent; a new
-// question needs one (see tokenNeeded).
+// A volume's key omits the token, because only its pod can reach the socket and only the kubelet supplies the token.
+// Its cached identity is thus served even without a token, as after a restart of the agent. A new request does need one
+// (see tokenNeeded).
 func cacheKey(who string, token []byte) string {
 	if len(token) == 0 || attestor.IsVolume(who) {
 		return who
@@ -59,8 +59,8 @@ func cacheKey(who string, token []byte) string {
 	return who + tokenMark + hex.EncodeToString(h[:16])
 }
 
-// tokenNeeded is why a volume whose token is not here can be served what is held for it, and nothing new: without a token it would be asked
-// for as a plain process.
+// tokenNeeded returns an error for a volume that has no token yet. Such a volume is served only from the cache, because
+// a member would take a request without a token for that of a plain process.
 func tokenNeeded(who string, token []byte) error {
 	if attestor.IsVolume(who) && len(token) == 0 {
 		return fmt.Errorf("%w: the kubelet has not handed over the pod's token since this agent started: it does within some two minutes", identity.ErrUnavailable)
@@ -78,13 +78,13 @@ type stream struct {
 	gone   error
 }
 
-// flight is one question to a member, and who waits for it.
+// flight is one pending request to a member, shared by all its waiters.
 type flight struct {
 	done chan struct{}
 	err  error // set before done is closed
 }
 
-// live reports whether an SVID that may be handed out is there.
+// live reports whether the workload has SVIDs that may be handed out.
 func (w *workload) live(now time.Time) bool {
 	return len(w.svids) > 0 && w.changedAt.IsZero() && now.Before(w.expires())
 }
@@ -111,15 +111,15 @@ type cache struct {
 	streams  int
 	uses     uses
 	issuer   [][]byte          // the last issuer chain: SVIDs share it
-	told     Stats             // what is counted as it happens
-	past     map[string]uint64 // by key: as of which revision a workload had no identity any more
+	counters Stats             // the event counters
+	past     map[string]uint64 // by key: the revision at which a workload lost its identity
 
-	rearm chan struct{} // cap 1: the first timer may have changed
+	rearm chan struct{} // the first timer may have changed
 
 	unwatched map[uint64]struct{} // handles that the member is to be told about
 	watchWake chan struct{}       // of the session; nil without one
 
-	pod      bool // that alone is served, see Config.Pod
+	pod      bool // only one pod is served; see Config.Pod
 	persist  bool // there is a state dir
 	unsaved  unsaved
 	saveWake chan struct{} // cap 1
@@ -137,9 +137,9 @@ func (c *cache) init(persist bool) {
 	c.saveWake = make(chan struct{}, 1)
 }
 
-// find returns the workload of a key. If it can be served as it stands there is no flight; otherwise the flight is the
-// question about it, which the caller must launch if it is his. With nobody to ask (alone), what is live is served past
-// half-life too.
+// find returns the workload of a key. f is nil if the workload can be answered from the cache. Otherwise f is its
+// pending request, which the caller must launch if mine is set. If no member is reachable (alone), live SVIDs are
+// served past their half-life.
 func (c *cache) find(key string, now time.Time, alone bool) (w *workload, f *flight, mine bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -157,7 +157,7 @@ func (c *cache) find(key string, now time.Time, alone bool) (w *workload, f *fli
 	if w.live(now) && (alone || now.Before(w.renewAt)) {
 		return w, nil, false
 	}
-	f, mine = w.begin()
+	f, mine = w.beginFlight()
 	return w, f, mine
 }
 
@@ -176,21 +176,21 @@ func (c *cache) newEpoch(w *workload) {
 	w.epoch = c.epochs
 }
 
-func (w *workload) begin() (f *flight, mine bool) {
+func (w *workload) beginFlight() (f *flight, mine bool) {
 	if w.flight == nil {
 		w.flight, mine = &flight{done: make(chan struct{})}, true
 	}
 	return w.flight, mine
 }
 
-// again starts a question for a renewal; nil if one is under way or the workload is gone.
-func (c *cache) again(w *workload) *flight {
+// beginRenewal starts a flight for a renewal. It returns nil if one is pending or the workload is gone.
+func (c *cache) beginRenewal(w *workload) *flight {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if w.gone != nil || w.flight != nil {
 		return nil
 	}
-	f, _ := w.begin()
+	f, _ := w.beginFlight()
 	return f
 }
 
@@ -201,16 +201,16 @@ func (c *cache) usable(w *workload, now time.Time) bool {
 	return w.gone == nil && w.live(now)
 }
 
-// settle takes the answer to a flight; key is what the evidence that was shown makes of the workload.
-func (c *cache) settle(w *workload, f *flight, key string, res *issued, now time.Time) {
+// finishFlight applies the response to a flight. key is the cache key for the evidence that was sent.
+func (c *cache) finishFlight(w *workload, f *flight, key string, res *issued, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	w.flight = nil
 	switch {
 	case w.gone != nil:
 		f.err = w.gone
-	case res.revision != 0 && res.revision < w.since() && (res.err == nil || !transient(res.err)):
-		// Decided before the change that a member told of, or by a member that lags: it cannot be known to still hold.
+	case res.revision != 0 && res.revision < w.knownRevision() && (res.err == nil || !transient(res.err)):
+		// The response predates a reported change, or comes from a lagging member, so it may be out of date.
 		f.err = fmt.Errorf("%w: the entries have changed and the member that answered does not know it yet", identity.ErrUnavailable)
 		if len(w.svids) == 0 {
 			c.drop(w, f.err)
@@ -218,9 +218,9 @@ func (c *cache) settle(w *workload, f *flight, key string, res *issued, now time
 			c.schedule(w, c.retryAt(w, now))
 		}
 	case res.err == nil:
-		c.told.X509Issued += uint64(len(res.svids))
+		c.counters.X509Issued += uint64(len(res.svids))
 		if len(w.svids) > 0 {
-			c.told.Renewed++
+			c.counters.Renewed++
 		}
 		c.rename(w, key)
 		if lost(w.svids, res.svids) {
@@ -234,23 +234,23 @@ func (c *cache) settle(w *workload, f *flight, key string, res *issued, now time
 			w.renewAt = now.Add(lagging) // the member that answered does not know yet
 		}
 		c.schedule(w, w.renewAt)
-		c.tell(w)
+		c.wakeStreams(w)
 		c.watch(w.handle)
 		c.save(w.key)
-	case !w.keeps(res.err):
-		c.told.Denied++
+	case !w.keepsIdentity(res.err):
+		c.counters.Denied++
 		f.err = denied(res.err)
 		c.drop(w, f.err)
-		c.ends(key, res.revision)
+		c.recordEnd(key, res.revision)
 		if !errors.Is(res.err, identity.ErrWrongTime) { // the next token may come any moment
 			c.refuse(key, res.selectors, f.err, now)
 		}
 	case len(w.svids) == 0:
-		c.told.Failed++
+		c.counters.Failed++
 		f.err = unavailable(res.err)
 		c.drop(w, f.err)
 	default:
-		c.told.RenewalFailed++
+		c.counters.RenewalFailed++
 		f.err = unavailable(res.err)
 		c.schedule(w, c.retryAt(w, now))
 		c.awaitToken(w, res, now)
@@ -258,9 +258,9 @@ func (c *cache) settle(w *workload, f *flight, key string, res *issued, now time
 	close(f.done)
 }
 
-// rename follows a pod's token: the kubelet has replaced it, and a member took the new one.
+// rename moves a workload to a new key after the kubelet replaced its token and a member accepted the new one.
 func (c *cache) rename(w *workload, key string) {
-	if w.key == key || c.byKey[key] != nil { // somebody came with it before: then there are two, until one is done
+	if w.key == key || c.byKey[key] != nil { // another caller used the new token first: both entries stay until one ends
 		return
 	}
 	delete(c.byKey, w.key)
@@ -269,7 +269,7 @@ func (c *cache) rename(w *workload, key string) {
 	c.byKey[key] = w
 }
 
-// retryAt is when to ask again after a question that had no answer.
+// retryAt returns when to repeat an unanswered request.
 func (c *cache) retryAt(w *workload, now time.Time) time.Time {
 	if !w.changedAt.IsZero() {
 		return now.Add(changedRetry)
@@ -277,7 +277,7 @@ func (c *cache) retryAt(w *workload, now time.Time) time.Time {
 	return now.Add(retryIn(now, w.expires()))
 }
 
-// denied is a definite no in the form that a workload gets it in.
+// denied wraps a final refusal as the error that a workload receives.
 func denied(err error) error {
 	if errors.Is(err, identity.ErrDenied) {
 		return err
@@ -285,7 +285,7 @@ func denied(err error) error {
 	return fmt.Errorf("%w: %v", identity.ErrDenied, err)
 }
 
-// unavailable is a failure that says nothing about the workload in the form that a workload gets it in.
+// unavailable wraps a failure that is not about the workload as the error that the workload receives.
 func unavailable(err error) error {
 	if errors.Is(err, identity.ErrUnavailable) {
 		return err
@@ -306,22 +306,22 @@ func (c *cache) drop(w *workload, why error) {
 	}
 	if w.refused != nil {
 		close(w.refused.over)
-		if w.refused.told {
+		if w.refused.watched {
 			c.watch(w.handle)
 		}
 	}
 	if len(w.svids) > 0 {
 		c.count(w.svids, -1)
 		if w.handed {
-			c.strays(w.svids)
+			c.countDetached(w.svids)
 		}
 		c.watch(w.handle)
 		c.save(w.key)
 	}
-	c.tell(w)
+	c.wakeStreams(w)
 }
 
-// lagging is how long after an answer under a tainted authority the next question is asked.
+// lagging is the delay before a retry when a member has signed under a tainted authority.
 const lagging = time.Second
 
 func (c *cache) dropAll(why error) (n int) {
@@ -336,7 +336,7 @@ func (c *cache) dropAll(why error) (n int) {
 	return n
 }
 
-// endStreams ends every open call at the agent's own end, and keeps what the state dir has.
+// endStreams ends every open call when the agent stops. It leaves the state dir unchanged.
 func (c *cache) endStreams(why error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -348,19 +348,19 @@ func (c *cache) endStreams(why error) {
 	}
 }
 
-// changed is told by a member: the entries are no longer those that these workloads' SVIDs were issued by, as of
-// revision. Without a live caller there is no evidence to ask with, so the workload is forgotten until somebody comes.
+// changed handles a member's report that these workloads' entries changed at revision. A workload without a connected
+// caller has no evidence for a new request, so it is dropped until a caller returns.
 func (c *cache) changed(handles []uint64, revision uint64, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, h := range handles {
 		w := c.byHandle[h]
-		if w == nil || revision < w.since() { // of before what the workload has: the member lags
+		if w == nil || revision < w.knownRevision() { // the report is older than the workload's state: the member lags
 			continue
 		}
 		c.newEpoch(w)
 		if len(w.streams) == 0 && w.flight == nil {
-			c.ends(w.key, revision)
+			c.recordEnd(w.key, revision)
 			c.drop(w, fmt.Errorf("%w: its entries have changed: ask again", identity.ErrUnavailable))
 			continue
 		}
@@ -368,12 +368,12 @@ func (c *cache) changed(handles []uint64, revision uint64, now time.Time) {
 		if w.changedAt.IsZero() {
 			w.changedAt = now
 		}
-		c.save(w.key) // not over a restart either
+		c.save(w.key) // a restart must not restore the old SVIDs either
 		c.schedule(w, now)
 	}
 }
 
-// ended is told by a member: these workloads' pods are gone.
+// ended handles a member's report that these workloads' pods are gone.
 func (c *cache) ended(handles []uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -392,8 +392,8 @@ func (c *cache) attach(w *workload, s *stream) error {
 		return w.gone
 	}
 	w.streams, w.handed = append(w.streams, s), true
-	// Past half-life, and its timer went off when nobody was there to ask for it: served because no member could be asked, it
-	// must be renewed as soon as one can.
+	// The SVID is past half-life, and its timer fired while no caller was connected. It is served only because no
+	// member was reachable, so it must be renewed as soon as one is.
 	if now := wall(); w.flight == nil && w.live(now) && !now.Before(w.renewAt) {
 		if at := c.retryAt(w, now); at.Before(w.due) {
 			c.schedule(w, at)
@@ -409,7 +409,7 @@ func (c *cache) detach(w *workload, s *stream) {
 	if i := slices.Index(w.streams, s); i >= 0 {
 		w.streams = slices.Delete(w.streams, i, i+1)
 		if w.gone == nil {
-			c.strays(w.svids) // who leaves may go on using what he has
+			c.countDetached(w.svids) // the caller may keep using its SVIDs after it disconnects
 		}
 		if len(w.streams) == 0 {
 			w.streams = nil
@@ -418,7 +418,7 @@ func (c *cache) detach(w *workload, s *stream) {
 	}
 }
 
-// endStream ends one stream, whose caller is not what it was.
+// endStream ends one stream whose caller no longer attests as the same workload.
 func (c *cache) endStream(s *stream, why error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -426,7 +426,7 @@ func (c *cache) endStream(s *stream, why error) {
 	wake(s.wake)
 }
 
-// current is what a workload is to see now. It is the same pointer as before as long as nothing has changed. s may be nil.
+// current returns the workload's current update. The pointer stays the same until something changes. s may be nil.
 func (c *cache) current(w *workload, s *stream, t *trust) (*identity.Update, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -450,8 +450,8 @@ func (c *cache) current(w *workload, s *stream, t *trust) (*identity.Update, err
 	return w.update, nil
 }
 
-// tell wakes the workload's streams.
-func (c *cache) tell(w *workload) {
+// wakeStreams wakes the workload's streams.
+func (c *cache) wakeStreams(w *workload) {
 	for _, s := range w.streams {
 		wake(s.wake)
 	}
@@ -462,7 +462,7 @@ func (c *cache) bundlesChanged() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, w := range c.byKey {
-		c.tell(w)
+		c.wakeStreams(w)
 	}
 	c.unsaved.bundles = true
 	wake(c.saveWake)
@@ -498,7 +498,7 @@ func (c *cache) counts() (workloads, streams int) {
 func (c *cache) stats() Stats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := c.told
+	s := c.counters
 	s.LateTokens, _ = c.countLate()
 	for _, w := range c.byKey {
 		s.SVIDs += len(w.svids)

@@ -3,32 +3,34 @@ package agent
 import "time"
 
 const (
-	// lookAtClock is how often the wall clock is looked at while a timer waits: timers run by the monotonic clock, which stands still
-	// while the machine sleeps and knows nothing of a step.
-	lookAtClock = 30 * time.Second
-	// madeAhead is how far in the future an SVID must begin to have been made by a clock that was ahead; less is two clocks' difference.
+	// checkClockEvery is how often a waiting timer checks the wall clock. Timers use the monotonic clock, which stops while
+	// the machine sleeps and ignores clock steps.
+	checkClockEvery = 30 * time.Second
+	// madeAhead is the largest ordinary skew. An SVID that begins further in the future was signed by a clock that was
+	// ahead.
 	madeAhead = time.Minute
-	// setBack is how far the wall clock must have gone back against the monotonic one for all that was reckoned by it to be looked at again.
+	// setBack is how far the wall clock must step back before all renewal times are recomputed.
 	setBack = 5 * time.Second
 )
 
-// wall is the time by the wall clock alone, which decides what has ended. time.Now has a reading of the monotonic clock beside it, and
-// comparisons of two of those go by that.
+// wall returns the wall clock time, which decides expiry. It strips the monotonic reading of time.Now, which
+// comparisons would otherwise use.
 func wall() time.Time { return time.Now().Round(0) }
 
-// ahead reports whether what begins then was made by a clock that was ahead.
+// ahead reports whether a certificate that begins at notBefore was signed by a clock that was ahead.
 func ahead(notBefore, now time.Time) bool { return notBefore.After(now.Add(madeAhead)) }
 
-// since is the time to judge a certificate by that begins at notBefore: now, or that moment if it is so near that two clocks differ. The
-// certificate will be valid before it matters, and an agent whose clock is some seconds behind would have none else.
-func since(notBefore, now time.Time) time.Time {
+// verifyTime returns the time at which to verify a certificate: now, or notBefore if that is within the ordinary skew. The
+// certificate will be valid before it matters, and an agent whose clock is a few seconds behind would otherwise get
+// none.
+func verifyTime(notBefore, now time.Time) time.Time {
 	if notBefore.After(now) && !ahead(notBefore, now) {
 		return notBefore
 	}
 	return now
 }
 
-// stepped tells steps of the wall clock backwards.
+// stepped detects backward steps of the wall clock.
 type stepped struct{ last time.Time }
 
 // back reports whether the wall clock was set back since it was asked last.
@@ -38,13 +40,13 @@ func (s *stepped) back() bool {
 	return !s.last.IsZero() && now.Round(0).Sub(s.last.Round(0)) < now.Sub(s.last)-setBack
 }
 
-// reckonAnew is called when the wall clock was set back: what was to be renewed by the time that it told before would be renewed
-// late, and what begins in the future is of no use to anybody and is renewed now.
-func (c *cache) reckonAnew(now time.Time) {
+// rescheduleAll recomputes the renewal times after the wall clock was set back, because the old times would be too late.
+// An SVID that now begins in the future is useless, and is renewed at once.
+func (c *cache) rescheduleAll(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, w := range c.byKey {
-		if w.refused != nil { // for what the clock makes of a moment
+		if w.refused != nil { // the step would prolong the cached refusal
 			c.drop(w, w.refused.err)
 		}
 		if len(w.svids) == 0 {

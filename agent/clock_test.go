@@ -103,7 +103,7 @@ func TestFleetIsTold(t *testing.T) {
 // TestBackoff: agents of a large cluster spread their return over what the members can serve.
 func TestBackoff(t *testing.T) {
 	a := &Agent{}
-	for agents, most := range map[uint32]time.Duration{0: maxBackoff, 1000: maxBackoff, 5000: 45 * time.Second, 1 << 31: mostBackoff} {
+	for agents, most := range map[uint32]time.Duration{0: maxBackoff, 1000: maxBackoff, 5000: 45 * time.Second, 1 << 31: maxFleetBackoff} {
 		a.fleet.Store(agents)
 		if d := a.backoff(0); d > 100*time.Millisecond {
 			t.Errorf("%d agents, the first wait: %v", agents, d)
@@ -220,8 +220,8 @@ func TestRenewsOnceAMemberIsBack(t *testing.T) {
 	})
 }
 
-// TestStreamOpenedInAnOutageIsRenewed: past half-life nobody was there, so nothing was asked; whoever then comes while no
-// member can be asked is served what there is, and must not be left with it until it expires.
+// TestStreamOpenedInAnOutageIsRenewed: an SVID without a caller passes its half-life unrenewed. A caller that arrives
+// during an outage gets it, and must get a new one before it expires.
 func TestStreamOpenedInAnOutageIsRenewed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, a1, a := withSpare(t)
@@ -453,7 +453,7 @@ func TestJWTCacheUntilHalfLife(t *testing.T) {
 	})
 }
 
-// TestClockWasSet: what was made while a clock was wrong is not kept until the half of its life, once the clock is right.
+// TestClockWasSet: once the clock is corrected, SVIDs from the wrong time are replaced before their half-life.
 func TestClockWasSet(t *testing.T) {
 	for name, dates := range map[string]func(s *identity.X509SVID){
 		"ahead":  func(s *identity.X509SVID) { s.NotBefore, s.NotAfter = s.NotBefore.Add(day), s.NotAfter.Add(day) },
@@ -478,7 +478,7 @@ func TestClockWasSet(t *testing.T) {
 				a.clockWasSet(-day)
 				select {
 				case <-w.got:
-				case err := <-w.done: // who listens to what has ended asks again
+				case err := <-w.done: // a caller whose SVID has ended asks again
 					w.done <- err
 					if name == "ahead" {
 						t.Fatal(err)
@@ -492,7 +492,7 @@ func TestClockWasSet(t *testing.T) {
 	}
 }
 
-// TestClockSlightlyBehind: what members sign is not valid yet by the agent's clock, and will be before anybody has used it.
+// TestClockSlightlyBehind: the agent accepts SVIDs that become valid in a moment by its clock.
 func TestClockSlightlyBehind(t *testing.T) {
 	c := newCluster(t)
 	c.ca.fast = 50 * time.Second
@@ -515,8 +515,8 @@ func TestClockSlightlyBehind(t *testing.T) {
 	}
 }
 
-// TestClockWasSetAfterATry: nobody could renew what a wrong clock had made when the agent saw that the clock was set back. It is not to
-// wait for as long as what is live may.
+// TestClockWasSetAfterATry: the first renewal after the clock was set back fails. The agent must retry sooner than it
+// would for a live SVID.
 func TestClockWasSetAfterATry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -541,8 +541,8 @@ func TestClockWasSetAfterATry(t *testing.T) {
 	})
 }
 
-// TestMadeByAWrongClockAndNobodyThere: members whose clocks were wrong as well cannot sign until they have another authority. What nobody
-// takes is replaced as soon as one can.
+// TestMadeByAWrongClockAndNobodyThere: members whose clocks were also wrong cannot sign until they have a new
+// authority. Unusable SVIDs are replaced as soon as one can.
 func TestMadeByAWrongClockAndNobodyThere(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, a1, a := withSpare(t)

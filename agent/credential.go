@@ -12,8 +12,8 @@ import (
 
 // Credential is how an agent proves its node: JoinToken, KubeToken or X509Pop.
 type Credential interface {
-	// begin makes the evidence anew, since what it is read from may have changed. prove answers a challenge for the
-	// public key; nil for a kind without one.
+	// begin reads the evidence again, because its source may have changed. prove answers a challenge for the public
+	// key. It is nil for a kind without challenges.
 	begin() (b *nodev1.AttestRequest_Begin, prove func(challenge, public []byte) ([]byte, error), err error)
 	// reusable: the same credential works again.
 	reusable() bool
@@ -26,8 +26,8 @@ func JoinToken(secret string) Credential {
 	return JoinTokens(func() (node.Token, error) { return node.Token{Secret: secret}, nil })
 }
 
-// JoinTokens is JoinToken of the token that read returns. It is called at each attestation, since an operator may have made
-// a new one; its addresses and its pin, if it has any, count beside Config.Servers and before Config.Pin.
+// JoinTokens is like JoinToken, but calls read at each attestation, because an operator may have created a new token.
+// The token's addresses add to Config.Servers, and its pin overrides Config.Pin.
 func JoinTokens(read func() (node.Token, error)) Credential { return &joinToken{read: read} }
 
 // KubeToken proves the node by the service account token of the agent's own pod, in the kube cluster of that registered

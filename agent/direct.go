@@ -29,9 +29,9 @@ type DirectConfig struct {
 	Dial        func(ctx context.Context, address string) (net.Conn, error) // nil: TCP
 }
 
-// Direct asks the members in turn for the X.509-SVIDs of the pod that the token names, with a key made here. What comes back is
-// verified as an agent would. The error wraps identity.ErrDenied or ErrUnauthenticated for a refusal, ErrUnavailable when no
-// member answers, ErrInvalid for a bad configuration.
+// Direct asks the members in turn for the X.509-SVIDs of the token's pod, with a locally generated key. It verifies the
+// response as an agent would. The error wraps identity.ErrDenied or ErrUnauthenticated for a refusal, ErrUnavailable if
+// no member answers, and ErrInvalid for a bad configuration.
 func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 	var out *identity.Update
 	err := direct(ctx, cfg, func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType, seen memberSeen) error {
@@ -48,15 +48,15 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 		if len(resp.Results) != 1 {
 			return fmt.Errorf("%w: %d results for one request", errAnswer, len(resp.Results))
 		}
-		if e := resp.Results[0].GetError(); e != nil && e.Code != 0 { // decided, whether or not a bundle came along
-			res, err := takeResult(nil, resp.Results[0], nil, 0, key, time.Time{})
+		if e := resp.Results[0].GetError(); e != nil && e.Code != 0 { // a refusal counts even without a bundle
+			res, err := verifyResult(nil, resp.Results[0], nil, 0, key, time.Time{})
 			return errors.Join(err, res.err)
 		}
 		t, err := trustFromAnswer(resp.Bundle, seen.trustDomain(), resp.Federated...)
 		if err != nil {
 			return err
 		}
-		res, err := takeResult(t, resp.Results[0], resp.IssuerChain, resp.Revision, key, wall())
+		res, err := verifyResult(t, resp.Results[0], resp.IssuerChain, resp.Revision, key, wall())
 		if err = errors.Join(err, res.err); err != nil {
 			return err
 		}
@@ -89,7 +89,7 @@ func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string, id spif
 			return err
 		}
 		bundle = t.own
-		out, err = takeJWTs(t.jwt, resp.Svids, audience, id, wall())
+		out, err = verifyJWTs(t.jwt, resp.Svids, audience, id, wall())
 		return err
 	})
 	if err != nil {
@@ -125,7 +125,7 @@ func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	if len(cfg.Token) == 0 || len(cfg.Token) > identity.MaxTokenBytes {
 		return fmt.Errorf("asking a member directly: %w: the token has %d bytes: want 1 to %d", identity.ErrInvalid, len(cfg.Token), identity.MaxTokenBytes)
 	}
-	// An agent that is never run has all the rest: the checks of the configuration, the dialling, what verifies a member.
+	// An agent that is never run provides the configuration checks, the dialling and the verification of members.
 	a, err := New(Config{
 		TrustDomain: cfg.TrustDomain, Servers: cfg.Servers, Pin: cfg.Pin, Bundle: cfg.Bundle, Roots: cfg.Roots, KeyType: cfg.KeyType,
 		Credential: KubeToken("", nil), Log: cfg.Log, Dial: cfg.Dial,

@@ -72,26 +72,26 @@ func (a *Agent) notAttested(err error) error {
 	if errors.Is(err, identity.ErrDenied) {
 		a.dropAll(err)
 	}
-	if !a.returns() && a.own.Load() == nil && a.cache.empty() {
+	if !a.canReattest() && a.own.Load() == nil && a.cache.empty() {
 		return &fatalError{err}
 	}
 	return err
 }
 
-// notConnected decides what to do when no member took the agent's live SVID. Members that refuse it may take its
-// credential anew (it was evicted, or the authority is another one); it returns nil then.
+// notConnected decides what to do when no member accepted the agent's live SVID. The members may still accept its
+// credential, after an eviction or a change of authority. In that case it returns nil.
 func (a *Agent) notConnected(ctx context.Context, err error, rounds int) error {
-	// A TLS alert looks like a lost connection. So that an agent whose SVID no member accepts any more is not locked out,
-	// it tries its credential in some of the rounds where nobody refused either.
+	// A TLS alert looks like a lost connection. The agent therefore tries its credential in some rounds even without a
+	// refusal, so that an SVID that no member accepts cannot lock it out.
 	if a.cfg.Pod != nil {
 		if errors.Is(err, identity.ErrDenied) {
 			a.dropAll(err)
 		}
-		a.anew.Store(rounds%4 == 3)
+		a.recontact.Store(rounds%4 == 3)
 		return err
 	}
 	early := ahead(a.own.Load().tls.Leaf.NotBefore, wall()) // made while a clock was ahead: no member takes it
-	if !refused(err) && !early && !(a.returns() && rounds%4 == 3) {
+	if !refused(err) && !early && !(a.canReattest() && rounds%4 == 3) {
 		return err
 	}
 	again := a.attest(ctx, patience(rounds))
@@ -107,20 +107,20 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int) error {
 	return err
 }
 
-// dropAll is what being banned means: no identity that this agent obtained is served any more.
+// dropAll enforces a ban: it stops serving every identity that this agent obtained.
 func (a *Agent) dropAll(err error) {
 	if n := a.cache.dropAll(denied(fmt.Errorf("the cluster refuses this node's agent: %w", err))); n > 0 {
 		a.log.Error("the cluster refuses this agent: dropped every identity", "workloads", n, "error", err)
 	}
 }
 
-// serve uses the session until it ends and returns the address of the member it was with. When the agent's own SVID is
-// renewed it moves to a new connection, to any member: none outlives the SVID that opened it, and agents spread anew.
+// serve uses the session until it ends, and returns the member's address. After each renewal of its own SVID the agent
+// reconnects to any member, so that no connection outlives its SVID and agents rebalance.
 func (a *Agent) serve(ctx context.Context, s *session) (string, error) {
 	if err := a.adopt(s); err != nil {
 		return s.addr, err
 	}
-	a.cache.giveUp(a.trust.Load(), wall()) // what was to be replaced while there was nobody to ask
+	a.cache.replaceDistrusted(a.trust.Load(), wall()) // SVIDs that were due for replacement while no member was reachable
 	timer := time.NewTimer(a.untilRenewal())
 	defer timer.Stop()
 	for moves := 0; ; {
@@ -138,9 +138,9 @@ func (a *Agent) serve(ctx context.Context, s *session) (string, error) {
 		case <-timer.C:
 		case <-a.ownSooner:
 		}
-		looks := false // for a member that does not lag; without one it stays
+		looks := false // looking for a member that does not lag; stay if there is none
 
-		if o := a.own.Load(); a.cfg.Pod == nil && s.connectedAs.tls == o.tls { // what differs else is when to renew it
+		if o := a.own.Load(); a.cfg.Pod == nil && s.connectedAs.tls == o.tls { // the same certificate; only renewAt may differ
 			now := wall()
 			due := !now.Before(o.renewAt) || ahead(o.tls.Leaf.NotBefore, now)
 			if looks = !due; looks && !s.lags.Load() {
@@ -187,12 +187,12 @@ func (a *Agent) serve(ctx context.Context, s *session) (string, error) {
 	}
 }
 
-// untilRenewal is how long the connection is used as it is, before somebody looks again.
+// untilRenewal returns how long serve waits before it checks the connection again.
 func (a *Agent) untilRenewal() time.Duration {
 	if a.cfg.Pod != nil {
 		return podMove - spread(podMove/4)
 	}
-	return min(lookAtClock, a.own.Load().renewAt.Sub(wall()))
+	return min(checkClockEvery, a.own.Load().renewAt.Sub(wall()))
 }
 
 // adopt makes a session the agent's: its first state is applied, and its Sync stream runs.
@@ -202,7 +202,7 @@ func (a *Agent) adopt(s *session) error {
 		return err
 	}
 	s.first = nil
-	a.anew.Store(false)
+	a.recontact.Store(false)
 	a.cache.watchAll(s.wake)
 	s.start(a)
 	a.link.set(s, nil)
@@ -210,21 +210,20 @@ func (a *Agent) adopt(s *session) error {
 	return nil
 }
 
-// patience is how long a member has to answer after so many rounds in vain. Where this node or the members have far too much to do, what
-// takes a moment else takes many seconds, and giving up and beginning anew would never come to an end.
+// patience returns a member's time to answer after that many failed rounds. It grows because an overloaded node or
+// cluster can need many seconds, and with a fixed timeout no attempt would ever finish.
 func patience(rounds int) time.Duration {
-	return min(mostPatience, attemptTimeout<<min(rounds, 10))
+	return min(maxPatience, attemptTimeout<<min(rounds, 10))
 }
 
-// backoff is how long to wait after so many rounds: at random up to a limit that doubles, so that agents do not come back
-// in step. In a large cluster it goes further: members whom all agents ask within a few seconds have nobody's answer ready in time, and
-// who begins anew makes it more.
+// backoff returns the jittered, exponential wait after that many rounds. Its limit is higher in a large cluster: if all
+// agents connect within a few seconds, the members answer none in time, and the retries add to the load.
 func (a *Agent) backoff(rounds int) time.Duration {
 	limit := min(max(maxBackoff, a.returnTime()), 100*time.Millisecond<<min(rounds, 10))
 	return limit/2 + spread(limit/2)
 }
 
-// retryIn is when to try again to renew what ends at notAfter.
+// retryIn returns the delay before the next attempt to renew an SVID that expires at notAfter.
 func retryIn(now, notAfter time.Time) time.Duration {
 	d := min(max(notAfter.Sub(now)/10, 250*time.Millisecond), time.Minute)
 	return d/2 + spread(d/2)

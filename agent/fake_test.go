@@ -214,7 +214,7 @@ type member struct {
 	slowSync  time.Duration          // before its first message
 	dead      bool                   // answers no probe
 	hangIssue chan struct{}          // closed to let go
-	clock     time.Duration          // what it takes pods' tokens by is so much ahead; those that are none of pods are always good
+	clock     time.Duration          // skew of its clock for pod tokens; other tokens are always valid
 	judges    int                    // how many it was shown
 	lag       uint64                 // revisions behind
 	past      map[string][]testGrant // instead of the cluster's grants, as they were then

@@ -197,7 +197,7 @@ func TestContactVerify(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	// What is published now counts where the pin is that of an authority that is gone, and nothing else does.
+	// If the pinned authority is gone, only the currently published roots count.
 	other := newTestCA()
 	for name, tt := range map[string]struct {
 		published *x509.Certificate

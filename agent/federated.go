@@ -11,9 +11,9 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// notSpokenOf are the bundles of other trust domains that are held, that workloads need, and that a member's push says nothing
-// of: on a new stream the member has yet to be told of the workloads. What it says there is no bundle of is not among them.
-func (a *Agent) notSpokenOf(old *trust, pushed []*identity.Bundle, spokenOf []string) (kept []*identity.Bundle) {
+// unmentionedBundles returns the held federated bundles that workloads need and that a push does not mention. On a new stream,
+// the member does not know the workloads yet. A bundle that the member reports as absent is not returned.
+func (a *Agent) unmentionedBundles(old *trust, pushed []*identity.Bundle, spokenOf []string) (kept []*identity.Bundle) {
 	var needed map[spiffeid.TrustDomain]bool
 	for _, b := range old.federated() {
 		if slices.Contains(spokenOf, b.TrustDomain.Name()) || slices.ContainsFunc(pushed, func(p *identity.Bundle) bool { return p.TrustDomain == b.TrustDomain }) {
@@ -29,8 +29,8 @@ func (a *Agent) notSpokenOf(old *trust, pushed []*identity.Bundle, spokenOf []st
 	return kept
 }
 
-// addFederated takes up bundles that came with SVIDs, before the stream has them: those that the agent has already stay as they
-// are, for the stream's word is newer or will be.
+// addFederated adds the bundles that came with SVIDs, ahead of the Sync stream. Bundles that the agent already holds
+// stay unchanged, because the stream has delivered or will deliver a newer version.
 func (a *Agent) addFederated(more []*workloadv1.Bundle) error {
 	if len(more) == 0 {
 		return nil

@@ -45,7 +45,7 @@ func TestFirstReleaseState(t *testing.T) {
 	if n, _ := a.cache.counts(); n != 1 {
 		t.Errorf("%d workloads", n)
 	}
-	if until := a.cache.strayUses(now)["ea15b9f956e8b5629321d46d4124469bc4a71963"]; until.Day() != 19 {
+	if until := a.cache.detachedUses(now)["ea15b9f956e8b5629321d46d4124469bc4a71963"]; until.Day() != 19 {
 		t.Errorf("what programs have that are gone lasts until %v", until)
 	}
 	if !a.cache.uses.since.IsZero() {

@@ -101,7 +101,7 @@ func FuzzAnswer(f *testing.F) {
 			return
 		}
 		for _, r := range append(resp.Results, nil) {
-			res, err := takeResult(tr, r, resp.IssuerChain, resp.Revision, key, seedTime)
+			res, err := verifyResult(tr, r, resp.IssuerChain, resp.Revision, key, seedTime)
 			if err == nil && res.err == nil {
 				t.Errorf("taken: %+v", res)
 			}

@@ -27,7 +27,7 @@ func (c *cluster) at(a *Agent) (is *member, others []*member) {
 	return is, others
 }
 
-// renewNow has every identity be due.
+// renewNow makes every identity due for renewal.
 func renewNow(a *Agent) {
 	a.cache.mu.Lock()
 	defer a.cache.mu.Unlock()
@@ -69,8 +69,8 @@ func TestMemberThatLagsIsNotUsed(t *testing.T) {
 	w.quiet()
 }
 
-// Where no other member is left, one that lags renews what it knows. What it does not know yet is not taken away, and what was there
-// before does not come back.
+// If only a lagging member is left, it renews the entries that it knows. It neither removes newer identities nor
+// restores ended ones.
 func TestOnlyMemberThatLags(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -119,7 +119,7 @@ func TestOnlyMemberThatLags(t *testing.T) {
 	}
 }
 
-// After a restore or a recovery revisions are lower than those that agents have seen, and what they say counts all the same.
+// After a restore or a recovery, agents accept revisions lower than those that they have seen.
 func TestRevisionsBeginAnew(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -220,17 +220,18 @@ func TestRestartAfterARecovery(t *testing.T) {
 	currentErr(t, b.Agent, caller("stranger"), identity.ErrDenied)
 }
 
-// A rotation that an answer tells of before the push does makes no other history of a member that is a little behind.
+// If a response reveals a rotation before the push does, a slightly lagging member is not mistaken for a recovered
+// cluster.
 func TestRotationIsNoRecovery(t *testing.T) {
 	var l link
-	l.saw(101, 5)
+	l.recordRevision(101, 5)
 	push := func(revision, sequence uint64) *nodev1.SyncResponse {
 		return &nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_State{State: &nodev1.State{Bundles: &nodev1.State_Bundles{Own: &workloadv1.Bundle{Sequence: sequence}}}}}
 	}
-	if l.another(push(100, 6)) {
+	if l.isNewHistory(push(100, 6)) {
 		t.Error("a rotation is taken for a recovery")
 	}
-	if !l.another(push(100, 4+identity.RecoveredBy)) {
+	if !l.isNewHistory(push(100, 4+identity.RecoveredBy)) {
 		t.Error("a recovery is not known")
 	}
 }
@@ -244,7 +245,7 @@ func TestNewClusterHasItsOwnRevisions(t *testing.T) {
 		tr := must(newTrust(nil, td, &identity.Bundle{TrustDomain: td, Sequence: 1, X509: [][]byte{ca.root.Raw}}, nil))
 		a.setTrust(tr)
 		if ca == c.ca {
-			a.link.saw(5000, 1)
+			a.link.recordRevision(5000, 1)
 		}
 	}
 	if r := a.Status().Revision; r != 0 {
@@ -252,8 +253,8 @@ func TestNewClusterHasItsOwnRevisions(t *testing.T) {
 	}
 }
 
-// What a workload has lost does not come back by a member that lags: no SVID of either kind. It is not asked in a loop, nor is the connection
-// to it made anew while there is no better one.
+// A lagging member restores no lost identity, as X.509-SVID or JWT-SVID. The agent neither asks it in a loop nor
+// reconnects while there is no better member.
 func TestMemberThatLagsGivesNothingBack(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -336,7 +337,7 @@ func TestRefusalsAreForgottenWithTheClock(t *testing.T) {
 	var c cache
 	c.init(false)
 	c.refuse("web", nil, identity.ErrDenied, wall().Add(time.Hour))
-	c.reckonAnew(wall())
+	c.rescheduleAll(wall())
 	if len(c.byKey) != 0 {
 		t.Error("it is refused for an hour")
 	}

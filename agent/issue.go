@@ -29,11 +29,11 @@ type issued struct {
 	selectors []string // that the member accepted
 	revision  uint64
 	err       error
-	shown     [sha256.Size]byte // the token that it is the answer to
+	shown     [sha256.Size]byte // the hash of the token in the request
 }
 
-// issueQueue holds what is waiting. Workers take all there is, up to a batch: batches grow with the load and cost no
-// delay without it.
+// issueQueue holds the waiting requests. A worker takes all of them, up to a batch, so batches grow under load and add
+// no delay otherwise.
 type issueQueue struct {
 	mu      sync.Mutex
 	waiting []*issueRequest
@@ -54,7 +54,7 @@ func (q *issueQueue) put(r *issueRequest) bool {
 	return ok
 }
 
-func (q *issueQueue) take() []*issueRequest {
+func (q *issueQueue) takeBatch() []*issueRequest {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	n := min(len(q.waiting), identity.MaxBatch)
@@ -74,7 +74,7 @@ func (q *issueQueue) stop() []*issueRequest {
 	return out
 }
 
-// launch makes a key for the workload and queues the question. It returns before the answer; the flight has that.
+// launch generates a key for the workload and queues the request. It does not wait: the flight delivers the result.
 func (a *Agent) launch(ctx context.Context, w *workload, f *flight, ev identity.Evidence) {
 	var key keyPair
 	err := tokenNeeded(w.who, ev.Token)
@@ -97,7 +97,7 @@ func (a *Agent) launch(ctx context.Context, w *workload, f *flight, ev identity.
 	}
 }
 
-// newKey waits its turn, for as long as somebody asks: callers who come and go must leave no work behind.
+// newKey waits for its turn only until ctx ends, so that callers that leave do not leave work behind.
 func (a *Agent) newKey(ctx context.Context) (keyPair, error) {
 	select {
 	case a.keygen <- struct{}{}:
@@ -116,8 +116,8 @@ func (a *Agent) finish(r *issueRequest, res *issued, err error) {
 	res.shown = sha256.Sum256(r.evidence.Token)
 	clear(r.evidence.Token)
 	a.burst.answered()
-	a.cache.settle(r.w, r.f, r.cacheKey, res, wall())
-	a.tellLate(res.err)
+	a.cache.finishFlight(r.w, r.f, r.cacheKey, res, wall())
+	a.logLateTokens(res.err)
 }
 
 func (a *Agent) runIssuer(ctx context.Context, q *issueQueue) error {
@@ -127,7 +127,7 @@ func (a *Agent) runIssuer(ctx context.Context, q *issueQueue) error {
 			return nil
 		case <-q.wake:
 		}
-		for batch := q.take(); len(batch) > 0; batch = q.take() {
+		for batch := q.takeBatch(); len(batch) > 0; batch = q.takeBatch() {
 			if a.cfg.Pod == nil {
 				a.issueBatch(ctx, batch)
 				continue
@@ -155,8 +155,8 @@ func (a *Agent) issueBatch(ctx context.Context, batch []*issueRequest) {
 			a.clock.issued(results[i].svids, asked)
 			a.finish(r, &results[i], nil)
 		}
-	case len(batch) > 1 && a.link.why() == nil && ctx.Err() == nil && !errors.Is(err, identity.ErrExhausted):
-		// A member is there and did not take the batch: one odd request in it must not be the others' loss.
+	case len(batch) > 1 && a.link.notReady() == nil && ctx.Err() == nil && !errors.Is(err, identity.ErrExhausted):
+		// A connected member rejected the batch. One bad request must not fail the others.
 		a.log.Warn("a batch was not served: asking one by one", "requests", len(batch), "error", err)
 		for _, r := range batch {
 			a.issueBatch(ctx, []*issueRequest{r})
@@ -176,7 +176,7 @@ func (a *Agent) issueAt(ctx context.Context, s *session, batch []*issueRequest) 
 	}
 	resp, err := workloadv1.NewWorkloadClient(s.conn).IssueX509(ctx, req)
 	if err = api.FromStatus(err); err != nil && a.cfg.Pod != nil && !transient(err) {
-		return []issued{{err: s.verdict(err)}}, nil // a pod is told by the call's status what agents are told in a result
+		return []issued{{err: s.verdict(err)}}, nil // a sidecar gets its refusal as the call's status, not in a result
 	}
 	if err != nil {
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
@@ -192,7 +192,7 @@ func (a *Agent) issueAt(ctx context.Context, s *session, batch []*issueRequest) 
 	issuer := a.cache.intern(resp.IssuerChain)
 	out := make([]issued, len(batch))
 	for i, r := range batch {
-		if out[i], err = takeResult(t, resp.Results[i], issuer, resp.Revision, r.key, now); err != nil {
+		if out[i], err = verifyResult(t, resp.Results[i], issuer, resp.Revision, r.key, now); err != nil {
 			return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 		}
 		out[i].err = s.verdict(out[i].err)
@@ -204,12 +204,12 @@ func evidenceToWire(ev identity.Evidence) *workloadv1.Evidence {
 	return &workloadv1.Evidence{Selectors: api.SelectorsToWire(ev.Selectors), Token: string(ev.Token)}
 }
 
-// cloneEvidence is for a question that outlives its asker, who wipes the token when he goes.
+// cloneEvidence copies evidence for a request that may outlive its caller, which wipes the token when it returns.
 func cloneEvidence(ev identity.Evidence) identity.Evidence {
 	return identity.Evidence{Selectors: ev.Selectors, Token: slices.Clone(ev.Token)}
 }
 
-// checkEvidence keeps out of a batch what a member would refuse the whole batch for.
+// checkEvidence rejects evidence that would make a member refuse the whole batch.
 func checkEvidence(ev *identity.Evidence) error {
 	if len(ev.Token) > identity.MaxTokenBytes || len(ev.Selectors) > identity.MaxSelectors {
 		return fmt.Errorf("%w: the caller's evidence is too large: a token of %d bytes (at the most %d) and %d selectors (at the most %d)",
@@ -218,8 +218,9 @@ func checkEvidence(ev *identity.Evidence) error {
 	return nil
 }
 
-// takeResult verifies the answer to one request. What the member decided is in issued; the error is about the answer.
-func takeResult(t *trust, r *workloadv1.X509Result, issuer [][]byte, revision uint64, key keyPair, now time.Time) (issued, error) {
+// verifyResult verifies the response to one request. issued holds the member's decision. An error means that the response
+// itself is invalid.
+func verifyResult(t *trust, r *workloadv1.X509Result, issuer [][]byte, revision uint64, key keyPair, now time.Time) (issued, error) {
 	out := issued{revision: revision, selectors: r.GetSelectors()}
 	if e := r.GetError(); e != nil {
 		if out.err = api.ErrorFromWire(e); out.err == nil {
@@ -244,7 +245,7 @@ func takeResult(t *trust, r *workloadv1.X509Result, issuer [][]byte, revision ui
 	return out, nil
 }
 
-// checkWorkload verifies an SVID for a workload and completes it from the certificate, whose times are what counts.
+// checkWorkload verifies a workload's SVID and completes it from the certificate, whose times are authoritative.
 func (t *trust) checkWorkload(s *identity.X509SVID, key keyPair, now time.Time) error {
 	got, err := t.verifySVID(s.Chain, key.public, now)
 	if err != nil {

@@ -18,7 +18,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// jwtKey is what a cached answer is for. The epoch is the workload's: a change of its entries leaves the old answers behind.
+// jwtKey is the key of a cached response. A change of the workload's entries changes its epoch, which invalidates the
+// old responses.
 type jwtKey struct {
 	epoch    uint64
 	audience string
@@ -32,11 +33,11 @@ type jwtAnswer struct {
 	ends  time.Time // when the first does
 }
 
-// FetchJWT returns JWT-SVIDs for the audience: of the identity id, or of every identity of the workload if id is zero. An
-// answer is used again for the same workload, audience set and ID until half of its life is over.
+// FetchJWT returns JWT-SVIDs for the audience: for the identity id, or for every identity of the workload if id is
+// zero. A response is reused for the same workload, audience set and ID until half of its lifetime is over.
 //
-// Only a workload with a live X.509-SVID gets one: it is by that one's entries that a member says when the identity is over. The
-// error wraps identity.ErrInvalid for a bad audience, else as for Updates.
+// The workload needs a live X.509-SVID, because members report the end of an identity by that SVID's entries. The error
+// wraps identity.ErrInvalid for a bad audience, and is otherwise as for Updates.
 func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []string, id spiffeid.ID) ([]identity.JWTSVID, error) {
 	audience, err := checkAudience(audience)
 	if err != nil {
@@ -61,13 +62,14 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 	if err := tokenNeeded(wl.Key, wl.Evidence.Token); err != nil {
 		return nil, err
 	}
-	// Whoever waits may go; the question is asked once and its answer kept. So it has a token of its own.
+	// The request is shared and its response is cached even if all callers leave, so it needs its own copy of the
+	// token.
 	ev := cloneEvidence(wl.Evidence)
 	res := a.jwtGo.DoChan(fmt.Sprintf("%d\x00%s\x00%s", key.epoch, key.id, key.audience), func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTries*callTimeout)
 		defer cancel()
 		defer clear(ev.Token)
-		got, err := a.issueJWT(ctx, ev, audience, id, a.cache.sinceOf(w))
+		got, err := a.issueJWT(ctx, ev, audience, id, a.cache.knownRevisionOf(w))
 		if err != nil {
 			got = jwtAnswer{err: err, until: wall().Add(refusedFor)}
 		}
@@ -90,7 +92,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 	}
 }
 
-// heldJWTs is a cached answer that is past its half-life and live, for when no newer one is to be had; nil: there is none.
+// heldJWTs returns a cached response that has not expired, or nil. It is the fallback when a renewal fails.
 func (a *Agent) heldJWTs(w *workload, key jwtKey) []identity.JWTSVID {
 	old, ok := a.jwts.Get(key)
 	if now, err := a.cache.epochOf(w); !ok || err != nil || now != key.epoch || !wall().Before(old.ends) {
@@ -114,7 +116,8 @@ func checkAudience(in []string) ([]string, error) {
 	return slices.Compact(out), nil
 }
 
-// issueJWT asks for JWT-SVIDs that are decided on the revision since, or later: an older one may have identities that have ended.
+// issueJWT requests JWT-SVIDs decided at revision since or later. An older revision may include identities that have
+// ended.
 func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []string, id spiffeid.ID, since uint64) (jwtAnswer, error) {
 	req := &workloadv1.IssueJWTRequest{Evidence: evidenceToWire(ev), Audience: audience}
 	if !id.IsZero() {
@@ -126,7 +129,8 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 	ask := func(ctx context.Context, s *session) error {
 		resp, err := workloadv1.NewWorkloadClient(s.conn).IssueJWT(ctx, req)
 		if err = api.FromStatus(err); err != nil {
-			// One request, one status: a refusal is the workload's. If it were the agent's, the Sync stream ends as well.
+			// The call has only one status, so a refusal counts as the workload's. If the agent itself is refused, the
+			// Sync stream ends as well.
 			if !transient(err) {
 				at, verdict = s, err
 				return nil
@@ -138,13 +142,13 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 			at, verdict = s, errLags
 			return nil
 		}
-		out, err = takeJWTs(a.trust.Load().jwt, resp.Svids, audience, id, wall())
+		out, err = verifyJWTs(a.trust.Load().jwt, resp.Svids, audience, id, wall())
 		a.jwtsIssued.Add(uint64(len(out.svids)))
 		return err
 	}
 	err := a.call(ctx, ask)
 	if err == nil && errors.Is(verdict, identity.ErrWrongTime) && inTime(ev.Token, wall()) {
-		a.elsewhere(ctx, at, func(ctx context.Context, s *session) (otherwise bool, err error) {
+		a.askOtherMembers(ctx, at, func(ctx context.Context, s *session) (otherwise bool, err error) {
 			first := verdict
 			verdict = nil
 			if err = ask(ctx, s); err != nil || verdict != nil || s.lags.Load() {
@@ -166,8 +170,8 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 	return out, err
 }
 
-// takeJWTs verifies an answer by the bundle's JWT authorities: signature, audience, subject, expiry (JWT-SVID section 5).
-func takeJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience []string, id spiffeid.ID, now time.Time) (jwtAnswer, error) {
+// verifyJWTs verifies an answer by the bundle's JWT authorities: signature, audience, subject, expiry (JWT-SVID section 5).
+func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience []string, id spiffeid.ID, now time.Time) (jwtAnswer, error) {
 	var out jwtAnswer
 	fail := func(format string, args ...any) (jwtAnswer, error) {
 		return jwtAnswer{}, fmt.Errorf("asking for JWT-SVIDs: %w: "+format, append([]any{errAnswer}, args...)...)

@@ -50,7 +50,7 @@ func TestFetchJWT(t *testing.T) {
 	if c.jwts != 4 {
 		t.Errorf("%d questions", c.jwts)
 	}
-	// Many at once are one.
+	// Concurrent calls share one request.
 	var wg sync.WaitGroup
 	for range 50 {
 		wg.Go(func() { _, _ = a.FetchJWT(t.Context(), caller("web"), []string{"many"}, spiffeid.ID{}) })
@@ -59,7 +59,7 @@ func TestFetchJWT(t *testing.T) {
 	if c.jwts > 6 {
 		t.Errorf("%d questions", c.jwts)
 	}
-	// A change leaves what was cached behind.
+	// A change invalidates the cache.
 	eventually(t, "watched", func() (ok bool) { c.locked(func() { ok = len(c.watched) == 2 }); return ok })
 	c.grant("web", second)
 	c.pushChanged(false)

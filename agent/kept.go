@@ -20,42 +20,42 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// kept is what an agent that joined by a token has on a disk, so that it is let in again when its SVID has ended: after a
-// reboot, which empties the state folder, or when the members were away for long. The key is there before its public half is
-// told to anybody. SVIDs and their keys are never there.
+// kept is the on-disk state of an agent that joined by a token. It readmits the agent when its SVID is gone: after a
+// reboot, which empties the state folder, or after a long outage. The key is on disk before any member learns its
+// public half. SVIDs and their keys are never stored here.
 type kept struct {
 	path string        // empty: there is none
-	wake chan struct{} // cap 1: something changed
+	wake chan struct{} // something changed
 
-	// Of Run, and then of runKeeper, which alone use the disk: nobody else waits for one that hangs.
+	// Owned by Run, and then by runKeeper. Only they use the disk, so a hanging disk blocks nothing else.
 	lock io.Closer // nil: the file is not this agent's
 
 	mu     sync.Mutex // guards what follows
 	key    *ecdsa.PrivateKey
 	public []byte
 	file   keyFile
-	why    string // the key will not let the agent in again, and what to do
-	lost   string // what could not be written
+	why    string // why the key will not readmit the agent, and what to do
+	lost   string // why the last write failed
 	stored string // file.SPIFFEID as the disk has it
-	// While a join token makes the agent another one: see joins.
+	// These fields are used while a join token gives the agent a new identity; see beginJoin.
 	joining []byte        // SHA-256 of the token's secret; nil: none does
 	next    *lastingKey   // that of file.Next; nil: it is not on the disk
-	tried   chan struct{} // cap 1: next was made, or could not be
+	tried   chan struct{} // the attempt to create next has finished
 }
 
 // retryKeep is when the disk is tried again.
 const retryKeep = time.Minute
 
-// open takes the file up, or makes the key. After an error the agent has no lasting key, and goes on without.
+// open loads the key file, or creates it. After an error the agent continues without a lasting key.
 func (k *kept) open() error {
 	if k.path == "" || k.opened() {
 		return nil
 	}
-	f, key, err := k.takeFile()
+	f, key, err := k.loadFile()
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if err != nil {
-		return k.without("Name a file on a disk that its user can write, and no other agent uses (key_file), or none", err)
+		return k.disableKey("Name a file on a disk that its user can write, and no other agent uses (key_file), or none", err)
 	}
 	if k.public, err = identity.LastingKey(&key.PublicKey); err != nil {
 		return err
@@ -67,8 +67,8 @@ func (k *kept) open() error {
 	return err
 }
 
-// without has the agent go on without a lasting key. The caller holds mu.
-func (k *kept) without(do string, why error) error {
+// disableKey makes the agent continue without a lasting key. The caller holds mu.
+func (k *kept) disableKey(do string, why error) error {
 	k.key, k.public, k.next = nil, nil, nil
 	k.why = fmt.Sprintf("this agent has no lasting key: after a reboot, or an outage that is longer than its SVID's life, it will need a new join token. %s. %v", do, why)
 	return errors.New(k.why)
@@ -80,7 +80,7 @@ func (k *kept) opened() bool {
 	return k.key != nil
 }
 
-func (k *kept) takeFile() (*keyFile, *ecdsa.PrivateKey, error) {
+func (k *kept) loadFile() (*keyFile, *ecdsa.PrivateKey, error) {
 	if err := k.makeDir(); err != nil {
 		return nil, nil, err
 	}
@@ -95,7 +95,7 @@ func (k *kept) takeFile() (*keyFile, *ecdsa.PrivateKey, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		f, key, err = makeKeyFile(k.path)
 	}
-	if err != nil { // whatever it is, it is not written over
+	if err != nil { // never overwrite an unreadable file
 		return nil, nil, fmt.Errorf("the key file %s: %w (move it away if no agent needs it)", k.path, err)
 	}
 	return f, key, nil
@@ -134,8 +134,8 @@ func (k *kept) close() {
 	k.key, k.public, k.next = nil, nil, nil
 }
 
-// told is the key's public half, which members are told; nil: there is none.
-func (k *kept) told() []byte {
+// publicKey returns the public key to send to members, or nil.
+func (k *kept) publicKey() []byte {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if key := k.present(); key != nil {
@@ -144,7 +144,7 @@ func (k *kept) told() []byte {
 	return nil
 }
 
-// present is the key of the agent that this one is, or is about to be. The caller holds mu.
+// present returns the key of the agent's current identity, or of the next one during a join. The caller holds mu.
 func (k *kept) present() *lastingKey {
 	if k.joining != nil {
 		return k.next
@@ -155,7 +155,7 @@ func (k *kept) present() *lastingKey {
 	return &lastingKey{key: k.key, public: k.public}
 }
 
-// id is the agent that is on record by the key; empty: none is.
+// id returns the agent ID under which the key is recorded; empty: none.
 func (k *kept) id() string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -165,7 +165,7 @@ func (k *kept) id() string {
 	return k.file.SPIFFEID
 }
 
-// storedID is the agent that the next start knows to be on record by the key; empty: it knows of none.
+// storedID is like id, but returns the value on disk, which the next start will see.
 func (k *kept) storedID() string {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -175,14 +175,14 @@ func (k *kept) storedID() string {
 	return k.stored
 }
 
-// spent reports whether a join token is known to be worth nothing any more.
+// spent reports whether a join token is known to be spent.
 func (k *kept) spent(secret string) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.key != nil && secret != "" && bytes.Equal(k.file.Spent, node.HashSecret(secret))
 }
 
-// answered takes a member's word on the key that it was told.
+// answered records whether a member has put the key on record.
 func (k *kept) answered(s *nodev1.AgentSVID) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -191,7 +191,7 @@ func (k *kept) answered(s *nodev1.AgentSVID) {
 	}
 	k.why = s.KeyRefused
 	if s.KeyOnRecord {
-		k.joined()
+		k.commitJoin()
 		k.file.SPIFFEID = s.SpiffeId
 	}
 	wake(k.wake)
@@ -211,8 +211,8 @@ func (k *kept) spend(secret string) {
 	wake(k.wake)
 }
 
-// credential is what lets the agent in again; nil: nothing does. secret is that of the join token that the agent may have spent
-// without hearing the answer; empty: it goes by its ID.
+// credential returns the credential that readmits the agent, or nil. secret belongs to a join token that the agent may
+// have spent without getting the response. If it is empty, the agent names itself by its ID.
 func (k *kept) credential(secret string) Credential {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -232,9 +232,9 @@ func (k *kept) credential(secret string) Credential {
 	return &lastingKey{key: c.key, public: c.public, name: secret, isSecret: true}
 }
 
-// recall completes the configuration of an agent that has been here before by what it knew then: the file with its join
-// token may be gone, and the authority that the token's pin names may have been given up.
-func (c *Config) recall() (*trust, string) {
+// completeFromKeyFile completes the configuration from the key file of an earlier run. The file with the join token may be gone, and
+// the authority of the token's pin may have been retired.
+func (c *Config) completeFromKeyFile() (*trust, string) {
 	if c.KeyFile == "" {
 		return nil, ""
 	}
@@ -255,7 +255,7 @@ func (c *Config) recall() (*trust, string) {
 	return t, f.Pin
 }
 
-// openKept has the agent go on without a lasting key where it cannot keep one.
+// openKept opens the key file. If that fails, the agent continues without a lasting key.
 func (a *Agent) openKept() {
 	if err := a.kept.open(); err != nil {
 		a.log.Warn("the agent has no lasting key", "error", err)
@@ -264,30 +264,32 @@ func (a *Agent) openKept() {
 	}
 }
 
-// resume goes on from what the disk and the state folder have. It runs after those were read and before anything else does.
+// resume combines the key file with the state folder. It runs after both were read, and before anything else.
 func (a *Agent) resume(now time.Time) {
-	if err := a.recognise(); err != nil {
+	if err := a.checkKeyFileOwner(); err != nil {
 		a.log.Warn("the agent has no lasting key", "error", err)
 	}
 	a.kept.mu.Lock()
 	members, id := a.kept.file.Members, a.kept.file.SPIFFEID
 	a.kept.mu.Unlock()
 	if a.members.Load() == nil && a.before != nil {
-		a.takeMembers(members)
+		a.setMembers(members)
 	}
-	if a.own.Load() == nil && id != "" { // an agent of before the reboot, or whose state folder is lost: what that handed out is not known
-		a.cache.forget(now)
+	if a.own.Load() == nil && id != "" { // after a reboot or a lost state folder, the SVIDs handed out earlier are unknown
+		a.cache.markUsesUnknown(now)
 	}
-	a.tellKey(now)
+	a.registerKeySoon(now)
 }
 
-// keySoon is within what time an agent tells a lasting key that is not on record: not all at once, after a rolling upgrade.
+// keySoon is the period within which an agent registers an unrecorded lasting key. It spreads the load after a rolling
+// upgrade.
 const keySoon = time.Minute
 
-// tellKey has an agent that has an SVID renew it soon, if its lasting key is not on record: it is to be there before the next reboot.
-func (a *Agent) tellKey(now time.Time) {
+// registerKeySoon moves the renewal of the agent's SVID forward if its lasting key is not on record. The renewal registers the
+// key, which must happen before the next reboot.
+func (a *Agent) registerKeySoon(now time.Time) {
 	o := a.own.Load()
-	if o == nil || a.kept.told() == nil || a.kept.id() == o.id.String() {
+	if o == nil || a.kept.publicKey() == nil || a.kept.id() == o.id.String() {
 		return
 	}
 	sooner := *o
@@ -299,8 +301,8 @@ func (a *Agent) tellKey(now time.Time) {
 	}
 }
 
-// runKeeper has beside the key, on the disk, what the next start needs; and the key, once it can be kept that could not be
-// at the start.
+// runKeeper keeps the key file up to date for the next start. It also retries a key file that could not be opened at
+// the start.
 func (a *Agent) runKeeper(ctx context.Context) error {
 	if a.kept.path == "" {
 		return nil
@@ -313,19 +315,19 @@ func (a *Agent) runKeeper(ctx context.Context) error {
 			return nil
 		case <-a.kept.wake:
 		case <-again.C:
-			if !a.kept.opened() && a.kept.open() == nil && a.recognise() == nil {
+			if !a.kept.opened() && a.kept.open() == nil && a.checkKeyFileOwner() == nil {
 				a.log.Info("the agent's lasting key can be kept now")
-				a.tellKey(wall())
+				a.registerKeySoon(wall())
 			}
 		}
 		a.makeNext()
-		a.keep()
+		a.saveKeyFile()
 	}
 }
 
-// keep writes what the file should have and has not: something changed, or somebody removed it. It reports whether the file has it now.
-// Bundles and members change seldom: it is no wear.
-func (a *Agent) keep() bool {
+// saveKeyFile writes the key file if it is out of date or missing, and reports whether it is current now. Bundles and members
+// rarely change, so this does not wear the disk.
+func (a *Agent) saveKeyFile() bool {
 	k := a.kept
 	if !k.opened() {
 		return false

@@ -88,7 +88,7 @@ func (r *records) attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	return id, nil
 }
 
-// tell is what a member says of the key that it was told.
+// tell sets a member's response to the lasting key that it received.
 func (r *records) tell(s *nodev1.AgentSVID, key []byte) {
 	if r == nil || len(key) == 0 {
 		return
@@ -171,7 +171,7 @@ func TestReturnsAfterItsSVID(t *testing.T) {
 	eventually(t, "the SVID has ended", func() bool { return time.Now().After(a.own.Load().notAfter) })
 	c.member("b") // where the agent does not look
 	back := c.member("c")
-	a.takeMembers([]string{back.addr})
+	a.setMembers([]string{back.addr})
 	c.locked(func() { c.ownTTL = time.Hour })
 	eventually(t, "let in again", func() bool { return a.Ready() == nil })
 	if got := a.Status().ID; got != id {
@@ -336,7 +336,7 @@ func TestKeyIsKeptBeforeItIsTold(t *testing.T) {
 	}
 }
 
-// TestRecallOfAnotherCluster: what is kept does not stand in the way of an agent that was configured anew.
+// TestRecallOfAnotherCluster: an old key file does not obstruct an agent that was configured for another cluster.
 func TestRecallOfAnotherCluster(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -353,8 +353,8 @@ func TestRecallOfAnotherCluster(t *testing.T) {
 	}
 }
 
-// TestContactWhoseRootHasEnded: an agent that was away when the last root that it knows ended believes the next one if that
-// was vouched for, at first contact only.
+// TestContactWhoseRootHasEnded: if the agent's last known root expired while it was away, it trusts a successor that
+// this root signed, but only at first contact.
 func TestContactWhoseRootHasEnded(t *testing.T) {
 	old, now := newTestCA(), newTestCA()
 	later := now.root.NotAfter.Add(-time.Hour)

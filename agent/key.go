@@ -25,7 +25,7 @@ const (
 	KeyRSA2048 KeyType = "rsa-2048"
 )
 
-func (t KeyType) check() error {
+func (t KeyType) validate() error {
 	switch t {
 	case KeyP256, KeyP384, KeyEd25519, KeyRSA2048:
 		return nil
@@ -49,7 +49,7 @@ func (t KeyType) make() (key crypto.Signer, err error) {
 // keysAtOnce is how many keys may be made at once: RSA takes a core for a tenth of a second, and one must stay free.
 func keysAtOnce() int { return max(1, runtime.GOMAXPROCS(0)-1) }
 
-// keyPair is a new key as bytes: nothing parsed is kept for longer than it takes.
+// keyPair is a new key in encoded form. The parsed form is not retained.
 type keyPair struct {
 	private []byte // PKCS #8 DER
 	public  []byte // PKIX DER

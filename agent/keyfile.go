@@ -17,12 +17,12 @@ import (
 type keyFile struct {
 	Version int    `json:"version"`
 	Key     []byte `json:"key"` // the lasting key, PKCS #8 DER
-	// SPIFFEID is the agent that the key's public half is on record of; empty: of none.
+	// SPIFFEID is the agent ID under which the public key is recorded; empty: none.
 	SPIFFEID string `json:"spiffe_id,omitempty"`
-	Spent    []byte `json:"spent,omitempty"` // SHA-256 of the secret of a join token that is worth nothing any more
-	// Next is the key of the agent that this one is by now, if the answer to a join token was lost.
+	Spent    []byte `json:"spent,omitempty"` // SHA-256 of the secret of a spent join token
+	// Next is the key for a new join token. If the response to that token was lost, it is already the agent's key.
 	Next *nextKey `json:"next,omitempty"`
-	// What verifies and finds members at the next start: Pin is what the agent was configured with, or its join token.
+	// These fields let the next start find and verify members. Pin comes from the configuration or the join token.
 	Pin     string      `json:"pin,omitempty"`
 	Members []string    `json:"members,omitempty"`
 	Bundle  *bundleJSON `json:"bundle,omitempty"`

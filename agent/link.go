@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// transient reports whether an error says nothing about who asked for what: the same call may succeed later or at another
-// member.
+// transient reports whether an error is independent of the caller and the request, so that the same call may succeed
+// later or at another member.
 func transient(err error) bool {
 	if errors.Is(err, errAnswer) {
 		return true
@@ -40,7 +40,7 @@ type link struct {
 	mu       sync.Mutex
 	sess     *session
 	reason   error                // why there is none, once every member was tried; nil while a round is under way
-	changed  chan struct{}        // closed and replaced whenever one of the above changes
+	changed  chan struct{}        // fires whenever one of the above changes
 	revision uint64               // the newest that a member has told
 	sequence uint64               // of the newest bundle that was pushed
 	failed   map[string]time.Time // when a member last failed, by address
@@ -55,8 +55,8 @@ func (l *link) init() {
 	l.failed = map[string]time.Time{}
 }
 
-// probeTimeout is how long a member has to answer a probe. One or two members may hang; where one after the other does, it is this
-// node or all of them that have too much to do, and to change the member would make it more.
+// probeTimeout returns a member's time to answer a probe. One or two members may really hang. If several hang in a row,
+// this node or the whole cluster is overloaded, and switching members would add load, so the timeout grows.
 func (l *link) probeTimeout() time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -98,11 +98,11 @@ func (l *link) set(s *session, reason error) (old *session) {
 	return old
 }
 
-// down says that no member can be had. Callers get the reason at once instead of waiting.
+// down records that no member is usable. Callers get the reason at once instead of waiting.
 func (l *link) down(reason error) { l.set(nil, reason) }
 
-// why is nil while there is a session.
-func (l *link) why() error {
+// notReady returns the reason why there is no session, or nil if there is one.
+func (l *link) notReady() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
@@ -114,7 +114,7 @@ func (l *link) why() error {
 	return fmt.Errorf("%w: connecting to a member of the cluster", identity.ErrUnavailable)
 }
 
-// outage is like why, but nil too while the first round over the members is under way.
+// outage is like notReady, but also returns nil during the first round over the members.
 func (l *link) outage() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -240,8 +240,8 @@ func (a *Agent) call(ctx context.Context, f func(context.Context, *session) erro
 	return fmt.Errorf("%w: %w", identity.ErrUnavailable, last)
 }
 
-// addresses lists the members in the order to try them: those the cluster named, then those configured, each shuffled, so that
-// agents spread; who failed lately comes later, who failed last comes last.
+// addresses lists the members in the order to try them: first those that the cluster named, then the configured ones.
+// Each group is shuffled to spread the agents. Members that failed recently come last, in the order of their failures.
 func (a *Agent) addresses() []string {
 	var out []string
 	add := func(in []string) {
@@ -268,10 +268,12 @@ func (a *Agent) addresses() []string {
 	return out
 }
 
-// connect opens a session with the first member that answers. A host that does not answer is not waited for: the next member is
-// tried beside it, which is what keeps a failover under a second. One that does, and whose member says nothing yet, is given a little longer:
-// when thousands of agents come back at once, all would otherwise ask every member. One that fails while others are still being waited for is tried
-// again, so that a long patience with those does not hold up its return.
+// connect opens a session with the first member that answers.
+//
+// If a host does not answer, the next member is tried in parallel, which keeps a failover under a second. If the host
+// answers but its member is slow, the agent waits a little longer, because thousands of returning agents would
+// otherwise each contact every member. A member that fails is retried while others are pending, so that their long
+// timeout does not delay its use.
 func (a *Agent) connect(ctx context.Context, patience time.Duration) (best *session, err error) {
 	type result struct {
 		addr string
@@ -280,7 +282,7 @@ func (a *Agent) connect(ctx context.Context, patience time.Duration) (best *sess
 	}
 	slack := a.link.slack()
 	patience += slack
-	var second *session // it lags: for want of another
+	var second *session // a lagging member, used if no other answers
 	var enough <-chan time.Time
 	addrs := a.addresses()
 	results := make(chan result, len(addrs))
@@ -303,7 +305,7 @@ func (a *Agent) connect(ctx context.Context, patience time.Duration) (best *sess
 			results <- result{addr, s, err}
 		}()
 	}
-	defer func() { // who lost the race must go
+	defer func() { // close the sessions that lost the race
 		cancel()
 		if second != nil && second != best {
 			second.close()

@@ -13,7 +13,7 @@ func (a *Agent) Notes() (notes []string) {
 	if n := a.clock.note(); n != "" {
 		notes = append(notes, n)
 	}
-	if u := a.saves.told.Load(); u != nil {
+	if u := a.saves.summary.Load(); u != nil {
 		notes = append(notes, fmt.Sprintf("%d files of the state folder could not be written, and are tried again: until then a restart may not find its SVIDs: %v", u.files, u.why))
 	}
 	a.cache.mu.Lock()

@@ -26,11 +26,11 @@ type ownSVID struct {
 	reattestable bool
 	notAfter     time.Time
 	renewAt      time.Time
-	authority    string // that it is under
+	authority    string // the ID of its X.509 authority
 	tls          *tls.Certificate
 }
 
-// newOwnSVID checks what a member answered, or what the state dir holds.
+// newOwnSVID verifies an SVID from a member or from the state dir.
 func newOwnSVID(t *trust, id string, chain [][]byte, key keyPair, reattestable bool, now time.Time) (*ownSVID, error) {
 	svid, err := t.verifySVID(chain, key.public, now)
 	if err != nil {
@@ -51,7 +51,7 @@ func newOwnSVID(t *trust, id string, chain [][]byte, key keyPair, reattestable b
 	}, nil
 }
 
-// halfLife is when to renew what is live from now to notAfter: in the middle, give or take 10 %.
+// halfLife returns the renewal time: halfway between now and notAfter, with 10 % jitter.
 func halfLife(now, notAfter time.Time) time.Time {
 	half := notAfter.Sub(now) / 2
 	return now.Add(half - half/10 + spread(half/5))
@@ -67,7 +67,7 @@ func spread(d time.Duration) time.Duration {
 
 // live reports whether the agent can show an SVID now.
 func (a *Agent) live() bool {
-	if a.cfg.Pod != nil { // what it shows is its token
+	if a.cfg.Pod != nil { // a sidecar presents its token instead
 		return true
 	}
 	o := a.own.Load()
@@ -110,7 +110,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 	if err != nil {
 		return err
 	}
-	begin.PublicKey, begin.LastingKey = key.public, a.kept.told()
+	begin.PublicKey, begin.LastingKey = key.public, a.kept.publicKey()
 	seen, asked, begun := make(memberSeen, 1), wall(), time.Now()
 	var reached atomic.Bool
 	conn, err := a.dial(addr, clientTLS(a.firstContact, nil, seen), patience, &reached)
@@ -118,8 +118,8 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 		return err
 	}
 	defer conn.Close()
-	// A member that does not even shake hands is left sooner: nothing has been spent there. One by one the members are
-	// asked, so a host that is not there must not hold up the others for long.
+	// Give up sooner on a member that does not complete the handshake, because no token has been spent there. Members
+	// are tried one by one, so a dead host must not delay the others for long.
 	defer time.AfterFunc(patience, func() {
 		if len(seen) == 0 {
 			cancel()
@@ -148,7 +148,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 	if err != nil {
 		return api.FromStatus(err)
 	}
-	if err := a.takeOwn(answer.GetSvid(), key, seen.trustDomain(), true); err != nil {
+	if err := a.installOwn(answer.GetSvid(), key, seen.trustDomain(), true); err != nil {
 		return err
 	}
 	a.clock.answered(a.own.Load().tls.Leaf.NotBefore, asked, wall())
@@ -157,12 +157,12 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 	return nil
 }
 
-// firstContact is what verifies a member while the agent shows no SVID.
+// firstContact returns the trust anchors for members while the agent presents no SVID.
 func (a *Agent) firstContact() contact {
 	return contact{td: a.trustDomain(), trust: a.newest(), ended: true, pin: a.contactPin(), roots: a.cfg.Roots}
 }
 
-// contactPin is that of the newest join token, if it has one: the one before may have been given up.
+// contactPin prefers the pin of the newest join token, because the configured pin's authority may have been retired.
 func (a *Agent) contactPin() string {
 	if t := a.token.Load(); t != nil && t.Pin != "" {
 		return t.Pin
@@ -170,8 +170,8 @@ func (a *Agent) contactPin() string {
 	return a.cfg.Pin
 }
 
-// newest is what the agent believes, and before it has heard from a member what it believed before a reboot: that verifies
-// members, and nobody else ever sees it.
+// newest returns the current trust. Until a member has answered, it falls back to the trust from before the reboot,
+// which only verifies members and is never served.
 func (a *Agent) newest() *trust {
 	if t := a.trust.Load(); t != nil {
 		return t
@@ -187,9 +187,9 @@ func (a *Agent) trustDomain() spiffeid.TrustDomain {
 	return a.cfg.TrustDomain
 }
 
-// takeOwn checks an answer that holds the agent's own SVID and puts it in place. afresh: the bundle stands for itself, as
-// at first contact; otherwise it may not be older than the one held.
-func (a *Agent) takeOwn(s *nodev1.AgentSVID, key keyPair, td spiffeid.TrustDomain, afresh bool) error {
+// installOwn verifies and installs the agent's own SVID. With afresh, the bundle may start a new history, as at first
+// contact. Otherwise it cannot be older than the current one.
+func (a *Agent) installOwn(s *nodev1.AgentSVID, key keyPair, td spiffeid.TrustDomain, afresh bool) error {
 	if s == nil {
 		return fmt.Errorf("%w: no SVID in it", errAnswer)
 	}
@@ -245,25 +245,26 @@ func sharesAuthority(a, b *identity.Bundle) bool {
 	return false
 }
 
-// setTrust makes t what the agent believes and tells every stream. The caller holds trustMu.
+// setTrust installs t and notifies every stream. The caller holds trustMu.
 func (a *Agent) setTrust(t *trust) {
 	old := a.trust.Load()
 	if old == t {
 		return
 	}
 	if old != nil && !sharesAuthority(old.own, t.own) { // the cluster was made anew
-		a.begin(0)
+		a.beginHistory(0)
 	}
 	a.trust.Store(t)
 	wake(a.kept.wake)
 	a.cache.bundlesChanged()
-	a.giveUp(t)
+	a.replaceDistrusted(t)
 }
 
-// giveUp replaces what the bundle gives up: SVIDs, the agent's own, and what is left of tokens.
-func (a *Agent) giveUp(t *trust) {
+// replaceDistrusted replaces everything that the bundle no longer trusts: workloads' SVIDs, the agent's own SVID, and cached
+// JWT-SVIDs.
+func (a *Agent) replaceDistrusted(t *trust) {
 	now := wall()
-	a.cache.giveUp(t, now)
+	a.cache.replaceDistrusted(t, now)
 	for id, e := range t.ending {
 		if _, jwt := t.own.JWT[id]; jwt && e.Tainted {
 			a.jwts.Purge() // the cheapest way to hand out none of its tokens
@@ -273,8 +274,8 @@ func (a *Agent) giveUp(t *trust) {
 	if o == nil {
 		return
 	}
-	g := &given{t: t, now: now, known: map[*byte]bool{}}
-	if up, within := g.anyUp([]identity.X509SVID{{Chain: o.chain, Authority: o.authority, NotBefore: o.tls.Leaf.NotBefore, NotAfter: o.notAfter}}); up {
+	g := &distrustCheck{t: t, now: now, known: map[*byte]bool{}}
+	if up, within := g.anyDistrusted([]identity.X509SVID{{Chain: o.chain, Authority: o.authority, NotBefore: o.tls.Leaf.NotBefore, NotAfter: o.notAfter}}); up {
 		sooner := *o
 		if at := now.Add(spread(within)); at.Before(o.renewAt) {
 			sooner.renewAt = at
@@ -285,9 +286,9 @@ func (a *Agent) giveUp(t *trust) {
 	}
 }
 
-// takeBundles is a member's push of bundles. It reports whether they were older than what is held: then those of other trust
-// domains are not taken either.
-func (a *Agent) takeBundles(m *nodev1.State_Bundles) (stale bool, err error) {
+// applyBundles applies pushed bundles. It reports whether the push is older than the current bundle, in which case it
+// also ignores the federated bundles.
+func (a *Agent) applyBundles(m *nodev1.State_Bundles) (stale bool, err error) {
 	b, err := api.BundleFromWire(m.Own)
 	if err != nil {
 		return false, err
@@ -301,7 +302,7 @@ func (a *Agent) takeBundles(m *nodev1.State_Bundles) (stale bool, err error) {
 	a.trustMu.Lock()
 	defer a.trustMu.Unlock()
 	old := a.trust.Load()
-	if a.cfg.Pod != nil && old != nil && a.anew.Load() && !sharesAuthority(old.own, b) {
+	if a.cfg.Pod != nil && old != nil && a.recontact.Load() && !sharesAuthority(old.own, b) {
 		old = nil // another root, vouched for by what is configured: the cluster was made anew
 	}
 	switch {
@@ -309,7 +310,7 @@ func (a *Agent) takeBundles(m *nodev1.State_Bundles) (stale bool, err error) {
 	case b.Sequence < old.own.Sequence:
 		others = old.federated()
 	default:
-		others = append(others, a.notSpokenOf(old, others, m.FederatesWith)...)
+		others = append(others, a.unmentionedBundles(old, others, m.FederatesWith)...)
 	}
 	t, err := newTrust(old, a.cfgDomain(old), b, others)
 	if err != nil {
@@ -335,7 +336,7 @@ func (a *Agent) renewOwn(ctx context.Context, s *session) error {
 		return err
 	}
 	asked := wall()
-	answer, err := nodev1.NewNodeClient(s.conn).Renew(ctx, &nodev1.RenewRequest{PublicKey: key.public, LastingKey: a.kept.told()})
+	answer, err := nodev1.NewNodeClient(s.conn).Renew(ctx, &nodev1.RenewRequest{PublicKey: key.public, LastingKey: a.kept.publicKey()})
 	if err != nil {
 		return fmt.Errorf("renewing the agent's SVID: %w", api.FromStatus(err))
 	}
@@ -343,7 +344,7 @@ func (a *Agent) renewOwn(ctx context.Context, s *session) error {
 	if answer.SpiffeId != old.id.String() {
 		return fmt.Errorf("renewing the agent's SVID: %w: it is for %q, not for %s", errAnswer, answer.SpiffeId, old.id)
 	}
-	if err := a.takeOwn(answer, key, a.trustDomain(), false); err != nil {
+	if err := a.installOwn(answer, key, a.trustDomain(), false); err != nil {
 		return err
 	}
 	a.clock.answered(a.own.Load().tls.Leaf.NotBefore, asked, wall())

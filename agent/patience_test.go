@@ -10,7 +10,7 @@ import (
 )
 
 func TestPatience(t *testing.T) {
-	for rounds, want := range map[int]time.Duration{0: attemptTimeout, 1: 2 * attemptTimeout, 2: 4 * attemptTimeout, 3: mostPatience, 1000: mostPatience} {
+	for rounds, want := range map[int]time.Duration{0: attemptTimeout, 1: 2 * attemptTimeout, 2: 4 * attemptTimeout, 3: maxPatience, 1000: maxPatience} {
 		if got := patience(rounds); got != want {
 			t.Errorf("after %d rounds in vain: %v, want %v", rounds, got, want)
 		}
@@ -118,7 +118,7 @@ func TestBackWithinTheRound(t *testing.T) {
 	}
 }
 
-// TestBusyMember: a member whose host answers has the agent in its queue; others would have it in theirs too if they were tried at once.
+// TestBusyMember: the agent waits for a busy member whose host answers, instead of queueing at the others too.
 func TestBusyMember(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -154,7 +154,7 @@ func TestBusyMember(t *testing.T) {
 	}
 }
 
-// TestProbeTimeout: whoever finds one member after the other hanging is in no position to judge.
+// TestProbeTimeout: the timeout grows when several members in a row seem to hang.
 func TestProbeTimeout(t *testing.T) {
 	var l link
 	l.init()

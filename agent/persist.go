@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// restore takes what an earlier process left: all of it, or as much as is intact and still valid. Nothing in it is trusted
-// more than an answer from a member. It runs before anything else does.
+// restore loads the intact and still valid state of an earlier process. It verifies that state like a member's
+// response. It runs before anything else.
 func (a *Agent) restore(now time.Time) {
 	ignore := a.ignoreFile
 	data, err := readState(a.state.trust(), maxStateFile)
@@ -27,7 +27,7 @@ func (a *Agent) restore(now time.Time) {
 	if data == nil {
 		if err != nil {
 			ignore(a.state.trust(), err)
-			a.cache.forget(now)
+			a.cache.markUsesUnknown(now)
 		}
 		return // without a bundle nothing else can be checked
 	}
@@ -40,11 +40,11 @@ func (a *Agent) restore(now time.Time) {
 	}
 	if err != nil {
 		ignore(a.state.trust(), err)
-		a.cache.forget(now)
+		a.cache.markUsesUnknown(now)
 		return
 	}
 	a.trust.Store(t)
-	a.takeMembers(members)
+	a.setMembers(members)
 	if data, err = readState(a.state.own(), maxStateFile); data != nil {
 		var o *ownSVID
 		if o, err = parseOwn(data, t, now); err == nil {
@@ -62,10 +62,10 @@ func (a *Agent) restore(now time.Time) {
 	}
 	if err != nil {
 		ignore(a.state.path, err)
-		a.cache.forget(now)
+		a.cache.markUsesUnknown(now)
 	}
 	if len(paths) > maxRestored {
-		a.cache.forget(now)
+		a.cache.markUsesUnknown(now)
 		a.log.Warn("restoring a part of the agent's state", "files", len(paths), "limit", maxRestored)
 		paths = paths[:maxRestored]
 	}
@@ -75,7 +75,7 @@ func (a *Agent) restore(now time.Time) {
 		g.Go(func() error {
 			if err := a.restoreWorkload(path, t, now); err != nil {
 				if info, err := os.Stat(path); err != nil || now.Sub(info.ModTime()) < identity.MaxX509TTL {
-					a.cache.forget(now) // whoever was given it may have it
+					a.cache.markUsesUnknown(now) // a workload may still use that SVID
 				}
 				a.notRestored(path, err)
 			}
@@ -92,8 +92,8 @@ func (a *Agent) ignoreFile(path string, err error) {
 	a.log.Warn("ignoring a file of the agent's state", "path", path, "error", err)
 }
 
-// anchor names what the operator configured to verify members by. As long as that stays the same, the newest bundle counts
-// and not it: the authority it names may have been rotated out long since.
+// anchor identifies the configured trust anchors. While they stay the same, the newest bundle overrides them, because
+// their authority may have been rotated out long ago.
 func (a *Agent) anchor() string {
 	ders := a.published()
 	if a.cfg.Bundle != nil {
@@ -108,7 +108,7 @@ func (a *Agent) anchor() string {
 	return a.cfg.Pin + " " + hex.EncodeToString(h.Sum(nil))
 }
 
-// published are the authorities that Roots reads now; nil where that fails: nothing is believed by it then.
+// published returns the authorities that Roots reads now. If that fails it returns nil, which vouches for nothing.
 func (a *Agent) published() [][]byte {
 	if a.cfg.Roots == nil {
 		return nil
@@ -120,7 +120,7 @@ func (a *Agent) published() [][]byte {
 	return slices.Clone(ders)
 }
 
-// vouched reports whether what is configured now vouches for a bundle.
+// vouched reports whether the configured trust anchors vouch for a bundle.
 func (a *Agent) vouched(t *trust) bool {
 	if a.cfg.Bundle != nil && sharesAuthority(a.cfg.Bundle, t.own) {
 		return true
@@ -154,7 +154,7 @@ func (a *Agent) restoreWorkload(path string, t *trust, now time.Time) error {
 		w.svids[i].Chain = append(chain[:1:1], a.cache.intern(chain[1:])...)
 	}
 	for i := range w.svids {
-		a.link.saw(w.svids[i].EntryRevision, t.own.Sequence)
+		a.link.recordRevision(w.svids[i].EntryRevision, t.own.Sequence)
 	}
 	a.cache.restore(w, now)
 	return nil
@@ -165,7 +165,7 @@ func (c *cache) restore(s *savedWorkload, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.past[s.key] > 0 {
-		c.save(s.key) // its file goes
+		c.save(s.key) // this removes its file
 		return
 	}
 	w := c.byKey[s.key]
@@ -176,7 +176,7 @@ func (c *cache) restore(s *savedWorkload, now time.Time) {
 	}
 	c.replace(w, s.svids)
 	c.watch(w.handle)
-	c.strays(w.svids) // not every caller of before need come back
+	c.countDetached(w.svids) // earlier callers may not reconnect
 	w.selectors = s.selectors
 	for i := range w.svids {
 		at := renewRestored(w.svids[i].NotBefore, w.svids[i].NotAfter, now)
@@ -209,7 +209,7 @@ func (c *cache) markTrust() {
 	wake(c.saveWake)
 }
 
-// unsaved is what changed and is not in the state dir yet.
+// unsaved lists the changes that are not in the state dir yet.
 type unsaved struct {
 	keys               map[string]struct{} // of workloads
 	own, bundles, uses bool
@@ -224,7 +224,7 @@ func (c *cache) takeUnsaved() unsaved {
 	return u
 }
 
-// saved is what a restart should find of a workload; nil: nothing.
+// saved returns the state of a workload that a restart should find, or nil.
 func (c *cache) saved(key string, now time.Time) *savedWorkload {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -11,28 +11,28 @@ import (
 )
 
 const (
-	retrySave     = time.Second // after the first failure; then twice as long each time
-	mostRetrySave = time.Minute
+	retrySave    = time.Second // after the first failure; then twice as long each time
+	maxRetrySave = time.Minute
 )
 
-// persister remembers which files of the state folder are not as they should be, as when the tmpfs is full. Its fields are of runPersister,
-// but for told.
+// persister tracks the state files that could not be updated, for example on a full tmpfs. runPersister owns all fields
+// except summary.
 type persister struct {
-	faults map[string]fault // by path
-	tries  int              // in vain, one after the other
-	again  <-chan time.Time // nil: all is as it should be
-	told   atomic.Pointer[unwritten]
+	faults  map[string]fault // by path
+	tries   int              // consecutive failures
+	again   <-chan time.Time // nil: there is nothing to retry
+	summary atomic.Pointer[unwritten]
 }
 
 type fault struct {
 	err  error
-	mark func(*unsaved) // has it written again
+	mark func(*unsaved) // marks the file for another write
 }
 
-// unwritten is what others may know of the faults; nil: there are none.
+// unwritten summarizes the faults for other goroutines; nil: there are none.
 type unwritten struct {
 	files int
-	why   error // of one of them, and it names the file: the agent's own come before those of workloads
+	why   error // one of the errors, with its file name; the agent's own files take precedence
 }
 
 func (a *Agent) runPersister(ctx context.Context) error {
@@ -48,8 +48,8 @@ func (a *Agent) runPersister(ctx context.Context) error {
 	}
 }
 
-// persistDirty writes what changed, and, if all, what could not be written before. Only one goroutine runs it at a time, and it reads what
-// is true at that moment: a file that a drop has made wrong is always removed by a later pass.
+// persistDirty writes the changed files and, with all, retries the failed ones. Only one goroutine runs it at a time,
+// and it reads the current state, so a later pass always removes the file of a dropped workload.
 func (a *Agent) persistDirty(all bool) {
 	p, dirty := &a.saves, a.cache.takeUnsaved()
 	unsure := len(p.faults) > 0
@@ -78,7 +78,7 @@ func (a *Agent) persistDirty(all bool) {
 		path, mark := a.state.svid(key), func(u *unsaved) { u.keys[key] = struct{}{} }
 		w := a.cache.saved(key, wall())
 		if w == nil {
-			p.check(path, removeFile(path), mark)
+			p.recordResult(path, removeFile(path), mark)
 			continue
 		}
 		data, err := encodeWorkload(w)
@@ -87,32 +87,32 @@ func (a *Agent) persistDirty(all bool) {
 	if unsure && len(p.faults) == 0 {
 		a.saveUses()
 	}
-	if len(p.faults) > 0 { // a restart must not believe that it knows all that was handed out: see restoreUses
+	if len(p.faults) > 0 { // a restart must not assume that it knows every SVID in use; see restoreUses
 		if err := removeFile(a.state.uses()); err != nil {
-			p.check(a.state.uses(), err, func(u *unsaved) { u.uses = true })
+			p.recordResult(a.state.uses(), err, func(u *unsaved) { u.uses = true })
 		}
 	}
-	a.tellFaults(all)
+	a.reportFaults(all)
 }
 
-// saveUses writes what was handed out, which says that there is no more. While something of an earlier process may live that this one does
-// not know, there is no file.
+// saveUses writes the file of SVIDs in use. The file's presence asserts that the state is complete, so there is none
+// while unknown SVIDs of an earlier process may be live.
 func (a *Agent) saveUses() {
-	if a.cache.unsure(wall()) {
-		a.saves.check(a.state.uses(), removeFile(a.state.uses()), func(u *unsaved) { u.uses = true })
+	if a.cache.usesUnknown(wall()) {
+		a.saves.recordResult(a.state.uses(), removeFile(a.state.uses()), func(u *unsaved) { u.uses = true })
 		return
 	}
-	data, err := encodeUses(a.cache.strayUses(wall()))
+	data, err := encodeUses(a.cache.detachedUses(wall()))
 	a.saveFile(a.state.uses(), data, err, func(u *unsaved) { u.uses = true })
 }
 
-// saveFile writes data unless there was an error in making it. mark has the file written again.
+// saveFile writes data unless encoding it failed. mark schedules another write.
 func (a *Agent) saveFile(path string, data []byte, err error, mark func(*unsaved)) {
 	if err == nil {
 		err = a.state.write(path, data, 0o600)
 	}
 	clear(data)
-	a.saves.check(path, err, mark)
+	a.saves.recordResult(path, err, mark)
 }
 
 func removeFile(path string) error {
@@ -122,8 +122,8 @@ func removeFile(path string) error {
 	return nil
 }
 
-// check notes how the writing or removal of a file ended.
-func (p *persister) check(path string, err error, mark func(*unsaved)) {
+// recordResult notes how the writing or removal of a file ended.
+func (p *persister) recordResult(path string, err error, mark func(*unsaved)) {
 	if err == nil {
 		delete(p.faults, path)
 		return
@@ -134,12 +134,12 @@ func (p *persister) check(path string, err error, mark func(*unsaved)) {
 	p.faults[path] = fault{fmt.Errorf("the agent's state: %w", err), mark}
 }
 
-// tellFaults has what is wrong tried again, and says so once in the log; retried: it was just tried again.
-func (a *Agent) tellFaults(retried bool) {
-	p, before := &a.saves, a.saves.told.Load()
+// reportFaults schedules a retry of the failed files and logs the problem once. retried says that this pass was a retry.
+func (a *Agent) reportFaults(retried bool) {
+	p, before := &a.saves, a.saves.summary.Load()
 	if len(p.faults) == 0 {
 		if p.tries, p.again = 0, nil; before != nil {
-			p.told.Store(nil)
+			p.summary.Store(nil)
 			a.log.Info("the agent's state is written again")
 		}
 		return
@@ -153,12 +153,12 @@ func (a *Agent) tellFaults(retried bool) {
 			now.why = f.err
 		}
 	}
-	p.told.Store(now)
+	p.summary.Store(now)
 	if before == nil {
 		a.log.Error("could not write the agent's state: trying again. Until then a restart may not find its SVIDs", "files", now.files, "error", now.why)
 	}
 	if retried || p.again == nil {
-		p.again = time.After(min(mostRetrySave, retrySave<<min(p.tries, 10)))
+		p.again = time.After(min(maxRetrySave, retrySave<<min(p.tries, 10)))
 		p.tries++
 	}
 }

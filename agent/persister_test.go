@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// TestStateFolderIsFull: what could not be written is written as soon as there is room, though nothing changes any more.
+// TestStateFolderIsFull: failed writes are retried once there is room, even without further changes.
 func TestStateFolderIsFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -48,7 +48,7 @@ func TestStateFolderIsFull(t *testing.T) {
 		if n := log.count("could not write the agent's state"); n != 1 || tries.Load() > 200 {
 			t.Errorf("said %d times, tried %d times", n, tries.Load())
 		}
-		// There is room to remove what must not be found.
+		// Stale files are removed even while the folder is full.
 		c.pushChanged(true)
 		synctest.Wait()
 		if n := len(workloadFiles(t, a.state)); n != 0 {
@@ -56,7 +56,7 @@ func TestStateFolderIsFull(t *testing.T) {
 		}
 		current(t, a, caller("web"))
 		full.Store(false)
-		time.Sleep(mostRetrySave)
+		time.Sleep(maxRetrySave)
 		if n := len(workloadFiles(t, a.state)); n != 1 || len(a.Notes()) != 0 || a.Status().Unsaved != 0 {
 			t.Errorf("%d files of workloads with room again; notes: %q", n, a.Notes())
 		}

@@ -8,15 +8,17 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// This file is what differs where the agent is a pod's own, a sidecar: it shows no certificate but the pod's token, and serves that pod alone.
+// This file holds the differences for a sidecar agent. It presents the pod's token instead of a certificate, and serves
+// only that pod.
 
-// podMove is when a pod moves to a new connection, less up to a quarter: a member ends one without a certificate after a minute or so.
+// podMove is how often a sidecar reconnects, minus up to a quarter of jitter. A member closes a connection without a
+// certificate after about a minute.
 const podMove = 50 * time.Second
 
-// podContact is what verifies a member towards a pod: the newest bundle, and before the first one, or in some of the rounds in which nobody
-// could be verified by that, what is configured.
+// podContact returns a sidecar's trust anchors for members. That is normally the newest bundle. The configured anchors
+// apply before the first bundle, and in some of the rounds in which no member could be verified.
 func (a *Agent) podContact() contact {
-	if t := a.trust.Load(); t != nil && !a.anew.Load() {
+	if t := a.trust.Load(); t != nil && !a.recontact.Load() {
 		return contact{td: t.td, trust: t}
 	}
 	return a.firstContact()

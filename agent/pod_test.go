@@ -75,7 +75,7 @@ func TestPod(t *testing.T) {
 	s.end(identity.ErrDenied)
 }
 
-// TestPodIsBanned: a definite no ends what is served, and an end of the members does not.
+// TestPodIsBanned: a final refusal ends the pod's identity, but an outage does not.
 func TestPodIsBanned(t *testing.T) {
 	for name, row := range map[string]struct {
 		says error
@@ -106,7 +106,7 @@ func TestPodIsBanned(t *testing.T) {
 	}
 }
 
-// TestPodShowsItsTokenToMembersOnly: nobody whom the pin does not vouch for, and, once there is a bundle, whom that does not, is shown it.
+// TestPodShowsItsTokenToMembersOnly: the token goes only to servers that the pin, or later the bundle, verifies.
 func TestPodShowsItsTokenToMembersOnly(t *testing.T) {
 	w, other := newPodWorld(t), newCluster(t)
 	other.member("stranger")
@@ -125,7 +125,7 @@ func TestPodShowsItsTokenToMembersOnly(t *testing.T) {
 	if c := b.podContact(); c.pin != "" || c.trust == nil {
 		t.Errorf("the pin, which cannot be revoked, still counts: %+v", c)
 	}
-	b.anew.Store(true)
+	b.recontact.Store(true)
 	if c := b.podContact(); c.pin == "" {
 		t.Error("a cluster that was made anew could never be known")
 	}

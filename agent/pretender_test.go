@@ -23,8 +23,8 @@ func callerLike(key, token string) attestor.Func {
 	}
 }
 
-// A process that can give its cgroup a pod's name can make up a token that names the pod, too: the agent cannot verify
-// one. It must not get what is held for the pod, and its refusal must not be the pod's.
+// A process that can name its cgroup after a pod can also forge a token for it, and the agent cannot verify tokens. The
+// process must not get the pod's identity, and its refusal must not affect the pod.
 func TestPretenderGetsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -50,7 +50,7 @@ func TestPretenderGetsNothing(t *testing.T) {
 		if n, _ := a.cache.counts(); n != 1 {
 			t.Errorf("%d workloads in the cache", n)
 		}
-		// When nobody can verify anything, only what was verified counts.
+		// During an outage, only tokens that were verified earlier count.
 		c.away()
 		synctest.Wait()
 		currentErr(t, a.Agent, pretender, identity.ErrUnavailable)

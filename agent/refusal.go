@@ -6,19 +6,20 @@ import (
 )
 
 const (
-	// refusedFor is how long a refusal is remembered: a process that asks in a loop costs a member no more than one question in that time.
+	// refusedFor is how long a refusal is cached. A process that asks in a loop costs a member at most one request in
+	// that time.
 	refusedFor = 2 * time.Second
-	// refusedWait is how long whoever asks meanwhile waits for the entries to change.
+	// refusedWait is how long a caller with a cached refusal waits for the entries to change.
 	refusedWait = 100 * time.Millisecond
 )
 
-// refusal is what a member said no to. The member is told of the workload, as of those that have an identity, and says when its entries
-// change: then the refusal is over.
+// refusal is a member's cached refusal. The member watches the workload like one that has an identity, and a change of
+// its entries ends the refusal.
 type refusal struct {
-	err   error
-	until time.Time
-	told  bool          // the member knows what it is of
-	over  chan struct{} // closed when it is
+	err     error
+	until   time.Time
+	watched bool          // the member can watch this workload
+	over    chan struct{} // closed when the refusal ends
 }
 
 // refuse remembers a refusal. The caller holds mu.
@@ -27,15 +28,15 @@ func (c *cache) refuse(key string, selectors []string, err error, now time.Time)
 		return
 	}
 	w := c.add(key)
-	// Of a pod a member knows by its token who it is; of others, nothing unless it has accepted their evidence.
-	w.selectors, w.refused = selectors, &refusal{err: err, until: now.Add(refusedFor), told: c.pod || len(selectors) > 0, over: make(chan struct{})}
-	if w.refused.told {
+	// A member knows a sidecar's pod by its token. It knows other workloads only by the selectors that it accepted.
+	w.selectors, w.refused = selectors, &refusal{err: err, until: now.Add(refusedFor), watched: c.pod || len(selectors) > 0, over: make(chan struct{})}
+	if w.refused.watched {
 		c.watch(w.handle)
 	}
 	c.schedule(w, w.refused.until)
 }
 
-// lifted waits for the refusal to be over, for a moment.
+// lifted waits briefly for the refusal to end, and reports whether it did.
 func (r *refusal) lifted(ctx context.Context) bool {
 	t := time.NewTimer(refusedWait)
 	defer t.Stop()

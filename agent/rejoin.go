@@ -10,9 +10,9 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// A join token makes an agent that was here before another one, and that has a key of its own: the reason for the token may be that
-// somebody has a copy of the disk, and with it the old key. That one stays until members have the new one on record, since the
-// token may be refused.
+// A new join token gives an existing agent a new identity with a new lasting key, because the reason for the token may
+// be a stolen copy of the disk. The old key stays until the members have recorded the new one, since they may refuse
+// the token.
 
 // nextKey is the lasting key that goes with a join token.
 type nextKey struct {
@@ -27,12 +27,13 @@ func (n *nextKey) parse() (*lastingKey, error) {
 	return parseLasting(n.Key)
 }
 
-// maxKeyWait is how long the disk has to take the next key. The agent is admitted without one after that, and tells it when it can.
+// maxKeyWait bounds the wait for the next key to reach the disk. After that the agent joins without a key, and
+// registers it later.
 const maxKeyWait = 5 * time.Second
 
-// joins has members told the key that goes with the join token, from now until stays is called or they have it on record. An agent that
-// is on record of nothing yet tells the one that it has.
-func (k *kept) joins(ctx context.Context, secret string) {
+// beginJoin makes the agent send the join token's own key to members, until abortJoin is called or the key is on record. An
+// agent without any record sends its existing key.
+func (k *kept) beginJoin(ctx context.Context, secret string) {
 	k.mu.Lock()
 	if k.key == nil || k.file.SPIFFEID == "" {
 		k.mu.Unlock()
@@ -61,22 +62,22 @@ func (k *kept) joins(ctx context.Context, secret string) {
 	}
 }
 
-// stays is called when the token did not make the agent another one.
-func (k *kept) stays() {
+// abortJoin is called when the token did not give the agent a new identity.
+func (k *kept) abortJoin() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.joining = nil
 }
 
-// joined puts the next key in the place of the one before. The caller holds mu.
-func (k *kept) joined() {
+// commitJoin puts the next key in the place of the one before. The caller holds mu.
+func (k *kept) commitJoin() {
 	if k.joining != nil && k.next != nil {
 		k.key, k.public, k.file.Key = k.next.key, k.next.public, k.file.Next.Key
 	}
 	k.joining, k.next, k.file.Next = nil, nil, nil
 }
 
-// makeNext makes the key for which joins waits. It is on the disk before anybody is told.
+// makeNext creates the key that beginJoin waits for. The key is on disk before any member learns it.
 func (a *Agent) makeNext() {
 	k := a.kept
 	k.mu.Lock()
@@ -101,7 +102,7 @@ func (a *Agent) makeNext() {
 	k.mu.Lock()
 	k.file.Next = n
 	k.mu.Unlock()
-	if !a.keep() {
+	if !a.saveKeyFile() {
 		return
 	}
 	k.mu.Lock()
@@ -109,23 +110,23 @@ func (a *Agent) makeNext() {
 		k.next = key
 	}
 	k.mu.Unlock()
-	a.tellKey(wall()) // if the agent was admitted without it
+	a.registerKeySoon(wall()) // if the agent was admitted without it
 }
 
-// recognise makes sure that the key file is this agent's, as far as its SVID from before tells. Another agent's is left to that one.
-func (a *Agent) recognise() error {
+// checkKeyFileOwner compares the key file with the agent's restored SVID. It releases a file that belongs to another agent.
+func (a *Agent) checkKeyFileOwner() error {
 	k, o := a.kept, a.own.Load()
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if o == nil || k.key == nil || k.file.SPIFFEID == "" || k.file.SPIFFEID == o.id.String() {
 		return nil
 	}
-	if k.next != nil { // it was made another one, and ended before it could write that down
+	if k.next != nil { // the agent got a new identity, but stopped before it could record that
 		k.joining = k.file.Next.Token
 		return nil
 	}
 	k.lock.Close()
 	k.lock = nil
-	return k.without("Name a file of its own (key_file), or remove this one if no other agent uses it",
+	return k.disableKey("Name a file of its own (key_file), or remove this one if no other agent uses it",
 		fmt.Errorf("the key file %s is that of %s, and this is %s", k.path, k.file.SPIFFEID, o.id))
 }

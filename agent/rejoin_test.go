@@ -50,7 +50,7 @@ func TestNewTokenNewKey(t *testing.T) {
 	}
 }
 
-// TestNewTokenBeforeCrash: the agent was made another one, and its file does not say so yet.
+// TestNewTokenBeforeCrash: the agent has a new identity that its key file does not record yet.
 func TestNewTokenBeforeCrash(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -84,7 +84,7 @@ func TestNewTokenOfForgottenAgent(t *testing.T) {
 	}
 }
 
-// TestNewTokenRefused: the agent stays who it was, and goes on with its key.
+// TestNewTokenRefused: the agent keeps its identity and its key.
 func TestNewTokenRefused(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")

@@ -10,7 +10,7 @@ const maxSlack = 20 * time.Second
 
 // returnTime is how long the members need to admit all agents of the cluster.
 func (a *Agent) returnTime() time.Duration {
-	return min(time.Duration(a.fleet.Load())*perAgent, mostBackoff)
+	return min(time.Duration(a.fleet.Load())*perAgent, maxFleetBackoff)
 }
 
 // untilNextRound is how long to wait after so many failed rounds. In a long outage of a large cluster each agent tries
@@ -45,7 +45,7 @@ func (l *link) admittedAfter(took time.Duration) {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.extendRush(min(rushFactor*took, mostBackoff))
+	l.extendRush(min(rushFactor*took, maxFleetBackoff))
 }
 
 // extendRush makes the rush last at least d from now. The caller holds mu.

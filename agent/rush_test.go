@@ -144,7 +144,7 @@ func (c stalledConn) Read(b []byte) (int, error) {
 }
 
 func TestRushKeepsIdleConnections(t *testing.T) {
-	for rush, want := range map[time.Duration]bool{mostBackoff: true, 0: false} {
+	for rush, want := range map[time.Duration]bool{maxFleetBackoff: true, 0: false} {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t)
 			c.memoryMember("a")

@@ -42,7 +42,7 @@ type session struct {
 	cancel      context.CancelCauseFunc // ends the stream
 	first       *nodev1.SyncResponse    // the state, until it is adopted
 
-	wake chan struct{} // cap 1: there is something to send
+	wake chan struct{} // there is something to send
 	done chan struct{} // closed when the stream has ended
 	why  error         // set before done is closed
 	once sync.Once
@@ -59,8 +59,8 @@ type session struct {
 	link *link // says how long the member has to answer
 }
 
-// dial makes a connection that nothing has used yet; patience is how long it may take to be made. reached, unless nil, is set once
-// there is a host at the address.
+// dial returns a new connection. patience is its connect timeout. reached, unless nil, is set once a host answers at
+// the address.
 func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration, reached *atomic.Bool) (*grpc.ClientConn, error) {
 	dial := a.cfg.Dial
 	if dial == nil {
@@ -93,7 +93,7 @@ func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration,
 	return conn, nil
 }
 
-// contacts are what verifies a member, and what it is shown.
+// contacts returns the trust anchors for a member, and the SVID to present to it.
 func (a *Agent) contacts(own *ownSVID) (verify func() contact, show func() *ownSVID) {
 	if a.cfg.Pod != nil {
 		return a.podContact, nil
@@ -155,7 +155,7 @@ func (s *session) hello(ctx context.Context, a *Agent) (*nodev1.SyncResponse, er
 		return nil, fmt.Errorf("%w: its first message is not the full state", errAnswer)
 	}
 	known, _ := a.link.known()
-	s.lags.Store(m.Revision < known && !a.link.another(m))
+	s.lags.Store(m.Revision < known && !a.link.isNewHistory(m))
 	return m, nil
 }
 
@@ -185,8 +185,8 @@ func (s *session) stopSync() {
 	s.wg.Wait()
 }
 
-// try runs one call. A member that hangs is told from one that takes its time (it may be asking an API server) by a probe
-// beside the call: any answer will do.
+// try runs one call. A concurrent health probe distinguishes a member that hangs from one that is slow, for example
+// because it waits for an API server. Any response to the probe will do.
 func (s *session) try(ctx context.Context, f func(context.Context, *session) error) error {
 	slack := s.link.slack()
 	ctx, cancel := context.WithTimeout(ctx, callTimeout+slack)
@@ -232,25 +232,25 @@ func (a *Agent) receive(s *session) error {
 	}
 }
 
-// handle applies one push. It does not block on anything but memory: what takes longer is scheduled.
+// handle applies one push. It does no I/O, and only schedules slower work.
 func (a *Agent) handle(s *session, m *nodev1.SyncResponse) error {
 	switch {
 	case m.GetState() != nil:
 		if b := m.GetState().GetBundles(); b != nil {
-			stale, err := a.takeBundles(b)
+			stale, err := a.applyBundles(b)
 			if err != nil {
 				return fmt.Errorf("%w: %w", errAnswer, err)
 			}
 			if stale {
 				a.log.Warn("the member lags: keeping the newer bundle", "member", s.addr, "sequence", b.GetOwn().GetSequence())
 			}
-			if a.link.another(m) { // also long after the first push: a recovered cluster's sequence is raised once it has a leader
+			if a.link.isNewHistory(m) { // also long after the first push: a recovered cluster's sequence is raised once it has a leader
 				a.log.Warn("the cluster was recovered: its revisions begin anew", "member", s.addr, "revision", m.Revision)
-				a.begin(m.Revision)
+				a.beginHistory(m.Revision)
 			}
 		}
 		if mem := m.GetState().GetMembers(); mem != nil {
-			a.takeMembers(mem.Addresses)
+			a.setMembers(mem.Addresses)
 			a.fleet.Store(mem.Agents)
 		}
 	case m.GetChanged() != nil:
@@ -266,8 +266,8 @@ func (a *Agent) handle(s *session, m *nodev1.SyncResponse) error {
 	return nil
 }
 
-// takeMembers replaces the members known; addresses that cannot be one are left out.
-func (a *Agent) takeMembers(addrs []string) {
+// setMembers replaces the members known; addresses that cannot be one are left out.
+func (a *Agent) setMembers(addrs []string) {
 	var good []string
 	for _, addr := range addrs {
 		if _, _, err := net.SplitHostPort(addr); err != nil || len(good) == maxMembers || slices.Contains(good, addr) {

@@ -13,8 +13,8 @@ const (
 	settleRounds = 5               // each collection halves the stacks that the burst has grown
 )
 
-// burst counts answers, to know when many came at once: a node that starts with thousands of workloads needs several times the
-// memory for a moment that it needs for good, and the collector, which goes by growth, would leave it at that for minutes.
+// burst counts responses to detect a burst. A node that starts with thousands of workloads briefly needs several times
+// its steady memory. The garbage collector is driven by growth, and would keep that memory for minutes.
 type burst struct {
 	answers atomic.Int64
 	more    chan struct{} // cap 1
@@ -29,7 +29,7 @@ func (b *burst) answered() {
 	}
 }
 
-// runSettler gives back to the system what a burst leaves behind. Without one it does nothing at all.
+// runSettler returns memory to the system after a burst. It is idle otherwise.
 func (a *Agent) runSettler(ctx context.Context) error {
 	for {
 		select {

@@ -9,16 +9,16 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// shown is the bundles as programs are to see them for some time: without the roots that have ended, since Java refuses a bundle with one of them.
-// The agent itself goes by the whole ones.
+// shown holds the bundles as served to programs during one period. They omit expired roots, because Java refuses a
+// bundle that has one. The agent itself uses the complete bundles.
 type shown struct {
 	all          map[spiffeid.TrustDomain]*identity.Bundle
 	ownOnly      map[spiffeid.TrustDomain]*identity.Bundle // shared by every Update that federates with nobody
 	ended        map[spiffeid.TrustDomain]int              // how many roots have ended
-	since, until time.Time                                 // it is the same for so long; zero: for ever
+	since, until time.Time                                 // the period in which it is valid; zero: unbounded
 }
 
-// shownAt is the same pointer for as long as nothing more has ended.
+// shownAt returns the bundles to serve. The pointer stays the same until another root expires.
 func (t *trust) shownAt(now time.Time) *shown {
 	if s := t.showing.Load(); s != nil && !now.Before(s.since) && (s.until.IsZero() || !now.After(s.until)) {
 		return s
@@ -34,7 +34,8 @@ func (t *trust) shownAt(now time.Time) *shown {
 		}
 		if n := len(b.X509) - len(live); n > 0 {
 			s.ended[td] = n
-			// Without any root of the own trust domain a program would be told nothing at all. It sees for itself that these have ended.
+			// If all our own roots have expired, keep them: a program would otherwise get no response at all, and it
+			// can see the expiry itself.
 			if len(live) > 0 || td != t.td {
 				rest := *b
 				rest.X509 = live
@@ -47,7 +48,7 @@ func (t *trust) shownAt(now time.Time) *shown {
 	return s
 }
 
-// showRoots has every stream told when a root ends, and says so. It takes what it returned the last time.
+// showRoots notifies every stream when a root expires, and logs it. last is its previous result.
 func (a *Agent) showRoots(last *shown, now time.Time) *shown {
 	t := a.trust.Load()
 	if t == nil {
@@ -57,7 +58,7 @@ func (a *Agent) showRoots(last *shown, now time.Time) *shown {
 	if last == nil {
 		last = &shown{}
 	}
-	if maps.Equal(s.ended, last.ended) { // setTrust tells of all else
+	if maps.Equal(s.ended, last.ended) { // setTrust reports all other changes
 		return s
 	}
 	for td, n := range s.ended {

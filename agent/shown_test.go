@@ -65,7 +65,7 @@ func TestStreamsHearWhenARootEnds(t *testing.T) {
 		if n := len(last.Bundles[td].X509); n != 2 {
 			t.Fatalf("%d roots at first", n)
 		}
-		time.Sleep(10*time.Minute + clockLook + time.Second)
+		time.Sleep(10*time.Minute + clockStepEvery + time.Second)
 		synctest.Wait()
 		for len(w.got) > 0 {
 			last = w.next()

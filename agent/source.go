@@ -9,12 +9,12 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Updates calls send with all that the caller is to see, at once and again on every change, until ctx ends (its error is
-// returned), send fails (likewise), or the identity is lost. The caller is attested with attest now and at every renewal.
+// Updates calls send with the caller's full state, at once and on every change. It returns the error when ctx ends,
+// send fails, or the identity is lost. It calls attest now and at every renewal.
 //
-// The error wraps identity.ErrDenied when the workload has no identity (any more), and identity.ErrUnavailable when nothing
-// can be told: no member answers and nothing live is held. An Update is shared and must not be modified; an unchanged state is
-// not sent again, and its pointer stays the same.
+// The error wraps identity.ErrDenied if the workload has no identity, and identity.ErrUnavailable if no member answers
+// and no live SVID is cached. An Update is shared and must not be modified. An unchanged state keeps its pointer and is
+// not sent again.
 func (a *Agent) Updates(ctx context.Context, attest attestor.Func, send func(*identity.Update) error) error {
 	wl, err := identify(ctx, attest)
 	if err != nil {
@@ -91,15 +91,15 @@ func (a *Agent) find(ctx context.Context, wl *attestor.Workload, s *stream) (*wo
 		if err != nil || s == nil {
 			return w, err
 		}
-		// Between the two it may have been dropped for a change: then the same evidence is asked about again.
+		// A change may have dropped the workload since fetch. In that case, retry with the same evidence.
 		if err = a.cache.attach(w, s); err == nil || try == 2 || !transient(err) {
 			return w, err
 		}
 	}
 }
 
-// fetch returns the workload with a live identity: what is held, or a member's answer. All that ask at once share one
-// question, and a refusal is remembered for a moment.
+// fetch returns the workload with a live identity, from the cache or from a member. Concurrent callers share one
+// request, and a refusal is cached briefly.
 func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*workload, error) {
 	if err := checkEvidence(&wl.Evidence); err != nil {
 		return nil, err
@@ -110,10 +110,10 @@ func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*workload, er
 		return nil, ctx.Err()
 	}
 	key, now := cacheKey(wl.Key, wl.Evidence.Token), wall()
-	w, f, mine := a.cache.find(key, now, a.link.why() != nil)
+	w, f, mine := a.cache.find(key, now, a.link.notReady() != nil)
 	if f == nil && w.refused != nil && w.refused.lifted(ctx) {
 		now = wall()
-		w, f, mine = a.cache.find(key, now, a.link.why() != nil)
+		w, f, mine = a.cache.find(key, now, a.link.notReady() != nil)
 	}
 	if f == nil {
 		if w.refused != nil {

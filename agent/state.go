@@ -35,7 +35,7 @@ const (
 //	lock         held while an agent runs
 //	agent.json   the agent's own SVID
 //	trust.json   bundles and members
-//	uses.json    until when SVIDs last that callers have who are gone
+//	uses.json    expiry of the SVIDs that disconnected callers may still use
 //	svid/HEX.json  one workload each
 //
 // Every file is replaced whole. A crash leaves the old one, at worst an SVID that was dropped a moment before: the
@@ -175,8 +175,8 @@ func parseTrust(data []byte) (t *trust, anchor string, members []string, err err
 }
 
 // encodeUses and parseUses are each other's inverse.
-func encodeUses(stray map[string]time.Time) ([]byte, error) {
-	return json.Marshal(usesFile{Version: stateVersion, Stray: stray})
+func encodeUses(detached map[string]time.Time) ([]byte, error) {
+	return json.Marshal(usesFile{Version: stateVersion, Stray: detached})
 }
 
 func parseUses(data []byte) (map[string]time.Time, error) {
@@ -204,7 +204,7 @@ func parseOwn(data []byte, t *trust, now time.Time) (*ownSVID, error) {
 	}
 	at := now
 	if from := begins(f.Chain); ahead(from, now) {
-		at = from // it is kept, and not shown before: see Agent.live
+		at = from // keep it, but do not present it yet; see Agent.live
 	}
 	o, err := newOwnSVID(t, f.SPIFFEID, f.Chain, key, f.Reattestable, at)
 	if err != nil {
@@ -231,8 +231,8 @@ func pairOf(private []byte) (keyPair, error) {
 	return keyPair{private: private, public: public}, nil
 }
 
-// renewRestored is the half-life of an SVID that was issued to an earlier process. What is past it is spread over a tenth of
-// its life, so that an agent's restart is no burst.
+// renewRestored returns the renewal time of a restored SVID, normally its half-life. Overdue renewals are spread over a
+// tenth of the lifetime, so that a restart causes no burst.
 func renewRestored(notBefore, notAfter, now time.Time) time.Time {
 	life := notAfter.Sub(notBefore)
 	at := notBefore.Add(life/2 - life/20 + spread(life/10))
@@ -301,7 +301,7 @@ func parseWorkload(data []byte, t *trust, now time.Time) (*savedWorkload, error)
 	return w, nil
 }
 
-// files lists the workloads' files, and what a crash left of writing one.
+// files lists the workloads' files, and the temporary files that a crash left.
 func (d *stateDir) files() (whole, torn []string, err error) {
 	dir := filepath.Join(d.path, "svid")
 	entries, err := os.ReadDir(dir)

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// After the clock was set back, what was made by the clock that was ahead is renewed at once, and the rest when half of its life is over
-// by the clock that is right.
+// After the clock was set back, SVIDs from the future are renewed at once, and the others at their half-life by the
+// corrected clock.
 func TestReckonAnew(t *testing.T) {
 	now := wall()
 	for name, row := range map[string]struct {
@@ -28,7 +28,7 @@ func TestReckonAnew(t *testing.T) {
 			c.replace(w, append(w.svids, s))
 			w.renewAt = now.Add(24*time.Hour + 30*time.Minute) // by the other clock
 			c.schedule(w, w.renewAt)
-			c.reckonAnew(now)
+			c.rescheduleAll(now)
 			if got := w.renewAt.Sub(now); got < row.earliest || got > row.renewed || w.due.After(w.renewAt) {
 				t.Errorf("renewed in %v, its timer in %v; want %v to %v", got, w.due.Sub(now), row.earliest, row.renewed)
 			}
@@ -36,7 +36,7 @@ func TestReckonAnew(t *testing.T) {
 	}
 }
 
-// The wall clock is looked at, not the monotonic one beside it: with that a machine that slept would not have aged.
+// Expiry uses the wall clock, because the monotonic clock stops while a machine sleeps.
 func TestWallClockAlone(t *testing.T) {
 	if now := wall(); now != now.Round(0) {
 		t.Errorf("%v has a monotonic reading", now)

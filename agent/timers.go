@@ -64,7 +64,7 @@ func (c *cache) next() time.Time {
 	return c.timers[0].due
 }
 
-// expire handles every timer that is due: what has ended is dropped, and what is to be renewed is returned.
+// expire handles every timer that is due. It drops expired workloads, and returns those that need a renewal.
 func (c *cache) expire(now time.Time) (renew []*workload) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -84,20 +84,20 @@ func (c *cache) expire(now time.Time) (renew []*workload) {
 			w.update = nil
 			c.watch(w.handle)
 			c.save(w.key)
-			c.tell(w)
+			c.wakeStreams(w)
 		}
 		switch {
 		case !w.changedAt.IsZero() && !now.Before(w.changedAt.Add(changedGrace)):
 			c.drop(w, fmt.Errorf("%w: its entries have changed and no member could confirm its identity for %v", identity.ErrUnavailable, changedGrace))
 		case !w.changedAt.IsZero() && len(w.streams) == 0 && w.flight == nil:
 			c.drop(w, fmt.Errorf("%w: its entries have changed: ask again", identity.ErrUnavailable))
-		case w.flight != nil: // settle says when again
+		case w.flight != nil: // finishFlight sets the next timer
 			c.schedule(w, now.Add(maxBackoff))
-		case len(w.streams) == 0: // not renewed: whoever comes asks anew
+		case len(w.streams) == 0: // no renewal: the next caller makes a new request
 			c.schedule(w, w.expires())
 		default:
 			renew = append(renew, w)
-			c.schedule(w, c.retryAt(w, now)) // in case nothing comes of it
+			c.schedule(w, c.retryAt(w, now)) // in case the renewal fails
 		}
 	}
 	return renew
@@ -115,7 +115,7 @@ func (a *Agent) runTimers(ctx context.Context) error {
 	for {
 		if clock.back() {
 			a.log.Warn("the clock was set back: looking at all SVIDs again")
-			a.cache.reckonAnew(wall())
+			a.cache.rescheduleAll(wall())
 		}
 		waiting = append(waiting, a.cache.expire(wall())...)
 		for len(waiting) > 0 {
@@ -125,7 +125,7 @@ func (a *Agent) runTimers(ctx context.Context) error {
 			}
 			waiting = waiting[1:]
 		}
-		wait := lookAtClock
+		wait := checkClockEvery
 		if next := a.cache.next(); !next.IsZero() {
 			wait = min(wait, next.Sub(wall()))
 		}
@@ -143,17 +143,17 @@ func (a *Agent) runTimers(ctx context.Context) error {
 }
 
 const (
-	clockLook = 10 * time.Second // how often the agent sees whether its clock was set
-	clockSet  = 5 * time.Second  // by how much at the least
+	clockStepEvery = 10 * time.Second // how often the agent sees whether its clock was set
+	clockSet       = 5 * time.Second  // by how much at the least
 )
 
-// runClock has programs told when a root ends, and everything replaced that is not valid any more, or not yet, once the clock was set: timers count the time that passes, and
-// would come for it at the half of its life.
+// runClock notifies programs when a root expires. After a clock step it also replaces the SVIDs that are invalid at the
+// new time, because timers measure elapsed time and would wait until half-life.
 func (a *Agent) runClock(ctx context.Context) error {
 	var seen *shown
 	for last := time.Now(); ; {
 		seen = a.showRoots(seen, wall())
-		sleep(ctx, clockLook)
+		sleep(ctx, clockStepEvery)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -173,14 +173,14 @@ func (a *Agent) clockWasSet(by time.Duration) {
 	a.trustMu.Lock()
 	defer a.trustMu.Unlock()
 	if t := a.trust.Load(); t != nil { // else no member was reached yet, and there is nothing to replace
-		a.giveUp(t)
+		a.replaceDistrusted(t)
 	}
-	wake(a.ownSooner) // what is due by the new time
+	wake(a.ownSooner) // renewals may be due at the new time
 	wake(a.cache.rearm)
 }
 
-// renew asks anew for a workload, with fresh evidence from the first of its callers that can be attested. One that is no
-// longer what it was loses its stream.
+// renew renews a workload with fresh evidence from the first of its callers that can be attested. A caller that no
+// longer attests as this workload loses its stream.
 func (a *Agent) renew(ctx context.Context, w *workload) {
 	for _, s := range a.cache.streamsOf(w) {
 		actx, cancel := context.WithTimeout(ctx, attestTimeout)
@@ -209,7 +209,7 @@ func (a *Agent) renew(ctx context.Context, w *workload) {
 			wl.Wipe()
 			return
 		}
-		if f := a.cache.again(w); f != nil {
+		if f := a.cache.beginRenewal(w); f != nil {
 			a.launch(ctx, w, f, wl.Evidence)
 		}
 		wl.Wipe()

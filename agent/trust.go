@@ -22,13 +22,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// errAnswer is wrapped by whatever is wrong with a member's answer: the next member may give a right one.
+// errAnswer marks an invalid response from a member. The next member may give a valid one.
 var errAnswer = errors.New("the member's answer does not verify")
 
 // maxIssuers bounds the issuer chains remembered as verified: members have one each, replaced once a day.
 const maxIssuers = 64
 
-// trust is what the agent believes and hands out: bundles, checked. It is immutable and replaced whole.
+// trust holds the validated bundles that the agent trusts and serves. It is immutable and replaced whole.
 type trust struct {
 	td      spiffeid.TrustDomain
 	own     *identity.Bundle
@@ -126,7 +126,7 @@ func (t *trust) federated() []*identity.Bundle {
 	return out
 }
 
-// bundlesFor is what a workload with these SVIDs is to see.
+// bundlesFor returns the bundles for a workload with these SVIDs.
 func (t *trust) bundlesFor(svids []identity.X509SVID) map[spiffeid.TrustDomain]*identity.Bundle {
 	show := t.shownAt(wall())
 	out := show.ownOnly
@@ -172,7 +172,7 @@ func (t *trust) verifySVID(chain [][]byte, public []byte, now time.Time) (verifi
 	if ahead(leaf.NotBefore, now) {
 		return none, fmt.Errorf("%w: %w: the certificate of %s%s", errAnswer, errEarly, id, clockHint(leaf, now))
 	}
-	now = since(leaf.NotBefore, now)
+	now = verifyTime(leaf.NotBefore, now)
 	issuer, err := t.issuer(chain[1:], now)
 	if err != nil {
 		return none, err
@@ -193,7 +193,8 @@ type verifiedSVID struct {
 	authority string
 }
 
-// issuer verifies what stands behind a leaf, once per chain: a leaf then costs one signature check and not two.
+// issuer verifies the chain above a leaf and caches the result, so that a leaf costs one signature check instead of
+// two.
 func (t *trust) issuer(chain [][]byte, now time.Time) (verifiedIssuer, error) {
 	var none verifiedIssuer
 	if len(chain) == 0 {
@@ -253,17 +254,18 @@ func poolOf(certs []*x509.Certificate) *x509.CertPool {
 	return p
 }
 
-// contact is what a member is verified by. At first contact that may be the pin; later it is the newest bundle alone, since
-// a pin cannot be revoked.
+// contact holds the trust anchors for verifying a member. The pin counts only at first contact. Later only the newest
+// bundle counts, because a pin cannot be revoked.
 type contact struct {
 	td    spiffeid.TrustDomain     // zero: any
 	trust *trust                   // nil: none yet
-	ended bool                     // its authorities count by their keys, as a pin's does: who was away for long knows no others
+	ended bool                     // trust its keys even after expiry, like a pin: after a long absence the agent has no others
 	pin   string                   // empty: not to be used
 	roots func() ([][]byte, error) // nil: none are published
 }
 
-// verify takes the chain that a member presented, leaf first, and says which member it is. What will be valid in a moment is.
+// verify checks the chain that a member presented, leaf first, and returns the member's ID. It tolerates ordinary clock
+// skew.
 func (c contact) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, error) {
 	var none spiffeid.ID
 	if len(certs) == 0 {
@@ -279,7 +281,7 @@ func (c contact) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 	if !c.td.IsZero() && id.TrustDomain() != c.td {
 		return none, fmt.Errorf("%w: the server is %s: not of trust domain %q", identity.ErrUnauthenticated, id, c.td)
 	}
-	now = since(certs[0].NotBefore, now)
+	now = verifyTime(certs[0].NotBefore, now)
 	opts := x509.VerifyOptions{Intermediates: poolOf(certs[1:]), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
 	why := errors.New("there is nothing to verify it by")
 	if c.trust != nil {
@@ -345,8 +347,8 @@ func publishedRoots(read func() ([][]byte, error)) (*x509.CertPool, error) {
 
 // pinnedRoot are the CA certificates among those presented that the pin vouches for: see node.PinnedRoots.
 func pinnedRoot(certs []*x509.Certificate, pin string, now time.Time) (*x509.CertPool, error) {
-	if believed := node.PinnedRoots(certs, pin, now); len(believed) > 0 {
-		return poolOf(believed), nil
+	if trusted := node.PinnedRoots(certs, pin, now); len(trusted) > 0 {
+		return poolOf(trusted), nil
 	}
 	return nil, fmt.Errorf("no CA that it shows has the pinned key %s: is it a member of this cluster, was the pin mistyped, or was its authority given up? countersign bundle show prints the present pin, for ca_pin on every node alike, and a new join token has it", pin)
 }
@@ -370,7 +372,7 @@ func clientTLS(c func() contact, own func() *ownSVID, seen memberSeen) *tls.Conf
 			}
 			select {
 			case seen <- id:
-			default: // nobody asks, or a connection made again
+			default: // seen is nil, or this is a reconnection
 			}
 			return nil
 		},

@@ -13,32 +13,32 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// maxUses is how many authorities a member lets an agent name. Whoever has more does not tell, and is waited for.
+// maxUses is how many authorities an agent may report. An agent with more reports none, and a rotation waits for it.
 const maxUses = 64
 
-// usesEvery is how often a member is told that the SVIDs under an authority that ends have become fewer.
+// usesEvery is how often the agent reports the falling number of SVIDs under a retiring authority.
 const usesEvery = 250 * time.Millisecond
 
-// uses is what the agent has handed out, by the x509 authority that it is under. A rotation revokes the old authority once no
-// agent uses it any more, so what is counted too little here is a handshake that fails. It is owned by cache.mu.
+// uses counts the SVIDs that the agent has handed out, by X.509 authority. A rotation revokes the old authority once no
+// agent uses it, so an undercount here makes handshakes fail. cache.mu guards it.
 type uses struct {
-	held   map[string]int       // SVIDs in the cache: replaced when they are renewed
-	stray  map[string]time.Time // when the last ends of those that were handed to callers who do not listen for the next
-	ending map[string]identity.Ending
-	since  time.Time // what was handed out before is not known; zero: all is
-	dirty  bool
-	timer  bool // one runs that will make it dirty
+	held     map[string]int       // SVIDs in the cache: replaced when they are renewed
+	detached map[string]time.Time // the latest expiry among SVIDs whose callers receive no updates
+	ending   map[string]identity.Ending
+	since    time.Time // SVIDs handed out before this are unknown; zero: all are known
+	dirty    bool
+	timer    bool // a pending timer will set dirty
 }
 
 func (u *uses) init() {
-	u.held, u.stray, u.ending = map[string]int{}, map[string]time.Time{}, map[string]identity.Ending{}
+	u.held, u.detached, u.ending = map[string]int{}, map[string]time.Time{}, map[string]identity.Ending{}
 }
 
-// replace puts SVIDs in the place of a workload's. The old ones go with it where every caller is sent the new ones.
+// replace replaces a workload's SVIDs. The old ones stop counting if every caller receives the new ones.
 func (c *cache) replace(w *workload, svids []identity.X509SVID) {
 	c.count(w.svids, -1)
 	if len(w.streams) == 0 && w.handed {
-		c.strays(w.svids)
+		c.countDetached(w.svids)
 	}
 	w.svids, w.handed = svids, len(w.streams) > 0
 	c.count(svids, 1)
@@ -53,38 +53,38 @@ func (c *cache) count(svids []identity.X509SVID, n int) {
 			delete(c.uses.held, id)
 		}
 		if _, ends := c.uses.ending[id]; before == 0 || before+n == 0 {
-			c.tellUses()
+			c.reportUses()
 		} else if ends && !c.uses.timer {
 			c.uses.timer = true
 			time.AfterFunc(usesEvery, func() {
 				c.mu.Lock()
 				defer c.mu.Unlock()
 				c.uses.timer = false
-				c.tellUses()
+				c.reportUses()
 			})
 		}
 	}
 }
 
-// strays notes SVIDs that somebody may go on using who will not hear of the next.
-func (c *cache) strays(svids []identity.X509SVID) {
+// countDetached records SVIDs that a caller may keep using without receiving their replacements.
+func (c *cache) countDetached(svids []identity.X509SVID) {
 	for i := range svids {
 		s := &svids[i]
-		if s.NotAfter.After(c.uses.stray[s.Authority]) {
-			c.uses.stray[s.Authority] = s.NotAfter
+		if s.NotAfter.After(c.uses.detached[s.Authority]) {
+			c.uses.detached[s.Authority] = s.NotAfter
 			if c.persist {
 				c.unsaved.uses = true
 				wake(c.saveWake)
 			}
 			if _, ends := c.uses.ending[s.Authority]; ends {
-				c.tellUses()
+				c.reportUses()
 			}
 		}
 	}
 }
 
-// tellUses has the session tell the member.
-func (c *cache) tellUses() {
+// reportUses makes the session report the uses to the member.
+func (c *cache) reportUses() {
 	c.uses.dirty = true
 	if c.watchWake != nil {
 		wake(c.watchWake)
@@ -95,7 +95,7 @@ func (c *cache) tellUses() {
 func (c *cache) ownChanged() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.tellUses()
+	c.reportUses()
 }
 
 // takeUses reports whether the member is to be told of changes.
@@ -107,7 +107,8 @@ func (c *cache) takeUses() bool {
 	return dirty
 }
 
-// listUses is all that is live, own included, by authority, and since when.
+// listUses returns the live SVIDs by authority, including the agent's own, and the time since which the list is
+// complete.
 func (c *cache) listUses(own *ownSVID, now time.Time) (uses []*nodev1.Ack_Use, since time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,9 +122,9 @@ func (c *cache) listUses(own *ownSVID, now time.Time) (uses []*nodev1.Ack_Use, s
 	for id, n := range c.uses.held {
 		use(id).Svids = uint32(n)
 	}
-	for id, until := range c.uses.stray {
+	for id, until := range c.uses.detached {
 		if now.After(until) {
-			delete(c.uses.stray, id)
+			delete(c.uses.detached, id)
 			continue
 		}
 		use(id).Until = timestamppb.New(until)
@@ -139,16 +140,16 @@ func (c *cache) listUses(own *ownSVID, now time.Time) (uses []*nodev1.Ack_Use, s
 	return out, c.uses.since
 }
 
-// strayUses is what is not in any other file of the state.
-func (c *cache) strayUses(now time.Time) map[string]time.Time {
+// detachedUses returns the uses that no other state file records.
+func (c *cache) detachedUses(now time.Time) map[string]time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	maps.DeleteFunc(c.uses.stray, func(_ string, until time.Time) bool { return now.After(until) })
-	return maps.Clone(c.uses.stray)
+	maps.DeleteFunc(c.uses.detached, func(_ string, until time.Time) bool { return now.After(until) })
+	return maps.Clone(c.uses.detached)
 }
 
-// restoreUses takes up what an earlier process handed out. Where that cannot be known, the agent says since when it knows. bare: there is
-// no other state, so that without this one there was no earlier process.
+// restoreUses loads the uses of an earlier process. If they are lost, the agent reports since when its list is
+// complete. bare means that there is no other state, so a missing file means a first start.
 func (a *Agent) restoreUses(now time.Time, bare bool) error {
 	data, err := readState(a.state.uses(), maxStateFile)
 	if err == nil && data == nil {
@@ -157,43 +158,43 @@ func (a *Agent) restoreUses(now time.Time, bare bool) error {
 		}
 		err = fmt.Errorf("%w: it is not there: an older version ran before, or it could not be written", identity.ErrInvalid)
 	}
-	var stray map[string]time.Time
+	var detached map[string]time.Time
 	if err == nil {
-		stray, err = parseUses(data)
+		detached, err = parseUses(data)
 	}
 	if err != nil || bare {
-		a.cache.forget(now)
+		a.cache.markUsesUnknown(now)
 	}
 	a.cache.mu.Lock()
 	defer a.cache.mu.Unlock()
-	maps.Copy(a.cache.uses.stray, stray)
+	maps.Copy(a.cache.uses.detached, detached)
 	return err
 }
 
-// forget has the agent say that it does not know what was handed out before now.
-func (c *cache) forget(now time.Time) {
+// markUsesUnknown records that the SVIDs handed out before now are unknown.
+func (c *cache) markUsesUnknown(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.uses.since = now
 }
 
-// unsure reports whether something may live that was handed out before the agent began to know.
-func (c *cache) unsure(now time.Time) bool {
+// usesUnknown reports whether an unknown SVID from before uses.since may still be live.
+func (c *cache) usesUnknown(now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return !c.uses.since.IsZero() && now.Before(c.uses.since.Add(identity.MaxX509TTL))
 }
 
-// given is a trust's word on which SVIDs are to be replaced, remembered by the chains that they share.
-type given struct {
+// distrustCheck decides which SVIDs a trust no longer accepts. It caches the result for each shared chain.
+type distrustCheck struct {
 	t     *trust
 	now   time.Time
 	known map[*byte]bool
 }
 
-// up reports whether an SVID was given up: its authority is tainted, or its chain leads to the bundle no longer. One that was valid
-// when it came and is not by now was made while a clock was wrong.
-func (g *given) up(s *identity.X509SVID) bool {
+// distrusted reports whether an SVID must be replaced, because its authority is tainted or its chain no longer leads to the
+// bundle. That also applies to one that was valid on arrival but is not now, because a clock was wrong.
+func (g *distrustCheck) distrusted(s *identity.X509SVID) bool {
 	if g.t.ending[s.Authority].Tainted || ahead(s.NotBefore, g.now) || !g.now.Before(s.NotAfter) {
 		return true
 	}
@@ -203,36 +204,37 @@ func (g *given) up(s *identity.X509SVID) bool {
 	key := &s.Chain[1][0]
 	broken, ok := g.known[key]
 	if !ok {
-		_, err := g.t.issuer(s.Chain[1:], since(s.NotBefore, g.now))
+		_, err := g.t.issuer(s.Chain[1:], verifyTime(s.NotBefore, g.now))
 		broken = err != nil
 		g.known[key] = broken
 	}
 	return broken
 }
 
-func (g *given) anyUp(svids []identity.X509SVID) (up bool, within time.Duration) {
+func (g *distrustCheck) anyDistrusted(svids []identity.X509SVID) (up bool, within time.Duration) {
 	for i := range svids {
-		if g.up(&svids[i]) {
+		if g.distrusted(&svids[i]) {
 			up, within = true, max(within, g.t.ending[svids[i].Authority].Spread)
 		}
 	}
 	return up, within
 }
 
-// giveUp has everything renewed that the bundle gives up, each within the spread that it names, so that thousands do not
-// come at once. What nobody listens for is asked for anew when the next caller comes.
-func (c *cache) giveUp(t *trust, now time.Time) {
+// replaceDistrusted renews every SVID that the bundle no longer trusts. It spreads the renewals over the period that the bundle
+// names, so that thousands do not arrive at once. A workload without a stream is dropped, and its next caller makes a
+// new request.
+func (c *cache) replaceDistrusted(t *trust, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.uses.ending = t.ending
-	c.tellUses()
-	g := &given{t: t, now: now, known: map[*byte]bool{}}
+	c.reportUses()
+	g := &distrustCheck{t: t, now: now, known: map[*byte]bool{}}
 	for _, w := range c.byKey {
-		up, within := g.anyUp(w.svids)
+		up, within := g.anyDistrusted(w.svids)
 		if !up {
 			continue
 		}
-		if len(w.streams) == 0 && w.flight == nil { // it is not renewed: who has it may go on using it, and who comes asks anew
+		if len(w.streams) == 0 && w.flight == nil { // no renewal: earlier callers may keep using it, and new ones make a request
 			c.drop(w, fmt.Errorf("%w: the authority that signed it was given up: ask again", identity.ErrUnavailable))
 			continue
 		}

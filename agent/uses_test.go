@@ -22,7 +22,7 @@ import (
 // id is the authority's, as members know it.
 func (c *testCA) id() string { return hex.EncodeToString(c.root.SubjectKeyId) }
 
-// said is what the agent said last of an authority; nil: that nothing is under it.
+// said returns the agent's last report on an authority; nil: it has no SVIDs under it.
 func (c *cluster) said(authority string) (use *nodev1.Ack_Use, ack *nodev1.Ack) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -38,7 +38,8 @@ func (c *cluster) said(authority string) (use *nodev1.Ack_Use, ack *nodev1.Ack) 
 	return nil, ack
 }
 
-// rotate has another authority sign, and tells of it; what ends is tainted or not, or is trusted no longer.
+// rotate switches signing to another authority and pushes the bundle. The old authority may be tainted or no longer
+// trusted.
 func (c *cluster) rotate(next *testCA, tainted bool, spread time.Duration) {
 	c.locked(func() {
 		c.signs = next
@@ -68,7 +69,7 @@ func svidUnder(authority string, until time.Time) identity.X509SVID {
 	return identity.X509SVID{ID: spiffeid.RequireFromString("spiffe://example.org/web"), Authority: authority, NotAfter: until}
 }
 
-// TestUsesAreCounted: what is held, and what somebody has who does not hear of the next.
+// TestUsesAreCounted: both cached SVIDs and those of disconnected callers count.
 func TestUsesAreCounted(t *testing.T) {
 	now := time.Now()
 	end := now.Add(time.Hour)
@@ -124,8 +125,8 @@ func TestUsesAreCounted(t *testing.T) {
 		if got := list(&k, now); got != c.want {
 			t.Errorf("%s: %q, want %q", c.name, got, c.want)
 		}
-		if got := list(&k, end.Add(time.Second)); got != list(&k, end.Add(time.Second)) || len(k.uses.stray) != 0 {
-			t.Errorf("%s: after the end: %q, %v", c.name, got, k.uses.stray)
+		if got := list(&k, end.Add(time.Second)); got != list(&k, end.Add(time.Second)) || len(k.uses.detached) != 0 {
+			t.Errorf("%s: after the end: %q, %v", c.name, got, k.uses.detached)
 		}
 		for id, n := range k.uses.held {
 			if n <= 0 {
@@ -150,7 +151,7 @@ func list(c *cache, now time.Time) (out string) {
 	return out
 }
 
-// TestUsesAreTold: the agent's own counts, and each message is whole.
+// TestUsesAreTold: each report is complete and includes the agent's own SVID.
 func TestUsesAreTold(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -335,7 +336,7 @@ func TestRevokedUnderIt(t *testing.T) {
 	})
 }
 
-// TestNobodyHasIt: what no caller was given is not waited for, and what one has who left is.
+// TestNobodyHasIt: a rotation waits for the SVID of a caller that has left, but not for one that no caller received.
 func TestNobodyHasIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -405,7 +406,7 @@ func TestTaintedTokensAreNotKept(t *testing.T) {
 	})
 }
 
-// TestUsesOverARestart: what an earlier process handed out is known, or it is said that it is not.
+// TestUsesOverARestart: the agent either knows the SVIDs of an earlier process, or reports that it does not.
 func TestUsesOverARestart(t *testing.T) {
 	for _, c := range []struct {
 		name   string
@@ -447,15 +448,15 @@ func TestUsesOverARestart(t *testing.T) {
 				if err != nil || data == nil {
 					return false
 				}
-				stray, err := parseUses(data)
-				return err == nil && !stray[k.ca.id()].IsZero() && len(workloadFiles(t, a.state)) == 1
+				detached, err := parseUses(data)
+				return err == nil && !detached[k.ca.id()].IsZero() && len(workloadFiles(t, a.state)) == 1
 			})
 			a.halt()
 			c.damage(t, a.state)
 			k.locked(func() { k.acks = nil })
 			cfg.Credential = k.config().Credential
 			b := run(t, cfg)
-			// The last word of the process before may come late.
+			// The last report of the previous process may arrive late.
 			eventually(t, "it says whether it knows all, and what was handed out", func() bool {
 				u, ack := k.said(k.ca.id())
 				return ack.GetTells() && (ack.Since == nil) == c.knows && (!c.knows || c.gone || u.GetUntil() != nil)
@@ -482,13 +483,13 @@ func write(t *testing.T, path, data string) {
 func FuzzUsesFile(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, data []byte) {
-		stray, err := parseUses(data)
+		detached, err := parseUses(data)
 		if err != nil {
 			return
 		}
-		one := must(encodeUses(stray))
+		one := must(encodeUses(detached))
 		two, err := parseUses(one)
-		if err != nil || !maps.EqualFunc(stray, two, time.Time.Equal) {
+		if err != nil || !maps.EqualFunc(detached, two, time.Time.Equal) {
 			t.Errorf("%s is not read back: %v", one, err)
 		}
 	})
@@ -518,7 +519,7 @@ func TestEndingOfTheSameBundle(t *testing.T) {
 	}
 }
 
-// TestUnwrittenUses: what could not be written is not known after a restart, until it is written after all.
+// TestUnwrittenUses: after a failed write, a restart treats the uses as unknown until a write succeeds.
 func TestUnwrittenUses(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -553,7 +554,7 @@ func TestUnwrittenUses(t *testing.T) {
 	eventually(t, "all is written", func() bool { return len(workloadFiles(t, a.state)) == 2 && exists(a.state.uses()) })
 }
 
-// TestUnsureOverRestarts: an agent that does not know what was handed out before it does not know it after the next restart either.
+// TestUnsureOverRestarts: unknown earlier uses stay unknown after another restart.
 func TestUnsureOverRestarts(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -572,7 +573,7 @@ func TestUnsureOverRestarts(t *testing.T) {
 		}
 		a = run(t, cfg)
 		watchUpdates(t, a.Agent, caller("web")).next()
-		if !a.cache.unsure(wall()) {
+		if !a.cache.usesUnknown(wall()) {
 			t.Fatalf("after restart %d it says that it knows all", i+1)
 		}
 	}

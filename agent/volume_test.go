@@ -20,7 +20,8 @@ func volumeCaller(token *atomic.Value) attestor.Func {
 	}
 }
 
-// TestVolume: what is held for a volume is served without its token, over a restart too; nothing new is, and no member is asked without one.
+// TestVolume: a volume's cached identity is served without its token, also after a restart. No request goes to a member
+// without one.
 func TestVolume(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -54,7 +55,7 @@ func TestVolume(t *testing.T) {
 	if after := w.next(); after == before || asked(c, "web-2") != 1 {
 		t.Errorf("not renewed with the newest token: %d", asked(c, "web-2"))
 	}
-	// A process cannot come to have the volume's key by what it shows, and a token does not lead to it.
+	// A process cannot obtain the volume's cache key, whatever token it presents.
 	currentErr(t, a.Agent, callerLike("pod-1", "web-3"), identity.ErrDenied)
 	file := a.state.svid(attestor.VolumeKey("pod-1", "csi-1"))
 	eventually(t, "it is kept", func() bool { _, err := os.Stat(file); return err == nil })

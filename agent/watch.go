@@ -14,10 +14,10 @@ func (c *cache) watch(handle uint64) {
 
 // watched reports whether a member is to say when the workload's entries change.
 func (w *workload) watched() bool {
-	return len(w.svids) > 0 || w.refused != nil && w.refused.told
+	return len(w.svids) > 0 || w.refused != nil && w.refused.watched
 }
 
-// watchAll starts anew with a member that knows nothing.
+// watchAll marks all workloads to be reported to a new member.
 func (c *cache) watchAll(w chan struct{}) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -31,7 +31,7 @@ func (c *cache) watchAll(w chan struct{}) {
 	wake(w)
 }
 
-// takeWatch is the next at the most n handles to tell the member about; nil: none.
+// takeWatch removes and returns up to n handles to report to the member; nil: none.
 func (c *cache) takeWatch(n int) *nodev1.Watch {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -12,23 +12,23 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// This file is about pods' tokens that only the time speaks against. With an API server or a kubelet away all tokens of a node expire, and
-// one member's clock may be wrong: none of it ends an SVID that is live.
+// This file handles pod tokens that fail only the time check. All tokens of a node expire while its API server or
+// kubelet is down, and one member's clock may be wrong. Neither may end a live SVID.
 
 const (
-	// lookForToken is how often a pod's token is read again while the one that it had is not taken.
-	lookForToken = 5 * time.Second
-	// sameTimeFor is how long other members are not asked again after they judged as the first did.
+	// readTokenEvery is how often a pod's token is read again after it was refused.
+	readTokenEvery = 5 * time.Second
+	// sameTimeFor is how long the agent stops asking other members after they agreed with the first.
 	sameTimeFor = time.Minute
 )
 
-// errMemberClock ends the session with a member that judges tokens by a time of its own.
+// errMemberClock ends the session with a member whose clock disagrees with the others.
 var errMemberClock = fmt.Errorf("%w: another member takes a token that this one takes for expired, or not valid yet: one of their clocks is wrong", identity.ErrUnavailable)
 
-// lateTokens is what the agent remembers about all of them.
+// lateTokens holds the state that all such tokens share.
 type lateTokens struct {
-	sameTime atomic.Pointer[time.Time] // until when other members are not asked, see elsewhere; nil: they are
-	told     atomic.Bool               // the log says that some are not taken
+	sameTime atomic.Pointer[time.Time] // askOtherMembers does nothing until then; nil: no pause
+	logged   atomic.Bool               // the log reports that tokens are being refused
 }
 
 // lateToken is one that was refused for the time alone.
@@ -44,9 +44,10 @@ func inTime(token []byte, now time.Time) bool {
 	return err == nil && !now.Before(c.ValidFrom) && now.Before(c.ExpiresAt)
 }
 
-// elsewhere asks other members what one judged by a time that is not this node's, until one takes the token, which ask reports. Then the
-// first is left. An error of ask is a member's that did not answer.
-func (a *Agent) elsewhere(ctx context.Context, first *session, ask func(context.Context, *session) (otherwise bool, err error)) {
+// askOtherMembers retries a token that one member refused for its time, although it is valid by this node's clock. ask
+// reports whether another member accepts it, and the agent then leaves the first member. An error of ask means that the
+// member did not answer.
+func (a *Agent) askOtherMembers(ctx context.Context, first *session, ask func(context.Context, *session) (otherwise bool, err error)) {
 	if until := a.late.sameTime.Load(); until != nil && time.Now().Before(*until) {
 		return
 	}
@@ -84,7 +85,7 @@ func (a *Agent) askAt(ctx context.Context, addr string, ask func(context.Context
 	return ask(ctx, s)
 }
 
-// issueElsewhere puts other members' answers in the place of those that are due to a member's clock.
+// issueElsewhere replaces refusals caused by a member's clock with the responses of other members.
 func (a *Agent) issueElsewhere(ctx context.Context, first *session, batch []*issueRequest, results []issued) {
 	var again []*issueRequest
 	var at []int
@@ -96,7 +97,7 @@ func (a *Agent) issueElsewhere(ctx context.Context, first *session, batch []*iss
 	if len(again) == 0 {
 		return
 	}
-	a.elsewhere(ctx, first, func(ctx context.Context, s *session) (otherwise bool, err error) {
+	a.askOtherMembers(ctx, first, func(ctx context.Context, s *session) (otherwise bool, err error) {
 		got, err := a.issueAt(ctx, s, again)
 		for i := range got {
 			if got[i].err == nil {
@@ -107,37 +108,37 @@ func (a *Agent) issueElsewhere(ctx context.Context, first *session, batch []*iss
 	})
 }
 
-// keeps reports whether an error takes nothing away from a workload: it says nothing about it, or, while it has an SVID, only that its token
-// is not good now.
-func (w *workload) keeps(err error) bool {
+// keepsIdentity reports whether the workload keeps its identity despite err. It does if the error is transient, or if it has an
+// SVID and only its token's time is wrong.
+func (w *workload) keepsIdentity(err error) bool {
 	return transient(err) || len(w.svids) > 0 && errors.Is(err, identity.ErrWrongTime)
 }
 
-// tellLate says once in the log that pods are not renewed for their tokens, and once that they are again.
-func (a *Agent) tellLate(err error) {
-	if !errors.Is(err, identity.ErrWrongTime) && !a.late.told.Load() {
+// logLateTokens logs once when pods' tokens start to block renewals, and once when that ends.
+func (a *Agent) logLateTokens(err error) {
+	if !errors.Is(err, identity.ErrWrongTime) && !a.late.logged.Load() {
 		return
 	}
 	a.cache.mu.Lock()
 	n, _ := a.cache.countLate()
 	a.cache.mu.Unlock()
 	switch {
-	case n > 0 && a.late.told.CompareAndSwap(false, true):
+	case n > 0 && a.late.logged.CompareAndSwap(false, true):
 		a.log.Warn("a pod's token is not good at this time: the pod keeps its SVID until that ends, and gets a new one as soon as it has a good token", "error", err)
-	case n == 0 && a.late.told.CompareAndSwap(true, false):
+	case n == 0 && a.late.logged.CompareAndSwap(true, false):
 		a.log.Info("pods' tokens are good again")
 	}
 }
 
-// awaitToken has a workload whose token was refused for the time alone ask again soon, and at once when it has another token. The caller
-// holds mu.
+// awaitToken schedules a retry for a workload whose token failed only the time check. A new token is tried as soon as
+// it appears. The caller holds mu.
 func (c *cache) awaitToken(w *workload, res *issued, now time.Time) {
 	if !errors.Is(res.err, identity.ErrWrongTime) {
 		return
 	}
 	w.late = &lateToken{sum: res.shown, why: res.err.Error(), ask: c.retryAt(w, now)}
-	w.renewAt = w.late.ask // until then who comes is served without a question
-	c.schedule(w, earlier(w.late.ask, now.Add(lookForToken)))
+	w.renewAt = w.late.ask // until then callers are served from the cache
+	c.schedule(w, earlier(w.late.ask, now.Add(readTokenEvery)))
 }
 
 // countLate counts workloads with such a token, and says what is wrong with one. The caller holds mu.
@@ -150,14 +151,14 @@ func (c *cache) countLate() (n int, why string) {
 	return n, why
 }
 
-// tooEarly reports whether a workload has no other token than the one that was refused, and it is not to be shown again yet.
+// tooEarly reports whether the workload still has the refused token, and its retry is not due yet.
 func (c *cache) tooEarly(w *workload, token []byte, now time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if w.late == nil || w.late.sum != sha256.Sum256(token) || !now.Before(w.late.ask) {
 		return false
 	}
-	c.schedule(w, earlier(w.late.ask, now.Add(lookForToken)))
+	c.schedule(w, earlier(w.late.ask, now.Add(readTokenEvery)))
 	return true
 }
 

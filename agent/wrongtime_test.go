@@ -114,7 +114,7 @@ func TestTokenExpires(t *testing.T) {
 				}
 				p.set(c, 0, time.Hour)
 				began := time.Now()
-				if u := <-w.got; u.SVIDs[0].NotAfter == first.SVIDs[0].NotAfter || time.Since(began) > 2*lookForToken {
+				if u := <-w.got; u.SVIDs[0].NotAfter == first.SVIDs[0].NotAfter || time.Since(began) > 2*readTokenEvery {
 					t.Errorf("a new token was taken up after %v", time.Since(began))
 				}
 				if s := a.Status(); s.LateTokens != 0 || len(a.Notes()) != 0 || jwtErr() != nil {
@@ -125,7 +125,7 @@ func TestTokenExpires(t *testing.T) {
 	}
 }
 
-// TestTokenExpiresForGood: an SVID that cannot be renewed ends when it ends, and who has none is refused.
+// TestTokenExpiresForGood: an SVID that cannot be renewed lasts until it expires. A pod without one is refused.
 func TestTokenExpiresForGood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -146,7 +146,7 @@ func TestTokenExpiresForGood(t *testing.T) {
 	})
 }
 
-// TestDefiniteRefusals: whatever else is wrong with a token ends what was had by it.
+// TestDefiniteRefusals: any other fault of a token ends its identity.
 func TestDefiniteRefusals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -197,7 +197,7 @@ func TestMemberWithAFastClock(t *testing.T) {
 	}
 }
 
-// TestNodeWithASlowClock: who alone takes a token for good does not go from member to member with it.
+// TestNodeWithASlowClock: if only the node considers a token valid, the agent does not keep switching members.
 func TestNodeWithASlowClock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

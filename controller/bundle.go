@@ -27,7 +27,7 @@ const (
 	domainAnnotation = "countersign.io/trust-domain"
 )
 
-// part names what is published in a namespace, for reports; "" stands for all namespaces but the first.
+// part names the publication in a namespace, for reports. "" stands for all namespaces but the first.
 func (b *BundleConfig) part(namespace string) string {
 	if namespace == "" {
 		return "publishing the bundle in the namespaces of kubernetes.bundle.namespaces"
@@ -35,7 +35,7 @@ func (b *BundleConfig) part(namespace string) string {
 	return "publishing the bundle as ConfigMap " + namespace + "/" + b.ConfigMap
 }
 
-// first is the namespace that is looked at in any case.
+// first returns the namespace that is always reconciled.
 func (b *BundleConfig) first() string {
 	if b.OthersOnly {
 		return ""
@@ -43,8 +43,8 @@ func (b *BundleConfig) first() string {
 	return b.Namespace
 }
 
-// bundles publishes the trust domain's bundle as ConfigMaps, and puts back what somebody changes. That it is published acknowledges nothing: who reads
-// it there is nobody that a rotation knows of, and a rotation waits for none of them.
+// bundles publishes the trust domain's bundle as ConfigMaps, and reverts changes to them. Publication is no
+// acknowledgement: a rotation neither knows their readers nor waits for them.
 type bundles struct {
 	cfg    *Config
 	client client.Client
@@ -64,7 +64,7 @@ func addBundle(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *feed
 		}
 		changes.on(func(cs []identity.Change) {
 			if bundleChanged(cs) {
-				t.again()
+				t.republish()
 			}
 		})
 	}
@@ -83,7 +83,7 @@ func addBundle(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *feed
 	if err := c.Complete(r); err != nil {
 		return err
 	}
-	kick.kick(b.first()) // the namespaces that have one already, and those that are to, come by their watches
+	kick.kick(b.first()) // the watches enqueue the namespaces that have or need a ConfigMap
 	all := func() {
 		kick.kick(b.first())
 		if b.Namespaces == nil {
@@ -115,7 +115,8 @@ func requestFor(name string) reconcile.Request {
 	return r
 }
 
-// Reconcile is reconcile.Reconciler's. The request names a namespace; "" is none, by which it is known that requests are served at all.
+// Reconcile implements reconcile.Reconciler. The request names a namespace. An empty name only proves that requests are
+// being served.
 func (r *bundles) Reconcile(ctx context.Context, req reconcile.Request) (reconcile.Result, error) {
 	cfg := &r.cfg.Bundle
 	if cfg.ConfigMap == "" || cfg.OthersOnly && req.Name == cfg.Namespace {
@@ -123,22 +124,22 @@ func (r *bundles) Reconcile(ctx context.Context, req reconcile.Request) (reconci
 	}
 	var err error
 	if req.Name != "" {
-		err = r.bring(ctx, req.Name)
+		err = r.syncConfigMap(ctx, req.Name)
 	}
 	if ctx.Err() == nil {
 		r.cfg.report(cfg.part(req.Name), err)
 	}
-	if errors.Is(err, errForeign) { // until somebody changes it
+	if errors.Is(err, errForeign) { // no retry until the ConfigMap changes
 		err = nil
 	}
 	return reconcile.Result{}, err
 }
 
-// bring has a namespace's ConfigMap be what it should be.
-func (r *bundles) bring(ctx context.Context, namespace string) error {
+// syncConfigMap brings a namespace's ConfigMap to the desired state.
+func (r *bundles) syncConfigMap(ctx context.Context, namespace string) error {
 	b := r.cfg.Bundle.Current()
 	if b == nil || len(b.X509) == 0 {
-		return nil // its first is a change
+		return nil // the first bundle will arrive as a change
 	}
 	data, err := r.cfg.Bundle.Data(b)
 	if err != nil {
@@ -151,7 +152,7 @@ func (r *bundles) bring(ctx context.Context, namespace string) error {
 	return r.publish(ctx, namespace, wanted, data)
 }
 
-// errForeign: what is there is not ours.
+// errForeign means that the existing ConfigMap belongs to another trust domain.
 var errForeign = errors.New("it is another trust domain's")
 
 // wanted reports whether a namespace is to have the ConfigMap.
@@ -171,8 +172,8 @@ func (r *bundles) wanted(ctx context.Context, namespace string) (bool, error) {
 	return ns.DeletionTimestamp.IsZero() && b.Namespaces.Matches(labels.Set(ns.Labels)), nil
 }
 
-// publish makes one ConfigMap, mends it, or takes it away. One that says that it is another trust domain's is left alone: two
-// installations would write over each other for ever.
+// publish creates, updates or deletes one ConfigMap. It leaves that of another trust domain alone, because two
+// installations would overwrite each other forever.
 func (r *bundles) publish(ctx context.Context, namespace string, wanted bool, data map[string]string) error {
 	name, td := r.cfg.Bundle.ConfigMap, r.cfg.TrustDomain.Name()
 	have := &corev1.ConfigMap{}

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// What is not published is known, and what is wrong in one namespace keeps nothing from another.
+// A failed publication is reported, and a fault in one namespace does not affect another.
 func TestBundleReports(t *testing.T) {
 	namespace := func(name string, l map[string]string) *corev1.Namespace {
 		return &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: name, Labels: l}}

@@ -20,49 +20,49 @@ import (
 )
 
 const (
-	// countEvery is how often the numbers of pods are compared with those that the resources say.
+	// countEvery is how often the pod counts are compared with those in the resources' statuses.
 	countEvery = 15 * time.Second
 	listPage   = 1000
 	// watchRetry is the first pause after a watch that failed.
 	watchRetry = time.Second
 )
 
-// census knows the pods by their labels and the namespaces, for all resources together: by one list and one watch of each, and no
-// question for any one resource. Where the controller may only list them, it does so again every minute.
+// census caches the namespaces and the pods' labels for all resources. It uses one list and one watch per kind, and no
+// request per resource. If the controller may only list, it lists again every minute.
 type census struct {
-	api    client.WithWatch
-	claims *claims
-	log    *slog.Logger
-	every  time.Duration // between two lists where watching is refused
-	tell   func(name string)
+	api     client.WithWatch
+	claims  *claims
+	log     *slog.Logger
+	every   time.Duration // between two lists where watching is refused
+	enqueue func(name string)
 
-	mu         sync.Mutex
-	pods       *pods
-	podFault   error  // why there are no pods
-	more       func() // ends the watch of pods: labels are asked for that it does not keep
-	keys       map[string]struct{}
-	namespaces map[string]labels.Set // nil: not known
-	spaceFault error
-	met        chan struct{}     // closed once the first list of namespaces came to an end
-	told       map[string]answer // what the resources say, by their names
+	mu               sync.Mutex
+	pods             *pods
+	podFault         error  // why there are no pods
+	more             func() // ends the watch of pods when a resource needs labels that it does not keep
+	keys             map[string]struct{}
+	namespaces       map[string]labels.Set // nil: not known
+	spaceFault       error
+	namespacesListed chan struct{}     // closed once the first list of namespaces came to an end
+	reported         map[string]answer // the count last given to each resource, by name
 }
 
-// answer is what was said of a resource's pods.
+// answer is the result of counting a resource's pods.
 type answer struct {
 	n     int64
 	known bool
 	fault string
 }
 
-func newCensus(api client.WithWatch, c *claims, log *slog.Logger, every time.Duration, tell func(string)) *census {
-	out := &census{api: api, claims: c, log: log, every: every, tell: tell, met: make(chan struct{}), told: map[string]answer{}, keys: map[string]struct{}{}}
+func newCensus(api client.WithWatch, c *claims, log *slog.Logger, every time.Duration, enqueue func(string)) *census {
+	out := &census{api: api, claims: c, log: log, every: every, enqueue: enqueue, namespacesListed: make(chan struct{}), reported: map[string]answer{}, keys: map[string]struct{}{}}
 	for _, usual := range []string{"app", "k8s-app", "app.kubernetes.io/name", "app.kubernetes.io/instance", "app.kubernetes.io/component"} {
 		out.keys[usual] = struct{}{}
 	}
 	return out
 }
 
-// Start is manager.Runnable's.
+// Start implements manager.Runnable.
 func (c *census) Start(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() { c.follow(ctx, "Namespace", c.watchNamespaces) })
@@ -80,14 +80,14 @@ func (c *census) Start(ctx context.Context) error {
 	return nil
 }
 
-// errMore ends a watch because more is asked for than it keeps.
-var errMore = errors.New("more labels are asked for")
+// errMoreLabels ends a watch that does not keep all the labels that are needed now.
+var errMoreLabels = errors.New("more labels are asked for")
 
 // follow lists and watches one kind again and again until ctx ends.
 func (c *census) follow(ctx context.Context, kind string, once func(context.Context) (progress bool, err error)) {
 	for wait := watchRetry; ctx.Err() == nil; wait = min(2*wait, c.every) {
 		progress, err := once(ctx)
-		if ctx.Err() != nil || errors.Is(err, errMore) {
+		if ctx.Err() != nil || errors.Is(err, errMoreLabels) {
 			continue
 		}
 		if progress {
@@ -125,9 +125,9 @@ func (c *census) listNamespaces(ctx context.Context) (revision string, err error
 		c.namespaces = all
 	}
 	select {
-	case <-c.met:
+	case <-c.namespacesListed:
 	default:
-		close(c.met)
+		close(c.namespacesListed)
 	}
 	return revision, err
 }
@@ -135,7 +135,7 @@ func (c *census) listNamespaces(ctx context.Context) (revision string, err error
 func (c *census) watchPods(ctx context.Context) (progress bool, err error) {
 	watching, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	revision, err := c.listPods(ctx, func() { stop(errMore) }) // a list comes to its end, however many labels are new
+	revision, err := c.listPods(ctx, func() { stop(errMoreLabels) }) // new labels stop only the watch, so a list always finishes
 	if err != nil {
 		return false, err
 	}
@@ -145,8 +145,8 @@ func (c *census) watchPods(ctx context.Context) (progress bool, err error) {
 			c.pods.put(m)
 		}
 	})
-	if errors.Is(context.Cause(watching), errMore) {
-		return true, errMore
+	if errors.Is(context.Cause(watching), errMoreLabels) {
+		return true, errMoreLabels
 	}
 	return progress, err
 }
@@ -187,7 +187,8 @@ func (c *census) list(ctx context.Context, kind string, f func(*metav1.PartialOb
 	}
 }
 
-// watch goes on from a revision until that is too old, or nobody tells any more. f is called with c.mu.
+// watch follows events from a revision until the revision expires or a watch closes without events. It holds c.mu while
+// it calls f.
 func (c *census) watch(ctx context.Context, kind, revision string, f func(m *metav1.PartialObjectMetadata, gone bool)) (progress bool, err error) {
 	for {
 		w, err := c.api.Watch(ctx, metaList(kind), &client.ListOptions{Raw: &metav1.ListOptions{ResourceVersion: revision, AllowWatchBookmarks: true}})
@@ -208,17 +209,17 @@ func (c *census) watch(ctx context.Context, kind, revision string, f func(m *met
 			}
 		}
 		w.Stop()
-		if ctx.Err() != nil || revision == before { // closed without a word: not to be asked again at once
+		if ctx.Err() != nil || revision == before { // closed without an event: back off before the next request
 			return progress, ctx.Err()
 		}
 		progress = true
 	}
 }
 
-// there reports whether there is a namespace.
-func (c *census) there(ctx context.Context, namespace string) (bool, error) {
+// hasNamespace reports whether the namespace exists.
+func (c *census) hasNamespace(ctx context.Context, namespace string) (bool, error) {
 	select {
-	case <-c.met:
+	case <-c.namespacesListed:
 	case <-ctx.Done():
 		return false, ctx.Err()
 	}
@@ -231,7 +232,8 @@ func (c *census) there(ctx context.Context, namespace string) (bool, error) {
 	return ok, nil
 }
 
-// count is how many pods a resource's selectors match now; false: it is not known yet, and the resource will be looked at again.
+// count returns how many pods match a resource's selectors. If that is not known yet, the resource is enqueued again
+// later.
 func (c *census) count(name string, s *selection) (n int64, known bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -245,7 +247,7 @@ func (c *census) count(name string, s *selection) (n int64, known bool, err erro
 		c.more()
 	}
 	a := c.answer(s)
-	c.told[name] = a
+	c.reported[name] = a
 	if a.fault != "" {
 		return 0, false, fmt.Errorf("%w: counting the pods: %s", identity.ErrUnavailable, a.fault)
 	}
@@ -275,21 +277,21 @@ func text(err error) string {
 func (c *census) forget(name string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	delete(c.told, name)
+	delete(c.reported, name)
 }
 
-// compare has those resources looked at whose pods are others than they say.
+// compare enqueues the resources whose pod count has changed.
 func (c *census) compare() {
 	for _, one := range c.claims.list() {
 		if one.pods == nil {
 			continue
 		}
 		c.mu.Lock()
-		told, ok := c.told[one.name]
-		other := ok && told != c.answer(one.pods)
+		reported, ok := c.reported[one.name]
+		other := ok && reported != c.answer(one.pods)
 		c.mu.Unlock()
 		if other {
-			c.tell(one.name)
+			c.enqueue(one.name)
 		}
 	}
 }

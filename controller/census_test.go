@@ -23,7 +23,7 @@ import (
 
 // cluster is an API server's pods and namespaces.
 type cluster struct {
-	client.WithWatch // what is not here is not asked
+	client.WithWatch // nil: other methods are not called
 
 	mu      sync.Mutex
 	all     map[string][]metav1.PartialObjectMetadata // by kind, on pages of one
@@ -82,7 +82,7 @@ func with1(key, value string) *metav1.LabelSelector {
 	return &metav1.LabelSelector{MatchLabels: map[string]string{key: value}}
 }
 
-// TestCensus: the numbers follow a list and a watch, and resources ask nobody.
+// TestCensus: the counts follow a list and a watch, without requests per resource.
 func TestCensus(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		kube := &cluster{watches: map[string]*watch.FakeWatcher{}, all: map[string][]metav1.PartialObjectMetadata{
@@ -153,14 +153,14 @@ func TestCensus(t *testing.T) {
 			t.Errorf("%d lists, told %d times", kube.lists, len(told))
 		}
 		counts("by the new label", tier, 1)
-		if there, err := c.there(ctx, "red"); !there || err != nil {
+		if there, err := c.hasNamespace(ctx, "red"); !there || err != nil {
 			t.Errorf("namespace red: %t, %v", there, err)
 		}
-		if there, err := c.there(ctx, "green"); there || err != nil {
+		if there, err := c.hasNamespace(ctx, "green"); there || err != nil {
 			t.Errorf("namespace green: %t, %v", there, err)
 		}
 
-		// Whoever may list, but not watch, has the numbers every minute.
+		// With permission to list but not to watch, the counts are refreshed every minute.
 		kube.mu.Lock()
 		kube.refuses = apierrors.NewForbidden(schema.GroupResource{}, "", errors.New("no"))
 		kube.all["PodList"] = nil
@@ -179,7 +179,7 @@ func TestCensus(t *testing.T) {
 	})
 }
 
-// TestCensusRefused: who may not even list pods says so in each resource.
+// TestCensusRefused: without permission to list pods, each resource reports the error.
 func TestCensusRefused(t *testing.T) {
 	kube := &cluster{fault: apierrors.NewForbidden(schema.GroupResource{Resource: "pods"}, "", errors.New("no"))}
 	c := newCensus(kube, newClaims(), slog.New(slog.DiscardHandler), time.Minute, func(string) {})
@@ -196,17 +196,17 @@ func TestCensusRefused(t *testing.T) {
 	if _, err := c.listNamespaces(t.Context()); err == nil {
 		t.Error("listed")
 	}
-	if _, err := c.there(t.Context(), "red"); err == nil {
+	if _, err := c.hasNamespace(t.Context(), "red"); err == nil {
 		t.Error("nothing says that namespaces are not known")
 	}
 }
 
-// TestReading: an answer is asked for once, and again when it is old; who waited for one shares it, and its error.
+// TestReading: a response is requested once, and again when it is stale. Waiters share it, or its error.
 func TestReading(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		asked := 0
 		var fault error
-		r := newReading(time.Minute, func(context.Context) (int, error) {
+		r := newCached(time.Minute, func(context.Context) (int, error) {
 			asked++
 			n := asked
 			time.Sleep(time.Second)
@@ -243,7 +243,7 @@ func TestReading(t *testing.T) {
 			t.Errorf("a hundred asked %d times in vain", asked-3)
 		}
 		fault = nil
-		go func() { // what is said to be old while it is read is read again
+		go func() { // a value that is invalidated during the read is read again
 			time.Sleep(500 * time.Millisecond)
 			r.forget()
 		}()

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/controller/v1alpha1"
 )
 
-// claims are what the WorkloadIdentities that there are ask for, as far as one concerns another.
+// claims holds the parts of all WorkloadIdentities that can affect one another.
 type claims struct {
 	mu  sync.Mutex
 	all map[string]*claim // by the resource's name
@@ -27,22 +27,22 @@ type claim struct {
 
 func newClaims() *claims { return &claims{all: map[string]*claim{}} }
 
-// put takes up a resource as it is now. It returns the others whose conflicts may end or begin by that.
+// put records a resource's current spec. It returns the other resources whose conflicts may begin or end as a result.
 func (c *claims) put(w *v1alpha1.WorkloadIdentity) (others []string) {
 	if !w.DeletionTimestamp.IsZero() {
-		return c.drop(w.Name) // what goes is in nobody's way
+		return c.drop(w.Name) // a resource that is being deleted conflicts with nothing
 	}
 	next := &claim{name: w.Name, template: w.Spec.SPIFFEIDTemplate, created: w.CreationTimestamp, pods: selectionOf(w), with: w.Spec.FederatesWith}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if old := c.all[w.Name]; old != nil {
 		if old.template != next.template || !old.created.Equal(&next.created) {
-			others = c.without(old)
+			others = c.overlappingOthers(old)
 		}
 		c.by.drop(old.template, w.Name)
 	}
 	if old := c.all[w.Name]; old == nil || old.template != next.template || !old.created.Equal(&next.created) {
-		others = append(others, c.without(next)...)
+		others = append(others, c.overlappingOthers(next)...)
 	}
 	c.all[w.Name] = next
 	c.by.put(next.template, w.Name, next)
@@ -58,11 +58,11 @@ func (c *claims) drop(name string) (others []string) {
 	}
 	delete(c.all, name)
 	c.by.drop(old.template, name)
-	return c.without(old)
+	return c.overlappingOthers(old)
 }
 
-// without are the names of those that overlap with a claim, but its own. The caller holds c.mu.
-func (c *claims) without(one *claim) (out []string) {
+// overlappingOthers returns the names of the other claims that overlap with one. The caller holds c.mu.
+func (c *claims) overlappingOthers(one *claim) (out []string) {
 	c.by.overlapping(one.template, func(o *claim) {
 		if o.name != one.name {
 			out = append(out, o.name)
@@ -71,7 +71,7 @@ func (c *claims) without(one *claim) (out []string) {
 	return out
 }
 
-// concerned are the names of those that an ID template could be in conflict with.
+// concerned returns the names of the claims that could conflict with an ID template.
 func (c *claims) concerned(template string) (out []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,7 +79,7 @@ func (c *claims) concerned(template string) (out []string) {
 	return out
 }
 
-// first is the oldest of those that were before w and could give an ID that it gives too; nil: there is none.
+// first returns the oldest claim that precedes w and could yield one of its IDs, or nil.
 func (c *claims) first(w *v1alpha1.WorkloadIdentity) (out *claim) {
 	me := &claim{name: w.Name, created: w.CreationTimestamp}
 	c.mu.Lock()
@@ -99,7 +99,7 @@ func (c *claim) before(o *claim) bool {
 	return c.name < o.name
 }
 
-// with are the names of those that want the bundle of one of the trust domains.
+// with returns the names of the claims that federate with any of the trust domains.
 func (c *claims) with(domains []string) (out []string) {
 	for _, one := range c.list() {
 		if slices.ContainsFunc(one.with, func(td string) bool { return slices.Contains(domains, td) }) {

@@ -19,34 +19,34 @@ import (
 // clusters registers a kube cluster for each KubeCluster, under its name.
 type clusters struct {
 	cfg    *Config
-	kube   *reading[[]*adminv1.KubeCluster]
-	states *reading[[]*adminv1.KubeClusterStatus]
+	kube   *cached[[]*adminv1.KubeCluster]
+	states *cached[[]*adminv1.KubeClusterStatus]
 }
 
-// kubeStates are how the registered kube clusters stand at the members, asked for once for all resources.
-func kubeStates(admin adminv1.AdminClient, keep time.Duration) *reading[[]*adminv1.KubeClusterStatus] {
-	return newReading(keep, func(ctx context.Context) ([]*adminv1.KubeClusterStatus, error) {
+// kubeStates caches the members' status of all registered kube clusters, for all resources.
+func kubeStates(admin adminv1.AdminClient, keep time.Duration) *cached[[]*adminv1.KubeClusterStatus] {
+	return newCached(keep, func(ctx context.Context) ([]*adminv1.KubeClusterStatus, error) {
 		res, err := admin.ListKubeClusters(ctx, &adminv1.ListRequest{PageSize: 1000, Status: true})
 		if err != nil {
 			return nil, fmt.Errorf("asking how the kube clusters stand: %w", api.FromStatus(err))
 		}
-		return res.Statuses, nil // none, of a member of the release before
+		return res.Statuses, nil // empty from a member of the previous release
 	})
 }
 
-// unverified is why pods of a registered cluster get nothing. Members go on trying.
+// unverified says why the pods of a registered cluster get no identities. The members keep retrying.
 type unverified struct{ why string }
 
 func (u unverified) Error() string { return u.why }
 
-// Is has it looked at again as soon as what is stale, and worded anew no more often than what is away.
+// Is makes the resource requeue as for errStale, and limits updates of its message as for ErrUnavailable.
 func (unverified) Is(target error) bool {
 	return target == errStale || target == identity.ErrUnavailable
 }
 
-// kubeClusters are all that are registered, asked for once for all resources.
-func kubeClusters(admin adminv1.AdminClient, keep time.Duration) *reading[[]*adminv1.KubeCluster] {
-	return newReading(keep, func(ctx context.Context) (out []*adminv1.KubeCluster, err error) {
+// kubeClusters caches the list of registered kube clusters, for all resources.
+func kubeClusters(admin adminv1.AdminClient, keep time.Duration) *cached[[]*adminv1.KubeCluster] {
+	return newCached(keep, func(ctx context.Context) (out []*adminv1.KubeCluster, err error) {
 		for page := (&adminv1.ListRequest{PageSize: 1000}); ; {
 			res, err := admin.ListKubeClusters(ctx, page)
 			if err != nil {
@@ -72,10 +72,12 @@ func (r *clusters) all(ctx context.Context, name string) (found *adminv1.KubeClu
 			others = append(others, k)
 		}
 	}
-	return found, others, asked(err)
+	return found, others, sharedError(err)
 }
 
-func (r *clusters) rest(*v1alpha1.KubeCluster) time.Duration { return min(r.cfg.Resync, statusEvery) }
+func (r *clusters) resyncAfter(*v1alpha1.KubeCluster) time.Duration {
+	return min(r.cfg.Resync, statusEvery)
+}
 
 func (r *clusters) end(ctx context.Context, name string) error {
 	found, _, err := r.all(ctx, name)
@@ -96,7 +98,7 @@ func (r *clusters) put(ctx context.Context, k *v1alpha1.KubeCluster) (string, er
 	}
 	all, err := r.states.get(ctx)
 	if err != nil {
-		return "", asked(err)
+		return "", sharedError(err)
 	}
 	i := slices.IndexFunc(all, func(st *adminv1.KubeClusterStatus) bool { return st.Name == k.Name })
 	switch {
@@ -126,7 +128,7 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 		}
 		return fmt.Errorf("%w: there is a kube cluster %s already, and %s: choose another name, or delete that one first", errConflict, k.Name, who)
 	}
-	// That two clusters are to have the same identities is an operator's decision (countersign kube add --default-id), not this resource's.
+	// Only an operator may let two clusters share identities (countersign kube add --default-id). A resource may not.
 	if shape := pathOf("spiffe://x" + s.DefaultID); s.DefaultID != "" {
 		i := slices.IndexFunc(others, func(o *adminv1.KubeCluster) bool {
 			other := pathOf("spiffe://x" + o.DefaultId)
@@ -151,7 +153,7 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 	}
 	want.Replace = found != nil
 	defer r.kube.forget()
-	defer r.states.forget() // how it stood before says nothing
+	defer r.states.forget() // the cached status belongs to the old registration
 	if _, err := r.cfg.Admin.AddKubeCluster(ctx, want); err != nil {
 		return fmt.Errorf("registering it: %w", api.FromStatus(err))
 	}

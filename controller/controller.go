@@ -1,9 +1,10 @@
-// Package controller makes what custom resources of Kubernetes ask for: WorkloadIdentity becomes entries, FederatedTrustDomain a
-// federation, KubeCluster a registered kube cluster; and it publishes the trust domain's bundle as ConfigMaps and a ClusterTrustBundle.
+// Package controller reconciles custom resources of Kubernetes. A WorkloadIdentity becomes entries, a
+// FederatedTrustDomain a federation, and a KubeCluster a registered kube cluster. The controller also publishes the
+// trust domain's bundle as ConfigMaps and as a ClusterTrustBundle.
 //
-// It runs in the member that leads, or on its own. Either way it changes nothing but by the admin API, so that the checks, the roles and the
-// audit log are those of operators. What it makes is marked as its own (managed_by), and it touches nothing else; what is changed
-// by hand of its own is put back. What it refuses says why in the resource's condition Ready, and in an event.
+// It runs in the leading member or standalone. Either way it makes changes only through the admin API, so the same
+// checks, roles and audit log apply as for operators. It marks its records with managed_by, reverts manual changes to
+// them, and changes no others. When it refuses a resource, it gives the reason in the Ready condition and in an event.
 package controller
 
 import (
@@ -52,16 +53,17 @@ type Config struct {
 	Federation adminv1.FederationClient
 	// ParseBundle reads another trust domain's bundle in the SPIFFE format; needed with Resources.
 	ParseBundle func(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error)
-	// Watch calls f with a Reset at once and then with every change of the trust domain's state, as store.Watch does; nil: nobody
-	// tells, and what changed is looked for every Resync.
+	// Watch calls f with a Reset at once and then with every change of the trust domain's state, as store.Watch does.
+	// If it is nil, the controller polls every Resync.
 	Watch  func(ctx context.Context, f func([]identity.Change)) error
 	Resync time.Duration // 0: one minute
 
-	// LeaderElection is for several controllers of their own: the namespace of their Lease; empty: there is but this one.
+	// LeaderElection is the namespace of the Lease that standalone controllers share; empty: this is the only
+	// controller.
 	LeaderElection string
 	Log            *slog.Logger
-	// Report is told why a part of the work is not done, and nil once it is, or need not be; the part "" is that it has begun at all. It must not
-	// block. nil: nobody asks.
+	// Report, if set, receives the reason why a part of the work fails, and nil once that part is done or not needed.
+	// The part "" is the start of the controller. Report must not block.
 	Report func(part string, err error)
 }
 
@@ -71,7 +73,7 @@ func (c *Config) report(part string, err error) {
 	}
 }
 
-// BundleConfig is where the bundle is published; without Current nowhere.
+// BundleConfig says where the bundle is published. Without Current, it is not published.
 type BundleConfig struct {
 	Current   func() *identity.Bundle
 	Data      func(*identity.Bundle) (map[string]string, error) // of the ConfigMaps
@@ -80,21 +82,21 @@ type BundleConfig struct {
 	Namespace string                                            // that always has one
 	// Namespaces selects others that have one; nil: no others.
 	Namespaces labels.Selector
-	// OthersOnly leaves Namespace to another controller, which a lack of rights elsewhere does not keep from its work.
+	// OthersOnly leaves Namespace to another controller, so that missing permissions elsewhere do not block it.
 	OthersOnly bool
-	// ClusterTrustBundle says whether there is one, where the API server has the kind.
+	// ClusterTrustBundle also publishes a ClusterTrustBundle, if the API server has that kind.
 	ClusterTrustBundle bool
 }
 
 const (
 	defaultResync = time.Minute
-	// releaseTime is how long what is under way may take before the Lease is given back. The process ends with Run.
+	// releaseTime is how long work in progress may take before the Lease is released. The process ends with Run.
 	releaseTime = 5 * time.Second
 	// leaseRenew is how long renewing the Lease is tried before this controller gives up; another takes over 15 s after it was renewed last.
 	leaseRenew = 10 * time.Second
 )
 
-func (c *Config) check() error {
+func (c *Config) validate() error {
 	switch {
 	case c.REST == nil || c.Log == nil || c.TrustDomain.IsZero() || c.Cluster == "":
 		return fmt.Errorf("%w: making the controller: REST, Log, TrustDomain and Cluster must be set", identity.ErrInvalid)
@@ -111,11 +113,11 @@ func Run(ctx context.Context, cfg Config) error {
 	if cfg.Resync == 0 {
 		cfg.Resync = defaultResync
 	}
-	if err := cfg.check(); err != nil {
+	if err := cfg.validate(); err != nil {
 		return err
 	}
 	cfg.REST = rest.CopyConfig(cfg.REST)
-	cfg.REST.QPS = -1 // the API server has limits of its own, which know what else it has to do
+	cfg.REST.QPS = -1 // rely on the API server's own limits, which account for its other load
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	mgr, err := newManager(&cfg)
@@ -124,7 +126,7 @@ func Run(ctx context.Context, cfg Config) error {
 	}
 	changes := newFeed(cfg.Watch, cfg.Resync)
 	if cfg.Resources {
-		d := &definitions{client: mgr.GetClient(), all: cfg.Definitions, log: cfg.Log, again: definitionsAgain, said: map[string]string{}}
+		d := &definitions{client: mgr.GetClient(), all: cfg.Definitions, log: cfg.Log, again: definitionsAgain, logged: map[string]string{}}
 		var left bool
 		if left, err = d.update(ctx); err == nil && left {
 			err = mgr.Add(d)
@@ -200,7 +202,7 @@ func newManager(cfg *Config) (ctrl.Manager, error) {
 	return ctrl.NewManager(cfg.REST, opts)
 }
 
-// leaseLock is the Lease of several controllers. It writes no events, for which the controller would need a right more.
+// leaseLock returns the lock for leader election. It writes no events, which would need another permission.
 func leaseLock(cfg *Config) (resourcelock.Interface, error) {
 	host, err := os.Hostname()
 	if err != nil {

@@ -18,21 +18,21 @@ import (
 // revisionAnnotation counts the changes of a CustomResourceDefinition, so that of two releases the newer one's stays.
 const revisionAnnotation = "countersign.io/revision"
 
-// definitionsAgain is how often that is tried again which failed.
+// definitionsAgain is how often a failed update is retried.
 const definitionsAgain = time.Minute
 
-// definitions brings the definitions of our resources up to this release, where the API server has older ones: Helm installs them once, and never again.
-// It makes none, for which there would have to be the right to define whatever kind. What it may not do it says, and how an operator does it; the resources
-// are followed all the same.
+// definitions upgrades our CustomResourceDefinitions to this release, because Helm installs them only once. It creates
+// none, since that would need the permission to define any kind. If an upgrade fails, it logs how an operator can do
+// it, and the resources are still reconciled.
 type definitions struct {
 	client client.Client
 	all    [][]byte
 	log    *slog.Logger
 	again  time.Duration
-	said   map[string]string // why not, by name
+	logged map[string]string // the last logged error, by name
 }
 
-// update reports whether some are left that are older still.
+// update upgrades the definitions and reports whether any is still out of date.
 func (d *definitions) update(ctx context.Context) (left bool, err error) {
 	for _, raw := range d.all {
 		own := &unstructured.Unstructured{}
@@ -56,8 +56,8 @@ func (d *definitions) update(ctx context.Context) (left bool, err error) {
 		}
 		if err != nil {
 			left = true
-			if name := own.GetName(); d.said[name] != err.Error() {
-				d.said[name] = err.Error()
+			if name := own.GetName(); d.logged[name] != err.Error() {
+				d.logged[name] = err.Error()
 				d.log.Warn("the definition of a resource cannot be brought up to date: what this release adds to it is refused until that is done, which is tried every minute, or by hand (kubectl apply --server-side --force-conflicts -f deploy/chart/crds)", "definition", name, "error", err)
 			}
 			continue
@@ -67,7 +67,8 @@ func (d *definitions) update(ctx context.Context) (left bool, err error) {
 	return left, nil
 }
 
-// Start goes on with what is left: an API server that was busy, or a right that comes later, is no reason to stay with the old ones. It is manager.Runnable's.
+// Start implements manager.Runnable. It retries the remaining upgrades, because the API server may have been busy, or a
+// permission may be granted later.
 func (d *definitions) Start(ctx context.Context) error {
 	t := time.NewTicker(d.again)
 	defer t.Stop()
@@ -78,7 +79,7 @@ func (d *definitions) Start(ctx context.Context) error {
 		case <-t.C:
 		}
 		if left, err := d.update(ctx); !left || err != nil {
-			return nil // what cannot be read was said at the start
+			return nil // unreadable definitions were reported at the start
 		}
 	}
 }

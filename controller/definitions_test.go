@@ -20,7 +20,8 @@ import (
 	"countersign.io/countersign/deploy"
 )
 
-// TestUpdateDefinitions: older definitions are replaced, newer ones stay, none is made, and what the API server does not allow keeps nobody from his work.
+// TestUpdateDefinitions: older definitions are replaced, newer ones stay, and none is created. A refusal by the API
+// server does not stop the controller.
 func TestUpdateDefinitions(t *testing.T) {
 	own, err := deploy.Definitions()
 	if err != nil || len(own) != 3 {
@@ -54,7 +55,7 @@ func TestUpdateDefinitions(t *testing.T) {
 				},
 			}).Build()
 			var log bytes.Buffer
-			d := &definitions{client: api, all: own, log: slog.New(slog.NewTextHandler(&log, nil)), said: map[string]string{}}
+			d := &definitions{client: api, all: own, log: slog.New(slog.NewTextHandler(&log, nil)), logged: map[string]string{}}
 			if left, err := d.update(t.Context()); err != nil || left != (c.refuse != nil) {
 				t.Fatal(left, err)
 			}
@@ -65,7 +66,7 @@ func TestUpdateDefinitions(t *testing.T) {
 	}
 }
 
-// TestDefinitionsLater: what the API server refuses at first is done once it does not, and said once.
+// TestDefinitionsLater: a refused update is logged once, and retried until it succeeds.
 func TestDefinitionsLater(t *testing.T) {
 	own, err := deploy.Definitions()
 	if err != nil {
@@ -83,7 +84,7 @@ func TestDefinitionsLater(t *testing.T) {
 		},
 	}).Build()
 	var log bytes.Buffer
-	d := &definitions{client: api, all: own, log: slog.New(slog.NewTextHandler(&log, nil)), again: time.Millisecond, said: map[string]string{}}
+	d := &definitions{client: api, all: own, log: slog.New(slog.NewTextHandler(&log, nil)), again: time.Millisecond, logged: map[string]string{}}
 	if left, err := d.update(t.Context()); !left || err != nil {
 		t.Fatal(left, err)
 	}

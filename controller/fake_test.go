@@ -36,7 +36,7 @@ import (
 
 // fakeMember is a member's admin API, as far as the controller asks it.
 type fakeMember struct {
-	adminv1.AdminClient // what is not here is not asked
+	adminv1.AdminClient // nil: other methods are not called
 	entries             map[string]*adminv1.Entry
 	clusters            map[string]*adminv1.KubeCluster
 	statuses            []*adminv1.KubeClusterStatus // of clusters
@@ -50,8 +50,8 @@ type fakeMember struct {
 	tell                func(identity.Change) // nil: nobody is told of changes
 }
 
-// told tells of an entry as a member's state does.
-func (f *fakeMember) told(old, now *adminv1.Entry) {
+// notifyEntry reports a change of an entry, as a member's store does.
+func (f *fakeMember) notifyEntry(old, now *adminv1.Entry) {
 	if f.tell == nil {
 		return
 	}
@@ -109,7 +109,7 @@ func (f *fakeMember) CreateEntry(_ context.Context, e *adminv1.Entry, _ ...grpc.
 	kept := clonedEntry(e)
 	kept.Id, kept.Revision, kept.CreatedAt = fmt.Sprintf("e%d", f.changes), 1, api.TimeToWire(f.now)
 	f.entries[kept.Id] = kept
-	f.told(nil, kept)
+	f.notifyEntry(nil, kept)
 	return clonedEntry(kept), nil
 }
 
@@ -124,7 +124,7 @@ func (f *fakeMember) UpdateEntry(_ context.Context, e *adminv1.Entry, _ ...grpc.
 	kept := clonedEntry(e)
 	kept.Revision, kept.CreatedAt = old.Revision+1, old.CreatedAt
 	f.entries[kept.Id] = kept
-	f.told(old, kept)
+	f.notifyEntry(old, kept)
 	return clonedEntry(kept), nil
 }
 
@@ -137,7 +137,7 @@ func (f *fakeMember) DeleteEntry(_ context.Context, r *adminv1.NameRequest, _ ..
 		return nil, err
 	}
 	delete(f.entries, r.Name)
-	f.told(old, nil)
+	f.notifyEntry(old, nil)
 	return &adminv1.Empty{}, nil
 }
 
@@ -242,7 +242,7 @@ func (f *fakeFederation) DeleteFederation(_ context.Context, r *adminv1.DeleteFe
 	return &adminv1.DeleteFederationResponse{}, nil
 }
 
-// kubeWorld is an API server that is none, a member that is none, and the followers between them.
+// kubeWorld is a fake API server and a fake member, with the followers between them.
 type kubeWorld struct {
 	t      *testing.T
 	c      client.Client
@@ -250,7 +250,7 @@ type kubeWorld struct {
 	fed    *fakeFederation
 	events *events.FakeRecorder
 	now    time.Time
-	behind bool  // what the controllers keep of resources: nothing
+	behind bool  // the controllers' cache of resources is empty
 	asked  int   // requests of the controllers to the API server
 	fault  error // of each patch
 
@@ -263,7 +263,7 @@ type kubeWorld struct {
 // born is when the objects of these tests are made, unless they say otherwise.
 func born() time.Time { return time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC) }
 
-// newKubeWorld is one in which all that was read is old at once, since nobody tells of changes.
+// newKubeWorld returns a world without change events, so nothing is cached.
 func newKubeWorld(t *testing.T) *kubeWorld { return newKubeWorldOf(t, 0, func(string) {}) }
 
 func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *kubeWorld {
@@ -327,14 +327,14 @@ func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *k
 	w.federations = followFederations(cached, live, w.events, statusEvery, &federations{cfg, partners})
 	w.clusters = followClusters(cached, live, w.events, cfg.Resync, &clusters{cfg, kube, kubeStates(w.member, 0)})
 	w.now = born()
-	for _, words := range []*wording{w.identities.words, w.federations.words, w.clusters.words} {
-		words.now = func() time.Time { return w.now }
+	for _, messages := range []*messageLimit{w.identities.messages, w.federations.messages, w.clusters.messages} {
+		messages.now = func() time.Time { return w.now }
 	}
 	return w
 }
 
-// hear tells what watches tell.
-func (w *kubeWorld) hear() {
+// deliverEvents delivers the events that watches would.
+func (w *kubeWorld) deliverEvents() {
 	w.t.Helper()
 	all := &v1alpha1.WorkloadIdentityList{}
 	if err := w.c.List(w.t.Context(), all); err != nil {
@@ -352,10 +352,10 @@ func (w *kubeWorld) hear() {
 	}
 }
 
-// follow has one resource looked at.
+// follow reconciles one resource.
 func (w *kubeWorld) follow(obj client.Object) (ctrl.Result, error) {
 	w.t.Helper()
-	w.hear()
+	w.deliverEvents()
 	req := requestFor(obj.GetName())
 	var res ctrl.Result
 	var err error
@@ -420,7 +420,7 @@ func statusOf(obj client.Object) *v1alpha1.Status {
 	return nil
 }
 
-// settles has a resource looked at, and wants that reason in its condition.
+// settles reconciles a resource and expects that reason in its condition.
 func (w *kubeWorld) settles(obj client.Object, reason string, says ...string) {
 	w.t.Helper()
 	res, err := w.follow(obj)
@@ -438,15 +438,16 @@ func (w *kubeWorld) settles(obj client.Object, reason string, says ...string) {
 			w.t.Errorf("%s: the condition does not say %q: %s", obj.GetName(), want, c.Message)
 		}
 	}
-	// What waiting may mend is tried again soon, by an error, the rest with the next round, as what a member tries again by itself.
+	// A temporary failure returns an error for a quick retry. Other failures wait for the next period, as do those that
+	// a member retries itself.
 	members := strings.Contains(c.Message, errStale.Error()) || strings.Contains(c.Message, "get nothing new")
 	if again := reason == reasonFailed && !members; again != (err != nil) || !again && res.RequeueAfter == 0 {
 		w.t.Errorf("%s, %s: looked at again after %v, error %v", obj.GetName(), reason, res.RequeueAfter, err)
 	}
 }
 
-// lets has a resource looked at that was deleted, and wants it gone.
-func (w *kubeWorld) lets(obj client.Object) {
+// expectReleased reconciles a deleted resource and expects it to be gone.
+func (w *kubeWorld) expectReleased(obj client.Object) {
 	w.t.Helper()
 	if _, err := w.follow(obj); err != nil {
 		w.t.Fatal(err)

@@ -17,18 +17,18 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// statusEvery is how often the refreshing of bundles is looked at, of which no change tells.
+// statusEvery is how often the refresh status of bundles is polled. No change event reports it.
 const statusEvery = 15 * time.Second
 
 // federations makes a federation of each FederatedTrustDomain.
 type federations struct {
 	cfg *Config
-	all *reading[[]*adminv1.FederationRelationship]
+	all *cached[[]*adminv1.FederationRelationship]
 }
 
-// federationsOf are all federations, asked for once for all resources.
-func federationsOf(c adminv1.FederationClient, keep time.Duration) *reading[[]*adminv1.FederationRelationship] {
-	return newReading(keep, func(ctx context.Context) ([]*adminv1.FederationRelationship, error) {
+// federationsOf caches the list of federations, for all resources.
+func federationsOf(c adminv1.FederationClient, keep time.Duration) *cached[[]*adminv1.FederationRelationship] {
+	return newCached(keep, func(ctx context.Context) ([]*adminv1.FederationRelationship, error) {
 		res, err := c.ListFederations(ctx, &adminv1.Empty{})
 		if err != nil {
 			return nil, fmt.Errorf("listing the federations: %w", api.FromStatus(err))
@@ -41,7 +41,7 @@ func (r *federations) owner(name string) string {
 	return "federatedtrustdomain/" + r.cfg.Cluster + "/" + name
 }
 
-func (r *federations) rest(*v1alpha1.FederatedTrustDomain) time.Duration {
+func (r *federations) resyncAfter(*v1alpha1.FederatedTrustDomain) time.Duration {
 	return min(r.cfg.Resync, statusEvery)
 }
 
@@ -56,7 +56,7 @@ func (r *federations) find(ctx context.Context, td string) (*adminv1.FederationR
 	return nil, err
 }
 
-// end deletes what the resource made, whatever trust domain that was with.
+// end deletes the resource's federations, whatever their trust domain.
 func (r *federations) end(ctx context.Context, name string) error {
 	all, err := r.all.get(ctx)
 	if err != nil {
@@ -80,11 +80,11 @@ func (r *federations) put(ctx context.Context, f *v1alpha1.FederatedTrustDomain)
 	if err != nil {
 		return "", err
 	}
-	return "identities of " + f.Spec.TrustDomain + " are verified", r.tell(f, got)
+	return "identities of " + f.Spec.TrustDomain + " are verified", r.copyRefreshStatus(f, got)
 }
 
-// federate makes the federation, or brings it to what is asked for. The bundle is pinned once for each initialBundle: what was fetched
-// since is newer.
+// federate creates or updates the federation. It pins each initialBundle only once, because a bundle fetched since is
+// newer.
 func (r *federations) federate(ctx context.Context, f *v1alpha1.FederatedTrustDomain) (*adminv1.FederationRelationship, error) {
 	s := &f.Spec
 	req := &adminv1.PutFederationRequest{
@@ -133,15 +133,15 @@ func (r *federations) federate(ctx context.Context, f *v1alpha1.FederatedTrustDo
 	return got, nil
 }
 
-// tell takes over how the refreshing stands; an endpoint that cannot be read is the resource's last error.
-func (r *federations) tell(f *v1alpha1.FederatedTrustDomain, got *adminv1.FederationRelationship) error {
+// copyRefreshStatus copies the refresh status into the resource. An unreadable endpoint becomes the resource's last error.
+func (r *federations) copyRefreshStatus(f *v1alpha1.FederatedTrustDomain, got *adminv1.FederationRelationship) error {
 	f.Status.Sequence = int64(got.Sequence)
 	st := got.Status
 	if st == nil {
 		return nil
 	}
 	last := api.TimeFromWire(st.LastSuccess)
-	// To the minute, so that a resource is not written each time that its partner is asked.
+	// Update at most once a minute, so that not every poll causes a write.
 	if have := f.Status.LastRefresh; !last.IsZero() && (have == nil || last.Sub(have.Time) >= time.Minute || last.Before(have.Time)) {
 		at := metav1.NewTime(last.Truncate(time.Second))
 		f.Status.LastRefresh = &at
@@ -156,5 +156,5 @@ func (r *federations) tell(f *v1alpha1.FederatedTrustDomain, got *adminv1.Federa
 	return nil
 }
 
-// errStale is a failure that the member tries to mend by itself.
+// errStale marks a failure that the member retries by itself.
 var errStale = errors.New("stale")

@@ -20,7 +20,7 @@ type feed struct {
 	subs []func([]identity.Change)
 }
 
-// newFeed says every so often that all may have changed where nobody tells.
+// newFeed returns a feed. Without a watch, the feed reports a Reset periodically.
 func newFeed(watch func(context.Context, func([]identity.Change)) error, every time.Duration) *feed {
 	if watch == nil {
 		watch = func(ctx context.Context, f func([]identity.Change)) error {
@@ -39,14 +39,14 @@ func newFeed(watch func(context.Context, func([]identity.Change)) error, every t
 	return &feed{watch: watch}
 }
 
-// on has f called with each change from now on, in order. Nobody may call it once the feed runs.
+// on subscribes to all changes, in order. It must be called before the feed starts.
 func (f *feed) on(sub func([]identity.Change)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.subs = append(f.subs, sub)
 }
 
-// Start is manager.Runnable's.
+// Start implements manager.Runnable.
 func (f *feed) Start(ctx context.Context) error {
 	err := f.watch(ctx, func(changes []identity.Change) {
 		f.mu.Lock()
@@ -81,7 +81,7 @@ func (k *kicker) source() source.Source {
 	})
 }
 
-// kick asks for a name.
+// kick enqueues a name.
 func (k *kicker) kick(name string) {
 	k.mu.Lock()
 	defer k.mu.Unlock()

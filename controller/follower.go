@@ -26,102 +26,104 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// The pauses after which what failed is tried again.
+// The limits of the backoff after a failure.
 const (
 	retryFirst = 100 * time.Millisecond
 	retryMost  = 30 * time.Second
 )
 
 const (
-	// restLong is for how long a resource rests whose every change somebody tells of.
-	restLong = 10 * time.Hour
-	// catchUp is how soon it is seen whether what is kept here has caught up with what was written.
+	// longResync is the resync period of a resource whose changes are all reported by events.
+	longResync = 10 * time.Hour
+	// catchUp is the delay before checking again whether the cache reflects our own write.
 	catchUp = 50 * time.Millisecond
 	// manyAtOnce is how many WorkloadIdentities are worked on at a time.
 	manyAtOnce = 32
 )
 
-// wordedAgain is how often a resource may be written anew because nobody can be asked still, in other words: each member has its own
-// address, and each connection its own port.
-const wordedAgain = 5 * time.Minute
+// rewriteMessageEvery is how often a resource's message may be rewritten while the members stay unreachable. The error text
+// varies with each member's address and each connection's port.
+const rewriteMessageEvery = 5 * time.Minute
 
-// maker makes by the admin API what resources of one kind ask for.
+// maker applies the resources of one kind through the admin API.
 type maker[T client.Object] interface {
-	// put brings what there is to what the resource asks for. It sets what the status tells beside the condition, and returns what that says
-	// if all is well.
+	// put creates or updates the resource's records, and sets the status fields other than the condition. It returns
+	// the condition's message for success.
 	put(ctx context.Context, obj T) (good string, err error)
-	// end takes away what the resource of that name made. There may be none any more, or never have been one.
+	// end deletes the records of the named resource. The resource may be gone, or may never have existed.
 	end(ctx context.Context, name string) error
-	// rest is for how long a resource that is well need not be looked at, if nobody tells that something changed.
-	rest(obj T) time.Duration
+	// resyncAfter returns how long a healthy resource needs no reconciliation, unless an event arrives.
+	resyncAfter(obj T) time.Duration
 }
 
-// follower is what the kinds have in common: a finalizer keeps a resource until what it made is gone, and its condition says what came
-// of it.
+// follower is the reconciler that all kinds share. A finalizer keeps a resource until its records are gone, and its
+// condition reports the result.
 type follower[T client.Object] struct {
 	maker[T]
-	client client.Client // which reads what is kept here
-	live   client.Reader // which asks the API server
-	events events.EventRecorder
-	every  time.Duration // between two looks at a resource that is not well
-	blank  func() T
-	status func(T) *v1alpha1.Status
-	words  *wording
-	past   *past
+	client     client.Client // reads from the cache
+	live       client.Reader // which asks the API server
+	events     events.EventRecorder
+	every      time.Duration // the requeue period of an unhealthy resource
+	blank      func() T
+	status     func(T) *v1alpha1.Status
+	messages   *messageLimit
+	superseded *superseded
 }
 
 func followIdentities(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration, m maker[*v1alpha1.WorkloadIdentity]) *follower[*v1alpha1.WorkloadIdentity] {
 	return &follower[*v1alpha1.WorkloadIdentity]{m, c, live, r, every, func() *v1alpha1.WorkloadIdentity { return &v1alpha1.WorkloadIdentity{} },
-		func(w *v1alpha1.WorkloadIdentity) *v1alpha1.Status { return &w.Status.Status }, newWording(), newPast()}
+		func(w *v1alpha1.WorkloadIdentity) *v1alpha1.Status { return &w.Status.Status }, newMessageLimit(), newSuperseded()}
 }
 
 func followFederations(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration, m maker[*v1alpha1.FederatedTrustDomain]) *follower[*v1alpha1.FederatedTrustDomain] {
 	return &follower[*v1alpha1.FederatedTrustDomain]{m, c, live, r, every, func() *v1alpha1.FederatedTrustDomain { return &v1alpha1.FederatedTrustDomain{} },
-		func(f *v1alpha1.FederatedTrustDomain) *v1alpha1.Status { return &f.Status.Status }, newWording(), newPast()}
+		func(f *v1alpha1.FederatedTrustDomain) *v1alpha1.Status { return &f.Status.Status }, newMessageLimit(), newSuperseded()}
 }
 
 func followClusters(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration, m maker[*v1alpha1.KubeCluster]) *follower[*v1alpha1.KubeCluster] {
 	return &follower[*v1alpha1.KubeCluster]{m, c, live, r, every, func() *v1alpha1.KubeCluster { return &v1alpha1.KubeCluster{} },
-		func(k *v1alpha1.KubeCluster) *v1alpha1.Status { return &k.Status }, newWording(), newPast()}
+		func(k *v1alpha1.KubeCluster) *v1alpha1.Status { return &k.Status }, newMessageLimit(), newSuperseded()}
 }
 
-// wording notes when resources of which nobody can be asked were worded anew.
-type wording struct {
+// messageLimit records when each resource's message about an outage was last rewritten.
+type messageLimit struct {
 	now  func() time.Time
 	mu   sync.Mutex
 	last map[string]time.Time // by name
 }
 
-func newWording() *wording { return &wording{now: time.Now, last: map[string]time.Time{}} }
+func newMessageLimit() *messageLimit {
+	return &messageLimit{now: time.Now, last: map[string]time.Time{}}
+}
 
-// due reports whether it is time to word it anew, which then counts as done.
-func (w *wording) due(name string) bool {
+// due reports whether the message may be rewritten now, and if so records that it was.
+func (w *messageLimit) due(name string) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	last, ok := w.last[name]
-	if now := w.now(); !ok || now.Sub(last) >= wordedAgain {
+	if now := w.now(); !ok || now.Sub(last) >= rewriteMessageEvery {
 		w.last[name] = now
 		return true
 	}
 	return false
 }
 
-func (w *wording) forget(name string) {
+func (w *messageLimit) forget(name string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	delete(w.last, name)
 }
 
-// past are the versions of resources that this controller has since replaced itself. What is kept here of resources may be one of these for a moment:
-// what was written would be written again.
-type past struct {
+// superseded holds the resource versions that this controller's own writes have replaced. The cache may briefly return one of
+// them, and reconciling it would repeat the write.
+type superseded struct {
 	mu sync.Mutex
 	of map[string][]string // by name
 }
 
-func newPast() *past { return &past{of: map[string][]string{}} }
+func newSuperseded() *superseded { return &superseded{of: map[string][]string{}} }
 
-func (p *past) has(name, version string) bool {
+func (p *superseded) has(name, version string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if slices.Contains(p.of[name], version) {
@@ -131,14 +133,14 @@ func (p *past) has(name, version string) bool {
 	return false
 }
 
-func (p *past) forget(name string) {
+func (p *superseded) forget(name string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	delete(p.of, name)
 }
 
 // add takes the versions of a resource in their order; the last one is the present.
-func (p *past) add(name string, versions ...string) {
+func (p *superseded) add(name string, versions ...string) {
 	now := versions[len(versions)-1]
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -154,31 +156,31 @@ func options(atOnce int) controller.Options {
 	return controller.Options{MaxConcurrentReconciles: atOnce, RateLimiter: workqueue.NewTypedItemExponentialFailureRateLimiter[reconcile.Request](retryFirst, retryMost)}
 }
 
-// Reconcile is reconcile.Reconciler's.
+// Reconcile implements reconcile.Reconciler.
 func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Result, error) {
 	obj := f.blank()
 	err := f.client.Get(ctx, req.NamespacedName, obj)
-	if apierrors.IsNotFound(err) { // or what is kept here is of the past: an API server that is behind may have been read
+	if apierrors.IsNotFound(err) { // the cache may be stale, if it was filled from a lagging API server
 		err = f.live.Get(ctx, req.NamespacedName, obj)
 	}
-	if apierrors.IsNotFound(err) { // it went without its finalizer: by force, or it made nothing
-		f.words.forget(req.Name)
-		f.past.forget(req.Name)
+	if apierrors.IsNotFound(err) { // deleted without its finalizer: by force, or before it had records
+		f.messages.forget(req.Name)
+		f.superseded.forget(req.Name)
 		return ctrl.Result{}, f.end(ctx, req.Name)
 	} else if err != nil {
 		return ctrl.Result{}, err
 	}
-	if f.past.has(req.Name, obj.GetResourceVersion()) {
+	if f.superseded.has(req.Name, obj.GetResourceVersion()) {
 		return ctrl.Result{RequeueAfter: catchUp}, nil
 	}
 	read := obj.GetResourceVersion()
 	ending := !obj.GetDeletionTimestamp().IsZero()
 	if ending && !controllerutil.ContainsFinalizer(obj, finalizer) {
-		return ctrl.Result{}, nil // it is somebody else who keeps it
+		return ctrl.Result{}, nil // another finalizer holds it
 	}
 	if !ending {
-		if err := f.hold(ctx, obj); err != nil {
-			return ctrl.Result{}, gone(err)
+		if err := f.addFinalizer(ctx, obj); err != nil {
+			return ctrl.Result{}, ignoreNotFound(err)
 		}
 	}
 	held := obj.GetResourceVersion()
@@ -186,8 +188,8 @@ func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 	var good string
 	if ending {
 		if err = f.end(ctx, obj.GetName()); err == nil {
-			if err = f.release(ctx, obj); err == nil {
-				f.past.add(req.Name, read, held, "") // none is present any more
+			if err = f.removeFinalizer(ctx, obj); err == nil {
+				f.superseded.add(req.Name, read, held, "") // none is present any more
 			}
 			return ctrl.Result{}, err
 		}
@@ -195,39 +197,39 @@ func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 	} else {
 		good, err = f.put(ctx, obj)
 	}
-	serr := f.settle(ctx, obj, before, err, good)
-	f.past.add(req.Name, read, held, obj.GetResourceVersion())
+	serr := f.updateStatus(ctx, obj, before, err, good)
+	f.superseded.add(req.Name, read, held, obj.GetResourceVersion())
 	if serr != nil {
 		return ctrl.Result{}, serr
 	}
-	return f.again(obj, err)
+	return f.requeue(obj, err)
 }
 
-// again says when to look at it again: what waiting may mend soon, the rest with the next round.
-func (f *follower[T]) again(obj T, err error) (ctrl.Result, error) {
+// requeue decides when to requeue: soon after a temporary failure, and otherwise at the next period.
+func (f *follower[T]) requeue(obj T, err error) (ctrl.Result, error) {
 	if err == nil {
-		rest := f.rest(obj)
+		rest := f.resyncAfter(obj)
 		return ctrl.Result{RequeueAfter: rest - rand.N(rest/4+1)}, nil // not all at once
 	}
 	if reason, _ := outcome(err); reason == reasonFailed && !errors.Is(err, errStale) {
-		return ctrl.Result{}, err // with the queue's growing pause
+		return ctrl.Result{}, err // with the queue's backoff
 	}
 	return ctrl.Result{RequeueAfter: f.every}, nil
 }
 
-// settle sets the condition of obj, and writes its status if it is another than before's.
-func (f *follower[T]) settle(ctx context.Context, obj T, before client.Object, err error, good string) error {
+// updateStatus sets the condition of obj, and writes its status if it differs from before.
+func (f *follower[T]) updateStatus(ctx context.Context, obj T, before client.Object, err error, good string) error {
 	st := f.status(obj)
 	reason, status := outcome(err)
 	message := good
 	st.LastError = ""
 	old := meta.FindStatusCondition(st.Conditions, conditionReady)
 	if !errors.Is(err, identity.ErrUnavailable) {
-		f.words.forget(obj.GetName())
+		f.messages.forget(obj.GetName())
 	}
 	if err != nil {
 		message = cut(err.Error())
-		if errors.Is(err, identity.ErrUnavailable) && old != nil && old.Reason == reason && old.Message != message && old.ObservedGeneration == obj.GetGeneration() && !f.words.due(obj.GetName()) {
+		if errors.Is(err, identity.ErrUnavailable) && old != nil && old.Reason == reason && old.Message != message && old.ObservedGeneration == obj.GetGeneration() && !f.messages.due(obj.GetName()) {
 			message = old.Message
 		}
 		st.LastError = message
@@ -241,11 +243,11 @@ func (f *follower[T]) settle(ctx context.Context, obj T, before client.Object, e
 	if reflect.DeepEqual(client.Object(obj), before) {
 		return nil
 	}
-	return gone(f.client.Status().Patch(ctx, obj, client.MergeFrom(before)))
+	return ignoreNotFound(f.client.Status().Patch(ctx, obj, client.MergeFrom(before)))
 }
 
-// hold puts the finalizer on before anything is made.
-func (f *follower[T]) hold(ctx context.Context, obj T) error {
+// addFinalizer adds the finalizer, before any record is created.
+func (f *follower[T]) addFinalizer(ctx context.Context, obj T) error {
 	if controllerutil.ContainsFinalizer(obj, finalizer) {
 		return nil
 	}
@@ -254,10 +256,10 @@ func (f *follower[T]) hold(ctx context.Context, obj T) error {
 	return f.client.Patch(ctx, obj, client.MergeFromWithOptions(before, client.MergeFromWithOptimisticLock{}))
 }
 
-// release lets a resource go once what it made is gone.
-func (f *follower[T]) release(ctx context.Context, obj T) error {
-	f.words.forget(obj.GetName())
+// removeFinalizer removes the finalizer, once the resource's records are gone.
+func (f *follower[T]) removeFinalizer(ctx context.Context, obj T) error {
+	f.messages.forget(obj.GetName())
 	before := obj.DeepCopyObject().(client.Object)
 	controllerutil.RemoveFinalizer(obj, finalizer)
-	return gone(f.client.Patch(ctx, obj, client.MergeFromWithOptions(before, client.MergeFromWithOptimisticLock{})))
+	return ignoreNotFound(f.client.Patch(ctx, obj, client.MergeFromWithOptions(before, client.MergeFromWithOptimisticLock{})))
 }

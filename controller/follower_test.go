@@ -65,19 +65,19 @@ func TestFollower(t *testing.T) {
 			if !slices.Contains(obj.GetFinalizers(), finalizer) {
 				t.Error("it has no finalizer before anything is made")
 			}
-			// Nor can the others, who say so each in their own way: it is not written each time that it is tried.
+			// Other members fail with different messages. The status is not rewritten on every attempt.
 			said := 0
 			for i := range 10 {
 				w.member.fault = fmt.Errorf("%w: no leader at 10.0.0.%d", identity.ErrUnavailable, i)
 				w.settles(obj, reasonFailed)
 				said += len(w.said())
 			}
-			w.now = w.now.Add(wordedAgain)
+			w.now = w.now.Add(rewriteMessageEvery)
 			w.settles(obj, reasonFailed, "no leader at 10.0.0.9")
 			if said += len(w.said()); said != 2 {
 				t.Errorf("%d events of nobody who can be asked, want one at once and one later", said)
 			}
-			// The role does not do.
+			// The role is insufficient.
 			w.member.fault, w.member.denied = nil, fmt.Errorf("%w: it needs the role security", identity.ErrDenied)
 			w.settles(obj, reasonDenied, "needs the role security")
 			if size() != before {
@@ -99,7 +99,7 @@ func TestFollower(t *testing.T) {
 				t.Errorf("a look at what is right wrote something: %d changes", w.member.changes)
 			}
 
-			// Not among what is kept here: the API server is asked, and has it.
+			// On a cache miss, the controller finds the resource at the API server.
 			w.behind = true
 			w.settles(obj, reasonReady)
 			if w.member.changes != 1 || size() != before+1 || obj.GetResourceVersion() != version {
@@ -117,7 +117,7 @@ func TestFollower(t *testing.T) {
 				t.Error("it went, and what it made did not")
 			}
 			w.member.denied = nil
-			w.lets(obj)
+			w.expectReleased(obj)
 			if size() != before {
 				t.Error("what it made is left")
 			}
@@ -132,12 +132,12 @@ func TestFollower(t *testing.T) {
 			if size() != before+1 {
 				t.Fatal("nothing is left to be taken away")
 			}
-			w.lets(obj)
+			w.expectReleased(obj)
 			if size() != before {
 				t.Error("what it made is left after it was deleted by force")
 			}
 
-			// Somebody else's finalizer keeps it: that is none of ours to do.
+			// Another finalizer holds the resource: there is nothing for us to do.
 			obj = make()
 			obj.SetFinalizers([]string{"example.org/other"})
 			w.create(obj)
@@ -158,7 +158,7 @@ func TestFollower(t *testing.T) {
 	}
 }
 
-// TestIdentities: entries are what a WorkloadIdentity asks for, whoever changes them, and nobody else's are touched.
+// TestIdentities: entries follow their WorkloadIdentity despite manual changes, and other entries stay untouched.
 func TestIdentities(t *testing.T) {
 	w := newKubeWorld(t)
 	obj := webIdentity()
@@ -201,7 +201,7 @@ func TestIdentities(t *testing.T) {
 	if !slices.Equal(obj.Status.Entries, have) {
 		t.Errorf("entries %v were replaced by %v", have, obj.Status.Entries)
 	}
-	// What is refused loses what it had.
+	// A refused resource loses its entries.
 	obj.Spec.SPIFFEIDTemplate = "spiffe://example.org/web"
 	w.update(obj)
 	w.settles(obj, reasonRefused, "several namespaces")
@@ -215,7 +215,8 @@ func TestIdentities(t *testing.T) {
 	}
 }
 
-// A name that is a service's in another namespace is left out, and said to be. The pods keep the rest of their identity, and names of the world.
+// The name of a service in another namespace is left out and reported. The pods keep their identity and their external
+// names.
 func TestIdentitiesNamedLikeServices(t *testing.T) {
 	w := newKubeWorld(t)
 	add := func(o client.Object) {
@@ -337,7 +338,7 @@ func TestIdentitiesBesideTheDefault(t *testing.T) {
 	}
 }
 
-// A trust domain that nobody federates with is told, and its bundle alone is lacking.
+// A trust domain without a federation is reported, and only its bundle is missing.
 func TestIdentitiesOfUnknownPartners(t *testing.T) {
 	w := newKubeWorld(t)
 	obj := webIdentity()
@@ -400,12 +401,12 @@ func TestIdentitiesGarbage(t *testing.T) {
 				t.Errorf("entries %v", w.member.entries)
 			}
 			w.delete(obj)
-			w.lets(obj)
+			w.expectReleased(obj)
 		})
 	}
 }
 
-// TestIdentitiesOfUnknownCluster: what nobody could verify is not made.
+// TestIdentitiesOfUnknownCluster: no entries are created for pods that no member could verify.
 func TestIdentitiesOfUnknownCluster(t *testing.T) {
 	w := newKubeWorld(t)
 	obj := webIdentity()
@@ -422,7 +423,7 @@ func TestIdentitiesOfUnknownCluster(t *testing.T) {
 	obj.Spec.PodSelector, obj.Spec.NamespaceSelector = nil, &metav1.LabelSelector{MatchLabels: map[string]string{nameLabel: "shop"}}
 	w.update(obj)
 	w.settles(obj, reasonReady)
-	// What there is stays while nobody can tell.
+	// Existing entries stay while the cluster is not registered.
 	delete(w.member.clusters, "main")
 	w.settles(obj, reasonFailed, "is not registered")
 	if len(w.member.entries) != 1 {
@@ -438,10 +439,10 @@ func TestIdentitiesStay(t *testing.T) {
 	w.create(obj)
 	w.settles(obj, reasonReady)
 	for _, err := range []error{identity.ErrInvalid, identity.ErrExists, identity.ErrNotFound, identity.ErrPrecondition, fmt.Errorf("%w: --svid /x with key /y", identity.ErrInvalid)} {
-		w.now = w.now.Add(wordedAgain)
+		w.now = w.now.Add(rewriteMessageEvery)
 		w.member.local = err
 		w.settles(obj, reasonFailed, err.Error())
-		w.now = w.now.Add(wordedAgain)
+		w.now = w.now.Add(rewriteMessageEvery)
 		w.member.local, w.member.fault = nil, err
 		w.settles(obj, reasonFailed, err.Error())
 		w.member.fault = nil
@@ -472,7 +473,7 @@ func TestFederations(t *testing.T) {
 	if f().ManagedBy != "federatedtrustdomain/main/partner" || f().EndpointId != "spiffe://partner.org/e" || obj.Status.Sequence != 10 || w.fed.pinned != 1 || obj.Status.PinnedBundle == "" {
 		t.Fatalf("made %v, status %+v, pinned %d times", f(), obj.Status, w.fed.pinned)
 	}
-	// By hand: put back, with what was fetched since.
+	// Manual changes are reverted, but the fetched bundle stays.
 	for _, edit := range []func(){
 		func() { f().Url, f().Sequence = "https://evil.org", 20 }, func() { f().Profile = "https_web" }, func() { f().EndpointId = "spiffe://partner.org/evil" },
 	} {
@@ -487,7 +488,7 @@ func TestFederations(t *testing.T) {
 	if f() == nil || w.fed.pinned != 2 {
 		t.Errorf("after a deletion by hand it is %v, pinned %d times", f(), w.fed.pinned)
 	}
-	// Another bundle is pinned once; one that is none changes nothing.
+	// A new bundle is pinned once. An invalid one changes nothing.
 	obj.Spec.InitialBundle = "bundle number two"
 	w.update(obj)
 	w.settles(obj, reasonReady)
@@ -532,7 +533,7 @@ func TestFederations(t *testing.T) {
 	w.settles(obj, reasonReady)
 }
 
-// TestFederationsConflict: what an operator made stays his, also when the resource goes.
+// TestFederationsConflict: an operator's federation stays untouched, even when the resource is deleted.
 func TestFederationsConflict(t *testing.T) {
 	for owner, says := range map[string]string{"": "an operator made it", "federatedtrustdomain/west/partner": "it is of federatedtrustdomain/west/partner"} {
 		w := newKubeWorld(t)
@@ -541,7 +542,7 @@ func TestFederationsConflict(t *testing.T) {
 		w.create(obj)
 		w.settles(obj, reasonConflict, says)
 		w.delete(obj)
-		w.lets(obj)
+		w.expectReleased(obj)
 		if f := w.fed.all["partner.org"]; f == nil || f.Url != "https://theirs" || f.Revision != 7 || w.member.changes != 0 {
 			t.Errorf("owner %q: it is now %v", owner, f)
 		}
@@ -575,7 +576,7 @@ func TestClusters(t *testing.T) {
 	if k() == nil {
 		t.Error("a deletion by hand was not made good")
 	}
-	// Keys that are none: the member refuses them, and what is registered stays.
+	// The member refuses invalid keys, and the registration stays.
 	obj.Spec.JWKS = "garbage"
 	w.update(obj)
 	w.settles(obj, reasonRefused, "the JWKS is not one")
@@ -606,7 +607,7 @@ func TestClustersConflict(t *testing.T) {
 	w.create(taken)
 	w.settles(taken, reasonConflict, "an operator registered it")
 	w.delete(taken)
-	w.lets(taken)
+	w.expectReleased(taken)
 	if w.member.clusters["main"].Issuer != "https://main" {
 		t.Errorf("main is now %v", w.member.clusters["main"])
 	}
@@ -616,14 +617,14 @@ func TestClustersConflict(t *testing.T) {
 		w.create(thief)
 		w.settles(thief, reasonConflict, "could give the IDs of pods of kube cluster main")
 		w.delete(thief)
-		w.lets(thief)
+		w.expectReleased(thief)
 	}
 	w.member.clusters["east"] = &adminv1.KubeCluster{Name: "east", Issuer: "https://east", ManagedBy: "kubecluster/west/east"}
 	obj := eastCluster()
 	w.create(obj)
 	w.settles(obj, reasonConflict, "it is of kubecluster/west/east")
 	w.delete(obj)
-	w.lets(obj)
+	w.expectReleased(obj)
 	if len(w.member.clusters) != 2 || w.member.changes != 0 {
 		t.Errorf("%d clusters after %d changes", len(w.member.clusters), w.member.changes)
 	}

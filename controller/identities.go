@@ -23,34 +23,35 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// identities makes entries of WorkloadIdentities: one for each choice of labels, however many pods there are. All that it asks for one
-// resource is the changes of its entries, and whether there is a service that one of its DNS names could be.
+// identities turns WorkloadIdentities into entries: one for each combination of label values, however many pods there
+// are. Its only requests per resource change that resource's entries, or look up a service that one of its DNS names
+// could denote.
 type identities struct {
 	cfg     *Config
-	reader  client.Reader // of services, which are not kept
+	reader  client.Reader // for services, which are not cached
 	entries *mirror
-	kube    *reading[[]*adminv1.KubeCluster]
-	partner *reading[[]*adminv1.FederationRelationship]
+	kube    *cached[[]*adminv1.KubeCluster]
+	partner *cached[[]*adminv1.FederationRelationship]
 	claims  *claims
 	census  *census
-	shapes  *shapes // as kubeChanged read them last, and its alone
+	shapes  *shapes // the last result of kubeChanged, which owns it
 	levels  api.Levels
 }
 
-// newIdentities looks at what it is told of by tell, whose argument is a resource's name. keep is for how long what was read of the member's state is good
-// while nobody says that it changed.
-func newIdentities(cfg *Config, api client.WithWatch, kube *reading[[]*adminv1.KubeCluster], partners *reading[[]*adminv1.FederationRelationship], keep time.Duration, tell func(name string)) *identities {
+// newIdentities returns the maker of WorkloadIdentities. It calls enqueue with the name of each resource that needs
+// reconciling. keep is how long the member's state is cached if no change is reported.
+func newIdentities(cfg *Config, api client.WithWatch, kube *cached[[]*adminv1.KubeCluster], partners *cached[[]*adminv1.FederationRelationship], keep time.Duration, enqueue func(name string)) *identities {
 	r := &identities{cfg: cfg, reader: api, kube: kube, partner: partners, claims: newClaims()}
 	r.entries = newMirror(cfg.Admin, keep, r.ours, func(e *identity.Entry) {
 		if name, ok := strings.CutPrefix(e.ManagedBy, r.owner("")); ok {
-			tell(name)
+			enqueue(name)
 			return
 		}
 		for _, name := range r.claims.concerned(e.SPIFFEID) {
-			tell(name)
+			enqueue(name)
 		}
 	})
-	r.census = newCensus(api, r.claims, cfg.Log, cfg.Resync, tell)
+	r.census = newCensus(api, r.claims, cfg.Log, cfg.Resync, enqueue)
 	return r
 }
 
@@ -66,11 +67,12 @@ func (r *identities) end(ctx context.Context, name string) error {
 		return err
 	}
 	r.census.forget(name)
-	return r.make(ctx, r.owner(name), nil)
+	return r.syncEntries(ctx, r.owner(name), nil)
 }
 
-// rest is short where a service may come that one of the names is, or a bundle be fetched, of which nobody tells.
-func (r *identities) rest(w *v1alpha1.WorkloadIdentity) time.Duration {
+// resyncAfter is short if the resource depends on something that no event reports: a new service that matches a DNS name, or
+// the fetch of a bundle.
+func (r *identities) resyncAfter(w *v1alpha1.WorkloadIdentity) time.Duration {
 	if len(w.Spec.FederatesWith) > 0 && (r.cfg.Watch == nil || meta.FindStatusCondition(w.Status.Conditions, conditionPartners) != nil) {
 		return r.cfg.Resync
 	}
@@ -79,16 +81,16 @@ func (r *identities) rest(w *v1alpha1.WorkloadIdentity) time.Duration {
 			return r.cfg.Resync
 		}
 	}
-	return restLong
+	return longResync
 }
 
 func (r *identities) put(ctx context.Context, w *v1alpha1.WorkloadIdentity) (string, error) {
 	if err := r.entries.fresh(ctx); err != nil {
-		return "", asked(err)
+		return "", sharedError(err)
 	}
 	all, err := r.kube.get(ctx)
 	if err != nil {
-		return "", asked(err)
+		return "", sharedError(err)
 	}
 	kube, err := shapesOf(r.cfg.Cluster, all)
 	if err != nil {
@@ -97,11 +99,11 @@ func (r *identities) put(ctx context.Context, w *v1alpha1.WorkloadIdentity) (str
 	want, left, err := r.entriesOf(ctx, w, kube)
 	switch reason, _ := outcome(err); {
 	case err == nil:
-		tellNames(w, left)
-		err = r.make(ctx, r.owner(w.Name), want)
-	case reason == reasonRefused || reason == reasonConflict: // what it was allowed before, it is not now
-		tellNames(w, nil)
-		err = errors.Join(err, r.make(ctx, r.owner(w.Name), nil))
+		setNamesCondition(w, left)
+		err = r.syncEntries(ctx, r.owner(w.Name), want)
+	case reason == reasonRefused || reason == reasonConflict: // remove the entries that it was allowed earlier
+		setNamesCondition(w, nil)
+		err = errors.Join(err, r.syncEntries(ctx, r.owner(w.Name), nil))
 	}
 	w.Status.Entries = nil
 	for _, e := range r.entries.of(r.owner(w.Name)) {
@@ -120,7 +122,7 @@ func (r *identities) put(ctx context.Context, w *v1alpha1.WorkloadIdentity) (str
 	if left != nil {
 		good += ", without some of the DNS names: see condition " + conditionNames
 	}
-	if r.tellPartners(ctx, w) {
+	if r.setPartnersCondition(ctx, w) {
 		good += ", without the bundles of some trust domains: see condition " + conditionPartners
 	}
 	return good, err
@@ -139,9 +141,9 @@ func besideDefault(w *v1alpha1.WorkloadIdentity, usual string) string {
 	return ", in place of their default ID"
 }
 
-// tellPartners says in a condition of which trust domains pods get no bundle, and reports whether there are any. What nobody tells it leaves as it is: the
-// pods have their identity in any case.
-func (r *identities) tellPartners(ctx context.Context, w *v1alpha1.WorkloadIdentity) bool {
+// setPartnersCondition sets a condition that lists the trust domains without a bundle, and reports whether there are any. If
+// the federations cannot be read, it leaves the condition unchanged, because the pods have their identity in any case.
+func (r *identities) setPartnersCondition(ctx context.Context, w *v1alpha1.WorkloadIdentity) bool {
 	var lacking []string
 	if len(w.Spec.FederatesWith) > 0 {
 		all, err := r.partner.get(ctx)
@@ -166,8 +168,8 @@ func (r *identities) tellPartners(ctx context.Context, w *v1alpha1.WorkloadIdent
 	return true
 }
 
-// tellNames says in a condition which DNS names are left out, and why; there is none where all are given.
-func tellNames(w *v1alpha1.WorkloadIdentity, left error) {
+// setNamesCondition sets a condition that says which DNS names are left out and why. It removes the condition if none is.
+func setNamesCondition(w *v1alpha1.WorkloadIdentity, left error) {
 	if left == nil {
 		meta.RemoveStatusCondition(&w.Status.Conditions, conditionNames)
 		return
@@ -175,8 +177,8 @@ func tellNames(w *v1alpha1.WorkloadIdentity, left error) {
 	meta.SetStatusCondition(&w.Status.Conditions, metav1.Condition{Type: conditionNames, Status: metav1.ConditionFalse, Reason: reasonRefused, Message: cut(left.Error()), ObservedGeneration: w.Generation})
 }
 
-// entriesOf is what a resource asks for, once all was checked, and why some of its DNS names are left out. It asks no member: what it refuses
-// is the resource's own fault.
+// entriesOf validates a resource and returns its entries. left says why some DNS names are left out. It calls no
+// member, so a refusal is the resource's own fault.
 func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity, kube shapes) (out []*adminv1.Entry, left, err error) {
 	pods, err := terms(identity.SelectorPodLabel, identity.SelectorPodLabelKey, w.Spec.PodSelector)
 	if err != nil {
@@ -226,15 +228,15 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 	return out, left, r.conflict(w, kube.own)
 }
 
-// asksLabels reports whether somebody has to be asked about a pod's or a namespace's labels.
+// asksLabels reports whether the selectors need the labels of a pod or a namespace.
 func asksLabels(set []identity.Selector) bool {
 	return slices.ContainsFunc(set, func(s identity.Selector) bool {
 		return slices.Contains([]string{identity.SelectorPodLabel, identity.SelectorPodLabelKey, identity.SelectorNSLabel, identity.SelectorNSLabelKey}, s.Name())
 	})
 }
 
-// shapes are the default IDs of this kube cluster's pods, and those of others'. usual is the one that its pods have now; sees says whether the members
-// see them.
+// shapes holds the default ID templates of this kube cluster and of the others. usual is this cluster's current one.
+// sees says whether the members can watch its pods.
 type shapes struct {
 	own, others []string
 	usual       string
@@ -262,8 +264,8 @@ func shapesOf(cluster string, all []*adminv1.KubeCluster) (shapes, error) {
 	return out, nil
 }
 
-// kubeChanged reads the kube clusters, and reports whether resources could be refused now that were not when they were read last, or the
-// other way round. While nobody can be asked, nothing has changed: who must know them says so himself.
+// kubeChanged reads the kube clusters and reports whether they changed in a way that affects which resources are
+// refused. If the read fails it reports no change, and each resource that needs the clusters reports the error itself.
 func (r *identities) kubeChanged(ctx context.Context) bool {
 	r.kube.forget()
 	all, err := r.kube.get(ctx)
@@ -278,8 +280,8 @@ func (r *identities) kubeChanged(ctx context.Context) bool {
 	return before == nil || !reflect.DeepEqual(before, r.shapes)
 }
 
-// conflict refuses an ID that somebody else could have, who was first: another resource, or an entry that none of ours made. An ID that
-// says whose it is cannot be somebody else's, whoever gives it.
+// conflict refuses an ID that an older resource, or an entry that we do not manage, could also yield. An ID that names
+// its namespace and service account cannot belong to another workload, whichever entry grants it.
 func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error {
 	path := pathOf(w.Spec.SPIFFEIDTemplate)
 	harmless := slices.ContainsFunc(own, func(shape string) bool {
@@ -312,9 +314,9 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 	return nil
 }
 
-// make brings the entries of an owner to what is wanted: what is there and right stays, whoever made it so.
-func (r *identities) make(ctx context.Context, owner string, want []*adminv1.Entry) error {
-	defer r.entries.work(owner)()
+// syncEntries brings an owner's entries to the desired state. It leaves an entry that is already correct unchanged.
+func (r *identities) syncEntries(ctx context.Context, owner string, want []*adminv1.Entry) error {
+	defer r.entries.holdChanges(owner)()
 	have := r.entries.of(owner)
 	var errs []error
 	for _, e := range want {
@@ -333,7 +335,7 @@ func (r *identities) make(ctx context.Context, owner string, want []*adminv1.Ent
 	for _, e := range want {
 		switch {
 		case e.Id != "":
-		case len(have) > 0: // one that has other selectors now: a pod that matches both loses nothing in between
+		case len(have) > 0: // reuse an entry with other selectors, so that a pod that matches both sees no gap
 			e.Id = have[0].ID
 			have = have[1:]
 			errs = append(errs, r.update(ctx, e))
@@ -343,8 +345,9 @@ func (r *identities) make(ctx context.Context, owner string, want []*adminv1.Ent
 				continue
 			}
 			res, err := r.cfg.Admin.CreateEntry(ctx, e)
-			if err = r.take(res, err, "creating an entry"); errors.Is(err, identity.ErrExists) && !r.entries.has(e) {
-				// Most likely it is this resource's own, and the answer was lost: the next try reads what there is.
+			if err = r.storeEntry(res, err, "creating an entry"); errors.Is(err, identity.ErrExists) && !r.entries.has(e) {
+				// The entry is probably this resource's own, and the response was lost. The next attempt lists the
+				// entries again.
 				r.entries.all.forget()
 				err = fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
 			}
@@ -357,7 +360,7 @@ func (r *identities) make(ctx context.Context, owner string, want []*adminv1.Ent
 			errs = append(errs, fmt.Errorf("deleting entry %s: %w", e.ID, err))
 			continue
 		}
-		r.entries.unmade(e.ID)
+		r.entries.recordDelete(e.ID)
 	}
 	return errors.Join(errs...)
 }
@@ -367,11 +370,11 @@ func (r *identities) update(ctx context.Context, e *adminv1.Entry) error {
 		return err
 	}
 	res, err := r.cfg.Admin.UpdateEntry(ctx, e)
-	return r.take(res, err, "updating entry "+e.Id)
+	return r.storeEntry(res, err, "updating entry "+e.Id)
 }
 
-// take puts what was answered into the mirror.
-func (r *identities) take(e *adminv1.Entry, err error, doing string) error {
+// storeEntry stores a returned entry in the mirror.
+func (r *identities) storeEntry(e *adminv1.Entry, err error, doing string) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", doing, api.FromStatus(err))
 	}
@@ -380,24 +383,25 @@ func (r *identities) take(e *adminv1.Entry, err error, doing string) error {
 		return fmt.Errorf("%s: %w", doing, err)
 	}
 	entry.CreatedAt = api.TimeFromWire(e.CreatedAt)
-	r.entries.made(entry)
+	r.entries.recordWrite(entry)
 	return nil
 }
 
-// same compares all that a resource says of an entry.
+// same compares all the fields of an entry that a resource determines.
 func same(have, want *adminv1.Entry) bool {
 	h := proto.Clone(have).(*adminv1.Entry)
 	h.Revision, h.CreatedAt, h.Warnings = want.Revision, want.CreatedAt, want.Warnings
 	return proto.Equal(h, want)
 }
 
-// names are the DNS names that pods may have, and why the others are left out: the pods have their identity all the same. One that is another's as it
-// is written, whatever there is in the cluster, is refused with all of the resource.
+// names returns the DNS names that the pods may have, and why the others are left out. The pods still get their
+// identity. But a name that is foreign by its text alone, whatever the cluster contains, makes it refuse the whole
+// resource.
 func (r *identities) names(ctx context.Context, all []string, pinned string) (good []string, left, err error) {
 	for _, n := range all {
 		unless, wrong := r.shortName(n, pinned)
 		if wrong == nil {
-			there, err := r.isThere(ctx, unless)
+			there, err := r.serviceExists(ctx, unless)
 			if err != nil {
 				return nil, nil, fmt.Errorf("%w: looking whether DNS name %q is of a service in another namespace: %v", identity.ErrUnavailable, n, err)
 			}
@@ -430,12 +434,13 @@ func pinnedBy(w *v1alpha1.WorkloadIdentity) string {
 	return pinnedTo(all)
 }
 
-// isThere reports whether there is that namespace, and in it that service if one is named. Where nobody may look for services, there is each.
-func (r *identities) isThere(ctx context.Context, n shortName) (there bool, err error) {
+// serviceExists reports whether the namespace exists, and the service in it if one is named. Without the permission to read
+// services, it assumes that the service exists.
+func (r *identities) serviceExists(ctx context.Context, n shortName) (there bool, err error) {
 	if n.namespace == "" {
 		return false, nil
 	}
-	if there, err = r.census.there(ctx, n.namespace); err != nil || !there || n.service == "" {
+	if there, err = r.census.hasNamespace(ctx, n.namespace); err != nil || !there || n.service == "" {
 		return there, err
 	}
 	service := &metav1.PartialObjectMetadata{}

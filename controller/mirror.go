@@ -13,26 +13,26 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// mirror is what there is of entries. It is read by the admin API, and then follows what the feed tells.
+// mirror caches all entries. It lists them through the admin API, and then follows the feed.
 type mirror struct {
 	admin adminv1.AdminClient
 	ours  func(owner string) bool // whether an entry is some WorkloadIdentity's of this cluster
-	// news is called, without the lock, for an entry that came, went, or is another now, but not for what this controller did itself.
-	news func(*identity.Entry)
-	all  *reading[struct{}]
+	// changed is called, without the lock, for an entry that was added, changed or deleted by anyone but this controller.
+	changed func(*identity.Entry)
+	all     *cached[struct{}]
 
 	mu      sync.Mutex
-	changes uint64 // that were told or made, so that a list that they overtook is not taken for new
+	changes uint64 // counts changes, to detect a list that they have overtaken
 	byID    map[string]*identity.Entry
 	byOwner map[string]map[string]*identity.Entry // ManagedBy -> ID
 	others  templates[*identity.Entry]            // those that are not ours
-	ended   map[string]struct{}                   // IDs of entries that this controller deleted, until it is told so
-	busy    map[string][]identity.Change          // owners whose entries are being made, and what was told of these meanwhile
+	ended   map[string]struct{}                   // IDs of entries that this controller deleted, until the feed confirms it
+	busy    map[string][]identity.Change          // owners whose entries are being written, with the changes held back meanwhile
 }
 
-func newMirror(admin adminv1.AdminClient, keep time.Duration, ours func(string) bool, news func(*identity.Entry)) *mirror {
-	m := &mirror{admin: admin, ours: ours, news: news, busy: map[string][]identity.Change{}}
-	m.all = newReading(keep, m.read)
+func newMirror(admin adminv1.AdminClient, keep time.Duration, ours func(string) bool, changed func(*identity.Entry)) *mirror {
+	m := &mirror{admin: admin, ours: ours, changed: changed, busy: map[string][]identity.Change{}}
+	m.all = newCached(keep, m.read)
 	m.clear()
 	return m
 }
@@ -69,31 +69,32 @@ func (m *mirror) drop(id string) {
 	}
 }
 
-// take follows changes of the state.
-func (m *mirror) take(changes []identity.Change) {
+// applyChanges applies changes from the feed.
+func (m *mirror) applyChanges(changes []identity.Change) {
 	m.mu.Lock()
-	var news []*identity.Entry
+	var changed []*identity.Entry
 	for _, c := range changes {
 		if c.Reset {
 			m.all.forget()
 		}
 		if c.OldEntry != nil || c.NewEntry != nil {
-			news = append(news, m.takeOne(c)...)
+			changed = append(changed, m.applyChange(c)...)
 		}
 	}
 	m.mu.Unlock()
-	for _, e := range news {
-		m.news(e)
+	for _, e := range changed {
+		m.changed(e)
 	}
 }
 
-// takeOne returns what is news: the entry as it was, and as it is. The caller holds m.mu.
-func (m *mirror) takeOne(c identity.Change) (news []*identity.Entry) {
+// applyChange applies one change. Unless it was already known, it returns the entry's old and new versions. The caller
+// holds m.mu.
+func (m *mirror) applyChange(c identity.Change) (changed []*identity.Entry) {
 	for _, e := range []*identity.Entry{c.OldEntry, c.NewEntry} {
 		if e == nil {
 			continue
 		}
-		if held, ok := m.busy[e.ManagedBy]; ok { // the answer to what was asked for may be on its way still
+		if held, ok := m.busy[e.ManagedBy]; ok { // the response to our own write may still be in flight
 			m.busy[e.ManagedBy] = append(held, c)
 			return nil
 		}
@@ -106,9 +107,9 @@ func (m *mirror) takeOne(c identity.Change) (news []*identity.Entry) {
 		m.changes++
 		m.put(e)
 		if have != nil {
-			news = append(news, have)
+			changed = append(changed, have)
 		}
-		return append(news, e)
+		return append(changed, e)
 	}
 	delete(m.ended, c.OldEntry.ID)
 	have := m.byID[c.OldEntry.ID]
@@ -117,12 +118,12 @@ func (m *mirror) takeOne(c identity.Change) (news []*identity.Entry) {
 	}
 	m.changes++
 	m.drop(have.ID)
-	return append(news, have)
+	return append(changed, have)
 }
 
-// work has what is told of an owner's entries wait until done is called: the answers say the same, and tell apart what this
-// controller does from what others do.
-func (m *mirror) work(owner string) (done func()) {
+// holdChanges holds back the feed's changes to an owner's entries until done is called. By then the responses to our own
+// writes are in the mirror, so they can be distinguished from the writes of others.
+func (m *mirror) holdChanges(owner string) (done func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.busy[owner] = nil
@@ -132,12 +133,12 @@ func (m *mirror) work(owner string) (done func()) {
 		delete(m.busy, owner)
 		m.mu.Unlock()
 		if len(held) > 0 {
-			m.take(held)
+			m.applyChanges(held)
 		}
 	}
 }
 
-// fresh reads the entries if what is known of them may be old.
+// fresh lists the entries if the cache may be stale.
 func (m *mirror) fresh(ctx context.Context) error {
 	_, err := m.all.get(ctx)
 	return err
@@ -159,7 +160,7 @@ func (m *mirror) read(ctx context.Context) (struct{}, error) {
 	return struct{}{}, fmt.Errorf("%w: the entries change faster than they can be read", identity.ErrUnavailable)
 }
 
-// replace takes a list for all that there is, unless changes came while it was read.
+// replace installs a complete list, unless changes arrived while it was read.
 func (m *mirror) replace(all []*identity.Entry, before uint64) bool {
 	m.mu.Lock()
 	if m.changes != before {
@@ -168,7 +169,7 @@ func (m *mirror) replace(all []*identity.Entry, before uint64) bool {
 	}
 	old := m.byID
 	m.clear()
-	var news []*identity.Entry
+	var changed []*identity.Entry
 	for _, e := range all {
 		have := old[e.ID]
 		delete(old, e.ID)
@@ -177,16 +178,16 @@ func (m *mirror) replace(all []*identity.Entry, before uint64) bool {
 			continue
 		}
 		if have != nil {
-			news = append(news, have)
+			changed = append(changed, have)
 		}
-		news = append(news, e)
+		changed = append(changed, e)
 	}
 	for _, gone := range old {
-		news = append(news, gone)
+		changed = append(changed, gone)
 	}
 	m.mu.Unlock()
-	for _, e := range news {
-		m.news(e)
+	for _, e := range changed {
+		m.changed(e)
 	}
 	return true
 }
@@ -236,15 +237,15 @@ func (m *mirror) has(e *adminv1.Entry) bool {
 	return false
 }
 
-// made takes up what this controller has just done itself.
-func (m *mirror) made(e *identity.Entry) {
+// recordWrite records an entry that this controller has just written.
+func (m *mirror) recordWrite(e *identity.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.changes++
 	m.put(e)
 }
 
-func (m *mirror) unmade(id string) {
+func (m *mirror) recordDelete(id string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.changes++
@@ -252,8 +253,8 @@ func (m *mirror) unmade(id string) {
 	m.ended[id] = struct{}{}
 }
 
-// overlapping are the entries that no WorkloadIdentity of this cluster made and that could give an ID that the template gives too,
-// the oldest first.
+// overlapping returns the entries that could yield one of the template's IDs, the oldest first. It omits those of this
+// cluster's WorkloadIdentities.
 func (m *mirror) overlapping(template string) []*identity.Entry {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// pods are the pods of a kube cluster, by groups that no selector tells apart: of one namespace, with the same values of those labels that
-// resources name. A pod costs about 40 bytes, so that 500,000 are 20 MB, and a group some hundred.
+// pods groups a kube cluster's pods by namespace and by the labels that resources name, so no selector can split a
+// group. A pod costs about 40 bytes (20 MB for 500,000), and a group a few hundred.
 type pods struct {
 	keys   map[string]struct{} // of the labels that are kept
 	group  map[podKey]*podGroup
@@ -138,7 +138,7 @@ func selectorOf(s *metav1.LabelSelector) (labels.Selector, error) {
 	return metav1.LabelSelectorAsSelector(s)
 }
 
-// count looks at the fewest groups that any one term leaves.
+// count counts the matching pods. It scans only the groups of the most selective term.
 func (p *pods) count(s *selection, namespaces map[string]labels.Set) (n int64) {
 	var best []string
 	size := -1

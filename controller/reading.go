@@ -6,30 +6,30 @@ import (
 	"time"
 )
 
-// reading is an answer that is kept, so that thousands of resources ask once. It is asked for again when somebody says that it is old, or
-// when it is older than keep.
-type reading[T any] struct {
+// cached caches a response, so that thousands of resources share one request. It repeats the request after forget, or
+// when the response is older than keep.
+type cached[T any] struct {
 	ask  func(context.Context) (T, error)
 	keep time.Duration
 
-	turn chan struct{} // of who asks: he has put an element in
+	turn chan struct{} // a semaphore, held during a request
 
 	mu      sync.Mutex
 	value   T
 	err     error
-	at      time.Time // of value; zero: it is old
-	began   uint64    // how many times it was asked for
-	ended   uint64    // which of these was answered last
-	expired uint64    // how often somebody said that it is old
+	at      time.Time // when value was read; zero: it is stale
+	began   uint64    // the number of requests started
+	ended   uint64    // the number of the last finished request
+	expired uint64    // the number of calls of forget
 }
 
-func newReading[T any](keep time.Duration, ask func(context.Context) (T, error)) *reading[T] {
-	return &reading[T]{ask: ask, keep: keep, turn: make(chan struct{}, 1)}
+func newCached[T any](keep time.Duration, ask func(context.Context) (T, error)) *cached[T] {
+	return &cached[T]{ask: ask, keep: keep, turn: make(chan struct{}, 1)}
 }
 
-// get asks if it must. Who waits for his turn takes the answer to a question that was put since he came, and its error too: nobody asks
-// after ten thousand others who were told that there is nobody.
-func (r *reading[T]) get(ctx context.Context) (T, error) {
+// get returns the cached value or requests it. A waiting caller shares the result of any request that began after it
+// arrived, even an error, so that ten thousand callers do not each fail in turn during an outage.
+func (r *cached[T]) get(ctx context.Context) (T, error) {
 	r.mu.Lock()
 	came := r.began
 	if r.good() {
@@ -60,17 +60,17 @@ func (r *reading[T]) get(ctx context.Context) (T, error) {
 	r.ended, r.err = r.began, err
 	if err == nil {
 		r.value = value
-		if r.expired == before { // or what was said meanwhile may not be in it
+		if r.expired == before { // otherwise the value may miss a change made meanwhile
 			r.at = time.Now()
 		}
 	}
 	return value, err
 }
 
-func (r *reading[T]) good() bool { return !r.at.IsZero() && time.Since(r.at) < r.keep }
+func (r *cached[T]) good() bool { return !r.at.IsZero() && time.Since(r.at) < r.keep }
 
-// forget says that the answer is old.
-func (r *reading[T]) forget() {
+// forget marks the cached value as stale.
+func (r *cached[T]) forget() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.at = time.Time{}

@@ -28,11 +28,11 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 		return err
 	}
 	var idKick, fedKick, kubeKick kicker
-	kube := kubeClusters(cfg.Admin, restLong)
+	kube := kubeClusters(cfg.Admin, longResync)
 	partners := federationsOf(cfg.Federation, statusEvery-time.Second)
-	ids := newIdentities(cfg, api, kube, partners, restLong, idKick.kick)
+	ids := newIdentities(cfg, api, kube, partners, longResync, idKick.kick)
 
-	asked := builder.WithPredicates(specOnly()) // a status that we wrote ourselves asks for nothing
+	asked := builder.WithPredicates(specOnly()) // our own status writes need no reconciliation
 	following := func(name string, obj client.Object, kick *kicker) *builder.Builder {
 		return ctrl.NewControllerManagedBy(mgr).Named(name).For(obj, asked).WatchesRawSource(kick.source()).WithOptions(options(1))
 	}
@@ -52,7 +52,7 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 		return err
 	}
 	changes.on(func(all []identity.Change) {
-		ids.entries.take(all)
+		ids.entries.applyChanges(all)
 		var reset, clusters bool
 		var with []string // trust domains
 		for _, c := range all {
@@ -62,9 +62,9 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 				with = append(with, c.Federation)
 			}
 		}
-		followed := ids.claims.list() // without any, nobody needs to be asked
+		followed := ids.claims.list() // without resources, no request is needed
 		if reset && len(followed) > 0 {
-			_ = ids.entries.fresh(ctx) // tells of what is other than before; if nobody can be asked now, the next resource asks
+			_ = ids.entries.fresh(ctx) // enqueues the affected resources; after a failure, the next resource retries
 		}
 		if reset || clusters {
 			kube.forget()
@@ -91,10 +91,11 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 	return nil
 }
 
-// kickAll asks for those objects of a kind that are known already and that f chooses; nil: for all. Only for kinds of which there are few.
+// kickAll enqueues the cached objects of a kind that f selects, or all if f is nil. Use it only for kinds with few
+// objects.
 func kickAll(ctx context.Context, c client.Client, list client.ObjectList, kick *kicker, f func(runtime.Object) bool) {
 	if c.List(ctx, list) != nil {
-		return // not even known yet: they come by their watch
+		return // the cache is not ready: the watch will enqueue them
 	}
 	_ = meta.EachListItem(list, func(o runtime.Object) error {
 		if one, ok := o.(client.Object); ok && (f == nil || f(o)) {
@@ -104,7 +105,8 @@ func kickAll(ctx context.Context, c client.Client, list client.ObjectList, kick 
 	})
 }
 
-// identityEvents takes up what a WorkloadIdentity asks for before it, and those that it is or was in conflict with, are looked at.
+// identityEvents records a WorkloadIdentity's claim, and then enqueues it and the resources that conflict or conflicted
+// with it.
 func identityEvents(c *claims) handler.EventHandler {
 	type queue = workqueue.TypedRateLimitingInterface[reconcile.Request]
 	put := func(o client.Object, q queue) {
@@ -129,7 +131,7 @@ func identityEvents(c *claims) handler.EventHandler {
 	}
 }
 
-// specOnly lets through what changes what a resource asks for, or that it goes.
+// specOnly passes only the updates that change a resource's spec or begin its deletion.
 func specOnly() predicate.Predicate {
 	return predicate.Funcs{UpdateFunc: func(e event.UpdateEvent) bool {
 		return e.ObjectOld.GetUID() != e.ObjectNew.GetUID() || e.ObjectOld.GetGeneration() != e.ObjectNew.GetGeneration() || (e.ObjectOld.GetDeletionTimestamp() == nil) != (e.ObjectNew.GetDeletionTimestamp() == nil)

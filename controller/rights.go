@@ -25,7 +25,7 @@ func plurals() map[string]string {
 	return map[string]string{"WorkloadIdentity": "workloadidentities", "FederatedTrustDomain": "federatedtrustdomains", "KubeCluster": "kubeclusters"}
 }
 
-// right is what the controller must be allowed at the API server.
+// right is a permission that the controller needs at the API server.
 type right struct{ verb, group, resource, namespace, name string }
 
 func (r right) String() string {
@@ -42,7 +42,8 @@ func (r right) String() string {
 	return out
 }
 
-// rightsFor are those without which nothing goes on. Lacking others, such as to count pods, shows in the resources' conditions.
+// rightsFor returns the essential permissions. The lack of others, such as for counting pods, shows in the resources'
+// conditions.
 func rightsFor(cfg *Config) (out []right) {
 	for _, plural := range slices.Sorted(maps.Values(plurals())) {
 		for _, verb := range []string{"get", "list", "watch", "patch"} {
@@ -57,8 +58,8 @@ func rightsFor(cfg *Config) (out []right) {
 	return out
 }
 
-// checkKube says at once what else would only show as a controller that does nothing: kinds that the API server does not know, and
-// rights that the controller does not have there.
+// checkKube reports unknown kinds and missing permissions at the start. Otherwise the controller would silently do
+// nothing.
 func checkKube(ctx context.Context, c client.Client, cfg *Config) error {
 	for kind := range plurals() {
 		_, err := c.RESTMapper().RESTMapping(schema.GroupKind{Group: v1alpha1.Group, Kind: kind}, v1alpha1.Version)
@@ -79,7 +80,8 @@ func checkKube(ctx context.Context, c client.Client, cfg *Config) error {
 	return nil
 }
 
-// reportLacking says why the bundle will not be published. It is tried all the same: what is lacking may not be needed, and may come.
+// reportLacking reports the permissions that are missing to publish the bundle. The controller still tries, because
+// they may not be needed or may be granted later.
 func reportLacking(ctx context.Context, c client.Client, cfg *Config) {
 	b := &cfg.Bundle
 	if b.ConfigMap == "" {
@@ -99,7 +101,8 @@ func reportLacking(ctx context.Context, c client.Client, cfg *Config) {
 	}
 }
 
-// lackingOf asks the API server which of the rights this account does not have; none where nobody may ask that there: what is lacking shows later.
+// lackingOf returns the permissions that this account lacks. If access reviews are forbidden it returns none, and a
+// lack shows later.
 func lackingOf(ctx context.Context, c client.Client, all []right) (lacking []string, err error) {
 	for _, r := range all {
 		resource, sub, _ := strings.Cut(r.resource, "/")

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestCheckKube: what the controller cannot do without is asked for one by one, and all that is lacking is said at once.
+// TestCheckKube: each essential permission is checked, and all missing ones are reported together.
 func TestCheckKube(t *testing.T) {
 	allowed := func(right) bool { return true }
 	var fault error

@@ -10,14 +10,15 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// What a WorkloadIdentity may not ask for, beyond what its schema refuses: the ID of a pod of another namespace or of another account.
+// These rules add to the schema: a WorkloadIdentity must not claim the ID of a pod in another namespace or with another
+// service account.
 
 const (
 	nsPart = "{k8s:ns}"
 	saPart = "{k8s:sa}"
 	// nameLabel is on every namespace, with its name; nobody can change it.
 	nameLabel = "kubernetes.io/metadata.name"
-	// maxEntries bounds what one resource becomes: each way to choose one value for each label that may have several.
+	// maxEntries bounds the entries of one resource, which has one for each combination of label values.
 	maxEntries = 16
 )
 
@@ -31,8 +32,8 @@ func pathOf(template string) []string {
 	return strings.Split(path, "/")
 }
 
-// mayEqual reports whether two segments could come to the same. With a placeholder on either side it is taken to be so, unless what is
-// written before the first placeholder, or behind the last, tells them apart.
+// mayEqual reports whether two segments could expand to the same text. If either has a placeholder it assumes so,
+// unless their literal prefixes or suffixes differ.
 func mayEqual(a, b string) bool {
 	ha, ta, pa := ends(a)
 	hb, tb, pb := ends(b)
@@ -42,7 +43,7 @@ func mayEqual(a, b string) bool {
 	return (strings.HasPrefix(ha, hb) || strings.HasPrefix(hb, ha)) && (strings.HasSuffix(ta, tb) || strings.HasSuffix(tb, ta))
 }
 
-// ends are what is before the first placeholder of a segment and behind the last.
+// ends returns the text before a segment's first placeholder and after its last.
 func ends(s string) (head, tail string, placeholder bool) {
 	i, j := strings.IndexByte(s, '{'), strings.LastIndexByte(s, '}')
 	if i < 0 || j < i {
@@ -65,7 +66,7 @@ func overlap(a, b string) bool {
 	return true
 }
 
-// below reports whether a template could come to an ID that begins as one by the shape does.
+// below reports whether a template could yield an ID that has an ID of the shape as its prefix.
 func below(template, shape []string) bool {
 	if len(template) < len(shape) {
 		return false
@@ -78,12 +79,14 @@ func below(template, shape []string) bool {
 	return true
 }
 
-// ownOnly reports whether an ID by the template says whose it is, namespace and account, so that no pod can have another's by it.
+// ownOnly reports whether the template includes both namespace and service account, so that no pod can get another's ID
+// from it.
 func ownOnly(template []string) bool {
 	return slices.Contains(template, nsPart) && slices.Contains(template, saPart)
 }
 
-// checkShape keeps a template from the IDs that pods have by default. own are the default IDs of this kube cluster, others those of others.
+// checkShape refuses a template that could yield the default ID of other pods. own holds the default ID templates of
+// this kube cluster, and others those of other clusters.
 func checkShape(template, pinned string, own, others []string) error {
 	path := pathOf(template)
 	for _, shape := range others {
@@ -108,12 +111,13 @@ func checkShape(template, pinned string, own, others []string) error {
 	return nil
 }
 
-// shortName is what a DNS name is to pods, which may leave out the end of a service's name: db.prod is the service db in namespace prod, and
-// db-0.db.prod one pod of it. It is so only if there is such a service; without one (*.prod), if there is such a namespace.
+// shortName is a DNS name as a pod's search path resolves it: db.prod is the service db in namespace prod, and
+// db-0.db.prod one of its pods. That holds only if the service exists or, for a name like *.prod, if the namespace
+// exists.
 type shortName struct{ namespace, service string }
 
-// checkDNS keeps a DNS name from being that of a service in another namespace. What it returns must not be there either: without it, db.prod is a
-// name of the world like example.org.
+// checkDNS refuses the DNS name of a service in another namespace. The caller must also check that the returned service
+// does not exist. If it does not, db.prod is an ordinary external name like example.org.
 func checkDNS(name, pinned string) (unless shortName, err error) {
 	ns := nsPart
 	if pinned != "" {
@@ -122,7 +126,7 @@ func checkDNS(name, pinned string) (unless shortName, err error) {
 	labels := strings.Split(strings.ReplaceAll(name, nsPart, ns), ".")
 	ours := func(l string) bool { return l == ns }
 	last := labels[len(labels)-1]
-	// Whoever makes a namespace or an account chooses its name, and that of an account may have dots.
+	// Users choose the names of namespaces and service accounts, and an account's name may contain dots.
 	foreign := strings.Contains(last, "{") && (!ours(last) || len(labels) == 1 && pinned == "")
 	for i := 1; i < len(labels); i++ {
 		foreign = foreign || labels[i] == "svc" && !ours(labels[i-1])
@@ -142,7 +146,8 @@ func checkDNS(name, pinned string) (unless shortName, err error) {
 	return unless, nil
 }
 
-// writtenForeign reports whether nobody could take a DNS name for the pods' own. Resources with such a name never had an identity.
+// writtenForeign reports whether a DNS name is foreign to the pods by its text alone. Resources with such a name never
+// had an identity.
 func writtenForeign(name, pinned string) bool {
 	labels := strings.Split(name, ".")
 	ours := func(l string) bool { return l == nsPart || pinned != "" && l == pinned }
@@ -161,7 +166,8 @@ type term struct {
 	values        []string // nil: any
 }
 
-// terms turn the selectors of a resource into what entries can name. Absence cannot be proved, so there is no term for it.
+// terms converts a label selector into terms that entries can express. Absence cannot be proved, so there is no term
+// for it.
 func terms(label, key string, s *metav1.LabelSelector) ([]term, error) {
 	if s == nil {
 		return nil, nil
@@ -207,7 +213,7 @@ func selectorSets(cluster string, all []term) ([][]identity.Selector, error) {
 		switch {
 		case t.values == nil:
 			choices = append(choices, identity.Selector(t.keyName+":"+t.key))
-		case t.name == identity.SelectorNSLabel && t.key == nameLabel: // the token proves it: nobody needs to be asked
+		case t.name == identity.SelectorNSLabel && t.key == nameLabel: // the token proves the namespace, so no lookup is needed
 			for _, v := range t.values {
 				choices = append(choices, identity.Selector("k8s:ns:"+v))
 			}

@@ -26,26 +26,26 @@ import (
 
 // apiServer speaks as much of the Kubernetes API, in JSON, as a controller needs: it lists, watches and patches.
 type apiServer struct {
-	mu      sync.Mutex
-	version int
-	objects map[string]map[string]map[string]any // by resource and name
-	kinds   map[string]string
-	watches map[string]map[chan []byte]struct{}
-	past    map[string][]told
-	good    map[string]struct{} // the WorkloadIdentities whose condition says so
-	asked   map[string]int      // requests by method and resource
-	changed chan struct{}       // has an element after a change
+	mu         sync.Mutex
+	version    int
+	objects    map[string]map[string]map[string]any // by resource and name
+	kinds      map[string]string
+	watches    map[string]map[chan []byte]struct{}
+	superseded map[string][]watchEvent
+	good       map[string]struct{} // the WorkloadIdentities whose condition says so
+	asked      map[string]int      // requests by method and resource
+	changed    chan struct{}       // has an element after a change
 }
 
-// told is one event.
-type told struct {
+// watchEvent is one event.
+type watchEvent struct {
 	version int
 	raw     []byte
 }
 
 func newAPIServer() *apiServer {
 	s := &apiServer{
-		version: 1, objects: map[string]map[string]map[string]any{}, watches: map[string]map[chan []byte]struct{}{}, asked: map[string]int{}, past: map[string][]told{}, good: map[string]struct{}{}, changed: make(chan struct{}, 1),
+		version: 1, objects: map[string]map[string]map[string]any{}, watches: map[string]map[chan []byte]struct{}{}, asked: map[string]int{}, superseded: map[string][]watchEvent{}, good: map[string]struct{}{}, changed: make(chan struct{}, 1),
 		kinds: map[string]string{"pods": "PartialObjectMetadata", "namespaces": "PartialObjectMetadata"},
 	}
 	for kind, plural := range plurals() {
@@ -79,7 +79,7 @@ func (s *apiServer) put(resource, event string, o map[string]any) {
 	if delete(s.good, name); event != "DELETED" && bytes.Contains(raw, []byte(`"reason":"Ready"`)) {
 		s.good[name] = struct{}{}
 	}
-	s.past[resource] = append(s.past[resource], told{s.version, raw})
+	s.superseded[resource] = append(s.superseded[resource], watchEvent{s.version, raw})
 	for w := range s.watches[resource] {
 		w <- raw
 	}
@@ -135,7 +135,7 @@ func write(w http.ResponseWriter, code int, o any) {
 	_ = json.NewEncoder(w).Encode(o) // the client may be gone
 }
 
-// ServeHTTP is http.Handler's.
+// ServeHTTP implements http.Handler.
 func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	path := strings.Split(strings.Trim(r.URL.Path, "/"), "/")
 	switch r.URL.Path {
@@ -214,7 +214,7 @@ func (s *apiServer) watch(w http.ResponseWriter, r *http.Request, resource strin
 		return
 	}
 	events := make(chan []byte, 200_000)
-	for _, e := range s.past[resource] {
+	for _, e := range s.superseded[resource] {
 		if e.version > from {
 			events <- e.raw
 		}
@@ -244,7 +244,7 @@ func (s *apiServer) watch(w http.ResponseWriter, r *http.Request, resource strin
 	}
 }
 
-// statusOf is empty of what is not there.
+// statusOf is empty for a missing resource.
 func (s *apiServer) statusOf(name string) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -40,8 +40,8 @@ func newCrowd(t *testing.T, n int) *crowd {
 	t.Cleanup(c.queue.ShutDown)
 	c.kubeWorld = newKubeWorldOf(t, time.Hour, func(name string) { c.queue.Add(requestFor(name)) })
 	c.events = identityEvents(c.ids.claims)
-	c.member.tell = func(change identity.Change) { c.ids.entries.take([]identity.Change{change}) }
-	c.hear()
+	c.member.tell = func(change identity.Change) { c.ids.entries.applyChanges([]identity.Change{change}) }
+	c.deliverEvents()
 	for i := range n {
 		c.make(one(i))
 	}
@@ -105,7 +105,7 @@ func (c *crowd) is(name, reason string) *v1alpha1.WorkloadIdentity {
 	return w
 }
 
-// TestCrowd: what does not change costs nothing, and a change costs the same however many other resources there are.
+// TestCrowd: unchanged resources cost nothing, and the cost of a change does not depend on the number of resources.
 func TestCrowd(t *testing.T) {
 	type cost struct{ kube, member, looks int }
 	var first map[string]cost
@@ -206,7 +206,7 @@ func TestCrowdAtOnce(t *testing.T) {
 
 // TestCrowdBehind: a version of a resource that the controller has replaced itself is not worked on again.
 func TestCrowdBehind(t *testing.T) {
-	p := newPast()
+	p := newSuperseded()
 	p.add("a", "1", "2", "3")
 	p.add("b", "1", "1", "1")
 	if !p.has("a", "1") || !p.has("a", "2") || p.has("b", "1") || p.has("a", "3") || p.has("a", "1") {
@@ -230,10 +230,10 @@ func TestLetGoLater(t *testing.T) {
 		t.Fatal("it is gone, or nothing will try again", err)
 	}
 	w.fault = nil
-	w.lets(obj)
+	w.expectReleased(obj)
 }
 
-// TestTemplates: the tree finds what looking at each would.
+// TestTemplates: the tree finds the same templates as a linear search.
 func TestTemplates(t *testing.T) {
 	parts := []string{"a", "b", "a-b", "{k8s:ns}", "{k8s:sa}", "a-{k8s:ns}", "{k8s:ns}-b", "{", "}{"}
 	r := rand.New(rand.NewPCG(1, 2))
@@ -316,7 +316,7 @@ func (f *forgetful) CreateEntry(ctx context.Context, e *adminv1.Entry, _ ...grpc
 	return out, err
 }
 
-// TestLostAnswer: an entry that was made without this controller's knowing is its own, and nobody else's.
+// TestLostAnswer: the controller recognizes its own entry although the response to its creation was lost.
 func TestLostAnswer(t *testing.T) {
 	w := newKubeWorldOf(t, time.Hour, func(string) {})
 	w.ids.cfg.Admin = &forgetful{fakeMember: w.member}
@@ -328,7 +328,7 @@ func TestLostAnswer(t *testing.T) {
 	if len(w.member.entries) != 1 || len(obj.Status.Entries) != 1 {
 		t.Errorf("%d entries, and the resource names %q", len(w.member.entries), obj.Status.Entries)
 	}
-	// What is another's stays so, and is not read again and again for it.
+	// Another owner's entry stays a conflict, and does not cause repeated lists.
 	other := webIdentity()
 	other.Name, other.Spec.SPIFFEIDTemplate = "other", "spiffe://example.org/ns/{k8s:ns}/sa/{k8s:sa}"
 	third := other.DeepCopyObject().(*v1alpha1.WorkloadIdentity)

@@ -18,22 +18,22 @@ const (
 	conditionPartners = "FederatesWith" // of a WorkloadIdentity, and only where a trust domain that it names is unknown
 
 	reasonReady    = "Ready"
-	reasonRefused  = "Refused"  // it asks for what is not allowed, or is wrong
-	reasonConflict = "Conflict" // what it asks for is somebody else's, who was first
+	reasonRefused  = "Refused"  // the spec is invalid or not allowed
+	reasonConflict = "Conflict" // an older resource or record has the same claim
 	reasonDenied   = "Denied"   // the controller may not do it
 	reasonFailed   = "Failed"   // it will be tried again
 	reasonUnknown  = "Unknown"  // of conditionPartners
 )
 
-// finalizer keeps a resource until what it made is gone.
+// finalizer keeps a resource until its records are gone.
 const finalizer = "countersign.io/made"
 
-// maxMessage is what a condition's message may have.
+// maxMessage bounds a condition's message.
 const maxMessage = 1024
 
 var errConflict = errors.New("conflict")
 
-// outcome says what came of a resource.
+// outcome maps an error to the reason and status of the Ready condition.
 func outcome(err error) (reason string, status metav1.ConditionStatus) {
 	switch {
 	case err == nil:
@@ -48,16 +48,16 @@ func outcome(err error) (reason string, status metav1.ConditionStatus) {
 	return reasonFailed, metav1.ConditionFalse
 }
 
-// asked words the failure of a question that is the same for every resource: no resource is refused for it, whatever it is.
-func asked(err error) error {
+// sharedError wraps the failure of a request that all resources share, so that no resource is refused because of it.
+func sharedError(err error) error {
 	if reason, _ := outcome(err); reason == reasonRefused || reason == reasonConflict {
 		return fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
 	}
 	return err
 }
 
-// gone takes it for no fault that an object is not there any more.
-func gone(err error) error {
+// ignoreNotFound ignores the error for an object that no longer exists.
+func ignoreNotFound(err error) error {
 	if apierrors.IsNotFound(err) {
 		return nil
 	}

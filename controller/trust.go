@@ -22,29 +22,30 @@ const bundleSigner = "countersign.io/bundle"
 
 const partTrust = "publishing the bundle as a ClusterTrustBundle"
 
-// trustLook is how often an API server without the kind is asked whether it has it now.
-const trustLook = 10 * time.Minute
+// discoverKindEvery is how often an API server without the kind is asked whether it has it now.
+const discoverKindEvery = 10 * time.Minute
 
-// trust publishes the trust domain's bundle as a ClusterTrustBundle. Which version of the kind the API server has is asked each time that
-// the watch ends: an API server that was upgraded may have another one, or the kind for the first time. The ConfigMaps know nothing of that.
+// trust publishes the trust domain's bundle as a ClusterTrustBundle, independently of the ConfigMaps. It discovers the
+// kind's version again whenever the watch ends, because an upgrade of the API server may add the kind or change its
+// version.
 type trust struct {
 	cfg *Config
 	// connect returns a client that knows the newest version of the kind; nil: the API server has none.
 	connect func() (client.WithWatch, *schema.GroupVersionKind, error)
-	changed chan struct{} // has an element while the bundle is to be published anew
+	changed chan struct{} // the bundle must be published again
 }
 
 func newTrust(cfg *Config, connect func() (client.WithWatch, *schema.GroupVersionKind, error)) *trust {
 	return &trust{cfg: cfg, connect: connect, changed: make(chan struct{}, 1)}
 }
 
-// trustClient asks the API server what it has now.
+// trustClient discovers the API server's current version of the kind.
 func trustClient(cfg *rest.Config, http *http.Client) (client.WithWatch, *schema.GroupVersionKind, error) {
 	mapper, err := apiutil.NewDynamicRESTMapper(cfg, http)
 	if err != nil {
 		return nil, nil, err
 	}
-	// No versions are named: a new mapper takes the absence of one that is named for the absence of all.
+	// Name no versions: if a named version is missing, a new mapper reports all as missing.
 	found, err := mapper.RESTMapping(schema.GroupKind{Group: "certificates.k8s.io", Kind: "ClusterTrustBundle"})
 	switch {
 	case meta.IsNoMatchError(err) || apierrors.IsNotFound(err):
@@ -56,15 +57,15 @@ func trustClient(cfg *rest.Config, http *http.Client) (client.WithWatch, *schema
 	return c, &found.GroupVersionKind, err
 }
 
-// again has the bundle published anew.
-func (t *trust) again() {
+// republish schedules another publication of the bundle.
+func (t *trust) republish() {
 	select {
 	case t.changed <- struct{}{}:
 	default:
 	}
 }
 
-// Start is manager.Runnable's.
+// Start implements manager.Runnable.
 func (t *trust) Start(ctx context.Context) error {
 	for wait := watchRetry; ctx.Err() == nil; wait = min(2*wait, time.Minute) {
 		c, kind, err := t.connect()
@@ -76,7 +77,7 @@ func (t *trust) Start(ctx context.Context) error {
 		}
 		pause := wait
 		if err == nil && kind == nil {
-			pause = trustLook
+			pause = discoverKindEvery
 		}
 		if ctx.Err() == nil && (err != nil || kind == nil) {
 			t.cfg.report(partTrust, err)
@@ -92,7 +93,8 @@ func (t *trust) Start(ctx context.Context) error {
 	return nil
 }
 
-// follow publishes the bundle, and again when it changes or somebody changes what is published, until the watch ends. good: it was published.
+// follow publishes the bundle until the watch ends, and again whenever the bundle or the published object changes. good
+// reports whether it published at least once.
 func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.GroupVersionKind) (good bool, err error) {
 	list := &unstructured.UnstructuredList{}
 	list.SetGroupVersionKind(kind.GroupVersion().WithKind(kind.Kind + "List"))
@@ -131,7 +133,7 @@ func TrustBundleName(td string) string {
 func (t *trust) publish(ctx context.Context, c client.Client, kind schema.GroupVersionKind) error {
 	b := t.cfg.Bundle.Current()
 	if b == nil || len(b.X509) == 0 {
-		return nil // its first is a change
+		return nil // the first bundle will arrive as a change
 	}
 	data, err := t.cfg.Bundle.Data(b)
 	if err != nil {

@@ -109,10 +109,10 @@ func TestTrustUpgraded(t *testing.T) {
 			f()
 		}
 		now(func() { server.upgrade("v1beta1") })
-		pass(trustLook)
+		pass(discoverKindEvery)
 		published("the kind is there", "one")
 		now(func() { roots = "two" })
-		r.again()
+		r.republish()
 		published("another bundle", "two")
 		if err := server.c.Delete(ctx, object()); err != nil {
 			t.Fatal(err)

@@ -1,5 +1,5 @@
-// Package v1alpha1 holds the custom resources of group countersign.io as Go types. What a field means, and what may be in it, is said
-// by the CustomResourceDefinitions in deploy/chart/crds, which the API server enforces.
+// Package v1alpha1 holds the custom resources of group countersign.io as Go types. The CustomResourceDefinitions in
+// deploy/chart/crds document and constrain the fields, and the API server enforces them.
 package v1alpha1
 
 import (
@@ -41,7 +41,7 @@ type WorkloadIdentity struct {
 	Status WorkloadIdentityStatus `json:"status,omitzero"`
 }
 
-// WorkloadIdentitySpec is what is asked for.
+// WorkloadIdentitySpec is the desired state.
 type WorkloadIdentitySpec struct {
 	PodSelector       *metav1.LabelSelector `json:"podSelector,omitempty"`
 	NamespaceSelector *metav1.LabelSelector `json:"namespaceSelector,omitempty"`
@@ -54,7 +54,7 @@ type WorkloadIdentitySpec struct {
 	Hint              string                `json:"hint,omitempty"`
 }
 
-// WorkloadIdentityStatus is what came of it.
+// WorkloadIdentityStatus is the observed state.
 type WorkloadIdentityStatus struct {
 	Status      `json:",inline"`
 	PodsMatched int64    `json:"podsMatched"`
@@ -78,7 +78,7 @@ type FederatedTrustDomain struct {
 	Status FederatedTrustDomainStatus `json:"status,omitzero"`
 }
 
-// FederatedTrustDomainSpec is what is asked for.
+// FederatedTrustDomainSpec is the desired state.
 type FederatedTrustDomainSpec struct {
 	TrustDomain       string `json:"trustDomain"`
 	BundleEndpointURL string `json:"bundleEndpointURL"`
@@ -87,7 +87,7 @@ type FederatedTrustDomainSpec struct {
 	InitialBundle     string `json:"initialBundle,omitempty"`
 }
 
-// FederatedTrustDomainStatus is what came of it.
+// FederatedTrustDomainStatus is the observed state.
 type FederatedTrustDomainStatus struct {
 	Status       `json:",inline"`
 	Sequence     int64        `json:"sequence,omitempty"`
@@ -112,7 +112,7 @@ type KubeCluster struct {
 	Status Status          `json:"status,omitzero"`
 }
 
-// KubeClusterSpec is what is asked for.
+// KubeClusterSpec is the desired state.
 type KubeClusterSpec struct {
 	Issuer        string   `json:"issuer"`
 	OtherIssuers  []string `json:"otherIssuers,omitempty"`
@@ -143,12 +143,12 @@ func clone[T any](in *T) *T {
 		err = json.Unmarshal(raw, out)
 	}
 	if err != nil {
-		panic(fmt.Sprintf("copying a %T: %v", in, err)) // cannot be: it has no field that JSON cannot have
+		panic(fmt.Sprintf("copying a %T: %v", in, err)) // unreachable: JSON can represent every field
 	}
 	return out
 }
 
-// DeepCopyObject is runtime.Object's. There may be ten thousand of these, and each is copied several times when it changes.
+// DeepCopyObject implements runtime.Object. There may be ten thousand of these, and each is copied several times when it changes.
 func (in *WorkloadIdentity) DeepCopyObject() runtime.Object {
 	out := *in
 	in.ObjectMeta.DeepCopyInto(&out.ObjectMeta)
@@ -168,17 +168,17 @@ func copied[T any](in *T) *T {
 	return &out
 }
 
-// DeepCopyObject is runtime.Object's.
+// DeepCopyObject implements runtime.Object.
 func (in *WorkloadIdentityList) DeepCopyObject() runtime.Object { return clone(in) }
 
-// DeepCopyObject is runtime.Object's.
+// DeepCopyObject implements runtime.Object.
 func (in *FederatedTrustDomain) DeepCopyObject() runtime.Object { return clone(in) }
 
-// DeepCopyObject is runtime.Object's.
+// DeepCopyObject implements runtime.Object.
 func (in *FederatedTrustDomainList) DeepCopyObject() runtime.Object { return clone(in) }
 
-// DeepCopyObject is runtime.Object's.
+// DeepCopyObject implements runtime.Object.
 func (in *KubeCluster) DeepCopyObject() runtime.Object { return clone(in) }
 
-// DeepCopyObject is runtime.Object's.
+// DeepCopyObject implements runtime.Object.
 func (in *KubeClusterList) DeepCopyObject() runtime.Object { return clone(in) }
