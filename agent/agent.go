@@ -34,6 +34,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -123,7 +124,7 @@ type Agent struct {
 	jwtGo           singleflight.Group
 	jwtsIssued      atomic.Uint64
 	keygen          chan struct{} // bounds the keys being made at once
-	ownSooner       chan struct{} // the renewal of the agent's own SVID was moved forward
+	ownSooner       retry.Signal  // the renewal of the agent's own SVID was moved forward
 	loaded          chan struct{} // closed once the state dir has been read: callers wait for it
 }
 
@@ -158,8 +159,8 @@ func New(cfg Config) (*Agent, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	a := &Agent{cfg: cfg, log: cfg.Log, keygen: make(chan struct{}, keysAtOnce()), loaded: make(chan struct{}), ownSooner: make(chan struct{}, 1)}
-	a.kept = &kept{path: cfg.KeyFile, wake: make(chan struct{}, 1), tried: make(chan struct{}, 1)}
+	a := &Agent{cfg: cfg, log: cfg.Log, keygen: make(chan struct{}, keysAtOnce()), loaded: make(chan struct{}), ownSooner: retry.NewSignal()}
+	a.kept = &kept{path: cfg.KeyFile, wake: retry.NewSignal(), tried: retry.NewSignal()}
 	if err := a.firstTrust(); err != nil {
 		errs = append(errs, err)
 	}
@@ -184,6 +185,7 @@ func New(cfg Config) (*Agent, error) {
 	a.link.init()
 	a.cache.init(a.state != nil)
 	a.cache.pod = cfg.Pod != nil
+	a.saves.backoff = retry.Backoff{Min: retrySave, Max: maxRetrySave}
 	a.burst.init()
 	a.pods.init()
 	a.processes.init()

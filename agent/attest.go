@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // attest attests the node. Reusable evidence is simply presented again. An agent that joined by a token uses its
@@ -78,12 +79,12 @@ const maxRefused = 6
 func (a *Agent) pause(ctx context.Context, err error, rounds int) {
 	join, ok := a.cfg.Credential.(*joinToken)
 	if !ok || transient(err) {
-		sleep(ctx, a.untilNextRound(rounds))
+		retry.Sleep(ctx, a.untilNextRound(rounds))
 		return
 	}
 	was, _ := join.read()
 	for end := time.Now().Add(maxRefused * a.backoff(rounds)); ctx.Err() == nil && time.Now().Before(end); {
-		sleep(ctx, min(time.Second, time.Until(end)))
+		retry.Sleep(ctx, min(time.Second, time.Until(end)))
 		if now, err := join.read(); err == nil && now.Secret != was.Secret {
 			return
 		}

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // workload is one caller that has an identity or a pending request. cache.mu guards all fields except who, which never
@@ -74,7 +75,7 @@ const tokenMark = "#"
 // stream is one open Updates call. gone is owned by cache.mu.
 type stream struct {
 	attest attestor.Func
-	wake   chan struct{} // cap 1
+	wake   retry.Signal
 	gone   error
 }
 
@@ -114,15 +115,15 @@ type cache struct {
 	counters Stats             // the event counters
 	past     map[string]uint64 // by key: the revision at which a workload lost its identity
 
-	rearm chan struct{} // the first timer may have changed
+	rearm retry.Signal // the first timer may have changed
 
 	unwatched map[uint64]struct{} // handles that the member is to be told about
-	watchWake chan struct{}       // of the session; nil without one
+	watchWake retry.Signal        // of the session; nil without one
 
 	pod      bool // only one pod is served; see Config.Pod
 	persist  bool // there is a state dir
 	unsaved  unsaved
-	saveWake chan struct{} // cap 1
+	saveWake retry.Signal
 }
 
 func (c *cache) init(persist bool) {
@@ -133,8 +134,8 @@ func (c *cache) init(persist bool) {
 	c.unsaved.keys = map[string]struct{}{}
 	c.uses.init()
 	c.persist = persist
-	c.rearm = make(chan struct{}, 1)
-	c.saveWake = make(chan struct{}, 1)
+	c.rearm = retry.NewSignal()
+	c.saveWake = retry.NewSignal()
 }
 
 // find returns the workload of a key. f is nil if the workload can be answered from the cache. Otherwise f is its
@@ -343,7 +344,7 @@ func (c *cache) endStreams(why error) {
 	for _, w := range c.byKey {
 		for _, s := range w.streams {
 			s.gone = why
-			wake(s.wake)
+			s.wake.Notify()
 		}
 	}
 }
@@ -423,7 +424,7 @@ func (c *cache) endStream(s *stream, why error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.gone = why
-	wake(s.wake)
+	s.wake.Notify()
 }
 
 // current returns the workload's current update. The pointer stays the same until something changes. s may be nil.
@@ -453,7 +454,7 @@ func (c *cache) current(w *workload, s *stream, t *trust) (*identity.Update, err
 // wakeStreams wakes the workload's streams.
 func (c *cache) wakeStreams(w *workload) {
 	for _, s := range w.streams {
-		wake(s.wake)
+		s.wake.Notify()
 	}
 }
 
@@ -465,7 +466,7 @@ func (c *cache) bundlesChanged() {
 		c.wakeStreams(w)
 	}
 	c.unsaved.bundles = true
-	wake(c.saveWake)
+	c.saveWake.Notify()
 }
 
 func (c *cache) epochOf(w *workload) (uint64, error) {

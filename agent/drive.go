@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // runLink keeps the agent attested and connected.
@@ -220,20 +221,11 @@ func patience(rounds int) time.Duration {
 // agents connect within a few seconds, the members answer none in time, and the retries add to the load.
 func (a *Agent) backoff(rounds int) time.Duration {
 	limit := min(max(maxBackoff, a.returnTime()), 100*time.Millisecond<<min(rounds, 10))
-	return limit/2 + spread(limit/2)
+	return retry.Jitter(limit)
 }
 
 // retryIn returns the delay before the next attempt to renew an SVID that expires at notAfter.
 func retryIn(now, notAfter time.Time) time.Duration {
 	d := min(max(notAfter.Sub(now)/10, 250*time.Millisecond), time.Minute)
-	return d/2 + spread(d/2)
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
-	}
+	return retry.Jitter(d)
 }

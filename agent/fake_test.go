@@ -40,6 +40,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const wait = 20 * time.Second // for what must happen
@@ -432,7 +433,7 @@ func (m *member) sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1
 		<-stream.Context().Done()
 		return nil
 	}
-	sleep(stream.Context(), slow)
+	retry.Sleep(stream.Context(), slow)
 	m.c.mu.Lock()
 	first := m.c.state()
 	m.c.mu.Unlock()

@@ -297,7 +297,7 @@ func TestMemberThatLagsGivesNothingBack(t *testing.T) {
 	a.link.mu.Unlock()
 	var hellos int
 	lags.set(func() { hellos = lags.hellos })
-	wake(a.ownSooner)
+	a.ownSooner.Notify()
 	eventually(t, "it has looked for another", func() (ok bool) {
 		lags.set(func() { ok = lags.hellos > hellos && len(lags.streams) == 1 })
 		return ok

@@ -50,7 +50,10 @@ func (q *issueQueue) put(r *issueRequest) bool {
 		q.waiting = append(q.waiting, r)
 	}
 	q.mu.Unlock()
-	wake(q.wake)
+	select { // not a retry.Signal: each worker has a slot
+	case q.wake <- struct{}{}:
+	default:
+	}
 	return ok
 }
 

@@ -18,14 +18,15 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/retry"
 )
 
 // kept is the on-disk state of an agent that joined by a token. It readmits the agent when its SVID is gone: after a
 // reboot, which empties the state folder, or after a long outage. The key is on disk before any member learns its
 // public half. SVIDs and their keys are never stored here.
 type kept struct {
-	path string        // empty: there is none
-	wake chan struct{} // something changed
+	path string       // empty: there is none
+	wake retry.Signal // something changed
 
 	// Owned by Run, and then by runKeeper. Only they use the disk, so a hanging disk blocks nothing else.
 	lock io.Closer // nil: the file is not this agent's
@@ -38,9 +39,9 @@ type kept struct {
 	lost   string // why the last write failed
 	stored string // file.SPIFFEID as the disk has it
 	// These fields are used while a join token gives the agent a new identity; see beginJoin.
-	joining []byte        // SHA-256 of the token's secret; nil: none does
-	next    *lastingKey   // that of file.Next; nil: it is not on the disk
-	tried   chan struct{} // the attempt to create next has finished
+	joining []byte       // SHA-256 of the token's secret; nil: none does
+	next    *lastingKey  // that of file.Next; nil: it is not on the disk
+	tried   retry.Signal // the attempt to create next has finished
 }
 
 // retryKeep is when the disk is tried again.
@@ -194,7 +195,7 @@ func (k *kept) answered(s *nodev1.AgentSVID) {
 		k.commitJoin()
 		k.file.SPIFFEID = s.SpiffeId
 	}
-	wake(k.wake)
+	k.wake.Notify()
 }
 
 // spend notes that a join token need not be shown again.
@@ -208,7 +209,7 @@ func (k *kept) spend(secret string) {
 	if k.joining == nil {
 		k.file.Next, k.next = nil, nil
 	}
-	wake(k.wake)
+	k.wake.Notify()
 }
 
 // credential returns the credential that readmits the agent, or nil. secret belongs to a join token that the agent may
@@ -296,7 +297,7 @@ func (a *Agent) registerKeySoon(now time.Time) {
 	if at := now.Add(spread(min(keySoon, o.notAfter.Sub(now)/10))); at.Before(o.renewAt) {
 		sooner.renewAt = at
 		if a.own.CompareAndSwap(o, &sooner) {
-			wake(a.ownSooner)
+			a.ownSooner.Notify()
 		}
 	}
 }

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // transient reports whether an error is independent of the caller and the request, so that the same call may succeed
@@ -40,7 +41,7 @@ type link struct {
 	mu       sync.Mutex
 	sess     *session
 	reason   error                // why there is none, once every member was tried; nil while a round is under way
-	changed  chan struct{}        // fires whenever one of the above changes
+	changed  retry.Broadcast      // fires whenever one of the above changes
 	revision uint64               // the newest that a member has told
 	sequence uint64               // of the newest bundle that was pushed
 	failed   map[string]time.Time // when a member last failed, by address
@@ -51,7 +52,6 @@ type link struct {
 }
 
 func (l *link) init() {
-	l.changed = make(chan struct{})
 	l.failed = map[string]time.Time{}
 }
 
@@ -93,8 +93,7 @@ func (l *link) set(s *session, reason error) (old *session) {
 		l.last = time.Now()
 	}
 	l.sess, l.reason = s, reason
-	close(l.changed)
-	l.changed = make(chan struct{})
+	l.changed.Notify()
 	return old
 }
 
@@ -151,7 +150,7 @@ func (l *link) lastContact(now time.Time) time.Time {
 func (l *link) acquire(ctx context.Context) (*session, error) {
 	for {
 		l.mu.Lock()
-		s, reason, changed := l.sess, l.reason, l.changed
+		s, reason, changed := l.sess, l.reason, l.changed.Changed()
 		if s != nil {
 			s.calls++
 		}
@@ -201,8 +200,7 @@ func (l *link) fail(s *session, err error) {
 		if errors.Is(err, errHung) {
 			l.hung, l.hungAt = l.hung+1, l.last
 		}
-		close(l.changed)
-		l.changed = make(chan struct{})
+		l.changed.Notify()
 	}
 	l.mu.Unlock()
 	if mine {

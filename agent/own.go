@@ -255,7 +255,7 @@ func (a *Agent) setTrust(t *trust) {
 		a.beginHistory(0)
 	}
 	a.trust.Store(t)
-	wake(a.kept.wake)
+	a.kept.wake.Notify()
 	a.cache.bundlesChanged()
 	a.replaceDistrusted(t)
 }
@@ -280,7 +280,7 @@ func (a *Agent) replaceDistrusted(t *trust) {
 		if at := now.Add(spread(within)); at.Before(o.renewAt) {
 			sooner.renewAt = at
 			if a.own.CompareAndSwap(o, &sooner) {
-				wake(a.ownSooner)
+				a.ownSooner.Notify()
 			}
 		}
 	}

@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 func TestPatience(t *testing.T) {
@@ -33,7 +35,7 @@ func TestSlowConnections(t *testing.T) {
 	}
 	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 		dials.Add(1)
-		sleep(ctx, attemptTimeout+attemptTimeout/4)
+		retry.Sleep(ctx, attemptTimeout+attemptTimeout/4)
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
@@ -49,7 +51,7 @@ func TestSlowConnections(t *testing.T) {
 	o := *a.own.Load()
 	o.renewAt = time.Now()
 	a.own.Store(&o)
-	wake(a.ownSooner)
+	a.ownSooner.Notify()
 	eventually(t, "it moves", func() bool {
 		a.link.mu.Lock()
 		defer a.link.mu.Unlock()
@@ -104,7 +106,7 @@ func TestBackWithinTheRound(t *testing.T) {
 	go func() {
 		<-waited
 		for refusals.Load() == 0 && ctx.Err() == nil {
-			sleep(ctx, time.Millisecond)
+			retry.Sleep(ctx, time.Millisecond)
 		}
 		close(back)
 	}()

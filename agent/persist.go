@@ -191,7 +191,7 @@ func (c *cache) restore(s *savedWorkload, now time.Time) {
 func (c *cache) save(key string) {
 	if c.persist {
 		c.unsaved.keys[key] = struct{}{}
-		wake(c.saveWake)
+		c.saveWake.Notify()
 	}
 }
 
@@ -199,14 +199,14 @@ func (c *cache) markOwn() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.unsaved.own = true
-	wake(c.saveWake)
+	c.saveWake.Notify()
 }
 
 func (c *cache) markTrust() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.unsaved.bundles = true
-	wake(c.saveWake)
+	c.saveWake.Notify()
 }
 
 // unsaved lists the changes that are not in the state dir yet.

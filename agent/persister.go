@@ -8,6 +8,8 @@ import (
 	"os"
 	"sync/atomic"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -19,7 +21,7 @@ const (
 // except summary.
 type persister struct {
 	faults  map[string]fault // by path
-	tries   int              // consecutive failures
+	backoff retry.Backoff    // between retries
 	again   <-chan time.Time // nil: there is nothing to retry
 	summary atomic.Pointer[unwritten]
 }
@@ -138,7 +140,8 @@ func (p *persister) recordResult(path string, err error, mark func(*unsaved)) {
 func (a *Agent) reportFaults(retried bool) {
 	p, before := &a.saves, a.saves.summary.Load()
 	if len(p.faults) == 0 {
-		if p.tries, p.again = 0, nil; before != nil {
+		p.backoff.Reset()
+		if p.again = nil; before != nil {
 			p.summary.Store(nil)
 			a.log.Info("the agent's state is written again")
 		}
@@ -158,7 +161,6 @@ func (a *Agent) reportFaults(retried bool) {
 		a.log.Error("could not write the agent's state: trying again. Until then a restart may not find its SVIDs", "files", now.files, "error", now.why)
 	}
 	if retried || p.again == nil {
-		p.again = time.After(min(maxRetrySave, retrySave<<min(p.tries, 10)))
-		p.tries++
+		p.again = time.After(p.backoff.Next())
 	}
 }

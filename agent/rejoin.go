@@ -52,7 +52,7 @@ func (k *kept) beginJoin(ctx context.Context, secret string) {
 	if made {
 		return
 	}
-	wake(k.wake)
+	k.wake.Notify()
 	late := time.NewTimer(maxKeyWait)
 	defer late.Stop()
 	select {
@@ -87,7 +87,7 @@ func (a *Agent) makeNext() {
 	if !needed {
 		return
 	}
-	defer wake(k.tried)
+	defer k.tried.Notify()
 	pair, err := KeyP256.makePair()
 	if err != nil {
 		a.log.Error("could not make a lasting key", "error", err)

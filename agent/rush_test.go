@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/connectivity"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // afterOutage runs an agent of a cluster with so many agents, and stops its members for two minutes. It returns with
@@ -24,12 +25,12 @@ func afterOutage(t *testing.T, agents uint32, prepare func(*member)) (*Agent, []
 	c.memoryMember("b")
 	c.grant("web", web())
 	cfg := c.config()
-	dial, dials, dialled := cfg.Dial, new(atomic.Int32), make(chan struct{}, 1)
+	dial, dials, dialled := cfg.Dial, new(atomic.Int32), retry.NewSignal()
 	var back atomic.Bool
 	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 		if back.Load() {
 			dials.Add(1)
-			wake(dialled)
+			dialled.Notify()
 		}
 		return dial(ctx, addr)
 	}

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -42,7 +43,7 @@ type session struct {
 	cancel      context.CancelCauseFunc // ends the stream
 	first       *nodev1.SyncResponse    // the state, until it is adopted
 
-	wake chan struct{} // there is something to send
+	wake retry.Signal  // there is something to send
 	done chan struct{} // closed when the stream has ended
 	why  error         // set before done is closed
 	once sync.Once
@@ -111,7 +112,7 @@ func (a *Agent) open(ctx context.Context, addr string, patience time.Duration, r
 	if err != nil {
 		return nil, err
 	}
-	s := &session{addr: addr, conn: conn, connectedAs: own, link: &a.link, wake: make(chan struct{}, 1), done: make(chan struct{})}
+	s := &session{addr: addr, conn: conn, connectedAs: own, link: &a.link, wake: retry.NewSignal(), done: make(chan struct{})}
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context
 	sctx, s.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -211,7 +212,7 @@ func (s *session) probe(ctx context.Context, hung context.CancelCauseFunc) {
 			hung(errHung)
 			return
 		}
-		sleep(ctx, probeEvery)
+		retry.Sleep(ctx, probeEvery)
 	}
 }
 
@@ -262,7 +263,7 @@ func (a *Agent) handle(s *session, m *nodev1.SyncResponse) error {
 	s.ackMu.Lock()
 	s.acks, s.revision = true, m.Revision
 	s.ackMu.Unlock()
-	wake(s.wake)
+	s.wake.Notify()
 	return nil
 }
 
@@ -280,7 +281,7 @@ func (a *Agent) setMembers(addrs []string) {
 		return
 	}
 	a.members.Store(&good)
-	wake(a.kept.wake)
+	a.kept.wake.Notify()
 	if a.state != nil {
 		a.cache.markTrust()
 	}
@@ -329,11 +330,4 @@ func (a *Agent) send(s *session) error {
 func (s *session) sendFailed() error {
 	<-s.done
 	return nil
-}
-
-func wake(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

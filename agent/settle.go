@@ -5,6 +5,8 @@ import (
 	"runtime/debug"
 	"sync/atomic"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -17,15 +19,15 @@ const (
 // its steady memory. The garbage collector is driven by growth, and would keep that memory for minutes.
 type burst struct {
 	answers atomic.Int64
-	more    chan struct{} // cap 1
+	more    retry.Signal
 }
 
-func (b *burst) init() { b.more = make(chan struct{}, 1) }
+func (b *burst) init() { b.more = retry.NewSignal() }
 
 // answered notes one answer.
 func (b *burst) answered() {
 	if b.answers.Add(1) >= settleBurst {
-		wake(b.more)
+		b.more.Notify()
 	}
 }
 
@@ -39,12 +41,12 @@ func (a *Agent) runSettler(ctx context.Context) error {
 		}
 		for quiet := false; !quiet; {
 			before := a.burst.answers.Load()
-			sleep(ctx, settleQuiet)
+			retry.Sleep(ctx, settleQuiet)
 			quiet = ctx.Err() != nil || a.burst.answers.Load() == before
 		}
 		for i := 0; i < settleRounds && ctx.Err() == nil; i++ {
 			debug.FreeOSMemory()
-			sleep(ctx, 100*time.Millisecond)
+			retry.Sleep(ctx, 100*time.Millisecond)
 		}
 		a.burst.answers.Store(0)
 	}

@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // Updates calls send with the caller's full state, at once and on every change. It returns the error when ctx ends,
@@ -20,7 +21,7 @@ func (a *Agent) Updates(ctx context.Context, attest attestor.Func, send func(*id
 	if err != nil {
 		return err
 	}
-	s := &stream{attest: attest, wake: make(chan struct{}, 1)}
+	s := &stream{attest: attest, wake: retry.NewSignal()}
 	w, err := a.find(ctx, wl, s)
 	wl.Wipe()
 	if err != nil {

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // timers is a heap of workloads by due.
@@ -50,7 +51,7 @@ func (c *cache) schedule(w *workload, at time.Time) {
 		heap.Fix(&c.timers, w.index)
 	}
 	if w.index == 0 {
-		wake(c.rearm)
+		c.rearm.Notify()
 	}
 }
 
@@ -153,7 +154,7 @@ func (a *Agent) runClock(ctx context.Context) error {
 	var seen *shown
 	for last := time.Now(); ; {
 		seen = a.showRoots(seen, wall())
-		sleep(ctx, clockStepEvery)
+		retry.Sleep(ctx, clockStepEvery)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -175,8 +176,8 @@ func (a *Agent) clockWasSet(by time.Duration) {
 	if t := a.trust.Load(); t != nil { // else no member was reached yet, and there is nothing to replace
 		a.replaceDistrusted(t)
 	}
-	wake(a.ownSooner) // renewals may be due at the new time
-	wake(a.cache.rearm)
+	a.ownSooner.Notify() // renewals may be due at the new time
+	a.cache.rearm.Notify()
 }
 
 // renew renews a workload with fresh evidence from the first of its callers that can be attested. A caller that no

@@ -74,7 +74,7 @@ func (c *cache) countDetached(svids []identity.X509SVID) {
 			c.uses.detached[s.Authority] = s.NotAfter
 			if c.persist {
 				c.unsaved.uses = true
-				wake(c.saveWake)
+				c.saveWake.Notify()
 			}
 			if _, ends := c.uses.ending[s.Authority]; ends {
 				c.reportUses()
@@ -86,9 +86,7 @@ func (c *cache) countDetached(svids []identity.X509SVID) {
 // reportUses makes the session report the uses to the member.
 func (c *cache) reportUses() {
 	c.uses.dirty = true
-	if c.watchWake != nil {
-		wake(c.watchWake)
-	}
+	c.watchWake.Notify()
 }
 
 // ownChanged is called when the agent's own SVID is another one.

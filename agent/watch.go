@@ -2,14 +2,13 @@ package agent
 
 import (
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/internal/retry"
 )
 
 // watch notes that the member is to be told about a handle.
 func (c *cache) watch(handle uint64) {
 	c.unwatched[handle] = struct{}{}
-	if c.watchWake != nil {
-		wake(c.watchWake)
-	}
+	c.watchWake.Notify()
 }
 
 // watched reports whether a member is to say when the workload's entries change.
@@ -18,7 +17,7 @@ func (w *workload) watched() bool {
 }
 
 // watchAll marks all workloads to be reported to a new member.
-func (c *cache) watchAll(w chan struct{}) {
+func (c *cache) watchAll(w retry.Signal) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.watchWake = w
@@ -28,7 +27,7 @@ func (c *cache) watchAll(w chan struct{}) {
 			c.unwatched[h] = struct{}{}
 		}
 	}
-	wake(w)
+	w.Notify()
 }
 
 // takeWatch removes and returns up to n handles to report to the member; nil: none.

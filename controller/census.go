@@ -17,6 +17,7 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -97,10 +98,7 @@ func (c *census) follow(ctx context.Context, kind string, once func(context.Cont
 			wait = c.every
 		}
 		c.log.Debug("watching for the numbers of pods ended", "kind", kind, "error", err, "again_in", wait)
-		select {
-		case <-ctx.Done():
-		case <-time.After(wait):
-		}
+		retry.Sleep(ctx, wait)
 	}
 }
 

@@ -15,6 +15,8 @@ import (
 	"k8s.io/client-go/rest"
 	"sigs.k8s.io/controller-runtime/pkg/client"
 	"sigs.k8s.io/controller-runtime/pkg/client/apiutil"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 // The signer that the ClusterTrustBundle speaks for.
@@ -32,11 +34,11 @@ type trust struct {
 	cfg *Config
 	// connect returns a client that knows the newest version of the kind; nil: the API server has none.
 	connect func() (client.WithWatch, *schema.GroupVersionKind, error)
-	changed chan struct{} // the bundle must be published again
+	changed retry.Signal // the bundle must be published again
 }
 
 func newTrust(cfg *Config, connect func() (client.WithWatch, *schema.GroupVersionKind, error)) *trust {
-	return &trust{cfg: cfg, connect: connect, changed: make(chan struct{}, 1)}
+	return &trust{cfg: cfg, connect: connect, changed: retry.NewSignal()}
 }
 
 // trustClient discovers the API server's current version of the kind.
@@ -58,24 +60,20 @@ func trustClient(cfg *rest.Config, http *http.Client) (client.WithWatch, *schema
 }
 
 // republish schedules another publication of the bundle.
-func (t *trust) republish() {
-	select {
-	case t.changed <- struct{}{}:
-	default:
-	}
-}
+func (t *trust) republish() { t.changed.Notify() }
 
 // Start implements manager.Runnable.
 func (t *trust) Start(ctx context.Context) error {
-	for wait := watchRetry; ctx.Err() == nil; wait = min(2*wait, time.Minute) {
+	backoff := retry.Backoff{Min: watchRetry, Max: time.Minute}
+	for ctx.Err() == nil {
 		c, kind, err := t.connect()
 		if err == nil && kind != nil {
 			var good bool
 			if good, err = t.follow(ctx, c, *kind); good {
-				wait = watchRetry
+				backoff.Reset()
 			}
 		}
-		pause := wait
+		pause := backoff.Next()
 		if err == nil && kind == nil {
 			pause = discoverKindEvery
 		}
@@ -85,10 +83,7 @@ func (t *trust) Start(ctx context.Context) error {
 		if err != nil && ctx.Err() == nil {
 			t.cfg.Log.Warn("cannot publish the trust bundle as a ClusterTrustBundle; trying again", "error", err, "again_in", pause)
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(pause):
-		}
+		retry.Sleep(ctx, pause)
 	}
 	return nil
 }
