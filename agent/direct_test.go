@@ -47,6 +47,8 @@ func TestDirectRefuses(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
 	c.grant("pod", web())
+	stopped := newCluster(t).member("stopped")
+	stopped.stop()
 	for name, tt := range map[string]struct {
 		spoil func(*DirectConfig)
 		want  error
@@ -58,7 +60,7 @@ func TestDirectRefuses(t *testing.T) {
 		"no servers":         {func(cfg *DirectConfig) { cfg.Servers = nil }, identity.ErrInvalid},
 		"another's pin":      {func(cfg *DirectConfig) { cfg.Pin = newTestCA().pin() }, identity.ErrUnavailable},
 		"another's name":     {func(cfg *DirectConfig) { cfg.TrustDomain = spiffeid.RequireTrustDomainFromString("other.org") }, identity.ErrUnavailable},
-		"nobody there":       {func(cfg *DirectConfig) { cfg.Servers = []string{"127.0.0.1:1"} }, identity.ErrUnavailable},
+		"nobody there":       {func(cfg *DirectConfig) { cfg.Servers = []string{stopped.addr} }, identity.ErrUnavailable},
 		"another key type":   {func(cfg *DirectConfig) { cfg.KeyType = "dsa" }, identity.ErrInvalid},
 		"by another's token": {func(cfg *DirectConfig) { cfg.Token = []byte("poison") }, identity.ErrInvalid},
 	} {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"testing"
@@ -88,8 +89,10 @@ func TestCheckKube(t *testing.T) {
 
 // TestRunWithoutKube: an API server that cannot be asked at the start is worth waiting for, and the error says so.
 func TestRunWithoutKube(t *testing.T) {
+	stopped := httptest.NewServer(nil)
+	stopped.Close()
 	cfg := Config{
-		REST: &rest.Config{Host: "http://127.0.0.1:1"}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Cluster: "main", Resources: true,
+		REST: &rest.Config{Host: stopped.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Cluster: "main", Resources: true,
 		Admin: &fakeMember{}, Federation: &fakeFederation{}, ParseBundle: federation.Parse, Log: slog.New(slog.DiscardHandler),
 	}
 	if err := Run(t.Context(), cfg); !errors.Is(err, identity.ErrUnavailable) {
