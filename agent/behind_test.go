@@ -16,6 +16,7 @@ import (
 
 // TestClocksApart: a node whose clock is some seconds off works as any other, from its first contact on, and says how its clock is.
 func TestClocksApart(t *testing.T) {
+	t.Parallel()
 	for name, row := range map[string]struct {
 		members time.Duration // ahead of this node
 		says    string
@@ -106,6 +107,7 @@ func (c *cluster) leave(t *testing.T, a *Agent, clock time.Duration, workloads .
 // TestRestartWithAWrongClock: SVIDs that are not valid yet are restored once the clock is corrected. Until then the
 // agent reports the cause.
 func TestRestartWithAWrongClock(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		c.ca.fast = time.Hour

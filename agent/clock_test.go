@@ -151,6 +151,7 @@ func TestNobodyThereNoRenewal(t *testing.T) {
 }
 
 func TestOutageOfAllMembers(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		c.memoryMember("a")
@@ -204,6 +205,7 @@ func withSpare(t *testing.T) (*cluster, *member, *running) {
 }
 
 func TestRenewsOnceAMemberIsBack(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, a1, a := withSpare(t)
 		w := watchUpdates(t, a.Agent, caller("web"))
@@ -298,6 +300,7 @@ func TestChangedAndConfirmedInTime(t *testing.T) {
 }
 
 func TestCallersThatChange(t *testing.T) {
+	t.Parallel()
 	for name, tt := range map[string]struct {
 		then func(context.Context) (*attestor.Workload, error)
 		want error // nil: the stream goes on
@@ -358,6 +361,7 @@ func TestCallersThatChange(t *testing.T) {
 }
 
 func TestOwnSVIDIsRenewed(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		c.memoryMember("a")
@@ -388,6 +392,7 @@ func TestOwnSVIDIsRenewed(t *testing.T) {
 }
 
 func TestOwnSVIDExpiresDuringAnOutage(t *testing.T) {
+	t.Parallel()
 	for name, cred := range map[string]Credential{"kube": KubeToken("east", func() ([]byte, error) { return []byte("t"), nil }), "join": nil} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -66,6 +66,7 @@ func TestFailover(t *testing.T) {
 
 // TestMembersThatDoNotServe connects through members of which one only is sound.
 func TestMembersThatDoNotServe(t *testing.T) {
+	t.Parallel()
 	for name, spoil := range map[string]func(*member){
 		"refuses connections": func(m *member) { m.stop() },
 		"hangs on Sync":       func(m *member) { m.set(func() { m.hangSync = true }) },
@@ -96,6 +97,7 @@ func TestMembersThatDoNotServe(t *testing.T) {
 
 // TestListenerThatNeverShakesHands accepts and says nothing.
 func TestListenerThatNeverShakesHands(t *testing.T) {
+	t.Parallel()
 	lis := must(net.Listen("tcp", "127.0.0.1:0"))
 	defer lis.Close()
 	c := newCluster(t)
@@ -255,6 +257,7 @@ func badAnswers(c *cluster) map[string]func(*workloadv1.X509Result, crypto.Publi
 }
 
 func TestBadAnswersAreNotServed(t *testing.T) {
+	t.Parallel()
 	for name := range badAnswers(newCluster(t)) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -294,6 +297,7 @@ func TestBadAnswerOfOneMemberIsReplacedByAnothers(t *testing.T) {
 }
 
 func TestBadOwnSVIDIsNotUsed(t *testing.T) {
+	t.Parallel()
 	other := newTestCA()
 	for name, bad := range map[string]func(*cluster) func(*nodev1.AgentSVID, crypto.PublicKey){
 		"another key": func(c *cluster) func(*nodev1.AgentSVID, crypto.PublicKey) {

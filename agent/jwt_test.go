@@ -85,6 +85,7 @@ func TestFetchJWT(t *testing.T) {
 }
 
 func TestBadJWTsAreNotServed(t *testing.T) {
+	t.Parallel()
 	other := newTestCA()
 	for name, bad := range map[string]func(*cluster, *workloadv1.JWTSVID){
 		"another key": func(c *cluster, s *workloadv1.JWTSVID) {

@@ -161,6 +161,7 @@ func TestReturnsByLastingKey(t *testing.T) {
 
 // TestReturnsAfterItsSVID is an agent that runs on while no member is there.
 func TestReturnsAfterItsSVID(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	m := c.member("a")
 	c.ownTTL = 2 * time.Second
@@ -201,6 +202,7 @@ func TestAdmissionWithoutAnswer(t *testing.T) {
 
 // TestTakesNewToken: an agent that cannot come back by itself says what to do, and goes on once that is done.
 func TestTakesNewToken(t *testing.T) {
+	t.Parallel()
 	for name, lose := range map[string]func(*cluster, *Config, string){
 		"its record is gone":      func(c *cluster, _ *Config, id string) { c.records.locked(func() { delete(c.records.keys, id) }) },
 		"its CA pin was given up": func(_ *cluster, cfg *Config, _ string) { cfg.Pin = newTestCA().pin() },
@@ -233,6 +235,7 @@ func TestTakesNewToken(t *testing.T) {
 
 // TestKeyGetsOnRecordByRenewal is an agent that was admitted while members knew nothing of lasting keys.
 func TestKeyGetsOnRecordByRenewal(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.member("a")
 	c.ownTTL = 2 * time.Second

@@ -77,6 +77,7 @@ func TestPod(t *testing.T) {
 
 // TestPodIsBanned: a final refusal ends the pod's identity, but an outage does not.
 func TestPodIsBanned(t *testing.T) {
+	t.Parallel()
 	for name, row := range map[string]struct {
 		says error
 		ends bool

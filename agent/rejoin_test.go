@@ -86,6 +86,7 @@ func TestNewTokenOfForgottenAgent(t *testing.T) {
 
 // TestNewTokenRefused: the agent keeps its identity and its key.
 func TestNewTokenRefused(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.member("a")
 	c.ownTTL = 2 * time.Second

@@ -521,6 +521,7 @@ func TestEndingOfTheSameBundle(t *testing.T) {
 
 // TestUnwrittenUses: after a failed write, a restart treats the uses as unknown until a write succeeds.
 func TestUnwrittenUses(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t)
 	c.member("a")
 	c.grant("web", web())

@@ -74,6 +74,7 @@ func (p *kubePod) attest(context.Context) (*attestor.Workload, error) {
 
 // TestTokenExpires: with the kubelet away a pod keeps its SVID until that ends, and has a new one as soon as it has a new token.
 func TestTokenExpires(t *testing.T) {
+	t.Parallel()
 	for name, sidecar := range map[string]bool{"node's agent": false, "sidecar": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
