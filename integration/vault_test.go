@@ -197,7 +197,7 @@ func TestVaultUpstreamAndTransit(t *testing.T) {
 func TestVaultTokenRenewedAndSealed(t *testing.T) {
 	v := startVault(t)
 	v.appRole() // for its policy
-	const period = 20 * time.Second
+	const period = 35 * time.Second
 	token, file := rand.Text(), filepath.Join(v.dir, "member-token")
 	if err := os.WriteFile(file, []byte(token), 0o600); err != nil {
 		t.Fatal(err)

@@ -90,6 +90,10 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("%w: %w", ErrLogin, err)
 	}
+	if c.mayBeMistyped(fresh, now) &&
+		!errors.Is(c.call(ctx, http.MethodGet, "auth/token/lookup-self", s.token, nil, &answer{}), ErrDenied) {
+		return s.token, nil // a policy denied the call, and the token in use is still good
+	}
 	c.replaceSession(ctx, fresh)
 	return fresh.token, nil
 }
@@ -202,11 +206,16 @@ func (c *Client) trySuccessor(ctx context.Context, now time.Time) error {
 	if err != nil {
 		return err
 	}
-	if fresh.unknown && fresh.token != c.token.token && c.token.presumedValid(now) {
+	if c.mayBeMistyped(fresh, now) {
 		return nil
 	}
 	c.replaceSession(ctx, fresh)
 	return nil
+}
+
+// mayBeMistyped reports whether the server denied the lookup of a new token while the one in use should still work.
+func (c *Client) mayBeMistyped(fresh session, now time.Time) bool {
+	return fresh.unknown && fresh.token != c.token.token && c.token.presumedValid(now)
 }
 
 // scheduleReread schedules the next try soon for a token from a file that the server does not renew.

@@ -69,6 +69,11 @@ func TestWrongTokenReplacesNone(t *testing.T) {
 	f.runFor(t, c, 2*maxCheckInterval)
 	mustEcho(t, c)
 
+	// Nor does a call that a policy denies.
+	if token, err := c.login(t.Context(), "s.root"); token != "s.root" || err != nil {
+		t.Errorf("after a denial the token is %q: %v", token, err)
+	}
+
 	// The same holds for a token at its maximum TTL, whose file is read for a successor.
 	c.token.renewable, c.token.renewAt, c.token.endsAt = false, f.time(), f.time().Add(time.Hour)
 	f.runFor(t, c, 2*maxCheckInterval)
