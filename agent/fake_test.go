@@ -212,6 +212,7 @@ type member struct {
 
 	mu        sync.Mutex
 	hangSync  bool
+	hangRenew bool
 	slowSync  time.Duration          // before its first message
 	dead      bool                   // answers no probe
 	hangIssue chan struct{}          // closed to let go
@@ -356,6 +357,11 @@ func (m *member) agentSVID(id string, public []byte) *nodev1.AgentSVID {
 func (m *member) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.AgentSVID, error) {
 	if err := m.admit(ctx); err != nil {
 		return nil, err
+	}
+	var hang bool
+	if m.set(func() { hang = m.hangRenew }); hang {
+		<-ctx.Done()
+		return nil, ctx.Err()
 	}
 	svid := m.agentSVID(agentOf(ctx), req.PublicKey)
 	m.c.records.tell(svid, req.LastingKey)

@@ -278,7 +278,7 @@ func (a *Agent) connect(ctx context.Context, patience time.Duration) (best *sess
 		s    *session
 		err  error
 	}
-	slack := a.link.slack()
+	slack := a.slack()
 	patience += slack
 	var second *session // a lagging member, used if no other answers
 	var enough <-chan time.Time

@@ -329,8 +329,9 @@ func (a *Agent) cfgDomain(t *trust) spiffeid.TrustDomain {
 
 // renewOwn gets a new SVID for the agent's own ID over the session.
 func (a *Agent) renewOwn(ctx context.Context, s *session) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout+a.link.slack())
+	ctx, cancel := context.WithTimeout(ctx, callTimeout+a.slack())
 	defer cancel()
+	defer context.AfterFunc(s.stream.Context(), cancel)() // a failover must not wait for this call
 	key, err := KeyP256.makePair()
 	if err != nil {
 		return err

@@ -55,9 +55,32 @@ func (l *link) extendRush(d time.Duration) {
 	}
 }
 
-// slack is how much longer than usual a member may take to answer now.
-func (l *link) slack() time.Duration {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return min(max(time.Until(l.rushEnds), 0), maxSlack)
+// slack is how much longer than usual a member may take to answer now. It always leaves the time to fail over before a
+// workload loses its SVID.
+func (a *Agent) slack() time.Duration {
+	if d := a.returnTime(); d > 0 && d < busyAfter { // too few agents for a rush
+		return 0
+	}
+	a.link.mu.Lock()
+	slack := min(time.Until(a.link.rushEnds), maxSlack)
+	a.link.mu.Unlock()
+	if slack <= 0 {
+		return 0
+	}
+	const waits = callTries + 1
+	return a.cache.untilFirstLoss(wall(), waits*slack) / waits
+}
+
+// untilFirstLoss is the time, up to limit, until a workload loses a live SVID unless a member answers.
+func (c *cache) untilFirstLoss(now time.Time, limit time.Duration) time.Duration {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, w := range c.byKey {
+		for _, end := range []time.Time{w.expires(), w.changedAt.Add(changedGrace)} {
+			if end.After(now) {
+				limit = min(limit, end.Sub(now))
+			}
+		}
+	}
+	return limit
 }

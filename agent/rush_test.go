@@ -204,3 +204,54 @@ func TestRushArrivesEvenly(t *testing.T) {
 		}
 	})
 }
+
+func TestRushLeavesTimeToFailOver(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		brief := web()
+		brief.ttl = 12 * time.Second
+		c.grant("web", web())
+		c.grant("brief", brief)
+		a := run(t, c.config())
+		want := func(what string, slack time.Duration) {
+			t.Helper()
+			if got := a.slack(); got != slack {
+				t.Errorf("%s: slack %v, want %v", what, got, slack)
+			}
+		}
+		current(t, a.Agent, caller("web"))
+		a.link.admittedAfter(time.Minute)
+		want("an SVID of an hour", maxSlack)
+		current(t, a.Agent, caller("brief"))
+		want("a brief SVID", brief.ttl/4)
+		a.cache.mu.Lock()
+		for _, w := range a.cache.byKey {
+			w.changedAt = wall()
+		}
+		a.cache.mu.Unlock()
+		want("changed entries", changedGrace/4)
+		a.fleet.Store(10)
+		want("a small cluster", 0)
+	})
+}
+
+func TestOwnRenewalEndsWithItsSession(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		m.set(func() { m.hangRenew = true })
+		a := run(t, c.config())
+		synctest.Wait()
+		s, err := a.connect(t.Context(), attemptTimeout) // the agent does not close this session's connection
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.close()
+		time.AfterFunc(time.Second, func() { s.end(errHung) })
+		begun := time.Now()
+		if err := a.renewOwn(t.Context(), s); err == nil || time.Since(begun) != time.Second {
+			t.Errorf("got %v after %v", err, time.Since(begun))
+		}
+	})
+}

@@ -57,7 +57,7 @@ type session struct {
 	calls   int         // owned by link.mu
 	retired bool        // owned by link.mu
 
-	link *link // says how long the member has to answer
+	agent *Agent // says how long the member has to answer
 }
 
 // dial returns a new connection. patience is its connect timeout. reached, unless nil, is set once a host answers at
@@ -86,7 +86,7 @@ func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration,
 		grpc.WithReadBufferSize(4<<10), // TLS buffers whole records already
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: patience}),
 		// Without the slack, a rush would throw off the agents that are back already, and they would join it again.
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: min(patience, 2*attemptTimeout) + a.link.slack()}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: min(patience, 2*attemptTimeout) + a.slack()}),
 	)
 	if err != nil {
 		return nil, fmt.Errorf("connecting to %s: %w: %v", addr, identity.ErrInvalid, err)
@@ -112,7 +112,7 @@ func (a *Agent) open(ctx context.Context, addr string, patience time.Duration, r
 	if err != nil {
 		return nil, err
 	}
-	s := &session{addr: addr, conn: conn, connectedAs: own, link: &a.link, wake: retry.NewSignal(), done: make(chan struct{})}
+	s := &session{addr: addr, conn: conn, connectedAs: own, agent: a, wake: retry.NewSignal(), done: make(chan struct{})}
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context
 	sctx, s.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -189,7 +189,7 @@ func (s *session) stopSync() {
 // try runs one call. A concurrent health probe distinguishes a member that hangs from one that is slow, for example
 // because it waits for an API server. Any response to the probe will do.
 func (s *session) try(ctx context.Context, f func(context.Context, *session) error) error {
-	slack := s.link.slack()
+	slack := s.agent.slack()
 	ctx, cancel := context.WithTimeout(ctx, callTimeout+slack)
 	defer cancel()
 	ctx, hung := context.WithCancelCause(ctx)
@@ -205,7 +205,7 @@ func (s *session) try(ctx context.Context, f func(context.Context, *session) err
 // probe asks the member for its health until ctx ends, and calls hung when it does not answer.
 func (s *session) probe(ctx context.Context, hung context.CancelCauseFunc) {
 	for ctx.Err() == nil {
-		pctx, cancel := context.WithTimeout(ctx, s.link.probeTimeout())
+		pctx, cancel := context.WithTimeout(ctx, s.agent.link.probeTimeout())
 		_, err := healthv1.NewHealthClient(s.conn).Check(pctx, &healthv1.HealthCheckRequest{})
 		cancel()
 		if ctx.Err() == nil && status.Code(err) == codes.DeadlineExceeded {

@@ -83,6 +83,9 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	if len(o.waits) == 0 {
 		return fmt.Errorf("nobody came back")
 	}
+	if len(up) < len(f.s.c.Members) {
+		return fmt.Errorf("only %d members became ready", len(up))
+	}
 	slices.Sort(o.waits)
 	last := o.waits[len(o.waits)-1].Seconds()
 	r.add(check{got: float64(want - len(o.waits)), bar: 0.5}, "%d of %d workloads are back", len(o.waits), want)
