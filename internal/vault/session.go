@@ -92,7 +92,8 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 	}
 	if c.mayBeMistyped(fresh, now) &&
 		!errors.Is(c.call(ctx, http.MethodGet, "auth/token/lookup-self", s.token, nil, &answer{}), ErrDenied) {
-		return s.token, nil // a policy denied the call, and the token in use is still good
+		// A policy denied the call. The file's token gets its try, but the one in use is still good and stays.
+		return fresh.token, nil
 	}
 	c.replaceSession(ctx, fresh)
 	return fresh.token, nil

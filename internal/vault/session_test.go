@@ -70,8 +70,8 @@ func TestWrongTokenReplacesNone(t *testing.T) {
 	mustEcho(t, c)
 
 	// Nor does a call that a policy denies.
-	if token, err := c.login(t.Context(), "s.root"); token != "s.root" || err != nil {
-		t.Errorf("after a denial the token is %q: %v", token, err)
+	if token, err := c.login(t.Context(), "s.root"); token != "s.mistyped" || c.token.token != "s.root" {
+		t.Errorf("after a denial it tries %q and keeps %q: %v", token, c.token.token, err)
 	}
 
 	// The same holds for a token at its maximum TTL, whose file is read for a successor.
