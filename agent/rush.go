@@ -8,6 +8,9 @@ import "time"
 // maxSlack bounds how much longer than usual a member may take to answer during a rush.
 const maxSlack = 20 * time.Second
 
+// slackShare divides the time until a deadline, so that every try of a call gets its turn before it.
+const slackShare = callTries + 1
+
 // returnTime is how long the members need to admit all agents of the cluster.
 func (a *Agent) returnTime() time.Duration {
 	return min(time.Duration(a.fleet.Load())*perAgent, maxFleetBackoff)
@@ -55,8 +58,8 @@ func (l *link) extendRush(d time.Duration) {
 	}
 }
 
-// slack is how much longer than usual a member may take to answer now. It always leaves the time to fail over before a
-// workload loses its SVID.
+// slack is how much longer than usual a member may take to answer now. It leaves the time to fail over before a
+// workload loses its SVID, as far as that is known when a call begins.
 func (a *Agent) slack() time.Duration {
 	if d := a.returnTime(); d > 0 && d < busyAfter { // too few agents for a rush
 		return 0
@@ -67,8 +70,7 @@ func (a *Agent) slack() time.Duration {
 	if slack <= 0 {
 		return 0
 	}
-	const waits = callTries + 1
-	return a.cache.untilFirstLoss(wall(), waits*slack) / waits
+	return a.cache.untilFirstLoss(wall(), slackShare*slack) / slackShare
 }
 
 // untilFirstLoss is the time, up to limit, until a workload loses a live SVID unless a member answers.
@@ -76,6 +78,9 @@ func (c *cache) untilFirstLoss(now time.Time, limit time.Duration) time.Duration
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, w := range c.byKey {
+		if len(w.streams) == 0 && w.flight == nil { // nobody wants it renewed
+			continue
+		}
 		for _, end := range []time.Time{w.expires(), w.changedAt.Add(changedGrace)} {
 			if end.After(now) {
 				limit = min(limit, end.Sub(now))

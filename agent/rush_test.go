@@ -224,6 +224,9 @@ func TestRushLeavesTimeToFailOver(t *testing.T) {
 		a.link.admittedAfter(time.Minute)
 		want("an SVID of an hour", maxSlack)
 		current(t, a.Agent, caller("brief"))
+		want("a brief SVID that nobody watches", maxSlack)
+		go a.Updates(t.Context(), caller("brief"), func(*identity.Update) error { return nil })
+		synctest.Wait()
 		want("a brief SVID", brief.ttl/4)
 		a.cache.mu.Lock()
 		for _, w := range a.cache.byKey {
@@ -252,6 +255,23 @@ func TestOwnRenewalEndsWithItsSession(t *testing.T) {
 		begun := time.Now()
 		if err := a.renewOwn(t.Context(), s); err == nil || time.Since(begun) != time.Second {
 			t.Errorf("got %v after %v", err, time.Since(begun))
+		}
+	})
+}
+
+func TestRushFailsOverWithinTheCallersDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, _, dials := afterOutage(t, 5000, func(m *member) { m.dead = true })
+		ctx, cancel := context.WithTimeout(t.Context(), maxSlack/2)
+		defer cancel()
+		err := a.call(ctx, func(ctx context.Context, _ *session) error {
+			if dials.Load() == 1 { // the first member is frozen
+				<-ctx.Done()
+			}
+			return ctx.Err()
+		})
+		if err != nil {
+			t.Error(err)
 		}
 	})
 }

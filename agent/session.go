@@ -190,6 +190,9 @@ func (s *session) stopSync() {
 // because it waits for an API server. Any response to the probe will do.
 func (s *session) try(ctx context.Context, f func(context.Context, *session) error) error {
 	slack := s.agent.slack()
+	if deadline, ok := ctx.Deadline(); ok {
+		slack = min(slack, time.Until(deadline)/slackShare)
+	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout+slack)
 	defer cancel()
 	ctx, hung := context.WithCancelCause(ctx)
