@@ -12,8 +12,13 @@ help: ## Show this list
 demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing stops (KEEP=1 leaves it running)
 	@$(GO) run ./integration/demo
 
+# Most tests wait more than they compute, so two packages run per core, and the longest start first. The race runtime
+# would sleep for a second at the end of every process.
+TESTFLAGS ?= -race -timeout 25m -p $(shell echo $$((2 * $$(nproc))))
+PACKAGES  ?= ./integration ./agent ./raft ./...
+GOTEST    ?= $(GO) test $(PACKAGES)
 test: ## Unit, conformance and process tests, race detector on
-	$(GO) test -race -timeout 20m ./...
+	GORACE="atexit_sleep_ms=0 $$GORACE" $(GOTEST) $(TESTFLAGS)
 
 # PKCS#11 needs cgo; the clouds' keys need TAGS="aws gcp azure".
 CGO_ENABLED ?= 0

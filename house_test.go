@@ -13,6 +13,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -85,6 +86,18 @@ type source struct {
 
 func sources(t *testing.T) []source {
 	t.Helper()
+	out, err := parseSources()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(out) < 50 {
+		t.Fatalf("found only %d source files: this test looks in the wrong place", len(out))
+	}
+	return out
+}
+
+// parseSources parses the module once for all tests.
+var parseSources = sync.OnceValues(func() ([]source, error) {
 	var out []source
 	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
 		if err != nil {
@@ -117,14 +130,8 @@ func sources(t *testing.T) []source {
 		})
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if len(out) < 50 {
-		t.Fatalf("found only %d source files: this test looks in the wrong place", len(out))
-	}
-	return out
-}
+	return out, err
+})
 
 // owner is the entry of the house that a folder lives under.
 func owner(pkg string) (string, bool) {

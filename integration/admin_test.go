@@ -53,6 +53,7 @@ func (w *world) onlyAgent() []string {
 
 // TestRemoteAdmin: a workload whose entry makes it an operator administers the cluster from where it is, and no longer than the entry is there.
 func TestRemoteAdmin(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 3, "")
 	a := w.agent()
 	id := "spiffe://" + trustDomain + "/ops/alice"
@@ -178,6 +179,7 @@ func TestRemoteAdmin(t *testing.T) {
 
 // A minted SVID outlasts its entry, its power does not: the certificate is valid, and nobody any more.
 func TestRemoteAdminLosesPower(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 1, "")
 	id := "spiffe://" + trustDomain + "/ops/carol"
 	entry := w.createEntry("-s", "k8s:cluster:main", "-s", "k8s:ns:nobody", "--id", id, "--admin-role", "security")
@@ -231,6 +233,7 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 
 // TestCheck: what is wrong with a running installation is found, from the machine of a member and from elsewhere.
 func TestCheck(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 3, "admin: {ids: [{id: spiffe://"+trustDomain+"/ops/dora, role: reader}]}\n")
 	w.createEntry("-s", "k8s:cluster:main", "-s", "k8s:ns:nobody", "--id", "spiffe://"+trustDomain+"/ops/dora")
 	dir := filepath.Join(w.Dir, "dora")

@@ -87,6 +87,7 @@ type inspected struct {
 // TestBackupAndRestore saves a cluster of three under writes, loses it, and brings it back: one member from the backup, the others
 // by joining it. The agent goes on without being touched.
 func TestBackupAndRestore(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	if err := os.Chmod(dir, 0o700); err != nil {
 		t.Fatal(err)
@@ -253,6 +254,7 @@ func checkRestored(t *testing.T, w *world, first *cluster.Member, before, after 
 
 // TestBackupsThatFail: a member whose scheduled backups cannot be written issues all the same, and says so.
 func TestBackupsThatFail(t *testing.T) {
+	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "absent", "backups")
 	w := worldOf(t, 1, fmt.Sprintf("backup: {dir: %s, every: 1m}\n", dir))
 	w.eventually("the status says it", func() error {

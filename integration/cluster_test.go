@@ -542,7 +542,7 @@ func TestClusterRemovesTheDead(t *testing.T) {
 		if time.Now().After(deadline) {
 			t.Fatalf("the dead member is still there: %+v, %v", s, err)
 		}
-		if !pause(c.ctx, 500*time.Millisecond) {
+		if !pause(c.ctx, 2*time.Second) {
 			t.Fatal(c.ctx.Err())
 		}
 	}

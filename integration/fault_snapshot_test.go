@@ -19,7 +19,7 @@ import (
 
 // hooked builds a member whose clock and snapshots the environment sets.
 var hooked = sync.OnceValues(func() (string, error) {
-	args := []string{"build", "-tags", "faults", "-o", filepath.Join(bin, "faults") + "/"}
+	args := []string{"build", "-ldflags=-w", "-tags", "faults", "-o", filepath.Join(bin, "faults") + "/"}
 	if raceEnabled {
 		args = append(args, "-race")
 	}

@@ -17,6 +17,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/issuer"
+	"countersign.io/countersign/internal/hsm/hsmtest"
 )
 
 const trustDomain = "process.test"
@@ -49,7 +50,7 @@ func testMain(m *testing.M) int {
 		fmt.Fprintln(os.Stderr, err)
 		return 1
 	}
-	return m.Run()
+	return hsmtest.Run(m)
 }
 
 // world is a cluster with a made-up kube cluster registered.
@@ -203,6 +204,7 @@ func (w *world) eventually(what string, ok func() error) {
 	w.t.Helper()
 	deadline := time.Now().Add(time.Minute)
 	for {
+		began := time.Now()
 		err := ok()
 		if err == nil {
 			return
@@ -213,7 +215,13 @@ func (w *world) eventually(what string, ok func() error) {
 		select {
 		case <-w.ctx.Done():
 			w.t.Fatalf("%s: %v: %v", what, w.ctx.Err(), err)
-		case <-time.After(200 * time.Millisecond):
+		case <-time.After(pollPause(began)):
 		}
 	}
+}
+
+// pollPause returns the pause after a poll that began at the given time. A poll that starts a process is expensive,
+// and gets a longer pause so that a waiting test leaves the CPU to the others.
+func pollPause(began time.Time) time.Duration {
+	return min(max(3*time.Since(began), 200*time.Millisecond), time.Second)
 }

@@ -3,7 +3,6 @@ package integration
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -256,19 +255,13 @@ func untilVoter(t *testing.T, w *world, name string) {
 	t.Helper()
 	last := ""
 	for w.ctx.Err() == nil {
-		out, err := w.Members[0].Admin(w.ctx, bin, "status", "-o", "json")
-		if err == nil {
-			var s cluster.Status
-			if err := json.Unmarshal([]byte(out), &s); err != nil {
-				t.Fatal(err)
-			}
-			for _, m := range s.Members {
-				if m.ID == name && m.Voter {
-					return
-				}
+		s, err := w.Members[0].Status(w.ctx)
+		for _, m := range s.GetMembers() {
+			if m.Id == name && m.Voter {
+				return
 			}
 		}
-		last = fmt.Sprint(out, err)
+		last = fmt.Sprint(s, err)
 		time.Sleep(50 * time.Millisecond)
 	}
 	t.Fatalf("%s did not become a voter: %s", name, last)

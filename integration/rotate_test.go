@@ -22,7 +22,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffetls/tlsconfig"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
+	"google.golang.org/protobuf/encoding/protojson"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/integration/cluster"
 )
 
@@ -123,12 +125,26 @@ type rotationStatus struct {
 	}
 }
 
+// rotationStatus makes the call of bundle status without starting the command, because tests poll it for minutes.
 func (r *rotation) rotationStatus(kind string) (rotationStatus, error) {
-	var s struct{ Rotations []rotationStatus }
-	out, err := r.Admin(r.ctx, "bundle", "status", "--kind", kind, "-o", "json")
+	list, err := cluster.AskAny(r.ctx, r.Cluster, func(m *cluster.Member, ctx context.Context) (*adminv1.RotationList, error) {
+		trust, done, err := m.Trust()
+		if err != nil {
+			return nil, err
+		}
+		defer done()
+		ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
+		defer cancel()
+		return trust.GetRotation(ctx, &adminv1.RotationRequest{Kind: kind})
+	})
 	if err != nil {
 		return rotationStatus{}, err
 	}
+	return parseRotationStatus(protojson.MarshalOptions{UseProtoNames: true}.Format(list))
+}
+
+func parseRotationStatus(out string) (rotationStatus, error) {
+	var s struct{ Rotations []rotationStatus }
 	if err := json.Unmarshal([]byte(out), &s); err != nil || len(s.Rotations) != 1 {
 		return rotationStatus{}, fmt.Errorf("%w: %s", err, out)
 	}
@@ -364,6 +380,11 @@ func TestRotationAgentStopped(t *testing.T) {
 		return s.Phase == "activate" && s.Gate.Ready == s.Gate.Total-1 && len(s.Gate.Waiting) == 1
 	})
 	gone := s.Gate.Waiting[0].Name
+	printed, err := parseRotationStatus(r.admin("bundle", "status", "--kind", "x509", "-o", "json"))
+	if err != nil || printed.Phase != s.Phase || printed.NewAuthority != s.NewAuthority ||
+		printed.Gate.Total != s.Gate.Total || !strings.Contains(fmt.Sprint(printed.Gate.Waiting), gone) {
+		t.Errorf("bundle status prints %+v, %v; want %+v", printed, err, s)
+	}
 	if out := r.admin("bundle", "status", "--kind", "x509"); !strings.Contains(out, gone) || !strings.Contains(out, "connected") {
 		t.Errorf("the status does not name it: %s", out)
 	}

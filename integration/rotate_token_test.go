@@ -14,23 +14,8 @@ import (
 // TestRotationInToken replaces an authority whose key is in a PKCS#11 token (SoftHSM, for real) by one with another key there. It
 // is refused while ca.key names the same key, and nothing signs with the new one before every member can.
 func TestRotationInToken(t *testing.T) {
-	if hsmtest.Module() == "" {
-		t.Skip("SoftHSM is not installed (softhsm2-util and libsofthsm2.so): no PKCS#11 token to test with")
-	}
-	dir := t.TempDir()
-	conf, err := hsmtest.Configure(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Setenv("SOFTHSM2_CONF", conf)
-	tok, err := hsmtest.Make()
-	if err != nil {
-		t.Fatal(err)
-	}
-	tok.PINFile = filepath.Join(dir, "pin")
-	if err := os.WriteFile(tok.PINFile, []byte(tok.PIN), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	tok := hsmtest.New(t) // not safe for concurrent use
+	t.Parallel()
 	was, is := tok.URI("ca-2030"), tok.URI("ca-2031")
 	r := newRotation(t, shortLives+fmt.Sprintf("ca:\n  key: %q\n", was))
 	old := r.state().in("x509", "active")[0]

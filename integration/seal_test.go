@@ -96,6 +96,7 @@ func activeIs(n uint32) func(sealStatus) bool {
 // TestSealRotation rotates on a running cluster: on the leader, on another, with a member down, and with the leader
 // killed in the middle; agents and members that start again never lack a key.
 func TestSealRotation(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 3, "")
 	w.untilSeal("the first data key is on record", func(s sealStatus) bool { return recorded(s) && len(s.Members) == 3 }, w.Members...)
 	leader := w.Leader(w.ctx)
@@ -184,6 +185,7 @@ func TestSealRotation(t *testing.T) {
 
 // TestSealKeyChanges moves a member's keyring from one key-encryption key to another, and refuses a wrong one.
 func TestSealKeyChanges(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 1, "")
 	m := w.Members[0]
 	conf := filepath.Join(m.Dir, "server.yaml")
@@ -232,20 +234,8 @@ func TestSealKeyChanges(t *testing.T) {
 // TestSealInToken keeps key-encryption keys and the x509 authority's key in a PKCS#11 token (SoftHSM, for real): nothing of the
 // authority's key is in the cluster, each fault of the token is told plainly, and none loses anything.
 func TestSealInToken(t *testing.T) {
-	if hsmtest.Module() == "" {
-		t.Skip("SoftHSM is not installed (softhsm2-util and libsofthsm2.so): no PKCS#11 token to test with")
-	}
-	dir := t.TempDir()
-	conf, err := hsmtest.Configure(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Setenv("SOFTHSM2_CONF", conf)
-	tok, err := hsmtest.Make()
-	if err != nil {
-		t.Fatal(err)
-	}
-	tok.PINFile = filepath.Join(dir, "pin")
+	tok := hsmtest.New(t) // not safe for concurrent use
+	t.Parallel()
 	pin := func(text string, mode os.FileMode) {
 		t.Helper()
 		_ = os.Remove(tok.PINFile)

@@ -4,6 +4,7 @@ package integration
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -26,18 +27,25 @@ const oldCommit = "c55a31e"
 // buildOld builds the release before this one from the repository's history.
 func buildOld(t *testing.T) string {
 	t.Helper()
-	src, out := t.TempDir(), t.TempDir()
 	if err := exec.Command("git", "-C", "..", "cat-file", "-e", oldCommit+"^{commit}").Run(); err != nil {
 		t.Skipf("commit %s is not in this clone (a shallow one, or no git): %v", oldCommit, err)
 	}
-	if msg, err := exec.Command("sh", "-ec", `git -C .. archive "$1" | tar -x -C "$2"`, "sh", oldCommit, src).CombinedOutput(); err != nil {
-		t.Fatalf("unpacking %s: %v: %s", oldCommit, err, msg)
-	}
-	if err := cluster.Build(t.Context(), src, out, raceEnabled); err != nil {
+	out, err := oldBinaries()
+	if err != nil {
 		t.Fatal(err)
 	}
 	return out
 }
+
+// oldBinaries builds oldCommit once for all tests.
+var oldBinaries = sync.OnceValues(func() (string, error) {
+	src, out := filepath.Join(bin, "old-source"), filepath.Join(bin, "old")
+	const unpack = `mkdir "$2"; git -C .. archive "$1" | tar -x -C "$2"`
+	if msg, err := exec.Command("sh", "-ec", unpack, "sh", oldCommit, src).CombinedOutput(); err != nil {
+		return "", fmt.Errorf("unpacking %s: %w: %s", oldCommit, err, msg)
+	}
+	return out, cluster.Build(context.Background(), src, out, raceEnabled)
+})
 
 // buildFuture builds this tree as if it knew one level more.
 func buildFuture(t *testing.T) string {
@@ -61,7 +69,7 @@ func buildFuture(t *testing.T) string {
 		t.Fatal(err)
 	}
 	writeFile(t, filepath.Join(out, "overlay.json"), overlay)
-	args := []string{"build", "-overlay", filepath.Join(out, "overlay.json"), "-o", out + "/"}
+	args := []string{"build", "-ldflags=-w", "-overlay", filepath.Join(out, "overlay.json"), "-o", out + "/"}
 	if raceEnabled {
 		args = append(args, "-race")
 	}

@@ -558,6 +558,7 @@ func first[A, B any](a A, _ B) A { return a }
 
 // TestNoCoreFiles: neither program leaves its memory on disk when it dies.
 func TestNoCoreFiles(t *testing.T) {
+	t.Parallel()
 	w := worldOf(t, 1, "")
 	a := w.agent()
 	for name, pid := range map[string]int{"member": w.Members[0].PID(), "agent": a.PID()} {

@@ -182,6 +182,7 @@ func verifyUnder(t *testing.T, svid *x509svid.SVID, roots ...*x509.Certificate) 
 // A company's PKI on disk is above the trust domain: its root is the bundle, a new one is taken up before anything is signed
 // below it, and what is wrong with the files stops nothing.
 func TestUpstreamOnDisk(t *testing.T) {
+	t.Parallel()
 	p := newCompanyPKI(t)
 	w := newWorld(t, 1, p.yaml())
 	w.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/me")...)
@@ -241,6 +242,7 @@ func TestUpstreamOnDisk(t *testing.T) {
 
 // A member whose upstream never signed is not ready, and says why.
 func TestUpstreamThatIsNotThere(t *testing.T) {
+	t.Parallel()
 	p := newCompanyPKI(t)
 	if err := os.Remove(filepath.Join(p.dir, "key.pem")); err != nil {
 		t.Fatal(err)
@@ -287,6 +289,7 @@ func TestUpstreamThatIsNotThere(t *testing.T) {
 // A cluster below another one of the same trust domain: each side's SVIDs, X.509 and JWT, verify with the other's bundle;
 // and the cluster below goes on when the one above is gone.
 func TestNestedCluster(t *testing.T) {
+	t.Parallel()
 	above := newWorld(t, 1, "")
 	aboveAgent := above.agent()
 	id := "spiffe://" + trustDomain + "/below"

@@ -22,6 +22,7 @@ import (
 
 // TestWalk follows the main walk and its ends: a caller without an identity, its entry, a second one, their end.
 func TestWalk(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 3, "")
 	a := w.agent()
 	ask := func() error {
@@ -97,6 +98,7 @@ func jwts(t *testing.T, w *world, a *cluster.Agent) {
 
 // TestPodsOfOtherNodes shows what an agent cannot get: a pod of another node, and anything once it is banned.
 func TestPodsOfOtherNodes(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 1, "")
 	mine, err := w.NewClient(w.ctx, "test/node-1")
 	if err != nil {
@@ -140,6 +142,7 @@ func TestPodsOfOtherNodes(t *testing.T) {
 
 // TestDirect is a pod without an agent.
 func TestDirect(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 1, "")
 	file, err := w.iss.Pod("shop", "lonely", "node-9")
 	if err != nil {
@@ -166,6 +169,7 @@ func TestDirect(t *testing.T) {
 
 // TestDemoWorkloads runs the two test workloads through rotations with no failed handshake.
 func TestDemoWorkloads(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, 1, "x509_ttl: 6s\nmax_staleness: 1m\n")
 	a := w.agent()
 	addr, err := cluster.FreeAddress()

@@ -5,7 +5,6 @@ package cluster
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -21,6 +20,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
 // Cluster is a trust domain's processes under one folder. Its methods are for one goroutine, but for Process's own.
@@ -68,9 +69,10 @@ func (a *Agent) Env() []string { return append([]string{"STATE_DIRECTORY=" + a.D
 // KeyFile is the agent's lasting key.
 func (a *Agent) KeyFile() string { return filepath.Join(a.Dir, "agent.key") }
 
-// Build compiles both binaries and the test workload into dir.
+// Build compiles both binaries and the test workload into dir. It leaves out the debugging information, which slows
+// the linker down and which stack traces, race reports and profiles do not need.
 func Build(ctx context.Context, root, dir string, race bool) error {
-	args := []string{"build", "-o", dir + "/"}
+	args := []string{"build", "-ldflags=-w", "-o", dir + "/"}
 	if race {
 		args = append(args, "-race")
 	}
@@ -176,13 +178,10 @@ func (c *Cluster) AllVote(ctx context.Context) error {
 	defer tick.Stop()
 	for {
 		votes := 0
-		out, err := c.Admin(ctx, "status", "-o", "json")
-		var s Status
-		if err == nil && json.Unmarshal([]byte(out), &s) == nil {
-			for _, m := range s.Members {
-				if m.Voter {
-					votes++
-				}
+		s, err := AskAny(ctx, c, (*Member).Status)
+		for _, m := range s.GetMembers() {
+			if m.Voter {
+				votes++
 			}
 		}
 		if votes >= len(c.Members) {
@@ -228,18 +227,21 @@ func (c *Cluster) WaitReady(ctx context.Context, m *Member) error {
 
 // Admin runs an operator's command against the first live member and returns its output.
 func (c *Cluster) Admin(ctx context.Context, args ...string) (string, error) {
-	var last error = errors.New("no member is running")
+	return AskAny(ctx, c, func(m *Member, ctx context.Context) (string, error) { return m.Admin(ctx, c.Bin, args...) })
+}
+
+// AskAny asks the running members in turn, and returns the first answer or the last error.
+func AskAny[T any](ctx context.Context, c *Cluster, ask func(*Member, context.Context) (T, error)) (out T, err error) {
+	err = errors.New("no member is running")
 	for _, m := range c.Members {
 		if m.Process == nil || m.Exited() {
 			continue
 		}
-		out, err := m.Admin(ctx, c.Bin, args...)
-		if err == nil {
-			return out, nil
+		if out, err = ask(m, ctx); err == nil {
+			break
 		}
-		last = err
 	}
-	return "", last
+	return out, err
 }
 
 // Admin runs an operator's command against this member.
@@ -253,15 +255,17 @@ func (m *Member) Admin(ctx context.Context, bin string, args ...string) (string,
 	return strings.TrimSpace(out.String()), nil
 }
 
-// Status is a member's view of the cluster.
-type Status struct {
-	MemberID string `json:"member_id"`
-	LeaderID string `json:"leader_id"`
-	Issuing  bool   `json:"issuing"`
-	Members  []struct {
-		ID, Address   string
-		Voter, Leader bool
-	} `json:"members"`
+// Status returns the member's view of the cluster. Callers poll it, so it calls the admin socket directly: to start
+// the command costs far more CPU time than the call.
+func (m *Member) Status(ctx context.Context) (*adminv1.StatusResponse, error) {
+	admin, done, err := m.AdminConn()
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+	ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
+	defer cancel()
+	return admin.Status(ctx, &adminv1.Empty{})
 }
 
 // Leader is the live member that another live one holds for the leader; nil while there is none.
@@ -270,16 +274,12 @@ func (c *Cluster) Leader(ctx context.Context) *Member {
 		if m.Process == nil || m.Exited() {
 			continue
 		}
-		out, err := m.Admin(ctx, c.Bin, "status", "-o", "json")
+		s, err := m.Status(ctx)
 		if err != nil {
 			continue
 		}
-		var s Status
-		if json.Unmarshal([]byte(out), &s) != nil {
-			continue
-		}
 		for _, l := range c.Members {
-			if l.Name == s.LeaderID && l.Process != nil && !l.Exited() {
+			if l.Name == s.LeaderId && l.Process != nil && !l.Exited() {
 				return l
 			}
 		}
