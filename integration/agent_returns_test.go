@@ -15,10 +15,21 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// agentMetric is a number that an agent tells; false: it does not tell it.
-func (w *world) agentMetric(a *cluster.Agent, name string) (float64, bool) {
+// untilMetric waits until a member's metric has the value.
+func (w *world) untilMetric(m *cluster.Member, name string, want float64) {
 	w.t.Helper()
-	req, err := http.NewRequestWithContext(w.ctx, http.MethodGet, "http://"+a.Health+"/metrics", nil)
+	w.eventually(name+" of "+m.Name, func() error {
+		if got, ok := w.metric(m.Health, name); !ok || got != want {
+			return fmt.Errorf("got %v (present: %t), want %v", got, ok, want)
+		}
+		return nil
+	})
+}
+
+// metric scrapes one value from a health address, and reports whether the metric is present.
+func (w *world) metric(health, name string) (float64, bool) {
+	w.t.Helper()
+	req, err := http.NewRequestWithContext(w.ctx, http.MethodGet, "http://"+health+"/metrics", nil)
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -44,7 +55,7 @@ func (w *world) agentMetric(a *cluster.Agent, name string) (float64, bool) {
 func (w *world) outlive(a *cluster.Agent) {
 	w.t.Helper()
 	w.eventually("the agent's SVID has ended", func() error {
-		end, ok := w.agentMetric(a, "countersign_agent_own_svid_not_after_timestamp_seconds")
+		end, ok := w.metric(a.Health, "countersign_agent_own_svid_not_after_timestamp_seconds")
 		if left := time.Until(time.Unix(int64(end), 0)); !ok || left > 0 {
 			return fmt.Errorf("%v are left", left)
 		}
@@ -67,7 +78,7 @@ func (w *world) reboot(a *cluster.Agent) {
 func (w *world) keyIsOnRecord(a *cluster.Agent) {
 	w.t.Helper()
 	w.eventually("the agent's lasting key is on record", func() error {
-		if n, ok := w.agentMetric(a, "countersign_agent_lasting_key"); !ok || n != 1 {
+		if n, ok := w.metric(a.Health, "countersign_agent_lasting_key"); !ok || n != 1 {
 			return errors.New("it is not")
 		}
 		return nil
@@ -138,7 +149,7 @@ func TestAgentGetsLastingKey(t *testing.T) {
 	w.AgentYAML = "key_file: none\n"
 	a := w.agent()
 	w.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/me")...)
-	if n, ok := w.agentMetric(a, "countersign_agent_lasting_key"); !ok || n != 0 {
+	if n, ok := w.metric(a.Health, "countersign_agent_lasting_key"); !ok || n != 0 {
 		t.Errorf("it is said to have a lasting key: %v, %v", n, ok)
 	}
 	a.Stop()

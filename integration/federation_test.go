@@ -213,6 +213,21 @@ func exchange(t *testing.T, ctx context.Context, a, b *domain) (stop func() int)
 	}
 }
 
+// untilPartnerFaults waits until the leader's metrics report so many unreachable partners.
+func (d *domain) untilPartnerFaults(want int) {
+	d.t.Helper()
+	d.eventually(fmt.Sprintf("the leader reports %d unreachable partners", want), func() error {
+		leader := d.Leader(d.ctx)
+		if leader == nil {
+			return errors.New("no leader")
+		}
+		if got, ok := d.metric(leader.Health, "countersign_federation_faults"); !ok || got != float64(want) {
+			return fmt.Errorf("countersign_federation_faults is %v (present: %t)", got, ok)
+		}
+		return nil
+	})
+}
+
 // TestFederation: two trust domains of three members each, set up by one string each way. Workloads of each talk to those of the
 // other by mutual TLS, and verify each other's JWT-SVIDs, while both replace their authorities, one's members are away for a
 // time, and the other's leader dies. No handshake fails, and no token.
@@ -278,6 +293,7 @@ func TestFederation(t *testing.T) {
 		}
 		return nil
 	})
+	a.untilPartnerFaults(1)
 	shaken("while one's members are away")
 	for _, m := range b.Members {
 		if err := b.LaunchMember(m); err != nil {
@@ -292,6 +308,7 @@ func TestFederation(t *testing.T) {
 	back := time.Now()
 	a.partner(b, "the partner that is back is refreshed", refreshedSince(back))
 	b.partner(a, "who was away refreshes, too", refreshedSince(back))
+	a.untilPartnerFaults(0)
 	shaken("after they came back")
 	stop = exchange(t, ctx, a, b)
 

@@ -30,12 +30,15 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
+const upstreamEndMetric = "countersign_upstream_not_after_timestamp_seconds"
+
 // companyPKI is a company's own: a root that signs an intermediate, which is the upstream, in files.
 type companyPKI struct {
 	t          *testing.T
 	dir        string
 	root, cert *x509.Certificate
 	ahead      time.Duration // its clock is
+	age        time.Duration // added to the age of new certificates, which always have a day left
 }
 
 func newCompanyPKI(t *testing.T) *companyPKI {
@@ -55,7 +58,7 @@ func (p *companyPKI) replace() {
 		}
 		tmpl := &x509.Certificate{
 			SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{Organization: []string{"A Company"}, CommonName: name + " " + rand.Text()},
-			NotBefore: now.Add(-time.Hour), NotAfter: now.Add(24 * time.Hour), KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+			NotBefore: now.Add(-time.Hour - p.age), NotAfter: now.Add(24 * time.Hour), KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 			BasicConstraintsValid: true, IsCA: true, MaxPathLen: length,
 		}
 		if parent == nil {
@@ -170,6 +173,9 @@ func (w *world) degraded(why string) {
 	if res.StatusCode != http.StatusOK || !bytes.HasPrefix(body, []byte("ready\ndegraded: ")) {
 		w.t.Errorf("/ready: %d %q", res.StatusCode, body)
 	}
+	if n, _ := w.metric(w.Members[0].Health, "countersign_degraded"); n < 1 {
+		w.t.Errorf("countersign_degraded is %v", n)
+	}
 }
 
 func verifyUnder(t *testing.T, svid *x509svid.SVID, roots ...*x509.Certificate) error {
@@ -201,6 +207,8 @@ func TestUpstreamOnDisk(t *testing.T) {
 	if before.Upstream != "disk:"+filepath.Join(p.dir, "chain.pem") {
 		t.Errorf("the authority is under %q", before.Upstream)
 	}
+	w.untilMetric(w.Members[0], upstreamEndMetric, float64(p.cert.NotAfter.Unix()))
+	w.untilMetric(w.Members[0], "countersign_degraded", 0)
 
 	// A new PKI: both roots are out before the new authority signs.
 	old := p.root
@@ -280,10 +288,16 @@ func TestUpstreamThatIsNotThere(t *testing.T) {
 		}
 		time.Sleep(50 * time.Millisecond)
 	}
-	p.replace() // now it is there
+	// The upstream appears, with a quarter of its lifetime left. The member warns of that, and of nothing else.
+	p.age = 71 * time.Hour
+	p.replace()
 	if err := <-started; err != nil {
 		t.Fatal(err)
 	}
+	w := &world{Cluster: c, t: t, ctx: ctx}
+	w.degraded(p.cert.NotAfter.UTC().Format(time.RFC3339))
+	w.untilMetric(c.Members[0], "countersign_degraded", 1)
+	w.untilMetric(c.Members[0], upstreamEndMetric, float64(p.cert.NotAfter.Unix()))
 }
 
 // A cluster below another one of the same trust domain: each side's SVIDs, X.509 and JWT, verify with the other's bundle;
@@ -330,6 +344,9 @@ func TestNestedCluster(t *testing.T) {
 	crossVerify("below", aboveAgent, belowAgent)
 	if a := below.x509Authorities()["active"]; !strings.HasPrefix(a.Upstream, "countersign:") {
 		t.Errorf("the authority is under %q", a.Upstream)
+	}
+	if end, ok := above.metric(above.Members[0].Health, upstreamEndMetric); ok {
+		t.Errorf("%s is %v without an upstream", upstreamEndMetric, end)
 	}
 
 	// Without the entry there is no authority below.
