@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
-// each calls f with every command of ours, below and with the root.
+// each calls f for c and every command below it.
 func each(c *cobra.Command, f func(*cobra.Command)) {
 	f(c)
 	for _, sub := range c.Commands() {
@@ -27,8 +27,8 @@ func command(args ...string) (code int, out, errOut string) {
 	return code, o.String(), e.String()
 }
 
-// TestCommands checks what a person relies on: every command says what it is for and how it is called, and a mistyped one is
-// refused as a usage error.
+// TestCommands checks that every command has a description and an example, and that a mistyped command line is a usage
+// error.
 func TestCommands(t *testing.T) {
 	n := 0
 	each(newRoot(), func(c *cobra.Command) {

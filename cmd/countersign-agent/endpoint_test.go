@@ -77,7 +77,8 @@ func TestConformance27EndpointSocket(t *testing.T) {
 	t.Run("used", endpointUsed)
 }
 
-// endpointUsed shows that the variable leads to the server, over both schemes, and that the flag goes before it.
+// endpointUsed checks that the command connects to the variable's address with both schemes, and that the flag
+// overrides the variable.
 func endpointUsed(t *testing.T) {
 	sock := filepath.Join(t.TempDir(), "s")
 	unix, err := net.Listen("unix", sock)
@@ -121,7 +122,8 @@ func (deny) FetchX509SVID(*wapi.X509SVIDRequest, grpc.ServerStreamingServer[wapi
 	return status.Error(codes.PermissionDenied, "not you")
 }
 
-// TestEndpointOfDev: without a variable, the sockets of a daemon and of countersign dev are looked for.
+// TestEndpointOfDev checks that without the variable the command looks for the sockets of a daemon and of countersign
+// dev.
 func TestEndpointOfDev(t *testing.T) {
 	home := t.TempDir()
 	t.Setenv("HOME", home)
@@ -144,7 +146,7 @@ func TestEndpointOfDev(t *testing.T) {
 	}
 }
 
-// FuzzEndpoint: what is accepted has the form of section 4, and a client not ours accepts it too.
+// FuzzEndpoint checks that an accepted URI has the form of section 4, and that go-spiffe accepts it too.
 func FuzzEndpoint(f *testing.F) {
 	if seeds, err := filepath.Glob("testdata/fuzz/FuzzEndpoint/*"); err != nil || len(seeds) < 4 {
 		f.Fatalf("found %d seeds: %v", len(seeds), err)

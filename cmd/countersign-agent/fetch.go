@@ -26,7 +26,7 @@ func fetchCommand(w *workload) *cobra.Command {
 	return cmd
 }
 
-// x509Row is one X.509-SVID as printed: never its key.
+// x509Row is the output for one X.509-SVID. It never includes the key.
 type x509Row struct {
 	SPIFFEID string    `json:"spiffe_id"`
 	Hint     string    `json:"hint,omitempty"`
@@ -150,7 +150,7 @@ func fetchJWT(w *workload) *cobra.Command {
 	return cmd
 }
 
-// jwtRow is one JWT-SVID as printed. The token is what the caller asked for.
+// jwtRow is the output for one JWT-SVID. It includes the token, which the caller asked for.
 type jwtRow struct {
 	SPIFFEID  string    `json:"spiffe_id"`
 	Hint      string    `json:"hint,omitempty"`
@@ -204,7 +204,7 @@ func fetchBundles(w *workload) *cobra.Command {
 	}
 }
 
-// writeX509 writes the default identity as PEM, each file whole or not at all; the key is for its owner alone.
+// writeX509 writes the default identity as PEM files, each atomically. Only the owner can read the key.
 func writeX509(dir string, x *workloadapi.X509Context) error {
 	files, err := publishedX509(x)
 	if err != nil {

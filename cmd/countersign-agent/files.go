@@ -27,7 +27,7 @@ func publishedX509(x *workloadapi.X509Context) ([]files.File, error) {
 	for _, r := range bundle.X509Authorities() {
 		out[2].Data = append(out[2].Data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: r.Raw})...)
 	}
-	for _, b := range x.Bundles.Bundles() { // those of federated trust domains, each by itself: they are never merged
+	for _, b := range x.Bundles.Bundles() { // each federated trust domain gets its own file: bundles are never merged
 		if td := b.TrustDomain(); td != svid.ID.TrustDomain() && !b.Empty() {
 			var data []byte
 			for _, r := range b.X509Authorities() {
@@ -39,15 +39,15 @@ func publishedX509(x *workloadapi.X509Context) ([]files.File, error) {
 	return out, nil
 }
 
-// publisher keeps a folder as the Workload API says, and has it read after each change. The client calls it from one goroutine,
-// the mutex guards against its successor.
+// publisher writes each update of the Workload API to a folder, and then triggers a reload. A client calls it from one
+// goroutine; the mutex guards against the next client.
 type publisher struct {
 	printer
 	ctx    context.Context
 	dir    string
 	reload *reload
 	wmu    sync.Mutex
-	fail   error // of the first generation: nothing was written at all
+	fail   error // set if the first write failed
 	any    bool
 	stop   context.CancelFunc
 }
@@ -61,7 +61,7 @@ func (p *publisher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 		clear(list[0].Data)
 	}
 	if err != nil {
-		if !p.any { // a folder that cannot be written is no matter of time
+		if !p.any { // waiting does not help if the folder was never writable
 			p.fail = err
 			p.stop()
 			return

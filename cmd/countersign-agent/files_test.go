@@ -52,7 +52,8 @@ func aContext(t *testing.T) *workloadapi.X509Context {
 	}
 }
 
-// TestPublish: whoever opens ..data sees a certificate with its own key, whenever he looks; nothing old is left.
+// TestPublish checks that a reader of ..data always sees a matching certificate and key, and that old generations are
+// removed.
 func TestPublish(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "web")
 	put := func() {
@@ -72,7 +73,7 @@ func TestPublish(t *testing.T) {
 		for ; ctx.Err() == nil; read++ {
 			at, err := os.OpenRoot(filepath.Join(dir, "..data"))
 			if errors.Is(err, os.ErrNotExist) {
-				continue // two were published between two steps of the kernel: on a busy machine
+				continue // on a busy machine, two generations were published during one path lookup
 			}
 			if err != nil {
 				t.Error(err)
@@ -82,7 +83,7 @@ func TestPublish(t *testing.T) {
 			key, err2 := at.ReadFile("key.pem")
 			at.Close()
 			if errors.Is(errors.Join(err1, err2), os.ErrNotExist) {
-				continue // it has been replaced since: that is told from a mismatch
+				continue // the generation has been replaced, which is not a mismatch
 			}
 			if _, err := tls.X509KeyPair(cert, key); errors.Join(err, err1, err2) != nil {
 				t.Errorf("%v %v %v", err, err1, err2)
@@ -139,7 +140,7 @@ func TestPublishRefuses(t *testing.T) {
 	}
 }
 
-// TestPublisherEnds: a folder that cannot be written ends the command; afterwards it does not.
+// TestPublisherEnds checks that a failed first write ends the command, and that a later failure does not.
 func TestPublisherEnds(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "file")

@@ -1,4 +1,4 @@
-// Command countersign-agent is the node agent, and what a workload or an operator runs against its socket.
+// Command countersign-agent is the node agent, and a client of its socket for workloads and operators.
 package main
 
 import (

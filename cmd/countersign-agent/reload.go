@@ -23,11 +23,12 @@ import (
 const (
 	// runTime bounds the command that is run after a change.
 	runTime = time.Minute
-	// lookEvery is how often files are looked at, and a signal is tried again. Files that change outside of a sandbox make no event in it.
-	lookEvery = time.Second
+	// pollInterval is how often files are polled and a failed signal is retried. Polling is needed because a sandbox
+	// gets no events for changes made outside it.
+	pollInterval = time.Second
 )
 
-// reload has a program read its files again: by a command, by a signal, or both.
+// reload makes a program reread its files, by a command, a signal or both.
 type reload struct {
 	run     string
 	signal  string
@@ -37,11 +38,11 @@ type reload struct {
 
 	number syscall.Signal
 	mu     sync.Mutex
-	stop   context.CancelFunc // of the signal that is still being tried
+	stop   context.CancelFunc // cancels the retries of the last signal
 }
 
-// check reads the flags. with says whether there are files that could change.
-func (r *reload) check(with bool) error {
+// parseFlags validates the flags. with reports whether there are files that could change.
+func (r *reload) parseFlags(with bool) error {
 	switch {
 	case !with && (r.run != "" || r.signal != "" || r.pidFile != ""):
 		return fmt.Errorf("%w: --run and --signal go with --write or --files", identity.ErrInvalid)
@@ -56,12 +57,12 @@ func (r *reload) check(with bool) error {
 	return nil
 }
 
-func (r *reload) say(format string, args ...any) {
+func (r *reload) logf(format string, args ...any) {
 	fmt.Fprintf(r.errOut, "%s  %s\n", time.Now().Format("15:04:05.000"), fmt.Sprintf(format, args...))
 }
 
-// changed is called after each change of the files. first says that they are as this program found or wrote them at its start: a program that is not there
-// yet will read them when it starts.
+// changed triggers the reload after the files have changed. first marks the files found or written at startup: then the
+// program need not run yet, because it reads them when it starts.
 func (r *reload) changed(ctx context.Context, first bool) {
 	if r.run != "" {
 		rctx, cancel := context.WithTimeout(ctx, runTime)
@@ -69,7 +70,7 @@ func (r *reload) changed(ctx context.Context, first bool) {
 		cmd := exec.CommandContext(rctx, "/bin/sh", "-c", r.run)
 		cmd.Stdout, cmd.Stderr = r.errOut, r.errOut
 		if err := cmd.Run(); err != nil && ctx.Err() == nil {
-			r.say("running %q: %v", r.run, err)
+			r.logf("running %q: %v", r.run, err)
 		}
 	}
 	if r.number == 0 {
@@ -81,17 +82,17 @@ func (r *reload) changed(ctx context.Context, first bool) {
 		r.stop()
 	}
 	r.stop = nil
-	err := r.kill()
+	err := r.sendSignal()
 	if err == nil || first && errors.Is(err, fs.ErrNotExist) {
 		return
 	}
-	r.say("%v (trying again)", err)
-	// It may be starting, with the files before: without the signal it would go on with them until they have expired.
+	r.logf("%v (trying again)", err)
+	// The program may be starting with the previous files. Without the signal it would use them until they expire.
 	ctx, r.stop = context.WithCancel(ctx)
-	go r.killLater(ctx)
+	go r.retrySignal(ctx)
 }
 
-func (r *reload) killLater(ctx context.Context) {
+func (r *reload) retrySignal(ctx context.Context) {
 	t := time.NewTicker(r.every)
 	defer t.Stop()
 	for {
@@ -100,15 +101,15 @@ func (r *reload) killLater(ctx context.Context) {
 			return
 		case <-t.C:
 		}
-		if r.kill() == nil {
-			r.say("sent %s", r.signal)
+		if r.sendSignal() == nil {
+			r.logf("sent %s", r.signal)
 			return
 		}
 	}
 }
 
-// kill sends the signal to the one process that the file names: never to a group, to all, or to this one.
-func (r *reload) kill() error {
+// sendSignal sends the signal to the one process that the file names: never to a group, to all, or to this one.
+func (r *reload) sendSignal() error {
 	raw, err := os.ReadFile(r.pidFile)
 	if err != nil {
 		return fmt.Errorf("sending %s: %w", r.signal, err)
@@ -131,7 +132,8 @@ func (r *reload) kill() error {
 	return nil
 }
 
-// follow looks at a folder that somebody else keeps, as the volume's driver does: all files change together with the link ..data.
+// follow polls a folder that another process maintains, such as the CSI driver. All files change together with the link
+// ..data.
 func (r *reload) follow(ctx context.Context, dir string, out io.Writer) error {
 	link := filepath.Join(dir, "..data")
 	last, err := os.Readlink(link)

@@ -17,20 +17,20 @@ import (
 	"countersign.io/countersign/workloadapi/files"
 )
 
-type said struct {
+type lockedBuffer struct {
 	mu sync.Mutex
 	b  bytes.Buffer
 }
 
-func (s *said) Write(p []byte) (int, error) {
+func (s *lockedBuffer) Write(p []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.b.Write(p)
 }
-func (s *said) String() string { s.mu.Lock(); defer s.mu.Unlock(); return s.b.String() }
+func (s *lockedBuffer) String() string { s.mu.Lock(); defer s.mu.Unlock(); return s.b.String() }
 
-// server is a program that counts the times that it was told to read its files again. Not by HUP: a shell cannot trap what nohup ignores.
-func server(t *testing.T) (pid int, told func() int) {
+// server starts a program that counts its reload signals. The signal is not HUP, which a shell under nohup cannot trap.
+func server(t *testing.T) (pid int, reloads func() int) {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "told")
 	cmd := exec.Command("/bin/sh", "-c", `trap 'echo again >>"$0"' USR1; : >"$0"; while :; do sleep 0.01; done`, file)
@@ -58,7 +58,8 @@ func eventually(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// TestReloadSignal: a server is told of each change of files that somebody keeps, also when it was not there at that moment.
+// TestReloadSignal checks that a server is signalled for each change of the files, even if it was not running at that
+// moment.
 func TestReloadSignal(t *testing.T) {
 	dir, pidFile := t.TempDir(), filepath.Join(t.TempDir(), "pid")
 	publish := func(text string) {
@@ -68,39 +69,39 @@ func TestReloadSignal(t *testing.T) {
 		}
 	}
 	publish("1")
-	var out, errs said
+	var out, errs lockedBuffer
 	r := &reload{signal: "usr1", pidFile: pidFile, errOut: &errs, every: time.Millisecond}
-	if err := r.check(true); err != nil {
+	if err := r.parseFlags(true); err != nil {
 		t.Fatal(err)
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- r.follow(ctx, dir, &out) }()
-	pid, told := server(t)
-	publish("2") // it is starting, and may have read the first
+	pid, reloads := server(t)
+	publish("2") // the server is starting, and may have read the first generation
 	eventually(t, "nobody is there to be told", func() bool { return strings.Contains(errs.String(), "trying again") })
 	if err := os.WriteFile(pidFile, []byte(strconv.Itoa(pid)+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it is told late", func() bool { return told() == 1 })
+	eventually(t, "it is told late", func() bool { return reloads() == 1 })
 	publish("3")
-	eventually(t, "it is told at once", func() bool { return told() == 2 })
+	eventually(t, "it is told at once", func() bool { return reloads() == 2 })
 	stop()
 	if err := <-ended; err != nil || strings.Count(out.String(), "new files") != 2 {
 		t.Errorf("%v: %s", err, out.String())
 	}
 }
 
-// TestReloadRefuses: a signal goes to the process that is meant, or to nobody.
+// TestReloadRefuses checks that a signal goes to the intended process or is not sent.
 func TestReloadRefuses(t *testing.T) {
 	for _, r := range []*reload{{signal: "HUP"}, {pidFile: "x"}, {signal: "NONE", pidFile: "x"}, {signal: "", run: "x"}} {
-		if err := r.check(r.run == ""); !errors.Is(err, identity.ErrInvalid) {
+		if err := r.parseFlags(r.run == ""); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%q %q %q: %v", r.signal, r.pidFile, r.run, err)
 		}
 	}
 	file := filepath.Join(t.TempDir(), "pid")
 	r := &reload{signal: "HUP", pidFile: file}
-	if err := r.check(true); err != nil {
+	if err := r.parseFlags(true); err != nil {
 		t.Fatal(err)
 	}
 	for text, says := range map[string]string{
@@ -109,11 +110,11 @@ func TestReloadRefuses(t *testing.T) {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := r.kill(); err == nil || !strings.Contains(err.Error(), says) {
+		if err := r.sendSignal(); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("with %q in the file: %v", text, err)
 		}
 	}
-	if err := r.follow(t.Context(), t.TempDir(), &said{}); !errors.Is(err, identity.ErrInvalid) {
+	if err := r.follow(t.Context(), t.TempDir(), &lockedBuffer{}); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("a folder that nobody keeps: %v", err)
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// defaultSidecarSocket is in a folder of its own: the volume itself is everybody's to write.
+// defaultSidecarSocket is in a subfolder, because the volume itself is world-writable.
 const defaultSidecarSocket = "/run/countersign/pod/agent.sock"
 
 func sidecarCommand() *cobra.Command {

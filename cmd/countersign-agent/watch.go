@@ -21,7 +21,7 @@ import (
 
 func watchCommand(w *workload) *cobra.Command {
 	var dir, follow string
-	re := &reload{every: lookEvery}
+	re := &reload{every: pollInterval}
 	cmd := &cobra.Command{
 		Use: "watch", Short: "Print every change of the caller's X.509-SVIDs and bundles until interrupted, or keep them in files", Args: cobra.NoArgs,
 		Long: `Print every change of the caller's X.509-SVIDs and bundles until interrupted.
@@ -39,7 +39,7 @@ After each change a server can be told to read them again: by a signal to the pr
 			if dir != "" && follow != "" {
 				return fmt.Errorf("%w: --write keeps the files, and --files goes by somebody else's: give one", identity.ErrInvalid)
 			}
-			if err := re.check(dir != "" || follow != ""); err != nil {
+			if err := re.parseFlags(dir != "" || follow != ""); err != nil {
 				return err
 			}
 			re.errOut = cmd.ErrOrStderr()
@@ -78,7 +78,7 @@ After each change a server can be told to read them again: by a signal to the pr
 	return cmd
 }
 
-// printer prints one line an update. The client calls it from one goroutine, the mutex guards against its successor.
+// printer prints one line per update. A client calls it from one goroutine; the mutex guards against the next client.
 type printer struct {
 	mu          sync.Mutex
 	out, errOut io.Writer

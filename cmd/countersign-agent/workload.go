@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// workload is what every command that speaks to the Workload API needs.
+// workload holds the settings that all Workload API commands share.
 type workload struct {
 	endpoint string
 	timeout  time.Duration
@@ -56,10 +56,11 @@ func (w *workload) connect(ctx context.Context, f func(*workloadapi.Client) erro
 	return err
 }
 
-// completeTime is how long somebody at the prompt waits for names.
+// completeTime limits how long shell completion waits for the agent.
 const completeTime = 2 * time.Second
 
-// completeIDs asks the agent for the caller's identities. If it does not answer in time there are none: a shell cannot show an error.
+// completeIDs asks the agent for the caller's identities. It returns nothing after a timeout, because a shell cannot
+// show an error.
 func (w *workload) completeIDs(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 	ctx, cancel := context.WithTimeout(cmd.Context(), completeTime)
 	defer cancel()
@@ -77,17 +78,18 @@ func (w *workload) completeIDs(cmd *cobra.Command, _ []string, _ string) ([]stri
 	return out, cobra.ShellCompDirectiveNoFileComp
 }
 
-// endpoint finds the Workload API: as told, by the environment, or the first socket that is there.
-func endpoint(told string) (string, error) {
+// endpoint returns the Workload API address from the flag or the environment, or else the first default socket that
+// exists.
+func endpoint(explicit string) (string, error) {
 	from := "--endpoint"
-	if told == "" {
-		told, from = os.Getenv("SPIFFE_ENDPOINT_SOCKET"), "SPIFFE_ENDPOINT_SOCKET"
+	if explicit == "" {
+		explicit, from = os.Getenv("SPIFFE_ENDPOINT_SOCKET"), "SPIFFE_ENDPOINT_SOCKET"
 	}
-	if told != "" {
-		if err := checkEndpoint(told); err != nil {
+	if explicit != "" {
+		if err := checkEndpoint(explicit); err != nil {
 			return "", fmt.Errorf("%s: %w", from, err)
 		}
-		return told, nil
+		return explicit, nil
 	}
 	candidates := []string{config.DefaultAgentSocket}
 	if home, err := os.UserHomeDir(); err == nil {
@@ -101,7 +103,7 @@ func endpoint(told string) (string, error) {
 	return "", fmt.Errorf("%w: no agent is running here: looked for %s; set SPIFFE_ENDPOINT_SOCKET=unix:///PATH or start countersign dev", identity.ErrUnavailable, strings.Join(candidates, " and "))
 }
 
-// checkEndpoint accepts what the SPIFFE Workload Endpoint standard, section 4, does: unix:///absolute/path, or
+// checkEndpoint accepts the forms in section 4 of the SPIFFE Workload Endpoint standard: unix:///absolute/path or
 // tcp://IP:port, with nothing else in the URI.
 func checkEndpoint(s string) error {
 	u, err := url.Parse(s)

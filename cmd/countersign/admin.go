@@ -108,9 +108,9 @@ the machine in again, and countersign agent evict --banned ends the ban.`,
 		Example: "  countersign agent ban spiffe://example.org/countersign/agent/kube/prod/node-7",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !*dryBan {
-				a.sayBanned(cmd, args[0])
+				a.printAlsoBanned(cmd, args[0])
 			}
-			return a.named(cmd, *dryBan, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+			return a.changeByName(cmd, *dryBan, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
 				_, err := c.BanAgent(ctx, r)
 				return err
 			}, func(ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
@@ -125,7 +125,7 @@ the machine in again, and countersign agent evict --banned ends the ban.`,
 the output of countersign token create --agent to the file that join_token_file names on its node. A banned agent stays banned without --banned.`,
 		Example: "  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.named(cmd, *dryEvict, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+			return a.changeByName(cmd, *dryEvict, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
 				r.Banned = banned
 				_, err := c.EvictAgent(ctx, r)
 				return err
@@ -144,8 +144,8 @@ the output of countersign token create --agent to the file that join_token_file 
 	return cmd
 }
 
-// sayBanned names the other agents that a ban is about to shut out. A ban does not wait for a member that cannot tell.
-func (a *admin) sayBanned(cmd *cobra.Command, id string) {
+// printAlsoBanned names the other agents that a ban will shut out. The ban proceeds even if the preview fails.
+func (a *admin) printAlsoBanned(cmd *cobra.Command, id string) {
 	_ = a.connectFor(cmd, 3*time.Second, func(ctx context.Context, conn *grpc.ClientConn) error {
 		res, err := adminv1.NewPreviewClient(conn).BanAgent(ctx, &adminv1.NameRequest{Name: id})
 		for _, e := range res.GetEffects() {

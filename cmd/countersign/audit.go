@@ -27,7 +27,7 @@ docs/AUDIT.md describes the records.`,
 	return cmd
 }
 
-// auditFilter is what tail and query select by.
+// auditFilter holds the flags by which tail and query select records.
 type auditFilter struct {
 	since, until     string
 	actions          []string
@@ -84,7 +84,7 @@ func (a *admin) auditTail() *cobra.Command {
 			}
 			err = a.auditStream(cmd, q, func(line string) error { return a.printRecord(cmd.OutOrStdout(), line) })
 			if follow && cmd.Context().Err() != nil {
-				return nil // the usual way to end it
+				return nil // an interrupt is the usual way to end the command
 			}
 			return err
 		},
@@ -116,7 +116,8 @@ func (a *admin) auditQuery() *cobra.Command {
 	return cmd
 }
 
-// auditStream asks the member; it has no deadline, for records may be many, or yet to come.
+// auditStream streams records from the member. It has no deadline: there may be many records, or the caller follows the
+// log.
 func (a *admin) auditStream(cmd *cobra.Command, q *adminv1.AuditQuery, f func(line string) error) error {
 	ctx, cancel := context.WithCancel(cmd.Context())
 	defer cancel()
@@ -143,7 +144,7 @@ func (a *admin) auditStream(cmd *cobra.Command, q *adminv1.AuditQuery, f func(li
 	return l.explain(err)
 }
 
-// printRecord shows a line as it is, or what matters most of it to a person.
+// printRecord prints a log line unchanged, or a summary of it in table format.
 func (a *admin) printRecord(w io.Writer, line string) error {
 	if a.out.JSON() {
 		_, err := fmt.Fprintln(w, line)
@@ -158,7 +159,7 @@ func (a *admin) printRecord(w io.Writer, line string) error {
 	return err
 }
 
-// recordLine is a record on one line. Texts of strangers are quoted: they may hold anything.
+// recordLine formats a record as one line. It quotes text from callers, which may contain any character.
 func recordLine(r *audit.Record) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s  %-9s %-22s", r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), r.Outcome, r.Action)

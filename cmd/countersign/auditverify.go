@@ -77,7 +77,8 @@ func (a *admin) verify(cmd *cobra.Command, paths []string, c audit.VerifyConfig,
 	return audit.VerifyFiles(paths, c)
 }
 
-// verifyOnline checks what the member itself shows of its log. A member that lies could show another: read its disk for that.
+// verifyOnline verifies the log that the member serves. A dishonest member could serve a different log, which only
+// reading its disk reveals.
 func (a *admin) verifyOnline(cmd *cobra.Command, c audit.VerifyConfig, unsigned bool) (audit.Report, error) {
 	if c.Roots == nil && !unsigned {
 		err := a.call(cmd, func(ctx context.Context, client adminv1.AdminClient) error {

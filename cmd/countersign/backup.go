@@ -35,7 +35,7 @@ A backup is sealed under the key that backup.key names. Without that key it open
 	return cmd
 }
 
-// backupTime is how long a backup may take: what stalls ends earlier, by the member.
+// backupTime limits the duration of a backup. The member aborts a stalled transfer sooner.
 const backupTime = 24 * time.Hour
 
 func backupSave(a *admin) *cobra.Command {
@@ -94,7 +94,7 @@ restarted saves nothing, and says so.`,
 func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, error) {
 	patient := *a
 	patient.timeout = max(a.timeout, backupTime)
-	var head bytes.Buffer // the beginning, to know the header by
+	var head bytes.Buffer // the first bytes, from which the header is parsed
 	var h backup.Header
 	err := patient.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 		stream, err := c.SaveBackup(ctx, &adminv1.Empty{})
@@ -161,19 +161,19 @@ With the key (--key, or backup.key of the configuration) every byte is verified,
 			defer f.Close()
 			r := backups.Report{File: args[0]}
 			if r.Header, err = backups.ReadHeader(f); err != nil {
-				return named(args[0], err)
+				return withFileName(args[0], err)
 			}
 			if c.Backup.Key != "" {
 				sum, err := backups.Verify(cmd.Context(), c, f, spiffeid.TrustDomain{}, readProgress(cmd))
 				if err != nil {
-					return named(args[0], err)
+					return withFileName(args[0], err)
 				}
 				r.State = backups.ReportState(sum)
 			}
 			if err := a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) }); err != nil || r.State == nil {
 				return err
 			}
-			return named(args[0], backups.CheckRestorable(r.State.Authorities))
+			return withFileName(args[0], backups.CheckRestorable(r.State.Authorities))
 		},
 	}
 	inspect.Flags().StringVar(&key, "key", "", "URI of the key that opens the backup, such as file:/media/key/kek")
@@ -181,7 +181,7 @@ With the key (--key, or backup.key of the configuration) every byte is verified,
 	return inspect
 }
 
-// optionalConfig is empty without a file.
+// optionalConfig loads the configuration file, or returns an empty configuration if none is named.
 func optionalConfig(file string) (*config.Server, error) {
 	if file == "" {
 		return &config.Server{}, nil
@@ -189,7 +189,7 @@ func optionalConfig(file string) (*config.Server, error) {
 	return config.LoadServer(file)
 }
 
-func named(file string, err error) error {
+func withFileName(file string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -211,7 +211,7 @@ func backupTable(r backups.Report) cli.Table {
 	return t
 }
 
-// isTerminal reports whether a person looks at f.
+// isTerminal reports whether f is a terminal.
 func isTerminal(f *os.File) bool {
 	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
 	return err == nil

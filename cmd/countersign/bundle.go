@@ -38,7 +38,7 @@ its authorities are replaced (rotate, and each step by itself). docs/ROTATION.md
 	return cmd
 }
 
-// bundleOf gets the bundle of a trust domain; the own one for an empty name, with the CA pin.
+// bundleOf gets a trust domain's bundle. For an empty name it returns the cluster's own bundle and the CA pin.
 func bundleOf(ctx context.Context, conn *grpc.ClientConn, name string) (b *workloadv1.Bundle, pin string, err error) {
 	own, err := adminv1.NewAdminClient(conn).GetBundle(ctx, &adminv1.Empty{})
 	if err != nil || name == "" || name == own.Bundle.GetTrustDomain() {
@@ -97,7 +97,7 @@ func bundleFormats() map[string]func(io.Writer, *workloadv1.Bundle) error {
 	}
 }
 
-// writeJWKS writes the JWT keys as common libraries take them: with a use of sig, where the SPIFFE one is refused.
+// writeJWKS writes the JWT keys with "use" set to "sig", because common libraries refuse SPIFFE's value.
 func writeJWKS(w io.Writer, b *workloadv1.Bundle) error {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	for _, k := range b.JwtAuthorities {
@@ -169,7 +169,7 @@ type bundleRow struct {
 	Sequence    uint64    `json:"sequence"`
 	X509        int       `json:"x509_authorities"`
 	JWT         int       `json:"jwt_authorities"`
-	TakenAt     time.Time `json:"taken_at,omitzero"` // of a federated one: since when it is this one
+	TakenAt     time.Time `json:"taken_at,omitzero"` // when a federated bundle last changed
 	Pinned      bool      `json:"pinned,omitempty"`
 }
 

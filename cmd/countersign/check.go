@@ -41,7 +41,7 @@ type findingJSON struct {
 	Todo     string `json:"todo"`
 }
 
-func (r *checkReport) find(severity, check, where, what, todo string) {
+func (r *checkReport) addFinding(severity, check, where, what, todo string) {
 	r.Findings = append(r.Findings, findingJSON{severity, check, where, what, todo})
 }
 
@@ -70,12 +70,12 @@ member answers. What you know of and accept you leave out with --ignore and the 
 				examineCertificates(r, c, time.Now())
 			}
 			if !cmd.Flag("timeout").Changed {
-				a.timeout = time.Minute // a member that is down is waited for, and agents get their time
+				a.timeout = time.Minute // the check waits for members that are down, and for agents
 			}
 			stop := working(cmd.ErrOrStderr(), "examining")
 			asked := a.examine(cmd, r)
 			stop()
-			r.order(ignore)
+			r.sortAndFilter(ignore)
 			if err := a.printReport(cmd, r); err != nil {
 				return err
 			}
@@ -91,17 +91,18 @@ member answers. What you know of and accept you leave out with --ignore and the 
 	return cmd
 }
 
-// checkConfig reads the configuration of the member here; nil: there is none to be read, and it was not asked for.
+// checkConfig loads the local member's configuration. It returns nil if no file was named and the default does not
+// apply or load.
 func checkConfig(file string, remote bool) (*localConfig, error) {
-	told := file != ""
-	if !told {
+	explicit := file != ""
+	if !explicit {
 		if file = config.DefaultServerFile; remote {
 			return nil, nil
 		}
 	}
 	c, err := config.LoadServer(file)
 	if err != nil {
-		if told {
+		if explicit {
 			return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 		}
 		return nil, nil
@@ -109,11 +110,12 @@ func checkConfig(file string, remote bool) (*localConfig, error) {
 	return &localConfig{file, c}, nil
 }
 
-// examine asks the member. The clock is asked for by itself: what Examine takes its time for must not count.
+// examine asks the member for its findings. It reads the clock in a separate call, so that the duration of Examine does
+// not count as skew.
 func (a *admin) examine(cmd *cobra.Command, r *checkReport) error {
 	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 		c := adminv1.NewCheckupClient(conn)
-		if _, err := c.Clock(ctx, &adminv1.ClockRequest{}); err != nil { // the connection is made by it
+		if _, err := c.Clock(ctx, &adminv1.ClockRequest{}); err != nil { // the first call only opens the connection
 			return err
 		}
 		before := time.Now()
@@ -129,16 +131,16 @@ func (a *admin) examine(cmd *cobra.Command, r *checkReport) error {
 		r.TrustDomain, r.Member = res.TrustDomain, res.MemberId
 		r.Examined = append(r.Examined, res.Examined...)
 		for _, f := range res.Findings {
-			r.find(f.Severity, f.Check, f.Where, f.What, f.Todo)
+			r.addFinding(f.Severity, f.Check, f.Where, f.What, f.Todo)
 		}
 		return nil
 	})
 }
 
-// compareClocks takes a member's time, told between before and after.
-func compareClocks(r *checkReport, before, told, after time.Time) {
+// compareClocks reports clock skew. The member read its clock between the local times before and after.
+func compareClocks(r *checkReport, before, reported, after time.Time) {
 	r.Examined = append(r.Examined, "clock-here")
-	off := clock.Offset(told, before, after)
+	off := clock.Offset(reported, before, after)
 	d := off.Abs()
 	if d < 2*time.Second {
 		return
@@ -147,12 +149,12 @@ func compareClocks(r *checkReport, before, told, after time.Time) {
 	if d >= 10*time.Second {
 		severity = isError
 	}
-	r.find(severity, "clock-here", "this machine", fmt.Sprintf("its clock is %v %s the member's", d.Round(100*time.Millisecond), map[bool]string{true: "behind", false: "ahead of"}[off > 0]),
+	r.addFinding(severity, "clock-here", "this machine", fmt.Sprintf("its clock is %v %s the member's", d.Round(100*time.Millisecond), map[bool]string{true: "behind", false: "ahead of"}[off > 0]),
 		"run NTP on both: SVIDs are refused where they have not begun yet, or have ended")
 }
 
-// order puts the worst first and takes out what is to be ignored.
-func (r *checkReport) order(ignore []string) {
+// sortAndFilter sorts the findings by severity and removes the ignored ones.
+func (r *checkReport) sortAndFilter(ignore []string) {
 	r.Findings = slices.DeleteFunc(r.Findings, func(f findingJSON) bool {
 		out := slices.Contains(ignore, f.Check)
 		if out {
@@ -171,7 +173,7 @@ func (r *checkReport) order(ignore []string) {
 	r.Examined = slices.Compact(r.Examined)
 }
 
-// verdict is an error, so that scripts see it, if somebody should look after something.
+// verdict returns an error if a finding needs attention, so that scripts see it in the exit code.
 func (r *checkReport) verdict() error {
 	n := map[string]int{}
 	for _, f := range r.Findings {
@@ -196,7 +198,8 @@ func (a *admin) printReport(cmd *cobra.Command, r *checkReport) error {
 	})
 }
 
-// oneLine is what somebody wrote, on one line and with nothing in it that a terminal would act on. It goes into a table, so that quotes can stay as they are.
+// oneLine puts untrusted text on one line, without terminal control characters. The result goes into a table, so quotes
+// need no escaping.
 func oneLine(s string) string {
 	return identity.Printable(strings.ReplaceAll(s, "\n", "; "))
 }

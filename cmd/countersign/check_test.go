@@ -85,32 +85,32 @@ func TestCheckFiles(t *testing.T) {
 
 func TestCheckClock(t *testing.T) {
 	at := time.Now()
-	for told, want := range map[time.Duration]string{
+	for skew, want := range map[time.Duration]string{
 		0: "", time.Second: "", 500 * time.Millisecond: "", -time.Second: "",
 		4 * time.Second: "warning", -4 * time.Second: "warning", time.Minute: "error", -time.Hour: "error",
 	} {
 		r := &checkReport{}
-		compareClocks(r, at, at.Add(told), at.Add(time.Second))
+		compareClocks(r, at, at.Add(skew), at.Add(time.Second))
 		got := ""
 		if len(r.Findings) > 0 {
 			got = r.Findings[0].Severity
-			if behind := strings.Contains(r.Findings[0].What, "behind"); behind != (told > 0) {
-				t.Errorf("%v: %s", told, r.Findings[0].What)
+			if behind := strings.Contains(r.Findings[0].What, "behind"); behind != (skew > 0) {
+				t.Errorf("%v: %s", skew, r.Findings[0].What)
 			}
 		}
 		if got != want {
-			t.Errorf("%v: %q, want %q", told, got, want)
+			t.Errorf("%v: %q, want %q", skew, got, want)
 		}
 	}
 }
 
 func TestCheckOrderAndVerdict(t *testing.T) {
 	r := &checkReport{}
-	r.find(isNotice, "members", "a", "x", "y")
-	r.find(isWarning, "kek", "b", "x", "y")
-	r.find(isError, "clock", "c", "x", "y")
-	r.find(isWarning, "backups", "d", "x", "y")
-	r.order([]string{"kek"})
+	r.addFinding(isNotice, "members", "a", "x", "y")
+	r.addFinding(isWarning, "kek", "b", "x", "y")
+	r.addFinding(isError, "clock", "c", "x", "y")
+	r.addFinding(isWarning, "backups", "d", "x", "y")
+	r.sortAndFilter([]string{"kek"})
 	var got []string
 	for _, f := range r.Findings {
 		got = append(got, f.Check)
@@ -121,7 +121,7 @@ func TestCheckOrderAndVerdict(t *testing.T) {
 	if err := r.verdict(); cli.ExitCode(err) != cli.ExitFailure || !strings.Contains(err.Error(), "1 errors and 1 warnings") {
 		t.Errorf("got %v", err)
 	}
-	r.order([]string{"clock", "backups"})
+	r.sortAndFilter([]string{"clock", "backups"})
 	if err := r.verdict(); err != nil {
 		t.Errorf("a notice is no reason: %v", err)
 	}

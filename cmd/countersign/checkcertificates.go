@@ -12,23 +12,23 @@ import (
 	"countersign.io/countersign/server/checkup"
 )
 
-// examineCertificates reads the files: what is damaged in them, and which certificates have ended or soon will.
+// examineCertificates reports damaged blocks in the certificate files, and certificates that have expired or soon will.
 func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 	r.Examined = append(r.Examined, "certificates")
 	for _, f := range member.CertificateFiles(c.Server) {
 		raw, err := input.Read(f.Path)
 		if err != nil {
-			continue // the member says so itself if it needs it
+			continue // the member reports a missing file if it needs it
 		}
 		blocks, err := certfile.Blocks(raw)
 		if err != nil {
-			r.find(isWarning, "certificates", f.Path, f.Setting+": "+err.Error(), "mend the file, and restart the member")
+			r.addFinding(isWarning, "certificates", f.Path, f.Setting+": "+err.Error(), "mend the file, and restart the member")
 		}
 		if !strings.HasPrefix(f.Setting, "ca.upstream.disk.") {
-			examineEnd(r, f, blocks, now)
+			examineExpiry(r, f, blocks, now)
 			continue
 		}
-		lasts := false // some root does, so that one which ends has its successor
+		lasts := false // whether some root remains valid and can succeed an expiring one
 		for _, b := range blocks {
 			if cert, err := x509.ParseCertificate(b.Bytes); err == nil && strings.HasSuffix(f.Setting, "roots_file") {
 				what, _ := checkup.Ending(cert, now)
@@ -42,18 +42,19 @@ func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 			}
 			switch what, ended := checkup.Ending(cert, now); {
 			case ended:
-				r.find(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s", f.Setting, b.Line, what), "take it out of the file: nothing is verified by it, and there are programs that refuse a bundle with it")
+				r.addFinding(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s", f.Setting, b.Line, what), "take it out of the file: nothing is verified by it, and there are programs that refuse a bundle with it")
 			case what != "" && lasts:
-				r.find(isNotice, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "take it out of the file when it has ended")
+				r.addFinding(isNotice, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "take it out of the file when it has ended")
 			case what != "":
-				r.find(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "put its successor into the file, and take it out when it has ended")
+				r.addFinding(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "put its successor into the file, and take it out when it has ended")
 			}
 		}
 	}
 }
 
-// examineEnd tells of the end of a certificate that the member shows, or of the last one that it knows others by: systems' bundles have old ones.
-func examineEnd(r *checkReport, f member.CertificateFile, blocks []certfile.Block, now time.Time) {
+// examineExpiry reports the expiry of the member's own certificate, or of the last root in a trust file. Only the last
+// root counts, because system bundles contain old ones.
+func examineExpiry(r *checkReport, f member.CertificateFile, blocks []certfile.Block, now time.Time) {
 	own := strings.HasSuffix(f.Setting, ".cert_file")
 	todo := "put its successor into the file, and restart the member"
 	if own {
@@ -70,8 +71,8 @@ func examineEnd(r *checkReport, f member.CertificateFile, blocks []certfile.Bloc
 	}
 	switch what, ended := checkup.Ending(last, now); {
 	case ended:
-		r.find(isError, "certificates", f.Path, f.Setting+": "+what, todo)
+		r.addFinding(isError, "certificates", f.Path, f.Setting+": "+what, todo)
 	case what != "":
-		r.find(isWarning, "certificates", f.Path, f.Setting+": "+what, todo)
+		r.addFinding(isWarning, "certificates", f.Path, f.Setting+": "+what, todo)
 	}
 }

@@ -25,7 +25,7 @@ import (
 	"countersign.io/countersign/server"
 )
 
-// admin is what every operator's command needs: the socket, the format, and one call's deadline.
+// admin holds the settings that all operator commands share: the socket, the output format and the timeout of a call.
 type admin struct {
 	socket  string
 	remote  remote
@@ -43,17 +43,17 @@ func (a *admin) flags(cmd *cobra.Command) {
 	a.out.Flag(cmd)
 }
 
-// call connects and runs f with the caller's deadline; errors of the other side come back as sentinels.
+// call connects and runs f within the timeout. It converts the member's errors to sentinel errors.
 func (a *admin) call(cmd *cobra.Command, f func(context.Context, adminv1.AdminClient) error) error {
 	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error { return f(ctx, adminv1.NewAdminClient(conn)) })
 }
 
-// connect is call for the other services that operators have.
+// connect is like call, but passes the connection, so that f can use any operator service.
 func (a *admin) connect(cmd *cobra.Command, f func(context.Context, *grpc.ClientConn) error) error {
 	return a.connectFor(cmd, a.timeout, f)
 }
 
-// connectFor is connect with a deadline of its own; 0: none.
+// connectFor is like connect with the given timeout. Zero means no timeout.
 func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration, f func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithCancel(cmd.Context())
 	if timeout > 0 {
@@ -71,7 +71,7 @@ func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration, f func(con
 	return l.explain(f(ctx, l.conn))
 }
 
-// requestID is the ID of the last call, if it failed: by it the member's records of the call are found.
+// requestID remembers the ID of the last call if it failed. The ID identifies the call in the member's audit log.
 type requestID struct {
 	mu sync.Mutex
 	id string
@@ -105,7 +105,7 @@ func (r *requestID) note(trailer metadata.MD, err error) {
 	}
 }
 
-// notedStream tells how its stream ended.
+// notedStream records the error and the request ID with which its stream ends.
 type notedStream struct {
 	grpc.ClientStream
 	id *requestID
@@ -120,16 +120,16 @@ func (s notedStream) RecvMsg(m any) error {
 	return err
 }
 
-// unimplemented reports whether the other side does not know the method at all.
+// unimplemented reports whether the member does not know the method.
 func unimplemented(err error) bool { return status.Code(err) == codes.Unimplemented }
 
-// adminSocket finds the socket: as told, or the first that is there.
-func adminSocket(told string) (string, error) {
-	if told == "" {
-		told = os.Getenv("COUNTERSIGN_ADMIN_SOCKET")
+// adminSocket returns the socket named by the flag or the environment, or else the first default socket that exists.
+func adminSocket(explicit string) (string, error) {
+	if explicit == "" {
+		explicit = os.Getenv("COUNTERSIGN_ADMIN_SOCKET")
 	}
-	if told != "" {
-		return filepath.Abs(told)
+	if explicit != "" {
+		return filepath.Abs(explicit)
 	}
 	candidates := []string{config.DefaultAdminSocket}
 	if dir, err := devDataDir(); err == nil {
@@ -143,7 +143,7 @@ func adminSocket(told string) (string, error) {
 	return "", fmt.Errorf("%w: no member is running here: looked for %v; name its socket with --socket", identity.ErrUnavailable, candidates)
 }
 
-// devDataDir is where countersign dev keeps everything unless told otherwise.
+// devDataDir returns the default folder of countersign dev.
 func devDataDir() (string, error) {
 	home, err := os.UserHomeDir()
 	if err != nil {

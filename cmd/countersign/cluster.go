@@ -132,7 +132,7 @@ func role(voter, leader bool) string {
 	return "non-voter"
 }
 
-// clusterHealth is an error, so that scripts see it, if somebody should look after the cluster.
+// clusterHealth returns an error if the cluster needs attention, so that scripts see it in the exit code.
 func clusterHealth(s *adminv1.ClusterStatusResponse) error {
 	if s.Healthy {
 		return nil
@@ -167,10 +167,10 @@ func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {
 		row := []string{m.Id, m.Address, role(m.Voter, m.Leader), yes[m.Healthy], yes[m.Issuing], strconv.FormatUint(m.AppliedIndex, 10), strconv.FormatUint(m.Lag, 10), orDash(m.Version), "-", "-", "-"}
 		if m.Level > 0 {
 			row[8] = strconv.Itoa(int(m.Level))
-		} else { // it did not answer
+		} else { // the member did not answer
 			row[4], row[5], row[6] = "-", "-", "-"
 		}
-		if m.Level > 0 && m.Version == "" { // of a version that tells nothing of itself
+		if m.Level > 0 && m.Version == "" { // an older member does not report its version
 			row[4] = "-"
 		}
 		if m.DiskTotal > 0 {
@@ -184,7 +184,7 @@ func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {
 	return t
 }
 
-// size is a number of bytes as people read it.
+// size formats a number of bytes with a unit.
 func size(n uint64) string {
 	f, unit := float64(n), "B"
 	for _, next := range []string{"KiB", "MiB", "GiB", "TiB"} {

@@ -44,9 +44,9 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 				return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 			}
 			logger := cli.Logger(cmd.ErrOrStderr(), log)
-			conn := newLasting(a, logger)
+			conn := newRenewingConn(a, logger)
 			defer conn.Close()
-			klog.SetSlogLogger(logger) // what the Kubernetes client has to say
+			klog.SetSlogLogger(logger) // the Kubernetes client logs through klog
 			definitions, err := deploy.Definitions()
 			if err != nil {
 				return err
@@ -64,15 +64,16 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 	f.StringVar(&lease, "leader-election", "", "namespace of a Lease by which one of several controllers works at a time (default: there is but this one)")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
-	_ = run.MarkFlagRequired("cluster") // fails for a flag that is not there only
+	_ = run.MarkFlagRequired("cluster") // fails only for an undefined flag
 	cmd.AddCommand(run)
 	return cmd
 }
 
-// startController begins once it knows the trust domain, and that the API server is the one that the members know by that name.
+// startController learns the trust domain, checks that the API server is the one registered under the cluster's name,
+// and runs the controller.
 func startController(ctx context.Context, cfg controller.Config, check func(context.Context, identity.KubeCluster) error, run func(context.Context, controller.Config) error) error {
 	err := untilReached(ctx, cfg.Log, "no member can be asked: see that --member names members, that they run, and that an agent is here", func() (err error) {
-		cfg.TrustDomain, err = meetMember(ctx, cfg.Admin)
+		cfg.TrustDomain, err = fetchTrustDomain(ctx, cfg.Admin)
 		return err
 	})
 	if err == nil {
@@ -81,7 +82,7 @@ func startController(ctx context.Context, cfg controller.Config, check func(cont
 		})
 	}
 	if ctx.Err() != nil {
-		return nil // it was told to end
+		return nil // the process was interrupted
 	}
 	if err != nil {
 		return err
@@ -94,18 +95,18 @@ func startController(ctx context.Context, cfg controller.Config, check func(cont
 	return err
 }
 
-// untilReached does f again while somebody cannot be asked: whoever starts this process may be quicker than whoever starts members, agents
-// and API servers. It says what it waits for when that is news.
+// untilReached retries f while it fails with ErrUnavailable, because this process may start before the members, the
+// agent or the API server. It logs the error whenever that changes.
 func untilReached(ctx context.Context, log *slog.Logger, lacking string, f func() error) error {
-	said := ""
+	logged := ""
 	for wait := controlRetryFirst; ; wait = min(2*wait, controlRetryMost) {
 		err := f()
 		if !errors.Is(err, identity.ErrUnavailable) || ctx.Err() != nil {
 			return err
 		}
-		if text := err.Error(); text != said {
+		if text := err.Error(); text != logged {
 			log.Warn(lacking+"; trying again", "error", err)
-			said = text
+			logged = text
 		}
 		if !retry.Sleep(ctx, wait) {
 			return err
@@ -113,7 +114,7 @@ func untilReached(ctx context.Context, log *slog.Logger, lacking string, f func(
 	}
 }
 
-func meetMember(ctx context.Context, c adminv1.AdminClient) (spiffeid.TrustDomain, error) {
+func fetchTrustDomain(ctx context.Context, c adminv1.AdminClient) (spiffeid.TrustDomain, error) {
 	st, err := c.Status(ctx, &adminv1.Empty{})
 	if err != nil {
 		return spiffeid.TrustDomain{}, fmt.Errorf("asking a member: %w", api.FromStatus(err))
@@ -125,8 +126,9 @@ func meetMember(ctx context.Context, c adminv1.AdminClient) (spiffeid.TrustDomai
 	return td, nil
 }
 
-// withNamed adds the issuer that members hear from the cluster's API server: it may have changed since the cluster was registered.
-func withNamed(k *identity.KubeCluster, states []*adminv1.KubeClusterStatus) *identity.KubeCluster {
+// withReportedIssuer adds the issuer that the cluster's API server reports to the members. It may have changed since
+// the registration.
+func withReportedIssuer(k *identity.KubeCluster, states []*adminv1.KubeClusterStatus) *identity.KubeCluster {
 	for _, st := range states {
 		if st.Name == k.Name && st.Issuer != "" && !slices.Contains(k.Issuers(), st.Issuer) {
 			k.OtherIssuers = append(slices.Clone(k.OtherIssuers), st.Issuer)
@@ -135,8 +137,8 @@ func withNamed(k *identity.KubeCluster, states []*adminv1.KubeClusterStatus) *id
 	return k
 }
 
-// checkRegistered wants the kube cluster registered under that name, and the API server to be its: by another's name, resources here would
-// give identities to pods there.
+// checkRegistered checks that a kube cluster is registered under the name, and that the API server belongs to it. Under
+// another cluster's name, resources in this cluster would give identities to pods in that one.
 func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string, check func(context.Context, identity.KubeCluster) error) error {
 	var names []string
 	for page := (&adminv1.ListRequest{Status: true}); ; {
@@ -146,7 +148,7 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string, ch
 		}
 		for _, k := range res.KubeClusters {
 			if names = append(names, k.Name); k.Name == name {
-				if err := check(ctx, *withNamed(api.KubeClusterFromWire(k), res.Statuses)); err != nil {
+				if err := check(ctx, *withReportedIssuer(api.KubeClusterFromWire(k), res.Statuses)); err != nil {
 					return fmt.Errorf("--cluster %s: %w", name, err)
 				}
 				return nil
@@ -160,7 +162,7 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string, ch
 	return fmt.Errorf("%w: --cluster %s: no kube cluster of that name is registered (there are: %s): correct it, or register it first (countersign kube add %s)", identity.ErrNotFound, name, strings.Join(names, ", "), name)
 }
 
-// The pauses of a controller that could not start: the API server may be away for long.
+// These bound the backoff of a controller that cannot start. The API server may be down for a long time.
 const (
 	controlRetryFirst = time.Second
 	controlRetryMost  = time.Minute

@@ -37,8 +37,8 @@ func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 	})
 }
 
-// named is a change of one thing by its name, or its preview.
-func (a *admin) named(cmd *cobra.Command, dry bool, name string,
+// changeByName applies or previews a change to one named object.
+func (a *admin) changeByName(cmd *cobra.Command, dry bool, name string,
 	change func(context.Context, adminv1.AdminClient, *adminv1.NameRequest) error,
 	preview func(context.Context, adminv1.PreviewClient, *adminv1.NameRequest) (*adminv1.PreviewResponse, error)) error {
 	req := &adminv1.NameRequest{Name: name}

@@ -32,7 +32,7 @@ Placeholders such as {k8s:ns} in the ID and the DNS names are filled from the wo
 	return cmd
 }
 
-// entryFlags are the fields of an entry; expires is relative, because that is how a person thinks of it.
+// entryFlags are the fields of an entry. The expiry is a duration, which is easier to type than a date.
 type entryFlags struct {
 	e                *adminv1.Entry
 	x509, jwt, after time.Duration
@@ -103,7 +103,7 @@ func entryCreate(a *admin) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				warn(cmd, res)
+				printWarnings(cmd, res)
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},
@@ -135,12 +135,12 @@ func entryUpdate(a *admin) *cobra.Command {
 				if err := new(api.Levels).MayKeepDefault(ctx, c, e); err != nil {
 					return err
 				}
-				// e.Revision goes back: a change by somebody else in between is refused, not overwritten.
+				// The request carries e.Revision, so that the update fails instead of overwriting a concurrent change.
 				res, err := c.UpdateEntry(ctx, e)
 				if err != nil {
 					return err
 				}
-				warn(cmd, res)
+				printWarnings(cmd, res)
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},
@@ -203,15 +203,16 @@ func entryShow(a *admin) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				warn(cmd, res)
+				printWarnings(cmd, res)
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},
 	}
 }
 
-// warn says what of an entry has no effect yet, beside the answer, which a script may read.
-func warn(cmd *cobra.Command, e *adminv1.Entry) {
+// printWarnings names the parts of an entry that have no effect yet. It writes to stderr, because a script may parse
+// stdout.
+func printWarnings(cmd *cobra.Command, e *adminv1.Entry) {
 	for _, w := range e.Warnings {
 		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", w)
 	}
@@ -223,7 +224,7 @@ func entryDelete(a *admin) *cobra.Command {
 		Use: "delete ENTRY-ID", Short: "Delete an entry: its workloads lose the identity at once", Args: cobra.ExactArgs(1),
 		Example: "  countersign entry delete 7c1e0f --dry-run\n  countersign entry delete 7c1e0f", ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.named(cmd, *dry, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+			return a.changeByName(cmd, *dry, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
 				_, err := c.DeleteEntry(ctx, r)
 				return err
 			}, func(ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
@@ -244,13 +245,13 @@ func entryTable(entries ...*adminv1.Entry) cli.Table {
 		return d.AsDuration().String()
 	}
 	for _, e := range entries {
-		t.Rows = append(t.Rows, []string{e.Id, e.SpiffeId, strings.Join(e.Selectors, " "), ttl(e.X509Ttl), ttl(e.JwtTtl), timeCell(e.ExpiresAt), orDash(strings.Join(powers(e), " "))})
+		t.Rows = append(t.Rows, []string{e.Id, e.SpiffeId, strings.Join(e.Selectors, " "), ttl(e.X509Ttl), ttl(e.JwtTtl), timeCell(e.ExpiresAt), orDash(strings.Join(privileges(e), " "))})
 	}
 	return t
 }
 
-// powers are what an identity may do beyond what workloads may.
-func powers(e *adminv1.Entry) (out []string) {
+// privileges lists the entry's rights beyond those of an ordinary workload.
+func privileges(e *adminv1.Entry) (out []string) {
 	switch {
 	case e.AdminRole != "":
 		out = append(out, "admin:"+e.AdminRole)

@@ -35,7 +35,7 @@ what each side then trusts the other for.`,
 	return cmd
 }
 
-// callFederation is call for the service of federation.
+// callFederation is like call, for the Federation service.
 func (a *admin) callFederation(cmd *cobra.Command, f func(context.Context, adminv1.FederationClient) error) error {
 	return a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error { return f(ctx, adminv1.NewFederationClient(c)) })
 }
@@ -68,7 +68,7 @@ func profileFlag(cmd *cobra.Command, into *string, usage string) {
 	_ = cmd.RegisterFlagCompletionFunc("profile", cobra.FixedCompletions([]string{identity.ProfileSPIFFE, identity.ProfileWeb}, cobra.ShellCompDirectiveNoFileComp))
 }
 
-// ownInvite is the token of the trust domain that is asked.
+// ownInvite returns the invite token of the member's own trust domain.
 func ownInvite(ctx context.Context, c adminv1.FederationClient, profile string) (string, *adminv1.BundleEndpoint, error) {
 	e, err := c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{Profile: profile})
 	if err != nil {
@@ -103,7 +103,7 @@ printed is the token by which the other side trusts this one; its "accept" needs
 			req := &adminv1.PutFederationRequest{TrustDomain: i.TrustDomain, Url: i.URL, Profile: i.Profile, EndpointId: i.EndpointID, Bundle: api.BundleToWire(i.Bundle), DryRun: dryRun}
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				var token string
-				if !quiet && !dryRun { // before anything is changed: who has no endpoint is to know now
+				if !quiet && !dryRun { // a trust domain without an endpoint must fail before anything changes
 					if token, _, err = ownInvite(ctx, c, profile); err != nil {
 						return fmt.Errorf("making the token for the way back (--no-token leaves it out): %w", err)
 					}
@@ -144,7 +144,7 @@ func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
 	return federation.ParseInvite(strings.TrimSpace(arg))
 }
 
-// federationPut is create and update.
+// federationPut returns the create command or the update command.
 func federationPut(a *admin, update bool) *cobra.Command {
 	req := &adminv1.PutFederationRequest{}
 	var bundleFile, invite string
@@ -206,7 +206,8 @@ whatever its sequence: for a partner whose trust domain was set up anew.`
 	return cmd
 }
 
-// mergeFederation completes an update with what is there. The revision goes back: a change by somebody else in between is refused.
+// mergeFederation fills the unset fields of an update from the stored relationship. It keeps the revision, so that the
+// update fails after a concurrent change.
 func mergeFederation(ctx context.Context, cmd *cobra.Command, c adminv1.FederationClient, req *adminv1.PutFederationRequest, invite string) error {
 	old, err := c.GetFederation(ctx, &adminv1.NameRequest{Name: req.TrustDomain})
 	if err != nil {
@@ -237,7 +238,7 @@ func mergeFederation(ctx context.Context, cmd *cobra.Command, c adminv1.Federati
 	return nil
 }
 
-// federationDelete is below federation, and below bundle, where the bundles are.
+// federationDelete returns the delete command, which belongs to both the federation and the bundle group.
 func federationDelete(a *admin, group string) *cobra.Command {
 	var dryRun bool
 	cmd := &cobra.Command{
@@ -338,7 +339,7 @@ func federationTable(all ...*adminv1.FederationRelationship) cli.Table {
 	return t
 }
 
-// federationState says in words how a relationship stands.
+// federationState describes the state of a relationship.
 func federationState(f *adminv1.FederationRelationship) string {
 	st := f.Status
 	switch {

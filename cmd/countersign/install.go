@@ -24,8 +24,8 @@ func installCommand() *cobra.Command {
 	return cmd
 }
 
-// uninstallCommand prints the part of an installation that can go without loss. Handed to kubectl delete, the output of
-// install kube itself is refused in part by the API server: deploy/keep.yaml.
+// uninstallCommand prints the objects of an installation that can be deleted without loss of data. The output of
+// install kube does not suit kubectl delete: the API server refuses to delete part of it (deploy/keep.yaml).
 func uninstallCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "uninstall", Short: "Print what removes Countersign elsewhere, without its CA"}
 	cmd.AddCommand(uninstallKube())
@@ -65,7 +65,7 @@ them, what to do if it is too late, and how to remove the rest.`,
 	return cmd
 }
 
-// valueFlags are files of values, and single ones over them.
+// valueFlags holds values files, and single values that override them.
 type valueFlags struct{ files, sets []string }
 
 func (v *valueFlags) add(f *pflag.FlagSet) {
@@ -128,8 +128,8 @@ cluster, and the same values give the same output.`,
 	return cmd
 }
 
-// checkInstalled parses the configurations among the objects as the pods will: what members.config and agent.config say is not the
-// chart's to know, and a pod that refuses to start would say it later.
+// checkInstalled parses the rendered configurations as the pods will. The chart cannot validate members.config and
+// agent.config, so a mistake would otherwise show only when a pod fails to start.
 func checkInstalled(objects []byte) error {
 	dec := yaml.NewDecoder(bytes.NewReader(objects))
 	for {
@@ -147,7 +147,7 @@ func checkInstalled(objects []byte) error {
 		if o.Kind != "ConfigMap" {
 			continue
 		}
-		// Each pod's name is its own, and so is each node's: one stands for all.
+		// Pod and node names differ at run time, so one placeholder stands for all.
 		if text, ok := o.Data["server.yaml"]; ok {
 			err = checkFile("server.yaml, by the chart and members.config", text, func(c map[string]any) { c["name"] = "countersign-0" }, func(name string, raw []byte) error {
 				c, err := config.ParseServer(name, raw)
@@ -186,7 +186,8 @@ func checkFile(name, text string, complete func(map[string]any), parse func(stri
 	return parse(name, raw)
 }
 
-// serverVersion finds the API server's version in what kubectl version prints, or takes the text for one.
+// serverVersion extracts the API server's version from the output of kubectl version. It treats any other text as a
+// version.
 func serverVersion(text string) (string, error) {
 	if !strings.Contains(text, "Client Version:") {
 		return text, nil
@@ -199,7 +200,7 @@ func serverVersion(text string) (string, error) {
 	return strings.TrimSpace(line), nil
 }
 
-// read puts together what files and flags say, each over those before it.
+// read merges the values of the files and flags. Later values override earlier ones.
 func (v *valueFlags) read(stdin io.Reader) (map[string]any, error) {
 	values := map[string]any{}
 	for _, name := range v.files {

@@ -40,7 +40,7 @@ themselves. Where not, name both for as long as tokens of the old one last: --is
 		Example: `  countersign kube add prod --issuer https://kubernetes.default.svc.cluster.local --kubeconfig in-cluster --token-review
   kubectl get --raw /openid/v1/jwks > jwks.json
   countersign kube add edge --issuer https://edge.example.org --jwks-file jwks.json --default-id '/edge/ns/{k8s:ns}/sa/{k8s:sa}'`,
-		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube, // one that is there is for --replace
+		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube, // existing names are offered for --replace
 		RunE: func(cmd *cobra.Command, args []string) error {
 			k.Name, k.Try = args[0], !untried
 			if len(issuers) > 0 {
@@ -104,7 +104,7 @@ themselves. Where not, name both for as long as tokens of the old one last: --is
 		Use: "delete NAME", Short: "Forget a kube cluster: its pods and agents get nothing more", Args: cobra.ExactArgs(1),
 		Example: "  countersign kube delete edge --dry-run\n  countersign kube delete edge", ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.named(cmd, *dryDelete, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+			return a.changeByName(cmd, *dryDelete, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
 				_, err := c.DeleteKubeCluster(ctx, r)
 				return err
 			}, func(ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
@@ -135,15 +135,15 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 		}
 		row := []string{k.Name, strings.Join(append([]string{k.Issuer}, k.OtherIssuers...), " "), k.Audience, strings.Join(by, ", "), orDash(k.DefaultId)}
 		if states != nil {
-			row = append(row, kubeStanding(states, k.Name))
+			row = append(row, kubeState(states, k.Name))
 		}
 		t.Rows = append(t.Rows, row)
 	}
 	return t
 }
 
-// kubeStanding is one word where all is well, and else what each member says.
-func kubeStanding(states []*adminv1.KubeClusterStatus, name string) string {
+// kubeState returns one word for a healthy kube cluster, and otherwise each member's report.
+func kubeState(states []*adminv1.KubeClusterStatus, name string) string {
 	i := slices.IndexFunc(states, func(st *adminv1.KubeClusterStatus) bool { return st.Name == name })
 	switch {
 	case i < 0:
@@ -156,8 +156,9 @@ func kubeStanding(states []*adminv1.KubeClusterStatus, name string) string {
 	return "ready"
 }
 
-// wholeCertificates reads a file whose certificates a command puts on record: all of them, or none. They are returned as they were written, for that
-// is what a registration is compared with, unless a member of an earlier version would not find them all there.
+// wholeCertificates reads certificates that a command will store, and fails if any is damaged. It returns the text
+// unchanged, because registrations are compared by it, unless an older member could not parse all certificates in that
+// text.
 func wholeCertificates(flag, path string) ([]byte, error) {
 	raw, err := input.Read(path)
 	if err != nil {

@@ -33,7 +33,7 @@ func x509Command(a *admin) *cobra.Command {
 	return cmd
 }
 
-// minted is what is told of a minted SVID. PrivateKey is there only if it was asked for.
+// minted is the output for a minted SVID. PrivateKey is set only on request.
 type minted struct {
 	SPIFFEID    string    `json:"spiffe_id"`
 	Serial      string    `json:"serial"`
@@ -159,7 +159,7 @@ func pemOf(ders [][]byte) []byte {
 	return out
 }
 
-// print is for people, and with --print-key the PEM alone, which can be piped on.
+// print writes the result. With --print-key the table format is plain PEM, which can be piped.
 func (m *minted) print(w io.Writer, out *cli.Output) error {
 	if m.PrivateKey != "" {
 		_, err := io.WriteString(w, m.Certificate+m.PrivateKey)

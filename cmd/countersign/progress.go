@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/member/backups"
 )
 
-// progress tells how far a long work has come: a bar on a terminal, now and then a line elsewhere.
+// progress shows the progress of a long operation: as a bar on a terminal, and otherwise as an occasional line.
 type progress struct {
 	w     io.Writer
 	what  string
@@ -35,7 +35,7 @@ func newProgress(w io.Writer, what string) *progress {
 	return &progress{w: w, what: what, bar: ok && isTerminal(f), first: now, last: now}
 }
 
-// at notes that done of all bytes are done; all is 0 while it is not known.
+// at records that done of all bytes have been processed. all is 0 while the total is unknown.
 func (p *progress) at(done, all int64) {
 	p.done, p.all = done, all
 	every := lineEvery
@@ -64,7 +64,7 @@ func (p *progress) show(now time.Time) {
 	fmt.Fprintf(p.w, "\r%s [%s%s] %3.0f%% %s %.0f MiB/s \x1b[K", p.what, strings.Repeat("#", n), strings.Repeat(".", width-n), 100*part, bytesOf(p.done), rate)
 }
 
-// end leaves a terminal's line for what is printed next.
+// end frees the terminal's line for the next output.
 func (p *progress) end() {
 	if p.bar && p.shown {
 		p.show(time.Now())
@@ -76,27 +76,27 @@ func (p *progress) end() {
 func readProgress(cmd *cobra.Command) backups.Progress {
 	return func(stage string, r io.Reader, size int64) (io.Reader, func()) {
 		p := newProgress(cmd.ErrOrStderr(), stage)
-		return &watched{r: r, p: p, all: size}, p.end
+		return &progressReader{r: r, p: p, all: size}, p.end
 	}
 }
 
-// watched is a reader with progress.
-type watched struct {
+// progressReader reports how many bytes have been read.
+type progressReader struct {
 	r   io.Reader
 	p   *progress
 	n   int64
 	all int64
 }
 
-func (r *watched) Read(b []byte) (int, error) {
+func (r *progressReader) Read(b []byte) (int, error) {
 	n, err := r.r.Read(b)
 	r.n += int64(n)
 	r.p.at(r.n, r.all)
 	return n, err
 }
 
-// working says that something is being waited for whose end nobody can foresee: on a terminal at once, elsewhere a line now and then.
-// The func that it returns ends that.
+// working shows that an operation of unknown duration is running: at once on a terminal, and otherwise as an occasional
+// line. The returned function stops the display.
 func working(w io.Writer, what string) (stop func()) {
 	f, ok := w.(*os.File)
 	return workingEvery(w, what, ok && isTerminal(f), barEvery, lineEvery)

@@ -67,7 +67,7 @@ Then empty the data_dirs of the members that were given up, and join each again 
 	return nil
 }
 
-// explain says what will happen, in full, before anything does.
+// explain describes all effects of the recovery before it begins.
 func explain(out io.Writer, c *config.Server, r raft.Recovery) {
 	fmt.Fprintf(out, `This makes member %s of trust domain %s a cluster of its own, from the data in %s.
 
@@ -94,7 +94,7 @@ instead.
 `)
 }
 
-// confirmed wants the member's name, typed or given.
+// confirmed requires the member's name, from the flag or typed at the prompt.
 func confirmed(name, given string, in io.Reader, out io.Writer) error {
 	if given == "" {
 		fmt.Fprintf(out, "Type the member's name (%s) to go on: ", name)

@@ -36,7 +36,7 @@ const (
 	maxAnswer = 16 << 20
 )
 
-// remote is where the members are, and who one is towards them: from the Workload API of this machine, or from files.
+// remote holds the members' addresses and the source of the caller's SVID: the local Workload API or files.
 type remote struct {
 	members           []string
 	svid, key, bundle string
@@ -52,7 +52,8 @@ func (r *remote) flags(cmd *cobra.Command) {
 	f.StringVar(&r.as, "as", "", "with --member: which of your SPIFFE IDs, if the Workload API gives several (default the first)")
 }
 
-// of are the members to ask; none: this machine's own is to be asked by its socket. A socket that was named is meant.
+// members returns the remote members to ask, or nil to use the local socket. A named socket overrides
+// COUNTERSIGN_MEMBER.
 func (a *admin) members() []string {
 	if len(a.remote.members) > 0 {
 		return a.remote.members
@@ -63,11 +64,11 @@ func (a *admin) members() []string {
 	return nil
 }
 
-// identitySource is who one is, and whom one trusts.
+// identitySource holds the caller's SVID and trust bundle.
 type identitySource struct {
 	svid   *x509svid.SVID
 	bundle *x509bundle.Bundle
-	damage error // a root that the bundle's file may lack; nil: none
+	damage error // set if the bundle file has a damaged block, which may be a root
 }
 
 func (r *remote) source(ctx context.Context, socket string) (*identitySource, error) {
@@ -126,7 +127,8 @@ func fromFiles(cert, key, bundle string) (*identitySource, error) {
 	return &identitySource{svid, b, damage}, nil
 }
 
-// readPair reads a certificate and its key. Two that do not belong together are read again: somebody may be replacing them.
+// readPair reads a certificate and its key. It rereads a mismatched pair, because the files may be in the middle of a
+// renewal.
 func readPair(what string, read func() (certPEM, keyPEM []byte, err error)) (*x509svid.SVID, error) {
 	var first error
 	for range 2 {
@@ -139,7 +141,7 @@ func readPair(what string, read func() (certPEM, keyPEM []byte, err error)) (*x5
 			if err == nil {
 				return svid, nil
 			}
-			if damage != nil { // it may be the key's own certificate that is missing
+			if damage != nil { // the damaged block may be the key's certificate
 				err = fmt.Errorf("%v (%v)", err, damage)
 			}
 			err = fmt.Errorf("%w: %s: %v", identity.ErrInvalid, what, err)
@@ -186,19 +188,20 @@ func (r *remote) fromWorkloadAPI(ctx context.Context, socket string) (*identityS
 	return &identitySource{svid, b, nil}, nil
 }
 
-// workloadSocket finds the Workload API: as told, by the environment, or the first socket that is there.
-func workloadSocket(told string) (string, error) {
-	if told == "" {
-		told = os.Getenv("SPIFFE_ENDPOINT_SOCKET")
+// workloadSocket returns the Workload API address from the flag or the environment, or else the first default socket
+// that exists.
+func workloadSocket(explicit string) (string, error) {
+	if explicit == "" {
+		explicit = os.Getenv("SPIFFE_ENDPOINT_SOCKET")
 	}
-	if strings.HasPrefix(told, "/") {
-		told = "unix://" + told
+	if strings.HasPrefix(explicit, "/") {
+		explicit = "unix://" + explicit
 	}
-	if told != "" {
-		if err := workloadapi.ValidateAddress(told); err != nil {
-			return "", fmt.Errorf("%w: Workload API socket %q: %v: want unix:///PATH or tcp://IP:PORT", identity.ErrInvalid, told, err)
+	if explicit != "" {
+		if err := workloadapi.ValidateAddress(explicit); err != nil {
+			return "", fmt.Errorf("%w: Workload API socket %q: %v: want unix:///PATH or tcp://IP:PORT", identity.ErrInvalid, explicit, err)
 		}
-		return told, nil
+		return explicit, nil
 	}
 	candidates := []string{config.DefaultAgentSocket}
 	if dir, err := devDataDir(); err == nil {
@@ -212,7 +215,7 @@ func workloadSocket(told string) (string, error) {
 	return "", fmt.Errorf("%w: no agent is running here that could tell who you are: looked for %s; name its socket with --socket, or use --svid", identity.ErrUnavailable, strings.Join(candidates, " and "))
 }
 
-// tls shows the SVID, and wants a member of its own cluster.
+// tls returns a configuration that presents the SVID and accepts only members of the caller's own cluster.
 func (s *identitySource) tls() *tls.Config {
 	cert := &tls.Certificate{PrivateKey: s.svid.PrivateKey}
 	for _, c := range s.svid.Certificates {
@@ -234,13 +237,14 @@ func (s *identitySource) tls() *tls.Config {
 			if id.TrustDomain() != s.svid.ID.TrustDomain() || identity.RoleOf(id) != identity.RoleMember {
 				return fmt.Errorf("%w: the other side is %s, which is not a member of trust domain %s", identity.ErrUnauthenticated, id, s.svid.ID.TrustDomain().Name())
 			}
-			// A cluster below may sign any name, a member's too, and would be told what is meant for its superior.
+			// A downstream cluster can sign any name, even a member's, and must not receive requests meant for its
+			// upstream.
 			return identity.CheckSameCluster(chains, s.svid.Certificates)
 		},
 	}
 }
 
-// reach connects to the first member that answers, and says which that was.
+// reach connects to the first member that answers. The link records its address.
 func (a *admin) reach(ctx context.Context, servers []string) (*link, error) {
 	source, err := a.remote.source(ctx, a.socket)
 	if err != nil {
@@ -259,7 +263,7 @@ func (a *admin) reach(ctx context.Context, servers []string) (*link, error) {
 		}
 		l := &link{where: server, remote: true, who: source.svid.ID.String(), expires: source.svid.Certificates[0].NotAfter}
 		l.unused.Store(&first)
-		l.conn, err = l.failed.dial("passthrough:///"+server, insecure.NewCredentials(), // TLS is the dialer's: gRPC wants a protocol name of its own
+		l.conn, err = l.failed.dial("passthrough:///"+server, insecure.NewCredentials(), // the dialer does TLS, because gRPC would insist on its own ALPN protocol
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 			grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 				if c := l.unused.Swap(nil); c != nil {
@@ -299,17 +303,17 @@ type link struct {
 	conn   *grpc.ClientConn
 	where  string // its socket, or host:port
 	remote bool
-	who    string // one's own SPIFFE ID, where remote
-	// expires is when the SVID ends that the connection was made with, where remote.
+	who    string // the caller's SPIFFE ID, if remote
+	// expires is the expiry of the connection's SVID, if remote.
 	expires time.Time
 	failed  requestID
 	unused  atomic.Pointer[net.Conn] // until gRPC takes it
 }
 
-// Close hangs up.
+// Close closes the connection.
 func (l *link) Close() error {
 	err := l.conn.Close()
-	if c := l.unused.Swap(nil); c != nil { // a dialer of gRPC's may still be about to take it
+	if c := l.unused.Swap(nil); c != nil { // gRPC's dialer may take it concurrently
 		err = errors.Join(err, (*c).Close())
 	}
 	return err
@@ -332,7 +336,7 @@ func (a *admin) dial(ctx context.Context) (*link, error) {
 	return l, err
 }
 
-// explain words the error of a call.
+// explain translates a call's error for the operator and adds the request ID.
 func (l *link) explain(err error) error {
 	if err == nil {
 		return nil
@@ -340,13 +344,13 @@ func (l *link) explain(err error) error {
 	l.failed.mu.Lock()
 	id := l.failed.id
 	l.failed.mu.Unlock()
-	if err = l.unexplained(err); id == "" {
+	if err = l.translateError(err); id == "" {
 		return err
 	}
 	return fmt.Errorf("%w (request ID %s)", err, id)
 }
 
-func (l *link) unexplained(err error) error {
+func (l *link) translateError(err error) error {
 	if unimplemented(err) {
 		return fmt.Errorf("%w: the member at %s runs a version that cannot do this: upgrade it, or ask one that can (%v)", identity.ErrPrecondition, l.where, err)
 	}

@@ -129,7 +129,7 @@ func sealProgress(cmd *cobra.Command, a *admin, start func(context.Context, admi
 				return nil
 			}
 			late := ctx.Err()
-			if code := status.Code(err); code == codes.DeadlineExceeded || code == codes.Canceled { // which the member may say a moment before this context does
+			if code := status.Code(err); code == codes.DeadlineExceeded || code == codes.Canceled { // the member may report this just before ctx ends
 				late = cmp.Or(late, context.DeadlineExceeded)
 			}
 			if late != nil {

@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// trust is call for what changes authorities.
-func (a *admin) trust(cmd *cobra.Command, f func(context.Context, adminv1.TrustClient) error) error {
+// callTrust is like call, for the Trust service, which changes authorities.
+func (a *admin) callTrust(cmd *cobra.Command, f func(context.Context, adminv1.TrustClient) error) error {
 	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error { return f(ctx, adminv1.NewTrustClient(conn)) })
 }
 
@@ -28,15 +28,15 @@ func kindFlag(cmd *cobra.Command, kind *string, standard string) {
 	_ = cmd.RegisterFlagCompletionFunc("kind", cobra.FixedCompletions([]string{"x509", "jwt"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
-// durations are flags that count only if they were given.
-func given(cmd *cobra.Command, flag string, d time.Duration) *durationpb.Duration {
+// durationIfSet returns a duration flag's value, or nil if the flag was not given.
+func durationIfSet(cmd *cobra.Command, flag string, d time.Duration) *durationpb.Duration {
 	if !cmd.Flags().Changed(flag) {
 		return nil
 	}
 	return durationpb.New(d)
 }
 
-// trustCommands are the life of authorities.
+// trustCommands returns the commands that manage the life cycle of authorities.
 func trustCommands(a *admin) []*cobra.Command {
 	return []*cobra.Command{rotateCommand(a), rotationStatusCommand(a), rotationChangeCommand(a), rollbackCommand(a),
 		stepCommand(a, "prepare", "Make an authority that everyone trusts and that signs nothing yet", "",
@@ -66,7 +66,7 @@ An agent that is stopped is waited for, by name: until it is back, or for --ack-
   countersign bundle rotate --taint --ack-deadline 10m --watch
   countersign bundle rotate --dry-run`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req.AckDeadline, req.UseDeadline = given(cmd, "ack-deadline", ack), given(cmd, "use-deadline", use)
+			req.AckDeadline, req.UseDeadline = durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			return a.rotate(cmd, &req, watch)
 		},
 	}
@@ -80,10 +80,10 @@ An agent that is stopped is waited for, by name: until it is back, or for --ack-
 	return cmd
 }
 
-// rotate begins a rotation and, if told to, watches it.
+// rotate starts a rotation and optionally watches it.
 func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch bool) error {
 	var res *adminv1.Rotation
-	if err := a.trust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 		res, err = c.Rotate(ctx, req)
 		return err
 	}); err != nil {
@@ -109,7 +109,7 @@ func rotationStatusCommand(a *admin) *cobra.Command {
 				return a.watchRotation(cmd, kind)
 			}
 			var res *adminv1.RotationList
-			if err := a.trust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 				res, err = c.GetRotation(ctx, &adminv1.RotationRequest{Kind: kind})
 				return err
 			}); err != nil {
@@ -131,12 +131,12 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 		Example: `  countersign bundle change --ignore spiffe://example.org/countersign/agent/kube/prod/node-7
   countersign bundle change --kind jwt --ack-deadline 1h`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req.AckDeadline, req.UseDeadline = given(cmd, "ack-deadline", ack), given(cmd, "use-deadline", use)
+			req.AckDeadline, req.UseDeadline = durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			if len(req.Ignore) == 0 && req.AckDeadline == nil && req.UseDeadline == nil {
 				return fmt.Errorf("%w: say what to change: --ignore, --ack-deadline or --use-deadline", identity.ErrInvalid)
 			}
 			var res *adminv1.Rotation
-			if err := a.trust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 				res, err = c.ChangeRotation(ctx, &req)
 				return err
 			}); err != nil {
@@ -161,7 +161,7 @@ one is revoked once nothing live is under it. What is revoked cannot come back.`
 		Example: "  countersign bundle rollback\n  countersign bundle rollback --kind jwt --dry-run",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var res *adminv1.Rotation
-			if err := a.trust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 				res, err = c.Rollback(ctx, &req)
 				return err
 			}); err != nil {
@@ -211,7 +211,7 @@ says who. Without an ID it is the only authority that the step can be about.`,
 
 func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(adminv1.TrustClient) step) error {
 	var res *adminv1.AuthorityResponse
-	if err := a.trust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
+	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 		res, err = do(c)(ctx, req)
 		return err
 	}); err != nil {
@@ -227,7 +227,8 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 	})
 }
 
-// taintCommand is below bundle with the other steps, and below authority, where whoever knows of a compromise looks first.
+// taintCommand belongs to the bundle group with the other steps, and to the authority group, where an operator looks
+// first after a compromise.
 func taintCommand(a *admin, group string) *cobra.Command {
 	var req adminv1.AuthorityRequest
 	var use, ack time.Duration
@@ -259,7 +260,7 @@ is revoked, after an hour at the latest (--use-deadline).`,
 			}
 			return a.rotate(cmd, &adminv1.RotateRequest{
 				Kind: req.Kind, Compromised: active, Ignore: req.Ignore, DryRun: req.DryRun,
-				AckDeadline: given(cmd, "ack-deadline", ack), UseDeadline: given(cmd, "use-deadline", use),
+				AckDeadline: durationIfSet(cmd, "ack-deadline", ack), UseDeadline: durationIfSet(cmd, "use-deadline", use),
 			}, watch)
 		},
 	}
@@ -303,7 +304,8 @@ func (a *admin) completeAuthorities(cmd *cobra.Command, args []string, _ string)
 // watchPause is how long a watch waits before it connects again.
 const watchPause = time.Second
 
-// watchRotation shows how a rotation goes on until it has ended. The member that it asks may go: the rotation does not.
+// watchRotation shows a rotation's progress until it ends. It reconnects if the member goes down, because the rotation
+// continues.
 func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 	p := newRotationProgress(cmd.ErrOrStderr())
 	var last *adminv1.Rotation

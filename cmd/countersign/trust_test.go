@@ -63,7 +63,7 @@ func TestRotationPicture(t *testing.T) {
 		{&adminv1.Rotation{Phase: "activate", Gate: more}, []string{"prepare   [" + full + "] done", "activate  [" + strings.Repeat("#", 10) + strings.Repeat(".", 20) + "] 3 of 9", "revoke    [" + none + "] ",
 			"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away", "  waits for node-3: it is away", "  waits for node-4: it is away", "  and 1 more"}},
 	} {
-		if got := rotationPicture(c.r); strings.Join(got, "\n") != strings.Join(c.want, "\n") {
+		if got := rotationFrame(c.r); strings.Join(got, "\n") != strings.Join(c.want, "\n") {
 			t.Errorf("%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(c.want, "\n"))
 		}
 	}
@@ -120,7 +120,7 @@ func TestRotationTable(t *testing.T) {
 		}
 	}
 	for _, phase := range []identity.RotationPhase{identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke, identity.RotationDone, identity.RotationRolledBack} {
-		if phaseWords(string(phase)) == "?" {
+		if describePhase(string(phase)) == "?" {
 			t.Errorf("no words for the phase %s", phase)
 		}
 	}

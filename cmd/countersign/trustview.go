@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
-// printRotations shows how rotations stand.
+// printRotations prints the status of rotations.
 func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) error {
 	if a.out.String() != "table" {
 		return a.out.Print(cmd.OutOrStdout(), res, nil)
@@ -34,7 +34,7 @@ func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) er
 
 func rotationTable(r *adminv1.Rotation) cli.Table {
 	t := cli.Table{Rows: [][]string{
-		{"kind", r.Kind}, {"phase", r.Phase + " (" + phaseWords(r.Phase) + ")"}, {"new authority", orDash(r.NewAuthority)}, {"old authority", orDash(r.OldAuthority)},
+		{"kind", r.Kind}, {"phase", r.Phase + " (" + describePhase(r.Phase) + ")"}, {"new authority", orDash(r.NewAuthority)}, {"old authority", orDash(r.OldAuthority)},
 		{"why", r.Why}, {"started", timeCell(r.StartedAt)}, {"in this phase since", timeCell(r.PhaseAt)},
 	}}
 	add := func(name, value string) { t.Rows = append(t.Rows, []string{name, value}) }
@@ -66,7 +66,7 @@ func gateRows(g *adminv1.Gate) [][]string {
 		rows = append(rows, []string{"SVIDs under the old one", strconv.FormatUint(g.Svids, 10)})
 	}
 	for _, w := range g.Waiting {
-		rows = append(rows, []string{"waits for", waitingWords(w)})
+		rows = append(rows, []string{"waits for", describeWaiting(w)})
 	}
 	if g.More > 0 {
 		rows = append(rows, []string{"waits for", fmt.Sprintf("%d more", g.More)})
@@ -74,7 +74,7 @@ func gateRows(g *adminv1.Gate) [][]string {
 	return rows
 }
 
-func waitingWords(w *adminv1.Gate_Waiting) string {
+func describeWaiting(w *adminv1.Gate_Waiting) string {
 	s := w.Name + ": " + w.Because
 	if w.Until != nil {
 		s += " (until " + timeCell(w.Until) + ")"
@@ -82,7 +82,7 @@ func waitingWords(w *adminv1.Gate_Waiting) string {
 	return s
 }
 
-func phaseWords(phase string) string {
+func describePhase(phase string) string {
 	switch phase {
 	case "prepare":
 		return "the new authority is to be made"
@@ -98,12 +98,12 @@ func phaseWords(phase string) string {
 	return "?"
 }
 
-// rotationProgress shows a rotation: on a terminal a bar for the phase and the names that it waits for, elsewhere a line whenever
-// something changes.
+// rotationProgress displays a rotation. A terminal gets a bar per phase and the names that the rotation waits for.
+// Other outputs get a line per change.
 type rotationProgress struct {
 	w     io.Writer
 	bar   bool
-	lines int // of the last picture
+	lines int // height of the last frame
 	last  string
 }
 
@@ -112,7 +112,7 @@ func newRotationProgress(w io.Writer) *rotationProgress {
 	return &rotationProgress{w: w, bar: ok && isTerminal(f)}
 }
 
-// shownNames is how many names a picture has.
+// shownNames limits the names in a frame.
 const shownNames = 5
 
 func (p *rotationProgress) show(r *adminv1.Rotation) {
@@ -124,14 +124,14 @@ func (p *rotationProgress) show(r *adminv1.Rotation) {
 		return
 	}
 	p.erase()
-	picture := rotationPicture(r)
+	picture := rotationFrame(r)
 	for _, line := range picture {
 		fmt.Fprintln(p.w, line)
 	}
 	p.lines = len(picture)
 }
 
-// erase takes the last picture off the terminal.
+// erase removes the last frame from the terminal.
 func (p *rotationProgress) erase() {
 	if p.lines > 0 {
 		fmt.Fprintf(p.w, "\x1b[%dA\x1b[J", p.lines)
@@ -144,7 +144,7 @@ func (p *rotationProgress) note(line string) {
 	fmt.Fprintln(p.w, line)
 }
 
-// end leaves the last picture.
+// end leaves the last frame on the terminal.
 func (p *rotationProgress) end() { p.lines = 0 }
 
 func rotationLine(r *adminv1.Rotation) string {
@@ -155,7 +155,7 @@ func rotationLine(r *adminv1.Rotation) string {
 			line += fmt.Sprintf(", %d SVIDs under the old authority", g.Svids)
 		}
 		for _, w := range g.Waiting[:min(len(g.Waiting), shownNames)] {
-			line += "; waits for " + waitingWords(w)
+			line += "; waits for " + describeWaiting(w)
 		}
 		if more := len(g.Waiting) - shownNames + int(g.More); more > 0 {
 			line += fmt.Sprintf("; and %d more", more)
@@ -167,8 +167,8 @@ func rotationLine(r *adminv1.Rotation) string {
 	return line
 }
 
-// rotationPicture has a line for each phase, those that are over full.
-func rotationPicture(r *adminv1.Rotation) []string {
+// rotationFrame returns a bar for each phase. The bars of finished phases are full.
+func rotationFrame(r *adminv1.Rotation) []string {
 	const width = 30
 	var out []string
 	over := true
@@ -191,7 +191,7 @@ func rotationPicture(r *adminv1.Rotation) []string {
 	}
 	if g := r.Gate; g != nil {
 		for _, w := range g.Waiting[:min(len(g.Waiting), shownNames)] {
-			out = append(out, "  waits for "+waitingWords(w))
+			out = append(out, "  waits for "+describeWaiting(w))
 		}
 		if more := len(g.Waiting) - shownNames + int(g.More); more > 0 {
 			out = append(out, fmt.Sprintf("  and %d more", more))

@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// Asking adds whom a failed call asked, and, only where nobody listens on the socket, the question whether it runs: one that
-// runs and has no leader, say, would send the operator the wrong way. hint is what starts it, or empty.
+// Asking adds the server and its socket to the error of a failed call. It adds "is it running?" only if nothing listens
+// on the socket, because the question would mislead if the server merely has no leader. hint is the command that starts
+// the server, or empty.
 func Asking(what, socket, hint string, err error) error {
 	if strings.HasPrefix(socket, "tcp:") {
 		return fmt.Errorf("asking the %s at %s: %w", what, socket, err)

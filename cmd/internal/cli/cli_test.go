@@ -55,7 +55,7 @@ func output(t *testing.T, format string, v any, table Table) string {
 }
 
 func TestOutput(t *testing.T) {
-	// The YAML keeps the order of the fields, and texts that look like something else stay texts.
+	// The YAML keeps the order of the fields, and strings that look like other types stay strings.
 	e := &adminv1.Entry{Id: "7", SpiffeId: "spiffe://example.org/web", Selectors: []string{"k8s:ns:shop"}, X509Ttl: durationpb.New(90e9), Hint: "2026-01-02T03:04:05Z"}
 	table := Table{Header: []string{"ID", "SPIFFE ID"}, Rows: [][]string{{"7", "spiffe://example.org/web"}}}
 	for format, want := range map[string]string{

@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// wholeLists has every list flag of a program take all that it is given. The library's own take the first line of a value and drop the rest
-// without a word: of $(cat selectors) one selector, so that an entry matches more than was asked for.
+// wholeLists makes every list flag accept values of several lines. pflag silently drops all lines but the first, so
+// $(cat selectors) would yield one selector, and the entry would match more workloads than intended.
 func wholeLists(cmd *cobra.Command) {
 	whole := func(f *pflag.Flag) {
 		if list, ok := f.Value.(pflag.SliceValue); ok && f.Value.Type() == "stringSlice" {
@@ -28,7 +28,7 @@ func wholeLists(cmd *cobra.Command) {
 	}
 }
 
-// wholeList takes values separated by commas or line breaks. One that holds either is quoted, as in CSV.
+// wholeList parses values separated by commas or line breaks. A value that contains either is quoted, as in CSV.
 type wholeList struct {
 	pflag.Value
 	pflag.SliceValue

@@ -20,7 +20,7 @@ func TestWholeLists(t *testing.T) {
 		"lines":                {args: []string{"-s", "k8s:ns:web\nk8s:sa:web\n"}, want: []string{"k8s:ns:web", "k8s:sa:web"}},
 		"lines of Windows":     {args: []string{"-s", "a\r\n\r\nb,c\r\n", "-s", "d"}, want: []string{"a", "b", "c", "d"}},
 		"a quoted comma":       {args: []string{"-s", `"unix:path:/a,b"` + "\nc"}, want: []string{"unix:path:/a,b", "c"}},
-		"a quoted line break":  {args: []string{"-s", "\"a\nb\",c"}, want: []string{"a\nb", "c"}}, // whole, for who checks it
+		"a quoted line break":  {args: []string{"-s", "\"a\nb\",c"}, want: []string{"a\nb", "c"}}, // kept intact for later validation
 		"empty":                {args: []string{"-s", ""}},
 		"line breaks":          {args: []string{"-s", "\n\n"}, err: "nothing but line breaks"},
 		"a quote by itself":    {args: []string{"-s", "a\nb\"c"}, err: "separated by commas or line breaks"},

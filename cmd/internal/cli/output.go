@@ -1,4 +1,4 @@
-// Package cli is what both commands share towards a person: output formats, exit codes, logs and signals.
+// Package cli holds the user interface that both commands share: output formats, exit codes, logs and signals.
 package cli
 
 import (
@@ -45,7 +45,7 @@ func (o *Output) Set(format string) error {
 	return errors.New("want table, json or yaml")
 }
 
-// Table is a human answer: a header and rows.
+// Table is the human-readable form of an answer.
 type Table struct {
 	Header []string
 	Rows   [][]string
@@ -133,7 +133,7 @@ type Code struct {
 	Meaning string
 }
 
-// ExitCodes are all of them, for docs/CLI.md.
+// ExitCodes lists all exit codes, for docs/CLI.md.
 func ExitCodes() []Code {
 	return []Code{
 		{ExitOK, "done; of `cluster status` and `check`: all is well"},
@@ -185,8 +185,8 @@ func usage(c *cobra.Command, err error) error {
 	return fmt.Errorf("%w: %v: see %s --help", identity.ErrInvalid, err, c.CommandPath())
 }
 
-// strict makes every fault of the command line a usage error. Cobra by itself answers a mistyped subcommand with the
-// group's help and success, which a script takes for done.
+// strict makes every mistake in the command line a usage error. By default Cobra answers a mistyped subcommand with the
+// group's help and exit code 0, which a script would read as success.
 func strict(c *cobra.Command) {
 	if c.HasSubCommands() && !c.Runnable() {
 		c.Args, c.DisableFlagsInUseLine, c.SuggestionsMinimumDistance = cobra.ArbitraryArgs, true, 2
@@ -214,5 +214,5 @@ func strict(c *cobra.Command) {
 	}
 }
 
-// JSON reports whether machine-readable lines are wanted of a command that streams.
+// JSON reports whether a streaming command should print machine-readable lines.
 func (o *Output) JSON() bool { return o.format != "table" }

@@ -14,13 +14,13 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
-// Flags are those of the tests that write what they check.
+// Flags holds the test flags that make the checks write their files.
 type Flags struct {
 	Update             *bool
 	ManDir, ManVersion *string
 }
 
-// NewFlags defines them; a test's main package calls it once.
+// NewFlags defines the flags. A command's test package calls it once.
 func NewFlags() Flags {
 	return Flags{
 		Update:     flag.Bool("update", false, "write docs/CLI.md anew"),
@@ -31,7 +31,7 @@ func NewFlags() Flags {
 
 const cliPage = "../../docs/CLI.md" // from the folder of a command
 
-// CheckPage: docs/CLI.md says what the commands say of themselves.
+// CheckPage checks that docs/CLI.md matches the commands' help.
 func CheckPage(t *testing.T, root *cobra.Command, f Flags) {
 	t.Helper()
 	raw, err := os.ReadFile(cliPage)
@@ -60,7 +60,7 @@ func CheckPage(t *testing.T, root *cobra.Command, f Flags) {
 	}
 }
 
-// CheckMan writes the man pages, for make man into its folder.
+// CheckMan generates the man pages. For make man it writes them to the requested folder.
 func CheckMan(t *testing.T, root *cobra.Command, f Flags) {
 	t.Helper()
 	dir := *f.ManDir
@@ -78,8 +78,8 @@ func CheckMan(t *testing.T, root *cobra.Command, f Flags) {
 	}
 }
 
-// CheckWhole: what every command that does something must have. There are at least so many, and those of printNothing, by their paths, run
-// until they are interrupted, or say all by their exit codes.
+// CheckWhole checks that every runnable command is complete, and that there are no fewer than least. printNothing lists
+// the paths of commands that need no output format, because they run until interrupted or answer by their exit code.
 func CheckWhole(t *testing.T, root *cobra.Command, least int, printNothing ...string) {
 	t.Helper()
 	leaves := Leaves(root)
@@ -91,7 +91,7 @@ func CheckWhole(t *testing.T, root *cobra.Command, least int, printNothing ...st
 		if c.Short == "" || c.Example == "" || c.Args == nil || c.RunE == nil {
 			t.Errorf("%s: Short %q, Example %q, Args %t, RunE %t", path, c.Short, c.Example, c.Args != nil, c.RunE != nil)
 		}
-		c.InheritedFlags() // merges what parents have into c.Flags
+		c.InheritedFlags() // merges the parents' flags into c.Flags
 		has := c.Flags().Lookup("output") != nil
 		if prints := !slices.Contains(printNothing, path); prints != has {
 			t.Errorf("%s: it has -o: %t", path, has)

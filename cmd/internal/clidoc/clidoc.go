@@ -1,5 +1,5 @@
-// Package clidoc writes a command tree down: as a part of docs/CLI.md, and as man pages. Only tests and the makefile use it, so that
-// neither binary carries it.
+// Package clidoc renders a command tree as a chapter of docs/CLI.md and as man pages. Only tests and the makefile use
+// it, so neither binary links it.
 package clidoc
 
 import (
@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Leaves are the commands that do something, in order, but those that cobra adds.
+// Leaves returns the runnable commands in order, except those that Cobra adds.
 func Leaves(root *cobra.Command) (out []*cobra.Command) {
 	for _, c := range root.Commands() {
 		switch {
@@ -28,10 +28,10 @@ func Leaves(root *cobra.Command) (out []*cobra.Command) {
 	return out
 }
 
-// commonTo is how many commands must have a flag from above them, in the same words, for it to be written down once.
+// commonTo is how many commands must inherit an identical flag for it to be documented only once.
 const commonTo = 4
 
-// Markdown is the tree as a chapter: flags that many commands share first, then each command.
+// Markdown renders the tree as a chapter: first the common flags, then each command.
 func Markdown(root *cobra.Command) string {
 	var b strings.Builder
 	leaves := Leaves(root)
@@ -56,7 +56,7 @@ func Markdown(root *cobra.Command) string {
 		b.WriteString(row(flags[l]))
 	}
 	for _, c := range leaves {
-		c.InheritedFlags() // merges what parents have into c.Flags
+		c.InheritedFlags() // merges the parents' flags into c.Flags
 		fmt.Fprintf(&b, "\n### %s\n\n    %s\n\n%s\n", c.CommandPath(), c.UseLine(), sentence(cmp.Or(c.Long, c.Short)))
 		var own []string
 		c.Flags().VisitAll(func(f *pflag.Flag) {
@@ -113,7 +113,7 @@ func indent(s string) string {
 	return strings.Join(lines, "\n")
 }
 
-// Replace puts a chapter into its place in a page: between the marks that name it.
+// Replace replaces the text between a page's markers for name with chapter.
 func Replace(page, name, chapter string) (string, error) {
 	begin, end := "<!-- begin "+name+" -->\n", "<!-- end "+name+" -->\n"
 	head, rest, ok := strings.Cut(page, begin)

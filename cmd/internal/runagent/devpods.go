@@ -16,9 +16,9 @@ import (
 // devPodVariable names, in a process's environment, the token of the pod that it plays.
 const devPodVariable = "COUNTERSIGN_DEV_POD="
 
-// devPods lets processes play pods where there is no kubelet: a caller is the pod whose token its environment names, if that
-// token lies in dir. The token is still verified by the members as any other is. It proves nothing about the caller, which is why
-// the flag that leads here says insecure.
+// devPods lets processes act as pods without a kubelet. A caller counts as the pod whose token its environment names,
+// if that token is in dir. The members still verify the token, but it proves nothing about the caller, so the flag is
+// named insecure.
 func devPods(dir string) func(*attestor.Peer) (attestor.Place, error) {
 	return func(p *attestor.Peer) (attestor.Place, error) {
 		environ, err := input.ReadFile(fmt.Sprintf("/proc/%d/environ", p.PID()), 1<<20)
@@ -43,7 +43,7 @@ func devPods(dir string) func(*attestor.Peer) (attestor.Place, error) {
 	}
 }
 
-// podUID reads, without believing it, which pod a token is bound to: without a kubelet there is no cgroup to tell.
+// podUID reads the pod's UID from a token without verifying it. Without a kubelet, no cgroup names the pod.
 func podUID(path string) (string, error) {
 	token, err := input.ReadFile(path, identity.MaxTokenBytes)
 	if err != nil {

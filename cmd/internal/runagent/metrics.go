@@ -33,7 +33,7 @@ func metricsTable() []metrics.Def {
 	}
 }
 
-// newMetrics tells of the agent and, if there is one, of the CSI driver.
+// newMetrics exports the metrics of the agent and of the optional CSI driver.
 func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func() error, log *slog.Logger) (*metrics.Metrics, error) {
 	return metrics.New(version, metricsTable(), func(set metrics.Sink) {
 		s := a.Status()

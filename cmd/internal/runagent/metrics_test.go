@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/agent"
 )
 
-// An agent that has no member yet tells that.
+// The metrics show that an agent has not reached a member yet.
 func TestMetricsBeforeReady(t *testing.T) {
 	a, err := agent.New(agent.Config{
 		Servers: []string{"member.test:1"}, Pin: "sha256:" + strings.Repeat("0", 64), Credential: agent.JoinToken(strings.Repeat("0", 32)),
@@ -44,7 +44,7 @@ func TestMetricsBeforeReady(t *testing.T) {
 	}
 }
 
-// Operators find every metric, and each that they find is there.
+// The documentation lists exactly the metrics that exist.
 func TestMetricsPage(t *testing.T) {
 	raw, err := os.ReadFile("../../../docs/OPERATIONS.md")
 	if err != nil {

@@ -18,7 +18,8 @@ const (
 	maxProgramsFile   = 16 << 20
 )
 
-// programsFile keeps what attested processes run over a restart of the agent, beside the SVIDs: see attestor.Programs.
+// programsFile stores the executables of attested processes beside the SVIDs, so that they survive a restart of the
+// agent. See attestor.Programs.
 type programsFile struct {
 	path string // empty: nothing is kept
 	of   *attestor.Attestor
@@ -26,7 +27,8 @@ type programsFile struct {
 	last []byte // as written
 }
 
-// openPrograms takes up what the last process of the agent knew. Without it workloads are only attested anew, so nothing here is an error.
+// openPrograms loads the file of the previous agent process. It never fails: without the file, workloads are simply
+// attested again.
 func openPrograms(stateDir string, of *attestor.Attestor, log *slog.Logger) *programsFile {
 	f := &programsFile{of: of, log: log}
 	if stateDir == "" {
@@ -43,7 +45,7 @@ func openPrograms(stateDir string, of *attestor.Attestor, log *slog.Logger) *pro
 	return f
 }
 
-// run writes what has changed, each minute and at the end.
+// run saves changes every minute and at shutdown.
 func (f *programsFile) run(ctx context.Context) error {
 	if f.path == "" {
 		return nil

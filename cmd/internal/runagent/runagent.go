@@ -26,7 +26,7 @@ import (
 	"countersign.io/countersign/workloadapi/csi"
 )
 
-// Options are what the file does not say.
+// Options are the settings that do not come from the configuration file.
 type Options struct {
 	Version string
 	Log     *slog.Logger
@@ -36,7 +36,8 @@ type Options struct {
 	Ready func()
 }
 
-// Run is a node agent until ctx ends: identities from the members, the Workload API on a socket, health.
+// Run runs a node agent until ctx ends. It gets identities from the members, and serves the Workload API and the health
+// port.
 func Run(ctx context.Context, c *config.Agent, o Options) error {
 	conf, err := agentConfig(c, o)
 	if err != nil {
@@ -133,7 +134,7 @@ func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
 		return conf, joinToken(&conf, c)
 	case c.Attest.Kube != nil:
 		path := c.Attest.Kube.TokenPath
-		// The kubelet's file may be readable by the pod's group: its mode is the pod's own affair.
+		// The kubelet's file may be readable by the pod's group, so its mode is not checked.
 		conf.Credential = agent.KubeToken(c.Attest.Kube.Cluster, func() ([]byte, error) { return input.ReadFile(path, identity.MaxTokenBytes) })
 	default:
 		x := c.Attest.X509Pop
@@ -143,8 +144,8 @@ func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
 	return conf, nil
 }
 
-// joinToken takes addresses and pin from the token where the file names none. An agent that has its lasting key on record
-// does not need the token any more; it takes up one that is put there later.
+// joinToken takes the addresses and the pin from the token if the configuration has none. An agent whose lasting key is
+// registered no longer needs the token, but uses one that is supplied later.
 func joinToken(conf *agent.Config, c *config.Agent) error {
 	read := func() (node.Token, error) {
 		t, err := readToken(c.Attest.JoinTokenFile)
@@ -168,7 +169,7 @@ func joinToken(conf *agent.Config, c *config.Agent) error {
 	}
 	conf.Credential = agent.JoinTokens(func() (node.Token, error) {
 		t, err := read()
-		if err != nil && last.Secret != "" { // the file is gone, or is being written: what it had may still be good
+		if err != nil && last.Secret != "" { // the file is missing or half written, and the previous token may still be valid
 			return last, nil
 		}
 		last = t

@@ -77,7 +77,7 @@ func TestJoinTokenFile(t *testing.T) {
 	if err != nil || conf.Servers[0] != "ca-1.example.org:8443" || conf.Pin != pin || conf.Credential == nil || conf.StateDir != "" || conf.TrustDomain.Name() != "example.org" {
 		t.Errorf("%+v, %v", conf, err)
 	}
-	// What the file says goes before what the token says.
+	// The configuration overrides the token.
 	conf, err = agentConfig(&config.Agent{Servers: []string{"other:1"}, CAPin: "sha256:00", StateDir: "/run/x", Attest: config.AgentAttest{JoinTokenFile: good}}, Options{})
 	if err != nil || len(conf.Servers) != 1 || conf.Servers[0] != "other:1" || conf.Pin != "sha256:00" || conf.StateDir != "/run/x" {
 		t.Errorf("%+v, %v", conf, err)

@@ -18,13 +18,13 @@ import (
 	"countersign.io/countersign/workloadapi"
 )
 
-// Sidecar is what a pod's own agent is told by flags.
+// Sidecar holds the flags of an agent that runs inside a pod.
 type Sidecar struct {
 	Servers     []string // host:port of members
 	TrustDomain string
 	CAPin       string // or BundleFile
 	BundleFile  string
-	TokenPath   string // of this pod's token, as the kubelet keeps it
+	TokenPath   string // the pod's token, which the kubelet renews
 	Socket      string // in a volume of this pod
 	Health      string // host:port
 	KeyType     string
@@ -33,7 +33,8 @@ type Sidecar struct {
 	Ready       func() // nil, or called once the socket is open
 }
 
-// RunSidecar serves the Workload API to one pod, from inside of it, until ctx ends. Whoever reaches the socket is the pod.
+// RunSidecar serves the Workload API inside one pod until ctx ends. Every process that can reach the socket gets the
+// pod's identity.
 func RunSidecar(ctx context.Context, c Sidecar) error {
 	token := func() ([]byte, error) { return input.ReadFile(c.TokenPath, identity.MaxTokenBytes) }
 	conf, err := c.agentConfig()
@@ -48,7 +49,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	key := attestor.VolumeKey("", c.Socket)
 	pod := func(context.Context) (*attestor.Workload, error) {
 		raw, err := token()
-		if err != nil { // what is held is served all the same
+		if err != nil { // the SVIDs in memory are still served
 			c.Log.Warn("cannot read the pod's token", "path", c.TokenPath, "error", err)
 		}
 		return &attestor.Workload{Key: key, Evidence: identity.Evidence{Token: raw}}, nil

@@ -150,7 +150,7 @@ func TestLasting(t *testing.T) {
 		return s.svid.Certificates[0].SerialNumber.Text(16)
 	}
 	first := renew()
-	l := newLasting(&admin{remote: remote{members: []string{one.address, two.address}, svid: dir}, timeout: 20 * time.Second}, slog.New(slog.DiscardHandler))
+	l := newRenewingConn(&admin{remote: remote{members: []string{one.address, two.address}, svid: dir}, timeout: 20 * time.Second}, slog.New(slog.DiscardHandler))
 	defer l.Close()
 	var mu sync.Mutex
 	now := time.Now()
@@ -250,7 +250,7 @@ func TestLasting(t *testing.T) {
 	if n := two.connections(); n != before {
 		t.Errorf("%d connections more for calls that were denied", n-before)
 	}
-	later(deniedAgain)
+	later(renewDeniedAfter)
 	fails("no admin for long", identity.ErrDenied)
 	two.set(nil, nil, nil)
 	answers("an admin by now", "two "+fourth)
@@ -266,7 +266,7 @@ func TestLasting(t *testing.T) {
 func TestLastingBegins(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	m := startAskedMember(t, d, "one", "127.0.0.1:0")
-	l := newLasting(&admin{remote: remote{members: []string{m.address}, svid: d.write(t, d.svid(t, "/edge/controller"), d.root)}, timeout: time.Minute}, slog.New(slog.DiscardHandler))
+	l := newRenewingConn(&admin{remote: remote{members: []string{m.address}, svid: d.write(t, d.svid(t, "/edge/controller"), d.root)}, timeout: time.Minute}, slog.New(slog.DiscardHandler))
 	defer l.Close()
 	var all sync.WaitGroup
 	for range 20 {
@@ -291,12 +291,12 @@ func TestLastingBegins(t *testing.T) {
 		used  bool
 		want  bool
 	}{"new": {0, false, true}, "with its first call": {1, true, true}, "ended": {0, true, false}} {
-		if got := (&lastingLink{link: &link{conn: conn}, calls: row.calls, used: row.used}).alive(); got != row.want {
+		if got := (&countedLink{link: &link{conn: conn}, calls: row.calls, used: row.used}).alive(); got != row.want {
 			t.Errorf("%s: alive %v", what, got)
 		}
 	}
 	conn.Close()
-	if (&lastingLink{link: &link{conn: conn}, calls: 1, used: true}).alive() {
+	if (&countedLink{link: &link{conn: conn}, calls: 1, used: true}).alive() {
 		t.Error("a connection that is closed is alive")
 	}
 }
@@ -327,7 +327,7 @@ func TestLastingErrors(t *testing.T) {
 	dir := d.write(t, d.svid(t, "/edge/controller"), d.root)
 	cert := filepath.Join(dir, "svid.pem")
 	var log bytes.Buffer
-	l := newLasting(&admin{remote: remote{members: []string{m.address}, svid: dir}, timeout: time.Minute}, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
+	l := newRenewingConn(&admin{remote: remote{members: []string{m.address}, svid: dir}, timeout: time.Minute}, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	defer l.Close()
 	ask := func() error {
 		_, err := adminv1.NewAdminClient(l).Status(t.Context(), &adminv1.Empty{})
