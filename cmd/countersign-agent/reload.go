@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
@@ -93,14 +94,7 @@ func (r *reload) changed(ctx context.Context, first bool) {
 }
 
 func (r *reload) retrySignal(ctx context.Context) {
-	t := time.NewTicker(r.every)
-	defer t.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-t.C:
-		}
+	for retry.Sleep(ctx, r.every) {
 		if r.sendSignal() == nil {
 			r.logf("sent %s", r.signal)
 			return

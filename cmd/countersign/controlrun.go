@@ -99,7 +99,8 @@ func startController(ctx context.Context, cfg controller.Config, check func(cont
 // agent or the API server. It logs the error whenever that changes.
 func untilReached(ctx context.Context, log *slog.Logger, lacking string, f func() error) error {
 	logged := ""
-	for wait := controlRetryFirst; ; wait = min(2*wait, controlRetryMost) {
+	backoff := retry.Backoff{Min: controlRetryFirst, Max: controlRetryMost}
+	for {
 		err := f()
 		if !errors.Is(err, identity.ErrUnavailable) || ctx.Err() != nil {
 			return err
@@ -108,7 +109,7 @@ func untilReached(ctx context.Context, log *slog.Logger, lacking string, f func(
 			log.Warn(lacking+"; trying again", "error", err)
 			logged = text
 		}
-		if !retry.Sleep(ctx, wait) {
+		if !backoff.Wait(ctx) {
 			return err
 		}
 	}

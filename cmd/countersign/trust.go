@@ -15,6 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 )
 
 // callTrust is like call, for the Trust service, which changes authorities.
@@ -340,10 +341,8 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 			return err
 		}
 		p.note("the member that is asked went away: the rotation goes on; asking again")
-		select {
-		case <-cmd.Context().Done():
+		if !retry.Sleep(cmd.Context(), watchPause) {
 			return cmd.Context().Err()
-		case <-time.After(watchPause):
 		}
 	}
 }
