@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/internal/input"
 )
 
-// rootPEM is a root that began ten years ago and has so much left.
+// rootPEM returns a ten-year-old root that expires after left.
 func rootPEM(t *testing.T, name string, left time.Duration) string {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -36,7 +36,7 @@ func rootPEM(t *testing.T, name string, left time.Duration) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
 }
 
-// A damaged block, over which Go passes in silence, stops no member that has had it for long, and is told of; a command that puts the file on record refuses it.
+// Go silently skips a damaged PEM block. A member still starts with such a file and logs a warning, but a command that would store the file refuses it.
 func TestDamagedCertificates(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "roots.pem")
 	root := rootPEM(t, "one", 10000*time.Hour)

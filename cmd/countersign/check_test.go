@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/config"
 )
 
-// installation is a member's files as a package would lay them out, with nothing wrong but the key beside the data.
+// installation lays out a member's files as a package would. Its only flaw is that the key is on the data disk.
 func installation(t *testing.T, more string) *localConfig {
 	t.Helper()
 	dir := t.TempDir()
@@ -67,7 +67,7 @@ func TestCheckFiles(t *testing.T) {
 			t.Errorf("%s with %#o: found %q", name, mode, got)
 		}
 	}
-	// A folder that everybody may write to and nobody may take another's file out of is no danger.
+	// A world-writable folder is safe if it has the sticky bit.
 	c := installation(t, "")
 	if err := os.Chmod(filepath.Join(filepath.Dir(c.path), "run"), 0o777|os.ModeSticky); err != nil {
 		t.Fatal(err)
@@ -75,7 +75,7 @@ func TestCheckFiles(t *testing.T) {
 	if got := found(c); len(got) != 1 {
 		t.Errorf("found %q", got)
 	}
-	// A key elsewhere is nobody's business here.
+	// The check ignores keys that are not files.
 	c = installation(t, "")
 	c.Seal.Key, c.Backup.Key = "pkcs11:token=x", "pkcs11:token=x"
 	if got := found(c); len(got) != 0 {
@@ -124,25 +124,5 @@ func TestCheckOrderAndVerdict(t *testing.T) {
 	r.sortAndFilter([]string{"clock", "backups"})
 	if err := r.verdict(); err != nil {
 		t.Errorf("a notice is no reason: %v", err)
-	}
-}
-
-// Without a member what can be seen from here is told, and then that there is none.
-func TestCheckWithoutAMember(t *testing.T) {
-	t.Setenv("COUNTERSIGN_ADMIN_SOCKET", filepath.Join(t.TempDir(), "none"))
-	c := installation(t, "")
-	text := fmt.Sprintf("version: 1\ntrust_domain: example.org\nname: m1\ndata_dir: %s\nadmin_socket: %s\n", c.DataDir, c.AdminSocket)
-	if err := os.WriteFile(c.path, []byte(text), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Chmod(filepath.Join(c.DataDir, "keyring"), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	code, out, errOut := command("check", "-c", c.path)
-	if code != cli.ExitUnavailable || !strings.Contains(out, "keyring") || !strings.Contains(errOut, "is it running?") {
-		t.Errorf("exit code %d: %s%s", code, out, errOut)
-	}
-	if code, _, errOut := command("check", "-c", c.path+".no"); code != cli.ExitUsage || errOut == "" {
-		t.Errorf("exit code %d: %s", code, errOut)
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// examined is what check finds in the certificates of an installation once its files have these contents.
+// examined writes the files and returns the findings about the installation's certificates.
 func examined(t *testing.T, c *localConfig, files map[string]string) *checkReport {
 	t.Helper()
 	for path, content := range files {
@@ -59,7 +59,7 @@ func TestCheckCertificates(t *testing.T) {
 	}
 }
 
-// What a member shows to others, and knows them by, is told before it ends: else the first to say so is who refuses it.
+// The check warns before a member's certificate or trusted roots expire. Otherwise a refused connection would be the first sign.
 func TestCheckEnds(t *testing.T) {
 	const day = 24 * time.Hour
 	fresh, old, gone := rootPEM(t, "fresh", 3650*day), rootPEM(t, "old", 20*day), rootPEM(t, "gone", -day)

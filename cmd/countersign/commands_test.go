@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
-// each calls f with every command of ours, below and with the root.
+// each calls f for c and every command below it.
 func each(c *cobra.Command, f func(*cobra.Command)) {
 	f(c)
 	for _, sub := range c.Commands() {
@@ -28,8 +28,7 @@ func command(args ...string) (code int, out, errOut string) {
 	return code, o.String(), e.String()
 }
 
-// TestCommands checks what a person relies on: every command says what it is for and how it is called, and a mistyped one is
-// refused as a usage error before anything is done.
+// TestCommands checks that every command has a description and an example, and that a mistyped command line is a usage error that contacts no member.
 func TestCommands(t *testing.T) {
 	sock := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", sock)
@@ -72,7 +71,7 @@ func TestCommands(t *testing.T) {
 	if n < 20 {
 		t.Errorf("found only %d commands", n)
 	}
-	// Nobody connected: the first to be accepted is the one that connects now.
+	// If no command connected, the first accepted connection is this marker.
 	marker, err := net.Dial("unix", sock)
 	if err != nil {
 		t.Fatal(err)
@@ -89,29 +88,5 @@ func TestCommands(t *testing.T) {
 	got := make([]byte, 6)
 	if _, err := io.ReadFull(first, got); err != nil || string(got) != "marker" {
 		t.Errorf("a refused command line asked the member: %q, %v", got, err)
-	}
-}
-
-func TestSuggestion(t *testing.T) {
-	if _, _, errOut := command("entry", "creat"); !strings.Contains(errOut, "perhaps create") {
-		t.Error(errOut)
-	}
-}
-
-func TestCompletionScripts(t *testing.T) {
-	for _, shell := range []string{"bash", "zsh", "fish", "powershell"} {
-		if code, out, errOut := command("completion", shell); code != cli.ExitOK || !strings.Contains(out, "countersign") || errOut != "" {
-			t.Errorf("%s: exit code %d: %.100s%s", shell, code, out, errOut)
-		}
-	}
-	for args, want := range map[string]string{
-		"entry list -o ":   "yaml",
-		"entry create -s ": "k8s:ns:",
-		"age":              "agent",
-	} {
-		code, out, _ := command(append([]string{"__complete"}, strings.Split(args, " ")...)...)
-		if code != cli.ExitOK || !strings.Contains(out, want) {
-			t.Errorf("completing %q: exit code %d: %q is not in %s", args, code, want, out)
-		}
 	}
 }

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// controlStart is all that a controller has to ask before it works. What is to be asked next fails with the first of its faults.
+// controlStart fakes the calls that a controller makes at startup. Each call fails with the next of its queued faults.
 type controlStart struct {
 	adminv1.AdminClient
 	faults map[string][]error
@@ -63,8 +63,7 @@ func (s *controlStart) start(ctx context.Context, cluster string) (log string, e
 	return out.String(), err
 }
 
-// TestControllerWaits: whoever cannot be asked at the start is asked again, with a growing pause, and what is waited for is said once. What
-// waiting does not mend ends it.
+// TestControllerWaits checks that the controller retries an unavailable service with backoff, logs each reason once, and stops on a permanent error.
 func TestControllerWaits(t *testing.T) {
 	away, other := fmt.Errorf("%w: nobody is there", identity.ErrUnavailable), fmt.Errorf("%w: no leader", identity.ErrUnavailable)
 	for what, says := range map[string]string{"status": "no member can be asked", "list": "whether this is the API server", "same": "whether this is the API server", "run": "the API server cannot be asked"} {
@@ -88,7 +87,7 @@ func TestControllerWaits(t *testing.T) {
 						t.Errorf("%v: %v", end, err)
 					}
 				}
-				// Told to end while it waits.
+				// The context ends during a wait.
 				ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
 				defer cancel()
 				s = &controlStart{faults: map[string][]error{what: {away, away, away, away, away, away, away, away, away, away}}}

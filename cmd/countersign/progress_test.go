@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// lines is a writer that tells of each write.
+// lines is a writer that signals each write.
 type lines struct {
 	mu  sync.Mutex
 	all strings.Builder

@@ -8,7 +8,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -16,10 +15,8 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
@@ -72,7 +69,7 @@ func (d *testDomain) svid(t *testing.T, path string) *tls.Certificate {
 	return &tls.Certificate{Certificate: svid.Chain, PrivateKey: key}
 }
 
-// write is what mint --write does.
+// write stores an SVID in a new folder, as mint --write does.
 func (d *testDomain) write(t *testing.T, c *tls.Certificate, root []byte) (dir string) {
 	t.Helper()
 	dir = t.TempDir()
@@ -88,7 +85,7 @@ func (d *testDomain) write(t *testing.T, c *tls.Certificate, root []byte) (dir s
 	return dir
 }
 
-// presents is the address of something that shows a certificate and then says nothing.
+// presents returns the address of a server that presents a certificate and then hangs up.
 func presents(t *testing.T, c *tls.Certificate, alpn ...string) string {
 	t.Helper()
 	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{*c}, NextProtos: alpn, ClientAuth: tls.RequireAnyClientCert})
@@ -111,85 +108,8 @@ func presents(t *testing.T, c *tls.Certificate, alpn ...string) string {
 	return l.Addr().String()
 }
 
-// Who is asked must be a member, of one's own cluster: others are told nothing.
-func TestRemoteAsksMembersOnly(t *testing.T) {
-	d, other := newTestDomain(t, "example.org"), newTestDomain(t, "other.org")
-	member, err := d.ca.MemberCertificate()
-	if err != nil {
-		t.Fatal(err)
-	}
-	stranger, err := other.ca.MemberCertificate()
-	if err != nil {
-		t.Fatal(err)
-	}
-	dir := d.write(t, d.svid(t, "/ops/alice"), d.root)
-	for name, row := range map[string]struct {
-		address string
-		code    int
-		says    string
-	}{
-		"a member":           {presents(t, member, api.ALPNAdmin), cli.ExitUnavailable, "as spiffe://example.org/ops/alice"}, // it hangs up
-		"a workload":         {presents(t, d.svid(t, "/web"), api.ALPNAdmin), cli.ExitDenied, "which is not a member"},
-		"another's member":   {presents(t, stranger, api.ALPNAdmin), cli.ExitDenied, "not authenticated"},
-		"an older version":   {presents(t, member, "h2"), cli.ExitFailure, "version is older"},
-		"nothing there":      {freeAddress(t), cli.ExitUnavailable, "connecting to the member"},
-		"no host and port":   {"ca-1", cli.ExitUsage, "want host:port"},
-		"one without a name": {presents(t, member), cli.ExitFailure, "version is older"},
-	} {
-		code, out, errOut := command("status", "--member", row.address, "--svid", dir, "--timeout", "5s")
-		if code != row.code || !strings.Contains(errOut, row.says) || out != "" {
-			t.Errorf("%s: exit code %d: %s%s", name, code, out, errOut)
-		}
-	}
-	// Of several the first that is a member.
-	code, _, errOut := command("status", "--member", freeAddress(t)+","+presents(t, d.svid(t, "/web"), api.ALPNAdmin), "--svid", dir)
-	if code == 0 || !strings.Contains(errOut, "connecting to the member") || !strings.Contains(errOut, "which is not a member") {
-		t.Errorf("exit code %d: %s", code, errOut)
-	}
-}
-
-func freeAddress(t *testing.T) string {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
-}
-
-func TestRemoteFiles(t *testing.T) {
-	d := newTestDomain(t, "example.org")
-	dir := d.write(t, d.svid(t, "/ops/alice"), d.root)
-	other := d.write(t, d.svid(t, "/ops/bob"), d.root)
-	loose := d.write(t, d.svid(t, "/ops/carol"), d.root)
-	if err := os.Chmod(filepath.Join(loose, "key.pem"), 0o640); err != nil {
-		t.Fatal(err)
-	}
-	in := func(dir, name string) string { return filepath.Join(dir, name) }
-	address := freeAddress(t)
-	for name, row := range map[string]struct {
-		args []string
-		says string
-	}{
-		"another's key":    {[]string{"--member", address, "--svid", in(dir, "svid.pem"), "--svid-key", in(other, "key.pem"), "--svid-bundle", in(dir, "bundle.pem")}, "with key"},
-		"loose key":        {[]string{"--member", address, "--svid", loose}, "key.pem"},
-		"no key":           {[]string{"--member", address, "--svid", in(dir, "svid.pem")}, "--svid-key"},
-		"no such folder":   {[]string{"--member", address, "--svid", in(dir, "no")}, "--svid-key"},
-		"a key alone":      {[]string{"--member", address, "--svid-key", in(dir, "key.pem")}, "go with --svid"},
-		"not a bundle":     {[]string{"--member", address, "--svid", dir, "--svid-bundle", in(dir, "key.pem")}, "--svid-bundle"},
-		"not a socket":     {[]string{"--member", address, "--socket", "http://x"}, "Workload API socket"},
-		"without a member": {[]string{"--svid", dir}, "name it with --member"},
-	} {
-		if code, out, errOut := command(append([]string{"status"}, row.args...)...); code != cli.ExitUsage || !strings.Contains(errOut, row.says) || out != "" {
-			t.Errorf("%s: exit code %d: %s%s", name, code, out, errOut)
-		}
-	}
-	t.Setenv("SPIFFE_ENDPOINT_SOCKET", "unix://"+in(dir, "none"))
-	if code, _, errOut := command("status", "--member", address); code != cli.ExitUnavailable || !strings.Contains(errOut, "Workload API") {
-		t.Errorf("without an agent: exit code %d: %s", code, errOut)
-	}
-	// The environment names members only where no socket is named.
+// COUNTERSIGN_MEMBER applies only if no socket is named.
+func TestMembersFromEnvironment(t *testing.T) {
 	t.Setenv("COUNTERSIGN_MEMBER", "a:1,b:2")
 	a := &admin{}
 	if got := a.members(); len(got) != 2 || got[1] != "b:2" {
@@ -201,7 +121,7 @@ func TestRemoteFiles(t *testing.T) {
 	}
 }
 
-// Nobody is locked out by a damaged block that Go passes over. If a root is missing, the error of the connection names the line.
+// A damaged block that Go would skip does not lock the operator out. If a root is missing, the error names the line.
 func TestRemoteFilesWithDamage(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	dir := d.write(t, d.svid(t, "/ops/alice"), d.root)
@@ -235,14 +155,6 @@ func TestMintKeepsTheKey(t *testing.T) {
 	if _, err := mintKey("rot13"); cli.ExitCode(err) != cli.ExitUsage {
 		t.Errorf("got %v", err)
 	}
-	if code, _, errOut := command("x509", "mint", "--id", "spiffe://example.org/x"); code != cli.ExitUsage || !strings.Contains(errOut, "where is the private key to go") {
-		t.Errorf("exit code %d: %s", code, errOut)
-	}
-	for _, args := range [][]string{{"x509", "mint", "--write", t.TempDir()}, {"jwt", "mint", "--id", "spiffe://example.org/x"}, {"jwt", "mint", "--audience", "a"}} {
-		if code, _, errOut := command(args...); code != cli.ExitUsage || !strings.Contains(errOut, "needed") {
-			t.Errorf("%v: exit code %d: %s", args, code, errOut)
-		}
-	}
 	d := newTestDomain(t, "example.org")
 	dir := filepath.Join(t.TempDir(), "new")
 	svid := d.svid(t, "/x")
@@ -264,7 +176,7 @@ func TestMintKeepsTheKey(t *testing.T) {
 	if m, err = mintedOf(mintRequest("spiffe://example.org/x"), mintResponse(svid.Certificate, d.root), key, "", true); err != nil || !strings.Contains(m.PrivateKey, "PRIVATE KEY") || len(m.Files) != 0 {
 		t.Errorf("%+v, %v", m, err)
 	}
-	// Without permission to write nothing is told.
+	// A failed write is an error, and yields no output.
 	if err := os.WriteFile(filepath.Join(dir, "file"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}

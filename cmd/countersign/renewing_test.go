@@ -29,7 +29,7 @@ import (
 	"countersign.io/countersign/server"
 )
 
-// askedMember is a member that says by whom it was asked.
+// askedMember is a fake member that answers with the serial number of the caller's SVID.
 type askedMember struct {
 	adminv1.UnimplementedAdminServer
 	name    string
@@ -38,11 +38,11 @@ type askedMember struct {
 	gone    chan string // serials of connections that ended
 
 	mu     sync.Mutex
-	serial map[string]string // by the other side's address
+	serial map[string]string // by the client's address
 	fault  error
 	asked  int
-	calls  chan struct{} // set: each call says that it is there
-	hold   chan struct{} // set: and waits for this
+	calls  chan struct{} // if set, each call announces itself here
+	hold   chan struct{} // and then waits for this channel
 }
 
 func startAskedMember(t *testing.T, d *testDomain, name, address string) *askedMember {
@@ -62,7 +62,7 @@ func startAskedMember(t *testing.T, d *testDomain, name, address string) *askedM
 	return m
 }
 
-// seenListener notes whose connections there are.
+// seenListener records the client certificate of each connection.
 type seenListener struct {
 	net.Listener
 	m *askedMember
@@ -74,13 +74,13 @@ type seenConn struct {
 	closed func()
 }
 
-// Close is net.Conn's.
+// Close implements net.Conn.
 func (c *seenConn) Close() error {
 	c.once.Do(c.closed)
 	return c.Conn.Close()
 }
 
-// Accept is net.Listener's.
+// Accept implements net.Listener.
 func (l seenListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil {
@@ -122,14 +122,14 @@ func (m *askedMember) set(fault error, calls, hold chan struct{}) {
 	m.fault, m.calls, m.hold = fault, calls, hold
 }
 
-// connections is how many there were so far.
+// connections counts the connections accepted so far.
 func (m *askedMember) connections() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return len(m.serial)
 }
 
-// TestLasting: a process that runs on is known by an SVID that lasts, by a member that can be asked, and loses no call on the way.
+// TestLasting checks that a long-running process always uses a valid SVID and an available member, and loses no call when it switches.
 func TestLasting(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	one, two := startAskedMember(t, d, "one", "127.0.0.1:0"), startAskedMember(t, d, "two", "127.0.0.1:0")
@@ -176,7 +176,7 @@ func TestLasting(t *testing.T) {
 	second := renew()
 	answers("with a new SVID at hand", "one "+first)
 
-	// Half of its life is over. What is under way ends on the old connection.
+	// Half of the SVID's lifetime has passed. A call in flight finishes on the old connection.
 	calls, hold := make(chan struct{}), make(chan struct{})
 	one.set(nil, calls, hold)
 	slow := make(chan string)
@@ -196,7 +196,7 @@ func TestLasting(t *testing.T) {
 		t.Errorf("the connection of %s was closed, want that of %s", got, first)
 	}
 
-	// No new SVID is to be had: the old one does until its end.
+	// Without a new SVID, the old one is used until it expires.
 	if err := os.Rename(filepath.Join(dir, "svid.pem"), filepath.Join(dir, "away")); err != nil {
 		t.Fatal(err)
 	}
@@ -213,10 +213,10 @@ func TestLasting(t *testing.T) {
 	third := renew()
 	answers("with one again", "one "+third)
 
-	// A member that is gone, that cannot answer, that is silent: the next one is asked.
+	// The next member takes over from one that is down, unavailable or silent.
 	conn := l.cur.conn
 	one.server.Stop()
-	conn.WaitForStateChange(t.Context(), connectivity.Ready) // a call before that is seen would be lost
+	conn.WaitForStateChange(t.Context(), connectivity.Ready) // a call would fail until the client notices the disconnect
 	answers("after the end of a member", "two "+third)
 	one = startAskedMember(t, d, "one", "127.0.0.1:0")
 	l.a.remote.members[0] = one.address
@@ -224,7 +224,7 @@ func TestLasting(t *testing.T) {
 	fails("a member without a leader", identity.ErrUnavailable)
 	answers("after that", "one "+third)
 	two.set(nil, nil, nil)
-	for _, m := range []*askedMember{one, two} { // that say themselves, and sooner than the caller's clock, that the time is over
+	for _, m := range []*askedMember{one, two} { // each reports the deadline before the caller's context expires
 		m.set(status.Error(codes.DeadlineExceeded, "late"), nil, nil)
 		if _, err := ask(); status.Code(err) != codes.DeadlineExceeded && !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("a member that is late: %v", err)
@@ -241,7 +241,7 @@ func TestLasting(t *testing.T) {
 	l.a.timeout = 20 * time.Second
 	answers("after a silent member", "two "+third)
 
-	// Who is denied may be an admin by his next SVID; the member is not to blame. Nor is a new SVID made of each call that is denied.
+	// A denied caller may be an admin with its next SVID, so it reconnects to the same member, but not after every denial.
 	before := two.connections()
 	two.set(fmt.Errorf("%w: no admin", identity.ErrDenied), nil, nil)
 	fourth := renew()
@@ -262,7 +262,7 @@ func TestLasting(t *testing.T) {
 	}
 }
 
-// TestLastingBegins: calls that begin together go by one connection.
+// TestLastingBegins checks that concurrent first calls share one connection.
 func TestLastingBegins(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	m := startAskedMember(t, d, "one", "127.0.0.1:0")
@@ -280,7 +280,7 @@ func TestLastingBegins(t *testing.T) {
 	if n := m.connections(); n != 1 {
 		t.Errorf("%d connections", n)
 	}
-	// Whichever way those calls went: one that no call has got on yet is idle, as is one that has ended.
+	// The timing of those calls varies, so check directly: gRPC reports both a new and an ended connection as idle.
 	var r requestID
 	conn, err := r.dial("passthrough:///127.0.0.1:1", insecure.NewCredentials())
 	if err != nil {
@@ -301,7 +301,7 @@ func TestLastingBegins(t *testing.T) {
 	}
 }
 
-// TestLastingCloses: whoever hangs up while a connection is being handed on closes it, once.
+// TestLastingCloses checks that Close closes a connection once, even while gRPC is taking it over.
 func TestLastingCloses(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	m := startAskedMember(t, d, "one", "127.0.0.1:0")
@@ -319,8 +319,7 @@ func TestLastingCloses(t *testing.T) {
 	}
 }
 
-// TestLastingErrors: an error that comes again is the same, and the ID of each request is in the log. What cannot be read for a moment is no
-// fault of a call, but at the start.
+// TestLastingErrors checks that a repeated error has the same text, and that each request ID is logged. An unreadable SVID is invalid input at startup, and a temporary fault later.
 func TestLastingErrors(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	m := startAskedMember(t, d, "one", "127.0.0.1:0")
@@ -367,7 +366,7 @@ func TestLastingErrors(t *testing.T) {
 	}
 }
 
-// TestReadPair: a certificate and a key of which one was replaced in between are read again, and two that never fit are refused.
+// TestReadPair checks that a pair is reread if it was replaced between the two reads, and refused if it never matches.
 func TestReadPair(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	old, next := d.write(t, d.svid(t, "/a"), d.root), d.write(t, d.svid(t, "/b"), d.root)

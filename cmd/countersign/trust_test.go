@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"fmt"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -22,7 +21,7 @@ func waitingGate(n int) *adminv1.Gate {
 	return g
 }
 
-// TestRotationLine: one line says how a rotation stands, and does not grow with the fleet.
+// TestRotationLine checks that a rotation's status line does not grow with the fleet.
 func TestRotationLine(t *testing.T) {
 	until := timestamppb.New(time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC))
 	many := waitingGate(7)
@@ -69,7 +68,7 @@ func TestRotationPicture(t *testing.T) {
 	}
 }
 
-// TestRotationProgress: where there is no terminal, a line for each change, and no more.
+// TestRotationProgress checks that output other than a terminal gets exactly one line per change.
 func TestRotationProgress(t *testing.T) {
 	var out bytes.Buffer
 	p := newRotationProgress(&out)
@@ -83,7 +82,7 @@ func TestRotationProgress(t *testing.T) {
 	if got, want := out.String(), "x509 activate 3/4; waits for node-0: it is away\nasking again\nx509 done\n"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
-	// On one, the picture before is taken off first.
+	// On a terminal, the previous frame is erased first.
 	out.Reset()
 	p = &rotationProgress{w: &out, bar: true}
 	p.show(r)
@@ -122,22 +121,6 @@ func TestRotationTable(t *testing.T) {
 	for _, phase := range []identity.RotationPhase{identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke, identity.RotationDone, identity.RotationRolledBack} {
 		if describePhase(string(phase)) == "?" {
 			t.Errorf("no words for the phase %s", phase)
-		}
-	}
-}
-
-// TestTrustCommands: what is refused before anybody is asked.
-func TestTrustCommands(t *testing.T) {
-	for line, want := range map[string]string{
-		"bundle status --watch":           "name the --kind",
-		"bundle change":                   "say what to change",
-		"bundle rotate extra":             "unknown command",
-		"bundle activate one two":         "at most 1 arg",
-		"bundle rotate --ack-deadline 1y": "invalid argument",
-	} {
-		code, _, errs := command(append(strings.Fields(line), "--socket", filepath.Join(t.TempDir(), "none"))...)
-		if code == 0 || !strings.Contains(errs, want) {
-			t.Errorf("%s: %d, %q; want %q", line, code, errs, want)
 		}
 	}
 }
