@@ -12,9 +12,9 @@ help: ## Show this list
 demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing stops (KEEP=1 leaves it running)
 	@$(GO) run ./integration/demo
 
-# Most tests wait more than they compute, so two packages run per core, and the longest start first. The race runtime
-# would sleep for a second at the end of every process.
-TESTFLAGS ?= -race -timeout 25m -p $(shell echo $$((2 * $$(nproc))))
+# Many tests wait more than they compute, so one more package runs than there are cores, and the longest start first.
+# By default the race runtime sleeps for a second at the end of every process.
+TESTFLAGS ?= -race -timeout 25m -p $(shell echo $$(($$(nproc) + 1)))
 PACKAGES  ?= ./integration ./agent ./raft ./...
 GOTEST    ?= $(GO) test $(PACKAGES)
 test: ## Unit, conformance and process tests, race detector on

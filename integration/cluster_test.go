@@ -321,7 +321,7 @@ func (c *care) together(t *testing.T, members []*cluster.Member) {
 
 // TestClusterRollingRestarts restarts the members in every order, with the cluster in use: nothing fails.
 func TestClusterRollingRestarts(t *testing.T) {
-	t.Parallel()
+	// Not parallel: the load uses all the CPU that it can get, and would starve tests with short lifetimes.
 	w := worldOf(t, 3, "")
 	for _, m := range w.Members {
 		untilVoter(t, w, m.Name)

@@ -114,7 +114,7 @@ func (f *faults) restart(t *testing.T, m *cluster.Member) {
 // TestFaults lets things go wrong one after the other, with the cluster in use all the time: no acknowledged entry is lost, none
 // that was refused is there, no surviving member fails to issue, the agent finds its way, and no handshake fails.
 func TestFaults(t *testing.T) {
-	t.Parallel()
+	// Not parallel: the load uses all the CPU that it can get, and would starve tests with short lifetimes.
 	f := newFaults(t)
 	for round := range 2 {
 		t.Run(fmt.Sprintf("kill -9, round %d", round+1), func(t *testing.T) {

@@ -69,14 +69,18 @@ func (a *Agent) Env() []string { return append([]string{"STATE_DIRECTORY=" + a.D
 // KeyFile is the agent's lasting key.
 func (a *Agent) KeyFile() string { return filepath.Join(a.Dir, "agent.key") }
 
-// Build compiles both binaries and the test workload into dir. It leaves out the debugging information, which slows
-// the linker down and which stack traces, race reports and profiles do not need.
+// Build compiles both binaries and the test workload into dir. The workload never gets the race detector: it contains no
+// product code, and its continuous TLS handshakes would then take the CPU from the members under test.
 func Build(ctx context.Context, root, dir string, race bool) error {
-	args := []string{"build", "-ldflags=-w", "-o", dir + "/"}
-	if race {
-		args = append(args, "-race")
+	if err := build(ctx, root, dir, fmt.Sprint("-race=", race), "./cmd/countersign", "./cmd/countersign-agent"); err != nil {
+		return err
 	}
-	cmd := exec.CommandContext(ctx, "go", append(args, "./cmd/countersign", "./cmd/countersign-agent", "./integration/workload")...)
+	return build(ctx, root, dir, "./integration/workload")
+}
+
+// build omits the debugging information, which slows the linker and which stack traces and race reports do not need.
+func build(ctx context.Context, root, dir string, args ...string) error {
+	cmd := exec.CommandContext(ctx, "go", append([]string{"build", "-ldflags=-w", "-o", dir + "/"}, args...)...)
 	cmd.Dir = root
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("building: %w\n%s", err, out)
