@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// ran is a command that ended.
+// ran is the result of a command.
 type ran struct {
 	code      int
 	out, errs string
@@ -41,7 +41,7 @@ func (w *world) adminEntry(a *cluster.Agent, id, role string) string {
 	return w.createEntry(append(w.onlyAgent(), "--id", id, "--admin-role", role)...)
 }
 
-// onlyAgent selects this test's processes on the one agent there is: entries with power name theirs.
+// onlyAgent selects this test's processes on the only agent. A privileged entry must name its agent.
 func (w *world) onlyAgent() []string {
 	w.t.Helper()
 	var list struct{ Agents []struct{ ID string } }
@@ -51,7 +51,8 @@ func (w *world) onlyAgent() []string {
 	return []string{"-s", fmt.Sprintf("unix:uid:%d", os.Getuid()), "-s", "agent:id:" + list.Agents[0].ID}
 }
 
-// TestRemoteAdmin: a workload whose entry makes it an operator administers the cluster from where it is, and no longer than the entry is there.
+// TestRemoteAdmin: a workload whose entry makes it an operator administers the cluster remotely, for as long as the
+// entry exists.
 func TestRemoteAdmin(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, "")
@@ -99,14 +100,14 @@ func TestRemoteAdmin(t *testing.T) {
 	if tok := ok("token", "create", "--agent"); len(tok) < 40 {
 		t.Errorf("token %q", tok)
 	}
-	// The shell offers what is there, from afar too.
+	// Shell completion works remotely too.
 	if r := w.countersign([]string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint()}, "__complete", "entry", "show", "--member", servers, ""); !strings.Contains(r.out, made.ID) {
 		t.Errorf("completing an entry's name: %s%s", r.out, r.errs)
 	}
 	if out, err := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign-agent"), "__complete", "fetch", "jwt", "--endpoint", a.Endpoint(), "--id", "").Output(); err != nil || !strings.Contains(string(out), id) {
 		t.Errorf("completing an identity: %s, %v", out, err)
 	}
-	// What would happen is said, and does not.
+	// A dry run describes the change and does not make it.
 	if out := ok("entry", "delete", made.ID, "--dry-run"); !strings.Contains(out, "would be deleted") || !strings.Contains(out, "nothing was changed") {
 		t.Errorf("a dry run says %s", out)
 	}
@@ -122,7 +123,7 @@ func TestRemoteAdmin(t *testing.T) {
 	if out := w.admin("cluster", "remove", "ca-3", "--dry-run", "-o", "json"); !strings.Contains(out, `"effects"`) {
 		t.Errorf("a dry run says %s", out)
 	}
-	// What is for higher roles.
+	// These commands need a higher role.
 	for _, args := range [][]string{
 		{"seal", "rotate"}, {"token", "create", "--server"}, {"cluster", "remove", "ca-3"}, {"backup", "save", filepath.Join(w.Dir, "stolen")},
 		{"kube", "add", "evil", "--issuer", w.iss.URL, "--jwks-file", w.iss.JWKSFile, "--default-id", "/evil/{k8s:ns}/{k8s:sa}"},
@@ -137,7 +138,7 @@ func TestRemoteAdmin(t *testing.T) {
 			t.Errorf("%s is there", name)
 		}
 	}
-	// A minted SVID is a way in for who has the role, from files.
+	// An admin can also authenticate with a minted SVID in files.
 	reader := "spiffe://" + trustDomain + "/ops/bob"
 	w.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:nobody", "--id", reader, "--admin-role", "reader")
 	dir := filepath.Join(w.Dir, "bob")
@@ -160,7 +161,7 @@ func TestRemoteAdmin(t *testing.T) {
 	if r := bob("agent", "list"); r.code != 2 || !strings.Contains(r.errs, "key.pem") {
 		t.Errorf("a key that others can read: exit code %d: %s", r.code, r.errs)
 	}
-	// Each call is on record at the member that it was made to: who, with which certificate, as what, and how it ended.
+	// The called member records each call: the caller, its certificate, its role and the outcome.
 	out, err := w.Members[1].Admin(w.ctx, bin, "audit", "query", "--who", id, "-o", "json")
 	if err != nil {
 		t.Fatal(err)
@@ -170,14 +171,14 @@ func TestRemoteAdmin(t *testing.T) {
 			t.Errorf("the records lack %s: %.2000s", want, out)
 		}
 	}
-	// The entry is all that the power hangs on.
+	// Deleting the entry removes the role.
 	w.admin("entry", "delete", entry)
 	if r := as("status"); r.code != 4 {
 		t.Errorf("without the entry: exit code %d: %s", r.code, r.errs)
 	}
 }
 
-// A minted SVID outlasts its entry, its power does not: the certificate is valid, and nobody any more.
+// A minted SVID stays valid after its entry is deleted, but loses its role.
 func TestRemoteAdminLosesPower(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, "")
@@ -204,7 +205,7 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 	if err := follow.Start(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := lines.Read(make([]byte, 1)); err != nil { // it follows
+	if _, err := lines.Read(make([]byte, 1)); err != nil { // the stream is open
 		t.Fatal(err)
 	}
 	go func() {
@@ -221,7 +222,7 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 	if err := follow.Wait(); err == nil || !strings.Contains(errs.String(), "is no admin") {
 		t.Errorf("the stream ended with %v: %s", err, errs.String())
 	}
-	// As a member or as an agent nobody is let in: their SVIDs are never admins'.
+	// The SVID of a member or an agent is never an admin's.
 	client, err := w.NewClient(w.ctx, "")
 	if err != nil {
 		t.Fatal(err)
@@ -231,7 +232,7 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 	}
 }
 
-// TestCheck: what is wrong with a running installation is found, from the machine of a member and from elsewhere.
+// TestCheck: check finds the faults of a running installation, from the machine of a member and from elsewhere.
 func TestCheck(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, "admin: {ids: [{id: spiffe://"+trustDomain+"/ops/dora, role: reader}]}\n")

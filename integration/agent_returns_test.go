@@ -51,7 +51,7 @@ func (w *world) metric(health, name string) (float64, bool) {
 	return 0, false
 }
 
-// outlive returns once the agent's own SVID has ended, which nobody renews.
+// outlive waits until the agent's own SVID has expired without a renewal.
 func (w *world) outlive(a *cluster.Agent) {
 	w.t.Helper()
 	w.eventually("the agent's SVID has ended", func() error {
@@ -97,8 +97,8 @@ func (w *world) serves(a *cluster.Agent) {
 	})
 }
 
-// TestAgentReturns is an agent that joined by a token, which is spent. All members are away for longer than its SVID lasts,
-// and the machine is rebooted: each time it is let in again without anybody. Banned, it is not.
+// TestAgentReturns covers an agent that joined by a token, which is spent. All members are away for longer than its
+// SVID lasts, and the machine is rebooted: each time the agent is readmitted without an operator, unless it is banned.
 func TestAgentReturns(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "x509_ttl: 8s\n")
@@ -132,7 +132,7 @@ func TestAgentReturns(t *testing.T) {
 	if _, err := w.fetch(a); err == nil {
 		t.Error("a banned agent serves an SVID")
 	}
-	// What it is told to do lets the node in again, as another agent, and without a restart.
+	// Following the error's advice readmits the node as a new agent, without a restart.
 	writeFile(t, filepath.Join(a.Dir, "join"), []byte(w.admin("token", "create", "--agent")))
 	w.serves(a)
 	w.keyIsOnRecord(a)
@@ -142,7 +142,7 @@ func TestAgentReturns(t *testing.T) {
 // makes one and puts it on record, and the reboot after that does not lock it out.
 func TestAgentGetsLastingKey(t *testing.T) {
 	t.Parallel()
-	w := worldOf(t, 1, "x509_ttl: 30s\n") // the key is told within a tenth of that
+	w := worldOf(t, 1, "x509_ttl: 30s\n") // the key is registered within a tenth of that
 	if cluster.StateDir(w.Dir, "agent-1") == "none" {
 		t.Skip("there is no /dev/shm: this machine offers no tmpfs to keep SVIDs in")
 	}

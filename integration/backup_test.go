@@ -62,7 +62,7 @@ func (w *writing) so() []string {
 	return slices.Clone(w.acked)
 }
 
-// untilWritten waits for so many more.
+// untilWritten waits for that many more acknowledged writes.
 func (w *writing) untilWritten(t *testing.T, ctx context.Context, more int) {
 	t.Helper()
 	for want := len(w.so()) + more; len(w.so()) < want; time.Sleep(5 * time.Millisecond) {
@@ -189,7 +189,7 @@ func TestBackupAndRestore(t *testing.T) {
 
 	checkRestored(t, w, first, before, after, in.State.Entries)
 	newPlace(t, "", "").agentRefused(t, strings.TrimSpace(unspent), nil, exitFailure, "was used at")
-	// The agent never stopped, and its identity of before goes on: it gets what changes now.
+	// The agent never stopped. Its identity is still valid, and it receives new changes.
 	w.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/two")...)
 	w.until(s, "an identity given after the restore", func(ids []string) bool { return len(ids) == 2 })
 	note()
@@ -271,7 +271,7 @@ func TestBackupsThatFail(t *testing.T) {
 		}
 		return nil
 	})
-	// One that an operator makes has nothing to do with the folder. It is not replaced, and not written half.
+	// A manual backup does not depend on that folder. It is neither overwritten nor left incomplete.
 	file := filepath.Join(t.TempDir(), "backup")
 	w.admin("backup", "save", file)
 	if out, err := w.Admin(w.ctx, "backup", "save", file); err == nil || !strings.Contains(err.Error(), "--force") {

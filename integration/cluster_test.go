@@ -54,7 +54,7 @@ func clusterStatusOf(ctx context.Context, bin string, m *cluster.Member) (*clust
 	return s, nil
 }
 
-// care is a world whose members are looked after.
+// care is a world with helpers for administering members.
 type care struct{ *world }
 
 func newCare(t *testing.T, members int, yaml string) *care {
@@ -94,7 +94,7 @@ func (c *care) run(m *cluster.Member, code int, line string, words ...string) st
 	cmd := exec.CommandContext(ctx, filepath.Join(bin, "countersign"), strings.Fields(line)...)
 	cmd.Env = append(os.Environ(), "COUNTERSIGN_ADMIN_SOCKET="+m.Socket)
 	cmd.Stdout, cmd.Stderr = &out, &out
-	_ = cmd.Run() // its code says it
+	_ = cmd.Run() // the exit code is checked below
 	if got := cmd.ProcessState.ExitCode(); got != code {
 		c.t.Errorf("%s on %s: exit code %d, want %d: %s", line, m.Name, got, code, out.String())
 	}
@@ -112,7 +112,7 @@ func (c *care) leader() (*cluster.Member, []*cluster.Member) {
 	return f.leaderAnd()
 }
 
-// TestClusterCare is what an operator does with members: look, let another lead, remove, and let it join again.
+// TestClusterCare administers members: status, leadership transfer, removal and rejoining.
 func TestClusterCare(t *testing.T) {
 	t.Parallel()
 	c := newCare(t, 3, "")
@@ -135,7 +135,7 @@ func TestClusterCare(t *testing.T) {
 		t.Errorf("completing names: %s", out)
 	}
 
-	// One is killed: status says so, and no other may go.
+	// One member is killed. Status reports it, and no other member may be removed.
 	leader, others = c.leader()
 	dead, left := others[0], others[1]
 	dead.Kill()
@@ -149,7 +149,7 @@ func TestClusterCare(t *testing.T) {
 	c.run(left, 0, "cluster remove "+dead.Name, "empty its data_dir")
 	c.status(leader, "two are left", well(2))
 
-	// It does not know yet: it comes up, learns it, says what to do, and issues nothing.
+	// The removed member starts, learns of its removal, says what to do, and issues nothing.
 	p := &place{Cluster: c.Cluster, Member: dead}
 	var log lockedBuffer
 	proc, err := c.Start(dead.Name, nil, &log, filepath.Join(bin, "countersign"), "server", "run", "-c", filepath.Join(p.Member.Dir, "server.yaml"))
@@ -214,7 +214,7 @@ func withoutLine(b []byte, word string) []byte {
 	return out
 }
 
-// TestClusterWithoutQuorum: what is asked when nothing can be decided answers, and says so; a read that must know all does not.
+// TestClusterWithoutQuorum: status commands still answer and report the lost quorum. A linearizable read fails.
 func TestClusterWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	c := newCare(t, 3, "")
@@ -263,7 +263,7 @@ func TestClusterAddresses(t *testing.T) {
 			return !slices.ContainsFunc(s.Members, func(x clusterMember) bool { return x.ID == m.Name && x.Address == m.Address })
 		})
 	})
-	// What agents are told follows; one that starts now learns all by its token.
+	// Agents are given the new addresses. A new agent learns all of them from its token.
 	c.eventually("a token names the new addresses", func() error {
 		token := c.admin("token", "create", "--agent")
 		for name, old := range from {
@@ -278,7 +278,7 @@ func TestClusterAddresses(t *testing.T) {
 	if _, err := c.fetch(c.agent()); err != nil {
 		t.Error(err)
 	}
-	// One that knows the old ones only serves what it has. It is told one new address, and learns the others.
+	// An agent that knows only the old addresses serves from its cache. Given one new address, it learns the others.
 	if _, err := c.fetch(before); err != nil {
 		t.Error(err)
 	}
@@ -369,7 +369,7 @@ func TestClusterLeaderKilled(t *testing.T) {
 	t.Logf("from the leader's death to the next write: %v", took)
 }
 
-// TestClusterJoinsAndLeaves lets members come and go a hundred times: what stays is what was there.
+// TestClusterJoinsAndLeaves lets members come and go a hundred times: only the original members remain.
 func TestClusterJoinsAndLeaves(t *testing.T) {
 	t.Parallel()
 	total, atOnce := 100, 5
@@ -383,7 +383,7 @@ func TestClusterJoinsAndLeaves(t *testing.T) {
 		tokens := make([]string, atOnce)
 		var wg sync.WaitGroup
 		for i := range places {
-			places[i] = newPlace(t, fmt.Sprintf("guest-%d", (n+i)%17), "") // names come again, and are others'
+			places[i] = newPlace(t, fmt.Sprintf("guest-%d", (n+i)%17), "") // names are reused by different members
 			tokens[i] = c.admin("token", "create", "--server")
 			places[i].configure(t, places[i].joinFile(t, tokens[i]))
 			wg.Go(func() {
@@ -495,7 +495,7 @@ func TestClusterRecover(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(left.Dir, "data", "member.json")); errors.Is(err, os.ErrNotExist) {
 		t.Error(err)
 	}
-	// On a folder that has no member, or another's.
+	// Try a folder that holds no member, or another member.
 	file = filepath.Join(t.TempDir(), "server.yaml")
 	writeFile(t, file, fmt.Appendf(nil, "version: 1\ntrust_domain: %s\nname: x\ndata_dir: %s\nadvertise: 127.0.0.1:1\n", trustDomain, filepath.Join(filepath.Dir(file), "none")))
 	recoverBy(1, "", []string{"--confirm", "x"}, "holds no member")
@@ -515,7 +515,7 @@ func TestClusterTwoOfOne(t *testing.T) {
 	c.status(c.Members[0], "the cluster is as it was", func(s *clusterStatus) bool {
 		return well(3)(s) && slices.ContainsFunc(s.Members, func(x clusterMember) bool { return x.ID == m.Name && x.Address == m.Address })
 	})
-	// A name that is taken is none for a newcomer, and the folder of one cluster is of no use to another.
+	// A new member cannot take a name that is in use, and one cluster's folder does not work in another.
 	joiner := newPlace(t, m.Name, "")
 	joiner.notJoined(t, c.admin("token", "create", "--server"), exitFailure, `member "ca-3"`, "choose another name", "cluster remove")
 	m.Stop()
@@ -524,7 +524,7 @@ func TestClusterTwoOfOne(t *testing.T) {
 	elsewhere.notStarted(t, "", exitFailure, `trust domain "process.test", not "other.test"`)
 }
 
-// TestClusterRemovesTheDead: who is away for long is removed by itself, and only as long as three voters are left.
+// TestClusterRemovesTheDead: a long absent member is removed automatically, and only as long as three voters are left.
 func TestClusterRemovesTheDead(t *testing.T) {
 	if testing.Short() {
 		t.Skip("a member must be away for a minute to be removed")

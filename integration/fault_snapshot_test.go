@@ -46,7 +46,7 @@ func newHookedWorld(t *testing.T) *faultWorld {
 	})
 }
 
-// killAt kills a member as it makes a system call, in a snapshot; where is what it was about.
+// killAt kills a member as it makes a system call, in a snapshot; where describes the interrupted call.
 func (r *faultRun) killAt(m *cluster.Member, fault string, trigger func()) (where string) {
 	r.t.Helper()
 	log := filepath.Join(r.Dir, fmt.Sprintf("strace-%d", r.n))
@@ -77,8 +77,8 @@ func (r *faultRun) killAt(m *cluster.Member, fault string, trigger func()) (wher
 	return where
 }
 
-// killWhen kills a member as soon as there is something new of that name in its folder of snapshots. Each fsync takes long
-// meanwhile, so that what is looked for is there for a while.
+// killWhen kills a member as soon as a new file in its snapshot folder matches pattern. Each fsync is delayed
+// meanwhile, so that the file exists long enough to be seen.
 func (r *faultRun) killWhen(m *cluster.Member, pattern string) (where string) {
 	r.t.Helper()
 	tracer, err := r.Inject(r.faultWorld.ctx, m.Process, filepath.Join(r.Dir, fmt.Sprintf("strace-%d", r.n)), nil, "fsync:delay_enter=200000")
@@ -159,7 +159,7 @@ func TestFaultClock(t *testing.T) {
 				if who == "follower" {
 					m = others[0]
 				}
-				// What it issues has its times, so nothing is expected of it but that it does no harm.
+				// Its SVIDs carry its wrong time, so the member is only expected to do no harm.
 				r.stands[m.Name].down()
 				clock := filepath.Join(m.Dir, "clock")
 				writeFile(t, clock, []byte(step.String()))

@@ -23,8 +23,7 @@ import (
 	"countersign.io/countersign/integration/issuer"
 )
 
-// balancer is what stands before the members' public ports where there are several: it gives a connection to the first that
-// takes it, beginning with another one each time.
+// balancer is a round-robin load balancer for the members' public ports. It skips members that refuse the connection.
 type balancer struct {
 	l     net.Listener
 	mu    sync.Mutex
@@ -126,7 +125,7 @@ type relationship struct {
 	}
 }
 
-// partner asks how the relationship with another stands, until ok.
+// partner polls the status of the relationship with another trust domain until ok accepts it.
 func (d *domain) partner(other *domain, what string, ok func(relationship) error) {
 	d.t.Helper()
 	d.eventually(d.TrustDomain+": "+what, func() error {
@@ -283,7 +282,7 @@ func TestFederation(t *testing.T) {
 
 	t.Logf("%d JWT-SVIDs exchanged", stop()) // nobody mints new ones without a member
 
-	// All of one's members are away: the other keeps its last good bundle and says what is wrong.
+	// All members of one trust domain are down: the other keeps its last good bundle and says what is wrong.
 	for _, m := range b.Members {
 		m.Kill()
 	}

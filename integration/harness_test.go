@@ -199,7 +199,7 @@ func (w *world) until(s *stream, what string, ok func(ids []string) bool) {
 	}
 }
 
-// eventually asks again and again, for what no push tells.
+// eventually polls for a condition that no event signals.
 func (w *world) eventually(what string, ok func() error) {
 	w.t.Helper()
 	deadline := time.Now().Add(time.Minute)

@@ -77,7 +77,7 @@ func TestStartJoinTokens(t *testing.T) {
 		token := create("--agent")
 		newPlace(t, "", "").agentStarts(t, w.ctx, token).Stop()
 		newPlace(t, "", "").agentRefused(t, token, nil, exitFailure, "was used at", "make another one")
-		// A name that is taken costs no token; what a spent one says is in TestStartJoinBrokenOff.
+		// A name conflict does not spend the token. TestStartJoinBrokenOff covers the error for a spent token.
 		p := newPlace(t, "ca-1", "")
 		token = create("--server")
 		for range 2 {
@@ -94,7 +94,7 @@ func TestStartJoinTokens(t *testing.T) {
 		server, agent := create("--server"), create("--agent")
 		newPlace(t, "ca-2", "").notJoined(t, agent, exitUsage, "admits an agent", "countersign token create --server")
 		newPlace(t, "", "").agentRefused(t, server, nil, exitUsage, "admits a server", "countersign token create --agent")
-		// Nor by saying that it is for the other: the cluster knows better, and the token is not used up by it.
+		// Editing the token's purpose does not help: the cluster has its own record, and does not spend the token.
 		newPlace(t, "ca-2", "").notJoined(t, edited(t, agent, func(k *node.Token) { k.Purpose = "server" }), exitDenied, "admits one agent, not one server")
 		newPlace(t, "", "").agentStarts(t, w.ctx, agent).Stop()
 	})
@@ -107,7 +107,8 @@ func TestStartJoinTokens(t *testing.T) {
 			return edited(t, out, func(k *node.Token) { k.Addresses = []string{w.Members[0].Address} })
 		}
 		newPlace(t, "ca-2", "").notJoined(t, other("--server"), exitDenied, "CA pin", "another cluster")
-		// An agent goes on: the address may come to lead to the right cluster. It says why it is not ready.
+		// An agent keeps retrying, because the address may later lead to the right cluster. It says why it is not
+		// ready.
 		p := newPlace(t, "", "")
 		var out bytes.Buffer
 		proc, err := p.Cluster.Start("agent", nil, &out, filepath.Join(bin, "countersign-agent"), "run", "-c", p.agentFile(t, other("--agent"), nil))
@@ -169,8 +170,8 @@ func edited(t *testing.T, token string, edit func(*node.Token)) string {
 	return out
 }
 
-// TestStartJoinBrokenOff kills joining members at each step. What is left either takes part at the next start, or says what to
-// do; and doing that helps.
+// TestStartJoinBrokenOff kills joining members at each step. At its next start the member either takes part, or gives
+// advice that works.
 func TestStartJoinBrokenOff(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "")
@@ -180,7 +181,7 @@ func TestStartJoinBrokenOff(t *testing.T) {
 	}
 	var brokenOff int
 	for i, step := range []string{"admitted", "authorities.json", "member.json"} {
-		// Of the parent: who has joined must live, or the cluster loses its quorum.
+		// The parent test owns the process: a joined member must keep running, or the cluster loses its quorum.
 		p := newPlace(t, fmt.Sprintf("ca-%d", i+2), "")
 		t.Run(step, func(t *testing.T) {
 			token := w.admin("token", "create", "--server")
@@ -248,7 +249,7 @@ func TestStartJoinBrokenOff(t *testing.T) {
 	})
 }
 
-// Name is the member's: both of a place's parts have one.
+// Name returns the member's name, because both embedded types have a Name.
 func (p *place) Name() string { return p.Member.Name }
 
 func untilVoter(t *testing.T, w *world, name string) {

@@ -74,7 +74,7 @@ func newRotationIn(t *testing.T, w *world) *rotation {
 	return r
 }
 
-// shaken waits for more handshakes of everyone, and none may have failed ever.
+// shaken waits for more handshakes of every workload, and checks that none has ever failed.
 func (r *rotation) shaken() {
 	r.t.Helper()
 	for _, c := range r.clients {
@@ -88,7 +88,7 @@ func (r *rotation) shaken() {
 	}
 }
 
-// bundle is the trust domain's bundle and what it is made of.
+// trustState is the trust domain's bundle and its authorities.
 type trustState struct {
 	Bundle struct {
 		Sequence        string   `json:"sequence"`
@@ -271,7 +271,7 @@ func (r *rotation) fileServer() (stop func() (calls int)) {
 	}
 }
 
-// pin is the CA pin of now.
+// pin returns the current CA pin.
 func (r *rotation) pin() string {
 	r.t.Helper()
 	var b struct {
@@ -281,7 +281,7 @@ func (r *rotation) pin() string {
 	return b.CAPin
 }
 
-// firstContact is somebody who knows nothing but a pin.
+// firstContact connects as a client that knows only a pin.
 func (r *rotation) firstContact(pin string) error {
 	r.t.Helper()
 	file, err := r.iss.Pod("shop", "newcomer", "node-9")
@@ -325,11 +325,11 @@ func TestRotation(t *testing.T) {
 	if len(after.Bundle.X509Authorities) != 1 || after.Bundle.X509Authorities[0] == before.Bundle.X509Authorities[0] {
 		t.Errorf("the bundle has %d x509 authorities, the old one perhaps among them", len(after.Bundle.X509Authorities))
 	}
-	// Who comes by the old pin is led to the new root.
+	// A client with the old pin can verify the new root.
 	if err := r.firstContact(pin); err != nil || r.pin() == pin {
 		t.Errorf("first contact by the old pin: %v", err)
 	}
-	// The whole of it is on record.
+	// Every phase is in the audit log.
 	audit := r.admin("audit", "query", "--action", "rotation.change", "-o", "json")
 	for _, phase := range []string{"prepare", "activate", "revoke", "done"} {
 		if !strings.Contains(audit, phase) {
@@ -366,7 +366,8 @@ func TestRotationLeaderDies(t *testing.T) {
 	r.shaken()
 }
 
-// TestRotationAgentStopped: an agent that is gone is waited for, by name, until somebody says not to, or the deadline.
+// TestRotationAgentStopped: the rotation names a stopped agent and waits for it, until an operator skips it or the
+// deadline passes.
 func TestRotationAgentStopped(t *testing.T) {
 	t.Parallel()
 	r := newRotation(t, shortLives)
@@ -484,7 +485,7 @@ func TestTaintNow(t *testing.T) {
 		t.Errorf("the bundle: %+v", after.Bundle)
 	}
 	r.shaken()
-	// Nobody is led on by a key that somebody else has.
+	// A compromised key must not vouch for its successor.
 	if err := r.firstContact(pin); err == nil || !strings.Contains(err.Error(), "given up") {
 		t.Errorf("first contact by the pin of the compromised one: %v", err)
 	}

@@ -52,7 +52,7 @@ func TestRotationInToken(t *testing.T) {
 			moved(m)
 		}
 	}
-	// Whoever leads: the one that knows the old key only can neither make the new authority nor sign under it.
+	// A member that knows only the old key can neither create the new authority nor sign under it, even as the leader.
 	r.admin("bundle", "rotate") // at whichever member knows the new key
 	r.reaches("x509", "it waits for the member that has not the new key", func(s rotationStatus) bool {
 		said := s.Problem

@@ -25,7 +25,7 @@ import (
 // tokenVolume is where a pod has its token.
 const tokenVolume = "/var/run/secrets/countersign.io"
 
-// static builds what runs inside of pods, where there is no C library.
+// static builds the programs that run in pods, where there is no C library.
 var static = sync.OnceValues(func() (string, error) {
 	dir := filepath.Join(bin, "static")
 	cmd := exec.Command("go", "build", "-ldflags=-w", "-o", dir+"/", "./cmd/countersign", "./cmd/countersign-agent", "./integration/workload", "./integration/pod", "./integration/node/hold")
@@ -227,7 +227,7 @@ func (s *sandbox) put(token string) {
 	}
 }
 
-// start runs a program of the static ones inside.
+// start runs one of the static programs in the sandbox.
 func (s *sandbox) start(out interface{ Write([]byte) (int, error) }, program string, args ...string) *cluster.Process {
 	s.n.t.Helper()
 	argv := []string{filepath.Join(s.n.bin, "pod"), "-root", filepath.Join(s.dir, "root")}

@@ -27,7 +27,7 @@ type sealStatus struct {
 		Values string `json:"values"`
 	} `json:"terms"`
 	Members   []sealMember `json:"members"`
-	Values    string       `json:"values"` // of none, empty
+	Values    string       `json:"values"` // empty if there are none
 	ValuesOld string       `json:"values_old"`
 }
 
@@ -77,7 +77,7 @@ func (w *world) untilSeal(what string, ok func(sealStatus) bool, on ...*cluster.
 	}
 }
 
-// untilSeen waits for what must happen, and says what was last seen if it does not.
+// untilSeen waits for a condition, and reports the last observation if it times out.
 func (w *world) untilSeen(what string, ok func() bool, last *string) {
 	w.t.Helper()
 	for end := time.Now().Add(90 * time.Second); !ok(); time.Sleep(100 * time.Millisecond) {
@@ -143,7 +143,8 @@ func TestSealRotation(t *testing.T) {
 	}
 	w.untilSeal("the one that was down has all keys", activeIs(4), w.Members...)
 
-	// The leader dies once the key is on record; the next one ends what it began, once the member that is down is back.
+	// The leader dies once the key is on record; the next leader finishes the rotation, once the member that is down is
+	// back.
 	follower.Kill()
 	cmd := exec.CommandContext(w.ctx, filepath.Join(w.Bin, "countersign"), "seal", "rotate", "--socket", third.Socket)
 	pipe, err := cmd.StdoutPipe()
@@ -231,8 +232,9 @@ func TestSealKeyChanges(t *testing.T) {
 	}
 }
 
-// TestSealInToken keeps key-encryption keys and the x509 authority's key in a PKCS#11 token (SoftHSM, for real): nothing of the
-// authority's key is in the cluster, each fault of the token is told plainly, and none loses anything.
+// TestSealInToken keeps key-encryption keys and the x509 authority's key in a PKCS#11 token (SoftHSM, for real):
+// nothing of the authority's key is in the cluster, each fault of the token is reported plainly, and none loses
+// anything.
 func TestSealInToken(t *testing.T) {
 	tok := hsmtest.New(t) // not safe for concurrent use
 	t.Parallel()
@@ -273,7 +275,7 @@ func TestSealInToken(t *testing.T) {
 		}
 	}
 
-	// What is wrong with a token is said, never the PIN, and nothing is lost.
+	// Errors describe the token's fault without the PIN, and no data is lost.
 	m := w.Members[2]
 	m.Kill()
 	yaml := filepath.Join(m.Dir, "server.yaml")
@@ -323,7 +325,7 @@ func TestSealInToken(t *testing.T) {
 	}
 	w.untilSeal("it is back", func(s sealStatus) bool { return s.active() == 2 && s.Values == "1" }, m)
 
-	// Nothing sealed of the authority's key is anywhere: the record says where it is, and has no ciphertext.
+	// No sealed copy of the authority's key exists: the record has a URI and no ciphertext.
 	for _, x := range w.Members {
 		raw, err := os.ReadFile(filepath.Join(x.Dir, "data", "authorities.json"))
 		if err != nil {

@@ -81,7 +81,7 @@ func buildFuture(t *testing.T) string {
 	return out
 }
 
-// levelIs waits until a member of the version that bin has says so.
+// levelIs waits until a member of the version that bin has reports the level.
 func (f *faults) levelIs(m *cluster.Member, bin string, level int) {
 	f.t.Helper()
 	f.eventually(fmt.Sprintf("the cluster is at level %d", level), func() error {
@@ -116,7 +116,7 @@ func skewed(t *testing.T, from, to string) (f *faults, other *cluster.Agent) {
 	return f, other
 }
 
-// works checks the account, and that the other version's agent is served.
+// works checks the recorded writes, and that the other version's agent is served.
 func (f *faults) works(t *testing.T, other *cluster.Agent) {
 	t.Helper()
 	f.check(t)
@@ -141,7 +141,8 @@ func TestSkew(t *testing.T) {
 		f.works(t, other)
 		f.swap(t, b, bin)
 		f.levelIs(b, bin, 2)
-		// Back, as long as one is old still: nothing that the old one cannot read was written.
+		// A downgrade works while one member is still old, because nothing was written that the old version cannot
+		// read.
 		f.swap(t, a, old)
 		f.works(t, other)
 		f.swap(t, b, old)
@@ -166,7 +167,7 @@ func TestSkew(t *testing.T) {
 		}
 		f.tooOld(t, old, "level 3", "knows level 2")
 
-		// The other way round it stops, says why, and has spoilt nothing.
+		// After that, a downgraded member stops, says why, and damages nothing.
 		c.Stop()
 		p := &place{Cluster: f.Cluster, Member: c}
 		var out bytes.Buffer
@@ -233,8 +234,8 @@ func TestSkew(t *testing.T) {
 	})
 }
 
-// snapshots brings new members up from snapshots of the other version, in both directions: what they need is in the log no
-// more.
+// snapshots brings new members up from snapshots of the other version, in both directions: the log entries that they
+// need are compacted.
 func snapshots(t *testing.T, old string) {
 	w := newWorldOf(t, old, 1, "")
 	t.Cleanup(func() { soundLogs(t, w.Dir) })
@@ -320,7 +321,7 @@ func snapshots(t *testing.T, old string) {
 	}
 }
 
-// tooOld tries to join with binaries that know too little.
+// tooOld tries to join with binaries of too low a level.
 func (f *faults) tooOld(t *testing.T, old string, words ...string) {
 	t.Helper()
 	p := newPlace(t, "ca-9", "")

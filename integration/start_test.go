@@ -71,7 +71,7 @@ func worldOf(t *testing.T, members int, serverYAML string) *world {
 	return w
 }
 
-// soundLogs looks for what a process says that is broken itself: one that is killed has no exit code to tell.
+// soundLogs searches the logs for panics and races, because a killed process has no exit code that shows them.
 func soundLogs(t *testing.T, dir string) {
 	t.Helper()
 	for _, pattern := range []string{"log", "*/log"} {
@@ -174,7 +174,7 @@ func (p *place) refused(t *testing.T, code int, words []string, argv ...string) 
 	return said
 }
 
-// notStarted is refused for the member.
+// notStarted calls refused with the member's command line.
 func (p *place) notStarted(t *testing.T, more string, code int, words ...string) string {
 	t.Helper()
 	p.configure(t, more)
@@ -353,7 +353,7 @@ func removeAll(t *testing.T, path string) {
 	}
 }
 
-// TestStartWhatIsTaken starts processes on what another one uses.
+// TestStartWhatIsTaken starts processes on resources that another process uses.
 func TestStartWhatIsTaken(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "")
@@ -503,7 +503,7 @@ func (p *place) agentStarts(t *testing.T, ctx context.Context, token string) *cl
 	return proc
 }
 
-// TestStartConfiguration shows that every fault of a file is said at once, and nothing is done.
+// TestStartConfiguration shows that every fault of a file is reported at once, and nothing is done.
 func TestStartConfiguration(t *testing.T) {
 	t.Parallel()
 	long := filepath.Join(os.TempDir(), strings.Repeat("long", 30), "x.sock")

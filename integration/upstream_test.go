@@ -37,7 +37,7 @@ type companyPKI struct {
 	t          *testing.T
 	dir        string
 	root, cert *x509.Certificate
-	ahead      time.Duration // its clock is
+	ahead      time.Duration // how far its clock is ahead
 	age        time.Duration // added to the age of new certificates, which always have a day left
 }
 
@@ -145,7 +145,7 @@ func (w *world) x509Authorities() map[string]listedAuthority {
 	return out
 }
 
-// degraded waits until the first member says that it is, in status and on /ready, which stays 200.
+// degraded waits until the first member reports that it is degraded, in status and on /ready, which stays 200.
 func (w *world) degraded(why string) {
 	w.t.Helper()
 	w.eventually("the member says that it is degraded", func() error {
@@ -185,8 +185,8 @@ func verifyUnder(t *testing.T, svid *x509svid.SVID, roots ...*x509.Certificate) 
 	return err
 }
 
-// A company's PKI on disk is above the trust domain: its root is the bundle, a new one is taken up before anything is signed
-// below it, and what is wrong with the files stops nothing.
+// A company's PKI on disk is above the trust domain: its root is the bundle, a new one is taken up before anything is
+// signed below it, and faulty files do not stop issuance.
 func TestUpstreamOnDisk(t *testing.T) {
 	t.Parallel()
 	p := newCompanyPKI(t)
@@ -227,7 +227,7 @@ func TestUpstreamOnDisk(t *testing.T) {
 		t.Error(err)
 	}
 
-	// A certificate without its key: said, and nothing lost.
+	// A certificate without its key is reported, and nothing is lost.
 	other := newCompanyPKI(t)
 	data, err := os.ReadFile(filepath.Join(other.dir, "key.pem"))
 	if err != nil {

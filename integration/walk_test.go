@@ -140,7 +140,7 @@ func TestPodsOfOtherNodes(t *testing.T) {
 	}
 }
 
-// TestDirect is a pod without an agent.
+// TestDirect covers a pod without an agent.
 func TestDirect(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 1, "")

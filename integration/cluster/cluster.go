@@ -24,7 +24,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
-// Cluster is a trust domain's processes under one folder. Its methods are for one goroutine, but for Process's own.
+// Cluster is a trust domain's processes under one folder. Its methods are not safe for concurrent use, but those of
+// Process are.
 type Cluster struct {
 	Dir         string // holds everything; short, because sockets live in it
 	Bin         string // folder of the binaries
@@ -33,7 +34,7 @@ type Cluster struct {
 	ServerYAML, AgentYAML string
 	// Net, if set, has each member in a network namespace of its own; nil is loopback for all.
 	Net *Net
-	// Prepare, if set, is called with a new member before it starts, and may change what it is; PrepareAgent with a new agent.
+	// Prepare, if set, is called with a new member before it starts, and may modify it; PrepareAgent with a new agent.
 	Prepare      func(*Member) error
 	PrepareAgent func(*Agent) error
 
@@ -63,7 +64,8 @@ type Agent struct {
 // Endpoint is the agent's Workload API as SPIFFE_ENDPOINT_SOCKET names it.
 func (a *Agent) Endpoint() string { return "unix://" + a.Socket }
 
-// Env is the agent's environment: as systemd does, it names the folder where the agent keeps what outlives a reboot.
+// Env is the agent's environment: as systemd does, it names the folder where the agent keeps the files that outlive a
+// reboot.
 func (a *Agent) Env() []string { return append([]string{"STATE_DIRECTORY=" + a.Dir}, a.Vars...) }
 
 // KeyFile is the agent's lasting key.
@@ -109,7 +111,7 @@ func FreeAddress() (string, error) {
 	return "", fmt.Errorf("finding a free port: %w", last)
 }
 
-// hold binds a UDP socket that is never closed, nor garbage.
+// hold binds a UDP socket that is never closed or garbage collected.
 func hold(port int) error {
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
@@ -174,7 +176,7 @@ func (c *Cluster) place(m *Member) (err error) {
 	return err
 }
 
-// AllVote waits until every member has its vote: before that, what kills some tests a smaller cluster.
+// AllVote waits until every member has its vote. Killing members before that would test a smaller cluster.
 func (c *Cluster) AllVote(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 60*time.Second)
 	defer cancel()
@@ -272,7 +274,7 @@ func (m *Member) Status(ctx context.Context) (*adminv1.StatusResponse, error) {
 	return admin.Status(ctx, &adminv1.Empty{})
 }
 
-// Leader is the live member that another live one holds for the leader; nil while there is none.
+// Leader returns the live member that a live member reports as the leader, or nil.
 func (c *Cluster) Leader(ctx context.Context) *Member {
 	for _, m := range c.Members {
 		if m.Process == nil || m.Exited() {
@@ -377,7 +379,8 @@ func (c *Cluster) launch(name string, env []string, out io.Writer, close io.Clos
 	cmd := exec.Command(argv[0], argv[1:]...)
 	cmd.Env = append(os.Environ(), env...)
 	cmd.Stdout, cmd.Stderr = out, out
-	// The kernel ends the child with us, however we end; and a terminal's interrupt goes to us alone, who ends it in order.
+	// The kernel kills the child when this process exits. A terminal's interrupt reaches only this process, which then
+	// stops the child cleanly.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	p := &Process{Name: name, cmd: cmd, done: make(chan struct{})}
 	if err := p.run(close); err != nil {
