@@ -2,6 +2,7 @@ package clock
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -11,7 +12,9 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -283,5 +286,34 @@ func TestLooksAfterAJump(t *testing.T) {
 	r.Jump(-24 * time.Hour)
 	if !looks() {
 		t.Error("the clock was set, and it does not look")
+	}
+}
+
+// By a clock that was set back, SVIDs that were issued before the entry would gain its power.
+func TestSoleVoterDatesNoPowerByAClockSetBack(t *testing.T) {
+	for jump, refused := range map[time.Duration]bool{-3 * time.Hour: true, 3 * time.Hour: false} {
+		r := newRotor(t)
+		r.State.ForceLevel(peers.LevelPowerSince)
+		r.Now = r.Now.Add(SteadyTime) // from then on, downtime cannot explain an offset
+		r.State.Must(r.srv.checkpoint(false))
+		r.Jump(jump)
+		if got := r.srv.jumped(); got != jump {
+			t.Fatalf("set by %v, the clock is known to be off by %v", jump, got)
+		}
+		if _, err := r.srv.EntryTime(t.Context(), &identity.Entry{}); err != nil {
+			t.Errorf("set by %v, an entry without power: %v", jump, err)
+		}
+		admin := &identity.Entry{Admin: true}
+		if refused {
+			_, err := r.srv.EntryTime(t.Context(), admin)
+			if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "cluster confirm-time DATE") {
+				t.Errorf("set by %v: %v", jump, err)
+			}
+			_, err = r.srv.ConfirmTime(t.Context(), &adminv1.ConfirmTimeRequest{Date: r.Now.Format(time.DateOnly)})
+			r.State.Must(err)
+		}
+		if at, err := r.srv.EntryTime(t.Context(), admin); err != nil || !at.Equal(r.Now) {
+			t.Errorf("set by %v: dated %v, %v; want %v", jump, at, err, r.Now)
+		}
 	}
 }

@@ -375,7 +375,8 @@ func (s *Service) Sweep(ctx context.Context) error {
 
 // EntryTime is the time at which an entry is written. One that gives power goes by the majority's clock: by a clock
 // that is behind, SVIDs that other members issued earlier would gain the power. Without a majority that agrees on the
-// time, such an entry is not written.
+// time, such an entry is not written. A sole voter refuses if it knows that its clock was set back. A clock that is
+// ahead only delays the power.
 func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, error) {
 	if s.cfg.State.Level() < peers.LevelPowerSince || !e.Powerful() {
 		return s.cfg.Now(), nil
@@ -387,7 +388,7 @@ func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, 
 	if o, ok := errors.AsType[*outvoted](err); ok {
 		return now.Add(o.ahead), nil
 	}
-	if err != nil && !s.Alone() {
+	if err != nil && (!s.Alone() || s.jumped() < 0) {
 		return time.Time{}, fmt.Errorf("dating the power that the entry gives: %w", err)
 	}
 	return now, nil
