@@ -32,7 +32,7 @@ import (
 
 // makeServices makes each service after the ones that it uses. The few calls in the other direction are closures.
 func (s *Server) makeServices() (err error) {
-	c, cluster := &s.cfg, &s.cfg.Cluster
+	c, cluster := &s.cfg, s.cfg.Cluster.View()
 	s.access, err = access.New(access.Config{Self: c.Self, State: c.State, Cluster: cluster, AdminRoles: c.AdminRoles})
 	if err != nil {
 		return err
@@ -67,9 +67,10 @@ func (s *Server) makeServices() (err error) {
 		},
 	})
 	s.admission = admission.New(admission.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
+		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
 		X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
+		ReadBarrier: cluster.ReadBarrier,
 	})
 	s.push = push.New(push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
@@ -81,13 +82,14 @@ func (s *Server) makeServices() (err error) {
 		Health: operator.Health{Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks},
 	})
 	s.home, err = home.New(home.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Operator: s.operator, Home: c.Home,
+		Self: c.Self, State: c.State, RPC: s.rpc, Operator: s.operator, Home: c.Home,
+		ReadBarrier: cluster.ReadBarrier,
 	})
 	if err != nil {
 		return err
 	}
 	s.membership, err = membership.New(membership.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Access: s.access, Clock: s.clock,
+		Self: c.Self, State: c.State, Cluster: &c.Cluster, RPC: s.rpc, Access: s.access, Clock: s.clock,
 		Ledger: s.ledger, Home: s.home, Sealing: c.Sealing, Ready: s.Ready,
 	})
 	if err != nil {
@@ -104,11 +106,12 @@ func (s *Server) makeServices() (err error) {
 	settings := c.Authority
 	settings.PublishAhead = s.publishAhead
 	s.authority, err = authority.New(authority.Config{
-		Self: c.Self, Settings: settings, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: s.access,
+		Self: c.Self, Settings: settings, State: c.State, CA: c.CA, RPC: s.rpc, Access: s.access,
 		Clock: s.clock, Census: s.census, Ledger: s.ledger, Ready: s.Ready,
 		Sealer: authority.Sealer{
 			Seal: c.Sealing.Seal, SealTerm: c.Sealing.TermOf, SealedBefore: s.membership.SealedBefore,
 		},
+		ReadBarrier: cluster.ReadBarrier,
 	})
 	return err
 }

@@ -3,6 +3,7 @@
 package access
 
 import (
+	"context"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -15,9 +16,16 @@ import (
 type Config struct {
 	peers.Self
 	State   State
-	Cluster *peers.Cluster
+	Cluster Cluster
 	// AdminRoles names the admins of this member's configuration, in addition to those that entries make.
 	AdminRoles map[spiffeid.ID]identity.AdminRole
+}
+
+// Cluster is the part of the consensus layer that this package uses. peers.View implements it.
+type Cluster interface {
+	Lagging(all []peers.MemberHealth, revision uint64) []string
+	ReadBarrier(ctx context.Context) error
+	Staleness() time.Duration
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

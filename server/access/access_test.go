@@ -37,7 +37,7 @@ func TestConfiguredAdminsAreChecked(t *testing.T) {
 
 func TestBannedAndUnknownAgentsAreNotServed(t *testing.T) {
 	m := servertest.NewMember(t)
-	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster})
+	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View()})
 	m.State.Must(err)
 	good, banned := m.Node("good"), m.Node("banned")
 	m.State.Must(m.State.BanAgent(t.Context(), banned.ID))

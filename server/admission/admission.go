@@ -16,20 +16,21 @@ import (
 // Config is what a Service needs. Only the x509pop settings are optional.
 type Config struct {
 	peers.Self
-	State   State
-	Cluster *peers.Cluster
-	CA      *ca.CA
-	RPC     *rpc.Server
-	Audit   rpc.Audit
-	Access  Access
-	Issuer  Issuer
-	Ledger  Ledger
+	State  State
+	CA     *ca.CA
+	RPC    *rpc.Server
+	Audit  rpc.Audit
+	Access Access
+	Issuer Issuer
+	Ledger Ledger
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// X509PopRoots verify the certificates of nodes that attest by x509pop; nil: no node may.
 	X509PopRoots *x509.CertPool
 	// X509PopKubeCluster is the kube cluster whose nodes those common names identify; empty: such agents serve no pods.
 	X509PopKubeCluster string
+	// ReadBarrier is that of peers.Cluster.
+	ReadBarrier func(ctx context.Context) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

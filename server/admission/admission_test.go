@@ -12,7 +12,7 @@ import (
 // A join token is spent once, and only after the attempt is in the audit log.
 func TestJoinTokenIsSpentOnce(t *testing.T) {
 	m := servertest.NewMember(t)
-	s := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster, RPC: m.RPC})
+	s := New(Config{Self: m.Self, State: m.State, ReadBarrier: m.Cluster.ReadBarrier, RPC: m.RPC})
 	secret, hash := node.NewSecret()
 	m.State.Must(m.State.CreateJoinToken(t.Context(), identity.JoinToken{ID: "t", Hash: hash, Purpose: identity.JoinAgent, ExpiresAt: m.Now.Add(time.Hour)}))
 	for _, step := range []struct {

@@ -96,7 +96,7 @@ func (s *Service) attestJoin(ctx context.Context, secret string, lasting []byte)
 	now, hash := s.cfg.Now(), node.HashSecret(secret)
 	token, ok := s.cfg.State.JoinToken(hash)
 	if !ok { // this member may not have heard of it yet
-		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
+		if err := s.cfg.ReadBarrier(ctx); err != nil {
 			return identity.Agent{}, false, err
 		}
 		if token, ok = s.cfg.State.JoinToken(hash); !ok {

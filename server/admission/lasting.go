@@ -52,7 +52,7 @@ func (s *Service) attestLasting(ctx context.Context, stream grpc.BidiStreamingSe
 	// issues at all.
 	asking, cancel := context.WithTimeout(ctx, refreshTime)
 	defer cancel()
-	behind := s.cfg.Cluster.ReadBarrier(asking)
+	behind := s.cfg.ReadBarrier(asking)
 	if behind != nil && !rpc.NoLeader(behind) {
 		return none, behind
 	}

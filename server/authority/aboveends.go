@@ -148,7 +148,7 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) {
 
 // endUnused revokes a retired authority unless it is still in use.
 func (u *upstreamLoop) endUnused(ctx context.Context, a *identity.Authority) error {
-	if err := u.cfg.Cluster.ReadBarrier(ctx); err != nil {
+	if err := u.cfg.ReadBarrier(ctx); err != nil {
 		return fmt.Errorf("making sure that this member leads: %w", err)
 	}
 	g := u.useGate(ctx, a)

@@ -37,7 +37,7 @@ func (s *Service) checkChangeable(ctx context.Context) error {
 		return fmt.Errorf("%w: authorities cannot be changed until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	// Decide on a state that has every acknowledged write.
-	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
+	if err := s.cfg.ReadBarrier(ctx); err != nil {
 		return fmt.Errorf("asking the leader whether this member knows all: %w", err)
 	}
 	return nil
@@ -316,7 +316,7 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 		back := r
 		back.Phase, back.PhaseAt, back.Why = identity.RotationRolledBack, now, why
 		out, err := s.submitRotation(ctx, back, r.Revision, req.DryRun)
-		if err == nil || s.cfg.Cluster.ReadBarrier(ctx) != nil {
+		if err == nil || s.cfg.ReadBarrier(ctx) != nil {
 			return out, err
 		}
 		if now, ok := s.rotation(kind); ok && now.StartedAt.Equal(r.StartedAt) && now.Phase == identity.RotationRolledBack {

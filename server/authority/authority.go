@@ -23,16 +23,17 @@ type Config struct {
 	peers.Self
 	Settings
 	Sealer
-	State   State
-	Cluster *peers.Cluster
-	CA      *ca.CA
-	RPC     *rpc.Server
-	Access  Access
-	Clock   Clock
-	Census  Census
-	Ledger  Ledger
+	State  State
+	CA     *ca.CA
+	RPC    *rpc.Server
+	Access Access
+	Clock  Clock
+	Census Census
+	Ledger Ledger
 	// Ready must return an error while this member may not issue.
 	Ready func() error
+	// ReadBarrier is that of peers.Cluster.
+	ReadBarrier func(ctx context.Context) error
 }
 
 // Settings say how authorities are made and replaced. Only Open is required.

@@ -66,7 +66,7 @@ func TestLeaderAheadOfItsTime(t *testing.T) {
 			t.Errorf("%v: status does not say whose clock is wrong: %s", d, said)
 		}
 		leads := ""
-		r.srv.cfg.Cluster.TransferLeader = func(_ context.Context, id string) error { leads = id; return nil }
+		r.Cluster.TransferLeader = func(_ context.Context, id string) error { leads = id; return nil }
 		if err := r.clock.CompareTime(t.Context()); err != nil || leads != "m2" {
 			t.Errorf("%v: %q is to lead, %v", d, leads, err)
 		}
@@ -289,9 +289,9 @@ func TestUpstreamAndAClockSetRight(t *testing.T) {
 	r.Now = r.Now.Add(time.Second)
 	ahead := first.NotAfter.Sub(r.Now) - lastMoment/2
 	r.Jump(ahead)
-	health := r.srv.cfg.Cluster.Health
+	health := r.Cluster.Health
 	set := false
-	r.srv.cfg.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) {
+	r.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) {
 		if !set {
 			set = true
 			r.Jump(-ahead)

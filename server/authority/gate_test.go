@@ -116,8 +116,8 @@ func TestAckGate(t *testing.T) {
 			}
 		}, []string{"m2=does not begin with itself"}},
 		{"a member that is not on the list yet", func(r *rotor, _ *identity.Authority) {
-			members := r.srv.cfg.Cluster.Members
-			r.srv.cfg.Cluster.Members = func() []peers.MemberStatus { return append(members(), peers.MemberStatus{ID: "m9", Address: "m9:1"}) }
+			members := r.Cluster.Members
+			r.Cluster.Members = func() []peers.MemberStatus { return append(members(), peers.MemberStatus{ID: "m9", Address: "m9:1"}) }
 		}, []string{"m9=cannot be asked"}},
 		{"published", func(r *rotor, _ *identity.Authority) {
 			r.srv.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return time.Minute }

@@ -38,7 +38,7 @@ func (s *Service) revive(ctx context.Context, kind identity.AuthorityKind) (bool
 	if err != nil {
 		return false, err
 	}
-	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil { // another leader may have done it already
+	if err := s.cfg.ReadBarrier(ctx); err != nil { // another leader may have done it already
 		return false, fmt.Errorf("making sure that this member leads: %w", err)
 	}
 	active, ok = s.findAuthority(kind, "", identity.AuthorityActive)

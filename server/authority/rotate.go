@@ -163,7 +163,7 @@ func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind)
 		return rotateIdle, s.scheduleRotation(ctx, kind)
 	}
 	// A gate must not open on stale state. This member may be partitioned and no longer the leader.
-	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
+	if err := s.cfg.ReadBarrier(ctx); err != nil {
 		return rotatePoll, fmt.Errorf("making sure that this member leads: %w", err)
 	}
 	switch r.Phase {

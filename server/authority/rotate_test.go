@@ -209,7 +209,7 @@ func (r *rotor) begun(change func(*identity.Rotation)) {
 func TestRotationNeedsTheLeader(t *testing.T) {
 	r := newRotor(t)
 	r.begin(x509Kind)
-	r.srv.cfg.Cluster.ReadBarrier = func(context.Context) error { return fmt.Errorf("%w: it leads no longer", identity.ErrUnavailable) }
+	r.srv.cfg.ReadBarrier = func(context.Context) error { return fmt.Errorf("%w: it leads no longer", identity.ErrUnavailable) }
 	rev := r.State.Revision()
 	if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "leads no longer") || r.State.Revision() != rev {
 		t.Errorf("%v", err)

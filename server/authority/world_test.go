@@ -39,7 +39,7 @@ func (noEntries) Matching([]identity.Selector) ([]*identity.Entry, bool) { retur
 
 func (r *rotor) build(edits ...func(*Config)) {
 	r.T.Helper()
-	policy, err := access.New(access.Config{Self: r.Self, State: r.State, Cluster: r.Cluster})
+	policy, err := access.New(access.Config{Self: r.Self, State: r.State, Cluster: r.Cluster.View()})
 	r.State.Must(err)
 	r.ledger = usage.NewLedger(usage.Config{
 		State: r.State, Until: map[string]time.Time{}, X509TTL: time.Hour, JWTTTL: 5 * time.Minute, Now: r.Self.Now,
@@ -47,8 +47,9 @@ func (r *rotor) build(edits ...func(*Config)) {
 	r.clock = r.newClock()
 	r.push = push.New(push.Config{Self: r.Self, State: r.State, Issuer: noEntries{}, Steady: r.clock.Steady})
 	cfg := Config{
-		Self: r.Self, State: r.State, Cluster: r.Cluster, CA: r.CA, RPC: r.RPC, Access: policy, Clock: r.clock,
-		Ledger: r.ledger, Ready: r.Ready, Settings: Settings{Open: servertest.FakeOpen},
+		Self: r.Self, State: r.State, CA: r.CA, RPC: r.RPC, Access: policy, Clock: r.clock,
+		ReadBarrier: r.Cluster.ReadBarrier,
+		Ledger:      r.ledger, Ready: r.Ready, Settings: Settings{Open: servertest.FakeOpen},
 		Sealer: Sealer{Seal: servertest.FakeSeal, SealedBefore: func(*identity.Authority) bool { return false }},
 	}
 	for _, edit := range edits {
@@ -61,7 +62,7 @@ func (r *rotor) build(edits ...func(*Config)) {
 
 func (r *rotor) newClock() *clock.Service {
 	return clock.New(clock.Config{
-		Self: r.Self, State: servertest.CountedSweeps{State: r.State, N: &r.Sweeps}, Cluster: r.Cluster,
+		Self: r.Self, State: servertest.CountedSweeps{State: r.State, N: &r.Sweeps}, Cluster: r.Cluster.View(),
 		Source: clock.Source{Uptime: func() time.Duration { return r.Self.Now().Add(-r.Off).Sub(time.Unix(0, 0)) }},
 	})
 }
@@ -70,7 +71,7 @@ func (r *rotor) newClock() *clock.Service {
 func (r *rotor) restartCensus(cfg *Config) {
 	var err error
 	r.census, err = census.New(census.Config{
-		Self: r.Self, State: r.State, Cluster: r.Cluster, CA: cfg.CA, Clock: r.clock, Ledger: r.ledger, Push: r.push,
+		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: cfg.CA, Clock: r.clock, Ledger: r.ledger, Push: r.push,
 		Open: cfg.Open, Downstreams: func(id string) []usage.Party { return r.srv.Downstreams(id) },
 	})
 	r.State.Must(err)

@@ -30,7 +30,7 @@ import (
 type Config struct {
 	peers.Self
 	State   State
-	Cluster *peers.Cluster
+	Cluster Cluster
 	CA      *ca.CA
 	RPC     *rpc.Server
 	Access  Access
@@ -44,6 +44,12 @@ type Config struct {
 	// ForgetAfter is how long an agent may be absent; 0: for ever. It must be the same on every member, and at least
 	// MinAbsence, because it may include up to a week in which the cluster itself was down.
 	ForgetAfter time.Duration
+}
+
+// Cluster is the part of the consensus layer that this package uses. peers.View implements it.
+type Cluster interface {
+	Members() []peers.MemberStatus
+	Reports() peers.Reports
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -203,13 +209,14 @@ func (s *Service) Report(req *memberv1.ReportRequest, stream grpc.ServerStreamin
 // askReport asks another member.
 func (s *Service) askReport(ctx context.Context, m identity.Member, kind identity.AuthorityKind, authority string) (Report, error) {
 	r := Report{Member: m.ID}
-	if s.cfg.Cluster.Reports == nil {
+	report := s.cfg.Cluster.Reports()
+	if report == nil {
 		return r, fmt.Errorf("%w: this member asks no others", identity.ErrUnavailable)
 	}
 	ctx, cancel := context.WithTimeout(ctx, reportTime)
 	defer cancel()
 	began := s.cfg.Clock.Uptime()
-	stream, done, err := s.cfg.Cluster.Reports(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
+	stream, done, err := report(ctx, m, &memberv1.ReportRequest{Kind: string(kind), Authority: authority})
 	if err != nil {
 		return r, err
 	}

@@ -13,10 +13,17 @@ import (
 type Config struct {
 	peers.Self
 	State     State
-	Cluster   *peers.Cluster
+	Cluster   Cluster
 	Source    Source
 	Jumped    func() // called after the clock was set; must not block
 	Confirmed func() // called after an operator confirmed the time; must not block
+}
+
+// Cluster is the part of the consensus layer that this package uses. peers.View implements it.
+type Cluster interface {
+	Health(ctx context.Context) ([]peers.MemberHealth, error)
+	Members() []peers.MemberStatus
+	TransferLeader(ctx context.Context, id string) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

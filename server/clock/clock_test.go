@@ -30,7 +30,7 @@ type rotor struct {
 func newRotor(t *testing.T) *rotor {
 	r := &rotor{Member: servertest.NewMember(t), jumped: retry.NewSignal()}
 	r.srv = New(Config{
-		Self: r.Self, State: r.State, Cluster: r.Cluster, Source: Source{Uptime: r.Uptime},
+		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), Source: Source{Uptime: r.Uptime},
 		Jumped: r.jumped.Notify, Confirmed: func() {},
 	})
 	return r
@@ -192,7 +192,7 @@ func TestTimeHeldOverARestart(t *testing.T) {
 func TestLeaderThatStartedWithAWrongClock(t *testing.T) {
 	r := newRotor(t)
 	asked, leads := r.Crowd(nil), ""
-	r.srv.cfg.Cluster.TransferLeader = func(_ context.Context, id string) error { leads = id; return nil }
+	r.Cluster.TransferLeader = func(_ context.Context, id string) error { leads = id; return nil }
 	look := func(d time.Duration) {
 		t.Helper()
 		for began := r.Now; r.Now.Sub(began) < d; r.Now = r.Now.Add(checkInterval) {
@@ -207,7 +207,7 @@ func TestLeaderThatStartedWithAWrongClock(t *testing.T) {
 	}
 	r = newRotor(t)
 	r.Crowd(nil)
-	r.srv.cfg.Cluster.TransferLeader = func(_ context.Context, id string) error { leads = id; return nil }
+	r.Cluster.TransferLeader = func(_ context.Context, id string) error { leads = id; return nil }
 	r.Jump(-2 * time.Hour) // it may have been off for so long, as far as it knows
 	if look(time.Minute); leads != "m2" {
 		t.Errorf("%q is to lead", leads)

@@ -28,10 +28,11 @@ import (
 type Config struct {
 	peers.Self
 	State    State
-	Cluster  *peers.Cluster
 	RPC      *rpc.Server
 	Operator Operator
 	Home     Settings
+	// ReadBarrier is that of peers.Cluster.
+	ReadBarrier func(ctx context.Context) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -267,7 +268,7 @@ func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBu
 func (s *Service) Register(ctx context.Context) error {
 	h := &s.cfg.Home
 	if _, ok := s.cfg.State.KubeCluster(h.Cluster); !ok {
-		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil { // this member's state may be behind
+		if err := s.cfg.ReadBarrier(ctx); err != nil { // this member's state may be behind
 			return fmt.Errorf("registering kube cluster %q: %w", h.Cluster, err)
 		}
 	}

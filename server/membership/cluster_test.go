@@ -25,7 +25,7 @@ func newRotor(t *testing.T) *rotor {
 	m := servertest.NewMember(t)
 	s, err := New(Config{
 		Self: m.Self, State: m.State, Cluster: m.Cluster,
-		Clock: clock.New(clock.Config{Self: m.Self, Cluster: m.Cluster, Source: clock.Source{Uptime: m.Uptime}}),
+		Clock: clock.New(clock.Config{Self: m.Self, Cluster: m.Cluster.View(), Source: clock.Source{Uptime: m.Uptime}}),
 	})
 	m.State.Must(err)
 	return &rotor{m, s}

@@ -22,7 +22,7 @@ type Config struct {
 	peers.Self
 	Health
 	State    State
-	Cluster  *peers.Cluster
+	Cluster  Cluster
 	CA       *ca.CA
 	Audit    Audit
 	Pods     Pods
@@ -32,6 +32,15 @@ type Config struct {
 	Partners Partners
 	// Backup writes a backup of the current state, and must return when ctx ends; nil: this member makes none.
 	Backup func(ctx context.Context, w io.Writer) error
+}
+
+// Cluster is the part of the consensus layer that this package uses. peers.View implements it.
+type Cluster interface {
+	Health(ctx context.Context) ([]peers.MemberHealth, error)
+	Lagging(all []peers.MemberHealth, revision uint64) []string
+	Members() []peers.MemberStatus
+	ReadBarrier(ctx context.Context) error
+	Staleness() time.Duration
 }
 
 // Health reports on the member as a whole.

@@ -18,8 +18,8 @@ func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
 	r := newRotor(t)
 	r.State.ForceLevel(peers.LevelPowerSince)
 	r.Crowd(nil)
-	health := r.srv.cfg.Cluster.Health
-	r.srv.cfg.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) {
+	health := r.Cluster.Health
+	r.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) {
 		all, err := health(ctx)
 		for i := range all {
 			all[i].Applied = 1 << 40

@@ -19,11 +19,17 @@ import (
 type Config struct {
 	peers.Self
 	State      State
-	Cluster    *peers.Cluster
+	Cluster    Cluster
 	RPC        *rpc.Server
 	Audit      rpc.Audit
 	Access     Access
 	Federation Settings
+}
+
+// Cluster is the part of the consensus layer that this package uses. peers.View implements it.
+type Cluster interface {
+	Members() []peers.MemberStatus
+	ReadBarrier(ctx context.Context) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

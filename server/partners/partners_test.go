@@ -11,7 +11,7 @@ import (
 // A partner that publishes our root could otherwise merge the two trust domains.
 func TestPartnerMayNotPublishOurRoot(t *testing.T) {
 	m := servertest.NewMember(t).WithAuthorities()
-	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster, RPC: m.RPC})
+	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
 	m.State.Must(err)
 	f, err := m.State.PutFederation(t.Context(), m.Now, identity.Federation{TrustDomain: "other.org", URL: "https://other.test/bundle", Profile: identity.ProfileWeb}, false, 0)
 	m.State.Must(err)

@@ -96,9 +96,30 @@ func Quorum(voters int) int { return voters/2 + 1 }
 // Reports calls Member.Report on exactly the given member.
 type Reports func(ctx context.Context, m identity.Member, req *memberv1.ReportRequest) (grpc.ServerStreamingClient[memberv1.ReportResponse], func(), error)
 
+// View offers a Cluster's functions as methods, so that each service can declare the ones that it uses. It cannot add
+// or remove members.
+type View struct{ c *Cluster }
+
+// View returns a View of c.
+func (c *Cluster) View() View { return View{c} }
+
+func (v View) Staleness() time.Duration { return v.c.Staleness() }
+
+func (v View) Members() []MemberStatus { return v.c.Members() }
+
+func (v View) Health(ctx context.Context) ([]MemberHealth, error) { return v.c.Health(ctx) }
+
+func (v View) ReadBarrier(ctx context.Context) error { return v.c.ReadBarrier(ctx) }
+
+func (v View) TransferLeader(ctx context.Context, id string) error {
+	return v.c.TransferLeader(ctx, id)
+}
+
+func (v View) Reports() Reports { return v.c.Reports }
+
 // Lagging returns the members that are out of contact with the leader or have not applied revision.
-func (c *Cluster) Lagging(all []MemberHealth, revision uint64) (ids []string) {
-	for _, m := range c.Members() {
+func (v View) Lagging(all []MemberHealth, revision uint64) (ids []string) {
+	for _, m := range v.Members() {
 		if !slices.ContainsFunc(all, func(h MemberHealth) bool {
 			return h.ID == m.ID && h.Reachable && h.LastContact < contactTime && h.Applied >= revision
 		}) {
