@@ -7,6 +7,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"go/types"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -68,7 +69,7 @@ var serverLayers = [][]string{
 	{"checkup", "servertest"},
 	{"access", "clock"},
 	{"census"},
-	{"admission", "authority", "home", "issuance", "membership", "operator", "partners", "push"},
+	{"admission", "authority", "export", "home", "issuance", "membership", "operator", "partners", "push"},
 	{"server"},
 }
 
@@ -202,28 +203,65 @@ func TestHouseServerLayers(t *testing.T) {
 	}
 }
 
-// A service that needs more than a dozen things has more than one job. The groups within a Config have the same limit.
+// oversizedConfigs lists the exceptions to TestHouseServerConfigs, with their exact field counts.
+var oversizedConfigs = map[string]int{
+	"server.Config": 29, // not a service: it carries the inputs of all of them
+	// 9 dependencies, Self, 10 settings and 3 seal functions. Rotation and renewal under an upstream are not separate
+	// components yet.
+	"authority.Config": 23,
+}
+
+// A service that needs more than a dozen things has more than one job. An embedded group counts with all its fields,
+// except peers.Self, which counts as one. The groups within a Config have the same limit.
 func TestHouseServerConfigs(t *testing.T) {
-	limited := regexp.MustCompile(`^(Config|Settings|Self|Cluster|Ports|Issuing|Disk|Sealing|Sealer|Health)$`)
-	found := 0
+	structs := map[string]*ast.StructType{} // by package.Name
 	for _, s := range sources(t) {
 		if !inServer(s.pkg) || s.test {
 			continue
 		}
 		for n := range ast.Preorder(s.file) {
-			spec, ok := n.(*ast.TypeSpec)
-			if !ok || !limited.MatchString(spec.Name.Name) {
-				continue
+			if spec, ok := n.(*ast.TypeSpec); ok {
+				if st, ok := spec.Type.(*ast.StructType); ok {
+					structs[s.file.Name.Name+"."+spec.Name.Name] = st
+				}
 			}
-			found++
-			if st, ok := spec.Type.(*ast.StructType); ok && st.Fields.NumFields() > 12 {
-				t.Errorf("%s: %s has %d fields: at most 12", s.path, spec.Name.Name, st.Fields.NumFields())
-			}
+		}
+	}
+	limited := regexp.MustCompile(`[.](Config|Settings|Self|Cluster|Ports|Issuing|Disk|Sealing|Sealer|Health)$`)
+	found := 0
+	for typ := range structs {
+		if !limited.MatchString(typ) {
+			continue
+		}
+		found++
+		n := countFields(structs, typ)
+		t.Logf("%s: %d", typ, n)
+		if listed, ok := oversizedConfigs[typ]; ok && n != listed {
+			t.Errorf("%s has %d fields, but oversizedConfigs says %d", typ, n, listed)
+		} else if !ok && n > 12 {
+			t.Errorf("%s has %d fields: at most 12", typ, n)
 		}
 	}
 	if found < 20 {
 		t.Fatalf("found only %d configurations", found)
 	}
+}
+
+// countFields counts the fields of a struct, including promoted ones.
+func countFields(structs map[string]*ast.StructType, typ string) (n int) {
+	pkg, _, _ := strings.Cut(typ, ".")
+	for _, f := range structs[typ].Fields.List {
+		group := strings.TrimPrefix(types.ExprString(f.Type), "*")
+		if !strings.Contains(group, ".") {
+			group = pkg + "." + group
+		}
+		if len(f.Names) == 0 && group != "peers.Self" && structs[group] != nil {
+			n += countFields(structs, group)
+		} else {
+			n += max(1, len(f.Names))
+		}
+	}
+	return n
 }
 
 func TestHouseAgentLinksOnlyItsSide(t *testing.T) {

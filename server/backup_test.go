@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/operator"
+	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -93,7 +93,7 @@ func TestSaveBackupIsBounded(t *testing.T) {
 	w.start(t)
 	c := w.admin(t)
 	ctx, cancel := context.WithCancel(servertest.Context(t))
-	for range operator.MaxBackups {
+	for range export.MaxBackups {
 		s, err := c.SaveBackup(ctx, &adminv1.Empty{})
 		if err != nil {
 			t.Fatal(err)
@@ -105,8 +105,8 @@ func TestSaveBackupIsBounded(t *testing.T) {
 	_, err := receive(t, c)
 	servertest.WantCode(t, err, codes.ResourceExhausted, "wait for one to end")
 	cancel()
-	for range operator.MaxBackups {
-		if err := <-ended; err == nil || errors.Is(err, operator.ErrStalled) {
+	for range export.MaxBackups {
+		if err := <-ended; err == nil || errors.Is(err, export.ErrStalled) {
 			t.Errorf("without its client it ended with %v", err)
 		}
 	}

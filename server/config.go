@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
@@ -79,7 +80,7 @@ type Disk struct {
 	IssuedUntil map[string]time.Time
 	KeepIssued  func(map[string]time.Time) error
 	Clock       clock.Source
-	Backup      func(ctx context.Context, w io.Writer) error // see operator.Config
+	Backup      func(ctx context.Context, w io.Writer) error // see export.Config
 	// Degraded reports problems outside this package, such as failing backups.
 	Degraded func() []string
 }
@@ -121,7 +122,7 @@ type Pods interface {
 // Audit is the audit log. *audit.Log implements it.
 type Audit interface {
 	rpc.Audit
-	operator.Audit
+	export.Audit
 	// Ready returns why nothing can be recorded now, or nil.
 	Ready() error
 }

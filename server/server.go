@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
@@ -48,6 +49,7 @@ type Server struct {
 	admission  *admission.Service
 	push       *push.Service
 	operator   *operator.Service
+	export     *export.Service
 	home       *home.Service
 	membership *membership.Service
 	census     *census.Service
@@ -113,7 +115,7 @@ func (s *Server) Run(ctx context.Context) error {
 
 // stop ends the streams first, so that agents move to another member while calls finish here.
 func (s *Server) stop() {
-	s.operator.Stop()
+	s.export.Stop()
 	s.health.Shutdown()
 	s.push.EndAll(fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable), true)
 	s.authority.Stop()

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
@@ -77,10 +78,11 @@ func (s *Server) makeServices() (err error) {
 		Steady: s.clock.Steady,
 	})
 	s.operator = operator.New(operator.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Audit: c.Audit, Pods: c.Pods, Access: s.access,
-		Clock: s.clock, Push: s.push, Partners: s.partners, Backup: c.Backup,
+		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
+		Clock: s.clock, Push: s.push, Partners: s.partners,
 		Health: operator.Health{Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks},
 	})
+	s.export = export.New(export.Config{Self: c.Self, Audit: c.Audit, Backup: c.Backup})
 	s.home, err = home.New(home.Config{
 		Self: c.Self, State: c.State, RPC: s.rpc, Operator: s.operator, Home: c.Home,
 		ReadBarrier: cluster.ReadBarrier,
@@ -131,6 +133,7 @@ type (
 	authorityCalls     = authority.Service
 	censusCalls        = census.Service
 	clockCalls         = clock.Service
+	exportCalls        = export.Service
 	issuanceCalls      = issuance.Service
 	membershipCalls    = membership.Service
 	operatorCalls      = operator.Service
@@ -168,6 +171,7 @@ type (
 		adminv1.UnsafeTimekeepingServer
 		*authorityCalls
 		*clockCalls
+		*exportCalls
 		*issuanceCalls
 		*membershipCalls
 		*operatorCalls
@@ -195,7 +199,7 @@ func (s *Server) registerServices() {
 	}
 	admin := &adminAPIs{
 		authorityCalls: s.authority, clockCalls: s.clock, issuanceCalls: s.issuance, membershipCalls: s.membership,
-		operatorCalls: s.operator, partnerCalls: s.partners,
+		exportCalls: s.export, operatorCalls: s.operator, partnerCalls: s.partners,
 	}
 	preview := previewAPI{membershipPreviews: s.membership.Previews(), operatorPreviews: s.operator.Previews()}
 	for _, g := range []*grpc.Server{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {

@@ -1,15 +1,13 @@
-// Package operator serves admins: entries, kube clusters, agents, join tokens, backups, the audit log, previews and
-// countersign check. Package rpc has authorized each call before its handler runs.
+// Package operator serves admins: entries, kube clusters, agents, join tokens, previews and countersign check.
+// Package rpc has authorized each call before its handler runs.
 package operator
 
 import (
 	"context"
-	"io"
 	"sync/atomic"
 	"time"
 
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
@@ -17,21 +15,18 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Only Backup is optional.
+// Config is what a Service needs. Every field is required.
 type Config struct {
 	peers.Self
 	Health
 	State    State
 	Cluster  Cluster
 	CA       *ca.CA
-	Audit    Audit
 	Pods     Pods
 	Access   Access
 	Clock    Clock
 	Push     Push
 	Partners Partners
-	// Backup writes a backup of the current state, and must return when ctx ends; nil: this member makes none.
-	Backup func(ctx context.Context, w io.Writer) error
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.
@@ -48,12 +43,6 @@ type Health struct {
 	Ready    func() error           // why the member does not issue
 	Degraded func() []string        // what needs attention although it issues
 	Checks   func() []checkup.Check // what countersign check runs, in order
-}
-
-// Audit reads the audit log. *audit.Log implements it.
-type Audit interface {
-	// Query calls f with the selected lines, in order.
-	Query(ctx context.Context, q audit.Query, f func(line []byte) error) error
 }
 
 // Clock tells the time and how far it can be trusted. *clock.Service implements it.
@@ -93,20 +82,14 @@ type Pods interface {
 
 // Service serves most of the Admin API, and Examine of the Checkup API.
 type Service struct {
-	cfg         Config
-	stopping    chan struct{} // closed by Stop
-	backups     chan struct{} // one element for each running backup
-	backupStall time.Duration
-	staleness   atomic.Int64 // the longest max_staleness that another member has reported
+	cfg       Config
+	staleness atomic.Int64 // the longest max_staleness that another member has reported
 }
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, stopping: make(chan struct{}), backups: make(chan struct{}, MaxBackups), backupStall: backupStall}
+	return &Service{cfg: cfg}
 }
-
-// Stop ends the streams that follow the audit log. Call it once.
-func (s *Service) Stop() { close(s.stopping) }
 
 // Previews returns the previews of the service's changes.
 func (s *Service) Previews() Previews { return Previews{s} }
