@@ -32,8 +32,7 @@ import (
 )
 
 // Config is what a Server needs. Federation and Home are optional. In Self, Now defaults to time.Now and MaxStaleness
-// to
-// X509TTL.
+// to X509TTL.
 type Config struct {
 	peers.Self
 	Ports

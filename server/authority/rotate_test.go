@@ -74,8 +74,7 @@ func TestRotationWalk(t *testing.T) {
 }
 
 // TestRotationSurvives: each write in turn is lost, or happens though the leader does not learn it; then another leads.
-// Whatever
-// was lost, it ends as it would have, and one authority signs at every moment.
+// Whatever was lost, it ends as it would have, and one authority signs at every moment.
 func TestRotationSurvives(t *testing.T) {
 	for _, kind := range []identity.AuthorityKind{x509Kind, jwtKind} {
 		for _, happened := range []bool{false, true} {

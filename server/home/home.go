@@ -73,8 +73,7 @@ type Settings struct {
 	AgentAccounts       []string
 	DefaultID           string // empty: the usual one
 	// Forms says that the members are pods that form the cluster by themselves: they are admitted by their tokens, and
-	// find the
-	// bundle in the ConfigMap that the leader makes.
+	// find the bundle in the ConfigMap that the leader makes.
 	Forms bool
 	// Data encodes a bundle for the ConfigMap. Forms requires it.
 	Data func(*identity.Bundle) (map[string]string, error)

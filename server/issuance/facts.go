@@ -18,8 +18,7 @@ import (
 // does not ask, so an API server outage has no effect. Pods of a kube cluster without a kubeconfig have no facts.
 
 // withFacts adds the facts of a pod to what its token proves, if an entry could match by them. sel must be sorted; so
-// is what it
-// returns.
+// is the result.
 func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims, sel []identity.Selector) ([]identity.Selector, error) {
 	if !s.cfg.State.FactsMatter(sel) {
 		return sel, nil

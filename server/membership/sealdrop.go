@@ -13,8 +13,7 @@ import (
 )
 
 // keepTerms is how many data keys the cluster keeps at the most, if all members can be asked: the leader drops the
-// oldest. A
-// keyring has room for 1000, and some HSMs wrap no more than 450 (16 KiB).
+// oldest. A keyring has room for 1000, and some HSMs wrap no more than 450 (16 KiB).
 const keepTerms = 100
 
 // DropSeal drops all retired data keys. Each member drops them from its keyring as soon as it hears of that.

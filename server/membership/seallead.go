@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -22,29 +23,25 @@ func (s *Service) LeadSeal(ctx context.Context) {
 	}
 	var logged string
 	var orphan orphanWatch
-	for wait := peers.RetryFirst; ; {
+	backoff := retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}
+	for {
 		again, err := s.leadSealStep(ctx, &orphan)
-		switch {
-		case err != nil && ctx.Err() == nil:
+		wait := peers.IdleInterval
+		if err != nil && ctx.Err() == nil {
 			if err.Error() != logged {
 				logged = err.Error()
 				s.cfg.Log.Warn("the seal's change waits: trying again", "error", err)
 			}
-			wait = min(2*wait, peers.RetryMost)
-		case again:
-			wait, logged = peers.RetryFirst, ""
-		default:
-			wait, logged = peers.IdleInterval, ""
+			wait = backoff.Next()
+		} else {
+			logged = ""
+			backoff.Reset()
+			if again {
+				wait = backoff.Next()
+			}
 		}
-		timer := time.NewTimer(wait)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
+		if !retry.SleepOrWake(ctx, wait, s.seal.leader) {
 			return
-		case <-s.seal.leader:
-			timer.Stop()
-			wait = max(peers.RetryFirst, min(wait, peers.RetryMost))
-		case <-timer.C:
 		}
 	}
 }

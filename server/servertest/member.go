@@ -24,8 +24,7 @@ import (
 )
 
 // Member surrounds a service under test. It is m1, the leader and only member of example.org, on the real store.
-// Nothing
-// runs in the background, and its clock moves only when the test sets Now.
+// Nothing runs in the background, and its clock moves only when the test sets Now.
 type Member struct {
 	T       testing.TB
 	TD      spiffeid.TrustDomain
