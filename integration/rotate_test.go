@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"sync"
 	"syscall"
@@ -35,8 +36,13 @@ type rotation struct {
 	clients []*eventLog
 }
 
+// rotationSlots allows three rotation clusters per two cores. Each has nine busy processes and SVIDs that last seconds.
+var rotationSlots = make(chan struct{}, (3*runtime.GOMAXPROCS(0)+1)/2)
+
 func newRotation(t *testing.T, yaml string) *rotation {
 	t.Helper()
+	rotationSlots <- struct{}{}
+	t.Cleanup(func() { <-rotationSlots })
 	return newRotationIn(t, newWorld(t, 3, yaml))
 }
 
@@ -141,6 +147,18 @@ func (r *rotation) rotationStatus(kind string) (rotationStatus, error) {
 		return rotationStatus{}, err
 	}
 	return parseRotationStatus(protojson.MarshalOptions{UseProtoNames: true}.Format(list))
+}
+
+// trust connects to the first member, for calls that must arrive within the five seconds in which a new authority
+// settles. On a busy machine a command can take longer than that to start.
+func (r *rotation) trust() adminv1.TrustClient {
+	r.t.Helper()
+	client, done, err := r.Members[0].Trust()
+	if err != nil {
+		r.t.Fatal(err)
+	}
+	r.t.Cleanup(done)
+	return client
 }
 
 func parseRotationStatus(out string) (rotationStatus, error) {
@@ -417,7 +435,9 @@ func TestRotationBack(t *testing.T) {
 	}
 	r.admin("bundle", "rotate")
 	r.reaches("x509", "the new authority is prepared", phase("activate"))
-	r.admin("bundle", "rollback")
+	if _, err := r.trust().Rollback(r.ctx, &adminv1.RollbackRequest{Kind: "x509"}); err != nil {
+		t.Fatal(err)
+	}
 	if s := r.state(); s.in("x509", "active")[0] != before || len(s.in("x509", "prepared")) != 0 || len(s.Bundle.X509Authorities) != 1 {
 		t.Errorf("after rolling back: %+v", s)
 	}
@@ -457,7 +477,7 @@ func TestRotationByHand(t *testing.T) {
 		}
 	}
 	r.admin("bundle", "prepare", "--kind", "jwt")
-	if _, err := r.Admin(r.ctx, "bundle", "activate", "--kind", "jwt"); err == nil || !strings.Contains(err.Error(), "settling") {
+	if _, err := r.trust().ActivateAuthority(r.ctx, &adminv1.AuthorityRequest{Kind: "jwt"}); err == nil || !strings.Contains(err.Error(), "settling") {
 		t.Errorf("activating at once: %v", err)
 	}
 	r.eventually("everyone has it", func() error { _, err := r.Admin(r.ctx, "bundle", "activate", "--kind", "jwt"); return err })
