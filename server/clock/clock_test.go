@@ -317,3 +317,13 @@ func TestSoleVoterDatesNoPowerByAClockSetBack(t *testing.T) {
 		}
 	}
 }
+
+// TestSoleVoterSetBackAfterItsStart: the allowance for downtime does not cover a clock that went back.
+func TestSoleVoterSetBackAfterItsStart(t *testing.T) {
+	r := newRotor(t)
+	r.State.ForceLevel(peers.LevelPowerSince)
+	r.Jump(-3 * time.Hour)
+	if _, err := r.srv.EntryTime(t.Context(), &identity.Entry{Admin: true}); !errors.Is(err, identity.ErrUnavailable) {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}

@@ -388,7 +388,7 @@ func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, 
 	if o, ok := errors.AsType[*outvoted](err); ok {
 		return now.Add(o.ahead), nil
 	}
-	if err != nil && (!s.Alone() || s.jumped() < 0) {
+	if err != nil && (!s.Alone() || s.behind()) {
 		return time.Time{}, fmt.Errorf("dating the power that the entry gives: %w", err)
 	}
 	return now, nil

@@ -171,6 +171,14 @@ func (k *timekeeper) jumped() time.Duration {
 	return 0
 }
 
+// behind reports whether the clock shows an earlier time than this member has seen. No downtime explains that.
+func (k *timekeeper) behind() bool {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.checkDrift()
+	return k.off < 0
+}
+
 // steadyFor is how long the clock has not jumped.
 func (k *timekeeper) steadyFor() time.Duration {
 	k.mu.Lock()
