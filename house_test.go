@@ -206,9 +206,6 @@ func TestHouseServerLayers(t *testing.T) {
 // oversizedConfigs lists the exceptions to TestHouseServerConfigs, with their exact field counts.
 var oversizedConfigs = map[string]int{
 	"server.Config": 29, // not a service: it carries the inputs of all of them
-	// 9 dependencies, Self, 10 settings and 3 seal functions. Rotation and renewal under an upstream are not separate
-	// components yet.
-	"authority.Config": 23,
 }
 
 // A service that needs more than a dozen things has more than one job. An embedded group counts with all its fields,
@@ -227,7 +224,7 @@ func TestHouseServerConfigs(t *testing.T) {
 			}
 		}
 	}
-	limited := regexp.MustCompile(`[.](Config|Settings|Self|Cluster|Ports|Issuing|Disk|Sealing|Sealer|Health)$`)
+	limited := regexp.MustCompile(`[.](Config|Settings|Self|Cluster|Ports|Issuing|Disk|Sealing|Keys|GatesConfig|Authorities|Health)$`)
 	found := 0
 	for typ := range structs {
 		if !limited.MatchString(typ) {

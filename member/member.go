@@ -396,9 +396,12 @@ func (m *member) replicate(ctx context.Context) error {
 			Clock:  clock.Source{Seen: m.data.LastSeen(m.log), Keep: m.data.SaveTime},
 			Backup: m.saveBackup, Degraded: m.degraded,
 		},
-		Authority: authority.Settings{
-			Open: m.openKey, X509Key: m.x509Key(), NewX509Key: m.newX509Key(), Upstream: up, AuthorityTTL: c.CA.TTL,
-			JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint, PublishAhead: m.publishAhead,
+		Authority: server.Authorities{
+			KeySettings: authority.KeySettings{
+				Open: m.openKey, X509Key: m.x509Key(), NewX509Key: m.newX509Key(), AuthorityTTL: c.CA.TTL,
+				JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint,
+			},
+			Upstream: up, PublishAhead: m.publishAhead,
 			Rotating: authority.Rotating{Enabled: true, Manual: c.CA.Rotation == config.RotationManual},
 		},
 		State: replicatedState{m.store, m.store.Writer(m.node)}, Cluster: m.cluster(), CA: m.ca, Audit: m.audit,

@@ -43,10 +43,19 @@ type Config struct {
 	CA      *ca.CA
 	// Audit records every decision before it takes effect. A decision that cannot be recorded is not carried out.
 	Audit      Audit
-	Authority  authority.Settings
+	Authority  Authorities
 	Sealing    membership.Sealing
 	Federation partners.Settings
 	Home       home.Settings
+}
+
+// Authorities says how authorities are made and replaced. See authority.Config and authority.GatesConfig.
+type Authorities struct {
+	authority.KeySettings
+	Upstream     authority.Upstream
+	Rotating     authority.Rotating
+	RootSettle   time.Duration
+	PublishAhead func(identity.AuthorityKind) time.Duration
 }
 
 // Ports says where calls arrive and who may make them.
@@ -94,6 +103,7 @@ type State interface {
 	access.State
 	admission.State
 	authority.State
+	authority.GateState
 	census.State
 	clock.State
 	home.State

@@ -105,15 +105,18 @@ func (s *Server) makeServices() (err error) {
 	if err != nil {
 		return err
 	}
-	settings := c.Authority
-	settings.PublishAhead = s.publishAhead
 	s.authority, err = authority.New(authority.Config{
-		Self: c.Self, Settings: settings, State: c.State, CA: c.CA, RPC: s.rpc, Access: s.access,
-		Clock: s.clock, Census: s.census, Ledger: s.ledger, Ready: s.Ready,
-		Sealer: authority.Sealer{
+		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Clock: s.clock, Ready: s.Ready,
+		ReadBarrier: cluster.ReadBarrier,
+		Keys: &authority.Keys{
+			Self: c.Self, KeySettings: c.Authority.KeySettings,
 			Seal: c.Sealing.Seal, SealTerm: c.Sealing.TermOf, SealedBefore: s.membership.SealedBefore,
 		},
-		ReadBarrier: cluster.ReadBarrier,
+		Gates: authority.NewGates(authority.GatesConfig{
+			Self: c.Self, State: c.State, Clock: s.clock, Access: s.access, Census: s.census, Ledger: s.ledger,
+			PublishAhead: s.publishAhead,
+		}),
+		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating, RootSettle: c.Authority.RootSettle,
 	})
 	return err
 }

@@ -163,7 +163,7 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 			Health:         func(context.Context) ([]peers.MemberHealth, error) { return nil, nil },
 		},
 		Sealing:   membership.Sealing{Seal: servertest.FakeSeal, Keyring: func() ([]byte, error) { return []byte("the keyring"), nil }},
-		Authority: authority.Settings{Open: servertest.FakeOpen},
+		Authority: Authorities{KeySettings: authority.KeySettings{Open: servertest.FakeOpen}},
 		Disk:      Disk{Keep: func() error { w.kept.Add(1); return nil }},
 		Audit:     w.audit,
 	}

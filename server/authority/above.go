@@ -67,7 +67,7 @@ func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
 		return false
 	}
 	now := u.cfg.Now()
-	g := u.bundleGate(u.cfg.Census.Take(ctx, identity.AuthorityX509, ""), u.awaitedOwn, now)
+	g := u.cfg.Gates.sequenceGate(ctx, u.awaitedOwn, now)
 	if !g.open() {
 		return true
 	}

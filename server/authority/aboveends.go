@@ -151,7 +151,7 @@ func (u *upstreamLoop) endUnused(ctx context.Context, a *identity.Authority) err
 	if err := u.cfg.ReadBarrier(ctx); err != nil {
 		return fmt.Errorf("making sure that this member leads: %w", err)
 	}
-	g := u.useGate(ctx, a)
+	g := u.cfg.Gates.useGate(ctx, a)
 	if !g.open() {
 		u.cfg.Log.Debug("an authority whose root the upstream has given up waits", "authority", a.ID, "for", g.names())
 		return nil

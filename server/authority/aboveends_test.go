@@ -85,7 +85,7 @@ func (r *rotor) leading(up Upstream, roots ...[]byte) (u *upstreamLoop, settle f
 // under a newer certificate.
 func TestCertificateAboveNearsItsEnd(t *testing.T) {
 	up := &tiered{Upstream: servertest.NewUpstream(t)}
-	r := newRotor(t, func(c *Config) { c.Upstream, c.AuthorityTTL = up, 365*24*time.Hour })
+	r := newRotor(t, func(c *Config) { c.Upstream, c.Keys.AuthorityTTL = up, 365*24*time.Hour })
 	up.Now = r.srv.cfg.Now
 	up.renew(t, 90*24*time.Hour)
 	_, settle := r.leading(up, up.Root.Raw)
@@ -134,7 +134,7 @@ func TestCertificateAboveNearsItsEnd(t *testing.T) {
 func TestGivenUpRootEnds(t *testing.T) {
 	up := servertest.NewUpstream(t)
 	up.TTL = 365 * 24 * time.Hour
-	r := newRotor(t, func(c *Config) { c.Upstream, c.AuthorityTTL = up, 365*24*time.Hour })
+	r := newRotor(t, func(c *Config) { c.Upstream, c.Keys.AuthorityTTL = up, 365*24*time.Hour })
 	r.srv.cfg.Rotating.Manual = false
 	up.Now = r.srv.cfg.Now
 	u, settle := r.leading(up, up.Root.Raw)
@@ -236,7 +236,7 @@ func (r *rotor) turns(settle func()) {
 func TestAboveIsRenewedDuringARotation(t *testing.T) {
 	const day = 24 * time.Hour
 	up := &tiered{Upstream: servertest.NewUpstream(t)}
-	r := newRotor(t, func(c *Config) { c.Upstream, c.AuthorityTTL = up, 365*day })
+	r := newRotor(t, func(c *Config) { c.Upstream, c.Keys.AuthorityTTL = up, 365*day })
 	up.Now = r.srv.cfg.Now
 	up.renew(t, 90*day)
 	_, settle := r.leading(up, up.Root.Raw)
@@ -279,7 +279,7 @@ func TestAboveIsRenewedDuringARotation(t *testing.T) {
 func TestAboveEndedWhileAllWereOff(t *testing.T) {
 	const day = 24 * time.Hour
 	up := &tiered{Upstream: servertest.NewUpstream(t)}
-	r := newRotor(t, func(c *Config) { c.Upstream, c.AuthorityTTL = up, 365*day })
+	r := newRotor(t, func(c *Config) { c.Upstream, c.Keys.AuthorityTTL = up, 365*day })
 	var err error
 	if r.srv.cfg.CA, err = ca.New(ca.Config{TrustDomain: r.TD, MemberName: "m1", Now: r.srv.cfg.Now}); err != nil {
 		t.Fatal(err)

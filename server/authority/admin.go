@@ -124,11 +124,11 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 
 // mayPrepare says why no other authority can be made.
 func (s *Service) mayPrepare(kind identity.AuthorityKind) error {
-	if kind != identity.AuthorityX509 || s.cfg.X509Key == nil || s.cfg.Upstream != nil {
+	if kind != identity.AuthorityX509 || s.cfg.Keys.X509Key == nil || s.cfg.Upstream != nil {
 		return nil
 	}
 	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
-	if ok && s.cfg.NewX509Key != nil && s.cfg.NewX509Key(active.KeyURI) {
+	if ok && s.cfg.Keys.NewX509Key != nil && s.cfg.Keys.NewX509Key(active.KeyURI) {
 		return nil
 	}
 	return fmt.Errorf("%w: the authority's key is at ca.key, and another needs another key: on every member, move what ca.key names to ca.old_keys, name a new key in ca.key, and restart it; then rotate", identity.ErrPrecondition)
@@ -161,12 +161,12 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 	case identity.RotationActivate:
 		d = r.AckDeadline
 		if a, ok := s.findAuthority(r.Kind, r.New, ""); ok && a.State == identity.AuthorityPrepared {
-			out.Gate = s.shown.get(&r, func() gate { return s.ackGate(ctx, a) })
+			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.ackGate(ctx, a) })
 		}
 	case identity.RotationRevoke:
 		d = r.UseDeadline
 		if a, ok := s.findAuthority(r.Kind, r.Old, ""); ok && (a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted) {
-			out.Gate = s.shown.get(&r, func() gate { return s.useGate(ctx, a) })
+			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.useGate(ctx, a) })
 		}
 	}
 	if d > 0 {

@@ -7,7 +7,6 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 )
 
@@ -24,8 +23,8 @@ func (s *Service) ListAuthorities(context.Context, *adminv1.Empty) (*adminv1.Lis
 			out.Key = a.KeyURI
 		case len(a.SealedKey) == 0: // it is revoked
 			out.Key = "gone"
-		case s.cfg.SealTerm != nil:
-			out.SealTerm, _ = s.cfg.SealTerm(a.SealedKey)
+		case s.cfg.Keys.SealTerm != nil:
+			out.SealTerm, _ = s.cfg.Keys.SealTerm(a.SealedKey)
 		}
 		resp.Authorities = append(resp.Authorities, out)
 	}
@@ -39,7 +38,7 @@ func (s *Service) EnsureAuthorities(ctx context.Context) error {
 		if s.hasActive(kind) || kind == identity.AuthorityX509 && s.cfg.Upstream != nil {
 			continue // RunUpstream creates an authority under an upstream
 		}
-		a, err := s.makeAuthority(ctx, kind)
+		a, err := s.cfg.Keys.makeAuthority(ctx, kind)
 		if err != nil {
 			return fmt.Errorf("making the %s authority: %w", kind, err)
 		}
@@ -69,34 +68,6 @@ func (s *Service) hasActive(kind identity.AuthorityKind) bool {
 	return false
 }
 
-// makeAuthority returns an authority whose key is sealed, or stays in a KMS or HSM.
-func (s *Service) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (identity.Authority, error) {
-	var a identity.Authority
-	var key []byte
-	var err error
-	if kind == identity.AuthorityX509 && s.cfg.X509Key != nil {
-		signer, uri, err := s.cfg.X509Key(ctx)
-		if err != nil {
-			return identity.Authority{}, err
-		}
-		return ca.NewX509AuthorityAt(s.cfg.TrustDomain, signer, uri, s.cfg.AuthorityTTL, s.cfg.Now())
-	}
-	if kind == identity.AuthorityX509 {
-		a, key, err = ca.NewX509Authority(s.cfg.TrustDomain, s.cfg.AuthorityTTL, s.cfg.Now())
-	} else {
-		a, key, err = ca.NewJWTAuthority(s.cfg.JWTAlgorithm, s.cfg.AuthorityTTL, s.cfg.Now())
-	}
-	if err != nil {
-		return identity.Authority{}, err
-	}
-	defer clear(key)
-	a.SealedKey, err = s.cfg.Seal(key, identity.AuthorityAD(s.cfg.TrustDomain, a.Kind, a.ID))
-	if err != nil {
-		return identity.Authority{}, fmt.Errorf("sealing its key: %w", err)
-	}
-	return a, nil
-}
-
 // findAuthority returns the authority with the kind and ID or, for an empty ID, the one in the given state.
 func (s *Service) findAuthority(kind identity.AuthorityKind, id string, state identity.AuthorityState) (*identity.Authority, bool) {
 	for _, a := range s.cfg.State.Authorities() {
@@ -114,7 +85,7 @@ func (s *Service) LoadAuthorities() (found bool) {
 	if len(all) == 0 {
 		return false
 	}
-	if err := s.cfg.CA.SetAuthorities(all, s.cfg.Open); err != nil {
+	if err := s.cfg.CA.SetAuthorities(all, s.cfg.Keys.Open); err != nil {
 		s.cfg.Log.Error("cannot use the authorities", "error", err)
 	}
 	return true

@@ -4,56 +4,34 @@
 package authority
 
 import (
-	"cmp"
 	"context"
-	"crypto"
 	"time"
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Every field is required.
+// Config is what a Service needs. Only the last three fields are optional.
 type Config struct {
 	peers.Self
-	Settings
-	Sealer
-	State  State
-	CA     *ca.CA
-	RPC    *rpc.Server
-	Access Access
-	Clock  Clock
-	Census Census
-	Ledger Ledger
+	State State
+	CA    *ca.CA
+	RPC   *rpc.Server
+	Clock Clock
+	Keys  *Keys
+	Gates *Gates
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// ReadBarrier is that of peers.Cluster.
 	ReadBarrier func(ctx context.Context) error
-}
 
-// Settings say how authorities are made and replaced. Only Open is required.
-type Settings struct {
-	// Open opens an authority's key.
-	Open func(identity.Authority) (crypto.Signer, error)
-	// X509Key opens or creates the x509 authority's key in a KMS or HSM; nil: the leader generates a key and seals it.
-	X509Key func(ctx context.Context) (key crypto.Signer, uri string, err error)
-	// NewX509Key reports whether X509Key opens a different key than the one at this URI; nil: it does not.
-	NewX509Key   func(uri string) bool
-	AuthorityTTL time.Duration // 0: one year
-	JWTAlgorithm string        // empty: ES256
-	// NameConstraint says that the CA and the upstream constrain authorities to the trust domain's URIs.
-	NameConstraint bool
 	// Upstream signs the x509 authority; nil: the leader makes a root.
 	Upstream Upstream
 	Rotating Rotating
-	// PublishAhead returns how long a new key must be published before it signs, for readers that poll; nil or 0: none
-	// do.
-	PublishAhead func(identity.AuthorityKind) time.Duration
 	// RootSettle is how long a new root must be in the bundle before it is used; 0: twice the bundle's refresh hint.
 	RootSettle time.Duration
 }
@@ -64,16 +42,6 @@ type Rotating struct {
 	Manual  bool // only operators start rotations
 }
 
-// Sealer protects the keys of authorities.
-type Sealer struct {
-	// Seal seals a key that is about to be replicated.
-	Seal func(plaintext, ad []byte) ([]byte, error)
-	// SealTerm returns the number of the data key that sealed a key; nil: operators do not see it.
-	SealTerm func(sealed []byte) (uint32, bool)
-	// SealedBefore reports whether the authority's key is sealed under a data key that is no longer active.
-	SealedBefore func(*identity.Authority) bool
-}
-
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
 	powerReader
@@ -81,7 +49,6 @@ type State interface {
 	authorityMaker
 	rotationStore
 	foreignStore
-	Agent(id string) (*identity.Agent, bool)
 }
 
 type powerReader interface {
@@ -149,23 +116,6 @@ type stopwatch interface {
 	Steady() time.Time
 }
 
-// Access decides which callers are served. *access.Service implements it.
-type Access interface {
-	ActiveAgents() []identity.Agent
-}
-
-// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
-type Ledger interface {
-	LongestTTL(kind identity.AuthorityKind) time.Duration
-}
-
-// Census asks all members what their agents have and use. *census.Service implements it.
-type Census interface {
-	CheckKeyOpens(a *identity.Authority) error
-	// Take must list every member that could not be asked in Failed.
-	Take(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
-}
-
 // Service serves the Trust and Downstream APIs, and runs the leader's loops for authorities.
 type Service struct {
 	cfg          Config
@@ -177,10 +127,8 @@ type Service struct {
 	downstreams  *downstreams
 }
 
-// New applies the defaults and starts nothing.
+// New starts nothing.
 func New(cfg Config) (*Service, error) {
-	cfg.AuthorityTTL = cmp.Or(cfg.AuthorityTTL, 365*24*time.Hour)
-	cfg.JWTAlgorithm = cmp.Or(cfg.JWTAlgorithm, "ES256")
 	downstreams, err := newDownstreams()
 	if err != nil {
 		return nil, err
@@ -189,7 +137,7 @@ func New(cfg Config) (*Service, error) {
 		cfg: cfg, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
 		rotations: rotations{
 			wake: retry.NewSignal(), problem: map[identity.AuthorityKind]string{},
-			waits: map[identity.AuthorityKind]string{}, acked: map[identity.AuthorityKind]fullAck{},
+			waits: map[identity.AuthorityKind]string{},
 		},
 	}, nil
 }

@@ -12,7 +12,7 @@ func TestFirstAuthorities(t *testing.T) {
 	m := servertest.NewMember(t)
 	s, err := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC,
-		Settings: Settings{Open: servertest.FakeOpen}, Sealer: Sealer{Seal: servertest.FakeSeal},
+		Keys: &Keys{Self: m.Self, KeySettings: KeySettings{Open: servertest.FakeOpen}, Seal: servertest.FakeSeal},
 	})
 	m.State.Must(err)
 	m.Audit.Down = servertest.ErrAuditDown

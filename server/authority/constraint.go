@@ -25,7 +25,7 @@ func (s *Service) constrained(a *identity.Authority) bool {
 // not have. It is false while members of an earlier version remain: one may lead next, and would add the constraint
 // again.
 func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
-	if u.cfg.NameConstraint || u.cfg.Rotating.Manual || u.cfg.State.Level() < peers.LevelLastingKeys || u.constrains == active.ID {
+	if u.cfg.Keys.NameConstraint || u.cfg.Rotating.Manual || u.cfg.State.Level() < peers.LevelLastingKeys || u.constrains == active.ID {
 		return false
 	}
 	u.mu.Lock()
@@ -37,7 +37,7 @@ func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
 // signsUnconstrained reports whether a downstream authority signed now would be free of our name constraint. Only then
 // should the downstream cluster replace its authority.
 func (s *Service) signsUnconstrained() bool {
-	if s.cfg.NameConstraint || s.cfg.State.Level() < peers.LevelLastingKeys {
+	if s.cfg.Keys.NameConstraint || s.cfg.State.Level() < peers.LevelLastingKeys {
 		return false
 	}
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)

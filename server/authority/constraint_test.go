@@ -24,7 +24,7 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 		"upgraded":                    {peers.LevelLastingKeys, func(*Config) {}, false, 2, true, "notice: it is below a root of yours"},
 		"mixed":                       {2, func(*Config) {}, false, 1, false, "notice: it has a name constraint"},
 		"by hand":                     {peers.LevelLastingKeys, func(c *Config) { c.Rotating.Manual = true }, false, 1, false, "warning: it has a name constraint"},
-		"wanted":                      {peers.LevelLastingKeys, func(c *Config) { c.NameConstraint = true }, false, 1, false, "notice: ca.name_constraint is on"},
+		"wanted":                      {peers.LevelLastingKeys, func(c *Config) { c.Keys.NameConstraint = true }, false, 1, false, "notice: ca.name_constraint is on"},
 		"an upstream that says wrong": {peers.LevelLastingKeys, func(*Config) {}, true, 2, false, "notice: it has a name constraint"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -32,7 +32,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 	}
 	where := "x509 authority " + active.ID
 	switch constrained := s.constrained(active); {
-	case s.cfg.NameConstraint:
+	case s.cfg.Keys.NameConstraint:
 		x.Add(checkup.Notice, where, "ca.name_constraint is on: rustls, Python's cryptography and other verifiers that know no name constraints of URIs refuse every SVID",
 			"unless another trust domain has the same root, take it out on every member and restart them (docs/UPSTREAM.md)")
 	case constrained && s.cfg.Rotating.Manual:
@@ -136,8 +136,8 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {
 			x.Add(checkup.Error, where, "its key is neither sealed nor elsewhere", "give the authority up, and report this")
 		}
-		if len(a.SealedKey) > 0 && s.cfg.SealTerm != nil {
-			if _, ok := s.cfg.SealTerm(a.SealedKey); !ok {
+		if len(a.SealedKey) > 0 && s.cfg.Keys.SealTerm != nil {
+			if _, ok := s.cfg.Keys.SealTerm(a.SealedKey); !ok {
 				x.Add(checkup.Error, where, "its key is not sealed as this version seals", "give the authority up: what is not sealed may have been read")
 			}
 		}

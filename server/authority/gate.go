@@ -96,7 +96,7 @@ func (g *gate) toWire() *adminv1.Gate {
 }
 
 // bundleGate waits for the parties that lack the bundle with this sequence.
-func (s *Service) bundleGate(c census.Result, sequence uint64, now time.Time) gate {
+func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate {
 	g := gate{at: now}
 	g.members(c, func(r census.Report) string {
 		if r.Sequence < sequence {
@@ -141,10 +141,10 @@ func (s *Service) bundleGate(c census.Result, sequence uint64, now time.Time) ga
 }
 
 // ackGate waits for the parties that lack the bundle with a prepared authority.
-func (s *Service) ackGate(ctx context.Context, a *identity.Authority) gate {
+func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 	now := s.cfg.Now()
 	g := s.bundleGate(s.cfg.Census.Take(ctx, a.Kind, a.ID), a.Sequence, now)
-	since := s.rotations.ackedSince(a, g.open(), now)
+	since := s.ackedSince(a, g.open(), now)
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
 	if prepared.After(since) {
 		since = prepared
@@ -193,7 +193,7 @@ func (g *gate) members(c census.Result, lacks func(census.Report) string) {
 
 // agentExpired reports whether all SVIDs of an agent must have expired: every member has been running for the longest
 // SVID lifetime, and none has seen the agent in that time.
-func (s *Service) agentExpired(c census.Result, rec identity.Agent, p usage.Party, now time.Time) bool {
+func (s *Gates) agentExpired(c census.Result, rec identity.Agent, p usage.Party, now time.Time) bool {
 	last := rec.AttestedAt
 	if p.Seen.After(last) {
 		last = p.Seen
@@ -205,7 +205,7 @@ func (s *Service) agentExpired(c census.Result, rec identity.Agent, p usage.Part
 }
 
 // below are the SPIFFE IDs of the entries that are marked downstream.
-func (g *gate) below(s *Service, now time.Time) (out []string) {
+func (g *gate) below(s *Gates, now time.Time) (out []string) {
 	for _, id := range s.cfg.State.DownstreamIDs() {
 		if e, ok := s.cfg.State.Downstream(id); ok && !e.Expired(now) {
 			out = append(out, id)
@@ -217,7 +217,7 @@ func (g *gate) below(s *Service, now time.Time) (out []string) {
 }
 
 // useGate waits for the parties that hold valid SVIDs under a retired authority.
-func (s *Service) useGate(ctx context.Context, a *identity.Authority) gate {
+func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	now := s.cfg.Now()
 	g := gate{at: now}
 	if !now.Before(a.NotAfter) { // no SVID outlives its authority, so no member needs to be asked
@@ -270,7 +270,7 @@ func (s *Service) useGate(ctx context.Context, a *identity.Authority) gate {
 	return g
 }
 
-func (s *Service) agentUse(g *gate, c census.Result, rec identity.Agent, longest time.Duration, bound, end, now time.Time) {
+func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest time.Duration, bound, end, now time.Time) {
 	p, known := c.Parties[rec.ID]
 	until := clock.Sooner(p.Until, end)
 	if !rec.FirstAt.IsZero() { // an earlier process of the agent may have handed out SVIDs that this one does not know
@@ -295,7 +295,7 @@ func (s *Service) agentUse(g *gate, c census.Result, rec identity.Agent, longest
 }
 
 // goneUses waits for evicted agents. Unlike a banned agent's SVIDs, theirs should work until they expire.
-func (s *Service) goneUses(g *gate, c census.Result, bound, now time.Time) {
+func (s *Gates) goneUses(g *gate, c census.Result, bound, now time.Time) {
 	for id, p := range c.Parties {
 		if _, ok := s.cfg.State.Agent(id); ok || now.Sub(p.Seen) > usage.GoneAfter {
 			continue

@@ -120,13 +120,13 @@ func TestAckGate(t *testing.T) {
 			r.Cluster.Members = func() []peers.MemberStatus { return append(members(), peers.MemberStatus{ID: "m9", Address: "m9:1"}) }
 		}, []string{"m9=cannot be asked"}},
 		{"published", func(r *rotor, _ *identity.Authority) {
-			r.srv.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return time.Minute }
+			r.srv.cfg.Gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return time.Minute }
 		}, []string{"publishing=federated"}},
 		{"published for long enough", func(r *rotor, _ *identity.Authority) {
-			r.srv.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return ackSettle }
+			r.srv.cfg.Gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return ackSettle }
 		}, nil},
 		{"nobody reads it", func(r *rotor, _ *identity.Authority) {
-			r.srv.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return 0 }
+			r.srv.cfg.Gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return 0 }
 		}, nil},
 		{"a cluster below that is away", func(r *rotor, _ *identity.Authority) { r.below() }, []string{"spiffe://example.org/below=not connected"}},
 	} {
@@ -138,9 +138,9 @@ func TestAckGate(t *testing.T) {
 					t.Fatal(err)
 				}
 				c.do(r, &a)
-				r.srv.ackGate(t.Context(), &a)
+				r.srv.cfg.Gates.ackGate(t.Context(), &a)
 				r.Now = r.Now.Add(ackSettle)
-				waitsFor(t, r.srv.ackGate(t.Context(), &a), c.want...)
+				waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), c.want...)
 			}
 		})
 	}
@@ -155,23 +155,23 @@ func TestAckGateSettles(t *testing.T) {
 	}
 	s := r.connect(r.Node("late"))
 	r.Now = r.Now.Add(time.Hour)
-	if g := r.srv.ackGate(t.Context(), &a); g.open() || len(g.waiting) != 1 {
+	if g := r.srv.cfg.Gates.ackGate(t.Context(), &a); g.open() || len(g.waiting) != 1 {
 		t.Fatalf("%+v", g.waiting)
 	}
 	r.says(s)
-	waitsFor(t, r.srv.ackGate(t.Context(), &a), "settling=")
+	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
 	r.Now = r.Now.Add(ackSettle - time.Millisecond)
-	waitsFor(t, r.srv.ackGate(t.Context(), &a), "settling=")
+	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
 	r.push.RemoveSession(s) // gone again: it begins anew
-	waitsFor(t, r.srv.ackGate(t.Context(), &a), "spiffe://example.org/countersign/agent/join/late=not been connected")
+	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "spiffe://example.org/countersign/agent/join/late=not been connected")
 	r.Now = r.Now.Add(ackSettle)
 	s = r.connect(identity.Agent{ID: "spiffe://example.org/countersign/agent/join/late"})
 	r.says(s)
-	waitsFor(t, r.srv.ackGate(t.Context(), &a), "settling=")
+	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
 	r.Now = r.Now.Add(ackSettle)
-	waitsFor(t, r.srv.ackGate(t.Context(), &a))
+	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a))
 	r.Now = r.Now.Add(-time.Hour) // a clock that was set back
-	if g := r.srv.ackGate(t.Context(), &a); g.open() {
+	if g := r.srv.cfg.Gates.ackGate(t.Context(), &a); g.open() {
 		t.Error("what was acknowledged in the future counts")
 	}
 }
@@ -325,16 +325,16 @@ func TestUseGate(t *testing.T) {
 			old := r.toRevokeQuietly()
 			retired := r.Now
 			c.do(r, old)
-			waitsFor(t, r.srv.useGate(t.Context(), &old), c.want...)
+			waitsFor(t, r.srv.cfg.Gates.useGate(t.Context(), &old), c.want...)
 			if c.want == nil || c.until == 0 {
 				return
 			}
 			r.Now = retired.Add(c.until - time.Second)
-			if g := r.srv.useGate(t.Context(), &old); g.open() {
+			if g := r.srv.cfg.Gates.useGate(t.Context(), &old); g.open() {
 				t.Errorf("open before %v", c.until)
 			}
 			r.Now = retired.Add(c.until + time.Second)
-			if g := r.srv.useGate(t.Context(), &old); !g.open() {
+			if g := r.srv.cfg.Gates.useGate(t.Context(), &old); !g.open() {
 				t.Errorf("after %v: %+v", c.until, g.waiting)
 			}
 		})
@@ -373,11 +373,11 @@ func TestUseGateJWT(t *testing.T) {
 		t.Fatal(err)
 	}
 	old = r.authorityNow(jwtKind, old.ID)
-	waitsFor(t, r.srv.useGate(t.Context(), &old), "m1=signs under it still", "m1=no agent accounts for")
+	waitsFor(t, r.srv.cfg.Gates.useGate(t.Context(), &old), "m1=signs under it still", "m1=no agent accounts for")
 	r.srv.LoadAuthorities()
-	waitsFor(t, r.srv.useGate(t.Context(), &old), "m1=no agent accounts for")
+	waitsFor(t, r.srv.cfg.Gates.useGate(t.Context(), &old), "m1=no agent accounts for")
 	r.Now = r.Now.Add(10*time.Minute + time.Second)
-	waitsFor(t, r.srv.useGate(t.Context(), &old))
+	waitsFor(t, r.srv.cfg.Gates.useGate(t.Context(), &old))
 }
 
 // TestGateNames: the list of waiters is bounded and sorted, and omits ignored parties.

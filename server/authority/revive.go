@@ -63,7 +63,7 @@ func (s *Service) revive(ctx context.Context, kind identity.AuthorityKind) (bool
 		}
 		return true, s.activate(ctx, back, true)
 	}
-	outside := kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.X509Key != nil) // see scheduleRotation
+	outside := kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.Keys.X509Key != nil) // see scheduleRotation
 	if outside || begun && r.Phase != identity.RotationRevoke {
 		return false, nil // or the rotation that is under way replaces it
 	}
@@ -82,7 +82,7 @@ func (s *Service) previousAuthority(kind identity.AuthorityKind, now time.Time) 
 		if a.Kind != kind || a.State != identity.AuthorityRetiring || whyUnusable(&a, now) != "" || now.Add(left).After(a.NotAfter) {
 			continue
 		}
-		if (out == nil || a.ActivatedAt.After(out.ActivatedAt)) && s.cfg.Census.CheckKeyOpens(&a) == nil {
+		if (out == nil || a.ActivatedAt.After(out.ActivatedAt)) && s.cfg.Gates.keyOpens(&a) {
 			out = &a
 		}
 	}

@@ -41,29 +41,6 @@ type rotations struct {
 	mu      sync.Mutex
 	problem map[identity.AuthorityKind]string
 	waits   map[identity.AuthorityKind]string // describes the waiters; empty: none
-	acked   map[identity.AuthorityKind]fullAck
-}
-
-// fullAck is when this member first saw that all parties had acknowledged an authority.
-type fullAck struct {
-	authority string
-	since     time.Time
-}
-
-// ackedSince records whether all parties have acknowledged an authority, and returns since when.
-func (r *rotations) ackedSince(a *identity.Authority, all bool, now time.Time) time.Time {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	was := r.acked[a.Kind]
-	switch {
-	case !all:
-		delete(r.acked, a.Kind)
-		return time.Time{}
-	case was.authority == a.ID && !was.since.After(now):
-		return was.since
-	}
-	r.acked[a.Kind] = fullAck{a.ID, now}
-	return now
 }
 
 // setProblem records why a rotation's step failed (empty: it did not), and reports whether the problem is new.
@@ -180,7 +157,7 @@ func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind)
 // scheduleRotation begins a rotation at half of the active authority's life.
 func (s *Service) scheduleRotation(ctx context.Context, kind identity.AuthorityKind) error {
 	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
-	if !ok || s.cfg.Rotating.Manual || kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.X509Key != nil) {
+	if !ok || s.cfg.Rotating.Manual || kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.Keys.X509Key != nil) {
 		return nil // RunUpstream renews under an upstream; for an HSM, an operator must configure a new key
 	}
 	life := active.NotAfter.Sub(active.NotBefore)
@@ -282,13 +259,13 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind, c
 	if _, err := s.cfg.Clock.TimeToAdd(ctx); err != nil { // this member's clock dates the certificate
 		return identity.Authority{}, fmt.Errorf("making the %s authority: %w", kind, err)
 	}
-	a, err := s.makeAuthority(ctx, kind)
+	a, err := s.cfg.Keys.makeAuthority(ctx, kind)
 	if err != nil {
 		return a, fmt.Errorf("making the %s authority: %w", kind, err)
 	}
 	a.State = identity.AuthorityPrepared
 	if active, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && kind == identity.AuthorityX509 && len(active.Roots) == 0 && !compromised {
-		key, err := s.cfg.Open(*active)
+		key, err := s.cfg.Keys.Open(*active)
 		if err != nil {
 			return a, fmt.Errorf("opening the key of authority %s, which is to vouch for the next: %w", active.ID, err)
 		}
@@ -390,7 +367,7 @@ func (s *Service) mayActivate(ctx context.Context, r *identity.Rotation, fresh *
 	if s.cfg.Now().Before(r.NotBefore) {
 		return false, nil
 	}
-	return s.passGate(ctx, r, s.ackGate(ctx, fresh), r.AckDeadline, func(ctx context.Context) (time.Time, error) {
+	return s.passGate(ctx, r, s.cfg.Gates.ackGate(ctx, fresh), r.AckDeadline, func(ctx context.Context) (time.Time, error) {
 		return s.timeToActivate(ctx, active)
 	})
 }
@@ -445,7 +422,7 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) error {
 	case old.State != identity.AuthorityRetiring && old.State != identity.AuthorityTainted:
 		return fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another", identity.ErrPrecondition, old.ID, old.State)
 	}
-	g := s.useGate(ctx, old)
+	g := s.cfg.Gates.useGate(ctx, old)
 	if r.Taint && old.State == identity.AuthorityRetiring {
 		spread := s.spreadOf(g)
 		if err := s.changeState(ctx, old, identity.AuthorityTainted, func() error {

@@ -97,7 +97,7 @@ func TestRotationSurvives(t *testing.T) {
 					if err := r.lead(kind); err != nil {
 						fell = true
 						r.srv.rotations.setProblem(kind, "") // the next leader knows only the replicated state
-						r.srv.rotations.acked = map[identity.AuthorityKind]fullAck{}
+						r.srv.cfg.Gates.acked = map[identity.AuthorityKind]fullAck{}
 					}
 					r.Active(kind)
 					r.Now = r.Now.Add(ackSettle)
@@ -527,9 +527,9 @@ func TestRotationInAToken(t *testing.T) {
 	r := newRotor(t)
 	ctx, trust := r.operator()
 	key, _ := servertest.NewKey(t)
-	r.srv.cfg.X509Key = r.keyAt(key, "pkcs11:object=same")
+	r.srv.cfg.Keys.X509Key = r.keyAt(key, "pkcs11:object=same")
 	for _, other := range []func(string) bool{nil, func(string) bool { return false }} {
-		r.srv.cfg.NewX509Key = other
+		r.srv.cfg.Keys.NewX509Key = other
 		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))), codes.FailedPrecondition, "ca.old_keys")
 		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.PrepareAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509"}))), codes.FailedPrecondition, "ca.old_keys")
 	}
@@ -542,7 +542,7 @@ func TestRotationInAToken(t *testing.T) {
 	if len(r.Audit.Find(audit.AuthorityCreate, audit.Attempted)) != before || len(r.By(x509Kind, identity.AuthorityPrepared)) != 0 {
 		t.Error("an authority with the same key")
 	}
-	r.srv.cfg.NewX509Key = func(uri string) bool { return true }
+	r.srv.cfg.Keys.NewX509Key = func(uri string) bool { return true }
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationActivate)
 	if got := r.By(x509Kind, identity.AuthorityPrepared); len(got) != 1 || got[0].KeyURI != "pkcs11:object=same" {

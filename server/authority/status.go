@@ -25,7 +25,7 @@ func (s *Service) waitsLong() []string {
 		if r.NotBefore.After(since) {
 			since = r.NotBefore
 		}
-		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" && now.Sub(since) > longWait+s.cfg.Ledger.LongestTTL(r.Kind) {
+		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" && now.Sub(since) > longWait+s.cfg.Gates.usualWait(r.Kind) {
 			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s: countersign bundle status names them, countersign bundle change --ignore goes on without one",
 				r.Kind, r.Phase, since.UTC().Format(time.RFC3339), waits))
 		}

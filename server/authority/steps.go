@@ -102,7 +102,7 @@ func (s *Service) PrepareAuthority(ctx context.Context, req *adminv1.AuthorityRe
 		return nil, err
 	}
 	rpc.About(ctx, string(kind)+" "+a.ID)
-	return answer(&a, identity.AuthorityPrepared, s.ackGate(ctx, &a), false), nil
+	return answer(&a, identity.AuthorityPrepared, s.cfg.Gates.ackGate(ctx, &a), false), nil
 }
 
 // ActivateAuthority lets a prepared authority sign, once everyone has it.
@@ -111,7 +111,7 @@ func (s *Service) ActivateAuthority(ctx context.Context, req *adminv1.AuthorityR
 	if err != nil {
 		return nil, err
 	}
-	g := s.ackGate(ctx, a)
+	g := s.cfg.Gates.ackGate(ctx, a)
 	if req.DryRun {
 		return answer(a, identity.AuthorityActive, g, true), nil
 	}
@@ -143,7 +143,7 @@ func (s *Service) TaintAuthority(ctx context.Context, req *adminv1.AuthorityRequ
 	if err != nil {
 		return nil, err
 	}
-	g := s.useGate(ctx, a)
+	g := s.cfg.Gates.useGate(ctx, a)
 	if req.DryRun {
 		return answer(a, identity.AuthorityTainted, g, true), nil
 	}
@@ -169,7 +169,7 @@ func (s *Service) RevokeAuthority(ctx context.Context, req *adminv1.AuthorityReq
 		}
 		return answer(a, identity.AuthorityRevoked, gate{}, false), s.dropAuthority(ctx, a)
 	}
-	g := s.useGate(ctx, a)
+	g := s.cfg.Gates.useGate(ctx, a)
 	if req.DryRun {
 		return answer(a, identity.AuthorityRevoked, g, true), nil
 	}

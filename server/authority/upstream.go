@@ -258,19 +258,15 @@ func contains(certs [][]byte, der []byte) bool {
 // fails, without a quorum or at too low a level, the next call reuses the signed authority. With free, it accepts only
 // an authority without our name constraint.
 func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, free bool) error {
-	if u.made != nil && (u.made.NotAfter.Sub(u.cfg.Now()) < u.made.NotAfter.Sub(u.made.NotBefore)/2 || u.cfg.SealedBefore(u.made)) {
+	if u.made != nil && (u.made.NotAfter.Sub(u.cfg.Now()) < u.made.NotAfter.Sub(u.made.NotBefore)/2 || u.cfg.Keys.SealedBefore(u.made)) {
 		u.made = nil
 	}
 	if u.made == nil {
 		ctx, cancel := context.WithTimeout(ctx, rpc.AttestTime)
 		defer cancel()
-		a, key, err := ca.NewX509AuthorityUnder(ctx, u.cfg.TrustDomain, u.up, u.cfg.AuthorityTTL, u.cfg.Now)
+		a, err := u.cfg.Keys.makeUnder(ctx, u.up)
 		if err != nil {
 			return err
-		}
-		defer clear(key)
-		if a.SealedKey, err = u.cfg.Seal(key, identity.AuthorityAD(u.cfg.TrustDomain, a.Kind, a.ID)); err != nil {
-			return fmt.Errorf("sealing its key: %w", err)
 		}
 		u.made = &a
 	}
@@ -324,7 +320,7 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 	left := u.settle() - now.Sub(since)
 	switch {
 	case seen && (since.IsZero() || left <= 0):
-		if g := u.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil && active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
+		if g := u.cfg.Gates.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil && active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
 			u.cfg.Log.Debug("the prepared authority waits", "authority", prepared.ID, "for", g.names())
 			return upstreamRetryFirst
 		}

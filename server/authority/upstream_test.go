@@ -191,12 +191,12 @@ func TestSignedBeforeTheSealChanged(t *testing.T) {
 		r := newRotor(t, func(c *Config) { c.Upstream = up })
 		up.Now = r.srv.cfg.Now
 		active, under := uint32(1), map[string]uint32{}
-		r.srv.cfg.Seal = func(plain, ad []byte) ([]byte, error) {
+		r.srv.cfg.Keys.Seal = func(plain, ad []byte) ([]byte, error) {
 			out, err := servertest.FakeSeal(plain, ad)
 			under[string(out)] = active
 			return out, err
 		}
-		r.srv.cfg.SealedBefore = func(a *identity.Authority) bool { return under[string(a.SealedKey)] != active }
+		r.srv.cfg.Keys.SealedBefore = func(a *identity.Authority) bool { return under[string(a.SealedKey)] != active }
 		u := &upstreamLoop{Service: r.srv, up: up, since: map[string]time.Time{}}
 		r.State.Log.Fail(identity.ErrUnavailable)
 		if err := u.renew(t.Context(), nil, false); !errors.Is(err, identity.ErrUnavailable) || up.Signings() != 1 {

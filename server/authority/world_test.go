@@ -47,10 +47,13 @@ func (r *rotor) build(edits ...func(*Config)) {
 	r.clock = r.newClock()
 	r.push = push.New(push.Config{Self: r.Self, State: r.State, Issuer: noEntries{}, Steady: r.clock.Steady})
 	cfg := Config{
-		Self: r.Self, State: r.State, CA: r.CA, RPC: r.RPC, Access: policy, Clock: r.clock,
+		Self: r.Self, State: r.State, CA: r.CA, RPC: r.RPC, Ready: r.Ready, Clock: r.clock,
 		ReadBarrier: r.Cluster.ReadBarrier,
-		Ledger:      r.ledger, Ready: r.Ready, Settings: Settings{Open: servertest.FakeOpen},
-		Sealer: Sealer{Seal: servertest.FakeSeal, SealedBefore: func(*identity.Authority) bool { return false }},
+		Gates:       NewGates(GatesConfig{Self: r.Self, State: r.State, Access: policy, Ledger: r.ledger}),
+		Keys: &Keys{
+			Self: r.Self, KeySettings: KeySettings{Open: servertest.FakeOpen}, Seal: servertest.FakeSeal,
+			SealedBefore: func(*identity.Authority) bool { return false },
+		},
 	}
 	for _, edit := range edits {
 		edit(&cfg)
@@ -72,10 +75,10 @@ func (r *rotor) restartCensus(cfg *Config) {
 	var err error
 	r.census, err = census.New(census.Config{
 		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: cfg.CA, Clock: r.clock, Ledger: r.ledger, Push: r.push,
-		Open: cfg.Open, Downstreams: func(id string) []usage.Party { return r.srv.Downstreams(id) },
+		Open: cfg.Keys.Open, Downstreams: func(id string) []usage.Party { return r.srv.Downstreams(id) },
 	})
 	r.State.Must(err)
-	cfg.Census = r.census
+	cfg.Gates.cfg.Census, cfg.Gates.cfg.Clock = r.census, r.clock
 }
 
 // anotherLeads forgets the events that this member has observed.

@@ -1,0 +1,95 @@
+package authority
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/peers"
+)
+
+// GatesConfig is what Gates needs. Only PublishAhead is optional.
+type GatesConfig struct {
+	peers.Self
+	State  GateState
+	Clock  stopwatch
+	Access Access
+	Census Census
+	Ledger Ledger
+	// PublishAhead returns how long a new key must be published before it signs, for readers that poll; nil or 0: none
+	// do.
+	PublishAhead func(identity.AuthorityKind) time.Duration
+}
+
+// GateState is the part of the replicated state that gates read.
+type GateState interface {
+	powerReader
+	Agent(id string) (*identity.Agent, bool)
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	ActiveAgents() []identity.Agent
+}
+
+// Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
+type Ledger interface {
+	LongestTTL(kind identity.AuthorityKind) time.Duration
+}
+
+// Census asks all members what their agents have and use. *census.Service implements it.
+type Census interface {
+	CheckKeyOpens(a *identity.Authority) error
+	// Take must list every member that could not be asked in Failed.
+	Take(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
+}
+
+// Gates decides whether an authority may take its next step (gate.go). It cannot write the state.
+type Gates struct {
+	cfg GatesConfig
+
+	mu    sync.Mutex
+	acked map[identity.AuthorityKind]fullAck
+}
+
+// NewGates starts nothing.
+func NewGates(cfg GatesConfig) *Gates {
+	return &Gates{cfg: cfg, acked: map[identity.AuthorityKind]fullAck{}}
+}
+
+// fullAck is when this member first saw that all parties had acknowledged an authority.
+type fullAck struct {
+	authority string
+	since     time.Time
+}
+
+// ackedSince records whether all parties have acknowledged an authority, and returns since when.
+func (s *Gates) ackedSince(a *identity.Authority, all bool, now time.Time) time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	was := s.acked[a.Kind]
+	switch {
+	case !all:
+		delete(s.acked, a.Kind)
+		return time.Time{}
+	case was.authority == a.ID && !was.since.After(now):
+		return was.since
+	}
+	s.acked[a.Kind] = fullAck{a.ID, now}
+	return now
+}
+
+// sequenceGate is open once all parties have the bundle with this sequence number.
+func (s *Gates) sequenceGate(ctx context.Context, sequence uint64, now time.Time) gate {
+	return s.bundleGate(s.cfg.Census.Take(ctx, identity.AuthorityX509, ""), sequence, now)
+}
+
+// keyOpens reports whether this member could sign with the authority.
+func (s *Gates) keyOpens(a *identity.Authority) bool { return s.cfg.Census.CheckKeyOpens(a) == nil }
+
+// usualWait is how long a gate may stay shut only because SVIDs are still valid.
+func (s *Gates) usualWait(kind identity.AuthorityKind) time.Duration {
+	return s.cfg.Ledger.LongestTTL(kind)
+}

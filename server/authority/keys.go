@@ -1,0 +1,73 @@
+package authority
+
+import (
+	"cmp"
+	"context"
+	"crypto"
+	"fmt"
+	"time"
+
+	"countersign.io/countersign/ca"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
+)
+
+// Keys makes authorities and protects their keys. It knows neither the state nor rotations.
+type Keys struct {
+	peers.Self
+	KeySettings
+	// Seal seals a key that is about to be replicated.
+	Seal func(plaintext, ad []byte) ([]byte, error)
+	// SealTerm returns the number of the data key that sealed a key; nil: operators do not see it.
+	SealTerm func(sealed []byte) (uint32, bool)
+	// SealedBefore reports whether the authority's key is sealed under a data key that is no longer active.
+	SealedBefore func(*identity.Authority) bool
+}
+
+// KeySettings say how authorities are made. Only Open is required.
+type KeySettings struct {
+	// Open opens an authority's key.
+	Open func(identity.Authority) (crypto.Signer, error)
+	// X509Key opens or creates the x509 authority's key in a KMS or HSM; nil: the leader generates a key and seals it.
+	X509Key func(ctx context.Context) (key crypto.Signer, uri string, err error)
+	// NewX509Key reports whether X509Key opens a different key than the one at this URI; nil: it does not.
+	NewX509Key   func(uri string) bool
+	AuthorityTTL time.Duration // 0: one year
+	JWTAlgorithm string        // empty: ES256
+	// NameConstraint says that the CA and the upstream constrain authorities to the trust domain's URIs.
+	NameConstraint bool
+}
+
+func (k *Keys) ttl() time.Duration { return cmp.Or(k.AuthorityTTL, 365*24*time.Hour) }
+
+// makeAuthority returns an authority whose key is sealed, or stays in a KMS or HSM.
+func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (identity.Authority, error) {
+	switch {
+	case kind != identity.AuthorityX509:
+		return k.sealKey(ca.NewJWTAuthority(cmp.Or(k.JWTAlgorithm, "ES256"), k.ttl(), k.Now()))
+	case k.X509Key == nil:
+		return k.sealKey(ca.NewX509Authority(k.TrustDomain, k.ttl(), k.Now()))
+	}
+	signer, uri, err := k.X509Key(ctx)
+	if err != nil {
+		return identity.Authority{}, err
+	}
+	return ca.NewX509AuthorityAt(k.TrustDomain, signer, uri, k.ttl(), k.Now())
+}
+
+// makeUnder returns an x509 authority that the upstream has signed, with its key sealed.
+func (k *Keys) makeUnder(ctx context.Context, up Upstream) (identity.Authority, error) {
+	return k.sealKey(ca.NewX509AuthorityUnder(ctx, k.TrustDomain, up, k.ttl(), k.Now))
+}
+
+// sealKey takes the results of a constructor of package ca. It seals the key and wipes the plaintext.
+func (k *Keys) sealKey(a identity.Authority, key []byte, err error) (identity.Authority, error) {
+	if err != nil {
+		return identity.Authority{}, err
+	}
+	defer clear(key)
+	if a.SealedKey, err = k.Seal(key, identity.AuthorityAD(k.TrustDomain, a.Kind, a.ID)); err != nil {
+		return identity.Authority{}, fmt.Errorf("sealing its key: %w", err)
+	}
+	return a, nil
+}
