@@ -44,7 +44,8 @@ var house = map[string][]string{
 	"audit":             {"identity", "internal/durable"},
 	"backup":            {"identity", "seal", "internal/durable"},
 	"attestor":          {"identity", "internal/certfile"},
-	"server":            {"identity", "api", "ca", "attestor", "audit", "server/rpc", "internal/retry"}, // see also serverLayers
+	// see also serverLayers
+	"server":            {"identity", "api", "ca", "attestor", "audit", "server/rpc", "internal/retry"},
 	"server/rpc":        {"identity", "api", "audit"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
 	"agent":             {"identity", "api", "attestor", "internal/durable"},
@@ -73,8 +74,12 @@ var serverLayers = [][]string{
 	{"server"},
 }
 
-// agentMustNotLink is what the node agent must never carry: what it does not link, it cannot do, and need not keep in memory.
-var agentMustNotLink = []string{"member", "raft", "raft/disk", "store", "ca", "seal", "server", "server/rpc", "audit", "backup", "federation", "controller", "deploy", "internal/vault", "internal/hsm"}
+// agentMustNotLink is what the node agent must never carry: what it does not link, it cannot do, and need not keep in
+// memory.
+var agentMustNotLink = []string{
+	"member", "raft", "raft/disk", "store", "ca", "seal", "server", "server/rpc", "audit", "backup", "federation",
+	"controller", "deploy", "internal/vault", "internal/hsm",
+}
 
 type source struct {
 	path string // slash-separated, from the root
@@ -126,7 +131,8 @@ var parseSources = sync.OnceValues(func() ([]source, error) {
 			return err
 		}
 		out = append(out, source{
-			path: filepath.ToSlash(path), pkg: filepath.ToSlash(filepath.Dir(path)), test: strings.HasSuffix(path, "_test.go"),
+			path: filepath.ToSlash(path), pkg: filepath.ToSlash(filepath.Dir(path)),
+			test: strings.HasSuffix(path, "_test.go"),
 			file: f, fset: fset, n: strings.Count(string(data), "\n"),
 		})
 		return nil
@@ -224,7 +230,8 @@ func TestHouseServerConfigs(t *testing.T) {
 			}
 		}
 	}
-	limited := regexp.MustCompile(`[.](Config|Settings|Self|Cluster|Ports|Issuing|Disk|Sealing|Keys|GatesConfig|Authorities|Health)$`)
+	limited := regexp.MustCompile(
+		`[.](Config|Settings|Self|Cluster|Ports|Issuing|Disk|Sealing|Keys|GatesConfig|Authorities|Health)$`)
 	found := 0
 	for typ := range structs {
 		if !limited.MatchString(typ) {
@@ -357,19 +364,22 @@ func checkVars(t *testing.T, s source, d *ast.GenDecl) {
 	for _, spec := range d.Specs {
 		v := spec.(*ast.ValueSpec)
 		for i, name := range v.Names {
-			if name.Name == "_" || name.Name == "version" || d.Doc != nil && strings.Contains(d.Doc.Text(), "go:embed") || embedded(d) {
+			if name.Name == "_" || name.Name == "version" ||
+				d.Doc != nil && strings.Contains(d.Doc.Text(), "go:embed") || embedded(d) {
 				continue
 			}
 			if i < len(v.Values) && allowedValue(v.Values[i]) {
 				continue
 			}
-			t.Errorf("%s:%d: package variable %s: state belongs to a value that New returns", s.path, s.fset.Position(name.Pos()).Line, name.Name)
+			t.Errorf("%s:%d: package variable %s: state belongs to a value that New returns",
+				s.path, s.fset.Position(name.Pos()).Line, name.Name)
 		}
 	}
 }
 
 func embedded(d *ast.GenDecl) bool {
-	return d.Doc != nil && slices.ContainsFunc(d.Doc.List, func(c *ast.Comment) bool { return strings.HasPrefix(c.Text, "//go:embed") })
+	return d.Doc != nil &&
+		slices.ContainsFunc(d.Doc.List, func(c *ast.Comment) bool { return strings.HasPrefix(c.Text, "//go:embed") })
 }
 
 func allowedValue(e ast.Expr) bool {

@@ -38,29 +38,34 @@ import (
 )
 
 const (
-	attemptTimeout    = 3 * time.Second        // to connect to one member and get its state: in the first round (see patience)
-	maxPatience       = 24 * time.Second       // the same after several failed rounds
-	stagger           = 250 * time.Millisecond // before another member is tried in parallel, if a host does not answer
-	busyAfter         = time.Second            // the same if the host answers: its member is frozen, or as busy as the others
-	retryAddress      = time.Second            // before a member that failed is tried again while others have not answered yet
+	// to connect to one member and get its state: in the first round (see patience)
+	attemptTimeout = 3 * time.Second
+	maxPatience    = 24 * time.Second       // the same after several failed rounds
+	stagger        = 250 * time.Millisecond // before another member is tried in parallel, if a host does not answer
+	// the same if the host answers: its member is frozen, or as busy as the others
+	busyAfter = time.Second
+	// before a member that failed is tried again while others have not answered yet
+	retryAddress      = time.Second
 	callTimeout       = 5 * time.Second        // one RPC
 	attestNodeTimeout = 30 * time.Second       // to attest this node at one member, which may wait for a leader
 	probeAfter        = 300 * time.Millisecond // a call that takes longer has its member probed
 	probeTimeout      = 500 * time.Millisecond
 	probeEvery        = time.Second
-	callTries         = 3                      // members that one call is tried at
-	issueWorkers      = 4                      // IssueX509 calls in flight for pods, and for processes
-	renewWorkers      = 32                     // workloads being attested anew at once
-	attestTimeout     = 5 * time.Second        // to attest one workload anew
-	freshWait         = time.Second            // how long a caller waits for a newer SVID than a live one past half-life
-	changedGrace      = 10 * time.Second       // see the package comment
-	changedRetry      = 200 * time.Millisecond // between requests during that grace period
-	blameFor          = time.Minute            // a member that failed is tried after the others
-	maxBackoff        = 10 * time.Second       // between rounds over the members
-	maxFleetBackoff   = time.Minute            // the same in a large cluster, where it grows with the number of agents
-	perAgent          = 9 * time.Millisecond   // backoff per agent: members on two cores admit at least 110 a second
-	provenAfter       = time.Second            // after a session of this length, the next member is tried without backoff
-	maxJWTs           = 4096                   // cached answers
+	callTries         = 3               // members that one call is tried at
+	issueWorkers      = 4               // IssueX509 calls in flight for pods, and for processes
+	renewWorkers      = 32              // workloads being attested anew at once
+	attestTimeout     = 5 * time.Second // to attest one workload anew
+	// how long a caller waits for a newer SVID than a live one past half-life
+	freshWait       = time.Second
+	changedGrace    = 10 * time.Second       // see the package comment
+	changedRetry    = 200 * time.Millisecond // between requests during that grace period
+	blameFor        = time.Minute            // a member that failed is tried after the others
+	maxBackoff      = 10 * time.Second       // between rounds over the members
+	maxFleetBackoff = time.Minute            // the same in a large cluster, where it grows with the number of agents
+	perAgent        = 9 * time.Millisecond   // backoff per agent: members on two cores admit at least 110 a second
+	// after a session of this length, the next member is tried without backoff
+	provenAfter = time.Second
+	maxJWTs     = 4096 // cached answers
 )
 
 // Config is what an agent needs. Servers, Credential and one of Pin, Bundle and Roots are mandatory.
@@ -159,7 +164,10 @@ func New(cfg Config) (*Agent, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	a := &Agent{cfg: cfg, log: cfg.Log, keygen: make(chan struct{}, keysAtOnce()), loaded: make(chan struct{}), ownSooner: retry.NewSignal()}
+	a := &Agent{
+		cfg: cfg, log: cfg.Log, keygen: make(chan struct{}, keysAtOnce()), loaded: make(chan struct{}),
+		ownSooner: retry.NewSignal(),
+	}
 	a.kept = &kept{path: cfg.KeyFile, wake: retry.NewSignal(), tried: retry.NewSignal()}
 	if err := a.firstTrust(); err != nil {
 		errs = append(errs, err)
@@ -272,7 +280,8 @@ type Status struct {
 	BundleSequence uint64    `json:"bundle_sequence"`
 	Workloads      int       `json:"workloads"` // with an identity in the cache
 	Streams        int       `json:"streams"`
-	Unsaved        int       `json:"unsaved"` // files of the state folder that could not be written, and are tried again
+	// files of the state folder that could not be written, and are tried again
+	Unsaved int `json:"unsaved"`
 	// LastingKey is whether the agent is on record by its lasting key; nil: it needs none.
 	LastingKey *bool `json:"lasting_key,omitempty"`
 	Stats
@@ -289,7 +298,8 @@ type Stats struct {
 	Denied        uint64    `json:"denied"`         // requests for workloads that a member refused
 	Failed        uint64    `json:"failed"`         // unanswered requests for workloads without an SVID
 	RenewalFailed uint64    `json:"renewal_failed"` // the same, for workloads that have one still
-	LateTokens    int       `json:"late_tokens"`    // workloads that are not renewed because their pods' tokens are not good at this time
+	// workloads that are not renewed because their pods' tokens are not good at this time
+	LateTokens int `json:"late_tokens"`
 }
 
 // Status reports the agent's state.

@@ -51,7 +51,8 @@ func TestFirstSVID(t *testing.T) {
 	eventually(t, "watch and ack", func() (ok bool) {
 		c.locked(func() {
 			for _, x := range c.watched {
-				ok = len(x.Entries) == 2 && x.Entries[0].Id == "e-web" && x.Entries[0].Revision == 11 && slices.Contains(x.Selectors, "unix:uid:1000")
+				ok = len(x.Entries) == 2 && x.Entries[0].Id == "e-web" && x.Entries[0].Revision == 11 &&
+					slices.Contains(x.Selectors, "unix:uid:1000")
 			}
 			ok = ok && len(c.acks) > 0 && c.acks[0].BundleSequence == 1 && c.acks[0].Revision >= 10
 		})
@@ -60,7 +61,8 @@ func TestFirstSVID(t *testing.T) {
 	if err := a.Ready(); err != nil {
 		t.Error(err)
 	}
-	if s := a.Status(); s.Workloads != 1 || s.Streams != 1 || s.Member == "" || s.BundleSequence != 1 || s.ID == "" || s.Problem != "" {
+	if s := a.Status(); s.Workloads != 1 || s.Streams != 1 || s.Member == "" || s.BundleSequence != 1 || s.ID == "" ||
+		s.Problem != "" {
 		t.Errorf("status: %+v", s)
 	}
 	w.stop()
@@ -222,7 +224,8 @@ func TestOversizeEvidenceStaysHere(t *testing.T) {
 	currentErr(t, a.Agent, func(context.Context) (*attestor.Workload, error) {
 		return &attestor.Workload{Key: "k", Evidence: identity.Evidence{Token: make([]byte, 1<<20)}}, nil
 	}, identity.ErrDenied)
-	currentErr(t, a.Agent, func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{}, nil }, identity.ErrDenied)
+	currentErr(t, a.Agent, func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{}, nil },
+		identity.ErrDenied)
 	currentErr(t, a.Agent, func(context.Context) (*attestor.Workload, error) {
 		return nil, fmt.Errorf("%w: who?", identity.ErrUnauthenticated)
 	}, identity.ErrUnauthenticated)
@@ -301,7 +304,10 @@ func TestEnded(t *testing.T) {
 func TestBundlePush(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
-	other := &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), Sequence: 7, X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{}}
+	other := &identity.Bundle{
+		TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), Sequence: 7,
+		X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{},
+	}
 	c.federated = []*identity.Bundle{other}
 	c.grant("web", web())
 	fed := testGrant{entry: "e-f", id: "spiffe://example.org/fed", federates: []string{"other.org"}}
@@ -363,7 +369,10 @@ func TestBundlePush(t *testing.T) {
 func TestFederatedBundleComesAlong(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
-	other := &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), Sequence: 7, X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{}}
+	other := &identity.Bundle{
+		TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), Sequence: 7,
+		X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{},
+	}
 	c.along = []*identity.Bundle{other}
 	c.grant("fed", testGrant{entry: "e-f", id: "spiffe://example.org/fed", federates: []string{"other.org"}})
 	a := run(t, c.config())
@@ -397,7 +406,8 @@ func TestFederatedBundleComesAlong(t *testing.T) {
 	c.bundle.Sequence++
 	c.mu.Unlock()
 	push(&newer)
-	if u := w.next(); len(u.Bundles) != 2 || u.Bundles[td].Sequence != c.bundle.Sequence { // the first since: nothing was taken away
+	// the first since: nothing was taken away
+	if u := w.next(); len(u.Bundles) != 2 || u.Bundles[td].Sequence != c.bundle.Sequence {
 		t.Errorf("bundles: %+v", u.Bundles)
 	}
 	c.mu.Lock()
@@ -419,7 +429,9 @@ func TestFederatedBundleComesAlong(t *testing.T) {
 func TestFederatedBundleOfOurOwn(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
-	own := &identity.Bundle{TrustDomain: td, Sequence: 99, X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{}}
+	own := &identity.Bundle{
+		TrustDomain: td, Sequence: 99, X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{},
+	}
 	c.grant("web", web())
 	a := run(t, c.config())
 	watchUpdates(t, a.Agent, caller("web")).next()
@@ -450,7 +462,8 @@ func TestKeyTypes(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := fmt.Sprintf("%T", key); got != map[KeyType]string{
-				KeyP256: "*ecdsa.PrivateKey", KeyP384: "*ecdsa.PrivateKey", KeyEd25519: "ed25519.PrivateKey", KeyRSA2048: "*rsa.PrivateKey",
+				KeyP256: "*ecdsa.PrivateKey", KeyP384: "*ecdsa.PrivateKey", KeyEd25519: "ed25519.PrivateKey",
+				KeyRSA2048: "*rsa.PrivateKey",
 			}[kt] {
 				t.Errorf("key is a %s", got)
 			}

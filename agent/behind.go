@@ -38,9 +38,11 @@ func begins(chain [][]byte) time.Time {
 func clockHint(c *x509.Certificate, now time.Time) string {
 	switch {
 	case ahead(c.NotBefore, now):
-		return fmt.Sprintf(" (this node's clock is at least %v behind the one that it was made by)", c.NotBefore.Sub(now).Round(time.Second))
+		return fmt.Sprintf(" (this node's clock is at least %v behind the one that it was made by)",
+			c.NotBefore.Sub(now).Round(time.Second))
 	case !now.Before(c.NotAfter):
-		return fmt.Sprintf(" (it ended %v ago by this node's clock: is that right?)", now.Sub(c.NotAfter).Round(time.Second))
+		return fmt.Sprintf(" (it ended %v ago by this node's clock: is that right?)",
+			now.Sub(c.NotAfter).Round(time.Second))
 	}
 	return ""
 }
@@ -80,7 +82,8 @@ func (m *memberClock) note() string {
 	if off < 0 {
 		how = "ahead of"
 	}
-	return fmt.Sprintf("this node's clock is about %v %s the member's: is it kept by NTP? With more than %v between them certificates count as not valid yet, or as expired", off.Abs().Round(time.Second), how, madeAhead)
+	return fmt.Sprintf("this node's clock is about %v %s the member's: is it kept by NTP? With more than %v between "+
+		"them certificates count as not valid yet, or as expired", off.Abs().Round(time.Second), how, madeAhead)
 }
 
 // early lists the state files whose SVIDs are not valid yet by this node's clock. They are kept because the wrong clock

@@ -14,7 +14,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestClocksApart: a node whose clock is some seconds off works as any other, from its first contact on, and says how its clock is.
+// TestClocksApart: a node whose clock is some seconds off works as any other, from its first contact on, and says how
+// its clock is.
 func TestClocksApart(t *testing.T) {
 	t.Parallel()
 	for name, row := range map[string]struct {
@@ -99,7 +100,13 @@ func (c *cluster) leave(t *testing.T, a *Agent, clock time.Duration, workloads .
 		chain, key := sign(web().id)
 		wl := must(caller(w)(t.Context()))
 		name := cacheKey(wl.Key, wl.Evidence.Token)
-		data, err := encodeWorkload(&savedWorkload{key: name, svids: []identity.X509SVID{{EntryID: "e-web", EntryRevision: 1, ID: spiffeid.RequireFromString(web().id), Chain: chain, Key: key.private}}})
+		data, err := encodeWorkload(&savedWorkload{
+			key: name,
+			svids: []identity.X509SVID{{
+				EntryID: "e-web", EntryRevision: 1, ID: spiffeid.RequireFromString(web().id), Chain: chain,
+				Key: key.private,
+			}},
+		})
 		write(a.state.svid(name), data, err)
 	}
 }

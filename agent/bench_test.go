@@ -21,7 +21,9 @@ func BenchmarkStart(b *testing.B) {
 			c := newCluster(b)
 			c.member("a")
 			for i := range n {
-				c.grant(fmt.Sprint(i), testGrant{entry: fmt.Sprint("e", i), id: fmt.Sprintf("spiffe://example.org/ns/default/sa/%d", i)})
+				c.grant(fmt.Sprint(i), testGrant{
+					entry: fmt.Sprint("e", i), id: fmt.Sprintf("spiffe://example.org/ns/default/sa/%d", i),
+				})
 			}
 			for b.Loop() {
 				a := run(b, c.config())
@@ -39,7 +41,9 @@ func BenchmarkStart(b *testing.B) {
 				wg.Wait()
 				cancel()
 				b.ReportMetric(time.Since(began).Seconds(), "s/start")
-				c.locked(func() { c.tokens, c.batches, c.acks, c.watched = nil, nil, nil, map[uint64]*nodev1.Watch_Workload{} })
+				c.locked(func() {
+					c.tokens, c.batches, c.acks, c.watched = nil, nil, nil, map[uint64]*nodev1.Watch_Workload{}
+				})
 				b.ReportMetric(float64(heapBytes()-before)/float64(n), "heap-B/identity")
 				a.halt()
 			}

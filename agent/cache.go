@@ -64,7 +64,8 @@ func cacheKey(who string, token []byte) string {
 // a member would take a request without a token for that of a plain process.
 func tokenNeeded(who string, token []byte) error {
 	if attestor.IsVolume(who) && len(token) == 0 {
-		return fmt.Errorf("%w: the kubelet has not handed over the pod's token since this agent started: it does within some two minutes", identity.ErrUnavailable)
+		return fmt.Errorf("%w: the kubelet has not handed over the pod's token since this agent started: "+
+			"it does within some two minutes", identity.ErrUnavailable)
 	}
 	return nil
 }
@@ -212,7 +213,8 @@ func (c *cache) finishFlight(w *workload, f *flight, key string, res *issued, no
 		f.err = w.gone
 	case res.revision != 0 && res.revision < w.knownRevision() && (res.err == nil || !transient(res.err)):
 		// The response predates a reported change, or comes from a lagging member, so it may be out of date.
-		f.err = fmt.Errorf("%w: the entries have changed and the member that answered does not know it yet", identity.ErrUnavailable)
+		f.err = fmt.Errorf("%w: the entries have changed and the member that answered does not know it yet",
+			identity.ErrUnavailable)
 		if len(w.svids) == 0 {
 			c.drop(w, f.err)
 		} else {
@@ -261,7 +263,8 @@ func (c *cache) finishFlight(w *workload, f *flight, key string, res *issued, no
 
 // rename moves a workload to a new key after the kubelet replaced its token and a member accepted the new one.
 func (c *cache) rename(w *workload, key string) {
-	if w.key == key || c.byKey[key] != nil { // another caller used the new token first: both entries stay until one ends
+	// another caller used the new token first: both entries stay until one ends
+	if w.key == key || c.byKey[key] != nil {
 		return
 	}
 	delete(c.byKey, w.key)

@@ -3,8 +3,8 @@ package agent
 import "time"
 
 const (
-	// checkClockEvery is how often a waiting timer checks the wall clock. Timers use the monotonic clock, which stops while
-	// the machine sleeps and ignores clock steps.
+	// checkClockEvery is how often a waiting timer checks the wall clock. Timers use the monotonic clock, which stops
+	// while the machine sleeps and ignores clock steps.
 	checkClockEvery = 30 * time.Second
 	// madeAhead is the largest ordinary skew. An SVID that begins further in the future was signed by a clock that was
 	// ahead.
@@ -20,8 +20,8 @@ func wall() time.Time { return time.Now().Round(0) }
 // ahead reports whether a certificate that begins at notBefore was signed by a clock that was ahead.
 func ahead(notBefore, now time.Time) bool { return notBefore.After(now.Add(madeAhead)) }
 
-// verifyTime returns the time at which to verify a certificate: now, or notBefore if that is within the ordinary skew. The
-// certificate will be valid before it matters, and an agent whose clock is a few seconds behind would otherwise get
+// verifyTime returns the time at which to verify a certificate: now, or notBefore if that is within the ordinary skew.
+// The certificate will be valid before it matters, and an agent whose clock is a few seconds behind would otherwise get
 // none.
 func verifyTime(notBefore, now time.Time) time.Time {
 	if notBefore.After(now) && !ahead(notBefore, now) {
@@ -40,8 +40,8 @@ func (s *stepped) back() bool {
 	return !s.last.IsZero() && now.Round(0).Sub(s.last.Round(0)) < now.Sub(s.last)-setBack
 }
 
-// rescheduleAll recomputes the renewal times after the wall clock was set back, because the old times would be too late.
-// An SVID that now begins in the future is useless, and is renewed at once.
+// rescheduleAll recomputes the renewal times after the wall clock was set back, because the old times would be too
+// late. An SVID that now begins in the future is useless, and is renewed at once.
 func (c *cache) rescheduleAll(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -103,7 +103,9 @@ func TestFleetIsTold(t *testing.T) {
 // TestBackoff: agents of a large cluster spread their return over what the members can serve.
 func TestBackoff(t *testing.T) {
 	a := &Agent{}
-	for agents, most := range map[uint32]time.Duration{0: maxBackoff, 1000: maxBackoff, 5000: 45 * time.Second, 1 << 31: maxFleetBackoff} {
+	for agents, most := range map[uint32]time.Duration{
+		0: maxBackoff, 1000: maxBackoff, 5000: 45 * time.Second, 1 << 31: maxFleetBackoff,
+	} {
 		a.fleet.Store(agents)
 		if d := a.backoff(0); d > 100*time.Millisecond {
 			t.Errorf("%d agents, the first wait: %v", agents, d)
@@ -393,7 +395,9 @@ func TestOwnSVIDIsRenewed(t *testing.T) {
 
 func TestOwnSVIDExpiresDuringAnOutage(t *testing.T) {
 	t.Parallel()
-	for name, cred := range map[string]Credential{"kube": KubeToken("east", func() ([]byte, error) { return []byte("t"), nil }), "join": nil} {
+	for name, cred := range map[string]Credential{
+		"kube": KubeToken("east", func() ([]byte, error) { return []byte("t"), nil }), "join": nil,
+	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
@@ -411,7 +415,9 @@ func TestOwnSVIDExpiresDuringAnOutage(t *testing.T) {
 				a1.stop()
 				time.Sleep(20 * time.Minute)
 				if cred == nil {
-					c.locked(func() { c.refuse = fmt.Errorf("%w: the join token is used up", identity.ErrPrecondition) })
+					c.locked(func() {
+						c.refuse = fmt.Errorf("%w: the join token is used up", identity.ErrPrecondition)
+					})
 				}
 				c.memoryMember("b")
 				time.Sleep(time.Minute)
@@ -574,7 +580,8 @@ func TestMadeByAWrongClockAndNobodyThere(t *testing.T) {
 	})
 }
 
-// TestClockWasSetForward: the agent's own SVID, without which it gets no other, is renewed as soon as the step is noticed.
+// TestClockWasSetForward: the agent's own SVID, without which it gets no other, is renewed as soon as the step is
+// noticed.
 func TestClockWasSetForward(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

@@ -99,7 +99,8 @@ func (c *kubeToken) begin() (*nodev1.AttestRequest_Begin, func(_, _ []byte) ([]b
 		return nil, nil, fmt.Errorf("reading the agent pod's service account token: %w", err)
 	}
 	if len(token) == 0 || len(token) > identity.MaxTokenBytes {
-		return nil, nil, fmt.Errorf("%w: the agent pod's service account token has %d bytes: want 1 to %d", identity.ErrInvalid, len(token), identity.MaxTokenBytes)
+		return nil, nil, fmt.Errorf("%w: the agent pod's service account token has %d bytes: want 1 to %d",
+			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
 	return &nodev1.AttestRequest_Begin{
 		Evidence:    &nodev1.AttestRequest_Begin_KubeToken{KubeToken: string(token)},
@@ -119,6 +120,8 @@ func (c *x509Pop) begin() (*nodev1.AttestRequest_Begin, func(_, _ []byte) ([]byt
 	if err != nil {
 		return nil, nil, fmt.Errorf("reading the x509pop certificate and key: %w", err)
 	}
-	b := &nodev1.AttestRequest_Begin{Evidence: &nodev1.AttestRequest_Begin_X509Pop{X509Pop: &nodev1.AttestRequest_X509Pop{Chain: chain}}}
+	b := &nodev1.AttestRequest_Begin{
+		Evidence: &nodev1.AttestRequest_Begin_X509Pop{X509Pop: &nodev1.AttestRequest_X509Pop{Chain: chain}},
+	}
 	return b, func(challenge, public []byte) ([]byte, error) { return node.SignX509Pop(key, challenge, public) }, nil
 }

@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// DirectConfig is for a workload that has no agent beside it and asks a member itself. Servers, Token and one of Pin, Bundle and
-// Roots are mandatory.
+// DirectConfig is for a workload that has no agent beside it and asks a member itself. Servers, Token and one of Pin,
+// Bundle and Roots are mandatory.
 type DirectConfig struct {
 	TrustDomain spiffeid.TrustDomain // zero: that of the member that Pin or Bundle vouches for
 	Servers     []string             // host:port
@@ -40,7 +40,9 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 			return err
 		}
 		resp, err := c.IssueX509(ctx, &workloadv1.IssueX509Request{
-			Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: string(cfg.Token)}, PublicKey: key.public}},
+			Requests: []*workloadv1.X509Request{
+				{Evidence: &workloadv1.Evidence{Token: string(cfg.Token)}, PublicKey: key.public},
+			},
 		})
 		if err != nil {
 			return api.FromStatus(err)
@@ -66,9 +68,10 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 	return out, err
 }
 
-// DirectJWT asks the members in turn for JWT-SVIDs of the pod that the token names: of the identity id, or of all if id is zero.
-// Errors are as those of Direct.
-func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string, id spiffeid.ID) ([]identity.JWTSVID, *identity.Bundle, error) {
+// DirectJWT asks the members in turn for JWT-SVIDs of the pod that the token names: of the identity id, or of all if id
+// is zero. Errors are as those of Direct.
+func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string,
+	id spiffeid.ID) ([]identity.JWTSVID, *identity.Bundle, error) {
 	audience, err := checkAudience(audience)
 	if err != nil {
 		return nil, nil, err
@@ -98,8 +101,8 @@ func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string, id spif
 	return out.svids, bundle, nil
 }
 
-// trustFromAnswer takes the bundle in an answer to a caller without a certificate. It came from a member that the pin or the
-// given bundle vouched for.
+// trustFromAnswer takes the bundle in an answer to a caller without a certificate. It came from a member that the pin
+// or the given bundle vouched for.
 func trustFromAnswer(b *workloadv1.Bundle, td spiffeid.TrustDomain, federated ...*workloadv1.Bundle) (*trust, error) {
 	own, err := api.BundleFromWire(b)
 	if err != nil {
@@ -123,11 +126,13 @@ type question func(ctx context.Context, c workloadv1.WorkloadClient, kt KeyType,
 
 func direct(ctx context.Context, cfg DirectConfig, ask question) error {
 	if len(cfg.Token) == 0 || len(cfg.Token) > identity.MaxTokenBytes {
-		return fmt.Errorf("asking a member directly: %w: the token has %d bytes: want 1 to %d", identity.ErrInvalid, len(cfg.Token), identity.MaxTokenBytes)
+		return fmt.Errorf("asking a member directly: %w: the token has %d bytes: want 1 to %d",
+			identity.ErrInvalid, len(cfg.Token), identity.MaxTokenBytes)
 	}
 	// An agent that is never run provides the configuration checks, the dialling and the verification of members.
 	a, err := New(Config{
-		TrustDomain: cfg.TrustDomain, Servers: cfg.Servers, Pin: cfg.Pin, Bundle: cfg.Bundle, Roots: cfg.Roots, KeyType: cfg.KeyType,
+		TrustDomain: cfg.TrustDomain, Servers: cfg.Servers, Pin: cfg.Pin, Bundle: cfg.Bundle, Roots: cfg.Roots,
+		KeyType:    cfg.KeyType,
 		Credential: KubeToken("", nil), Log: cfg.Log, Dial: cfg.Dial,
 	})
 	if err != nil {

@@ -29,7 +29,8 @@ func TestDirect(t *testing.T) {
 		t.Fatal(err)
 	}
 	leaf := must(x509.ParseCertificate(u.SVIDs[0].Chain[0]))
-	if u.SVIDs[0].ID.String() != web().id || u.Bundles[td].Sequence != 1 || !samePublic(leaf, must(x509.ParsePKCS8PrivateKey(u.SVIDs[0].Key))) {
+	if u.SVIDs[0].ID.String() != web().id || u.Bundles[td].Sequence != 1 ||
+		!samePublic(leaf, must(x509.ParsePKCS8PrivateKey(u.SVIDs[0].Key))) {
 		t.Errorf("got %+v", u)
 	}
 	jwts, bundle, err := DirectJWT(t.Context(), c.direct("pod"), []string{"db"}, spiffeid.ID{})
@@ -53,14 +54,18 @@ func TestDirectRefuses(t *testing.T) {
 		spoil func(*DirectConfig)
 		want  error
 	}{
-		"no identity":        {func(cfg *DirectConfig) { cfg.Token = []byte("other") }, identity.ErrDenied},
-		"no token":           {func(cfg *DirectConfig) { cfg.Token = nil }, identity.ErrInvalid},
-		"huge token":         {func(cfg *DirectConfig) { cfg.Token = make([]byte, 1<<20) }, identity.ErrInvalid},
-		"no pin":             {func(cfg *DirectConfig) { cfg.Pin = "" }, identity.ErrInvalid},
-		"no servers":         {func(cfg *DirectConfig) { cfg.Servers = nil }, identity.ErrInvalid},
-		"another's pin":      {func(cfg *DirectConfig) { cfg.Pin = newTestCA().pin() }, identity.ErrUnavailable},
-		"another's name":     {func(cfg *DirectConfig) { cfg.TrustDomain = spiffeid.RequireTrustDomainFromString("other.org") }, identity.ErrUnavailable},
-		"nobody there":       {func(cfg *DirectConfig) { cfg.Servers = []string{stopped.addr} }, identity.ErrUnavailable},
+		"no identity":   {func(cfg *DirectConfig) { cfg.Token = []byte("other") }, identity.ErrDenied},
+		"no token":      {func(cfg *DirectConfig) { cfg.Token = nil }, identity.ErrInvalid},
+		"huge token":    {func(cfg *DirectConfig) { cfg.Token = make([]byte, 1<<20) }, identity.ErrInvalid},
+		"no pin":        {func(cfg *DirectConfig) { cfg.Pin = "" }, identity.ErrInvalid},
+		"no servers":    {func(cfg *DirectConfig) { cfg.Servers = nil }, identity.ErrInvalid},
+		"another's pin": {func(cfg *DirectConfig) { cfg.Pin = newTestCA().pin() }, identity.ErrUnavailable},
+		"another's name": {func(cfg *DirectConfig) {
+			cfg.TrustDomain = spiffeid.RequireTrustDomainFromString("other.org")
+		}, identity.ErrUnavailable},
+		"nobody there": {
+			func(cfg *DirectConfig) { cfg.Servers = []string{stopped.addr} }, identity.ErrUnavailable,
+		},
 		"another key type":   {func(cfg *DirectConfig) { cfg.KeyType = "dsa" }, identity.ErrInvalid},
 		"by another's token": {func(cfg *DirectConfig) { cfg.Token = []byte("poison") }, identity.ErrInvalid},
 	} {

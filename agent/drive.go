@@ -121,7 +121,8 @@ func (a *Agent) serve(ctx context.Context, s *session) (string, error) {
 	if err := a.adopt(s); err != nil {
 		return s.addr, err
 	}
-	a.cache.replaceDistrusted(a.trust.Load(), wall()) // SVIDs that were due for replacement while no member was reachable
+	// SVIDs that were due for replacement while no member was reachable
+	a.cache.replaceDistrusted(a.trust.Load(), wall())
 	timer := time.NewTimer(a.untilRenewal())
 	defer timer.Stop()
 	for moves := 0; ; {
@@ -141,7 +142,8 @@ func (a *Agent) serve(ctx context.Context, s *session) (string, error) {
 		}
 		looks := false // looking for a member that does not lag; stay if there is none
 
-		if o := a.own.Load(); a.cfg.Pod == nil && s.connectedAs.tls == o.tls { // the same certificate; only renewAt may differ
+		// the same certificate; only renewAt may differ
+		if o := a.own.Load(); a.cfg.Pod == nil && s.connectedAs.tls == o.tls {
 			now := wall()
 			due := !now.Before(o.renewAt) || ahead(o.tls.Leaf.NotBefore, now)
 			if looks = !due; looks && !s.lags.Load() {

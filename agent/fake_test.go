@@ -70,13 +70,15 @@ func newTestCA() *testCA {
 	ca := func(name string, pub, parentKey *ecdsa.PrivateKey, parent *x509.Certificate) *x509.Certificate {
 		t := &x509.Certificate{
 			SerialNumber: serial(), Subject: pkix.Name{CommonName: name}, IsCA: true, BasicConstraintsValid: true,
-			KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(1000 * time.Hour),
-			URIs: []*url.URL{td.ID().URL()},
+			KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign, NotBefore: time.Now().Add(-time.Hour),
+			NotAfter: time.Now().Add(1000 * time.Hour),
+			URIs:     []*url.URL{td.ID().URL()},
 		}
 		if parent == nil {
 			parent = t
 		}
-		return must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, t, parent, pub.Public(), parentKey))))
+		return must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, t, parent,
+			pub.Public(), parentKey))))
 	}
 	c.root = ca("root", c.rootKey, c.rootKey, nil)
 	c.issuer = ca("issuer", c.issuerKey, c.rootKey, c.root)
@@ -89,8 +91,11 @@ func serial() *big.Int { return must(rand.Int(rand.Reader, new(big.Int).Lsh(big.
 func (c *testCA) leaf(id string, pub crypto.PublicKey, ttl time.Duration, change func(*x509.Certificate)) []byte {
 	t := &x509.Certificate{
 		SerialNumber: serial(), URIs: []*url.URL{must(url.Parse(id))},
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		NotBefore: time.Now().Add(c.fast - identity.Backdate), NotAfter: time.Now().Add(c.fast + ttl), BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageDigitalSignature,
+		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		NotBefore:             time.Now().Add(c.fast - identity.Backdate),
+		NotAfter:              time.Now().Add(c.fast + ttl),
+		BasicConstraintsValid: true,
 	}
 	if change != nil {
 		change(t)
@@ -99,9 +104,11 @@ func (c *testCA) leaf(id string, pub crypto.PublicKey, ttl time.Duration, change
 }
 
 func (c *testCA) token(id string, audience []string, ttl time.Duration) string {
-	s := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: c.jwtKey}, new(jose.SignerOptions).WithType("JWT").WithHeader("kid", c.kid)))
+	s := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: c.jwtKey},
+		new(jose.SignerOptions).WithType("JWT").WithHeader("kid", c.kid)))
 	return must(jwt.Signed(s).Claims(jwt.Claims{
-		Subject: id, Audience: audience, IssuedAt: jwt.NewNumericDate(time.Now().Add(c.fast)), Expiry: jwt.NewNumericDate(time.Now().Add(c.fast + ttl)),
+		Subject: id, Audience: audience, IssuedAt: jwt.NewNumericDate(time.Now().Add(c.fast)),
+		Expiry: jwt.NewNumericDate(time.Now().Add(c.fast + ttl)),
 	}).Serialize())
 }
 
@@ -154,7 +161,10 @@ type cluster struct {
 }
 
 func newCluster(t testing.TB) *cluster {
-	c := &cluster{t: t, ca: newTestCA(), grants: map[string][]testGrant{}, ownTTL: time.Hour, revision: 10, watched: map[uint64]*nodev1.Watch_Workload{}}
+	c := &cluster{
+		t: t, ca: newTestCA(), grants: map[string][]testGrant{}, ownTTL: time.Hour, revision: 10,
+		watched: map[uint64]*nodev1.Watch_Workload{},
+	}
 	c.bundle = &identity.Bundle{
 		TrustDomain: td, Sequence: 1, RefreshHint: 5 * time.Minute, X509: [][]byte{c.ca.root.Raw},
 		JWT: map[string][]byte{c.ca.kid: must(x509.MarshalPKIXPublicKey(c.ca.jwtKey.Public()))},
@@ -193,7 +203,9 @@ func (c *cluster) tellRefused() {
 		}
 	})
 	if len(handles) > 0 {
-		c.push(&nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_Changed{Changed: &nodev1.Changed{Handles: handles}}})
+		c.push(&nodev1.SyncResponse{
+			Revision: revision, Message: &nodev1.SyncResponse_Changed{Changed: &nodev1.Changed{Handles: handles}},
+		})
 	}
 }
 
@@ -249,7 +261,10 @@ func (c *cluster) serve(name, addr string, lis net.Listener, mem *bufconn.Listen
 			if id == "" {
 				id = "spiffe://example.org/countersign/member/" + name
 			}
-			return &tls.Certificate{Certificate: [][]byte{m.ca.leaf(id, key.Public(), time.Hour, nil), m.ca.issuer.Raw, m.ca.root.Raw}, PrivateKey: key}, nil
+			return &tls.Certificate{
+				Certificate: [][]byte{m.ca.leaf(id, key.Public(), time.Hour, nil), m.ca.issuer.Raw, m.ca.root.Raw},
+				PrivateKey:  key,
+			}, nil
 		},
 		VerifyConnection: func(cs tls.ConnectionState) error {
 			if len(cs.PeerCertificates) == 0 {
@@ -258,11 +273,17 @@ func (c *cluster) serve(name, addr string, lis net.Listener, mem *bufconn.Listen
 			c.mu.Lock()
 			roots := poolOf(must(parseChain(c.bundle.X509)))
 			c.mu.Unlock()
-			_, err := cs.PeerCertificates[0].Verify(x509.VerifyOptions{Roots: roots, Intermediates: poolOf(cs.PeerCertificates[1:]), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, CurrentTime: time.Now().Add(c.ca.fast)})
+			_, err := cs.PeerCertificates[0].Verify(x509.VerifyOptions{
+				Roots: roots, Intermediates: poolOf(cs.PeerCertificates[1:]),
+				KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, CurrentTime: time.Now().Add(c.ca.fast),
+			})
 			return err
 		},
 	}
-	m.srv = grpc.NewServer(grpc.Creds(credentials.NewTLS(cfg)), grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}))
+	m.srv = grpc.NewServer(grpc.Creds(credentials.NewTLS(cfg)),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime: 5 * time.Second, PermitWithoutStream: true,
+		}))
 	healthv1.RegisterHealthServer(m.srv, &health{m: m})
 	nodev1.RegisterNodeServer(m.srv, m)
 	workloadv1.RegisterWorkloadServer(m.srv, m)
@@ -326,13 +347,16 @@ func (m *member) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, no
 		id = "spiffe://example.org/countersign/agent/kube/east/node-1"
 	case b.GetX509Pop() != nil:
 		challenge := node.Challenge()
-		if err := stream.Send(&nodev1.AttestResponse{Step: &nodev1.AttestResponse_Challenge{Challenge: challenge}}); err != nil {
+		if err := stream.Send(&nodev1.AttestResponse{
+			Step: &nodev1.AttestResponse_Challenge{Challenge: challenge},
+		}); err != nil {
 			return err
 		}
 		if req, err = stream.Recv(); err != nil {
 			return err
 		}
-		_, print, err := node.VerifyX509Pop(b.GetX509Pop().Chain, poolOf([]*x509.Certificate{m.c.ca.root}), challenge, b.PublicKey, req.GetProof(), time.Now())
+		_, print, err := node.VerifyX509Pop(b.GetX509Pop().Chain, poolOf([]*x509.Certificate{m.c.ca.root}), challenge,
+			b.PublicKey, req.GetProof(), time.Now())
 		if err != nil {
 			return api.ToStatus(err)
 		}
@@ -347,7 +371,10 @@ func (m *member) agentSVID(id string, public []byte) *nodev1.AgentSVID {
 	m.c.mu.Lock()
 	defer m.c.mu.Unlock()
 	pub := must(x509.ParsePKIXPublicKey(public))
-	s := &nodev1.AgentSVID{SpiffeId: id, Chain: [][]byte{m.c.signer().leaf(id, pub, m.c.ownTTL, nil), m.c.signer().issuer.Raw}, Bundle: api.BundleToWire(m.c.bundle)}
+	s := &nodev1.AgentSVID{
+		SpiffeId: id, Chain: [][]byte{m.c.signer().leaf(id, pub, m.c.ownTTL, nil), m.c.signer().issuer.Raw},
+		Bundle: api.BundleToWire(m.c.bundle),
+	}
 	if m.c.badOwn != nil {
 		m.c.badOwn(s, pub)
 	}
@@ -387,7 +414,10 @@ func (c *cluster) signer() *testCA {
 
 // state is the full state as it is pushed. The caller holds c.mu.
 func (c *cluster) state() *nodev1.SyncResponse {
-	st := &nodev1.State{Bundles: &nodev1.State_Bundles{Own: api.BundleToWire(c.bundle)}, Members: &nodev1.State_Members{Agents: c.agents}}
+	st := &nodev1.State{
+		Bundles: &nodev1.State_Bundles{Own: api.BundleToWire(c.bundle)},
+		Members: &nodev1.State_Members{Agents: c.agents},
+	}
 	st.Bundles.FederatesWith = slices.Clone(c.spokenOf)
 	for _, b := range c.federated {
 		st.Bundles.Federated = append(st.Bundles.Federated, api.BundleToWire(b))
@@ -536,7 +566,8 @@ func (m *member) hanging(ctx context.Context) bool {
 	}
 }
 
-func (m *member) IssueX509(ctx context.Context, req *workloadv1.IssueX509Request) (*workloadv1.IssueX509Response, error) {
+func (m *member) IssueX509(ctx context.Context,
+	req *workloadv1.IssueX509Request) (*workloadv1.IssueX509Response, error) {
 	direct := agentOf(ctx) == ""
 	if !direct {
 		if err := m.admit(ctx); err != nil {
@@ -593,7 +624,9 @@ func (m *member) IssueX509(ctx context.Context, req *workloadv1.IssueX509Request
 			return nil, status.Error(codes.PermissionDenied, "permission denied: no entry matches")
 		}
 		if len(grants) == 0 {
-			res.Error = &workloadv1.Error{Code: uint32(codes.PermissionDenied), Message: "permission denied: no entry matches"}
+			res.Error = &workloadv1.Error{
+				Code: uint32(codes.PermissionDenied), Message: "permission denied: no entry matches",
+			}
 		}
 		for _, g := range grants {
 			leaf := m.c.signer().leaf(g.id, pub, g.ttl, nil)

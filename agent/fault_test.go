@@ -74,7 +74,9 @@ func TestMembersThatDoNotServe(t *testing.T) {
 		"hangs altogether":    func(m *member) { m.set(func() { m.hangIssue, m.dead = make(chan struct{}), true }) },
 		"has another CA":      func(m *member) { m.set(func() { m.ca = newTestCA() }) },
 		"is a workload":       func(m *member) { m.set(func() { m.id = "spiffe://example.org/web" }) },
-		"is an agent":         func(m *member) { m.set(func() { m.id = "spiffe://example.org/countersign/agent/join/1" }) },
+		"is an agent": func(m *member) {
+			m.set(func() { m.id = "spiffe://example.org/countersign/agent/join/1" })
+		},
 		"is of another domain": func(m *member) {
 			m.set(func() { m.id = "spiffe://other.org/countersign/member/a" })
 		},
@@ -119,12 +121,16 @@ func TestFirstContact(t *testing.T) {
 		ok   bool
 		says string
 	}{
-		"pin":                   {func(*Config) {}, true, ""},
-		"pin and name":          {func(cfg *Config) { cfg.TrustDomain = td }, true, ""},
-		"bundle":                {func(cfg *Config) { cfg.Pin, cfg.Bundle = "", c.bundle }, true, ""},
-		"another's pin":         {func(cfg *Config) { cfg.Pin = newTestCA().pin() }, false, "pinned key"},
-		"the issuer's pin does": {func(cfg *Config) { cfg.Pin = node.Pin(c.ca.issuer.RawSubjectPublicKeyInfo) }, true, ""},
-		"another's name":        {func(cfg *Config) { cfg.TrustDomain = spiffeid.RequireTrustDomainFromString("other.org") }, false, "other.org"},
+		"pin":           {func(*Config) {}, true, ""},
+		"pin and name":  {func(cfg *Config) { cfg.TrustDomain = td }, true, ""},
+		"bundle":        {func(cfg *Config) { cfg.Pin, cfg.Bundle = "", c.bundle }, true, ""},
+		"another's pin": {func(cfg *Config) { cfg.Pin = newTestCA().pin() }, false, "pinned key"},
+		"the issuer's pin does": {
+			func(cfg *Config) { cfg.Pin = node.Pin(c.ca.issuer.RawSubjectPublicKeyInfo) }, true, "",
+		},
+		"another's name": {func(cfg *Config) {
+			cfg.TrustDomain = spiffeid.RequireTrustDomainFromString("other.org")
+		}, false, "other.org"},
 		"another's bundle": {func(cfg *Config) {
 			b := *c.bundle
 			b.X509 = [][]byte{newTestCA().root.Raw}
@@ -165,16 +171,20 @@ func TestContactVerify(t *testing.T) {
 		after  time.Duration
 		ok     bool
 	}{
-		"member":          {"spiffe://example.org/countersign/member/a", nil, 0, true},
-		"workload":        {"spiffe://example.org/web", nil, 0, false},
-		"agent":           {"spiffe://example.org/countersign/agent/join/1", nil, 0, false},
-		"member of none":  {"spiffe://example.org/countersign/member", nil, 0, false},
-		"no ID":           {"https://example.org/countersign/member/a", nil, 0, false},
-		"expired":         {"spiffe://example.org/countersign/member/a", nil, 2 * time.Hour, false},
-		"not yet":         {"spiffe://example.org/countersign/member/a", nil, -2 * time.Minute, false},
-		"in a moment":     {"spiffe://example.org/countersign/member/a", nil, -time.Minute, true},
-		"client only":     {"spiffe://example.org/countersign/member/a", func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth} }, 0, false},
-		"two IDs":         {"spiffe://example.org/countersign/member/a", func(c *x509.Certificate) { c.URIs = append(c.URIs, td.ID().URL()) }, 0, false},
+		"member":         {"spiffe://example.org/countersign/member/a", nil, 0, true},
+		"workload":       {"spiffe://example.org/web", nil, 0, false},
+		"agent":          {"spiffe://example.org/countersign/agent/join/1", nil, 0, false},
+		"member of none": {"spiffe://example.org/countersign/member", nil, 0, false},
+		"no ID":          {"https://example.org/countersign/member/a", nil, 0, false},
+		"expired":        {"spiffe://example.org/countersign/member/a", nil, 2 * time.Hour, false},
+		"not yet":        {"spiffe://example.org/countersign/member/a", nil, -2 * time.Minute, false},
+		"in a moment":    {"spiffe://example.org/countersign/member/a", nil, -time.Minute, true},
+		"client only": {"spiffe://example.org/countersign/member/a", func(c *x509.Certificate) {
+			c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+		}, 0, false},
+		"two IDs": {"spiffe://example.org/countersign/member/a", func(c *x509.Certificate) {
+			c.URIs = append(c.URIs, td.ID().URL())
+		}, 0, false},
 		"another domain":  {"spiffe://other.org/countersign/member/a", nil, 0, false},
 		"path tricks":     {"spiffe://example.org/web/countersign/member/a", nil, 0, false},
 		"upper case path": {"spiffe://example.org/Countersign/member/a", nil, 0, false},
@@ -188,7 +198,8 @@ func TestContactVerify(t *testing.T) {
 			}
 		}
 	}
-	leaf := must(x509.ParseCertificate(ca.leaf("spiffe://example.org/countersign/member/a", key.Public(), time.Hour, nil)))
+	leaf := must(x509.ParseCertificate(ca.leaf("spiffe://example.org/countersign/member/a", key.Public(),
+		time.Hour, nil)))
 	for name, chain := range map[string][]*x509.Certificate{
 		"nothing":             nil,
 		"leaf alone":          {leaf},
@@ -206,12 +217,15 @@ func TestContactVerify(t *testing.T) {
 		ok        bool
 	}{"the cluster's": {ca.root, true}, "another's": {other.root, false}} {
 		con := contact{pin: other.pin(), roots: func() ([][]byte, error) { return [][]byte{tt.published.Raw}, nil }}
-		if _, err := con.verify([]*x509.Certificate{leaf, ca.issuer, ca.root}, time.Now()); (err == nil) != tt.ok || err != nil && !errors.Is(err, identity.ErrUnauthenticated) {
+		if _, err := con.verify([]*x509.Certificate{leaf, ca.issuer, ca.root}, time.Now()); (err == nil) != tt.ok ||
+			err != nil && !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Errorf("%s root is published: %v", name, err)
 		}
 	}
 	// Once there is a bundle, sessions do not use the pin.
-	if _, err := (contact{td: td, trust: must(newTrust(nil, td, newCluster(t).bundle, nil))}).verify([]*x509.Certificate{leaf, ca.issuer, ca.root}, time.Now()); err == nil {
+	if _, err := (contact{
+		td: td, trust: must(newTrust(nil, td, newCluster(t).bundle, nil)),
+	}).verify([]*x509.Certificate{leaf, ca.issuer, ca.root}, time.Now()); err == nil {
 		t.Error("a member of another root was taken")
 	}
 }
@@ -236,7 +250,9 @@ func badAnswers(c *cluster) map[string]func(*workloadv1.X509Result, crypto.Publi
 		"another key": func(r *workloadv1.X509Result, _ crypto.PublicKey) {
 			r.Svids[0].Leaf = c.ca.leaf(id, stranger.Public(), time.Hour, nil)
 		},
-		"announced as another": func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].SpiffeId = "spiffe://example.org/db" },
+		"announced as another": func(r *workloadv1.X509Result, _ crypto.PublicKey) {
+			r.Svids[0].SpiffeId = "spiffe://example.org/db"
+		},
 		"another trust domain": leaf("spiffe://other.org/web", c.ca, nil),
 		"an agent's":           leaf("spiffe://example.org/countersign/agent/join/9", c.ca, nil),
 		"a member's":           leaf("spiffe://example.org/countersign/member/a", c.ca, nil),
@@ -244,15 +260,21 @@ func badAnswers(c *cluster) map[string]func(*workloadv1.X509Result, crypto.Publi
 		"not an ID":            func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].SpiffeId = "web" },
 		"another CA":           leaf(id, other, nil),
 		"expired":              leaf(id, c.ca, func(x *x509.Certificate) { x.NotAfter = time.Now().Add(-time.Second) }),
-		"not yet valid":        leaf(id, c.ca, func(x *x509.Certificate) { x.NotBefore = time.Now().Add(2 * time.Minute) }),
-		"a CA's":               leaf(id, c.ca, func(x *x509.Certificate) { x.IsCA = true }),
-		"signs certificates":   leaf(id, c.ca, func(x *x509.Certificate) { x.KeyUsage |= x509.KeyUsageCertSign }),
-		"two URIs":             leaf(id, c.ca, func(x *x509.Certificate) { x.URIs = append(x.URIs, must(url.Parse("spiffe://example.org/2"))) }),
-		"garbage":              func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].Leaf = []byte("garbage") },
-		"no leaf":              func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].Leaf = nil },
-		"long hint":            func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].Hint = strings.Repeat("x", 1025) },
+		"not yet valid": leaf(id, c.ca,
+			func(x *x509.Certificate) { x.NotBefore = time.Now().Add(2 * time.Minute) }),
+		"a CA's":             leaf(id, c.ca, func(x *x509.Certificate) { x.IsCA = true }),
+		"signs certificates": leaf(id, c.ca, func(x *x509.Certificate) { x.KeyUsage |= x509.KeyUsageCertSign }),
+		"two URIs": leaf(id, c.ca,
+			func(x *x509.Certificate) { x.URIs = append(x.URIs, must(url.Parse("spiffe://example.org/2"))) }),
+		"garbage": func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].Leaf = []byte("garbage") },
+		"no leaf": func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].Leaf = nil },
+		"long hint": func(r *workloadv1.X509Result, _ crypto.PublicKey) {
+			r.Svids[0].Hint = strings.Repeat("x", 1025)
+		},
 		"error without a code": func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Error = &workloadv1.Error{} },
-		"bad federation":       func(r *workloadv1.X509Result, _ crypto.PublicKey) { r.Svids[0].FederatesWith = []string{"//"} },
+		"bad federation": func(r *workloadv1.X509Result, _ crypto.PublicKey) {
+			r.Svids[0].FederatesWith = []string{"//"}
+		},
 	}
 }
 
@@ -271,7 +293,8 @@ func TestBadAnswersAreNotServed(t *testing.T) {
 			if !errors.Is(err, errAnswer) {
 				t.Errorf("got %v", err)
 			}
-			// A stream that has a good one keeps it over a renewal that brings a bad one; and the next good one is taken.
+			// A stream that has a good one keeps it over a renewal that brings a bad one; and the next good one is
+			// taken.
 			c.locked(func() { c.bad = nil })
 			eventually(t, "served again", func() bool {
 				u, err := a.Current(t.Context(), caller("web"))
@@ -340,7 +363,10 @@ func TestBadOwnSVIDIsNotUsed(t *testing.T) {
 				t.Error("it was taken")
 			}
 			c.locked(func() { c.badOwn = nil })
-			eventually(t, "attested", func() bool { _, err := a.Current(t.Context(), caller("web")); return err == nil })
+			eventually(t, "attested", func() bool {
+				_, err := a.Current(t.Context(), caller("web"))
+				return err == nil
+			})
 		})
 	}
 }
@@ -353,8 +379,9 @@ func TestCredentials(t *testing.T) {
 	cert := c.ca.leaf("spiffe://example.org/node", key.Public(), time.Hour, nil)
 	load := func() ([][]byte, crypto.Signer, error) { return [][]byte{cert, c.ca.issuer.Raw}, key, nil }
 	for want, cred := range map[string]Credential{
-		"/countersign/agent/kube/east/node-1": KubeToken("east", func() ([]byte, error) { return []byte("pod token"), nil }),
-		"/countersign/agent/x509pop/":         X509Pop(load),
+		"/countersign/agent/kube/east/node-1": KubeToken("east",
+			func() ([]byte, error) { return []byte("pod token"), nil }),
+		"/countersign/agent/x509pop/": X509Pop(load),
 	} {
 		cfg := c.config()
 		cfg.Credential = cred
@@ -371,8 +398,12 @@ func TestCredentials(t *testing.T) {
 		"kube token unreadable": KubeToken("east", func() ([]byte, error) { return nil, errors.New("no such file") }),
 		"kube token empty":      KubeToken("east", func() ([]byte, error) { return nil, nil }),
 		"kube token huge":       KubeToken("east", func() ([]byte, error) { return make([]byte, 1<<20), nil }),
-		"x509pop unreadable":    X509Pop(func() ([][]byte, crypto.Signer, error) { return nil, nil, errors.New("no such file") }),
-		"x509pop other key":     X509Pop(func() ([][]byte, crypto.Signer, error) { return [][]byte{cert, c.ca.issuer.Raw}, newKey(), nil }),
+		"x509pop unreadable": X509Pop(func() ([][]byte, crypto.Signer, error) {
+			return nil, nil, errors.New("no such file")
+		}),
+		"x509pop other key": X509Pop(func() ([][]byte, crypto.Signer, error) {
+			return [][]byte{cert, c.ca.issuer.Raw}, newKey(), nil
+		}),
 	} {
 		cfg := c.config()
 		cfg.Credential = cred
@@ -382,7 +413,9 @@ func TestCredentials(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	for _, cred := range []Credential{JoinToken("secret-1"), KubeToken("c", func() ([]byte, error) { return []byte("secret-1"), nil })} {
+	for _, cred := range []Credential{
+		JoinToken("secret-1"), KubeToken("c", func() ([]byte, error) { return []byte("secret-1"), nil }),
+	} {
 		if s := fmt.Sprintf("%v %+v %#v %s", cred, cred, cred, cred); strings.Contains(s, "secret-1") {
 			t.Errorf("it prints its secret: %s", s)
 		}
@@ -412,7 +445,9 @@ func TestJoinTokenRefusedEndsRun(t *testing.T) {
 }
 
 func TestBannedAgentServesNothing(t *testing.T) {
-	for name, cred := range map[string]Credential{"join": nil, "kube": KubeToken("east", func() ([]byte, error) { return []byte("t"), nil })} {
+	for name, cred := range map[string]Credential{
+		"join": nil, "kube": KubeToken("east", func() ([]byte, error) { return []byte("t"), nil }),
+	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t)
 			c.member("a")

@@ -11,12 +11,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// unmentionedBundles returns the held federated bundles that workloads need and that a push does not mention. On a new stream,
-// the member does not know the workloads yet. A bundle that the member reports as absent is not returned.
+// unmentionedBundles returns the held federated bundles that workloads need and that a push does not mention. On a new
+// stream, the member does not know the workloads yet. A bundle that the member reports as absent is not returned.
 func (a *Agent) unmentionedBundles(old *trust, pushed []*identity.Bundle, spokenOf []string) (kept []*identity.Bundle) {
 	var needed map[spiffeid.TrustDomain]bool
 	for _, b := range old.federated() {
-		if slices.Contains(spokenOf, b.TrustDomain.Name()) || slices.ContainsFunc(pushed, func(p *identity.Bundle) bool { return p.TrustDomain == b.TrustDomain }) {
+		if slices.Contains(spokenOf, b.TrustDomain.Name()) ||
+			slices.ContainsFunc(pushed, func(p *identity.Bundle) bool { return p.TrustDomain == b.TrustDomain }) {
 			continue
 		}
 		if needed == nil {

@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// TestFirstReleaseState takes up testdata/release1, the state folder of an agent of the first release (commit c55a31e) that was stopped
-// on 18 December 2026. Its keys are of use for nothing else.
+// TestFirstReleaseState takes up testdata/release1, the state folder of an agent of the first release (commit c55a31e)
+// that was stopped on 18 December 2026. Its keys are of use for nothing else.
 func TestFirstReleaseState(t *testing.T) {
 	dir := filepath.Join(memoryDir(t), "state")
 	if err := os.CopyFS(dir, os.DirFS("testdata/release1")); err != nil {
@@ -33,7 +33,8 @@ func TestFirstReleaseState(t *testing.T) {
 	a := must(New(cfg))
 	now := time.Date(2026, 12, 18, 17, 0, 0, 0, time.UTC)
 	a.restore(now)
-	if o := a.own.Load(); o == nil || o.id.String() != "spiffe://example.org/countersign/agent/join/EDC7JRO5UCDHNM63STO63P2DGM" {
+	if o := a.own.Load(); o == nil ||
+		o.id.String() != "spiffe://example.org/countersign/agent/join/EDC7JRO5UCDHNM63STO63P2DGM" {
 		t.Errorf("its own SVID: %+v", o)
 	}
 	if tr := a.trust.Load(); tr == nil || tr.own.Sequence != 3 || len(tr.own.X509) != 2 {
@@ -57,14 +58,16 @@ func TestFirstReleaseState(t *testing.T) {
 func TestKeyFileSample(t *testing.T) {
 	data := must(os.ReadFile("testdata/key.json"))
 	f, key, err := parseKeyFile(data)
-	if err != nil || key == nil || f.SPIFFEID != "spiffe://example.org/countersign/agent/join/1" || len(f.Spent) != 32 || f.Pin != "sha256:"+strings.Repeat("ab", 32) ||
+	if err != nil || key == nil || f.SPIFFEID != "spiffe://example.org/countersign/agent/join/1" ||
+		len(f.Spent) != 32 || f.Pin != "sha256:"+strings.Repeat("ab", 32) ||
 		!slices.Equal(f.Members, []string{"ca-1.example.org:8443"}) || f.trust() == nil || f.trust().own.Sequence != 1 {
 		t.Errorf("%+v, %v", f, err)
 	}
 	if again := must(encodeKeyFile(f)); !bytes.Equal(again, bytes.TrimSpace(data)) {
 		t.Errorf("it is written as %s", again)
 	}
-	if _, _, err := parseKeyFile(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":2,"new":1`), 1)); err == nil || !strings.Contains(err.Error(), "run the newer release") {
+	if _, _, err := parseKeyFile(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":2,"new":1`),
+		1)); err == nil || !strings.Contains(err.Error(), "run the newer release") {
 		t.Errorf("a newer one: %v", err)
 	}
 }

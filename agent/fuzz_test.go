@@ -62,7 +62,8 @@ func FuzzTrustFile(f *testing.F) {
 		}
 		one := must(encodeTrust(tr, anchor, members))
 		tr2, anchor2, members2, err := parseTrust(one)
-		if err != nil || !sameBundle(tr.own, tr2.own) || len(tr.all) != len(tr2.all) || anchor2 != anchor || len(members2) != len(members) {
+		if err != nil || !sameBundle(tr.own, tr2.own) || len(tr.all) != len(tr2.all) || anchor2 != anchor ||
+			len(members2) != len(members) {
 			t.Errorf("%s is not read back: %v", one, err)
 		}
 	})

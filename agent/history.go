@@ -74,7 +74,8 @@ func (s *session) verdict(err error) error {
 	return err
 }
 
-// knownRevision returns the newest revision known to affect the workload. A response decided at an older one is out of date.
+// knownRevision returns the newest revision known to affect the workload. A response decided at an older one is out of
+// date.
 func (w *workload) knownRevision() uint64 {
 	r := max(w.minRevision, w.ended)
 	for i := range w.svids {
@@ -96,8 +97,8 @@ func (c *cache) knownRevisionOf(w *workload) uint64 {
 	return w.knownRevision()
 }
 
-// resetRevisions continues at a lower revision. A newer entry is not part of this history, so it gets revision 0, which no entry
-// has. The member then reports a change, even after a restart of the agent.
+// resetRevisions continues at a lower revision. A newer entry is not part of this history, so it gets revision 0, which
+// no entry has. The member then reports a change, even after a restart of the agent.
 func (c *cache) resetRevisions(revision uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

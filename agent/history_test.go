@@ -84,7 +84,11 @@ func TestOnlyMemberThatLags(t *testing.T) {
 	is, others := c.at(a.Agent)
 	lags := others[0]
 	lags.set(func() {
-		lags.lag, lags.past = 3, map[string][]testGrant{"old": c.grants["old"], "gone": c.grants["gone"], "replaced": {{entry: "e-1", revision: 2, id: "spiffe://example.org/before", ttl: time.Hour}}}
+		lags.lag, lags.past = 3,
+			map[string][]testGrant{
+				"old": c.grants["old"], "gone": c.grants["gone"],
+				"replaced": {{entry: "e-1", revision: 2, id: "spiffe://example.org/before", ttl: time.Hour}},
+			}
 	})
 	c.grant("new", testGrant{entry: "e-new", id: "spiffe://example.org/new"})
 	c.grant("replaced", testGrant{entry: "e-2", id: "spiffe://example.org/after"})
@@ -177,7 +181,9 @@ func TestRecoveryIsRecognisedLate(t *testing.T) {
 			raise()
 			c.locked(func() { c.banned = true })
 			c.push(nil)
-			eventually(t, "it has attested anew", func() bool { return a.trust.Load().own.Sequence == c.bundle.Sequence })
+			eventually(t, "it has attested anew", func() bool {
+				return a.trust.Load().own.Sequence == c.bundle.Sequence
+			})
 			c.locked(func() { c.banned = false })
 		},
 	} {
@@ -190,7 +196,9 @@ func TestRecoveryIsRecognisedLate(t *testing.T) {
 			a := run(t, c.config())
 			watchUpdates(t, a.Agent, caller("web")).next()
 			hear(t, c, a, c.recover())
-			eventually(t, "it counts by the new revisions", func() bool { return a.Ready() == nil && a.Status().Revision < 1000 })
+			eventually(t, "it counts by the new revisions", func() bool {
+				return a.Ready() == nil && a.Status().Revision < 1000
+			})
 			currentErr(t, a.Agent, caller("stranger"), identity.ErrDenied)
 		})
 	}
@@ -226,7 +234,12 @@ func TestRotationIsNoRecovery(t *testing.T) {
 	var l link
 	l.recordRevision(101, 5)
 	push := func(revision, sequence uint64) *nodev1.SyncResponse {
-		return &nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_State{State: &nodev1.State{Bundles: &nodev1.State_Bundles{Own: &workloadv1.Bundle{Sequence: sequence}}}}}
+		return &nodev1.SyncResponse{
+			Revision: revision,
+			Message: &nodev1.SyncResponse_State{
+				State: &nodev1.State{Bundles: &nodev1.State_Bundles{Own: &workloadv1.Bundle{Sequence: sequence}}},
+			},
+		}
 	}
 	if l.isNewHistory(push(100, 6)) {
 		t.Error("a rotation is taken for a recovery")
@@ -259,7 +272,8 @@ func TestMemberThatLagsGivesNothingBack(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
 	c.member("b")
-	one, two := testGrant{entry: "e-1", id: "spiffe://example.org/one", ttl: time.Hour}, testGrant{entry: "e-2", id: "spiffe://example.org/two", ttl: time.Hour}
+	one, two := testGrant{entry: "e-1", id: "spiffe://example.org/one", ttl: time.Hour},
+		testGrant{entry: "e-2", id: "spiffe://example.org/two", ttl: time.Hour}
 	c.grant("web", one, two)
 	before := c.grants["web"]
 	a := run(t, c.config())
@@ -276,13 +290,17 @@ func TestMemberThatLagsGivesNothingBack(t *testing.T) {
 	lags.set(func() { lags.lag, lags.past = 1, map[string][]testGrant{"web": before} })
 	is.stop()
 	eventually(t, "it uses the one that lags", func() bool { return a.Status().Member == lags.addr })
-	if got, err := a.FetchJWT(t.Context(), caller("web"), []string{"db"}, spiffeid.ID{}); !errors.Is(err, identity.ErrUnavailable) {
+	if got, err := a.FetchJWT(t.Context(), caller("web"), []string{"db"},
+		spiffeid.ID{}); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("got %v, %v", got, err)
 	}
 	var asked int
 	c.locked(func() { asked = c.requests })
 	renewNow(a.Agent)
-	eventually(t, "it has asked", func() (ok bool) { c.locked(func() { ok = c.requests > asked }); return ok && a.idle() })
+	eventually(t, "it has asked", func() (ok bool) {
+		c.locked(func() { ok = c.requests > asked })
+		return ok && a.idle()
+	})
 	w.quiet()
 	a.cache.mu.Lock()
 	for _, w := range a.cache.byKey {

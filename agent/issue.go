@@ -185,7 +185,8 @@ func (a *Agent) issueAt(ctx context.Context, s *session, batch []*issueRequest) 
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 	}
 	if len(resp.Results) != len(batch) {
-		return nil, fmt.Errorf("asking for X.509-SVIDs: %w: %d results for %d requests", errAnswer, len(resp.Results), len(batch))
+		return nil, fmt.Errorf("asking for X.509-SVIDs: %w: %d results for %d requests",
+			errAnswer, len(resp.Results), len(batch))
 	}
 	a.caughtUp(s, resp.Revision, 0)
 	if err := a.addFederated(resp.Federated); err != nil {
@@ -215,15 +216,17 @@ func cloneEvidence(ev identity.Evidence) identity.Evidence {
 // checkEvidence rejects evidence that would make a member refuse the whole batch.
 func checkEvidence(ev *identity.Evidence) error {
 	if len(ev.Token) > identity.MaxTokenBytes || len(ev.Selectors) > identity.MaxSelectors {
-		return fmt.Errorf("%w: the caller's evidence is too large: a token of %d bytes (at the most %d) and %d selectors (at the most %d)",
+		return fmt.Errorf("%w: the caller's evidence is too large: "+
+			"a token of %d bytes (at the most %d) and %d selectors (at the most %d)",
 			identity.ErrDenied, len(ev.Token), identity.MaxTokenBytes, len(ev.Selectors), identity.MaxSelectors)
 	}
 	return nil
 }
 
-// verifyResult verifies the response to one request. issued holds the member's decision. An error means that the response
-// itself is invalid.
-func verifyResult(t *trust, r *workloadv1.X509Result, issuer [][]byte, revision uint64, key keyPair, now time.Time) (issued, error) {
+// verifyResult verifies the response to one request. issued holds the member's decision. An error means that the
+// response itself is invalid.
+func verifyResult(t *trust, r *workloadv1.X509Result, issuer [][]byte, revision uint64, key keyPair,
+	now time.Time) (issued, error) {
 	out := issued{revision: revision, selectors: r.GetSelectors()}
 	if e := r.GetError(); e != nil {
 		if out.err = api.ErrorFromWire(e); out.err == nil {

@@ -38,7 +38,8 @@ type jwtAnswer struct {
 //
 // The workload needs a live X.509-SVID, because members report the end of an identity by that SVID's entries. The error
 // wraps identity.ErrInvalid for a bad audience, and is otherwise as for Updates.
-func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []string, id spiffeid.ID) ([]identity.JWTSVID, error) {
+func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []string,
+	id spiffeid.ID) ([]identity.JWTSVID, error) {
 	audience, err := checkAudience(audience)
 	if err != nil {
 		return nil, err
@@ -108,7 +109,8 @@ func checkAudience(in []string) ([]string, error) {
 	}
 	for i, a := range in {
 		if a == "" || len(a) > identity.MaxAudienceBytes || strings.ContainsRune(a, 0) {
-			return nil, fmt.Errorf("%w: audience %d is empty, has a NUL, or more than %d bytes", identity.ErrInvalid, i+1, identity.MaxAudienceBytes)
+			return nil, fmt.Errorf("%w: audience %d is empty, has a NUL, or more than %d bytes",
+				identity.ErrInvalid, i+1, identity.MaxAudienceBytes)
 		}
 	}
 	out := slices.Clone(in)
@@ -118,7 +120,8 @@ func checkAudience(in []string) ([]string, error) {
 
 // issueJWT requests JWT-SVIDs decided at revision since or later. An older revision may include identities that have
 // ended.
-func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []string, id spiffeid.ID, since uint64) (jwtAnswer, error) {
+func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []string, id spiffeid.ID,
+	since uint64) (jwtAnswer, error) {
 	req := &workloadv1.IssueJWTRequest{Evidence: evidenceToWire(ev), Audience: audience}
 	if !id.IsZero() {
 		req.SpiffeId = id.String()
@@ -170,8 +173,10 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 	return out, err
 }
 
-// verifyJWTs verifies an answer by the bundle's JWT authorities: signature, audience, subject, expiry (JWT-SVID section 5).
-func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience []string, id spiffeid.ID, now time.Time) (jwtAnswer, error) {
+// verifyJWTs verifies an answer by the bundle's JWT authorities: signature, audience, subject, expiry (JWT-SVID section
+// 5).
+func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience []string, id spiffeid.ID,
+	now time.Time) (jwtAnswer, error) {
 	var out jwtAnswer
 	fail := func(format string, args ...any) (jwtAnswer, error) {
 		return jwtAnswer{}, fmt.Errorf("asking for JWT-SVIDs: %w: "+format, append([]any{errAnswer}, args...)...)

@@ -34,7 +34,8 @@ func TestFetchJWT(t *testing.T) {
 		return s
 	}
 	all := fetch("web", "", "db", "cache")
-	if len(all) != 2 || all[0].ID.String() != "spiffe://example.org/web" || all[0].ExpiresAt.IsZero() || all[0].IssuedAt.IsZero() {
+	if len(all) != 2 || all[0].ID.String() != "spiffe://example.org/web" || all[0].ExpiresAt.IsZero() ||
+		all[0].IssuedAt.IsZero() {
 		t.Fatalf("got %+v", all)
 	}
 	// The audience is a set.
@@ -65,15 +66,20 @@ func TestFetchJWT(t *testing.T) {
 	c.pushChanged(false)
 	eventually(t, "changed", func() bool { return len(fetch("web", "", "db", "cache")) == 1 })
 
-	for _, audience := range [][]string{nil, {}, {""}, {"a", ""}, {strings.Repeat("x", 513)}, make([]string, 33), {"a\x00b"}} {
-		if _, err := a.FetchJWT(t.Context(), caller("web"), audience, spiffeid.ID{}); !errors.Is(err, identity.ErrInvalid) {
+	for _, audience := range [][]string{
+		nil, {}, {""}, {"a", ""}, {strings.Repeat("x", 513)}, make([]string, 33), {"a\x00b"},
+	} {
+		if _, err := a.FetchJWT(t.Context(), caller("web"), audience,
+			spiffeid.ID{}); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("audience %q: %v", audience, err)
 		}
 	}
-	if _, err := a.FetchJWT(t.Context(), caller("web"), []string{"db"}, spiffeid.RequireFromString("spiffe://example.org/not-mine")); !errors.Is(err, identity.ErrDenied) {
+	if _, err := a.FetchJWT(t.Context(), caller("web"), []string{"db"},
+		spiffeid.RequireFromString("spiffe://example.org/not-mine")); !errors.Is(err, identity.ErrDenied) {
 		t.Errorf("an ID not entitled to: %v", err)
 	}
-	if _, err := a.FetchJWT(t.Context(), caller("nobody"), []string{"db"}, spiffeid.ID{}); !errors.Is(err, identity.ErrDenied) {
+	if _, err := a.FetchJWT(t.Context(), caller("nobody"), []string{"db"},
+		spiffeid.ID{}); !errors.Is(err, identity.ErrDenied) {
 		t.Errorf("no identity: %v", err)
 	}
 	c.pushChanged(true)
@@ -96,7 +102,9 @@ func TestBadJWTsAreNotServed(t *testing.T) {
 			o.kid = c.ca.kid
 			s.Token = o.token(s.SpiffeId, []string{"db"}, time.Minute)
 		},
-		"another audience": func(c *cluster, s *workloadv1.JWTSVID) { s.Token = c.ca.token(s.SpiffeId, []string{"x"}, time.Minute) },
+		"another audience": func(c *cluster, s *workloadv1.JWTSVID) {
+			s.Token = c.ca.token(s.SpiffeId, []string{"x"}, time.Minute)
+		},
 		"an audience less": func(c *cluster, s *workloadv1.JWTSVID) {
 			s.Token = c.ca.token(s.SpiffeId, []string{"cache"}, time.Minute)
 		},

@@ -56,7 +56,8 @@ func (k *kept) open() error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if err != nil {
-		return k.disableKey("Name a file on a disk that its user can write, and no other agent uses (key_file), or none", err)
+		return k.disableKey(
+			"Name a file on a disk that its user can write, and no other agent uses (key_file), or none", err)
 	}
 	if k.public, err = identity.LastingKey(&key.PublicKey); err != nil {
 		return err
@@ -71,7 +72,8 @@ func (k *kept) open() error {
 // disableKey makes the agent continue without a lasting key. The caller holds mu.
 func (k *kept) disableKey(do string, why error) error {
 	k.key, k.public, k.next = nil, nil, nil
-	k.why = fmt.Sprintf("this agent has no lasting key: after a reboot, or an outage that is longer than its SVID's life, it will need a new join token. %s. %v", do, why)
+	k.why = fmt.Sprintf("this agent has no lasting key: after a reboot, or an outage that is longer than its SVID's "+
+		"life, it will need a new join token. %s. %v", do, why)
 	return errors.New(k.why)
 }
 
@@ -233,8 +235,8 @@ func (k *kept) credential(secret string) Credential {
 	return &lastingKey{key: c.key, public: c.public, name: secret, isSecret: true}
 }
 
-// completeFromKeyFile completes the configuration from the key file of an earlier run. The file with the join token may be gone, and
-// the authority of the token's pin may have been retired.
+// completeFromKeyFile completes the configuration from the key file of an earlier run. The file with the join token may
+// be gone, and the authority of the token's pin may have been retired.
 func (c *Config) completeFromKeyFile() (*trust, string) {
 	if c.KeyFile == "" {
 		return nil, ""
@@ -261,7 +263,8 @@ func (a *Agent) openKept() {
 	if err := a.kept.open(); err != nil {
 		a.log.Warn("the agent has no lasting key", "error", err)
 	} else if memory, err := durable.OnMemory(filepath.Dir(a.kept.path)); err == nil && memory && a.kept.path != "" {
-		a.log.Warn("the agent's lasting key is on a tmpfs: it will be gone after a reboot, and the agent need a new join token", "key_file", a.kept.path)
+		a.log.Warn("the agent's lasting key is on a tmpfs: it will be gone after a reboot, "+
+			"and the agent need a new join token", "key_file", a.kept.path)
 	}
 }
 
@@ -276,7 +279,8 @@ func (a *Agent) resume(now time.Time) {
 	if a.members.Load() == nil && a.before != nil {
 		a.setMembers(members)
 	}
-	if a.own.Load() == nil && id != "" { // after a reboot or a lost state folder, the SVIDs handed out earlier are unknown
+	// after a reboot or a lost state folder, the SVIDs handed out earlier are unknown
+	if a.own.Load() == nil && id != "" {
 		a.cache.markUsesUnknown(now)
 	}
 	a.registerKeySoon(now)
@@ -286,8 +290,8 @@ func (a *Agent) resume(now time.Time) {
 // upgrade.
 const keySoon = time.Minute
 
-// registerKeySoon moves the renewal of the agent's SVID forward if its lasting key is not on record. The renewal registers the
-// key, which must happen before the next reboot.
+// registerKeySoon moves the renewal of the agent's SVID forward if its lasting key is not on record. The renewal
+// registers the key, which must happen before the next reboot.
 func (a *Agent) registerKeySoon(now time.Time) {
 	o := a.own.Load()
 	if o == nil || a.kept.publicKey() == nil || a.kept.id() == o.id.String() {
@@ -326,8 +330,8 @@ func (a *Agent) runKeeper(ctx context.Context) error {
 	}
 }
 
-// saveKeyFile writes the key file if it is out of date or missing, and reports whether it is current now. Bundles and members
-// rarely change, so this does not wear the disk.
+// saveKeyFile writes the key file if it is out of date or missing, and reports whether it is current now. Bundles and
+// members rarely change, so this does not wear the disk.
 func (a *Agent) saveKeyFile() bool {
 	k := a.kept
 	if !k.opened() {
@@ -354,8 +358,10 @@ func (a *Agent) saveKeyFile() bool {
 	if k.lost = ""; err == nil {
 		k.stored = id
 	} else {
-		a.log.Error("could not write the agent's key file: trying again. After a reboot it may not be let in", "path", k.path, "error", err)
-		k.lost = fmt.Sprintf("the agent's key file could not be written: after a reboot it may need a new join token. It is tried again each minute: %v", err)
+		a.log.Error("could not write the agent's key file: trying again. After a reboot it may not be let in",
+			"path", k.path, "error", err)
+		k.lost = fmt.Sprintf("the agent's key file could not be written: "+
+			"after a reboot it may need a new join token. It is tried again each minute: %v", err)
 	}
 	return err == nil
 }

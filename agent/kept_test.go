@@ -25,7 +25,8 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// records are what the fake members have of agents that join by a token: each token admits one, each agent has one lasting key.
+// records are what the fake members have of agents that join by a token: each token admits one, each agent has one
+// lasting key.
 type records struct {
 	mu     sync.Mutex
 	joined map[string]string // agent by secret
@@ -40,7 +41,8 @@ func newRecords() *records { return &records{joined: map[string]string{}, keys: 
 
 func (r *records) locked(f func()) { r.mu.Lock(); defer r.mu.Unlock(); f() }
 
-func (r *records) attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, nodev1.AttestResponse], b *nodev1.AttestRequest_Begin) (string, error) {
+func (r *records) attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, nodev1.AttestResponse],
+	b *nodev1.AttestRequest_Begin) (string, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if secret := b.GetJoinToken(); secret != "" {
@@ -68,7 +70,9 @@ func (r *records) attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	}
 	r.shown = append(r.shown, "key")
 	challenge := node.Challenge()
-	if err := stream.Send(&nodev1.AttestResponse{Step: &nodev1.AttestResponse_Challenge{Challenge: challenge}}); err != nil {
+	if err := stream.Send(&nodev1.AttestResponse{
+		Step: &nodev1.AttestResponse_Challenge{Challenge: challenge},
+	}); err != nil {
 		return "", err
 	}
 	req, err := stream.Recv()
@@ -204,7 +208,9 @@ func TestAdmissionWithoutAnswer(t *testing.T) {
 func TestTakesNewToken(t *testing.T) {
 	t.Parallel()
 	for name, lose := range map[string]func(*cluster, *Config, string){
-		"its record is gone":      func(c *cluster, _ *Config, id string) { c.records.locked(func() { delete(c.records.keys, id) }) },
+		"its record is gone": func(c *cluster, _ *Config, id string) {
+			c.records.locked(func() { delete(c.records.keys, id) })
+		},
 		"its CA pin was given up": func(_ *cluster, cfg *Config, _ string) { cfg.Pin = newTestCA().pin() },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -249,7 +255,10 @@ func TestKeyGetsOnRecordByRenewal(t *testing.T) {
 	c.records.locked(func() { c.records.old = false })
 	eventually(t, "on record", func() bool { return *a.Status().LastingKey && Admitted(cfg.KeyFile) })
 	c.records.locked(func() { c.records.keys[id] = []byte("another") })
-	eventually(t, "it says what to do", func() bool { n := a.Notes(); return len(n) == 1 && strings.Contains(n[0], "evict the agent") })
+	eventually(t, "it says what to do", func() bool {
+		n := a.Notes()
+		return len(n) == 1 && strings.Contains(n[0], "evict the agent")
+	})
 	if err := a.Ready(); err != nil {
 		t.Errorf("it goes on by its SVID: %v", err)
 	}
@@ -275,7 +284,8 @@ func TestUpgradedAgentTellsItsKeySoon(t *testing.T) {
 	eventually(t, "on record", func() bool { return Admitted(file) })
 }
 
-// TestKeyFileThatCannotBeUsed keeps no agent from starting, and is not written over; nobody is told a key that is not kept.
+// TestKeyFileThatCannotBeUsed keeps no agent from starting, and is not written over; nobody is told a key that is not
+// kept.
 func TestKeyFileThatCannotBeUsed(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")
@@ -304,7 +314,8 @@ func TestKeyFileThatCannotBeUsed(t *testing.T) {
 		cfg.KeyFile = path
 		a := run(t, cfg)
 		idOf(t, a)
-		if n := a.Notes(); len(n) != 1 || !strings.Contains(n[0], says) || !strings.Contains(n[0], "new join token") || !strings.Contains(n[0], "key_file") {
+		if n := a.Notes(); len(n) != 1 || !strings.Contains(n[0], says) || !strings.Contains(n[0], "new join token") ||
+			!strings.Contains(n[0], "key_file") {
 			t.Errorf("%s: %q", path, n)
 		}
 		if *a.Status().LastingKey || len(c.records.keys[c.records.joined[token.Secret]]) != 0 {
@@ -361,7 +372,8 @@ func TestRecallOfAnotherCluster(t *testing.T) {
 func TestContactWhoseRootHasEnded(t *testing.T) {
 	old, now := newTestCA(), newTestCA()
 	later := now.root.NotAfter.Add(-time.Hour)
-	sign := func(subject *x509.Certificate, pub any, parent *x509.Certificate, key *ecdsa.PrivateKey, end time.Time) *x509.Certificate {
+	sign := func(subject *x509.Certificate, pub any, parent *x509.Certificate, key *ecdsa.PrivateKey,
+		end time.Time) *x509.Certificate {
 		tmpl := *subject
 		tmpl.NotAfter = end
 		return must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, &tmpl, parent, pub, key))))
@@ -369,7 +381,8 @@ func TestContactWhoseRootHasEnded(t *testing.T) {
 	ended := sign(old.root, old.rootKey.Public(), old.root, old.rootKey, later.Add(-time.Hour))
 	vouched := sign(now.root, now.rootKey.Public(), ended, old.rootKey, now.root.NotAfter)
 	believes := must(newTrust(nil, td, &identity.Bundle{TrustDomain: td, Sequence: 1, X509: [][]byte{ended.Raw}}, nil))
-	leaf := must(x509.ParseCertificate(now.leaf("spiffe://example.org/countersign/member/a", newKey().Public(), 2000*time.Hour, nil)))
+	leaf := must(x509.ParseCertificate(now.leaf("spiffe://example.org/countersign/member/a", newKey().Public(),
+		2000*time.Hour, nil)))
 	chain := []*x509.Certificate{leaf, now.issuer, now.root, vouched, ended}
 	if _, err := (contact{td: td, trust: believes, ended: true}).verify(chain, later); err != nil {
 		t.Errorf("vouched for: %v", err)
@@ -382,7 +395,8 @@ func TestContactWhoseRootHasEnded(t *testing.T) {
 	}
 }
 
-// TestKeyFileMendedLater: a disk that cannot be written at the start may be minutes later, and the key is on record soon after.
+// TestKeyFileMendedLater: a disk that cannot be written at the start may be minutes later, and the key is on record
+// soon after.
 func TestKeyFileMendedLater(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)

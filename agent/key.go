@@ -30,7 +30,8 @@ func (t KeyType) validate() error {
 	case KeyP256, KeyP384, KeyEd25519, KeyRSA2048:
 		return nil
 	}
-	return fmt.Errorf("%w: key type %q: want %s, %s, %s or %s", identity.ErrInvalid, string(t), KeyP256, KeyP384, KeyEd25519, KeyRSA2048)
+	return fmt.Errorf("%w: key type %q: want %s, %s, %s or %s",
+		identity.ErrInvalid, string(t), KeyP256, KeyP384, KeyEd25519, KeyRSA2048)
 }
 
 func (t KeyType) make() (key crypto.Signer, err error) {

@@ -62,7 +62,8 @@ func parseLasting(der []byte) (*lastingKey, error) {
 	parsed, err := x509.ParsePKCS8PrivateKey(der)
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	if err != nil || !ok {
-		return nil, fmt.Errorf("%w: its key is none of this agent's", identity.ErrInvalid) // the error may quote the key
+		// the error may quote the key
+		return nil, fmt.Errorf("%w: its key is none of this agent's", identity.ErrInvalid)
 	}
 	public, err := identity.LastingKey(&key.PublicKey)
 	if err != nil {
@@ -99,8 +100,8 @@ func (f *keyFile) trust() *trust {
 	return t
 }
 
-// Admitted reports whether the file at path is that of an agent that is on record by its lasting key: it can start without its join
-// token.
+// Admitted reports whether the file at path is that of an agent that is on record by its lasting key: it can start
+// without its join token.
 func Admitted(path string) bool {
 	if path == "" {
 		return false

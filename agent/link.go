@@ -24,7 +24,8 @@ func transient(err error) bool {
 		return true
 	}
 	switch api.Code(err) {
-	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.ResourceExhausted, codes.Internal, codes.Unknown,
+	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.ResourceExhausted,
+		codes.Internal, codes.Unknown,
 		codes.Aborted, codes.DataLoss, codes.Unimplemented:
 		return true
 	}

@@ -38,7 +38,8 @@ func newOwnSVID(t *trust, id string, chain [][]byte, key keyPair, reattestable b
 	}
 	got, leaf := svid.id, svid.leaf
 	if got.String() != id || identity.RoleOf(got) != identity.RoleAgent {
-		return nil, fmt.Errorf("checking the agent's SVID: %w: it is for %s, announced as %q: want an agent's ID", errAnswer, got, id)
+		return nil, fmt.Errorf("checking the agent's SVID: %w: it is for %s, announced as %q: want an agent's ID",
+			errAnswer, got, id)
 	}
 	signer, err := x509.ParsePKCS8PrivateKey(key.private)
 	if err != nil {
@@ -75,8 +76,9 @@ func (a *Agent) live() bool {
 	return o != nil && now.Before(o.notAfter) && !ahead(o.tls.Leaf.NotBefore, now)
 }
 
-// attestBy proves the node to one member after the other until one gives an SVID. The error is a definite refusal if any
-// member refused (wrapping identity.ErrDenied, ErrUnauthenticated, ErrPrecondition or ErrInvalid), else ErrUnavailable.
+// attestBy proves the node to one member after the other until one gives an SVID. The error is a definite refusal if
+// any member refused (wrapping identity.ErrDenied, ErrUnauthenticated, ErrPrecondition or ErrInvalid), else
+// ErrUnavailable.
 func (a *Agent) attestBy(ctx context.Context, c Credential, patience time.Duration) error {
 	// The same key at every member: a repeated attestation is then recognisably the same one.
 	key, err := KeyP256.makePair()
@@ -260,8 +262,8 @@ func (a *Agent) setTrust(t *trust) {
 	a.replaceDistrusted(t)
 }
 
-// replaceDistrusted replaces everything that the bundle no longer trusts: workloads' SVIDs, the agent's own SVID, and cached
-// JWT-SVIDs.
+// replaceDistrusted replaces everything that the bundle no longer trusts: workloads' SVIDs, the agent's own SVID, and
+// cached JWT-SVIDs.
 func (a *Agent) replaceDistrusted(t *trust) {
 	now := wall()
 	a.cache.replaceDistrusted(t, now)
@@ -275,7 +277,9 @@ func (a *Agent) replaceDistrusted(t *trust) {
 		return
 	}
 	g := &distrustCheck{t: t, now: now, known: map[*byte]bool{}}
-	if up, within := g.anyDistrusted([]identity.X509SVID{{Chain: o.chain, Authority: o.authority, NotBefore: o.tls.Leaf.NotBefore, NotAfter: o.notAfter}}); up {
+	if up, within := g.anyDistrusted([]identity.X509SVID{
+		{Chain: o.chain, Authority: o.authority, NotBefore: o.tls.Leaf.NotBefore, NotAfter: o.notAfter},
+	}); up {
 		sooner := *o
 		if at := now.Add(spread(within)); at.Before(o.renewAt) {
 			sooner.renewAt = at
@@ -337,7 +341,8 @@ func (a *Agent) renewOwn(ctx context.Context, s *session) error {
 		return err
 	}
 	asked := wall()
-	answer, err := nodev1.NewNodeClient(s.conn).Renew(ctx, &nodev1.RenewRequest{PublicKey: key.public, LastingKey: a.kept.publicKey()})
+	answer, err := nodev1.NewNodeClient(s.conn).Renew(ctx,
+		&nodev1.RenewRequest{PublicKey: key.public, LastingKey: a.kept.publicKey()})
 	if err != nil {
 		return fmt.Errorf("renewing the agent's SVID: %w", api.FromStatus(err))
 	}

@@ -12,14 +12,17 @@ import (
 )
 
 func TestPatience(t *testing.T) {
-	for rounds, want := range map[int]time.Duration{0: attemptTimeout, 1: 2 * attemptTimeout, 2: 4 * attemptTimeout, 3: maxPatience, 1000: maxPatience} {
+	for rounds, want := range map[int]time.Duration{
+		0: attemptTimeout, 1: 2 * attemptTimeout, 2: 4 * attemptTimeout, 3: maxPatience, 1000: maxPatience,
+	} {
 		if got := patience(rounds); got != want {
 			t.Errorf("after %d rounds in vain: %v, want %v", rounds, got, want)
 		}
 	}
 }
 
-// TestSlowConnections is a node, or members, with so much to do that no connection is made within the time of the first round.
+// TestSlowConnections is a node, or members, with so much to do that no connection is made within the time of the first
+// round.
 func TestSlowConnections(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -60,7 +63,8 @@ func TestSlowConnections(t *testing.T) {
 	})
 }
 
-// TestBackWithinTheRound: one member's host is gone, and answers nothing; another is back before anybody gives up on the first.
+// TestBackWithinTheRound: one member's host is gone, and answers nothing; another is back before anybody gives up on
+// the first.
 func TestBackWithinTheRound(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
@@ -160,7 +164,9 @@ func TestBusyMember(t *testing.T) {
 func TestProbeTimeout(t *testing.T) {
 	var l link
 	l.init()
-	for i, want := range []time.Duration{probeTimeout, probeTimeout, 2 * probeTimeout, 4 * probeTimeout, 8 * probeTimeout, callTimeout, callTimeout} {
+	for i, want := range []time.Duration{
+		probeTimeout, probeTimeout, 2 * probeTimeout, 4 * probeTimeout, 8 * probeTimeout, callTimeout, callTimeout,
+	} {
 		if got := l.probeTimeout(); got != want {
 			t.Errorf("after %d that hung: %v, want %v", i, got, want)
 		}

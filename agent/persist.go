@@ -33,10 +33,12 @@ func (a *Agent) restore(now time.Time) {
 	}
 	t, anchor, members, err := parseTrust(data)
 	if err == nil && anchor != a.anchor() && !a.vouched(t) {
-		err = fmt.Errorf("%w: the configured pin or bundle is not the one that it started from, and does not vouch for it: the agent starts anew", identity.ErrInvalid)
+		err = fmt.Errorf("%w: the configured pin or bundle is not the one that it started from, "+
+			"and does not vouch for it: the agent starts anew", identity.ErrInvalid)
 	}
 	if err == nil && !a.cfg.TrustDomain.IsZero() && t.td != a.cfg.TrustDomain {
-		err = fmt.Errorf("%w: it is of trust domain %q, the agent is configured for %q", identity.ErrInvalid, t.td, a.cfg.TrustDomain)
+		err = fmt.Errorf("%w: it is of trust domain %q, the agent is configured for %q",
+			identity.ErrInvalid, t.td, a.cfg.TrustDomain)
 	}
 	if err != nil {
 		ignore(a.state.trust(), err)

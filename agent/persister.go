@@ -136,7 +136,8 @@ func (p *persister) recordResult(path string, err error, mark func(*unsaved)) {
 	p.faults[path] = fault{fmt.Errorf("the agent's state: %w", err), mark}
 }
 
-// reportFaults schedules a retry of the failed files and logs the problem once. retried says that this pass was a retry.
+// reportFaults schedules a retry of the failed files and logs the problem once. retried says that this pass was a
+// retry.
 func (a *Agent) reportFaults(retried bool) {
 	p, before := &a.saves, a.saves.summary.Load()
 	if len(p.faults) == 0 {
@@ -158,7 +159,8 @@ func (a *Agent) reportFaults(retried bool) {
 	}
 	p.summary.Store(now)
 	if before == nil {
-		a.log.Error("could not write the agent's state: trying again. Until then a restart may not find its SVIDs", "files", now.files, "error", now.why)
+		a.log.Error("could not write the agent's state: trying again. Until then a restart may not find its SVIDs",
+			"files", now.files, "error", now.why)
 	}
 	if retried || p.again == nil {
 		p.again = time.After(p.backoff.Next())

@@ -42,7 +42,8 @@ func TestStateFolderIsFull(t *testing.T) {
 		current(t, a, caller("web")) // new, and so not on the disk
 		time.Sleep(20 * time.Minute) // the agent's own SVID has been renewed
 		notes := strings.Join(a.Notes(), " ")
-		if a.own.Load() == old || a.Ready() != nil || !strings.Contains(notes, a.state.own()) || !strings.Contains(notes, "no space left") || a.Status().Unsaved < 2 {
+		if a.own.Load() == old || a.Ready() != nil || !strings.Contains(notes, a.state.own()) ||
+			!strings.Contains(notes, "no space left") || a.Status().Unsaved < 2 {
 			t.Errorf("ready: %v, notes: %s, status %+v", a.Ready(), notes, a.Status())
 		}
 		if n := log.count("could not write the agent's state"); n != 1 || tries.Load() > 200 {

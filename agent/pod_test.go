@@ -33,7 +33,9 @@ func newPodWorld(t *testing.T) *podWorld {
 
 // caller is whoever reaches the pod's socket.
 func (w *podWorld) caller(context.Context) (*attestor.Workload, error) {
-	return &attestor.Workload{Key: attestor.VolumeKey("", "/run/x"), Evidence: identity.Evidence{Token: []byte(w.token.Load().(string))}}, nil
+	return &attestor.Workload{
+		Key: attestor.VolumeKey("", "/run/x"), Evidence: identity.Evidence{Token: []byte(w.token.Load().(string))},
+	}, nil
 }
 
 func TestPod(t *testing.T) {
@@ -57,7 +59,10 @@ func TestPod(t *testing.T) {
 		}
 	})
 	// By push, with the token as it is then.
-	eventually(t, "the member knows of it", func() (ok bool) { w.locked(func() { ok = len(w.watched) == 1 }); return ok })
+	eventually(t, "the member knows of it", func() (ok bool) {
+		w.locked(func() { ok = len(w.watched) == 1 })
+		return ok
+	})
 	w.token.Store("token-2")
 	more := web()
 	more.id += "/more"
@@ -94,7 +99,10 @@ func TestPodIsBanned(t *testing.T) {
 			s.next()
 			w.locked(func() { w.followErr = row.says; w.followed = nil })
 			w.push(nil) // ends its stream
-			eventually(t, "it comes again", func() (ok bool) { w.locked(func() { ok = len(w.followed) > 1 }); return ok })
+			eventually(t, "it comes again", func() (ok bool) {
+				w.locked(func() { ok = len(w.followed) > 1 })
+				return ok
+			})
 			if row.ends {
 				s.end(identity.ErrDenied)
 				return

@@ -29,7 +29,8 @@ func (c *cache) refuse(key string, selectors []string, err error, now time.Time)
 	}
 	w := c.add(key)
 	// A member knows a sidecar's pod by its token. It knows other workloads only by the selectors that it accepted.
-	w.selectors, w.refused = selectors, &refusal{err: err, until: now.Add(refusedFor), watched: c.pod || len(selectors) > 0, over: make(chan struct{})}
+	w.selectors, w.refused = selectors,
+		&refusal{err: err, until: now.Add(refusedFor), watched: c.pod || len(selectors) > 0, over: make(chan struct{})}
 	if w.refused.watched {
 		c.watch(w.handle)
 	}

@@ -31,8 +31,8 @@ func (n *nextKey) parse() (*lastingKey, error) {
 // registers it later.
 const maxKeyWait = 5 * time.Second
 
-// beginJoin makes the agent send the join token's own key to members, until abortJoin is called or the key is on record. An
-// agent without any record sends its existing key.
+// beginJoin makes the agent send the join token's own key to members, until abortJoin is called or the key is on
+// record. An agent without any record sends its existing key.
 func (k *kept) beginJoin(ctx context.Context, secret string) {
 	k.mu.Lock()
 	if k.key == nil || k.file.SPIFFEID == "" {
@@ -113,7 +113,8 @@ func (a *Agent) makeNext() {
 	a.registerKeySoon(wall()) // if the agent was admitted without it
 }
 
-// checkKeyFileOwner compares the key file with the agent's restored SVID. It releases a file that belongs to another agent.
+// checkKeyFileOwner compares the key file with the agent's restored SVID. It releases a file that belongs to another
+// agent.
 func (a *Agent) checkKeyFileOwner() error {
 	k, o := a.kept, a.own.Load()
 	k.mu.Lock()

@@ -66,7 +66,10 @@ func TestNewTokenBeforeCrash(t *testing.T) {
 		t.Fatal(err)
 	}
 	b := run(t, cfg)
-	eventually(t, "on record", func() bool { s := b.Status(); return s.ID != "" && *s.LastingKey || len(b.Notes()) > 0 })
+	eventually(t, "on record", func() bool {
+		s := b.Status()
+		return s.ID != "" && *s.LastingKey || len(b.Notes()) > 0
+	})
 	if n := b.Notes(); b.Status().ID != now || now == before || len(n) > 0 {
 		t.Errorf("%s after %s and %s: %q", b.Status().ID, now, before, n)
 	}

@@ -47,8 +47,8 @@ func TestPublishedRoots(t *testing.T) {
 	}
 }
 
-// TestAgentByPublishedRoots: an agent without a pin attests by them, and its state outlives a restart as long as what is published
-// shares a root with it.
+// TestAgentByPublishedRoots: an agent without a pin attests by them, and its state outlives a restart as long as what
+// is published shares a root with it.
 func TestAgentByPublishedRoots(t *testing.T) {
 	c := newCluster(t)
 	c.member("a")

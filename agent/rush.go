@@ -41,7 +41,8 @@ func (l *link) expectRush(d time.Duration) {
 const rushFactor = 8
 
 // admittedAfter notes how long one member took to attest or to connect the agent. A member that answered slowly is
-// busy and not dead. This also covers a rush that outlasts returnTime, and an agent that does not know the fleet's size.
+// busy and not dead. This also covers a rush that outlasts returnTime, and an agent that does not know the fleet's
+// size.
 func (l *link) admittedAfter(took time.Duration) {
 	if took < busyAfter {
 		return

@@ -62,11 +62,16 @@ type session struct {
 
 // dial returns a new connection. patience is its connect timeout. reached, unless nil, is set once a host answers at
 // the address.
-func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration, reached *atomic.Bool) (*grpc.ClientConn, error) {
+func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration,
+	reached *atomic.Bool) (*grpc.ClientConn, error) {
 	dial := a.cfg.Dial
 	if dial == nil {
 		// A dead host is noticed by the kernel; the process on it by gRPC's keep-alive.
-		d := &net.Dialer{KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interval: 2 * time.Second, Count: 3}}
+		d := &net.Dialer{
+			KeepAliveConfig: net.KeepAliveConfig{
+				Enable: true, Idle: 5 * time.Second, Interval: 2 * time.Second, Count: 3,
+			},
+		}
 		dial = func(ctx context.Context, addr string) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) }
 	}
 	if via := dial; reached != nil {
@@ -86,7 +91,9 @@ func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration,
 		grpc.WithReadBufferSize(4<<10), // TLS buffers whole records already
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: patience}),
 		// Without the slack, a rush would throw off the agents that are back already, and they would join it again.
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: min(patience, 2*attemptTimeout) + a.slack()}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time: 10 * time.Second, Timeout: min(patience, 2*attemptTimeout) + a.slack(),
+		}),
 	)
 	if err != nil {
 		return nil, fmt.Errorf("connecting to %s: %w: %v", addr, identity.ErrInvalid, err)
@@ -112,7 +119,9 @@ func (a *Agent) open(ctx context.Context, addr string, patience time.Duration, r
 	if err != nil {
 		return nil, err
 	}
-	s := &session{addr: addr, conn: conn, connectedAs: own, agent: a, wake: retry.NewSignal(), done: make(chan struct{})}
+	s := &session{
+		addr: addr, conn: conn, connectedAs: own, agent: a, wake: retry.NewSignal(), done: make(chan struct{}),
+	}
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context
 	sctx, s.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -147,7 +156,8 @@ func (s *session) hello(ctx context.Context, a *Agent) (*nodev1.SyncResponse, er
 	if s.stream, err = open(ctx); err != nil {
 		return nil, api.FromStatus(err)
 	}
-	_ = s.stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: hello}}) // Recv has the reason of a failure
+	// Recv has the reason of a failure
+	_ = s.stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: hello}})
 	m, err := s.stream.Recv()
 	if err != nil {
 		return nil, api.FromStatus(err)
@@ -246,10 +256,13 @@ func (a *Agent) handle(s *session, m *nodev1.SyncResponse) error {
 				return fmt.Errorf("%w: %w", errAnswer, err)
 			}
 			if stale {
-				a.log.Warn("the member lags: keeping the newer bundle", "member", s.addr, "sequence", b.GetOwn().GetSequence())
+				a.log.Warn("the member lags: keeping the newer bundle",
+					"member", s.addr, "sequence", b.GetOwn().GetSequence())
 			}
-			if a.link.isNewHistory(m) { // also long after the first push: a recovered cluster's sequence is raised once it has a leader
-				a.log.Warn("the cluster was recovered: its revisions begin anew", "member", s.addr, "revision", m.Revision)
+			// also long after the first push: a recovered cluster's sequence is raised once it has a leader
+			if a.link.isNewHistory(m) {
+				a.log.Warn("the cluster was recovered: its revisions begin anew",
+					"member", s.addr, "revision", m.Revision)
 				a.beginHistory(m.Revision)
 			}
 		}
@@ -290,8 +303,8 @@ func (a *Agent) setMembers(addrs []string) {
 	}
 }
 
-// send tells the member which workloads the agent serves, and what it has applied. An Ack of a Changed says that none of the
-// SVIDs named is handed to a new caller any more.
+// send tells the member which workloads the agent serves, and what it has applied. An Ack of a Changed says that none
+// of the SVIDs named is handed to a new caller any more.
 func (a *Agent) send(s *session) error {
 	for {
 		select {

@@ -66,9 +66,11 @@ func (a *Agent) showRoots(last *shown, now time.Time) *shown {
 			continue
 		}
 		if left := len(t.all[td].X509) - n; left > 0 {
-			a.log.Info("roots of a bundle have ended: programs are told of the others", "trust_domain", td.Name(), "ended", n, "left", left)
+			a.log.Info("roots of a bundle have ended: programs are told of the others",
+				"trust_domain", td.Name(), "ended", n, "left", left)
 		} else {
-			a.log.Warn("every root of a bundle has ended: nothing of that trust domain can be verified until another one comes", "trust_domain", td.Name())
+			a.log.Warn("every root of a bundle has ended: "+
+				"nothing of that trust domain can be verified until another one comes", "trust_domain", td.Name())
 		}
 	}
 	a.cache.bundlesChanged()

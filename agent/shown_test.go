@@ -38,8 +38,10 @@ func TestEndedRootsAreNotShown(t *testing.T) {
 		{"the clock is set back", now, 2, 1},
 	} {
 		s := trust.shownAt(row.at)
-		if a, b := len(s.all[td].X509), len(s.all[other].X509); a != row.own || b != row.partner || len(s.ownOnly[td].X509) != a {
-			t.Errorf("%s: %d roots of ours and %d of the partner's, want %d and %d", row.name, a, b, row.own, row.partner)
+		if a, b := len(s.all[td].X509), len(s.all[other].X509); a != row.own || b != row.partner ||
+			len(s.ownOnly[td].X509) != a {
+			t.Errorf("%s: %d roots of ours and %d of the partner's, want %d and %d",
+				row.name, a, b, row.own, row.partner)
 		}
 		if trust.shownAt(row.at.Add(time.Second)) != s {
 			t.Errorf("%s: another answer though nothing has ended", row.name)
@@ -48,7 +50,8 @@ func TestEndedRootsAreNotShown(t *testing.T) {
 	if len(trust.own.X509) != 3 {
 		t.Error("the agent's own bundle was changed")
 	}
-	if all := must(newTrust(nil, td, &identity.Bundle{TrustDomain: td, Sequence: 1, X509: [][]byte{ended}}, nil)); len(all.shownAt(now).all[td].X509) != 1 {
+	if all := must(newTrust(nil, td, &identity.Bundle{TrustDomain: td, Sequence: 1, X509: [][]byte{ended}},
+		nil)); len(all.shownAt(now).all[td].X509) != 1 {
 		t.Error("the bundle of the own trust domain became empty")
 	}
 }

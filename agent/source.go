@@ -62,8 +62,8 @@ func (a *Agent) Current(ctx context.Context, attest attestor.Func) (*identity.Up
 	return a.cache.current(w, nil, a.trust.Load())
 }
 
-// Forget drops what is held for a workload that will not come again, such as a volume (see attestor.VolumeKey) that has been unmounted.
-// Its streams end with identity.ErrDenied.
+// Forget drops what is held for a workload that will not come again, such as a volume (see attestor.VolumeKey) that has
+// been unmounted. Its streams end with identity.ErrDenied.
 func (a *Agent) Forget(who string) {
 	a.cache.mu.Lock()
 	defer a.cache.mu.Unlock()
@@ -84,8 +84,8 @@ func identify(ctx context.Context, attest attestor.Func) (*attestor.Workload, er
 	return wl, nil
 }
 
-// find returns the workload with a live identity. A stream is attached to it before anything is read from it, so that no
-// change is missed.
+// find returns the workload with a live identity. A stream is attached to it before anything is read from it, so that
+// no change is missed.
 func (a *Agent) find(ctx context.Context, wl *attestor.Workload, s *stream) (*workload, error) {
 	for try := 0; ; try++ {
 		w, err := a.fetch(ctx, wl)

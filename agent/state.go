@@ -55,7 +55,8 @@ func openStateDir(path string, memory func(string) (bool, error)) (*stateDir, er
 			return nil, fmt.Errorf("opening the agent's state folder: %w", err)
 		}
 		if !ok {
-			return nil, fmt.Errorf("opening the agent's state folder: %w: %s is not on a tmpfs, and keys are not written to a disk: use a folder below /run, or none", identity.ErrInvalid, p)
+			return nil, fmt.Errorf("opening the agent's state folder: %w: %s is not on a tmpfs, "+
+				"and keys are not written to a disk: use a folder below /run, or none", identity.ErrInvalid, p)
 		}
 	}
 	return &stateDir{path: path, write: durable.WriteFile}, nil
@@ -129,13 +130,16 @@ func decode[T any](data []byte, out *T, version func(*T) int) error {
 		return fmt.Errorf("%w: there is more after its end", identity.ErrInvalid)
 	}
 	if v := version(out); v != stateVersion {
-		return fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), fmt.Errorf("it has version %d", v)))
+		return fmt.Errorf("%w: %w",
+			identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), fmt.Errorf("it has version %d", v)))
 	}
 	return nil
 }
 
 func bundleToJSON(b *identity.Bundle) bundleJSON {
-	return bundleJSON{TrustDomain: b.TrustDomain.Name(), Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
+	return bundleJSON{
+		TrustDomain: b.TrustDomain.Name(), Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT,
+	}
 }
 
 func (b *bundleJSON) bundle() (*identity.Bundle, error) {
@@ -143,7 +147,9 @@ func (b *bundleJSON) bundle() (*identity.Bundle, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
-	return &identity.Bundle{TrustDomain: td, Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}, nil
+	return &identity.Bundle{
+		TrustDomain: td, Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT,
+	}, nil
 }
 
 // encodeTrust and parseTrust are each other's inverse.
@@ -189,7 +195,9 @@ func parseUses(data []byte) (map[string]time.Time, error) {
 
 // encodeOwn and parseOwn are each other's inverse.
 func encodeOwn(o *ownSVID) ([]byte, error) {
-	return json.Marshal(ownFile{Version: stateVersion, SPIFFEID: o.id.String(), Chain: o.chain, Key: o.key, Reattestable: o.reattestable})
+	return json.Marshal(ownFile{
+		Version: stateVersion, SPIFFEID: o.id.String(), Chain: o.chain, Key: o.key, Reattestable: o.reattestable,
+	})
 }
 
 // parseOwn checks the SVID as if a member had sent it.
@@ -254,7 +262,10 @@ func encodeWorkload(w *savedWorkload) ([]byte, error) {
 	f := svidFile{Version: stateVersion, Key: w.key, Selectors: w.selectors}
 	for i := range w.svids {
 		s := &w.svids[i]
-		j := svidJSON{EntryID: s.EntryID, EntryRevision: s.EntryRevision, SPIFFEID: s.ID.String(), Chain: s.Chain, Key: s.Key, Hint: s.Hint}
+		j := svidJSON{
+			EntryID: s.EntryID, EntryRevision: s.EntryRevision, SPIFFEID: s.ID.String(), Chain: s.Chain,
+			Key: s.Key, Hint: s.Hint,
+		}
 		for _, td := range s.FederatesWith {
 			j.FederatesWith = append(j.FederatesWith, td.Name())
 		}

@@ -48,7 +48,10 @@ func workloadFiles(t testing.TB, d *stateDir) []string {
 func TestRestartServesWithoutAnyMember(t *testing.T) {
 	c := newCluster(t)
 	m := c.member("a")
-	other := &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), Sequence: 7, X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{}}
+	other := &identity.Bundle{
+		TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), Sequence: 7,
+		X509: [][]byte{newTestCA().root.Raw}, JWT: map[string][]byte{},
+	}
 	c.federated = []*identity.Bundle{other}
 	c.grant("web", web(), testGrant{entry: "e-2", id: "spiffe://example.org/second", federates: []string{"other.org"}})
 	c.grant("gone", web())
@@ -81,8 +84,10 @@ func TestRestartServesWithoutAnyMember(t *testing.T) {
 
 	b := run(t, cfg)
 	after := current(t, b.Agent, caller("web"))
-	if len(after.SVIDs) != 2 || after.SVIDs[0].ID != before.SVIDs[0].ID || !bytes.Equal(after.SVIDs[1].Key, before.SVIDs[1].Key) ||
-		!bytes.Equal(after.SVIDs[0].Chain[0], before.SVIDs[0].Chain[0]) || after.SVIDs[0].EntryID != "e-web" || after.SVIDs[0].EntryRevision != before.SVIDs[0].EntryRevision {
+	if len(after.SVIDs) != 2 || after.SVIDs[0].ID != before.SVIDs[0].ID ||
+		!bytes.Equal(after.SVIDs[1].Key, before.SVIDs[1].Key) ||
+		!bytes.Equal(after.SVIDs[0].Chain[0], before.SVIDs[0].Chain[0]) || after.SVIDs[0].EntryID != "e-web" ||
+		after.SVIDs[0].EntryRevision != before.SVIDs[0].EntryRevision {
 		t.Errorf("before %+v, after %+v", before.SVIDs, after.SVIDs)
 	}
 	if len(after.Bundles) != 2 || after.Bundles[td].Sequence != 1 || after.Bundles[other.TrustDomain].Sequence != 7 {
@@ -119,7 +124,8 @@ func TestRestoredRenewalsAreSpread(t *testing.T) {
 			t.Fatalf("renewal in %v", at)
 		}
 		seen[at.Truncate(10*time.Second)] = true
-		if at := renewRestored(now.Add(-time.Minute), now.Add(59*time.Minute), now).Sub(now); at < 25*time.Minute || at > 33*time.Minute {
+		if at := renewRestored(now.Add(-time.Minute), now.Add(59*time.Minute), now).Sub(now); at < 25*time.Minute ||
+			at > 33*time.Minute {
 			t.Fatalf("renewal in %v of a fresh one", at)
 		}
 	}
@@ -191,7 +197,9 @@ func TestDamagedState(t *testing.T) {
 			"truncated": func(_ *testing.T, p string, d []byte) { os.WriteFile(p, d[:len(d)/2], 0o600) },
 			"empty":     func(_ *testing.T, p string, d []byte) { os.WriteFile(p, nil, 0o600) },
 			"trailing":  func(_ *testing.T, p string, d []byte) { os.WriteFile(p, append(d, "{}"...), 0o600) },
-			"unknown":   func(_ *testing.T, p string, d []byte) { os.WriteFile(p, append([]byte(`{"x":1,`), d[1:]...), 0o600) },
+			"unknown": func(_ *testing.T, p string, d []byte) {
+				os.WriteFile(p, append([]byte(`{"x":1,`), d[1:]...), 0o600)
+			},
 			"version": func(_ *testing.T, p string, d []byte) {
 				os.WriteFile(p, bytes.Replace(d, []byte(`"version":1`), []byte(`"version":2`), 1), 0o600)
 			},
@@ -292,7 +300,9 @@ func TestStateFollowsTheConfiguredAnchor(t *testing.T) {
 
 func TestStateDirIsPrivate(t *testing.T) {
 	dir := memoryDir(t)
-	if _, err := openStateDir(dir, func(string) (bool, error) { return false, nil }); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "/run") {
+	if _, err := openStateDir(dir,
+		func(string) (bool, error) { return false, nil }); !errors.Is(err, identity.ErrInvalid) ||
+		!strings.Contains(err.Error(), "/run") {
 		t.Errorf("a disk: %v", err)
 	}
 	if _, err := openStateDir(dir, func(string) (bool, error) { return false, errors.New("statfs") }); err == nil {
@@ -345,7 +355,9 @@ func TestNoSecretInLogs(t *testing.T) {
 	b.halt()
 	all := log.String() + err.Error() + err2.Error()
 	key, _ := json.Marshal(u.SVIDs[0].Key)
-	for _, secret := range []string{"tok-secret", must(cfg.Credential.(*joinToken).read()).Secret, string(bytes.Trim(key, `"`))[20:40]} {
+	for _, secret := range []string{
+		"tok-secret", must(cfg.Credential.(*joinToken).read()).Secret, string(bytes.Trim(key, `"`))[20:40],
+	} {
 		if strings.Contains(all, secret) {
 			t.Errorf("%q in %s", secret, all)
 		}
@@ -355,14 +367,21 @@ func TestNoSecretInLogs(t *testing.T) {
 // states are good files of each kind, for the fuzzers.
 func states(t testing.TB) (tr *trust, own, bundles, wl []byte) {
 	c := newCluster(t)
-	tr = must(newTrust(nil, td, c.bundle, []*identity.Bundle{{TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), JWT: map[string][]byte{}}}))
+	tr = must(newTrust(nil, td, c.bundle, []*identity.Bundle{
+		{TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"), JWT: map[string][]byte{}},
+	}))
 	key := must(KeyP256.makePair())
 	pub := must(x509.ParsePKIXPublicKey(must(pairOf(key.private)).public))
 	const id = "spiffe://example.org/countersign/agent/join/1"
 	o := must(newOwnSVID(tr, id, [][]byte{c.ca.leaf(id, pub, time.Hour, nil), c.ca.issuer.Raw}, key, true, time.Now()))
-	s := identity.X509SVID{EntryID: "e", EntryRevision: 3, ID: spiffeid.RequireFromString("spiffe://example.org/web"), Hint: "h", Key: key.private,
-		Chain: [][]byte{c.ca.leaf("spiffe://example.org/web", pub, time.Hour, nil), c.ca.issuer.Raw}, FederatesWith: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("other.org")}}
-	return tr, must(encodeOwn(o)), must(encodeTrust(tr, "pin", []string{"a:1"})), must(encodeWorkload(&savedWorkload{key: "k", selectors: []string{"unix:uid:1"}, svids: []identity.X509SVID{s}}))
+	s := identity.X509SVID{
+		EntryID: "e", EntryRevision: 3, ID: spiffeid.RequireFromString("spiffe://example.org/web"),
+		Hint: "h", Key: key.private,
+		Chain:         [][]byte{c.ca.leaf("spiffe://example.org/web", pub, time.Hour, nil), c.ca.issuer.Raw},
+		FederatesWith: []spiffeid.TrustDomain{spiffeid.RequireTrustDomainFromString("other.org")},
+	}
+	return tr, must(encodeOwn(o)), must(encodeTrust(tr, "pin", []string{"a:1"})),
+		must(encodeWorkload(&savedWorkload{key: "k", selectors: []string{"unix:uid:1"}, svids: []identity.X509SVID{s}}))
 }
 
 func TestStateFilesRoundTrip(t *testing.T) {
@@ -372,7 +391,8 @@ func TestStateFilesRoundTrip(t *testing.T) {
 		t.Errorf("own: %s, was %s", got, own)
 	}
 	tr2, anchor, members, err := parseTrust(bundles)
-	if err != nil || !slices.Equal(members, []string{"a:1"}) || !bytes.Equal(must(encodeTrust(tr2, anchor, members)), bundles) {
+	if err != nil || !slices.Equal(members, []string{"a:1"}) ||
+		!bytes.Equal(must(encodeTrust(tr2, anchor, members)), bundles) {
 		t.Errorf("trust: %v", err)
 	}
 	if got := must(encodeWorkload(must(parseWorkload(wl, tr, now)))); !bytes.Equal(got, wl) {

@@ -30,7 +30,8 @@ func TestReckonAnew(t *testing.T) {
 			c.schedule(w, w.renewAt)
 			c.rescheduleAll(now)
 			if got := w.renewAt.Sub(now); got < row.earliest || got > row.renewed || w.due.After(w.renewAt) {
-				t.Errorf("renewed in %v, its timer in %v; want %v to %v", got, w.due.Sub(now), row.earliest, row.renewed)
+				t.Errorf("renewed in %v, its timer in %v; want %v to %v",
+					got, w.due.Sub(now), row.earliest, row.renewed)
 			}
 		})
 	}

@@ -76,7 +76,9 @@ func (c *cache) expire(now time.Time) (renew []*workload) {
 			continue
 		}
 		if len(w.svids) > 0 && !now.Before(w.expires()) {
-			rest := slices.DeleteFunc(slices.Clone(w.svids), func(s identity.X509SVID) bool { return !now.Before(s.NotAfter) })
+			rest := slices.DeleteFunc(slices.Clone(w.svids), func(s identity.X509SVID) bool {
+				return !now.Before(s.NotAfter)
+			})
 			if len(rest) == 0 {
 				c.drop(w, fmt.Errorf("%w: the SVID has expired and no member could renew it", identity.ErrUnavailable))
 				continue
@@ -89,7 +91,8 @@ func (c *cache) expire(now time.Time) (renew []*workload) {
 		}
 		switch {
 		case !w.changedAt.IsZero() && !now.Before(w.changedAt.Add(changedGrace)):
-			c.drop(w, fmt.Errorf("%w: its entries have changed and no member could confirm its identity for %v", identity.ErrUnavailable, changedGrace))
+			c.drop(w, fmt.Errorf("%w: its entries have changed and no member could confirm its identity for %v",
+				identity.ErrUnavailable, changedGrace))
 		case !w.changedAt.IsZero() && len(w.streams) == 0 && w.flight == nil:
 			c.drop(w, fmt.Errorf("%w: its entries have changed: ask again", identity.ErrUnavailable))
 		case w.flight != nil: // finishFlight sets the next timer
@@ -218,9 +221,11 @@ func (a *Agent) renew(ctx context.Context, w *workload) {
 	}
 }
 
-// errMoved ends the stream of a caller that is another workload now, such as a process that has executed another program.
+// errMoved ends the stream of a caller that is another workload now, such as a process that has executed another
+// program.
 func errMoved() error {
-	return fmt.Errorf("%w: the caller is no longer the workload that opened this stream: connect again", identity.ErrUnavailable)
+	return fmt.Errorf("%w: the caller is no longer the workload that opened this stream: connect again",
+		identity.ErrUnavailable)
 }
 
 func (c *cache) streamsOf(w *workload) []*stream {

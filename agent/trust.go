@@ -49,10 +49,12 @@ type verifiedIssuer struct {
 }
 
 // newTrust checks the bundles. It keeps the old one's pointers where the content is the same, and returns old itself
-// where nothing changed. An own bundle older than the old one is not taken: a member that lags must not undo a revocation.
+// where nothing changed. An own bundle older than the old one is not taken: a member that lags must not undo a
+// revocation.
 func newTrust(old *trust, td spiffeid.TrustDomain, own *identity.Bundle, federated []*identity.Bundle) (*trust, error) {
 	if own.TrustDomain != td {
-		return nil, fmt.Errorf("%w: the bundle is of trust domain %q, not of %q", identity.ErrInvalid, own.TrustDomain, td)
+		return nil, fmt.Errorf("%w: the bundle is of trust domain %q, not of %q",
+			identity.ErrInvalid, own.TrustDomain, td)
 	}
 	if old != nil && (own.Sequence < old.own.Sequence || sameBundle(own, old.own)) {
 		own = old.own
@@ -81,12 +83,14 @@ func newTrust(old *trust, td spiffeid.TrustDomain, own *identity.Bundle, federat
 		return old, nil
 	}
 	if len(own.X509) == 0 {
-		return nil, fmt.Errorf("%w: the bundle of %q has no X.509 authority: no member could be verified by it", identity.ErrInvalid, td)
+		return nil, fmt.Errorf("%w: the bundle of %q has no X.509 authority: no member could be verified by it",
+			identity.ErrInvalid, td)
 	}
 	for i, der := range own.X509 {
 		c, err := x509.ParseCertificate(der)
 		if err != nil || !c.IsCA {
-			return nil, fmt.Errorf("%w: X.509 authority %d of the bundle of %q is not a CA certificate (%v)", identity.ErrInvalid, i+1, td, err)
+			return nil, fmt.Errorf("%w: X.509 authority %d of the bundle of %q is not a CA certificate (%v)",
+				identity.ErrInvalid, i+1, td, err)
 		}
 		t.roots.AddCert(c)
 	}
@@ -103,7 +107,8 @@ func newTrust(old *trust, td spiffeid.TrustDomain, own *identity.Bundle, federat
 }
 
 func sameBundle(a, b *identity.Bundle) bool {
-	if a.TrustDomain != b.TrustDomain || a.Sequence != b.Sequence || a.RefreshHint != b.RefreshHint || len(a.JWT) != len(b.JWT) ||
+	if a.TrustDomain != b.TrustDomain || a.Sequence != b.Sequence || a.RefreshHint != b.RefreshHint ||
+		len(a.JWT) != len(b.JWT) ||
 		!slices.EqualFunc(a.X509, b.X509, bytes.Equal) || !slices.Equal(a.Ending, b.Ending) {
 		return false
 	}
@@ -145,8 +150,8 @@ func (t *trust) bundlesFor(svids []identity.X509SVID) map[spiffeid.TrustDomain]*
 	return out
 }
 
-// verifySVID checks a chain as issued to the agent for the public key: live at now or in a moment, not a CA's, its one URI SAN an ID of
-// the trust domain, leading to the bundle (X509-SVID sections 2 to 5).
+// verifySVID checks a chain as issued to the agent for the public key: live at now or in a moment, not a CA's, its one
+// URI SAN an ID of the trust domain, leading to the bundle (X509-SVID sections 2 to 5).
 func (t *trust) verifySVID(chain [][]byte, public []byte, now time.Time) (verifiedSVID, error) {
 	var none verifiedSVID
 	if len(chain) == 0 {
@@ -166,7 +171,8 @@ func (t *trust) verifySVID(chain [][]byte, public []byte, now time.Time) (verifi
 	if id.TrustDomain() != t.td {
 		return none, fmt.Errorf("%w: %s is not of trust domain %q", errAnswer, id, t.td)
 	}
-	if leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0 || leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {
+	if leaf.IsCA || leaf.KeyUsage&(x509.KeyUsageCertSign|x509.KeyUsageCRLSign) != 0 ||
+		leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {
 		return none, fmt.Errorf("%w: the certificate of %s has not the key usage of a leaf", errAnswer, id)
 	}
 	if ahead(leaf.NotBefore, now) {
@@ -177,7 +183,9 @@ func (t *trust) verifySVID(chain [][]byte, public []byte, now time.Time) (verifi
 	if err != nil {
 		return none, err
 	}
-	if _, err := leaf.Verify(x509.VerifyOptions{Roots: issuer.pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}); err != nil {
+	if _, err := leaf.Verify(x509.VerifyOptions{
+		Roots: issuer.pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+	}); err != nil {
 		return none, fmt.Errorf("%w: the certificate of %s: %v%s", errAnswer, id, err, clockHint(leaf, now))
 	}
 	if len(chain) == 1 {
@@ -216,12 +224,15 @@ func (t *trust) issuer(chain [][]byte, now time.Time) (verifiedIssuer, error) {
 		return none, fmt.Errorf("%w: %v", errAnswer, err)
 	}
 	path, err := certs[0].Verify(x509.VerifyOptions{
-		Roots: t.roots, Intermediates: poolOf(certs[1:]), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+		Roots: t.roots, Intermediates: poolOf(certs[1:]), CurrentTime: now,
+		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	})
 	if err != nil || !certs[0].IsCA {
 		return none, fmt.Errorf("%w: the issuer does not chain to the bundle of %q (%v)", errAnswer, t.td, err)
 	}
-	v := verifiedIssuer{pool: poolOf(certs[:1]), authority: hex.EncodeToString(certs[0].AuthorityKeyId), notAfter: certs[0].NotAfter}
+	v := verifiedIssuer{
+		pool: poolOf(certs[:1]), authority: hex.EncodeToString(certs[0].AuthorityKeyId), notAfter: certs[0].NotAfter,
+	}
 	for _, c := range path[0] {
 		if c.NotAfter.Before(v.notAfter) {
 			v.notAfter = c.NotAfter
@@ -257,9 +268,10 @@ func poolOf(certs []*x509.Certificate) *x509.CertPool {
 // contact holds the trust anchors for verifying a member. The pin counts only at first contact. Later only the newest
 // bundle counts, because a pin cannot be revoked.
 type contact struct {
-	td    spiffeid.TrustDomain     // zero: any
-	trust *trust                   // nil: none yet
-	ended bool                     // trust its keys even after expiry, like a pin: after a long absence the agent has no others
+	td    spiffeid.TrustDomain // zero: any
+	trust *trust               // nil: none yet
+	// trust its keys even after expiry, like a pin: after a long absence the agent has no others
+	ended bool
 	pin   string                   // empty: not to be used
 	roots func() ([][]byte, error) // nil: none are published
 }
@@ -282,7 +294,9 @@ func (c contact) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 		return none, fmt.Errorf("%w: the server is %s: not of trust domain %q", identity.ErrUnauthenticated, id, c.td)
 	}
 	now = verifyTime(certs[0].NotBefore, now)
-	opts := x509.VerifyOptions{Intermediates: poolOf(certs[1:]), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
+	opts := x509.VerifyOptions{
+		Intermediates: poolOf(certs[1:]), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+	}
 	why := errors.New("there is nothing to verify it by")
 	if c.trust != nil {
 		opts.Roots = c.trust.roots
@@ -312,14 +326,19 @@ func (c contact) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 	return none, fmt.Errorf("%w: the server %s: %v%s", identity.ErrUnauthenticated, id, why, clockHint(certs[0], now))
 }
 
-// leadsTo reports whether the keys of the bundle's authorities vouch for the chain, whose own certificates may have ended.
+// leadsTo reports whether the keys of the bundle's authorities vouch for the chain, whose own certificates may have
+// ended.
 func (t *trust) leadsTo(certs []*x509.Certificate, now time.Time) bool {
 	authorities, err := parseChain(t.own.X509)
 	if err != nil {
 		return false
 	}
 	for _, a := range authorities {
-		opts := x509.VerifyOptions{Roots: poolOf(node.PinnedRoots(certs[1:], node.Pin(a.RawSubjectPublicKeyInfo), now)), Intermediates: poolOf(certs[1:]), CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
+		opts := x509.VerifyOptions{
+			Roots:         poolOf(node.PinnedRoots(certs[1:], node.Pin(a.RawSubjectPublicKeyInfo), now)),
+			Intermediates: poolOf(certs[1:]), CurrentTime: now,
+			KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		}
 		if _, err := certs[0].Verify(opts); err == nil {
 			return true
 		}
@@ -335,11 +354,13 @@ func publishedRoots(read func() ([][]byte, error)) (*x509.CertPool, error) {
 	}
 	certs, err := parseChain(ders)
 	if err != nil || len(certs) == 0 {
-		return nil, fmt.Errorf("%w: the published bundle has no X.509 authority, or one that cannot be read (%v)", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: the published bundle has no X.509 authority, or one that cannot be read (%v)",
+			identity.ErrInvalid, err)
 	}
 	for _, c := range certs {
 		if !c.IsCA {
-			return nil, fmt.Errorf("%w: the published bundle has a certificate that is no authority (%s)", identity.ErrInvalid, c.Subject)
+			return nil, fmt.Errorf("%w: the published bundle has a certificate that is no authority (%s)",
+				identity.ErrInvalid, c.Subject)
 		}
 	}
 	return poolOf(certs), nil
@@ -350,7 +371,9 @@ func pinnedRoot(certs []*x509.Certificate, pin string, now time.Time) (*x509.Cer
 	if trusted := node.PinnedRoots(certs, pin, now); len(trusted) > 0 {
 		return poolOf(trusted), nil
 	}
-	return nil, fmt.Errorf("no CA that it shows has the pinned key %s: is it a member of this cluster, was the pin mistyped, or was its authority given up? countersign bundle show prints the present pin, for ca_pin on every node alike, and a new join token has it", pin)
+	return nil, fmt.Errorf("no CA that it shows has the pinned key %s: is it a member of this cluster, "+
+		"was the pin mistyped, or was its authority given up? countersign bundle show prints the present pin, "+
+		"for ca_pin on every node alike, and a new join token has it", pin)
 }
 
 // memberSeen gets the ID of the first member verified on a connection; it has room for one.

@@ -154,7 +154,8 @@ func (a *Agent) restoreUses(now time.Time, bare bool) error {
 		if bare {
 			return nil
 		}
-		err = fmt.Errorf("%w: it is not there: an older version ran before, or it could not be written", identity.ErrInvalid)
+		err = fmt.Errorf("%w: it is not there: an older version ran before, or it could not be written",
+			identity.ErrInvalid)
 	}
 	var detached map[string]time.Time
 	if err == nil {
@@ -190,8 +191,8 @@ type distrustCheck struct {
 	known map[*byte]bool
 }
 
-// distrusted reports whether an SVID must be replaced, because its authority is tainted or its chain no longer leads to the
-// bundle. That also applies to one that was valid on arrival but is not now, because a clock was wrong.
+// distrusted reports whether an SVID must be replaced, because its authority is tainted or its chain no longer leads to
+// the bundle. That also applies to one that was valid on arrival but is not now, because a clock was wrong.
 func (g *distrustCheck) distrusted(s *identity.X509SVID) bool {
 	if g.t.ending[s.Authority].Tainted || ahead(s.NotBefore, g.now) || !g.now.Before(s.NotAfter) {
 		return true
@@ -218,9 +219,9 @@ func (g *distrustCheck) anyDistrusted(svids []identity.X509SVID) (up bool, withi
 	return up, within
 }
 
-// replaceDistrusted renews every SVID that the bundle no longer trusts. It spreads the renewals over the period that the bundle
-// names, so that thousands do not arrive at once. A workload without a stream is dropped, and its next caller makes a
-// new request.
+// replaceDistrusted renews every SVID that the bundle no longer trusts. It spreads the renewals over the period that
+// the bundle names, so that thousands do not arrive at once. A workload without a stream is dropped, and its next
+// caller makes a new request.
 func (c *cache) replaceDistrusted(t *trust, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -232,7 +233,8 @@ func (c *cache) replaceDistrusted(t *trust, now time.Time) {
 		if !up {
 			continue
 		}
-		if len(w.streams) == 0 && w.flight == nil { // no renewal: earlier callers may keep using it, and new ones make a request
+		// no renewal: earlier callers may keep using it, and new ones make a request
+		if len(w.streams) == 0 && w.flight == nil {
 			c.drop(w, fmt.Errorf("%w: the authority that signed it was given up: ask again", identity.ErrUnavailable))
 			continue
 		}

@@ -66,7 +66,9 @@ func (c *cluster) pushState() {
 func jwtPublic(c *testCA) []byte { return must(x509.MarshalPKIXPublicKey(c.jwtKey.Public())) }
 
 func svidUnder(authority string, until time.Time) identity.X509SVID {
-	return identity.X509SVID{ID: spiffeid.RequireFromString("spiffe://example.org/web"), Authority: authority, NotAfter: until}
+	return identity.X509SVID{
+		ID: spiffeid.RequireFromString("spiffe://example.org/web"), Authority: authority, NotAfter: until,
+	}
 }
 
 // TestUsesAreCounted: both cached SVIDs and those of disconnected callers count.
@@ -96,10 +98,25 @@ func TestUsesAreCounted(t *testing.T) {
 			b.replace(b.w, []identity.X509SVID{svidUnder("old", end), svidUnder("old", end), svidUnder("other", end)})
 		}, "old:2 other:1"},
 		{"replaced for who listens", func(b book) { give(b, "old"); open(b); give(b, "new") }, "new:1"},
-		{"replaced, and one had left", func(b book) { give(b, "old"); s := open(b); open(b); b.detach(b.w, s); give(b, "new") }, "new:1 old:0+"},
-		{"replaced, and all had left", func(b book) { give(b, "old"); b.detach(b.w, open(b)); give(b, "new") }, "new:1 old:0+"},
+		{"replaced, and one had left", func(b book) {
+			give(b, "old")
+			s := open(b)
+			open(b)
+			b.detach(b.w, s)
+			give(b, "new")
+		}, "new:1 old:0+"},
+		{"replaced, and all had left", func(b book) {
+			give(b, "old")
+			b.detach(b.w, open(b))
+			give(b, "new")
+		}, "new:1 old:0+"},
 		{"replaced, and nobody ever had it", func(b book) { give(b, "old"); give(b, "new") }, "new:1"},
-		{"replaced twice, and nobody had the second", func(b book) { give(b, "old"); b.detach(b.w, open(b)); give(b, "new"); give(b, "newer") }, "newer:1 old:0+"},
+		{"replaced twice, and nobody had the second", func(b book) {
+			give(b, "old")
+			b.detach(b.w, open(b))
+			give(b, "new")
+			give(b, "newer")
+		}, "newer:1 old:0+"},
 		{"dropped", func(b book) { give(b, "old"); open(b); b.drop(b.w, identity.ErrUnavailable) }, "old:0+"},
 		{"dropped, and nobody had it", func(b book) { give(b, "old"); b.drop(b.w, identity.ErrUnavailable) }, ""},
 		{"dropped twice", func(b book) {
@@ -180,7 +197,8 @@ func TestUsesAreTold(t *testing.T) {
 	})
 }
 
-// TestTaintReplacesEverything: within the spread and no sooner, the agent's own too; then nothing is under the tainted one.
+// TestTaintReplacesEverything: within the spread and no sooner, the agent's own too; then nothing is under the tainted
+// one.
 func TestTaintReplacesEverything(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const workloads, spread = 60, 30 * time.Second
@@ -367,7 +385,8 @@ func TestNobodyHasIt(t *testing.T) {
 		if err != nil || c.jwts != 2 {
 			t.Fatalf("%v, asked %d times", err, c.jwts)
 		}
-		if again, err := a.FetchJWT(t.Context(), caller("jwt"), []string{"x"}, spiffeid.ID{}); err != nil || again[0].Token != got[0].Token {
+		if again, err := a.FetchJWT(t.Context(), caller("jwt"), []string{"x"}, spiffeid.ID{}); err != nil ||
+			again[0].Token != got[0].Token {
 			t.Errorf("the new one is not kept: %v", err)
 		}
 	})
@@ -384,7 +403,8 @@ func TestTaintedTokensAreNotKept(t *testing.T) {
 		<-w.got
 		fetch := func(asked int) {
 			t.Helper()
-			if _, err := a.FetchJWT(t.Context(), caller("web"), []string{"x"}, spiffeid.ID{}); err != nil || c.jwts != asked {
+			if _, err := a.FetchJWT(t.Context(), caller("web"), []string{"x"}, spiffeid.ID{}); err != nil ||
+				c.jwts != asked {
 				t.Errorf("%v, asked %d times, want %d", err, c.jwts, asked)
 			}
 		}
@@ -418,7 +438,9 @@ func TestUsesOverARestart(t *testing.T) {
 		{"uses lost", func(t *testing.T, d *stateDir) { remove(t, d.uses()) }, false, false},
 		{"uses damaged", func(t *testing.T, d *stateDir) { write(t, d.uses(), "{") }, false, false},
 		{"uses empty", func(t *testing.T, d *stateDir) { write(t, d.uses(), "") }, false, false},
-		{"uses of another version", func(t *testing.T, d *stateDir) { write(t, d.uses(), `{"version":99,"stray":{}}`) }, false, false},
+		{"uses of another version", func(t *testing.T, d *stateDir) {
+			write(t, d.uses(), `{"version":99,"stray":{}}`)
+		}, false, false},
 		{"trust damaged", func(t *testing.T, d *stateDir) { write(t, d.trust(), "{") }, false, false},
 		{"a workload damaged", func(t *testing.T, d *stateDir) { write(t, workloadFiles(t, d)[0], "{") }, false, false},
 		{"trust unreadable", func(t *testing.T, d *stateDir) {
@@ -508,7 +530,8 @@ func TestEndingOfTheSameBundle(t *testing.T) {
 	if tainted == first || !tainted.ending["x"].Tainted || tainted.ending["x"].Spread != time.Second {
 		t.Errorf("%+v", tainted.ending)
 	}
-	if again := must(newTrust(tainted, td, with(1, identity.Ending{ID: "x", Tainted: true, Spread: time.Second}), nil)); again != tainted {
+	if again := must(newTrust(tainted, td, with(1, identity.Ending{ID: "x", Tainted: true, Spread: time.Second}),
+		nil)); again != tainted {
 		t.Error("the same again is something new")
 	}
 	if old := must(newTrust(tainted, td, with(0), nil)); old != tainted {
@@ -552,7 +575,9 @@ func TestUnwrittenUses(t *testing.T) {
 	if err := os.Rename(dir+".away", dir); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "all is written", func() bool { return len(workloadFiles(t, a.state)) == 2 && exists(a.state.uses()) })
+	eventually(t, "all is written", func() bool {
+		return len(workloadFiles(t, a.state)) == 2 && exists(a.state.uses())
+	})
 }
 
 // TestUnsureOverRestarts: unknown earlier uses stay unknown after another restart.

@@ -16,7 +16,10 @@ import (
 // volumeCaller uses a pod's volume, whose newest token is token's; empty: none has been handed over.
 func volumeCaller(token *atomic.Value) attestor.Func {
 	return func(context.Context) (*attestor.Workload, error) {
-		return &attestor.Workload{Key: attestor.VolumeKey("pod-1", "csi-1"), PodUID: "pod-1", Evidence: identity.Evidence{Token: []byte(token.Load().(string))}}, nil
+		return &attestor.Workload{
+			Key: attestor.VolumeKey("pod-1", "csi-1"), PodUID: "pod-1",
+			Evidence: identity.Evidence{Token: []byte(token.Load().(string))},
+		}, nil
 	}
 }
 
@@ -40,7 +43,8 @@ func TestVolume(t *testing.T) {
 	token.Store("web")
 	w := watchUpdates(t, a.Agent, volumeCaller(&token))
 	before := w.next()
-	// Another token of the same pod is the same volume: no question for a caller that comes with it, and the next renewal shows it.
+	// Another token of the same pod is the same volume: no question for a caller that comes with it, and the next
+	// renewal shows it.
 	token.Store("web-2")
 	current(t, a.Agent, volumeCaller(&token))
 	if n := asked(c, "web-2"); n != 0 {

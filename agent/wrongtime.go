@@ -23,7 +23,9 @@ const (
 )
 
 // errMemberClock ends the session with a member whose clock disagrees with the others.
-var errMemberClock = fmt.Errorf("%w: another member takes a token that this one takes for expired, or not valid yet: one of their clocks is wrong", identity.ErrUnavailable)
+var errMemberClock = fmt.Errorf(
+	"%w: another member takes a token that this one takes for expired, or not valid yet: one of their clocks is wrong",
+	identity.ErrUnavailable)
 
 // lateTokens holds the state that all such tokens share.
 type lateTokens struct {
@@ -47,7 +49,8 @@ func inTime(token []byte, now time.Time) bool {
 // askOtherMembers retries a token that one member refused for its time, although it is valid by this node's clock. ask
 // reports whether another member accepts it, and the agent then leaves the first member. An error of ask means that the
 // member did not answer.
-func (a *Agent) askOtherMembers(ctx context.Context, first *session, ask func(context.Context, *session) (otherwise bool, err error)) {
+func (a *Agent) askOtherMembers(ctx context.Context, first *session,
+	ask func(context.Context, *session) (otherwise bool, err error)) {
 	if until := a.late.sameTime.Load(); until != nil && time.Now().Before(*until) {
 		return
 	}
@@ -71,7 +74,8 @@ func (a *Agent) askOtherMembers(ctx context.Context, first *session, ask func(co
 }
 
 // askAt asks one member beside the connected one.
-func (a *Agent) askAt(ctx context.Context, addr string, ask func(context.Context, *session) (bool, error)) (bool, error) {
+func (a *Agent) askAt(ctx context.Context, addr string,
+	ask func(context.Context, *session) (bool, error)) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	verify, show := a.contacts(a.own.Load())
@@ -108,8 +112,8 @@ func (a *Agent) issueElsewhere(ctx context.Context, first *session, batch []*iss
 	})
 }
 
-// keepsIdentity reports whether the workload keeps its identity despite err. It does if the error is transient, or if it has an
-// SVID and only its token's time is wrong.
+// keepsIdentity reports whether the workload keeps its identity despite err. It does if the error is transient, or if
+// it has an SVID and only its token's time is wrong.
 func (w *workload) keepsIdentity(err error) bool {
 	return transient(err) || len(w.svids) > 0 && errors.Is(err, identity.ErrWrongTime)
 }
@@ -124,7 +128,8 @@ func (a *Agent) logLateTokens(err error) {
 	a.cache.mu.Unlock()
 	switch {
 	case n > 0 && a.late.logged.CompareAndSwap(false, true):
-		a.log.Warn("a pod's token is not good at this time: the pod keeps its SVID until that ends, and gets a new one as soon as it has a good token", "error", err)
+		a.log.Warn("a pod's token is not good at this time: the pod keeps its SVID until that ends, "+
+			"and gets a new one as soon as it has a good token", "error", err)
 	case n == 0 && a.late.logged.CompareAndSwap(true, false):
 		a.log.Info("pods' tokens are good again")
 	}

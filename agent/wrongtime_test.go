@@ -22,7 +22,8 @@ import (
 
 // podJWT looks like the token of a pod.
 func podJWT(from, until time.Time) string {
-	claims := fmt.Sprintf(`{"nbf":%d,"exp":%d,"kubernetes.io":{"pod":{"name":"web-0","uid":"u"}}}`, from.Unix(), until.Unix())
+	claims := fmt.Sprintf(`{"nbf":%d,"exp":%d,"kubernetes.io":{"pod":{"name":"web-0","uid":"u"}}}`,
+		from.Unix(), until.Unix())
 	return "e30." + base64.RawURLEncoding.EncodeToString([]byte(claims)) + ".c2ln"
 }
 
@@ -38,7 +39,8 @@ func (m *member) judge(token string) error {
 	if inTime([]byte(token), now) {
 		return nil
 	}
-	return api.ToStatus(fmt.Errorf("%w: %w: it expired at %v", identity.ErrUnauthenticated, identity.ErrWrongTime, c.ExpiresAt))
+	return api.ToStatus(fmt.Errorf("%w: %w: it expired at %v",
+		identity.ErrUnauthenticated, identity.ErrWrongTime, c.ExpiresAt))
 }
 
 // logged is a log that a test reads.
@@ -72,7 +74,8 @@ func (p *kubePod) attest(context.Context) (*attestor.Workload, error) {
 	return &attestor.Workload{Key: "a pod", Evidence: identity.Evidence{Token: []byte(p.token.Load().(string))}}, nil
 }
 
-// TestTokenExpires: with the kubelet away a pod keeps its SVID until that ends, and has a new one as soon as it has a new token.
+// TestTokenExpires: with the kubelet away a pod keeps its SVID until that ends, and has a new one as soon as it has a
+// new token.
 func TestTokenExpires(t *testing.T) {
 	t.Parallel()
 	for name, sidecar := range map[string]bool{"node's agent": false, "sidecar": true} {
@@ -104,7 +107,8 @@ func TestTokenExpires(t *testing.T) {
 				if u := current(t, a.Agent, p.attest); u != first {
 					t.Error("another caller of the pod is not served what is live")
 				}
-				if s := a.Status(); s.LateTokens != 1 || s.Denied != 0 || a.Ready() != nil || !strings.Contains(strings.Join(a.Notes(), " "), "kubelet") {
+				if s := a.Status(); s.LateTokens != 1 || s.Denied != 0 || a.Ready() != nil ||
+					!strings.Contains(strings.Join(a.Notes(), " "), "kubelet") {
 					t.Errorf("it does not say so: %+v, %q", s, a.Notes())
 				}
 				if n := log.count("token is not good at this time"); n != 1 {
@@ -115,7 +119,8 @@ func TestTokenExpires(t *testing.T) {
 				}
 				p.set(c, 0, time.Hour)
 				began := time.Now()
-				if u := <-w.got; u.SVIDs[0].NotAfter == first.SVIDs[0].NotAfter || time.Since(began) > 2*readTokenEvery {
+				if u := <-w.got; u.SVIDs[0].NotAfter == first.SVIDs[0].NotAfter ||
+					time.Since(began) > 2*readTokenEvery {
 					t.Errorf("a new token was taken up after %v", time.Since(began))
 				}
 				if s := a.Status(); s.LateTokens != 0 || len(a.Notes()) != 0 || jwtErr() != nil {
@@ -136,12 +141,14 @@ func TestTokenExpiresForGood(t *testing.T) {
 		a := run(t, c.config())
 		w := watchUpdates(t, a.Agent, p.attest)
 		u := <-w.got
-		if err := <-w.done; !errors.Is(err, identity.ErrUnavailable) || time.Until(u.SVIDs[0].NotAfter).Abs() > time.Second {
+		if err := <-w.done; !errors.Is(err, identity.ErrUnavailable) ||
+			time.Until(u.SVIDs[0].NotAfter).Abs() > time.Second {
 			t.Errorf("ended %v before its end: %v", time.Until(u.SVIDs[0].NotAfter), err)
 		} else {
 			w.done <- err
 		}
-		if err := currentErr(t, a.Agent, p.attest, identity.ErrDenied); !strings.Contains(err.Error(), "it expired at") {
+		if err := currentErr(t, a.Agent, p.attest,
+			identity.ErrDenied); !strings.Contains(err.Error(), "it expired at") {
 			t.Errorf("%v", err)
 		}
 	})

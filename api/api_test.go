@@ -50,8 +50,12 @@ func TestWrongTimeGoesThereAndBack(t *testing.T) {
 			err = fmt.Errorf("%w: %w", err, identity.ErrWrongTime)
 		}
 		there := ToStatusSaying(err, "expired")
-		for way, back := range map[string]error{"status": FromStatus(there), "result": ErrorFromWire(ErrorToWire(there)), "both": FromStatus(ToStatus(ErrorFromWire(ErrorToWire(there))))} {
-			if !errors.Is(back, identity.ErrUnauthenticated) || errors.Is(back, identity.ErrWrongTime) != marked || back.Error() != "expired" {
+		for way, back := range map[string]error{
+			"status": FromStatus(there), "result": ErrorFromWire(ErrorToWire(there)),
+			"both": FromStatus(ToStatus(ErrorFromWire(ErrorToWire(there)))),
+		} {
+			if !errors.Is(back, identity.ErrUnauthenticated) || errors.Is(back, identity.ErrWrongTime) != marked ||
+				back.Error() != "expired" {
 				t.Errorf("marked %t, by %s: %v", marked, way, back)
 			}
 		}
@@ -72,12 +76,17 @@ func TestInternalErrorsStayHere(t *testing.T) {
 }
 
 func TestBundleGoesThereAndBack(t *testing.T) {
-	b := &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Sequence: 7, RefreshHint: 5 * time.Minute, X509: [][]byte{{1}, {2}}, JWT: map[string][]byte{"k": {3}}}
+	b := &identity.Bundle{
+		TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Sequence: 7, RefreshHint: 5 * time.Minute,
+		X509: [][]byte{{1}, {2}}, JWT: map[string][]byte{"k": {3}},
+	}
 	got, err := BundleFromWire(BundleToWire(b))
 	if err != nil || !reflect.DeepEqual(got, b) {
 		t.Errorf("%+v, %v", got, err)
 	}
-	for name, w := range map[string]*workloadv1.Bundle{"none": nil, "no trust domain": {}, "bad trust domain": {TrustDomain: "A/b"}} {
+	for name, w := range map[string]*workloadv1.Bundle{
+		"none": nil, "no trust domain": {}, "bad trust domain": {TrustDomain: "A/b"},
+	} {
 		if _, err := BundleFromWire(w); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%s: got %v", name, err)
 		}
@@ -86,8 +95,10 @@ func TestBundleGoesThereAndBack(t *testing.T) {
 
 func TestEntryGoesThereAndBack(t *testing.T) {
 	e := &identity.Entry{
-		ID: "1", Selectors: []identity.Selector{"k8s:ns:a"}, SPIFFEID: "spiffe://example.org/x", X509TTL: time.Hour, JWTTTL: time.Minute,
-		DNSNames: []string{"a.b"}, Hint: "h", FederatesWith: []string{"o.org"}, Admin: true, ExpiresAt: time.Unix(5, 0).UTC(), Revision: 9,
+		ID: "1", Selectors: []identity.Selector{"k8s:ns:a"}, SPIFFEID: "spiffe://example.org/x", X509TTL: time.Hour,
+		JWTTTL:   time.Minute,
+		DNSNames: []string{"a.b"}, Hint: "h", FederatesWith: []string{"o.org"}, Admin: true,
+		ExpiresAt: time.Unix(5, 0).UTC(), Revision: 9,
 	}
 	e.AdminRole = identity.AdminReader
 	for _, e.Downstream = range []bool{false, true} {
@@ -102,7 +113,10 @@ func TestEntryGoesThereAndBack(t *testing.T) {
 }
 
 func TestKubeClusterGoesThereAndBack(t *testing.T) {
-	k := &identity.KubeCluster{Name: "a", Issuer: "i", Audience: "u", JWKS: []byte("x"), Kubeconfig: "/k", TokenReview: true, AgentAccounts: []string{"a/b"}, DefaultID: "/x", Revision: 3, JWKSURL: "u", CAPEM: []byte("p")}
+	k := &identity.KubeCluster{
+		Name: "a", Issuer: "i", Audience: "u", JWKS: []byte("x"), Kubeconfig: "/k", TokenReview: true,
+		AgentAccounts: []string{"a/b"}, DefaultID: "/x", Revision: 3, JWKSURL: "u", CAPEM: []byte("p"),
+	}
 	got := KubeClusterFromWire(KubeClusterToWire(k))
 	got.Revision = k.Revision // the store assigns it; clients do not send it
 	if !reflect.DeepEqual(got, k) {
@@ -117,11 +131,15 @@ func TestKubeClusterGoesThereAndBack(t *testing.T) {
 }
 
 func TestX509SVIDFromWire(t *testing.T) {
-	got, err := X509SVIDFromWire(&workloadv1.X509SVID{EntryId: "e", SpiffeId: "spiffe://example.org/x", Leaf: []byte{1}, FederatesWith: []string{"o.org"}}, [][]byte{{2}})
+	got, err := X509SVIDFromWire(&workloadv1.X509SVID{
+		EntryId: "e", SpiffeId: "spiffe://example.org/x", Leaf: []byte{1}, FederatesWith: []string{"o.org"},
+	}, [][]byte{{2}})
 	if err != nil || len(got.Chain) != 2 || got.FederatesWith[0].Name() != "o.org" {
 		t.Errorf("%+v, %v", got, err)
 	}
-	for _, bad := range []*workloadv1.X509SVID{{SpiffeId: "x"}, {SpiffeId: "spiffe://example.org/x", FederatesWith: []string{"/"}}} {
+	for _, bad := range []*workloadv1.X509SVID{
+		{SpiffeId: "x"}, {SpiffeId: "spiffe://example.org/x", FederatesWith: []string{"/"}},
+	} {
 		if _, err := X509SVIDFromWire(bad, nil); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("got %v", err)
 		}

@@ -43,7 +43,9 @@ func BundleToWire(b *identity.Bundle) *workloadv1.Bundle {
 		ending = ending[:maxEnding]
 	}
 	for _, e := range ending {
-		out.Ending = append(out.Ending, &workloadv1.Bundle_Ending{Id: e.ID, Tainted: e.Tainted, SpreadMs: e.Spread.Milliseconds()})
+		out.Ending = append(out.Ending, &workloadv1.Bundle_Ending{
+			Id: e.ID, Tainted: e.Tainted, SpreadMs: e.Spread.Milliseconds(),
+		})
 	}
 	return out
 }
@@ -79,7 +81,8 @@ func BundleFromWire(b *workloadv1.Bundle) (*identity.Bundle, error) {
 		out.JWT[k.Kid] = k.PublicKey
 	}
 	if len(b.Ending) > maxEnding {
-		return nil, fmt.Errorf("%w: bundle of trust domain %q: %d authorities that end: at the most %d", identity.ErrInvalid, b.TrustDomain, len(b.Ending), maxEnding)
+		return nil, fmt.Errorf("%w: bundle of trust domain %q: %d authorities that end: at the most %d",
+			identity.ErrInvalid, b.TrustDomain, len(b.Ending), maxEnding)
 	}
 	for _, e := range b.Ending {
 		spread := time.Duration(min(max(e.GetSpreadMs(), 0), time.Hour.Milliseconds())) * time.Millisecond
@@ -113,8 +116,10 @@ func X509SVIDFromWire(s *workloadv1.X509SVID, issuer [][]byte) (identity.X509SVI
 func EntryToWire(e *identity.Entry) *adminv1.Entry {
 	out := &adminv1.Entry{
 		Id: e.ID, SpiffeId: e.SPIFFEID, DnsNames: e.DNSNames, Hint: e.Hint, FederatesWith: e.FederatesWith,
-		Admin: e.Admin, AdminRole: string(e.AdminRole), Downstream: e.Downstream, Revision: e.Revision, Selectors: SelectorsToWire(e.Selectors),
-		ExpiresAt: TimeToWire(e.ExpiresAt), CreatedAt: TimeToWire(e.CreatedAt), ManagedBy: e.ManagedBy, KeepDefault: e.KeepDefault,
+		Admin: e.Admin, AdminRole: string(e.AdminRole), Downstream: e.Downstream, Revision: e.Revision,
+		Selectors: SelectorsToWire(e.Selectors),
+		ExpiresAt: TimeToWire(e.ExpiresAt), CreatedAt: TimeToWire(e.CreatedAt), ManagedBy: e.ManagedBy,
+		KeepDefault: e.KeepDefault,
 	}
 	if e.X509TTL != 0 {
 		out.X509Ttl = durationpb.New(e.X509TTL)
@@ -133,7 +138,8 @@ func EntryFromWire(e *adminv1.Entry) (*identity.Entry, error) {
 	}
 	return &identity.Entry{
 		ID: e.Id, Selectors: sel, SPIFFEID: e.SpiffeId, X509TTL: e.X509Ttl.AsDuration(), JWTTTL: e.JwtTtl.AsDuration(),
-		DNSNames: e.DnsNames, Hint: e.Hint, FederatesWith: e.FederatesWith, Admin: e.Admin, AdminRole: identity.AdminRole(e.AdminRole), Downstream: e.Downstream,
+		DNSNames: e.DnsNames, Hint: e.Hint, FederatesWith: e.FederatesWith, Admin: e.Admin,
+		AdminRole: identity.AdminRole(e.AdminRole), Downstream: e.Downstream,
 		ExpiresAt: TimeFromWire(e.ExpiresAt), Revision: e.Revision, ManagedBy: e.ManagedBy, KeepDefault: e.KeepDefault,
 	}, nil
 }
@@ -143,7 +149,8 @@ func KubeClusterToWire(k *identity.KubeCluster) *adminv1.KubeCluster {
 	return &adminv1.KubeCluster{
 		Name: k.Name, Issuer: k.Issuer, Audience: k.Audience, Jwks: k.JWKS, JwksUrl: k.JWKSURL, CaPem: k.CAPEM,
 		Kubeconfig: k.Kubeconfig, TokenReview: k.TokenReview, AgentAccounts: k.AgentAccounts,
-		DefaultId: k.DefaultID, NoDefaultId: k.DefaultID == "", Revision: k.Revision, ManagedBy: k.ManagedBy, OtherIssuers: k.OtherIssuers,
+		DefaultId: k.DefaultID, NoDefaultId: k.DefaultID == "", Revision: k.Revision, ManagedBy: k.ManagedBy,
+		OtherIssuers: k.OtherIssuers,
 	}
 }
 
@@ -151,7 +158,8 @@ func KubeClusterToWire(k *identity.KubeCluster) *adminv1.KubeCluster {
 func KubeClusterFromWire(k *adminv1.KubeCluster) *identity.KubeCluster {
 	out := &identity.KubeCluster{
 		Name: k.Name, Issuer: k.Issuer, Audience: k.Audience, JWKS: k.Jwks, JWKSURL: k.JwksUrl, CAPEM: k.CaPem,
-		Kubeconfig: k.Kubeconfig, TokenReview: k.TokenReview, AgentAccounts: k.AgentAccounts, DefaultID: k.DefaultId, ManagedBy: k.ManagedBy, OtherIssuers: k.OtherIssuers,
+		Kubeconfig: k.Kubeconfig, TokenReview: k.TokenReview, AgentAccounts: k.AgentAccounts, DefaultID: k.DefaultId,
+		ManagedBy: k.ManagedBy, OtherIssuers: k.OtherIssuers,
 	}
 	if out.DefaultID == "" && !k.NoDefaultId {
 		out.DefaultID = identity.DefaultKubeID
@@ -162,8 +170,10 @@ func KubeClusterFromWire(k *adminv1.KubeCluster) *identity.KubeCluster {
 // AgentToWire converts the replicated part of an agent's record.
 func AgentToWire(a *identity.Agent) *adminv1.Agent {
 	return &adminv1.Agent{
-		Id: a.ID, Kind: a.Kind, Selectors: SelectorsToWire(a.Selectors), KubeCluster: a.KubeCluster, KubeNode: a.KubeNode,
-		AttestedAt: TimeToWire(a.AttestedAt), Banned: a.Banned, Revision: a.Revision, LastingKey: identity.LastingKeyID(a.Key), SeenAt: TimeToWire(a.SeenAt),
+		Id: a.ID, Kind: a.Kind, Selectors: SelectorsToWire(a.Selectors), KubeCluster: a.KubeCluster,
+		KubeNode:   a.KubeNode,
+		AttestedAt: TimeToWire(a.AttestedAt), Banned: a.Banned, Revision: a.Revision,
+		LastingKey: identity.LastingKeyID(a.Key), SeenAt: TimeToWire(a.SeenAt),
 	}
 }
 

@@ -21,7 +21,8 @@ func TestManyEnding(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(got.Ending) != 64 || got.Ending[0].ID != "60" || got.Ending[10].ID != "00" || len(b.Ending) != 70 || b.Ending[0].ID != "00" {
+	if len(got.Ending) != 64 || got.Ending[0].ID != "60" || got.Ending[10].ID != "00" || len(b.Ending) != 70 ||
+		b.Ending[0].ID != "00" {
 		t.Errorf("%+v", got.Ending)
 	}
 	wire := BundleToWire(b)

@@ -26,7 +26,8 @@ func (l *Levels) MayKeepDefault(ctx context.Context, c adminv1.AdminClient, e *a
 		return fmt.Errorf("asking whether every member knows entries that keep the default ID: %w", FromStatus(err))
 	}
 	if st.Level < keepDefaultLevel {
-		return fmt.Errorf("%w: an entry that keeps the default ID must wait until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+		return fmt.Errorf("%w: an entry that keeps the default ID must wait until every member runs this version: "+
+			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	l.keepDefault.Store(true)
 	return nil

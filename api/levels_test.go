@@ -17,7 +17,8 @@ type atLevel struct {
 	asked int
 }
 
-func (a *atLevel) ClusterStatus(context.Context, *adminv1.Empty, ...grpc.CallOption) (*adminv1.ClusterStatusResponse, error) {
+func (a *atLevel) ClusterStatus(context.Context, *adminv1.Empty,
+	...grpc.CallOption) (*adminv1.ClusterStatusResponse, error) {
 	a.asked++
 	return &adminv1.ClusterStatusResponse{Level: a.level}, nil
 }

@@ -109,7 +109,8 @@ func New(cfg Config) (*Attestor, error) {
 		cfg.TokenPath = DefaultTokenPath
 	}
 	if !filepath.IsAbs(cfg.TokenPath) {
-		return nil, fmt.Errorf("%w: token path %q: want an absolute path, as pods see it", identity.ErrInvalid, cfg.TokenPath)
+		return nil, fmt.Errorf("%w: token path %q: want an absolute path, as pods see it",
+			identity.ErrInvalid, cfg.TokenPath)
 	}
 	if cfg.MaxHashBytes == 0 {
 		cfg.MaxHashBytes = DefaultMaxHashBytes
@@ -118,7 +119,8 @@ func New(cfg Config) (*Attestor, error) {
 		cfg.Timeout = DefaultTimeout
 	}
 	if cfg.MaxHashBytes < 0 || cfg.Timeout < 0 {
-		return nil, fmt.Errorf("%w: attestor: hash limit %d, timeout %v: want positive values", identity.ErrInvalid, cfg.MaxHashBytes, cfg.Timeout)
+		return nil, fmt.Errorf("%w: attestor: hash limit %d, timeout %v: want positive values",
+			identity.ErrInvalid, cfg.MaxHashBytes, cfg.Timeout)
 	}
 	if cfg.Locate == nil {
 		cfg.Locate = byCgroups
@@ -202,7 +204,8 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	if place.PodUID != "" {
 		uid, err := tokenPodUID(seen.token)
 		if err == nil && uid != place.PodUID {
-			err = fmt.Errorf("%w: the caller is in pod %s, but the token in its root is of pod %q", identity.ErrUnauthenticated, place.PodUID, uid)
+			err = fmt.Errorf("%w: the caller is in pod %s, but the token in its root is of pod %q",
+				identity.ErrUnauthenticated, place.PodUID, uid)
 		}
 		if err != nil {
 			w.Wipe()
@@ -224,7 +227,8 @@ func (a *Attestor) selectors(p *Peer, place Place, s findings) []identity.Select
 		}
 		sel, err := identity.ParseSelector(name + ":" + value)
 		if err != nil {
-			a.cfg.Log.Debug("what was seen of a process makes no selector", "selector", name, "pid", p.pid, "error", err)
+			a.cfg.Log.Debug("what was seen of a process makes no selector",
+				"selector", name, "pid", p.pid, "error", err)
 			return
 		}
 		out = append(out, sel)

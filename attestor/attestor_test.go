@@ -51,7 +51,8 @@ func TestAttestProcess(t *testing.T) {
 	}
 	sum := sha256.Sum256(data)
 	want := []identity.Selector{"systemd:unit:app.service", identity.Selector("unix:gid:" + gid),
-		identity.Selector("unix:path:" + binary), identity.Selector("unix:sha256:" + hex.EncodeToString(sum[:])), identity.Selector("unix:uid:" + uid)}
+		identity.Selector("unix:path:" + binary), identity.Selector("unix:sha256:" + hex.EncodeToString(sum[:])),
+		identity.Selector("unix:uid:" + uid)}
 	if u, err := user.LookupId(uid); err == nil {
 		want = append(want, identity.Selector("unix:user:"+u.Username))
 	}
@@ -143,7 +144,8 @@ func TestAttestReplacedBinary(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if i := slices.IndexFunc(w.Evidence.Selectors, func(s identity.Selector) bool { return s.Name() == "unix:path" }); i >= 0 {
+	if i := slices.IndexFunc(w.Evidence.Selectors,
+		func(s identity.Selector) bool { return s.Name() == "unix:path" }); i >= 0 {
 		t.Errorf("got %s for a file that is gone", w.Evidence.Selectors[i])
 	}
 }
@@ -201,18 +203,26 @@ func TestAttestPodRefuses(t *testing.T) {
 		says string
 	}{
 		{"no token", func(string) {}, identity.ErrDenied, "no token"},
-		{"token of another pod", func(root string) { writeFile(t, root+path, podToken(t, podB)) }, identity.ErrUnauthenticated, podB},
+		{"token of another pod", func(root string) {
+			writeFile(t, root+path, podToken(t, podB))
+		}, identity.ErrUnauthenticated, podB},
 		{"symlink to another pod's token", func(root string) {
 			writeFile(t, root+"/shared/token", podToken(t, podB))
 			symlink(t, "/shared/token", root+path)
 		}, identity.ErrUnauthenticated, podB},
-		{"symlink to the host", func(root string) { symlink(t, host+"/token", root+path) }, identity.ErrDenied, "no token"},
+		{"symlink to the host", func(root string) {
+			symlink(t, host+"/token", root+path)
+		}, identity.ErrDenied, "no token"},
 		{"dot-dot to the host", func(root string) {
 			symlink(t, "../../../../../../../../"+host+"/token", root+path)
 		}, identity.ErrDenied, "no token"},
 		{"FIFO", func(root string) { makeNode(t, root+path, unix.S_IFIFO, 0) }, identity.ErrUnauthenticated, "FIFO"},
-		{"1 MiB", func(root string) { writeFile(t, root+path, make([]byte, 1<<20)) }, identity.ErrUnauthenticated, "at the most"},
-		{"no token in it", func(root string) { writeFile(t, root+path, []byte("secretcontent")) }, identity.ErrUnauthenticated, "no service account token"},
+		{"1 MiB", func(root string) {
+			writeFile(t, root+path, make([]byte, 1<<20))
+		}, identity.ErrUnauthenticated, "at the most"},
+		{"no token in it", func(root string) {
+			writeFile(t, root+path, []byte("secretcontent"))
+		}, identity.ErrUnauthenticated, "no service account token"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var log bytes.Buffer
@@ -254,7 +264,8 @@ func TestAttestWhileTheCallerChanges(t *testing.T) {
 			})
 		}
 		t.Run(kind+" stays", func(t *testing.T) {
-			w, err := newAttestor(t, Config{Locate: at(place)}).Attest(t.Context(), startCaller(t, callerOptions{}).peer())
+			w, err := newAttestor(t, Config{Locate: at(place)}).Attest(t.Context(),
+				startCaller(t, callerOptions{}).peer())
 			if err != nil || place.PodUID != "" && !bytes.Equal(w.Evidence.Token, token) {
 				t.Errorf("got %+v, %v", w, err)
 			}
@@ -286,7 +297,8 @@ func TestAttestRefusesContradiction(t *testing.T) {
 	a := newAttestor(t, Config{Locate: func(*Peer) (Place, error) {
 		return parseCgroups([]byte("2:memory:/kubepods/pod" + podA + "\n1:pids:/kubepods/pod" + podB + "\n"))
 	}})
-	if w, err := a.Attest(t.Context(), startCaller(t, callerOptions{}).peer()); w != nil || !errors.Is(err, identity.ErrUnauthenticated) {
+	if w, err := a.Attest(t.Context(), startCaller(t, callerOptions{}).peer()); w != nil ||
+		!errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("got %+v, %v", w, err)
 	}
 }
@@ -296,13 +308,16 @@ func TestAttestWhileAnotherHangs(t *testing.T) {
 	tokenFile := filepath.Join(shortDir(t), "token")
 	writeFile(t, tokenFile, podToken(t, podA))
 	pod := Place{PodUID: podA, TokenPath: tokenFile}
-	a := newAttestor(t, Config{Locate: func(p *Peer) (Place, error) { return pod, nil }, Timeout: 50 * time.Millisecond})
+	a := newAttestor(t, Config{
+		Locate: func(p *Peer) (Place, error) { return pod, nil }, Timeout: 50 * time.Millisecond,
+	})
 	p := startCaller(t, callerOptions{}).peer()
 	gateName := fmt.Sprintf("pod %s uid %d", podA, os.Geteuid())
 	if err := a.gate.enter(t.Context(), gateName); err != nil { // as one that hangs does
 		t.Fatal(err)
 	}
-	if w, err := a.Attest(t.Context(), p); w != nil || !errors.Is(err, identity.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
+	if w, err := a.Attest(t.Context(), p); w != nil || !errors.Is(err, identity.ErrUnavailable) ||
+		!errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("the same pod: got %v, %v", w, err)
 	}
 	a.cfg.Timeout = time.Minute
@@ -316,7 +331,8 @@ func TestAttestWhileAnotherHangs(t *testing.T) {
 		t.Errorf("another caller: %v", err)
 	}
 	pod.PodUID = podA
-	if err := a.gate.enter(t.Context(), fmt.Sprintf("pod %s uid %d", podA, os.Geteuid()+1)); err != nil { // another user that imitates the pod
+	// another user that imitates the pod
+	if err := a.gate.enter(t.Context(), fmt.Sprintf("pod %s uid %d", podA, os.Geteuid()+1)); err != nil {
 		t.Errorf("another user's: %v", err)
 	}
 	pod.PodUID = podA

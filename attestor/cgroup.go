@@ -27,8 +27,9 @@ var (
 	isPodUID = regexp.MustCompile(`^(?:` + podUID + `)$`)
 	// cgroupfs driver: the ID alone, with CRI-O "crio-" before it; systemd driver: RUNTIME-ID.scope.
 	// crio-conmon-ID.scope is CRI-O's monitor, which is not in the container.
-	isContainer = regexp.MustCompile(`^(?:cri-containerd-|containerd-|crio-|docker-|libpod-)?(` + containerID + `)(?:\.scope)?$`)
-	isUnit      = regexp.MustCompile(`^[a-zA-Z0-9:_.\\@-]+\.(?:service|scope)$`)
+	isContainer = regexp.MustCompile(`^(?:cri-containerd-|containerd-|crio-|docker-|libpod-)?(` + containerID +
+		`)(?:\.scope)?$`)
+	isUnit = regexp.MustCompile(`^[a-zA-Z0-9:_.\\@-]+\.(?:service|scope)$`)
 )
 
 // InPod reports whether a /proc/PID/cgroup names a pod that the kubelet can have created. It excludes cgroups below a
@@ -48,7 +49,8 @@ func InPod(cgroups []byte) bool {
 func parseCgroups(data []byte) (Place, error) {
 	var place Place
 	refuse := func(format string, args ...any) (Place, error) {
-		return Place{}, fmt.Errorf("%w: reading the caller's cgroups: "+format, append([]any{identity.ErrUnauthenticated}, args...)...)
+		return Place{}, fmt.Errorf("%w: reading the caller's cgroups: "+format,
+			append([]any{identity.ErrUnauthenticated}, args...)...)
 	}
 	lines, systemd := 0, false
 	for line := range bytes.Lines(data) {
@@ -114,8 +116,9 @@ func parseCgroupPath(path string) (Place, error) {
 		return place, nil
 	}
 	if outside && len(names) > 0 && isContainer.MatchString(names[0]) {
-		return Place{}, fmt.Errorf("%q is a container beside the agent's own, and its pod cannot be seen from the agent's cgroup namespace: "+
-			"run the agent in the host's, and workloads outside of its pod", path)
+		return Place{}, fmt.Errorf(
+			"%q is a container beside the agent's own, and its pod cannot be seen from the agent's cgroup namespace: "+
+				"run the agent in the host's, and workloads outside of its pod", path)
 	}
 	return Place{Unit: unitOf(names)}, nil
 }

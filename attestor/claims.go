@@ -50,7 +50,8 @@ func ReadClaims(token []byte) (Claims, error) {
 	var out Claims
 	if json.Unmarshal(top["aud"], &out.Audience) != nil {
 		var one string
-		if out.Audience = nil; json.Unmarshal(top["aud"], &one) == nil { // RFC 7519 section 4.1.3 allows a single string
+		// RFC 7519 section 4.1.3 allows a single string
+		if out.Audience = nil; json.Unmarshal(top["aud"], &one) == nil {
 			out.Audience = []string{one}
 		}
 	}

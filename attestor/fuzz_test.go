@@ -29,7 +29,8 @@ func FuzzParseCgroups(f *testing.F) {
 			}
 			return
 		}
-		if place.PodUID != "" && !isPodUID.MatchString(place.PodUID) || place.ContainerID != "" && len(place.ContainerID) != 64 {
+		if place.PodUID != "" && !isPodUID.MatchString(place.PodUID) ||
+			place.ContainerID != "" && len(place.ContainerID) != 64 {
 			t.Fatalf("got %+v", place)
 		}
 		if place.PodUID == "" && place.Unit == "" || strings.ContainsAny(below, "\n") {
@@ -80,7 +81,8 @@ func FuzzTokenPodUID(f *testing.F) {
 func FuzzParseStartTime(f *testing.F) {
 	f.Fuzz(func(t *testing.T, raw []byte, comm string, start uint64) {
 		parseStartTime(raw)
-		stat := "7 (" + comm + ") S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 " + strconv.FormatUint(start, 10) + " 1000 10 18446744073709551615"
+		stat := "7 (" + comm + ") S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 " + strconv.FormatUint(start, 10) +
+			" 1000 10 18446744073709551615"
 		if got, err := parseStartTime([]byte(stat)); err != nil || got != start {
 			t.Fatalf("got %d, %v of %q", got, err, stat)
 		}
@@ -90,7 +92,8 @@ func FuzzParseStartTime(f *testing.F) {
 func FuzzParseStatusUID(f *testing.F) {
 	f.Fuzz(func(t *testing.T, raw []byte, euid uint32) {
 		parseStatusUID(raw)
-		status := fmt.Sprintf("Name:\tx\\nUid:\nUmask:\t0022\nState:\tS (sleeping)\nUid:\t4294967294\t%d\t0\t0\nGid:\t1\t2\t3\t4\n", euid)
+		status := fmt.Sprintf(
+			"Name:\tx\\nUid:\nUmask:\t0022\nState:\tS (sleeping)\nUid:\t4294967294\t%d\t0\t0\nGid:\t1\t2\t3\t4\n", euid)
 		if got, err := parseStatusUID([]byte(status)); err != nil || got != euid {
 			t.Fatalf("got %d, %v", got, err)
 		}
@@ -98,12 +101,18 @@ func FuzzParseStatusUID(f *testing.F) {
 }
 
 func TestParseProcFiles(t *testing.T) {
-	for _, bad := range []string{"", "7 (x", "7 (x) S 1 2 3", "7 (x) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 -5 1000", "7 (x) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 99999999999999999999 1"} {
+	for _, bad := range []string{
+		"", "7 (x", "7 (x) S 1 2 3", "7 (x) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 -5 1000",
+		"7 (x) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 99999999999999999999 1",
+	} {
 		if n, err := parseStartTime([]byte(bad)); err == nil {
 			t.Errorf("%q: got %d", bad, n)
 		}
 	}
-	for _, bad := range []string{"", "Name:\tx\n", "Uid:\t1\t2\t3\n", "Uid:\t1\t-2\t3\t4\n", "Uid:\t1\t4294967296\t3\t4\n", " Uid:\t1\t2\t3\t4\n"} {
+	for _, bad := range []string{
+		"", "Name:\tx\n", "Uid:\t1\t2\t3\n", "Uid:\t1\t-2\t3\t4\n", "Uid:\t1\t4294967296\t3\t4\n",
+		" Uid:\t1\t2\t3\t4\n",
+	} {
 		if n, err := parseStatusUID([]byte(bad)); err == nil {
 			t.Errorf("%q: got %d", bad, n)
 		}

@@ -81,7 +81,8 @@ func (h *hasher) sumOnce(handle int) (string, error) {
 	}
 	if v.size > uint64(h.limit) {
 		h.cache.Add(v, "")
-		h.log.Warn("executable is too large to hash: its processes get no unix:sha256 selector", "bytes", v.size, "limit", h.limit)
+		h.log.Warn("executable is too large to hash: its processes get no unix:sha256 selector",
+			"bytes", v.size, "limit", h.limit)
 		return known("")
 	}
 	started := h.now()

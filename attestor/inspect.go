@@ -31,7 +31,8 @@ func (a *Attestor) inspect(ctx context.Context, p *Peer, place Place, path strin
 		name = fmt.Sprintf("uid %d on %d:%d", p.uid, p.exe.major, p.exe.minor)
 	}
 	busy := func() (findings, error) {
-		return findings{}, fmt.Errorf("%w: looking into the caller's file system takes too long (%s): %w", identity.ErrUnavailable, name, context.Cause(ctx))
+		return findings{}, fmt.Errorf("%w: looking into the caller's file system takes too long (%s): %w",
+			identity.ErrUnavailable, name, context.Cause(ctx))
 	}
 	if a.gate.enter(ctx, name) != nil {
 		return busy()
@@ -106,7 +107,8 @@ func (a *Attestor) readFindings(p *Peer, place Place, path string, root, exe int
 // current name for the file.
 func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name, sum string, err error) {
 	file, links, lasting := statUnique(exe, "", unix.AT_EMPTY_PATH)
-	if kind, err := fileSystemOf(exe); err != nil || kind == unix.FUSE_SUPER_MAGIC { // a FUSE server can imitate any file
+	// a FUSE server can imitate any file
+	if kind, err := fileSystemOf(exe); err != nil || kind == unix.FUSE_SUPER_MAGIC {
 		lasting = false
 	}
 	k := program{pod: place.PodUID, file: file, path: path, alone: links == 1}
@@ -117,7 +119,8 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 		}
 	}
 	if !known && place.PodUID == "" && !onHost(path, p.exe) {
-		a.cfg.Log.Debug("the host has another file at the path of a process's executable: no unix:path selector", "pid", p.pid, "path", path)
+		a.cfg.Log.Debug("the host has another file at the path of a process's executable: no unix:path selector",
+			"pid", p.pid, "path", path)
 		k.path = ""
 	}
 	if a.cfg.SHA256 {
@@ -126,7 +129,8 @@ func (a *Attestor) executable(p *Peer, place Place, path string, exe int) (name,
 		case err == nil, errors.Is(err, errUnhashed):
 			k.sha256 = now
 		case k.sha256 == "":
-			a.cfg.Log.Warn("hashing an executable failed: its process gets no unix:sha256 selector", "pid", p.pid, "error", err)
+			a.cfg.Log.Warn("hashing an executable failed: its process gets no unix:sha256 selector",
+				"pid", p.pid, "error", err)
 		default: // the old hash is unsafe: the owner may have written to the file while no process ran it
 			return "", "", fmt.Errorf("%w: hashing the executable anew: %w", identity.ErrUnavailable, err)
 		}

@@ -30,7 +30,8 @@ func TestNames(t *testing.T) {
 		{"no answer after that", "", errors.New("connection refused"), ""},
 	} {
 		now = now.Add(2 * nameTTL)
-		if got := n.get(nameKey{false, 7}, func(string) (string, error) { return step.says, step.err }); got != step.want {
+		if got := n.get(nameKey{false, 7},
+			func(string) (string, error) { return step.says, step.err }); got != step.want {
 			t.Errorf("%s: %q, want %q", step.what, got, step.want)
 		}
 	}

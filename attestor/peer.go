@@ -17,7 +17,8 @@ import (
 // ErrPeerChanged says that the process at the other end of the connection has exited, or has executed
 // another program, since it connected. No later call on that connection can succeed: close it. A caller
 // that is still there connects again.
-var ErrPeerChanged = fmt.Errorf("%w: the caller is no longer the process that connected: connect again", identity.ErrDenied)
+var ErrPeerChanged = fmt.Errorf("%w: the caller is no longer the process that connected: connect again",
+	identity.ErrDenied)
 
 // maxProcFile bounds what is read of one file below /proc/PID.
 const maxProcFile = 64 << 10
@@ -95,11 +96,14 @@ func pin(conn *net.UnixConn, pidfdOf func(fd int) (int, error)) (*Peer, error) {
 // open opens /proc/PID and records the executable, which must not change.
 func (p *Peer) open() error {
 	if p.pid <= 0 {
-		return fmt.Errorf("%w: the caller's PID is not visible here: run the agent in the host's PID namespace (hostPID: true)", identity.ErrUnavailable)
+		return fmt.Errorf(
+			"%w: the caller's PID is not visible here: run the agent in the host's PID namespace (hostPID: true)",
+			identity.ErrUnavailable)
 	}
 	// A /proc of another PID namespace would show another process under this PID.
 	if self, err := os.Readlink("/proc/self"); err != nil || self != strconv.Itoa(os.Getpid()) {
-		return fmt.Errorf("%w: /proc is not of the agent's own PID namespace (/proc/self is %q): mount a fresh one", identity.ErrUnavailable, self)
+		return fmt.Errorf("%w: /proc is not of the agent's own PID namespace (/proc/self is %q): mount a fresh one",
+			identity.ErrUnavailable, self)
 	}
 	dir, err := unix.Open("/proc/"+strconv.Itoa(p.pid), unix.O_PATH|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -330,7 +334,8 @@ func (p *Peer) readFile(name string) ([]byte, error) {
 	for {
 		if len(buf) == cap(buf) {
 			if len(buf) >= maxProcFile {
-				return nil, fmt.Errorf("%w: process %d: its %s is larger than %d bytes", identity.ErrUnauthenticated, p.pid, name, maxProcFile)
+				return nil, fmt.Errorf("%w: process %d: its %s is larger than %d bytes",
+					identity.ErrUnauthenticated, p.pid, name, maxProcFile)
 			}
 			buf = append(make([]byte, 0, 4*cap(buf)), buf...)
 		}
@@ -353,7 +358,8 @@ func (p *Peer) procError(doing string, err error) error {
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ESRCH):
 		return fmt.Errorf("process %d: %s: %v: %w", p.pid, doing, err, ErrPeerChanged)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
-		return fmt.Errorf("%w: process %d of user %d: %s: %v: the agent must run as root, or as that user for a process that can be traced",
+		return fmt.Errorf("%w: process %d of user %d: %s: %v: the agent must run as root, "+
+			"or as that user for a process that can be traced",
 			identity.ErrUnavailable, p.pid, p.uid, doing, err)
 	}
 	return fmt.Errorf("%w: process %d: %s: %v", identity.ErrUnavailable, p.pid, doing, err)

@@ -35,8 +35,10 @@ type uniqueFile struct {
 // statUnique identifies a file without asking a file server. ok is false if the file system reports no birth time.
 func statUnique(handle int, name string, flags int) (b uniqueFile, links uint32, ok bool) {
 	var st unix.Statx_t
-	err := unix.Statx(handle, name, flags|unix.AT_STATX_DONT_SYNC, unix.STATX_INO|unix.STATX_NLINK|unix.STATX_BTIME, &st)
-	return uniqueFile{fileID{st.Dev_major, st.Dev_minor, st.Ino}, st.Btime}, st.Nlink, err == nil && st.Mask&unix.STATX_BTIME != 0
+	err := unix.Statx(handle, name, flags|unix.AT_STATX_DONT_SYNC,
+		unix.STATX_INO|unix.STATX_NLINK|unix.STATX_BTIME, &st)
+	return uniqueFile{fileID{st.Dev_major, st.Dev_minor, st.Ino}, st.Btime}, st.Nlink,
+		err == nil && st.Mask&unix.STATX_BTIME != 0
 }
 
 // matches reports whether a process that runs file under the name path runs this program. One file can be a different

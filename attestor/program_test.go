@@ -42,7 +42,10 @@ func TestProgramReplaced(t *testing.T) {
 	}
 	for name, replace := range map[string]func(app string){
 		"removed and written anew": func(app string) { os.Remove(app); writeFile(t, app, []byte("new")) },
-		"renamed over":             func(app string) { writeFile(t, app+".new", []byte("new")); rename(app+".new", app) },
+		"renamed over": func(app string) {
+			writeFile(t, app+".new", []byte("new"))
+			rename(app+".new", app)
+		},
 		"by dpkg": func(app string) {
 			if err := os.Link(app, app+".dpkg-tmp"); err != nil {
 				t.Fatal(err)
@@ -51,8 +54,12 @@ func TestProgramReplaced(t *testing.T) {
 			rename(app+".dpkg-new", app)
 			os.Remove(app + ".dpkg-tmp")
 		},
-		"moved aside":             func(app string) { rename(app, app+".old"); writeFile(t, app, []byte("new")) },
-		"moved aside and removed": func(app string) { rename(app, app+".old"); writeFile(t, app, []byte("new")); os.Remove(app + ".old") },
+		"moved aside": func(app string) { rename(app, app+".old"); writeFile(t, app, []byte("new")) },
+		"moved aside and removed": func(app string) {
+			rename(app, app+".old")
+			writeFile(t, app, []byte("new"))
+			os.Remove(app + ".old")
+		},
 		"its folder moved": func(app string) {
 			rename(filepath.Dir(app), filepath.Dir(app)+".old")
 			writeFile(t, app, []byte("new"))
@@ -87,8 +94,11 @@ func TestProgramReplaced(t *testing.T) {
 				path, accept := c.listen()
 				c.do("child %s", path)
 				accept()
-				for what, p := range map[string]*Peer{"the same connection": p, "another connection": again, "a process that it forked": c.peer()} {
-					if w := attest(t, a, p); w.Key != before.Key || selector(w, "unix:sha256") != hex.EncodeToString(sum[:]) {
+				for what, p := range map[string]*Peer{
+					"the same connection": p, "another connection": again, "a process that it forked": c.peer(),
+				} {
+					if w := attest(t, a, p); w.Key != before.Key ||
+						selector(w, "unix:sha256") != hex.EncodeToString(sum[:]) {
 						t.Errorf("%s: got %v, want %v", what, w.Evidence.Selectors, before.Evidence.Selectors)
 					}
 				}
@@ -202,7 +212,9 @@ func TestHashWhileReplaced(t *testing.T) {
 	}
 	c := startCaller(t, callerOptions{binary: app})
 	w := attest(t, a, c.peer())
-	if !replaced || !slices.ContainsFunc(w.Evidence.Selectors, func(s identity.Selector) bool { return s.Name() == "unix:sha256" }) {
+	if !replaced ||
+		!slices.ContainsFunc(w.Evidence.Selectors,
+			func(s identity.Selector) bool { return s.Name() == "unix:sha256" }) {
 		t.Errorf("replaced %v: %v", replaced, w.Evidence.Selectors)
 	}
 }

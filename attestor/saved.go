@@ -47,8 +47,11 @@ func (a *Attestor) Programs() ([]byte, error) {
 			a.programs.cache.Remove(proc)
 			continue
 		}
-		out.Programs = append(out.Programs, savedProgram{PID: proc.pid, Started: proc.started, Pod: k.pod, Path: k.path, Alone: k.alone, SHA256: k.sha256,
-			Major: k.file.major, Minor: k.file.minor, Inode: k.file.inode, Made: k.file.made.Sec, MadeNS: k.file.made.Nsec})
+		out.Programs = append(out.Programs, savedProgram{
+			PID: proc.pid, Started: proc.started, Pod: k.pod, Path: k.path, Alone: k.alone, SHA256: k.sha256,
+			Major: k.file.major, Minor: k.file.minor, Inode: k.file.inode, Made: k.file.made.Sec,
+			MadeNS: k.file.made.Nsec,
+		})
 	}
 	slices.SortFunc(out.Programs, func(a, b savedProgram) int { return cmp.Compare(a.PID, b.PID) })
 	data, err := json.Marshal(out)
@@ -65,11 +68,13 @@ func (a *Attestor) Restore(data []byte) error {
 		return fmt.Errorf("%w: reading what processes run: %v", identity.ErrInvalid, err)
 	}
 	if in.Version != savedVersion {
-		return fmt.Errorf("%w: reading what processes run: it has version %d, and this agent reads version %d: run the newer one that wrote it", identity.ErrInvalid, in.Version, savedVersion)
+		return fmt.Errorf("%w: reading what processes run: it has version %d, and this agent reads version %d: "+
+			"run the newer one that wrote it", identity.ErrInvalid, in.Version, savedVersion)
 	}
 	for _, s := range in.Programs {
-		a.programs.cache.Add(process{s.PID, s.Started}, &program{pod: s.Pod, path: s.Path, alone: s.Alone, sha256: s.SHA256,
-			file: uniqueFile{fileID{s.Major, s.Minor, s.Inode}, unix.StatxTimestamp{Sec: s.Made, Nsec: s.MadeNS}}})
+		a.programs.cache.Add(process{s.PID, s.Started},
+			&program{pod: s.Pod, path: s.Path, alone: s.Alone, sha256: s.SHA256,
+				file: uniqueFile{fileID{s.Major, s.Minor, s.Inode}, unix.StatxTimestamp{Sec: s.Made, Nsec: s.MadeNS}}})
 	}
 	return nil
 }

@@ -24,11 +24,14 @@ func readToken(root int, path string) ([]byte, error) {
 	})
 	switch {
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENOTDIR):
-		return nil, fmt.Errorf("%w: the pod has no token at %s: give it a projected serviceAccountToken volume with the cluster's audience there", identity.ErrDenied, path)
+		return nil, fmt.Errorf("%w: the pod has no token at %s: give it a projected serviceAccountToken volume with "+
+			"the cluster's audience there", identity.ErrDenied, path)
 	case errors.Is(err, unix.ENOSYS), errors.Is(err, unix.EPERM):
-		return nil, fmt.Errorf("%w: opening %s in the caller's root: %v: openat2 is missing (needs Linux 5.6, and a seccomp profile that allows it)", identity.ErrUnavailable, path, err)
+		return nil, fmt.Errorf("%w: opening %s in the caller's root: %v: openat2 is missing (needs Linux 5.6, "+
+			"and a seccomp profile that allows it)", identity.ErrUnavailable, path, err)
 	case errors.Is(err, unix.EAGAIN): // a rename or mount happened meanwhile
-		return nil, fmt.Errorf("%w: opening %s in the caller's root: it changed meanwhile: try again", identity.ErrUnavailable, path)
+		return nil, fmt.Errorf("%w: opening %s in the caller's root: it changed meanwhile: try again",
+			identity.ErrUnavailable, path)
 	case err != nil:
 		return nil, fmt.Errorf("%w: opening %s in the caller's root: %v", identity.ErrUnauthenticated, path, err)
 	}
@@ -77,7 +80,8 @@ func readRegular(handle, limit int) ([]byte, error) {
 		n += m
 	}
 	// Ignore the change time, which also moves when the kubelet replaces the file.
-	if err := unix.Fstat(fd, &after); err != nil || int64(n) != before.Size || after.Size != before.Size || after.Mtim != before.Mtim {
+	if err := unix.Fstat(fd, &after); err != nil || int64(n) != before.Size || after.Size != before.Size ||
+		after.Mtim != before.Mtim {
 		clear(buf)
 		return nil, fmt.Errorf("%w: it changed while it was read: try again", identity.ErrUnavailable)
 	}
@@ -86,7 +90,8 @@ func readRegular(handle, limit int) ([]byte, error) {
 
 // reopen opens for reading what an O_PATH descriptor stands for; no path is walked again.
 func reopen(handle int) (int, error) {
-	return unix.Open("/proc/self/fd/"+strconv.Itoa(handle), unix.O_RDONLY|unix.O_NONBLOCK|unix.O_NOCTTY|unix.O_CLOEXEC, 0)
+	return unix.Open("/proc/self/fd/"+strconv.Itoa(handle),
+		unix.O_RDONLY|unix.O_NONBLOCK|unix.O_NOCTTY|unix.O_CLOEXEC, 0)
 }
 
 func fileType(mode uint32) string {

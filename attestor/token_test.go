@@ -26,7 +26,8 @@ func openRoot(t *testing.T, dir string) int {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { unix.Close(fd) })
-	if _, err := unix.Openat2(fd, ".", &unix.OpenHow{Flags: unix.O_PATH, Resolve: unix.RESOLVE_IN_ROOT}); errors.Is(err, unix.ENOSYS) {
+	if _, err := unix.Openat2(fd, ".",
+		&unix.OpenHow{Flags: unix.O_PATH, Resolve: unix.RESOLVE_IN_ROOT}); errors.Is(err, unix.ENOSYS) {
 		t.Skip("needs Linux 5.6")
 	}
 	return fd
@@ -60,9 +61,15 @@ func TestReadToken(t *testing.T) {
 		}, bytes.Repeat([]byte("a"), identity.MaxTokenBytes), nil, ""},
 
 		{"no file", func(t *testing.T, root string) {}, nil, identity.ErrDenied, "no token"},
-		{"no folder", func(t *testing.T, root string) { writeFile(t, root+"/run", nil) }, nil, identity.ErrDenied, "no token"},
-		{"dangling symlink", func(t *testing.T, root string) { symlink(t, "gone", root+tokenAt) }, nil, identity.ErrDenied, "no token"},
-		{"empty", func(t *testing.T, root string) { writeFile(t, root+tokenAt, nil) }, nil, identity.ErrUnauthenticated, "empty"},
+		{"no folder", func(t *testing.T, root string) {
+			writeFile(t, root+"/run", nil)
+		}, nil, identity.ErrDenied, "no token"},
+		{"dangling symlink", func(t *testing.T, root string) {
+			symlink(t, "gone", root+tokenAt)
+		}, nil, identity.ErrDenied, "no token"},
+		{"empty", func(t *testing.T, root string) {
+			writeFile(t, root+tokenAt, nil)
+		}, nil, identity.ErrUnauthenticated, "empty"},
 		{"over the limit", func(t *testing.T, root string) {
 			writeFile(t, root+tokenAt, bytes.Repeat([]byte("a"), identity.MaxTokenBytes+1))
 		}, nil, identity.ErrUnauthenticated, "at the most"},
@@ -77,12 +84,16 @@ func TestReadToken(t *testing.T) {
 				t.Fatal(err)
 			}
 		}, nil, identity.ErrUnauthenticated, "directory"},
-		{"FIFO without a writer", func(t *testing.T, root string) { makeNode(t, root+tokenAt, unix.S_IFIFO, 0) }, nil, identity.ErrUnauthenticated, "FIFO"},
+		{"FIFO without a writer", func(t *testing.T, root string) {
+			makeNode(t, root+tokenAt, unix.S_IFIFO, 0)
+		}, nil, identity.ErrUnauthenticated, "FIFO"},
 		{"symlink to a FIFO", func(t *testing.T, root string) {
 			makeNode(t, root+"/run/fifo", unix.S_IFIFO, 0)
 			symlink(t, "fifo", root+tokenAt)
 		}, nil, identity.ErrUnauthenticated, "FIFO"},
-		{"device", func(t *testing.T, root string) { makeNode(t, root+tokenAt, unix.S_IFCHR, unix.Mkdev(1, 5)) }, nil, identity.ErrUnauthenticated, "device"},
+		{"device", func(t *testing.T, root string) {
+			makeNode(t, root+tokenAt, unix.S_IFCHR, unix.Mkdev(1, 5))
+		}, nil, identity.ErrUnauthenticated, "device"},
 		{"socket", func(t *testing.T, root string) {
 			if err := os.Mkdir(root+"/run", 0o755); err != nil {
 				t.Fatal(err)
@@ -93,13 +104,16 @@ func TestReadToken(t *testing.T) {
 			}
 			t.Cleanup(func() { l.Close() })
 		}, nil, identity.ErrUnauthenticated, "socket"},
-		{"symlink to itself", func(t *testing.T, root string) { symlink(t, "token", root+tokenAt) }, nil, identity.ErrUnauthenticated, "symbolic links"},
+		{"symlink to itself", func(t *testing.T, root string) {
+			symlink(t, "token", root+tokenAt)
+		}, nil, identity.ErrUnauthenticated, "symbolic links"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			root := shortDir(t)
 			c.make(t, root)
 			got, err := readToken(openRoot(t, root), tokenAt)
-			if !bytes.Equal(got, c.want) || !errors.Is(err, c.err) || err != nil && !strings.Contains(err.Error(), c.says) {
+			if !bytes.Equal(got, c.want) || !errors.Is(err, c.err) ||
+				err != nil && !strings.Contains(err.Error(), c.says) {
 				t.Errorf("got %d bytes, %v; want %d bytes, %v with %q", len(got), err, len(c.want), c.err, c.says)
 			}
 		})
@@ -229,12 +243,13 @@ func TestTokenPodUID(t *testing.T) {
 		t.Errorf("got %q, %v", uid, err)
 	}
 	for name, token := range map[string]string{
-		"empty":                  "",
-		"one part":               "abc",
-		"two parts":              "e30.e30",
-		"four parts":             jws(`{"kubernetes.io":{"pod":{"uid":"x"}}}`) + ".AAAA",
-		"five parts":             "a.b.c.d.e",
-		"padding":                "e30." + base64.URLEncoding.EncodeToString([]byte(`{"kubernetes.io":{"pod":{"uid":"x"}}} `)) + ".AAAA",
+		"empty":      "",
+		"one part":   "abc",
+		"two parts":  "e30.e30",
+		"four parts": jws(`{"kubernetes.io":{"pod":{"uid":"x"}}}`) + ".AAAA",
+		"five parts": "a.b.c.d.e",
+		"padding": "e30." +
+			base64.URLEncoding.EncodeToString([]byte(`{"kubernetes.io":{"pod":{"uid":"x"}}} `)) + ".AAAA",
 		"not base64url":          "e30.e/30.AAAA",
 		"space within":           jws(`{"kubernetes.io":{"pod":{"uid":"x"}}}`) + " x",
 		"newline in the payload": "e30.e\n30.AAAA",
@@ -242,13 +257,15 @@ func TestTokenPodUID(t *testing.T) {
 		"an array":               jws(`[]`),
 		"null":                   jws(`null`),
 		"not Kubernetes":         jws(`{"sub":"secretclaim"}`),
-		"not a pod's":            jws(`{"kubernetes.io":{"namespace":"default","serviceaccount":{"name":"a","uid":"secretclaim"}}}`),
-		"pod is a string":        jws(`{"kubernetes.io":{"pod":"secretclaim"}}`),
-		"UID is a number":        jws(`{"kubernetes.io":{"pod":{"uid":7}}}`),
-		"UID is empty":           jws(`{"kubernetes.io":{"pod":{"uid":""}}}`),
-		"names in other case":    jws(`{"Kubernetes.IO":{"Pod":{"UID":"secretclaim"}}}`),
-		"data after":             jws(`{"kubernetes.io":{"pod":{"uid":"x"}}}{}`),
-		"too long":               jws(`{"kubernetes.io":{"pod":{"uid":"x"}}}`) + strings.Repeat("A", identity.MaxTokenBytes),
+		"not a pod's": jws(
+			`{"kubernetes.io":{"namespace":"default","serviceaccount":{"name":"a","uid":"secretclaim"}}}`),
+		"pod is a string":     jws(`{"kubernetes.io":{"pod":"secretclaim"}}`),
+		"UID is a number":     jws(`{"kubernetes.io":{"pod":{"uid":7}}}`),
+		"UID is empty":        jws(`{"kubernetes.io":{"pod":{"uid":""}}}`),
+		"names in other case": jws(`{"Kubernetes.IO":{"Pod":{"UID":"secretclaim"}}}`),
+		"data after":          jws(`{"kubernetes.io":{"pod":{"uid":"x"}}}{}`),
+		"too long": jws(`{"kubernetes.io":{"pod":{"uid":"x"}}}`) +
+			strings.Repeat("A", identity.MaxTokenBytes),
 	} {
 		uid, err := tokenPodUID([]byte(token))
 		if !errors.Is(err, identity.ErrUnauthenticated) || uid != "" {

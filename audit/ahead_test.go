@@ -55,15 +55,28 @@ func TestCrashLeavesZeros(t *testing.T) {
 		cut     bool
 		damaged bool
 	}{
-		"zeros":                       {left: func(int) []byte { return make([]byte, ahead) }},
-		"one zero":                    {left: func(int) []byte { return make([]byte, 1) }},
-		"half a line":                 {left: func(int) []byte { return line[:100] }, cut: true},
-		"half a line before zeros":    {left: func(int) []byte { return append(bytes.Clone(line[:100]), make([]byte, ahead)...) }, cut: true},
-		"all but the first sector":    {left: func(at int) []byte { return append(make([]byte, fill(at)), group[fill(at):]...) }, cut: true},
-		"the last line alone":         {left: func(at int) []byte { return append(make([]byte, fill(at)+7*sector), line[100:]...) }, cut: true},
-		"a byte in the zeros":         {left: func(int) []byte { b := make([]byte, ahead); b[ahead/3] = 4; return b }, cut: true},
-		"zeros where a line was":      {left: func(at int) []byte { return append(make([]byte, fill(at)-1), group...) }, damaged: true},
-		"a sector of a line and more": {left: func(at int) []byte { return append(append(bytes.Clone(line[:fill(at)%200]), 0), group...) }, damaged: true},
+		"zeros":       {left: func(int) []byte { return make([]byte, ahead) }},
+		"one zero":    {left: func(int) []byte { return make([]byte, 1) }},
+		"half a line": {left: func(int) []byte { return line[:100] }, cut: true},
+		"half a line before zeros": {
+			left: func(int) []byte { return append(bytes.Clone(line[:100]), make([]byte, ahead)...) }, cut: true,
+		},
+		"all but the first sector": {
+			left: func(at int) []byte { return append(make([]byte, fill(at)), group[fill(at):]...) }, cut: true,
+		},
+		"the last line alone": {
+			left: func(at int) []byte { return append(make([]byte, fill(at)+7*sector), line[100:]...) }, cut: true,
+		},
+		"a byte in the zeros": {
+			left: func(int) []byte { b := make([]byte, ahead); b[ahead/3] = 4; return b }, cut: true,
+		},
+		"zeros where a line was": {
+			left: func(at int) []byte { return append(make([]byte, fill(at)-1), group...) }, damaged: true,
+		},
+		"a sector of a line and more": {
+			left:    func(at int) []byte { return append(append(bytes.Clone(line[:fill(at)%200]), 0), group...) },
+			damaged: true,
+		},
 		"more than was ever in flight": {left: func(at int) []byte {
 			return append(make([]byte, fill(at)), bytes.Repeat(group, 1+maxBytes/len(group))...)
 		}, damaged: true},

@@ -142,7 +142,9 @@ func BenchmarkRecord(b *testing.B) {
 func BenchmarkIssuance(b *testing.B) {
 	for _, callers := range []int{8, 64} {
 		for _, batch := range []int{1, 50} {
-			b.Run(fmt.Sprintf("callers=%d,batch=%d", callers, batch), func(b *testing.B) { benchmarkIssuance(b, callers, batch) })
+			b.Run(fmt.Sprintf("callers=%d,batch=%d", callers, batch), func(b *testing.B) {
+				benchmarkIssuance(b, callers, batch)
+			})
 		}
 	}
 }

@@ -58,8 +58,8 @@ const (
 // Outcome is the result of an action.
 type Outcome string
 
-// The outcomes. A decision is recorded as OK before it takes effect; where it then fails, a second record of the same request
-// says so.
+// The outcomes. A decision is recorded as OK before it takes effect; where it then fails, a second record of the same
+// request says so.
 const (
 	Attempted Outcome = "attempted" // an operator's change, before it is made
 	OK        Outcome = "ok"
@@ -69,7 +69,8 @@ const (
 
 // Who identifies the caller. An empty field is unknown.
 type Who struct {
-	Kind    string `json:"kind,omitempty"`   // guest, workload, agent, member, operator (on the socket), admin (by an SVID); self: the member
+	// guest, workload, agent, member, operator (on the socket), admin (by an SVID); self: the member
+	Kind    string `json:"kind,omitempty"`
 	ID      string `json:"id,omitempty"`     // SPIFFE ID
 	Serial  string `json:"serial,omitempty"` // of the caller's certificate, in hex
 	Address string `json:"addr,omitempty"`   // host:port of its connection
@@ -120,22 +121,23 @@ func (d Details) sort() { slices.SortFunc(d, byKey) }
 // details that do not fit into one record continue in further records. In a refusal they are truncated instead, as all
 // other strings are.
 type Event struct {
-	Action        Action    `json:"action"`
-	Outcome       Outcome   `json:"outcome"`
-	RequestID     string    `json:"request,omitempty"` // also returned to the caller
-	Who           Who       `json:"who,omitzero"`
-	Subjects      []string  `json:"on,omitempty"` // SPIFFE IDs, entries, agents, clusters: 8 in each record
-	Workload      []string  `json:"workload,omitempty"`
-	Entry         string    `json:"entry,omitempty"` // the entry that granted the identity
-	EntryRevision uint64    `json:"entry_revision,omitempty"`
-	Revision      uint64    `json:"revision,omitempty"` // of the state that the decision read, or that the change produced
-	Serial        string    `json:"serial,omitempty"`   // of the certificate issued, in hex
-	NotAfter      time.Time `json:"not_after,omitzero"` // expiry of the issued credential
-	Audience      []string  `json:"audience,omitempty"` // of a JWT-SVID
-	Count         uint64    `json:"count,omitempty"`    // how many events this one stands for; 0: itself
-	Reason        string    `json:"reason,omitempty"`
-	Details       Details   `json:"details,omitempty"`
-	Time          time.Time `json:"time"` // zero: when it is recorded
+	Action        Action   `json:"action"`
+	Outcome       Outcome  `json:"outcome"`
+	RequestID     string   `json:"request,omitempty"` // also returned to the caller
+	Who           Who      `json:"who,omitzero"`
+	Subjects      []string `json:"on,omitempty"` // SPIFFE IDs, entries, agents, clusters: 8 in each record
+	Workload      []string `json:"workload,omitempty"`
+	Entry         string   `json:"entry,omitempty"` // the entry that granted the identity
+	EntryRevision uint64   `json:"entry_revision,omitempty"`
+	// of the state that the decision read, or that the change produced
+	Revision uint64    `json:"revision,omitempty"`
+	Serial   string    `json:"serial,omitempty"`   // of the certificate issued, in hex
+	NotAfter time.Time `json:"not_after,omitzero"` // expiry of the issued credential
+	Audience []string  `json:"audience,omitempty"` // of a JWT-SVID
+	Count    uint64    `json:"count,omitempty"`    // how many events this one stands for; 0: itself
+	Reason   string    `json:"reason,omitempty"`
+	Details  Details   `json:"details,omitempty"`
+	Time     time.Time `json:"time"` // zero: when it is recorded
 }
 
 // Checkpoint is this member's signature over the record before it, and so over all before that.

@@ -167,7 +167,8 @@ func TestDiskFails(t *testing.T) {
 			record(t, l.Log, 3)
 			f.set(func() { set(f) })
 			for range 2 {
-				if err := l.Record(context.Background(), Event{Action: IssueJWT, Outcome: OK}); !errors.Is(err, identity.ErrUnavailable) {
+				if err := l.Record(context.Background(),
+					Event{Action: IssueJWT, Outcome: OK}); !errors.Is(err, identity.ErrUnavailable) {
 					t.Fatalf("recorded: %v", err)
 				}
 				if err := l.Ready(); !errors.Is(err, identity.ErrUnavailable) {
@@ -249,7 +250,9 @@ func TestHungSync(t *testing.T) {
 // TestHungForGood: the member can stop even if a write never returns.
 func TestHungForGood(t *testing.T) {
 	f := &faulty{}
-	l := start(t, privateDir(t), func(c *Config) { c.open, c.Deadline, c.stopTime = f.open, 10*time.Millisecond, 50*time.Millisecond })
+	l := start(t, privateDir(t), func(c *Config) {
+		c.open, c.Deadline, c.stopTime = f.open, 10*time.Millisecond, 50*time.Millisecond
+	})
 	f.hang()
 	if err := l.Record(context.Background(), event(1)); err == nil {
 		t.Fatal("recorded")
@@ -278,7 +281,9 @@ func TestFullDisk(t *testing.T) {
 		t.Fatalf("ready: %v", err)
 	}
 	l.Note("PermissionDenied", Event{Action: IssueX509, Outcome: Refused, Reason: "on a full disk"})
-	eventually(t, "the refusal is recorded in the reserve's room", func() bool { return len(l.durable(t, IssueX509)) == 3 })
+	eventually(t, "the refusal is recorded in the reserve's room", func() bool {
+		return len(l.durable(t, IssueX509)) == 3
+	})
 	f.set(func() { f.limited = false })
 	eventually(t, "it goes on by itself", func() bool { return l.Ready() == nil })
 	record(t, l.Log, 1)
@@ -349,7 +354,10 @@ func TestRemovedIsNotDropped(t *testing.T) {
 	for range 8 {
 		record(t, l.Log, 120)
 	}
-	eventually(t, "old files go", func() bool { files, err := listFiles(dir); return err == nil && files[0] > 1 && len(files) < 4 })
+	eventually(t, "old files go", func() bool {
+		files, err := listFiles(dir)
+		return err == nil && files[0] > 1 && len(files) < 4
+	})
 	l.stop()
 	if err := os.WriteFile(filepath.Join(dir, fileName(1)), bytes.TrimRight(old, "\x00"), 0o600); err != nil {
 		t.Fatal(err)
@@ -393,7 +401,8 @@ func TestTornTail(t *testing.T) {
 		l.stop()
 		rep := wantClean(t, dir, nil)
 		opened := find(t, dir, LogOpened)
-		if rep.Torn != 0 || opened[0].Details.Get("cut_bytes") != "" || opened[1].Details.Get("cut_bytes") != strconv.Itoa(min(left, len(last)-1)) {
+		if rep.Torn != 0 || opened[0].Details.Get("cut_bytes") != "" ||
+			opened[1].Details.Get("cut_bytes") != strconv.Itoa(min(left, len(last)-1)) {
 			t.Fatalf("%+v", opened[1])
 		}
 	}
@@ -437,7 +446,8 @@ func TestDamagedFile(t *testing.T) {
 		if err != nil || len(rep.Faults) == 0 {
 			t.Fatalf("%+v %v", rep, err)
 		}
-		if f := rep.Faults[0]; line == 2 && (f.Line != 3 || f.Seq != 3 || f.Kind != Altered) || line == 0 && f.Kind != Unreadable {
+		if f := rep.Faults[0]; line == 2 && (f.Line != 3 || f.Seq != 3 || f.Kind != Altered) ||
+			line == 0 && f.Kind != Unreadable {
 			t.Errorf("%+v", rep.Faults)
 		}
 		if o := reportedDamage(t, dir); o == "" {

@@ -130,7 +130,8 @@ func openOS(path string, flag int) (disk, error) {
 	}
 	info, err := f.Stat()
 	if err == nil && (!info.Mode().IsRegular() || info.Mode().Perm()&0o077 != 0) {
-		err = fmt.Errorf("%s: it must be a regular file that its owner alone can read (chmod 0600): %w", path, durable.ErrLoose)
+		err = fmt.Errorf("%s: it must be a regular file that its owner alone can read (chmod 0600): %w",
+			path, durable.ErrLoose)
 	}
 	if err != nil {
 		f.Close()
@@ -252,8 +253,9 @@ func (s *files) scan(first uint64, last bool, at *recovery) (h head, whole int64
 // sector is the number of bytes that a disk writes atomically.
 const sector = 512
 
-// classifyTail classifies the bytes after the newest file's last complete line: they are either the remains of a group that a
-// crash interrupted, or damage. A group that spans sectors may lack its first sectors, which then still hold zeros.
+// classifyTail classifies the bytes after the newest file's last complete line: they are either the remains of a group
+// that a crash interrupted, or damage. A group that spans sectors may lack its first sectors, which then still hold
+// zeros.
 func (at *recovery) classifyTail(f io.ReaderAt, first uint64, n int, whole, end int64) error {
 	damage := fmt.Sprintf("%s, line %d", fileName(first), n)
 	if end-whole > maxBytes {
@@ -420,9 +422,9 @@ func (s *files) allocateReserve() error {
 	return nil
 }
 
-// spendReserve turns the reserve into the current file, starting with record next. That keeps the reserve's blocks: if it were
-// deleted instead, the program that fills the disk would take them before the next record. A crash leaves a file of
-// zeros, which counts as empty.
+// spendReserve turns the reserve into the current file, starting with record next. That keeps the reserve's blocks: if
+// it were deleted instead, the program that fills the disk would take them before the next record. A crash leaves a
+// file of zeros, which counts as empty.
 func (s *files) spendReserve(next uint64) error {
 	reserve := filepath.Join(s.dir, reserveName)
 	if _, err := os.Lstat(reserve); err != nil {
@@ -461,7 +463,8 @@ func fileSystem(dir string) (size, free int64, err error) {
 // expired returns the files that retention should delete, oldest first. It never returns the current file, and returns
 // the previous one only for its age. Given the total size of the files, bound returns their size limit (0: none). upTo
 // is the last record in the returned files.
-func (s *files) expired(now time.Time, keep time.Duration, bound func(total int64) int64) (names []string, upTo uint64) {
+func (s *files) expired(now time.Time, keep time.Duration,
+	bound func(total int64) int64) (names []string, upTo uint64) {
 	all, err := listFiles(s.dir)
 	if err != nil {
 		return nil, 0

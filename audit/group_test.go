@@ -45,7 +45,8 @@ func TestCheckpointsGroupFails(t *testing.T) {
 			for round := range 3 {
 				record(t, l.Log, 10) // a checkpoint is due now
 				d.set(func() { d.err, d.onSync, d.partial = syscall.EIO, onSync, 200 })
-				if err := l.Record(context.Background(), Event{Action: IssueJWT, Outcome: OK}); !errors.Is(err, identity.ErrUnavailable) {
+				if err := l.Record(context.Background(),
+					Event{Action: IssueJWT, Outcome: OK}); !errors.Is(err, identity.ErrUnavailable) {
 					t.Fatalf("round %d: recorded: %v", round, err)
 				}
 				d.set(func() { d.err = nil })

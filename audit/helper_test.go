@@ -50,8 +50,10 @@ func newSigner(t testing.TB, member string) *testSigner {
 	rootKey, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(err)
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "root"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "root"}, NotBefore: time.Now().Add(-time.Hour),
+		NotAfter:              time.Now().Add(time.Hour),
+		IsCA:                  true,
+		BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
 	rootDER, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, rootKey.Public(), rootKey)
 	must(err)
@@ -62,7 +64,8 @@ func newSigner(t testing.TB, member string) *testSigner {
 	uri, err := url.Parse("spiffe://example.org/countersign/member/" + member)
 	must(err)
 	leaf := &x509.Certificate{
-		SerialNumber: big.NewInt(2), NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour), URIs: []*url.URL{uri},
+		SerialNumber: big.NewInt(2), NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		URIs:     []*url.URL{uri},
 		KeyUsage: x509.KeyUsageDigitalSignature,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, leaf, root, key.Public(), rootKey)
@@ -107,7 +110,8 @@ func start(t testing.TB, dir string, edits ...func(*Config)) *running {
 
 func startAnyhow(t testing.TB, dir string, edits ...func(*Config)) *running {
 	t.Helper()
-	c := Config{Member: "m1", Dir: dir, Reserve: MaxLine, Deadline: time.Minute, maxWait: 200 * time.Millisecond} // the deadline allows for a busy machine
+	// the deadline allows for a busy machine
+	c := Config{Member: "m1", Dir: dir, Reserve: MaxLine, Deadline: time.Minute, maxWait: 200 * time.Millisecond}
 	for _, e := range edits {
 		e(&c)
 	}
@@ -125,8 +129,12 @@ func startAnyhow(t testing.TB, dir string, edits ...func(*Config)) *running {
 
 func event(i int) Event {
 	return Event{
-		Action: IssueX509, Outcome: OK, RequestID: fmt.Sprintf("q-%d", i), Subjects: []string{fmt.Sprintf("spiffe://example.org/w/%d", i)}, Entry: "E1", EntryRevision: 3,
-		Revision: 9, Serial: "0af1", NotAfter: time.Unix(1800000000, 0), Who: Who{Kind: "agent", ID: "spiffe://example.org/countersign/agent/kube/c/n", Serial: "ff", Address: "10.0.0.1:999"},
+		Action: IssueX509, Outcome: OK, RequestID: fmt.Sprintf("q-%d", i),
+		Subjects: []string{fmt.Sprintf("spiffe://example.org/w/%d", i)}, Entry: "E1", EntryRevision: 3,
+		Revision: 9, Serial: "0af1", NotAfter: time.Unix(1800000000, 0),
+		Who: Who{
+			Kind: "agent", ID: "spiffe://example.org/countersign/agent/kube/c/n", Serial: "ff", Address: "10.0.0.1:999",
+		},
 		Workload: []string{"k8s:ns:prod", "k8s:pod-name:web-0"}, Details: Details{{"b", "2"}, {"a", "1"}},
 	}
 }

@@ -43,8 +43,9 @@ type Config struct {
 
 	// Sign signs a checkpoint (SHA-256 of what it is given) with the key of the first certificate of chain (DER). nil:
 	// there are no checkpoints. After an error the log tries again later.
-	Sign              func([]byte) (sig []byte, chain [][]byte, err error)
-	CheckpointRecords uint64        // records between checkpoints; one follows with the next group or within a second; default 1000
+	Sign func([]byte) (sig []byte, chain [][]byte, err error)
+	// records between checkpoints; one follows with the next group or within a second; default 1000
+	CheckpointRecords uint64
 	CheckpointEvery   time.Duration // time between checkpoints if there are new records; default 1 minute
 
 	Now func() time.Time // of records; default time.Now
@@ -164,11 +165,18 @@ func New(c Config) (*Log, error) {
 	case c.Member == "":
 		return nil, fmt.Errorf("opening the audit log: %w: the member has no name", identity.ErrInvalid)
 	case !required:
-		return nil, fmt.Errorf("opening the audit log: %w: no output is required: a decision must wait for one at least", identity.ErrInvalid)
+		return nil, fmt.Errorf(
+			"opening the audit log: %w: no output is required: a decision must wait for one at least",
+			identity.ErrInvalid)
 	case c.MaxSize < MaxLine || c.KeepBytes < 0 || c.Reserve < MaxLine || c.Keep < 0 || c.Deadline < 0:
-		return nil, fmt.Errorf("opening the audit log: %w: max_size and reserve must be at least %d bytes, and nothing negative", identity.ErrInvalid, MaxLine)
+		return nil, fmt.Errorf(
+			"opening the audit log: %w: max_size and reserve must be at least %d bytes, and nothing negative",
+			identity.ErrInvalid, MaxLine)
 	}
-	l := &Log{cfg: c, wake: retry.NewSignal(), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour), counts: map[Count]uint64{}, problem: errors.New("it has not been opened yet")}
+	l := &Log{
+		cfg: c, wake: retry.NewSignal(), complete: make(chan struct{}, 1), timer: time.NewTimer(time.Hour),
+		counts: map[Count]uint64{}, problem: errors.New("it has not been opened yet"),
+	}
 	l.flood.init()
 	if c.Dir != "" {
 		var err error
@@ -219,7 +227,8 @@ func (l *Log) Record(ctx context.Context, events ...Event) error {
 }
 
 func unrecorded(why any) error {
-	return fmt.Errorf("%w: this member's audit log cannot record it, so it is not done: %v", identity.ErrUnavailable, why)
+	return fmt.Errorf("%w: this member's audit log cannot record it, so it is not done: %v",
+		identity.ErrUnavailable, why)
 }
 
 func (l *Log) newCall(events []Event) *call {

@@ -31,7 +31,9 @@ func TestRecordsAreChainedSignedAndFound(t *testing.T) {
 		t.Fatal("it does not begin with opened, or end with closed and a checkpoint")
 	}
 	got := find(t, dir, IssueX509)[7]
-	if got.RequestID != "q-7" || got.Subjects[0] != "spiffe://example.org/w/7" || got.EntryRevision != 3 || got.Details.Get("b") != "2" || got.Who.Address != "10.0.0.1:999" || !got.NotAfter.Equal(time.Unix(1800000000, 0)) {
+	if got.RequestID != "q-7" || got.Subjects[0] != "spiffe://example.org/w/7" ||
+		got.EntryRevision != 3 || got.Details.Get("b") != "2" || got.Who.Address != "10.0.0.1:999" ||
+		!got.NotAfter.Equal(time.Unix(1800000000, 0)) {
 		t.Fatalf("%+v", got)
 	}
 	for _, name := range []string{"", fileName(1), "lock", reserveName} {
@@ -72,7 +74,11 @@ func TestManyCallersShareOneSync(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	eventually(t, "one is being written", func() bool { l.mu.Lock(); defer l.mu.Unlock(); return !l.writingSince.IsZero() && len(l.queue) == 0 })
+	eventually(t, "one is being written", func() bool {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		return !l.writingSince.IsZero() && len(l.queue) == 0
+	})
 	for i := range 100 {
 		wg.Go(func() {
 			if err := l.Record(context.Background(), event(i), event(i+1)); err != nil {
@@ -154,7 +160,8 @@ func TestRetention(t *testing.T) {
 		t.Fatal(err)
 	}
 	rep, err = VerifyDir(dir, VerifyConfig{})
-	if err != nil || len(rep.Faults) != 1 || rep.Faults[0].Kind != Dropped || rep.Faults[0].Seq != files[0] || rep.Faults[0].To != files[1]-1 {
+	if err != nil || len(rep.Faults) != 1 || rep.Faults[0].Kind != Dropped || rep.Faults[0].Seq != files[0] ||
+		rep.Faults[0].To != files[1]-1 {
 		t.Fatalf("%+v %v", rep.Faults, err)
 	}
 }
@@ -203,12 +210,17 @@ func TestRetentionKeepsRoomOnTheDisk(t *testing.T) {
 		size, others, keep int64
 		want               func(files []uint64) bool
 	}{
-		"a small disk":            {least + 6*MaxLine, 0, 0, func(files []uint64) bool { return len(files) > 2 && len(files) <= 7 && files[0] > 1 }},
-		"a tiny one":              {100, 0, 0, func(files []uint64) bool { return len(files) == 2 }}, // the current one and the one before
-		"a large one":             {1 << 40, 0, 0, func(files []uint64) bool { return len(files) > 7 && files[0] == 1 }},
-		"one of no size":          {0, 0, 0, func(files []uint64) bool { return len(files) > 7 && files[0] == 1 }},
-		"others fill it":          {1 << 40, 1<<40 - least, 0, func(files []uint64) bool { return len(files) == 2 }},
-		"though it may have more": {1 << 40, 1<<40 - least, 1 << 30, func(files []uint64) bool { return len(files) == 2 }},
+		"a small disk": {least + 6*MaxLine, 0, 0, func(files []uint64) bool {
+			return len(files) > 2 && len(files) <= 7 && files[0] > 1
+		}},
+		// the current one and the one before
+		"a tiny one":     {100, 0, 0, func(files []uint64) bool { return len(files) == 2 }},
+		"a large one":    {1 << 40, 0, 0, func(files []uint64) bool { return len(files) > 7 && files[0] == 1 }},
+		"one of no size": {0, 0, 0, func(files []uint64) bool { return len(files) > 7 && files[0] == 1 }},
+		"others fill it": {1 << 40, 1<<40 - least, 0, func(files []uint64) bool { return len(files) == 2 }},
+		"though it may have more": {1 << 40, 1<<40 - least, 1 << 30, func(files []uint64) bool {
+			return len(files) == 2
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := privateDir(t)
@@ -228,7 +240,9 @@ func TestRetentionKeepsRoomOnTheDisk(t *testing.T) {
 			wantClean(t, dir, nil)
 		})
 	}
-	broken := Config{Member: "m1", Dir: privateDir(t), space: func(string) (int64, int64, error) { return 0, 0, os.ErrInvalid }}
+	broken := Config{
+		Member: "m1", Dir: privateDir(t), space: func(string) (int64, int64, error) { return 0, 0, os.ErrInvalid },
+	}
 	if _, err := New(broken); !errors.Is(err, os.ErrInvalid) {
 		t.Errorf("a file system that does not answer: %v", err)
 	}
@@ -240,10 +254,13 @@ func TestRetentionKeepsRoomOnTheDisk(t *testing.T) {
 func TestFloodsAreCounted(t *testing.T) {
 	dir := privateDir(t)
 	now := time.Now()
-	l := start(t, dir, func(c *Config) { c.Now = func() time.Time { return now } }) // no interval ends before the log does
+	// no interval ends before the log does
+	l := start(t, dir, func(c *Config) { c.Now = func() time.Time { return now } })
 	refused := func(n int, who Who) {
 		for i := range n {
-			l.Note("Unauthenticated", Event{Action: AttestNode, Outcome: Refused, Who: who, Reason: fmt.Sprintf("made up %d", i)})
+			l.Note("Unauthenticated", Event{
+				Action: AttestNode, Outcome: Refused, Who: who, Reason: fmt.Sprintf("made up %d", i),
+			})
 		}
 	}
 	for port := range 500 {
@@ -311,12 +328,16 @@ func TestQuery(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir, func(c *Config) { c.MaxSize = MaxLine })
 	record(t, l.Log, 300)
-	if err := l.Record(context.Background(), Event{Action: "admin.ban_agent", Outcome: Attempted, Who: Who{Kind: "operator", UID: "0"}, Subjects: []string{"spiffe://example.org/bad"}}); err != nil {
+	if err := l.Record(context.Background(), Event{
+		Action: "admin.ban_agent", Outcome: Attempted, Who: Who{Kind: "operator", UID: "0"},
+		Subjects: []string{"spiffe://example.org/bad"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	query := func(q Query) (out []string) {
 		t.Helper()
-		if err := l.Query(context.Background(), q, func(line []byte) error { out = append(out, string(line)); return nil }); err != nil {
+		if err := l.Query(context.Background(), q,
+			func(line []byte) error { out = append(out, string(line)); return nil }); err != nil {
 			t.Fatal(err)
 		}
 		return out
@@ -324,10 +345,12 @@ func TestQuery(t *testing.T) {
 	if got := query(Query{}); len(got) != 302 {
 		t.Errorf("%d lines in all", len(got))
 	}
-	if got := query(Query{Tail: 2}); len(got) != 2 || !strings.Contains(got[1], "ban_agent") || !strings.Contains(got[0], "q-299") {
+	if got := query(Query{Tail: 2}); len(got) != 2 || !strings.Contains(got[1], "ban_agent") ||
+		!strings.Contains(got[0], "q-299") {
 		t.Errorf("tail: %v", got)
 	}
-	if got := query(Query{Tail: 250, Filter: Filter{Actions: []Action{"issue."}}}); len(got) != 250 || !strings.Contains(got[0], `"q-50"`) {
+	if got := query(Query{Tail: 250, Filter: Filter{Actions: []Action{"issue."}}}); len(got) != 250 ||
+		!strings.Contains(got[0], `"q-50"`) {
 		t.Errorf("tail over files: %d", len(got))
 	}
 	for name, tc := range map[string]struct {

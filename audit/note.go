@@ -117,7 +117,8 @@ func (f *flood) count(kind string, e *Event) {
 func (f *flood) countOf(k floodKey, now time.Time) *floodCount {
 	c, ok := f.counts[k]
 	if !ok && len(f.counts) >= floodKeys {
-		k = floodKey{who: Who{Kind: k.who.Kind}, action: k.action, kind: "many"} // bounded: callers choose neither kinds nor actions
+		// bounded: callers choose neither kinds nor actions
+		k = floodKey{who: Who{Kind: k.who.Kind}, action: k.action, kind: "many"}
 		c, ok = f.counts[k]
 	}
 	if !ok {
@@ -166,7 +167,8 @@ func (f *flood) due(now time.Time, all bool) []Event {
 			Action: k.action, Outcome: c.outcome, Who: k.who, Count: c.suppressed, Time: now,
 			Reason: fmt.Sprintf("more of the same kind (%s), which were counted only", k.kind),
 			Details: Details{
-				{"first", c.first.UTC().Format(timeFormat)}, {"last", c.last.UTC().Format(timeFormat)}, {"recorded_in_full", strconv.Itoa(c.full)},
+				{"first", c.first.UTC().Format(timeFormat)}, {"last", c.last.UTC().Format(timeFormat)},
+				{"recorded_in_full", strconv.Itoa(c.full)},
 			},
 		})
 	}

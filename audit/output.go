@@ -34,8 +34,8 @@ type Line struct {
 
 // Sink is a destination for lines.
 type Sink interface {
-	// Write must return nil only once the lines have been handed over, and an error soon after ctx ended. After an error it is
-	// called with the same lines again.
+	// Write must return nil only once the lines have been handed over, and an error soon after ctx ended. After an
+	// error it is called with the same lines again.
 	Write(ctx context.Context, lines []Line) error
 	// Close closes the sink. A later Write may reopen it.
 	Close() error
@@ -99,7 +99,10 @@ type batch struct {
 }
 
 func newOutput(l *Log, c Output) *output {
-	o := &output{Output: c, l: l, wake: retry.NewSignal(), last: l.head.seq, sent: l.head.seq, acked: l.head.seq, waitingSince: time.Now()}
+	o := &output{
+		Output: c, l: l, wake: retry.NewSignal(), last: l.head.seq, sent: l.head.seq, acked: l.head.seq,
+		waitingSince: time.Now(),
+	}
 	if l.files != nil {
 		o.replay = &replayer{files: l.files}
 	}
@@ -110,15 +113,17 @@ func newOutput(l *Log, c Output) *output {
 	if o.replay != nil && c.Mark != "" {
 		seq, err := loadMark(l.files.dir, c.Mark, l.head.seq)
 		if err != nil {
-			l.cfg.Log.Warn("how far an audit sink has all records is not known or cannot be kept: it may get some again", "sink", c.Name, "error", err)
+			l.cfg.Log.Warn(
+				"how far an audit sink has all records is not known or cannot be kept: it may get some again",
+				"sink", c.Name, "error", err)
 		}
 		o.sent, o.acked = seq, seq
 	}
 	return o
 }
 
-// enqueueBatch queues a batch and never blocks. If the queue is full, the calls that require this sink fail, and the sink later
-// gets the records from the files.
+// enqueueBatch queues a batch and never blocks. If the queue is full, the calls that require this sink fail, and the
+// sink later gets the records from the files.
 func (o *output) enqueueBatch(b *batch) {
 	b.at = time.Now()
 	o.mu.Lock()
@@ -178,7 +183,8 @@ func (o *output) trouble(deadline time.Duration) error {
 		return o.problem
 	}
 	if d := time.Since(o.waitingSince); o.sent < o.last && d > deadline {
-		return fmt.Errorf("%s has not taken a record for %v: %d wait for it", o.Name, d.Round(time.Second), o.last-o.sent)
+		return fmt.Errorf("%s has not taken a record for %v: %d wait for it",
+			o.Name, d.Round(time.Second), o.last-o.sent)
 	}
 	return nil
 }
@@ -287,7 +293,8 @@ func (o *output) markAcked(ctx context.Context) error {
 	o.mu.Unlock()
 	if o.replay != nil && o.Mark != "" {
 		if err := saveMark(o.l.files.dir, o.Mark, seq); err != nil {
-			o.l.cfg.Log.Warn("cannot keep how far an audit sink has all records: it may get some again", "sink", o.Name, "error", err)
+			o.l.cfg.Log.Warn("cannot keep how far an audit sink has all records: it may get some again",
+				"sink", o.Name, "error", err)
 		}
 	}
 	o.suspect, o.unackedBytes = false, 0
@@ -397,7 +404,8 @@ func (o *output) markSent(b *batch) {
 	o.problem = nil
 	o.mu.Unlock()
 	if again {
-		o.l.cfg.Log.Info("an audit sink takes records again", "sink", o.Name, "missed_from", lost.first, "missed_to", lost.last)
+		o.l.cfg.Log.Info("an audit sink takes records again",
+			"sink", o.Name, "missed_from", lost.first, "missed_to", lost.last)
 	}
 	if o.Required {
 		o.l.mu.Lock()
@@ -415,7 +423,8 @@ func (o *output) noteRecovery(was error, lost span) {
 		e.Reason = was.Error()
 	}
 	if lost.first > 0 {
-		e.Details = append(e.Details, Detail{"missed_from", strconv.FormatUint(lost.first, 10)}, Detail{"missed_to", strconv.FormatUint(lost.last, 10)})
+		e.Details = append(e.Details, Detail{"missed_from", strconv.FormatUint(lost.first, 10)},
+			Detail{"missed_to", strconv.FormatUint(lost.last, 10)})
 	}
 	o.l.Note(o.Name, e)
 }
@@ -431,7 +440,10 @@ func (o *output) markFailed(err error) {
 		return
 	}
 	o.l.cfg.Log.Error("an audit sink does not take records", "sink", o.Name, "required", o.Required, "error", err)
-	o.l.Note(o.Name, Event{Action: LogFailed, Outcome: Failed, Who: Who{Kind: "self"}, Reason: err.Error(), Details: Details{{"sink", o.Name}, {"required", strconv.FormatBool(o.Required)}}})
+	o.l.Note(o.Name, Event{
+		Action: LogFailed, Outcome: Failed, Who: Who{Kind: "self"}, Reason: err.Error(),
+		Details: Details{{"sink", o.Name}, {"required", strconv.FormatBool(o.Required)}},
+	})
 }
 
 // drain waits until the sink has everything, it fails, or ctx ends.

@@ -136,7 +136,10 @@ func TestRequiredSinkFails(t *testing.T) {
 	if err := l.Record(context.Background(), event(1)); !errors.Is(err, identity.ErrUnavailable) {
 		t.Fatalf("recorded: %v", err)
 	}
-	eventually(t, "it says why", func() bool { err := l.Ready(); return err != nil && strings.Contains(err.Error(), "no route") })
+	eventually(t, "it says why", func() bool {
+		err := l.Ready()
+		return err != nil && strings.Contains(err.Error(), "no route")
+	})
 	s.set(func() { s.err = nil })
 	eventually(t, "it goes on by itself", func() bool { return l.Ready() == nil })
 	eventually(t, "it takes decisions again", func() bool { return l.Record(context.Background(), event(2)) == nil })
@@ -163,7 +166,9 @@ func TestBestEffortSinkFails(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s, all := &fakeSink{err: errors.New("no route")}, &fakeSink{}
 			l := start(t, dir, func(c *Config) {
-				c.Outputs = []Output{{Name: "fake", Sink: s, Setting: "audit.fake"}, {Name: "all", Sink: all, Required: true}}
+				c.Outputs = []Output{
+					{Name: "fake", Sink: s, Setting: "audit.fake"}, {Name: "all", Sink: all, Required: true},
+				}
 			})
 			big := event(1)
 			big.Reason = strings.Repeat("x", maxReason)
@@ -187,7 +192,8 @@ func TestBestEffortSinkFails(t *testing.T) {
 				wantClean(t, dir, nil)
 				want = bytes.Join(lines(t, dir), nil)
 			}
-			if missed := bytes.Contains(want, []byte(`"missed_from"`)); bytes.Equal(got, want) == missed || missed != (dir == "") {
+			if missed := bytes.Contains(want, []byte(`"missed_from"`)); bytes.Equal(got, want) == missed ||
+				missed != (dir == "") {
 				t.Errorf("the sink has %d bytes of %d; the log names what it missed: %t", len(got), len(want), missed)
 			}
 		})
@@ -215,7 +221,8 @@ func newCollector(t *testing.T, name string) *collector {
 		t.Fatal(err)
 	}
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, DNSNames: []string{name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, DNSNames: []string{name},
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageDigitalSignature,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
@@ -308,7 +315,9 @@ func (c *collector) sink(t *testing.T, name string, trust *x509.Certificate) Sin
 	t.Helper()
 	pool := x509.NewCertPool()
 	pool.AddCert(trust)
-	s, err := Syslog(SyslogConfig{Address: c.addr, TLS: &tls.Config{RootCAs: pool, ServerName: name}, Member: "m1", Timeout: 2 * time.Second})
+	s, err := Syslog(SyslogConfig{
+		Address: c.addr, TLS: &tls.Config{RootCAs: pool, ServerName: name}, Member: "m1", Timeout: 2 * time.Second,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -339,7 +348,9 @@ func TestSyslog(t *testing.T) {
 		c.Outputs = []Output{{Name: "syslog", Required: true, Sink: col.sink(t, "logs.test", col.cert.Leaf)}}
 	})
 	for i := range 20 {
-		eventually(t, "it is recorded, however long the first handshake takes", func() bool { return l.Record(context.Background(), event(i)) == nil })
+		eventually(t, "it is recorded, however long the first handshake takes", func() bool {
+			return l.Record(context.Background(), event(i)) == nil
+		})
 	}
 	eventually(t, "they arrive", func() bool { return len(col.messages()) >= 21 })
 	v := NewVerifier(VerifyConfig{Collected: true})
@@ -392,7 +403,10 @@ func TestSyslogWithTheWrongCertificate(t *testing.T) {
 			c.Deadline = 100 * time.Millisecond
 			c.Outputs = []Output{{Name: "syslog", Required: true, Sink: sink}}
 		})
-		eventually(t, name+" is refused", func() bool { err := l.Ready(); return err != nil && strings.Contains(err.Error(), "certificate") })
+		eventually(t, name+" is refused", func() bool {
+			err := l.Ready()
+			return err != nil && strings.Contains(err.Error(), "certificate")
+		})
 		if err := l.Record(context.Background(), event(1)); !errors.Is(err, identity.ErrUnavailable) {
 			t.Errorf("%s: recorded: %v", name, err)
 		}
@@ -423,7 +437,8 @@ func TestFrame(t *testing.T) {
 	if n, err := strconv.Atoi(count); !ok || err != nil || n != len(rest) {
 		t.Fatalf("%q", b)
 	}
-	if f := strings.SplitN(rest, " ", 8); len(f) != 8 || f[0] != "<109>1" || len(f[2]) != 255 || f[5] != "a_b_" || f[7] != `{"x":1}` || strings.ContainsAny(rest, "\n\x00") {
+	if f := strings.SplitN(rest, " ", 8); len(f) != 8 || f[0] != "<109>1" || len(f[2]) != 255 || f[5] != "a_b_" ||
+		f[7] != `{"x":1}` || strings.ContainsAny(rest, "\n\x00") {
 		t.Fatalf("%q", rest)
 	}
 }

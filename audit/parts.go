@@ -18,8 +18,8 @@ const (
 	maxParts  = 32
 )
 
-// fitsOneRecord reports whether an event needs only one record. A refusal always does: it quotes arbitrary input from the
-// caller, so truncating it is fine.
+// fitsOneRecord reports whether an event needs only one record. A refusal always does: it quotes arbitrary input from
+// the caller, so truncating it is fine.
 func (e *Event) fitsOneRecord() bool {
 	return e.Outcome == Refused || len(e.Subjects) <= maxSubjects && len(e.Details) <= maxDetails &&
 		!slices.ContainsFunc(e.Details, func(d Detail) bool { return !fits(d.Value, maxDetail) }) &&
@@ -74,7 +74,8 @@ func (e *Event) parts() []Event {
 			p.Subjects = chunk(e.Subjects, i, n, maxSubjects)
 		}
 		if p.Details = all; n > 1 {
-			p.Details = append(slices.Clone(chunk(all, i, n, maxDetails-1)), Detail{"part", fmt.Sprintf("%d of %d", i+1, n)})
+			p.Details = append(slices.Clone(chunk(all, i, n, maxDetails-1)),
+				Detail{"part", fmt.Sprintf("%d of %d", i+1, n)})
 		}
 		out[i] = p
 	}

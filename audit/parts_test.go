@@ -42,11 +42,21 @@ func TestNothingPromisedIsCut(t *testing.T) {
 		return out
 	}
 	for name, e := range map[string]Event{
-		"eight roots":      {Subjects: list(1, 9), Details: Details{{"x509_sha256", strings.Join(list(8, 64), " ")}, {"sequence", "3"}}},
-		"a whole bundle":   {Subjects: list(1, 9), Details: Details{{"x509_sha256", strings.Join(list(32, 64), " ")}, {"jwt_kids", strings.Join(list(32, 256), " ")}, {"url", strings.Repeat("u", 2048)}}},
+		"eight roots": {
+			Subjects: list(1, 9), Details: Details{{"x509_sha256", strings.Join(list(8, 64), " ")}, {"sequence", "3"}},
+		},
+		"a whole bundle": {
+			Subjects: list(1, 9),
+			Details: Details{
+				{"x509_sha256", strings.Join(list(32, 64), " ")}, {"jwt_kids", strings.Join(list(32, 256), " ")},
+				{"url", strings.Repeat("u", 2048)},
+			},
+		},
 		"nine authorities": {Subjects: list(9, 20)},
-		"many of both":     {Subjects: list(50, 2000), Details: Details{{"selectors", strings.Join(list(64, 200), " ")}}},
-		"not of ASCII":     {Details: Details{{"x", strings.Repeat("é\x01", 700)}}},
+		"many of both": {
+			Subjects: list(50, 2000), Details: Details{{"selectors", strings.Join(list(64, 200), " ")}},
+		},
+		"not of ASCII": {Details: Details{{"x", strings.Repeat("é\x01", 700)}}},
 		"many details": {Details: func() (d Details) { // sorted
 			for _, k := range list(40, 3) {
 				d = append(d, Detail{"k" + k, k})
@@ -84,7 +94,8 @@ func TestLongAudienceIsWhole(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir)
 	audience := []string{"short", strings.Repeat("a", 512)}
-	if err := l.Record(context.Background(), Event{Action: IssueJWT, Outcome: OK, RequestID: "q", Audience: audience}); err != nil {
+	if err := l.Record(context.Background(),
+		Event{Action: IssueJWT, Outcome: OK, RequestID: "q", Audience: audience}); err != nil {
 		t.Fatal(err)
 	}
 	l.stop()
@@ -97,7 +108,10 @@ func TestLongAudienceIsWhole(t *testing.T) {
 func TestRefusalsAreCut(t *testing.T) {
 	dir := privateDir(t)
 	l := start(t, dir)
-	l.Note("", Event{Action: AttestNode, Outcome: Refused, Who: Who{Kind: "guest"}, Subjects: make([]string, 500), Details: Details{{"x", strings.Repeat("x", 1<<20)}}})
+	l.Note("", Event{
+		Action: AttestNode, Outcome: Refused, Who: Who{Kind: "guest"}, Subjects: make([]string, 500),
+		Details: Details{{"x", strings.Repeat("x", 1<<20)}},
+	})
 	l.stop()
 	got := find(t, dir, AttestNode)
 	if len(got) != 1 || len(got[0].Details.Get("x")) > maxDetail || !strings.HasSuffix(got[0].Details.Get("x"), "…") {
@@ -107,7 +121,10 @@ func TestRefusalsAreCut(t *testing.T) {
 
 // TestPartsAreBounded, whatever an event has.
 func TestPartsAreBounded(t *testing.T) {
-	e := Event{Action: "a", Outcome: OK, Subjects: make([]string, 100000), Details: Details{{"x", strings.Repeat("\x00", 1<<20)}}}
+	e := Event{
+		Action: "a", Outcome: OK, Subjects: make([]string, 100000),
+		Details: Details{{"x", strings.Repeat("\x00", 1<<20)}},
+	}
 	parts := e.parts()
 	if len(parts) != maxParts {
 		t.Fatalf("%d parts", len(parts))

@@ -30,7 +30,8 @@ type Filter struct {
 
 // empty reports whether the filter matches every line, so that lines need not be parsed.
 func (f *Filter) empty() bool {
-	return f.Since.IsZero() && f.Until.IsZero() && len(f.Actions) == 0 && f.Outcome == "" && f.Who == "" && f.Subject == ""
+	return f.Since.IsZero() && f.Until.IsZero() && len(f.Actions) == 0 && f.Outcome == "" &&
+		f.Who == "" && f.Subject == ""
 }
 
 // Match reports whether the filter selects a record.
@@ -47,10 +48,12 @@ func (f *Filter) Match(r *Record) bool {
 		return false
 	}
 	part := func(of string) func(string) bool { return func(s string) bool { return strings.Contains(s, of) } }
-	if f.Who != "" && !slices.ContainsFunc([]string{r.Who.ID, r.Who.Serial, r.Who.Address, r.Who.UID, r.Who.Kind}, part(f.Who)) {
+	if f.Who != "" &&
+		!slices.ContainsFunc([]string{r.Who.ID, r.Who.Serial, r.Who.Address, r.Who.UID, r.Who.Kind}, part(f.Who)) {
 		return false
 	}
-	return f.Subject == "" || slices.ContainsFunc(r.Subjects, part(f.Subject)) || slices.ContainsFunc(r.Workload, part(f.Subject)) ||
+	return f.Subject == "" || slices.ContainsFunc(r.Subjects, part(f.Subject)) ||
+		slices.ContainsFunc(r.Workload, part(f.Subject)) ||
 		slices.ContainsFunc([]string{r.Entry, r.Serial, r.RequestID}, part(f.Subject))
 }
 
@@ -72,7 +75,8 @@ const slack = time.Hour
 // retention deletes meanwhile. Damaged lines are passed to f only if the filter is empty.
 func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) error {
 	if l.files == nil {
-		return fmt.Errorf("%w: this member keeps no audit files (audit.file.off): ask where its records are sent", identity.ErrPrecondition)
+		return fmt.Errorf("%w: this member keeps no audit files (audit.file.off): ask where its records are sent",
+			identity.ErrPrecondition)
 	}
 	if q.Tail < 0 || q.Tail > MaxTail {
 		return fmt.Errorf("%w: the newest %d records: at the most %d", identity.ErrInvalid, q.Tail, MaxTail)
@@ -218,7 +222,8 @@ func (r *reader) readFrom(first uint64, offset, limit int64, f func([]byte) erro
 		}
 		line, err := in.ReadSlice('\n')
 		if errors.Is(err, bufio.ErrBufferFull) {
-			return offset, fmt.Errorf("%w: %s holds a line that is no record: run countersign audit verify", identity.ErrInvalid, filepath.Base(file.Name()))
+			return offset, fmt.Errorf("%w: %s holds a line that is no record: run countersign audit verify",
+				identity.ErrInvalid, filepath.Base(file.Name()))
 		}
 		if err != nil {
 			if errors.Is(err, io.EOF) {

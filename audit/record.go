@@ -28,7 +28,8 @@ func Parse(line []byte) (*Record, error) {
 	var r Record
 	if err := dec.Decode(&r); err != nil {
 		if json.Unmarshal(line, &v) == nil && v.Version > Version {
-			return nil, fmt.Errorf("%w: a record of format %d, and this release reads format %d: use the release that wrote it, or a newer one", identity.ErrInvalid, v.Version, Version)
+			return nil, fmt.Errorf("%w: a record of format %d, and this release reads format %d: "+
+				"use the release that wrote it, or a newer one", identity.ErrInvalid, v.Version, Version)
 		}
 		return nil, fmt.Errorf("%w: it is not a record: %v", identity.ErrInvalid, err)
 	}
@@ -36,7 +37,8 @@ func Parse(line []byte) (*Record, error) {
 		return nil, fmt.Errorf("%w: there is more after the record", identity.ErrInvalid)
 	}
 	if r.Version != Version {
-		return nil, fmt.Errorf("%w: a record of format %d, and this release reads format %d: use the release that wrote it, or a newer one", identity.ErrInvalid, r.Version, Version)
+		return nil, fmt.Errorf("%w: a record of format %d, and this release reads format %d: "+
+			"use the release that wrote it, or a newer one", identity.ErrInvalid, r.Version, Version)
 	}
 	prev, err := parseHash(r.Prev)
 	if err != nil || r.Seq == 0 || r.Action == "" || r.Outcome == "" {

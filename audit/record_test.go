@@ -23,8 +23,17 @@ func TestRecordsAreReadAsWritten(t *testing.T) {
 	for _, e := range []Event{
 		{Action: "a", Outcome: OK},
 		event(3),
-		{Action: "a", Outcome: Refused, Reason: "a \"quote\", a \\, a line\nbreak, \x00\x1b[31m, \u202eright to left, 日本語, \U0001f600, \U000e0001", Count: 3, Audience: []string{"db", ""}},
-		{Action: "a", Outcome: Failed, Details: Details{{"z", "1"}, {"a", "2"}, {"m", ""}}, Who: Who{Kind: "operator", UID: "0"}},
+		{
+			Action: "a", Outcome: Refused,
+			Reason: "a \"quote\", a \\, a line\n" +
+				"break, \x00\x1b[31m, \u202eright to left, 日本語, \U0001f600, \U000e0001",
+			Count:    3,
+			Audience: []string{"db", ""},
+		},
+		{
+			Action: "a", Outcome: Failed, Details: Details{{"z", "1"}, {"a", "2"}, {"m", ""}},
+			Who: Who{Kind: "operator", UID: "0"},
+		},
 	} {
 		line := encode(e, nil)
 		r, err := Parse(line)
@@ -40,15 +49,18 @@ func TestRecordsAreReadAsWritten(t *testing.T) {
 		}
 	}
 	cp := &Checkpoint{Signature: []byte{1, 2}, Chain: [][]byte{{3}, {4, 5}}}
-	if r, err := Parse(encode(Event{Action: LogCheckpoint, Outcome: OK}, cp)); err != nil || !reflect.DeepEqual(r.Checkpoint, cp) {
+	if r, err := Parse(encode(Event{Action: LogCheckpoint, Outcome: OK}, cp)); err != nil ||
+		!reflect.DeepEqual(r.Checkpoint, cp) {
 		t.Errorf("%+v %v", r, err)
 	}
 }
 
-// TestHostileTexts: whatever a text holds, the record is one line of printable UTF-8 below MaxLine, and reads as it is written.
+// TestHostileTexts: whatever a text holds, the record is one line of printable UTF-8 below MaxLine, and reads as it is
+// written.
 func TestHostileTexts(t *testing.T) {
 	for _, s := range []string{
-		"\xff\xfe", "a\xc3", strings.Repeat("x", 1<<20), strings.Repeat("\x00", 1<<20), strings.Repeat("\"", 1<<16), strings.Repeat("\U000e0001", 5000),
+		"\xff\xfe", "a\xc3", strings.Repeat("x", 1<<20), strings.Repeat("\x00", 1<<20), strings.Repeat("\"", 1<<16),
+		strings.Repeat("\U000e0001", 5000),
 		strings.Repeat("é", 5000), "\u2028\u2029\u202e\ufeff\x7f\u0085", "}\n{\"v\":1", strings.Repeat("\xff", 9999),
 	} {
 		many := make([]string, 200)
@@ -56,7 +68,8 @@ func TestHostileTexts(t *testing.T) {
 			many[i] = s
 		}
 		line := encode(Event{
-			Action: Action(s), Outcome: Outcome(s), RequestID: s, Who: Who{s, s, s, s, s, s}, Subjects: many, Workload: many, Entry: s, Serial: s, Audience: many, Reason: s,
+			Action: Action(s), Outcome: Outcome(s), RequestID: s, Who: Who{s, s, s, s, s, s}, Subjects: many,
+			Workload: many, Entry: s, Serial: s, Audience: many, Reason: s,
 			Details: Details{{"a", s}, {"b", s}, {"b", "twice"}, {s, "not a key"}, {"", "nor this"}},
 		}, nil)
 		if len(line) >= MaxLine || bytes.ContainsAny(line, "\n\x00\x1b\x7f") || !utf8.Valid(line) {
@@ -67,7 +80,8 @@ func TestHostileTexts(t *testing.T) {
 			t.Errorf("%.20q: %v", s, err)
 			continue
 		}
-		if len(r.Subjects) != maxSubjects || !strings.Contains(r.Subjects[maxSubjects-1], "193 more") || r.Details.Get("b") == "twice" {
+		if len(r.Subjects) != maxSubjects || !strings.Contains(r.Subjects[maxSubjects-1], "193 more") ||
+			r.Details.Get("b") == "twice" {
 			t.Errorf("%.20q: %d subjects, the last %.50q", s, len(r.Subjects), r.Subjects[len(r.Subjects)-1])
 		}
 	}
@@ -103,7 +117,8 @@ func TestParseRefuses(t *testing.T) {
 			t.Errorf("%s: the case changes nothing", name)
 		}
 	}
-	if _, err := Parse([]byte(strings.Replace(good, `"v":1`, `"v":2,"new":3`, 1))); err == nil || !strings.Contains(err.Error(), "format 2") {
+	if _, err := Parse([]byte(strings.Replace(good, `"v":1`, `"v":2,"new":3`, 1))); err == nil ||
+		!strings.Contains(err.Error(), "format 2") {
 		t.Errorf("a newer format: %v", err)
 	}
 }
@@ -145,7 +160,10 @@ func FuzzEncode(f *testing.F) {
 		if action == "" {
 			action = "a"
 		}
-		e := Event{Action: Action(action), Outcome: OK, Reason: reason, Subjects: []string{subject, value}, Details: Details{{key, value}, {value, key}}, Time: time.Unix(at, at), Who: Who{ID: subject}}
+		e := Event{
+			Action: Action(action), Outcome: OK, Reason: reason, Subjects: []string{subject, value},
+			Details: Details{{key, value}, {value, key}}, Time: time.Unix(at, at), Who: Who{ID: subject},
+		}
 		line := encode(e, nil)
 		if _, err := Parse(line); err != nil || len(line) >= MaxLine || bytes.IndexByte(line, '\n') >= 0 {
 			t.Fatalf("%s: %v", line, err)

@@ -35,7 +35,8 @@ func (t *replayer) read(from, to uint64) (*batch, error) {
 	if err != nil {
 		return nil, err
 	}
-	for i := max(0, sort.Search(len(all), func(i int) bool { return all[i] > from })-1); i < len(all) && all[i] <= to; i++ {
+	for i := max(0, sort.Search(len(all), func(i int) bool { return all[i] > from })-1); i < len(all) &&
+		all[i] <= to; i++ {
 		b, err := t.readFile(all[i], from, to)
 		if err != nil || len(b.lines) > 0 {
 			return b, err
@@ -85,7 +86,9 @@ func (t *replayer) readFile(first, from, to uint64) (*batch, error) {
 		if len(b.lines) == 0 {
 			b.first = seq
 		}
-		b.lines = append(b.lines, Line{Time: about.Time, Action: about.Action, Outcome: about.Outcome, Text: bytes.Clone(line[:len(line)-1])})
+		b.lines = append(b.lines, Line{
+			Time: about.Time, Action: about.Action, Outcome: about.Outcome, Text: bytes.Clone(line[:len(line)-1]),
+		})
 		b.bytes, b.last, t.seq = b.bytes+len(line), seq, seq+1
 	}
 	return b, nil

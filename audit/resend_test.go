@@ -59,10 +59,16 @@ func TestRefusedCertificate(t *testing.T) {
 			pool := x509.NewCertPool()
 			pool.AddCert(col.cert.Leaf)
 			col.stop()
-			col.config = &tls.Config{Certificates: []tls.Certificate{col.cert}, ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: pool, MaxVersion: version}
+			col.config = &tls.Config{
+				Certificates: []tls.Certificate{col.cert}, ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: pool,
+				MaxVersion: version,
+			}
 			col.listen(t, col.addr)
 			sink, err := Syslog(SyslogConfig{Address: col.addr, Member: "m1", TLS: &tls.Config{
-				RootCAs: pool, ServerName: "logs.test", GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &other.cert, nil },
+				RootCAs: pool, ServerName: "logs.test",
+				GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+					return &other.cert, nil
+				},
 			}})
 			if err != nil {
 				t.Fatal(err)
@@ -76,7 +82,10 @@ func TestRefusedCertificate(t *testing.T) {
 					t.Fatalf("decision %d counts as recorded: %v", i, err)
 				}
 			}
-			eventually(t, "it says why", func() bool { err := l.Ready(); return err != nil && strings.Contains(err.Error(), "certificate") })
+			eventually(t, "it says why", func() bool {
+				err := l.Ready()
+				return err != nil && strings.Contains(err.Error(), "certificate")
+			})
 			l.stop()
 			if m := col.messages(); len(m) > 0 {
 				t.Errorf("%d messages arrived", len(m))
@@ -213,8 +222,10 @@ func TestGapHasAName(t *testing.T) {
 		return gap != nil
 	})
 	l.stop()
-	if to := strconv.FormatUint(files[2]-1, 10); gap.Details.Get("missed_to") != to || gap.Details.Get("missed_from") != "4" && gap.Details.Get("missed_from") != "3" {
-		t.Errorf("it says that %s to %s are missing, and %s is the last", gap.Details.Get("missed_from"), gap.Details.Get("missed_to"), to)
+	if to := strconv.FormatUint(files[2]-1, 10); gap.Details.Get("missed_to") != to ||
+		gap.Details.Get("missed_from") != "4" && gap.Details.Get("missed_from") != "3" {
+		t.Errorf("it says that %s to %s are missing, and %s is the last",
+			gap.Details.Get("missed_from"), gap.Details.Get("missed_to"), to)
 	}
 }
 
@@ -227,7 +238,8 @@ func TestMark(t *testing.T) {
 		want   uint64
 		fails  bool
 	}{
-		{"", 7, 7, false}, {`{"version":1,"seq":5}`, 7, 5, false}, {`{"version":1,"seq":9}`, 7, 7, false}, {`{"version":2,"seq":5}`, 7, 0, true}, {"{", 7, 0, true},
+		{"", 7, 7, false}, {`{"version":1,"seq":5}`, 7, 5, false}, {`{"version":1,"seq":9}`, 7, 7, false},
+		{`{"version":2,"seq":5}`, 7, 0, true}, {"{", 7, 0, true},
 	} {
 		path := markPath(dir, "x")
 		os.Remove(path)

@@ -35,7 +35,8 @@ const (
 	answerTime = 30 * time.Second
 )
 
-// Syslog is a Sink that sends each record as the message of an RFC 5424 line, framed by counting (RFC 5425 section 4.3).
+// Syslog is a Sink that sends each record as the message of an RFC 5424 line, framed by counting (RFC 5425 section
+// 4.3).
 //
 // The protocol has no acknowledgements, so Confirm uses the end of the connection: it closes the sending half, and the
 // collector closes its own half once it has read everything. That does not prove that the collector stores the records.
@@ -147,7 +148,8 @@ func (s *syslog) hungUp() error {
 	if s.answers {
 		return fmt.Errorf("it has hung up: %w", s.end.why)
 	}
-	return fmt.Errorf("it has hung up: does it accept this member's certificate, if it asks for one, and its address? %w", s.end.why)
+	return fmt.Errorf(
+		"it has hung up: does it accept this member's certificate, if it asks for one, and its address? %w", s.end.why)
 }
 
 // Lost is closed once the collector has hung up.
@@ -194,7 +196,8 @@ func (s *syslog) Confirm(ctx context.Context) error {
 			}
 		case <-t.C:
 			if s.answers || !peerAcked(tcp) {
-				return unsure(fmt.Errorf("it has not ended the connection for %v: is it overloaded or stuck? If another program has taken its place, restart this member", s.c.answer))
+				return unsure(fmt.Errorf("it has not ended the connection for %v: is it overloaded or stuck? "+
+					"If another program has taken its place, restart this member", s.c.answer))
 			}
 			s.mute = true // the collector kept the connection open until the timeout
 			return nil
@@ -209,8 +212,8 @@ func (s *syslog) Confirm(ctx context.Context) error {
 	return nil
 }
 
-// peerAcked reports whether the peer's kernel has acknowledged all data and has not discarded it. A kernel discards data,
-// and sends a reset, when a program closes a connection without reading it.
+// peerAcked reports whether the peer's kernel has acknowledged all data and has not discarded it. A kernel discards
+// data, and sends a reset, when a program closes a connection without reading it.
 func peerAcked(c *net.TCPConn) bool {
 	raw, err := c.SyscallConn()
 	if err != nil {

@@ -39,7 +39,10 @@ func TestCollectorThatStays(t *testing.T) {
 	}()
 	pool := x509.NewCertPool()
 	pool.AddCert(col.cert.Leaf)
-	s, err := Syslog(SyslogConfig{Address: tcp.Addr().String(), TLS: &tls.Config{RootCAs: pool, ServerName: "logs.test"}, Member: "m1", answer: 2 * time.Second})
+	s, err := Syslog(SyslogConfig{
+		Address: tcp.Addr().String(), TLS: &tls.Config{RootCAs: pool, ServerName: "logs.test"}, Member: "m1",
+		answer: 2 * time.Second,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

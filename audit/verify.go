@@ -76,11 +76,12 @@ type Report struct {
 	Ends        time.Time `json:"ends,omitzero"`
 	Checkpoints uint64    `json:"checkpoints"` // with a good signature; all of them if signatures are not checked
 	Signed      uint64    `json:"signed"`      // the newest record that a checkpoint covers
-	Unsigned    uint64    `json:"unsigned"`    // later records, which anyone with access to the disk could have changed or removed
-	Removed     uint64    `json:"removed"`     // retention deleted the records up to this one
-	Torn        int       `json:"torn"`        // bytes of an incomplete last line, from a crash or a write in progress
-	Faults      []Fault   `json:"faults"`      // in the order of the lines; at the most 100
-	More        uint64    `json:"more_faults"` // beyond those
+	// later records, which anyone with access to the disk could have changed or removed
+	Unsigned uint64  `json:"unsigned"`
+	Removed  uint64  `json:"removed"`     // retention deleted the records up to this one
+	Torn     int     `json:"torn"`        // bytes of an incomplete last line, from a crash or a write in progress
+	Faults   []Fault `json:"faults"`      // in the order of the lines; at the most 100
+	More     uint64  `json:"more_faults"` // beyond those
 }
 
 const (
@@ -207,7 +208,10 @@ func (v *Verifier) Line(file string, n int, line []byte) {
 	}
 	v.r.Ends = r.Time
 	if r.Member != v.r.Member {
-		v.fault(Fault{File: file, Line: n, Seq: r.Seq, Kind: Foreign, Detail: fmt.Sprintf("it is of member %q, the log of %q", r.Member, v.r.Member)})
+		v.fault(Fault{
+			File: file, Line: n, Seq: r.Seq, Kind: Foreign,
+			Detail: fmt.Sprintf("it is of member %q, the log of %q", r.Member, v.r.Member),
+		})
 	}
 	if !v.follows(at, prev, hash) {
 		return
@@ -261,9 +265,15 @@ func (v *Verifier) follows(at place, prev, hash [sha256.Size]byte) bool {
 		f := &v.r.Faults[doubt]
 		f.To, f.Detail = v.last.seq, "one of these was altered, or both"
 	case at.seq == next:
-		v.undecided = v.fault(Fault{File: v.last.file, Line: v.last.line, Seq: v.last.seq, Kind: Altered, Detail: "the record behind it has another hash of it"})
+		v.undecided = v.fault(Fault{
+			File: v.last.file, Line: v.last.line, Seq: v.last.seq, Kind: Altered,
+			Detail: "the record behind it has another hash of it",
+		})
 	case at.seq > next:
-		f := v.fault(Fault{File: at.file, Line: at.line, Seq: next, To: at.seq - 1, Kind: Dropped, Detail: fmt.Sprintf("record %d is here", at.seq)})
+		f := v.fault(Fault{
+			File: at.file, Line: at.line, Seq: next, To: at.seq - 1, Kind: Dropped,
+			Detail: fmt.Sprintf("record %d is here", at.seq),
+		})
 		if len(v.gaps) < maxFaults {
 			v.gaps = append(v.gaps, gap{span{next, at.seq - 1}, f})
 		}
@@ -296,7 +306,8 @@ func (v *Verifier) reportLate(f Fault) {
 func (v *Verifier) checkpoint(at place, r *Record) {
 	if v.c.Roots != nil {
 		if err := v.signature(r); err != nil {
-			detail := err.Error() + ": something since the checkpoint before was altered and chained anew, or this checkpoint was"
+			detail := err.Error() +
+				": something since the checkpoint before was altered and chained anew, or this checkpoint was"
 			v.fault(Fault{File: at.file, Line: at.line, Seq: at.seq, Kind: BadSigning, Detail: detail})
 			return
 		}
@@ -324,7 +335,10 @@ func (v *Verifier) signature(r *Record) error {
 		return errors.New("it has no chain")
 	}
 	leaf := certs[0]
-	if _, err := leaf.Verify(x509.VerifyOptions{Roots: v.c.Roots, Intermediates: between, CurrentTime: r.Time, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}); err != nil {
+	if _, err := leaf.Verify(x509.VerifyOptions{
+		Roots: v.c.Roots, Intermediates: between, CurrentTime: r.Time,
+		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+	}); err != nil {
 		return fmt.Errorf("its chain does not lead to the trust bundle: %v", err)
 	}
 	id, err := x509svid.IDFromCert(leaf)
@@ -349,7 +363,10 @@ func (v *Verifier) signature(r *Record) error {
 func (v *Verifier) Done() Report {
 	r := v.r
 	if v.c.Whole && v.begun && r.First > 1 && r.Removed < r.First-1 {
-		f := Fault{Line: 1, Seq: r.Removed + 1, To: r.First - 1, Kind: Dropped, Detail: "the log does not say that its retention took them away"}
+		f := Fault{
+			Line: 1, Seq: r.Removed + 1, To: r.First - 1, Kind: Dropped,
+			Detail: "the log does not say that its retention took them away",
+		}
 		r.Faults = append([]Fault{f}, r.Faults...)
 	}
 	r.Faults = slices.Clone(r.Faults)
@@ -440,7 +457,10 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 		return at, err
 	}
 	if v.r.Torn > 0 && !last {
-		v.fault(Fault{File: name, Seq: v.last.seq + 1, Kind: Altered, Detail: "the file ends in the middle of a line, and there is another behind it"})
+		v.fault(Fault{
+			File: name, Seq: v.last.seq + 1, Kind: Altered,
+			Detail: "the file ends in the middle of a line, and there is another behind it",
+		})
 		v.junk = true
 	}
 	return at, nil

@@ -69,17 +69,28 @@ func TestTampering(t *testing.T) {
 			seq  uint64
 		}{
 			{"altered", func(a [][]byte) [][]byte { a[i] = edit(a[i]); return a }, Altered, i + 1, seq},
-			{"made unreadable", func(a [][]byte) [][]byte { a[i] = append(slices.Clone(a[i][1:]), '\n'); return a }, Altered, i + 1, seq},
+			{"made unreadable", func(a [][]byte) [][]byte {
+				a[i] = append(slices.Clone(a[i][1:]), '\n')
+				return a
+			}, Altered, i + 1, seq},
 			{"dropped", func(a [][]byte) [][]byte { return slices.Delete(a, i, i+1) }, Dropped, i + 1, seq},
 			{"repeated", func(a [][]byte) [][]byte { return slices.Insert(a, i, a[i]) }, Inserted, i + 2, seq},
-			{"moved back", func(a [][]byte) [][]byte { a[i], a[i-1] = a[i-1], a[i]; return a }, Reordered, i + 1, seq - 1},
-			{"altered and chained anew", func(a [][]byte) [][]byte { a[i] = edit(a[i]); rechain(t, a, i+1); return a }, BadSigning, 0, 0},
+			{"moved back", func(a [][]byte) [][]byte {
+				a[i], a[i-1] = a[i-1], a[i]
+				return a
+			}, Reordered, i + 1, seq - 1},
+			{"altered and chained anew", func(a [][]byte) [][]byte {
+				a[i] = edit(a[i])
+				rechain(t, a, i+1)
+				return a
+			}, BadSigning, 0, 0},
 		} {
 			switch {
 			case tc.kind == Reordered && i == 0, tc.kind == Dropped && i == 0, tc.kind == Dropped && i == last:
 				continue // the first record has no predecessor; the next test covers both ends
 			case tc.kind == Altered && tc.name == "altered" && i == last:
-				tc.kind = BadSigning // the last checkpoint's outcome is not signed by it, but it is the last line: nothing can tell
+				// the last checkpoint's outcome is not signed by it, but it is the last line: nothing can tell
+				tc.kind = BadSigning
 				continue
 			case tc.kind == BadSigning && i == last:
 				continue
@@ -115,7 +126,8 @@ func TestTamperingWithTheEnds(t *testing.T) {
 		t.Errorf("a part of a log: %v", rep.Faults)
 	}
 	// Truncated at the end: the records after the last checkpoint are reported as unsigned.
-	cut := slices.IndexFunc(good[15:], func(l []byte) bool { return bytes.Contains(l, []byte("audit.checkpoint")) }) + 15
+	cut := slices.IndexFunc(good[15:], func(l []byte) bool { return bytes.Contains(l, []byte("audit.checkpoint")) }) +
+		15
 	if rep := verify(t, good[:cut], c); len(rep.Faults) != 0 || rep.Unsigned == 0 {
 		t.Errorf("cut before a checkpoint: %+v", rep)
 	}
@@ -131,14 +143,18 @@ func TestOthersLines(t *testing.T) {
 	good, s := signedLog(t)
 	other, o := signedLog(t)
 	mixed := append(slices.Clone(good), other...)
-	if rep := verify(t, mixed, VerifyConfig{Roots: s.roots}); len(rep.Faults) == 0 || rep.Faults[0].Kind != Restarted || rep.Faults[0].Line != len(good)+1 {
+	if rep := verify(t, mixed, VerifyConfig{Roots: s.roots}); len(rep.Faults) == 0 || rep.Faults[0].Kind != Restarted ||
+		rep.Faults[0].Line != len(good)+1 {
 		t.Errorf("a log that begins anew: %v", rep.Faults)
 	}
 	// Signed by a stranger.
-	if rep := verify(t, good, VerifyConfig{Roots: o.roots}); rep.Checkpoints != 0 || len(rep.Faults) == 0 || rep.Faults[0].Kind != BadSigning {
+	if rep := verify(t, good, VerifyConfig{Roots: o.roots}); rep.Checkpoints != 0 || len(rep.Faults) == 0 ||
+		rep.Faults[0].Kind != BadSigning {
 		t.Errorf("another bundle: %v", rep.Faults)
 	}
-	if rep := verify(t, good, VerifyConfig{Roots: s.roots, TrustDomain: spiffeid.RequireTrustDomainFromString("other.org")}); rep.Checkpoints != 0 {
+	if rep := verify(t, good, VerifyConfig{
+		Roots: s.roots, TrustDomain: spiffeid.RequireTrustDomainFromString("other.org"),
+	}); rep.Checkpoints != 0 {
 		t.Errorf("another trust domain: %+v", rep)
 	}
 	// Another member's SVID signs a log that says that it is m1's.
@@ -147,13 +163,15 @@ func TestOthersLines(t *testing.T) {
 	l := start(t, dir, func(c *Config) { c.Sign = imposter.sign })
 	record(t, l.Log, 3)
 	l.stop()
-	if rep := verify(t, lines(t, dir), VerifyConfig{Roots: imposter.roots}); len(rep.Faults) != 1 || !strings.Contains(rep.Faults[0].Detail, "m2") {
+	if rep := verify(t, lines(t, dir), VerifyConfig{Roots: imposter.roots}); len(rep.Faults) != 1 ||
+		!strings.Contains(rep.Faults[0].Detail, "m2") {
 		t.Errorf("another member's signature: %v", rep.Faults)
 	}
 	// One line of another member.
 	foreign := slices.Clone(good)
 	foreign[4] = bytes.Replace(foreign[4], []byte(`"member":"m1"`), []byte(`"member":"m2"`), 1)
-	if rep := verify(t, foreign, VerifyConfig{Roots: s.roots}); !slices.ContainsFunc(rep.Faults, func(f Fault) bool { return f.Kind == Foreign && f.Seq == 5 }) {
+	if rep := verify(t, foreign, VerifyConfig{Roots: s.roots}); !slices.ContainsFunc(rep.Faults,
+		func(f Fault) bool { return f.Kind == Foreign && f.Seq == 5 }) {
 		t.Errorf("another member's line: %v", rep.Faults)
 	}
 }
@@ -166,7 +184,8 @@ func TestCollected(t *testing.T) {
 	if rep := verify(t, twice, VerifyConfig{Roots: s.roots, Collected: true}); len(rep.Faults) != 0 {
 		t.Errorf("%v", rep.Faults)
 	}
-	if rep := verify(t, slices.Delete(slices.Clone(good), 7, 8), VerifyConfig{Roots: s.roots, Collected: true}); len(rep.Faults) == 0 {
+	if rep := verify(t, slices.Delete(slices.Clone(good), 7, 8),
+		VerifyConfig{Roots: s.roots, Collected: true}); len(rep.Faults) == 0 {
 		t.Error("a dropped record")
 	}
 }
@@ -196,7 +215,8 @@ func TestVerifyDirTornInTheMiddle(t *testing.T) {
 		t.Fatal(err)
 	}
 	rep, err := VerifyDir(dir, VerifyConfig{})
-	if err != nil || len(rep.Faults) != 1 || rep.Faults[0].File != fileName(files[0]) || rep.Faults[0].Seq != files[1]-1 {
+	if err != nil || len(rep.Faults) != 1 || rep.Faults[0].File != fileName(files[0]) ||
+		rep.Faults[0].Seq != files[1]-1 {
 		t.Fatalf("%+v %v", rep.Faults, err)
 	}
 	if _, err := VerifyDir(filepath.Join(dir, "absent"), VerifyConfig{}); err == nil {
@@ -227,7 +247,9 @@ func TestCollectorsGap(t *testing.T) {
 			}
 		}
 		rep := v.Done()
-		if lacks == 0 && len(rep.Faults) > 0 || lacks > 0 && (len(rep.Faults) != 1 || rep.Faults[0].Kind != Dropped || rep.Faults[0].Seq != lacks) || rep.Removed < 5 {
+		if lacks == 0 && len(rep.Faults) > 0 ||
+			lacks > 0 && (len(rep.Faults) != 1 || rep.Faults[0].Kind != Dropped || rep.Faults[0].Seq != lacks) ||
+			rep.Removed < 5 {
 			t.Errorf("without record %d: %v; retention took those up to %d", lacks, rep.Faults, rep.Removed)
 		}
 	}

@@ -53,7 +53,9 @@ func (l *Log) opened() Event {
 	e := Event{Action: LogOpened, Outcome: OK, Who: Who{Kind: "self"}}
 	if f := l.found; f.cut > 0 {
 		e.Reason = "the last run ended in the middle of a record, which was cut"
-		e.Details = Details{{"cut_bytes", strconv.FormatInt(f.cut, 10)}, {"cut_sha256", f.cutHash}, {"cut_file", f.cutFile}}
+		e.Details = Details{
+			{"cut_bytes", strconv.FormatInt(f.cut, 10)}, {"cut_sha256", f.cutHash}, {"cut_file", f.cutFile},
+		}
 	}
 	if d := l.found.damage; d != "" {
 		e.Outcome = Failed
@@ -110,8 +112,10 @@ func (l *Log) drain() {
 			for _, s := range withdrawn {
 				c.add(l, &Event{
 					Action: LogWithdrawn, Outcome: Failed, Who: Who{Kind: "self"},
-					Reason:  "whoever asked for these records had given up waiting: what they announce was not done",
-					Details: Details{{"first", strconv.FormatUint(s.first, 10)}, {"last", strconv.FormatUint(s.last, 10)}},
+					Reason: "whoever asked for these records had given up waiting: what they announce was not done",
+					Details: Details{
+						{"first", strconv.FormatUint(s.first, 10)}, {"last", strconv.FormatUint(s.last, 10)},
+					},
 				}, nil)
 			}
 			calls = append([]*call{c}, calls...)
@@ -134,8 +138,8 @@ func (l *Log) drain() {
 	}
 }
 
-// takeGroup removes a group from the queue. While the log is broken, it returns only the records that may be written on a
-// full disk.
+// takeGroup removes a group from the queue. While the log is broken, it returns only the records that may be written on
+// a full disk.
 func (l *Log) takeGroup() ([]*call, []span) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -189,7 +193,8 @@ func (l *Log) commit(calls []*call) bool {
 	return true
 }
 
-// writeGroup writes a group. A checkpoint that is due is put in front of it, so that the checkpoint needs no separate sync.
+// writeGroup writes a group. A checkpoint that is due is put in front of it, so that the checkpoint needs no separate
+// sync.
 func (l *Log) writeGroup(calls []*call) error {
 	size := 0
 	if l.unsigned >= l.cfg.CheckpointRecords {
@@ -354,7 +359,9 @@ func (l *Log) tryRepair() {
 			// The reserve, if there is one, has room for this record and for refusals.
 			l.files.spendReserve(l.head.seq + 1)
 			l.fullRecorded = l.writeRecords([]*call{l.ownCall(Event{
-				Action: LogFull, Outcome: Failed, Who: Who{Kind: "self"}, Reason: "the disk is full: decisions are refused until there is room; refusals are recorded while the reserve lasts",
+				Action: LogFull, Outcome: Failed, Who: Who{Kind: "self"},
+				Reason: "the disk is full: decisions are refused until there is room; " +
+					"refusals are recorded while the reserve lasts",
 				Details: Details{{"reserve_bytes", strconv.FormatInt(l.cfg.Reserve, 10)}},
 			})}) == nil
 		}
@@ -364,7 +371,10 @@ func (l *Log) tryRepair() {
 	}
 	e := l.opened() // if nothing of this run could be recorded so far
 	if l.begun {
-		e = Event{Action: LogRecovered, Outcome: OK, Who: Who{Kind: "self"}, Reason: problem.Error(), Details: Details{{"sink", "file"}}}
+		e = Event{
+			Action: LogRecovered, Outcome: OK, Who: Who{Kind: "self"}, Reason: problem.Error(),
+			Details: Details{{"sink", "file"}},
+		}
 	}
 	c := l.ownCall(e)
 	if err := l.writeRecords([]*call{c}); err != nil {
@@ -444,7 +454,8 @@ func (l *Log) newCheckpoint() *call {
 	}
 	l.unsignable = false
 	c := &call{own: true}
-	c.add(l, &Event{Action: LogCheckpoint, Outcome: OK, Who: Who{Kind: "self"}}, &Checkpoint{Signature: sig, Chain: chain})
+	c.add(l, &Event{Action: LogCheckpoint, Outcome: OK, Who: Who{Kind: "self"}},
+		&Checkpoint{Signature: sig, Chain: chain})
 	return c
 }
 
@@ -453,7 +464,8 @@ func (l *Log) maintain() {
 	l.tryRepair()
 	l.summarise(false)
 	now := time.Now()
-	if due := l.unsigned >= l.cfg.CheckpointRecords || l.unsigned > 0 && now.Sub(l.checked) >= l.cfg.CheckpointEvery; due && !l.stuck() {
+	if due := l.unsigned >= l.cfg.CheckpointRecords ||
+		l.unsigned > 0 && now.Sub(l.checked) >= l.cfg.CheckpointEvery; due && !l.stuck() {
 		l.checkpoint()
 	}
 	if every := l.retentionInterval(); now.Sub(l.swept) >= every && !l.stuck() {
@@ -472,8 +484,8 @@ func (l *Log) retentionInterval() time.Duration {
 	return time.Hour
 }
 
-// sizeLimit returns the size limit of the files, given their current total: the configured limit, reduced to leave room for
-// the reserve and for new records. 0 means no limit.
+// sizeLimit returns the size limit of the files, given their current total: the configured limit, reduced to leave room
+// for the reserve and for new records. 0 means no limit.
 func (l *Log) sizeLimit(total int64) int64 {
 	size, free, err := l.cfg.space(l.cfg.Dir)
 	if err != nil || size == 0 {

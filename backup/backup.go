@@ -103,7 +103,8 @@ func (e *DamageError) Unwrap() error { return identity.ErrInvalid }
 // Save writes a backup to w. state writes the snapshot, which must have exactly stateBytes bytes: it is counted before,
 // because the header says how long the file is. Save sets the header's Format, Size and Key. It does not retain the
 // keyring.
-func Save(ctx context.Context, w io.Writer, kek seal.KEK, h Header, keyring *seal.Keyring, stateBytes int64, state func(io.Writer) error) error {
+func Save(ctx context.Context, w io.Writer, kek seal.KEK, h Header, keyring *seal.Keyring, stateBytes int64,
+	state func(io.Writer) error) error {
 	plain := keyring.Plain()
 	defer clear(plain)
 	h.Format, h.Key = Format, kek.URI()
@@ -146,7 +147,9 @@ func Open(ctx context.Context, r io.Reader, kek seal.KEK, td spiffeid.TrustDomai
 		return nil, err
 	}
 	if !td.IsZero() && p.header.TrustDomain != td.Name() {
-		return nil, fmt.Errorf("%w: the backup is of trust domain %q, not %q: take one of this trust domain, or correct trust_domain", identity.ErrPrecondition, p.header.TrustDomain, td.Name())
+		return nil, fmt.Errorf(
+			"%w: the backup is of trust domain %q, not %q: take one of this trust domain, or correct trust_domain",
+			identity.ErrPrecondition, p.header.TrustDomain, td.Name())
 	}
 	body, err := p.open(ctx, in, kek)
 	if err != nil {
@@ -171,7 +174,8 @@ func readKeyring(body *reader) ([]byte, error) {
 	}
 	length := binary.BigEndian.Uint32(n[:])
 	if length > maxKeyring {
-		return nil, fmt.Errorf("%w: the backup's keyring has %d bytes, more than %d: a newer release made it", identity.ErrInvalid, length, maxKeyring)
+		return nil, fmt.Errorf("%w: the backup's keyring has %d bytes, more than %d: a newer release made it",
+			identity.ErrInvalid, length, maxKeyring)
 	}
 	plain := make([]byte, length)
 	if _, err := io.ReadFull(body, plain); err != nil {

@@ -41,7 +41,10 @@ func keyring(t testing.TB) *seal.Keyring {
 }
 
 func header() Header {
-	return Header{TrustDomain: "example.org", Member: "ca-1", Version: "1.2.3", Level: 2, CreatedAt: time.Unix(1_800_000_000, 0).UTC(), Revision: 77, Confirmed: true}
+	return Header{
+		TrustDomain: "example.org", Member: "ca-1", Version: "1.2.3", Level: 2,
+		CreatedAt: time.Unix(1_800_000_000, 0).UTC(), Revision: 77, Confirmed: true,
+	}
 }
 
 // payload is n bytes that do not repeat.
@@ -56,7 +59,8 @@ func payload(n int) []byte {
 func save(t testing.TB, k seal.KEK, ring *seal.Keyring, state []byte) []byte {
 	t.Helper()
 	var b bytes.Buffer
-	if err := Save(context.Background(), &b, k, header(), ring, int64(len(state)), func(w io.Writer) error { _, err := w.Write(state); return err }); err != nil {
+	if err := Save(context.Background(), &b, k, header(), ring, int64(len(state)),
+		func(w io.Writer) error { _, err := w.Write(state); return err }); err != nil {
 		t.Fatal(err)
 	}
 	return b.Bytes()
@@ -76,10 +80,15 @@ func TestSaveOpen(t *testing.T) {
 	k, ring := kek(t), keyring(t)
 	plain := ring.Plain()
 	first := chunkBytes - 4 - len(plain) // what fits beside the keyring
-	for _, n := range []int{0, 1, first - 1, first, first + 1, first + chunkBytes, first + chunkBytes + 1, 5 * chunkBytes} {
+	for _, n := range []int{
+		0, 1, first - 1, first, first + 1, first + chunkBytes, first + chunkBytes + 1, 5 * chunkBytes,
+	} {
 		state := payload(n)
 		file := save(t, k, ring, state)
-		for name, r := range map[string]io.Reader{"whole": bytes.NewReader(file), "byte by byte": iotest.OneByteReader(bytes.NewReader(file)), "with the error": iotest.DataErrReader(bytes.NewReader(file))} {
+		for name, r := range map[string]io.Reader{
+			"whole": bytes.NewReader(file), "byte by byte": iotest.OneByteReader(bytes.NewReader(file)),
+			"with the error": iotest.DataErrReader(bytes.NewReader(file)),
+		} {
 			b, got, err := read(k, r)
 			if err != nil || !bytes.Equal(got, state) || !bytes.Equal(b.Keyring.Plain(), plain) {
 				t.Fatalf("%d bytes, %s: %v, %d bytes", n, name, err, len(got))
@@ -92,7 +101,8 @@ func TestSaveOpen(t *testing.T) {
 		}
 		h, chunks, err := ReadHeader(bytes.NewReader(file))
 		if err != nil || h.FileSize(chunks) != int64(len(file)) || h.TrustDomain != "example.org" {
-			t.Errorf("%d bytes: without a key: %+v, %v; the file has %d bytes, not %d", n, h, err, len(file), h.FileSize(chunks))
+			t.Errorf("%d bytes: without a key: %+v, %v; the file has %d bytes, not %d",
+				n, h, err, len(file), h.FileSize(chunks))
 		}
 		if bytes.Contains(file, plain[9:]) || n > 64 && bytes.Contains(file, state[:32]) {
 			t.Error("the plaintext is in the file")
@@ -113,7 +123,8 @@ func damaged(t *testing.T, err error) *DamageError {
 	return d
 }
 
-// TestEveryFlipIsFound changes each byte of a backup in turn: none goes unseen, and the error names a range that has it.
+// TestEveryFlipIsFound changes each byte of a backup in turn: none goes unseen, and the error names a range that has
+// it.
 func TestEveryFlipIsFound(t *testing.T) {
 	k := kek(t)
 	file := save(t, k, keyring(t), payload(2*chunkBytes-1000))
@@ -187,16 +198,18 @@ func TestSplicing(t *testing.T) {
 	}
 	build := func(parts ...[]byte) []byte { return append(bytes.Clone(file[:at]), bytes.Join(parts, nil)...) }
 	for name, bad := range map[string][]byte{
-		"two exchanged":             build(chunk(file, 1), chunk(file, 0), chunk(file, 2), chunk(file, 3), chunk(file, 4)),
-		"one doubled":               build(chunk(file, 0), chunk(file, 1), chunk(file, 1), chunk(file, 3), chunk(file, 4)),
-		"one dropped":               build(chunk(file, 0), chunk(file, 2), chunk(file, 3), chunk(file, 4)),
-		"one from another":          build(chunk(file, 0), chunk(other, 1), chunk(file, 2), chunk(file, 3), chunk(file, 4)),
-		"the last from another":     build(chunk(file, 0), chunk(file, 1), chunk(file, 2), chunk(file, 3), chunk(other, 4)),
-		"all from another":          append(bytes.Clone(file[:at]), other[at:]...),
-		"the key from another":      append(bytes.Clone(other[:at]), file[at:]...),
-		"the last one missing":      build(chunk(file, 0), chunk(file, 1), chunk(file, 2), chunk(file, 3)),
-		"a last one in the middle":  build(chunk(file, 0), chunk(file, 4), chunk(file, 2), chunk(file, 3), chunk(file, 4)),
-		"the last one twice":        build(chunk(file, 0), chunk(file, 1), chunk(file, 2), chunk(file, 3), chunk(file, 4), chunk(file, 4)),
+		"two exchanged":         build(chunk(file, 1), chunk(file, 0), chunk(file, 2), chunk(file, 3), chunk(file, 4)),
+		"one doubled":           build(chunk(file, 0), chunk(file, 1), chunk(file, 1), chunk(file, 3), chunk(file, 4)),
+		"one dropped":           build(chunk(file, 0), chunk(file, 2), chunk(file, 3), chunk(file, 4)),
+		"one from another":      build(chunk(file, 0), chunk(other, 1), chunk(file, 2), chunk(file, 3), chunk(file, 4)),
+		"the last from another": build(chunk(file, 0), chunk(file, 1), chunk(file, 2), chunk(file, 3), chunk(other, 4)),
+		"all from another":      append(bytes.Clone(file[:at]), other[at:]...),
+		"the key from another":  append(bytes.Clone(other[:at]), file[at:]...),
+		"the last one missing":  build(chunk(file, 0), chunk(file, 1), chunk(file, 2), chunk(file, 3)),
+		"a last one in the middle": build(chunk(file, 0), chunk(file, 4), chunk(file, 2),
+			chunk(file, 3), chunk(file, 4)),
+		"the last one twice": build(chunk(file, 0), chunk(file, 1), chunk(file, 2), chunk(file, 3),
+			chunk(file, 4), chunk(file, 4)),
 		"nothing after the header":  build(),
 		"only the last one is left": build(chunk(file, 4)),
 	} {
@@ -231,9 +244,11 @@ func TestForgedHeader(t *testing.T) {
 	}
 	for name, edit := range map[string]func(string) string{
 		"another trust domain": func(s string) string { return strings.Replace(s, "example.org", "example.com", 1) },
-		"another date":         func(s string) string { return strings.Replace(s, `"created_at":"2027`, `"created_at":"2028`, 1) },
-		"another revision":     func(s string) string { return strings.Replace(s, `"revision":77`, `"revision":78`, 1) },
-		"another space":        func(s string) string { return strings.Replace(s, `"revision":77`, `"revision": 77`, 1) },
+		"another date": func(s string) string {
+			return strings.Replace(s, `"created_at":"2027`, `"created_at":"2028`, 1)
+		},
+		"another revision": func(s string) string { return strings.Replace(s, `"revision":77`, `"revision":78`, 1) },
+		"another space":    func(s string) string { return strings.Replace(s, `"revision":77`, `"revision": 77`, 1) },
 	} {
 		bad := forge(edit)
 		if bytes.Equal(bad, file) {
@@ -259,7 +274,8 @@ func TestForgedHeader(t *testing.T) {
 		damaged(t, err)
 	}
 	newer := forge(func(s string) string { return strings.Replace(s, `"format":1`, `"format":2,"more":true`, 1) })
-	if _, _, err := ReadHeader(bytes.NewReader(newer)); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "format 2") {
+	if _, _, err := ReadHeader(bytes.NewReader(newer)); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), "format 2") {
 		t.Errorf("a newer format: %v", err)
 	}
 	_ = at
@@ -269,25 +285,32 @@ func TestOpenRefuses(t *testing.T) {
 	k := kek(t)
 	file := save(t, k, keyring(t), payload(100))
 	ctx := context.Background()
-	if _, err := Open(ctx, bytes.NewReader(file), k, spiffeid.RequireTrustDomainFromString("other.org")); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), `"example.org", not "other.org"`) {
+	if _, err := Open(ctx, bytes.NewReader(file), k,
+		spiffeid.RequireTrustDomainFromString("other.org")); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), `"example.org", not "other.org"`) {
 		t.Errorf("another trust domain: %v", err)
 	}
 	other := kek(t)
-	if _, err := Open(ctx, bytes.NewReader(file), other, spiffeid.TrustDomain{}); !errors.Is(err, seal.ErrOpen) || !strings.Contains(err.Error(), k.URI()) || !strings.Contains(err.Error(), other.URI()) {
+	if _, err := Open(ctx, bytes.NewReader(file), other, spiffeid.TrustDomain{}); !errors.Is(err, seal.ErrOpen) ||
+		!strings.Contains(err.Error(), k.URI()) || !strings.Contains(err.Error(), other.URI()) {
 		t.Errorf("another key: %v; want both keys named", err)
 	}
 	down := errors.New("the PIN is missing")
-	if _, err := Open(ctx, bytes.NewReader(file), failingKEK{k, down}, spiffeid.TrustDomain{}); !errors.Is(err, down) || errors.Is(err, seal.ErrOpen) || strings.Contains(err.Error(), "does not open it") {
+	if _, err := Open(ctx, bytes.NewReader(file), failingKEK{k, down}, spiffeid.TrustDomain{}); !errors.Is(err, down) ||
+		errors.Is(err, seal.ErrOpen) || strings.Contains(err.Error(), "does not open it") {
 		t.Errorf("a key that cannot be used: %v", err)
 	}
-	for name, b := range map[string][]byte{"empty": nil, "text": []byte("hello\n"), "a long text": bytes.Repeat([]byte("hello\n"), 10000)} {
+	for name, b := range map[string][]byte{
+		"empty": nil, "text": []byte("hello\n"), "a long text": bytes.Repeat([]byte("hello\n"), 10000),
+	} {
 		_, err := Open(ctx, bytes.NewReader(b), k, spiffeid.TrustDomain{})
 		if d := damaged(t, err); d.From != 0 {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	broken := io.MultiReader(bytes.NewReader(file[:len(file)-10]), iotest.ErrReader(errors.New("the disk fails")))
-	if _, _, err := read(k, broken); err == nil || !strings.Contains(err.Error(), "the disk fails") || errors.As(err, new(*DamageError)) {
+	if _, _, err := read(k, broken); err == nil || !strings.Contains(err.Error(), "the disk fails") ||
+		errors.As(err, new(*DamageError)) {
 		t.Errorf("a failing disk: %v", err)
 	}
 }
@@ -319,7 +342,11 @@ func TestSaveFails(t *testing.T) {
 			t.Errorf("write %d fails: %v", n, err)
 		}
 	}
-	for name, h := range map[string]Header{"no member": {TrustDomain: "example.org", CreatedAt: time.Now()}, "no trust domain": {Member: "ca-1", CreatedAt: time.Now()}, "no time": {TrustDomain: "example.org", Member: "ca-1"}} {
+	for name, h := range map[string]Header{
+		"no member":       {TrustDomain: "example.org", CreatedAt: time.Now()},
+		"no trust domain": {Member: "ca-1", CreatedAt: time.Now()},
+		"no time":         {TrustDomain: "example.org", Member: "ca-1"},
+	} {
 		if err := Save(ctx, io.Discard, k, h, ring, 1, writeN(1)); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -445,7 +472,9 @@ func TestHeaderIsReadable(t *testing.T) {
 	if err := json.Unmarshal(file[len(magic)+4:][:n], &h); err != nil {
 		t.Fatal(err)
 	}
-	for _, field := range []string{"format", "trust_domain", "member", "version", "level", "created_at", "revision", "confirmed", "size", "key"} {
+	for _, field := range []string{
+		"format", "trust_domain", "member", "version", "level", "created_at", "revision", "confirmed", "size", "key",
+	} {
 		if _, ok := h[field]; !ok {
 			t.Errorf("%s is not in %v", field, h)
 		}

@@ -20,7 +20,8 @@ type File struct {
 }
 
 // Create makes a file (mode 0600) that Commit gives its name. Until then it is ".NAME.*.tmp" in the same folder, as a
-// crash would leave it. Unless replace is set, a file of that name is refused, now and at Commit, with identity.ErrExists.
+// crash would leave it. Unless replace is set, a file of that name is refused, now and at Commit, with
+// identity.ErrExists.
 func Create(path string, replace bool) (*File, error) {
 	if _, err := os.Lstat(path); !replace && !errors.Is(err, fs.ErrNotExist) {
 		if err != nil {

@@ -59,11 +59,13 @@ func newWriter(ctx context.Context, w io.Writer, kek seal.KEK, h Header) (*write
 	defer clear(key)
 	rand.Read(key)
 	wrapped, err := seal.WrapChecked(ctx, kek, key, wrapAD(&h, raw))
-	if err != nil && !errors.Is(err, seal.ErrDenied) { // a member that writes backups need not have permission to decrypt them
+	// a member that writes backups need not have permission to decrypt them
+	if err != nil && !errors.Is(err, seal.ErrDenied) {
 		return nil, fmt.Errorf("wrapping the file key under %s: %w", kek.URI(), err)
 	}
 	if len(raw) > maxHeader || len(wrapped) > maxWrapped {
-		return nil, fmt.Errorf("%w: a header of %d and a wrapped key of %d bytes: want at the most %d each", identity.ErrInvalid, len(raw), len(wrapped), maxHeader)
+		return nil, fmt.Errorf("%w: a header of %d and a wrapped key of %d bytes: want at the most %d each",
+			identity.ErrInvalid, len(raw), len(wrapped), maxHeader)
 	}
 	out := append([]byte(magic), binary.BigEndian.AppendUint32(nil, uint32(len(raw)))...)
 	out = append(out, raw...)
@@ -86,7 +88,10 @@ func readPreamble(in *countingReader) (*preamble, error) {
 	p := &preamble{}
 	all, err := readMore(in, nil, len(magic))
 	if i := firstDifference(all, []byte(magic)); i < len(all) {
-		return nil, &DamageError{From: int64(i), To: int64(i) + 1, Reason: fmt.Sprintf("a backup begins with %q, and this file does not", magic)}
+		return nil, &DamageError{
+			From: int64(i), To: int64(i) + 1,
+			Reason: fmt.Sprintf("a backup begins with %q, and this file does not", magic),
+		}
 	}
 	if err != nil {
 		return nil, err
@@ -96,7 +101,9 @@ func readPreamble(in *countingReader) (*preamble, error) {
 	}
 	n := binary.BigEndian.Uint32(all[len(magic):])
 	if n > maxHeader {
-		return nil, &DamageError{From: int64(len(magic)), To: in.n, Reason: fmt.Sprintf("a header of %d bytes, more than %d", n, maxHeader)}
+		return nil, &DamageError{
+			From: int64(len(magic)), To: in.n, Reason: fmt.Sprintf("a header of %d bytes, more than %d", n, maxHeader),
+		}
 	}
 	if all, err = readMore(in, all, int(n)); err != nil {
 		return nil, err
@@ -127,7 +134,8 @@ func (p *preamble) parse() error {
 		return &DamageError{From: from, To: from + int64(len(p.raw)), Reason: "the header is not JSON: " + err.Error()}
 	}
 	if any.Format > Format {
-		return fmt.Errorf("%w: the backup has format %d, and this release reads up to %d: use the release that made it, or a newer one", identity.ErrPrecondition, any.Format, Format)
+		return fmt.Errorf("%w: the backup has format %d, and this release reads up to %d: "+
+			"use the release that made it, or a newer one", identity.ErrPrecondition, any.Format, Format)
 	}
 	d := json.NewDecoder(bytes.NewReader(p.raw))
 	d.DisallowUnknownFields()
@@ -157,7 +165,9 @@ func (p *preamble) readWrapped(in *countingReader, all []byte) error {
 	}
 	n := int(binary.BigEndian.Uint16(all[from:]))
 	if n > maxWrapped {
-		return &DamageError{From: int64(from), To: in.n, Reason: fmt.Sprintf("a wrapped key of %d bytes, more than %d", n, maxWrapped)}
+		return &DamageError{
+			From: int64(from), To: in.n, Reason: fmt.Sprintf("a wrapped key of %d bytes, more than %d", n, maxWrapped),
+		}
 	}
 	if all, err = readMore(in, all, n); err != nil {
 		return err
@@ -181,11 +191,13 @@ func (p *preamble) open(ctx context.Context, in *countingReader, kek seal.KEK) (
 		return nil, fmt.Errorf("opening the backup with %s: %w", kek.URI(), err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: opening the backup: it was sealed under %s, and %s does not open it: name that key (--key), or one that is its copy: %w", identity.ErrPrecondition, p.header.Key, kek.URI(), err)
+		return nil, fmt.Errorf("%w: opening the backup: it was sealed under %s, and %s does not open it: name that "+
+			"key (--key), or one that is its copy: %w", identity.ErrPrecondition, p.header.Key, kek.URI(), err)
 	}
 	defer clear(key)
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("%w: the backup's file key has %d bytes, not %d", identity.ErrInvalid, len(key), keyBytes)
+		return nil, fmt.Errorf("%w: the backup's file key has %d bytes, not %d",
+			identity.ErrInvalid, len(key), keyBytes)
 	}
 	aead, err := newAEAD(key)
 	if err != nil {
@@ -194,8 +206,8 @@ func (p *preamble) open(ctx context.Context, in *countingReader, kek seal.KEK) (
 	return newReader(in, aead, p.hash[:], p.header.FileSize(p.end)), nil
 }
 
-// readMore reads n more bytes and appends them to all. If the file is shorter, it appends the available bytes and returns
-// an error.
+// readMore reads n more bytes and appends them to all. If the file is shorter, it appends the available bytes and
+// returns an error.
 func readMore(in *countingReader, all []byte, n int) ([]byte, error) {
 	at := len(all)
 	all = append(all, make([]byte, n)...)

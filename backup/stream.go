@@ -129,7 +129,10 @@ func (r *reader) next() error {
 	got, err := io.ReadFull(r.in, r.buf[:n])
 	switch {
 	case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
-		return &DamageError{From: from + int64(got), To: from + int64(got), Reason: fmt.Sprintf("the file ends here, and lacks the %d bytes that follow", r.size-from-int64(got))}
+		return &DamageError{
+			From: from + int64(got), To: from + int64(got),
+			Reason: fmt.Sprintf("the file ends here, and lacks the %d bytes that follow", r.size-from-int64(got)),
+		}
 	case err != nil:
 		return fmt.Errorf("reading the backup at byte %d: %w", r.in.n, err)
 	}

@@ -42,23 +42,27 @@ func checkTrustDomain(td spiffeid.TrustDomain) error {
 	case td.IsZero():
 		return fmt.Errorf("%w: no trust domain", identity.ErrInvalid)
 	case net.ParseIP(name) != nil:
-		return fmt.Errorf("%w: trust domain %q is an IP address, which certificates cannot be constrained to: use a name such as example.org", identity.ErrInvalid, name)
+		return fmt.Errorf("%w: trust domain %q is an IP address, which certificates cannot be constrained to: "+
+			"use a name such as example.org", identity.ErrInvalid, name)
 	case strings.HasPrefix(name, "."), strings.HasSuffix(name, "."), strings.Contains(name, ".."):
-		return fmt.Errorf("%w: trust domain %q has an empty label, which certificates cannot be constrained to: use a name such as example.org", identity.ErrInvalid, name)
+		return fmt.Errorf("%w: trust domain %q has an empty label, which certificates cannot be constrained to: "+
+			"use a name such as example.org", identity.ErrInvalid, name)
 	}
 	return nil
 }
 
 // NewX509Authority makes a root of the trust domain: P-256, self-signed, valid from shortly before now until now+ttl.
 // The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8.
-func NewX509Authority(td spiffeid.TrustDomain, ttl time.Duration, now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
+func NewX509Authority(td spiffeid.TrustDomain, ttl time.Duration,
+	now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	return newX509Authority(td, kmsapi.ECDSAWithSHA256, ttl, now)
 }
 
 // NewX509AuthorityAt makes a root of the trust domain, as NewX509Authority does, with a key that stays where it is: in
 // the KMS or HSM at uri, which every member must be able to use. It must be P-256 or P-384. The record is active.
 // Errors wrap identity.ErrInvalid where the key or the URI is at fault, and otherwise the signer's error.
-func NewX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri string, ttl time.Duration, now time.Time) (identity.Authority, error) {
+func NewX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri string, ttl time.Duration,
+	now time.Time) (identity.Authority, error) {
 	a, err := newX509AuthorityAt(td, signer, uri, ttl, now)
 	if err != nil {
 		return identity.Authority{}, fmt.Errorf("making an x509 authority with the key at %s: %w", uri, err)
@@ -66,7 +70,8 @@ func NewX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri strin
 	return a, nil
 }
 
-func newX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri string, ttl time.Duration, now time.Time) (a identity.Authority, err error) {
+func newX509AuthorityAt(td spiffeid.TrustDomain, signer crypto.Signer, uri string, ttl time.Duration,
+	now time.Time) (a identity.Authority, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
 		return a, err
 	}
@@ -127,7 +132,8 @@ func rootTemplate(td spiffeid.TrustDomain, ttl time.Duration, now time.Time) *x5
 	return caTemplate(td, td.Name(), now.Add(-backdate), now.Add(ttl))
 }
 
-func newX509Authority(td spiffeid.TrustDomain, alg kmsapi.SignatureAlgorithm, ttl time.Duration, now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
+func newX509Authority(td spiffeid.TrustDomain, alg kmsapi.SignatureAlgorithm, ttl time.Duration,
+	now time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
 		return a, nil, fmt.Errorf("making an x509 authority: %w", err)
 	}
@@ -156,10 +162,12 @@ func NewJWTAuthority(alg string, ttl time.Duration, now time.Time) (a identity.A
 	case RS256:
 		req.SignatureAlgorithm, req.Bits = kmsapi.SHA256WithRSA, minRSABits
 	default:
-		return a, nil, fmt.Errorf("making a JWT authority: %w: algorithm %q: want %s or %s", identity.ErrInvalid, alg, ES256, RS256)
+		return a, nil, fmt.Errorf("making a JWT authority: %w: algorithm %q: want %s or %s",
+			identity.ErrInvalid, alg, ES256, RS256)
 	}
 	if ttl < identity.MinTTL {
-		return a, nil, fmt.Errorf("making a JWT authority: %w: TTL %v: at least %v", identity.ErrInvalid, ttl, identity.MinTTL)
+		return a, nil, fmt.Errorf("making a JWT authority: %w: TTL %v: at least %v",
+			identity.ErrInvalid, ttl, identity.MinTTL)
 	}
 	keys, err := softkms.New(context.Background(), kmsapi.Options{})
 	if err != nil {
@@ -178,7 +186,8 @@ func NewJWTAuthority(alg string, ttl time.Duration, now time.Time) (a identity.A
 }
 
 // newAuthority completes an active authority's record with its key. A jwt authority's ID comes from the key.
-func newAuthority(a identity.Authority, pub crypto.PublicKey, priv crypto.PrivateKey) (identity.Authority, []byte, error) {
+func newAuthority(a identity.Authority, pub crypto.PublicKey,
+	priv crypto.PrivateKey) (identity.Authority, []byte, error) {
 	var err error
 	a.State = identity.AuthorityActive
 	if a.PublicKey, err = x509.MarshalPKIXPublicKey(pub); err != nil {
@@ -204,7 +213,8 @@ func clearKey(key crypto.PrivateKey) {
 		clear(key.D.Bits())
 	case *rsa.PrivateKey:
 		clear(key.D.Bits())
-		for _, p := range append([]*big.Int{key.Precomputed.Dp, key.Precomputed.Dq, key.Precomputed.Qinv}, key.Primes...) {
+		for _, p := range append([]*big.Int{key.Precomputed.Dp, key.Precomputed.Dq, key.Precomputed.Qinv},
+			key.Primes...) {
 			if p != nil {
 				clear(p.Bits())
 			}
@@ -258,7 +268,8 @@ func createCA(req *casapi.CreateCertificateAuthorityRequest) (*casapi.CreateCert
 }
 
 // openSigner opens an authority's signer and checks that its public key matches the record.
-func openSigner(a *identity.Authority, pub crypto.PublicKey, open func(identity.Authority) (crypto.Signer, error)) (crypto.Signer, error) {
+func openSigner(a *identity.Authority, pub crypto.PublicKey,
+	open func(identity.Authority) (crypto.Signer, error)) (crypto.Signer, error) {
 	if open == nil {
 		return nil, fmt.Errorf("%w: nothing can open its key", identity.ErrInvalid)
 	}

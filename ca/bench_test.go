@@ -22,7 +22,9 @@ func BenchmarkIssueX509(b *testing.B) {
 		if err != nil {
 			b.Fatal(err)
 		}
-		if _, err := r.issue(identity.Issuance{ID: workload(), PublicKey: pub, DNSNames: []string{"web.prod.svc"}}); err != nil {
+		if _, err := r.issue(identity.Issuance{
+			ID: workload(), PublicKey: pub, DNSNames: []string{"web.prod.svc"},
+		}); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -84,7 +86,8 @@ func BenchmarkSoftCASCreateLeaf(b *testing.B) {
 	}
 	b.ReportAllocs()
 	for b.Loop() {
-		if _, err := cas.CreateCertificate(&casapi.CreateCertificateRequest{Template: l.template(pub), Lifetime: time.Hour}); err != nil {
+		if _, err := cas.CreateCertificate(
+			&casapi.CreateCertificateRequest{Template: l.template(pub), Lifetime: time.Hour}); err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -50,10 +50,11 @@ type Config struct {
 	TrustDomain spiffeid.TrustDomain
 	MemberName  string           // a path segment, see identity.MemberID
 	Now         func() time.Time // default time.Now
-	X509TTL     time.Duration    // of leaves that ask for none, and of the member's own; default identity.DefaultX509TTL
-	JWTTTL      time.Duration    // of tokens that ask for none; default identity.DefaultJWTTL
-	JWTIssuer   string           // iss of tokens, an https URL; empty: they have none
-	IssuerTTL   time.Duration    // at least twice X509TTL; default DefaultIssuerTTL
+	// of leaves that ask for none, and of the member's own; default identity.DefaultX509TTL
+	X509TTL   time.Duration
+	JWTTTL    time.Duration // of tokens that ask for none; default identity.DefaultJWTTL
+	JWTIssuer string        // iss of tokens, an https URL; empty: they have none
+	IssuerTTL time.Duration // at least twice X509TTL; default DefaultIssuerTTL
 	// MemberKey is this member's lasting key, used for its TLS certificate. By default each certificate gets a new key.
 	MemberKey *ecdsa.PrivateKey
 	// NameConstraint constrains the CA certificates that this member signs to the trust domain's URIs. See
@@ -109,10 +110,12 @@ func New(cfg Config) (*CA, error) {
 	setDefault(&cfg.IssuerTTL, max(DefaultIssuerTTL, 2*cfg.X509TTL))
 	errs := []error{checkTrustDomain(cfg.TrustDomain)}
 	if cfg.X509TTL < identity.MinTTL || cfg.X509TTL > identity.MaxX509TTL {
-		errs = append(errs, fmt.Errorf("%w: X.509 TTL %v: it must be from %v to %v", identity.ErrInvalid, cfg.X509TTL, identity.MinTTL, identity.MaxX509TTL))
+		errs = append(errs, fmt.Errorf("%w: X.509 TTL %v: it must be from %v to %v",
+			identity.ErrInvalid, cfg.X509TTL, identity.MinTTL, identity.MaxX509TTL))
 	}
 	if cfg.JWTTTL < identity.MinTTL || cfg.JWTTTL > identity.MaxJWTTL {
-		errs = append(errs, fmt.Errorf("%w: JWT TTL %v: it must be from %v to %v", identity.ErrInvalid, cfg.JWTTTL, identity.MinTTL, identity.MaxJWTTL))
+		errs = append(errs, fmt.Errorf("%w: JWT TTL %v: it must be from %v to %v",
+			identity.ErrInvalid, cfg.JWTTTL, identity.MinTTL, identity.MaxJWTTL))
 	}
 	if cfg.JWTIssuer != "" {
 		if err := identity.CheckIssuer(cfg.JWTIssuer); err != nil {
@@ -120,7 +123,9 @@ func New(cfg Config) (*CA, error) {
 		}
 	}
 	if cfg.IssuerTTL < 2*cfg.X509TTL {
-		errs = append(errs, fmt.Errorf("%w: issuer TTL %v: it must be at least twice the X.509 TTL of %v, or leaves would be cut short", identity.ErrInvalid, cfg.IssuerTTL, cfg.X509TTL))
+		errs = append(errs,
+			fmt.Errorf("%w: issuer TTL %v: it must be at least twice the X.509 TTL of %v, or leaves would be cut short",
+				identity.ErrInvalid, cfg.IssuerTTL, cfg.X509TTL))
 	}
 	if k := cfg.MemberKey; k != nil && k.Curve != elliptic.P256() {
 		errs = append(errs, fmt.Errorf("%w: the member's key is not P-256", identity.ErrInvalid))
@@ -150,7 +155,8 @@ func setDefault(d *time.Duration, v time.Duration) {
 //
 // The swap is atomic: a call of Issue signs under the old authority or the new one. An error names the signer that is
 // unavailable, as Ready does, and Run retries. An authority that is no longer active stops signing even after an error.
-func (c *CA) SetAuthorities(authorities []identity.Authority, open func(identity.Authority) (crypto.Signer, error)) error {
+func (c *CA) SetAuthorities(authorities []identity.Authority,
+	open func(identity.Authority) (crypto.Signer, error)) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.want = wanted{vouched: make(map[string]bool), open: open}
@@ -170,7 +176,8 @@ func (c *CA) SetAuthorities(authorities []identity.Authority, open func(identity
 			continue
 		}
 		if *slot != nil {
-			c.want.fault = errors.Join(c.want.fault, fmt.Errorf("%w: two active %s authorities, %s and %s", identity.ErrInvalid, a.Kind, (*slot).ID, a.ID))
+			c.want.fault = errors.Join(c.want.fault,
+				fmt.Errorf("%w: two active %s authorities, %s and %s", identity.ErrInvalid, a.Kind, (*slot).ID, a.ID))
 			continue
 		}
 		*slot = &a
@@ -392,7 +399,8 @@ func (s *state) x509(now time.Time) (*issuer, error) {
 	case s.issuer == nil:
 		return nil, s.unavailable(what, "it has no active x509 authority")
 	case now.Before(s.issuer.cert.NotBefore):
-		return nil, s.unavailable(what, "its issuer is not valid before "+s.issuer.cert.NotBefore.String()+": check the clock")
+		return nil, s.unavailable(what,
+			"its issuer is not valid before "+s.issuer.cert.NotBefore.String()+": check the clock")
 	case now.Add(identity.MinTTL).After(s.issuer.cert.NotAfter):
 		return nil, s.unavailable(what, "its issuer ended, or is about to, at "+s.issuer.cert.NotAfter.String())
 	}
@@ -405,7 +413,8 @@ func (s *state) jwtAt(now time.Time) (*jwtSigner, error) {
 	case s.jwt == nil:
 		return nil, s.unavailable(what, "it has no active jwt authority")
 	case now.Before(s.jwt.notBefore):
-		return nil, s.unavailable(what, "the jwt authority is not valid before "+s.jwt.notBefore.String()+": check the clock")
+		return nil, s.unavailable(what,
+			"the jwt authority is not valid before "+s.jwt.notBefore.String()+": check the clock")
 	case now.Add(identity.MinTTL).After(s.jwt.notAfter):
 		return nil, s.unavailable(what, "the jwt authority ended, or is about to, at "+s.jwt.notAfter.String())
 	}

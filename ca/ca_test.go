@@ -29,11 +29,19 @@ import (
 
 func TestNewRefuses(t *testing.T) {
 	for name, change := range map[string]func(*Config){
-		"no trust domain":                 func(c *Config) { c.TrustDomain = spiffeid.TrustDomain{} },
-		"trust domain is an IP address":   func(c *Config) { c.TrustDomain = spiffeid.RequireTrustDomainFromString("10.0.0.1") },
-		"trust domain of an empty label":  func(c *Config) { c.TrustDomain = spiffeid.RequireTrustDomainFromString("a..b") },
-		"trust domain ends in a dot":      func(c *Config) { c.TrustDomain = spiffeid.RequireTrustDomainFromString("example.org.") },
-		"trust domain starts with a dot":  func(c *Config) { c.TrustDomain = spiffeid.RequireTrustDomainFromString(".example.org") },
+		"no trust domain": func(c *Config) { c.TrustDomain = spiffeid.TrustDomain{} },
+		"trust domain is an IP address": func(c *Config) {
+			c.TrustDomain = spiffeid.RequireTrustDomainFromString("10.0.0.1")
+		},
+		"trust domain of an empty label": func(c *Config) {
+			c.TrustDomain = spiffeid.RequireTrustDomainFromString("a..b")
+		},
+		"trust domain ends in a dot": func(c *Config) {
+			c.TrustDomain = spiffeid.RequireTrustDomainFromString("example.org.")
+		},
+		"trust domain starts with a dot": func(c *Config) {
+			c.TrustDomain = spiffeid.RequireTrustDomainFromString(".example.org")
+		},
 		"no member name":                  func(c *Config) { c.MemberName = "" },
 		"member name of two segments":     func(c *Config) { c.MemberName = "a/b" },
 		"member name of dots":             func(c *Config) { c.MemberName = ".." },
@@ -58,7 +66,9 @@ func TestNewRefuses(t *testing.T) {
 
 // A trust domain name that is unusual but fine, up to the longest (SPIFFE-ID section 2.3), must work end to end.
 func TestUnusualTrustDomains(t *testing.T) {
-	for _, name := range []string{"a", "under_score.example", "-x-", "localhost", strings.Repeat("a.", 127) + "a", strings.Repeat("x", 255)} {
+	for _, name := range []string{
+		"a", "under_score.example", "-x-", "localhost", strings.Repeat("a.", 127) + "a", strings.Repeat("x", 255),
+	} {
 		td := spiffeid.RequireTrustDomainFromString(name)
 		c, err := New(Config{TrustDomain: td, MemberName: "m1"})
 		if err != nil {
@@ -79,23 +89,28 @@ func TestUnusualTrustDomains(t *testing.T) {
 
 func TestNewX509Authority(t *testing.T) {
 	now := newClock().now()
-	for name, alg := range map[string]kmsapi.SignatureAlgorithm{"P-256": kmsapi.ECDSAWithSHA256, "P-384": kmsapi.ECDSAWithSHA384} {
+	for name, alg := range map[string]kmsapi.SignatureAlgorithm{
+		"P-256": kmsapi.ECDSAWithSHA256, "P-384": kmsapi.ECDSAWithSHA384,
+	} {
 		a, pkcs8, err := newX509Authority(testTD(), alg, time.Hour, now)
 		if err != nil {
 			t.Fatal(err)
 		}
 		cert := parse(t, a.Cert)
-		if a.ID != hex.EncodeToString(cert.SubjectKeyId) || a.Kind != identity.AuthorityX509 || a.State != identity.AuthorityActive || len(a.SealedKey) != 0 {
+		if a.ID != hex.EncodeToString(cert.SubjectKeyId) || a.Kind != identity.AuthorityX509 ||
+			a.State != identity.AuthorityActive || len(a.SealedKey) != 0 {
 			t.Errorf("%s: record %+v", name, a)
 		}
-		if !a.NotAfter.Equal(now.Add(time.Hour).Truncate(time.Second)) || !a.NotBefore.Equal(now.Add(-10*time.Second).Truncate(time.Second)) {
+		if !a.NotAfter.Equal(now.Add(time.Hour).Truncate(time.Second)) ||
+			!a.NotBefore.Equal(now.Add(-10*time.Second).Truncate(time.Second)) {
 			t.Errorf("%s: from %v until %v", name, a.NotBefore, a.NotAfter)
 		}
 		key, err := x509.ParsePKCS8PrivateKey(pkcs8)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if !bytes.Equal(der(t, key.(crypto.Signer).Public()), a.PublicKey) || key.(*ecdsa.PrivateKey).Params().Name != name {
+		if !bytes.Equal(der(t, key.(crypto.Signer).Public()), a.PublicKey) ||
+			key.(*ecdsa.PrivateKey).Params().Name != name {
 			t.Errorf("%s: the key is not the record's", name)
 		}
 		// A member works under either.
@@ -105,7 +120,8 @@ func TestNewX509Authority(t *testing.T) {
 			t.Fatal(err)
 		}
 		svid, _ := r.mustIssue(t, r.request(t))
-		if _, _, err := x509svid.Verify(chain(t, svid.Chain), r.bundle(t, a), x509svid.WithTime(r.clock.now())); err != nil {
+		if _, _, err := x509svid.Verify(chain(t, svid.Chain), r.bundle(t, a),
+			x509svid.WithTime(r.clock.now())); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -211,7 +227,8 @@ func TestSetAuthoritiesRefuses(t *testing.T) {
 		f(&a)
 		return []identity.Authority{a}
 	}
-	elsewhere, elsewhereKey, err := NewX509Authority(spiffeid.RequireTrustDomainFromString("other.org"), time.Hour, r.clock.now())
+	elsewhere, elsewhereKey, err := NewX509Authority(spiffeid.RequireTrustDomainFromString("other.org"),
+		time.Hour, r.clock.now())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -242,7 +259,9 @@ func TestSetAuthoritiesRefuses(t *testing.T) {
 		"JWT without ID":               edit(r.j, func(a *identity.Authority) { a.ID = "" }),
 		"JWT without key":              edit(r.j, func(a *identity.Authority) { a.PublicKey = nil }),
 		"JWT key of another algorithm": {p384JWT},
-		"JWT key that is not its own":  edit(r.j, func(a *identity.Authority) { a.PublicKey = der(t, newP256(t).Public()) }),
+		"JWT key that is not its own": edit(r.j, func(a *identity.Authority) {
+			a.PublicKey = der(t, newP256(t).Public())
+		}),
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := &rig{td: r.td, clock: r.clock, vault: r.vault}
@@ -281,7 +300,8 @@ func TestSetAuthoritiesRefuses(t *testing.T) {
 			func(identity.Authority) (crypto.Signer, error) { return nil, nil },
 			func(identity.Authority) (crypto.Signer, error) { return nil, errors.New("sealed") },
 		} {
-			if err := r.SetAuthorities([]identity.Authority{r.newX509(t, time.Hour), r.newJWT(t, ES256, time.Hour)}, open); err == nil {
+			if err := r.SetAuthorities([]identity.Authority{r.newX509(t, time.Hour), r.newJWT(t, ES256, time.Hour)},
+				open); err == nil {
 				t.Error("accepted")
 			}
 			wantErr(t, r.Ready(), identity.ErrUnavailable)
@@ -406,18 +426,26 @@ func TestMemberCertificateServesTLS(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(cert.Certificate) != 3 || !bytes.Equal(cert.Certificate[1], r.IssuerChain()[0]) || !bytes.Equal(cert.Certificate[2], x.Cert) {
+	if len(cert.Certificate) != 3 || !bytes.Equal(cert.Certificate[1], r.IssuerChain()[0]) ||
+		!bytes.Equal(cert.Certificate[2], x.Cert) {
 		t.Fatalf("chain of %d: want leaf, issuer, root", len(cert.Certificate))
 	}
 	id := spiffeid.RequireFromString("spiffe://example.org/countersign/member/m1")
-	server := &tls.Config{MinVersion: tls.VersionTLS13, GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return r.MemberCertificate() }}
-	if got, err := handshake(t, server, tlsconfig.TLSClientConfig(r.bundle(t, x), tlsconfig.AuthorizeID(id))); err != nil || len(got.PeerCertificates) != 3 {
+	server := &tls.Config{
+		MinVersion:     tls.VersionTLS13,
+		GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return r.MemberCertificate() },
+	}
+	if got, err := handshake(t, server,
+		tlsconfig.TLSClientConfig(r.bundle(t, x), tlsconfig.AuthorizeID(id))); err != nil ||
+		len(got.PeerCertificates) != 3 {
 		t.Errorf("with the bundle: %v", err)
 	}
-	if _, err := handshake(t, server, tlsconfig.TLSClientConfig(r.bundle(t, r.newX509(t, time.Hour)), tlsconfig.AuthorizeID(id))); err == nil {
+	if _, err := handshake(t, server,
+		tlsconfig.TLSClientConfig(r.bundle(t, r.newX509(t, time.Hour)), tlsconfig.AuthorizeID(id))); err == nil {
 		t.Error("verified against another root")
 	}
-	if _, err := handshake(t, server, tlsconfig.TLSClientConfig(r.bundle(t, x), tlsconfig.AuthorizeID(workload()))); err == nil {
+	if _, err := handshake(t, server,
+		tlsconfig.TLSClientConfig(r.bundle(t, x), tlsconfig.AuthorizeID(workload()))); err == nil {
 		t.Error("verified as somebody else")
 	}
 }

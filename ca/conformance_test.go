@@ -40,7 +40,8 @@ func everyCert(t *testing.T, r *rig) (cas, leaves map[string]*x509.Certificate) 
 	leaves = map[string]*x509.Certificate{"member": member.Leaf}
 	for name, pub := range publicKeys(t) {
 		_, leaves[name] = r.mustIssue(t, identity.Issuance{ID: workload(), PublicKey: pub})
-		_, leaves[name+" with DNS names"] = r.mustIssue(t, identity.Issuance{ID: workload(), PublicKey: pub, DNSNames: []string{"web.prod.svc", "*.web.prod.svc"}})
+		_, leaves[name+" with DNS names"] = r.mustIssue(t,
+			identity.Issuance{ID: workload(), PublicKey: pub, DNSNames: []string{"web.prod.svc", "*.web.prod.svc"}})
 	}
 	return cas, leaves
 }
@@ -85,7 +86,8 @@ func TestConformance07CAHasNoPathAndAuthenticatesNobody(t *testing.T) {
 		if len(c.ExtKeyUsage) != 0 || c.KeyUsage&x509.KeyUsageDigitalSignature != 0 {
 			t.Errorf("%s: usages %v %v: it could authenticate", name, c.KeyUsage, c.ExtKeyUsage)
 		}
-		if _, _, err := x509svid.Verify([]*x509.Certificate{c}, r.bundle(t, r.x), x509svid.WithTime(r.clock.now())); err == nil {
+		if _, _, err := x509svid.Verify([]*x509.Certificate{c}, r.bundle(t, r.x),
+			x509svid.WithTime(r.clock.now())); err == nil {
 			t.Errorf("%s: verifies as an SVID", name)
 		}
 	}
@@ -256,7 +258,8 @@ func TestConformance14AlgorithmAndType(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got.ID != workload() || !slices.Equal(got.Audience, []string{"db", "cache"}) || !got.Expiry.Equal(svid.ExpiresAt) {
+			if got.ID != workload() || !slices.Equal(got.Audience, []string{"db", "cache"}) ||
+				!got.Expiry.Equal(svid.ExpiresAt) {
 				t.Errorf("validated as %v for %v until %v", got.ID, got.Audience, got.Expiry)
 			}
 			if _, err := jwtsvid.ParseAndValidate(svid.Token, bundle, []string{"other"}); err == nil {

@@ -32,7 +32,9 @@ func TestNameConstraint(t *testing.T) {
 					t.Errorf("%s, %s: constrained: %t, wanted: %t", name, what, !wanted, wanted)
 				}
 				for _, e := range cert.Extensions {
-					known := e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 15}) || e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 19}) // key usage, basic constraints
+					// key usage, basic constraints
+					known := e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 15}) ||
+						e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 19})
 					if e.Critical && !known && !wanted {
 						t.Errorf("%s, %s: critical extension %v, which some verifier may not know", name, what, e.Id)
 					}

@@ -17,7 +17,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// maxCachedNames limits an issuer's cache of checked DNS names. Names come from templates, so their number is unbounded.
+// maxCachedNames limits an issuer's cache of checked DNS names. Names come from templates, so their number is
+// unbounded.
 const maxCachedNames = 4096
 
 // dnsRules decides which DNS names an issuer may sign. Its chain may have name constraints, and one name outside them
@@ -54,12 +55,16 @@ func newDNSRules(chain []*x509.Certificate) (*dnsRules, error) {
 		if !says(c) {
 			continue
 		}
-		tmpl := &x509.Certificate{IsCA: true, PermittedDNSDomainsCritical: true, PermittedDNSDomains: c.PermittedDNSDomains, ExcludedDNSDomains: c.ExcludedDNSDomains}
+		tmpl := &x509.Certificate{
+			IsCA: true, PermittedDNSDomainsCritical: true, PermittedDNSDomains: c.PermittedDNSDomains,
+			ExcludedDNSDomains: c.ExcludedDNSDomains,
+		}
 		if r.last, err = r.sign(tmpl, i+1); err != nil {
 			return nil, err
 		}
 		r.intermediates.AddCert(r.last)
-		r.constrained = append(r.constrained, fmt.Sprintf("%s permits %s, excludes %s", c.Subject, listed(c.PermittedDNSDomains, "all"), listed(c.ExcludedDNSDomains, "none")))
+		r.constrained = append(r.constrained, fmt.Sprintf("%s permits %s, excludes %s",
+			c.Subject, listed(c.PermittedDNSDomains, "all"), listed(c.ExcludedDNSDomains, "none")))
 	}
 	return r, nil
 }
@@ -101,12 +106,16 @@ func (r *dnsRules) checkNames(names []string) error {
 			if err != nil {
 				return fmt.Errorf("trying the DNS name %q: %w", name, err)
 			}
-			_, err = leaf.Verify(x509.VerifyOptions{Roots: r.roots, Intermediates: r.intermediates, CurrentTime: r.now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
+			_, err = leaf.Verify(x509.VerifyOptions{
+				Roots: r.roots, Intermediates: r.intermediates, CurrentTime: r.now,
+				KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+			})
 			good = err == nil
 			r.verdicts.Add(name, good)
 		}
 		if !good {
-			return fmt.Errorf("%w: the authorities above this trust domain do not allow the DNS name %q, and nobody would accept a certificate with it: leave it out, or have them allow it (%s)",
+			return fmt.Errorf("%w: the authorities above this trust domain do not allow the DNS name %q, "+
+				"and nobody would accept a certificate with it: leave it out, or have them allow it (%s)",
 				identity.ErrInvalid, name, strings.Join(r.constrained, "; "))
 		}
 	}

@@ -24,7 +24,8 @@ func TestDNSNamesOutside(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, good := range map[string]bool{
-		"acme.example": true, "db.acme.example": true, "db.acme.test": false, "other.example": false, "notacme.example": false,
+		"acme.example": true, "db.acme.example": true, "db.acme.test": false, "other.example": false,
+		"notacme.example":     false,
 		"secret.acme.example": false, "db.secret.acme.example": false, "notsecret.acme.example": true,
 	} {
 		for range 2 { // the second pass hits the cache
@@ -35,7 +36,8 @@ func TestDNSNamesOutside(t *testing.T) {
 				t.Errorf("%s: %v", name, err)
 			}
 			if err != nil {
-				if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), `"`+name+`"`) || !strings.Contains(err.Error(), "permits acme.example") {
+				if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), `"`+name+`"`) ||
+					!strings.Contains(err.Error(), "permits acme.example") {
 					t.Errorf("%s: the error does not say what and why: %v", name, err)
 				}
 				continue
@@ -44,7 +46,8 @@ func TestDNSNamesOutside(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := r.state.Load().issuer.authority.verifyLeaf(r.clock.now(), parse(t, svid.Chain[0]), parse(t, svid.Chain[1])); err != nil {
+			if err := r.state.Load().issuer.authority.verifyLeaf(r.clock.now(), parse(t, svid.Chain[0]),
+				parse(t, svid.Chain[1])); err != nil {
 				t.Errorf("%s: what was issued does not verify: %v", name, err)
 			}
 		}

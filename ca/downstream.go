@@ -26,7 +26,8 @@ const (
 // the authority has left, is cut short. The subject has the mark of the downstream identity id, by which members
 // distinguish that cluster's certificates from their own. The chain excludes the roots. Errors wrap
 // identity.ErrInvalid, ErrPrecondition (our own authority's path length is too short) or ErrUnavailable.
-func (c *CA) SignDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Duration) (cert []byte, chain [][]byte, err error) {
+func (c *CA) SignDownstream(id spiffeid.ID, pub crypto.PublicKey,
+	ttl time.Duration) (cert []byte, chain [][]byte, err error) {
 	cert, chain, err = c.signDownstream(id, pub, ttl)
 	if err != nil {
 		return nil, nil, fmt.Errorf("signing an authority below: %w", err)
@@ -57,10 +58,12 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 		return nil, nil, fmt.Errorf("using authority %s: %w", want.ID, err)
 	}
 	if above.end.Sub(now) < minAuthorityLife {
-		return nil, nil, fmt.Errorf("%w: authority %s is about to end, at %v", identity.ErrUnavailable, want.ID, above.end)
+		return nil, nil, fmt.Errorf("%w: authority %s is about to end, at %v",
+			identity.ErrUnavailable, want.ID, above.end)
 	}
 	if n := above.cert.MaxPathLen; n >= 0 && n < 2 && (n > 0 || above.cert.MaxPathLenZero) {
-		return nil, nil, fmt.Errorf("%w: this cluster's own authority has a path length of %d, and one below it with its issuers needs 2: put the cluster below under the same upstream instead", identity.ErrPrecondition, n)
+		return nil, nil, fmt.Errorf("%w: this cluster's own authority has a path length of %d, and one below it with "+
+			"its issuers needs 2: put the cluster below under the same upstream instead", identity.ErrPrecondition, n)
 	}
 	// As for an issuer, rehearse with an untrusted key before opening the authority's key.
 	stand, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -84,11 +87,13 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 	if err != nil {
 		return nil, nil, err
 	}
-	c.cfg.Log.Info("signed an authority below", "authority", want.ID, "serial", cert.SerialNumber.Text(16), "not_after", cert.NotAfter)
+	c.cfg.Log.Info("signed an authority below",
+		"authority", want.ID, "serial", cert.SerialNumber.Text(16), "not_after", cert.NotAfter)
 	return cert.Raw, append([][]byte(nil), above.intermediates...), nil
 }
 
-func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.Time, ttl time.Duration, above *authority) (*x509.Certificate, error) {
+func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.Time, ttl time.Duration,
+	above *authority) (*x509.Certificate, error) {
 	td := c.cfg.TrustDomain
 	tmpl := caTemplate(td, td.Name(), later(now.Add(-backdate), above.cert.NotBefore), earlier(now.Add(ttl), above.end))
 	tmpl.MaxPathLen = 1
@@ -103,7 +108,8 @@ func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.T
 	return tmpl, nil
 }
 
-func (c *CA) signBelow(tmpl, parent *x509.Certificate, pub crypto.PublicKey, signer crypto.Signer) (*x509.Certificate, error) {
+func (c *CA) signBelow(tmpl, parent *x509.Certificate, pub crypto.PublicKey,
+	signer crypto.Signer) (*x509.Certificate, error) {
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, parent, pub, signer)
 	if err != nil {
 		return nil, fmt.Errorf("signing: %w", err)
@@ -112,7 +118,8 @@ func (c *CA) signBelow(tmpl, parent *x509.Certificate, pub crypto.PublicKey, sig
 	if err != nil {
 		return nil, fmt.Errorf("parsing what was signed: %w", err)
 	}
-	if err := asError(append(Lint(c.cfg.TrustDomain, cert, KindAuthority), lintDownstream(c.cfg.TrustDomain, cert)...)); err != nil {
+	if err := asError(append(Lint(c.cfg.TrustDomain, cert, KindAuthority),
+		lintDownstream(c.cfg.TrustDomain, cert)...)); err != nil {
 		return nil, err
 	}
 	if err := checkUnder(cert, parent); err != nil {

@@ -53,7 +53,9 @@ func newLeafEncoder(issuer *x509.Certificate) *leafEncoder {
 		b.AddBytes([]byte(derAuthorityKeyID))
 		b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) {
 			b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-				b.AddASN1(cbasn1.Tag(0).ContextSpecific(), func(b *cryptobyte.Builder) { b.AddBytes(issuer.SubjectKeyId) })
+				b.AddASN1(cbasn1.Tag(0).ContextSpecific(), func(b *cryptobyte.Builder) {
+					b.AddBytes(issuer.SubjectKeyId)
+				})
 			})
 		})
 	})
@@ -64,7 +66,8 @@ func newLeafEncoder(issuer *x509.Certificate) *leafEncoder {
 func (e *leafEncoder) encode(l *leaf) ([]byte, error) {
 	b := cryptobyte.NewBuilder(make([]byte, 0, 1024))
 	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-		b.AddASN1(cbasn1.Tag(0).ContextSpecific().Constructed(), func(b *cryptobyte.Builder) { b.AddASN1Int64(2) }) // v3
+		// v3
+		b.AddASN1(cbasn1.Tag(0).ContextSpecific().Constructed(), func(b *cryptobyte.Builder) { b.AddASN1Int64(2) })
 		b.AddASN1BigInt(l.serial)
 		b.AddBytes([]byte(derECDSAWithSHA256))
 		b.AddBytes(e.issuerName)

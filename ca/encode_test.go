@@ -57,7 +57,8 @@ func sameAsLibrary(t *testing.T, is *issuer, l *leaf, pub crypto.PublicKey) {
 	}
 	want := parse(t, whole)
 	if !bytes.Equal(got, want.RawTBSCertificate) {
-		t.Errorf("the TBSCertificate is not that of x509.CreateCertificate:\n got %x\nwant %x", got, want.RawTBSCertificate)
+		t.Errorf("the TBSCertificate is not that of x509.CreateCertificate:\n got %x\nwant %x",
+			got, want.RawTBSCertificate)
 	}
 	// With the library's signature, the whole certificate is equal too.
 	if wrapped, err := wrapSigned(got, want.Signature); err != nil || !bytes.Equal(wrapped, whole) {
@@ -84,17 +85,21 @@ func TestLeafEncoderMatchesLibrary(t *testing.T) {
 	for name, change := range map[string]func(*leaf){
 		"high bit in the serial": func(l *leaf) { l.serial = new(big.Int).SetBytes(bytes.Repeat([]byte{0xff}, 16)) },
 		"short serial":           func(l *leaf) { l.serial = big.NewInt(0x7f) },
-		"serial with leading 0":  func(l *leaf) { l.serial = new(big.Int).SetBytes(append([]byte{0, 0x80}, make([]byte, 14)...)) },
-		"one DNS name":           func(l *leaf) { l.dnsNames = []string{"web"} },
-		"wildcard":               func(l *leaf) { l.dnsNames = []string{"*.web.example.org"} },
-		"all DNS names":          func(l *leaf) { l.dnsNames = names },
-		"short ID":               func(l *leaf) { l.id = "spiffe://example.org/a" },
-		"every character":        func(l *leaf) { l.id = "spiffe://example.org/aZ09.-_/..." },
-		"longest ID":             func(l *leaf) { l.id = ("spiffe://example.org" + long)[:2048] },
-		"longest of all":         func(l *leaf) { l.id, l.dnsNames = ("spiffe://example.org" + long)[:2048], names },
-		"end of 2049":            func(l *leaf) { l.notAfter = time.Date(2049, 12, 31, 23, 59, 59, 0, time.UTC) },
-		"start of 2050":          func(l *leaf) { l.notAfter = time.Date(2050, 1, 1, 0, 0, 0, 0, time.UTC) },
-		"after 2050":             func(l *leaf) { l.notBefore, l.notAfter = l.notBefore.AddDate(50, 0, 0), l.notAfter.AddDate(50, 0, 0) },
+		"serial with leading 0": func(l *leaf) {
+			l.serial = new(big.Int).SetBytes(append([]byte{0, 0x80}, make([]byte, 14)...))
+		},
+		"one DNS name":    func(l *leaf) { l.dnsNames = []string{"web"} },
+		"wildcard":        func(l *leaf) { l.dnsNames = []string{"*.web.example.org"} },
+		"all DNS names":   func(l *leaf) { l.dnsNames = names },
+		"short ID":        func(l *leaf) { l.id = "spiffe://example.org/a" },
+		"every character": func(l *leaf) { l.id = "spiffe://example.org/aZ09.-_/..." },
+		"longest ID":      func(l *leaf) { l.id = ("spiffe://example.org" + long)[:2048] },
+		"longest of all":  func(l *leaf) { l.id, l.dnsNames = ("spiffe://example.org" + long)[:2048], names },
+		"end of 2049":     func(l *leaf) { l.notAfter = time.Date(2049, 12, 31, 23, 59, 59, 0, time.UTC) },
+		"start of 2050":   func(l *leaf) { l.notAfter = time.Date(2050, 1, 1, 0, 0, 0, 0, time.UTC) },
+		"after 2050": func(l *leaf) {
+			l.notBefore, l.notAfter = l.notBefore.AddDate(50, 0, 0), l.notAfter.AddDate(50, 0, 0)
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for kind, pub := range keys {
@@ -167,9 +172,16 @@ func TestSoftCASGivesTheSameLeaf(t *testing.T) {
 	}
 	for kind, pub := range publicKeys(t) {
 		t.Run(kind, func(t *testing.T) {
-			svid, ours := r.mustIssue(t, identity.Issuance{ID: workload(), PublicKey: pub, DNSNames: []string{"web", "*.web"}, TTL: time.Minute})
-			l := &leaf{serial: ours.SerialNumber, notBefore: svid.NotBefore, notAfter: svid.NotAfter, keyID: ours.SubjectKeyId, dnsNames: []string{"web", "*.web"}, id: svid.ID.String()}
-			resp, err := cas.CreateCertificate(&casapi.CreateCertificateRequest{Template: l.template(pub), Lifetime: time.Minute})
+			svid, ours := r.mustIssue(t, identity.Issuance{
+				ID: workload(), PublicKey: pub, DNSNames: []string{"web", "*.web"}, TTL: time.Minute,
+			})
+			l := &leaf{
+				serial: ours.SerialNumber, notBefore: svid.NotBefore, notAfter: svid.NotAfter, keyID: ours.SubjectKeyId,
+				dnsNames: []string{"web", "*.web"}, id: svid.ID.String(),
+			}
+			resp, err := cas.CreateCertificate(&casapi.CreateCertificateRequest{
+				Template: l.template(pub), Lifetime: time.Minute,
+			})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -10,7 +10,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Every member's endpoint has the same ID, which a partner compares exactly, and the certificate follows time and issuer.
+// Every member's endpoint has the same ID, which a partner compares exactly, and the certificate follows time and
+// issuer.
 func TestEndpointCertificate(t *testing.T) {
 	r := newRig(t)
 	want, err := identity.BundleEndpointID(r.td)

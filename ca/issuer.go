@@ -94,8 +94,10 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority) (*issuer, error) {
 
 // signIssuer makes an issuer with path length 0 under parent. It expires no later than end, the expiry of parent's
 // chain.
-func (c *CA) signIssuer(now time.Time, parent *x509.Certificate, end time.Time, signer crypto.Signer) (*x509.Certificate, *ecdsa.PrivateKey, error) {
-	tmpl := caTemplate(c.cfg.TrustDomain, c.cfg.MemberName, later(now.Add(-backdate), parent.NotBefore), earlier(now.Add(c.cfg.IssuerTTL), end))
+func (c *CA) signIssuer(now time.Time, parent *x509.Certificate, end time.Time,
+	signer crypto.Signer) (*x509.Certificate, *ecdsa.PrivateKey, error) {
+	tmpl := caTemplate(c.cfg.TrustDomain, c.cfg.MemberName, later(now.Add(-backdate), parent.NotBefore),
+		earlier(now.Add(c.cfg.IssuerTTL), end))
 	tmpl.MaxPathLenZero = true
 	if c.cfg.NameConstraint {
 		addConstraint(tmpl, c.cfg.TrustDomain)
@@ -175,5 +177,9 @@ func (c *CA) makeOwn(now time.Time, is *issuer, key *ecdsa.PrivateKey) (*tls.Cer
 	if !bytes.Equal(leaf.RawTBSCertificate, p.tbs) {
 		return nil, errors.New("verifying what was signed: it is not what was prepared")
 	}
-	return &tls.Certificate{Certificate: append(append(is.chain(der), is.authority.root.Raw), is.authority.record.Vouched...), PrivateKey: key, Leaf: leaf}, nil
+	return &tls.Certificate{
+		Certificate: append(append(is.chain(der), is.authority.root.Raw), is.authority.record.Vouched...),
+		PrivateKey:  key,
+		Leaf:        leaf,
+	}, nil
 }

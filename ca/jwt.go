@@ -61,18 +61,20 @@ func newJWTSigner(a *identity.Authority, open func(identity.Authority) (crypto.S
 		return nil, fmt.Errorf("encoding the header of its tokens: %w", err)
 	}
 	return &jwtSigner{
-		kid: a.ID, publicKey: a.PublicKey, key: key, header: base64.RawURLEncoding.EncodeToString(header) + ".", notBefore: a.NotBefore, notAfter: a.NotAfter,
+		kid: a.ID, publicKey: a.PublicKey, key: key, header: base64.RawURLEncoding.EncodeToString(header) + ".",
+		notBefore: a.NotBefore, notAfter: a.NotAfter,
 	}, nil
 }
 
-// sign gives the compact serialization (RFC 7515 section 7.1). The library would encode the header anew each time, which costs
-// half as much again as the signature.
+// sign gives the compact serialization (RFC 7515 section 7.1). The library would encode the header anew each time,
+// which costs half as much again as the signature.
 func (s *jwtSigner) sign(c *claims) (string, error) {
 	payload, err := json.Marshal(c)
 	if err != nil {
 		return "", fmt.Errorf("encoding the claims: %w", err)
 	}
-	b := make([]byte, 0, len(s.header)+base64.RawURLEncoding.EncodedLen(len(payload))+1+base64.RawURLEncoding.EncodedLen(512))
+	b := make([]byte, 0,
+		len(s.header)+base64.RawURLEncoding.EncodedLen(len(payload))+1+base64.RawURLEncoding.EncodedLen(512))
 	b = append(b, s.header...)
 	b = base64.RawURLEncoding.AppendEncode(b, payload)
 	sum := sha256.Sum256(b)
@@ -93,7 +95,8 @@ func rawSignature(der []byte) ([]byte, error) {
 	var r, s big.Int
 	in := cryptobyte.String(der)
 	var seq cryptobyte.String
-	if !in.ReadASN1(&seq, asn1.SEQUENCE) || !in.Empty() || !seq.ReadASN1Integer(&r) || !seq.ReadASN1Integer(&s) || !seq.Empty() {
+	if !in.ReadASN1(&seq, asn1.SEQUENCE) || !in.Empty() || !seq.ReadASN1Integer(&r) ||
+		!seq.ReadASN1Integer(&s) || !seq.Empty() {
 		return nil, errors.New("the key's signature is not ECDSA's")
 	}
 	if r.Sign() <= 0 || s.Sign() <= 0 || r.BitLen() > 256 || s.BitLen() > 256 {
@@ -107,7 +110,8 @@ func rawSignature(der []byte) ([]byte, error) {
 
 // matchesRecord reports whether the signer was made from this record.
 func (s *jwtSigner) matchesRecord(a *identity.Authority) bool {
-	return s != nil && s.kid == a.ID && bytes.Equal(s.publicKey, a.PublicKey) && s.notBefore.Equal(a.NotBefore) && s.notAfter.Equal(a.NotAfter)
+	return s != nil && s.kid == a.ID && bytes.Equal(s.publicKey, a.PublicKey) && s.notBefore.Equal(a.NotBefore) &&
+		s.notAfter.Equal(a.NotAfter)
 }
 
 // jwtAlgorithm is the alg that goes with a key; JWT-SVID section 2.1 has others, which we have no use for.
@@ -126,8 +130,8 @@ func jwtAlgorithm(pub crypto.PublicKey) (jose.SignatureAlgorithm, error) {
 	return "", fmt.Errorf("%w: its key is neither P-256 (%s) nor RSA (%s)", identity.ErrInvalid, ES256, RS256)
 }
 
-// claims of a JWT-SVID (section 3), and no others; iss is for consumers that know nothing of SPIFFE. The audience is an array even when it has one value, so that
-// consumers see one form.
+// claims of a JWT-SVID (section 3), and no others; iss is for consumers that know nothing of SPIFFE. The audience is an
+// array even when it has one value, so that consumers see one form.
 type claims struct {
 	Issuer   string   `json:"iss,omitempty"`
 	Subject  string   `json:"sub"`
@@ -157,7 +161,8 @@ func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*
 		return fail(err)
 	}
 	if identity.RoleOf(id) != identity.RoleWorkload {
-		return fail(fmt.Errorf("%w: members and agents have no tokens, which whoever sees them could replay", identity.ErrDenied))
+		return fail(fmt.Errorf("%w: members and agents have no tokens, which whoever sees them could replay",
+			identity.ErrDenied))
 	}
 	if err := checkAudience(audience); err != nil {
 		return fail(err)
@@ -177,8 +182,11 @@ func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*
 	return &PreparedJWT{
 		ca:     c,
 		signer: signer,
-		claims: claims{Issuer: c.cfg.JWTIssuer, Subject: id.String(), Audience: slices.Clone(audience), IssuedAt: issued.Unix(), Expiry: expires.Unix()},
-		svid:   identity.JWTSVID{ID: id, IssuedAt: issued, ExpiresAt: expires},
+		claims: claims{
+			Issuer: c.cfg.JWTIssuer, Subject: id.String(), Audience: slices.Clone(audience), IssuedAt: issued.Unix(),
+			Expiry: expires.Unix(),
+		},
+		svid: identity.JWTSVID{ID: id, IssuedAt: issued, ExpiresAt: expires},
 	}, nil
 }
 
@@ -192,7 +200,8 @@ func checkAudience(audience []string) error {
 	}
 	for _, a := range audience {
 		if a == "" || len(a) > identity.MaxAudienceBytes || !utf8.ValidString(a) {
-			return fmt.Errorf("%w: audience %.50q: want 1 to %d bytes of UTF-8", identity.ErrInvalid, a, identity.MaxAudienceBytes)
+			return fmt.Errorf("%w: audience %.50q: want 1 to %d bytes of UTF-8",
+				identity.ErrInvalid, a, identity.MaxAudienceBytes)
 		}
 	}
 	return nil
@@ -212,10 +221,13 @@ func (p *PreparedJWT) Issue() (identity.JWTSVID, error) {
 		return identity.JWTSVID{}, errors.New("issuing JWT-SVID: it was not prepared")
 	}
 	if p.used.Swap(true) {
-		return identity.JWTSVID{}, fmt.Errorf("issuing JWT-SVID for %s: %w: it was issued already", p.svid.ID, identity.ErrPrecondition)
+		return identity.JWTSVID{}, fmt.Errorf("issuing JWT-SVID for %s: %w: it was issued already",
+			p.svid.ID, identity.ErrPrecondition)
 	}
 	if !p.ca.state.Load().vouched[p.signer.kid] {
-		return identity.JWTSVID{}, fmt.Errorf("issuing JWT-SVID for %s: %w: authority %s is no longer trusted: try again", p.svid.ID, identity.ErrUnavailable, p.signer.kid)
+		return identity.JWTSVID{}, fmt.Errorf(
+			"issuing JWT-SVID for %s: %w: authority %s is no longer trusted: try again",
+			p.svid.ID, identity.ErrUnavailable, p.signer.kid)
 	}
 	token, err := p.signer.sign(&p.claims)
 	if err != nil {

@@ -27,7 +27,8 @@ func TestIssueJWT(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if svid.ID != workload() || !svid.IssuedAt.Equal(now.Truncate(time.Second)) || !svid.ExpiresAt.Equal(now.Add(time.Minute).Truncate(time.Second)) {
+	if svid.ID != workload() || !svid.IssuedAt.Equal(now.Truncate(time.Second)) ||
+		!svid.ExpiresAt.Equal(now.Add(time.Minute).Truncate(time.Second)) {
 		t.Errorf("%v, from %v until %v", svid.ID, svid.IssuedAt, svid.ExpiresAt)
 	}
 	_, claims := r.token(t)
@@ -125,12 +126,21 @@ func TestPrepareJWTRefuses(t *testing.T) {
 	}{
 		{"no ID", spiffeid.ID{}, []string{"db"}, 0, identity.ErrInvalid},
 		{"no path", r.td.ID(), []string{"db"}, 0, identity.ErrInvalid},
-		{"another trust domain", spiffeid.RequireFromString("spiffe://other.org/web"), []string{"db"}, 0, identity.ErrInvalid},
+		{
+			"another trust domain", spiffeid.RequireFromString("spiffe://other.org/web"), []string{"db"}, 0,
+			identity.ErrInvalid,
+		},
 		{"a member", r.member, []string{"db"}, 0, identity.ErrDenied},
-		{"an agent", spiffeid.RequireFromPath(r.td, "/countersign/agent/join/a"), []string{"db"}, 0, identity.ErrDenied},
+		{
+			"an agent", spiffeid.RequireFromPath(r.td, "/countersign/agent/join/a"), []string{"db"}, 0,
+			identity.ErrDenied,
+		},
 		{"no audience", workload(), nil, 0, identity.ErrInvalid},
 		{"an empty audience", workload(), []string{"db", ""}, 0, identity.ErrInvalid},
-		{"a long audience", workload(), []string{strings.Repeat("a", identity.MaxAudienceBytes+1)}, 0, identity.ErrInvalid},
+		{
+			"a long audience", workload(), []string{strings.Repeat("a", identity.MaxAudienceBytes+1)}, 0,
+			identity.ErrInvalid,
+		},
 		{"a 1 MiB audience", workload(), []string{strings.Repeat("a", 1<<20)}, 0, identity.ErrInvalid},
 		{"thousands of audiences", workload(), make([]string, 5000), 0, identity.ErrInvalid},
 		{"an audience that is not UTF-8", workload(), []string{"\xff"}, 0, identity.ErrInvalid},

@@ -23,11 +23,13 @@ const (
 // CheckPublicKey. The error wraps identity.ErrInvalid.
 func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 	if len(der) > identity.MaxPublicKeyBytes {
-		return nil, fmt.Errorf("%w: public key of %d bytes: at the most %d", identity.ErrInvalid, len(der), identity.MaxPublicKeyBytes)
+		return nil, fmt.Errorf("%w: public key of %d bytes: at the most %d",
+			identity.ErrInvalid, len(der), identity.MaxPublicKeyBytes)
 	}
 	pub, err := x509.ParsePKIXPublicKey(der)
 	if err != nil {
-		return nil, fmt.Errorf("%w: parsing public key: want a PKIX SubjectPublicKeyInfo in DER: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: parsing public key: want a PKIX SubjectPublicKeyInfo in DER: %v",
+			identity.ErrInvalid, err)
 	}
 	if err := CheckPublicKey(pub); err != nil {
 		return nil, err
@@ -52,12 +54,14 @@ func CheckPublicKey(pub crypto.PublicKey) error {
 		}
 	case ed25519.PublicKey:
 		if len(pub) != ed25519.PublicKeySize {
-			return fmt.Errorf("%w: public key: Ed25519 key of %d bytes, not %d", identity.ErrInvalid, len(pub), ed25519.PublicKeySize)
+			return fmt.Errorf("%w: public key: Ed25519 key of %d bytes, not %d",
+				identity.ErrInvalid, len(pub), ed25519.PublicKeySize)
 		}
 	case *rsa.PublicKey:
 		return checkRSA(pub)
 	default:
-		return fmt.Errorf("%w: public key of type %T: use ECDSA P-256 (the default) or P-384, Ed25519, or RSA-2048", identity.ErrInvalid, pub)
+		return fmt.Errorf("%w: public key of type %T: use ECDSA P-256 (the default) or P-384, Ed25519, or RSA-2048",
+			identity.ErrInvalid, pub)
 	}
 	return nil
 }
@@ -70,9 +74,11 @@ func checkRSA(pub *rsa.PublicKey) error {
 	case pub.N.Sign() <= 0 || pub.N.Bit(0) == 0:
 		return fmt.Errorf("%w: public key: the RSA modulus is not a positive odd number", identity.ErrInvalid)
 	case n < minRSABits || n > maxRSABits || n%8 != 0:
-		return fmt.Errorf("%w: public key: RSA of %d bits: want %d, 3072 or %d", identity.ErrInvalid, n, minRSABits, maxRSABits)
+		return fmt.Errorf("%w: public key: RSA of %d bits: want %d, 3072 or %d",
+			identity.ErrInvalid, n, minRSABits, maxRSABits)
 	case pub.E < minRSAExponent || pub.E%2 == 0:
-		return fmt.Errorf("%w: public key: RSA exponent %d: want an odd one from %d up, such as 65537", identity.ErrInvalid, pub.E, minRSAExponent)
+		return fmt.Errorf("%w: public key: RSA exponent %d: want an odd one from %d up, such as 65537",
+			identity.ErrInvalid, pub.E, minRSAExponent)
 	}
 	return nil
 }

@@ -94,15 +94,17 @@ func TestCheckPublicKeyRefuses(t *testing.T) {
 	n := newRSA(t, 2048).N
 	p := newP256(t).PublicKey
 	for name, pub := range map[string]crypto.PublicKey{
-		"nil":                   nil,
-		"a string":              "key",
-		"a private key":         newP256(t),
-		"DSA":                   &dsa.PublicKey{},
-		"nil ECDSA":             (*ecdsa.PublicKey)(nil),
-		"ECDSA without curve":   &ecdsa.PublicKey{X: p.X, Y: p.Y},
-		"ECDSA without point":   &ecdsa.PublicKey{Curve: elliptic.P256()},
-		"P-224":                 newEC(t, elliptic.P224()).Public(),
-		"off the curve":         &ecdsa.PublicKey{Curve: elliptic.P256(), X: p.X, Y: new(big.Int).Add(p.Y, big.NewInt(1))},
+		"nil":                 nil,
+		"a string":            "key",
+		"a private key":       newP256(t),
+		"DSA":                 &dsa.PublicKey{},
+		"nil ECDSA":           (*ecdsa.PublicKey)(nil),
+		"ECDSA without curve": &ecdsa.PublicKey{X: p.X, Y: p.Y},
+		"ECDSA without point": &ecdsa.PublicKey{Curve: elliptic.P256()},
+		"P-224":               newEC(t, elliptic.P224()).Public(),
+		"off the curve": &ecdsa.PublicKey{
+			Curve: elliptic.P256(), X: p.X, Y: new(big.Int).Add(p.Y, big.NewInt(1)),
+		},
 		"of another curve":      &ecdsa.PublicKey{Curve: elliptic.P384(), X: p.X, Y: p.Y},
 		"the point at infinity": &ecdsa.PublicKey{Curve: elliptic.P256(), X: new(big.Int), Y: new(big.Int)},
 		"a negative coordinate": &ecdsa.PublicKey{Curve: elliptic.P256(), X: new(big.Int).Neg(p.X), Y: p.Y},

@@ -99,7 +99,8 @@ func (l *linter) basics(kind Kind) {
 	l.require(n != nil && n.Sign() > 0 && n.BitLen() >= least && n.BitLen() <= maxSerialBits,
 		"RFC 5280 section 4.1.2.2", "serial number is not a positive number of %d to %d bits", least, maxSerialBits)
 	l.require(c.NotBefore.Before(c.NotAfter), "RFC 5280 section 4.1.2.5", "it ends before it starts")
-	l.require(len(c.UnhandledCriticalExtensions) == 0, "RFC 5280 section 4.2", "unknown critical extensions %v", c.UnhandledCriticalExtensions)
+	l.require(len(c.UnhandledCriticalExtensions) == 0, "RFC 5280 section 4.2", "unknown critical extensions %v",
+		c.UnhandledCriticalExtensions)
 	l.require(len(c.SubjectKeyId) > 0, "RFC 5280 section 4.2.1.2", "no subject key identifier")
 	if err := CheckPublicKey(c.PublicKey); err != nil {
 		l.require(false, "house", "%v", err)
@@ -107,11 +108,14 @@ func (l *linter) basics(kind Kind) {
 	ku := l.extension(2, 5, 29, 15)
 	l.require(ku != nil && ku.Critical, "X509-SVID section 4.3", "key usage is missing or not critical")
 	bc := l.extension(2, 5, 29, 19)
-	l.require(bc != nil && bc.Critical && c.BasicConstraintsValid, "X509-SVID section 4.1", "basic constraints are missing or not critical")
+	l.require(bc != nil && bc.Critical && c.BasicConstraintsValid, "X509-SVID section 4.1",
+		"basic constraints are missing or not critical")
 }
 
 func (l *linter) extension(oid ...int) *pkix.Extension {
-	i := slices.IndexFunc(l.cert.Extensions, func(e pkix.Extension) bool { return e.Id.Equal(asn1.ObjectIdentifier(oid)) })
+	i := slices.IndexFunc(l.cert.Extensions, func(e pkix.Extension) bool {
+		return e.Id.Equal(asn1.ObjectIdentifier(oid))
+	})
 	if i < 0 {
 		return nil
 	}
@@ -122,7 +126,8 @@ func (l *linter) extension(oid ...int) *pkix.Extension {
 func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	const section = "X509-SVID section 2"
 	san := l.extension(2, 5, 29, 17)
-	if kind == KindAuthority { // need not be an SVID (section 2 is about leaves), but must not name another trust domain
+	// need not be an SVID (section 2 is about leaves), but must not name another trust domain
+	if kind == KindAuthority {
 		l.require(len(l.cert.URIs) <= 1, section, "%d URI names, more than one", len(l.cert.URIs))
 		if len(l.cert.URIs) == 1 {
 			l.spiffeID(td, kind, l.cert.URIs[0].String())
@@ -133,7 +138,8 @@ func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 		l.require(false, section, "no subject alternative name")
 		return
 	}
-	l.require(san.Critical || !l.emptySubject(), "RFC 5280 section 4.2.1.6", "the subject is empty and the subject alternative name is not critical")
+	l.require(san.Critical || !l.emptySubject(), "RFC 5280 section 4.2.1.6",
+		"the subject is empty and the subject alternative name is not critical")
 	uris, dns, others := countNames(san.Value)
 	l.require(others == 0, section, "names that are neither URI nor DNS name")
 	l.require(uris == 1 && len(l.cert.URIs) == 1, section, "%d URI names, not exactly one", uris)
@@ -193,7 +199,8 @@ func countNames(der []byte) (uris, dns, others int) {
 func (l *linter) authority(td spiffeid.TrustDomain, kind Kind) {
 	c := l.cert
 	l.require(c.IsCA, "X509-SVID section 4.1", "a CA certificate that says it is none")
-	l.require(c.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3", "the key usage of a CA is not keyCertSign alone")
+	l.require(c.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3",
+		"the key usage of a CA is not keyCertSign alone")
 	l.require(len(c.ExtKeyUsage)+len(c.UnknownExtKeyUsage) == 0, "house", "a CA certificate with extended key usage")
 	l.require(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
 	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
@@ -201,16 +208,19 @@ func (l *linter) authority(td spiffeid.TrustDomain, kind Kind) {
 		l.require(bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "a root with another issuer")
 		return
 	}
-	l.require(c.MaxPathLen == 0 && c.MaxPathLenZero, "X509-SVID section 4.1", "the path length of a member's issuer is not 0")
+	l.require(c.MaxPathLen == 0 && c.MaxPathLenZero, "X509-SVID section 4.1",
+		"the path length of a member's issuer is not 0")
 	l.constrained(td)
 }
 
 // intermediate checks an authority below an upstream.
 func (l *linter) intermediate() {
 	c := l.cert
-	l.require(c.IsCA, "X509-SVID section 4.1", "it is not a certificate authority: the upstream issued it for another purpose")
+	l.require(c.IsCA, "X509-SVID section 4.1",
+		"it is not a certificate authority: the upstream issued it for another purpose")
 	l.require(c.KeyUsage&x509.KeyUsageCertSign != 0, "X509-SVID section 4.3", "its key usage does not have keyCertSign")
-	l.require(!c.MaxPathLenZero && c.MaxPathLen != 0, "X509-SVID section 4.1", "its path length is 0: the members' issuers do not fit below it")
+	l.require(!c.MaxPathLenZero && c.MaxPathLen != 0, "X509-SVID section 4.1",
+		"its path length is 0: the members' issuers do not fit below it")
 	l.require(isEC(c.PublicKey), "house", "a CA key that is not P-256 or P-384")
 	l.require(!l.emptySubject(), "RFC 5280 section 4.1.2.6", "a CA certificate without a subject")
 	l.require(!bytes.Equal(c.RawSubject, c.RawIssuer), "RFC 5280 section 3.2", "it has its issuer's name")
@@ -220,8 +230,10 @@ func (l *linter) intermediate() {
 func lintDownstream(td spiffeid.TrustDomain, cert *x509.Certificate) []Finding {
 	l := &linter{cert: cert}
 	l.require(cert.MaxPathLen == 1, "X509-SVID section 4.1", "the path length of an authority below is not 1")
-	l.require(len(cert.URIs) == 1 && len(cert.DNSNames)+len(cert.IPAddresses)+len(cert.EmailAddresses) == 0, "X509-SVID section 2", "its name is not the trust domain's ID alone")
-	l.require(cert.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3", "the key usage of a CA is not keyCertSign alone")
+	l.require(len(cert.URIs) == 1 && len(cert.DNSNames)+len(cert.IPAddresses)+len(cert.EmailAddresses) == 0,
+		"X509-SVID section 2", "its name is not the trust domain's ID alone")
+	l.require(cert.KeyUsage == x509.KeyUsageCertSign, "X509-SVID section 4.3",
+		"the key usage of a CA is not keyCertSign alone")
 	l.constrained(td)
 	return l.findings
 }
@@ -237,8 +249,10 @@ func (l *linter) constrained(td spiffeid.TrustDomain) {
 func (l *linter) leaf() {
 	c := l.cert
 	l.require(!c.IsCA, "X509-SVID section 4.1", "a leaf that says it is a CA")
-	l.require(c.KeyUsage == x509.KeyUsageDigitalSignature, "X509-SVID section 4.3", "the key usage of a leaf is not digitalSignature alone")
-	l.require(slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}) && len(c.UnknownExtKeyUsage) == 0,
+	l.require(c.KeyUsage == x509.KeyUsageDigitalSignature, "X509-SVID section 4.3",
+		"the key usage of a leaf is not digitalSignature alone")
+	l.require(slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}) &&
+		len(c.UnknownExtKeyUsage) == 0,
 		"X509-SVID section 4.4", "the extended key usage of a leaf is not serverAuth and clientAuth")
 	l.require(len(c.AuthorityKeyId) > 0, "RFC 5280 section 4.2.1.1", "no authority key identifier")
 }

@@ -48,7 +48,8 @@ func goodTemplate(kind Kind) *x509.Certificate {
 		return c
 	case KindAuthority: // as an upstream may well make it
 		c := caTemplate(testTD(), "example.org", now, now.Add(time.Hour))
-		c.SerialNumber, c.URIs, c.MaxPathLen, c.KeyUsage = big.NewInt(1), nil, 1, x509.KeyUsageCertSign|x509.KeyUsageCRLSign
+		c.SerialNumber, c.URIs, c.MaxPathLen, c.KeyUsage =
+			big.NewInt(1), nil, 1, x509.KeyUsageCertSign|x509.KeyUsageCRLSign
 		return c
 	}
 	return caTemplate(testTD(), "example.org", now, now.Add(time.Hour))
@@ -105,7 +106,9 @@ func TestLintRefuses(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.URIs = nil
-			c.ExtraExtensions = []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, 17}, Critical: critical, Value: value}}
+			c.ExtraExtensions = []pkix.Extension{
+				{Id: asn1.ObjectIdentifier{2, 5, 29, 17}, Critical: critical, Value: value},
+			}
 		}
 	}
 	uncritical := func(value []byte, oid ...int) func(c *x509.Certificate) {
@@ -119,58 +122,139 @@ func TestLintRefuses(t *testing.T) {
 		section string
 		fault   func(*x509.Certificate)
 	}{
-		{"two URIs", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.URIs = append(c.URIs, uri("spiffe://example.org/db")) }},
-		{"the same URI twice", KindLeaf, "X509-SVID section 2", san(true, "spiffe://example.org/web", "spiffe://example.org/web")},
-		{"no URI", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.URIs, c.DNSNames = nil, []string{"web"} }},
+		{"two URIs", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.URIs = append(c.URIs, uri("spiffe://example.org/db"))
+		}},
+		{
+			"the same URI twice", KindLeaf, "X509-SVID section 2",
+			san(true, "spiffe://example.org/web", "spiffe://example.org/web"),
+		},
+		{"no URI", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.URIs, c.DNSNames = nil, []string{"web"}
+		}},
 		{"no names at all", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.URIs = nil }},
-		{"an e-mail address", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.EmailAddresses = []string{"a@example.org"} }},
-		{"an IP address", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)} }},
+		{"an e-mail address", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.EmailAddresses = []string{"a@example.org"}
+		}},
+		{"an IP address", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)}
+		}},
 		{"a name that parsing drops", KindLeaf, "X509-SVID section 2", otherName},
-		{"https", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.URIs[0] = uri("https://example.org/web") }},
-		{"a query", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.URIs[0] = uri("spiffe://example.org/web?a=b") }},
-		{"a trailing slash", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) { c.URIs[0] = uri("spiffe://example.org/web/") }},
-		{"another trust domain", KindLeaf, "X509-SVID section 3", func(c *x509.Certificate) { c.URIs[0] = uri("spiffe://other.org/web") }},
-		{"a leaf without path", KindLeaf, "X509-SVID section 3.1", func(c *x509.Certificate) { c.URIs[0] = uri("spiffe://example.org") }},
-		{"an issuer with path", KindIssuer, "X509-SVID section 3.2", func(c *x509.Certificate) { c.URIs[0] = uri("spiffe://example.org/web") }},
-		{"a root with path", KindRoot, "X509-SVID section 3.2", func(c *x509.Certificate) { c.URIs[0] = uri("spiffe://example.org/web") }},
+		{"https", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.URIs[0] = uri("https://example.org/web")
+		}},
+		{"a query", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.URIs[0] = uri("spiffe://example.org/web?a=b")
+		}},
+		{"a trailing slash", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.URIs[0] = uri("spiffe://example.org/web/")
+		}},
+		{"another trust domain", KindLeaf, "X509-SVID section 3", func(c *x509.Certificate) {
+			c.URIs[0] = uri("spiffe://other.org/web")
+		}},
+		{"a leaf without path", KindLeaf, "X509-SVID section 3.1", func(c *x509.Certificate) {
+			c.URIs[0] = uri("spiffe://example.org")
+		}},
+		{"an issuer with path", KindIssuer, "X509-SVID section 3.2", func(c *x509.Certificate) {
+			c.URIs[0] = uri("spiffe://example.org/web")
+		}},
+		{"a root with path", KindRoot, "X509-SVID section 3.2", func(c *x509.Certificate) {
+			c.URIs[0] = uri("spiffe://example.org/web")
+		}},
 		{"SAN not critical", KindLeaf, "RFC 5280 section 4.2.1.6", san(false, "spiffe://example.org/web")},
 		{"a leaf that is a CA", KindLeaf, "X509-SVID section 4.1", func(c *x509.Certificate) { c.IsCA = true }},
-		{"a leaf without basic constraints", KindLeaf, "X509-SVID section 4.1", func(c *x509.Certificate) { c.BasicConstraintsValid = false }},
-		{"an issuer that is no CA", KindIssuer, "X509-SVID section 4.1", func(c *x509.Certificate) { c.IsCA, c.MaxPathLenZero = false, false }},
+		{"a leaf without basic constraints", KindLeaf, "X509-SVID section 4.1", func(c *x509.Certificate) {
+			c.BasicConstraintsValid = false
+		}},
+		{"an issuer that is no CA", KindIssuer, "X509-SVID section 4.1", func(c *x509.Certificate) {
+			c.IsCA, c.MaxPathLenZero = false, false
+		}},
 		{"a root that is no CA", KindRoot, "X509-SVID section 4.1", func(c *x509.Certificate) { c.IsCA = false }},
-		{"an issuer of longer paths", KindIssuer, "X509-SVID section 4.1", func(c *x509.Certificate) { c.MaxPathLen, c.MaxPathLenZero = 1, false }},
-		{"an issuer for DNS names alone", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) { c.PermittedURIDomains, c.PermittedDNSDomains = nil, []string{"example.org"} }},
-		{"an issuer for URIs and DNS names", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) { c.PermittedDNSDomains = []string{"example.org"} }},
-		{"an issuer for all below", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) { c.PermittedURIDomains = []string{".example.org"} }},
-		{"an issuer for two", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) { c.PermittedURIDomains = []string{"example.org", "other.org"} }},
-		{"constraints not critical", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) { c.PermittedDNSDomainsCritical = false }},
+		{"an issuer of longer paths", KindIssuer, "X509-SVID section 4.1", func(c *x509.Certificate) {
+			c.MaxPathLen, c.MaxPathLenZero = 1, false
+		}},
+		{"an issuer for DNS names alone", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) {
+			c.PermittedURIDomains, c.PermittedDNSDomains = nil, []string{"example.org"}
+		}},
+		{"an issuer for URIs and DNS names", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) {
+			c.PermittedDNSDomains = []string{"example.org"}
+		}},
+		{"an issuer for all below", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) {
+			c.PermittedURIDomains = []string{".example.org"}
+		}},
+		{"an issuer for two", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) {
+			c.PermittedURIDomains = []string{"example.org", "other.org"}
+		}},
+		{"constraints not critical", KindIssuer, "X509-SVID section 4.2", func(c *x509.Certificate) {
+			c.PermittedDNSDomainsCritical = false
+		}},
 		{"no key usage", KindLeaf, "X509-SVID section 4.3", func(c *x509.Certificate) { c.KeyUsage = 0 }},
 		{"key usage not critical", KindLeaf, "X509-SVID section 4.3", uncritical([]byte{3, 2, 7, 0x80}, 2, 5, 29, 15)},
-		{"a leaf with keyCertSign", KindLeaf, "X509-SVID section 4.3", func(c *x509.Certificate) { c.KeyUsage |= x509.KeyUsageCertSign }},
-		{"a leaf with cRLSign", KindLeaf, "X509-SVID section 4.3", func(c *x509.Certificate) { c.KeyUsage |= x509.KeyUsageCRLSign }},
-		{"an issuer without keyCertSign", KindIssuer, "X509-SVID section 4.3", func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageCRLSign }},
-		{"serverAuth alone", KindLeaf, "X509-SVID section 4.4", func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[:1] }},
-		{"clientAuth alone", KindLeaf, "X509-SVID section 4.4", func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[1:] }},
-		{"any usage", KindLeaf, "X509-SVID section 4.4", func(c *x509.Certificate) { c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageAny) }},
-		{"a small serial", KindLeaf, "RFC 5280 section 4.1.2.2", func(c *x509.Certificate) { c.SerialNumber = big.NewInt(1) }},
-		{"a large serial", KindLeaf, "RFC 5280 section 4.1.2.2", func(c *x509.Certificate) { c.SerialNumber = new(big.Int).Lsh(big.NewInt(1), 160) }},
-		{"ends before it starts", KindLeaf, "RFC 5280 section 4.1.2.5", func(c *x509.Certificate) { c.NotAfter = c.NotBefore.Add(-time.Second) }},
-		{"no subject key ID", KindLeaf, "RFC 5280 section 4.2.1.2", func(c *x509.Certificate) { c.SubjectKeyId = nil }},
-		{"a CA without subject", KindIssuer, "RFC 5280 section 4.1.2.6", func(c *x509.Certificate) { c.Subject = pkix.Name{} }},
-		{"unknown critical extension", KindLeaf, "RFC 5280 section 4.2", func(c *x509.Certificate) {
-			c.ExtraExtensions = []pkix.Extension{{Id: asn1.ObjectIdentifier{1, 2, 3, 4}, Critical: true, Value: []byte{5, 0}}}
+		{"a leaf with keyCertSign", KindLeaf, "X509-SVID section 4.3", func(c *x509.Certificate) {
+			c.KeyUsage |= x509.KeyUsageCertSign
 		}},
-		{"an authority that is no CA", KindAuthority, "X509-SVID section 4.1", func(c *x509.Certificate) { c.IsCA, c.MaxPathLen = false, 0 }},
-		{"an authority of path length 0", KindAuthority, "X509-SVID section 4.1", func(c *x509.Certificate) { c.MaxPathLen, c.MaxPathLenZero = 0, true }},
-		{"an authority without keyCertSign", KindAuthority, "X509-SVID section 4.3", func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageCRLSign }},
-		{"an authority with a path", KindAuthority, "X509-SVID section 3.2", func(c *x509.Certificate) { c.URIs = []*url.URL{uri("spiffe://example.org/web")} }},
-		{"an authority of another trust domain", KindAuthority, "X509-SVID section 3", func(c *x509.Certificate) { c.URIs = []*url.URL{uri("spiffe://other.org")} }},
-		{"an authority of two", KindAuthority, "X509-SVID section 2", func(c *x509.Certificate) { c.URIs = []*url.URL{uri("spiffe://example.org"), uri("spiffe://other.org")} }},
-		{"an authority without subject", KindAuthority, "RFC 5280 section 4.1.2.6", func(c *x509.Certificate) { c.Subject = pkix.Name{} }},
-		{"an authority with a large serial", KindAuthority, "RFC 5280 section 4.1.2.2", func(c *x509.Certificate) { c.SerialNumber = new(big.Int).Lsh(big.NewInt(1), 160) }},
+		{"a leaf with cRLSign", KindLeaf, "X509-SVID section 4.3", func(c *x509.Certificate) {
+			c.KeyUsage |= x509.KeyUsageCRLSign
+		}},
+		{"an issuer without keyCertSign", KindIssuer, "X509-SVID section 4.3", func(c *x509.Certificate) {
+			c.KeyUsage = x509.KeyUsageCRLSign
+		}},
+		{"serverAuth alone", KindLeaf, "X509-SVID section 4.4", func(c *x509.Certificate) {
+			c.ExtKeyUsage = c.ExtKeyUsage[:1]
+		}},
+		{"clientAuth alone", KindLeaf, "X509-SVID section 4.4", func(c *x509.Certificate) {
+			c.ExtKeyUsage = c.ExtKeyUsage[1:]
+		}},
+		{"any usage", KindLeaf, "X509-SVID section 4.4", func(c *x509.Certificate) {
+			c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageAny)
+		}},
+		{"a small serial", KindLeaf, "RFC 5280 section 4.1.2.2", func(c *x509.Certificate) {
+			c.SerialNumber = big.NewInt(1)
+		}},
+		{"a large serial", KindLeaf, "RFC 5280 section 4.1.2.2", func(c *x509.Certificate) {
+			c.SerialNumber = new(big.Int).Lsh(big.NewInt(1), 160)
+		}},
+		{"ends before it starts", KindLeaf, "RFC 5280 section 4.1.2.5", func(c *x509.Certificate) {
+			c.NotAfter = c.NotBefore.Add(-time.Second)
+		}},
+		{"no subject key ID", KindLeaf, "RFC 5280 section 4.2.1.2", func(c *x509.Certificate) { c.SubjectKeyId = nil }},
+		{"a CA without subject", KindIssuer, "RFC 5280 section 4.1.2.6", func(c *x509.Certificate) {
+			c.Subject = pkix.Name{}
+		}},
+		{"unknown critical extension", KindLeaf, "RFC 5280 section 4.2", func(c *x509.Certificate) {
+			c.ExtraExtensions = []pkix.Extension{
+				{Id: asn1.ObjectIdentifier{1, 2, 3, 4}, Critical: true, Value: []byte{5, 0}},
+			}
+		}},
+		{"an authority that is no CA", KindAuthority, "X509-SVID section 4.1", func(c *x509.Certificate) {
+			c.IsCA, c.MaxPathLen = false, 0
+		}},
+		{"an authority of path length 0", KindAuthority, "X509-SVID section 4.1", func(c *x509.Certificate) {
+			c.MaxPathLen, c.MaxPathLenZero = 0, true
+		}},
+		{"an authority without keyCertSign", KindAuthority, "X509-SVID section 4.3", func(c *x509.Certificate) {
+			c.KeyUsage = x509.KeyUsageCRLSign
+		}},
+		{"an authority with a path", KindAuthority, "X509-SVID section 3.2", func(c *x509.Certificate) {
+			c.URIs = []*url.URL{uri("spiffe://example.org/web")}
+		}},
+		{"an authority of another trust domain", KindAuthority, "X509-SVID section 3", func(c *x509.Certificate) {
+			c.URIs = []*url.URL{uri("spiffe://other.org")}
+		}},
+		{"an authority of two", KindAuthority, "X509-SVID section 2", func(c *x509.Certificate) {
+			c.URIs = []*url.URL{uri("spiffe://example.org"), uri("spiffe://other.org")}
+		}},
+		{"an authority without subject", KindAuthority, "RFC 5280 section 4.1.2.6", func(c *x509.Certificate) {
+			c.Subject = pkix.Name{}
+		}},
+		{"an authority with a large serial", KindAuthority, "RFC 5280 section 4.1.2.2", func(c *x509.Certificate) {
+			c.SerialNumber = new(big.Int).Lsh(big.NewInt(1), 160)
+		}},
 		{"upper-case DNS name", KindLeaf, "house", func(c *x509.Certificate) { c.DNSNames = []string{"Web"} }},
 		{"a CA with DNS names", KindIssuer, "house", func(c *x509.Certificate) { c.DNSNames = []string{"web"} }},
-		{"a CA with extended key usage", KindIssuer, "house", func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }},
+		{"a CA with extended key usage", KindIssuer, "house", func(c *x509.Certificate) {
+			c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
+		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			tmpl := goodTemplate(c.kind)

@@ -66,7 +66,8 @@ func TestMemberKey(t *testing.T) {
 	}
 }
 
-// A certificate that was renewed while the clock was ahead is not valid yet once the clock is right, though its issuer is.
+// A certificate that was renewed while the clock was ahead is not valid yet once the clock is right, though its issuer
+// is.
 func TestClockAheadForAWhile(t *testing.T) {
 	r := newRig(t)
 	if _, err := r.MemberCertificate(); err != nil {

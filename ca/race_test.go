@@ -33,7 +33,8 @@ func TestSwapWhileIssuing(t *testing.T) {
 					t.Error(err)
 					return
 				}
-				if _, _, err := x509svid.Verify(chain(t, svid.Chain), both, x509svid.WithTime(r.clock.now())); err != nil {
+				if _, _, err := x509svid.Verify(chain(t, svid.Chain), both,
+					x509svid.WithTime(r.clock.now())); err != nil {
 					t.Error(err)
 					return
 				}

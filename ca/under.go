@@ -35,7 +35,8 @@ type Upstream interface {
 	// Sign must return a CA certificate for the request's key, the intermediates (in any order, without the roots) and
 	// the roots, all in DER. The certificate should have the request's subject and names, and be valid for at most ttl.
 	// NewX509AuthorityUnder checks the result. A transient error must wrap identity.ErrUnavailable.
-	Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) (cert []byte, chain, roots [][]byte, err error)
+	Sign(ctx context.Context, req *x509.CertificateRequest,
+		ttl time.Duration) (cert []byte, chain, roots [][]byte, err error)
 	// String returns a stable name for operators, without secrets.
 	String() string
 }
@@ -45,8 +46,10 @@ type Upstream interface {
 // authority. The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8. Its Roots
 // begin with the one that its chain ends at, and its NotAfter is the earliest of the chain.
 //
-// Errors name the upstream. They wrap identity.ErrInvalid where its answer is at fault, ErrUnavailable where the dates are.
-func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, ttl time.Duration, now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
+// Errors name the upstream. They wrap identity.ErrInvalid where its answer is at fault, ErrUnavailable where the dates
+// are.
+func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, ttl time.Duration,
+	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
 		return a, nil, fmt.Errorf("making an x509 authority under %s: %w", up, err)
 	}
@@ -74,7 +77,8 @@ func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upst
 // newRequest is a PKCS #10 request with the subject and the names of an authority.
 func newRequest(td spiffeid.TrustDomain, key *ecdsa.PrivateKey) (*x509.CertificateRequest, error) {
 	tmpl := caTemplate(td, td.Name(), time.Time{}, time.Time{})
-	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: tmpl.Subject, URIs: []*url.URL{td.ID().URL()}}, key)
+	der, err := x509.CreateCertificateRequest(rand.Reader,
+		&x509.CertificateRequest{Subject: tmpl.Subject, URIs: []*url.URL{td.ID().URL()}}, key)
 	if err != nil {
 		return nil, fmt.Errorf("making the request: %w", err)
 	}
@@ -86,20 +90,24 @@ func newRequest(td spiffeid.TrustDomain, key *ecdsa.PrivateKey) (*x509.Certifica
 }
 
 // checkAnswer turns an upstream's answer into an authority's record.
-func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte, chain, roots [][]byte, now time.Time) (a identity.Authority, err error) {
+func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte, chain, roots [][]byte,
+	now time.Time) (a identity.Authority, err error) {
 	cert, err := parseOne("its certificate", certDER)
 	if err != nil {
 		return a, err
 	}
 	if !key.PublicKey.Equal(cert.PublicKey) {
-		return a, fmt.Errorf("%w: its certificate is for another key than the one that was asked for: look for a cache or a proxy on the way", identity.ErrInvalid)
+		return a, fmt.Errorf("%w: its certificate is for another key than the one that was asked for: "+
+			"look for a cache or a proxy on the way", identity.ErrInvalid)
 	}
-	if err := asError(Lint(td, cert, KindAuthority)); err != nil { // lint first, or a missing key ID would hide the real fault
+	// lint first, or a missing key ID would hide the real fault
+	if err := asError(Lint(td, cert, KindAuthority)); err != nil {
 		return a, err
 	}
 	sent := len(roots)
 	if roots, _, _ = identity.LiveRoots(roots, now); len(roots) < sent && len(roots) == 0 {
-		return a, fmt.Errorf("%w: all %d roots that came with it have ended: configure the upstream's present root", identity.ErrInvalid, sent)
+		return a, fmt.Errorf("%w: all %d roots that came with it have ended: configure the upstream's present root",
+			identity.ErrInvalid, sent)
 	}
 	record := x509Record(cert)
 	record.Chain, record.Roots = chain, roots
@@ -108,7 +116,9 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 		return a, err
 	}
 	if above.end.Sub(now) < minAuthorityLife {
-		return a, fmt.Errorf("%w: it ends at %v, in less than %v: have the upstream sign for longer, or renew what is above it", identity.ErrInvalid, above.end, minAuthorityLife)
+		return a, fmt.Errorf(
+			"%w: it ends at %v, in less than %v: have the upstream sign for longer, or renew what is above it",
+			identity.ErrInvalid, above.end, minAuthorityLife)
 	}
 	if err := above.rehearse(td, key, now); err != nil {
 		return a, err
@@ -136,7 +146,10 @@ type authority struct {
 
 // matchesRecord reports whether u was parsed from a record with the same ID and certificates as a.
 func (u *authority) matchesRecord(a *identity.Authority) bool {
-	return u.id == a.ID && bytes.Equal(u.record.Cert, a.Cert) && slices.EqualFunc(u.record.Chain, a.Chain, bytes.Equal) && slices.EqualFunc(u.record.Roots, a.Roots, bytes.Equal) && slices.EqualFunc(u.record.Vouched, a.Vouched, bytes.Equal)
+	return u.id == a.ID && bytes.Equal(u.record.Cert, a.Cert) &&
+		slices.EqualFunc(u.record.Chain, a.Chain, bytes.Equal) &&
+		slices.EqualFunc(u.record.Roots, a.Roots, bytes.Equal) &&
+		slices.EqualFunc(u.record.Vouched, a.Vouched, bytes.Equal)
 }
 
 func parseOne(what string, der []byte) (*x509.Certificate, error) {
@@ -200,8 +213,8 @@ func (u *authority) verifySelfSigned(td spiffeid.TrustDomain) error {
 	return nil
 }
 
-// verifyUnderUpstream verifies an authority below an upstream. It first checks for faults that have a specific message, and then
-// verifies the whole chain.
+// verifyUnderUpstream verifies an authority below an upstream. It first checks for faults that have a specific message,
+// and then verifies the whole chain.
 func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Authority, now time.Time) error {
 	if err := asError(Lint(td, u.cert, KindAuthority)); err != nil {
 		return err
@@ -215,7 +228,8 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 		return err
 	}
 	if len(roots) == 0 {
-		return fmt.Errorf("%w: it comes without a root: nobody could verify what is signed below it. Configure the upstream's roots, or have it answer with its whole chain", identity.ErrInvalid)
+		return fmt.Errorf("%w: it comes without a root: nobody could verify what is signed below it. "+
+			"Configure the upstream's roots, or have it answer with its whole chain", identity.ErrInvalid)
 	}
 	if err := checkStrength(u.cert, "its certificate"); err != nil {
 		return err
@@ -240,11 +254,14 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	for _, c := range chain {
 		between.AddCert(c)
 	}
-	chains, err := u.cert.Verify(x509.VerifyOptions{Roots: rootPool, Intermediates: between, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
+	chains, err := u.cert.Verify(x509.VerifyOptions{
+		Roots: rootPool, Intermediates: between, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+	})
 	if err != nil {
 		// Check the dates first, because they may be the only reason that no chain was found.
 		for i, c := range append([]*x509.Certificate{u.cert}, chain...) {
-			if dates := checkDates(c, now, fmt.Sprintf("certificate %d of its chain (%s)", i, c.Subject)); dates != nil {
+			if dates := checkDates(c, now,
+				fmt.Sprintf("certificate %d of its chain (%s)", i, c.Subject)); dates != nil {
 				return dates
 			}
 		}
@@ -275,20 +292,25 @@ func endOf(chain []*x509.Certificate) time.Time {
 // checkStrength refuses signatures that can be forged. The lint and Verify check the key itself.
 func checkStrength(c *x509.Certificate, what string) error {
 	switch c.SignatureAlgorithm {
-	case x509.SHA256WithRSA, x509.SHA384WithRSA, x509.SHA512WithRSA, x509.SHA256WithRSAPSS, x509.SHA384WithRSAPSS, x509.SHA512WithRSAPSS,
+	case x509.SHA256WithRSA, x509.SHA384WithRSA, x509.SHA512WithRSA, x509.SHA256WithRSAPSS, x509.SHA384WithRSAPSS,
+		x509.SHA512WithRSAPSS,
 		x509.ECDSAWithSHA256, x509.ECDSAWithSHA384, x509.ECDSAWithSHA512, x509.PureEd25519:
 	default:
-		return fmt.Errorf("%w: %s is signed by %v, which is not safe any longer: have the upstream sign by SHA-256 or better", identity.ErrInvalid, what, c.SignatureAlgorithm)
+		return fmt.Errorf(
+			"%w: %s is signed by %v, which is not safe any longer: have the upstream sign by SHA-256 or better",
+			identity.ErrInvalid, what, c.SignatureAlgorithm)
 	}
 	if k, ok := c.PublicKey.(*rsa.PublicKey); ok && k.N.BitLen() < minRSABits {
-		return fmt.Errorf("%w: %s has an RSA key of %d bits: at least %d", identity.ErrInvalid, what, k.N.BitLen(), minRSABits)
+		return fmt.Errorf("%w: %s has an RSA key of %d bits: at least %d",
+			identity.ErrInvalid, what, k.N.BitLen(), minRSABits)
 	}
 	return nil
 }
 
 func checkDates(c *x509.Certificate, now time.Time, what string) error {
 	if now.Before(c.NotBefore) {
-		return fmt.Errorf("%w: %s is not valid before %v: check the clock, here and there", identity.ErrUnavailable, what, c.NotBefore)
+		return fmt.Errorf("%w: %s is not valid before %v: check the clock, here and there",
+			identity.ErrUnavailable, what, c.NotBefore)
 	}
 	if now.Add(identity.MinTTL).After(c.NotAfter) {
 		return fmt.Errorf("%w: %s ended, or is about to, at %v", identity.ErrUnavailable, what, c.NotAfter)
@@ -319,7 +341,9 @@ func (u *authority) verifyLeaf(now time.Time, leaf, issuer *x509.Certificate) er
 		between.AddCert(c)
 	}
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
-		opts := x509.VerifyOptions{Roots: roots, Intermediates: between, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{usage}}
+		opts := x509.VerifyOptions{
+			Roots: roots, Intermediates: between, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{usage},
+		}
 		if _, err := leaf.Verify(opts); err != nil {
 			return err
 		}
@@ -353,11 +377,16 @@ func explainChainError(td spiffeid.TrustDomain, what string, err error) error {
 	}
 	switch fault.Reason {
 	case x509.TooManyIntermediates:
-		return fmt.Errorf("%w: a path length above it leaves no room for it and the members' issuers: what signs it needs one of at least 2 (%v)", identity.ErrInvalid, err)
-	case x509.CANotAuthorizedForThisName, x509.TooManyConstraints, x509.NameConstraintsWithoutSANs, x509.UnconstrainedName:
-		return fmt.Errorf("%w: name constraints above it exclude the URIs of trust domain %s: permit the URI domain %s (%v)", identity.ErrInvalid, td.Name(), td.Name(), err)
+		return fmt.Errorf("%w: a path length above it leaves no room for it and the members' issuers: "+
+			"what signs it needs one of at least 2 (%v)", identity.ErrInvalid, err)
+	case x509.CANotAuthorizedForThisName, x509.TooManyConstraints, x509.NameConstraintsWithoutSANs,
+		x509.UnconstrainedName:
+		return fmt.Errorf(
+			"%w: name constraints above it exclude the URIs of trust domain %s: permit the URI domain %s (%v)",
+			identity.ErrInvalid, td.Name(), td.Name(), err)
 	case x509.IncompatibleUsage:
-		return fmt.Errorf("%w: extended key usages above it exclude TLS servers or clients (%v)", identity.ErrInvalid, err)
+		return fmt.Errorf("%w: extended key usages above it exclude TLS servers or clients (%v)",
+			identity.ErrInvalid, err)
 	}
 	return fmt.Errorf("%w: %s: %v", identity.ErrInvalid, what, err)
 }

@@ -46,7 +46,8 @@ func (u *above) String() string { return "test:upstream" }
 
 func plainCA(name string, now time.Time) *x509.Certificate {
 	return &x509.Certificate{
-		SerialNumber: big.NewInt(now.UnixNano()), Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-time.Hour), NotAfter: now.Add(30 * 24 * time.Hour),
+		SerialNumber: big.NewInt(now.UnixNano()), Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-time.Hour),
+		NotAfter: now.Add(30 * 24 * time.Hour),
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign, BasicConstraintsValid: true, IsCA: true, MaxPathLen: -1,
 	}
 }
@@ -73,7 +74,8 @@ func newAbove(t testing.TB, now func() time.Time, change ...func(root, mid *x509
 	return u
 }
 
-func (u *above) Sign(_ context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+func (u *above) Sign(_ context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	if u.err != nil {
 		return nil, nil, nil, u.err
 	}
@@ -123,7 +125,8 @@ func TestAuthorityUnderAnUpstream(t *testing.T) {
 		return cert, [][]byte{u.root.Raw, other.mid.Raw, u.mid.Raw}, [][]byte{other.root.Raw, u.root.Raw, u.root.Raw}
 	}
 	a := r.mustUnder(t, u)
-	if a.State != identity.AuthorityActive || a.Kind != identity.AuthorityX509 || a.Upstream != "test:upstream" || len(a.SealedKey) != 0 {
+	if a.State != identity.AuthorityActive || a.Kind != identity.AuthorityX509 || a.Upstream != "test:upstream" ||
+		len(a.SealedKey) != 0 {
 		t.Errorf("%+v", a)
 	}
 	if len(a.Chain) != 1 || !bytes.Equal(a.Chain[0], u.mid.Raw) {
@@ -137,7 +140,8 @@ func TestAuthorityUnderAnUpstream(t *testing.T) {
 	}
 	svid, leaf := r.mustIssue(t, r.request(t))
 	if len(svid.Chain) != 4 || !bytes.Equal(svid.Chain[2], a.Cert) || !bytes.Equal(svid.Chain[3], u.mid.Raw) {
-		t.Fatalf("the chain of an SVID has %d certificates: want leaf, issuer, authority, intermediate", len(svid.Chain))
+		t.Fatalf("the chain of an SVID has %d certificates: want leaf, issuer, authority, intermediate",
+			len(svid.Chain))
 	}
 	bundle := x509bundle.FromX509Authorities(r.td, []*x509.Certificate{u.root})
 	if _, _, err := x509svid.ParseAndVerify(svid.Chain, bundle, x509svid.WithTime(r.clock.now())); err != nil {
@@ -200,24 +204,66 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		want   string
 		kind   error
 	}{
-		"another key":       {spoil: func(u *above) { u.pub = other }, want: "another key"},
-		"no CA":             {spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.IsCA, c.MaxPathLen = false, 0 } }, want: "not a certificate authority"},
-		"no keyCertSign":    {spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageDigitalSignature } }, want: "keyCertSign"},
-		"path length 0":     {spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.MaxPathLen, c.MaxPathLenZero = 0, true } }, want: "path length is 0"},
-		"path length above": {change: func(_, mid *x509.Certificate) { mid.MaxPathLen, mid.MaxPathLenZero = 0, true }, want: "path length above"},
-		"path length 1":     {change: func(_, mid *x509.Certificate) { mid.MaxPathLen = 1 }, want: "path length above"},
-		"expired":           {spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.NotAfter = now().Add(-time.Minute) } }, want: "ended", kind: identity.ErrUnavailable},
-		"about to end":      {spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.NotAfter = now().Add(20 * time.Second) } }, want: "in less than"},
-		"not yet valid":     {spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.NotBefore = now().Add(time.Minute) } }, want: "not valid before", kind: identity.ErrUnavailable},
-		"expired above":     {change: func(_, mid *x509.Certificate) { mid.NotAfter = now().Add(-time.Minute) }, want: "Company Issuing CA) ended", kind: identity.ErrUnavailable},
-		"other names":       {change: func(root, _ *x509.Certificate) { constrain(root, "example.com") }, want: "permit the URI domain example.org"},
+		"another key": {spoil: func(u *above) { u.pub = other }, want: "another key"},
+		"no CA": {
+			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.IsCA, c.MaxPathLen = false, 0 } },
+			want:  "not a certificate authority",
+		},
+		"no keyCertSign": {
+			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageDigitalSignature } },
+			want:  "keyCertSign",
+		},
+		"path length 0": {
+			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.MaxPathLen, c.MaxPathLenZero = 0, true } },
+			want:  "path length is 0",
+		},
+		"path length above": {
+			change: func(_, mid *x509.Certificate) { mid.MaxPathLen, mid.MaxPathLenZero = 0, true },
+			want:   "path length above",
+		},
+		"path length 1": {change: func(_, mid *x509.Certificate) { mid.MaxPathLen = 1 }, want: "path length above"},
+		"expired": {
+			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.NotAfter = now().Add(-time.Minute) } },
+			want:  "ended",
+			kind:  identity.ErrUnavailable,
+		},
+		"about to end": {
+			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.NotAfter = now().Add(20 * time.Second) } },
+			want:  "in less than",
+		},
+		"not yet valid": {
+			spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.NotBefore = now().Add(time.Minute) } },
+			want:  "not valid before",
+			kind:  identity.ErrUnavailable,
+		},
+		"expired above": {
+			change: func(_, mid *x509.Certificate) { mid.NotAfter = now().Add(-time.Minute) },
+			want:   "Company Issuing CA) ended",
+			kind:   identity.ErrUnavailable,
+		},
+		"other names": {
+			change: func(root, _ *x509.Certificate) { constrain(root, "example.com") },
+			want:   "permit the URI domain example.org",
+		},
 		"excluded names": {change: func(_, mid *x509.Certificate) {
 			mid.ExcludedURIDomains = []string{"example.org"}
 			mid.PermittedDNSDomainsCritical = true
 		}, want: "permit the URI domain example.org"},
-		"names, no URI": {change: func(root, _ *x509.Certificate) { constrain(root, "example.com") }, spoil: func(u *above) { u.tmpl = func(c *x509.Certificate) { c.URIs = nil } }, want: "permit the URI domain example.org"},
-		"other usage":   {change: func(_, mid *x509.Certificate) { mid.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageCodeSigning} }, want: "extended key usages"},
-		"only servers":  {change: func(_, mid *x509.Certificate) { mid.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }, want: "extended key usages"},
+		"names, no URI": {
+			change: func(root, _ *x509.Certificate) { constrain(root, "example.com") },
+			spoil:  func(u *above) { u.tmpl = func(c *x509.Certificate) { c.URIs = nil } },
+			want:   "permit the URI domain example.org",
+		},
+		"other usage": {
+			change: func(_, mid *x509.Certificate) {
+				mid.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageCodeSigning}
+			},
+			want: "extended key usages",
+		},
+		"only servers": {
+			change: func(_, mid *x509.Certificate) { mid.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} },
+			want:   "extended key usages",
+		},
 		"other trust domain": {spoil: func(u *above) {
 			u.tmpl = func(c *x509.Certificate) { c.URIs = []*url.URL{uri("spiffe://example.com")} }
 		}, want: "not of trust domain"},
@@ -229,7 +275,9 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		}, want: "without a root"},
 		"another root": {spoil: func(u *above) {
 			o := newAbove(t, now)
-			u.answer = func(c []byte, ch, _ [][]byte) ([]byte, [][]byte, [][]byte) { return c, ch, [][]byte{o.root.Raw} }
+			u.answer = func(c []byte, ch, _ [][]byte) ([]byte, [][]byte, [][]byte) {
+				return c, ch, [][]byte{o.root.Raw}
+			}
 		}, want: "does not lead to its roots"},
 		"no chain": {spoil: func(u *above) {
 			u.answer = func(c []byte, _, ro [][]byte) ([]byte, [][]byte, [][]byte) { return c, nil, ro }
@@ -258,9 +306,14 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		"a root of a curve that nobody has": {spoil: func(u *above) {
 			key := newEC(t, elliptic.P224())
 			odd := certify(t, plainCA("odd", now()), plainCA("odd", now()), key.Public(), key)
-			u.answer = func(c []byte, ch, ro [][]byte) ([]byte, [][]byte, [][]byte) { return c, ch, append(ro, odd.Raw) }
+			u.answer = func(c []byte, ch, ro [][]byte) ([]byte, [][]byte, [][]byte) {
+				return c, ch, append(ro, odd.Raw)
+			}
 		}, want: "root 2"},
-		"a refusal": {spoil: func(u *above) { u.err = fmt.Errorf("%w: sealed", identity.ErrUnavailable) }, want: "sealed", kind: identity.ErrUnavailable},
+		"a refusal": {
+			spoil: func(u *above) { u.err = fmt.Errorf("%w: sealed", identity.ErrUnavailable) }, want: "sealed",
+			kind: identity.ErrUnavailable,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var changes []func(root, mid *x509.Certificate)
@@ -296,7 +349,9 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 // resign signs a certificate again, by SHA-1 and RSA, which x509 does not do any longer.
 func resign(t testing.TB, cert *x509.Certificate, key crypto.Signer) []byte {
 	t.Helper()
-	alg := pkix.AlgorithmIdentifier{Algorithm: asn1.ObjectIdentifier{1, 2, 840, 113549, 1, 1, 5}, Parameters: asn1.NullRawValue}
+	alg := pkix.AlgorithmIdentifier{
+		Algorithm: asn1.ObjectIdentifier{1, 2, 840, 113549, 1, 1, 5}, Parameters: asn1.NullRawValue,
+	}
 	// The algorithm is inside of what is signed as well.
 	var outer struct {
 		TBS       asn1.RawValue
@@ -330,7 +385,8 @@ func resign(t testing.TB, cert *x509.Certificate, key crypto.Signer) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	outer.TBS, outer.Algorithm, outer.Signature = asn1.RawValue{FullBytes: newTBS}, alg, asn1.BitString{Bytes: sig, BitLength: 8 * len(sig)}
+	outer.TBS, outer.Algorithm, outer.Signature =
+		asn1.RawValue{FullBytes: newTBS}, alg, asn1.BitString{Bytes: sig, BitLength: 8 * len(sig)}
 	der, err := asn1.Marshal(outer)
 	if err != nil {
 		t.Fatal(err)
@@ -400,7 +456,8 @@ func TestAuthorityAtAKMS(t *testing.T) {
 			t.Fatal(err)
 		}
 		svid, _ := r.mustIssue(t, r.request(t))
-		if _, _, err := x509svid.ParseAndVerify(svid.Chain, r.bundle(t, a), x509svid.WithTime(r.clock.now())); err != nil {
+		if _, _, err := x509svid.ParseAndVerify(svid.Chain, r.bundle(t, a),
+			x509svid.WithTime(r.clock.now())); err != nil {
 			t.Error(err)
 		}
 	}
@@ -412,7 +469,9 @@ func TestAuthorityAtAKMS(t *testing.T) {
 		"P-521": func() (identity.Authority, error) {
 			return NewX509AuthorityAt(r.td, newEC(t, elliptic.P521()), "u:", time.Hour, r.clock.now())
 		},
-		"no URI": func() (identity.Authority, error) { return NewX509AuthorityAt(r.td, key, "", time.Hour, r.clock.now()) },
+		"no URI": func() (identity.Authority, error) {
+			return NewX509AuthorityAt(r.td, key, "", time.Hour, r.clock.now())
+		},
 		"no key": func() (identity.Authority, error) {
 			return NewX509AuthorityAt(r.td, nil, "u:", time.Hour, r.clock.now())
 		},
@@ -462,7 +521,8 @@ func TestSignDownstream(t *testing.T) {
 		if a.PublicKey, err = x509.MarshalPKIXPublicKey(key.Public()); err != nil {
 			t.Fatal(err)
 		}
-		if err := below.SetAuthorities([]identity.Authority{a}, func(identity.Authority) (crypto.Signer, error) { return key, nil }); err != nil {
+		if err := below.SetAuthorities([]identity.Authority{a},
+			func(identity.Authority) (crypto.Signer, error) { return key, nil }); err != nil {
 			t.Fatal(err)
 		}
 		p, err := below.PrepareX509(r.request(t))
@@ -473,11 +533,13 @@ func TestSignDownstream(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := x509svid.ParseAndVerify(svid.Chain, x509bundle.FromX509Authorities(r.td, roots), x509svid.WithTime(r.clock.now())); err != nil {
+		if _, _, err := x509svid.ParseAndVerify(svid.Chain, x509bundle.FromX509Authorities(r.td, roots),
+			x509svid.WithTime(r.clock.now())); err != nil {
 			t.Error(err)
 		}
 		// But not a second level: there is no room for it.
-		if _, _, err := below.SignDownstream(workload(), newP256(t).Public(), 0); err == nil || !errors.Is(err, identity.ErrPrecondition) {
+		if _, _, err := below.SignDownstream(workload(), newP256(t).Public(), 0); err == nil ||
+			!errors.Is(err, identity.ErrPrecondition) {
 			t.Errorf("an authority below one below: %v", err)
 		}
 	}
@@ -489,7 +551,9 @@ func TestSignDownstream(t *testing.T) {
 	check(u.root)
 
 	opened := r.vault.count(r.x.ID)
-	for name, pub := range map[string]crypto.PublicKey{"RSA": newRSA(t, 2048).Public(), "P-521": newEC(t, elliptic.P521()).Public(), "none": nil} {
+	for name, pub := range map[string]crypto.PublicKey{
+		"RSA": newRSA(t, 2048).Public(), "P-521": newEC(t, elliptic.P521()).Public(), "none": nil,
+	} {
 		_, _, err := r.SignDownstream(workload(), pub, 0)
 		if wantErr(t, err, identity.ErrInvalid); r.vault.count(r.x.ID) != opened {
 			t.Errorf("%s: the authority's key was opened", name)
@@ -510,7 +574,8 @@ func TestSignDownstream(t *testing.T) {
 	if err := r.set(short, r.j); err != nil {
 		t.Fatal(err)
 	}
-	if der, _, err = r.SignDownstream(workload(), newP256(t).Public(), 0); err != nil || parse(t, der).NotAfter.After(short.NotAfter) {
+	if der, _, err = r.SignDownstream(workload(), newP256(t).Public(), 0); err != nil ||
+		parse(t, der).NotAfter.After(short.NotAfter) {
 		t.Errorf("it outlives its authority: %v", err)
 	}
 	if err := r.set(r.j); err != nil {

@@ -49,7 +49,8 @@ func TestVouch(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := c.SetAuthorities([]identity.Authority{r.a}, func(identity.Authority) (crypto.Signer, error) { return r.key, nil }); err != nil {
+		if err := c.SetAuthorities([]identity.Authority{r.a},
+			func(identity.Authority) (crypto.Signer, error) { return r.key, nil }); err != nil {
 			t.Fatal(err)
 		}
 		cert, err := c.MemberCertificate()
@@ -71,7 +72,10 @@ func TestVouch(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		opts := x509.VerifyOptions{Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: at, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
+		opts := x509.VerifyOptions{
+			Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: at,
+			KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		}
 		for _, c := range node.PinnedRoots(chain[1:], node.Pin(cert.RawSubjectPublicKeyInfo), at) {
 			opts.Roots.AddCert(c)
 		}

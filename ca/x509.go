@@ -129,10 +129,13 @@ func (p *PreparedX509) Issue() (identity.X509SVID, error) {
 		return identity.X509SVID{}, errors.New("issuing X.509-SVID: it was not prepared")
 	}
 	if p.used.Swap(true) {
-		return identity.X509SVID{}, fmt.Errorf("issuing X.509-SVID for %s: %w: it was issued already", p.svid.ID, identity.ErrPrecondition)
+		return identity.X509SVID{}, fmt.Errorf("issuing X.509-SVID for %s: %w: it was issued already",
+			p.svid.ID, identity.ErrPrecondition)
 	}
 	if !p.ca.state.Load().vouched[p.issuer.authority.id] {
-		return identity.X509SVID{}, fmt.Errorf("issuing X.509-SVID for %s: %w: authority %s is no longer trusted: try again", p.svid.ID, identity.ErrUnavailable, p.issuer.authority.id)
+		return identity.X509SVID{}, fmt.Errorf(
+			"issuing X.509-SVID for %s: %w: authority %s is no longer trusted: try again",
+			p.svid.ID, identity.ErrUnavailable, p.issuer.authority.id)
 	}
 	der, err := p.issuer.sign(p.tbs)
 	if err != nil {

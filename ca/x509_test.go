@@ -23,17 +23,21 @@ func TestIssueX509(t *testing.T) {
 	now := r.clock.now()
 	for kind, pub := range publicKeys(t) {
 		t.Run(kind, func(t *testing.T) {
-			svid, leaf := r.mustIssue(t, identity.Issuance{ID: workload(), PublicKey: pub, DNSNames: []string{"web.prod.svc", "web"}, TTL: 10 * time.Minute})
+			svid, leaf := r.mustIssue(t, identity.Issuance{
+				ID: workload(), PublicKey: pub, DNSNames: []string{"web.prod.svc", "web"}, TTL: 10 * time.Minute,
+			})
 			if len(svid.Chain) != 2 || !slices.Equal(svid.Chain[1], r.IssuerChain()[0]) {
 				t.Errorf("chain of %d certificates: want the leaf and the issuer", len(svid.Chain))
 			}
 			if len(svid.Key) != 0 || svid.ID != workload() {
 				t.Errorf("SVID of %v with a key of %d bytes", svid.ID, len(svid.Key))
 			}
-			if want := now.Add(-10 * time.Second).Truncate(time.Second); !leaf.NotBefore.Equal(want) || !svid.NotBefore.Equal(want) {
+			if want := now.Add(-10 * time.Second).Truncate(time.Second); !leaf.NotBefore.Equal(want) ||
+				!svid.NotBefore.Equal(want) {
 				t.Errorf("valid from %v, told %v; want %v", leaf.NotBefore, svid.NotBefore, want)
 			}
-			if want := now.Add(10 * time.Minute).Truncate(time.Second); !leaf.NotAfter.Equal(want) || !svid.NotAfter.Equal(want) {
+			if want := now.Add(10 * time.Minute).Truncate(time.Second); !leaf.NotAfter.Equal(want) ||
+				!svid.NotAfter.Equal(want) {
 				t.Errorf("valid until %v, told %v; want %v", leaf.NotAfter, svid.NotAfter, want)
 			}
 			if !slices.Equal(leaf.DNSNames, []string{"web.prod.svc", "web"}) {
@@ -94,12 +98,18 @@ func TestPrepareX509Refuses(t *testing.T) {
 	}{
 		{"no ID", func(i *identity.Issuance) { i.ID = spiffeid.ID{} }, identity.ErrInvalid},
 		{"no path", func(i *identity.Issuance) { i.ID = r.td.ID() }, identity.ErrInvalid},
-		{"another trust domain", func(i *identity.Issuance) { i.ID = spiffeid.RequireFromString("spiffe://other.org/web") }, identity.ErrInvalid},
-		{"a trust domain below ours", func(i *identity.Issuance) { i.ID = spiffeid.RequireFromString("spiffe://a.example.org/web") }, identity.ErrInvalid},
+		{"another trust domain", func(i *identity.Issuance) {
+			i.ID = spiffeid.RequireFromString("spiffe://other.org/web")
+		}, identity.ErrInvalid},
+		{"a trust domain below ours", func(i *identity.Issuance) {
+			i.ID = spiffeid.RequireFromString("spiffe://a.example.org/web")
+		}, identity.ErrInvalid},
 		{"ID too long", func(i *identity.Issuance) {
 			i.ID = spiffeid.RequireFromString("spiffe://example.org/" + strings.Repeat("x", 2048))
 		}, identity.ErrInvalid},
-		{"a member", func(i *identity.Issuance) { i.ID = spiffeid.RequireFromPath(r.td, "/countersign/member/m2") }, identity.ErrDenied},
+		{"a member", func(i *identity.Issuance) {
+			i.ID = spiffeid.RequireFromPath(r.td, "/countersign/member/m2")
+		}, identity.ErrDenied},
 		{"this member", func(i *identity.Issuance) { i.ID = r.member }, identity.ErrDenied},
 		{"no key", func(i *identity.Issuance) { i.PublicKey = nil }, identity.ErrInvalid},
 		{"a private key", func(i *identity.Issuance) { i.PublicKey = newP256(t) }, identity.ErrInvalid},
@@ -109,9 +119,15 @@ func TestPrepareX509Refuses(t *testing.T) {
 		{"too many DNS names", func(i *identity.Issuance) { i.DNSNames = many }, identity.ErrInvalid},
 		{"upper-case DNS name", func(i *identity.Issuance) { i.DNSNames = []string{"Web"} }, identity.ErrInvalid},
 		{"empty DNS name", func(i *identity.Issuance) { i.DNSNames = []string{""} }, identity.ErrInvalid},
-		{"DNS name with a zero byte", func(i *identity.Issuance) { i.DNSNames = []string{"web\x00.example.org"} }, identity.ErrInvalid},
-		{"DNS name that is not ASCII", func(i *identity.Issuance) { i.DNSNames = []string{"wéb"} }, identity.ErrInvalid},
-		{"our issuer's key", func(i *identity.Issuance) { i.PublicKey = r.state.Load().issuer.key.Public() }, identity.ErrInvalid},
+		{"DNS name with a zero byte", func(i *identity.Issuance) {
+			i.DNSNames = []string{"web\x00.example.org"}
+		}, identity.ErrInvalid},
+		{"DNS name that is not ASCII", func(i *identity.Issuance) {
+			i.DNSNames = []string{"wéb"}
+		}, identity.ErrInvalid},
+		{"our issuer's key", func(i *identity.Issuance) {
+			i.PublicKey = r.state.Load().issuer.key.Public()
+		}, identity.ErrInvalid},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			iss := r.request(t)
@@ -154,7 +170,8 @@ func TestIssuerNeverOutlivesItsRoot(t *testing.T) {
 	}
 	issuer := parse(t, r.IssuerChain()[0])
 	if issuer.NotAfter.After(short.NotAfter) || issuer.NotBefore.Before(short.NotBefore) {
-		t.Errorf("issuer valid from %v to %v, its root from %v to %v", issuer.NotBefore, issuer.NotAfter, short.NotBefore, short.NotAfter)
+		t.Errorf("issuer valid from %v to %v, its root from %v to %v",
+			issuer.NotBefore, issuer.NotAfter, short.NotBefore, short.NotAfter)
 	}
 	iss := r.request(t)
 	iss.TTL = identity.MaxX509TTL

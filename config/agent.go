@@ -9,16 +9,20 @@ import (
 
 // Agent is the configuration of a node agent.
 type Agent struct {
-	Version     int      `yaml:"version"`      // the version of this file's format
-	TrustDomain string   `yaml:"trust_domain"` // required, except with a join token
-	Servers     []string `yaml:"servers"`      // host:port of at least one member; the agent learns the others. A join token includes the addresses
-	CAPin       string   `yaml:"ca_pin"`       // sha256:HEX of the CA's public key, from "countersign bundle show". A join token includes the pin
-	// instead of ca_pin: a file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON), read again at each first contact
+	Version     int    `yaml:"version"`      // the version of this file's format
+	TrustDomain string `yaml:"trust_domain"` // required, except with a join token
+	// host:port of at least one member; the agent learns the others. A join token includes the addresses
+	Servers []string `yaml:"servers"`
+	// sha256:HEX of the CA's public key, from "countersign bundle show". A join token includes the pin
+	CAPin string `yaml:"ca_pin"`
+	// instead of ca_pin: a file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON), read again
+	// at each first contact
 	BundleFile string `yaml:"bundle_file"`
 
-	Attest   AgentAttest `yaml:"attest"`
-	Socket   string      `yaml:"socket"`    // the Workload API
-	StateDir string      `yaml:"state_dir"` // keeps live SVIDs across a restart; it must be on tmpfs; "none" switches it off
+	Attest AgentAttest `yaml:"attest"`
+	Socket string      `yaml:"socket"` // the Workload API
+	// keeps live SVIDs across a restart; it must be on tmpfs; "none" switches it off
+	StateDir string `yaml:"state_dir"`
 	// with a join token: keeps the agent's lasting key across a reboot, so that the agent is admitted again
 	// (docs/TRUST.md); it must be on a disk and not shared with another agent. Default
 	// /var/lib/countersign-agent/agent.key, or agent.key in systemd's $STATE_DIRECTORY; "none" switches it off
@@ -56,15 +60,17 @@ type AgentWorkload struct {
 	Systemd   bool   `yaml:"systemd"`    // also report each caller's systemd unit (systemd:unit)
 }
 
-// AgentCSI is the CSI driver for pods' volumes: its presence turns it on. It needs root, CAP_SYS_ADMIN, and both folders of the kubelet
-// under the paths that they have on the host.
+// AgentCSI is the CSI driver for pods' volumes: its presence turns it on. It needs root, CAP_SYS_ADMIN, and both
+// folders of the kubelet under the paths that they have on the host.
 type AgentCSI struct {
-	Socket          string `yaml:"socket"`           // the driver's socket, for the kubelet; it needs a folder of its own
+	// the driver's socket, for the kubelet; it needs a folder of its own
+	Socket          string `yaml:"socket"`
 	RegistrationDir string `yaml:"registration_dir"` // where the kubelet looks for drivers
 	KubeletDir      string `yaml:"kubelet_dir"`      // the kubelet's --root-dir
-	Dir             string `yaml:"dir"`              // holds one folder for each volume; it must be on tmpfs, have a path of at most 55 bytes, and hold nothing else
-	Node            string `yaml:"node"`             // the node's name; default: the environment variable NODE_NAME
-	Audience        string `yaml:"audience"`         // the audience of the pods' tokens, as in tokenRequests of the CSIDriver object
+	// holds one folder for each volume; it must be on tmpfs, have a path of at most 55 bytes, and hold nothing else
+	Dir      string `yaml:"dir"`
+	Node     string `yaml:"node"`     // the node's name; default: the environment variable NODE_NAME
+	Audience string `yaml:"audience"` // the audience of the pods' tokens, as in tokenRequests of the CSIDriver object
 }
 
 func (c *AgentCSI) complete() {
@@ -157,7 +163,8 @@ func (c *Agent) Check() error {
 	}
 	switch {
 	case !join && c.KeyFile != "" && c.KeyFile != "none":
-		f.add("key_file: only an agent that joins by a token keeps a lasting key: the others prove themselves anew, and need none")
+		f.add("key_file: only an agent that joins by a token keeps a lasting key: " +
+			"the others prove themselves anew, and need none")
 	case join && c.KeyFile != "none":
 		f.absolute("key_file", c.KeyFile)
 	}

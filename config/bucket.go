@@ -38,23 +38,27 @@ func ParseBucket(raw string) (Bucket, error) {
 		return Bucket{}, fmt.Errorf("want s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION")
 	}
 	if u.User != nil || u.Fragment != "" {
-		return Bucket{}, fmt.Errorf("the URL of a bucket has no credentials: put them into a file and name that by backup.credentials_file")
+		return Bucket{}, fmt.Errorf(
+			"the URL of a bucket has no credentials: put them into a file and name that by backup.credentials_file")
 	}
 	b := Bucket{Name: u.Host, Prefix: strings.Trim(u.Path, "/"), query: u.RawQuery}
 	if !bucketName.MatchString(b.Name) {
 		return Bucket{}, fmt.Errorf("%q is no name of a bucket", b.Name)
 	}
-	if b.Prefix != "" && path.Clean("/"+b.Prefix) != "/"+b.Prefix || strings.ContainsFunc(b.Prefix, func(r rune) bool { return r < ' ' || r == 0x7f }) {
+	if b.Prefix != "" && path.Clean("/"+b.Prefix) != "/"+b.Prefix ||
+		strings.ContainsFunc(b.Prefix, func(r rune) bool { return r < ' ' || r == 0x7f }) {
 		return Bucket{}, fmt.Errorf("%q is no prefix of a bucket's: want names with single slashes between", b.Prefix)
 	}
 	q, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
-		return Bucket{}, fmt.Errorf("what follows the ? of a bucket's URL cannot be read: want endpoint=https://HOST&region=REGION")
+		return Bucket{}, fmt.Errorf(
+			"what follows the ? of a bucket's URL cannot be read: want endpoint=https://HOST&region=REGION")
 	}
 	for name, values := range q {
 		switch {
 		case name != "endpoint" && name != "region" && name != "insecure":
-			return Bucket{}, fmt.Errorf("the URL of a bucket has a parameter %.40q: want endpoint, region or insecure; credentials belong into a file (backup.credentials_file)", name)
+			return Bucket{}, fmt.Errorf("the URL of a bucket has a parameter %.40q: "+
+				"want endpoint, region or insecure; credentials belong into a file (backup.credentials_file)", name)
 		case len(values) > 1:
 			return Bucket{}, fmt.Errorf("the URL of a bucket says %s twice", name)
 		}
@@ -64,7 +68,8 @@ func ParseBucket(raw string) (Bucket, error) {
 	case b.Region != "" && !bucketRegion.MatchString(b.Region):
 		return Bucket{}, fmt.Errorf("region %.70q is none", b.Region)
 	case b.Endpoint == "" && b.Region == "":
-		return Bucket{}, fmt.Errorf("the URL of a bucket needs endpoint=https://HOST, or, for Amazon's own, region=REGION")
+		return Bucket{}, fmt.Errorf(
+			"the URL of a bucket needs endpoint=https://HOST, or, for Amazon's own, region=REGION")
 	case b.Endpoint == "":
 		b.Endpoint = "https://s3." + b.Region + ".amazonaws.com"
 	case b.Region == "":
@@ -76,7 +81,8 @@ func ParseBucket(raw string) (Bucket, error) {
 // checkEndpoint requires TLS. Without it, an attacker on the path could hide or delete backups.
 func (b Bucket) checkEndpoint(insecure string) error {
 	e, err := url.Parse(b.Endpoint)
-	if err != nil || e.Host == "" || e.User != nil || strings.Trim(e.Path, "/") != "" || e.RawQuery != "" || e.Fragment != "" || e.Scheme != "https" && e.Scheme != "http" {
+	if err != nil || e.Host == "" || e.User != nil || strings.Trim(e.Path, "/") != "" || e.RawQuery != "" ||
+		e.Fragment != "" || e.Scheme != "https" && e.Scheme != "http" {
 		return fmt.Errorf("endpoint: want https://HOST or https://HOST:PORT, and nothing after that")
 	}
 	if insecure != "" && insecure != "true" {
@@ -84,7 +90,8 @@ func (b Bucket) checkEndpoint(insecure string) error {
 	}
 	ip := net.ParseIP(e.Hostname())
 	if e.Scheme == "http" && insecure == "" && e.Hostname() != "localhost" && (ip == nil || !ip.IsLoopback()) {
-		return fmt.Errorf("endpoint %s: want https. insecure=true takes http, which is unsafe: whoever is on the way can take backups away, or give old ones for new", b.Endpoint)
+		return fmt.Errorf("endpoint %s: want https. insecure=true takes http, which is unsafe: "+
+			"whoever is on the way can take backups away, or give old ones for new", b.Endpoint)
 	}
 	return nil
 }

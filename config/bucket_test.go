@@ -7,10 +7,18 @@ import (
 
 func TestParseBucket(t *testing.T) {
 	for raw, want := range map[string]Bucket{
-		"s3://backups/prod/ca?endpoint=https://s3.example.org:9000&region=eu-1": {Name: "backups", Prefix: "prod/ca", Endpoint: "https://s3.example.org:9000", Region: "eu-1"},
-		"s3://backups?region=eu-central-1":                                      {Name: "backups", Endpoint: "https://s3.eu-central-1.amazonaws.com", Region: "eu-central-1"},
-		"s3://backups/?endpoint=http://127.0.0.1:9000":                          {Name: "backups", Endpoint: "http://127.0.0.1:9000", Region: "us-east-1"},
-		"s3://backups/?endpoint=http://s3.example.org&insecure=true":            {Name: "backups", Endpoint: "http://s3.example.org", Region: "us-east-1"},
+		"s3://backups/prod/ca?endpoint=https://s3.example.org:9000&region=eu-1": {
+			Name: "backups", Prefix: "prod/ca", Endpoint: "https://s3.example.org:9000", Region: "eu-1",
+		},
+		"s3://backups?region=eu-central-1": {
+			Name: "backups", Endpoint: "https://s3.eu-central-1.amazonaws.com", Region: "eu-central-1",
+		},
+		"s3://backups/?endpoint=http://127.0.0.1:9000": {
+			Name: "backups", Endpoint: "http://127.0.0.1:9000", Region: "us-east-1",
+		},
+		"s3://backups/?endpoint=http://s3.example.org&insecure=true": {
+			Name: "backups", Endpoint: "http://s3.example.org", Region: "us-east-1",
+		},
 	} {
 		got, err := ParseBucket(raw)
 		got.query = ""
@@ -37,7 +45,8 @@ func TestParseBucket(t *testing.T) {
 		"s3://id:secret@backups:x?region=eu-1":                    "want s3://",
 	} {
 		_, err := ParseBucket(raw)
-		if err == nil || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "=secret") || strings.Contains(err.Error(), ":secret") {
+		if err == nil || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "=secret") ||
+			strings.Contains(err.Error(), ":secret") {
 			t.Errorf("%s: %v, want %q", raw, err, says)
 		}
 	}

@@ -34,7 +34,8 @@ func TestDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if s.X509TTL != time.Hour || s.JWTTTL != 5*time.Minute || s.MaxStaleness != time.Hour || s.DataDir != DefaultDataDir || s.CA.JWTAlgorithm != "ES256" {
+	if s.X509TTL != time.Hour || s.JWTTTL != 5*time.Minute || s.MaxStaleness != time.Hour ||
+		s.DataDir != DefaultDataDir || s.CA.JWTAlgorithm != "ES256" {
 		t.Errorf("defaults: %+v", s)
 	}
 	a, err := ParseAgent("x", []byte(goodAgent))
@@ -67,8 +68,10 @@ func TestKeyFileDefaults(t *testing.T) {
 
 func TestPublicDefaults(t *testing.T) {
 	for yaml, want := range map[string]string{
-		"public: {listen: '0.0.0.0:443'}\nadvertise: ca-1.example.org:8443":                   "https://ca-1.example.org",
-		"public: {listen: ':8444'}\nadvertise: '[2001:db8::1]:8443'":                          "https://[2001:db8::1]:8444",
+		"public: {listen: '0.0.0.0:443'}\n" +
+			"advertise: ca-1.example.org:8443": "https://ca-1.example.org",
+		"public: {listen: ':8444'}\n" +
+			"advertise: '[2001:db8::1]:8443'": "https://[2001:db8::1]:8444",
 		"public: {listen: '192.0.2.1:8444'}\nadvertise: ca-1.example.org:8443":                "https://192.0.2.1:8444",
 		"public: {listen: ':443', url: 'https://ca.example.org/'}\nadvertise: x.example:8443": "https://ca.example.org",
 	} {
@@ -77,8 +80,10 @@ func TestPublicDefaults(t *testing.T) {
 			t.Errorf("%s: %q, %v", yaml, s.Public.URL, err)
 		}
 	}
-	s, err := ParseServer("x", []byte(goodServer+"public: {listen: ':443', url: 'https://ca.example.org', tls: {acme: {}}, spiffe_listen: ':444'}\nadvertise: a.example:1"))
-	if err != nil || len(s.Public.TLS.ACME.Hosts) != 1 || s.Public.TLS.ACME.Hosts[0] != "ca.example.org" || s.Public.SPIFFEURL != "https://a.example:444" {
+	s, err := ParseServer("x", []byte(goodServer+"public: {listen: ':443', url: 'https://ca.example.org', tls: "+
+		"{acme: {}}, spiffe_listen: ':444'}\nadvertise: a.example:1"))
+	if err != nil || len(s.Public.TLS.ACME.Hosts) != 1 || s.Public.TLS.ACME.Hosts[0] != "ca.example.org" ||
+		s.Public.SPIFFEURL != "https://a.example:444" {
 		t.Errorf("%+v, %v", s.Public, err)
 	}
 }
@@ -87,7 +92,8 @@ func TestPublicDefaults(t *testing.T) {
 func TestOIDCDefaults(t *testing.T) {
 	for yaml, want := range map[string]string{
 		"": "",
-		"public: {listen: ':443'}\nadvertise: ca-1.example.org:8443":                      "", // its URL is this member's alone
+		// its URL is this member's alone
+		"public: {listen: ':443'}\nadvertise: ca-1.example.org:8443":                      "",
 		"public: {listen: ':443', url: 'https://ca.example.org/'}":                        "https://ca.example.org",
 		"public: {listen: ':443', url: 'https://ca.example.org'}\noidc: {off: true}":      "",
 		"public: {listen: ':443', url: 'https://a'}\noidc: {issuer: 'https://b.org/c/d'}": "https://b.org/c/d",
@@ -108,15 +114,21 @@ func TestServerFaults(t *testing.T) {
 		"empty":              {"", []string{"the file is empty", "version is missing", "trust_domain is missing"}},
 		"unknown field":      {goodServer + "listn: x\n", []string{"line 4", "listn"}},
 		"two faults at once": {goodServer + "listn: x\nx509_ttl: 1s\n", []string{"listn", "x509_ttl is 1s"}},
-		"from the future":    {strings.Replace(goodServer, "version: 1", "version: 2", 1), []string{"version 2 is newer"}},
-		"negative version":   {strings.Replace(goodServer, "version: 1", "version: -1", 1), []string{"version -1"}},
-		"admins": {goodServer + "admin: {ids: [{id: spiffe://example.org/countersign/agent/x, role: root}, {id: spiffe://other.org/a, role: reader}, {id: spiffe://example.org/a, role: reader}, {id: spiffe://example.org/a, role: security}]}\n",
+		"from the future": {
+			strings.Replace(goodServer, "version: 1", "version: 2", 1), []string{"version 2 is newer"},
+		},
+		"negative version": {strings.Replace(goodServer, "version: 1", "version: -1", 1), []string{"version -1"}},
+		"admins": {goodServer + "admin: {ids: [{id: spiffe://example.org/countersign/agent/x, role: " +
+			"root}, {id: spiffe://other.org/a, role: reader}, {id: spiffe://example.org/a, role: reader}, {id: " +
+			"spiffe://example.org/a, role: security}]}\n",
 			[]string{"cluster's own", `role "root"`, "other.org", "spiffe://example.org/a is there twice"}},
-		"second document":       {goodServer + "---\nversion: 1\n", []string{"after the first document"}},
-		"not yaml":              {"\t{", []string{"invalid input"}},
-		"wrong type":            {goodServer + "x509_ttl: [1]\n", []string{"line 4"}},
-		"trust domain":          {strings.Replace(goodServer, "example.org", "Example.org/x", 1), []string{"trust_domain"}},
-		"trust domain as URI":   {strings.Replace(goodServer, "example.org", "spiffe://example.org", 1), []string{"write the bare name"}},
+		"second document": {goodServer + "---\nversion: 1\n", []string{"after the first document"}},
+		"not yaml":        {"\t{", []string{"invalid input"}},
+		"wrong type":      {goodServer + "x509_ttl: [1]\n", []string{"line 4"}},
+		"trust domain":    {strings.Replace(goodServer, "example.org", "Example.org/x", 1), []string{"trust_domain"}},
+		"trust domain as URI": {
+			strings.Replace(goodServer, "example.org", "spiffe://example.org", 1), []string{"write the bare name"},
+		},
 		"name":                  {strings.Replace(goodServer, "ca-1", "a/b", 1), []string{"name \"a/b\""}},
 		"relative folder":       {goodServer + "data_dir: x\n", []string{"data_dir", "absolute"}},
 		"bad port":              {goodServer + "listen: 1.2.3.4:99999\n", []string{"bad port"}},
@@ -124,16 +136,46 @@ func TestServerFaults(t *testing.T) {
 		"unspecified advertise": {goodServer + "advertise: 0.0.0.0:1\n", []string{"advertise", "unspecified"}},
 		"jwt algorithm":         {goodServer + "ca: {jwt_algorithm: none}\n", []string{"ES256 or RS256"}},
 		"ttl beyond a day":      {goodServer + "x509_ttl: 25h\n", []string{"x509_ttl is 25h"}},
-		"log":                   {goodServer + "log: {level: loud, format: xml}\n", []string{"log.level", "log.format"}},
-		"public URL alone":      {goodServer + "public: {url: 'https://x.org'}\n", []string{"public.url without public.listen"}},
-		"public URLs":           {goodServer + "public: {listen: ':443', url: 'http://u:secret@x.org', spiffe_listen: ':444', spiffe_url: 'https://x.org/path'}\n", []string{"public.url", "public.spiffe_url", "paths of its own", "public.spiffe_listen: public.listen shows the SVID already"}},
-		"public certificates":   {goodServer + "public: {listen: ':443', tls: {cert_file: a, key_file: b, acme: {hosts: ['1.2.3.4', '*.x.org'], directory: 'http://x'}}}\n", []string{"cert_file \"a\"", "not both", "acme.hosts \"1.2.3.4\"", "acme.hosts \"*.x.org\"", "acme.directory"}},
-		"oidc":                  {goodServer + "oidc: {issuer: 'http://x.org', max_age: 1ms}\n", []string{"oidc.issuer", "oidc.max_age is 1ms"}},
-		"oidc issuer":           {goodServer + "oidc: {issuer: 'https://x.org/'}\n", []string{"no slash at its end"}},
-		"oidc off with issuer":  {goodServer + "oidc: {off: true, issuer: 'https://x.org'}\n", []string{"oidc.issuer with oidc.off"}},
-		"half a certificate":    {goodServer + "public: {tls: {cert_file: /a}}\n", []string{"go together", "without public.listen"}},
-		"agents away too soon":  {goodServer + "cluster: {forget_agents_after: 24h}\n", []string{"cluster.forget_agents_after is 24h", "336h"}},
-		"refresh hint":          {goodServer + "federation: {refresh_hint: 1ms, web_ca_file: x}\n", []string{"federation.refresh_hint is 1ms", "federation.web_ca_file"}},
+		"log": {
+			goodServer + "log: {level: loud, format: xml}\n", []string{"log.level", "log.format"},
+		},
+		"public URL alone": {
+			goodServer + "public: {url: 'https://x.org'}\n", []string{"public.url without public.listen"},
+		},
+		"public URLs": {
+			goodServer + "public: {listen: ':443', url: 'http://u:secret@x.org', spiffe_listen: " +
+				"':444', spiffe_url: 'https://x.org/path'}\n",
+			[]string{
+				"public.url", "public.spiffe_url", "paths of its own",
+				"public.spiffe_listen: public.listen shows the SVID already",
+			},
+		},
+		"public certificates": {
+			goodServer + "public: {listen: ':443', tls: {cert_file: a, key_file: " +
+				"b, acme: {hosts: ['1.2.3.4', '*.x.org'], directory: 'http://x'}}}\n",
+			[]string{
+				"cert_file \"a\"", "not both", "acme.hosts \"1.2.3.4\"", "acme.hosts \"*.x.org\"", "acme.directory",
+			},
+		},
+		"oidc": {
+			goodServer + "oidc: {issuer: 'http://x.org', max_age: 1ms}\n",
+			[]string{"oidc.issuer", "oidc.max_age is 1ms"},
+		},
+		"oidc issuer": {goodServer + "oidc: {issuer: 'https://x.org/'}\n", []string{"no slash at its end"}},
+		"oidc off with issuer": {
+			goodServer + "oidc: {off: true, issuer: 'https://x.org'}\n", []string{"oidc.issuer with oidc.off"},
+		},
+		"half a certificate": {
+			goodServer + "public: {tls: {cert_file: /a}}\n", []string{"go together", "without public.listen"},
+		},
+		"agents away too soon": {
+			goodServer + "cluster: {forget_agents_after: 24h}\n",
+			[]string{"cluster.forget_agents_after is 24h", "336h"},
+		},
+		"refresh hint": {
+			goodServer + "federation: {refresh_hint: 1ms, web_ca_file: x}\n",
+			[]string{"federation.refresh_hint is 1ms", "federation.web_ca_file"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := ParseServer("file.yaml", []byte(c.yaml))
@@ -151,21 +193,29 @@ func TestServerFaults(t *testing.T) {
 
 func TestAgentFaults(t *testing.T) {
 	for name, c := range map[string]struct{ yaml, want string }{
-		"no attestation":   {strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{}", 1), "exactly one"},
-		"two attestations": {strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{kube: {cluster: prod}, join_token_file: /x}", 1), "exactly one"},
-		"no cluster":       {strings.Replace(goodAgent, "{cluster: prod}", "{}", 1), "attest.kube.cluster"},
-		"no pin":           {strings.Replace(goodAgent, "ca_pin: sha256:00", "", 1), "ca_pin is missing"},
-		"no servers":       {strings.Replace(goodAgent, "[ca-1.example.org:8443]", "[]", 1), "servers is empty"},
-		"server's port":    {strings.Replace(goodAgent, "ca-1.example.org:8443", "ca-1.example.org", 1), "servers"},
-		"key type":         {goodAgent + "key_type: dsa\n", "key_type"},
-		"half a pair":      {strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{x509pop: {cert_file: /x}}", 1), "both needed"},
-		"relative socket":  {goodAgent + "socket: x\n", "socket"},
-		"a key file":       {goodAgent + "key_file: /x\n", "key_file: only an agent that joins by a token"},
-		"relative key":     {strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{join_token_file: /x}", 1) + "key_file: x\n", "key_file \"x\": want an absolute path"},
-		"csi, no node":     {goodAgent + "csi: {}\n", "csi.node is missing"},
-		"csi, relative":    {goodAgent + "csi: {node: n, dir: x}\n", "csi.dir"},
-		"csi, relative 2":  {goodAgent + "csi: {node: n, kubelet_dir: x}\n", "csi.kubelet_dir"},
-		"csi, unknown":     {goodAgent + "csi: {node: n, sockets: /x}\n", "sockets"},
+		"no attestation": {strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{}", 1), "exactly one"},
+		"two attestations": {
+			strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{kube: {cluster: prod}, join_token_file: /x}", 1),
+			"exactly one",
+		},
+		"no cluster":    {strings.Replace(goodAgent, "{cluster: prod}", "{}", 1), "attest.kube.cluster"},
+		"no pin":        {strings.Replace(goodAgent, "ca_pin: sha256:00", "", 1), "ca_pin is missing"},
+		"no servers":    {strings.Replace(goodAgent, "[ca-1.example.org:8443]", "[]", 1), "servers is empty"},
+		"server's port": {strings.Replace(goodAgent, "ca-1.example.org:8443", "ca-1.example.org", 1), "servers"},
+		"key type":      {goodAgent + "key_type: dsa\n", "key_type"},
+		"half a pair": {
+			strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{x509pop: {cert_file: /x}}", 1), "both needed",
+		},
+		"relative socket": {goodAgent + "socket: x\n", "socket"},
+		"a key file":      {goodAgent + "key_file: /x\n", "key_file: only an agent that joins by a token"},
+		"relative key": {
+			strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{join_token_file: /x}", 1) + "key_file: x\n",
+			"key_file \"x\": want an absolute path",
+		},
+		"csi, no node":    {goodAgent + "csi: {}\n", "csi.node is missing"},
+		"csi, relative":   {goodAgent + "csi: {node: n, dir: x}\n", "csi.dir"},
+		"csi, relative 2": {goodAgent + "csi: {node: n, kubelet_dir: x}\n", "csi.kubelet_dir"},
+		"csi, unknown":    {goodAgent + "csi: {node: n, sockets: /x}\n", "sockets"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Setenv("NODE_NAME", "")
@@ -210,8 +260,14 @@ func FuzzParse(f *testing.F) {
 func TestCSIDefaults(t *testing.T) {
 	t.Setenv("NODE_NAME", "node-7")
 	c, err := ParseAgent("x", []byte(goodAgent+"csi: {}\n"))
-	want := AgentCSI{Socket: "/var/lib/kubelet/plugins/csi.countersign.io/csi.sock", RegistrationDir: "/var/lib/kubelet/plugins_registry",
-		KubeletDir: "/var/lib/kubelet", Dir: "/run/countersign/csi", Node: "node-7", Audience: "countersign"}
+	want := AgentCSI{
+		Socket:          "/var/lib/kubelet/plugins/csi.countersign.io/csi.sock",
+		RegistrationDir: "/var/lib/kubelet/plugins_registry",
+		KubeletDir:      "/var/lib/kubelet",
+		Dir:             "/run/countersign/csi",
+		Node:            "node-7",
+		Audience:        "countersign",
+	}
 	if err != nil || c.CSI == nil || *c.CSI != want {
 		t.Errorf("%+v, %v", c.CSI, err)
 	}
@@ -252,7 +308,8 @@ func document(t *testing.T) string {
 		if st, ok := ts.Type.(*ast.StructType); ok {
 			for _, f := range st.Fields.List {
 				for _, name := range f.Names {
-					comments[ts.Name.Name+"."+name.Name] = strings.Join(strings.Fields(f.Doc.Text()+" "+f.Comment.Text()), " ")
+					comments[ts.Name.Name+"."+
+						name.Name] = strings.Join(strings.Fields(f.Doc.Text()+" "+f.Comment.Text()), " ")
 				}
 			}
 		}
@@ -266,7 +323,9 @@ func document(t *testing.T) string {
 		ast.Inspect(file, inspect)
 	}
 	var b strings.Builder
-	b.WriteString("# Configuration\n\nGenerated from the comments in config/ (`go test ./config -update`). Every field has a default unless it says so in its description or is\n`version`, `trust_domain`. Durations are written as `1h30m`. An unknown field is an error.\n")
+	b.WriteString("# Configuration\n\nGenerated from the comments in config/ (`go test ./config " +
+		"-update`). Every field has a default unless it says so in its description or is\n" +
+		"`version`, `trust_domain`. Durations are written as `1h30m`. An unknown field is an error.\n")
 	s, _ := ParseServer("", []byte("version: 1\nname: HOSTNAME\nadvertise: HOSTNAME:8443\n"))
 	a, _ := ParseAgent("", []byte("version: 1\nattest: {kube: {}, x509pop: {}}\ncsi: {}\n"))
 	b.WriteString("\n## `countersign server run -c FILE`\n\n| field | default | |\n| --- | --- | --- |\n")

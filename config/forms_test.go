@@ -23,7 +23,10 @@ func TestFormsAreTheSame(t *testing.T) {
 	var all []string
 	for _, n := range []int{0, 1, 2, 3, 61, 62, 63, 64, 65, 126, 127, 128, 252, 253, 254, 255, 300} {
 		run := strings.Repeat("a", n)
-		for _, around := range []string{"%s", "-%s", "%s-", ".%s", "%s.", "A%s", "%sA", "x.%s", "%s.x", "*.%s", "x/%s", "%s/x", "/%s", "%s/", "x/y/%s", "x/%s.y", "%s\n", "\n%s", "a b%s", "é%s", "_%s", "a_%s", "a..%s", "a-.%s"} {
+		for _, around := range []string{
+			"%s", "-%s", "%s-", ".%s", "%s.", "A%s", "%sA", "x.%s", "%s.x", "*.%s", "x/%s", "%s/x", "/%s", "%s/",
+			"x/y/%s", "x/%s.y", "%s\n", "\n%s", "a b%s", "é%s", "_%s", "a_%s", "a..%s", "a-.%s",
+		} {
 			all = append(all, strings.Replace(around, "%s", run, 1))
 		}
 	}

@@ -18,24 +18,38 @@ const DefaultJoinTokenPath = "/var/run/secrets/countersign.io/join/token"
 
 // Kubernetes is the kube cluster that the members live in. It must be the same on every member.
 type Kubernetes struct {
-	Cluster    string `yaml:"cluster"`    // the name under which the leader registers this kube cluster, unless it is registered already; setting it enables this section
+	// the name under which the leader registers this kube cluster, unless it is registered already; setting it enables
+	// this section
+	Cluster    string `yaml:"cluster"`
 	Kubeconfig string `yaml:"kubeconfig"` // in-cluster, or a path
 	Namespace  string `yaml:"namespace"`  // the members' namespace; default: the pod's own
-	// the members are the pods of this StatefulSet, and form the cluster by themselves (docs/KUBERNETES.md says whom that trusts); empty: they do not
-	StatefulSet   string   `yaml:"stateful_set"`
-	JoinTokenPath string   `yaml:"join_token_path"` // the path of the token with which the pod joins, for audience countersign-member
-	Audience      string   `yaml:"audience"`        // the audience of the pods' and agents' tokens; for a cluster that the leader registers
-	AgentAccounts []string `yaml:"agent_accounts"`  // service accounts whose pods may be node agents, namespace/name; for a cluster that the leader registers
-	DefaultID     string   `yaml:"default_id"`      // the default ID of pods, as in countersign kube add --default-id; for a cluster that the leader registers
-	Bundle        Bundle   `yaml:"bundle"`
-	Resources     bool     `yaml:"resources"` // the leader follows WorkloadIdentity, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says whom that trusts)
+	// the members are the pods of this StatefulSet, and form the cluster by themselves (docs/KUBERNETES.md says whom
+	// that trusts); empty: they do not
+	StatefulSet string `yaml:"stateful_set"`
+	// the path of the token with which the pod joins, for audience countersign-member
+	JoinTokenPath string `yaml:"join_token_path"`
+	// the audience of the pods' and agents' tokens; for a cluster that the leader registers
+	Audience string `yaml:"audience"`
+	// service accounts whose pods may be node agents, namespace/name; for a cluster that the leader registers
+	AgentAccounts []string `yaml:"agent_accounts"`
+	// the default ID of pods, as in countersign kube add --default-id; for a cluster that the leader registers
+	DefaultID string `yaml:"default_id"`
+	Bundle    Bundle `yaml:"bundle"`
+	// the leader follows WorkloadIdentity, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says whom that
+	// trusts)
+	Resources bool `yaml:"resources"`
 }
 
 // Bundle is where the leader publishes the trust domain's bundle in the kube cluster.
 type Bundle struct {
-	ConfigMap          string `yaml:"config_map"`           // the ConfigMap's name, by default countersign-bundle with stateful_set; off: none, which is the default if no namespace is known
-	Namespaces         string `yaml:"namespaces"`           // label selector of the namespaces that get the ConfigMap in addition to the members' own, such as countersign.io/bundle=true; empty: none
-	ClusterTrustBundle string `yaml:"cluster_trust_bundle"` // auto: publish one if the API server supports the kind; or off
+	// the ConfigMap's name, by default countersign-bundle with stateful_set; off: none, which is the default if no
+	// namespace is known
+	ConfigMap string `yaml:"config_map"`
+	// label selector of the namespaces that get the ConfigMap in addition to the members' own, such as
+	// countersign.io/bundle=true; empty: none
+	Namespaces string `yaml:"namespaces"`
+	// auto: publish one if the API server supports the kind; or off
+	ClusterTrustBundle string `yaml:"cluster_trust_bundle"`
 }
 
 // The values of kubernetes.bundle.
@@ -102,8 +116,10 @@ func isKubeAccount(s string) bool {
 
 func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	if k.Cluster == "" {
-		if k.StatefulSet != "" || k.Kubeconfig != "" || k.Namespace != "" || k.JoinTokenPath != "" || k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) || k.Resources {
-			f.add("kubernetes.cluster is missing: the name under which the kube cluster is registered turns the others on")
+		if k.StatefulSet != "" || k.Kubeconfig != "" || k.Namespace != "" || k.JoinTokenPath != "" ||
+			k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) || k.Resources {
+			f.add("kubernetes.cluster is missing: the name under which the kube cluster is registered " +
+				"turns the others on")
 		}
 		return
 	}
@@ -127,18 +143,21 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	}
 	switch {
 	case k.Namespace == "":
-		f.add("kubernetes.namespace is missing, and there is no %s to take it from: name the members' namespace", namespaceFile)
+		f.add("kubernetes.namespace is missing, and there is no %s to take it from: name the members' namespace",
+			namespaceFile)
 	case !isKubeLabel(k.Namespace):
 		f.add("kubernetes.namespace %q does not have the form of one", k.Namespace)
 	}
 	if !isKubeLabel(k.StatefulSet) {
 		f.add("kubernetes.stateful_set %q does not have the form of one", k.StatefulSet)
 	} else if n, ok := strings.CutPrefix(name, k.StatefulSet+"-"); !ok || !ordinal.MatchString(n) {
-		f.add("name %q: with kubernetes.stateful_set it is the pod's: %s-0 and so on; leave name out in the pod", name, k.StatefulSet)
+		f.add("name %q: with kubernetes.stateful_set it is the pod's: %s-0 and so on; leave name out in the pod",
+			name, k.StatefulSet)
 	}
 	f.absolute("kubernetes.join_token_path", k.JoinTokenPath)
 	if joinTokenFile != "" {
-		f.add("join_token_file: with kubernetes.stateful_set the members join by their pods' tokens: leave one of the two out")
+		f.add("join_token_file: with kubernetes.stateful_set the members join by their pods' tokens: " +
+			"leave one of the two out")
 	}
 }
 
@@ -148,12 +167,15 @@ func (b *Bundle) validate(f *faults, k *Kubernetes) {
 	}
 	switch {
 	case k.Forms() && b.ConfigMap != bundleName:
-		f.add("kubernetes.bundle.config_map %q: with kubernetes.stateful_set it is %s, by which members and agents find the cluster", b.ConfigMap, bundleName)
+		f.add("kubernetes.bundle.config_map %q: with kubernetes.stateful_set it is %s, "+
+			"by which members and agents find the cluster", b.ConfigMap, bundleName)
 	case b.ConfigMap == BundleOff && b.Namespaces != "":
-		f.add("kubernetes.bundle.namespaces: there is no ConfigMap for them: leave it out, or kubernetes.bundle.config_map")
+		f.add("kubernetes.bundle.namespaces: there is no ConfigMap for them: " +
+			"leave it out, or kubernetes.bundle.config_map")
 	case b.ConfigMap != BundleOff && !isClusterName(b.ConfigMap):
 		f.add("kubernetes.bundle.config_map %q does not have the form of a name", b.ConfigMap)
 	case b.ConfigMap != BundleOff && k.Namespace == "" && !k.Forms():
-		f.add("kubernetes.namespace is missing, and there is no %s to take it from: name the namespace that is to have ConfigMap %s", namespaceFile, b.ConfigMap)
+		f.add("kubernetes.namespace is missing, and there is no %s to take it from: "+
+			"name the namespace that is to have ConfigMap %s", namespaceFile, b.ConfigMap)
 	}
 }

@@ -10,9 +10,11 @@ import (
 // OIDC configures discovery for consumers of JWT-SVIDs that do not know SPIFFE. With an issuer, public.listen serves
 // the discovery document and the keys. It must be the same on every member.
 type OIDC struct {
-	Off    bool          `yaml:"off"`     // no iss in JWT-SVIDs, and nothing is served
-	Issuer string        `yaml:"issuer"`  // https URL, the iss of JWT-SVIDs; default public.url, where that is written in this file
-	MaxAge time.Duration `yaml:"max_age"` // how long consumers may keep the keys, 1s to 24h; a new key is published for twice as long before it signs
+	Off bool `yaml:"off"` // no iss in JWT-SVIDs, and nothing is served
+	// https URL, the iss of JWT-SVIDs; default public.url, where that is written in this file
+	Issuer string `yaml:"issuer"`
+	// how long consumers may keep the keys, 1s to 24h; a new key is published for twice as long before it signs
+	MaxAge time.Duration `yaml:"max_age"`
 }
 
 // complete must run before the default of public.url is derived, because that default differs between members.

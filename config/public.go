@@ -12,13 +12,15 @@ import (
 // Public is the HTTPS port that needs no client certificate. It serves the trust domain's bundle and the OIDC
 // documents.
 type Public struct {
-	Listen string    `yaml:"listen"` // host:port; empty: none
-	URL    string    `yaml:"url"`    // https://host[:port] by which others reach listen, on whichever member; default from advertise and listen
-	TLS    PublicTLS `yaml:"tls"`
+	Listen string `yaml:"listen"` // host:port; empty: none
+	// https://host[:port] by which others reach listen, on whichever member; default from advertise and listen
+	URL string    `yaml:"url"`
+	TLS PublicTLS `yaml:"tls"`
 	// host:port of a second port that presents the bundle endpoint's SVID while listen presents a Web PKI certificate;
 	// for partners who federate by https_spiffe
 	SPIFFEListen string `yaml:"spiffe_listen"`
-	SPIFFEURL    string `yaml:"spiffe_url"` // https://host[:port] by which others reach spiffe_listen; default from advertise and spiffe_listen
+	// https://host[:port] by which others reach spiffe_listen; default from advertise and spiffe_listen
+	SPIFFEURL string `yaml:"spiffe_url"`
 }
 
 // PublicTLS is the certificate of public.listen, at the most one kind. Without one, the port presents the bundle
@@ -29,19 +31,23 @@ type PublicTLS struct {
 	ACME     *PublicACME `yaml:"acme"`
 }
 
-// PublicACME gets the certificate from an ACME CA, whose terms of service are accepted by naming it. The account and the certificates are kept in data_dir/acme.
+// PublicACME gets the certificate from an ACME CA, whose terms of service are accepted by naming it. The account and
+// the certificates are kept in data_dir/acme.
 type PublicACME struct {
-	Directory  string   `yaml:"directory"`   // https URL; default Let's Encrypt's
-	Hosts      []string `yaml:"hosts"`       // default the host of public.url
-	Email      string   `yaml:"email"`       // for the CA's notices
-	CAFile     string   `yaml:"ca_file"`     // PEM, for the directory itself; empty: the system's roots
-	HTTPListen string   `yaml:"http_listen"` // host:port, for challenges by http-01; empty: tls-alpn-01 on public.listen alone
+	Directory string   `yaml:"directory"` // https URL; default Let's Encrypt's
+	Hosts     []string `yaml:"hosts"`     // default the host of public.url
+	Email     string   `yaml:"email"`     // for the CA's notices
+	CAFile    string   `yaml:"ca_file"`   // PEM, for the directory itself; empty: the system's roots
+	// host:port, for challenges by http-01; empty: tls-alpn-01 on public.listen alone
+	HTTPListen string `yaml:"http_listen"`
 }
 
 // Federation is how the bundle is kept in step with other trust domains'.
 type Federation struct {
-	RefreshHint time.Duration `yaml:"refresh_hint"` // how often partners are to read the bundle; the same on every member
-	WebCAFile   string        `yaml:"web_ca_file"`  // PEM, for partners' endpoints of profile https_web; empty: the system's roots
+	// how often partners are to read the bundle; the same on every member
+	RefreshHint time.Duration `yaml:"refresh_hint"`
+	// PEM, for partners' endpoints of profile https_web; empty: the system's roots
+	WebCAFile string `yaml:"web_ca_file"`
 }
 
 func (p *Public) complete(advertise string) {
@@ -79,7 +85,9 @@ func urlOf(host, listen string) string {
 }
 
 func (p *Public) validate(f *faults) {
-	for _, x := range []struct{ name, listen, url string }{{"", p.Listen, p.URL}, {"spiffe_", p.SPIFFEListen, p.SPIFFEURL}} {
+	for _, x := range []struct{ name, listen, url string }{
+		{"", p.Listen, p.URL}, {"spiffe_", p.SPIFFEListen, p.SPIFFEURL},
+	} {
 		if x.listen == "" {
 			if x.url != "" {
 				f.add("public.%surl without public.%slisten", x.name, x.name)
@@ -90,7 +98,8 @@ func (p *Public) validate(f *faults) {
 		if err := identity.CheckBundleURL(x.url); err != nil {
 			f.add("public.%surl: %v", x.name, strings.TrimPrefix(err.Error(), identity.ErrInvalid.Error()+": "))
 		} else if u, err := url.Parse(x.url); err != nil || u.Path != "" || u.RawQuery != "" {
-			f.add("public.%surl %q: want https://host[:port] alone: what is served there has paths of its own", x.name, x.url)
+			f.add("public.%surl %q: want https://host[:port] alone: what is served there has paths of its own",
+				x.name, x.url)
 		}
 	}
 	t := p.TLS
@@ -108,7 +117,8 @@ func (p *Public) validate(f *faults) {
 		f.add("public.tls without public.listen")
 	}
 	if p.SPIFFEListen != "" && t.CertFile == "" && t.ACME == nil {
-		f.add("public.spiffe_listen: public.listen shows the SVID already: give that one a certificate of the web's (public.tls), or leave this one out")
+		f.add("public.spiffe_listen: public.listen shows the SVID already: " +
+			"give that one a certificate of the web's (public.tls), or leave this one out")
 	}
 	if a := t.ACME; a != nil {
 		a.validate(f)

@@ -18,29 +18,32 @@ import (
 type Server struct {
 	Version     int    `yaml:"version"`      // the version of this file's format
 	TrustDomain string `yaml:"trust_domain"` // required; such as example.org
-	Name        string `yaml:"name"`         // the member's name, unique in the cluster, part of its SPIFFE ID; fixed once it has data
+	// the member's name, unique in the cluster, part of its SPIFFE ID; fixed once it has data
+	Name        string `yaml:"name"`
 	DataDir     string `yaml:"data_dir"`     // holds all of the member's data; it must be private to the member (0700)
 	Listen      string `yaml:"listen"`       // the one TLS port for members, agents and agentless pods
 	Advertise   string `yaml:"advertise"`    // host:port by which the others reach it
 	AdminSocket string `yaml:"admin_socket"` // for operators on this machine: root and the member's own user
 	Health      string `yaml:"health"`       // host:port of /live, /ready and /metrics, plain HTTP
-	// a file with the output of "countersign token create --server"; without it, and without data, the member begins a new cluster
+	// a file with the output of "countersign token create --server"; without it, and without data, the member begins a
+	// new cluster
 	JoinTokenFile string        `yaml:"join_token_file"`
-	X509TTL       time.Duration `yaml:"x509_ttl"`      // lifetime of X.509-SVIDs whose entry names none, 5s to 24h
-	JWTTTL        time.Duration `yaml:"jwt_ttl"`       // lifetime of JWT-SVIDs whose entry names none, 5s to 24h
-	MaxStaleness  time.Duration `yaml:"max_staleness"` // how long the member issues without hearing from a leader; default x509_ttl
-	CA            CA            `yaml:"ca"`
-	Seal          Seal          `yaml:"seal"`
-	Admin         Admins        `yaml:"admin"`
-	Cluster       Cluster       `yaml:"cluster"`
-	Kubernetes    Kubernetes    `yaml:"kubernetes"`
-	Audit         Audit         `yaml:"audit"`
-	Backup        Backup        `yaml:"backup"`
-	X509Pop       X509Pop       `yaml:"x509pop"`
-	Public        Public        `yaml:"public"`
-	Federation    Federation    `yaml:"federation"`
-	OIDC          OIDC          `yaml:"oidc"`
-	Log           Log           `yaml:"log"`
+	X509TTL       time.Duration `yaml:"x509_ttl"` // lifetime of X.509-SVIDs whose entry names none, 5s to 24h
+	JWTTTL        time.Duration `yaml:"jwt_ttl"`  // lifetime of JWT-SVIDs whose entry names none, 5s to 24h
+	// how long the member issues without hearing from a leader; default x509_ttl
+	MaxStaleness time.Duration `yaml:"max_staleness"`
+	CA           CA            `yaml:"ca"`
+	Seal         Seal          `yaml:"seal"`
+	Admin        Admins        `yaml:"admin"`
+	Cluster      Cluster       `yaml:"cluster"`
+	Kubernetes   Kubernetes    `yaml:"kubernetes"`
+	Audit        Audit         `yaml:"audit"`
+	Backup       Backup        `yaml:"backup"`
+	X509Pop      X509Pop       `yaml:"x509pop"`
+	Public       Public        `yaml:"public"`
+	Federation   Federation    `yaml:"federation"`
+	OIDC         OIDC          `yaml:"oidc"`
+	Log          Log           `yaml:"log"`
 }
 
 // The values of ca.rotation.
@@ -53,11 +56,13 @@ const (
 type CA struct {
 	TTL          time.Duration `yaml:"ttl"`           // lifetime of the authorities that the cluster makes for itself
 	JWTAlgorithm string        `yaml:"jwt_algorithm"` // ES256 or RS256
-	// URI of the x509 authority's key in a KMS or HSM that every member can use, such as pkcs11:..., named on every member; empty: the cluster makes one and keeps it sealed
+	// URI of the x509 authority's key in a KMS or HSM that every member can use, such as pkcs11:..., named on every
+	// member; empty: the cluster makes one and keeps it sealed
 	Key string `yaml:"key"`
 	// URIs of the authority's previous keys in the KMS or HSM; keep them until the rotation away from them has ended
-	OldKeys  []string `yaml:"old_keys"`
-	Rotation string   `yaml:"rotation"` // auto: prepare the next authority at half of the current one's lifetime, and activate it at five sixths; or manual
+	OldKeys []string `yaml:"old_keys"`
+	// auto: prepare the next authority at half of the current one's lifetime, and activate it at five sixths; or manual
+	Rotation string `yaml:"rotation"`
 	// constrain the CA certificates to the trust domain's URIs, for a root that another trust domain shares. Many
 	// verifiers refuse all SVIDs then, see UPSTREAM. It must be the same on every member
 	NameConstraint bool     `yaml:"name_constraint"`
@@ -88,7 +93,8 @@ type UpstreamVault struct {
 // UpstreamCountersign is another Countersign cluster of the same trust domain.
 type UpstreamCountersign struct {
 	Servers []string `yaml:"servers"` // host:port of its members
-	Socket  string   `yaml:"socket"`  // the Workload API of its agent on this machine, which gives the member its downstream identity
+	// the Workload API of its agent on this machine, which gives the member its downstream identity
+	Socket string `yaml:"socket"`
 }
 
 // UpstreamGoogle is a certificate authority of Google Cloud CAS; only in builds with the tag gcp.
@@ -142,8 +148,10 @@ type AdminID struct {
 
 // Cluster configures discovery and the removal of absent members and agents.
 type Cluster struct {
-	Peers           []string      `yaml:"peers"`             // host:port of some members, for the case that all addresses have changed since the last contact
-	RemoveDeadAfter time.Duration `yaml:"remove_dead_after"` // how long a member may be silent before it is removed, never below quorum; "never" is -1s
+	// host:port of some members, for the case that all addresses have changed since the last contact
+	Peers []string `yaml:"peers"`
+	// how long a member may be silent before it is removed, never below quorum; "never" is -1s
+	RemoveDeadAfter time.Duration `yaml:"remove_dead_after"`
 	// how long an agent may be absent before its record is deleted and it must attest again, at least 336h; "never" is
 	// -1s. A ban stays for ever. It must be the same on every member
 	ForgetAgentsAfter time.Duration `yaml:"forget_agents_after"`
@@ -159,12 +167,14 @@ type Audit struct {
 
 // AuditFile configures the audit files, which need a folder of their own.
 type AuditFile struct {
-	Dir       string        `yaml:"dir"`        // default: audit in data_dir
-	MaxSize   int64         `yaml:"max_size"`   // the size limit of one file, in bytes
-	Keep      time.Duration `yaml:"keep"`       // how long a full file is kept
-	KeepBytes int64         `yaml:"keep_bytes"` // the size limit of all files together; the oldest are deleted first, and sooner if the disk fills up. 0: 80 % of the space that other data leaves on the file system that holds dir
-	Reserve   int64         `yaml:"reserve"`    // bytes reserved for recording events while the disk is full
-	Off       bool          `yaml:"off"`        // no files: another sink must be set
+	Dir     string        `yaml:"dir"`      // default: audit in data_dir
+	MaxSize int64         `yaml:"max_size"` // the size limit of one file, in bytes
+	Keep    time.Duration `yaml:"keep"`     // how long a full file is kept
+	// the size limit of all files together; the oldest are deleted first, and sooner if the disk fills up. 0: 80 % of
+	// the space that other data leaves on the file system that holds dir
+	KeepBytes int64 `yaml:"keep_bytes"`
+	Reserve   int64 `yaml:"reserve"` // bytes reserved for recording events while the disk is full
+	Off       bool  `yaml:"off"`     // no files: another sink must be set
 }
 
 // AuditSyslog is a collector that speaks RFC 5424 over TLS (RFC 5425).
@@ -188,15 +198,20 @@ type Backup struct {
 	// newest, or the name of a file in dir: a pod of kubernetes.stateful_set that would begin a new cluster restores
 	// the lost one from this backup instead
 	Restore string `yaml:"restore"`
-	// for a bucket: a file with aws_access_key_id and aws_secret_access_key below [default], 0600; empty: as other clients of S3 find them, by AWS_ACCESS_KEY_ID and so on
+	// for a bucket: a file with aws_access_key_id and aws_secret_access_key below [default], 0600; empty: as other
+	// clients of S3 find them, by AWS_ACCESS_KEY_ID and so on
 	CredentialsFile string `yaml:"credentials_file"`
-	CAFile          string `yaml:"ca_file"` // PEM certificates that vouch for the bucket's endpoint; empty: the system's
+	// PEM certificates that vouch for the bucket's endpoint; empty: the system's
+	CAFile string `yaml:"ca_file"`
 }
 
 // X509Pop lets agents attest with certificates of an existing PKI.
 type X509Pop struct {
-	CAFile      string `yaml:"ca_file"`      // PEM certificates of the PKI by which agents may attest; empty: none may. Each machine needs a common name of its own, because a ban applies to that name
-	KubeCluster string `yaml:"kube_cluster"` // if set, the certificate's common name is the agent's node in this cluster
+	// PEM certificates of the PKI by which agents may attest; empty: none may. Each machine needs a common name of its
+	// own, because a ban applies to that name
+	CAFile string `yaml:"ca_file"`
+	// if set, the certificate's common name is the agent's node in this cluster
+	KubeCluster string `yaml:"kube_cluster"`
 }
 
 func (c *Server) complete() {
@@ -304,7 +319,8 @@ func (c *Server) Check() error {
 		f.add("cluster.remove_dead_after is %v: it must be at least 1m, or -1s for never", d)
 	}
 	if d := c.Cluster.ForgetAgentsAfter; d > 0 && d < 14*24*time.Hour {
-		f.add("cluster.forget_agents_after is %v: it must be at least 336h, or -1s for never: the cluster itself may be off for a week", d)
+		f.add("cluster.forget_agents_after is %v: it must be at least 336h, or -1s for never: "+
+			"the cluster itself may be off for a week", d)
 	}
 	c.Kubernetes.validate(&f, c.Name, c.JoinTokenFile)
 	c.Audit.validate(&f)
@@ -315,7 +331,9 @@ func (c *Server) Check() error {
 	} else if c.Backup.Dir != "" {
 		f.absolute("backup.dir", c.Backup.Dir)
 	}
-	for field, path := range map[string]string{"backup.credentials_file": c.Backup.CredentialsFile, "backup.ca_file": c.Backup.CAFile} {
+	for field, path := range map[string]string{
+		"backup.credentials_file": c.Backup.CredentialsFile, "backup.ca_file": c.Backup.CAFile,
+	} {
 		if path != "" {
 			f.absolute(field, path)
 		}
@@ -330,7 +348,8 @@ func (c *Server) Check() error {
 	switch r := c.Backup.Restore; {
 	case r == "":
 	case c.Backup.Dir == "" || !c.Kubernetes.Forms():
-		f.add("backup.restore is for the pods of kubernetes.stateful_set, with a backup.dir: elsewhere use countersign backup restore")
+		f.add("backup.restore is for the pods of kubernetes.stateful_set, with a backup.dir: " +
+			"elsewhere use countersign backup restore")
 	case r != filepath.Base(r) || strings.HasPrefix(r, "."):
 		f.add("backup.restore %q: want newest, or the name of a file in backup.dir", r)
 	}
@@ -400,7 +419,8 @@ func (u *Upstream) validate(f *faults, key string) {
 		f.add("ca.upstream: name at the most one of disk, vault, countersign, google (%d are set)", kinds)
 	}
 	if key != "" && kinds > 0 {
-		f.add("ca.key: with ca.upstream the cluster makes the authority's key, and keeps it sealed: leave one of the two out")
+		f.add("ca.key: with ca.upstream the cluster makes the authority's key, and keeps it sealed: " +
+			"leave one of the two out")
 	}
 	if key != "" {
 		f.uri("ca.key", key)
@@ -474,14 +494,16 @@ func (v *Vault) validate(f *faults, field string) {
 func (a *Audit) validate(f *faults) {
 	f.ttl("audit.deadline", a.Deadline, 100*time.Millisecond, time.Minute)
 	if a.File.Off && !a.Stdout && a.Syslog == nil {
-		f.add("audit: file.off leaves no sink: a decision whose record cannot be written is not made; set stdout or syslog")
+		f.add("audit: file.off leaves no sink: a decision whose record cannot be written is not made; " +
+			"set stdout or syslog")
 	}
 	if !a.File.Off {
 		f.absolute("audit.file.dir", a.File.Dir)
 		if a.File.MaxSize < 1<<20 || a.File.MaxSize > 1<<40 {
 			f.add("audit.file.max_size is %d: it must be from 1048576 bytes", a.File.MaxSize)
 		}
-		if a.File.Reserve < 1<<16 || a.File.KeepBytes < 0 || a.File.KeepBytes != 0 && a.File.KeepBytes < 2*a.File.MaxSize {
+		if a.File.Reserve < 1<<16 || a.File.KeepBytes < 0 ||
+			a.File.KeepBytes != 0 && a.File.KeepBytes < 2*a.File.MaxSize {
 			f.add("audit.file: reserve must be at least 65536 bytes, and keep_bytes 0 or at least twice max_size")
 		}
 		f.ttl("audit.file.keep", a.File.Keep, time.Hour, 100*365*24*time.Hour)

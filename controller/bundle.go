@@ -71,14 +71,18 @@ func addBundle(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *feed
 	var kick kicker
 	c := ctrl.NewControllerManagedBy(mgr).Named("bundle").WatchesRawSource(kick.source())
 	if b.ConfigMap != "" {
-		c = c.Watches(&corev1.ConfigMap{}, handler.EnqueueRequestsFromMapFunc(func(_ context.Context, o client.Object) []reconcile.Request {
-			return []reconcile.Request{requestFor(o.GetNamespace())}
-		}), builder.WithPredicates(predicate.NewPredicateFuncs(func(o client.Object) bool { return o.GetName() == b.ConfigMap })))
+		c = c.Watches(&corev1.ConfigMap{},
+			handler.EnqueueRequestsFromMapFunc(func(_ context.Context, o client.Object) []reconcile.Request {
+				return []reconcile.Request{requestFor(o.GetNamespace())}
+			}), builder.WithPredicates(predicate.NewPredicateFuncs(func(o client.Object) bool {
+				return o.GetName() == b.ConfigMap
+			})))
 	}
 	if b.ConfigMap != "" && b.Namespaces != nil {
-		c = c.WatchesMetadata(&corev1.Namespace{}, handler.EnqueueRequestsFromMapFunc(func(_ context.Context, o client.Object) []reconcile.Request {
-			return []reconcile.Request{requestFor(o.GetName())}
-		}))
+		c = c.WatchesMetadata(&corev1.Namespace{},
+			handler.EnqueueRequestsFromMapFunc(func(_ context.Context, o client.Object) []reconcile.Request {
+				return []reconcile.Request{requestFor(o.GetName())}
+			}))
 	}
 	if err := c.Complete(r); err != nil {
 		return err
@@ -183,7 +187,8 @@ func (r *bundles) publish(ctx context.Context, namespace string, wanted bool, da
 		return err
 	}
 	if whose := have.Annotations[domainAnnotation]; there && whose != "" && whose != td {
-		r.cfg.Log.Warn("a ConfigMap for the trust bundle is another trust domain's, and left as it is", "namespace", namespace, "config_map", name, "trust_domain", whose)
+		r.cfg.Log.Warn("a ConfigMap for the trust bundle is another trust domain's, and left as it is",
+			"namespace", namespace, "config_map", name, "trust_domain", whose)
 		if !wanted {
 			return nil
 		}
@@ -197,16 +202,19 @@ func (r *bundles) publish(ctx context.Context, namespace string, wanted bool, da
 	case !there:
 		return r.client.Create(ctx, &corev1.ConfigMap{
 			ObjectMeta: metav1.ObjectMeta{
-				Namespace: namespace, Name: name, Labels: map[string]string{managedLabel: managedValue}, Annotations: map[string]string{domainAnnotation: td},
+				Namespace: namespace, Name: name, Labels: map[string]string{managedLabel: managedValue},
+				Annotations: map[string]string{domainAnnotation: td},
 			},
 			Data: data,
 		})
-	case maps.Equal(have.Data, data) && len(have.BinaryData) == 0 && have.Labels[managedLabel] == managedValue && have.Annotations[domainAnnotation] == td:
+	case maps.Equal(have.Data, data) && len(have.BinaryData) == 0 && have.Labels[managedLabel] == managedValue &&
+		have.Annotations[domainAnnotation] == td:
 		return nil
 	}
 	next := have.DeepCopy()
 	next.Data, next.BinaryData = data, nil
-	next.Labels, next.Annotations = with(next.Labels, managedLabel, managedValue), with(next.Annotations, domainAnnotation, td)
+	next.Labels, next.Annotations = with(next.Labels, managedLabel, managedValue),
+		with(next.Annotations, domainAnnotation, td)
 	return r.client.Update(ctx, next)
 }
 

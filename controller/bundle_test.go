@@ -24,15 +24,22 @@ func TestBundleReports(t *testing.T) {
 		return &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: name, Labels: l}}
 	}
 	yes := map[string]string{"bundle": "yes"}
-	foreign := &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Namespace: "other", Name: "bundle", Annotations: map[string]string{domainAnnotation: "else.org"}}}
+	foreign := &corev1.ConfigMap{
+		ObjectMeta: metav1.ObjectMeta{
+			Namespace: "other", Name: "bundle", Annotations: map[string]string{domainAnnotation: "else.org"},
+		},
+	}
 	refuse := map[string]error{"full": errors.New("exceeded quota")}
-	c := fake.NewClientBuilder().WithScheme(Scheme()).WithObjects(namespace("home", nil), namespace("full", yes), namespace("other", yes), namespace("good", yes), foreign).
-		WithInterceptorFuncs(interceptor.Funcs{Create: func(ctx context.Context, c client.WithWatch, o client.Object, opts ...client.CreateOption) error {
-			if err := refuse[o.GetNamespace()]; err != nil {
-				return err
-			}
-			return c.Create(ctx, o, opts...)
-		}}).Build()
+	c := fake.NewClientBuilder().WithScheme(Scheme()).WithObjects(namespace("home", nil), namespace("full", yes),
+		namespace("other", yes), namespace("good", yes), foreign).
+		WithInterceptorFuncs(interceptor.Funcs{
+			Create: func(ctx context.Context, c client.WithWatch, o client.Object, opts ...client.CreateOption) error {
+				if err := refuse[o.GetNamespace()]; err != nil {
+					return err
+				}
+				return c.Create(ctx, o, opts...)
+			},
+		}).Build()
 	told := map[string]string{}
 	cfg := &Config{
 		TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Log: slog.New(slog.DiscardHandler),
@@ -42,8 +49,11 @@ func TestBundleReports(t *testing.T) {
 			}
 		},
 		Bundle: BundleConfig{
-			Current: func() *identity.Bundle { return &identity.Bundle{X509: [][]byte{{1}}} }, ConfigMap: "bundle", Namespace: "home",
-			Data:       func(*identity.Bundle) (map[string]string, error) { return map[string]string{"pem": "roots"}, nil },
+			Current: func() *identity.Bundle { return &identity.Bundle{X509: [][]byte{{1}}} }, ConfigMap: "bundle",
+			Namespace: "home",
+			Data: func(*identity.Bundle) (map[string]string, error) {
+				return map[string]string{"pem": "roots"}, nil
+			},
 			Namespaces: labels.SelectorFromSet(yes), OthersOnly: true,
 		},
 	}
@@ -67,7 +77,9 @@ func TestBundleReports(t *testing.T) {
 		{"good", false, "", true},
 	} {
 		_, err := r.Reconcile(t.Context(), requestFor(step.namespace))
-		if got := told[part+step.namespace+"/bundle"]; (err != nil) != step.retried || (got == "") != (step.says == "") || !strings.Contains(got, step.says) || published(step.namespace) != step.published {
+		if got := told[part+step.namespace+"/bundle"]; (err != nil) != step.retried ||
+			(got == "") != (step.says == "") || !strings.Contains(got, step.says) ||
+			published(step.namespace) != step.published {
 			t.Errorf("%s: %v, reported %q, published %t", step.namespace, err, got, published(step.namespace))
 		}
 	}

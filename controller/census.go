@@ -56,8 +56,13 @@ type answer struct {
 }
 
 func newCensus(api client.WithWatch, c *claims, log *slog.Logger, every time.Duration, enqueue func(string)) *census {
-	out := &census{api: api, claims: c, log: log, every: every, enqueue: enqueue, namespacesListed: make(chan struct{}), reported: map[string]answer{}, keys: map[string]struct{}{}}
-	for _, usual := range []string{"app", "k8s-app", "app.kubernetes.io/name", "app.kubernetes.io/instance", "app.kubernetes.io/component"} {
+	out := &census{
+		api: api, claims: c, log: log, every: every, enqueue: enqueue, namespacesListed: make(chan struct{}),
+		reported: map[string]answer{}, keys: map[string]struct{}{},
+	}
+	for _, usual := range []string{
+		"app", "k8s-app", "app.kubernetes.io/name", "app.kubernetes.io/instance", "app.kubernetes.io/component",
+	} {
 		out.keys[usual] = struct{}{}
 	}
 	return out
@@ -133,7 +138,8 @@ func (c *census) listNamespaces(ctx context.Context) (revision string, err error
 func (c *census) watchPods(ctx context.Context) (progress bool, err error) {
 	watching, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	revision, err := c.listPods(ctx, func() { stop(errMoreLabels) }) // new labels stop only the watch, so a list always finishes
+	// new labels stop only the watch, so a list always finishes
+	revision, err := c.listPods(ctx, func() { stop(errMoreLabels) })
 	if err != nil {
 		return false, err
 	}
@@ -170,7 +176,8 @@ func metaList(kind string) *metav1.PartialObjectMetadataList {
 }
 
 // list reads all objects of a kind by pages, so that they are not all in memory at once.
-func (c *census) list(ctx context.Context, kind string, f func(*metav1.PartialObjectMetadata)) (revision string, err error) {
+func (c *census) list(ctx context.Context, kind string,
+	f func(*metav1.PartialObjectMetadata)) (revision string, err error) {
 	for token := ""; ; {
 		page := metaList(kind)
 		if err := c.api.List(ctx, page, &client.ListOptions{Limit: listPage, Continue: token}); err != nil {
@@ -187,9 +194,11 @@ func (c *census) list(ctx context.Context, kind string, f func(*metav1.PartialOb
 
 // watch follows events from a revision until the revision expires or a watch closes without events. It holds c.mu while
 // it calls f.
-func (c *census) watch(ctx context.Context, kind, revision string, f func(m *metav1.PartialObjectMetadata, gone bool)) (progress bool, err error) {
+func (c *census) watch(ctx context.Context, kind, revision string,
+	f func(m *metav1.PartialObjectMetadata, gone bool)) (progress bool, err error) {
 	for {
-		w, err := c.api.Watch(ctx, metaList(kind), &client.ListOptions{Raw: &metav1.ListOptions{ResourceVersion: revision, AllowWatchBookmarks: true}})
+		w, err := c.api.Watch(ctx, metaList(kind),
+			&client.ListOptions{Raw: &metav1.ListOptions{ResourceVersion: revision, AllowWatchBookmarks: true}})
 		if err != nil {
 			return progress, err
 		}

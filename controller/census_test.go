@@ -67,7 +67,12 @@ func (c *cluster) Watch(ctx context.Context, list client.ObjectList, _ ...client
 }
 
 func object(namespace, name, version string, labels ...string) metav1.PartialObjectMetadata {
-	m := metav1.PartialObjectMetadata{ObjectMeta: metav1.ObjectMeta{Namespace: namespace, Name: name, UID: types.UID(namespace + name), ResourceVersion: version, Labels: map[string]string{}}}
+	m := metav1.PartialObjectMetadata{
+		ObjectMeta: metav1.ObjectMeta{
+			Namespace: namespace, Name: name, UID: types.UID(namespace + name), ResourceVersion: version,
+			Labels: map[string]string{},
+		},
+	}
 	for i := 0; i < len(labels); i += 2 {
 		m.Labels[labels[i]] = labels[i+1]
 	}
@@ -75,7 +80,10 @@ func object(namespace, name, version string, labels ...string) metav1.PartialObj
 }
 
 func choosing(pods, namespaces *metav1.LabelSelector) *v1alpha1.WorkloadIdentity {
-	return &v1alpha1.WorkloadIdentity{ObjectMeta: metav1.ObjectMeta{Name: "w"}, Spec: v1alpha1.WorkloadIdentitySpec{PodSelector: pods, NamespaceSelector: namespaces}}
+	return &v1alpha1.WorkloadIdentity{
+		ObjectMeta: metav1.ObjectMeta{Name: "w"},
+		Spec:       v1alpha1.WorkloadIdentitySpec{PodSelector: pods, NamespaceSelector: namespaces},
+	}
 }
 
 func with1(key, value string) *metav1.LabelSelector {
@@ -86,8 +94,14 @@ func with1(key, value string) *metav1.LabelSelector {
 func TestCensus(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		kube := &cluster{watches: map[string]*watch.FakeWatcher{}, all: map[string][]metav1.PartialObjectMetadata{
-			"NamespaceList": {object("", "red", "1", "team", "red", nameLabel, "red"), object("", "blue", "1", "team", "blue", nameLabel, "blue")},
-			"PodList":       {object("red", "a", "1", "app", "web", "tier", "x"), object("red", "b", "1", "app", "web"), object("blue", "c", "1", "app", "web"), object("blue", "d", "1")},
+			"NamespaceList": {
+				object("", "red", "1", "team", "red", nameLabel, "red"),
+				object("", "blue", "1", "team", "blue", nameLabel, "blue"),
+			},
+			"PodList": {
+				object("red", "a", "1", "app", "web", "tier", "x"), object("red", "b", "1", "app", "web"),
+				object("blue", "c", "1", "app", "web"), object("blue", "d", "1"),
+			},
 		}}
 		var told []string
 		all := newClaims()
@@ -106,7 +120,11 @@ func TestCensus(t *testing.T) {
 				t.Errorf("%s: %d, %t, %v; want %d", what, n, known, err, want)
 			}
 		}
-		anyOf := &metav1.LabelSelector{MatchExpressions: []metav1.LabelSelectorRequirement{{Key: "app", Operator: "In", Values: []string{"web", "api"}}, {Key: "app", Operator: "Exists"}}}
+		anyOf := &metav1.LabelSelector{
+			MatchExpressions: []metav1.LabelSelectorRequirement{
+				{Key: "app", Operator: "In", Values: []string{"web", "api"}}, {Key: "app", Operator: "Exists"},
+			},
+		}
 		counts("by a label", choosing(with1("app", "web"), nil), 3)
 		counts("by none that there is", choosing(with1("app", "db"), nil), 0)
 		counts("by one of several values", choosing(anyOf, nil), 3)
@@ -127,9 +145,12 @@ func TestCensus(t *testing.T) {
 		web := choosing(with1("app", "web"), nil)
 		all.put(web)
 		counts("before", web, 3)
-		event(func(w *watch.FakeWatcher, m *metav1.PartialObjectMetadata) { w.Add(m) }, object("red", "new", "2", "app", "web"))
-		event(func(w *watch.FakeWatcher, m *metav1.PartialObjectMetadata) { w.Modify(m) }, object("red", "a", "3", "app", "api"))
-		event(func(w *watch.FakeWatcher, m *metav1.PartialObjectMetadata) { w.Delete(m) }, object("blue", "c", "4", "app", "web"))
+		event(func(w *watch.FakeWatcher, m *metav1.PartialObjectMetadata) { w.Add(m) },
+			object("red", "new", "2", "app", "web"))
+		event(func(w *watch.FakeWatcher, m *metav1.PartialObjectMetadata) { w.Modify(m) },
+			object("red", "a", "3", "app", "api"))
+		event(func(w *watch.FakeWatcher, m *metav1.PartialObjectMetadata) { w.Delete(m) },
+			object("blue", "c", "4", "app", "web"))
 		time.Sleep(countEvery)
 		synctest.Wait()
 		if !slices.Equal(told, []string{"w"}) {

@@ -32,7 +32,10 @@ func (c *claims) put(w *v1alpha1.WorkloadIdentity) (others []string) {
 	if !w.DeletionTimestamp.IsZero() {
 		return c.drop(w.Name) // a resource that is being deleted conflicts with nothing
 	}
-	next := &claim{name: w.Name, template: w.Spec.SPIFFEIDTemplate, created: w.CreationTimestamp, pods: selectionOf(w), with: w.Spec.FederatesWith}
+	next := &claim{
+		name: w.Name, template: w.Spec.SPIFFEIDTemplate, created: w.CreationTimestamp, pods: selectionOf(w),
+		with: w.Spec.FederatesWith,
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if old := c.all[w.Name]; old != nil {

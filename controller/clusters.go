@@ -63,7 +63,8 @@ func kubeClusters(admin adminv1.AdminClient, keep time.Duration) *cached[[]*admi
 func (r *clusters) owner(name string) string { return "kubecluster/" + r.cfg.Cluster + "/" + name }
 
 // all returns the registered cluster of that name, nil if there is none, and the others.
-func (r *clusters) all(ctx context.Context, name string) (found *adminv1.KubeCluster, others []*adminv1.KubeCluster, err error) {
+func (r *clusters) all(ctx context.Context,
+	name string) (found *adminv1.KubeCluster, others []*adminv1.KubeCluster, err error) {
 	all, err := r.kube.get(ctx)
 	for _, k := range all {
 		if k.Name == name {
@@ -114,8 +115,10 @@ func (r *clusters) put(ctx context.Context, k *v1alpha1.KubeCluster) (string, er
 func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error {
 	s := &k.Spec
 	want := &adminv1.KubeCluster{
-		Name: k.Name, Issuer: s.Issuer, Audience: s.Audience, Jwks: []byte(s.JWKS), JwksUrl: s.JWKSURL, CaPem: []byte(s.CAPEM), Kubeconfig: s.Kubeconfig,
-		TokenReview: s.TokenReview, AgentAccounts: s.AgentAccounts, DefaultId: s.DefaultID, NoDefaultId: s.NoDefaultID, ManagedBy: r.owner(k.Name), OtherIssuers: s.OtherIssuers,
+		Name: k.Name, Issuer: s.Issuer, Audience: s.Audience, Jwks: []byte(s.JWKS), JwksUrl: s.JWKSURL,
+		CaPem: []byte(s.CAPEM), Kubeconfig: s.Kubeconfig,
+		TokenReview: s.TokenReview, AgentAccounts: s.AgentAccounts, DefaultId: s.DefaultID, NoDefaultId: s.NoDefaultID,
+		ManagedBy: r.owner(k.Name), OtherIssuers: s.OtherIssuers,
 	}
 	found, others, err := r.all(ctx, k.Name)
 	if err != nil {
@@ -126,7 +129,9 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 		if found.ManagedBy != "" {
 			who = "it is of " + found.ManagedBy
 		}
-		return fmt.Errorf("%w: there is a kube cluster %s already, and %s: choose another name, or delete that one first", errConflict, k.Name, who)
+		return fmt.Errorf(
+			"%w: there is a kube cluster %s already, and %s: choose another name, or delete that one first",
+			errConflict, k.Name, who)
 	}
 	// Only an operator may let two clusters share identities (countersign kube add --default-id). A resource may not.
 	if shape := pathOf("spiffe://x" + s.DefaultID); s.DefaultID != "" {
@@ -135,7 +140,8 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 			return o.DefaultId != "" && (below(shape, other) || below(other, shape))
 		})
 		if i >= 0 {
-			return fmt.Errorf("%w: defaultID %s could give the IDs of pods of kube cluster %s, which have %s: begin it with something else", errConflict, s.DefaultID, others[i].Name, others[i].DefaultId)
+			return fmt.Errorf("%w: defaultID %s could give the IDs of pods of kube cluster %s, which have %s: "+
+				"begin it with something else", errConflict, s.DefaultID, others[i].Name, others[i].DefaultId)
 		}
 	}
 	if found != nil {

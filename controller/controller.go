@@ -92,16 +92,19 @@ const (
 	defaultResync = time.Minute
 	// releaseTime is how long work in progress may take before the Lease is released. The process ends with Run.
 	releaseTime = 5 * time.Second
-	// leaseRenew is how long renewing the Lease is tried before this controller gives up; another takes over 15 s after it was renewed last.
+	// leaseRenew is how long renewing the Lease is tried before this controller gives up; another takes over 15 s after
+	// it was renewed last.
 	leaseRenew = 10 * time.Second
 )
 
 func (c *Config) validate() error {
 	switch {
 	case c.REST == nil || c.Log == nil || c.TrustDomain.IsZero() || c.Cluster == "":
-		return fmt.Errorf("%w: making the controller: REST, Log, TrustDomain and Cluster must be set", identity.ErrInvalid)
+		return fmt.Errorf("%w: making the controller: REST, Log, TrustDomain and Cluster must be set",
+			identity.ErrInvalid)
 	case c.Resources && (c.Admin == nil || c.Federation == nil || c.ParseBundle == nil):
-		return fmt.Errorf("%w: making the controller: Admin, Federation and ParseBundle must be set", identity.ErrInvalid)
+		return fmt.Errorf("%w: making the controller: Admin, Federation and ParseBundle must be set",
+			identity.ErrInvalid)
 	case c.Bundle.Current != nil && (c.Bundle.Data == nil || c.Bundle.ConfigMap != "" && c.Bundle.Namespace == ""):
 		return fmt.Errorf("%w: making the controller: Bundle is not whole", identity.ErrInvalid)
 	}
@@ -126,7 +129,10 @@ func Run(ctx context.Context, cfg Config) error {
 	}
 	changes := newFeed(cfg.Watch, cfg.Resync)
 	if cfg.Resources {
-		d := &definitions{client: mgr.GetClient(), all: cfg.Definitions, log: cfg.Log, again: definitionsAgain, logged: map[string]string{}}
+		d := &definitions{
+			client: mgr.GetClient(), all: cfg.Definitions, log: cfg.Log, again: definitionsAgain,
+			logged: map[string]string{},
+		}
 		var left bool
 		if left, err = d.update(ctx); err == nil && left {
 			err = mgr.Add(d)
@@ -155,7 +161,8 @@ func Run(ctx context.Context, cfg Config) error {
 		select {
 		case <-mgr.Elected():
 			cfg.report("", nil)
-			cfg.Log.Info("this controller works now", "kube_cluster", cfg.Cluster, "resources", cfg.Resources, "lease", cfg.LeaderElection)
+			cfg.Log.Info("this controller works now",
+				"kube_cluster", cfg.Cluster, "resources", cfg.Resources, "lease", cfg.LeaderElection)
 		case <-ctx.Done():
 		}
 	}()
@@ -209,7 +216,8 @@ func leaseLock(cfg *Config) (resourcelock.Interface, error) {
 		return nil, fmt.Errorf("finding this host's name: %w", err)
 	}
 	who := resourcelock.ResourceLockConfig{Identity: host + "_" + rand.Text()}
-	return resourcelock.NewFromKubeconfig(resourcelock.LeasesResourceLock, cfg.LeaderElection, leaseName, who, rest.CopyConfig(cfg.REST), leaseRenew)
+	return resourcelock.NewFromKubeconfig(resourcelock.LeasesResourceLock, cfg.LeaderElection, leaseName, who,
+		rest.CopyConfig(cfg.REST), leaseRenew)
 }
 
 // cacheOptions keep ConfigMaps to the ones of our name, which is also all that the members may read.

@@ -49,7 +49,8 @@ func (d *definitions) update(ctx context.Context) (left bool, err error) {
 			if revisionOf(there) >= revisionOf(own) {
 				continue
 			}
-			err = d.client.Apply(ctx, client.ApplyConfigurationFromUnstructured(own), client.ForceOwnership, client.FieldOwner("countersign"))
+			err = d.client.Apply(ctx, client.ApplyConfigurationFromUnstructured(own), client.ForceOwnership,
+				client.FieldOwner("countersign"))
 		}
 		if ctx.Err() != nil {
 			return false, ctx.Err()
@@ -58,11 +59,14 @@ func (d *definitions) update(ctx context.Context) (left bool, err error) {
 			left = true
 			if name := own.GetName(); d.logged[name] != err.Error() {
 				d.logged[name] = err.Error()
-				d.log.Warn("the definition of a resource cannot be brought up to date: what this release adds to it is refused until that is done, which is tried every minute, or by hand (kubectl apply --server-side --force-conflicts -f deploy/chart/crds)", "definition", name, "error", err)
+				d.log.Warn("the definition of a resource cannot be brought up to date: what this release adds to "+
+					"it is refused until that is done, which is tried every minute, or by hand (kubectl apply "+
+					"--server-side --force-conflicts -f deploy/chart/crds)", "definition", name, "error", err)
 			}
 			continue
 		}
-		d.log.Info("brought the definition of a resource up to date", "definition", own.GetName(), "revision", revisionOf(own))
+		d.log.Info("brought the definition of a resource up to date",
+			"definition", own.GetName(), "revision", revisionOf(own))
 	}
 	return left, nil
 }

@@ -87,11 +87,13 @@ func firstOf(errs ...error) error {
 	return nil
 }
 
-func (f *fakeMember) ClusterStatus(context.Context, *adminv1.Empty, ...grpc.CallOption) (*adminv1.ClusterStatusResponse, error) {
+func (f *fakeMember) ClusterStatus(context.Context, *adminv1.Empty,
+	...grpc.CallOption) (*adminv1.ClusterStatusResponse, error) {
 	return &adminv1.ClusterStatusResponse{Level: cmp.Or(f.level, 3)}, nil
 }
 
-func (f *fakeMember) ListEntries(context.Context, *adminv1.ListRequest, ...grpc.CallOption) (*adminv1.ListEntriesResponse, error) {
+func (f *fakeMember) ListEntries(context.Context, *adminv1.ListRequest,
+	...grpc.CallOption) (*adminv1.ListEntriesResponse, error) {
 	f.asked++
 	out := &adminv1.ListEntriesResponse{}
 	for _, id := range slices.Sorted(maps.Keys(f.entries)) {
@@ -128,7 +130,8 @@ func (f *fakeMember) UpdateEntry(_ context.Context, e *adminv1.Entry, _ ...grpc.
 	return clonedEntry(kept), nil
 }
 
-func (f *fakeMember) DeleteEntry(_ context.Context, r *adminv1.NameRequest, _ ...grpc.CallOption) (*adminv1.Empty, error) {
+func (f *fakeMember) DeleteEntry(_ context.Context, r *adminv1.NameRequest,
+	_ ...grpc.CallOption) (*adminv1.Empty, error) {
 	old := f.entries[r.Name]
 	if old == nil {
 		return nil, api.ToStatus(identity.ErrNotFound)
@@ -141,7 +144,8 @@ func (f *fakeMember) DeleteEntry(_ context.Context, r *adminv1.NameRequest, _ ..
 	return &adminv1.Empty{}, nil
 }
 
-func (f *fakeMember) ListKubeClusters(_ context.Context, req *adminv1.ListRequest, _ ...grpc.CallOption) (*adminv1.ListKubeClustersResponse, error) {
+func (f *fakeMember) ListKubeClusters(_ context.Context, req *adminv1.ListRequest,
+	_ ...grpc.CallOption) (*adminv1.ListKubeClustersResponse, error) {
 	f.asked++
 	if f.local != nil {
 		return nil, f.local
@@ -156,7 +160,8 @@ func (f *fakeMember) ListKubeClusters(_ context.Context, req *adminv1.ListReques
 	return out, api.ToStatus(f.fault)
 }
 
-func (f *fakeMember) AddKubeCluster(_ context.Context, k *adminv1.KubeCluster, _ ...grpc.CallOption) (*adminv1.KubeCluster, error) {
+func (f *fakeMember) AddKubeCluster(_ context.Context, k *adminv1.KubeCluster,
+	_ ...grpc.CallOption) (*adminv1.KubeCluster, error) {
 	switch {
 	case strings.Contains(string(k.Jwks), "garbage"):
 		return nil, api.ToStatus(fmt.Errorf("%w: the JWKS is not one", identity.ErrInvalid))
@@ -172,7 +177,8 @@ func (f *fakeMember) AddKubeCluster(_ context.Context, k *adminv1.KubeCluster, _
 	return kept, nil
 }
 
-func (f *fakeMember) DeleteKubeCluster(_ context.Context, r *adminv1.NameRequest, _ ...grpc.CallOption) (*adminv1.Empty, error) {
+func (f *fakeMember) DeleteKubeCluster(_ context.Context, r *adminv1.NameRequest,
+	_ ...grpc.CallOption) (*adminv1.Empty, error) {
 	if err := f.change(); err != nil {
 		return nil, err
 	}
@@ -188,7 +194,8 @@ type fakeFederation struct {
 	pinned int // bundles
 }
 
-func (f *fakeFederation) ListFederations(context.Context, *adminv1.Empty, ...grpc.CallOption) (*adminv1.ListFederationsResponse, error) {
+func (f *fakeFederation) ListFederations(context.Context, *adminv1.Empty,
+	...grpc.CallOption) (*adminv1.ListFederationsResponse, error) {
 	out := &adminv1.ListFederationsResponse{}
 	for _, td := range slices.Sorted(maps.Keys(f.all)) {
 		out.Federations = append(out.Federations, f.all[td])
@@ -196,7 +203,8 @@ func (f *fakeFederation) ListFederations(context.Context, *adminv1.Empty, ...grp
 	return out, api.ToStatus(f.member.fault)
 }
 
-func (f *fakeFederation) GetFederation(_ context.Context, r *adminv1.NameRequest, _ ...grpc.CallOption) (*adminv1.FederationRelationship, error) {
+func (f *fakeFederation) GetFederation(_ context.Context, r *adminv1.NameRequest,
+	_ ...grpc.CallOption) (*adminv1.FederationRelationship, error) {
 	if f.member.fault != nil {
 		return nil, api.ToStatus(f.member.fault)
 	}
@@ -206,11 +214,15 @@ func (f *fakeFederation) GetFederation(_ context.Context, r *adminv1.NameRequest
 	return proto.Clone(f.all[r.Name]).(*adminv1.FederationRelationship), nil
 }
 
-func (f *fakeFederation) put(r *adminv1.PutFederationRequest, revision uint64) (*adminv1.FederationRelationship, error) {
+func (f *fakeFederation) put(r *adminv1.PutFederationRequest,
+	revision uint64) (*adminv1.FederationRelationship, error) {
 	if err := f.member.change(); err != nil {
 		return nil, err
 	}
-	kept := &adminv1.FederationRelationship{TrustDomain: r.TrustDomain, Url: r.Url, Profile: r.Profile, EndpointId: r.EndpointId, ManagedBy: r.ManagedBy, Revision: revision}
+	kept := &adminv1.FederationRelationship{
+		TrustDomain: r.TrustDomain, Url: r.Url, Profile: r.Profile, EndpointId: r.EndpointId, ManagedBy: r.ManagedBy,
+		Revision: revision,
+	}
 	if old := f.all[r.TrustDomain]; old != nil {
 		kept.Sequence, kept.Status = old.Sequence, old.Status
 	}
@@ -222,11 +234,13 @@ func (f *fakeFederation) put(r *adminv1.PutFederationRequest, revision uint64) (
 	return proto.Clone(kept).(*adminv1.FederationRelationship), nil
 }
 
-func (f *fakeFederation) CreateFederation(_ context.Context, r *adminv1.PutFederationRequest, _ ...grpc.CallOption) (*adminv1.FederationRelationship, error) {
+func (f *fakeFederation) CreateFederation(_ context.Context, r *adminv1.PutFederationRequest,
+	_ ...grpc.CallOption) (*adminv1.FederationRelationship, error) {
 	return f.put(r, 1)
 }
 
-func (f *fakeFederation) UpdateFederation(_ context.Context, r *adminv1.PutFederationRequest, _ ...grpc.CallOption) (*adminv1.FederationRelationship, error) {
+func (f *fakeFederation) UpdateFederation(_ context.Context, r *adminv1.PutFederationRequest,
+	_ ...grpc.CallOption) (*adminv1.FederationRelationship, error) {
 	old := f.all[r.TrustDomain]
 	if old == nil || old.Revision != r.Revision {
 		return nil, api.ToStatus(fmt.Errorf("%w: read it again", identity.ErrPrecondition))
@@ -234,7 +248,8 @@ func (f *fakeFederation) UpdateFederation(_ context.Context, r *adminv1.PutFeder
 	return f.put(r, old.Revision+1)
 }
 
-func (f *fakeFederation) DeleteFederation(_ context.Context, r *adminv1.DeleteFederationRequest, _ ...grpc.CallOption) (*adminv1.DeleteFederationResponse, error) {
+func (f *fakeFederation) DeleteFederation(_ context.Context, r *adminv1.DeleteFederationRequest,
+	_ ...grpc.CallOption) (*adminv1.DeleteFederationResponse, error) {
 	if err := f.member.change(); err != nil {
 		return nil, err
 	}
@@ -268,20 +283,40 @@ func newKubeWorld(t *testing.T) *kubeWorld { return newKubeWorldOf(t, 0, func(st
 
 func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *kubeWorld {
 	t.Helper()
-	w := &kubeWorld{t: t, member: &fakeMember{entries: map[string]*adminv1.Entry{}, now: born().Add(time.Minute), clusters: map[string]*adminv1.KubeCluster{
-		"main": {Name: "main", Issuer: "https://main", Audience: "countersign", Kubeconfig: "/etc/main", TokenReview: true, DefaultId: identity.DefaultKubeID},
-	}}}
+	w := &kubeWorld{
+		t: t,
+		member: &fakeMember{
+			entries: map[string]*adminv1.Entry{}, now: born().Add(time.Minute),
+			clusters: map[string]*adminv1.KubeCluster{
+				"main": {
+					Name: "main", Issuer: "https://main", Audience: "countersign", Kubeconfig: "/etc/main",
+					TokenReview: true, DefaultId: identity.DefaultKubeID,
+				},
+			},
+		},
+	}
 	w.fed = &fakeFederation{member: w.member, all: map[string]*adminv1.FederationRelationship{}}
 	w.events = events.NewFakeRecorder(100)
 	scheme := Scheme()
 	w.c = fake.NewClientBuilder().WithScheme(scheme).
-		WithObjectTracker(clienttesting.NewObjectTracker(scheme, serializer.NewCodecFactory(scheme).UniversalDecoder())). // nobody asks who wrote which field
+		// nobody asks who wrote which field
+		WithObjectTracker(clienttesting.NewObjectTracker(scheme,
+			serializer.NewCodecFactory(scheme).UniversalDecoder())).
 		WithStatusSubresource(&v1alpha1.WorkloadIdentity{}, &v1alpha1.FederatedTrustDomain{}, &v1alpha1.KubeCluster{}).
-		WithObjects(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: "shop", Labels: map[string]string{"team": "red"}}},
-			&corev1.Pod{ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: "web-1", Labels: map[string]string{"app": "web"}}},
-			&corev1.Pod{ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: "db-1", Labels: map[string]string{"app": "db"}}}).Build()
+		WithObjects(&corev1.Namespace{
+			ObjectMeta: metav1.ObjectMeta{Name: "shop", Labels: map[string]string{"team": "red"}},
+		},
+			&corev1.Pod{
+				ObjectMeta: metav1.ObjectMeta{
+					Namespace: "shop", Name: "web-1", Labels: map[string]string{"app": "web"},
+				},
+			},
+			&corev1.Pod{
+				ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: "db-1", Labels: map[string]string{"app": "db"}},
+			}).Build()
 	cfg := &Config{
-		TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Cluster: "main", Admin: w.member, Federation: w.fed, Resync: defaultResync,
+		TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Cluster: "main", Admin: w.member,
+		Federation: w.fed, Resync: defaultResync,
 		Log: slog.New(slog.NewTextHandler(io.Discard, nil)),
 		ParseBundle: func(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 			if !strings.HasPrefix(string(raw), "bundle ") {
@@ -291,7 +326,8 @@ func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *k
 		},
 	}
 	count := interceptor.Funcs{
-		Get: func(ctx context.Context, c client.WithWatch, key client.ObjectKey, obj client.Object, opts ...client.GetOption) error {
+		Get: func(ctx context.Context, c client.WithWatch, key client.ObjectKey, obj client.Object,
+			opts ...client.GetOption) error {
 			w.asked++
 			return c.Get(ctx, key, obj, opts...)
 		},
@@ -299,13 +335,15 @@ func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *k
 			w.asked++
 			return c.List(ctx, list, opts...)
 		},
-		Patch: func(ctx context.Context, c client.WithWatch, obj client.Object, patch client.Patch, opts ...client.PatchOption) error {
+		Patch: func(ctx context.Context, c client.WithWatch, obj client.Object, patch client.Patch,
+			opts ...client.PatchOption) error {
 			if w.asked++; w.fault != nil {
 				return w.fault
 			}
 			return c.Patch(ctx, obj, patch, opts...)
 		},
-		SubResourcePatch: func(ctx context.Context, c client.Client, sub string, obj client.Object, patch client.Patch, opts ...client.SubResourcePatchOption) error {
+		SubResourcePatch: func(ctx context.Context, c client.Client, sub string, obj client.Object, patch client.Patch,
+			opts ...client.SubResourcePatchOption) error {
 			w.asked++
 			return c.SubResource(sub).Patch(ctx, obj, patch, opts...)
 		},
@@ -313,7 +351,8 @@ func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *k
 	live := interceptor.NewClient(w.c.(client.WithWatch), count)
 	cached := interceptor.NewClient(w.c.(client.WithWatch), interceptor.Funcs{
 		Patch: count.Patch, SubResourcePatch: count.SubResourcePatch,
-		Get: func(ctx context.Context, c client.WithWatch, key client.ObjectKey, obj client.Object, opts ...client.GetOption) error {
+		Get: func(ctx context.Context, c client.WithWatch, key client.ObjectKey, obj client.Object,
+			opts ...client.GetOption) error {
 			if w.behind {
 				return apierrors.NewNotFound(schema.GroupResource{Group: v1alpha1.Group}, key.Name)
 			}
@@ -431,7 +470,8 @@ func (w *kubeWorld) settles(obj client.Object, reason string, says ...string) {
 	}
 	good := reason == reasonReady
 	if c.Reason != reason || (c.Status == metav1.ConditionTrue) != good || (st.LastError == "") != good {
-		w.t.Errorf("%s: Ready=%s, %s: %s; last error %q; want %s", obj.GetName(), c.Status, c.Reason, c.Message, st.LastError, reason)
+		w.t.Errorf("%s: Ready=%s, %s: %s; last error %q; want %s",
+			obj.GetName(), c.Status, c.Reason, c.Message, st.LastError, reason)
 	}
 	for _, want := range says {
 		if !strings.Contains(c.Message, want) {

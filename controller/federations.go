@@ -85,10 +85,12 @@ func (r *federations) put(ctx context.Context, f *v1alpha1.FederatedTrustDomain)
 
 // federate creates or updates the federation. It pins each initialBundle only once, because a bundle fetched since is
 // newer.
-func (r *federations) federate(ctx context.Context, f *v1alpha1.FederatedTrustDomain) (*adminv1.FederationRelationship, error) {
+func (r *federations) federate(ctx context.Context,
+	f *v1alpha1.FederatedTrustDomain) (*adminv1.FederationRelationship, error) {
 	s := &f.Spec
 	req := &adminv1.PutFederationRequest{
-		TrustDomain: s.TrustDomain, Url: s.BundleEndpointURL, Profile: s.Profile, EndpointId: s.EndpointSPIFFEID, ManagedBy: r.owner(f.Name),
+		TrustDomain: s.TrustDomain, Url: s.BundleEndpointURL, Profile: s.Profile, EndpointId: s.EndpointSPIFFEID,
+		ManagedBy: r.owner(f.Name),
 	}
 	got, err := r.find(ctx, s.TrustDomain)
 	if err != nil {
@@ -99,7 +101,8 @@ func (r *federations) federate(ctx context.Context, f *v1alpha1.FederatedTrustDo
 		if got.ManagedBy != "" {
 			who = "it is of " + got.ManagedBy
 		}
-		return nil, fmt.Errorf("%w: there is a federation with %s already, and %s: delete that one first", errConflict, s.TrustDomain, who)
+		return nil, fmt.Errorf("%w: there is a federation with %s already, and %s: delete that one first",
+			errConflict, s.TrustDomain, who)
 	}
 	pin := ""
 	if s.InitialBundle != "" {
@@ -133,7 +136,8 @@ func (r *federations) federate(ctx context.Context, f *v1alpha1.FederatedTrustDo
 	return got, nil
 }
 
-// copyRefreshStatus copies the refresh status into the resource. An unreadable endpoint becomes the resource's last error.
+// copyRefreshStatus copies the refresh status into the resource. An unreadable endpoint becomes the resource's last
+// error.
 func (r *federations) copyRefreshStatus(f *v1alpha1.FederatedTrustDomain, got *adminv1.FederationRelationship) error {
 	f.Status.Sequence = int64(got.Sequence)
 	st := got.Status
@@ -142,7 +146,8 @@ func (r *federations) copyRefreshStatus(f *v1alpha1.FederatedTrustDomain, got *a
 	}
 	last := api.TimeFromWire(st.LastSuccess)
 	// Update at most once a minute, so that not every poll causes a write.
-	if have := f.Status.LastRefresh; !last.IsZero() && (have == nil || last.Sub(have.Time) >= time.Minute || last.Before(have.Time)) {
+	if have := f.Status.LastRefresh; !last.IsZero() &&
+		(have == nil || last.Sub(have.Time) >= time.Minute || last.Before(have.Time)) {
 		at := metav1.NewTime(last.Truncate(time.Second))
 		f.Status.LastRefresh = &at
 	}

@@ -41,8 +41,8 @@ const (
 	manyAtOnce = 32
 )
 
-// rewriteMessageEvery is how often a resource's message may be rewritten while the members stay unreachable. The error text
-// varies with each member's address and each connection's port.
+// rewriteMessageEvery is how often a resource's message may be rewritten while the members stay unreachable. The error
+// text varies with each member's address and each connection's port.
 const rewriteMessageEvery = 5 * time.Minute
 
 // maker applies the resources of one kind through the admin API.
@@ -70,19 +70,30 @@ type follower[T client.Object] struct {
 	superseded *superseded
 }
 
-func followIdentities(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration, m maker[*v1alpha1.WorkloadIdentity]) *follower[*v1alpha1.WorkloadIdentity] {
-	return &follower[*v1alpha1.WorkloadIdentity]{m, c, live, r, every, func() *v1alpha1.WorkloadIdentity { return &v1alpha1.WorkloadIdentity{} },
-		func(w *v1alpha1.WorkloadIdentity) *v1alpha1.Status { return &w.Status.Status }, newMessageLimit(), newSuperseded()}
+func followIdentities(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration,
+	m maker[*v1alpha1.WorkloadIdentity]) *follower[*v1alpha1.WorkloadIdentity] {
+	return &follower[*v1alpha1.WorkloadIdentity]{
+		m, c, live, r, every, func() *v1alpha1.WorkloadIdentity { return &v1alpha1.WorkloadIdentity{} },
+		func(w *v1alpha1.WorkloadIdentity) *v1alpha1.Status { return &w.Status.Status }, newMessageLimit(),
+		newSuperseded(),
+	}
 }
 
-func followFederations(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration, m maker[*v1alpha1.FederatedTrustDomain]) *follower[*v1alpha1.FederatedTrustDomain] {
-	return &follower[*v1alpha1.FederatedTrustDomain]{m, c, live, r, every, func() *v1alpha1.FederatedTrustDomain { return &v1alpha1.FederatedTrustDomain{} },
-		func(f *v1alpha1.FederatedTrustDomain) *v1alpha1.Status { return &f.Status.Status }, newMessageLimit(), newSuperseded()}
+func followFederations(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration,
+	m maker[*v1alpha1.FederatedTrustDomain]) *follower[*v1alpha1.FederatedTrustDomain] {
+	return &follower[*v1alpha1.FederatedTrustDomain]{
+		m, c, live, r, every, func() *v1alpha1.FederatedTrustDomain { return &v1alpha1.FederatedTrustDomain{} },
+		func(f *v1alpha1.FederatedTrustDomain) *v1alpha1.Status { return &f.Status.Status }, newMessageLimit(),
+		newSuperseded(),
+	}
 }
 
-func followClusters(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration, m maker[*v1alpha1.KubeCluster]) *follower[*v1alpha1.KubeCluster] {
-	return &follower[*v1alpha1.KubeCluster]{m, c, live, r, every, func() *v1alpha1.KubeCluster { return &v1alpha1.KubeCluster{} },
-		func(k *v1alpha1.KubeCluster) *v1alpha1.Status { return &k.Status }, newMessageLimit(), newSuperseded()}
+func followClusters(c client.Client, live client.Reader, r events.EventRecorder, every time.Duration,
+	m maker[*v1alpha1.KubeCluster]) *follower[*v1alpha1.KubeCluster] {
+	return &follower[*v1alpha1.KubeCluster]{
+		m, c, live, r, every, func() *v1alpha1.KubeCluster { return &v1alpha1.KubeCluster{} },
+		func(k *v1alpha1.KubeCluster) *v1alpha1.Status { return &k.Status }, newMessageLimit(), newSuperseded(),
+	}
 }
 
 // messageLimit records when each resource's message about an outage was last rewritten.
@@ -114,8 +125,8 @@ func (w *messageLimit) forget(name string) {
 	delete(w.last, name)
 }
 
-// superseded holds the resource versions that this controller's own writes have replaced. The cache may briefly return one of
-// them, and reconciling it would repeat the write.
+// superseded holds the resource versions that this controller's own writes have replaced. The cache may briefly return
+// one of them, and reconciling it would repeat the write.
 type superseded struct {
 	mu sync.Mutex
 	of map[string][]string // by name
@@ -151,9 +162,14 @@ func (p *superseded) add(name string, versions ...string) {
 	}
 }
 
-// options are those of a follower's queue. Several resources are worked on at a time, because each waits for answers most of its time.
+// options are those of a follower's queue. Several resources are worked on at a time, because each waits for answers
+// most of its time.
 func options(atOnce int) controller.Options {
-	return controller.Options{MaxConcurrentReconciles: atOnce, RateLimiter: workqueue.NewTypedItemExponentialFailureRateLimiter[reconcile.Request](retryFirst, retryMost)}
+	return controller.Options{
+		MaxConcurrentReconciles: atOnce,
+		RateLimiter: workqueue.NewTypedItemExponentialFailureRateLimiter[reconcile.Request](retryFirst,
+			retryMost),
+	}
 }
 
 // Reconcile implements reconcile.Reconciler.
@@ -229,14 +245,17 @@ func (f *follower[T]) updateStatus(ctx context.Context, obj T, before client.Obj
 	}
 	if err != nil {
 		message = cut(err.Error())
-		if errors.Is(err, identity.ErrUnavailable) && old != nil && old.Reason == reason && old.Message != message && old.ObservedGeneration == obj.GetGeneration() && !f.messages.due(obj.GetName()) {
+		if errors.Is(err, identity.ErrUnavailable) && old != nil && old.Reason == reason && old.Message != message &&
+			old.ObservedGeneration == obj.GetGeneration() && !f.messages.due(obj.GetName()) {
 			message = old.Message
 		}
 		st.LastError = message
 	}
 	news := old == nil || old.Reason != reason || old.Message != message
 	st.ObservedGeneration = obj.GetGeneration()
-	meta.SetStatusCondition(&st.Conditions, metav1.Condition{Type: conditionReady, Status: status, Reason: reason, Message: message, ObservedGeneration: obj.GetGeneration()})
+	meta.SetStatusCondition(&st.Conditions, metav1.Condition{
+		Type: conditionReady, Status: status, Reason: reason, Message: message, ObservedGeneration: obj.GetGeneration(),
+	})
 	if news && err != nil {
 		f.events.Eventf(obj, nil, corev1.EventTypeWarning, reason, "Reconcile", "%s", message)
 	}
@@ -261,5 +280,6 @@ func (f *follower[T]) removeFinalizer(ctx context.Context, obj T) error {
 	f.messages.forget(obj.GetName())
 	before := obj.DeepCopyObject().(client.Object)
 	controllerutil.RemoveFinalizer(obj, finalizer)
-	return ignoreNotFound(f.client.Patch(ctx, obj, client.MergeFromWithOptions(before, client.MergeFromWithOptimisticLock{})))
+	return ignoreNotFound(f.client.Patch(ctx, obj,
+		client.MergeFromWithOptions(before, client.MergeFromWithOptimisticLock{})))
 }

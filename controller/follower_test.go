@@ -23,7 +23,8 @@ func webIdentity() *v1alpha1.WorkloadIdentity {
 		ObjectMeta: metav1.ObjectMeta{Name: "web"},
 		Spec: v1alpha1.WorkloadIdentitySpec{
 			PodSelector:      &metav1.LabelSelector{MatchLabels: map[string]string{"app": "web"}},
-			SPIFFEIDTemplate: "spiffe://example.org/apps/{k8s:ns}/web", Hint: "web", X509TTL: &metav1.Duration{Duration: 10 * time.Minute},
+			SPIFFEIDTemplate: "spiffe://example.org/apps/{k8s:ns}/web", Hint: "web",
+			X509TTL: &metav1.Duration{Duration: 10 * time.Minute},
 		},
 	}
 }
@@ -32,21 +33,24 @@ func partnerDomain() *v1alpha1.FederatedTrustDomain {
 	return &v1alpha1.FederatedTrustDomain{
 		ObjectMeta: metav1.ObjectMeta{Name: "partner"},
 		Spec: v1alpha1.FederatedTrustDomainSpec{
-			TrustDomain: "partner.org", BundleEndpointURL: "https://partner.org/bundle", Profile: "https_spiffe", EndpointSPIFFEID: "spiffe://partner.org/e", InitialBundle: "bundle one",
+			TrustDomain: "partner.org", BundleEndpointURL: "https://partner.org/bundle", Profile: "https_spiffe",
+			EndpointSPIFFEID: "spiffe://partner.org/e", InitialBundle: "bundle one",
 		},
 	}
 }
 
 func eastCluster() *v1alpha1.KubeCluster {
 	return &v1alpha1.KubeCluster{ObjectMeta: metav1.ObjectMeta{Name: "east"}, Spec: v1alpha1.KubeClusterSpec{
-		Issuer: "https://east", Audience: "countersign", JWKS: "{keys}", DefaultID: "/east/{k8s:ns}/{k8s:sa}", AgentAccounts: []string{"a/b"},
+		Issuer: "https://east", Audience: "countersign", JWKS: "{keys}", DefaultID: "/east/{k8s:ns}/{k8s:sa}",
+		AgentAccounts: []string{"a/b"},
 	}}
 }
 
 // TestFollower: what the three kinds have in common.
 func TestFollower(t *testing.T) {
 	for _, make := range []func() client.Object{
-		func() client.Object { return webIdentity() }, func() client.Object { return partnerDomain() }, func() client.Object { return eastCluster() },
+		func() client.Object { return webIdentity() }, func() client.Object { return partnerDomain() },
+		func() client.Object { return eastCluster() },
 	} {
 		obj := make()
 		t.Run(fmt.Sprintf("%T", obj), func(t *testing.T) {
@@ -59,7 +63,8 @@ func TestFollower(t *testing.T) {
 			w.member.fault = fmt.Errorf("%w: all members are away", identity.ErrUnavailable)
 			w.settles(obj, reasonFailed, "all members are away")
 			w.settles(obj, reasonFailed)
-			if all := w.said(); len(all) != 1 || !strings.Contains(all[0], "Warning Failed") || !strings.Contains(all[0], "all members are away") {
+			if all := w.said(); len(all) != 1 || !strings.Contains(all[0], "Warning Failed") ||
+				!strings.Contains(all[0], "all members are away") {
 				t.Errorf("events: %q", all)
 			}
 			if !slices.Contains(obj.GetFinalizers(), finalizer) {
@@ -103,7 +108,8 @@ func TestFollower(t *testing.T) {
 			w.behind = true
 			w.settles(obj, reasonReady)
 			if w.member.changes != 1 || size() != before+1 || obj.GetResourceVersion() != version {
-				t.Errorf("a resource that is there was taken for gone: %d changes, %d things", w.member.changes, size()-before)
+				t.Errorf("a resource that is there was taken for gone: %d changes, %d things",
+					w.member.changes, size()-before)
 			}
 			w.behind = false
 
@@ -151,7 +157,8 @@ func TestFollower(t *testing.T) {
 				w.member.fault = fmt.Errorf("%w: nobody is to be asked any more", identity.ErrUnavailable)
 			}
 			w.member.fault = nil
-			if !w.there(obj) || size() != before || w.member.changes != changes+1 || !slices.Equal(obj.GetFinalizers(), []string{"example.org/other"}) {
+			if !w.there(obj) || size() != before || w.member.changes != changes+1 ||
+				!slices.Equal(obj.GetFinalizers(), []string{"example.org/other"}) {
 				t.Errorf("finalizers %v, %d changes", obj.GetFinalizers(), w.member.changes-changes)
 			}
 		})
@@ -162,9 +169,18 @@ func TestFollower(t *testing.T) {
 func TestIdentities(t *testing.T) {
 	w := newKubeWorld(t)
 	obj := webIdentity()
-	obj.Spec.PodSelector = &metav1.LabelSelector{MatchExpressions: []metav1.LabelSelectorRequirement{{Key: "app", Operator: "In", Values: []string{"web", "api"}}}}
-	w.member.entries["hand"] = &adminv1.Entry{Id: "hand", Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/ops"}
-	w.member.entries["other"] = &adminv1.Entry{Id: "other", Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/other", ManagedBy: "workloadidentity/west/web"}
+	obj.Spec.PodSelector = &metav1.LabelSelector{
+		MatchExpressions: []metav1.LabelSelectorRequirement{
+			{Key: "app", Operator: "In", Values: []string{"web", "api"}},
+		},
+	}
+	w.member.entries["hand"] = &adminv1.Entry{
+		Id: "hand", Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/ops",
+	}
+	w.member.entries["other"] = &adminv1.Entry{
+		Id: "other", Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/other",
+		ManagedBy: "workloadidentity/west/web",
+	}
 	w.create(obj)
 	w.settles(obj, reasonReady, "2 entries")
 	if len(obj.Status.Entries) != 2 || obj.Status.PodsMatched != 1 {
@@ -176,7 +192,9 @@ func TestIdentities(t *testing.T) {
 		w.settles(obj, reasonReady)
 		for _, id := range obj.Status.Entries {
 			e := w.member.entries[id]
-			if e == nil || e.SpiffeId != obj.Spec.SPIFFEIDTemplate || e.Hint != "web" || e.X509Ttl.AsDuration() != 10*time.Minute || e.ManagedBy != "workloadidentity/main/web" || e.Selectors[0] != "k8s:cluster:main" {
+			if e == nil || e.SpiffeId != obj.Spec.SPIFFEIDTemplate || e.Hint != "web" ||
+				e.X509Ttl.AsDuration() != 10*time.Minute || e.ManagedBy != "workloadidentity/main/web" ||
+				e.Selectors[0] != "k8s:cluster:main" {
 				t.Errorf("%s: entry %s is %v", what, id, e)
 			}
 		}
@@ -232,7 +250,9 @@ func TestIdentitiesNamedLikeServices(t *testing.T) {
 	check := func(left ...string) {
 		t.Helper()
 		w.settles(obj, reasonReady)
-		good := slices.DeleteFunc(slices.Clone(obj.Spec.DNSNames), func(n string) bool { return slices.Contains(left, n) })
+		good := slices.DeleteFunc(slices.Clone(obj.Spec.DNSNames), func(n string) bool {
+			return slices.Contains(left, n)
+		})
 		if len(obj.Status.Entries) != 1 || !slices.Equal(w.member.entries[obj.Status.Entries[0]].DnsNames, good) {
 			t.Errorf("the entries are %v, want names %q", w.member.entries, good)
 		}
@@ -268,13 +288,44 @@ func TestIdentitiesConflict(t *testing.T) {
 		reason string
 		says   string
 	}{
-		"an operator's":          {&adminv1.Entry{SpiffeId: "spiffe://example.org/apps/shop/web", CreatedAt: api.TimeToWire(born().Add(-time.Hour))}, reasonConflict, "made by an operator"},
-		"an operator's template": {&adminv1.Entry{SpiffeId: "spiffe://example.org/apps/{k8s:ns}/web", CreatedAt: api.TimeToWire(born().Add(-time.Hour))}, reasonConflict, "choose another ID"},
-		"another cluster's":      {&adminv1.Entry{SpiffeId: "spiffe://example.org/apps/shop/web", ManagedBy: "workloadidentity/west/web", CreatedAt: api.TimeToWire(born().Add(-time.Hour))}, reasonConflict, "of workloadidentity/west/web"},
-		"a younger one":          {&adminv1.Entry{SpiffeId: "spiffe://example.org/apps/shop/web", CreatedAt: api.TimeToWire(born().Add(time.Hour))}, reasonReady, ""},
-		"a younger admin's":      {&adminv1.Entry{SpiffeId: "spiffe://example.org/apps/shop/web", AdminRole: "reader", CreatedAt: api.TimeToWire(born().Add(time.Hour))}, reasonConflict, "made by an operator"},
-		"a younger cluster's":    {&adminv1.Entry{SpiffeId: "spiffe://example.org/apps/shop/web", Downstream: true, CreatedAt: api.TimeToWire(born().Add(time.Hour))}, reasonConflict, "made by an operator"},
-		"another ID":             {&adminv1.Entry{SpiffeId: "spiffe://example.org/apps/shop/db", CreatedAt: api.TimeToWire(born().Add(-time.Hour))}, reasonReady, ""},
+		"an operator's": {
+			&adminv1.Entry{
+				SpiffeId: "spiffe://example.org/apps/shop/web", CreatedAt: api.TimeToWire(born().Add(-time.Hour)),
+			}, reasonConflict, "made by an operator",
+		},
+		"an operator's template": {
+			&adminv1.Entry{
+				SpiffeId: "spiffe://example.org/apps/{k8s:ns}/web", CreatedAt: api.TimeToWire(born().Add(-time.Hour)),
+			}, reasonConflict, "choose another ID",
+		},
+		"another cluster's": {
+			&adminv1.Entry{
+				SpiffeId: "spiffe://example.org/apps/shop/web", ManagedBy: "workloadidentity/west/web",
+				CreatedAt: api.TimeToWire(born().Add(-time.Hour)),
+			}, reasonConflict, "of workloadidentity/west/web",
+		},
+		"a younger one": {
+			&adminv1.Entry{
+				SpiffeId: "spiffe://example.org/apps/shop/web", CreatedAt: api.TimeToWire(born().Add(time.Hour)),
+			}, reasonReady, "",
+		},
+		"a younger admin's": {
+			&adminv1.Entry{
+				SpiffeId: "spiffe://example.org/apps/shop/web", AdminRole: "reader",
+				CreatedAt: api.TimeToWire(born().Add(time.Hour)),
+			}, reasonConflict, "made by an operator",
+		},
+		"a younger cluster's": {
+			&adminv1.Entry{
+				SpiffeId: "spiffe://example.org/apps/shop/web", Downstream: true,
+				CreatedAt: api.TimeToWire(born().Add(time.Hour)),
+			}, reasonConflict, "made by an operator",
+		},
+		"another ID": {
+			&adminv1.Entry{
+				SpiffeId: "spiffe://example.org/apps/shop/db", CreatedAt: api.TimeToWire(born().Add(-time.Hour)),
+			}, reasonReady, "",
+		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			w := newKubeWorld(t)
@@ -299,7 +350,8 @@ func TestIdentitiesConflict(t *testing.T) {
 	first.Name, second.Name = "a", "b"
 	w.create(first)
 	w.create(second)
-	w.settles(second, reasonConflict, "WorkloadIdentity a, which was made in the same second and whose name comes first")
+	w.settles(second, reasonConflict,
+		"WorkloadIdentity a, which was made in the same second and whose name comes first")
 	w.settles(first, reasonReady)
 	first.SetFinalizers(append(first.GetFinalizers(), "example.org/other")) // it stays while it goes
 	w.update(first)
@@ -323,7 +375,10 @@ func TestIdentitiesBesideTheDefault(t *testing.T) {
 		t.Errorf("the pods lose their default ID by %v", w.member.entries)
 	}
 	w.member.level = 3
-	for keep, c := range map[string]struct{ entry, says string }{"First": {"first", "after their default ID"}, "Last": {"last", "before their default ID"}, "": {"", "in place of their default ID"}} {
+	for keep, c := range map[string]struct{ entry, says string }{
+		"First": {"first", "after their default ID"}, "Last": {"last", "before their default ID"},
+		"": {"", "in place of their default ID"},
+	} {
 		obj.Spec.KeepDefaultID = keep
 		w.update(obj)
 		w.settles(obj, reasonReady, c.says)
@@ -348,7 +403,8 @@ func TestIdentitiesOfUnknownPartners(t *testing.T) {
 		t.Helper()
 		w.settles(obj, reasonReady)
 		c := meta.FindStatusCondition(obj.Status.Conditions, conditionPartners)
-		if (c != nil) != (want != "") || c != nil && (c.Status != metav1.ConditionFalse || !strings.Contains(c.Message, want)) {
+		if (c != nil) != (want != "") ||
+			c != nil && (c.Status != metav1.ConditionFalse || !strings.Contains(c.Message, want)) {
 			t.Errorf("its condition is %+v, want one that says %q", c, want)
 		}
 		if n := len(obj.Status.Entries); n != 1 {
@@ -370,11 +426,13 @@ func TestIdentitiesOfUnknownPartners(t *testing.T) {
 // TestIdentitiesGarbage: whatever a resource holds that the schema would have refused, nothing is made of it.
 func TestIdentitiesGarbage(t *testing.T) {
 	for what, edit := range map[string]func(*v1alpha1.WorkloadIdentitySpec){
-		"nothing":        func(s *v1alpha1.WorkloadIdentitySpec) { *s = v1alpha1.WorkloadIdentitySpec{} },
-		"no ID":          func(s *v1alpha1.WorkloadIdentitySpec) { s.SPIFFEIDTemplate = "" },
-		"no selector":    func(s *v1alpha1.WorkloadIdentitySpec) { s.PodSelector = nil },
-		"not a URL":      func(s *v1alpha1.WorkloadIdentitySpec) { s.SPIFFEIDTemplate = "\x00{k8s:ns}/{k8s:ns}" },
-		"another domain": func(s *v1alpha1.WorkloadIdentitySpec) { s.SPIFFEIDTemplate = "spiffe://elsewhere.org/a/{k8s:ns}" },
+		"nothing":     func(s *v1alpha1.WorkloadIdentitySpec) { *s = v1alpha1.WorkloadIdentitySpec{} },
+		"no ID":       func(s *v1alpha1.WorkloadIdentitySpec) { s.SPIFFEIDTemplate = "" },
+		"no selector": func(s *v1alpha1.WorkloadIdentitySpec) { s.PodSelector = nil },
+		"not a URL":   func(s *v1alpha1.WorkloadIdentitySpec) { s.SPIFFEIDTemplate = "\x00{k8s:ns}/{k8s:ns}" },
+		"another domain": func(s *v1alpha1.WorkloadIdentitySpec) {
+			s.SPIFFEIDTemplate = "spiffe://elsewhere.org/a/{k8s:ns}"
+		},
 		"a member's": func(s *v1alpha1.WorkloadIdentitySpec) {
 			s.SPIFFEIDTemplate = "spiffe://example.org/countersign/{k8s:ns}"
 		},
@@ -420,7 +478,8 @@ func TestIdentitiesOfUnknownCluster(t *testing.T) {
 	if len(w.member.entries) != 0 {
 		t.Errorf("entries %v", w.member.entries)
 	}
-	obj.Spec.PodSelector, obj.Spec.NamespaceSelector = nil, &metav1.LabelSelector{MatchLabels: map[string]string{nameLabel: "shop"}}
+	obj.Spec.PodSelector, obj.Spec.NamespaceSelector =
+		nil, &metav1.LabelSelector{MatchLabels: map[string]string{nameLabel: "shop"}}
 	w.update(obj)
 	w.settles(obj, reasonReady)
 	// Existing entries stay while the cluster is not registered.
@@ -431,14 +490,17 @@ func TestIdentitiesOfUnknownCluster(t *testing.T) {
 	}
 }
 
-// TestIdentitiesStay: nothing is taken away from a resource for a fault that is not its own, such as the controller's own credentials that
-// cannot be read for a moment.
+// TestIdentitiesStay: nothing is taken away from a resource for a fault that is not its own, such as the controller's
+// own credentials that cannot be read for a moment.
 func TestIdentitiesStay(t *testing.T) {
 	w := newKubeWorld(t)
 	obj := webIdentity()
 	w.create(obj)
 	w.settles(obj, reasonReady)
-	for _, err := range []error{identity.ErrInvalid, identity.ErrExists, identity.ErrNotFound, identity.ErrPrecondition, fmt.Errorf("%w: --svid /x with key /y", identity.ErrInvalid)} {
+	for _, err := range []error{
+		identity.ErrInvalid, identity.ErrExists, identity.ErrNotFound, identity.ErrPrecondition,
+		fmt.Errorf("%w: --svid /x with key /y", identity.ErrInvalid),
+	} {
 		w.now = w.now.Add(rewriteMessageEvery)
 		w.member.local = err
 		w.settles(obj, reasonFailed, err.Error())
@@ -470,16 +532,19 @@ func TestFederations(t *testing.T) {
 	w.create(obj)
 	w.settles(obj, reasonReady, "partner.org")
 	f := func() *adminv1.FederationRelationship { return w.fed.all["partner.org"] }
-	if f().ManagedBy != "federatedtrustdomain/main/partner" || f().EndpointId != "spiffe://partner.org/e" || obj.Status.Sequence != 10 || w.fed.pinned != 1 || obj.Status.PinnedBundle == "" {
+	if f().ManagedBy != "federatedtrustdomain/main/partner" || f().EndpointId != "spiffe://partner.org/e" ||
+		obj.Status.Sequence != 10 || w.fed.pinned != 1 || obj.Status.PinnedBundle == "" {
 		t.Fatalf("made %v, status %+v, pinned %d times", f(), obj.Status, w.fed.pinned)
 	}
 	// Manual changes are reverted, but the fetched bundle stays.
 	for _, edit := range []func(){
-		func() { f().Url, f().Sequence = "https://evil.org", 20 }, func() { f().Profile = "https_web" }, func() { f().EndpointId = "spiffe://partner.org/evil" },
+		func() { f().Url, f().Sequence = "https://evil.org", 20 }, func() { f().Profile = "https_web" },
+		func() { f().EndpointId = "spiffe://partner.org/evil" },
 	} {
 		edit()
 		w.settles(obj, reasonReady)
-		if f().Url != obj.Spec.BundleEndpointURL || f().Profile != "https_spiffe" || f().EndpointId != "spiffe://partner.org/e" || w.fed.pinned != 1 || obj.Status.Sequence != 20 {
+		if f().Url != obj.Spec.BundleEndpointURL || f().Profile != "https_spiffe" ||
+			f().EndpointId != "spiffe://partner.org/e" || w.fed.pinned != 1 || obj.Status.Sequence != 20 {
 			t.Errorf("after an edit by hand it is %v, pinned %d times", f(), w.fed.pinned)
 		}
 	}
@@ -535,15 +600,20 @@ func TestFederations(t *testing.T) {
 
 // TestFederationsConflict: an operator's federation stays untouched, even when the resource is deleted.
 func TestFederationsConflict(t *testing.T) {
-	for owner, says := range map[string]string{"": "an operator made it", "federatedtrustdomain/west/partner": "it is of federatedtrustdomain/west/partner"} {
+	for owner, says := range map[string]string{
+		"": "an operator made it", "federatedtrustdomain/west/partner": "it is of federatedtrustdomain/west/partner",
+	} {
 		w := newKubeWorld(t)
-		w.fed.all["partner.org"] = &adminv1.FederationRelationship{TrustDomain: "partner.org", Url: "https://theirs", ManagedBy: owner, Revision: 7}
+		w.fed.all["partner.org"] = &adminv1.FederationRelationship{
+			TrustDomain: "partner.org", Url: "https://theirs", ManagedBy: owner, Revision: 7,
+		}
 		obj := partnerDomain()
 		w.create(obj)
 		w.settles(obj, reasonConflict, says)
 		w.delete(obj)
 		w.expectReleased(obj)
-		if f := w.fed.all["partner.org"]; f == nil || f.Url != "https://theirs" || f.Revision != 7 || w.member.changes != 0 {
+		if f := w.fed.all["partner.org"]; f == nil || f.Url != "https://theirs" || f.Revision != 7 ||
+			w.member.changes != 0 {
 			t.Errorf("owner %q: it is now %v", owner, f)
 		}
 	}
@@ -587,11 +657,16 @@ func TestClusters(t *testing.T) {
 	w.update(obj)
 	w.settles(obj, reasonReady)
 	// That it is registered does not say that its pods get anything.
-	w.member.statuses = []*adminv1.KubeClusterStatus{{Name: "main", Problems: []string{"x"}}, {Name: "east", Problems: []string{"ca-1: reading kubeconfig: it is not there"}, Issuer: "i"}}
+	w.member.statuses = []*adminv1.KubeClusterStatus{
+		{Name: "main", Problems: []string{"x"}},
+		{Name: "east", Problems: []string{"ca-1: reading kubeconfig: it is not there"}, Issuer: "i"},
+	}
 	w.settles(obj, reasonFailed, "its pods get nothing new: ca-1: reading kubeconfig: it is not there")
 	w.member.statuses = []*adminv1.KubeClusterStatus{{Name: "main"}} // as it was before this one was registered
 	w.settles(obj, reasonFailed, "no member says yet")
-	w.member.statuses = []*adminv1.KubeClusterStatus{{Name: "east", Warnings: []string{"ca-1: its pods are not watched"}}}
+	w.member.statuses = []*adminv1.KubeClusterStatus{
+		{Name: "east", Warnings: []string{"ca-1: its pods are not watched"}},
+	}
 	changes := w.member.changes
 	w.settles(obj, reasonReady)
 	if string(k().Jwks) != "{more}" || k().DefaultId != "" || w.member.changes != changes {
@@ -611,7 +686,9 @@ func TestClustersConflict(t *testing.T) {
 	if w.member.clusters["main"].Issuer != "https://main" {
 		t.Errorf("main is now %v", w.member.clusters["main"])
 	}
-	for _, path := range []string{identity.DefaultKubeID, "/ns/{k8s:ns}/sa/x-{k8s:sa}", "/{k8s:ns}/{k8s:ns}/{k8s:sa}/{k8s:sa}"} {
+	for _, path := range []string{
+		identity.DefaultKubeID, "/ns/{k8s:ns}/sa/x-{k8s:sa}", "/{k8s:ns}/{k8s:ns}/{k8s:sa}/{k8s:sa}",
+	} {
 		thief := eastCluster()
 		thief.Spec.DefaultID = path
 		w.create(thief)
@@ -619,7 +696,9 @@ func TestClustersConflict(t *testing.T) {
 		w.delete(thief)
 		w.expectReleased(thief)
 	}
-	w.member.clusters["east"] = &adminv1.KubeCluster{Name: "east", Issuer: "https://east", ManagedBy: "kubecluster/west/east"}
+	w.member.clusters["east"] = &adminv1.KubeCluster{
+		Name: "east", Issuer: "https://east", ManagedBy: "kubecluster/west/east",
+	}
 	obj := eastCluster()
 	w.create(obj)
 	w.settles(obj, reasonConflict, "it is of kubecluster/west/east")

@@ -40,7 +40,8 @@ type identities struct {
 
 // newIdentities returns the maker of WorkloadIdentities. It calls enqueue with the name of each resource that needs
 // reconciling. keep is how long the member's state is cached if no change is reported.
-func newIdentities(cfg *Config, api client.WithWatch, kube *cached[[]*adminv1.KubeCluster], partners *cached[[]*adminv1.FederationRelationship], keep time.Duration, enqueue func(name string)) *identities {
+func newIdentities(cfg *Config, api client.WithWatch, kube *cached[[]*adminv1.KubeCluster],
+	partners *cached[[]*adminv1.FederationRelationship], keep time.Duration, enqueue func(name string)) *identities {
 	r := &identities{cfg: cfg, reader: api, kube: kube, partner: partners, claims: newClaims()}
 	r.entries = newMirror(cfg.Admin, keep, r.ours, func(e *identity.Entry) {
 		if name, ok := strings.CutPrefix(e.ManagedBy, r.owner("")); ok {
@@ -70,10 +71,11 @@ func (r *identities) end(ctx context.Context, name string) error {
 	return r.syncEntries(ctx, r.owner(name), nil)
 }
 
-// resyncAfter is short if the resource depends on something that no event reports: a new service that matches a DNS name, or
-// the fetch of a bundle.
+// resyncAfter is short if the resource depends on something that no event reports: a new service that matches a DNS
+// name, or the fetch of a bundle.
 func (r *identities) resyncAfter(w *v1alpha1.WorkloadIdentity) time.Duration {
-	if len(w.Spec.FederatesWith) > 0 && (r.cfg.Watch == nil || meta.FindStatusCondition(w.Status.Conditions, conditionPartners) != nil) {
+	if len(w.Spec.FederatesWith) > 0 &&
+		(r.cfg.Watch == nil || meta.FindStatusCondition(w.Status.Conditions, conditionPartners) != nil) {
 		return r.cfg.Resync
 	}
 	for _, n := range w.Spec.DNSNames {
@@ -141,8 +143,9 @@ func besideDefault(w *v1alpha1.WorkloadIdentity, usual string) string {
 	return ", in place of their default ID"
 }
 
-// setPartnersCondition sets a condition that lists the trust domains without a bundle, and reports whether there are any. If
-// the federations cannot be read, it leaves the condition unchanged, because the pods have their identity in any case.
+// setPartnersCondition sets a condition that lists the trust domains without a bundle, and reports whether there are
+// any. If the federations cannot be read, it leaves the condition unchanged, because the pods have their identity in
+// any case.
 func (r *identities) setPartnersCondition(ctx context.Context, w *v1alpha1.WorkloadIdentity) bool {
 	var lacking []string
 	if len(w.Spec.FederatesWith) > 0 {
@@ -154,7 +157,8 @@ func (r *identities) setPartnersCondition(ctx context.Context, w *v1alpha1.Workl
 			i := slices.IndexFunc(all, func(f *adminv1.FederationRelationship) bool { return f.TrustDomain == td })
 			switch {
 			case i < 0:
-				lacking = append(lacking, td+" is not federated with (make a FederatedTrustDomain for it, or correct the name)")
+				lacking = append(lacking,
+					td+" is not federated with (make a FederatedTrustDomain for it, or correct the name)")
 			case all[i].Sequence == 0:
 				lacking = append(lacking, "the bundle of "+td+" was never fetched (countersign federation show "+td+")")
 			}
@@ -164,22 +168,30 @@ func (r *identities) setPartnersCondition(ctx context.Context, w *v1alpha1.Workl
 		meta.RemoveStatusCondition(&w.Status.Conditions, conditionPartners)
 		return false
 	}
-	meta.SetStatusCondition(&w.Status.Conditions, metav1.Condition{Type: conditionPartners, Status: metav1.ConditionFalse, Reason: reasonUnknown, Message: cut(strings.Join(lacking, "; ")), ObservedGeneration: w.Generation})
+	meta.SetStatusCondition(&w.Status.Conditions, metav1.Condition{
+		Type: conditionPartners, Status: metav1.ConditionFalse, Reason: reasonUnknown,
+		Message: cut(strings.Join(lacking, "; ")), ObservedGeneration: w.Generation,
+	})
 	return true
 }
 
-// setNamesCondition sets a condition that says which DNS names are left out and why. It removes the condition if none is.
+// setNamesCondition sets a condition that says which DNS names are left out and why. It removes the condition if none
+// is.
 func setNamesCondition(w *v1alpha1.WorkloadIdentity, left error) {
 	if left == nil {
 		meta.RemoveStatusCondition(&w.Status.Conditions, conditionNames)
 		return
 	}
-	meta.SetStatusCondition(&w.Status.Conditions, metav1.Condition{Type: conditionNames, Status: metav1.ConditionFalse, Reason: reasonRefused, Message: cut(left.Error()), ObservedGeneration: w.Generation})
+	meta.SetStatusCondition(&w.Status.Conditions, metav1.Condition{
+		Type: conditionNames, Status: metav1.ConditionFalse, Reason: reasonRefused, Message: cut(left.Error()),
+		ObservedGeneration: w.Generation,
+	})
 }
 
 // entriesOf validates a resource and returns its entries. left says why some DNS names are left out. It calls no
 // member, so a refusal is the resource's own fault.
-func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity, kube shapes) (out []*adminv1.Entry, left, err error) {
+func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity,
+	kube shapes) (out []*adminv1.Entry, left, err error) {
 	pods, err := terms(identity.SelectorPodLabel, identity.SelectorPodLabelKey, w.Spec.PodSelector)
 	if err != nil {
 		return nil, nil, fmt.Errorf("podSelector: %w", err)
@@ -194,7 +206,9 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 		return nil, nil, err
 	}
 	if !kube.sees && slices.ContainsFunc(sets, asksLabels) {
-		return nil, nil, fmt.Errorf("%w: the members cannot tell labels of this cluster's pods, so it would match none: kube cluster %s is registered without --kubeconfig (countersign kube add --replace --kubeconfig), or select namespaces by %s alone", identity.ErrPrecondition, r.cfg.Cluster, nameLabel)
+		return nil, nil, fmt.Errorf("%w: the members cannot tell labels of this cluster's pods, so it would match "+
+			"none: kube cluster %s is registered without --kubeconfig (countersign kube add --replace --kubeconfig), "+
+			"or select namespaces by %s alone", identity.ErrPrecondition, r.cfg.Cluster, nameLabel)
 	}
 	pinned := pinnedTo(all)
 	if err := checkShape(w.Spec.SPIFFEIDTemplate, pinned, kube.own, kube.others); err != nil {
@@ -206,8 +220,10 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 	}
 	for _, set := range sets {
 		e := &adminv1.Entry{
-			Selectors: selectorTexts(set), SpiffeId: w.Spec.SPIFFEIDTemplate, DnsNames: w.Spec.DNSNames, Hint: w.Spec.Hint,
-			FederatesWith: w.Spec.FederatesWith, ManagedBy: r.owner(w.Name), KeepDefault: strings.ToLower(w.Spec.KeepDefaultID),
+			Selectors: selectorTexts(set), SpiffeId: w.Spec.SPIFFEIDTemplate, DnsNames: w.Spec.DNSNames,
+			Hint:          w.Spec.Hint,
+			FederatesWith: w.Spec.FederatesWith, ManagedBy: r.owner(w.Name),
+			KeepDefault: strings.ToLower(w.Spec.KeepDefaultID),
 		}
 		if d := w.Spec.X509TTL; d != nil {
 			e.X509Ttl = durationpb.New(d.Duration)
@@ -231,7 +247,10 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 // asksLabels reports whether the selectors need the labels of a pod or a namespace.
 func asksLabels(set []identity.Selector) bool {
 	return slices.ContainsFunc(set, func(s identity.Selector) bool {
-		return slices.Contains([]string{identity.SelectorPodLabel, identity.SelectorPodLabelKey, identity.SelectorNSLabel, identity.SelectorNSLabelKey}, s.Name())
+		return slices.Contains([]string{
+			identity.SelectorPodLabel, identity.SelectorPodLabelKey, identity.SelectorNSLabel,
+			identity.SelectorNSLabelKey,
+		}, s.Name())
 	})
 }
 
@@ -259,7 +278,9 @@ func shapesOf(cluster string, all []*adminv1.KubeCluster) (shapes, error) {
 		}
 	}
 	if !known {
-		return shapes{}, fmt.Errorf("%w: kube cluster %s, whose resource this is, is not registered (countersign kube add)", identity.ErrPrecondition, cluster)
+		return shapes{}, fmt.Errorf(
+			"%w: kube cluster %s, whose resource this is, is not registered (countersign kube add)",
+			identity.ErrPrecondition, cluster)
 	}
 	return out, nil
 }
@@ -290,7 +311,8 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 	})
 	for _, e := range r.entries.overlapping(w.Spec.SPIFFEIDTemplate) {
 		powerful := e.Power() != "" || e.Downstream
-		if powerful || !harmless && !e.CreatedAt.After(w.CreationTimestamp.Time.Add(time.Second)) { // a resource's time has whole seconds
+		// a resource's time has whole seconds
+		if powerful || !harmless && !e.CreatedAt.After(w.CreationTimestamp.Time.Add(time.Second)) {
 			who := "made by an operator"
 			if e.ManagedBy != "" {
 				who = "of " + e.ManagedBy
@@ -298,7 +320,8 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 			if !powerful && !e.CreatedAt.Before(w.CreationTimestamp.Time) {
 				who += " in the same second, so that it counts as the older one"
 			}
-			return fmt.Errorf("%w: entry %s, %s, gives %s to others: choose another ID, or delete that entry", errConflict, e.ID, who, e.SPIFFEID)
+			return fmt.Errorf("%w: entry %s, %s, gives %s to others: choose another ID, or delete that entry",
+				errConflict, e.ID, who, e.SPIFFEID)
 		}
 	}
 	if harmless {
@@ -309,7 +332,8 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 		if o.created.Equal(&w.CreationTimestamp) {
 			why = "which was made in the same second and whose name comes first"
 		}
-		return fmt.Errorf("%w: WorkloadIdentity %s, %s, asks for %s: choose another ID, or delete that one", errConflict, o.name, why, o.template)
+		return fmt.Errorf("%w: WorkloadIdentity %s, %s, asks for %s: choose another ID, or delete that one",
+			errConflict, o.name, why, o.template)
 	}
 	return nil
 }
@@ -320,7 +344,9 @@ func (r *identities) syncEntries(ctx context.Context, owner string, want []*admi
 	have := r.entries.of(owner)
 	var errs []error
 	for _, e := range want {
-		i := slices.IndexFunc(have, func(h *identity.Entry) bool { return slices.Equal(selectorTexts(h.Selectors), e.Selectors) })
+		i := slices.IndexFunc(have, func(h *identity.Entry) bool {
+			return slices.Equal(selectorTexts(h.Selectors), e.Selectors)
+		})
 		if i < 0 {
 			continue
 		}
@@ -345,7 +371,8 @@ func (r *identities) syncEntries(ctx context.Context, owner string, want []*admi
 				continue
 			}
 			res, err := r.cfg.Admin.CreateEntry(ctx, e)
-			if err = r.storeEntry(res, err, "creating an entry"); errors.Is(err, identity.ErrExists) && !r.entries.has(e) {
+			if err = r.storeEntry(res, err, "creating an entry"); errors.Is(err, identity.ErrExists) &&
+				!r.entries.has(e) {
 				// The entry is probably this resource's own, and the response was lost. The next attempt lists the
 				// entries again.
 				r.entries.all.forget()
@@ -403,7 +430,8 @@ func (r *identities) names(ctx context.Context, all []string, pinned string) (go
 		if wrong == nil {
 			there, err := r.serviceExists(ctx, unless)
 			if err != nil {
-				return nil, nil, fmt.Errorf("%w: looking whether DNS name %q is of a service in another namespace: %v", identity.ErrUnavailable, n, err)
+				return nil, nil, fmt.Errorf("%w: looking whether DNS name %q is of a service in another namespace: %v",
+					identity.ErrUnavailable, n, err)
 			}
 			if there {
 				wrong = errForeignName(n)
@@ -434,8 +462,8 @@ func pinnedBy(w *v1alpha1.WorkloadIdentity) string {
 	return pinnedTo(all)
 }
 
-// serviceExists reports whether the namespace exists, and the service in it if one is named. Without the permission to read
-// services, it assumes that the service exists.
+// serviceExists reports whether the namespace exists, and the service in it if one is named. Without the permission to
+// read services, it assumes that the service exists.
 func (r *identities) serviceExists(ctx context.Context, n shortName) (there bool, err error) {
 	if n.namespace == "" {
 		return false, nil

@@ -17,7 +17,8 @@ import (
 type mirror struct {
 	admin adminv1.AdminClient
 	ours  func(owner string) bool // whether an entry is some WorkloadIdentity's of this cluster
-	// changed is called, without the lock, for an entry that was added, changed or deleted by anyone but this controller.
+	// changed is called, without the lock, for an entry that was added, changed or deleted by anyone but this
+	// controller.
 	changed func(*identity.Entry)
 	all     *cached[struct{}]
 
@@ -26,11 +27,14 @@ type mirror struct {
 	byID    map[string]*identity.Entry
 	byOwner map[string]map[string]*identity.Entry // ManagedBy -> ID
 	others  templates[*identity.Entry]            // those that are not ours
-	ended   map[string]struct{}                   // IDs of entries that this controller deleted, until the feed confirms it
-	busy    map[string][]identity.Change          // owners whose entries are being written, with the changes held back meanwhile
+	// IDs of entries that this controller deleted, until the feed confirms it
+	ended map[string]struct{}
+	// owners whose entries are being written, with the changes held back meanwhile
+	busy map[string][]identity.Change
 }
 
-func newMirror(admin adminv1.AdminClient, keep time.Duration, ours func(string) bool, changed func(*identity.Entry)) *mirror {
+func newMirror(admin adminv1.AdminClient, keep time.Duration, ours func(string) bool,
+	changed func(*identity.Entry)) *mirror {
 	m := &mirror{admin: admin, ours: ours, changed: changed, busy: map[string][]identity.Change{}}
 	m.all = newCached(keep, m.read)
 	m.clear()
@@ -38,7 +42,8 @@ func newMirror(admin adminv1.AdminClient, keep time.Duration, ours func(string) 
 }
 
 func (m *mirror) clear() {
-	m.byID, m.byOwner, m.others, m.ended = map[string]*identity.Entry{}, map[string]map[string]*identity.Entry{}, templates[*identity.Entry]{}, map[string]struct{}{}
+	m.byID, m.byOwner, m.others, m.ended = map[string]*identity.Entry{}, map[string]map[string]*identity.Entry{},
+		templates[*identity.Entry]{}, map[string]struct{}{}
 }
 
 func (m *mirror) put(e *identity.Entry) {
@@ -121,8 +126,8 @@ func (m *mirror) applyChange(c identity.Change) (changed []*identity.Entry) {
 	return append(changed, have)
 }
 
-// holdChanges holds back the feed's changes to an owner's entries until done is called. By then the responses to our own
-// writes are in the mirror, so they can be distinguished from the writes of others.
+// holdChanges holds back the feed's changes to an owner's entries until done is called. By then the responses to our
+// own writes are in the mirror, so they can be distinguished from the writes of others.
 func (m *mirror) holdChanges(owner string) (done func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -31,7 +31,10 @@ type podGroup struct {
 }
 
 func newPods(keys map[string]struct{}) *pods {
-	return &pods{keys: keys, group: map[podKey]*podGroup{}, groups: map[string]*podGroup{}, by: map[string]map[*podGroup]struct{}{}}
+	return &pods{
+		keys: keys, group: map[podKey]*podGroup{}, groups: map[string]*podGroup{},
+		by: map[string]map[*podGroup]struct{}{},
+	}
 }
 
 func (p *pods) keeps(key string) bool {

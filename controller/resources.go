@@ -23,7 +23,9 @@ import (
 // addResources adds the controllers of the custom resources.
 func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *feed) error {
 	c, live, recorder := mgr.GetClient(), mgr.GetAPIReader(), mgr.GetEventRecorder("countersign")
-	api, err := client.NewWithWatch(cfg.REST, client.Options{Scheme: mgr.GetScheme(), Mapper: mgr.GetRESTMapper(), HTTPClient: mgr.GetHTTPClient()})
+	api, err := client.NewWithWatch(cfg.REST, client.Options{
+		Scheme: mgr.GetScheme(), Mapper: mgr.GetRESTMapper(), HTTPClient: mgr.GetHTTPClient(),
+	})
 	if err != nil {
 		return err
 	}
@@ -34,16 +36,20 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 
 	asked := builder.WithPredicates(specOnly()) // our own status writes need no reconciliation
 	following := func(name string, obj client.Object, kick *kicker) *builder.Builder {
-		return ctrl.NewControllerManagedBy(mgr).Named(name).For(obj, asked).WatchesRawSource(kick.source()).WithOptions(options(1))
+		return ctrl.NewControllerManagedBy(mgr).Named(name).For(obj, asked).WatchesRawSource(kick.source()).
+			WithOptions(options(1))
 	}
-	err = ctrl.NewControllerManagedBy(mgr).Named("workloadidentity").Watches(&v1alpha1.WorkloadIdentity{}, identityEvents(ids.claims), asked).
-		WatchesRawSource(idKick.source()).WithOptions(options(manyAtOnce)).Complete(followIdentities(c, live, recorder, cfg.Resync, ids))
+	err = ctrl.NewControllerManagedBy(mgr).Named("workloadidentity").Watches(&v1alpha1.WorkloadIdentity{},
+		identityEvents(ids.claims), asked).
+		WatchesRawSource(idKick.source()).WithOptions(options(manyAtOnce)).Complete(followIdentities(c, live,
+		recorder, cfg.Resync, ids))
 	if err == nil {
 		err = following("federatedtrustdomain", &v1alpha1.FederatedTrustDomain{}, &fedKick).
 			Complete(followFederations(c, live, recorder, min(cfg.Resync, statusEvery), &federations{cfg, partners}))
 	}
 	if err == nil {
-		err = following("kubecluster", &v1alpha1.KubeCluster{}, &kubeKick).Complete(followClusters(c, live, recorder, min(cfg.Resync, statusEvery), &clusters{cfg, kube, kubeStates(cfg.Admin, statusEvery-time.Second)}))
+		err = following("kubecluster", &v1alpha1.KubeCluster{}, &kubeKick).Complete(followClusters(c, live, recorder,
+			min(cfg.Resync, statusEvery), &clusters{cfg, kube, kubeStates(cfg.Admin, statusEvery-time.Second)}))
 	}
 	if err == nil {
 		err = mgr.Add(ids.census)
@@ -134,6 +140,8 @@ func identityEvents(c *claims) handler.EventHandler {
 // specOnly passes only the updates that change a resource's spec or begin its deletion.
 func specOnly() predicate.Predicate {
 	return predicate.Funcs{UpdateFunc: func(e event.UpdateEvent) bool {
-		return e.ObjectOld.GetUID() != e.ObjectNew.GetUID() || e.ObjectOld.GetGeneration() != e.ObjectNew.GetGeneration() || (e.ObjectOld.GetDeletionTimestamp() == nil) != (e.ObjectNew.GetDeletionTimestamp() == nil)
+		return e.ObjectOld.GetUID() != e.ObjectNew.GetUID() ||
+			e.ObjectOld.GetGeneration() != e.ObjectNew.GetGeneration() ||
+			(e.ObjectOld.GetDeletionTimestamp() == nil) != (e.ObjectNew.GetDeletionTimestamp() == nil)
 	}}
 }

@@ -22,7 +22,10 @@ const leaseName = "countersign-controller"
 
 // plurals are the kinds that are followed, as the API server names them in paths.
 func plurals() map[string]string {
-	return map[string]string{"WorkloadIdentity": "workloadidentities", "FederatedTrustDomain": "federatedtrustdomains", "KubeCluster": "kubeclusters"}
+	return map[string]string{
+		"WorkloadIdentity": "workloadidentities", "FederatedTrustDomain": "federatedtrustdomains",
+		"KubeCluster": "kubeclusters",
+	}
 }
 
 // right is a permission that the controller needs at the API server.
@@ -53,7 +56,8 @@ func rightsFor(cfg *Config) (out []right) {
 	}
 	if ns := cfg.LeaderElection; ns != "" {
 		out = append(out, right{"create", "coordination.k8s.io", "leases", ns, ""},
-			right{"get", "coordination.k8s.io", "leases", ns, leaseName}, right{"update", "coordination.k8s.io", "leases", ns, leaseName})
+			right{"get", "coordination.k8s.io", "leases", ns, leaseName},
+			right{"update", "coordination.k8s.io", "leases", ns, leaseName})
 	}
 	return out
 }
@@ -65,7 +69,8 @@ func checkKube(ctx context.Context, c client.Client, cfg *Config) error {
 		_, err := c.RESTMapper().RESTMapping(schema.GroupKind{Group: v1alpha1.Group, Kind: kind}, v1alpha1.Version)
 		switch {
 		case meta.IsNoMatchError(err):
-			return fmt.Errorf("%w: the API server does not know %s (%s/%s): apply the CustomResourceDefinitions first (deploy/chart/crds)", identity.ErrPrecondition, kind, v1alpha1.Group, v1alpha1.Version)
+			return fmt.Errorf("%w: the API server does not know %s (%s/%s): apply the CustomResourceDefinitions "+
+				"first (deploy/chart/crds)", identity.ErrPrecondition, kind, v1alpha1.Group, v1alpha1.Version)
 		case err != nil:
 			return fmt.Errorf("%w: asking the API server what it knows: %v", identity.ErrUnavailable, err)
 		}
@@ -75,7 +80,8 @@ func checkKube(ctx context.Context, c client.Client, cfg *Config) error {
 		return err
 	}
 	if len(lacking) > 0 {
-		return fmt.Errorf("%w: at the API server the controller's account may not: %s. docs/KUBERNETES.md lists what it needs; the chart gives that", identity.ErrDenied, strings.Join(lacking, "; "))
+		return fmt.Errorf("%w: at the API server the controller's account may not: %s. docs/KUBERNETES.md lists what "+
+			"it needs; the chart gives that", identity.ErrDenied, strings.Join(lacking, "; "))
 	}
 	return nil
 }
@@ -97,7 +103,8 @@ func reportLacking(ctx context.Context, c client.Client, cfg *Config) {
 		all = append(all, right{verb, "", "configmaps", namespace, b.ConfigMap})
 	}
 	if lacking, err := lackingOf(ctx, c, all); err == nil && len(lacking) > 0 {
-		cfg.report(b.part(b.first()), fmt.Errorf("%w: at the API server this account may not: %s", identity.ErrDenied, strings.Join(lacking, "; ")))
+		cfg.report(b.part(b.first()), fmt.Errorf("%w: at the API server this account may not: %s",
+			identity.ErrDenied, strings.Join(lacking, "; ")))
 	}
 }
 
@@ -106,13 +113,17 @@ func reportLacking(ctx context.Context, c client.Client, cfg *Config) {
 func lackingOf(ctx context.Context, c client.Client, all []right) (lacking []string, err error) {
 	for _, r := range all {
 		resource, sub, _ := strings.Cut(r.resource, "/")
-		ask := &authzv1.SelfSubjectAccessReview{Spec: authzv1.SelfSubjectAccessReviewSpec{ResourceAttributes: &authzv1.ResourceAttributes{
-			Verb: r.verb, Group: r.group, Resource: resource, Subresource: sub, Namespace: r.namespace, Name: r.name,
-		}}}
+		ask := &authzv1.SelfSubjectAccessReview{Spec: authzv1.SelfSubjectAccessReviewSpec{
+			ResourceAttributes: &authzv1.ResourceAttributes{
+				Verb: r.verb, Group: r.group, Resource: resource, Subresource: sub,
+				Namespace: r.namespace, Name: r.name,
+			},
+		}}
 		if err := c.Create(ctx, ask); apierrors.IsForbidden(err) {
 			return nil, nil
 		} else if err != nil {
-			return nil, fmt.Errorf("%w: asking the API server for the controller's own rights: %v", identity.ErrUnavailable, err)
+			return nil, fmt.Errorf("%w: asking the API server for the controller's own rights: %v",
+				identity.ErrUnavailable, err)
 		}
 		if !ask.Status.Allowed {
 			lacking = append(lacking, r.String())

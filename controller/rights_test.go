@@ -31,22 +31,24 @@ func TestCheckKube(t *testing.T) {
 	var asked []string
 	kinds := meta.NewDefaultRESTMapper(nil)
 	for kind := range plurals() {
-		kinds.Add(schema.GroupVersionKind{Group: v1alpha1.Group, Version: v1alpha1.Version, Kind: kind}, meta.RESTScopeRoot)
+		kinds.Add(schema.GroupVersionKind{Group: v1alpha1.Group, Version: v1alpha1.Version, Kind: kind},
+			meta.RESTScopeRoot)
 	}
 	api := func() client.Client {
-		return fake.NewClientBuilder().WithScheme(Scheme()).WithRESTMapper(kinds).WithInterceptorFuncs(interceptor.Funcs{
-			Create: func(_ context.Context, _ client.WithWatch, obj client.Object, _ ...client.CreateOption) error {
-				r := obj.(*authzv1.SelfSubjectAccessReview)
-				a := r.Spec.ResourceAttributes
-				one := right{a.Verb, a.Group, a.Resource, a.Namespace, a.Name}
-				if a.Subresource != "" {
-					one.resource += "/" + a.Subresource
-				}
-				asked = append(asked, one.String())
-				r.Status.Allowed = allowed(one)
-				return fault
-			},
-		}).Build()
+		return fake.NewClientBuilder().WithScheme(Scheme()).WithRESTMapper(kinds).
+			WithInterceptorFuncs(interceptor.Funcs{
+				Create: func(_ context.Context, _ client.WithWatch, obj client.Object, _ ...client.CreateOption) error {
+					r := obj.(*authzv1.SelfSubjectAccessReview)
+					a := r.Spec.ResourceAttributes
+					one := right{a.Verb, a.Group, a.Resource, a.Namespace, a.Name}
+					if a.Subresource != "" {
+						one.resource += "/" + a.Subresource
+					}
+					asked = append(asked, one.String())
+					r.Status.Allowed = allowed(one)
+					return fault
+				},
+			}).Build()
 	}
 	check := func(what string, cfg *Config, want error, says ...string) {
 		t.Helper()
@@ -63,15 +65,18 @@ func TestCheckKube(t *testing.T) {
 	alone, several := &Config{}, &Config{LeaderElection: "cs"}
 	check("all", several, nil)
 	for _, want := range []string{
-		"watch workloadidentities.countersign.io", "patch kubeclusters.countersign.io", "patch federatedtrustdomains/status.countersign.io",
-		"create leases.coordination.k8s.io in namespace cs", "update leases.coordination.k8s.io countersign-controller in namespace cs",
+		"watch workloadidentities.countersign.io", "patch kubeclusters.countersign.io",
+		"patch federatedtrustdomains/status.countersign.io",
+		"create leases.coordination.k8s.io in namespace cs",
+		"update leases.coordination.k8s.io countersign-controller in namespace cs",
 	} {
 		if !slices.Contains(asked, want) {
 			t.Errorf("it did not ask for %q: %q", want, asked)
 		}
 	}
 	allowed = func(r right) bool { return r.resource != "leases" }
-	check("no leases", several, identity.ErrDenied, "create leases.coordination.k8s.io in namespace cs; get leases", "docs/KUBERNETES.md")
+	check("no leases", several, identity.ErrDenied, "create leases.coordination.k8s.io in namespace cs; get leases",
+		"docs/KUBERNETES.md")
 	check("no leases needed", alone, nil)
 	allowed = func(r right) bool { return r.verb != "patch" }
 	check("may only read", alone, identity.ErrDenied, "patch workloadidentities.", "patch kubeclusters/status")
@@ -82,7 +87,8 @@ func TestCheckKube(t *testing.T) {
 
 	// An API server without our kinds.
 	none := fake.NewClientBuilder().WithScheme(Scheme()).WithRESTMapper(meta.NewDefaultRESTMapper(nil)).Build()
-	if err := checkKube(t.Context(), none, alone); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "deploy/chart/crds") {
+	if err := checkKube(t.Context(), none, alone); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), "deploy/chart/crds") {
 		t.Errorf("no kinds: %v", err)
 	}
 }
@@ -92,8 +98,10 @@ func TestRunWithoutKube(t *testing.T) {
 	stopped := httptest.NewServer(nil)
 	stopped.Close()
 	cfg := Config{
-		REST: &rest.Config{Host: stopped.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Cluster: "main", Resources: true,
-		Admin: &fakeMember{}, Federation: &fakeFederation{}, ParseBundle: federation.Parse, Log: slog.New(slog.DiscardHandler),
+		REST: &rest.Config{Host: stopped.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"),
+		Cluster: "main", Resources: true,
+		Admin: &fakeMember{}, Federation: &fakeFederation{}, ParseBundle: federation.Parse,
+		Log: slog.New(slog.DiscardHandler),
 	}
 	if err := Run(t.Context(), cfg); !errors.Is(err, identity.ErrUnavailable) {
 		t.Error(err)

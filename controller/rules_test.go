@@ -60,7 +60,8 @@ func TestCheckShape(t *testing.T) {
 		{"/west/shop/web", "shop", "another kube cluster"},
 	} {
 		err := checkShape("spiffe://example.org"+tc.template, tc.pinned, own, others)
-		if tc.says == "" && err != nil || tc.says != "" && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), tc.says)) {
+		if tc.says == "" && err != nil ||
+			tc.says != "" && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), tc.says)) {
 			t.Errorf("%s pinned to %q: %v, want %q", tc.template, tc.pinned, err, tc.says)
 		}
 	}
@@ -88,7 +89,8 @@ func TestCheckDNS(t *testing.T) {
 		{"svc.prod.svc", "shop", false},
 		{"*.svc", "shop", false},
 	} {
-		if unless, err := checkDNS(tc.name, tc.pinned); (err == nil) != tc.good || tc.good && len(strings.Split(tc.name, ".")) > 3 && unless != (shortName{}) {
+		if unless, err := checkDNS(tc.name, tc.pinned); (err == nil) != tc.good ||
+			tc.good && len(strings.Split(tc.name, ".")) > 3 && unless != (shortName{}) {
 			t.Errorf("%s pinned to %q: %v, %v", tc.name, tc.pinned, unless, err)
 		}
 	}
@@ -126,7 +128,10 @@ func TestSelectorSets(t *testing.T) {
 	in := func(key string, op metav1.LabelSelectorOperator, values ...string) metav1.LabelSelectorRequirement {
 		return metav1.LabelSelectorRequirement{Key: key, Operator: op, Values: values}
 	}
-	pods := &metav1.LabelSelector{MatchLabels: map[string]string{"app": "web"}, MatchExpressions: []metav1.LabelSelectorRequirement{in("tier", "In", "a", "b", "a"), in("x", "Exists")}}
+	pods := &metav1.LabelSelector{
+		MatchLabels:      map[string]string{"app": "web"},
+		MatchExpressions: []metav1.LabelSelectorRequirement{in("tier", "In", "a", "b", "a"), in("x", "Exists")},
+	}
 	all, err := terms(identity.SelectorPodLabel, identity.SelectorPodLabelKey, pods)
 	if err != nil {
 		t.Fatal(err)
@@ -139,18 +144,25 @@ func TestSelectorSets(t *testing.T) {
 	if err != nil || !slices.EqualFunc(sets, want, slices.Equal[[]identity.Selector]) {
 		t.Errorf("%v, %v", sets, err)
 	}
-	ns, err := terms(identity.SelectorNSLabel, identity.SelectorNSLabelKey, &metav1.LabelSelector{MatchLabels: map[string]string{nameLabel: "shop"}})
+	ns, err := terms(identity.SelectorNSLabel, identity.SelectorNSLabelKey,
+		&metav1.LabelSelector{MatchLabels: map[string]string{nameLabel: "shop"}})
 	if err != nil || pinnedTo(ns) != "shop" || pinnedTo(all) != "" {
 		t.Errorf("%v pinned to %q, %v", ns, pinnedTo(ns), err)
 	}
-	if sets, err := selectorSets("main", ns); err != nil || !slices.Equal(sets[0], []identity.Selector{"k8s:cluster:main", "k8s:ns:shop"}) {
+	if sets, err := selectorSets("main", ns); err != nil ||
+		!slices.Equal(sets[0], []identity.Selector{"k8s:cluster:main", "k8s:ns:shop"}) {
 		t.Errorf("%v, %v", sets, err)
 	}
 	for what, s := range map[string]*metav1.LabelSelector{
 		"none": nil, "empty": {}, "NotIn": {MatchExpressions: []metav1.LabelSelectorRequirement{in("a", "NotIn", "b")}},
 		"DoesNotExist": {MatchExpressions: []metav1.LabelSelectorRequirement{in("a", "DoesNotExist")}},
-		"too many":     {MatchExpressions: []metav1.LabelSelectorRequirement{in("a", "In", "1", "2", "3", "4", "5"), in("b", "In", "1", "2", "3", "4")}},
-		"a bad key":    {MatchLabels: map[string]string{"-a": "b"}}, "a bad value": {MatchLabels: map[string]string{"a": "b c"}},
+		"too many": {
+			MatchExpressions: []metav1.LabelSelectorRequirement{
+				in("a", "In", "1", "2", "3", "4", "5"), in("b", "In", "1", "2", "3", "4"),
+			},
+		},
+		"a bad key":   {MatchLabels: map[string]string{"-a": "b"}},
+		"a bad value": {MatchLabels: map[string]string{"a": "b c"}},
 	} {
 		all, err := terms(identity.SelectorPodLabel, identity.SelectorPodLabelKey, s)
 		if err == nil {

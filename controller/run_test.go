@@ -45,8 +45,10 @@ type watchEvent struct {
 
 func newAPIServer() *apiServer {
 	s := &apiServer{
-		version: 1, objects: map[string]map[string]map[string]any{}, watches: map[string]map[chan []byte]struct{}{}, asked: map[string]int{}, superseded: map[string][]watchEvent{}, good: map[string]struct{}{}, changed: make(chan struct{}, 1),
-		kinds: map[string]string{"pods": "PartialObjectMetadata", "namespaces": "PartialObjectMetadata"},
+		version: 1, objects: map[string]map[string]map[string]any{}, watches: map[string]map[chan []byte]struct{}{},
+		asked: map[string]int{}, superseded: map[string][]watchEvent{}, good: map[string]struct{}{},
+		changed: make(chan struct{}, 1),
+		kinds:   map[string]string{"pods": "PartialObjectMetadata", "namespaces": "PartialObjectMetadata"},
 	}
 	for kind, plural := range plurals() {
 		s.kinds[plural] = kind
@@ -92,9 +94,12 @@ func (s *apiServer) put(resource, event string, o map[string]any) {
 func (s *apiServer) create(resource, name string, spec map[string]any) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.put(resource, "ADDED", map[string]any{"apiVersion": groupVersion(resource), "kind": s.kinds[resource], "spec": spec, "metadata": map[string]any{
-		"name": name, "uid": name + strconv.Itoa(s.version), "generation": 1, "creationTimestamp": born().Format(time.RFC3339),
-	}})
+	s.put(resource, "ADDED", map[string]any{
+		"apiVersion": groupVersion(resource), "kind": s.kinds[resource], "spec": spec, "metadata": map[string]any{
+			"name": name, "uid": name + strconv.Itoa(s.version), "generation": 1,
+			"creationTimestamp": born().Format(time.RFC3339),
+		},
+	})
 }
 
 // edit changes a copy, since another may be being written.
@@ -126,7 +131,9 @@ func merged(to, with map[string]any) map[string]any {
 }
 
 func (s *apiServer) refuse(w http.ResponseWriter, code int, reason string) {
-	write(w, code, map[string]any{"apiVersion": "v1", "kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": reason})
+	write(w, code, map[string]any{
+		"apiVersion": "v1", "kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": reason,
+	})
 }
 
 func write(w http.ResponseWriter, code int, o any) {
@@ -144,11 +151,15 @@ func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	case "/apis":
 		gv := map[string]any{"groupVersion": "countersign.io/v1alpha1", "version": "v1alpha1"}
-		write(w, 200, map[string]any{"kind": "APIGroupList", "apiVersion": "v1", "groups": []any{map[string]any{"name": "countersign.io", "versions": []any{gv}, "preferredVersion": gv}}})
+		write(w, 200, map[string]any{
+			"kind": "APIGroupList", "apiVersion": "v1",
+			"groups": []any{map[string]any{"name": "countersign.io", "versions": []any{gv}, "preferredVersion": gv}},
+		})
 		return
 	case "/api/v1":
 		write(w, 200, map[string]any{"kind": "APIResourceList", "groupVersion": "v1", "resources": []any{
-			map[string]any{"name": "pods", "kind": "Pod", "namespaced": true, "verbs": []string{"list"}}, map[string]any{"name": "namespaces", "kind": "Namespace", "verbs": []string{"list"}},
+			map[string]any{"name": "pods", "kind": "Pod", "namespaced": true, "verbs": []string{"list"}},
+			map[string]any{"name": "namespaces", "kind": "Namespace", "verbs": []string{"list"}},
 		}})
 		return
 	case "/apis/countersign.io/v1alpha1":
@@ -156,7 +167,9 @@ func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		for kind, plural := range plurals() {
 			all = append(all, map[string]any{"name": plural, "kind": kind, "verbs": []string{"list"}})
 		}
-		write(w, 200, map[string]any{"kind": "APIResourceList", "groupVersion": "countersign.io/v1alpha1", "resources": all})
+		write(w, 200, map[string]any{
+			"kind": "APIResourceList", "groupVersion": "countersign.io/v1alpha1", "resources": all,
+		})
 		return
 	}
 	if path[0] == "api" {
@@ -181,7 +194,10 @@ func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		for _, o := range s.objects[path[0]] {
 			items = append(items, o)
 		}
-		write(w, 200, map[string]any{"apiVersion": groupVersion(path[0]), "kind": kind + "List", "metadata": map[string]any{"resourceVersion": strconv.Itoa(s.version)}, "items": items})
+		write(w, 200, map[string]any{
+			"apiVersion": groupVersion(path[0]), "kind": kind + "List",
+			"metadata": map[string]any{"resourceVersion": strconv.Itoa(s.version)}, "items": items,
+		})
 		return
 	}
 	o := s.objects[path[0]][path[1]]
@@ -195,7 +211,8 @@ func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			s.refuse(w, http.StatusBadRequest, "BadRequest")
 			return
 		}
-		if m, ok := patch["metadata"].(map[string]any); ok && m["resourceVersion"] != nil && m["resourceVersion"] != o["metadata"].(map[string]any)["resourceVersion"] {
+		if m, ok := patch["metadata"].(map[string]any); ok && m["resourceVersion"] != nil &&
+			m["resourceVersion"] != o["metadata"].(map[string]any)["resourceVersion"] {
 			s.refuse(w, http.StatusConflict, "Conflict")
 			return
 		}
@@ -281,31 +298,36 @@ func (m *sharedMember) watch(ctx context.Context, f func([]identity.Change)) err
 	}
 }
 
-func (m *sharedMember) ListEntries(ctx context.Context, r *adminv1.ListRequest, _ ...grpc.CallOption) (*adminv1.ListEntriesResponse, error) {
+func (m *sharedMember) ListEntries(ctx context.Context, r *adminv1.ListRequest,
+	_ ...grpc.CallOption) (*adminv1.ListEntriesResponse, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.fakeMember.ListEntries(ctx, r)
 }
 
-func (m *sharedMember) ListKubeClusters(ctx context.Context, r *adminv1.ListRequest, _ ...grpc.CallOption) (*adminv1.ListKubeClustersResponse, error) {
+func (m *sharedMember) ListKubeClusters(ctx context.Context, r *adminv1.ListRequest,
+	_ ...grpc.CallOption) (*adminv1.ListKubeClustersResponse, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.fakeMember.ListKubeClusters(ctx, r)
 }
 
-func (m *sharedMember) CreateEntry(ctx context.Context, e *adminv1.Entry, _ ...grpc.CallOption) (*adminv1.Entry, error) {
+func (m *sharedMember) CreateEntry(ctx context.Context, e *adminv1.Entry,
+	_ ...grpc.CallOption) (*adminv1.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.fakeMember.CreateEntry(ctx, e)
 }
 
-func (m *sharedMember) UpdateEntry(ctx context.Context, e *adminv1.Entry, _ ...grpc.CallOption) (*adminv1.Entry, error) {
+func (m *sharedMember) UpdateEntry(ctx context.Context, e *adminv1.Entry,
+	_ ...grpc.CallOption) (*adminv1.Entry, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.fakeMember.UpdateEntry(ctx, e)
 }
 
-func (m *sharedMember) DeleteEntry(ctx context.Context, r *adminv1.NameRequest, _ ...grpc.CallOption) (*adminv1.Empty, error) {
+func (m *sharedMember) DeleteEntry(ctx context.Context, r *adminv1.NameRequest,
+	_ ...grpc.CallOption) (*adminv1.Empty, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.fakeMember.DeleteEntry(ctx, r)
@@ -317,8 +339,8 @@ func (m *sharedMember) count() (entries, asked int) {
 	return len(m.entries), m.asked
 }
 
-// TestRun: the whole controller over HTTP. Many resources are made at once, two of them for the same ID; one changes; one goes. With
-// MANY=10000 there are as many, and -v says how long it took.
+// TestRun: the whole controller over HTTP. Many resources are made at once, two of them for the same ID; one changes;
+// one goes. With MANY=10000 there are as many, and -v says how long it took.
 func TestRun(t *testing.T) {
 	n := 300
 	if s := os.Getenv("MANY"); s != "" {
@@ -336,8 +358,10 @@ func TestRun(t *testing.T) {
 	done := make(chan error, 1)
 	go func() {
 		done <- Run(ctx, Config{
-			REST: &rest.Config{Host: server.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Cluster: "main", Resources: true,
-			Admin: member, Federation: &fakeFederation{member: member.fakeMember}, Watch: member.watch, ParseBundle: federation.Parse, Log: slog.New(slog.DiscardHandler),
+			REST: &rest.Config{Host: server.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"),
+			Cluster: "main", Resources: true,
+			Admin: member, Federation: &fakeFederation{member: member.fakeMember}, Watch: member.watch,
+			ParseBundle: federation.Parse, Log: slog.New(slog.DiscardHandler),
 		})
 	}()
 	until := func(what string, f func() bool) {
@@ -356,14 +380,19 @@ func TestRun(t *testing.T) {
 		t.Logf("%s after %v", what, time.Since(began))
 	}
 	spec := func(i int) map[string]any {
-		return map[string]any{"podSelector": map[string]any{"matchLabels": map[string]any{"app": "web"}}, "spiffeIDTemplate": fmt.Sprintf("spiffe://example.org/apps/{k8s:ns}/web-%d", i)}
+		return map[string]any{
+			"podSelector":      map[string]any{"matchLabels": map[string]any{"app": "web"}},
+			"spiffeIDTemplate": fmt.Sprintf("spiffe://example.org/apps/{k8s:ns}/web-%d", i),
+		}
 	}
 	kube.create("namespaces", "shop", nil)
 	for i := range n {
 		kube.create("workloadidentities", fmt.Sprintf("w%d", i), spec(i))
 	}
 	kube.create("workloadidentities", "x", spec(1)) // younger than w1 by its name
-	until("all but one are ready", func() bool { return kube.ready() == n && strings.Contains(kube.statusOf("x"), `"reason":"Conflict"`) })
+	until("all but one are ready", func() bool {
+		return kube.ready() == n && strings.Contains(kube.statusOf("x"), `"reason":"Conflict"`)
+	})
 	if entries, asked := member.count(); entries != n || asked > n+10 {
 		t.Errorf("%d entries of %d resources, by %d requests", entries, n, asked)
 	}
@@ -377,9 +406,12 @@ func TestRun(t *testing.T) {
 	}
 	kube.edit("workloadidentities", "w0", map[string]any{"metadata": map[string]any{"generation": 2}, "spec": spec(n)})
 	until("a change is made", func() bool {
-		return strings.Contains(kube.statusOf("w0"), fmt.Sprintf("web-%d ", n)) || strings.Contains(kube.statusOf("w0"), fmt.Sprintf("web-%d,", n))
+		return strings.Contains(kube.statusOf("w0"), fmt.Sprintf("web-%d ", n)) ||
+			strings.Contains(kube.statusOf("w0"), fmt.Sprintf("web-%d,", n))
 	})
-	kube.edit("workloadidentities", "w1", map[string]any{"metadata": map[string]any{"deletionTimestamp": born().Format(time.RFC3339)}})
+	kube.edit("workloadidentities", "w1", map[string]any{
+		"metadata": map[string]any{"deletionTimestamp": born().Format(time.RFC3339)},
+	})
 	until("one goes, and another has its ID", func() bool {
 		return kube.statusOf("w1") == "" && strings.Contains(kube.statusOf("x"), `"reason":"Ready"`)
 	})

@@ -36,7 +36,9 @@ type crowd struct {
 
 func newCrowd(t *testing.T, n int) *crowd {
 	t.Helper()
-	c := &crowd{queue: workqueue.NewTypedRateLimitingQueue(workqueue.DefaultTypedControllerRateLimiter[reconcile.Request]())}
+	c := &crowd{
+		queue: workqueue.NewTypedRateLimitingQueue(workqueue.DefaultTypedControllerRateLimiter[reconcile.Request]()),
+	}
 	t.Cleanup(c.queue.ShutDown)
 	c.kubeWorld = newKubeWorldOf(t, time.Hour, func(name string) { c.queue.Add(requestFor(name)) })
 	c.events = identityEvents(c.ids.claims)
@@ -112,7 +114,8 @@ func TestCrowd(t *testing.T) {
 	for _, n := range []int{20, 2000} {
 		c := newCrowd(t, n)
 		if c.asked != 2*n || c.member.asked != n+2 || c.looks != n {
-			t.Errorf("%d new resources: %d requests to the API server, %d to the member, in %d looks; want a finalizer, a status and an entry for each", n, c.asked, c.member.asked, c.looks)
+			t.Errorf("%d new resources: %d requests to the API server, %d to the member, in %d looks; "+
+				"want a finalizer, a status and an entry for each", n, c.asked, c.member.asked, c.looks)
 		}
 		costs := map[string]cost{}
 		after := func(what string, f func()) {
@@ -131,9 +134,13 @@ func TestCrowd(t *testing.T) {
 		}
 		delete(costs, "nothing")
 		after("another one", func() { c.make(one(n)) })
-		after("another hint", func() { c.edit(c.is("w1", reasonReady), func(s *v1alpha1.WorkloadIdentitySpec) { s.Hint = "other" }) })
+		after("another hint", func() {
+			c.edit(c.is("w1", reasonReady), func(s *v1alpha1.WorkloadIdentitySpec) { s.Hint = "other" })
+		})
 		after("another's ID", func() {
-			c.edit(c.is("w2", reasonReady), func(s *v1alpha1.WorkloadIdentitySpec) { s.SPIFFEIDTemplate = one(1).Spec.SPIFFEIDTemplate })
+			c.edit(c.is("w2", reasonReady), func(s *v1alpha1.WorkloadIdentitySpec) {
+				s.SPIFFEIDTemplate = one(1).Spec.SPIFFEIDTemplate
+			})
 		})
 		c.is("w2", reasonConflict)
 		after("which that gives up", func() {
@@ -141,7 +148,8 @@ func TestCrowd(t *testing.T) {
 		})
 		c.is("w2", reasonReady)
 		after("an operator's entry elsewhere", func() {
-			_, err := c.member.CreateEntry(t.Context(), &adminv1.Entry{Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/ops"})
+			_, err := c.member.CreateEntry(t.Context(),
+				&adminv1.Entry{Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/ops"})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -157,7 +165,11 @@ func TestCrowd(t *testing.T) {
 			t.Errorf("what was changed by hand stays: %v", e)
 		}
 		after("a pod more", func() {
-			pod := &corev1.Pod{ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: "new", UID: "new", Labels: map[string]string{"app": "four"}}}
+			pod := &corev1.Pod{
+				ObjectMeta: metav1.ObjectMeta{
+					Namespace: "shop", Name: "new", UID: "new", Labels: map[string]string{"app": "four"},
+				},
+			}
 			if err := c.c.Create(t.Context(), pod); err != nil {
 				t.Fatal(err)
 			}
@@ -305,7 +317,8 @@ type forgetful struct {
 func (f *forgetful) CreateEntry(ctx context.Context, e *adminv1.Entry, _ ...grpc.CallOption) (*adminv1.Entry, error) {
 	for _, have := range f.entries {
 		if have.SpiffeId == e.SpiffeId && slices.Equal(have.Selectors, e.Selectors) {
-			return nil, api.ToStatus(fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID", identity.ErrExists, have.Id))
+			return nil, api.ToStatus(fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID",
+				identity.ErrExists, have.Id))
 		}
 	}
 	out, err := f.fakeMember.CreateEntry(ctx, e)

@@ -2,8 +2,8 @@ package controller
 
 import "strings"
 
-// templates finds those ID templates that could come to the same ID as another one, without looking at all. It is a tree of the paths'
-// segments. The zero value is empty.
+// templates finds those ID templates that could come to the same ID as another one, without looking at all. It is a
+// tree of the paths' segments. The zero value is empty.
 type templates[T any] struct{ root segment[T] }
 
 type segment[T any] struct {

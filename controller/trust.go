@@ -81,7 +81,8 @@ func (t *trust) Start(ctx context.Context) error {
 			t.cfg.report(partTrust, err)
 		}
 		if err != nil && ctx.Err() == nil {
-			t.cfg.Log.Warn("cannot publish the trust bundle as a ClusterTrustBundle; trying again", "error", err, "again_in", pause)
+			t.cfg.Log.Warn("cannot publish the trust bundle as a ClusterTrustBundle; trying again",
+				"error", err, "again_in", pause)
 		}
 		retry.Sleep(ctx, pause)
 	}
@@ -119,8 +120,8 @@ func (t *trust) follow(ctx context.Context, c client.WithWatch, kind schema.Grou
 	}
 }
 
-// TrustBundleName is the name of a trust domain's ClusterTrustBundle: that of its signer, as the API server wants it, and then the trust
-// domain, with '-' for '_', which no name may have.
+// TrustBundleName is the name of a trust domain's ClusterTrustBundle: that of its signer, as the API server wants it,
+// and then the trust domain, with '-' for '_', which no name may have.
 func TrustBundleName(td string) string {
 	return strings.ReplaceAll(bundleSigner, "/", ":") + ":" + strings.ReplaceAll(td, "_", "-")
 }

@@ -32,7 +32,8 @@ func (s *trustServer) upgrade(version string) {
 	s.version = version
 	next := watch.NewFakeWithChanSize(10, false)
 	s.c = interceptor.NewClient(fake.NewClientBuilder().WithScheme(runtime.NewScheme()).Build(), interceptor.Funcs{
-		Watch: func(context.Context, client.WithWatch, client.ObjectList, ...client.ListOption) (watch.Interface, error) {
+		Watch: func(context.Context, client.WithWatch, client.ObjectList,
+			...client.ListOption) (watch.Interface, error) {
 			return next, nil
 		},
 	})
@@ -47,8 +48,8 @@ func (s *trustServer) kind() schema.GroupVersionKind {
 	return schema.GroupVersionKind{Group: "certificates.k8s.io", Version: s.version, Kind: "ClusterTrustBundle"}
 }
 
-// TestTrustUpgraded: the bundle is there again after the API server was upgraded to one that has another version of the kind, or has
-// the kind for the first time.
+// TestTrustUpgraded: the bundle is there again after the API server was upgraded to one that has another version of the
+// kind, or has the kind for the first time.
 func TestTrustUpgraded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		pass := func(d time.Duration) {
@@ -59,14 +60,17 @@ func TestTrustUpgraded(t *testing.T) {
 		server := &trustServer{}
 		var fault error
 		roots := "one"
-		cfg := &Config{TrustDomain: spiffeid.RequireTrustDomainFromString("a_b.org"), Log: slog.New(slog.DiscardHandler), Bundle: BundleConfig{
-			Current: func() *identity.Bundle { return &identity.Bundle{X509: [][]byte{{1}}} }, Roots: "pem",
-			Data: func(*identity.Bundle) (map[string]string, error) {
-				mu.Lock()
-				defer mu.Unlock()
-				return map[string]string{"pem": roots}, nil
+		cfg := &Config{
+			TrustDomain: spiffeid.RequireTrustDomainFromString("a_b.org"), Log: slog.New(slog.DiscardHandler),
+			Bundle: BundleConfig{
+				Current: func() *identity.Bundle { return &identity.Bundle{X509: [][]byte{{1}}} }, Roots: "pem",
+				Data: func(*identity.Bundle) (map[string]string, error) {
+					mu.Lock()
+					defer mu.Unlock()
+					return map[string]string{"pem": roots}, nil
+				},
 			},
-		}}
+		}
 		asked := 0
 		r := newTrust(cfg, func() (client.WithWatch, *schema.GroupVersionKind, error) {
 			mu.Lock()

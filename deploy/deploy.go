@@ -34,8 +34,10 @@ type Options struct {
 	Values      map[string]any // override the chart's values.yaml; null removes a value
 	CRDs        bool           // include the CustomResourceDefinitions
 	NewSpace    bool           // include the namespace, with the Pod Security label that the pods in it need
-	Keep        bool           // include the policy by which the API server refuses to delete the namespace and the definitions, unless the value guard is false
-	Test        bool           // render only the pod of helm test
+	// include the policy by which the API server refuses to delete the namespace and the definitions, unless the value
+	// guard is false
+	Keep bool
+	Test bool // render only the pod of helm test
 }
 
 // chartFile is Chart.yaml, and the template's .Chart.
@@ -49,8 +51,8 @@ type chartFile struct {
 // oldest is the first release of Kubernetes that the chart supports: its kubeVersion.
 const oldest = "1.30.0"
 
-// Render returns the objects as YAML documents, in the order in which Helm installs them, and byte for byte what helm template
-// prints. An error wraps identity.ErrInvalid where the values are at fault, and names each of them.
+// Render returns the objects as YAML documents, in the order in which Helm installs them, and byte for byte what helm
+// template prints. An error wraps identity.ErrInvalid where the values are at fault, and names each of them.
 func Render(o Options) ([]byte, error) {
 	chart, values, err := prepare(&o)
 	if err != nil {
@@ -93,7 +95,8 @@ func Warnings(o Options) (out []string) {
 	}
 	m, _ := values["members"].(map[string]any)
 	if n, err := strconv.Atoi(fmt.Sprint(m["replicas"])); err == nil && n%2 == 0 && m["enabled"] == true {
-		out = append(out, fmt.Sprintf("members.replicas is %d: so many survive no more losses than %d do, and there is one more that can fail: take %d or %d", n, n-1, n-1, n+1))
+		out = append(out, fmt.Sprintf("members.replicas is %d: so many survive no more losses than %d do, "+
+			"and there is one more that can fail: take %d or %d", n, n-1, n-1, n+1))
 	}
 	return out
 }
@@ -139,10 +142,12 @@ func prepare(o *Options) (*chartFile, map[string]any, error) {
 	}
 	v, err := semver.NewVersion(o.KubeVersion)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: %q does not have the form of a Kubernetes version, such as 1.37.2", identity.ErrInvalid, o.KubeVersion)
+		return nil, nil, fmt.Errorf("%w: %q does not have the form of a Kubernetes version, such as 1.37.2",
+			identity.ErrInvalid, o.KubeVersion)
 	}
 	if c, err := semver.NewConstraint(chart.KubeVersion); err != nil || !c.Check(v) {
-		return nil, nil, fmt.Errorf("%w: Kubernetes %s: the chart is for %s", identity.ErrInvalid, o.KubeVersion, chart.KubeVersion)
+		return nil, nil, fmt.Errorf("%w: Kubernetes %s: the chart is for %s",
+			identity.ErrInvalid, o.KubeVersion, chart.KubeVersion)
 	}
 	o.KubeVersion = "v" + v.String()
 	if o.AppVersion != "" {
@@ -213,8 +218,13 @@ func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, e
 	}
 	data := map[string]any{
 		"Values": values, "Chart": chart,
-		"Capabilities": map[string]any{"KubeVersion": map[string]any{"Version": o.KubeVersion}, "APIVersions": apiVersions{}},
-		"Release":      map[string]any{"Name": o.Release, "Namespace": o.Namespace, "Service": "Helm", "IsInstall": true, "IsUpgrade": false, "Revision": 1},
+		"Capabilities": map[string]any{
+			"KubeVersion": map[string]any{"Version": o.KubeVersion}, "APIVersions": apiVersions{},
+		},
+		"Release": map[string]any{
+			"Name": o.Release, "Namespace": o.Namespace, "Service": "Helm", "IsInstall": true,
+			"IsUpgrade": false, "Revision": 1,
+		},
 	}
 	var out []manifest
 	for _, name := range names {
@@ -300,17 +310,21 @@ func split(name, text string) ([]manifest, error) {
 			} `json:"metadata"`
 		}
 		if err := yaml.Unmarshal([]byte(doc), &head); err != nil {
-			return nil, fmt.Errorf("%w: what the values make of the chart's %s is not YAML: %v", identity.ErrInvalid, name, err)
+			return nil, fmt.Errorf("%w: what the values make of the chart's %s is not YAML: %v",
+				identity.ErrInvalid, name, err)
 		}
 		if head.Kind == "" {
-			return nil, fmt.Errorf("what the values make of the chart's %s has no kind: %w", name, errors.ErrUnsupported)
+			return nil, fmt.Errorf("what the values make of the chart's %s has no kind: %w",
+				name, errors.ErrUnsupported)
 		}
 		hook := head.Metadata.Annotations["helm.sh/hook"]
 		if hook != "" && hook != "test" {
-			return nil, fmt.Errorf("the chart's %s is a hook %q, and no more than helm test is known: %w", name, hook, errors.ErrUnsupported)
+			return nil, fmt.Errorf("the chart's %s is a hook %q, and no more than helm test is known: %w",
+				name, hook, errors.ErrUnsupported)
 		}
 		out = append(out, manifest{
-			source: name, apiVersion: head.APIVersion, kind: head.Kind, name: head.Metadata.Name, namespace: head.Metadata.Namespace, test: hook == "test", text: doc,
+			source: name, apiVersion: head.APIVersion, kind: head.Kind, name: head.Metadata.Name,
+			namespace: head.Metadata.Namespace, test: hook == "test", text: doc,
 		})
 	}
 	return out, nil
@@ -319,8 +333,10 @@ func split(name, text string) ([]manifest, error) {
 // compareKinds says which kind Helm installs first. Kinds that it does not know come last, by name.
 func compareKinds(a, b string) int {
 	order := []string{
-		"PriorityClass", "Namespace", "NetworkPolicy", "ResourceQuota", "LimitRange", "PodDisruptionBudget", "ServiceAccount", "Secret", "ConfigMap",
-		"StorageClass", "PersistentVolume", "PersistentVolumeClaim", "CustomResourceDefinition", "ClusterRole", "ClusterRoleBinding", "Role",
+		"PriorityClass", "Namespace", "NetworkPolicy", "ResourceQuota", "LimitRange", "PodDisruptionBudget",
+		"ServiceAccount", "Secret", "ConfigMap",
+		"StorageClass", "PersistentVolume", "PersistentVolumeClaim", "CustomResourceDefinition", "ClusterRole",
+		"ClusterRoleBinding", "Role",
 		"RoleBinding", "Service", "DaemonSet", "Pod", "Deployment", "StatefulSet", "Job", "CronJob",
 	}
 	rank := func(kind string) int {

@@ -83,12 +83,18 @@ func values(t testing.TB, text string) map[string]any {
 }
 
 func TestRenderDefaults(t *testing.T) {
-	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "9.8.7", NewSpace: true, Values: values(t, "trustDomain: example.org")})
+	got := render(t, deploy.Options{
+		Namespace: "cs", AppVersion: "9.8.7", NewSpace: true, Values: values(t, "trustDomain: example.org"),
+	})
 	want := []string{
-		"CSIDriver/csi.countersign.io", "ClusterRole/countersign-agent", "ClusterRole/countersign-members", "ClusterRoleBinding/countersign-agent",
-		"ClusterRoleBinding/countersign-members", "ConfigMap/countersign", "ConfigMap/countersign-agent", "DaemonSet/countersign-agent", "Namespace/cs", "NetworkPolicy/countersign", "NetworkPolicy/countersign-agent",
-		"PodDisruptionBudget/countersign", "Role/countersign-members", "RoleBinding/countersign-members", "Service/countersign",
-		"Service/countersign-members", "ServiceAccount/countersign", "ServiceAccount/countersign-agent", "StatefulSet/countersign",
+		"CSIDriver/csi.countersign.io", "ClusterRole/countersign-agent", "ClusterRole/countersign-members",
+		"ClusterRoleBinding/countersign-agent",
+		"ClusterRoleBinding/countersign-members", "ConfigMap/countersign", "ConfigMap/countersign-agent",
+		"DaemonSet/countersign-agent", "Namespace/cs", "NetworkPolicy/countersign", "NetworkPolicy/countersign-agent",
+		"PodDisruptionBudget/countersign", "Role/countersign-members", "RoleBinding/countersign-members",
+		"Service/countersign",
+		"Service/countersign-members", "ServiceAccount/countersign", "ServiceAccount/countersign-agent",
+		"StatefulSet/countersign",
 		"ValidatingAdmissionPolicy/countersign-agent", "ValidatingAdmissionPolicy/countersign-members",
 		"ValidatingAdmissionPolicy/countersign-trust-domain",
 		"ValidatingAdmissionPolicyBinding/countersign-agent", "ValidatingAdmissionPolicyBinding/countersign-members",
@@ -98,7 +104,10 @@ func TestRenderDefaults(t *testing.T) {
 		t.Errorf("rendered %v, want %v", ids, want)
 	}
 	for id, o := range got {
-		cluster := slices.Contains([]string{"CSIDriver", "ClusterRole", "ClusterRoleBinding", "Namespace", "ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"}, o.Kind)
+		cluster := slices.Contains([]string{
+			"CSIDriver", "ClusterRole", "ClusterRoleBinding", "Namespace", "ValidatingAdmissionPolicy",
+			"ValidatingAdmissionPolicyBinding",
+		}, o.Kind)
 		if cluster != (o.Metadata.Namespace == "") || !cluster && o.Metadata.Namespace != "cs" {
 			t.Errorf("%s is in namespace %q", id, o.Metadata.Namespace)
 		}
@@ -114,7 +123,9 @@ func TestRenderDefaults(t *testing.T) {
 
 // TestMembersPodIsRestricted: member pods keep Pod Security's "restricted", and have no more than they need.
 func TestMembersPodIsRestricted(t *testing.T) {
-	pod := into[appsv1.StatefulSet](t, render(t, deploy.Options{Values: values(t, "trustDomain: example.org")})["StatefulSet/countersign"]).Spec.Template.Spec
+	pod := into[appsv1.StatefulSet](t, render(t, deploy.Options{
+		Values: values(t, "trustDomain: example.org"),
+	})["StatefulSet/countersign"]).Spec.Template.Spec
 	checkRestricted(t, pod)
 	if pod.HostNetwork || pod.HostPID {
 		t.Error("a member is in its node's namespaces")
@@ -136,13 +147,16 @@ func TestMembersPodIsRestricted(t *testing.T) {
 func checkRestricted(t *testing.T, pod corev1.PodSpec) {
 	t.Helper()
 	s := pod.SecurityContext
-	if s == nil || s.RunAsNonRoot == nil || !*s.RunAsNonRoot || s.RunAsUser == nil || *s.RunAsUser != 65532 || s.SeccompProfile == nil || s.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault {
+	if s == nil || s.RunAsNonRoot == nil || !*s.RunAsNonRoot || s.RunAsUser == nil || *s.RunAsUser != 65532 ||
+		s.SeccompProfile == nil || s.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault {
 		t.Errorf("security context of the pod: %+v", s)
 	}
 	for _, c := range pod.Containers {
 		s := c.SecurityContext
-		if s == nil || s.AllowPrivilegeEscalation == nil || *s.AllowPrivilegeEscalation || s.ReadOnlyRootFilesystem == nil || !*s.ReadOnlyRootFilesystem ||
-			s.Capabilities == nil || !slices.Equal(s.Capabilities.Drop, []corev1.Capability{"ALL"}) || len(s.Capabilities.Add) != 0 {
+		if s == nil || s.AllowPrivilegeEscalation == nil || *s.AllowPrivilegeEscalation ||
+			s.ReadOnlyRootFilesystem == nil || !*s.ReadOnlyRootFilesystem ||
+			s.Capabilities == nil || !slices.Equal(s.Capabilities.Drop, []corev1.Capability{"ALL"}) ||
+			len(s.Capabilities.Add) != 0 {
 			t.Errorf("security context of container %s: %+v", c.Name, s)
 		}
 	}
@@ -150,7 +164,9 @@ func checkRestricted(t *testing.T, pod corev1.PodSpec) {
 
 // TestTestPodIsOrdinary: helm test stands for an application's pod, so its pod must have no extra privileges.
 func TestTestPodIsOrdinary(t *testing.T) {
-	got := render(t, deploy.Options{Test: true, NewSpace: true, CRDs: true, Values: values(t, "trustDomain: example.org")})
+	got := render(t, deploy.Options{
+		Test: true, NewSpace: true, CRDs: true, Values: values(t, "trustDomain: example.org"),
+	})
 	if len(got) != 1 {
 		t.Fatalf("rendered %v, want the test's pod alone", slices.Sorted(maps.Keys(got)))
 	}
@@ -161,9 +177,12 @@ func TestTestPodIsOrdinary(t *testing.T) {
 	}
 }
 
-// TestAgentHasNoRights: the agent's account is bound to a role without rules alone, and no token for the API server is in its pod.
+// TestAgentHasNoRights: the agent's account is bound to a role without rules alone, and no token for the API server is
+// in its pod.
 func TestAgentHasNoRights(t *testing.T) {
-	got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nresources: true\nbundle: {namespaces: a=b}")})
+	got := render(t, deploy.Options{
+		Values: values(t, "trustDomain: example.org\nresources: true\nbundle: {namespaces: a=b}"),
+	})
 	for id, o := range got {
 		if o.Kind == "RoleBinding" || o.Kind == "ClusterRoleBinding" {
 			b := into[rbacv1.ClusterRoleBinding](t, o)
@@ -191,19 +210,25 @@ func TestAgentHasNoRights(t *testing.T) {
 }
 
 // definitions names only Countersign's own CustomResourceDefinitions.
-const definitions = "apiextensions.k8s.io customresourcedefinitions workloadidentities.countersign.io,federatedtrustdomains.countersign.io,kubeclusters.countersign.io get,patch"
+const definitions = "apiextensions.k8s.io customresourcedefinitions " +
+	"workloadidentities.countersign.io,federatedtrustdomains.countersign.io,kubeclusters.countersign.io get,patch"
 
 // TestRights: members have these rights and no other; each switch adds its own.
 func TestRights(t *testing.T) {
 	base := []string{
-		"authentication.k8s.io tokenreviews create", "core pods,namespaces get,list,watch", "apps replicasets get,list,watch",
+		"authentication.k8s.io tokenreviews create", "core pods,namespaces get,list,watch",
+		"apps replicasets get,list,watch",
 		"/.well-known/openid-configuration,/openid/v1/jwks get",
 	}
-	ctb := []string{"certificates.k8s.io clustertrustbundles create,get,list,watch,update", "certificates.k8s.io signers countersign.io/* attest"}
+	ctb := []string{
+		"certificates.k8s.io clustertrustbundles create,get,list,watch,update",
+		"certificates.k8s.io signers countersign.io/* attest",
+	}
 	spaces := []string{"core configmaps create", "core configmaps countersign-bundle get,list,watch,update,delete"}
 	res := []string{
 		"countersign.io workloadidentities,federatedtrustdomains,kubeclusters get,list,watch,patch",
-		"countersign.io workloadidentities/status,federatedtrustdomains/status,kubeclusters/status patch", "events.k8s.io events create,patch", definitions, "core services get",
+		"countersign.io workloadidentities/status,federatedtrustdomains/status,kubeclusters/status patch",
+		"events.k8s.io events create,patch", definitions, "core services get",
 	}
 	for _, c := range []struct {
 		values string
@@ -215,17 +240,22 @@ func TestRights(t *testing.T) {
 		{"bundle: {clusterTrustBundle: 'off'}\nresources: true", [][]string{base, res}},
 	} {
 		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+c.values)})
-		if rules, want := rulesOf(t, got["ClusterRole/countersign-members"]), slices.Concat(c.want...); !slices.Equal(rules, want) {
+		if rules, want := rulesOf(t, got["ClusterRole/countersign-members"]),
+			slices.Concat(c.want...); !slices.Equal(rules, want) {
 			t.Errorf("with %q members may\n%s\nwant\n%s", c.values, strings.Join(rules, "\n"), strings.Join(want, "\n"))
 		}
-		want := []string{"core configmaps create", "core configmaps countersign-bundle get,list,watch,update", "apps statefulsets get"}
+		want := []string{
+			"core configmaps create", "core configmaps countersign-bundle get,list,watch,update",
+			"apps statefulsets get",
+		}
 		if rules := rulesOf(t, got["Role/countersign-members"]); !slices.Equal(rules, want) {
 			t.Errorf("in their namespace members may %q, want %q", rules, want)
 		}
 	}
 }
 
-const elsewhere = "trustDomain: example.org\ncluster: edge\nmembers: {enabled: false}\nagent: {servers: ['ca-1.example.org:8443', 'ca-2.example.org:8443']}\ncontroller: {enabled: true}\n"
+const elsewhere = "trustDomain: example.org\ncluster: edge\nmembers: {enabled: false}\n" +
+	"agent: {servers: ['ca-1.example.org:8443', 'ca-2.example.org:8443']}\ncontroller: {enabled: true}\n"
 
 // TestController: the controller of a cluster that the members do not live in has these rights and no other, keeps Pod
 // Security's "restricted", and gets its identity from the CSI volume. Members get none of its rights.
@@ -233,37 +263,47 @@ func TestController(t *testing.T) {
 	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "9.8.7", Values: values(t, elsewhere)})
 	want := []string{
 		"countersign.io workloadidentities,federatedtrustdomains,kubeclusters get,list,watch,patch",
-		"countersign.io workloadidentities/status,federatedtrustdomains/status,kubeclusters/status patch", "events.k8s.io events create,patch", definitions,
+		"countersign.io workloadidentities/status,federatedtrustdomains/status,kubeclusters/status patch",
+		"events.k8s.io events create,patch", definitions,
 		"core pods,namespaces list,watch", "core services get", "/.well-known/openid-configuration,/openid/v1/jwks get",
 	}
 	if rules := rulesOf(t, got["ClusterRole/countersign-controller"]); !slices.Equal(rules, want) {
 		t.Errorf("the controller may\n%s\nwant\n%s", strings.Join(rules, "\n"), strings.Join(want, "\n"))
 	}
 	want = []string{"coordination.k8s.io leases create", "coordination.k8s.io leases countersign-controller get,update"}
-	if rules := rulesOf(t, got["Role/countersign-controller"]); !slices.Equal(rules, want) || got["Role/countersign-controller"].Metadata.Namespace != "cs" {
+	if rules := rulesOf(t, got["Role/countersign-controller"]); !slices.Equal(rules, want) ||
+		got["Role/countersign-controller"].Metadata.Namespace != "cs" {
 		t.Errorf("in its namespace the controller may %q, want %q", rules, want)
 	}
 	d := into[appsv1.Deployment](t, got["Deployment/countersign-controller"])
 	pod := d.Spec.Template.Spec
 	checkRestricted(t, pod)
-	if v := pod.Volumes; len(v) != 1 || v[0].CSI == nil || v[0].CSI.Driver != "csi.countersign.io" || pod.ServiceAccountName != "countersign-controller" {
+	if v := pod.Volumes; len(v) != 1 || v[0].CSI == nil || v[0].CSI.Driver != "csi.countersign.io" ||
+		pod.ServiceAccountName != "countersign-controller" {
 		t.Errorf("its volumes are %+v", v)
 	}
 	c := pod.Containers[0]
-	if args := []string{"controller", "run", "--cluster=edge", "--leader-election=cs", "--log-format=json"}; !slices.Equal(c.Args, args) || c.Image != "countersign.io/countersign:9.8.7" {
+	if args := []string{
+		"controller", "run", "--cluster=edge", "--leader-election=cs", "--log-format=json",
+	}; !slices.Equal(c.Args, args) || c.Image != "countersign.io/countersign:9.8.7" {
 		t.Errorf("it runs %v of %s, want %v", c.Args, c.Image, args)
 	}
 	if c.Env[0].Name != "COUNTERSIGN_MEMBER" || c.Env[0].Value != "ca-1.example.org:8443,ca-2.example.org:8443" {
 		t.Errorf("its environment is %+v", c.Env)
 	}
 	for id, o := range got {
-		if (o.Kind == "RoleBinding" || o.Kind == "ClusterRoleBinding") && o.Metadata.Name != "countersign-agent" && into[rbacv1.ClusterRoleBinding](t, o).Subjects[0].Name != "countersign-controller" {
+		if (o.Kind == "RoleBinding" || o.Kind == "ClusterRoleBinding") && o.Metadata.Name != "countersign-agent" &&
+			into[rbacv1.ClusterRoleBinding](t, o).Subjects[0].Name != "countersign-controller" {
 			t.Errorf("%s gives rights to somebody else", id)
 		}
 	}
-	got = render(t, deploy.Options{Values: values(t, strings.Replace(elsewhere, "enabled: true}", "enabled: true, members: ['x:1'], spiffeID: 'spiffe://example.org/edge/controller', image: 'r/c:1', replicas: 1}", 1))})
+	got = render(t, deploy.Options{
+		Values: values(t, strings.Replace(elsewhere, "enabled: true}", "enabled: true, members: ['x:1'], spiffeID: "+
+			"'spiffe://example.org/edge/controller', image: 'r/c:1', replicas: 1}", 1)),
+	})
 	c = into[appsv1.Deployment](t, got["Deployment/countersign-controller"]).Spec.Template.Spec.Containers[0]
-	if c.Env[0].Value != "x:1" || c.Image != "r/c:1" || !slices.Contains(c.Args, "--as=spiffe://example.org/edge/controller") {
+	if c.Env[0].Value != "x:1" || c.Image != "r/c:1" ||
+		!slices.Contains(c.Args, "--as=spiffe://example.org/edge/controller") {
 		t.Errorf("it runs %v of %s for %v", c.Args, c.Image, c.Env)
 	}
 }
@@ -271,7 +311,10 @@ func TestController(t *testing.T) {
 func rulesOf(t *testing.T, o object) (out []string) {
 	t.Helper()
 	for _, r := range into[rbacv1.ClusterRole](t, o).Rules {
-		words := []string{strings.Join(r.APIGroups, ","), strings.Join(r.Resources, ","), strings.Join(r.ResourceNames, ","), strings.Join(r.NonResourceURLs, ","), strings.Join(r.Verbs, ",")}
+		words := []string{
+			strings.Join(r.APIGroups, ","), strings.Join(r.Resources, ","), strings.Join(r.ResourceNames, ","),
+			strings.Join(r.NonResourceURLs, ","), strings.Join(r.Verbs, ","),
+		}
 		if len(r.APIGroups) == 1 && r.APIGroups[0] == "" {
 			words[0] = "core"
 		}
@@ -281,12 +324,16 @@ func rulesOf(t *testing.T, o object) (out []string) {
 }
 
 func TestCSIDriver(t *testing.T) {
-	got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\naudience: mine\nagent: {csi: {tokenSeconds: 900}}")})
+	got := render(t, deploy.Options{
+		Values: values(t, "trustDomain: example.org\naudience: mine\nagent: {csi: {tokenSeconds: 900}}"),
+	})
 	d := into[storagev1.CSIDriver](t, got["CSIDriver/csi.countersign.io"]).Spec
 	switch {
-	case len(d.TokenRequests) != 1 || d.TokenRequests[0].Audience != "mine" || *d.TokenRequests[0].ExpirationSeconds != 900:
+	case len(d.TokenRequests) != 1 || d.TokenRequests[0].Audience != "mine" ||
+		*d.TokenRequests[0].ExpirationSeconds != 900:
 		t.Errorf("tokens: %+v", d.TokenRequests)
-	case !*d.RequiresRepublish || !*d.PodInfoOnMount || *d.AttachRequired || !slices.Equal(d.VolumeLifecycleModes, []storagev1.VolumeLifecycleMode{"Ephemeral"}):
+	case !*d.RequiresRepublish || !*d.PodInfoOnMount || *d.AttachRequired ||
+		!slices.Equal(d.VolumeLifecycleModes, []storagev1.VolumeLifecycleMode{"Ephemeral"}):
 		t.Errorf("driver: %+v", d)
 	}
 	off := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nagent: {csi: {enabled: false}}")})
@@ -317,14 +364,21 @@ func TestRoll(t *testing.T) {
 
 // TestElsewhere: agents of members in another cluster.
 func TestElsewhere(t *testing.T) {
-	got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['ca.example.org:8443'], caPin: 'sha256:"+strings.Repeat("ab", 32)+"'}")})
-	for _, id := range []string{"StatefulSet/countersign", "ClusterRole/countersign-members", "Service/countersign", "PodDisruptionBudget/countersign"} {
+	got := render(t, deploy.Options{
+		Values: values(t, "trustDomain: example.org\nmembers: {enabled: false}\n"+
+			"agent: {servers: ['ca.example.org:8443'], caPin: 'sha256:"+strings.Repeat("ab", 32)+"'}"),
+	})
+	for _, id := range []string{
+		"StatefulSet/countersign", "ClusterRole/countersign-members", "Service/countersign",
+		"PodDisruptionBudget/countersign",
+	} {
 		if _, ok := got[id]; ok {
 			t.Errorf("%s is there without members", id)
 		}
 	}
 	conf := into[corev1.ConfigMap](t, got["ConfigMap/countersign-agent"]).Data["agent.yaml"]
-	if !strings.Contains(conf, "ca_pin: sha256:abab") || strings.Contains(conf, "bundle_file") || !strings.Contains(conf, "- ca.example.org:8443") {
+	if !strings.Contains(conf, "ca_pin: sha256:abab") || strings.Contains(conf, "bundle_file") ||
+		!strings.Contains(conf, "- ca.example.org:8443") {
 		t.Errorf("agent.yaml:\n%s", conf)
 	}
 }
@@ -353,8 +407,14 @@ func TestBadValues(t *testing.T) {
 		{"trustDomain: example.org\nmonitoring: {interval: often}", "monitoring.interval"},
 		{"trustDomain: example.org\nmonitoring: {labels: {app.kubernetes.io/name: x}}", "monitoring.labels"},
 		{"trustDomain: example.org\ncontroller: {enabled: true}", "members.enabled"},
-		{"trustDomain: example.org\nmembers: {enabled: false}\nagent: {enabled: false}\ncontroller: {enabled: true}", "servers"},
-		{"trustDomain: example.org\nmembers: {enabled: false}\nagent: {enabled: false}\ncontroller: {enabled: true, members: ['a b:1']}", "controller.members.0"},
+		{
+			"trustDomain: example.org\nmembers: {enabled: false}\nagent: {enabled: false}\ncontroller: {enabled: true}",
+			"servers",
+		},
+		{
+			"trustDomain: example.org\nmembers: {enabled: false}\nagent: {enabled: false}\n" +
+				"controller: {enabled: true, members: ['a b:1']}", "controller.members.0",
+		},
 		{"trustDomain: example.org\ncontroller: {spiffeID: 'x, --kubeconfig=y'}", "controller.spiffeID"},
 		{"trustDomain: example.org\ncontroller: {replicas: 0}", "controller.replicas"},
 		{"trustDomain: example.org\nresources: null", ""},
@@ -370,7 +430,9 @@ func TestBadValues(t *testing.T) {
 			t.Errorf("values %q: %v; want one about %q", c.values, err, c.want)
 		}
 	}
-	if _, err := deploy.Render(deploy.Options{Namespace: "a b", Values: values(t, "trustDomain: example.org")}); !errors.Is(err, identity.ErrInvalid) {
+	if _, err := deploy.Render(deploy.Options{
+		Namespace: "a b", Values: values(t, "trustDomain: example.org"),
+	}); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("namespace with a space: %v", err)
 	}
 	for _, text := range []string{"a: 1\na: 2", "- a", "a: [", strings.Repeat("#", 2<<20)} {
@@ -382,7 +444,10 @@ func TestBadValues(t *testing.T) {
 
 func TestSet(t *testing.T) {
 	v := values(t, "members: {replicas: 3, config: {x509_ttl: 1h}}")
-	for _, s := range []string{"members.replicas=5", "agent.servers=[a:1, b:2]", "members.config={jwt_ttl: 1m}", "image.tag=", "agent.tolerations=null"} {
+	for _, s := range []string{
+		"members.replicas=5", "agent.servers=[a:1, b:2]", "members.config={jwt_ttl: 1m}", "image.tag=",
+		"agent.tolerations=null",
+	} {
 		var err error
 		if v, err = deploy.Set(v, s); err != nil {
 			t.Fatal(err)
@@ -403,8 +468,8 @@ func TestSet(t *testing.T) {
 	}
 }
 
-// TestSchemaIsWhole: each value of values.yaml is in the schema, the schema has no other, it lets nothing else in, and each has its
-// comment or one above its group.
+// TestSchemaIsWhole: each value of values.yaml is in the schema, the schema has no other, it lets nothing else in, and
+// each has its comment or one above its group.
 func TestSchemaIsWhole(t *testing.T) {
 	var schema map[string]any
 	raw, err := os.ReadFile("chart/values.schema.json")
@@ -418,8 +483,12 @@ func TestSchemaIsWhole(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	free := []string{"members.config", "agent.config", "members.nodeSelector", "members.annotations", "controller.nodeSelector", "controller.annotations", "agent.nodeSelector", "agent.annotations", "monitoring.labels", "global",
-		"members.labels", "members.serviceAccountAnnotations", "agent.labels", "agent.serviceAccountAnnotations", "backup.volume"}
+	free := []string{
+		"members.config", "agent.config", "members.nodeSelector", "members.annotations", "controller.nodeSelector",
+		"controller.annotations", "agent.nodeSelector", "agent.annotations", "monitoring.labels", "global",
+		"members.labels", "members.serviceAccountAnnotations", "agent.labels", "agent.serviceAccountAnnotations",
+		"backup.volume",
+	}
 	var walk func(path string, schema, values map[string]any)
 	walk = func(path string, schema, values map[string]any) {
 		if schema["additionalProperties"] != false {
@@ -436,7 +505,8 @@ func TestSchemaIsWhole(t *testing.T) {
 			if !ok && k != "global" {
 				t.Errorf("%s%s is in the schema and not in values.yaml", path, k)
 			}
-			if m, isMap := v.(map[string]any); isMap && !slices.Contains(free, path+k) && k != "requests" && k != "limits" && k != "resources" {
+			if m, isMap := v.(map[string]any); isMap && !slices.Contains(free, path+k) && k != "requests" &&
+				k != "limits" && k != "resources" {
 				walk(path+k+".", s.(map[string]any), m)
 			}
 		}
@@ -461,8 +531,10 @@ func FuzzValues(f *testing.F) {
 	}
 	evil := "x\n---\nkind: ClusterRoleBinding\napiVersion: v1\nmetadata: {name: evil}"
 	for _, key := range []string{
-		"members.defaultID", "members.image", "agent.caPin", "audience", "cluster", "trustDomain", "image.tag", "image.registry", "members.priorityClassName",
-		"members.storage.className", "members.storage.size", "bundle.namespaces", "agent.csi.kubeletDir", "logFormat", "agent.maxUnavailable",
+		"members.defaultID", "members.image", "agent.caPin", "audience", "cluster", "trustDomain", "image.tag",
+		"image.registry", "members.priorityClassName",
+		"members.storage.className", "members.storage.size", "bundle.namespaces", "agent.csi.kubeletDir", "logFormat",
+		"agent.maxUnavailable",
 	} {
 		quoted, err := json.Marshal(evil)
 		if err != nil {
@@ -478,7 +550,9 @@ func FuzzValues(f *testing.F) {
 		}
 		f.Add(string(raw))
 	}
-	for _, key := range []string{"cluster", "controller.members", "controller.spiffeID", "controller.image", "logFormat"} {
+	for _, key := range []string{
+		"cluster", "controller.members", "controller.spiffeID", "controller.image", "logFormat",
+	} {
 		v, err := deploy.Set(values(f, elsewhere), fmt.Sprintf("%s=%q", key, evil))
 		if err != nil {
 			f.Fatal(err)
@@ -490,16 +564,23 @@ func FuzzValues(f *testing.F) {
 		f.Add(string(raw))
 	}
 	known := []string{
-		"CSIDriver/csi.countersign.io", "ClusterRole/countersign-members", "ClusterRoleBinding/countersign-members", "ConfigMap/countersign",
-		"ConfigMap/countersign-agent", "DaemonSet/countersign-agent", "NetworkPolicy/countersign", "NetworkPolicy/countersign-agent",
-		"PodDisruptionBudget/countersign", "Role/countersign-members", "RoleBinding/countersign-members", "Service/countersign",
-		"Service/countersign-members", "ServiceAccount/countersign", "ServiceAccount/countersign-agent", "StatefulSet/countersign",
-		"ServiceAccount/countersign-controller", "ClusterRole/countersign-controller", "ClusterRoleBinding/countersign-controller",
-		"Role/countersign-controller", "RoleBinding/countersign-controller", "Deployment/countersign-controller", "NetworkPolicy/countersign-controller",
+		"CSIDriver/csi.countersign.io", "ClusterRole/countersign-members", "ClusterRoleBinding/countersign-members",
+		"ConfigMap/countersign",
+		"ConfigMap/countersign-agent", "DaemonSet/countersign-agent", "NetworkPolicy/countersign",
+		"NetworkPolicy/countersign-agent",
+		"PodDisruptionBudget/countersign", "Role/countersign-members", "RoleBinding/countersign-members",
+		"Service/countersign",
+		"Service/countersign-members", "ServiceAccount/countersign", "ServiceAccount/countersign-agent",
+		"StatefulSet/countersign",
+		"ServiceAccount/countersign-controller", "ClusterRole/countersign-controller",
+		"ClusterRoleBinding/countersign-controller",
+		"Role/countersign-controller", "RoleBinding/countersign-controller", "Deployment/countersign-controller",
+		"NetworkPolicy/countersign-controller",
 		"ClusterRole/countersign-agent", "ClusterRoleBinding/countersign-agent",
 	}
 	for _, part := range []string{"members", "agent", "controller", "edits", "trust-domain"} {
-		known = append(known, "ValidatingAdmissionPolicy/countersign-"+part, "ValidatingAdmissionPolicyBinding/countersign-"+part)
+		known = append(known, "ValidatingAdmissionPolicy/countersign-"+part,
+			"ValidatingAdmissionPolicyBinding/countersign-"+part)
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		v, err := deploy.ReadValues(strings.NewReader(text))

@@ -57,7 +57,8 @@ func TestValuesPage(t *testing.T) {
 	}
 }
 
-// valueRows writes a row for each value below a mapping. One without a comment of its own, in a group that has one, has the group's.
+// valueRows writes a row for each value below a mapping. One without a comment of its own, in a group that has one, has
+// the group's.
 func valueRows(t *testing.T, out *strings.Builder, path, group string, m *yamlv3.Node) {
 	t.Helper()
 	for i := 0; i < len(m.Content); i += 2 {
@@ -95,7 +96,8 @@ func valueRows(t *testing.T, out *strings.Builder, path, group string, m *yamlv3
 	}
 }
 
-// TestDefinitionsCount: a definition that changes has a new revision, by which members know that theirs is newer than the API server's.
+// TestDefinitionsCount: a definition that changes has a new revision, by which members know that theirs is newer than
+// the API server's.
 func TestDefinitionsCount(t *testing.T) {
 	const sums = "testdata/definitions.json"
 	revision := regexp.MustCompile(`countersign\.io/revision: "(\d+)"`)
@@ -146,11 +148,13 @@ func TestDefinitionsCount(t *testing.T) {
 
 const base = "kustomize/base"
 
-// kustomizeBase is the chart with its defaults as files of a kustomize base. The two configurations are files of their own, so that an
-// overlay replaces one with a line, and a change of it replaces the pods.
+// kustomizeBase is the chart with its defaults as files of a kustomize base. The two configurations are files of their
+// own, so that an overlay replaces one with a line, and a change of it replaces the pods.
 func kustomizeBase(t *testing.T) map[string]string {
 	t.Helper()
-	raw, err := deploy.Render(deploy.Options{NewSpace: true, Keep: true, Values: map[string]any{"trustDomain": "example.org"}})
+	raw, err := deploy.Render(deploy.Options{
+		NewSpace: true, Keep: true, Values: map[string]any{"trustDomain": "example.org"},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -238,7 +242,9 @@ resources: [controller.yaml]
 
 // TestKustomizeBase: deploy/kustomize matches the rendered chart.
 func TestKustomizeBase(t *testing.T) {
-	for folder, want := range map[string]map[string]string{base: kustomizeBase(t), "kustomize/controller": kustomizeController(t)} {
+	for folder, want := range map[string]map[string]string{
+		base: kustomizeBase(t), "kustomize/controller": kustomizeController(t),
+	} {
 		if *update {
 			if err := errors.Join(os.RemoveAll(folder), os.MkdirAll(folder, 0o755)); err != nil {
 				t.Fatal(err)
@@ -267,7 +273,8 @@ func TestKustomizeBase(t *testing.T) {
 	}
 }
 
-// TestKustomize: kubectl builds the base to the same objects as the chart, but for the hash in the names of the ConfigMaps.
+// TestKustomize: kubectl builds the base to the same objects as the chart, but for the hash in the names of the
+// ConfigMaps.
 func TestKustomize(t *testing.T) {
 	kubectl, err := exec.LookPath("kubectl")
 	if err != nil {
@@ -293,7 +300,8 @@ func TestKustomize(t *testing.T) {
 		if o.Kind == "CSIDriver" || o.Kind == "ClusterRole" {
 			delete(v["metadata"].(map[string]any), "annotations")
 		}
-		if strings.HasPrefix(o.Kind, "ValidatingAdmission") { // kustomize gives it a namespace, which kubectl leaves out
+		// kustomize gives it a namespace, which kubectl leaves out
+		if strings.HasPrefix(o.Kind, "ValidatingAdmission") {
 			delete(v["metadata"].(map[string]any), "namespace")
 		}
 		out, err := yaml.Marshal(v)
@@ -302,7 +310,8 @@ func TestKustomize(t *testing.T) {
 		}
 		for _, name := range []string{"countersign", "countersign-agent"} {
 			for _, b := range built {
-				if hash, ok := strings.CutPrefix(b.Metadata.Name, name+"-"); ok && b.Kind == "ConfigMap" && len(hash) == 10 {
+				if hash, ok := strings.CutPrefix(b.Metadata.Name, name+"-"); ok && b.Kind == "ConfigMap" &&
+					len(hash) == 10 {
 					out = bytes.ReplaceAll(out, []byte("name: "+b.Metadata.Name), []byte("name: "+name))
 				}
 			}
@@ -319,7 +328,8 @@ func TestKustomize(t *testing.T) {
 	a, b := texts(built), texts(chart)
 	for i := range max(len(a), len(b)) {
 		if i >= len(a) || i >= len(b) || a[i] != b[i] {
-			t.Fatalf("kustomize gives %d objects, the chart %d; the first that differs:\n%s\n--- chart\n%s", len(a), len(b), a[min(i, len(a)-1)], b[min(i, len(b)-1)])
+			t.Fatalf("kustomize gives %d objects, the chart %d; the first that differs:\n%s\n--- chart\n%s",
+				len(a), len(b), a[min(i, len(a)-1)], b[min(i, len(b)-1)])
 		}
 	}
 }
@@ -355,7 +365,8 @@ func TestKustomizeController(t *testing.T) {
 	}
 	got := objects(t, raw)
 	c := into[appsv1.Deployment](t, got["Deployment/countersign-controller"]).Spec.Template.Spec.Containers[0]
-	if c.Args[2] != "--cluster=west" || c.Env[0].Name != "COUNTERSIGN_MEMBER" || c.Env[0].Value != "a:1,b:2" || c.Image != "countersign.io/countersign:v7" || len(got) != 9 {
+	if c.Args[2] != "--cluster=west" || c.Env[0].Name != "COUNTERSIGN_MEMBER" || c.Env[0].Value != "a:1,b:2" ||
+		c.Image != "countersign.io/countersign:v7" || len(got) != 9 {
 		t.Errorf("%d objects; it runs %v of %s with %v", len(got), c.Args, c.Image, c.Env)
 	}
 }

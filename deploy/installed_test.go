@@ -21,7 +21,8 @@ import (
 // TestReusedValues: helm upgrade --reuse-values renders the chart with the values that the release has, and those know
 // nothing of newer ones. A missing value takes its default.
 func TestReusedValues(t *testing.T) {
-	first, now := values(t, string(mustRead(t, "testdata/values-1.yaml"))), values(t, string(mustRead(t, "chart/values.yaml")))
+	first, now := values(t, string(mustRead(t, "testdata/values-1.yaml"))),
+		values(t, string(mustRead(t, "chart/values.yaml")))
 	var newer func(old, now map[string]any) map[string]any // each with null, which takes the default away
 	newer = func(old, now map[string]any) map[string]any {
 		out := map[string]any{}
@@ -37,10 +38,13 @@ func TestReusedValues(t *testing.T) {
 		return out
 	}
 	missing := newer(first, now)
-	if m, _ := missing["members"].(map[string]any); !slices.Contains(keysOf(m), "env") || !slices.Contains(keysOf(missing), "guard") {
+	if m, _ := missing["members"].(map[string]any); !slices.Contains(keysOf(m), "env") ||
+		!slices.Contains(keysOf(missing), "guard") {
 		t.Fatalf("the newer values are %v: this shows nothing", missing)
 	}
-	for _, more := range []string{"", "members: {enabled: false}\nagent: {servers: ['a:1']}\ncontroller: {enabled: true}\n"} {
+	for _, more := range []string{
+		"", "members: {enabled: false}\nagent: {servers: ['a:1']}\ncontroller: {enabled: true}\n",
+	} {
 		set := values(t, "trustDomain: example.org\n"+more)
 		want, err := deploy.Render(deploy.Options{Values: set})
 		if err != nil {
@@ -75,7 +79,8 @@ func TestExtras(t *testing.T) {
 		"countersign":       into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template,
 		"countersign-agent": into[appsv1.DaemonSet](t, got["DaemonSet/countersign-agent"]).Spec.Template,
 	} {
-		if a := into[corev1.ServiceAccount](t, got["ServiceAccount/"+name]).Annotations; a["iam.gke.io/gcp-service-account"] != "ca@project" {
+		if a := into[corev1.ServiceAccount](t,
+			got["ServiceAccount/"+name]).Annotations; a["iam.gke.io/gcp-service-account"] != "ca@project" {
 			t.Errorf("%s: the account's annotations are %v", name, a)
 		}
 		c := pod.Spec.Containers[0]
@@ -85,13 +90,19 @@ func TestExtras(t *testing.T) {
 		env := func(name string) bool {
 			return slices.ContainsFunc(c.Env, func(v corev1.EnvVar) bool { return v.Name == name })
 		}
-		mounted := slices.ContainsFunc(c.VolumeMounts, func(m corev1.VolumeMount) bool { return m.Name == "hsm" && m.MountPath == "/etc/hsm" && m.ReadOnly })
-		if !volume("hsm") || !volume("tmp") || !volume("config") || !env("HTTPS_PROXY") || !env("PIN") || !mounted || len(pod.Spec.InitContainers) != 1 ||
-			pod.Spec.InitContainers[0].Args[0] != "for it" || pod.Labels["azure.workload.identity/use"] != "true" || pod.Labels["app.kubernetes.io/name"] != name {
+		mounted := slices.ContainsFunc(c.VolumeMounts, func(m corev1.VolumeMount) bool {
+			return m.Name == "hsm" && m.MountPath == "/etc/hsm" && m.ReadOnly
+		})
+		if !volume("hsm") || !volume("tmp") || !volume("config") || !env("HTTPS_PROXY") || !env("PIN") || !mounted ||
+			len(pod.Spec.InitContainers) != 1 ||
+			pod.Spec.InitContainers[0].Args[0] != "for it" || pod.Labels["azure.workload.identity/use"] != "true" ||
+			pod.Labels["app.kubernetes.io/name"] != name {
 			t.Errorf("%s: its pod is %+v", name, pod)
 		}
 	}
-	if !slices.ContainsFunc(into[appsv1.DaemonSet](t, got["DaemonSet/countersign-agent"]).Spec.Template.Spec.Containers[0].Env, func(v corev1.EnvVar) bool { return v.Name == "NODE_NAME" }) {
+	if !slices.ContainsFunc(into[appsv1.DaemonSet](t,
+		got["DaemonSet/countersign-agent"]).Spec.Template.Spec.Containers[0].Env,
+		func(v corev1.EnvVar) bool { return v.Name == "NODE_NAME" }) {
 		t.Error("the agent does not know its node")
 	}
 }
@@ -114,12 +125,21 @@ func TestAudience(t *testing.T) {
 func TestBackups(t *testing.T) {
 	const volume = "volume: {persistentVolumeClaim: {claimName: kept}}"
 	for text, want := range map[string]config.Backup{
-		"backup: {" + volume + ", keySecret: k, every: 6h, restore: newest}":                   {Dir: "/backup/countersign", Every: 6 * time.Hour, Keep: 7, Key: "file:/etc/countersign-backup/key", Restore: "newest"},
-		"backup: {" + volume + "}\nmembers: {config: {seal: {key: 'awskms:k?region=r'}}}":      {Dir: "/backup/countersign", Every: 24 * time.Hour, Keep: 7, Key: "awskms:k?region=r"},
-		"backup: {" + volume + "}\nmembers: {config: {backup: {key: 'transit:t/k', keep: 3}}}": {Dir: "/backup/countersign", Every: 24 * time.Hour, Keep: 3, Key: "transit:t/k"},
+		"backup: {" + volume + ", keySecret: k, every: 6h, restore: newest}": {
+			Dir: "/backup/countersign", Every: 6 * time.Hour, Keep: 7, Key: "file:/etc/countersign-backup/key",
+			Restore: "newest",
+		},
+		"backup: {" + volume + "}\nmembers: {config: {seal: {key: 'awskms:k?region=r'}}}": {
+			Dir: "/backup/countersign", Every: 24 * time.Hour, Keep: 7, Key: "awskms:k?region=r",
+		},
+		"backup: {" + volume + "}\nmembers: {config: {backup: {key: 'transit:t/k', keep: 3}}}": {
+			Dir: "/backup/countersign", Every: 24 * time.Hour, Keep: 3, Key: "transit:t/k",
+		},
 	} {
 		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
-		c, err := config.ParseServer("server.yaml", []byte(into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]+"\nname: countersign-0\n"))
+		c, err := config.ParseServer("server.yaml",
+			[]byte(into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]+
+				"\nname: countersign-0\n"))
 		if err != nil || c.Backup != want {
 			t.Errorf("%s: %v: the members have %+v", text, err, c.Backup)
 		}
@@ -137,55 +157,75 @@ func TestBackups(t *testing.T) {
 			}
 		}
 		secret := strings.Contains(text, "keySecret")
-		if places["/backup"] != "backup" || places["claim"] != "backup" || (places["/etc/countersign-backup/key"] == "backup-key") != secret || (places["secret"] != "") != secret {
+		if places["/backup"] != "backup" || places["claim"] != "backup" ||
+			(places["/etc/countersign-backup/key"] == "backup-key") != secret || (places["secret"] != "") != secret {
 			t.Errorf("%s: the pods have %v", text, places)
 		}
 	}
 	const url = "s3://backups/prod?endpoint=https://s3.example.org&region=eu-1"
-	got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nbackup: {url: '"+url+"', credentialsSecret: c, keySecret: k}")})
-	c, err := config.ParseServer("server.yaml", []byte(into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]+"\nname: countersign-0\n"))
-	want := config.Backup{Dir: url, Every: 24 * time.Hour, Keep: 7, Key: "file:/etc/countersign-backup/key", CredentialsFile: "/etc/countersign-s3/credentials"}
+	got := render(t, deploy.Options{
+		Values: values(t, "trustDomain: example.org\nbackup: {url: '"+url+"', credentialsSecret: c, keySecret: k}"),
+	})
+	c, err := config.ParseServer("server.yaml",
+		[]byte(into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]+"\nname: countersign-0\n"))
+	want := config.Backup{
+		Dir: url, Every: 24 * time.Hour, Keep: 7, Key: "file:/etc/countersign-backup/key",
+		CredentialsFile: "/etc/countersign-s3/credentials",
+	}
 	if err != nil || c.Backup != want {
 		t.Errorf("a bucket: %v: the members have %+v", err, c.Backup)
 	}
 	pod := into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec
-	if !slices.ContainsFunc(pod.Volumes, func(v corev1.Volume) bool { return v.Name == "backup-credentials" && v.Secret.SecretName == "c" }) ||
+	if !slices.ContainsFunc(pod.Volumes,
+		func(v corev1.Volume) bool { return v.Name == "backup-credentials" && v.Secret.SecretName == "c" }) ||
 		!slices.ContainsFunc(pod.Containers[0].VolumeMounts, func(m corev1.VolumeMount) bool {
 			return m.Name == "backup-credentials" && m.MountPath == "/etc/countersign-s3" && m.SubPath == ""
 		}) {
 		t.Errorf("a bucket: the pods have %+v", pod.Volumes)
 	}
 	for text, want := range map[string]string{
-		"backup: {" + volume + ", keySecret: k, url: '" + url + "'}":                                                       "take one out",
-		"backup: {url: '" + url + "'}":                                                                                     "backup.keySecret is missing",
-		"backup: {keySecret: k, url: '" + url + "'}\nmembers: {config: {backup: {dir: /backup/x}}}":                        "take one out",
-		"backup: {url: 'https://s3.example.org/b'}":                                                                        "backup.url",
-		"backup: {" + volume + "}":                                                                                         "backup.keySecret is missing",
-		"backup: {" + volume + "}\nmembers: {config: {seal: {key: 'file:/var/lib/countersign/data/kek'}}}":                 "backup.keySecret is missing",
-		"backup: {" + volume + "}\nmembers: {config: {backup: {key: 'file:/backup/kek'}}}":                                 "backup.keySecret is missing",
-		"backup: {" + volume + ", keySecret: k}\nmembers: {config: {backup: {dir: /var/lib/countersign/backups}}}":         "members.config.backup.dir is not on",
-		"backup: {" + volume + ", keySecret: k}\nmembers: {config: {backup: {key: 'file:/var/lib/countersign/data/kek'}}}": "two keys",
-		"backup: {restore: newest}":                                                                                        "begin a new cluster",
-		"backup: {restore: ../x}":                                                                                          "backup.restore",
+		"backup: {" + volume + ", keySecret: k, url: '" + url + "'}": "take one out",
+		"backup: {url: '" + url +
+			"'}": "backup.keySecret is missing",
+		"backup: {keySecret: k, url: '" + url + "'}\nmembers: {config: {backup: {dir: /backup/x}}}": "take one out",
+		"backup: {url: 'https://s3.example.org/b'}":                                                 "backup.url",
+		"backup: {" + volume +
+			"}": "backup.keySecret is missing",
+		"backup: {" + volume + "}\nmembers: {config: {seal: {key: " +
+			"'file:/var/lib/countersign/data/kek'}}}": "backup.keySecret is missing",
+		"backup: {" + volume + "}\nmembers: {config: {backup: {key: " +
+			"'file:/backup/kek'}}}": "backup.keySecret is missing",
+		"backup: {" + volume + ", keySecret: k}\nmembers: {config: {backup: {dir: " +
+			"/var/lib/countersign/backups}}}": "members.config.backup.dir is not on",
+		"backup: {" + volume +
+			", keySecret: k}\nmembers: {config: {backup: {key: 'file:/var/lib/countersign/data/kek'}}}": "two keys",
+		"backup: {restore: newest}": "begin a new cluster",
+		"backup: {restore: ../x}":   "backup.restore",
 	} {
-		if _, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)}); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)}); err == nil ||
+			!strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v", text, err)
 		}
 	}
 }
 
-// TestOpenShift: each account may use the constraints that its pods keep, and nowhere else are there such rights. The members' pods are as nonroot-v2 wants them, and
-// agents reach OpenShift's name servers.
+// TestOpenShift: each account may use the constraints that its pods keep, and nowhere else are there such rights. The
+// members' pods are as nonroot-v2 wants them, and agents reach OpenShift's name servers.
 func TestOpenShift(t *testing.T) {
 	plain, got := map[string]object{}, map[string]object{}
 	for _, text := range []string{elsewhere, "trustDomain: example.org"} {
 		maps.Copy(plain, render(t, deploy.Options{Values: values(t, text)}))
 		maps.Copy(got, render(t, deploy.Options{Values: values(t, strings.TrimSuffix(text, "\n")+"\nopenshift: true")}))
 	}
-	for id, constraint := range map[string]string{"Role/countersign-members": "nonroot-v2", "Role/countersign-controller": "nonroot-v2", "ClusterRole/countersign-agent": "privileged"} {
+	for id, constraint := range map[string]string{
+		"Role/countersign-members": "nonroot-v2", "Role/countersign-controller": "nonroot-v2",
+		"ClusterRole/countersign-agent": "privileged",
+	} {
 		may := func(o object) bool {
 			return slices.ContainsFunc(into[rbacv1.Role](t, o).Rules, func(r rbacv1.PolicyRule) bool {
-				return r.APIGroups[0] == "security.openshift.io" && slices.Equal(r.Resources, []string{"securitycontextconstraints"}) && slices.Equal(r.ResourceNames, []string{constraint}) && slices.Equal(r.Verbs, []string{"use"})
+				return r.APIGroups[0] == "security.openshift.io" &&
+					slices.Equal(r.Resources, []string{"securitycontextconstraints"}) &&
+					slices.Equal(r.ResourceNames, []string{constraint}) && slices.Equal(r.Verbs, []string{"use"})
 			})
 		}
 		if may(plain[id]) || !may(got[id]) {
@@ -194,7 +234,9 @@ func TestOpenShift(t *testing.T) {
 	}
 	pod := into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec
 	c := pod.Containers[0].SecurityContext
-	if pod.HostPID || pod.HostNetwork || !*pod.SecurityContext.RunAsNonRoot || pod.SecurityContext.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault || *c.AllowPrivilegeEscalation || c.Capabilities.Drop[0] != "ALL" {
+	if pod.HostPID || pod.HostNetwork || !*pod.SecurityContext.RunAsNonRoot ||
+		pod.SecurityContext.SeccompProfile.Type != corev1.SeccompProfileTypeRuntimeDefault ||
+		*c.AllowPrivilegeEscalation || c.Capabilities.Drop[0] != "ALL" {
 		t.Errorf("the members' pods are %+v", pod)
 	}
 	for _, v := range pod.Volumes {
@@ -202,11 +244,15 @@ func TestOpenShift(t *testing.T) {
 			t.Errorf("volume %s is of a kind that nonroot-v2 may not have", v.Name)
 		}
 	}
-	test := render(t, deploy.Options{Test: true, Values: values(t, "trustDomain: example.org\nopenshift: true")})["Pod/countersign-test"]
-	if s := into[corev1.Pod](t, test).Spec.SecurityContext; s.RunAsUser != nil || s.RunAsGroup != nil || !*s.RunAsNonRoot {
+	test := render(t, deploy.Options{
+		Test: true, Values: values(t, "trustDomain: example.org\nopenshift: true"),
+	})["Pod/countersign-test"]
+	if s := into[corev1.Pod](t, test).Spec.SecurityContext; s.RunAsUser != nil || s.RunAsGroup != nil ||
+		!*s.RunAsNonRoot {
 		t.Errorf("the test's pod has %+v: restricted-v2 wants a user of the namespace's", s)
 	}
-	if text := got["NetworkPolicy/countersign-agent"].text; !strings.Contains(text, "{port: 5353, protocol: UDP}") || !strings.Contains(text, "openshift-dns") {
+	if text := got["NetworkPolicy/countersign-agent"].text; !strings.Contains(text, "{port: 5353, protocol: UDP}") ||
+		!strings.Contains(text, "openshift-dns") {
 		t.Errorf("agents learn no names: %s", text)
 	}
 }
@@ -214,8 +260,11 @@ func TestOpenShift(t *testing.T) {
 // TestTrustBundleOff: an off without quotes is YAML's false.
 func TestTrustBundleOff(t *testing.T) {
 	for _, off := range []string{"off", "'off'"} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nbundle: {clusterTrustBundle: "+off+"}")})
-		if text := got["ConfigMap/countersign"].text; !strings.Contains(text, "cluster_trust_bundle: \"off\"") || strings.Contains(got["ClusterRole/countersign-members"].text, "clustertrustbundles") {
+		got := render(t, deploy.Options{
+			Values: values(t, "trustDomain: example.org\nbundle: {clusterTrustBundle: "+off+"}"),
+		})
+		if text := got["ConfigMap/countersign"].text; !strings.Contains(text, "cluster_trust_bundle: \"off\"") ||
+			strings.Contains(got["ClusterRole/countersign-members"].text, "clustertrustbundles") {
 			t.Errorf("with %s:\n%s", off, text)
 		}
 	}
@@ -260,7 +309,9 @@ func TestKeep(t *testing.T) {
 			t.Errorf("%s is deleted, and was never there", id)
 		}
 	}
-	off := render(t, deploy.Options{NewSpace: true, CRDs: true, Keep: true, Values: values(t, "trustDomain: example.org\nguard: false")})
+	off := render(t, deploy.Options{
+		NewSpace: true, CRDs: true, Keep: true, Values: values(t, "trustDomain: example.org\nguard: false"),
+	})
 	for id := range off {
 		if strings.HasPrefix(id, "ValidatingAdmission") {
 			t.Errorf("without the guard there is %s", id)
@@ -268,7 +319,8 @@ func TestKeep(t *testing.T) {
 	}
 }
 
-// TestOneOfEach: each part has a policy of its own, so that an installation in two namespaces does not stand in its own way.
+// TestOneOfEach: each part has a policy of its own, so that an installation in two namespaces does not stand in its own
+// way.
 func TestOneOfEach(t *testing.T) {
 	for text, want := range map[string][]string{
 		"agent: {enabled: false}":                                   {"countersign-members"},
@@ -323,15 +375,27 @@ func TestLinuxNodes(t *testing.T) {
 	set := "trustDomain: example.org\nmembers: {nodeSelector: {disk: ssd}}\nagent: {nodeSelector: {" + of + ": other}}"
 	got := render(t, deploy.Options{Values: values(t, set)})
 	test := render(t, deploy.Options{Test: true, Values: values(t, set)})
-	apart := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['a:1']}\ncontroller: {enabled: true, nodeSelector: null}")})
+	apart := render(t, deploy.Options{
+		Values: values(t, "trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['a:1']}\n"+
+			"controller: {enabled: true, nodeSelector: null}"),
+	})
 	for name, c := range map[string]struct {
 		pod  corev1.PodSpec
 		want map[string]string
 	}{
-		"members":    {into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec, map[string]string{of: "linux", "disk": "ssd"}},
-		"agents":     {into[appsv1.DaemonSet](t, got["DaemonSet/countersign-agent"]).Spec.Template.Spec, map[string]string{of: "other"}},
-		"controller": {into[appsv1.Deployment](t, apart["Deployment/countersign-controller"]).Spec.Template.Spec, map[string]string{of: "linux"}},
-		"helm test":  {into[corev1.Pod](t, test["Pod/countersign-test"]).Spec, map[string]string{of: "linux"}},
+		"members": {
+			into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec,
+			map[string]string{of: "linux", "disk": "ssd"},
+		},
+		"agents": {
+			into[appsv1.DaemonSet](t, got["DaemonSet/countersign-agent"]).Spec.Template.Spec,
+			map[string]string{of: "other"},
+		},
+		"controller": {
+			into[appsv1.Deployment](t, apart["Deployment/countersign-controller"]).Spec.Template.Spec,
+			map[string]string{of: "linux"},
+		},
+		"helm test": {into[corev1.Pod](t, test["Pod/countersign-test"]).Spec, map[string]string{of: "linux"}},
 	} {
 		if !maps.Equal(c.pod.NodeSelector, c.want) {
 			t.Errorf("%s: the nodes are %v, want %v", name, c.pod.NodeSelector, c.want)

@@ -35,21 +35,26 @@ monitoring:
 
 func TestMonitors(t *testing.T) {
 	got := render(t, deploy.Options{Values: values(t, withMonitoring)})
-	for id, app := range map[string]string{"ServiceMonitor/countersign": "countersign", "PodMonitor/countersign-agent": "countersign-agent"} {
+	for id, app := range map[string]string{
+		"ServiceMonitor/countersign": "countersign", "PodMonitor/countersign-agent": "countersign-agent",
+	} {
 		o, ok := got[id]
 		if !ok {
 			t.Fatalf("there is no %s", id)
 		}
-		if o.APIVersion != "monitoring.coreos.com/v1" || o.Metadata.Labels["release"] != "prometheus" || o.Metadata.Labels["app.kubernetes.io/name"] != app {
+		if o.APIVersion != "monitoring.coreos.com/v1" || o.Metadata.Labels["release"] != "prometheus" ||
+			o.Metadata.Labels["app.kubernetes.io/name"] != app {
 			t.Errorf("%s: %+v", id, o.Metadata)
 		}
 		m := into[monitor](t, o)
 		ends := append(m.Spec.Endpoints, m.Spec.PodMetricsEndpoints...)
-		if len(ends) != 1 || ends[0].Port != "health" || ends[0].Path != "/metrics" || ends[0].Interval != "15s" || m.Spec.Selector.MatchLabels["app.kubernetes.io/name"] != app {
+		if len(ends) != 1 || ends[0].Port != "health" || ends[0].Path != "/metrics" || ends[0].Interval != "15s" ||
+			m.Spec.Selector.MatchLabels["app.kubernetes.io/name"] != app {
 			t.Errorf("%s: %+v", id, m.Spec)
 		}
 	}
-	for name, want := range map[string]bool{"countersign-members": true, "countersign": false} { // only one of the two matches, so each member is scraped once
+	// only one of the two matches, so each member is scraped once
+	for name, want := range map[string]bool{"countersign-members": true, "countersign": false} {
 		s := into[corev1.Service](t, got["Service/"+name])
 		has := false
 		for _, p := range s.Spec.Ports {
@@ -65,7 +70,9 @@ func TestMonitors(t *testing.T) {
 // everybody.
 func TestNoScraperIsLetIn(t *testing.T) {
 	for what, text := range map[string]string{
-		"the default": "trustDomain: example.org", "nobody named": "trustDomain: example.org\nmonitoring: {enabled: true}", "an empty list": "trustDomain: example.org\nmonitoring: {enabled: true, from: []}",
+		"the default":   "trustDomain: example.org",
+		"nobody named":  "trustDomain: example.org\nmonitoring: {enabled: true}",
+		"an empty list": "trustDomain: example.org\nmonitoring: {enabled: true, from: []}",
 	} {
 		got := render(t, deploy.Options{Values: values(t, text)})
 		for _, name := range []string{"countersign", "countersign-agent"} {
@@ -89,7 +96,10 @@ func TestNoScraperIsLetIn(t *testing.T) {
 
 // A listed scraper reaches the health port and no other, whether there is an operator or not.
 func TestScrapersAreLetIn(t *testing.T) {
-	for _, text := range []string{withMonitoring, strings.Replace(withMonitoring, "enabled: true", "enabled: false", 1), withMonitoring + "agent: {servers: ['ca.example.org:8443']}\nmembers: {enabled: true}\n"} {
+	for _, text := range []string{
+		withMonitoring, strings.Replace(withMonitoring, "enabled: true", "enabled: false", 1),
+		withMonitoring + "agent: {servers: ['ca.example.org:8443']}\nmembers: {enabled: true}\n",
+	} {
 		got := render(t, deploy.Options{Values: values(t, text)})
 		for _, name := range []string{"countersign", "countersign-agent"} {
 			p := into[networkingv1.NetworkPolicy](t, got["NetworkPolicy/"+name])
@@ -98,7 +108,8 @@ func TestScrapersAreLetIn(t *testing.T) {
 				if len(rule.From) == 0 {
 					t.Errorf("%s lets everybody in: %+v", name, rule)
 				}
-				if rule.From[0].NamespaceSelector == nil || rule.From[0].NamespaceSelector.MatchLabels["kubernetes.io/metadata.name"] != "monitoring" {
+				if rule.From[0].NamespaceSelector == nil ||
+					rule.From[0].NamespaceSelector.MatchLabels["kubernetes.io/metadata.name"] != "monitoring" {
 					continue
 				}
 				if n++; len(rule.From) != 1 || len(rule.Ports) != 1 || rule.Ports[0].Port.String() != "health" {

@@ -22,7 +22,8 @@ import (
 
 // choices are the settings of server.yaml and agent.yaml that have few values; empty is the default.
 var choices = map[string][]string{
-	"ca.jwt_algorithm": {"ES256", "RS256"}, "ca.rotation": {"auto", "manual"}, "log.level": {"debug", "info", "warn", "error"}, "log.format": {"text", "json"},
+	"ca.jwt_algorithm": {"ES256", "RS256"}, "ca.rotation": {"auto", "manual"},
+	"log.level": {"debug", "info", "warn", "error"}, "log.format": {"text", "json"},
 	"key_type": {"ec-p256", "ec-p384", "ed25519", "rsa-2048"},
 }
 
@@ -31,7 +32,10 @@ var choices = map[string][]string{
 func settings(t reflect.Type, path string) map[string]any {
 	switch {
 	case t == reflect.TypeFor[time.Duration]():
-		return map[string]any{"type": []string{"string", "null"}, "pattern": `^[-+]?(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h))+$`}
+		return map[string]any{
+			"type":    []string{"string", "null"},
+			"pattern": `^[-+]?(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h))+$`,
+		}
 	case t.Kind() == reflect.Pointer:
 		return settings(t.Elem(), path)
 	case t.Kind() == reflect.Slice:
@@ -67,8 +71,8 @@ func settings(t reflect.Type, path string) map[string]any {
 	return map[string]any{"type": []string{"object", "null"}, "additionalProperties": false, "properties": properties}
 }
 
-// TestConfigSchema: values.schema.json knows every setting that members.config and agent.config may have, so that Helm refuses one that is
-// misspelt, by its name, before any pod has read it.
+// TestConfigSchema: values.schema.json knows every setting that members.config and agent.config may have, so that Helm
+// refuses one that is misspelt, by its name, before any pod has read it.
 func TestConfigSchema(t *testing.T) {
 	const file = "chart/values.schema.json"
 	old := mustRead(t, file)
@@ -113,10 +117,13 @@ func TestConfigSchemaIsNoStricter(t *testing.T) {
 	}
 	schema := c.MustCompile("values.schema.json")
 	samples := []string{
-		`true`, `0`, `7`, `1.5`, `6.7108864e7`, `-1`, `"x"`, `""`, `"yes"`, `"off"`, `"1h30m"`, `"-1s"`, `"7"`, `null`, `[]`, `["a"]`, `[7, true]`, `[{}]`, `{}`, `{"x": 1}`, `"0"`, `"1.5h"`, `".5s"`, `"+1m"`, `"auto"`,
+		`true`, `0`, `7`, `1.5`, `6.7108864e7`, `-1`, `"x"`, `""`, `"yes"`, `"off"`, `"1h30m"`, `"-1s"`, `"7"`, `null`,
+		`[]`, `["a"]`, `[7, true]`, `[{}]`, `{}`, `{"x": 1}`, `"0"`, `"1.5h"`, `".5s"`, `"+1m"`, `"auto"`,
 	}
 	taken, refused := 0, 0
-	for part, typ := range map[string]reflect.Type{"members": reflect.TypeFor[config.Server](), "agent": reflect.TypeFor[config.Agent]()} {
+	for part, typ := range map[string]reflect.Type{
+		"members": reflect.TypeFor[config.Server](), "agent": reflect.TypeFor[config.Agent](),
+	} {
 		for _, path := range places(typ, nil) {
 			if path[0] == "trust_domain" || path[0] == "name" {
 				continue
@@ -128,12 +135,14 @@ func TestConfigSchemaIsNoStricter(t *testing.T) {
 				}
 				dec := yamlv3.NewDecoder(strings.NewReader(text))
 				dec.KnownFields(true)
-				if dec.Decode(reflect.New(typ).Interface()) != nil || len(choices[strings.Join(path, ".")]) > 0 && sample != `""` && sample != `null` {
+				if dec.Decode(reflect.New(typ).Interface()) != nil ||
+					len(choices[strings.Join(path, ".")]) > 0 && sample != `""` && sample != `null` {
 					refused++
 					continue
 				}
 				taken++
-				values, err := jsonschema.UnmarshalJSON(strings.NewReader(fmt.Sprintf(`{"trustDomain": "example.org", %q: {"config": %s}}`, part, text)))
+				values, err := jsonschema.UnmarshalJSON(strings.NewReader(fmt.Sprintf(
+					`{"trustDomain": "example.org", %q: {"config": %s}}`, part, text)))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -173,7 +182,10 @@ func places(t reflect.Type, at []string) (out [][]string) {
 func TestConfigTypos(t *testing.T) {
 	for _, c := range []struct{ values, want string }{
 		{"members: {config: {x509_tll: 1h}}", "members.config: additional properties 'x509_tll' not allowed"},
-		{"members: {config: {seal: {vault: {adress: x}}}}", "members.config.seal.vault: additional properties 'adress' not allowed"},
+		{
+			"members: {config: {seal: {vault: {adress: x}}}}",
+			"members.config.seal.vault: additional properties 'adress' not allowed",
+		},
 		{"members: {config: {x509_ttl: 30}}", "members.config.x509_ttl"},
 		{"members: {config: {x509_ttl: 30 min}}", "members.config.x509_ttl"},
 		{"members: {config: {ca: {rotation: atuo}}}", "members.config.ca.rotation"},
@@ -192,8 +204,10 @@ func TestConfigTypos(t *testing.T) {
 // TestConfigFormsStay: the values accept every notation that a pod accepts.
 func TestConfigFormsStay(t *testing.T) {
 	for _, text := range []string{
-		"members: {config: {x509_ttl: 1.5h, max_staleness: 1h30m, cluster: {remove_dead_after: -1s}, audit: {stdout: yes, file: {max_size: 67108864, keep: 0s}}}}",
-		"members: {config: {ca: {upstream: {vault: {address: 'https://v:8200', token_file: /t, pki: p}}}, seal: null, kubernetes: {agent_accounts: null}}}",
+		"members: {config: {x509_ttl: 1.5h, max_staleness: 1h30m, cluster: {remove_dead_after: -1s}, audit: {stdout: " +
+			"yes, file: {max_size: 67108864, keep: 0s}}}}",
+		"members: {config: {ca: {upstream: {vault: {address: 'https://v:8200', token_file: /t, pki: p}}}, seal: " +
+			"null, kubernetes: {agent_accounts: null}}}",
 		"members: {config: {backup: {dir: /b, keep: 3.0}, log: {level: '', format: text}, audit: {stdout: 'on'}}}",
 		"agent: {config: {workload: {sha256: true}, attest: {kube: {token_path: /t}}, log: {level: debug}}}",
 	} {

@@ -61,10 +61,19 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 	if len(cfg.Hosts) == 0 || cfg.Cache == nil || cfg.Log == nil {
 		return nil, fmt.Errorf("%w: ACME needs hosts, a cache and a log", identity.ErrInvalid)
 	}
-	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: cfg.Roots}, TLSHandshakeTimeout: acmeCall}
+	transport := &http.Transport{
+		Proxy:           http.ProxyFromEnvironment,
+		TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: cfg.Roots}, TLSHandshakeTimeout: acmeCall,
+	}
 	a := &ACME{cfg: cfg, m: &autocert.Manager{
-		Prompt: autocert.AcceptTOS, Cache: cfg.Cache, HostPolicy: autocert.HostWhitelist(cfg.Hosts...), Email: cfg.Email,
-		Client: &acme.Client{DirectoryURL: cfg.Directory, UserAgent: "countersign", HTTPClient: &http.Client{Transport: &orderURLs{next: transport, of: map[string]string{}}, Timeout: acmeCall}},
+		Prompt: autocert.AcceptTOS, Cache: cfg.Cache, HostPolicy: autocert.HostWhitelist(cfg.Hosts...),
+		Email: cfg.Email,
+		Client: &acme.Client{
+			DirectoryURL: cfg.Directory, UserAgent: "countersign",
+			HTTPClient: &http.Client{
+				Transport: &orderURLs{next: transport, of: map[string]string{}}, Timeout: acmeCall,
+			},
+		},
 	}}
 	if cfg.HTTP { // must precede the first order, because HTTPHandler enables http-01
 		inner := a.m.HTTPHandler(http.NotFoundHandler())
@@ -83,7 +92,8 @@ func (a *ACME) Protocols() []string { return []string{acme.ALPNProto} }
 
 // Certificate returns the certificate for a handshake. A client that names no known host gets the first host's.
 func (a *ACME) Certificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-	if hello.ServerName == "" || !slices.Contains(a.cfg.Hosts, strings.ToLower(strings.TrimSuffix(hello.ServerName, "."))) {
+	if hello.ServerName == "" ||
+		!slices.Contains(a.cfg.Hosts, strings.ToLower(strings.TrimSuffix(hello.ServerName, "."))) {
 		named := *hello
 		named.ServerName = a.cfg.Hosts[0]
 		hello = &named
@@ -99,7 +109,8 @@ func overdue(leaf *x509.Certificate, now time.Time) error {
 	}
 	life := leaf.NotAfter.Sub(leaf.NotBefore)
 	if left := leaf.NotAfter.Sub(now); left < min(life/6, 15*24*time.Hour) {
-		return fmt.Errorf("%w: the certificate of %v ends at %s and is not renewed", identity.ErrUnavailable, leaf.DNSNames, leaf.NotAfter.UTC().Format(time.RFC3339))
+		return fmt.Errorf("%w: the certificate of %v ends at %s and is not renewed",
+			identity.ErrUnavailable, leaf.DNSNames, leaf.NotAfter.UTC().Format(time.RFC3339))
 	}
 	return nil
 }
@@ -116,15 +127,19 @@ func (a *ACME) Run(ctx context.Context) error {
 		var failed error
 		for _, host := range a.cfg.Hosts {
 			// Imitate a current browser, so that the manager chooses a P-256 key.
-			hello := &tls.ClientHelloInfo{ServerName: host, SignatureSchemes: []tls.SignatureScheme{tls.ECDSAWithP256AndSHA256},
-				SupportedCurves: []tls.CurveID{tls.CurveP256}, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256}}
+			hello := &tls.ClientHelloInfo{
+				ServerName: host, SignatureSchemes: []tls.SignatureScheme{tls.ECDSAWithP256AndSHA256},
+				SupportedCurves: []tls.CurveID{tls.CurveP256},
+				CipherSuites:    []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256},
+			}
 			c, err := a.m.GetCertificate(hello)
 			if err == nil {
 				err = overdue(c.Leaf, time.Now())
 			}
 			if err != nil {
 				failed = err
-				a.cfg.Log.Error("cannot get a certificate from the ACME CA: trying again", "host", host, "directory", a.cfg.Directory, "error", cut(err.Error(), 500), "in", wait)
+				a.cfg.Log.Error("cannot get a certificate from the ACME CA: trying again",
+					"host", host, "directory", a.cfg.Directory, "error", cut(err.Error(), 500), "in", wait)
 			}
 		}
 		if failed == nil {

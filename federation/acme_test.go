@@ -24,7 +24,9 @@ func (noCache) Put(context.Context, string, []byte) error   { return nil }
 func (noCache) Delete(context.Context, string) error        { return nil }
 
 func TestNewACMERefuses(t *testing.T) {
-	good := ACMEConfig{Directory: "https://ca.test/dir", Hosts: []string{"ca.example.org"}, Cache: noCache{}, Log: quiet()}
+	good := ACMEConfig{
+		Directory: "https://ca.test/dir", Hosts: []string{"ca.example.org"}, Cache: noCache{}, Log: quiet(),
+	}
 	if _, err := NewACME(good); err != nil {
 		t.Fatal(err)
 	}
@@ -46,7 +48,9 @@ func TestOverdue(t *testing.T) {
 	now := time.Now()
 	for _, life := range []time.Duration{6 * 24 * time.Hour, 90 * 24 * time.Hour, 365 * 24 * time.Hour} {
 		threshold := min(life/3, 30*24*time.Hour) // when it is to be renewed
-		for left, want := range map[time.Duration]bool{life: false, threshold: false, threshold * 9 / 10: false, threshold / 3: true, -time.Hour: true} {
+		for left, want := range map[time.Duration]bool{
+			life: false, threshold: false, threshold * 9 / 10: false, threshold / 3: true, -time.Hour: true,
+		} {
 			leaf := &x509.Certificate{NotBefore: now.Add(left - life), NotAfter: now.Add(left)}
 			if err := overdue(leaf, now); (err != nil) != want {
 				t.Errorf("a certificate of %v with %v left: %v", life, left, err)
@@ -91,10 +95,12 @@ func TestOrderURLs(t *testing.T) {
 		t.Errorf("an order that was never made is at %q", location)
 	}
 	finalized = 0
-	if location, body := post("/order"); location != "https://ca.test/orders/1" || !strings.Contains(body, "/finalize/1") {
+	if location, body := post("/order"); location != "https://ca.test/orders/1" ||
+		!strings.Contains(body, "/finalize/1") {
 		t.Errorf("%s %s", location, body)
 	}
-	if location, body := post("/finalize/1"); location != "https://ca.test/orders/1" || body != `{"status":"processing"}` {
+	if location, body := post("/finalize/1"); location != "https://ca.test/orders/1" ||
+		body != `{"status":"processing"}` {
 		t.Errorf("%s %s", location, body)
 	}
 	if location, _ := post("/finalize/1"); location != "https://ca.test/its-own-word" {

@@ -106,7 +106,8 @@ func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%w: the endpoint answers %d %s", identity.ErrUnavailable, resp.StatusCode, http.StatusText(resp.StatusCode))
+		return nil, fmt.Errorf("%w: the endpoint answers %d %s",
+			identity.ErrUnavailable, resp.StatusCode, http.StatusText(resp.StatusCode))
 	}
 	raw, err := io.ReadAll(io.LimitReader(resp.Body, MaxDocument+1))
 	if err == nil {
@@ -171,13 +172,15 @@ func (c *Client) tls(td spiffeid.TrustDomain, f *identity.Federation) (*tls.Conf
 		return nil, nil, fmt.Errorf("%w: endpoint ID: %w", identity.ErrInvalid, err)
 	}
 	if f.Bundle == nil || len(f.Bundle.X509) == 0 {
-		return nil, nil, fmt.Errorf("%w: there is no X.509 authority of %q to know its endpoint by: pin its bundle (countersign federation update %s --bundle-file)", identity.ErrPrecondition, f.TrustDomain, f.TrustDomain)
+		return nil, nil, fmt.Errorf("%w: there is no X.509 authority of %q to know its endpoint by: pin its bundle "+
+			"(countersign federation update %s --bundle-file)", identity.ErrPrecondition, f.TrustDomain, f.TrustDomain)
 	}
 	roots := x509bundle.New(td)
 	for i, der := range f.Bundle.X509 {
 		root, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, nil, fmt.Errorf("%w: X.509 authority %d of %q: %w", identity.ErrInvalid, i+1, f.TrustDomain, err)
+			return nil, nil, fmt.Errorf("%w: X.509 authority %d of %q: %w",
+				identity.ErrInvalid, i+1, f.TrustDomain, err)
 		}
 		roots.AddX509Authority(root)
 	}
@@ -205,7 +208,9 @@ func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, no
 	}
 	if _, _, err := x509svid.ParseAndVerify(raw, roots, x509svid.WithTime(now)); err != nil {
 		name := want.TrustDomain().Name()
-		return fmt.Errorf("the endpoint's SVID does not verify by the bundle of %q that is held here: if its operators have replaced all of its roots, pin the bundle that they give you (countersign federation update %s --bundle-file, or --invite): %w",
+		return fmt.Errorf("the endpoint's SVID does not verify by the bundle of %q that is held here: "+
+			"if its operators have replaced all of its roots, pin the bundle that they give you (countersign "+
+			"federation update %s --bundle-file, or --invite): %w",
 			name, name, plain(err))
 	}
 	return nil

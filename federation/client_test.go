@@ -43,7 +43,8 @@ func (p *partner) other(h http.Handler, cert *tls.Certificate, conf ...func(*tls
 	return s.URL
 }
 
-// TestConformance22BothProfiles: a client speaks https_web and https_spiffe, by TLS as Mozilla has it (SPIFFE Federation section 5).
+// TestConformance22BothProfiles: a client speaks https_web and https_spiffe, by TLS as Mozilla has it (SPIFFE
+// Federation section 5).
 func TestConformance22BothProfiles(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	url := p.serve(p.svid(p.endpointID()), "/bundle", p.endpoint(90*time.Second))
@@ -58,8 +59,11 @@ func TestConformance22BothProfiles(t *testing.T) {
 			t.Errorf("%s: %+v", profile, b)
 		}
 	}
-	old := p.other(http.NotFoundHandler(), p.svid(p.endpointID()), func(c *tls.Config) { c.MinVersion, c.MaxVersion = tls.VersionTLS10, tls.VersionTLS11 })
-	if _, err := p.client().Fetch(t.Context(), p.relationship(identity.ProfileWeb, old)); err == nil || !strings.Contains(err.Error(), "protocol version") {
+	old := p.other(http.NotFoundHandler(), p.svid(p.endpointID()), func(c *tls.Config) {
+		c.MinVersion, c.MaxVersion = tls.VersionTLS10, tls.VersionTLS11
+	})
+	if _, err := p.client().Fetch(t.Context(), p.relationship(identity.ProfileWeb, old)); err == nil ||
+		!strings.Contains(err.Error(), "protocol version") {
 		t.Errorf("TLS 1.1: %v", err)
 	}
 }
@@ -85,13 +89,14 @@ func TestConformance23NothingInferred(t *testing.T) {
 	// refused.
 	f := p.relationship(identity.ProfileWeb, url)
 	f.TrustDomain = "other.org"
-	if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "partner.org, not of trust domain \"other.org\"") {
+	if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrInvalid) ||
+		!strings.Contains(err.Error(), "partner.org, not of trust domain \"other.org\"") {
 		t.Errorf("another trust domain's keys: %v", err)
 	}
 }
 
-// TestConformance24Redirects: https without user and password all the way, GET gets the newest, and a redirect's target satisfies
-// the same rules (SPIFFE Federation sections 5.2.1 and 5.2.2).
+// TestConformance24Redirects: https without user and password all the way, GET gets the newest, and a redirect's target
+// satisfies the same rules (SPIFFE Federation sections 5.2.1 and 5.2.2).
 func TestConformance24Redirects(t *testing.T) {
 	p, stranger := newPartner(t, "partner.org"), newPartner(t, "stranger.org")
 	cert := p.svid(p.endpointID())
@@ -114,14 +119,19 @@ func TestConformance24Redirects(t *testing.T) {
 	base := p.other(mux, cert)
 	for _, profile := range []string{identity.ProfileWeb, identity.ProfileSPIFFE} {
 		for path, says := range map[string]string{
-			"/once": "", "/temporary": "", "/third": "", "/fourth": "more than 3 redirects", "/loop": "more than 3 redirects",
-			"/plain": "want https://", "/user": "user or a password", "/file": "want https://", "/stranger": "certificate", "/namesake": "certificate", "/sibling": "the endpoint is",
+			"/once": "", "/temporary": "", "/third": "", "/fourth": "more than 3 redirects",
+			"/loop":  "more than 3 redirects",
+			"/plain": "want https://", "/user": "user or a password", "/file": "want https://",
+			"/stranger": "certificate", "/namesake": "certificate", "/sibling": "the endpoint is",
 		} {
 			if profile == identity.ProfileWeb && path == "/sibling" {
 				says = "" // for the web it is the same host
 			}
 			if profile == identity.ProfileSPIFFE && (path == "/stranger" || path == "/namesake") {
-				says = map[string]string{"/stranger": "the endpoint is spiffe://stranger.org", "/namesake": "countersign federation update partner.org --bundle-file"}[path]
+				says = map[string]string{
+					"/stranger": "the endpoint is spiffe://stranger.org",
+					"/namesake": "countersign federation update partner.org --bundle-file",
+				}[path]
 			}
 			b, err := p.client().Fetch(t.Context(), p.relationship(profile, base+path))
 			switch {
@@ -135,14 +145,15 @@ func TestConformance24Redirects(t *testing.T) {
 		}
 	}
 	for _, bad := range []string{"http://127.0.0.1/bundle", "https://u:p@127.0.0.1/bundle", "ftp://x", "https://"} {
-		if _, err := p.client().Fetch(t.Context(), p.relationship(identity.ProfileWeb, bad)); !errors.Is(err, identity.ErrInvalid) {
+		if _, err := p.client().Fetch(t.Context(),
+			p.relationship(identity.ProfileWeb, bad)); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%s: %v", bad, err)
 		}
 	}
 }
 
-// TestConformance25ExactEndpointID: https_spiffe takes the endpoint's ID, exactly, and verifies by the newest bundle that there is
-// of its trust domain, the bootstrap bundle at first (SPIFFE Federation sections 5.2.2.2 and 5.2.2.4).
+// TestConformance25ExactEndpointID: https_spiffe takes the endpoint's ID, exactly, and verifies by the newest bundle
+// that there is of its trust domain, the bootstrap bundle at first (SPIFFE Federation sections 5.2.2.2 and 5.2.2.4).
 func TestConformance25ExactEndpointID(t *testing.T) {
 	p, other := newPartner(t, "partner.org"), newPartner(t, "other.org")
 	expired := func(c *x509.Certificate) {
@@ -152,15 +163,24 @@ func TestConformance25ExactEndpointID(t *testing.T) {
 		cert *tls.Certificate
 		says string
 	}{
-		"the endpoint":                   {p.svid(p.endpointID()), ""},
-		"a sibling":                      {p.svid("spiffe://partner.org/countersign/bundle-endpoint2"), "not spiffe://partner.org/countersign/bundle-endpoint"},
-		"below it":                       {p.svid("spiffe://partner.org/countersign/bundle-endpoint/x"), "the endpoint is"},
-		"the trust domain":               {p.svid("spiffe://partner.org"), ""},
-		"another trust domain":           {other.svid(other.endpointID()), "the endpoint is spiffe://other.org"},
-		"its name by another authority":  {other.svid(p.endpointID()), "does not verify"},
-		"expired":                        {p.svid(p.endpointID(), expired), "does not verify"},
-		"no SVID, but a web certificate": {p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = nil }), "no SVID"},
-		"two IDs":                        {p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = append(c.URIs, c.URIs[0]) }), "no SVID"},
+		"the endpoint": {p.svid(p.endpointID()), ""},
+		"a sibling": {
+			p.svid("spiffe://partner.org/countersign/bundle-endpoint2"),
+			"not spiffe://partner.org/countersign/bundle-endpoint",
+		},
+		"below it": {
+			p.svid("spiffe://partner.org/countersign/bundle-endpoint/x"), "the endpoint is",
+		},
+		"the trust domain":              {p.svid("spiffe://partner.org"), ""},
+		"another trust domain":          {other.svid(other.endpointID()), "the endpoint is spiffe://other.org"},
+		"its name by another authority": {other.svid(p.endpointID()), "does not verify"},
+		"expired":                       {p.svid(p.endpointID(), expired), "does not verify"},
+		"no SVID, but a web certificate": {
+			p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = nil }), "no SVID",
+		},
+		"two IDs": {
+			p.svid(p.endpointID(), func(c *x509.Certificate) { c.URIs = append(c.URIs, c.URIs[0]) }), "no SVID",
+		},
 		"a CA": {p.svid(p.endpointID(), func(c *x509.Certificate) {
 			c.IsCA, c.BasicConstraintsValid, c.KeyUsage = true, true, x509.KeyUsageCertSign
 		}), "does not verify"},
@@ -186,7 +206,8 @@ func TestConformance25ExactEndpointID(t *testing.T) {
 		t.Errorf("an authority that the newest bundle has no more: %v", err)
 	}
 	for _, f.Bundle = range []*identity.FederatedBundle{nil, {Sequence: 9}} {
-		if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "pin its bundle") {
+		if _, err := p.client().Fetch(t.Context(), f); !errors.Is(err, identity.ErrPrecondition) ||
+			!strings.Contains(err.Error(), "pin its bundle") {
 			t.Errorf("without an authority: %v", err)
 		}
 	}
@@ -266,7 +287,8 @@ func badPartners(t *testing.T, p *partner) map[string]struct{ url, says string }
 	}
 }
 
-// TestBadPartner: whatever a partner does, it ends in time, with an error that says what is wrong, and without a bundle.
+// TestBadPartner: whatever a partner does, it ends in time, with an error that says what is wrong, and without a
+// bundle.
 func TestBadPartner(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	c := p.client(func(c *ClientConfig) { c.Deadline = 2 * time.Second })
@@ -286,13 +308,15 @@ func TestBadPartner(t *testing.T) {
 	// https_web: a certificate for another host, from an unknown CA, or expired.
 	stranger := newPartner(t, "stranger.org")
 	for name, cert := range map[string]*tls.Certificate{
-		"another host":      p.svid(p.endpointID(), func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"elsewhere.org"} }),
+		"another host": p.svid(p.endpointID(),
+			func(c *x509.Certificate) { c.IPAddresses, c.DNSNames = nil, []string{"elsewhere.org"} }),
 		"another authority": stranger.svid(p.endpointID()),
 		"expired": p.svid(p.endpointID(), func(c *x509.Certificate) {
 			c.NotBefore, c.NotAfter = time.Now().Add(-2*time.Hour), time.Now().Add(-time.Minute)
 		}),
 	} {
-		if _, err := c.Fetch(t.Context(), p.relationship(identity.ProfileWeb, p.other(p.endpoint(time.Minute), cert))); !errors.Is(err, identity.ErrUnauthenticated) {
+		if _, err := c.Fetch(t.Context(), p.relationship(identity.ProfileWeb,
+			p.other(p.endpoint(time.Minute), cert))); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

@@ -39,13 +39,17 @@ type document struct {
 
 // Marshal writes the document of a bundle. The same bundle gives the same bytes, on every member.
 func Marshal(b *identity.Bundle, hint time.Duration) ([]byte, error) {
-	doc := document{Keys: []jose.JSONWebKey{}, Sequence: b.Sequence, RefreshHint: int64((hint + time.Second - 1) / time.Second)}
+	doc := document{
+		Keys: []jose.JSONWebKey{}, Sequence: b.Sequence, RefreshHint: int64((hint + time.Second - 1) / time.Second),
+	}
 	for i, der := range b.X509 {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
 			return nil, fmt.Errorf("writing the bundle's document: X.509 authority %d: %w", i+1, err)
 		}
-		doc.Keys = append(doc.Keys, jose.JSONWebKey{Key: c.PublicKey, Certificates: []*x509.Certificate{c}, Use: useX509})
+		doc.Keys = append(doc.Keys, jose.JSONWebKey{
+			Key: c.PublicKey, Certificates: []*x509.Certificate{c}, Use: useX509,
+		})
 	}
 	for _, kid := range slices.Sorted(maps.Keys(b.JWT)) {
 		key, err := x509.ParsePKIXPublicKey(b.JWT[kid])
@@ -131,9 +135,11 @@ func CheckBounds(b *identity.Bundle) error {
 	for kid, der := range b.JWT {
 		size += len(kid) + len(der)
 	}
-	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT || size > identity.MaxFederatedBytes {
+	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT ||
+		size > identity.MaxFederatedBytes {
 		return fmt.Errorf("it has %d X.509 and %d JWT authorities with %d bytes: at the most %d, %d and %d",
-			len(b.X509), len(b.JWT), size, identity.MaxFederatedX509, identity.MaxFederatedJWT, identity.MaxFederatedBytes)
+			len(b.X509), len(b.JWT), size, identity.MaxFederatedX509, identity.MaxFederatedJWT,
+			identity.MaxFederatedBytes)
 	}
 	return nil
 }
@@ -148,7 +154,8 @@ func addKey(b *identity.Bundle, raw json.RawMessage) error {
 	if err := json.Unmarshal(raw, &k); err != nil {
 		return fmt.Errorf("it is no JSON Web Key: %w", plain(err))
 	}
-	if k.Type != "EC" && k.Type != "RSA" && (k.Type != "OKP" || k.Use != useX509) || k.Use != useX509 && k.Use != useJWT {
+	if k.Type != "EC" && k.Type != "RSA" && (k.Type != "OKP" || k.Use != useX509) ||
+		k.Use != useX509 && k.Use != useJWT {
 		return nil // section 4.2: unknown types and uses are ignored
 	}
 	if k.Use == useX509 {
@@ -164,8 +171,8 @@ func addKey(b *identity.Bundle, raw json.RawMessage) error {
 	return addJWT(b, &jwk)
 }
 
-// addX509 takes a root: exactly one certificate, of a CA, that names no other trust domain (X509-SVID, section 6.1; the key's
-// other parameters repeat what is in the certificate, and are not read).
+// addX509 takes a root: exactly one certificate, of a CA, that names no other trust domain (X509-SVID, section 6.1; the
+// key's other parameters repeat what is in the certificate, and are not read).
 func addX509(b *identity.Bundle, chain []string) error {
 	if len(chain) != 1 {
 		return fmt.Errorf("a key for %s with %d certificates in x5c: want exactly one", useX509, len(chain))
@@ -186,7 +193,8 @@ func addX509(b *identity.Bundle, chain []string) error {
 			continue
 		}
 		if id, err := spiffeid.FromURI(u); err != nil || id.TrustDomain() != b.TrustDomain {
-			return fmt.Errorf("its certificate is that of %s, not of trust domain %q: the keys of different trust domains are never mixed", cut(u.String(), 300), b.TrustDomain.Name())
+			return fmt.Errorf("its certificate is that of %s, not of trust domain %q: "+
+				"the keys of different trust domains are never mixed", cut(u.String(), 300), b.TrustDomain.Name())
 		}
 	}
 	b.X509 = append(b.X509, der)
@@ -195,7 +203,8 @@ func addX509(b *identity.Bundle, chain []string) error {
 
 func addJWT(b *identity.Bundle, jwk *jose.JSONWebKey) error {
 	if jwk.KeyID == "" || len(jwk.KeyID) > identity.MaxFederatedKeyID {
-		return fmt.Errorf("a key for %s with a kid of %d bytes: want 1 to %d", useJWT, len(jwk.KeyID), identity.MaxFederatedKeyID)
+		return fmt.Errorf("a key for %s with a kid of %d bytes: want 1 to %d",
+			useJWT, len(jwk.KeyID), identity.MaxFederatedKeyID)
 	}
 	switch key := jwk.Key.(type) {
 	case *ecdsa.PublicKey:

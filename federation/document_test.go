@@ -90,43 +90,57 @@ func TestParse(t *testing.T) {
 		}
 	}
 	for name, c := range map[string]struct{ doc, says string }{
-		"nothing":                       {"", "no JSON Web Key Set"},
-		"garbage":                       {"\x00\x01garbage", "no JSON Web Key Set"},
-		"HTML":                          {"<html>login</html>", "no JSON Web Key Set"},
-		"a list":                        {"[]", "no JSON Web Key Set"},
-		"no keys":                       {`{"spiffe_sequence":1}`, `no "keys"`},
-		"null keys":                     {`{"keys":null}`, `no "keys"`},
-		"keys of another type":          {`{"keys":{}}`, "no JSON Web Key Set"},
-		"a key of another type":         {`{"keys":["x"]}`, "key 1"},
-		"not UTF-8":                     {"{\"keys\":[],\"x\":\"\xff\"}", "UTF-8"},
-		"something after it":            {`{"keys":[]}{"keys":[]}`, "after its end"},
-		"negative sequence":             {`{"keys":[],"spiffe_sequence":-1}`, "spiffe_sequence"},
-		"broken sequence":               {`{"keys":[],"spiffe_sequence":1.5}`, "spiffe_sequence"},
-		"sequence beyond 64 bits":       {`{"keys":[],"spiffe_sequence":18446744073709551616}`, "spiffe_sequence"},
-		"sequence as text":              {`{"keys":[],"spiffe_sequence":"1"}`, "spiffe_sequence"},
-		"negative hint":                 {`{"keys":[],"spiffe_refresh_hint":-5}`, "refresh hint"},
-		"a hint beyond reason":          {`{"keys":[],"spiffe_refresh_hint":9000000000000000000}`, "refresh hint"},
-		"broken hint":                   {`{"keys":[],"spiffe_refresh_hint":0.5}`, "spiffe_refresh_hint"},
-		"x509 without a certificate":    {keys(`{"kty":"EC","use":"x509-svid"}`), "exactly one"},
-		"x509 with a JWT's parameters":  {keys(strings.Replace(good, "jwt-svid", "x509-svid", 1)), "exactly one"},
-		"x509 with two certificates":    {keys(x509Key(p.root.Raw, p.root.Raw)), "exactly one"},
-		"x509 with broken base64":       {keys(`{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "certificate"},
-		"x509 with no certificate":      {keys(x509Key([]byte("no certificate"))), "certificate"},
-		"x509 of a leaf":                {keys(x509Key(leaf.Raw)), "not a CA's"},
-		"x509 of another trust domain":  {keys(x509Key(foreign.Raw)), "other.org"},
-		"jwt without kid":               {keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid"})), "kid"},
-		"jwt with a huge kid":           {keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid", KeyID: strings.Repeat("k", 300)})), "kid of 300 bytes"},
-		"jwt with a private key":        {keys(jwk(t, jose.JSONWebKey{Key: ec, KeyID: "a", Use: "jwt-svid"})), "not a public key"},
-		"jwt off the curve":             {keys(`{"kty":"EC","use":"jwt-svid","kid":"a","crv":"P-256","x":"AAAA","y":"AAAA"}`), "key 1"},
-		"jwt with weak RSA":             {keys(jwk(t, jose.JSONWebKey{Key: rsa1024, KeyID: "a", Use: "jwt-svid"})), "1024 bits"},
-		"two jwt keys of one kid":       {keys(good, jwk(t, jose.JSONWebKey{Key: newKey(t).Public(), KeyID: "a", Use: "jwt-svid"})), "two keys"},
-		"a good one and a bad one":      {keys(root, `{"kty":"EC","use":"x509-svid"}`), "key 2"},
-		"more keys than anybody's":      {keys(strings.Repeat(`{"kty":"x"},`, maxKeys) + `{"kty":"x"}`), "keys: at the most"},
-		"too large":                     {`{"keys":[]` + strings.Repeat(" ", MaxDocument) + `}`, "more than 1048576 bytes"},
+		"nothing":                      {"", "no JSON Web Key Set"},
+		"garbage":                      {"\x00\x01garbage", "no JSON Web Key Set"},
+		"HTML":                         {"<html>login</html>", "no JSON Web Key Set"},
+		"a list":                       {"[]", "no JSON Web Key Set"},
+		"no keys":                      {`{"spiffe_sequence":1}`, `no "keys"`},
+		"null keys":                    {`{"keys":null}`, `no "keys"`},
+		"keys of another type":         {`{"keys":{}}`, "no JSON Web Key Set"},
+		"a key of another type":        {`{"keys":["x"]}`, "key 1"},
+		"not UTF-8":                    {"{\"keys\":[],\"x\":\"\xff\"}", "UTF-8"},
+		"something after it":           {`{"keys":[]}{"keys":[]}`, "after its end"},
+		"negative sequence":            {`{"keys":[],"spiffe_sequence":-1}`, "spiffe_sequence"},
+		"broken sequence":              {`{"keys":[],"spiffe_sequence":1.5}`, "spiffe_sequence"},
+		"sequence beyond 64 bits":      {`{"keys":[],"spiffe_sequence":18446744073709551616}`, "spiffe_sequence"},
+		"sequence as text":             {`{"keys":[],"spiffe_sequence":"1"}`, "spiffe_sequence"},
+		"negative hint":                {`{"keys":[],"spiffe_refresh_hint":-5}`, "refresh hint"},
+		"a hint beyond reason":         {`{"keys":[],"spiffe_refresh_hint":9000000000000000000}`, "refresh hint"},
+		"broken hint":                  {`{"keys":[],"spiffe_refresh_hint":0.5}`, "spiffe_refresh_hint"},
+		"x509 without a certificate":   {keys(`{"kty":"EC","use":"x509-svid"}`), "exactly one"},
+		"x509 with a JWT's parameters": {keys(strings.Replace(good, "jwt-svid", "x509-svid", 1)), "exactly one"},
+		"x509 with two certificates":   {keys(x509Key(p.root.Raw, p.root.Raw)), "exactly one"},
+		"x509 with broken base64":      {keys(`{"kty":"EC","use":"x509-svid","x5c":["*"]}`), "certificate"},
+		"x509 with no certificate":     {keys(x509Key([]byte("no certificate"))), "certificate"},
+		"x509 of a leaf":               {keys(x509Key(leaf.Raw)), "not a CA's"},
+		"x509 of another trust domain": {keys(x509Key(foreign.Raw)), "other.org"},
+		"jwt without kid":              {keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid"})), "kid"},
+		"jwt with a huge kid": {
+			keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid", KeyID: strings.Repeat("k", 300)})),
+			"kid of 300 bytes",
+		},
+		"jwt with a private key": {
+			keys(jwk(t, jose.JSONWebKey{Key: ec, KeyID: "a", Use: "jwt-svid"})), "not a public key",
+		},
+		"jwt off the curve": {
+			keys(`{"kty":"EC","use":"jwt-svid","kid":"a","crv":"P-256","x":"AAAA","y":"AAAA"}`), "key 1",
+		},
+		"jwt with weak RSA": {keys(jwk(t, jose.JSONWebKey{Key: rsa1024, KeyID: "a", Use: "jwt-svid"})), "1024 bits"},
+		"two jwt keys of one kid": {
+			keys(good, jwk(t, jose.JSONWebKey{Key: newKey(t).Public(), KeyID: "a", Use: "jwt-svid"})), "two keys",
+		},
+		"a good one and a bad one": {keys(root, `{"kty":"EC","use":"x509-svid"}`), "key 2"},
+		"more keys than anybody's": {
+			keys(strings.Repeat(`{"kty":"x"},`, maxKeys) + `{"kty":"x"}`), "keys: at the most",
+		},
+		"too large": {
+			`{"keys":[]` + strings.Repeat(" ", MaxDocument) + `}`, "more than 1048576 bytes",
+		},
 		"more certificates than agents": {keys(manyRoots(p)...), "at the most"},
 	} {
 		b, err := Parse(p.td, []byte(c.doc))
-		if !errors.Is(err, identity.ErrInvalid) || b != nil && err == nil || err == nil || !strings.Contains(err.Error(), c.says) {
+		if !errors.Is(err, identity.ErrInvalid) || b != nil && err == nil || err == nil ||
+			!strings.Contains(err.Error(), c.says) {
 			t.Errorf("%s: got %v, want %q", name, err, c.says)
 		} else if len(err.Error()) > 1000 {
 			t.Errorf("%s: an error of %d bytes", name, len(err.Error()))
@@ -143,11 +157,13 @@ func manyRoots(p *partner) []string {
 	return out
 }
 
-// TestConformance19UnknownKeysIgnored: keys is always present, an empty one means that all are revoked (Trust Domain and Bundle
-// section 4.1.3), and what has an unknown type or use is ignored (section 4.2).
+// TestConformance19UnknownKeysIgnored: keys is always present, an empty one means that all are revoked (Trust Domain
+// and Bundle section 4.1.3), and what has an unknown type or use is ignored (section 4.2).
 func TestConformance19UnknownKeysIgnored(t *testing.T) {
 	p := newPartner(t, "partner.org")
-	b, err := Parse(p.td, []byte(`{"keys":[{"kty":"EC","use":"something-svid","kid":"x"},{"kty":"PQC","use":"jwt-svid"},`+x509Key(p.root.Raw)+`]}`))
+	b, err := Parse(p.td,
+		[]byte(`{"keys":[{"kty":"EC","use":"something-svid","kid":"x"},{"kty":"PQC","use":"jwt-svid"},`+
+			x509Key(p.root.Raw)+`]}`))
 	if err != nil || len(b.X509) != 1 || len(b.JWT) != 0 {
 		t.Errorf("%+v, %v", b, err)
 	}
@@ -209,15 +225,18 @@ func TestSeeds(t *testing.T) {
 			t.Fatal(err)
 		}
 		for name, doc := range map[string]string{
-			"x509":  `{"keys":[` + x509Key(p.root.Raw) + `],"spiffe_sequence":12,"spiffe_refresh_hint":300}`,
-			"jwt":   `{"keys":[` + jwk(t, jose.JSONWebKey{Key: key.Public(), KeyID: "a", Use: "jwt-svid"}) + `],"spiffe_sequence":1}`,
-			"rsa":   `{"keys":[` + jwk(t, jose.JSONWebKey{Key: rsaKey.Public(), KeyID: "r", Use: "jwt-svid"}) + `]}`,
-			"empty": `{"keys":[]}`, "unknown": `{"keys":[{"kty":"AKP","use":"wit-svid"},{"use":"x"}],"more":[1,{"a":null}]}`,
+			"x509": `{"keys":[` + x509Key(p.root.Raw) + `],"spiffe_sequence":12,"spiffe_refresh_hint":300}`,
+			"jwt": `{"keys":[` + jwk(t, jose.JSONWebKey{Key: key.Public(), KeyID: "a", Use: "jwt-svid"}) +
+				`],"spiffe_sequence":1}`,
+			"rsa":     `{"keys":[` + jwk(t, jose.JSONWebKey{Key: rsaKey.Public(), KeyID: "r", Use: "jwt-svid"}) + `]}`,
+			"empty":   `{"keys":[]}`,
+			"unknown": `{"keys":[{"kty":"AKP","use":"wit-svid"},{"use":"x"}],"more":[1,{"a":null}]}`,
 		} {
 			if err := os.MkdirAll(dir, 0o755); err != nil {
 				t.Fatal(err)
 			}
-			if err := os.WriteFile(filepath.Join(dir, name), fmt.Appendf(nil, "go test fuzz v1\n[]byte(%q)\n", doc), 0o644); err != nil {
+			if err := os.WriteFile(filepath.Join(dir, name), fmt.Appendf(nil, "go test fuzz v1\n[]byte(%q)\n", doc),
+				0o644); err != nil {
 				t.Fatal(err)
 			}
 		}

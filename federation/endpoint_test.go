@@ -41,7 +41,8 @@ func TestEndpointServesTheNewest(t *testing.T) {
 	h := p.endpoint(5 * time.Minute)
 	first := ask(t, h, http.MethodGet)
 	raw := body(t, first)
-	if first.StatusCode != http.StatusOK || first.Header.Get("Content-Type") != "application/json" || first.Header.Get("Cache-Control") != "public, must-revalidate, max-age=60" {
+	if first.StatusCode != http.StatusOK || first.Header.Get("Content-Type") != "application/json" ||
+		first.Header.Get("Cache-Control") != "public, must-revalidate, max-age=60" {
 		t.Fatalf("%d %v", first.StatusCode, first.Header)
 	}
 	// The reference library can parse it.
@@ -51,7 +52,8 @@ func TestEndpointServesTheNewest(t *testing.T) {
 	}
 	seq, _ := b.SequenceNumber()
 	hint, _ := b.RefreshHint()
-	if seq != 7 || hint != 5*time.Minute || len(b.X509Authorities()) != 1 || !b.X509Authorities()[0].Equal(p.root) || !b.HasJWTAuthority("k1") {
+	if seq != 7 || hint != 5*time.Minute || len(b.X509Authorities()) != 1 || !b.X509Authorities()[0].Equal(p.root) ||
+		!b.HasJWTAuthority("k1") {
 		t.Errorf("sequence %d, hint %v, %d X.509 authorities", seq, hint, len(b.X509Authorities()))
 	}
 	etag := first.Header.Get("ETag")
@@ -65,11 +67,13 @@ func TestEndpointServesTheNewest(t *testing.T) {
 	}
 	p.change(func(b *identity.Bundle) { b.Sequence = 8; b.JWT = map[string][]byte{"k2": b.JWT["k1"]} })
 	changed := ask(t, h, http.MethodGet, "If-None-Match", etag)
-	if changed.StatusCode != http.StatusOK || changed.Header.Get("ETag") == etag || !bytes.Contains(body(t, changed), []byte(`"spiffe_sequence":8`)) {
+	if changed.StatusCode != http.StatusOK || changed.Header.Get("ETag") == etag ||
+		!bytes.Contains(body(t, changed), []byte(`"spiffe_sequence":8`)) {
 		t.Errorf("a changed bundle: %d", changed.StatusCode)
 	}
 	// Two members serve the same bytes, so a client that alternates between them sees no false change.
-	if other := body(t, ask(t, p.endpoint(5*time.Minute), http.MethodGet)); !bytes.Equal(other, body(t, ask(t, h, http.MethodGet))) {
+	if other := body(t, ask(t, p.endpoint(5*time.Minute), http.MethodGet)); !bytes.Equal(other,
+		body(t, ask(t, h, http.MethodGet))) {
 		t.Error("another member's document differs")
 	}
 }
@@ -101,8 +105,8 @@ func BenchmarkEndpoint(b *testing.B) {
 	}
 }
 
-// TestConformance12X509Use, with 16 to 19: the bundle's document (X509-SVID section 6.1, JWT-SVID section 6.1, Trust Domain and
-// Bundle sections 4.1 and 4.2).
+// TestConformance12X509Use, with 16 to 19: the bundle's document (X509-SVID section 6.1, JWT-SVID section 6.1, Trust
+// Domain and Bundle sections 4.1 and 4.2).
 func TestConformance12X509Use(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	var doc struct {
@@ -163,13 +167,23 @@ func TestConformance22MozillaIntermediateServer(t *testing.T) {
 		conf *tls.Config
 		ok   bool
 	}{
-		"TLS 1.3":                    {&tls.Config{MinVersion: tls.VersionTLS13}, true},
-		"TLS 1.2":                    {&tls.Config{MaxVersion: tls.VersionTLS12}, true},
-		"TLS 1.1":                    {&tls.Config{MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS11}, false},
-		"TLS 1.0":                    {&tls.Config{MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS10}, false},
-		"without forward secrecy":    {&tls.Config{MaxVersion: tls.VersionTLS12, CipherSuites: []uint16{tls.TLS_RSA_WITH_AES_128_GCM_SHA256}}, false},
-		"CBC":                        {&tls.Config{MaxVersion: tls.VersionTLS12, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA}}, false},
-		"ChaCha20":                   {&tls.Config{MaxVersion: tls.VersionTLS12, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256}}, true},
+		"TLS 1.3": {&tls.Config{MinVersion: tls.VersionTLS13}, true},
+		"TLS 1.2": {&tls.Config{MaxVersion: tls.VersionTLS12}, true},
+		"TLS 1.1": {&tls.Config{MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS11}, false},
+		"TLS 1.0": {&tls.Config{MinVersion: tls.VersionTLS10, MaxVersion: tls.VersionTLS10}, false},
+		"without forward secrecy": {
+			&tls.Config{MaxVersion: tls.VersionTLS12, CipherSuites: []uint16{tls.TLS_RSA_WITH_AES_128_GCM_SHA256}},
+			false,
+		},
+		"CBC": {
+			&tls.Config{MaxVersion: tls.VersionTLS12, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA}},
+			false,
+		},
+		"ChaCha20": {
+			&tls.Config{
+				MaxVersion: tls.VersionTLS12, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256},
+			}, true,
+		},
 		"P-384":                      {&tls.Config{CurvePreferences: []tls.CurveID{tls.CurveP384}}, true},
 		"P-521, which is not in it":  {&tls.Config{CurvePreferences: []tls.CurveID{tls.CurveP521}}, false},
 		"post-quantum key agreement": {&tls.Config{CurvePreferences: []tls.CurveID{tls.X25519MLKEM768}}, true},

@@ -82,7 +82,8 @@ func ParseInvite(token string) (*Invite, error) {
 	}
 	text, ok := strings.CutPrefix(token, invitePrefix)
 	if !ok {
-		return nil, fmt.Errorf("%w: this is no invite: one begins with %q (countersign federation invite makes it)", identity.ErrInvalid, invitePrefix)
+		return nil, fmt.Errorf("%w: this is no invite: one begins with %q (countersign federation invite makes it)",
+			identity.ErrInvalid, invitePrefix)
 	}
 	raw, err := strictBase64().DecodeString(text)
 	if err != nil {

@@ -15,7 +15,9 @@ import (
 )
 
 func (p *partner) invite(profile string) *Invite {
-	i := &Invite{TrustDomain: p.td.Name(), URL: "https://bundle.partner.org/bundle", Profile: profile, Bundle: p.bundle()}
+	i := &Invite{
+		TrustDomain: p.td.Name(), URL: "https://bundle.partner.org/bundle", Profile: profile, Bundle: p.bundle(),
+	}
 	if profile == identity.ProfileSPIFFE {
 		i.EndpointID = p.endpointID()
 	}
@@ -150,7 +152,8 @@ func TestInviteSeeds(t *testing.T) {
 			t.Fatal(err)
 		}
 		for name, token := range seeds {
-			if err := os.WriteFile(filepath.Join(dir, name), fmt.Appendf(nil, "go test fuzz v1\nstring(%q)\n", token), 0o644); err != nil {
+			if err := os.WriteFile(filepath.Join(dir, name), fmt.Appendf(nil, "go test fuzz v1\nstring(%q)\n", token),
+				0o644); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -161,7 +164,8 @@ func TestInviteSeeds(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, quoted, _ := strings.Cut(string(raw), `string("`)
-	if i, err := ParseInvite(strings.TrimSuffix(strings.TrimSpace(quoted), `")`)); err != nil || i.TrustDomain != "partner.org" {
+	if i, err := ParseInvite(strings.TrimSuffix(strings.TrimSpace(quoted), `")`)); err != nil ||
+		i.TrustDomain != "partner.org" {
 		t.Errorf("%+v, %v", i, err)
 	}
 }

@@ -33,8 +33,8 @@ type OIDCConfig struct {
 	Issuer string
 	// Bundle is as EndpointConfig has it.
 	Bundle func() *identity.Bundle
-	// MaxAge is how long consumers may keep the keys without asking again. A new key must be in the bundle for longer before it
-	// signs: see PublishAhead.
+	// MaxAge is how long consumers may keep the keys without asking again. A new key must be in the bundle for longer
+	// before it signs: see PublishAhead.
 	MaxAge time.Duration
 	Log    *slog.Logger
 }
@@ -57,13 +57,17 @@ func NewDiscovery(cfg OIDCConfig) (http.Handler, error) {
 		Algorithms    []string `json:"id_token_signing_alg_values_supported"`
 		Claims        []string `json:"claims_supported"`
 	}{
-		cfg.Issuer, cfg.Issuer + KeysPath, []string{"id_token"}, []string{"public"}, []string{string(jose.ES256), string(jose.RS256)},
+		cfg.Issuer, cfg.Issuer + KeysPath, []string{"id_token"}, []string{"public"},
+		[]string{string(jose.ES256), string(jose.RS256)},
 		[]string{"iss", "sub", "aud", "iat", "exp"},
 	})
 	if err != nil {
 		return nil, fmt.Errorf("making the discovery document: %w", err)
 	}
-	return &endpoint{bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.MaxAge, anyone: true, marshal: func(*identity.Bundle) ([]byte, error) { return raw, nil }}, nil
+	return &endpoint{
+		bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.MaxAge, anyone: true,
+		marshal: func(*identity.Bundle) ([]byte, error) { return raw, nil },
+	}, nil
 }
 
 // NewKeys returns the handler of KeysPath. It serves only the trust domain's own JWT keys, including prepared ones.

@@ -40,11 +40,14 @@ func TestDiscovery(t *testing.T) {
 	}
 	r := ask(t, h, http.MethodGet)
 	var doc map[string]any
-	if err := json.Unmarshal(body(t, r), &doc); err != nil || r.StatusCode != http.StatusOK || r.Header.Get("Content-Type") != "application/json" || r.Header.Get("Access-Control-Allow-Origin") != "*" {
+	if err := json.Unmarshal(body(t, r), &doc); err != nil || r.StatusCode != http.StatusOK ||
+		r.Header.Get("Content-Type") != "application/json" || r.Header.Get("Access-Control-Allow-Origin") != "*" {
 		t.Fatalf("%d %v %v", r.StatusCode, r.Header, err)
 	}
-	if doc["issuer"] != "https://ca.partner.org/a" || doc["jwks_uri"] != "https://ca.partner.org/a/keys" || doc["authorization_endpoint"] != nil ||
-		!reflect.DeepEqual(doc["response_types_supported"], []any{"id_token"}) || !reflect.DeepEqual(doc["subject_types_supported"], []any{"public"}) {
+	if doc["issuer"] != "https://ca.partner.org/a" || doc["jwks_uri"] != "https://ca.partner.org/a/keys" ||
+		doc["authorization_endpoint"] != nil ||
+		!reflect.DeepEqual(doc["response_types_supported"], []any{"id_token"}) ||
+		!reflect.DeepEqual(doc["subject_types_supported"], []any{"public"}) {
 		t.Errorf("%v", doc)
 	}
 	for issuer, want := range map[string][2]string{
@@ -73,7 +76,8 @@ func TestKeys(t *testing.T) {
 			return set, r
 		}
 		raw := body(t, r)
-		if bytes.Contains(raw, []byte("svid")) || bytes.Contains(raw, []byte("x5c")) || bytes.Contains(raw, []byte("spiffe")) {
+		if bytes.Contains(raw, []byte("svid")) || bytes.Contains(raw, []byte("x5c")) ||
+			bytes.Contains(raw, []byte("spiffe")) {
 			t.Errorf("it is SPIFFE's: %s", raw)
 		}
 		if err := json.Unmarshal(raw, &set); err != nil {
@@ -94,7 +98,10 @@ func TestKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	p.change(func(b *identity.Bundle) {
-		b.JWT = map[string][]byte{"k1": b.JWT["k1"], "rsa": publicDER(t, rsaKey.Public()), "p384": publicDER(t, p384.Public()), "other": publicDER(t, edwards)}
+		b.JWT = map[string][]byte{
+			"k1": b.JWT["k1"], "rsa": publicDER(t, rsaKey.Public()), "p384": publicDER(t, p384.Public()),
+			"other": publicDER(t, edwards),
+		}
 	})
 	set, r := keys()
 	got := map[string]string{}

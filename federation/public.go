@@ -34,8 +34,8 @@ type PublicConfig struct {
 	Log                     *slog.Logger
 }
 
-// Public serves documents by HTTPS to anybody. It asks for no client certificate, reads no request's body, and gives each
-// connection little memory and little time.
+// Public serves documents by HTTPS to anybody. It asks for no client certificate, reads no request's body, and gives
+// each connection little memory and little time.
 type Public struct {
 	cfg PublicConfig
 	mux *http.ServeMux
@@ -78,9 +78,10 @@ func (p *Public) Run(ctx context.Context) error {
 	conf.NextProtos = append([]string{"h2", "http/1.1"}, p.cfg.Protocols...)
 	s := &http.Server{
 		Handler: http.MaxBytesHandler(p.mux, 0), TLSConfig: conf,
-		ReadHeaderTimeout: publicHeaderTime, ReadTimeout: publicTime, WriteTimeout: publicTime, IdleTimeout: publicIdle, MaxHeaderBytes: publicHeader,
-		HTTP2:    &http.HTTP2Config{MaxConcurrentStreams: publicStreams},
-		ErrorLog: log.New(debugLines{p.cfg.Log}, "", 0),
+		ReadHeaderTimeout: publicHeaderTime, ReadTimeout: publicTime, WriteTimeout: publicTime, IdleTimeout: publicIdle,
+		MaxHeaderBytes: publicHeader,
+		HTTP2:          &http.HTTP2Config{MaxConcurrentStreams: publicStreams},
+		ErrorLog:       log.New(debugLines{p.cfg.Log}, "", 0),
 	}
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	defer stop()
@@ -116,7 +117,10 @@ type limitedConn struct {
 }
 
 func newLimitListener(cfg PublicConfig) *limitListener {
-	return &limitListener{Listener: cfg.TCP, most: cfg.MaxConns, perAddress: cfg.MaxPerAddress, open: list.New(), from: map[netip.Addr]int{}}
+	return &limitListener{
+		Listener: cfg.TCP, most: cfg.MaxConns, perAddress: cfg.MaxPerAddress, open: list.New(),
+		from: map[netip.Addr]int{},
+	}
 }
 
 // Accept evicts a connection instead of waiting for room.

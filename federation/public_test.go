@@ -28,7 +28,9 @@ func TestPublicServesSeveral(t *testing.T) {
 		t.Fatal(err)
 	}
 	cert := p.svid(p.endpointID())
-	pub, err := NewPublic(PublicConfig{TCP: l, Certificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return cert, nil }, Log: quiet()})
+	pub, err := NewPublic(PublicConfig{
+		TCP: l, Certificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return cert, nil }, Log: quiet(),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,7 +137,8 @@ func TestPublicCrowd(t *testing.T) {
 
 func TestBlockOfAddress(t *testing.T) {
 	for in, want := range map[string]string{
-		"192.0.2.1:5": "192.0.2.1", "[::ffff:192.0.2.1]:5": "192.0.2.1", "[2001:db8::1:2]:5": "2001:db8::", "[fe80::1%eth0]:5": "fe80::",
+		"192.0.2.1:5": "192.0.2.1", "[::ffff:192.0.2.1]:5": "192.0.2.1", "[2001:db8::1:2]:5": "2001:db8::",
+		"[fe80::1%eth0]:5": "fe80::",
 	} {
 		a, err := net.ResolveTCPAddr("tcp", in)
 		if err != nil {

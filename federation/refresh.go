@@ -73,7 +73,8 @@ func (r *Refresher) Status(trustDomain string) (st identity.FederationStatus, ok
 //
 // store receives each bundle. It must refuse a sequence below the last one, and return only when the bundle is durable.
 // Its warning describes anything odd about a bundle that it accepted.
-func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation, store func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
+func (r *Refresher) Run(ctx context.Context, source func() []identity.Federation,
+	store func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
 	var wg sync.WaitGroup
 	defer func() {
 		wg.Wait()
@@ -145,14 +146,16 @@ func (r *Refresher) stateOf(f identity.Federation, now time.Time) *pollState {
 
 // Refresh polls a partner now, and returns when its bundle is stored or the poll has failed. source and store are as
 // for Run.
-func (r *Refresher) Refresh(ctx context.Context, trustDomain string, source func() []identity.Federation, store func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
+func (r *Refresher) Refresh(ctx context.Context, trustDomain string, source func() []identity.Federation,
+	store func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error {
 	err := r.refresh(ctx, trustDomain, source, store)
 	r.Changed()
 	return err
 }
 
 // refresh runs one poll. Polls of one partner are serialized, and each verifies by the newest bundle.
-func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func() []identity.Federation, store func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
+func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func() []identity.Federation,
+	store func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
 	_, p, err := r.newest(trustDomain, source)
 	if err != nil {
 		return err
@@ -187,14 +190,16 @@ func (r *Refresher) refresh(ctx context.Context, trustDomain string, source func
 		st.Failures++
 		st.LastError = oneLine(err.Error())
 		if st.Failures == 1 {
-			r.cfg.Log.Warn("cannot refresh a federated bundle: keeping the last good one", "trust_domain", f.TrustDomain, "url", identity.RedactURL(f.URL), "error", st.LastError)
+			r.cfg.Log.Warn("cannot refresh a federated bundle: keeping the last good one",
+				"trust_domain", f.TrustDomain, "url", identity.RedactURL(f.URL), "error", st.LastError)
 		}
 	}
 	st.NextRefresh = now.Add(pollDelay(p.interval, st.Failures))
 	return err
 }
 
-func (r *Refresher) newest(trustDomain string, source func() []identity.Federation) (identity.Federation, *pollState, error) {
+func (r *Refresher) newest(trustDomain string,
+	source func() []identity.Federation) (identity.Federation, *pollState, error) {
 	for _, f := range source() {
 		if f.TrustDomain == trustDomain {
 			r.mu.Lock()

@@ -54,7 +54,9 @@ func (c *consumer) take(_ context.Context, f identity.Federation, b *identity.Bu
 		return "", err
 	}
 	copied := *now
-	copied.Bundle = &identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
+	copied.Bundle = &identity.FederatedBundle{
+		Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT,
+	}
 	c.rel[f.TrustDomain] = &copied
 	c.taken = append(c.taken, b.Sequence)
 	return c.warning, nil
@@ -133,10 +135,13 @@ func run(t *testing.T, f *fakeFetch, c *consumer) (*Refresher, func()) {
 	}
 }
 
-// TestConformance20PollsAtTheHint: a partner is asked at its refresh hint, and every five minutes if it gives none (SPIFFE
-// Federation section 4.1).
+// TestConformance20PollsAtTheHint: a partner is asked at its refresh hint, and every five minutes if it gives none
+// (SPIFFE Federation section 4.1).
 func TestConformance20PollsAtTheHint(t *testing.T) {
-	for hint, want := range map[time.Duration]time.Duration{0: 5 * time.Minute, time.Minute: time.Minute, 20 * time.Minute: 20 * time.Minute, 48 * time.Hour: MaxInterval, time.Millisecond: MinInterval} {
+	for hint, want := range map[time.Duration]time.Duration{
+		0: 5 * time.Minute, time.Minute: time.Minute, 20 * time.Minute: 20 * time.Minute, 48 * time.Hour: MaxInterval,
+		time.Millisecond: MinInterval,
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			f, c := &fakeFetch{hint: hint, seq: 1}, newConsumer(web("partner.org"))
 			_, stop := run(t, f, c)
@@ -165,8 +170,8 @@ func TestConformance20PollsAtTheHint(t *testing.T) {
 	}
 }
 
-// TestConformance25FailedPollWaits: a failed poll waits for the next interval, and the last good bundle stays (SPIFFE Federation
-// section 6.2).
+// TestConformance25FailedPollWaits: a failed poll waits for the next interval, and the last good bundle stays (SPIFFE
+// Federation section 6.2).
 func TestConformance25FailedPollWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, c := &fakeFetch{hint: time.Minute, seq: 4}, newConsumer(web("partner.org"))
@@ -176,7 +181,8 @@ func TestConformance25FailedPollWaits(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		synctest.Wait()
 		st, ok := r.Status("partner.org")
-		if !ok || st.Failures < 4 || !strings.Contains(st.LastError, "it is away?[31m") || st.LastSuccess.IsZero() || !st.LastAttempt.After(st.LastSuccess) || !st.NextRefresh.After(time.Now()) {
+		if !ok || st.Failures < 4 || !strings.Contains(st.LastError, "it is away?[31m") || st.LastSuccess.IsZero() ||
+			!st.LastAttempt.After(st.LastSuccess) || !st.NextRefresh.After(time.Now()) {
 			t.Errorf("%+v", st)
 		}
 		if b := c.bundle("partner.org"); b == nil || b.Sequence != 4 {
@@ -194,7 +200,8 @@ func TestConformance25FailedPollWaits(t *testing.T) {
 		f.set(func() { f.err, f.seq = nil, 5 })
 		time.Sleep(3 * time.Minute)
 		synctest.Wait()
-		if st, _ := r.Status("partner.org"); st.Failures != 0 || st.LastError != "" || c.bundle("partner.org").Sequence != 5 {
+		if st, _ := r.Status("partner.org"); st.Failures != 0 || st.LastError != "" ||
+			c.bundle("partner.org").Sequence != 5 {
 			t.Errorf("%+v, %+v", st, c.bundle("partner.org"))
 		}
 	})
@@ -209,20 +216,23 @@ func TestRefreshKeepsTheLastGood(t *testing.T) {
 		f.set(func() { f.seq = 2 })
 		time.Sleep(70 * time.Second)
 		synctest.Wait()
-		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "went back from sequence 9 to 2") || c.bundle("partner.org").Sequence != 9 {
+		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "went back from sequence 9 to 2") ||
+			c.bundle("partner.org").Sequence != 9 {
 			t.Errorf("%+v, %+v", st, c.bundle("partner.org"))
 		}
 		f.set(func() { f.seq = 10 })
 		c.change(func() { c.down = fmt.Errorf("%w: no leader", identity.ErrUnavailable) })
 		time.Sleep(3 * time.Minute)
 		synctest.Wait()
-		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "taking the bundle that was fetched") || !strings.Contains(st.LastError, "no leader") || c.bundle("partner.org").Sequence != 9 {
+		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "taking the bundle that was fetched") ||
+			!strings.Contains(st.LastError, "no leader") || c.bundle("partner.org").Sequence != 9 {
 			t.Errorf("%+v", st)
 		}
 		c.change(func() { c.down, c.warning = nil, "odd" })
 		time.Sleep(3 * time.Minute)
 		synctest.Wait()
-		if st, _ := r.Status("partner.org"); st.LastError != "" || st.Warning != "odd" || c.bundle("partner.org").Sequence != 10 {
+		if st, _ := r.Status("partner.org"); st.LastError != "" || st.Warning != "odd" ||
+			c.bundle("partner.org").Sequence != 10 {
 			t.Errorf("%+v", st)
 		}
 	})
@@ -296,7 +306,8 @@ func TestRefreshOnDemand(t *testing.T) {
 		r, stop := run(t, f, c)
 		time.Sleep(30 * time.Minute)
 		f.set(func() { f.seq = 2 })
-		if err := r.Refresh(t.Context(), "partner.org", c.source, c.take); err != nil || c.bundle("partner.org").Sequence != 2 {
+		if err := r.Refresh(t.Context(), "partner.org", c.source, c.take); err != nil ||
+			c.bundle("partner.org").Sequence != 2 {
 			t.Errorf("%v, %+v", err, c.bundle("partner.org"))
 		}
 		before := f.count()
@@ -390,8 +401,8 @@ func TestBadPartnerKeepsTheLastGood(t *testing.T) {
 	}
 }
 
-// TestConformance25NewestBundle: after the bootstrap, each connection is verified by the newest bundle: a partner that changes its
-// root is followed, if it publishes the next one before it uses it (SPIFFE Federation section 5.2.2.4).
+// TestConformance25NewestBundle: after the bootstrap, each connection is verified by the newest bundle: a partner that
+// changes its root is followed, if it publishes the next one before it uses it (SPIFFE Federation section 5.2.2.4).
 func TestConformance25NewestBundle(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	var mu sync.Mutex

@@ -40,7 +40,9 @@ func newPartner(t testing.TB, name string) *partner {
 	t.Helper()
 	p := &partner{t: t, td: spiffeid.RequireTrustDomainFromString(name)}
 	p.root, p.key = p.newRoot(name)
-	p.now = &identity.Bundle{TrustDomain: p.td, Sequence: 7, X509: [][]byte{p.root.Raw}, JWT: map[string][]byte{"k1": publicKey(t)}}
+	p.now = &identity.Bundle{
+		TrustDomain: p.td, Sequence: 7, X509: [][]byte{p.root.Raw}, JWT: map[string][]byte{"k1": publicKey(t)},
+	}
 	return p
 }
 
@@ -122,8 +124,11 @@ func (p *partner) svid(id string, change ...func(*x509.Certificate)) *tls.Certif
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	tmpl := &x509.Certificate{URIs: []*url.URL{u}, KeyUsage: x509.KeyUsageDigitalSignature, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, DNSNames: []string{"localhost"},
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}}
+	tmpl := &x509.Certificate{
+		URIs: []*url.URL{u}, KeyUsage: x509.KeyUsageDigitalSignature, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		DNSNames:    []string{"localhost"},
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+	}
 	for _, f := range change {
 		f(tmpl)
 	}
@@ -178,7 +183,9 @@ func (p *partner) serveAt(cert func() (*certificate, error), path string, h http
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	pub, err := NewPublic(PublicConfig{TCP: l, Certificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return cert() }, Log: quiet()})
+	pub, err := NewPublic(PublicConfig{
+		TCP: l, Certificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return cert() }, Log: quiet(),
+	})
 	if err != nil {
 		p.t.Fatal(err)
 	}

@@ -6,15 +6,16 @@ import (
 	"time"
 )
 
-// AdminRole is what an administrator who is not on a member's own machine may do. A higher role includes the lower ones; the
-// empty one is none.
+// AdminRole is what an administrator who is not on a member's own machine may do. A higher role includes the lower
+// ones; the empty one is none.
 type AdminRole string
 
 // The roles, the lowest first.
 const (
 	AdminReader   AdminRole = "reader"   // reads everything except secrets
 	AdminOperator AdminRole = "operator" // also decides which workloads and nodes have identities
-	AdminSecurity AdminRole = "security" // also decides whom the trust domain trusts: keys, members, other clusters, admins
+	// also decides whom the trust domain trusts: keys, members, other clusters, admins
+	AdminSecurity AdminRole = "security"
 )
 
 func (r AdminRole) rank() int {
@@ -29,7 +30,8 @@ func (r AdminRole) rank() int {
 	return 0
 }
 
-// Includes reports whether the role is at least the needed one. No role includes one that does not exist, or the empty one.
+// Includes reports whether the role is at least the needed one. No role includes one that does not exist, or the empty
+// one.
 func (r AdminRole) Includes(need AdminRole) bool { return need.rank() > 0 && r.rank() >= need.rank() }
 
 // Higher is the higher of two roles.
@@ -100,7 +102,8 @@ func (e *Entry) Begins(old *Entry, now time.Time) bool {
 
 // givesAsMuchAs reports whether e grants o's ID all the privileges that o does.
 func (e *Entry) givesAsMuchAs(o *Entry) bool {
-	return e.SPIFFEID == o.SPIFFEID && (o.Power() == "" || e.Power().Includes(o.Power())) && (e.Downstream || !o.Downstream)
+	return e.SPIFFEID == o.SPIFFEID && (o.Power() == "" || e.Power().Includes(o.Power())) &&
+		(e.Downstream || !o.Downstream)
 }
 
 // checkPower refuses entries that would let a caller make itself an admin.
@@ -117,7 +120,8 @@ func checkPower(e *Entry, bad func(format string, args ...any)) {
 		return
 	}
 	if t, err := ParseTemplate(e.SPIFFEID); err == nil && len(t.Names()) > 0 {
-		bad("SPIFFE ID %q of an admin entry has placeholders: one identity gets the power, so write its ID out", e.SPIFFEID)
+		bad("SPIFFE ID %q of an admin entry has placeholders: one identity gets the power, so write its ID out",
+			e.SPIFFEID)
 	}
 }
 
@@ -146,13 +150,17 @@ func (e *Entry) Loose() string {
 	}
 	switch {
 	case pod:
-		return "its selectors name no kube cluster, so whoever may make that namespace in any registered cluster has the power: add k8s:cluster:NAME"
+		return "its selectors name no kube cluster, so whoever may make that namespace in any registered cluster has " +
+			"the power: add k8s:cluster:NAME"
 	case kubeAgent && kubeCluster:
 		return ""
 	case kubeAgent:
-		return "its selectors name no kube cluster, so whoever rules any registered cluster has the power: add agent:kube-cluster:NAME"
+		return "its selectors name no kube cluster, so whoever rules any registered cluster has the power: " +
+			"add agent:kube-cluster:NAME"
 	}
-	return "its selectors rest on a join token, so whoever may make tokens for agents has the power: name the agent (agent:id:...), a pod (k8s:cluster:... and k8s:ns:...), or agents that attest by other means (agent:kind:x509pop, or agent:kind:kube with agent:kube-cluster:...)"
+	return "its selectors rest on a join token, so whoever may make tokens for agents has the power: " +
+		"name the agent (agent:id:...), a pod (k8s:cluster:... and k8s:ns:...), or agents that attest by other means " +
+		"(agent:kind:x509pop, or agent:kind:kube with agent:kube-cluster:...)"
 }
 
 // Extends reports whether the entry matches a workload that old did not, or grants another ID or more privileges. The

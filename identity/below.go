@@ -49,5 +49,6 @@ func CheckSameCluster(chains [][]*x509.Certificate, own ...[]*x509.Certificate) 
 			}
 		}
 	}
-	return fmt.Errorf("%w: its certificate was issued by another cluster of the trust domain, below this one or beside", ErrDenied)
+	return fmt.Errorf("%w: its certificate was issued by another cluster of the trust domain, below this one or beside",
+		ErrDenied)
 }

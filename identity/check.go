@@ -33,14 +33,18 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 	if _, err := ParseSelectors(raw); err != nil {
 		errs = append(errs, err)
 	} else if !proven && len(e.Selectors) > 0 {
-		bad("every selector is an agent's word (unix:, systemd:), so any agent of the trust domain could claim the identity: add a selector that says which agents may, such as agent:id:..., agent:kind:... or agent:kube-node:...")
+		bad("every selector is an agent's word (unix:, systemd:), so any agent of the trust domain could claim " +
+			"the identity: add a selector that says which agents may, such as agent:id:..., agent:kind:... " +
+			"or agent:kube-node:...")
 	}
 	if slices.ContainsFunc(e.Selectors, Selector.Fact) && KubeClusterOf(e.Selectors) == "" {
-		bad("labels and owners say something within one kube cluster only: add the selector k8s:cluster:NAME, or whoever may label pods in any cluster that is registered has the identity")
+		bad("labels and owners say something within one kube cluster only: add the selector k8s:cluster:NAME, " +
+			"or whoever may label pods in any cluster that is registered has the identity")
 	}
 	errs = append(errs, checkIDTemplate(td, e.SPIFFEID))
 	if t, err := ParseTemplate(e.SPIFFEID); e.Downstream && err == nil && len(t.Names()) > 0 {
-		bad("SPIFFE ID %q of a downstream entry has placeholders: one identity gets a certificate authority, so write its ID out", e.SPIFFEID)
+		bad("SPIFFE ID %q of a downstream entry has placeholders: one identity gets a certificate authority, "+
+			"so write its ID out", e.SPIFFEID)
 	}
 	checkPower(e, bad)
 	if why := e.Loose(); e.Powerful() && why != "" && len(e.Selectors) > 0 && (old == nil || e.Extends(old)) {
@@ -66,7 +70,8 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 	}
 	checkManagedBy(e.ManagedBy, bad)
 	if e.ManagedBy != "" && e.Powerful() {
-		bad("an entry that is managed (by %s) gives no power: make one for admins and clusters below by hand", e.ManagedBy)
+		bad("an entry that is managed (by %s) gives no power: make one for admins and clusters below by hand",
+			e.ManagedBy)
 	}
 	if len(e.Hint) > MaxHintBytes {
 		bad("hint of %d bytes: at the most %d", len(e.Hint), MaxHintBytes)
@@ -83,7 +88,8 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 
 func checkManagedBy(s string, bad func(string, ...any)) {
 	if len(s) > MaxManagedBy || strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		bad("managed_by of %d bytes: want at the most %d printable ones, such as workloadidentity/main/web", len(s), MaxManagedBy)
+		bad("managed_by of %d bytes: want at the most %d printable ones, such as workloadidentity/main/web",
+			len(s), MaxManagedBy)
 	}
 }
 
@@ -111,7 +117,9 @@ func (t Template) checkSegments() error {
 			open = ""
 		case !strings.HasPrefix(p.name, "k8s:"):
 		case open != "":
-			return fmt.Errorf("%w: template %q: {%s} and {%s} are in one path segment with no '_' between them, so that different workloads could get the same ID: put '/' or '_' between them", ErrInvalid, t, open, p.name)
+			return fmt.Errorf("%w: template %q: {%s} and {%s} are in one path segment with no '_' between them, "+
+				"so that different workloads could get the same ID: put '/' or '_' between them",
+				ErrInvalid, t, open, p.name)
 		default:
 			open = p.name
 		}
@@ -146,7 +154,9 @@ func isDNSName(s string) bool {
 // ParseDNSName accepts a lower-case DNS name of at most 253 bytes, with at the most one leading wildcard label.
 func ParseDNSName(s string) error {
 	if !isDNSName(s) {
-		return fmt.Errorf("%w: DNS name %q: want lower-case labels of letters, digits and hyphens, such as web.prod.svc", ErrInvalid, s)
+		return fmt.Errorf(
+			"%w: DNS name %q: want lower-case labels of letters, digits and hyphens, such as web.prod.svc",
+			ErrInvalid, s)
 	}
 	return nil
 }
@@ -180,7 +190,8 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 		bad("kube cluster name %q: want lower-case letters, digits, - and .", k.Name)
 	}
 	if k.Issuer == "" {
-		bad("kube cluster %q has no issuer: give the iss of its tokens (kubectl get --raw /.well-known/openid-configuration)", k.Name)
+		bad("kube cluster %q has no issuer: "+
+			"give the iss of its tokens (kubectl get --raw /.well-known/openid-configuration)", k.Name)
 	}
 	if len(k.OtherIssuers) >= maxIssuers {
 		bad("kube cluster %q has %d issuers: at the most %d", k.Name, len(k.OtherIssuers)+1, maxIssuers)
@@ -200,13 +211,15 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 		bad("kube cluster %q: JWKS URL %q is not https", k.Name, RedactURL(k.JWKSURL))
 	}
 	if k.Kubeconfig != "" && k.Kubeconfig != "in-cluster" && !strings.HasPrefix(k.Kubeconfig, "/") {
-		bad("kube cluster %q: kubeconfig %q: want in-cluster, or an absolute path on each member", k.Name, RedactURL(k.Kubeconfig))
+		bad("kube cluster %q: kubeconfig %q: want in-cluster, or an absolute path on each member",
+			k.Name, RedactURL(k.Kubeconfig))
 	}
 	if k.TokenReview && k.Kubeconfig == "" {
 		bad("kube cluster %q: TokenReview needs a kubeconfig (a path on each member, or in-cluster)", k.Name)
 	}
 	if len(k.JWKS) == 0 && k.JWKSURL == "" && !k.TokenReview {
-		bad("kube cluster %q has no way to verify a token: give a JWKS, a JWKS URL, or a kubeconfig for TokenReview", k.Name)
+		bad("kube cluster %q has no way to verify a token: give a JWKS, a JWKS URL, or a kubeconfig for TokenReview",
+			k.Name)
 	}
 	checkManagedBy(k.ManagedBy, bad)
 	for _, a := range k.AgentAccounts {

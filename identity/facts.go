@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// The selectors of facts: what a kube cluster's API server says of a pod beyond its token. Labels and owners can change while the pod
-// lives; the others cannot.
+// The selectors of facts: what a kube cluster's API server says of a pod beyond its token. Labels and owners can change
+// while the pod lives; the others cannot.
 const (
 	SelectorPodLabel    = "k8s:pod-label"     // KEY:VALUE
 	SelectorPodLabelKey = "k8s:pod-label-key" // KEY, with whatever value
@@ -42,14 +42,17 @@ func isLabelName(s string) bool { return len(s) <= 63 && labelName.MatchString(s
 
 func isOwnerKind(s string) bool { return len(s) <= 63 && ownerKind.MatchString(s) }
 
-// ParseLabelKey accepts the key of a label as Kubernetes does: a name of at most 63 bytes, with or without a DNS name before it.
+// ParseLabelKey accepts the key of a label as Kubernetes does: a name of at most 63 bytes, with or without a DNS name
+// before it.
 func ParseLabelKey(s string) error {
 	prefix, name, ok := strings.Cut(s, "/")
 	if !ok {
 		prefix, name = "", s
 	}
 	if ok && (len(prefix) > 253 || !labelPrefix.MatchString(prefix)) || !isLabelName(name) {
-		return fmt.Errorf("%w: label key %q: want a name such as app, or with a domain before it, app.kubernetes.io/name", ErrInvalid, s)
+		return fmt.Errorf(
+			"%w: label key %q: want a name such as app, or with a domain before it, app.kubernetes.io/name",
+			ErrInvalid, s)
 	}
 	return nil
 }
@@ -57,7 +60,8 @@ func ParseLabelKey(s string) error {
 // ParseLabelValue accepts the value of a label as Kubernetes does; it may be empty.
 func ParseLabelValue(s string) error {
 	if s != "" && !isLabelName(s) {
-		return fmt.Errorf("%w: label value %q: want at the most 63 letters, digits, '-', '_' and '.', beginning and ending with a letter or a digit", ErrInvalid, s)
+		return fmt.Errorf("%w: label value %q: want at the most 63 letters, digits, '-', '_' and '.', "+
+			"beginning and ending with a letter or a digit", ErrInvalid, s)
 	}
 	return nil
 }

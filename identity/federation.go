@@ -30,7 +30,8 @@ const (
 	ProfileSPIFFE = "https_spiffe" // authenticated by an SVID, and the bundle that is held already
 )
 
-// Federation is a relationship with another trust domain: where its bundle is fetched from, and the last one that was good.
+// Federation is a relationship with another trust domain: where its bundle is fetched from, and the last one that was
+// good.
 type Federation struct {
 	TrustDomain string `json:"trust_domain"`
 	URL         string `json:"url"`
@@ -40,7 +41,8 @@ type Federation struct {
 	Bundle    *FederatedBundle `json:"bundle,omitempty"`
 	CreatedAt time.Time        `json:"created_at,omitzero"`
 	ManagedBy string           `json:"managed_by,omitempty"` // see Entry.ManagedBy
-	Revision  uint64           `json:"revision,omitempty"`   // of the last change of the relationship, its bundle left out
+	// of the last change of the relationship, its bundle left out
+	Revision uint64 `json:"revision,omitempty"`
 }
 
 // FederatedBundle is another trust domain's bundle as replicated.
@@ -49,9 +51,10 @@ type FederatedBundle struct {
 	RefreshHint time.Duration     `json:"refresh_hint,omitempty"` // 0: the partner gives none
 	X509        [][]byte          `json:"x509,omitempty"`         // DER, sorted
 	JWT         map[string][]byte `json:"jwt,omitempty"`          // kid -> PKIX DER
-	TakenAt     time.Time         `json:"taken_at,omitzero"`      // when this content was pinned, or fetched for the first time
-	Pinned      bool              `json:"pinned,omitempty"`       // by an operator, not fetched
-	Revision    uint64            `json:"revision,omitempty"`
+	// when this content was pinned, or fetched for the first time
+	TakenAt  time.Time `json:"taken_at,omitzero"`
+	Pinned   bool      `json:"pinned,omitempty"` // by an operator, not fetched
+	Revision uint64    `json:"revision,omitempty"`
 }
 
 // Bundle is the bundle as workloads see it.
@@ -74,7 +77,8 @@ func (f *Federation) CheckNext(next uint64) error {
 	if f.Bundle == nil || next >= f.Bundle.Sequence {
 		return nil
 	}
-	return fmt.Errorf("%w: the bundle of %q went back from sequence %d to %d: if %q was set up anew, pin its new bundle (countersign federation update %s --bundle-file, or --invite)",
+	return fmt.Errorf("%w: the bundle of %q went back from sequence %d to %d: "+
+		"if %q was set up anew, pin its new bundle (countersign federation update %s --bundle-file, or --invite)",
 		ErrPrecondition, f.TrustDomain, f.Bundle.Sequence, next, f.TrustDomain, f.TrustDomain)
 }
 
@@ -115,7 +119,8 @@ func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 	switch f.Profile {
 	case ProfileWeb:
 		if f.EndpointID != "" {
-			bad("an endpoint ID (%q) is for profile %s: one of %s is known by its URL's host", f.EndpointID, ProfileSPIFFE, ProfileWeb)
+			bad("an endpoint ID (%q) is for profile %s: one of %s is known by its URL's host",
+				f.EndpointID, ProfileSPIFFE, ProfileWeb)
 		}
 	case ProfileSPIFFE:
 		id, err := spiffeid.FromString(f.EndpointID)
@@ -123,7 +128,8 @@ func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 		case err != nil:
 			bad("endpoint ID %q: %v", f.EndpointID, err)
 		case id.TrustDomain().Name() != f.TrustDomain || id.Path() == "":
-			bad("endpoint ID %q: want the ID of a workload of trust domain %q, whose bundle it serves", f.EndpointID, f.TrustDomain)
+			bad("endpoint ID %q: want the ID of a workload of trust domain %q, whose bundle it serves",
+				f.EndpointID, f.TrustDomain)
 		}
 	default:
 		bad("profile %q: want %s or %s", f.Profile, ProfileSPIFFE, ProfileWeb)
@@ -131,7 +137,8 @@ func CheckFederation(own spiffeid.TrustDomain, f *Federation) error {
 	return errors.Join(errs...)
 }
 
-// CheckBundleURL accepts an endpoint's URL: https, without user and password (SPIFFE Federation, sections 5.2.1 and 5.2.2).
+// CheckBundleURL accepts an endpoint's URL: https, without user and password (SPIFFE Federation, sections 5.2.1 and
+// 5.2.2).
 func CheckBundleURL(s string) error {
 	if len(s) > MaxFederatedURL {
 		return fmt.Errorf("%w: a URL of %d bytes: at the most %d", ErrInvalid, len(s), MaxFederatedURL)
@@ -141,7 +148,8 @@ func CheckBundleURL(s string) error {
 	case err != nil:
 		return fmt.Errorf("%w: URL %q: want https://host[:port]/path", ErrInvalid, RedactURL(s))
 	case u.User != nil:
-		return fmt.Errorf("%w: URL %q has a user or a password: an endpoint asks nobody who he is", ErrInvalid, RedactURL(s))
+		return fmt.Errorf("%w: URL %q has a user or a password: an endpoint asks nobody who he is",
+			ErrInvalid, RedactURL(s))
 	case u.Scheme != "https" || u.Host == "" || u.Hostname() == "" || u.Opaque != "":
 		return fmt.Errorf("%w: URL %q: want https://host[:port]/path", ErrInvalid, RedactURL(s))
 	case u.Fragment != "":
@@ -150,22 +158,26 @@ func CheckBundleURL(s string) error {
 	return nil
 }
 
-// CheckIssuer checks the issuer of JWT-SVIDs: an https URL that can be compared byte for byte (OpenID Connect Discovery 1.0,
-// section 3), with a path of plain segments or none.
+// CheckIssuer checks the issuer of JWT-SVIDs: an https URL that can be compared byte for byte (OpenID Connect Discovery
+// 1.0, section 3), with a path of plain segments or none.
 func CheckIssuer(s string) error {
 	if err := CheckBundleURL(s); err != nil {
 		return err
 	}
 	u, err := url.Parse(s)
-	if err != nil || strings.ContainsAny(s, "?#") || strings.HasSuffix(s, "/") || u.String() != s || s != strings.ToLower(s[:len(s)-len(u.Path)])+u.Path {
-		return fmt.Errorf("%w: issuer %q: want https://host[:port][/path], the host in lower case, nothing behind it and no slash at its end", ErrInvalid, RedactURL(s))
+	if err != nil || strings.ContainsAny(s, "?#") || strings.HasSuffix(s, "/") || u.String() != s ||
+		s != strings.ToLower(s[:len(s)-len(u.Path)])+u.Path {
+		return fmt.Errorf("%w: issuer %q: want https://host[:port][/path], the host in lower case, "+
+			"nothing behind it and no slash at its end", ErrInvalid, RedactURL(s))
 	}
 	if u.Path == "" {
 		return nil
 	}
 	for _, segment := range strings.Split(u.Path[1:], "/") {
-		if segment == "" || segment == "." || segment == ".." || strings.Trim(segment, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~") != "" {
-			return fmt.Errorf("%w: issuer %q: path segment %q: want letters, digits, and - . _ ~", ErrInvalid, s, segment)
+		if segment == "" || segment == "." || segment == ".." ||
+			strings.Trim(segment, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-._~") != "" {
+			return fmt.Errorf("%w: issuer %q: path segment %q: want letters, digits, and - . _ ~",
+				ErrInvalid, s, segment)
 		}
 	}
 	return nil

@@ -7,7 +7,10 @@ import (
 )
 
 func TestCheckIssuer(t *testing.T) {
-	for _, s := range []string{"https://example.org", "https://example.org:8444", "https://127.0.0.1:1", "https://[2001:db8::1]:8444", "https://example.org/a/b-c._~"} {
+	for _, s := range []string{
+		"https://example.org", "https://example.org:8444", "https://127.0.0.1:1", "https://[2001:db8::1]:8444",
+		"https://example.org/a/b-c._~",
+	} {
 		if err := CheckIssuer(s); err != nil {
 			t.Errorf("%s: %v", s, err)
 		}

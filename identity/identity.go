@@ -93,7 +93,8 @@ type Entry struct {
 	// ManagedBy names the resource that created and reconciles the entry, such as workloadidentity/main/web; empty: an
 	// operator created it. From level 2 on.
 	ManagedBy string `json:"managed_by,omitempty"`
-	// KeepDefault says that a pod keeps its kube cluster's default ID beside this one: DefaultFirst or DefaultLast. Empty: it does not. From level 3 on.
+	// KeepDefault says that a pod keeps its kube cluster's default ID beside this one: DefaultFirst or DefaultLast.
+	// Empty: it does not. From level 3 on.
 	KeepDefault string `json:"keep_default,omitempty"`
 	Revision    uint64 `json:"revision,omitempty"` // of the last change
 }
@@ -143,11 +144,12 @@ func (k *KubeCluster) Issuers() []string { return append([]string{k.Issuer}, k.O
 
 // Agent is the record of an attested node agent.
 type Agent struct {
-	ID          string     `json:"id"`   // SPIFFE ID
-	Kind        string     `json:"kind"` // join_token, kube, x509pop
-	Selectors   []Selector `json:"selectors,omitempty"`
-	KubeCluster string     `json:"kube_cluster,omitempty"` // with KubeNode, the node whose pods it may serve; empty: no pods
-	KubeNode    string     `json:"kube_node,omitempty"`
+	ID        string     `json:"id"`   // SPIFFE ID
+	Kind      string     `json:"kind"` // join_token, kube, x509pop
+	Selectors []Selector `json:"selectors,omitempty"`
+	// with KubeNode, the node whose pods it may serve; empty: no pods
+	KubeCluster string `json:"kube_cluster,omitempty"`
+	KubeNode    string `json:"kube_node,omitempty"`
 	// KubeAccount is the "namespace/serviceaccount" of the pod token with which the agent attested. The agent stays
 	// admitted while the cluster allows that account. It is empty for other kinds of attestation, and in records older
 	// than this field.
@@ -207,9 +209,11 @@ func (j *JoinToken) Admits(purpose string, now time.Time) error {
 	case j.Purpose != purpose:
 		return fmt.Errorf("%w: join token %s admits one %s, not one %s", ErrDenied, j.ID, j.Purpose, purpose)
 	case !j.UsedAt.IsZero():
-		return fmt.Errorf("%w: join token %s was used at %s: each admits once; make another one", ErrPrecondition, j.ID, j.UsedAt.Format(time.RFC3339))
+		return fmt.Errorf("%w: join token %s was used at %s: each admits once; make another one",
+			ErrPrecondition, j.ID, j.UsedAt.Format(time.RFC3339))
 	case !now.Before(j.ExpiresAt):
-		return fmt.Errorf("%w: join token %s expired at %s: make another one", ErrUnauthenticated, j.ID, j.ExpiresAt.Format(time.RFC3339))
+		return fmt.Errorf("%w: join token %s expired at %s: make another one",
+			ErrUnauthenticated, j.ID, j.ExpiresAt.Format(time.RFC3339))
 	}
 	return nil
 }
@@ -261,10 +265,11 @@ type Authority struct {
 	State     AuthorityState `json:"state"`
 	Cert      []byte         `json:"cert,omitempty"` // x509: DER, self-signed
 	PublicKey []byte         `json:"public_key"`     // PKIX DER
-	SealedKey []byte         `json:"sealed_key"`     // PKCS #8 DER, sealed; see AuthorityAD. Empty: the key is at KeyURI
-	NotBefore time.Time      `json:"not_before"`
-	NotAfter  time.Time      `json:"not_after"`
-	Revision  uint64         `json:"revision,omitempty"`
+	// PKCS #8 DER, sealed; see AuthorityAD. Empty: the key is at KeyURI
+	SealedKey []byte    `json:"sealed_key"`
+	NotBefore time.Time `json:"not_before"`
+	NotAfter  time.Time `json:"not_after"`
+	Revision  uint64    `json:"revision,omitempty"`
 
 	// KeyURI names the key in a KMS or an HSM that every member can use, without a PIN or any other secret.
 	KeyURI string `json:"key_uri,omitempty"`
@@ -339,10 +344,11 @@ const (
 
 // SealTerm is the replicated record of a data key. It never holds the key.
 type SealTerm struct {
-	Number    uint32    `json:"number"`
-	KeyID     []byte    `json:"key_id"` // see seal.Keyring.KeyID
-	State     SealState `json:"state"`
-	Holders   []string  `json:"holders,omitempty"` // members that confirmed storing the key while it was pending; sorted
+	Number uint32    `json:"number"`
+	KeyID  []byte    `json:"key_id"` // see seal.Keyring.KeyID
+	State  SealState `json:"state"`
+	// members that confirmed storing the key while it was pending; sorted
+	Holders   []string  `json:"holders,omitempty"`
 	CreatedAt time.Time `json:"created_at"`
 	Revision  uint64    `json:"revision,omitempty"`
 }

@@ -14,8 +14,11 @@ import (
 func td() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") }
 
 func TestSelectors(t *testing.T) {
-	for _, good := range append([]string{"k8s:ns:default", "unix:path:/usr/bin/x:y", "unix:user:jörg", "k8s:pod-label:app:", "k8s:pod-label:app.kubernetes.io/name:Web_1.0",
-		"k8s:ns-label:team:a", "k8s:pod-owner:StatefulSet:db.x"}, samples()...) {
+	for _, good := range append([]string{
+		"k8s:ns:default", "unix:path:/usr/bin/x:y", "unix:user:jörg", "k8s:pod-label:app:",
+		"k8s:pod-label:app.kubernetes.io/name:Web_1.0",
+		"k8s:ns-label:team:a", "k8s:pod-owner:StatefulSet:db.x",
+	}, samples()...) {
 		s, err := ParseSelector(good)
 		if err != nil || string(s) != good || s.Name()+":"+s.Value() != good {
 			t.Errorf("%q: %v (%q, %q)", good, err, s.Name(), s.Value())
@@ -23,11 +26,18 @@ func TestSelectors(t *testing.T) {
 	}
 	for name, bad := range map[string]string{
 		"empty": "", "no value": "k8s:ns:", "one part": "k8s", "two parts": "k8s:ns", "unknown": "k8s:namespace:x",
-		"control": "k8s:ns:a\nb", "delete": "k8s:ns:a\x7f", "not UTF-8": "k8s:ns:\xff", "huge": "k8s:ns:" + strings.Repeat("x", MaxSelectorBytes),
-		"label without value": "k8s:pod-label:app", "label key": "k8s:pod-label-key:-app", "label key, two slashes": "k8s:ns-label-key:a/b/c",
-		"label domain": "k8s:ns-label-key:A.b/c", "label value": "k8s:pod-label:app:a b", "label value with colon": "k8s:ns-label:app:a:b",
-		"long label": "k8s:pod-label-key:" + strings.Repeat("x", 64), "owner without name": "k8s:pod-owner:Deployment", "owner kind": "k8s:pod-owner:deployment:web",
-		"owner name": "k8s:pod-owner:Deployment:Web", "owner with uid": "k8s:pod-owner:Deployment:web:x",
+		"control": "k8s:ns:a\nb", "delete": "k8s:ns:a\x7f", "not UTF-8": "k8s:ns:\xff",
+		"huge":                "k8s:ns:" + strings.Repeat("x", MaxSelectorBytes),
+		"label without value": "k8s:pod-label:app", "label key": "k8s:pod-label-key:-app",
+		"label key, two slashes": "k8s:ns-label-key:a/b/c",
+		"label domain":           "k8s:ns-label-key:A.b/c",
+		"label value":            "k8s:pod-label:app:a b",
+		"label value with colon": "k8s:ns-label:app:a:b",
+		"long label":             "k8s:pod-label-key:" + strings.Repeat("x", 64),
+		"owner without name":     "k8s:pod-owner:Deployment",
+		"owner kind":             "k8s:pod-owner:deployment:web",
+		"owner name":             "k8s:pod-owner:Deployment:Web",
+		"owner with uid":         "k8s:pod-owner:Deployment:web:x",
 	} {
 		if _, err := ParseSelector(bad); !errors.Is(err, ErrInvalid) {
 			t.Errorf("%s: got %v", name, err)
@@ -59,7 +69,10 @@ func samples() []string {
 // TestFacts: labels and owners need the cluster whose API server says so, and fill no template.
 func TestFacts(t *testing.T) {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	for _, s := range []Selector{"k8s:pod-label:app:web", "k8s:pod-label-key:app", "k8s:ns-label:env:prod", "k8s:ns-label-key:env", "k8s:pod-owner:Deployment:web"} {
+	for _, s := range []Selector{
+		"k8s:pod-label:app:web", "k8s:pod-label-key:app", "k8s:ns-label:env:prod", "k8s:ns-label-key:env",
+		"k8s:pod-owner:Deployment:web",
+	} {
 		if !s.Fact() || !s.Proven() {
 			t.Errorf("%s: fact %t, proven %t", s, s.Fact(), s.Proven())
 		}
@@ -69,7 +82,8 @@ func TestFacts(t *testing.T) {
 		}
 		for _, bad := range [][]Selector{{s}, {"k8s:ns:prod", s}, {"k8s:cluster:a", "k8s:cluster:b", s}} {
 			e.Selectors = bad
-			if err := CheckEntry(td, e); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "k8s:cluster:NAME") {
+			if err := CheckEntry(td, e); !errors.Is(err, ErrInvalid) ||
+				!strings.Contains(err.Error(), "k8s:cluster:NAME") {
 				t.Errorf("%v: %v", bad, err)
 			}
 		}
@@ -81,10 +95,13 @@ func TestFacts(t *testing.T) {
 		t.Errorf("%s is a fact", s)
 	}
 	all := []Selector{"k8s:cluster:main", "k8s:ns-label:a:b", "k8s:ns:prod"}
-	if got := WithoutFacts(all); !slices.Equal(got, []Selector{"k8s:cluster:main", "k8s:ns:prod"}) || len(all) != 3 || all[1] != "k8s:ns-label:a:b" {
+	if got := WithoutFacts(all); !slices.Equal(got, []Selector{"k8s:cluster:main", "k8s:ns:prod"}) || len(all) != 3 ||
+		all[1] != "k8s:ns-label:a:b" {
 		t.Errorf("%v of %v", got, all)
 	}
-	for s, want := range map[Selector]string{"k8s:pod-label:a/b:c": "a/b", "k8s:ns-label-key:a": "a", "k8s:pod-owner:Job:x": ""} {
+	for s, want := range map[Selector]string{
+		"k8s:pod-label:a/b:c": "a/b", "k8s:ns-label-key:a": "a", "k8s:pod-owner:Job:x": "",
+	} {
 		if got := s.LabelKey(); got != want {
 			t.Errorf("key of %s: %q", s, got)
 		}
@@ -98,7 +115,8 @@ func TestSubset(t *testing.T) {
 		want bool
 	}{
 		{nil, true}, {[]Selector{"a"}, true}, {[]Selector{"e"}, true}, {b, true}, {[]Selector{"a", "e"}, true},
-		{[]Selector{"b"}, false}, {[]Selector{"a", "b"}, false}, {[]Selector{"f"}, false}, {[]Selector{"a", "c", "e", "f"}, false},
+		{[]Selector{"b"}, false}, {[]Selector{"a", "b"}, false}, {[]Selector{"f"}, false},
+		{[]Selector{"a", "c", "e", "f"}, false},
 	} {
 		if Subset(c.a, b) != c.want {
 			t.Errorf("Subset(%v): want %v", c.a, c.want)
@@ -157,7 +175,11 @@ func TestTemplates(t *testing.T) {
 }
 
 func TestCheckEntry(t *testing.T) {
-	good := Entry{Selectors: []Selector{"k8s:ns:shop"}, SPIFFEID: "spiffe://example.org/x", X509TTL: time.Hour, JWTTTL: time.Minute, DNSNames: []string{"{k8s:ns}.svc", "*.x.y"}, Hint: "h", FederatesWith: []string{"other.org"}}
+	good := Entry{
+		Selectors: []Selector{"k8s:ns:shop"}, SPIFFEID: "spiffe://example.org/x", X509TTL: time.Hour,
+		JWTTTL: time.Minute, DNSNames: []string{"{k8s:ns}.svc", "*.x.y"}, Hint: "h",
+		FederatesWith: []string{"other.org"},
+	}
 	if err := CheckEntry(td(), &good); err != nil {
 		t.Fatal(err)
 	}
@@ -170,29 +192,45 @@ func TestCheckEntry(t *testing.T) {
 		mend func(*Entry)
 		want string
 	}{
-		"no selectors":       {func(e *Entry) { e.Selectors = nil }, "no selectors"},
-		"bad selector":       {func(e *Entry) { e.Selectors = []Selector{"x"} }, "type:name:value"},
-		"agent's word alone": {func(e *Entry) { e.Selectors = []Selector{"unix:uid:0", "systemd:unit:x"} }, "an agent's word"},
-		"bad ID":             {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/a//b" }, "SPIFFE ID"},
-		"bad template":       {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/{k8s:what}" }, "unknown placeholder"},
-		"no ID":              {func(e *Entry) { e.SPIFFEID = "" }, "SPIFFE ID"},
-		"reserved":           {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/countersign/agent/x" }, "cluster's own"},
-		"long ID":            {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/" + strings.Repeat("x", 2048) }, "2048"},
-		"short TTL":          {func(e *Entry) { e.X509TTL = time.Second }, "x509_ttl"},
-		"long TTL":           {func(e *Entry) { e.JWTTTL = 25 * time.Hour }, "jwt_ttl"},
-		"negative TTL":       {func(e *Entry) { e.JWTTTL = -time.Hour }, "jwt_ttl"},
-		"bad DNS":            {func(e *Entry) { e.DNSNames = []string{"Not A Name"} }, "DNS name"},
-		"many DNS":           {func(e *Entry) { e.DNSNames = slices.Repeat([]string{"a.b"}, MaxDNSNames+1) }, "DNS names"},
-		"long hint":          {func(e *Entry) { e.Hint = strings.Repeat("h", MaxHintBytes+1) }, "hint"},
-		"bad federation":     {func(e *Entry) { e.FederatesWith = []string{"Not/One"} }, "federates_with"},
-		"downstream":         {func(e *Entry) { e.Downstream, e.SPIFFEID = true, "spiffe://example.org/{k8s:ns}/ca" }, "placeholders"},
-		"admin template":     {func(e *Entry) { e.Admin, e.SPIFFEID = true, "spiffe://example.org/{k8s:ns}/admin" }, "placeholders"},
-		"role template":      {func(e *Entry) { e.AdminRole, e.SPIFFEID = AdminReader, "spiffe://example.org/{k8s:ns}/admin" }, "placeholders"},
-		"no role":            {func(e *Entry) { e.AdminRole, e.SPIFFEID = "root", "spiffe://example.org/admin" }, "want reader, operator or security"},
-		"two roles":          {func(e *Entry) { e.Admin, e.AdminRole, e.SPIFFEID = true, AdminReader, "spiffe://example.org/admin" }, "leave one of the two out"},
-		"admin by token":     {func(e *Entry) { adminBy(e, "agent:kind:join_token", "unix:uid:0") }, "rest on a join token"},
-		"admin by node":      {func(e *Entry) { adminBy(e, "agent:kube-node:n", "agent:kube-cluster:c") }, "rest on a join token"},
-		"own federation":     {func(e *Entry) { e.FederatesWith = []string{"example.org"} }, "own trust domain"},
+		"no selectors": {func(e *Entry) { e.Selectors = nil }, "no selectors"},
+		"bad selector": {func(e *Entry) { e.Selectors = []Selector{"x"} }, "type:name:value"},
+		"agent's word alone": {
+			func(e *Entry) { e.Selectors = []Selector{"unix:uid:0", "systemd:unit:x"} }, "an agent's word",
+		},
+		"bad ID":         {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/a//b" }, "SPIFFE ID"},
+		"bad template":   {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/{k8s:what}" }, "unknown placeholder"},
+		"no ID":          {func(e *Entry) { e.SPIFFEID = "" }, "SPIFFE ID"},
+		"reserved":       {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/countersign/agent/x" }, "cluster's own"},
+		"long ID":        {func(e *Entry) { e.SPIFFEID = "spiffe://example.org/" + strings.Repeat("x", 2048) }, "2048"},
+		"short TTL":      {func(e *Entry) { e.X509TTL = time.Second }, "x509_ttl"},
+		"long TTL":       {func(e *Entry) { e.JWTTTL = 25 * time.Hour }, "jwt_ttl"},
+		"negative TTL":   {func(e *Entry) { e.JWTTTL = -time.Hour }, "jwt_ttl"},
+		"bad DNS":        {func(e *Entry) { e.DNSNames = []string{"Not A Name"} }, "DNS name"},
+		"many DNS":       {func(e *Entry) { e.DNSNames = slices.Repeat([]string{"a.b"}, MaxDNSNames+1) }, "DNS names"},
+		"long hint":      {func(e *Entry) { e.Hint = strings.Repeat("h", MaxHintBytes+1) }, "hint"},
+		"bad federation": {func(e *Entry) { e.FederatesWith = []string{"Not/One"} }, "federates_with"},
+		"downstream": {
+			func(e *Entry) { e.Downstream, e.SPIFFEID = true, "spiffe://example.org/{k8s:ns}/ca" }, "placeholders",
+		},
+		"admin template": {
+			func(e *Entry) { e.Admin, e.SPIFFEID = true, "spiffe://example.org/{k8s:ns}/admin" }, "placeholders",
+		},
+		"role template": {func(e *Entry) {
+			e.AdminRole, e.SPIFFEID = AdminReader, "spiffe://example.org/{k8s:ns}/admin"
+		}, "placeholders"},
+		"no role": {func(e *Entry) {
+			e.AdminRole, e.SPIFFEID = "root", "spiffe://example.org/admin"
+		}, "want reader, operator or security"},
+		"two roles": {func(e *Entry) {
+			e.Admin, e.AdminRole, e.SPIFFEID = true, AdminReader, "spiffe://example.org/admin"
+		}, "leave one of the two out"},
+		"admin by token": {
+			func(e *Entry) { adminBy(e, "agent:kind:join_token", "unix:uid:0") }, "rest on a join token",
+		},
+		"admin by node": {
+			func(e *Entry) { adminBy(e, "agent:kube-node:n", "agent:kube-cluster:c") }, "rest on a join token",
+		},
+		"own federation": {func(e *Entry) { e.FederatesWith = []string{"example.org"} }, "own trust domain"},
 	} {
 		e := good
 		c.mend(&e)
@@ -202,7 +240,8 @@ func TestCheckEntry(t *testing.T) {
 	}
 	two := good
 	two.Hint, two.X509TTL = strings.Repeat("h", MaxHintBytes+1), time.Second
-	if err := CheckEntry(td(), &two); !strings.Contains(err.Error(), "hint") || !strings.Contains(err.Error(), "x509_ttl") {
+	if err := CheckEntry(td(), &two); !strings.Contains(err.Error(), "hint") ||
+		!strings.Contains(err.Error(), "x509_ttl") {
 		t.Errorf("two faults, not both told: %v", err)
 	}
 }
@@ -212,14 +251,21 @@ func adminBy(e *Entry, selectors ...Selector) {
 }
 
 func TestAdminEntries(t *testing.T) {
-	for _, by := range [][]Selector{{"k8s:ns:ops", "k8s:cluster:edge"}, {"agent:kind:kube", "agent:kube-cluster:edge", "unix:uid:0"}, {"agent:id:spiffe://example.org/countersign/agent/join/x", "unix:uid:0"}, {"agent:kind:x509pop", "unix:uid:0"}, {"agent:x509-cn:host", "unix:uid:0"}} {
+	for _, by := range [][]Selector{
+		{"k8s:ns:ops", "k8s:cluster:edge"}, {"agent:kind:kube", "agent:kube-cluster:edge", "unix:uid:0"},
+		{"agent:id:spiffe://example.org/countersign/agent/join/x", "unix:uid:0"}, {"agent:kind:x509pop", "unix:uid:0"},
+		{"agent:x509-cn:host", "unix:uid:0"},
+	} {
 		e := Entry{ID: "e"}
 		adminBy(&e, by...)
 		if err := CheckEntry(td(), &e); err != nil {
 			t.Errorf("%v: %v", by, err)
 		}
 	}
-	for e, want := range map[markedAs]AdminRole{{}: "", {admin: true}: AdminSecurity, {role: AdminReader}: AdminReader, {admin: true, role: AdminSecurity}: AdminSecurity} {
+	for e, want := range map[markedAs]AdminRole{
+		{}: "", {admin: true}: AdminSecurity, {role: AdminReader}: AdminReader,
+		{admin: true, role: AdminSecurity}: AdminSecurity,
+	} {
 		if got := (&Entry{Admin: e.admin, AdminRole: e.role}).Power(); got != want {
 			t.Errorf("%+v: %q, want %q", e, got, want)
 		}
@@ -231,9 +277,15 @@ func TestAdminEntries(t *testing.T) {
 func TestPowerRestsOnMore(t *testing.T) {
 	pod, process := Selector("k8s:ns:ops"), Selector("unix:uid:0")
 	for want, all := range map[string][][]Selector{
-		"k8s:cluster:NAME":        {{pod}, {pod, "agent:kind:join_token"}, {pod, "agent:kube-cluster:edge", "agent:kube-node:n"}, {pod, "k8s:sa:x"}},
+		"k8s:cluster:NAME": {
+			{pod}, {pod, "agent:kind:join_token"}, {pod, "agent:kube-cluster:edge", "agent:kube-node:n"},
+			{pod, "k8s:sa:x"},
+		},
 		"agent:kube-cluster:NAME": {{process, "agent:kind:kube"}, {process, "agent:kind:kube", "agent:kube-node:n"}},
-		"agent:id:":               {{process, "agent:kind:join_token"}, {process, "agent:kube-cluster:edge"}, {process, "agent:kube-cluster:edge", "agent:kube-node:n"}},
+		"agent:id:": {
+			{process, "agent:kind:join_token"}, {process, "agent:kube-cluster:edge"},
+			{process, "agent:kube-cluster:edge", "agent:kube-node:n"},
+		},
 	} {
 		for _, by := range all {
 			for _, e := range []*Entry{{ID: "e", AdminRole: AdminReader}, {ID: "e", Downstream: true}} {
@@ -349,7 +401,10 @@ func TestAdminRoles(t *testing.T) {
 }
 
 func TestCheckKubeCluster(t *testing.T) {
-	good := KubeCluster{Name: "prod", Issuer: "https://k", Audience: "countersign", JWKS: []byte("{}"), AgentAccounts: []string{"cs/agent"}, DefaultID: DefaultKubeID}
+	good := KubeCluster{
+		Name: "prod", Issuer: "https://k", Audience: "countersign", JWKS: []byte("{}"),
+		AgentAccounts: []string{"cs/agent"}, DefaultID: DefaultKubeID,
+	}
 	if err := CheckKubeCluster(td(), &good); err != nil {
 		t.Fatal(err)
 	}
@@ -387,7 +442,10 @@ func TestRoles(t *testing.T) {
 	if err != nil || RoleOf(a) != RoleAgent {
 		t.Errorf("%v: %v, %v", a, RoleOf(a), err)
 	}
-	for _, w := range []string{"spiffe://example.org/countersign/member", "spiffe://example.org/x/countersign/member/y", "spiffe://example.org/countersignx/member/y"} {
+	for _, w := range []string{
+		"spiffe://example.org/countersign/member", "spiffe://example.org/x/countersign/member/y",
+		"spiffe://example.org/countersignx/member/y",
+	} {
 		if RoleOf(spiffeid.RequireFromString(w)) != RoleWorkload {
 			t.Errorf("%s is not a workload's", w)
 		}
@@ -400,7 +458,8 @@ func TestRoles(t *testing.T) {
 func TestAuthorityADBindsEachPart(t *testing.T) {
 	seen := map[string]bool{}
 	for _, ad := range [][]byte{
-		AuthorityAD(td(), AuthorityX509, "a"), AuthorityAD(td(), AuthorityJWT, "a"), AuthorityAD(td(), AuthorityX509, "b"),
+		AuthorityAD(td(), AuthorityX509, "a"), AuthorityAD(td(), AuthorityJWT, "a"),
+		AuthorityAD(td(), AuthorityX509, "b"),
 		AuthorityAD(spiffeid.RequireTrustDomainFromString("example.com"), AuthorityX509, "a"),
 	} {
 		if seen[string(ad)] {
@@ -447,7 +506,8 @@ func FuzzTemplate(f *testing.F) {
 		}
 		// For any value, the ID is in our trust domain, outside the reserved part, and has no more segments than the
 		// template has.
-		if id.TrustDomain() != td() || RoleOf(id) != RoleWorkload || strings.HasPrefix(id.Path(), "/countersign/") || id.Path() == "" {
+		if id.TrustDomain() != td() || RoleOf(id) != RoleWorkload || strings.HasPrefix(id.Path(), "/countersign/") ||
+			id.Path() == "" {
 			t.Errorf("%q with %q became %s", tmpl, value, id)
 		}
 		if strings.Count(id.String(), "/") != strings.Count(strings.Join(literals(p), ""), "/") {
@@ -470,7 +530,8 @@ func TestAmbiguousTemplates(t *testing.T) {
 		return CheckEntry(td(), &Entry{Selectors: []Selector{"k8s:ns:shop"}, SPIFFEID: "spiffe://example.org" + path})
 	}
 	for _, good := range []string{
-		"/{k8s:ns}/{k8s:sa}", "/{k8s:ns}_{k8s:sa}", "/{k8s:ns}-_-{k8s:sa}", "/a-{k8s:ns}-b/c-{k8s:sa}", "/{k8s:cluster}_{k8s:ns}_{k8s:sa}",
+		"/{k8s:ns}/{k8s:sa}", "/{k8s:ns}_{k8s:sa}", "/{k8s:ns}-_-{k8s:sa}", "/a-{k8s:ns}-b/c-{k8s:sa}",
+		"/{k8s:cluster}_{k8s:ns}_{k8s:sa}",
 		"/{k8s:ns}-{unix:user}",
 	} {
 		if err := check(good); err != nil {
@@ -478,14 +539,16 @@ func TestAmbiguousTemplates(t *testing.T) {
 		}
 	}
 	for _, bad := range []string{
-		"/{k8s:ns}-{k8s:sa}", "/{k8s:ns}{k8s:sa}", "/{k8s:ns}.{k8s:sa}", "/x/{k8s:ns}-sa-{k8s:sa}/y", "/{k8s:cluster}_{k8s:ns}-{k8s:sa}",
+		"/{k8s:ns}-{k8s:sa}", "/{k8s:ns}{k8s:sa}", "/{k8s:ns}.{k8s:sa}", "/x/{k8s:ns}-sa-{k8s:sa}/y",
+		"/{k8s:cluster}_{k8s:ns}-{k8s:sa}",
 		"/{k8s:ns}-{unix:user}-{k8s:sa}", "/{k8s:ns}-{k8s:ns}",
 	} {
 		if err := check(bad); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "in one path segment") {
 			t.Errorf("%s: got %v", bad, err)
 		}
 		k := &KubeCluster{Name: "c", Issuer: "https://x", Audience: "a", JWKS: []byte("{}"), DefaultID: bad}
-		if err := CheckKubeCluster(td(), k); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "in one path segment") {
+		if err := CheckKubeCluster(td(), k); !errors.Is(err, ErrInvalid) ||
+			!strings.Contains(err.Error(), "in one path segment") {
 			t.Errorf("default ID %s: got %v", bad, err)
 		}
 	}

@@ -13,8 +13,8 @@ import (
 // admission. So the cluster still recognises a member or agent whose certificates expired, or whose authority was
 // revoked, while it was absent.
 
-// ParseLastingKey reads the public half of a lasting key (PKIX DER). It must be the one encoding that LastingKey makes, so that
-// records can be compared by their bytes.
+// ParseLastingKey reads the public half of a lasting key (PKIX DER). It must be the one encoding that LastingKey makes,
+// so that records can be compared by their bytes.
 func ParseLastingKey(der []byte) (*ecdsa.PublicKey, error) {
 	if len(der) > MaxPublicKeyBytes {
 		return nil, fmt.Errorf("%w: a lasting key of %d bytes", ErrInvalid, len(der))

@@ -17,12 +17,15 @@ func TestSecretsDoNotPrint(t *testing.T) {
 	x := X509SVID{ID: id, Key: []byte(secret)}
 	for name, v := range map[string]any{
 		"evidence": Evidence{Token: []byte(secret)}, "X.509-SVID": x, "JWT-SVID": JWTSVID{ID: id, Token: secret},
-		"update": Update{SVIDs: []X509SVID{x}}, "pointers": []*X509SVID{&x}, "in a struct": struct{ E Evidence }{Evidence{Token: []byte(secret)}},
+		"update": Update{SVIDs: []X509SVID{x}}, "pointers": []*X509SVID{&x},
+		"in a struct": struct{ E Evidence }{Evidence{Token: []byte(secret)}},
 	} {
 		var log bytes.Buffer
 		slog.New(slog.NewTextHandler(&log, nil)).Info("x", "v", v)
 		out := fmt.Sprintf("%v %+v %#v %s %s", v, v, v, v, log.String())
-		for _, bad := range []string{secret, fmt.Sprint([]byte(secret)), strings.Trim(fmt.Sprintf("%#v", []byte(secret)), "[]byte{}")} {
+		for _, bad := range []string{
+			secret, fmt.Sprint([]byte(secret)), strings.Trim(fmt.Sprintf("%#v", []byte(secret)), "[]byte{}"),
+		} {
 			if strings.Contains(out, bad) {
 				t.Errorf("%s: %s", name, out)
 			}
@@ -48,7 +51,10 @@ func TestRedactURL(t *testing.T) {
 		}
 	}
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	err := CheckKubeCluster(td, &KubeCluster{Name: "c1", Issuer: "i", Audience: "a", JWKSURL: "http://user:geheim@host", Kubeconfig: "https://user:geheim@host"})
+	err := CheckKubeCluster(td, &KubeCluster{
+		Name: "c1", Issuer: "i", Audience: "a", JWKSURL: "http://user:geheim@host",
+		Kubeconfig: "https://user:geheim@host",
+	})
 	if err == nil || strings.Contains(err.Error(), "geheim") || strings.Contains(err.Error(), "user") {
 		t.Errorf("%v", err)
 	}

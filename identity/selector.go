@@ -27,7 +27,8 @@ func selectorProven(name string) (proven, known bool) {
 // SelectorNames are the known "type:name" pairs, for error messages and completion.
 func SelectorNames() []string {
 	return []string{"agent:id", "agent:kind", "agent:kube-cluster", "agent:kube-node", "agent:x509-cn",
-		"k8s:cluster", "k8s:node-name", "k8s:ns", SelectorNSLabel, SelectorNSLabelKey, SelectorPodLabel, SelectorPodLabelKey,
+		"k8s:cluster", "k8s:node-name", "k8s:ns", SelectorNSLabel, SelectorNSLabelKey, SelectorPodLabel,
+		SelectorPodLabelKey,
 		"k8s:pod-name", SelectorPodOwner, "k8s:pod-uid", "k8s:sa",
 		"systemd:unit", "unix:gid", "unix:group", "unix:path", "unix:sha256", "unix:uid", "unix:user"}
 }
@@ -43,7 +44,8 @@ func ParseSelector(s string) (Selector, error) {
 		return "", fmt.Errorf("%w: selector %q: want type:name:value, such as k8s:ns:default", ErrInvalid, s)
 	}
 	if _, known := selectorProven(name); !known {
-		return "", fmt.Errorf("%w: selector %q: unknown kind %q: known are %s", ErrInvalid, s, name, strings.Join(SelectorNames(), ", "))
+		return "", fmt.Errorf("%w: selector %q: unknown kind %q: known are %s",
+			ErrInvalid, s, name, strings.Join(SelectorNames(), ", "))
 	}
 	if value == "" {
 		return "", fmt.Errorf("%w: selector %q has no value", ErrInvalid, s)

@@ -43,7 +43,8 @@ func ParseTemplate(s string) (Template, error) {
 		name := rest[open+1 : open+end]
 		if _, known := selectorProven(name); !known || slices.Contains(factNames(), name) {
 			names := slices.DeleteFunc(SelectorNames(), func(n string) bool { return slices.Contains(factNames(), n) })
-			return Template{}, fmt.Errorf("%w: template %q: unknown placeholder {%s}: known are %s", ErrInvalid, s, name, strings.Join(names, ", "))
+			return Template{}, fmt.Errorf("%w: template %q: unknown placeholder {%s}: known are %s",
+				ErrInvalid, s, name, strings.Join(names, ", "))
 		}
 		t.parts = append(t.parts, part{name: name})
 		rest = rest[open+end+1:]
@@ -90,10 +91,12 @@ func (t Template) Expand(sel []Selector) (string, error) {
 			}
 		}
 		if n != 1 {
-			return "", fmt.Errorf("%w: template %q: the workload has %d values for {%s}, not one", ErrInvalid, t, n, p.name)
+			return "", fmt.Errorf("%w: template %q: the workload has %d values for {%s}, not one",
+				ErrInvalid, t, n, p.name)
 		}
 		if err := spiffeid.ValidatePathSegment(value); err != nil {
-			return "", fmt.Errorf("%w: template %q: {%s} is %q, which cannot be part of an ID: %v", ErrInvalid, t, p.name, value, err)
+			return "", fmt.Errorf("%w: template %q: {%s} is %q, which cannot be part of an ID: %v",
+				ErrInvalid, t, p.name, value, err)
 		}
 		b.WriteString(value)
 	}
@@ -122,9 +125,11 @@ func ParseWorkloadID(td spiffeid.TrustDomain, s string) (spiffeid.ID, error) {
 	case id.TrustDomain() != td:
 		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q is not of trust domain %q", ErrInvalid, s, td.Name())
 	case id.Path() == "":
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q has no path: a workload needs one (X509-SVID section 3.1)", ErrInvalid, s)
+		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q has no path: a workload needs one (X509-SVID section 3.1)",
+			ErrInvalid, s)
 	case id.Path() == "/"+ReservedPath || strings.HasPrefix(id.Path(), "/"+ReservedPath+"/"):
-		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: paths below /%s are the cluster's own", ErrInvalid, s, ReservedPath)
+		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: paths below /%s are the cluster's own",
+			ErrInvalid, s, ReservedPath)
 	}
 	return id, nil
 }

@@ -39,7 +39,8 @@ func startPebble(t *testing.T, tlsPort, httpPort string) (address, dir string, p
 	c := &cluster.Cluster{Dir: dir}
 	t.Cleanup(c.Close)
 	r, w := io.Pipe()
-	proc, err = c.Start("pebbled", []string{"PEBBLE_VA_NOSLEEP=1"}, w, program, "-dir", dir, "-tls-port", tlsPort, "-http-port", httpPort, "-validity", "30s")
+	proc, err = c.Start("pebbled", []string{"PEBBLE_VA_NOSLEEP=1"}, w, program, "-dir", dir, "-tls-port", tlsPort,
+		"-http-port", httpPort, "-validity", "30s")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -60,8 +61,8 @@ func startPebble(t *testing.T, tlsPort, httpPort string) (address, dir string, p
 	return address, dir, proc
 }
 
-// TestACME: a member gets its web certificate from an ACME CA, by each kind of challenge, renews it, and keeps it over a restart;
-// a partner reads the bundle by https_web.
+// TestACME: a member gets its web certificate from an ACME CA, by each kind of challenge, renews it, and keeps it over
+// a restart; a partner reads the bundle by https_web.
 func TestACME(t *testing.T) {
 	for _, challenge := range []string{"tls-alpn-01", "http-01"} {
 		t.Run(challenge, func(t *testing.T) { testACME(t, challenge == "http-01") })
@@ -76,7 +77,8 @@ func testACME(t *testing.T, byHTTP bool) {
 		tlsPort, more = port(nowhere), ", http_listen: '"+plain+"'"
 	}
 	address, dir, pebble := startPebble(t, tlsPort, port(plain))
-	w := newWorld(t, 1, fmt.Sprintf("public: {listen: '%s', url: 'https://%s:%s', tls: {acme: {directory: 'https://%s/dir', email: ops@acme.test, ca_file: %s%s}}}\n",
+	w := newWorld(t, 1, fmt.Sprintf("public: {listen: '%s', url: 'https://%s:%s', tls: {acme: {directory: "+
+		"'https://%s/dir', email: ops@acme.test, ca_file: %s%s}}}\n",
 		public, acmeHost, port(public), address, filepath.Join(dir, "ca.pem"), more))
 	root, err := os.ReadFile(filepath.Join(dir, "root.pem"))
 	if err != nil {
@@ -101,9 +103,11 @@ func testACME(t *testing.T, byHTTP bool) {
 	w.eventually("the certificate is there", func() (err error) { first, err = leaf(); return err })
 
 	// A partner that resolves the name, and knows the CA, reads the bundle.
-	client := federation.NewClient(federation.ClientConfig{WebRoots: roots, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
-		return new(net.Dialer).DialContext(ctx, network, public)
-	}})
+	client := federation.NewClient(federation.ClientConfig{
+		WebRoots: roots, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, network, public)
+		},
+	})
 	var invite struct {
 		TrustDomain string `json:"trust_domain"`
 		URL         string
@@ -114,11 +118,16 @@ func testACME(t *testing.T, byHTTP bool) {
 	if invite.Profile != identity.ProfileWeb || invite.EndpointID != "" {
 		t.Errorf("the invite says %+v", invite)
 	}
-	b, err := client.Fetch(w.ctx, identity.Federation{TrustDomain: trustDomain, URL: invite.URL, Profile: invite.Profile})
+	b, err := client.Fetch(w.ctx, identity.Federation{
+		TrustDomain: trustDomain, URL: invite.URL, Profile: invite.Profile,
+	})
 	if err != nil || b.Sequence == 0 || len(b.X509) != 1 || b.RefreshHint != identity.DefaultRefreshHint {
 		t.Errorf("%+v, %v", b, err)
 	}
-	if _, err := client.Fetch(w.ctx, identity.Federation{TrustDomain: trustDomain, URL: strings.Replace(invite.URL, acmeHost, "other.acme.test", 1), Profile: invite.Profile}); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := client.Fetch(w.ctx, identity.Federation{
+		TrustDomain: trustDomain, URL: strings.Replace(invite.URL, acmeHost, "other.acme.test", 1),
+		Profile: invite.Profile,
+	}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("under another name: %v", err)
 	}
 

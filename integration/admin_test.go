@@ -45,7 +45,8 @@ func (w *world) adminEntry(a *cluster.Agent, id, role string) string {
 func (w *world) onlyAgent() []string {
 	w.t.Helper()
 	var list struct{ Agents []struct{ ID string } }
-	if err := json.Unmarshal([]byte(w.admin("agent", "list", "-o", "json")), &list); err != nil || len(list.Agents) != 1 {
+	if err := json.Unmarshal([]byte(w.admin("agent", "list", "-o", "json")), &list); err != nil ||
+		len(list.Agents) != 1 {
 		w.t.Fatalf("%d agents, %v", len(list.Agents), err)
 	}
 	return []string{"-s", fmt.Sprintf("unix:uid:%d", os.Getuid()), "-s", "agent:id:" + list.Agents[0].ID}
@@ -93,7 +94,8 @@ func TestRemoteAdmin(t *testing.T) {
 		t.Errorf("as somebody else: exit code %d: %s", r.code, r.errs)
 	}
 	var made struct{ ID string }
-	if err := json.Unmarshal([]byte(ok("entry", "create", "-s", "k8s:ns:shop", "--id", "spiffe://"+trustDomain+"/shop", "-o", "json")), &made); err != nil {
+	if err := json.Unmarshal([]byte(ok("entry", "create", "-s", "k8s:ns:shop", "--id", "spiffe://"+trustDomain+"/shop",
+		"-o", "json")), &made); err != nil {
 		t.Fatal(err)
 	}
 	w.admin("entry", "show", made.ID)
@@ -101,21 +103,25 @@ func TestRemoteAdmin(t *testing.T) {
 		t.Errorf("token %q", tok)
 	}
 	// Shell completion works remotely too.
-	if r := w.countersign([]string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint()}, "__complete", "entry", "show", "--member", servers, ""); !strings.Contains(r.out, made.ID) {
+	if r := w.countersign([]string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint()}, "__complete", "entry", "show",
+		"--member", servers, ""); !strings.Contains(r.out, made.ID) {
 		t.Errorf("completing an entry's name: %s%s", r.out, r.errs)
 	}
-	if out, err := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign-agent"), "__complete", "fetch", "jwt", "--endpoint", a.Endpoint(), "--id", "").Output(); err != nil || !strings.Contains(string(out), id) {
+	if out, err := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign-agent"), "__complete", "fetch", "jwt",
+		"--endpoint", a.Endpoint(), "--id", "").Output(); err != nil || !strings.Contains(string(out), id) {
 		t.Errorf("completing an identity: %s, %v", out, err)
 	}
 	// A dry run describes the change and does not make it.
-	if out := ok("entry", "delete", made.ID, "--dry-run"); !strings.Contains(out, "would be deleted") || !strings.Contains(out, "nothing was changed") {
+	if out := ok("entry", "delete", made.ID, "--dry-run"); !strings.Contains(out, "would be deleted") ||
+		!strings.Contains(out, "nothing was changed") {
 		t.Errorf("a dry run says %s", out)
 	}
 	ok("entry", "show", made.ID)
 	if r := as("entry", "delete", "none", "--dry-run"); r.code != 3 {
 		t.Errorf("a dry run on nothing: exit code %d: %s", r.code, r.errs)
 	}
-	refused("needs the role security", "entry", "create", "-s", "k8s:ns:mine", "--id", "spiffe://"+trustDomain+"/mine", "--admin", "--dry-run")
+	refused("needs the role security", "entry", "create", "-s", "k8s:ns:mine", "--id", "spiffe://"+trustDomain+"/mine",
+		"--admin", "--dry-run")
 	refused("needs the role security", "seal", "rotate", "--dry-run")
 	if out := w.admin("seal", "rotate", "--dry-run"); !strings.Contains(out, "data key 2 would be made") {
 		t.Errorf("a dry run says %s", out)
@@ -125,8 +131,12 @@ func TestRemoteAdmin(t *testing.T) {
 	}
 	// These commands need a higher role.
 	for _, args := range [][]string{
-		{"seal", "rotate"}, {"token", "create", "--server"}, {"cluster", "remove", "ca-3"}, {"backup", "save", filepath.Join(w.Dir, "stolen")},
-		{"kube", "add", "evil", "--issuer", w.iss.URL, "--jwks-file", w.iss.JWKSFile, "--default-id", "/evil/{k8s:ns}/{k8s:sa}"},
+		{"seal", "rotate"}, {"token", "create", "--server"}, {"cluster", "remove", "ca-3"},
+		{"backup", "save", filepath.Join(w.Dir, "stolen")},
+		{
+			"kube", "add", "evil", "--issuer", w.iss.URL, "--jwks-file", w.iss.JWKSFile,
+			"--default-id", "/evil/{k8s:ns}/{k8s:sa}",
+		},
 		{"entry", "create", "-s", "k8s:ns:mine", "--id", "spiffe://" + trustDomain + "/mine", "--admin"},
 		{"entry", "update", entry, "--admin-role", "security"},
 		{"x509", "mint", "--id", id, "--write", filepath.Join(w.Dir, "self")},
@@ -140,7 +150,8 @@ func TestRemoteAdmin(t *testing.T) {
 	}
 	// An admin can also authenticate with a minted SVID in files.
 	reader := "spiffe://" + trustDomain + "/ops/bob"
-	w.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:nobody", "--id", reader, "--admin-role", "reader")
+	w.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:nobody", "--id", reader,
+		"--admin-role", "reader")
 	dir := filepath.Join(w.Dir, "bob")
 	w.admin("x509", "mint", "--id", reader, "--write", dir, "--ttl", "10m")
 	bob := func(args ...string) ran {
@@ -149,7 +160,8 @@ func TestRemoteAdmin(t *testing.T) {
 	if r := bob("agent", "list"); r.code != 0 {
 		t.Errorf("a reader with files: exit code %d: %s", r.code, r.errs)
 	}
-	if r := bob("agent", "list", "--member", w.Members[1].Address, "--svid-bundle", filepath.Join(dir, "svid.pem")); r.code != 4 {
+	if r := bob("agent", "list", "--member", w.Members[1].Address,
+		"--svid-bundle", filepath.Join(dir, "svid.pem")); r.code != 4 {
 		t.Errorf("a member that the bundle does not vouch for: exit code %d: %s", r.code, r.errs)
 	}
 	if r := bob("token", "create", "--agent"); r.code != 4 || !strings.Contains(r.errs, "needs the role operator") {
@@ -166,7 +178,10 @@ func TestRemoteAdmin(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{`"action":"admin.create_entry","outcome":"attempted"`, `"action":"admin.rotate_seal","outcome":"refused"`, `"kind":"admin"`, `"role":"operator"`, `"serial":"`} {
+	for _, want := range []string{
+		`"action":"admin.create_entry","outcome":"attempted"`, `"action":"admin.rotate_seal","outcome":"refused"`,
+		`"kind":"admin"`, `"role":"operator"`, `"serial":"`,
+	} {
 		if !strings.Contains(out, want) {
 			t.Errorf("the records lack %s: %.2000s", want, out)
 		}
@@ -195,7 +210,8 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 	if r := carol("backup", "save", filepath.Join(w.Dir, "backup")); r.code != 0 {
 		t.Fatalf("exit code %d: %s", r.code, r.errs)
 	}
-	follow := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign"), "audit", "tail", "-f", "--svid", dir, "--member", w.Members[0].Address)
+	follow := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign"), "audit", "tail", "-f", "--svid", dir,
+		"--member", w.Members[0].Address)
 	var errs bytes.Buffer
 	follow.Stderr = &errs
 	lines, err := follow.StdoutPipe()
@@ -227,7 +243,8 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r := w.countersign(nil, "entry", "create", "-s", "k8s:ns:x", "--id", client.ID, "--admin", "--socket", w.Members[0].Socket); r.code != 2 {
+	if r := w.countersign(nil, "entry", "create", "-s", "k8s:ns:x", "--id", client.ID, "--admin",
+		"--socket", w.Members[0].Socket); r.code != 2 {
 		t.Errorf("an agent as an admin: exit code %d: %s", r.code, r.errs)
 	}
 }
@@ -240,7 +257,8 @@ func TestCheck(t *testing.T) {
 	dir := filepath.Join(w.Dir, "dora")
 	w.admin("x509", "mint", "--id", "spiffe://"+trustDomain+"/ops/dora", "--write", dir)
 	type finding struct{ Severity, Check, Where, What, Todo string }
-	// check wants an exit code and findings; on a starved machine members lose sight of each other for a moment, which check rightly says.
+	// check wants an exit code and findings; on a starved machine members lose sight of each other for a moment, which
+	// check rightly says.
 	check := func(code int, want func([]finding) bool, args ...string) {
 		t.Helper()
 		w.eventually(fmt.Sprintf("check %v ends with %d", args, code), func() error {
@@ -264,7 +282,8 @@ func TestCheck(t *testing.T) {
 	here := []string{"--socket", m.Socket, "-c", filepath.Join(m.Dir, "server.yaml")}
 	there := []string{"--member", m.Address, "--svid", dir, "--timeout", "60s"}
 	with := func(args []string, more ...string) []string { return append(append([]string{}, args...), more...) }
-	// A cluster made for a test has its keys in files and no backups, on whatever disk there is; else nothing is wrong with it.
+	// A cluster made for a test has its keys in files and no backups, on whatever disk there is; else nothing is wrong
+	// with it.
 	const known = "--ignore=kek,backups,disk"
 	check(0, func(fs []finding) bool { return len(fs) == 0 }, with(there, known)...)
 	check(1, func(fs []finding) bool {
@@ -274,10 +293,13 @@ func TestCheck(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.Members[2].Kill()
-	check(1, func(fs []finding) bool { return has(fs, "members", "ca-3") && has(fs, "members", "cluster") }, with(there, known)...)
-	check(1, func(fs []finding) bool { return has(fs, "files", "keyring") && has(fs, "members", "ca-3") }, with(here, known)...)
+	check(1, func(fs []finding) bool { return has(fs, "members", "ca-3") && has(fs, "members", "cluster") },
+		with(there, known)...)
+	check(1, func(fs []finding) bool { return has(fs, "files", "keyring") && has(fs, "members", "ca-3") },
+		with(here, known)...)
 	// The table is for people.
-	if r := w.countersign(nil, append([]string{"check"}, there...)...); r.code != 1 || !strings.Contains(r.out, "WHAT TO DO") {
+	if r := w.countersign(nil, append([]string{"check"}, there...)...); r.code != 1 ||
+		!strings.Contains(r.out, "WHAT TO DO") {
 		t.Errorf("exit code %d: %s%s", r.code, r.out, r.errs)
 	}
 }

@@ -36,7 +36,8 @@ func (w *world) again(a *cluster.Agent) {
 		w.t.Fatal(err)
 	}
 	w.t.Cleanup(func() { log.Close() })
-	a.Process, err = w.Start(a.Name, a.Env(), log, filepath.Join(bin, "countersign-agent"), "run", "-c", filepath.Join(a.Dir, "agent.yaml"), "--insecure-dev-pods", w.iss.Tokens)
+	a.Process, err = w.Start(a.Name, a.Env(), log, filepath.Join(bin, "countersign-agent"), "run",
+		"-c", filepath.Join(a.Dir, "agent.yaml"), "--insecure-dev-pods", w.iss.Tokens)
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -96,7 +97,9 @@ func TestAgentRestartsWithoutMembers(t *testing.T) {
 		return nil
 	})
 	w.Members[0].Kill()
-	for name, end := range map[string]func(*cluster.Process){"stopped": (*cluster.Process).Stop, "killed": (*cluster.Process).Kill} {
+	for name, end := range map[string]func(*cluster.Process){
+		"stopped": (*cluster.Process).Stop, "killed": (*cluster.Process).Kill,
+	} {
 		end(a.Process)
 		if name == "stopped" && a.Process.Code() != 0 {
 			t.Errorf("stopped: exit code %d", a.Process.Code())
@@ -162,7 +165,9 @@ func TestAgentLosesItsState(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if lines := strings.Split(strings.TrimSpace(string(log)), "\n"); a.Code() != exitFailure || !strings.Contains(lines[len(lines)-1], "was used at") || !strings.Contains(lines[len(lines)-1], "make another one") {
+	if lines := strings.Split(strings.TrimSpace(string(log)), "\n"); a.Code() != exitFailure ||
+		!strings.Contains(lines[len(lines)-1], "was used at") ||
+		!strings.Contains(lines[len(lines)-1], "make another one") {
 		t.Errorf("exit code %d, said %s", a.Code(), lines[len(lines)-1])
 	}
 	writeFile(t, filepath.Join(a.Dir, "join"), []byte(w.admin("token", "create", "--agent")))
@@ -252,8 +257,10 @@ func newPKI(t *testing.T, dir, name string) *pki {
 	}
 	p := &pki{key: key, file: filepath.Join(dir, name+".pem")}
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Minute),
+		NotAfter:              time.Now().Add(time.Hour),
+		IsCA:                  true,
+		BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
 	if err != nil {
@@ -274,7 +281,8 @@ func (p *pki) node(t *testing.T, dir, cn string) string {
 		t.Fatal(err)
 	}
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: cn}, NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
+		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: cn}, NotBefore: time.Now().Add(-time.Minute),
+		NotAfter: time.Now().Add(time.Hour),
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, p.cert, key.Public(), p.key)
@@ -304,7 +312,8 @@ func (w *world) popAgent(ca *pki, name, cn string) *cluster.Agent {
 		w.t.Fatal(err)
 	}
 	writeFile(w.t, filepath.Join(a.Dir, "log"), nil)
-	writeFile(w.t, filepath.Join(a.Dir, "agent.yaml"), fmt.Appendf(nil, "version: 1\ntrust_domain: %s\nservers: [%s]\nca_pin: %s\nsocket: %s\nstate_dir: none\nhealth: %s\nattest: %s\n",
+	writeFile(w.t, filepath.Join(a.Dir, "agent.yaml"), fmt.Appendf(nil, "version: 1\ntrust_domain: %s\n"+
+		"servers: [%s]\nca_pin: %s\nsocket: %s\nstate_dir: none\nhealth: %s\nattest: %s\n",
 		trustDomain, w.Members[0].Address, b.CAPin, a.Socket, a.Health, ca.node(w.t, a.Dir, cn)))
 	w.again(a)
 	return a
@@ -324,8 +333,8 @@ func (s *stream) ended(t *testing.T, ctx context.Context) error {
 	}
 }
 
-// TestAgentX509Pop attests an agent by a certificate of a PKI that is not ours; it comes back without an operator after a
-// restart and after its eviction, and not after a ban.
+// TestAgentX509Pop attests an agent by a certificate of a PKI that is not ours; it comes back without an operator after
+// a restart and after its eviction, and not after a ban.
 func TestAgentX509Pop(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -345,7 +354,8 @@ func TestAgentX509Pop(t *testing.T) {
 		t.Fatalf("agents: %+v", list.Agents)
 	}
 	id := list.Agents[0].ID
-	w.createEntry("-s", fmt.Sprintf("unix:uid:%d", os.Getuid()), "-s", "agent:x509-cn:node-7", "--id", "spiffe://"+trustDomain+"/node/{agent:x509-cn}")
+	w.createEntry("-s", fmt.Sprintf("unix:uid:%d", os.Getuid()), "-s", "agent:x509-cn:node-7",
+		"--id", "spiffe://"+trustDomain+"/node/{agent:x509-cn}")
 	s := w.watch(a)
 	w.until(s, "the identity", func(ids []string) bool {
 		return slices.Equal(ids, []string{"spiffe://" + trustDomain + "/node/node-7"})
@@ -357,7 +367,8 @@ func TestAgentX509Pop(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			cmd := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign-agent"), "fetch", "x509", "--endpoint", a.Endpoint())
+			cmd := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign-agent"), "fetch", "x509",
+				"--endpoint", a.Endpoint())
 			cmd.Env = append(os.Environ(), "COUNTERSIGN_DEV_POD="+file)
 			out, err := cmd.CombinedOutput()
 			if got := err == nil && strings.Contains(string(out), "/ns/shop/sa/pod-of-"+node); got != ok {
@@ -379,7 +390,8 @@ func TestAgentX509Pop(t *testing.T) {
 			return err
 		})
 		untilReady(t, w.ctx, a.Process, a.Health)
-		second := w.createEntry("-s", fmt.Sprintf("unix:uid:%d", os.Getuid()), "-s", "agent:kind:x509pop", "--id", "spiffe://"+trustDomain+"/second")
+		second := w.createEntry("-s", fmt.Sprintf("unix:uid:%d", os.Getuid()), "-s", "agent:kind:x509pop",
+			"--id", "spiffe://"+trustDomain+"/second")
 		w.until(s, "a new entry, pushed", func(ids []string) bool { return len(ids) == 2 })
 		s.unbroken(t) // the workload did nothing wrong
 		w.admin("entry", "delete", second)

@@ -8,8 +8,8 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// TestAgentUpgraded upgrades a member and an agent of the first release, which knows no lasting keys: either may go first.
-// The agent gets its key on record by itself, and the reboot after that does not lock it out.
+// TestAgentUpgraded upgrades a member and an agent of the first release, which knows no lasting keys: either may go
+// first. The agent gets its key on record by itself, and the reboot after that does not lock it out.
 func TestAgentUpgraded(t *testing.T) {
 	t.Parallel()
 	old := buildOld(t)

@@ -46,7 +46,8 @@ func TestAuditOnAFullDisk(t *testing.T) {
 		if time.Now().After(end) {
 			t.Fatal("a full disk stops nothing")
 		}
-		_, failed = w.Admin(w.ctx, "entry", "create", "-s", fmt.Sprintf("k8s:ns:b%d", i), "--id", fmt.Sprintf("spiffe://%s/b%d", trustDomain, i))
+		_, failed = w.Admin(w.ctx, "entry", "create", "-s", fmt.Sprintf("k8s:ns:b%d", i),
+			"--id", fmt.Sprintf("spiffe://%s/b%d", trustDomain, i))
 	}
 	if !strings.Contains(failed.Error(), "audit") {
 		t.Errorf("the operator is told: %v", failed)
@@ -79,9 +80,11 @@ func TestAuditOnAFullDisk(t *testing.T) {
 	}
 	w.Members[0].Stop()
 	verify := func(more ...string) (string, error) {
-		return w.Members[0].Admin(w.ctx, w.Bin, append([]string{"audit", "verify", dir, "--bundle", bundle}, more...)...)
+		return w.Members[0].Admin(w.ctx, w.Bin,
+			append([]string{"audit", "verify", dir, "--bundle", bundle}, more...)...)
 	}
-	if out, err := verify(); err != nil || !strings.Contains(out, "nothing altered") || !strings.Contains(out, "0 are behind it") {
+	if out, err := verify(); err != nil || !strings.Contains(out, "nothing altered") ||
+		!strings.Contains(out, "0 are behind it") {
 		t.Fatalf("%s %v", out, err)
 	}
 	files, err := filepath.Glob(filepath.Join(dir, "audit-*"))
@@ -96,7 +99,8 @@ func TestAuditOnAFullDisk(t *testing.T) {
 		}
 		lines := bytes.SplitAfter(raw, []byte{'\n'})
 		for i, l := range lines {
-			if r, err := audit.Parse(l); err == nil && r.Action == "admin.create_entry" && bytes.Contains(l, []byte("/c\"")) && altered == 0 {
+			if r, err := audit.Parse(l); err == nil && r.Action == "admin.create_entry" &&
+				bytes.Contains(l, []byte("/c\"")) && altered == 0 {
 				altered, lines[i] = r.Seq, bytes.Replace(l, []byte("k8s:ns:c"), []byte("k8s:ns:d"), 1)
 			}
 		}
@@ -104,7 +108,9 @@ func TestAuditOnAFullDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if out, err := verify(); err == nil || !strings.Contains(out+err.Error(), fmt.Sprintf("record %d altered", altered)) || !strings.Contains(out+err.Error(), "covers it") {
+	if out, err := verify(); err == nil ||
+		!strings.Contains(out+err.Error(), fmt.Sprintf("record %d altered", altered)) ||
+		!strings.Contains(out+err.Error(), "covers it") {
 		t.Fatalf("record %d is altered: %s %v", altered, out, err)
 	}
 }

@@ -71,7 +71,8 @@ func (s *survivor) whole(file string, confirmed bool) {
 // refused checks that the command saves nothing and says why.
 func (s *survivor) refused(r ran, file string) {
 	s.t.Helper()
-	if r.code != exitUnavailable || !strings.Contains(r.errs, "the state of this member, ca-1, is not whole") || !strings.Contains(r.errs, "start the other members") {
+	if r.code != exitUnavailable || !strings.Contains(r.errs, "the state of this member, ca-1, is not whole") ||
+		!strings.Contains(r.errs, "start the other members") {
 		s.t.Errorf("exit code %d, %s", r.code, r.errs)
 	}
 	if _, err := os.Stat(filepath.Join(s.dir, file)); !errors.Is(err, os.ErrNotExist) {
@@ -137,13 +138,15 @@ func TestBackupOfASurvivor(t *testing.T) {
 	s.eventually("it is on record how far the state is", func() error {
 		raw, err := os.ReadFile(record)
 		var entry uint64
-		if _, scanErr := fmt.Sscanf(string(raw), "version 1, entry %d,", &entry); err == nil && (scanErr != nil || entry < in.Header.Revision) {
+		if _, scanErr := fmt.Sscanf(string(raw), "version 1, entry %d,", &entry); err == nil &&
+			(scanErr != nil || entry < in.Header.Revision) {
 			err = fmt.Errorf("%q, and the state is at %d", raw, in.Header.Revision)
 		}
 		return err
 	})
 	s.powerCut(func() {})
-	if r := s.save("good"); r.code != exitFailure || !strings.Contains(r.errs, good+" stays, since one confirmed that") {
+	if r := s.save("good"); r.code != exitFailure ||
+		!strings.Contains(r.errs, good+" stays, since one confirmed that") {
 		t.Errorf("over a confirmed one: exit code %d, %s", r.code, r.errs)
 	}
 	s.whole(good, true)

@@ -38,9 +38,13 @@ func TestBackupOnAFullDisk(t *testing.T) {
 	for i := range 60 {
 		var names []string
 		for j := range 30 {
-			names = append(names, fmt.Sprintf("n%d.%s.%s.internal", j, strings.Repeat("x", 60), strings.Repeat("y", 60)))
+			names = append(names,
+				fmt.Sprintf("n%d.%s.%s.internal", j, strings.Repeat("x", 60), strings.Repeat("y", 60)))
 		}
-		if _, err := c.CreateEntry(w.ctx, &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/w/%d", trustDomain, i), Selectors: []string{fmt.Sprintf("k8s:ns:n%d", i)}, DnsNames: names}); err != nil {
+		if _, err := c.CreateEntry(w.ctx, &adminv1.Entry{
+			SpiffeId:  fmt.Sprintf("spiffe://%s/w/%d", trustDomain, i),
+			Selectors: []string{fmt.Sprintf("k8s:ns:n%d", i)}, DnsNames: names,
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -62,8 +66,10 @@ func TestBackupOnAFullDisk(t *testing.T) {
 	large := filepath.Join(p.Member.Dir, "large")
 	w.admin("backup", "save", large)
 	p.yaml = strings.Replace(p.yaml, p.data(""), filepath.Join(small, "data"), 1)
-	p.configure(t, "seal: {key: 'file:"+p.Member.Dir+"/kek'}\nbackup: {key: 'file:"+filepath.Join(w.Members[0].Dir, "data", "kek")+"'}\n")
+	p.configure(t, "seal: {key: 'file:"+p.Member.Dir+"/kek'}\nbackup: {key: 'file:"+
+		filepath.Join(w.Members[0].Dir, "data", "kek")+"'}\n")
 	conf := filepath.Join(p.Member.Dir, "server.yaml")
-	p.refused(t, exitFailure, []string{"no space left on device"}, "countersign", "backup", "restore", large, "-c", conf)
+	p.refused(t, exitFailure, []string{"no space left on device"}, "countersign", "backup", "restore",
+		large, "-c", conf)
 	p.refused(t, exitFailure, []string{"a restore of a backup broke off"}, "countersign", "server", "run", "-c", conf)
 }

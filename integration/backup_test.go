@@ -40,7 +40,10 @@ func write(t *testing.T, w *world) *writing {
 		wr.wg.Go(func() {
 			defer closeConn()
 			for i := 0; ctx.Err() == nil; i++ {
-				e, err := c.CreateEntry(ctx, &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/load/%s/%d", trustDomain, m.Name, i), Selectors: []string{fmt.Sprintf("k8s:ns:%s-%d", m.Name, i)}})
+				e, err := c.CreateEntry(ctx, &adminv1.Entry{
+					SpiffeId:  fmt.Sprintf("spiffe://%s/load/%s/%d", trustDomain, m.Name, i),
+					Selectors: []string{fmt.Sprintf("k8s:ns:%s-%d", m.Name, i)},
+				})
 				if err != nil {
 					continue // not acknowledged: the members are being killed
 				}
@@ -84,8 +87,8 @@ type inspected struct {
 	}
 }
 
-// TestBackupAndRestore saves a cluster of three under writes, loses it, and brings it back: one member from the backup, the others
-// by joining it. The agent goes on without being touched.
+// TestBackupAndRestore saves a cluster of three under writes, loses it, and brings it back: one member from the backup,
+// the others by joining it. The agent goes on without being touched.
 func TestBackupAndRestore(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -132,12 +135,14 @@ func TestBackupAndRestore(t *testing.T) {
 	}
 	load.untilWritten(t, w.ctx, 50)
 	conf := filepath.Join(w.Members[0].Dir, "server.yaml")
-	if _, err := from.Admin(w.ctx, bin, "backup", "restore", file, "-c", conf); err == nil || !strings.Contains(err.Error(), "not empty") {
+	if _, err := from.Admin(w.ctx, bin, "backup", "restore", file, "-c", conf); err == nil ||
+		!strings.Contains(err.Error(), "not empty") {
 		t.Errorf("restored onto a running member: %v", err)
 	}
 	var in inspected
 	parseJSON(t, w.admin("backup", "inspect", file, "--key", key, "-o", "json"), &in)
-	if in.Header.Member != from.Name || !in.Header.Confirmed || in.State.Entries < len(before) || in.State.Agents != 1 || in.State.Authorities != 2 {
+	if in.Header.Member != from.Name || !in.Header.Confirmed || in.State.Entries < len(before) ||
+		in.State.Agents != 1 || in.State.Authorities != 2 {
 		t.Errorf("the backup has %+v: %d entries were acknowledged before", in, len(before))
 	}
 	for _, m := range w.Members { // each member makes its own, too
@@ -266,7 +271,8 @@ func TestBackupsThatFail(t *testing.T) {
 		if !st.Issuing {
 			return fmt.Errorf("it does not issue")
 		}
-		if said := strings.Join(st.Degraded, "\n"); !strings.Contains(said, "the last scheduled backup failed") || !strings.Contains(said, "backup.dir") {
+		if said := strings.Join(st.Degraded, "\n"); !strings.Contains(said, "the last scheduled backup failed") ||
+			!strings.Contains(said, "backup.dir") {
 			return fmt.Errorf("it says %q", said)
 		}
 		return nil
@@ -285,7 +291,8 @@ func TestBackupsThatFail(t *testing.T) {
 		t.Error("saved into an absent folder")
 	}
 	w.Members[0].Kill()
-	if _, err := w.Members[0].Admin(w.ctx, bin, "backup", "save", file+"2"); err == nil || !strings.Contains(err.Error(), "is it running?") {
+	if _, err := w.Members[0].Admin(w.ctx, bin, "backup", "save", file+"2"); err == nil ||
+		!strings.Contains(err.Error(), "is it running?") {
 		t.Errorf("of a dead member: %v", err)
 	}
 	if list, err := os.ReadDir(filepath.Dir(file)); err != nil || len(list) != 1 {

@@ -51,7 +51,10 @@ func newS3(t *testing.T, ip string) *s3 {
 	if err != nil {
 		t.Fatal(err)
 	}
-	template := &x509.Certificate{SerialNumber: big.NewInt(1), NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour), IPAddresses: []net.IP{net.ParseIP(ip)}}
+	template := &x509.Certificate{
+		SerialNumber: big.NewInt(1), NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
+		IPAddresses: []net.IP{net.ParseIP(ip)},
+	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
 		t.Fatal(err)
@@ -63,8 +66,11 @@ func newS3(t *testing.T, ip string) *s3 {
 	writeFile(t, s.caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
 	writeFile(t, keyFile, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))
 	writeFile(t, identities, fmt.Appendf(nil, `{"identities": [{"name": "it", "credentials": [{"accessKey": %q, "secretKey": %q}], "actions": ["Admin", "Read", "Write", "List"]}]}`, s3Key, s3Secret))
-	s.argv = []string{program, "server", "-dir", s.dir, "-ip", ip, "-ip.bind", ip, "-filer", "-s3", "-s3.port.iceberg", "0",
-		"-s3.config", identities, "-s3.cert.file", s.caFile, "-s3.key.file", keyFile, "-master.volumeSizeLimitMB", "64", "-volume.max", "20"}
+	s.argv = []string{
+		program, "server", "-dir", s.dir, "-ip", ip, "-ip.bind", ip, "-filer", "-s3", "-s3.port.iceberg", "0",
+		"-s3.config", identities, "-s3.cert.file", s.caFile, "-s3.key.file", keyFile, "-master.volumeSizeLimitMB", "64",
+		"-volume.max", "20",
+	}
 	for _, name := range []string{"master", "volume", "filer", "s3"} {
 		_, port, _ := net.SplitHostPort(freeAddress(t))
 		_, grpc, _ := net.SplitHostPort(freeAddress(t))
@@ -82,7 +88,9 @@ func (s *s3) makeBucket(t *testing.T, dial func(ctx context.Context, network, ad
 		t.Fatal(err)
 	}
 	transport.TLSClientConfig.RootCAs, transport.DialContext = poolOf(t, s.caFile), dial
-	client, err := minio.New(s.address, &minio.Options{Creds: credentials.NewStaticV4(s3Key, s3Secret, ""), Secure: true, Region: "us-east-1", Transport: transport})
+	client, err := minio.New(s.address, &minio.Options{
+		Creds: credentials.NewStaticV4(s3Key, s3Secret, ""), Secure: true, Region: "us-east-1", Transport: transport,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -128,20 +136,24 @@ func TestBackupsInS3(t *testing.T) {
 	writeFile(t, filepath.Join(dir, "kek"), kek)
 	signing := filepath.Join(dir, "credentials")
 	let := func(secret string) {
-		writeFile(t, signing, fmt.Appendf(nil, "[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n", s3Key, secret))
+		writeFile(t, signing,
+			fmt.Appendf(nil, "[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n", s3Key, secret))
 	}
 	let("a-wrong-secret")
 	place := func(name string) string {
 		return "s3://backups/it" + name + "?endpoint=" + endpoint + "&region=us-east-1"
 	}
-	w := worldOf(t, 2, fmt.Sprintf("backup: {dir: '%s', every: 1m, keep: 2, key: 'file:%s', credentials_file: %s, ca_file: %s}\n", place(""), filepath.Join(dir, "kek"), signing, caFile))
+	w := worldOf(t, 2,
+		fmt.Sprintf("backup: {dir: '%s', every: 1m, keep: 2, key: 'file:%s', credentials_file: %s, ca_file: %s}\n",
+			place(""), filepath.Join(dir, "kek"), signing, caFile))
 	conf := filepath.Join(w.Members[0].Dir, "server.yaml")
 	w.eventually("the status says what is refused", func() error {
 		said := w.admin("status", "-o", "json")
 		if strings.Contains(said, "a-wrong-secret") {
 			t.Fatalf("it tells the secret: %s", said)
 		}
-		if !strings.Contains(said, "the last scheduled backup failed") || !strings.Contains(said, "SignatureDoesNotMatch") {
+		if !strings.Contains(said, "the last scheduled backup failed") ||
+			!strings.Contains(said, "SignatureDoesNotMatch") {
 			return fmt.Errorf("it says %s", said)
 		}
 		return nil
@@ -150,7 +162,8 @@ func TestBackupsInS3(t *testing.T) {
 	w.createEntry("-s", "k8s:ns:none", "--id", "spiffe://"+trustDomain+"/kept")
 	file := place("/by-hand.backup")
 	w.admin("backup", "save", file, "-c", conf)
-	if out, err := w.Admin(w.ctx, "backup", "save", file, "-c", conf); err == nil || !strings.Contains(err.Error(), "--force") {
+	if out, err := w.Admin(w.ctx, "backup", "save", file, "-c", conf); err == nil ||
+		!strings.Contains(err.Error(), "--force") {
 		t.Errorf("over another: %s, %v", out, err)
 	}
 	var in inspected
@@ -167,7 +180,9 @@ func TestBackupsInS3(t *testing.T) {
 			return err
 		})
 	}
-	if out := w.admin("backup", "rehearse", "-c", conf); !strings.Contains(out, "signed under the cluster's authority") || !strings.Contains(out, place("/countersign-ca-")[:len("s3://backups/it/countersign-ca-")]) {
+	if out := w.admin("backup", "rehearse",
+		"-c", conf); !strings.Contains(out, "signed under the cluster's authority") ||
+		!strings.Contains(out, place("/countersign-ca-")[:len("s3://backups/it/countersign-ca-")]) {
 		t.Errorf("the rehearsal of the newest says %s", out)
 	}
 	for _, m := range w.Members {
@@ -191,7 +206,10 @@ func TestBackupsInS3(t *testing.T) {
 // largeFile writes and reads a file of several parts.
 func largeFile(t *testing.T, endpoint, caFile string) {
 	t.Helper()
-	b, err := bucket.New(bucket.Config{Endpoint: endpoint, Region: "us-east-1", Name: "backups", Prefix: "large/", Roots: poolOf(t, caFile), Key: func() (bucket.Key, error) { return bucket.Key{ID: s3Key, Secret: s3Secret}, nil }})
+	b, err := bucket.New(bucket.Config{
+		Endpoint: endpoint, Region: "us-east-1", Name: "backups", Prefix: "large/", Roots: poolOf(t, caFile),
+		Key: func() (bucket.Key, error) { return bucket.Key{ID: s3Key, Secret: s3Secret}, nil },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -54,7 +54,9 @@ func TestClientsNode(t *testing.T) {
 	}
 	node := func(args ...string) string {
 		t.Helper()
-		out, err := w.tool("", nil, append([]string{"node", "testdata/node/client.js", a.Socket, filepath.Join(dir, "proto/spiffe/workload/workload.proto")}, args...)...)
+		out, err := w.tool("", nil, append([]string{
+			"node", "testdata/node/client.js", a.Socket, filepath.Join(dir, "proto/spiffe/workload/workload.proto"),
+		}, args...)...)
 		if err != nil || !strings.HasSuffix(out, "done") {
 			t.Fatalf("%v: %s", err, out)
 		}
@@ -71,20 +73,24 @@ func TestClientsOpenSSL(t *testing.T) {
 	a := w.agent()
 	w.createEntry(append(uidSelectors(), "--id", clientID, "--dns", "one.test")...)
 	dir := filepath.Join(w.Dir, "pem")
-	if out, err := w.tool("", []string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint()}, filepath.Join(bin, "countersign-agent"), "fetch", "x509", "--write", dir); err != nil {
+	if out, err := w.tool("", []string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint()},
+		filepath.Join(bin, "countersign-agent"), "fetch", "x509", "--write", dir); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	svid, key, bundle := filepath.Join(dir, "svid.pem"), filepath.Join(dir, "key.pem"), filepath.Join(dir, "bundle.pem")
 	for _, purpose := range []string{"sslserver", "sslclient"} {
-		out, err := w.tool("", nil, "openssl", "verify", "-x509_strict", "-purpose", purpose, "-verify_hostname", "one.test", "-CAfile", bundle, "-untrusted", svid, svid)
+		out, err := w.tool("", nil, "openssl", "verify", "-x509_strict", "-purpose", purpose,
+			"-verify_hostname", "one.test", "-CAfile", bundle, "-untrusted", svid, svid)
 		if err != nil || !strings.HasSuffix(out, ": OK") {
 			t.Errorf("openssl verify as %s: %v: %s", purpose, err, out)
 		}
 	}
-	if out, err := w.tool("", nil, "openssl", "verify", "-no-CAfile", "-no-CApath", "-no-CAstore", "-untrusted", svid, svid); err == nil {
+	if out, err := w.tool("", nil, "openssl", "verify", "-no-CAfile", "-no-CApath", "-no-CAstore", "-untrusted", svid,
+		svid); err == nil {
 		t.Errorf("openssl verify without our bundle: %s", out)
 	}
-	text, err := w.tool("", nil, "openssl", "x509", "-in", svid, "-noout", "-ext", "subjectAltName,basicConstraints,keyUsage,extendedKeyUsage")
+	text, err := w.tool("", nil, "openssl", "x509", "-in", svid, "-noout",
+		"-ext", "subjectAltName,basicConstraints,keyUsage,extendedKeyUsage")
 	if err != nil || !strings.Contains(text, "URI:"+clientID) || !strings.Contains(text, "CA:FALSE") {
 		t.Errorf("openssl x509: %v: %s", err, text)
 	}
@@ -92,7 +98,9 @@ func TestClientsOpenSSL(t *testing.T) {
 
 	addr, handshakes := goSpiffeServer(w, a)
 	dial := func(args ...string) (string, error) {
-		return w.tool("ping\n", nil, append([]string{"openssl", "s_client", "-connect", addr, "-brief", "-verify_return_error", "-ign_eof", "-CAfile", bundle}, args...)...)
+		return w.tool("ping\n", nil, append([]string{
+			"openssl", "s_client", "-connect", addr, "-brief", "-verify_return_error", "-ign_eof", "-CAfile", bundle,
+		}, args...)...)
 	}
 	out, err := dial("-cert", svid, "-key", key, "-cert_chain", svid, "-verify_hostname", "one.test")
 	if err != nil || !strings.Contains(out, "Verification: OK") || !strings.Contains(out, "ping") {
@@ -173,7 +181,8 @@ func (r *rotations) fewest() int {
 	return min(len(r.serials["client"]), len(r.serials["server"])) - 1
 }
 
-// TestClientsRotations runs go-spiffe's sources through 50 rotations under load: no handshake may fail, and no JWT-SVID.
+// TestClientsRotations runs go-spiffe's sources through 50 rotations under load: no handshake may fail, and no
+// JWT-SVID.
 func TestClientsRotations(t *testing.T) {
 	const want, dialers = 50, 4
 	w := newWorld(t, 3, shortTTL+"jwt_ttl: 10s\n")
@@ -242,7 +251,8 @@ func TestClientsRotations(t *testing.T) {
 	wg.Wait()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	t.Logf("%d handshakes and %d JWT-SVIDs through %d and %d rotations", r.done, r.jwts, len(r.serials["client"])-1, len(r.serials["server"])-1)
+	t.Logf("%d handshakes and %d JWT-SVIDs through %d and %d rotations",
+		r.done, r.jwts, len(r.serials["client"])-1, len(r.serials["server"])-1)
 }
 
 func echo(l net.Listener, r *rotations) {

@@ -40,7 +40,8 @@ type clusterMember struct {
 }
 
 func clusterStatusOf(ctx context.Context, bin string, m *cluster.Member) (*clusterStatus, error) {
-	cmd := exec.CommandContext(ctx, filepath.Join(bin, "countersign"), "cluster", "status", "-o", "json", "--socket", m.Socket)
+	cmd := exec.CommandContext(ctx, filepath.Join(bin, "countersign"), "cluster", "status", "-o", "json",
+		"--socket", m.Socket)
 	var errs bytes.Buffer
 	cmd.Stderr = &errs
 	out, err := cmd.Output()
@@ -141,7 +142,8 @@ func TestClusterCare(t *testing.T) {
 	dead.Kill()
 	c.status(left, dead.Name+" is missed", func(s *clusterStatus) bool {
 		i := slices.IndexFunc(s.Members, func(m clusterMember) bool { return m.ID == dead.Name })
-		return !s.Healthy && s.FailureTolerance == 0 && s.LeaderID != "" && !s.Members[i].Healthy && strings.Contains(s.Members[i].UnhealthyBecause, "cannot be reached")
+		return !s.Healthy && s.FailureTolerance == 0 && s.LeaderID != "" && !s.Members[i].Healthy &&
+			strings.Contains(s.Members[i].UnhealthyBecause, "cannot be reached")
 	})
 	c.run(left, 1, "cluster status", "the cluster is not well", dead.Name+": it cannot be reached")
 	c.run(left, 1, "cluster remove "+leader.Name, "must be up to decide anything", dead.Name+" cannot be reached")
@@ -152,13 +154,16 @@ func TestClusterCare(t *testing.T) {
 	// The removed member starts, learns of its removal, says what to do, and issues nothing.
 	p := &place{Cluster: c.Cluster, Member: dead}
 	var log lockedBuffer
-	proc, err := c.Start(dead.Name, nil, &log, filepath.Join(bin, "countersign"), "server", "run", "-c", filepath.Join(p.Member.Dir, "server.yaml"))
+	proc, err := c.Start(dead.Name, nil, &log, filepath.Join(bin, "countersign"), "server", "run",
+		"-c", filepath.Join(p.Member.Dir, "server.yaml"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	c.eventually("the removed member says so", func() error {
 		code, why, err := readiness(c.ctx, dead.Health)
-		if err == nil && (code != http.StatusServiceUnavailable || !strings.Contains(why, "removed from the cluster") || !strings.Contains(why, "empty data_dir and join")) {
+		if err == nil &&
+			(code != http.StatusServiceUnavailable || !strings.Contains(why, "removed from the cluster") ||
+				!strings.Contains(why, "empty data_dir and join")) {
 			err = fmt.Errorf("%d %s: %s", code, why, log.String())
 		}
 		return err
@@ -171,7 +176,8 @@ func TestClusterCare(t *testing.T) {
 	c.status(leader, "it did not come back", well(2))
 	removeAll(t, p.data(""))
 	change(t, filepath.Join(p.Member.Dir, "server.yaml"), func(b []byte) []byte {
-		return append(withoutLine(b, "join_token_file"), []byte(p.joinFile(t, c.admin("token", "create", "--server")))...)
+		return append(withoutLine(b, "join_token_file"),
+			[]byte(p.joinFile(t, c.admin("token", "create", "--server")))...)
 	})
 	if err := c.RestartMember(c.ctx, dead); err != nil {
 		t.Fatal(err)
@@ -222,7 +228,9 @@ func TestClusterWithoutQuorum(t *testing.T) {
 	for _, m := range c.Members[:2] {
 		m.Kill()
 	}
-	c.status(left, "nobody leads", func(s *clusterStatus) bool { return !s.Healthy && s.LeaderID == "" && len(s.Members) == 3 })
+	c.status(left, "nobody leads", func(s *clusterStatus) bool {
+		return !s.Healthy && s.LeaderID == "" && len(s.Members) == 3
+	})
 	c.run(left, 1, "cluster status", "no member leads", "ca-1: it cannot be reached")
 	c.run(left, 0, "cluster members", "ca-1", "ca-2")
 	c.run(left, 0, "status", "leader")
@@ -232,7 +240,8 @@ func TestClusterWithoutQuorum(t *testing.T) {
 	c.run(left, 5, "cluster transfer-leader ca-3")
 }
 
-// TestClusterAddresses: all members are stopped and come back elsewhere, with the new address of one of them for a hint.
+// TestClusterAddresses: all members are stopped and come back elsewhere, with the new address of one of them for a
+// hint.
 func TestClusterAddresses(t *testing.T) {
 	t.Parallel()
 	c := newCare(t, 3, "")
@@ -258,11 +267,14 @@ func TestClusterAddresses(t *testing.T) {
 		})
 	}
 	c.together(t, c.Members)
-	c.status(c.Members[1], "the members found each other, and the leader took up where they are", func(s *clusterStatus) bool {
-		return well(3)(s) && !slices.ContainsFunc(c.Members, func(m *cluster.Member) bool {
-			return !slices.ContainsFunc(s.Members, func(x clusterMember) bool { return x.ID == m.Name && x.Address == m.Address })
+	c.status(c.Members[1], "the members found each other, and the leader took up where they are",
+		func(s *clusterStatus) bool {
+			return well(3)(s) && !slices.ContainsFunc(c.Members, func(m *cluster.Member) bool {
+				return !slices.ContainsFunc(s.Members, func(x clusterMember) bool {
+					return x.ID == m.Name && x.Address == m.Address
+				})
+			})
 		})
-	})
 	// Agents are given the new addresses. A new agent learns all of them from its token.
 	c.eventually("a token names the new addresses", func() error {
 		token := c.admin("token", "create", "--agent")
@@ -288,7 +300,9 @@ func TestClusterAddresses(t *testing.T) {
 		return
 	}
 	before.Stop()
-	change(t, filepath.Join(before.Dir, "agent.yaml"), func(b []byte) []byte { return append(b, []byte("servers: ["+c.Members[2].Address+"]\n")...) })
+	change(t, filepath.Join(before.Dir, "agent.yaml"), func(b []byte) []byte {
+		return append(b, []byte("servers: ["+c.Members[2].Address+"]\n")...)
+	})
 	if err := c.RestartAgent(c.ctx, before); err != nil {
 		t.Fatal(err)
 	}
@@ -341,7 +355,8 @@ func TestClusterRollingRestarts(t *testing.T) {
 	}
 }
 
-// TestClusterLeaderKilled prints how long it takes from the leader's death to the next write, which the benchmarks measure.
+// TestClusterLeaderKilled prints how long it takes from the leader's death to the next write, which the benchmarks
+// measure.
 func TestClusterLeaderKilled(t *testing.T) {
 	t.Parallel()
 	c := newCare(t, 3, "")
@@ -357,7 +372,10 @@ func TestClusterLeaderKilled(t *testing.T) {
 		c.eventually("a write goes through", func() error {
 			ctx, cancel := context.WithTimeout(c.ctx, 20*time.Second)
 			defer cancel()
-			_, err := api.CreateEntry(ctx, &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/killed-%d-%d", trustDomain, n, time.Now().UnixNano()), Selectors: []string{fmt.Sprint("unix:uid:", n), "agent:kind:join_token"}})
+			_, err := api.CreateEntry(ctx, &adminv1.Entry{
+				SpiffeId:  fmt.Sprintf("spiffe://%s/killed-%d-%d", trustDomain, n, time.Now().UnixNano()),
+				Selectors: []string{fmt.Sprint("unix:uid:", n), "agent:kind:join_token"},
+			})
 			return err
 		})
 		took = append(took, time.Since(began).Round(time.Millisecond))
@@ -448,7 +466,8 @@ func TestClusterRecover(t *testing.T) {
 	recoverBy := func(code int, stdin string, args []string, words ...string) string {
 		t.Helper()
 		var out bytes.Buffer
-		cmd := exec.CommandContext(c.ctx, filepath.Join(bin, "countersign"), append([]string{"cluster", "recover", "-c", file}, args...)...)
+		cmd := exec.CommandContext(c.ctx, filepath.Join(bin, "countersign"),
+			append([]string{"cluster", "recover", "-c", file}, args...)...)
 		cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(stdin), &out, &out
 		_ = cmd.Run()
 		if got := cmd.ProcessState.ExitCode(); got != code {
@@ -465,7 +484,8 @@ func TestClusterRecover(t *testing.T) {
 	for _, m := range append(others, left) {
 		m.Kill()
 	}
-	recoverBy(1, "", nil, "not confirmed", "nothing was changed", "ca-1", others[0].Address, "ca-3", "given up", "split brain", "ca-2")
+	recoverBy(1, "", nil, "not confirmed", "nothing was changed", "ca-1", others[0].Address, "ca-3", "given up",
+		"split brain", "ca-2")
 	recoverBy(1, "yes\n", nil, "not confirmed")
 	recoverBy(1, "", []string{"--confirm", "ca-1"}, "not confirmed")
 	t.Log(recoverBy(0, "ca-2\n", nil, "countersign server run"))
@@ -497,7 +517,8 @@ func TestClusterRecover(t *testing.T) {
 	}
 	// Try a folder that holds no member, or another member.
 	file = filepath.Join(t.TempDir(), "server.yaml")
-	writeFile(t, file, fmt.Appendf(nil, "version: 1\ntrust_domain: %s\nname: x\ndata_dir: %s\nadvertise: 127.0.0.1:1\n", trustDomain, filepath.Join(filepath.Dir(file), "none")))
+	writeFile(t, file, fmt.Appendf(nil, "version: 1\ntrust_domain: %s\nname: x\ndata_dir: %s\nadvertise: 127.0.0.1:1\n",
+		trustDomain, filepath.Join(filepath.Dir(file), "none")))
 	recoverBy(1, "", []string{"--confirm", "x"}, "holds no member")
 }
 
@@ -511,13 +532,18 @@ func TestClusterTwoOfOne(t *testing.T) {
 	if err := c.RestartMember(c.ctx, m); err != nil {
 		t.Fatal(err)
 	}
-	p.notStarted(t, "", exitFailure, `a member named "ca-3" runs at `+m.Address, "is a copy of its folder", "join under another name")
+	p.notStarted(t, "", exitFailure, `a member named "ca-3" runs at `+m.Address, "is a copy of its folder",
+		"join under another name")
 	c.status(c.Members[0], "the cluster is as it was", func(s *clusterStatus) bool {
-		return well(3)(s) && slices.ContainsFunc(s.Members, func(x clusterMember) bool { return x.ID == m.Name && x.Address == m.Address })
+		return well(3)(s) &&
+			slices.ContainsFunc(s.Members, func(x clusterMember) bool {
+				return x.ID == m.Name && x.Address == m.Address
+			})
 	})
 	// A new member cannot take a name that is in use, and one cluster's folder does not work in another.
 	joiner := newPlace(t, m.Name, "")
-	joiner.notJoined(t, c.admin("token", "create", "--server"), exitFailure, `member "ca-3"`, "choose another name", "cluster remove")
+	joiner.notJoined(t, c.admin("token", "create", "--server"), exitFailure, `member "ca-3"`, "choose another name",
+		"cluster remove")
 	m.Stop()
 	elsewhere := newPlace(t, m.Name, filepath.Join(m.Dir, "data"))
 	elsewhere.yaml = strings.Replace(elsewhere.yaml, "trust_domain: "+trustDomain, "trust_domain: other.test", 1)
@@ -547,7 +573,8 @@ func TestClusterRemovesTheDead(t *testing.T) {
 		}
 	}
 	c.eventually("agents hear no more of it", func() error {
-		if k := parsedToken(t, c.admin("token", "create", "--agent")); slices.Contains(k.Addresses, c.Members[3].Address) {
+		if k := parsedToken(t, c.admin("token", "create", "--agent")); slices.Contains(k.Addresses,
+			c.Members[3].Address) {
 			return fmt.Errorf("%v", k.Addresses)
 		}
 		return nil

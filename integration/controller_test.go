@@ -22,8 +22,8 @@ import (
 // controllerID is the SPIFFE ID of the controllers in these tests.
 const controllerID = "spiffe://" + trustDomain + "/edge/controller"
 
-// controlled is a kube cluster that the members do not live in, and a controller of its own there: by the account and the rights that the
-// chart gives it, and by the SVID that an agent gives it.
+// controlled is a kube cluster that the members do not live in, and a controller of its own there: by the account and
+// the rights that the chart gives it, and by the SVID that an agent gives it.
 type controlled struct {
 	*resourcesWorld
 	agent *cluster.Agent
@@ -36,11 +36,16 @@ func newControlled(t *testing.T, role string) *controlled {
 	k := newKubeAPI(t, "--allow-privileged=true")
 	k.crds()
 	k.secured("countersign", "privileged")
-	k.apply("the chart", rendered(t, "trustDomain: "+trustDomain+"\ncluster: kube\nmembers: {enabled: false}\nagent: {servers: ['ca.example.org:8443']}\ncontroller: {enabled: true}\n", deploy.Options{KubeVersion: "1.37.2"}))
+	k.apply("the chart", rendered(t, "trustDomain: "+trustDomain+"\ncluster: kube\nmembers: {enabled: false}\nagent: "+
+		"{servers: ['ca.example.org:8443']}\ncontroller: {enabled: true}\n", deploy.Options{KubeVersion: "1.37.2"}))
 	w := newWorld(t, 3, shortTTL)
 	// By keys as well, so that another cluster's API server is not taken for this one.
-	register(w, "--jwks-file", k.jwks(), "--token-review", "--kubeconfig", k.kubeconfig("members", mayReview(), mayWatch()))
-	c := &controlled{resourcesWorld: &resourcesWorld{world: w, k: k}, agent: w.agent(), login: k.login("countersign", "countersign-controller")}
+	register(w, "--jwks-file", k.jwks(), "--token-review",
+		"--kubeconfig", k.kubeconfig("members", mayReview(), mayWatch()))
+	c := &controlled{
+		resourcesWorld: &resourcesWorld{world: w, k: k}, agent: w.agent(),
+		login: k.login("countersign", "countersign-controller"),
+	}
 	c.entry = w.adminEntry(c.agent, controllerID, role)
 	c.ask = asker(w)
 	return c
@@ -55,8 +60,10 @@ func (c *controlled) start(name string, args ...string) (*cluster.Process, *line
 func (c *controlled) startAsking(name string, members []string, args ...string) (*cluster.Process, *lines) {
 	c.t.Helper()
 	log := newLines()
-	all := append([]string{filepath.Join(bin, "countersign"), "controller", "run", "--kubeconfig", c.login, "--cluster", "kube",
-		"--member", strings.Join(members, ","), "--leader-election", "countersign"}, args...)
+	all := append([]string{
+		filepath.Join(bin, "countersign"), "controller", "run", "--kubeconfig", c.login, "--cluster", "kube",
+		"--member", strings.Join(members, ","), "--leader-election", "countersign",
+	}, args...)
 	p, err := c.Start(name, []string{"SPIFFE_ENDPOINT_SOCKET=" + c.agent.Endpoint()}, log, all...)
 	if err != nil {
 		c.t.Fatal(err)
@@ -84,7 +91,10 @@ func (c *controlled) apply(plural, name string, spec object) {
 }
 
 func web(hint string) object {
-	return object{"podSelector": object{"matchLabels": object{"app": "web"}}, "spiffeIDTemplate": id("/apps/{k8s:ns}/web"), "hint": hint}
+	return object{
+		"podSelector": object{"matchLabels": object{"app": "web"}}, "spiffeIDTemplate": id("/apps/{k8s:ns}/web"),
+		"hint": hint,
+	}
 }
 
 // hinted waits until the entries have the hint, which a controller wrote.
@@ -106,7 +116,8 @@ func (c *controlled) serials() map[string]bool {
 		if m.Exited() {
 			continue
 		}
-		text, err := m.Admin(c.ctx, bin, "audit", "query", "--who", controllerID, "--action", "admin.update_entry", "-o", "json")
+		text, err := m.Admin(c.ctx, bin, "audit", "query", "--who", controllerID,
+			"--action", "admin.update_entry", "-o", "json")
 		if err != nil {
 			continue
 		}
@@ -138,13 +149,19 @@ func TestControllerRun(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	east := object{"issuer": "https://east", "audience": "countersign", "jwks": string(jwks), "defaultID": "/east/{k8s:ns}/{k8s:sa}"}
+	east := object{
+		"issuer": "https://east", "audience": "countersign", "jwks": string(jwks),
+		"defaultID": "/east/{k8s:ns}/{k8s:sa}",
+	}
 	c.apply("kubeclusters", "east", east)
 	c.becomes(k, "kubeclusters", "east", "True", "Ready")
-	partner := object{"trustDomain": "partner.org", "bundleEndpointURL": "https://127.0.0.1:1/bundle", "profile": "https_web"}
+	partner := object{
+		"trustDomain": "partner.org", "bundleEndpointURL": "https://127.0.0.1:1/bundle", "profile": "https_web",
+	}
 	c.apply("federatedtrustdomains", "partner", partner)
 	c.becomes(k, "federatedtrustdomains", "partner", "False", "Failed", "could not be refreshed")
-	if out := c.admin("kube", "list") + c.admin("federation", "list"); !strings.Contains(out, "east") || !strings.Contains(out, "partner.org") {
+	if out := c.admin("kube", "list") + c.admin("federation", "list"); !strings.Contains(out, "east") ||
+		!strings.Contains(out, "partner.org") {
 		t.Errorf("kube list, federation list:\n%s", out)
 	}
 
@@ -155,7 +172,8 @@ func TestControllerRun(t *testing.T) {
 		c.hinted(hint)
 	}
 	c.becomes(k, "workloadidentities", "web", "True", "Ready")
-	t.Logf("%d SVIDs, %d calls failed", len(c.serials()), count(oneLog.all(), "Reconciler error")) // the partner is not one: it is stale
+	// the partner is not one: it is stale
+	t.Logf("%d SVIDs, %d calls failed", len(c.serials()), count(oneLog.all(), "Reconciler error"))
 
 	// The member that it asks is away.
 	c.Members[1].Kill()
@@ -167,15 +185,21 @@ func TestControllerRun(t *testing.T) {
 	}
 
 	// The active controller dies without notifying the standby.
-	if contains(twoLog.all(), worksNow) && !one.Exited() { // a controller that cannot renew its Lease in time rightly exits
+	// a controller that cannot renew its Lease in time rightly exits
+	if contains(twoLog.all(), worksNow) && !one.Exited() {
 		t.Error("two controllers work at the same time")
 	}
 	one.Kill()
-	c.apply("workloadidentities", "late", object{"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}}, "spiffeIDTemplate": id("/late")})
+	c.apply("workloadidentities", "late", object{
+		"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}},
+		"spiffeIDTemplate":  id("/late"),
+	})
 	c.works(twoLog)
 	c.becomes(k, "workloadidentities", "late", "True", "Ready")
 	// Deleting a resource removes its record.
-	for plural, name := range map[string]string{"workloadidentities": "web", "kubeclusters": "east", "federatedtrustdomains": "partner"} {
+	for plural, name := range map[string]string{
+		"workloadidentities": "web", "kubeclusters": "east", "federatedtrustdomains": "partner",
+	} {
 		if err := k.do(http.MethodDelete, resourcesAPI+plural+"/"+name, nil, nil); err != nil {
 			t.Fatal(err)
 		}
@@ -186,7 +210,9 @@ func TestControllerRun(t *testing.T) {
 			return nil
 		})
 	}
-	if out := c.admin("kube", "list") + c.admin("federation", "list") + c.admin("entry", "list"); strings.Contains(out, "east") || strings.Contains(out, "partner.org") || strings.Contains(out, "/apps/") {
+	if out := c.admin("kube", "list") + c.admin("federation", "list") +
+		c.admin("entry", "list"); strings.Contains(out, "east") || strings.Contains(out, "partner.org") ||
+		strings.Contains(out, "/apps/") {
 		t.Errorf("left:\n%s", out)
 	}
 
@@ -199,7 +225,8 @@ func TestControllerRun(t *testing.T) {
 	third.Signal(syscall.SIGTERM)
 	<-third.Done()
 	if two.Code() != 0 || third.Code() != 0 {
-		t.Errorf("controllers that are told to end have exit codes %d and %d:\n%s\n%s", two.Code(), third.Code(), twoLog.tail(10), thirdLog.tail(10))
+		t.Errorf("controllers that are told to end have exit codes %d and %d:\n%s\n%s",
+			two.Code(), third.Code(), twoLog.tail(10), thirdLog.tail(10))
 	}
 }
 
@@ -216,22 +243,34 @@ func TestControllerRoles(t *testing.T) {
 	}
 	c.apply("workloadidentities", "web", web("first"))
 	c.becomes(k, "workloadidentities", "web", "True", "Ready")
-	c.apply("kubeclusters", "east", object{"issuer": "https://east", "audience": "countersign", "jwks": string(jwks), "defaultID": "/east/{k8s:ns}/{k8s:sa}"})
+	c.apply("kubeclusters", "east", object{
+		"issuer": "https://east", "audience": "countersign", "jwks": string(jwks),
+		"defaultID": "/east/{k8s:ns}/{k8s:sa}",
+	})
 	c.becomes(k, "kubeclusters", "east", "False", "Denied", "needs the role security", controllerID)
-	c.apply("federatedtrustdomains", "partner", object{"trustDomain": "partner.org", "bundleEndpointURL": "https://127.0.0.1:1/bundle", "profile": "https_web"})
+	c.apply("federatedtrustdomains", "partner", object{
+		"trustDomain": "partner.org", "bundleEndpointURL": "https://127.0.0.1:1/bundle", "profile": "https_web",
+	})
 	c.becomes(k, "federatedtrustdomains", "partner", "False", "Denied", "needs the role security")
-	if out := c.admin("kube", "list") + c.admin("federation", "list"); strings.Contains(out, "east") || strings.Contains(out, "partner.org") {
+	if out := c.admin("kube", "list") + c.admin("federation", "list"); strings.Contains(out, "east") ||
+		strings.Contains(out, "partner.org") {
 		t.Errorf("made without the role:\n%s", out)
 	}
 	// The role does not let the controller gain a higher one.
-	c.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss", "--id", id("/apps/shop/boss"), "--admin-role", "reader")
-	c.apply("workloadidentities", "boss", object{"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}}, "spiffeIDTemplate": id("/apps/shop/boss")})
-	c.eventually("an admin's ID is not to be had", func() error { // refused by the member, or by the controller once it has reread the entries
+	c.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss",
+		"--id", id("/apps/shop/boss"), "--admin-role", "reader")
+	c.apply("workloadidentities", "boss", object{
+		"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}},
+		"spiffeIDTemplate":  id("/apps/shop/boss"),
+	})
+	// refused by the member, or by the controller once it has reread the entries
+	c.eventually("an admin's ID is not to be had", func() error {
 		var o object
 		if err := k.do(http.MethodGet, resourcesAPI+"workloadidentities/boss", nil, &o); err != nil {
 			return err
 		}
-		if s, r, m := o.ready(); s != "False" || r != "Denied" && r != "Conflict" || !strings.Contains(m, id("/apps/shop/boss")) {
+		if s, r, m := o.ready(); s != "False" || r != "Denied" && r != "Conflict" ||
+			!strings.Contains(m, id("/apps/shop/boss")) {
 			return fmt.Errorf("Ready=%s, %s: %s", s, r, m)
 		}
 		return nil
@@ -243,7 +282,10 @@ func TestControllerRoles(t *testing.T) {
 	c.admin("entry", "update", c.entry, "--admin-role", "reader")
 	before := c.admin("entry", "list", "-o", "json")
 	c.apply("workloadidentities", "web", web("second"))
-	c.apply("workloadidentities", "more", object{"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}}, "spiffeIDTemplate": id("/more")})
+	c.apply("workloadidentities", "more", object{
+		"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}},
+		"spiffeIDTemplate":  id("/more"),
+	})
 	for _, name := range []string{"web", "more"} {
 		c.becomes(k, "workloadidentities", name, "False", "Denied", "needs the role operator")
 	}
@@ -252,7 +294,8 @@ func TestControllerRoles(t *testing.T) {
 	}
 	c.admin("entry", "update", c.entry, "--admin-role", "security")
 	for plural, name := range map[string]string{"workloadidentities": "more", "kubeclusters": "east"} {
-		if err := k.patch(resourcesAPI+plural+"/"+name, object{"metadata": object{"labels": object{"look": "again"}}}); err != nil {
+		if err := k.patch(resourcesAPI+plural+"/"+name,
+			object{"metadata": object{"labels": object{"look": "again"}}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -279,7 +322,8 @@ func TestControllerRefused(t *testing.T) {
 			}
 		}
 	}
-	refused("a cluster that nobody knows", 3, []string{"no kube cluster of that name", "countersign kube add edge"}, "--cluster", "edge")
+	refused("a cluster that nobody knows", 3, []string{"no kube cluster of that name", "countersign kube add edge"},
+		"--cluster", "edge")
 	refused("a cluster of another issuer", 1, []string{"another cluster's", c.iss.URL}, "--cluster", "test")
 	// The same issuer, by other keys.
 	keys, err := os.ReadFile(c.iss.JWKSFile)
@@ -290,18 +334,23 @@ func TestControllerRefused(t *testing.T) {
 	if err := os.WriteFile(twin, keys, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	c.admin("kube", "add", "twin", "--issuer", kubeIssuer, "--jwks-file", twin, "--default-id", "/twin/{k8s:ns}/{k8s:sa}")
+	c.admin("kube", "add", "twin", "--issuer", kubeIssuer, "--jwks-file", twin,
+		"--default-id", "/twin/{k8s:ns}/{k8s:sa}")
 	refused("a cluster of the same issuer", 1, []string{"other keys"}, "--cluster", "twin")
 
 	// Rights: without those for the Lease, and without any.
 	role := func(name string, rules ...rbacv1.PolicyRule) string { return k.kubeconfig(name, rules...) }
 	var chart rbacv1.ClusterRole
 	k.must(http.MethodGet, "/apis/rbac.authorization.k8s.io/v1/clusterroles/countersign-controller", nil, &chart)
-	refused("no rights for Leases", 4, []string{"may not: create leases.coordination.k8s.io in namespace countersign; get leases"}, "--kubeconfig", role("leaseless", chart.Rules...))
-	refused("no rights at all", 4, []string{"list workloadidentities.countersign.io", "patch kubeclusters/status"}, "--kubeconfig", role("nobody"))
+	refused("no rights for Leases", 4, []string{
+		"may not: create leases.coordination.k8s.io in namespace countersign; get leases",
+	}, "--kubeconfig", role("leaseless", chart.Rules...))
+	refused("no rights at all", 4, []string{"list workloadidentities.countersign.io", "patch kubeclusters/status"},
+		"--kubeconfig", role("nobody"))
 	refused("no kubeconfig", 2, []string{"none.kubeconfig"}, "--kubeconfig", filepath.Join(k.dir, "none.kubeconfig"))
 
-	k.must(http.MethodDelete, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/kubeclusters.countersign.io", nil, nil)
+	k.must(http.MethodDelete, "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/kubeclusters.countersign.io",
+		nil, nil)
 	c.eventually("the API server has forgotten a kind", func() error {
 		if err := k.do(http.MethodGet, resourcesAPI+"kubeclusters", nil, nil); err == nil {
 			return errors.New("it is there")
@@ -318,11 +367,15 @@ func TestControllerRefused(t *testing.T) {
 	alone := newLines()
 	address := c.Members[1].Address
 	c.Members[1].Kill()
-	p, err = c.Start("waiting", []string{"SPIFFE_ENDPOINT_SOCKET=" + c.agent.Endpoint()}, alone, filepath.Join(bin, "countersign"), "controller", "run", "--kubeconfig", c.login, "--cluster", "kube", "--member", address)
+	p, err = c.Start("waiting", []string{"SPIFFE_ENDPOINT_SOCKET=" + c.agent.Endpoint()}, alone,
+		filepath.Join(bin, "countersign"), "controller", "run", "--kubeconfig", c.login, "--cluster", "kube",
+		"--member", address)
 	if err != nil {
 		t.Fatal(err)
 	}
-	alone.wait(t, c.ctx, "the controller to say that no member can be asked", func(l []string) bool { return contains(l, "no member can be asked") && contains(l, address) })
+	alone.wait(t, c.ctx, "the controller to say that no member can be asked", func(l []string) bool {
+		return contains(l, "no member can be asked") && contains(l, address)
+	})
 	if err := c.RestartMember(c.ctx, c.Members[1]); err != nil {
 		t.Fatal(err)
 	}

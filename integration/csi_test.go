@@ -47,7 +47,8 @@ func newCSINode(t *testing.T) *csiNode {
 		t.Fatal(err)
 	}
 	n := &csiNode{dir: dir, world: newWorld(t, 1, shortTTL)}
-	if err := errors.Join(os.MkdirAll(n.kubelet("plugins_registry"), 0o755), os.Mkdir(filepath.Join(dir, "run"), 0o755)); err != nil {
+	if err := errors.Join(os.MkdirAll(n.kubelet("plugins_registry"), 0o755),
+		os.Mkdir(filepath.Join(dir, "run"), 0o755)); err != nil {
 		t.Fatal(err)
 	}
 	if err := unix.Mount("tmpfs", filepath.Join(dir, "run"), "tmpfs", 0, "mode=755"); err != nil {
@@ -62,7 +63,8 @@ func newCSINode(t *testing.T) *csiNode {
 		}
 		os.RemoveAll(dir)
 	})
-	n.AgentYAML = fmt.Sprintf("csi:\n  socket: %s\n  registration_dir: %s\n  kubelet_dir: %s\n  dir: %s\n  node: node-1\n",
+	n.AgentYAML = fmt.Sprintf(
+		"csi:\n  socket: %s\n  registration_dir: %s\n  kubelet_dir: %s\n  dir: %s\n  node: node-1\n",
 		n.socket(), n.kubelet("plugins_registry"), n.kubelet(""), filepath.Join(dir, "run", "csi"))
 	t.Cleanup(func() { // before newWorld's, so that the mounts are free
 		if n.agent != nil && n.agent.Process != nil {
@@ -130,17 +132,22 @@ func (n *csiNode) pod(account string, attributes ...string) *csiPod {
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	tokens, _ := json.Marshal(map[string]any{"countersign": map[string]any{"token": token, "expirationTimestamp": time.Now().Add(time.Hour)}})
+	tokens, _ := json.Marshal(map[string]any{
+		"countersign": map[string]any{"token": token, "expirationTimestamp": time.Now().Add(time.Hour)},
+	})
 	p := &csiPod{n: n, Claims: c, req: &csispec.NodePublishVolumeRequest{
 		VolumeId:   fmt.Sprintf("csi-%x", sha256.Sum256([]byte(c.PodUID+"identity"))),
 		TargetPath: n.kubelet("pods/" + c.PodUID + "/volumes/kubernetes.io~csi/identity/mount"),
 		Readonly:   true,
 		VolumeCapability: &csispec.VolumeCapability{
 			AccessType: &csispec.VolumeCapability_Mount{Mount: &csispec.VolumeCapability_MountVolume{}},
-			AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER},
+			AccessMode: &csispec.VolumeCapability_AccessMode{
+				Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER,
+			},
 		},
 		VolumeContext: map[string]string{
-			"csi.storage.k8s.io/ephemeral": "true", "csi.storage.k8s.io/pod.uid": c.PodUID, "csi.storage.k8s.io/pod.name": c.PodName,
+			"csi.storage.k8s.io/ephemeral": "true", "csi.storage.k8s.io/pod.uid": c.PodUID,
+			"csi.storage.k8s.io/pod.name":      c.PodName,
 			"csi.storage.k8s.io/pod.namespace": c.Namespace, "csi.storage.k8s.io/serviceAccount.name": c.ServiceAccount,
 			"csi.storage.k8s.io/serviceAccount.tokens": string(tokens),
 		},
@@ -164,7 +171,8 @@ func (p *csiPod) publish() error {
 func (p *csiPod) unpublish() error {
 	cc := p.n.dial(p.n.socket())
 	defer cc.Close()
-	_, err := csispec.NewNodeClient(cc).NodeUnpublishVolume(p.n.ctx, &csispec.NodeUnpublishVolumeRequest{VolumeId: p.req.VolumeId, TargetPath: p.req.TargetPath})
+	_, err := csispec.NewNodeClient(cc).NodeUnpublishVolume(p.n.ctx,
+		&csispec.NodeUnpublishVolumeRequest{VolumeId: p.req.VolumeId, TargetPath: p.req.TargetPath})
 	return err
 }
 
@@ -223,7 +231,8 @@ func TestCSI(t *testing.T) {
 		if err := unix.Statfs(p.req.TargetPath, &st); err != nil {
 			t.Fatal(err)
 		}
-		if want := int64(unix.ST_RDONLY | unix.ST_NOSUID | unix.ST_NODEV | unix.ST_NOEXEC); st.Flags&want != want || st.Type != unix.TMPFS_MAGIC {
+		if want := int64(unix.ST_RDONLY | unix.ST_NOSUID | unix.ST_NODEV | unix.ST_NOEXEC); st.Flags&want != want ||
+			st.Type != unix.TMPFS_MAGIC {
 			t.Errorf("mounted with %#x", st.Flags)
 		}
 		if err := os.WriteFile(p.file("x"), nil, 0o600); !errors.Is(err, unix.EROFS) {
@@ -345,7 +354,8 @@ func TestCSIPlanted(t *testing.T) {
 	tokens := forged.req.VolumeContext["csi.storage.k8s.io/serviceAccount.tokens"]
 	i := strings.LastIndexByte(tokens, '.')
 	forged.req.VolumeContext["csi.storage.k8s.io/serviceAccount.tokens"] = tokens[:i+1] + "AAAA" + tokens[i+5:]
-	if err := forged.publish(); status.Code(err) != codes.PermissionDenied && status.Code(err) != codes.Unauthenticated {
+	if err := forged.publish(); status.Code(err) != codes.PermissionDenied &&
+		status.Code(err) != codes.Unauthenticated {
 		t.Errorf("a forged token: %v", err)
 	}
 	if forged.mounts() != 0 {
@@ -399,8 +409,8 @@ func TestCSIForged(t *testing.T) {
 	}
 }
 
-// TestCSIKilled kills the agent while it mounts and unmounts for many pods, at another moment each time. Every pod gets its identity from
-// the kubelet's same call again, none that has one loses it, and nothing is left in the end.
+// TestCSIKilled kills the agent while it mounts and unmounts for many pods, at another moment each time. Every pod gets
+// its identity from the kubelet's same call again, none that has one loses it, and nothing is left in the end.
 func TestCSIKilled(t *testing.T) {
 	n := newCSINode(t)
 	const pods, rounds = 16, 5
@@ -413,7 +423,8 @@ func TestCSIKilled(t *testing.T) {
 		all[i] = n.pod(fmt.Sprintf("app-%d", i), attributes...)
 	}
 	for round := range rounds {
-		// Half of the calls mount, the others unmount what the round before has mounted; the kill is after some of the answers.
+		// Half of the calls mount, the others unmount what the round before has mounted; the kill is after some of the
+		// answers.
 		done := make(chan error, pods)
 		for i, p := range all {
 			go func() {
@@ -434,8 +445,11 @@ func TestCSIKilled(t *testing.T) {
 		n.starting(func() error { return n.RestartAgent(n.ctx, n.agent) })
 		for i, p := range all {
 			if (i+round)%2 == 0 {
-				if p.mounts() > 0 { // it may be running: its socket answers before the kubelet calls, though what was signed in the last moment may be lost
-					if _, err := p.x509(); err != nil && !strings.Contains(err.Error(), "has not handed over the pod's token") {
+				// it may be running: its socket answers before the kubelet calls, though what was signed in the last
+				// moment may be lost
+				if p.mounts() > 0 {
+					if _, err := p.x509(); err != nil &&
+						!strings.Contains(err.Error(), "has not handed over the pod's token") {
 						t.Fatalf("round %d, pod %d: %v", round, i, err)
 					}
 				}

@@ -28,7 +28,8 @@ import (
 func chartValues() []string {
 	return []string{
 		"trustDomain: example.org\n",
-		"trustDomain: example.org\nopenshift: true\nbackup: {volume: {persistentVolumeClaim: {claimName: kept}}, keySecret: backups, restore: newest}\n",
+		"trustDomain: example.org\nopenshift: true\n" +
+			"backup: {volume: {persistentVolumeClaim: {claimName: kept}}, keySecret: backups, restore: newest}\n",
 		`trustDomain: example.org
 cluster: prod
 audience: ids
@@ -49,10 +50,14 @@ resources: true
 agent: {hostPID: false, maxUnavailable: 2, csi: {kubeletDir: /data/kubelet, tokenSeconds: 900}, config: {key_type: ed25519}, annotations: {a: b}}
 networkPolicy: {clients: [{namespaceSelector: {matchLabels: {team: a}}}], extraIngress: [{ports: [{port: 9443}]}]}
 `,
-		"trustDomain: example.org\nagent: {csi: {enabled: false}, caPin: 'sha256:" + strings.Repeat("0a", 32) + "', tolerations: null}\nnetworkPolicy: {enabled: false}\n",
-		"trustDomain: example.org\nmembers: {image: 'r.example/m@sha256:" + strings.Repeat("0", 64) + "'}\nagent: {enabled: false}\nnetworkPolicy: {clients: []}\n",
-		"trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['ca.example.org:8443', '[::1]:8443']}\n",
-		"trustDomain: example.org\ncluster: edge\nmembers: {enabled: false}\nagent: {servers: ['ca.example.org:8443', '[::1]:8443']}\ncontroller: {enabled: true}\n",
+		"trustDomain: example.org\nagent: {csi: {enabled: false}, caPin: 'sha256:" + strings.Repeat("0a", 32) +
+			"', tolerations: null}\nnetworkPolicy: {enabled: false}\n",
+		"trustDomain: example.org\nmembers: {image: 'r.example/m@sha256:" + strings.Repeat("0", 64) +
+			"'}\nagent: {enabled: false}\nnetworkPolicy: {clients: []}\n",
+		"trustDomain: example.org\nmembers: {enabled: false}\n" +
+			"agent: {servers: ['ca.example.org:8443', '[::1]:8443']}\n",
+		"trustDomain: example.org\ncluster: edge\nmembers: {enabled: false}\n" +
+			"agent: {servers: ['ca.example.org:8443', '[::1]:8443']}\ncontroller: {enabled: true}\n",
 		`trustDomain: example.org
 members: {enabled: false}
 agent: {enabled: false}
@@ -90,7 +95,9 @@ func TestRenderedAsHelmDoes(t *testing.T) {
 		if err := os.WriteFile(file, []byte(values), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		cmd := exec.Command(helm, append([]string{"template", "countersign", "../deploy/chart", "-n", "countersign", "-f", file, "--include-crds"}, args...)...)
+		cmd := exec.Command(helm, append([]string{
+			"template", "countersign", "../deploy/chart", "-n", "countersign", "-f", file, "--include-crds",
+		}, args...)...)
 		cmd.Env = []string{"HOME=" + t.TempDir(), "PATH=/nonexistent"}
 		var faults bytes.Buffer
 		cmd.Stderr = &faults
@@ -108,7 +115,10 @@ func TestRenderedAsHelmDoes(t *testing.T) {
 			}
 		}
 	}
-	for _, bad := range []string{"", "trustDomain: example.org\nmember: {}", "trustDomain: example.org\nmembers: {replicas: x}", "trustDomain: example.org\nmembers: {config: {name: x}}"} {
+	for _, bad := range []string{
+		"", "trustDomain: example.org\nmember: {}", "trustDomain: example.org\nmembers: {replicas: x}",
+		"trustDomain: example.org\nmembers: {config: {name: x}}",
+	} {
 		if _, _, err := run(bad, "--kube-version", "1.37.2"); err == nil {
 			t.Errorf("Helm takes %q", bad)
 		}
@@ -120,11 +130,14 @@ func TestRenderedAsHelmDoes(t *testing.T) {
 			t.Errorf("install kube takes %q", bad)
 		}
 	}
-	found, faults, err := run(chartValues()[0], "--kube-version", "1.37.2", "--skip-tests", "--api-versions", "security.openshift.io/v1")
-	if want := rendered(t, chartValues()[0]+"openshift: true\n", deploy.Options{KubeVersion: "1.37.2", CRDs: true}); err != nil || !bytes.Equal(found, want) {
+	found, faults, err := run(chartValues()[0], "--kube-version", "1.37.2", "--skip-tests",
+		"--api-versions", "security.openshift.io/v1")
+	if want := rendered(t, chartValues()[0]+"openshift: true\n",
+		deploy.Options{KubeVersion: "1.37.2", CRDs: true}); err != nil || !bytes.Equal(found, want) {
 		t.Errorf("Helm does not find out that it is OpenShift: %v: %s: %s", err, faults, firstDifference(found, want))
 	}
-	if _, faults, err := run(chartValues()[0]+"backup: {restore: newest}", "--kube-version", "1.37.2"); err == nil || !strings.Contains(faults, "would begin a new cluster") {
+	if _, faults, err := run(chartValues()[0]+"backup: {restore: newest}", "--kube-version", "1.37.2"); err == nil ||
+		!strings.Contains(faults, "would begin a new cluster") {
 		t.Errorf("a restore from nowhere: %v: %s", err, faults)
 	}
 	if _, _, err := run(chartValues()[0], "--kube-version", "1.29.0"); err == nil {
@@ -137,14 +150,15 @@ func firstDifference(got, want []byte) string {
 	for i := range max(len(a), len(b)) {
 		if i >= len(a) || i >= len(b) || a[i] != b[i] {
 			from := max(0, i-3)
-			return fmt.Sprintf("line %d:\n%s\n--- helm\n%s", i+1, strings.Join(a[from:min(i+2, len(a))], "\n"), strings.Join(b[from:min(i+2, len(b))], "\n"))
+			return fmt.Sprintf("line %d:\n%s\n--- helm\n%s",
+				i+1, strings.Join(a[from:min(i+2, len(a))], "\n"), strings.Join(b[from:min(i+2, len(b))], "\n"))
 		}
 	}
 	return "they are the same"
 }
 
-// apply gives the API server every object as kubectl apply --server-side does. A field that it does not know is an error, and so is a
-// warning.
+// apply gives the API server every object as kubectl apply --server-side does. A field that it does not know is an
+// error, and so is a warning.
 func (k *kubeAPI) apply(what string, objects []byte) {
 	k.t.Helper()
 	n := 0
@@ -203,32 +217,39 @@ func (k *kubeAPI) secured(namespace, level string) {
 	for _, mode := range []string{"enforce", "warn"} {
 		labels["pod-security.kubernetes.io/"+mode] = level
 	}
-	k.must(http.MethodPost, "/api/v1/namespaces", &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: namespace, Labels: labels}}, nil)
+	k.must(http.MethodPost, "/api/v1/namespaces",
+		&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: namespace, Labels: labels}}, nil)
 	k.account(namespace, "default")
 }
 
-// TestChartAccepted: a real API server takes every object, without a warning, with each of the values as an upgrade of the former;
-// members' pods and applications' keep Pod Security's "restricted".
+// TestChartAccepted: a real API server takes every object, without a warning, with each of the values as an upgrade of
+// the former; members' pods and applications' keep Pod Security's "restricted".
 func TestChartAccepted(t *testing.T) {
 	k := newKubeAPI(t, "--allow-privileged=true")
 	// Without the guard, or the installation that follows would be refused as a second one.
 	k.secured("restricted", "restricted")
-	members := rendered(t, "trustDomain: example.org\nguard: false\nagent: {enabled: false}\n", deploy.Options{Namespace: "restricted", KubeVersion: "1.37.2"})
+	members := rendered(t, "trustDomain: example.org\nguard: false\nagent: {enabled: false}\n",
+		deploy.Options{Namespace: "restricted", KubeVersion: "1.37.2"})
 	k.apply("members alone", members)
-	k.apply("the pod of helm test", rendered(t, "trustDomain: example.org\nguard: false\n", deploy.Options{Namespace: "restricted", Test: true}))
+	k.apply("the pod of helm test",
+		rendered(t, "trustDomain: example.org\nguard: false\n", deploy.Options{Namespace: "restricted", Test: true}))
 	k.apply("a member's pod", podOf(t, "StatefulSet", members))
-	far := rendered(t, "trustDomain: example.org\nguard: false\nmembers: {enabled: false}\nagent: {enabled: false}\ncontroller: {enabled: true, members: ['ca.example.org:8443']}\n", deploy.Options{Namespace: "restricted", KubeVersion: "1.37.2"})
+	far := rendered(t, "trustDomain: example.org\nguard: false\nmembers: {enabled: false}\n"+
+		"agent: {enabled: false}\ncontroller: {enabled: true, members: ['ca.example.org:8443']}\n",
+		deploy.Options{Namespace: "restricted", KubeVersion: "1.37.2"})
 	k.apply("a controller alone", far)
 	k.apply("a controller's pod", podOf(t, "Deployment", far))
 
 	// Pod Security is really enforced: an agent's pod is refused there.
-	agent := rendered(t, "trustDomain: example.org\nguard: false\n", deploy.Options{Namespace: "restricted", KubeVersion: "1.37.2"})
+	agent := rendered(t, "trustDomain: example.org\nguard: false\n",
+		deploy.Options{Namespace: "restricted", KubeVersion: "1.37.2"})
 	var refused map[string]any
 	if err := yaml.Unmarshal(podOf(t, "DaemonSet", agent), &refused); err != nil {
 		t.Fatal(err)
 	}
 	k.account("restricted", "countersign-agent")
-	if err := k.do(http.MethodPost, "/api/v1/namespaces/restricted/pods", refused, nil); err == nil || !strings.Contains(err.Error(), "violates PodSecurity") {
+	if err := k.do(http.MethodPost, "/api/v1/namespaces/restricted/pods", refused, nil); err == nil ||
+		!strings.Contains(err.Error(), "violates PodSecurity") {
 		t.Errorf("an agent's pod under restricted: %v", err)
 	}
 
@@ -258,11 +279,17 @@ func podOf(t *testing.T, kind string, objects []byte) []byte {
 		if o.Kind != kind {
 			continue
 		}
-		pod := corev1.Pod{TypeMeta: metav1.TypeMeta{APIVersion: "v1", Kind: "Pod"}, ObjectMeta: o.Spec.Template.ObjectMeta, Spec: o.Spec.Template.Spec}
+		pod := corev1.Pod{
+			TypeMeta: metav1.TypeMeta{APIVersion: "v1", Kind: "Pod"}, ObjectMeta: o.Spec.Template.ObjectMeta,
+			Spec: o.Spec.Template.Spec,
+		}
 		pod.Name, pod.Namespace = o.Metadata.Name+"-0", o.Metadata.Namespace
 		for _, c := range o.Spec.Claims {
-			pod.Spec.Volumes = append(pod.Spec.Volumes, corev1.Volume{Name: c.Metadata.Name, VolumeSource: corev1.VolumeSource{
-				PersistentVolumeClaim: &corev1.PersistentVolumeClaimVolumeSource{ClaimName: c.Metadata.Name + "-" + pod.Name}}})
+			pod.Spec.Volumes = append(pod.Spec.Volumes,
+				corev1.Volume{Name: c.Metadata.Name, VolumeSource: corev1.VolumeSource{
+					PersistentVolumeClaim: &corev1.PersistentVolumeClaimVolumeSource{
+						ClaimName: c.Metadata.Name + "-" + pod.Name,
+					}}})
 		}
 		raw, err := json.Marshal(pod)
 		if err != nil {
@@ -283,10 +310,16 @@ func TestChartRights(t *testing.T) {
 		t.Helper()
 		resource, sub, _ := strings.Cut(resource, "/")
 		var out authzv1.SubjectAccessReview
-		k.must(http.MethodPost, "/apis/authorization.k8s.io/v1/subjectaccessreviews", &authzv1.SubjectAccessReview{Spec: authzv1.SubjectAccessReviewSpec{
-			User: "system:serviceaccount:countersign:" + account, Groups: []string{"system:serviceaccounts", "system:serviceaccounts:countersign", "system:authenticated"},
-			ResourceAttributes: &authzv1.ResourceAttributes{Verb: verb, Group: group, Resource: resource, Subresource: sub, Namespace: namespace, Name: name},
-		}}, &out)
+		k.must(http.MethodPost, "/apis/authorization.k8s.io/v1/subjectaccessreviews",
+			&authzv1.SubjectAccessReview{Spec: authzv1.SubjectAccessReviewSpec{
+				User: "system:serviceaccount:countersign:" + account,
+				Groups: []string{
+					"system:serviceaccounts", "system:serviceaccounts:countersign", "system:authenticated",
+				},
+				ResourceAttributes: &authzv1.ResourceAttributes{
+					Verb: verb, Group: group, Resource: resource, Subresource: sub, Namespace: namespace, Name: name,
+				},
+			}}, &out)
 		return out.Status.Allowed
 	}
 	type right struct{ verb, group, resource, namespace, name string }
@@ -294,32 +327,50 @@ func TestChartRights(t *testing.T) {
 		t.Helper()
 		for _, r := range rights {
 			if got := may(account, r.verb, r.group, r.resource, r.namespace, r.name); got != want {
-				t.Errorf("%s: %s may %s %s %s/%s: %v, want %v", what, account, r.verb, r.resource, r.namespace, r.name, got, want)
+				t.Errorf("%s: %s may %s %s %s/%s: %v, want %v",
+					what, account, r.verb, r.resource, r.namespace, r.name, got, want)
 			}
 		}
 	}
 	needed := []right{
-		{"create", "authentication.k8s.io", "tokenreviews", "", ""}, {"watch", "", "pods", "", ""}, {"get", "", "pods", "shop", "web"},
+		{"create", "authentication.k8s.io", "tokenreviews", "", ""}, {"watch", "", "pods", "", ""},
+		{"get", "", "pods", "shop", "web"},
 		{"list", "", "namespaces", "", ""}, {"watch", "apps", "replicasets", "", ""},
-		{"create", "", "configmaps", "countersign", ""}, {"get", "", "configmaps", "countersign", "countersign-bundle"}, {"update", "", "configmaps", "countersign", "countersign-bundle"},
+		{"create", "", "configmaps", "countersign", ""}, {"get", "", "configmaps", "countersign", "countersign-bundle"},
+		{"update", "", "configmaps", "countersign", "countersign-bundle"},
 	}
 	never := []right{
-		{"get", "", "secrets", "countersign", "x"}, {"list", "", "secrets", "", ""}, {"create", "", "pods", "countersign", ""}, {"delete", "", "pods", "shop", "web"},
-		{"create", "", "serviceaccounts/token", "shop", "default"}, {"create", "", "pods/exec", "shop", "web"}, {"update", "", "configmaps", "countersign", "countersign"},
-		{"get", "", "configmaps", "kube-system", "x"}, {"impersonate", "", "users", "", "x"}, {"create", "rbac.authorization.k8s.io", "clusterrolebindings", "", ""},
-		{"attest", "certificates.k8s.io", "signers", "", "kubernetes.io/kube-apiserver-serving"}, {"get", "", "nodes/proxy", "", "node-1"}, {"patch", "apiextensions.k8s.io", "customresourcedefinitions", "", "others.example.org"},
+		{"get", "", "secrets", "countersign", "x"}, {"list", "", "secrets", "", ""},
+		{"create", "", "pods", "countersign", ""}, {"delete", "", "pods", "shop", "web"},
+		{"create", "", "serviceaccounts/token", "shop", "default"}, {"create", "", "pods/exec", "shop", "web"},
+		{"update", "", "configmaps", "countersign", "countersign"},
+		{"get", "", "configmaps", "kube-system", "x"}, {"impersonate", "", "users", "", "x"},
+		{"create", "rbac.authorization.k8s.io", "clusterrolebindings", "", ""},
+		{"attest", "certificates.k8s.io", "signers", "", "kubernetes.io/kube-apiserver-serving"},
+		{"get", "", "nodes/proxy", "", "node-1"},
+		{"patch", "apiextensions.k8s.io", "customresourcedefinitions", "", "others.example.org"},
 		{"create", "apiextensions.k8s.io", "customresourcedefinitions", "", ""},
 	}
-	spaces := []right{{"create", "", "configmaps", "shop", ""}, {"update", "", "configmaps", "shop", "countersign-bundle"}}
-	trust := []right{{"create", "certificates.k8s.io", "clustertrustbundles", "", ""}, {"attest", "certificates.k8s.io", "signers", "", "countersign.io/*"}}
-	own := []right{{"get", "countersign.io", "kubeclusters", "", "x"}, {"watch", "countersign.io", "workloadidentities", "", ""}, {"patch", "countersign.io", "workloadidentities/status", "shop", "web"}}
+	spaces := []right{
+		{"create", "", "configmaps", "shop", ""}, {"update", "", "configmaps", "shop", "countersign-bundle"},
+	}
+	trust := []right{
+		{"create", "certificates.k8s.io", "clustertrustbundles", "", ""},
+		{"attest", "certificates.k8s.io", "signers", "", "countersign.io/*"},
+	}
+	own := []right{
+		{"get", "countersign.io", "kubeclusters", "", "x"}, {"watch", "countersign.io", "workloadidentities", "", ""},
+		{"patch", "countersign.io", "workloadidentities/status", "shop", "web"},
+	}
 
-	k.apply("least", rendered(t, "trustDomain: example.org\nbundle: {clusterTrustBundle: 'off'}\n", deploy.Options{KubeVersion: "1.37.2"}))
+	k.apply("least", rendered(t, "trustDomain: example.org\nbundle: {clusterTrustBundle: 'off'}\n",
+		deploy.Options{KubeVersion: "1.37.2"}))
 	check("least", "countersign", true, needed...)
 	for _, rights := range [][]right{never, spaces, trust, own} {
 		check("least", "countersign", false, rights...)
 	}
-	k.apply("most", rendered(t, "trustDomain: example.org\nbundle: {namespaces: a=b}\nresources: true\n", deploy.Options{KubeVersion: "1.37.2"}))
+	k.apply("most", rendered(t, "trustDomain: example.org\nbundle: {namespaces: a=b}\nresources: true\n",
+		deploy.Options{KubeVersion: "1.37.2"}))
 	for _, rights := range [][]right{needed, spaces, trust, own} {
 		check("most", "countersign", true, rights...)
 		check("most", "countersign-agent", false, rights...)
@@ -330,25 +381,38 @@ func TestChartRights(t *testing.T) {
 	// The controller of a cluster that the members do not live in has its own rights, which nobody else has.
 	leases := []right{
 		{"create", "coordination.k8s.io", "leases", "countersign", ""},
-		{"get", "coordination.k8s.io", "leases", "countersign", "countersign-controller"}, {"update", "coordination.k8s.io", "leases", "countersign", "countersign-controller"},
+		{"get", "coordination.k8s.io", "leases", "countersign", "countersign-controller"},
+		{"update", "coordination.k8s.io", "leases", "countersign", "countersign-controller"},
 	}
 	follows := []right{
 		{"get", "countersign.io", "workloadidentities", "", "web"},
-		{"watch", "countersign.io", "workloadidentities", "", ""}, {"patch", "countersign.io", "kubeclusters", "", "east"}, {"patch", "countersign.io", "federatedtrustdomains/status", "", "x"},
-		{"create", "events.k8s.io", "events", "default", ""}, {"patch", "apiextensions.k8s.io", "customresourcedefinitions", "", "kubeclusters.countersign.io"},
-		{"list", "", "pods", "", ""}, {"watch", "", "pods", "", ""}, {"list", "", "namespaces", "", ""}, {"watch", "", "namespaces", "", ""},
+		{"watch", "countersign.io", "workloadidentities", "", ""},
+		{"patch", "countersign.io", "kubeclusters", "", "east"},
+		{"patch", "countersign.io", "federatedtrustdomains/status", "", "x"},
+		{"create", "events.k8s.io", "events", "default", ""},
+		{"patch", "apiextensions.k8s.io", "customresourcedefinitions", "", "kubeclusters.countersign.io"},
+		{"list", "", "pods", "", ""}, {"watch", "", "pods", "", ""}, {"list", "", "namespaces", "", ""},
+		{"watch", "", "namespaces", "", ""},
 	}
 	notHis := []right{
-		{"create", "authentication.k8s.io", "tokenreviews", "", ""}, {"get", "", "pods", "shop", "web"}, {"list", "apps", "replicasets", "", ""},
+		{"create", "authentication.k8s.io", "tokenreviews", "", ""}, {"get", "", "pods", "shop", "web"},
+		{"list", "apps", "replicasets", "", ""},
 		{"create", "", "configmaps", "countersign", ""}, {"get", "", "configmaps", "countersign", "countersign-bundle"},
-		{"create", "countersign.io", "workloadidentities", "", ""}, {"delete", "countersign.io", "workloadidentities", "", "web"}, {"update", "countersign.io", "kubeclusters", "", "east"},
-		{"get", "coordination.k8s.io", "leases", "countersign", "other"}, {"delete", "coordination.k8s.io", "leases", "countersign", "countersign-controller"},
-		{"create", "coordination.k8s.io", "leases", "kube-system", ""}, {"get", "coordination.k8s.io", "leases", "kube-system", "countersign-controller"}, {"create", "", "events", "countersign", ""},
+		{"create", "countersign.io", "workloadidentities", "", ""},
+		{"delete", "countersign.io", "workloadidentities", "", "web"},
+		{"update", "countersign.io", "kubeclusters", "", "east"},
+		{"get", "coordination.k8s.io", "leases", "countersign", "other"},
+		{"delete", "coordination.k8s.io", "leases", "countersign", "countersign-controller"},
+		{"create", "coordination.k8s.io", "leases", "kube-system", ""},
+		{"get", "coordination.k8s.io", "leases", "kube-system", "countersign-controller"},
+		{"create", "", "events", "countersign", ""},
 	}
 	check("most", "countersign", false, leases...)
 	check("most", "countersign-agent", false, leases...)
 	check("most", "countersign-controller", false, slices.Concat(leases, follows)...)
-	k.apply("elsewhere", rendered(t, "trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['ca.example.org:8443']}\ncontroller: {enabled: true}\n", deploy.Options{KubeVersion: "1.37.2"}))
+	k.apply("elsewhere",
+		rendered(t, "trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['ca.example.org:8443']}\n"+
+			"controller: {enabled: true}\n", deploy.Options{KubeVersion: "1.37.2"}))
 	check("elsewhere", "countersign-controller", true, slices.Concat(leases, follows)...)
 	check("elsewhere", "countersign-controller", false, slices.Concat(never, notHis)...)
 	check("elsewhere", "countersign", false, leases...)

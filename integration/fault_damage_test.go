@@ -44,7 +44,10 @@ func damages(data []byte, rnd *rand.Rand) []damage {
 	at[rnd.IntN(len(data))] = true
 	for i := range at {
 		bit := byte(1) << rnd.IntN(8)
-		out = append(out, damage{fmt.Sprintf("bit %#02x of byte %d", bit, i), func(b []byte) []byte { b[i] ^= bit; return b }})
+		out = append(out, damage{fmt.Sprintf("bit %#02x of byte %d", bit, i), func(b []byte) []byte {
+			b[i] ^= bit
+			return b
+		}})
 	}
 	for _, n := range []int{1, 100, 4096, len(data) / 2, len(data)} {
 		if n <= len(data) {
@@ -107,7 +110,10 @@ func veteran(t *testing.T, ctx context.Context, kill bool) (data, served string)
 	}
 	deadline := time.Now().Add(time.Minute)
 	for i := 0; i < 60 || snapshots() < 2; i++ {
-		e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/entry-%d", trustDomain, i), Selectors: []string{fmt.Sprint("unix:uid:", i), "agent:kind:join_token"}}
+		e := &adminv1.Entry{
+			SpiffeId:  fmt.Sprintf("spiffe://%s/entry-%d", trustDomain, i),
+			Selectors: []string{fmt.Sprint("unix:uid:", i), "agent:kind:join_token"},
+		}
 		if _, err := c.CreateEntry(ctx, e); err != nil {
 			t.Fatal(err)
 		}
@@ -126,8 +132,8 @@ func veteran(t *testing.T, ctx context.Context, kill bool) (data, served string)
 	return p.data(""), served
 }
 
-// TestFaultDamage spoils each file of a member's folder in many ways while the member is down. Whatever it was, the member then
-// either comes up and serves exactly what it served, or does not and names the file.
+// TestFaultDamage spoils each file of a member's folder in many ways while the member is down. Whatever it was, the
+// member then either comes up and serves exactly what it served, or does not and names the file.
 func TestFaultDamage(t *testing.T) {
 	needRoot(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute)
@@ -191,8 +197,10 @@ func TestFaultDamage(t *testing.T) {
 				})
 			}
 		})
-		report(t, fmt.Sprintf("each of %d files of a member that was %s damaged in turn, %d times in all (a bit flipped, the end torn off, garbage added)", len(files), end, tried),
-			fmt.Sprintf("%d times it came up and served the same", healed), fmt.Sprintf("%d times it did not start and named the file", named))
+		report(t, fmt.Sprintf("each of %d files of a member that was %s damaged in turn, "+
+			"%d times in all (a bit flipped, the end torn off, garbage added)", len(files), end, tried),
+			fmt.Sprintf("%d times it came up and served the same", healed),
+			fmt.Sprintf("%d times it did not start and named the file", named))
 	}
 }
 

@@ -29,7 +29,8 @@ func (r *faultRun) inject(m *cluster.Member, lasting time.Duration, paths []stri
 	case <-time.After(lasting):
 	}
 	tracer.Stop()
-	if out, err := os.ReadFile(log); err != nil || !strings.Contains(string(out), "INJECTED") && !strings.Contains(string(out), "DELAYED") {
+	if out, err := os.ReadFile(log); err != nil ||
+		!strings.Contains(string(out), "INJECTED") && !strings.Contains(string(out), "DELAYED") {
 		r.t.Errorf("nothing was injected: %v", err)
 	}
 	wait := time.Duration(0)
@@ -57,7 +58,8 @@ func lastWords(m *cluster.Member, n int) string {
 	}
 	var out []string
 	for line := range strings.Lines(string(log)) {
-		if strings.Contains(line, "level=ERROR") || strings.Contains(line, "level=WARN") || !strings.HasPrefix(line, "time=") {
+		if strings.Contains(line, "level=ERROR") || strings.Contains(line, "level=WARN") ||
+			!strings.HasPrefix(line, "time=") {
 			out = append(out, strings.TrimSpace(line))
 		}
 	}
@@ -99,16 +101,17 @@ func TestFaultDisk(t *testing.T) {
 				r.stands[m.Name].up(r.faultWorld.ctx)
 			})
 		}
-		runFault(t, f, fmt.Sprintf("slow disk: each fsync of the %s takes 200 ms more", who), func(t *testing.T, r *faultRun) {
-			leader, others := r.roles()
-			m := leader
-			if who == "follower" {
-				m = others[0]
-			}
-			if r.inject(m, 6*time.Second, nil, "fdatasync:delay_enter=200000", "fsync:delay_enter=200000") {
-				t.Errorf("%s gave up: %s", m.Name, lastWords(m, 5))
-			}
-		})
+		runFault(t, f, fmt.Sprintf("slow disk: each fsync of the %s takes 200 ms more", who),
+			func(t *testing.T, r *faultRun) {
+				leader, others := r.roles()
+				m := leader
+				if who == "follower" {
+					m = others[0]
+				}
+				if r.inject(m, 6*time.Second, nil, "fdatasync:delay_enter=200000", "fsync:delay_enter=200000") {
+					t.Errorf("%s gave up: %s", m.Name, lastWords(m, 5))
+				}
+			})
 	}
 }
 

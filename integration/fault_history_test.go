@@ -109,7 +109,10 @@ func (r *faultRun) ask(client int, member string, e *subject, in history.Input) 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.ctx), writeTime)
 	defer cancel()
 	c := r.admins[member]
-	entry := &adminv1.Entry{Id: in.ID, Revision: in.IfRevision, Hint: in.Hint, SpiffeId: "spiffe://" + trustDomain + "/" + e.key, Selectors: []string{"unix:uid:7", "agent:kind:join_token"}}
+	entry := &adminv1.Entry{
+		Id: in.ID, Revision: in.IfRevision, Hint: in.Hint, SpiffeId: "spiffe://" + trustDomain + "/" + e.key,
+		Selectors: []string{"unix:uid:7", "agent:kind:join_token"},
+	}
 	answer := r.history.Begin(client, in)
 	var got *adminv1.Entry
 	var err error

@@ -132,43 +132,47 @@ func TestFaultKill(t *testing.T) {
 // the same name.
 func TestFaultReplace(t *testing.T) {
 	f := newFaultWorld(t, 5*time.Minute, "", nil)
-	runFault(t, f, "a follower's log torn in half; the member removed and joined again", func(t *testing.T, r *faultRun) {
-		leader, others := r.roles()
-		m := others[0]
-		r.stands[m.Name].down()
-		m.Kill()
-		// Keep half of the used bytes. bbolt grows its file in steps, so the file ends in zeros.
-		change(t, filepath.Join(m.Dir, "data/raft/log.db"), func(b []byte) []byte { return half(bytes.TrimRight(b, "\x00")) })
-		if err := r.LaunchMember(m); err != nil {
-			t.Fatal(err)
-		}
-		select {
-		case <-m.Done():
-		case <-time.After(30 * time.Second):
-			t.Fatal("it runs on half a log")
-		}
-		if said, err := os.ReadFile(filepath.Join(m.Dir, "log")); err != nil || m.Code() <= 0 || !strings.Contains(string(said), "log.db") {
-			t.Errorf("exit code %d, %v; it said: %s", m.Code(), err, said[max(0, len(said)-1000):])
-		}
-		if _, err := leader.Admin(r.faultWorld.ctx, bin, "cluster", "remove", m.Name); err != nil {
-			t.Fatal(err)
-		}
-		token, err := leader.Admin(r.faultWorld.ctx, bin, "token", "create", "--server")
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := os.RemoveAll(filepath.Join(m.Dir, "data")); err != nil {
-			t.Fatal(err)
-		}
-		join := filepath.Join(m.Dir, "join")
-		writeFile(t, join, []byte(token))
-		change(t, filepath.Join(m.Dir, "server.yaml"), func(yaml []byte) []byte {
-			if strings.Contains(string(yaml), "join_token_file:") {
-				return yaml
+	runFault(t, f, "a follower's log torn in half; the member removed and joined again",
+		func(t *testing.T, r *faultRun) {
+			leader, others := r.roles()
+			m := others[0]
+			r.stands[m.Name].down()
+			m.Kill()
+			// Keep half of the used bytes. bbolt grows its file in steps, so the file ends in zeros.
+			change(t, filepath.Join(m.Dir, "data/raft/log.db"), func(b []byte) []byte {
+				return half(bytes.TrimRight(b, "\x00"))
+			})
+			if err := r.LaunchMember(m); err != nil {
+				t.Fatal(err)
 			}
-			return append(yaml, "join_token_file: "+join+"\n"...)
+			select {
+			case <-m.Done():
+			case <-time.After(30 * time.Second):
+				t.Fatal("it runs on half a log")
+			}
+			if said, err := os.ReadFile(filepath.Join(m.Dir, "log")); err != nil || m.Code() <= 0 ||
+				!strings.Contains(string(said), "log.db") {
+				t.Errorf("exit code %d, %v; it said: %s", m.Code(), err, said[max(0, len(said)-1000):])
+			}
+			if _, err := leader.Admin(r.faultWorld.ctx, bin, "cluster", "remove", m.Name); err != nil {
+				t.Fatal(err)
+			}
+			token, err := leader.Admin(r.faultWorld.ctx, bin, "token", "create", "--server")
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := os.RemoveAll(filepath.Join(m.Dir, "data")); err != nil {
+				t.Fatal(err)
+			}
+			join := filepath.Join(m.Dir, "join")
+			writeFile(t, join, []byte(token))
+			change(t, filepath.Join(m.Dir, "server.yaml"), func(yaml []byte) []byte {
+				if strings.Contains(string(yaml), "join_token_file:") {
+					return yaml
+				}
+				return append(yaml, "join_token_file: "+join+"\n"...)
+			})
+			r.healed()
+			r.restart(m)
 		})
-		r.healed()
-		r.restart(m)
-	})
 }

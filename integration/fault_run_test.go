@@ -54,7 +54,10 @@ func runFault(t *testing.T, f *faultWorld, name string, fault func(t *testing.T,
 		}
 		f.stuck = true
 		f.runs++
-		r := &faultRun{faultWorld: f, t: t, n: f.runs, history: history.NewRecorder(), ledger: history.NewLedger(), issued: map[string]int{}, wrote: map[string]int{}}
+		r := &faultRun{
+			faultWorld: f, t: t, n: f.runs, history: history.NewRecorder(), ledger: history.NewLedger(),
+			issued: map[string]int{}, wrote: map[string]int{},
+		}
 		r.registry.prefix = fmt.Sprintf("run-%d", r.n)
 		ctx, stop := context.WithCancel(f.ctx)
 		defer func() { stop(); r.wg.Wait() }()
@@ -227,7 +230,10 @@ const writeTime = 3 * time.Second
 func (r *faultRun) keepWriting(m *cluster.Member) {
 	c := r.admins[m.Name]
 	for n := 0; pause(r.ctx, 15*time.Millisecond); n++ {
-		e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/run-%d/%s/%d", trustDomain, r.n, m.Name, n), Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"}}
+		e := &adminv1.Entry{
+			SpiffeId:  fmt.Sprintf("spiffe://%s/run-%d/%s/%d", trustDomain, r.n, m.Name, n),
+			Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"},
+		}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(r.ctx), writeTime)
 		made, err := c.CreateEntry(ctx, e)
 		cancel()
@@ -288,7 +294,8 @@ func (r *faultRun) moved(jwts int, issued, wrote map[string]int) error {
 			continue
 		}
 		if r.issued[m.Name]-issued[m.Name] < 5 || r.wrote[m.Name]-wrote[m.Name] < 5 {
-			return fmt.Errorf("%s: %d issued, %d written", m.Name, r.issued[m.Name]-issued[m.Name], r.wrote[m.Name]-wrote[m.Name])
+			return fmt.Errorf("%s: %d issued, %d written",
+				m.Name, r.issued[m.Name]-issued[m.Name], r.wrote[m.Name]-wrote[m.Name])
 		}
 	}
 	return nil
@@ -331,8 +338,10 @@ func (r *faultRun) verdict(name string, broken, recovery time.Duration) {
 	for _, n := range r.issued {
 		issued += n
 	}
-	report(t, name, fmt.Sprintf("%.1f s", broken.Seconds()), fmt.Sprintf("%d / %d", r.ledger.Acknowledged(), len(lost)), fmt.Sprintf("%d: %s", r.history.Len(), linearizable),
-		fmt.Sprintf("%d / %d", issued+r.jwts, len(r.failures)), fmt.Sprintf("%.1f s", r.gap.Seconds()), fmt.Sprintf("%.1f s", recovery.Seconds()))
+	report(t, name, fmt.Sprintf("%.1f s", broken.Seconds()), fmt.Sprintf("%d / %d", r.ledger.Acknowledged(), len(lost)),
+		fmt.Sprintf("%d: %s", r.history.Len(), linearizable),
+		fmt.Sprintf("%d / %d", issued+r.jwts, len(r.failures)), fmt.Sprintf("%.1f s", r.gap.Seconds()),
+		fmt.Sprintf("%.1f s", recovery.Seconds()))
 }
 
 // report prints a line of docs/RELIABILITY.md, and appends it to the file that COUNTERSIGN_FAULTS names.

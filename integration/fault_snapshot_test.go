@@ -31,8 +31,8 @@ var hooked = sync.OnceValues(func() (string, error) {
 	return filepath.Join(bin, "faults", "countersign"), nil
 })
 
-// newHookedWorld is newFaultWorld of members that take a snapshot every second or two, if there is anything new, and whose clock
-// is wrong by what is in the file "clock" of their folder.
+// newHookedWorld is newFaultWorld of members that take a snapshot every second or two, if there is anything new, and
+// whose clock is wrong by what is in the file "clock" of their folder.
 func newHookedWorld(t *testing.T) *faultWorld {
 	t.Helper()
 	needTools(t, "ip", "strace")
@@ -41,7 +41,10 @@ func newHookedWorld(t *testing.T) *faultWorld {
 		t.Fatal(err)
 	}
 	return newFaultWorld(t, 8*time.Minute, "", func(m *cluster.Member) error {
-		m.Bin, m.Env = program, []string{"COUNTERSIGN_FAULT_SNAPSHOTS=20 20 500ms", "COUNTERSIGN_FAULT_CLOCK=" + filepath.Join(m.Dir, "clock")}
+		m.Bin, m.Env = program,
+			[]string{
+				"COUNTERSIGN_FAULT_SNAPSHOTS=20 20 500ms", "COUNTERSIGN_FAULT_CLOCK=" + filepath.Join(m.Dir, "clock"),
+			}
 		return nil
 	})
 }
@@ -69,7 +72,8 @@ func (r *faultRun) killAt(m *cluster.Member, fault string, trigger func()) (wher
 		r.t.Fatal(err)
 	}
 	for line := range strings.Lines(string(out)) {
-		if strings.Contains(line, "+++ killed") || strings.Contains(line, "--- SIG") || strings.Contains(line, "resumed") {
+		if strings.Contains(line, "+++ killed") || strings.Contains(line, "--- SIG") ||
+			strings.Contains(line, "resumed") {
 			continue
 		}
 		where = strings.TrimSpace(line)
@@ -81,7 +85,8 @@ func (r *faultRun) killAt(m *cluster.Member, fault string, trigger func()) (wher
 // meanwhile, so that the file exists long enough to be seen.
 func (r *faultRun) killWhen(m *cluster.Member, pattern string) (where string) {
 	r.t.Helper()
-	tracer, err := r.Inject(r.faultWorld.ctx, m.Process, filepath.Join(r.Dir, fmt.Sprintf("strace-%d", r.n)), nil, "fsync:delay_enter=200000")
+	tracer, err := r.Inject(r.faultWorld.ctx, m.Process, filepath.Join(r.Dir, fmt.Sprintf("strace-%d", r.n)), nil,
+		"fsync:delay_enter=200000")
 	if err != nil {
 		r.t.Skipf("no injection by strace here: %v", err)
 	}
@@ -111,7 +116,9 @@ func (r *faultRun) killWhen(m *cluster.Member, pattern string) (where string) {
 func TestFaultSnapshot(t *testing.T) {
 	f := newHookedWorld(t)
 	runFault(t, f, "kill -9 at each step of taking a snapshot", func(t *testing.T, r *faultRun) {
-		for i, step := range []string{"mkdirat:when=1", "*.tmp/meta.json", "*.tmp/state.bin", "renameat:when=1", "*[0-9]", "unlinkat:when=1"} {
+		for i, step := range []string{
+			"mkdirat:when=1", "*.tmp/meta.json", "*.tmp/state.bin", "renameat:when=1", "*[0-9]", "unlinkat:when=1",
+		} {
 			leader, others := r.roles()
 			m := leader
 			if i%2 == 1 {
@@ -129,7 +136,9 @@ func TestFaultSnapshot(t *testing.T) {
 		}
 	})
 	runFault(t, f, "kill -9 at each step of getting a snapshot from the leader", func(t *testing.T, r *faultRun) {
-		for _, step := range []string{"mkdirat:when=1", "fsync:when=1", "renameat:when=1", "fsync:when=2", "fdatasync:when=3"} {
+		for _, step := range []string{
+			"mkdirat:when=1", "fsync:when=1", "renameat:when=1", "fsync:when=2", "fdatasync:when=3",
+		} {
 			leader, others := r.roles()
 			m, rest := others[0], []*cluster.Member{leader, others[1]}
 			side := []*cluster.Member{m}

@@ -66,7 +66,8 @@ func (w timeWorld) authorities(m *cluster.Member) []keptAuthority {
 func (w timeWorld) says(m *cluster.Member, command string, words ...string) {
 	w.t.Helper()
 	w.eventually(command+" on "+m.Name+" says it", func() error {
-		cmd := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign"), append(strings.Fields(command), "--socket", m.Socket)...)
+		cmd := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign"),
+			append(strings.Fields(command), "--socket", m.Socket)...)
 		said, _ := cmd.CombinedOutput() // the exit code does not matter
 		for _, word := range words {
 			if !strings.Contains(string(said), word) {
@@ -80,8 +81,8 @@ func (w timeWorld) says(m *cluster.Member, command string, words ...string) {
 // ownTime is long enough for a leader's once-a-minute checks to run twice.
 const ownTime = 130 * time.Second
 
-// TestTimeLeaderAYearAhead: for minutes a leader's clock is more than a year ahead. The authorities, their keys and an entry that ends in
-// between are there all the time, and nobody has to do anything once the clock is right.
+// TestTimeLeaderAYearAhead: for minutes a leader's clock is more than a year ahead. The authorities, their keys and an
+// entry that ends in between are there all the time, and nobody has to do anything once the clock is right.
 func TestTimeLeaderAYearAhead(t *testing.T) {
 	t.Parallel()
 	w := newTimeWorld(t, 3)
@@ -114,8 +115,8 @@ func TestTimeLeaderAYearAhead(t *testing.T) {
 	w.eventually("the agent serves", func() error { _, err := w.fetch(a); return err })
 }
 
-// TestTimeAlone: a member without others keeps its authorities and their keys while its clock is ahead, and says what to type. Once the
-// clock is right, the old ones sign again.
+// TestTimeAlone: a member without others keeps its authorities and their keys while its clock is ahead, and says what
+// to type. Once the clock is right, the old ones sign again.
 func TestTimeAlone(t *testing.T) {
 	t.Parallel()
 	w := newTimeWorld(t, 1)
@@ -142,7 +143,8 @@ func TestTimeAlone(t *testing.T) {
 		}
 	}
 	today := time.Now().UTC()
-	w.says(m, "cluster confirm-time "+today.Format(time.DateOnly), today.Format(time.DateOnly), today.Add(9000*time.Hour).Format("2006-01"), "set that right")
+	w.says(m, "cluster confirm-time "+today.Format(time.DateOnly), today.Format(time.DateOnly),
+		today.Add(9000*time.Hour).Format("2006-01"), "set that right")
 	// A restart does not make it believe its clock.
 	m.Stop()
 	if err := w.LaunchMember(m); err != nil {
@@ -152,7 +154,8 @@ func TestTimeAlone(t *testing.T) {
 	w.set(m, 0)
 	w.eventually("the old authorities sign again", func() error {
 		for _, a := range w.authorities(m) {
-			if i := slices.IndexFunc(before, func(b keptAuthority) bool { return b.ID == a.ID }); i < 0 && a.State == "active" {
+			if i := slices.IndexFunc(before, func(b keptAuthority) bool { return b.ID == a.ID }); i < 0 &&
+				a.State == "active" {
 				return fmt.Errorf("%+v signs", a)
 			}
 		}

@@ -63,7 +63,8 @@ func needTools(t *testing.T, tools ...string) {
 }
 
 // newFaultWorld starts three members and an agent. prepare, if not nil, sees each member before it starts.
-func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string, prepare func(*cluster.Member) error) *faultWorld {
+func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
+	prepare func(*cluster.Member) error) *faultWorld {
 	t.Helper()
 	needTools(t, "ip", "strace")
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
@@ -79,8 +80,14 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string, prepare
 	}
 	t.Cleanup(net.Close)
 	f := &faultWorld{
-		world:  &world{t: t, ctx: ctx, Cluster: &cluster.Cluster{Dir: dir, Bin: bin, TrustDomain: trustDomain, ServerYAML: serverYAML, Net: net, Prepare: prepare}},
-		admins: map[string]adminv1.AdminClient{}, stands: map[string]*stand{}, agentUp: newStand("the agent"), serials: history.NewSerials(),
+		world: &world{
+			t: t, ctx: ctx,
+			Cluster: &cluster.Cluster{
+				Dir: dir, Bin: bin, TrustDomain: trustDomain, ServerYAML: serverYAML, Net: net, Prepare: prepare,
+			},
+		},
+		admins: map[string]adminv1.AdminClient{}, stands: map[string]*stand{}, agentUp: newStand("the agent"),
+		serials: history.NewSerials(),
 	}
 	t.Cleanup(func() { soundLogs(t, dir) })
 	t.Cleanup(func() {
@@ -108,7 +115,8 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string, prepare
 	}
 	f.admin("kube", "add", "test", "--issuer", f.iss.URL, "--jwks-file", f.iss.JWKSFile)
 	f.createEntry("-s", "k8s:ns:shop", "--id", "spiffe://"+trustDomain+"/shop/{k8s:sa}")
-	f.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/me", "--x509-ttl", "20s")...) // to be renewed on the way; half of it is more than a client waits before it connects again
+	// to be renewed on the way; half of it is more than a client waits before it connects again
+	f.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/me", "--x509-ttl", "20s")...)
 	f.agent = f.world.agent()
 	if f.client, err = f.NewClient(ctx, "test/node-1"); err != nil {
 		t.Fatal(err)
@@ -135,7 +143,12 @@ func adminOf(t *testing.T, m *cluster.Member) adminv1.AdminClient {
 }
 
 func soonAgain() grpc.DialOption {
-	return grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: 20 * time.Millisecond, Multiplier: 1.5, MaxDelay: 200 * time.Millisecond}, MinConnectTimeout: 2 * time.Second})
+	return grpc.WithConnectParams(grpc.ConnectParams{
+		Backoff: backoff.Config{
+			BaseDelay: 20 * time.Millisecond, Multiplier: 1.5, MaxDelay: 200 * time.Millisecond,
+		},
+		MinConnectTimeout: 2 * time.Second,
+	})
 }
 
 // issueOnce asks a member for one SVID over a new connection.
@@ -198,7 +211,8 @@ func (f *faultWorld) watchAgent() {
 		for pause(ctx, 100*time.Millisecond) {
 			f.gaps.mu.Lock()
 			if !f.gaps.until.IsZero() && time.Now().After(f.gaps.until) {
-				f.gaps.gone = append(f.gaps.gone, fmt.Sprintf("at %s the workload's SVID had run out at %s", time.Now().Format("15:04:05.0"), f.gaps.until.Format("15:04:05")))
+				f.gaps.gone = append(f.gaps.gone, fmt.Sprintf("at %s the workload's SVID had run out at %s",
+					time.Now().Format("15:04:05.0"), f.gaps.until.Format("15:04:05")))
 				f.gaps.until = time.Time{}
 			}
 			f.gaps.mu.Unlock()
@@ -224,7 +238,8 @@ func (w watcher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 		}
 		w.f.gaps.mu.Lock()
 		if leaf := s.Certificates[0]; time.Until(leaf.NotBefore) > time.Second || time.Now().After(leaf.NotAfter) {
-			w.f.gaps.gone = append(w.f.gaps.gone, fmt.Sprintf("at %s the workload got an SVID for %s to %s", time.Now().Format("15:04:05.0"), leaf.NotBefore.Format("15:04:05"), leaf.NotAfter.Format("15:04:05")))
+			w.f.gaps.gone = append(w.f.gaps.gone, fmt.Sprintf("at %s the workload got an SVID for %s to %s",
+				time.Now().Format("15:04:05.0"), leaf.NotBefore.Format("15:04:05"), leaf.NotAfter.Format("15:04:05")))
 		}
 		w.f.gaps.until = s.Certificates[0].NotAfter
 		w.f.gaps.updates++
@@ -232,7 +247,8 @@ func (w watcher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 	}
 }
 
-// OnX509ContextWatchError implements workloadapi.X509ContextWatcher: a stream that ends is no gap, an SVID that does is.
+// OnX509ContextWatchError implements workloadapi.X509ContextWatcher: a stream that ends is no gap, an SVID that does
+// is.
 func (w watcher) OnX509ContextWatchError(error) {}
 
 // jwt asks the agent for a JWT-SVID of an audience that it has not in its cache.
@@ -245,7 +261,8 @@ func (f *faultWorld) jwt(ctx context.Context, c *workloadapi.Client, n int) erro
 
 // notDone reports whether an error says that nothing was changed, or that the question was never sent.
 func notDone(err error) bool {
-	return definite(err) || status.Code(err) == codes.Unavailable && strings.Contains(err.Error(), "Error while dialing")
+	return definite(err) ||
+		status.Code(err) == codes.Unavailable && strings.Contains(err.Error(), "Error while dialing")
 }
 
 func serialOf(der []byte) (string, error) {

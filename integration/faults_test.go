@@ -33,7 +33,8 @@ func newFaults(t *testing.T) *faults {
 	t.Helper()
 	w := worldOf(t, 3, "")
 	f := &faults{world: w, agent: w.agent()}
-	w.createEntry("-s", "k8s:ns:shop", "--id", "spiffe://"+trustDomain+"/shop/{k8s:sa}", "--x509-ttl", "30s") // to be renewed on the way
+	// to be renewed on the way
+	w.createEntry("-s", "k8s:ns:shop", "--id", "spiffe://"+trustDomain+"/shop/{k8s:sa}", "--x509-ttl", "30s")
 	w.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/me")...)
 	addr := freeAddress(t)
 	id := func(sa string) string { return "spiffe://" + trustDomain + "/shop/" + sa }
@@ -44,7 +45,9 @@ func newFaults(t *testing.T) *faults {
 		}
 		log := newEventLog()
 		argv := append([]string{filepath.Join(bin, "workload")}, args...)
-		if _, err := w.Start(sa, []string{"SPIFFE_ENDPOINT_SOCKET=" + f.agent.Endpoint(), "COUNTERSIGN_DEV_POD=" + token}, io.Writer(log), argv...); err != nil {
+		if _, err := w.Start(sa,
+			[]string{"SPIFFE_ENDPOINT_SOCKET=" + f.agent.Endpoint(), "COUNTERSIGN_DEV_POD=" + token}, io.Writer(log),
+			argv...); err != nil {
 			t.Fatal(err)
 		}
 		log.wait(t, w.ctx, "the SVID of "+sa, func(e *eventLog) bool { return e.svids >= 1 })
@@ -111,8 +114,9 @@ func (f *faults) restart(t *testing.T, m *cluster.Member) {
 	f.progress()
 }
 
-// TestFaults lets things go wrong one after the other, with the cluster in use all the time: no acknowledged entry is lost, none
-// that was refused is there, no surviving member fails to issue, the agent finds its way, and no handshake fails.
+// TestFaults lets things go wrong one after the other, with the cluster in use all the time: no acknowledged entry is
+// lost, none that was refused is there, no surviving member fails to issue, the agent finds its way, and no handshake
+// fails.
 func TestFaults(t *testing.T) {
 	// Not parallel: the load uses all the CPU that it can get, and would starve tests with short lifetimes.
 	f := newFaults(t)
@@ -303,7 +307,8 @@ func (l *load) until(t *testing.T, m *cluster.Member, killed time.Time, stale ti
 			time.Sleep(10 * time.Millisecond)
 			continue
 		}
-		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "has not heard from a leader") || !strings.Contains(err.Error(), "ask another member") {
+		if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "has not heard from a leader") ||
+			!strings.Contains(err.Error(), "ask another member") {
 			t.Errorf("%s: got %v, want Unavailable and the reason", m.Name, err)
 		}
 		if issued == 0 || after < stale/2 {
@@ -325,7 +330,8 @@ func TestFaultsHealthBeforeReady(t *testing.T) {
 	m := w.Members[1]
 	m.Kill()
 	p := &place{Cluster: w.Cluster, Member: m}
-	proc, err := w.Start(m.Name, nil, io.Discard, filepath.Join(bin, "countersign"), "server", "run", "-c", filepath.Join(p.Member.Dir, "server.yaml"))
+	proc, err := w.Start(m.Name, nil, io.Discard, filepath.Join(bin, "countersign"), "server", "run",
+		"-c", filepath.Join(p.Member.Dir, "server.yaml"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -25,13 +25,15 @@ func (w *world) sequence() (n int64, bundle string) {
 	return b.Sequence, bundle
 }
 
-// TestFederatedTrustDomain: a resource that names a real trust domain is Ready, its status follows that one's bundle, says why when nobody answers
-// there, and the last good bundle stays.
+// TestFederatedTrustDomain: a resource that names a real trust domain is Ready, its status follows that one's bundle,
+// says why when nobody answers there, and the last good bundle stays.
 func TestFederatedTrustDomain(t *testing.T) {
 	w := newResources(t)
 	k := w.k
 	listen := freeAddress(t)
-	partner := newWorldOf(t, bin, 1, fmt.Sprintf("public: {listen: %q, url: %q}\nfederation: {refresh_hint: 1s}\noidc: {off: true}\n", listen, "https://"+listen),
+	partner := newWorldOf(t, bin, 1,
+		fmt.Sprintf("public: {listen: %q, url: %q}\nfederation: {refresh_hint: 1s}\noidc: {off: true}\n",
+			listen, "https://"+listen),
 		func(c *cluster.Cluster) { c.TrustDomain = "partner.test" })
 	sequence, bundle := partner.sequence()
 	spec := object{
@@ -59,7 +61,8 @@ func TestFederatedTrustDomain(t *testing.T) {
 				return err
 			}
 			n, last := at(o)
-			if s, r, m := o.ready(); s != "True" || r != "Ready" || !strings.Contains(m, "partner.test") || n != want || last.Before(began.Add(-time.Second)) {
+			if s, r, m := o.ready(); s != "True" || r != "Ready" || !strings.Contains(m, "partner.test") || n != want ||
+				last.Before(began.Add(-time.Second)) {
 				return fmt.Errorf("Ready=%s, %s: %s; sequence %d, want %d; refreshed at %v", s, r, m, n, want, last)
 			}
 			return nil
@@ -86,7 +89,8 @@ func TestFederatedTrustDomain(t *testing.T) {
 		var r relationship
 		parseJSON(t, w.admin("federation", "show", "partner.test", "-o", "json"), &r)
 		if r.Sequence != fmt.Sprint(next) || r.X509Authorities != 2 {
-			t.Errorf("%s, the members have sequence %s with %d authorities, want %d with 2", when, r.Sequence, r.X509Authorities, next)
+			t.Errorf("%s, the members have sequence %s with %d authorities, want %d with 2",
+				when, r.Sequence, r.X509Authorities, next)
 		}
 	}
 	kept("while the partner is away")

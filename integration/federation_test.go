@@ -95,7 +95,8 @@ func newDomain(t *testing.T, ctx context.Context, name string) *domain {
 	})
 	for range 3 {
 		port := freeAddress(t)
-		d.ServerYAML = fmt.Sprintf("x509_ttl: 24s\njwt_ttl: 8s\nmax_staleness: 1m\npublic: {listen: %q, url: %q}\nfederation: {refresh_hint: 1s}\noidc: {off: true}\n", port, "https://"+b.l.Addr().String())
+		d.ServerYAML = fmt.Sprintf("x509_ttl: 24s\njwt_ttl: 8s\nmax_staleness: 1m\npublic: {listen: %q, url: %q}\n"+
+			"federation: {refresh_hint: 1s}\noidc: {off: true}\n", port, "https://"+b.l.Addr().String())
 		if _, err := d.StartMember(ctx); err != nil {
 			t.Fatal(err)
 		}
@@ -154,14 +155,17 @@ func refreshedSince(at time.Time) func(relationship) error {
 // workload starts a pod's program that federates with the other trust domain.
 func (d *domain) workload(other *domain, name, peer string, args ...string) *eventLog {
 	d.t.Helper()
-	d.createEntry("-s", "k8s:ns:shop", "-s", "k8s:sa:"+name, "--id", "spiffe://"+d.TrustDomain+"/"+name, "--federates-with", other.TrustDomain)
+	d.createEntry("-s", "k8s:ns:shop", "-s", "k8s:sa:"+name, "--id", "spiffe://"+d.TrustDomain+"/"+name,
+		"--federates-with", other.TrustDomain)
 	token, err := d.iss.Pod("shop", name, "node-1")
 	if err != nil {
 		d.t.Fatal(err)
 	}
 	log := newEventLog()
-	argv := append([]string{filepath.Join(bin, "workload"), "-peer", "spiffe://" + other.TrustDomain + "/" + peer}, args...)
-	if _, err := d.Start(name, []string{"SPIFFE_ENDPOINT_SOCKET=" + d.agent.Endpoint(), "COUNTERSIGN_DEV_POD=" + token}, log, argv...); err != nil {
+	argv := append([]string{filepath.Join(bin, "workload"), "-peer", "spiffe://" + other.TrustDomain + "/" + peer},
+		args...)
+	if _, err := d.Start(name, []string{"SPIFFE_ENDPOINT_SOCKET=" + d.agent.Endpoint(), "COUNTERSIGN_DEV_POD=" + token},
+		log, argv...); err != nil {
 		d.t.Fatal(err)
 	}
 	log.wait(d.t, d.ctx, "the SVID of "+name, func(e *eventLog) bool { return e.svids >= 1 })
@@ -227,9 +231,9 @@ func (d *domain) untilPartnerFaults(want int) {
 	})
 }
 
-// TestFederation: two trust domains of three members each, set up by one string each way. Workloads of each talk to those of the
-// other by mutual TLS, and verify each other's JWT-SVIDs, while both replace their authorities, one's members are away for a
-// time, and the other's leader dies. No handshake fails, and no token.
+// TestFederation: two trust domains of three members each, set up by one string each way. Workloads of each talk to
+// those of the other by mutual TLS, and verify each other's JWT-SVIDs, while both replace their authorities, one's
+// members are away for a time, and the other's leader dies. No handshake fails, and no token.
 func TestFederation(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(context.Background(), 6*time.Minute)
@@ -262,7 +266,8 @@ func TestFederation(t *testing.T) {
 	}
 	shaken("at first")
 	for i, d := range []*domain{a, b} {
-		d.createEntry(append(uidSelectors(), "--id", "spiffe://"+d.TrustDomain+"/me", "--federates-with", []*domain{b, a}[i].TrustDomain)...)
+		d.createEntry(append(uidSelectors(), "--id", "spiffe://"+d.TrustDomain+"/me",
+			"--federates-with", []*domain{b, a}[i].TrustDomain)...)
 	}
 	stop := exchange(t, ctx, a, b)
 
@@ -271,7 +276,8 @@ func TestFederation(t *testing.T) {
 		var wg sync.WaitGroup
 		for _, d := range []*domain{a, b} {
 			wg.Go(func() {
-				if out, err := d.Admin(ctx, "bundle", "rotate", "--kind", kind, "--watch", "--timeout", "3m"); err != nil {
+				if out, err := d.Admin(ctx, "bundle", "rotate", "--kind", kind, "--watch",
+					"--timeout", "3m"); err != nil {
 					t.Errorf("%s: rotating %s: %v: %s", d.TrustDomain, kind, err, out)
 				}
 			})

@@ -29,7 +29,8 @@ import (
 
 const formNamespace = "countersign"
 
-// formed is a StatefulSet's worth of member processes: pods are objects of the API server, and each process has its pod's token.
+// formed is a StatefulSet's worth of member processes: pods are objects of the API server, and each process has its
+// pod's token.
 type formed struct {
 	*cluster.Cluster
 	t          *testing.T
@@ -89,15 +90,25 @@ func (k *kubeAPI) memberKubeconfig(ns, account string) string {
 	rbac := "/apis/rbac.authorization.k8s.io/v1/"
 	who := []rbacv1.Subject{{Kind: "ServiceAccount", Namespace: ns, Name: account}}
 	k.must(http.MethodPost, rbac+"clusterroles", &rbacv1.ClusterRole{ObjectMeta: meta, Rules: []rbacv1.PolicyRule{
-		mayReview(), mayWatch(), {NonResourceURLs: []string{"/.well-known/openid-configuration", "/openid/v1/jwks"}, Verbs: []string{"get"}},
+		mayReview(), mayWatch(),
+		{NonResourceURLs: []string{"/.well-known/openid-configuration", "/openid/v1/jwks"}, Verbs: []string{"get"}},
 	}}, nil)
-	k.must(http.MethodPost, rbac+"clusterrolebindings", &rbacv1.ClusterRoleBinding{ObjectMeta: meta, RoleRef: rbacv1.RoleRef{APIGroup: rbacv1.GroupName, Kind: "ClusterRole", Name: meta.Name}, Subjects: who}, nil)
+	k.must(http.MethodPost, rbac+"clusterrolebindings", &rbacv1.ClusterRoleBinding{
+		ObjectMeta: meta, RoleRef: rbacv1.RoleRef{APIGroup: rbacv1.GroupName, Kind: "ClusterRole", Name: meta.Name},
+		Subjects: who,
+	}, nil)
 	k.must(http.MethodPost, rbac+"namespaces/"+ns+"/roles", &rbacv1.Role{ObjectMeta: meta, Rules: []rbacv1.PolicyRule{
 		{APIGroups: []string{""}, Resources: []string{"configmaps"}, Verbs: []string{"create"}},
-		{APIGroups: []string{""}, Resources: []string{"configmaps"}, ResourceNames: []string{"countersign-bundle"}, Verbs: []string{"get"}},
+		{
+			APIGroups: []string{""}, Resources: []string{"configmaps"}, ResourceNames: []string{"countersign-bundle"},
+			Verbs: []string{"get"},
+		},
 		{APIGroups: []string{"apps"}, Resources: []string{"statefulsets"}, Verbs: []string{"get"}},
 	}}, nil)
-	k.must(http.MethodPost, rbac+"namespaces/"+ns+"/rolebindings", &rbacv1.RoleBinding{ObjectMeta: meta, RoleRef: rbacv1.RoleRef{APIGroup: rbacv1.GroupName, Kind: "Role", Name: meta.Name}, Subjects: who}, nil)
+	k.must(http.MethodPost, rbac+"namespaces/"+ns+"/rolebindings", &rbacv1.RoleBinding{
+		ObjectMeta: meta, RoleRef: rbacv1.RoleRef{APIGroup: rbacv1.GroupName, Kind: "Role", Name: meta.Name},
+		Subjects: who,
+	}, nil)
 	file := filepath.Join(k.dir, "members.kubeconfig")
 	if err := os.WriteFile(file, fmt.Appendf(nil, `apiVersion: v1
 kind: Config
@@ -155,7 +166,8 @@ kubernetes:
 // token gives the process its pod's token, as the kubelet would.
 func (f *formed) token(m *cluster.Member, p kubePod) {
 	f.t.Helper()
-	token := f.k.request(p.ns, p.account, "countersign-member", &authv1.BoundObjectReference{Kind: "Pod", APIVersion: "v1", Name: p.name})
+	token := f.k.request(p.ns, p.account, "countersign-member",
+		&authv1.BoundObjectReference{Kind: "Pod", APIVersion: "v1", Name: p.name})
 	if err := os.WriteFile(filepath.Join(m.Dir, "token"), []byte(token), 0o600); err != nil {
 		f.t.Fatal(err)
 	}
@@ -199,7 +211,8 @@ func TestFormByThemselves(t *testing.T) {
 	t.Logf("three members of one cluster after %.1f s", time.Since(began).Seconds())
 	var published corev1.ConfigMap
 	k.must(http.MethodGet, "/api/v1/namespaces/"+formNamespace+"/configmaps/countersign-bundle", nil, &published)
-	if !strings.Contains(published.Data["bundle.pem"], "CERTIFICATE") || !strings.Contains(published.Data["bundle.json"], "x509-svid") {
+	if !strings.Contains(published.Data["bundle.pem"], "CERTIFICATE") ||
+		!strings.Contains(published.Data["bundle.json"], "x509-svid") {
 		t.Fatalf("published: %v", published.Data)
 	}
 	w := &world{Cluster: f.Cluster, t: t, ctx: k.ctx}
@@ -210,7 +223,9 @@ func TestFormByThemselves(t *testing.T) {
 		}
 		return err
 	})
-	if out := w.admin("audit", "query", "--action", "member.join", "-o", "json"); !strings.Contains(out, "countersign/countersign-1") && !strings.Contains(out, "countersign/countersign-2") {
+	if out := w.admin("audit", "query", "--action", "member.join",
+		"-o", "json"); !strings.Contains(out, "countersign/countersign-1") &&
+		!strings.Contains(out, "countersign/countersign-2") {
 		t.Logf("this member admitted none: %s", out)
 	}
 
@@ -253,8 +268,12 @@ func (f *formed) replicas(n int) {
 	const path = "/apis/apps/v1/namespaces/" + formNamespace + "/statefulsets"
 	labels := map[string]string{"app": "countersign"}
 	set := &appsv1.StatefulSet{ObjectMeta: metav1.ObjectMeta{Name: "countersign"}, Spec: appsv1.StatefulSetSpec{
-		Replicas: new(int32(n)), ServiceName: "countersign-members", Selector: &metav1.LabelSelector{MatchLabels: labels},
-		Template: corev1.PodTemplateSpec{ObjectMeta: metav1.ObjectMeta{Labels: labels}, Spec: corev1.PodSpec{Containers: []corev1.Container{{Name: "main", Image: "none"}}}},
+		Replicas: new(int32(n)), ServiceName: "countersign-members",
+		Selector: &metav1.LabelSelector{MatchLabels: labels},
+		Template: corev1.PodTemplateSpec{
+			ObjectMeta: metav1.ObjectMeta{Labels: labels},
+			Spec:       corev1.PodSpec{Containers: []corev1.Container{{Name: "main", Image: "none"}}},
+		},
 	}}
 	if f.k.do(http.MethodPut, path+"/countersign", set, nil) != nil {
 		f.k.must(http.MethodPost, path, set, nil)
@@ -315,8 +334,11 @@ func (f *formed) sidecar(t *testing.T, bundle string) {
 	}
 	log := newLines()
 	socket := filepath.Join(dir, "pod", "agent.sock")
-	proc, err := f.Start("sidecar", []string{"COUNTERSIGN_TRUST_DOMAIN=" + trustDomain, "COUNTERSIGN_BUNDLE_FILE=" + filepath.Join(dir, "bundle.json")}, log,
-		filepath.Join(f.Bin, "countersign-agent"), "sidecar", "--servers", strings.Join(f.addresses[:3], ","), "--token-path", filepath.Join(dir, "token"), "--socket", socket, "--health", health)
+	proc, err := f.Start("sidecar", []string{
+		"COUNTERSIGN_TRUST_DOMAIN=" + trustDomain, "COUNTERSIGN_BUNDLE_FILE=" + filepath.Join(dir, "bundle.json"),
+	}, log,
+		filepath.Join(f.Bin, "countersign-agent"), "sidecar", "--servers", strings.Join(f.addresses[:3], ","),
+		"--token-path", filepath.Join(dir, "token"), "--socket", socket, "--health", health)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -366,8 +388,11 @@ func (f *formed) sidecar(t *testing.T, bundle string) {
 	if _, err := client.FetchJWTSVID(ctx, jwtsvid.Params{Audience: "db"}); err != nil {
 		t.Errorf("a JWT-SVID: %v", err)
 	}
-	w.createEntry("--id", "spiffe://"+trustDomain+"/more", "-s", "k8s:ns:shop", "-s", "k8s:sa:lonely", "-s", "k8s:cluster:main")
-	wait("another identity, by push", func(ids []string) bool { return len(ids) == 1 && strings.HasSuffix(ids[0], "/more") })
+	w.createEntry("--id", "spiffe://"+trustDomain+"/more", "-s", "k8s:ns:shop", "-s", "k8s:sa:lonely",
+		"-s", "k8s:cluster:main")
+	wait("another identity, by push", func(ids []string) bool {
+		return len(ids) == 1 && strings.HasSuffix(ids[0], "/more")
+	})
 	// The members stop responding. Cached SVIDs are still served, also to a new caller with another token.
 	for _, m := range f.Members {
 		m.Signal(syscall.SIGSTOP)
@@ -430,13 +455,16 @@ func (f *formed) agent(bundle string) {
 			f.t.Fatal(err)
 		}
 	}
-	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nservers: [%s]\nbundle_file: %s\nsocket: %s\nstate_dir: none\nhealth: %s\nattest: {kube: {cluster: main, token_path: %s}}\n",
-		trustDomain, f.addresses[1], filepath.Join(dir, "bundle.pem"), filepath.Join(dir, "agent.sock"), health, filepath.Join(dir, "token"))
+	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nservers: [%s]\nbundle_file: %s\nsocket: %s\nstate_dir: none\n"+
+		"health: %s\nattest: {kube: {cluster: main, token_path: %s}}\n",
+		trustDomain, f.addresses[1], filepath.Join(dir, "bundle.pem"), filepath.Join(dir, "agent.sock"), health,
+		filepath.Join(dir, "token"))
 	if err := os.WriteFile(filepath.Join(dir, "agent.yaml"), []byte(yaml), 0o600); err != nil {
 		f.t.Fatal(err)
 	}
 	log := newLines()
-	proc, err := f.Start("agent", nil, log, filepath.Join(f.Bin, "countersign-agent"), "run", "-c", filepath.Join(dir, "agent.yaml"))
+	proc, err := f.Start("agent", nil, log, filepath.Join(f.Bin, "countersign-agent"), "run",
+		"-c", filepath.Join(dir, "agent.yaml"))
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -20,10 +20,12 @@ const installLine = "countersign install kube --trust-domain example.org -f bin/
 
 // terminal returns a shell with the administrator's kubeconfig.
 func (k *kubeAPI) terminal() *terminal {
-	return newTerminal(k.t, k.ctx, filepath.Join(k.dir, "pki", "admin.kubeconfig"), "image: {registry: registry.example/team, tag: v1}\n")
+	return newTerminal(k.t, k.ctx, filepath.Join(k.dir, "pki", "admin.kubeconfig"),
+		"image: {registry: registry.example/team, tag: v1}\n")
 }
 
-// refuses waits until the API server refuses a line, as policies are in force a moment after they were made. The line must change nothing.
+// refuses waits until the API server refuses a line, as policies are in force a moment after they were made. The line
+// must change nothing.
 func (m *terminal) refuses(line, because string) {
 	m.t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(200 * time.Millisecond) {
@@ -45,14 +47,22 @@ func TestDeletedByThePipe(t *testing.T) {
 	install := documented(t, "KUBERNETES.md", installLine)
 	m.ok(install)
 	claim := "/api/v1/namespaces/countersign/persistentvolumeclaims"
-	k.must(http.MethodPost, claim, &corev1.PersistentVolumeClaim{ObjectMeta: metav1.ObjectMeta{Name: "data-countersign-0"}, Spec: corev1.PersistentVolumeClaimSpec{
-		AccessModes: []corev1.PersistentVolumeAccessMode{corev1.ReadWriteOnce},
-		Resources:   corev1.VolumeResourceRequirements{Requests: corev1.ResourceList{corev1.ResourceStorage: resource.MustParse("1Gi")}},
-	}}, nil)
+	k.must(http.MethodPost, claim,
+		&corev1.PersistentVolumeClaim{
+			ObjectMeta: metav1.ObjectMeta{Name: "data-countersign-0"}, Spec: corev1.PersistentVolumeClaimSpec{
+				AccessModes: []corev1.PersistentVolumeAccessMode{corev1.ReadWriteOnce},
+				Resources: corev1.VolumeResourceRequirements{
+					Requests: corev1.ResourceList{corev1.ResourceStorage: resource.MustParse("1Gi")},
+				},
+			},
+		}, nil)
 	const wid = "/apis/countersign.io/v1alpha1/workloadidentities"
 	k.must(http.MethodPost, wid, map[string]any{
 		"apiVersion": "countersign.io/v1alpha1", "kind": "WorkloadIdentity", "metadata": map[string]any{"name": "web"},
-		"spec": map[string]any{"spiffeIDTemplate": "spiffe://example.org/apps/{k8s:ns}/web", "podSelector": map[string]any{"matchLabels": map[string]any{"app": "web"}}},
+		"spec": map[string]any{
+			"spiffeIDTemplate": "spiffe://example.org/apps/{k8s:ns}/web",
+			"podSelector":      map[string]any{"matchLabels": map[string]any{"app": "web"}},
+		},
 	}, nil)
 	m.refuses("kubectl delete namespace countersign --dry-run=server", "uninstall kube")
 	for i := range 2 {
@@ -79,19 +89,24 @@ func TestDeletedByThePipe(t *testing.T) {
 	// The documented way deletes the replaceable objects first, and the rest only on explicit request.
 	m.ok(documented(t, "KUBERNETES.md", "kubectl delete workloadidentities"))
 	m.ok(documented(t, "KUBERNETES.md", "countersign uninstall kube | kubectl delete"))
-	left := m.ok("kubectl get clusterroles,clusterrolebindings,csidrivers,validatingadmissionpolicies,validatingadmissionpolicybindings -o name | grep countersign; kubectl get all,cm,sa -n countersign -o name")
+	left := m.ok("kubectl get " +
+		"clusterroles,clusterrolebindings,csidrivers,validatingadmissionpolicies,validatingadmissionpolicybindings -o name | grep countersign; kubectl get all,cm,sa -n countersign -o name")
 	if strings.Count(left, "countersign") != 2 || strings.Count(left, "countersign-keep") != 2 {
 		t.Errorf("left are %s", left)
 	}
 	k.must(http.MethodGet, claim+"/data-countersign-0", nil, nil)
 	m.ok(documented(t, "KUBERNETES.md", "kubectl label namespace countersign countersign.io/keep-"))
-	m.ok(documented(t, "KUBERNETES.md", "kubectl delete namespace countersign") + " --wait=false") // there is no controller that empties it
+	// there is no controller that empties it
+	m.ok(documented(t, "KUBERNETES.md", "kubectl delete namespace countersign") + " --wait=false")
 	for _, begins := range []string{
-		"kubectl label crd", "kubectl delete crd", "kubectl delete configmap -A", "kubectl delete clustertrustbundle", "kubectl patch validatingadmissionpolicy/", "kubectl delete validatingadmissionpolicy/",
+		"kubectl label crd", "kubectl delete crd", "kubectl delete configmap -A", "kubectl delete clustertrustbundle",
+		"kubectl patch validatingadmissionpolicy/", "kubectl delete validatingadmissionpolicy/",
 	} {
 		m.ok(documented(t, "KUBERNETES.md", begins))
 	}
-	if left := m.ok("kubectl get crd,validatingadmissionpolicies,validatingadmissionpolicybindings -o name"); strings.Contains(left, "countersign") {
+	if left := m.ok(
+		"kubectl get crd,validatingadmissionpolicies,validatingadmissionpolicybindings -o name"); strings.Contains(left,
+		"countersign") {
 		t.Errorf("left are %s", left)
 	}
 }
@@ -104,32 +119,40 @@ func TestSecondInstallation(t *testing.T) {
 	install := func(more string) string {
 		return strings.Replace(documented(t, "KUBERNETES.md", installLine), " | ", " "+more+" | ", 1)
 	}
-	const members, agents = "--set resources=true --set agent.enabled=false --set 'members.agentAccounts=[countersign-agents/countersign-agent]'", "-n countersign-agents --set openshift=true --set members.enabled=false --set 'agent.servers=[countersign.countersign.svc:8443]'"
+	const members, agents = "--set resources=true --set agent.enabled=false " +
+		"--set 'members.agentAccounts=[countersign-agents/countersign-agent]'",
+		"-n countersign-agents --set openshift=true --set members.enabled=false --set " +
+			"'agent.servers=[countersign.countersign.svc:8443]'"
 	m.ok(install(members))
 	m.ok(install(agents))
 	m.ok(install(members)) // as upgrades
 	m.ok(install(agents))
 	subjects := func() string {
-		return m.ok("kubectl get clusterrolebindings countersign-members countersign-agent -o jsonpath='{.items[*].subjects[0].namespace}'")
+		return m.ok("kubectl get clusterrolebindings countersign-members countersign-agent -o " +
+			"jsonpath='{.items[*].subjects[0].namespace}'")
 	}
 	m.ok("kubectl create namespace other")
 	probe := func(part string) string {
-		return "kubectl get clusterrolebinding countersign-" + part + " -o yaml | sed 's/namespace: .*/namespace: other/' | kubectl apply --server-side --force-conflicts --dry-run=server -f -"
+		return "kubectl get clusterrolebinding countersign-" + part + " -o yaml | sed 's/namespace: .*/namespace: " +
+			"other/' | kubectl apply --server-side --force-conflicts --dry-run=server -f -"
 	}
 	m.refuses(probe("members"), "namespace countersign has the members of this cluster already")
 	m.refuses(probe("agent"), "namespace countersign-agents has the agents of this cluster already")
 	before := subjects()
 	_, faults, err := m.run(install("-n other --set audience=other"))
-	if err == nil || !strings.Contains(faults, "namespace countersign has the members") || !strings.Contains(faults, "namespace countersign-agents has the agents") {
+	if err == nil || !strings.Contains(faults, "namespace countersign has the members") ||
+		!strings.Contains(faults, "namespace countersign-agents has the agents") {
 		t.Errorf("a second installation: %v: %s", err, faults)
 	}
 	if after := subjects(); after != before || before != "countersign countersign-agents" {
 		t.Errorf("the rights are those of %q, and were those of %q", after, before)
 	}
-	if out := m.ok("kubectl get clusterrole countersign-members -o yaml"); !strings.Contains(out, "workloadidentities/status") {
+	if out := m.ok("kubectl get clusterrole countersign-members -o yaml"); !strings.Contains(out,
+		"workloadidentities/status") {
 		t.Errorf("the first installation's members have the second one's rights:\n%s", out)
 	}
-	if out := m.ok("kubectl get statefulsets,daemonsets -n other -o name; kubectl get csidriver csi.countersign.io -o jsonpath='{.spec.tokenRequests[0].audience}'"); out != "countersign" {
+	if out := m.ok("kubectl get statefulsets,daemonsets -n other -o name; kubectl get csidriver csi.countersign.io " +
+		"-o jsonpath='{.spec.tokenRequests[0].audience}'"); out != "countersign" {
 		t.Errorf("of the second there are, or the driver's audience is, %q", out)
 	}
 	if out := m.ok("kubectl get clusterrole countersign-agent -o yaml"); !strings.Contains(out, "- privileged") {
@@ -159,8 +182,8 @@ func TestSecondInstallation(t *testing.T) {
 	}
 }
 
-// TestDocumentedManifests: the API server takes the examples of docs/KUBERNETES.md as they are written, and those that need nothing of the node keep Pod
-// Security's "restricted" without a warning.
+// TestDocumentedManifests: the API server takes the examples of docs/KUBERNETES.md as they are written, and those that
+// need nothing of the node keep Pod Security's "restricted" without a warning.
 func TestDocumentedManifests(t *testing.T) {
 	k := newKubeAPI(t, "--allow-privileged=true")
 	m := k.terminal()

@@ -76,7 +76,9 @@ func newWorldOf(t *testing.T, bin string, members int, serverYAML string, edits 
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &world{t: t, ctx: ctx, Cluster: &cluster.Cluster{Dir: dir, Bin: bin, TrustDomain: trustDomain, ServerYAML: serverYAML}}
+	w := &world{
+		t: t, ctx: ctx, Cluster: &cluster.Cluster{Dir: dir, Bin: bin, TrustDomain: trustDomain, ServerYAML: serverYAML},
+	}
 	for _, edit := range edits {
 		edit(w.Cluster)
 	}
@@ -125,7 +127,8 @@ func (w *world) admin(args ...string) string {
 func (w *world) createEntry(args ...string) string {
 	w.t.Helper()
 	var e struct{ ID string }
-	if err := json.Unmarshal([]byte(w.admin(append([]string{"entry", "create", "-o", "json"}, args...)...)), &e); err != nil || e.ID == "" {
+	if err := json.Unmarshal([]byte(w.admin(append([]string{"entry", "create", "-o", "json"}, args...)...)),
+		&e); err != nil || e.ID == "" {
 		w.t.Fatalf("no entry ID: %v", err)
 	}
 	return e.ID

@@ -23,35 +23,44 @@ func TestHelmRelease(t *testing.T) {
 		t.Fatal(err)
 	}
 	install := documented(t, "KUBERNETES.md", "helm install countersign")
-	m.ok(strings.Replace(install, "deploy/chart", first, 1) + " --set members.config.x509_ttl=30m,resources=true,members.replicas=5" +
+	m.ok(strings.Replace(install, "deploy/chart", first, 1) +
+		" --set members.config.x509_ttl=30m,resources=true,members.replicas=5" +
 		" --set bundle.namespaces='a b'") // invalid, which the first chart did not notice: it must not block an upgrade
 	upgrade := documented(t, "KUBERNETES.md", "helm upgrade countersign")
 	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1))
 	state := func() string {
-		return m.ok("kubectl get -n countersign statefulset countersign -o jsonpath='{.spec.replicas} {.spec.template.spec.containers[0].image}'; kubectl get -n countersign cm countersign -o yaml | grep x509_ttl")
+		return m.ok("kubectl get -n countersign statefulset countersign -o " +
+			"jsonpath='{.spec.replicas} {.spec.template.spec.containers[0].image}'; " +
+			"kubectl get -n countersign cm countersign -o yaml | grep x509_ttl")
 	}
-	if got := strings.Join(strings.Fields(state()), " "); got != "5 registry.example/team/countersign:v2 x509_ttl: 30m" {
+	if got := strings.Join(strings.Fields(state()),
+		" "); got != "5 registry.example/team/countersign:v2 x509_ttl: 30m" {
 		t.Errorf("after the upgrade: %s", got)
 	}
 	m.ok("kubectl get validatingadmissionpolicy countersign-members countersign-agent") // a newer value, by its default
 
 	before := state()
-	if _, faults, err := m.run(strings.Replace(upgrade, "VERSION", "v3", 1) + " --set members.config.x509_tll=1h"); err == nil || !strings.Contains(faults, "x509_tll") || state() != before {
+	if _, faults, err := m.run(strings.Replace(upgrade, "VERSION", "v3", 1) +
+		" --set members.config.x509_tll=1h"); err == nil || !strings.Contains(faults, "x509_tll") || state() != before {
 		t.Errorf("a misspelt setting: %v: %s", err, faults)
 	}
 	m.refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set bundle.namespaces='c d'", "is no label selector")
-	if _, faults, err := m.run("helm install second deploy/chart -n other --create-namespace --set trustDomain=other.example"); err == nil || !strings.Contains(faults, "invalid ownership metadata") {
+	if _, faults, err := m.run(
+		"helm install second deploy/chart -n other --create-namespace --set trustDomain=other.example"); err == nil ||
+		!strings.Contains(faults, "invalid ownership metadata") {
 		t.Errorf("a second release: %v: %s", err, faults)
 	}
 	m.ok(documented(t, "KUBERNETES.md", "helm rollback countersign"))
 	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1))
 
-	m.refuses("kubectl label -n countersign cm countersign countersign.io/trust-domain-hash=0 --overwrite --dry-run=server",
+	m.refuses(
+		"kubectl label -n countersign cm countersign countersign.io/trust-domain-hash=0 --overwrite --dry-run=server",
 		"another trust domain") // the policy is in force
 	m.refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set trustDomain=other.example", "another trust domain")
 
 	// A restore scales the members to zero behind Helm's back, and the documented upgrade brings them back.
-	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1) + " --set backup.volume.persistentVolumeClaim.claimName=b,backup.keySecret=k")
+	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1) +
+		" --set backup.volume.persistentVolumeClaim.claimName=b,backup.keySecret=k")
 	m.ok(documented(t, "KUBERNETES.md", "kubectl scale statefulset"))
 	m.ok(strings.Replace(upgrade, "image.tag=VERSION", "backup.restore=newest", 1))
 	m.ok("kubectl get -n countersign cm countersign -o yaml | grep 'restore: newest'")
@@ -59,10 +68,14 @@ func TestHelmRelease(t *testing.T) {
 		t.Errorf("after the upgrade that restores: %s, want %s", got, before)
 	}
 
-	m.ok("kubectl create -n countersign -f - <<< '{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data-countersign-0}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'")
+	m.ok("kubectl create -n countersign -f - <<< '{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: " +
+		"data-countersign-0}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}'")
 	m.ok(documented(t, "KUBERNETES.md", "helm uninstall countersign"))
-	if left := m.ok("kubectl get -n countersign all,pvc,cm -o name; kubectl get crd,clusterroles,csidrivers,validatingadmissionpolicies -o name | grep countersign"); !strings.Contains(left, "data-countersign-0") ||
-		strings.Contains(left, "role") || strings.Contains(left, "csidriver") || strings.Contains(left, "policy") || strings.Contains(left, "statefulset") || strings.Count(left, "countersign.io") != 3 {
+	if left := m.ok("kubectl get -n countersign all,pvc,cm -o name; " +
+		"kubectl get crd,clusterroles,csidrivers,validatingadmissionpolicies -o name | " +
+		"grep countersign"); !strings.Contains(left, "data-countersign-0") ||
+		strings.Contains(left, "role") || strings.Contains(left, "csidriver") || strings.Contains(left, "policy") ||
+		strings.Contains(left, "statefulset") || strings.Count(left, "countersign.io") != 3 {
 		t.Errorf("left are %s", left)
 	}
 	m.ok(install)

@@ -93,9 +93,11 @@ func TestStartJoinTokens(t *testing.T) {
 	t.Run("for the wrong purpose", func(t *testing.T) {
 		server, agent := create("--server"), create("--agent")
 		newPlace(t, "ca-2", "").notJoined(t, agent, exitUsage, "admits an agent", "countersign token create --server")
-		newPlace(t, "", "").agentRefused(t, server, nil, exitUsage, "admits a server", "countersign token create --agent")
+		newPlace(t, "", "").agentRefused(t, server, nil, exitUsage, "admits a server",
+			"countersign token create --agent")
 		// Editing the token's purpose does not help: the cluster has its own record, and does not spend the token.
-		newPlace(t, "ca-2", "").notJoined(t, edited(t, agent, func(k *node.Token) { k.Purpose = "server" }), exitDenied, "admits one agent, not one server")
+		newPlace(t, "ca-2", "").notJoined(t, edited(t, agent, func(k *node.Token) { k.Purpose = "server" }), exitDenied,
+			"admits one agent, not one server")
 		newPlace(t, "", "").agentStarts(t, w.ctx, agent).Stop()
 	})
 	t.Run("of another cluster", func(t *testing.T) {
@@ -111,12 +113,14 @@ func TestStartJoinTokens(t *testing.T) {
 		// ready.
 		p := newPlace(t, "", "")
 		var out bytes.Buffer
-		proc, err := p.Cluster.Start("agent", nil, &out, filepath.Join(bin, "countersign-agent"), "run", "-c", p.agentFile(t, other("--agent"), nil))
+		proc, err := p.Cluster.Start("agent", nil, &out, filepath.Join(bin, "countersign-agent"), "run",
+			"-c", p.agentFile(t, other("--agent"), nil))
 		if err != nil {
 			t.Fatal(err)
 		}
 		w.eventually("the agent says that the pin is wrong", func() error {
-			if code, why, err := readiness(w.ctx, p.Health); code != http.StatusServiceUnavailable || !strings.Contains(why, "pin") {
+			if code, why, err := readiness(w.ctx, p.Health); code != http.StatusServiceUnavailable ||
+				!strings.Contains(why, "pin") {
 				return fmt.Errorf("%d %s %v", code, why, err)
 			}
 			return nil
@@ -132,7 +136,10 @@ func TestStartJoinTokens(t *testing.T) {
 	})
 	t.Run("garbage", func(t *testing.T) {
 		good := create("--server")
-		for name, token := range map[string]string{"empty": "", "not a token": "hello", "cut": good[:len(good)-9], "changed": good[:20] + "_" + good[21:], "two": good + good} {
+		for name, token := range map[string]string{
+			"empty": "", "not a token": "hello", "cut": good[:len(good)-9], "changed": good[:20] + "_" + good[21:],
+			"two": good + good,
+		} {
 			p := newPlace(t, "ca-2", "")
 			p.notJoined(t, token, exitUsage, "join_token_file", "join token")
 			newPlace(t, "", "").agentRefused(t, token, nil, exitUsage, "attest.join_token_file", "join token")
@@ -187,7 +194,8 @@ func TestStartJoinBrokenOff(t *testing.T) {
 			token := w.admin("token", "create", "--server")
 			p.configure(t, p.joinFile(t, token))
 			var out bytes.Buffer
-			proc, err := p.Cluster.Start(p.Name(), nil, &out, filepath.Join(bin, "countersign"), "server", "run", "-c", filepath.Join(p.Member.Dir, "server.yaml"))
+			proc, err := p.Cluster.Start(p.Name(), nil, &out, filepath.Join(bin, "countersign"), "server", "run",
+				"-c", filepath.Join(p.Member.Dir, "server.yaml"))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -202,7 +210,8 @@ func TestStartJoinBrokenOff(t *testing.T) {
 				time.Sleep(50 * time.Microsecond)
 			}
 			proc.Kill()
-			if _, err := os.Stat(p.data("member.json")); errors.Is(err, os.ErrNotExist) && (admitted(p.Name()) || !reached()) {
+			if _, err := os.Stat(p.data("member.json")); errors.Is(err, os.ErrNotExist) &&
+				(admitted(p.Name()) || !reached()) {
 				// The token is spent last: it may be good still, or not any more.
 				brokenOff++
 				t.Logf("after the first start: %s", out.String())

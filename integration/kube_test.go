@@ -22,7 +22,9 @@ const shortTTL = "x509_ttl: 5s\nmax_staleness: 1m\n"
 // register registers the kube cluster "kube", replacing an earlier registration.
 func register(w *world, how ...string) {
 	w.t.Helper()
-	w.admin(append([]string{"kube", "add", "kube", "--replace", "--issuer", kubeIssuer, "--default-id", identity.DefaultKubeID}, how...)...)
+	w.admin(append([]string{
+		"kube", "add", "kube", "--replace", "--issuer", kubeIssuer, "--default-id", identity.DefaultKubeID,
+	}, how...)...)
 }
 
 // asker asks one member for X.509-SVIDs as the agent of node-1 does.
@@ -60,7 +62,8 @@ func askerOfAll(w *world) func(token string) (ids []string, err error) {
 	return func(token string) (ids []string, err error) {
 		res, err := cluster.Issue(w.ctx, workloadv1.NewWorkloadClient(conn), token, public)
 		if err != nil {
-			if strings.Contains(err.Error(), token) || strings.Contains(err.Error(), token[strings.LastIndex(token, ".")+1:]) {
+			if strings.Contains(err.Error(), token) ||
+				strings.Contains(err.Error(), token[strings.LastIndex(token, ".")+1:]) {
 				w.t.Errorf("a token is in the error")
 			}
 			return nil, err
@@ -110,7 +113,10 @@ func TestKubeForms(t *testing.T) {
 				{"for another audience", k.token(p, "vault"), "audience"},
 				{"for the API server", k.token(p, ""), "audience"},
 				{"bound to no pod", k.request("shop", "web", "countersign", nil), "pod"},
-				{"with another token's signature", good[:signed] + foreign[strings.LastIndex(foreign, "."):], "verifying"},
+				{
+					"with another token's signature", good[:signed] + foreign[strings.LastIndex(foreign, "."):],
+					"verifying",
+				},
 			} {
 				_, err := ask(bad.token)
 				if err == nil {
@@ -158,17 +164,21 @@ func TestKubeIssuerChanges(t *testing.T) {
 		{"--jwks-file", jwks, "--kubeconfig", seeing},
 		{"--jwks-file", jwks, "--issuer", kubeIssuer},
 	} {
-		w.admin(append([]string{"kube", "add", "kube", "--replace", "--issuer", before, "--default-id", identity.DefaultKubeID}, how...)...)
+		w.admin(append([]string{
+			"kube", "add", "kube", "--replace", "--issuer", before, "--default-id", identity.DefaultKubeID,
+		}, how...)...)
 		if id, err := ask(token); err != nil || id != "spiffe://"+trustDomain+"/ns/shop/sa/web" {
 			t.Errorf("registered with %q: got %q, %v", how, id, err)
 		}
 	}
-	w.admin("kube", "add", "kube", "--replace", "--issuer", before, "--default-id", identity.DefaultKubeID, "--jwks-file", jwks)
+	w.admin("kube", "add", "kube", "--replace", "--issuer", before, "--default-id", identity.DefaultKubeID,
+		"--jwks-file", jwks)
 	if id, err := ask(token); err == nil {
 		t.Errorf("nobody vouches for the issuer, and yet the pod is %s", id)
 	}
 	w.eventually("kube list says so", func() error {
-		if out := w.admin("kube", "list"); !strings.Contains(out, kubeIssuer) || !strings.Contains(out, "get nothing new") {
+		if out := w.admin("kube", "list"); !strings.Contains(out, kubeIssuer) ||
+			!strings.Contains(out, "get nothing new") {
 			return fmt.Errorf("%s", out)
 		}
 		return nil
@@ -201,11 +211,15 @@ func TestKubePodEnds(t *testing.T) {
 			in := n.sandbox(goes.uid, "cgroupfs", k.token(goes, "countersign"))
 			gone, here := in.watch(), n.sandbox(stays.uid, "systemd", k.token(stays, "countersign")).watch()
 			for account, l := range map[string]*lines{"goes": gone, "stays": here} {
-				l.wait(t, w.ctx, "the first SVID of "+account, func(l []string) bool { return contains(l, "spiffe://"+trustDomain+"/ns/shop/sa/"+account+" ") })
+				l.wait(t, w.ctx, "the first SVID of "+account, func(l []string) bool {
+					return contains(l, "spiffe://"+trustDomain+"/ns/shop/sa/"+account+" ")
+				})
 			}
 			deleted := time.Now()
 			k.delete(goes)
-			gone.wait(t, w.ctx, "PermissionDenied on the stream", func(l []string) bool { return contains(l, "permission denied") })
+			gone.wait(t, w.ctx, "PermissionDenied on the stream", func(l []string) bool {
+				return contains(l, "permission denied")
+			})
 			took := time.Since(deleted)
 			t.Logf("the stream of a deleted pod ended after %v: %s", took.Round(time.Millisecond), gone.tail(1))
 			if took > f.within {
@@ -215,7 +229,9 @@ func TestKubePodEnds(t *testing.T) {
 				t.Errorf("a deleted pod asks anew: %s", out)
 			}
 			svids := count(here.all(), "serial")
-			here.wait(t, w.ctx, "the other pod's next SVID", func(l []string) bool { return count(l, "serial") > svids })
+			here.wait(t, w.ctx, "the other pod's next SVID", func(l []string) bool {
+				return count(l, "serial") > svids
+			})
 			if contains(here.all(), "permission denied") {
 				t.Errorf("the other pod lost its identity meanwhile: %s", here.tail(5))
 			}
@@ -228,7 +244,8 @@ func TestKubeAgent(t *testing.T) {
 	k := newKubeAPI(t)
 	w := newWorld(t, 1, shortTTL)
 	k.namespace("countersign")
-	register(w, "--token-review", "--kubeconfig", k.kubeconfig("reviewer", mayReview(), mayWatch()), "--agent-account", "countersign/agent")
+	register(w, "--token-review", "--kubeconfig", k.kubeconfig("reviewer", mayReview(), mayWatch()),
+		"--agent-account", "countersign/agent")
 	start := func(name string, p kubePod) (*cluster.Process, string, func() error) {
 		return startKubeAgent(w, name, "kube", k.token(p, "countersign"))
 	}
@@ -247,7 +264,8 @@ func TestKubeAgent(t *testing.T) {
 		t.Errorf("a pod behind that agent: %s", out)
 	}
 	other := k.pod("shop", "other", "web", "node-2")
-	if out := n.sandbox(other.uid, "systemd", k.token(other, "countersign")).ask(); !strings.HasPrefix(out, "refused PermissionDenied") {
+	if out := n.sandbox(other.uid, "systemd", k.token(other, "countersign")).ask(); !strings.HasPrefix(out,
+		"refused PermissionDenied") {
 		t.Errorf("a pod of another node: %s", out)
 	}
 
@@ -309,7 +327,8 @@ func startKubeAgent(w *world, name, kubeCluster, token string) (p *cluster.Proce
 	state := cluster.StateDir(w.Dir, name)
 	w.t.Cleanup(func() { os.RemoveAll(state) })
 	socket = filepath.Join(dir, "agent.sock")
-	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nservers: [%q]\nca_pin: %s\nsocket: %s\nstate_dir: %s\nhealth: %s\nattest: {kube: {cluster: %s, token_path: %s}}\n",
+	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nservers: [%q]\nca_pin: %s\nsocket: %s\nstate_dir: %s\n"+
+		"health: %s\nattest: {kube: {cluster: %s, token_path: %s}}\n",
 		w.TrustDomain, w.Members[0].Address, b.CAPin, socket, state, health, kubeCluster, filepath.Join(dir, "token"))
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		w.t.Fatal(err)
@@ -324,7 +343,8 @@ func startKubeAgent(w *world, name, kubeCluster, token string) (p *cluster.Proce
 		w.t.Fatal(err)
 	}
 	w.t.Cleanup(func() { log.Close() })
-	if p, err = w.Start(name, nil, log, filepath.Join(bin, "countersign-agent"), "run", "-c", filepath.Join(dir, "agent.yaml")); err != nil {
+	if p, err = w.Start(name, nil, log, filepath.Join(bin, "countersign-agent"), "run",
+		"-c", filepath.Join(dir, "agent.yaml")); err != nil {
 		w.t.Fatal(err)
 	}
 	return p, socket, func() error {
@@ -366,7 +386,9 @@ func TestKubeDown(t *testing.T) {
 			t.Errorf("%s, a new container: %s", what, out)
 		}
 		before := count(running.all(), "serial")
-		running.wait(t, w.ctx, what+", the next two SVIDs", func(l []string) bool { return count(l, "serial") > before+1 })
+		running.wait(t, w.ctx, what+", the next two SVIDs", func(l []string) bool {
+			return count(l, "serial") > before+1
+		})
 	}
 	unavailable := func(what string) {
 		t.Helper()
@@ -452,14 +474,15 @@ func TestKubeDownAlone(t *testing.T) {
 	}
 }
 
-// TestKubeTwoClusters registers two kube clusters that look alike: the same namespace, account, pod and node names, and the same
-// issuer. What tells them apart is their keys.
+// TestKubeTwoClusters registers two kube clusters that look alike: the same namespace, account, pod and node names, and
+// the same issuer. What tells them apart is their keys.
 func TestKubeTwoClusters(t *testing.T) {
 	first, second := newKubeAPI(t), newKubeAPI(t)
 	w := newWorld(t, 1, shortTTL)
 	add := func(name, path string, k *kubeAPI) {
 		w.admin("kube", "add", name, "--issuer", kubeIssuer, "--jwks-file", k.jwks(), "--token-review",
-			"--kubeconfig", k.kubeconfig("member", mayReview(), mayWatch()), "--default-id", path, "--agent-account", "shop/agent")
+			"--kubeconfig", k.kubeconfig("member", mayReview(), mayWatch()), "--default-id", path,
+			"--agent-account", "shop/agent")
 	}
 	add("first", "/first/ns/{k8s:ns}/sa/{k8s:sa}", first)
 	add("second", "/second/ns/{k8s:ns}/sa/{k8s:sa}", second)
@@ -473,7 +496,9 @@ func TestKubeTwoClusters(t *testing.T) {
 	}
 	of := func(k *kubeAPI) kubePod { return k.pod("shop", "web", "web", "node-1") }
 	pods := map[string]kubePod{"first": of(first), "second": of(second)}
-	tokens := map[string]string{"first": first.token(pods["first"], "countersign"), "second": second.token(pods["second"], "countersign")}
+	tokens := map[string]string{
+		"first": first.token(pods["first"], "countersign"), "second": second.token(pods["second"], "countersign"),
+	}
 	for _, here := range []string{"first", "second"} {
 		n := newKubelet(t, w.ctx, w.Cluster, node[here].Socket)
 		want := "identity spiffe://" + trustDomain + "/" + here + "/ns/shop/sa/web"
@@ -482,17 +507,20 @@ func TestKubeTwoClusters(t *testing.T) {
 		}
 		there := map[string]string{"first": "second", "second": "first"}[here]
 		// Simulate a pod's volume that was copied to the other cluster with all its claims.
-		if out := n.sandbox(pods[there].uid, "systemd", tokens[there]).ask(); !strings.HasPrefix(out, "refused PermissionDenied") {
+		if out := n.sandbox(pods[there].uid, "systemd", tokens[there]).ask(); !strings.HasPrefix(out,
+			"refused PermissionDenied") {
 			t.Errorf("a pod of cluster %s behind an agent of cluster %s: %s", there, here, out)
 		}
-		if out := n.sandbox(pods[here].uid, "systemd", tokens[there]).ask(); !strings.HasPrefix(out, "refused PermissionDenied") {
+		if out := n.sandbox(pods[here].uid, "systemd", tokens[there]).ask(); !strings.HasPrefix(out,
+			"refused PermissionDenied") {
 			t.Errorf("a token of cluster %s in a pod of cluster %s: %s", there, here, out)
 		}
 	}
 
 	// A token with one cluster's claims and the other's signature matches no key, and each API server accepts only its
 	// own tokens.
-	mixed := tokens["first"][:strings.LastIndex(tokens["first"], ".")] + tokens["second"][strings.LastIndex(tokens["second"], "."):]
+	mixed := tokens["first"][:strings.LastIndex(tokens["first"], ".")] +
+		tokens["second"][strings.LastIndex(tokens["second"], "."):]
 	n := newKubelet(t, w.ctx, w.Cluster, node["first"].Socket)
 	if out := n.sandbox(pods["first"].uid, "cgroupfs", mixed).ask(); !strings.HasPrefix(out, "refused") {
 		t.Errorf("a token with the other cluster's signature: %s", out)
@@ -505,7 +533,8 @@ func TestKubeTwoClusters(t *testing.T) {
 		}
 		return nil
 	})
-	if out := newKubelet(t, w.ctx, w.Cluster, node["second"].Socket).sandbox(pods["second"].uid, "systemd", tokens["second"]).ask(); !strings.HasPrefix(out, "identity") {
+	if out := newKubelet(t, w.ctx, w.Cluster, node["second"].Socket).sandbox(pods["second"].uid, "systemd",
+		tokens["second"]).ask(); !strings.HasPrefix(out, "identity") {
 		t.Errorf("the other cluster's pod of the same name: %s", out)
 	}
 	// An agent's own token is bound to its cluster too.

@@ -39,7 +39,8 @@ type kubeAPI struct {
 	proc *cluster.Process
 }
 
-// newKubeAPI starts the API server, with more flags of its own, and gives it the nodes node-1 and node-2 and the namespace shop.
+// newKubeAPI starts the API server, with more flags of its own, and gives it the nodes node-1 and node-2 and the
+// namespace shop.
 func newKubeAPI(t *testing.T, flags ...string) *kubeAPI {
 	t.Helper()
 	needRoot(t)
@@ -73,7 +74,8 @@ func newKubeAPI(t *testing.T, flags ...string) *kubeAPI {
 		os.RemoveAll(dir)
 	})
 	began := time.Now()
-	if k.proc, err = starter.Start("kubeapi", nil, log, append([]string{binary, "-dir", dir, "-port", port, "-issuer", kubeIssuer, "--"}, flags...)...); err != nil {
+	if k.proc, err = starter.Start("kubeapi", nil, log,
+		append([]string{binary, "-dir", dir, "-port", port, "-issuer", kubeIssuer, "--"}, flags...)...); err != nil {
 		t.Fatal(err)
 	}
 	log.wait(t, ctx, "the API server", func(lines []string) bool { return contains(lines, "READY") })
@@ -141,7 +143,8 @@ func (k *kubeAPI) namespace(name string) {
 
 func (k *kubeAPI) account(ns, name string) {
 	k.t.Helper()
-	k.must(http.MethodPost, "/api/v1/namespaces/"+ns+"/serviceaccounts", &corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Name: name}}, nil)
+	k.must(http.MethodPost, "/api/v1/namespaces/"+ns+"/serviceaccounts",
+		&corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Name: name}}, nil)
 }
 
 // kubePod is a pod as the API server knows it.
@@ -169,13 +172,15 @@ func (k *kubeAPI) pod(ns, name, account, node string) kubePod {
 func (k *kubeAPI) delete(p kubePod) {
 	k.t.Helper()
 	var now int64
-	k.must(http.MethodDelete, "/api/v1/namespaces/"+p.ns+"/pods/"+p.name, &metav1.DeleteOptions{GracePeriodSeconds: &now}, nil)
+	k.must(http.MethodDelete, "/api/v1/namespaces/"+p.ns+"/pods/"+p.name,
+		&metav1.DeleteOptions{GracePeriodSeconds: &now}, nil)
 }
 
 // token asks for a token as the kubelet does: of the pod's account, bound to the pod.
 func (k *kubeAPI) token(p kubePod, audience string) string {
 	k.t.Helper()
-	return k.request(p.ns, p.account, audience, &authv1.BoundObjectReference{Kind: "Pod", APIVersion: "v1", Name: p.name})
+	return k.request(p.ns, p.account, audience,
+		&authv1.BoundObjectReference{Kind: "Pod", APIVersion: "v1", Name: p.name})
 }
 
 func (k *kubeAPI) request(ns, account, audience string, bound *authv1.BoundObjectReference) string {
@@ -221,15 +226,21 @@ users: [{name: it, user: {token: %q}}]
 }
 
 func mayReview() rbacv1.PolicyRule {
-	return rbacv1.PolicyRule{APIGroups: []string{"authentication.k8s.io"}, Resources: []string{"tokenreviews"}, Verbs: []string{"create"}}
+	return rbacv1.PolicyRule{
+		APIGroups: []string{"authentication.k8s.io"}, Resources: []string{"tokenreviews"}, Verbs: []string{"create"},
+	}
 }
 
 func mayWatch() rbacv1.PolicyRule {
-	return rbacv1.PolicyRule{APIGroups: []string{""}, Resources: []string{"pods"}, Verbs: []string{"get", "list", "watch"}}
+	return rbacv1.PolicyRule{
+		APIGroups: []string{""}, Resources: []string{"pods"}, Verbs: []string{"get", "list", "watch"},
+	}
 }
 
 func mayReadKeys() rbacv1.PolicyRule {
-	return rbacv1.PolicyRule{NonResourceURLs: []string{"/openid/v1/jwks", "/.well-known/openid-configuration"}, Verbs: []string{"get"}}
+	return rbacv1.PolicyRule{
+		NonResourceURLs: []string{"/openid/v1/jwks", "/.well-known/openid-configuration"}, Verbs: []string{"get"},
+	}
 }
 
 // jwks saves the keys that the API server signs tokens with.

@@ -42,7 +42,8 @@ func (p *play) token(pod *corev1.Pod) string {
 		BoundObjectRef: &authv1.BoundObjectReference{Kind: "Pod", APIVersion: "v1", Name: pod.Name, UID: pod.UID},
 	}}
 	var out authv1.TokenRequest
-	p.must(http.MethodPost, "/api/v1/namespaces/"+p.ns+"/serviceaccounts/"+pod.Spec.ServiceAccountName+"/token", in, &out)
+	p.must(http.MethodPost, "/api/v1/namespaces/"+p.ns+"/serviceaccounts/"+pod.Spec.ServiceAccountName+"/token",
+		in, &out)
 	return out.Status.Token
 }
 
@@ -57,7 +58,10 @@ func (p *play) show(token string) (string, error) {
 	if err := os.WriteFile(file, []byte(token), 0o600); err != nil {
 		p.t.Fatal(err)
 	}
-	argv := []string{filepath.Join(programs, "countersign-agent"), "fetch", "x509", "--direct", "--ca-pin", p.pin, "--token-path", file}
+	argv := []string{
+		filepath.Join(programs, "countersign-agent"), "fetch", "x509", "--direct", "--ca-pin", p.pin,
+		"--token-path", file,
+	}
 	all, err := p.n.Pods(p.ctx, "countersign", "app.kubernetes.io/name=countersign")
 	if err != nil {
 		p.t.Fatal(err)
@@ -109,7 +113,8 @@ func (r *running) errors() (out []glimpse) {
 	return out
 }
 
-// TestStagePodsEnd has pods end in every way in which Kubernetes ends them. Their programs go on for their grace period, as some do.
+// TestStagePodsEnd has pods end in every way in which Kubernetes ends them. Their programs go on for their grace
+// period, as some do.
 func TestStagePodsEnd(t *testing.T) {
 	const grace = 4 * time.Second
 	for _, c := range []struct {
@@ -119,10 +124,13 @@ func TestStagePodsEnd(t *testing.T) {
 		{"deleted", func(p *play, pod *corev1.Pod) { p.must(http.MethodDelete, p.pods()+"/"+pod.Name, nil, nil) }},
 		{"evicted", func(p *play, pod *corev1.Pod) {
 			p.must(http.MethodPost, p.pods()+"/"+pod.Name+"/eviction", &policyv1.Eviction{
-				TypeMeta: metav1.TypeMeta{APIVersion: "policy/v1", Kind: "Eviction"}, ObjectMeta: metav1.ObjectMeta{Name: pod.Name},
+				TypeMeta:   metav1.TypeMeta{APIVersion: "policy/v1", Kind: "Eviction"},
+				ObjectMeta: metav1.ObjectMeta{Name: pod.Name},
 			}, nil)
 		}},
-		{"namespace terminating", func(p *play, pod *corev1.Pod) { p.must(http.MethodDelete, "/api/v1/namespaces/"+p.ns, nil, nil) }},
+		{"namespace terminating", func(p *play, pod *corev1.Pod) {
+			p.must(http.MethodDelete, "/api/v1/namespaces/"+p.ns, nil, nil)
+		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p := onStage(t)
@@ -138,7 +146,8 @@ func TestStagePodsEnd(t *testing.T) {
 			}
 			gone := time.Now()
 			p.refused(token, "is gone")
-			t.Logf("gone after %v with %v of grace, its token refused %v later; its stream saw %v", gone.Sub(began).Round(10*time.Millisecond), grace, since(gone), r.errors())
+			t.Logf("gone after %v with %v of grace, its token refused %v later; its stream saw %v",
+				gone.Sub(began).Round(10*time.Millisecond), grace, since(gone), r.errors())
 		})
 	}
 	t.Run("deleted by force", func(t *testing.T) {
@@ -169,7 +178,8 @@ func TestStagePodsEnd(t *testing.T) {
 			if err := p.n.Signal(p.ctx, p.get("job"), "main", c.by); err != nil {
 				t.Fatal(err)
 			}
-			if err := node.WaitFor(p.ctx, p.n, p.pods(), "job", "it ends", func(o *corev1.Pod) bool { return string(o.Status.Phase) == c.phase }); err != nil {
+			if err := node.WaitFor(p.ctx, p.n, p.pods(), "job", "it ends",
+				func(o *corev1.Pod) bool { return string(o.Status.Phase) == c.phase }); err != nil {
 				t.Fatal(err)
 			}
 			ended := time.Now()
@@ -212,7 +222,8 @@ func TestStageAgentRestarts(t *testing.T) {
 		t.Fatal(err)
 	}
 	g := r.until("an SVID by the agent that follows", before, func(g glimpse) bool { return g.Event == "svid" })
-	t.Logf("an SVID again %v after the agent was killed; its stream saw %v", g.Time.Sub(began).Round(10*time.Millisecond), r.errors())
+	t.Logf("an SVID again %v after the agent was killed; its stream saw %v",
+		g.Time.Sub(began).Round(10*time.Millisecond), r.errors())
 	k.shaken(100)
 	if p.follow("late", "web", "").identity(); len(k.log.errs) > 0 {
 		t.Error(k.log.errs)
@@ -230,17 +241,22 @@ func TestStageBadVolume(t *testing.T) {
 		{`{files: "true", jwtAudiences: "a,a"}`, "jwtAudiences"},
 	} {
 		name := fmt.Sprint("bad-", i)
-		p.apply(p.podManifest(name, "web", "\n  volumes: [{name: identity, csi: {driver: csi.countersign.io, readOnly: true, volumeAttributes: "+c.attributes+"}}]\n", volumeMounts, "", "/pod", "pause"))
+		p.apply(p.podManifest(name, "web",
+			"\n  volumes: [{name: identity, csi: {driver: csi.countersign.io, readOnly: true, volumeAttributes: "+
+				c.attributes+"}}]\n", volumeMounts, "", "/pod", "pause"))
 		p.event(name, "FailedMount", c.says)
 	}
 	// The kubelet mounts no subPath that is not in the volume, and follows no link that a pod could plant.
 	for i, c := range []struct{ sub, says string }{{"agent.sock/x", ""}, {"nothing-there", ""}} {
 		name := fmt.Sprint("sub-", i)
-		p.apply(p.podManifest(name, "web", volume, "[{name: identity, mountPath: /run/countersign, readOnly: true, subPath: "+c.sub+"}]", "", "/pod", "pause"))
+		p.apply(p.podManifest(name, "web", volume,
+			"[{name: identity, mountPath: /run/countersign, readOnly: true, subPath: "+c.sub+"}]", "", "/pod", "pause"))
 		p.event(name, "Failed", c.says)
 	}
-	r := p.start("planter", p.podManifest("planter", "web", volume, "[{name: identity, mountPath: /run/countersign}]", "", "/pod", "plant", "/run/countersign"))
-	if err := r.out.Wait(p.ctx, "what it could do", func(lines []string) bool { return contains(lines, "done") }); err != nil {
+	r := p.start("planter", p.podManifest("planter", "web", volume, "[{name: identity, mountPath: /run/countersign}]",
+		"", "/pod", "plant", "/run/countersign"))
+	if err := r.out.Wait(p.ctx, "what it could do",
+		func(lines []string) bool { return contains(lines, "done") }); err != nil {
 		t.Fatal(err)
 	}
 	if lines, _ := r.out.Lines(); contains(lines, "could") || count(lines, "read-only file system") < 5 {
@@ -249,7 +265,8 @@ func TestStageBadVolume(t *testing.T) {
 	forger := p.start("forger", p.podManifest("forger", "web", `
   volumes: [{name: plugin, hostPath: {path: /var/lib/kubelet/plugins, type: Directory}}]
 `, "[{name: plugin, mountPath: /plugins}]", "", "/pod", "dial", "/plugins/csi.countersign.io/csi.sock"))
-	if err := forger.out.Wait(p.ctx, "what it could do", func(lines []string) bool { return contains(lines, "done") }); err != nil {
+	if err := forger.out.Wait(p.ctx, "what it could do",
+		func(lines []string) bool { return contains(lines, "done") }); err != nil {
 		t.Fatal(err)
 	}
 	if lines, _ := forger.out.Lines(); contains(lines, "could") || !contains(lines, "permission denied") {
@@ -279,7 +296,8 @@ func TestStageNoToken(t *testing.T) {
 	set(was.Spec.TokenRequests)
 	// The kubelet tries again, and the pods start.
 	for _, name := range []string{"none", "other"} {
-		if err := node.WaitFor(p.ctx, p.n, p.pods(), name, "it runs", func(o *corev1.Pod) bool { return o.Status.Phase == corev1.PodRunning }); err != nil {
+		if err := node.WaitFor(p.ctx, p.n, p.pods(), name, "it runs",
+			func(o *corev1.Pod) bool { return o.Status.Phase == corev1.PodRunning }); err != nil {
 			t.Error(err)
 		}
 	}
@@ -297,7 +315,8 @@ func TestStageVolumeFiles(t *testing.T) {
 	serials := map[string]bool{}
 	for end := time.Now().Add(time.Minute); len(serials) < 3 && time.Now().Before(end); time.Sleep(time.Second) {
 		out, err := p.n.Exec(p.ctx, p.ns, pod.Name, "main", "/pod", "files", "/run/countersign")
-		if err == nil && out == "" { // ctr sometimes ends before it has read what the program wrote, which always writes something
+		// ctr sometimes ends before it has read what the program wrote, which always writes something
+		if err == nil && out == "" {
 			continue
 		}
 		f := strings.Fields(out)
@@ -432,12 +451,17 @@ func TestStageTokenEnds(t *testing.T) {
 	}
 	defer p.settle()
 	down := time.Now()
-	unavailable := r.until("the end of its SVID", before, func(g glimpse) bool { return g.Event == "error" && g.Time.After(svid.Expires) })
-	t.Logf("its SVID's time was over, and the stream ended, %v after the API server went: %s", unavailable.Time.Sub(down).Round(time.Second), unavailable.Error)
+	unavailable := r.until("the end of its SVID", before, func(g glimpse) bool {
+		return g.Event == "error" && g.Time.After(svid.Expires)
+	})
+	t.Logf("its SVID's time was over, and the stream ended, %v after the API server went: %s",
+		unavailable.Time.Sub(down).Round(time.Second), unavailable.Error)
 	if !strings.Contains(unavailable.Error, "Unavailable") {
 		t.Errorf("the stream ended with %s", unavailable.Error)
 	}
-	denied := r.until("the end of its token", before, func(g glimpse) bool { return strings.Contains(g.Error, "PermissionDenied") })
+	denied := r.until("the end of its token", before, func(g glimpse) bool {
+		return strings.Contains(g.Error, "PermissionDenied")
+	})
 	t.Logf("its token's time was over %v after the API server went; the next answer, %v later: %s",
 		end.Sub(down).Round(time.Second), denied.Time.Sub(end).Round(100*time.Millisecond), denied.Error)
 	if denied.Time.Before(end) || !strings.Contains(denied.Error, "expired") {
@@ -449,7 +473,8 @@ func TestStageTokenEnds(t *testing.T) {
 	}
 	back := time.Now()
 	g := other.until("an SVID, with the API server back", others, func(g glimpse) bool { return g.Event == "svid" })
-	t.Logf("a pod with a token that lasted has an SVID again %v after the API server was back", g.Time.Sub(back).Round(100*time.Millisecond))
+	t.Logf("a pod with a token that lasted has an SVID again %v after the API server was back",
+		g.Time.Sub(back).Round(100*time.Millisecond))
 	put(p.token(r.pod))
 	r.until("an SVID by a new token", before, func(g glimpse) bool { return g.Event == "svid" })
 }
@@ -479,7 +504,8 @@ func (p *play) until(token string, end time.Time) string {
 	if err != nil {
 		p.t.Fatal(err)
 	}
-	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: key}, (&jose.SignerOptions{}).WithHeader("kid", old.Signatures[0].Header.KeyID))
+	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: key},
+		(&jose.SignerOptions{}).WithHeader("kid", old.Signatures[0].Header.KeyID))
 	if err != nil {
 		p.t.Fatal(err)
 	}

@@ -89,7 +89,10 @@ type load struct {
 // newLoad returns a load that is not started yet.
 func newLoad(w *world) *load {
 	w.t.Helper()
-	l := &load{w: w, agent: newStand("the agent"), created: map[string]string{}, deleted: map[string]bool{}, refused: map[string]string{}, issued: map[string]int{}}
+	l := &load{
+		w: w, agent: newStand("the agent"), created: map[string]string{}, deleted: map[string]bool{},
+		refused: map[string]string{}, issued: map[string]int{},
+	}
 	var err error
 	if l.client, err = w.NewClient(w.ctx, "test/node-1"); err != nil {
 		w.t.Fatal(err)
@@ -236,7 +239,10 @@ func (l *load) create(member int) (n int, spiffeID, id string) {
 	n = l.attempts
 	l.attempts++
 	l.mu.Unlock()
-	e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/load/%d", trustDomain, n), Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"}}
+	e := &adminv1.Entry{
+		SpiffeId:  fmt.Sprintf("spiffe://%s/load/%d", trustDomain, n),
+		Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"},
+	}
 	var made *adminv1.Entry
 	err := l.ask(member, func(ctx context.Context, c adminv1.AdminClient) (err error) {
 		made, err = c.CreateEntry(ctx, e)
@@ -284,10 +290,12 @@ func (l *load) ask(member int, f func(context.Context, adminv1.AdminClient) erro
 // definite reports whether an error says that nothing was changed. A lost connection says nothing.
 func definite(err error) bool {
 	switch s := status.Convert(err); s.Code() {
-	case codes.InvalidArgument, codes.AlreadyExists, codes.NotFound, codes.FailedPrecondition, codes.PermissionDenied, codes.Unauthenticated, codes.ResourceExhausted:
+	case codes.InvalidArgument, codes.AlreadyExists, codes.NotFound, codes.FailedPrecondition, codes.PermissionDenied,
+		codes.Unauthenticated, codes.ResourceExhausted:
 		return true
 	case codes.Unavailable:
-		return !strings.Contains(s.Message(), "unknown outcome") && (strings.Contains(s.Message(), "no leader") || strings.Contains(s.Message(), "raft node closed"))
+		return !strings.Contains(s.Message(), "unknown outcome") &&
+			(strings.Contains(s.Message(), "no leader") || strings.Contains(s.Message(), "raft node closed"))
 	}
 	return false
 }
@@ -328,7 +336,8 @@ func (l *load) check(t *testing.T) {
 	created, deleted, refused := clone(l.created), clone(l.deleted), clone(l.refused)
 	failures := l.failures
 	l.failures = nil
-	t.Logf("%d entries created, %d of them deleted again, %d refused, %d with an unknown outcome; issued %v, %d JWT-SVIDs through the agent",
+	t.Logf("%d entries created, %d of them deleted again, %d refused, %d with an unknown outcome; "+
+		"issued %v, %d JWT-SVIDs through the agent",
 		len(created)+len(deleted), len(deleted), len(refused), l.unknown, l.issued, l.jwts)
 	l.mu.Unlock()
 	for i, f := range failures {

@@ -39,7 +39,8 @@ func closeNodes() {
 	nodes.all = nil
 }
 
-// sharedNode is the node that tests share that do not harm it: bringing one up takes 10 to 20 s. A test has namespaces of its own.
+// sharedNode is the node that tests share that do not harm it: bringing one up takes 10 to 20 s. A test has namespaces
+// of its own.
 var sharedNode = sync.OnceValues(func() (*node.Node, error) { return startNode() })
 
 // kubernetes returns the shared node, and logs diagnostics if the test fails.
@@ -92,7 +93,8 @@ func startNode() (n *node.Node, err error) {
 		sandbox = "" // one test misses it, and says so
 	}
 	n, err = node.Start(ctx, node.Config{
-		Dir: dir, Bin: kube, Debs: filepath.Join(kube, "debs"), Hold: filepath.Join(programs, "hold"), Pause: filepath.Join(programs, "pod"),
+		Dir: dir, Bin: kube, Debs: filepath.Join(kube, "debs"), Hold: filepath.Join(programs, "hold"),
+		Pause:   filepath.Join(programs, "pod"),
 		Sandbox: sandbox, Issuer: kubeIssuer,
 	})
 	if err != nil {
@@ -156,9 +158,11 @@ spec:
 	slices.Sort(want)
 	// The endpoints follow the pods, later when the controllers have only just found their API server again.
 	for end := time.Now().Add(time.Minute); ; time.Sleep(time.Second) {
-		out, err := n.Exec(ctx, "first", "web-0", "", "/pod", "resolve", "web.first", "web-0.web.first.svc.cluster.local", "kubernetes.default.svc")
+		out, err := n.Exec(ctx, "first", "web-0", "", "/pod", "resolve", "web.first",
+			"web-0.web.first.svc.cluster.local", "kubernetes.default.svc")
 		lines := strings.Split(strings.TrimSpace(out), "\n")
-		if err == nil && len(lines) == 3 && lines[0] == strings.Join(want, " ") && strings.Contains(lines[0], lines[1]) && lines[2] == node.APIService {
+		if err == nil && len(lines) == 3 && lines[0] == strings.Join(want, " ") &&
+			strings.Contains(lines[0], lines[1]) && lines[2] == node.APIService {
 			break
 		}
 		if time.Now().After(end) {

@@ -46,7 +46,9 @@ func newPool(t *testing.T) *pool {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
-	p := &pool{play: &play{stage: &stage{n: n}, t: t, ctx: ctx, ns: "default"}, nodes: map[string]*node.Node{n.Name(): n}}
+	p := &pool{
+		play: &play{stage: &stage{n: n}, t: t, ctx: ctx, ns: "default"}, nodes: map[string]*node.Node{n.Name(): n},
+	}
 	p.m = p.terminal()
 	t.Cleanup(func() {
 		defer cancel()
@@ -81,7 +83,8 @@ func (p *pool) addNode() {
 // line returns a documented command for the tests' trust domain and for a node.
 func (p *pool) line(begins, nodeName string) string {
 	p.t.Helper()
-	return strings.NewReplacer("example.org", kubeDomain, "NODE", nodeName).Replace(documented(p.t, "KUBERNETES.md", begins))
+	return strings.NewReplacer("example.org", kubeDomain, "NODE", nodeName).Replace(documented(p.t,
+		"KUBERNETES.md", begins))
 }
 
 // installDefaults installs the chart with its default values: by Helm, if there is one.
@@ -93,7 +96,8 @@ func (p *pool) installDefaults() {
 	}
 	began := time.Now()
 	p.m.ok(p.line("helm install countersign", ""))
-	if out := p.m.ok(p.line("helm test countersign", "")); !strings.Contains(out, "spiffe://"+kubeDomain+"/ns/countersign/") {
+	if out := p.m.ok(p.line("helm test countersign", "")); !strings.Contains(out,
+		"spiffe://"+kubeDomain+"/ns/countersign/") {
 		p.t.Errorf("helm test shows no SVID: %s", out)
 	}
 	p.t.Logf("helm install and helm test took %v", since(began))
@@ -140,7 +144,8 @@ func (p *pool) deploy(app, nodeNames string) {
 	p.t.Helper()
 	affinity := "  affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: " +
 		"[{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [" + nodeNames + "]}]}]}}}\n"
-	_, template, _ := strings.Cut(p.podManifest(app, "default", volume, volumeMounts, affinity, "/pod", "follow"), "kind: Pod")
+	_, template, _ := strings.Cut(p.podManifest(app, "default", volume, volumeMounts, affinity, "/pod", "follow"),
+		"kind: Pod")
 	p.apply(fmt.Sprintf("apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: %[1]s}\nspec:\n"+
 		"  selector: {matchLabels: {app: %[1]s}}\n  template:%[2]s", app, strings.ReplaceAll(template, "\n", "\n    ")))
 }
@@ -153,8 +158,8 @@ func (p *pool) identityOn(nodeName, app, id string) *corev1.Pod {
 	return pod
 }
 
-// TestNodesDrainedAndLost installs the default chart on three real kubelets. It drains a node, adds one, reboots one and
-// loses one. Members move with their volumes, pods get their identity on every node, and no handshake fails.
+// TestNodesDrainedAndLost installs the default chart on three real kubelets. It drains a node, adds one, reboots one
+// and loses one. Members move with their volumes, pods get their identity on every node, and no handshake fails.
 func TestNodesDrainedAndLost(t *testing.T) {
 	began := time.Now()
 	step := func(what string) { t.Logf("after %v: %s", since(began), what) }

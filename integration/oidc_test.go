@@ -51,11 +51,14 @@ func webPKI(t *testing.T, dir string) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(err)
 	ca := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "web CA"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "web CA"}, NotBefore: time.Now().Add(-time.Hour),
+		NotAfter:              time.Now().Add(time.Hour),
+		IsCA:                  true,
+		BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
 	leaf := &x509.Certificate{
-		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "127.0.0.1"}, NotBefore: ca.NotBefore, NotAfter: ca.NotAfter, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "127.0.0.1"}, NotBefore: ca.NotBefore,
+		NotAfter: ca.NotAfter, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
 		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
 	der, err := x509.CreateCertificate(rand.Reader, ca, ca, caKey.Public(), caKey)
@@ -90,7 +93,8 @@ func newOpenIDC(t *testing.T, more string) *openidc {
 	webPKI(t, dir)
 	o := &openidc{dir: dir, issuer: "https://" + freeAddress(t)}
 	o.world = newWorld(t, 1, fmt.Sprintf("public: {listen: %q, url: %q, tls: {cert_file: %q, key_file: %q}}\n%s",
-		strings.TrimPrefix(o.issuer, "https://"), o.issuer, filepath.Join(dir, "web.pem"), filepath.Join(dir, "web.key"), more))
+		strings.TrimPrefix(o.issuer, "https://"), o.issuer, filepath.Join(dir, "web.pem"),
+		filepath.Join(dir, "web.key"), more))
 	o.agent = o.world.agent()
 	o.createEntry(append(uidSelectors(), "--id", clientID, "--jwt-ttl", "10s")...)
 	return o
@@ -99,7 +103,8 @@ func newOpenIDC(t *testing.T, more string) *openidc {
 // fetch gets a JWT-SVID from the Workload API.
 func (o *openidc) fetch(audience ...string) *jwtsvid.SVID {
 	o.t.Helper()
-	svid, err := workloadapi.FetchJWTSVID(o.ctx, jwtsvid.Params{Audience: audience[0], ExtraAudiences: audience[1:]}, workloadapi.WithAddr(o.agent.Endpoint()))
+	svid, err := workloadapi.FetchJWTSVID(o.ctx, jwtsvid.Params{Audience: audience[0], ExtraAudiences: audience[1:]},
+		workloadapi.WithAddr(o.agent.Endpoint()))
 	if err != nil {
 		o.t.Fatal(err)
 	}
@@ -123,7 +128,9 @@ func (o *openidc) forged(good string) map[string]string {
 		o.t.Fatal(err)
 	}
 	sign := func(key crypto.Signer, kid string) string {
-		s, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: cryptosigner.Opaque(key), KeyID: kid}}, (&jose.SignerOptions{}).WithType("JWT"))
+		s, err := jose.NewSigner(jose.SigningKey{
+			Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: cryptosigner.Opaque(key), KeyID: kid},
+		}, (&jose.SignerOptions{}).WithType("JWT"))
 		if err != nil {
 			o.t.Fatal(err)
 		}
@@ -151,9 +158,10 @@ func (o *openidc) forged(good string) map[string]string {
 	return map[string]string{
 		"another trust domain's key under our kid": sign(foreign, kid),
 		"another trust domain's key":               sign(foreign, "elsewhere"),
-		"an altered subject":                       parts[0] + "." + base64.RawURLEncoding.EncodeToString(altered) + "." + parts[2],
-		"no signature":                             none + "." + parts[1] + ".",
-		"ours, for somebody else":                  o.fetch("another").Marshal(),
+		"an altered subject": parts[0] + "." + base64.RawURLEncoding.EncodeToString(altered) +
+			"." + parts[2],
+		"no signature":            none + "." + parts[1] + ".",
+		"ours, for somebody else": o.fetch("another").Marshal(),
 	}
 }
 
@@ -166,7 +174,9 @@ func TestOIDCDocuments(t *testing.T) {
 	}
 	pool := x509.NewCertPool()
 	pool.AppendCertsFromPEM(raw)
-	client := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}, Timeout: 30 * time.Second}
+	client := &http.Client{
+		Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}, Timeout: 30 * time.Second,
+	}
 	get := func(path string, into any) http.Header {
 		t.Helper()
 		res, err := client.Get(o.issuer + path)
@@ -181,7 +191,8 @@ func TestOIDCDocuments(t *testing.T) {
 	}
 	var keys jose.JSONWebKeySet
 	head := get("/keys", &keys)
-	if len(keys.Keys) != 1 || keys.Keys[0].Use != "sig" || keys.Keys[0].Algorithm != "ES256" || !strings.Contains(head.Get("Cache-Control"), "max-age=7") {
+	if len(keys.Keys) != 1 || keys.Keys[0].Use != "sig" || keys.Keys[0].Algorithm != "ES256" ||
+		!strings.Contains(head.Get("Cache-Control"), "max-age=7") {
 		t.Fatalf("%+v %v", keys, head)
 	}
 	// A prepared key is published before it signs, and signs only after the cached key sets without it have expired.
@@ -210,7 +221,9 @@ func TestOIDCJose(t *testing.T) {
 	o := newOpenIDC(t, "")
 	ask := func(audience string, tokens ...string) []string {
 		t.Helper()
-		out, err := o.tool(strings.Join(tokens, "\n")+"\n", []string{"NODE_EXTRA_CA_CERTS=" + filepath.Join(o.dir, "ca.pem")}, "node", "testdata/node/oidc.js", o.issuer, audience)
+		out, err := o.tool(strings.Join(tokens, "\n")+"\n", []string{
+			"NODE_EXTRA_CA_CERTS=" + filepath.Join(o.dir, "ca.pem"),
+		}, "node", "testdata/node/oidc.js", o.issuer, audience)
 		lines := strings.Split(out, "\n")
 		if err != nil || len(lines) != len(tokens)+1 || lines[len(tokens)] != "done" {
 			t.Fatalf("%v: %s", err, out)

@@ -20,7 +20,8 @@ func podWorld(t *testing.T) (*kubeAPI, *world, *kubelet) {
 	t.Helper()
 	k := newKubeAPI(t)
 	w := newWorld(t, 1, shortTTL)
-	register(w, "--jwks-file", k.jwks(), "--token-review", "--kubeconfig", k.kubeconfig("member", mayReview(), mayWatch()))
+	register(w, "--jwks-file", k.jwks(), "--token-review",
+		"--kubeconfig", k.kubeconfig("member", mayReview(), mayWatch()))
 	a, err := w.StartAgent(w.ctx, "kube/node-1")
 	if err != nil {
 		t.Fatal(err)
@@ -28,7 +29,8 @@ func podWorld(t *testing.T) (*kubeAPI, *world, *kubelet) {
 	return k, w, newKubelet(t, w.ctx, w.Cluster, a.Socket)
 }
 
-// TestPodsTalk lets two pods of different runtimes talk mutual TLS through rotations, while the kubelet renews their tokens.
+// TestPodsTalk lets two pods of different runtimes talk mutual TLS through rotations, while the kubelet renews their
+// tokens.
 func TestPodsTalk(t *testing.T) {
 	k, w, n := podWorld(t)
 	addr, err := cluster.FreeAddress()
@@ -85,7 +87,9 @@ func TestPodsTokenReplaced(t *testing.T) {
 	in.put(k.token(p, "countersign"))
 	out.wait(t, w.ctx, "SVIDs by the renewed token", svids(3))
 	in.put(k.token(q, "countersign"))
-	out.wait(t, w.ctx, "the end, with another pod's token in place", func(l []string) bool { return contains(l, "permission denied") })
+	out.wait(t, w.ctx, "the end, with another pod's token in place", func(l []string) bool {
+		return contains(l, "permission denied")
+	})
 	if contains(out.all(), "/sa/two") {
 		t.Errorf("the pod was taken for the other: %s", out.tail(5))
 	}
@@ -96,7 +100,9 @@ func TestPodsTokenReplaced(t *testing.T) {
 	if err := os.Remove(in.volume("token")); err != nil {
 		t.Fatal(err)
 	}
-	out.wait(t, w.ctx, "the end, without a token", func(l []string) bool { return count(l, "permission denied") > before })
+	out.wait(t, w.ctx, "the end, without a token", func(l []string) bool {
+		return count(l, "permission denied") > before
+	})
 }
 
 // TestPodsRefused replaces the token with files that must not be read, and tries callers that disguise themselves.
@@ -141,8 +147,12 @@ func TestPodsRefused(t *testing.T) {
 		{name: "a folder", make: func(path string) error { return os.Mkdir(path, 0o755) }, says: "directory"},
 		{name: "a link to the host", make: link(host), says: "no token"},
 		{name: "a link up and out", make: link(strings.Repeat("../", 20) + host), says: "no token"},
-		{name: "a link to the host by way of /proc", make: link(fmt.Sprintf("/proc/%d/root%s", os.Getpid(), host)), proc: true, says: "too many levels of symbolic links"},
-		{name: "a link to the host by way of process 1", make: link("/proc/1/root" + host), proc: true}, // some machines hide it even from root
+		{
+			name: "a link to the host by way of /proc", make: link(fmt.Sprintf("/proc/%d/root%s", os.Getpid(), host)),
+			proc: true, says: "too many levels of symbolic links",
+		},
+		// some machines hide it even from root
+		{name: "a link to the host by way of process 1", make: link("/proc/1/root" + host), proc: true},
 		{name: "a link to itself", make: link("token"), says: "too many levels of symbolic links"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -177,7 +187,8 @@ func TestPodsRefused(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if out := in.ask(); !strings.HasPrefix(out, "refused PermissionDenied") || !strings.Contains(out, "the caller is in pod "+other.uid) {
+		if out := in.ask(); !strings.HasPrefix(out, "refused PermissionDenied") ||
+			!strings.Contains(out, "the caller is in pod "+other.uid) {
 			t.Errorf("got %q", out)
 		}
 	})

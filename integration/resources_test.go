@@ -81,7 +81,10 @@ func (k *kubeAPI) crd(plural string) {
 }
 
 func (k *kubeAPI) resource(plural, name string, spec object) error {
-	kind := map[string]string{"workloadidentities": "WorkloadIdentity", "federatedtrustdomains": "FederatedTrustDomain", "kubeclusters": "KubeCluster"}[plural]
+	kind := map[string]string{
+		"workloadidentities": "WorkloadIdentity", "federatedtrustdomains": "FederatedTrustDomain",
+		"kubeclusters": "KubeCluster",
+	}[plural]
 	o := object{"apiVersion": "countersign.io/v1alpha1", "kind": kind, "metadata": object{"name": name}, "spec": spec}
 	if err := k.do(http.MethodGet, resourcesAPI+plural+"/"+name, nil, nil); err != nil {
 		return k.do(http.MethodPost, resourcesAPI+plural, o, nil)
@@ -146,7 +149,8 @@ type resourcesWorld struct {
 	ask func(token string) (string, error)
 }
 
-// newResources is a cluster of three members whose leader follows the resources of a real API server, with the chart's rights.
+// newResources is a cluster of three members whose leader follows the resources of a real API server, with the chart's
+// rights.
 func newResources(t *testing.T) *resourcesWorld {
 	t.Helper()
 	k := newKubeAPI(t, "--feature-gates=ClusterTrustBundle=true", "--runtime-config=certificates.k8s.io/v1beta1=true")
@@ -168,7 +172,8 @@ func newResources(t *testing.T) *resourcesWorld {
 
 func (k *kubeAPI) label(p kubePod, labels map[string]any) {
 	k.t.Helper()
-	if err := k.patch("/api/v1/namespaces/"+p.ns+"/pods/"+p.name, object{"metadata": object{"labels": labels}}); err != nil {
+	if err := k.patch("/api/v1/namespaces/"+p.ns+"/pods/"+p.name,
+		object{"metadata": object{"labels": labels}}); err != nil {
 		k.t.Fatal(err)
 	}
 }
@@ -200,7 +205,8 @@ func TestWorkloadIdentity(t *testing.T) {
 
 	if err := k.resource("workloadidentities", "web", object{
 		"podSelector":      object{"matchLabels": object{"app": "web"}},
-		"spiffeIDTemplate": id("/apps/{k8s:ns}/web"), "x509TTL": "10m", "jwtTTL": "1m", "dnsNames": []string{"web.{k8s:ns}.svc"}, "hint": "web",
+		"spiffeIDTemplate": id("/apps/{k8s:ns}/web"), "x509TTL": "10m", "jwtTTL": "1m",
+		"dnsNames": []string{"web.{k8s:ns}.svc"}, "hint": "web",
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -215,9 +221,11 @@ func TestWorkloadIdentity(t *testing.T) {
 
 	// The namespace's labels.
 	if err := k.resource("workloadidentities", "team", object{
-		"namespaceSelector": object{"matchExpressions": []object{{"key": "team", "operator": "In", "values": []string{"red", "blue"}}}},
-		"podSelector":       object{"matchExpressions": []object{{"key": "app", "operator": "Exists"}}},
-		"spiffeIDTemplate":  id("/teams/{k8s:ns}/{k8s:sa}"),
+		"namespaceSelector": object{
+			"matchExpressions": []object{{"key": "team", "operator": "In", "values": []string{"red", "blue"}}},
+		},
+		"podSelector":      object{"matchExpressions": []object{{"key": "app", "operator": "Exists"}}},
+		"spiffeIDTemplate": id("/teams/{k8s:ns}/{k8s:sa}"),
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -227,7 +235,8 @@ func TestWorkloadIdentity(t *testing.T) {
 	}
 	k.label(web, map[string]any{"app": "api"})
 	w.is(token, "/ns/shop/sa/web")
-	if err := k.patch("/api/v1/namespaces/shop", object{"metadata": object{"labels": object{"team": "red"}}}); err != nil {
+	if err := k.patch("/api/v1/namespaces/shop",
+		object{"metadata": object{"labels": object{"team": "red"}}}); err != nil {
 		t.Fatal(err)
 	}
 	w.is(token, "/teams/shop/web")
@@ -245,7 +254,8 @@ func TestWorkloadIdentity(t *testing.T) {
 	w.admin("entry", "delete", made)
 	w.is(token, "/apps/shop/web")
 	// The controller uses the admin API on the leader's socket, so both the edit and its reversal are in the audit log.
-	if out, err := w.Leader(w.ctx).Admin(w.ctx, w.Bin, "audit", "query", "-o", "json"); err != nil || strings.Count(out, `"action":"admin.update_entry"`) < 2 {
+	if out, err := w.Leader(w.ctx).Admin(w.ctx, w.Bin, "audit", "query", "-o", "json"); err != nil ||
+		strings.Count(out, `"action":"admin.update_entry"`) < 2 {
 		t.Errorf("audit: %v %s", err, out)
 	}
 
@@ -289,7 +299,8 @@ func TestWorkloadIdentity(t *testing.T) {
 	}
 }
 
-// TestWorkloadIdentityEdited: pods keep the ID by which others know them while a new one is introduced, and lose none by an edit that does not say so.
+// TestWorkloadIdentityEdited: pods keep the ID by which others know them while a new one is introduced, and lose none
+// by an edit that does not say so.
 func TestWorkloadIdentityEdited(t *testing.T) {
 	w := newResources(t)
 	k := w.k
@@ -297,7 +308,9 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 	k.label(web, map[string]any{"app": "web"})
 	token := k.token(web, "countersign")
 	spec := func(edit object) object {
-		out := object{"podSelector": object{"matchLabels": object{"app": "web"}}, "spiffeIDTemplate": id("/apps/{k8s:ns}/web")}
+		out := object{
+			"podSelector": object{"matchLabels": object{"app": "web"}}, "spiffeIDTemplate": id("/apps/{k8s:ns}/web"),
+		}
 		for key, v := range edit {
 			out[key] = v
 		}
@@ -316,7 +329,8 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 			}
 			o["spec"] = spec(edit)
 			o["metadata"].(map[string]any)["annotations"] = object{"countersign.io/may-lose": mayLose}
-			if err := k.do(http.MethodPut, path+query, o, nil); err == nil || !strings.Contains(err.Error(), "the object has been modified") {
+			if err := k.do(http.MethodPut, path+query, o, nil); err == nil ||
+				!strings.Contains(err.Error(), "the object has been modified") {
 				return err
 			}
 		}
@@ -343,7 +357,11 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		keep string
 		want []string
 		says string
-	}{{"First", []string{usual, "/apps/shop/web"}, "after their default ID"}, {"Last", []string{"/apps/shop/web", usual}, "before their default ID"}, {"", []string{"/apps/shop/web"}, "in place of their default ID"}} {
+	}{
+		{"First", []string{usual, "/apps/shop/web"}, "after their default ID"},
+		{"Last", []string{"/apps/shop/web", usual}, "before their default ID"},
+		{"", []string{"/apps/shop/web"}, "in place of their default ID"},
+	} {
 		edit := object{"federatesWith": []string{"nobody.org"}}
 		if c.keep != "" {
 			edit["keepDefaultID"] = c.keep
@@ -358,7 +376,8 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		t.Errorf("keepDefaultID: Second: %v", err)
 	}
 	w.eventually("the pod is counted", func() error {
-		if n := w.becomes(k, "workloadidentities", "web", "True", "Ready").at("status", "podsMatched"); fmt.Sprint(n) != "1" {
+		if n := w.becomes(k, "workloadidentities", "web", "True", "Ready").
+			at("status", "podsMatched"); fmt.Sprint(n) != "1" {
 			return fmt.Errorf("%v pods", n)
 		}
 		return nil
@@ -394,10 +413,19 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 		says string // empty: no pod loses its ID
 	}{
 		{"another ID", object{"spiffeIDTemplate": id("/new/{k8s:ns}/web")}, "1 pods have " + id(had)},
-		{"another trust domain", object{"spiffeIDTemplate": "spiffe://elsewhere.org/a/{k8s:ns}"}, "no IDs of another trust domain"},
+		{
+			"another trust domain", object{"spiffeIDTemplate": "spiffe://elsewhere.org/a/{k8s:ns}"},
+			"no IDs of another trust domain",
+		},
 		{"another label", object{"podSelector": object{"matchLabels": object{"app": "api"}}}, "ask for more"},
-		{"one label more", object{"podSelector": object{"matchLabels": object{"app": "web", "tier": "front"}}}, "ask for more"},
-		{"a namespace's label", object{"namespaceSelector": object{"matchLabels": object{"team": "red"}}}, "ask for more"},
+		{
+			"one label more", object{"podSelector": object{"matchLabels": object{"app": "web", "tier": "front"}}},
+			"ask for more",
+		},
+		{
+			"a namespace's label", object{"namespaceSelector": object{"matchLabels": object{"team": "red"}}},
+			"ask for more",
+		},
 		{"other values", object{"podSelector": in("api", "db")}, "countersign.io/may-lose='" + id(had) + "'"},
 		{"another's DNS name", object{"dnsNames": []string{"db.prod.svc"}}, "service in another namespace"},
 		{"a DNS name", object{"dnsNames": []string{"web.{k8s:ns}.svc", "{k8s:ns}.example.org"}}, ""},
@@ -435,33 +463,118 @@ func TestResourcesRefused(t *testing.T) {
 		spec   object
 		says   string
 	}{
-		"no selector":               {"workloadidentities", object{"spiffeIDTemplate": good}, "match every pod"},
-		"empty selectors":           {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": object{}, "namespaceSelector": object{"matchLabels": object{}}}, "match every pod"},
-		"NotIn":                     {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": object{"matchExpressions": []object{{"key": "a", "operator": "NotIn", "values": []string{"b"}}}}}, "absent proves nothing"},
-		"DoesNotExist":              {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": object{"matchExpressions": []object{{"key": "a", "operator": "DoesNotExist"}}}}, "absent proves nothing"},
-		"In without values":         {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": object{"matchExpressions": []object{{"key": "a", "operator": "In"}}}}, "values go with In"},
-		"a literal for all":         {"workloadidentities", object{"spiffeIDTemplate": id("/web"), "podSelector": pods}, "pin one namespace"},
-		"account only":              {"workloadidentities", object{"spiffeIDTemplate": id("/apps/{k8s:sa}"), "podSelector": pods}, "pin one namespace"},
-		"another account's":         {"workloadidentities", object{"spiffeIDTemplate": id("/ns/{k8s:ns}/sa/admin"), "podSelector": pods}, "another account's"},
-		"reserved":                  {"workloadidentities", object{"spiffeIDTemplate": id("/countersign/member/{k8s:ns}"), "podSelector": pods}, "CA cluster's own"},
-		"reserved by a name":        {"workloadidentities", object{"spiffeIDTemplate": id("/{k8s:ns}/x"), "podSelector": pods}, "first path segment"},
-		"unknown placeholder":       {"workloadidentities", object{"spiffeIDTemplate": id("/a/{k8s:ns}/{pod}"), "podSelector": pods}, "no placeholders but"},
-		"placeholders run together": {"workloadidentities", object{"spiffeIDTemplate": id("/a/{k8s:ns}-{k8s:sa}"), "podSelector": pods}, "'_' between them"},
-		"TTL too long":              {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": pods, "x509TTL": "25h"}, "5s to 24h"},
-		"TTL nonsense":              {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": pods, "jwtTTL": "soon"}, "5s to 24h"},
-		"DNS name":                  {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": pods, "dnsNames": []string{"Web.example.org"}}, "lower-case"},
-		"power":                     {"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": pods, "adminRole": "security"}, "unknown field"},
-		"two JWKS":                  {"kubeclusters", object{"issuer": "https://x", "audience": "a", "jwks": "{}", "jwksURL": "https://x/keys"}, "not both"},
-		"no JWKS":                   {"kubeclusters", object{"issuer": "https://x", "audience": "a"}, "no way to verify"},
-		"relative kubeconfig":       {"kubeclusters", object{"issuer": "https://x", "audience": "a", "tokenReview": true, "kubeconfig": "in-cluster"}, "kubeconfig"},
-		"default without account":   {"kubeclusters", object{"issuer": "https://x", "audience": "a", "jwks": "{}", "defaultID": "/x/{k8s:ns}"}, "{k8s:sa}"},
-		"spiffe without bundle":     {"federatedtrustdomains", object{"trustDomain": "p.org", "bundleEndpointURL": "https://p.org/b", "profile": "https_spiffe", "endpointSPIFFEID": "spiffe://p.org/e"}, "initialBundle"},
-		"endpoint of another":       {"federatedtrustdomains", object{"trustDomain": "p.org", "bundleEndpointURL": "https://p.org/b", "profile": "https_spiffe", "endpointSPIFFEID": "spiffe://q.org/e", "initialBundle": "{}"}, "must be of the trust domain"},
-		"http":                      {"federatedtrustdomains", object{"trustDomain": "p.org", "bundleEndpointURL": "http://p.org/b", "profile": "https_web"}, "bundleEndpointURL"},
+		"no selector": {"workloadidentities", object{"spiffeIDTemplate": good}, "match every pod"},
+		"empty selectors": {
+			"workloadidentities",
+			object{
+				"spiffeIDTemplate": good, "podSelector": object{}, "namespaceSelector": object{"matchLabels": object{}},
+			}, "match every pod",
+		},
+		"NotIn": {
+			"workloadidentities",
+			object{
+				"spiffeIDTemplate": good,
+				"podSelector": object{
+					"matchExpressions": []object{{"key": "a", "operator": "NotIn", "values": []string{"b"}}},
+				},
+			}, "absent proves nothing",
+		},
+		"DoesNotExist": {
+			"workloadidentities",
+			object{
+				"spiffeIDTemplate": good,
+				"podSelector":      object{"matchExpressions": []object{{"key": "a", "operator": "DoesNotExist"}}},
+			}, "absent proves nothing",
+		},
+		"In without values": {
+			"workloadidentities",
+			object{
+				"spiffeIDTemplate": good,
+				"podSelector":      object{"matchExpressions": []object{{"key": "a", "operator": "In"}}},
+			}, "values go with In",
+		},
+		"a literal for all": {
+			"workloadidentities", object{"spiffeIDTemplate": id("/web"), "podSelector": pods}, "pin one namespace",
+		},
+		"account only": {
+			"workloadidentities", object{"spiffeIDTemplate": id("/apps/{k8s:sa}"), "podSelector": pods},
+			"pin one namespace",
+		},
+		"another account's": {
+			"workloadidentities", object{"spiffeIDTemplate": id("/ns/{k8s:ns}/sa/admin"), "podSelector": pods},
+			"another account's",
+		},
+		"reserved": {
+			"workloadidentities", object{"spiffeIDTemplate": id("/countersign/member/{k8s:ns}"), "podSelector": pods},
+			"CA cluster's own",
+		},
+		"reserved by a name": {
+			"workloadidentities", object{"spiffeIDTemplate": id("/{k8s:ns}/x"), "podSelector": pods},
+			"first path segment",
+		},
+		"unknown placeholder": {
+			"workloadidentities", object{"spiffeIDTemplate": id("/a/{k8s:ns}/{pod}"), "podSelector": pods},
+			"no placeholders but",
+		},
+		"placeholders run together": {
+			"workloadidentities", object{"spiffeIDTemplate": id("/a/{k8s:ns}-{k8s:sa}"), "podSelector": pods},
+			"'_' between them",
+		},
+		"TTL too long": {
+			"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": pods, "x509TTL": "25h"}, "5s to 24h",
+		},
+		"TTL nonsense": {
+			"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": pods, "jwtTTL": "soon"}, "5s to 24h",
+		},
+		"DNS name": {
+			"workloadidentities",
+			object{"spiffeIDTemplate": good, "podSelector": pods, "dnsNames": []string{"Web.example.org"}},
+			"lower-case",
+		},
+		"power": {
+			"workloadidentities", object{"spiffeIDTemplate": good, "podSelector": pods, "adminRole": "security"},
+			"unknown field",
+		},
+		"two JWKS": {
+			"kubeclusters", object{"issuer": "https://x", "audience": "a", "jwks": "{}", "jwksURL": "https://x/keys"},
+			"not both",
+		},
+		"no JWKS": {"kubeclusters", object{"issuer": "https://x", "audience": "a"}, "no way to verify"},
+		"relative kubeconfig": {
+			"kubeclusters",
+			object{"issuer": "https://x", "audience": "a", "tokenReview": true, "kubeconfig": "in-cluster"},
+			"kubeconfig",
+		},
+		"default without account": {
+			"kubeclusters", object{"issuer": "https://x", "audience": "a", "jwks": "{}", "defaultID": "/x/{k8s:ns}"},
+			"{k8s:sa}",
+		},
+		"spiffe without bundle": {
+			"federatedtrustdomains",
+			object{
+				"trustDomain": "p.org", "bundleEndpointURL": "https://p.org/b", "profile": "https_spiffe",
+				"endpointSPIFFEID": "spiffe://p.org/e",
+			}, "initialBundle",
+		},
+		"endpoint of another": {
+			"federatedtrustdomains",
+			object{
+				"trustDomain": "p.org", "bundleEndpointURL": "https://p.org/b", "profile": "https_spiffe",
+				"endpointSPIFFEID": "spiffe://q.org/e", "initialBundle": "{}",
+			}, "must be of the trust domain",
+		},
+		"http": {
+			"federatedtrustdomains",
+			object{"trustDomain": "p.org", "bundleEndpointURL": "http://p.org/b", "profile": "https_web"},
+			"bundleEndpointURL",
+		},
 	} {
 		err := k.do(http.MethodPost, resourcesAPI+c.plural+"?fieldValidation=Strict", object{
 			"apiVersion": "countersign.io/v1alpha1", "metadata": object{"name": "bad"}, "spec": c.spec,
-			"kind": map[string]string{"workloadidentities": "WorkloadIdentity", "federatedtrustdomains": "FederatedTrustDomain", "kubeclusters": "KubeCluster"}[c.plural],
+			"kind": map[string]string{
+				"workloadidentities": "WorkloadIdentity", "federatedtrustdomains": "FederatedTrustDomain",
+				"kubeclusters": "KubeCluster",
+			}[c.plural],
 		}, nil)
 		if err == nil {
 			t.Errorf("%s: accepted", what)
@@ -486,13 +599,17 @@ func TestResourcesRefused(t *testing.T) {
 	w.becomes(k, "workloadidentities", "pinned-other", "False", "Refused", "another account's")
 	apply("pinned", object{"spiffeIDTemplate": id("/one"), "namespaceSelector": pinned})
 	w.becomes(k, "workloadidentities", "pinned", "True", "Ready")
-	apply("pinned-again", object{"spiffeIDTemplate": id("/one"), "namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "default"}}})
+	apply("pinned-again", object{
+		"spiffeIDTemplate":  id("/one"),
+		"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "default"}},
+	})
 	// It wins as the older one or, within the same second, by its name.
 	w.becomes(k, "workloadidentities", "pinned-again", "False", "Conflict", "WorkloadIdentity pinned, which")
 	w.admin("entry", "create", "-s", "k8s:ns:ops", "--id", id("/hand/made"))
 	apply("hand", object{"spiffeIDTemplate": id("/hand/{k8s:ns}"), "podSelector": pods})
 	w.becomes(k, "workloadidentities", "hand", "False", "Conflict", "made by an operator")
-	w.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss", "--id", id("/boss"), "--admin-role", "operator")
+	w.admin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss", "--id", id("/boss"),
+		"--admin-role", "operator")
 	apply("boss", object{"spiffeIDTemplate": id("/boss"), "namespaceSelector": pinned})
 	w.becomes(k, "workloadidentities", "boss", "False", "Conflict", id("/boss"))
 	// Once the older resource is deleted, the other gets the ID.
@@ -518,8 +635,14 @@ func TestResourcesRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	spec := object{"issuer": "https://east", "audience": "countersign", "jwks": string(jwks), "defaultID": "/east/{k8s:ns}/{k8s:sa}"}
-	for name, edit := range map[string]func(object){"kube": func(object) {}, "east": func(object) {}, "thief": func(s object) { s["defaultID"] = "/ns/{k8s:ns}/sa/{k8s:sa}" }} {
+	spec := object{
+		"issuer": "https://east", "audience": "countersign", "jwks": string(jwks),
+		"defaultID": "/east/{k8s:ns}/{k8s:sa}",
+	}
+	for name, edit := range map[string]func(object){
+		"kube": func(object) {}, "east": func(object) {},
+		"thief": func(s object) { s["defaultID"] = "/ns/{k8s:ns}/sa/{k8s:sa}" },
+	} {
 		s := object{}
 		for key, v := range spec {
 			s[key] = v
@@ -547,7 +670,9 @@ func TestResourcesRefused(t *testing.T) {
 		}
 		return nil
 	})
-	if err := k.resource("federatedtrustdomains", "partner", object{"trustDomain": "partner.org", "bundleEndpointURL": "https://127.0.0.1:1/bundle", "profile": "https_web"}); err != nil {
+	if err := k.resource("federatedtrustdomains", "partner", object{
+		"trustDomain": "partner.org", "bundleEndpointURL": "https://127.0.0.1:1/bundle", "profile": "https_web",
+	}); err != nil {
 		t.Fatal(err)
 	}
 	w.eventually("the federation is there", func() error {
@@ -589,7 +714,8 @@ func TestBundlePublished(t *testing.T) {
 				if err != nil {
 					return err
 				}
-				if got := o.at("data", "bundle.pem"); strings.TrimSpace(fmt.Sprint(got)) != strings.TrimSpace(pem) || o.at("data", "bundle.json") == nil {
+				if got := o.at("data", "bundle.pem"); strings.TrimSpace(fmt.Sprint(got)) != strings.TrimSpace(pem) ||
+					o.at("data", "bundle.json") == nil {
 					return fmt.Errorf("namespace %s has %v, want %s", ns, got, pem)
 				}
 			}
@@ -597,7 +723,8 @@ func TestBundlePublished(t *testing.T) {
 			if err := k.do(http.MethodGet, trust, nil, &b); err != nil {
 				return err
 			}
-			if got := b.at("spec", "trustBundle"); strings.TrimSpace(fmt.Sprint(got)) != strings.TrimSpace(pem) || b.at("spec", "signerName") != "countersign.io/bundle" {
+			if got := b.at("spec", "trustBundle"); strings.TrimSpace(fmt.Sprint(got)) != strings.TrimSpace(pem) ||
+				b.at("spec", "signerName") != "countersign.io/bundle" {
 				return fmt.Errorf("the ClusterTrustBundle has %v", b["spec"])
 			}
 			return nil
@@ -607,15 +734,18 @@ func TestBundlePublished(t *testing.T) {
 	if _, err := read("shop"); err == nil {
 		t.Error("a namespace that was not chosen has it")
 	}
-	if err := k.patch("/api/v1/namespaces/shop", object{"metadata": object{"labels": object{"countersign.io/bundle": "true"}}}); err != nil {
+	if err := k.patch("/api/v1/namespaces/shop",
+		object{"metadata": object{"labels": object{"countersign.io/bundle": "true"}}}); err != nil {
 		t.Fatal(err)
 	}
 	current("a namespace that was chosen has it")
-	if err := k.patch("/api/v1/namespaces/shop/configmaps/countersign-bundle", object{"data": object{"bundle.pem": "mine"}}); err != nil {
+	if err := k.patch("/api/v1/namespaces/shop/configmaps/countersign-bundle",
+		object{"data": object{"bundle.pem": "mine"}}); err != nil {
 		t.Fatal(err)
 	}
 	current("an edit is put back")
-	if err := k.do(http.MethodDelete, "/api/v1/namespaces/countersign/configmaps/countersign-bundle", nil, nil); err != nil {
+	if err := k.do(http.MethodDelete, "/api/v1/namespaces/countersign/configmaps/countersign-bundle",
+		nil, nil); err != nil {
 		t.Fatal(err)
 	}
 	current("a deletion is made good")
@@ -629,7 +759,8 @@ func TestBundlePublished(t *testing.T) {
 		t.Fatal("the bundle did not change")
 	}
 	current("a new root is published")
-	if err := k.patch("/api/v1/namespaces/shop", object{"metadata": object{"labels": object{"countersign.io/bundle": nil}}}); err != nil {
+	if err := k.patch("/api/v1/namespaces/shop",
+		object{"metadata": object{"labels": object{"countersign.io/bundle": nil}}}); err != nil {
 		t.Fatal(err)
 	}
 	w.eventually("a namespace that is chosen no longer loses it", func() error {
@@ -644,7 +775,8 @@ func TestBundlePublished(t *testing.T) {
 		t.Helper()
 		w.eventually("check says so", func() error {
 			// The exit code only reflects the findings.
-			out, _ := exec.CommandContext(w.ctx, filepath.Join(w.Bin, "countersign"), "check", "--socket", w.Members[0].Socket).CombinedOutput()
+			out, _ := exec.CommandContext(w.ctx, filepath.Join(w.Bin, "countersign"), "check",
+				"--socket", w.Members[0].Socket).CombinedOutput()
 			for _, word := range words {
 				if !strings.Contains(string(out), word) {
 					return fmt.Errorf("%q is not in\n%s", word, out)
@@ -654,7 +786,8 @@ func TestBundlePublished(t *testing.T) {
 		})
 	}
 	k.must(http.MethodDelete, "/apis/rbac.authorization.k8s.io/v1/clusterroles/members", nil, nil)
-	if err := k.patch("/api/v1/namespaces/shop", object{"metadata": object{"labels": object{"countersign.io/bundle": "true"}}}); err != nil {
+	if err := k.patch("/api/v1/namespaces/shop",
+		object{"metadata": object{"labels": object{"countersign.io/bundle": "true"}}}); err != nil {
 		t.Fatal(err)
 	}
 	says("kube-home", "publishing the bundle as ConfigMap shop/countersign-bundle fails")

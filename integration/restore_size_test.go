@@ -53,7 +53,8 @@ func TestRestoreOfALargeState(t *testing.T) {
 			t.Fatal(err)
 		}
 		d := time.Since(from).Seconds()
-		t.Logf("%-44s %6.1f s  %6.0f MiB/s  %5.1f s of CPU in commands", what, d, float64(size)/(1<<20)/d, childrenCPU(t)-cpu)
+		t.Logf("%-44s %6.1f s  %6.0f MiB/s  %5.1f s of CPU in commands",
+			what, d, float64(size)/(1<<20)/d, childrenCPU(t)-cpu)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 	defer cancel()
@@ -100,8 +101,9 @@ func childrenCPU(t *testing.T) float64 {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano()).Seconds()
 }
 
-// largeBackup writes a backup of a state of about so many bytes, and returns its entries and its size. The snapshot is put
-// together here, as store/snapshot.go describes it: letting a store make a GiB of entries takes longer than restoring it.
+// largeBackup writes a backup of a state of about so many bytes, and returns its entries and its size. The snapshot is
+// put together here, as store/snapshot.go describes it: letting a store make a GiB of entries takes longer than
+// restoring it.
 func largeBackup(t *testing.T, file, key string, size int64) (entries int, fileSize int64) {
 	t.Helper()
 	entries = int(size / 4096) // of about 4 KiB each
@@ -118,7 +120,8 @@ func largeBackup(t *testing.T, file, key string, size int64) (entries int, fileS
 		t.Fatal(err)
 	}
 	td := spiffeid.RequireTrustDomainFromString(trustDomain)
-	if authority.SealedKey, err = ring.Seal(private, identity.AuthorityAD(td, authority.Kind, authority.ID)); err != nil {
+	if authority.SealedKey, err = ring.Seal(private,
+		identity.AuthorityAD(td, authority.Kind, authority.ID)); err != nil {
 		t.Fatal(err)
 	}
 	counted := &countingWriter{}
@@ -130,8 +133,11 @@ func largeBackup(t *testing.T, file, key string, size int64) (entries int, fileS
 		t.Fatal(err)
 	}
 	defer f.Abort()
-	h := backup.Header{TrustDomain: trustDomain, Member: "ca-0", CreatedAt: time.Now(), Revision: uint64(entries), Level: 1}
-	if err := backup.Save(context.Background(), f, kek, h, ring, counted.n, func(w io.Writer) error { return largeState(w, entries, authority) }); err != nil {
+	h := backup.Header{
+		TrustDomain: trustDomain, Member: "ca-0", CreatedAt: time.Now(), Revision: uint64(entries), Level: 1,
+	}
+	if err := backup.Save(context.Background(), f, kek, h, ring, counted.n,
+		func(w io.Writer) error { return largeState(w, entries, authority) }); err != nil {
 		t.Fatal(err)
 	}
 	if err := f.Commit(); err != nil {
@@ -156,7 +162,8 @@ func largeState(w io.Writer, entries int, authority identity.Authority) error {
 	}
 	b.Write(binary.BigEndian.AppendUint32([]byte("cs-state"), 1))
 	head := append(binary.BigEndian.AppendUint32(nil, uint32(len(trustDomain))), trustDomain...)
-	block(binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(head, uint64(entries)), 1)) // revision, bundle sequence
+	// revision, bundle sequence
+	block(binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(head, uint64(entries)), 1))
 	record := func(kind byte, key string, value any) error {
 		raw, err := json.Marshal(value)
 		if err != nil {
@@ -169,7 +176,8 @@ func largeState(w io.Writer, entries int, authority identity.Authority) error {
 	}
 	var names []string
 	for i := range 30 {
-		names = append(names, fmt.Sprintf("service-%02d.%s.%s.internal", i, strings.Repeat("a-long-label", 4), strings.Repeat("another-label", 4)))
+		names = append(names, fmt.Sprintf("service-%02d.%s.%s.internal",
+			i, strings.Repeat("a-long-label", 4), strings.Repeat("another-label", 4)))
 	}
 	for i := range entries {
 		key := fmt.Sprintf("entry-%08d", i)

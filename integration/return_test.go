@@ -33,7 +33,9 @@ func newAway(t *testing.T, members int, yaml string) *away {
 	w := &away{world: newWorldOf(t, bin, members, yaml, func(c *cluster.Cluster) {
 		c.Prepare = func(m *cluster.Member) error {
 			m.Bin = program
-			m.Env = []string{"COUNTERSIGN_FAULT_SNAPSHOTS=20 20 500ms", "COUNTERSIGN_FAULT_CLOCK=" + filepath.Join(m.Dir, "clock")}
+			m.Env = []string{
+				"COUNTERSIGN_FAULT_SNAPSHOTS=20 20 500ms", "COUNTERSIGN_FAULT_CLOCK=" + filepath.Join(m.Dir, "clock"),
+			}
 			return nil
 		}
 	})}
@@ -66,11 +68,13 @@ func (w *away) snapshots() {
 	for range 25 {
 		w.written++
 		i := w.written
-		w.createEntry("--id", fmt.Sprint("spiffe://", trustDomain, "/early/", i), "-s", fmt.Sprint("k8s:ns:early-", i), "-s", "k8s:cluster:test")
+		w.createEntry("--id", fmt.Sprint("spiffe://", trustDomain, "/early/", i), "-s", fmt.Sprint("k8s:ns:early-", i),
+			"-s", "k8s:cluster:test")
 	}
 	for _, m := range w.Members {
 		w.eventually(m.Name+" takes a snapshot", func() error {
-			if list, err := os.ReadDir(filepath.Join(m.Dir, "data", "raft", "snapshots")); err != nil || len(list) == 0 {
+			if list, err := os.ReadDir(filepath.Join(m.Dir, "data", "raft", "snapshots")); err != nil ||
+				len(list) == 0 {
 				return fmt.Errorf("%d, %v", len(list), err)
 			}
 			return nil
@@ -222,7 +226,8 @@ func TestClusterReturnsAfterItsUpstreamEnded(t *testing.T) {
 		}
 	}
 	for _, m := range w.Members {
-		w.notReady(m.Health, "of the upstream ended at", "Renew it where disk:"+filepath.Join(p.dir, "chain.pem")+" has it")
+		w.notReady(m.Health, "of the upstream ended at",
+			"Renew it where disk:"+filepath.Join(p.dir, "chain.pem")+" has it")
 	}
 	p.replace()
 	for _, m := range w.Members {
@@ -267,7 +272,8 @@ func TestAgentsFollowARecoveredCluster(t *testing.T) {
 	}
 	w.Members[0].Kill()
 	w.Members[1].Kill()
-	cmd := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign"), "cluster", "recover", "-c", filepath.Join(old.Dir, "server.yaml"), "--confirm", old.Name)
+	cmd := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign"), "cluster", "recover",
+		"-c", filepath.Join(old.Dir, "server.yaml"), "--confirm", old.Name)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}

@@ -90,7 +90,9 @@ func TestRotationNested(t *testing.T) {
 	aboveAgent := above.agent()
 	id := "spiffe://" + trustDomain + "/below"
 	above.createEntry(append(above.onlyAgent(), "--id", id, "--downstream")...)
-	below := newWorld(t, 1, shortLives+fmt.Sprintf("ca:\n  upstream:\n    countersign:\n      servers: [%s]\n      socket: %s\n", above.Members[0].Address, aboveAgent.Socket))
+	below := newWorld(t, 1,
+		shortLives+fmt.Sprintf("ca:\n  upstream:\n    countersign:\n      servers: [%s]\n      socket: %s\n",
+			above.Members[0].Address, aboveAgent.Socket))
 	below.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/workload")...)
 	belowAgent := below.agent()
 	stop := shaking(t, below.ctx, aboveAgent, belowAgent)
@@ -110,7 +112,8 @@ func TestRotationNested(t *testing.T) {
 			t.Errorf("the authorities below: %+v", s.Authorities)
 		}
 		below.eventually("the bundle below is the one above", func() error {
-			if s = down.state(); len(s.Bundle.X509Authorities) != 1 || s.Bundle.X509Authorities[0] != after.Bundle.X509Authorities[0] {
+			if s = down.state(); len(s.Bundle.X509Authorities) != 1 ||
+				s.Bundle.X509Authorities[0] != after.Bundle.X509Authorities[0] {
 				return fmt.Errorf("%d roots", len(s.Bundle.X509Authorities))
 			}
 			return nil

@@ -49,7 +49,8 @@ func TestRotationPartitioned(t *testing.T) {
 	wires(network.Cut)
 	r.admin("bundle", "rotate", "--taint")
 	s := r.reaches("x509", "the rotation waits for the agent that is cut off", func(s rotationStatus) bool {
-		return s.Phase == "activate" && len(s.Gate.Waiting) == 1 && strings.Contains(s.Gate.Waiting[0].Name, "/countersign/agent/")
+		return s.Phase == "activate" && len(s.Gate.Waiting) == 1 &&
+			strings.Contains(s.Gate.Waiting[0].Name, "/countersign/agent/")
 	})
 	leader := r.Leader(r.ctx)
 	if leader == nil {

@@ -29,7 +29,8 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// rotation is three members and two agents, with workloads of each that shake hands with those of the other all the time.
+// rotation is three members and two agents, with workloads of each that shake hands with those of the other all the
+// time.
 type rotation struct {
 	*world
 	agents  []*cluster.Agent
@@ -65,7 +66,9 @@ func newRotationIn(t *testing.T, w *world) *rotation {
 		}
 		log := newEventLog()
 		argv := append([]string{filepath.Join(bin, "workload")}, args...)
-		if _, err := w.Start(sa, []string{"SPIFFE_ENDPOINT_SOCKET=" + r.agents[agent].Endpoint(), "COUNTERSIGN_DEV_POD=" + token}, io.Writer(log), argv...); err != nil {
+		if _, err := w.Start(sa,
+			[]string{"SPIFFE_ENDPOINT_SOCKET=" + r.agents[agent].Endpoint(), "COUNTERSIGN_DEV_POD=" + token},
+			io.Writer(log), argv...); err != nil {
 			t.Fatal(err)
 		}
 		log.wait(t, w.ctx, "the SVID of "+sa, func(e *eventLog) bool { return e.svids >= 1 })
@@ -133,16 +136,17 @@ type rotationStatus struct {
 
 // rotationStatus makes the call of bundle status without starting the command, because tests poll it for minutes.
 func (r *rotation) rotationStatus(kind string) (rotationStatus, error) {
-	list, err := cluster.AskAny(r.ctx, r.Cluster, func(m *cluster.Member, ctx context.Context) (*adminv1.RotationList, error) {
-		trust, done, err := m.Trust()
-		if err != nil {
-			return nil, err
-		}
-		defer done()
-		ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
-		defer cancel()
-		return trust.GetRotation(ctx, &adminv1.RotationRequest{Kind: kind})
-	})
+	list, err := cluster.AskAny(r.ctx, r.Cluster,
+		func(m *cluster.Member, ctx context.Context) (*adminv1.RotationList, error) {
+			trust, done, err := m.Trust()
+			if err != nil {
+				return nil, err
+			}
+			defer done()
+			ctx, cancel := context.WithTimeout(ctx, 15*time.Second)
+			defer cancel()
+			return trust.GetRotation(ctx, &adminv1.RotationRequest{Kind: kind})
+		})
 	if err != nil {
 		return rotationStatus{}, err
 	}
@@ -223,8 +227,8 @@ func (r *rotation) tokens() (stop func() (exchanged int)) {
 	}
 }
 
-// fileServer is an HTTPS server that knows nothing but files: its certificate and key, and the bundle that its clients' certificates
-// must lead to, read anew for each connection. A client with an SVID calls it until stop is called.
+// fileServer is an HTTPS server that knows nothing but files: its certificate and key, and the bundle that its clients'
+// certificates must lead to, read anew for each connection. A client with an SVID calls it until stop is called.
 func (r *rotation) fileServer() (stop func() (calls int)) {
 	r.t.Helper()
 	dir := filepath.Join(r.Dir, "files")
@@ -233,7 +237,9 @@ func (r *rotation) fileServer() (stop func() (calls int)) {
 		r.t.Fatal(err)
 	}
 	log := newEventLog()
-	if _, err := r.Start("https", []string{"COUNTERSIGN_DEV_POD=" + token}, io.Writer(log), filepath.Join(bin, "countersign-agent"), "watch", "--endpoint", r.agents[0].Endpoint(), "--write", dir); err != nil {
+	if _, err := r.Start("https", []string{"COUNTERSIGN_DEV_POD=" + token}, io.Writer(log),
+		filepath.Join(bin, "countersign-agent"), "watch", "--endpoint", r.agents[0].Endpoint(),
+		"--write", dir); err != nil {
 		r.t.Fatal(err)
 	}
 	conf := func() (*tls.Config, error) {
@@ -251,19 +257,31 @@ func (r *rotation) fileServer() (stop func() (calls int)) {
 		}
 		roots := x509.NewCertPool()
 		roots.AppendCertsFromPEM(pem)
-		return &tls.Config{Certificates: []tls.Certificate{cert}, ClientCAs: roots, ClientAuth: tls.RequireAndVerifyClientCert, SessionTicketsDisabled: true}, nil
+		return &tls.Config{
+			Certificates: []tls.Certificate{cert}, ClientCAs: roots, ClientAuth: tls.RequireAndVerifyClientCert,
+			SessionTicketsDisabled: true,
+		}, nil
 	}
 	r.eventually("the files are there", func() error { _, err := conf(); return err })
-	srv := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "hello") }))
+	srv := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, "hello")
+	}))
 	srv.TLS = &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return conf() }}
 	srv.Config.SetKeepAlivesEnabled(false)
 	srv.StartTLS()
-	source, err := workloadapi.NewX509Source(r.ctx, workloadapi.WithClientOptions(workloadapi.WithAddr(r.agents[1].Endpoint())))
+	source, err := workloadapi.NewX509Source(r.ctx,
+		workloadapi.WithClientOptions(workloadapi.WithAddr(r.agents[1].Endpoint())))
 	if err != nil {
 		r.t.Fatal(err)
 	}
 	id := spiffeid.RequireFromString("spiffe://" + trustDomain + "/ns/shop/sa/https")
-	client := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: tlsconfig.MTLSClientConfig(source, source, tlsconfig.AuthorizeID(id))}}
+	client := &http.Client{
+		Timeout: 10 * time.Second,
+		Transport: &http.Transport{
+			DisableKeepAlives: true,
+			TLSClientConfig:   tlsconfig.MTLSClientConfig(source, source, tlsconfig.AuthorizeID(id)),
+		},
+	}
 	ctx, cancel := context.WithCancel(r.ctx)
 	var wg sync.WaitGroup
 	n := 0
@@ -306,7 +324,8 @@ func (r *rotation) firstContact(pin string) error {
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	out, err := exec.CommandContext(r.ctx, filepath.Join(bin, "countersign-agent"), "fetch", "x509", "--direct", "--server", r.Members[0].Address, "--ca-pin", pin, "--token-path", file).CombinedOutput()
+	out, err := exec.CommandContext(r.ctx, filepath.Join(bin, "countersign-agent"), "fetch", "x509", "--direct",
+		"--server", r.Members[0].Address, "--ca-pin", pin, "--token-path", file).CombinedOutput()
 	if err != nil {
 		return fmt.Errorf("%w: %s", err, out)
 	}
@@ -315,8 +334,8 @@ func (r *rotation) firstContact(pin string) error {
 
 const shortLives = "x509_ttl: 12s\njwt_ttl: 8s\nmax_staleness: 1m\n"
 
-// TestRotation replaces both authorities under load: no handshake fails, every token verifies, and afterwards nothing of the
-// old ones is left.
+// TestRotation replaces both authorities under load: no handshake fails, every token verifies, and afterwards nothing
+// of the old ones is left.
 func TestRotation(t *testing.T) {
 	t.Parallel()
 	r := newRotation(t, shortLives)
@@ -328,7 +347,8 @@ func TestRotation(t *testing.T) {
 		if !strings.Contains(out, "nothing was changed") {
 			t.Errorf("a dry run says: %s", out)
 		}
-		if out := r.admin("bundle", "rotate", "--kind", kind, "--watch"); !strings.Contains(out, "has taken the place of "+before.in(kind, "active")[0]) {
+		if out := r.admin("bundle", "rotate", "--kind", kind, "--watch"); !strings.Contains(out,
+			"has taken the place of "+before.in(kind, "active")[0]) {
 			t.Errorf("the rotation of %s ended with: %s", kind, out)
 		}
 		r.shaken()
@@ -336,12 +356,14 @@ func TestRotation(t *testing.T) {
 	exchanged, called := stop(), stopFiles()
 	after := r.state()
 	for _, kind := range []string{"x509", "jwt"} {
-		if active := after.in(kind, "active"); len(active) != 1 || active[0] == before.in(kind, "active")[0] || len(after.in(kind, "revoked")) != 1 {
+		if active := after.in(kind, "active"); len(active) != 1 || active[0] == before.in(kind, "active")[0] ||
+			len(after.in(kind, "revoked")) != 1 {
 			t.Errorf("%s authorities: %+v", kind, after.Authorities)
 		}
 	}
 	if len(after.Bundle.X509Authorities) != 1 || after.Bundle.X509Authorities[0] == before.Bundle.X509Authorities[0] {
-		t.Errorf("the bundle has %d x509 authorities, the old one perhaps among them", len(after.Bundle.X509Authorities))
+		t.Errorf("the bundle has %d x509 authorities, the old one perhaps among them",
+			len(after.Bundle.X509Authorities))
 	}
 	// A client with the old pin can verify the new root.
 	if err := r.firstContact(pin); err != nil || r.pin() == pin {
@@ -357,8 +379,8 @@ func TestRotation(t *testing.T) {
 	t.Logf("%d tokens exchanged, %d calls of the server that reads files", exchanged, called)
 }
 
-// TestRotationLeaderDies: the leader dies, and an agent cannot be reached, in the middle of a rotation. It waits for the agent by
-// name, goes on under another leader, and no handshake fails.
+// TestRotationLeaderDies: the leader dies, and an agent cannot be reached, in the middle of a rotation. It waits for
+// the agent by name, goes on under another leader, and no handshake fails.
 func TestRotationLeaderDies(t *testing.T) {
 	t.Parallel()
 	r := newRotation(t, "x509_ttl: 40s\nmax_staleness: 1m\n")
@@ -366,7 +388,8 @@ func TestRotationLeaderDies(t *testing.T) {
 	away.Signal(syscall.SIGSTOP)
 	r.admin("bundle", "rotate", "--taint")
 	s := r.reaches("x509", "the rotation waits for the agent that is away", func(s rotationStatus) bool {
-		return s.Phase == "activate" && len(s.Gate.Waiting) == 1 && strings.Contains(s.Gate.Waiting[0].Name, "/countersign/agent/")
+		return s.Phase == "activate" && len(s.Gate.Waiting) == 1 &&
+			strings.Contains(s.Gate.Waiting[0].Name, "/countersign/agent/")
 	})
 	leader := r.Leader(r.ctx)
 	if leader == nil {
@@ -404,7 +427,8 @@ func TestRotationAgentStopped(t *testing.T) {
 		printed.Gate.Total != s.Gate.Total || !strings.Contains(fmt.Sprint(printed.Gate.Waiting), gone) {
 		t.Errorf("bundle status prints %+v, %v; want %+v", printed, err, s)
 	}
-	if out := r.admin("bundle", "status", "--kind", "x509"); !strings.Contains(out, gone) || !strings.Contains(out, "connected") {
+	if out := r.admin("bundle", "status", "--kind", "x509"); !strings.Contains(out, gone) ||
+		!strings.Contains(out, "connected") {
 		t.Errorf("the status does not name it: %s", out)
 	}
 	if _, err := r.Admin(r.ctx, "bundle", "rotate"); err == nil || !strings.Contains(err.Error(), "under way") {
@@ -415,7 +439,8 @@ func TestRotationAgentStopped(t *testing.T) {
 	}
 	r.admin("bundle", "change", "--ignore", gone)
 	r.reaches("x509", "it goes on without it", phase("done"))
-	if out := r.admin("audit", "query", "--action", "rotation.change", "-o", "json"); !strings.Contains(out, "without") || !strings.Contains(out, gone) {
+	if out := r.admin("audit", "query", "--action", "rotation.change",
+		"-o", "json"); !strings.Contains(out, "without") || !strings.Contains(out, gone) {
 		t.Errorf("who was left behind is not on record: %s", out)
 	}
 	r.shaken()
@@ -438,7 +463,8 @@ func TestRotationBack(t *testing.T) {
 	if _, err := r.trust().Rollback(r.ctx, &adminv1.RollbackRequest{Kind: "x509"}); err != nil {
 		t.Fatal(err)
 	}
-	if s := r.state(); s.in("x509", "active")[0] != before || len(s.in("x509", "prepared")) != 0 || len(s.Bundle.X509Authorities) != 1 {
+	if s := r.state(); s.in("x509", "active")[0] != before || len(s.in("x509", "prepared")) != 0 ||
+		len(s.Bundle.X509Authorities) != 1 {
 		t.Errorf("after rolling back: %+v", s)
 	}
 	r.admin("bundle", "rotate")
@@ -477,21 +503,28 @@ func TestRotationByHand(t *testing.T) {
 		}
 	}
 	r.admin("bundle", "prepare", "--kind", "jwt")
-	if _, err := r.trust().ActivateAuthority(r.ctx, &adminv1.AuthorityRequest{Kind: "jwt"}); err == nil || !strings.Contains(err.Error(), "settling") {
+	if _, err := r.trust().ActivateAuthority(r.ctx, &adminv1.AuthorityRequest{Kind: "jwt"}); err == nil ||
+		!strings.Contains(err.Error(), "settling") {
 		t.Errorf("activating at once: %v", err)
 	}
-	r.eventually("everyone has it", func() error { _, err := r.Admin(r.ctx, "bundle", "activate", "--kind", "jwt"); return err })
+	r.eventually("everyone has it", func() error {
+		_, err := r.Admin(r.ctx, "bundle", "activate", "--kind", "jwt")
+		return err
+	})
 	r.admin("bundle", "taint", "--kind", "jwt")
 	stop := r.tokens()
-	r.eventually("nothing is under the old one", func() error { _, err := r.Admin(r.ctx, "bundle", "revoke", "--kind", "jwt", old); return err })
+	r.eventually("nothing is under the old one", func() error {
+		_, err := r.Admin(r.ctx, "bundle", "revoke", "--kind", "jwt", old)
+		return err
+	})
 	stop()
 	if s := r.state(); len(s.in("jwt", "revoked")) != 1 || len(s.in("jwt", "active")) != 1 {
 		t.Errorf("%+v", s.Authorities)
 	}
 }
 
-// TestTaintNow: a compromised authority signs no more within seconds, everything that it signed is replaced, though it would
-// last an hour, and it is revoked as soon as that is so.
+// TestTaintNow: a compromised authority signs no more within seconds, everything that it signed is replaced, though it
+// would last an hour, and it is revoked as soon as that is so.
 func TestTaintNow(t *testing.T) {
 	t.Parallel()
 	r := newRotation(t, "") // SVIDs last an hour

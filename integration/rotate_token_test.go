@@ -11,8 +11,8 @@ import (
 	"countersign.io/countersign/internal/hsm/hsmtest"
 )
 
-// TestRotationInToken replaces an authority whose key is in a PKCS#11 token (SoftHSM, for real) by one with another key there. It
-// is refused while ca.key names the same key, and nothing signs with the new one before every member can.
+// TestRotationInToken replaces an authority whose key is in a PKCS#11 token (SoftHSM, for real) by one with another key
+// there. It is refused while ca.key names the same key, and nothing signs with the new one before every member can.
 func TestRotationInToken(t *testing.T) {
 	tok := hsmtest.New(t) // not safe for concurrent use
 	t.Parallel()
@@ -59,7 +59,8 @@ func TestRotationInToken(t *testing.T) {
 		for _, w := range s.Gate.Waiting {
 			said += w.Because
 		}
-		return s.Phase == "prepare" && strings.Contains(said, "ca.old_keys") || s.Phase == "activate" && strings.Contains(said, "could not sign under it")
+		return s.Phase == "prepare" && strings.Contains(said, "ca.old_keys") ||
+			s.Phase == "activate" && strings.Contains(said, "could not sign under it")
 	})
 	if s := r.state(); s.in("x509", "active")[0] != old {
 		t.Error("the new one signs already")
@@ -72,7 +73,8 @@ func TestRotationInToken(t *testing.T) {
 	if !strings.Contains(list, is) || strings.Contains(list, tok.PIN) {
 		t.Errorf("the authorities: %s", list)
 	}
-	if s := r.state(); len(s.in("x509", "revoked")) != 1 || len(s.Bundle.X509Authorities) != 1 || s.in("x509", "active")[0] == old {
+	if s := r.state(); len(s.in("x509", "revoked")) != 1 || len(s.Bundle.X509Authorities) != 1 ||
+		s.in("x509", "active")[0] == old {
 		t.Errorf("%+v", s)
 	}
 }

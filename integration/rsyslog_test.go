@@ -81,8 +81,10 @@ func rsyslogCA(t *testing.T) (*x509.Certificate, crypto.Signer) {
 		t.Fatal(err)
 	}
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "logs"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "logs"}, NotBefore: time.Now().Add(-time.Hour),
+		NotAfter:              time.Now().Add(time.Hour),
+		IsCA:                  true,
+		BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
 	if err != nil {
@@ -102,8 +104,10 @@ func (r *rsyslog) certificate(ca *x509.Certificate, by crypto.Signer) tls.Certif
 		r.t.Fatal(err)
 	}
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "one"}, DNSNames: []string{"logs.test"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "one"}, DNSNames: []string{"logs.test"},
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		KeyUsage:    x509.KeyUsageDigitalSignature,
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, ca, key.Public(), by)
 	if err != nil {
@@ -115,7 +119,8 @@ func (r *rsyslog) certificate(ca *x509.Certificate, by crypto.Signer) tls.Certif
 func (r *rsyslog) start(root string) {
 	r.t.Helper()
 	lib := filepath.Join(root, "usr/lib/x86_64-linux-gnu")
-	r.cmd = exec.Command(filepath.Join(root, "usr/sbin/rsyslogd"), "-n", "-f", filepath.Join(r.dir, "conf"), "-i", filepath.Join(r.dir, "pid"), "-M", filepath.Join(lib, "rsyslog"))
+	r.cmd = exec.Command(filepath.Join(root, "usr/sbin/rsyslogd"), "-n", "-f", filepath.Join(r.dir, "conf"),
+		"-i", filepath.Join(r.dir, "pid"), "-M", filepath.Join(lib, "rsyslog"))
 	r.cmd.Env = append(os.Environ(), "LD_LIBRARY_PATH="+lib)
 	r.cmd.Stderr = os.Stderr
 	if err := r.cmd.Start(); err != nil {
@@ -138,12 +143,16 @@ func (r *rsyslog) log(dir string, required bool, cert tls.Certificate) (l *audit
 	pool := x509.NewCertPool()
 	pool.AddCert(r.ca)
 	sink, err := audit.Syslog(audit.SyslogConfig{Address: r.addr, Member: "m1", TLS: &tls.Config{
-		RootCAs: pool, ServerName: "logs.test", GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil },
+		RootCAs: pool, ServerName: "logs.test",
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil },
 	}})
 	if err != nil {
 		r.t.Fatal(err)
 	}
-	l, err = audit.New(audit.Config{Member: "m1", Dir: dir, Outputs: []audit.Output{{Name: "syslog", Required: required, Sink: sink, Mark: "syslog"}}})
+	l, err = audit.New(audit.Config{
+		Member: "m1", Dir: dir,
+		Outputs: []audit.Output{{Name: "syslog", Required: required, Sink: sink, Mark: "syslog"}},
+	})
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -196,7 +205,9 @@ func TestRsyslog(t *testing.T) {
 	event := audit.Event{Action: audit.IssueX509, Outcome: audit.OK, Subjects: []string{"spiffe://example.org/a"}}
 
 	l, stop := r.log("", true, r.certificate(rsyslogCA(t)))
-	waitFor(t, "the member says that it is refused", func() bool { return l.Ready() != nil && strings.Contains(l.Ready().Error(), "certificate") })
+	waitFor(t, "the member says that it is refused", func() bool {
+		return l.Ready() != nil && strings.Contains(l.Ready().Error(), "certificate")
+	})
 	for range 3 {
 		if err := l.Record(t.Context(), event); err == nil {
 			t.Error("it is recorded, says the member, at a collector that refuses it")

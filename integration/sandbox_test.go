@@ -28,7 +28,8 @@ const tokenVolume = "/var/run/secrets/countersign.io"
 // static builds the programs that run in pods, where there is no C library.
 var static = sync.OnceValues(func() (string, error) {
 	dir := filepath.Join(bin, "static")
-	cmd := exec.Command("go", "build", "-ldflags=-w", "-o", dir+"/", "./cmd/countersign", "./cmd/countersign-agent", "./integration/workload", "./integration/pod", "./integration/node/hold")
+	cmd := exec.Command("go", "build", "-ldflags=-w", "-o", dir+"/", "./cmd/countersign", "./cmd/countersign-agent",
+		"./integration/workload", "./integration/pod", "./integration/node/hold")
 	cmd.Dir, cmd.Env = "..", append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("building: %w\n%s", err, out)
@@ -40,8 +41,8 @@ var static = sync.OnceValues(func() (string, error) {
 	return dir, os.WriteFile(filepath.Join(dir, "other"), self, 0o755) // for callers that execute another file
 })
 
-// kubelet plays the kubelet and the container runtime of one node, for one test: pods are processes in mount namespaces and
-// control groups of their own. Everything ends with the test.
+// kubelet plays the kubelet and the container runtime of one node, for one test: pods are processes in mount namespaces
+// and control groups of their own. Everything ends with the test.
 type kubelet struct {
 	t       *testing.T
 	ctx     context.Context
@@ -162,8 +163,8 @@ type sandbox struct {
 	proc    bool // the host's /proc inside, as with hostPID
 }
 
-// sandbox makes a container for the pod of that UID with the token in place. The driver names the control groups: cgroupfs or systemd;
-// "none" leaves the container's processes outside of any pod.
+// sandbox makes a container for the pod of that UID with the token in place. The driver names the control groups:
+// cgroupfs or systemd; "none" leaves the container's processes outside of any pod.
 func (n *kubelet) sandbox(uid, driver, token string) *sandbox {
 	n.t.Helper()
 	s := &sandbox{n: n, dir: filepath.Join(n.c.Dir, "pod-"+random(4))}
@@ -179,7 +180,8 @@ func (n *kubelet) sandbox(uid, driver, token string) *sandbox {
 			c = filepath.Join(c, "kubepods", "besteffort", "pod"+uid, container)
 		case "systemd":
 			slice := "kubepods-burstable-pod" + strings.ReplaceAll(uid, "-", "_") + ".slice"
-			c = filepath.Join(c, "kubepods.slice", "kubepods-burstable.slice", slice, "cri-containerd-"+container+".scope")
+			c = filepath.Join(c, "kubepods.slice", "kubepods-burstable.slice", slice,
+				"cri-containerd-"+container+".scope")
 		default:
 			continue
 		}
@@ -196,8 +198,8 @@ func (n *kubelet) sandbox(uid, driver, token string) *sandbox {
 
 func (s *sandbox) volume(name string) string { return filepath.Join(s.dir, "volume", name) }
 
-// put writes the token as the kubelet does, the first time and each time it renews it: token -> ..data/token, ..data -> a
-// folder of this moment, replaced by renaming.
+// put writes the token as the kubelet does, the first time and each time it renews it: token -> ..data/token, ..data ->
+// a folder of this moment, replaced by renaming.
 func (s *sandbox) put(token string) {
 	s.n.t.Helper()
 	now := "..2026_" + random(4)
@@ -234,7 +236,8 @@ func (s *sandbox) start(out interface{ Write([]byte) (int, error) }, program str
 	for _, c := range s.cgroups {
 		argv = append(argv, "-cgroup", c)
 	}
-	argv = append(argv, "-mount", s.n.bin+":/bin", "-mount", s.volume(".")+":"+tokenVolume, "-mount", filepath.Dir(s.n.socket)+":/run/countersign")
+	argv = append(argv, "-mount", s.n.bin+":/bin", "-mount", s.volume(".")+":"+tokenVolume,
+		"-mount", filepath.Dir(s.n.socket)+":/run/countersign")
 	if s.proc {
 		argv = append(argv, "-proc")
 	}

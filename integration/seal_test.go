@@ -98,7 +98,8 @@ func activeIs(n uint32) func(sealStatus) bool {
 func TestSealRotation(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, 3, "")
-	w.untilSeal("the first data key is on record", func(s sealStatus) bool { return recorded(s) && len(s.Members) == 3 }, w.Members...)
+	w.untilSeal("the first data key is on record",
+		func(s sealStatus) bool { return recorded(s) && len(s.Members) == 3 }, w.Members...)
 	leader := w.Leader(w.ctx)
 	if leader == nil {
 		t.Fatal("no leader")
@@ -117,7 +118,9 @@ func TestSealRotation(t *testing.T) {
 	}
 
 	// A member that is down is waited for; it catches up by itself.
-	third := w.Members[slices.IndexFunc(w.Members, func(m *cluster.Member) bool { return m != leader && m != follower })]
+	third := w.Members[slices.IndexFunc(w.Members, func(m *cluster.Member) bool {
+		return m != leader && m != follower
+	})]
 	third.Kill()
 	done := make(chan string, 1)
 	go func() {
@@ -127,7 +130,8 @@ func TestSealRotation(t *testing.T) {
 	w.untilSeal("the third data key waits", func(s sealStatus) bool {
 		return len(s.Terms) == 4 && s.Terms[3].State == "pending" && s.active() == 3
 	}, leader, follower)
-	if out, err := follower.Admin(w.ctx, w.Bin, "seal", "rotate", "--timeout", "1s"); err == nil || !strings.Contains(err.Error(), "goes on by itself") {
+	if out, err := follower.Admin(w.ctx, w.Bin, "seal", "rotate", "--timeout", "1s"); err == nil ||
+		!strings.Contains(err.Error(), "goes on by itself") {
 		t.Errorf("a watcher that gives up: %s, %v", out, err)
 	}
 	select {
@@ -157,7 +161,8 @@ func TestSealRotation(t *testing.T) {
 	lines := bufio.NewScanner(pipe)
 	for lines.Scan() && !strings.Contains(lines.Text(), "distribute") {
 	}
-	w.untilSeal("the fifth data key waits", func(s sealStatus) bool { return len(s.Terms) == 5 && s.Terms[4].State == "pending" }, third)
+	w.untilSeal("the fifth data key waits",
+		func(s sealStatus) bool { return len(s.Terms) == 5 && s.Terms[4].State == "pending" }, third)
 	dead := w.Leader(w.ctx)
 	if dead == nil {
 		t.Fatal("no leader")
@@ -180,7 +185,8 @@ func TestSealRotation(t *testing.T) {
 		go func() { _ = w.RestartMember(w.ctx, m) }()
 	}
 	w.untilSeal("all are back", func(s sealStatus) bool {
-		return activeIs(5)(s) && len(s.Members) == 3 && !slices.ContainsFunc(s.Members, func(m sealMember) bool { return len(m.Terms) != 5 })
+		return activeIs(5)(s) && len(s.Members) == 3 &&
+			!slices.ContainsFunc(s.Members, func(m sealMember) bool { return len(m.Terms) != 5 })
 	}, w.Members...)
 }
 
@@ -218,12 +224,14 @@ func TestSealKeyChanges(t *testing.T) {
 	if err := w.RestartMember(w.ctx, m); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := m.Admin(w.ctx, w.Bin, "seal", "rewrap"); err != nil || !strings.Contains(out, "rewrap") || !strings.Contains(out, "done") {
+	if out, err := m.Admin(w.ctx, w.Bin, "seal", "rewrap"); err != nil || !strings.Contains(out, "rewrap") ||
+		!strings.Contains(out, "done") {
 		t.Errorf("rewrap: %s, %v", out, err)
 	}
 	m.Kill()
 	with("")
-	out, err := exec.CommandContext(w.ctx, filepath.Join(w.Bin, "countersign"), "server", "run", "-c", conf).CombinedOutput()
+	out, err := exec.CommandContext(w.ctx, filepath.Join(w.Bin, "countersign"), "server", "run", "-c", conf).
+		CombinedOutput()
 	if err == nil || !strings.Contains(string(out), "kek") {
 		t.Errorf("started with a key that is gone: %s", out)
 	}
@@ -266,9 +274,11 @@ func TestSealInToken(t *testing.T) {
 			t.Errorf("the key of the %s authority is at %q, want %q", x.Kind, x.Key, want)
 		}
 	}
-	w.untilSeal("only the JWT key is sealed", func(s sealStatus) bool { return s.active() == 1 && s.Values == "1" }, w.Members...)
+	w.untilSeal("only the JWT key is sealed", func(s sealStatus) bool { return s.active() == 1 && s.Values == "1" },
+		w.Members...)
 	w.admin("seal", "rotate")
-	w.untilSeal("the rotation went through the token", func(s sealStatus) bool { return s.active() == 2 && s.ValuesOld == "" }, w.Members...)
+	w.untilSeal("the rotation went through the token",
+		func(s sealStatus) bool { return s.active() == 2 && s.ValuesOld == "" }, w.Members...)
 	for _, m := range w.sealStatus(w.Members[0]).Members {
 		if !strings.HasPrefix(m.KEK, "pkcs11:token=") || strings.Contains(m.KEK, tok.PIN) {
 			t.Errorf("%s names its key-encryption key as %q", m.ID, m.KEK)
@@ -310,9 +320,11 @@ func TestSealInToken(t *testing.T) {
 			t.Fatal(err)
 		}
 		ctx, cancel := context.WithTimeout(w.ctx, time.Minute)
-		out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), "server", "run", "-c", yaml).CombinedOutput()
+		out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), "server", "run", "-c", yaml).
+			CombinedOutput()
 		cancel()
-		if err == nil || !strings.Contains(string(out), c.says) || strings.Contains(string(out), tok.PIN) || strings.Contains(string(out), "9999-wrong") {
+		if err == nil || !strings.Contains(string(out), c.says) || strings.Contains(string(out), tok.PIN) ||
+			strings.Contains(string(out), "9999-wrong") {
 			t.Errorf("%s: %v: want a refusal saying %q:\n%s", name, err, c.says, out)
 		}
 	}

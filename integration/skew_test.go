@@ -160,9 +160,10 @@ func TestSkew(t *testing.T) {
 		f.load.wg.Wait()
 		f.check(t)
 		s, err := clusterStatusOf(f.world.ctx, bin, a)
-		if err != nil || !s.Healthy || s.FailureTolerance != 1 || slices.ContainsFunc(s.Members, func(m clusterMember) bool {
-			return m.Level != 3
-		}) {
+		if err != nil || !s.Healthy || s.FailureTolerance != 1 ||
+			slices.ContainsFunc(s.Members, func(m clusterMember) bool {
+				return m.Level != 3
+			}) {
 			t.Errorf("%+v, %v", s, err)
 		}
 		f.tooOld(t, old, "level 3", "knows level 2")
@@ -171,13 +172,16 @@ func TestSkew(t *testing.T) {
 		c.Stop()
 		p := &place{Cluster: f.Cluster, Member: c}
 		var out bytes.Buffer
-		proc, err := f.Start(c.Name, nil, &out, filepath.Join(old, "countersign"), "server", "run", "-c", filepath.Join(p.Member.Dir, "server.yaml"))
+		proc, err := f.Start(c.Name, nil, &out, filepath.Join(old, "countersign"), "server", "run",
+			"-c", filepath.Join(p.Member.Dir, "server.yaml"))
 		if err != nil {
 			t.Fatal(err)
 		}
 		select {
 		case <-proc.Done():
-			if proc.Code() == 0 || !strings.Contains(out.String(), "upgrade this member") && !strings.Contains(out.String(), "newer") && !strings.Contains(out.String(), "this version") {
+			if proc.Code() == 0 ||
+				!strings.Contains(out.String(), "upgrade this member") && !strings.Contains(out.String(), "newer") &&
+					!strings.Contains(out.String(), "this version") {
 				t.Errorf("the old version ends with code %d and says: %s", proc.Code(), out.String())
 			}
 			t.Logf("the old version says: %s", out.String())
@@ -206,7 +210,8 @@ func TestSkew(t *testing.T) {
 		untilVoter(t, w, "ca-3")
 		c := &care{w}
 		c.status(w.Members[1], "two versions are well together", func(s *clusterStatus) bool {
-			return s.Healthy && s.Level == 2 && len(s.Members) == 3 && s.Members[0].Level == 2 && s.Members[1].Level == 3
+			return s.Healthy && s.Level == 2 && len(s.Members) == 3 && s.Members[0].Level == 2 &&
+				s.Members[1].Level == 3
 		})
 		c.run(w.Members[1], 0, "cluster status", "level", "ca-1")
 	})
@@ -259,7 +264,10 @@ func snapshots(t *testing.T, old string) {
 		defer done()
 		wg.Go(func() {
 			for n := range 360 {
-				e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/%d/%d", trustDomain, i, n), Selectors: []string{fmt.Sprint("unix:uid:", 1e6+i*1000+n), "agent:kind:join_token"}}
+				e := &adminv1.Entry{
+					SpiffeId:  fmt.Sprintf("spiffe://%s/%d/%d", trustDomain, i, n),
+					Selectors: []string{fmt.Sprint("unix:uid:", 1e6+i*1000+n), "agent:kind:join_token"},
+				}
 				if _, err := api.CreateEntry(w.ctx, e); err != nil {
 					t.Error(err)
 					return
@@ -270,7 +278,8 @@ func snapshots(t *testing.T, old string) {
 	wg.Wait()
 	for _, m := range w.Members {
 		for deadline := time.Now().Add(2 * time.Minute); ; {
-			if found, _ := filepath.Glob(filepath.Join(m.Dir, "data", "raft", "snapshots", "*", "meta.json")); len(found) > 0 {
+			if found, _ := filepath.Glob(filepath.Join(m.Dir, "data", "raft", "snapshots", "*",
+				"meta.json")); len(found) > 0 {
 				break
 			}
 			if time.Now().After(deadline) || !pause(w.ctx, 100*time.Millisecond) {
@@ -307,7 +316,8 @@ func snapshots(t *testing.T, old string) {
 			}
 			return err
 		})
-		if found, _ := filepath.Glob(filepath.Join(m.Dir, "data", "raft", "snapshots", "*", "meta.json")); len(found) == 0 {
+		if found, _ := filepath.Glob(filepath.Join(m.Dir, "data", "raft", "snapshots", "*",
+			"meta.json")); len(found) == 0 {
 			t.Errorf("%s got no snapshot", m.Name)
 		}
 	}
@@ -327,7 +337,8 @@ func (f *faults) tooOld(t *testing.T, old string, words ...string) {
 	p := newPlace(t, "ca-9", "")
 	p.Cluster.Bin = old
 	token := f.admin("token", "create", "--server")
-	said := p.notStarted(t, p.joinFile(t, token), exitFailure, append([]string{`member "ca-9"`, "install the version that the members run"}, words...)...)
+	said := p.notStarted(t, p.joinFile(t, token), exitFailure,
+		append([]string{`member "ca-9"`, "install the version that the members run"}, words...)...)
 	t.Logf("it is told: %s", said)
 	if s, err := clusterStatusOf(f.world.ctx, f.Bin, f.Members[0]); err != nil || len(s.Members) != 3 {
 		t.Errorf("afterwards: %+v, %v", s, err)

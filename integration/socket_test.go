@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// TestSocketRemoved takes the agent's socket away, as a cleaner of temporary files does: it comes back, and the stream that is open never ends.
-// While something else is in its place /ready says so, and it is left alone.
+// TestSocketRemoved takes the agent's socket away, as a cleaner of temporary files does: it comes back, and the stream
+// that is open never ends. While something else is in its place /ready says so, and it is left alone.
 func TestSocketRemoved(t *testing.T) {
 	t.Parallel()
 	w := worldOf(t, 1, "")
@@ -44,6 +44,8 @@ func TestSocketRemoved(t *testing.T) {
 
 	id := "spiffe://" + trustDomain + "/two"
 	w.createEntry(append(uidSelectors(), "--id", id)...)
-	w.until(s, fmt.Sprint(id, " on the stream from before"), func(ids []string) bool { return slices.Contains(ids, id) })
+	w.until(s, fmt.Sprint(id, " on the stream from before"), func(ids []string) bool {
+		return slices.Contains(ids, id)
+	})
 	s.unbroken(t)
 }

@@ -13,7 +13,8 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// The volumes of a pod that shows its token to a member itself, and verifies members by the ConfigMap that they publish in its namespace.
+// The volumes of a pod that shows its token to a member itself, and verifies members by the ConfigMap that they publish
+// in its namespace.
 const aloneVolumes = `
   volumes:
   - {name: identity, emptyDir: {medium: Memory}}
@@ -48,7 +49,8 @@ func sidecarOf() string {
 
 // withBundle has the members publish the bundle in the test's namespace, and admits only restricted pods to it.
 func (p *play) withBundle() {
-	p.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: " + p.ns + `, labels: {countersign.io/bundle: "true", pod-security.kubernetes.io/enforce: restricted}}` + "\n")
+	p.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: " + p.ns +
+		`, labels: {countersign.io/bundle: "true", pod-security.kubernetes.io/enforce: restricted}}` + "\n")
 }
 
 // TestStageSidecar gives a pod its identity from a sidecar, with nothing of the node, in a namespace of restricted
@@ -58,18 +60,21 @@ func TestStageSidecar(t *testing.T) {
 	p.withBundle()
 	p.account("web")
 	volumes := strings.ReplaceAll(aloneVolumes, "AUDIENCE", "countersign")
-	manifest := p.podManifest("web", "web", volumes, "[{name: identity, mountPath: /run/countersign}]", sidecarOf(), "/pod", "follow", "unix:///run/countersign/pod/agent.sock")
+	manifest := p.podManifest("web", "web", volumes, "[{name: identity, mountPath: /run/countersign}]", sidecarOf(),
+		"/pod", "follow", "unix:///run/countersign/pod/agent.sock")
 	r := p.start("web", manifest)
 	first := r.identity()
 	r.until("a renewal", 0, func(g glimpse) bool { return g.Event == "svid" && g.Serial != first.Serial })
 
 	wrong := strings.ReplaceAll(aloneVolumes, "AUDIENCE", "vault")
-	p.apply(p.podManifest("wrong", "web", wrong, "[{name: identity, mountPath: /run/countersign}]", sidecarOf(), "/pod", "follow", "unix:///run/countersign/pod/agent.sock"))
+	p.apply(p.podManifest("wrong", "web", wrong, "[{name: identity, mountPath: /run/countersign}]", sidecarOf(), "/pod",
+		"follow", "unix:///run/countersign/pod/agent.sock"))
 	var pod corev1.Pod
-	if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", "wrong", "the sidecar runs", func(o *corev1.Pod) bool {
-		pod = *o
-		return len(o.Status.InitContainerStatuses) == 1 && o.Status.InitContainerStatuses[0].State.Running != nil
-	}); err != nil {
+	if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", "wrong", "the sidecar runs",
+		func(o *corev1.Pod) bool {
+			pod = *o
+			return len(o.Status.InitContainerStatuses) == 1 && o.Status.InitContainerStatuses[0].State.Running != nil
+		}); err != nil {
 		t.Fatal(err)
 	}
 	out, err := p.n.Output(p.ctx, &pod, "identity")
@@ -77,7 +82,8 @@ func TestStageSidecar(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer out.Close()
-	if err := out.Wait(p.ctx, "the reason in its log", func(lines []string) bool { return strings.Contains(strings.Join(lines, "\n"), "audience") }); err != nil {
+	if err := out.Wait(p.ctx, "the reason in its log",
+		func(lines []string) bool { return strings.Contains(strings.Join(lines, "\n"), "audience") }); err != nil {
 		t.Error(err)
 	}
 	if s := p.get("wrong").Status.InitContainerStatuses[0]; s.Started != nil && *s.Started {
@@ -93,15 +99,19 @@ func TestStageAgentless(t *testing.T) {
 	p.account("job")
 	for audience, ok := range map[string]bool{"countersign": true, "vault": false} {
 		volumes := strings.ReplaceAll(aloneVolumes, "AUDIENCE", audience)
-		mounts := "[{name: token, mountPath: /var/run/secrets/countersign.io, readOnly: true}, {name: bundle, mountPath: /etc/countersign, readOnly: true}]"
-		manifest := p.podManifest("job-"+audience, "job", volumes, mounts, "  restartPolicy: Never\n", "/countersign-agent", "fetch", "x509", "--direct",
-			"--server", "countersign.countersign.svc:8443", "--bundle-file", "/etc/countersign/bundle.pem", "-o", "json")
+		mounts := "[{name: token, mountPath: /var/run/secrets/countersign.io, readOnly: true}, {name: " +
+			"bundle, mountPath: /etc/countersign, readOnly: true}]"
+		manifest := p.podManifest("job-"+audience, "job", volumes, mounts, "  restartPolicy: Never\n",
+			"/countersign-agent", "fetch", "x509", "--direct",
+			"--server", "countersign.countersign.svc:8443", "--bundle-file", "/etc/countersign/bundle.pem",
+			"-o", "json")
 		p.apply(strings.Replace(manifest, appImage, agentImage, 1))
 		var pod corev1.Pod
-		if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", "job-"+audience, "it ends", func(o *corev1.Pod) bool {
-			pod = *o
-			return o.Status.Phase == corev1.PodSucceeded || o.Status.Phase == corev1.PodFailed
-		}); err != nil {
+		if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", "job-"+audience, "it ends",
+			func(o *corev1.Pod) bool {
+				pod = *o
+				return o.Status.Phase == corev1.PodSucceeded || o.Status.Phase == corev1.PodFailed
+			}); err != nil {
 			t.Fatal(err)
 		}
 		said, err := p.n.Logs(p.ctx, p.ns, pod.Name, "main")
@@ -109,7 +119,8 @@ func TestStageAgentless(t *testing.T) {
 			t.Fatal(err)
 		}
 		id := fmt.Sprintf("spiffe://%s/ns/%s/sa/job", kubeDomain, p.ns)
-		if got := pod.Status.Phase == corev1.PodSucceeded; got != ok || strings.Contains(said, id) != ok || !ok && !strings.Contains(said, "audience") {
+		if got := pod.Status.Phase == corev1.PodSucceeded; got != ok || strings.Contains(said, id) != ok ||
+			!ok && !strings.Contains(said, "audience") {
 			t.Errorf("with a token for %q: %s, and it said %q", audience, pod.Status.Phase, said)
 		}
 	}

@@ -33,12 +33,14 @@ func backupsPage(t *testing.T, begins, ends string) (lines []string) {
 	return lines
 }
 
-// volumes makes volumes of the node's disk for claims without a class: one for each member, and one that has the backups, as a share that outlives the cluster.
+// volumes makes volumes of the node's disk for claims without a class: one for each member, and one that has the
+// backups, as a share that outlives the cluster.
 func (p *play) volumes(round int) {
 	p.t.Helper()
 	var manifest strings.Builder
 	for i := range members + 1 {
-		name, mode, dir := fmt.Sprintf("round-%d-%d", round, i), "ReadWriteOnce", filepath.Join(p.n.Dir(), fmt.Sprintf("round-%d-%d", round, i))
+		name, mode, dir := fmt.Sprintf("round-%d-%d", round, i), "ReadWriteOnce",
+			filepath.Join(p.n.Dir(), fmt.Sprintf("round-%d-%d", round, i))
 		if i == members {
 			name, mode, dir = fmt.Sprintf("share-%d", round), "ReadWriteMany", filepath.Join(p.n.Dir(), "share")
 		}
@@ -60,12 +62,14 @@ spec:
 	p.apply(manifest.String())
 }
 
-// TestStageBackup makes backups by the chart's values, rehearses a restore, loses all members, and then the whole installation, and brings the cluster back each time,
-// by what the documentation says. It is the same trust domain, with what was written, and a pod that runs meanwhile is renewed by it.
+// TestStageBackup makes backups by the chart's values, rehearses a restore, loses all members, and then the whole
+// installation, and brings the cluster back each time, by what the documentation says. It is the same trust domain,
+// with what was written, and a pod that runs meanwhile is renewed by it.
 func TestStageBackup(t *testing.T) {
 	p := onStage(t)
 	m := p.terminal()
-	values := "image: {registry: node.test, tag: it}\nlogFormat: text\nmembers: {antiAffinity: preferred, config: {x509_ttl: 20s, max_staleness: 1m}}\nbundle: {namespaces: countersign.io/bundle=true}\n"
+	values := "image: {registry: node.test, tag: it}\nlogFormat: text\nmembers: {antiAffinity: preferred, config: " +
+		"{x509_ttl: 20s, max_staleness: 1m}}\nbundle: {namespaces: countersign.io/bundle=true}\n"
 	page := backupsPage(t, "## Backups\n", "## Uninstall\n")
 	from := slices.Index(page, "backup:")
 	if from < 0 {
@@ -79,7 +83,10 @@ func TestStageBackup(t *testing.T) {
 	if claim == nil {
 		t.Fatal("the claim is not there")
 	}
-	for name, text := range map[string]string{"bin/image/values.yaml": values, "backup.yaml": strings.Join(page[from:from+3], "\n") + "\n  every: 1m\n", "claim.yaml": string(claim[1])} {
+	for name, text := range map[string]string{
+		"bin/image/values.yaml": values, "backup.yaml": strings.Join(page[from:from+3], "\n") + "\n  every: 1m\n",
+		"claim.yaml": string(claim[1]),
+	} {
 		if err := os.WriteFile(filepath.Join(m.dir, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -98,17 +105,21 @@ func TestStageBackup(t *testing.T) {
 	p.volumes(1)
 	typed(page[:from])
 	// kubectl warns about the objects that the stage installed without it.
-	if _, faults, err := m.run("countersign install kube --trust-domain " + kubeDomain + " -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err != nil {
+	if _, faults, err := m.run("countersign install kube --trust-domain " + kubeDomain +
+		" -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err !=
+		nil {
 		t.Fatal(faults)
 	}
 	p.rolled("with backups")
 	p.account("web")
 	r := p.follow("web", "web", "")
 	r.identity()
-	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none", "--id", "spiffe://"+kubeDomain+"/kept"); err != nil {
+	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none",
+		"--id", "spiffe://"+kubeDomain+"/kept"); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	rehearse := documented(t, "KUBERNETES.md", "kubectl exec -n countersign countersign-0 -- /countersign backup rehearse")
+	rehearse := documented(t, "KUBERNETES.md",
+		"kubectl exec -n countersign countersign-0 -- /countersign backup rehearse")
 	for deadline := time.Now().Add(3 * time.Minute); ; time.Sleep(2 * time.Second) {
 		out, _, err := m.run(rehearse + " -o json")
 		if err == nil && strings.Contains(out, `"entries": 1`) {
@@ -124,16 +135,19 @@ func TestStageBackup(t *testing.T) {
 		if out, err := p.admin(p.ctx, "bundle", "show", "-o", "json"); err != nil || !strings.Contains(out, p.pin) {
 			t.Errorf("%s: it has another CA than before: %v: %s", what, err, out)
 		}
-		if out, err := p.admin(p.ctx, "entry", "list", "-o", "json"); err != nil || !strings.Contains(out, kubeDomain+"/kept") || !strings.Contains(out, kubeDomain+"/late") {
+		if out, err := p.admin(p.ctx, "entry", "list", "-o", "json"); err != nil ||
+			!strings.Contains(out, kubeDomain+"/kept") || !strings.Contains(out, kubeDomain+"/late") {
 			t.Errorf("%s: an entry is lost: %v: %s", what, err, out)
 		}
-		if out := m.ok("kubectl logs -n countersign countersign-0"); !strings.Contains(out, "restored the cluster from a backup") {
+		if out := m.ok("kubectl logs -n countersign countersign-0"); !strings.Contains(out,
+			"restored the cluster from a backup") {
 			t.Errorf("%s: the log does not tell: %s", what, out)
 		}
 	}
 
 	// This write is not in any scheduled backup yet.
-	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none", "--id", "spiffe://"+kubeDomain+"/late"); err != nil {
+	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none",
+		"--id", "spiffe://"+kubeDomain+"/late"); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	m.ok(documented(t, "KUBERNETES.md", "kubectl exec -n countersign countersign-0 -- /countersign backup save"))

@@ -15,7 +15,8 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// TestStageBucket makes backups in a bucket by the chart's values, as the documentation says, loses all members, and brings the cluster back from there.
+// TestStageBucket makes backups in a bucket by the chart's values, as the documentation says, loses all members, and
+// brings the cluster back from there.
 func TestStageBucket(t *testing.T) {
 	s := newS3(t, node.Address)
 	p := onStage(t)
@@ -39,11 +40,14 @@ func TestStageBucket(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, text := range map[string]string{
-		"bin/image/values.yaml": "image: {registry: node.test, tag: it}\nlogFormat: text\nbundle: {namespaces: countersign.io/bundle=true}\n" +
-			"members: {antiAffinity: preferred, config: {x509_ttl: 20s, max_staleness: 1m, backup: {ca_file: /etc/countersign-s3/ca.pem}}}\n",
-		"backup.yaml":    place.Replace(strings.Join(page[from:from+4], "\n")) + "\n",
-		"ca.pem":         string(ca),
-		"s3-credentials": fmt.Sprintf("[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n", s3Key, s3Secret),
+		"bin/image/values.yaml": "image: {registry: node.test, tag: it}\nlogFormat: text\n" +
+			"bundle: {namespaces: countersign.io/bundle=true}\n" +
+			"members: {antiAffinity: preferred, config: {x509_ttl: 20s, max_staleness: 1m, backup: {ca_file: " +
+			"/etc/countersign-s3/ca.pem}}}\n",
+		"backup.yaml": place.Replace(strings.Join(page[from:from+4], "\n")) + "\n",
+		"ca.pem":      string(ca),
+		"s3-credentials": fmt.Sprintf("[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n",
+			s3Key, s3Secret),
 	} {
 		if err := os.WriteFile(filepath.Join(m.dir, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
@@ -54,13 +58,17 @@ func TestStageBucket(t *testing.T) {
 		p.rolled("without backups")
 	})
 	m.ok("kubectl delete secret -n countersign countersign-backup --ignore-not-found") // another test's
-	m.ok("head -c 32 /dev/urandom > backup.key && kubectl create secret generic countersign-backup -n countersign --from-file=key=backup.key")
+	m.ok("head -c 32 /dev/urandom > backup.key && kubectl create secret generic countersign-backup -n countersign " +
+		"--from-file=key=backup.key")
 	m.ok(page[0] + " --from-file=ca.pem")
-	if _, faults, err := m.run("countersign install kube --trust-domain " + kubeDomain + " -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err != nil {
+	if _, faults, err := m.run("countersign install kube --trust-domain " + kubeDomain +
+		" -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err !=
+		nil {
 		t.Fatal(faults) // warnings are expected, about objects that the stage installed without kubectl
 	}
 	p.rolled("with backups in a bucket")
-	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none", "--id", "spiffe://"+kubeDomain+"/in-a-bucket"); err != nil {
+	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none",
+		"--id", "spiffe://"+kubeDomain+"/in-a-bucket"); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	last := place.Replace("s3://BUCKET/PREFIX/last.backup?endpoint=https://HOST&region=REGION")
@@ -75,10 +83,13 @@ func TestStageBucket(t *testing.T) {
 	if out, err := p.admin(p.ctx, "bundle", "show", "-o", "json"); err != nil || !strings.Contains(out, p.pin) {
 		t.Errorf("it has another CA than before: %v: %s", err, out)
 	}
-	if out, err := p.admin(p.ctx, "entry", "list", "-o", "json"); err != nil || !strings.Contains(out, kubeDomain+"/in-a-bucket") {
+	if out, err := p.admin(p.ctx, "entry", "list", "-o", "json"); err != nil ||
+		!strings.Contains(out, kubeDomain+"/in-a-bucket") {
 		t.Errorf("the entry is lost: %v: %s", err, out)
 	}
-	if out := m.ok("kubectl logs -n countersign countersign-0"); !strings.Contains(out, "restored the cluster from a backup") || !strings.Contains(out, "file=\"s3://backups/prod/") || strings.Contains(out, s3Secret) {
+	if out := m.ok(
+		"kubectl logs -n countersign countersign-0"); !strings.Contains(out, "restored the cluster from a backup") ||
+		!strings.Contains(out, "file=\"s3://backups/prod/") || strings.Contains(out, s3Secret) {
 		t.Errorf("the log says %s", out)
 	}
 }

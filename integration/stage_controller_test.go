@@ -18,14 +18,18 @@ import (
 func TestStageController(t *testing.T) {
 	p := onStage(t)
 	const controller = "spiffe://" + kubeDomain + "/controller"
-	out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:countersign", "-s", "k8s:sa:countersign-controller", "--id", controller, "--admin-role", "operator", "-o", "json")
+	out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:countersign",
+		"-s", "k8s:sa:countersign-controller", "--id", controller, "--admin-role", "operator", "-o", "json")
 	if err != nil {
 		t.Fatal(err)
 	}
 	var entry struct{ ID string }
 	parseJSON(t, out, &entry)
 	far := p.installed
-	far.Set = []string{"members.enabled=false", "agent.enabled=false", "controller.enabled=true", "controller.members=[countersign.countersign.svc:8443]", "logFormat=text"}
+	far.Set = []string{
+		"members.enabled=false", "agent.enabled=false", "controller.enabled=true",
+		"controller.members=[countersign.countersign.svc:8443]", "logFormat=text",
+	}
 	manifest, err := far.Render(p.ctx, "--create-namespace=false", "--crds=false")
 	if err != nil {
 		t.Fatal(err)
@@ -84,18 +88,20 @@ spec:
 	// The pod that holds the Lease vanishes at once, as if its node were lost.
 	holder := func() (who string) {
 		t.Helper()
-		if err := node.WaitFor(p.ctx, p.n, "/apis/coordination.k8s.io/v1/namespaces/countersign/leases", "countersign-controller", "a controller holds the Lease", func(l *object) bool {
-			id, _ := l.at("spec", "holderIdentity").(string)
-			who, _, _ = strings.Cut(id, "_")
-			return who != ""
-		}); err != nil {
+		if err := node.WaitFor(p.ctx, p.n, "/apis/coordination.k8s.io/v1/namespaces/countersign/leases",
+			"countersign-controller", "a controller holds the Lease", func(l *object) bool {
+				id, _ := l.at("spec", "holderIdentity").(string)
+				who, _, _ = strings.Cut(id, "_")
+				return who != ""
+			}); err != nil {
 			t.Fatal(err)
 		}
 		return who
 	}
 	before := holder()
 	var now int64
-	if err := p.n.Do(p.ctx, "DELETE", "/api/v1/namespaces/countersign/pods/"+before, &metav1.DeleteOptions{GracePeriodSeconds: &now}, nil); err != nil {
+	if err := p.n.Do(p.ctx, "DELETE", "/api/v1/namespaces/countersign/pods/"+before,
+		&metav1.DeleteOptions{GracePeriodSeconds: &now}, nil); err != nil {
 		t.Fatal(err)
 	}
 	give("two", "/later/{k8s:ns}/web")

@@ -15,11 +15,13 @@ func TestStageKeepsDefault(t *testing.T) {
 	p := onStage(t)
 	p.account("web")
 	p.follow("web", "web", "").identity()
-	usual, later := fmt.Sprintf("spiffe://%s/ns/%s/sa/web", kubeDomain, p.ns), fmt.Sprintf("spiffe://%s/new/%s", kubeDomain, p.ns)
+	usual, later := fmt.Sprintf("spiffe://%s/ns/%s/sa/web", kubeDomain, p.ns),
+		fmt.Sprintf("spiffe://%s/new/%s", kubeDomain, p.ns)
 	sees := func(want ...string) {
 		t.Helper()
 		for limit := time.Now().Add(30 * time.Second); ; time.Sleep(100 * time.Millisecond) {
-			out, err := p.n.Exec(p.ctx, p.ns, "web", "main", "/countersign-agent", "fetch", "x509", "-o", "json", "--endpoint", "unix:///run/countersign/agent.sock")
+			out, err := p.n.Exec(p.ctx, p.ns, "web", "main", "/countersign-agent", "fetch", "x509", "-o", "json",
+				"--endpoint", "unix:///run/countersign/agent.sock")
 			var all []struct {
 				SPIFFEID string `json:"spiffe_id"`
 			}
@@ -39,7 +41,8 @@ func TestStageKeepsDefault(t *testing.T) {
 		}
 	}
 	sees(usual)
-	out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:"+p.ns, "--id", later, "--keep-default", "first", "-o", "json")
+	out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:"+p.ns, "--id", later,
+		"--keep-default", "first", "-o", "json")
 	if err != nil {
 		t.Fatal(err, out)
 	}

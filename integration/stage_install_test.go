@@ -35,7 +35,8 @@ func TestStageScale(t *testing.T) {
 	p.install("--set", "members.replicas=1")
 	p.rolled("from 3 members to 1")
 	count(1)
-	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none", "--id", "spiffe://"+kubeDomain+"/scaled"); err != nil {
+	if out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:ns:none",
+		"--id", "spiffe://"+kubeDomain+"/scaled"); err != nil {
 		t.Errorf("the one that stays decides nothing: %v: %s", err, out)
 	}
 	r.until("a renewal", len(r.seen()), func(g glimpse) bool { return g.Event == "svid" && g.Serial != first.Serial })
@@ -58,7 +59,8 @@ func TestStageUninstall(t *testing.T) {
 	p.account("web")
 	p.follow("web", "web", "").identity()
 	m := p.terminal()
-	if out := m.ok(documented(t, "KUBERNETES.md", "kubectl get pods -A -o custom-columns=")); !strings.Contains(out, p.ns) {
+	if out := m.ok(documented(t, "KUBERNETES.md",
+		"kubectl get pods -A -o custom-columns=")); !strings.Contains(out, p.ns) {
 		t.Errorf("the pod is not among those that have a volume:\n%s", out)
 	}
 	agent := p.agentPod()
@@ -67,15 +69,17 @@ func TestStageUninstall(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.ok("kubectl delete pod -n " + p.ns + " web --wait=false")
-	if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", "web", "its container has ended", func(o *corev1.Pod) bool {
-		return len(o.Status.ContainerStatuses) == 1 && o.Status.ContainerStatuses[0].State.Terminated != nil
-	}); err != nil {
+	if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", "web", "its container has ended",
+		func(o *corev1.Pod) bool {
+			return len(o.Status.ContainerStatuses) == 1 && o.Status.ContainerStatuses[0].State.Terminated != nil
+		}); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := m.run("kubectl wait -n " + p.ns + " --for=delete pod/web --timeout=10s"); err == nil {
 		t.Error("the pod ended without a driver: the documentation warns for nothing")
 	}
-	back := documented(t, "KUBERNETES.md", "countersign install kube --trust-domain example.org -f bin/image/values.yaml --set members.enabled=false")
+	back := documented(t, "KUBERNETES.md",
+		"countersign install kube --trust-domain example.org -f bin/image/values.yaml --set members.enabled=false")
 	if _, faults, err := m.run(strings.Replace(back, "example.org", kubeDomain, 1)); err != nil {
 		t.Fatal(faults)
 	}
@@ -97,9 +101,13 @@ func TestStageTried(t *testing.T) {
 	p := onStage(t)
 	m := p.terminal()
 	t.Cleanup(func() { m.ok("kubectl delete pod -n countersign countersign-test --ignore-not-found") })
-	m.ok(strings.Replace(documented(t, "KUBERNETES.md", "countersign install kube --trust-domain example.org -f bin/image/values.yaml --test"), "example.org", kubeDomain, 1))
+	m.ok(strings.Replace(documented(t, "KUBERNETES.md",
+		"countersign install kube --trust-domain example.org -f bin/image/values.yaml --test"),
+		"example.org", kubeDomain, 1))
 	m.ok(documented(t, "KUBERNETES.md", "kubectl wait -n countersign --for=jsonpath"))
-	if out := m.ok(documented(t, "KUBERNETES.md", "kubectl logs -n countersign countersign-test")); !strings.Contains(out, "spiffe://"+kubeDomain+"/ns/countersign/sa/default") {
+	if out := m.ok(documented(t, "KUBERNETES.md",
+		"kubectl logs -n countersign countersign-test")); !strings.Contains(out,
+		"spiffe://"+kubeDomain+"/ns/countersign/sa/default") {
 		t.Errorf("it shows %s", out)
 	}
 }

@@ -26,9 +26,11 @@ func (p *play) talking() *talk {
 	p.account("frontend")
 	id := func(account string) string { return fmt.Sprintf("spiffe://%s/ns/%s/sa/%s", kubeDomain, p.ns, account) }
 	const here = "  nodeSelector: {kubernetes.io/hostname: " + node.Name + "}\n" // where start reads their output
-	server := p.start("backend", p.podManifest("backend", "backend", volume, volumeMounts, here, "/workload", "-listen", ":8443", "-peer", id("frontend")))
+	server := p.start("backend", p.podManifest("backend", "backend", volume, volumeMounts, here, "/workload",
+		"-listen", ":8443", "-peer", id("frontend")))
 	to := p.get(server.pod.Name).Status.PodIP + ":8443"
-	client := p.start("frontend", p.podManifest("frontend", "frontend", volume, volumeMounts, here, "/workload", "-dial", to, "-peer", id("backend"), "-interval", "20ms"))
+	client := p.start("frontend", p.podManifest("frontend", "frontend", volume, volumeMounts, here, "/workload",
+		"-dial", to, "-peer", id("backend"), "-interval", "20ms"))
 	return &talk{p: p, out: client.out, log: newEventLog()}
 }
 

@@ -32,8 +32,8 @@ func nginxImage(t *testing.T) node.Image {
 	return image
 }
 
-// TestStageNginx runs the recipe of docs/KUBERNETES.md: nginx goes on with files that are replaced every few seconds, and with another root, and no
-// handshake fails.
+// TestStageNginx runs the recipe of docs/KUBERNETES.md: nginx goes on with files that are replaced every few seconds,
+// and with another root, and no handshake fails.
 func TestStageNginx(t *testing.T) {
 	p := onStage(t)
 	p.withBundle()
@@ -49,12 +49,15 @@ func TestStageNginx(t *testing.T) {
 	recipe, _, _ = strings.Cut(recipe, "```")
 	p.account("default")
 	p.account("frontend")
-	p.apply(strings.NewReplacer("{name: web}\n", "{name: web, namespace: "+p.ns+"}\n", "image: countersign-agent", "image: "+agentImage, "image: nginx", "image: node.test/nginx:it").Replace(recipe))
+	p.apply(strings.NewReplacer("{name: web}\n", "{name: web, namespace: "+p.ns+"}\n", "image: countersign-agent",
+		"image: "+agentImage, "image: nginx", "image: node.test/nginx:it").Replace(recipe))
 	if _, err := p.n.WaitReady(p.ctx, p.ns, "", 1); err != nil {
 		t.Fatal(err)
 	}
-	client := p.start("frontend", p.podManifest("frontend", "frontend", volume, volumeMounts, "", "/workload", "-dial", p.get("web").Status.PodIP+":8443",
-		"-peer", fmt.Sprintf("spiffe://%s/ns/%s/sa/default", kubeDomain, p.ns), "-interval", "20ms", "-say", "GET / HTTP/1.0\r\n\r\n"))
+	client := p.start("frontend", p.podManifest("frontend", "frontend", volume, volumeMounts, "", "/workload",
+		"-dial", p.get("web").Status.PodIP+":8443",
+		"-peer", fmt.Sprintf("spiffe://%s/ns/%s/sa/default", kubeDomain, p.ns), "-interval", "20ms",
+		"-say", "GET / HTTP/1.0\r\n\r\n"))
 	k := &talk{p: p, out: client.out, log: newEventLog()}
 	k.shaken(50)
 	if out, err := p.admin(p.ctx, "bundle", "rotate", "--use-deadline", "40s", "--watch"); err != nil {

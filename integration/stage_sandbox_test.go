@@ -30,13 +30,14 @@ func inSandboxes(t *testing.T) *play {
 		t.Fatal(err)
 	}
 	for name, handler := range map[string]string{"gvisor": node.RunscOpen, "gvisor-closed": node.RunscClosed} {
-		p.apply("apiVersion: node.k8s.io/v1\nkind: RuntimeClass\nmetadata: {name: " + name + "}\nhandler: " + handler + "\n")
+		p.apply("apiVersion: node.k8s.io/v1\nkind: RuntimeClass\nmetadata: {name: " + name +
+			"}\nhandler: " + handler + "\n")
 	}
 	return p
 }
 
-// exec runs a program that writes a line in a pod's container. It is run again if it failed, as it does where it reads files while they are
-// replaced, or if what it wrote was lost on the way, as happens with short programs.
+// exec runs a program that writes a line in a pod's container. It is run again if it failed, as it does where it reads
+// files while they are replaced, or if what it wrote was lost on the way, as happens with short programs.
 func (r *running) exec(argv ...string) string {
 	r.p.t.Helper()
 	for try := 1; ; try++ {
@@ -106,7 +107,8 @@ func TestStageSandboxed(t *testing.T) {
 	p.account("other")
 	withFiles := strings.ReplaceAll(volume, "readOnly: true", `readOnly: true, volumeAttributes: {files: "true"}`)
 	start := func(name, account, class string) *running {
-		return p.start(name, p.podManifest(name, account, withFiles, volumeMounts, class, "/pod", "follow", "unix:///run/countersign/agent.sock", p.ns+name))
+		return p.start(name, p.podManifest(name, account, withFiles, volumeMounts, class, "/pod", "follow",
+			"unix:///run/countersign/agent.sock", p.ns+name))
 	}
 	plain, open, closed := start("plain", "web", ""), start("open", "web", boxed), start("closed", "other", boxedClosed)
 	open.boxed()
@@ -137,10 +139,12 @@ func TestStageSandboxedShared(t *testing.T) {
 	p := inSandboxes(t)
 	p.account("web")
 	p.start("web", p.podManifest("web", "web", shared, sharedMounts, boxed, "/pod", "follow")).identity()
-	none := p.start("none", p.podManifest("none", "web", "\n  volumes: [{name: agent, hostPath: {path: /run/countersign, type: Directory}}]\n",
+	none := p.start("none", p.podManifest("none", "web",
+		"\n  volumes: [{name: agent, hostPath: {path: /run/countersign, type: Directory}}]\n",
 		`[{name: agent, mountPath: /run/countersign, readOnly: true}]`, boxed, "/pod", "follow"))
 	g := none.until("a refusal", 0, func(g glimpse) bool { return g.Event != "start" })
-	if g.Event != "error" || !strings.Contains(g.Error, "PermissionDenied") || !strings.Contains(g.Error, "has no token") {
+	if g.Event != "error" || !strings.Contains(g.Error, "PermissionDenied") ||
+		!strings.Contains(g.Error, "has no token") {
 		t.Errorf("a pod in gVisor without a token: got %+v, want PermissionDenied and the reason", g)
 	}
 }
@@ -152,7 +156,8 @@ func TestStageSandboxedSidecar(t *testing.T) {
 	p.withBundle()
 	p.account("web")
 	volumes := strings.ReplaceAll(aloneVolumes, "AUDIENCE", "countersign")
-	manifest := p.podManifest("web", "web", volumes, "[{name: identity, mountPath: /run/countersign}]", boxedClosed+sidecarOf(),
+	manifest := p.podManifest("web", "web", volumes, "[{name: identity, mountPath: /run/countersign}]",
+		boxedClosed+sidecarOf(),
 		"/pod", "follow", "unix:///run/countersign/pod/agent.sock")
 	labels := "labels: {app: web}"
 	if !strings.Contains(manifest, labels) {

@@ -45,7 +45,10 @@ var sharedStage = sync.OnceValues(func() (*stage, error) {
 	s := &stage{n: n, installed: node.Installation{
 		Countersign: filepath.Join(bin, "countersign"), Programs: programs, TrustDomain: kubeDomain, Members: members,
 		// Lifetimes are short, so that tests see many renewals.
-		Set: []string{"logFormat=text", "members.config={x509_ttl: 20s, max_staleness: 1m}", "bundle.namespaces=countersign.io/bundle=true"},
+		Set: []string{
+			"logFormat=text", "members.config={x509_ttl: 20s, max_staleness: 1m}",
+			"bundle.namespaces=countersign.io/bundle=true",
+		},
 	}}
 	if err := n.Install(ctx, s.installed); err != nil {
 		return nil, s.explain(ctx, err)
@@ -188,10 +191,11 @@ func (p *play) start(name, manifest string) *running {
 	p.t.Helper()
 	p.apply(manifest)
 	var pod corev1.Pod
-	if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", name, "pod "+name+" runs", func(o *corev1.Pod) bool {
-		pod = *o
-		return o.Status.Phase == corev1.PodRunning
-	}); err != nil {
+	if err := node.WaitFor(p.ctx, p.n, "/api/v1/namespaces/"+p.ns+"/pods", name, "pod "+name+" runs",
+		func(o *corev1.Pod) bool {
+			pod = *o
+			return o.Status.Phase == corev1.PodRunning
+		}); err != nil {
 		p.t.Fatal(err)
 	}
 	out, err := p.n.Output(p.ctx, &pod, "main")
@@ -278,7 +282,8 @@ func TestStageSharedSocket(t *testing.T) {
 	} {
 		volumes, mounts := strings.ReplaceAll(shared, "audience: countersign", "audience: "+c.audience), sharedMounts
 		if c.audience == "" {
-			volumes, mounts = "\n  volumes: [{name: agent, hostPath: {path: /run/countersign, type: Directory}}]\n", `[{name: agent, mountPath: /run/countersign, readOnly: true}]`
+			volumes, mounts = "\n  volumes: [{name: agent, hostPath: {path: /run/countersign, type: Directory}}]\n",
+				`[{name: agent, mountPath: /run/countersign, readOnly: true}]`
 		}
 		r := p.start(c.name, p.podManifest(c.name, "web", volumes, mounts, "", "/pod", "follow"))
 		g := r.until("a refusal", 0, func(g glimpse) bool { return g.Event != "start" })

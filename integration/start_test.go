@@ -43,7 +43,10 @@ func newPlace(t *testing.T, name, data string) *place {
 	}
 	p := &place{
 		Cluster: &cluster.Cluster{Dir: dir, Bin: bin, TrustDomain: trustDomain},
-		Member:  &cluster.Member{Name: name, Dir: dir, Socket: filepath.Join(dir, "admin.sock"), Address: freeAddress(t), Health: freeAddress(t)},
+		Member: &cluster.Member{
+			Name: name, Dir: dir, Socket: filepath.Join(dir, "admin.sock"), Address: freeAddress(t),
+			Health: freeAddress(t),
+		},
 	}
 	t.Cleanup(func() {
 		p.Cluster.Close()
@@ -58,7 +61,8 @@ func newPlace(t *testing.T, name, data string) *place {
 			t.Fatalf("copying %s: %v: %s", data, err, out)
 		}
 	}
-	p.yaml = fmt.Sprintf("version: 1\ntrust_domain: %s\nname: %s\ndata_dir: %s\nlisten: %s\nadmin_socket: %s\nhealth: %s\n",
+	p.yaml = fmt.Sprintf(
+		"version: 1\ntrust_domain: %s\nname: %s\ndata_dir: %s\nlisten: %s\nadmin_socket: %s\nhealth: %s\n",
 		trustDomain, name, p.data(""), p.Address, p.Socket, p.Health)
 	return p
 }
@@ -210,7 +214,8 @@ func remains(t *testing.T, ctx context.Context, kill bool) string {
 	p := newPlace(t, "ca-1", "")
 	p.start(t, ctx, "")
 	for i := range 3 {
-		if _, err := p.Member.Admin(ctx, bin, "entry", "create", "-s", fmt.Sprint("unix:uid:", i), "-s", "agent:kind:join_token", "--id", fmt.Sprintf("spiffe://%s/entry-%d", trustDomain, i)); err != nil {
+		if _, err := p.Member.Admin(ctx, bin, "entry", "create", "-s", fmt.Sprint("unix:uid:", i),
+			"-s", "agent:kind:join_token", "--id", fmt.Sprintf("spiffe://%s/entry-%d", trustDomain, i)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -254,32 +259,54 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 
 		"truncated state": {stopped, func(t *testing.T, p *place) { change(t, p.data("state/state.db"), half) }, "", ok,
 			[]string{"discarding the state", "state.db"}},
-		"empty state": {stopped, func(t *testing.T, p *place) { change(t, p.data("state/state.db"), func([]byte) []byte { return nil }) }, "", ok,
-			[]string{"discarding the state", "state.db"}},
-		"flipped bit in the state": {stopped, func(t *testing.T, p *place) { change(t, p.data("state/state.db"), flip(9000)) }, "", ok,
-			[]string{"discarding the state", "checksum"}},
+		"empty state": {
+			stopped,
+			func(t *testing.T, p *place) { change(t, p.data("state/state.db"), func([]byte) []byte { return nil }) },
+			"", ok,
+			[]string{"discarding the state", "state.db"},
+		},
+		"flipped bit in the state": {
+			stopped, func(t *testing.T, p *place) { change(t, p.data("state/state.db"), flip(9000)) }, "", ok,
+			[]string{"discarding the state", "checksum"},
+		},
 		"no state": {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("state")) }, "", ok, nil},
-		"damaged header of the state": {stopped, func(t *testing.T, p *place) { change(t, p.data("state/format.json"), half) }, "", exitUsage,
-			[]string{"state/format.json", "damaged", "remove the folder's contents"}},
+		"damaged header of the state": {
+			stopped, func(t *testing.T, p *place) { change(t, p.data("state/format.json"), half) }, "", exitUsage,
+			[]string{"state/format.json", "damaged", "remove the folder's contents"},
+		},
 
 		"flipped byte in the log": {stopped, func(t *testing.T, p *place) {
-			change(t, p.data("raft/log.db"), func(b []byte) []byte { return bytes.ReplaceAll(b, []byte("entry-1"), []byte("entry-7")) })
+			change(t, p.data("raft/log.db"), func(b []byte) []byte {
+				return bytes.ReplaceAll(b, []byte("entry-1"), []byte("entry-7"))
+			})
 		}, "", exitFailure, []string{"raft/log.db", "log entry ", "checksum does not match", "join it again"}},
 		"flipped byte in the log, state lost": {killed, func(t *testing.T, p *place) {
-			change(t, p.data("raft/log.db"), func(b []byte) []byte { return bytes.ReplaceAll(b, []byte("entry-1"), []byte("entry-7")) })
+			change(t, p.data("raft/log.db"), func(b []byte) []byte {
+				return bytes.ReplaceAll(b, []byte("entry-1"), []byte("entry-7"))
+			})
 		}, "", exitFailure, []string{"raft/log.db", "log entry ", "checksum does not match", "join it again"}},
 		"truncated log": {stopped, func(t *testing.T, p *place) {
 			change(t, p.data("raft/log.db"), func(b []byte) []byte { return b[:bytes.LastIndex(b, []byte("entry-1"))] })
 		}, "", exitFailure, []string{"raft/log.db", "damaged on disk", "join it again"}},
-		"empty log": {stopped, func(t *testing.T, p *place) { change(t, p.data("raft/log.db"), func([]byte) []byte { return nil }) }, "", exitUsage,
-			[]string{"raft/log.db is missing or empty", "join it again"}},
-		"the log of another folder": {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("raft")) }, "", exitUsage,
-			[]string{"raft/log.db is missing or empty", "join it again"}},
+		"empty log": {
+			stopped,
+			func(t *testing.T, p *place) { change(t, p.data("raft/log.db"), func([]byte) []byte { return nil }) },
+			"", exitUsage,
+			[]string{"raft/log.db is missing or empty", "join it again"},
+		},
+		"the log of another folder": {
+			stopped, func(t *testing.T, p *place) { removeAll(t, p.data("raft")) }, "", exitUsage,
+			[]string{"raft/log.db is missing or empty", "join it again"},
+		},
 
-		"truncated key-encryption key": {stopped, func(t *testing.T, p *place) { change(t, p.data("kek"), half) }, "", exitFailure,
-			[]string{"/kek", "32 bytes", "restore it"}},
-		"no key-encryption key": {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("kek")) }, "", exitFailure,
-			[]string{"/kek", "no such file", "restore that key"}},
+		"truncated key-encryption key": {
+			stopped, func(t *testing.T, p *place) { change(t, p.data("kek"), half) }, "", exitFailure,
+			[]string{"/kek", "32 bytes", "restore it"},
+		},
+		"no key-encryption key": {
+			stopped, func(t *testing.T, p *place) { removeAll(t, p.data("kek")) }, "", exitFailure,
+			[]string{"/kek", "no such file", "restore that key"},
+		},
 		"another member's key-encryption key": {stopped, func(t *testing.T, p *place) {
 			other, err := os.ReadFile(filepath.Join(killed, "kek"))
 			if err != nil {
@@ -287,8 +314,12 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 			}
 			writeFile(t, p.data("kek"), other)
 		}, "", exitFailure, []string{"/keyring", "/kek does not open it", "Restore that key"}},
-		"loose key-encryption key": {stopped, func(t *testing.T, p *place) { chmod(t, p.data("kek"), 0o644) }, "", exitFailure, []string{"chmod 0600 ", "/kek"}},
-		"truncated keyring":        {stopped, func(t *testing.T, p *place) { change(t, p.data("keyring"), half) }, "", exitFailure, []string{"/keyring", "damaged"}},
+		"loose key-encryption key": {stopped, func(t *testing.T, p *place) {
+			chmod(t, p.data("kek"), 0o644)
+		}, "", exitFailure, []string{"chmod 0600 ", "/kek"}},
+		"truncated keyring": {stopped, func(t *testing.T, p *place) {
+			change(t, p.data("keyring"), half)
+		}, "", exitFailure, []string{"/keyring", "damaged"}},
 		"changed keyring": {stopped, func(t *testing.T, p *place) {
 			change(t, p.data("keyring"), func(b []byte) []byte {
 				i := bytes.Index(b, []byte(`"wrapped":"`)) + 20
@@ -296,17 +327,31 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 				return b
 			})
 		}, "", exitFailure, []string{"/keyring", "does not open it"}},
-		"no keyring": {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("keyring")) }, "", exitFailure, []string{"/keyring", "no such file"}},
+		"no keyring": {stopped, func(t *testing.T, p *place) {
+			removeAll(t, p.data("keyring"))
+		}, "", exitFailure, []string{"/keyring", "no such file"}},
 
-		"damaged member.json": {stopped, func(t *testing.T, p *place) { change(t, p.data("member.json"), half) }, "", exitUsage, []string{"member.json is damaged", "restore it"}},
-		"no member.json": {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("member.json")) }, "", exitFailure,
-			[]string{"member.json does not", "incomplete"}},
-		"damaged authorities.json": {stopped, func(t *testing.T, p *place) { change(t, p.data("authorities.json"), half) }, "", ok,
-			[]string{"authorities.json cannot be read", "authorities.json.damaged"}},
-		"empty authorities.json": {stopped, func(t *testing.T, p *place) { writeFile(t, p.data("authorities.json"), nil) }, "", ok, []string{"authorities.json cannot be read"}},
-		"damaged member.key":     {stopped, func(t *testing.T, p *place) { change(t, p.data("member.key"), half) }, "", ok, []string{"lasting key cannot be read", "member.key.damaged"}},
-		"no member.key":          {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("member.key")) }, "", ok, nil},
-		"no authorities.json":    {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("authorities.json")) }, "", ok, nil},
+		"damaged member.json": {stopped, func(t *testing.T, p *place) {
+			change(t, p.data("member.json"), half)
+		}, "", exitUsage, []string{"member.json is damaged", "restore it"}},
+		"no member.json": {
+			stopped, func(t *testing.T, p *place) { removeAll(t, p.data("member.json")) }, "", exitFailure,
+			[]string{"member.json does not", "incomplete"},
+		},
+		"damaged authorities.json": {
+			stopped, func(t *testing.T, p *place) { change(t, p.data("authorities.json"), half) }, "", ok,
+			[]string{"authorities.json cannot be read", "authorities.json.damaged"},
+		},
+		"empty authorities.json": {stopped, func(t *testing.T, p *place) {
+			writeFile(t, p.data("authorities.json"), nil)
+		}, "", ok, []string{"authorities.json cannot be read"}},
+		"damaged member.key": {stopped, func(t *testing.T, p *place) {
+			change(t, p.data("member.key"), half)
+		}, "", ok, []string{"lasting key cannot be read", "member.key.damaged"}},
+		"no member.key": {stopped, func(t *testing.T, p *place) { removeAll(t, p.data("member.key")) }, "", ok, nil},
+		"no authorities.json": {
+			stopped, func(t *testing.T, p *place) { removeAll(t, p.data("authorities.json")) }, "", ok, nil,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -404,7 +449,8 @@ func TestStartWhatIsTaken(t *testing.T) {
 	t.Run("the agent's socket", func(t *testing.T) {
 		p := newPlace(t, "", "")
 		token := w.admin("token", "create", "--agent")
-		p.agentRefused(t, token, func(y string) string { return strings.Replace(y, p.agentSocket(), a.Socket, 1) }, exitFailure,
+		p.agentRefused(t, token, func(y string) string { return strings.Replace(y, p.agentSocket(), a.Socket, 1) },
+			exitFailure,
 			"another process listens on the Workload API socket "+a.Socket)
 		if _, err := net.Dial("unix", a.Socket); err != nil {
 			t.Errorf("the socket's owner lost it: %v", err)
@@ -419,7 +465,8 @@ func TestStartWhatIsTaken(t *testing.T) {
 	})
 	t.Run("the agent's health port", func(t *testing.T) {
 		p := newPlace(t, "", "")
-		p.agentRefused(t, w.admin("token", "create", "--agent"), func(y string) string { return strings.Replace(y, p.Health, a.Health, 1) }, exitFailure,
+		p.agentRefused(t, w.admin("token", "create", "--agent"),
+			func(y string) string { return strings.Replace(y, p.Health, a.Health, 1) }, exitFailure,
 			"health: "+a.Health, "address already in use")
 		if _, err := os.Stat(p.agentSocket()); !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("the agent left its socket: %v", err)
@@ -431,7 +478,8 @@ func TestStartWhatIsTaken(t *testing.T) {
 			t.Skip("there is no /dev/shm: this machine offers no tmpfs to test with")
 		}
 		p := newPlace(t, "", "")
-		p.agentRefused(t, w.admin("token", "create", "--agent"), func(y string) string { return strings.Replace(y, "state_dir: none", "state_dir: "+dir, 1) }, exitFailure,
+		p.agentRefused(t, w.admin("token", "create", "--agent"),
+			func(y string) string { return strings.Replace(y, "state_dir: none", "state_dir: "+dir, 1) }, exitFailure,
 			"another process uses folder "+dir)
 	})
 	t.Run("a state folder on a disk", func(t *testing.T) {
@@ -440,7 +488,8 @@ func TestStartWhatIsTaken(t *testing.T) {
 		if onTmpfs(t, p.Member.Dir) {
 			t.Skip("the temporary folder is a tmpfs here: there is no disk to test with")
 		}
-		p.agentRefused(t, w.admin("token", "create", "--agent"), func(y string) string { return strings.Replace(y, "state_dir: none", "state_dir: "+dir, 1) }, exitUsage,
+		p.agentRefused(t, w.admin("token", "create", "--agent"),
+			func(y string) string { return strings.Replace(y, "state_dir: none", "state_dir: "+dir, 1) }, exitUsage,
 			dir, "not on a tmpfs", "/run")
 	})
 }
@@ -474,7 +523,8 @@ func (p *place) agentFile(t *testing.T, token string, edit func(string) string) 
 	t.Helper()
 	join, file := filepath.Join(p.Member.Dir, "agent-join"), filepath.Join(p.Member.Dir, "agent.yaml")
 	writeFile(t, join, []byte(token))
-	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nsocket: %s\nstate_dir: none\nkey_file: none\nhealth: %s\nattest: {join_token_file: %s}\n", trustDomain, p.agentSocket(), p.Health, join)
+	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nsocket: %s\nstate_dir: none\nkey_file: none\nhealth: %s\n"+
+		"attest: {join_token_file: %s}\n", trustDomain, p.agentSocket(), p.Health, join)
 	if edit != nil {
 		yaml = edit(yaml)
 	}
@@ -495,7 +545,8 @@ func (p *place) agentRefused(t *testing.T, token string, edit func(string) strin
 func (p *place) agentStarts(t *testing.T, ctx context.Context, token string) *cluster.Process {
 	t.Helper()
 	var out bytes.Buffer
-	proc, err := p.Cluster.Start("agent", nil, &out, filepath.Join(bin, "countersign-agent"), "run", "-c", p.agentFile(t, token, nil))
+	proc, err := p.Cluster.Start("agent", nil, &out, filepath.Join(bin, "countersign-agent"), "run",
+		"-c", p.agentFile(t, token, nil))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -512,12 +563,20 @@ func TestStartConfiguration(t *testing.T) {
 		edit func(*place)
 		says []string
 	}{
-		"an unknown field":                   {"listn: 127.0.0.1:1\n", nil, []string{"line 8", "listn"}},
-		"two faults at once":                 {"x509_ttl: 1s\njwt_ttl: 48h\n", nil, []string{"x509_ttl is 1s", "jwt_ttl is 48h"}},
-		"a fault of form and one of content": {"listn: 127.0.0.1:1\nx509_ttl: 1s\n", nil, []string{"listn", "x509_ttl is 1s"}},
-		"a version of the future":            {"", func(p *place) { p.yaml = strings.Replace(p.yaml, "version: 1", "version: 9", 1) }, []string{"version 9 is newer"}},
-		"a socket's path too long":           {"", func(p *place) { p.yaml = strings.Replace(p.yaml, p.Socket, long, 1) }, []string{"admin socket", "107", "choose a shorter one"}},
-		"an x509pop CA without certificates": {"x509pop: {ca_file: /dev/null}\n", nil, []string{"/dev/null", "is not a regular file"}},
+		"an unknown field":   {"listn: 127.0.0.1:1\n", nil, []string{"line 8", "listn"}},
+		"two faults at once": {"x509_ttl: 1s\njwt_ttl: 48h\n", nil, []string{"x509_ttl is 1s", "jwt_ttl is 48h"}},
+		"a fault of form and one of content": {
+			"listn: 127.0.0.1:1\nx509_ttl: 1s\n", nil, []string{"listn", "x509_ttl is 1s"},
+		},
+		"a version of the future": {"", func(p *place) {
+			p.yaml = strings.Replace(p.yaml, "version: 1", "version: 9", 1)
+		}, []string{"version 9 is newer"}},
+		"a socket's path too long": {"", func(p *place) {
+			p.yaml = strings.Replace(p.yaml, p.Socket, long, 1)
+		}, []string{"admin socket", "107", "choose a shorter one"}},
+		"an x509pop CA without certificates": {
+			"x509pop: {ca_file: /dev/null}\n", nil, []string{"/dev/null", "is not a regular file"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := newPlace(t, "ca-1", "")
@@ -532,10 +591,15 @@ func TestStartConfiguration(t *testing.T) {
 	}
 	t.Run("no file", func(t *testing.T) {
 		p := newPlace(t, "ca-1", "")
-		p.refused(t, exitFailure, []string{"reading the configuration", "/absent.yaml"}, "countersign", "server", "run", "-c", "/absent.yaml")
-		p.refused(t, exitFailure, []string{"reading the configuration", "/absent.yaml"}, "countersign-agent", "run", "-c", "/absent.yaml")
+		p.refused(t, exitFailure, []string{"reading the configuration", "/absent.yaml"}, "countersign", "server", "run",
+			"-c", "/absent.yaml")
+		p.refused(t, exitFailure, []string{"reading the configuration", "/absent.yaml"}, "countersign-agent", "run",
+			"-c", "/absent.yaml")
 	})
-	token, err := node.FormatToken(node.Token{Addresses: []string{"127.0.0.1:1"}, Pin: "sha256:" + strings.Repeat("00", 32), Secret: first(node.NewSecret()), Purpose: "agent"})
+	token, err := node.FormatToken(node.Token{
+		Addresses: []string{"127.0.0.1:1"}, Pin: "sha256:" + strings.Repeat("00", 32), Secret: first(node.NewSecret()),
+		Purpose: "agent",
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -543,9 +607,15 @@ func TestStartConfiguration(t *testing.T) {
 		edit func(p *place, yaml string) string
 		says []string
 	}{
-		"the agent's unknown field":   {func(_ *place, y string) string { return y + "sokcet: /x\n" }, []string{"line 8", "sokcet"}},
-		"two faults of the agent's":   {func(_ *place, y string) string { return y + "key_type: dsa\nservers: [nowhere]\n" }, []string{"key_type \"dsa\"", "servers \"nowhere\""}},
-		"the agent's socket too long": {func(p *place, y string) string { return strings.Replace(y, p.agentSocket(), long, 1) }, []string{"Workload API socket", "107", "choose a shorter one"}},
+		"the agent's unknown field": {
+			func(_ *place, y string) string { return y + "sokcet: /x\n" }, []string{"line 8", "sokcet"},
+		},
+		"two faults of the agent's": {func(_ *place, y string) string {
+			return y + "key_type: dsa\nservers: [nowhere]\n"
+		}, []string{"key_type \"dsa\"", "servers \"nowhere\""}},
+		"the agent's socket too long": {func(p *place, y string) string {
+			return strings.Replace(y, p.agentSocket(), long, 1)
+		}, []string{"Workload API socket", "107", "choose a shorter one"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := newPlace(t, "", "")

@@ -39,8 +39,14 @@ func newTerminal(t *testing.T, ctx context.Context, kubeconfig, values string) *
 			t.Fatal(err)
 		}
 	}
-	path := strings.Join([]string{bin, filepath.Join(root, "integration/kube/bin"), filepath.Join(root, "integration/helm/bin"), os.Getenv("PATH")}, ":")
-	return &terminal{t, ctx, dir, append(os.Environ(), "HOME="+dir, "PATH="+path, "KUBECONFIG="+kubeconfig), func(f func() error) error { return f() }}
+	path := strings.Join([]string{
+		bin, filepath.Join(root, "integration/kube/bin"), filepath.Join(root, "integration/helm/bin"),
+		os.Getenv("PATH"),
+	}, ":")
+	return &terminal{
+		t, ctx, dir, append(os.Environ(), "HOME="+dir, "PATH="+path, "KUBECONFIG="+kubeconfig),
+		func(f func() error) error { return f() },
+	}
 }
 
 // run runs one shell line and returns its output.

@@ -51,14 +51,18 @@ func newCompanyPKI(t *testing.T) *companyPKI {
 func (p *companyPKI) replace() {
 	p.t.Helper()
 	now := time.Now().Add(p.ahead)
-	sign := func(name string, length int, parent *x509.Certificate, by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
+	sign := func(name string, length int, parent *x509.Certificate,
+		by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
 		key, err := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
 		if err != nil {
 			p.t.Fatal(err)
 		}
 		tmpl := &x509.Certificate{
-			SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{Organization: []string{"A Company"}, CommonName: name + " " + rand.Text()},
-			NotBefore: now.Add(-time.Hour - p.age), NotAfter: now.Add(24 * time.Hour), KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+			SerialNumber:          big.NewInt(time.Now().UnixNano()),
+			Subject:               pkix.Name{Organization: []string{"A Company"}, CommonName: name + " " + rand.Text()},
+			NotBefore:             now.Add(-time.Hour - p.age),
+			NotAfter:              now.Add(24 * time.Hour),
+			KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 			BasicConstraintsValid: true, IsCA: true, MaxPathLen: length,
 		}
 		if parent == nil {
@@ -81,7 +85,8 @@ func (p *companyPKI) replace() {
 		p.t.Fatal(err)
 	}
 	p.put("key.pem", pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
-	p.put("chain.pem", append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw}), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: root.Raw})...))
+	p.put("chain.pem", append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw}),
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: root.Raw})...))
 	p.root, p.cert = root, cert
 }
 
@@ -96,7 +101,8 @@ func (p *companyPKI) put(name string, data []byte) {
 }
 
 func (p *companyPKI) yaml() string {
-	return fmt.Sprintf("ca:\n  ttl: 2h\n  upstream:\n    disk:\n      cert_file: %s\n      key_file: %s\n", filepath.Join(p.dir, "chain.pem"), filepath.Join(p.dir, "key.pem"))
+	return fmt.Sprintf("ca:\n  ttl: 2h\n  upstream:\n    disk:\n      cert_file: %s\n      key_file: %s\n",
+		filepath.Join(p.dir, "chain.pem"), filepath.Join(p.dir, "key.pem"))
 }
 
 func x509Of(t *testing.T, ctx context.Context, a *cluster.Agent) *x509svid.SVID {
@@ -280,7 +286,8 @@ func TestUpstreamThatIsNotThere(t *testing.T) {
 				res.Body.Close()
 			}
 		}
-		if bytes.Contains(body, []byte("there is no x509 authority yet")) && bytes.Contains(body, []byte("key.pem: no such file")) {
+		if bytes.Contains(body, []byte("there is no x509 authority yet")) &&
+			bytes.Contains(body, []byte("key.pem: no such file")) {
 			break
 		}
 		if time.Now().After(deadline) {
@@ -300,8 +307,8 @@ func TestUpstreamThatIsNotThere(t *testing.T) {
 	w.untilMetric(c.Members[0], upstreamEndMetric, float64(p.cert.NotAfter.Unix()))
 }
 
-// A cluster below another one of the same trust domain: each side's SVIDs, X.509 and JWT, verify with the other's bundle;
-// and the cluster below goes on when the one above is gone.
+// A cluster below another one of the same trust domain: each side's SVIDs, X.509 and JWT, verify with the other's
+// bundle; and the cluster below goes on when the one above is gone.
 func TestNestedCluster(t *testing.T) {
 	t.Parallel()
 	above := newWorld(t, 1, "")
@@ -309,7 +316,8 @@ func TestNestedCluster(t *testing.T) {
 	id := "spiffe://" + trustDomain + "/below"
 	above.createEntry(append(above.onlyAgent(), "--id", id, "--downstream")...)
 
-	below := newWorld(t, 1, fmt.Sprintf("ca:\n  upstream:\n    countersign:\n      servers: [%s]\n      socket: %s\n", above.Members[0].Address, aboveAgent.Socket))
+	below := newWorld(t, 1, fmt.Sprintf("ca:\n  upstream:\n    countersign:\n      servers: [%s]\n      socket: %s\n",
+		above.Members[0].Address, aboveAgent.Socket))
 	below.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/workload")...)
 	belowAgent := below.agent()
 
@@ -328,7 +336,8 @@ func TestNestedCluster(t *testing.T) {
 		below.eventually("a JWT-SVID verifies "+name, func() error {
 			ctx, cancel := context.WithTimeout(below.ctx, 10*time.Second)
 			defer cancel()
-			svid, err := workloadapi.FetchJWTSVID(ctx, jwtsvid.Params{Audience: "them"}, workloadapi.WithAddr(from.Endpoint()))
+			svid, err := workloadapi.FetchJWTSVID(ctx, jwtsvid.Params{Audience: "them"},
+				workloadapi.WithAddr(from.Endpoint()))
 			if err != nil {
 				return err
 			}
@@ -350,7 +359,8 @@ func TestNestedCluster(t *testing.T) {
 	}
 
 	// Without the entry there is no authority below.
-	out, err := above.Admin(above.ctx, "entry", "create", "-s", "unix:uid:4242", "-s", "agent:kind:join_token", "--id", "spiffe://"+trustDomain+"/{unix:uid}", "--downstream")
+	out, err := above.Admin(above.ctx, "entry", "create", "-s", "unix:uid:4242", "-s", "agent:kind:join_token",
+		"--id", "spiffe://"+trustDomain+"/{unix:uid}", "--downstream")
 	if err == nil || !strings.Contains(err.Error(), "placeholder") {
 		t.Errorf("a downstream entry with a placeholder: %s, %v", out, err)
 	}

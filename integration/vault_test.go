@@ -78,7 +78,9 @@ func startVault(t *testing.T) *realVault {
 	case <-time.After(time.Minute):
 		t.Fatal("Vault does not start")
 	}
-	if v.root, err = vault.New(vault.Config{Address: "https://" + v.address, CAFile: v.caFile, TokenFile: v.token}); err != nil {
+	if v.root, err = vault.New(vault.Config{
+		Address: "https://" + v.address, CAFile: v.caFile, TokenFile: v.token,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	v.do(http.MethodPost, "sys/mounts/transit", map[string]any{"type": "transit"}, nil)
@@ -99,15 +101,20 @@ func (v *realVault) do(method, path string, in, out any) {
 func (v *realVault) pki() *x509.Certificate {
 	v.t.Helper()
 	for _, mount := range []string{"root-pki", "pki"} {
-		v.do(http.MethodPost, "sys/mounts/"+mount, map[string]any{"type": "pki", "config": map[string]any{"max_lease_ttl": "24h"}}, nil)
+		v.do(http.MethodPost, "sys/mounts/"+mount,
+			map[string]any{"type": "pki", "config": map[string]any{"max_lease_ttl": "24h"}}, nil)
 	}
 	var root struct{ Certificate string }
-	v.do(http.MethodPost, "root-pki/root/generate/internal", map[string]any{"common_name": "A Company Root", "ttl": "24h", "key_type": "ec", "key_bits": 384}, &root)
+	v.do(http.MethodPost, "root-pki/root/generate/internal",
+		map[string]any{"common_name": "A Company Root", "ttl": "24h", "key_type": "ec", "key_bits": 384}, &root)
 	var req struct{ CSR string }
-	v.do(http.MethodPost, "pki/intermediate/generate/internal", map[string]any{"common_name": "A Company Issuing CA", "key_type": "rsa", "key_bits": 2048}, &req)
+	v.do(http.MethodPost, "pki/intermediate/generate/internal",
+		map[string]any{"common_name": "A Company Issuing CA", "key_type": "rsa", "key_bits": 2048}, &req)
 	var signed struct{ Certificate string }
-	v.do(http.MethodPost, "root-pki/root/sign-intermediate", map[string]any{"csr": req.CSR, "common_name": "A Company Issuing CA", "ttl": "20h"}, &signed)
-	v.do(http.MethodPost, "pki/intermediate/set-signed", map[string]any{"certificate": signed.Certificate + "\n" + root.Certificate}, nil)
+	v.do(http.MethodPost, "root-pki/root/sign-intermediate",
+		map[string]any{"csr": req.CSR, "common_name": "A Company Issuing CA", "ttl": "20h"}, &signed)
+	v.do(http.MethodPost, "pki/intermediate/set-signed",
+		map[string]any{"certificate": signed.Certificate + "\n" + root.Certificate}, nil)
 	block, _ := pem.Decode([]byte(root.Certificate))
 	cert, err := x509.ParseCertificate(block.Bytes)
 	if err != nil {
@@ -126,7 +133,8 @@ path "transit/encrypt/countersign" { capabilities = ["update"] }
 path "transit/decrypt/countersign" { capabilities = ["update"] }
 `}, nil)
 	v.do(http.MethodPost, "sys/auth/approle", map[string]any{"type": "approle"}, nil)
-	v.do(http.MethodPost, "auth/approle/role/countersign", map[string]any{"token_policies": "countersign", "token_ttl": "20s", "token_max_ttl": "1m"}, nil)
+	v.do(http.MethodPost, "auth/approle/role/countersign",
+		map[string]any{"token_policies": "countersign", "token_ttl": "20s", "token_max_ttl": "1m"}, nil)
 	var role struct {
 		RoleID string `json:"role_id"`
 	}
@@ -142,16 +150,19 @@ path "transit/decrypt/countersign" { capabilities = ["update"] }
 	return role.RoleID, secretFile
 }
 
-// A real Vault signs the authority and keeps the key-encryption key; its tokens are so short that they are renewed, and end,
-// meanwhile; and when it is gone, issuance goes on.
+// A real Vault signs the authority and keeps the key-encryption key; its tokens are so short that they are renewed, and
+// end, meanwhile; and when it is gone, issuance goes on.
 func TestVaultUpstreamAndTransit(t *testing.T) {
 	v := startVault(t)
 	root := v.pki()
 	role, secret := v.appRole()
 	login := func(indent string) string {
-		return strings.ReplaceAll(fmt.Sprintf("\naddress: https://%s\nca_file: %s\napprole: {role_id: %s, secret_id_file: %s}", v.address, v.caFile, role, secret), "\n", "\n"+indent)
+		return strings.ReplaceAll(fmt.Sprintf(
+			"\naddress: https://%s\nca_file: %s\napprole: {role_id: %s, secret_id_file: %s}",
+			v.address, v.caFile, role, secret), "\n", "\n"+indent)
 	}
-	w := newWorld(t, 1, "ca:\n  ttl: 10h\n  upstream:\n    vault:\n      pki: pki"+login("      ")+"\nseal:\n  key: transit:transit/countersign\n  vault:"+login("    ")+"\n")
+	w := newWorld(t, 1, "ca:\n  ttl: 10h\n  upstream:\n    vault:\n      pki: pki"+login("      ")+
+		"\nseal:\n  key: transit:transit/countersign\n  vault:"+login("    ")+"\n")
 	w.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/me")...)
 	a := w.agent()
 	svid := x509Of(t, w.ctx, a)

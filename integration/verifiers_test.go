@@ -86,16 +86,21 @@ func verifiers(t *testing.T) []verifier {
 		{"Go", true, each(verifyByGo)},
 		{"OpenSSL", true, each(func(w *world, folder, bundle string) error {
 			svid := filepath.Join(folder, "svid.pem")
-			return refusal(w.tool("", nil, "openssl", "verify", "-x509_strict", "-CAfile", bundle, "-untrusted", svid, svid))
+			return refusal(w.tool("", nil, "openssl", "verify", "-x509_strict", "-CAfile", bundle,
+				"-untrusted", svid, svid))
 		})},
 		{"GnuTLS", true, each(func(w *world, folder, bundle string) error {
-			return refusal(w.tool("", nil, "certtool", "--verify", "--verify-purpose", "1.3.6.1.5.5.7.3.1", "--load-ca-certificate", bundle, "--infile", filepath.Join(folder, "svid.pem")))
+			return refusal(w.tool("", nil, "certtool", "--verify", "--verify-purpose", "1.3.6.1.5.5.7.3.1",
+				"--load-ca-certificate", bundle, "--infile", filepath.Join(folder, "svid.pem")))
 		})},
 		{"NSS", true, each(verifyByNSS)},
 		{"Node", true, inOneProcess(nil, "node", "testdata/verifiers/verify.js")},
 		{"Java", true, inOneProcess(nil, "java", "testdata/verifiers/Verify.java")},
 		{"Python ssl", true, inOneProcess(nil, "python3", "testdata/verifiers/verify.py", "ssl")},
-		{"Python cryptography", false, inOneProcess([]string{"PYTHONPATH=" + packages}, "python3", "testdata/verifiers/verify.py", "cryptography")},
+		{
+			"Python cryptography", false,
+			inOneProcess([]string{"PYTHONPATH=" + packages}, "python3", "testdata/verifiers/verify.py", "cryptography"),
+		},
 		{"rustls", false, each(func(w *world, folder, bundle string) error {
 			return verifyByRustls(w, filepath.Join(packages, "bin", "uv"), folder, bundle)
 		})},
@@ -158,7 +163,8 @@ func verifyByNSS(w *world, folder, bundle string) error {
 		if err != nil {
 			return err
 		}
-		if err := refusal(w.tool("", nil, "certutil", "-A", "-d", "sql:"+db, "-n", name, "-t", "CT,,", "-a", "-i", path)); err != nil {
+		if err := refusal(w.tool("", nil, "certutil", "-A", "-d", "sql:"+db, "-n", name, "-t", "CT,,", "-a",
+			"-i", path)); err != nil {
 			return err
 		}
 	}
@@ -203,7 +209,8 @@ func verifyByRustls(w *world, uv, folder, bundle string) error {
 	defer index.Close()
 	url := strings.Replace(index.URL, "127.0.0.1", "localhost", 1) + "/simple"
 	env := []string{"SSL_CERT_FILE=" + bundle, "UV_PYTHON_DOWNLOADS=never", "UV_HTTP_RETRIES=0", "NO_PROXY=localhost"}
-	return refusal(w.tool("nothing\n", env, uv, "pip", "compile", "--no-cache", "--no-config", "--default-index", url, "-"))
+	return refusal(w.tool("nothing\n", env, uv, "pip", "compile", "--no-cache", "--no-config",
+		"--default-index", url, "-"))
 }
 
 // TestVerifiers runs common verifiers on X.509-SVIDs: of a cluster with its own root, of one below an upstream, and of

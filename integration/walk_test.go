@@ -44,7 +44,9 @@ func TestWalk(t *testing.T) {
 		t.Fatalf("with an entry: %v", err)
 	}
 	s := w.watch(a)
-	w.until(s, "the first identity", func(ids []string) bool { return slices.Equal(ids, []string{"spiffe://" + trustDomain + "/one"}) })
+	w.until(s, "the first identity", func(ids []string) bool {
+		return slices.Equal(ids, []string{"spiffe://" + trustDomain + "/one"})
+	})
 	second := w.createEntry(append(uidSelectors(), "--id", "spiffe://"+trustDomain+"/two", "--hint", "second")...)
 	w.until(s, "the second identity, pushed", func(ids []string) bool { return len(ids) == 2 })
 	w.admin("entry", "delete", second)
@@ -153,7 +155,8 @@ func TestDirect(t *testing.T) {
 	}
 	parseJSON(t, w.admin("bundle", "show", "-o", "json"), &b)
 	run := func(pin string) (string, error) {
-		out, err := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign-agent"), "fetch", "x509", "--direct", "--server", w.Members[0].Address, "--ca-pin", pin, "--token-path", file).CombinedOutput()
+		out, err := exec.CommandContext(w.ctx, filepath.Join(bin, "countersign-agent"), "fetch", "x509", "--direct",
+			"--server", w.Members[0].Address, "--ca-pin", pin, "--token-path", file).CombinedOutput()
 		return string(out), err
 	}
 	out, err := run(b.CAPin)
@@ -184,7 +187,8 @@ func TestDemoWorkloads(t *testing.T) {
 		}
 		log := newEventLog()
 		argv := append([]string{filepath.Join(bin, "workload")}, args...)
-		if _, err := w.Start(sa, []string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint(), "COUNTERSIGN_DEV_POD=" + token}, io.Writer(log), argv...); err != nil {
+		if _, err := w.Start(sa, []string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint(), "COUNTERSIGN_DEV_POD=" + token},
+			io.Writer(log), argv...); err != nil {
 			t.Fatal(err)
 		}
 		return log

@@ -17,11 +17,20 @@ func TestAuditOutputs(t *testing.T) {
 		c    config.Audit
 		want string // names and whether required
 	}{
-		"files alone":                      {config.Audit{File: &config.AuditFile{}}, ""},
-		"files and all":                    {config.Audit{File: &config.AuditFile{}, Stdout: true, Syslog: syslog}, "stdout false, syslog logs.example.org:6514 false"},
-		"a required collector":             {config.Audit{File: &config.AuditFile{}, Syslog: &config.AuditSyslog{Address: "x:1", Required: true}}, "syslog x:1 true"},
-		"stdout alone":                     {config.Audit{File: &config.AuditFile{Off: true}, Stdout: true}, "stdout true"},
-		"no files, stdout and a collector": {config.Audit{File: &config.AuditFile{Off: true}, Stdout: true, Syslog: syslog}, "stdout false, syslog logs.example.org:6514 true"},
+		"files alone": {config.Audit{File: &config.AuditFile{}}, ""},
+		"files and all": {
+			config.Audit{File: &config.AuditFile{}, Stdout: true, Syslog: syslog},
+			"stdout false, syslog logs.example.org:6514 false",
+		},
+		"a required collector": {
+			config.Audit{File: &config.AuditFile{}, Syslog: &config.AuditSyslog{Address: "x:1", Required: true}},
+			"syslog x:1 true",
+		},
+		"stdout alone": {config.Audit{File: &config.AuditFile{Off: true}, Stdout: true}, "stdout true"},
+		"no files, stdout and a collector": {
+			config.Audit{File: &config.AuditFile{Off: true}, Stdout: true, Syslog: syslog},
+			"stdout false, syslog logs.example.org:6514 true",
+		},
 	} {
 		out, err := auditOutputs(&tc.c, "ca-1")
 		if err != nil {

@@ -88,7 +88,9 @@ func (m *member) openExternalKey(a identity.Authority) (crypto.Signer, error) {
 
 func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*kmskey.Key, error) {
 	if m.c.CA.Key == "" {
-		return nil, fmt.Errorf("%w: the key of %s authority %s is in a KMS or HSM: set ca.key to what the other members have there (countersign authority list shows where it is), with this machine's module and PIN file",
+		return nil, fmt.Errorf("%w: the key of %s authority %s is in a KMS or HSM: "+
+			"set ca.key to what the other members have there (countersign authority list shows where it is), "+
+			"with this machine's module and PIN file",
 			identity.ErrPrecondition, a.Kind, a.ID)
 	}
 	uris, err := m.keyURIs(a)
@@ -111,7 +113,8 @@ func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*k
 		if der, err := x509.MarshalPKIXPublicKey(key.Public()); err == nil && bytes.Equal(der, a.PublicKey) {
 			return key, nil
 		}
-		errs = append(errs, fmt.Errorf("%w: the key at ca.key is not the one of %s authority %s: another key has that name now, or that alias",
+		errs = append(errs, fmt.Errorf(
+			"%w: the key at ca.key is not the one of %s authority %s: another key has that name now, or that alias",
 			identity.ErrPrecondition, a.Kind, a.ID))
 	}
 	return nil, errors.Join(errs...)

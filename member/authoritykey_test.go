@@ -46,7 +46,8 @@ func (v *rotatingVault) open(_ context.Context, uri string, public crypto.Public
 	defer v.mu.Unlock()
 	for i := len(v.versions); i > 0; i-- {
 		k, at := v.versions[i-1], fmt.Sprintf("%s?version=%d", bareKey, i)
-		if _, err := kmskey.Match(uri, at); err == nil && (!kmskey.LacksVersion(uri) || public == nil || k.PublicKey.Equal(public)) {
+		if _, err := kmskey.Match(uri, at); err == nil &&
+			(!kmskey.LacksVersion(uri) || public == nil || k.PublicKey.Equal(public)) {
 			return &kmskey.Key{Signer: k, URI: at}, nil
 		}
 	}
@@ -82,7 +83,8 @@ func TestKeyWithVersions(t *testing.T) {
 	}
 	pinned := func(m *testMember) {
 		t.Helper()
-		for end := time.Now().Add(time.Minute); authority(m).KeyURI != bareKey+"?version=1"; time.Sleep(10 * time.Millisecond) {
+		for end := time.Now().
+			Add(time.Minute); authority(m).KeyURI != bareKey+"?version=1"; time.Sleep(10 * time.Millisecond) {
 			if time.Now().After(end) {
 				t.Fatalf("the authority's key is at %q", authority(m).KeyURI)
 			}
@@ -126,12 +128,17 @@ func TestKeyFor(t *testing.T) {
 	m := &member{c: &config.Server{CA: config.CA{Key: uri("new"), OldKeys: []string{uri("old"), uri("older")}}}}
 	for object, own := range map[string]string{"new": uri("new"), "old": uri("old"), "older": uri("older")} {
 		// Another member's module may be elsewhere.
-		got, err := m.keyURIs(&identity.Authority{Kind: identity.AuthorityX509, ID: "aa", KeyURI: "pkcs11:token=t;object=" + object + "?module-path=/usr/lib/m.so"})
+		got, err := m.keyURIs(&identity.Authority{
+			Kind: identity.AuthorityX509, ID: "aa",
+			KeyURI: "pkcs11:token=t;object=" + object + "?module-path=/usr/lib/m.so",
+		})
 		if err != nil || !slices.Equal(got, []string{own}) {
 			t.Errorf("%s: %q, %v", object, got, err)
 		}
 	}
-	if got, err := m.keyURIs(&identity.Authority{Kind: identity.AuthorityX509, ID: "aa", KeyURI: uri("another")}); err == nil || len(got) > 0 || !strings.Contains(err.Error(), "ca.old_keys") {
+	if got, err := m.keyURIs(&identity.Authority{
+		Kind: identity.AuthorityX509, ID: "aa", KeyURI: uri("another"),
+	}); err == nil || len(got) > 0 || !strings.Contains(err.Error(), "ca.old_keys") {
 		t.Errorf("%q, %v", got, err)
 	}
 	if m.newX509Key()(uri("new")) || !m.newX509Key()(uri("old")) || m.newX509Key()("") {
@@ -161,7 +168,9 @@ func TestOpenKeyAtTrustsOnlyItsOwnFile(t *testing.T) {
 		"pkcs11:token=t;object=ca?module-path=/none/m.so&pin-source=/none/pin": "opening ca.key",
 	} {
 		m := newMember(&config.Server{CA: config.CA{Key: own}}, slog.New(slog.DiscardHandler))
-		_, err := m.openExternalKey(identity.Authority{Kind: identity.AuthorityX509, ID: "a1", KeyURI: loaded, PublicKey: public})
+		_, err := m.openExternalKey(identity.Authority{
+			Kind: identity.AuthorityX509, ID: "a1", KeyURI: loaded, PublicKey: public,
+		})
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "evil") {
 			t.Errorf("ca.key %q: %v; want %q", own, err, want)
 		}
@@ -180,7 +189,8 @@ func TestAuthorityThatCannotBeOpened(t *testing.T) {
 	if err := m.data.SaveKnown(known); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.RemoveAll(m.data.File("state")); err != nil { // as after a crash: the saved trust applies until the state is rebuilt
+	// as after a crash: the saved trust applies until the state is rebuilt
+	if err := os.RemoveAll(m.data.File("state")); err != nil {
 		t.Fatal(err)
 	}
 	startMember(t, c)

@@ -74,7 +74,9 @@ func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err er
 	defer cancel()
 	if err := m.node.ReadBarrier(ctx); err != nil {
 		if missing := m.node.WaitComplete(ctx); missing != nil {
-			return false, fmt.Errorf("%w: no leader answers, and the state of this member, %s, is not whole: %w: start the other members and save again; if they are lost for good, make this member the cluster first (countersign cluster recover)",
+			return false, fmt.Errorf("%w: no leader answers, and the state of this member, %s, is not whole: "+
+				"%w: start the other members and save again; if they are lost for good, "+
+				"make this member the cluster first (countersign cluster recover)",
 				identity.ErrUnavailable, m.c.Name, missing)
 		}
 		m.log.Warn("making a backup of what this member knows: no leader confirmed that it is all", "error", err)
@@ -83,7 +85,8 @@ func (m *member) checkStateComplete(ctx context.Context) (confirmed bool, err er
 	}
 	for len(m.store.Authorities()) == 0 || m.store.Behind() {
 		if !retry.Sleep(ctx, 50*time.Millisecond) {
-			return false, fmt.Errorf("%w: the state of this member, %s, has no authority yet, and nothing could be restored from it: save again once countersign status says that it issues",
+			return false, fmt.Errorf("%w: the state of this member, %s, has no authority yet, "+
+				"and nothing could be restored from it: save again once countersign status says that it issues",
 				identity.ErrUnavailable, m.c.Name)
 		}
 	}

@@ -93,7 +93,10 @@ func (r *refusals) record(id string, refused bool) bool {
 }
 
 func (r *refusals) advice() string {
-	return fmt.Sprintf("it was removed, or it was away while its authority was replaced and has no lasting key on record. On another member: countersign cluster remove %s. Then empty data_dir here, and join with a new token. If no member leads, and none will, since all were off until their root had ended: countersign cluster recover on one of them, and join the others to it",
+	return fmt.Sprintf("it was removed, or it was away while its authority was replaced and has no lasting "+
+		"key on record. On another member: countersign cluster remove %s. Then empty data_dir here, and join "+
+		"with a new token. If no member leads, and none will, since all were off until their root had ended: "+
+		"countersign cluster recover on one of them, and join the others to it",
 		r.self)
 }
 
@@ -134,7 +137,9 @@ func (m *member) checkNotCloned(ctx context.Context) error {
 		if len(theirs) == len(ours.Certificate) && bytes.Equal(theirs[of].Raw, ours.Certificate[of]) {
 			return nil
 		}
-		return fmt.Errorf("%w: a member named %q runs at %s already, with the same keys: data_dir %s is a copy of its folder. Two of them would break the cluster's promises: stop that one, or empty this folder and join under another name",
+		return fmt.Errorf("%w: a member named %q runs at %s already, with the same keys: "+
+			"data_dir %s is a copy of its folder. Two of them would break the cluster's promises: "+
+			"stop that one, or empty this folder and join under another name",
 			identity.ErrPrecondition, x.ID, x.Address, m.c.DataDir)
 	}
 	return nil

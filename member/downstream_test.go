@@ -44,7 +44,9 @@ func TestEntryBecomesDownstream(t *testing.T) {
 			t.Fatal(err)
 		}
 		cert := tls.Certificate{Certificate: svid.Chain, PrivateKey: key}
-		creds := credentials.NewTLS(&tls.Config{MinVersion: tls.VersionTLS13, InsecureSkipVerify: true, Certificates: []tls.Certificate{cert}})
+		creds := credentials.NewTLS(&tls.Config{
+			MinVersion: tls.VersionTLS13, InsecureSkipVerify: true, Certificates: []tls.Certificate{cert},
+		})
 		conn, err := grpc.NewClient("passthrough:///"+c.Listen, grpc.WithTransportCredentials(creds))
 		if err != nil {
 			t.Fatal(err)
@@ -57,7 +59,9 @@ func TestEntryBecomesDownstream(t *testing.T) {
 		return err
 	}
 
-	entry, err := admin.CreateEntry(t.Context(), &adminv1.Entry{SpiffeId: id, Selectors: []string{"k8s:cluster:main", "k8s:ns:ca"}})
+	entry, err := admin.CreateEntry(t.Context(), &adminv1.Entry{
+		SpiffeId: id, Selectors: []string{"k8s:cluster:main", "k8s:ns:ca"},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,7 +78,8 @@ func TestEntryBecomesDownstream(t *testing.T) {
 	ahead.Store(int64(4 * time.Second))
 	entry.Downstream = true
 	update()
-	if err := sign(early); status.Code(err) != codes.PermissionDenied || !strings.Contains(err.Error(), "get a new one") {
+	if err := sign(early); status.Code(err) != codes.PermissionDenied ||
+		!strings.Contains(err.Error(), "get a new one") {
 		t.Errorf("by an SVID from before: %v", err)
 	}
 	later := minted()

@@ -123,7 +123,9 @@ func (f *former) formOnce(ctx context.Context, d *datadir.Dir) (datadir.Origin, 
 	case err != nil:
 		return datadir.Origin{}, err
 	case published.TrustDomain != "" && published.TrustDomain != f.td.Name():
-		return datadir.Origin{}, fmt.Errorf("%w: ConfigMap %s is of trust domain %q, and trust_domain here is %q: each trust domain's members need a namespace of their own; if that installation is gone, delete the ConfigMap",
+		return datadir.Origin{}, fmt.Errorf("%w: ConfigMap %s is of trust domain %q, and trust_domain here is %q: "+
+			"each trust domain's members need a namespace of their own; if that installation is gone, "+
+			"delete the ConfigMap",
 			identity.ErrPrecondition, f.home.ConfigMapName(), published.TrustDomain, f.td.Name())
 	}
 	roots, err := f.roots(published)
@@ -154,12 +156,15 @@ func (f *former) roots(b *kube.PublishedBundle) ([]*x509.Certificate, error) {
 // but an impostor can only keep the cluster from starting.
 func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
 	if n, _ := kube.Ordinal(f.c.Kubernetes.StatefulSet, f.c.Name); n != 0 {
-		return datadir.Origin{}, fmt.Errorf("%w: there is no ConfigMap %s yet: pod %s-0 makes it once it has begun the cluster",
+		return datadir.Origin{}, fmt.Errorf(
+			"%w: there is no ConfigMap %s yet: pod %s-0 makes it once it has begun the cluster",
 			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet)
 	}
 	for _, p := range f.probePeers(ctx, nil) {
 		if p.err == nil {
-			return datadir.Origin{}, fmt.Errorf("%w: there is no ConfigMap %s, and yet %s answers at %s: this member has lost its volume, and does not begin a second cluster. The leader makes the ConfigMap again within a minute or so; where it does not, its log and its status say why",
+			return datadir.Origin{}, fmt.Errorf("%w: there is no ConfigMap %s, and yet %s answers at %s: "+
+				"this member has lost its volume, and does not begin a second cluster. The leader makes the "+
+				"ConfigMap again within a minute or so; where it does not, its log and its status say why",
 				identity.ErrPrecondition, f.home.ConfigMapName(), p.id, p.address)
 		}
 	}
@@ -170,7 +175,8 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 		// A pod that still has its volume would run the lost cluster beside the restored one, under the same
 		// authorities.
 		if left := f.quiet - time.Since(f.began); left > 0 {
-			return datadir.Origin{}, fmt.Errorf("%w: a backup is restored once no member of the lost cluster has answered for %v",
+			return datadir.Origin{}, fmt.Errorf(
+				"%w: a backup is restored once no member of the lost cluster has answered for %v",
 				identity.ErrUnavailable, f.quiet)
 		}
 		if err := f.restoreBackup(ctx, d); err != nil {
@@ -205,8 +211,10 @@ func (f *former) restoreBackup(ctx context.Context, d *datadir.Dir) error {
 		return err
 	}
 	h, s := res.Backup.Header, res.State
-	f.log.Warn("this member has restored the cluster from a backup: repeat what was changed since, bans and evictions above all",
-		"file", path, "made", h.CreatedAt, "by", h.Member, "entries", s.Entries, "agents", s.Agents, "banned_agents", s.Banned)
+	f.log.Warn("this member has restored the cluster from a backup: repeat what was changed since, "+
+		"bans and evictions above all",
+		"file", path, "made", h.CreatedAt, "by", h.Member, "entries", s.Entries, "agents", s.Agents,
+		"banned_agents", s.Banned)
 	return nil
 }
 
@@ -240,8 +248,12 @@ func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Ce
 		}
 	}
 	if members == 0 {
-		errs = append(errs, fmt.Errorf("%w: ConfigMap %s says that there is a cluster, and no member of it answers. It may be starting. If it is left over from an installation whose volumes are gone, delete it (kubectl -n %s delete configmap %s), and %s-0 begins a new cluster; if the volumes were lost and there is a backup, see docs/BACKUP.md",
-			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.Namespace, kube.BundleConfigMap, f.c.Kubernetes.StatefulSet))
+		errs = append(errs, fmt.Errorf("%w: ConfigMap %s says that there is a cluster, and no member of it answers. "+
+			"It may be starting. If it is left over from an installation whose volumes are gone, "+
+			"delete it (kubectl -n %s delete configmap %s), and %s-0 begins a new cluster; "+
+			"if the volumes were lost and there is a backup, see docs/BACKUP.md",
+			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.Namespace, kube.BundleConfigMap,
+			f.c.Kubernetes.StatefulSet))
 	}
 	return datadir.Origin{}, errors.Join(errs...)
 }
@@ -308,7 +320,8 @@ func (f *former) probePeer(ctx context.Context, address string, conf *tls.Config
 	}
 	defer raw.Close()
 	if conf == nil {
-		conf = &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, InsecureSkipVerify: true} // see probePeers
+		// see probePeers
+		conf = &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"h2"}, InsecureSkipVerify: true}
 	}
 	c := tls.Client(raw, conf)
 	if err := c.HandshakeContext(ctx); err != nil {

@@ -82,7 +82,9 @@ func (m *fakeMember) Join(_ context.Context, req *memberv1.JoinRequest) (*member
 		return nil, err
 	}
 	authorities, err := json.Marshal([]identity.Authority{})
-	return &memberv1.JoinResponse{TrustDomain: m.bundle.TrustDomain.Name(), Keyring: keyring.Plain(), Authorities: authorities}, err
+	return &memberv1.JoinResponse{
+		TrustDomain: m.bundle.TrustDomain.Name(), Keyring: keyring.Plain(), Authorities: authorities,
+	}, err
 }
 
 func newFakeMember(t *testing.T, trustDomain string) *fakeMember {
@@ -104,7 +106,9 @@ func newFakeMember(t *testing.T, trustDomain string) *fakeMember {
 		t.Fatal(err)
 	}
 	m := &fakeMember{bundle: &identity.Bundle{TrustDomain: td, Sequence: 1, X509: [][]byte{a.Cert}}}
-	conf := mtls.Server(mtls.Config{TrustDomain: td, Certificate: c.MemberCertificate, Bundle: func() *identity.Bundle { return m.bundle }})
+	conf := mtls.Server(mtls.Config{
+		TrustDomain: td, Certificate: c.MemberCertificate, Bundle: func() *identity.Bundle { return m.bundle },
+	})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -119,9 +123,12 @@ func newFakeMember(t *testing.T, trustDomain string) *fakeMember {
 }
 
 // former returns the named member's former and its log.
-func newTestFormer(t *testing.T, name string, home *fakeFormHome, peers ...string) (*datadir.Dir, *former, *bytes.Buffer) {
+func newTestFormer(t *testing.T, name string, home *fakeFormHome,
+	peers ...string) (*datadir.Dir, *former, *bytes.Buffer) {
 	t.Helper()
-	c, err := config.ParseServer("x", fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: %s\ndata_dir: %s\nadvertise: 'own:1'\ncluster: {peers: [%s]}\nkubernetes: {cluster: main, namespace: ns, stateful_set: countersign}\n",
+	c, err := config.ParseServer("x", fmt.Appendf(nil,
+		"version: 1\ntrust_domain: example.org\nname: %s\ndata_dir: %s\nadvertise: 'own:1'\ncluster: {peers: [%s]}\n"+
+			"kubernetes: {cluster: main, namespace: ns, stateful_set: countersign}\n",
 		name, t.TempDir()+"/data", strings.Join(append(peers, "'own:1'"), ", ")))
 	if err != nil {
 		t.Fatal(err)
@@ -168,7 +175,8 @@ func TestFormBegins(t *testing.T) {
 func TestFormJoins(t *testing.T) {
 	m, stranger := newFakeMember(t, "example.org"), newFakeMember(t, "example.org")
 	for _, name := range []string{"countersign-0", "countersign-2"} { // pod 0 as well: it has lost its volume
-		d, f, _ := newTestFormer(t, name, &fakeFormHome{published: publishedBy(t, m)}, stranger.address, "127.0.0.1:1", m.address)
+		d, f, _ := newTestFormer(t, name, &fakeFormHome{published: publishedBy(t, m)}, stranger.address,
+			"127.0.0.1:1", m.address)
 		origin, err := f.form(formContext(t), d)
 		if err != nil || origin.Keyring == nil || origin.Bootstrap || origin.Unclaimed {
 			t.Fatalf("%s: %+v, %v", name, origin, err)
@@ -185,7 +193,8 @@ func TestFormJoins(t *testing.T) {
 
 // TestFormWaits checks the messages of a member without data that can neither start nor join a cluster.
 func TestFormWaits(t *testing.T) {
-	m, denies, elsewhere := newFakeMember(t, "example.org"), newFakeMember(t, "example.org"), newFakeMember(t, "other.org")
+	m, denies, elsewhere := newFakeMember(t, "example.org"), newFakeMember(t, "example.org"),
+		newFakeMember(t, "other.org")
 	denies.answer = status.Error(codes.PermissionDenied, "wrong account")
 	ours := publishedBy(t, m)
 	for name, row := range map[string]struct {
@@ -194,15 +203,44 @@ func TestFormWaits(t *testing.T) {
 		peers  []string
 		says   []string
 	}{
-		"another pod, before pod 0 has begun": {"countersign-1", &fakeFormHome{}, nil, []string{"pod countersign-0 makes it"}},
-		"pod 0, where a member answers":       {"countersign-0", &fakeFormHome{}, []string{"127.0.0.1:1", m.address}, []string{"second cluster", "countersign-1"}},
-		"pod 0, API server down":              {"countersign-0", &fakeFormHome{err: fmt.Errorf("%w: sleeps", identity.ErrUnavailable)}, nil, []string{"sleeps"}},
-		"a ConfigMap left over":               {"countersign-0", &fakeFormHome{published: ours}, []string{"127.0.0.1:1"}, []string{"left over", "kubectl -n ns delete configmap countersign-bundle", "docs/BACKUP.md"}},
-		"a ConfigMap of another cluster":      {"countersign-1", &fakeFormHome{published: ours}, []string{denies.address}, []string{"left over", "older than its last rotation"}},
-		"another trust domain's":              {"countersign-1", &fakeFormHome{published: publishedBy(t, elsewhere)}, []string{elsewhere.address}, []string{`trust domain "other.org"`, "delete the ConfigMap"}},
-		"an empty ConfigMap":                  {"countersign-1", &fakeFormHome{published: &kube.PublishedBundle{}}, nil, []string{"bundle.pem"}},
-		"damaged roots":                       {"countersign-1", &fakeFormHome{published: &kube.PublishedBundle{Data: map[string]string{kube.BundlePEM: ours.Data[kube.BundlePEM][:200]}}}, []string{m.address}, []string{"PEM block is missing or damaged"}},
-		"refused":                             {"countersign-1", &fakeFormHome{published: publishedBy(t, denies)}, []string{denies.address}, []string{"wrong account"}},
+		"another pod, before pod 0 has begun": {
+			"countersign-1", &fakeFormHome{}, nil, []string{"pod countersign-0 makes it"},
+		},
+		"pod 0, where a member answers": {
+			"countersign-0", &fakeFormHome{}, []string{"127.0.0.1:1", m.address},
+			[]string{"second cluster", "countersign-1"},
+		},
+		"pod 0, API server down": {
+			"countersign-0", &fakeFormHome{err: fmt.Errorf("%w: sleeps", identity.ErrUnavailable)}, nil,
+			[]string{"sleeps"},
+		},
+		"a ConfigMap left over": {
+			"countersign-0", &fakeFormHome{published: ours}, []string{"127.0.0.1:1"},
+			[]string{"left over", "kubectl -n ns delete configmap countersign-bundle", "docs/BACKUP.md"},
+		},
+		"a ConfigMap of another cluster": {
+			"countersign-1", &fakeFormHome{published: ours}, []string{denies.address},
+			[]string{"left over", "older than its last rotation"},
+		},
+		"another trust domain's": {
+			"countersign-1", &fakeFormHome{published: publishedBy(t, elsewhere)}, []string{elsewhere.address},
+			[]string{`trust domain "other.org"`, "delete the ConfigMap"},
+		},
+		"an empty ConfigMap": {
+			"countersign-1", &fakeFormHome{published: &kube.PublishedBundle{}}, nil, []string{"bundle.pem"},
+		},
+		"damaged roots": {
+			"countersign-1",
+			&fakeFormHome{
+				published: &kube.PublishedBundle{
+					Data: map[string]string{kube.BundlePEM: ours.Data[kube.BundlePEM][:200]},
+				},
+			}, []string{m.address}, []string{"PEM block is missing or damaged"},
+		},
+		"refused": {
+			"countersign-1", &fakeFormHome{published: publishedBy(t, denies)}, []string{denies.address},
+			[]string{"wrong account"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			row.home.asked = make(chan struct{}, 2)
@@ -218,7 +256,8 @@ func TestFormWaits(t *testing.T) {
 				t.Fatal("it has a cluster")
 			}
 			for _, want := range row.says {
-				if why := f.why.Load(); why == nil || !strings.Contains(*why, want) || !strings.Contains(log.String(), strings.ReplaceAll(want, `"`, `\"`)) {
+				if why := f.why.Load(); why == nil || !strings.Contains(*why, want) ||
+					!strings.Contains(log.String(), strings.ReplaceAll(want, `"`, `\"`)) {
 					t.Errorf("it does not say %q: %s", want, log)
 				}
 			}
@@ -234,7 +273,9 @@ func TestFormWaits(t *testing.T) {
 
 // A pod with another pod's token fails without retrying.
 func TestFormChecksItself(t *testing.T) {
-	d, f, _ := newTestFormer(t, "countersign-0", &fakeFormHome{own: fmt.Errorf("%w: it is another pod", identity.ErrPrecondition)})
+	d, f, _ := newTestFormer(t, "countersign-0", &fakeFormHome{
+		own: fmt.Errorf("%w: it is another pod", identity.ErrPrecondition),
+	})
 	if _, err := f.form(formContext(t), d); !errors.Is(err, identity.ErrPrecondition) {
 		t.Error(err)
 	}
@@ -273,7 +314,8 @@ func TestPeersOfAStatefulSet(t *testing.T) {
 	_, f, _ := newTestFormer(t, "countersign-1", &fakeFormHome{})
 	f.c.Cluster.Peers = nil
 	all := f.addresses()
-	if len(all) != maxPeers-1 || all[0] != "countersign-0.countersign-members.ns.svc:8443" || all[1] != "countersign-2.countersign-members.ns.svc:8443" {
+	if len(all) != maxPeers-1 || all[0] != "countersign-0.countersign-members.ns.svc:8443" ||
+		all[1] != "countersign-2.countersign-members.ns.svc:8443" {
 		t.Fatalf("%v", all)
 	}
 	// Names that do not resolve are left out of the report.
@@ -283,7 +325,8 @@ func TestPeersOfAStatefulSet(t *testing.T) {
 		}
 		return nil, &net.OpError{Err: &net.DNSError{IsNotFound: true}}
 	}
-	if got := f.probePeers(context.Background(), &tls.Config{}); len(got) != 1 || !strings.Contains(got[0].err.Error(), "countersign-0") {
+	if got := f.probePeers(context.Background(), &tls.Config{}); len(got) != 1 ||
+		!strings.Contains(got[0].err.Error(), "countersign-0") {
 		t.Fatalf("%v", got)
 	}
 }
@@ -302,7 +345,8 @@ func TestFormRestores(t *testing.T) {
 	home := &fakeFormHome{asked: make(chan struct{}, 2)}
 	d, f, log := newTestFormer(t, "countersign-0", home)
 	f.c.Backup.Dir, f.c.Backup.Key, f.c.Backup.Restore = dir, lost.Backup.Key, config.RestoreNewest
-	if _, err := f.formOnce(t.Context(), d); err == nil || !strings.Contains(err.Error(), "once no member of the lost cluster has answered") {
+	if _, err := f.formOnce(t.Context(), d); err == nil ||
+		!strings.Contains(err.Error(), "once no member of the lost cluster has answered") {
 		t.Errorf("it does not wait for others that start: %v", err)
 	}
 	<-home.asked
@@ -351,7 +395,9 @@ func TestFormRestores(t *testing.T) {
 	member := newFakeMember(t, "example.org")
 	d, f, _ = newTestFormer(t, "countersign-0", &fakeFormHome{published: publishedBy(t, member)}, member.address)
 	f.c.Backup.Dir, f.c.Backup.Key, f.c.Backup.Restore = dir, lost.Backup.Key, config.RestoreNewest
-	if err := errors.Join(os.WriteFile(d.File(restoringFile), nil, 0o600), os.Mkdir(d.File("raft"), 0o700)); err != nil { // of a try before that
+	// of a try before that
+	if err := errors.Join(os.WriteFile(d.File(restoringFile), nil, 0o600),
+		os.Mkdir(d.File("raft"), 0o700)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := f.form(formContext(t), d); err != nil || len(member.asked) != 1 {
@@ -367,7 +413,8 @@ func TestInvalidNamespaces(t *testing.T) {
 	c := testConfig(t)
 	good := c.Kubernetes
 	c.Kubernetes.Bundle.Namespaces = "bundle=(yes"
-	if err := openClose(t, c); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "kubernetes.bundle.namespaces") {
+	if err := openClose(t, c); !errors.Is(err, identity.ErrInvalid) ||
+		!strings.Contains(err.Error(), "kubernetes.bundle.namespaces") {
 		t.Errorf("a new cluster: %v", err)
 	}
 	c.Kubernetes = good

@@ -67,7 +67,8 @@ func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origi
 		return datadir.Origin{}, fmt.Errorf("reading join_token_file %s: %w", c.JoinTokenFile, err)
 	}
 	if t.Purpose != identity.JoinServer {
-		return datadir.Origin{}, fmt.Errorf("%w: the token in %s admits an %s: make one with countersign token create --server",
+		return datadir.Origin{}, fmt.Errorf(
+			"%w: the token in %s admits an %s: make one with countersign token create --server",
 			identity.ErrInvalid, c.JoinTokenFile, t.Purpose)
 	}
 	tlsConf, err := mtls.Pinned(t.Pin, d.TrustDomain)

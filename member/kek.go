@@ -80,7 +80,8 @@ func (m *member) monitorKEK(ctx context.Context) {
 		}
 		switch {
 		case began:
-			m.log.Warn("the key-encryption key does not open this member's keyring: it runs on, and could not start again",
+			m.log.Warn(
+				"the key-encryption key does not open this member's keyring: it runs on, and could not start again",
 				"seal_key", m.c.Seal.Key, "error", err)
 		case ended:
 			m.log.Info("the key-encryption key opens this member's keyring again")
@@ -92,7 +93,8 @@ func (m *member) monitorKEK(ctx context.Context) {
 func (m *member) sealTrouble() []string {
 	var out []string
 	if since, err := m.kek.failing(); err != nil {
-		out = append(out, fmt.Sprintf("the key-encryption key has not opened this member's keyring since %s: it runs on, and would not start again before that is mended: %v",
+		out = append(out, fmt.Sprintf("the key-encryption key has not opened this member's keyring since %s: "+
+			"it runs on, and would not start again before that is mended: %v",
 			since.UTC().Format(time.RFC3339), err))
 	}
 	if s := tokenExpiryWarning("seal.vault", m.data.Vault); s != "" {
@@ -110,6 +112,7 @@ func tokenExpiryWarning(setting string, client *vault.Client) string {
 	if end.IsZero() {
 		return ""
 	}
-	return fmt.Sprintf("the token in %s.token_file lasts until %s, and Vault does not renew it any longer: write a new one into the file",
+	return fmt.Sprintf("the token in %s.token_file lasts until %s, and Vault does not renew it any longer: "+
+		"write a new one into the file",
 		setting, end.UTC().Format(time.RFC3339))
 }

@@ -68,7 +68,9 @@ func (v *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	token := r.Header.Get("X-Vault-Token")
 	path := strings.TrimPrefix(r.URL.Path, "/v1/")
 	auth := func(token string) {
-		answer(200, map[string]any{"auth": map[string]any{"client_token": token, "lease_duration": 2, "renewable": true}})
+		answer(200, map[string]any{
+			"auth": map[string]any{"client_token": token, "lease_duration": 2, "renewable": true},
+		})
 	}
 	switch {
 	case v.sealed:
@@ -107,12 +109,16 @@ func (v *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // settings name the stand-in as where the key-encryption key is.
 func (v *standIn) settings(t *testing.T, dir string) string {
 	t.Helper()
-	for name, text := range map[string][]byte{"ca.pem": pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: v.Certificate().Raw}), "secret": []byte("sid")} {
+	for name, text := range map[string][]byte{
+		"ca.pem": pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: v.Certificate().Raw}),
+		"secret": []byte("sid"),
+	} {
 		if err := os.WriteFile(filepath.Join(dir, name), text, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	return fmt.Sprintf("seal:\n  key: transit:transit/kek\n  vault:\n    address: %s\n    ca_file: %s/ca.pem\n    approle: {role_id: r, secret_id_file: %[2]s/secret}\n", v.URL, dir)
+	return fmt.Sprintf("seal:\n  key: transit:transit/kek\n  vault:\n    address: %s\n    ca_file: %s/ca.pem\n"+
+		"    approle: {role_id: r, secret_id_file: %[2]s/secret}\n", v.URL, dir)
 }
 
 // scrape reads the member's metrics.
@@ -138,7 +144,8 @@ func TestKeyInVault(t *testing.T) {
 		t.Helper()
 		until(t, "it says what it waits for", func() bool {
 			err := m.member.ready()
-			return errors.Is(err, identity.ErrUnavailable) && strings.Contains(err.Error(), "waits for its key-encryption key") && strings.Contains(err.Error(), says)
+			return errors.Is(err, identity.ErrUnavailable) &&
+				strings.Contains(err.Error(), "waits for its key-encryption key") && strings.Contains(err.Error(), says)
 		})
 	}
 	m := launchHere(t, dir, "m1", more, often)
@@ -160,7 +167,9 @@ func TestKeyInVault(t *testing.T) {
 	}
 	v.set(func() { v.sealed = true })
 	degraded := func() string { return strings.Join(m.member.healthWarnings(), "\n") }
-	until(t, "it says that it could not start again", func() bool { return strings.Contains(degraded(), "would not start again") })
+	until(t, "it says that it could not start again", func() bool {
+		return strings.Contains(degraded(), "would not start again")
+	})
 	if err := m.member.ready(); err != nil {
 		t.Errorf("it serves no longer: %v", err)
 	}
@@ -231,7 +240,10 @@ func TestKeyFileThatIsGone(t *testing.T) {
 	if err := os.Rename(m.data.File("kek"), m.data.File("kek")+"2"); err != nil {
 		t.Fatal(err)
 	}
-	until(t, "it says so", func() bool { d := m.member.healthWarnings(); return len(d) == 1 && strings.Contains(d[0], "kek") })
+	until(t, "it says so", func() bool {
+		d := m.member.healthWarnings()
+		return len(d) == 1 && strings.Contains(d[0], "kek")
+	})
 	if err := os.Rename(m.data.File("kek")+"2", m.data.File("kek")); err != nil {
 		t.Fatal(err)
 	}

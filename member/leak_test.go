@@ -111,7 +111,8 @@ func TestNothingSecretIsReadable(t *testing.T) {
 		return res.Token
 	}
 	for _, name := range []string{"b", "c"} {
-		members = append(members, startEared(t, dir, name, token(&adminv1.CreateTokenRequest{Purpose: identity.JoinServer}), e))
+		members = append(members,
+			startEared(t, dir, name, token(&adminv1.CreateTokenRequest{Purpose: identity.JoinServer}), e))
 	}
 	token(&adminv1.CreateTokenRequest{Purpose: identity.JoinAgent})
 	waitSeal(t, ctx, client, 1)
@@ -142,7 +143,10 @@ func TestNothingSecretIsReadable(t *testing.T) {
 	note()
 	for round := range uint32(2) {
 		for i := range 12 {
-			if _, err := client.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:ns:prod", fmt.Sprintf("k8s:sa:sa-%d-%d", round, i)}, SpiffeId: fmt.Sprintf("spiffe://leak.test/known-to-the-test/%d/%d", round, i)}); err != nil {
+			if _, err := client.CreateEntry(ctx, &adminv1.Entry{
+				Selectors: []string{"k8s:ns:prod", fmt.Sprintf("k8s:sa:sa-%d-%d", round, i)},
+				SpiffeId:  fmt.Sprintf("spiffe://leak.test/known-to-the-test/%d/%d", round, i),
+			}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -159,7 +163,8 @@ func TestNothingSecretIsReadable(t *testing.T) {
 	}
 	until(t, "a snapshot on every member", func() bool {
 		for _, m := range members {
-			if found, _ := filepath.Glob(filepath.Join(m.c.DataDir, "raft", "snapshots", "*", "state.bin")); len(found) == 0 {
+			if found, _ := filepath.Glob(filepath.Join(m.c.DataDir, "raft", "snapshots", "*",
+				"state.bin")); len(found) == 0 {
 				return false
 			}
 		}

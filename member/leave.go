@@ -83,7 +83,8 @@ func (m *member) leave(ctx context.Context) {
 			m.removeUnreachable(ctx, isSurplus)
 		}
 		if !backoff.Wait(ctx) {
-			m.log.Error("this member ends without having left the cluster, which counts on its vote: start it again by more replicas, or remove it (countersign cluster remove)",
+			m.log.Error("this member ends without having left the cluster, which counts on its vote: "+
+				"start it again by more replicas, or remove it (countersign cluster remove)",
 				"error", err)
 			return
 		}
@@ -125,7 +126,8 @@ func (m *member) rejoinIfRemoved(ctx context.Context) error {
 	case <-m.node.Removed():
 	}
 	if m.node.Superseded() {
-		m.log.Error("the cluster was restored from a backup, or recovered, without this member, whose volume has the state of before: if nobody needs that, delete the volume's claim and the pod, and it joins anew",
+		m.log.Error("the cluster was restored from a backup, or recovered, without this member, whose volume has the "+
+			"state of before: if nobody needs that, delete the volume's claim and the pod, and it joins anew",
 			"claim", "data-"+m.c.Name)
 		return nil
 	}
@@ -135,6 +137,7 @@ func (m *member) rejoinIfRemoved(ctx context.Context) error {
 	if err := m.data.MarkLeft(); err != nil {
 		return err
 	}
-	return fmt.Errorf("%w: this member was removed from the cluster while it was down: it joins anew when it is started again",
+	return fmt.Errorf(
+		"%w: this member was removed from the cluster while it was down: it joins anew when it is started again",
 		identity.ErrUnavailable)
 }

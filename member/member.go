@@ -317,7 +317,8 @@ func (m *member) loadKnown() error {
 	m.store.Know(known)
 	if all := m.store.Authorities(); len(all) > 0 {
 		if err := m.ca.SetAuthorities(all, m.openKey); err != nil { // /ready says so, too
-			m.log.Warn("this member starts without an authority to sign under: it tries again, and takes what the leader makes",
+			m.log.Warn("this member starts without an authority to sign under: "+
+				"it tries again, and takes what the leader makes",
 				"error", err)
 		}
 	}

@@ -42,7 +42,8 @@ func testConfig(t *testing.T, more ...string) *config.Server {
 		defer l.Close()
 		addrs = append(addrs, l.Addr().String())
 	}
-	c, err := config.ParseServer("test", fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: ca-1\nlisten: %s\nhealth: %s\ndata_dir: %s/data\nadmin_socket: %s/a.sock\nseal: {key: 'file:%s/kek'}\n%s",
+	c, err := config.ParseServer("test", fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: ca-1\n"+
+		"listen: %s\nhealth: %s\ndata_dir: %s/data\nadmin_socket: %s/a.sock\nseal: {key: 'file:%s/kek'}\n%s",
 		append(addrs, dir, dir, dir, strings.Join(more, "\n"))...))
 	if err != nil {
 		t.Fatal(err)
@@ -103,7 +104,10 @@ func (m *member) saveTo(t *testing.T, path string) {
 }
 
 func entry(n int) identity.Entry {
-	return identity.Entry{ID: fmt.Sprintf("e%06d", n), SPIFFEID: fmt.Sprintf("spiffe://example.org/w/%d", n), Selectors: []identity.Selector{identity.Selector(fmt.Sprintf("k8s:ns:n%d", n))}}
+	return identity.Entry{
+		ID: fmt.Sprintf("e%06d", n), SPIFFEID: fmt.Sprintf("spiffe://example.org/w/%d", n),
+		Selectors: []identity.Selector{identity.Selector(fmt.Sprintf("k8s:ns:n%d", n))},
+	}
 }
 
 // testMember is a member in this process.
@@ -147,7 +151,9 @@ func launchHere(t *testing.T, dir, name, more string, prepare func(*member)) *te
 	d := filepath.Join(dir, name)
 	own, err := os.ReadFile(filepath.Join(d, "own.yaml"))
 	if errors.Is(err, fs.ErrNotExist) { // the first start: it keeps its addresses
-		own = fmt.Appendf(nil, "version: 1\ntrust_domain: leak.test\nname: %s\ndata_dir: %s/data\nlisten: %s\nadmin_socket: %s/s\nhealth: %s\nbackup:\n  dir: %s/data/backups\n", name, d, freeAddress(t), d, freeAddress(t), d)
+		own = fmt.Appendf(nil,
+			"version: 1\ntrust_domain: leak.test\nname: %s\ndata_dir: %s/data\nlisten: %s\nadmin_socket: %s/s\n"+
+				"health: %s\nbackup:\n  dir: %s/data/backups\n", name, d, freeAddress(t), d, freeAddress(t), d)
 		err = os.WriteFile(filepath.Join(d, "own.yaml"), own, 0o600)
 	}
 	if err != nil {
@@ -161,7 +167,11 @@ func launchHere(t *testing.T, dir, name, more string, prepare func(*member)) *te
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := &testMember{member: newMember(c, slog.New(slog.NewTextHandler(logTo{t}, &slog.HandlerOptions{Level: slog.LevelWarn}))), done: make(chan error, 1), ready: make(chan struct{})}
+	m := &testMember{
+		member: newMember(c, slog.New(slog.NewTextHandler(logTo{t}, &slog.HandlerOptions{Level: slog.LevelWarn}))),
+		done:   make(chan error, 1),
+		ready:  make(chan struct{}),
+	}
 	m.version = "dev"
 	prepare(m.member)
 	var ctx context.Context

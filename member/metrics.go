@@ -28,12 +28,21 @@ func metricsTable() []metrics.Def {
 	}
 	return []metrics.Def{
 		{Name: "countersign_ready", Help: "1 if this member can issue now."},
-		{Name: "countersign_degraded", Help: "Things that do not keep this member from issuing and that somebody should look after: countersign status names them."},
-		{Name: "countersign_kek_usable", Help: "1 if this member's key-encryption key (seal.key) opened its keyring when that was last tried, as the next start must; without it a running member goes on."},
+		{
+			Name: "countersign_degraded",
+			Help: "Things that do not keep this member from issuing and that somebody should look after: " +
+				"countersign status names them.",
+		},
+		{
+			Name: "countersign_kek_usable",
+			Help: "1 if this member's key-encryption key (seal.key) opened its keyring when that was last tried, " +
+				"as the next start must; without it a running member goes on.",
+		},
 		{Name: "countersign_leader", Help: "1 on the member that leads."},
 		{Name: "countersign_leader_known", Help: "1 if this member knows one that leads."},
 		{Name: "countersign_leader_last_contact_seconds",
-			Help: "How long ago this member heard from the leader; 0 on the leader. Absent if it has not since it started."},
+			Help: "How long ago this member heard from the leader; 0 on the leader. " +
+				"Absent if it has not since it started."},
 		{Name: "countersign_applied_index", Help: "Last entry of the replicated log that this member has applied."},
 		{Name: "countersign_members", Help: "Members as this one knows them.",
 			Labels: one("role", "voter", "non_voter")},
@@ -48,10 +57,12 @@ func metricsTable() []metrics.Def {
 		{Name: "countersign_bundle_sequence", Help: "Sequence number of the trust bundle."},
 		{Name: "countersign_own_svid_not_after_timestamp_seconds", Help: "When this member's own SVID ends."},
 		{Name: "countersign_issued_total",
-			Help:   "What this member recorded as issued since it started: SVIDs of workloads by kind, of agents, and authorities of clusters below.",
+			Help: "What this member recorded as issued since it started: SVIDs of workloads by kind, of agents, " +
+				"and authorities of clusters below.",
 			Labels: one("kind", "x509", "jwt", "agent", "downstream")},
 		{Name: "countersign_refused_total",
-			Help:   "Questions that this member refused or could not answer since it started, by gRPC code; those of strangers too.",
+			Help: "Questions that this member refused or could not answer since it started, by gRPC code; " +
+				"those of strangers too.",
 			Labels: one("code", all...)},
 		{Name: "countersign_attestations_total",
 			Help: "Nodes that tried to prove themselves to this member since it started.",
@@ -66,11 +77,13 @@ func metricsTable() []metrics.Def {
 		{Name: "countersign_audit_write_seconds", Help: "How long the write under way has taken; 0 if there is none."},
 		{Name: "countersign_kube_clusters", Help: "Registered kube clusters."},
 		{Name: "countersign_kube_cluster_faults",
-			Help:   "Registered kube clusters with a fault: tokens (none can be verified), keys (not fetched the last time), api (not asked or watched the last time).",
+			Help: "Registered kube clusters with a fault: tokens (none can be verified), " +
+				"keys (not fetched the last time), api (not asked or watched the last time).",
 			Labels: one("part", "tokens", "keys", "api")},
 		{Name: "countersign_kube_pods", Help: "Pods that are known to exist, of kube clusters whose pods are watched."},
 		{Name: "countersign_federation_faults",
-			Help: "Trust domains that the leader could not read the bundle of the last time: the one from before is used. 0 on other members."},
+			Help: "Trust domains that the leader could not read the bundle of the last time: " +
+				"the one from before is used. 0 on other members."},
 		{Name: "countersign_backup_newest_timestamp_seconds",
 			Help: "When the newest scheduled backup of this member was made. Absent if there is none."},
 		{Name: "countersign_disk_free_bytes", Help: "Free on the file system of data_dir."},

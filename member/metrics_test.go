@@ -23,7 +23,8 @@ func TestMetricsBeforeReady(t *testing.T) {
 	w := httptest.NewRecorder()
 	h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	text := w.Body.String()
-	if w.Code != http.StatusOK || !strings.Contains(text, "\ncountersign_ready 0\n") || strings.Contains(text, "countersign_leader") || strings.Contains(text, "countersign_disk") {
+	if w.Code != http.StatusOK || !strings.Contains(text, "\ncountersign_ready 0\n") ||
+		strings.Contains(text, "countersign_leader") || strings.Contains(text, "countersign_disk") {
 		t.Errorf("%d: %s", w.Code, text)
 	}
 }

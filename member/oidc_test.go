@@ -16,7 +16,9 @@ import (
 // Without one, neither happens.
 func TestOIDCIsServed(t *testing.T) {
 	// It is the documents that are looked at, not the certificate, which is an SVID here.
-	client := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}, Timeout: time.Minute}
+	client := &http.Client{
+		Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}, Timeout: time.Minute,
+	}
 	get := func(m *member, path string, into any) int {
 		t.Helper()
 		res, err := client.Get("https://" + m.c.Public.Listen + path)
@@ -47,10 +49,12 @@ func TestOIDCIsServed(t *testing.T) {
 		return m
 	}
 	with := start("oidc: {issuer: 'https://id.with.test/a', max_age: 1m}")
-	if code := get(with, "/a"+federation.DiscoveryPath, &found); code != http.StatusOK || found.Issuer != "https://id.with.test/a" || found.Keys != "https://id.with.test/a/keys" {
+	if code := get(with, "/a"+federation.DiscoveryPath, &found); code != http.StatusOK ||
+		found.Issuer != "https://id.with.test/a" || found.Keys != "https://id.with.test/a/keys" {
 		t.Errorf("%d %+v", code, found)
 	}
-	if code := get(with, "/a"+federation.KeysPath, &keys); code != http.StatusOK || len(keys.Keys) != 1 || keys.Keys[0]["use"] != "sig" || keys.Keys[0]["kid"] == "" {
+	if code := get(with, "/a"+federation.KeysPath, &keys); code != http.StatusOK || len(keys.Keys) != 1 ||
+		keys.Keys[0]["use"] != "sig" || keys.Keys[0]["kid"] == "" {
 		t.Errorf("%d %v", code, keys)
 	}
 	if code := get(with, federation.KeysPath, &keys); code != http.StatusNotFound {
@@ -66,7 +70,10 @@ func TestOIDCIsServed(t *testing.T) {
 		m    *member
 		kind identity.AuthorityKind
 		want time.Duration
-	}{{with, identity.AuthorityJWT, 2 * time.Minute}, {with, identity.AuthorityX509, 0}, {without, identity.AuthorityJWT, 0}} {
+	}{
+		{with, identity.AuthorityJWT, 2 * time.Minute}, {with, identity.AuthorityX509, 0},
+		{without, identity.AuthorityJWT, 0},
+	} {
 		if got := c.m.publishAhead(c.kind); got != c.want {
 			t.Errorf("%s with issuer %q waits for %v", c.kind, c.m.c.OIDC.Issuer, got)
 		}

@@ -51,7 +51,9 @@ func TestMembersUseNoProxy(t *testing.T) {
 	t.Setenv("no_proxy", "")
 	other := "0.0.0.0:" + listen("the member") // a local address that is not exempt from proxies by default
 
-	conf := &tls.Config{InsecureSkipVerify: true, VerifyPeerCertificate: func([][]byte, [][]*x509.Certificate) error { return nil }}
+	conf := &tls.Config{
+		InsecureSkipVerify: true, VerifyPeerCertificate: func([][]byte, [][]*x509.Certificate) error { return nil },
+	}
 	if _, err := joinAt(t.Context(), other, conf, &memberv1.JoinRequest{}); err == nil {
 		t.Error("joined nobody")
 	}

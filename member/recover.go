@@ -31,7 +31,8 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 				m.log.Info("the bundle goes on above all that the lost members can have published", "sequence", to)
 				return
 			}
-			m.log.Warn("cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until then: trying again",
+			m.log.Warn("cannot raise the bundle's sequence after the recovery, and agents refuse the bundle until "+
+				"then: trying again",
 				"error", err)
 		}
 		if !retry.Sleep(ctx, time.Second) {

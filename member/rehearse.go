@@ -119,7 +119,9 @@ func checkMemory(cgroup string) error {
 	for line := range strings.Lines(string(stat)) {
 		text, ok := strings.CutPrefix(line, "anon ")
 		if used, err := strconv.ParseUint(strings.TrimSpace(text), 10, 64); ok && err == nil && used > limit/2 {
-			return fmt.Errorf("%w: %d of the %d MiB that this container may have are in use, and a rehearsal needs as much again: the member beside it would be ended; raise the limit (members.resources), or rehearse elsewhere",
+			return fmt.Errorf("%w: %d of the %d MiB that this container may have are in use, "+
+				"and a rehearsal needs as much again: the member beside it would be ended; "+
+				"raise the limit (members.resources), or rehearse elsewhere",
 				identity.ErrPrecondition, used>>20, limit>>20)
 		}
 	}

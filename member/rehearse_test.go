@@ -90,7 +90,8 @@ func TestMemoryForTwo(t *testing.T) {
 	} {
 		dir := t.TempDir()
 		if c.limit != "" {
-			if err := errors.Join(os.WriteFile(filepath.Join(dir, "memory.max"), []byte(c.limit), 0o600), os.WriteFile(filepath.Join(dir, "memory.stat"), []byte(c.stat), 0o600)); err != nil {
+			if err := errors.Join(os.WriteFile(filepath.Join(dir, "memory.max"), []byte(c.limit), 0o600),
+				os.WriteFile(filepath.Join(dir, "memory.stat"), []byte(c.stat), 0o600)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -113,7 +114,9 @@ func TestRestoreFromABucket(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(c.Backup.CredentialsFile, fmt.Appendf(nil, "[default]\naws_access_key_id=%s\naws_secret_access_key=%s\n", standin.ID, secret), 0o600); err != nil {
+	if err := os.WriteFile(c.Backup.CredentialsFile,
+		fmt.Appendf(nil, "[default]\naws_access_key_id=%s\naws_secret_access_key=%s\n", standin.ID, secret),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 3 {

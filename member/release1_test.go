@@ -116,7 +116,9 @@ func TestFirstReleaseState(t *testing.T) {
 // signs checks that the member issues under the authority that the first release made.
 func (m *member) signs(t *testing.T) {
 	t.Helper()
-	prepared, err := m.ca.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromString("spiffe://example.org/web"), PublicKey: m.data.MemberKey.Private.Public()})
+	prepared, err := m.ca.PrepareX509(identity.Issuance{
+		ID: spiffeid.RequireFromString("spiffe://example.org/web"), PublicKey: m.data.MemberKey.Private.Public(),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -143,7 +145,9 @@ func TestFirstReleaseFolder(t *testing.T) {
 		if es, _ := m.store.Entries("", 10); len(es) != 2 {
 			t.Errorf("%d entries", len(es))
 		}
-		for id, banned := range map[string]bool{"EDC7JRO5UCDHNM63STO63P2DGM": false, "6OYUVGWNA2GDXPCSCMPYTTSU72": true} {
+		for id, banned := range map[string]bool{
+			"EDC7JRO5UCDHNM63STO63P2DGM": false, "6OYUVGWNA2GDXPCSCMPYTTSU72": true,
+		} {
 			if a, ok := m.store.Agent("spiffe://example.org/countersign/agent/join/" + id); !ok || a.Banned != banned {
 				t.Errorf("agent %s: %+v", id, a)
 			}
@@ -174,11 +178,15 @@ func TestFirstReleaseBackup(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Seal.Key, c.Backup.Key = "file:"+kek, "file:"+kek
-	res, err := dirOf(t, c).Restore(t.Context(), c, filepath.Join(release1, "backup"), time.Date(2026, 12, 18, 17, 0, 0, 0, time.UTC), nil)
+	res, err := dirOf(t, c).Restore(t.Context(), c, filepath.Join(release1, "backup"),
+		time.Date(2026, 12, 18, 17, 0, 0, 0, time.UTC), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := backups.StateReport{TrustDomain: "example.org", Revision: 31, Sequence: 3, Level: 2, Entries: 2, KubeClusters: 1, JoinTokens: 3, Agents: 2, Banned: 1, Authorities: 3, Members: 1, SealTerms: 2}
+	want := backups.StateReport{
+		TrustDomain: "example.org", Revision: 31, Sequence: 3, Level: 2, Entries: 2, KubeClusters: 1, JoinTokens: 3,
+		Agents: 2, Banned: 1, Authorities: 3, Members: 1, SealTerms: 2,
+	}
 	if *res.Backup.State != want {
 		t.Errorf("the report says %+v", *res.Backup.State)
 	}

@@ -36,7 +36,10 @@ import (
 
 func token(name string) identity.JoinToken {
 	h := sha256.Sum256([]byte(name))
-	return identity.JoinToken{ID: name, Hash: h[:], Purpose: identity.JoinAgent, ExpiresAt: time.Now().Add(time.Hour).UTC().Truncate(time.Second)}
+	return identity.JoinToken{
+		ID: name, Hash: h[:], Purpose: identity.JoinAgent,
+		ExpiresAt: time.Now().Add(time.Hour).UTC().Truncate(time.Second),
+	}
 }
 
 // past holds the values that a cluster has issued and must not reuse.
@@ -84,7 +87,9 @@ func (p *past) live(t *testing.T, m *member, w *store.Writer, from int) {
 		t.Fatal(err)
 	}
 	for range 200 {
-		prepared, err := m.ca.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromString("spiffe://example.org/x"), PublicKey: key.Public()})
+		prepared, err := m.ca.PrepareX509(identity.Issuance{
+			ID: spiffeid.RequireFromString("spiffe://example.org/x"), PublicKey: key.Public(),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -132,7 +137,10 @@ func TestRestoreReusesNothing(t *testing.T) {
 	if _, err := w.UseJoinToken(ctx, time.Now(), used.Hash, identity.JoinAgent); err != nil {
 		t.Fatal(err)
 	}
-	agents := []identity.Agent{{ID: "spiffe://example.org/countersign/agent/join/a", Kind: "join_token"}, {ID: "spiffe://example.org/countersign/agent/join/b", Kind: "join_token"}}
+	agents := []identity.Agent{
+		{ID: "spiffe://example.org/countersign/agent/join/a", Kind: "join_token"},
+		{ID: "spiffe://example.org/countersign/agent/join/b", Kind: "join_token"},
+	}
 	for _, a := range agents {
 		if _, err := w.PutAgent(ctx, a); err != nil {
 			t.Fatal(err)
@@ -169,15 +177,19 @@ func TestRestoreReusesNothing(t *testing.T) {
 		if s := res.Backup.State; s.Agents != 2 || s.Banned != 1 || s.JoinTokens != 2 || s.Entries != 20 {
 			t.Errorf("the report says %+v", s)
 		}
-		if steps := strings.Join(res.Next, "\n"); !strings.Contains(steps, "2 agents, 1 of them banned") || !strings.Contains(steps, "token create --server") || !strings.Contains(steps, "no member of the lost cluster") {
+		if steps := strings.Join(res.Next, "\n"); !strings.Contains(steps, "2 agents, 1 of them banned") ||
+			!strings.Contains(steps, "token create --server") ||
+			!strings.Contains(steps, "no member of the lost cluster") {
 			t.Errorf("next steps: %s", steps)
 		}
 		m, w, stop = startMember(t, c)
 		if r, s := m.store.Revision(), m.store.Bundle().Sequence; r <= p.revision || s <= p.sequence || r < 1<<32 {
-			t.Errorf("round %d: it goes on at revision %d and sequence %d: %d and %d were given before", round, r, s, p.revision, p.sequence)
+			t.Errorf("round %d: it goes on at revision %d and sequence %d: %d and %d were given before",
+				round, r, s, p.revision, p.sequence)
 		}
 		for _, k := range []identity.JoinToken{used, unused} {
-			if _, err := w.UseJoinToken(ctx, time.Now(), k.Hash, identity.JoinAgent); !errors.Is(err, identity.ErrPrecondition) {
+			if _, err := w.UseJoinToken(ctx, time.Now(), k.Hash,
+				identity.JoinAgent); !errors.Is(err, identity.ErrPrecondition) {
 				t.Errorf("round %d: token %s: %v", round, k.ID, err)
 			}
 		}
@@ -270,7 +282,9 @@ func TestSaveUnderWrites(t *testing.T) {
 			}
 		}
 		if b.sum.Entries != have || have < b.acked {
-			t.Errorf("backup %d of revision %d has %d entries: want the %d up to there, and %d were acknowledged before", i, b.sum.Revision, b.sum.Entries, have, b.acked)
+			t.Errorf(
+				"backup %d of revision %d has %d entries: want the %d up to there, and %d were acknowledged before",
+				i, b.sum.Revision, b.sum.Entries, have, b.acked)
 		}
 	}
 	if all[0].sum.Entries == all[len(all)-1].sum.Entries {
@@ -320,21 +334,52 @@ func TestRestoreRefuses(t *testing.T) {
 		is    error
 		words []string
 	}{
-		"a flipped byte":                {flipped(good, len(good)-100), nil, identity.ErrInvalid, []string{"damaged in bytes", "take another one"}},
-		"a flipped byte of header":      {flipped(good, 60), nil, identity.ErrInvalid, []string{"damaged in bytes 19 to "}},
-		"cut off":                       {good[:len(good)-1], nil, identity.ErrInvalid, []string{fmt.Sprintf("at byte %d", len(good)-1), "lacks the 1 bytes"}},
-		"with more behind":              {append(bytes.Clone(good), 0), nil, identity.ErrInvalid, []string{fmt.Sprintf("at byte %d", len(good))}},
-		"empty":                         {nil, nil, identity.ErrInvalid, []string{"at byte 0", "empty"}},
-		"not a backup":                  {[]byte("SQLite format 3\x00 and so on"), nil, identity.ErrInvalid, []string{"at byte 0", "begins with"}},
-		"another trust domain":          {good, func(c *config.Server) { c.TrustDomain = "other.org" }, identity.ErrPrecondition, []string{`"example.org"`, `"other.org"`}},
-		"another domain within":         {made(backup.Header{TrustDomain: "example.org"}, emptyState(t, "other.org")), nil, identity.ErrInvalid, []string{"other.org"}},
-		"a newer level":                 {made(backup.Header{TrustDomain: "example.org", Level: store.Level + 1, Version: "9.9"}, "x"), nil, identity.ErrPrecondition, []string{fmt.Sprint("level ", store.Level+1), "9.9"}},
-		"of a member without its state": {made(backup.Header{TrustDomain: "example.org"}, emptyState(t, "example.org")), nil, identity.ErrInvalid, []string{"holds no authority", "take another one"}},
-		"no state":                      {made(backup.Header{TrustDomain: "example.org"}, "this is no state"), nil, identity.ErrInvalid, []string{"state"}},
-		"another key":                   {good, func(c *config.Server) { c.Backup.Key = "file:" + other }, seal.ErrOpen, []string{kek.URI(), other, "--key"}},
-		"a key that is not there":       {good, func(c *config.Server) { c.Backup.Key = "file:" + dir + "/absent" }, identity.ErrPrecondition, []string{"absent", "--key"}},
-		"a token without its PIN":       {good, func(c *config.Server) { c.Backup.Key = noPIN }, nil, []string{"pkcs11:", "nopin"}},
-		"a kind of key that is not":     {good, func(c *config.Server) { c.Backup.Key = "gpg:me" }, seal.ErrKEK, []string{"gpg"}},
+		"a flipped byte": {
+			flipped(good, len(good)-100), nil, identity.ErrInvalid, []string{"damaged in bytes", "take another one"},
+		},
+		"a flipped byte of header": {flipped(good, 60), nil, identity.ErrInvalid, []string{"damaged in bytes 19 to "}},
+		"cut off": {
+			good[:len(good)-1], nil, identity.ErrInvalid,
+			[]string{fmt.Sprintf("at byte %d", len(good)-1), "lacks the 1 bytes"},
+		},
+		"with more behind": {
+			append(bytes.Clone(good), 0), nil, identity.ErrInvalid, []string{fmt.Sprintf("at byte %d", len(good))},
+		},
+		"empty": {nil, nil, identity.ErrInvalid, []string{"at byte 0", "empty"}},
+		"not a backup": {
+			[]byte("SQLite format 3\x00 and so on"), nil, identity.ErrInvalid, []string{"at byte 0", "begins with"},
+		},
+		"another trust domain": {good, func(c *config.Server) {
+			c.TrustDomain = "other.org"
+		}, identity.ErrPrecondition, []string{`"example.org"`, `"other.org"`}},
+		"another domain within": {
+			made(backup.Header{TrustDomain: "example.org"}, emptyState(t, "other.org")), nil, identity.ErrInvalid,
+			[]string{"other.org"},
+		},
+		"a newer level": {
+			made(backup.Header{TrustDomain: "example.org", Level: store.Level + 1, Version: "9.9"}, "x"), nil,
+			identity.ErrPrecondition, []string{fmt.Sprint("level ", store.Level+1), "9.9"},
+		},
+		"of a member without its state": {
+			made(backup.Header{TrustDomain: "example.org"}, emptyState(t, "example.org")), nil, identity.ErrInvalid,
+			[]string{"holds no authority", "take another one"},
+		},
+		"no state": {
+			made(backup.Header{TrustDomain: "example.org"}, "this is no state"), nil, identity.ErrInvalid,
+			[]string{"state"},
+		},
+		"another key": {good, func(c *config.Server) {
+			c.Backup.Key = "file:" + other
+		}, seal.ErrOpen, []string{kek.URI(), other, "--key"}},
+		"a key that is not there": {good, func(c *config.Server) {
+			c.Backup.Key = "file:" + dir + "/absent"
+		}, identity.ErrPrecondition, []string{"absent", "--key"}},
+		"a token without its PIN": {
+			good, func(c *config.Server) { c.Backup.Key = noPIN }, nil, []string{"pkcs11:", "nopin"},
+		},
+		"a kind of key that is not": {
+			good, func(c *config.Server) { c.Backup.Key = "gpg:me" }, seal.ErrKEK, []string{"gpg"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			conf := *c
@@ -365,7 +410,8 @@ func TestRestoreRefuses(t *testing.T) {
 			}
 		})
 	}
-	if _, err := dirOf(t, c).Restore(t.Context(), c, dir, time.Now(), nil); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "not a regular file") {
+	if _, err := dirOf(t, c).Restore(t.Context(), c, dir, time.Now(), nil); !errors.Is(err, identity.ErrInvalid) ||
+		!strings.Contains(err.Error(), "not a regular file") {
 		t.Errorf("a folder: %v", err)
 	}
 	if _, err := dirOf(t, c).Restore(t.Context(), c, dir+"/nothing", time.Now(), nil); !errors.Is(err, fs.ErrNotExist) {
@@ -388,7 +434,8 @@ func backupOf(t *testing.T, kek seal.KEK, h backup.Header, state string) []byte 
 	}
 	var b bytes.Buffer
 	h.Member, h.CreatedAt = "ca-1", time.Now()
-	if err := backup.Save(context.Background(), &b, kek, h, ring, int64(len(state)), func(w io.Writer) error { _, err := io.WriteString(w, state); return err }); err != nil {
+	if err := backup.Save(context.Background(), &b, kek, h, ring, int64(len(state)),
+		func(w io.Writer) error { _, err := io.WriteString(w, state); return err }); err != nil {
 		t.Fatal(err)
 	}
 	return b.Bytes()
@@ -397,7 +444,9 @@ func backupOf(t *testing.T, kek seal.KEK, h backup.Header, state string) []byte 
 // emptyState is what a member has before the first entry of the log.
 func emptyState(t *testing.T, td string) string {
 	t.Helper()
-	s, err := store.Open(store.Config{Dir: filepath.Join(t.TempDir(), "state"), TrustDomain: spiffeid.RequireTrustDomainFromString(td)})
+	s, err := store.Open(store.Config{
+		Dir: filepath.Join(t.TempDir(), "state"), TrustDomain: spiffeid.RequireTrustDomainFromString(td),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -426,7 +475,8 @@ func TestRestoreFolder(t *testing.T) {
 		if err := os.WriteFile(other, []byte("theirs"), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if err := restore(); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "not empty ("+name+")") {
+		if err := restore(); !errors.Is(err, identity.ErrPrecondition) ||
+			!strings.Contains(err.Error(), "not empty ("+name+")") {
 			t.Errorf("%s: %v", name, err)
 		}
 		if got, err := os.ReadFile(other); err != nil || string(got) != "theirs" {
@@ -470,7 +520,8 @@ func TestRestoreDoubtsTheClock(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := dirOf(t, c).LastSeen(slog.New(slog.DiscardHandler)); got.IsZero() || !got.Equal(res.Backup.Header.CreatedAt) {
+	if got := dirOf(t, c).LastSeen(slog.New(slog.DiscardHandler)); got.IsZero() ||
+		!got.Equal(res.Backup.Header.CreatedAt) {
 		t.Errorf("the time was last %v, and the backup is of %v", got, res.Backup.Header.CreatedAt)
 	}
 }
@@ -479,7 +530,8 @@ func TestRestoreDoubtsTheClock(t *testing.T) {
 func TestRestoreSealKey(t *testing.T) {
 	c, file := made(t)
 	c.Seal.Key = "pkcs11:token=t;object=o?module-path=/absent.so&pin-source=/absent.pin"
-	if _, err := dirOf(t, c).Restore(t.Context(), c, file, time.Now(), nil); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "seal.key") {
+	if _, err := dirOf(t, c).Restore(t.Context(), c, file, time.Now(),
+		nil); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "seal.key") {
 		t.Errorf("%v", err)
 	}
 	if list, err := os.ReadDir(c.DataDir); err != nil || len(list) != 1 || list[0].Name() != "lock" {
@@ -490,7 +542,9 @@ func TestRestoreSealKey(t *testing.T) {
 		t.Error(err)
 	}
 	startMember(t, c)
-	for uri, want := range map[string]bool{c.Seal.Key: true, "file://" + c.DataDir + "/kek": true, c.Backup.Key: false, "transit:a/b": false} {
+	for uri, want := range map[string]bool{
+		c.Seal.Key: true, "file://" + c.DataDir + "/kek": true, c.Backup.Key: false, "transit:a/b": false,
+	} {
 		if sealkey.InFolder(uri, c.DataDir) != want {
 			t.Errorf("%s in %s: want %t", uri, c.DataDir, want)
 		}
@@ -538,7 +592,8 @@ func TestRestoreCrashes(t *testing.T) {
 			}
 			continue
 		default:
-			if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "a restore of a backup broke off") {
+			if !errors.Is(err, identity.ErrPrecondition) ||
+				!strings.Contains(err.Error(), "a restore of a backup broke off") {
 				t.Errorf("after %v a member starts with %v", done, err)
 			}
 		}

@@ -49,7 +49,8 @@ func TestDropDataKeys(t *testing.T) {
 		}
 	}
 	start("a", "")
-	token, err := members["a"].adminClient(t).CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinServer})
+	token, err := members["a"].adminClient(t).CreateToken(ctx,
+		&adminv1.CreateTokenRequest{Purpose: identity.JoinServer})
 	if err != nil {
 		t.Fatal(err)
 	}

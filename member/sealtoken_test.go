@@ -47,7 +47,8 @@ func TestSealKeyInTokenThatMakesItsNonce(t *testing.T) {
 		if !errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
-		if res, err := m.adminClient(t).DropSeal(t.Context(), &adminv1.Empty{}); err != nil || !slices.Equal(res.Dropped, []uint32{1}) {
+		if res, err := m.adminClient(t).DropSeal(t.Context(), &adminv1.Empty{}); err != nil ||
+			!slices.Equal(res.Dropped, []uint32{1}) {
 			t.Errorf("%s: dropped %v, %v", name, res, err)
 		}
 		until(t, "the old data key is gone", func() bool { return slices.Equal(m.data.Keyring.Terms(), []uint32{2}) })

@@ -33,7 +33,8 @@ func (s rogueStream) Dial(address hraft.ServerAddress, wait time.Duration) (net.
 	return dialAs(ctx, s.dial, string(address), connRaft)
 }
 
-func dialAs(ctx context.Context, dial func(context.Context, string, string) (net.Conn, error), address string, first ...byte) (net.Conn, error) {
+func dialAs(ctx context.Context, dial func(context.Context, string, string) (net.Conn, error), address string,
+	first ...byte) (net.Conn, error) {
 	conn, err := dial(ctx, "", address)
 	if err != nil {
 		return nil, err
@@ -52,7 +53,8 @@ func (c *cluster) rogue(name string) rogue {
 		c.t.Fatal(err)
 	}
 	r := rogue{hraft.NewNetworkTransportWithConfig(&hraft.NetworkTransportConfig{
-		Stream: rogueStream{l, c.net.dial(name)}, MaxPool: 1, Timeout: patience, Logger: newHCLog(slog.New(slog.DiscardHandler), slog.LevelError, nil),
+		Stream: rogueStream{l, c.net.dial(name)}, MaxPool: 1, Timeout: patience,
+		Logger: newHCLog(slog.New(slog.DiscardHandler), slog.LevelError, nil),
 	}), name}
 	c.t.Cleanup(func() { r.Close() })
 	return r
@@ -66,12 +68,18 @@ func (r rogue) header(as string) hraft.RPCHeader {
 func (r rogue) asks(to *member, as string, term uint64) (answered int) {
 	at := hraft.ServerAddress(to.address)
 	for _, err := range []error{
-		r.RequestPreVote(to.self, at, &hraft.RequestPreVoteRequest{RPCHeader: r.header(as), Term: term}, new(hraft.RequestPreVoteResponse)),
-		r.RequestVote(to.self, at, &hraft.RequestVoteRequest{RPCHeader: r.header(as), Term: term}, new(hraft.RequestVoteResponse)),
+		r.RequestPreVote(to.self, at, &hraft.RequestPreVoteRequest{RPCHeader: r.header(as), Term: term},
+			new(hraft.RequestPreVoteResponse)),
+		r.RequestVote(to.self, at, &hraft.RequestVoteRequest{RPCHeader: r.header(as), Term: term},
+			new(hraft.RequestVoteResponse)),
 		// The first is a heartbeat.
-		r.AppendEntries(to.self, at, &hraft.AppendEntriesRequest{RPCHeader: r.header(as), Term: term}, new(hraft.AppendEntriesResponse)),
-		r.AppendEntries(to.self, at, &hraft.AppendEntriesRequest{RPCHeader: r.header(as), Term: term, PrevLogEntry: 1, PrevLogTerm: 1}, new(hraft.AppendEntriesResponse)),
-		r.InstallSnapshot(to.self, at, &hraft.InstallSnapshotRequest{RPCHeader: r.header(as), SnapshotVersion: 1, Term: term},
+		r.AppendEntries(to.self, at, &hraft.AppendEntriesRequest{RPCHeader: r.header(as), Term: term},
+			new(hraft.AppendEntriesResponse)),
+		r.AppendEntries(to.self, at,
+			&hraft.AppendEntriesRequest{RPCHeader: r.header(as), Term: term, PrevLogEntry: 1, PrevLogTerm: 1},
+			new(hraft.AppendEntriesResponse)),
+		r.InstallSnapshot(to.self, at,
+			&hraft.InstallSnapshotRequest{RPCHeader: r.header(as), SnapshotVersion: 1, Term: term},
 			new(hraft.InstallSnapshotResponse), strings.NewReader("")),
 	} {
 		if err == nil {
@@ -132,7 +140,10 @@ func TestShutOut(t *testing.T) {
 			defer conn.Close()
 			open = append(open, conn)
 		}
-		eventually(t, "it has the connections", func() bool { f, _ := o.mux.count(m.name); return f[connRaft] >= 1 && f[connForward] >= 1 })
+		eventually(t, "it has the connections", func() bool {
+			f, _ := o.mux.count(m.name)
+			return f[connRaft] >= 1 && f[connForward] >= 1
+		})
 	}
 	if err := rest[0].RemoveMember(within(t), m.name); err != nil {
 		t.Fatal(err)
@@ -189,7 +200,9 @@ func TestUnknownLeader(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.propose(added, "led by a stranger")
-	eventually(t, "it hears of nobody, and would let in a leader that it does not know", func() bool { return !away.refusesPeer("m4") })
+	eventually(t, "it hears of nobody, and would let in a leader that it does not know", func() bool {
+		return !away.refusesPeer("m4")
+	})
 	for _, o := range []string{"m1", "m2", "m4"} {
 		c.net.set(false, "m3", o)
 	}
@@ -214,7 +227,10 @@ func TestSneakedIn(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	eventually(t, "it has the connection", func() bool { kinds, _ := m.mux.count("stranger"); return kinds[connRaft] == 1 })
+	eventually(t, "it has the connection", func() bool {
+		kinds, _ := m.mux.count("stranger")
+		return kinds[connRaft] == 1
+	})
 	c.isolate(m, false)
 	if !ends(conn) {
 		t.Error("a stranger's connection stays open")
@@ -287,7 +303,9 @@ func TestRestoredIsSafe(t *testing.T) {
 			for _, o := range former {
 				o.crash()
 			}
-			m := &member{name: "m1", address: former[0].address, dir: filepath.Join(t.TempDir(), "m1"), machine: &machine{}}
+			m := &member{
+				name: "m1", address: former[0].address, dir: filepath.Join(t.TempDir(), "m1"), machine: &machine{},
+			}
 			if err := RestoreSnapshot(m.dir, m.name, m.address, 1<<40, time.Now(), saved(1<<40, "before")); err != nil {
 				t.Fatal(err)
 			}

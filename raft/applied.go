@@ -40,7 +40,8 @@ func (n *Node) loadApplied() lastRun {
 	if list, err := n.folder.Snapshots.List(); r.Index == 0 || err == nil && len(list) > 0 && r.Index <= list[0].Index {
 		return lastRun{last: last}
 	}
-	n.log.Error("the log lacks an entry that this member had applied: it is an older copy, or another's; remove this member, and join it again with an empty folder, or restore a backup if there is no other",
+	n.log.Error("the log lacks an entry that this member had applied: it is an older copy, or another's; "+
+		"remove this member, and join it again with an empty folder, or restore a backup if there is no other",
 		"entry", r.Index, "log_ends_at", last)
 	return lastRun{had: r.Index, last: last}
 }
@@ -70,7 +71,8 @@ func (n *Node) persistApplied() {
 		if r, ok := n.logs.AppliedAt(applied); ok { // else a snapshot has it
 			err := n.folder.WriteApplied(r)
 			if err != nil && !failing {
-				n.log.Warn("writing down how far the state has got fails; after a crash this member will need a leader to have it again",
+				n.log.Warn("writing down how far the state has got fails; "+
+					"after a crash this member will need a leader to have it again",
 					"error", err)
 			}
 			if failing = err != nil; failing {

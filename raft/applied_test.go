@@ -84,7 +84,8 @@ func TestStateComesBackAlone(t *testing.T) {
 				t.Errorf("%d commands, want %d", len(got), len(want))
 			}
 			if id, _ := m.Leader(); id != "" || m.Staleness() != Never {
-				t.Errorf("leader %q, staleness %v: it was to come back without a leader, and knows nothing of now", id, m.Staleness())
+				t.Errorf("leader %q, staleness %v: it was to come back without a leader, and knows nothing of now",
+					id, m.Staleness())
 			}
 			for _, o := range c.others(m) { // raft gives it the same once more
 				c.start(o, false)
@@ -123,36 +124,53 @@ func TestCrashAroundTheRecord(t *testing.T) {
 		says string // of what is missing; empty: nothing is
 		log  string
 	}{
-		"written":                      {file: last, has: abc},
-		"before the last write":        {file: first, has: abc[:1], says: fmt.Sprintf("may have had up to entry %d", r.Index)},
+		"written": {file: last, has: abc},
+		"before the last write": {
+			file: first, has: abc[:1], says: fmt.Sprintf("may have had up to entry %d", r.Index),
+		},
 		"before the first write":       {has: nil, says: "may have had up to"},
 		"a clean end":                  {file: last, kept: 3, has: abc},
 		"a clean end of an older one":  {kept: 3, has: abc},
 		"a clean end after a crash":    {file: last, kept: 1, has: abc},
 		"the same of an older release": {kept: 1, has: abc[:1], says: "may have had up to"},
-		"written half":                 {file: last[:len(last)/2], says: "may have had up to", log: "without knowing how far"},
-		"empty":                        {file: []byte{}, says: "may have had up to", log: "without knowing how far"},
-		"a flipped bit":                {file: flipped, says: "may have had up to", log: "without knowing how far"},
-		"of a newer release":           {file: bytes.Replace(last, []byte("version 1"), []byte("version 2"), 1), says: "may have had up to", log: "without knowing how far"},
-		"of another log":               {file: disk.Applied{Index: r.Index, Sum: r.Sum + 1}.Marshal(), says: "may have had up to", log: "the log lacks an entry"},
-		"of a log that went on longer": {file: disk.Applied{Index: r.Index + 7, Sum: r.Sum}.Marshal(), says: fmt.Sprintf("may have had up to entry %d", r.Index+7), log: "the log lacks an entry"},
+		"written half": {
+			file: last[:len(last)/2], says: "may have had up to", log: "without knowing how far",
+		},
+		"empty":         {file: []byte{}, says: "may have had up to", log: "without knowing how far"},
+		"a flipped bit": {file: flipped, says: "may have had up to", log: "without knowing how far"},
+		"of a newer release": {
+			file: bytes.Replace(last, []byte("version 1"), []byte("version 2"), 1), says: "may have had up to",
+			log: "without knowing how far",
+		},
+		"of another log": {
+			file: disk.Applied{Index: r.Index, Sum: r.Sum + 1}.Marshal(), says: "may have had up to",
+			log: "the log lacks an entry",
+		},
+		"of a log that went on longer": {
+			file: disk.Applied{Index: r.Index + 7, Sum: r.Sum}.Marshal(),
+			says: fmt.Sprintf("may have had up to entry %d", r.Index+7), log: "the log lacks an entry",
+		},
 	} {
 		t.Run(name, func(t *testing.T) { // sequentially, because they reuse the addresses
 			logged := &syncBuffer{}
 			twins := &cluster{t: t, net: newNetwork()}
 			for _, m := range c.members {
-				twin := &member{name: m.name, dir: filepath.Join(t.TempDir(), m.name), address: m.address, machine: &machine{}}
+				twin := &member{
+					name: m.name, dir: filepath.Join(t.TempDir(), m.name), address: m.address, machine: &machine{},
+				}
 				if err := os.CopyFS(twin.dir, os.DirFS(m.dir)); err != nil {
 					t.Fatal(err)
 				}
-				if err := errors.Join(os.Chmod(twin.dir, 0o700), os.Chmod(filepath.Join(twin.dir, "snapshots"), 0o700)); err != nil {
+				if err := errors.Join(os.Chmod(twin.dir, 0o700),
+					os.Chmod(filepath.Join(twin.dir, "snapshots"), 0o700)); err != nil {
 					t.Fatal(err)
 				}
 				twins.members = append(twins.members, twin)
 			}
 			alone := twins.members[slices.Index(c.members, m)]
 			if tc.kept > 0 {
-				alone.machine.State, alone.machine.Applied = m.machine.all()[:tc.kept], m.machine.entries[tc.kept-1].Index
+				alone.machine.State, alone.machine.Applied =
+					m.machine.all()[:tc.kept], m.machine.entries[tc.kept-1].Index
 			}
 			path := filepath.Join(alone.dir, "applied")
 			if err := os.Remove(path); err != nil {
@@ -166,7 +184,9 @@ func TestCrashAroundTheRecord(t *testing.T) {
 			twins.tune = func(cfg *Config) { cfg.Log = slog.New(slog.NewTextHandler(logged, nil)) }
 			twins.start(alone, false)
 			twins.tune = nil
-			eventually(t, "it has what it can know to be committed", func() bool { return slices.Equal(alone.machine.all(), tc.has) })
+			eventually(t, "it has what it can know to be committed", func() bool {
+				return slices.Equal(alone.machine.all(), tc.has)
+			})
 			for again := range 2 {
 				if again > 0 { // it was closed cleanly, and knows no more than before
 					alone.Close()
@@ -176,7 +196,8 @@ func TestCrashAroundTheRecord(t *testing.T) {
 					t.Errorf("whole: %v, want %q", err, tc.says)
 				}
 			}
-			if said := logged.String(); !strings.Contains(said, tc.log) || tc.log == "" && strings.Contains(said, "how far") {
+			if said := logged.String(); !strings.Contains(said, tc.log) ||
+				tc.log == "" && strings.Contains(said, "how far") {
 				t.Errorf("it logs %s", said)
 			}
 			for _, o := range twins.others(alone) {
@@ -185,7 +206,8 @@ func TestCrashAroundTheRecord(t *testing.T) {
 			twins.members[0].settled(within(t))
 			twins.propose(alone, "d")
 			twins.same("a", "b", "c", "d")
-			if err := alone.whole(); err != nil && name != "of a log that went on longer" { // there it takes more entries
+			// there it takes more entries
+			if err := alone.whole(); err != nil && name != "of a log that went on longer" {
 				t.Errorf("with a leader: %v", err)
 			}
 		})
@@ -283,7 +305,9 @@ func TestOlderReleaseOpensTheFolder(t *testing.T) {
 	defer db.Close()
 	err = db.View(func(tx *bolt.Tx) error {
 		return tx.ForEach(func(name []byte, b *bolt.Bucket) error {
-			want := map[string][]string{"meta": {"format", "member"}, "stable": {"CurrentTerm", "LastVoteCand", "LastVoteTerm"}, "log": nil}
+			want := map[string][]string{
+				"meta": {"format", "member"}, "stable": {"CurrentTerm", "LastVoteCand", "LastVoteTerm"}, "log": nil,
+			}
 			known, ok := want[string(name)]
 			if !ok {
 				t.Errorf("bucket %q", name)

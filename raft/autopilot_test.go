@@ -34,7 +34,8 @@ func TestVoteNeedsStability(t *testing.T) {
 	var wg sync.WaitGroup // at once: one by one they take as many syncs
 	for i := range caughtUp + 20 {
 		wg.Go(func() {
-			if _, err := first.Propose(within(t), []byte(fmt.Sprint(i))); err != nil && !errors.Is(err, ErrUnknownOutcome) {
+			if _, err := first.Propose(within(t), []byte(fmt.Sprint(i))); err != nil &&
+				!errors.Is(err, ErrUnknownOutcome) {
 				t.Error(err)
 			}
 		})
@@ -166,18 +167,36 @@ func TestDead(t *testing.T) {
 		rounds []round
 		want   bool
 	}{
-		"never asked":             {nil, false},
-		"answers":                 {[]round{{0, true, "a"}, {3, true, "a"}, {6, true, "a"}, {9, true, "a"}, {12, true, "a"}}, false},
-		"silent too short":        {[]round{{0, true, "a"}, {3, false, "a"}, {6, false, "a"}, {9, false, "a"}}, false},
-		"silent":                  {[]round{{0, true, "a"}, {3, false, "a"}, {6, false, "a"}, {9, false, "a"}, {12, false, "a"}, {14, false, "a"}}, true},
-		"silent from the start":   {[]round{{0, false, "a"}, {3, false, "a"}, {6, false, "a"}, {9, false, "a"}, {11, false, "a"}}, true},
-		"answers in between":      {[]round{{0, false, "a"}, {3, false, "a"}, {6, true, "a"}, {9, false, "a"}, {12, false, "a"}}, false},
-		"the leader slept":        {[]round{{0, false, "a"}, {3, false, "a"}, {3600, false, "a"}}, false},
-		"the leader slept before": {[]round{{0, false, "a"}, {3600, false, "a"}, {3603, false, "a"}, {3606, false, "a"}, {3609, false, "a"}, {3611, false, "a"}}, true},
-		"it moved":                {[]round{{0, false, "a"}, {4, false, "a"}, {8, false, "a"}, {11, false, "b"}}, false},
+		"never asked": {nil, false},
+		"answers": {
+			[]round{{0, true, "a"}, {3, true, "a"}, {6, true, "a"}, {9, true, "a"}, {12, true, "a"}}, false,
+		},
+		"silent too short": {[]round{{0, true, "a"}, {3, false, "a"}, {6, false, "a"}, {9, false, "a"}}, false},
+		"silent": {
+			[]round{
+				{0, true, "a"}, {3, false, "a"}, {6, false, "a"}, {9, false, "a"}, {12, false, "a"}, {14, false, "a"},
+			}, true,
+		},
+		"silent from the start": {
+			[]round{{0, false, "a"}, {3, false, "a"}, {6, false, "a"}, {9, false, "a"}, {11, false, "a"}}, true,
+		},
+		"answers in between": {
+			[]round{{0, false, "a"}, {3, false, "a"}, {6, true, "a"}, {9, false, "a"}, {12, false, "a"}}, false,
+		},
+		"the leader slept": {[]round{{0, false, "a"}, {3, false, "a"}, {3600, false, "a"}}, false},
+		"the leader slept before": {
+			[]round{
+				{0, false, "a"}, {3600, false, "a"}, {3603, false, "a"}, {3606, false, "a"}, {3609, false, "a"},
+				{3611, false, "a"},
+			}, true,
+		},
+		"it moved": {[]round{{0, false, "a"}, {4, false, "a"}, {8, false, "a"}, {11, false, "b"}}, false},
 	} {
 		k := &pilot{
-			n:     &Node{cfg: Config{RemoveDeadAfter: 10 * time.Second, HeartbeatTimeout: time.Second}, log: slog.New(slog.DiscardHandler)},
+			n: &Node{
+				cfg: Config{RemoveDeadAfter: 10 * time.Second, HeartbeatTimeout: time.Second},
+				log: slog.New(slog.DiscardHandler),
+			},
 			every: time.Second, seen: map[hraft.ServerID]*contact{},
 		}
 		start := time.Now()

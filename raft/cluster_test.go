@@ -161,7 +161,10 @@ func newNetwork() *network {
 	if n := networks.Add(1); runtime.GOOS == "linux" {
 		host = fmt.Sprintf("127.1.%d.%d", byte(n>>8), byte(n))
 	}
-	return &network{host: host, cut: map[[2]string]bool{}, conns: map[[2]string][]net.Conn{}, names: map[string]string{}, from: map[string]string{}}
+	return &network{
+		host: host, cut: map[[2]string]bool{}, conns: map[[2]string][]net.Conn{}, names: map[string]string{},
+		from: map[string]string{},
+	}
 }
 
 func pair(a, b string) [2]string {
@@ -324,8 +327,10 @@ func (c *cluster) tryStart(m *member, bootstrap bool) error {
 	c.net.names[m.address] = m.name
 	c.net.mu.Unlock()
 	m.cfg = Config{
-		ID: m.name, Address: m.address, Dir: m.dir, Machine: m.machine, Listener: l, Dial: c.net.dial(m.name), Peer: c.net.peer,
-		Bootstrap: bootstrap, Log: testLog(c.t), HeartbeatTimeout: 400 * time.Millisecond, LeaderWait: patience, StableFor: 200 * time.Millisecond,
+		ID: m.name, Address: m.address, Dir: m.dir, Machine: m.machine, Listener: l, Dial: c.net.dial(m.name),
+		Peer:      c.net.peer,
+		Bootstrap: bootstrap, Log: testLog(c.t), HeartbeatTimeout: 400 * time.Millisecond, LeaderWait: patience,
+		StableFor: 200 * time.Millisecond,
 	}
 	if c.tune != nil {
 		c.tune(&m.cfg)

@@ -58,7 +58,8 @@ func (c *cluster) agreed() {
 	eventually(c.t, "the configuration has the new addresses", func() bool {
 		for _, m := range c.members {
 			for _, k := range m.Members() {
-				if !slices.ContainsFunc(c.members, func(o *member) bool { return o.name == k.ID && o.address == k.Address }) {
+				if !slices.ContainsFunc(c.members,
+					func(o *member) bool { return o.name == k.ID && o.address == k.Address }) {
 					return false
 				}
 			}
@@ -166,7 +167,13 @@ func TestOnlyOneself(t *testing.T) {
 	}{
 		{"another's name", "m3", status{ID: "m2", Address: "evil:1"}},
 		{"nobody's name", "", status{ID: "m2", Address: "evil:1"}},
-		{"hearsay", "m3", status{ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", "evil:1"}, {"m9", "evil:2"}, {"m1", "evil:3"}}}},
+		{
+			"hearsay", "m3",
+			status{
+				ID: "m3", Address: c.members[2].address,
+				Peers: []peerAddress{{"m2", "evil:1"}, {"m9", "evil:2"}, {"m1", "evil:3"}},
+			},
+		},
 		{"a stranger", "m9", status{ID: "m9", Address: "evil:4"}},
 	} {
 		m.learnAddresses(tc.peer, tc.w)
@@ -187,7 +194,9 @@ func TestOnlyOneself(t *testing.T) {
 	m.addresses.mu.Unlock()
 	// No number of false hints displaces the last working address.
 	for i := range 100 {
-		m.learnAddresses("m3", status{ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", fmt.Sprint("evil:", i)}}})
+		m.learnAddresses("m3", status{
+			ID: "m3", Address: c.members[2].address, Peers: []peerAddress{{"m2", fmt.Sprint("evil:", i)}},
+		})
 	}
 	if got := m.addresses.lookup("m2", right); got != right {
 		t.Errorf("m2 is now at %s", got)

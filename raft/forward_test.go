@@ -51,11 +51,18 @@ func TestGarbageToServer(t *testing.T) {
 		"raft garbage":       {send: []byte("R\xffgarbage"), log: "raft: "},
 		"bad version":        {send: append([]byte("F"), header(9, 1, 1, 0)...), log: "frame version 9"},
 		"bad kind":           {send: append([]byte("F"), header(1, 99, 1, 0)...), log: "frame kind 0x63"},
-		"an answer":          {send: append([]byte("F"), header(1, 0x81, 1, 0)...), log: "an answer where a request was due"},
-		"oversize":           {send: append([]byte("F"), header(1, 1, 1, 1<<31)...), log: "frame payload of 2147483648 bytes"},
-		"truncated header":   {send: append([]byte("F"), header(1, 1, 1, 0)[:6]...), hang: true, log: "reading frame header"},
-		"truncated payload":  {send: append(append([]byte("F"), header(1, 1, 1, 100)...), "only this"...), hang: true, log: "reading frame payload"},
-		"nothing":            {send: nil, hang: true},
+		"an answer": {
+			send: append([]byte("F"), header(1, 0x81, 1, 0)...), log: "an answer where a request was due",
+		},
+		"oversize": {send: append([]byte("F"), header(1, 1, 1, 1<<31)...), log: "frame payload of 2147483648 bytes"},
+		"truncated header": {
+			send: append([]byte("F"), header(1, 1, 1, 0)[:6]...), hang: true, log: "reading frame header",
+		},
+		"truncated payload": {
+			send: append(append([]byte("F"), header(1, 1, 1, 100)...), "only this"...), hang: true,
+			log: "reading frame payload",
+		},
+		"nothing": {send: nil, hang: true},
 	} {
 		conn := raw(t, m, tc.send)
 		if tc.hang {
@@ -87,7 +94,10 @@ func TestRefusedRequests(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, req := range []request{{kindAdd, nil}, {kindAdd, []byte("no address")}, {kindAdd, []byte("\x00addr")}, {kindAdd, []byte("id\x00")}, {kindRemove, []byte("m1")}} {
+	for _, req := range []request{
+		{kindAdd, nil}, {kindAdd, []byte("no address")}, {kindAdd, []byte("\x00addr")}, {kindAdd, []byte("id\x00")},
+		{kindRemove, []byte("m1")},
+	} {
 		if _, err := l.ask(within(t), req); !errors.Is(err, ErrRefused) {
 			t.Errorf("%d %q: %v", req.kind, req.payload, err)
 		}
@@ -132,18 +142,40 @@ func TestGarbageToClient(t *testing.T) {
 		hang  bool
 		want  error
 	}{
-		"closed":             {want: ErrUnknownOutcome},
-		"silent":             {hang: true, want: ErrUnknownOutcome}, // found out by unanswered pings
-		"garbage":            {reply: func(uint64) []byte { return []byte("HTTP/1.1 400 Bad Request\r\n") }, hang: true, want: ErrUnknownOutcome},
-		"oversize":           {reply: func(id uint64) []byte { return header(1, 0x81, id, 1<<30) }, hang: true, want: ErrUnknownOutcome},
-		"truncated":          {reply: func(id uint64) []byte { return header(1, 0x81, id, 100) }, want: ErrUnknownOutcome},
-		"short answer":       {reply: func(id uint64) []byte { return answer(frame{kindOK, id, []byte("abc")}) }, want: errFrame},
-		"a request":          {reply: func(id uint64) []byte { return answer(frame{kindPropose, id, nil}) }, want: ErrUnknownOutcome},
-		"says unknown":       {reply: func(id uint64) []byte { return answer(frame{kindUnknown, id, []byte("why")}) }, want: ErrUnknownOutcome},
-		"says not executed":  {reply: func(id uint64) []byte { return answer(frame{kindNotExecuted, id, []byte("why")}) }, want: errNotExecuted},
-		"says refused":       {reply: func(id uint64) []byte { return answer(frame{kindRefused, id, []byte("why")}) }, want: ErrRefused},
-		"another's answer":   {reply: func(id uint64) []byte { return answer(frame{kindOK, id + 7, make([]byte, 8)}) }, want: ErrUnknownOutcome},
-		"two answers, right": {reply: func(id uint64) []byte { b := answer(frame{kindOK, id, make([]byte, 8)}); return append(b, b...) }},
+		"closed": {want: ErrUnknownOutcome},
+		"silent": {hang: true, want: ErrUnknownOutcome}, // found out by unanswered pings
+		"garbage": {
+			reply: func(uint64) []byte { return []byte("HTTP/1.1 400 Bad Request\r\n") }, hang: true,
+			want: ErrUnknownOutcome,
+		},
+		"oversize": {
+			reply: func(id uint64) []byte { return header(1, 0x81, id, 1<<30) }, hang: true, want: ErrUnknownOutcome,
+		},
+		"truncated": {reply: func(id uint64) []byte { return header(1, 0x81, id, 100) }, want: ErrUnknownOutcome},
+		"short answer": {
+			reply: func(id uint64) []byte { return answer(frame{kindOK, id, []byte("abc")}) }, want: errFrame,
+		},
+		"a request": {
+			reply: func(id uint64) []byte { return answer(frame{kindPropose, id, nil}) }, want: ErrUnknownOutcome,
+		},
+		"says unknown": {
+			reply: func(id uint64) []byte { return answer(frame{kindUnknown, id, []byte("why")}) },
+			want:  ErrUnknownOutcome,
+		},
+		"says not executed": {
+			reply: func(id uint64) []byte { return answer(frame{kindNotExecuted, id, []byte("why")}) },
+			want:  errNotExecuted,
+		},
+		"says refused": {
+			reply: func(id uint64) []byte { return answer(frame{kindRefused, id, []byte("why")}) }, want: ErrRefused,
+		},
+		"another's answer": {
+			reply: func(id uint64) []byte { return answer(frame{kindOK, id + 7, make([]byte, 8)}) },
+			want:  ErrUnknownOutcome,
+		},
+		"two answers, right": {
+			reply: func(id uint64) []byte { b := answer(frame{kindOK, id, make([]byte, 8)}); return append(b, b...) },
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -201,7 +233,9 @@ func TestCallerGivesUp(t *testing.T) {
 			t.Errorf("local: %v", err)
 		}
 	})
-	eventually(t, "both are committed", func() bool { return f.machine.has("given up") == 1 && f.machine.has("given up too") == 1 })
+	eventually(t, "both are committed", func() bool {
+		return f.machine.has("given up") == 1 && f.machine.has("given up too") == 1
+	})
 	cancel()
 	wg.Wait()
 	leader.machine.mu.Lock()

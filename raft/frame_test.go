@@ -32,7 +32,8 @@ func TestFrameRoundTrip(t *testing.T) {
 			t.Fatalf("kind %d: %v, %v", f.kind, got.kind, err)
 		}
 	}
-	if _, err := appendFrame(nil, frame{kind: kindPropose, payload: make([]byte, maxPayload+1)}); !errors.Is(err, errFrame) {
+	if _, err := appendFrame(nil,
+		frame{kind: kindPropose, payload: make([]byte, maxPayload+1)}); !errors.Is(err, errFrame) {
 		t.Errorf("too large to send: %v", err)
 	}
 }

@@ -26,7 +26,8 @@ func TestOnlyTheOneDialed(t *testing.T) {
 	})
 	m := c.members[0]
 	// The network refuses, as TLS does.
-	if _, err := m.connect(within(t), peerAddress{"m2", c.members[2].address}); !contains(err, "the certificate is that of") {
+	if _, err := m.connect(within(t),
+		peerAddress{"m2", c.members[2].address}); !contains(err, "the certificate is that of") {
 		t.Errorf("dialing m2 where m3 is: %v", err)
 	}
 	// Dial that does not check: the peer is looked at again.
@@ -171,7 +172,8 @@ func TestHealth(t *testing.T) {
 				t.Fatalf("%v, %v", all, err)
 			}
 			for _, h := range all {
-				if !h.Reachable || h.Applied == 0 || h.Last < h.Applied || h.Commit < h.Applied || h.LastContact > 5*time.Second ||
+				if !h.Reachable || h.Applied == 0 || h.Last < h.Applied || h.Commit < h.Applied ||
+					h.LastContact > 5*time.Second ||
 					string(h.Info) != "info of "+h.ID || !h.Voter {
 					return false
 				}
@@ -246,7 +248,10 @@ func TestStrangerIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, req := range []request{{kindPropose, []byte("evil")}, {kindAdd, []byte("x\x00127.0.0.1:9")}, {kindRemove, []byte(leader.name)}, {kindTransfer, nil}, {kindReadIndex, nil}} {
+	for _, req := range []request{
+		{kindPropose, []byte("evil")}, {kindAdd, []byte("x\x00127.0.0.1:9")}, {kindRemove, []byte(leader.name)},
+		{kindTransfer, nil}, {kindReadIndex, nil},
+	} {
 		if _, err := l.ask(within(t), req); !errors.Is(err, ErrRefused) {
 			t.Errorf("%d: %v", req.kind, err)
 		}

@@ -147,7 +147,8 @@ func (t *transport) checkRPC(conn *trackedConn, rpc hraft.RPC) error {
 		return nil
 	}
 	if own := t.n.raft.CurrentTerm(); eraOf(term) < eraOf(own) {
-		return fmt.Errorf("its term %d is of the cluster from before a recovery or restore, and this one is at term %d; end that member, and join it again with an empty data folder",
+		return fmt.Errorf("its term %d is of the cluster from before a recovery or restore, "+
+			"and this one is at term %d; end that member, and join it again with an empty data folder",
 			term, own)
 	}
 	return nil

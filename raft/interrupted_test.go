@@ -85,7 +85,8 @@ func TestSnapshotInterrupted(t *testing.T) {
 				if shape.name != "" {
 					part(t, twin.dir, shape.name, shape.files)
 				}
-				if err := errors.Join(os.Chmod(twin.dir, 0o700), os.Chmod(filepath.Join(twin.dir, "snapshots"), 0o700)); err != nil {
+				if err := errors.Join(os.Chmod(twin.dir, 0o700),
+					os.Chmod(filepath.Join(twin.dir, "snapshots"), 0o700)); err != nil {
 					t.Fatal(err)
 				}
 				if whole {
@@ -95,13 +96,15 @@ func TestSnapshotInterrupted(t *testing.T) {
 				if all := twin.machine.all(); !slices.Equal(all, []string{"a", "b", "c"}) {
 					t.Errorf("state %q", all)
 				}
-				eventually(t, "the next snapshot", func() bool { // not until what follows a change of address is applied
+				// not until what follows a change of address is applied
+				eventually(t, "the next snapshot", func() bool {
 					if _, err := twin.Propose(within(t), []byte("d")); err != nil {
 						t.Fatal(err)
 					}
 					return twin.raft.Snapshot().Error() == nil
 				})
-				if left, err := filepath.Glob(filepath.Join(twin.dir, "snapshots", "*.tmp")); err != nil || len(left) > 0 {
+				if left, err := filepath.Glob(filepath.Join(twin.dir, "snapshots", "*.tmp")); err != nil ||
+					len(left) > 0 {
 					t.Errorf("left behind: %v, %v", left, err)
 				}
 			})
@@ -174,7 +177,8 @@ func TestUnreadSnapshotDamaged(t *testing.T) {
 	c := newCluster(t, 1, func(c *Config) { c.Log = slog.New(slog.NewTextHandler(logged, nil)) })
 	m := c.members[0]
 	i := 0
-	eventually(t, "a snapshot that ends with an entry of the machine's", func() bool { // and not with the barrier of a new leader
+	// and not with the barrier of a new leader
+	eventually(t, "a snapshot that ends with an entry of the machine's", func() bool {
 		c.propose(m, fmt.Sprint(i))
 		i++
 		if err := m.raft.Snapshot().Error(); err != nil {
@@ -187,7 +191,8 @@ func TestUnreadSnapshotDamaged(t *testing.T) {
 	flipSnapshot(t, m)
 	c.start(m, false)
 	eventually(t, "the damage is named", func() bool {
-		return strings.Contains(logged.String(), "a snapshot is damaged on disk") && strings.Contains(logged.String(), "CRC mismatch")
+		return strings.Contains(logged.String(), "a snapshot is damaged on disk") &&
+			strings.Contains(logged.String(), "CRC mismatch")
 	})
 	c.propose(m, "last")
 	c.same("0", "last")

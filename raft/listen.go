@@ -93,7 +93,8 @@ func (m *mux) dispatch(conn *trackedConn) {
 	case connRaft:
 		if m.n.refusesPeer(conn.peer) {
 			if m.shouldWarn(conn.peer) {
-				m.n.log.Warn("refusing the raft connection of a member that this cluster does not have; end that member",
+				m.n.log.Warn(
+					"refusing the raft connection of a member that this cluster does not have; end that member",
 					"member", conn.peer, "remote", conn.RemoteAddr())
 			}
 			conn.Close()

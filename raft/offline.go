@@ -121,7 +121,8 @@ func restoreFolder(
 	dir, id, address string, index, term uint64, write func(io.Writer) error, step func(string) error,
 ) error {
 	if !validAddress(id, address) || index == 0 || term == 0 {
-		return fmt.Errorf("id %q, address %q, index %d, term %d: all are needed, the first two at most 1 KiB together, in printable characters",
+		return fmt.Errorf("id %q, address %q, index %d, term %d: "+
+			"all are needed, the first two at most 1 KiB together, in printable characters",
 			id, address, index, term)
 	}
 	if err := disk.CheckVacant(dir); err != nil {

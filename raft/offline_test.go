@@ -47,9 +47,13 @@ func TestRecover(t *testing.T) {
 	t.Parallel()
 	c, m, rest := survivor(t)
 	var shown Recovery
-	cfg := RecoverConfig{Dir: m.dir, ID: m.name, Address: m.address, Confirm: func(r Recovery) error { shown = r; return nil }}
+	cfg := RecoverConfig{
+		Dir: m.dir, ID: m.name, Address: m.address, Confirm: func(r Recovery) error { shown = r; return nil },
+	}
 	refused := errors.New("operator says no")
-	if err := Recover(RecoverConfig{Dir: m.dir, ID: m.name, Address: m.address, Confirm: func(Recovery) error { return refused }}); !errors.Is(err, refused) {
+	if err := Recover(RecoverConfig{
+		Dir: m.dir, ID: m.name, Address: m.address, Confirm: func(Recovery) error { return refused },
+	}); !errors.Is(err, refused) {
 		t.Errorf("not confirmed: %v", err)
 	}
 	if err := Recover(cfg); err != nil {
@@ -118,7 +122,9 @@ func TestRecoverFromSnapshot(t *testing.T) {
 	}
 	m.machine = &machine{}
 	var shown Recovery
-	if err := Recover(RecoverConfig{Dir: m.dir, ID: m.name, Address: m.address, Confirm: func(r Recovery) error { shown = r; return nil }}); err != nil {
+	if err := Recover(RecoverConfig{
+		Dir: m.dir, ID: m.name, Address: m.address, Confirm: func(r Recovery) error { shown = r; return nil },
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if shown.Snapshot == 0 || len(shown.Members) != 3 {
@@ -183,7 +189,9 @@ func TestRecoverRefuses(t *testing.T) {
 	if names, _ := os.ReadDir(empty.Dir); len(names) > 0 {
 		t.Errorf("it left %v in a wrong folder", names)
 	}
-	for _, bad := range []RecoverConfig{{Dir: m.dir}, {Dir: m.dir, ID: "m1"}, {Dir: m.dir, ID: "m\x001", Address: "x"}} {
+	for _, bad := range []RecoverConfig{
+		{Dir: m.dir}, {Dir: m.dir, ID: "m1"}, {Dir: m.dir, ID: "m\x001", Address: "x"},
+	} {
 		if err := Recover(bad); err == nil {
 			t.Errorf("%+v: no error", bad)
 		}
@@ -192,7 +200,8 @@ func TestRecoverRefuses(t *testing.T) {
 	never := &member{name: "never", dir: filepath.Join(t.TempDir(), "never"), machine: &machine{}}
 	c.start(never, false)
 	never.Close()
-	if err := Recover(RecoverConfig{Dir: never.dir, ID: "never", Address: "127.0.0.1:1"}); !contains(err, "never joined") {
+	if err := Recover(RecoverConfig{Dir: never.dir, ID: "never", Address: "127.0.0.1:1"}); !contains(err,
+		"never joined") {
 		t.Errorf("never joined: %v", err)
 	}
 	// A new address is taken, and the member comes up with it.
@@ -254,7 +263,8 @@ func TestRestoreSnapshotCrash(t *testing.T) {
 	t.Parallel()
 	crash := errors.New("crash")
 	var steps []string
-	if err := restoreFolder(filepath.Join(t.TempDir(), "m"), "m1", "a:1", 5, 2, saved(5, "a"), func(s string) error { steps = append(steps, s); return nil }); err != nil {
+	if err := restoreFolder(filepath.Join(t.TempDir(), "m"), "m1", "a:1", 5, 2, saved(5, "a"),
+		func(s string) error { steps = append(steps, s); return nil }); err != nil {
 		t.Fatal(err)
 	}
 	if len(steps) != 6 {

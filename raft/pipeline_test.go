@@ -18,10 +18,14 @@ type narrow struct {
 }
 
 func newNarrow() *narrow {
-	return &narrow{sent: make(chan *hraft.AppendEntriesRequest, 1024), out: make(chan hraft.AppendFuture), closed: make(chan struct{})}
+	return &narrow{
+		sent: make(chan *hraft.AppendEntriesRequest, 1024), out: make(chan hraft.AppendFuture),
+		closed: make(chan struct{}),
+	}
 }
 
-func (n *narrow) AppendEntries(args *hraft.AppendEntriesRequest, _ *hraft.AppendEntriesResponse) (hraft.AppendFuture, error) {
+func (n *narrow) AppendEntries(args *hraft.AppendEntriesRequest,
+	_ *hraft.AppendEntriesResponse) (hraft.AppendFuture, error) {
 	select {
 	case <-n.closed:
 		return nil, hraft.ErrPipelineShutdown
@@ -85,7 +89,10 @@ func TestPipelineSays(t *testing.T) {
 	}
 	header := hraft.RPCHeader{ProtocolVersion: 3, ID: []byte("m1"), Addr: []byte("a:1")}
 	send := func(term, commit uint64, entries ...*hraft.Log) {
-		p.AppendEntries(&hraft.AppendEntriesRequest{RPCHeader: header, Term: term, PrevLogEntry: entries[0].Index - 1, PrevLogTerm: term, Entries: entries, LeaderCommitIndex: commit}, nil)
+		p.AppendEntries(&hraft.AppendEntriesRequest{
+			RPCHeader: header, Term: term, PrevLogEntry: entries[0].Index - 1, PrevLogTerm: term, Entries: entries,
+			LeaderCommitIndex: commit,
+		}, nil)
 		next()
 	}
 	send(3, 6, entry(7, 3), entry(8, 3))
@@ -95,7 +102,8 @@ func TestPipelineSays(t *testing.T) {
 	p.t.applied(9, 3) // not sent to this follower yet
 	p.t.applied(8, 3) // this one
 	r := next()
-	if r.Term != 3 || r.PrevLogEntry != 8 || r.PrevLogTerm != 3 || r.LeaderCommitIndex != 8 || len(r.Entries) != 0 || string(r.ID) != "m1" || string(r.Addr) != "a:1" {
+	if r.Term != 3 || r.PrevLogEntry != 8 || r.PrevLogTerm != 3 || r.LeaderCommitIndex != 8 || len(r.Entries) != 0 ||
+		string(r.ID) != "m1" || string(r.Addr) != "a:1" {
 		t.Fatalf("said %+v", r)
 	}
 	p.t.applied(8, 3) // said already
@@ -103,7 +111,10 @@ func TestPipelineSays(t *testing.T) {
 
 	// Committed by the others before it was sent here: said after the append.
 	p.t.applied(10, 3)
-	p.AppendEntries(&hraft.AppendEntriesRequest{RPCHeader: header, Term: 3, PrevLogEntry: 9, PrevLogTerm: 3, Entries: []*hraft.Log{entry(10, 3)}, LeaderCommitIndex: 9}, nil)
+	p.AppendEntries(&hraft.AppendEntriesRequest{
+		RPCHeader: header, Term: 3, PrevLogEntry: 9, PrevLogTerm: 3, Entries: []*hraft.Log{entry(10, 3)},
+		LeaderCommitIndex: 9,
+	}, nil)
 	if r := next(); len(r.Entries) != 1 {
 		t.Fatalf("sent %+v", r)
 	}

@@ -100,7 +100,8 @@ func TestNoLeader(t *testing.T) {
 		o.crash()
 	}
 	eventually(t, "the last member knows no leader", func() bool { id, _ := m.Leader(); return id == "" })
-	if _, err := m.Propose(within(t), []byte("x")); !errors.Is(err, ErrNoLeader) || errors.Is(err, context.DeadlineExceeded) {
+	if _, err := m.Propose(within(t), []byte("x")); !errors.Is(err, ErrNoLeader) ||
+		errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("after the wait: %v", err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -373,7 +374,8 @@ func TestMembership(t *testing.T) {
 		t.Fatalf("again: %v", err)
 	}
 	c.propose(first, "with a ghost")
-	if m := first.Members(); len(m) != 2 || m[1].Voter || m[1].ID != "ghost" || m[1].Leader || !m[0].Leader || !m[0].Voter {
+	if m := first.Members(); len(m) != 2 || m[1].Voter || m[1].ID != "ghost" || m[1].Leader ||
+		!m[0].Leader || !m[0].Voter {
 		t.Fatalf("members %+v", m)
 	}
 	if err := first.RemoveMember(within(t), "ghost"); err != nil {
@@ -496,7 +498,9 @@ func TestConfig(t *testing.T) {
 	if _, err := Open(Config{HeartbeatTimeout: time.Millisecond, LeaseTimeout: time.Second}); err == nil {
 		t.Fatal("opened nothing")
 	} else {
-		for _, want := range []string{"ID", "Address", "Dir", "Machine", "Listener", "Dial", "HeartbeatTimeout is below", "LeaseTimeout"} {
+		for _, want := range []string{
+			"ID", "Address", "Dir", "Machine", "Listener", "Dial", "HeartbeatTimeout is below", "LeaseTimeout",
+		} {
 			if !contains(err, want) {
 				t.Errorf("%v does not mention %s", err, want)
 			}

@@ -81,7 +81,9 @@ func TestNotRemoved(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, nil)
 	m := c.follower()
-	for peer, w := range map[string]status{"m9": {ID: "m9", Gone: true}, "": {ID: "m1", Gone: true}, c.leader().name: {}} {
+	for peer, w := range map[string]status{
+		"m9": {ID: "m9", Gone: true}, "": {ID: "m1", Gone: true}, c.leader().name: {},
+	} {
 		m.checkRemoval(peer, w)
 		if gone(m) {
 			t.Fatalf("believed %q: %+v", peer, w)
@@ -89,7 +91,10 @@ func TestNotRemoved(t *testing.T) {
 	}
 	// Only a leader that a quorum confirms says so.
 	leader := c.leader()
-	eventually(t, "the leader knows who is no member", func() bool { leader = c.leader(); return leader.confirmNonMember(within(t), "stranger") })
+	eventually(t, "the leader knows who is no member", func() bool {
+		leader = c.leader()
+		return leader.confirmNonMember(within(t), "stranger")
+	})
 	if confirmNonMember := leader.confirmNonMember(within(t), m.name); confirmNonMember {
 		t.Error("the leader says that a member is none")
 	}
@@ -136,8 +141,15 @@ func TestSnapshotOfThePast(t *testing.T) {
 	list := hraft.Configuration{Servers: []hraft.Server{{ID: l.self, Address: hraft.ServerAddress(l.address)}}}
 	var resp hraft.InstallSnapshotResponse
 	if err := l.transport.InstallSnapshot(f.self, hraft.ServerAddress(f.address), &hraft.InstallSnapshotRequest{
-		RPCHeader: hraft.RPCHeader{ProtocolVersion: hraft.ProtocolVersionMax, ID: []byte(l.name), Addr: []byte(l.address)}, SnapshotVersion: 1,
-		Term: term, LastLogIndex: at, LastLogTerm: term, Configuration: hraft.EncodeConfiguration(list), ConfigurationIndex: 1, Size: int64(data.Len()),
+		RPCHeader: hraft.RPCHeader{
+			ProtocolVersion: hraft.ProtocolVersionMax, ID: []byte(l.name), Addr: []byte(l.address),
+		},
+		SnapshotVersion:    1,
+		Term:               term,
+		LastLogIndex:       at,
+		LastLogTerm:        term,
+		Configuration:      hraft.EncodeConfiguration(list),
+		ConfigurationIndex: 1, Size: int64(data.Len()),
 	}, &resp, &data); err != nil || !resp.Success {
 		t.Errorf("%+v, %v", resp, err)
 	}

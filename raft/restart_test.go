@@ -47,7 +47,8 @@ func TestRestart(t *testing.T) {
 						m = c.follower()
 					}
 					if snap {
-						if err := m.raft.Snapshot().Error(); err != nil && !errors.Is(err, hraft.ErrNothingNewToSnapshot) {
+						if err := m.raft.Snapshot().Error(); err != nil &&
+							!errors.Is(err, hraft.ErrNothingNewToSnapshot) {
 							t.Fatal(err)
 						}
 					}
@@ -280,11 +281,14 @@ func TestDamage(t *testing.T) {
 			}
 		}, nil, "log.db"},
 		{"the file is not a database", false, func(t *testing.T, m *member) {
-			if err := os.WriteFile(filepath.Join(m.dir, "log.db"), bytes.Repeat([]byte("x"), 1<<16), 0o600); err != nil {
+			if err := os.WriteFile(filepath.Join(m.dir, "log.db"), bytes.Repeat([]byte("x"), 1<<16),
+				0o600); err != nil {
 				t.Fatal(err)
 			}
 		}, nil, "log.db"},
-		{"another member's folder", false, func(t *testing.T, m *member) { m.name = "m7" }, disk.ErrForeign, `member "m1", this is member "m7"`},
+		{"another member's folder", false, func(t *testing.T, m *member) {
+			m.name = "m7"
+		}, disk.ErrForeign, `member "m1", this is member "m7"`},
 		{"the log gone, the state there", false, func(t *testing.T, m *member) {
 			if err := os.Remove(filepath.Join(m.dir, "log.db")); err != nil {
 				t.Fatal(err)
@@ -474,7 +478,8 @@ func TestFlippedFolder(t *testing.T) {
 			if err := os.CopyFS(dir, os.DirFS(m.dir)); err != nil {
 				t.Fatal(err)
 			}
-			if err := errors.Join(os.Chmod(dir, 0o700), os.Chmod(filepath.Join(dir, "snapshots"), 0o700), os.Chmod(filepath.Join(dir, "peers.json"), 0o600)); err != nil && !errors.Is(err, os.ErrNotExist) {
+			if err := errors.Join(os.Chmod(dir, 0o700), os.Chmod(filepath.Join(dir, "snapshots"), 0o700),
+				os.Chmod(filepath.Join(dir, "peers.json"), 0o600)); err != nil && !errors.Is(err, os.ErrNotExist) {
 				t.Fatal(err)
 			}
 			relative, err := filepath.Rel(m.dir, path)
@@ -496,7 +501,8 @@ func TestFlippedFolder(t *testing.T) {
 			}
 			if err := c.tryStart(twin, false); err != nil {
 				refused++
-				if !errors.Is(err, disk.ErrCorrupt) && !errors.Is(err, disk.ErrForeign) && !strings.Contains(err.Error(), "newer program") || !namesFile(err, relative) {
+				if !errors.Is(err, disk.ErrCorrupt) && !errors.Is(err, disk.ErrForeign) &&
+					!strings.Contains(err.Error(), "newer program") || !namesFile(err, relative) {
 					t.Errorf("%s, byte %d: %v", relative, at, err)
 				}
 				continue
@@ -506,7 +512,8 @@ func TestFlippedFolder(t *testing.T) {
 			if got := twin.machine.all(); !reflect.DeepEqual(got, want) {
 				t.Errorf("%s, byte %d: state %q", relative, at, got)
 			}
-			if got := twin.Members(); len(got) != 1 || got[0].ID != "m1" || got[0].Address != m.address && got[0].Address != twin.address {
+			if got := twin.Members(); len(got) != 1 || got[0].ID != "m1" ||
+				got[0].Address != m.address && got[0].Address != twin.address {
 				t.Errorf("%s, byte %d: members %v", relative, at, got)
 			}
 			twin.Close()

@@ -19,7 +19,8 @@ func openAWS(ctx context.Context, rest string) (KEK, error) {
 		return nil, fmt.Errorf("awskms:%s: %w: want awskms:KEY?region=R", rest, err)
 	}
 	config["kms_key_id"] = key
-	return openCloud(ctx, "awskms:"+rest, awskms.NewWrapper(), awsDenied, awsBusy, config, wrapping.WithDisallowEnvVars(true))
+	return openCloud(ctx, "awskms:"+rest, awskms.NewWrapper(), awsDenied, awsBusy, config,
+		wrapping.WithDisallowEnvVars(true))
 }
 
 func awsDenied(err error) bool {

@@ -22,9 +22,13 @@ func openAzure(ctx context.Context, rest string) (KEK, error) {
 		return nil, fmt.Errorf("azurekeyvault:%s: want azurekeyvault:VAULT/KEY", rest)
 	}
 	// These variables would override the URI. The wrapper still needs the other variables, which hold the credentials.
-	for _, env := range []string{azurekeyvault.EnvAzureKeyVaultWrapperVaultName, azurekeyvault.EnvVaultAzureKeyVaultVaultName, azurekeyvault.EnvAzureKeyVaultWrapperKeyName, azurekeyvault.EnvVaultAzureKeyVaultKeyName} {
+	for _, env := range []string{
+		azurekeyvault.EnvAzureKeyVaultWrapperVaultName, azurekeyvault.EnvVaultAzureKeyVaultVaultName,
+		azurekeyvault.EnvAzureKeyVaultWrapperKeyName, azurekeyvault.EnvVaultAzureKeyVaultKeyName,
+	} {
 		if os.Getenv(env) != "" {
-			return nil, fmt.Errorf("azurekeyvault:%s: the environment variable %s would name another key: unset it", rest, env)
+			return nil, fmt.Errorf("azurekeyvault:%s: the environment variable %s would name another key: unset it",
+				rest, env)
 		}
 	}
 	config["vault_name"], config["key_name"] = vault, key
@@ -38,5 +42,6 @@ func azureDenied(err error) bool {
 
 func azureBusy(err error) bool {
 	var e *azcore.ResponseError
-	return errors.As(err, &e) && (e.StatusCode >= 500 || e.StatusCode == http.StatusTooManyRequests || e.StatusCode == http.StatusRequestTimeout)
+	return errors.As(err, &e) &&
+		(e.StatusCode >= 500 || e.StatusCode == http.StatusTooManyRequests || e.StatusCode == http.StatusRequestTimeout)
 }

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// cloudKEK is a key of a cloud's KMS. go-kms-wrapping draws a key for each message, encrypts by AES-256-GCM under it, here,
-// with ad authenticated, and has the KMS encrypt that key: the KMS sees neither plaintext nor ad.
+// cloudKEK is a key of a cloud's KMS. go-kms-wrapping draws a key for each message, encrypts by AES-256-GCM under it,
+// here, with ad authenticated, and has the KMS encrypt that key: the KMS sees neither plaintext nor ad.
 type cloudKEK struct {
 	uri     string
 	wrapper wrapping.Wrapper
@@ -25,7 +25,8 @@ type cloudKEK struct {
 
 // openCloud configures the wrapper, which asks its KMS about the key. The clouds' usual environment variables and
 // machine credentials apply; only the URI selects the key.
-func openCloud(ctx context.Context, uri string, w wrapping.Wrapper, denied, busy func(error) bool, config map[string]string, more ...wrapping.Option) (KEK, error) {
+func openCloud(ctx context.Context, uri string, w wrapping.Wrapper, denied, busy func(error) bool,
+	config map[string]string, more ...wrapping.Option) (KEK, error) {
 	k := &cloudKEK{uri, w, denied, busy}
 	if _, err := w.SetConfig(ctx, append(more, wrapping.WithConfigMap(config))...); k.isAway(err) {
 		return nil, fmt.Errorf("opening %s: %w: %w", uri, ErrAway, err)
@@ -71,7 +72,8 @@ func (k *cloudKEK) Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, erro
 // ErrOpen and quotes the cloud's message.
 func (k *cloudKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, error) {
 	blob := &wrapping.BlobInfo{}
-	if err := proto.Unmarshal(ciphertext, blob); err != nil || blob.KeyInfo == nil || len(blob.KeyInfo.WrappedKey) == 0 {
+	if err := proto.Unmarshal(ciphertext, blob); err != nil || blob.KeyInfo == nil ||
+		len(blob.KeyInfo.WrappedKey) == 0 {
 		return nil, fmt.Errorf("unwrapping with %s: no ciphertext of a cloud's: %w", k.uri, ErrOpen)
 	}
 	plain, err := k.wrapper.Decrypt(ctx, blob, wrapping.WithAad(ad))

@@ -35,15 +35,21 @@ func (f fakeCloud) Encrypt(_ context.Context, plain []byte, o ...wrapping.Option
 	if err != nil {
 		return nil, err
 	}
-	return &wrapping.BlobInfo{Ciphertext: env.Ciphertext, Iv: env.Iv, KeyInfo: &wrapping.KeyInfo{WrappedKey: f.xor(env.Key)}}, nil
+	return &wrapping.BlobInfo{
+		Ciphertext: env.Ciphertext, Iv: env.Iv, KeyInfo: &wrapping.KeyInfo{WrappedKey: f.xor(env.Key)},
+	}, nil
 }
 
 func (f fakeCloud) Decrypt(_ context.Context, b *wrapping.BlobInfo, o ...wrapping.Option) ([]byte, error) {
-	return wrapping.EnvelopeDecrypt(&wrapping.EnvelopeInfo{Ciphertext: b.Ciphertext, Iv: b.Iv, Key: f.xor(b.KeyInfo.WrappedKey)}, o...)
+	return wrapping.EnvelopeDecrypt(&wrapping.EnvelopeInfo{
+		Ciphertext: b.Ciphertext, Iv: b.Iv, Key: f.xor(b.KeyInfo.WrappedKey),
+	}, o...)
 }
 
 func testCloud(mask byte) *cloudKEK {
-	return &cloudKEK{"test:", fakeCloud{mask: mask}, func(err error) bool { return errors.Is(err, fs.ErrPermission) }, func(err error) bool { return errors.Is(err, errBusy) }}
+	return &cloudKEK{"test:", fakeCloud{mask: mask}, func(err error) bool {
+		return errors.Is(err, fs.ErrPermission)
+	}, func(err error) bool { return errors.Is(err, errBusy) }}
 }
 
 var errBusy = errors.New("too many requests")
@@ -77,17 +83,22 @@ func TestCloudThatIsAway(t *testing.T) {
 		err  error
 		away bool
 	}{
-		"busy":            {fmt.Errorf("asking: %w", errBusy), true},
-		"no route":        {&net.OpError{Op: "dial", Err: errors.New("no route")}, true},
-		"no answer":       {context.DeadlineExceeded, true},
-		"a stranger":      {&url.Error{Op: "Get", Err: &tls.CertificateVerificationError{Err: errors.New("unknown")}}, false},
+		"busy":      {fmt.Errorf("asking: %w", errBusy), true},
+		"no route":  {&net.OpError{Op: "dial", Err: errors.New("no route")}, true},
+		"no answer": {context.DeadlineExceeded, true},
+		"a stranger": {
+			&url.Error{Op: "Get", Err: &tls.CertificateVerificationError{Err: errors.New("unknown")}}, false,
+		},
 		"another key":     {errors.New("it was made under another key"), false},
 		"not allowed now": {fs.ErrPermission, false},
 	} {
 		k := testCloud(7)
 		k.wrapper = deniedKMS{err: row.err}
 		_, opening := openCloud(ctx, "test:", k.wrapper, k.denied, k.busy, nil)
-		for what, err := range map[string]error{"opening": opening, "wrapping": second(k.Wrap(ctx, []byte("x"), nil)), "unwrapping": second(k.Unwrap(ctx, good, nil))} {
+		for what, err := range map[string]error{
+			"opening": opening, "wrapping": second(k.Wrap(ctx, []byte("x"), nil)),
+			"unwrapping": second(k.Unwrap(ctx, good, nil)),
+		} {
 			if !errors.Is(err, row.err) || errors.Is(err, ErrAway) != row.away || row.away && errors.Is(err, ErrOpen) {
 				t.Errorf("%s, %s: %v", name, what, err)
 			}
@@ -120,7 +131,8 @@ func TestCloudKEK(t *testing.T) {
 
 func TestSplitURI(t *testing.T) {
 	for s, want := range map[string]string{
-		"alias/x?region=eu": "alias/x", "arn:aws:kms:eu:1:key/2": "arn:aws:kms:eu:1:key/2", "projects/p/locations/l/keyRings/r/cryptoKeys/k": "projects/p/locations/l/keyRings/r/cryptoKeys/k",
+		"alias/x?region=eu": "alias/x", "arn:aws:kms:eu:1:key/2": "arn:aws:kms:eu:1:key/2",
+		"projects/p/locations/l/keyRings/r/cryptoKeys/k": "projects/p/locations/l/keyRings/r/cryptoKeys/k",
 	} {
 		if name, _, err := splitURI(s, "region"); err != nil || name != want {
 			t.Errorf("%s: %q, %v", s, name, err)

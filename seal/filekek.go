@@ -42,7 +42,8 @@ func openFileKEK(path string, mustExist bool) (KEK, error) {
 		return nil, fmt.Errorf("opening key file %s: %w", abs, err)
 	}
 	if len(key) != keyBytes {
-		return nil, fmt.Errorf("opening key file %s: it does not hold the %d bytes of a key: restore it from its copy", abs, keyBytes)
+		return nil, fmt.Errorf("opening key file %s: it does not hold the %d bytes of a key: restore it from its copy",
+			abs, keyBytes)
 	}
 	aead, err := newAEAD(key)
 	if err != nil {

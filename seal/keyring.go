@@ -63,7 +63,8 @@ func ParseKeyring(plain []byte) (*Keyring, error) {
 		return nil, errors.New("parsing keyring: not a keyring of a format that this version knows")
 	}
 	if len(body) == 0 || len(body)%termBytes != 0 || len(body)/termBytes > maxTerms {
-		return nil, fmt.Errorf("parsing keyring: %d bytes are not 1 to %d keys: it is truncated or damaged", len(body), maxTerms)
+		return nil, fmt.Errorf("parsing keyring: %d bytes are not 1 to %d keys: it is truncated or damaged",
+			len(body), maxTerms)
 	}
 	k := &Keyring{}
 	for last := uint32(0); len(body) > 0; body = body[termBytes:] {
@@ -122,7 +123,8 @@ func (k *Keyring) Open(ciphertext, ad []byte) ([]byte, error) {
 	header, body := ciphertext[:sealedHeader], ciphertext[sealedHeader:]
 	number, ok := TermOf(ciphertext)
 	if !ok {
-		return nil, fmt.Errorf("opening sealed data: format %d is unknown to this version (upgrade this member to the version of the others): %w", header[0], ErrOpen)
+		return nil, fmt.Errorf("opening sealed data: format %d is unknown to this version (upgrade this member to "+
+			"the version of the others): %w", header[0], ErrOpen)
 	}
 	k.mu.RLock()
 	t := k.find(number)

@@ -41,7 +41,9 @@ func SaveKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	if err != nil {
 		return fmt.Errorf("saving keyring %s: wrapping it under %s: %w", path, kek.URI(), err)
 	}
-	data, err := json.Marshal(keyringFile{Format: keyringFileFormat, TrustDomain: td.Name(), KEK: kek.URI(), Wrapped: wrapped})
+	data, err := json.Marshal(keyringFile{
+		Format: keyringFileFormat, TrustDomain: td.Name(), KEK: kek.URI(), Wrapped: wrapped,
+	})
 	if err != nil {
 		return fmt.Errorf("saving keyring %s: %w", path, err)
 	}
@@ -55,7 +57,8 @@ func SaveKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 // If that is not kek, the caller should save the keyring again. The error wraps fs.ErrNotExist if there is no file, and
 // ErrOpen if no key fits. It also includes the error of each key that is unreachable (service down, token absent), and
 // wraps ErrAway if that may be transient.
-func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDomain, old ...KEK) (*Keyring, KEK, error) {
+func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDomain,
+	old ...KEK) (*Keyring, KEK, error) {
 	data, err := durable.ReadPrivateFile(path, maxKeyringFile)
 	if err != nil {
 		return nil, nil, fmt.Errorf("loading keyring %s: %w", path, err)
@@ -65,7 +68,9 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 		return nil, nil, fmt.Errorf("loading keyring %s: %w", path, err)
 	}
 	if f.TrustDomain != td.Name() {
-		return nil, nil, fmt.Errorf("loading keyring %s: it belongs to trust domain %q, not %q: use that trust domain or another data folder", path, f.TrustDomain, td.Name())
+		return nil, nil, fmt.Errorf(
+			"loading keyring %s: it belongs to trust domain %q, not %q: use that trust domain or another data folder",
+			path, f.TrustDomain, td.Name())
 	}
 	var errs []error
 	for _, by := range append([]KEK{kek}, old...) {
@@ -83,14 +88,17 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	}
 	all := errors.Join(errs...)
 	advice := "Leave the data folder as it is: once the key can be used again, the member starts"
-	if (errors.Is(all, ErrOpen) || errors.Is(all, hsm.ErrNoKey)) && !errors.Is(all, ErrAway) && !errors.Is(all, ErrDenied) {
+	if (errors.Is(all, ErrOpen) || errors.Is(all, hsm.ErrNoKey)) && !errors.Is(all, ErrAway) &&
+		!errors.Is(all, ErrDenied) {
 		advice = "Restore that key, or name it in seal.old_keys. " + IfLost
 	}
 	return nil, nil, fmt.Errorf("loading keyring %s: it was wrapped under %s: %w. %s", path, f.KEK, all, advice)
 }
 
 // IfLost is the advice for a key-encryption key that is lost without a copy.
-const IfLost = "If there is no copy of it anywhere, and other members run: remove this member (countersign cluster remove, on one of them), empty its data folder and join it again. Never do so on all members: the certificate authority would be lost, and only a backup would bring it back"
+const IfLost = "If there is no copy of it anywhere, and other members run: " +
+	"remove this member (countersign cluster remove, on one of them), empty its data folder and join it again. " +
+	"Never do so on all members: the certificate authority would be lost, and only a backup would bring it back"
 
 func parseKeyringFile(data []byte) (*keyringFile, error) {
 	if err := durable.Newer(data, keyringFileFormat); err != nil {

@@ -42,7 +42,8 @@ type Options struct {
 func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	scheme, rest, ok := strings.Cut(uri, ":")
 	if !ok {
-		return nil, fmt.Errorf("opening %q: %w: want a URI such as file:/path, pkcs11:... or transit:MOUNT/KEY", uri, ErrKEK)
+		return nil, fmt.Errorf("opening %q: %w: want a URI such as file:/path, pkcs11:... or transit:MOUNT/KEY",
+			uri, ErrKEK)
 	}
 	var k KEK
 	var err error
@@ -60,7 +61,8 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	case "azurekeyvault":
 		k, err = openAzure(ctx, rest)
 	default:
-		return nil, fmt.Errorf("opening a key-encryption key: %w: keys of the kind %q are unknown: use file, pkcs11, transit, awskms, gcpkms or azurekeyvault", ErrKEK, scheme)
+		return nil, fmt.Errorf("opening a key-encryption key: %w: keys of the kind %q are unknown: "+
+			"use file, pkcs11, transit, awskms, gcpkms or azurekeyvault", ErrKEK, scheme)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("opening a key-encryption key: %w: %w", ErrKEK, err)

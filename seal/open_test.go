@@ -43,13 +43,15 @@ func TestOpenKEKRefuses(t *testing.T) {
 			t.Errorf("%q: %v, %v; want ErrKEK saying %q", uri, k, err, says)
 		}
 	}
-	if _, err := OpenKEK(context.Background(), "file:"+filepath.Join(dir, "old"), Options{MustExist: true}); !errors.Is(err, fs.ErrNotExist) {
+	if _, err := OpenKEK(context.Background(), "file:"+filepath.Join(dir, "old"),
+		Options{MustExist: true}); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("an old key that is gone: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "old")); err == nil {
 		t.Error("made an old key")
 	}
-	if k, err := OpenKEK(context.Background(), "file:"+filepath.Join(dir, "new"), Options{}); err != nil || k.URI() != "file://"+filepath.Join(dir, "new") {
+	if k, err := OpenKEK(context.Background(), "file:"+filepath.Join(dir, "new"), Options{}); err != nil ||
+		k.URI() != "file://"+filepath.Join(dir, "new") {
 		t.Errorf("a new key: %v, %v", k, err)
 	}
 }
@@ -106,7 +108,8 @@ func TestTokenKEK(t *testing.T) {
 	if _, by, err := LoadKeyring(ctx, path, open("kek"), td); err != nil || by.URI() != open("kek").URI() {
 		t.Errorf("loaded by %v, %v", by, err)
 	}
-	if _, _, err := LoadKeyring(ctx, path, open("gone"), td); !errors.Is(err, hsm.ErrNoKey) || !strings.Contains(err.Error(), "gone") {
+	if _, _, err := LoadKeyring(ctx, path, open("gone"), td); !errors.Is(err, hsm.ErrNoKey) ||
+		!strings.Contains(err.Error(), "gone") {
 		t.Errorf("the key is gone: %v", err)
 	}
 	// A new key, and the old one among the old keys.
@@ -178,14 +181,16 @@ func TestTransitKEK(t *testing.T) {
 	}
 	// An outage of Vault is not reported as a wrong key.
 	v.down = true
-	if _, err := k.Unwrap(context.Background(), b, nil); errors.Is(err, ErrOpen) || !errors.Is(err, vault.ErrUnavailable) {
+	if _, err := k.Unwrap(context.Background(), b, nil); errors.Is(err, ErrOpen) ||
+		!errors.Is(err, vault.ErrUnavailable) {
 		t.Errorf("down: %v", err)
 	}
 	if _, err := k.Wrap(context.Background(), nil, nil); !errors.Is(err, vault.ErrUnavailable) {
 		t.Errorf("down: %v", err)
 	}
 	v.down = false
-	if _, err := open("transit:elsewhere/kek").Wrap(context.Background(), []byte("x"), nil); !errors.Is(err, vault.ErrNotFound) {
+	if _, err := open("transit:elsewhere/kek").Wrap(context.Background(), []byte("x"),
+		nil); !errors.Is(err, vault.ErrNotFound) {
 		t.Errorf("another mount: %v", err)
 	}
 }

@@ -54,7 +54,8 @@ func WrapChecked(ctx context.Context, kek KEK, plaintext, ad []byte) ([]byte, er
 	case err != nil:
 		return nil, fmt.Errorf("%s does not open what it has just wrapped, so that is not used: %w", kek.URI(), err)
 	case !bytes.Equal(opened, plaintext):
-		return nil, fmt.Errorf("%s opens what it has just wrapped to something else, so that is not used: %w", kek.URI(), ErrOpen)
+		return nil, fmt.Errorf("%s opens what it has just wrapped to something else, so that is not used: %w",
+			kek.URI(), ErrOpen)
 	}
 	return wrapped, nil
 }

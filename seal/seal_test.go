@@ -239,7 +239,8 @@ func TestKeyringFile(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, _, err = LoadKeyring(ctx, path, other, td)
-		if !errors.Is(err, ErrOpen) || !strings.Contains(err.Error(), kek.URI()) || !strings.Contains(err.Error(), other.URI()) {
+		if !errors.Is(err, ErrOpen) || !strings.Contains(err.Error(), kek.URI()) ||
+			!strings.Contains(err.Error(), other.URI()) {
 			t.Errorf("another kek: %v; want ErrOpen naming both keys", err)
 		}
 		_, _, err = LoadKeyring(ctx, path, kek, spiffeid.RequireTrustDomainFromString("other.org"))
@@ -247,14 +248,16 @@ func TestKeyringFile(t *testing.T) {
 			t.Errorf("another trust domain: %v", err)
 		}
 		for name, edit := range map[string]func(string) string{
-			"truncated":          func(s string) string { return s[:len(s)/2] },
-			"empty":              func(string) string { return "" },
-			"trailing data":      func(s string) string { return s + "{}" },
-			"unknown field":      func(s string) string { return strings.Replace(s, "{", `{"x":1,`, 1) },
-			"unknown format":     func(s string) string { return strings.Replace(s, `"format":1`, `"format":2`, 1) },
-			"altered ciphertext": func(s string) string { return strings.Replace(s, `"wrapped":"`, `"wrapped":"AAAA`, 1) },
-			"too large":          func(s string) string { return s + strings.Repeat(" ", maxKeyringFile) },
-			"no wrapped keys":    func(string) string { return `{"format":1,"trust_domain":"example.org"}` },
+			"truncated":      func(s string) string { return s[:len(s)/2] },
+			"empty":          func(string) string { return "" },
+			"trailing data":  func(s string) string { return s + "{}" },
+			"unknown field":  func(s string) string { return strings.Replace(s, "{", `{"x":1,`, 1) },
+			"unknown format": func(s string) string { return strings.Replace(s, `"format":1`, `"format":2`, 1) },
+			"altered ciphertext": func(s string) string {
+				return strings.Replace(s, `"wrapped":"`, `"wrapped":"AAAA`, 1)
+			},
+			"too large":       func(s string) string { return s + strings.Repeat(" ", maxKeyringFile) },
+			"no wrapped keys": func(string) string { return `{"format":1,"trust_domain":"example.org"}` },
 		} {
 			bad := filepath.Join(t.TempDir(), "keyring")
 			if err := os.WriteFile(bad, []byte(edit(string(data))), 0o600); err != nil {
@@ -265,10 +268,12 @@ func TestKeyringFile(t *testing.T) {
 			}
 		}
 		moved := filepath.Join(t.TempDir(), "keyring")
-		if err := os.WriteFile(moved, []byte(strings.Replace(string(data), "example.org", "other.org", 1)), 0o600); err != nil {
+		if err := os.WriteFile(moved, []byte(strings.Replace(string(data), "example.org", "other.org", 1)),
+			0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := LoadKeyring(ctx, moved, kek, spiffeid.RequireTrustDomainFromString("other.org")); !errors.Is(err, ErrOpen) {
+		if _, _, err := LoadKeyring(ctx, moved, kek,
+			spiffeid.RequireTrustDomainFromString("other.org")); !errors.Is(err, ErrOpen) {
 			t.Errorf("trust domain edited in the file: %v, want ErrOpen", err)
 		}
 		if err := os.Chmod(path, 0o644); err != nil {

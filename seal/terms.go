@@ -63,7 +63,8 @@ func (k *Keyring) Generate() (number uint32, keyID []byte, err error) {
 	defer k.mu.Unlock()
 	last := k.terms[len(k.terms)-1].number
 	if len(k.terms) >= maxTerms || last == ^uint32(0) {
-		return 0, nil, fmt.Errorf("generating a data key: the keyring has %d keys, up to number %d: it is full: drop the retired ones (countersign seal drop)", len(k.terms), last)
+		return 0, nil, fmt.Errorf("generating a data key: the keyring has %d keys, up to number %d: it is full: "+
+			"drop the retired ones (countersign seal drop)", len(k.terms), last)
 	}
 	t, err := newTerm(last + 1)
 	if err != nil {

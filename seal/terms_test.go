@@ -156,7 +156,9 @@ func TestTermOfRefuses(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, b := range map[string][]byte{"nil": nil, "short": good[:len(good)-1], "format": append([]byte{9}, good[1:]...)} {
+	for name, b := range map[string][]byte{
+		"nil": nil, "short": good[:len(good)-1], "format": append([]byte{9}, good[1:]...),
+	} {
 		if n, ok := TermOf(b); ok {
 			t.Errorf("%s: term %d", name, n)
 		}

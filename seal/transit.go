@@ -14,8 +14,9 @@ import (
 
 var transitName = regexp.MustCompile(`^[A-Za-z0-9_.-]+(/[A-Za-z0-9_.-]+)*$`)
 
-// transitKEK is a key of Vault's transit engine. Vault encrypts with AES-256-GCM (its usual kind of key) and authenticates
-// ad; the key never leaves it. Vault makes a key that is not there at the first encryption, if its policy lets us.
+// transitKEK is a key of Vault's transit engine. Vault encrypts with AES-256-GCM (its usual kind of key) and
+// authenticates ad; the key never leaves it. Vault makes a key that is not there at the first encryption, if its policy
+// lets us.
 type transitKEK struct {
 	vault      Vault
 	mount, key string
@@ -40,12 +41,16 @@ func (k *transitKEK) Wrap(ctx context.Context, plaintext, ad []byte) ([]byte, er
 	var out struct {
 		Ciphertext string `json:"ciphertext"`
 	}
-	in := map[string]string{"plaintext": base64.StdEncoding.EncodeToString(plaintext), "associated_data": base64.StdEncoding.EncodeToString(ad)}
+	in := map[string]string{
+		"plaintext":       base64.StdEncoding.EncodeToString(plaintext),
+		"associated_data": base64.StdEncoding.EncodeToString(ad),
+	}
 	if err := k.vault.Do(ctx, http.MethodPost, k.mount+"/encrypt/"+k.key, in, &out); err != nil {
 		return nil, fmt.Errorf("wrapping with %s: %w", k.URI(), transitError(err))
 	}
 	if !strings.HasPrefix(out.Ciphertext, "vault:") {
-		return nil, fmt.Errorf("wrapping with %s: Vault answered without a ciphertext: is %s a transit engine?", k.URI(), k.mount)
+		return nil, fmt.Errorf("wrapping with %s: Vault answered without a ciphertext: is %s a transit engine?",
+			k.URI(), k.mount)
 	}
 	return []byte(out.Ciphertext), nil
 }

@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/internal/vault"
 )
 
-// transitServer is a transit engine as far as it is used here, behind the HTTP API and TLS that Vault has: it answers in Vault's
-// forms, with status 400 for what does not open.
+// transitServer is a transit engine as far as it is used here, behind the HTTP API and TLS that Vault has: it answers
+// in Vault's forms, with status 400 for what does not open.
 func transitServer(t *testing.T, token string) *httptest.Server {
 	aead := func(key string) cipher.AEAD {
 		block, err := aes.NewCipher([]byte((key + strings.Repeat("*", 32))[:32]))
@@ -51,14 +51,21 @@ func transitServer(t *testing.T, token string) *httptest.Server {
 		op, key, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/v1/transit/"), "/")
 		switch {
 		case strings.HasPrefix(r.URL.Path, "/v1/auth/token/"):
-			answer(http.StatusOK, map[string]any{"data": map[string]any{"ttl": 3600, "renewable": false}, "auth": map[string]any{"client_token": token, "lease_duration": 3600}})
+			answer(http.StatusOK, map[string]any{
+				"data": map[string]any{"ttl": 3600, "renewable": false},
+				"auth": map[string]any{"client_token": token, "lease_duration": 3600},
+			})
 		case op == "encrypt" && key != "":
 			plain, err := base64.StdEncoding.DecodeString(in["plaintext"])
 			if err != nil {
 				answer(http.StatusBadRequest, map[string]any{"errors": []string{"failed to base64-decode plaintext"}})
 				return
 			}
-			answer(http.StatusOK, map[string]any{"data": map[string]any{"ciphertext": "vault:v1:" + base64.StdEncoding.EncodeToString(aead(key).Seal(nil, nil, plain, ad))}})
+			answer(http.StatusOK, map[string]any{
+				"data": map[string]any{
+					"ciphertext": "vault:v1:" + base64.StdEncoding.EncodeToString(aead(key).Seal(nil, nil, plain, ad)),
+				},
+			})
 		case op == "decrypt" && key != "":
 			raw, err := base64.StdEncoding.DecodeString(strings.TrimPrefix(in["ciphertext"], "vault:v1:"))
 			var plain []byte
@@ -66,10 +73,14 @@ func transitServer(t *testing.T, token string) *httptest.Server {
 				plain, err = aead(key).Open(nil, nil, raw, ad)
 			}
 			if err != nil {
-				answer(http.StatusBadRequest, map[string]any{"errors": []string{"cipher: message authentication failed"}})
+				answer(http.StatusBadRequest, map[string]any{
+					"errors": []string{"cipher: message authentication failed"},
+				})
 				return
 			}
-			answer(http.StatusOK, map[string]any{"data": map[string]any{"plaintext": base64.StdEncoding.EncodeToString(plain)}})
+			answer(http.StatusOK, map[string]any{
+				"data": map[string]any{"plaintext": base64.StdEncoding.EncodeToString(plain)},
+			})
 		default:
 			answer(http.StatusNotFound, map[string]any{"errors": []string{}})
 		}
@@ -85,7 +96,8 @@ func TestTransitKEKOverHTTP(t *testing.T) {
 	srv := transitServer(t, token)
 	dir := t.TempDir()
 	caFile, tokenFile := filepath.Join(dir, "ca.pem"), filepath.Join(dir, "token")
-	if err := os.WriteFile(caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: srv.Certificate().Raw}), 0o600); err != nil {
+	if err := os.WriteFile(caFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: srv.Certificate().Raw}),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.WriteFile(tokenFile, []byte(token), 0o600); err != nil {
@@ -103,7 +115,8 @@ func TestTransitKEKOverHTTP(t *testing.T) {
 		}
 		return k
 	}
-	testKEK(t, open("transit:transit/kek", tokenFile), open("transit:transit/kek", tokenFile), open("transit:transit/other", tokenFile))
+	testKEK(t, open("transit:transit/kek", tokenFile), open("transit:transit/kek", tokenFile),
+		open("transit:transit/other", tokenFile))
 	wrapped, err := open("transit:transit/kek", tokenFile).Wrap(ctx, []byte("x"), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -115,7 +128,9 @@ func TestTransitKEKOverHTTP(t *testing.T) {
 	if !errors.Is(err, vault.ErrDenied) || errors.Is(err, ErrOpen) || strings.Contains(err.Error(), "another-token") {
 		t.Errorf("a token that is refused: %v", err)
 	}
-	ended, err := vault.New(vault.Config{Address: srv.URL, CAFile: caFile, AppRole: &vault.AppRole{RoleID: "r", SecretIDFile: tokenFile}})
+	ended, err := vault.New(vault.Config{
+		Address: srv.URL, CAFile: caFile, AppRole: &vault.AppRole{RoleID: "r", SecretIDFile: tokenFile},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -123,10 +138,12 @@ func TestTransitKEKOverHTTP(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := k.Unwrap(ctx, wrapped, nil); !errors.Is(err, ErrDenied) || errors.Is(err, ErrOpen) || !strings.Contains(err.Error(), "invalid role or secret ID") {
+	if _, err := k.Unwrap(ctx, wrapped, nil); !errors.Is(err, ErrDenied) || errors.Is(err, ErrOpen) ||
+		!strings.Contains(err.Error(), "invalid role or secret ID") {
 		t.Errorf("a secret ID that has ended, whose owner would be told that the key is lost: %v", err)
 	}
-	if _, err := open("transit:elsewhere/kek", tokenFile).Unwrap(ctx, wrapped, nil); !errors.Is(err, vault.ErrNotFound) {
+	if _, err := open("transit:elsewhere/kek", tokenFile).Unwrap(ctx, wrapped, nil); !errors.Is(err,
+		vault.ErrNotFound) {
 		t.Errorf("another mount: %v", err)
 	}
 	if _, err := open("transit:elsewhere/kek", tokenFile).Wrap(ctx, []byte("x"), nil); errors.Is(err, ErrAway) {

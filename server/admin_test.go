@@ -27,7 +27,10 @@ func TestEntriesByAdmin(t *testing.T) {
 	w := newWorld(t).start(t)
 	c, ctx := w.admin(t), servertest.Context(t)
 	good := func() *adminv1.Entry {
-		return &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/x", X509Ttl: durationpb.New(time.Minute)}
+		return &adminv1.Entry{
+			Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/x",
+			X509Ttl: durationpb.New(time.Minute),
+		}
 	}
 	e, err := c.CreateEntry(ctx, good())
 	if err != nil || e.Id == "" || e.Revision == 0 || e.CreatedAt == nil {
@@ -124,7 +127,9 @@ func TestKubeClustersByAdmin(t *testing.T) {
 	servertest.WantCode(t, err, codes.InvalidArgument, "no way to verify")
 	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{Name: "x", Issuer: "i", Audience: "a", Jwks: []byte("{}")})
 	servertest.WantCode(t, err, codes.InvalidArgument)
-	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{Name: "x", Issuer: issuer, Audience: "a", Kubeconfig: "/nowhere", TokenReview: true})
+	_, err = c.AddKubeCluster(ctx, &adminv1.KubeCluster{
+		Name: "x", Issuer: issuer, Audience: "a", Kubeconfig: "/nowhere", TokenReview: true,
+	})
 	servertest.WantCode(t, err, codes.InvalidArgument, "same issuer")
 	// Two clusters share identities only if the operator asks for it.
 	k.NoDefaultId = false
@@ -137,7 +142,8 @@ func TestKubeClustersByAdmin(t *testing.T) {
 		_, err := c.AddKubeCluster(ctx, e)
 		return err
 	}
-	servertest.WantCode(t, edge(func(*adminv1.KubeCluster) {}), codes.FailedPrecondition, `"c1"`, "/edge/ns/{k8s:ns}/sa/{k8s:sa}")
+	servertest.WantCode(t, edge(func(*adminv1.KubeCluster) {}), codes.FailedPrecondition, `"c1"`,
+		"/edge/ns/{k8s:ns}/sa/{k8s:sa}")
 	for what, edit := range map[string]func(*adminv1.KubeCluster){
 		"its own":            func(e *adminv1.KubeCluster) { e.DefaultId = "/edge" + identity.DefaultKubeID },
 		"none":               func(e *adminv1.KubeCluster) { e.NoDefaultId = true },
@@ -155,7 +161,8 @@ func TestCreateToken(t *testing.T) {
 	w := newWorld(t).start(t)
 	c, ctx := w.admin(t), servertest.Context(t)
 	for i := range 40 { // more members than a token can name
-		if err := w.state.PutMember(ctx, identity.Member{ID: fmt.Sprintf("x%d", i), Address: fmt.Sprintf("10.0.0.%d:8443", i)}); err != nil {
+		if err := w.state.PutMember(ctx,
+			identity.Member{ID: fmt.Sprintf("x%d", i), Address: fmt.Sprintf("10.0.0.%d:8443", i)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -168,7 +175,8 @@ func TestCreateToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	bundle, err := c.GetBundle(ctx, &adminv1.Empty{})
-	if err != nil || bundle.CaPin != tok.Pin || len(tok.Addresses) != node.MaxAddresses || tok.Purpose != identity.JoinServer {
+	if err != nil || bundle.CaPin != tok.Pin || len(tok.Addresses) != node.MaxAddresses ||
+		tok.Purpose != identity.JoinServer {
 		t.Fatalf("token %v, bundle %v, error %v", tok, bundle, err)
 	}
 	if d := time.Until(resp.ExpiresAt.AsTime()); d < 59*time.Minute || d > time.Hour {
@@ -201,7 +209,8 @@ func TestStatus(t *testing.T) {
 	_, cert := w.agent(t, "a1", "")
 	w.sync(t, w.dial(t, cert))
 	st, err := w.admin(t).Status(servertest.Context(t), &adminv1.Empty{})
-	if err != nil || st.TrustDomain != "example.org" || st.MemberId != "m1" || st.LeaderId != "m1" || !st.Issuing || st.AgentsConnected != 1 || len(st.Members) != 1 || st.BundleSequence == 0 {
+	if err != nil || st.TrustDomain != "example.org" || st.MemberId != "m1" || st.LeaderId != "m1" || !st.Issuing ||
+		st.AgentsConnected != 1 || len(st.Members) != 1 || st.BundleSequence == 0 {
 		t.Fatalf("status %v, error %v", st, err)
 	}
 }
@@ -237,7 +246,9 @@ func TestHealthAndReflection(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Send(&reflectionv1.ServerReflectionRequest{MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}}); err != nil {
+	if err := stream.Send(&reflectionv1.ServerReflectionRequest{
+		MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	m, err := stream.Recv()
@@ -256,8 +267,10 @@ func TestJoin(t *testing.T) {
 		"no name":                {Secret: tok.Secret, Address: "10.0.0.2:8443", Level: 2},
 		"no port":                {Secret: tok.Secret, Id: "m2", Address: "10.0.0.2"},
 		"an unspecified address": {Secret: tok.Secret, Id: "m2", Address: "0.0.0.0:8443"},
-		"a huge version":         {Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:8443", Version: strings.Repeat("v", 1000)},
-		"no secret":              {Id: "m2", Address: "10.0.0.2:8443", Level: 2},
+		"a huge version": {
+			Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:8443", Version: strings.Repeat("v", 1000),
+		},
+		"no secret": {Id: "m2", Address: "10.0.0.2:8443", Level: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := c.Join(ctx, req)
@@ -303,7 +316,8 @@ func TestJoin(t *testing.T) {
 	}
 	// A member may repeat an interrupted join until it votes. After that, its empty log would break its promises.
 	again := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
-	if _, err := c.Join(ctx, &memberv1.JoinRequest{Secret: again.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2}); err != nil {
+	if _, err := c.Join(ctx,
+		&memberv1.JoinRequest{Secret: again.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2}); err != nil {
 		t.Errorf("joining again without a vote: %v", err)
 	}
 	w.promoted.Store(true)
@@ -319,7 +333,9 @@ func TestLeader(t *testing.T) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 2)
 	go func() { done <- w.srv.RunLeader(ctx) }()
-	servertest.Eventually(t, "the leader keeps trying", func() bool { return strings.Contains(w.log.String(), "trying again") })
+	servertest.Eventually(t, "the leader keeps trying", func() bool {
+		return strings.Contains(w.log.String(), "trying again")
+	})
 	w.state.Log.Fail(nil)
 	servertest.Eventually(t, "the leader sweeps", func() bool {
 		return w.sweeps.Load() > 0

@@ -19,7 +19,10 @@ func (s *Server) auditChanges(changes []identity.Change) {
 	}
 	rev := s.cfg.State.Revision()
 	note := func(action audit.Action, subjects []string, details ...audit.Detail) {
-		s.cfg.Audit.Note("", audit.Event{Action: action, Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: subjects, Revision: rev, Details: details})
+		s.cfg.Audit.Note("", audit.Event{
+			Action: action, Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: subjects, Revision: rev,
+			Details: details,
+		})
 	}
 	if b := s.cfg.State.Bundle(); bundle && b.Sequence > 0 { // 0: the state is still being rebuilt
 		var authorities []string
@@ -27,7 +30,8 @@ func (s *Server) auditChanges(changes []identity.Change) {
 			authorities = append(authorities, string(a.Kind)+" "+a.ID+" "+string(a.State))
 		}
 		note(audit.BundleChange, authorities, audit.Detail{Key: "sequence", Value: strconv.FormatUint(b.Sequence, 10)},
-			audit.Detail{Key: "x509_roots", Value: strconv.Itoa(len(b.X509))}, audit.Detail{Key: "jwt_keys", Value: strconv.Itoa(len(b.JWT))})
+			audit.Detail{Key: "x509_roots", Value: strconv.Itoa(len(b.X509))},
+			audit.Detail{Key: "jwt_keys", Value: strconv.Itoa(len(b.JWT))})
 	}
 	if members && len(s.cfg.State.Members()) > 0 {
 		var all []string
@@ -39,8 +43,11 @@ func (s *Server) auditChanges(changes []identity.Change) {
 	if (seal || level) && len(s.cfg.State.SealTerms()) > 0 {
 		var terms []string
 		for _, t := range s.cfg.State.SealTerms() {
-			terms = append(terms, strconv.FormatUint(uint64(t.Number), 10)+" "+string(t.State)+" "+strings.Join(t.Holders, ","))
+			terms = append(terms,
+				strconv.FormatUint(uint64(t.Number), 10)+" "+string(t.State)+" "+strings.Join(t.Holders, ","))
 		}
-		note(audit.SealChange, terms, audit.Detail{Key: "level", Value: strconv.FormatUint(uint64(s.cfg.State.Level()), 10)})
+		note(audit.SealChange, terms, audit.Detail{
+			Key: "level", Value: strconv.FormatUint(uint64(s.cfg.State.Level()), 10),
+		})
 	}
 }

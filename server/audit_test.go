@@ -31,14 +31,17 @@ import (
 func TestEveryRPCHasAnAuditRule(t *testing.T) {
 	w := newWorld(t)
 	n := 0
-	for _, r := range slices.Concat(rpcsOf(w.srv.rpc.Agents), rpcsOf(w.srv.rpc.Guests), rpcsOf(w.srv.rpc.Socket), rpcsOf(w.srv.rpc.Admins)) {
+	for _, r := range slices.Concat(rpcsOf(w.srv.rpc.Agents), rpcsOf(w.srv.rpc.Guests), rpcsOf(w.srv.rpc.Socket),
+		rpcsOf(w.srv.rpc.Admins)) {
 		n++
 		rule := rpc.RowOf(r.method)
 		if rule.Action == "" || rule.Mode == 0 {
 			t.Errorf("%s has no audit rule", r.method)
 			continue
 		}
-		if strings.Contains(r.method, ".Admin/") && (rule.Mode == rpc.AuditNever || rule.Mode == rpc.AuditByHandler || !strings.HasPrefix(string(rule.Action), "admin.")) {
+		if strings.Contains(r.method, ".Admin/") &&
+			(rule.Mode == rpc.AuditNever || rule.Mode == rpc.AuditByHandler ||
+				!strings.HasPrefix(string(rule.Action), "admin.")) {
 			t.Errorf("%s is an operator's: its rule is %v %s", r.method, rule.Mode, rule.Action)
 		}
 		if rule.Mode == rpc.AuditNever && strings.HasPrefix(r.method, "/countersign.") {
@@ -80,10 +83,12 @@ func TestIssuanceIsRecorded(t *testing.T) {
 	_, pub := servertest.NewKey(t)
 	token := w.podToken(t, pod{})
 	reqs := []*workloadv1.X509Request{
-		{Evidence: &workloadv1.Evidence{Token: token}, PublicKey: pub}, {Evidence: &workloadv1.Evidence{Token: "junk"}, PublicKey: pub},
+		{Evidence: &workloadv1.Evidence{Token: token}, PublicKey: pub},
+		{Evidence: &workloadv1.Evidence{Token: "junk"}, PublicKey: pub},
 	}
 	var trailer metadata.MD
-	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: reqs}, grpc.Trailer(&trailer))
+	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t),
+		&workloadv1.IssueX509Request{Requests: reqs}, grpc.Trailer(&trailer))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -97,10 +102,13 @@ func TestIssuanceIsRecorded(t *testing.T) {
 			t.Fatal(err)
 		}
 		got := events[i]
-		if got.Serial != leaf.SerialNumber.Text(16) || !got.NotAfter.Equal(leaf.NotAfter) || got.Subjects[0] != svid.SpiffeId || got.Entry != svid.EntryId || got.EntryRevision != svid.EntryRevision {
+		if got.Serial != leaf.SerialNumber.Text(16) || !got.NotAfter.Equal(leaf.NotAfter) ||
+			got.Subjects[0] != svid.SpiffeId || got.Entry != svid.EntryId || got.EntryRevision != svid.EntryRevision {
 			t.Errorf("the record of %s: %+v", svid.SpiffeId, got)
 		}
-		if got.Who.Kind != "agent" || got.Who.ID != a.ID || got.Who.Serial == "" || !strings.HasPrefix(got.Who.Address, "127.0.0.1:") || !slices.Contains(got.Workload, "k8s:pod-name:web-0") || got.Revision == 0 {
+		if got.Who.Kind != "agent" || got.Who.ID != a.ID || got.Who.Serial == "" ||
+			!strings.HasPrefix(got.Who.Address, "127.0.0.1:") || !slices.Contains(got.Workload, "k8s:pod-name:web-0") ||
+			got.Revision == 0 {
 			t.Errorf("who and what: %+v", got)
 		}
 		if ids := trailer.Get(RequestIDKey); len(ids) != 1 || ids[0] != got.RequestID {
@@ -110,15 +118,19 @@ func TestIssuanceIsRecorded(t *testing.T) {
 	if e.Id != events[0].Entry {
 		t.Errorf("entry %s: %+v", e.Id, events[0])
 	}
-	if refused := w.wantEvent(t, audit.IssueX509, audit.Refused); refused.Reason == "" || refused.RequestID != events[0].RequestID {
+	if refused := w.wantEvent(t, audit.IssueX509, audit.Refused); refused.Reason == "" ||
+		refused.RequestID != events[0].RequestID {
 		t.Errorf("the refused one: %+v", refused)
 	}
-	jwt, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: token}, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/one"})
+	jwt, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{
+		Evidence: &workloadv1.Evidence{Token: token}, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/one",
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	got := w.audit.Find(audit.IssueJWT, audit.OK)
-	if len(got) != 1 || !slices.Equal(got[0].Audience, []string{"db"}) || !got[0].NotAfter.Equal(jwt.Svids[0].ExpiresAt.AsTime()) || got[0].Details.Get("kid") == "" {
+	if len(got) != 1 || !slices.Equal(got[0].Audience, []string{"db"}) ||
+		!got[0].NotAfter.Equal(jwt.Svids[0].ExpiresAt.AsTime()) || got[0].Details.Get("kid") == "" {
 		t.Errorf("the JWT-SVID: %+v", got)
 	}
 	w.wantNoSecrets(t, nil, token, jwt.Svids[0].Token, strings.Split(jwt.Svids[0].Token, ".")[2])
@@ -136,27 +148,37 @@ func TestNothingIsDoneUnrecorded(t *testing.T) {
 	_, pub := servertest.NewKey(t)
 	ev := &workloadv1.Evidence{Token: w.podToken(t, pod{})}
 	ctx, admin := servertest.Context(t), w.admin(t)
-	for name, set := range map[string]func(){"it says so": func() { w.audit.Down = servertest.ErrAuditDown }, "it says nothing": func() { w.audit.Deaf = servertest.ErrAuditDown }} {
+	for name, set := range map[string]func(){
+		"it says so":      func() { w.audit.Down = servertest.ErrAuditDown },
+		"it says nothing": func() { w.audit.Deaf = servertest.ErrAuditDown },
+	} {
 		w.audit.Set(set)
 		before := w.state.Revision()
-		if _, err := workloadv1.NewWorkloadClient(guests).IssueX509(ctx, &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}}); err == nil {
+		if _, err := workloadv1.NewWorkloadClient(guests).IssueX509(ctx, &workloadv1.IssueX509Request{
+			Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}},
+		}); err == nil {
 			t.Errorf("%s: agentless issuance", name)
 		}
-		resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(ctx, &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
+		resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(ctx,
+			&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
 		if err == nil {
 			wantError(t, resp.Results[0], codes.Unavailable, "audit log")
 		} else {
 			servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		}
-		_, err = workloadv1.NewWorkloadClient(conn).IssueJWT(ctx, &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
+		_, err = workloadv1.NewWorkloadClient(conn).IssueJWT(ctx,
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = nodev1.NewNodeClient(conn).Renew(ctx, &nodev1.RenewRequest{PublicKey: pub})
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = attest(t, guests, byJoin(secret, pub))
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
-		_, err = memberv1.NewMemberClient(guests).Join(ctx, &memberv1.JoinRequest{Secret: serverSecret, Id: "m2", Address: "10.0.0.2:1", Level: 2})
+		_, err = memberv1.NewMemberClient(guests).Join(ctx,
+			&memberv1.JoinRequest{Secret: serverSecret, Id: "m2", Address: "10.0.0.2:1", Level: 2})
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
-		_, err = admin.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:ns:y"}, SpiffeId: "spiffe://example.org/y"})
+		_, err = admin.CreateEntry(ctx, &adminv1.Entry{
+			Selectors: []string{"k8s:ns:y"}, SpiffeId: "spiffe://example.org/y",
+		})
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = admin.GetEntry(ctx, &adminv1.NameRequest{Name: entry.Id})
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
@@ -204,11 +226,14 @@ func TestWhatWasAnnouncedAndFailed(t *testing.T) {
 		t.Fatal("issued")
 	}
 	ok, failed := w.audit.Find(audit.IssueX509, audit.OK), w.audit.Find(audit.IssueX509, audit.Failed)
-	if len(ok) != 1 || len(failed) == 0 || failed[0].Serial != ok[0].Serial || failed[0].RequestID != ok[0].RequestID || failed[0].Reason == "" {
+	if len(ok) != 1 || len(failed) == 0 || failed[0].Serial != ok[0].Serial || failed[0].RequestID != ok[0].RequestID ||
+		failed[0].Reason == "" {
 		t.Errorf("X.509: announced %+v, failed %+v", ok, failed)
 	}
 	again()
-	if _, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{})}, Audience: []string{"db"}}); err == nil {
+	if _, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{
+		Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{})}, Audience: []string{"db"},
+	}); err == nil {
 		t.Fatal("issued")
 	}
 	if len(w.audit.Find(audit.IssueJWT, audit.Failed)) == 0 {
@@ -216,7 +241,8 @@ func TestWhatWasAnnouncedAndFailed(t *testing.T) {
 	}
 	again()
 	_, pub := servertest.NewKey(t)
-	if _, err := nodev1.NewNodeClient(conn).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub}); err == nil {
+	if _, err := nodev1.NewNodeClient(conn).Renew(servertest.Context(t),
+		&nodev1.RenewRequest{PublicKey: pub}); err == nil {
 		t.Fatal("renewed")
 	}
 	if len(w.audit.Find(audit.RenewAgent, audit.Failed)) == 0 {
@@ -237,29 +263,39 @@ func TestOperatorsCallsAreRecorded(t *testing.T) {
 		subject string
 		call    func() error
 	}{
-		{"admin.ban_agent", a.ID, func() error { _, err := admin.BanAgent(ctx, &adminv1.NameRequest{Name: a.ID}); return err }},
+		{"admin.ban_agent", a.ID, func() error {
+			_, err := admin.BanAgent(ctx, &adminv1.NameRequest{Name: a.ID})
+			return err
+		}},
 		{"admin.evict_agent", gone.ID, func() error {
 			_, err := admin.EvictAgent(ctx, &adminv1.NameRequest{Name: gone.ID})
 			return err
 		}},
 		{"admin.create_entry", "spiffe://example.org/one", func() error { return nil }},
-		{"admin.delete_entry", e.Id, func() error { _, err := admin.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id}); return err }},
+		{"admin.delete_entry", e.Id, func() error {
+			_, err := admin.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id})
+			return err
+		}},
 	} {
 		if err := x.call(); err != nil {
 			t.Fatal(err)
 		}
 		before, after := w.wantEvent(t, x.action, audit.Attempted), w.wantEvent(t, x.action, audit.OK)
-		if before.RequestID == "" || before.RequestID != after.RequestID || after.Revision == 0 || before.Who.Kind != "operator" || before.Who.UID == "" || !slices.Contains(before.Subjects, x.subject) || !slices.Contains(after.Subjects, x.subject) {
+		if before.RequestID == "" || before.RequestID != after.RequestID || after.Revision == 0 ||
+			before.Who.Kind != "operator" || before.Who.UID == "" || !slices.Contains(before.Subjects, x.subject) ||
+			!slices.Contains(after.Subjects, x.subject) {
 			t.Errorf("%s: %+v, then %+v", x.action, before, after)
 		}
 	}
-	if after := w.wantEvent(t, "admin.create_entry", audit.OK); !slices.Contains(after.Subjects, e.Id) || after.Revision != e.Revision {
+	if after := w.wantEvent(t, "admin.create_entry", audit.OK); !slices.Contains(after.Subjects, e.Id) ||
+		after.Revision != e.Revision {
 		t.Errorf("the entry that was made: %+v", after)
 	}
 	if _, err := admin.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id}); err == nil {
 		t.Fatal("deleted twice")
 	}
-	if refused := w.wantEvent(t, "admin.delete_entry", audit.Refused); refused.Reason == "" || refused.Subjects[0] != e.Id {
+	if refused := w.wantEvent(t, "admin.delete_entry", audit.Refused); refused.Reason == "" ||
+		refused.Subjects[0] != e.Id {
 		t.Errorf("refused: %+v", refused)
 	}
 	if _, err := admin.ListEntries(ctx, &adminv1.ListRequest{}); err != nil {
@@ -316,8 +352,10 @@ func TestNoSecretIsRecorded(t *testing.T) {
 	for _, token := range []string{good, other, junk} {
 		for _, c := range []*grpc.ClientConn{conn, guests} {
 			ev := &workloadv1.Evidence{Token: token}
-			_, _ = workloadv1.NewWorkloadClient(c).IssueX509(call, &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
-			if resp, err := workloadv1.NewWorkloadClient(c).IssueJWT(call, &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}}); err == nil {
+			_, _ = workloadv1.NewWorkloadClient(c).IssueX509(call,
+				&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
+			if resp, err := workloadv1.NewWorkloadClient(c).IssueJWT(call,
+				&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}}); err == nil {
 				secret(resp.Svids[0].Token)
 			}
 		}
@@ -341,13 +379,20 @@ func TestNoSecretIsRecorded(t *testing.T) {
 		secret(base64.StdEncoding.EncodeToString(hash))
 		for range 2 {
 			_, _ = attest(t, guests, byJoin(tok.Secret, pub))
-			_, _ = memberv1.NewMemberClient(guests).Join(call, &memberv1.JoinRequest{Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:1", Level: 2})
+			_, _ = memberv1.NewMemberClient(guests).Join(call,
+				&memberv1.JoinRequest{Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:1", Level: 2})
 		}
 	}
 	_, _ = attest(t, guests, byJoin(secret(node.Token{}.Secret+"SECRETSECRETSECRETSECRETSECRETSECRETSECRETSE"), pub))
 	jwks := `{"keys":[{"kty":"oct","k":"` + secret("SECRETKEYSECRETKEY") + `"}]}`
-	_, _ = admin.AddKubeCluster(call, &adminv1.KubeCluster{Name: "c2", Issuer: "https://x", Audience: "a", Jwks: []byte(jwks)})
-	_, _ = admin.AddKubeCluster(call, &adminv1.KubeCluster{Name: "c3", Issuer: "https://x", Audience: "a", JwksUrl: "https://user:" + secret("SECRETPASSWORD") + "@x/jwks?token=" + secret("SECRETQUERY"), NoDefaultId: true})
+	_, _ = admin.AddKubeCluster(call, &adminv1.KubeCluster{
+		Name: "c2", Issuer: "https://x", Audience: "a", Jwks: []byte(jwks),
+	})
+	_, _ = admin.AddKubeCluster(call, &adminv1.KubeCluster{
+		Name: "c3", Issuer: "https://x", Audience: "a",
+		JwksUrl:     "https://user:" + secret("SECRETPASSWORD") + "@x/jwks?token=" + secret("SECRETQUERY"),
+		NoDefaultId: true,
+	})
 	secret("the keyring") // of Join's answer
 	for _, r := range rpcsOf(w.srv.rpc.Socket) {
 		if strings.HasPrefix(r.method, "/countersign.") {
@@ -384,7 +429,11 @@ func TestNoSecretIsRecorded(t *testing.T) {
 			}
 		}
 	}
-	for _, want := range []string{"issue.x509 ok", "issue.x509 refused", "issue.jwt ok", "issue.jwt refused", "agent.attest ok", "agent.attest refused", "member.join ok", "member.join refused", "admin.create_token ok", "admin.add_kube_cluster attempted", "admin.save_backup attempted"} {
+	for _, want := range []string{
+		"issue.x509 ok", "issue.x509 refused", "issue.jwt ok", "issue.jwt refused", "agent.attest ok",
+		"agent.attest refused", "member.join ok", "member.join refused", "admin.create_token ok",
+		"admin.add_kube_cluster attempted", "admin.save_backup attempted",
+	} {
 		if !seen[want] {
 			t.Errorf("the test drives no %q", want)
 		}

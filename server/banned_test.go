@@ -53,22 +53,27 @@ func TestBanIsOfTheMachine(t *testing.T) {
 	}
 	renew := func(a identity.Agent) error {
 		_, pub := servertest.NewKey(t)
-		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(a.ID).Path()))).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(a.ID).Path()))).
+			Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	bad := []identity.Agent{pop(cluster, "node-1", "aa"), pop("", "host.example.org", "cc")}
 	out := []identity.Agent{pop(cluster, "node-1", "bb"), join("before", "node-1"), pop("", "host.example.org", "dd")}
-	in := []identity.Agent{pop(cluster, "node-2", "ee"), pop("", "other.example.org", "ff"), pop("", "", "ab"), join("anywhere", "")}
+	in := []identity.Agent{
+		pop(cluster, "node-2", "ee"), pop("", "other.example.org", "ff"), pop("", "", "ab"), join("anywhere", ""),
+	}
 	for _, a := range append(append(append([]identity.Agent(nil), bad...), out...), in...) {
 		if err := renew(a); err != nil {
 			t.Fatalf("%s: %v", a.ID, err)
 		}
 	}
-	preview, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: bad[0].ID})
+	preview, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).
+		BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: bad[0].ID})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if said := strings.Join(preview.Effects, "\n"); !strings.Contains(said, out[0].ID+" would be shut out too") || strings.Contains(said, in[0].ID) {
+	if said := strings.Join(preview.Effects, "\n"); !strings.Contains(said, out[0].ID+" would be shut out too") ||
+		strings.Contains(said, in[0].ID) {
 		t.Errorf("the preview says:\n%s", said)
 	}
 	for _, a := range bad {
@@ -78,7 +83,8 @@ func TestBanIsOfTheMachine(t *testing.T) {
 	}
 	for _, a := range append(bad, out...) {
 		servertest.WantCode(t, renew(a), codes.PermissionDenied, "banned", "countersign token create --agent")
-		if g, err := w.admin(t).GetAgent(servertest.Context(t), &adminv1.NameRequest{Name: a.ID}); err != nil || !g.Banned {
+		if g, err := w.admin(t).GetAgent(servertest.Context(t), &adminv1.NameRequest{Name: a.ID}); err != nil ||
+			!g.Banned {
 			t.Errorf("%s is shown as an agent: %v, %v", a.ID, g, err)
 		}
 	}
@@ -102,7 +108,8 @@ func TestBanIsOfTheMachine(t *testing.T) {
 	servertest.WantCode(t, err, codes.FailedPrecondition, "countersign agent evict --banned "+bad[1].ID)
 	_, err = w.admin(t).EvictAgent(servertest.Context(t), &adminv1.NameRequest{Name: bad[1].ID})
 	servertest.WantCode(t, err, codes.FailedPrecondition, "--banned")
-	if _, err := w.admin(t).EvictAgent(servertest.Context(t), &adminv1.NameRequest{Name: bad[1].ID, Banned: true}); err != nil {
+	if _, err := w.admin(t).EvictAgent(servertest.Context(t),
+		&adminv1.NameRequest{Name: bad[1].ID, Banned: true}); err != nil {
 		t.Fatal(err)
 	}
 	if err := renew(out[2]); err != nil {
@@ -131,7 +138,8 @@ func TestBanFromBefore(t *testing.T) {
 	}
 	renew := func() error {
 		_, pub := servertest.NewKey(t)
-		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(pop("bb").ID).Path()))).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(pop("bb").ID).Path()))).
+			Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	ban := func() {
@@ -177,10 +185,12 @@ func TestAgentsByReplacedKeys(t *testing.T) {
 		return a
 	}
 	a, other := attested(node.KindKube, time.Hour), attested(node.KindX509Pop, time.Hour)
-	cert, certOther := w.certificate(t, spiffeid.RequireFromString(a.ID).Path()), w.certificate(t, spiffeid.RequireFromString(other.ID).Path())
+	cert, certOther := w.certificate(t, spiffeid.RequireFromString(a.ID).Path()),
+		w.certificate(t, spiffeid.RequireFromString(other.ID).Path())
 	renew := func(cert *tls.Certificate) error {
 		_, pub := servertest.NewKey(t)
-		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(servertest.Context(t),
+			&nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	replace := func(issuer string, keys ...crypto.PublicKey) {
@@ -193,7 +203,10 @@ func TestAgentsByReplacedKeys(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		k := &adminv1.KubeCluster{Name: cluster, Issuer: issuer, Audience: "countersign", Jwks: jwks, AgentAccounts: []string{"countersign/agent"}, Replace: true}
+		k := &adminv1.KubeCluster{
+			Name: cluster, Issuer: issuer, Audience: "countersign", Jwks: jwks,
+			AgentAccounts: []string{"countersign/agent"}, Replace: true,
+		}
 		if _, err := w.admin(t).AddKubeCluster(servertest.Context(t), k); err != nil {
 			t.Fatal(err)
 		}

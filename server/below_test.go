@@ -29,7 +29,8 @@ func (w *world) nested(t *testing.T, path string) *ca.CA {
 	t.Helper()
 	w.downstreamEntry(t, path)
 	key, pub := servertest.NewKey(t)
-	res, err := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, path))).Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
+	res, err := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, path))).Sign(servertest.Context(t),
+		&downstreamv1.SignRequest{PublicKey: pub})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -42,8 +43,10 @@ func (w *world) nested(t *testing.T, path string) *ca.CA {
 		t.Fatal(err)
 	}
 	err = c.SetAuthorities([]identity.Authority{{
-		ID: hex.EncodeToString(cert.SubjectKeyId), Kind: identity.AuthorityX509, State: identity.AuthorityActive, Cert: cert.Raw, PublicKey: pub,
-		Chain: res.Chain, Roots: w.state.Bundle().X509, NotBefore: cert.NotBefore, NotAfter: cert.NotAfter, SealedKey: []byte("x"),
+		ID: hex.EncodeToString(cert.SubjectKeyId), Kind: identity.AuthorityX509, State: identity.AuthorityActive,
+		Cert: cert.Raw, PublicKey: pub,
+		Chain: res.Chain, Roots: w.state.Bundle().X509, NotBefore: cert.NotBefore, NotAfter: cert.NotAfter,
+		SealedKey: []byte("x"),
 	}}, func(identity.Authority) (crypto.Signer, error) { return key, nil })
 	if err != nil {
 		t.Fatal(err)
@@ -60,7 +63,8 @@ func TestAnotherClusterOfTheSameID(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.admin(t).DeleteEntry(servertest.Context(t), &adminv1.NameRequest{Name: all.Entries[0].Id}); err != nil {
+	if _, err := w.admin(t).DeleteEntry(servertest.Context(t),
+		&adminv1.NameRequest{Name: all.Entries[0].Id}); err != nil {
 		t.Fatal(err)
 	}
 	next := w.nested(t, "/below")
@@ -80,12 +84,17 @@ func TestAnotherClusterOfTheSameID(t *testing.T) {
 		return cert.Certificate, certs
 	}
 	_, own := shown(first)
-	conf := mtls.Config{TrustDomain: w.td, Certificate: first.MemberCertificate, Bundle: w.state.Bundle, MemberKeys: func(string) ([][]byte, bool) {
-		return [][]byte{own[0].RawSubjectPublicKeyInfo}, true
-	}}
+	conf := mtls.Config{
+		TrustDomain: w.td, Certificate: first.MemberCertificate, Bundle: w.state.Bundle,
+		MemberKeys: func(string) ([][]byte, bool) {
+			return [][]byte{own[0].RawSubjectPublicKeyInfo}, true
+		},
+	}
 	for c, ok := range map[*ca.CA]bool{first: true, next: false} {
 		raw, certs := shown(c)
-		accepts := mtls.Server(conf).VerifyConnection(tls.ConnectionState{PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft})
+		accepts := mtls.Server(conf).VerifyConnection(tls.ConnectionState{
+			PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft,
+		})
 		dials := mtls.Member(conf, "m1").VerifyPeerCertificate(raw, nil)
 		for _, err := range []error{accepts, dials} {
 			if (err == nil) != ok {
@@ -105,7 +114,9 @@ func TestClustersBelowAreNotThisOne(t *testing.T) {
 	}
 	issued := func(path string) *tls.Certificate {
 		key, _ := servertest.NewKey(t)
-		p, err := below.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(w.td, path), PublicKey: key.Public()})
+		p, err := below.PrepareX509(identity.Issuance{
+			ID: spiffeid.RequireFromPath(w.td, path), PublicKey: key.Public(),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -115,19 +126,23 @@ func TestClustersBelowAreNotThisOne(t *testing.T) {
 		}
 		return &tls.Certificate{Certificate: svid.Chain, PrivateKey: key}
 	}
-	if _, err := memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/countersign/member/m1"))).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err != nil {
+	if _, err := memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/countersign/member/m1"))).
+		Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	if res, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err == nil {
+	if res, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(servertest.Context(t),
+		&memberv1.KeyringRequest{}); err == nil {
 		t.Errorf("a member below got the data keys: %q", res.Keyring)
 	}
 	a, _ := w.agent(t, "a1", "")
 	_, pub := servertest.NewKey(t)
-	if _, err := nodev1.NewNodeClient(w.dial(t, issued(spiffeid.RequireFromString(a.ID).Path()))).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub}); err == nil {
+	if _, err := nodev1.NewNodeClient(w.dial(t, issued(spiffeid.RequireFromString(a.ID).Path()))).
+		Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub}); err == nil {
 		t.Error("an agent below passed for one of ours")
 	}
 	w.downstreamEntry(t, "/beside")
-	if _, err := downstreamv1.NewDownstreamClient(w.dial(t, issued("/beside"))).Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err == nil {
+	if _, err := downstreamv1.NewDownstreamClient(w.dial(t, issued("/beside"))).Sign(servertest.Context(t),
+		&downstreamv1.SignRequest{PublicKey: pub}); err == nil {
 		t.Error("a cluster below got the authority of the one beside it")
 	}
 }
@@ -137,7 +152,8 @@ func TestMembersByAnotherAuthorityGetNoKeys(t *testing.T) {
 	w, u := newUpperWorld(t)
 	w.start(t)
 	member := w.certificate(t, "/countersign/member/m1")
-	if _, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err != nil {
+	if _, err := memberv1.NewMemberClient(w.dial(t, member)).Keyring(servertest.Context(t),
+		&memberv1.KeyringRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
@@ -177,7 +193,9 @@ func TestMembersOfOneClusterOnly(t *testing.T) {
 		t.Fatal(err)
 	}
 	moving.Authorities = func() []identity.Authority {
-		return []identity.Authority{{Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Cert: lower.Certificate[2]}}
+		return []identity.Authority{
+			{Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Cert: lower.Certificate[2]},
+		}
 	}
 	moved := below
 	moved.Authorities = w.state.Authorities // with the retiring one of its own

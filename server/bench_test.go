@@ -72,7 +72,9 @@ func runCallers(conf string) error {
 	if err != nil {
 		return err
 	}
-	ev := &workloadv1.Evidence{Selectors: []string{"unix:uid:1000", "unix:gid:1000", "unix:path:/usr/bin/app"}, Token: c.Token}
+	ev := &workloadv1.Evidence{
+		Selectors: []string{"unix:uid:1000", "unix:gid:1000", "unix:path:/usr/bin/app"}, Token: c.Token,
+	}
 	req := &workloadv1.IssueX509Request{}
 	for range c.Batch {
 		req.Requests = append(req.Requests, &workloadv1.X509Request{Evidence: ev, PublicKey: pub})
@@ -90,7 +92,8 @@ func runCallers(conf string) error {
 		go func() {
 			for left.Add(-1) >= 0 {
 				if c.JWT {
-					if _, err := w.IssueJWT(context.Background(), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}}); err != nil {
+					if _, err := w.IssueJWT(context.Background(),
+						&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}}); err != nil {
 						errs <- err
 						return
 					}
@@ -130,14 +133,19 @@ func benchmarkIssue(b *testing.B, jwt, token bool, batch int) {
 	}
 	w.registerCluster(b)
 	_, cert := w.agent(b, "a1", "node-1")
-	if _, err := w.state.CreateEntry(context.Background(), time.Now(), identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kube-node:node-1"}, SPIFFEID: "spiffe://example.org/bench/app"}); err != nil {
+	if _, err := w.state.CreateEntry(context.Background(), time.Now(), identity.Entry{
+		ID: "e", Selectors: []identity.Selector{"agent:kube-node:node-1"}, SPIFFEID: "spiffe://example.org/bench/app",
+	}); err != nil {
 		b.Fatal(err)
 	}
 	root, err := x509.ParseCertificate(w.state.Bundle().X509[0])
 	if err != nil {
 		b.Fatal(err)
 	}
-	c := benchCallers{Address: w.port.Addr().String(), Pin: node.Pin(root.RawSubjectPublicKeyInfo), Chain: cert.Certificate, JWT: jwt, Batch: batch}
+	c := benchCallers{
+		Address: w.port.Addr().String(), Pin: node.Pin(root.RawSubjectPublicKeyInfo), Chain: cert.Certificate,
+		JWT: jwt, Batch: batch,
+	}
 	if c.Key, err = x509.MarshalPKCS8PrivateKey(cert.PrivateKey); err != nil {
 		b.Fatal(err)
 	}

@@ -111,21 +111,28 @@ func TestClusterStatus(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !s.Healthy || s.LeaderId != "m1" || s.Level != 2 || s.FailureTolerance != 1 || len(s.Members) != 3 || s.TrustDomain != "example.org" {
+	if !s.Healthy || s.LeaderId != "m1" || s.Level != 2 || s.FailureTolerance != 1 || len(s.Members) != 3 ||
+		s.TrustDomain != "example.org" {
 		t.Errorf("%v", s)
 	}
-	if m := s.Members[1]; !m.Healthy || m.Version != "v2" || m.Level != 2 || m.DiskFree != 1<<40 || !m.Issuing || m.StartedAt.AsTime().Unix() != 1e9 || m.AppliedIndex != 100 {
+	if m := s.Members[1]; !m.Healthy || m.Version != "v2" || m.Level != 2 || m.DiskFree != 1<<40 || !m.Issuing ||
+		m.StartedAt.AsTime().Unix() != 1e9 || m.AppliedIndex != 100 {
 		t.Errorf("%v", m)
 	}
 	// Without a leader it answers too.
 	c.set(func() {
-		c.all = servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m1": func(h *peers.MemberHealth) { servertest.Down(h); h.Leader = false }, "m3": func(h *peers.MemberHealth) { h.Applied = 40; h.Info = []byte("nonsense") }})
+		c.all = servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
+			"m1": func(h *peers.MemberHealth) { servertest.Down(h); h.Leader = false },
+			"m3": func(h *peers.MemberHealth) { h.Applied = 40; h.Info = []byte("nonsense") },
+		})
 		c.barrier = fmt.Errorf("%w: no leader", identity.ErrUnavailable)
 	})
 	if s, err = a.ClusterStatus(ctx, &adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
-	if s.Healthy || s.LeaderId != "" || s.FailureTolerance != 0 || s.Members[0].Healthy || !strings.Contains(s.Members[0].UnhealthyBecause, "connection refused") || s.Members[2].Lag != 60 || s.Members[0].Lag != 0 {
+	if s.Healthy || s.LeaderId != "" || s.FailureTolerance != 0 || s.Members[0].Healthy ||
+		!strings.Contains(s.Members[0].UnhealthyBecause, "connection refused") || s.Members[2].Lag != 60 ||
+		s.Members[0].Lag != 0 {
 		t.Errorf("%v", s)
 	}
 }
@@ -139,10 +146,13 @@ func TestReadsAreLinearizable(t *testing.T) {
 	ctx := servertest.Context(t)
 	stale := metadata.AppendToOutgoingContext(ctx, MetadataStale, "true")
 	read := map[string]func(context.Context) error{
-		"entries":       func(ctx context.Context) error { _, err := a.ListEntries(ctx, &adminv1.ListRequest{}); return err },
-		"kube clusters": func(ctx context.Context) error { _, err := a.ListKubeClusters(ctx, &adminv1.ListRequest{}); return err },
-		"agents":        func(ctx context.Context) error { _, err := a.ListAgents(ctx, &adminv1.ListRequest{}); return err },
-		"bundle":        func(ctx context.Context) error { _, err := a.GetBundle(ctx, &adminv1.Empty{}); return err },
+		"entries": func(ctx context.Context) error { _, err := a.ListEntries(ctx, &adminv1.ListRequest{}); return err },
+		"kube clusters": func(ctx context.Context) error {
+			_, err := a.ListKubeClusters(ctx, &adminv1.ListRequest{})
+			return err
+		},
+		"agents": func(ctx context.Context) error { _, err := a.ListAgents(ctx, &adminv1.ListRequest{}); return err },
+		"bundle": func(ctx context.Context) error { _, err := a.GetBundle(ctx, &adminv1.Empty{}); return err },
 	}
 	for name, f := range read {
 		before := c.asked()
@@ -169,7 +179,12 @@ func TestReadsAreLinearizable(t *testing.T) {
 }
 
 func TestRemoveMember(t *testing.T) {
-	c := &care{all: servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m1": func(h *peers.MemberHealth) { h.Leader = false }, "m2": func(h *peers.MemberHealth) { h.Leader = true }})}
+	c := &care{
+		all: servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
+			"m1": func(h *peers.MemberHealth) { h.Leader = false },
+			"m2": func(h *peers.MemberHealth) { h.Leader = true },
+		}),
+	}
 	w := newWorld(t, c.config).start(t)
 	a := w.admin(t)
 	ctx := servertest.Context(t)
@@ -217,7 +232,8 @@ func TestLeave(t *testing.T) {
 	if err := w.srv.membership.Leave(servertest.Context(t)); err != nil {
 		t.Fatal(err)
 	}
-	if did := c.calls(); !slices.Equal(did, []string{"transfer ", "remove m1"}) || !w.srv.ledger.KnownSince().Equal(since) {
+	if did := c.calls(); !slices.Equal(did, []string{"transfer ", "remove m1"}) ||
+		!w.srv.ledger.KnownSince().Equal(since) {
 		t.Errorf("it did %v, and knows what it signed since %v", did, w.srv.ledger.KnownSince())
 	}
 	if e := w.audit.Find("admin.remove_member", audit.OK); len(e) != 1 || e[0].Who.Kind != "self" {
@@ -226,11 +242,17 @@ func TestLeave(t *testing.T) {
 }
 
 func TestTransferLeader(t *testing.T) {
-	c := &care{all: servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": func(h *peers.MemberHealth) { h.Voter = false }})}
+	c := &care{
+		all: servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
+			"m3": func(h *peers.MemberHealth) { h.Voter = false },
+		}),
+	}
 	w := newWorld(t, c.config).start(t)
 	a := w.admin(t)
 	ctx := servertest.Context(t)
-	for name, want := range map[string]codes.Code{"m9": codes.NotFound, "m3": codes.FailedPrecondition, "m1": codes.OK, "m2": codes.OK, "": codes.OK} {
+	for name, want := range map[string]codes.Code{
+		"m9": codes.NotFound, "m3": codes.FailedPrecondition, "m1": codes.OK, "m2": codes.OK, "": codes.OK,
+	} {
 		if _, err := a.TransferLeader(ctx, &adminv1.NameRequest{Name: name}); want != codes.OK {
 			servertest.WantCode(t, err, want, "m")
 		} else if err != nil {
@@ -251,9 +273,13 @@ func TestTransferLeader(t *testing.T) {
 func TestCareOfMembers(t *testing.T) {
 	c := &care{all: servertest.ThreeMembers(nil)}
 	w := newWorld(t, c.config).start(t)
-	servertest.Eventually(t, "all are registered", func() bool { return w.memberAddresses() == "m1=m1:8443 m2=m2:8443 m3=m3:8443" })
+	servertest.Eventually(t, "all are registered", func() bool {
+		return w.memberAddresses() == "m1=m1:8443 m2=m2:8443 m3=m3:8443"
+	})
 	c.set(func() { c.all = c.all[:2]; c.all[1].Address = "moved:1" })
-	servertest.Eventually(t, "who moved and who is gone is known", func() bool { return w.memberAddresses() == "m1=m1:8443 m2=moved:1" })
+	servertest.Eventually(t, "who moved and who is gone is known", func() bool {
+		return w.memberAddresses() == "m1=m1:8443 m2=moved:1"
+	})
 	c.set(func() { c.all = nil }) // an empty group means that the member has no information
 	w.srv.membership.RegisterMembers(servertest.Context(t))
 	if got := w.memberAddresses(); got != "m1=m1:8443 m2=moved:1" {
@@ -267,11 +293,15 @@ func TestLevelRises(t *testing.T) {
 		edit func(*peers.MemberHealth)
 		want uint32
 	}{
-		"all know":        {func(*peers.MemberHealth) {}, 2},
-		"one is old":      {func(h *peers.MemberHealth) { h.Info = nil }, 1},
-		"one says 1":      {func(h *peers.MemberHealth) { h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Level = 1 }) }, 1},
-		"one is away":     {servertest.Down, 1},
-		"one is newer":    {func(h *peers.MemberHealth) { h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Level = 7 }) }, 2},
+		"all know":   {func(*peers.MemberHealth) {}, 2},
+		"one is old": {func(h *peers.MemberHealth) { h.Info = nil }, 1},
+		"one says 1": {
+			func(h *peers.MemberHealth) { h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Level = 1 }) }, 1,
+		},
+		"one is away": {servertest.Down, 1},
+		"one is newer": {
+			func(h *peers.MemberHealth) { h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Level = 7 }) }, 2,
+		},
 		"one is nonsense": {func(h *peers.MemberHealth) { h.Info = []byte("{") }, 1},
 	} {
 		cl := &care{all: servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": c.edit})}
@@ -288,7 +318,9 @@ func TestLevelRises(t *testing.T) {
 	cl := &care{all: servertest.ThreeMembers(nil)}
 	w := newWorld(t, cl.config)
 	w.state.ForceLevel(1)
-	w.srv.cfg.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) { return servertest.ThreeMembers(nil)[:2], nil }
+	w.srv.cfg.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
+		return servertest.ThreeMembers(nil)[:2], nil
+	}
 	if err := w.srv.membership.RaiseLevel(servertest.Context(t)); err != nil || w.state.Level() != 1 {
 		t.Errorf("with one who was not asked: level %d, %v", w.state.Level(), err)
 	}
@@ -298,7 +330,9 @@ func TestRemovedMemberDoesNotIssue(t *testing.T) {
 	removed := make(chan struct{})
 	w := newWorld(t, func(c *Config) { c.Cluster.Removed = removed }).start(t)
 	close(removed)
-	if err := w.srv.Ready(); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "removed from the cluster") || !strings.Contains(err.Error(), "empty data_dir and join") {
+	if err := w.srv.Ready(); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "removed from the cluster") ||
+		!strings.Contains(err.Error(), "empty data_dir and join") {
 		t.Error(err)
 	}
 	s, err := w.admin(t).Status(servertest.Context(t), &adminv1.Empty{})
@@ -330,7 +364,9 @@ func TestJoinOrder(t *testing.T) {
 	c := memberv1.NewMemberClient(w.dial(t, nil))
 	tok := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"})
 	req := func(id string, level uint32) *memberv1.JoinRequest {
-		return &memberv1.JoinRequest{Secret: tok.Secret, Id: id, Address: "10.0.0.2:8443", Version: "v0.1", Level: level}
+		return &memberv1.JoinRequest{
+			Secret: tok.Secret, Id: id, Address: "10.0.0.2:8443", Version: "v0.1", Level: level,
+		}
 	}
 	mu.Lock()
 	fail = fmt.Errorf("%w: leadership lost", identity.ErrUnavailable)
@@ -339,7 +375,8 @@ func TestJoinOrder(t *testing.T) {
 	servertest.WantCode(t, err, codes.Unavailable, "leadership lost", "try again with the same token")
 	for _, level := range []uint32{0, 1} { // a missing level is 0
 		_, err = c.Join(ctx, req("m2", level))
-		servertest.WantCode(t, err, codes.FailedPrecondition, "level 2", `version "v0.1"`, "knows level 1", "the members run (test)")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "level 2", `version "v0.1"`, "knows level 1",
+			"the members run (test)")
 	}
 	_, err = c.Join(ctx, req("m1", 2))
 	servertest.WantCode(t, err, codes.AlreadyExists, "choose another name")
@@ -406,7 +443,10 @@ func (a accepted) PeerID() spiffeid.ID { return a.id }
 func TestPeerMember(t *testing.T) {
 	w := newWorld(t).start(t)
 	dial := func(cert *tls.Certificate, alpn string) *tls.Conn {
-		conf := mtls.Member(mtls.Config{TrustDomain: w.td, Certificate: func() (*tls.Certificate, error) { return cert, nil }, Bundle: w.state.Bundle}, "m1")
+		conf := mtls.Member(mtls.Config{
+			TrustDomain: w.td, Certificate: func() (*tls.Certificate, error) { return cert, nil },
+			Bundle: w.state.Bundle,
+		}, "m1")
 		conf.NextProtos = []string{alpn}
 		c, err := tls.Dial("tcp", w.port.Addr().String(), conf)
 		if err != nil {
@@ -437,7 +477,9 @@ func TestPeerMember(t *testing.T) {
 	if got := mtls.PeerMember(w.td, a); got != "" {
 		t.Errorf("a pipe leads to %q", got)
 	}
-	for path, want := range map[string]string{"/countersign/member/x": "x", "/countersign/member/x/y": "", "/countersign/agent/x": "", "/x": ""} {
+	for path, want := range map[string]string{
+		"/countersign/member/x": "x", "/countersign/member/x/y": "", "/countersign/agent/x": "", "/x": "",
+	} {
 		if got := mtls.PeerMember(w.td, accepted{id: spiffeid.RequireFromPath(w.td, path)}); got != want {
 			t.Errorf("%s: %q, want %q", path, got, want)
 		}
@@ -454,11 +496,13 @@ func TestReport(t *testing.T) {
 		}
 	}
 	for i := range census.PartyChunk + 1 {
-		s, err := w.srv.push.OpenSession(rpc.Caller{}, fmt.Sprint("spiffe://example.org/countersign/agent/join/", i), "test")
+		s, err := w.srv.push.OpenSession(rpc.Caller{},
+			fmt.Sprint("spiffe://example.org/countersign/agent/join/", i), "test")
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := w.srv.push.HandleAck(s, &nodev1.Ack{Tells: true, Uses: []*nodev1.Ack_Use{{Authority: old, Svids: uint32(i)}}}); err != nil {
+		if err := w.srv.push.HandleAck(s,
+			&nodev1.Ack{Tells: true, Uses: []*nodev1.Ack_Use{{Authority: old, Svids: uint32(i)}}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -485,7 +529,9 @@ func TestReport(t *testing.T) {
 	if n != census.PartyChunk+1 || messages != 2 {
 		t.Errorf("%d parties in %d messages: %v", n, messages, err)
 	}
-	for words, req := range map[string]*memberv1.ReportRequest{"kind": {Kind: "wit"}, "bytes": {Kind: "x509", Authority: strings.Repeat("x", rpc.MaxKeyID+1)}} {
+	for words, req := range map[string]*memberv1.ReportRequest{
+		"kind": {Kind: "wit"}, "bytes": {Kind: "x509", Authority: strings.Repeat("x", rpc.MaxKeyID+1)},
+	} {
 		_, messages, err := ask(req, "member")
 		servertest.WantCode(t, err, codes.InvalidArgument, words)
 		if messages != 0 {

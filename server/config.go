@@ -152,8 +152,10 @@ func (c *Config) checkRequired() error {
 	need(c.State != nil, "State")
 	need(c.Pods != nil, "Pods")
 	cl := c.Cluster
-	need(cl.Staleness != nil && cl.Members != nil && cl.Health != nil && cl.AddMember != nil && cl.RemoveMember != nil && cl.TransferLeader != nil && cl.ReadBarrier != nil, "Cluster")
-	need(c.Sealing.Seal != nil && c.Authority.Open != nil && c.Sealing.Keyring != nil && c.Keep != nil, "Seal, Open, Keyring or Keep")
+	need(cl.Staleness != nil && cl.Members != nil && cl.Health != nil && cl.AddMember != nil &&
+		cl.RemoveMember != nil && cl.TransferLeader != nil && cl.ReadBarrier != nil, "Cluster")
+	need(c.Sealing.Seal != nil && c.Authority.Open != nil && c.Sealing.Keyring != nil && c.Keep != nil,
+		"Seal, Open, Keyring or Keep")
 	need(c.Audit != nil, "Audit")
 	need(c.Log != nil, "Log")
 	return errors.Join(errs...)

@@ -21,7 +21,9 @@ func TestDNSNamesOutsideTheUpstreams(t *testing.T) {
 	w.start(t)
 	w.registerCluster(t)
 	entry := func(path, dns string) *adminv1.Entry {
-		return &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org" + path, DnsNames: []string{dns}}
+		return &adminv1.Entry{
+			Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org" + path, DnsNames: []string{dns},
+		}
 	}
 	for _, call := range []func() error{
 		func() error {
@@ -29,7 +31,8 @@ func TestDNSNamesOutsideTheUpstreams(t *testing.T) {
 			return err
 		},
 		func() error {
-			_, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).CreateEntry(servertest.Context(t), entry("/a", "db.other.example"))
+			_, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).
+				CreateEntry(servertest.Context(t), entry("/a", "db.other.example"))
 			return err
 		},
 	} {

@@ -34,13 +34,19 @@ import (
 func newUpperCluster(t *testing.T) *world {
 	t.Helper()
 	var w *world
-	w = newWorldOn(t, ListenConfig{Downstream: func(id spiffeid.ID) bool { _, ok := w.state.Downstream(id.String()); return ok }})
+	w = newWorldOn(t, ListenConfig{
+		Downstream: func(id spiffeid.ID) bool { _, ok := w.state.Downstream(id.String()); return ok },
+	})
 	return w.start(t)
 }
 
 func (w *world) downstreamEntry(t *testing.T, path string, edits ...func(*adminv1.Entry)) *adminv1.Entry {
 	t.Helper()
-	e := &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:ca", "k8s:sa:" + strings.Trim(path, "/")}, SpiffeId: "spiffe://example.org" + path, Downstream: true}
+	e := &adminv1.Entry{
+		Selectors:  []string{"k8s:cluster:" + cluster, "k8s:ns:ca", "k8s:sa:" + strings.Trim(path, "/")},
+		SpiffeId:   "spiffe://example.org" + path,
+		Downstream: true,
+	}
 	for _, f := range edits {
 		f(e)
 	}
@@ -60,7 +66,8 @@ func TestDownstreamSign(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !key.PublicKey.Equal(cert.PublicKey) || !cert.IsCA || cert.MaxPathLen != 1 || len(cert.PermittedURIDomains) != 0 {
+	if !key.PublicKey.Equal(cert.PublicKey) || !cert.IsCA || cert.MaxPathLen != 1 ||
+		len(cert.PermittedURIDomains) != 0 {
 		t.Errorf("it is not an unconstrained authority for the key: %+v", cert)
 	}
 	if len(res.Chain) != 0 || len(res.Bundle.X509Authorities) != 1 || res.Bundle.TrustDomain != "example.org" {
@@ -69,17 +76,22 @@ func TestDownstreamSign(t *testing.T) {
 	if d := time.Until(cert.NotAfter).Round(time.Hour); d != ca.DefaultDownstreamTTL {
 		t.Errorf("it lasts %v", d)
 	}
-	for ttl, want := range map[int64]time.Duration{3600: time.Hour, 1 << 40: ca.MaxDownstreamTTL, 1<<63 - 1: ca.MaxDownstreamTTL} {
+	for ttl, want := range map[int64]time.Duration{
+		3600: time.Hour, 1 << 40: ca.MaxDownstreamTTL, 1<<63 - 1: ca.MaxDownstreamTTL,
+	} {
 		res, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub, TtlSeconds: ttl})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if cert, err = x509.ParseCertificate(res.Certificate); err != nil || time.Until(cert.NotAfter).Round(time.Minute) != want {
+		if cert, err = x509.ParseCertificate(res.Certificate); err != nil ||
+			time.Until(cert.NotAfter).Round(time.Minute) != want {
 			t.Errorf("TTL of %d s: %v, %v", ttl, cert.NotAfter, err)
 		}
 	}
 	// It ends with its entry.
-	w.downstreamEntry(t, "/short", func(e *adminv1.Entry) { e.ExpiresAt = timestamppb.New(time.Now().Add(10 * time.Minute)) })
+	w.downstreamEntry(t, "/short", func(e *adminv1.Entry) {
+		e.ExpiresAt = timestamppb.New(time.Now().Add(10 * time.Minute))
+	})
 	short := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/short")))
 	if res, err = short.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
 		t.Fatal(err)
@@ -93,7 +105,9 @@ func TestDownstreamSignRefuses(t *testing.T) {
 	w := newUpperCluster(t)
 	entry := w.downstreamEntry(t, "/below")
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/web"})
-	w.downstreamEntry(t, "/ended", func(e *adminv1.Entry) { e.ExpiresAt = timestamppb.New(time.Now().Add(30 * time.Minute)) })
+	w.downstreamEntry(t, "/ended", func(e *adminv1.Entry) {
+		e.ExpiresAt = timestamppb.New(time.Now().Add(30 * time.Minute))
+	})
 	_, pub := servertest.NewKey(t)
 	der := func(key any) []byte {
 		out, err := x509.MarshalPKIXPublicKey(key)
@@ -189,7 +203,9 @@ func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	servertest.WantCode(t, b.end(), codes.PermissionDenied, "get a new one")
 	w.ahead.Store(0)
 	// An entry that has the power for longer still counts.
-	w.downstreamEntry(t, "/below", func(e *adminv1.Entry) { e.Selectors = []string{"k8s:cluster:" + cluster, "k8s:ns:other"} })
+	w.downstreamEntry(t, "/below", func(e *adminv1.Entry) {
+		e.Selectors = []string{"k8s:cluster:" + cluster, "k8s:ns:other"}
+	})
 	if _, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
 		t.Error(err)
 	}
@@ -200,8 +216,12 @@ func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
 	w := newUpperCluster(t)
 	ctx, admin := servertest.Context(t), w.admin(t)
 	below := w.downstreamEntry(t, "/below")
-	plain := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:x"}, SpiffeId: "spiffe://example.org/x"})
-	ending := w.adminEntry(t, "/boss", identity.AdminReader, func(e *adminv1.Entry) { e.ExpiresAt = timestamppb.New(time.Now().Add(time.Minute)) })
+	plain := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:x"}, SpiffeId: "spiffe://example.org/x",
+	})
+	ending := w.adminEntry(t, "/boss", identity.AdminReader, func(e *adminv1.Entry) {
+		e.ExpiresAt = timestamppb.New(time.Now().Add(time.Minute))
+	})
 	w.ahead.Store(int64(2 * time.Minute))
 	ending.ExpiresAt = nil
 	plain.Downstream = true
@@ -234,7 +254,8 @@ func TestDownstreamIsRateLimited(t *testing.T) {
 		_, err = c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	}
 	servertest.WantCode(t, err, codes.ResourceExhausted)
-	_, err = downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/other"))).Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
+	_, err = downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/other"))).Sign(servertest.Context(t),
+		&downstreamv1.SignRequest{PublicKey: pub})
 	if err != nil {
 		t.Errorf("another cluster suffers: %v", err)
 	}
@@ -307,7 +328,8 @@ func TestDownstreamSync(t *testing.T) {
 	b.until(func(keys map[string]bool) bool { return len(keys) == 3 && keys["one"] && keys["long"] && !keys["past"] })
 	for _, f := range w.state.Foreign() {
 		for _, k := range f.JWT {
-			if k.NotAfter.After(time.Now().Add(authority.MaxForeignKeyLife)) || f.Source != "spiffe://example.org/below" {
+			if k.NotAfter.After(time.Now().Add(authority.MaxForeignKeyLife)) ||
+				f.Source != "spiffe://example.org/below" {
 				t.Errorf("%s of %s until %v", k.ID, f.Source, k.NotAfter)
 			}
 		}
@@ -356,17 +378,23 @@ func TestKeysBelowEndAfterTheirEntry(t *testing.T) {
 func TestOnlyDownstreamEntriesGiveTheirIDs(t *testing.T) {
 	w := newUpperCluster(t)
 	w.registerCluster(t)
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:shop"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:sa}"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:shop"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:sa}",
+	})
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:ca"}, SpiffeId: "spiffe://example.org/shop/web"})
 	sel := func(ns string) []identity.Selector {
 		return []identity.Selector{"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), "k8s:sa:web"}
 	}
 	for _, ns := range []string{"shop", "ca"} {
-		if g, _, err := w.srv.issuance.Entitled(sel(ns), time.Now()); err != nil || len(g) != 1 || g[0].ID.Path() != "/shop/web" {
+		if g, _, err := w.srv.issuance.Entitled(sel(ns), time.Now()); err != nil || len(g) != 1 ||
+			g[0].ID.Path() != "/shop/web" {
 			t.Fatalf("%s: %v, %v", ns, g, err)
 		}
 	}
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:below"}, SpiffeId: "spiffe://example.org/shop/web", Downstream: true})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:below"}, SpiffeId: "spiffe://example.org/shop/web",
+		Downstream: true,
+	})
 	for _, ns := range []string{"shop", "ca"} {
 		if g, _, err := w.srv.issuance.Entitled(sel(ns), time.Now()); err == nil || len(g) != 0 {
 			t.Errorf("%s: %v", ns, g)
@@ -407,14 +435,18 @@ func TestDownstreamSyncRefuses(t *testing.T) {
 		keys []*downstreamv1.Keys_Key
 		code codes.Code
 	}{
-		"1000 keys":         {many, codes.InvalidArgument},
-		"a broken key":      {[]*downstreamv1.Keys_Key{weak}, codes.InvalidArgument},
-		"no end":            {[]*downstreamv1.Keys_Key{endless}, codes.InvalidArgument},
-		"a strange end":     {[]*downstreamv1.Keys_Key{odd}, codes.InvalidArgument},
-		"no ID":             {[]*downstreamv1.Keys_Key{jwtKey(t, "", time.Hour)}, codes.InvalidArgument},
-		"a long ID":         {[]*downstreamv1.Keys_Key{jwtKey(t, strings.Repeat("a", 1000), time.Hour)}, codes.InvalidArgument},
-		"a control in it":   {[]*downstreamv1.Keys_Key{jwtKey(t, "a\nb", time.Hour)}, codes.InvalidArgument},
-		"an ID twice":       {[]*downstreamv1.Keys_Key{jwtKey(t, "a", time.Hour), jwtKey(t, "a", time.Hour)}, codes.InvalidArgument},
+		"1000 keys":     {many, codes.InvalidArgument},
+		"a broken key":  {[]*downstreamv1.Keys_Key{weak}, codes.InvalidArgument},
+		"no end":        {[]*downstreamv1.Keys_Key{endless}, codes.InvalidArgument},
+		"a strange end": {[]*downstreamv1.Keys_Key{odd}, codes.InvalidArgument},
+		"no ID":         {[]*downstreamv1.Keys_Key{jwtKey(t, "", time.Hour)}, codes.InvalidArgument},
+		"a long ID": {
+			[]*downstreamv1.Keys_Key{jwtKey(t, strings.Repeat("a", 1000), time.Hour)}, codes.InvalidArgument,
+		},
+		"a control in it": {[]*downstreamv1.Keys_Key{jwtKey(t, "a\nb", time.Hour)}, codes.InvalidArgument},
+		"an ID twice": {
+			[]*downstreamv1.Keys_Key{jwtKey(t, "a", time.Hour), jwtKey(t, "a", time.Hour)}, codes.InvalidArgument,
+		},
 		"the ID of our key": {[]*downstreamv1.Keys_Key{jwtKey(t, own, time.Hour)}, codes.AlreadyExists},
 		"nothing in a key":  {[]*downstreamv1.Keys_Key{{}}, codes.InvalidArgument},
 	} {

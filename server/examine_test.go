@@ -58,9 +58,15 @@ func asOf(now time.Time, all []peers.MemberHealth) []peers.MemberHealth {
 
 // memberSays returns a healthy member's health with an edited info.
 func memberSays(id string, edit func(*peers.MemberHealth, *peers.MemberInfo)) peers.MemberHealth {
-	h := peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: id, Voter: true, Leader: id == "m1"}, Reachable: true, Applied: 10, Commit: 10}
-	info := peers.MemberInfo{Version: "test", Level: 2, StartedAt: time.Now().Add(-time.Hour), DiskFree: 50 << 30, DiskTotal: 100 << 30, Issuing: true, KEK: "pkcs11:x", Now: time.Now().UTC(),
-		BackupEvery: 3600, BackupAt: time.Now().Add(-time.Minute)}
+	h := peers.MemberHealth{
+		MemberStatus: peers.MemberStatus{ID: id, Voter: true, Leader: id == "m1"}, Reachable: true,
+		Applied: 10, Commit: 10,
+	}
+	info := peers.MemberInfo{
+		Version: "test", Level: 2, StartedAt: time.Now().Add(-time.Hour), DiskFree: 50 << 30, DiskTotal: 100 << 30,
+		Issuing: true, KEK: "pkcs11:x", Now: time.Now().UTC(),
+		BackupEvery: 3600, BackupAt: time.Now().Add(-time.Minute),
+	}
 	if edit != nil {
 		edit(&h, &info)
 	}
@@ -77,14 +83,17 @@ func memberSays(id string, edit func(*peers.MemberHealth, *peers.MemberInfo)) pe
 func newExamined(t *testing.T, edits ...func(*Config)) *examined {
 	x := &examined{}
 	x.world = newWorld(t, append(edits, func(c *Config) {
-		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) { return asOf(time.Now(), x.health), x.err }
+		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
+			return asOf(time.Now(), x.health), x.err
+		}
 	})...).start(t)
 	return x
 }
 
 func (x *examined) examine(t *testing.T) (out []string) {
 	t.Helper()
-	res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).Examine(servertest.Context(t), &adminv1.ExamineRequest{})
+	res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).
+		Examine(servertest.Context(t), &adminv1.ExamineRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -118,24 +127,67 @@ func TestExamine(t *testing.T) {
 		health []peers.MemberHealth
 		want   []string // each of them in one finding, and there are no others
 	}{
-		"one is down":        {threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Reachable, h.Problem = false, "no route" }), []string{"error members member m3: it cannot be reached: no route", "warning members cluster: no further member may fail"}},
-		"no leader":          {[]peers.MemberHealth{memberSays("m1", func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Leader = false }), memberSays("m2", nil), memberSays("m3", nil)}, []string{"error members cluster: no member leads"}},
-		"one alone":          {[]peers.MemberHealth{memberSays("m1", nil)}, []string{"notice members cluster: there is one member"}},
-		"two":                {[]peers.MemberHealth{memberSays("m1", nil), memberSays("m2", nil)}, []string{"notice members cluster: 2 members survive"}},
-		"does not issue":     {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Issuing, i.NotIssuingBecause = false, "its disk" }), []string{"error members member m3: it does not issue: its disk"}},
-		"behind":             {threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Applied, h.Commit = 1, 1 }), nil},
-		"clock ahead":        {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(4 * time.Second) }), []string{"warning clock member m3: its clock is"}},
-		"clock far behind":   {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(-time.Minute) }), []string{"error clock member m3: its clock is 1m0"}},
-		"tells no time":      {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} }), nil},
-		"mixed versions":     {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Version = "older" }), []string{"warning versions cluster: members run different versions: older on m3; test on m1, m2"}},
-		"disk":               {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 5 << 30 }), []string{"warning disk member m3: its disk has 5% free"}},
-		"key beside data":    {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.KEK = "file:/var/lib/countersign/kek" }), []string{"warning kek member m3: its key-encryption key is a file"}},
-		"old backup":         {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Now().Add(-3 * time.Hour) }), []string{"error backups member m3: its newest backup is 3h0m"}},
-		"no backup, started": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Time{} }), nil},
+		"one is down": {
+			threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Reachable, h.Problem = false, "no route" }),
+			[]string{
+				"error members member m3: it cannot be reached: no route",
+				"warning members cluster: no further member may fail",
+			},
+		},
+		"no leader": {
+			[]peers.MemberHealth{
+				memberSays("m1", func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Leader = false }),
+				memberSays("m2", nil), memberSays("m3", nil),
+			}, []string{"error members cluster: no member leads"},
+		},
+		"one alone": {
+			[]peers.MemberHealth{memberSays("m1", nil)}, []string{"notice members cluster: there is one member"},
+		},
+		"two": {
+			[]peers.MemberHealth{memberSays("m1", nil), memberSays("m2", nil)},
+			[]string{"notice members cluster: 2 members survive"},
+		},
+		"does not issue": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
+				i.Issuing, i.NotIssuingBecause = false, "its disk"
+			}), []string{"error members member m3: it does not issue: its disk"},
+		},
+		"behind": {threeSay(func(h *peers.MemberHealth, _ *peers.MemberInfo) { h.Applied, h.Commit = 1, 1 }), nil},
+		"clock ahead": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(4 * time.Second) }),
+			[]string{"warning clock member m3: its clock is"},
+		},
+		"clock far behind": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Now().Add(-time.Minute) }),
+			[]string{"error clock member m3: its clock is 1m0"},
+		},
+		"tells no time": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} }), nil},
+		"mixed versions": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Version = "older" }),
+			[]string{"warning versions cluster: members run different versions: older on m3; test on m1, m2"},
+		},
+		"disk": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 5 << 30 }),
+			[]string{"warning disk member m3: its disk has 5% free"},
+		},
+		"key beside data": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.KEK = "file:/var/lib/countersign/kek" }),
+			[]string{"warning kek member m3: its key-encryption key is a file"},
+		},
+		"old backup": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Now().Add(-3 * time.Hour) }),
+			[]string{"error backups member m3: its newest backup is 3h0m"},
+		},
+		"no backup, started": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Time{} }), nil,
+		},
 		"no backup": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 			i.BackupAt, i.StartedAt = time.Time{}, time.Now().Add(-9*time.Hour)
 		}), []string{"error backups member m3: it has made no backup"}},
-		"other admins": {threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Admins = strings.Repeat("ab", 16) }), []string{"warning admins member m3: admin.ids"}},
+		"other admins": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Admins = strings.Repeat("ab", 16) }),
+			[]string{"warning admins member m3: admin.ids"},
+		},
 	} {
 		x.health = row.health
 		got := x.examine(t)
@@ -150,11 +202,13 @@ func TestExamine(t *testing.T) {
 	}
 	none := func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupEvery = 0 }
 	x.health = []peers.MemberHealth{memberSays("m1", none), memberSays("m2", none), memberSays("m3", none)}
-	if got := x.examine(t); len(got) != 1 || !strings.HasPrefix(got[0], "warning backups cluster: no member makes backups") {
+	if got := x.examine(t); len(got) != 1 ||
+		!strings.HasPrefix(got[0], "warning backups cluster: no member makes backups") {
 		t.Errorf("found %q", got)
 	}
 	x.health, x.err = nil, fmt.Errorf("%w: nobody answers", identity.ErrUnavailable)
-	if got := x.examine(t); len(got) != 1 || !strings.HasPrefix(got[0], "error members cluster: the members cannot be asked") {
+	if got := x.examine(t); len(got) != 1 ||
+		!strings.HasPrefix(got[0], "error members cluster: the members cannot be asked") {
 		t.Errorf("found %q", got)
 	}
 }
@@ -206,7 +260,9 @@ func TestExamineAuthorities(t *testing.T) {
 		{func(a *identity.Authority) { a.SealedKey = []byte("plain") }, "error authorities x509 authority "},
 		{func(a *identity.Authority) { a.SealedKey = nil }, "error authorities x509 authority "},
 		{func(a *identity.Authority) { a.SealedKey, a.KeyURI = nil, "pkcs11:x" }, ""},
-		{func(a *identity.Authority) { a.State = identity.AuthorityRetiring }, "error authorities cluster: there is no active x509 authority"},
+		{func(a *identity.Authority) {
+			a.State = identity.AuthorityRetiring
+		}, "error authorities cluster: there is no active x509 authority"},
 	} {
 		set(row.edit)
 		got := x.examine(t)
@@ -226,7 +282,8 @@ func TestExamineAgents(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer x.srv.push.RemoveSession(s)
-	if got := x.examine(t); len(got) != 1 || !strings.HasPrefix(got[0], "warning agents agent "+a.ID+": it has acknowledged bundle 0") {
+	if got := x.examine(t); len(got) != 1 ||
+		!strings.HasPrefix(got[0], "warning agents agent "+a.ID+": it has acknowledged bundle 0") {
 		t.Errorf("found %q", got)
 	}
 }
@@ -235,7 +292,8 @@ func TestExamineTellsNotTooMuch(t *testing.T) {
 	x := newExamined(t)
 	x.health = []peers.MemberHealth{memberSays("m1", nil)}
 	for i := range 40 {
-		x.health = append(x.health, memberSays(fmt.Sprintf("n%02d", i), func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 1 << 30 }))
+		x.health = append(x.health, memberSays(fmt.Sprintf("n%02d", i),
+			func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 1 << 30 }))
 	}
 	got := x.examine(t)
 	if len(got) != checkup.MaxFindings+1 || !strings.Contains(got[len(got)-1], "20 more of the same") {
@@ -283,7 +341,8 @@ func TestExamineAbsentAgents(t *testing.T) {
 func TestExamineRoots(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	now := time.Now()
-	fresh, old, gone := servertest.RootUntil(t, now.Add(900*time.Hour)), servertest.RootUntil(t, now.Add(20*time.Hour)), servertest.RootUntil(t, now.Add(-time.Hour))
+	fresh, old, gone := servertest.RootUntil(t, now.Add(900*time.Hour)), servertest.RootUntil(t, now.Add(20*time.Hour)),
+		servertest.RootUntil(t, now.Add(-time.Hour))
 	name := regexp.MustCompile(`"CN=root [^"]*" `)
 	examine := func() (out []string) {
 		x := &checkup.Report{Now: time.Now()}
@@ -315,7 +374,10 @@ func TestExamineRoots(t *testing.T) {
 	publish := func(roots ...[]byte) {
 		w.state.Install(func(s *storetest.Snapshot) {
 			clear(s.Authorities)
-			s.PutAuthority(identity.Authority{ID: "a", Kind: identity.AuthorityX509, State: identity.AuthorityActive, Upstream: "disk:x", Roots: roots[:1]})
+			s.PutAuthority(identity.Authority{
+				ID: "a", Kind: identity.AuthorityX509, State: identity.AuthorityActive, Upstream: "disk:x",
+				Roots: roots[:1],
+			})
 		})
 		w.state.Commit("put_foreign", now, identity.Foreign{Source: identity.SourceUpstream, X509: roots})
 	}
@@ -354,18 +416,31 @@ func TestExaminePartners(t *testing.T) {
 		t.Errorf("without partners: %q", got)
 	}
 	f.keep(identity.Federation{TrustDomain: "other.org"})
-	if got := examine(); len(got) != 1 || !strings.HasPrefix(got[0], "error trust domain other.org: there is no bundle") {
+	if got := examine(); len(got) != 1 ||
+		!strings.HasPrefix(got[0], "error trust domain other.org: there is no bundle") {
 		t.Errorf("without a bundle: %q", got)
 	}
-	f.keep(identity.Federation{TrustDomain: "other.org", Bundle: &identity.FederatedBundle{Sequence: 3, X509: [][]byte{foreignRoot(t, "other.org")}}})
+	f.keep(identity.Federation{
+		TrustDomain: "other.org",
+		Bundle:      &identity.FederatedBundle{Sequence: 3, X509: [][]byte{foreignRoot(t, "other.org")}},
+	})
 	for _, row := range []struct {
 		status identity.FederationStatus
 		want   string
 	}{
 		{identity.FederationStatus{LastSuccess: time.Now()}, ""},
-		{identity.FederationStatus{Failures: 1, LastError: "no route"}, "notice trust domain other.org: its bundle endpoint cannot be read, 1 times"},
-		{identity.FederationStatus{Failures: 7, LastError: "no route", LastSuccess: time.Now().Add(-time.Hour)}, "warning trust domain other.org: its bundle endpoint cannot be read, 7 times in a row (it was read last at"},
-		{identity.FederationStatus{Warning: "its sequence went back"}, "warning trust domain other.org: what it publishes is odd"},
+		{
+			identity.FederationStatus{Failures: 1, LastError: "no route"},
+			"notice trust domain other.org: its bundle endpoint cannot be read, 1 times",
+		},
+		{
+			identity.FederationStatus{Failures: 7, LastError: "no route", LastSuccess: time.Now().Add(-time.Hour)},
+			"warning trust domain other.org: its bundle endpoint cannot be read, 7 times in a row (it was read last at",
+		},
+		{
+			identity.FederationStatus{Warning: "its sequence went back"},
+			"warning trust domain other.org: what it publishes is odd",
+		},
 	} {
 		f.mu.Lock()
 		f.status["other.org"] = row.status
@@ -377,7 +452,9 @@ func TestExaminePartners(t *testing.T) {
 		if n := w.srv.partners.Unread(); n != min(1, row.status.Failures) {
 			t.Errorf("%+v: %d are counted as unread", row.status, n)
 		}
-		long := slices.ContainsFunc(w.srv.Degraded(), func(line string) bool { return strings.Contains(line, "federation with other.org") })
+		long := slices.ContainsFunc(w.srv.Degraded(), func(line string) bool {
+			return strings.Contains(line, "federation with other.org")
+		})
 		if long != (row.status.Failures >= partners.ToleratedFailures) {
 			t.Errorf("%+v: degraded by it: %t", row.status, long)
 		}

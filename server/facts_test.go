@@ -23,7 +23,9 @@ func seen(k *identity.KubeCluster) { k.Kubeconfig = "/nowhere/kubeconfig" }
 
 func (w *world) labelEntry(t *testing.T) *adminv1.Entry {
 	t.Helper()
-	return w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:prod", "k8s:pod-label:app:web"}, SpiffeId: byLabel})
+	return w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:prod", "k8s:pod-label:app:web"}, SpiffeId: byLabel,
+	})
 }
 
 // TestLabelsAreTheAPIServersWord: labels come from the API server, never from the agent.
@@ -35,11 +37,18 @@ func TestLabelsAreTheAPIServersWord(t *testing.T) {
 	w.labelEntry(t)
 	token := w.podToken(t, pod{})
 	w.pods.setFacts("k8s:pod-label:other:x")
-	for _, claim := range []string{"k8s:pod-label:app:web", "k8s:pod-label-key:app", "k8s:ns-label:env:prod", "k8s:ns-label-key:env", "k8s:pod-owner:Deployment:web"} {
-		wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: []string{claim}}), codes.PermissionDenied, "only proven")
-		wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Selectors: []string{claim, "k8s:cluster:" + cluster, "k8s:ns:prod"}}), codes.PermissionDenied, "only proven")
+	for _, claim := range []string{
+		"k8s:pod-label:app:web", "k8s:pod-label-key:app", "k8s:ns-label:env:prod", "k8s:ns-label-key:env",
+		"k8s:pod-owner:Deployment:web",
+	} {
+		wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: []string{claim}}),
+			codes.PermissionDenied, "only proven")
+		wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{
+			Selectors: []string{claim, "k8s:cluster:" + cluster, "k8s:ns:prod"},
+		}), codes.PermissionDenied, "only proven")
 	}
-	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token}); r.Error != nil || r.Svids[0].SpiffeId != "spiffe://example.org/ns/prod/sa/web" {
+	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token}); r.Error != nil ||
+		r.Svids[0].SpiffeId != "spiffe://example.org/ns/prod/sa/web" {
 		t.Errorf("a pod without the label: %v", r)
 	}
 	w.pods.setFacts("k8s:pod-label-key:app", "k8s:pod-label:app:web")
@@ -66,35 +75,45 @@ func TestUndecidable(t *testing.T) {
 	_, cert := w.agent(t, "a1", "node-1")
 	conn, guests := w.dial(t, cert), w.dial(t, nil)
 	e := w.labelEntry(t)
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod",
+	})
 	if i := w.pods.facts.interest[cluster]; len(i.PodLabels) != 1 || i.PodLabels[0] != "app" {
 		t.Errorf("the verifier was told of %v", w.pods.facts.interest)
 	}
 	prod, dev := w.podToken(t, pod{}), w.podToken(t, pod{ns: "dev"})
 	wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: prod}), codes.Unavailable, "10.0.0.1 is away")
-	_, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: prod}, Audience: []string{"x"}})
+	_, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t),
+		&workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: prod}, Audience: []string{"x"}})
 	servertest.WantCode(t, err, codes.Unavailable)
 	// Without an agent, as with one; but a stranger is not told where the API server is.
 	_, pub := servertest.NewKey(t)
-	_, err = workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: prod}, PublicKey: pub}}})
+	_, err = workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{
+		Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: prod}, PublicKey: pub}},
+	})
 	servertest.WantCode(t, err, codes.Unavailable, "labels or owners")
 	if strings.Contains(err.Error(), "10.0.0.1") {
 		t.Errorf("a stranger was told %v", err)
 	}
 	// The API server is not asked about a pod that no such entry could match.
-	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: dev}); r.Error != nil || r.Svids[0].SpiffeId != "spiffe://example.org/ns/dev/sa/web" {
+	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: dev}); r.Error != nil ||
+		r.Svids[0].SpiffeId != "spiffe://example.org/ns/dev/sa/web" {
 		t.Errorf("a pod that no entry for labels could match: %v", r)
 	}
 	// What is asked counts.
 	w.pods.facts.mu.Lock()
-	w.pods.facts.asked = func() ([]identity.Selector, error) { return []identity.Selector{"k8s:pod-label:app:web"}, nil }
+	w.pods.facts.asked = func() ([]identity.Selector, error) {
+		return []identity.Selector{"k8s:pod-label:app:web"}, nil
+	}
 	w.pods.facts.mu.Unlock()
 	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: prod}); r.Error != nil || len(r.Svids) != 2 {
 		t.Errorf("once the API server was asked: %v", r)
 	}
 	// The pod is gone, says the API server.
 	w.pods.facts.mu.Lock()
-	w.pods.facts.asked = func() ([]identity.Selector, error) { return nil, fmt.Errorf("%w: gone", identity.ErrUnauthenticated) }
+	w.pods.facts.asked = func() ([]identity.Selector, error) {
+		return nil, fmt.Errorf("%w: gone", identity.ErrUnauthenticated)
+	}
 	w.pods.facts.mu.Unlock()
 	wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: prod}), codes.Unauthenticated)
 	w.pods.facts.mu.Lock()
@@ -117,7 +136,9 @@ func TestSyncFollowsLabels(t *testing.T) {
 	conn := w.dial(t, cert)
 	s := w.sync(t, conn)
 	w.pods.setFacts("k8s:pod-label:app:db")
-	evidence := map[uint64]*workloadv1.Evidence{1: {Token: w.podToken(t, pod{})}, 2: {Token: w.podToken(t, pod{ns: "dev"})}}
+	evidence := map[uint64]*workloadv1.Evidence{
+		1: {Token: w.podToken(t, pod{})}, 2: {Token: w.podToken(t, pod{ns: "dev"})},
+	}
 	uid := map[uint64]string{}
 	ask := func(handle uint64) *workloadv1.X509Result {
 		t.Helper()

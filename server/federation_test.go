@@ -54,14 +54,16 @@ func (f *fakeFederation) keep(x identity.Federation) {
 	f.Commit("put_federation", time.Now(), map[string]any{"federation": x, "replace": true})
 }
 
-func (f *fakeFederation) Run(ctx context.Context, _ func() []identity.Federation, _ func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
+func (f *fakeFederation) Run(ctx context.Context, _ func() []identity.Federation,
+	_ func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
 	f.running.Store(true)
 	<-ctx.Done()
 	f.running.Store(false)
 	return nil
 }
 
-func (f *fakeFederation) Refresh(ctx context.Context, td string, source func() []identity.Federation, take func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
+func (f *fakeFederation) Refresh(ctx context.Context, td string, source func() []identity.Federation,
+	take func(context.Context, identity.Federation, *identity.Bundle) (string, error)) error {
 	for _, x := range source() {
 		if x.TrustDomain == td {
 			b, err := f.fetch(x)
@@ -100,7 +102,8 @@ func newFederatedWorld(t *testing.T, edits ...func(*Config)) (*world, *fakeFeder
 	w := newWorld(t, append([]func(*Config){func(c *Config) {
 		f.State = storeOf(c)
 		c.Federation = partners.Settings{
-			Refresher: f, Endpoints: []partners.Endpoint{{Profile: identity.ProfileSPIFFE, URL: "https://ca.example.org/bundle"}},
+			Refresher: f,
+			Endpoints: []partners.Endpoint{{Profile: identity.ProfileSPIFFE, URL: "https://ca.example.org/bundle"}},
 			DialMember: func(context.Context, identity.Member) (*grpc.ClientConn, error) {
 				return nil, errors.New("nobody is there")
 			},
@@ -116,8 +119,11 @@ func foreignRoot(t testing.TB, td string) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tmpl := &x509.Certificate{SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		URIs: []*url.URL{{Scheme: "spiffe", Host: td}}}
+	tmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		URIs: []*url.URL{{Scheme: "spiffe", Host: td}},
+	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
 	if err != nil {
 		t.Fatal(err)
@@ -128,12 +134,18 @@ func foreignRoot(t testing.TB, td string) []byte {
 func foreignBundle(t testing.TB, td string, sequence uint64) *identity.Bundle {
 	t.Helper()
 	_, key := servertest.NewKey(t)
-	return &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString(td), Sequence: sequence, RefreshHint: time.Minute, X509: [][]byte{foreignRoot(t, td)}, JWT: map[string][]byte{"k": key}}
+	return &identity.Bundle{
+		TrustDomain: spiffeid.RequireTrustDomainFromString(td), Sequence: sequence, RefreshHint: time.Minute,
+		X509: [][]byte{foreignRoot(t, td)}, JWT: map[string][]byte{"k": key},
+	}
 }
 
 func putRequest(t testing.TB, td string) *adminv1.PutFederationRequest {
 	t.Helper()
-	return &adminv1.PutFederationRequest{TrustDomain: td, Url: "https://" + td + "/bundle", Profile: identity.ProfileSPIFFE, EndpointId: "spiffe://" + td + "/endpoint", Bundle: api.BundleToWire(foreignBundle(t, td, 3))}
+	return &adminv1.PutFederationRequest{
+		TrustDomain: td, Url: "https://" + td + "/bundle", Profile: identity.ProfileSPIFFE,
+		EndpointId: "spiffe://" + td + "/endpoint", Bundle: api.BundleToWire(foreignBundle(t, td, 3)),
+	}
 }
 
 func (w *world) federation(t testing.TB) adminv1.FederationClient {
@@ -155,24 +167,33 @@ func TestFederationAdmin(t *testing.T) {
 		t.Fatalf("dry run: %v, %v, %d", res, err, len(f.Federations()))
 	}
 	req.DryRun = false
-	if res, err = c.CreateFederation(ctx, req); err != nil || res.Revision == 0 || res.X509Authorities != 1 || res.JwtAuthorities != 1 || len(res.Bundle.X509Authorities) != 1 {
+	if res, err = c.CreateFederation(ctx, req); err != nil || res.Revision == 0 || res.X509Authorities != 1 ||
+		res.JwtAuthorities != 1 || len(res.Bundle.X509Authorities) != 1 {
 		t.Fatalf("%v, %v", res, err)
 	}
 	if _, err = c.CreateFederation(ctx, req); err == nil {
 		t.Error("twice")
 	}
 	events := w.audit.Find("admin.create_federation", audit.OK)
-	if len(events) != 2 || !strings.Contains(fmt.Sprint(events[1]), "x509_sha256") || !slices.Equal(events[1].Subjects, []string{"partner.org"}) {
+	if len(events) != 2 || !strings.Contains(fmt.Sprint(events[1]), "x509_sha256") ||
+		!slices.Equal(events[1].Subjects, []string{"partner.org"}) {
 		t.Errorf("audit: %+v", events)
 	}
-	servertest.Eventually(t, "every member records the change", func() bool { return len(w.audit.Find(audit.FederationChange, audit.OK)) == 1 })
+	servertest.Eventually(t, "every member records the change", func() bool {
+		return len(w.audit.Find(audit.FederationChange, audit.OK)) == 1
+	})
 
 	list, err := c.ListFederations(ctx, &adminv1.Empty{})
-	if err != nil || len(list.Federations) != 1 || list.Federations[0].Bundle != nil || list.Federations[0].Status != nil || !strings.Contains(list.Federations[0].StatusUnknownBecause, "not asked it yet") {
+	if err != nil || len(list.Federations) != 1 ||
+		list.Federations[0].Bundle != nil || list.Federations[0].Status != nil ||
+		!strings.Contains(list.Federations[0].StatusUnknownBecause, "not asked it yet") {
 		t.Errorf("%v, %v", list, err)
 	}
 	// An update keeps the bundle, and is refused if somebody was faster.
-	up := &adminv1.PutFederationRequest{TrustDomain: "partner.org", Url: "https://elsewhere.org/b", Profile: identity.ProfileWeb, Revision: res.Revision}
+	up := &adminv1.PutFederationRequest{
+		TrustDomain: "partner.org", Url: "https://elsewhere.org/b", Profile: identity.ProfileWeb,
+		Revision: res.Revision,
+	}
 	if res, err = c.UpdateFederation(ctx, up); err != nil || res.Url != "https://elsewhere.org/b" || res.Sequence != 3 {
 		t.Errorf("%v, %v", res, err)
 	}
@@ -180,7 +201,10 @@ func TestFederationAdmin(t *testing.T) {
 	servertest.WantCode(t, err, codes.FailedPrecondition, "read it again")
 
 	// Entries warn of a federates_with that has no effect.
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod", FederatesWith: []string{"partner.org", "nobody.org"}})
+	e := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod",
+		FederatesWith: []string{"partner.org", "nobody.org"},
+	})
 	if len(e.Warnings) != 1 || !strings.Contains(e.Warnings[0], "nobody.org") {
 		t.Errorf("warnings %q", e.Warnings)
 	}
@@ -202,10 +226,14 @@ func TestFederationAdmin(t *testing.T) {
 	_, err = c.DeleteFederation(ctx, del)
 	servertest.WantCode(t, err, codes.NotFound, "partner.org")
 	servertest.Eventually(t, "the end is recorded", func() bool {
-		return slices.ContainsFunc(w.audit.Find(audit.FederationChange, audit.OK), func(e audit.Event) bool { return strings.Contains(fmt.Sprint(e.Details), "deleted") })
+		return slices.ContainsFunc(w.audit.Find(audit.FederationChange, audit.OK), func(e audit.Event) bool {
+			return strings.Contains(fmt.Sprint(e.Details), "deleted")
+		})
 	})
 	end, err := c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{})
-	if err != nil || end.EndpointId != "spiffe://example.org/countersign/bundle-endpoint" || end.Profile != identity.ProfileSPIFFE || end.Bundle.RefreshHintSeconds != 300 || len(end.Bundle.X509Authorities) != 1 {
+	if err != nil || end.EndpointId != "spiffe://example.org/countersign/bundle-endpoint" ||
+		end.Profile != identity.ProfileSPIFFE || end.Bundle.RefreshHintSeconds != 300 ||
+		len(end.Bundle.X509Authorities) != 1 {
 		t.Errorf("%v, %v", end, err)
 	}
 	_, err = c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{Profile: identity.ProfileWeb})
@@ -229,18 +257,40 @@ func TestFederationAdminRefuses(t *testing.T) {
 		code   codes.Code
 		says   string
 	}{
-		"the own trust domain":        {func(r *adminv1.PutFederationRequest) { r.TrustDomain = "example.org" }, codes.InvalidArgument, "own trust domain"},
-		"nothing":                     {func(r *adminv1.PutFederationRequest) { *r = adminv1.PutFederationRequest{} }, codes.InvalidArgument, "trust domain"},
-		"plain HTTP":                  {func(r *adminv1.PutFederationRequest) { r.Url = "http://partner.org" }, codes.InvalidArgument, "https"},
-		"a password":                  {func(r *adminv1.PutFederationRequest) { r.Url = "https://u:hunter2@partner.org" }, codes.InvalidArgument, "password"},
-		"another's endpoint":          {func(r *adminv1.PutFederationRequest) { r.EndpointId = "spiffe://other.org/x" }, codes.InvalidArgument, "endpoint ID"},
-		"no bundle to know it by":     {func(r *adminv1.PutFederationRequest) { r.Bundle = nil }, codes.InvalidArgument, "pin it"},
-		"an empty one":                {func(r *adminv1.PutFederationRequest) { r.Bundle = &workloadv1.Bundle{TrustDomain: "partner.org"} }, codes.InvalidArgument, "X.509 authority"},
-		"another trust domain's":      {func(r *adminv1.PutFederationRequest) { r.Bundle.TrustDomain = "other.org" }, codes.InvalidArgument, "never mixed"},
-		"our own root":                {func(r *adminv1.PutFederationRequest) { r.Bundle.X509Authorities = own.X509 }, codes.FailedPrecondition, `one of "example.org"`},
-		"a third trust domain's root": {func(r *adminv1.PutFederationRequest) { r.Bundle.X509Authorities = third.X509 }, codes.FailedPrecondition, `one of "third.org"`},
-		"a third one's JWT key":       {func(r *adminv1.PutFederationRequest) { r.Bundle.JwtAuthorities[0].PublicKey = third.JWT["k"] }, codes.FailedPrecondition, `one of "third.org"`},
-		"a revision":                  {func(r *adminv1.PutFederationRequest) { r.Revision = 7 }, codes.InvalidArgument, "update"},
+		"the own trust domain": {func(r *adminv1.PutFederationRequest) {
+			r.TrustDomain = "example.org"
+		}, codes.InvalidArgument, "own trust domain"},
+		"nothing": {func(r *adminv1.PutFederationRequest) {
+			*r = adminv1.PutFederationRequest{}
+		}, codes.InvalidArgument, "trust domain"},
+		"plain HTTP": {
+			func(r *adminv1.PutFederationRequest) { r.Url = "http://partner.org" }, codes.InvalidArgument, "https",
+		},
+		"a password": {func(r *adminv1.PutFederationRequest) {
+			r.Url = "https://u:hunter2@partner.org"
+		}, codes.InvalidArgument, "password"},
+		"another's endpoint": {func(r *adminv1.PutFederationRequest) {
+			r.EndpointId = "spiffe://other.org/x"
+		}, codes.InvalidArgument, "endpoint ID"},
+		"no bundle to know it by": {
+			func(r *adminv1.PutFederationRequest) { r.Bundle = nil }, codes.InvalidArgument, "pin it",
+		},
+		"an empty one": {func(r *adminv1.PutFederationRequest) {
+			r.Bundle = &workloadv1.Bundle{TrustDomain: "partner.org"}
+		}, codes.InvalidArgument, "X.509 authority"},
+		"another trust domain's": {func(r *adminv1.PutFederationRequest) {
+			r.Bundle.TrustDomain = "other.org"
+		}, codes.InvalidArgument, "never mixed"},
+		"our own root": {func(r *adminv1.PutFederationRequest) {
+			r.Bundle.X509Authorities = own.X509
+		}, codes.FailedPrecondition, `one of "example.org"`},
+		"a third trust domain's root": {func(r *adminv1.PutFederationRequest) {
+			r.Bundle.X509Authorities = third.X509
+		}, codes.FailedPrecondition, `one of "third.org"`},
+		"a third one's JWT key": {func(r *adminv1.PutFederationRequest) {
+			r.Bundle.JwtAuthorities[0].PublicKey = third.JWT["k"]
+		}, codes.FailedPrecondition, `one of "third.org"`},
+		"a revision": {func(r *adminv1.PutFederationRequest) { r.Revision = 7 }, codes.InvalidArgument, "update"},
 	} {
 		r := putRequest(t, "partner.org")
 		x.change(r)
@@ -297,7 +347,8 @@ func TestTakeFederated(t *testing.T) {
 	if err != nil || res.Sequence != 5 || res.Pinned || res.Status == nil || f.count() != 1 {
 		t.Fatalf("%v, %v", res, err)
 	}
-	if taken := w.audit.Find(audit.FederationTake, audit.Attempted); len(taken) != 1 || !strings.Contains(fmt.Sprint(taken[0].Details), "sequence") {
+	if taken := w.audit.Find(audit.FederationTake, audit.Attempted); len(taken) != 1 ||
+		!strings.Contains(fmt.Sprint(taken[0].Details), "sequence") {
 		t.Errorf("audit: %+v", taken)
 	}
 	if _, err := refresh(); err != nil || f.count() != 1 {
@@ -308,11 +359,13 @@ func TestTakeFederated(t *testing.T) {
 		b    *identity.Bundle
 		says string
 	}{
-		"back":                 {foreignBundle(t, "partner.org", 4), "went back from sequence 5 to 4"},
-		"no sequence":          {foreignBundle(t, "partner.org", 0), "went back from sequence 5 to 0"},
-		"our root":             {&identity.Bundle{Sequence: 9, X509: w.state.Bundle().X509}, `one of "example.org"`},
-		"our JWT key":          {&identity.Bundle{Sequence: 9, JWT: w.state.Bundle().JWT}, `one of "example.org"`},
-		"ours under a new kid": {&identity.Bundle{Sequence: 9, JWT: renamed(w.state.Bundle().JWT)}, `one of "example.org"`},
+		"back":        {foreignBundle(t, "partner.org", 4), "went back from sequence 5 to 4"},
+		"no sequence": {foreignBundle(t, "partner.org", 0), "went back from sequence 5 to 0"},
+		"our root":    {&identity.Bundle{Sequence: 9, X509: w.state.Bundle().X509}, `one of "example.org"`},
+		"our JWT key": {&identity.Bundle{Sequence: 9, JWT: w.state.Bundle().JWT}, `one of "example.org"`},
+		"ours under a new kid": {
+			&identity.Bundle{Sequence: 9, JWT: renamed(w.state.Bundle().JWT)}, `one of "example.org"`,
+		},
 	} {
 		next = x.b
 		_, err := refresh()
@@ -327,7 +380,8 @@ func TestTakeFederated(t *testing.T) {
 	}
 	// The keys change without the sequence: the bundle is stored with a warning.
 	next = foreignBundle(t, "partner.org", 5)
-	if res, err := refresh(); err != nil || !strings.Contains(res.Status.Warning, "not its sequence") || f.count() != 2 {
+	if res, err := refresh(); err != nil || !strings.Contains(res.Status.Warning, "not its sequence") ||
+		f.count() != 2 {
 		t.Errorf("%v, %v", res, err)
 	}
 	// All revoked.
@@ -338,7 +392,8 @@ func TestTakeFederated(t *testing.T) {
 	// Without an audit record, the bundle is not stored.
 	next = foreignBundle(t, "partner.org", 7)
 	w.audit.Set(func() { w.audit.Down = servertest.ErrAuditDown })
-	if _, err := w.srv.partners.StoreBundle(ctx, f.Federations()[0], next); !errors.Is(err, identity.ErrUnavailable) || f.Federated("partner.org").Sequence != 6 {
+	if _, err := w.srv.partners.StoreBundle(ctx, f.Federations()[0], next); !errors.Is(err, identity.ErrUnavailable) ||
+		f.Federated("partner.org").Sequence != 6 {
 		t.Errorf("unrecorded: %v", err)
 	}
 	w.audit.Set(func() { w.audit.Down = nil })
@@ -394,7 +449,11 @@ func TestSyncFederation(t *testing.T) {
 	issue := func(ns string) *workloadv1.IssueX509Response {
 		t.Helper()
 		_, pub := servertest.NewKey(t)
-		resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(ctx, &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{ns: ns})}, PublicKey: pub}}})
+		resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(ctx, &workloadv1.IssueX509Request{
+			Requests: []*workloadv1.X509Request{
+				{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{ns: ns})}, PublicKey: pub},
+			},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -403,7 +462,10 @@ func TestSyncFederation(t *testing.T) {
 	put("a.org", 4)
 	w.wantNothing(s) // it federates with nobody
 
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod", FederatesWith: []string{"a.org", "nobody.org"}})
+	e := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod",
+		FederatesWith: []string{"a.org", "nobody.org"},
+	})
 	resp := issue("prod")
 	if len(resp.Federated) != 1 || resp.Federated[0].TrustDomain != "a.org" || resp.Federated[0].Sequence != 4 {
 		t.Fatalf("the answer brings %v", resp.Federated)
@@ -426,7 +488,9 @@ func TestSyncFederation(t *testing.T) {
 	w.wantNothing(s)
 
 	// A second workload with another entry, and the first one's entry changed.
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:dev"}, SpiffeId: "spiffe://example.org/dev", FederatesWith: []string{"b.org"}})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:dev"}, SpiffeId: "spiffe://example.org/dev", FederatesWith: []string{"b.org"},
+	})
 	resp = issue("dev")
 	if len(resp.Federated) != 1 || resp.Federated[0].TrustDomain != "b.org" {
 		t.Fatalf("the answer brings %v", resp.Federated)
@@ -482,36 +546,49 @@ func TestFederatedSVIDIsAStranger(t *testing.T) {
 	w, f := newFederatedWorld(t)
 	w.start(t)
 	key, _ := servertest.NewKey(t)
-	root := &x509.Certificate{SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
+	root := &x509.Certificate{
+		SerialNumber: big.NewInt(1), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+	}
 	der, err := x509.CreateCertificate(rand.Reader, root, root, key.Public(), key)
 	if err != nil {
 		t.Fatal(err)
 	}
 	req := putRequest(t, "partner.org")
 	req.Bundle.X509Authorities = [][]byte{der}
-	if _, err := w.federation(t).CreateFederation(servertest.Context(t), req); err != nil || f.Federated("partner.org") == nil {
+	if _, err := w.federation(t).CreateFederation(servertest.Context(t), req); err != nil ||
+		f.Federated("partner.org") == nil {
 		t.Fatal(err)
 	}
 	parent, err := x509.ParseCertificate(der)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, id := range []string{"spiffe://partner.org/web", "spiffe://partner.org/countersign/member/m1", "spiffe://partner.org/countersign/agent/join/x", "spiffe://example.org/countersign/member/m1", "spiffe://example.org/web"} {
+	for _, id := range []string{
+		"spiffe://partner.org/web", "spiffe://partner.org/countersign/member/m1",
+		"spiffe://partner.org/countersign/agent/join/x", "spiffe://example.org/countersign/member/m1",
+		"spiffe://example.org/web",
+	} {
 		u, err := url.Parse(id)
 		if err != nil {
 			t.Fatal(err)
 		}
-		leaf := &x509.Certificate{SerialNumber: big.NewInt(2), URIs: []*url.URL{u}, KeyUsage: x509.KeyUsageDigitalSignature, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
+		leaf := &x509.Certificate{
+			SerialNumber: big.NewInt(2), URIs: []*url.URL{u}, KeyUsage: x509.KeyUsageDigitalSignature,
+			NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		}
 		cert, err := x509.CreateCertificate(rand.Reader, leaf, parent, key.Public(), key)
 		if err != nil {
 			t.Fatal(err)
 		}
 		conn := w.dial(t, &tls.Certificate{Certificate: [][]byte{cert}, PrivateKey: key})
-		if _, err := memberv1.NewMemberClient(conn).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); status.Code(err) != codes.Unavailable {
+		if _, err := memberv1.NewMemberClient(conn).Keyring(servertest.Context(t),
+			&memberv1.KeyringRequest{}); status.Code(err) != codes.Unavailable {
 			t.Errorf("%s got through the handshake: %v", id, err)
 		}
 	}
-	_, err = memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/web"))).Keyring(servertest.Context(t), &memberv1.KeyringRequest{})
+	_, err = memberv1.NewMemberClient(w.dial(t, w.certificate(t, "/web"))).Keyring(servertest.Context(t),
+		&memberv1.KeyringRequest{})
 	servertest.WantCode(t, err, codes.PermissionDenied) // one of ours gets as far as that
 }
 
@@ -523,10 +600,17 @@ func TestGuestGetsFederatedBundles(t *testing.T) {
 	if _, err := w.federation(t).CreateFederation(servertest.Context(t), putRequest(t, "a.org")); err != nil {
 		t.Fatal(err)
 	}
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod", FederatesWith: []string{"a.org"}})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/prod", FederatesWith: []string{"a.org"},
+	})
 	for ns, want := range map[string]int{"prod": 1, "dev": 0} {
 		_, pub := servertest.NewKey(t)
-		resp, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{ns: ns})}, PublicKey: pub}}})
+		resp, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(servertest.Context(t),
+			&workloadv1.IssueX509Request{
+				Requests: []*workloadv1.X509Request{
+					{Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{ns: ns})}, PublicKey: pub},
+				},
+			})
 		if err != nil || len(resp.Federated) != want {
 			t.Errorf("%s: %v, %v", ns, resp.GetFederated(), err)
 		}
@@ -547,7 +631,9 @@ func TestFederationFromAnotherMember(t *testing.T) {
 	var leaderDown atomic.Bool
 	follows, g := newFederatedWorld(t, func(c *Config) {
 		c.Cluster.Members = func() []peers.MemberStatus {
-			return []peers.MemberStatus{{ID: "m1", Address: "x:1", Voter: true}, {ID: "m2", Address: "y:1", Voter: true, Leader: true}}
+			return []peers.MemberStatus{
+				{ID: "m1", Address: "x:1", Voter: true}, {ID: "m2", Address: "y:1", Voter: true, Leader: true},
+			}
 		}
 		c.Federation.DialMember = func(_ context.Context, m identity.Member) (*grpc.ClientConn, error) {
 			if m.ID != "m2" || m.Address != "y:1" {
@@ -577,17 +663,23 @@ func TestFederationFromAnotherMember(t *testing.T) {
 		t.Errorf("%v, %v", st, err)
 	}
 	// It is for members only, and only the one that leads answers.
-	for who, cert := range map[string]*tls.Certificate{"guest": nil, "workload": leads.certificate(t, "/ns/prod/sa/web"), "former member": leads.certificate(t, "/countersign/agent/x")} {
-		if _, err := memberv1.NewRefreshingClient(leads.dial(t, cert)).State(ctx, &memberv1.RefreshStateRequest{}); err == nil {
+	for who, cert := range map[string]*tls.Certificate{
+		"guest": nil, "workload": leads.certificate(t, "/ns/prod/sa/web"),
+		"former member": leads.certificate(t, "/countersign/agent/x"),
+	} {
+		if _, err := memberv1.NewRefreshingClient(leads.dial(t, cert)).State(ctx,
+			&memberv1.RefreshStateRequest{}); err == nil {
 			t.Errorf("%s was answered", who)
 		}
 	}
-	_, err = memberv1.NewRefreshingClient(follows.dial(t, follows.certificate(t, "/countersign/member/m1"))).State(ctx, &memberv1.RefreshStateRequest{})
+	_, err = memberv1.NewRefreshingClient(follows.dial(t, follows.certificate(t, "/countersign/member/m1"))).State(ctx,
+		&memberv1.RefreshStateRequest{})
 	servertest.WantCode(t, err, codes.Unavailable, "does not lead")
 	// If the leader does not answer, the listing says so and shows the rest.
 	leaderDown.Store(true)
 	list, err = c.ListFederations(ctx, &adminv1.Empty{})
-	if err != nil || !strings.Contains(list.Federations[0].StatusUnknownBecause, "nobody is there") || list.Federations[0].Sequence != 3 {
+	if err != nil || !strings.Contains(list.Federations[0].StatusUnknownBecause, "nobody is there") ||
+		list.Federations[0].Sequence != 3 {
 		t.Errorf("%v, %v", list, err)
 	}
 }
@@ -617,7 +709,8 @@ func TestConformance20PublishedBeforeItSigns(t *testing.T) {
 				w.state.Must(err)
 				return resp.Gate
 			}
-			if g := gateAfter(6*time.Minute - time.Second); g.Open || len(g.Waiting) != 1 || g.Waiting[0].Name != "publishing" {
+			if g := gateAfter(6*time.Minute - time.Second); g.Open || len(g.Waiting) != 1 ||
+				g.Waiting[0].Name != "publishing" {
 				t.Errorf("endpoint %t, %s: a second before: %v", endpoint, kind, g)
 			}
 			if g := gateAfter(time.Second); !g.Open || g.Ready != g.Total {

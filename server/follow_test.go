@@ -25,7 +25,9 @@ func (w *world) follow(t *testing.T, token string) (followClient, *nodev1.SyncRe
 	if err != nil {
 		t.Fatal(err)
 	}
-	_ = stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Version: "test", Token: token}}})
+	_ = stream.Send(&nodev1.SyncRequest{
+		Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Version: "test", Token: token}},
+	})
 	m, err := stream.Recv()
 	return stream, m, api.FromStatus(err)
 }
@@ -51,7 +53,8 @@ func TestFollow(t *testing.T) {
 	w.registerCluster(t)
 	p := pod{ns: "shop", sa: "web", name: "web-1", uid: "uid-1", node: "node-1"}
 	stream, first, err := w.follow(t, w.podToken(t, p))
-	if err != nil || first.GetState().GetBundles().GetOwn() == nil || len(first.GetState().GetMembers().GetAddresses()) == 0 {
+	if err != nil || first.GetState().GetBundles().GetOwn() == nil ||
+		len(first.GetState().GetMembers().GetAddresses()) == 0 {
 		t.Fatalf("%v, %v", first, err)
 	}
 	id, rev := w.defaultRef(t)
@@ -63,16 +66,26 @@ func TestFollow(t *testing.T) {
 		return w.srv.push.CountWorkloads([]identity.Selector{identity.Selector("k8s:pod-uid:" + p.uid)}) == 1
 	})
 	for _, e := range []identity.Entry{
-		{ID: "other", SPIFFEID: "spiffe://example.org/vault", Selectors: []identity.Selector{"k8s:ns:bank", "k8s:sa:vault"}},
-		{ID: "mine", SPIFFEID: "spiffe://example.org/more", Selectors: []identity.Selector{"k8s:ns:shop", "k8s:sa:web"}},
+		{
+			ID: "other", SPIFFEID: "spiffe://example.org/vault",
+			Selectors: []identity.Selector{"k8s:ns:bank", "k8s:sa:vault"},
+		},
+		{
+			ID: "mine", SPIFFEID: "spiffe://example.org/more",
+			Selectors: []identity.Selector{"k8s:ns:shop", "k8s:sa:web"},
+		},
 	} {
 		if _, err := w.state.CreateEntry(context.Background(), w.srv.cfg.Now(), e); err != nil {
 			t.Fatal(err)
 		}
 	}
-	recvUntil(t, stream, "its entry changed", func(m *nodev1.SyncResponse) bool { return len(m.GetChanged().GetHandles()) == 1 })
+	recvUntil(t, stream, "its entry changed", func(m *nodev1.SyncResponse) bool {
+		return len(m.GetChanged().GetHandles()) == 1
+	})
 	w.pods.end(t, cluster, p.uid)
-	recvUntil(t, stream, "its pod is gone", func(m *nodev1.SyncResponse) bool { return len(m.GetChanged().GetEnded()) == 1 })
+	recvUntil(t, stream, "its pod is gone", func(m *nodev1.SyncResponse) bool {
+		return len(m.GetChanged().GetEnded()) == 1
+	})
 	if n := w.srv.push.ConnectedAgents(); n != 0 {
 		t.Errorf("it counts as %d agents", n)
 	}

@@ -47,7 +47,10 @@ func (f *fakeHome) VerifyMember(_ context.Context, token []byte, name string) (*
 	case pod != name:
 		return nil, fmt.Errorf("%w: pod %s asks to be %s", identity.ErrDenied, pod, name)
 	default:
-		return &kube.Claims{Cluster: "main", Namespace: "ns", ServiceAccount: "countersign", PodName: pod, PodUID: "uid-of-" + pod, NodeName: "node-1"}, nil
+		return &kube.Claims{
+			Cluster: "main", Namespace: "ns", ServiceAccount: "countersign", PodName: pod, PodUID: "uid-of-" + pod,
+			NodeName: "node-1",
+		}, nil
 	}
 }
 
@@ -92,7 +95,10 @@ func pemData(b *identity.Bundle) (map[string]string, error) {
 // at makes the world live in a kube cluster.
 func (f *fakeHome) at(edits ...func(*home.Settings)) func(*Config) {
 	return func(c *Config) {
-		c.Home = home.Settings{API: f, Cluster: "main", Kubeconfig: "in-cluster", AgentAccounts: []string{"ns/countersign-agent"}, Forms: true, Data: pemData}
+		c.Home = home.Settings{
+			API: f, Cluster: "main", Kubeconfig: "in-cluster", AgentAccounts: []string{"ns/countersign-agent"},
+			Forms: true, Data: pemData,
+		}
 		for _, e := range edits {
 			e(&c.Home)
 		}
@@ -129,7 +135,8 @@ func TestJoinByPod(t *testing.T) {
 		t.Errorf("a stranger is told where the API server is: %v", err)
 	}
 	f.set(func() { f.down = nil })
-	if len(w.added) != 0 || len(w.audit.Find(audit.JoinMember, audit.OK)) != 0 || len(w.audit.Find(audit.JoinMember, audit.Attempted)) != 0 {
+	if len(w.added) != 0 || len(w.audit.Find(audit.JoinMember, audit.OK)) != 0 ||
+		len(w.audit.Find(audit.JoinMember, audit.Attempted)) != 0 {
 		t.Fatal("somebody was admitted")
 	}
 
@@ -141,7 +148,8 @@ func TestJoinByPod(t *testing.T) {
 		t.Fatalf("added %v", m)
 	}
 	events := w.audit.Find(audit.JoinMember, audit.OK)
-	if len(events) != 1 || events[0].Details.Get("pod") != "ns/sts-1" || events[0].Details.Get("pod_uid") != "uid-of-sts-1" || events[0].Details.Get("account") != "countersign" {
+	if len(events) != 1 || events[0].Details.Get("pod") != "ns/sts-1" ||
+		events[0].Details.Get("pod_uid") != "uid-of-sts-1" || events[0].Details.Get("account") != "countersign" {
 		t.Fatalf("recorded: %+v", events)
 	}
 	// After an interrupted join the pod has no vote and may retry. At another address, or once it votes, a blank volume
@@ -168,10 +176,13 @@ func TestJoinByPod(t *testing.T) {
 // TestJoinByPodIsOff: without a StatefulSet, a pod's token is refused without asking the API server.
 func TestJoinByPodIsOff(t *testing.T) {
 	f := &fakeHome{}
-	for name, edit := range map[string]func(*Config){"no kube cluster": func(*Config) {}, "no StatefulSet": f.at(func(h *home.Settings) { h.Forms = false })} {
+	for name, edit := range map[string]func(*Config){
+		"no kube cluster": func(*Config) {}, "no StatefulSet": f.at(func(h *home.Settings) { h.Forms = false }),
+	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, edit).start(t)
-			_, err := memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t), &memberv1.JoinRequest{PodToken: "good for sts-1", Id: "sts-1", Address: "a:1", Level: 2})
+			_, err := memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t),
+				&memberv1.JoinRequest{PodToken: "good for sts-1", Id: "sts-1", Address: "a:1", Level: 2})
 			servertest.WantCode(t, err, codes.FailedPrecondition, "kubernetes.stateful_set")
 			if len(w.added) != 0 || f.asked != 0 {
 				t.Error("it was admitted, or asked about")
@@ -207,7 +218,8 @@ func TestClaim(t *testing.T) {
 		t.Error(err)
 	}
 	f.mu.Lock()
-	if f.created != 1 || f.published.TrustDomain != "example.org" || !strings.Contains(f.published.Data[kube.BundlePEM], "CERTIFICATE") {
+	if f.created != 1 || f.published.TrustDomain != "example.org" ||
+		!strings.Contains(f.published.Data[kube.BundlePEM], "CERTIFICATE") {
 		t.Errorf("published %+v", f.published)
 	}
 	f.mu.Unlock()
@@ -241,13 +253,16 @@ func TestRival(t *testing.T) {
 				go func() { done <- w.srv.RunLeader(ctx) }()
 				defer func() { cancel(); <-done }()
 				if !unclaimed {
-					servertest.Eventually(t, "operators are told", func() bool { return strings.Contains(strings.Join(w.srv.Degraded(), " "), "ns/countersign-bundle") })
+					servertest.Eventually(t, "operators are told", func() bool {
+						return strings.Contains(strings.Join(w.srv.Degraded(), " "), "ns/countersign-bundle")
+					})
 					if len(rival) != 0 || w.srv.home.CheckClaimed() != nil {
 						t.Error("a cluster that serves was ended")
 					}
 					return
 				}
-				if err := <-rival; !errors.Is(err, identity.ErrExists) || !strings.Contains(err.Error(), "kubectl -n ns delete configmap countersign-bundle") {
+				if err := <-rival; !errors.Is(err, identity.ErrExists) ||
+					!strings.Contains(err.Error(), "kubectl -n ns delete configmap countersign-bundle") {
 					t.Errorf("%v", err)
 				}
 				if w.srv.home.CheckClaimed() == nil {
@@ -261,14 +276,21 @@ func TestRival(t *testing.T) {
 func TestRegisterHome(t *testing.T) {
 	f := &fakeHome{}
 	w := newWorld(t, f.at()).start(t)
-	servertest.Eventually(t, "the kube cluster is registered", func() bool { _, ok := w.state.KubeCluster("main"); return ok })
+	servertest.Eventually(t, "the kube cluster is registered", func() bool {
+		_, ok := w.state.KubeCluster("main")
+		return ok
+	})
 	k, _ := w.state.KubeCluster("main")
-	if k.Issuer != issuer || k.Audience != "countersign" || !k.TokenReview || k.Kubeconfig != "in-cluster" || k.DefaultID != identity.DefaultKubeID || strings.Join(k.AgentAccounts, " ") != "ns/countersign-agent" {
+	if k.Issuer != issuer || k.Audience != "countersign" || !k.TokenReview || k.Kubeconfig != "in-cluster" ||
+		k.DefaultID != identity.DefaultKubeID || strings.Join(k.AgentAccounts, " ") != "ns/countersign-agent" {
 		t.Errorf("registered: %+v", k)
 	}
-	servertest.Eventually(t, "it is recorded", func() bool { return len(w.audit.Find("admin.add_kube_cluster", audit.OK)) > 0 })
+	servertest.Eventually(t, "it is recorded", func() bool {
+		return len(w.audit.Find("admin.add_kube_cluster", audit.OK)) > 0
+	})
 	for _, outcome := range []audit.Outcome{audit.Attempted, audit.OK} {
-		if e := w.audit.Find("admin.add_kube_cluster", outcome); len(e) != 1 || e[0].Who.Kind != "self" || strings.Join(e[0].Subjects, " ") != "main" {
+		if e := w.audit.Find("admin.add_kube_cluster", outcome); len(e) != 1 || e[0].Who.Kind != "self" ||
+			strings.Join(e[0].Subjects, " ") != "main" {
 			t.Errorf("%s: %+v", outcome, e)
 		}
 	}
@@ -277,7 +299,10 @@ func TestRegisterHome(t *testing.T) {
 // TestRegisterHomeAudience: the members' own registration has the audience that is configured.
 func TestRegisterHomeAudience(t *testing.T) {
 	w := newWorld(t, (&fakeHome{}).at(func(h *home.Settings) { h.Audience = "ids" })).start(t)
-	servertest.Eventually(t, "the kube cluster is registered", func() bool { k, ok := w.state.KubeCluster("main"); return ok && k.Audience == "ids" })
+	servertest.Eventually(t, "the kube cluster is registered", func() bool {
+		k, ok := w.state.KubeCluster("main")
+		return ok && k.Audience == "ids"
+	})
 }
 
 // TestRegisterHomeLeavesAlone: an operator's registration stays, and the log names what it lacks.
@@ -290,7 +315,8 @@ func TestRegisterHomeLeavesAlone(t *testing.T) {
 	}
 	w.start(t)
 	servertest.Eventually(t, "what is missing is said", func() bool {
-		return strings.Contains(w.log.String(), "kube add --replace --agent-account") && strings.Contains(w.log.String(), "ns/countersign-agent")
+		return strings.Contains(w.log.String(), "kube add --replace --agent-account") &&
+			strings.Contains(w.log.String(), "ns/countersign-agent")
 	})
 	if k, _ := w.state.KubeCluster("main"); k.Issuer != "https://mine" || k.TokenReview || len(k.AgentAccounts) != 0 {
 		t.Errorf("changed: %+v", k)
@@ -312,7 +338,10 @@ func TestRegisterHomeNeedsItsRecord(t *testing.T) {
 	}
 	// If another cluster has the usual default ID, an operator must decide.
 	w.audit.Set(func() { w.audit.Deaf = nil })
-	if _, err := w.state.PutKubeCluster(context.Background(), identity.KubeCluster{Name: "east", Issuer: "https://east", Audience: "x", JWKSURL: "https://east/keys", DefaultID: identity.DefaultKubeID}, false); err != nil {
+	if _, err := w.state.PutKubeCluster(context.Background(), identity.KubeCluster{
+		Name: "east", Issuer: "https://east", Audience: "x", JWKSURL: "https://east/keys",
+		DefaultID: identity.DefaultKubeID,
+	}, false); err != nil {
 		t.Fatal(err)
 	}
 	if err := w.srv.home.Register(context.Background()); !errors.Is(err, identity.ErrPrecondition) {

@@ -37,7 +37,8 @@ func (w *world) verify(t *testing.T, svid *workloadv1.X509SVID, issuer [][]byte)
 		}
 		roots = append(roots, c)
 	}
-	id, _, err := x509svid.ParseAndVerify(append([][]byte{svid.Leaf}, issuer...), x509bundle.FromX509Authorities(w.td, roots))
+	id, _, err := x509svid.ParseAndVerify(append([][]byte{svid.Leaf}, issuer...),
+		x509bundle.FromX509Authorities(w.td, roots))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,9 +63,10 @@ func TestAgentIssuesForPodWithoutEntry(t *testing.T) {
 	conn := w.dial(t, cert)
 	_, pub := servertest.NewKey(t)
 	token := w.podToken(t, pod{})
-	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
-		{Evidence: &workloadv1.Evidence{Token: token, Selectors: []string{"unix:uid:1000"}}, PublicKey: pub},
-	}})
+	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t),
+		&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
+			{Evidence: &workloadv1.Evidence{Token: token, Selectors: []string{"unix:uid:1000"}}, PublicKey: pub},
+		}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,11 +75,15 @@ func TestAgentIssuesForPodWithoutEntry(t *testing.T) {
 		t.Fatalf("result %v", r)
 	}
 	svid := r.Svids[0]
-	if svid.SpiffeId != "spiffe://example.org/ns/prod/sa/web" || svid.EntryId != "default:c1" || svid.EntryRevision == 0 {
+	if svid.SpiffeId != "spiffe://example.org/ns/prod/sa/web" || svid.EntryId != "default:c1" ||
+		svid.EntryRevision == 0 {
 		t.Fatalf("SVID %v", svid)
 	}
 	w.verify(t, svid, resp.IssuerChain)
-	for _, want := range []string{"k8s:ns:prod", "k8s:sa:web", "k8s:pod-name:web-0", "k8s:node-name:node-1", "k8s:cluster:c1", "unix:uid:1000", "agent:kube-node:node-1"} {
+	for _, want := range []string{
+		"k8s:ns:prod", "k8s:sa:web", "k8s:pod-name:web-0", "k8s:node-name:node-1", "k8s:cluster:c1", "unix:uid:1000",
+		"agent:kube-node:node-1",
+	} {
 		if !strings.Contains(strings.Join(r.Selectors, " "), want) {
 			t.Errorf("selectors %v: want %s", r.Selectors, want)
 		}
@@ -92,10 +98,17 @@ func TestEntriesReplaceTheDefault(t *testing.T) {
 	w := newWorld(t).start(t)
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
-	first := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:pod-name}", DnsNames: []string{"{k8s:sa}.{k8s:ns}.svc"}, Hint: "h"})
-	second := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:sa:web", "unix:uid:7"}, SpiffeId: "spiffe://example.org/two"})
+	first := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:pod-name}",
+		DnsNames: []string{"{k8s:sa}.{k8s:ns}.svc"}, Hint: "h",
+	})
+	second := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:sa:web", "unix:uid:7"}, SpiffeId: "spiffe://example.org/two",
+	})
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:other"}, SpiffeId: "spiffe://example.org/other"})
-	r := w.issueOne(t, w.dial(t, cert), &workloadv1.Evidence{Token: w.podToken(t, pod{}), Selectors: []string{"unix:uid:7"}})
+	r := w.issueOne(t, w.dial(t, cert), &workloadv1.Evidence{
+		Token: w.podToken(t, pod{}), Selectors: []string{"unix:uid:7"},
+	})
 	if r.Error != nil || len(r.Svids) != 2 || r.Svids[0].EntryId != first.Id || r.Svids[1].EntryId != second.Id {
 		t.Fatalf("result %v: want the entries' identities, the older first", r)
 	}
@@ -103,7 +116,8 @@ func TestEntriesReplaceTheDefault(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r.Svids[0].SpiffeId != "spiffe://example.org/prod/web-0" || len(leaf.DNSNames) != 1 || leaf.DNSNames[0] != "web.prod.svc" || r.Svids[0].Hint != "h" {
+	if r.Svids[0].SpiffeId != "spiffe://example.org/prod/web-0" || len(leaf.DNSNames) != 1 ||
+		leaf.DNSNames[0] != "web.prod.svc" || r.Svids[0].Hint != "h" {
 		t.Fatalf("SVID %v with DNS names %v", r.Svids[0], leaf.DNSNames)
 	}
 }
@@ -131,7 +145,9 @@ func TestEntriesBesideTheDefault(t *testing.T) {
 	}
 	const usual = "/ns/prod/sa/web"
 	has(usual)
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/new", KeepDefault: identity.DefaultFirst})
+	e := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/new", KeepDefault: identity.DefaultFirst,
+	})
 	s.wantChanged(1)
 	has(usual, "/new")
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:sa:web"}, SpiffeId: "spiffe://example.org/other"})
@@ -159,8 +175,12 @@ func TestIssuanceRefuses(t *testing.T) {
 	_, onNode1 := w.agent(t, "a1", "node-1")
 	_, onNode2 := w.agent(t, "a2", "node-2")
 	_, noNode := w.agent(t, "a3", "")
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:uid:9"}, SpiffeId: "spiffe://example.org/nine"})
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:user:bad"}, SpiffeId: "spiffe://example.org/{unix:path}"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token", "unix:uid:9"}, SpiffeId: "spiffe://example.org/nine",
+	})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token", "unix:user:bad"}, SpiffeId: "spiffe://example.org/{unix:path}",
+	})
 	good := w.podToken(t, pod{})
 	for _, tc := range []struct {
 		name  string
@@ -169,20 +189,51 @@ func TestIssuanceRefuses(t *testing.T) {
 		code  codes.Code
 		words []string
 	}{
-		{"token of another node, replayed through that node's neighbour", onNode2, &workloadv1.Evidence{Token: good}, codes.PermissionDenied, []string{`"node-1"`, `"node-2"`, "web-0"}},
-		{"agent without a node", noNode, &workloadv1.Evidence{Token: good}, codes.PermissionDenied, []string{"without a Kubernetes node", "--kube-node"}},
-		{"tampered token", onNode1, &workloadv1.Evidence{Token: good[:len(good)-6] + "AAAAAA"}, codes.Unauthenticated, nil},
-		{"expired token", onNode1, &workloadv1.Evidence{Token: w.podToken(t, pod{exp: -time.Hour})}, codes.Unauthenticated, nil},
-		{"token for another audience", onNode1, &workloadv1.Evidence{Token: w.podToken(t, pod{aud: "vault"})}, codes.Unauthenticated, nil},
+		{
+			"token of another node, replayed through that node's neighbour", onNode2, &workloadv1.Evidence{Token: good},
+			codes.PermissionDenied, []string{`"node-1"`, `"node-2"`, "web-0"},
+		},
+		{
+			"agent without a node", noNode, &workloadv1.Evidence{Token: good}, codes.PermissionDenied,
+			[]string{"without a Kubernetes node", "--kube-node"},
+		},
+		{
+			"tampered token", onNode1, &workloadv1.Evidence{Token: good[:len(good)-6] + "AAAAAA"},
+			codes.Unauthenticated, nil,
+		},
+		{
+			"expired token", onNode1, &workloadv1.Evidence{Token: w.podToken(t, pod{exp: -time.Hour})},
+			codes.Unauthenticated, nil,
+		},
+		{
+			"token for another audience", onNode1, &workloadv1.Evidence{Token: w.podToken(t, pod{aud: "vault"})},
+			codes.Unauthenticated, nil,
+		},
 		{"1 MiB token", onNode1, &workloadv1.Evidence{Token: strings.Repeat("a", 1<<20)}, codes.InvalidArgument, nil},
 		{"no evidence", onNode1, &workloadv1.Evidence{}, codes.InvalidArgument, nil},
 		{"no evidence at all", onNode1, nil, codes.InvalidArgument, nil},
-		{"an asserted namespace", noNode, &workloadv1.Evidence{Selectors: []string{"k8s:ns:prod"}}, codes.PermissionDenied, []string{"asserted"}},
-		{"an asserted agent", noNode, &workloadv1.Evidence{Selectors: []string{"agent:kind:kube", "unix:uid:1"}}, codes.PermissionDenied, []string{"asserted"}},
-		{"an unknown selector", noNode, &workloadv1.Evidence{Selectors: []string{"unix:uidd:1"}}, codes.InvalidArgument, nil},
+		{
+			"an asserted namespace", noNode, &workloadv1.Evidence{Selectors: []string{"k8s:ns:prod"}},
+			codes.PermissionDenied, []string{"asserted"},
+		},
+		{
+			"an asserted agent", noNode, &workloadv1.Evidence{Selectors: []string{"agent:kind:kube", "unix:uid:1"}},
+			codes.PermissionDenied, []string{"asserted"},
+		},
+		{
+			"an unknown selector", noNode, &workloadv1.Evidence{Selectors: []string{"unix:uidd:1"}},
+			codes.InvalidArgument, nil,
+		},
 		{"65 selectors", noNode, &workloadv1.Evidence{Selectors: manySelectors(65)}, codes.InvalidArgument, nil},
-		{"no entry", noNode, &workloadv1.Evidence{Selectors: []string{"unix:uid:10"}}, codes.PermissionDenied, []string{"no entry matches"}},
-		{"a template that yields a bad ID", noNode, &workloadv1.Evidence{Selectors: []string{"unix:user:bad", "unix:path:/usr/bin/x"}}, codes.InvalidArgument, []string{"{unix:path}"}},
+		{
+			"no entry", noNode, &workloadv1.Evidence{Selectors: []string{"unix:uid:10"}}, codes.PermissionDenied,
+			[]string{"no entry matches"},
+		},
+		{
+			"a template that yields a bad ID", noNode,
+			&workloadv1.Evidence{Selectors: []string{"unix:user:bad", "unix:path:/usr/bin/x"}}, codes.InvalidArgument,
+			[]string{"{unix:path}"},
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			r := w.issueOne(t, w.dial(t, tc.cert), tc.ev)
@@ -193,7 +244,8 @@ func TestIssuanceRefuses(t *testing.T) {
 		if r := w.issueOne(t, w.dial(t, onNode1), &workloadv1.Evidence{Token: good}); r.Error != nil {
 			t.Fatal(r.Error)
 		}
-		if r := w.issueOne(t, w.dial(t, noNode), &workloadv1.Evidence{Selectors: []string{"unix:uid:9"}}); r.Error != nil {
+		if r := w.issueOne(t, w.dial(t, noNode),
+			&workloadv1.Evidence{Selectors: []string{"unix:uid:9"}}); r.Error != nil {
 			t.Fatal(r.Error)
 		}
 	})
@@ -233,12 +285,16 @@ func TestBadPublicKeys(t *testing.T) {
 	off[len(off)-1] ^= 1 // off the curve
 	trailing := append(append([]byte(nil), pub...), 0)
 
-	for name, der := range map[string][]byte{"none": nil, "garbage": []byte("garbage"), "RSA-1024": weak, "off the curve": off, "trailing bytes": trailing, "too long": make([]byte, 2048)} {
+	for name, der := range map[string][]byte{
+		"none": nil, "garbage": []byte("garbage"), "RSA-1024": weak, "off the curve": off, "trailing bytes": trailing,
+		"too long": make([]byte, 2048),
+	} {
 		t.Run(name, func(t *testing.T) {
-			resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
-				{Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:1"}}, PublicKey: der},
-				{Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:1"}}, PublicKey: pub},
-			}})
+			resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t),
+				&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{
+					{Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:1"}}, PublicKey: der},
+					{Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:1"}}, PublicKey: pub},
+				}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -256,7 +312,8 @@ func TestBatchBounds(t *testing.T) {
 	c := workloadv1.NewWorkloadClient(w.dial(t, cert))
 	_, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{})
 	servertest.WantCode(t, err, codes.InvalidArgument)
-	_, err = c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 51)})
+	_, err = c.IssueX509(servertest.Context(t),
+		&workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 51)})
 	servertest.WantCode(t, err, codes.InvalidArgument, "at the most 50")
 }
 
@@ -267,14 +324,20 @@ func TestBatchOfFifty(t *testing.T) {
 	req := &workloadv1.IssueX509Request{}
 	for i := range 50 {
 		_, pub := servertest.NewKey(t)
-		req.Requests = append(req.Requests, &workloadv1.X509Request{PublicKey: pub, Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{name: fmt.Sprintf("p-%d", i), sa: fmt.Sprintf("s-%d", i)})}})
+		req.Requests = append(req.Requests, &workloadv1.X509Request{
+			PublicKey: pub,
+			Evidence: &workloadv1.Evidence{
+				Token: w.podToken(t, pod{name: fmt.Sprintf("p-%d", i), sa: fmt.Sprintf("s-%d", i)}),
+			},
+		})
 	}
 	resp, err := workloadv1.NewWorkloadClient(w.dial(t, cert)).IssueX509(servertest.Context(t), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for i, r := range resp.Results {
-		if want := fmt.Sprintf("spiffe://example.org/ns/prod/sa/s-%d", i); r.Error != nil || r.Svids[0].SpiffeId != want {
+		if want := fmt.Sprintf("spiffe://example.org/ns/prod/sa/s-%d", i); r.Error != nil ||
+			r.Svids[0].SpiffeId != want {
 			t.Fatalf("result %d: %v: want %s", i, r, want)
 		}
 		w.verify(t, r.Svids[0], resp.IssuerChain)
@@ -285,7 +348,10 @@ func TestEntryThatExpires(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, cert)
-	e, err := w.state.CreateEntry(servertest.Context(t), time.Now(), identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x", ExpiresAt: time.Now().Add(10 * time.Minute)})
+	e, err := w.state.CreateEntry(servertest.Context(t), time.Now(), identity.Entry{
+		ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x",
+		ExpiresAt: time.Now().Add(10 * time.Minute),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -300,8 +366,12 @@ func TestEntryThatExpires(t *testing.T) {
 func TestUnusableEntryDoesNotSpoilAnother(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token"}, SpiffeId: "spiffe://example.org/{unix:path}"})
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/good"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token"}, SpiffeId: "spiffe://example.org/{unix:path}",
+	})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/good",
+	})
 	r := w.issueOne(t, w.dial(t, cert), &workloadv1.Evidence{Selectors: []string{"unix:uid:1", "unix:path:/bin/x"}})
 	if r.Error != nil || len(r.Svids) != 1 || r.Svids[0].SpiffeId != "spiffe://example.org/good" {
 		t.Fatalf("result %v", r)
@@ -317,7 +387,8 @@ func TestAgentless(t *testing.T) {
 	token := w.podToken(t, pod{node: "a-node-without-agent"})
 	one := &workloadv1.X509Request{PublicKey: pub, Evidence: &workloadv1.Evidence{Token: token}}
 
-	resp, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
+	resp, err := c.IssueX509(servertest.Context(t),
+		&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -325,16 +396,25 @@ func TestAgentless(t *testing.T) {
 	if resp.Bundle == nil || len(resp.Bundle.X509Authorities) != 1 {
 		t.Fatalf("bundle %v: an agentless caller has no other way to get it", resp.Bundle)
 	}
-	jwt, err := c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
+	jwt, err := c.IssueJWT(servertest.Context(t),
+		&workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
 	if err != nil || jwt.Bundle == nil {
 		t.Fatalf("JWT %v, error %v", jwt, err)
 	}
 
 	for name, req := range map[string]*workloadv1.IssueX509Request{
-		"two requests":   {Requests: []*workloadv1.X509Request{one, one}},
-		"with selectors": {Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: &workloadv1.Evidence{Token: token, Selectors: []string{"unix:uid:0"}}}}},
-		"selectors only": {Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:0"}}}}},
-		"no evidence":    {Requests: []*workloadv1.X509Request{{PublicKey: pub}}},
+		"two requests": {Requests: []*workloadv1.X509Request{one, one}},
+		"with selectors": {
+			Requests: []*workloadv1.X509Request{
+				{PublicKey: pub, Evidence: &workloadv1.Evidence{Token: token, Selectors: []string{"unix:uid:0"}}},
+			},
+		},
+		"selectors only": {
+			Requests: []*workloadv1.X509Request{
+				{PublicKey: pub, Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:0"}}},
+			},
+		},
+		"no evidence": {Requests: []*workloadv1.X509Request{{PublicKey: pub}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			resp, err := c.IssueX509(servertest.Context(t), req)
@@ -350,14 +430,17 @@ func TestAgentless(t *testing.T) {
 	}
 	t.Run("with another's certificate", func(t *testing.T) {
 		c := workloadv1.NewWorkloadClient(w.dial(t, w.certificate(t, "/ns/prod/sa/web")))
-		_, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
+		_, err := c.IssueX509(servertest.Context(t),
+			&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{one}})
 		servertest.WantCode(t, err, codes.PermissionDenied, "/ns/prod/sa/web")
-		_, err = c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
+		_, err = c.IssueJWT(servertest.Context(t),
+			&workloadv1.IssueJWTRequest{Evidence: one.Evidence, Audience: []string{"db"}})
 		servertest.WantCode(t, err, codes.PermissionDenied)
 	})
 	w.wantNoSecrets(t, nil, token)
 	before := strings.Count(w.log.String(), "call refused")
-	_, err = c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub}}})
+	_, err = c.IssueX509(servertest.Context(t),
+		&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub}}})
 	servertest.WantCode(t, err, codes.Unauthenticated)
 	if n := strings.Count(w.log.String(), "call refused") - before; n != 1 {
 		t.Errorf("one refusal made %d lines", n)
@@ -379,7 +462,8 @@ func TestStrangersTakeTurns(t *testing.T) {
 	ev := &workloadv1.Evidence{Token: w.podToken(t, pod{})}
 	_, pub := servertest.NewKey(t)
 	ask := func() error {
-		_, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
+		_, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueX509(servertest.Context(t),
+			&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
 		return err
 	}
 	servertest.WantCode(t, ask(), codes.Unavailable, "too many tokens")
@@ -405,8 +489,10 @@ func TestBanReachesAgentlessPods(t *testing.T) {
 	_, pub := servertest.NewKey(t)
 	ask := func(node string) error {
 		ev := &workloadv1.Evidence{Token: w.podToken(t, pod{node: node})}
-		_, err := c.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
-		_, err2 := c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
+		_, err := c.IssueX509(servertest.Context(t),
+			&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
+		_, err2 := c.IssueJWT(servertest.Context(t),
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
 		if (err == nil) != (err2 == nil) {
 			t.Fatalf("X.509: %v, JWT: %v", err, err2)
 		}
@@ -427,12 +513,17 @@ func TestBanReachesAgentlessPods(t *testing.T) {
 func TestIssueJWT(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/one"})
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:gid:1"}, SpiffeId: "spiffe://example.org/two"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/one",
+	})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token", "unix:gid:1"}, SpiffeId: "spiffe://example.org/two",
+	})
 	c := workloadv1.NewWorkloadClient(w.dial(t, cert))
 	ev := &workloadv1.Evidence{Selectors: []string{"unix:uid:1", "unix:gid:1"}}
 
-	resp, err := c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db", "cache"}})
+	resp, err := c.IssueJWT(servertest.Context(t),
+		&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db", "cache"}})
 	if err != nil || len(resp.Svids) != 2 {
 		t.Fatalf("answer %v, error %v: want both identities", resp, err)
 	}
@@ -448,7 +539,8 @@ func TestIssueJWT(t *testing.T) {
 	if err != nil || svid.ID.String() != "spiffe://example.org/one" {
 		t.Fatalf("SVID %v, error %v", svid, err)
 	}
-	resp, err = c.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/two"})
+	resp, err = c.IssueJWT(servertest.Context(t),
+		&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/two"})
 	if err != nil || len(resp.Svids) != 1 || resp.Svids[0].SpiffeId != "spiffe://example.org/two" {
 		t.Fatalf("answer %v, error %v", resp, err)
 	}
@@ -461,13 +553,25 @@ func TestIssueJWT(t *testing.T) {
 		req  *workloadv1.IssueJWTRequest
 		code codes.Code
 	}{
-		"no audience":        {&workloadv1.IssueJWTRequest{Evidence: ev}, codes.InvalidArgument},
-		"empty audience":     {&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{""}}, codes.InvalidArgument},
+		"no audience": {&workloadv1.IssueJWTRequest{Evidence: ev}, codes.InvalidArgument},
+		"empty audience": {
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{""}}, codes.InvalidArgument,
+		},
 		"too many audiences": {&workloadv1.IssueJWTRequest{Evidence: ev, Audience: long}, codes.InvalidArgument},
-		"long audience":      {&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{strings.Repeat("a", 513)}}, codes.InvalidArgument},
-		"not entitled":       {&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/three"}, codes.PermissionDenied},
-		"no identity":        {&workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:5"}}, Audience: []string{"db"}}, codes.PermissionDenied},
-		"no evidence":        {&workloadv1.IssueJWTRequest{Audience: []string{"db"}}, codes.InvalidArgument},
+		"long audience": {
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{strings.Repeat("a", 513)}},
+			codes.InvalidArgument,
+		},
+		"not entitled": {
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}, SpiffeId: "spiffe://example.org/three"},
+			codes.PermissionDenied,
+		},
+		"no identity": {
+			&workloadv1.IssueJWTRequest{
+				Evidence: &workloadv1.Evidence{Selectors: []string{"unix:uid:5"}}, Audience: []string{"db"},
+			}, codes.PermissionDenied,
+		},
+		"no evidence": {&workloadv1.IssueJWTRequest{Audience: []string{"db"}}, codes.InvalidArgument},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := c.IssueJWT(servertest.Context(t), tc.req)

@@ -76,5 +76,8 @@ func (k *keeper) troubles() []string {
 	if k.why == nil {
 		return nil
 	}
-	return []string{fmt.Sprintf("this member cannot write down whom to trust, and would start with what it knew before: see to the disk of data_dir; it tries again every %v: %v", keepAgain, k.why)}
+	return []string{
+		fmt.Sprintf("this member cannot write down whom to trust, and would start with what it knew before: "+
+			"see to the disk of data_dir; it tries again every %v: %v", keepAgain, k.why),
+	}
 }

@@ -35,8 +35,10 @@ func TestKeeper(t *testing.T) {
 		is := func(wantTries, wantWritten int32, says string) {
 			t.Helper()
 			synctest.Wait()
-			if said := strings.Join(k.troubles(), "\n"); tries.Load() != wantTries || written.Load() != wantWritten || (said == "") != (says == "") || !strings.Contains(said, says) {
-				t.Errorf("%d tries, %d written, says %q; want %d, %d, %q", tries.Load(), written.Load(), said, wantTries, wantWritten, says)
+			if said := strings.Join(k.troubles(), "\n"); tries.Load() != wantTries || written.Load() != wantWritten ||
+				(said == "") != (says == "") || !strings.Contains(said, says) {
+				t.Errorf("%d tries, %d written, says %q; want %d, %d, %q",
+					tries.Load(), written.Load(), said, wantTries, wantWritten, says)
 			}
 		}
 		time.Sleep(time.Hour)
@@ -75,7 +77,9 @@ func TestKeptThoughItCannotSign(t *testing.T) {
 		}
 	}).start(t)
 	says := func() bool {
-		return slices.ContainsFunc(w.srv.Degraded(), func(s string) bool { return strings.Contains(s, "no space left on device") })
+		return slices.ContainsFunc(w.srv.Degraded(), func(s string) bool {
+			return strings.Contains(s, "no space left on device")
+		})
 	}
 	servertest.Eventually(t, "kept", func() bool { return w.kept.Load() > 0 && !says() })
 	full.Store(true)
@@ -91,10 +95,13 @@ func TestKeptThoughItCannotSign(t *testing.T) {
 		t.Fatal(err)
 	}
 	next.SealedKey = []byte("under a data key that this member has yet to fetch")
-	w.state.Install(func(s *storetest.Snapshot) { // in one step, so that nothing is kept before the member is unable to sign
+	// in one step, so that nothing is kept before the member is unable to sign
+	w.state.Install(func(s *storetest.Snapshot) {
 		s.Authorities["x509/"+w.x509By(identity.AuthorityActive).ID].State = identity.AuthorityRetiring
 		s.PutAuthority(next)
 		s.Sequence++
 	})
-	servertest.Eventually(t, "kept though it cannot sign", func() bool { return w.srv.Ready() != nil && w.kept.Load() > before && !says() })
+	servertest.Eventually(t, "kept though it cannot sign", func() bool {
+		return w.srv.Ready() != nil && w.kept.Load() > before && !says()
+	})
 }

@@ -30,17 +30,23 @@ func TestKubeStates(t *testing.T) {
 		t.Errorf("of one that is well: %q, %v", got, list())
 	}
 	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
-		i.Kube = []peers.KubeTrouble{{Cluster: "c1", What: "reading kubeconfig: it is not there"}, {Cluster: "gone", What: "x"}}
+		i.Kube = []peers.KubeTrouble{
+			{Cluster: "c1", What: "reading kubeconfig: it is not there"}, {Cluster: "gone", What: "x"},
+		}
 	})
 	const why = "m3: reading kubeconfig: it is not there"
-	if got := x.examine(t); len(got) != 1 || got[0] != "warning kube-clusters kube cluster c1: its pods get nothing new from "+why || !slices.Equal(list().Problems, []string{why}) {
+	if got := x.examine(t); len(got) != 1 ||
+		got[0] != "warning kube-clusters kube cluster c1: its pods get nothing new from "+why ||
+		!slices.Equal(list().Problems, []string{why}) {
 		t.Errorf("where one cannot: %q, %v", got, list())
 	}
 	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 		i.Kube = []peers.KubeTrouble{{Cluster: "c1", What: "its pods are not watched", Partly: true}}
 		i.Home = []string{"the bundle is not published: no right"}
 	})
-	if got := x.examine(t); len(got) != 2 || got[0] != "warning kube-clusters kube cluster c1: m3: its pods are not watched" || got[1] != "warning kube-home member m3: the bundle is not published: no right" {
+	if got := x.examine(t); len(got) != 2 ||
+		got[0] != "warning kube-clusters kube cluster c1: m3: its pods are not watched" ||
+		got[1] != "warning kube-home member m3: the bundle is not published: no right" {
 		t.Errorf("where something else is amiss: %q", got)
 	}
 	if st := list(); len(st.Problems) != 0 || !slices.Equal(st.Warnings, []string{"m3: its pods are not watched"}) {
@@ -48,17 +54,21 @@ func TestKubeStates(t *testing.T) {
 	}
 
 	// This member's own, and that of all: it is the only one.
-	k := identity.KubeCluster{Name: "far", Issuer: "https://far", Audience: "countersign", Kubeconfig: "/nowhere/far", TokenReview: true}
+	k := identity.KubeCluster{
+		Name: "far", Issuer: "https://far", Audience: "countersign", Kubeconfig: "/nowhere/far", TokenReview: true,
+	}
 	if _, err := x.state.PutKubeCluster(t.Context(), k, false); err != nil {
 		t.Fatal(err)
 	}
 	x.health = []peers.MemberHealth{memberSays("m1", nil)}
 	servertest.Eventually(t, "check names the kubeconfig that is not there", func() bool {
 		return slices.ContainsFunc(x.examine(t), func(s string) bool {
-			return strings.HasPrefix(s, "error kube-clusters kube cluster far: its pods get nothing new from m1: ") && strings.Contains(s, "/nowhere/far")
+			return strings.HasPrefix(s, "error kube-clusters kube cluster far: its pods get nothing new from m1: ") &&
+				strings.Contains(s, "/nowhere/far")
 		})
 	})
-	if said := strings.Join(x.srv.Degraded(), "\n"); !strings.Contains(said, "kube cluster far: this member gives its pods nothing new") {
+	if said := strings.Join(x.srv.Degraded(), "\n"); !strings.Contains(said,
+		"kube cluster far: this member gives its pods nothing new") {
 		t.Errorf("status does not say so: %q", said)
 	}
 }
@@ -67,7 +77,9 @@ func TestKubeStates(t *testing.T) {
 func TestTriedKubeCluster(t *testing.T) {
 	w := newWorld(t).start(t)
 	c, ctx := w.admin(t), servertest.Context(t)
-	k := &adminv1.KubeCluster{Name: "far", Issuer: "https://far", Audience: "a", Kubeconfig: "/nowhere/far", TokenReview: true, Try: true}
+	k := &adminv1.KubeCluster{
+		Name: "far", Issuer: "https://far", Audience: "a", Kubeconfig: "/nowhere/far", TokenReview: true, Try: true,
+	}
 	_, err := c.AddKubeCluster(ctx, k)
 	servertest.WantCode(t, err, codes.FailedPrecondition, "/nowhere/far", "--untried")
 	k.Try = false
@@ -76,7 +88,8 @@ func TestTriedKubeCluster(t *testing.T) {
 	}
 	// An existing registration is not refused because its API server is down.
 	k.Try, k.Replace, k.AgentAccounts = true, true, []string{"countersign/agent"}
-	if got, err := c.AddKubeCluster(ctx, k); err != nil || len(got.Warnings) != 1 || !strings.Contains(got.Warnings[0], "/nowhere/far") {
+	if got, err := c.AddKubeCluster(ctx, k); err != nil || len(got.Warnings) != 1 ||
+		!strings.Contains(got.Warnings[0], "/nowhere/far") {
 		t.Errorf("%v, %v", got, err)
 	}
 	k.Kubeconfig = "/nowhere/else"
@@ -88,7 +101,9 @@ func TestTriedKubeCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	held := all.KubeClusters[slices.IndexFunc(all.KubeClusters, func(k *adminv1.KubeCluster) bool { return k.Name == cluster })]
+	held := all.KubeClusters[slices.IndexFunc(all.KubeClusters, func(k *adminv1.KubeCluster) bool {
+		return k.Name == cluster
+	})]
 	held.Try, held.Replace = true, true
 	if got, err := c.AddKubeCluster(ctx, held); err != nil || len(got.Warnings) != 0 {
 		t.Errorf("%v, %v", got, err)

@@ -34,7 +34,8 @@ func lastingKey(t testing.TB) (*ecdsa.PrivateKey, []byte) {
 }
 
 // comeBack attests by a lasting key.
-func comeBack(t testing.TB, conn *grpc.ClientConn, key *ecdsa.PrivateKey, e *nodev1.AttestRequest_Lasting) (*nodev1.AgentSVID, error) {
+func comeBack(t testing.TB, conn *grpc.ClientConn, key *ecdsa.PrivateKey,
+	e *nodev1.AttestRequest_Lasting) (*nodev1.AgentSVID, error) {
 	t.Helper()
 	_, pub := servertest.NewKey(t)
 	s, err := nodev1.NewNodeClient(conn).Attest(servertest.Context(t))
@@ -72,7 +73,9 @@ func newestWorld(t testing.TB, edits ...func(*Config)) *world {
 }
 
 // joined is an agent that has spent a token and told its lasting key.
-func (w *world) joined(t *testing.T) (svid *nodev1.AgentSVID, secret string, svidKey, key *ecdsa.PrivateKey, public []byte) {
+func (w *world) joined(
+	t *testing.T,
+) (svid *nodev1.AgentSVID, secret string, svidKey, key *ecdsa.PrivateKey, public []byte) {
 	t.Helper()
 	secret = w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
 	svidKey, pub := servertest.NewKey(t)
@@ -102,11 +105,15 @@ func TestAttestByLastingKey(t *testing.T) {
 		t.Errorf("coming back was a write: revision %d, before %d", now, revision)
 	}
 	ok := w.audit.Find(audit.AttestNode, audit.OK)
-	if last := ok[len(ok)-1]; len(ok) != 2 || last.Subjects[0] != svid.SpiffeId || last.Details.Get("evidence") != "lasting_key" || last.Details.Get("kind") != "join_token" || len(w.audit.Text()) == before {
+	if last := ok[len(ok)-1]; len(ok) != 2 || last.Subjects[0] != svid.SpiffeId ||
+		last.Details.Get("evidence") != "lasting_key" || last.Details.Get("kind") != "join_token" ||
+		len(w.audit.Text()) == before {
 		t.Errorf("recorded: %+v", ok)
 	}
 	// An agent that lost the response to its admission knows its token but not its ID.
-	byToken := &nodev1.AttestRequest_Lasting{Key: public, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: secret}}
+	byToken := &nodev1.AttestRequest_Lasting{
+		Key: public, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: secret},
+	}
 	if again, err := comeBack(t, conn, key, byToken); err != nil || again.SpiffeId != svid.SpiffeId {
 		t.Errorf("by its token: %v, %v", again, err)
 	}
@@ -118,11 +125,15 @@ func TestAttestByLastingKey(t *testing.T) {
 	keyless, _ := w.agent(t, "keyless", "")
 	var said string
 	for name, e := range map[string]*nodev1.AttestRequest_Lasting{
-		"another's name": byID(svid.SpiffeId, otherPublic), "a name that there is not": byID(svid.SpiffeId+"x", otherPublic),
-		"an agent without a key": byID(keyless.ID, otherPublic), "no agent's name": byID("spiffe://example.org/web", otherPublic),
-		"another's token": {Key: otherPublic, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: secret}},
-		"no token":        {Key: otherPublic, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: none}},
-		"an unspent one":  {Key: otherPublic, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: unspent}},
+		"another's name":           byID(svid.SpiffeId, otherPublic),
+		"a name that there is not": byID(svid.SpiffeId+"x", otherPublic),
+		"an agent without a key":   byID(keyless.ID, otherPublic),
+		"no agent's name":          byID("spiffe://example.org/web", otherPublic),
+		"another's token": {
+			Key: otherPublic, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: secret},
+		},
+		"no token":       {Key: otherPublic, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: none}},
+		"an unspent one": {Key: otherPublic, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: unspent}},
 	} {
 		_, err := comeBack(t, conn, other, e)
 		servertest.WantCode(t, err, codes.Unauthenticated, "countersign token create --agent", "join_token_file")
@@ -140,7 +151,9 @@ func TestAttestByLastingKey(t *testing.T) {
 	servertest.WantCode(t, err, codes.InvalidArgument, "lasting key")
 	_, err = comeBack(t, conn, key, byID("", public))
 	servertest.WantCode(t, err, codes.InvalidArgument)
-	_, err = comeBack(t, conn, key, &nodev1.AttestRequest_Lasting{Key: public, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: "short"}})
+	_, err = comeBack(t, conn, key, &nodev1.AttestRequest_Lasting{
+		Key: public, Name: &nodev1.AttestRequest_Lasting_JoinToken{JoinToken: "short"},
+	})
 	servertest.WantCode(t, err, codes.InvalidArgument, "join secret")
 	w.wantNoSecrets(t, err, secret, none, unspent)
 	if n := w.srv.Stats().Attestations[node.EvidenceLasting]; n.Accepted != 2 || n.Refused != 11 {
@@ -235,7 +248,10 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 		t.Errorf("again: %v, at revision %d after %d", got, w.state.Revision(), revision)
 	}
 	got := renew(otherPublic)
-	for _, word := range []string{"another lasting key", "countersign token create --agent --kube-node c1/node-1", "countersign agent evict " + a.ID} {
+	for _, word := range []string{
+		"another lasting key", "countersign token create --agent --kube-node c1/node-1",
+		"countersign agent evict " + a.ID,
+	} {
 		if got.KeyOnRecord || !strings.Contains(got.KeyRefused, word) {
 			t.Errorf("another key: %v does not say %q", got, word)
 		}

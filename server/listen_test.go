@@ -65,7 +65,9 @@ func TestALPNSplits(t *testing.T) {
 		})
 	}
 	t.Run("raft by a member", func(t *testing.T) {
-		c, err := tls.Dial("tcp", w.port.Addr().String(), mtls.Member(mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle}, "m1"))
+		c, err := tls.Dial("tcp", w.port.Addr().String(), mtls.Member(mtls.Config{
+			TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle,
+		}, "m1"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -124,7 +126,8 @@ func TestCertificatesThatAreRefused(t *testing.T) {
 func TestPlainGarbage(t *testing.T) {
 	w := newWorld(t).start(t)
 	for name, b := range map[string][]byte{
-		"zeros": make([]byte, 4096), "HTTP": []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), "HTTP/2": []byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
+		"zeros": make([]byte, 4096), "HTTP": []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
+		"HTTP/2":        []byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
 		"a huge record": append([]byte{22, 3, 1, 0xff, 0xff}, bytes.Repeat([]byte{1}, 1<<17)...),
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -190,7 +193,8 @@ func TestPinnedTLS(t *testing.T) {
 	}
 	// An agent must not pass for a member.
 	_, cert := w.agent(t, "a1", "")
-	if err := pinned.VerifyPeerCertificate(append(append([][]byte{}, cert.Certificate...), mine.Certificate[len(mine.Certificate)-1]), nil); err == nil || !strings.Contains(err.Error(), "not a member") {
+	if err := pinned.VerifyPeerCertificate(append(append([][]byte{}, cert.Certificate...),
+		mine.Certificate[len(mine.Certificate)-1]), nil); err == nil || !strings.Contains(err.Error(), "not a member") {
 		t.Fatalf("error %v: want an agent refused", err)
 	}
 }
@@ -203,7 +207,9 @@ func TestMemberTLSWantsAMember(t *testing.T) {
 		t.Fatal("m1 passed for m2")
 	}
 	_, cert := w.agent(t, "a1", "")
-	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{*cert}, NextProtos: []string{api.ALPNRaft}})
+	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{
+		Certificates: []tls.Certificate{*cert}, NextProtos: []string{api.ALPNRaft},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -218,7 +224,8 @@ func TestMemberTLSWantsAMember(t *testing.T) {
 			c.Close()
 		}
 	}()
-	if c, err := tls.Dial("tcp", l.Addr().String(), mtls.Member(conf, "")); err == nil || !strings.Contains(err.Error(), "not a member") {
+	if c, err := tls.Dial("tcp", l.Addr().String(), mtls.Member(conf, "")); err == nil ||
+		!strings.Contains(err.Error(), "not a member") {
 		if c != nil {
 			c.Close()
 		}

@@ -31,9 +31,13 @@ func (w *world) stored(t *testing.T, e identity.Entry) {
 // A new entry cannot give power to any holder of a join token, or to the admins of any kube cluster.
 func TestNoPowerByAJoinToken(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, func(c *Config) { c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity} }).start(t)
+	w := newWorld(t, func(c *Config) {
+		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
+	}).start(t)
 	ctx, admin := servertest.Context(t), w.admin(t)
-	for _, by := range [][]string{{"unix:user:countersign", "agent:kind:join_token"}, {"k8s:ns:ops"}, {"unix:uid:0", "agent:kind:kube"}} {
+	for _, by := range [][]string{
+		{"unix:user:countersign", "agent:kind:join_token"}, {"k8s:ns:ops"}, {"unix:uid:0", "agent:kind:kube"},
+	} {
 		for name, e := range map[string]*adminv1.Entry{
 			"a cluster below":           {SpiffeId: "spiffe://example.org/site-b", Downstream: true},
 			"an admin":                  {SpiffeId: "spiffe://example.org/ops", AdminRole: "reader"},
@@ -55,7 +59,8 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 	_, err := admin.UpdateEntry(ctx, plain)
 	servertest.WantCode(t, err, codes.InvalidArgument, "admin.ids", "k8s:cluster:NAME")
 	w.stored(t, identity.Entry{ID: "old", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:old"}})
-	if _, err := admin.UpdateEntry(ctx, &adminv1.Entry{Id: "old", SpiffeId: chief.String(), Selectors: []string{"k8s:ns:old"}, Hint: "x"}); err != nil {
+	if _, err := admin.UpdateEntry(ctx,
+		&adminv1.Entry{Id: "old", SpiffeId: chief.String(), Selectors: []string{"k8s:ns:old"}, Hint: "x"}); err != nil {
 		t.Error(err)
 	}
 }
@@ -63,9 +68,17 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 // An old entry keeps working for the kube clusters and agents of its time, and for no later ones.
 func TestLooseEntriesGoOn(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, func(c *Config) { c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity} }).start(t)
-	w.stored(t, identity.Entry{ID: "below", SPIFFEID: "spiffe://example.org/site-b", Selectors: []identity.Selector{"unix:user:countersign", "agent:kind:join_token"}, Downstream: true})
-	w.stored(t, identity.Entry{ID: "pod", SPIFFEID: "spiffe://example.org/deployer", Selectors: []identity.Selector{"k8s:ns:ops"}, AdminRole: identity.AdminSecurity})
+	w := newWorld(t, func(c *Config) {
+		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
+	}).start(t)
+	w.stored(t, identity.Entry{
+		ID: "below", SPIFFEID: "spiffe://example.org/site-b",
+		Selectors: []identity.Selector{"unix:user:countersign", "agent:kind:join_token"}, Downstream: true,
+	})
+	w.stored(t, identity.Entry{
+		ID: "pod", SPIFFEID: "spiffe://example.org/deployer", Selectors: []identity.Selector{"k8s:ns:ops"},
+		AdminRole: identity.AdminSecurity,
+	})
 	w.stored(t, identity.Entry{ID: "chief", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:it"}})
 	w.registerCluster(t)
 	early, earlyCert := w.agent(t, "early", "")
@@ -86,7 +99,9 @@ func TestLooseEntriesGoOn(t *testing.T) {
 		return identity.SortSelectors(append(slices.Clone(a.Selectors), "unix:user:countersign"))
 	}
 	pod := func(cluster, ns string) []identity.Selector {
-		return []identity.Selector{identity.Selector("k8s:cluster:" + cluster), identity.Selector("k8s:ns:" + ns), "k8s:sa:x"}
+		return []identity.Selector{
+			identity.Selector("k8s:cluster:" + cluster), identity.Selector("k8s:ns:" + ns), "k8s:sa:x",
+		}
 	}
 	for name, row := range map[string]struct {
 		sel []identity.Selector
@@ -100,7 +115,8 @@ func TestLooseEntriesGoOn(t *testing.T) {
 		"an admin of a later kube cluster's": {pod("c2", "it"), false},
 	} {
 		_, _, err := w.srv.issuance.Entitled(row.sel, time.Now())
-		if row.ok && err != nil || !row.ok && (!errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "countersign check")) {
+		if row.ok && err != nil ||
+			!row.ok && (!errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "countersign check")) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -118,7 +134,10 @@ func TestLooseEntriesGoOn(t *testing.T) {
 	if renewed, err = w.state.PutAgent(context.Background(), renewed); err != nil || !renewed.Later {
 		t.Fatal(renewed, err)
 	}
-	w.stored(t, identity.Entry{ID: "host", SPIFFEID: "spiffe://example.org/host", Selectors: []identity.Selector{"unix:user:countersign"}, AdminRole: identity.AdminReader})
+	w.stored(t, identity.Entry{
+		ID: "host", SPIFFEID: "spiffe://example.org/host", Selectors: []identity.Selector{"unix:user:countersign"},
+		AdminRole: identity.AdminReader,
+	})
 	if g, _, err := w.srv.issuance.Entitled(process(renewed), time.Now()); err != nil || len(g) == 0 {
 		t.Errorf("by a renewed certificate: %v, %v", g, err)
 	}
@@ -145,11 +164,20 @@ func TestExamineFindsLooseEntries(t *testing.T) {
 	x.health = threeSay(nil)
 	a, _ := x.agent(t, "one", "")
 	x.registerCluster(t)
-	x.stored(t, identity.Entry{ID: "below", SPIFFEID: "spiffe://example.org/site-b", Selectors: []identity.Selector{"unix:user:countersign", "agent:kind:join_token"}, Downstream: true})
-	x.stored(t, identity.Entry{ID: "pod", SPIFFEID: "spiffe://example.org/deployer", Selectors: []identity.Selector{"k8s:ns:ops"}, AdminRole: identity.AdminSecurity})
-	x.stored(t, identity.Entry{ID: "plain", SPIFFEID: "spiffe://example.org/web", Selectors: []identity.Selector{"k8s:ns:web"}})
+	x.stored(t, identity.Entry{
+		ID: "below", SPIFFEID: "spiffe://example.org/site-b",
+		Selectors: []identity.Selector{"unix:user:countersign", "agent:kind:join_token"}, Downstream: true,
+	})
+	x.stored(t, identity.Entry{
+		ID: "pod", SPIFFEID: "spiffe://example.org/deployer", Selectors: []identity.Selector{"k8s:ns:ops"},
+		AdminRole: identity.AdminSecurity,
+	})
+	x.stored(t, identity.Entry{
+		ID: "plain", SPIFFEID: "spiffe://example.org/web", Selectors: []identity.Selector{"k8s:ns:web"},
+	})
 	todo := func() map[string]string {
-		res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).Examine(servertest.Context(t), &adminv1.ExamineRequest{})
+		res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).
+			Examine(servertest.Context(t), &adminv1.ExamineRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -162,12 +190,16 @@ func TestExamineFindsLooseEntries(t *testing.T) {
 		return out
 	}
 	got := todo()
-	if len(got) != 2 || got["entry below"] != "countersign entry update below -s 'agent:kind:join_token' -s 'unix:user:countersign' -s agent:id:"+a.ID ||
+	if len(got) != 2 ||
+		got["entry below"] !=
+			"countersign entry update below -s 'agent:kind:join_token' -s 'unix:user:countersign' -s agent:id:"+a.ID ||
 		got["entry pod"] != "countersign entry update pod -s 'k8s:ns:ops' -s k8s:cluster:"+cluster {
 		t.Errorf("it says %q", got)
 	}
 	x.agent(t, "two", "")
-	if got := todo()["entry below"]; !strings.Contains(got, "agent:id:NAME, with the agent that is meant ("+a.ID+", ") || !strings.HasSuffix(got, "NAME --id spiffe://example.org/site-b --downstream") {
+	if got := todo()["entry below"]; !strings.Contains(got,
+		"agent:id:NAME, with the agent that is meant ("+a.ID+", ") ||
+		!strings.HasSuffix(got, "NAME --id spiffe://example.org/site-b --downstream") {
 		t.Errorf("with two agents it says %q", got)
 	}
 }

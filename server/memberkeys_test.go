@@ -27,7 +27,8 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 	strict := false
 	conf := func(own *tls.Certificate, keys map[string][]byte) mtls.Config {
 		return mtls.Config{
-			TrustDomain: td, Certificate: func() (*tls.Certificate, error) { return own, nil }, Bundle: func() *identity.Bundle { return &identity.Bundle{TrustDomain: td} },
+			TrustDomain: td, Certificate: func() (*tls.Certificate, error) { return own, nil },
+			Bundle: func() *identity.Bundle { return &identity.Bundle{TrustDomain: td} },
 			MemberKeys: func(name string) ([][]byte, bool) {
 				if keys[name] == nil {
 					return nil, strict
@@ -71,11 +72,20 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 		"whoever answers":         {client: conf(a, keys), server: conf(b, keys)},
 		"another than was looked": {client: conf(a, keys), server: conf(b, keys), id: "c", says: "not the member"},
 		"another's key, client":   {client: conf(other, keys), server: conf(a, keys), id: "a", says: "certificate"},
-		"another's key, server":   {client: conf(a, keys), server: conf(other, keys), id: "b", says: "none that this member knows"},
-		"client not on record":    {client: conf(a, keys), server: conf(b, map[string][]byte{"b": keyB}), id: "b", says: "certificate"},
-		"server not on record":    {client: conf(a, map[string][]byte{"a": keyA}), server: conf(b, keys), id: "b", says: "countersign cluster remove b"},
-		"for another protocol":    {client: conf(a, keys), server: conf(b, keys), id: "b", alpn: rpc.ALPN, says: "certificate"},
-		"for admins":              {client: conf(a, keys), server: conf(b, keys), id: "b", alpn: api.ALPNAdmin, says: "certificate"},
+		"another's key, server": {
+			client: conf(a, keys), server: conf(other, keys), id: "b", says: "none that this member knows",
+		},
+		"client not on record": {
+			client: conf(a, keys), server: conf(b, map[string][]byte{"b": keyB}), id: "b", says: "certificate",
+		},
+		"server not on record": {
+			client: conf(a, map[string][]byte{"a": keyA}), server: conf(b, keys), id: "b",
+			says: "countersign cluster remove b",
+		},
+		"for another protocol": {
+			client: conf(a, keys), server: conf(b, keys), id: "b", alpn: rpc.ALPN, says: "certificate",
+		},
+		"for admins": {client: conf(a, keys), server: conf(b, keys), id: "b", alpn: api.ALPNAdmin, says: "certificate"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			client := mtls.Member(row.client, row.id)
@@ -86,7 +96,9 @@ func TestMembersKnowEachOtherByKeys(t *testing.T) {
 			if row.says == "" && (errC != nil || errS != nil) {
 				t.Errorf("client: %v; server: %v", errC, errS)
 			}
-			if row.says != "" && (errC == nil || !strings.Contains(errC.Error(), row.says) && !strings.Contains(errS.Error(), row.says)) {
+			if row.says != "" &&
+				(errC == nil ||
+					!strings.Contains(errC.Error(), row.says) && !strings.Contains(errS.Error(), row.says)) {
 				t.Errorf("client: %v; server: %v; want %q", errC, errS, row.says)
 			}
 		})
@@ -111,7 +123,8 @@ func TestMemberKeysOnRecord(t *testing.T) {
 		t.Errorf("nothing is wrong, and it says %q", said)
 	}
 	record(earlier)
-	if said := w.srv.membership.KeyTrouble(); len(said) != 1 || !strings.Contains(said[0], "countersign cluster remove "+self) {
+	if said := w.srv.membership.KeyTrouble(); len(said) != 1 ||
+		!strings.Contains(said[0], "countersign cluster remove "+self) {
 		t.Errorf("it says %q", said)
 	}
 }

@@ -21,7 +21,10 @@ import (
 func TestMintX509(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, pub := servertest.NewKey(t)
-	req := &adminv1.MintX509Request{SpiffeId: "spiffe://example.org/printer", PublicKey: pub, DnsNames: []string{"printer.example.org"}, Ttl: durationpb.New(2 * time.Hour)}
+	req := &adminv1.MintX509Request{
+		SpiffeId: "spiffe://example.org/printer", PublicKey: pub, DnsNames: []string{"printer.example.org"},
+		Ttl: durationpb.New(2 * time.Hour),
+	}
 	for name, c := range map[string]adminv1.MintClient{
 		"operator": adminv1.NewMintClient(dialWith(t, w.socket, insecure.NewCredentials())),
 		"admin":    adminv1.NewMintClient(w.asConn(t, identity.AdminOperator)),
@@ -35,10 +38,12 @@ func TestMintX509(t *testing.T) {
 			t.Fatal(err)
 		}
 		der, err := x509.MarshalPKIXPublicKey(leaf.PublicKey)
-		if err != nil || !bytes.Equal(der, pub) || leaf.URIs[0].String() != req.SpiffeId || leaf.DNSNames[0] != req.DnsNames[0] || res.Serial != leaf.SerialNumber.Text(16) {
+		if err != nil || !bytes.Equal(der, pub) || leaf.URIs[0].String() != req.SpiffeId ||
+			leaf.DNSNames[0] != req.DnsNames[0] || res.Serial != leaf.SerialNumber.Text(16) {
 			t.Errorf("%s got %v of %v, %v", name, leaf.URIs, leaf.DNSNames, err)
 		}
-		if d := time.Until(leaf.NotAfter).Round(time.Minute); d != 2*time.Hour || !res.NotAfter.AsTime().Equal(leaf.NotAfter) {
+		if d := time.Until(leaf.NotAfter).Round(time.Minute); d != 2*time.Hour ||
+			!res.NotAfter.AsTime().Equal(leaf.NotAfter) {
 			t.Errorf("%s got one for %v", name, d)
 		}
 		issuer, err := x509.ParseCertificate(res.Chain[1])
@@ -46,7 +51,8 @@ func TestMintX509(t *testing.T) {
 			t.Errorf("the chain does not hold: %v", err)
 		}
 		e := w.wantEvent(t, audit.MintX509, audit.OK)
-		if e.Who.Kind != name || e.Serial != res.Serial || e.Subjects[0] != req.SpiffeId || !e.NotAfter.Equal(leaf.NotAfter) || e.RequestID == "" || e.Details.Get("dns_names") == "" {
+		if e.Who.Kind != name || e.Serial != res.Serial || e.Subjects[0] != req.SpiffeId ||
+			!e.NotAfter.Equal(leaf.NotAfter) || e.RequestID == "" || e.Details.Get("dns_names") == "" {
 			t.Errorf("recorded as %+v", e)
 		}
 		// A rotation must wait for its expiry.
@@ -61,15 +67,19 @@ func TestMintX509(t *testing.T) {
 func TestMintJWT(t *testing.T) {
 	w := newWorld(t).start(t)
 	c := adminv1.NewMintClient(w.asConn(t, identity.AdminOperator))
-	res, err := c.MintJWT(servertest.Context(t), &adminv1.MintJWTRequest{SpiffeId: "spiffe://example.org/ci", Audience: []string{"registry"}, Ttl: durationpb.New(time.Hour)})
+	res, err := c.MintJWT(servertest.Context(t), &adminv1.MintJWTRequest{
+		SpiffeId: "spiffe://example.org/ci", Audience: []string{"registry"}, Ttl: durationpb.New(time.Hour),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if strings.Count(res.Token, ".") != 2 || res.KeyId == "" || time.Until(res.ExpiresAt.AsTime()).Round(time.Minute) != time.Hour {
+	if strings.Count(res.Token, ".") != 2 || res.KeyId == "" ||
+		time.Until(res.ExpiresAt.AsTime()).Round(time.Minute) != time.Hour {
 		t.Errorf("got %d bytes by key %q until %v", len(res.Token), res.KeyId, res.ExpiresAt.AsTime())
 	}
 	e := w.wantEvent(t, audit.MintJWT, audit.OK)
-	if e.Who.Role != "operator" || e.Subjects[0] != "spiffe://example.org/ci" || e.Audience[0] != "registry" || e.Details.Get("kid") != res.KeyId {
+	if e.Who.Role != "operator" || e.Subjects[0] != "spiffe://example.org/ci" || e.Audience[0] != "registry" ||
+		e.Details.Get("kid") != res.KeyId {
 		t.Errorf("recorded as %+v", e)
 	}
 	if w.srv.ledger.LiveUntil(res.KeyId).Before(res.ExpiresAt.AsTime()) {
@@ -84,9 +94,11 @@ func TestMintRefuses(t *testing.T) {
 	_, pub := servertest.NewKey(t)
 	ctx := servertest.Context(t)
 	for name, edit := range map[string]func(*adminv1.MintX509Request){
-		"no ID":            func(r *adminv1.MintX509Request) { r.SpiffeId = "" },
-		"a member's ID":    func(r *adminv1.MintX509Request) { r.SpiffeId = "spiffe://example.org/countersign/member/m2" },
-		"an agent's ID":    func(r *adminv1.MintX509Request) { r.SpiffeId = "spiffe://example.org/countersign/agent/join/x" },
+		"no ID":         func(r *adminv1.MintX509Request) { r.SpiffeId = "" },
+		"a member's ID": func(r *adminv1.MintX509Request) { r.SpiffeId = "spiffe://example.org/countersign/member/m2" },
+		"an agent's ID": func(r *adminv1.MintX509Request) {
+			r.SpiffeId = "spiffe://example.org/countersign/agent/join/x"
+		},
 		"a reserved ID":    func(r *adminv1.MintX509Request) { r.SpiffeId = "spiffe://example.org/countersign/x" },
 		"the trust domain": func(r *adminv1.MintX509Request) { r.SpiffeId = "spiffe://example.org" },
 		"another one's":    func(r *adminv1.MintX509Request) { r.SpiffeId = "spiffe://other.org/x" },
@@ -109,7 +121,9 @@ func TestMintRefuses(t *testing.T) {
 		"no audience":   {SpiffeId: "spiffe://example.org/x"},
 		"too many":      {SpiffeId: "spiffe://example.org/x", Audience: manyNames(identity.MaxAudiences + 1)},
 		"a member's ID": {SpiffeId: "spiffe://example.org/countersign/member/m1", Audience: []string{"a"}},
-		"too long":      {SpiffeId: "spiffe://example.org/x", Audience: []string{"a"}, Ttl: durationpb.New(25 * time.Hour)},
+		"too long": {
+			SpiffeId: "spiffe://example.org/x", Audience: []string{"a"}, Ttl: durationpb.New(25 * time.Hour),
+		},
 	} {
 		if _, err := c.MintJWT(ctx, r); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: %v", name, err)

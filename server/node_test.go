@@ -26,7 +26,9 @@ import (
 
 func attestBig(t *testing.T, conn *grpc.ClientConn) (*nodev1.AgentSVID, error) {
 	_, pub := servertest.NewKey(t)
-	return attest(t, conn, &nodev1.AttestRequest_Begin{PublicKey: pub, Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: strings.Repeat("a", 1<<20)}})
+	return attest(t, conn, &nodev1.AttestRequest_Begin{
+		PublicKey: pub, Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: strings.Repeat("a", 1<<20)},
+	})
 }
 
 // joinToken makes a token as an operator does and takes it apart as a newcomer does.
@@ -44,11 +46,15 @@ func (w *world) joinToken(t *testing.T, req *adminv1.CreateTokenRequest) node.To
 }
 
 func byJoin(secret string, pub []byte) *nodev1.AttestRequest_Begin {
-	return &nodev1.AttestRequest_Begin{PublicKey: pub, Evidence: &nodev1.AttestRequest_Begin_JoinToken{JoinToken: secret}}
+	return &nodev1.AttestRequest_Begin{
+		PublicKey: pub, Evidence: &nodev1.AttestRequest_Begin_JoinToken{JoinToken: secret},
+	}
 }
 
 func byKube(token, name string, pub []byte) *nodev1.AttestRequest_Begin {
-	return &nodev1.AttestRequest_Begin{PublicKey: pub, KubeCluster: name, Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: token}}
+	return &nodev1.AttestRequest_Begin{
+		PublicKey: pub, KubeCluster: name, Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: token},
+	}
 }
 
 func TestAttestByJoinToken(t *testing.T) {
@@ -68,7 +74,8 @@ func TestAttestByJoinToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !strings.HasPrefix(svid.SpiffeId, "spiffe://example.org/countersign/agent/join/") || svid.Reattestable || svid.Bundle == nil {
+	if !strings.HasPrefix(svid.SpiffeId, "spiffe://example.org/countersign/agent/join/") || svid.Reattestable ||
+		svid.Bundle == nil {
 		t.Fatalf("SVID %v", svid)
 	}
 	// It works at once.
@@ -145,11 +152,13 @@ func TestAttestByKubeToken(t *testing.T) {
 	if _, err := attest(t, conn, byKube(w.podToken(t, mine), cluster, pub)); err != nil {
 		t.Fatalf("a known agent is kept out for want of a leader: %v", err)
 	}
-	_, err = attest(t, conn, byKube(w.podToken(t, pod{ns: "countersign", sa: "agent", name: "agent-y", node: "node-8"}), cluster, pub))
+	_, err = attest(t, conn,
+		byKube(w.podToken(t, pod{ns: "countersign", sa: "agent", name: "agent-y", node: "node-8"}), cluster, pub))
 	servertest.WantCode(t, err, codes.Unavailable)
 	w.state.Log.Fail(nil)
 
-	if err := w.state.BanAgent(servertest.Context(t), "spiffe://example.org/countersign/agent/kube/c1/node-7"); err != nil {
+	if err := w.state.BanAgent(servertest.Context(t),
+		"spiffe://example.org/countersign/agent/kube/c1/node-7"); err != nil {
 		t.Fatal(err)
 	}
 	_, err = attest(t, conn, byKube(w.podToken(t, mine), cluster, pub))
@@ -183,7 +192,9 @@ func TestAgentsOfADroppedAccount(t *testing.T) {
 	others := []*grpc.ClientConn{w.dial(t, joined), w.dial(t, w.certificate(t, "/countersign/agent/kube/c1/node-8"))}
 	s, other := w.sync(t, conn), w.sync(t, others[1])
 
-	w.registerCluster(t, func(k *identity.KubeCluster) { k.AgentAccounts = append(k.AgentAccounts, "countersign/agent2") })
+	w.registerCluster(t, func(k *identity.KubeCluster) {
+		k.AgentAccounts = append(k.AgentAccounts, "countersign/agent2")
+	})
 	if err := renew(conn); err != nil {
 		t.Fatalf("the account is on the list: %v", err)
 	}
@@ -207,7 +218,11 @@ func TestAgentsOfADroppedAccount(t *testing.T) {
 
 func TestAttestByX509Pop(t *testing.T) {
 	caKey, _ := servertest.NewKey(t)
-	caTmpl := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "machines"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour)}
+	caTmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "machines"}, IsCA: true,
+		BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign, NotBefore: time.Now().Add(-time.Hour),
+		NotAfter: time.Now().Add(time.Hour),
+	}
 	caDER, err := x509.CreateCertificate(rand.Reader, caTmpl, caTmpl, caKey.Public(), caKey)
 	if err != nil {
 		t.Fatal(err)
@@ -221,8 +236,10 @@ func TestAttestByX509Pop(t *testing.T) {
 	machine := func(parent *x509.Certificate, signer *ecdsa.PrivateKey) (crypto.Signer, [][]byte) {
 		key, _ := servertest.NewKey(t)
 		der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-			SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "node-3"}, KeyUsage: x509.KeyUsageDigitalSignature,
-			ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+			SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "node-3"},
+			KeyUsage:    x509.KeyUsageDigitalSignature,
+			ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, NotBefore: time.Now().Add(-time.Hour),
+			NotAfter: time.Now().Add(time.Hour),
 		}, parent, key.Public(), signer)
 		if err != nil {
 			t.Fatal(err)
@@ -238,7 +255,10 @@ func TestAttestByX509Pop(t *testing.T) {
 		if err != nil {
 			return nil, err
 		}
-		begin := &nodev1.AttestRequest_Begin{PublicKey: pub, Evidence: &nodev1.AttestRequest_Begin_X509Pop{X509Pop: &nodev1.AttestRequest_X509Pop{Chain: chain}}}
+		begin := &nodev1.AttestRequest_Begin{
+			PublicKey: pub,
+			Evidence:  &nodev1.AttestRequest_Begin_X509Pop{X509Pop: &nodev1.AttestRequest_X509Pop{Chain: chain}},
+		}
 		if err := s.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: begin}}); err != nil {
 			return nil, err
 		}
@@ -246,7 +266,9 @@ func TestAttestByX509Pop(t *testing.T) {
 		if err != nil {
 			return nil, err
 		}
-		if err := s.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Proof{Proof: prove(resp.GetChallenge())}}); err != nil {
+		if err := s.Send(&nodev1.AttestRequest{
+			Step: &nodev1.AttestRequest_Proof{Proof: prove(resp.GetChallenge())},
+		}); err != nil {
 			return nil, err
 		}
 		resp, err = s.Recv()
@@ -262,7 +284,8 @@ func TestAttestByX509Pop(t *testing.T) {
 		}
 	}
 	svid, err := run(w, chain, sign(key, pub))
-	if err != nil || !svid.Reattestable || !strings.HasPrefix(svid.SpiffeId, "spiffe://example.org/countersign/agent/x509pop/") {
+	if err != nil || !svid.Reattestable ||
+		!strings.HasPrefix(svid.SpiffeId, "spiffe://example.org/countersign/agent/x509pop/") {
 		t.Fatalf("SVID %v, error %v", svid, err)
 	}
 	if a, _ := w.state.Agent(svid.SpiffeId); a.KubeNode != "node-3" || a.KubeCluster != cluster {
@@ -305,13 +328,15 @@ func TestNotReadySpendsNothing(t *testing.T) {
 	w.stale.Store(int64(2 * time.Hour))
 	_, err := attest(t, conn, byJoin(tok.Secret, pub))
 	servertest.WantCode(t, err, codes.Unavailable)
-	_, err = memberv1.NewMemberClient(conn).Join(servertest.Context(t), &memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
+	_, err = memberv1.NewMemberClient(conn).Join(servertest.Context(t),
+		&memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
 	servertest.WantCode(t, err, codes.Unavailable)
 	w.stale.Store(0)
 	if _, err := attest(t, conn, byJoin(tok.Secret, pub)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := memberv1.NewMemberClient(conn).Join(servertest.Context(t), &memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2}); err != nil {
+	if _, err := memberv1.NewMemberClient(conn).Join(servertest.Context(t),
+		&memberv1.JoinRequest{Secret: srv.Secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2}); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -18,22 +18,32 @@ func TestPodsAreNotProcesses(t *testing.T) {
 	w.registerCluster(t)
 	_, cert := w.agent(t, "a1", "node-1")
 	conn := w.dial(t, cert)
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kube-node:node-1", "unix:uid:0"}, SpiffeId: "spiffe://example.org/host-daemon"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kube-node:node-1", "unix:uid:0"}, SpiffeId: "spiffe://example.org/host-daemon",
+	})
 	root := []string{"unix:uid:0"}
-	if r := w.issueOne(t, conn, &workloadv1.Evidence{Selectors: root}); r.Error != nil || r.Svids[0].SpiffeId != "spiffe://example.org/host-daemon" {
+	if r := w.issueOne(t, conn, &workloadv1.Evidence{Selectors: root}); r.Error != nil ||
+		r.Svids[0].SpiffeId != "spiffe://example.org/host-daemon" {
 		t.Fatalf("the host's process: %v", r)
 	}
 	token := w.podToken(t, pod{})
-	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil || r.Svids[0].SpiffeId != "spiffe://example.org/ns/prod/sa/web" {
+	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil ||
+		r.Svids[0].SpiffeId != "spiffe://example.org/ns/prod/sa/web" {
 		t.Errorf("a pod's root: %v, want its own default identity alone", r)
 	}
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod", "unix:uid:0"}, SpiffeId: "spiffe://example.org/prod-root"})
-	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil || len(r.Svids) != 1 || r.Svids[0].SpiffeId != "spiffe://example.org/prod-root" {
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:prod", "unix:uid:0"}, SpiffeId: "spiffe://example.org/prod-root",
+	})
+	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil ||
+		len(r.Svids) != 1 || r.Svids[0].SpiffeId != "spiffe://example.org/prod-root" {
 		t.Errorf("a pod's root with an entry for it: %v", r)
 	}
 	// An entry that names only the agent matches every workload there.
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kube-node:node-1"}, SpiffeId: "spiffe://example.org/any"})
-	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil || len(r.Svids) != 2 {
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kube-node:node-1"}, SpiffeId: "spiffe://example.org/any",
+	})
+	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token, Selectors: root}); r.Error != nil ||
+		len(r.Svids) != 2 {
 		t.Errorf("an entry for all on the node: %v", r)
 	}
 }
@@ -69,7 +79,8 @@ func TestClusterNotTakenUpYet(t *testing.T) {
 	// The verifier has not been told of the new revision, which might have other keys.
 	wantError(t, w.issueOne(t, conn, &workloadv1.Evidence{Token: token + "x"}), codes.Unavailable)
 	w.srv.issuance.LoadClusters()
-	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token + "x"}); r.Error == nil || codes.Code(r.Error.Code) == codes.Unavailable {
+	if r := w.issueOne(t, conn, &workloadv1.Evidence{Token: token + "x"}); r.Error == nil ||
+		codes.Code(r.Error.Code) == codes.Unavailable {
 		t.Errorf("a changed token, with a verifier that knows all: %v", r)
 	}
 }

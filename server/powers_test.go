@@ -76,7 +76,8 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	if _, err := w.admin(t).UpdateEntry(ctx, e); err != nil {
 		t.Fatal(err)
 	}
-	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away", "countersign cluster remove")
+	servertest.WantCode(t, status("/ops/boss"), codes.PermissionDenied, "a member is away",
+		"countersign cluster remove")
 	if err := status("/ops/first"); err != nil {
 		t.Error(err)
 	}
@@ -85,12 +86,14 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	}
 
 	// The operator learns which member is missing, and how to remove it.
-	res, err := adminv1.NewCheckupClient(dialWith(t, w.socket, insecure.NewCredentials())).Examine(ctx, &adminv1.ExamineRequest{})
+	res, err := adminv1.NewCheckupClient(dialWith(t, w.socket, insecure.NewCredentials())).Examine(ctx,
+		&adminv1.ExamineRequest{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !slices.ContainsFunc(res.Findings, func(f *adminv1.Finding) bool {
-		return f.Where == "entry "+e.Id && strings.Contains(f.What, "(m3)") && strings.HasSuffix(f.Todo, "countersign cluster remove m3")
+		return f.Where == "entry "+e.Id && strings.Contains(f.What, "(m3)") &&
+			strings.HasSuffix(f.Todo, "countersign cluster remove m3")
 	}) {
 		t.Errorf("check finds %v", res.Findings)
 	}
@@ -120,11 +123,14 @@ func TestPowerWaitsForMembersThatAreAway(t *testing.T) {
 	// One that stays away issues for max_staleness at the most.
 	away.Store(true)
 	w.adminEntry(t, "/ops/late", identity.AdminReader)
-	i := slices.IndexFunc(w.state.PendingPowers(time.Now()), func(e *identity.Entry) bool { return e.SPIFFEID == "spiffe://example.org/ops/late" })
+	i := slices.IndexFunc(w.state.PendingPowers(time.Now()), func(e *identity.Entry) bool {
+		return e.SPIFFEID == "spiffe://example.org/ops/late"
+	})
 	if i < 0 {
 		t.Fatal("it does not wait")
 	}
-	if at := w.state.PendingPowers(time.Now())[i].PowerSince; time.Until(at) < w.srv.cfg.MaxStaleness || time.Until(at) > w.srv.cfg.MaxStaleness+3*time.Minute {
+	if at := w.state.PendingPowers(time.Now())[i].PowerSince; time.Until(at) < w.srv.cfg.MaxStaleness ||
+		time.Until(at) > w.srv.cfg.MaxStaleness+3*time.Minute {
 		t.Errorf("it begins in %v", time.Until(at))
 	}
 }
@@ -148,13 +154,17 @@ func TestPowerWaitsForMembersThatLag(t *testing.T) {
 			return members
 		}
 		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
-			return []peers.MemberHealth{{MemberStatus: members[0], Reachable: true, Applied: 1 << 40}, {MemberStatus: members[1], Reachable: true, Applied: applied.Load(), Info: info}}, nil
+			return []peers.MemberHealth{
+				{MemberStatus: members[0], Reachable: true, Applied: 1 << 40},
+				{MemberStatus: members[1], Reachable: true, Applied: applied.Load(), Info: info},
+			}, nil
 		}
 	}).start(t)
 	started.Store(true)
 	w.state.ForceLevel(peers.LevelPowerSince)
 	status := func(path string) error {
-		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(servertest.Context(t), &adminv1.Empty{})
+		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, path))).Status(servertest.Context(t),
+			&adminv1.Empty{})
 		return err
 	}
 	e := w.adminEntry(t, "/ops/boss", identity.AdminReader)

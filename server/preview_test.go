@@ -30,7 +30,10 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	conn := dialWith(t, w.socket, insecure.NewCredentials())
 	change, preview := adminv1.NewAdminClient(conn), adminv1.NewPreviewClient(conn)
 	plain := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/a"})
-	boss := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:b"}, SpiffeId: "spiffe://example.org/b", AdminRole: "reader"})
+	boss := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:b"}, SpiffeId: "spiffe://example.org/b",
+		AdminRole: "reader",
+	})
 	ctx := servertest.Context(t)
 	edited := func(e *adminv1.Entry, f func(*adminv1.Entry)) *adminv1.Entry {
 		c := proto.CloneOf(e)
@@ -39,7 +42,10 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	}
 	jwks, _ := w.state.KubeCluster(cluster)
 	kube := func(f func(*adminv1.KubeCluster)) *adminv1.KubeCluster {
-		k := &adminv1.KubeCluster{Name: "c2", Issuer: "https://two", Audience: "countersign", Jwks: jwks.JWKS, DefaultId: "/two/{k8s:ns}/{k8s:sa}"}
+		k := &adminv1.KubeCluster{
+			Name: "c2", Issuer: "https://two", Audience: "countersign", Jwks: jwks.JWKS,
+			DefaultId: "/two/{k8s:ns}/{k8s:sa}",
+		}
 		if f != nil {
 			f(k)
 		}
@@ -57,7 +63,8 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 			func() (*adminv1.PreviewResponse, error) { _, err := change.UpdateEntry(ctx, e); return nil, err },
 		}
 	}
-	name := func(n string, p func(context.Context, *adminv1.NameRequest) (*adminv1.PreviewResponse, error), c func(context.Context, *adminv1.NameRequest) error) [2]func() (*adminv1.PreviewResponse, error) {
+	name := func(n string, p func(context.Context, *adminv1.NameRequest) (*adminv1.PreviewResponse, error),
+		c func(context.Context, *adminv1.NameRequest) error) [2]func() (*adminv1.PreviewResponse, error) {
 		r := &adminv1.NameRequest{Name: n}
 		return [2]func() (*adminv1.PreviewResponse, error){
 			func() (*adminv1.PreviewResponse, error) { return p(ctx, r) },
@@ -118,15 +125,40 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 		do   [2]func() (*adminv1.PreviewResponse, error)
 		says string // by the preview, where the change is made
 	}{
-		{"a new entry", entry("create", &adminv1.Entry{Selectors: []string{"k8s:ns:c"}, SpiffeId: "spiffe://example.org/c"}), "get spiffe://example.org/c"},
-		{"one with power", entry("create", &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:d"}, SpiffeId: "spiffe://example.org/d", Admin: true, Downstream: true}), "becomes an admin with the role security"},
-		{"one that is there", entry("create", &adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/a"}), ""},
-		{"one with an ID", entry("create", &adminv1.Entry{Id: "x", Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/x"}), ""},
+		{
+			"a new entry",
+			entry("create", &adminv1.Entry{Selectors: []string{"k8s:ns:c"}, SpiffeId: "spiffe://example.org/c"}),
+			"get spiffe://example.org/c",
+		},
+		{
+			"one with power",
+			entry("create", &adminv1.Entry{
+				Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:d"}, SpiffeId: "spiffe://example.org/d",
+				Admin: true, Downstream: true,
+			}), "becomes an admin with the role security",
+		},
+		{
+			"one that is there",
+			entry("create", &adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/a"}), "",
+		},
+		{
+			"one with an ID",
+			entry("create", &adminv1.Entry{
+				Id: "x", Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/x",
+			}), "",
+		},
 		{"one that is wrong", entry("create", &adminv1.Entry{SpiffeId: "spiffe://example.org/x"}), ""},
-		{"an update", entry("update", edited(plain, func(e *adminv1.Entry) { e.Hint = "h"; e.DnsNames = []string{"a.b"} })), "would change: dns_names, hint"},
+		{
+			"an update",
+			entry("update", edited(plain, func(e *adminv1.Entry) { e.Hint = "h"; e.DnsNames = []string{"a.b"} })),
+			"would change: dns_names, hint",
+		},
 		{"one of before", entry("update", edited(plain, func(e *adminv1.Entry) { e.Hint, e.Revision = "i", 1 })), ""},
 		{"of nothing", entry("update", edited(plain, func(e *adminv1.Entry) { e.Id = "none" })), ""},
-		{"taking power away", entry("update", edited(boss, func(e *adminv1.Entry) { e.AdminRole = "" })), "no longer an admin with the role reader"},
+		{
+			"taking power away", entry("update", edited(boss, func(e *adminv1.Entry) { e.AdminRole = "" })),
+			"no longer an admin with the role reader",
+		},
 		{"an end", deleteEntry(plain.Id), "would be deleted"},
 		{"an end of nothing", deleteEntry("none"), ""},
 		{"a kube cluster", addKube(kube(nil)), "is believed about its pods"},
@@ -159,12 +191,17 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	}
 	// It needs the same as the change: see TestOperatorsCannotRise.
 	op := adminv1.NewPreviewClient(w.asConn(t, identity.AdminOperator))
-	_, err := op.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", Admin: true})
+	_, err := op.CreateEntry(ctx, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", Admin: true,
+	})
 	servertest.WantCode(t, err, codes.PermissionDenied, "needs the role security")
 	// A level that some member holds back.
 	w.state.Install(func(s *storetest.Snapshot) { clear(s.Entries) }) // some need level 2
 	w.state.ForceLevel(1)
-	_, err = preview.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z", AdminRole: "reader"})
+	_, err = preview.CreateEntry(ctx, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z",
+		AdminRole: "reader",
+	})
 	servertest.WantCode(t, err, codes.FailedPrecondition)
 	_, err = preview.RotateSeal(ctx, &adminv1.Empty{})
 	servertest.WantCode(t, err, codes.FailedPrecondition)
@@ -182,7 +219,8 @@ func TestPreviewsCountWorkloads(t *testing.T) {
 	defer w.srv.push.RemoveSession(s)
 	for i := range uint64(3) {
 		if err := w.srv.push.HandleWatch(s, &nodev1.Watch{Set: []*nodev1.Watch_Workload{{
-			Handle: i, Selectors: []string{"k8s:ns:a"}, Entries: []*nodev1.Watch_EntryRef{{Id: e.Id, Revision: e.Revision}},
+			Handle: i, Selectors: []string{"k8s:ns:a"},
+			Entries: []*nodev1.Watch_EntryRef{{Id: e.Id, Revision: e.Revision}},
 		}}}); err != nil {
 			t.Fatal(err)
 		}
@@ -194,7 +232,9 @@ func TestPreviewsCountWorkloads(t *testing.T) {
 			return c.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id})
 		},
 		"3 workloads that agents serve at this member have these selectors": func() (*adminv1.PreviewResponse, error) {
-			return c.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/other"})
+			return c.CreateEntry(ctx, &adminv1.Entry{
+				Selectors: []string{"k8s:ns:a"}, SpiffeId: "spiffe://example.org/other",
+			})
 		},
 		"serves 3 workloads": func() (*adminv1.PreviewResponse, error) {
 			return c.EvictAgent(ctx, &adminv1.NameRequest{Name: a.ID})

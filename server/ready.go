@@ -18,9 +18,12 @@ func (s *Server) Ready() error {
 	select {
 	case <-s.cfg.Cluster.Removed:
 		if s.cfg.Home.Forms {
-			return fmt.Errorf("%w: this member was removed from the cluster: to take part again, delete its pod, and it joins anew; if it was replaced by a restore, as its log says, delete its volume's claim as well", identity.ErrUnavailable)
+			return fmt.Errorf("%w: this member was removed from the cluster: to take part again, delete its pod, and "+
+				"it joins anew; if it was replaced by a restore, as its log says, delete its volume's claim as well",
+				identity.ErrUnavailable)
 		}
-		return fmt.Errorf("%w: this member was removed from the cluster: stop it; to take part again, empty data_dir and join with a new token", identity.ErrUnavailable)
+		return fmt.Errorf("%w: this member was removed from the cluster: stop it; "+
+			"to take part again, empty data_dir and join with a new token", identity.ErrUnavailable)
 	default:
 	}
 	if err := s.authority.CheckSigning(); err != nil {
@@ -37,7 +40,8 @@ func (s *Server) Ready() error {
 		if stale < 365*24*time.Hour {
 			since = "for " + stale.Round(time.Second).String()
 		}
-		why := fmt.Errorf("%w: this member has not heard from a leader %s, longer than max_staleness (%v): it may have missed a ban; ask another member", identity.ErrUnavailable, since, s.cfg.MaxStaleness)
+		why := fmt.Errorf("%w: this member has not heard from a leader %s, longer than max_staleness (%v): "+
+			"it may have missed a ban; ask another member", identity.ErrUnavailable, since, s.cfg.MaxStaleness)
 		if s.cfg.Cluster.Refused != nil {
 			if refused := s.cfg.Cluster.Refused(); refused != "" {
 				return fmt.Errorf("%w (%s)", why, refused)
@@ -48,7 +52,8 @@ func (s *Server) Ready() error {
 	// At a start, the state is current a moment before its watchers have processed it.
 	if !s.caughtUp.Load() {
 		if !s.issuance.VerifierCurrent() {
-			return fmt.Errorf("%w: this member is taking up the kube clusters: try again, or another member", identity.ErrUnavailable)
+			return fmt.Errorf("%w: this member is taking up the kube clusters: try again, or another member",
+				identity.ErrUnavailable)
 		}
 		s.caughtUp.Store(true)
 	}
@@ -62,7 +67,8 @@ type healthService struct {
 }
 
 // Check answers with the state of this moment.
-func (h healthService) Check(ctx context.Context, req *healthv1.HealthCheckRequest) (*healthv1.HealthCheckResponse, error) {
+func (h healthService) Check(ctx context.Context,
+	req *healthv1.HealthCheckRequest) (*healthv1.HealthCheckResponse, error) {
 	h.refresh()
 	return h.Server.Check(ctx, req)
 }
@@ -114,7 +120,8 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 		x.Add(checkup.Warning, "member "+s.cfg.MemberID, d, "see to it before it stops issuance")
 	}
 	if err := s.cfg.Audit.Ready(); err != nil {
-		x.Add(checkup.Error, "member "+s.cfg.MemberID, "its audit log takes no records, so it decides nothing: "+err.Error(), "see docs/AUDIT.md")
+		x.Add(checkup.Error, "member "+s.cfg.MemberID,
+			"its audit log takes no records, so it decides nothing: "+err.Error(), "see docs/AUDIT.md")
 	}
 }
 

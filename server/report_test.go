@@ -37,15 +37,18 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 		c := *k
 		c.Audience = "our-own-audience"
 		edit(&c)
-		if err := w.pods.SetClusters([]identity.KubeCluster{c}); err != nil && !errors.Is(err, identity.ErrUnavailable) {
+		if err := w.pods.SetClusters([]identity.KubeCluster{c}); err != nil &&
+			!errors.Is(err, identity.ErrUnavailable) {
 			t.Fatal(err)
 		}
 	}
 	check := func(name, token string, code codes.Code, class string, full ...string) {
 		t.Helper()
 		ev := &workloadv1.Evidence{Token: token}
-		_, x509 := workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
-		_, jwt := workloadv1.NewWorkloadClient(guests).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
+		_, x509 := workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t),
+			&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}})
+		_, jwt := workloadv1.NewWorkloadClient(guests).IssueJWT(servertest.Context(t),
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
 		_, node := attest(t, guests, byKube(token, "", pub))
 		for way, err := range map[string]error{"X.509": x509, "JWT": jwt, "attest": node} {
 			if status.Code(err) != code || !strings.Contains(err.Error(), class) {
@@ -73,8 +76,10 @@ func TestStrangersAreNotToldWhatIsRegistered(t *testing.T) {
 	// Each check takes three of the twenty log lines that strangers may cause at once.
 	register(func(*identity.KubeCluster) {})
 	ours := w.podToken(t, pod{aud: "our-own-audience"})
-	check("expired", w.podToken(t, pod{aud: "our-own-audience", exp: -time.Hour}), codes.Unauthenticated, "expired", "ago")
-	check("wrong audience", w.podToken(t, pod{aud: "vault"}), codes.Unauthenticated, "wrong audience", `"our-own-audience"`)
+	check("expired", w.podToken(t, pod{aud: "our-own-audience", exp: -time.Hour}), codes.Unauthenticated,
+		"expired", "ago")
+	check("wrong audience", w.podToken(t, pod{aud: "vault"}), codes.Unauthenticated, "wrong audience",
+		`"our-own-audience"`)
 	check("wrong signature", ours[:len(ours)-8]+"AAAAAAAA", codes.Unauthenticated, "not signed", `"k1"`, `"c1"`)
 	check("garbage", "a.b.c", codes.InvalidArgument, "not a well-formed token", "JWS")
 	register(func(k *identity.KubeCluster) { k.Issuer = "https://other.test" })

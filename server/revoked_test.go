@@ -50,7 +50,8 @@ func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 	a, mine := w.agent(t, "a1", "")
 	_, pub := servertest.NewKey(t)
 	renew := func(cert *tls.Certificate) error {
-		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(servertest.Context(t), &nodev1.RenewRequest{PublicKey: pub})
+		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(servertest.Context(t),
+			&nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	if err := renew(mine); err != nil {
@@ -106,11 +107,14 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stream, err := nodev1.NewNodeClient(w.dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: k})).Sync(servertest.Context(t))
+	stream, err := nodev1.NewNodeClient(w.dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: k})).
+		Sync(servertest.Context(t))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Version: "test"}}}); err != nil {
+	if err := stream.Send(&nodev1.SyncRequest{
+		Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Version: "test"}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := stream.Recv(); err != nil {
@@ -130,16 +134,20 @@ func TestMembersNotByRevokedAuthorities(t *testing.T) {
 	old, other := w.authorityUnder(t, u, "m2")
 	for state, ok := range map[identity.AuthorityState]bool{
 		"":                         true, // this member has yet to hear of it
-		identity.AuthorityPrepared: true, identity.AuthorityActive: true, identity.AuthorityRetiring: true, identity.AuthorityTainted: true, identity.AuthorityRevoked: false,
+		identity.AuthorityPrepared: true, identity.AuthorityActive: true, identity.AuthorityRetiring: true,
+		identity.AuthorityTainted: true, identity.AuthorityRevoked: false,
 	} {
-		conf := mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle, Authorities: func() []identity.Authority {
-			if state == "" {
-				return w.state.Authorities()
-			}
-			old := old
-			old.State = state
-			return append(w.state.Authorities(), old)
-		}}
+		conf := mtls.Config{
+			TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle,
+			Authorities: func() []identity.Authority {
+				if state == "" {
+					return w.state.Authorities()
+				}
+				old := old
+				old.State = state
+				return append(w.state.Authorities(), old)
+			},
+		}
 		shown, err := other.MemberCertificate()
 		if err != nil {
 			t.Fatal(err)
@@ -152,7 +160,9 @@ func TestMembersNotByRevokedAuthorities(t *testing.T) {
 			}
 			certs = append(certs, x)
 		}
-		accepts := mtls.Server(conf).VerifyConnection(tls.ConnectionState{PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft})
+		accepts := mtls.Server(conf).VerifyConnection(tls.ConnectionState{
+			PeerCertificates: certs, NegotiatedProtocol: api.ALPNRaft,
+		})
 		dials := mtls.Member(conf, "m2").VerifyPeerCertificate(shown.Certificate, nil)
 		for _, err := range []error{accepts, dials} {
 			if (err == nil) != ok || err != nil && !errors.Is(err, identity.ErrUnauthenticated) {

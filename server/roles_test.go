@@ -60,7 +60,8 @@ func (w *world) dialAdmin(t testing.TB, cert *tls.Certificate) *grpc.ClientConn 
 	if cert != nil {
 		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil }
 	}
-	conn, err := grpc.NewClient("passthrough:///"+w.port.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+	conn, err := grpc.NewClient("passthrough:///"+w.port.Addr().String(),
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 			return (&tls.Dialer{Config: conf}).DialContext(ctx, "tcp", addr)
 		}))
@@ -72,9 +73,15 @@ func (w *world) dialAdmin(t testing.TB, cert *tls.Certificate) *grpc.ClientConn 
 }
 
 // adminEntry makes an admin of whoever has the path's ID.
-func (w *world) adminEntry(t testing.TB, path string, role identity.AdminRole, edits ...func(*adminv1.Entry)) *adminv1.Entry {
+func (w *world) adminEntry(t testing.TB, path string, role identity.AdminRole,
+	edits ...func(*adminv1.Entry)) *adminv1.Entry {
 	t.Helper()
-	e := &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:ops", "k8s:sa:" + strings.ReplaceAll(strings.Trim(path, "/"), "/", "-")}, SpiffeId: "spiffe://example.org" + path, AdminRole: string(role)}
+	e := &adminv1.Entry{
+		Selectors: []string{
+			"k8s:cluster:" + cluster, "k8s:ns:ops", "k8s:sa:" + strings.ReplaceAll(strings.Trim(path, "/"), "/", "-"),
+		},
+		SpiffeId: "spiffe://example.org" + path, AdminRole: string(role),
+	}
 	for _, f := range edits {
 		f(e)
 	}
@@ -133,14 +140,16 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 					t.Errorf("%s by %s on a connection for admins: %v", r.method, name, err)
 				}
 			case name == "as h2":
-				if code == codes.OK && !strings.HasSuffix(r.method, "Health/Check") || code != codes.OK && code != codes.Unimplemented && code != codes.PermissionDenied {
+				if code == codes.OK && !strings.HasSuffix(r.method, "Health/Check") ||
+					code != codes.OK && code != codes.Unimplemented && code != codes.PermissionDenied {
 					t.Errorf("%s on a connection that is not for admins: %v", r.method, err)
 				}
 			case name == "" || name == "by name":
 				if code != codes.PermissionDenied || !strings.Contains(err.Error(), "is no admin") {
 					t.Errorf("%s by a workload: %v", r.method, err)
 				}
-			case short == "Admin/CreateToken" && role == identity.AdminOperator: // the empty message is for no agent, see TestOperatorsCannotRise
+			// the empty message is for no agent, see TestOperatorsCannotRise
+			case short == "Admin/CreateToken" && role == identity.AdminOperator:
 			case role.Includes(need):
 				if code == codes.PermissionDenied || code == codes.Unauthenticated || code == codes.Unimplemented {
 					t.Errorf("%s by %s: %v: it needs %s", r.method, name, err, need)
@@ -157,7 +166,8 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 			t.Errorf("%s is not served to admins", m)
 		}
 	}
-	if a, b, c := rpcsOf(w.srv.rpc.Socket), rpcsOf(w.srv.rpc.Admins), rpcsOf(w.srv.rpc.Candidates); !slices.Equal(a, b) || !slices.Equal(a, c) {
+	if a, b, c := rpcsOf(w.srv.rpc.Socket), rpcsOf(w.srv.rpc.Admins),
+		rpcsOf(w.srv.rpc.Candidates); !slices.Equal(a, b) || !slices.Equal(a, c) {
 		t.Errorf("on the socket %v\non the port %v\nof candidates %v", a, b, c)
 	}
 }
@@ -168,7 +178,9 @@ func TestOperatorsCannotRise(t *testing.T) {
 	boss := w.adminEntry(t, "/boss", identity.AdminSecurity)
 	peer := w.adminEntry(t, "/peer", identity.AdminReader)
 	below := w.downstreamEntry(t, "/below")
-	plain := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:plain"}, SpiffeId: "spiffe://example.org/plain"})
+	plain := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:plain"}, SpiffeId: "spiffe://example.org/plain",
+	})
 	conn := w.asConn(t, identity.AdminOperator)
 	op, mint := adminv1.NewAdminClient(conn), adminv1.NewMintClient(conn)
 	sec := w.as(t, identity.AdminSecurity)
@@ -182,7 +194,9 @@ func TestOperatorsCannotRise(t *testing.T) {
 		return e
 	}
 	changed := func(e *adminv1.Entry, edit func(*adminv1.Entry)) *adminv1.Entry {
-		c := &adminv1.Entry{Id: e.Id, Selectors: e.Selectors, SpiffeId: e.SpiffeId, AdminRole: e.AdminRole, Downstream: e.Downstream}
+		c := &adminv1.Entry{
+			Id: e.Id, Selectors: e.Selectors, SpiffeId: e.SpiffeId, AdminRole: e.AdminRole, Downstream: e.Downstream,
+		}
 		edit(c)
 		return c
 	}
@@ -217,13 +231,22 @@ func TestOperatorsCannotRise(t *testing.T) {
 			_, err := op.UpdateEntry(ctx, changed(plain, func(e *adminv1.Entry) { e.AdminRole = "operator" }))
 			return err
 		},
-		"deleting an admin":        func() error { _, err := op.DeleteEntry(ctx, &adminv1.NameRequest{Name: boss.Id}); return err },
-		"deleting a cluster below": func() error { _, err := op.DeleteEntry(ctx, &adminv1.NameRequest{Name: below.Id}); return err },
+		"deleting an admin": func() error {
+			_, err := op.DeleteEntry(ctx, &adminv1.NameRequest{Name: boss.Id})
+			return err
+		},
+		"deleting a cluster below": func() error {
+			_, err := op.DeleteEntry(ctx, &adminv1.NameRequest{Name: below.Id})
+			return err
+		},
 		"a member's token": func() error {
 			_, err := op.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinServer})
 			return err
 		},
-		"a token for nobody knows": func() error { _, err := op.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: "x"}); return err },
+		"a token for nobody knows": func() error {
+			_, err := op.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: "x"})
+			return err
+		},
 		"an admin's certificate": func() error {
 			_, err := mint.MintX509(ctx, &adminv1.MintX509Request{SpiffeId: boss.SpiffeId, PublicKey: pub})
 			return err
@@ -241,12 +264,14 @@ func TestOperatorsCannotRise(t *testing.T) {
 			return err
 		},
 	} {
-		if err := call(); status.Code(err) != codes.PermissionDenied || !strings.Contains(err.Error(), "needs the role security") {
+		if err := call(); status.Code(err) != codes.PermissionDenied ||
+			!strings.Contains(err.Error(), "needs the role security") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	// The operator's own calls work, and the higher role may make all of them.
-	if _, err := op.UpdateEntry(ctx, changed(plain, func(e *adminv1.Entry) { e.X509Ttl = durationpb.New(time.Hour) })); err != nil {
+	if _, err := op.UpdateEntry(ctx,
+		changed(plain, func(e *adminv1.Entry) { e.X509Ttl = durationpb.New(time.Hour) })); err != nil {
 		t.Error(err)
 	}
 	if _, err := op.DeleteEntry(ctx, &adminv1.NameRequest{Name: plain.Id}); err != nil {
@@ -266,7 +291,8 @@ func TestOperatorsCannotRise(t *testing.T) {
 	}
 	// The refusal is on record: who, as what, about what.
 	e := w.wantEvent(t, "admin.create_token", audit.Refused)
-	if e.Who.Kind != "admin" || e.Who.Role != "operator" || e.Who.ID != "spiffe://example.org/ops/operator" || e.Who.Serial == "" || e.Who.Address == "" || e.Details.Get("purpose") == "" {
+	if e.Who.Kind != "admin" || e.Who.Role != "operator" || e.Who.ID != "spiffe://example.org/ops/operator" ||
+		e.Who.Serial == "" || e.Who.Address == "" || e.Details.Get("purpose") == "" {
 		t.Errorf("recorded as %+v", e)
 	}
 	if e := w.wantEvent(t, "admin.delete_entry", audit.Refused); len(e.Subjects) != 1 {
@@ -277,12 +303,18 @@ func TestOperatorsCannotRise(t *testing.T) {
 // No template and no other entry leads to an admin's ID.
 func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/shop/chief")
-	w := newWorld(t, func(c *Config) { c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity} }).start(t)
+	w := newWorld(t, func(c *Config) {
+		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
+	}).start(t)
 	w.registerCluster(t)
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:shop"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:sa}"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:shop"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:sa}",
+	})
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:other"}, SpiffeId: "spiffe://example.org/shop/web"})
 	given := func(ns, sa string) error {
-		_, _, err := w.srv.issuance.Entitled([]identity.Selector{"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), identity.Selector("k8s:sa:" + sa)}, time.Now())
+		_, _, err := w.srv.issuance.Entitled([]identity.Selector{
+			"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), identity.Selector("k8s:sa:" + sa),
+		}, time.Now())
 		return err
 	}
 	for _, ns := range []string{"shop", "other"} {
@@ -290,7 +322,10 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 			t.Fatalf("%s: %v", ns, err)
 		}
 	}
-	reader := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:ops"}, SpiffeId: "spiffe://example.org/shop/web", AdminRole: "reader"})
+	reader := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:ops"}, SpiffeId: "spiffe://example.org/shop/web",
+		AdminRole: "reader",
+	})
 	for _, ns := range []string{"shop", "other"} {
 		if err := given(ns, "web"); !errors.Is(err, identity.ErrDenied) {
 			t.Errorf("%s: %v", ns, err)
@@ -300,7 +335,10 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 		t.Error(err)
 	}
 	// An entry of more power takes the ID from one of less.
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:top"}, SpiffeId: "spiffe://example.org/shop/web", AdminRole: "security"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:top"}, SpiffeId: "spiffe://example.org/shop/web",
+		AdminRole: "security",
+	})
 	if err := given("ops", "any"); !errors.Is(err, identity.ErrDenied) {
 		t.Errorf("%s: %v", reader.Id, err)
 	}
@@ -308,14 +346,19 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 		t.Error(err)
 	}
 	// By configuration.
-	if err := given("shop", "chief"); !errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "admin.ids") {
+	if err := given("shop", "chief"); !errors.Is(err, identity.ErrDenied) ||
+		!strings.Contains(err.Error(), "admin.ids") {
 		t.Errorf("by a template: %v", err)
 	}
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:it"}, SpiffeId: chief.String()})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:it"}, SpiffeId: chief.String(),
+	})
 	if err := given("it", "any"); err != nil {
 		t.Errorf("spelt out: %v", err)
 	}
-	if _, err := w.as(t, identity.AdminOperator).CreateEntry(servertest.Context(t), &adminv1.Entry{Selectors: []string{"k8s:ns:mine"}, SpiffeId: chief.String()}); status.Code(err) != codes.PermissionDenied {
+	if _, err := w.as(t, identity.AdminOperator).CreateEntry(servertest.Context(t), &adminv1.Entry{
+		Selectors: []string{"k8s:ns:mine"}, SpiffeId: chief.String(),
+	}); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("an operator gives it to another: %v", err)
 	}
 }
@@ -323,7 +366,9 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 // The current state decides the role, whatever the SVID says.
 func TestPowerEnds(t *testing.T) {
 	boss := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, func(c *Config) { c.AdminRoles = map[spiffeid.ID]identity.AdminRole{boss: identity.AdminOperator} }).start(t)
+	w := newWorld(t, func(c *Config) {
+		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{boss: identity.AdminOperator}
+	}).start(t)
 	ctx := servertest.Context(t)
 	status1 := func(c adminv1.AdminClient) error { _, err := c.Status(ctx, &adminv1.Empty{}); return err }
 	entry := w.adminEntry(t, "/ops/one", identity.AdminOperator)
@@ -331,7 +376,8 @@ func TestPowerEnds(t *testing.T) {
 	if err := status1(one); err != nil {
 		t.Fatal(err)
 	}
-	if e := w.wantEvent(t, "admin.status", audit.OK); e.Who.Kind != "admin" || e.Who.Role != "operator" || e.Who.Serial == "" {
+	if e := w.wantEvent(t, "admin.status", audit.OK); e.Who.Kind != "admin" || e.Who.Role != "operator" ||
+		e.Who.Serial == "" {
 		t.Errorf("recorded as %+v", e)
 	}
 	entry.AdminRole = "reader"
@@ -356,11 +402,14 @@ func TestPowerEnds(t *testing.T) {
 		_, err = stream.Recv()
 	}
 	servertest.WantCode(t, err, codes.PermissionDenied, "is no admin")
-	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" || e.Who.ID != "spiffe://example.org/ops/one" || e.Who.Serial == "" {
+	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" ||
+		e.Who.ID != "spiffe://example.org/ops/one" || e.Who.Serial == "" {
 		t.Errorf("recorded as %+v", e)
 	}
 	// An entry that has expired, though nobody swept it.
-	w.adminEntry(t, "/ops/short", identity.AdminReader, func(e *adminv1.Entry) { e.ExpiresAt = timestamppb.New(time.Now().Add(30 * time.Minute)) })
+	w.adminEntry(t, "/ops/short", identity.AdminReader, func(e *adminv1.Entry) {
+		e.ExpiresAt = timestamppb.New(time.Now().Add(30 * time.Minute))
+	})
 	short := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ops/short")))
 	chief := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/chief")))
 	for _, c := range []adminv1.AdminClient{short, chief} {
@@ -396,7 +445,8 @@ func TestPowerEnds(t *testing.T) {
 func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
 	var w *world
 	barrier := func() error { return nil }
-	w = newWorld(t, func(c *Config) { c.Cluster.ReadBarrier = func(context.Context) error { return barrier() } }).start(t)
+	w = newWorld(t, func(c *Config) { c.Cluster.ReadBarrier = func(context.Context) error { return barrier() } }).
+		start(t)
 	entry := w.adminEntry(t, "/ops/one", identity.AdminOperator)
 	conn := w.dialAdmin(t, w.certificate(t, "/ops/one"))
 	c, ctx := adminv1.NewAdminClient(conn), servertest.Context(t)
@@ -410,11 +460,14 @@ func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
 			return err
 		},
 		"an entry": func() error {
-			_, err := c.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/x"})
+			_, err := c.CreateEntry(ctx, &adminv1.Entry{
+				Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/x",
+			})
 			return err
 		},
 		"a mint": func() error {
-			_, err := adminv1.NewMintClient(conn).MintX509(ctx, &adminv1.MintX509Request{SpiffeId: "spiffe://example.org/x", PublicKey: pub})
+			_, err := adminv1.NewMintClient(conn).MintX509(ctx,
+				&adminv1.MintX509Request{SpiffeId: "spiffe://example.org/x", PublicKey: pub})
 			return err
 		},
 	}
@@ -470,7 +523,8 @@ func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 3 {
-		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).Status(servertest.Context(t), &adminv1.Empty{})
+		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).
+			Status(servertest.Context(t), &adminv1.Empty{})
 		servertest.WantCode(t, err, codes.PermissionDenied)
 	}
 	n, enlisted := w.port.Counts()
@@ -479,7 +533,8 @@ func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
 	}
 	// They get no more memory than guests do.
 	big := &adminv1.Entry{Hint: strings.Repeat("x", rpc.MaxGuestMessage+1)}
-	_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).CreateEntry(servertest.Context(t), big)
+	_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).
+		CreateEntry(servertest.Context(t), big)
 	servertest.WantCode(t, err, codes.ResourceExhausted, "larger than max")
 	_, err = w.as(t, identity.AdminOperator).CreateEntry(servertest.Context(t), big)
 	servertest.WantCode(t, err, codes.InvalidArgument)
@@ -540,7 +595,9 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 		td spiffeid.TrustDomain
 	}{"below": {below, w.td}, "foreign": {foreign, td}} {
 		key, _ := servertest.NewKey(t)
-		p, err := c.ca.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(c.td, "/boss"), PublicKey: key.Public()})
+		p, err := c.ca.PrepareX509(identity.Issuance{
+			ID: spiffeid.RequireFromPath(c.td, "/boss"), PublicKey: key.Public(),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -549,7 +606,8 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 			t.Fatal(err)
 		}
 		conn := w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})
-		if _, err := adminv1.NewAdminClient(conn).Status(servertest.Context(t), &adminv1.Empty{}); status.Code(err) != codes.Unavailable {
+		if _, err := adminv1.NewAdminClient(conn).Status(servertest.Context(t),
+			&adminv1.Empty{}); status.Code(err) != codes.Unavailable {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -560,7 +618,8 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 	w, u := newUpperWorld(t)
 	w.start(t)
 	w.adminEntry(t, "/boss", identity.AdminSecurity)
-	if _, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/boss"))).Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
+	if _, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/boss"))).Status(servertest.Context(t),
+		&adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
 	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
@@ -580,7 +639,9 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 		t.Fatal(err)
 	}
 	key, _ := servertest.NewKey(t)
-	p, err := beside.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromPath(w.td, "/boss"), PublicKey: key.Public()})
+	p, err := beside.PrepareX509(identity.Issuance{
+		ID: spiffeid.RequireFromPath(w.td, "/boss"), PublicKey: key.Public(),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -588,7 +649,8 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = adminv1.NewAdminClient(w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})).Status(servertest.Context(t), &adminv1.Empty{})
+	_, err = adminv1.NewAdminClient(w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})).
+		Status(servertest.Context(t), &adminv1.Empty{})
 	servertest.WantCode(t, err, codes.PermissionDenied, "not issued by a member of this cluster")
 	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" {
 		t.Errorf("recorded as %+v", e)

@@ -86,15 +86,19 @@ func TestEveryRPCHasARule(t *testing.T) {
 			seen[r.method] = true
 			for k, conn := range network {
 				err := try(t, conn, r)
-				refused := err != nil && status.Code(err) == denied(k, r) && (strings.Contains(err.Error(), "is not for") || strings.Contains(err.Error(), "needs the SVID"))
+				refused := err != nil && status.Code(err) == denied(k, r) &&
+					(strings.Contains(err.Error(), "is not for") || strings.Contains(err.Error(), "needs the SVID"))
 				if allowed := rpc.RowOf(r.method).By&k != 0; allowed == refused {
 					t.Errorf("%s by %s: %v: the rule allows it: %t", r.method, k, err, allowed)
 				}
 			}
 		}
 	}
-	for _, want := range []string{"Node/Attest", "Node/Renew", "Node/Sync", "Workload/IssueX509", "Workload/IssueJWT", "Member/Join"} {
-		if !slices.ContainsFunc(rpcsOf(w.srv.rpc.Guests), func(r servedRPC) bool { return strings.HasSuffix(r.method, want) }) {
+	for _, want := range []string{
+		"Node/Attest", "Node/Renew", "Node/Sync", "Workload/IssueX509", "Workload/IssueJWT", "Member/Join",
+	} {
+		if !slices.ContainsFunc(rpcsOf(w.srv.rpc.Guests),
+			func(r servedRPC) bool { return strings.HasSuffix(r.method, want) }) {
 			t.Errorf("%s is not served", want)
 		}
 	}
@@ -151,7 +155,10 @@ func TestAgentsThatAreRefused(t *testing.T) {
 	if err := w.state.EvictAgent(ctx, evicted.ID); err != nil {
 		t.Fatal(err)
 	}
-	methods := []servedRPC{{"/countersign.node.v1.Node/Renew", false}, {"/countersign.node.v1.Node/Sync", true}, {"/countersign.workload.v1.Workload/IssueX509", false}, {"/countersign.workload.v1.Workload/IssueJWT", false}}
+	methods := []servedRPC{
+		{"/countersign.node.v1.Node/Renew", false}, {"/countersign.node.v1.Node/Sync", true},
+		{"/countersign.workload.v1.Workload/IssueX509", false}, {"/countersign.workload.v1.Workload/IssueJWT", false},
+	}
 	check := func(name string, cert *tls.Certificate, code codes.Code, word string) {
 		t.Helper()
 		conn := w.dial(t, cert)
@@ -171,7 +178,9 @@ func TestAgentsThatAreRefused(t *testing.T) {
 }
 
 func TestGuestsAreRateLimited(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Limits = Limits{GuestRate: 0.001, GuestBurst: 3, TotalRate: 1e6, TotalBurst: 1e6} }).start(t)
+	w := newWorld(t, func(c *Config) {
+		c.Limits = Limits{GuestRate: 0.001, GuestBurst: 3, TotalRate: 1e6, TotalBurst: 1e6}
+	}).start(t)
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, nil)
 	r := servedRPC{method: "/countersign.workload.v1.Workload/IssueX509"}
@@ -179,7 +188,8 @@ func TestGuestsAreRateLimited(t *testing.T) {
 		servertest.WantCode(t, try(t, conn, r), codes.InvalidArgument)
 	}
 	servertest.WantCode(t, try(t, conn, r), codes.ResourceExhausted, "too many calls")
-	servertest.WantCode(t, try(t, conn, servedRPC{method: "/countersign.member.v1.Member/Join"}), codes.ResourceExhausted)
+	servertest.WantCode(t, try(t, conn, servedRPC{method: "/countersign.member.v1.Member/Join"}),
+		codes.ResourceExhausted)
 	servertest.WantCode(t, try(t, conn, servedRPC{"/countersign.node.v1.Node/Attest", true}), codes.ResourceExhausted)
 	// Agents are not strangers, even from the same address.
 	servertest.WantCode(t, try(t, w.dial(t, cert), r), codes.InvalidArgument, "no requests")
@@ -191,7 +201,10 @@ func TestAgentsAreRateLimited(t *testing.T) {
 	_, greedy := w.agent(t, "a1", "")
 	_, other := w.agent(t, "a2", "")
 	for i := range 3 {
-		w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:uid:9"}, SpiffeId: fmt.Sprintf("spiffe://example.org/%d", i)})
+		w.createEntry(t, &adminv1.Entry{
+			Selectors: []string{"agent:kind:join_token", "unix:uid:9"},
+			SpiffeId:  fmt.Sprintf("spiffe://example.org/%d", i),
+		})
 	}
 	ev := &workloadv1.Evidence{Selectors: []string{"unix:uid:9"}}
 	conn := w.dial(t, greedy)
@@ -202,15 +215,18 @@ func TestAgentsAreRateLimited(t *testing.T) {
 		t.Fatalf("result %v", r)
 	}
 	// Two are left: the request is within them, its three identities are not.
-	if r := w.issueOne(t, conn, ev); r.Error == nil || codes.Code(r.Error.Code) != codes.ResourceExhausted || !strings.Contains(r.Error.Message, "try again") {
+	if r := w.issueOne(t, conn, ev); r.Error == nil || codes.Code(r.Error.Code) != codes.ResourceExhausted ||
+		!strings.Contains(r.Error.Message, "try again") {
 		t.Fatalf("result %v", r)
 	}
 	client := workloadv1.NewWorkloadClient(conn)
 	_, err := client.IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"a"}})
 	servertest.WantCode(t, err, codes.ResourceExhausted)
-	_, err = client.IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 2)})
+	_, err = client.IssueX509(servertest.Context(t),
+		&workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 2)})
 	servertest.WantCode(t, err, codes.ResourceExhausted, "/a1 ")
-	if x, j := len(w.audit.Find(audit.IssueX509, audit.OK)), len(w.audit.Find(audit.IssueJWT, audit.OK)); x != 6 || j != 0 {
+	if x, j := len(w.audit.Find(audit.IssueX509, audit.OK)), len(w.audit.Find(audit.IssueJWT, audit.OK)); x != 6 ||
+		j != 0 {
 		t.Errorf("%d X.509-SVIDs and %d JWT-SVIDs are on record, want 6 and none", x, j)
 	}
 	if r := w.issueOne(t, w.dial(t, other), ev); r.Error != nil {

@@ -49,12 +49,16 @@ func sealed(t *testing.T, state **storetest.State) func(*Config) {
 		c.Sealing = membership.Sealing{
 			Seal: c.Sealing.Seal, Keyring: c.Sealing.Keyring,
 			Keys: m, Active: func() uint32 { return m.Ring.Active() }, TermOf: seal.TermOf,
-			Open: func(b, ad []byte) ([]byte, error) { return m.Ring.Open(b, ad) }, Rewrap: func(context.Context) error { return nil }, Retain: m.Retain,
+			Open:   func(b, ad []byte) ([]byte, error) { return m.Ring.Open(b, ad) },
+			Rewrap: func(context.Context) error { return nil }, Retain: m.Retain,
 			Fetch: func(context.Context, identity.Member) ([]byte, error) { return nil, identity.ErrUnavailable },
 		}
 		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
 			info, err := peers.MemberInfo{Version: "v", Level: 2, KEK: "file:/k", SealTerms: m.Ring.Terms()}.Marshal()
-			return []peers.MemberHealth{{MemberStatus: peers.MemberStatus{ID: "m1"}, Reachable: true, Info: info}, {MemberStatus: peers.MemberStatus{ID: "m9"}, Problem: "gone"}}, err
+			return []peers.MemberHealth{
+				{MemberStatus: peers.MemberStatus{ID: "m1"}, Reachable: true, Info: info},
+				{MemberStatus: peers.MemberStatus{ID: "m9"}, Problem: "gone"},
+			}, err
 		}
 	}
 }
@@ -86,11 +90,13 @@ func TestSealRPCs(t *testing.T) {
 		t.Errorf("ended with %v", last)
 	}
 	st, err := c.SealStatus(servertest.Context(t), &adminv1.Empty{})
-	if err != nil || len(st.Terms) != 2 || st.Terms[0].State != "retired" || st.Terms[1].State != "active" || st.Terms[1].Values != 2 || st.ValuesOld != 0 {
+	if err != nil || len(st.Terms) != 2 || st.Terms[0].State != "retired" || st.Terms[1].State != "active" ||
+		st.Terms[1].Values != 2 || st.ValuesOld != 0 {
 		t.Errorf("status %v, %v", st, err)
 	}
 	slices.SortFunc(st.Members, func(a, b *adminv1.SealStatusResponse_Member) int { return cmp.Compare(a.Id, b.Id) })
-	if len(st.Members) != 2 || st.Members[0].Kek != "file:/k" || !slices.Equal(st.Members[0].Terms, []uint32{1, 2}) || st.Members[1].Problem != "gone" {
+	if len(st.Members) != 2 || st.Members[0].Kek != "file:/k" || !slices.Equal(st.Members[0].Terms, []uint32{1, 2}) ||
+		st.Members[1].Problem != "gone" {
 		t.Errorf("members %v", st.Members)
 	}
 	re, err := c.RewrapSeal(servertest.Context(t), &adminv1.Empty{})
@@ -121,7 +127,8 @@ func TestSealRPCs(t *testing.T) {
 // callers.
 func TestKeyringIsForMembersOnly(t *testing.T) {
 	var barrier error
-	w := newWorld(t, func(c *Config) { c.Cluster.ReadBarrier = func(context.Context) error { return barrier } }).start(t)
+	w := newWorld(t, func(c *Config) { c.Cluster.ReadBarrier = func(context.Context) error { return barrier } }).
+		start(t)
 	get := func(path string) ([]byte, error) {
 		ctx := servertest.Context(t)
 		res, err := memberv1.NewMemberClient(w.dial(t, w.certificate(t, path))).Keyring(ctx, &memberv1.KeyringRequest{})
@@ -136,7 +143,8 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 			t.Errorf("%s got %q", path, got)
 		}
 	}
-	if _, err := memberv1.NewMemberClient(w.dial(t, nil)).Keyring(servertest.Context(t), &memberv1.KeyringRequest{}); err == nil {
+	if _, err := memberv1.NewMemberClient(w.dial(t, nil)).Keyring(servertest.Context(t),
+		&memberv1.KeyringRequest{}); err == nil {
 		t.Error("a guest got the keyring")
 	}
 	// A member that cannot confirm the member list refuses.
@@ -174,7 +182,9 @@ func TestDropSealRPC(t *testing.T) {
 		}
 	}).start(t)
 	c := w.admin(t)
-	servertest.Eventually(t, "the first key is on record", func() bool { return len(state.SealTerms()) == 1 && state.SealTerms()[0].State == identity.SealActive })
+	servertest.Eventually(t, "the first key is on record", func() bool {
+		return len(state.SealTerms()) == 1 && state.SealTerms()[0].State == identity.SealActive
+	})
 	_, err := c.DropSeal(servertest.Context(t), &adminv1.Empty{})
 	servertest.WantCode(t, err, codes.FailedPrecondition, "every member runs this version")
 	state.ForceLevel(peers.LevelDropKeys)
@@ -185,11 +195,14 @@ func TestDropSealRPC(t *testing.T) {
 	if !errors.Is(err, io.EOF) {
 		t.Fatal(err)
 	}
-	p, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).DropSeal(servertest.Context(t), &adminv1.Empty{})
-	if err != nil || len(p.Effects) != 1 || !strings.Contains(p.Effects[0], "data key 1 would be dropped") || len(state.SealTerms()) != 2 {
+	p, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).DropSeal(servertest.Context(t),
+		&adminv1.Empty{})
+	if err != nil || len(p.Effects) != 1 || !strings.Contains(p.Effects[0], "data key 1 would be dropped") ||
+		len(state.SealTerms()) != 2 {
 		t.Errorf("the preview says %v, %v", p, err)
 	}
-	if res, err := c.DropSeal(servertest.Context(t), &adminv1.Empty{}); err != nil || !slices.Equal(res.Dropped, []uint32{1}) || len(state.SealTerms()) != 1 {
+	if res, err := c.DropSeal(servertest.Context(t), &adminv1.Empty{}); err != nil ||
+		!slices.Equal(res.Dropped, []uint32{1}) || len(state.SealTerms()) != 1 {
 		t.Errorf("dropped %v, %v", res, err)
 	}
 }

@@ -94,12 +94,16 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
 	g.Go(func() error { return s.watchReady(ctx) })
 	g.Go(func() error { return s.clock.Run(ctx) })
-	g.Go(func() error { return s.keeper.run(ctx, s.membership.WakeSeal) }) // the new file may no longer need an old data key
+	// the new file may no longer need an old data key
+	g.Go(func() error { return s.keeper.run(ctx, s.membership.WakeSeal) })
 	g.Go(func() error { return s.membership.Run(ctx) })
 	for _, x := range []struct {
 		srv *grpc.Server
 		on  net.Listener
-	}{{s.rpc.Agents, s.cfg.Agents}, {s.rpc.Guests, s.cfg.Guests}, {s.rpc.Socket, s.cfg.Admin}, {s.rpc.Admins, s.cfg.Admins}, {s.rpc.Candidates, s.cfg.Candidates}} {
+	}{
+		{s.rpc.Agents, s.cfg.Agents}, {s.rpc.Guests, s.cfg.Guests}, {s.rpc.Socket, s.cfg.Admin},
+		{s.rpc.Admins, s.cfg.Admins}, {s.rpc.Candidates, s.cfg.Candidates},
+	} {
 		if x.on == nil {
 			continue
 		}

@@ -123,7 +123,8 @@ func (s *syncer) settle() {
 func (w *world) wantNothing(s *syncer) {
 	s.t.Helper()
 	s.settle()
-	if err := w.state.PutMember(servertest.Context(s.t), identity.Member{ID: "probe", Address: fmt.Sprintf("probe-%d:1", time.Now().UnixNano())}); err != nil {
+	if err := w.state.PutMember(servertest.Context(s.t),
+		identity.Member{ID: "probe", Address: fmt.Sprintf("probe-%d:1", time.Now().UnixNano())}); err != nil {
 		s.t.Fatal(err)
 	}
 	if m := s.next(); m.GetState().GetMembers() == nil || m.GetState().GetBundles() != nil {
@@ -157,7 +158,9 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 	_, cert := w.agent(t, "a1", "node-1")
 	conn := w.dial(t, cert)
 	s := w.sync(t, conn)
-	evidence := map[uint64]*workloadv1.Evidence{1: {Token: w.podToken(t, pod{})}, 2: {Token: w.podToken(t, pod{ns: "dev"})}}
+	evidence := map[uint64]*workloadv1.Evidence{
+		1: {Token: w.podToken(t, pod{})}, 2: {Token: w.podToken(t, pod{ns: "dev"})},
+	}
 	ask := func(handle uint64) *workloadv1.X509Result {
 		t.Helper()
 		r := w.issueOne(t, conn, evidence[handle])
@@ -175,7 +178,9 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 	}
 	w.wantNothing(s)
 
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod", "k8s:sa:other"}, SpiffeId: "spiffe://example.org/other"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:ns:prod", "k8s:sa:other"}, SpiffeId: "spiffe://example.org/other",
+	})
 	w.wantNothing(s) // concerns nobody here
 
 	e.Hint = "new"
@@ -207,7 +212,9 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 		}
 	}
 	w.wantNothing(s) // they hold no entry
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:cluster:c1"}, SpiffeId: "spiffe://example.org/all/{k8s:ns}"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:c1"}, SpiffeId: "spiffe://example.org/all/{k8s:ns}",
+	})
 	s.wantChanged(1, 2)
 	ask(1)
 	ask(2)
@@ -230,7 +237,9 @@ func TestSyncFollowsAWorkload(t *testing.T) {
 func TestSyncTellsWhatWasMissed(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/x"})
+	e := w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/x",
+	})
 	s := w.sync(t, w.dial(t, cert))
 	sel := []string{"agent:kind:join_token", "unix:uid:1"}
 	for _, held := range [][]*nodev1.Watch_EntryRef{
@@ -240,7 +249,9 @@ func TestSyncTellsWhatWasMissed(t *testing.T) {
 	} {
 		s.watch(&nodev1.Watch_Workload{Handle: 7, Selectors: sel, Entries: held})
 		s.wantChanged(7)
-		s.watch(&nodev1.Watch_Workload{Handle: 7, Selectors: sel, Entries: []*nodev1.Watch_EntryRef{{Id: e.Id, Revision: e.Revision}}})
+		s.watch(&nodev1.Watch_Workload{
+			Handle: 7, Selectors: sel, Entries: []*nodev1.Watch_EntryRef{{Id: e.Id, Revision: e.Revision}},
+		})
 		w.wantNothing(s)
 	}
 }
@@ -249,7 +260,9 @@ func TestSyncTellsWhatWasMissed(t *testing.T) {
 func TestSyncIsPatient(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/x"})
+	w.createEntry(t, &adminv1.Entry{
+		Selectors: []string{"agent:kind:join_token", "unix:uid:1"}, SpiffeId: "spiffe://example.org/x",
+	})
 	s := w.sync(t, w.dial(t, cert))
 	stuck := &nodev1.Watch_Workload{Handle: 7, Selectors: []string{"agent:kind:join_token", "unix:uid:1"}}
 	s.watch(stuck)
@@ -257,7 +270,9 @@ func TestSyncIsPatient(t *testing.T) {
 	const times = 500
 	start, told := time.Now(), 0
 	for range times { // the second notification comes after a second, and later ones more slowly
-		s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Set: []*nodev1.Watch_Workload{stuck}}}})
+		s.send(&nodev1.SyncRequest{
+			Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Set: []*nodev1.Watch_Workload{stuck}}},
+		})
 	}
 	s.settle()
 	if err := w.state.PutMember(servertest.Context(t), identity.Member{ID: "probe", Address: "probe:1"}); err != nil {
@@ -279,11 +294,17 @@ func TestSyncNoticesExpiry(t *testing.T) {
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, cert)
 	s := w.sync(t, conn)
-	e, err := w.state.CreateEntry(servertest.Context(t), time.Now(), identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x", ExpiresAt: time.Now().Add(300 * time.Millisecond)})
+	e, err := w.state.CreateEntry(servertest.Context(t), time.Now(), identity.Entry{
+		ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/x",
+		ExpiresAt: time.Now().Add(300 * time.Millisecond),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.watch(&nodev1.Watch_Workload{Handle: 1, Selectors: []string{"agent:kind:join_token"}, Entries: []*nodev1.Watch_EntryRef{{Id: e.ID, Revision: e.Revision}}})
+	s.watch(&nodev1.Watch_Workload{
+		Handle: 1, Selectors: []string{"agent:kind:join_token"},
+		Entries: []*nodev1.Watch_EntryRef{{Id: e.ID, Revision: e.Revision}},
+	})
 	s.wantChanged(1) // nobody but the clock did anything
 	if time.Now().Before(e.ExpiresAt) {
 		t.Fatal("told before it expired")
@@ -354,16 +375,31 @@ func TestSyncRefusesNonsense(t *testing.T) {
 	conn := w.dial(t, cert)
 	hello := &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{}}}
 	set := func(wl *nodev1.Watch_Workload) *nodev1.SyncRequest {
-		return &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Set: []*nodev1.Watch_Workload{wl}}}}
+		return &nodev1.SyncRequest{
+			Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Set: []*nodev1.Watch_Workload{wl}}},
+		}
 	}
 	for name, msgs := range map[string][]*nodev1.SyncRequest{
-		"no hello":           {{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{}}}},
-		"empty":              {{}},
-		"hello twice":        {hello, hello},
-		"a bad selector":     {hello, set(&nodev1.Watch_Workload{Selectors: []string{"nonsense"}})},
-		"too many selectors": {hello, set(&nodev1.Watch_Workload{Selectors: manySelectors(push.MaxWatchSelectors + 1)})},
-		"too many entries":   {hello, set(&nodev1.Watch_Workload{Selectors: []string{"unix:uid:1"}, Entries: make([]*nodev1.Watch_EntryRef, rpc.MaxIdentities+1)})},
-		"a long entry ID":    {hello, set(&nodev1.Watch_Workload{Selectors: []string{"unix:uid:1"}, Entries: []*nodev1.Watch_EntryRef{{Id: strings.Repeat("x", push.MaxEntryID+1)}}})},
+		"no hello":       {{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{}}}},
+		"empty":          {{}},
+		"hello twice":    {hello, hello},
+		"a bad selector": {hello, set(&nodev1.Watch_Workload{Selectors: []string{"nonsense"}})},
+		"too many selectors": {
+			hello, set(&nodev1.Watch_Workload{Selectors: manySelectors(push.MaxWatchSelectors + 1)}),
+		},
+		"too many entries": {
+			hello,
+			set(&nodev1.Watch_Workload{
+				Selectors: []string{"unix:uid:1"}, Entries: make([]*nodev1.Watch_EntryRef, rpc.MaxIdentities+1),
+			}),
+		},
+		"a long entry ID": {
+			hello,
+			set(&nodev1.Watch_Workload{
+				Selectors: []string{"unix:uid:1"},
+				Entries:   []*nodev1.Watch_EntryRef{{Id: strings.Repeat("x", push.MaxEntryID+1)}},
+			}),
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			stream, err := nodev1.NewNodeClient(conn).Sync(servertest.Context(t))
@@ -404,10 +440,14 @@ func TestStuckAgentBlocksNobody(t *testing.T) {
 	slow := w.openSync(t, w.dial(t, cert1)) // nobody receives
 	set := make([]*nodev1.Watch_Workload, 5000)
 	for i := range set {
-		set[i] = &nodev1.Watch_Workload{Handle: uint64(i + 1<<40), Selectors: sel, Entries: []*nodev1.Watch_EntryRef{{Id: "gone"}}}
+		set[i] = &nodev1.Watch_Workload{
+			Handle: uint64(i + 1<<40), Selectors: sel, Entries: []*nodev1.Watch_EntryRef{{Id: "gone"}},
+		}
 	}
 	slow.watch(set...)
-	servertest.Eventually(t, "the member knows the workloads", func() bool { return w.srv.push.AgentStatus(stuck.ID).Workloads == len(set) })
+	servertest.Eventually(t, "the member knows the workloads", func() bool {
+		return w.srv.push.AgentStatus(stuck.ID).Workloads == len(set)
+	})
 	quick := w.sync(t, w.dial(t, cert2))
 	quick.watch(&nodev1.Watch_Workload{Handle: 1, Selectors: sel})
 	e := w.createEntry(t, &adminv1.Entry{Selectors: sel, SpiffeId: "spiffe://example.org/x"})
@@ -422,9 +462,12 @@ func TestStuckAgentBlocksNobody(t *testing.T) {
 	if err := w.state.BanAgent(servertest.Context(t), stuck.ID); err != nil {
 		t.Fatal(err)
 	}
-	servertest.Eventually(t, "the stuck session is gone", func() bool { return !w.srv.push.AgentStatus(stuck.ID).Connected })
+	servertest.Eventually(t, "the stuck session is gone", func() bool {
+		return !w.srv.push.AgentStatus(stuck.ID).Connected
+	})
 	servertest.Eventually(t, "nothing of it is left", func() bool {
-		return w.srv.push.CountWorkloads([]identity.Selector{"agent:kind:join_token"}) == 1 && w.srv.push.ConnectedAgents() == 1
+		return w.srv.push.CountWorkloads([]identity.Selector{"agent:kind:join_token"}) == 1 &&
+			w.srv.push.ConnectedAgents() == 1
 	})
 }
 
@@ -433,8 +476,12 @@ func TestAgentsAreListed(t *testing.T) {
 	a, cert := w.agent(t, "a1", "node-1")
 	w.agent(t, "a2", "")
 	s := w.sync(t, w.dial(t, cert))
-	s.watch(&nodev1.Watch_Workload{Handle: 1, Selectors: []string{"unix:uid:1"}, Entries: []*nodev1.Watch_EntryRef{{Id: "e"}}}, &nodev1.Watch_Workload{Handle: 2, Selectors: []string{"unix:uid:2"}})
-	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{Revision: 1 << 50, BundleSequence: 2}}})
+	s.watch(&nodev1.Watch_Workload{
+		Handle: 1, Selectors: []string{"unix:uid:1"}, Entries: []*nodev1.Watch_EntryRef{{Id: "e"}},
+	}, &nodev1.Watch_Workload{Handle: 2, Selectors: []string{"unix:uid:2"}})
+	s.send(&nodev1.SyncRequest{
+		Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{Revision: 1 << 50, BundleSequence: 2}},
+	})
 	var got *adminv1.Agent
 	servertest.Eventually(t, "the acknowledgement is seen", func() bool {
 		var err error
@@ -443,7 +490,8 @@ func TestAgentsAreListed(t *testing.T) {
 		}
 		return got.AckedRevision == 1<<50
 	})
-	if !got.Connected || got.Version != "v1" || got.Workloads != 1 || got.AckedBundleSequence != 2 || got.KubeNode != "node-1" {
+	if !got.Connected || got.Version != "v1" || got.Workloads != 1 || got.AckedBundleSequence != 2 ||
+		got.KubeNode != "node-1" {
 		t.Fatalf("agent %v", got)
 	}
 	all, err := w.admin(t).ListAgents(servertest.Context(t), &adminv1.ListRequest{PageSize: 1})
@@ -466,7 +514,12 @@ func TestResetCatchesUp(t *testing.T) {
 	w.wantNothing(s2)
 	w.state.Install(func(s *storetest.Snapshot) {
 		delete(s.Agents, gone.ID)
-		s.Entries["e"] = &storetest.Entry{Entry: identity.Entry{ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"}, SPIFFEID: "spiffe://example.org/e", Revision: 9}}
+		s.Entries["e"] = &storetest.Entry{
+			Entry: identity.Entry{
+				ID: "e", Selectors: []identity.Selector{"agent:kind:join_token"},
+				SPIFFEID: "spiffe://example.org/e", Revision: 9,
+			},
+		}
 	})
 	select { // s1 may have been told of the probe before
 	case <-s1.got:
@@ -531,7 +584,9 @@ func TestMemberCatchesUp(t *testing.T) {
 			t.Fatal(err)
 		}
 		begun := time.Now()
-		if err := stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Revision: revision, BundleSequence: sequence}}}); err != nil {
+		if err := stream.Send(&nodev1.SyncRequest{
+			Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Revision: revision, BundleSequence: sequence}},
+		}); err != nil {
 			t.Fatal(err)
 		}
 		m, err := stream.Recv()

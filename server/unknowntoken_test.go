@@ -22,7 +22,8 @@ type countedTokens struct {
 	n atomic.Int64
 }
 
-func (c *countedTokens) UseJoinToken(ctx context.Context, now time.Time, hash []byte, purpose string) (identity.JoinToken, error) {
+func (c *countedTokens) UseJoinToken(ctx context.Context, now time.Time, hash []byte,
+	purpose string) (identity.JoinToken, error) {
 	c.n.Add(1)
 	return c.State.UseJoinToken(ctx, now, hash, purpose)
 }
@@ -41,7 +42,8 @@ func TestUnknownTokensAreNotWritten(t *testing.T) {
 		_, pub := servertest.NewKey(t)
 		_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
 		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
-		_, err = memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t), &memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
+		_, err = memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t),
+			&memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: 2})
 		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
 	}
 	if n := c.n.Load(); n != 0 {
@@ -59,7 +61,9 @@ func TestUsedTokenIsNotWritten(t *testing.T) {
 	_, pub := servertest.NewKey(t)
 	_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
 	servertest.WantCode(t, err, codes.FailedPrecondition, "used")
-	if again := len(w.audit.Find(audit.AttestNode, audit.Attempted)); w.state.Log.Proposed("admit_agent") != before || again != proven {
-		t.Errorf("%d writes, and %d records of nodes that had proven themselves", w.state.Log.Proposed("admit_agent")-before, again-proven)
+	if again := len(w.audit.Find(audit.AttestNode, audit.Attempted)); w.state.Log.Proposed("admit_agent") != before ||
+		again != proven {
+		t.Errorf("%d writes, and %d records of nodes that had proven themselves",
+			w.state.Log.Proposed("admit_agent")-before, again-proven)
 	}
 }

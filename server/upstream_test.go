@@ -82,7 +82,8 @@ func TestNoAuthorityWithoutTheUpstream(t *testing.T) {
 	defer cancel()
 	servertest.Eventually(t, "it says why it is not ready", func() bool {
 		err := w.srv.Ready()
-		return errors.Is(err, identity.ErrUnavailable) && strings.Contains(err.Error(), "nobody there") && strings.Contains(err.Error(), "no x509 authority yet")
+		return errors.Is(err, identity.ErrUnavailable) && strings.Contains(err.Error(), "nobody there") &&
+			strings.Contains(err.Error(), "no x509 authority yet")
 	})
 	if w.x509By(identity.AuthorityActive) != nil {
 		t.Fatal("it made a root for itself")
@@ -114,12 +115,17 @@ func TestUpstreamGoneDegradesFirst(t *testing.T) {
 		t.Errorf("%v, %v", status, err)
 	}
 	u.Set(func() { u.Down = nil })
-	servertest.Eventually(t, "all is well again", func() bool { w.pass(time.Minute); return len(w.srv.Degraded()) == 0 })
+	servertest.Eventually(t, "all is well again", func() bool {
+		w.pass(time.Minute)
+		return len(w.srv.Degraded()) == 0
+	})
 }
 
 func TestUpstreamIsNoLongerConfigured(t *testing.T) {
 	w := newWorld(t)
-	if err := w.state.PutForeign(context.Background(), identity.Foreign{Source: identity.SourceUpstream, X509: [][]byte{servertest.NewUpstream(t).Root.Raw}}); err != nil {
+	if err := w.state.PutForeign(context.Background(), identity.Foreign{
+		Source: identity.SourceUpstream, X509: [][]byte{servertest.NewUpstream(t).Root.Raw},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	w.start(t)

@@ -57,7 +57,9 @@ func (s *firstKeyRefused) PrepareAuthority(
 
 func TestWiredSealedBefore(t *testing.T) {
 	state := &firstKeyRefused{}
-	w, u := newUpperWorld(t, sealed(t, new(*storetest.State)), func(c *Config) { state.State, c.State = c.State, state })
+	w, u := newUpperWorld(t, sealed(t, new(*storetest.State)), func(c *Config) {
+		state.State, c.State = c.State, state
+	})
 	w.start(t)
 	servertest.Eventually(t, "the first data key is on record", func() bool { return len(w.state.SealTerms()) == 1 })
 	w.pass(6 * 24 * time.Hour) // past half of the authority's life

@@ -124,7 +124,10 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	must(err)
 	lc.TCP, err = net.Listen("tcp", "127.0.0.1:0")
 	must(err)
-	lc.TLS = mtls.Server(mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle, Authorities: w.state.Authorities})
+	lc.TLS = mtls.Server(mtls.Config{
+		TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle,
+		Authorities: w.state.Authorities,
+	})
 	lc.Log = log
 	lc.Admin = func(id spiffeid.ID) bool { return w.srv.access.IsAdmin(id) }
 	w.port, err = NewListener(lc)
@@ -138,7 +141,8 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 			Now: func() time.Time { return time.Now().Add(time.Duration(w.ahead.Load())) },
 		},
 		Ports: Ports{
-			Agents: w.port.Agents(), Guests: w.port.Guests(), Admins: w.port.Admins(), Candidates: w.port.Candidates(), Admin: admin,
+			Agents: w.port.Agents(), Guests: w.port.Guests(), Admins: w.port.Admins(),
+			Candidates: w.port.Candidates(), Admin: admin,
 			Limits: Limits{GuestRate: 1e6, GuestBurst: 1e6, TotalRate: 1e6, TotalBurst: 1e6},
 		},
 		CA: w.ca, State: servertest.CountedSweeps{State: w.state, N: &w.sweeps}, Issuing: Issuing{Pods: w.pods},
@@ -162,12 +166,15 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 			ReadBarrier:    func(context.Context) error { return nil },
 			Health:         func(context.Context) ([]peers.MemberHealth, error) { return nil, nil },
 		},
-		Sealing:   membership.Sealing{Seal: servertest.FakeSeal, Keyring: func() ([]byte, error) { return []byte("the keyring"), nil }},
+		Sealing: membership.Sealing{
+			Seal: servertest.FakeSeal, Keyring: func() ([]byte, error) { return []byte("the keyring"), nil },
+		},
 		Authority: Authorities{KeySettings: authority.KeySettings{Open: servertest.FakeOpen}},
 		Disk:      Disk{Keep: func() error { w.kept.Add(1); return nil }},
 		Audit:     w.audit,
 	}
-	cfg.Clock.Uptime = func() time.Duration { return cfg.Now().Sub(time.Unix(0, 0)) } // tests move the clock as if the time passed
+	// tests move the clock as if the time passed
+	cfg.Clock.Uptime = func() time.Duration { return cfg.Now().Sub(time.Unix(0, 0)) }
 	for _, e := range edits {
 		e(&cfg)
 	}
@@ -208,18 +215,25 @@ func (w *world) start(t testing.TB) *world {
 		w.stop()
 		wg.Wait()
 	})
-	servertest.Eventually(t, "the member issues", func() bool { return w.srv.Ready() == nil && len(w.state.Members()) > 0 })
+	servertest.Eventually(t, "the member issues", func() bool {
+		return w.srv.Ready() == nil && len(w.state.Members()) > 0
+	})
 	return w
 }
 
 // registerCluster registers the kube cluster whose tokens podToken makes.
 func (w *world) registerCluster(t testing.TB, edits ...func(*identity.KubeCluster)) {
 	t.Helper()
-	jwks, err := json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: w.kubeKey.Public(), KeyID: "k1", Algorithm: string(w.kubeAlg()), Use: "sig"}}})
+	jwks, err := json.Marshal(jose.JSONWebKeySet{
+		Keys: []jose.JSONWebKey{{Key: w.kubeKey.Public(), KeyID: "k1", Algorithm: string(w.kubeAlg()), Use: "sig"}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	k := identity.KubeCluster{Name: cluster, Issuer: issuer, Audience: "countersign", JWKS: jwks, DefaultID: identity.DefaultKubeID, AgentAccounts: []string{"countersign/agent"}}
+	k := identity.KubeCluster{
+		Name: cluster, Issuer: issuer, Audience: "countersign", JWKS: jwks, DefaultID: identity.DefaultKubeID,
+		AgentAccounts: []string{"countersign/agent"},
+	}
 	for _, e := range edits {
 		e(&k)
 	}
@@ -267,13 +281,15 @@ func (w *world) podToken(t testing.TB, p pod) string {
 		"iat": now.Add(-2 * time.Hour).Unix(), "nbf": now.Add(-2 * time.Hour).Unix(), "exp": now.Add(p.exp).Unix(),
 		"kubernetes.io": map[string]any{
 			"namespace": p.ns, "serviceaccount": map[string]any{"name": p.sa, "uid": "sa-" + p.sa},
-			"pod": map[string]any{"name": p.name, "uid": p.uid}, "node": map[string]any{"name": p.node, "uid": "n-" + p.node},
+			"pod":  map[string]any{"name": p.name, "uid": p.uid},
+			"node": map[string]any{"name": p.node, "uid": "n-" + p.node},
 		},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := jose.NewSigner(jose.SigningKey{Algorithm: w.kubeAlg(), Key: w.kubeKey}, (&jose.SignerOptions{}).WithHeader("kid", "k1"))
+	s, err := jose.NewSigner(jose.SigningKey{Algorithm: w.kubeAlg(), Key: w.kubeKey},
+		(&jose.SignerOptions{}).WithHeader("kid", "k1"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -394,7 +410,8 @@ func wantError(t testing.TB, r *workloadv1.X509Result, code codes.Code, words ..
 func (w *world) issueOne(t testing.TB, conn *grpc.ClientConn, ev *workloadv1.Evidence) *workloadv1.X509Result {
 	t.Helper()
 	_, pub := servertest.NewKey(t)
-	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t), &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
+	resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(servertest.Context(t),
+		&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -409,7 +426,8 @@ func attest(t testing.TB, conn *grpc.ClientConn, begin *nodev1.AttestRequest_Beg
 		return nil, err
 	}
 	// A stream that has been refused already: Recv says why.
-	if err := s.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: begin}}); err != nil && !errors.Is(err, io.EOF) {
+	if err := s.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: begin}}); err != nil &&
+		!errors.Is(err, io.EOF) {
 		return nil, err
 	}
 	resp, err := s.Recv()

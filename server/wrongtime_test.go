@@ -35,13 +35,18 @@ func TestWrongTimeIsTold(t *testing.T) {
 		ev := &workloadv1.Evidence{Token: row.token}
 		one := &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}}
 		_, guest := workloadv1.NewWorkloadClient(guests).IssueX509(servertest.Context(t), one)
-		_, jwt := workloadv1.NewWorkloadClient(agents).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
-		for way, err := range map[string]error{"an agent": api.ErrorFromWire(w.issueOne(t, agents, ev).Error), "a JWT": api.FromStatus(jwt), "a pod by itself": api.FromStatus(guest)} {
+		_, jwt := workloadv1.NewWorkloadClient(agents).IssueJWT(servertest.Context(t),
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
+		for way, err := range map[string]error{
+			"an agent": api.ErrorFromWire(w.issueOne(t, agents, ev).Error), "a JWT": api.FromStatus(jwt),
+			"a pod by itself": api.FromStatus(guest),
+		} {
 			if err == nil || errors.Is(err, identity.ErrWrongTime) != row.want {
 				t.Errorf("%s, %s: %v", name, way, err)
 			}
 		}
-		if s := status.Convert(guest); strings.HasPrefix(name, "expired") && !strings.Contains(s.Message(), "it has expired") {
+		if s := status.Convert(guest); strings.HasPrefix(name, "expired") &&
+			!strings.Contains(s.Message(), "it has expired") {
 			t.Errorf("%s: a stranger is told more than the time: %v", name, guest)
 		}
 	}

@@ -92,7 +92,8 @@ func (a *applier) addAuthority(before *trust, r *identity.Authority) (any, error
 
 func (a *applier) prepareAuthority(r *identity.Authority) (any, error) {
 	if r.State != identity.AuthorityPrepared {
-		return nil, fmt.Errorf("%w: authority %s is to be prepared, and its state is %q", identity.ErrInvalid, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s is to be prepared, and its state is %q",
+			identity.ErrInvalid, authorityKey(r), r.State)
 	}
 	before, err := a.checkNewAuthority(r)
 	if err != nil {
@@ -148,9 +149,11 @@ func (a *applier) activateAuthority(d *activateData) (any, error) {
 	case r.State == identity.AuthorityPrepared && !d.Back:
 	case d.Back && (r.State == identity.AuthorityRetiring || r.State == identity.AuthorityTainted):
 	case d.Back:
-		return nil, fmt.Errorf("%w: authority %s is %s: only what signed before, and is not revoked, can sign again", identity.ErrPrecondition, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s is %s: only what signed before, and is not revoked, can sign again",
+			identity.ErrPrecondition, authorityKey(r), r.State)
 	default:
-		return nil, fmt.Errorf("%w: authority %s is %s: only a prepared one becomes active; prepare another one", identity.ErrPrecondition, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s is %s: only a prepared one becomes active; prepare another one",
+			identity.ErrPrecondition, authorityKey(r), r.State)
 	}
 	now := *r
 	now.State, now.Revision, now.ActivatedAt = identity.AuthorityActive, a.index, a.now
@@ -197,7 +200,8 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 	case r.State == identity.AuthorityTainted && !d.Compromised:
 		return r, nil
 	case r.State != identity.AuthorityRetiring && r.State != identity.AuthorityTainted:
-		return nil, fmt.Errorf("%w: authority %s is %s: only a retiring one is tainted; activate another one first", identity.ErrPrecondition, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s is %s: only a retiring one is tainted; activate another one first",
+			identity.ErrPrecondition, authorityKey(r), r.State)
 	}
 	if d.Compromised { // every chain of cross-certificates passes through the last signer
 		for _, b := range before.authorities {
@@ -232,7 +236,9 @@ func (a *applier) revokeAuthority(d *authorityData) (any, error) {
 	case r.State == identity.AuthorityRevoked:
 		return r, nil
 	case r.State != identity.AuthorityRetiring && r.State != identity.AuthorityTainted:
-		return nil, fmt.Errorf("%w: authority %s is %s: only a retiring or tainted one is revoked; activate another one first", identity.ErrPrecondition, authorityKey(r), r.State)
+		return nil, fmt.Errorf(
+			"%w: authority %s is %s: only a retiring or tainted one is revoked; activate another one first",
+			identity.ErrPrecondition, authorityKey(r), r.State)
 	}
 	now := *r
 	now.State, now.RevokedAt, now.SealedKey = identity.AuthorityRevoked, a.now, nil
@@ -252,10 +258,13 @@ func (a *applier) resealAuthority(d *resealData) (any, error) {
 	case err != nil:
 		return nil, err
 	case d.IfRevision != 0 && d.IfRevision != r.Revision:
-		return nil, fmt.Errorf("%w: authority %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
+		return nil, fmt.Errorf(
+			"%w: authority %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
 			identity.ErrPrecondition, authorityKey(r), r.Revision, d.IfRevision)
 	case len(r.SealedKey) == 0 || len(d.SealedKey) == 0:
-		return nil, fmt.Errorf("%w: authority %s has no sealed key, or would have none: what is elsewhere is not sealed here", identity.ErrPrecondition, authorityKey(r))
+		return nil, fmt.Errorf(
+			"%w: authority %s has no sealed key, or would have none: what is elsewhere is not sealed here",
+			identity.ErrPrecondition, authorityKey(r))
 	case bytes.Equal(r.SealedKey, d.SealedKey):
 		return r, nil
 	}

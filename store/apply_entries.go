@@ -55,7 +55,8 @@ func (a *applier) checkEntryLevel(e *identity.Entry) error {
 
 func (a *applier) checkRule(e *identity.Entry) error {
 	if owner := a.ruleOwner(e); owner != "" && owner != e.ID {
-		return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one", identity.ErrExists, owner, e.SPIFFEID)
+		return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one",
+			identity.ErrExists, owner, e.SPIFFEID)
 	}
 	return nil
 }

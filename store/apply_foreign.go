@@ -7,7 +7,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// maxForeign bounds the sources, and so the bundle: every agent and every workload holds it. It is part of Apply's rules.
+// maxForeign bounds the sources, and so the bundle: every agent and every workload holds it. It is part of Apply's
+// rules.
 const maxForeign = 64
 
 // putForeign replaces the keys that a source publishes; an empty set deletes the source. A key ID must name one key in
@@ -34,12 +35,14 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 		}
 	}
 	if old == nil && len(before.foreign) >= maxForeign {
-		return nil, fmt.Errorf("%w: %d clusters publish their keys here already: remove one that is no more", identity.ErrExhausted, len(before.foreign))
+		return nil, fmt.Errorf("%w: %d clusters publish their keys here already: remove one that is no more",
+			identity.ErrExhausted, len(before.foreign))
 	}
 	for _, r := range before.authorities {
 		for _, k := range f.JWT {
 			if r.Kind == identity.AuthorityJWT && r.ID == k.ID && !bytes.Equal(r.PublicKey, k.PublicKey) {
-				return nil, fmt.Errorf("%w: key %s of %s is another key than the authority of that ID here", identity.ErrExists, k.ID, f.Source)
+				return nil, fmt.Errorf("%w: key %s of %s is another key than the authority of that ID here",
+					identity.ErrExists, k.ID, f.Source)
 			}
 		}
 	}
@@ -76,7 +79,8 @@ func (a *applier) storeForeign(f *identity.Foreign) error {
 func checkKeyIDConflict(f *identity.Foreign, id string, key []byte) error {
 	for _, k := range f.JWT {
 		if k.ID == id && !bytes.Equal(k.PublicKey, key) {
-			return fmt.Errorf("%w: key %s is another key than the one that %s publishes under that ID", identity.ErrExists, id, f.Source)
+			return fmt.Errorf("%w: key %s is another key than the one that %s publishes under that ID",
+				identity.ErrExists, id, f.Source)
 		}
 	}
 	return nil

@@ -117,11 +117,15 @@ func lastSeen(r *identity.Agent, from time.Time) time.Time {
 // tombstone returns the part of a banned agent's record that is kept for ever. It keeps out the agent and the other
 // agents of its machine.
 func tombstone(r *identity.Agent) *identity.Agent {
-	return &identity.Agent{ID: r.ID, Kind: r.Kind, KubeCluster: r.KubeCluster, KubeNode: r.KubeNode, Banned: true, BannedMachine: r.BannedMachine, BannedName: r.CommonName(), Revision: r.Revision}
+	return &identity.Agent{
+		ID: r.ID, Kind: r.Kind, KubeCluster: r.KubeCluster, KubeNode: r.KubeNode, Banned: true,
+		BannedMachine: r.BannedMachine, BannedName: r.CommonName(), Revision: r.Revision,
+	}
 }
 
 func isTombstone(r *identity.Agent) bool {
-	return r.Banned && len(r.Selectors) == 0 && len(r.Key) == 0 && r.AttestedAt.IsZero() && r.FirstAt.IsZero() && r.SeenAt.IsZero() && r.KubeAccount == ""
+	return r.Banned && len(r.Selectors) == 0 && len(r.Key) == 0 && r.AttestedAt.IsZero() && r.FirstAt.IsZero() &&
+		r.SeenAt.IsZero() && r.KubeAccount == ""
 }
 
 // forgetAgents removes the agents that were not seen since d.Before. It reduces banned agents to tombstones.
@@ -181,9 +185,12 @@ func (a *applier) moveAuthorityKey(d *moveAuthorityKeyData) (any, error) {
 	case err != nil:
 		return nil, err
 	case d.IfRevision != 0 && d.IfRevision != r.Revision:
-		return nil, fmt.Errorf("%w: authority %s is at revision %d, not %d: somebody changed it meanwhile; read it again", identity.ErrPrecondition, authorityKey(r), r.Revision, d.IfRevision)
+		return nil, fmt.Errorf(
+			"%w: authority %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
+			identity.ErrPrecondition, authorityKey(r), r.Revision, d.IfRevision)
 	case r.KeyURI == "" || d.KeyURI == "":
-		return nil, fmt.Errorf("%w: the key of authority %s is sealed here, or would be nowhere", identity.ErrPrecondition, authorityKey(r))
+		return nil, fmt.Errorf("%w: the key of authority %s is sealed here, or would be nowhere",
+			identity.ErrPrecondition, authorityKey(r))
 	case r.KeyURI == d.KeyURI:
 		return r, nil
 	}

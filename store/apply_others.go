@@ -14,7 +14,8 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 	if err := checkKey("kube cluster name", k.Name); err != nil {
 		return nil, err
 	}
-	if err := needLevel(a.level, levelOfKube(&k), "a kube cluster that is managed, or has several issuers,"); err != nil {
+	if err := needLevel(a.level, levelOfKube(&k),
+		"a kube cluster that is managed, or has several issuers,"); err != nil {
 		return nil, err
 	}
 	old, err := kubeTable.get(a.state, k.Name)
@@ -29,7 +30,8 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 	}
 	if old != nil {
 		if !d.Replace {
-			return nil, fmt.Errorf("%w: kube cluster %s: ask for it to be replaced, or choose another name", identity.ErrExists, k.Name)
+			return nil, fmt.Errorf("%w: kube cluster %s: ask for it to be replaced, or choose another name",
+				identity.ErrExists, k.Name)
 		}
 		k.Revision, k.Later = old.Revision, a.level >= level3 && (old.Later || d.EvictAgents)
 		if same(&k, old) {
@@ -109,7 +111,8 @@ func (a *applier) spendToken(hash []byte, purpose string) (*identity.JoinToken, 
 	case err != nil:
 		return nil, err
 	case j == nil:
-		return nil, fmt.Errorf("%w: no such join token: it was not made here, or it expired long ago; make another one", identity.ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: no such join token: it was not made here, or it expired long ago; make another one",
+			identity.ErrUnauthenticated)
 	}
 	if err := j.Admits(purpose, a.now); err != nil {
 		return nil, err
@@ -127,7 +130,8 @@ func (a *applier) admitAgent(d *admitAgentData) (any, error) {
 	}
 	r := &d.Agent
 	if r.KubeCluster != j.KubeCluster || r.KubeNode != j.KubeNode {
-		return nil, fmt.Errorf("%w: join token %s vouches for node %q of kube cluster %q, and agent %s is to speak for node %q of %q",
+		return nil, fmt.Errorf(
+			"%w: join token %s vouches for node %q of kube cluster %q, and agent %s is to speak for node %q of %q",
 			identity.ErrDenied, j.ID, j.KubeNode, j.KubeCluster, r.ID, r.KubeNode, r.KubeCluster)
 	}
 	if err := a.checkAgent(r); err != nil {
@@ -219,7 +223,8 @@ func (a *applier) evictAgent(d *evictAgentData) (any, error) {
 		return nil, err
 	}
 	if r.Banned && !d.Banned {
-		return nil, fmt.Errorf("%w: agent %s is banned: its record is what keeps it out", identity.ErrPrecondition, r.ID)
+		return nil, fmt.Errorf("%w: agent %s is banned: its record is what keeps it out",
+			identity.ErrPrecondition, r.ID)
 	}
 	if err := agentTable.delete(a.state, r.ID); err != nil {
 		return nil, err

@@ -36,7 +36,8 @@ func sealTermKey(n uint32) string { return fmt.Sprintf("%010d", n) }
 
 func checkSealTerm(number uint32, keyID []byte) error {
 	if number == 0 || len(keyID) != sealKeyIDBytes {
-		return fmt.Errorf("%w: seal term %d with a key ID of %d bytes: want a number from 1 on, and %d bytes", identity.ErrInvalid, number, len(keyID), sealKeyIDBytes)
+		return fmt.Errorf("%w: seal term %d with a key ID of %d bytes: want a number from 1 on, and %d bytes",
+			identity.ErrInvalid, number, len(keyID), sealKeyIDBytes)
 	}
 	return nil
 }
@@ -72,9 +73,11 @@ func (a *applier) putSealTerm(d *putSealTermData) (any, error) {
 		case t.State == identity.SealPending && t.Number == d.Number && bytes.Equal(t.KeyID, d.KeyID):
 			return t, nil
 		case t.State == identity.SealPending:
-			return nil, fmt.Errorf("%w: seal term %d is pending: let it become active, or drop it", identity.ErrPrecondition, t.Number)
+			return nil, fmt.Errorf("%w: seal term %d is pending: let it become active, or drop it",
+				identity.ErrPrecondition, t.Number)
 		case t.Number >= d.Number:
-			return nil, fmt.Errorf("%w: seal term %d: there is a term %d already, and numbers only go up", identity.ErrPrecondition, d.Number, t.Number)
+			return nil, fmt.Errorf("%w: seal term %d: there is a term %d already, and numbers only go up",
+				identity.ErrPrecondition, d.Number, t.Number)
 		}
 	}
 	t := &identity.SealTerm{Number: d.Number, KeyID: d.KeyID, State: identity.SealPending, CreatedAt: a.now}
@@ -87,7 +90,8 @@ func (a *applier) ackSealTerm(d *ackSealTermData) (any, error) {
 		return nil, err
 	}
 	if !bytes.Equal(t.KeyID, d.KeyID) {
-		return nil, fmt.Errorf("%w: seal term %d has another key than the one that %s says it keeps", identity.ErrPrecondition, d.Number, d.Member)
+		return nil, fmt.Errorf("%w: seal term %d has another key than the one that %s says it keeps",
+			identity.ErrPrecondition, d.Number, d.Member)
 	}
 	if !memberTable.has(a.state, d.Member) {
 		return nil, fmt.Errorf("%w: member %s", identity.ErrNotFound, d.Member)
@@ -110,7 +114,8 @@ func (a *applier) activateSealTerm(d *sealTermData) (any, error) {
 	case t.State == identity.SealActive:
 		return t, nil
 	case t.State != identity.SealPending:
-		return nil, fmt.Errorf("%w: seal term %d is %s: only a pending one becomes active", identity.ErrPrecondition, t.Number, t.State)
+		return nil, fmt.Errorf("%w: seal term %d is %s: only a pending one becomes active",
+			identity.ErrPrecondition, t.Number, t.State)
 	}
 	members, err := memberTable.all(a.state)
 	if err != nil {
@@ -123,7 +128,8 @@ func (a *applier) activateSealTerm(d *sealTermData) (any, error) {
 		}
 	}
 	if len(missing) > 0 || len(members) == 0 {
-		return nil, fmt.Errorf("%w: seal term %d waits for members to fetch its key: %s", identity.ErrPrecondition, t.Number, strings.Join(missing, ", "))
+		return nil, fmt.Errorf("%w: seal term %d waits for members to fetch its key: %s",
+			identity.ErrPrecondition, t.Number, strings.Join(missing, ", "))
 	}
 	terms, err := a.sealTerms()
 	if err != nil {
@@ -148,7 +154,8 @@ func (a *applier) dropSealTerm(d *sealTermData) (any, error) {
 		return nil, err
 	}
 	if t.State == identity.SealActive {
-		return nil, fmt.Errorf("%w: seal term %d is active: make another one active first", identity.ErrPrecondition, t.Number)
+		return nil, fmt.Errorf("%w: seal term %d is active: make another one active first",
+			identity.ErrPrecondition, t.Number)
 	}
 	return nil, sealTermTable.remove(a, sealTermKey(t.Number))
 }
@@ -162,7 +169,8 @@ func (a *applier) dropSealTerms(d *sealTermsData) (any, error) {
 	}
 	for _, t := range terms {
 		if t.State == identity.SealActive && slices.Contains(d.Numbers, t.Number) {
-			return nil, fmt.Errorf("%w: seal term %d is active: make another one active first", identity.ErrPrecondition, t.Number)
+			return nil, fmt.Errorf("%w: seal term %d is active: make another one active first",
+				identity.ErrPrecondition, t.Number)
 		}
 	}
 	for _, tb := range tables {
@@ -189,10 +197,12 @@ func (a *applier) checkSealed(sealed []byte) error {
 		return nil
 	}
 	terms, err := a.sealTerms()
-	if err != nil || len(terms) == 0 || slices.ContainsFunc(terms, func(t *identity.SealTerm) bool { return t.Number == n }) {
+	if err != nil || len(terms) == 0 ||
+		slices.ContainsFunc(terms, func(t *identity.SealTerm) bool { return t.Number == n }) {
 		return err
 	}
-	return fmt.Errorf("%w: the key is sealed under seal term %d, which is not there: seal it under the active one", identity.ErrPrecondition, n)
+	return fmt.Errorf("%w: the key is sealed under seal term %d, which is not there: seal it under the active one",
+		identity.ErrPrecondition, n)
 }
 
 // forgetHolder withdraws the acknowledgements of a removed member. A successor of the same name has another disk.

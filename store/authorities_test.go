@@ -44,8 +44,10 @@ func publicKey(t testing.TB) []byte { return pkixOf(t, &newKey(t).PublicKey) }
 func cert(t testing.TB, name string, ca bool, usage x509.KeyUsage) []byte {
 	t.Helper()
 	key := newKey(t)
-	c := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, NotBefore: now, NotAfter: now.Add(time.Hour),
-		IsCA: ca, BasicConstraintsValid: true, KeyUsage: usage}
+	c := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, NotBefore: now, NotAfter: now.Add(time.Hour),
+		IsCA: ca, BasicConstraintsValid: true, KeyUsage: usage,
+	}
 	der, err := x509.CreateCertificate(rand.Reader, c, c, &key.PublicKey, key)
 	if err != nil {
 		t.Fatal(err)
@@ -184,24 +186,32 @@ func TestBundleBelowUpstream(t *testing.T) {
 		t.Fatal(err)
 	}
 	is(3, own.Cert, roots[0], roots[1])
-	if err := w.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream, X509: [][]byte{roots[1], caCert(t, "x"), roots[1]}}); err != nil {
+	if err := w.PutForeign(ctx, identity.Foreign{
+		Source: identity.SourceUpstream, X509: [][]byte{roots[1], caCert(t, "x"), roots[1]},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if f := s.Foreign(); len(f) != 1 || len(f[0].X509) != 2 {
 		t.Fatalf("foreign %+v", f)
 	}
 	for name, c := range map[string]func(*identity.Authority){
-		"a leaf among the roots":   func(a *identity.Authority) { a.Roots = [][]byte{cert(t, "leaf", false, 0)} },
-		"no certificate":           func(a *identity.Authority) { a.Chain = [][]byte{[]byte("garbage")} },
-		"a CA that may not sign":   func(a *identity.Authority) { a.Roots = [][]byte{cert(t, "x", true, x509.KeyUsageCRLSign)} },
-		"roots without a name":     func(a *identity.Authority) { a.Upstream = "" },
-		"a name without roots":     func(a *identity.Authority) { a.Roots, a.Chain = nil, nil },
-		"too long a chain":         func(a *identity.Authority) { a.Chain = slices.Repeat(roots[:1], maxCerts+1) },
-		"too large":                func(a *identity.Authority) { a.Chain = [][]byte{make([]byte, maxCertBytes+1)} },
-		"a sealed key and a URI":   func(a *identity.Authority) { a.KeyURI = "pkcs11:object=x" },
-		"neither":                  func(a *identity.Authority) { a.SealedKey = nil },
-		"a PIN":                    func(a *identity.Authority) { a.SealedKey, a.KeyURI = nil, "pkcs11:object=x?PIN-value=1234" },
-		"a long URI":               func(a *identity.Authority) { a.SealedKey, a.KeyURI = nil, string(make([]byte, maxURIBytes+1)) },
+		"a leaf among the roots": func(a *identity.Authority) { a.Roots = [][]byte{cert(t, "leaf", false, 0)} },
+		"no certificate":         func(a *identity.Authority) { a.Chain = [][]byte{[]byte("garbage")} },
+		"a CA that may not sign": func(a *identity.Authority) {
+			a.Roots = [][]byte{cert(t, "x", true, x509.KeyUsageCRLSign)}
+		},
+		"roots without a name":   func(a *identity.Authority) { a.Upstream = "" },
+		"a name without roots":   func(a *identity.Authority) { a.Roots, a.Chain = nil, nil },
+		"too long a chain":       func(a *identity.Authority) { a.Chain = slices.Repeat(roots[:1], maxCerts+1) },
+		"too large":              func(a *identity.Authority) { a.Chain = [][]byte{make([]byte, maxCertBytes+1)} },
+		"a sealed key and a URI": func(a *identity.Authority) { a.KeyURI = "pkcs11:object=x" },
+		"neither":                func(a *identity.Authority) { a.SealedKey = nil },
+		"a PIN": func(a *identity.Authority) {
+			a.SealedKey, a.KeyURI = nil, "pkcs11:object=x?PIN-value=1234"
+		},
+		"a long URI": func(a *identity.Authority) {
+			a.SealedKey, a.KeyURI = nil, string(make([]byte, maxURIBytes+1))
+		},
 		"a JWT key below upstream": func(a *identity.Authority) { a.Kind = identity.AuthorityJWT },
 	} {
 		a := below("bad", roots[0])
@@ -239,7 +249,8 @@ func TestForeign(t *testing.T) {
 	}
 	a, b := key("a"), key("b")
 	ok(2, 3, w.PutForeign(ctx, from(one, b, a)))
-	if f := s.Foreign(); len(f) != 1 || f[0].JWT[0].ID != "a" || f[0].Source != one || f[0].JWT[0].NotAfter != later || f[0].Revision != 3 {
+	if f := s.Foreign(); len(f) != 1 || f[0].JWT[0].ID != "a" || f[0].Source != one || f[0].JWT[0].NotAfter != later ||
+		f[0].Revision != 3 {
 		t.Fatalf("foreign %+v", f)
 	}
 	next, _ := startWatch(t, s)
@@ -283,14 +294,16 @@ func TestForeign(t *testing.T) {
 		many[i] = identity.JWTKey{ID: fmt.Sprint(i), PublicKey: a.PublicKey, NotAfter: later}
 	}
 	for name, bad := range map[string]identity.Foreign{
-		"no source":             from("", c),
-		"a word":                from("downstream", c),
-		"another trust domain":  from("spiffe://example.com/ca", c),
-		"the trust domain":      from("spiffe://example.org", c),
-		"roots from below":      {Source: one, X509: [][]byte{caCert(t, "x")}},
-		"a leaf for a root":     {Source: identity.SourceUpstream, X509: [][]byte{cert(t, "x", false, 0)}},
-		"garbage for a root":    {Source: identity.SourceUpstream, X509: [][]byte{[]byte("x")}},
-		"too many roots":        {Source: identity.SourceUpstream, X509: slices.Repeat([][]byte{caCert(t, "x")}, maxCerts+1)},
+		"no source":            from("", c),
+		"a word":               from("downstream", c),
+		"another trust domain": from("spiffe://example.com/ca", c),
+		"the trust domain":     from("spiffe://example.org", c),
+		"roots from below":     {Source: one, X509: [][]byte{caCert(t, "x")}},
+		"a leaf for a root":    {Source: identity.SourceUpstream, X509: [][]byte{cert(t, "x", false, 0)}},
+		"garbage for a root":   {Source: identity.SourceUpstream, X509: [][]byte{[]byte("x")}},
+		"too many roots": {
+			Source: identity.SourceUpstream, X509: slices.Repeat([][]byte{caCert(t, "x")}, maxCerts+1),
+		},
 		"too many keys":         from(one, many...),
 		"two keys of one ID":    from(one, a, key("a")),
 		"no key ID":             from(one, key("")),
@@ -298,10 +311,13 @@ func TestForeign(t *testing.T) {
 		"a key ID not in UTF-8": from(one, key("\xff")),
 		"no end":                from(one, identity.JWTKey{ID: "x", PublicKey: a.PublicKey}),
 		"no key":                from(one, identity.JWTKey{ID: "x", NotAfter: later}),
-		"a huge key":            from(one, identity.JWTKey{ID: "x", PublicKey: make([]byte, maxPublicKey+1), NotAfter: later}),
-		"a small curve":         from(one, identity.JWTKey{ID: "x", PublicKey: pkixOf(t, &small.PublicKey), NotAfter: later}),
-		"a key for no JWT":      from(one, identity.JWTKey{ID: "x", PublicKey: pkixOf(t, edwards.Public()), NotAfter: later}),
-		"a weak key":            from(one, identity.JWTKey{ID: "x", PublicKey: pkixOf(t, &weak.PublicKey), NotAfter: later}),
+		"a huge key": from(one,
+			identity.JWTKey{ID: "x", PublicKey: make([]byte, maxPublicKey+1), NotAfter: later}),
+		"a small curve": from(one,
+			identity.JWTKey{ID: "x", PublicKey: pkixOf(t, &small.PublicKey), NotAfter: later}),
+		"a key for no JWT": from(one,
+			identity.JWTKey{ID: "x", PublicKey: pkixOf(t, edwards.Public()), NotAfter: later}),
+		"a weak key": from(one, identity.JWTKey{ID: "x", PublicKey: pkixOf(t, &weak.PublicKey), NotAfter: later}),
 	} {
 		if err := w.PutForeign(ctx, bad); err == nil {
 			t.Errorf("%s was taken", name)
@@ -316,7 +332,9 @@ func TestForeignSourcesAreBounded(t *testing.T) {
 	_, w, _ := newStore2(t)
 	put := func(i int) error {
 		k := identity.JWTKey{ID: fmt.Sprint(i), PublicKey: publicKey(t), NotAfter: now.Add(time.Hour)}
-		return w.PutForeign(t.Context(), identity.Foreign{Source: fmt.Sprint("spiffe://example.org/ca/", i), JWT: []identity.JWTKey{k}})
+		return w.PutForeign(t.Context(), identity.Foreign{
+			Source: fmt.Sprint("spiffe://example.org/ca/", i), JWT: []identity.JWTKey{k},
+		})
 	}
 	for i := range maxForeign {
 		if err := put(i); err != nil {
@@ -341,7 +359,10 @@ func TestSweepAuthoritiesAndForeign(t *testing.T) {
 	if err := w.ActivateAuthority(ctx, now, x, "new", false); err != nil {
 		t.Fatal(err)
 	}
-	keys := []identity.JWTKey{{ID: "short", PublicKey: publicKey(t), NotAfter: now.Add(time.Minute)}, {ID: "long", PublicKey: publicKey(t), NotAfter: now.Add(2 * time.Hour)}}
+	keys := []identity.JWTKey{
+		{ID: "short", PublicKey: publicKey(t), NotAfter: now.Add(time.Minute)},
+		{ID: "long", PublicKey: publicKey(t), NotAfter: now.Add(2 * time.Hour)},
+	}
 	for source, keys := range map[string][]identity.JWTKey{"upstream": keys, "spiffe://example.org/ca": keys[:1]} {
 		if err := w.PutForeign(ctx, identity.Foreign{Source: source, JWT: keys}); err != nil {
 			t.Fatal(err)
@@ -366,7 +387,8 @@ func TestSweepAuthoritiesAndForeign(t *testing.T) {
 	}
 	sweep(time.Hour-1, 0, at+1)
 	sweep(time.Hour, 1, at+2)
-	if stateOf(s, "x509/old") != "" || stateOf(s, "x509/new") != identity.AuthorityActive || stateOf(s, "x509/next") != identity.AuthorityPrepared {
+	if stateOf(s, "x509/old") != "" || stateOf(s, "x509/new") != identity.AuthorityActive ||
+		stateOf(s, "x509/next") != identity.AuthorityPrepared {
 		t.Errorf("authorities %+v", s.Authorities())
 	}
 	sweep(2*time.Hour, 1, at+3)
@@ -381,7 +403,10 @@ func TestAdmitAgent(t *testing.T) {
 	ctx := t.Context()
 	bound := token("bound", identity.JoinAgent, now.Add(time.Minute))
 	bound.KubeCluster, bound.KubeNode = "prod", "n1"
-	for _, j := range []identity.JoinToken{bound, token("free", identity.JoinAgent, now.Add(time.Minute)), token("server", identity.JoinServer, now.Add(time.Minute)), token("late", identity.JoinAgent, now)} {
+	for _, j := range []identity.JoinToken{
+		bound, token("free", identity.JoinAgent, now.Add(time.Minute)),
+		token("server", identity.JoinServer, now.Add(time.Minute)), token("late", identity.JoinAgent, now),
+	} {
 		if err := w.CreateJoinToken(ctx, j); err != nil {
 			t.Fatal(err)
 		}
@@ -445,12 +470,14 @@ func TestAdmitAgent(t *testing.T) {
 // A refusal leaves nothing, neither the token's use nor the agent, whichever of the two cannot be stored.
 func TestAdmitAgentRefusedLeavesNothing(t *testing.T) {
 	s, w, l := newStore2(t)
-	if err := w.CreateJoinToken(t.Context(), token("t", identity.JoinAgent, time.Date(9999, 12, 31, 0, 0, 0, 0, time.UTC))); err != nil {
+	if err := w.CreateJoinToken(t.Context(),
+		token("t", identity.JoinAgent, time.Date(9999, 12, 31, 0, 0, 0, 0, time.UTC))); err != nil {
 		t.Fatal(err)
 	}
 	beyond := time.Date(9999, 12, 31, 23, 59, 59, 0, time.FixedZone("", -3600)) // the year 10000 in UTC
 	for name, c := range map[string]struct{ at, attested string }{
-		"agent": {"2026-03-01T12:00:00Z", beyond.Format(time.RFC3339)}, "both": {beyond.Format(time.RFC3339), beyond.Format(time.RFC3339)},
+		"agent": {"2026-03-01T12:00:00Z", beyond.Format(time.RFC3339)},
+		"both":  {beyond.Format(time.RFC3339), beyond.Format(time.RFC3339)},
 	} {
 		cmd := fmt.Sprintf("\x01"+`{"type":"admit_agent","time":%q,"data":{"hash":%q,"agent":{"id":%q,"kind":"join_token","attested_at":%q}}}`,
 			c.at, base64.StdEncoding.EncodeToString(hashOf("t")), agent("a").ID, c.attested)

@@ -93,7 +93,8 @@ func (r *entryRecord) check() error {
 	if err := checkKey("entry ID", r.ID); err != nil {
 		return err
 	}
-	if len(r.Selectors) == 0 || !slices.IsSorted(r.Selectors) || len(slices.Compact(slices.Clone(r.Selectors))) != len(r.Selectors) {
+	if len(r.Selectors) == 0 || !slices.IsSorted(r.Selectors) ||
+		len(slices.Compact(slices.Clone(r.Selectors))) != len(r.Selectors) {
 		return fmt.Errorf("%w: entry %s: its selectors are not a sorted set", identity.ErrInvalid, r.ID)
 	}
 	return nil
@@ -157,7 +158,8 @@ func tokenExpiryKey(j *identity.JoinToken) []byte {
 
 func checkToken(j *identity.JoinToken) error {
 	if len(j.Hash) != sha256.Size {
-		return fmt.Errorf("%w: join token %s: hash of %d bytes, not %d", identity.ErrInvalid, j.ID, len(j.Hash), sha256.Size)
+		return fmt.Errorf("%w: join token %s: hash of %d bytes, not %d",
+			identity.ErrInvalid, j.ID, len(j.Hash), sha256.Size)
 	}
 	return checkKey("join token ID", j.ID)
 }

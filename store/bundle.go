@@ -64,15 +64,20 @@ func published(b *identity.Bundle) *identity.Bundle {
 // 2 on, an authority below an upstream contributes its root. It also contributes the other roots that the upstream had
 // when it signed, unless the upstream has reported its current roots since: a withdrawn root must not stay. The roots
 // are a sorted set; at level 1 they are in the order of the authorities.
-func makeBundle(td spiffeid.TrustDomain, level uint32, authorities []*identity.Authority, foreign []*identity.Foreign) *identity.Bundle {
+func makeBundle(td spiffeid.TrustDomain, level uint32, authorities []*identity.Authority,
+	foreign []*identity.Foreign) *identity.Bundle {
 	b := &identity.Bundle{TrustDomain: td, RefreshHint: refreshHint, JWT: make(map[string][]byte)}
-	reported := slices.ContainsFunc(foreign, func(f *identity.Foreign) bool { return f.Source == identity.SourceUpstream && len(f.X509) > 0 })
+	reported := slices.ContainsFunc(foreign, func(f *identity.Foreign) bool {
+		return f.Source == identity.SourceUpstream && len(f.X509) > 0
+	})
 	for _, r := range authorities {
 		if !r.State.Vouched() {
 			continue
 		}
 		if level >= level2 && (r.State == identity.AuthorityRetiring || r.State == identity.AuthorityTainted) {
-			b.Ending = append(b.Ending, identity.Ending{ID: r.ID, Tainted: r.State == identity.AuthorityTainted, Spread: r.Spread})
+			b.Ending = append(b.Ending, identity.Ending{
+				ID: r.ID, Tainted: r.State == identity.AuthorityTainted, Spread: r.Spread,
+			})
 		}
 		switch {
 		case r.Kind == identity.AuthorityX509 && len(r.Roots) > 0 && reported:

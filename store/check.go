@@ -29,7 +29,8 @@ func checkName(what, s string) error {
 		return fmt.Errorf("%w: %s of %d bytes: at the most %d", identity.ErrInvalid, what, len(s), maxNameBytes)
 	}
 	if err := spiffeid.ValidatePathSegment(s); err != nil {
-		return fmt.Errorf("%w: %s %q: want letters, digits, dots, hyphens and underscores", identity.ErrInvalid, what, s)
+		return fmt.Errorf("%w: %s %q: want letters, digits, dots, hyphens and underscores",
+			identity.ErrInvalid, what, s)
 	}
 	return nil
 }
@@ -46,10 +47,12 @@ func (w *Writer) checkEntry(old, e *identity.Entry) error {
 func checkNewToken(t *identity.JoinToken) error {
 	errs := []error{checkName("join token ID", t.ID)}
 	if len(t.Hash) != sha256.Size {
-		errs = append(errs, fmt.Errorf("%w: join token %s: hash of %d bytes, not %d", identity.ErrInvalid, t.ID, len(t.Hash), sha256.Size))
+		errs = append(errs, fmt.Errorf("%w: join token %s: hash of %d bytes, not %d",
+			identity.ErrInvalid, t.ID, len(t.Hash), sha256.Size))
 	}
 	if t.Purpose != identity.JoinAgent && t.Purpose != identity.JoinServer {
-		errs = append(errs, fmt.Errorf("%w: join token purpose %q: want %s or %s", identity.ErrInvalid, t.Purpose, identity.JoinAgent, identity.JoinServer))
+		errs = append(errs, fmt.Errorf("%w: join token purpose %q: want %s or %s",
+			identity.ErrInvalid, t.Purpose, identity.JoinAgent, identity.JoinServer))
 	}
 	if t.ExpiresAt.IsZero() {
 		errs = append(errs, fmt.Errorf("%w: join token %s never expires: give it an end", identity.ErrInvalid, t.ID))
@@ -60,7 +63,8 @@ func checkNewToken(t *identity.JoinToken) error {
 func (w *Writer) checkAgent(a *identity.Agent) error {
 	id, err := spiffeid.FromString(a.ID)
 	if err != nil || id.TrustDomain() != w.store.td || identity.RoleOf(id) != identity.RoleAgent {
-		return fmt.Errorf("%w: agent ID %q: want one of trust domain %q below /%s/agent/", identity.ErrInvalid, a.ID, w.store.td.Name(), identity.ReservedPath)
+		return fmt.Errorf("%w: agent ID %q: want one of trust domain %q below /%s/agent/",
+			identity.ErrInvalid, a.ID, w.store.td.Name(), identity.ReservedPath)
 	}
 	if a.Kind == "" {
 		return fmt.Errorf("%w: agent %s has no kind", identity.ErrInvalid, a.ID)
@@ -88,7 +92,9 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		if (len(a.Roots) > 0) != (a.Upstream != "") || len(a.Chain) > 0 && len(a.Roots) == 0 {
 			bad("roots, chain and upstream go together: an authority below an upstream has its roots and its name")
 		}
-		for what, certs := range map[string][][]byte{"chain": a.Chain, "root": a.Roots, "certificate that vouches for it": a.Vouched} {
+		for what, certs := range map[string][][]byte{
+			"chain": a.Chain, "root": a.Roots, "certificate that vouches for it": a.Vouched,
+		} {
 			if err := checkCAs(certs); err != nil {
 				bad(fmt.Sprintf("%s: %v", what, err))
 			}
@@ -112,7 +118,8 @@ func (w *Writer) checkAuthority(a *identity.Authority) error {
 		bad("want a sealed private key, or the URI of one")
 	}
 	if strings.Contains(strings.ToLower(a.KeyURI), "pin-value") {
-		bad("the key's URI has a PIN in it: every member would store it; name a file of each member instead (pin-source)")
+		bad("the key's URI has a PIN in it: every member would store it; " +
+			"name a file of each member instead (pin-source)")
 	}
 	if len(a.KeyURI) > maxURIBytes || len(a.Upstream) > maxURIBytes {
 		bad(fmt.Sprintf("a URI of %d bytes: at the most %d", max(len(a.KeyURI), len(a.Upstream)), maxURIBytes))
@@ -167,13 +174,15 @@ func checkCA(der []byte) error {
 func (w *Writer) checkForeign(f *identity.Foreign) error {
 	var errs []error
 	bad := func(format string, args ...any) {
-		errs = append(errs, fmt.Errorf("%w: keys of %q: "+format, append([]any{identity.ErrInvalid, f.Source}, args...)...))
+		errs = append(errs,
+			fmt.Errorf("%w: keys of %q: "+format, append([]any{identity.ErrInvalid, f.Source}, args...)...))
 	}
 	if f.Source != identity.SourceUpstream {
 		if len(f.X509) > 0 {
 			bad("roots of a cluster below: its certificates come from ours")
 		}
-		if id, err := spiffeid.FromString(f.Source); err != nil || id.TrustDomain() != w.store.td || id.Path() == "" || len(f.Source) > maxSourceBytes {
+		if id, err := spiffeid.FromString(f.Source); err != nil || id.TrustDomain() != w.store.td || id.Path() == "" ||
+			len(f.Source) > maxSourceBytes {
 			bad("want %q, or a SPIFFE ID of trust domain %q", identity.SourceUpstream, w.store.td.Name())
 		}
 	}
@@ -232,7 +241,8 @@ func checkPublicKey(der []byte) error {
 func (w *Writer) checkMember(m *identity.Member) error {
 	errs := []error{checkName("member ID", m.ID)}
 	if m.Address == "" || len(m.Address) > 512 {
-		errs = append(errs, fmt.Errorf("%w: member %s: address of %d bytes: want host:port", identity.ErrInvalid, m.ID, len(m.Address)))
+		errs = append(errs,
+			fmt.Errorf("%w: member %s: address of %d bytes: want host:port", identity.ErrInvalid, m.ID, len(m.Address)))
 	}
 	if len(m.Key) > 0 {
 		_, err := identity.ParseLastingKey(m.Key)

@@ -60,7 +60,8 @@ type (
 )
 
 // errUnknownCommand means that this version cannot apply a log entry.
-var errUnknownCommand = errors.New("a command that this version does not understand: upgrade this member to the version of the others")
+var errUnknownCommand = errors.New(
+	"a command that this version does not understand: upgrade this member to the version of the others")
 
 func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {
 	raw, err := json.Marshal(data)
@@ -72,7 +73,8 @@ func encodeCommand(typ string, now time.Time, data any) ([]byte, error) {
 		return nil, fmt.Errorf("%w: encoding %s: %v", identity.ErrInvalid, typ, err)
 	}
 	if len(raw) >= maxCommandBytes {
-		return nil, fmt.Errorf("%w: %s of %d bytes: at the most %d", identity.ErrInvalid, typ, len(raw), maxCommandBytes)
+		return nil, fmt.Errorf("%w: %s of %d bytes: at the most %d",
+			identity.ErrInvalid, typ, len(raw), maxCommandBytes)
 	}
 	return append([]byte{commandVersion}, raw...), nil
 }

@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// A byte that flips anywhere in state.db or in its marker while the member is down is named in the log, and the state is
-// rebuilt: it is then what a member has that replayed the log.
+// A byte that flips anywhere in state.db or in its marker while the member is down is named in the log, and the state
+// is rebuilt: it is then what a member has that replayed the log.
 func TestFlippedByteIsFound(t *testing.T) {
 	log := randomCommands(rand.New(rand.NewPCG(21, 1)), 300)
 	ref := openAt(t, stateDir(t))
@@ -55,7 +55,8 @@ func TestFlippedByteIsFound(t *testing.T) {
 		if index, err := s.AppliedIndex(); err != nil || index != 0 {
 			t.Fatalf("byte %d of %s: opened at %d, %v", at, name, index, err)
 		}
-		if !strings.Contains(notified.String(), filepath.Join(dir, dbFile)) || !strings.Contains(notified.String(), "rebuilt") || !strings.Contains(notified.String(), "damaged") {
+		if !strings.Contains(notified.String(), filepath.Join(dir, dbFile)) ||
+			!strings.Contains(notified.String(), "rebuilt") || !strings.Contains(notified.String(), "damaged") {
 			t.Fatalf("byte %d of %s: the log says %q", at, name, &notified)
 		}
 		if name == markerFile && at%8 != 0 {

@@ -82,12 +82,16 @@ func TestRandomLogReachesEverything(t *testing.T) {
 		foreign = max(foreign, len(s.Foreign()))
 	}
 	if foreign < 2 || len(s.SealTerms()) == 0 || s.Level() != 3 || len(s.view.downstream) == 0 {
-		t.Errorf("level %d, terms %v, %d with foreign keys, downstream entries %v", s.Level(), s.SealTerms(), foreign, s.view.downstream)
+		t.Errorf("level %d, terms %v, %d with foreign keys, downstream entries %v",
+			s.Level(), s.SealTerms(), foreign, s.view.downstream)
 	}
-	for _, typ := range []string{createEntry, updateEntry, deleteEntry, putKubeCluster, deleteKubeCluster, createJoinToken, useJoinToken,
+	for _, typ := range []string{
+		createEntry, updateEntry, deleteEntry, putKubeCluster, deleteKubeCluster, createJoinToken, useJoinToken,
 		putAgent, banAgent, evictAgent, createAuthority, putMember, removeMember, sweep, setLevel, admitAgent,
-		putSealTerm, ackSealTerm, activateSealTerm, dropSealTerm, resealAuthority, prepareAuthority, activateAuthority, dropAuthority, putForeign,
-		admitMember, putAgentKey, seeAgents, forgetAgents, raiseSequence, dropSealTerms} {
+		putSealTerm, ackSealTerm, activateSealTerm, dropSealTerm, resealAuthority, prepareAuthority, activateAuthority,
+		dropAuthority, putForeign,
+		admitMember, putAgentKey, seeAgents, forgetAgents, raiseSequence, dropSealTerms,
+	} {
 		if seen[typ+" "] == 0 {
 			t.Errorf("no %s was applied", typ)
 		}

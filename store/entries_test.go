@@ -81,8 +81,14 @@ func TestEntryRefused(t *testing.T) {
 	}{
 		{"duplicate rule", create(entryFor("third", "/a", "k8s:ns:a")), identity.ErrExists, []string{"first", "/a"}},
 		{"duplicate ID", create(entryFor("first", "/c", "k8s:ns:c")), identity.ErrExists, []string{"first"}},
-		{"update to a duplicate", update(entryFor("second", "/a", "k8s:ns:a"), 0), identity.ErrExists, []string{"first"}},
-		{"stale revision", update(entryFor("second", "/c", "k8s:ns:c"), 1), identity.ErrPrecondition, []string{"revision 2, not 1"}},
+		{
+			"update to a duplicate", update(entryFor("second", "/a", "k8s:ns:a"), 0), identity.ErrExists,
+			[]string{"first"},
+		},
+		{
+			"stale revision", update(entryFor("second", "/c", "k8s:ns:c"), 1), identity.ErrPrecondition,
+			[]string{"revision 2, not 1"},
+		},
 		{"update of none", update(entryFor("none", "/c", "k8s:ns:c"), 0), identity.ErrNotFound, []string{"none"}},
 		{"already expired", create(expired), identity.ErrInvalid, []string{"past"}},
 		{"several faults", create(bad), identity.ErrInvalid, []string{"b@d", "other.org", "agent's word"}},
@@ -237,7 +243,8 @@ func TestProposeErrors(t *testing.T) {
 		t.Error("the cause is lost")
 	}
 	l.err = fmt.Errorf("waiting: %w", context.DeadlineExceeded)
-	if err := w.DeleteEntry(t.Context(), "x"); !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, identity.ErrUnavailable) {
+	if err := w.DeleteEntry(t.Context(), "x"); !errors.Is(err, context.DeadlineExceeded) ||
+		errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("a deadline came back as %v", err)
 	}
 	if s.Revision() != 0 {

@@ -82,7 +82,8 @@ func (s *Store) Interests() map[string]identity.Interest {
 	out := make(map[string]identity.Interest, len(s.view.facts.uses))
 	for cluster, u := range s.view.facts.uses {
 		out[cluster] = identity.Interest{
-			PodLabels: slices.Sorted(maps.Keys(u.podLabels)), NamespaceLabels: slices.Sorted(maps.Keys(u.nsLabels)), Owners: u.owners > 0,
+			PodLabels: slices.Sorted(maps.Keys(u.podLabels)), NamespaceLabels: slices.Sorted(maps.Keys(u.nsLabels)),
+			Owners: u.owners > 0,
 		}
 	}
 	return out

@@ -22,7 +22,8 @@ func TestFactIndex(t *testing.T) {
 		t.Error("an entry without facts names some")
 	}
 	v.putEntry(rec("a", "k8s:cluster:main", "k8s:ns:prod", "k8s:pod-label:app:web"))
-	v.putEntry(rec("b", "k8s:cluster:main", "k8s:ns:dev", "k8s:pod-label-key:app", "k8s:ns-label:env:x", "k8s:pod-owner:Job:j"))
+	v.putEntry(rec("b", "k8s:cluster:main", "k8s:ns:dev", "k8s:pod-label-key:app", "k8s:ns-label:env:x",
+		"k8s:pod-owner:Job:j"))
 	v.putEntry(rec("c", "k8s:cluster:other", "k8s:pod-label:team:x"))
 	for _, tc := range []struct {
 		sel  []identity.Selector
@@ -39,12 +40,14 @@ func TestFactIndex(t *testing.T) {
 		t.Error("an entry matches without its label")
 	}
 	i := s.Interests()
-	if m := i["main"]; len(i) != 2 || len(m.PodLabels) != 1 || m.PodLabels[0] != "app" || len(m.NamespaceLabels) != 1 || !m.Owners {
+	if m := i["main"]; len(i) != 2 || len(m.PodLabels) != 1 || m.PodLabels[0] != "app" ||
+		len(m.NamespaceLabels) != 1 || !m.Owners {
 		t.Errorf("interests %v", i)
 	}
 	v.putEntry(rec("b", "k8s:cluster:main", "k8s:ns:dev", "k8s:ns-label:env:x"))
 	v.removeEntry("a")
-	if m := s.Interests()["main"]; len(m.PodLabels) != 0 || len(m.NamespaceLabels) != 1 || m.Owners || s.FactsMatter(pod) {
+	if m := s.Interests()["main"]; len(m.PodLabels) != 0 || len(m.NamespaceLabels) != 1 || m.Owners ||
+		s.FactsMatter(pod) {
 		t.Errorf("interest %v", m)
 	}
 	v.removeEntry("b")

@@ -78,11 +78,15 @@ func (a *applier) putFederation(d *putFederationData) (any, error) {
 	case old == nil && d.IfRevision != 0:
 		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, f.TrustDomain)
 	case old != nil && !d.Replace:
-		return nil, fmt.Errorf("%w: federation with %q: update it, or delete it first", identity.ErrExists, f.TrustDomain)
+		return nil, fmt.Errorf("%w: federation with %q: update it, or delete it first",
+			identity.ErrExists, f.TrustDomain)
 	case old != nil && d.IfRevision != 0 && d.IfRevision != old.Revision:
-		return nil, fmt.Errorf("%w: the federation with %q is at revision %d, not %d: somebody changed it meanwhile; read it again", identity.ErrPrecondition, f.TrustDomain, old.Revision, d.IfRevision)
+		return nil, fmt.Errorf(
+			"%w: the federation with %q is at revision %d, not %d: somebody changed it meanwhile; read it again",
+			identity.ErrPrecondition, f.TrustDomain, old.Revision, d.IfRevision)
 	case old == nil && len(all) >= identity.MaxFederations:
-		return nil, fmt.Errorf("%w: there are %d federations already: delete one that is no more", identity.ErrExhausted, identity.MaxFederations)
+		return nil, fmt.Errorf("%w: there are %d federations already: delete one that is no more",
+			identity.ErrExhausted, identity.MaxFederations)
 	}
 	f.CreatedAt, f.Revision = a.now, a.index
 	if f.Bundle != nil {
@@ -120,7 +124,8 @@ func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 	case old == nil:
 		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, d.TrustDomain)
 	case old.Revision != d.Of:
-		return nil, fmt.Errorf("%w: the federation with %q was changed while its bundle was fetched", identity.ErrPrecondition, d.TrustDomain)
+		return nil, fmt.Errorf("%w: the federation with %q was changed while its bundle was fetched",
+			identity.ErrPrecondition, d.TrustDomain)
 	}
 	b := &d.Bundle
 	if err := old.CheckNext(b.Sequence); err != nil {
@@ -141,8 +146,8 @@ func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 // Federations returns the relationships, by trust domain.
 func (s *Store) Federations() []identity.Federation { return federationTable.readAll(s) }
 
-// Federated returns the bundle of another trust domain; nil if there is no relationship, or none yet. The same pointer means the
-// same content.
+// Federated returns the bundle of another trust domain; nil if there is no relationship, or none yet. The same pointer
+// means the same content.
 func (s *Store) Federated(trustDomain string) *identity.Bundle {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -154,7 +159,8 @@ func (s *Store) Federated(trustDomain string) *identity.Bundle {
 // PutFederation creates a relationship. If one exists, it returns ErrExists unless replace is set. A bundle in f is
 // pinned, whatever its sequence; without one the last good bundle stays. It returns ErrPrecondition if ifRevision is
 // neither zero nor current.
-func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Federation, replace bool, ifRevision uint64) (identity.Federation, error) {
+func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Federation, replace bool,
+	ifRevision uint64) (identity.Federation, error) {
 	err := identity.CheckFederation(w.store.td, &f)
 	if f.Bundle != nil {
 		b := *f.Bundle
@@ -168,7 +174,8 @@ func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Fe
 		return identity.Federation{}, err
 	}
 	f.Revision, f.CreatedAt = 0, time.Time{}
-	return propose[identity.Federation](ctx, w, putFederation, now, putFederationData{Federation: f, Replace: replace, IfRevision: ifRevision})
+	return propose[identity.Federation](ctx, w, putFederation, now,
+		putFederationData{Federation: f, Replace: replace, IfRevision: ifRevision})
 }
 
 // DeleteFederation removes a relationship and its bundle, or returns ErrNotFound.
@@ -179,7 +186,8 @@ func (w *Writer) DeleteFederation(ctx context.Context, trustDomain string) error
 // PutFederatedBundle stores a bundle that was fetched under the given revision of a relationship. It returns
 // ErrPrecondition if the relationship has changed or the stored bundle is newer, and ErrNotFound if the relationship is
 // gone. It is idempotent.
-func (w *Writer) PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64, b identity.FederatedBundle) error {
+func (w *Writer) PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64,
+	b identity.FederatedBundle) error {
 	if err := checkFederatedBundle(trustDomain, &b); err != nil {
 		return err
 	}
@@ -193,7 +201,8 @@ func checkFederatedBundle(td string, b *identity.FederatedBundle) error {
 		errs = append(errs, fmt.Errorf("%w: bundle of %q: "+format, append([]any{identity.ErrInvalid, td}, args...)...))
 	}
 	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT {
-		bad("%d X.509 and %d JWT authorities: at the most %d and %d", len(b.X509), len(b.JWT), identity.MaxFederatedX509, identity.MaxFederatedJWT)
+		bad("%d X.509 and %d JWT authorities: at the most %d and %d",
+			len(b.X509), len(b.JWT), identity.MaxFederatedX509, identity.MaxFederatedJWT)
 		return errors.Join(errs...)
 	}
 	if b.RefreshHint < 0 || b.RefreshHint > math.MaxInt64/2 {

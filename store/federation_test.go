@@ -14,7 +14,9 @@ import (
 )
 
 func partnerFederation(trustDomain string) identity.Federation {
-	return identity.Federation{TrustDomain: trustDomain, URL: "https://" + trustDomain + "/bundle", Profile: identity.ProfileWeb}
+	return identity.Federation{
+		TrustDomain: trustDomain, URL: "https://" + trustDomain + "/bundle", Profile: identity.ProfileWeb,
+	}
 }
 
 func TestFederation(t *testing.T) {
@@ -37,7 +39,9 @@ func TestFederation(t *testing.T) {
 	next, _ := startWatch(t, s)
 	next() // the reset
 	root, key := caCert(t, "partner"), publicKey(t)
-	fetched := identity.FederatedBundle{Sequence: 5, RefreshHint: time.Minute, X509: [][]byte{root}, JWT: map[string][]byte{"k": key}}
+	fetched := identity.FederatedBundle{
+		Sequence: 5, RefreshHint: time.Minute, X509: [][]byte{root}, JWT: map[string][]byte{"k": key},
+	}
 	if err := w.PutFederatedBundle(ctx, now.Add(time.Second), "partner.org", f.Revision, fetched); err != nil {
 		t.Fatal(err)
 	}
@@ -45,21 +49,29 @@ func TestFederation(t *testing.T) {
 		t.Errorf("told %+v", notified)
 	}
 	b := s.Federated("partner.org")
-	want := &identity.Bundle{TrustDomain: spiffeid.RequireTrustDomainFromString("partner.org"), Sequence: 5, RefreshHint: time.Minute, X509: [][]byte{root}, JWT: fetched.JWT}
+	want := &identity.Bundle{
+		TrustDomain: spiffeid.RequireTrustDomainFromString("partner.org"), Sequence: 5, RefreshHint: time.Minute,
+		X509: [][]byte{root}, JWT: fetched.JWT,
+	}
 	if !reflect.DeepEqual(b, want) {
 		t.Errorf("%+v", b)
 	}
 	got := s.Federations()
-	if len(got) != 1 || got[0].Revision != f.Revision || got[0].Bundle.Pinned || !got[0].Bundle.TakenAt.Equal(now.Add(time.Second)) {
+	if len(got) != 1 || got[0].Revision != f.Revision || got[0].Bundle.Pinned ||
+		!got[0].Bundle.TakenAt.Equal(now.Add(time.Second)) {
 		t.Errorf("%+v", got)
 	}
 	// The same again is no change, and no sequence goes back.
-	if err := w.PutFederatedBundle(ctx, now.Add(time.Hour), "partner.org", f.Revision, fetched); err != nil || s.Federated("partner.org") != b {
+	if err := w.PutFederatedBundle(ctx, now.Add(time.Hour), "partner.org", f.Revision, fetched); err != nil ||
+		s.Federated("partner.org") != b {
 		t.Errorf("the same again: %v", err)
 	}
-	for name, old := range map[string]identity.FederatedBundle{"older": {Sequence: 4, X509: [][]byte{root}}, "none": {X509: [][]byte{root}}} {
+	for name, old := range map[string]identity.FederatedBundle{
+		"older": {Sequence: 4, X509: [][]byte{root}}, "none": {X509: [][]byte{root}},
+	} {
 		t.Run(name, func(t *testing.T) {
-			wantErr(t, w.PutFederatedBundle(ctx, now, "partner.org", f.Revision, old), identity.ErrPrecondition, "sequence 5", "pin its new bundle")
+			wantErr(t, w.PutFederatedBundle(ctx, now, "partner.org", f.Revision, old), identity.ErrPrecondition,
+				"sequence 5", "pin its new bundle")
 		})
 	}
 	wantErr(t, w.PutFederatedBundle(ctx, now, "other.org", f.Revision, fetched), identity.ErrNotFound, "other.org")
@@ -72,7 +84,8 @@ func TestFederation(t *testing.T) {
 		t.Errorf("%+v", f2)
 	}
 	fetched.Sequence = 6
-	wantErr(t, w.PutFederatedBundle(ctx, now, "partner.org", f.Revision, fetched), identity.ErrPrecondition, "while its bundle was fetched")
+	wantErr(t, w.PutFederatedBundle(ctx, now, "partner.org", f.Revision, fetched), identity.ErrPrecondition,
+		"while its bundle was fetched")
 
 	// A pinned bundle begins anew, whatever the sequence was; none of it is merged with another's.
 	other := caCert(t, "partner, made anew")
@@ -92,12 +105,14 @@ func TestFederation(t *testing.T) {
 	}
 	s = openAt(t, dir)
 	again := openAt(t, stateDir(t))
-	if err := again.Restore(bytes.NewReader(snapshotOf(t, s))); err != nil || !reflect.DeepEqual(again.Federations(), s.Federations()) || len(s.Federations()) != 1 {
+	if err := again.Restore(bytes.NewReader(snapshotOf(t, s))); err != nil ||
+		!reflect.DeepEqual(again.Federations(), s.Federations()) || len(s.Federations()) != 1 {
 		t.Errorf("after a restart and a restore: %+v, %+v, %v", s.Federations(), again.Federations(), err)
 	}
 	l.s = s
 	w = s.Writer(l)
-	if err := w.DeleteFederation(ctx, "partner.org"); err != nil || s.Federated("partner.org") != nil || len(s.Federations()) != 0 {
+	if err := w.DeleteFederation(ctx, "partner.org"); err != nil || s.Federated("partner.org") != nil ||
+		len(s.Federations()) != 0 {
 		t.Errorf("deleted: %v", err)
 	}
 	wantErr(t, w.DeleteFederation(ctx, "partner.org"), identity.ErrNotFound, "partner.org")
@@ -123,13 +138,19 @@ func TestFederationRefuses(t *testing.T) {
 		"no profile":              func(f *identity.Federation) { f.Profile = "" },
 		"web with an endpoint ID": func(f *identity.Federation) { f.EndpointID = "spiffe://partner.org/x" },
 		"SPIFFE without one":      func(f *identity.Federation) { f.Profile = identity.ProfileSPIFFE },
-		"SPIFFE of somebody else": func(f *identity.Federation) { f.Profile, f.EndpointID = identity.ProfileSPIFFE, "spiffe://other.org/x" },
-		"SPIFFE of the domain":    func(f *identity.Federation) { f.Profile, f.EndpointID = identity.ProfileSPIFFE, "spiffe://partner.org" },
-		"a broken root":           func(f *identity.Federation) { f.Bundle = &identity.FederatedBundle{X509: [][]byte{{1}}} },
+		"SPIFFE of somebody else": func(f *identity.Federation) {
+			f.Profile, f.EndpointID = identity.ProfileSPIFFE, "spiffe://other.org/x"
+		},
+		"SPIFFE of the domain": func(f *identity.Federation) {
+			f.Profile, f.EndpointID = identity.ProfileSPIFFE, "spiffe://partner.org"
+		},
+		"a broken root": func(f *identity.Federation) { f.Bundle = &identity.FederatedBundle{X509: [][]byte{{1}}} },
 		"a root that is no CA": func(f *identity.Federation) {
 			f.Bundle = &identity.FederatedBundle{X509: [][]byte{cert(t, "x", false, 0)}}
 		},
-		"a broken key": func(f *identity.Federation) { f.Bundle = &identity.FederatedBundle{JWT: map[string][]byte{"k": {1}}} },
+		"a broken key": func(f *identity.Federation) {
+			f.Bundle = &identity.FederatedBundle{JWT: map[string][]byte{"k": {1}}}
+		},
 		"a key without ID": func(f *identity.Federation) {
 			f.Bundle = &identity.FederatedBundle{JWT: map[string][]byte{"": publicKey(t)}}
 		},
@@ -165,8 +186,8 @@ func TestFederationRefuses(t *testing.T) {
 	checkConsistent(t, s)
 }
 
-// TestConformance21NeverMerged: bundles of different trust domains stay apart, the same key in two of them too (SPIFFE Federation
-// section 4.2).
+// TestConformance21NeverMerged: bundles of different trust domains stay apart, the same key in two of them too (SPIFFE
+// Federation section 4.2).
 func TestConformance21NeverMerged(t *testing.T) {
 	s, w, _ := newStore2(t)
 	ctx := t.Context()
@@ -174,7 +195,8 @@ func TestConformance21NeverMerged(t *testing.T) {
 	own := s.Bundle()
 	rootA, rootB, keyA, keyB := caCert(t, "a"), caCert(t, "b"), publicKey(t), publicKey(t)
 	for td, b := range map[string]identity.FederatedBundle{
-		"a.org": {Sequence: 1, X509: [][]byte{rootA}, JWT: map[string][]byte{"k": keyA}}, // the same key ID as ours, and as b's
+		// the same key ID as ours, and as b's
+		"a.org": {Sequence: 1, X509: [][]byte{rootA}, JWT: map[string][]byte{"k": keyA}},
 		"b.org": {Sequence: 9, X509: [][]byte{rootB}, JWT: map[string][]byte{"k": keyB}},
 	} {
 		f := must[identity.Federation](t)(w.PutFederation(ctx, now, partnerFederation(td), false, 0))
@@ -186,7 +208,8 @@ func TestConformance21NeverMerged(t *testing.T) {
 		t.Error("the own bundle changed")
 	}
 	a, b := s.Federated("a.org"), s.Federated("b.org")
-	if len(a.X509) != 1 || len(b.X509) != 1 || !bytes.Equal(a.X509[0], rootA) || !bytes.Equal(b.X509[0], rootB) || !bytes.Equal(a.JWT["k"], keyA) || !bytes.Equal(b.JWT["k"], keyB) || a.TrustDomain == b.TrustDomain {
+	if len(a.X509) != 1 || len(b.X509) != 1 || !bytes.Equal(a.X509[0], rootA) || !bytes.Equal(b.X509[0], rootB) ||
+		!bytes.Equal(a.JWT["k"], keyA) || !bytes.Equal(b.JWT["k"], keyB) || a.TrustDomain == b.TrustDomain {
 		t.Errorf("%+v\n%+v", a, b)
 	}
 	if s.Federated("example.org") != nil {

@@ -47,18 +47,21 @@ func checkHeader(dir string, td spiffeid.TrustDomain) error {
 	}
 	var have header
 	if err := json.Unmarshal(raw, &have); err != nil {
-		return fmt.Errorf("%w: %s is damaged (%v): remove the folder's contents to have them rebuilt from the raft log", identity.ErrInvalid, path, err)
+		return fmt.Errorf("%w: %s is damaged (%v): remove the folder's contents to have them rebuilt from the raft log",
+			identity.ErrInvalid, path, err)
 	}
 	switch {
 	case have.TrustDomain != want.TrustDomain:
-		return fmt.Errorf("%w: %s is the state of trust domain %q, says its %s, and this member is of %q: give it another data folder, or correct trust_domain",
+		return fmt.Errorf("%w: %s is the state of trust domain %q, says its %s, and this member is of %q: "+
+			"give it another data folder, or correct trust_domain",
 			identity.ErrInvalid, dir, have.TrustDomain, headerFile, want.TrustDomain)
 	case have.Format > formatVersion:
 		return fmt.Errorf("%w: %s has format %d, and this version reads up to %d: run the newer version that wrote it",
 			identity.ErrInvalid, path, have.Format, formatVersion)
 	}
 	if same, err := canonical(raw, have); err != nil || !same || have.Format < formatVersion {
-		return errors.Join(err, fmt.Errorf("%w: %s is damaged: it does not read as it was written; remove the folder's contents to have them rebuilt from the raft log", identity.ErrInvalid, path))
+		return errors.Join(err, fmt.Errorf("%w: %s is damaged: it does not read as it was written; "+
+			"remove the folder's contents to have them rebuilt from the raft log", identity.ErrInvalid, path))
 	}
 	return nil
 }
@@ -97,7 +100,8 @@ func verifyMarker(dir string) (ok bool, why string) {
 		return false, "its clean-shutdown marker is damaged"
 	}
 	if want.Format < 1 || want.Format > Level {
-		return false, fmt.Sprintf("it has format %d, and this version knows 1 to %d: a newer version wrote it, or its clean-shutdown marker is damaged", want.Format, Level)
+		return false, fmt.Sprintf("it has format %d, and this version knows 1 to %d: "+
+			"a newer version wrote it, or its clean-shutdown marker is damaged", want.Format, Level)
 	}
 	if same, err := canonical(raw, want); err != nil || !same {
 		return false, "its clean-shutdown marker is damaged"
@@ -107,7 +111,8 @@ func verifyMarker(dir string) (ok bool, why string) {
 	case err != nil:
 		return false, "it cannot be read: " + err.Error()
 	case want.Size != have.Size:
-		return false, fmt.Sprintf("it is %d bytes long, not %d: it, or its clean-shutdown marker, is damaged", have.Size, want.Size)
+		return false, fmt.Sprintf("it is %d bytes long, not %d: it, or its clean-shutdown marker, is damaged",
+			have.Size, want.Size)
 	case want.CRC32C != have.CRC32C:
 		return false, "its checksum does not match: it, or its clean-shutdown marker, is damaged"
 	}

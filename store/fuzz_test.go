@@ -16,7 +16,8 @@ import (
 	"countersign.io/countersign/raft"
 )
 
-// needSeeds fails where the corpus that belongs to the code is not there: fuzzing would start from nothing, and be green.
+// needSeeds fails where the corpus that belongs to the code is not there: fuzzing would start from nothing, and be
+// green.
 func needSeeds(f *testing.F) {
 	f.Helper()
 	seeds, err := os.ReadDir(filepath.Join("testdata", "fuzz", f.Name()))
@@ -90,7 +91,8 @@ func FuzzRestoreRecord(f *testing.F) {
 		if len(key) > maxKeyBytes || len(key2) > maxKeyBytes {
 			t.Skip() // more than the writer of the test can write
 		}
-		fuzzRestore(t, s, writeSnapshot(record{kind(k), string(key), string(value)}, record{kind(k2), string(key2), string(value2)}))
+		fuzzRestore(t, s,
+			writeSnapshot(record{kind(k), string(key), string(value)}, record{kind(k2), string(key2), string(value2)}))
 	})
 }
 
@@ -120,7 +122,8 @@ func FuzzRewriteRecord(f *testing.F) {
 		if len(key) > maxKeyBytes || len(key2) > maxKeyBytes {
 			t.Skip() // more than the writer of the test can write
 		}
-		fuzzInspect(t, writeSnapshot(record{kind(k), string(key), string(value)}, record{kind(k2), string(key2), string(value2)}))
+		fuzzInspect(t,
+			writeSnapshot(record{kind(k), string(key), string(value)}, record{kind(k2), string(key2), string(value2)}))
 	})
 }
 
@@ -149,7 +152,8 @@ func fuzzInspect(t *testing.T, raw []byte) {
 		return
 	}
 	s := openAt(t, stateDir(t))
-	if err := s.Restore(bytes.NewReader(out.Bytes())); err != nil && !strings.Contains(err.Error(), "duplicates entry") && !strings.Contains(err.Error(), "two join tokens") {
+	if err := s.Restore(bytes.NewReader(out.Bytes())); err != nil &&
+		!strings.Contains(err.Error(), "duplicates entry") && !strings.Contains(err.Error(), "two join tokens") {
 		t.Fatalf("%q: %v", raw, err)
 	}
 	err = s.db.View(func(tx *bbolt.Tx) error {

@@ -12,8 +12,8 @@ type handler struct {
 	apply func(a *applier, c command) (any, error)
 }
 
-// handle makes the handler of a command whose data is a T. An error of f that wraps an identity sentinel is a refusal; any
-// other is a fault of this member.
+// handle makes the handler of a command whose data is a T. An error of f that wraps an identity sentinel is a refusal;
+// any other is a fault of this member.
 func handle[T any](level uint32, f func(*applier, *T) (any, error)) handler {
 	decode := func(c command) (*T, error) {
 		data := new(T)

@@ -88,11 +88,17 @@ func token(id, purpose string, expires time.Time) identity.JoinToken {
 }
 
 func agent(name string) identity.Agent {
-	return identity.Agent{ID: "spiffe://example.org/countersign/agent/join/" + name, Kind: "join_token", AttestedAt: now, Selectors: sel("agent:kind:join")}
+	return identity.Agent{
+		ID: "spiffe://example.org/countersign/agent/join/" + name, Kind: "join_token", AttestedAt: now,
+		Selectors: sel("agent:kind:join"),
+	}
 }
 
 func authority(kind identity.AuthorityKind, id string) identity.Authority {
-	a := identity.Authority{ID: id, Kind: kind, State: identity.AuthorityActive, PublicKey: []byte("public " + id), SealedKey: []byte("sealed"), NotBefore: now, NotAfter: now.Add(time.Hour)}
+	a := identity.Authority{
+		ID: id, Kind: kind, State: identity.AuthorityActive, PublicKey: []byte("public " + id),
+		SealedKey: []byte("sealed"), NotBefore: now, NotAfter: now.Add(time.Hour),
+	}
 	if kind == identity.AuthorityX509 {
 		a.Cert = []byte("cert " + id)
 	}
@@ -100,7 +106,10 @@ func authority(kind identity.AuthorityKind, id string) identity.Authority {
 }
 
 func cluster(name string) identity.KubeCluster {
-	return identity.KubeCluster{Name: name, Issuer: "https://" + name, Audience: "countersign", JWKS: []byte(`{"keys":[]}`), DefaultID: identity.DefaultKubeID}
+	return identity.KubeCluster{
+		Name: name, Issuer: "https://" + name, Audience: "countersign", JWKS: []byte(`{"keys":[]}`),
+		DefaultID: identity.DefaultKubeID,
+	}
 }
 
 func must[T any](t testing.TB) func(T, error) T {
@@ -162,7 +171,9 @@ func checkConsistent(t testing.TB, s *Store) {
 			name       string
 			have, want any
 		}{
-			{"revision", have.revision, v.revision}, {"entries", have.entries, v.entries}, {"agents", have.agents, v.agents}, {"banned nodes", have.bannedNodes, v.bannedNodes}, {"nodes shut out", have.nodeBans, v.nodeBans}, {"names shut out", have.nameBans, v.nameBans},
+			{"revision", have.revision, v.revision}, {"entries", have.entries, v.entries},
+			{"agents", have.agents, v.agents}, {"banned nodes", have.bannedNodes, v.bannedNodes},
+			{"nodes shut out", have.nodeBans, v.nodeBans}, {"names shut out", have.nameBans, v.nameBans},
 			{"bundle", have.bundle, v.bundle},
 			{"authorities", values(have.authorities), values(v.authorities)},
 			{"level", have.level, v.level}, {"downstream entries", downstreamIDs(have), downstreamIDs(v)},
@@ -186,8 +197,11 @@ func checkConsistent(t testing.TB, s *Store) {
 			}
 		}
 		tokens := count("join_tokens")
-		if got := [3]int{count(bucketRules), count(bucketTokenIDs), count(bucketExpiry)}; got != [3]int{len(v.entries), tokens, expiring + tokens} {
-			t.Errorf("derived buckets have %v records: %d entries (%d expire), %d tokens", got, len(v.entries), expiring, tokens)
+		if got := [3]int{
+			count(bucketRules), count(bucketTokenIDs), count(bucketExpiry),
+		}; got != [3]int{len(v.entries), tokens, expiring + tokens} {
+			t.Errorf("derived buckets have %v records: %d entries (%d expire), %d tokens",
+				got, len(v.entries), expiring, tokens)
 		}
 		return nil
 	})

@@ -69,7 +69,8 @@ func layouts() map[string]func(n int) (entries []*entryRecord, workload []identi
 		return &entryRecord{Created: uint64(i), Entry: identity.Entry{ID: fmt.Sprint(i), Selectors: sel(selectors...)}}
 	}
 	workload := func(more ...string) []identity.Selector {
-		return sel(append(more, "k8s:cluster:prod", "k8s:pod-name:web-0", "k8s:pod-uid:7", "k8s:node-name:n1", "agent:kind:kube", "agent:kube-cluster:prod",
+		return sel(append(more, "k8s:cluster:prod", "k8s:pod-name:web-0", "k8s:pod-uid:7", "k8s:node-name:n1",
+			"agent:kind:kube", "agent:kube-cluster:prod",
 			"agent:kube-node:n1", "unix:uid:1000", "unix:gid:1000", "unix:path:/web")...)
 	}
 	return map[string]func(int) ([]*entryRecord, []identity.Selector){
@@ -85,7 +86,8 @@ func layouts() map[string]func(n int) (entries []*entryRecord, workload []identi
 				side++
 			}
 			for i := range n {
-				out = append(out, make(i, "k8s:cluster:prod", fmt.Sprint("k8s:ns:", i%side), fmt.Sprint("k8s:sa:", i/side)))
+				out = append(out,
+					make(i, "k8s:cluster:prod", fmt.Sprint("k8s:ns:", i%side), fmt.Sprint("k8s:sa:", i/side)))
 			}
 			return out, workload("k8s:ns:3", "k8s:sa:4")
 		},
@@ -114,7 +116,8 @@ func TestMatchWorkIsBounded(t *testing.T) {
 			}
 			walk(&x.root)
 			if found := x.match(workload); len(found) != 1 || compared > 4*crowded || visited > len(workload) {
-				t.Errorf("%s of %d: %d found, %d entries compared, %d nodes visited", name, n, len(found), compared, visited)
+				t.Errorf("%s of %d: %d found, %d entries compared, %d nodes visited",
+					name, n, len(found), compared, visited)
 			}
 		}
 	}
@@ -125,7 +128,9 @@ func BenchmarkMatch(b *testing.B) {
 		for _, n := range []int{1_000, 10_000, 100_000} {
 			b.Run(fmt.Sprintf("layout=%s/entries=%d", name, n), func(b *testing.B) {
 				entries, workload := layout(n)
-				s := &Store{view: &view{entries: map[string]*entryRecord{}, index: newMatchIndex(), facts: newFactIndex()}}
+				s := &Store{
+					view: &view{entries: map[string]*entryRecord{}, index: newMatchIndex(), facts: newFactIndex()},
+				}
 				for _, r := range entries {
 					s.view.putEntry(r)
 				}

@@ -41,7 +41,10 @@ func Inspect(r io.Reader) (Summary, error) {
 		return Summary{}, fmt.Errorf("inspecting a snapshot: %w", err)
 	}
 	s := newSummarizer(h)
-	if err := in.each(func(k kind, key string, value []byte) error { _, err := s.add(k, key, value); return err }); err != nil {
+	if err := in.each(func(k kind, key string, value []byte) error {
+		_, err := s.add(k, key, value)
+		return err
+	}); err != nil {
 		return Summary{}, fmt.Errorf("inspecting a snapshot: %w", err)
 	}
 	out, err := s.done(in.off)
@@ -76,7 +79,8 @@ func Rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 
 func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 	if o.Now.Unix() <= 0 || storable(o.Now.UTC()) != nil {
-		return Summary{}, fmt.Errorf("%w: the time of the restore is %s: set this machine's clock", identity.ErrInvalid, o.Now.Format(time.RFC3339))
+		return Summary{}, fmt.Errorf("%w: the time of the restore is %s: set this machine's clock",
+			identity.ErrInvalid, o.Now.Format(time.RFC3339))
 	}
 	in := newSnapshotReader(r)
 	h, err := in.header()
@@ -84,10 +88,12 @@ func rewrite(w io.Writer, r io.Reader, o RewriteOptions) (Summary, error) {
 		return Summary{}, err
 	}
 	if !o.TrustDomain.IsZero() && h.trustDomain != o.TrustDomain.Name() {
-		return Summary{}, fmt.Errorf("%w: the snapshot is of trust domain %q, not %q", identity.ErrInvalid, h.trustDomain, o.TrustDomain.Name())
+		return Summary{}, fmt.Errorf("%w: the snapshot is of trust domain %q, not %q",
+			identity.ErrInvalid, h.trustDomain, o.TrustDomain.Name())
 	}
 	if o.Revision != 0 && o.Revision < h.revision {
-		return Summary{}, fmt.Errorf("%w: revision %d is below the snapshot's own, %d", identity.ErrInvalid, o.Revision, h.revision)
+		return Summary{}, fmt.Errorf("%w: revision %d is below the snapshot's own, %d",
+			identity.ErrInvalid, o.Revision, h.revision)
 	}
 	if h.sequence == math.MaxUint64 {
 		return Summary{}, fmt.Errorf("%w: the snapshot has the last bundle sequence there is", identity.ErrInvalid)

@@ -41,15 +41,19 @@ func TestInspect(t *testing.T) {
 		}
 	}
 	want := Summary{
-		TrustDomain: "example.org", Revision: s.Revision(), Sequence: s.Bundle().Sequence, Level: 3, Bytes: int64(len(raw)),
-		Entries: len(entries), KubeClusters: len(s.KubeClusters()), JoinTokens: got.JoinTokens, Agents: len(agents), Banned: banned, Authorities: len(s.Authorities()),
-		Members: len(s.Members()), SealTerms: len(s.SealTerms()), Foreign: len(s.Foreign()), Federations: len(s.Federations()),
+		TrustDomain: "example.org", Revision: s.Revision(), Sequence: s.Bundle().Sequence, Level: 3,
+		Bytes:   int64(len(raw)),
+		Entries: len(entries), KubeClusters: len(s.KubeClusters()), JoinTokens: got.JoinTokens, Agents: len(agents),
+		Banned: banned, Authorities: len(s.Authorities()),
+		Members: len(s.Members()), SealTerms: len(s.SealTerms()), Foreign: len(s.Foreign()),
+		Federations: len(s.Federations()),
 	}
 	if got != want || got.JoinTokens == 0 || got.SealTerms == 0 || got.Agents == 0 || got.Federations == 0 {
 		t.Errorf("got %+v\nwant %+v", got, want)
 	}
 	empty := openAt(t, stateDir(t))
-	if got, err := Inspect(bytes.NewReader(snapshotOf(t, empty))); err != nil || got != (Summary{TrustDomain: "example.org", Level: 1, Bytes: int64(len(snapshotOf(t, empty)))}) {
+	if got, err := Inspect(bytes.NewReader(snapshotOf(t, empty))); err != nil ||
+		got != (Summary{TrustDomain: "example.org", Level: 1, Bytes: int64(len(snapshotOf(t, empty)))}) {
 		t.Errorf("of nothing: %+v, %v", got, err)
 	}
 }
@@ -68,7 +72,8 @@ func TestInspectFindsDamage(t *testing.T) {
 		var b bytes.Buffer
 		_, rewriteErr := Rewrite(&b, bytes.NewReader(raw), RewriteOptions{Now: restoreTime})
 		for _, err := range []error{err, rewriteErr} {
-			if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "offset") && !strings.Contains(err.Error(), "format") {
+			if !errors.Is(err, identity.ErrInvalid) ||
+				!strings.Contains(err.Error(), "offset") && !strings.Contains(err.Error(), "format") {
 				t.Fatalf("%s: %v", what, err)
 			}
 		}
@@ -114,12 +119,14 @@ func TestRewrite(t *testing.T) {
 	}
 	for _, revision := range []uint64{0, before.Revision, before.Revision + 1000} {
 		var b bytes.Buffer
-		sum, err := Rewrite(&b, bytes.NewReader(raw), RewriteOptions{Now: restoreTime, Revision: revision, TrustDomain: td})
+		sum, err := Rewrite(&b, bytes.NewReader(raw),
+			RewriteOptions{Now: restoreTime, Revision: revision, TrustDomain: td})
 		if err != nil {
 			t.Fatal(err)
 		}
 		want := before
-		want.Revision, want.Sequence, want.Bytes = max(revision, before.Revision), uint64(restoreTime.Unix()), int64(b.Len())
+		want.Revision, want.Sequence, want.Bytes =
+			max(revision, before.Revision), uint64(restoreTime.Unix()), int64(b.Len())
 		if again, err := Inspect(bytes.NewReader(b.Bytes())); err != nil || sum != want || again != want {
 			t.Fatalf("%v\ngot  %+v\nsays %+v\nwant %+v", err, again, sum, want)
 		}
@@ -132,9 +139,11 @@ func TestRewrite(t *testing.T) {
 			t.Errorf("restored at %d, bundle %d", index, n.Bundle().Sequence)
 		}
 		for _, same := range []func(*Store) any{
-			func(s *Store) any { page, _ := s.Entries("", 1000); return page }, func(s *Store) any { page, _ := s.Agents("", 1000); return page },
+			func(s *Store) any { page, _ := s.Entries("", 1000); return page },
+			func(s *Store) any { page, _ := s.Agents("", 1000); return page },
 			func(s *Store) any { return s.KubeClusters() }, func(s *Store) any { return s.Authorities() }, addresses,
-			func(s *Store) any { return s.SealTerms() }, func(s *Store) any { return s.Foreign() }, func(s *Store) any { return s.Level() }, func(s *Store) any { return s.Rotations() },
+			func(s *Store) any { return s.SealTerms() }, func(s *Store) any { return s.Foreign() },
+			func(s *Store) any { return s.Level() }, func(s *Store) any { return s.Rotations() },
 		} {
 			if !reflect.DeepEqual(same(n), same(s)) {
 				t.Errorf("restored %+v\nof %+v", same(n), same(s))
@@ -167,7 +176,9 @@ func addresses(s *Store) any {
 }
 
 func TestRewriteSequence(t *testing.T) {
-	for old, want := range map[uint64]uint64{1: uint64(restoreTime.Unix()), uint64(restoreTime.Unix()): uint64(restoreTime.Unix()) + 1, 1 << 60: 1<<60 + 1} {
+	for old, want := range map[uint64]uint64{
+		1: uint64(restoreTime.Unix()), uint64(restoreTime.Unix()): uint64(restoreTime.Unix()) + 1, 1 << 60: 1<<60 + 1,
+	} {
 		var in, out bytes.Buffer
 		sw := newSnapshotWriter(&in)
 		sw.header("example.org", 5, old)
@@ -194,12 +205,22 @@ func TestRewriteRefuses(t *testing.T) {
 		o    RewriteOptions
 		want string
 	}{
-		{"another trust domain", raw, RewriteOptions{Now: restoreTime, TrustDomain: spiffeid.RequireTrustDomainFromString("other.org")}, `of trust domain "example.org", not "other.org"`},
-		{"a revision that was there", raw, RewriteOptions{Now: restoreTime, Revision: sum.Revision - 1}, "below the snapshot's own"},
+		{
+			"another trust domain", raw,
+			RewriteOptions{Now: restoreTime, TrustDomain: spiffeid.RequireTrustDomainFromString("other.org")},
+			`of trust domain "example.org", not "other.org"`,
+		},
+		{
+			"a revision that was there", raw, RewriteOptions{Now: restoreTime, Revision: sum.Revision - 1},
+			"below the snapshot's own",
+		},
 		{"no clock", raw, RewriteOptions{}, "clock"},
 		{"a clock beyond time", raw, RewriteOptions{Now: time.Unix(1<<40, 0)}, "clock"},
 		{"the last sequence", last.Bytes(), RewriteOptions{Now: restoreTime}, "last bundle sequence"},
-		{"level 1 with more", writeSnapshot(record{kindForeign, "upstream", `{"source":"upstream"}`}), RewriteOptions{Now: restoreTime}, "level 1"},
+		{
+			"level 1 with more", writeSnapshot(record{kindForeign, "upstream", `{"source":"upstream"}`}),
+			RewriteOptions{Now: restoreTime}, "level 1",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var b bytes.Buffer
@@ -211,7 +232,8 @@ func TestRewriteRefuses(t *testing.T) {
 		})
 	}
 	full := errors.New("disk full")
-	_, err = Rewrite(writerFunc(func([]byte) (int, error) { return 0, full }), bytes.NewReader(raw), RewriteOptions{Now: restoreTime})
+	_, err = Rewrite(writerFunc(func([]byte) (int, error) { return 0, full }), bytes.NewReader(raw),
+		RewriteOptions{Now: restoreTime})
 	if !errors.Is(err, full) || errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "offset") {
 		t.Errorf("got %v", err)
 	}
@@ -225,7 +247,9 @@ func manyTokens(n int) io.Reader {
 		out.header("example.org", 7, 1)
 		for i := range n {
 			hash := binary.BigEndian.AppendUint64(make([]byte, sha256.Size-8), uint64(i))
-			out.record(kindJoinToken, hash, fmt.Appendf(nil, `{"id":"t%d","hash":%q,"purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`, i, base64.StdEncoding.EncodeToString(hash)))
+			out.record(kindJoinToken, hash,
+				fmt.Appendf(nil, `{"id":"t%d","hash":%q,"purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`, i,
+					base64.StdEncoding.EncodeToString(hash)))
 		}
 		out.trailer()
 		w.CloseWithError(out.err)
@@ -256,7 +280,9 @@ func TestInspectAndRewriteStream(t *testing.T) {
 	}
 	for name, f := range map[string]func(io.Reader) (Summary, error){
 		"inspect": Inspect,
-		"rewrite": func(r io.Reader) (Summary, error) { return Rewrite(io.Discard, r, RewriteOptions{Now: restoreTime}) },
+		"rewrite": func(r io.Reader) (Summary, error) {
+			return Rewrite(io.Discard, r, RewriteOptions{Now: restoreTime})
+		},
 	} {
 		few, many := peak(4_000, f), peak(40_000, f)
 		if many > few+few/2+(1<<20) { // ten times the records, 6 MB more

@@ -22,10 +22,16 @@ func (s *Store) Known() Known {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	v := s.view
-	k := Known{Revision: v.revision, Level: v.level, Sequence: v.bundle.Sequence, Authorities: values(v.authorities), Foreign: values(v.foreign), Members: memberTable.list(v)}
+	k := Known{
+		Revision: v.revision, Level: v.level, Sequence: v.bundle.Sequence, Authorities: values(v.authorities),
+		Foreign: values(v.foreign), Members: memberTable.list(v),
+	}
 	if v.known != nil {
 		t := v.known
-		k = Known{Revision: t.revision, Level: t.level, Sequence: t.bundle.Sequence, Authorities: values(t.authorities), Foreign: values(t.foreign), Members: values(t.members)}
+		k = Known{
+			Revision: t.revision, Level: t.level, Sequence: t.bundle.Sequence, Authorities: values(t.authorities),
+			Foreign: values(t.foreign), Members: values(t.members),
+		}
 	}
 	return k
 }
@@ -57,7 +63,10 @@ func (s *Store) Know(k Known) {
 }
 
 func newKnown(td spiffeid.TrustDomain, k Known) *known {
-	out := &known{revision: k.Revision, level: k.Level, trust: &trust{authorities: pointers(k.Authorities), foreign: pointers(k.Foreign)}, members: pointers(k.Members)}
+	out := &known{
+		revision: k.Revision, level: k.Level,
+		trust: &trust{authorities: pointers(k.Authorities), foreign: pointers(k.Foreign)}, members: pointers(k.Members),
+	}
 	out.bundle = makeBundle(td, k.Level, out.authorities, out.foreign)
 	out.bundle.Sequence = k.Sequence
 	return out

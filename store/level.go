@@ -37,7 +37,8 @@ const clusterKey = "cluster"
 
 func (c *clusterRecord) check() error {
 	if c.Level < level2 || c.Level > Level {
-		return fmt.Errorf("%w: the state has level %d, and this version knows up to %d: upgrade this member to the version of the others", identity.ErrInvalid, c.Level, Level)
+		return fmt.Errorf("%w: the state has level %d, and this version knows up to %d: "+
+			"upgrade this member to the version of the others", identity.ErrInvalid, c.Level, Level)
 	}
 	return nil
 }
@@ -64,7 +65,8 @@ func levelOfEntry(e *identity.Entry) uint32 {
 	if e.KeepDefault != "" {
 		return level3
 	}
-	if e.Downstream || e.AdminRole != "" || !e.PowerSince.IsZero() || e.ManagedBy != "" || slices.ContainsFunc(e.Selectors, identity.Selector.Fact) {
+	if e.Downstream || e.AdminRole != "" || !e.PowerSince.IsZero() || e.ManagedBy != "" ||
+		slices.ContainsFunc(e.Selectors, identity.Selector.Fact) {
 		return level2
 	}
 	return 1
@@ -105,7 +107,8 @@ func levelOfKube(k *identity.KubeCluster) uint32 {
 }
 
 func levelOfAuthority(a *identity.Authority) uint32 {
-	later := a.State == identity.AuthorityTainted || a.State == identity.AuthorityRevoked || a.Sequence > 0 || a.Spread > 0 || len(a.Vouched) > 0
+	later := a.State == identity.AuthorityTainted || a.State == identity.AuthorityRevoked || a.Sequence > 0 ||
+		a.Spread > 0 || len(a.Vouched) > 0
 	for _, t := range []time.Time{a.PreparedAt, a.ActivatedAt, a.RetiredAt, a.TaintedAt, a.RevokedAt} {
 		later = later || !t.IsZero()
 	}
@@ -119,7 +122,8 @@ func needLevel(have, need uint32, what string) error {
 	if have >= need {
 		return nil
 	}
-	return fmt.Errorf("%w: %s must wait until every member runs this version (level %d; the cluster is at level %d): countersign cluster status shows versions",
+	return fmt.Errorf("%w: %s must wait until every member runs this version (level %d; the cluster is at level %d): "+
+		"countersign cluster status shows versions",
 		identity.ErrPrecondition, what, need, have)
 }
 
@@ -157,7 +161,8 @@ func (d *setLevelData) known() error {
 // setLevel also rebuilds the bundle in the new level's order. Its contents and sequence stay the same.
 func (a *applier) setLevel(d *setLevelData) (any, error) {
 	if d.Level < a.level {
-		return nil, fmt.Errorf("%w: the cluster is at level %d, and a level never goes down", identity.ErrPrecondition, a.level)
+		return nil, fmt.Errorf("%w: the cluster is at level %d, and a level never goes down",
+			identity.ErrPrecondition, a.level)
 	}
 	if d.Level == a.level {
 		return nil, nil

@@ -19,8 +19,8 @@ type writtenLine struct {
 	Answer  string `json:"answer"`
 }
 
-// writtenLog is a log that an earlier version wrote, with what it answered (testdata/level1: 700 random commands of the version before
-// levels).
+// writtenLog is a log that an earlier version wrote, with what it answered (testdata/level1: 700 random commands of the
+// version before levels).
 func writtenLog(t testing.TB, dir string) (log []raft.Entry, answers []string) {
 	t.Helper()
 	f, err := os.Open(filepath.Join("testdata", dir, "log.jsonl"))
@@ -74,7 +74,10 @@ func writeLevel3(t *testing.T) {
 		line := must[[]byte](t)(json.Marshal(writtenLine{l.out[i].Index, string(l.out[i].Data[1:]), string(answer)}))
 		log.Write(append(line, '\n'))
 	}
-	for name, data := range map[string][]byte{"log.jsonl": log.Bytes(), "snapshot": snapshotOf(t, s), "bundle.json": append(must[[]byte](t)(json.Marshal(s.Bundle())), '\n')} {
+	for name, data := range map[string][]byte{
+		"log.jsonl": log.Bytes(), "snapshot": snapshotOf(t, s),
+		"bundle.json": append(must[[]byte](t)(json.Marshal(s.Bundle())), '\n'),
+	} {
 		if err := os.WriteFile(filepath.Join("testdata", "level3", name), data, 0o644); err != nil {
 			t.Fatal(err)
 		}

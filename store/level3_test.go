@@ -79,7 +79,8 @@ func TestMemberKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	is("c:1", second)
-	wantErr(t, w.AdmitMember(ctx, identity.Member{ID: "m", Address: "c:1", Key: []byte("x")}), identity.ErrInvalid, "lasting key")
+	wantErr(t, w.AdmitMember(ctx, identity.Member{ID: "m", Address: "c:1", Key: []byte("x")}),
+		identity.ErrInvalid, "lasting key")
 	checkConsistent(t, s)
 }
 
@@ -187,8 +188,10 @@ func TestMoveAuthorityKey(t *testing.T) {
 	elsewhere.SealedKey, elsewhere.KeyURI = nil, "kms:a"
 	a := must[identity.Authority](t)(w.CreateAuthority(ctx, elsewhere))
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(identity.AuthorityJWT, "j1")))
-	wantErr(t, w.MoveAuthorityKey(ctx, a.Kind, a.ID, "kms:a/1", a.Revision+9), identity.ErrPrecondition, "read it again")
-	wantErr(t, w.MoveAuthorityKey(ctx, identity.AuthorityJWT, "j1", "kms:a/1", 0), identity.ErrPrecondition, "sealed here")
+	wantErr(t, w.MoveAuthorityKey(ctx, a.Kind, a.ID, "kms:a/1", a.Revision+9), identity.ErrPrecondition,
+		"read it again")
+	wantErr(t, w.MoveAuthorityKey(ctx, identity.AuthorityJWT, "j1", "kms:a/1", 0),
+		identity.ErrPrecondition, "sealed here")
 	wantErr(t, w.MoveAuthorityKey(ctx, a.Kind, "x2", "kms:a/1", 0), identity.ErrNotFound)
 	if err := w.MoveAuthorityKey(ctx, a.Kind, a.ID, "kms:a/1", a.Revision); err != nil {
 		t.Fatal(err)
@@ -212,7 +215,8 @@ func TestKnown(t *testing.T) {
 	fresh.State = identity.AuthorityPrepared
 	must[identity.Authority](t)(w.PrepareAuthority(ctx, now, fresh))
 	for _, err := range []error{
-		w.ActivateAuthority(ctx, now, identity.AuthorityX509, "new", false), w.RevokeAuthority(ctx, now, identity.AuthorityX509, "old"),
+		w.ActivateAuthority(ctx, now, identity.AuthorityX509, "new", false),
+		w.RevokeAuthority(ctx, now, identity.AuthorityX509, "old"),
 		w.PutMember(ctx, identity.Member{ID: "m", Address: "m:2", Key: lastingKey(t)}),
 	} {
 		if err != nil {
@@ -243,7 +247,8 @@ func TestKnown(t *testing.T) {
 					t.Fatalf("after %d commands it would keep revision %d", i, k.Revision)
 				}
 				again.ApplyBatch(l.cmds[begin+i : begin+i+1])
-				if notified := next(); e.Index == kept.Revision && (!notified[len(notified)-1].Bundle || !notified[len(notified)-1].Members) {
+				if notified := next(); e.Index == kept.Revision &&
+					(!notified[len(notified)-1].Bundle || !notified[len(notified)-1].Members) {
 					t.Errorf("caught up without a word: %+v", notified)
 				}
 			}
@@ -312,7 +317,8 @@ func TestDownstreamSince(t *testing.T) {
 	other.Downstream = true
 	must[identity.Entry](t)(w.CreateEntry(ctx, at(30), other))
 	gives("/plain", 29, false)
-	if all := s.DownstreamEntries("spiffe://example.org/plain"); len(all) != 2 || all[0].ID != "other" || !all[1].Empowers(at(29)) {
+	if all := s.DownstreamEntries("spiffe://example.org/plain"); len(all) != 2 || all[0].ID != "other" ||
+		!all[1].Empowers(at(29)) {
 		t.Errorf("%+v", all)
 	}
 	checkConsistent(t, s)
@@ -344,7 +350,8 @@ func TestLater(t *testing.T) {
 	put(cluster("new"), true)
 	old.AgentAccounts = []string{"countersign/agent"}
 	put(old, false)
-	old.Kubeconfig, old.JWKS = "/etc/countersign/renewed", []byte(`{"keys": []}`) // credentials, and the same keys in other words
+	// credentials, and the same keys in other words
+	old.Kubeconfig, old.JWKS = "/etc/countersign/renewed", []byte(`{"keys": []}`)
 	put(old, false)
 	if k := must[identity.KubeCluster](t)(w.ReplaceKubeCluster(ctx, old)); !k.Later {
 		t.Error("a cluster with other keys is no later one")
@@ -397,7 +404,8 @@ func TestLooseEntriesStay(t *testing.T) {
 	must[identity.Agent](t)(w.PutAgent(ctx, agent("old")))
 	restore := func() error {
 		var b bytes.Buffer
-		if _, err := Rewrite(&b, bytes.NewReader(snapshotOf(t, s)), RewriteOptions{Now: restoreTime, Revision: s.Revision() + 1000, TrustDomain: td}); err != nil {
+		if _, err := Rewrite(&b, bytes.NewReader(snapshotOf(t, s)),
+			RewriteOptions{Now: restoreTime, Revision: s.Revision() + 1000, TrustDomain: td}); err != nil {
 			return err
 		}
 		s = openAt(t, stateDir(t))
@@ -429,7 +437,11 @@ func TestLooseEntriesStay(t *testing.T) {
 			return err
 		}},
 		{"a backup", restore},
-		{"a change after it", func() error { loose.Hint = "y"; _, err := w.UpdateEntry(ctx, now, loose, 0); return err }},
+		{"a change after it", func() error {
+			loose.Hint = "y"
+			_, err := w.UpdateEntry(ctx, now, loose, 0)
+			return err
+		}},
 	} {
 		if err := step.do(); err != nil {
 			t.Fatalf("%s: %v", step.name, err)

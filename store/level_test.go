@@ -105,7 +105,8 @@ func TestBelowLevel2(t *testing.T) {
 		"federated bundle":  w.PutFederatedBundle(ctx, now, "partner.org", 0, identity.FederatedBundle{}),
 	} {
 		t.Run(name, func(t *testing.T) {
-			wantErr(t, err, identity.ErrPrecondition, "until every member runs this version", "countersign cluster status")
+			wantErr(t, err, identity.ErrPrecondition, "until every member runs this version",
+				"countersign cluster status")
 		})
 	}
 	if len(l.cmds) != 0 {
@@ -115,12 +116,18 @@ func TestBelowLevel2(t *testing.T) {
 	must[identity.Entry](t)(w.CreateEntry(ctx, now, entryFor("d", "/d", "k8s:ns:d")))
 	before := snapshotOf(t, s)
 	for typ, data := range map[string]any{
-		createEntry: downstreamEntry("e", "/e"), updateEntry: updateEntryData{Entry: downstreamEntry("d", "/d")}, createAuthority: below,
-		admitAgent: admitAgentData{Hash: hashOf("t"), Agent: agent("a")}, putSealTerm: putSealTermData{Number: 1, KeyID: hashOf("k")[:16]},
-		ackSealTerm: ackSealTermData{Number: 1}, activateSealTerm: sealTermData{1}, dropSealTerm: sealTermData{1},
-		resealAuthority: resealData{}, prepareAuthority: prepared, activateAuthority: authorityData{}, dropAuthority: authorityData{},
-		putForeign: identity.Foreign{Source: "upstream", JWT: []identity.JWTKey{{ID: "k"}}}, putFederation: putFederationData{Federation: partnerFederation("partner.org")},
-		deleteFederation: keyData{"partner.org"}, putFederatedBundle: putFederatedBundleData{TrustDomain: "partner.org"},
+		createEntry: downstreamEntry("e", "/e"), updateEntry: updateEntryData{Entry: downstreamEntry("d", "/d")},
+		createAuthority:  below,
+		admitAgent:       admitAgentData{Hash: hashOf("t"), Agent: agent("a")},
+		putSealTerm:      putSealTermData{Number: 1, KeyID: hashOf("k")[:16]},
+		ackSealTerm:      ackSealTermData{Number: 1},
+		activateSealTerm: sealTermData{1}, dropSealTerm: sealTermData{1},
+		resealAuthority: resealData{}, prepareAuthority: prepared, activateAuthority: authorityData{},
+		dropAuthority:      authorityData{},
+		putForeign:         identity.Foreign{Source: "upstream", JWT: []identity.JWTKey{{ID: "k"}}},
+		putFederation:      putFederationData{Federation: partnerFederation("partner.org")},
+		deleteFederation:   keyData{"partner.org"},
+		putFederatedBundle: putFederatedBundleData{TrustDomain: "partner.org"},
 	} {
 		cmd, err := encodeCommand(typ, now, data)
 		if err != nil {
@@ -149,11 +156,13 @@ func TestHigherLevelStops(t *testing.T) {
 	if err := Check(cmd); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "level 4") {
 		t.Errorf("Check says %v", err)
 	}
-	if _, err := l.Propose(t.Context(), cmd); err == nil || !errors.Is(s.Err(), errUnknownCommand) || !strings.Contains(s.Err().Error(), "upgrade") {
+	if _, err := l.Propose(t.Context(), cmd); err == nil || !errors.Is(s.Err(), errUnknownCommand) ||
+		!strings.Contains(s.Err().Error(), "upgrade") {
 		t.Errorf("%v; the store says %v", err, s.Err())
 	}
 	fresh := openAt(t, stateDir(t))
-	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":4}`}))), identity.ErrInvalid, "level 4", "up to 3", "upgrade")
+	wantErr(t, fresh.Restore(bytes.NewReader(writeSnapshot(record{kindCluster, clusterKey, `{"level":4}`}))),
+		identity.ErrInvalid, "level 4", "up to 3", "upgrade")
 	if fresh.Level() != 1 {
 		t.Error("it took the level over")
 	}
@@ -161,10 +170,19 @@ func TestHigherLevelStops(t *testing.T) {
 
 // A snapshot must not hold records above its level: the next write would stop older members.
 func TestSnapshotNeedsItsLevel(t *testing.T) {
-	entry := record{kindEntry, "a", `{"created":1,"id":"a","selectors":["k8s:ns:x"],"spiffe_id":"spiffe://example.org/a","downstream":true}`}
-	term := record{kindSealTerm, "0000000001", `{"number":1,"key_id":"AAAAAAAAAAAAAAAAAAAAAA==","state":"active","created_at":"2026-01-01T00:00:00Z"}`}
+	entry := record{
+		kindEntry, "a",
+		`{"created":1,"id":"a","selectors":["k8s:ns:x"],"spiffe_id":"spiffe://example.org/a","downstream":true}`,
+	}
+	term := record{
+		kindSealTerm, "0000000001",
+		`{"number":1,"key_id":"AAAAAAAAAAAAAAAAAAAAAA==","state":"active","created_at":"2026-01-01T00:00:00Z"}`,
+	}
 	foreign := record{kindForeign, "upstream", `{"source":"upstream"}`}
-	federation := record{kindFederation, "partner.org", `{"trust_domain":"partner.org","url":"https://partner.org","profile":"https_web"}`}
+	federation := record{
+		kindFederation, "partner.org",
+		`{"trust_domain":"partner.org","url":"https://partner.org","profile":"https_web"}`,
+	}
 	authority := record{kindAuthority, "jwt/a", `{"id":"a","kind":"jwt","state":"active","public_key":"","sealed_key":null,"not_before":"2026-01-01T00:00:00Z","not_after":"2026-01-01T00:00:00Z","key_uri":"x"}`}
 	level := record{kindCluster, clusterKey, `{"level":2}`}
 	for i, r := range []record{entry, authority, term, foreign, federation} {
@@ -183,16 +201,22 @@ func TestSnapshotNeedsItsLevel(t *testing.T) {
 		"level 1 has no record": {kindCluster, clusterKey, `{"level":1}`},
 		"another key":           {kindCluster, "x", `{"level":2}`},
 		"term's key":            {kindSealTerm, "1", term.value},
-		"term's key ID":         {kindSealTerm, "0000000001", `{"number":1,"key_id":"AAAA","state":"active","created_at":"2026-01-01T00:00:00Z"}`},
-		"source":                {kindForeign, "downstream", foreign.value},
-		"federation's key":      {kindFederation, "other.org", federation.value},
-		"federation's name":     {kindFederation, "Partner/Org", strings.ReplaceAll(federation.value, "partner.org", "Partner/Org")},
+		"term's key ID": {
+			kindSealTerm, "0000000001",
+			`{"number":1,"key_id":"AAAA","state":"active","created_at":"2026-01-01T00:00:00Z"}`,
+		},
+		"source":           {kindForeign, "downstream", foreign.value},
+		"federation's key": {kindFederation, "other.org", federation.value},
+		"federation's name": {
+			kindFederation, "Partner/Org", strings.ReplaceAll(federation.value, "partner.org", "Partner/Org"),
+		},
 	} {
 		records := []record{level, bad}
 		if bad.kind == kindCluster {
 			records = records[1:]
 		}
-		if err := openAt(t, stateDir(t)).Restore(bytes.NewReader(writeSnapshot(records...))); !errors.Is(err, identity.ErrInvalid) {
+		if err := openAt(t, stateDir(t)).Restore(bytes.NewReader(writeSnapshot(records...))); !errors.Is(err,
+			identity.ErrInvalid) {
 			t.Errorf("%s: got %v", name, err)
 		}
 	}
@@ -206,8 +230,10 @@ func TestCheck(t *testing.T) {
 		}
 	}
 	for name, raw := range map[string]string{
-		"nothing": "", "version": "\x02" + `{"type":"sweep","data":{"limit":1}}`, "type": "\x01" + `{"type":"conquer","data":{}}`, "field": "\x01" + `{"type":"sweep","data":{"most":1}}`,
-		"no data": "\x01" + `{"type":"sweep"}`, "huge": "\x01" + `{"type":"sweep","data":{"limit":1}}` + strings.Repeat(" ", maxCommandBytes),
+		"nothing": "", "version": "\x02" + `{"type":"sweep","data":{"limit":1}}`,
+		"type": "\x01" + `{"type":"conquer","data":{}}`, "field": "\x01" + `{"type":"sweep","data":{"most":1}}`,
+		"no data": "\x01" + `{"type":"sweep"}`,
+		"huge":    "\x01" + `{"type":"sweep","data":{"limit":1}}` + strings.Repeat(" ", maxCommandBytes),
 	} {
 		if err := Check([]byte(raw)); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "upgrade") {
 			t.Errorf("%s: got %v", name, err)
@@ -312,11 +338,13 @@ func TestAdminEntries(t *testing.T) {
 		t.Errorf("its power is since %v", e.PowerSince)
 	}
 	late.AdminRole = identity.AdminSecurity
-	if e := must[identity.Entry](t)(w.UpdateEntry(ctx, now.Add(time.Minute), late, 0)); !e.PowerSince.Equal(now.Add(time.Minute)) {
+	if e := must[identity.Entry](t)(w.UpdateEntry(ctx, now.Add(time.Minute), late,
+		0)); !e.PowerSince.Equal(now.Add(time.Minute)) {
 		t.Errorf("its power is since %v", e.PowerSince)
 	}
 	late.Hint = "x"
-	if e := must[identity.Entry](t)(w.UpdateEntry(ctx, now.Add(time.Hour), late, 0)); !e.PowerSince.Equal(now.Add(time.Minute)) {
+	if e := must[identity.Entry](t)(w.UpdateEntry(ctx, now.Add(time.Hour), late,
+		0)); !e.PowerSince.Equal(now.Add(time.Minute)) {
 		t.Errorf("its power is since %v", e.PowerSince)
 	}
 	late.AdminRole = ""
@@ -332,7 +360,8 @@ func TestAdminEntries(t *testing.T) {
 	}
 }
 
-// A role is of level 2: a member of the version before would take the entry for one without any power, and lose the role.
+// A role is of level 2: a member of the version before would take the entry for one without any power, and lose the
+// role.
 func TestAdminRolesWaitForTheLevel(t *testing.T) {
 	_, w, _ := newStore(t)
 	e := entryFor("one", "/ops", "k8s:cluster:main", "k8s:ns:ops")

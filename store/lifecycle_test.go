@@ -54,7 +54,9 @@ func TestOpenAfterFault(t *testing.T) {
 				t.Fatal(err)
 			}
 		}, "not closed cleanly"},
-		{"damaged marker", func(t *testing.T, dir string, _ []byte) { write(t, filepath.Join(dir, markerFile), []byte("{")) }, "marker is damaged"},
+		{"damaged marker", func(t *testing.T, dir string, _ []byte) {
+			write(t, filepath.Join(dir, markerFile), []byte("{"))
+		}, "marker is damaged"},
 		{"marker of another format", func(t *testing.T, dir string, db []byte) {
 			m, err := measure(filepath.Join(dir, dbFile), 1)
 			if err != nil {
@@ -64,8 +66,12 @@ func TestOpenAfterFault(t *testing.T) {
 			raw, _ := json.Marshal(m)
 			write(t, filepath.Join(dir, markerFile), raw)
 		}, "format 0"},
-		{"truncated", func(t *testing.T, dir string, db []byte) { write(t, filepath.Join(dir, dbFile), db[:len(db)/2]) }, "bytes long, not"},
-		{"empty", func(t *testing.T, dir string, db []byte) { write(t, filepath.Join(dir, dbFile), nil) }, "0 bytes long"},
+		{"truncated", func(t *testing.T, dir string, db []byte) {
+			write(t, filepath.Join(dir, dbFile), db[:len(db)/2])
+		}, "bytes long, not"},
+		{"empty", func(t *testing.T, dir string, db []byte) {
+			write(t, filepath.Join(dir, dbFile), nil)
+		}, "0 bytes long"},
 		{"corrupt page", func(t *testing.T, dir string, db []byte) {
 			db[len(db)/2] ^= 0x40
 			write(t, filepath.Join(dir, dbFile), db)
@@ -74,7 +80,9 @@ func TestOpenAfterFault(t *testing.T) {
 			clear(db[:64])
 			write(t, filepath.Join(dir, dbFile), db)
 		}, "checksum"},
-		{"stale temporary file", func(t *testing.T, dir string, _ []byte) { write(t, filepath.Join(dir, ".clean.json.1.tmp"), nil) }, ""},
+		{"stale temporary file", func(t *testing.T, dir string, _ []byte) {
+			write(t, filepath.Join(dir, ".clean.json.1.tmp"), nil)
+		}, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir, db := closed(t)
@@ -112,7 +120,8 @@ func TestOpenRefuses(t *testing.T) {
 			if crashed {
 				os.Remove(filepath.Join(dir, markerFile))
 			}
-			wantErr(t, open(dir, spiffeid.RequireTrustDomainFromString("other.org")), identity.ErrInvalid, `of trust domain "example.org"`, `of "other.org"`, "another data folder")
+			wantErr(t, open(dir, spiffeid.RequireTrustDomainFromString("other.org")), identity.ErrInvalid,
+				`of trust domain "example.org"`, `of "other.org"`, "another data folder")
 			if s := openAt(t, dir); !crashed && s.Revision() != 1 {
 				t.Error("the refusal cost the state")
 			}
@@ -218,7 +227,8 @@ func TestDamagedRecordStops(t *testing.T) {
 	if err := errors.Join(state{tx}.table(kindEntry).Put([]byte("a"), []byte("{")), tx.Commit()); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.DeleteEntry(t.Context(), "a"); err == nil || s.Err() == nil || !strings.Contains(s.Err().Error(), `entries "a"`) {
+	if err := w.DeleteEntry(t.Context(), "a"); err == nil || s.Err() == nil ||
+		!strings.Contains(s.Err().Error(), `entries "a"`) {
 		t.Errorf("got %v; the store says %v", err, s.Err())
 	}
 	if s.Revision() != 1 {

@@ -20,7 +20,9 @@ type loader struct {
 }
 
 func newLoader(t state) *loader {
-	return &loader{state: t, rules: make(map[string]string), tokenIDs: make(map[string]string), expiry: make(map[string]string)}
+	return &loader{
+		state: t, rules: make(map[string]string), tokenIDs: make(map[string]string), expiry: make(map[string]string),
+	}
 }
 
 // load stores a record as it is.
@@ -82,13 +84,16 @@ func (c *recordChecker) decode(k kind, key string, value []byte) (anyRecord, err
 // end is called after the last record.
 func (c *recordChecker) end() error {
 	if have := max(c.level, 1); c.needed > have {
-		return fmt.Errorf("%w: the snapshot has level %d, and records in it that level %d brought", identity.ErrInvalid, have, c.needed)
+		return fmt.Errorf("%w: the snapshot has level %d, and records in it that level %d brought",
+			identity.ErrInvalid, have, c.needed)
 	}
 	return nil
 }
 
 func (l *loader) finish() error {
-	for bucket, rows := range map[string]map[string]string{bucketRules: l.rules, bucketTokenIDs: l.tokenIDs, bucketExpiry: l.expiry} {
+	for bucket, rows := range map[string]map[string]string{
+		bucketRules: l.rules, bucketTokenIDs: l.tokenIDs, bucketExpiry: l.expiry,
+	} {
 		for _, key := range slices.Sorted(maps.Keys(rows)) {
 			if err := l.tx.Bucket([]byte(bucket)).Put([]byte(key), []byte(rows[key])); err != nil {
 				return fmt.Errorf("restoring %s: %w", bucket, err)

@@ -51,8 +51,12 @@ func TestJoinToken(t *testing.T) {
 	other := token("t1", identity.JoinAgent, now.Add(time.Minute))
 	other.Hash = hashOf("other secret") // the ID names an agent: it must not be given twice
 	wantErr(t, w.CreateJoinToken(ctx, other), identity.ErrExists, "t1")
-	for _, bad := range []identity.JoinToken{{}, {ID: "x", Hash: []byte("short"), Purpose: "agent", ExpiresAt: now}, {ID: "x", Hash: hashOf("x"), Purpose: "root", ExpiresAt: now},
-		{ID: "x", Hash: hashOf("x"), Purpose: "agent"}, {ID: "a/b", Hash: hashOf("x"), Purpose: "agent", ExpiresAt: now}} {
+	for _, bad := range []identity.JoinToken{
+		{}, {ID: "x", Hash: []byte("short"), Purpose: "agent", ExpiresAt: now},
+		{ID: "x", Hash: hashOf("x"), Purpose: "root", ExpiresAt: now},
+		{ID: "x", Hash: hashOf("x"), Purpose: "agent"},
+		{ID: "a/b", Hash: hashOf("x"), Purpose: "agent", ExpiresAt: now},
+	} {
 		wantErr(t, w.CreateJoinToken(ctx, bad), identity.ErrInvalid)
 	}
 	checkConsistent(t, s)
@@ -116,7 +120,10 @@ func TestAgents(t *testing.T) {
 	wantErr(t, err, identity.ErrDenied)
 	wantErr(t, w.BanAgent(ctx, "spiffe://example.org/none"), identity.ErrNotFound)
 	wantErr(t, w.EvictAgent(ctx, "spiffe://example.org/none"), identity.ErrNotFound)
-	for _, id := range []string{"", "x", "spiffe://example.org/web", "spiffe://example.org/countersign/member/a", "spiffe://other.org/countersign/agent/join/x"} {
+	for _, id := range []string{
+		"", "x", "spiffe://example.org/web", "spiffe://example.org/countersign/member/a",
+		"spiffe://other.org/countersign/agent/join/x",
+	} {
 		_, err := w.PutAgent(ctx, identity.Agent{ID: id, Kind: "join_token"})
 		wantErr(t, err, identity.ErrInvalid)
 	}
@@ -173,8 +180,14 @@ func TestBannedWith(t *testing.T) {
 	}
 	banned, named := put("banned", "x509pop", "n", "n"), put("named", "x509pop", "", "host.example.org")
 	joined := put("joined", "join_token", "n", "")
-	with := map[string]*identity.Agent{"node": put("a", "x509pop", "n", "n"), "kind": put("b", "kube", "n", ""), "earlier token": joined, "name": put("d", "x509pop", "", "host.example.org")}
-	without := map[string]*identity.Agent{"other node": put("e", "x509pop", "m", "m"), "other name": put("f", "x509pop", "", "host"), "no name": put("g", "x509pop", "", ""), "no node": put("h", "join_token", "", "")}
+	with := map[string]*identity.Agent{
+		"node": put("a", "x509pop", "n", "n"), "kind": put("b", "kube", "n", ""), "earlier token": joined,
+		"name": put("d", "x509pop", "", "host.example.org"),
+	}
+	without := map[string]*identity.Agent{
+		"other node": put("e", "x509pop", "m", "m"), "other name": put("f", "x509pop", "", "host"),
+		"no name": put("g", "x509pop", "", ""), "no node": put("h", "join_token", "", ""),
+	}
 	check := func(s *Store) {
 		t.Helper()
 		for what, a := range with {
@@ -235,7 +248,10 @@ func TestBansFromBeforeLevel3(t *testing.T) {
 		return &out
 	}
 	named, onNode := put("named", "x509pop", "", "fleet"), put("node", "kube", "n", "")
-	others := map[string]*identity.Agent{"of the name": put("a", "x509pop", "", "fleet"), "of the node": put("b", "x509pop", "n", "n"), "earlier token": put("c", "join_token", "n", "")}
+	others := map[string]*identity.Agent{
+		"of the name": put("a", "x509pop", "", "fleet"), "of the node": put("b", "x509pop", "n", "n"),
+		"earlier token": put("c", "join_token", "n", ""),
+	}
 	check := func(what string, want bool) {
 		t.Helper()
 		for who, a := range others {
@@ -294,7 +310,8 @@ func TestReplaceKubeCluster(t *testing.T) {
 		in.Kind, in.KubeCluster, in.KubeNode = kind, of, name
 		return must[identity.Agent](t)(w.PutAgent(ctx, in)).ID
 	}
-	gone, stay := put("a", "kube", "c"), []string{put("b", "kube", "d"), put("c", "x509pop", "c"), put("d", "join_token", "c")}
+	gone, stay := put("a", "kube", "c"),
+		[]string{put("b", "kube", "d"), put("c", "x509pop", "c"), put("d", "join_token", "c")}
 	k := cluster("c")
 	k.Issuer = "https://other"
 	if got := must[identity.KubeCluster](t)(w.ReplaceKubeCluster(ctx, k)); got.Issuer != k.Issuer {
@@ -382,7 +399,10 @@ func TestDeleteKubeClusterEvictsItsAgents(t *testing.T) {
 	ctx := t.Context()
 	must[identity.KubeCluster](t)(w.PutKubeCluster(ctx, cluster("c"), false))
 	put := func(kind, of, name string) string {
-		a := identity.Agent{ID: "spiffe://example.org/countersign/agent/" + kind + "/of-" + of + "/" + name, Kind: kind, KubeCluster: of, AttestedAt: now}
+		a := identity.Agent{
+			ID: "spiffe://example.org/countersign/agent/" + kind + "/of-" + of + "/" + name, Kind: kind,
+			KubeCluster: of, AttestedAt: now,
+		}
 		if of != "" {
 			a.KubeNode = name
 		}
@@ -409,7 +429,8 @@ func TestDeleteKubeClusterEvictsItsAgents(t *testing.T) {
 			t.Errorf("%s was evicted", id)
 		}
 	}
-	if notified := next(); len(notified) != 2 || notified[0].KubeCluster != "c" || !notified[1].AgentGone || notified[1].Agent.ID != gone {
+	if notified := next(); len(notified) != 2 || notified[0].KubeCluster != "c" || !notified[1].AgentGone ||
+		notified[1].Agent.ID != gone {
 		t.Errorf("watchers were told %+v", notified)
 	}
 	checkConsistent(t, s)
@@ -422,7 +443,8 @@ func TestBundleSequence(t *testing.T) {
 	step := func(what string, sequence uint64, x509, jwt int) {
 		t.Helper()
 		b := s.Bundle()
-		if b.Sequence != sequence || len(b.X509) != x509 || len(b.JWT) != jwt || b.RefreshHint != 5*time.Minute || b.TrustDomain != td {
+		if b.Sequence != sequence || len(b.X509) != x509 || len(b.JWT) != jwt || b.RefreshHint != 5*time.Minute ||
+			b.TrustDomain != td {
 			t.Fatalf("%s: %+v, want sequence %d with %d and %d keys", what, b, sequence, x509, jwt)
 		}
 	}
@@ -439,11 +461,15 @@ func TestBundleSequence(t *testing.T) {
 	must[identity.Entry](t)(w.CreateEntry(ctx, now, entryFor("e", "/e", "k8s:ns:x")))
 	must[identity.Agent](t)(w.PutAgent(ctx, agent("a")))
 	step("not its content", 2, 1, 1)
-	if a := s.Authorities(); len(a) != 2 || a[0].Kind != identity.AuthorityJWT || a[1].ID != "x1" || string(a[1].SealedKey) != "sealed" {
+	if a := s.Authorities(); len(a) != 2 || a[0].Kind != identity.AuthorityJWT || a[1].ID != "x1" ||
+		string(a[1].SealedKey) != "sealed" {
 		t.Errorf("authorities %+v", a)
 	}
 	for _, bad := range []identity.Authority{{}, authority("wit", "w"), authority(identity.AuthorityX509, "a/b"),
-		{ID: "x", Kind: identity.AuthorityX509, State: "revoked", PublicKey: []byte{1}, SealedKey: []byte{1}, Cert: []byte{1}},
+		{
+			ID: "x", Kind: identity.AuthorityX509, State: "revoked", PublicKey: []byte{1}, SealedKey: []byte{1},
+			Cert: []byte{1},
+		},
 		{ID: "x", Kind: identity.AuthorityJWT, State: identity.AuthorityActive, PublicKey: []byte{1}}} {
 		_, err := w.CreateAuthority(ctx, bad)
 		wantErr(t, err, identity.ErrInvalid)
@@ -454,12 +480,15 @@ func TestBundleSequence(t *testing.T) {
 func TestMembers(t *testing.T) {
 	s, w, _ := newStore(t)
 	ctx := t.Context()
-	for _, m := range []identity.Member{{ID: "b", Address: "h:1"}, {ID: "a", Address: "h:2"}, {ID: "b", Address: "h:3"}} {
+	for _, m := range []identity.Member{
+		{ID: "b", Address: "h:1"}, {ID: "a", Address: "h:2"}, {ID: "b", Address: "h:3"},
+	} {
 		if err := w.PutMember(ctx, m); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if got, want := s.Members(), []identity.Member{{ID: "a", Address: "h:2"}, {ID: "b", Address: "h:3"}}; !reflect.DeepEqual(got, want) {
+	if got, want := s.Members(),
+		[]identity.Member{{ID: "a", Address: "h:2"}, {ID: "b", Address: "h:3"}}; !reflect.DeepEqual(got, want) {
 		t.Errorf("members %+v", got)
 	}
 	if err := w.RemoveMember(ctx, "a"); err != nil {

@@ -18,7 +18,8 @@ type randomLog struct {
 	below3 bool // a cluster that never gets beyond level 2
 }
 
-// randomCommands is a log of n commands; after the first third the cluster rises to level 2, after the second to level 3.
+// randomCommands is a log of n commands; after the first third the cluster rises to level 2, after the second to
+// level 3.
 func randomCommands(rnd *rand.Rand, n int) []raft.Entry {
 	l := &randomLog{rnd: rnd, clock: now}
 	return l.commands(n)
@@ -134,15 +135,21 @@ func (l *randomLog) level2() {
 		if l.yes() {
 			f.Bundle = &identity.FederatedBundle{Sequence: uint64(l.rnd.IntN(9)), X509: [][]byte{[]byte(l.id("root"))}}
 		}
-		l.add(putFederation, putFederationData{Federation: f, Replace: l.yes(), IfRevision: uint64(l.rnd.IntN(3)/2) * l.index / 2})
+		l.add(putFederation, putFederationData{
+			Federation: f, Replace: l.yes(), IfRevision: uint64(l.rnd.IntN(3)/2) * l.index / 2,
+		})
 	case 16:
 		l.add(deleteFederation, keyData{[]string{"c.org", "c.org", "d.org", "a.org"}[l.rnd.IntN(7)/2]})
 	case 17:
-		b := identity.FederatedBundle{Sequence: uint64(l.rnd.IntN(20)), X509: [][]byte{[]byte(l.id("root"))}, JWT: map[string][]byte{l.few("k"): []byte("key"), l.few("k"): []byte("key")}}
+		b := identity.FederatedBundle{
+			Sequence: uint64(l.rnd.IntN(20)), X509: [][]byte{[]byte(l.id("root"))},
+			JWT: map[string][]byte{l.few("k"): []byte("key"), l.few("k"): []byte("key")},
+		}
 		d := putFederatedBundleData{TrustDomain: "a.org", Bundle: b}
 		for i := len(l.out) - 1; i >= 0 && d.Of == 0; i-- { // most often the newest relationship there is
 			var f putFederationData
-			if c, err := decodeCommand(l.out[i].Data); err == nil && c.Type == putFederation && decodeStrict(c.Data, &f) == nil && l.rnd.IntN(4) > 0 {
+			if c, err := decodeCommand(l.out[i].Data); err == nil && c.Type == putFederation &&
+				decodeStrict(c.Data, &f) == nil && l.rnd.IntN(4) > 0 {
 				d.TrustDomain, d.Of = f.Federation.TrustDomain, l.out[i].Index
 			}
 		}
@@ -158,28 +165,40 @@ func (l *randomLog) level2() {
 	case 2:
 		l.add(putSealTerm, putSealTermData{Number: term, KeyID: hashOf(fmt.Sprint(term))[:16]})
 	case 3, 4, 5:
-		l.add(ackSealTerm, ackSealTermData{Number: term, KeyID: hashOf(fmt.Sprint(term))[:16-l.rnd.IntN(8)/7], Member: fmt.Sprint("m-", l.rnd.IntN(3))})
+		l.add(ackSealTerm, ackSealTermData{
+			Number: term, KeyID: hashOf(fmt.Sprint(term))[:16-l.rnd.IntN(8)/7], Member: fmt.Sprint("m-", l.rnd.IntN(3)),
+		})
 	case 6:
 		l.add(putSealTerm, putSealTermData{Number: term, KeyID: hashOf(fmt.Sprint(term))[:16]})
 		for m := range 3 * l.rnd.IntN(2) {
-			l.add(ackSealTerm, ackSealTermData{Number: term, KeyID: hashOf(fmt.Sprint(term))[:16], Member: fmt.Sprint("m-", m)})
+			l.add(ackSealTerm, ackSealTermData{
+				Number: term, KeyID: hashOf(fmt.Sprint(term))[:16], Member: fmt.Sprint("m-", m),
+			})
 		}
 		l.add(activateSealTerm, sealTermData{term})
 	case 7:
 		l.add(dropSealTerm, sealTermData{term - uint32(l.rnd.IntN(8)+6)/7})
 	case 8:
-		l.add(resealAuthority, resealData{Kind: l.kind(), ID: l.few("auth"), SealedKey: []byte(l.id("sealed")), IfRevision: uint64(l.rnd.IntN(3)/2) * l.index / 2})
+		l.add(resealAuthority, resealData{
+			Kind: l.kind(), ID: l.few("auth"), SealedKey: []byte(l.id("sealed")),
+			IfRevision: uint64(l.rnd.IntN(3)/2) * l.index / 2,
+		})
 	case 9:
 		l.add(prepareAuthority, l.authority())
 	case 10:
 		switch d := (authorityData{l.kind(), l.few("auth")}); l.rnd.IntN(5) {
 		case 0:
-			l.add(taintAuthority, taintData{d.Kind, d.ID, time.Second * time.Duration(l.rnd.IntN(4000)), l.rnd.IntN(4) == 0})
+			l.add(taintAuthority, taintData{
+				d.Kind, d.ID, time.Second * time.Duration(l.rnd.IntN(4000)), l.rnd.IntN(4) == 0,
+			})
 		case 1:
 			l.add(revokeAuthority, d)
 		case 2:
 			l.add(putRotation, putRotationData{identity.Rotation{
-				Kind: d.Kind, New: d.ID, Phase: []identity.RotationPhase{identity.RotationPrepare, identity.RotationActivate, identity.RotationDone}[l.rnd.IntN(3)],
+				Kind: d.Kind, New: d.ID,
+				Phase: []identity.RotationPhase{
+					identity.RotationPrepare, identity.RotationActivate, identity.RotationDone,
+				}[l.rnd.IntN(3)],
 			}, uint64(l.rnd.IntN(2)) * l.index / 2})
 		default:
 			l.add(activateAuthority, activateData{d.Kind, d.ID, l.rnd.IntN(3) == 0})
@@ -187,10 +206,17 @@ func (l *randomLog) level2() {
 	case 11:
 		l.add(dropAuthority, authorityData{l.kind(), l.few("auth")})
 	default:
-		f := identity.Foreign{Source: []string{identity.SourceUpstream, "spiffe://example.org/ca/1", "spiffe://example.org/ca/2"}[l.rnd.IntN(3)]}
+		f := identity.Foreign{
+			Source: []string{
+				identity.SourceUpstream, "spiffe://example.org/ca/1", "spiffe://example.org/ca/2",
+			}[l.rnd.IntN(3)],
+		}
 		for i := range l.rnd.IntN(3) {
 			id := l.few("auth")
-			f.JWT = append(f.JWT, identity.JWTKey{ID: id, PublicKey: []byte([]string{"public " + id, f.Source}[l.rnd.IntN(8)/7]), NotAfter: l.clock.Add(time.Duration(i) * time.Hour)})
+			f.JWT = append(f.JWT, identity.JWTKey{
+				ID: id, PublicKey: []byte([]string{"public " + id, f.Source}[l.rnd.IntN(8)/7]),
+				NotAfter: l.clock.Add(time.Duration(i) * time.Hour),
+			})
 			if f.Source == identity.SourceUpstream {
 				f.X509 = append(f.X509, []byte(l.id("root")))
 			}
@@ -206,20 +232,29 @@ func (l *randomLog) level3() {
 	case 9:
 		l.add(putKubeCluster, putKubeClusterData{cluster(l.id("k")), l.yes(), true})
 	case 0:
-		l.add(admitMember, identity.Member{ID: fmt.Sprint("m-", l.rnd.IntN(3)), Address: l.id("host") + ":1", Key: []byte(l.few("key"))})
+		l.add(admitMember, identity.Member{
+			ID: fmt.Sprint("m-", l.rnd.IntN(3)), Address: l.id("host") + ":1", Key: []byte(l.few("key")),
+		})
 	case 1:
-		l.add(putMember, identity.Member{ID: fmt.Sprint("m-", l.rnd.IntN(3)), Address: l.id("host") + ":1", Key: []byte(l.few("key"))})
+		l.add(putMember, identity.Member{
+			ID: fmt.Sprint("m-", l.rnd.IntN(3)), Address: l.id("host") + ":1", Key: []byte(l.few("key")),
+		})
 	case 2:
 		l.add(putAgentKey, putAgentKeyData{agent(l.id("a")).ID, []byte(l.few("key"))})
 	case 3:
 		l.clock = l.clock.Add(time.Duration(l.rnd.IntN(9)) * 24 * time.Hour)
 		l.add(seeAgents, seeAgentsData{[]string{agent(l.id("a")).ID, agent(l.id("a")).ID}})
 	case 4:
-		l.add(forgetAgents, forgetAgentsData{[]string{agent(l.id("a")).ID, agent(l.id("a")).ID, agent(l.id("a")).ID}, l.clock.Add(-time.Duration(l.rnd.IntN(30)) * time.Hour)})
+		l.add(forgetAgents, forgetAgentsData{
+			[]string{agent(l.id("a")).ID, agent(l.id("a")).ID, agent(l.id("a")).ID},
+			l.clock.Add(-time.Duration(l.rnd.IntN(30)) * time.Hour),
+		})
 	case 5:
 		l.add(raiseSequence, raiseSequenceData{uint64(l.rnd.IntN(1000))})
 	case 6:
-		l.add(moveAuthorityKey, moveAuthorityKeyData{l.kind(), l.few("auth"), l.id("uri"), uint64(l.rnd.IntN(2)) * l.index / 2})
+		l.add(moveAuthorityKey, moveAuthorityKeyData{
+			l.kind(), l.few("auth"), l.id("uri"), uint64(l.rnd.IntN(2)) * l.index / 2,
+		})
 	case 7:
 		term := uint32(len(l.out)/40) + 1
 		l.add(dropSealTerms, sealTermsData{[]uint32{term - uint32(l.rnd.IntN(2)), max(term, 3) - 2}})

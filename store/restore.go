@@ -86,7 +86,8 @@ func newSnapshotReader(r io.Reader) *snapshotReader {
 }
 
 func (in *snapshotReader) bad(format string, args ...any) error {
-	return fmt.Errorf("%w: snapshot damaged at offset %d: "+format, append([]any{identity.ErrInvalid, in.start}, args...)...)
+	return fmt.Errorf("%w: snapshot damaged at offset %d: "+format,
+		append([]any{identity.ErrInvalid, in.start}, args...)...)
 }
 
 // read returns exactly n bytes, which are valid until the next read. The caller bounds n.
@@ -128,7 +129,8 @@ func (in *snapshotReader) load(t state, td string) error {
 		return err
 	}
 	if h.trustDomain != td {
-		return fmt.Errorf("%w: the snapshot is of trust domain %q, and this member is of %q", identity.ErrInvalid, h.trustDomain, td)
+		return fmt.Errorf("%w: the snapshot is of trust domain %q, and this member is of %q",
+			identity.ErrInvalid, h.trustDomain, td)
 	}
 	if err := errors.Join(t.setCounter(metaApplied, h.revision), t.setCounter(metaSequence, h.sequence)); err != nil {
 		return err
@@ -184,7 +186,8 @@ func (in *snapshotReader) header() (snapshotHeader, error) {
 		return snapshotHeader{}, in.bad("this is not a snapshot of the state")
 	}
 	if v := binary.BigEndian.Uint32(p[len(snapshotMagic):]); v != snapshotVersion {
-		return snapshotHeader{}, fmt.Errorf("%w: the snapshot has format %d, and this version reads %d: upgrade this member to the version of the others", identity.ErrInvalid, v, snapshotVersion)
+		return snapshotHeader{}, fmt.Errorf("%w: the snapshot has format %d, and this version reads %d: "+
+			"upgrade this member to the version of the others", identity.ErrInvalid, v, snapshotVersion)
 	}
 	in.begin()
 	if p, err = in.read(4); err != nil {
@@ -197,7 +200,10 @@ func (in *snapshotReader) header() (snapshotHeader, error) {
 	if p, err = in.read(int(n) + 16); err != nil {
 		return snapshotHeader{}, err
 	}
-	h := snapshotHeader{trustDomain: string(p[:n]), revision: binary.BigEndian.Uint64(p[n:]), sequence: binary.BigEndian.Uint64(p[n+8:])}
+	h := snapshotHeader{
+		trustDomain: string(p[:n]), revision: binary.BigEndian.Uint64(p[n:]),
+		sequence: binary.BigEndian.Uint64(p[n+8:]),
+	}
 	return h, in.checkCRC()
 }
 

@@ -83,11 +83,25 @@ func TestAuthorityTransitions(t *testing.T) {
 		},
 	}
 	want := map[identity.AuthorityState]map[string]identity.AuthorityState{
-		identity.AuthorityPrepared: {"activate": identity.AuthorityActive, "back": refused, "taint": refused, "revoke": refused, "drop": gone},
-		identity.AuthorityActive:   {"activate": identity.AuthorityActive, "back": identity.AuthorityActive, "taint": refused, "revoke": refused, "drop": refused},
-		identity.AuthorityRetiring: {"activate": refused, "back": identity.AuthorityActive, "taint": identity.AuthorityTainted, "revoke": identity.AuthorityRevoked, "drop": refused},
-		identity.AuthorityTainted:  {"activate": refused, "back": identity.AuthorityActive, "taint": identity.AuthorityTainted, "revoke": identity.AuthorityRevoked, "drop": refused},
-		identity.AuthorityRevoked:  {"activate": refused, "back": refused, "taint": refused, "revoke": identity.AuthorityRevoked, "drop": refused},
+		identity.AuthorityPrepared: {
+			"activate": identity.AuthorityActive, "back": refused, "taint": refused, "revoke": refused, "drop": gone,
+		},
+		identity.AuthorityActive: {
+			"activate": identity.AuthorityActive, "back": identity.AuthorityActive, "taint": refused,
+			"revoke": refused, "drop": refused,
+		},
+		identity.AuthorityRetiring: {
+			"activate": refused, "back": identity.AuthorityActive, "taint": identity.AuthorityTainted,
+			"revoke": identity.AuthorityRevoked, "drop": refused,
+		},
+		identity.AuthorityTainted: {
+			"activate": refused, "back": identity.AuthorityActive, "taint": identity.AuthorityTainted,
+			"revoke": identity.AuthorityRevoked, "drop": refused,
+		},
+		identity.AuthorityRevoked: {
+			"activate": refused, "back": refused, "taint": refused, "revoke": identity.AuthorityRevoked,
+			"drop": refused,
+		},
 	}
 	for from, row := range want {
 		for name, to := range row {
@@ -149,12 +163,14 @@ func TestAuthorityTimes(t *testing.T) {
 	step(w.ActivateAuthority(ctx, at(2), x, "new", false))
 	step(w.TaintAuthority(ctx, at(3), x, "old", 5*time.Second, false))
 	old, fresh := authorityAt(t, s, x, "old"), authorityAt(t, s, x, "new")
-	if !fresh.ActivatedAt.Equal(at(2)) || !old.RetiredAt.Equal(at(2)) || !old.TaintedAt.Equal(at(3)) || old.Spread != 5*time.Second || !old.RevokedAt.IsZero() || old.SealedKey == nil {
+	if !fresh.ActivatedAt.Equal(at(2)) || !old.RetiredAt.Equal(at(2)) || !old.TaintedAt.Equal(at(3)) ||
+		old.Spread != 5*time.Second || !old.RevokedAt.IsZero() || old.SealedKey == nil {
 		t.Errorf("old %+v\nnew %+v", old, fresh)
 	}
 	step(w.ActivateAuthority(ctx, at(4), x, "old", true))
 	old, fresh = authorityAt(t, s, x, "old"), authorityAt(t, s, x, "new")
-	if !old.TaintedAt.IsZero() || !old.RetiredAt.IsZero() || old.Spread != 0 || !old.ActivatedAt.Equal(at(4)) || !fresh.RetiredAt.Equal(at(4)) {
+	if !old.TaintedAt.IsZero() || !old.RetiredAt.IsZero() || old.Spread != 0 || !old.ActivatedAt.Equal(at(4)) ||
+		!fresh.RetiredAt.Equal(at(4)) {
 		t.Errorf("back: old %+v\nnew %+v", old, fresh)
 	}
 	if !slices.Equal(s.Bundle().Ending, []identity.Ending{{ID: "new"}}) {
@@ -162,7 +178,8 @@ func TestAuthorityTimes(t *testing.T) {
 	}
 	step(w.RevokeAuthority(ctx, at(5), x, "new"))
 	fresh = authorityAt(t, s, x, "new")
-	if !fresh.RevokedAt.Equal(at(5)) || fresh.SealedKey != nil || bytes.Contains(snapshotOf(t, s), []byte("sealed new")) {
+	if !fresh.RevokedAt.Equal(at(5)) || fresh.SealedKey != nil ||
+		bytes.Contains(snapshotOf(t, s), []byte("sealed new")) {
 		t.Errorf("revoked: %+v", fresh)
 	}
 	if len(s.Bundle().X509) != 1 || len(s.Bundle().Ending) != 0 {
@@ -194,7 +211,8 @@ func TestPreparedSequence(t *testing.T) {
 			t.Fatalf("%s: %v", c.a.ID, err)
 		}
 		if got.Sequence != c.want || s.Bundle().Sequence != c.bundle {
-			t.Errorf("%s is in bundle %d on, and the bundle is %d; want %d, %d", c.a.ID, got.Sequence, s.Bundle().Sequence, c.want, c.bundle)
+			t.Errorf("%s is in bundle %d on, and the bundle is %d; want %d, %d",
+				c.a.ID, got.Sequence, s.Bundle().Sequence, c.want, c.bundle)
 		}
 	}
 }
@@ -210,7 +228,8 @@ func TestEndingIsNotPublished(t *testing.T) {
 	seq := s.Bundle().Sequence
 	is := func(want ...identity.Ending) {
 		t.Helper()
-		if got := s.Bundle(); !slices.Equal(got.Ending, want) || got.Sequence != seq || len(got.X509) != 2 || len(got.JWT) != 2 {
+		if got := s.Bundle(); !slices.Equal(got.Ending, want) || got.Sequence != seq || len(got.X509) != 2 ||
+			len(got.JWT) != 2 {
 			t.Fatalf("%+v", got)
 		}
 	}
@@ -237,7 +256,8 @@ func TestEndingIsNotPublished(t *testing.T) {
 	do(w.TaintAuthority(ctx, now, x, "z-x509", time.Second, false))
 	is(identity.Ending{ID: "z-jwt"}, identity.Ending{ID: "z-x509", Tainted: true, Spread: time.Second})
 	for _, spread := range []time.Duration{-1, maxSpread + 1} {
-		wantErr(t, w.TaintAuthority(ctx, now, identity.AuthorityJWT, "z-jwt", spread, false), identity.ErrInvalid, "spread")
+		wantErr(t, w.TaintAuthority(ctx, now, identity.AuthorityJWT, "z-jwt", spread, false),
+			identity.ErrInvalid, "spread")
 	}
 	is(identity.Ending{ID: "z-jwt"}, identity.Ending{ID: "z-x509", Tainted: true, Spread: time.Second})
 	do(w.RevokeAuthority(ctx, now, x, "z-x509"))
@@ -248,12 +268,16 @@ func TestEndingIsNotPublished(t *testing.T) {
 
 // Sweep removes every former signer when it expires. Removing a revoked one does not change the bundle.
 func TestSweepEnded(t *testing.T) {
-	for _, state := range []identity.AuthorityState{identity.AuthorityPrepared, identity.AuthorityActive, identity.AuthorityRetiring, identity.AuthorityTainted, identity.AuthorityRevoked} {
+	for _, state := range []identity.AuthorityState{
+		identity.AuthorityPrepared, identity.AuthorityActive, identity.AuthorityRetiring, identity.AuthorityTainted,
+		identity.AuthorityRevoked,
+	} {
 		t.Run(string(state), func(t *testing.T) {
 			s, w, l := newStore2(t)
 			in(t, w, identity.AuthorityX509, state)
 			seq, n := s.Bundle().Sequence, len(l.cmds)
-			if err := w.Sweep(t.Context(), now.Add(time.Hour-1)); err != nil || stateOf(s, "x509/it") != state || len(l.cmds) != n {
+			if err := w.Sweep(t.Context(), now.Add(time.Hour-1)); err != nil || stateOf(s, "x509/it") != state ||
+				len(l.cmds) != n {
 				t.Fatalf("before its end: %v, %q, %d commands", err, stateOf(s, "x509/it"), len(l.cmds)-n)
 			}
 			if err := w.Sweep(t.Context(), now.Add(time.Hour)); err != nil {
@@ -297,18 +321,22 @@ func TestPutRotation(t *testing.T) {
 	}
 	_, err := w.PutRotation(ctx, now, rotationOf(x, identity.RotationPrepare), 0)
 	wantErr(t, err, identity.ErrPrecondition, "under way", "roll it back")
-	must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(identity.AuthorityJWT, identity.RotationPrepare), 0)) // the other kind's
-	moved := must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(x, identity.RotationActivate), begun.Revision))
+	// the other kind's
+	must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(identity.AuthorityJWT, identity.RotationPrepare), 0))
+	moved := must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(x, identity.RotationActivate),
+		begun.Revision))
 	for _, stale := range []uint64{begun.Revision, moved.Revision + 1} {
 		_, err = w.PutRotation(ctx, now, rotationOf(x, identity.RotationRevoke), stale)
 		wantErr(t, err, identity.ErrPrecondition, "moved on")
 	}
-	if got := s.Rotations(); len(got) != 2 || !reflect.DeepEqual(got[1], moved) || got[0].Kind != identity.AuthorityJWT {
+	if got := s.Rotations(); len(got) != 2 || !reflect.DeepEqual(got[1], moved) ||
+		got[0].Kind != identity.AuthorityJWT {
 		t.Errorf("%+v", got)
 	}
 	for _, end := range []identity.RotationPhase{identity.RotationDone, identity.RotationRolledBack} {
 		ended := must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(x, end), moved.Revision))
-		moved = must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(x, identity.RotationPrepare), 0)) // after the end, another one
+		// after the end, another one
+		moved = must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(x, identity.RotationPrepare), 0))
 		if moved.Revision <= ended.Revision {
 			t.Error("the same revision again")
 		}
@@ -333,14 +361,16 @@ func TestPutRotationFails(t *testing.T) {
 	x := identity.AuthorityX509
 	begun := must[identity.Rotation](t)(w.PutRotation(t.Context(), now, rotationOf(x, identity.RotationPrepare), 0))
 	l.err = fmt.Errorf("%w: no leader", identity.ErrUnavailable)
-	if _, err := w.PutRotation(t.Context(), now, rotationOf(x, identity.RotationActivate), begun.Revision); !errors.Is(err, identity.ErrUnavailable) {
+	if _, err := w.PutRotation(t.Context(), now, rotationOf(x, identity.RotationActivate),
+		begun.Revision); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("%v", err)
 	}
 	if got := s.Rotations()[0]; got.Phase != identity.RotationPrepare || got.Revision != begun.Revision {
 		t.Errorf("%+v", got)
 	}
 	l.err = nil
-	must[identity.Rotation](t)(w.PutRotation(t.Context(), now, rotationOf(x, identity.RotationActivate), begun.Revision))
+	must[identity.Rotation](t)(w.PutRotation(t.Context(), now, rotationOf(x, identity.RotationActivate),
+		begun.Revision))
 }
 
 func TestRotationCheck(t *testing.T) {
@@ -388,8 +418,14 @@ func TestRotationBelowLevel2(t *testing.T) {
 	if len(l.cmds) != n {
 		t.Error("it was proposed")
 	}
-	for _, cmd := range []any{taintData{x, "one", 0, false}, authorityData{x, "one"}, putRotationData{Rotation: rotationOf(x, identity.RotationPrepare)}} {
-		typ := map[string]string{"store.taintData": taintAuthority, "store.authorityData": revokeAuthority, "store.putRotationData": putRotation}[fmt.Sprintf("%T", cmd)]
+	for _, cmd := range []any{
+		taintData{x, "one", 0, false}, authorityData{x, "one"},
+		putRotationData{Rotation: rotationOf(x, identity.RotationPrepare)},
+	} {
+		typ := map[string]string{
+			"store.taintData": taintAuthority, "store.authorityData": revokeAuthority,
+			"store.putRotationData": putRotation,
+		}[fmt.Sprintf("%T", cmd)]
 		if _, err := propose[identity.Authority](ctx, w, typ, now, cmd); !errors.Is(err, identity.ErrPrecondition) {
 			t.Errorf("%s at level 1: %v", typ, err)
 		}

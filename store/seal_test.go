@@ -44,7 +44,9 @@ func TestSealTerms(t *testing.T) {
 	if notified := next(); len(notified) != 1 || !notified[0].Seal {
 		t.Errorf("told %+v", notified)
 	}
-	if got := s.SealTerms(); len(got) != 1 || !reflect.DeepEqual(got[0], identity.SealTerm{Number: 1, KeyID: keyID("1"), State: identity.SealPending, CreatedAt: now, Revision: 4}) {
+	if got := s.SealTerms(); len(got) != 1 ||
+		!reflect.DeepEqual(got[0],
+			identity.SealTerm{Number: 1, KeyID: keyID("1"), State: identity.SealPending, CreatedAt: now, Revision: 4}) {
 		t.Fatalf("terms %+v", got)
 	}
 	ok(w.PutSealTerm(ctx, now.Add(time.Hour), 1, keyID("1"))) // the answer may have been lost
@@ -63,7 +65,8 @@ func TestSealTerms(t *testing.T) {
 	ok(w.AckSealTerm(ctx, 1, "a"))
 	ok(w.ActivateSealTerm(ctx, 1))
 	ok(w.ActivateSealTerm(ctx, 1))
-	if got := s.SealTerms(); got[0].State != identity.SealActive || !reflect.DeepEqual(got[0].Holders, []string{"a", "b"}) {
+	if got := s.SealTerms(); got[0].State != identity.SealActive ||
+		!reflect.DeepEqual(got[0].Holders, []string{"a", "b"}) {
 		t.Fatalf("active: %+v", got)
 	}
 	wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrPrecondition, "active")

@@ -48,13 +48,28 @@ func TestSnapshotFaults(t *testing.T) {
 		{"cut before the hash", good[:len(good)-32], fmt.Sprint("truncated at offset ", len(good)-32)},
 		{"cut in the hash", good[:len(good)-1], fmt.Sprint("truncated at offset ", len(good)-1)},
 		{"something else", []byte("PK\x03\x04 a zip archive"), "not a snapshot"},
-		{"bit in a counter", edit(func(b []byte) []byte { b[snapshotHeaderBytes-6] ^= 1; return b }), "damaged at offset 12: checksum"},
-		{"bit in the first record", edit(func(b []byte) []byte { b[snapshotHeaderBytes+40] ^= 1; return b }), fmt.Sprintf("damaged at offset %d: ", snapshotHeaderBytes)},
-		{"huge length", edit(func(b []byte) []byte { b[snapshotHeaderBytes+3] = 0xff; return b }), fmt.Sprintf("damaged at offset %d: a record with", snapshotHeaderBytes)},
+		{
+			"bit in a counter", edit(func(b []byte) []byte { b[snapshotHeaderBytes-6] ^= 1; return b }),
+			"damaged at offset 12: checksum",
+		},
+		{
+			"bit in the first record", edit(func(b []byte) []byte { b[snapshotHeaderBytes+40] ^= 1; return b }),
+			fmt.Sprintf("damaged at offset %d: ", snapshotHeaderBytes),
+		},
+		{
+			"huge length", edit(func(b []byte) []byte { b[snapshotHeaderBytes+3] = 0xff; return b }),
+			fmt.Sprintf("damaged at offset %d: a record with", snapshotHeaderBytes),
+		},
 		{"bit in the hash", edit(func(b []byte) []byte { b[len(b)-1] ^= 1; return b }), "SHA-256"},
 		{"more at the end", append(bytes.Clone(good), 0), "data after the end"},
-		{"newer format", edit(func(b []byte) []byte { b[11]++; return b }), "format 2, and this version reads 1: upgrade"},
-		{"another trust domain", edit(func(b []byte) []byte { b[16] = 'f'; return fix(b) }), `of trust domain "fxample.org", and this member is of "example.org"`},
+		{
+			"newer format", edit(func(b []byte) []byte { b[11]++; return b }),
+			"format 2, and this version reads 1: upgrade",
+		},
+		{
+			"another trust domain", edit(func(b []byte) []byte { b[16] = 'f'; return fix(b) }),
+			`of trust domain "fxample.org", and this member is of "example.org"`,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			wantErr(t, s.Restore(iotest.OneByteReader(bytes.NewReader(c.in))), identity.ErrInvalid, c.want)
@@ -115,11 +130,19 @@ func writeSnapshot(records ...record) []byte {
 
 func TestSnapshotRecordFaults(t *testing.T) {
 	entry := func(id, path, more string) record {
-		return record{kindEntry, id, `{"created":1,"id":"` + id + `","selectors":["k8s:ns:x"],"spiffe_id":"spiffe://example.org` + path + `"` + more + `}`}
+		return record{
+			kindEntry, id,
+			`{"created":1,"id":"` + id + `","selectors":["k8s:ns:x"],"spiffe_id":"spiffe://example.org` +
+				path + `"` + more + `}`,
+		}
 	}
 	token := func(fill, id string) record {
 		hash := strings.Repeat(fill, sha256.Size)
-		return record{kindJoinToken, hash, fmt.Sprintf(`{"id":%q,"hash":%q,"purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`, id, base64.StdEncoding.EncodeToString([]byte(hash)))}
+		return record{
+			kindJoinToken, hash,
+			fmt.Sprintf(`{"id":%q,"hash":%q,"purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`, id,
+				base64.StdEncoding.EncodeToString([]byte(hash))),
+		}
 	}
 	member := record{kindMember, "m", `{"id":"m","address":"h:1"}`}
 	s := openAt(t, stateDir(t))
@@ -141,12 +164,22 @@ func TestSnapshotRecordFaults(t *testing.T) {
 		{"keys out of order", []record{entry("b", "/b", ""), entry("a", "/a", "")}, "out of order"},
 		{"twice", []record{member, member}, "out of order"},
 		{"duplicate entries", []record{entry("a", "/a", ""), entry("b", "/a", "")}, "duplicates entry a"},
-		{"unsorted selectors", []record{{kindEntry, "a", `{"created":1,"id":"a","selectors":["k8s:ns:x","agent:id:x"],"spiffe_id":"x"}`}}, "sorted set"},
+		{
+			"unsorted selectors",
+			[]record{{kindEntry, "a", `{"created":1,"id":"a","selectors":["k8s:ns:x","agent:id:x"],"spiffe_id":"x"}`}},
+			"sorted set",
+		},
 		{"same token ID twice", []record{token("A", "t"), token("B", "t")}, "two join tokens t"},
-		{"token without hash", []record{{kindJoinToken, "t", `{"id":"t","hash":"AA==","purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`}}, "hash of 1 bytes"},
+		{
+			"token without hash",
+			[]record{
+				{kindJoinToken, "t", `{"id":"t","hash":"AA==","purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`},
+			}, "hash of 1 bytes",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			wantErr(t, s.Restore(bytes.NewReader(writeSnapshot(c.records...))), identity.ErrInvalid, c.want, "damaged at offset ")
+			wantErr(t, s.Restore(bytes.NewReader(writeSnapshot(c.records...))), identity.ErrInvalid, c.want,
+				"damaged at offset ")
 			if _, ok := s.Entry("a"); !ok || len(s.Members()) != 1 {
 				t.Error("the state changed")
 			}
@@ -184,7 +217,8 @@ func TestSnapshotWriterFails(t *testing.T) {
 	}
 	defer snap.Release()
 	full := errors.New("disk full")
-	if _, err := snap.WriteTo(writerFunc(func([]byte) (int, error) { return 0, full })); !errors.Is(err, full) || !strings.Contains(err.Error(), "offset") {
+	if _, err := snap.WriteTo(writerFunc(func([]byte) (int, error) { return 0, full })); !errors.Is(err, full) ||
+		!strings.Contains(err.Error(), "offset") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -224,7 +258,8 @@ func TestUnknownCommandStops(t *testing.T) {
 			if res := s.ApplyBatch([]raft.Entry{good(5, "c")}); len(res) != 0 {
 				t.Fatal("it went on")
 			}
-			if err := s.Run(t.Context()); !errors.Is(err, errUnknownCommand) || !strings.Contains(err.Error(), "log entry 4") || !strings.Contains(err.Error(), "upgrade") {
+			if err := s.Run(t.Context()); !errors.Is(err, errUnknownCommand) ||
+				!strings.Contains(err.Error(), "log entry 4") || !strings.Contains(err.Error(), "upgrade") {
 				t.Fatalf("Run says %v", err)
 			}
 			if _, err := s.Snapshot(); !errors.Is(err, errUnknownCommand) {

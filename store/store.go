@@ -1,5 +1,5 @@
-// Package store is the replicated state: entries, kube clusters, agents, join tokens, authorities, members, the terms of the
-// seal, and what other clusters of the trust domain publish. schema.go declares the tables and the commands.
+// Package store is the replicated state: entries, kube clusters, agents, join tokens, authorities, members, the terms
+// of the seal, and what other clusters of the trust domain publish. schema.go declares the tables and the commands.
 //
 // A write is a command that a Writer proposes to the log. Every member's Store, which is raft's StateMachine, applies
 // the same commands in the same order. Apply uses no clock, randomness or network, so the same log gives the same bytes
@@ -105,7 +105,8 @@ func (s *Store) open() error {
 	clean, why := verifyMarker(s.dir)
 	if !clean {
 		if _, err := os.Lstat(path); err == nil {
-			s.log.Warn("discarding the state: it will be rebuilt from the snapshot and the log", "file", path, "reason", why)
+			s.log.Warn("discarding the state: it will be rebuilt from the snapshot and the log",
+				"file", path, "reason", why)
 		}
 		if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("discarding the state (%s): %w", why, err)
@@ -123,7 +124,8 @@ func (s *Store) open() error {
 		InitialMmapSize: 1 << 30,
 	})
 	if err != nil {
-		return fmt.Errorf("opening %s: %w; remove the folder's contents to have them rebuilt from the raft log", path, err)
+		return fmt.Errorf("opening %s: %w; remove the folder's contents to have them rebuilt from the raft log",
+			path, err)
 	}
 	s.db = db
 	if err := db.Update(createBuckets); err != nil {
@@ -132,7 +134,8 @@ func (s *Store) open() error {
 	return db.View(func(tx *bbolt.Tx) error {
 		v, err := loadView(tx, s.td)
 		if err != nil {
-			return fmt.Errorf("loading %s: %w; remove the folder's contents to have them rebuilt from the raft log", path, err)
+			return fmt.Errorf("loading %s: %w; remove the folder's contents to have them rebuilt from the raft log",
+				path, err)
 		}
 		s.view, s.applied = v, v.revision
 		return nil

@@ -207,7 +207,8 @@ func (tb *table[T]) testSealed(t *testing.T) {
 	noErr(t, w.SetLevel(ctx, Level))
 	putMembers(t, w, "a")
 	for _, n := range []uint32{1, 2} {
-		noErr(t, errors.Join(w.PutSealTerm(ctx, now, n, keyID("k")), w.AckSealTerm(ctx, n, "a"), w.ActivateSealTerm(ctx, n)))
+		noErr(t,
+			errors.Join(w.PutSealTerm(ctx, now, n, keyID("k")), w.AckSealTerm(ctx, n, "a"), w.ActivateSealTerm(ctx, n)))
 	}
 	for _, f := range tb.sealed {
 		*f.value(r) = sealedUnder(1)
@@ -249,7 +250,8 @@ func TestDeclaredCommandsRefuse(t *testing.T) {
 		wantErr(t, w.do(ctx, "put_toy", now, putData[toy]{Record: toy{ID: id}}), identity.ErrInvalid)
 	}
 	for _, record := range []string{"toy", "entry", ""} {
-		wantErr(t, w.Reseal(ctx, identity.SealedValue{Record: record, Field: "side"}, sealedUnder(1)), identity.ErrInvalid)
+		wantErr(t, w.Reseal(ctx, identity.SealedValue{Record: record, Field: "side"}, sealedUnder(1)),
+			identity.ErrInvalid)
 	}
 	wantErr(t, Check([]byte("\x01"+`{"type":"put_toy","data":{"record":{"newer":1}}}`)), errUnknownCommand)
 	noErr(t, s.Err())

@@ -22,11 +22,12 @@ type view struct {
 	index       *matchIndex
 	facts       *factIndex
 	agents      map[string]*identity.Agent
-	bannedNodes map[kubeNode]struct{}        // nodes that have a banned agent
-	nodeBans    map[kubeNode]ban             // nodes whose ban covers their other agents too
-	nameBans    map[string]ban               // the same, by the common name of agents' certificates
-	downstream  map[string][]*entryRecord    // downstream entries by SPIFFE ID, latest expiry first; the slices never change
-	admins      map[string][]*identity.Entry // admin entries by SPIFFE ID; the slices never change
+	bannedNodes map[kubeNode]struct{} // nodes that have a banned agent
+	nodeBans    map[kubeNode]ban      // nodes whose ban covers their other agents too
+	nameBans    map[string]ban        // the same, by the common name of agents' certificates
+	// downstream entries by SPIFFE ID, latest expiry first; the slices never change
+	downstream map[string][]*entryRecord
+	admins     map[string][]*identity.Entry // admin entries by SPIFFE ID; the slices never change
 	*trust
 	known  *known               // the saved trust; nil once the state has caught up with it
 	cached map[kind][]cachedRow // the tables that declare notify, each sorted by key
@@ -43,9 +44,12 @@ type ban struct {
 func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 	t := state{tx}
 	v := &view{
-		revision: t.counter(metaApplied), entries: make(map[string]*entryRecord), index: newMatchIndex(), facts: newFactIndex(),
-		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}), nodeBans: make(map[kubeNode]ban), nameBans: make(map[string]ban),
-		downstream: make(map[string][]*entryRecord), admins: make(map[string][]*identity.Entry), cached: make(map[kind][]cachedRow),
+		revision: t.counter(metaApplied), entries: make(map[string]*entryRecord), index: newMatchIndex(),
+		facts:  newFactIndex(),
+		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}),
+		nodeBans: make(map[kubeNode]ban), nameBans: make(map[string]ban),
+		downstream: make(map[string][]*entryRecord), admins: make(map[string][]*identity.Entry),
+		cached: make(map[kind][]cachedRow),
 	}
 	var err error
 	if v.level, err = t.level(); err != nil {
@@ -133,8 +137,10 @@ func (v *view) removeAgent(id string) {
 
 // apply makes a change visible and returns the notification for watchers.
 func (v *view) apply(c change) identity.Change {
-	out := identity.Change{Revision: c.revision, Agent: c.agent, AgentGone: c.agentGone, Bundle: c.trust != nil && c.level == 0,
-		Level: c.level != 0}
+	out := identity.Change{
+		Revision: c.revision, Agent: c.agent, AgentGone: c.agentGone, Bundle: c.trust != nil && c.level == 0,
+		Level: c.level != 0,
+	}
 	switch {
 	case c.putEntry != nil:
 		if old := v.entries[c.putEntry.ID]; old != nil {
@@ -212,8 +218,8 @@ func (s *Store) Downstream(id string) (*identity.Entry, bool) {
 	return nil, false
 }
 
-// DownstreamEntries returns the downstream entries with exactly this SPIFFE ID, the one that lasts longest first. They may have
-// expired and not be swept yet: see Entry.Expired.
+// DownstreamEntries returns the downstream entries with exactly this SPIFFE ID, the one that lasts longest first. They
+// may have expired and not be swept yet: see Entry.Expired.
 func (s *Store) DownstreamEntries(id string) []*identity.Entry {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -303,7 +309,8 @@ func (s *Store) NodeBanned(cluster, node string) bool {
 func (s *Store) BannedWith(a *identity.Agent) (id string, ok bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if b, ok := s.view.nodeBans[kubeNode{a.KubeCluster, a.KubeNode}]; ok && (a.Kind != kindJoinedAgent || a.Revision < b.revision) {
+	if b, ok := s.view.nodeBans[kubeNode{a.KubeCluster, a.KubeNode}]; ok &&
+		(a.Kind != kindJoinedAgent || a.Revision < b.revision) {
 		return b.agent, true
 	}
 	b, ok := s.view.nameBans[a.CommonName()]

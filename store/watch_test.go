@@ -57,7 +57,9 @@ func TestWatchTellsWhatChanged(t *testing.T) {
 	must[identity.Agent](t)(w.PutAgent(ctx, agent("a")))
 	check("agent", func(c identity.Change) bool { return c.Agent.ID == agent("a").ID && !c.AgentGone })
 	w.EvictAgent(ctx, agent("a").ID)
-	check("evicted", func(c identity.Change) bool { return c.Agent.ID == agent("a").ID && c.AgentGone && !c.Agent.Banned })
+	check("evicted", func(c identity.Change) bool {
+		return c.Agent.ID == agent("a").ID && c.AgentGone && !c.Agent.Banned
+	})
 	must[identity.Agent](t)(w.PutAgent(ctx, agent("a")))
 	next()
 	w.BanAgent(ctx, agent("a").ID)
@@ -93,7 +95,8 @@ func entryLog(t testing.TB, index uint64, n int) []raft.Entry {
 	out := make([]raft.Entry, n)
 	for i := range out {
 		at := index + uint64(i)
-		cmd, err := encodeCommand(createEntry, now, entryFor(fmt.Sprint("e", at), fmt.Sprint("/", at), "k8s:ns:prod", fmt.Sprint("k8s:sa:", at)))
+		cmd, err := encodeCommand(createEntry, now,
+			entryFor(fmt.Sprint("e", at), fmt.Sprint("/", at), "k8s:ns:prod", fmt.Sprint("k8s:sa:", at)))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -69,14 +69,16 @@ func (w *Writer) CreateEntry(ctx context.Context, now time.Time, e identity.Entr
 		return identity.Entry{}, err
 	}
 	if e.Expired(now) {
-		return identity.Entry{}, fmt.Errorf("%w: the entry expires at %s, which is past", identity.ErrInvalid, e.ExpiresAt.Format(time.RFC3339))
+		return identity.Entry{}, fmt.Errorf("%w: the entry expires at %s, which is past",
+			identity.ErrInvalid, e.ExpiresAt.Format(time.RFC3339))
 	}
 	return propose[identity.Entry](ctx, w, createEntry, now, e)
 }
 
 // UpdateEntry replaces all fields of an entry except its ID and creation time. It returns ErrPrecondition if ifRevision
 // is neither zero nor current.
-func (w *Writer) UpdateEntry(ctx context.Context, now time.Time, e identity.Entry, ifRevision uint64) (identity.Entry, error) {
+func (w *Writer) UpdateEntry(ctx context.Context, now time.Time, e identity.Entry,
+	ifRevision uint64) (identity.Entry, error) {
 	old, _ := w.store.Entry(e.ID)
 	if err := w.checkEntry(old, &e); err != nil {
 		return identity.Entry{}, err
@@ -90,14 +92,16 @@ func (w *Writer) DeleteEntry(ctx context.Context, id string) error {
 }
 
 // PutKubeCluster registers a kube cluster. If the name is taken, it returns ErrExists unless replace is set.
-func (w *Writer) PutKubeCluster(ctx context.Context, k identity.KubeCluster, replace bool) (identity.KubeCluster, error) {
+func (w *Writer) PutKubeCluster(ctx context.Context, k identity.KubeCluster,
+	replace bool) (identity.KubeCluster, error) {
 	if err := identity.CheckKubeCluster(w.store.td, &k); err != nil {
 		return identity.KubeCluster{}, err
 	}
 	if err := w.needLevel(levelOfKube(&k), "a kube cluster that is managed, or has several issuers,"); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{}, putKubeClusterData{KubeCluster: k, Replace: replace})
+	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{},
+		putKubeClusterData{KubeCluster: k, Replace: replace})
 }
 
 // DeleteKubeCluster removes a registration and evicts the agents that its tokens attested, or returns ErrNotFound.
@@ -113,9 +117,10 @@ func (w *Writer) CreateJoinToken(ctx context.Context, t identity.JoinToken) erro
 	return w.do(ctx, createJoinToken, time.Time{}, t)
 }
 
-// UseJoinToken admits the bearer of the secret with that SHA-256, once. ErrUnauthenticated: there is no such token or it
-// has expired; ErrPrecondition: it was used; ErrDenied: it is for another purpose (and is not used up).
-func (w *Writer) UseJoinToken(ctx context.Context, now time.Time, hash []byte, purpose string) (identity.JoinToken, error) {
+// UseJoinToken admits the bearer of the secret with that SHA-256, once. ErrUnauthenticated: there is no such token or
+// it has expired; ErrPrecondition: it was used; ErrDenied: it is for another purpose (and is not used up).
+func (w *Writer) UseJoinToken(ctx context.Context, now time.Time, hash []byte,
+	purpose string) (identity.JoinToken, error) {
 	return propose[identity.JoinToken](ctx, w, useJoinToken, now, useJoinTokenData{Hash: hash, Purpose: purpose})
 }
 
@@ -147,7 +152,8 @@ func (w *Writer) CreateAuthority(ctx context.Context, a identity.Authority) (ide
 	return propose[identity.Authority](ctx, w, createAuthority, time.Time{}, a)
 }
 
-// PutMember registers a member or its new address. Its lasting key is taken if there is none on record: see AdmitMember.
+// PutMember registers a member or its new address. Its lasting key is taken if there is none on record: see
+// AdmitMember.
 func (w *Writer) PutMember(ctx context.Context, m identity.Member) error {
 	if err := w.checkMember(&m); err != nil {
 		return err
@@ -164,7 +170,8 @@ func (w *Writer) RemoveMember(ctx context.Context, id string) error {
 const sweepBatch = 500
 
 // Sweep removes the entries that have expired at now and the join tokens that expired a day before; from level 2 on the
-// retiring authorities and the other clusters' JWT keys that have expired, too. It costs no write when there is nothing to remove. Call it on the leader, every minute or so.
+// retiring authorities and the other clusters' JWT keys that have expired, too. It costs no write when there is nothing
+// to remove. Call it on the leader, every minute or so.
 func (w *Writer) Sweep(ctx context.Context, now time.Time) error {
 	for w.store.anyDue(now) {
 		res, err := propose[sweepResult](ctx, w, sweep, now, sweepData{Limit: sweepBatch})

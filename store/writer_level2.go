@@ -75,18 +75,22 @@ func (w *Writer) DropSealTerms(ctx context.Context, numbers ...uint32) error {
 
 // ResealAuthority replaces the ciphertext of an authority's key with another of the same key. It returns ErrNotFound,
 // or ErrPrecondition if the key is external or ifRevision is neither zero nor current.
-func (w *Writer) ResealAuthority(ctx context.Context, kind identity.AuthorityKind, id string, sealedKey []byte, ifRevision uint64) error {
-	return w.do2(ctx, resealAuthority, time.Time{}, resealData{Kind: kind, ID: id, SealedKey: sealedKey, IfRevision: ifRevision})
+func (w *Writer) ResealAuthority(ctx context.Context, kind identity.AuthorityKind, id string, sealedKey []byte,
+	ifRevision uint64) error {
+	return w.do2(ctx, resealAuthority, time.Time{},
+		resealData{Kind: kind, ID: id, SealedKey: sealedKey, IfRevision: ifRevision})
 }
 
 // PrepareAuthority stores an authority that is in the bundle and does not sign yet, and returns it; its state must be
 // AuthorityPrepared. ErrExists: there is one of that kind and ID, or another cluster's key has the ID.
-func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time, a identity.Authority) (identity.Authority, error) {
+func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time,
+	a identity.Authority) (identity.Authority, error) {
 	if err := w.checkAuthority(&a); err != nil {
 		return identity.Authority{}, err
 	}
 	if a.State != identity.AuthorityPrepared {
-		return identity.Authority{}, fmt.Errorf("%w: authority %s: state %q, want %q", identity.ErrInvalid, a.ID, a.State, identity.AuthorityPrepared)
+		return identity.Authority{}, fmt.Errorf("%w: authority %s: state %q, want %q",
+			identity.ErrInvalid, a.ID, a.State, identity.AuthorityPrepared)
 	}
 	if err := w.needLevel(level2, prepareAuthority); err != nil {
 		return identity.Authority{}, err
@@ -97,14 +101,16 @@ func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time, a identity
 // ActivateAuthority activates a prepared authority and retires the active one, atomically. With back it reactivates a
 // former signer that is not revoked. It is idempotent. It returns ErrNotFound, or ErrPrecondition for an authority in
 // another state.
-func (w *Writer) ActivateAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, back bool) error {
+func (w *Writer) ActivateAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string,
+	back bool) error {
 	return w.do2(ctx, activateAuthority, now, activateData{Kind: kind, ID: id, Back: back})
 }
 
 // TaintAuthority taints a retiring authority, whose SVIDs are then replaced within spread. With compromised it also
 // discards the certificates by which authorities vouch for their successors. Without that, repeating it changes
 // nothing. It returns ErrNotFound, or ErrPrecondition for an authority in another state.
-func (w *Writer) TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, spread time.Duration, compromised bool) error {
+func (w *Writer) TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string,
+	spread time.Duration, compromised bool) error {
 	return w.do2(ctx, taintAuthority, now, taintData{Kind: kind, ID: id, Spread: spread, Compromised: compromised})
 }
 
@@ -114,9 +120,10 @@ func (w *Writer) RevokeAuthority(ctx context.Context, now time.Time, kind identi
 	return w.do2(ctx, revokeAuthority, now, authorityData{Kind: kind, ID: id})
 }
 
-// PutRotation begins a rotation (ifRevision 0), or replaces the one that has that revision, and returns it. ErrPrecondition: one
-// is under way, or it has moved on.
-func (w *Writer) PutRotation(ctx context.Context, now time.Time, r identity.Rotation, ifRevision uint64) (identity.Rotation, error) {
+// PutRotation begins a rotation (ifRevision 0), or replaces the one that has that revision, and returns it.
+// ErrPrecondition: one is under way, or it has moved on.
+func (w *Writer) PutRotation(ctx context.Context, now time.Time, r identity.Rotation,
+	ifRevision uint64) (identity.Rotation, error) {
 	if err := r.Check(); err != nil {
 		return identity.Rotation{}, err
 	}

@@ -44,7 +44,8 @@ func (w *Writer) ReplaceKubeCluster(ctx context.Context, k identity.KubeCluster)
 	if err := w.needLevel(level3, "a kube cluster with other keys"); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{}, putKubeClusterData{KubeCluster: k, Replace: true, EvictAgents: true})
+	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{},
+		putKubeClusterData{KubeCluster: k, Replace: true, EvictAgents: true})
 }
 
 // EndBan evicts an agent even if it is banned. The agent, and those that its ban covered, may attest again.
@@ -76,7 +77,8 @@ func (w *Writer) ForgetAgents(ctx context.Context, now, before time.Time) (int, 
 		if err := w.needLevel(level3, forgetAgents); err != nil {
 			return total, err
 		}
-		res, err := propose[forgetAgentsResult](ctx, w, forgetAgents, now, forgetAgentsData{Agents: batch, Before: before.UTC()})
+		res, err := propose[forgetAgentsResult](ctx, w, forgetAgents, now,
+			forgetAgentsData{Agents: batch, Before: before.UTC()})
 		if err != nil {
 			return total, err
 		}
@@ -109,9 +111,11 @@ func (w *Writer) RaiseSequence(ctx context.Context, to uint64) error {
 
 // MoveAuthorityKey changes the URI of an authority's key. The caller must have checked that it names the same key. It
 // returns ErrNotFound, or ErrPrecondition if ifRevision is out of date or the key is not external.
-func (w *Writer) MoveAuthorityKey(ctx context.Context, kind identity.AuthorityKind, id, uri string, ifRevision uint64) error {
+func (w *Writer) MoveAuthorityKey(ctx context.Context, kind identity.AuthorityKind, id, uri string,
+	ifRevision uint64) error {
 	if uri == "" || len(uri) > maxURIBytes {
 		return fmt.Errorf("%w: a key's URI of %d bytes: want 1 to %d", identity.ErrInvalid, len(uri), maxURIBytes)
 	}
-	return w.do3(ctx, moveAuthorityKey, time.Time{}, moveAuthorityKeyData{Kind: kind, ID: id, KeyURI: uri, IfRevision: ifRevision})
+	return w.do3(ctx, moveAuthorityKey, time.Time{},
+		moveAuthorityKeyData{Kind: kind, ID: id, KeyURI: uri, IfRevision: ifRevision})
 }

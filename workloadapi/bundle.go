@@ -31,10 +31,13 @@ func MarshalBundle(b *identity.Bundle) ([]byte, error) {
 	for i, der := range b.X509 {
 		cert, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fmt.Errorf("%w: bundle of %q: parsing X.509 authority %d: %v", identity.ErrInvalid, b.TrustDomain.Name(), i, err)
+			return nil, fmt.Errorf("%w: bundle of %q: parsing X.509 authority %d: %v",
+				identity.ErrInvalid, b.TrustDomain.Name(), i, err)
 		}
 		// X509-SVID section 6.1: exactly one certificate, and no kid.
-		keys = append(keys, jose.JSONWebKey{Key: cert.PublicKey, Certificates: []*x509.Certificate{cert}, Use: "x509-svid"})
+		keys = append(keys, jose.JSONWebKey{
+			Key: cert.PublicKey, Certificates: []*x509.Certificate{cert}, Use: "x509-svid",
+		})
 	}
 	return marshalJWKS(b, append(keys, jwtJWKs(jwtKeys(b))...))
 }

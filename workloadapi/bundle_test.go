@@ -139,7 +139,8 @@ func TestConformance19Keys(t *testing.T) {
 	f := start(t)
 	token := f.d.token("spiffe://example.org/web", nil, nil)
 	validate := func() error {
-		_, err := f.client("web").ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: token})
+		_, err := f.client("web").ValidateJWTSVID(f.ctx(),
+			&workload.ValidateJWTSVIDRequest{Audience: "test", Svid: token})
 		return err
 	}
 	u := f.d.update(f.d.svid("/web", ""))
@@ -153,7 +154,9 @@ func TestConformance19Keys(t *testing.T) {
 	if err := validate(); err != nil {
 		t.Errorf("a key of a known type beside one of an unknown type: %v", err)
 	}
-	for name, keys := range map[string]map[string][]byte{"none": nil, "only unknown": {"odd": u.Bundles[f.d.td].JWT["odd"]}} {
+	for name, keys := range map[string]map[string][]byte{
+		"none": nil, "only unknown": {"odd": u.Bundles[f.d.td].JWT["odd"]},
+	} {
 		revoked := f.d.update(f.d.svid("/web", ""))
 		revoked.Bundles[f.d.td].JWT = keys
 		f.source.set("web", revoked)

@@ -34,7 +34,8 @@ func idCases(t *testing.T, good, bad []string) {
 		return err
 	}
 	validate := func(id string) error {
-		_, err := client.ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: f.d.token(id, nil, nil)})
+		_, err := client.ValidateJWTSVID(f.ctx(),
+			&workload.ValidateJWTSVIDRequest{Audience: "test", Svid: f.d.token(id, nil, nil)})
 		return err
 	}
 	for _, id := range good {
@@ -67,22 +68,29 @@ func idCases(t *testing.T, good, bad []string) {
 func TestConformance01SchemeQueryFragment(t *testing.T) {
 	idCases(t, []string{"spiffe://example.org/web"},
 		[]string{"http://example.org/web", "example.org/web", "/web", "://example.org/web", "spiffe:example.org/web",
-			"spiffe://example.org/web?q=1", "spiffe://example.org/web?", "spiffe://example.org/web#f", "spiffe://example.org/web#"})
+			"spiffe://example.org/web?q=1", "spiffe://example.org/web?", "spiffe://example.org/web#f",
+			"spiffe://example.org/web#"})
 }
 
 // SPIFFE-ID section 2.1: the trust domain's characters; no userinfo, no port, no percent-encoding.
 func TestConformance02TrustDomainName(t *testing.T) {
 	idCases(t, []string{"spiffe://a/web", "spiffe://a-b_c.0/web", "spiffe://127.0.0.1/web"},
-		[]string{"spiffe:///web", "spiffe://", "spiffe://Example.org/web", "spiffe://user@example.org/web", "spiffe://example.org:8443/web",
-			"spiffe://exa%6dple.org/web", "spiffe://exämple.org/web", "spiffe://[::1]/web", "spiffe://exa mple/web"})
+		[]string{
+			"spiffe:///web", "spiffe://", "spiffe://Example.org/web", "spiffe://user@example.org/web",
+			"spiffe://example.org:8443/web",
+			"spiffe://exa%6dple.org/web", "spiffe://exämple.org/web", "spiffe://[::1]/web", "spiffe://exa mple/web",
+		})
 }
 
 // SPIFFE-ID section 2.2: the path's segments and their characters.
 func TestConformance03PathSegments(t *testing.T) {
 	idCases(t, []string{"spiffe://example.org/A-b_c.0/..../.x", "spiffe://example.org"},
-		[]string{"spiffe://example.org/", "spiffe://example.org/a/", "spiffe://example.org/a//b", "spiffe://example.org//a",
-			"spiffe://example.org/./a", "spiffe://example.org/a/..", "spiffe://example.org/a%2fb", "spiffe://example.org/ä",
-			"spiffe://example.org/a b", "spiffe://example.org/a\x00", "spiffe://example.org/a:b"})
+		[]string{
+			"spiffe://example.org/", "spiffe://example.org/a/", "spiffe://example.org/a//b", "spiffe://example.org//a",
+			"spiffe://example.org/./a", "spiffe://example.org/a/..", "spiffe://example.org/a%2fb",
+			"spiffe://example.org/ä",
+			"spiffe://example.org/a b", "spiffe://example.org/a\x00", "spiffe://example.org/a:b",
+		})
 }
 
 // SPIFFE-ID section 2.3: IDs of 2048 bytes and trust domain names of 255 are accepted, longer ones are not.
@@ -100,7 +108,8 @@ func TestConformance05OneURISAN(t *testing.T) {
 	f := start(t)
 	two := f.d.svid("/web", "", "spiffe://example.org/web", "spiffe://example.org/admin")
 	for name, bad := range map[string]identity.X509SVID{
-		"two": two, "none": f.d.svid("/web", "", []string{}...), "another": f.d.svid("/web", "", "spiffe://example.org/admin"),
+		"two": two, "none": f.d.svid("/web", "", []string{}...),
+		"another": f.d.svid("/web", "", "spiffe://example.org/admin"),
 	} {
 		f.source.set("web", f.d.update(bad))
 		_, err := f.spiffe().FetchX509SVID(f.ctx())
@@ -137,7 +146,8 @@ func TestConformance11PathValidationByTrustDomain(t *testing.T) {
 		svid identity.X509SVID
 		ok   bool
 	}{
-		"own": {f.d.svid("/api", ""), true}, "federated": {other.svid("/api", ""), true}, "unknown": {stranger.svid("/api", ""), false},
+		"own": {f.d.svid("/api", ""), true}, "federated": {other.svid("/api", ""), true},
+		"unknown":                       {stranger.svid("/api", ""), false},
 		"own name, federated authority": {forged.svid("/api", ""), false},
 	} {
 		id, _, err := x509svid.ParseAndVerify(tc.svid.Chain[:1], source)
@@ -176,7 +186,8 @@ func TestConformance15SubjectAudienceExpiry(t *testing.T) {
 		"nbf to come":      {id, map[string]any{"nbf": now.Add(time.Hour).Unix()}, "holds from"},
 		"nbf just to come": {id, map[string]any{"nbf": now.Add(3 * time.Second).Unix()}, ""},
 	} {
-		resp, err := client.ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: f.d.token(tc.sub, tc.claims, nil)})
+		resp, err := client.ValidateJWTSVID(f.ctx(),
+			&workload.ValidateJWTSVIDRequest{Audience: "test", Svid: f.d.token(tc.sub, tc.claims, nil)})
 		switch {
 		case tc.says == "":
 			if err != nil || resp.SpiffeId != id {
@@ -223,7 +234,9 @@ func TestConformance26SecurityHeader(t *testing.T) {
 			return err
 		},
 		"ValidateJWTSVID": func(ctx context.Context) error {
-			_, err := api.ValidateJWTSVID(ctx, &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: f.d.token("spiffe://example.org/web", nil, nil)})
+			_, err := api.ValidateJWTSVID(ctx, &workload.ValidateJWTSVIDRequest{
+				Audience: "test", Svid: f.d.token("spiffe://example.org/web", nil, nil),
+			})
 			return err
 		},
 		"reflection": func(ctx context.Context) error {
@@ -232,7 +245,9 @@ func TestConformance26SecurityHeader(t *testing.T) {
 				return err
 			}
 			// Its error, if any, comes with the answer.
-			s.Send(&grpc_reflection_v1.ServerReflectionRequest{MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}})
+			s.Send(&grpc_reflection_v1.ServerReflectionRequest{
+				MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{},
+			})
 			_, err = s.Recv()
 			return err
 		},
@@ -267,7 +282,8 @@ func TestConformance28CodesAndReflection(t *testing.T) {
 		wantCode(t, err, want)
 		_, err = f.client(name).FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}})
 		wantCode(t, err, want)
-		_, err = f.client(name).ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: "a.b.c"})
+		_, err = f.client(name).ValidateJWTSVID(f.ctx(),
+			&workload.ValidateJWTSVIDRequest{Audience: "test", Svid: "a.b.c"})
 		wantCode(t, err, want)
 	}
 	f.source.set("late", errors.New("a secret of the inside"))
@@ -289,8 +305,10 @@ func TestConformance28CodesAndReflection(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Send(&grpc_reflection_v1.ServerReflectionRequest{MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_FileContainingSymbol{
-		FileContainingSymbol: "SpiffeWorkloadAPI"}}); err != nil {
+	if err := stream.Send(&grpc_reflection_v1.ServerReflectionRequest{
+		MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_FileContainingSymbol{
+			FileContainingSymbol: "SpiffeWorkloadAPI"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	resp, err := stream.Recv()
@@ -314,7 +332,9 @@ func TestConformance29Profiles(t *testing.T) {
 		t.Errorf("FetchJWTBundles: %v", err)
 	}
 	f.source.jwt = func(_ string, aud []string, id spiffeid.ID) ([]identity.JWTSVID, error) {
-		return []identity.JWTSVID{{ID: f.d.svid("/web", "").ID, Token: f.d.token("spiffe://example.org/web", map[string]any{"aud": aud}, nil)}}, nil
+		return []identity.JWTSVID{{
+			ID: f.d.svid("/web", "").ID, Token: f.d.token("spiffe://example.org/web", map[string]any{"aud": aud}, nil),
+		}}, nil
 	}
 	svid, err := client.FetchJWTSVID(f.ctx(), jwtsvid.Params{Audience: "test"})
 	if err != nil {
@@ -376,7 +396,8 @@ func TestConformance30FullStatePushed(t *testing.T) {
 	ca := newDomain("example.org").ca
 	u.Bundles[f.d.td].X509 = append(u.Bundles[f.d.td].X509, ca.Raw)
 	f.source.set("web", u)
-	if m := recv(); len(must(x509.ParseCertificates(m.Svids[0].Bundle))) != 2 || ids(m) != "spiffe://example.org/one spiffe://example.org/two" {
+	if m := recv(); len(must(x509.ParseCertificates(m.Svids[0].Bundle))) != 2 ||
+		ids(m) != "spiffe://example.org/one spiffe://example.org/two" {
 		t.Fatalf("an authority more: %v", ids(m))
 	}
 	f.source.set("web", f.d.update(two))
@@ -401,7 +422,8 @@ func TestConformance31MandatoryFields(t *testing.T) {
 	if _, err := client.FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}}); err != nil {
 		t.Error(err)
 	}
-	if _, err := client.ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: good}); err != nil {
+	if _, err := client.ValidateJWTSVID(f.ctx(),
+		&workload.ValidateJWTSVIDRequest{Audience: "test", Svid: good}); err != nil {
 		t.Error(err)
 	}
 }
@@ -412,8 +434,9 @@ func TestConformance31MandatoryFields(t *testing.T) {
 func TestConformance32X509SVIDs(t *testing.T) {
 	f := start(t)
 	long := strings.Repeat("h", 1024)
-	f.source.set("web", f.d.update(f.d.svid("/first", "internal"), f.d.svid("/second", "external"), f.d.svid("/third", "internal"),
-		f.d.svid("/fourth", ""), f.d.svid("/fifth", ""), f.d.svid("/sixth", long)))
+	f.source.set("web",
+		f.d.update(f.d.svid("/first", "internal"), f.d.svid("/second", "external"), f.d.svid("/third", "internal"),
+			f.d.svid("/fourth", ""), f.d.svid("/fifth", ""), f.d.svid("/sixth", long)))
 	svids, err := f.spiffe().FetchX509SVIDs(f.ctx()) // go-spiffe parses DER and PKCS #8, and drops what repeats a hint
 	if err != nil {
 		t.Fatal(err)
@@ -485,7 +508,8 @@ func TestConformance33BundlesByTrustDomainID(t *testing.T) {
 		t.Errorf("JWT bundles: %s", got)
 	}
 	s := must(f.x509("web").Recv())
-	if len(s.FederatedBundles) != 1 || string(s.FederatedBundles["spiffe://other.org"]) != string(other.ca.Raw) || string(s.Svids[0].Bundle) != string(f.d.ca.Raw) {
+	if len(s.FederatedBundles) != 1 || string(s.FederatedBundles["spiffe://other.org"]) != string(other.ca.Raw) ||
+		string(s.Svids[0].Bundle) != string(f.d.ca.Raw) {
 		t.Error("FetchX509SVID mixes up bundles")
 	}
 	set, err := f.spiffe().FetchX509Bundles(f.ctx())
@@ -516,7 +540,8 @@ func TestConformance34JWTSVIDByID(t *testing.T) {
 		}
 		return strings.Join(out, ", "), err
 	}
-	if got, err := fetch(""); got != "spiffe://example.org/one a.x+y.c, spiffe://example.org/two a.x+y.c" || err != nil {
+	if got, err := fetch(""); got != "spiffe://example.org/one a.x+y.c, spiffe://example.org/two a.x+y.c" ||
+		err != nil {
 		t.Errorf("all: %q, %v", got, err)
 	}
 	if got, err := fetch("spiffe://example.org/two"); got != "spiffe://example.org/two a.x+y.c" || err != nil {
@@ -541,30 +566,35 @@ func TestConformance36ValidateJWTSVID(t *testing.T) {
 	u.Bundles[other.td] = other.bundle()
 	f.source.set("web", u)
 	client := f.client("web")
-	token := f.d.token("spiffe://example.org/api", map[string]any{"n": 1.5, "list": []any{"a", true, nil}, "deep": map[string]any{"k": "v"}}, nil)
+	token := f.d.token("spiffe://example.org/api",
+		map[string]any{"n": 1.5, "list": []any{"a", true, nil}, "deep": map[string]any{"k": "v"}}, nil)
 	r, err := client.ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: token})
 	if err != nil {
 		t.Fatal(err)
 	}
 	claims := r.Claims.AsMap()
-	if r.SpiffeId != "spiffe://example.org/api" || claims["sub"] != r.SpiffeId || claims["n"] != 1.5 || claims["exp"] == nil ||
+	if r.SpiffeId != "spiffe://example.org/api" || claims["sub"] != r.SpiffeId || claims["n"] != 1.5 ||
+		claims["exp"] == nil ||
 		fmt.Sprint(claims["aud"], claims["list"], claims["deep"]) != "[test] [a true <nil>] map[k:v]" {
 		t.Errorf("got %s, %v", r.SpiffeId, claims)
 	}
-	if _, err := f.spiffe().ValidateJWTSVID(f.ctx(), other.token("spiffe://other.org/api", nil, nil), "test"); err != nil {
+	if _, err := f.spiffe().ValidateJWTSVID(f.ctx(), other.token("spiffe://other.org/api", nil, nil),
+		"test"); err != nil {
 		t.Errorf("a token of a federated trust domain: %v", err)
 	}
 	parts := strings.Split(token, ".")
 	for name, bad := range map[string]string{
-		"another's key":     other.token("spiffe://example.org/api", nil, nil),
-		"no bundle":         newDomain("stranger.org").token("spiffe://stranger.org/api", nil, nil),
-		"unknown kid":       f.d.token("spiffe://example.org/api", nil, map[string]any{"kid": "kid-2"}),
-		"tampered claims":   parts[0] + "." + strings.Split(f.d.token("spiffe://example.org/admin", nil, nil), ".")[1] + "." + parts[2],
-		"no signature":      parts[0] + "." + parts[1] + ".",
-		"two parts":         parts[0] + "." + parts[1],
-		"four parts":        token + ".x",
-		"not a token":       "hello",
-		"JSON":              `{"payload":"` + parts[1] + `","protected":"` + parts[0] + `","signature":"` + parts[2] + `"}`,
+		"another's key": other.token("spiffe://example.org/api", nil, nil),
+		"no bundle":     newDomain("stranger.org").token("spiffe://stranger.org/api", nil, nil),
+		"unknown kid":   f.d.token("spiffe://example.org/api", nil, map[string]any{"kid": "kid-2"}),
+		"tampered claims": parts[0] + "." + strings.Split(f.d.token("spiffe://example.org/admin", nil, nil), ".")[1] +
+			"." + parts[2],
+		"no signature": parts[0] + "." + parts[1] + ".",
+		"two parts":    parts[0] + "." + parts[1],
+		"four parts":   token + ".x",
+		"not a token":  "hello",
+		"JSON": `{"payload":"` + parts[1] + `","protected":"` + parts[0] + `","signature":"` +
+			parts[2] + `"}`,
 		"over the limit":    strings.Repeat("a", identity.MaxTokenBytes+1),
 		"binary":            "\x00\x01",
 		"a claim not UTF-8": parts[0] + ".eyJzdWIiOiL_In0." + parts[2],

@@ -49,7 +49,9 @@ func identifyPeer(uc *net.UnixConn) (caller, error) {
 		return caller{}, err
 	}
 	var cred *unix.Ucred
-	ctlErr := raw.Control(func(fd uintptr) { cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) })
+	ctlErr := raw.Control(func(fd uintptr) {
+		cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	})
 	if err := errors.Join(ctlErr, err); err != nil {
 		return caller{}, fmt.Errorf("reading the caller's credentials: %w", err)
 	}

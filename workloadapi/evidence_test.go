@@ -110,7 +110,8 @@ func TestConcurrentFirstCallsAttestOnce(t *testing.T) {
 	var calls sync.WaitGroup
 	for range 8 {
 		calls.Go(func() {
-			if _, err := client.FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}}); err != nil {
+			if _, err := client.FetchJWTSVID(f.ctx(),
+				&workload.JWTSVIDRequest{Audience: []string{"test"}}); err != nil {
 				t.Error(err)
 			}
 		})
@@ -162,7 +163,8 @@ func (f sourceFunc) Updates(ctx context.Context, a attestor.Func, _ func(*identi
 func (f sourceFunc) Current(ctx context.Context, a attestor.Func) (*identity.Update, error) {
 	return &identity.Update{}, f(ctx, a)
 }
-func (f sourceFunc) FetchJWT(ctx context.Context, a attestor.Func, _ []string, _ spiffeid.ID) ([]identity.JWTSVID, error) {
+func (f sourceFunc) FetchJWT(ctx context.Context, a attestor.Func, _ []string,
+	_ spiffeid.ID) ([]identity.JWTSVID, error) {
 	return nil, f(ctx, a)
 }
 
@@ -213,7 +215,8 @@ func TestAttestationRefused(t *testing.T) {
 func TestEvidenceWipedWithConnection(t *testing.T) {
 	f := start(t)
 	conn := f.conn("web")
-	if _, err := workload.NewSpiffeWorkloadAPIClient(conn).FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}}); err != nil {
+	if _, err := workload.NewSpiffeWorkloadAPIClient(conn).FetchJWTSVID(f.ctx(),
+		&workload.JWTSVIDRequest{Audience: []string{"test"}}); err != nil {
 		t.Fatal(err)
 	}
 	c := f.only()

@@ -57,7 +57,8 @@ func newDomain(name string) *domain {
 	d.caKey = must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	d.jwtKey = must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, URIs: []*url.URL{must(url.Parse("spiffe://" + name))},
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name},
+		URIs:      []*url.URL{must(url.Parse("spiffe://" + name))},
 		NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
@@ -82,14 +83,17 @@ func (d *domain) svid(path, hint string, uris ...string) identity.X509SVID {
 	tmpl := &x509.Certificate{
 		SerialNumber: must(rand.Int(rand.Reader, big.NewInt(1<<60))), Subject: pkix.Name{CommonName: "x"},
 		NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour), BasicConstraintsValid: true,
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		KeyUsage:    x509.KeyUsageDigitalSignature,
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
 	for _, u := range uris {
 		tmpl.URIs = append(tmpl.URIs, must(url.Parse(u)))
 	}
 	der := must(x509.CreateCertificate(rand.Reader, tmpl, d.ca, key.Public(), d.caKey))
-	return identity.X509SVID{ID: id, Chain: [][]byte{der, d.ca.Raw}, Key: must(x509.MarshalPKCS8PrivateKey(key)), Hint: hint,
-		NotBefore: tmpl.NotBefore, NotAfter: tmpl.NotAfter}
+	return identity.X509SVID{
+		ID: id, Chain: [][]byte{der, d.ca.Raw}, Key: must(x509.MarshalPKCS8PrivateKey(key)), Hint: hint,
+		NotBefore: tmpl.NotBefore, NotAfter: tmpl.NotAfter,
+	}
 }
 
 func (d *domain) update(svids ...identity.X509SVID) *identity.Update {
@@ -98,7 +102,9 @@ func (d *domain) update(svids ...identity.X509SVID) *identity.Update {
 
 // token signs a valid token with the given claims and headers overridden. A nil value removes one.
 func (d *domain) token(sub string, claims, header map[string]any) string {
-	all := map[string]any{"sub": sub, "aud": []string{"test"}, "exp": time.Now().Add(time.Hour).Unix(), "iat": time.Now().Unix()}
+	all := map[string]any{
+		"sub": sub, "aud": []string{"test"}, "exp": time.Now().Add(time.Hour).Unix(), "iat": time.Now().Unix(),
+	}
 	maps.Copy(all, claims)
 	head := map[jose.HeaderKey]any{"typ": "JWT"}
 	kid := "kid-1"
@@ -113,7 +119,9 @@ func (d *domain) token(sub string, claims, header map[string]any) string {
 		}
 	}
 	maps.DeleteFunc(all, func(_ string, v any) bool { return v == nil })
-	signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: d.jwtKey, KeyID: kid}}, &jose.SignerOptions{ExtraHeaders: head}))
+	signer := must(jose.NewSigner(jose.SigningKey{
+		Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: d.jwtKey, KeyID: kid},
+	}, &jose.SignerOptions{ExtraHeaders: head}))
 	return must(jwt.Signed(signer).Claims(all).Serialize())
 }
 
@@ -217,7 +225,8 @@ func (s *fakeSource) Current(ctx context.Context, attest attestor.Func) (*identi
 	return u, err
 }
 
-func (s *fakeSource) FetchJWT(ctx context.Context, attest attestor.Func, audience []string, id spiffeid.ID) ([]identity.JWTSVID, error) {
+func (s *fakeSource) FetchJWT(ctx context.Context, attest attestor.Func, audience []string,
+	id spiffeid.ID) ([]identity.JWTSVID, error) {
 	w, err := attest(ctx)
 	if err != nil {
 		return nil, err
@@ -233,7 +242,9 @@ func (s *fakeSource) FetchJWT(ctx context.Context, attest attestor.Func, audienc
 	var out []identity.JWTSVID
 	for _, svid := range u.SVIDs {
 		if id.IsZero() || svid.ID == id {
-			out = append(out, identity.JWTSVID{ID: svid.ID, Token: "a." + strings.Join(audience, "+") + ".c", Hint: svid.Hint})
+			out = append(out, identity.JWTSVID{
+				ID: svid.ID, Token: "a." + strings.Join(audience, "+") + ".c", Hint: svid.Hint,
+			})
 		}
 	}
 	if out == nil {
@@ -264,7 +275,10 @@ func start(t testing.TB, change ...func(*setup)) *fixture {
 	t.Helper()
 	dir := must(os.MkdirTemp("", "wl")) // t.TempDir has a path too long for a socket
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	f := &fixture{t: t, d: newDomain("example.org"), source: newSource(), attestor: &fakeAttestor{}, path: filepath.Join(dir, "agent.sock")}
+	f := &fixture{
+		t: t, d: newDomain("example.org"), source: newSource(), attestor: &fakeAttestor{},
+		path: filepath.Join(dir, "agent.sock"),
+	}
 	f.source.set("web", f.d.update(f.d.svid("/web", "")))
 	with := setup{Config{Path: f.path, Source: f.source, Attestor: f.attestor}, func(*Server) {}}
 	for _, c := range change {
@@ -306,7 +320,9 @@ var dialed atomic.Int64
 
 // dial connects as the named caller: the name is in the client's own abstract address.
 func (f *fixture) dial(name string) (net.Conn, error) {
-	local := &net.UnixAddr{Name: fmt.Sprintf("@%s/%s/%d", name, filepath.Base(filepath.Dir(f.path)), dialed.Add(1)), Net: "unix"}
+	local := &net.UnixAddr{
+		Name: fmt.Sprintf("@%s/%s/%d", name, filepath.Base(filepath.Dir(f.path)), dialed.Add(1)), Net: "unix",
+	}
 	return net.DialUnix("unix", local, &net.UnixAddr{Name: f.path, Net: "unix"})
 }
 

@@ -61,8 +61,10 @@ func (r *raw) must(err error) {
 // header encodes the header of a call.
 func (r *raw) header(method string, extra ...string) []byte {
 	r.fields.Reset()
-	all := append([]string{":method", "POST", ":scheme", "http", ":path", "/SpiffeWorkloadAPI/" + method, ":authority", "localhost",
-		"content-type", "application/grpc", "te", "trailers", "workload.spiffe.io", "true"}, extra...)
+	all := append([]string{
+		":method", "POST", ":scheme", "http", ":path", "/SpiffeWorkloadAPI/" + method, ":authority", "localhost",
+		"content-type", "application/grpc", "te", "trailers", "workload.spiffe.io", "true",
+	}, extra...)
 	for i := 0; i < len(all); i += 2 {
 		r.enc.WriteField(hpack.HeaderField{Name: all[i], Value: all[i+1]})
 	}
@@ -72,7 +74,9 @@ func (r *raw) header(method string, extra ...string) []byte {
 // open begins a call and does not send its request.
 func (r *raw) open(method string) error {
 	r.stream = max(r.stream+2, 1) | 1
-	return r.WriteHeaders(http2.HeadersFrameParam{StreamID: r.stream, BlockFragment: r.header(method), EndHeaders: true})
+	return r.WriteHeaders(http2.HeadersFrameParam{
+		StreamID: r.stream, BlockFragment: r.header(method), EndHeaders: true,
+	})
 }
 
 // call makes a call with an empty request.
@@ -101,7 +105,8 @@ func (f *fixture) victim() (served func()) {
 		}
 		cc := f.conn("victim")
 		defer cc.Close()
-		if _, err := workload.NewSpiffeWorkloadAPIClient(cc).FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}}); err != nil {
+		if _, err := workload.NewSpiffeWorkloadAPIClient(cc).FetchJWTSVID(f.ctx(),
+			&workload.JWTSVIDRequest{Audience: []string{"test"}}); err != nil {
 			f.t.Fatalf("the victim's call on a new connection: %v", err)
 		}
 	}
@@ -121,7 +126,9 @@ func (f *fixture) held(name string) [kinds]int {
 func (f *fixture) gone(name string, goroutines int) {
 	f.t.Helper()
 	eventually(f.t, "nothing of "+name+" is counted", func() bool { return f.held(name) == [kinds]int{} })
-	eventually(f.t, "the goroutines of "+name+" have ended", func() bool { return runtime.NumGoroutine() <= goroutines })
+	eventually(f.t, "the goroutines of "+name+" have ended", func() bool {
+		return runtime.NumGoroutine() <= goroutines
+	})
 }
 
 func TestHostileConnections(t *testing.T) {
@@ -164,7 +171,10 @@ func TestHostileConnections(t *testing.T) {
 // A user who can make control groups, and so callers, without end cannot take all there is. Names of the same
 // length are of one user here.
 func TestHostileUser(t *testing.T) {
-	f := start(t, withLimits(Limits{Caller: Quota{Connections: 4}, User: Quota{Connections: 10, Streams: 12}, Total: Quota{Connections: 20, Streams: 100}}))
+	f := start(t, withLimits(Limits{
+		Caller: Quota{Connections: 4}, User: Quota{Connections: 10, Streams: 12},
+		Total: Quota{Connections: 20, Streams: 100},
+	}))
 	served := f.victim()
 	for i := range 10 {
 		name := fmt.Sprintf("user%d", i)
@@ -248,7 +258,9 @@ func TestHostileManyUsers(t *testing.T) {
 	var uid atomic.Uint32
 	f := start(t, withLimits(Limits{Caller: Quota{Connections: 2}}), func(s *setup) {
 		s.tune = func(s *Server) {
-			s.identify = func(c *net.UnixConn) (caller, error) { return caller{key: "test:" + nameOf(c), uid: uid.Add(1)}, nil }
+			s.identify = func(c *net.UnixConn) (caller, error) {
+				return caller{key: "test:" + nameOf(c), uid: uid.Add(1)}, nil
+			}
 		}
 	})
 	f.attestor.do = podOf
@@ -383,7 +395,8 @@ func TestHostileRapidResets(t *testing.T) {
 	var flood sync.WaitGroup
 	flood.Go(func() { io.Copy(io.Discard, attacker.Conn) })
 	flood.Go(func() {
-		for attacker.call("FetchX509SVID") == nil && attacker.WriteRSTStream(attacker.stream, http2.ErrCodeCancel) == nil {
+		for attacker.call("FetchX509SVID") == nil &&
+			attacker.WriteRSTStream(attacker.stream, http2.ErrCodeCancel) == nil {
 			sent.Add(1)
 		}
 	})
@@ -410,7 +423,9 @@ func TestHostileHalfOpen(t *testing.T) {
 	before := runtime.NumGoroutine()
 	var all []net.Conn
 	for range 10 {
-		for _, said := range []string{"", "PRI", http2.ClientPreface, http2.ClientPreface + "\x00\x00\x06\x04", "GET / HTTP/1.1\r\n\r\n"} {
+		for _, said := range []string{
+			"", "PRI", http2.ClientPreface, http2.ClientPreface + "\x00\x00\x06\x04", "GET / HTTP/1.1\r\n\r\n",
+		} {
 			c, err := f.dial("attacker")
 			if err != nil {
 				t.Fatal(err)
@@ -508,7 +523,8 @@ func TestHostileHeaders(t *testing.T) {
 	served := f.victim()
 	f.source.set("tester", f.d.update(f.d.svid("/tester", "")))
 	ctx := metadata.AppendToOutgoingContext(f.ctx(), "x", strings.Repeat("y", 100<<10))
-	if _, err := f.client("tester").FetchJWTSVID(ctx, &workload.JWTSVIDRequest{Audience: []string{"test"}}); err == nil {
+	if _, err := f.client("tester").FetchJWTSVID(ctx,
+		&workload.JWTSVIDRequest{Audience: []string{"test"}}); err == nil {
 		t.Error("a header of 100 KiB was accepted")
 	}
 	before := runtime.NumGoroutine()
@@ -557,11 +573,13 @@ func TestHostileRequests(t *testing.T) {
 		"over the message": {many(20000, 5), "", codes.ResourceExhausted},
 		"1 MiB":            {many(1, 1<<20), "", codes.ResourceExhausted},
 	} {
-		if _, err := client.FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: tc.audience, SpiffeId: tc.id}); status.Code(err) != tc.want {
+		if _, err := client.FetchJWTSVID(f.ctx(),
+			&workload.JWTSVIDRequest{Audience: tc.audience, SpiffeId: tc.id}); status.Code(err) != tc.want {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	_, err := client.ValidateJWTSVID(f.ctx(), &workload.ValidateJWTSVIDRequest{Audience: "test", Svid: strings.Repeat("a", 1<<20)})
+	_, err := client.ValidateJWTSVID(f.ctx(),
+		&workload.ValidateJWTSVIDRequest{Audience: "test", Svid: strings.Repeat("a", 1<<20)})
 	wantCode(t, err, codes.ResourceExhausted)
 	if n := f.attestor.calls.Load() - attested; n != 0 {
 		t.Errorf("%d attestations", n)
@@ -698,7 +716,9 @@ func TestShutdown(t *testing.T) {
 		defer c.Close()
 		io.WriteString(c, said)
 	}
-	eventually(t, "all are connected", func() bool { return f.held("attacker")[connections] == 3 && f.source.subscribers() == 3 })
+	eventually(t, "all are connected", func() bool {
+		return f.held("attacker")[connections] == 3 && f.source.subscribers() == 3
+	})
 	if err := f.stop(); err != nil { // within its deadline
 		t.Fatal(err)
 	}
@@ -712,6 +732,7 @@ func TestShutdown(t *testing.T) {
 	if _, err := os.Stat(f.path); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the socket file is left: %v", err)
 	}
-	_, err = f.client("web").FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}}, grpc.WaitForReady(false))
+	_, err = f.client("web").FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}},
+		grpc.WaitForReady(false))
 	wantCode(t, err, codes.Unavailable)
 }

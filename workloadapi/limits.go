@@ -133,8 +133,11 @@ type admission struct {
 }
 
 func newAdmission(l Limits, log *slog.Logger) *admission {
-	return &admission{limits: l, log: log, total: account{key: "all callers"}, privateTotal: account{key: "all volumes"}, logLimit: rate.Sometimes{Interval: 10 * time.Second},
-		accounts: map[string]*account{}, sweep: 1024, conns: map[*conn]struct{}{}}
+	return &admission{
+		limits: l, log: log, total: account{key: "all callers"}, privateTotal: account{key: "all volumes"},
+		logLimit: rate.Sometimes{Interval: 10 * time.Second},
+		accounts: map[string]*account{}, sweep: 1024, conns: map[*conn]struct{}{},
+	}
 }
 
 // open admits a connection, or says why not.
@@ -229,7 +232,8 @@ func (a *admission) count(f func() error) error {
 // overLimit returns the error for shed load. It maps to Unavailable (Workload Endpoint section 6), so that clients
 // retry.
 func overLimit(s *account, what string) error {
-	return fmt.Errorf("%w: too many %s of %s at the Workload API: close some, or try again later", identity.ErrUnavailable, what, s.key)
+	return fmt.Errorf("%w: too many %s of %s at the Workload API: close some, or try again later",
+		identity.ErrUnavailable, what, s.key)
 }
 
 func (a *admission) release(h holder, k kind) {

@@ -40,7 +40,9 @@ func TestIdentifyPeer(t *testing.T) {
 // One user's flood starves neither another user in the same control group nor, through many control groups, the same
 // uid in pods.
 func TestLimitsAreOfUsers(t *testing.T) {
-	limits := must(Limits{Caller: Quota{Connections: 4}, User: Quota{Connections: 10}, Total: Quota{Connections: 1000}}.withDefaults())
+	limits := must(Limits{
+		Caller: Quota{Connections: 4}, User: Quota{Connections: 10}, Total: Quota{Connections: 1000},
+	}.withDefaults())
 	a := newAdmission(limits, slog.New(slog.DiscardHandler))
 	open := func(uid uint32, group string) error {
 		c := caller{uid: uid, group: group}

@@ -51,7 +51,8 @@ func (s *Server) Open(path string, mode os.FileMode, who string, attest attestor
 		defer close(p.done)
 		// Serve ends with the socket or the server. A broken socket is not repaired: clients notice it, and it is
 		// logged.
-		if err := s.grpc.Serve(&listener{socket: socket, server: s, private: p}); err != nil && s.stopping.Err() == nil {
+		if err := s.grpc.Serve(&listener{socket: socket, server: s, private: p}); err != nil &&
+			s.stopping.Err() == nil {
 			s.log.Debug("a private Workload API socket ended", "socket", path, "error", err)
 		}
 	}()

@@ -24,7 +24,9 @@ import (
 func (f *fixture) private(name string) (*Private, func() *grpc.ClientConn) {
 	f.t.Helper()
 	path := filepath.Join(filepath.Dir(f.path), name+".sock")
-	p, err := f.server.Open(path, 0, name, func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{Key: name}, nil })
+	p, err := f.server.Open(path, 0, name, func(context.Context) (*attestor.Workload, error) {
+		return &attestor.Workload{Key: name}, nil
+	})
 	if err != nil {
 		f.t.Fatal(err)
 	}
@@ -61,7 +63,8 @@ func TestPrivate(t *testing.T) {
 	if n := f.attestor.calls.Load(); n != 0 {
 		t.Errorf("the process was attested %d times", n)
 	}
-	if resp, err := f.x509("web").Recv(); err != nil || ids(resp) != "spiffe://example.org/web" || f.attestor.calls.Load() == 0 {
+	if resp, err := f.x509("web").Recv(); err != nil || ids(resp) != "spiffe://example.org/web" ||
+		f.attestor.calls.Load() == 0 {
 		t.Errorf("on the socket of all: %v, %v", ids(resp), err)
 	}
 	// The header is asked for here too.
@@ -135,9 +138,12 @@ func TestPrivateEvidence(t *testing.T) {
 	_, err = f.fetch(cc)
 	wantCode(t, err, codes.PermissionDenied)
 	for _, bad := range []error{
-		second(f.server.Open(path, 0, "v", nil)), second(f.server.Open(path, 0, "", func(context.Context) (*attestor.Workload, error) { return nil, nil })),
-		second(f.server.Open("relative", 0, "v", func(context.Context) (*attestor.Workload, error) { return nil, nil })),
-		second(f.server.Open(path, 0, "v", func(context.Context) (*attestor.Workload, error) { return nil, nil })), // in use
+		second(f.server.Open(path, 0, "v", nil)),
+		second(f.server.Open(path, 0, "", func(context.Context) (*attestor.Workload, error) { return nil, nil })),
+		second(f.server.Open("relative", 0, "v",
+			func(context.Context) (*attestor.Workload, error) { return nil, nil })),
+		// in use
+		second(f.server.Open(path, 0, "v", func(context.Context) (*attestor.Workload, error) { return nil, nil })),
 	} {
 		if bad == nil {
 			t.Error("taken")
@@ -152,7 +158,9 @@ func TestPrivateLimits(t *testing.T) {
 	f := start(t, withLimits(Limits{Caller: Quota{Connections: 20}, Total: Quota{Connections: 30}}))
 	open := func(name string) func() error {
 		path := filepath.Join(filepath.Dir(f.path), name+".sock")
-		if _, err := f.server.Open(path, 0, name, func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{Key: name}, nil }); err != nil {
+		if _, err := f.server.Open(path, 0, name, func(context.Context) (*attestor.Workload, error) {
+			return &attestor.Workload{Key: name}, nil
+		}); err != nil {
 			t.Fatal(err)
 		}
 		return func() error {

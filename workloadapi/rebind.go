@@ -33,7 +33,8 @@ func (s *socket) rebind() (rebound bool, err error) {
 	}
 	l, file, err := bind(s.path, s.file.Mode().Perm(), s.folder)
 	if err != nil {
-		s.lost = fmt.Errorf("%w: the Workload API socket %s was removed, and cannot be made again: %w", identity.ErrUnavailable, s.path, err)
+		s.lost = fmt.Errorf("%w: the Workload API socket %s was removed, and cannot be made again: %w",
+			identity.ErrUnavailable, s.path, err)
 		return false, s.lost
 	}
 	old := s.bound
@@ -69,7 +70,8 @@ func (s *socket) missing(now bool) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.lost == nil && now && !s.closed && !s.fileIntact() {
-		return fmt.Errorf("%w: the Workload API socket %s was removed: it is made again within %v", identity.ErrUnavailable, s.path, checkEvery)
+		return fmt.Errorf("%w: the Workload API socket %s was removed: it is made again within %v",
+			identity.ErrUnavailable, s.path, checkEvery)
 	}
 	return s.lost
 }
@@ -141,7 +143,8 @@ func (s *Server) rebind(ctx context.Context) {
 			case rebound:
 				s.log.Warn("a Workload API socket was removed: it has been made again", "socket", l.path, "error", err)
 			case err != nil && (before == nil || before.Error() != err.Error()):
-				s.log.Error("a Workload API socket was removed, and cannot be made again", "socket", l.path, "error", err)
+				s.log.Error("a Workload API socket was removed, and cannot be made again",
+					"socket", l.path, "error", err)
 			}
 		}
 		s.shareAgain()

@@ -32,7 +32,11 @@ func TestSocketRemoved(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		eventually(t, "the change is seen", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return s.file.Mode().Perm() == 0o660 })
+		eventually(t, "the change is seen", func() bool {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			return s.file.Mode().Perm() == 0o660
+		})
 	}
 	if os.Getuid() == 0 {
 		eventually(t, "the owner is seen", func() bool {
@@ -61,7 +65,10 @@ func TestSocketRemoved(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, s := range sockets {
-		eventually(t, "made again: "+s.path, func() bool { c, err := net.Dial("unix", s.path); return err == nil && c.Close() == nil })
+		eventually(t, "made again: "+s.path, func() bool {
+			c, err := net.Dial("unix", s.path)
+			return err == nil && c.Close() == nil
+		})
 		eventually(t, "its mode and owner", func() bool {
 			info, err := os.Lstat(s.path)
 			if err != nil {
@@ -112,7 +119,10 @@ func TestSocketInTheWay(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, put := range map[string]func(path string) (away func()){
-		"a file": func(path string) func() { os.WriteFile(path, []byte("x"), 0o600); return func() { os.Remove(path) } },
+		"a file": func(path string) func() {
+			os.WriteFile(path, []byte("x"), 0o600)
+			return func() { os.Remove(path) }
+		},
 		"a link": func(path string) func() { os.Symlink(victim, path); return func() { os.Remove(path) } },
 		"another's socket": func(path string) func() {
 			l := must(net.Listen("unix", path))
@@ -143,7 +153,10 @@ func TestSocketInTheWay(t *testing.T) {
 			}
 			away()
 			os.Remove(s.path)
-			eventually(t, "made again after "+name, func() bool { c, err := net.Dial("unix", s.path); return err == nil && c.Close() == nil && said() == "" })
+			eventually(t, "made again after "+name, func() bool {
+				c, err := net.Dial("unix", s.path)
+				return err == nil && c.Close() == nil && said() == ""
+			})
 		}
 	}
 	if data := must(os.ReadFile(victim)); string(data) != "keep me" || must(os.Stat(victim)).Mode().Perm() != 0o600 {
@@ -158,7 +171,8 @@ func TestPrivateFolderRemoved(t *testing.T) {
 	if err := os.Mkdir(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.server.Open(filepath.Join(dir, "s"), 0, "web", func(context.Context) (*attestor.Workload, error) { return nil, nil }); err != nil {
+	if _, err := f.server.Open(filepath.Join(dir, "s"), 0, "web",
+		func(context.Context) (*attestor.Workload, error) { return nil, nil }); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.RemoveAll(dir); err != nil {

@@ -19,17 +19,20 @@ import (
 )
 
 // FetchX509SVID streams all identities of the caller with their keys and bundles.
-func (s *Server) FetchX509SVID(_ *workload.X509SVIDRequest, stream grpc.ServerStreamingServer[workload.X509SVIDResponse]) error {
+func (s *Server) FetchX509SVID(_ *workload.X509SVIDRequest,
+	stream grpc.ServerStreamingServer[workload.X509SVIDResponse]) error {
 	return s.updates(stream, s.views.x509)
 }
 
 // FetchX509Bundles streams the X.509 bundles that the caller may use.
-func (s *Server) FetchX509Bundles(_ *workload.X509BundlesRequest, stream grpc.ServerStreamingServer[workload.X509BundlesResponse]) error {
+func (s *Server) FetchX509Bundles(_ *workload.X509BundlesRequest,
+	stream grpc.ServerStreamingServer[workload.X509BundlesResponse]) error {
 	return s.updates(stream, s.views.x509Bundles)
 }
 
 // FetchJWTBundles streams the JWT bundles that the caller may use.
-func (s *Server) FetchJWTBundles(_ *workload.JWTBundlesRequest, stream grpc.ServerStreamingServer[workload.JWTBundlesResponse]) error {
+func (s *Server) FetchJWTBundles(_ *workload.JWTBundlesRequest,
+	stream grpc.ServerStreamingServer[workload.JWTBundlesResponse]) error {
 	return s.updates(stream, s.views.jwtBundles)
 }
 
@@ -78,7 +81,8 @@ type sourceError struct{ error }
 func (e sourceError) Unwrap() error { return e.error }
 
 func errNoIdentity() error {
-	return fmt.Errorf("%w: no identity is issued for this workload: is there an entry that its selectors match?", identity.ErrDenied)
+	return fmt.Errorf("%w: no identity is issued for this workload: is there an entry that its selectors match?",
+		identity.ErrDenied)
 }
 
 // FetchJWTSVID issues JWT-SVIDs for the audience (Workload API section 6.2.1).
@@ -118,14 +122,17 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 		if !id.IsZero() && svids[i].ID != id {
 			return nil, fmt.Errorf("fetching a JWT-SVID for %s: the source answered with one for %s", id, svids[i].ID)
 		}
-		resp.Svids[i] = &workload.JWTSVID{SpiffeId: svids[i].ID.String(), Svid: svids[i].Token, Hint: hints.claimHint(svids[i].Hint)}
+		resp.Svids[i] = &workload.JWTSVID{
+			SpiffeId: svids[i].ID.String(), Svid: svids[i].Token, Hint: hints.claimHint(svids[i].Hint),
+		}
 	}
 	return resp, nil
 }
 
 // ValidateJWTSVID validates a JWT-SVID against the bundles that the caller may use (Workload API section
 // 6.2.3). It returns all claims.
-func (s *Server) ValidateJWTSVID(ctx context.Context, req *workload.ValidateJWTSVIDRequest) (*workload.ValidateJWTSVIDResponse, error) {
+func (s *Server) ValidateJWTSVID(ctx context.Context,
+	req *workload.ValidateJWTSVIDRequest) (*workload.ValidateJWTSVIDResponse, error) {
 	if err := checkAudience(req.Audience); err != nil {
 		return nil, err
 	}
@@ -143,12 +150,13 @@ func (s *Server) ValidateJWTSVID(ctx context.Context, req *workload.ValidateJWTS
 	if len(u.SVIDs) == 0 {
 		return nil, sourceError{errNoIdentity()}
 	}
-	id, claims, err := validateJWT(req.Svid, req.Audience, s.now(), func(td spiffeid.TrustDomain) map[string]crypto.PublicKey {
-		if b := u.Bundles[td]; b != nil {
-			return s.views.bundle(b).keys
-		}
-		return nil
-	})
+	id, claims, err := validateJWT(req.Svid, req.Audience, s.now(),
+		func(td spiffeid.TrustDomain) map[string]crypto.PublicKey {
+			if b := u.Bundles[td]; b != nil {
+				return s.views.bundle(b).keys
+			}
+			return nil
+		})
 	if err != nil {
 		return nil, err
 	}
@@ -165,22 +173,25 @@ func (s *Server) serviceDesc() *grpc.ServiceDesc {
 	d := workload.SpiffeWorkloadAPI_ServiceDesc
 	d.Streams = slices.Clone(d.Streams)
 	for _, m := range d.Methods {
-		d.Streams = append(d.Streams, grpc.StreamDesc{StreamName: m.MethodName, ServerStreams: true, Handler: func(srv any, stream grpc.ServerStream) error {
-			ctx, cancel := context.WithTimeout(stream.Context(), s.callTimeout)
-			defer cancel()
-			resp, err := m.Handler(srv, ctx, stream.RecvMsg, nil)
-			if err != nil {
-				return err
-			}
-			return stream.SendMsg(resp)
-		}})
+		d.Streams = append(d.Streams, grpc.StreamDesc{
+			StreamName: m.MethodName, ServerStreams: true, Handler: func(srv any, stream grpc.ServerStream) error {
+				ctx, cancel := context.WithTimeout(stream.Context(), s.callTimeout)
+				defer cancel()
+				resp, err := m.Handler(srv, ctx, stream.RecvMsg, nil)
+				if err != nil {
+					return err
+				}
+				return stream.SendMsg(resp)
+			},
+		})
 	}
 	d.Methods = nil
 	return &d
 }
 
 // intercept wraps every call, including reflection.
-func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo,
+	handler grpc.StreamHandler) error {
 	held, err := s.begin(stream.Context())
 	if err != nil {
 		return s.status(info.FullMethod, err)
@@ -226,7 +237,8 @@ func (s *Server) status(method string, err error) error {
 	switch {
 	case errors.Is(err, identity.ErrInvalid):
 		code = codes.InvalidArgument
-	case errors.Is(err, identity.ErrDenied), errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrNotFound):
+	case errors.Is(err, identity.ErrDenied), errors.Is(err, identity.ErrUnauthenticated),
+		errors.Is(err, identity.ErrNotFound):
 		code = codes.PermissionDenied
 	case errors.Is(err, identity.ErrUnavailable), errors.Is(err, identity.ErrExhausted):
 		code = codes.Unavailable

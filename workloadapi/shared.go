@@ -27,7 +27,8 @@ func (s *socket) share(path string) error {
 	if err := os.Remove(next); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("sharing the Workload API socket: %w", err)
 	}
-	if err := errors.Join(os.Chmod(filepath.Dir(path), 0o755), os.Link(s.path, next)); err != nil { // whatever the umask
+	// whatever the umask
+	if err := errors.Join(os.Chmod(filepath.Dir(path), 0o755), os.Link(s.path, next)); err != nil {
 		return fmt.Errorf("sharing the Workload API socket: %w", err)
 	}
 	if err := os.Rename(next, path); err != nil {

@@ -7,7 +7,8 @@ import (
 	"testing"
 )
 
-// TestShared: containers reach the agent by a folder with nothing else in it, also after the socket or that folder was removed, and after a restart.
+// TestShared: containers reach the agent by a folder with nothing else in it, also after the socket or that folder was
+// removed, and after a restart.
 func TestShared(t *testing.T) {
 	var shared string
 	f := start(t, quick, func(s *setup) {
@@ -31,7 +32,8 @@ func TestShared(t *testing.T) {
 		t.Error("nobody listens at the start")
 	}
 	list, err := os.ReadDir(filepath.Dir(shared))
-	if info, serr := os.Stat(filepath.Dir(shared)); err != nil || serr != nil || len(list) != 1 || info.Mode().Perm() != 0o755 {
+	if info, serr := os.Stat(filepath.Dir(shared)); err != nil || serr != nil || len(list) != 1 ||
+		info.Mode().Perm() != 0o755 {
 		t.Errorf("the folder has %v, %v, %v", list, err, serr)
 	}
 	for _, path := range []string{f.server.listener.socket.path, filepath.Dir(shared)} {

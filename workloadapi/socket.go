@@ -61,7 +61,8 @@ func bind(path string, mode, folder os.FileMode) (*net.UnixListener, os.FileInfo
 		err = os.Chmod(path, mode)
 	}
 	if err != nil {
-		return nil, nil, errors.Join(fmt.Errorf("setting the permissions of the Workload API socket: %w", err), l.Close(), remove(path, file))
+		return nil, nil, errors.Join(fmt.Errorf("setting the permissions of the Workload API socket: %w", err),
+			l.Close(), remove(path, file))
 	}
 	return l, file, nil
 }
@@ -108,7 +109,8 @@ func (s *socket) Close() error {
 func remove(path string, file os.FileInfo) error {
 	now, err := os.Lstat(path)
 	// Compare the time too, because the inode number of a removed file can be reused.
-	if errors.Is(err, fs.ErrNotExist) || err == nil && (file == nil || !os.SameFile(now, file) || !now.ModTime().Equal(file.ModTime())) {
+	if errors.Is(err, fs.ErrNotExist) ||
+		err == nil && (file == nil || !os.SameFile(now, file) || !now.ModTime().Equal(file.ModTime())) {
 		return nil
 	}
 	if err != nil {
@@ -121,10 +123,14 @@ func remove(path string, file os.FileInfo) error {
 // others may write to, because they could replace our socket and impersonate the Workload API.
 func checkPath(path string, folder os.FileMode) error {
 	if !filepath.IsAbs(path) {
-		return fmt.Errorf("%w: Workload API socket %q: the path must be absolute, because clients are given it as a URI", identity.ErrInvalid, path)
+		return fmt.Errorf(
+			"%w: Workload API socket %q: the path must be absolute, because clients are given it as a URI",
+			identity.ErrInvalid, path)
 	}
 	if len(path) > maxPath {
-		return fmt.Errorf("%w: Workload API socket %q: the path has %d bytes, and Unix sockets allow %d: choose a shorter one", identity.ErrInvalid, path, len(path), maxPath)
+		return fmt.Errorf(
+			"%w: Workload API socket %q: the path has %d bytes, and Unix sockets allow %d: choose a shorter one",
+			identity.ErrInvalid, path, len(path), maxPath)
 	}
 	dir := filepath.Dir(path)
 	if folder != 0 {
@@ -137,7 +143,8 @@ func checkPath(path string, folder os.FileMode) error {
 		return fmt.Errorf("looking at the folder of the Workload API socket: %w", err)
 	}
 	if info.Mode().Perm()&0o022 != 0 && info.Mode()&os.ModeSticky == 0 {
-		return fmt.Errorf("%w: folder %s of the Workload API socket can be written to by others, who could put their own socket there: chmod go-w %s", identity.ErrInvalid, dir, dir)
+		return fmt.Errorf("%w: folder %s of the Workload API socket can be written to by others, "+
+			"who could put their own socket there: chmod go-w %s", identity.ErrInvalid, dir, dir)
 	}
 	return nil
 }
@@ -152,15 +159,19 @@ func clearStale(path string) error {
 		return fmt.Errorf("looking at the Workload API socket: %w", err)
 	}
 	if info.Mode().Type() != os.ModeSocket {
-		return fmt.Errorf("%w: %s is there and is not a socket (%s): move it away or choose another path", identity.ErrInvalid, path, info.Mode().Type())
+		return fmt.Errorf("%w: %s is there and is not a socket (%s): move it away or choose another path",
+			identity.ErrInvalid, path, info.Mode().Type())
 	}
 	c, err := net.DialUnix("unix", nil, &net.UnixAddr{Name: path, Net: "unix"})
 	if err == nil {
 		c.Close()
-		return fmt.Errorf("%w: another process listens on the Workload API socket %s: stop it or choose another path", identity.ErrExists, path)
+		return fmt.Errorf("%w: another process listens on the Workload API socket %s: stop it or choose another path",
+			identity.ErrExists, path)
 	}
 	if !errors.Is(err, unix.ECONNREFUSED) { // a full queue, another type of socket, no permission: not ours to remove
-		return fmt.Errorf("%w: the Workload API socket %s seems to be in use: %v: stop who uses it or choose another path", identity.ErrExists, path, err)
+		return fmt.Errorf(
+			"%w: the Workload API socket %s seems to be in use: %v: stop who uses it or choose another path",
+			identity.ErrExists, path, err)
 	}
 	if err := os.Remove(path); err != nil {
 		return fmt.Errorf("removing the stale Workload API socket: %w", err)

@@ -36,17 +36,20 @@ func parseID(s string) (spiffeid.ID, error) {
 
 func checkAudience(aud string) error {
 	if aud == "" {
-		return fmt.Errorf("%w: the audience is empty: name who is to accept the token (Workload API section 4.5)", identity.ErrInvalid)
+		return fmt.Errorf("%w: the audience is empty: name who is to accept the token (Workload API section 4.5)",
+			identity.ErrInvalid)
 	}
 	if len(aud) > identity.MaxAudienceBytes {
-		return fmt.Errorf("%w: audience of %d bytes: at the most %d", identity.ErrInvalid, len(aud), identity.MaxAudienceBytes)
+		return fmt.Errorf("%w: audience of %d bytes: at the most %d",
+			identity.ErrInvalid, len(aud), identity.MaxAudienceBytes)
 	}
 	return nil
 }
 
 // validateJWT checks a JWT-SVID for the audience (JWT-SVID standard) and returns its subject and all its claims. keys
 // returns a trust domain's keys by kid, or nil if it is not trusted. Errors wrap ErrInvalid and never quote the token.
-func validateJWT(token, audience string, now time.Time, keys func(spiffeid.TrustDomain) map[string]crypto.PublicKey) (spiffeid.ID, map[string]any, error) {
+func validateJWT(token, audience string, now time.Time,
+	keys func(spiffeid.TrustDomain) map[string]crypto.PublicKey) (spiffeid.ID, map[string]any, error) {
 	id, claims, err := validate(token, audience, now, keys)
 	if err != nil {
 		return spiffeid.ID{}, nil, fmt.Errorf("%w: JWT-SVID not valid: %v", identity.ErrInvalid, err)
@@ -54,13 +57,15 @@ func validateJWT(token, audience string, now time.Time, keys func(spiffeid.Trust
 	return id, claims, nil
 }
 
-func validate(token, audience string, now time.Time, keys func(spiffeid.TrustDomain) map[string]crypto.PublicKey) (spiffeid.ID, map[string]any, error) {
+func validate(token, audience string, now time.Time,
+	keys func(spiffeid.TrustDomain) map[string]crypto.PublicKey) (spiffeid.ID, map[string]any, error) {
 	var none spiffeid.ID
 	if len(token) > identity.MaxTokenBytes {
 		return none, nil, fmt.Errorf("it has %d bytes: at the most %d", len(token), identity.MaxTokenBytes)
 	}
 	if !identity.IsCompact(token) {
-		return none, nil, fmt.Errorf("it has characters that are not base64url, such as line breaks: it must be in compact serialization")
+		return none, nil, fmt.Errorf(
+			"it has characters that are not base64url, such as line breaks: it must be in compact serialization")
 	}
 	if err := checkHeader(token); err != nil {
 		return none, nil, err
@@ -91,7 +96,9 @@ func validate(token, audience string, now time.Time, keys func(spiffeid.TrustDom
 	}
 	key, ok := of[kid]
 	if !ok {
-		return none, nil, fmt.Errorf("its kid is not of a key of trust domain %q: it may be signed with a key that was revoked", id.TrustDomain().Name())
+		return none, nil, fmt.Errorf(
+			"its kid is not of a key of trust domain %q: it may be signed with a key that was revoked",
+			id.TrustDomain().Name())
 	}
 	var claims jwt.Claims
 	all := map[string]any{}

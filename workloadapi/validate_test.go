@@ -32,7 +32,8 @@ func TestValidateHeaders(t *testing.T) {
 		}
 	}
 	for name, header := range map[string]map[string]any{
-		"typ jwt": {"typ": "jwt"}, "typ at+jwt": {"typ": "at+jwt"}, "typ empty": {"typ": ""}, "cty": {"cty": "JWT"}, "x5u": {"x5u": "https://example.org"},
+		"typ jwt": {"typ": "jwt"}, "typ at+jwt": {"typ": "at+jwt"}, "typ empty": {"typ": ""}, "cty": {"cty": "JWT"},
+		"x5u":     {"x5u": "https://example.org"},
 		"private": {"mine": 1}, "jku": {"jku": "https://example.org"},
 	} {
 		if err := check(d.token(good, nil, header)); !errors.Is(err, identity.ErrInvalid) {
@@ -52,8 +53,10 @@ func TestValidateHeaders(t *testing.T) {
 	payload := strings.Split(d.token(good, nil, nil), ".")[1]
 	b64 := base64.RawURLEncoding.EncodeToString
 	for name, header := range map[string]string{
-		"none": `{"alg":"none","kid":"kid-1"}`, "HS256": `{"alg":"HS256","kid":"kid-1","typ":"JWT"}`, "EdDSA": `{"alg":"EdDSA","kid":"kid-1"}`,
-		"alg twice": `{"alg":"none","alg":"ES256","kid":"kid-1"}`, "no alg": `{"kid":"kid-1"}`, "crit": `{"alg":"ES256","kid":"kid-1","crit":["b64"],"b64":false}`,
+		"none": `{"alg":"none","kid":"kid-1"}`, "HS256": `{"alg":"HS256","kid":"kid-1","typ":"JWT"}`,
+		"EdDSA":     `{"alg":"EdDSA","kid":"kid-1"}`,
+		"alg twice": `{"alg":"none","alg":"ES256","kid":"kid-1"}`, "no alg": `{"kid":"kid-1"}`,
+		"crit":         `{"alg":"ES256","kid":"kid-1","crit":["b64"],"b64":false}`,
 		"alg a number": `{"alg":5,"kid":"kid-1"}`, "a list": `[]`, "null": `null`,
 	} {
 		signed := b64([]byte(header)) + "." + payload
@@ -68,7 +71,8 @@ func TestValidateHeaders(t *testing.T) {
 	// One algorithm's signature under another's name.
 	token := d.token(good, nil, nil)
 	for _, alg := range []jose.SignatureAlgorithm{jose.ES384, jose.RS256, jose.PS256} {
-		if err := check(b64([]byte(`{"alg":"`+string(alg)+`","kid":"kid-1"}`)) + token[strings.Index(token, "."):]); !errors.Is(err, identity.ErrInvalid) {
+		if err := check(b64([]byte(`{"alg":"`+string(alg)+`","kid":"kid-1"}`)) +
+			token[strings.Index(token, "."):]); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("ES256 as %s: %v", alg, err)
 		}
 	}

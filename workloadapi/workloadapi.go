@@ -121,7 +121,9 @@ const (
 // wrap identity.ErrInvalid, or ErrExists when another process listens there. Close undoes it.
 func New(c Config) (*Server, error) {
 	if c.Source == nil || (c.Attestor == nil) == (c.Pod == nil) {
-		return nil, fmt.Errorf("%w: the Workload API needs a source and an attestor, or the pod that all its callers are of", identity.ErrInvalid)
+		return nil, fmt.Errorf(
+			"%w: the Workload API needs a source and an attestor, or the pod that all its callers are of",
+			identity.ErrInvalid)
 	}
 	if c.Log == nil {
 		c.Log = slog.New(slog.DiscardHandler)
@@ -137,7 +139,8 @@ func New(c Config) (*Server, error) {
 		return nil, err
 	}
 	if n := openFiles() / filesPerConn / 2; n < limits.Total.Connections {
-		c.Log.Warn("the limit of open files allows fewer Workload API connections than configured", "connections", n, "configured", limits.Total.Connections)
+		c.Log.Warn("the limit of open files allows fewer Workload API connections than configured",
+			"connections", n, "configured", limits.Total.Connections)
 		limits.Total.Connections = n
 		limits.User.Connections = min(limits.User.Connections, max(1, n/2)) // one user still must not take all
 	}
@@ -231,8 +234,12 @@ func (s *Server) grpcServer() *grpc.Server {
 		grpc.StaticConnWindowSize(64<<10),
 		grpc.ReadBufferSize(4<<10),
 		grpc.WriteBufferSize(8<<10),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: pingAfter, Timeout: pingTimeout, MaxConnectionIdle: idleTimeout}),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{
+			Time: pingAfter, Timeout: pingTimeout, MaxConnectionIdle: idleTimeout,
+		}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime: 5 * time.Second, PermitWithoutStream: true,
+		}),
 	)
 	g.RegisterService(s.serviceDesc(), s)
 	reflection.Register(g) // Workload Endpoint section 7

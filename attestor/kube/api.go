@@ -93,7 +93,9 @@ func (a *apiServer) client() (*apiClient, error) {
 		file, _ = os.Stat(a.kubeconfig) // if the file is gone, the existing client stays in use
 	}
 	fault := a.setLost(a.current != nil && file == nil && a.kubeconfig != inCluster)
-	if a.current != nil && (file == nil || os.SameFile(file, a.file) && file.Size() == a.file.Size() && file.ModTime().Equal(a.file.ModTime())) {
+	if a.current != nil &&
+		(file == nil ||
+			os.SameFile(file, a.file) && file.Size() == a.file.Size() && file.ModTime().Equal(a.file.ModTime())) {
 		return a.current, nil
 	}
 	now := a.cfg.Now()
@@ -130,7 +132,8 @@ func (a *apiServer) status() (watching bool, pods int, fault error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.lost {
-		fault = fmt.Errorf("kubeconfig %s is not there any more: what was read from it serves until this member is restarted, so put it back", a.kubeconfig)
+		fault = fmt.Errorf("kubeconfig %s is not there any more: "+
+			"what was read from it serves until this member is restarted, so put it back", a.kubeconfig)
 	}
 	if a.fault != nil {
 		fault = a.fault
@@ -156,7 +159,8 @@ func RESTConfig(kubeconfig string) (*rest.Config, error) {
 	case err != nil || host.Scheme != "https":
 		return nil, fmt.Errorf("kubeconfig %s: its server is not an https URL", kubeconfig)
 	case cfg.Insecure:
-		return nil, fmt.Errorf("kubeconfig %s: it has insecure-skip-tls-verify: give certificate-authority-data instead, since whoever answers decides which pods are real", kubeconfig)
+		return nil, fmt.Errorf("kubeconfig %s: it has insecure-skip-tls-verify: "+
+			"give certificate-authority-data instead, since whoever answers decides which pods are real", kubeconfig)
 	}
 	return cfg, nil
 }
@@ -207,7 +211,8 @@ func loadKubeconfig(path string) (*rest.Config, error) {
 	if path == inCluster {
 		cfg, err := rest.InClusterConfig()
 		if err != nil {
-			return nil, fmt.Errorf("taking in-cluster credentials: %w: give the path of a kubeconfig if this member does not run in a pod of that cluster", err)
+			return nil, fmt.Errorf("taking in-cluster credentials: %w: "+
+				"give the path of a kubeconfig if this member does not run in a pod of that cluster", err)
 		}
 		// The address is internal to the cluster, so an outbound proxy cannot reach it.
 		cfg.Proxy = func(*http.Request) (*url.URL, error) { return nil, nil }
@@ -219,7 +224,8 @@ func loadKubeconfig(path string) (*rest.Config, error) {
 		return nil, fmt.Errorf("reading kubeconfig: %w: %s", err, hint)
 	}
 	if !info.Mode().IsRegular() || info.Size() > maxKubeconfigBytes {
-		return nil, fmt.Errorf("reading kubeconfig %s: it is not a regular file of at the most %d bytes", path, maxKubeconfigBytes)
+		return nil, fmt.Errorf("reading kubeconfig %s: it is not a regular file of at the most %d bytes",
+			path, maxKubeconfigBytes)
 	}
 	f, err := os.Open(path)
 	if err != nil {
@@ -228,7 +234,8 @@ func loadKubeconfig(path string) (*rest.Config, error) {
 	f.Close()
 	raw, err := clientcmd.LoadFromFile(path)
 	if err != nil {
-		return nil, fmt.Errorf("reading kubeconfig %s: it is not one: check it with kubectl --kubeconfig %s version", path, path)
+		return nil, fmt.Errorf("reading kubeconfig %s: it is not one: check it with kubectl --kubeconfig %s version",
+			path, path)
 	}
 	if err := clientcmd.ResolveLocalPaths(raw); err != nil {
 		return nil, fmt.Errorf("reading kubeconfig %s: %w", path, err)
@@ -273,7 +280,8 @@ func (c *apiClient) serves(jwks string) (string, bool) {
 		return "", false
 	}
 	name := u.Hostname()
-	if !strings.EqualFold(hostPort(u), hostPort(c.host)) && name != "kubernetes.default.svc" && !strings.HasPrefix(name, "kubernetes.default.svc.") {
+	if !strings.EqualFold(hostPort(u), hostPort(c.host)) && name != "kubernetes.default.svc" &&
+		!strings.HasPrefix(name, "kubernetes.default.svc.") {
 		return "", false
 	}
 	// An API server may live below a path (https://HOST/k8s/clusters/ID). The URL may or may not include that prefix.
@@ -322,10 +330,13 @@ func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 		if s.Error != "" {
 			why = " (" + scrub(s.Error, t.raw) + ")"
 		}
-		return refused(reviewRefused, "the API server of kube cluster %q does not accept it%s: its pod or service account may be gone", c.Name, why)
+		return refused(reviewRefused,
+			"the API server of kube cluster %q does not accept it%s: its pod or service account may be gone",
+			c.Name, why)
 	}
 	if !slices.Contains(s.Audiences, c.Audience) {
-		return refused(badAudience, "the API server of kube cluster %q does not confirm audience %q", c.Name, c.Audience)
+		return refused(badAudience, "the API server of kube cluster %q does not confirm audience %q",
+			c.Name, c.Audience)
 	}
 	k := &t.claims.Kubernetes
 	for _, f := range []struct {
@@ -338,10 +349,14 @@ func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 		{"pod UID", k.Pod.UID, s.User.Extra[extraPodUID], false},
 		{"node name", k.Node.Name, s.User.Extra[extraNodeName], false},
 		{"node UID", k.Node.UID, s.User.Extra[extraNodeUID], k.Node.UID == ""},
-		{"service account UID", k.ServiceAccount.UID, []string{s.User.UID}, k.ServiceAccount.UID == "" || s.User.UID == ""},
+		{
+			"service account UID", k.ServiceAccount.UID, []string{s.User.UID},
+			k.ServiceAccount.UID == "" || s.User.UID == "",
+		},
 	} {
 		if !f.optional && !slices.Equal(f.review, []string{f.claim}) {
-			return refused(reviewRefused, "the API server of kube cluster %q gives %s as its %s, the token %s", c.Name, short(strings.Join(f.review, " ")), f.what, short(f.claim))
+			return refused(reviewRefused, "the API server of kube cluster %q gives %s as its %s, the token %s",
+				c.Name, short(strings.Join(f.review, " ")), f.what, short(f.claim))
 		}
 	}
 	return nil
@@ -376,7 +391,8 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 	case apierrors.IsForbidden(err):
 		hint = "allow the user of kubeconfig " + a.kubeconfig + ": " + right
 	}
-	out := fmt.Errorf("%s of kube cluster %q at %s: %w: %s: %s", doing, a.cluster, c.host.Host, identity.ErrUnavailable, scrub(err.Error(), secret), hint)
+	out := fmt.Errorf("%s of kube cluster %q at %s: %w: %s: %s",
+		doing, a.cluster, c.host.Host, identity.ErrUnavailable, scrub(err.Error(), secret), hint)
 	for _, is := range []error{context.DeadlineExceeded, context.Canceled} {
 		if errors.Is(err, is) {
 			out = fmt.Errorf("%w (%w)", out, is)

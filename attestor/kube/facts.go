@@ -53,7 +53,9 @@ func newInterest(i identity.Interest) *interest {
 }
 
 func (i *interest) equal(o *interest) bool {
-	return i == o || i != nil && o != nil && i.owners == o.owners && maps.Equal(i.pods, o.pods) && maps.Equal(i.namespaces, o.namespaces)
+	return i == o ||
+		i != nil && o != nil && i.owners == o.owners && maps.Equal(i.pods, o.pods) &&
+			maps.Equal(i.namespaces, o.namespaces)
 }
 
 // labels holds those labels of one object that entries name.
@@ -92,7 +94,8 @@ func (l labels) bytes() int {
 func (l labels) selectors(label, key string) []identity.Selector {
 	var out []identity.Selector
 	for _, x := range l.all {
-		out = append(out, identity.Selector(label+":"+x.key.Value()+":"+x.value.Value()), identity.Selector(key+":"+x.key.Value()))
+		out = append(out, identity.Selector(label+":"+x.key.Value()+":"+x.value.Value()),
+			identity.Selector(key+":"+x.key.Value()))
 	}
 	return out
 }
@@ -124,7 +127,8 @@ func controllerOf(m *metav1.PartialObjectMetadata) owner {
 	if v := builtin(ref.Kind); v != "" && v != ref.APIVersion {
 		return owner{}
 	}
-	if _, err := identity.ParseSelector(identity.SelectorPodOwner + ":" + ref.Kind + ":" + ref.Name); err != nil || !uid.MatchString(string(ref.UID)) {
+	if _, err := identity.ParseSelector(identity.SelectorPodOwner + ":" + ref.Kind + ":" + ref.Name); err != nil ||
+		!uid.MatchString(string(ref.UID)) {
 		return owner{}
 	}
 	return owner{unique.Make(ref.Kind), unique.Make(ref.Name), unique.Make(string(ref.UID))}
@@ -281,7 +285,8 @@ func (v *Verifier) KnownFacts(cluster, namespace, podUID string) ([]identity.Sel
 			return nil, true
 		}
 		if c.Name == cluster {
-			sel, err := c.api.facts(context.Background(), &Claims{Cluster: cluster, Namespace: namespace, PodUID: podUID}, nil)
+			sel, err := c.api.facts(context.Background(),
+				&Claims{Cluster: cluster, Namespace: namespace, PodUID: podUID}, nil)
 			return sel, err == nil
 		}
 	}
@@ -316,7 +321,9 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 	want, now := a.wants.Load(), a.cfg.Now()
 	if want == nil {
 		// An entry needs facts, but SetInterest has not been called for it yet.
-		return nil, fmt.Errorf("%w: this member is taking up an entry for labels or owners: try again, or another member", identity.ErrUnavailable)
+		return nil, fmt.Errorf(
+			"%w: this member is taking up an entry for labels or owners: try again, or another member",
+			identity.ErrUnavailable)
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)
 	defer cancel()
@@ -347,7 +354,8 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 		out = append(out, ns.selectors(identity.SelectorNSLabel, identity.SelectorNSLabelKey)...)
 	}
 	if many {
-		return nil, fmt.Errorf("%w: pod %s/%s or its namespace has more than %d labels that entries name", identity.ErrPrecondition, c.Namespace, c.PodName, maxLabels)
+		return nil, fmt.Errorf("%w: pod %s/%s or its namespace has more than %d labels that entries name",
+			identity.ErrPrecondition, c.Namespace, c.PodName, maxLabels)
 	}
 	if want.owners && !pod.owner.none() {
 		owners, err := a.owners(ctx, c.Namespace, pod.owner, want, client)
@@ -361,7 +369,8 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 
 // owners returns the pod's controller and, if that is a ReplicaSet, the ReplicaSet's controller. It follows owner
 // references, not names. If the ReplicaSet is gone or was replaced, the pod has no owners.
-func (a *apiServer) owners(ctx context.Context, namespace string, o owner, want *interest, client *apiClient) ([]identity.Selector, error) {
+func (a *apiServer) owners(ctx context.Context, namespace string, o owner, want *interest,
+	client *apiClient) ([]identity.Selector, error) {
 	if o.kind.Value() != "ReplicaSet" {
 		return []identity.Selector{o.selector()}, nil
 	}
@@ -384,7 +393,8 @@ func (a *apiServer) owners(ctx context.Context, namespace string, o owner, want 
 }
 
 // getObject requests one object. It reports a finished pod as not found.
-func (a *apiServer) getObject(ctx context.Context, client *apiClient, resource, namespace, name string) (*metav1.PartialObjectMetadata, error) {
+func (a *apiServer) getObject(ctx context.Context, client *apiClient,
+	resource, namespace, name string) (*metav1.PartialObjectMetadata, error) {
 	switch {
 	case client == nil:
 		return nil, identity.ErrUnavailable
@@ -396,7 +406,9 @@ func (a *apiServer) getObject(ctx context.Context, client *apiClient, resource, 
 	switch {
 	case resource == "pods":
 		var found *metav1.PartialObjectMetadata
-		_, err := eachPage(ctx, r.Namespace(namespace), metav1.ListOptions{FieldSelector: "metadata.name=" + name + "," + unfinished}, a.cfg.RequestTimeout, func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
+		_, err := eachPage(ctx, r.Namespace(namespace), metav1.ListOptions{
+			FieldSelector: "metadata.name=" + name + "," + unfinished,
+		}, a.cfg.RequestTimeout, func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
 			if len(page) == 1 && page[0].Name == name {
 				found = &page[0]
 			}
@@ -416,7 +428,8 @@ func (a *apiServer) factsError(client *apiClient, what, right string, err error)
 	if client == nil || client.fault != nil {
 		return err
 	}
-	return fmt.Errorf("an entry for labels or owners could match: %w", a.failure(client, "asking for the labels or the owner of "+what, right, err, ""))
+	return fmt.Errorf("an entry for labels or owners could match: %w",
+		a.failure(client, "asking for the labels or the owner of "+what, right, err, ""))
 }
 
 func podFacts(m *metav1.PartialObjectMetadata, want *interest) *facts {
@@ -517,7 +530,8 @@ func (p *podSet) ownedBy(by map[string]struct{}) []string {
 }
 
 // replace installs a complete list. It returns the UIDs of the pods that are gone, and of those whose facts changed.
-func (p *podSet) replace(live map[string]*facts, ending map[string]time.Time, size int, now time.Time) (gone, changed []string) {
+func (p *podSet) replace(live map[string]*facts, ending map[string]time.Time, size int,
+	now time.Time) (gone, changed []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for uid := range p.live {

@@ -34,7 +34,9 @@ func labelled(l map[string]string) func(*metav1.PartialObjectMetadata) {
 func controlledBy(apiVersion, kind, name, uid string) func(*metav1.PartialObjectMetadata) {
 	yes := true
 	return func(m *metav1.PartialObjectMetadata) {
-		m.OwnerReferences = []metav1.OwnerReference{{APIVersion: apiVersion, Kind: kind, Name: name, UID: types.UID(uid), Controller: &yes}}
+		m.OwnerReferences = []metav1.OwnerReference{
+			{APIVersion: apiVersion, Kind: kind, Name: name, UID: types.UID(uid), Controller: &yes},
+		}
 	}
 }
 
@@ -83,7 +85,9 @@ func TestFactsFromTheWatch(t *testing.T) {
 	}
 
 	r.SetInterest(interestIn(identity.Interest{PodLabels: []string{"app", "empty"}}))
-	app := []identity.Selector{"k8s:pod-label:app:web", "k8s:pod-label-key:app", "k8s:pod-label:empty:", "k8s:pod-label-key:empty"}
+	app := []identity.Selector{
+		"k8s:pod-label:app:web", "k8s:pod-label-key:app", "k8s:pod-label:empty:", "k8s:pod-label-key:empty",
+	}
 	r.awaitKnown(t, changed, 0, app...)
 	r.awaitKnown(t, changed, 1)
 	await(t, api.watching, "the watch of the labels")
@@ -134,7 +138,9 @@ func TestFactsOfNamespacesAndOwners(t *testing.T) {
 		controlledBy("evil.io/v1", "Deployment", "web", podUID(302)), // not Kubernetes' Deployment
 		controlledBy("apps/v1", "ReplicaSet", "web-abc", podUID(201)),
 		func(m *metav1.PartialObjectMetadata) { // an owner that does not control
-			m.OwnerReferences = []metav1.OwnerReference{{APIVersion: "apps/v1", Kind: "StatefulSet", Name: "db", UID: types.UID(podUID(301))}}
+			m.OwnerReferences = []metav1.OwnerReference{
+				{APIVersion: "apps/v1", Kind: "StatefulSet", Name: "db", UID: types.UID(podUID(301))},
+			}
 		},
 		controlledBy("argoproj.io/v1alpha1", "Rollout", "canary", podUID(303)),
 	} {
@@ -175,7 +181,8 @@ func TestFactsOfNamespacesAndOwners(t *testing.T) {
 	r.awaitKnown(t, changed, 0, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:ReplicaSet:web-abc")
 	// A ReplicaSet arrives only after one of its pods was looked up.
 	api.replicaSets.set("web-abd", podUID(201), controlledBy("apps/v1", "Deployment", "web", podUID(300)))
-	r.awaitKnown(t, changed, 3, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:ReplicaSet:web-abc", "k8s:pod-owner:Deployment:web")
+	r.awaitKnown(t, changed, 3, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:ReplicaSet:web-abc",
+		"k8s:pod-owner:Deployment:web")
 }
 
 // TestFactsAreAskedFor: a new pod must not miss its entry because the watch is late, and unknown facts are not guessed.
@@ -193,7 +200,9 @@ func TestFactsAreAskedFor(t *testing.T) {
 		t.Errorf("before the verifier was told what is named: %v", err)
 	}
 	r.SetInterest(interestIn(want))
-	all := []identity.Selector{"k8s:ns-label-key:env", "k8s:ns-label:env:prod", "k8s:pod-label-key:app", "k8s:pod-label:app:web"}
+	all := []identity.Selector{
+		"k8s:ns-label-key:env", "k8s:ns-label:env:prod", "k8s:pod-label-key:app", "k8s:pod-label:app:web",
+	}
 	if got, err := r.Facts(t.Context(), claimsOf(0)); err != nil || !slices.Equal(got, all) {
 		t.Errorf("without a watch: %v, %v", got, err)
 	}
@@ -202,7 +211,8 @@ func TestFactsAreAskedFor(t *testing.T) {
 	}
 	for _, tc := range []struct{ what, refuse string }{{"the pod", "get pods"}, {"the namespace", "get namespaces"}} {
 		api.setRefuse(tc.refuse, 403)
-		if _, err := r.Facts(t.Context(), claimsOf(0)); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "allow the user") {
+		if _, err := r.Facts(t.Context(), claimsOf(0)); !errors.Is(err, identity.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "allow the user") {
 			t.Errorf("%s cannot be asked for: %v", tc.what, err)
 		}
 		api.setRefuse(tc.refuse, 0)
@@ -218,7 +228,9 @@ func TestFactsAreAskedFor(t *testing.T) {
 	// When the watch is lost, cached facts stay valid for the lifetime of a token, and no longer.
 	_, changed := r.runWithEvents(t)
 	r.awaitKnown(t, changed, 0, all...)
-	for _, what := range []string{"list pods", "watch pods", "get pods", "list namespaces", "watch namespaces", "get namespaces"} {
+	for _, what := range []string{
+		"list pods", "watch pods", "get pods", "list namespaces", "watch namespaces", "get namespaces",
+	} {
 		api.setRefuse(what, 500)
 	}
 	api.dropWatches()

@@ -84,7 +84,9 @@ func jwksOf(t testing.TB, issuers ...*issuer) []byte {
 	t.Helper()
 	var set jose.JSONWebKeySet
 	for _, i := range issuers {
-		set.Keys = append(set.Keys, jose.JSONWebKey{Key: i.key.Public(), KeyID: i.kid, Algorithm: string(i.alg), Use: "sig"})
+		set.Keys = append(set.Keys, jose.JSONWebKey{
+			Key: i.key.Public(), KeyID: i.kid, Algorithm: string(i.alg), Use: "sig",
+		})
 	}
 	b, err := json.Marshal(set)
 	if err != nil {
@@ -98,7 +100,8 @@ func (i *issuer) claims() map[string]any {
 	now := i.now()
 	return map[string]any{
 		"iss": testIssuer, "aud": []string{testAudience}, "sub": "system:serviceaccount:prod:web",
-		"iat": now.Unix(), "nbf": now.Unix(), "exp": now.Add(time.Hour).Unix(), "jti": "0c0ffee0-0000-4000-8000-000000000001",
+		"iat": now.Unix(), "nbf": now.Unix(), "exp": now.Add(time.Hour).Unix(),
+		"jti": "0c0ffee0-0000-4000-8000-000000000001",
 		"kubernetes.io": map[string]any{
 			"namespace":      "prod",
 			"serviceaccount": map[string]any{"name": "web", "uid": "sa-uid-1"},
@@ -184,8 +187,11 @@ type fakeAPI struct {
 func newFakeAPI(t testing.TB) *fakeAPI {
 	t.Helper()
 	f := &fakeAPI{
-		token: "member-credential", issuer: testIssuer, watching: make(chan struct{}, 1000), refuse: make(map[string]int),
-		pods: make(map[string]metav1.PartialObjectMetadata), revision: 100, streams: make(map[chan podEvent]bool), configMaps: make(map[string]*configMap),
+		token: "member-credential", issuer: testIssuer, watching: make(chan struct{}, 1000),
+		refuse:   make(map[string]int),
+		pods:     make(map[string]metav1.PartialObjectMetadata),
+		revision: 100, streams: make(map[chan podEvent]bool),
+		configMaps: make(map[string]*configMap),
 	}
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /openid/v1/jwks", func(w http.ResponseWriter, r *http.Request) {
@@ -196,13 +202,14 @@ func newFakeAPI(t testing.TB) *fakeAPI {
 		h(w, r)
 	})
 	mux.HandleFunc("POST /apis/authentication.k8s.io/v1/tokenreviews", f.serveReview)
-	mux.HandleFunc("POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews", func(w http.ResponseWriter, r *http.Request) {
-		if f.allowed(w, r, "rights") {
-			f.mu.Lock()
-			defer f.mu.Unlock()
-			fmt.Fprintf(w, `{"status": {"allowed": %t}}`, f.refuse["review"] == 0)
-		}
-	})
+	mux.HandleFunc("POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews",
+		func(w http.ResponseWriter, r *http.Request) {
+			if f.allowed(w, r, "rights") {
+				f.mu.Lock()
+				defer f.mu.Unlock()
+				fmt.Fprintf(w, `{"status": {"allowed": %t}}`, f.refuse["review"] == 0)
+			}
+		})
 	mux.HandleFunc("GET /api/v1/pods", f.servePods)
 	mux.HandleFunc("GET /api/v1/namespaces", f.namespaces.serveAll(f, "namespaces"))
 	mux.HandleFunc("GET /api/v1/namespaces/{name}", f.namespaces.serveOne(f, "namespaces"))
@@ -219,18 +226,19 @@ func newFakeAPI(t testing.TB) *fakeAPI {
 	})
 	mux.HandleFunc("GET /api/v1/namespaces/{ns}/configmaps/{name}", f.serveGetConfigMap)
 	mux.HandleFunc("POST /api/v1/namespaces/{ns}/configmaps", f.serveCreateConfigMap)
-	mux.HandleFunc("GET /apis/apps/v1/namespaces/{ns}/statefulsets/{name}", func(w http.ResponseWriter, r *http.Request) {
-		if !f.allowed(w, r, "get statefulsets") {
-			return
-		}
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		if set, ok := f.sets[r.PathValue("ns")+"/"+r.PathValue("name")]; ok {
-			io.WriteString(w, set)
-			return
-		}
-		f.status(w, http.StatusNotFound, metav1.StatusReasonNotFound, "no such StatefulSet")
-	})
+	mux.HandleFunc("GET /apis/apps/v1/namespaces/{ns}/statefulsets/{name}",
+		func(w http.ResponseWriter, r *http.Request) {
+			if !f.allowed(w, r, "get statefulsets") {
+				return
+			}
+			f.mu.Lock()
+			defer f.mu.Unlock()
+			if set, ok := f.sets[r.PathValue("ns")+"/"+r.PathValue("name")]; ok {
+				io.WriteString(w, set)
+				return
+			}
+			f.status(w, http.StatusNotFound, metav1.StatusReasonNotFound, "no such StatefulSet")
+		})
 	f.Server = httptest.NewUnstartedServer(mux)
 	f.Config.ErrorLog = log.New(io.Discard, "", 0)
 	f.StartTLS()
@@ -283,7 +291,10 @@ func (f *fakeAPI) allowed(w http.ResponseWriter, r *http.Request, what string) b
 	if code == 0 {
 		return true
 	}
-	reason := map[int]metav1.StatusReason{401: metav1.StatusReasonUnauthorized, 403: metav1.StatusReasonForbidden, 404: metav1.StatusReasonNotFound, 410: metav1.StatusReasonExpired}[code]
+	reason := map[int]metav1.StatusReason{
+		401: metav1.StatusReasonUnauthorized, 403: metav1.StatusReasonForbidden, 404: metav1.StatusReasonNotFound,
+		410: metav1.StatusReasonExpired,
+	}[code]
 	f.status(w, code, reason, "refused "+what)
 	return false
 }
@@ -291,7 +302,10 @@ func (f *fakeAPI) allowed(w http.ResponseWriter, r *http.Request, what string) b
 func (f *fakeAPI) status(w http.ResponseWriter, code int, reason metav1.StatusReason, message string) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(code)
-	json.NewEncoder(w).Encode(metav1.Status{TypeMeta: metav1.TypeMeta{Kind: "Status", APIVersion: "v1"}, Status: "Failure", Code: int32(code), Reason: reason, Message: message})
+	json.NewEncoder(w).Encode(metav1.Status{
+		TypeMeta: metav1.TypeMeta{Kind: "Status", APIVersion: "v1"}, Status: "Failure", Code: int32(code),
+		Reason: reason, Message: message,
+	})
 }
 
 func (f *fakeAPI) setRefuse(what string, code int) {
@@ -322,9 +336,12 @@ func (f *fakeAPI) serveReview(w http.ResponseWriter, r *http.Request) {
 func agree(tr *authv1.TokenReview) {
 	tr.Status = authv1.TokenReviewStatus{
 		Authenticated: true, Audiences: tr.Spec.Audiences,
-		User: authv1.UserInfo{Username: "system:serviceaccount:prod:web", UID: "sa-uid-1", Extra: map[string]authv1.ExtraValue{
-			extraPodName: {"web-0"}, extraPodUID: {testUID}, extraNodeName: {"node-1"}, extraNodeUID: {"node-uid-1"},
-		}},
+		User: authv1.UserInfo{
+			Username: "system:serviceaccount:prod:web", UID: "sa-uid-1", Extra: map[string]authv1.ExtraValue{
+				extraPodName: {"web-0"}, extraPodUID: {testUID}, extraNodeName: {"node-1"},
+				extraNodeUID: {"node-uid-1"},
+			},
+		},
 	}
 }
 
@@ -336,8 +353,10 @@ func (f *fakeAPI) setReview(r func(*authv1.TokenReview)) {
 
 func partial(ns, name, uid string, revision int) metav1.PartialObjectMetadata {
 	return metav1.PartialObjectMetadata{
-		TypeMeta:   metav1.TypeMeta{Kind: "PartialObjectMetadata", APIVersion: "meta.k8s.io/v1"},
-		ObjectMeta: metav1.ObjectMeta{Namespace: ns, Name: name, UID: types.UID(uid), ResourceVersion: strconv.Itoa(revision)},
+		TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadata", APIVersion: "meta.k8s.io/v1"},
+		ObjectMeta: metav1.ObjectMeta{
+			Namespace: ns, Name: name, UID: types.UID(uid), ResourceVersion: strconv.Itoa(revision),
+		},
 	}
 }
 
@@ -461,7 +480,9 @@ func (f *fakeAPI) serveList(w http.ResponseWriter, r *http.Request) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	l := metav1.PartialObjectMetadataList{TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadataList", APIVersion: "meta.k8s.io/v1"}}
+	l := metav1.PartialObjectMetadataList{
+		TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadataList", APIVersion: "meta.k8s.io/v1"},
+	}
 	l.ResourceVersion = strconv.Itoa(f.revision)
 	uids := make([]string, 0, len(f.pods))
 	for uid := range maps.Keys(f.pods) {
@@ -513,7 +534,9 @@ func (f *fakeAPI) serveOne(w http.ResponseWriter, r *http.Request) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	l := metav1.PartialObjectMetadataList{TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadataList", APIVersion: "meta.k8s.io/v1"}}
+	l := metav1.PartialObjectMetadataList{
+		TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadataList", APIVersion: "meta.k8s.io/v1"},
+	}
 	for _, p := range f.pods {
 		if f.matches(r, p) {
 			l.Items = append(l.Items, p)
@@ -561,7 +584,10 @@ func (l *logBuffer) String() string { l.mu.Lock(); defer l.mu.Unlock(); return l
 func newRig(t testing.TB, now func() time.Time, edit ...func(*Config)) *rig {
 	t.Helper()
 	l := &logBuffer{}
-	cfg := Config{Log: slog.New(slog.NewTextHandler(l, &slog.HandlerOptions{Level: slog.LevelDebug})), Now: now, RetryInterval: 10 * time.Millisecond, RequestTimeout: deadline}
+	cfg := Config{
+		Log: slog.New(slog.NewTextHandler(l, &slog.HandlerOptions{Level: slog.LevelDebug})), Now: now,
+		RetryInterval: 10 * time.Millisecond, RequestTimeout: deadline,
+	}
 	for _, e := range edit {
 		e(&cfg)
 	}

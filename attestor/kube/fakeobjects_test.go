@@ -46,7 +46,9 @@ func (o *fakeObjects) serveAll(f *fakeAPI, what string) http.HandlerFunc {
 			}
 			o.mu.Lock()
 			defer o.mu.Unlock()
-			l := metav1.PartialObjectMetadataList{TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadataList", APIVersion: "meta.k8s.io/v1"}}
+			l := metav1.PartialObjectMetadataList{
+				TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadataList", APIVersion: "meta.k8s.io/v1"},
+			}
 			l.ResourceVersion = strconv.Itoa(o.revision + 1)
 			for _, m := range o.all {
 				l.Items = append(l.Items, m)

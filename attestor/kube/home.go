@@ -47,10 +47,10 @@ type HomeConfig struct {
 	Now            func() time.Time
 }
 
-// Home is the kube cluster that a member lives in: its API server, and the ConfigMap and the pods of the members' namespace.
-// The user of its kubeconfig needs, in that namespace, get on the pods, the StatefulSet and the ConfigMap countersign-bundle, and create on ConfigMaps;
-// and in the cluster create on tokenreviews.authentication.k8s.io (ClusterRole system:auth-delegator) and ClusterRole
-// system:service-account-issuer-discovery.
+// Home is the kube cluster that a member lives in: its API server, and the ConfigMap and the pods of the members'
+// namespace. The user of its kubeconfig needs, in that namespace, get on the pods, the StatefulSet and the ConfigMap
+// countersign-bundle, and create on ConfigMaps; and in the cluster create on tokenreviews.authentication.k8s.io
+// (ClusterRole system:auth-delegator) and ClusterRole system:service-account-issuer-discovery.
 type Home struct {
 	cfg HomeConfig
 	api *apiServer
@@ -59,8 +59,10 @@ type Home struct {
 // NewHome checks the configuration. It makes no request.
 func NewHome(cfg HomeConfig) (*Home, error) {
 	orDefault(&cfg.RequestTimeout, homeTimeout)
-	if cfg.Cluster == "" || cfg.Kubeconfig == "" || cfg.Now == nil || cfg.StatefulSet != "" && (cfg.Namespace == "" || cfg.OwnToken == nil) {
-		return nil, fmt.Errorf("%w: making the client of the members' kube cluster: Cluster, Kubeconfig and Now must be set, and with a StatefulSet Namespace and OwnToken", identity.ErrInvalid)
+	if cfg.Cluster == "" || cfg.Kubeconfig == "" || cfg.Now == nil ||
+		cfg.StatefulSet != "" && (cfg.Namespace == "" || cfg.OwnToken == nil) {
+		return nil, fmt.Errorf("%w: making the client of the members' kube cluster: Cluster, "+
+			"Kubeconfig and Now must be set, and with a StatefulSet Namespace and OwnToken", identity.ErrInvalid)
 	}
 	c := Config{Now: cfg.Now, RequestTimeout: cfg.RequestTimeout, RetryInterval: time.Second, MaxTombstones: 1}
 	return &Home{cfg: cfg, api: newAPIServer(c, cfg.Cluster, cfg.Kubeconfig)}, nil
@@ -87,7 +89,8 @@ var ordinalForm = regexp.MustCompile(`^(0|[1-9][0-9]{0,3})$`)
 // server does not answer.
 func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Claims, error) {
 	if h.cfg.StatefulSet == "" {
-		return nil, fmt.Errorf("%w: this member admits no pods by their tokens: set kubernetes.stateful_set on all members, or make a join token (countersign token create --server)", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: this member admits no pods by their tokens: set kubernetes.stateful_set on all "+
+			"members, or make a join token (countersign token create --server)", identity.ErrPrecondition)
 	}
 	t, err := parseToken(raw)
 	if err != nil {
@@ -98,7 +101,9 @@ func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Clai
 	}
 	// The token must have no other audience, because any other recipient could replay it here.
 	if !slices.Equal(t.claims.Audience, []string{MemberAudience}) {
-		return nil, refused(badAudience, "it is for audience %s, not for %q alone: set the audience of the serviceAccountToken volume by which members join", short(strings.Join(t.claims.Audience, " ")), MemberAudience)
+		return nil, refused(badAudience,
+			"it is for audience %s, not for %q alone: set the audience of the serviceAccountToken volume by "+
+				"which members join", short(strings.Join(t.claims.Audience, " ")), MemberAudience)
 	}
 	own, err := h.own()
 	if err != nil {
@@ -111,13 +116,17 @@ func (h *Home) VerifyMember(ctx context.Context, raw []byte, name string) (*Clai
 	claims := t.claims.proven(h.cfg.Cluster)
 	switch _, ofSet := Ordinal(h.cfg.StatefulSet, claims.PodName); {
 	case claims.Namespace != h.cfg.Namespace || claims.Namespace != own.Namespace:
-		return nil, fmt.Errorf("%w: pod %s/%s is not in the members' namespace %s", identity.ErrDenied, claims.Namespace, claims.PodName, h.cfg.Namespace)
+		return nil, fmt.Errorf("%w: pod %s/%s is not in the members' namespace %s",
+			identity.ErrDenied, claims.Namespace, claims.PodName, h.cfg.Namespace)
 	case claims.ServiceAccount != own.ServiceAccount.Name:
-		return nil, fmt.Errorf("%w: pod %s/%s runs as service account %s, not as the members' %s", identity.ErrDenied, claims.Namespace, claims.PodName, claims.ServiceAccount, own.ServiceAccount.Name)
+		return nil, fmt.Errorf("%w: pod %s/%s runs as service account %s, not as the members' %s",
+			identity.ErrDenied, claims.Namespace, claims.PodName, claims.ServiceAccount, own.ServiceAccount.Name)
 	case !ofSet:
-		return nil, fmt.Errorf("%w: pod %s/%s is not one of StatefulSet %s", identity.ErrDenied, claims.Namespace, claims.PodName, h.cfg.StatefulSet)
+		return nil, fmt.Errorf("%w: pod %s/%s is not one of StatefulSet %s",
+			identity.ErrDenied, claims.Namespace, claims.PodName, h.cfg.StatefulSet)
 	case claims.PodName != name:
-		return nil, fmt.Errorf("%w: pod %s/%s asks to be member %s: a pod is admitted under its own name", identity.ErrDenied, claims.Namespace, claims.PodName, short(name))
+		return nil, fmt.Errorf("%w: pod %s/%s asks to be member %s: a pod is admitted under its own name",
+			identity.ErrDenied, claims.Namespace, claims.PodName, short(name))
 	}
 	return claims, h.checkLive(ctx, claims)
 }
@@ -139,7 +148,8 @@ func (h *Home) checkLive(ctx context.Context, claims *Claims) error {
 	case string(pod.UID) != claims.PodUID:
 		return errGone(claims)
 	case pod.DeletionTimestamp != nil:
-		return refused(podGone, "pod %s/%s (UID %s) of kube cluster %q is being deleted", claims.Namespace, claims.PodName, claims.PodUID, claims.Cluster)
+		return refused(podGone, "pod %s/%s (UID %s) of kube cluster %q is being deleted",
+			claims.Namespace, claims.PodName, claims.PodUID, claims.Cluster)
 	}
 	return nil
 }
@@ -154,12 +164,15 @@ type ownClaims struct {
 func (h *Home) own() (*ownClaims, error) {
 	raw, err := h.cfg.OwnToken()
 	if err != nil {
-		return nil, fmt.Errorf("%w: this member cannot tell its own service account: reading kubernetes.join_token_path: %v", identity.ErrPrecondition, err)
+		return nil, fmt.Errorf(
+			"%w: this member cannot tell its own service account: reading kubernetes.join_token_path: %v",
+			identity.ErrPrecondition, err)
 	}
 	defer clear(raw)
 	t, err := parseToken(raw)
 	if err != nil {
-		return nil, fmt.Errorf("%w: this member cannot tell its own service account: kubernetes.join_token_path: %v", identity.ErrPrecondition, err)
+		return nil, fmt.Errorf("%w: this member cannot tell its own service account: kubernetes.join_token_path: %v",
+			identity.ErrPrecondition, err)
 	}
 	k := &t.claims.Kubernetes
 	return &ownClaims{Namespace: k.Namespace, ServiceAccount: k.ServiceAccount, Pod: *k.Pod}, nil
@@ -172,9 +185,11 @@ func (h *Home) CheckOwn(name string) error {
 	case err != nil:
 		return err
 	case own.Namespace != h.cfg.Namespace:
-		return fmt.Errorf("%w: kubernetes.namespace is %q, and this pod, by its token, is in %q: leave kubernetes.namespace out, or mend it", identity.ErrPrecondition, h.cfg.Namespace, own.Namespace)
+		return fmt.Errorf("%w: kubernetes.namespace is %q, and this pod, by its token, is in %q: "+
+			"leave kubernetes.namespace out, or mend it", identity.ErrPrecondition, h.cfg.Namespace, own.Namespace)
 	case own.Pod.Name != name:
-		return fmt.Errorf("%w: name is %q, and this pod, by its token, is %q: leave name out, or mend it", identity.ErrPrecondition, name, own.Pod.Name)
+		return fmt.Errorf("%w: name is %q, and this pod, by its token, is %q: leave name out, or mend it",
+			identity.ErrPrecondition, name, own.Pod.Name)
 	}
 	return nil
 }
@@ -188,7 +203,9 @@ func (h *Home) Issuer(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if doc.Issuer == "" || len(doc.Issuer) > 1<<10 {
-		return "", fmt.Errorf("%w: the API server of kube cluster %q names no issuer: register the cluster with countersign kube add", identity.ErrUnavailable, h.cfg.Cluster)
+		return "", fmt.Errorf(
+			"%w: the API server of kube cluster %q names no issuer: register the cluster with countersign kube add",
+			identity.ErrUnavailable, h.cfg.Cluster)
 	}
 	return doc.Issuer, nil
 }
@@ -205,12 +222,15 @@ func (h *Home) Ordinals(ctx context.Context) (first, end int, err error) {
 			} `json:"ordinals"`
 		} `json:"spec"`
 	}
-	path := "/apis/apps/v1/namespaces/" + url.PathEscape(h.cfg.Namespace) + "/statefulsets/" + url.PathEscape(h.cfg.StatefulSet)
-	if err := h.do(ctx, http.MethodGet, path, nil, &set, "reading StatefulSet "+h.cfg.StatefulSet, "get on statefulsets.apps in namespace "+h.cfg.Namespace); err != nil {
+	path := "/apis/apps/v1/namespaces/" + url.PathEscape(h.cfg.Namespace) + "/statefulsets/" +
+		url.PathEscape(h.cfg.StatefulSet)
+	if err := h.do(ctx, http.MethodGet, path, nil, &set, "reading StatefulSet "+h.cfg.StatefulSet,
+		"get on statefulsets.apps in namespace "+h.cfg.Namespace); err != nil {
 		return 0, 0, err
 	}
 	if set.DeletionTimestamp != nil {
-		return 0, 0, fmt.Errorf("reading StatefulSet %s: it is being deleted: %w", h.cfg.StatefulSet, identity.ErrNotFound)
+		return 0, 0, fmt.Errorf("reading StatefulSet %s: it is being deleted: %w",
+			h.cfg.StatefulSet, identity.ErrNotFound)
 	}
 	first, n := set.Spec.Ordinals.Start, 1
 	if set.Spec.Replicas != nil {
@@ -239,7 +259,8 @@ func (h *Home) ConfigMapName() string { return h.cfg.Namespace + "/" + BundleCon
 // fails.
 func (h *Home) Bundle(ctx context.Context) (*PublishedBundle, error) {
 	var out configMap
-	err := h.do(ctx, http.MethodGet, h.configMaps()+"/"+BundleConfigMap, nil, &out, "reading ConfigMap "+h.ConfigMapName(), "get on configmaps in namespace "+h.cfg.Namespace)
+	err := h.do(ctx, http.MethodGet, h.configMaps()+"/"+BundleConfigMap, nil, &out,
+		"reading ConfigMap "+h.ConfigMapName(), "get on configmaps in namespace "+h.cfg.Namespace)
 	if err != nil {
 		return nil, err
 	}
@@ -252,11 +273,13 @@ func (h *Home) CreateBundle(ctx context.Context, b PublishedBundle) error {
 		TypeMeta: metav1.TypeMeta{APIVersion: "v1", Kind: "ConfigMap"},
 		ObjectMeta: metav1.ObjectMeta{
 			Name: BundleConfigMap, Namespace: h.cfg.Namespace,
-			Labels: map[string]string{"app.kubernetes.io/managed-by": "countersign"}, Annotations: map[string]string{trustDomainAnnotation: b.TrustDomain},
+			Labels:      map[string]string{"app.kubernetes.io/managed-by": "countersign"},
+			Annotations: map[string]string{trustDomainAnnotation: b.TrustDomain},
 		},
 		Data: b.Data,
 	}
-	return h.do(ctx, http.MethodPost, h.configMaps(), in, nil, "creating ConfigMap "+h.ConfigMapName(), "create on configmaps in namespace "+h.cfg.Namespace)
+	return h.do(ctx, http.MethodPost, h.configMaps(), in, nil, "creating ConfigMap "+h.ConfigMapName(),
+		"create on configmaps in namespace "+h.cfg.Namespace)
 }
 
 func (h *Home) configMaps() string {
@@ -317,7 +340,8 @@ func (c *apiClient) call(ctx context.Context, method, path string, in, out any) 
 		if json.Unmarshal(raw, &st) == nil && st.Kind == "Status" && st.Status != metav1.StatusSuccess {
 			return &apierrors.StatusError{ErrStatus: st}
 		}
-		return apierrors.NewGenericServerResponse(resp.StatusCode, strings.ToLower(method), schema.GroupResource{Resource: path}, "", "", 0, true)
+		return apierrors.NewGenericServerResponse(resp.StatusCode, strings.ToLower(method),
+			schema.GroupResource{Resource: path}, "", "", 0, true)
 	}
 	if out == nil {
 		return nil

@@ -78,9 +78,12 @@ func confirmClaims(tr *authv1.TokenReview) {
 	k := &t.claims.Kubernetes
 	tr.Status = authv1.TokenReviewStatus{
 		Authenticated: true, Audiences: tr.Spec.Audiences,
-		User: authv1.UserInfo{Username: t.claims.username(), UID: k.ServiceAccount.UID, Extra: map[string]authv1.ExtraValue{
-			extraPodName: {k.Pod.Name}, extraPodUID: {k.Pod.UID}, extraNodeName: {k.Node.Name}, extraNodeUID: {k.Node.UID},
-		}},
+		User: authv1.UserInfo{
+			Username: t.claims.username(), UID: k.ServiceAccount.UID, Extra: map[string]authv1.ExtraValue{
+				extraPodName: {k.Pod.Name}, extraPodUID: {k.Pod.UID}, extraNodeName: {k.Node.Name},
+				extraNodeUID: {k.Node.UID},
+			},
+		},
 	}
 }
 
@@ -101,28 +104,70 @@ func TestVerifyMember(t *testing.T) {
 		is    error // nil: admitted
 		says  string
 	}{
-		"the pod itself":          {},
-		"of another account":      {edits: []func(map[string]any){other("prod", "intruder")}, is: identity.ErrDenied, says: "intruder"},
-		"of another namespace":    {edits: []func(map[string]any){other("shop", "web")}, is: identity.ErrDenied, says: "namespace"},
-		"for pods' audience":      {edits: []func(map[string]any){func(m map[string]any) { m["aud"] = []string{testAudience} }}, is: identity.ErrUnauthenticated, says: "audience"},
-		"for two audiences":       {edits: []func(map[string]any){func(m map[string]any) { m["aud"] = []string{MemberAudience, "vault"} }}, is: identity.ErrUnauthenticated, says: "alone"},
-		"of a pod not of the set": {edits: []func(map[string]any){forPod("cron-0", testUID)}, asks: "cron-0", is: identity.ErrDenied, says: "StatefulSet web"},
-		"of a pod named alike":    {edits: []func(map[string]any){forPod("web-00", testUID)}, asks: "web-00", is: identity.ErrDenied, says: "StatefulSet web"},
-		"of a set named alike":    {edits: []func(map[string]any){forPod("web-x-0", testUID)}, asks: "web-x-0", is: identity.ErrDenied, says: "StatefulSet web"},
-		"for another member":      {asks: "web-1", is: identity.ErrDenied, says: "its own name"},
-		"of the pod before":       {edits: []func(map[string]any){forPod("web-0", "uid-of-old")}, is: identity.ErrUnauthenticated, says: "is gone"},
-		"of a pod that is gone":   {api: func(f *fakeAPI) { f.deletePod(testUID) }, is: identity.ErrUnauthenticated, says: "is gone"},
-		"of a pod being deleted":  {api: func(f *fakeAPI) { f.terminate(testUID) }, is: identity.ErrUnauthenticated, says: "being deleted"},
-		"expired":                 {edits: []func(map[string]any){func(m map[string]any) { m["exp"] = c.now().Add(-time.Hour).Unix() }}, is: identity.ErrUnauthenticated, says: "expired"},
+		"the pod itself": {},
+		"of another account": {
+			edits: []func(map[string]any){other("prod", "intruder")}, is: identity.ErrDenied, says: "intruder",
+		},
+		"of another namespace": {
+			edits: []func(map[string]any){other("shop", "web")}, is: identity.ErrDenied, says: "namespace",
+		},
+		"for pods' audience": {
+			edits: []func(map[string]any){func(m map[string]any) { m["aud"] = []string{testAudience} }},
+			is:    identity.ErrUnauthenticated,
+			says:  "audience",
+		},
+		"for two audiences": {
+			edits: []func(map[string]any){func(m map[string]any) { m["aud"] = []string{MemberAudience, "vault"} }},
+			is:    identity.ErrUnauthenticated,
+			says:  "alone",
+		},
+		"of a pod not of the set": {
+			edits: []func(map[string]any){forPod("cron-0", testUID)}, asks: "cron-0", is: identity.ErrDenied,
+			says: "StatefulSet web",
+		},
+		"of a pod named alike": {
+			edits: []func(map[string]any){forPod("web-00", testUID)}, asks: "web-00", is: identity.ErrDenied,
+			says: "StatefulSet web",
+		},
+		"of a set named alike": {
+			edits: []func(map[string]any){forPod("web-x-0", testUID)}, asks: "web-x-0", is: identity.ErrDenied,
+			says: "StatefulSet web",
+		},
+		"for another member": {asks: "web-1", is: identity.ErrDenied, says: "its own name"},
+		"of the pod before": {
+			edits: []func(map[string]any){forPod("web-0", "uid-of-old")}, is: identity.ErrUnauthenticated,
+			says: "is gone",
+		},
+		"of a pod that is gone": {
+			api: func(f *fakeAPI) { f.deletePod(testUID) }, is: identity.ErrUnauthenticated, says: "is gone",
+		},
+		"of a pod being deleted": {
+			api: func(f *fakeAPI) { f.terminate(testUID) }, is: identity.ErrUnauthenticated, says: "being deleted",
+		},
+		"expired": {
+			edits: []func(map[string]any){func(m map[string]any) { m["exp"] = c.now().Add(-time.Hour).Unix() }},
+			is:    identity.ErrUnauthenticated,
+			says:  "expired",
+		},
 		"refused by the API server": {api: func(f *fakeAPI) {
 			f.setReview(func(tr *authv1.TokenReview) { tr.Status.Error = "invalidated" })
 		}, is: identity.ErrUnauthenticated, says: "invalidated"},
 		"whose audience the API server ignores": {api: func(f *fakeAPI) {
 			f.setReview(func(tr *authv1.TokenReview) { confirmClaims(tr); tr.Status.Audiences = nil })
 		}, is: identity.ErrUnauthenticated, says: "audience"},
-		"while TokenReview is down":      {api: func(f *fakeAPI) { f.setRefuse("review", http.StatusInternalServerError) }, is: identity.ErrUnavailable, says: "TokenReview"},
-		"while TokenReview is forbidden": {api: func(f *fakeAPI) { f.setRefuse("review", http.StatusForbidden) }, is: identity.ErrUnavailable, says: "system:auth-delegator"},
-		"while the pod cannot be asked":  {api: func(f *fakeAPI) { f.setRefuse("get pods", http.StatusForbidden) }, is: identity.ErrUnavailable, says: "get on pods"},
+		"while TokenReview is down": {
+			api:  func(f *fakeAPI) { f.setRefuse("review", http.StatusInternalServerError) },
+			is:   identity.ErrUnavailable,
+			says: "TokenReview",
+		},
+		"while TokenReview is forbidden": {
+			api: func(f *fakeAPI) { f.setRefuse("review", http.StatusForbidden) }, is: identity.ErrUnavailable,
+			says: "system:auth-delegator",
+		},
+		"while the pod cannot be asked": {
+			api: func(f *fakeAPI) { f.setRefuse("get pods", http.StatusForbidden) }, is: identity.ErrUnavailable,
+			says: "get on pods",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			api := newFakeAPI(t)
@@ -142,7 +187,8 @@ func TestVerifyMember(t *testing.T) {
 					t.Fatalf("%+v, %v", claims, err)
 				}
 				if api.reviews.Load() != 1 || api.gets.Load() != 1 {
-					t.Errorf("%d reviews and %d questions about the pod: it must ask, each time", api.reviews.Load(), api.gets.Load())
+					t.Errorf("%d reviews and %d questions about the pod: it must ask, each time",
+						api.reviews.Load(), api.gets.Load())
 				}
 				return
 			}
@@ -173,11 +219,16 @@ func TestVerifyMemberNeedsItsOwn(t *testing.T) {
 	api.addPod("web-0", testUID)
 	raw := i.token(t, forMembers)
 	for says, edit := range map[string]func(*HomeConfig){
-		"no such file":            func(c *HomeConfig) { c.OwnToken = func() ([]byte, error) { return nil, errors.New("no such file") } },
-		"join_token_path":         func(c *HomeConfig) { c.OwnToken = func() ([]byte, error) { return []byte("x"), nil } },
+		"no such file": func(c *HomeConfig) {
+			c.OwnToken = func() ([]byte, error) { return nil, errors.New("no such file") }
+		},
+		"join_token_path": func(c *HomeConfig) {
+			c.OwnToken = func() ([]byte, error) { return []byte("x"), nil }
+		},
 		"kubernetes.stateful_set": func(c *HomeConfig) { c.StatefulSet = "" },
 	} {
-		if _, err := api.home(t, i, edit).VerifyMember(context.Background(), raw, "web-0"); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), says) {
+		if _, err := api.home(t, i, edit).VerifyMember(context.Background(), raw,
+			"web-0"); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), says) {
 			t.Errorf("%s: %v", says, err)
 		}
 	}
@@ -188,10 +239,12 @@ func TestVerifyMemberNeedsItsOwn(t *testing.T) {
 	if err := h.CheckOwn("web-1"); err != nil {
 		t.Error(err)
 	}
-	if err := h.CheckOwn("web-2"); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "web-1") {
+	if err := h.CheckOwn("web-2"); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), "web-1") {
 		t.Errorf("another name: %v", err)
 	}
-	if err := api.home(t, i, func(c *HomeConfig) { c.Namespace = "shop" }).CheckOwn("web-1"); !errors.Is(err, identity.ErrPrecondition) {
+	if err := api.home(t, i, func(c *HomeConfig) { c.Namespace = "shop" }).CheckOwn("web-1"); !errors.Is(err,
+		identity.ErrPrecondition) {
 		t.Errorf("another namespace: %v", err)
 	}
 }
@@ -203,7 +256,8 @@ func TestPublishedBundle(t *testing.T) {
 	if _, err := h.Bundle(ctx); !errors.Is(err, identity.ErrNotFound) {
 		t.Fatalf("without one: %v", err)
 	}
-	if err := h.CreateBundle(ctx, PublishedBundle{TrustDomain: "example.org", Data: map[string]string{BundlePEM: "roots"}}); err != nil {
+	if err := h.CreateBundle(ctx,
+		PublishedBundle{TrustDomain: "example.org", Data: map[string]string{BundlePEM: "roots"}}); err != nil {
 		t.Fatal(err)
 	}
 	if b, err := h.Bundle(ctx); err != nil || b.TrustDomain != "example.org" || b.Data[BundlePEM] != "roots" {
@@ -215,13 +269,18 @@ func TestPublishedBundle(t *testing.T) {
 	if b, err := h.Bundle(ctx); err != nil || b.TrustDomain != "example.org" {
 		t.Errorf("it was overwritten: %+v, %v", b, err)
 	}
-	for what, code := range map[string]int{"get configmaps": http.StatusForbidden, "create configmaps": http.StatusForbidden, "discovery": http.StatusInternalServerError} {
+	for what, code := range map[string]int{
+		"get configmaps": http.StatusForbidden, "create configmaps": http.StatusForbidden,
+		"discovery": http.StatusInternalServerError,
+	} {
 		api.setRefuse(what, code)
 	}
-	if _, err := h.Bundle(ctx); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "get on configmaps in namespace prod") {
+	if _, err := h.Bundle(ctx); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "get on configmaps in namespace prod") {
 		t.Errorf("forbidden to read: %v", err)
 	}
-	if err := h.CreateBundle(ctx, PublishedBundle{}); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "create on configmaps") {
+	if err := h.CreateBundle(ctx, PublishedBundle{}); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "create on configmaps") {
 		t.Errorf("forbidden to create: %v", err)
 	}
 	if _, err := h.Issuer(ctx); !errors.Is(err, identity.ErrUnavailable) {
@@ -234,7 +293,10 @@ func TestPublishedBundle(t *testing.T) {
 }
 
 func TestOrdinal(t *testing.T) {
-	for pod, want := range map[string]int{"web-0": 0, "web-12": 12, "web-": -1, "web": -1, "web-01": -1, "web--1": -1, "web-1x": -1, "webb-1": -1, "web-a-1": -1, "web-99999": -1} {
+	for pod, want := range map[string]int{
+		"web-0": 0, "web-12": 12, "web-": -1, "web": -1, "web-01": -1, "web--1": -1, "web-1x": -1, "webb-1": -1,
+		"web-a-1": -1, "web-99999": -1,
+	} {
 		n, ok := Ordinal("web", pod)
 		if ok != (want >= 0) || ok && n != want {
 			t.Errorf("%s: %d, %v", pod, n, ok)
@@ -251,7 +313,8 @@ func TestOrdinals(t *testing.T) {
 	h := f.home(t, newIssuer(t, "key-1", newClock().now))
 	gone := [2]int{-1, -1}
 	for set, want := range map[string][2]int{
-		`{"spec": {"replicas": 3}}`: {0, 3}, `{"spec": {"replicas": 0}}`: {0, 0}, `{}`: {0, 1}, `{"spec": {"replicas": 3, "ordinals": {"start": 5}}}`: {5, 8},
+		`{"spec": {"replicas": 3}}`: {0, 3}, `{"spec": {"replicas": 0}}`: {0, 0}, `{}`: {0, 1},
+		`{"spec": {"replicas": 3, "ordinals": {"start": 5}}}`:                                  {5, 8},
 		`{"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "spec": {"replicas": 3}}`: gone, "": gone,
 	} {
 		f.mu.Lock()
@@ -260,14 +323,16 @@ func TestOrdinals(t *testing.T) {
 		}
 		f.mu.Unlock()
 		first, end, err := h.Ordinals(t.Context())
-		if want == gone && !errors.Is(err, identity.ErrNotFound) || want != gone && (err != nil || [2]int{first, end} != want) {
+		if want == gone && !errors.Is(err, identity.ErrNotFound) ||
+			want != gone && (err != nil || [2]int{first, end} != want) {
 			t.Errorf("%s: %d to %d, %v; want %v", set, first, end, err, want)
 		}
 	}
 	f.mu.Lock()
 	f.refuse["get statefulsets"] = http.StatusForbidden
 	f.mu.Unlock()
-	if _, _, err := h.Ordinals(t.Context()); err == nil || !strings.Contains(err.Error(), "get on statefulsets.apps in namespace prod") {
+	if _, _, err := h.Ordinals(t.Context()); err == nil ||
+		!strings.Contains(err.Error(), "get on statefulsets.apps in namespace prod") {
 		t.Errorf("forbidden: %v", err)
 	}
 }

@@ -33,8 +33,10 @@ func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 	if errors.As(err, &r) && (r.why == badIssuer || r.why == badKey) {
 		c, err = set.findBySigner(ctx, t, now, err)
 	}
-	if same := set.byIssuer[t.claims.Issuer]; len(same) == 1 && errors.As(err, &r) && r.why == badKey && same[0].isShownByAgent(ctx) {
-		same[0].outcomes.refuse(now, "their key %s is not one of those that it is registered with: if the cluster has new keys, register it again with them", short(t.kid))
+	if same := set.byIssuer[t.claims.Issuer]; len(same) == 1 && errors.As(err, &r) && r.why == badKey &&
+		same[0].isShownByAgent(ctx) {
+		same[0].outcomes.refuse(now, "their key %s is not one of those that it is registered with: "+
+			"if the cluster has new keys, register it again with them", short(t.kid))
 	}
 	return c, err
 }
@@ -53,7 +55,8 @@ func (c *cluster) signers() *keySource {
 func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time, refusal error) (*cluster, error) {
 	var candidates []*cluster
 	for _, c := range set.all {
-		if c.fault == nil && c.signers() != nil && c.Audience != "" && t.claims.Audience.Contains(c.Audience) && !slices.Contains(c.Issuers(), t.claims.Issuer) {
+		if c.fault == nil && c.signers() != nil && c.Audience != "" && t.claims.Audience.Contains(c.Audience) &&
+			!slices.Contains(c.Issuers(), t.claims.Issuer) {
 			candidates = append(candidates, c)
 		}
 	}
@@ -73,7 +76,8 @@ func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time
 	}
 	for _, c := range candidates { // a cluster whose keys could not be read may have signed it too
 		n, fault := c.signers().status()
-		if c.api == nil || fault == nil || slices.Contains(fits, c) || len(fits) > 0 && n > 0 || len(fits) == 0 && errors.Is(fault, errForbidden) {
+		if c.api == nil || fault == nil || slices.Contains(fits, c) || len(fits) > 0 && n > 0 ||
+			len(fits) == 0 && errors.Is(fault, errForbidden) {
 			continue
 		}
 		return nil, errSignerUnknown(issuer, c, fault)
@@ -98,7 +102,8 @@ func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time
 // pods' tokens. The other clusters' keys must therefore have been read after the token was issued.
 //
 // If another cluster signed the token and is registered with its issuer, signedByOther returns that cluster.
-func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster, now time.Time, refusal error) (*cluster, error) {
+func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster, now time.Time,
+	refusal error) (*cluster, error) {
 	issued := now
 	if t.claims.IssuedAt != nil {
 		issued = t.claims.IssuedAt.Time()
@@ -143,11 +148,15 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 }
 
 func errAmbiguousKey(issuer string, a, b *cluster) error {
-	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered, and its key belongs to kube clusters %q and %q alike: register the issuer for the one whose it is (%s)", identity.ErrPrecondition, issuer, a.Name, b.Name, alsoIssuer)
+	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered, "+
+		"and its key belongs to kube clusters %q and %q alike: register the issuer for the one whose it is (%s)",
+		identity.ErrPrecondition, issuer, a.Name, b.Name, alsoIssuer)
 }
 
 func errSignerUnknown(issuer string, c *cluster, fault error) error {
-	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered for the kube cluster whose key it has, and whether kube cluster %q has signed it cannot be told (%v): register the issuer where it belongs (%s)", identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
+	return fmt.Errorf("verifying service account token: %w: its issuer %s is not registered for the "+
+		"kube cluster whose key it has, and whether kube cluster %q has signed it cannot be told (%v): "+
+		"register the issuer where it belongs (%s)", identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
 }
 
 // belongsToOther reports whether the known keys attribute a token to another cluster than c, which has no registered
@@ -159,7 +168,9 @@ func (set *clusterSet) belongsToOther(t *token, c *cluster) bool {
 	if n, _ := c.api.own.status(); n == 0 {
 		return false
 	}
-	return slices.ContainsFunc(set.all, func(o *cluster) bool { return o != c && o.signers() != nil && o.signers().signed(t) })
+	return slices.ContainsFunc(set.all, func(o *cluster) bool {
+		return o != c && o.signers() != nil && o.signers().signed(t)
+	})
 }
 
 func (t *token) signedFor(candidates []*cluster) (out []*cluster) {
@@ -178,16 +189,21 @@ const alsoIssuer = "countersign kube add --replace with --issuer for each of the
 func (c *cluster) checkIssuer(ctx context.Context, issuer string) error {
 	switch {
 	case c.api == nil:
-		return refused(badIssuer, "kube cluster %q has signed it, and is registered without its issuer %s: register that as well (%s)", c.Name, short(issuer), alsoIssuer)
+		return refused(badIssuer,
+			"kube cluster %q has signed it, and is registered without its issuer %s: register that as well (%s)",
+			c.Name, short(issuer), alsoIssuer)
 	case c.TokenReview: // the review checks the issuer of every token
 		return nil
 	}
 	known, err := c.api.hasIssuer(ctx, issuer)
 	switch {
 	case err != nil:
-		return fmt.Errorf("verifying service account token: its issuer %s is not registered for kube cluster %q, which has signed it: %w", short(issuer), c.Name, err)
+		return fmt.Errorf("verifying service account token: its issuer %s is not registered for kube cluster %q, "+
+			"which has signed it: %w", short(issuer), c.Name, err)
 	case !known:
-		return refused(badIssuer, "kube cluster %q has signed it, but neither its registration nor its API server names issuer %s", c.Name, short(issuer))
+		return refused(badIssuer,
+			"kube cluster %q has signed it, but neither its registration nor its API server names issuer %s",
+			c.Name, short(issuer))
 	}
 	return nil
 }
@@ -253,7 +269,8 @@ func (a *apiServer) discover(ctx context.Context) (string, error) {
 		return "", a.failure(client, "asking for the issuer", discoveryRight, err, "")
 	}
 	if doc.Issuer = strings.TrimSpace(doc.Issuer); doc.Issuer == "" || len(doc.Issuer) > 1<<10 {
-		return "", fmt.Errorf("%w: the API server of kube cluster %q names no issuer", identity.ErrUnavailable, a.cluster)
+		return "", fmt.Errorf("%w: the API server of kube cluster %q names no issuer",
+			identity.ErrUnavailable, a.cluster)
 	}
 	return doc.Issuer, nil
 }

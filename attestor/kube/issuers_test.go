@@ -47,10 +47,16 @@ func TestIssuerChanges(t *testing.T) {
 		return k
 	}
 	for name, k := range map[string]identity.KubeCluster{
-		"registered with both, by keys":                 of(func(k *identity.KubeCluster) { k.JWKS, k.OtherIssuers = jwksOf(t, signer), []string{newIssuerURL} }),
-		"TokenReview alone":                             of(func(k *identity.KubeCluster) { k.Kubeconfig, k.TokenReview = kubeconfig, true }),
-		"TokenReview and keys":                          of(func(k *identity.KubeCluster) { k.Kubeconfig, k.TokenReview, k.JWKSURL = kubeconfig, true, ownKeys }),
-		"keys, and an API server that names its issuer": of(func(k *identity.KubeCluster) { k.Kubeconfig, k.JWKS = kubeconfig, jwksOf(t, signer) }),
+		"registered with both, by keys": of(func(k *identity.KubeCluster) {
+			k.JWKS, k.OtherIssuers = jwksOf(t, signer), []string{newIssuerURL}
+		}),
+		"TokenReview alone": of(func(k *identity.KubeCluster) { k.Kubeconfig, k.TokenReview = kubeconfig, true }),
+		"TokenReview and keys": of(func(k *identity.KubeCluster) {
+			k.Kubeconfig, k.TokenReview, k.JWKSURL = kubeconfig, true, ownKeys
+		}),
+		"keys, and an API server that names its issuer": of(func(k *identity.KubeCluster) {
+			k.Kubeconfig, k.JWKS = kubeconfig, jwksOf(t, signer)
+		}),
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t, time.Now)
@@ -76,7 +82,8 @@ func TestIssuerChanges(t *testing.T) {
 	if _, err := r.Verify(t.Context(), signer.token(t, from(newIssuerURL))); err != nil {
 		t.Errorf("of the issuer before the present one, with an API server that is away: %v", err)
 	}
-	if _, err := r.Verify(t.Context(), signer.token(t, from("https://unheard.example.org"))); !errors.Is(err, identity.ErrUnavailable) {
+	if _, err := r.Verify(t.Context(),
+		signer.token(t, from("https://unheard.example.org"))); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("an issuer that nobody can confirm now: %v", err)
 	}
 }
@@ -96,7 +103,9 @@ func TestIssuerOfNobody(t *testing.T) {
 	}
 	reset()
 	review := func(name, issuer string, f *fakeAPI) identity.KubeCluster {
-		return identity.KubeCluster{Name: name, Issuer: issuer, Audience: testAudience, Kubeconfig: f.kubeconfig(t), TokenReview: true}
+		return identity.KubeCluster{
+			Name: name, Issuer: issuer, Audience: testAudience, Kubeconfig: f.kubeconfig(t), TokenReview: true,
+		}
 	}
 	both := []identity.KubeCluster{review("east", testIssuer, east), review("west", "https://west.example.org", west)}
 	tok := signer.token(t, from(newIssuerURL))
@@ -109,18 +118,36 @@ func TestIssuerOfNobody(t *testing.T) {
 		says     string
 	}{
 		{"the one whose keys signed it, of two", both, func() {}, tok, nil, ""},
-		{"nobody's key", both, func() {}, newIssuer(t, "key-3", time.Now).token(t, from(newIssuerURL)), identity.ErrUnauthenticated, "not that of any of the 2"},
+		{
+			"nobody's key", both, func() {}, newIssuer(t, "key-3", time.Now).token(t, from(newIssuerURL)),
+			identity.ErrUnauthenticated, "not that of any of the 2",
+		},
 		{"an API server that does not know the issuer", both, func() {
 			east.setReview(func(tr *authv1.TokenReview) { tr.Status.Error = "invalid bearer token" })
 		}, tok, identity.ErrUnauthenticated, "does not accept it"},
-		{"a second cluster that publishes the same key", both, func() { west.publish(t, "https://west.example.org", signer) }, tok, identity.ErrPrecondition, "alike"},
+		{"a second cluster that publishes the same key", both, func() {
+			west.publish(t, "https://west.example.org", signer)
+		}, tok, identity.ErrPrecondition, "alike"},
 		{"a cluster that may have signed it and does not say", both, func() {
 			west.publish(t, "https://west.example.org", signer)
 			east.setRefuse("jwks", http.StatusForbidden)
 		}, tok, identity.ErrUnavailable, `"east" has signed it cannot be told`},
-		{"held keys without an API server", []identity.KubeCluster{offline("east", jwksOf(t, signer))}, func() {}, tok, identity.ErrUnauthenticated, "registered without its issuer"},
-		{"held keys, and an API server with another issuer", []identity.KubeCluster{{Name: "east", Issuer: testIssuer, Audience: testAudience, JWKS: jwksOf(t, signer), Kubeconfig: east.kubeconfig(t)}}, func() {}, tok, identity.ErrUnauthenticated, "neither its registration nor its API server"},
-		{"another audience", both, func() {}, signer.token(t, from(newIssuerURL), func(c map[string]any) { c["aud"] = []string{"vault"} }), identity.ErrUnauthenticated, "not that of any"},
+		{
+			"held keys without an API server", []identity.KubeCluster{offline("east", jwksOf(t, signer))}, func() {},
+			tok, identity.ErrUnauthenticated, "registered without its issuer",
+		},
+		{
+			"held keys, and an API server with another issuer",
+			[]identity.KubeCluster{{
+				Name: "east", Issuer: testIssuer, Audience: testAudience, JWKS: jwksOf(t, signer),
+				Kubeconfig: east.kubeconfig(t),
+			}}, func() {}, tok, identity.ErrUnauthenticated, "neither its registration nor its API server",
+		},
+		{
+			"another audience", both, func() {},
+			signer.token(t, from(newIssuerURL), func(c map[string]any) { c["aud"] = []string{"vault"} }),
+			identity.ErrUnauthenticated, "not that of any",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			reset()
@@ -141,7 +168,8 @@ func TestIssuerOfNobody(t *testing.T) {
 
 // An API server that publishes another cluster's keys does not receive that cluster's tokens.
 func TestIssuerWithKeysOfOthers(t *testing.T) {
-	old, signer, own := newIssuer(t, "key-1", time.Now), newIssuer(t, "key-2", time.Now), newIssuer(t, "key-3", time.Now)
+	old, signer, own := newIssuer(t, "key-1", time.Now), newIssuer(t, "key-2", time.Now),
+		newIssuer(t, "key-3", time.Now)
 	const westIssuer = "https://west.example.org"
 	for _, c := range []struct {
 		name     string
@@ -149,8 +177,12 @@ func TestIssuerWithKeysOfOthers(t *testing.T) {
 		issuer   string // of the token, which east has signed
 		accepted bool
 	}{
-		{"new keys, which it is not registered with yet", func(k *identity.KubeCluster) { k.Kubeconfig, k.TokenReview, k.JWKS = "", false, jwksOf(t, old) }, testIssuer, false},
-		{"new keys, of held ones with an API server", func(k *identity.KubeCluster) { k.TokenReview, k.JWKS = false, jwksOf(t, old) }, testIssuer, false},
+		{"new keys, which it is not registered with yet", func(k *identity.KubeCluster) {
+			k.Kubeconfig, k.TokenReview, k.JWKS = "", false, jwksOf(t, old)
+		}, testIssuer, false},
+		{"new keys, of held ones with an API server", func(k *identity.KubeCluster) {
+			k.TokenReview, k.JWKS = false, jwksOf(t, old)
+		}, testIssuer, false},
 		{"new keys and a new issuer", func(*identity.KubeCluster) {}, newIssuerURL, false},
 		{"its own issuer", func(*identity.KubeCluster) {}, testIssuer, true},
 	} {
@@ -162,9 +194,15 @@ func TestIssuerWithKeysOfOthers(t *testing.T) {
 				f.setReview(agree)
 			}
 			r := newRig(t, time.Now)
-			k := identity.KubeCluster{Name: "east", Issuer: testIssuer, Audience: testAudience, Kubeconfig: east.kubeconfig(t), TokenReview: true}
+			k := identity.KubeCluster{
+				Name: "east", Issuer: testIssuer, Audience: testAudience, Kubeconfig: east.kubeconfig(t),
+				TokenReview: true,
+			}
 			c.east(&k)
-			r.set(t, k, identity.KubeCluster{Name: "west", Issuer: westIssuer, Audience: testAudience, Kubeconfig: west.kubeconfig(t), TokenReview: true})
+			r.set(t, k, identity.KubeCluster{
+				Name: "west", Issuer: westIssuer, Audience: testAudience, Kubeconfig: west.kubeconfig(t),
+				TokenReview: true,
+			})
 			for _, known := range []*issuer{old, own} { // both clusters' keys were read just now
 				_, _ = r.Verify(t.Context(), known.token(t, from("https://unheard.example.org")))
 			}
@@ -194,7 +232,9 @@ func TestIssuerOfTwo(t *testing.T) {
 	}
 	r := newRig(t, time.Now)
 	review := func(name, issuer string, f *fakeAPI) identity.KubeCluster {
-		return identity.KubeCluster{Name: name, Issuer: issuer, Audience: testAudience, Kubeconfig: f.kubeconfig(t), TokenReview: true}
+		return identity.KubeCluster{
+			Name: name, Issuer: issuer, Audience: testAudience, Kubeconfig: f.kubeconfig(t), TokenReview: true,
+		}
 	}
 	r.set(t, review("east", testIssuer, east), review("west", newIssuerURL, west))
 	for _, c := range r.clusters.Load().all { // as Run does

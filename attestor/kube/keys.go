@@ -87,11 +87,15 @@ func (s *keySource) signed(t *token) bool {
 
 // newKeySource returns an error if the registration is invalid. It fetches nothing.
 func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySource, error) {
-	s := &keySource{cfg: cfg, cluster: k.Name, offline: k.JWKS, url: k.JWKSURL, caPEM: k.CAPEM, kubeconfig: k.Kubeconfig, api: api}
+	s := &keySource{
+		cfg: cfg, cluster: k.Name, offline: k.JWKS, url: k.JWKSURL, caPEM: k.CAPEM, kubeconfig: k.Kubeconfig, api: api,
+	}
 	if len(k.JWKS) > 0 {
 		keys, err := parseJWKS(k.JWKS)
 		if err != nil {
-			return nil, fmt.Errorf("reading JWKS of kube cluster %q: %w: %v: give the output of kubectl get --raw /openid/v1/jwks", k.Name, identity.ErrInvalid, err)
+			return nil, fmt.Errorf(
+				"reading JWKS of kube cluster %q: %w: %v: give the output of kubectl get --raw /openid/v1/jwks",
+				k.Name, identity.ErrInvalid, err)
 		}
 		s.url = ""
 		s.setKeys(keys)
@@ -99,7 +103,9 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 	}
 	u, err := url.Parse(k.JWKSURL)
 	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil {
-		return nil, fmt.Errorf("%w: kube cluster %q: its JWKS URL is not of the form https://HOST/PATH without user and password", identity.ErrInvalid, k.Name)
+		return nil, fmt.Errorf(
+			"%w: kube cluster %q: its JWKS URL is not of the form https://HOST/PATH without user and password",
+			identity.ErrInvalid, k.Name)
 	}
 	t := &tls.Config{MinVersion: tls.VersionTLS12}
 	if len(k.CAPEM) > 0 {
@@ -118,7 +124,8 @@ func newKeySource(cfg Config, k *identity.KubeCluster, api *apiServer) (*keySour
 }
 
 // errForbidden means that an API server does not let this member read its keys.
-var errForbidden = errors.New("give the cluster a kubeconfig of this API server whose user has ClusterRole system:service-account-issuer-discovery, or hold the JWKS offline")
+var errForbidden = errors.New("give the cluster a kubeconfig of this API server whose user has ClusterRole " +
+	"system:service-account-issuer-discovery, or hold the JWKS offline")
 
 // refuseRedirect stops redirects: keys from another URL are not the cluster's, and credentials must not be sent there.
 func refuseRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -182,7 +189,8 @@ func (s *keySource) fetchKeys(ctx context.Context) error {
 		if s.http == nil { // the registration does not rely on these keys
 			level = slog.LevelDebug
 		}
-		s.cfg.Log.Log(context.Background(), level, "cannot fetch the keys of a kube cluster; those known stay in use", "cluster", s.cluster, "error", err)
+		s.cfg.Log.Log(context.Background(), level, "cannot fetch the keys of a kube cluster; those known stay in use",
+			"cluster", s.cluster, "error", err)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -280,7 +288,8 @@ func parseJWKS(b []byte) (keySet, error) {
 			continue
 		}
 		if _, symmetric := k.Key.([]byte); symmetric || k.Valid() && !k.IsPublic() {
-			return nil, fmt.Errorf("key %d of the JWKS is private or symmetric: publish public keys only, and replace that one", i+1)
+			return nil, fmt.Errorf(
+				"key %d of the JWKS is private or symmetric: publish public keys only, and replace that one", i+1)
 		}
 		if !k.Valid() || k.KeyID == "" || k.Use != "" && k.Use != "sig" || !usable(k.Key) {
 			continue
@@ -288,7 +297,9 @@ func parseJWKS(b []byte) (keySet, error) {
 		keys[k.KeyID] = append(keys[k.KeyID], k)
 	}
 	if len(keys) == 0 {
-		return nil, fmt.Errorf("none of the %d keys of the JWKS is usable: want RSA (%d bits or more) or ECDSA keys with a kid", len(raw.Keys), minRSABits)
+		return nil, fmt.Errorf(
+			"none of the %d keys of the JWKS is usable: want RSA (%d bits or more) or ECDSA keys with a kid",
+			len(raw.Keys), minRSABits)
 	}
 	return keys, nil
 }

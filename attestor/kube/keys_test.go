@@ -75,7 +75,8 @@ func TestFetchedJWKS(t *testing.T) {
 
 	// A new key of the cluster is seen at once, unless the last fetch was very recent.
 	k.publish(jwksOf(t, two))
-	if _, err := r.Verify(t.Context(), two.token(t)); !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), `"key-2" is not among the 1`) {
+	if _, err := r.Verify(t.Context(), two.token(t)); !errors.Is(err, identity.ErrUnauthenticated) ||
+		!strings.Contains(err.Error(), `"key-2" is not among the 1`) {
 		t.Errorf("within the interval: %v", err)
 	}
 	c.add(10 * time.Second)
@@ -90,7 +91,8 @@ func TestFetchedJWKS(t *testing.T) {
 	// The endpoint is down: known keys stay in use, unknown ones cannot be judged.
 	k.serve(func(w http.ResponseWriter, r *http.Request) { http.Error(w, "down", http.StatusServiceUnavailable) })
 	c.add(10 * time.Second)
-	if _, err := r.Verify(t.Context(), one.token(t)); !errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(), one.token(t)); !errors.Is(err, identity.ErrUnavailable) ||
+		errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("unknown key while down: %v", err)
 	}
 	if _, err := r.Verify(t.Context(), two.token(t)); err != nil {
@@ -147,7 +149,9 @@ func TestHostileJWKSEndpoint(t *testing.T) {
 		h    http.HandlerFunc
 		says string
 	}{
-		"garbage": {func(w http.ResponseWriter, r *http.Request) { w.Write([]byte("<html>hello</html>")) }, "not a JWKS"},
+		"garbage": {
+			func(w http.ResponseWriter, r *http.Request) { w.Write([]byte("<html>hello</html>")) }, "not a JWKS",
+		},
 		"no keys": {func(w http.ResponseWriter, r *http.Request) { w.Write([]byte("{}")) }, "none of the 0 keys"},
 		"private": {func(w http.ResponseWriter, r *http.Request) {
 			w.Write([]byte(`{"keys":[{"kty":"oct","k":"AAAA","kid":"key-1"}]}`))
@@ -159,13 +163,18 @@ func TestHostileJWKSEndpoint(t *testing.T) {
 		"redirects": {func(w http.ResponseWriter, r *http.Request) {
 			http.Redirect(w, r, elsewhere.URL+"/keys", http.StatusFound)
 		}, "redirects (302)"},
-		"forbidden": {func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(403) }, "service-account-issuer-discovery"},
+		"forbidden": {
+			func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(403) }, "service-account-issuer-discovery",
+		},
 		"breaks off": {func(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Content-Length", "100")
 			w.Write([]byte("{"))
 		}, "EOF"},
-		"hangs":                {func(w http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, "deadline exceeded"},
-		"hangs after the head": {func(w http.ResponseWriter, r *http.Request) { w.(http.Flusher).Flush(); <-r.Context().Done() }, "deadline exceeded"},
+		"hangs": {func(w http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, "deadline exceeded"},
+		"hangs after the head": {func(w http.ResponseWriter, r *http.Request) {
+			w.(http.Flusher).Flush()
+			<-r.Context().Done()
+		}, "deadline exceeded"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			k := newKeyServer(t)
@@ -179,7 +188,8 @@ func TestHostileJWKSEndpoint(t *testing.T) {
 			r.set(t, k.cluster("east"), offline("west", jwksOf(t, good)))
 			tok := i.token(t)
 			_, err := r.Verify(t.Context(), tok)
-			if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), row.says) || !strings.Contains(err.Error(), `"east"`) {
+			if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), row.says) ||
+				!strings.Contains(err.Error(), `"east"`) {
 				t.Errorf("%v does not say %q", err, row.says)
 			}
 			noLeak(t, err.Error()+r.log.String(), tok)
@@ -214,7 +224,8 @@ func TestFetchUntrustedServer(t *testing.T) {
 	cl := k.cluster("east")
 	cl.CAPEM = nil
 	r.set(t, cl)
-	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "certificate") {
+	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "certificate") {
 		t.Errorf("a JWKS from a server under no trusted root: %v", err)
 	}
 }
@@ -263,9 +274,14 @@ func TestJWKSThroughAPIServer(t *testing.T) {
 		}
 	}
 	api.mu.Unlock()
-	for _, u := range []string{api.URL + "/openid/v1/jwks", "https://kubernetes.default.svc/openid/v1/jwks", "https://kubernetes.default.svc.cluster.local/openid/v1/jwks"} {
+	for _, u := range []string{
+		api.URL + "/openid/v1/jwks", "https://kubernetes.default.svc/openid/v1/jwks",
+		"https://kubernetes.default.svc.cluster.local/openid/v1/jwks",
+	} {
 		r := newRig(t, c.now)
-		r.set(t, identity.KubeCluster{Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: u, Kubeconfig: api.kubeconfig(t)})
+		r.set(t, identity.KubeCluster{
+			Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: u, Kubeconfig: api.kubeconfig(t),
+		})
 		if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
 			t.Errorf("%s: %v", u, err)
 		}
@@ -274,10 +290,16 @@ func TestJWKSThroughAPIServer(t *testing.T) {
 	// An API server below a path: its URL may be given in full, or as it is in the cluster itself.
 	const path = "/k8s/clusters/c-1"
 	server := api.below(t, path)
-	for _, u := range []string{server + "/openid/v1/jwks", strings.TrimSuffix(server, path) + "/openid/v1/jwks", "https://kubernetes.default.svc/openid/v1/jwks"} {
+	for _, u := range []string{
+		server + "/openid/v1/jwks", strings.TrimSuffix(server, path) + "/openid/v1/jwks",
+		"https://kubernetes.default.svc/openid/v1/jwks",
+	} {
 		for _, end := range []string{"", "/"} {
 			r := newRig(t, c.now)
-			r.set(t, identity.KubeCluster{Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: u, Kubeconfig: api.kubeconfigAt(t, server+end)})
+			r.set(t, identity.KubeCluster{
+				Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: u,
+				Kubeconfig: api.kubeconfigAt(t, server+end),
+			})
 			if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
 				t.Errorf("%s of %s%s: %v", u, server, end, err)
 			}
@@ -304,8 +326,12 @@ func TestJWKSThroughAPIServer(t *testing.T) {
 	api.jwks = func(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, k.URL+"/keys", http.StatusFound) }
 	api.mu.Unlock()
 	r = newRig(t, c.now)
-	r.set(t, identity.KubeCluster{Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: api.URL + "/openid/v1/jwks", Kubeconfig: api.kubeconfig(t)})
-	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "redirects") {
+	r.set(t, identity.KubeCluster{
+		Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: api.URL + "/openid/v1/jwks",
+		Kubeconfig: api.kubeconfig(t),
+	})
+	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "redirects") {
 		t.Errorf("redirect: %v", err)
 	}
 }

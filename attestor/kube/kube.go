@@ -41,7 +41,8 @@ type Config struct {
 	// FetchInterval is the least time between two fetches of one JWKS, however many unknown key IDs are shown;
 	// default 10 s.
 	FetchInterval time.Duration
-	// RefreshInterval is how often Run fetches each JWKS anew, so that a withdrawn key stops being trusted; default 5 min.
+	// RefreshInterval is how often Run fetches each JWKS anew, so that a withdrawn key stops being trusted; default 5
+	// min.
 	RefreshInterval time.Duration
 	// RequestTimeout bounds each request that a pod waits for: a fetch, a TokenReview or a pod lookup; default 3 s. It
 	// must be shorter than the agent's timeout for a member (5 s), so that the pod learns that the API server hangs and
@@ -51,8 +52,8 @@ type Config struct {
 	ListTimeout time.Duration
 	// WatchTime is the minimum duration of a watch, and half of the maximum; default 5 min.
 	WatchTime time.Duration
-	// RetryInterval is the wait before a watch is tried again, doubling up to 32 times itself, and the least time between two
-	// readings of a faulty kubeconfig; default 1 s.
+	// RetryInterval is the wait before a watch is tried again, doubling up to 32 times itself, and the least time
+	// between two readings of a faulty kubeconfig; default 1 s.
 	RetryInterval time.Duration
 }
 
@@ -88,7 +89,8 @@ func New(cfg Config) (*Verifier, error) {
 	if cfg.Log == nil || cfg.Now == nil {
 		return nil, errors.New("making kube verifier: Log and Now must be set")
 	}
-	if cfg.MaxTombstones < 0 || cfg.FetchInterval < 0 || cfg.RefreshInterval < 0 || cfg.RequestTimeout < 0 || cfg.ListTimeout < 0 || cfg.WatchTime < 0 || cfg.RetryInterval < 0 {
+	if cfg.MaxTombstones < 0 || cfg.FetchInterval < 0 || cfg.RefreshInterval < 0 || cfg.RequestTimeout < 0 ||
+		cfg.ListTimeout < 0 || cfg.WatchTime < 0 || cfg.RetryInterval < 0 {
 		return nil, errors.New("making kube verifier: a negative limit")
 	}
 	orDefault(&cfg.MaxTombstones, 16384)
@@ -124,7 +126,8 @@ func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 	seen := make(map[string]bool)
 	for _, k := range in {
 		if seen[k.Name] {
-			errs = append(errs, fmt.Errorf("%w: kube cluster %q is given twice: the first one counts", identity.ErrExists, k.Name))
+			errs = append(errs,
+				fmt.Errorf("%w: kube cluster %q is given twice: the first one counts", identity.ErrExists, k.Name))
 			continue
 		}
 		seen[k.Name] = true
@@ -166,11 +169,13 @@ func (v *Verifier) makeCluster(k identity.KubeCluster, old *cluster) (*cluster, 
 		}
 	}
 	if c.keys == nil && !k.TokenReview {
-		c.fault = fmt.Errorf("%w: kube cluster %q has no way to verify a token: give a JWKS, a JWKS URL, or a kubeconfig for TokenReview", identity.ErrInvalid, k.Name)
+		c.fault = fmt.Errorf("%w: kube cluster %q has no way to verify a token: "+
+			"give a JWKS, a JWKS URL, or a kubeconfig for TokenReview", identity.ErrInvalid, k.Name)
 		return c, c.fault
 	}
 	if k.TokenReview && c.api == nil {
-		c.fault = fmt.Errorf("%w: kube cluster %q: TokenReview needs a kubeconfig (a path on each member, or %s)", identity.ErrInvalid, k.Name, inCluster)
+		c.fault = fmt.Errorf("%w: kube cluster %q: TokenReview needs a kubeconfig (a path on each member, or %s)",
+			identity.ErrInvalid, k.Name, inCluster)
 		return c, c.fault
 	}
 	if c.api != nil {
@@ -190,7 +195,8 @@ func faultAmbiguous(same []*cluster) []error {
 	var errs []error
 	for _, c := range same {
 		if c.keys == nil && c.fault == nil {
-			c.fault = fmt.Errorf("%w: kube cluster %q has the same issuer as %s and no keys to tell their tokens apart: give each a JWKS or a JWKS URL", identity.ErrInvalid, c.Name, othersOf(same, c))
+			c.fault = fmt.Errorf("%w: kube cluster %q has the same issuer as %s and no keys to tell their tokens "+
+				"apart: give each a JWKS or a JWKS URL", identity.ErrInvalid, c.Name, othersOf(same, c))
 			errs = append(errs, c.fault)
 		}
 	}
@@ -212,7 +218,9 @@ func othersOf(same []*cluster, c *cluster) string {
 func CheckAgent(k *identity.KubeCluster, c *Claims) error {
 	account := c.Namespace + "/" + c.ServiceAccount
 	if k.Name != c.Cluster || !slices.Contains(k.AgentAccounts, account) {
-		return fmt.Errorf("%w: service account %s of kube cluster %q may not be a node agent: add it to the cluster's agent accounts", identity.ErrDenied, account, c.Cluster)
+		return fmt.Errorf(
+			"%w: service account %s of kube cluster %q may not be a node agent: add it to the cluster's agent accounts",
+			identity.ErrDenied, account, c.Cluster)
 	}
 	return nil
 }

@@ -126,7 +126,9 @@ func (g generatedPods) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		for i := range maxPods {
 			send(watch.Added, generatedPod(i))
 		}
-		send(watch.Bookmark, metav1.ObjectMeta{Annotations: map[string]string{metav1.InitialEventsAnnotationKey: "true"}})
+		send(watch.Bookmark, metav1.ObjectMeta{
+			Annotations: map[string]string{metav1.InitialEventsAnnotationKey: "true"},
+		})
 		return
 	}
 	var page metav1.PartialObjectMetadataList

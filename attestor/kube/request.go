@@ -22,12 +22,14 @@ type sharedRequest struct {
 
 // do calls ask, unless it did so less than FetchInterval ago, and returns the error of the latest attempt. Concurrent
 // callers share one attempt. what and cluster appear in error messages.
-func (q *sharedRequest) do(ctx context.Context, cfg *Config, what, cluster string, ask func(context.Context) error) error {
+func (q *sharedRequest) do(ctx context.Context, cfg *Config, what, cluster string,
+	ask func(context.Context) error) error {
 	// The attempt is shared, so it does not end with the first caller's context. RequestTimeout bounds it.
 	done := q.flight.DoChan("", func() (any, error) { return nil, q.once(cfg, ask) })
 	select {
 	case <-ctx.Done():
-		return fmt.Errorf("%w: waiting for the %s of kube cluster %q: %w", identity.ErrUnavailable, what, cluster, ctx.Err())
+		return fmt.Errorf("%w: waiting for the %s of kube cluster %q: %w",
+			identity.ErrUnavailable, what, cluster, ctx.Err())
 	case r := <-done:
 		return r.Err
 	}

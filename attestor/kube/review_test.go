@@ -15,7 +15,10 @@ import (
 )
 
 func (f *fakeAPI) cluster(t *testing.T, jwks []byte) identity.KubeCluster {
-	return identity.KubeCluster{Name: "east", Issuer: testIssuer, Audience: testAudience, JWKS: jwks, TokenReview: true, Kubeconfig: f.kubeconfig(t)}
+	return identity.KubeCluster{
+		Name: "east", Issuer: testIssuer, Audience: testAudience, JWKS: jwks, TokenReview: true,
+		Kubeconfig: f.kubeconfig(t),
+	}
 }
 
 func TestTokenReview(t *testing.T) {
@@ -37,11 +40,20 @@ func TestTokenReview(t *testing.T) {
 		}, "invalidated"},
 		"says nothing":            {func(tr *authv1.TokenReview) {}, "does not accept"},
 		"authenticated and error": {edit(func(tr *authv1.TokenReview) { tr.Status.Error = "odd" }), "does not accept"},
-		"not authenticated":       {edit(func(tr *authv1.TokenReview) { tr.Status.Authenticated = false }), "does not accept"},
-		"ignores audiences":       {edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = nil }), "confirm audience"},
-		"another audience":        {edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = []string{"api"} }), "confirm audience"},
-		"another user":            {edit(func(tr *authv1.TokenReview) { tr.Status.User.Username = "system:serviceaccount:prod:admin" }), "user name"},
-		"another account's UID":   {edit(func(tr *authv1.TokenReview) { tr.Status.User.UID = "sa-uid-2" }), "service account UID"},
+		"not authenticated": {
+			edit(func(tr *authv1.TokenReview) { tr.Status.Authenticated = false }), "does not accept",
+		},
+		"ignores audiences": {edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = nil }), "confirm audience"},
+		"another audience": {
+			edit(func(tr *authv1.TokenReview) { tr.Status.Audiences = []string{"api"} }), "confirm audience",
+		},
+		"another user": {
+			edit(func(tr *authv1.TokenReview) { tr.Status.User.Username = "system:serviceaccount:prod:admin" }),
+			"user name",
+		},
+		"another account's UID": {
+			edit(func(tr *authv1.TokenReview) { tr.Status.User.UID = "sa-uid-2" }), "service account UID",
+		},
 		"another pod":             {extra(extraPodName, "web-1"), "pod name"},
 		"another pod of the name": {extra(extraPodUID, "2"), "pod UID"},
 		"no pod":                  {extra(extraPodUID), "pod UID"},
@@ -50,9 +62,15 @@ func TestTokenReview(t *testing.T) {
 		"no node":                 {extra(extraNodeName), "node name"},
 		"another node's UID":      {extra(extraNodeUID, "node-uid-2"), "node UID"},
 		"no extras":               {edit(func(tr *authv1.TokenReview) { tr.Status.User.Extra = nil }), "pod name"},
-		"repeats the token":       {func(tr *authv1.TokenReview) { tr.Status.Error = "bad token " + tr.Spec.Token }, "withheld"},
-		"repeats a part":          {func(tr *authv1.TokenReview) { tr.Status.Error = "bad token " + tr.Spec.Token[100:140] }, "withheld"},
-		"long error":              {func(tr *authv1.TokenReview) { tr.Status.Error = strings.Repeat("no ", 100000) }, "does not accept"},
+		"repeats the token": {
+			func(tr *authv1.TokenReview) { tr.Status.Error = "bad token " + tr.Spec.Token }, "withheld",
+		},
+		"repeats a part": {
+			func(tr *authv1.TokenReview) { tr.Status.Error = "bad token " + tr.Spec.Token[100:140] }, "withheld",
+		},
+		"long error": {
+			func(tr *authv1.TokenReview) { tr.Status.Error = strings.Repeat("no ", 100000) }, "does not accept",
+		},
 	} {
 		for _, source := range []string{"alone", "with JWKS"} {
 			t.Run(name+" "+source, func(t *testing.T) {
@@ -95,7 +113,10 @@ func TestTokenReviewNotAskedForForgeries(t *testing.T) {
 	api.setReview(agree)
 	r := newRig(t, c.now)
 	r.set(t, api.cluster(t, jwksOf(t, i)))
-	for _, tok := range [][]byte{other.token(t), i.token(t, func(c map[string]any) { c["aud"] = "api" }), other.token(t, from("https://else.example"))} {
+	for _, tok := range [][]byte{
+		other.token(t), i.token(t, func(c map[string]any) { c["aud"] = "api" }),
+		other.token(t, from("https://else.example")),
+	} {
 		if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Errorf("%v", err)
 		}
@@ -125,7 +146,8 @@ func TestTokenReviewFails(t *testing.T) {
 			row.prepare(api)
 			tok := i.token(t)
 			_, err := r.Verify(t.Context(), tok)
-			if !errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), row.says) || !strings.Contains(err.Error(), `"east"`) {
+			if !errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrUnauthenticated) ||
+				!strings.Contains(err.Error(), row.says) || !strings.Contains(err.Error(), `"east"`) {
 				t.Fatalf("%v does not say %q", err, row.says)
 			}
 			noLeak(t, err.Error()+r.log.String(), tok)

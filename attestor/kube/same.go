@@ -40,7 +40,9 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 		return err
 	}
 	if !slices.Contains(k.Issuers(), doc.Issuer) {
-		return fmt.Errorf("%w: kube cluster %q is registered with issuer %q, and this API server's is %q: it is another cluster's; name the one that it is registered as, or, if its issuer has changed, register that as well (%s)",
+		return fmt.Errorf("%w: kube cluster %q is registered with issuer %q, and this API server's is %q: "+
+			"it is another cluster's; name the one that it is registered as, or, if its issuer has changed, "+
+			"register that as well (%s)",
 			identity.ErrPrecondition, k.Name, strings.Join(k.Issuers(), " "), doc.Issuer, alsoIssuer)
 	}
 	if len(k.JWKS) == 0 {
@@ -48,7 +50,8 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 	}
 	held, err := parseJWKS(k.JWKS)
 	if err != nil {
-		return fmt.Errorf("%w: kube cluster %q: the keys that it is registered with: %v", identity.ErrPrecondition, k.Name, err)
+		return fmt.Errorf("%w: kube cluster %q: the keys that it is registered with: %v",
+			identity.ErrPrecondition, k.Name, err)
 	}
 	var raw json.RawMessage
 	if err := client.getDiscovery(ctx, "/openid/v1/jwks", &raw); err != nil {
@@ -59,7 +62,9 @@ func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) e
 		return fmt.Errorf("%w: the API server's keys: %v", identity.ErrUnavailable, err)
 	}
 	if !held.shares(served) {
-		return fmt.Errorf("%w: kube cluster %q is registered with other keys than this API server has: it is another cluster's, or its keys were replaced: name the one that it is registered as, or register it anew", identity.ErrPrecondition, k.Name)
+		return fmt.Errorf("%w: kube cluster %q is registered with other keys than this API server has: it is "+
+			"another cluster's, or its keys were replaced: name the one that it is registered as, or register it anew",
+			identity.ErrPrecondition, k.Name)
 	}
 	return nil
 }
@@ -76,7 +81,8 @@ func OtherKeys(before, after *identity.KubeCluster) bool {
 		return err1 != nil || err2 != nil || !a.shares(b)
 	}
 	// A cluster that changes its issuer is registered with both for a time.
-	if !slices.ContainsFunc(before.Issuers(), func(i string) bool { return slices.Contains(after.Issuers(), i) }) || (len(before.JWKS) > 0) != (len(after.JWKS) > 0) || before.JWKSURL != after.JWKSURL {
+	if !slices.ContainsFunc(before.Issuers(), func(i string) bool { return slices.Contains(after.Issuers(), i) }) ||
+		(len(before.JWKS) > 0) != (len(after.JWKS) > 0) || before.JWKSURL != after.JWKSURL {
 		return true
 	}
 	return after.JWKSURL == "" && !sameServer(before.Kubeconfig, after.Kubeconfig)
@@ -93,7 +99,8 @@ func sameServer(a, b string) bool {
 	if err1 != nil || err2 != nil || rest.LoadTLSFiles(x) != nil || rest.LoadTLSFiles(y) != nil {
 		return false
 	}
-	return strings.TrimSuffix(x.Host, "/") == strings.TrimSuffix(y.Host, "/") && x.TLSClientConfig.ServerName == y.TLSClientConfig.ServerName && shareCA(x.CAData, y.CAData)
+	return strings.TrimSuffix(x.Host, "/") == strings.TrimSuffix(y.Host, "/") &&
+		x.TLSClientConfig.ServerName == y.TLSClientConfig.ServerName && shareCA(x.CAData, y.CAData)
 }
 
 // shareCA reports whether two CA files are equal, or have a certificate in common as they do during a rotation.
@@ -121,7 +128,8 @@ func (c *apiClient) getDiscovery(ctx context.Context, path string, out any) erro
 	case err == nil:
 		return nil
 	case apierrors.IsForbidden(err), apierrors.IsUnauthorized(err):
-		return fmt.Errorf("%w: reading %s of the API server, to know it by: %v: its account needs get on that path (ClusterRole system:service-account-issuer-discovery)", identity.ErrDenied, path, err)
+		return fmt.Errorf("%w: reading %s of the API server, to know it by: %v: its account needs get on that path "+
+			"(ClusterRole system:service-account-issuer-discovery)", identity.ErrDenied, path, err)
 	}
 	return fmt.Errorf("%w: reading %s of the API server, to know it by: %v", identity.ErrUnavailable, path, err)
 }

@@ -34,7 +34,8 @@ func TestCheckSame(t *testing.T) {
 	check := func(what string, k identity.KubeCluster, want error, says string) {
 		t.Helper()
 		err := CheckSame(t.Context(), config, k)
-		if !errors.Is(err, want) || err != nil && !strings.Contains(err.Error(), says) || err != nil && strings.Contains(err.Error(), f.token) {
+		if !errors.Is(err, want) || err != nil && !strings.Contains(err.Error(), says) ||
+			err != nil && strings.Contains(err.Error(), f.token) {
 			t.Errorf("%s: %v; want %v that says %q", what, err, want, says)
 		}
 	}
@@ -45,13 +46,15 @@ func TestCheckSame(t *testing.T) {
 	check("by its keys", by(testIssuer, jwksOf(t, here)), nil, "")
 	check("by one of them, of several", by(testIssuer, jwksOf(t, newIssuer(t, "old", time.Now), other)), nil, "")
 	check("another issuer", by("https://elsewhere", jwksOf(t, here)), identity.ErrPrecondition, "another cluster's")
-	check("other keys", by(testIssuer, jwksOf(t, newIssuer(t, "new", time.Now))), identity.ErrPrecondition, "other keys")
+	check("other keys", by(testIssuer, jwksOf(t, newIssuer(t, "new", time.Now))),
+		identity.ErrPrecondition, "other keys")
 	check("another key of the same name", by(testIssuer, jwksOf(t, twin)), identity.ErrPrecondition, "other keys")
 	check("a registration that is garbage", by(testIssuer, []byte("{")), identity.ErrPrecondition, "keys")
 	served = "garbage"
 	check("an API server that serves garbage", by(testIssuer, jwksOf(t, here)), identity.ErrUnavailable, "JSON")
 	f.setRefuse("keys", http.StatusForbidden)
-	check("no right to its keys", by(testIssuer, jwksOf(t, here)), identity.ErrDenied, "system:service-account-issuer-discovery")
+	check("no right to its keys", by(testIssuer, jwksOf(t, here)), identity.ErrDenied,
+		"system:service-account-issuer-discovery")
 	f.setRefuse("discovery", http.StatusForbidden)
 	check("no right to its issuer", by(testIssuer, nil), identity.ErrDenied, "/.well-known/openid-configuration")
 	f.setRefuse("discovery", http.StatusInternalServerError)
@@ -76,16 +79,21 @@ func TestOtherKeys(t *testing.T) {
 		before, after identity.KubeCluster
 		want          bool
 	}{
-		"another order":          {held(one, two), held(two, one), false},
-		"a rotation":             {held(one, two), held(two, three), false},
-		"other keys":             {held(one), held(two), true},
-		"a kubeconfig in place":  {review(at), review(at), false},
-		"a new token":            {review(at), review(f.kubeconfig(t)), false},
-		"another API server's":   {review(at), review(g.kubeconfig(t)), true},
-		"one that is not there":  {review("/nowhere"), review(at), true},
-		"another way to see it":  {held(one), review(at), true},
-		"another issuer's":       {review(at), identity.KubeCluster{Issuer: "j", TokenReview: true, Kubeconfig: at}, true},
-		"a kubeconfig beside it": {identity.KubeCluster{Issuer: "i", JWKSURL: "https://a"}, identity.KubeCluster{Issuer: "i", JWKSURL: "https://a", TokenReview: true, Kubeconfig: at}, false},
+		"another order":         {held(one, two), held(two, one), false},
+		"a rotation":            {held(one, two), held(two, three), false},
+		"other keys":            {held(one), held(two), true},
+		"a kubeconfig in place": {review(at), review(at), false},
+		"a new token":           {review(at), review(f.kubeconfig(t)), false},
+		"another API server's":  {review(at), review(g.kubeconfig(t)), true},
+		"one that is not there": {review("/nowhere"), review(at), true},
+		"another way to see it": {held(one), review(at), true},
+		"another issuer's": {
+			review(at), identity.KubeCluster{Issuer: "j", TokenReview: true, Kubeconfig: at}, true,
+		},
+		"a kubeconfig beside it": {
+			identity.KubeCluster{Issuer: "i", JWKSURL: "https://a"},
+			identity.KubeCluster{Issuer: "i", JWKSURL: "https://a", TokenReview: true, Kubeconfig: at}, false,
+		},
 	} {
 		if got := OtherKeys(&row.before, &row.after); got != row.want {
 			t.Errorf("%s: %t", name, got)
@@ -95,12 +103,16 @@ func TestOtherKeys(t *testing.T) {
 
 // While an API server's root is replaced, a kubeconfig has both.
 func TestShareCA(t *testing.T) {
-	one, two := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: []byte("1")}), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: []byte("2")})
+	one, two := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: []byte("1")}),
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: []byte("2")})
 	both := slices.Concat([]byte("# of 2026\n"), one, two)
 	for name, row := range map[string]struct {
 		a, b []byte
 		want bool
-	}{"one more": {one, both, true}, "one less": {both, two, true}, "none": {nil, nil, true}, "another": {one, two, false}, "none any more": {one, nil, false}} {
+	}{
+		"one more": {one, both, true}, "one less": {both, two, true}, "none": {nil, nil, true},
+		"another": {one, two, false}, "none any more": {one, nil, false},
+	} {
 		if got := shareCA(row.a, row.b); got != row.want {
 			t.Errorf("%s: %t", name, got)
 		}

@@ -110,7 +110,11 @@ func (a *apiServer) checkReviewAccess(ctx context.Context) error {
 	defer cancel()
 	ask := &authzv1.SelfSubjectAccessReview{
 		TypeMeta: metav1.TypeMeta{APIVersion: authzv1.SchemeGroupVersion.String(), Kind: "SelfSubjectAccessReview"},
-		Spec:     authzv1.SelfSubjectAccessReviewSpec{ResourceAttributes: &authzv1.ResourceAttributes{Verb: "create", Group: "authentication.k8s.io", Resource: "tokenreviews"}},
+		Spec: authzv1.SelfSubjectAccessReviewSpec{
+			ResourceAttributes: &authzv1.ResourceAttributes{
+				Verb: "create", Group: "authentication.k8s.io", Resource: "tokenreviews",
+			},
+		},
 	}
 	var answer authzv1.SelfSubjectAccessReview
 	err = client.call(rctx, http.MethodPost, "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", ask, &answer)
@@ -119,7 +123,8 @@ func (a *apiServer) checkReviewAccess(ctx context.Context) error {
 	case ctx.Err() != nil:
 		return nil
 	case known && !answer.Status.Allowed:
-		err = a.failure(client, "asking whether this member may ask for TokenReviews", reviewRight, apierrors.NewForbidden(authzv1.Resource("tokenreviews"), "", errors.New("it may not")), "")
+		err = a.failure(client, "asking whether this member may ask for TokenReviews", reviewRight,
+			apierrors.NewForbidden(authzv1.Resource("tokenreviews"), "", errors.New("it may not")), "")
 	case apierrors.IsForbidden(err), apierrors.IsNotFound(err), apierrors.IsMethodNotSupported(err):
 		err = nil // access reviews are unavailable: the next TokenReview will tell
 	case err != nil:
@@ -161,7 +166,8 @@ func (v *Verifier) Try(ctx context.Context, k identity.KubeCluster) (warnings []
 	}
 	if c.api != nil && err == nil && c.api.refreshIssuer(ctx) == nil {
 		if all := c.api.issuers(); !slices.Contains(k.Issuers(), all[len(all)-1]) {
-			warn("its API server names issuer %s, which is not among those given: if its issuer changes, name both; else correct it", all[len(all)-1])
+			warn("its API server names issuer %s, which is not among those given: if its issuer changes, name both; "+
+				"else correct it", all[len(all)-1])
 		}
 	}
 	return warnings, nil
@@ -246,7 +252,10 @@ func (t *token) noteAudience(ctx context.Context, candidates []*cluster, now tim
 		}
 		refreshMissing(ctx, []*keySource{k}, t.kid)
 		if k.signed(t) {
-			c.outcomes.refuse(now, "they are for audience %s, and it is registered for %q: set the audience of its pods' tokens (the CSIDriver object's tokenRequests, serviceAccountToken volumes), or register it for theirs", short(strings.Join(t.claims.Audience, " ")), c.Audience)
+			c.outcomes.refuse(now,
+				"they are for audience %s, and it is registered for %q: set the audience of its pods' tokens "+
+					"(the CSIDriver object's tokenRequests, serviceAccountToken volumes), or register it for theirs",
+				short(strings.Join(t.claims.Audience, " ")), c.Audience)
 		}
 	}
 }

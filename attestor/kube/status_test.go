@@ -33,7 +33,9 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 	api.publish(t, testIssuer, signer)
 	api.setReview(agree)
 	api.addPod("web-0", testUID)
-	k := identity.KubeCluster{Name: "east", Issuer: testIssuer, Audience: testAudience, Kubeconfig: api.kubeconfig(t), TokenReview: true}
+	k := identity.KubeCluster{
+		Name: "east", Issuer: testIssuer, Audience: testAudience, Kubeconfig: api.kubeconfig(t), TokenReview: true,
+	}
 	often := func(c *Config) { c.RefreshInterval = 10 * time.Millisecond }
 
 	r := newRig(t, time.Now, often)
@@ -85,7 +87,8 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	for limit := time.Now().Add(deadline); ; time.Sleep(time.Millisecond) {
-		if s := r.Status()[0]; s.APIFault != nil && strings.Contains(s.APIFault.Error(), "until this member is restarted") && s.Unverified == nil {
+		if s := r.Status()[0]; s.APIFault != nil &&
+			strings.Contains(s.APIFault.Error(), "until this member is restarted") && s.Unverified == nil {
 			break
 		}
 		if time.Now().After(limit) {
@@ -128,8 +131,10 @@ func TestStatusByTokens(t *testing.T) {
 
 	r.set(t, offline("east", jwksOf(t, newIssuer(t, "key-0", c.now)))) // the cluster's keys before a rotation
 	c.add(2 * time.Hour)
-	for cluster, says := range map[string]string{"west": "", "east": "if the cluster has new keys"} { // an agent affects only its own cluster
-		if _, err := r.Verify(ShownByAgent(t.Context(), cluster), signer.token(t)); !errors.Is(err, identity.ErrUnauthenticated) {
+	// an agent affects only its own cluster
+	for cluster, says := range map[string]string{"west": "", "east": "if the cluster has new keys"} {
+		if _, err := r.Verify(ShownByAgent(t.Context(), cluster),
+			signer.token(t)); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Fatal(err)
 		}
 		r.awaitUnverified(t, says)
@@ -141,7 +146,9 @@ func TestTry(t *testing.T) {
 	api := newFakeAPI(t)
 	api.publish(t, testIssuer, signer)
 	of := func(edit func(*identity.KubeCluster)) identity.KubeCluster {
-		k := identity.KubeCluster{Name: "east", Issuer: testIssuer, Audience: testAudience, Kubeconfig: api.kubeconfig(t)}
+		k := identity.KubeCluster{
+			Name: "east", Issuer: testIssuer, Audience: testAudience, Kubeconfig: api.kubeconfig(t),
+		}
 		edit(&k)
 		return k
 	}
@@ -161,12 +168,24 @@ func TestTry(t *testing.T) {
 		{"an API server that says nothing of rights", review, "rights", 404, "", ""},
 		{"an account that may not list pods", review, "list pods", 403, "", ""},
 		{"what answers is no API server", review, "list pods", 404, "asking for a pod", ""},
-		{"no kubeconfig for TokenReview", of(func(k *identity.KubeCluster) { k.TokenReview, k.Kubeconfig = true, absent }), "", 0, "absent", ""},
+		{
+			"no kubeconfig for TokenReview",
+			of(func(k *identity.KubeCluster) { k.TokenReview, k.Kubeconfig = true, absent }), "", 0, "absent", "",
+		},
 		{name: "held keys", k: held},
 		{"held keys, and an API server that is not up yet", held, "list pods", 500, "", "cannot be asked about pods"},
-		{"held keys, and a kubeconfig that is not there yet", of(func(k *identity.KubeCluster) { k.JWKS, k.Kubeconfig = jwksOf(t, signer), absent }), "", 0, "", "absent"},
-		{"keys that cannot be fetched yet", of(func(k *identity.KubeCluster) { k.JWKSURL = ownKeys }), "jwks", 403, "", "no token can be verified yet"},
-		{"another issuer", of(func(k *identity.KubeCluster) { k.TokenReview, k.Issuer = true, newIssuerURL }), "", 0, "", "names issuer " + testIssuer},
+		{
+			"held keys, and a kubeconfig that is not there yet",
+			of(func(k *identity.KubeCluster) { k.JWKS, k.Kubeconfig = jwksOf(t, signer), absent }), "", 0, "", "absent",
+		},
+		{
+			"keys that cannot be fetched yet", of(func(k *identity.KubeCluster) { k.JWKSURL = ownKeys }), "jwks", 403,
+			"", "no token can be verified yet",
+		},
+		{
+			"another issuer", of(func(k *identity.KubeCluster) { k.TokenReview, k.Issuer = true, newIssuerURL }), "", 0,
+			"", "names issuer " + testIssuer,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if c.refuse != "" {

@@ -39,7 +39,9 @@ func (c *Claims) Selectors() []identity.Selector {
 // allowedAlgorithms returns every algorithm that a kube API server signs with (its --service-account-signing-key-file
 // is RSA or ECDSA). None of them lets an attacker use a public key as a secret.
 func allowedAlgorithms() []jose.SignatureAlgorithm {
-	return []jose.SignatureAlgorithm{jose.RS256, jose.RS384, jose.RS512, jose.ES256, jose.ES384, jose.ES512, jose.PS256, jose.PS384, jose.PS512}
+	return []jose.SignatureAlgorithm{
+		jose.RS256, jose.RS384, jose.RS512, jose.ES256, jose.ES384, jose.ES512, jose.PS256, jose.PS384, jose.PS512,
+	}
 }
 
 // token is a parsed token: well formed, its claims consistent; not yet verified.
@@ -74,7 +76,10 @@ func malformed(format string, args ...any) error {
 }
 
 func refused(why reason, format string, args ...any) error {
-	return &reasonError{fmt.Errorf("verifying service account token: %w: "+format, append([]any{identity.ErrUnauthenticated}, args...)...), why, false}
+	return &reasonError{
+		fmt.Errorf("verifying service account token: %w: "+format,
+			append([]any{identity.ErrUnauthenticated}, args...)...), why, false,
+	}
 }
 
 // parseToken reads a compact JWS (RFC 7515 section 3.1) and runs the checks that need no key and no clock. Errors omit
@@ -98,7 +103,8 @@ func parseToken(in []byte) (*token, error) {
 	var alg *jose.ErrUnexpectedSignatureAlgorithm
 	t.jws, err = jose.ParseSignedCompact(t.raw, allowedAlgorithms())
 	if errors.As(err, &alg) {
-		return nil, refused(badForm, "its algorithm %s is not accepted: want RS, ES or PS with 256, 384 or 512", short(string(alg.Got)))
+		return nil, refused(badForm, "its algorithm %s is not accepted: want RS, ES or PS with 256, 384 or 512",
+			short(string(alg.Got)))
 	}
 	if err != nil || len(t.jws.Signatures) != 1 {
 		return nil, malformed("it is not a compact JWS: %s", bindHint)
@@ -133,11 +139,13 @@ func (c *tokenClaims) checkForm() error {
 	case c.Expiry == nil:
 		return refused(badForm, "it has no expiry (exp): %s", bindHint)
 	case k.Namespace == "" || k.ServiceAccount.Name == "":
-		return refused(badForm, "it is not a service account token of Kubernetes (no kubernetes.io claim): %s", bindHint)
+		return refused(badForm, "it is not a service account token of Kubernetes (no kubernetes.io claim): %s",
+			bindHint)
 	case k.Pod == nil || k.Pod.Name == "" || k.Pod.UID == "":
 		return refused(notBound, "it is not bound to a pod: %s", bindHint)
 	case k.Node == nil || k.Node.Name == "":
-		return refused(notBound, "it does not name the pod's node: Kubernetes 1.30 or later puts the node into pod-bound tokens")
+		return refused(notBound,
+			"it does not name the pod's node: Kubernetes 1.30 or later puts the node into pod-bound tokens")
 	}
 	for _, f := range []struct {
 		what, value string
@@ -170,13 +178,18 @@ func (c *tokenClaims) username() string {
 // checkTimes implements RFC 7519 sections 4.1.4 to 4.1.6.
 func (c *tokenClaims) checkTimes(now time.Time) error {
 	if exp := c.Expiry.Time(); !now.Before(exp.Add(leeway)) {
-		return refused(expired, "it expired at %s, %s ago: the kubelet renews a projected token in time, so it or its API server is away, the file is a copy, or a clock is wrong", exp.UTC().Format(time.RFC3339), now.Sub(exp).Round(time.Second))
+		return refused(expired, "it expired at %s, %s ago: the kubelet renews a projected token in time, "+
+			"so it or its API server is away, the file is a copy, or a clock is wrong",
+			exp.UTC().Format(time.RFC3339), now.Sub(exp).Round(time.Second))
 	}
 	if c.NotBefore != nil && now.Add(leeway).Before(c.NotBefore.Time()) {
-		return refused(notYetValid, "it is not valid before %s: compare the clocks of this member and the API server", c.NotBefore.Time().UTC().Format(time.RFC3339))
+		return refused(notYetValid, "it is not valid before %s: compare the clocks of this member and the API server",
+			c.NotBefore.Time().UTC().Format(time.RFC3339))
 	}
 	if c.IssuedAt != nil && now.Add(leeway).Before(c.IssuedAt.Time()) {
-		return refused(notYetValid, "it was issued at %s, which is to come: compare the clocks of this member and the API server", c.IssuedAt.Time().UTC().Format(time.RFC3339))
+		return refused(notYetValid,
+			"it was issued at %s, which is to come: compare the clocks of this member and the API server",
+			c.IssuedAt.Time().UTC().Format(time.RFC3339))
 	}
 	return nil
 }
@@ -186,7 +199,10 @@ func (c *tokenClaims) checkTimes(now time.Time) error {
 func (c *tokenClaims) explainExpiry(refusal error, now time.Time) error {
 	var r *reasonError
 	if exp := c.Expiry.Time(); errors.As(refusal, &r) && r.why == reviewRefused && !now.Add(leeway).Before(exp) {
-		return &reasonError{refused(expired, "it expires at %s, and its API server takes it no longer", exp.UTC().Format(time.RFC3339)), expired, true}
+		return &reasonError{
+			refused(expired, "it expires at %s, and its API server takes it no longer", exp.UTC().Format(time.RFC3339)),
+			expired, true,
+		}
 	}
 	return refusal
 }

@@ -29,12 +29,18 @@ func TestVerifyOffline(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want := Claims{Cluster: "east", Namespace: "prod", ServiceAccount: "web", PodName: "web-0", PodUID: testUID, NodeName: "node-1", NodeUID: "node-uid-1", ExpiresAt: time.Unix(c.now().Add(time.Hour).Unix(), 0)}
+		want := Claims{
+			Cluster: "east", Namespace: "prod", ServiceAccount: "web", PodName: "web-0", PodUID: testUID,
+			NodeName: "node-1", NodeUID: "node-uid-1", ExpiresAt: time.Unix(c.now().Add(time.Hour).Unix(), 0),
+		}
 		if *got != want {
 			t.Errorf("claims %+v, want %+v", *got, want)
 		}
 		sel := got.Selectors()
-		wantSel := []identity.Selector{"k8s:cluster:east", "k8s:node-name:node-1", "k8s:ns:prod", "k8s:pod-name:web-0", "k8s:pod-uid:" + testUID, "k8s:sa:web"}
+		wantSel := []identity.Selector{
+			"k8s:cluster:east", "k8s:node-name:node-1", "k8s:ns:prod", "k8s:pod-name:web-0",
+			"k8s:pod-uid:" + testUID, "k8s:sa:web",
+		}
 		if !slices.Equal(sel, wantSel) {
 			t.Errorf("selectors %v, want %v", sel, wantSel)
 		}
@@ -56,7 +62,8 @@ func TestVerifyPSS(t *testing.T) {
 		t.Fatal(err)
 	}
 	// The same key, but with an algorithm that it is not published for.
-	if _, err := r.Verify(t.Context(), sign(t, jose.RS256, i.kid, i.key, i.claims())); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(),
+		sign(t, jose.RS256, i.kid, i.key, i.claims())); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Fatalf("another algorithm of the key: %v", err)
 	}
 }
@@ -98,51 +105,115 @@ func TestVerifyRefuses(t *testing.T) {
 		is    error
 		says  string
 	}{
-		"expired":                  {i.token(t, set("exp", at(-11*time.Second))), identity.ErrUnauthenticated, "expired at 2026-03-01T11:59:49Z"},
-		"no expiry":                {i.token(t, func(c map[string]any) { delete(c, "exp") }), identity.ErrUnauthenticated, "no expiry"},
-		"expiry that overflows":    {i.token(t, set("exp", 1e300)), identity.ErrInvalid, "claims"},
-		"not yet valid":            {i.token(t, set("nbf", at(11*time.Second))), identity.ErrUnauthenticated, "not valid before"},
-		"issued in the future":     {i.token(t, set("iat", at(11*time.Second))), identity.ErrUnauthenticated, "to come"},
-		"payload swapped":          {[]byte(parts[0] + "." + otherParts[1] + "." + parts[2]), identity.ErrUnauthenticated, "not signed by key"},
-		"signature changed":        {raw(`{"alg":"ES256","kid":"key-1"}`, payload, strings.Repeat("x", 64)), identity.ErrUnauthenticated, "not signed by key"},
-		"signature missing":        {raw(`{"alg":"ES256","kid":"key-1"}`, payload, ""), identity.ErrUnauthenticated, "not signed by key"},
-		"signature cut":            {good[:len(good)-4], identity.ErrUnauthenticated, "not signed by key"},
-		"same kid, other key":      {other.token(t), identity.ErrUnauthenticated, "not signed by key"},
-		"alg none":                 {raw(`{"alg":"none","kid":"key-1"}`, payload, ""), identity.ErrUnauthenticated, `algorithm "none"`},
-		"alg missing":              {raw(`{"kid":"key-1"}`, payload, "x"), identity.ErrUnauthenticated, `algorithm ""`},
-		"HS256 with public key":    {sign(t, jose.HS256, "key-rsa", public, i.claims()), identity.ErrUnauthenticated, `algorithm "HS256"`},
-		"HS256 with DER key":       {sign(t, jose.HS256, "key-rsa", spki, i.claims()), identity.ErrUnauthenticated, `algorithm "HS256"`},
-		"long alg":                 {raw(`{"alg":"`+strings.Repeat("A", 5000)+`","kid":"key-1"}`, payload, "x"), identity.ErrUnauthenticated, "algorithm"},
-		"key in the header":        {raw(`{"alg":"ES256","kid":"key-1","jwk":{"kty":"oct","k":"AAAA"}}`, payload, strings.Repeat("x", 64)), nil, ""},
-		"critical extension":       {raw(`{"alg":"ES256","kid":"key-1","crit":["exp"],"exp":1}`, payload, strings.Repeat("x", 64)), identity.ErrUnauthenticated, ""},
-		"EC alg with RSA key":      {raw(`{"alg":"ES256","kid":"key-rsa"}`, payload, strings.Repeat("x", 64)), identity.ErrUnauthenticated, "not signed by key"},
-		"wrong audience":           {i.token(t, set("aud", []string{"https://kubernetes.default.svc"})), identity.ErrUnauthenticated, `not for "countersign"`},
-		"no audience":              {i.token(t, func(c map[string]any) { delete(c, "aud") }), identity.ErrUnauthenticated, "audience"},
-		"wrong issuer":             {i.token(t, set("iss", "https://evil.example")), identity.ErrUnauthenticated, "issuer"},
-		"no issuer":                {i.token(t, func(c map[string]any) { delete(c, "iss") }), identity.ErrUnauthenticated, "no issuer"},
-		"unknown kid":              {unknown.token(t), identity.ErrUnauthenticated, "offline JWKS"},
-		"no kid":                   {sign(t, i.alg, "", i.key, i.claims()), identity.ErrUnauthenticated, "no key ID"},
-		"1 MiB":                    {bytes.Repeat([]byte("A"), 1<<20), identity.ErrInvalid, "1048576 bytes"},
-		"1 MiB of claims":          {i.token(t, set("x", strings.Repeat("A", 1<<20))), identity.ErrInvalid, "at the most 16384"},
-		"empty":                    {nil, identity.ErrInvalid, "empty"},
-		"white space":              {[]byte(" \n"), identity.ErrInvalid, "empty"},
-		"not a token":              {[]byte("hello"), identity.ErrInvalid, "three parts"},
-		"encrypted (JWE)":          {[]byte("a.b.c.d.e"), identity.ErrInvalid, "three parts"},
-		"white space inside":       {[]byte(parts[0] + "." + parts[1][:8] + "\r\n" + parts[1][8:] + "." + parts[2]), identity.ErrInvalid, "base64url"},
-		"not base64":               {[]byte("a.b.c"), identity.ErrInvalid, "compact JWS"},
-		"payload is no JSON":       {raw(`{"alg":"ES256","kid":"key-1"}`, "hello", "x"), identity.ErrInvalid, "claims"},
-		"claims twice":             {raw(`{"alg":"ES256","kid":"key-1"}`, `{"iss":"a","iss":"b"}`, "x"), identity.ErrInvalid, "claims"},
-		"no kubernetes claim":      {i.token(t, func(c map[string]any) { delete(c, "kubernetes.io") }), identity.ErrUnauthenticated, "no kubernetes.io claim"},
-		"no pod":                   {i.token(t, func(c map[string]any) { delete(kubeClaim(c), "pod") }), identity.ErrUnauthenticated, "not bound to a pod"},
-		"bound to a secret":        {i.token(t, func(c map[string]any) { delete(kubeClaim(c), "pod") }, setKube("secret", map[string]any{"name": "s", "uid": "u"})), identity.ErrUnauthenticated, "not bound to a pod"},
-		"pod without UID":          {i.token(t, forPod("web-0", "")), identity.ErrUnauthenticated, "not bound to a pod"},
-		"no node":                  {i.token(t, func(c map[string]any) { delete(kubeClaim(c), "node") }), identity.ErrUnauthenticated, "1.30"},
-		"node without name":        {i.token(t, setKube("node", map[string]any{"uid": "u"})), identity.ErrUnauthenticated, "node"},
-		"subject of another":       {i.token(t, set("sub", "system:serviceaccount:prod:admin")), identity.ErrUnauthenticated, "subject"},
-		"namespace with a slash":   {i.token(t, setKube("namespace", "a/b"), set("sub", "system:serviceaccount:a/b:web")), identity.ErrUnauthenticated, "namespace"},
+		"expired": {
+			i.token(t, set("exp", at(-11*time.Second))), identity.ErrUnauthenticated, "expired at 2026-03-01T11:59:49Z",
+		},
+		"no expiry": {
+			i.token(t, func(c map[string]any) { delete(c, "exp") }), identity.ErrUnauthenticated, "no expiry",
+		},
+		"expiry that overflows": {i.token(t, set("exp", 1e300)), identity.ErrInvalid, "claims"},
+		"not yet valid": {
+			i.token(t, set("nbf", at(11*time.Second))), identity.ErrUnauthenticated, "not valid before",
+		},
+		"issued in the future": {i.token(t, set("iat", at(11*time.Second))), identity.ErrUnauthenticated, "to come"},
+		"payload swapped": {
+			[]byte(parts[0] + "." + otherParts[1] + "." + parts[2]), identity.ErrUnauthenticated, "not signed by key",
+		},
+		"signature changed": {
+			raw(`{"alg":"ES256","kid":"key-1"}`, payload, strings.Repeat("x", 64)), identity.ErrUnauthenticated,
+			"not signed by key",
+		},
+		"signature missing": {
+			raw(`{"alg":"ES256","kid":"key-1"}`, payload, ""), identity.ErrUnauthenticated, "not signed by key",
+		},
+		"signature cut":       {good[:len(good)-4], identity.ErrUnauthenticated, "not signed by key"},
+		"same kid, other key": {other.token(t), identity.ErrUnauthenticated, "not signed by key"},
+		"alg none": {
+			raw(`{"alg":"none","kid":"key-1"}`, payload, ""), identity.ErrUnauthenticated, `algorithm "none"`,
+		},
+		"alg missing": {raw(`{"kid":"key-1"}`, payload, "x"), identity.ErrUnauthenticated, `algorithm ""`},
+		"HS256 with public key": {
+			sign(t, jose.HS256, "key-rsa", public, i.claims()), identity.ErrUnauthenticated, `algorithm "HS256"`,
+		},
+		"HS256 with DER key": {
+			sign(t, jose.HS256, "key-rsa", spki, i.claims()), identity.ErrUnauthenticated, `algorithm "HS256"`,
+		},
+		"long alg": {
+			raw(`{"alg":"`+strings.Repeat("A", 5000)+`","kid":"key-1"}`, payload, "x"),
+			identity.ErrUnauthenticated, "algorithm",
+		},
+		"key in the header": {
+			raw(`{"alg":"ES256","kid":"key-1","jwk":{"kty":"oct","k":"AAAA"}}`, payload, strings.Repeat("x", 64)),
+			nil, "",
+		},
+		"critical extension": {
+			raw(`{"alg":"ES256","kid":"key-1","crit":["exp"],"exp":1}`, payload, strings.Repeat("x", 64)),
+			identity.ErrUnauthenticated, "",
+		},
+		"EC alg with RSA key": {
+			raw(`{"alg":"ES256","kid":"key-rsa"}`, payload, strings.Repeat("x", 64)), identity.ErrUnauthenticated,
+			"not signed by key",
+		},
+		"wrong audience": {
+			i.token(t, set("aud", []string{"https://kubernetes.default.svc"})), identity.ErrUnauthenticated,
+			`not for "countersign"`,
+		},
+		"no audience": {
+			i.token(t, func(c map[string]any) { delete(c, "aud") }), identity.ErrUnauthenticated, "audience",
+		},
+		"wrong issuer": {i.token(t, set("iss", "https://evil.example")), identity.ErrUnauthenticated, "issuer"},
+		"no issuer": {
+			i.token(t, func(c map[string]any) { delete(c, "iss") }), identity.ErrUnauthenticated, "no issuer",
+		},
+		"unknown kid":     {unknown.token(t), identity.ErrUnauthenticated, "offline JWKS"},
+		"no kid":          {sign(t, i.alg, "", i.key, i.claims()), identity.ErrUnauthenticated, "no key ID"},
+		"1 MiB":           {bytes.Repeat([]byte("A"), 1<<20), identity.ErrInvalid, "1048576 bytes"},
+		"1 MiB of claims": {i.token(t, set("x", strings.Repeat("A", 1<<20))), identity.ErrInvalid, "at the most 16384"},
+		"empty":           {nil, identity.ErrInvalid, "empty"},
+		"white space":     {[]byte(" \n"), identity.ErrInvalid, "empty"},
+		"not a token":     {[]byte("hello"), identity.ErrInvalid, "three parts"},
+		"encrypted (JWE)": {[]byte("a.b.c.d.e"), identity.ErrInvalid, "three parts"},
+		"white space inside": {
+			[]byte(parts[0] + "." + parts[1][:8] + "\r\n" + parts[1][8:] + "." + parts[2]),
+			identity.ErrInvalid, "base64url",
+		},
+		"not base64":         {[]byte("a.b.c"), identity.ErrInvalid, "compact JWS"},
+		"payload is no JSON": {raw(`{"alg":"ES256","kid":"key-1"}`, "hello", "x"), identity.ErrInvalid, "claims"},
+		"claims twice": {
+			raw(`{"alg":"ES256","kid":"key-1"}`, `{"iss":"a","iss":"b"}`, "x"), identity.ErrInvalid, "claims",
+		},
+		"no kubernetes claim": {
+			i.token(t, func(c map[string]any) { delete(c, "kubernetes.io") }), identity.ErrUnauthenticated,
+			"no kubernetes.io claim",
+		},
+		"no pod": {
+			i.token(t, func(c map[string]any) { delete(kubeClaim(c), "pod") }), identity.ErrUnauthenticated,
+			"not bound to a pod",
+		},
+		"bound to a secret": {
+			i.token(t, func(c map[string]any) { delete(kubeClaim(c), "pod") },
+				setKube("secret", map[string]any{"name": "s", "uid": "u"})), identity.ErrUnauthenticated,
+			"not bound to a pod",
+		},
+		"pod without UID": {i.token(t, forPod("web-0", "")), identity.ErrUnauthenticated, "not bound to a pod"},
+		"no node": {
+			i.token(t, func(c map[string]any) { delete(kubeClaim(c), "node") }), identity.ErrUnauthenticated, "1.30",
+		},
+		"node without name": {
+			i.token(t, setKube("node", map[string]any{"uid": "u"})), identity.ErrUnauthenticated, "node",
+		},
+		"subject of another": {
+			i.token(t, set("sub", "system:serviceaccount:prod:admin")), identity.ErrUnauthenticated, "subject",
+		},
+		"namespace with a slash": {
+			i.token(t, setKube("namespace", "a/b"), set("sub", "system:serviceaccount:a/b:web")),
+			identity.ErrUnauthenticated, "namespace",
+		},
 		"pod name leading outside": {i.token(t, forPod("../../secrets", "u")), identity.ErrUnauthenticated, "pod name"},
 		"pod UID with a colon":     {i.token(t, forPod("web-0", "a:b")), identity.ErrUnauthenticated, "pod UID"},
-		"node name with controls":  {i.token(t, setKube("node", map[string]any{"name": "a\nb"})), identity.ErrUnauthenticated, "node name"},
+		"node name with controls": {
+			i.token(t, setKube("node", map[string]any{"name": "a\nb"})), identity.ErrUnauthenticated, "node name",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t, c.now)
@@ -207,7 +278,8 @@ func TestTwoClustersOfOneIssuer(t *testing.T) {
 	}
 	// The same key on both: nobody can tell.
 	r.set(t, offline("east", jwksOf(t, east)), offline("west", jwksOf(t, east)))
-	if _, err := r.Verify(t.Context(), east.token(t)); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), `"east" and "west"`) {
+	if _, err := r.Verify(t.Context(), east.token(t)); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), `"east" and "west"`) {
 		t.Errorf("same key: %v", err)
 	}
 	// The same key, but told apart by audience.
@@ -225,7 +297,9 @@ func TestSetClustersFaults(t *testing.T) {
 	i, j := newIssuer(t, "key-1", c.now), newIssuer(t, "key-2", c.now)
 	api := newFakeAPI(t)
 	review := func(name, issuer, kubeconfig string) identity.KubeCluster {
-		return identity.KubeCluster{Name: name, Issuer: issuer, Audience: testAudience, TokenReview: true, Kubeconfig: kubeconfig}
+		return identity.KubeCluster{
+			Name: name, Issuer: issuer, Audience: testAudience, TokenReview: true, Kubeconfig: kubeconfig,
+		}
 	}
 	private, err := json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: i.key, KeyID: "k"}}})
 	if err != nil {
@@ -257,7 +331,9 @@ func TestSetClustersFaults(t *testing.T) {
 		bad  identity.KubeCluster
 		says string
 	}{
-		"kubeconfig missing":    {review("bad", "https://bad", "/nonexistent/kubeconfig"), "/nonexistent/kubeconfig: no such file"},
+		"kubeconfig missing": {
+			review("bad", "https://bad", "/nonexistent/kubeconfig"), "/nonexistent/kubeconfig: no such file",
+		},
 		"kubeconfig a folder":   {review("bad", "https://bad", t.TempDir()), "not a regular file"},
 		"kubeconfig a device":   {review("bad", "https://bad", "/dev/zero"), "not a regular file"},
 		"kubeconfig is none":    {review("bad", "https://bad", notConfig), "it is not one"},
@@ -267,19 +343,26 @@ func TestSetClustersFaults(t *testing.T) {
 		"not in a cluster":      {review("bad", "https://bad", "in-cluster"), "in-cluster"},
 		"review only, shared":   {review("bad", testIssuer, api.kubeconfig(t)), "same issuer"},
 		"private key":           {badOwnIssuer(offline("bad", private)), "private or symmetric"},
-		"symmetric key":         {badOwnIssuer(offline("bad", []byte(`{"keys":[{"kty":"oct","kid":"a","k":"aHVudGVyMg"}]}`))), "private or symmetric"},
-		"no keys":               {badOwnIssuer(offline("bad", []byte(`{"keys":[]}`))), "none of the 0 keys"},
-		"not JSON":              {badOwnIssuer(offline("bad", []byte(`hunter2`))), "not a JWKS"},
-		"keys of unknown kinds": {badOwnIssuer(offline("bad", []byte(`{"keys":[{"kty":"AKP","kid":"a"},{"kty":"EC"}]}`))), "none of the 2 keys"},
-		"no way at all":         {badOwnIssuer(offline("bad", nil)), "no way to verify"},
-		"URL with a password":   {badOwnIssuer(withURL), "without user and password"},
-		"CA that is none":       {badOwnIssuer(withCA), "no PEM certificate"},
-		"name twice":            {offline("good", jwksOf(t, j)), "given twice"},
+		"symmetric key": {
+			badOwnIssuer(offline("bad", []byte(`{"keys":[{"kty":"oct","kid":"a","k":"aHVudGVyMg"}]}`))),
+			"private or symmetric",
+		},
+		"no keys":  {badOwnIssuer(offline("bad", []byte(`{"keys":[]}`))), "none of the 0 keys"},
+		"not JSON": {badOwnIssuer(offline("bad", []byte(`hunter2`))), "not a JWKS"},
+		"keys of unknown kinds": {
+			badOwnIssuer(offline("bad", []byte(`{"keys":[{"kty":"AKP","kid":"a"},{"kty":"EC"}]}`))),
+			"none of the 2 keys",
+		},
+		"no way at all":       {badOwnIssuer(offline("bad", nil)), "no way to verify"},
+		"URL with a password": {badOwnIssuer(withURL), "without user and password"},
+		"CA that is none":     {badOwnIssuer(withCA), "no PEM certificate"},
+		"name twice":          {offline("good", jwksOf(t, j)), "given twice"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t, c.now)
 			err := r.SetClusters([]identity.KubeCluster{offline("good", jwksOf(t, i)), row.bad})
-			if err == nil || !strings.Contains(err.Error(), row.says) || !strings.Contains(err.Error(), `"`+row.bad.Name+`"`) {
+			if err == nil || !strings.Contains(err.Error(), row.says) ||
+				!strings.Contains(err.Error(), `"`+row.bad.Name+`"`) {
 				t.Fatalf("%v does not name the cluster and say %q", err, row.says)
 			}
 			if strings.Contains(err.Error(), "hunter2") {
@@ -319,7 +402,10 @@ func TestCheckAgent(t *testing.T) {
 	if err := CheckAgent(k, &Claims{Cluster: "east", Namespace: "countersign", ServiceAccount: "agent"}); err != nil {
 		t.Error(err)
 	}
-	for _, c := range []Claims{{Cluster: "west", Namespace: "countersign", ServiceAccount: "agent"}, {Cluster: "east", Namespace: "prod", ServiceAccount: "agent"}, {Cluster: "east"}} {
+	for _, c := range []Claims{
+		{Cluster: "west", Namespace: "countersign", ServiceAccount: "agent"},
+		{Cluster: "east", Namespace: "prod", ServiceAccount: "agent"}, {Cluster: "east"},
+	} {
 		if err := CheckAgent(k, &c); !errors.Is(err, identity.ErrDenied) {
 			t.Errorf("%+v: %v", c, err)
 		}

@@ -47,7 +47,9 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 		return nil, err
 	}
 	if !live && c.keys == nil {
-		return nil, fmt.Errorf("verifying service account token: %w: an API server does not say who signed one that has expired", identity.ErrUnavailable)
+		return nil, fmt.Errorf(
+			"verifying service account token: %w: an API server does not say who signed one that has expired",
+			identity.ErrUnavailable)
 	}
 	claims := t.claims.proven(c.Name)
 	if err := c.checkGone(claims); err != nil {
@@ -87,10 +89,14 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 	slices.Sort(wanted)
 	switch {
 	case len(wanted) == 0:
-		return nil, refused(badIssuer, "its issuer %s is not that of any of the %d registered kube clusters: compare with countersign kube list", short(t.claims.Issuer), len(set.all))
+		return nil, refused(badIssuer,
+			"its issuer %s is not that of any of the %d registered kube clusters: compare with countersign kube list",
+			short(t.claims.Issuer), len(set.all))
 	case len(candidates) == 0:
 		t.noteAudience(ctx, set.byIssuer[t.claims.Issuer], now)
-		return nil, refused(badAudience, "it is for audience %s, not for %s: set the audience of the pod's serviceAccountToken volume", short(strings.Join(t.claims.Audience, " ")), strings.Join(slices.Compact(wanted), " or "))
+		return nil, refused(badAudience,
+			"it is for audience %s, not for %s: set the audience of the pod's serviceAccountToken volume",
+			short(strings.Join(t.claims.Audience, " ")), strings.Join(slices.Compact(wanted), " or "))
 	}
 	fits := t.matching(candidates)
 	if len(fits) == 0 {
@@ -112,7 +118,8 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 		}
 		return fits[0], nil
 	}
-	return nil, fmt.Errorf("verifying service account token: %w: its key belongs to kube clusters %q and %q alike: register a cluster once, or give each its own audience", identity.ErrPrecondition, fits[0].Name, fits[1].Name)
+	return nil, fmt.Errorf("verifying service account token: %w: its key belongs to kube clusters %q and %q alike: "+
+		"register a cluster once, or give each its own audience", identity.ErrPrecondition, fits[0].Name, fits[1].Name)
 }
 
 // matching returns the candidates whose keys signed the token, or the one that has no keys and relies on TokenReview.
@@ -144,23 +151,28 @@ func (t *token) explainMismatch(ctx context.Context, candidates []*cluster) erro
 	var refusal error
 	for _, c := range candidates {
 		if c.fault != nil {
-			return fmt.Errorf("verifying service account token: %w: kube cluster %q cannot verify any: %v", identity.ErrUnavailable, c.Name, c.fault)
+			return fmt.Errorf("verifying service account token: %w: kube cluster %q cannot verify any: %v",
+				identity.ErrUnavailable, c.Name, c.fault)
 		}
 		if len(c.keys.find(t.kid)) > 0 {
-			refusal = refused(badKey, "it is not signed by key %s of kube cluster %q: it was changed on the way, or is of another cluster with the same issuer", short(t.kid), c.Name)
+			refusal = refused(badKey, "it is not signed by key %s of kube cluster %q: "+
+				"it was changed on the way, or is of another cluster with the same issuer", short(t.kid), c.Name)
 			continue
 		}
 		if ctx.Err() != nil {
-			return fmt.Errorf("verifying service account token: %w: waiting for the JWKS of kube cluster %q: %w", identity.ErrUnavailable, c.Name, ctx.Err())
+			return fmt.Errorf("verifying service account token: %w: waiting for the JWKS of kube cluster %q: %w",
+				identity.ErrUnavailable, c.Name, ctx.Err())
 		}
 		n, fault := c.keys.status()
 		switch {
 		case fault != nil:
 			return fmt.Errorf("verifying service account token: key %s is not known yet: %w", short(t.kid), fault)
 		case refusal == nil && c.keys.url == "":
-			refusal = refused(badKey, "its key %s is not among the %d in the offline JWKS of kube cluster %q: if the cluster has new keys, register it again with them", short(t.kid), n, c.Name)
+			refusal = refused(badKey, "its key %s is not among the %d in the offline JWKS of kube cluster %q: "+
+				"if the cluster has new keys, register it again with them", short(t.kid), n, c.Name)
 		case refusal == nil:
-			refusal = refused(badKey, "its key %s is not among the %d that kube cluster %q publishes", short(t.kid), n, c.Name)
+			refusal = refused(badKey, "its key %s is not among the %d that kube cluster %q publishes",
+				short(t.kid), n, c.Name)
 		}
 	}
 	return refusal
@@ -175,7 +187,8 @@ func (c *cluster) checkGone(claims *Claims) error {
 }
 
 func errGone(claims *Claims) error {
-	return refused(podGone, "pod %s/%s (UID %s) of kube cluster %q is gone or has finished", claims.Namespace, claims.PodName, claims.PodUID, claims.Cluster)
+	return refused(podGone, "pod %s/%s (UID %s) of kube cluster %q is gone or has finished",
+		claims.Namespace, claims.PodName, claims.PodUID, claims.Cluster)
 }
 
 // checkPod asks the API server about a pod that the watch does not know: the pod may be very new, or have ended before
@@ -188,7 +201,8 @@ func (c *cluster) checkPod(ctx context.Context, claims *Claims) error {
 	exists, err := c.api.podExists(ctx, claims.Namespace, claims.PodName, claims.PodUID)
 	switch {
 	case err != nil && errors.Is(ctx.Err(), context.Canceled):
-		return fmt.Errorf("%w: asking kube cluster %q about pod %s/%s: %w", identity.ErrUnavailable, c.Name, claims.Namespace, claims.PodName, ctx.Err())
+		return fmt.Errorf("%w: asking kube cluster %q about pod %s/%s: %w",
+			identity.ErrUnavailable, c.Name, claims.Namespace, claims.PodName, ctx.Err())
 	case err != nil:
 		c.api.cfg.Log.Debug("cannot ask a kube cluster about a pod; its token decides", "cluster", c.Name, "error", err)
 		return nil

@@ -121,7 +121,9 @@ func (a *apiServer) run(ctx context.Context, events Events) {
 		forget   func()
 	}{
 		{"pods", always, func(i *interest) table { return &podTable{a: a, want: i, events: events} }, func() {}},
-		{"namespaces", func(i *interest) bool { return i != nil && len(i.namespaces) > 0 }, func(i *interest) table { return &namespaceTable{a: a, want: i, events: events} }, a.namespaces.clear},
+		{"namespaces", func(i *interest) bool {
+			return i != nil && len(i.namespaces) > 0
+		}, func(i *interest) table { return &namespaceTable{a: a, want: i, events: events} }, a.namespaces.clear},
 		{"replicasets", func(i *interest) bool { return i != nil && i.owners }, func(i *interest) table {
 			return &replicaSetTable{a: a, want: i, events: events, pending: make(map[string]struct{})}
 		}, a.replicaSets.clear},
@@ -162,7 +164,8 @@ func (a *apiServer) watch(ctx context.Context, resource string, to table) {
 			return
 		}
 		if to.setState(false, err) {
-			a.cfg.Log.Warn("cannot watch the "+resource+" of a kube cluster; what ends or changes there is noticed late", "cluster", a.cluster, "error", err)
+			a.cfg.Log.Warn("cannot watch the "+resource+
+				" of a kube cluster; what ends or changes there is noticed late", "cluster", a.cluster, "error", err)
 		}
 		if progress {
 			backoff.Reset()
@@ -206,19 +209,21 @@ func (a *apiServer) listAndWatch(ctx context.Context, resource string, to table)
 }
 
 // list reads the objects that match the field selector, page by page.
-func (a *apiServer) list(ctx context.Context, from metadata.Getter, selector string, to table) (revision string, err error) {
+func (a *apiServer) list(ctx context.Context, from metadata.Getter, selector string,
+	to table) (revision string, err error) {
 	to.begin()
-	revision, err = eachPage(ctx, from, metav1.ListOptions{Limit: listPage, FieldSelector: selector}, a.cfg.ListTimeout, func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
-		before := to.len()
-		for i := range page {
-			to.listed(&page[i])
-		}
-		n := to.len()
-		if n > maxPods {
-			return true, fmt.Errorf("the list does not end: it has more than %d objects", maxPods)
-		}
-		return n > before, nil
-	})
+	revision, err = eachPage(ctx, from, metav1.ListOptions{Limit: listPage, FieldSelector: selector}, a.cfg.ListTimeout,
+		func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
+			before := to.len()
+			for i := range page {
+				to.listed(&page[i])
+			}
+			n := to.len()
+			if n > maxPods {
+				return true, fmt.Errorf("the list does not end: it has more than %d objects", maxPods)
+			}
+			return n > before, nil
+		})
 	if err == nil {
 		to.commit()
 	}
@@ -227,7 +232,8 @@ func (a *apiServer) list(ctx context.Context, from metadata.Getter, selector str
 
 // eachPage reads a list to its end; timeout applies to each page. An empty page with a continue token is not the last
 // one, because the API server may have scanned a range without matches. visit reports whether a page had new objects.
-func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.ListOptions, timeout time.Duration, visit func([]metav1.PartialObjectMetadata) (isNew bool, err error)) (revision string, err error) {
+func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.ListOptions, timeout time.Duration,
+	visit func([]metav1.PartialObjectMetadata) (isNew bool, err error)) (revision string, err error) {
 	for idle := 0; ; {
 		pctx, cancel := context.WithTimeout(ctx, timeout)
 		page, err := from.List(pctx, opts)
@@ -253,14 +259,17 @@ func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.
 }
 
 // follow watches from the revision until the API server closes the watch, and returns the last revision seen.
-func (a *apiServer) follow(ctx context.Context, from metadata.Getter, selector, revision string, to table) (string, error) {
+func (a *apiServer) follow(ctx context.Context, from metadata.Getter, selector, revision string,
+	to table) (string, error) {
 	// The duration is random, so that members do not all reconnect at once. We enforce it ourselves as well: an API
 	// server that stays silent and ignores the timeout would make us believe that no pod ends.
 	last := a.cfg.WatchTime + rand.N(a.cfg.WatchTime)
 	ctx, cancel := context.WithTimeout(ctx, last+a.cfg.WatchTime/10)
 	defer cancel()
 	seconds := int64(last/time.Second) + 1
-	w, err := from.Watch(ctx, metav1.ListOptions{FieldSelector: selector, ResourceVersion: revision, AllowWatchBookmarks: true, TimeoutSeconds: &seconds})
+	w, err := from.Watch(ctx, metav1.ListOptions{
+		FieldSelector: selector, ResourceVersion: revision, AllowWatchBookmarks: true, TimeoutSeconds: &seconds,
+	})
 	if err != nil {
 		return revision, err
 	}

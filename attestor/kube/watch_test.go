@@ -87,7 +87,8 @@ func TestWatchTellsDeletedPod(t *testing.T) {
 	if got := await(t, gone, "the callback"); got != "east/"+podUID(3) {
 		t.Errorf("gone: %s", got)
 	}
-	if _, err := r.Verify(t.Context(), toks[3]); !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), "is gone") {
+	if _, err := r.Verify(t.Context(), toks[3]); !errors.Is(err, identity.ErrUnauthenticated) ||
+		!strings.Contains(err.Error(), "is gone") {
 		t.Errorf("token of the deleted pod: %v", err)
 	}
 	if _, err := r.Verify(t.Context(), toks[2]); err != nil {
@@ -136,7 +137,8 @@ func TestWatchTellsFinishedPod(t *testing.T) {
 			}
 			refused := func(when string) {
 				t.Helper()
-				if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), "has finished") {
+				if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) ||
+					!strings.Contains(err.Error(), "has finished") {
 					t.Errorf("%s: %v", when, err)
 				}
 			}
@@ -189,7 +191,8 @@ func TestWatchEndsPodThatShouldHaveEnded(t *testing.T) {
 	if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("after the next list: %v", err)
 	}
-	if there, err := r.clusters.Load().all[0].api.podExists(t.Context(), "prod", "web-0", testUID); err != nil || there {
+	if there, err := r.clusters.Load().all[0].api.podExists(t.Context(), "prod", "web-0", testUID); err != nil ||
+		there {
 		t.Errorf("asked for: %v, %v", there, err)
 	}
 }
@@ -276,7 +279,8 @@ func TestListWithoutEnd(t *testing.T) {
 	}
 }
 
-// A page without objects that names another is not the last one: a pod on a later page is there, and its identity goes on.
+// A page without objects that names another is not the last one: a pod on a later page is there, and its identity goes
+// on.
 func TestListWithEmptyPages(t *testing.T) {
 	i := newIssuer(t, "key-1", time.Now)
 	api := newFakeAPI(t)
@@ -316,21 +320,25 @@ func TestWatchAsksAboutUnknownPods(t *testing.T) {
 	await(t, api.watching, "the watch")
 	api.deletePod(podUID(1))
 	await(t, gone, "the callback") // so the watch is known to be up
-	if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), "is gone") {
+	if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) ||
+		!strings.Contains(err.Error(), "is gone") {
 		t.Errorf("unknown pod: %v", err)
 	}
-	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-0", podUID(8)))); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(),
+		i.token(t, forPod("web-0", podUID(8)))); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("earlier pod of the same name: %v", err)
 	}
 	// Its tombstone was pushed out by another: still refused.
 	api.deletePod(podUID(0))
 	await(t, gone, "the callback")
-	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-1", podUID(1)))); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(),
+		i.token(t, forPod("web-1", podUID(1)))); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("forgotten tombstone: %v", err)
 	}
 	// The answer is cached.
 	gets := api.gets.Load()
-	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-0", podUID(8)))); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(),
+		i.token(t, forPod("web-0", podUID(8)))); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("once more: %v", err)
 	}
 	if n := api.gets.Load() - gets; n > 1 { // with one tombstone it may have been pushed out
@@ -367,7 +375,8 @@ func TestWatchForbidden(t *testing.T) {
 		await(t, time.After(time.Millisecond), "")
 	}
 	s := r.Status()
-	if s[0].Cluster != "bad" || s[0].Watching || s[0].APIFault == nil || !strings.Contains(s[0].APIFault.Error(), "list on pods") {
+	if s[0].Cluster != "bad" || s[0].Watching || s[0].APIFault == nil ||
+		!strings.Contains(s[0].APIFault.Error(), "list on pods") {
 		t.Errorf("status %+v", s[0])
 	}
 	if !strings.Contains(r.log.String(), "cannot watch the pods") {
@@ -392,7 +401,8 @@ func TestRunFollowsSetClusters(t *testing.T) {
 		n = len(api.streams)
 		api.mu.Unlock()
 	}
-	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), "any of the 0 registered") {
+	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnauthenticated) ||
+		!strings.Contains(err.Error(), "any of the 0 registered") {
 		t.Errorf("a cluster no longer registered: %v", err)
 	}
 	// Keys are fetched ahead of the first token.

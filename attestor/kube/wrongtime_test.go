@@ -66,7 +66,9 @@ func TestWrongTimeOfAReview(t *testing.T) {
 			api.setReview(no)
 			r := newRig(t, c.now)
 			r.set(t, api.cluster(t, jwks))
-			_, err := r.Verify(t.Context(), i.token(t, func(claims map[string]any) { claims["exp"] = c.now().Add(row.expires).Unix() }))
+			_, err := r.Verify(t.Context(), i.token(t, func(claims map[string]any) {
+				claims["exp"] = c.now().Add(row.expires).Unix()
+			}))
 			if !errors.Is(err, identity.ErrUnauthenticated) || errors.Is(err, identity.ErrWrongTime) != row.want {
 				t.Errorf("%s, with keys %t: %v", name, jwks != nil, err)
 			}

@@ -61,7 +61,8 @@ func SecretMatches(secret string, hash []byte) bool {
 func CheckSecret(secret string) error {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(secret)
 	if err != nil || len(b) != secretBytes {
-		return fmt.Errorf("%w: the join secret is not 43 characters of base64url: copy the whole token again", identity.ErrInvalid)
+		return fmt.Errorf("%w: the join secret is not 43 characters of base64url: copy the whole token again",
+			identity.ErrInvalid)
 	}
 	clear(b)
 	return nil
@@ -111,7 +112,8 @@ func FormatToken(t Token) (string, error) {
 	}
 	s := tokenPrefix + base64.RawURLEncoding.EncodeToString(b)
 	if len(s) > MaxTokenString {
-		return "", fmt.Errorf("making join token: %w: it has %d bytes, at the most %d: give fewer addresses", identity.ErrInvalid, len(s), MaxTokenString)
+		return "", fmt.Errorf("making join token: %w: it has %d bytes, at the most %d: give fewer addresses",
+			identity.ErrInvalid, len(s), MaxTokenString)
 	}
 	return s, nil
 }
@@ -120,7 +122,9 @@ func FormatToken(t Token) (string, error) {
 // never contain any part of the string.
 func ParseToken(s string) (Token, error) {
 	fail := func(what string) (Token, error) {
-		return Token{}, fmt.Errorf("reading join token: %w: %s: copy the whole token that countersign token create printed", identity.ErrInvalid, what)
+		return Token{}, fmt.Errorf(
+			"reading join token: %w: %s: copy the whole token that countersign token create printed",
+			identity.ErrInvalid, what)
 	}
 	if len(s) > MaxTokenString+64 {
 		return fail(fmt.Sprintf("it has %d bytes, at the most %d", len(s), MaxTokenString))
@@ -167,7 +171,8 @@ func checkToken(t Token) error {
 		return err
 	}
 	if t.Purpose != identity.JoinAgent && t.Purpose != identity.JoinServer {
-		return fmt.Errorf("%w: the token's purpose is neither %s nor %s", identity.ErrInvalid, identity.JoinAgent, identity.JoinServer)
+		return fmt.Errorf("%w: the token's purpose is neither %s nor %s",
+			identity.ErrInvalid, identity.JoinAgent, identity.JoinServer)
 	}
 	return CheckSecret(t.Secret)
 }
@@ -212,7 +217,8 @@ func PinnedRoots(shown []*x509.Certificate, pin string, now time.Time) []*x509.C
 	}
 	for i := 0; i < len(trusted); i++ { // the loop appends to trusted
 		for _, c := range shown {
-			if c.IsCA && !c.Equal(trusted[i]) && !slices.ContainsFunc(trusted, c.Equal) && !now.Before(c.NotBefore) && !now.After(c.NotAfter) && c.CheckSignatureFrom(trusted[i]) == nil {
+			if c.IsCA && !c.Equal(trusted[i]) && !slices.ContainsFunc(trusted, c.Equal) && !now.Before(c.NotBefore) &&
+				!now.After(c.NotAfter) && c.CheckSignatureFrom(trusted[i]) == nil {
 				trusted = append(trusted, c)
 			}
 		}

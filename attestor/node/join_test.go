@@ -17,7 +17,10 @@ import (
 
 func goodToken() Token {
 	secret, _ := NewSecret()
-	return Token{Addresses: []string{"ca-1.example.org:8443", "[2001:db8::1]:8443", "10.0.0.3:1"}, Pin: Pin([]byte("spki")), Secret: secret, Purpose: identity.JoinAgent}
+	return Token{
+		Addresses: []string{"ca-1.example.org:8443", "[2001:db8::1]:8443", "10.0.0.3:1"}, Pin: Pin([]byte("spki")),
+		Secret: secret, Purpose: identity.JoinAgent,
+	}
 }
 
 func TestSecret(t *testing.T) {
@@ -29,7 +32,8 @@ func TestSecret(t *testing.T) {
 	if err := CheckSecret(a); err != nil {
 		t.Error(err)
 	}
-	if !SecretMatches(a, hash) || SecretMatches(b, hash) || SecretMatches("", hash) || SecretMatches(a, nil) || SecretMatches(a, hash[:31]) {
+	if !SecretMatches(a, hash) || SecretMatches(b, hash) || SecretMatches("", hash) || SecretMatches(a, nil) ||
+		SecretMatches(a, hash[:31]) {
 		t.Error("secrets match wrongly")
 	}
 	for _, s := range []string{"", "x", a[:42], a + "A", a[:42] + "=", strings.Repeat("A", 1<<20)} {
@@ -97,15 +101,19 @@ func TestTokenRefuses(t *testing.T) {
 		many[i] = "a:1"
 	}
 	for name, row := range map[string]struct{ in, says string }{
-		"empty":                {"", "cs1."},
-		"other version":        {"cs2." + whole[4:], "cs1."},
-		"cut":                  {whole[:len(whole)-5], "token"},
-		"one character wrong":  {whole[:20] + "!" + whole[21:], "base64url"},
-		"1 MiB":                {"cs1." + strings.Repeat("A", 1<<20), "at the most 4096"},
-		"1 MiB of space":       {strings.Repeat(" ", 1<<20) + whole, "at the most 4096"},
-		"not JSON":             {"cs1." + base64.RawURLEncoding.EncodeToString([]byte("hello")), "content"},
-		"a list":               {enc([]string{good.Secret}), "content"},
-		"unknown field":        {enc(map[string]any{"addresses": good.Addresses, "pin": good.Pin, "secret": good.Secret, "purpose": "agent", "x": 1}), "content"},
+		"empty":               {"", "cs1."},
+		"other version":       {"cs2." + whole[4:], "cs1."},
+		"cut":                 {whole[:len(whole)-5], "token"},
+		"one character wrong": {whole[:20] + "!" + whole[21:], "base64url"},
+		"1 MiB":               {"cs1." + strings.Repeat("A", 1<<20), "at the most 4096"},
+		"1 MiB of space":      {strings.Repeat(" ", 1<<20) + whole, "at the most 4096"},
+		"not JSON":            {"cs1." + base64.RawURLEncoding.EncodeToString([]byte("hello")), "content"},
+		"a list":              {enc([]string{good.Secret}), "content"},
+		"unknown field": {
+			enc(map[string]any{
+				"addresses": good.Addresses, "pin": good.Pin, "secret": good.Secret, "purpose": "agent", "x": 1,
+			}), "content",
+		},
 		"trailing":             {whole + base64.RawURLEncoding.EncodeToString([]byte("{}")), "token"},
 		"no addresses":         {edit(func(w *tokenJSON) { w.Addresses = nil }), "0 addresses"},
 		"too many addresses":   {edit(func(w *tokenJSON) { w.Addresses = many }), "17 addresses"},
@@ -125,7 +133,8 @@ func TestTokenRefuses(t *testing.T) {
 			if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), row.says) {
 				t.Fatalf("%v, %v does not say %q", tok, err, row.says)
 			}
-			if tok.Secret != "" || strings.Contains(err.Error(), good.Secret) || len(row.in) > 40 && strings.Contains(err.Error(), row.in[20:36]) || len(err.Error()) > 400 {
+			if tok.Secret != "" || strings.Contains(err.Error(), good.Secret) ||
+				len(row.in) > 40 && strings.Contains(err.Error(), row.in[20:36]) || len(err.Error()) > 400 {
 				t.Errorf("the error tells too much: %.400s", err)
 			}
 		})

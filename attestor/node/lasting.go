@@ -34,7 +34,9 @@ func lastingMessage(challenge, publicKey []byte, name string) [sha256.Size]byte 
 // token.
 func SignLasting(key *ecdsa.PrivateKey, challenge, publicKey []byte, name string) ([]byte, error) {
 	if len(challenge) != ChallengeBytes {
-		return nil, fmt.Errorf("proving the lasting key: %w: a challenge of %d bytes, not %d: is this a Countersign member?", identity.ErrInvalid, len(challenge), ChallengeBytes)
+		return nil, fmt.Errorf(
+			"proving the lasting key: %w: a challenge of %d bytes, not %d: is this a Countersign member?",
+			identity.ErrInvalid, len(challenge), ChallengeBytes)
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	sig, err := ecdsa.SignASN1(rand.Reader, key, digest[:])
@@ -52,12 +54,15 @@ func VerifyLasting(key, challenge, publicKey []byte, name string, signature []by
 	if err != nil {
 		return fmt.Errorf("verifying the proof of a lasting key: %w", err)
 	}
-	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes || name == "" || len(signature) == 0 || len(signature) > maxSignature {
-		return fmt.Errorf("verifying the proof of a lasting key: %w: challenge of %d, public key of %d, name of %d, signature of %d bytes", identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
+	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
+		name == "" || len(signature) == 0 || len(signature) > maxSignature {
+		return fmt.Errorf("verifying the proof of a lasting key: %w: challenge of %d, public key of %d, name of %d, "+
+			"signature of %d bytes", identity.ErrInvalid, len(challenge), len(publicKey), len(name), len(signature))
 	}
 	digest := lastingMessage(challenge, publicKey, name)
 	if !ecdsa.VerifyASN1(pub, digest[:], signature) {
-		return fmt.Errorf("verifying the proof of a lasting key: %w: the signature is not by this key over this challenge, public key and name", identity.ErrUnauthenticated)
+		return fmt.Errorf("verifying the proof of a lasting key: %w: "+
+			"the signature is not by this key over this challenge, public key and name", identity.ErrUnauthenticated)
 	}
 	return nil
 }

@@ -90,7 +90,9 @@ func TestKindOf(t *testing.T) {
 			t.Errorf("%s is of kind %q, not %q", a.ID, got, a.Kind)
 		}
 	}
-	for _, path := range []string{"/countersign/member/join", "/countersign/agent", "/join/1", "/countersign/agent/other/1"} {
+	for _, path := range []string{
+		"/countersign/member/join", "/countersign/agent", "/join/1", "/countersign/agent/other/1",
+	} {
 		if got := KindOf(spiffeid.RequireFromPath(td, path)); got != "" || KeepsKey(got) {
 			t.Errorf("%s is of kind %q", path, got)
 		}

@@ -51,7 +51,9 @@ func Reattestable(kind string) bool { return kind == KindKube || kind == KindX50
 // Kubernetes node that the operator vouched for, if any. The caller has spent the token.
 func JoinAgent(td spiffeid.TrustDomain, t identity.JoinToken, now time.Time) (identity.Agent, error) {
 	if t.Purpose != identity.JoinAgent {
-		return identity.Agent{}, fmt.Errorf("%w: join token %q is for a %s, not for an agent: make one with countersign token create", identity.ErrDenied, t.ID, t.Purpose)
+		return identity.Agent{}, fmt.Errorf(
+			"%w: join token %q is for a %s, not for an agent: make one with countersign token create",
+			identity.ErrDenied, t.ID, t.Purpose)
 	}
 	return record(td, KindJoin, t.KubeCluster, t.KubeNode, "", now, segmentJoin, t.ID)
 }
@@ -81,7 +83,8 @@ func X509PopAgent(td spiffeid.TrustDomain, cluster, cn, fingerprint string, now 
 	return record(td, KindX509Pop, cluster, kubeNode, cn, now, segmentX509Pop, fingerprint)
 }
 
-var dnsLabel = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]*[a-z0-9])?$`) // no length limit here: counted repetition would cost agents memory
+// no length limit here: counted repetition would cost agents memory
+var dnsLabel = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]*[a-z0-9])?$`)
 
 // NodeNameFromCN is the node that a certificate's common name names: the common name itself if it is one
 // lower-case DNS label (RFC 1123, at the most 63 bytes), else empty.
@@ -92,13 +95,17 @@ func NodeNameFromCN(cn string) string {
 	return cn
 }
 
-func record(td spiffeid.TrustDomain, kind, cluster, kubeNode, cn string, now time.Time, segments ...string) (identity.Agent, error) {
+func record(td spiffeid.TrustDomain, kind, cluster, kubeNode, cn string, now time.Time,
+	segments ...string) (identity.Agent, error) {
 	id, err := identity.AgentID(td, segments[0], segments[1:]...)
 	if err != nil {
-		return identity.Agent{}, fmt.Errorf("%w: naming the %s agent %q: %v", identity.ErrInvalid, kind, segments[1:], err)
+		return identity.Agent{}, fmt.Errorf("%w: naming the %s agent %q: %v",
+			identity.ErrInvalid, kind, segments[1:], err)
 	}
 	if (cluster == "") != (kubeNode == "") {
-		return identity.Agent{}, fmt.Errorf("%w: naming the %s agent %s: kube cluster %q and node %q: give both or neither", identity.ErrInvalid, kind, id, cluster, kubeNode)
+		return identity.Agent{}, fmt.Errorf(
+			"%w: naming the %s agent %s: kube cluster %q and node %q: give both or neither",
+			identity.ErrInvalid, kind, id, cluster, kubeNode)
 	}
 	raw := []string{"agent:id:" + id.String(), "agent:kind:" + kind}
 	if cluster != "" {
@@ -111,5 +118,7 @@ func record(td spiffeid.TrustDomain, kind, cluster, kubeNode, cn string, now tim
 	if err != nil {
 		return identity.Agent{}, fmt.Errorf("naming the %s agent %s: %w", kind, id, err)
 	}
-	return identity.Agent{ID: id.String(), Kind: kind, Selectors: sel, KubeCluster: cluster, KubeNode: kubeNode, AttestedAt: now}, nil
+	return identity.Agent{
+		ID: id.String(), Kind: kind, Selectors: sel, KubeCluster: cluster, KubeNode: kubeNode, AttestedAt: now,
+	}, nil
 }

@@ -49,7 +49,9 @@ func popMessage(challenge, publicKey []byte) []byte {
 // public key (PKIX, DER) that the agent's SVID is to have. The key is RSA (PSS), ECDSA or Ed25519.
 func SignX509Pop(key crypto.Signer, challenge, publicKey []byte) ([]byte, error) {
 	if len(challenge) != ChallengeBytes {
-		return nil, fmt.Errorf("proving the x509pop key: %w: a challenge of %d bytes, not %d: is this a Countersign member?", identity.ErrInvalid, len(challenge), ChallengeBytes)
+		return nil, fmt.Errorf(
+			"proving the x509pop key: %w: a challenge of %d bytes, not %d: is this a Countersign member?",
+			identity.ErrInvalid, len(challenge), ChallengeBytes)
 	}
 	if err := checkPopKey(key.Public()); err != nil {
 		return nil, fmt.Errorf("proving the x509pop key: %w", err)
@@ -62,7 +64,8 @@ func SignX509Pop(key crypto.Signer, challenge, publicKey []byte) ([]byte, error)
 	case ed25519.PublicKey:
 		sig, err = key.Sign(rand.Reader, m, crypto.Hash(0))
 	case *rsa.PublicKey:
-		sig, err = key.Sign(rand.Reader, digest[:], &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: crypto.SHA256})
+		sig, err = key.Sign(rand.Reader, digest[:],
+			&rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash, Hash: crypto.SHA256})
 	default:
 		sig, err = key.Sign(rand.Reader, digest[:], crypto.SHA256)
 	}
@@ -78,7 +81,8 @@ func checkPopKey(pub crypto.PublicKey) error {
 		return nil
 	case *rsa.PublicKey:
 		if n := k.N.BitLen(); n < minRSABits || n > maxRSABits {
-			return fmt.Errorf("%w: its RSA key has %d bits: want %d to %d", identity.ErrInvalid, n, minRSABits, maxRSABits)
+			return fmt.Errorf("%w: its RSA key has %d bits: want %d to %d",
+				identity.ErrInvalid, n, minRSABits, maxRSABits)
 		}
 		return nil
 	}
@@ -95,13 +99,17 @@ func checkPopKey(pub crypto.PublicKey) error {
 //
 // The error wraps identity.ErrInvalid for malformed input, identity.ErrUnauthenticated for a wrong proof, and
 // identity.ErrPrecondition if the member has no roots.
-func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, signature []byte, now time.Time) (cn, fingerprint string, err error) {
+func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, signature []byte,
+	now time.Time) (cn, fingerprint string, err error) {
 	leaf, err := VerifyX509PopChain(chain, roots, now)
 	if err != nil {
 		return "", "", err
 	}
-	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes || len(signature) == 0 || len(signature) > maxSignature {
-		return "", "", fmt.Errorf("verifying x509pop proof: %w: challenge of %d, public key of %d, signature of %d bytes", identity.ErrInvalid, len(challenge), len(publicKey), len(signature))
+	if len(challenge) != ChallengeBytes || len(publicKey) == 0 || len(publicKey) > identity.MaxPublicKeyBytes ||
+		len(signature) == 0 || len(signature) > maxSignature {
+		return "", "", fmt.Errorf(
+			"verifying x509pop proof: %w: challenge of %d, public key of %d, signature of %d bytes",
+			identity.ErrInvalid, len(challenge), len(publicKey), len(signature))
 	}
 	m := popMessage(challenge, publicKey)
 	digest := sha256.Sum256(m)
@@ -112,10 +120,13 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 	case *ecdsa.PublicKey:
 		ok = ecdsa.VerifyASN1(k, digest[:], signature)
 	case *rsa.PublicKey:
-		ok = rsa.VerifyPSS(k, crypto.SHA256, digest[:], signature, &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}) == nil
+		ok = rsa.VerifyPSS(k, crypto.SHA256, digest[:], signature,
+			&rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash}) == nil
 	}
 	if !ok {
-		return "", "", fmt.Errorf("verifying x509pop proof: %w: the signature is not by the key of the certificate of %q over this challenge and public key: does the agent's key file belong to its certificate?", identity.ErrUnauthenticated, leaf.Subject.CommonName)
+		return "", "", fmt.Errorf("verifying x509pop proof: %w: the signature is not by the key of the certificate "+
+			"of %q over this challenge and public key: does the agent's key file belong to its certificate?",
+			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	h := sha256.Sum256(leaf.RawTBSCertificate)
 	return leaf.Subject.CommonName, hex.EncodeToString(h[:]), nil
@@ -125,19 +136,23 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 // before it makes a challenge.
 func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x509.Certificate, error) {
 	if roots == nil || roots.Equal(x509.NewCertPool()) {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: this member has no x509pop roots: add the CA of the nodes' certificates to its configuration", identity.ErrPrecondition)
+		return nil, fmt.Errorf("verifying x509pop certificate: %w: this member has no x509pop roots: "+
+			"add the CA of the nodes' certificates to its configuration", identity.ErrPrecondition)
 	}
 	if len(chain) == 0 || len(chain) > maxChain {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: a chain of %d certificates: want 1 to %d", identity.ErrInvalid, len(chain), maxChain)
+		return nil, fmt.Errorf("verifying x509pop certificate: %w: a chain of %d certificates: want 1 to %d",
+			identity.ErrInvalid, len(chain), maxChain)
 	}
 	certs := make([]*x509.Certificate, len(chain))
 	for i, der := range chain {
 		if len(der) > maxCertBytes {
-			return nil, fmt.Errorf("verifying x509pop certificate: %w: certificate %d has %d bytes: at the most %d", identity.ErrInvalid, i+1, len(der), maxCertBytes)
+			return nil, fmt.Errorf("verifying x509pop certificate: %w: certificate %d has %d bytes: at the most %d",
+				identity.ErrInvalid, i+1, len(der), maxCertBytes)
 		}
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fmt.Errorf("verifying x509pop certificate: %w: certificate %d: %v", identity.ErrInvalid, i+1, err)
+			return nil, fmt.Errorf("verifying x509pop certificate: %w: certificate %d: %v",
+				identity.ErrInvalid, i+1, err)
 		}
 		// Check every key before any signature, because verifying with an attacker's 100000-bit RSA key is slow.
 		if err := checkPopKey(c.PublicKey); err != nil {
@@ -147,14 +162,20 @@ func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x
 	}
 	leaf := certs[0]
 	if leaf.IsCA || leaf.KeyUsage != 0 && leaf.KeyUsage&x509.KeyUsageDigitalSignature == 0 {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: the certificate of %q is a CA's or not for signatures: want a leaf with key usage digitalSignature", identity.ErrUnauthenticated, leaf.Subject.CommonName)
+		return nil, fmt.Errorf("verifying x509pop certificate: %w: "+
+			"the certificate of %q is a CA's or not for signatures: want a leaf with key usage digitalSignature",
+			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	pool := x509.NewCertPool()
 	for _, c := range certs[1:] {
 		pool.AddCert(c)
 	}
-	if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}); err != nil {
-		return nil, fmt.Errorf("verifying x509pop certificate: %w: the certificate of %q: %v: want one under the x509pop roots of this member, valid now, for client authentication", identity.ErrUnauthenticated, leaf.Subject.CommonName, err)
+	if _, err := leaf.Verify(x509.VerifyOptions{
+		Roots: roots, Intermediates: pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+	}); err != nil {
+		return nil, fmt.Errorf("verifying x509pop certificate: %w: the certificate of %q: %v: "+
+			"want one under the x509pop roots of this member, valid now, for client authentication",
+			identity.ErrUnauthenticated, leaf.Subject.CommonName, err)
 	}
 	return leaf, nil
 }

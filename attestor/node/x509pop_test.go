@@ -41,8 +41,10 @@ func ecKey(t *testing.T) crypto.Signer {
 func (ca *testCA) issue(t *testing.T, key crypto.Signer, cn string, edit func(*x509.Certificate)) []byte {
 	t.Helper()
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: cn}, NotBefore: popNow.Add(-time.Hour), NotAfter: popNow.Add(time.Hour),
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}, BasicConstraintsValid: true,
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: cn}, NotBefore: popNow.Add(-time.Hour),
+		NotAfter: popNow.Add(time.Hour),
+		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+		BasicConstraintsValid: true,
 	}
 	if edit != nil {
 		edit(tmpl)
@@ -116,15 +118,19 @@ func TestX509Pop(t *testing.T) {
 				t.Fatal(err)
 			}
 			for what, err := range map[string]error{
-				"another challenge":  second(VerifyX509Pop(chain, roots, Challenge(), svidKey, sig, popNow)),
-				"another public key": second(VerifyX509Pop(chain, roots, challenge, []byte("the attacker's"), sig, popNow)),
-				"changed signature":  second(VerifyX509Pop(chain, roots, challenge, svidKey, bad, popNow)),
-				"another's key":      second(VerifyX509Pop(chain, roots, challenge, svidKey, other, popNow)),
-				"expired":            second(VerifyX509Pop(chain, roots, challenge, svidKey, sig, popNow.Add(2*time.Hour))),
-				"not yet valid":      second(VerifyX509Pop(chain, roots, challenge, svidKey, sig, popNow.Add(-2*time.Hour))),
+				"another challenge": second(VerifyX509Pop(chain, roots, Challenge(), svidKey, sig, popNow)),
+				"another public key": second(VerifyX509Pop(chain, roots, challenge,
+					[]byte("the attacker's"), sig, popNow)),
+				"changed signature": second(VerifyX509Pop(chain, roots, challenge, svidKey, bad, popNow)),
+				"another's key":     second(VerifyX509Pop(chain, roots, challenge, svidKey, other, popNow)),
+				"expired": second(VerifyX509Pop(chain, roots, challenge, svidKey, sig,
+					popNow.Add(2*time.Hour))),
+				"not yet valid": second(VerifyX509Pop(chain, roots, challenge, svidKey, sig,
+					popNow.Add(-2*time.Hour))),
 				"without the sub CA": second(VerifyX509Pop(chain[:1], roots, challenge, svidKey, sig, popNow)),
 			} {
-				if !errors.Is(err, identity.ErrUnauthenticated) || strings.Contains(err.Error(), hex.EncodeToString(sig)) {
+				if !errors.Is(err, identity.ErrUnauthenticated) ||
+					strings.Contains(err.Error(), hex.EncodeToString(sig)) {
 					t.Errorf("%s: %v", what, err)
 				}
 			}
@@ -135,9 +141,11 @@ func TestX509Pop(t *testing.T) {
 				"no public key":   second(VerifyX509Pop(chain, roots, challenge, nil, sig, popNow)),
 				"no chain":        second(VerifyX509Pop(nil, roots, challenge, svidKey, sig, popNow)),
 				"long chain":      second(VerifyX509Pop(make([][]byte, 9), roots, challenge, svidKey, sig, popNow)),
-				"1 MiB":           second(VerifyX509Pop([][]byte{make([]byte, 1<<20)}, roots, challenge, svidKey, sig, popNow)),
-				"garbage":         second(VerifyX509Pop([][]byte{[]byte("hello")}, roots, challenge, svidKey, sig, popNow)),
-				"garbage after":   second(VerifyX509Pop([][]byte{leaf, []byte("hello")}, roots, challenge, svidKey, sig, popNow)),
+				"1 MiB": second(VerifyX509Pop([][]byte{make([]byte, 1<<20)}, roots, challenge,
+					svidKey, sig, popNow)),
+				"garbage": second(VerifyX509Pop([][]byte{[]byte("hello")}, roots, challenge, svidKey, sig, popNow)),
+				"garbage after": second(VerifyX509Pop([][]byte{leaf, []byte("hello")}, roots, challenge,
+					svidKey, sig, popNow)),
 			} {
 				if !errors.Is(err, identity.ErrInvalid) {
 					t.Errorf("%s: %v", what, err)
@@ -209,7 +217,10 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 	key := ecKey(t)
 	// A key that nobody has, and that no signature is checked under: the leaf only names its certificate as its issuer.
 	huge := &rsa.PublicKey{N: new(big.Int).SetBit(big.NewInt(1), 99999, 1), E: 1<<31 - 1}
-	hugeTmpl := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "huge"}, NotBefore: popNow.Add(-time.Hour), NotAfter: popNow.Add(time.Hour)}
+	hugeTmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "huge"}, NotBefore: popNow.Add(-time.Hour),
+		NotAfter: popNow.Add(time.Hour),
+	}
 	asCA(hugeTmpl)
 	hugeDER, err := x509.CreateCertificate(rand.Reader, hugeTmpl, root.cert, huge, root.key)
 	if err != nil {
@@ -220,21 +231,39 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 		is    error
 		says  string
 	}{
-		"under another CA":     {[][]byte{stranger.issue(t, key, "node-1", nil), strangerDER}, identity.ErrUnauthenticated, "roots of this member"},
-		"self-signed":          {[][]byte{(*testCA)(nil).issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "roots of this member"},
-		"the root itself":      {[][]byte{rootDER}, identity.ErrUnauthenticated, "CA's"},
-		"a CA below it":        {[][]byte{root.issue(t, key, "sub", asCA)}, identity.ErrUnauthenticated, "CA's"},
-		"for servers only":     {[][]byte{root.issue(t, key, "node-1", func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} })}, identity.ErrUnauthenticated, "client authentication"},
-		"not for signatures":   {[][]byte{root.issue(t, key, "node-1", func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageKeyAgreement })}, identity.ErrUnauthenticated, "digitalSignature"},
+		"under another CA": {
+			[][]byte{stranger.issue(t, key, "node-1", nil), strangerDER}, identity.ErrUnauthenticated,
+			"roots of this member",
+		},
+		"self-signed": {
+			[][]byte{(*testCA)(nil).issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "roots of this member",
+		},
+		"the root itself": {[][]byte{rootDER}, identity.ErrUnauthenticated, "CA's"},
+		"a CA below it":   {[][]byte{root.issue(t, key, "sub", asCA)}, identity.ErrUnauthenticated, "CA's"},
+		"for servers only": {
+			[][]byte{
+				root.issue(t, key, "node-1", func(c *x509.Certificate) {
+					c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
+				}),
+			}, identity.ErrUnauthenticated, "client authentication",
+		},
+		"not for signatures": {
+			[][]byte{
+				root.issue(t, key, "node-1", func(c *x509.Certificate) { c.KeyUsage = x509.KeyUsageKeyAgreement }),
+			}, identity.ErrUnauthenticated, "digitalSignature",
+		},
 		"RSA key of 1024 bits": {[][]byte{root.issue(t, small, "node-1", nil)}, identity.ErrInvalid, "1024 bits"},
-		"a huge RSA key above": {[][]byte{root.issue(t, key, "node-1", nil), hugeDER}, identity.ErrInvalid, "certificate 2: "},
-		"leaf not first":       {[][]byte{rootDER, root.issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "CA's"},
+		"a huge RSA key above": {
+			[][]byte{root.issue(t, key, "node-1", nil), hugeDER}, identity.ErrInvalid, "certificate 2: ",
+		},
+		"leaf not first": {[][]byte{rootDER, root.issue(t, key, "node-1", nil)}, identity.ErrUnauthenticated, "CA's"},
 		"an unknown critical extension": {[][]byte{root.issue(t, key, "node-1", func(c *x509.Certificate) {
 			c.ExtraExtensions = []pkix.Extension{{Id: []int{1, 2, 3, 4}, Critical: true, Value: []byte{5, 0}}}
 		})}, identity.ErrUnauthenticated, "critical"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if _, err := VerifyX509PopChain(row.chain, roots, popNow); !errors.Is(err, row.is) || !strings.Contains(err.Error(), row.says) {
+			if _, err := VerifyX509PopChain(row.chain, roots, popNow); !errors.Is(err, row.is) ||
+				!strings.Contains(err.Error(), row.says) {
 				t.Errorf("%v does not say %q", err, row.says)
 			}
 		})

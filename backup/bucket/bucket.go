@@ -73,11 +73,14 @@ func New(c Config) (*Bucket, error) {
 			}
 			return idleConn{conn}, nil
 		},
-		TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: c.Roots}, TLSHandshakeTimeout: 10 * time.Second,
-		ResponseHeaderTimeout: idleTimeout, IdleConnTimeout: 30 * time.Second, MaxIdleConnsPerHost: 2, DisableCompression: true,
+		TLSClientConfig:       &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: c.Roots},
+		TLSHandshakeTimeout:   10 * time.Second,
+		ResponseHeaderTimeout: idleTimeout, IdleConnTimeout: 30 * time.Second, MaxIdleConnsPerHost: 2,
+		DisableCompression: true,
 	}
 	core, err := minio.NewCore(u.Host, &minio.Options{
-		Creds: credentials.New(&keyProvider{key: c.Key}), Secure: u.Scheme == "https", Transport: limitedTransport{transport}, Region: c.Region, MaxRetries: tries,
+		Creds: credentials.New(&keyProvider{key: c.Key}), Secure: u.Scheme == "https",
+		Transport: limitedTransport{transport}, Region: c.Region, MaxRetries: tries,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: bucket %s at %s: %v", identity.ErrInvalid, c.Name, c.Endpoint, err)
@@ -122,7 +125,8 @@ func (b *Bucket) List(ctx context.Context) ([]string, error) {
 			return nil, b.wrapError("listing "+b.path(""), o.Err)
 		}
 		if n++; n > maxNames {
-			return nil, fmt.Errorf("%w: %s has more than %d objects: name a prefix for backups alone", identity.ErrExhausted, b.path(""), maxNames)
+			return nil, fmt.Errorf("%w: %s has more than %d objects: name a prefix for backups alone",
+				identity.ErrExhausted, b.path(""), maxNames)
 		}
 		if name, ok := strings.CutPrefix(o.Key, b.cfg.Prefix); ok && name != "" && !strings.Contains(name, "/") {
 			out = append(out, name)
@@ -133,7 +137,8 @@ func (b *Bucket) List(ctx context.Context) ([]string, error) {
 
 // Remove deletes a file. A missing file is not an error.
 func (b *Bucket) Remove(ctx context.Context, name string) error {
-	return b.wrapError("removing "+b.path(name), b.core.RemoveObject(ctx, b.cfg.Name, b.cfg.Prefix+name, minio.RemoveObjectOptions{}))
+	return b.wrapError("removing "+b.path(name),
+		b.core.RemoveObject(ctx, b.cfg.Name, b.cfg.Prefix+name, minio.RemoveObjectOptions{}))
 }
 
 // Tidy aborts the uploads that a crash left unfinished, for the names that ours accepts. Such uploads are invisible but
@@ -175,12 +180,14 @@ func (b *Bucket) wrapError(doing string, err error) error {
 	switch refused.Code {
 	case minio.NoSuchKey, "NotFound":
 		return fmt.Errorf("%w: %s: %w", identity.ErrNotFound, doing, fs.ErrNotExist)
-	case minio.NoSuchBucket, "InvalidObjectState": // InvalidObjectState: the object is archived, so retrying does not help
+	// InvalidObjectState: the object is archived, so retrying does not help
+	case minio.NoSuchBucket, "InvalidObjectState":
 		kind = identity.ErrPrecondition
 	case minio.AccessDenied, "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken":
 		kind = identity.ErrDenied
 	}
-	return fmt.Errorf("%w: %s: %s answers %s: %s", kind, doing, b.cfg.Endpoint, sanitise(refused.Code), sanitise(refused.Error()))
+	return fmt.Errorf("%w: %s: %s answers %s: %s",
+		kind, doing, b.cfg.Endpoint, sanitise(refused.Code), sanitise(refused.Error()))
 }
 
 func sanitise(s string) string {

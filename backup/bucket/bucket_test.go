@@ -29,7 +29,10 @@ func open(t *testing.T, s *standin.Server, id string) *Bucket {
 	}
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(raw)
-	b, err := New(Config{Endpoint: s.URL, Region: "eu-1", Name: standin.Name, Prefix: "prod/", Roots: roots, Key: func() (Key, error) { return Key{ID: id, Secret: secret}, nil }})
+	b, err := New(Config{
+		Endpoint: s.URL, Region: "eu-1", Name: standin.Name, Prefix: "prod/", Roots: roots,
+		Key: func() (Key, error) { return Key{ID: id, Secret: secret}, nil },
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -101,12 +104,14 @@ func TestAnswerLost(t *testing.T) {
 	for _, size := range []int{50, 250} {
 		s := standin.New(t)
 		s.Fault = func(r *http.Request) string {
-			if r.Method == http.MethodPut && !r.URL.Query().Has("partNumber") || r.Method == http.MethodPost && r.URL.Query().Has("uploadId") {
+			if r.Method == http.MethodPut && !r.URL.Query().Has("partNumber") ||
+				r.Method == http.MethodPost && r.URL.Query().Has("uploadId") {
 				return "lost"
 			}
 			return ""
 		}
-		if err := write(t, open(t, s, standin.ID), "f", make([]byte, size), false); err != nil || !slices.Equal(s.Names(), []string{"prod/f"}) {
+		if err := write(t, open(t, s, standin.ID), "f", make([]byte, size), false); err != nil ||
+			!slices.Equal(s.Names(), []string{"prod/f"}) {
 			t.Errorf("%d bytes: %v, there are %v", size, err, s.Names())
 		}
 	}
@@ -114,7 +119,10 @@ func TestAnswerLost(t *testing.T) {
 
 // TestRefused: an error has the server's message and the right sentinel, and never the secret.
 func TestRefused(t *testing.T) {
-	for code, kind := range map[string]error{"AccessDenied": identity.ErrDenied, "QuotaExceeded": identity.ErrUnavailable, "NoSuchBucket": identity.ErrPrecondition} {
+	for code, kind := range map[string]error{
+		"AccessDenied": identity.ErrDenied, "QuotaExceeded": identity.ErrUnavailable,
+		"NoSuchBucket": identity.ErrPrecondition,
+	} {
 		s := standin.New(t)
 		s.Fault = func(r *http.Request) string {
 			if r.Method == http.MethodHead {
@@ -125,9 +133,11 @@ func TestRefused(t *testing.T) {
 		b := open(t, s, standin.ID)
 		_, listing := b.List(t.Context())
 		for doing, err := range map[string]error{
-			"listing": listing, "one part": write(t, b, "f", make([]byte, 50), false), "parts": write(t, b, "f", make([]byte, 250), false), "removing": b.Remove(t.Context(), "f"),
+			"listing": listing, "one part": write(t, b, "f", make([]byte, 50), false),
+			"parts": write(t, b, "f", make([]byte, 250), false), "removing": b.Remove(t.Context(), "f"),
 		} {
-			if !errors.Is(err, kind) || !strings.Contains(err.Error(), code) || !strings.Contains(err.Error(), "said the stand-in") || strings.Contains(err.Error(), secret) {
+			if !errors.Is(err, kind) || !strings.Contains(err.Error(), code) ||
+				!strings.Contains(err.Error(), "said the stand-in") || strings.Contains(err.Error(), secret) {
 				t.Errorf("%s: %v, want %s", doing, err, code)
 			}
 		}
@@ -188,7 +198,8 @@ func TestNothingHalf(t *testing.T) {
 func TestFindKey(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "credentials")
-	text := "[default]\naws_access_key_id = one\naws_secret_access_key=a=b/c+\n\n[profile two]\naws_access_key_id=two\naws_secret_access_key=" + secret + "\naws_session_token = t\n[half]\n" + secret + "\n"
+	text := "[default]\naws_access_key_id = one\naws_secret_access_key=a=b/c+\n\n[profile two]\n" +
+		"aws_access_key_id=two\naws_secret_access_key=" + secret + "\naws_session_token = t\n[half]\n" + secret + "\n"
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -202,17 +213,29 @@ func TestFindKey(t *testing.T) {
 		want Key
 		says string
 	}{
-		"a file":               {file, map[string]string{"AWS_ACCESS_KEY_ID": "e", "AWS_SECRET_ACCESS_KEY": "s", "AWS_PROFILE": "two"}, Key{"one", "a=b/c+", ""}, ""},
-		"the environment":      {"", map[string]string{"AWS_ACCESS_KEY_ID": "e", "AWS_SECRET_ACCESS_KEY": "s", "AWS_SESSION_TOKEN": "t"}, Key{"e", "s", "t"}, ""},
-		"a file named by it":   {"", map[string]string{"AWS_SHARED_CREDENTIALS_FILE": file, "AWS_PROFILE": "two"}, Key{"two", secret, "t"}, ""},
-		"none":                 {"", map[string]string{"HOME": dir}, Key{}, "backup.credentials_file"},
-		"an absent file":       {file + "x", nil, Key{}, "no such file"},
-		"a profile without":    {"", map[string]string{"AWS_SHARED_CREDENTIALS_FILE": file, "AWS_PROFILE": "half"}, Key{}, "below [half]"},
+		"a file": {
+			file, map[string]string{"AWS_ACCESS_KEY_ID": "e", "AWS_SECRET_ACCESS_KEY": "s", "AWS_PROFILE": "two"},
+			Key{"one", "a=b/c+", ""}, "",
+		},
+		"the environment": {
+			"", map[string]string{"AWS_ACCESS_KEY_ID": "e", "AWS_SECRET_ACCESS_KEY": "s", "AWS_SESSION_TOKEN": "t"},
+			Key{"e", "s", "t"}, "",
+		},
+		"a file named by it": {
+			"", map[string]string{"AWS_SHARED_CREDENTIALS_FILE": file, "AWS_PROFILE": "two"},
+			Key{"two", secret, "t"}, "",
+		},
+		"none":           {"", map[string]string{"HOME": dir}, Key{}, "backup.credentials_file"},
+		"an absent file": {file + "x", nil, Key{}, "no such file"},
+		"a profile without": {
+			"", map[string]string{"AWS_SHARED_CREDENTIALS_FILE": file, "AWS_PROFILE": "half"}, Key{}, "below [half]",
+		},
 		"one that others read": {open, nil, Key{}, "chmod 0600"},
 		"a folder":             {dir, nil, Key{}, "is no file"},
 	} {
 		got, err := FindKey(c.file, func(name string) string { return c.env[name] })
-		if got != c.want || (err != nil) != (c.says != "") || err != nil && (!strings.Contains(err.Error(), c.says) || strings.Contains(err.Error(), secret)) {
+		if got != c.want || (err != nil) != (c.says != "") ||
+			err != nil && (!strings.Contains(err.Error(), c.says) || strings.Contains(err.Error(), secret)) {
 			t.Errorf("%s: %+v, %v", name, got, err)
 		}
 	}

@@ -27,14 +27,16 @@ type Key struct{ ID, Secret, Token string }
 func FindKey(file string, env func(string) string) (Key, error) {
 	profile := env("AWS_PROFILE")
 	if file == "" {
-		if k := (Key{env("AWS_ACCESS_KEY_ID"), env("AWS_SECRET_ACCESS_KEY"), env("AWS_SESSION_TOKEN")}); k.ID != "" && k.Secret != "" {
+		if k := (Key{env("AWS_ACCESS_KEY_ID"), env("AWS_SECRET_ACCESS_KEY"), env("AWS_SESSION_TOKEN")}); k.ID != "" &&
+			k.Secret != "" {
 			return k, nil
 		}
 		if file = env("AWS_SHARED_CREDENTIALS_FILE"); file == "" && env("HOME") != "" {
 			file = filepath.Join(env("HOME"), ".aws", "credentials")
 		}
 		if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
-			return Key{}, fmt.Errorf("%w: there are no credentials for the bucket: name a file by backup.credentials_file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", identity.ErrInvalid)
+			return Key{}, fmt.Errorf("%w: there are no credentials for the bucket: name a file by "+
+				"backup.credentials_file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", identity.ErrInvalid)
 		}
 	} else {
 		profile = ""
@@ -49,7 +51,8 @@ func FindKey(file string, env func(string) string) (Key, error) {
 	case !info.Mode().IsRegular() || info.Size() > maxKeyFile:
 		return Key{}, fmt.Errorf("%w: %s is no file with credentials for a bucket", identity.ErrInvalid, file)
 	case info.Mode().Perm()&0o027 != 0:
-		return Key{}, fmt.Errorf("%w: %s holds a secret, and others can read or change it (mode %04o): chmod 0600", identity.ErrInvalid, file, info.Mode().Perm())
+		return Key{}, fmt.Errorf("%w: %s holds a secret, and others can read or change it (mode %04o): chmod 0600",
+			identity.ErrInvalid, file, info.Mode().Perm())
 	}
 	raw, err := os.ReadFile(file)
 	if err != nil {
@@ -58,7 +61,8 @@ func FindKey(file string, env func(string) string) (Key, error) {
 	defer clear(raw)
 	k := parseKey(raw, profile)
 	if k.ID == "" || k.Secret == "" {
-		return Key{}, fmt.Errorf("%w: %s has no aws_access_key_id and aws_secret_access_key below [%s]", identity.ErrInvalid, file, profile)
+		return Key{}, fmt.Errorf("%w: %s has no aws_access_key_id and aws_secret_access_key below [%s]",
+			identity.ErrInvalid, file, profile)
 	}
 	return k, nil
 }
@@ -105,7 +109,9 @@ func (k *keyProvider) Retrieve() (credentials.Value, error) {
 		return credentials.Value{}, err
 	}
 	k.read = time.Now()
-	return credentials.Value{AccessKeyID: key.ID, SecretAccessKey: key.Secret, SessionToken: key.Token, SignerType: credentials.SignatureV4}, nil
+	return credentials.Value{
+		AccessKeyID: key.ID, SecretAccessKey: key.Secret, SessionToken: key.Token, SignerType: credentials.SignatureV4,
+	}, nil
 }
 
 // IsExpired is called under the lock of the enclosing credentials.Credentials.

@@ -33,12 +33,14 @@ type Upload struct {
 func (b *Bucket) Create(ctx context.Context, name string, replace bool) (*Upload, error) {
 	if !replace {
 		// Use a listing, because its refusal has a reason. The response to a HEAD request has no body for one.
-		for o := range b.core.ListObjectsIter(ctx, b.cfg.Name, minio.ListObjectsOptions{Prefix: b.cfg.Prefix + name, MaxKeys: 1}) {
+		for o := range b.core.ListObjectsIter(ctx, b.cfg.Name,
+			minio.ListObjectsOptions{Prefix: b.cfg.Prefix + name, MaxKeys: 1}) {
 			if o.Err != nil {
 				return nil, b.wrapError("writing "+b.path(name), o.Err)
 			}
 			if o.Key == b.cfg.Prefix+name {
-				return nil, fmt.Errorf("%w: %s: name another, or say --force to replace it", identity.ErrExists, b.path(name))
+				return nil, fmt.Errorf("%w: %s: name another, or say --force to replace it",
+					identity.ErrExists, b.path(name))
 			}
 			break // an exact match sorts first
 		}
@@ -77,7 +79,8 @@ func (u *Upload) send() error {
 		u.id = id
 	}
 	n := len(u.parts) + 1
-	part, err := u.b.core.PutObjectPart(u.ctx, u.b.cfg.Name, key, u.id, n, bytes.NewReader(u.buf), int64(len(u.buf)), minio.PutObjectPartOptions{Md5Base64: sumOf(u.buf)})
+	part, err := u.b.core.PutObjectPart(u.ctx, u.b.cfg.Name, key, u.id, n, bytes.NewReader(u.buf), int64(len(u.buf)),
+		minio.PutObjectPartOptions{Md5Base64: sumOf(u.buf)})
 	if err != nil {
 		return u.b.wrapError("writing "+u.b.path(u.name), err)
 	}
@@ -91,7 +94,8 @@ func (u *Upload) Commit() error {
 	key := u.b.cfg.Prefix + u.name
 	var err error
 	if u.id == "" {
-		_, err = u.b.core.PutObject(u.ctx, u.b.cfg.Name, key, bytes.NewReader(u.buf), u.size, sumOf(u.buf), "", minio.PutObjectOptions{})
+		_, err = u.b.core.PutObject(u.ctx, u.b.cfg.Name, key, bytes.NewReader(u.buf), u.size, sumOf(u.buf), "",
+			minio.PutObjectOptions{})
 	} else {
 		if err := u.send(); err != nil {
 			return err

@@ -22,19 +22,24 @@ func parseAzure(s string) (azureRef, error) {
 	if err != nil {
 		return azureRef{}, fmt.Errorf("%w: want azurekms:name=K;vault=V?version=N", identity.ErrInvalid)
 	}
-	r := azureRef{vault: u.Get("vault"), name: u.Get("name"), version: u.Get("version"), environment: u.Get("environment"), uri: u}
+	r := azureRef{
+		vault: u.Get("vault"), name: u.Get("name"), version: u.Get("version"),
+		environment: u.Get("environment"), uri: u,
+	}
 	odd := func(c rune) bool {
 		return !(c >= '0' && c <= '9' || c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c == '-')
 	}
 	if r.vault == "" || r.name == "" || strings.ContainsFunc(r.vault+r.name+r.version+r.environment, odd) {
-		return azureRef{}, fmt.Errorf("%w: want azurekms:name=K;vault=V?version=N, each of letters, digits and hyphens", identity.ErrInvalid)
+		return azureRef{}, fmt.Errorf("%w: want azurekms:name=K;vault=V?version=N, each of letters, digits and hyphens",
+			identity.ErrInvalid)
 	}
 	return r, nil
 }
 
 // sameKey reports whether both references can name the same key. Azure's names are case-insensitive.
 func (r azureRef) sameKey(o azureRef) bool {
-	return strings.EqualFold(r.vault, o.vault) && strings.EqualFold(r.name, o.name) && strings.EqualFold(r.environment, o.environment) &&
+	return strings.EqualFold(r.vault, o.vault) && strings.EqualFold(r.name, o.name) &&
+		strings.EqualFold(r.environment, o.environment) &&
 		(r.version == "" || o.version == "" || strings.EqualFold(r.version, o.version))
 }
 

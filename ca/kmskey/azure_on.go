@@ -63,9 +63,12 @@ func azureClient(ref azureRef) (*azkeys.Client, error) {
 	var who azcore.TokenCredential
 	var err error
 	if tenant != "" && id != "" && secret != "" {
-		who, err = azidentity.NewClientSecretCredential(tenant, id, secret, &azidentity.ClientSecretCredentialOptions{ClientOptions: options})
+		who, err = azidentity.NewClientSecretCredential(tenant, id, secret,
+			&azidentity.ClientSecretCredentialOptions{ClientOptions: options})
 	} else {
-		who, err = azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{ClientOptions: options, TenantID: tenant})
+		who, err = azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{
+			ClientOptions: options, TenantID: tenant,
+		})
 	}
 	if err != nil {
 		return nil, err
@@ -87,7 +90,8 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 	for pager := client.NewListKeyPropertiesVersionsPager(ref.name, nil); pager.More(); {
 		page, err := pager.NextPage(ctx)
 		if err != nil {
-			return nil, fmt.Errorf("the newest version of the key is another one, and the others cannot be listed (who signs here needs the permission to list keys, or the version in the URI): %w", azureError(err))
+			return nil, fmt.Errorf("the newest version of the key is another one, and the others cannot be listed "+
+				"(who signs here needs the permission to list keys, or the version in the URI): %w", azureError(err))
 		}
 		for _, p := range page.Value {
 			if p == nil || p.KID == nil {
@@ -102,7 +106,9 @@ func openAzureBy(ctx context.Context, client *azkeys.Client, ref azureRef, publi
 			}
 		}
 	}
-	return nil, fmt.Errorf("%w: none of the key's %d versions that can be read is the one that is wanted: restore it, or enable it", identity.ErrNotFound, looked)
+	return nil, fmt.Errorf(
+		"%w: none of the key's %d versions that can be read is the one that is wanted: restore it, or enable it",
+		identity.ErrNotFound, looked)
 }
 
 // getAzure reads the public key of a version, or of the newest version if ref names none.
@@ -150,12 +156,15 @@ func (k *azureKey) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]b
 	ctx, cancel := context.WithTimeout(context.Background(), azureTime)
 	defer cancel()
 	es256 := azkeys.SignatureAlgorithmES256
-	res, err := k.client.Sign(ctx, k.ref.name, k.ref.version, azkeys.SignParameters{Algorithm: &es256, Value: digest}, nil)
+	res, err := k.client.Sign(ctx, k.ref.name, k.ref.version,
+		azkeys.SignParameters{Algorithm: &es256, Value: digest}, nil)
 	if err != nil {
 		return nil, fmt.Errorf("signing with %s: %w", k.ref, azureError(err))
 	}
 	if len(res.Result) != 64 {
 		return nil, fmt.Errorf("signing with %s: a signature of %d bytes, not 64", k.ref, len(res.Result))
 	}
-	return asn1.Marshal(struct{ R, S *big.Int }{new(big.Int).SetBytes(res.Result[:32]), new(big.Int).SetBytes(res.Result[32:])})
+	return asn1.Marshal(struct{ R, S *big.Int }{
+		new(big.Int).SetBytes(res.Result[:32]), new(big.Int).SetBytes(res.Result[32:]),
+	})
 }

@@ -28,8 +28,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// vault answers as the REST API of Azure Key Vault does, in this process: no request leaves it. It has one key, "ca", and its
-// versions v1, v2 and so on.
+// vault answers as the REST API of Azure Key Vault does, in this process: no request leaves it. It has one key, "ca",
+// and its versions v1, v2 and so on.
 type vault struct {
 	versions []*ecdsa.PrivateKey // nil: disabled
 	noList   bool                // the caller may not list versions
@@ -67,7 +67,8 @@ func (v *vault) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		answer(code, map[string]any{"error": map[string]string{"code": why, "message": "no"}})
 	}
 	if r.Header.Get("Authorization") != "Bearer token" {
-		w.Header().Set("WWW-Authenticate", `Bearer authorization="https://login.example/tenant", resource="https://vault.azure.net"`)
+		w.Header().Set("WWW-Authenticate",
+			`Bearer authorization="https://login.example/tenant", resource="https://vault.azure.net"`)
 		refuse(http.StatusUnauthorized, "Unauthorized")
 		return
 	}
@@ -121,7 +122,9 @@ func (v *vault) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	b64 := base64.RawURLEncoding.EncodeToString
-	answer(http.StatusOK, map[string]any{"key": map[string]any{"kid": kid(n), "kty": "EC", "crv": "P-256", "x": b64(point[1:33]), "y": b64(point[33:])}})
+	answer(http.StatusOK, map[string]any{
+		"key": map[string]any{"kid": kid(n), "kty": "EC", "crv": "P-256", "x": b64(point[1:33]), "y": b64(point[33:])},
+	})
 }
 
 type somebody struct{}
@@ -137,7 +140,9 @@ func (v *vault) open(t testing.TB, uri string, public crypto.PublicKey) (*Key, e
 	if err != nil {
 		t.Fatal(err)
 	}
-	client, err := azkeys.NewClient("https://kv.vault.azure.net/", somebody{}, &azkeys.ClientOptions{ClientOptions: azcore.ClientOptions{Transport: v, Retry: policy.RetryOptions{MaxRetries: -1}}})
+	client, err := azkeys.NewClient("https://kv.vault.azure.net/", somebody{}, &azkeys.ClientOptions{
+		ClientOptions: azcore.ClientOptions{Transport: v, Retry: policy.RetryOptions{MaxRetries: -1}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -192,7 +197,8 @@ func TestAzureVersions(t *testing.T) {
 	if k, err := v.open(t, bare, v.versions[2].Public()); err != nil || k.URI != bare+"?version=v3" {
 		t.Errorf("the newest: %v, %v", k, err)
 	}
-	if _, err := v.open(t, bare, first); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "permission to list") || strings.Contains(err.Error(), "\n") {
+	if _, err := v.open(t, bare, first); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "permission to list") || strings.Contains(err.Error(), "\n") {
 		t.Errorf("without the permission to list: %v", err)
 	}
 	// First the newest version is disabled, then the wanted one.
@@ -201,7 +207,8 @@ func TestAzureVersions(t *testing.T) {
 		t.Errorf("beside one that is disabled: %v, %v", k, err)
 	}
 	v.versions[0] = nil
-	if _, err := v.open(t, bare, first); !errors.Is(err, identity.ErrNotFound) || !strings.Contains(err.Error(), "enable it") {
+	if _, err := v.open(t, bare, first); !errors.Is(err, identity.ErrNotFound) ||
+		!strings.Contains(err.Error(), "enable it") {
 		t.Errorf("the wanted one is disabled: %v", err)
 	}
 	if _, err := v.open(t, "azurekms:name=other;vault=kv", nil); !errors.Is(err, identity.ErrNotFound) {

@@ -11,8 +11,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// signerOf asks a cloud's KMS for its signer of the key. The connection stays open for as long as the signer is used: the
-// clouds' clients hold no session.
+// signerOf asks a cloud's KMS for its signer of the key. The connection stays open for as long as the signer is used:
+// the clouds' clients hold no session.
 func signerOf(key string, km kmsapi.KeyManager, err error) (crypto.Signer, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", identity.ErrUnavailable, err)

@@ -41,7 +41,8 @@ func Open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		return nil, fmt.Errorf("opening the key at %s: %w", show(uri), err)
 	}
 	if pub, ok := s.Public().(*ecdsa.PublicKey); !ok || pub.Curve != elliptic.P256() {
-		return nil, fmt.Errorf("opening the key at %s: %w: it is not an ECDSA key on P-256", show(uri), identity.ErrInvalid)
+		return nil, fmt.Errorf("opening the key at %s: %w: it is not an ECDSA key on P-256",
+			show(uri), identity.ErrInvalid)
 	}
 	return s, nil
 }
@@ -51,7 +52,8 @@ func Open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 func Create(_ context.Context, uri string) (*Key, error) {
 	scheme, _, _ := strings.Cut(uri, ":")
 	if scheme != "pkcs11" {
-		return nil, fmt.Errorf("making a key at %s: %w: make it with the cloud's own tools (ECDSA on P-256, to sign), let every member use it, and name it here", show(uri), identity.ErrInvalid)
+		return nil, fmt.Errorf("making a key at %s: %w: make it with the cloud's own tools (ECDSA on P-256, "+
+			"to sign), let every member use it, and name it here", show(uri), identity.ErrInvalid)
 	}
 	u, err := hsm.ParseURI(uri)
 	if err != nil {
@@ -86,7 +88,8 @@ func Match(own, theirs string) (uri string, err error) {
 			return own, nil
 		}
 	}
-	return "", fmt.Errorf("%w: %q is not the key at %q: the URIs must be equal, those of tokens in token, serial, object and id, those of Azure in vault, name and version", identity.ErrPrecondition, show(own), show(theirs))
+	return "", fmt.Errorf("%w: %q is not the key at %q: the URIs must be equal, those of tokens in token, serial, "+
+		"object and id, those of Azure in vault, name and version", identity.ErrPrecondition, show(own), show(theirs))
 }
 
 // LacksVersion reports whether a URI names a versioned key without a version, so that it may later resolve to another
@@ -125,7 +128,8 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		s, err = openAWS(ctx, uri)
 	case "cloudkms":
 		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google requires a version
-			return nil, fmt.Errorf("%w: it names no version of the key: append /cryptoKeyVersions/N", identity.ErrInvalid)
+			return nil, fmt.Errorf("%w: it names no version of the key: append /cryptoKeyVersions/N",
+				identity.ErrInvalid)
 		}
 		s, err = openGCP(ctx, uri)
 	case "azurekms":
@@ -135,7 +139,8 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		}
 		return openAzure(ctx, ref, public)
 	default:
-		err = fmt.Errorf("%w: keys of the kind %q are unknown: use pkcs11, awskms, cloudkms or azurekms", identity.ErrInvalid, scheme)
+		err = fmt.Errorf("%w: keys of the kind %q are unknown: use pkcs11, awskms, cloudkms or azurekms",
+			identity.ErrInvalid, scheme)
 	}
 	if err != nil {
 		return nil, err

@@ -36,7 +36,8 @@ func TestTokenKey(t *testing.T) {
 			t.Error("another key")
 		}
 		digest := sha256.Sum256([]byte("x"))
-		if sig, err := s.Sign(nil, digest[:], crypto.SHA256); err != nil || !ecdsa.VerifyASN1(made.Public().(*ecdsa.PublicKey), digest[:], sig) {
+		if sig, err := s.Sign(nil, digest[:], crypto.SHA256); err != nil ||
+			!ecdsa.VerifyASN1(made.Public().(*ecdsa.PublicKey), digest[:], sig) {
 			t.Errorf("signed %x, %v", sig, err)
 		}
 	}
@@ -70,12 +71,14 @@ func TestOpenRefuses(t *testing.T) {
 		if _, err := Open(ctx, c.uri, nil); !errors.Is(err, c.want) || strings.Contains(err.Error(), "geheim") {
 			t.Errorf("%s: %v; want %v", name, err, c.want)
 		}
-		if _, err := Create(ctx, c.uri); err == nil && name != "no key" || err != nil && strings.Contains(err.Error(), "geheim") {
+		if _, err := Create(ctx, c.uri); err == nil && name != "no key" ||
+			err != nil && strings.Contains(err.Error(), "geheim") {
 			t.Errorf("%s: made: %v", name, err)
 		}
 	}
 	for _, uri := range []string{"awskms:key-id=k;region=r", "cloudkms:projects/p", "azurekms:name=k;vault=v"} {
-		if _, err := Create(ctx, uri); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "own tools") {
+		if _, err := Create(ctx, uri); !errors.Is(err, identity.ErrInvalid) ||
+			!strings.Contains(err.Error(), "own tools") {
 			t.Errorf("%s: %v", uri, err)
 		}
 	}
@@ -93,7 +96,10 @@ func TestMatch(t *testing.T) {
 		{azure, azure + "?version=1a", "azurekms:name=ca;vault=kv;version=1a"},
 		{azure + "?version=1a", azure, azure + "?version=1a"},
 		{azure + "?version=1a", "azurekms:vault=KV;name=ca;version=1A", azure + "?version=1a"},
-		{azure + ";tenant-id=mine", azure + ";tenant-id=theirs?version=1a", "azurekms:name=ca;tenant-id=mine;vault=kv;version=1a"},
+		{
+			azure + ";tenant-id=mine", azure + ";tenant-id=theirs?version=1a",
+			"azurekms:name=ca;tenant-id=mine;vault=kv;version=1a",
+		},
 	} {
 		if got, err := Match(c[0], c[1]); err != nil || got != c[2] {
 			t.Errorf("%s, %s: %s, %v; want %s", c[0], c[1], got, err, c[2])
@@ -116,11 +122,14 @@ func TestMatch(t *testing.T) {
 		{azure, "azurekms:name=ca;vault=kv/x"},
 		{"", own},
 	} {
-		if got, err := Match(c[0], c[1]); got != "" || !errors.Is(err, identity.ErrPrecondition) || strings.Contains(err.Error(), "module-path") {
+		if got, err := Match(c[0], c[1]); got != "" || !errors.Is(err, identity.ErrPrecondition) ||
+			strings.Contains(err.Error(), "module-path") {
 			t.Errorf("%s, %s: %s, %v", c[0], c[1], got, err)
 		}
 	}
-	for uri, lacks := range map[string]bool{azure: true, azure + "?version=1": false, own: false, "awskms:key-id=k": false, "": false} {
+	for uri, lacks := range map[string]bool{
+		azure: true, azure + "?version=1": false, own: false, "awskms:key-id=k": false, "": false,
+	} {
 		if LacksVersion(uri) != lacks {
 			t.Errorf("%q lacks a version: %t", uri, !lacks)
 		}
@@ -129,10 +138,12 @@ func TestMatch(t *testing.T) {
 
 // TestShow: credentials in a vault's URI are not shown.
 func TestShow(t *testing.T) {
-	if got := show("azurekms:name=ca;vault=kv;client-secret=geheim;client-id=a;tenant-id=b?version=1"); got != "azurekms:name=ca;vault=kv?version=1" {
+	if got := show("azurekms:name=ca;vault=kv;client-secret=geheim;client-id=a;tenant-id=b?version=1"); got !=
+		"azurekms:name=ca;vault=kv?version=1" {
 		t.Error(got)
 	}
-	if _, err := Open(t.Context(), "cloudkms:projects/p/locations/l/keyRings/r/cryptoKeys/k", nil); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "cryptoKeyVersions") {
+	if _, err := Open(t.Context(), "cloudkms:projects/p/locations/l/keyRings/r/cryptoKeys/k",
+		nil); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "cryptoKeyVersions") {
 		t.Errorf("a key in Google's KMS without a version: %v", err)
 	}
 }

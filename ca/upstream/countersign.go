@@ -42,14 +42,15 @@ type CountersignConfig struct {
 	Socket      string   // path of the Workload API socket of its agent on this machine
 }
 
-// Countersign is another Countersign cluster of the same trust domain. This member is a workload of it: an agent of that
-// cluster, on this machine, gives it the SVID whose entry is marked downstream.
+// Countersign is another Countersign cluster of the same trust domain. This member is a workload of it: an agent of
+// that cluster, on this machine, gives it the SVID whose entry is marked downstream.
 type Countersign struct{ cfg CountersignConfig }
 
 // NewCountersign checks the configuration. It does not connect.
 func NewCountersign(cfg CountersignConfig) (*Countersign, error) {
 	if cfg.TrustDomain.IsZero() || len(cfg.Servers) == 0 || cfg.Socket == "" {
-		return nil, fmt.Errorf("%w: the cluster above needs a trust domain, servers and an agent's socket", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the cluster above needs a trust domain, servers and an agent's socket",
+			identity.ErrInvalid)
 	}
 	return &Countersign{cfg: cfg}, nil
 }
@@ -63,9 +64,11 @@ func (c *Countersign) String() string {
 func (c *Countersign) source(ctx context.Context) (*workloadapi.X509Source, error) {
 	ctx, cancel := context.WithTimeout(ctx, sourceTime)
 	defer cancel()
-	s, err := workloadapi.NewX509Source(ctx, workloadapi.WithClientOptions(workloadapi.WithAddr("unix://"+c.cfg.Socket)))
+	s, err := workloadapi.NewX509Source(ctx,
+		workloadapi.WithClientOptions(workloadapi.WithAddr("unix://"+c.cfg.Socket)))
 	if err != nil {
-		return nil, fmt.Errorf("%w: getting this member's SVID in the cluster above from its agent at %s: %v", identity.ErrUnavailable, c.cfg.Socket, err)
+		return nil, fmt.Errorf("%w: getting this member's SVID in the cluster above from its agent at %s: %v",
+			identity.ErrUnavailable, c.cfg.Socket, err)
 	}
 	return s, nil
 }
@@ -100,7 +103,8 @@ func (c *Countersign) dial(address string, source *workloadapi.X509Source) (*grp
 				return err
 			}
 			if id.TrustDomain() != c.cfg.TrustDomain || identity.RoleOf(id) != identity.RoleMember {
-				return fmt.Errorf("the other side is %s, which is not a member of trust domain %s", id, c.cfg.TrustDomain.Name())
+				return fmt.Errorf("the other side is %s, which is not a member of trust domain %s",
+					id, c.cfg.TrustDomain.Name())
 			}
 			return nil
 		},
@@ -119,7 +123,8 @@ func (c *Countersign) servers() []string {
 }
 
 // Sign asks the upstream's members in turn, until one signs or refuses.
-func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	pub, err := x509.MarshalPKIXPublicKey(req.PublicKey)
 	if err != nil {
 		return nil, nil, nil, fmt.Errorf("%w: encoding the key: %v", identity.ErrInvalid, err)
@@ -131,7 +136,8 @@ func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest, tt
 	defer source.Close()
 	var errs []error
 	for _, address := range c.servers() {
-		resp, err := c.signAt(ctx, address, source, &downstreamv1.SignRequest{PublicKey: pub, TtlSeconds: int64(ttl / time.Second)})
+		resp, err := c.signAt(ctx, address, source,
+			&downstreamv1.SignRequest{PublicKey: pub, TtlSeconds: int64(ttl / time.Second)})
 		if err == nil {
 			f, err := c.convertBundle(resp.Bundle)
 			if err != nil {
@@ -147,7 +153,8 @@ func (c *Countersign) Sign(ctx context.Context, req *x509.CertificateRequest, tt
 	return nil, nil, nil, errors.Join(errs...)
 }
 
-func (c *Countersign) signAt(ctx context.Context, address string, source *workloadapi.X509Source, req *downstreamv1.SignRequest) (*downstreamv1.SignResponse, error) {
+func (c *Countersign) signAt(ctx context.Context, address string, source *workloadapi.X509Source,
+	req *downstreamv1.SignRequest) (*downstreamv1.SignResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, signTime)
 	defer cancel()
 	conn, err := c.dial(address, source)
@@ -175,9 +182,13 @@ func (c *Countersign) convertBundle(w *workloadv1.Bundle) (*identity.Above, erro
 		return nil, err
 	}
 	if b.TrustDomain != c.cfg.TrustDomain {
-		return nil, fmt.Errorf("%w: the cluster above is of trust domain %q, this one of %q", identity.ErrInvalid, b.TrustDomain.Name(), c.cfg.TrustDomain.Name())
+		return nil, fmt.Errorf("%w: the cluster above is of trust domain %q, this one of %q",
+			identity.ErrInvalid, b.TrustDomain.Name(), c.cfg.TrustDomain.Name())
 	}
-	f := &identity.Above{Foreign: identity.Foreign{Source: identity.SourceUpstream, X509: b.X509}, Sequence: b.Sequence, Ending: b.Ending, Unconstrained: w.GetUnconstrained()}
+	f := &identity.Above{
+		Foreign: identity.Foreign{Source: identity.SourceUpstream, X509: b.X509}, Sequence: b.Sequence,
+		Ending: b.Ending, Unconstrained: w.GetUnconstrained(),
+	}
 	for kid, key := range b.JWT {
 		f.JWT = append(f.JWT, identity.JWTKey{ID: kid, PublicKey: key})
 	}
@@ -186,7 +197,8 @@ func (c *Countersign) convertBundle(w *workloadv1.Bundle) (*identity.Above, erro
 
 // Follow keeps a Sync stream open to one upstream member. It returns, to be called again later, if a whole round over
 // the members yields no bundle.
-func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, report func(*identity.Above, error)) error {
+func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below,
+	report func(*identity.Above, error)) error {
 	source, err := c.source(ctx)
 	if err != nil {
 		return err
@@ -202,7 +214,10 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, re
 		var errs []error
 		reported := false
 		for _, address := range c.servers() {
-			err := c.syncAt(ctx, address, source, &last, keys, func(f *identity.Above) { reported = true; report(f, nil) })
+			err := c.syncAt(ctx, address, source, &last, keys, func(f *identity.Above) {
+				reported = true
+				report(f, nil)
+			})
 			if ctx.Err() != nil {
 				return nil
 			}
@@ -220,7 +235,8 @@ func (c *Countersign) Follow(ctx context.Context, keys <-chan identity.Below, re
 	}
 }
 
-func (c *Countersign) syncAt(ctx context.Context, address string, source *workloadapi.X509Source, last *identity.Below, keys <-chan identity.Below, report func(*identity.Above)) error {
+func (c *Countersign) syncAt(ctx context.Context, address string, source *workloadapi.X509Source, last *identity.Below,
+	keys <-chan identity.Below, report func(*identity.Above)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	conn, err := c.dial(address, source)
@@ -263,7 +279,9 @@ func (c *Countersign) syncAt(ctx context.Context, address string, source *worklo
 func belowToWire(b identity.Below) *downstreamv1.Keys {
 	out := &downstreamv1.Keys{AckedSequence: b.Acked, Tells: true, Uses: b.Uses}
 	for _, k := range b.Keys {
-		out.Keys = append(out.Keys, &downstreamv1.Keys_Key{Kid: k.ID, PublicKey: k.PublicKey, NotAfter: timestamppb.New(k.NotAfter)})
+		out.Keys = append(out.Keys, &downstreamv1.Keys_Key{
+			Kid: k.ID, PublicKey: k.PublicKey, NotAfter: timestamppb.New(k.NotAfter),
+		})
 	}
 	return out
 }

@@ -48,7 +48,8 @@ func NewDisk(cfg DiskConfig) (*Disk, error) {
 		return nil, fmt.Errorf("%w: the upstream on disk needs a certificate file and a key", identity.ErrInvalid)
 	}
 	if isURI(cfg.KeyFile) && cfg.OpenKey == nil {
-		return nil, fmt.Errorf("%w: the upstream's key %s: this build opens no keys by URI", identity.ErrInvalid, cfg.KeyFile)
+		return nil, fmt.Errorf("%w: the upstream's key %s: this build opens no keys by URI",
+			identity.ErrInvalid, cfg.KeyFile)
 	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -87,7 +88,9 @@ func (d *Disk) readFiles() (*diskCA, error) {
 	}
 	out := &diskCA{cert: certs[0]}
 	if !out.cert.IsCA {
-		return nil, fmt.Errorf("%w: the first certificate of %s (%s) is not a certificate authority's: put the one that signs first", identity.ErrInvalid, d.cfg.CertFile, out.cert.Subject)
+		return nil, fmt.Errorf(
+			"%w: the first certificate of %s (%s) is not a certificate authority's: put the one that signs first",
+			identity.ErrInvalid, d.cfg.CertFile, out.cert.Subject)
 	}
 	out.chain, out.roots = split(certs)
 	if d.cfg.RootsFile != "" {
@@ -104,7 +107,8 @@ func (d *Disk) readFiles() (*diskCA, error) {
 		}
 	}
 	if len(out.roots) == 0 {
-		return nil, fmt.Errorf("%w: %s does not end with a self-signed root: append it, or set roots_file", identity.ErrInvalid, d.cfg.CertFile)
+		return nil, fmt.Errorf("%w: %s does not end with a self-signed root: append it, or set roots_file",
+			identity.ErrInvalid, d.cfg.CertFile)
 	}
 	return out, nil
 }
@@ -152,7 +156,9 @@ func (d *Disk) openKey(ctx context.Context, c *diskCA) (crypto.Signer, error) {
 	}
 	if pub, ok := key.Public().(interface{ Equal(crypto.PublicKey) bool }); !ok || !pub.Equal(c.cert.PublicKey) {
 		closeSigner(key)
-		return nil, fmt.Errorf("%w: ca.upstream.disk: the key at %s is not the one of the certificate in %s: were both replaced?", identity.ErrInvalid, d.cfg.KeyFile, d.cfg.CertFile)
+		return nil, fmt.Errorf(
+			"%w: ca.upstream.disk: the key at %s is not the one of the certificate in %s: were both replaced?",
+			identity.ErrInvalid, d.cfg.KeyFile, d.cfg.CertFile)
 	}
 	return key, nil
 }
@@ -164,7 +170,8 @@ func closeSigner(s crypto.Signer) {
 }
 
 // Sign signs the request. The certificate expires no later than its signer.
-func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	c, err := d.read()
 	if err != nil {
 		return nil, nil, nil, err
@@ -172,12 +179,14 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.
 	length := pathLength
 	if n := c.cert.MaxPathLen; n > 0 || c.cert.MaxPathLenZero {
 		if n < 2 {
-			return nil, nil, nil, fmt.Errorf("%w: the certificate in %s has a path length of %d, and an authority below it with its members' issuers needs 2", identity.ErrInvalid, d.cfg.CertFile, n)
+			return nil, nil, nil, fmt.Errorf("%w: the certificate in %s has a path length of %d, "+
+				"and an authority below it with its members' issuers needs 2", identity.ErrInvalid, d.cfg.CertFile, n)
 		}
 		length = min(n-1, pathLength)
 	}
 	if len(req.URIs) != 1 {
-		return nil, nil, nil, fmt.Errorf("%w: the request names %d URIs, not the trust domain alone", identity.ErrInvalid, len(req.URIs))
+		return nil, nil, nil, fmt.Errorf("%w: the request names %d URIs, not the trust domain alone",
+			identity.ErrInvalid, len(req.URIs))
 	}
 	key, err := d.openKey(ctx, c)
 	if err != nil {
@@ -203,7 +212,8 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.
 		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, MaxPathLen: length,
 	}
 	if d.cfg.NameConstraint {
-		tmpl.PermittedURIDomains, tmpl.PermittedDNSDomainsCritical = []string{req.URIs[0].Host}, true // the flag covers all name constraints
+		// the flag covers all name constraints
+		tmpl.PermittedURIDomains, tmpl.PermittedDNSDomainsCritical = []string{req.URIs[0].Host}, true
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, c.cert, req.PublicKey, key)
 	if err != nil {
@@ -224,7 +234,9 @@ func (d *Disk) rootsNow(ctx context.Context) ([][]byte, error) {
 	}
 	closeSigner(key)
 	if now := d.cfg.Now(); now.After(c.cert.NotAfter) || now.Before(c.cert.NotBefore) {
-		return nil, fmt.Errorf("%w: ca.upstream.disk.cert_file: the certificate in %s is valid from %v to %v: have another one signed, and replace both files", identity.ErrUnavailable, d.cfg.CertFile, c.cert.NotBefore, c.cert.NotAfter)
+		return nil, fmt.Errorf("%w: ca.upstream.disk.cert_file: "+
+			"the certificate in %s is valid from %v to %v: have another one signed, and replace both files",
+			identity.ErrUnavailable, d.cfg.CertFile, c.cert.NotBefore, c.cert.NotAfter)
 	}
 	return c.roots, nil
 }
@@ -299,7 +311,8 @@ func readFile(path string, secret bool) ([]byte, error) {
 		return nil, fmt.Errorf("%w: %s is not a regular file", identity.ErrInvalid, path)
 	}
 	if secret && st.Mode().Perm()&0o027 != 0 {
-		return nil, fmt.Errorf("%w: %s can be read or changed by others (mode %04o): chmod 0600", identity.ErrInvalid, path, st.Mode().Perm())
+		return nil, fmt.Errorf("%w: %s can be read or changed by others (mode %04o): chmod 0600",
+			identity.ErrInvalid, path, st.Mode().Perm())
 	}
 	f, err := os.Open(path)
 	if err != nil {

@@ -30,7 +30,8 @@ type Google struct {
 func NewGoogle(ctx context.Context, cfg GoogleConfig) (*Google, error) {
 	cas, err := cloudcas.New(ctx, casapi.Options{CertificateAuthority: cfg.Authority, CredentialsFile: cfg.Credentials})
 	if err != nil {
-		return nil, fmt.Errorf("%w: making the client of Google's Certificate Authority Service: %v", identity.ErrInvalid, err)
+		return nil, fmt.Errorf("%w: making the client of Google's Certificate Authority Service: %v",
+			identity.ErrInvalid, err)
 	}
 	return &Google{cfg: cfg, cas: cas}, nil
 }
@@ -40,7 +41,8 @@ func (g *Google) String() string { return "google:" + g.cfg.Authority }
 
 // Sign has the service sign a certificate with isCa: the pool's issuance policy must allow that, a URI name and a path
 // length of 2.
-func (g *Google) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+func (g *Google) Sign(ctx context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	type answer struct {
 		cert  *x509.Certificate
 		chain []*x509.Certificate
@@ -50,8 +52,11 @@ func (g *Google) Sign(ctx context.Context, req *x509.CertificateRequest, ttl tim
 	go func() { // the client takes no context; it has deadlines of its own
 		resp, err := g.cas.CreateCertificate(&casapi.CreateCertificateRequest{
 			Template: &x509.Certificate{
-				Subject: req.Subject, URIs: req.URIs, PublicKey: req.PublicKey, PublicKeyAlgorithm: req.PublicKeyAlgorithm,
-				KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign, BasicConstraintsValid: true, IsCA: true, MaxPathLen: pathLength,
+				Subject: req.Subject, URIs: req.URIs, PublicKey: req.PublicKey,
+				PublicKeyAlgorithm:    req.PublicKeyAlgorithm,
+				KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+				BasicConstraintsValid: true, IsCA: true,
+				MaxPathLen: pathLength,
 			},
 			CSR: req, Lifetime: ttl,
 		})

@@ -22,7 +22,8 @@ type Google struct{}
 
 // NewGoogle fails, because this build has no Google client.
 func NewGoogle(context.Context, GoogleConfig) (*Google, error) {
-	return nil, fmt.Errorf("%w: ca.upstream.google: this build has no Google client: build it with -tags gcp", identity.ErrPrecondition)
+	return nil, fmt.Errorf("%w: ca.upstream.google: this build has no Google client: build it with -tags gcp",
+		identity.ErrPrecondition)
 }
 
 // String is here so that both builds have the same type.

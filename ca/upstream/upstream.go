@@ -88,7 +88,8 @@ func split(certs []*x509.Certificate) (chain, roots [][]byte) {
 }
 
 // poll fetches the roots at once, on each wake-up and every pollEvery. It reports changes and errors.
-func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context) ([][]byte, error), report func(*identity.Above, error)) {
+func poll(ctx context.Context, wake <-chan struct{}, roots func(context.Context) ([][]byte, error),
+	report func(*identity.Above, error)) {
 	var last [][]byte
 	for failed := true; ; {
 		got, err := roots(ctx)

@@ -48,8 +48,10 @@ func newCA(t testing.TB, name string, pathLen int, parent *signingCA, edits ...f
 		t.Fatal(err)
 	}
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
-		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, MaxPathLen: pathLen, MaxPathLenZero: pathLen == 0,
+		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name},
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(24 * time.Hour),
+		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, MaxPathLen: pathLen,
+		MaxPathLenZero: pathLen == 0,
 	}
 	for _, edit := range edits {
 		edit(tmpl)
@@ -143,8 +145,11 @@ func TestDiskSigns(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(a.Chain) != row.chain || !bytes.Equal(a.Roots[0], root.cert.Raw) || cert.MaxPathLen != 2 || cert.PermittedDNSDomainsCritical != row.constrained || ca.Constrained(trustDomain(), cert) != row.constrained {
-			t.Errorf("%s: chain of %d, path length %d, constraints %q", name, len(a.Chain), cert.MaxPathLen, cert.PermittedURIDomains)
+		if len(a.Chain) != row.chain || !bytes.Equal(a.Roots[0], root.cert.Raw) ||
+			cert.MaxPathLen != 2 || cert.PermittedDNSDomainsCritical != row.constrained ||
+			ca.Constrained(trustDomain(), cert) != row.constrained {
+			t.Errorf("%s: chain of %d, path length %d, constraints %q",
+				name, len(a.Chain), cert.MaxPathLen, cert.PermittedURIDomains)
 		}
 		if a.Upstream != "disk:"+row.cfg.CertFile {
 			t.Errorf("it is called %q", a.Upstream)
@@ -184,7 +189,8 @@ func TestDiskTakesSHA1FromRootsAlone(t *testing.T) {
 		"the root's next key":   {folder(t, pemOf(under, rolled), under.keyPEM(t), nil), "set roots_file"},
 		"and the root below it": {folder(t, pemOf(under, rolled, old), under.keyPEM(t), nil), "SHA-256 or better"},
 	} {
-		if _, err := newAuthority(disk(t, row.cfg)); (err == nil) != (row.want == "") || err != nil && !strings.Contains(err.Error(), row.want) {
+		if _, err := newAuthority(disk(t, row.cfg)); (err == nil) != (row.want == "") ||
+			err != nil && !strings.Contains(err.Error(), row.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -227,20 +233,25 @@ func TestDiskRefuses(t *testing.T) {
 		cfg  DiskConfig
 		want string
 	}{
-		"another's key":       {folder(t, pemOf(mid, root), other.keyPEM(t), nil), "is not the one of the certificate"},
-		"no root":             {folder(t, pemOf(mid), mid.keyPEM(t), nil), "set roots_file"},
-		"another's root":      {folder(t, pemOf(mid), mid.keyPEM(t), pemOf(other)), "does not lead to its roots"},
-		"path length 1":       {folder(t, pemOf(short, root), short.keyPEM(t), nil), "path length of 1"},
-		"no PEM":              {folder(t, []byte("hello"), mid.keyPEM(t), nil), "no PEM certificate"},
-		"a key among them":    {folder(t, append(pemOf(mid), leaf...), mid.keyPEM(t), nil), "certificates only"},
-		"nothing":             {folder(t, nil, mid.keyPEM(t), nil), "no PEM certificate"},
-		"a root cut off":      {folder(t, pemOf(mid), mid.keyPEM(t), pemOf(root, other)[:len(pemOf(root))+99]), "roots.pem: line "},
-		"no key":              {folder(t, pemOf(mid, root), []byte("hello"), nil), "no PEM private key"},
-		"half a key":          {folder(t, pemOf(mid, root), leaf, nil), "the key in"},
-		"too many":            {folder(t, bytes.Repeat(pemOf(mid), 100), mid.keyPEM(t), nil), "more than 32"},
-		"a mebibyte and more": {folder(t, bytes.Repeat([]byte("-"), maxPEM+1), mid.keyPEM(t), nil), "more than 1048576"},
+		"another's key":    {folder(t, pemOf(mid, root), other.keyPEM(t), nil), "is not the one of the certificate"},
+		"no root":          {folder(t, pemOf(mid), mid.keyPEM(t), nil), "set roots_file"},
+		"another's root":   {folder(t, pemOf(mid), mid.keyPEM(t), pemOf(other)), "does not lead to its roots"},
+		"path length 1":    {folder(t, pemOf(short, root), short.keyPEM(t), nil), "path length of 1"},
+		"no PEM":           {folder(t, []byte("hello"), mid.keyPEM(t), nil), "no PEM certificate"},
+		"a key among them": {folder(t, append(pemOf(mid), leaf...), mid.keyPEM(t), nil), "certificates only"},
+		"nothing":          {folder(t, nil, mid.keyPEM(t), nil), "no PEM certificate"},
+		"a root cut off": {
+			folder(t, pemOf(mid), mid.keyPEM(t), pemOf(root, other)[:len(pemOf(root))+99]), "roots.pem: line ",
+		},
+		"no key":     {folder(t, pemOf(mid, root), []byte("hello"), nil), "no PEM private key"},
+		"half a key": {folder(t, pemOf(mid, root), leaf, nil), "the key in"},
+		"too many":   {folder(t, bytes.Repeat(pemOf(mid), 100), mid.keyPEM(t), nil), "more than 32"},
+		"a mebibyte and more": {
+			folder(t, bytes.Repeat([]byte("-"), maxPEM+1), mid.keyPEM(t), nil), "more than 1048576",
+		},
 	} {
-		if _, err := newAuthority(disk(t, row.cfg)); err == nil || !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), row.want) {
+		if _, err := newAuthority(disk(t, row.cfg)); err == nil || !errors.Is(err, identity.ErrInvalid) ||
+			!strings.Contains(err.Error(), row.want) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -268,7 +279,8 @@ type heard struct {
 	err error
 }
 
-func follow(t *testing.T, f func(context.Context, <-chan identity.Below, func(*identity.Above, error)) error) <-chan heard {
+func follow(t *testing.T,
+	f func(context.Context, <-chan identity.Below, func(*identity.Above, error)) error) <-chan heard {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	ch, done := make(chan heard, 64), make(chan error, 1)
@@ -329,7 +341,9 @@ func TestDiskFollowsAnExchangedFolder(t *testing.T) {
 	ch := follow(t, d.Follow)
 	until(t, ch, "the root, at once", func(h heard) bool { return has(h, one) })
 	swap("..2", two, one)
-	until(t, ch, "a certificate without its key", func(h heard) bool { return h.err != nil && strings.Contains(h.err.Error(), "is not the one") })
+	until(t, ch, "a certificate without its key", func(h heard) bool {
+		return h.err != nil && strings.Contains(h.err.Error(), "is not the one")
+	})
 	swap("..3", two, two)
 	until(t, ch, "the new root", func(h heard) bool { return has(h, two) })
 }
@@ -381,9 +395,12 @@ func pkiEngine(t *testing.T, answer func(csr *x509.CertificateRequest) map[strin
 	}))
 	t.Cleanup(s.Close)
 	dir := t.TempDir()
-	put(t, filepath.Join(dir, "ca"), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}), 0o644)
+	put(t, filepath.Join(dir, "ca"), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}),
+		0o644)
 	put(t, filepath.Join(dir, "token"), []byte("s.token"), 0o600)
-	client, err := vault.New(vault.Config{Address: s.URL, CAFile: filepath.Join(dir, "ca"), TokenFile: filepath.Join(dir, "token")})
+	client, err := vault.New(vault.Config{
+		Address: s.URL, CAFile: filepath.Join(dir, "ca"), TokenFile: filepath.Join(dir, "token"),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -396,7 +413,9 @@ func pkiEngine(t *testing.T, answer func(csr *x509.CertificateRequest) map[strin
 
 func (c *signingCA) sign(t *testing.T, csr *x509.CertificateRequest, pub crypto.PublicKey) string {
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), RawSubject: csr.RawSubject, URIs: []*url.URL{trustDomain().ID().URL()}, NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
+		SerialNumber: big.NewInt(time.Now().UnixNano()), RawSubject: csr.RawSubject,
+		URIs: []*url.URL{trustDomain().ID().URL()}, NotBefore: time.Now().Add(-time.Minute),
+		NotAfter: time.Now().Add(time.Hour),
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign, BasicConstraintsValid: true, IsCA: true,
 	}, c.cert, pub, c.key)
 	if err != nil {
@@ -416,33 +435,49 @@ func TestVaultSigns(t *testing.T) {
 		want   string // substring of the error; empty: accepted
 	}{
 		"the whole chain": {func(csr *x509.CertificateRequest) map[string]any {
-			return map[string]any{"certificate": mid.sign(t, csr, csr.PublicKey), "issuing_ca": string(pemOf(mid)), "ca_chain": []string{string(pemOf(mid)), string(pemOf(root))}}
+			return map[string]any{
+				"certificate": mid.sign(t, csr, csr.PublicKey), "issuing_ca": string(pemOf(mid)),
+				"ca_chain": []string{string(pemOf(mid)), string(pemOf(root))},
+			}
 		}, all, ""},
 		"the root from ca_chain": {func(csr *x509.CertificateRequest) map[string]any {
-			return map[string]any{"certificate": mid.sign(t, csr, csr.PublicKey), "issuing_ca": string(pemOf(mid)), "ca_chain": []string{string(pemOf(mid))}}
+			return map[string]any{
+				"certificate": mid.sign(t, csr, csr.PublicKey), "issuing_ca": string(pemOf(mid)),
+				"ca_chain": []string{string(pemOf(mid))},
+			}
 		}, all, ""},
 		"no root anywhere": {func(csr *x509.CertificateRequest) map[string]any {
 			return map[string]any{"certificate": mid.sign(t, csr, csr.PublicKey), "issuing_ca": string(pemOf(mid))}
 		}, func() []byte { return pemOf(mid) }, "import the root into the engine"},
 		"another key": {func(csr *x509.CertificateRequest) map[string]any {
-			return map[string]any{"certificate": mid.sign(t, csr, other.key.Public()), "ca_chain": string(pemOf(mid, root))}
+			return map[string]any{
+				"certificate": mid.sign(t, csr, other.key.Public()), "ca_chain": string(pemOf(mid, root)),
+			}
 		}, all, "another key"},
 		"another authority's chain": {func(csr *x509.CertificateRequest) map[string]any {
 			return map[string]any{"certificate": mid.sign(t, csr, csr.PublicKey), "ca_chain": string(pemOf(other))}
 		}, all, "does not lead to its roots"},
-		"garbage": {func(*x509.CertificateRequest) map[string]any { return map[string]any{"certificate": "<html>"} }, all, "no PEM certificate"},
+		"garbage": {func(*x509.CertificateRequest) map[string]any {
+			return map[string]any{"certificate": "<html>"}
+		}, all, "no PEM certificate"},
 		"nothing": {func(*x509.CertificateRequest) map[string]any { return nil }, all, "no PEM certificate"},
 	} {
 		a, err := newAuthority(pkiEngine(t, row.answer, row.chain))
 		switch {
-		case row.want == "" && (err != nil || len(a.Chain) != 1 || !bytes.Equal(a.Roots[0], root.cert.Raw) || !strings.HasSuffix(a.Upstream, "/company/pki")):
+		case row.want == "" &&
+			(err != nil || len(a.Chain) != 1 || !bytes.Equal(a.Roots[0], root.cert.Raw) ||
+				!strings.HasSuffix(a.Upstream, "/company/pki")):
 			t.Errorf("%s: %+v, %v", name, a.Upstream, err)
-		case row.want != "" && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), row.want) || strings.Contains(err.Error(), "s.token")):
+		case row.want != "" &&
+			(!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), row.want) ||
+				strings.Contains(err.Error(), "s.token")):
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 	until(t, follow(t, pkiEngine(t, nil, all).Follow), "the root", func(h heard) bool { return has(h, root) })
-	until(t, follow(t, pkiEngine(t, nil, func() []byte { return pemOf(mid) }).Follow), "an error", func(h heard) bool { return errors.Is(h.err, identity.ErrInvalid) })
+	until(t, follow(t, pkiEngine(t, nil, func() []byte { return pemOf(mid) }).Follow), "an error", func(h heard) bool {
+		return errors.Is(h.err, identity.ErrInvalid)
+	})
 	for _, mount := range []string{"", "../sys", "a b", "a?b"} {
 		if _, err := NewVault(&vault.Client{}, mount); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("mount %q: %v", mount, err)
@@ -454,7 +489,9 @@ func TestCountersignWithoutItsAgent(t *testing.T) {
 	if _, err := NewCountersign(CountersignConfig{TrustDomain: trustDomain()}); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("nothing configured: %v", err)
 	}
-	c, err := NewCountersign(CountersignConfig{TrustDomain: trustDomain(), Servers: []string{"b:1", "a:1"}, Socket: filepath.Join(t.TempDir(), "none")})
+	c, err := NewCountersign(CountersignConfig{
+		TrustDomain: trustDomain(), Servers: []string{"b:1", "a:1"}, Socket: filepath.Join(t.TempDir(), "none"),
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -26,7 +26,8 @@ type Vault struct {
 func NewVault(client *vault.Client, pki string) (*Vault, error) {
 	pki = strings.Trim(pki, "/")
 	if client == nil || pki == "" || strings.Contains(pki, "..") || strings.ContainsAny(pki, "?# ") {
-		return nil, fmt.Errorf("%w: the upstream in Vault needs a client and the mount of a PKI engine, such as pki", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: the upstream in Vault needs a client and the mount of a PKI engine, such as pki",
+			identity.ErrInvalid)
 	}
 	return &Vault{client: client, pki: pki}, nil
 }
@@ -49,9 +50,10 @@ func (l *pemList) UnmarshalJSON(raw []byte) error {
 	return json.Unmarshal(raw, (*[]string)(l))
 }
 
-// Sign asks for root/sign-intermediate. The engine decides on the path length and the lifetime, as its own settings say;
-// the policy needs "update" on it.
-func (v *Vault) Sign(ctx context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+// Sign asks for root/sign-intermediate. The engine decides on the path length and the lifetime, as its own settings
+// say; the policy needs "update" on it.
+func (v *Vault) Sign(ctx context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	in := map[string]any{
 		"csr":            string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE REQUEST", Bytes: req.Raw})),
 		"common_name":    req.Subject.CommonName,
@@ -110,7 +112,8 @@ func (v *Vault) roots(ctx context.Context) ([][]byte, error) {
 	}
 	_, roots := split(certs)
 	if len(roots) == 0 {
-		return nil, fmt.Errorf("%w: Vault's %s/cert/ca_chain does not end with a self-signed root: import the root into the engine (%s/config/ca, or %s/issuers/import/cert)", identity.ErrInvalid, v.pki, v.pki, v.pki)
+		return nil, fmt.Errorf("%w: Vault's %s/cert/ca_chain does not end with a self-signed root: import the root "+
+			"into the engine (%s/config/ca, or %s/issuers/import/cert)", identity.ErrInvalid, v.pki, v.pki, v.pki)
 	}
 	return roots, nil
 }

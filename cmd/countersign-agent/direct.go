@@ -31,7 +31,8 @@ func (d *direct) flags(cmd *cobra.Command) {
 	f.BoolVar(&d.on, "direct", false, "agentless: ask a member, by this pod's own token")
 	f.StringSliceVar(&d.servers, "server", nil, "with --direct: a member, host:port (repeatable)")
 	f.StringVar(&d.pin, "ca-pin", "", "with --direct: sha256:HEX of the CA's public key (countersign bundle show)")
-	f.StringVar(&d.bundle, "bundle-file", "", "with --direct, instead of --ca-pin: file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON)")
+	f.StringVar(&d.bundle, "bundle-file", "", "with --direct, instead of --ca-pin: "+
+		"file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON)")
 	cmd.MarkFlagsMutuallyExclusive("ca-pin", "bundle-file")
 	f.StringVar(&d.tokenPath, "token-path", config.DefaultTokenPath, "with --direct: this pod's service account token")
 }

@@ -19,8 +19,9 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// TestConformance27EndpointSocket: SPIFFE Workload Endpoint, section 4: a client honours SPIFFE_ENDPOINT_SOCKET, a URI of
-// scheme unix with an absolute path and no authority, or tcp with an IP address and a port; no other component may be set.
+// TestConformance27EndpointSocket: SPIFFE Workload Endpoint, section 4: a client honours SPIFFE_ENDPOINT_SOCKET, a URI
+// of scheme unix with an absolute path and no authority, or tcp with an IP address and a port; no other component may
+// be set.
 func TestConformance27EndpointSocket(t *testing.T) {
 	for uri, ok := range map[string]bool{
 		"unix:///run/agent.sock":           true,
@@ -70,7 +71,9 @@ func TestConformance27EndpointSocket(t *testing.T) {
 		if ok && (err != nil || got != uri) {
 			t.Errorf("%q: %q, %v", uri, got, err)
 		}
-		if !ok && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "SPIFFE_ENDPOINT_SOCKET") || !strings.Contains(err.Error(), "want unix:///absolute/path or tcp://IP:port")) {
+		if !ok &&
+			(!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "SPIFFE_ENDPOINT_SOCKET") ||
+				!strings.Contains(err.Error(), "want unix:///absolute/path or tcp://IP:port")) {
 			t.Errorf("%q: got %q, %v, want a refusal that says what is right", uri, got, err)
 		}
 	}
@@ -97,7 +100,8 @@ func endpointUsed(t *testing.T) {
 	defer g.Stop()
 	for _, uri := range []string{"unix://" + sock, "tcp://" + tcp.Addr().String()} {
 		t.Setenv("SPIFFE_ENDPOINT_SOCKET", uri)
-		if code, _, errOut := command("fetch", "x509"); code != cli.ExitDenied || !strings.Contains(errOut, "not you") || !strings.Contains(errOut, uri) {
+		if code, _, errOut := command("fetch", "x509"); code != cli.ExitDenied ||
+			!strings.Contains(errOut, "not you") || !strings.Contains(errOut, uri) {
 			t.Errorf("%s: exit code %d: %s", uri, code, errOut)
 		}
 		t.Setenv("SPIFFE_ENDPOINT_SOCKET", "unix:///absent")
@@ -105,11 +109,13 @@ func endpointUsed(t *testing.T) {
 			t.Errorf("--endpoint %s: exit code %d: %s", uri, code, errOut)
 		}
 	}
-	if code, _, errOut := command("fetch", "x509", "--endpoint", "localhost:1"); code != cli.ExitUsage || !strings.Contains(errOut, "--endpoint") {
+	if code, _, errOut := command("fetch", "x509", "--endpoint", "localhost:1"); code != cli.ExitUsage ||
+		!strings.Contains(errOut, "--endpoint") {
 		t.Errorf("exit code %d: %s", code, errOut)
 	}
 	t.Setenv("SPIFFE_ENDPOINT_SOCKET", "unix:///absent")
-	if code, _, errOut := command("fetch", "x509", "--timeout", "1s"); code != cli.ExitUnavailable || !strings.Contains(errOut, "is it running") {
+	if code, _, errOut := command("fetch", "x509", "--timeout", "1s"); code != cli.ExitUnavailable ||
+		!strings.Contains(errOut, "is it running") {
 		t.Errorf("nobody there: exit code %d: %s", code, errOut)
 	}
 }
@@ -173,7 +179,8 @@ func FuzzEndpoint(f *testing.F) {
 			}
 		case "tcp":
 			host, port, err := net.SplitHostPort(strings.TrimPrefix(rest, "//"))
-			if n, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil || n == 0 || net.ParseIP(host) == nil {
+			if n, bad := strconv.ParseUint(port, 10, 16); err != nil || bad != nil || n == 0 ||
+				net.ParseIP(host) == nil {
 				t.Errorf("%q is accepted: no IP address and port", uri)
 			}
 		default:

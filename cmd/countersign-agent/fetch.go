@@ -39,7 +39,10 @@ func x509Rows(svids []*x509svid.SVID) []x509Row {
 	rows := make([]x509Row, len(svids))
 	for i, s := range svids {
 		leaf := s.Certificates[0]
-		rows[i] = x509Row{SPIFFEID: s.ID.String(), Hint: s.Hint, Serial: fmt.Sprintf("%032x", leaf.SerialNumber), NotAfter: leaf.NotAfter.UTC(), DNSNames: leaf.DNSNames}
+		rows[i] = x509Row{
+			SPIFFEID: s.ID.String(), Hint: s.Hint, Serial: fmt.Sprintf("%032x", leaf.SerialNumber),
+			NotAfter: leaf.NotAfter.UTC(), DNSNames: leaf.DNSNames,
+		}
 	}
 	return rows
 }
@@ -88,7 +91,8 @@ func fetchX509(w *workload) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&dir, "write", "", "write svid.pem, key.pem and bundle.pem of the default identity into this folder")
+	cmd.Flags().StringVar(&dir, "write", "",
+		"write svid.pem, key.pem and bundle.pem of the default identity into this folder")
 	d.flags(cmd)
 	return cmd
 }
@@ -137,7 +141,9 @@ func fetchJWT(w *workload) *cobra.Command {
 				}
 				rows := make([]jwtRow, len(svids))
 				for i, s := range svids {
-					rows[i] = jwtRow{SPIFFEID: s.ID.String(), Hint: s.Hint, ExpiresAt: s.Expiry.UTC(), Token: s.Marshal()}
+					rows[i] = jwtRow{
+						SPIFFEID: s.ID.String(), Hint: s.Hint, ExpiresAt: s.Expiry.UTC(), Token: s.Marshal(),
+					}
 				}
 				return show(rows)
 			})
@@ -195,7 +201,9 @@ func fetchBundles(w *workload) *cobra.Command {
 				return w.out.Print(cmd.OutOrStdout(), rows, func() cli.Table {
 					t := cli.Table{Header: []string{"TRUST DOMAIN", "X509 AUTHORITIES", "JWT AUTHORITIES"}}
 					for _, r := range rows {
-						t.Rows = append(t.Rows, []string{r.TrustDomain, strconv.Itoa(len(r.X509)), strconv.Itoa(len(r.JWT))})
+						t.Rows = append(t.Rows, []string{
+							r.TrustDomain, strconv.Itoa(len(r.X509)), strconv.Itoa(len(r.JWT)),
+						})
 					}
 					return t
 				})

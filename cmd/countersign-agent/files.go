@@ -23,7 +23,10 @@ func publishedX509(x *workloadapi.X509Context) ([]files.File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("finding the bundle of %s: %w", svid.ID.TrustDomain(), err)
 	}
-	out := []files.File{{Name: "key.pem", Data: key, Mode: 0o600}, {Name: "svid.pem", Data: certs, Mode: 0o644}, {Name: "bundle.pem", Mode: 0o644}}
+	out := []files.File{
+		{Name: "key.pem", Data: key, Mode: 0o600}, {Name: "svid.pem", Data: certs, Mode: 0o644},
+		{Name: "bundle.pem", Mode: 0o644},
+	}
 	for _, r := range bundle.X509Authorities() {
 		out[2].Data = append(out[2].Data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: r.Raw})...)
 	}
@@ -78,5 +81,6 @@ func (p *publisher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 func (p *publisher) OnX509ContextWatchError(err error) {
 	p.wmu.Lock()
 	defer p.wmu.Unlock()
-	fmt.Fprintf(p.errOut, "%s  %v (trying again; the files stay)\n", time.Now().Format("15:04:05.000"), api.FromStatus(err))
+	fmt.Fprintf(p.errOut, "%s  %v (trying again; the files stay)\n",
+		time.Now().Format("15:04:05.000"), api.FromStatus(err))
 }

@@ -36,7 +36,10 @@ func aContext(t *testing.T) *workloadapi.X509Context {
 		t.Fatal(err)
 	}
 	id := spiffeid.RequireFromString("spiffe://example.org/web")
-	tmpl := &x509.Certificate{SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: "x"}, NotAfter: time.Now().Add(time.Hour), URIs: []*url.URL{id.URL()}, KeyUsage: x509.KeyUsageDigitalSignature}
+	tmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: "x"},
+		NotAfter: time.Now().Add(time.Hour), URIs: []*url.URL{id.URL()}, KeyUsage: x509.KeyUsageDigitalSignature,
+	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
 	if err != nil {
 		t.Fatal(err)
@@ -47,8 +50,9 @@ func aContext(t *testing.T) *workloadapi.X509Context {
 	}
 	other := spiffeid.RequireTrustDomainFromString("partner.test")
 	return &workloadapi.X509Context{
-		SVIDs:   []*x509svid.SVID{{ID: id, Certificates: []*x509.Certificate{cert}, PrivateKey: key}},
-		Bundles: x509bundle.NewSet(x509bundle.FromX509Authorities(id.TrustDomain(), []*x509.Certificate{cert}), x509bundle.FromX509Authorities(other, []*x509.Certificate{cert})),
+		SVIDs: []*x509svid.SVID{{ID: id, Certificates: []*x509.Certificate{cert}, PrivateKey: key}},
+		Bundles: x509bundle.NewSet(x509bundle.FromX509Authorities(id.TrustDomain(), []*x509.Certificate{cert}),
+			x509bundle.FromX509Authorities(other, []*x509.Certificate{cert})),
 	}
 }
 
@@ -110,7 +114,8 @@ func TestPublish(t *testing.T) {
 	if info, err := os.Stat(filepath.Join(dir, "key.pem")); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("the key: %v, %v", info.Mode(), err)
 	}
-	if partner, err := os.ReadFile(filepath.Join(dir, "bundle-partner.test.pem")); err != nil || !bytes.Contains(partner, []byte("CERTIFICATE")) {
+	if partner, err := os.ReadFile(filepath.Join(dir, "bundle-partner.test.pem")); err != nil ||
+		!bytes.Contains(partner, []byte("CERTIFICATE")) {
 		t.Errorf("the partner's bundle: %v", err)
 	}
 	t.Logf("read %d times", read)
@@ -149,16 +154,23 @@ func TestPublisherEnds(t *testing.T) {
 	}
 	var out, errs bytes.Buffer
 	ctx, stop := context.WithCancel(t.Context())
-	p := &publisher{printer: printer{out: &out, errOut: &errs}, ctx: ctx, dir: filepath.Join(file, "x"), stop: stop, reload: &reload{errOut: &errs}}
+	p := &publisher{
+		printer: printer{out: &out, errOut: &errs}, ctx: ctx, dir: filepath.Join(file, "x"), stop: stop,
+		reload: &reload{errOut: &errs},
+	}
 	p.OnX509ContextUpdate(aContext(t))
 	if p.fail == nil || ctx.Err() == nil {
 		t.Errorf("it goes on: %v", p.fail)
 	}
 	ctx, stop = context.WithCancel(t.Context())
 	defer stop()
-	p = &publisher{printer: printer{out: &out, errOut: &errs}, ctx: ctx, dir: filepath.Join(dir, "good"), stop: stop, reload: &reload{run: "echo ran; exit 3", errOut: &errs}}
+	p = &publisher{
+		printer: printer{out: &out, errOut: &errs}, ctx: ctx, dir: filepath.Join(dir, "good"), stop: stop,
+		reload: &reload{run: "echo ran; exit 3", errOut: &errs},
+	}
 	p.OnX509ContextUpdate(aContext(t))
-	if p.fail != nil || !strings.Contains(errs.String(), "ran") || !strings.Contains(errs.String(), "exit status 3") || !strings.Contains(out.String(), "spiffe://example.org/web") {
+	if p.fail != nil || !strings.Contains(errs.String(), "ran") || !strings.Contains(errs.String(), "exit status 3") ||
+		!strings.Contains(out.String(), "spiffe://example.org/web") {
 		t.Errorf("%v; said %q and %q", p.fail, out.String(), errs.String())
 	}
 	p.dir = filepath.Join(file, "x")

@@ -113,7 +113,8 @@ func (r *reload) sendSignal() error {
 	case err != nil || pid <= 0:
 		return fmt.Errorf("sending %s: %s does not hold the number of a process", r.signal, r.pidFile)
 	case pid == os.Getpid():
-		return fmt.Errorf("sending %s: %s names process %d, which is this one: containers of a pod know each other's processes with shareProcessNamespace: true", r.signal, r.pidFile, pid)
+		return fmt.Errorf("sending %s: %s names process %d, which is this one: containers of a pod know each other's "+
+			"processes with shareProcessNamespace: true", r.signal, r.pidFile, pid)
 	}
 	switch err := syscall.Kill(pid, r.number); {
 	case errors.Is(err, syscall.ESRCH):
@@ -132,7 +133,8 @@ func (r *reload) follow(ctx context.Context, dir string, out io.Writer) error {
 	link := filepath.Join(dir, "..data")
 	last, err := os.Readlink(link)
 	if err != nil {
-		return fmt.Errorf("%w: --files %s: it has no link ..data, so nobody keeps files there that change together: %v", identity.ErrInvalid, dir, err)
+		return fmt.Errorf("%w: --files %s: it has no link ..data, so nobody keeps files there that change together: %v",
+			identity.ErrInvalid, dir, err)
 	}
 	r.changed(ctx, true)
 	t := time.NewTicker(r.every)

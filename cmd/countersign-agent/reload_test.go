@@ -94,7 +94,9 @@ func TestReloadSignal(t *testing.T) {
 
 // TestReloadRefuses checks that a signal goes to the intended process or is not sent.
 func TestReloadRefuses(t *testing.T) {
-	for _, r := range []*reload{{signal: "HUP"}, {pidFile: "x"}, {signal: "NONE", pidFile: "x"}, {signal: "", run: "x"}} {
+	for _, r := range []*reload{
+		{signal: "HUP"}, {pidFile: "x"}, {signal: "NONE", pidFile: "x"}, {signal: "", run: "x"},
+	} {
 		if err := r.parseFlags(r.run == ""); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%q %q %q: %v", r.signal, r.pidFile, r.run, err)
 		}
@@ -105,7 +107,8 @@ func TestReloadRefuses(t *testing.T) {
 		t.Fatal(err)
 	}
 	for text, says := range map[string]string{
-		"": "does not hold", "-1": "does not hold", "0": "does not hold", "x": "does not hold", strconv.Itoa(os.Getpid()): "shareProcessNamespace", "4194999": "no process",
+		"": "does not hold", "-1": "does not hold", "0": "does not hold", "x": "does not hold",
+		strconv.Itoa(os.Getpid()): "shareProcessNamespace", "4194999": "no process",
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)

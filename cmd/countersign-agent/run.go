@@ -27,10 +27,12 @@ socket. docs/CONFIG.md lists the settings.`,
 			if err != nil {
 				return err
 			}
-			return runagent.Run(cmd.Context(), c, runagent.Options{Version: version, Log: cli.Logger(cmd.ErrOrStderr(), c.Log), DevPods: devPods})
+			return runagent.Run(cmd.Context(), c,
+				runagent.Options{Version: version, Log: cli.Logger(cmd.ErrOrStderr(), c.Log), DevPods: devPods})
 		},
 	}
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "configuration file")
-	cmd.Flags().StringVar(&devPods, "insecure-dev-pods", "", "development only: a process is the pod whose token, in this folder, its COUNTERSIGN_DEV_POD names")
+	cmd.Flags().StringVar(&devPods, "insecure-dev-pods", "",
+		"development only: a process is the pod whose token, in this folder, its COUNTERSIGN_DEV_POD names")
 	return cmd
 }

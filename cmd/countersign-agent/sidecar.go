@@ -30,7 +30,8 @@ the container. Each flag can be set by an environment variable: --bundle-file by
 				return err
 			}
 			if len(c.Servers) == 0 || c.TrustDomain == "" {
-				return fmt.Errorf("%w: --servers (or $COUNTERSIGN_SERVERS) and --trust-domain (or $COUNTERSIGN_TRUST_DOMAIN) are needed", identity.ErrInvalid)
+				return fmt.Errorf("%w: --servers (or $COUNTERSIGN_SERVERS) and --trust-domain (or "+
+					"$COUNTERSIGN_TRUST_DOMAIN) are needed", identity.ErrInvalid)
 			}
 			c.Log = cli.Logger(cmd.ErrOrStderr(), config.Log{Level: level, Format: format})
 			return runagent.RunSidecar(cmd.Context(), c)
@@ -39,8 +40,10 @@ the container. Each flag can be set by an environment variable: --bundle-file by
 	f := cmd.Flags()
 	f.StringSliceVar(&c.Servers, "servers", nil, "members, host:port, separated by commas; the others are learnt")
 	f.StringVar(&c.TrustDomain, "trust-domain", "", "trust domain, such as example.org")
-	f.StringVar(&c.BundleFile, "bundle-file", "", "file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON), read again at each first contact")
-	f.StringVar(&c.CAPin, "ca-pin", "", "in place of --bundle-file: sha256:HEX of the CA's public key (countersign bundle show)")
+	f.StringVar(&c.BundleFile, "bundle-file", "", "file with the trust domain's X.509 authorities (PEM) or its "+
+		"bundle (SPIFFE JSON), read again at each first contact")
+	f.StringVar(&c.CAPin, "ca-pin", "",
+		"in place of --bundle-file: sha256:HEX of the CA's public key (countersign bundle show)")
 	f.StringVar(&c.TokenPath, "token-path", config.DefaultTokenPath, "this pod's projected service account token")
 	f.StringVar(&c.Socket, "socket", defaultSidecarSocket, "the Workload API socket")
 	f.StringVar(&c.Health, "health", "127.0.0.1:8081", "host:port of /live, /ready and /metrics, plain HTTP")
@@ -52,7 +55,10 @@ the container. Each flag can be set by an environment variable: --bundle-file by
 
 // fromEnvironment sets each flag that is not on the command line from the variable of its name.
 func fromEnvironment(cmd *cobra.Command, lookup func(string) (string, bool)) error {
-	for _, name := range []string{"servers", "trust-domain", "bundle-file", "ca-pin", "token-path", "socket", "health", "key-type", "log", "log-format"} {
+	for _, name := range []string{
+		"servers", "trust-domain", "bundle-file", "ca-pin", "token-path", "socket", "health", "key-type",
+		"log", "log-format",
+	} {
 		variable := "COUNTERSIGN_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
 		if v, ok := lookup(variable); ok && v != "" && !cmd.Flags().Changed(name) {
 			if err := cmd.Flags().Set(name, v); err != nil {

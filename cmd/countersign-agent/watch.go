@@ -23,7 +23,9 @@ func watchCommand(w *workload) *cobra.Command {
 	var dir, follow string
 	re := &reload{every: pollInterval}
 	cmd := &cobra.Command{
-		Use: "watch", Short: "Print every change of the caller's X.509-SVIDs and bundles until interrupted, or keep them in files", Args: cobra.NoArgs,
+		Use:   "watch",
+		Short: "Print every change of the caller's X.509-SVIDs and bundles until interrupted, or keep them in files",
+		Args:  cobra.NoArgs,
 		Long: `Print every change of the caller's X.509-SVIDs and bundles until interrupted.
 
 With --write they are kept in files, for programs that read files: svid.pem, key.pem (0600) and bundle.pem of the default identity, and
@@ -37,7 +39,8 @@ After each change a server can be told to read them again: by a signal to the pr
   countersign-agent watch --write /run/web --run 'systemctl reload postgresql'`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if dir != "" && follow != "" {
-				return fmt.Errorf("%w: --write keeps the files, and --files goes by somebody else's: give one", identity.ErrInvalid)
+				return fmt.Errorf("%w: --write keeps the files, and --files goes by somebody else's: give one",
+					identity.ErrInvalid)
 			}
 			if err := re.parseFlags(dir != "" || follow != ""); err != nil {
 				return err
@@ -51,7 +54,10 @@ After each change a server can be told to read them again: by a signal to the pr
 				if dir != "" {
 					ctx, stop := context.WithCancel(cmd.Context())
 					defer stop()
-					p := &publisher{printer: printer{out: pw.out, json: pw.json, errOut: pw.errOut}, ctx: ctx, dir: dir, reload: re, stop: stop}
+					p := &publisher{
+						printer: printer{out: pw.out, json: pw.json, errOut: pw.errOut}, ctx: ctx, dir: dir,
+						reload: re, stop: stop,
+					}
 					err := c.WatchX509Context(ctx, p)
 					if p.fail != nil {
 						return p.fail
@@ -70,8 +76,10 @@ After each change a server can be told to read them again: by a signal to the pr
 		},
 	}
 	w.flags(cmd)
-	cmd.Flags().StringVar(&dir, "write", "", "keep svid.pem, key.pem and bundle.pem of the default identity in this folder")
-	cmd.Flags().StringVar(&follow, "files", "", "go by the files in this folder, which somebody else keeps, and ask nobody")
+	cmd.Flags().StringVar(&dir, "write", "",
+		"keep svid.pem, key.pem and bundle.pem of the default identity in this folder")
+	cmd.Flags().StringVar(&follow, "files", "",
+		"go by the files in this folder, which somebody else keeps, and ask nobody")
 	cmd.Flags().StringVar(&re.run, "run", "", "run this by the shell after each change of the files")
 	cmd.Flags().StringVar(&re.signal, "signal", "", "send this signal, such as HUP, after each change of the files")
 	cmd.Flags().StringVar(&re.pidFile, "pid-file", "", "the file with the number of the process that gets the signal")
@@ -94,7 +102,8 @@ func (p *printer) OnX509ContextUpdate(x *workloadapi.X509Context) {
 		return
 	}
 	for _, r := range rows {
-		fmt.Fprintf(p.out, "%s  %s  serial %s  until %s\n", time.Now().Format("15:04:05.000"), r.SPIFFEID, r.Serial, r.NotAfter.Format(time.RFC3339))
+		fmt.Fprintf(p.out, "%s  %s  serial %s  until %s\n",
+			time.Now().Format("15:04:05.000"), r.SPIFFEID, r.Serial, r.NotAfter.Format(time.RFC3339))
 	}
 }
 
@@ -107,8 +116,10 @@ func (p *printer) OnX509ContextWatchError(err error) {
 func validateCommand(w *workload) *cobra.Command {
 	var audience string
 	cmd := &cobra.Command{
-		Use: "validate --audience NAME [TOKEN-FILE]", Short: "Validate a JWT-SVID, read from a file or standard input", Args: cobra.MaximumNArgs(1),
-		Example: "  countersign-agent fetch jwt --audience me -o json | jq -r '.[0].token' | countersign-agent validate --audience me",
+		Use: "validate --audience NAME [TOKEN-FILE]", Short: "Validate a JWT-SVID, read from a file or standard input",
+		Args: cobra.MaximumNArgs(1),
+		Example: "  countersign-agent fetch jwt --audience me -o json | jq -r '.[0].token' | countersign-agent " +
+			"validate --audience me",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if audience == "" {
 				return fmt.Errorf("%w: --audience is needed: whom the token must be for", identity.ErrInvalid)
@@ -136,9 +147,16 @@ func validateCommand(w *workload) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				row := map[string]any{"spiffe_id": svid.ID.String(), "expires_at": svid.Expiry.UTC(), "claims": svid.Claims}
+				row := map[string]any{
+					"spiffe_id": svid.ID.String(), "expires_at": svid.Expiry.UTC(), "claims": svid.Claims,
+				}
 				return w.out.Print(cmd.OutOrStdout(), row, func() cli.Table {
-					return cli.Table{Rows: [][]string{{"valid", svid.ID.String()}, {"expires", svid.Expiry.UTC().Format(time.RFC3339)}, {"audience", strings.Join(svid.Audience, ", ")}}}
+					return cli.Table{
+						Rows: [][]string{
+							{"valid", svid.ID.String()}, {"expires", svid.Expiry.UTC().Format(time.RFC3339)},
+							{"audience", strings.Join(svid.Audience, ", ")},
+						},
+					}
 				})
 			})
 		},

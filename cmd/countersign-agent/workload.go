@@ -30,7 +30,9 @@ type workload struct {
 }
 
 func (w *workload) flags(cmd *cobra.Command) {
-	cmd.PersistentFlags().StringVar(&w.endpoint, "endpoint", "", "Workload API: unix:///PATH or tcp://IP:PORT (default $SPIFFE_ENDPOINT_SOCKET, "+config.DefaultAgentSocket+", or that of countersign dev)")
+	cmd.PersistentFlags().StringVar(&w.endpoint, "endpoint", "",
+		"Workload API: unix:///PATH or tcp://IP:PORT (default $SPIFFE_ENDPOINT_SOCKET, "+config.DefaultAgentSocket+
+			", or that of countersign dev)")
 	cmd.PersistentFlags().DurationVar(&w.timeout, "timeout", 10*time.Second, "how long a call may take")
 	w.out.Flag(cmd)
 }
@@ -100,7 +102,9 @@ func endpoint(explicit string) (string, error) {
 			return "unix://" + c, nil
 		}
 	}
-	return "", fmt.Errorf("%w: no agent is running here: looked for %s; set SPIFFE_ENDPOINT_SOCKET=unix:///PATH or start countersign dev", identity.ErrUnavailable, strings.Join(candidates, " and "))
+	return "", fmt.Errorf(
+		"%w: no agent is running here: looked for %s; set SPIFFE_ENDPOINT_SOCKET=unix:///PATH or start countersign dev",
+		identity.ErrUnavailable, strings.Join(candidates, " and "))
 }
 
 // checkEndpoint accepts the forms in section 4 of the SPIFFE Workload Endpoint standard: unix:///absolute/path or
@@ -108,12 +112,14 @@ func endpoint(explicit string) (string, error) {
 func checkEndpoint(s string) error {
 	u, err := url.Parse(s)
 	bad := func(why string) error {
-		return fmt.Errorf("%w: endpoint %q: %s: want unix:///absolute/path or tcp://IP:port", identity.ErrInvalid, s, why)
+		return fmt.Errorf("%w: endpoint %q: %s: want unix:///absolute/path or tcp://IP:port",
+			identity.ErrInvalid, s, why)
 	}
 	if err != nil {
 		return bad("not a URI")
 	}
-	if u.User != nil || u.RawQuery != "" || u.ForceQuery || u.Fragment != "" || strings.Contains(s, "#") || u.Opaque != "" {
+	if u.User != nil || u.RawQuery != "" || u.ForceQuery || u.Fragment != "" || strings.Contains(s, "#") ||
+		u.Opaque != "" {
 		return bad("user information, query, fragment and opaque parts are not allowed")
 	}
 	switch u.Scheme {

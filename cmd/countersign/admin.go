@@ -51,13 +51,16 @@ func tokenCommand(a *admin) *cobra.Command {
 					return err
 				}
 				// The bare token, so that it can be piped into a file.
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return cli.Table{Rows: [][]string{{res.Token}}} })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+					return cli.Table{Rows: [][]string{{res.Token}}}
+				})
 			})
 		},
 	}
 	create.Flags().BoolVar(&server, "server", false, "the token admits a member of the CA cluster")
 	create.Flags().BoolVar(&agent, "agent", false, "the token admits a node agent")
-	create.Flags().StringVar(&node, "kube-node", "", "CLUSTER/NODE: you vouch that the agent runs on this Kubernetes node")
+	create.Flags().StringVar(&node, "kube-node", "",
+		"CLUSTER/NODE: you vouch that the agent runs on this Kubernetes node")
 	create.Flags().DurationVar(&ttl, "ttl", 10*time.Minute, "how long the token can be used (at the most 24h)")
 	cmd.AddCommand(create)
 	return cmd
@@ -110,12 +113,15 @@ the machine in again, and countersign agent evict --banned ends the ban.`,
 			if !*dryBan {
 				a.printAlsoBanned(cmd, args[0])
 			}
-			return a.changeByName(cmd, *dryBan, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
-				_, err := c.BanAgent(ctx, r)
-				return err
-			}, func(ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
-				return c.BanAgent(ctx, r)
-			})
+			return a.changeByName(cmd, *dryBan, args[0],
+				func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+					_, err := c.BanAgent(ctx, r)
+					return err
+				}, func(
+					ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest,
+				) (*adminv1.PreviewResponse, error) {
+					return c.BanAgent(ctx, r)
+				})
 		},
 	}
 	dryBan = dryRun(ban)
@@ -125,14 +131,17 @@ the machine in again, and countersign agent evict --banned ends the ban.`,
 the output of countersign token create --agent to the file that join_token_file names on its node. A banned agent stays banned without --banned.`,
 		Example: "  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.changeByName(cmd, *dryEvict, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
-				r.Banned = banned
-				_, err := c.EvictAgent(ctx, r)
-				return err
-			}, func(ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
-				r.Banned = banned
-				return c.EvictAgent(ctx, r)
-			})
+			return a.changeByName(cmd, *dryEvict, args[0],
+				func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+					r.Banned = banned
+					_, err := c.EvictAgent(ctx, r)
+					return err
+				}, func(
+					ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest,
+				) (*adminv1.PreviewResponse, error) {
+					r.Banned = banned
+					return c.EvictAgent(ctx, r)
+				})
 		},
 	}
 	dryEvict = dryRun(evict)
@@ -171,7 +180,10 @@ func agentTable(agents ...*adminv1.Agent) cli.Table {
 		if node != "" {
 			node = g.KubeCluster + "/" + node
 		}
-		t.Rows = append(t.Rows, []string{g.Id, g.Kind, orDash(node), timeCell(g.AttestedAt), state, strconv.Itoa(int(g.Workloads)), strconv.FormatUint(g.AckedRevision, 10)})
+		t.Rows = append(t.Rows, []string{
+			g.Id, g.Kind, orDash(node), timeCell(g.AttestedAt), state, strconv.Itoa(int(g.Workloads)),
+			strconv.FormatUint(g.AckedRevision, 10),
+		})
 	}
 	return t
 }

@@ -36,10 +36,12 @@ type auditFilter struct {
 
 func (f *auditFilter) flags(cmd *cobra.Command) {
 	fl := cmd.Flags()
-	fl.StringSliceVar(&f.actions, "action", nil, "only these actions; one that ends with a dot selects all that begin with it, such as issue. (repeatable)")
+	fl.StringSliceVar(&f.actions, "action", nil,
+		"only these actions; one that ends with a dot selects all that begin with it, such as issue. (repeatable)")
 	fl.StringVar(&f.outcome, "outcome", "", "only this outcome: attempted, ok, refused or failed")
 	fl.StringVar(&f.who, "who", "", "only what this did: a part of a SPIFFE ID, uid, address or kind")
-	fl.StringVar(&f.on, "on", "", "only what this was done to: a part of a SPIFFE ID, entry, workload, serial number or request ID")
+	fl.StringVar(&f.on, "on", "",
+		"only what this was done to: a part of a SPIFFE ID, entry, workload, serial number or request ID")
 }
 
 func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, error) {
@@ -57,7 +59,8 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, error) {
 		}
 		t, err := time.Parse(time.RFC3339, x.value)
 		if err != nil {
-			return nil, fmt.Errorf("%w: %s %q: want a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h", identity.ErrInvalid, x.name, x.value)
+			return nil, fmt.Errorf("%w: %s %q: want a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h",
+				identity.ErrInvalid, x.name, x.value)
 		}
 		*x.to = timestamppb.New(t)
 	}

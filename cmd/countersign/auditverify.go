@@ -46,13 +46,15 @@ What is behind the last checkpoint is chained and not signed: whoever owns the d
 					fmt.Fprintf(cmd.ErrOrStderr(), "warning: --bundle %s: %v\n", bundle, err)
 				}
 			} else if len(args) > 0 && !unsigned {
-				return fmt.Errorf("%w: name the trust bundle (--bundle FILE, from countersign bundle show --format pem), or say --no-signatures to check the chain alone", identity.ErrInvalid)
+				return fmt.Errorf("%w: name the trust bundle (--bundle FILE, from countersign bundle show --format "+
+					"pem), or say --no-signatures to check the chain alone", identity.ErrInvalid)
 			}
 			rep, err := a.verify(cmd, args, c, unsigned)
 			if err != nil {
 				return err
 			}
-			if err := a.out.Print(cmd.OutOrStdout(), &rep, func() cli.Table { return verifyTable(&rep, unsigned) }); err != nil {
+			if err := a.out.Print(cmd.OutOrStdout(), &rep,
+				func() cli.Table { return verifyTable(&rep, unsigned) }); err != nil {
 				return err
 			}
 			if n := uint64(len(rep.Faults)) + rep.More; n > 0 {
@@ -63,7 +65,8 @@ What is behind the last checkpoint is chained and not signed: whoever owns the d
 	}
 	cmd.Flags().StringVar(&bundle, "bundle", "", "PEM certificates that the checkpoints' signatures must lead to")
 	cmd.Flags().BoolVar(&unsigned, "no-signatures", false, "do not check signatures")
-	cmd.Flags().BoolVar(&collected, "collected", false, "the lines are from a collector: some may be there twice, and a member without files begins anew at each start")
+	cmd.Flags().BoolVar(&collected, "collected", false,
+		"the lines are from a collector: some may be there twice, and a member without files begins anew at each start")
 	return cmd
 }
 
@@ -121,13 +124,16 @@ func verifyTable(r *audit.Report, unsigned bool) cli.Table {
 	t := cli.Table{Rows: [][]string{
 		{"member", orDash(r.Member)}, {"records", fmt.Sprintf("%d (%d to %d)", r.Records, r.First, r.Last)},
 		{"time", r.Begins.UTC().Format(time.RFC3339) + " to " + r.Ends.UTC().Format(time.RFC3339)},
-		{"checkpoints", checkpoints}, {"signed up to", fmt.Sprintf("record %d; %d are behind it", r.Signed, r.Unsigned)},
+		{"checkpoints", checkpoints},
+		{"signed up to", fmt.Sprintf("record %d; %d are behind it", r.Signed, r.Unsigned)},
 	}}
 	if r.Removed > 0 {
 		t.Rows = append(t.Rows, []string{"retention", fmt.Sprintf("took away the records up to %d", r.Removed)})
 	}
 	if r.Torn > 0 {
-		t.Rows = append(t.Rows, []string{"torn", fmt.Sprintf("the last line has no end (%d bytes): a write under way, or a crash", r.Torn)})
+		t.Rows = append(t.Rows, []string{
+			"torn", fmt.Sprintf("the last line has no end (%d bytes): a write under way, or a crash", r.Torn),
+		})
 	}
 	if len(r.Faults) == 0 {
 		t.Rows = append(t.Rows, []string{"result", "nothing altered, dropped or moved"})

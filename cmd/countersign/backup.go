@@ -53,7 +53,8 @@ restarted saves nothing, and says so.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if args[0] == "-" {
 				if f, ok := cmd.OutOrStdout().(*os.File); ok && isTerminal(f) {
-					return fmt.Errorf("%w: a backup is not for a terminal: name a file, or pipe it on", identity.ErrInvalid)
+					return fmt.Errorf("%w: a backup is not for a terminal: name a file, or pipe it on",
+						identity.ErrInvalid)
 				}
 				_, err := a.receiveBackup(cmd, cmd.OutOrStdout())
 				return err
@@ -85,8 +86,10 @@ restarted saves nothing, and says so.`,
 			return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) })
 		},
 	}
-	save.Flags().BoolVar(&force, "force", false, "replace FILE if it is there; a backup that a leader confirmed is not replaced by one that none did")
-	save.Flags().StringVarP(&file, "config", "c", "", "configuration file whose backup.credentials_file is for the bucket that FILE is in")
+	save.Flags().BoolVar(&force, "force", false,
+		"replace FILE if it is there; a backup that a leader confirmed is not replaced by one that none did")
+	save.Flags().StringVarP(&file, "config", "c", "",
+		"configuration file whose backup.credentials_file is for the bucket that FILE is in")
 	return save
 }
 
@@ -132,7 +135,8 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 		return nil
 	})
 	if err == nil && !h.Confirmed {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning: no leader could be asked: the backup has what this member knew, which may lack what was written last")
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning: no leader could be asked: the backup has what this member knew, "+
+			"which may lack what was written last")
 	}
 	return h, err
 }
@@ -140,7 +144,8 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 func backupInspect(a *admin) *cobra.Command {
 	var key, file string
 	inspect := &cobra.Command{
-		Use: "inspect FILE", Short: "Say what a backup is, and with its key, whether it is whole and what is in it", Args: cobra.ExactArgs(1),
+		Use: "inspect FILE", Short: "Say what a backup is, and with its key, whether it is whole and what is in it",
+		Args: cobra.ExactArgs(1),
 		Long: `Say what a backup is. Without a key that is its header, for which only a checksum vouches, and whether its length is right.
 With the key (--key, or backup.key of the configuration) every byte is verified, and what is in it is counted.`,
 		Example: `  countersign backup inspect countersign.backup
@@ -170,7 +175,8 @@ With the key (--key, or backup.key of the configuration) every byte is verified,
 				}
 				r.State = backups.ReportState(sum)
 			}
-			if err := a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) }); err != nil || r.State == nil {
+			if err := a.out.Print(cmd.OutOrStdout(), r, func() cli.Table { return backupTable(r) }); err != nil ||
+				r.State == nil {
 				return err
 			}
 			return withFileName(args[0], backups.CheckRestorable(r.State.Authorities))
@@ -199,9 +205,16 @@ func withFileName(file string, err error) error {
 func backupTable(r backups.Report) cli.Table {
 	h := r.Header
 	t := cli.Table{Rows: [][]string{
-		{"file", r.File}, {"trust domain", h.TrustDomain}, {"made", h.CreatedAt.UTC().Format(time.RFC3339) + " by member " + h.Member + ", version " + h.Version},
+		{"file", r.File}, {"trust domain", h.TrustDomain},
+		{"made", h.CreatedAt.UTC().Format(time.RFC3339) + " by member " + h.Member + ", version " + h.Version},
 		{"state", fmt.Sprintf("%s, revision %d, level %d", bytesOf(h.Size), h.Revision, h.Level)},
-		{"confirmed", map[bool]string{true: "yes: it lacks nothing that was acknowledged before", false: "no: there was no leader, it may lack what was written last"}[h.Confirmed]},
+		{
+			"confirmed",
+			map[bool]string{
+				true:  "yes: it lacks nothing that was acknowledged before",
+				false: "no: there was no leader, it may lack what was written last",
+			}[h.Confirmed],
+		},
 		{"opens with", h.Key + " (keep a copy of it elsewhere)"},
 	}}
 	if r.State != nil {
@@ -230,7 +243,15 @@ func bytesOf(n int64) string {
 func stateRows(s *backups.StateReport) [][]string {
 	return [][]string{
 		{"holds", fmt.Sprintf("revision %d, bundle sequence %d, level %d", s.Revision, s.Sequence, s.Level)},
-		{"", fmt.Sprintf("%d entries, %d kube clusters, %d agents (%d banned), %d join tokens", s.Entries, s.KubeClusters, s.Agents, s.Banned, s.JoinTokens)},
-		{"", fmt.Sprintf("%d authorities, %d members, %d terms of the seal, %d foreign bundles, %d federations", s.Authorities, s.Members, s.SealTerms, s.Foreign, s.Federations)},
+		{
+			"",
+			fmt.Sprintf("%d entries, %d kube clusters, %d agents (%d banned), %d join tokens",
+				s.Entries, s.KubeClusters, s.Agents, s.Banned, s.JoinTokens),
+		},
+		{
+			"",
+			fmt.Sprintf("%d authorities, %d members, %d terms of the seal, %d foreign bundles, %d federations",
+				s.Authorities, s.Members, s.SealTerms, s.Foreign, s.Federations),
+		},
 	}
 }

@@ -46,7 +46,8 @@ func bundleOf(ctx context.Context, conn *grpc.ClientConn, name string) (b *workl
 	}
 	f, err := adminv1.NewFederationClient(conn).GetFederation(ctx, &adminv1.NameRequest{Name: name})
 	if err == nil && f.Bundle == nil {
-		err = fmt.Errorf("%w: there is no bundle of %s yet: countersign federation show %s says why", identity.ErrNotFound, name, name)
+		err = fmt.Errorf("%w: there is no bundle of %s yet: countersign federation show %s says why",
+			identity.ErrNotFound, name, name)
 	}
 	return f.GetBundle(), "", err
 }
@@ -54,7 +55,9 @@ func bundleOf(ctx context.Context, conn *grpc.ClientConn, name string) (b *workl
 func bundleShow(a *admin) *cobra.Command {
 	var format string
 	cmd := &cobra.Command{
-		Use: "show [TRUST-DOMAIN]", Short: "Show the trust bundle and the CA pin that agents need, or a federated bundle", Args: cobra.MaximumNArgs(1),
+		Use:   "show [TRUST-DOMAIN]",
+		Short: "Show the trust bundle and the CA pin that agents need, or a federated bundle",
+		Args:  cobra.MaximumNArgs(1),
 		Example: `  countersign bundle show
   countersign bundle show --format pem > bundle.pem
   countersign bundle show --format spiffe > bundle.json
@@ -71,14 +74,17 @@ func bundleShow(a *admin) *cobra.Command {
 					return err
 				}
 				if write == nil {
-					return a.out.Print(cmd.OutOrStdout(), &adminv1.BundleResponse{Bundle: b, CaPin: pin}, func() cli.Table { return bundleTable(b, pin) })
+					return a.out.Print(cmd.OutOrStdout(), &adminv1.BundleResponse{Bundle: b, CaPin: pin},
+						func() cli.Table { return bundleTable(b, pin) })
 				}
 				return write(cmd.OutOrStdout(), b)
 			})
 		},
 	}
-	cmd.Flags().StringVar(&format, "format", "", "pem: the X.509 authorities alone; jwks: the JWT keys alone; spiffe: the bundle as the SPIFFE standard writes it")
-	_ = cmd.RegisterFlagCompletionFunc("format", cobra.FixedCompletions([]string{"pem", "jwks", "spiffe"}, cobra.ShellCompDirectiveNoFileComp))
+	cmd.Flags().StringVar(&format, "format", "", "pem: the X.509 authorities alone; jwks: the JWT keys alone; "+
+		"spiffe: the bundle as the SPIFFE standard writes it")
+	_ = cmd.RegisterFlagCompletionFunc("format",
+		cobra.FixedCompletions([]string{"pem", "jwks", "spiffe"}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
 }
 
@@ -138,7 +144,10 @@ func bundleTable(b *workloadv1.Bundle, pin string) cli.Table {
 	}
 	for _, der := range b.X509Authorities {
 		if cert, err := x509.ParseCertificate(der); err == nil {
-			t.Rows = append(t.Rows, []string{"x509 authority", fmt.Sprintf("%x until %s", cert.SubjectKeyId, cert.NotAfter.UTC().Format(time.RFC3339))})
+			t.Rows = append(t.Rows, []string{
+				"x509 authority",
+				fmt.Sprintf("%x until %s", cert.SubjectKeyId, cert.NotAfter.UTC().Format(time.RFC3339)),
+			})
 		}
 	}
 	for _, k := range b.JwtAuthorities {
@@ -175,16 +184,24 @@ type bundleRow struct {
 
 func bundleList(a *admin) *cobra.Command {
 	return &cobra.Command{
-		Use: "list", Short: "List the bundles that workloads may be given: the own one and those of federated trust domains", Args: cobra.NoArgs,
+		Use:     "list",
+		Short:   "List the bundles that workloads may be given: the own one and those of federated trust domains",
+		Args:    cobra.NoArgs,
 		Example: "  countersign bundle list\n  countersign bundle list -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			own, others, err := a.federations(cmd)
 			if err != nil {
 				return err
 			}
-			rows := []bundleRow{{TrustDomain: own.TrustDomain, Own: true, Sequence: own.Sequence, X509: len(own.X509Authorities), JWT: len(own.JwtAuthorities)}}
+			rows := []bundleRow{{
+				TrustDomain: own.TrustDomain, Own: true, Sequence: own.Sequence, X509: len(own.X509Authorities),
+				JWT: len(own.JwtAuthorities),
+			}}
 			for _, f := range others {
-				rows = append(rows, bundleRow{TrustDomain: f.TrustDomain, Sequence: f.Sequence, X509: int(f.X509Authorities), JWT: int(f.JwtAuthorities), TakenAt: api.TimeFromWire(f.TakenAt), Pinned: f.Pinned})
+				rows = append(rows, bundleRow{
+					TrustDomain: f.TrustDomain, Sequence: f.Sequence, X509: int(f.X509Authorities),
+					JWT: int(f.JwtAuthorities), TakenAt: api.TimeFromWire(f.TakenAt), Pinned: f.Pinned,
+				})
 			}
 			return a.out.Print(cmd.OutOrStdout(), rows, func() cli.Table {
 				t := cli.Table{Header: []string{"TRUST DOMAIN", "SEQUENCE", "X509", "JWT", "SINCE", "FROM"}}
@@ -199,7 +216,10 @@ func bundleList(a *admin) *cobra.Command {
 					default:
 						from, since = "fetched", timeCell(others[i-1].TakenAt)
 					}
-					t.Rows = append(t.Rows, []string{r.TrustDomain, strconv.FormatUint(r.Sequence, 10), strconv.Itoa(r.X509), strconv.Itoa(r.JWT), since, from})
+					t.Rows = append(t.Rows, []string{
+						r.TrustDomain, strconv.FormatUint(r.Sequence, 10), strconv.Itoa(r.X509),
+						strconv.Itoa(r.JWT), since, from,
+					})
 				}
 				return t
 			})
@@ -222,7 +242,9 @@ func bundleCount(a *admin) *cobra.Command {
 					n++
 				}
 			}
-			return a.out.Print(cmd.OutOrStdout(), map[string]int{"bundles": n}, func() cli.Table { return cli.Table{Rows: [][]string{{strconv.Itoa(n)}}} })
+			return a.out.Print(cmd.OutOrStdout(), map[string]int{"bundles": n}, func() cli.Table {
+				return cli.Table{Rows: [][]string{{strconv.Itoa(n)}}}
+			})
 		},
 	}
 }
@@ -231,7 +253,9 @@ func bundleSet(a *admin) *cobra.Command {
 	var file, format string
 	var dry bool
 	cmd := &cobra.Command{
-		Use: "set TRUST-DOMAIN --file FILE", Short: "Pin the bundle of a federated trust domain, in place of the one that is there", Args: cobra.ExactArgs(1),
+		Use:   "set TRUST-DOMAIN --file FILE",
+		Short: "Pin the bundle of a federated trust domain, in place of the one that is there",
+		Args:  cobra.ExactArgs(1),
 		Long: `Pin the bundle of a federated trust domain in place of the one that is there, whatever its sequence: for one whose endpoint cannot be
 reached, or that was set up anew. A newer one that its endpoint publishes takes its place. The trust domain must be federated with
 (countersign federation create); with --format pem it has the X.509 authorities only, and keeps the JWT keys that are there.`,
@@ -261,7 +285,8 @@ reached, or that was set up anew. A newer one that its endpoint publishes takes 
 					return fmt.Errorf("reading --file %s: %w", file, err)
 				}
 				res, err := c.UpdateFederation(ctx, &adminv1.PutFederationRequest{
-					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId, Revision: old.Revision, Bundle: b, DryRun: dry,
+					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId,
+					Revision: old.Revision, Bundle: b, DryRun: dry,
 				})
 				if err != nil {
 					return err
@@ -283,7 +308,8 @@ reached, or that was set up anew. A newer one that its endpoint publishes takes 
 }
 
 // readBundle reads a bundle for another trust domain.
-func readBundle(td spiffeid.TrustDomain, raw []byte, format string, old *workloadv1.Bundle) (*workloadv1.Bundle, error) {
+func readBundle(td spiffeid.TrustDomain, raw []byte, format string,
+	old *workloadv1.Bundle) (*workloadv1.Bundle, error) {
 	switch format {
 	case "spiffe":
 		b, err := federation.Parse(td, raw)
@@ -292,18 +318,23 @@ func readBundle(td spiffeid.TrustDomain, raw []byte, format string, old *workloa
 	default:
 		return nil, fmt.Errorf("%w: --format %q: want spiffe or pem", identity.ErrInvalid, format)
 	}
-	out := &workloadv1.Bundle{TrustDomain: td.Name(), Sequence: old.GetSequence(), RefreshHintSeconds: old.GetRefreshHintSeconds(), JwtAuthorities: old.GetJwtAuthorities()}
+	out := &workloadv1.Bundle{
+		TrustDomain: td.Name(), Sequence: old.GetSequence(), RefreshHintSeconds: old.GetRefreshHintSeconds(),
+		JwtAuthorities: old.GetJwtAuthorities(),
+	}
 	blocks, err := certfile.Blocks(raw)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
 	for _, block := range blocks {
 		if block.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("%w: line %d begins a %q: want PEM certificates and nothing else", identity.ErrInvalid, block.Line, block.Type)
+			return nil, fmt.Errorf("%w: line %d begins a %q: want PEM certificates and nothing else",
+				identity.ErrInvalid, block.Line, block.Type)
 		}
 		cert, err := x509.ParseCertificate(block.Bytes)
 		if err != nil || !cert.IsCA {
-			return nil, fmt.Errorf("%w: certificate %d is not a certificate authority's (%v)", identity.ErrInvalid, len(out.X509Authorities)+1, err)
+			return nil, fmt.Errorf("%w: certificate %d is not a certificate authority's (%v)",
+				identity.ErrInvalid, len(out.X509Authorities)+1, err)
 		}
 		out.X509Authorities = append(out.X509Authorities, block.Bytes)
 	}

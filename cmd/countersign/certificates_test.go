@@ -28,7 +28,10 @@ func rootPEM(t *testing.T, name string, left time.Duration) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().AddDate(-10, 0, 0), NotAfter: time.Now().Add(left), IsCA: true, BasicConstraintsValid: true}
+	c := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().AddDate(-10, 0, 0),
+		NotAfter: time.Now().Add(left), IsCA: true, BasicConstraintsValid: true,
+	}
 	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 	if err != nil {
 		t.Fatal(err)
@@ -36,7 +39,8 @@ func rootPEM(t *testing.T, name string, left time.Duration) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
 }
 
-// Go silently skips a damaged PEM block. A member still starts with such a file and logs a warning, but a command that would store the file refuses it.
+// Go silently skips a damaged PEM block. A member still starts with such a file and logs a warning, but a command that
+// would store the file refuses it.
 func TestDamagedCertificates(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "roots.pem")
 	root := rootPEM(t, "one", 10000*time.Hour)

@@ -86,7 +86,9 @@ member answers. What you know of and accept you leave out with --ignore and the 
 		},
 	}
 	a.flags(cmd)
-	cmd.Flags().StringVarP(&file, "config", "c", "", "configuration of the member on this machine, whose files are examined (default "+config.DefaultServerFile+" if it can be read)")
+	cmd.Flags().StringVarP(&file, "config", "c", "",
+		"configuration of the member on this machine, whose files are examined (default "+config.DefaultServerFile+
+			" if it can be read)")
 	cmd.Flags().StringSliceVar(&ignore, "ignore", nil, "leave out what these checks find, such as kek (repeatable)")
 	return cmd
 }
@@ -149,7 +151,8 @@ func compareClocks(r *checkReport, before, reported, after time.Time) {
 	if d >= 10*time.Second {
 		severity = isError
 	}
-	r.addFinding(severity, "clock-here", "this machine", fmt.Sprintf("its clock is %v %s the member's", d.Round(100*time.Millisecond), map[bool]string{true: "behind", false: "ahead of"}[off > 0]),
+	r.addFinding(severity, "clock-here", "this machine", fmt.Sprintf("its clock is %v %s the member's",
+		d.Round(100*time.Millisecond), map[bool]string{true: "behind", false: "ahead of"}[off > 0]),
 		"run NTP on both: SVIDs are refused where they have not begun yet, or have ended")
 }
 

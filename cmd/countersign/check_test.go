@@ -27,11 +27,16 @@ func installation(t *testing.T, more string) *localConfig {
 		must(os.MkdirAll(filepath.Join(dir, name), 0o700))
 		must(os.Chmod(filepath.Join(dir, name), mode))
 	}
-	for name, mode := range map[string]os.FileMode{"server.yaml": 0o644, "data/kek": 0o600, "data/keyring": 0o600, "data/member.json": 0o600, "run/admin.sock": 0o600, "join": 0o600, "token": 0o600} {
+	for name, mode := range map[string]os.FileMode{
+		"server.yaml": 0o644, "data/kek": 0o600, "data/keyring": 0o600, "data/member.json": 0o600,
+		"run/admin.sock": 0o600, "join": 0o600, "token": 0o600,
+	} {
 		must(os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 		must(os.Chmod(filepath.Join(dir, name), mode))
 	}
-	c, err := config.ParseServer("x", fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: m1\ndata_dir: %s/data\nadmin_socket: %s/run/admin.sock\nbackup: {dir: %s/backup}\njoin_token_file: %s/join\nseal: {vault: {address: 'https://v', token_file: %s/token}}\n%s",
+	c, err := config.ParseServer("x", fmt.Appendf(nil, "version: 1\ntrust_domain: example.org\nname: m1\n"+
+		"data_dir: %s/data\nadmin_socket: %s/run/admin.sock\nbackup: {dir: %s/backup}\njoin_token_file: %s/join\n"+
+		"seal: {vault: {address: 'https://v', token_file: %s/token}}\n%s",
 		dir, dir, dir, dir, dir, more))
 	must(err)
 	return &localConfig{filepath.Join(dir, "server.yaml"), c}
@@ -56,7 +61,8 @@ func TestCheckFiles(t *testing.T) {
 		t.Errorf("found %q", got)
 	}
 	for name, mode := range map[string]os.FileMode{
-		"server.yaml": 0o664, "data": 0o750, "data/keyring": 0o640, "data/kek": 0o604, "data/member.json": 0o602, "data/audit": 0o701, "run": 0o777, "run/admin.sock": 0o666,
+		"server.yaml": 0o664, "data": 0o750, "data/keyring": 0o640, "data/kek": 0o604, "data/member.json": 0o602,
+		"data/audit": 0o701, "run": 0o777, "run/admin.sock": 0o666,
 		"backup": 0o770, "join": 0o644, "token": 0o440,
 	} {
 		c := installation(t, "")
@@ -118,7 +124,8 @@ func TestCheckOrderAndVerdict(t *testing.T) {
 	if !slices.Equal(got, []string{"clock", "backups", "members"}) || r.Ignored != 1 {
 		t.Errorf("%v, %d ignored", got, r.Ignored)
 	}
-	if err := r.verdict(); cli.ExitCode(err) != cli.ExitFailure || !strings.Contains(err.Error(), "1 errors and 1 warnings") {
+	if err := r.verdict(); cli.ExitCode(err) != cli.ExitFailure ||
+		!strings.Contains(err.Error(), "1 errors and 1 warnings") {
 		t.Errorf("got %v", err)
 	}
 	r.sortAndFilter([]string{"clock", "backups"})

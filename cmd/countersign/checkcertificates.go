@@ -22,7 +22,8 @@ func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 		}
 		blocks, err := certfile.Blocks(raw)
 		if err != nil {
-			r.addFinding(isWarning, "certificates", f.Path, f.Setting+": "+err.Error(), "mend the file, and restart the member")
+			r.addFinding(isWarning, "certificates", f.Path, f.Setting+": "+err.Error(),
+				"mend the file, and restart the member")
 		}
 		if !strings.HasPrefix(f.Setting, "ca.upstream.disk.") {
 			examineExpiry(r, f, blocks, now)
@@ -42,11 +43,17 @@ func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 			}
 			switch what, ended := checkup.Ending(cert, now); {
 			case ended:
-				r.addFinding(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s", f.Setting, b.Line, what), "take it out of the file: nothing is verified by it, and there are programs that refuse a bundle with it")
+				r.addFinding(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s", f.Setting, b.Line, what),
+					"take it out of the file: nothing is verified by it, and there are programs that "+
+						"refuse a bundle with it")
 			case what != "" && lasts:
-				r.addFinding(isNotice, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "take it out of the file when it has ended")
+				r.addFinding(isNotice, "certificates", f.Path,
+					fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what),
+					"take it out of the file when it has ended")
 			case what != "":
-				r.addFinding(isWarning, "certificates", f.Path, fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what), "put its successor into the file, and take it out when it has ended")
+				r.addFinding(isWarning, "certificates", f.Path,
+					fmt.Sprintf("%s: line %d: %s, and what is below it with it", f.Setting, b.Line, what),
+					"put its successor into the file, and take it out when it has ended")
 			}
 		}
 	}
@@ -62,7 +69,8 @@ func examineExpiry(r *checkReport, f member.CertificateFile, blocks []certfile.B
 	}
 	var last *x509.Certificate
 	for _, b := range blocks {
-		if cert, err := x509.ParseCertificate(b.Bytes); err == nil && (last == nil || !own && cert.NotAfter.After(last.NotAfter)) {
+		if cert, err := x509.ParseCertificate(b.Bytes); err == nil &&
+			(last == nil || !own && cert.NotAfter.After(last.NotAfter)) {
 			last = cert
 		}
 	}

@@ -27,7 +27,8 @@ func TestCheckCertificates(t *testing.T) {
 	fresh, old, gone := rootPEM(t, "fresh", 3650*day), rootPEM(t, "old", 20*day), rootPEM(t, "gone", -day)
 	dir := t.TempDir()
 	cert, roots := filepath.Join(dir, "ca.pem"), filepath.Join(dir, "roots.pem")
-	c := installation(t, "ca: {upstream: {disk: {cert_file: "+cert+", key_file: "+dir+"/key.pem, roots_file: "+roots+"}}}\n")
+	c := installation(t,
+		"ca: {upstream: {disk: {cert_file: "+cert+", key_file: "+dir+"/key.pem, roots_file: "+roots+"}}}\n")
 	for _, row := range []struct {
 		cert, roots string
 		want        []string
@@ -43,7 +44,8 @@ func TestCheckCertificates(t *testing.T) {
 		for _, f := range r.Findings {
 			for _, word := range []string{" ended at ", " ends at ", " damaged:"} {
 				if strings.Contains(f.What, word) && f.Todo != "" && f.Check == "certificates" {
-					got = append(got, f.Severity+" "+filepath.Base(f.Where)+" "+strings.Trim(strings.Fields(word)[0], ":"))
+					got = append(got,
+						f.Severity+" "+filepath.Base(f.Where)+" "+strings.Trim(strings.Fields(word)[0], ":"))
 				}
 			}
 		}
@@ -59,13 +61,15 @@ func TestCheckCertificates(t *testing.T) {
 	}
 }
 
-// The check warns before a member's certificate or trusted roots expire. Otherwise a refused connection would be the first sign.
+// The check warns before a member's certificate or trusted roots expire. Otherwise a refused connection would be the
+// first sign.
 func TestCheckEnds(t *testing.T) {
 	const day = 24 * time.Hour
 	fresh, old, gone := rootPEM(t, "fresh", 3650*day), rootPEM(t, "old", 20*day), rootPEM(t, "gone", -day)
 	dir := t.TempDir()
 	cert, roots := filepath.Join(dir, "cert.pem"), filepath.Join(dir, "roots.pem")
-	c := installation(t, "audit: {syslog: {address: 'log:6514', ca_file: "+roots+", cert_file: "+cert+", key_file: "+dir+"/key.pem}}\n")
+	c := installation(t,
+		"audit: {syslog: {address: 'log:6514', ca_file: "+roots+", cert_file: "+cert+", key_file: "+dir+"/key.pem}}\n")
 	for _, row := range []struct {
 		cert, roots string
 		want        []string

@@ -37,7 +37,8 @@ func examineFiles(r *checkReport, c *localConfig) {
 	if c.Backup.Dir != "" && !config.IsBucket(c.Backup.Dir) && !durable.OfOwnGroup(c.Backup.Dir) {
 		f.writableByOthers(c.Backup.Dir, "others could take backups away, or put old ones there")
 	}
-	if path, err := filepath.EvalSymlinks(c.Backup.CredentialsFile); err == nil && c.Backup.CredentialsFile != "" { // the files of a mounted Secret are symbolic links
+	// the files of a mounted Secret are symbolic links
+	if path, err := filepath.EvalSymlinks(c.Backup.CredentialsFile); err == nil && c.Backup.CredentialsFile != "" {
 		f.requirePrivate(path, "it holds the credentials for backups")
 	}
 	if c.JoinTokenFile != "" {
@@ -85,7 +86,8 @@ func (f fileCheck) stat(path string) (os.FileInfo, bool) {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, false // the member reports a missing file if it needs it
 	}
-	f.reportOnce(isWarning, "files", path, "it cannot be looked at: "+err.Error(), "run countersign check as the member's user, or as root")
+	f.reportOnce(isWarning, "files", path, "it cannot be looked at: "+err.Error(),
+		"run countersign check as the member's user, or as root")
 	return nil, false
 }
 
@@ -106,7 +108,8 @@ func (f fileCheck) requirePrivate(path, why string) {
 		return
 	}
 	if mode := info.Mode().Perm(); mode&0o077 != 0 && !durable.HandedOver(path) {
-		f.reportOnce(isError, "files", path, fmt.Sprintf("others than its owner can open it (%#o): %s", mode, why), "chmod go= "+path)
+		f.reportOnce(isError, "files", path, fmt.Sprintf("others than its owner can open it (%#o): %s", mode, why),
+			"chmod go= "+path)
 	}
 }
 
@@ -118,7 +121,8 @@ func (f fileCheck) writableByOthers(path, why string) {
 		return
 	}
 	if mode := info.Mode(); mode.Perm()&0o022 != 0 && mode&fs.ModeSticky == 0 {
-		f.reportOnce(isError, "files", path, fmt.Sprintf("others can change it (%#o): %s", mode.Perm(), why), "chmod go-w "+path)
+		f.reportOnce(isError, "files", path, fmt.Sprintf("others can change it (%#o): %s", mode.Perm(), why),
+			"chmod go-w "+path)
 	}
 }
 
@@ -129,5 +133,7 @@ func (f fileCheck) warnOfSharedDisk(key, data string) {
 	if unix.Stat(key, &k) != nil || unix.Stat(data, &d) != nil || k.Dev != d.Dev {
 		return
 	}
-	f.reportOnce(isWarning, "kek-here", key, "the key-encryption key is on the file system of what it protects ("+data+"): whoever has the disk has both", "put it on another, or name an HSM, a KMS or Vault (docs/SEALING.md)")
+	f.reportOnce(isWarning, "kek-here", key,
+		"the key-encryption key is on the file system of what it protects ("+data+"): whoever has the disk has both",
+		"put it on another, or name an HSM, a KMS or Vault (docs/SEALING.md)")
 }

@@ -36,16 +36,22 @@ type admin struct {
 
 // flags adds the common flags to a command group.
 func (a *admin) flags(cmd *cobra.Command) {
-	cmd.PersistentFlags().StringVar(&a.socket, "socket", "", "admin socket of a member on this machine (default $COUNTERSIGN_ADMIN_SOCKET, "+config.DefaultAdminSocket+", or that of countersign dev); with --member, the Workload API socket that gives you your SVID (default $SPIFFE_ENDPOINT_SOCKET, "+config.DefaultAgentSocket+")")
+	cmd.PersistentFlags().StringVar(&a.socket, "socket", "",
+		"admin socket of a member on this machine (default $COUNTERSIGN_ADMIN_SOCKET, "+config.DefaultAdminSocket+
+			", or that of countersign dev); with --member, the Workload API socket that gives you your SVID (default "+
+			"$SPIFFE_ENDPOINT_SOCKET, "+config.DefaultAgentSocket+")")
 	a.remote.flags(cmd)
 	cmd.PersistentFlags().DurationVar(&a.timeout, "timeout", 15*time.Second, "how long a call may take")
-	cmd.PersistentFlags().BoolVar(&a.stale, "stale", false, "read what this member knows, without asking the leader: it may be of the past")
+	cmd.PersistentFlags().BoolVar(&a.stale, "stale", false,
+		"read what this member knows, without asking the leader: it may be of the past")
 	a.out.Flag(cmd)
 }
 
 // call connects and runs f within the timeout. It converts the member's errors to sentinel errors.
 func (a *admin) call(cmd *cobra.Command, f func(context.Context, adminv1.AdminClient) error) error {
-	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error { return f(ctx, adminv1.NewAdminClient(conn)) })
+	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		return f(ctx, adminv1.NewAdminClient(conn))
+	})
 }
 
 // connect is like call, but passes the connection, so that f can use any operator service.
@@ -54,7 +60,8 @@ func (a *admin) connect(cmd *cobra.Command, f func(context.Context, *grpc.Client
 }
 
 // connectFor is like connect with the given timeout. Zero means no timeout.
-func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration, f func(context.Context, *grpc.ClientConn) error) error {
+func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration,
+	f func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithCancel(cmd.Context())
 	if timeout > 0 {
 		ctx, cancel = context.WithTimeout(cmd.Context(), timeout)
@@ -78,15 +85,18 @@ type requestID struct {
 }
 
 // dial connects to a member.
-func (r *requestID) dial(target string, creds credentials.TransportCredentials, more ...grpc.DialOption) (*grpc.ClientConn, error) {
+func (r *requestID) dial(target string, creds credentials.TransportCredentials,
+	more ...grpc.DialOption) (*grpc.ClientConn, error) {
 	conn, err := grpc.NewClient(target, append(more, grpc.WithTransportCredentials(creds),
-		grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+		grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
+			next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 			var trailer metadata.MD
 			err := next(ctx, method, req, reply, cc, append(opts, grpc.Trailer(&trailer))...)
 			r.note(trailer, err)
 			return err
 		}),
-		grpc.WithStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+		grpc.WithStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
+			next grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 			s, err := next(ctx, desc, cc, method, opts...)
 			return notedStream{s, r}, err
 		}))...)
@@ -140,7 +150,8 @@ func adminSocket(explicit string) (string, error) {
 			return c, nil
 		}
 	}
-	return "", fmt.Errorf("%w: no member is running here: looked for %v; name its socket with --socket", identity.ErrUnavailable, candidates)
+	return "", fmt.Errorf("%w: no member is running here: looked for %v; name its socket with --socket",
+		identity.ErrUnavailable, candidates)
 }
 
 // devDataDir returns the default folder of countersign dev.

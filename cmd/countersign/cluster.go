@@ -23,18 +23,21 @@ func clusterCommand(a *admin) *cobra.Command {
 		Long: `Ask every member how it stands, and say what somebody should look after. It works without a leader too, and then says so.
 
 The exit code is 0 if all is well, 1 if something is not, 5 if no member answers here.`,
-		Example: "  countersign cluster status\n  countersign cluster status -o json | jq '.members[] | select(.healthy | not)'",
+		Example: "  countersign cluster status\n" +
+			"  countersign cluster status -o json | jq '.members[] | select(.healthy | not)'",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				res, err := c.ClusterStatus(ctx, &adminv1.Empty{})
 				if err != nil {
 					return err
 				}
-				if err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return clusterTable(res) }); err != nil {
+				if err := a.out.Print(cmd.OutOrStdout(), res,
+					func() cli.Table { return clusterTable(res) }); err != nil {
 					return err
 				}
 				if !a.out.JSON() {
-					if err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return memberTable(res) }); err != nil {
+					if err := a.out.Print(cmd.OutOrStdout(), res,
+						func() cli.Table { return memberTable(res) }); err != nil {
 						return err
 					}
 				}
@@ -63,7 +66,8 @@ The exit code is 0 if all is well, 1 if something is not, 5 if no member answers
 	}
 	var dry *bool
 	remove := &cobra.Command{
-		Use: "remove NAME", Short: "Remove a member for good", Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeMembers,
+		Use: "remove NAME", Short: "Remove a member for good", Args: cobra.ExactArgs(1),
+		ValidArgsFunction: a.completeMembers,
 		Long: `Remove a member for good. Its data is of no use to it any more: to take part again it needs an empty data_dir and a new
 join token. A removal after which no majority of members would be up is refused.
 
@@ -71,23 +75,27 @@ Whoever has the removed member's disk and its key-encryption key can still open 
 		Example: "  countersign cluster remove ca-3 --dry-run\n  countersign cluster remove ca-3",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if *dry {
-				return a.preview(cmd, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-					return c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]})
-				})
+				return a.preview(cmd,
+					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+						return c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]})
+					})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				if _, err := c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]}); err != nil {
 					return err
 				}
-				_, err := fmt.Fprintf(cmd.ErrOrStderr(), "%s is no member any more: stop it, and empty its data_dir\n", args[0])
+				_, err := fmt.Fprintf(cmd.ErrOrStderr(), "%s is no member any more: stop it, and empty its data_dir\n",
+					args[0])
 				return err
 			})
 		},
 	}
 	dry = dryRun(remove)
 	transfer := &cobra.Command{
-		Use: "transfer-leader [NAME]", Short: "Let another member lead", Args: cobra.MaximumNArgs(1), ValidArgsFunction: a.completeMembers,
-		Long:    "Let another member lead: the named one, or whoever is most up to date. A member that is stopped does this by itself.",
+		Use: "transfer-leader [NAME]", Short: "Let another member lead", Args: cobra.MaximumNArgs(1),
+		ValidArgsFunction: a.completeMembers,
+		Long: "Let another member lead: the named one, or whoever is most up to date. " +
+			"A member that is stopped does this by itself.",
 		Example: "  countersign cluster transfer-leader\n  countersign cluster transfer-leader ca-2",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
@@ -102,7 +110,8 @@ Whoever has the removed member's disk and its key-encryption key can still open 
 
 func confirmTimeCommand(a *admin) *cobra.Command {
 	return &cobra.Command{
-		Use: "confirm-time DATE", Short: "Say what day it is to a member that has no others to ask", Args: cobra.ExactArgs(1),
+		Use: "confirm-time DATE", Short: "Say what day it is to a member that has no others to ask",
+		Args: cobra.ExactArgs(1),
 		Long: `Say what day it is to a member that has no others to ask. DATE is today's, as you know it, and not as this machine has it: its clock
 may be what is wrong.
 
@@ -111,7 +120,8 @@ clock jumps, or after days off, and countersign status says so. This command let
 		Example: "  countersign cluster confirm-time 2026-11-23",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-				res, err := adminv1.NewTimekeepingClient(conn).ConfirmTime(ctx, &adminv1.ConfirmTimeRequest{Date: args[0]})
+				res, err := adminv1.NewTimekeepingClient(conn).ConfirmTime(ctx,
+					&adminv1.ConfirmTimeRequest{Date: args[0]})
 				if err != nil {
 					return err
 				}
@@ -161,10 +171,17 @@ func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {
 }
 
 func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {
-	t := cli.Table{Header: []string{"NAME", "ADDRESS", "ROLE", "HEALTHY", "ISSUING", "APPLIED", "LAG", "VERSION", "LEVEL", "DISK FREE", "UP"}}
+	t := cli.Table{
+		Header: []string{
+			"NAME", "ADDRESS", "ROLE", "HEALTHY", "ISSUING", "APPLIED", "LAG", "VERSION", "LEVEL", "DISK FREE", "UP",
+		},
+	}
 	yes := map[bool]string{true: "yes", false: "no"}
 	for _, m := range s.Members {
-		row := []string{m.Id, m.Address, role(m.Voter, m.Leader), yes[m.Healthy], yes[m.Issuing], strconv.FormatUint(m.AppliedIndex, 10), strconv.FormatUint(m.Lag, 10), orDash(m.Version), "-", "-", "-"}
+		row := []string{
+			m.Id, m.Address, role(m.Voter, m.Leader), yes[m.Healthy], yes[m.Issuing],
+			strconv.FormatUint(m.AppliedIndex, 10), strconv.FormatUint(m.Lag, 10), orDash(m.Version), "-", "-", "-",
+		}
 		if m.Level > 0 {
 			row[8] = strconv.Itoa(int(m.Level))
 		} else { // the member did not answer

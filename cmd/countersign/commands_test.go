@@ -28,7 +28,8 @@ func command(args ...string) (code int, out, errOut string) {
 	return code, o.String(), e.String()
 }
 
-// TestCommands checks that every command has a description and an example, and that a mistyped command line is a usage error that contacts no member.
+// TestCommands checks that every command has a description and an example, and that a mistyped command line is a usage
+// error that contacts no member.
 func TestCommands(t *testing.T) {
 	sock := filepath.Join(t.TempDir(), "s")
 	l, err := net.Listen("unix", sock)
@@ -50,11 +51,13 @@ func TestCommands(t *testing.T) {
 			t.Errorf("%s: its example does not show it: %q", path, c.Example)
 		}
 		code, out, errOut := command(with("--help")...)
-		if code != cli.ExitOK || !strings.Contains(out, "Usage:") || c.Example != "" && !strings.Contains(out, c.Example) || errOut != "" {
+		if code != cli.ExitOK || !strings.Contains(out, "Usage:") ||
+			c.Example != "" && !strings.Contains(out, c.Example) || errOut != "" {
 			t.Errorf("%s --help: exit code %d: %s%s", path, code, out, errOut)
 		}
 		usage := func(why string, args ...string) {
-			if code, out, errOut := command(args...); code != cli.ExitUsage || !strings.Contains(errOut, why) || out != "" || strings.Count(errOut, "\n") != 1 {
+			if code, out, errOut := command(args...); code != cli.ExitUsage || !strings.Contains(errOut, why) ||
+				out != "" || strings.Count(errOut, "\n") != 1 {
 				t.Errorf("%v: exit code %d: %s%s", args, code, out, errOut)
 			}
 		}

@@ -15,14 +15,16 @@ const completeTime = 2 * time.Second
 
 // complete asks one member for the values of a command's only argument, without confirmation by the leader. It returns
 // nothing if no member answers in time, because a shell cannot show an error.
-func (a *admin) complete(cmd *cobra.Command, args []string, f func(context.Context, adminv1.AdminClient) ([]string, error)) ([]string, cobra.ShellCompDirective) {
+func (a *admin) complete(cmd *cobra.Command, args []string,
+	f func(context.Context, adminv1.AdminClient) ([]string, error)) ([]string, cobra.ShellCompDirective) {
 	return a.completeBy(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
 		return f(ctx, adminv1.NewAdminClient(conn))
 	})
 }
 
 // completeBy is like complete, but passes the connection, so that f can use any operator service.
-func (a *admin) completeBy(cmd *cobra.Command, args []string, f func(context.Context, *grpc.ClientConn) ([]string, error)) ([]string, cobra.ShellCompDirective) {
+func (a *admin) completeBy(cmd *cobra.Command, args []string,
+	f func(context.Context, *grpc.ClientConn) ([]string, error)) ([]string, cobra.ShellCompDirective) {
 	if len(args) > 0 {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}

@@ -31,7 +31,9 @@ func controllerCommand(a *admin) *cobra.Command {
 	var kubeconfig, cluster, lease string
 	var log config.Log
 	run := &cobra.Command{
-		Use: "run", Short: "Follow WorkloadIdentity, FederatedTrustDomain and KubeCluster resources until it is interrupted", Args: cobra.NoArgs,
+		Use:   "run",
+		Short: "Follow WorkloadIdentity, FederatedTrustDomain and KubeCluster resources until it is interrupted",
+		Args:  cobra.NoArgs,
 		Long: `Follow the custom resources of a Kubernetes cluster until it is interrupted, as the member that leads does with
 kubernetes.resources: true. This is for clusters that the members do not live in. With --member it is an admin by its SVID, which it
 takes anew before it ends: WorkloadIdentity needs the role operator, the other two need security (docs/ADMIN.md); what needs a role
@@ -52,16 +54,22 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 				return err
 			}
 			cfg := controller.Config{
-				REST: rc, Cluster: cluster, Resources: true, Definitions: definitions, ParseBundle: federation.Parse, LeaderElection: lease,
-				Admin: adminv1.NewAdminClient(conn), Federation: adminv1.NewFederationClient(conn), Log: logger,
+				REST: rc, Cluster: cluster, Resources: true, Definitions: definitions, ParseBundle: federation.Parse,
+				LeaderElection: lease,
+				Admin:          adminv1.NewAdminClient(conn),
+				Federation:     adminv1.NewFederationClient(conn),
+				Log:            logger,
 			}
-			return startController(cmd.Context(), cfg, func(ctx context.Context, k identity.KubeCluster) error { return kube.CheckSame(ctx, kubeconfig, k) }, controller.Run)
+			return startController(cmd.Context(), cfg, func(ctx context.Context, k identity.KubeCluster) error {
+				return kube.CheckSame(ctx, kubeconfig, k)
+			}, controller.Run)
 		},
 	}
 	f := run.Flags()
 	f.StringVar(&kubeconfig, "kubeconfig", "in-cluster", "path of a kubeconfig, or in-cluster")
 	f.StringVar(&cluster, "cluster", "", "the name under which the Kubernetes cluster is registered")
-	f.StringVar(&lease, "leader-election", "", "namespace of a Lease by which one of several controllers works at a time (default: there is but this one)")
+	f.StringVar(&lease, "leader-election", "",
+		"namespace of a Lease by which one of several controllers works at a time (default: there is but this one)")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
 	_ = run.MarkFlagRequired("cluster") // fails only for an undefined flag
@@ -71,15 +79,19 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 
 // startController learns the trust domain, checks that the API server is the one registered under the cluster's name,
 // and runs the controller.
-func startController(ctx context.Context, cfg controller.Config, check func(context.Context, identity.KubeCluster) error, run func(context.Context, controller.Config) error) error {
-	err := untilReached(ctx, cfg.Log, "no member can be asked: see that --member names members, that they run, and that an agent is here", func() (err error) {
-		cfg.TrustDomain, err = fetchTrustDomain(ctx, cfg.Admin)
-		return err
-	})
-	if err == nil {
-		err = untilReached(ctx, cfg.Log, "it cannot be told whether this is the API server of the cluster of that name", func() error {
-			return checkRegistered(ctx, cfg.Admin, cfg.Cluster, check)
+func startController(ctx context.Context, cfg controller.Config,
+	check func(context.Context, identity.KubeCluster) error, run func(context.Context, controller.Config) error) error {
+	err := untilReached(ctx, cfg.Log,
+		"no member can be asked: see that --member names members, that they run, and that an agent is here",
+		func() (err error) {
+			cfg.TrustDomain, err = fetchTrustDomain(ctx, cfg.Admin)
+			return err
 		})
+	if err == nil {
+		err = untilReached(ctx, cfg.Log, "it cannot be told whether this is the API server of the cluster of that name",
+			func() error {
+				return checkRegistered(ctx, cfg.Admin, cfg.Cluster, check)
+			})
 	}
 	if ctx.Err() != nil {
 		return nil // the process was interrupted
@@ -87,7 +99,8 @@ func startController(ctx context.Context, cfg controller.Config, check func(cont
 	if err != nil {
 		return err
 	}
-	cfg.Log.Info("controller started", "kube_cluster", cfg.Cluster, "trust_domain", cfg.TrustDomain.Name(), "version", version)
+	cfg.Log.Info("controller started", "kube_cluster", cfg.Cluster, "trust_domain", cfg.TrustDomain.Name(),
+		"version", version)
 	err = untilReached(ctx, cfg.Log, "the API server cannot be asked", func() error { return run(ctx, cfg) })
 	if ctx.Err() != nil && errors.Is(err, identity.ErrUnavailable) {
 		return nil
@@ -140,7 +153,8 @@ func withReportedIssuer(k *identity.KubeCluster, states []*adminv1.KubeClusterSt
 
 // checkRegistered checks that a kube cluster is registered under the name, and that the API server belongs to it. Under
 // another cluster's name, resources in this cluster would give identities to pods in that one.
-func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string, check func(context.Context, identity.KubeCluster) error) error {
+func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string,
+	check func(context.Context, identity.KubeCluster) error) error {
 	var names []string
 	for page := (&adminv1.ListRequest{Status: true}); ; {
 		res, err := c.ListKubeClusters(ctx, page)
@@ -160,7 +174,8 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string, ch
 		}
 	}
 	slices.Sort(names)
-	return fmt.Errorf("%w: --cluster %s: no kube cluster of that name is registered (there are: %s): correct it, or register it first (countersign kube add %s)", identity.ErrNotFound, name, strings.Join(names, ", "), name)
+	return fmt.Errorf("%w: --cluster %s: no kube cluster of that name is registered (there are: %s): correct it, "+
+		"or register it first (countersign kube add %s)", identity.ErrNotFound, name, strings.Join(names, ", "), name)
 }
 
 // These bound the backoff of a controller that cannot start. The API server may be down for a long time.

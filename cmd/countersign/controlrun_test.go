@@ -39,11 +39,16 @@ func (s *controlStart) Status(context.Context, *adminv1.Empty, ...grpc.CallOptio
 	return &adminv1.StatusResponse{TrustDomain: "example.org"}, api.ToStatus(s.ask("status"))
 }
 
-func (s *controlStart) ListKubeClusters(_ context.Context, req *adminv1.ListRequest, _ ...grpc.CallOption) (*adminv1.ListKubeClustersResponse, error) {
+func (s *controlStart) ListKubeClusters(_ context.Context, req *adminv1.ListRequest,
+	_ ...grpc.CallOption) (*adminv1.ListKubeClustersResponse, error) {
 	if req.PageToken == "" {
-		return &adminv1.ListKubeClustersResponse{KubeClusters: []*adminv1.KubeCluster{{Name: "main"}}, NextPageToken: "more"}, api.ToStatus(s.ask("list"))
+		return &adminv1.ListKubeClustersResponse{
+			KubeClusters: []*adminv1.KubeCluster{{Name: "main"}}, NextPageToken: "more",
+		}, api.ToStatus(s.ask("list"))
 	}
-	return &adminv1.ListKubeClustersResponse{KubeClusters: []*adminv1.KubeCluster{{Name: "edge", Issuer: "https://edge"}}}, nil
+	return &adminv1.ListKubeClustersResponse{
+		KubeClusters: []*adminv1.KubeCluster{{Name: "edge", Issuer: "https://edge"}},
+	}, nil
 }
 
 func (s *controlStart) start(ctx context.Context, cluster string) (log string, err error) {
@@ -63,10 +68,15 @@ func (s *controlStart) start(ctx context.Context, cluster string) (log string, e
 	return out.String(), err
 }
 
-// TestControllerWaits checks that the controller retries an unavailable service with backoff, logs each reason once, and stops on a permanent error.
+// TestControllerWaits checks that the controller retries an unavailable service with backoff, logs each reason once,
+// and stops on a permanent error.
 func TestControllerWaits(t *testing.T) {
-	away, other := fmt.Errorf("%w: nobody is there", identity.ErrUnavailable), fmt.Errorf("%w: no leader", identity.ErrUnavailable)
-	for what, says := range map[string]string{"status": "no member can be asked", "list": "whether this is the API server", "same": "whether this is the API server", "run": "the API server cannot be asked"} {
+	away, other := fmt.Errorf("%w: nobody is there", identity.ErrUnavailable),
+		fmt.Errorf("%w: no leader", identity.ErrUnavailable)
+	for what, says := range map[string]string{
+		"status": "no member can be asked", "list": "whether this is the API server",
+		"same": "whether this is the API server", "run": "the API server cannot be asked",
+	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				began := time.Now()
@@ -78,10 +88,13 @@ func TestControllerWaits(t *testing.T) {
 				if took := time.Since(began); took != (1+2+4+8+16)*controlRetryFirst {
 					t.Errorf("it waited for %v", took)
 				}
-				if n := strings.Count(log, "level=WARN"); n != 2 || strings.Count(log, "nobody is there") != 1 || strings.Count(log, "no leader") != 1 || !strings.Contains(log, says) {
+				if n := strings.Count(log, "level=WARN"); n != 2 || strings.Count(log, "nobody is there") != 1 ||
+					strings.Count(log, "no leader") != 1 || !strings.Contains(log, says) {
 					t.Errorf("%d warnings:\n%s", n, log)
 				}
-				for _, end := range []error{identity.ErrDenied, identity.ErrUnauthenticated, identity.ErrPrecondition, identity.ErrInvalid} {
+				for _, end := range []error{
+					identity.ErrDenied, identity.ErrUnauthenticated, identity.ErrPrecondition, identity.ErrInvalid,
+				} {
 					s := &controlStart{faults: map[string][]error{what: {away, end}}}
 					if _, err := s.start(t.Context(), "edge"); !errors.Is(err, end) {
 						t.Errorf("%v: %v", end, err)
@@ -90,7 +103,9 @@ func TestControllerWaits(t *testing.T) {
 				// The context ends during a wait.
 				ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
 				defer cancel()
-				s = &controlStart{faults: map[string][]error{what: {away, away, away, away, away, away, away, away, away, away}}}
+				s = &controlStart{
+					faults: map[string][]error{what: {away, away, away, away, away, away, away, away, away, away}},
+				}
 				if _, err := s.start(ctx, "edge"); err != nil || ctx.Err() == nil {
 					t.Errorf("told to end: %v", err)
 				}
@@ -98,7 +113,8 @@ func TestControllerWaits(t *testing.T) {
 		})
 	}
 	s := &controlStart{}
-	if _, err := s.start(t.Context(), "west"); !errors.Is(err, identity.ErrNotFound) || !strings.Contains(err.Error(), "edge, main") {
+	if _, err := s.start(t.Context(), "west"); !errors.Is(err, identity.ErrNotFound) ||
+		!strings.Contains(err.Error(), "edge, main") {
 		t.Errorf("a cluster that nobody knows: %v", err)
 	}
 }

@@ -37,7 +37,8 @@ process of yours an identity. For development: one member is no cluster, and you
   countersign-agent fetch x509            # in another terminal
   countersign entry create -s unix:path:/usr/bin/curl -s agent:kind:join_token --id spiffe://dev.test/curl`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return d.run(cmd.Context(), cmd.OutOrStdout(), cli.Logger(cmd.ErrOrStderr(), config.Log{Level: d.level, Format: "text"}))
+			return d.run(cmd.Context(), cmd.OutOrStdout(),
+				cli.Logger(cmd.ErrOrStderr(), config.Log{Level: d.level, Format: "text"}))
 		},
 	}
 	f := cmd.Flags()

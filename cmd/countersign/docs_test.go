@@ -13,5 +13,6 @@ func TestCLIPage(t *testing.T) { clidoc.CheckPage(t, newRoot(), docFlags) }
 func TestManPages(t *testing.T) { clidoc.CheckMan(t, newRoot(), docFlags) }
 
 func TestEveryCommandIsWhole(t *testing.T) {
-	clidoc.CheckWhole(t, newRoot(), 30, "countersign server run", "countersign dev", "countersign install kube", "countersign uninstall kube")
+	clidoc.CheckWhole(t, newRoot(), 30, "countersign server run", "countersign dev", "countersign install kube",
+		"countersign uninstall kube")
 }

@@ -16,13 +16,15 @@ func dryRun(cmd *cobra.Command) *bool {
 }
 
 // preview asks what a change would do, and prints it.
-func (a *admin) preview(cmd *cobra.Command, f func(context.Context, adminv1.PreviewClient) (*adminv1.PreviewResponse, error)) error {
+func (a *admin) preview(cmd *cobra.Command,
+	f func(context.Context, adminv1.PreviewClient) (*adminv1.PreviewResponse, error)) error {
 	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 		return a.previewOn(ctx, cmd, conn, f)
 	})
 }
 
-func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn, f func(context.Context, adminv1.PreviewClient) (*adminv1.PreviewResponse, error)) error {
+func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
+	f func(context.Context, adminv1.PreviewClient) (*adminv1.PreviewResponse, error)) error {
 	res, err := f(ctx, adminv1.NewPreviewClient(conn))
 	if err != nil {
 		return err
@@ -40,7 +42,8 @@ func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 // changeByName applies or previews a change to one named object.
 func (a *admin) changeByName(cmd *cobra.Command, dry bool, name string,
 	change func(context.Context, adminv1.AdminClient, *adminv1.NameRequest) error,
-	preview func(context.Context, adminv1.PreviewClient, *adminv1.NameRequest) (*adminv1.PreviewResponse, error)) error {
+	preview func(context.Context, adminv1.PreviewClient,
+		*adminv1.NameRequest) (*adminv1.PreviewResponse, error)) error {
 	req := &adminv1.NameRequest{Name: name}
 	if dry {
 		return a.preview(cmd, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {

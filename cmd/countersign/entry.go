@@ -42,30 +42,40 @@ type entryFlags struct {
 func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	f.e, f.dry = &adminv1.Entry{}, dryRun(cmd)
 	p := cmd.Flags()
-	p.StringSliceVarP(&f.e.Selectors, "selector", "s", nil, "type:name:value that the workload must have (repeatable: all must match)")
+	p.StringSliceVarP(&f.e.Selectors, "selector", "s", nil,
+		"type:name:value that the workload must have (repeatable: all must match)")
 	p.StringVar(&f.e.SpiffeId, "id", "", "the SPIFFE ID, or a template of it")
 	p.DurationVar(&f.x509, "x509-ttl", 0, "lifetime of X.509-SVIDs (default the trust domain's)")
 	p.DurationVar(&f.jwt, "jwt-ttl", 0, "lifetime of JWT-SVIDs (default the trust domain's)")
 	p.StringSliceVar(&f.e.DnsNames, "dns", nil, "DNS name in the certificate, or a template (repeatable)")
 	p.StringVar(&f.e.Hint, "hint", "", "a hint for workloads with several identities")
-	p.StringSliceVar(&f.e.FederatesWith, "federates-with", nil, "foreign trust domain whose bundle the workload gets (repeatable)")
-	p.StringVar(&f.e.KeepDefault, "keep-default", "", "pods keep their default ID, first or last of their IDs (default: this one takes its place)")
-	p.StringVar(&f.e.AdminRole, "admin-role", "", "the identity may administer the cluster as reader, operator or security (docs/ADMIN.md)")
+	p.StringSliceVar(&f.e.FederatesWith, "federates-with", nil,
+		"foreign trust domain whose bundle the workload gets (repeatable)")
+	p.StringVar(&f.e.KeepDefault, "keep-default", "",
+		"pods keep their default ID, first or last of their IDs (default: this one takes its place)")
+	p.StringVar(&f.e.AdminRole, "admin-role", "",
+		"the identity may administer the cluster as reader, operator or security (docs/ADMIN.md)")
 	p.BoolVar(&f.e.Admin, "admin", false, "the same as --admin-role security")
-	p.BoolVar(&f.e.Downstream, "downstream", false, "the identity is a CA cluster below this one: it may have an authority signed")
+	p.BoolVar(&f.e.Downstream, "downstream", false,
+		"the identity is a CA cluster below this one: it may have an authority signed")
 	p.DurationVar(&f.after, "expires-in", 0, "the entry ends after this time")
-	_ = cmd.RegisterFlagCompletionFunc("admin-role", cobra.FixedCompletions([]string{"reader", "operator", "security"}, cobra.ShellCompDirectiveNoFileComp))
-	_ = cmd.RegisterFlagCompletionFunc("keep-default", cobra.FixedCompletions([]string{identity.DefaultFirst, identity.DefaultLast}, cobra.ShellCompDirectiveNoFileComp))
-	_ = cmd.RegisterFlagCompletionFunc("federates-with", func(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
-		return a.completeFederations(cmd, nil, "")
-	})
-	_ = cmd.RegisterFlagCompletionFunc("selector", func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
-		var out []string
-		for _, n := range identity.SelectorNames() {
-			out = append(out, n+":")
-		}
-		return out, cobra.ShellCompDirectiveNoSpace | cobra.ShellCompDirectiveNoFileComp
-	})
+	_ = cmd.RegisterFlagCompletionFunc("admin-role",
+		cobra.FixedCompletions([]string{"reader", "operator", "security"}, cobra.ShellCompDirectiveNoFileComp))
+	_ = cmd.RegisterFlagCompletionFunc("keep-default",
+		cobra.FixedCompletions([]string{identity.DefaultFirst, identity.DefaultLast},
+			cobra.ShellCompDirectiveNoFileComp))
+	_ = cmd.RegisterFlagCompletionFunc("federates-with",
+		func(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
+			return a.completeFederations(cmd, nil, "")
+		})
+	_ = cmd.RegisterFlagCompletionFunc("selector",
+		func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+			var out []string
+			for _, n := range identity.SelectorNames() {
+				out = append(out, n+":")
+			}
+			return out, cobra.ShellCompDirectiveNoSpace | cobra.ShellCompDirectiveNoFileComp
+		})
 }
 
 func (f *entryFlags) times() {
@@ -91,9 +101,10 @@ func entryCreate(a *admin) *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.times()
 			if *f.dry {
-				return a.preview(cmd, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-					return c.CreateEntry(ctx, f.e)
-				})
+				return a.preview(cmd,
+					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+						return c.CreateEntry(ctx, f.e)
+					})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				if err := new(api.Levels).MayKeepDefault(ctx, c, f.e); err != nil {
@@ -116,7 +127,8 @@ func entryUpdate(a *admin) *cobra.Command {
 	var f entryFlags
 	cmd := &cobra.Command{
 		Use: "update ENTRY-ID", Short: "Change the named fields of an entry", Args: cobra.ExactArgs(1),
-		Example:           "  countersign entry update 7c1e0f --x509-ttl 30m --dns web.prod.svc,web.prod.svc.cluster.local",
+		Example: "  countersign entry update 7c1e0f --x509-ttl 30m --dns " +
+			"web.prod.svc,web.prod.svc.cluster.local",
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			f.times()
@@ -128,9 +140,10 @@ func entryUpdate(a *admin) *cobra.Command {
 				}
 				f.merge(cmd, e)
 				if *f.dry {
-					return a.previewOn(ctx, cmd, conn, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.UpdateEntry(ctx, e)
-					})
+					return a.previewOn(ctx, cmd, conn,
+						func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+							return c.UpdateEntry(ctx, e)
+						})
 				}
 				if err := new(api.Levels).MayKeepDefault(ctx, c, e); err != nil {
 					return err
@@ -195,7 +208,8 @@ func entryList(a *admin) *cobra.Command {
 
 func entryShow(a *admin) *cobra.Command {
 	return &cobra.Command{
-		Use: "show ENTRY-ID", Short: "Show one entry", Args: cobra.ExactArgs(1), Example: "  countersign entry show 7c1e0f -o yaml",
+		Use: "show ENTRY-ID", Short: "Show one entry", Args: cobra.ExactArgs(1),
+		Example:           "  countersign entry show 7c1e0f -o yaml",
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
@@ -221,15 +235,20 @@ func printWarnings(cmd *cobra.Command, e *adminv1.Entry) {
 func entryDelete(a *admin) *cobra.Command {
 	var dry *bool
 	cmd := &cobra.Command{
-		Use: "delete ENTRY-ID", Short: "Delete an entry: its workloads lose the identity at once", Args: cobra.ExactArgs(1),
-		Example: "  countersign entry delete 7c1e0f --dry-run\n  countersign entry delete 7c1e0f", ValidArgsFunction: a.completeEntries,
+		Use: "delete ENTRY-ID", Short: "Delete an entry: its workloads lose the identity at once",
+		Args:              cobra.ExactArgs(1),
+		Example:           "  countersign entry delete 7c1e0f --dry-run\n  countersign entry delete 7c1e0f",
+		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.changeByName(cmd, *dry, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
-				_, err := c.DeleteEntry(ctx, r)
-				return err
-			}, func(ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
-				return c.DeleteEntry(ctx, r)
-			})
+			return a.changeByName(cmd, *dry, args[0],
+				func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+					_, err := c.DeleteEntry(ctx, r)
+					return err
+				}, func(
+					ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest,
+				) (*adminv1.PreviewResponse, error) {
+					return c.DeleteEntry(ctx, r)
+				})
 		},
 	}
 	dry = dryRun(cmd)
@@ -245,7 +264,10 @@ func entryTable(entries ...*adminv1.Entry) cli.Table {
 		return d.AsDuration().String()
 	}
 	for _, e := range entries {
-		t.Rows = append(t.Rows, []string{e.Id, e.SpiffeId, strings.Join(e.Selectors, " "), ttl(e.X509Ttl), ttl(e.JwtTtl), timeCell(e.ExpiresAt), orDash(strings.Join(privileges(e), " "))})
+		t.Rows = append(t.Rows, []string{
+			e.Id, e.SpiffeId, strings.Join(e.Selectors, " "), ttl(e.X509Ttl), ttl(e.JwtTtl), timeCell(e.ExpiresAt),
+			orDash(strings.Join(privileges(e), " ")),
+		})
 	}
 	return t
 }

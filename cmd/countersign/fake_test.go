@@ -61,11 +61,15 @@ type fakePreview struct {
 }
 
 func (fakeMember) ListEntries(context.Context, *adminv1.ListRequest) (*adminv1.ListEntriesResponse, error) {
-	return &adminv1.ListEntriesResponse{Entries: []*adminv1.Entry{{Id: "ENTRY1", SpiffeId: "spiffe://example.org/web"}}}, nil
+	return &adminv1.ListEntriesResponse{
+		Entries: []*adminv1.Entry{{Id: "ENTRY1", SpiffeId: "spiffe://example.org/web"}},
+	}, nil
 }
 
 func (fakeMember) ListAgents(context.Context, *adminv1.ListRequest) (*adminv1.ListAgentsResponse, error) {
-	return &adminv1.ListAgentsResponse{Agents: []*adminv1.Agent{{Id: "spiffe://example.org/countersign/agent/join/a1"}}}, nil
+	return &adminv1.ListAgentsResponse{
+		Agents: []*adminv1.Agent{{Id: "spiffe://example.org/countersign/agent/join/a1"}},
+	}, nil
 }
 
 func (fakeMember) ListKubeClusters(context.Context, *adminv1.ListRequest) (*adminv1.ListKubeClustersResponse, error) {
@@ -101,5 +105,9 @@ func (m fakeMember) EvictAgent(_ context.Context, r *adminv1.NameRequest) (*admi
 
 func (p fakePreview) BanAgent(_ context.Context, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
 	p.note("preview", r)
-	return &adminv1.PreviewResponse{Effects: []string{"agent a would be shut out for good", "agent b would be shut out too: it is of the same node"}}, nil
+	return &adminv1.PreviewResponse{
+		Effects: []string{
+			"agent a would be shut out for good", "agent b would be shut out too: it is of the same node",
+		},
+	}, nil
 }

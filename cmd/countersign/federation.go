@@ -31,13 +31,16 @@ The usual way is one string each way: "invite" here, "accept" there, and what th
 what each side then trusts the other for.`,
 	}
 	a.flags(cmd)
-	cmd.AddCommand(federationInvite(a), federationAccept(a), federationPut(a, false), federationPut(a, true), federationDelete(a, "federation"), federationList(a), federationShow(a), federationRefresh(a))
+	cmd.AddCommand(federationInvite(a), federationAccept(a), federationPut(a, false), federationPut(a, true),
+		federationDelete(a, "federation"), federationList(a), federationShow(a), federationRefresh(a))
 	return cmd
 }
 
 // callFederation is like call, for the Federation service.
 func (a *admin) callFederation(cmd *cobra.Command, f func(context.Context, adminv1.FederationClient) error) error {
-	return a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error { return f(ctx, adminv1.NewFederationClient(c)) })
+	return a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error {
+		return f(ctx, adminv1.NewFederationClient(c))
+	})
 }
 
 func federationInvite(a *admin) *cobra.Command {
@@ -54,22 +57,29 @@ trust. The other side gives it to "countersign federation accept".`,
 				if err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), map[string]string{"token": token, "trust_domain": e.TrustDomain, "url": e.Url, "profile": e.Profile, "endpoint_id": e.EndpointId},
+				return a.out.Print(cmd.OutOrStdout(), map[string]string{
+					"token": token, "trust_domain": e.TrustDomain, "url": e.Url, "profile": e.Profile,
+					"endpoint_id": e.EndpointId,
+				},
 					func() cli.Table { return cli.Table{Rows: [][]string{{token}}} })
 			})
 		},
 	}
-	profileFlag(cmd, &profile, "how partners reach this trust domain's bundle: https_spiffe or https_web (default https_spiffe, if it is served)")
+	profileFlag(cmd, &profile, "how partners reach this trust domain's bundle: "+
+		"https_spiffe or https_web (default https_spiffe, if it is served)")
 	return cmd
 }
 
 func profileFlag(cmd *cobra.Command, into *string, usage string) {
 	cmd.Flags().StringVar(into, "profile", "", usage)
-	_ = cmd.RegisterFlagCompletionFunc("profile", cobra.FixedCompletions([]string{identity.ProfileSPIFFE, identity.ProfileWeb}, cobra.ShellCompDirectiveNoFileComp))
+	_ = cmd.RegisterFlagCompletionFunc("profile",
+		cobra.FixedCompletions([]string{identity.ProfileSPIFFE, identity.ProfileWeb},
+			cobra.ShellCompDirectiveNoFileComp))
 }
 
 // ownInvite returns the invite token of the member's own trust domain.
-func ownInvite(ctx context.Context, c adminv1.FederationClient, profile string) (string, *adminv1.BundleEndpoint, error) {
+func ownInvite(ctx context.Context, c adminv1.FederationClient,
+	profile string) (string, *adminv1.BundleEndpoint, error) {
 	e, err := c.DescribeEndpoint(ctx, &adminv1.DescribeEndpointRequest{Profile: profile})
 	if err != nil {
 		return "", nil, err
@@ -78,7 +88,9 @@ func ownInvite(ctx context.Context, c adminv1.FederationClient, profile string) 
 	if err != nil {
 		return "", nil, err
 	}
-	i := federation.Invite{TrustDomain: e.TrustDomain, URL: e.Url, Profile: e.Profile, EndpointID: e.EndpointId, Bundle: b}
+	i := federation.Invite{
+		TrustDomain: e.TrustDomain, URL: e.Url, Profile: e.Profile, EndpointID: e.EndpointId, Bundle: b,
+	}
 	token, err := i.Format()
 	return token, e, err
 }
@@ -87,7 +99,8 @@ func federationAccept(a *admin) *cobra.Command {
 	var replace, dryRun, quiet bool
 	var profile string
 	cmd := &cobra.Command{
-		Use: "accept TOKEN", Short: "Trust the trust domain that made an invite, and print the token for the way back", Args: cobra.ExactArgs(1),
+		Use: "accept TOKEN", Short: "Trust the trust domain that made an invite, and print the token for the way back",
+		Args: cobra.ExactArgs(1),
 		Long: `Trust the trust domain that made an invite: its bundle is pinned as the invite has it, and refreshed from then on. What is
 printed is the token by which the other side trusts this one; its "accept" needs --no-token, for then both do.
 
@@ -100,7 +113,10 @@ printed is the token by which the other side trusts this one; its "accept" needs
 			if err != nil {
 				return err
 			}
-			req := &adminv1.PutFederationRequest{TrustDomain: i.TrustDomain, Url: i.URL, Profile: i.Profile, EndpointId: i.EndpointID, Bundle: api.BundleToWire(i.Bundle), DryRun: dryRun}
+			req := &adminv1.PutFederationRequest{
+				TrustDomain: i.TrustDomain, Url: i.URL, Profile: i.Profile, EndpointId: i.EndpointID,
+				Bundle: api.BundleToWire(i.Bundle), DryRun: dryRun,
+			}
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				var token string
 				if !quiet && !dryRun { // a trust domain without an endpoint must fail before anything changes
@@ -121,12 +137,18 @@ printed is the token by which the other side trusts this one; its "accept" needs
 				if token == "" {
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 				}
-				fmt.Fprintf(cmd.ErrOrStderr(), "%s is trusted now, by its bundle of sequence %d. For it to trust this trust domain, give it this token: countersign federation accept --no-token TOKEN\n", res.TrustDomain, res.Sequence)
-				return a.out.Print(cmd.OutOrStdout(), map[string]string{"token": token, "trust_domain": res.TrustDomain}, func() cli.Table { return cli.Table{Rows: [][]string{{token}}} })
+				fmt.Fprintf(cmd.ErrOrStderr(),
+					"%s is trusted now, by its bundle of sequence %d. For it to trust this trust domain, give it "+
+						"this token: countersign federation accept --no-token TOKEN\n", res.TrustDomain, res.Sequence)
+				return a.out.Print(cmd.OutOrStdout(),
+					map[string]string{"token": token, "trust_domain": res.TrustDomain}, func() cli.Table {
+						return cli.Table{Rows: [][]string{{token}}}
+					})
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&replace, "replace", false, "the trust domain is federated with already: pin what the invite says in place of what is there")
+	cmd.Flags().BoolVar(&replace, "replace", false,
+		"the trust domain is federated with already: pin what the invite says in place of what is there")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be trusted, and change nothing")
 	cmd.Flags().BoolVar(&quiet, "no-token", false, "print no token for the way back")
 	profileFlag(cmd, &profile, "of the token for the way back: https_spiffe or https_web")
@@ -163,7 +185,8 @@ whatever its sequence: for a partner whose trust domain was set up anew.`
 		cmd.Example = `  countersign federation update partner.org --url https://bundle.partner.org/bundle
   countersign federation update partner.org --bundle-file partner.json --dry-run`
 		cmd.ValidArgsFunction = a.completeFederations
-		cmd.Flags().StringVar(&invite, "invite", "", "a new token of the partner's, or - for standard input: all it says, and its bundle")
+		cmd.Flags().StringVar(&invite, "invite", "",
+			"a new token of the partner's, or - for standard input: all it says, and its bundle")
 	}
 	f := cmd.Flags()
 	f.StringVar(&req.Url, "url", "", "where the bundle is read (https)")
@@ -208,7 +231,8 @@ whatever its sequence: for a partner whose trust domain was set up anew.`
 
 // mergeFederation fills the unset fields of an update from the stored relationship. It keeps the revision, so that the
 // update fails after a concurrent change.
-func mergeFederation(ctx context.Context, cmd *cobra.Command, c adminv1.FederationClient, req *adminv1.PutFederationRequest, invite string) error {
+func mergeFederation(ctx context.Context, cmd *cobra.Command, c adminv1.FederationClient,
+	req *adminv1.PutFederationRequest, invite string) error {
 	old, err := c.GetFederation(ctx, &adminv1.NameRequest{Name: req.TrustDomain})
 	if err != nil {
 		return err
@@ -242,11 +266,16 @@ func mergeFederation(ctx context.Context, cmd *cobra.Command, c adminv1.Federati
 func federationDelete(a *admin, group string) *cobra.Command {
 	var dryRun bool
 	cmd := &cobra.Command{
-		Use: "delete TRUST-DOMAIN", Short: "Trust another trust domain no longer: its bundle is gone from every agent at once", Args: cobra.ExactArgs(1),
-		Example: fmt.Sprintf("  countersign %s delete partner.org --dry-run\n  countersign %[1]s delete partner.org", group), ValidArgsFunction: a.completeFederations,
+		Use:   "delete TRUST-DOMAIN",
+		Short: "Trust another trust domain no longer: its bundle is gone from every agent at once",
+		Args:  cobra.ExactArgs(1),
+		Example: fmt.Sprintf("  countersign %s delete partner.org --dry-run\n  countersign %[1]s delete partner.org",
+			group),
+		ValidArgsFunction: a.completeFederations,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
-				res, err := c.DeleteFederation(ctx, &adminv1.DeleteFederationRequest{TrustDomain: args[0], DryRun: dryRun})
+				res, err := c.DeleteFederation(ctx,
+					&adminv1.DeleteFederationRequest{TrustDomain: args[0], DryRun: dryRun})
 				if err != nil {
 					return err
 				}
@@ -255,7 +284,11 @@ func federationDelete(a *admin, group string) *cobra.Command {
 					verb = "would be trusted no longer"
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-					return cli.Table{Rows: [][]string{{fmt.Sprintf("%s %s; entries that federate with it: %d", args[0], verb, res.Entries)}}}
+					return cli.Table{
+						Rows: [][]string{
+							{fmt.Sprintf("%s %s; entries that federate with it: %d", args[0], verb, res.Entries)},
+						},
+					}
 				})
 			})
 		},
@@ -267,14 +300,17 @@ func federationDelete(a *admin, group string) *cobra.Command {
 func federationList(a *admin) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the trust domains that are federated with, and how each stands", Args: cobra.NoArgs,
-		Example: "  countersign federation list\n  countersign federation list -o json | jq '.federations[] | select(.status.last_error)'",
+		Example: "  countersign federation list\n" +
+			"  countersign federation list -o json | jq '.federations[] | select(.status.last_error)'",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				res, err := c.ListFederations(ctx, &adminv1.Empty{})
 				if err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return federationTable(res.Federations...) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+					return federationTable(res.Federations...)
+				})
 			})
 		},
 	}
@@ -333,8 +369,11 @@ func federationTable(all ...*adminv1.FederationRelationship) cli.Table {
 		if f.TakenAt != nil {
 			sequence = strconv.FormatUint(f.Sequence, 10)
 		}
-		t.Rows = append(t.Rows, []string{f.TrustDomain, f.Profile, sequence, strconv.Itoa(int(f.X509Authorities)), strconv.Itoa(int(f.JwtAuthorities)),
-			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), federationState(f)})
+		t.Rows = append(t.Rows, []string{
+			f.TrustDomain, f.Profile, sequence, strconv.Itoa(int(f.X509Authorities)),
+			strconv.Itoa(int(f.JwtAuthorities)),
+			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), federationState(f),
+		})
 	}
 	return t
 }
@@ -381,7 +420,8 @@ func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 		if f.Pinned {
 			how = "pinned"
 		}
-		t.Rows = append(t.Rows, []string{"bundle", fmt.Sprintf("sequence %d, %s %s", f.Sequence, how, timeCell(f.TakenAt))},
+		t.Rows = append(t.Rows,
+			[]string{"bundle", fmt.Sprintf("sequence %d, %s %s", f.Sequence, how, timeCell(f.TakenAt))},
 			[]string{"authorities", fmt.Sprintf("%d X.509, %d JWT", f.X509Authorities, f.JwtAuthorities)})
 	}
 	if f.RefreshHint != nil {
@@ -391,7 +431,8 @@ func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 		t.Rows = append(t.Rows, []string{"entries", strconv.Itoa(int(f.Entries))})
 	}
 	if f.Status != nil || f.StatusUnknownBecause != "" {
-		t.Rows = append(t.Rows, []string{"refreshed", ago(f.Status.GetLastSuccess())}, []string{"next", in(f.Status.GetNextRefresh())}, []string{"state", federationState(f)})
+		t.Rows = append(t.Rows, []string{"refreshed", ago(f.Status.GetLastSuccess())},
+			[]string{"next", in(f.Status.GetNextRefresh())}, []string{"state", federationState(f)})
 	}
 	return t
 }

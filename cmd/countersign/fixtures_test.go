@@ -32,16 +32,17 @@ import (
 	"countersign.io/countersign/store"
 )
 
-// startMember is "member VAR TRUST-DOMAIN [SETTING...]". It runs a one-member cluster in this process, in a folder named
-// after the trust domain. It sets VAR to the admin socket, which also becomes the default, and VAR_HEALTH to the health
-// address.
+// startMember is "member VAR TRUST-DOMAIN [SETTING...]". It runs a one-member cluster in this process, in a folder
+// named after the trust domain. It sets VAR to the admin socket, which also becomes the default, and VAR_HEALTH to the
+// health address.
 func startMember(t *testing.T, ts *testscript.TestScript, args []string) {
 	dir := ts.MkAbs(args[1])
 	ts.Check(os.Mkdir(dir, 0o700))
 	socketDir, err := os.MkdirTemp("", "cs-") // a socket's path must be short
 	ts.Check(err)
 	ts.Defer(func() { os.RemoveAll(socketDir) })
-	text := fmt.Appendf(nil, "version: 1\ntrust_domain: %s\nname: ca-1\ndata_dir: %s/data\nlisten: %s\nadmin_socket: %s/admin.sock\nhealth: %s\n%s\n",
+	text := fmt.Appendf(nil, "version: 1\ntrust_domain: %s\nname: ca-1\ndata_dir: %s/data\nlisten: %s\n"+
+		"admin_socket: %s/admin.sock\nhealth: %s\n%s\n",
 		args[1], dir, freeAddress(t), socketDir, freeAddress(t), strings.Join(args[2:], "\n"))
 	c, err := config.ParseServer("server.yaml", text)
 	ts.Check(err)
@@ -97,7 +98,8 @@ func writeWebCertificate(_ *testing.T, ts *testscript.TestScript, args []string)
 	ts.Check(err)
 	tmpl := &x509.Certificate{
 		SerialNumber: big.NewInt(1), DNSNames: []string{"127.0.0.1"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		IsCA: true, BasicConstraintsValid: true, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
+		IsCA: true, BasicConstraintsValid: true, NotBefore: time.Now().Add(-time.Hour),
+		NotAfter: time.Now().Add(time.Hour),
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
 	ts.Check(err)
@@ -141,7 +143,9 @@ func writeBadBackups(t *testing.T, ts *testscript.TestScript, args []string) {
 	raw[len(raw)-1] ^= 0x10
 	ts.Check(os.WriteFile("flipped.bak", raw, 0o600))
 
-	s, err := store.Open(store.Config{Dir: ts.MkAbs("state"), TrustDomain: spiffeid.RequireTrustDomainFromString("example.org")})
+	s, err := store.Open(store.Config{
+		Dir: ts.MkAbs("state"), TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"),
+	})
 	ts.Check(err)
 	defer s.Close()
 	snap, err := s.Snapshot()

@@ -36,7 +36,8 @@ func uninstallKube() *cobra.Command {
 	var o deploy.Options
 	var v valueFlags
 	cmd := &cobra.Command{
-		Use: "kube", Short: "Print the objects of an installation on Kubernetes that may be deleted", Args: cobra.NoArgs,
+		Use: "kube", Short: "Print the objects of an installation on Kubernetes that may be deleted",
+		Args: cobra.NoArgs,
 		Long: `Print the objects of an installation on Kubernetes that may be deleted, for kubectl delete: those that "countersign install kube" prints with the same
 values, but for the namespace, with the volumes that hold the CA, and the definitions of our resources. The same installation again takes the volumes up.
 
@@ -54,7 +55,9 @@ them, what to do if it is too late, and how to remove the rest.`,
 				return err
 			}
 			if bytes.Contains(out, []byte("kind: CSIDriver")) {
-				fmt.Fprintln(cmd.ErrOrStderr(), "note: pods that have a volume of csi.countersign.io cannot end once the agents are gone. If there still are such, docs/KUBERNETES.md, Uninstall, has the way out")
+				fmt.Fprintln(cmd.ErrOrStderr(),
+					"note: pods that have a volume of csi.countersign.io cannot end once the agents are gone. "+
+						"If there still are such, docs/KUBERNETES.md, Uninstall, has the way out")
 			}
 			_, err = cmd.OutOrStdout().Write(out)
 			return err
@@ -69,7 +72,8 @@ them, what to do if it is too late, and how to remove the rest.`,
 type valueFlags struct{ files, sets []string }
 
 func (v *valueFlags) add(f *pflag.FlagSet) {
-	f.StringArrayVarP(&v.files, "values", "f", nil, "YAML file of values, - for standard input (repeatable; the last one wins)")
+	f.StringArrayVarP(&v.files, "values", "f", nil,
+		"YAML file of values, - for standard input (repeatable; the last one wins)")
 	f.StringArrayVar(&v.sets, "set", nil, "one value, KEY.PATH=VALUE, where VALUE is YAML (repeatable; over the files)")
 }
 
@@ -78,7 +82,8 @@ func installKube() *cobra.Command {
 	var domain string
 	var v valueFlags
 	cmd := &cobra.Command{
-		Use: "kube --trust-domain NAME", Short: "Print the objects that install Countersign on Kubernetes", Args: cobra.NoArgs,
+		Use: "kube --trust-domain NAME", Short: "Print the objects that install Countersign on Kubernetes",
+		Args: cobra.NoArgs,
 		Long: `Print the objects that install Countersign on Kubernetes, for kubectl apply: members, agents, the CSI driver, and what each of them may do.
 They are those of the Helm chart (deploy/chart), which this program carries, with the same values: docs/KUBERNETES.md explains them. It asks no
 cluster, and the same values give the same output.`,
@@ -94,7 +99,8 @@ cluster, and the same values give the same output.`,
 				values = deploy.Merge(values, map[string]any{"trustDomain": domain})
 			}
 			if d, _ := values["trustDomain"].(string); d == "" {
-				return fmt.Errorf("%w: --trust-domain is needed, such as example.org: the first part of every identity", identity.ErrInvalid)
+				return fmt.Errorf("%w: --trust-domain is needed, such as example.org: the first part of every identity",
+					identity.ErrInvalid)
 			}
 			o.Values, o.Keep = values, o.NewSpace || o.CRDs
 			if o.KubeVersion, err = serverVersion(o.KubeVersion); err != nil {
@@ -118,11 +124,14 @@ cluster, and the same values give the same output.`,
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&domain, "trust-domain", "", "the first part of every identity, such as example.org; cannot be changed later")
+	f.StringVar(&domain, "trust-domain", "",
+		"the first part of every identity, such as example.org; cannot be changed later")
 	f.StringVarP(&o.Namespace, "namespace", "n", "countersign", "of members and agents")
 	v.add(f)
-	f.StringVar(&o.KubeVersion, "kube-version", "", "of the API server, or what \"kubectl version\" prints, for what older ones do not know (default the oldest that will do)")
-	f.BoolVar(&o.NewSpace, "create-namespace", true, "print the namespace too, with the Pod Security label that its pods need")
+	f.StringVar(&o.KubeVersion, "kube-version", "", "of the API server, or what \"kubectl version\" prints, "+
+		"for what older ones do not know (default the oldest that will do)")
+	f.BoolVar(&o.NewSpace, "create-namespace", true,
+		"print the namespace too, with the Pod Security label that its pods need")
 	f.BoolVar(&o.CRDs, "crds", true, "print the definitions of our resources too")
 	f.BoolVar(&o.Test, "test", false, "print nothing but a pod that fetches an SVID from its volume, as helm test does")
 	return cmd
@@ -149,13 +158,14 @@ func checkInstalled(objects []byte) error {
 		}
 		// Pod and node names differ at run time, so one placeholder stands for all.
 		if text, ok := o.Data["server.yaml"]; ok {
-			err = checkFile("server.yaml, by the chart and members.config", text, func(c map[string]any) { c["name"] = "countersign-0" }, func(name string, raw []byte) error {
-				c, err := config.ParseServer(name, raw)
-				if err == nil {
-					_, err = control.ParseNamespaces(c.Kubernetes.Bundle.Namespaces)
-				}
-				return err
-			})
+			err = checkFile("server.yaml, by the chart and members.config", text,
+				func(c map[string]any) { c["name"] = "countersign-0" }, func(name string, raw []byte) error {
+					c, err := config.ParseServer(name, raw)
+					if err == nil {
+						_, err = control.ParseNamespaces(c.Kubernetes.Bundle.Namespaces)
+					}
+					return err
+				})
 		}
 		if text, ok := o.Data["agent.yaml"]; ok {
 			err = checkFile("agent.yaml, by the chart and agent.config", text, func(c map[string]any) {
@@ -194,7 +204,8 @@ func serverVersion(text string) (string, error) {
 	}
 	_, after, ok := strings.Cut(text, "Server Version: ")
 	if !ok {
-		return "", fmt.Errorf("%w: --kube-version: kubectl names no server version, so it did not reach the API server", identity.ErrInvalid)
+		return "", fmt.Errorf("%w: --kube-version: kubectl names no server version, so it did not reach the API server",
+			identity.ErrInvalid)
 	}
 	line, _, _ := strings.Cut(after, "\n")
 	return strings.TrimSpace(line), nil

@@ -56,9 +56,10 @@ themselves. Where not, name both for as long as tokens of the old one last: --is
 				}
 			}
 			if *dryAdd {
-				return a.preview(cmd, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-					return c.AddKubeCluster(ctx, &k)
-				})
+				return a.preview(cmd,
+					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+						return c.AddKubeCluster(ctx, &k)
+					})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				res, err := c.AddKubeCluster(ctx, &k)
@@ -74,15 +75,18 @@ themselves. Where not, name both for as long as tokens of the old one last: --is
 	}
 	dryAdd = dryRun(add)
 	f := add.Flags()
-	f.StringArrayVar(&issuers, "issuer", nil, "the exact issuer (`iss`) of its service account tokens (repeatable: while it changes there are tokens of both)")
+	f.StringArrayVar(&issuers, "issuer", nil, "the exact issuer (`iss`) of its service account tokens (repeatable: "+
+		"while it changes there are tokens of both)")
 	f.StringVar(&k.Audience, "audience", "countersign", "the audience our tokens must be bound to")
 	f.StringVar(&jwksFile, "jwks-file", "", "a JSON Web Key Set to verify signatures with, without network")
 	f.StringVar(&k.JwksUrl, "jwks-url", "", "where members fetch the JSON Web Key Set (https)")
 	f.StringVar(&caFile, "ca-file", "", "PEM certificates trusted for --jwks-url (default the system's)")
 	f.StringVar(&k.Kubeconfig, "kubeconfig", "", "a kubeconfig's path on each member, or in-cluster")
 	f.BoolVar(&k.TokenReview, "token-review", false, "ask the API server about every token")
-	f.StringSliceVar(&k.AgentAccounts, "agent-account", nil, "NAMESPACE/SERVICEACCOUNT whose pods may be node agents (repeatable)")
-	f.StringVar(&k.DefaultId, "default-id", "", "path template for pods without an entry (default "+identity.DefaultKubeID+", if no other cluster has that)")
+	f.StringSliceVar(&k.AgentAccounts, "agent-account", nil,
+		"NAMESPACE/SERVICEACCOUNT whose pods may be node agents (repeatable)")
+	f.StringVar(&k.DefaultId, "default-id", "",
+		"path template for pods without an entry (default "+identity.DefaultKubeID+", if no other cluster has that)")
 	f.BoolVar(&k.NoDefaultId, "no-default-id", false, "a pod without an entry has no identity")
 	f.BoolVar(&untried, "untried", false, "register it though the member that is asked cannot ask its API server yet")
 	f.BoolVar(&k.Replace, "replace", false, "replace a cluster of the same name")
@@ -96,20 +100,27 @@ themselves. Where not, name both for as long as tokens of the old one last: --is
 				if err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(res.Statuses, res.KubeClusters...) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+					return kubeTable(res.Statuses, res.KubeClusters...)
+				})
 			})
 		},
 	}
 	del := &cobra.Command{
-		Use: "delete NAME", Short: "Forget a kube cluster: its pods and agents get nothing more", Args: cobra.ExactArgs(1),
-		Example: "  countersign kube delete edge --dry-run\n  countersign kube delete edge", ValidArgsFunction: a.completeKube,
+		Use: "delete NAME", Short: "Forget a kube cluster: its pods and agents get nothing more",
+		Args:              cobra.ExactArgs(1),
+		Example:           "  countersign kube delete edge --dry-run\n  countersign kube delete edge",
+		ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.changeByName(cmd, *dryDelete, args[0], func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
-				_, err := c.DeleteKubeCluster(ctx, r)
-				return err
-			}, func(ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
-				return c.DeleteKubeCluster(ctx, r)
-			})
+			return a.changeByName(cmd, *dryDelete, args[0],
+				func(ctx context.Context, c adminv1.AdminClient, r *adminv1.NameRequest) error {
+					_, err := c.DeleteKubeCluster(ctx, r)
+					return err
+				}, func(
+					ctx context.Context, c adminv1.PreviewClient, r *adminv1.NameRequest,
+				) (*adminv1.PreviewResponse, error) {
+					return c.DeleteKubeCluster(ctx, r)
+				})
 		},
 	}
 	dryDelete = dryRun(del)
@@ -133,7 +144,10 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 		if k.TokenReview {
 			by = append(by, "token review")
 		}
-		row := []string{k.Name, strings.Join(append([]string{k.Issuer}, k.OtherIssuers...), " "), k.Audience, strings.Join(by, ", "), orDash(k.DefaultId)}
+		row := []string{
+			k.Name, strings.Join(append([]string{k.Issuer}, k.OtherIssuers...), " "), k.Audience,
+			strings.Join(by, ", "), orDash(k.DefaultId),
+		}
 		if states != nil {
 			row = append(row, kubeState(states, k.Name))
 		}

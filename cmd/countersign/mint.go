@@ -65,7 +65,8 @@ role operator, and security for the ID of an admin or of a cluster below. Each i
 				return fmt.Errorf("%w: --id is needed: which identity?", identity.ErrInvalid)
 			}
 			if dir == "" && !printKey {
-				return fmt.Errorf("%w: where is the private key to go? --write FOLDER, or --print-key to print it", identity.ErrInvalid)
+				return fmt.Errorf("%w: where is the private key to go? --write FOLDER, or --print-key to print it",
+					identity.ErrInvalid)
 			}
 			if ttl != 0 {
 				req.Ttl = durationpb.New(ttl)
@@ -101,7 +102,9 @@ role operator, and security for the ID of an admin or of a cluster below. Each i
 	f.StringVar(&keyType, "key-type", "ec-p256", "ec-p256, ec-p384, rsa-2048 or rsa-4096")
 	f.StringVar(&dir, "write", "", "write svid.pem, key.pem (0600) and bundle.pem into this folder")
 	f.BoolVar(&printKey, "print-key", false, "print the private key too, to standard output")
-	_ = cmd.RegisterFlagCompletionFunc("key-type", cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "rsa-2048", "rsa-4096"}, cobra.ShellCompDirectiveNoFileComp))
+	_ = cmd.RegisterFlagCompletionFunc("key-type",
+		cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "rsa-2048", "rsa-4096"},
+			cobra.ShellCompDirectiveNoFileComp))
 	return cmd
 }
 
@@ -119,7 +122,8 @@ func mintKey(kind string) (crypto.Signer, error) {
 	return nil, fmt.Errorf("%w: --key-type %q: want ec-p256, ec-p384, rsa-2048 or rsa-4096", identity.ErrInvalid, kind)
 }
 
-func mintedOf(req *adminv1.MintX509Request, res *adminv1.MintX509Response, key crypto.Signer, dir string, printKey bool) (*minted, error) {
+func mintedOf(req *adminv1.MintX509Request, res *adminv1.MintX509Response, key crypto.Signer, dir string,
+	printKey bool) (*minted, error) {
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return nil, fmt.Errorf("encoding the private key: %w", err)
@@ -128,7 +132,9 @@ func mintedOf(req *adminv1.MintX509Request, res *adminv1.MintX509Response, key c
 	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
 	defer clear(keyPEM)
 	certs, bundle := pemOf(res.Chain), pemOf(res.Bundle.GetX509Authorities())
-	out := &minted{SPIFFEID: req.SpiffeId, Serial: res.Serial, NotAfter: res.NotAfter.AsTime().UTC(), DNSNames: req.DnsNames}
+	out := &minted{
+		SPIFFEID: req.SpiffeId, Serial: res.Serial, NotAfter: res.NotAfter.AsTime().UTC(), DNSNames: req.DnsNames,
+	}
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, fmt.Errorf("making the folder of --write: %w", err)
@@ -167,7 +173,8 @@ func (m *minted) print(w io.Writer, out *cli.Output) error {
 	}
 	return out.Print(w, m, func() cli.Table {
 		return cli.Table{Rows: [][]string{
-			{"spiffe id", m.SPIFFEID}, {"serial", m.Serial}, {"until", m.NotAfter.Format(time.RFC3339)}, {"dns names", orDash(strings.Join(m.DNSNames, " "))},
+			{"spiffe id", m.SPIFFEID}, {"serial", m.Serial}, {"until", m.NotAfter.Format(time.RFC3339)},
+			{"dns names", orDash(strings.Join(m.DNSNames, " "))},
 			{"files", strings.Join(m.Files, " ")},
 		}}
 	})
@@ -187,7 +194,8 @@ without the token.`,
   countersign jwt mint --id spiffe://example.org/ci --audience registry --ttl 10m -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if req.SpiffeId == "" || len(req.Audience) == 0 {
-				return fmt.Errorf("%w: --id and --audience are needed: which identity, and who is to accept the token?", identity.ErrInvalid)
+				return fmt.Errorf("%w: --id and --audience are needed: which identity, and who is to accept the token?",
+					identity.ErrInvalid)
 			}
 			if ttl != 0 {
 				req.Ttl = durationpb.New(ttl)
@@ -197,7 +205,9 @@ without the token.`,
 				if err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return cli.Table{Rows: [][]string{{res.Token}}} })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+					return cli.Table{Rows: [][]string{{res.Token}}}
+				})
 			})
 		},
 	}

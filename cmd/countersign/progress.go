@@ -61,7 +61,8 @@ func (p *progress) show(now time.Time) {
 		part = min(float64(p.done)/float64(p.all), 1)
 	}
 	n := int(part * width)
-	fmt.Fprintf(p.w, "\r%s [%s%s] %3.0f%% %s %.0f MiB/s \x1b[K", p.what, strings.Repeat("#", n), strings.Repeat(".", width-n), 100*part, bytesOf(p.done), rate)
+	fmt.Fprintf(p.w, "\r%s [%s%s] %3.0f%% %s %.0f MiB/s \x1b[K",
+		p.what, strings.Repeat("#", n), strings.Repeat(".", width-n), 100*part, bytesOf(p.done), rate)
 }
 
 // end frees the terminal's line for the next output.

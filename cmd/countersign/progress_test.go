@@ -39,7 +39,8 @@ func TestWorking(t *testing.T) {
 		<-w.n
 		stop()
 		got := w.String()
-		if !strings.Contains(got, "asking: 0") || strings.Contains(got, "\x1b") != bar || strings.HasSuffix(got, "\n") == bar {
+		if !strings.Contains(got, "asking: 0") || strings.Contains(got, "\x1b") != bar ||
+			strings.HasSuffix(got, "\n") == bar {
 			t.Errorf("bar %t: %q", bar, got)
 		}
 		if bar && !strings.HasSuffix(got, "\r\x1b[K") {
@@ -64,14 +65,16 @@ func TestProgress(t *testing.T) {
 	p.last = p.last.Add(-time.Hour)
 	p.at(50<<20, 100<<20)
 	p.end()
-	if got := b.String(); !strings.HasPrefix(got, "saving: 50.0 MiB of 100.0 MiB, ") || strings.Count(got, "\n") != 1 || strings.ContainsAny(got, "\r\x1b") {
+	if got := b.String(); !strings.HasPrefix(got, "saving: 50.0 MiB of 100.0 MiB, ") || strings.Count(got, "\n") != 1 ||
+		strings.ContainsAny(got, "\r\x1b") {
 		t.Errorf("in a pipe: %q", got)
 	}
 	b.Reset()
 	p.bar, p.last = true, p.last.Add(-time.Hour)
 	p.at(50<<20, 100<<20)
 	p.end()
-	if got := b.String(); !strings.Contains(got, "[###############...............]  50%") || !strings.HasSuffix(got, "\n") {
+	if got := b.String(); !strings.Contains(got, "[###############...............]  50%") ||
+		!strings.HasSuffix(got, "\n") {
 		t.Errorf("on a terminal: %q", got)
 	}
 }

@@ -18,13 +18,15 @@ import (
 func recoverCommand() *cobra.Command {
 	var file, confirm string
 	cmd := &cobra.Command{
-		Use: "recover -c FILE", Short: "Make this member a cluster of its own: for when a majority is lost for good", Args: cobra.NoArgs,
+		Use: "recover -c FILE", Short: "Make this member a cluster of its own: for when a majority is lost for good",
+		Args: cobra.NoArgs,
 		Long: `Make the member of this configuration a cluster of its own, with the data that it has: for when a majority of the members is
 lost for good. The member must be stopped. It says what it will do, and asks for the member's name before it does it.
 
 What the others acknowledged and this member has not heard of is lost. The others must never run with their old data again:
 a majority of them would be the old cluster, and both would issue (split brain). docs/OPERATIONS.md says what to do before and after.`,
-		Example: "  countersign cluster recover -c /etc/countersign/server.yaml\n  countersign cluster recover -c /etc/countersign/server.yaml --confirm ca-2",
+		Example: "  countersign cluster recover -c /etc/countersign/server.yaml\n" +
+			"  countersign cluster recover -c /etc/countersign/server.yaml --confirm ca-2",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c, err := config.LoadServer(file)
 			if err != nil {
@@ -106,7 +108,8 @@ func confirmed(name, given string, in io.Reader, out io.Writer) error {
 		given = strings.TrimSpace(line)
 	}
 	if given != name {
-		return fmt.Errorf("%w: not confirmed: the member is %s, not %q: nothing was changed", identity.ErrPrecondition, name, given)
+		return fmt.Errorf("%w: not confirmed: the member is %s, not %q: nothing was changed",
+			identity.ErrPrecondition, name, given)
 	}
 	return nil
 }

@@ -45,11 +45,15 @@ type remote struct {
 
 func (r *remote) flags(cmd *cobra.Command) {
 	f := cmd.PersistentFlags()
-	f.StringSliceVar(&r.members, "member", nil, "host:port of a member to ask by an SVID that makes you an admin (repeatable: the first that answers; default $COUNTERSIGN_MEMBER, or the admin socket)")
-	f.StringVar(&r.svid, "svid", "", "with --member: folder with svid.pem, key.pem and bundle.pem, or the certificate's file (default the Workload API)")
+	f.StringSliceVar(&r.members, "member", nil,
+		"host:port of a member to ask by an SVID that makes you an admin (repeatable: the first that answers; "+
+			"default $COUNTERSIGN_MEMBER, or the admin socket)")
+	f.StringVar(&r.svid, "svid", "", "with --member: folder with svid.pem, key.pem and bundle.pem, "+
+		"or the certificate's file (default the Workload API)")
 	f.StringVar(&r.key, "svid-key", "", "with --svid FILE: its private key, PEM (0600)")
 	f.StringVar(&r.bundle, "svid-bundle", "", "with --svid FILE: the trust bundle, PEM")
-	f.StringVar(&r.as, "as", "", "with --member: which of your SPIFFE IDs, if the Workload API gives several (default the first)")
+	f.StringVar(&r.as, "as", "",
+		"with --member: which of your SPIFFE IDs, if the Workload API gives several (default the first)")
 }
 
 // members returns the remote members to ask, or nil to use the local socket. A named socket overrides
@@ -58,7 +62,8 @@ func (a *admin) members() []string {
 	if len(a.remote.members) > 0 {
 		return a.remote.members
 	}
-	if env := os.Getenv("COUNTERSIGN_MEMBER"); env != "" && a.socket == "" && os.Getenv("COUNTERSIGN_ADMIN_SOCKET") == "" {
+	if env := os.Getenv("COUNTERSIGN_MEMBER"); env != "" && a.socket == "" &&
+		os.Getenv("COUNTERSIGN_ADMIN_SOCKET") == "" {
 		return strings.Split(env, ",")
 	}
 	return nil
@@ -88,7 +93,9 @@ func (r *remote) source(ctx context.Context, socket string) (*identitySource, er
 		}
 	}
 	if key == "" || bundle == "" {
-		return nil, fmt.Errorf("%w: --svid %s: name its key (--svid-key) and the trust bundle (--svid-bundle), or a folder with all three", identity.ErrInvalid, cert)
+		return nil, fmt.Errorf(
+			"%w: --svid %s: name its key (--svid-key) and the trust bundle (--svid-bundle), or a folder with all three",
+			identity.ErrInvalid, cert)
 	}
 	return fromFiles(cert, key, bundle)
 }
@@ -119,7 +126,8 @@ func fromFiles(cert, key, bundle string) (*identitySource, error) {
 		return nil, fmt.Errorf("%w: --svid-bundle %s: %v", identity.ErrInvalid, bundle, err)
 	}
 	if end := svid.Certificates[0].NotAfter; time.Now().After(end) {
-		return nil, fmt.Errorf("%w: the SVID in %s expired at %s: get a new one", identity.ErrUnauthenticated, cert, end.UTC().Format(time.RFC3339))
+		return nil, fmt.Errorf("%w: the SVID in %s expired at %s: get a new one",
+			identity.ErrUnauthenticated, cert, end.UTC().Format(time.RFC3339))
 	}
 	if damage != nil {
 		damage = fmt.Errorf("--svid-bundle %s: %w", bundle, damage)
@@ -165,7 +173,9 @@ func (r *remote) fromWorkloadAPI(ctx context.Context, socket string) (*identityS
 		if err = api.FromStatus(err); errors.Is(err, identity.ErrDenied) {
 			return nil, fmt.Errorf("the agent at %s gives you no SVID, so no member can know you: %w", addr, err)
 		}
-		return nil, fmt.Errorf("%w: getting your SVID from the Workload API at %s: %v: name it with --socket, or use --svid", identity.ErrUnavailable, addr, err)
+		return nil, fmt.Errorf(
+			"%w: getting your SVID from the Workload API at %s: %v: name it with --socket, or use --svid",
+			identity.ErrUnavailable, addr, err)
 	}
 	svid := x.DefaultSVID()
 	if r.as != "" {
@@ -178,7 +188,8 @@ func (r *remote) fromWorkloadAPI(ctx context.Context, socket string) (*identityS
 			}
 		}
 		if svid == nil {
-			return nil, fmt.Errorf("%w: --as %s: the Workload API gives you %s", identity.ErrNotFound, r.as, strings.Join(have, ", "))
+			return nil, fmt.Errorf("%w: --as %s: the Workload API gives you %s",
+				identity.ErrNotFound, r.as, strings.Join(have, ", "))
 		}
 	}
 	b, err := x.Bundles.GetX509BundleForTrustDomain(svid.ID.TrustDomain())
@@ -199,7 +210,8 @@ func workloadSocket(explicit string) (string, error) {
 	}
 	if explicit != "" {
 		if err := workloadapi.ValidateAddress(explicit); err != nil {
-			return "", fmt.Errorf("%w: Workload API socket %q: %v: want unix:///PATH or tcp://IP:PORT", identity.ErrInvalid, explicit, err)
+			return "", fmt.Errorf("%w: Workload API socket %q: %v: want unix:///PATH or tcp://IP:PORT",
+				identity.ErrInvalid, explicit, err)
 		}
 		return explicit, nil
 	}
@@ -212,7 +224,8 @@ func workloadSocket(explicit string) (string, error) {
 			return "unix://" + c, nil
 		}
 	}
-	return "", fmt.Errorf("%w: no agent is running here that could tell who you are: looked for %s; name its socket with --socket, or use --svid", identity.ErrUnavailable, strings.Join(candidates, " and "))
+	return "", fmt.Errorf("%w: no agent is running here that could tell who you are: looked for %s; "+
+		"name its socket with --socket, or use --svid", identity.ErrUnavailable, strings.Join(candidates, " and "))
 }
 
 // tls returns a configuration that presents the SVID and accepts only members of the caller's own cluster.
@@ -235,7 +248,8 @@ func (s *identitySource) tls() *tls.Config {
 				return fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
 			}
 			if id.TrustDomain() != s.svid.ID.TrustDomain() || identity.RoleOf(id) != identity.RoleMember {
-				return fmt.Errorf("%w: the other side is %s, which is not a member of trust domain %s", identity.ErrUnauthenticated, id, s.svid.ID.TrustDomain().Name())
+				return fmt.Errorf("%w: the other side is %s, which is not a member of trust domain %s",
+					identity.ErrUnauthenticated, id, s.svid.ID.TrustDomain().Name())
 			}
 			// A downstream cluster can sign any name, even a member's, and must not receive requests meant for its
 			// upstream.
@@ -261,9 +275,12 @@ func (a *admin) reach(ctx context.Context, servers []string) (*link, error) {
 			errs = append(errs, err)
 			continue
 		}
-		l := &link{where: server, remote: true, who: source.svid.ID.String(), expires: source.svid.Certificates[0].NotAfter}
+		l := &link{
+			where: server, remote: true, who: source.svid.ID.String(), expires: source.svid.Certificates[0].NotAfter,
+		}
 		l.unused.Store(&first)
-		l.conn, err = l.failed.dial("passthrough:///"+server, insecure.NewCredentials(), // the dialer does TLS, because gRPC would insist on its own ALPN protocol
+		// the dialer does TLS, because gRPC would insist on its own ALPN protocol
+		l.conn, err = l.failed.dial("passthrough:///"+server, insecure.NewCredentials(),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 			grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 				if c := l.unused.Swap(nil); c != nil {
@@ -287,13 +304,15 @@ func dialOnce(ctx context.Context, d *tls.Dialer, server string) (net.Conn, erro
 	switch {
 	case err == nil && c.(*tls.Conn).ConnectionState().NegotiatedProtocol != api.ALPNAdmin:
 		c.Close()
-		return nil, fmt.Errorf("%w: the member at %s does not take admins by SVID: its version is older", identity.ErrPrecondition, server)
+		return nil, fmt.Errorf("%w: the member at %s does not take admins by SVID: its version is older",
+			identity.ErrPrecondition, server)
 	case err == nil:
 		return c, nil
 	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrDenied):
 		return nil, fmt.Errorf("connecting to %s: %w", server, err)
 	case strings.Contains(err.Error(), "no application protocol"):
-		return nil, fmt.Errorf("%w: the member at %s does not take admins by SVID: its version is older, or you have an agent's or a member's SVID", identity.ErrPrecondition, server)
+		return nil, fmt.Errorf("%w: the member at %s does not take admins by SVID: "+
+			"its version is older, or you have an agent's or a member's SVID", identity.ErrPrecondition, server)
 	}
 	return nil, fmt.Errorf("%w: connecting to the member at %s: %v", identity.ErrUnavailable, server, err)
 }
@@ -325,7 +344,8 @@ func (a *admin) dial(ctx context.Context) (*link, error) {
 		return a.reach(ctx, servers)
 	}
 	if r := a.remote; r.svid != "" || r.key != "" || r.bundle != "" || r.as != "" {
-		return nil, fmt.Errorf("%w: --svid, --svid-key, --svid-bundle and --as say who you are towards a remote member: name it with --member", identity.ErrInvalid)
+		return nil, fmt.Errorf("%w: --svid, --svid-key, --svid-bundle and --as say who you are towards a remote "+
+			"member: name it with --member", identity.ErrInvalid)
 	}
 	path, err := adminSocket(a.socket)
 	if err != nil {
@@ -352,13 +372,16 @@ func (l *link) explain(err error) error {
 
 func (l *link) translateError(err error) error {
 	if unimplemented(err) {
-		return fmt.Errorf("%w: the member at %s runs a version that cannot do this: upgrade it, or ask one that can (%v)", identity.ErrPrecondition, l.where, err)
+		return fmt.Errorf(
+			"%w: the member at %s runs a version that cannot do this: upgrade it, or ask one that can (%v)",
+			identity.ErrPrecondition, l.where, err)
 	}
 	text := err.Error()
 	err = api.FromStatus(err)
 	switch {
 	case l.remote && strings.Contains(text, "remote error: tls:"):
-		return fmt.Errorf("%w: the member at %s does not accept the certificate of %s: it may have expired, or be of another cluster (%v)", identity.ErrUnauthenticated, l.where, l.who, err)
+		return fmt.Errorf("%w: the member at %s does not accept the certificate of %s: "+
+			"it may have expired, or be of another cluster (%v)", identity.ErrUnauthenticated, l.where, l.who, err)
 	case l.remote && errors.Is(err, identity.ErrUnavailable):
 		return fmt.Errorf("asking the member at %s as %s: %w", l.where, l.who, err)
 	case errors.Is(err, identity.ErrUnavailable):

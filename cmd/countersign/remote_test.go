@@ -77,7 +77,10 @@ func (d *testDomain) write(t *testing.T, c *tls.Certificate, root []byte) (dir s
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, data := range map[string][]byte{"svid.pem": pemOf(c.Certificate), "bundle.pem": pemOf([][]byte{root}), "key.pem": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})} {
+	for name, data := range map[string][]byte{
+		"svid.pem": pemOf(c.Certificate), "bundle.pem": pemOf([][]byte{root}),
+		"key.pem": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}),
+	} {
 		if err := os.WriteFile(filepath.Join(dir, name), data, 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -88,7 +91,9 @@ func (d *testDomain) write(t *testing.T, c *tls.Certificate, root []byte) (dir s
 // presents returns the address of a server that presents a certificate and then hangs up.
 func presents(t *testing.T, c *tls.Certificate, alpn ...string) string {
 	t.Helper()
-	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{*c}, NextProtos: alpn, ClientAuth: tls.RequireAnyClientCert})
+	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{
+		Certificates: []tls.Certificate{*c}, NextProtos: alpn, ClientAuth: tls.RequireAnyClientCert,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -142,7 +147,8 @@ func TestRemoteFilesWithDamage(t *testing.T) {
 	if err := os.WriteFile(in("bundle.pem"), []byte("----BEGIN CERTIFICATE-----\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := fromFiles(in("svid.pem"), in("key.pem"), in("bundle.pem")); err == nil || !strings.Contains(err.Error(), "line 1:") {
+	if _, err := fromFiles(in("svid.pem"), in("key.pem"), in("bundle.pem")); err == nil ||
+		!strings.Contains(err.Error(), "line 1:") {
 		t.Errorf("without a root: %v", err)
 	}
 }
@@ -173,14 +179,16 @@ func TestMintKeepsTheKey(t *testing.T) {
 	if info, err := os.Stat(dir); err != nil || info.Mode().Perm() != 0o700 {
 		t.Errorf("%v, %v", info, err)
 	}
-	if m, err = mintedOf(mintRequest("spiffe://example.org/x"), mintResponse(svid.Certificate, d.root), key, "", true); err != nil || !strings.Contains(m.PrivateKey, "PRIVATE KEY") || len(m.Files) != 0 {
+	if m, err = mintedOf(mintRequest("spiffe://example.org/x"), mintResponse(svid.Certificate, d.root), key, "",
+		true); err != nil || !strings.Contains(m.PrivateKey, "PRIVATE KEY") || len(m.Files) != 0 {
 		t.Errorf("%+v, %v", m, err)
 	}
 	// A failed write is an error, and yields no output.
 	if err := os.WriteFile(filepath.Join(dir, "file"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := mintedOf(mintRequest("x"), mintResponse(svid.Certificate, d.root), key, filepath.Join(dir, "file", "sub"), false); err == nil {
+	if _, err := mintedOf(mintRequest("x"), mintResponse(svid.Certificate, d.root), key,
+		filepath.Join(dir, "file", "sub"), false); err == nil {
 		t.Error("written below a file")
 	}
 }
@@ -188,5 +196,7 @@ func TestMintKeepsTheKey(t *testing.T) {
 func mintRequest(id string) *adminv1.MintX509Request { return &adminv1.MintX509Request{SpiffeId: id} }
 
 func mintResponse(chain [][]byte, root []byte) *adminv1.MintX509Response {
-	return &adminv1.MintX509Response{Chain: chain, Bundle: &workloadv1.Bundle{X509Authorities: [][]byte{root}}, NotAfter: timestamppb.Now()}
+	return &adminv1.MintX509Response{
+		Chain: chain, Bundle: &workloadv1.Bundle{X509Authorities: [][]byte{root}}, NotAfter: timestamppb.Now(),
+	}
 }

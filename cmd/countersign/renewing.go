@@ -70,7 +70,8 @@ func (l *renewingConn) Invoke(ctx context.Context, method string, args, reply an
 	if err = c.conn.Invoke(ctx, method, args, reply, append(opts, grpc.Trailer(&trailer))...); err != nil {
 		late = status.Code(err) == codes.DeadlineExceeded // the member may report the deadline just before ctx expires
 		err = c.translateError(err)
-		l.log.Debug("a call of a member failed", "member", c.where, "method", method, "request_id", strings.Join(trailer.Get(server.RequestIDKey), " "), "error", err)
+		l.log.Debug("a call of a member failed", "member", c.where, "method", method,
+			"request_id", strings.Join(trailer.Get(server.RequestIDKey), " "), "error", err)
 	}
 	another := errors.Is(err, identity.ErrUnavailable) || late || ctx.Err() != nil
 	// A denied caller may have become an admin after its SVID was issued, and then needs a new SVID.
@@ -80,8 +81,10 @@ func (l *renewingConn) Invoke(ctx context.Context, method string, args, reply an
 }
 
 // NewStream implements grpc.ClientConnInterface. It always fails: long-running processes use no streams.
-func (l *renewingConn) NewStream(_ context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
-	return nil, fmt.Errorf("%w: opening stream %s: a lasting connection has calls only", identity.ErrPrecondition, method)
+func (l *renewingConn) NewStream(_ context.Context, _ *grpc.StreamDesc, method string,
+	_ ...grpc.CallOption) (grpc.ClientStream, error) {
+	return nil, fmt.Errorf("%w: opening stream %s: a lasting connection has calls only",
+		identity.ErrPrecondition, method)
 }
 
 // Close closes the connection once its calls have ended.
@@ -109,7 +112,8 @@ func (l *renewingConn) acquireLink(ctx context.Context) (*countedLink, error) {
 	case alive && now.Before(c.expires):
 		c.renew = now.Add(renewRetry)
 		next = c
-	case !l.connected, errors.Is(err, identity.ErrUnavailable), errors.Is(err, identity.ErrDenied), errors.Is(err, identity.ErrUnauthenticated):
+	case !l.connected, errors.Is(err, identity.ErrUnavailable), errors.Is(err, identity.ErrDenied),
+		errors.Is(err, identity.ErrUnauthenticated):
 		return nil, err
 	default: // connecting worked before, so the fault is temporary, such as half-written SVID files
 		return nil, fmt.Errorf("%w: connecting anew: %v", identity.ErrUnavailable, err)

@@ -51,11 +51,17 @@ func startAskedMember(t *testing.T, d *testDomain, name, address string) *askedM
 	if err != nil {
 		t.Fatal(err)
 	}
-	l, err := tls.Listen("tcp", address, &tls.Config{Certificates: []tls.Certificate{*cert}, NextProtos: []string{api.ALPNAdmin}, ClientAuth: tls.RequireAnyClientCert, MinVersion: tls.VersionTLS13})
+	l, err := tls.Listen("tcp", address, &tls.Config{
+		Certificates: []tls.Certificate{*cert}, NextProtos: []string{api.ALPNAdmin},
+		ClientAuth: tls.RequireAnyClientCert, MinVersion: tls.VersionTLS13,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := &askedMember{name: name, address: l.Addr().String(), server: grpc.NewServer(), serial: map[string]string{}, gone: make(chan string, 100)}
+	m := &askedMember{
+		name: name, address: l.Addr().String(), server: grpc.NewServer(), serial: map[string]string{},
+		gone: make(chan string, 100),
+	}
 	adminv1.RegisterAdminServer(m.server, m)
 	go func() { _ = m.server.Serve(seenListener{l, m}) }()
 	t.Cleanup(m.server.Stop)
@@ -129,7 +135,8 @@ func (m *askedMember) connections() int {
 	return len(m.serial)
 }
 
-// TestLasting checks that a long-running process always uses a valid SVID and an available member, and loses no call when it switches.
+// TestLasting checks that a long-running process always uses a valid SVID and an available member, and loses no call
+// when it switches.
 func TestLasting(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	one, two := startAskedMember(t, d, "one", "127.0.0.1:0"), startAskedMember(t, d, "two", "127.0.0.1:0")
@@ -143,14 +150,17 @@ func TestLasting(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		s, err := fromFiles(filepath.Join(dir, "svid.pem"), filepath.Join(dir, "key.pem"), filepath.Join(dir, "bundle.pem"))
+		s, err := fromFiles(filepath.Join(dir, "svid.pem"), filepath.Join(dir, "key.pem"),
+			filepath.Join(dir, "bundle.pem"))
 		if err != nil {
 			t.Fatal(err)
 		}
 		return s.svid.Certificates[0].SerialNumber.Text(16)
 	}
 	first := renew()
-	l := newRenewingConn(&admin{remote: remote{members: []string{one.address, two.address}, svid: dir}, timeout: 20 * time.Second}, slog.New(slog.DiscardHandler))
+	l := newRenewingConn(&admin{
+		remote: remote{members: []string{one.address, two.address}, svid: dir}, timeout: 20 * time.Second,
+	}, slog.New(slog.DiscardHandler))
 	defer l.Close()
 	var mu sync.Mutex
 	now := time.Now()
@@ -216,7 +226,8 @@ func TestLasting(t *testing.T) {
 	// The next member takes over from one that is down, unavailable or silent.
 	conn := l.cur.conn
 	one.server.Stop()
-	conn.WaitForStateChange(t.Context(), connectivity.Ready) // a call would fail until the client notices the disconnect
+	// a call would fail until the client notices the disconnect
+	conn.WaitForStateChange(t.Context(), connectivity.Ready)
 	answers("after the end of a member", "two "+third)
 	one = startAskedMember(t, d, "one", "127.0.0.1:0")
 	l.a.remote.members[0] = one.address
@@ -241,7 +252,8 @@ func TestLasting(t *testing.T) {
 	l.a.timeout = 20 * time.Second
 	answers("after a silent member", "two "+third)
 
-	// A denied caller may be an admin with its next SVID, so it reconnects to the same member, but not after every denial.
+	// A denied caller may be an admin with its next SVID, so it reconnects to the same member, but not after every
+	// denial.
 	before := two.connections()
 	two.set(fmt.Errorf("%w: no admin", identity.ErrDenied), nil, nil)
 	fourth := renew()
@@ -257,7 +269,8 @@ func TestLasting(t *testing.T) {
 
 	l.a.timeout = 0
 	answers("with all the time", "two "+fourth)
-	if _, err := adminv1.NewAdminClient(l).RotateSeal(t.Context(), &adminv1.Empty{}); !errors.Is(err, identity.ErrPrecondition) {
+	if _, err := adminv1.NewAdminClient(l).RotateSeal(t.Context(), &adminv1.Empty{}); !errors.Is(err,
+		identity.ErrPrecondition) {
 		t.Errorf("a stream: %v", err)
 	}
 }
@@ -266,7 +279,10 @@ func TestLasting(t *testing.T) {
 func TestLastingBegins(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	m := startAskedMember(t, d, "one", "127.0.0.1:0")
-	l := newRenewingConn(&admin{remote: remote{members: []string{m.address}, svid: d.write(t, d.svid(t, "/edge/controller"), d.root)}, timeout: time.Minute}, slog.New(slog.DiscardHandler))
+	l := newRenewingConn(&admin{
+		remote:  remote{members: []string{m.address}, svid: d.write(t, d.svid(t, "/edge/controller"), d.root)},
+		timeout: time.Minute,
+	}, slog.New(slog.DiscardHandler))
 	defer l.Close()
 	var all sync.WaitGroup
 	for range 20 {
@@ -319,14 +335,16 @@ func TestLastingCloses(t *testing.T) {
 	}
 }
 
-// TestLastingErrors checks that a repeated error has the same text, and that each request ID is logged. An unreadable SVID is invalid input at startup, and a temporary fault later.
+// TestLastingErrors checks that a repeated error has the same text, and that each request ID is logged. An unreadable
+// SVID is invalid input at startup, and a temporary fault later.
 func TestLastingErrors(t *testing.T) {
 	d := newTestDomain(t, "example.org")
 	m := startAskedMember(t, d, "one", "127.0.0.1:0")
 	dir := d.write(t, d.svid(t, "/edge/controller"), d.root)
 	cert := filepath.Join(dir, "svid.pem")
 	var log bytes.Buffer
-	l := newRenewingConn(&admin{remote: remote{members: []string{m.address}, svid: dir}, timeout: time.Minute}, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
+	l := newRenewingConn(&admin{remote: remote{members: []string{m.address}, svid: dir}, timeout: time.Minute},
+		slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	defer l.Close()
 	ask := func() error {
 		_, err := adminv1.NewAdminClient(l).Status(t.Context(), &adminv1.Empty{})
@@ -351,7 +369,8 @@ func TestLastingErrors(t *testing.T) {
 	}
 	m.set(fmt.Errorf("%w: not now", identity.ErrPrecondition), nil, nil)
 	one, two := ask(), ask()
-	if !errors.Is(one, identity.ErrPrecondition) || one.Error() != two.Error() || strings.Contains(one.Error(), "request") {
+	if !errors.Is(one, identity.ErrPrecondition) || one.Error() != two.Error() ||
+		strings.Contains(one.Error(), "request") {
 		t.Errorf("one error, and the same again: %v; %v", one, two)
 	}
 	for _, id := range []string{"request_id=request-1", "request_id=request-2"} {
@@ -391,7 +410,8 @@ func TestReadPair(t *testing.T) {
 		"never fits":     reading([2]string{old, next}, [2]string{old, next}, [2]string{next, next}),
 		"standard input": reading([2]string{old, next}),
 	} {
-		if svid, err := readPair("--svid", read); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "--svid") {
+		if svid, err := readPair("--svid", read); !errors.Is(err, identity.ErrInvalid) ||
+			!strings.Contains(err.Error(), "--svid") {
 			t.Errorf("%s: %v, %v", what, svid, err)
 		}
 	}

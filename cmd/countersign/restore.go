@@ -18,7 +18,8 @@ import (
 func backupRestore(a *admin) *cobra.Command {
 	var key, file string
 	restoreCmd := &cobra.Command{
-		Use: "restore FILE -c FILE", Short: "Begin the cluster anew from a backup, on this machine", Args: cobra.ExactArgs(1),
+		Use: "restore FILE -c FILE", Short: "Begin the cluster anew from a backup, on this machine",
+		Args: cobra.ExactArgs(1),
 		Long: `Begin the cluster anew from a backup, on this machine, when all its members are lost. The data folder of the
 configuration must be absent or empty, but for the key (kek). The whole backup is verified before anything is written.
 
@@ -44,13 +45,15 @@ happened, beside this one or against it.`,
 				return err
 			}
 			if sealkey.InFolder(configured, c.DataDir) {
-				res.Next = append(res.Next, "keep a copy of "+configured+" elsewhere: the backups that this member will make open with it, and it is lost with data_dir")
+				res.Next = append(res.Next, "keep a copy of "+configured+
+					" elsewhere: the backups that this member will make open with it, and it is lost with data_dir")
 			}
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return restoredTable(res) })
 		},
 	}
 	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that opens the backup, if it is not backup.key")
-	restoreCmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of the member to be")
+	restoreCmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml",
+		"configuration file of the member to be")
 	return restoreCmd
 }
 
@@ -67,7 +70,8 @@ func restoredTable(r *datadir.Restored) cli.Table {
 func backupRehearse(a *admin) *cobra.Command {
 	var key, file string
 	cmd := &cobra.Command{
-		Use: "rehearse [FILE] -c FILE", Short: "Prove that a backup brings the cluster back, and say how old it is", Args: cobra.MaximumNArgs(1),
+		Use: "rehearse [FILE] -c FILE", Short: "Prove that a backup brings the cluster back, and say how old it is",
+		Args: cobra.MaximumNArgs(1),
 		Long: `Prove that a backup brings the cluster back: restore it into a folder of its own, start a member from that which speaks to nobody, and have it sign under
 the cluster's authority. Then the folder is removed. The cluster goes on, and is not asked.
 
@@ -93,7 +97,9 @@ Without FILE it is the newest of backup.dir, whichever member made it.`,
 				return err
 			}
 			if sealkey.InFolder(c.Backup.Key, c.DataDir) {
-				fmt.Fprintf(cmd.ErrOrStderr(), "warning: the key that opened it is in data_dir, and lost with it: keep a copy of %s elsewhere\n", c.Backup.Key)
+				fmt.Fprintf(cmd.ErrOrStderr(),
+					"warning: the key that opened it is in data_dir, and lost with it: keep a copy of %s elsewhere\n",
+					c.Backup.Key)
 			}
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return rehearsalTable(res) })
 		},
@@ -106,6 +112,9 @@ Without FILE it is the newest of backup.dir, whichever member made it.`,
 func rehearsalTable(r *member.Rehearsal) cli.Table {
 	t := backupTable(r.Backup)
 	t.Rows = append(t.Rows, []string{"age", (time.Duration(r.Age) * time.Second).String()},
-		[]string{"rehearsed", fmt.Sprintf("restored, started, and signed under the cluster's authority after %.1f s", r.Seconds)})
+		[]string{
+			"rehearsed",
+			fmt.Sprintf("restored, started, and signed under the cluster's authority after %.1f s", r.Seconds),
+		})
 	return t
 }

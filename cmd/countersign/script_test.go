@@ -102,7 +102,8 @@ func scrape(_ *testing.T, ts *testscript.TestScript, args []string) {
 	ts.Check(err)
 	text := string(raw)
 	fmt.Fprint(ts.Stdout(), text)
-	if kind := res.Header.Get("Content-Type"); res.StatusCode != http.StatusOK || !strings.HasPrefix(kind, "text/plain") {
+	if kind := res.Header.Get("Content-Type"); res.StatusCode != http.StatusOK ||
+		!strings.HasPrefix(kind, "text/plain") {
 		ts.Fatalf("%s, content type %s", res.Status, kind)
 	}
 	if problems, err := promlint.New(strings.NewReader(text)).Lint(); err != nil || len(problems) > 0 {

@@ -27,7 +27,8 @@ of its own, seal.key. docs/SEALING.md says more.`,
 	}
 	a.flags(cmd)
 	status := &cobra.Command{
-		Use: "status", Short: "Show the data keys, what is sealed under each, and what every member has", Args: cobra.NoArgs,
+		Use: "status", Short: "Show the data keys, what is sealed under each, and what every member has",
+		Args:    cobra.NoArgs,
 		Example: "  countersign seal status\n  countersign seal status -o json | jq .values_old",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
@@ -55,27 +56,34 @@ on the list must get the key first: one that is down is waited for, or removed (
 ends early, by --timeout (5m unless it is given) or Ctrl-C, the rotation goes on; run it again to watch it.
 
 The older data keys stay for a while, and open what is old; countersign seal drop ends that.`,
-		Example: "  countersign seal rotate --dry-run\n  countersign seal rotate\n  countersign seal rotate --timeout 10m -o json",
+		Example: "  countersign seal rotate --dry-run\n  countersign seal rotate\n" +
+			"  countersign seal rotate --timeout 10m -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if *dry {
-				return a.preview(cmd, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-					return c.RotateSeal(ctx, &adminv1.Empty{})
-				})
+				return a.preview(cmd,
+					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+						return c.RotateSeal(ctx, &adminv1.Empty{})
+					})
 			}
-			return sealProgress(cmd, a, func(ctx context.Context, c adminv1.AdminClient) (grpc.ServerStreamingClient[adminv1.SealProgress], error) {
+			return sealProgress(cmd, a, func(
+				ctx context.Context, c adminv1.AdminClient,
+			) (grpc.ServerStreamingClient[adminv1.SealProgress], error) {
 				return c.RotateSeal(ctx, &adminv1.Empty{})
 			})
 		},
 	}
 	dry = dryRun(rotate)
 	rewrap := &cobra.Command{
-		Use: "rewrap", Short: "Wrap this member's data keys anew, and seal anew what is under an old one", Args: cobra.NoArgs,
+		Use: "rewrap", Short: "Wrap this member's data keys anew, and seal anew what is under an old one",
+		Args: cobra.NoArgs,
 		Long: `Wrap the data keys of the member that is asked under its present seal.key again, such as after a new version of that key
 in its KMS, and seal anew what is still under an old data key. To change seal.key itself, name the old one in seal.old_keys and
 restart the member: it wraps its data keys under the new one by itself.`,
 		Example: "  countersign seal rewrap",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return sealProgress(cmd, a, func(ctx context.Context, c adminv1.AdminClient) (grpc.ServerStreamingClient[adminv1.SealProgress], error) {
+			return sealProgress(cmd, a, func(
+				ctx context.Context, c adminv1.AdminClient,
+			) (grpc.ServerStreamingClient[adminv1.SealProgress], error) {
 				return c.RewrapSeal(ctx, &adminv1.Empty{})
 			})
 		},
@@ -94,9 +102,10 @@ oldest are dropped without this command.`,
 		Example: "  countersign seal drop --dry-run\n  countersign seal drop",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if *dry {
-				return a.preview(cmd, func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-					return c.DropSeal(ctx, &adminv1.Empty{})
-				})
+				return a.preview(cmd,
+					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+						return c.DropSeal(ctx, &adminv1.Empty{})
+					})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				res, err := c.DropSeal(ctx, &adminv1.Empty{})
@@ -114,7 +123,8 @@ oldest are dropped without this command.`,
 }
 
 // sealProgress prints a change's steps as they come: lines, or one JSON or YAML document for each.
-func sealProgress(cmd *cobra.Command, a *admin, start func(context.Context, adminv1.AdminClient) (grpc.ServerStreamingClient[adminv1.SealProgress], error)) error {
+func sealProgress(cmd *cobra.Command, a *admin,
+	start func(context.Context, adminv1.AdminClient) (grpc.ServerStreamingClient[adminv1.SealProgress], error)) error {
 	if f := cmd.Flag("timeout"); f != nil && !f.Changed {
 		a.timeout = 5 * time.Minute // a member may have to come back first
 	}
@@ -129,11 +139,13 @@ func sealProgress(cmd *cobra.Command, a *admin, start func(context.Context, admi
 				return nil
 			}
 			late := ctx.Err()
-			if code := status.Code(err); code == codes.DeadlineExceeded || code == codes.Canceled { // the member may report this just before ctx ends
+			// the member may report this just before ctx ends
+			if code := status.Code(err); code == codes.DeadlineExceeded || code == codes.Canceled {
 				late = cmp.Or(late, context.DeadlineExceeded)
 			}
 			if late != nil {
-				return fmt.Errorf("stopped watching: %w: what was begun goes on by itself: countersign seal status shows how far it is, and the same command watches it again", late)
+				return fmt.Errorf("stopped watching: %w: what was begun goes on by itself: "+
+					"countersign seal status shows how far it is, and the same command watches it again", late)
 			}
 			if err != nil {
 				return err
@@ -171,7 +183,10 @@ func sealTables(s *adminv1.SealStatusResponse) []cli.Table {
 		if len(t.Holders) > 0 && t.State == "pending" {
 			state += " (held by " + strings.Join(t.Holders, ", ") + ")"
 		}
-		terms.Rows = append(terms.Rows, []string{strconv.Itoa(int(t.Number)), state, strconv.FormatUint(t.Values, 10), t.KeyId, t.CreatedAt.AsTime().UTC().Format(time.RFC3339)})
+		terms.Rows = append(terms.Rows, []string{
+			strconv.Itoa(int(t.Number)), state, strconv.FormatUint(t.Values, 10), t.KeyId,
+			t.CreatedAt.AsTime().UTC().Format(time.RFC3339),
+		})
 	}
 	members := cli.Table{Header: []string{"MEMBER", "DATA KEYS", "KEY-ENCRYPTION KEY"}}
 	for _, m := range s.Members {
@@ -181,7 +196,12 @@ func sealTables(s *adminv1.SealStatusResponse) []cli.Table {
 		}
 		members.Rows = append(members.Rows, []string{m.Id, ranges(m.Terms), orDash(kek)})
 	}
-	old := cli.Table{Rows: [][]string{{"sealed values", strconv.FormatUint(s.Values, 10)}, {"under an old data key", strconv.FormatUint(s.ValuesOld, 10)}}}
+	old := cli.Table{
+		Rows: [][]string{
+			{"sealed values", strconv.FormatUint(s.Values, 10)},
+			{"under an old data key", strconv.FormatUint(s.ValuesOld, 10)},
+		},
+	}
 	return []cli.Table{terms, members, old}
 }
 

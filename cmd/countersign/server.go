@@ -28,7 +28,9 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 			if err != nil {
 				return err
 			}
-			return member.Run(cmd.Context(), c, member.Options{Version: version, Log: cli.Logger(cmd.ErrOrStderr(), c.Log)})
+			return member.Run(cmd.Context(), c, member.Options{
+				Version: version, Log: cli.Logger(cmd.ErrOrStderr(), c.Log),
+			})
 		},
 	}
 	run.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file")

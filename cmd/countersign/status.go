@@ -34,8 +34,10 @@ func statusTable(s *adminv1.StatusResponse) cli.Table {
 		issuing = "no: " + s.NotIssuingBecause
 	}
 	t := cli.Table{Rows: [][]string{
-		{"trust domain", s.TrustDomain}, {"this member", s.MemberId}, {"version", s.Version}, {"leader", orDash(s.LeaderId)},
-		{"issuing", issuing}, {"revision", strconv.FormatUint(s.Revision, 10)}, {"bundle sequence", strconv.FormatUint(s.BundleSequence, 10)},
+		{"trust domain", s.TrustDomain}, {"this member", s.MemberId}, {"version", s.Version},
+		{"leader", orDash(s.LeaderId)},
+		{"issuing", issuing}, {"revision", strconv.FormatUint(s.Revision, 10)},
+		{"bundle sequence", strconv.FormatUint(s.BundleSequence, 10)},
 		{"agents here", strconv.Itoa(int(s.AgentsConnected))},
 	}}
 	for _, d := range s.Degraded {

@@ -20,13 +20,16 @@ import (
 
 // callTrust is like call, for the Trust service, which changes authorities.
 func (a *admin) callTrust(cmd *cobra.Command, f func(context.Context, adminv1.TrustClient) error) error {
-	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error { return f(ctx, adminv1.NewTrustClient(conn)) })
+	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		return f(ctx, adminv1.NewTrustClient(conn))
+	})
 }
 
 // kindFlag adds --kind.
 func kindFlag(cmd *cobra.Command, kind *string, standard string) {
 	cmd.Flags().StringVar(kind, "kind", standard, "which authority: x509 or jwt")
-	_ = cmd.RegisterFlagCompletionFunc("kind", cobra.FixedCompletions([]string{"x509", "jwt"}, cobra.ShellCompDirectiveNoFileComp))
+	_ = cmd.RegisterFlagCompletionFunc("kind",
+		cobra.FixedCompletions([]string{"x509", "jwt"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
 // durationIfSet returns a duration flag's value, or nil if the flag was not given.
@@ -67,15 +70,20 @@ An agent that is stopped is waited for, by name: until it is back, or for --ack-
   countersign bundle rotate --taint --ack-deadline 10m --watch
   countersign bundle rotate --dry-run`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req.AckDeadline, req.UseDeadline = durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
+			req.AckDeadline, req.UseDeadline =
+				durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			return a.rotate(cmd, &req, watch)
 		},
 	}
 	kindFlag(cmd, &req.Kind, "x509")
-	cmd.Flags().DurationVar(&ack, "ack-deadline", 24*time.Hour, "how long it waits for those that have yet to trust the new authority, then goes on without them (0: for ever)")
-	cmd.Flags().DurationVar(&use, "use-deadline", 0, "how long it waits for what is live under the old one, then revokes it all the same (0: for ever)")
-	cmd.Flags().BoolVar(&req.Taint, "taint", false, "replace what the old authority signed at once, not at half of its life")
-	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil, "do not wait for this agent, member or cluster below (repeatable)")
+	cmd.Flags().DurationVar(&ack, "ack-deadline", 24*time.Hour,
+		"how long it waits for those that have yet to trust the new authority, then goes on without them (0: for ever)")
+	cmd.Flags().DurationVar(&use, "use-deadline", 0,
+		"how long it waits for what is live under the old one, then revokes it all the same (0: for ever)")
+	cmd.Flags().BoolVar(&req.Taint, "taint", false,
+		"replace what the old authority signed at once, not at half of its life")
+	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
+		"do not wait for this agent, member or cluster below (repeatable)")
 	cmd.Flags().BoolVar(&watch, "watch", false, "show how it goes on, until it has ended")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "change nothing: say what would be done")
 	return cmd
@@ -128,13 +136,16 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 	var req adminv1.ChangeRotationRequest
 	var ack, use time.Duration
 	cmd := &cobra.Command{
-		Use: "change", Short: "Have a rotation that is under way go on without somebody, or set its deadlines", Args: cobra.NoArgs,
+		Use: "change", Short: "Have a rotation that is under way go on without somebody, or set its deadlines",
+		Args: cobra.NoArgs,
 		Example: `  countersign bundle change --ignore spiffe://example.org/countersign/agent/kube/prod/node-7
   countersign bundle change --kind jwt --ack-deadline 1h`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req.AckDeadline, req.UseDeadline = durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
+			req.AckDeadline, req.UseDeadline =
+				durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			if len(req.Ignore) == 0 && req.AckDeadline == nil && req.UseDeadline == nil {
-				return fmt.Errorf("%w: say what to change: --ignore, --ack-deadline or --use-deadline", identity.ErrInvalid)
+				return fmt.Errorf("%w: say what to change: --ignore, --ack-deadline or --use-deadline",
+					identity.ErrInvalid)
 			}
 			var res *adminv1.Rotation
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
@@ -147,7 +158,8 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 		},
 	}
 	kindFlag(cmd, &req.Kind, "x509")
-	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil, "do not wait for this agent, member or cluster below (repeatable)")
+	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
+		"do not wait for this agent, member or cluster below (repeatable)")
 	cmd.Flags().DurationVar(&ack, "ack-deadline", 0, "from the beginning of the phase activate (0: none)")
 	cmd.Flags().DurationVar(&use, "use-deadline", 0, "from the beginning of the phase revoke (0: none)")
 	return cmd
@@ -192,7 +204,8 @@ func stepCommand(a *admin, name, short, arg string, do func(adminv1.TrustClient)
 
 This is one step of a rotation by hand; countersign bundle rotate takes them all. It is refused while somebody would be left behind, and
 says who. Without an ID it is the only authority that the step can be about.`,
-		Example: "  countersign bundle " + name + " --kind x509\n  countersign bundle " + name + " --kind jwt --dry-run",
+		Example: "  countersign bundle " + name + " --kind x509\n  countersign bundle " + name +
+			" --kind jwt --dry-run",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 1 {
 				req.Id = args[0]
@@ -202,11 +215,13 @@ says who. Without an ID it is the only authority that the step can be about.`,
 	}
 	if arg != "" {
 		cmd.ValidArgsFunction = a.completeAuthorities
-		cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil, "do not wait for this agent, member or cluster below (repeatable)")
+		cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
+			"do not wait for this agent, member or cluster below (repeatable)")
 		cmd.Flags().BoolVar(&req.Force, "force", false, "wait for nobody")
 	}
 	kindFlag(cmd, &req.Kind, "x509")
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "change nothing: say what would be done, and who would be waited for")
+	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false,
+		"change nothing: say what would be done, and who would be waited for")
 	return cmd
 }
 
@@ -235,7 +250,8 @@ func taintCommand(a *admin, group string) *cobra.Command {
 	var use, ack time.Duration
 	var now, watch bool
 	cmd := &cobra.Command{
-		Use: "taint [ID]", Short: "Give an authority up: have everything replaced that it signed", Args: cobra.MaximumNArgs(1),
+		Use: "taint [ID]", Short: "Give an authority up: have everything replaced that it signed",
+		Args: cobra.MaximumNArgs(1),
 		Long: `Give an authority up that signs no longer: everything that it signed is replaced, spread over members and agents.
 
 With --now it is one that is compromised and may sign still: another one is made and signs after a few seconds, for which only those
@@ -261,15 +277,19 @@ is revoked, after an hour at the latest (--use-deadline).`,
 			}
 			return a.rotate(cmd, &adminv1.RotateRequest{
 				Kind: req.Kind, Compromised: active, Ignore: req.Ignore, DryRun: req.DryRun,
-				AckDeadline: durationIfSet(cmd, "ack-deadline", ack), UseDeadline: durationIfSet(cmd, "use-deadline", use),
+				AckDeadline: durationIfSet(cmd, "ack-deadline", ack),
+				UseDeadline: durationIfSet(cmd, "use-deadline", use),
 			}, watch)
 		},
 	}
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&now, "now", false, "it is compromised: also if it is the one that signs")
-	cmd.Flags().DurationVar(&ack, "ack-deadline", 10*time.Second, "with --now: how long those are waited for that have yet to trust the new authority")
-	cmd.Flags().DurationVar(&use, "use-deadline", time.Hour, "with --now: when the compromised one is revoked at the latest")
-	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil, "do not wait for this agent, member or cluster below (repeatable)")
+	cmd.Flags().DurationVar(&ack, "ack-deadline", 10*time.Second,
+		"with --now: how long those are waited for that have yet to trust the new authority")
+	cmd.Flags().DurationVar(&use, "use-deadline", time.Hour,
+		"with --now: when the compromised one is revoked at the latest")
+	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
+		"do not wait for this agent, member or cluster below (repeatable)")
 	cmd.Flags().BoolVar(&watch, "watch", false, "with --now: show how it goes on, until it has ended")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "change nothing: say what would be done")
 	return cmd
@@ -334,7 +354,8 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 			if last.GetPhase() == string(identity.RotationRolledBack) {
 				return fmt.Errorf("%w: the rotation was rolled back: %s", identity.ErrPrecondition, last.Why)
 			}
-			fmt.Fprintf(cmd.OutOrStdout(), "%s authority %s has taken the place of %s\n", last.GetKind(), last.GetNewAuthority(), orDash(last.GetOldAuthority()))
+			fmt.Fprintf(cmd.OutOrStdout(), "%s authority %s has taken the place of %s\n",
+				last.GetKind(), last.GetNewAuthority(), orDash(last.GetOldAuthority()))
 			return nil
 		case cmd.Context().Err() != nil, !errors.Is(err, identity.ErrUnavailable), last == nil:
 			p.end()

@@ -33,11 +33,22 @@ func TestRotationLine(t *testing.T) {
 		{&adminv1.Rotation{Kind: "x509", Phase: "prepare"}, "x509 prepare"},
 		{&adminv1.Rotation{Kind: "x509", Phase: "prepare", Problem: "no leader"}, "x509 prepare; no leader"},
 		{&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(0)}, "jwt activate 3/3"},
-		{&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(1)}, "jwt activate 3/4; waits for node-0: it is away"},
-		{&adminv1.Rotation{Kind: "x509", Phase: "revoke", Gate: &adminv1.Gate{Ready: 1, Total: 2, Svids: 17, Waiting: []*adminv1.Gate_Waiting{{Name: "m2", Because: "it lasts", Until: until}}}},
-			"x509 revoke 1/2, 17 SVIDs under the old authority; waits for m2: it lasts (until " + timeCell(until) + ")"},
+		{
+			&adminv1.Rotation{Kind: "jwt", Phase: "activate", Gate: waitingGate(1)},
+			"jwt activate 3/4; waits for node-0: it is away",
+		},
+		{&adminv1.Rotation{
+			Kind: "x509", Phase: "revoke",
+			Gate: &adminv1.Gate{
+				Ready: 1, Total: 2, Svids: 17,
+				Waiting: []*adminv1.Gate_Waiting{{Name: "m2", Because: "it lasts", Until: until}},
+			},
+		},
+			"x509 revoke 1/2, 17 SVIDs under the old authority; waits for m2: it lasts (until " +
+				timeCell(until) + ")"},
 		{&adminv1.Rotation{Kind: "x509", Phase: "activate", Gate: many},
-			"x509 activate 3/10; waits for node-0: it is away; waits for node-1: it is away; waits for node-2: it is away; waits for node-3: it is away; waits for node-4: it is away; and 20002 more"},
+			"x509 activate 3/10; waits for node-0: it is away; waits for node-1: it is away; waits for node-2: " +
+				"it is away; waits for node-3: it is away; waits for node-4: it is away; and 20002 more"},
 	} {
 		if got := rotationLine(c.r); got != c.want {
 			t.Errorf("%q\nwant %q", got, c.want)
@@ -53,14 +64,32 @@ func TestRotationPicture(t *testing.T) {
 		r    *adminv1.Rotation
 		want []string
 	}{
-		{&adminv1.Rotation{Phase: "prepare"}, []string{"prepare   [" + none + "] ", "activate  [" + none + "] ", "revoke    [" + none + "] "}},
+		{
+			&adminv1.Rotation{Phase: "prepare"},
+			[]string{"prepare   [" + none + "] ", "activate  [" + none + "] ", "revoke    [" + none + "] "},
+		},
 		{&adminv1.Rotation{Phase: "activate", Gate: waitingGate(3), Problem: "no leader"}, []string{
 			"prepare   [" + full + "] done", "activate  [" + half + "] 3 of 6", "revoke    [" + none + "] ",
-			"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away", "  no leader"}},
-		{&adminv1.Rotation{Phase: "revoke", Gate: &adminv1.Gate{Ready: 0, Total: 0, Svids: 4}}, []string{"prepare   [" + full + "] done", "activate  [" + full + "] done", "revoke    [" + none + "] "}},
-		{&adminv1.Rotation{Phase: "done"}, []string{"prepare   [" + full + "] done", "activate  [" + full + "] done", "revoke    [" + full + "] done"}},
-		{&adminv1.Rotation{Phase: "activate", Gate: more}, []string{"prepare   [" + full + "] done", "activate  [" + strings.Repeat("#", 10) + strings.Repeat(".", 20) + "] 3 of 9", "revoke    [" + none + "] ",
-			"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away", "  waits for node-3: it is away", "  waits for node-4: it is away", "  and 1 more"}},
+			"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away",
+			"  no leader"}},
+		{
+			&adminv1.Rotation{Phase: "revoke", Gate: &adminv1.Gate{Ready: 0, Total: 0, Svids: 4}},
+			[]string{"prepare   [" + full + "] done", "activate  [" + full + "] done", "revoke    [" + none + "] "},
+		},
+		{
+			&adminv1.Rotation{Phase: "done"},
+			[]string{"prepare   [" + full + "] done", "activate  [" + full + "] done", "revoke    [" + full + "] done"},
+		},
+		{
+			&adminv1.Rotation{Phase: "activate", Gate: more},
+			[]string{
+				"prepare   [" + full + "] done",
+				"activate  [" + strings.Repeat("#", 10) + strings.Repeat(".", 20) + "] 3 of 9",
+				"revoke    [" + none + "] ",
+				"  waits for node-0: it is away", "  waits for node-1: it is away", "  waits for node-2: it is away",
+				"  waits for node-3: it is away", "  waits for node-4: it is away", "  and 1 more",
+			},
+		},
 	} {
 		if got := rotationFrame(c.r); strings.Join(got, "\n") != strings.Join(c.want, "\n") {
 			t.Errorf("%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(c.want, "\n"))
@@ -79,7 +108,8 @@ func TestRotationProgress(t *testing.T) {
 	p.note("asking again")
 	p.show(&adminv1.Rotation{Kind: "x509", Phase: "done"})
 	p.end()
-	if got, want := out.String(), "x509 activate 3/4; waits for node-0: it is away\nasking again\nx509 done\n"; got != want {
+	if got, want := out.String(),
+		"x509 activate 3/4; waits for node-0: it is away\nasking again\nx509 done\n"; got != want {
 		t.Errorf("%q, want %q", got, want)
 	}
 	// On a terminal, the previous frame is erased first.
@@ -95,7 +125,8 @@ func TestRotationProgress(t *testing.T) {
 func TestRotationTable(t *testing.T) {
 	at := timestamppb.New(time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC))
 	r := &adminv1.Rotation{
-		Kind: "x509", Phase: "activate", NewAuthority: "bb", OldAuthority: "aa", Why: "by uid 0", StartedAt: at, PhaseAt: at, NotBefore: at, Deadline: at,
+		Kind: "x509", Phase: "activate", NewAuthority: "bb", OldAuthority: "aa", Why: "by uid 0", StartedAt: at,
+		PhaseAt: at, NotBefore: at, Deadline: at,
 		Ignore: []string{"m2", "m3"}, Problem: "no leader", DryRun: true, Gate: waitingGate(1),
 	}
 	r.Gate.Svids, r.Gate.More = 9, 2
@@ -105,8 +136,10 @@ func TestRotationTable(t *testing.T) {
 	}
 	got := strings.Join(rows, "\n")
 	for _, want := range []string{
-		"phase=activate (everyone is to trust it before it signs)", "new authority=bb", "old authority=aa", "dry run=nothing was changed", "signs at the earliest=", "goes on at the latest=",
-		"does not wait for=m2 m3", "problem=no leader", "ready=3 of 4", "SVIDs under the old one=9", "waits for=node-0: it is away", "waits for=2 more",
+		"phase=activate (everyone is to trust it before it signs)", "new authority=bb", "old authority=aa",
+		"dry run=nothing was changed", "signs at the earliest=", "goes on at the latest=",
+		"does not wait for=m2 m3", "problem=no leader", "ready=3 of 4", "SVIDs under the old one=9",
+		"waits for=node-0: it is away", "waits for=2 more",
 	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("no %q in\n%s", want, got)
@@ -118,7 +151,10 @@ func TestRotationTable(t *testing.T) {
 			t.Errorf("%q in %s", not, bare)
 		}
 	}
-	for _, phase := range []identity.RotationPhase{identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke, identity.RotationDone, identity.RotationRolledBack} {
+	for _, phase := range []identity.RotationPhase{
+		identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke, identity.RotationDone,
+		identity.RotationRolledBack,
+	} {
 		if describePhase(string(phase)) == "?" {
 			t.Errorf("no words for the phase %s", phase)
 		}

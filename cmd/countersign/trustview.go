@@ -34,7 +34,8 @@ func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) er
 
 func rotationTable(r *adminv1.Rotation) cli.Table {
 	t := cli.Table{Rows: [][]string{
-		{"kind", r.Kind}, {"phase", r.Phase + " (" + describePhase(r.Phase) + ")"}, {"new authority", orDash(r.NewAuthority)}, {"old authority", orDash(r.OldAuthority)},
+		{"kind", r.Kind}, {"phase", r.Phase + " (" + describePhase(r.Phase) + ")"},
+		{"new authority", orDash(r.NewAuthority)}, {"old authority", orDash(r.OldAuthority)},
 		{"why", r.Why}, {"started", timeCell(r.StartedAt)}, {"in this phase since", timeCell(r.PhaseAt)},
 	}}
 	add := func(name, value string) { t.Rows = append(t.Rows, []string{name, value}) }
@@ -187,7 +188,8 @@ func rotationFrame(r *adminv1.Rotation) []string {
 			part, words = 1, "done"
 		}
 		n := int(part * width)
-		out = append(out, fmt.Sprintf("%-9s [%s%s] %s", phase, strings.Repeat("#", n), strings.Repeat(".", width-n), words))
+		out = append(out,
+			fmt.Sprintf("%-9s [%s%s] %s", phase, strings.Repeat("#", n), strings.Repeat(".", width-n), words))
 	}
 	if g := r.Gate; g != nil {
 		for _, w := range g.Waiting[:min(len(g.Waiting), shownNames)] {

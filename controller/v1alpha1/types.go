@@ -21,7 +21,8 @@ const (
 // AddToScheme makes the types known to a client.
 func AddToScheme(s *runtime.Scheme) {
 	gv := schema.GroupVersion{Group: Group, Version: Version}
-	s.AddKnownTypes(gv, &WorkloadIdentity{}, &WorkloadIdentityList{}, &FederatedTrustDomain{}, &FederatedTrustDomainList{}, &KubeCluster{}, &KubeClusterList{})
+	s.AddKnownTypes(gv, &WorkloadIdentity{}, &WorkloadIdentityList{}, &FederatedTrustDomain{},
+		&FederatedTrustDomainList{}, &KubeCluster{}, &KubeClusterList{})
 	metav1.AddToGroupVersion(s, gv)
 }
 
@@ -148,7 +149,8 @@ func clone[T any](in *T) *T {
 	return out
 }
 
-// DeepCopyObject implements runtime.Object. There may be ten thousand of these, and each is copied several times when it changes.
+// DeepCopyObject implements runtime.Object. There may be ten thousand of these, and each is copied several times when
+// it changes.
 func (in *WorkloadIdentity) DeepCopyObject() runtime.Object {
 	out := *in
 	in.ObjectMeta.DeepCopyInto(&out.ObjectMeta)

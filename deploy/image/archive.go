@@ -17,17 +17,20 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/types"
 )
 
-// writeArchive writes an OCI image layout as one tar file, whole or not at all. imported is the name that containerd gives the
-// image, tag the one that other tools find it by.
+// writeArchive writes an OCI image layout as one tar file, whole or not at all. imported is the name that containerd
+// gives the image, tag the one that other tools find it by.
 func writeArchive(file string, idx v1.ImageIndex, imported, tag string, created time.Time) error {
 	dir, err := os.MkdirTemp(filepath.Dir(file), ".layout-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	top := mutate.AppendManifests(mutate.IndexMediaType(empty.Index, types.OCIImageIndex), mutate.IndexAddendum{Add: idx, Descriptor: v1.Descriptor{
-		Annotations: map[string]string{"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": imported},
-	}})
+	top := mutate.AppendManifests(mutate.IndexMediaType(empty.Index, types.OCIImageIndex),
+		mutate.IndexAddendum{Add: idx, Descriptor: v1.Descriptor{
+			Annotations: map[string]string{
+				"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": imported,
+			},
+		}})
 	if _, err := layout.Write(dir, top); err != nil {
 		return err
 	}
@@ -53,7 +56,10 @@ func tarOf(out io.Writer, dir fs.FS, created time.Time) error {
 		if err != nil {
 			return err
 		}
-		h := &tar.Header{Typeflag: tar.TypeReg, Name: path, Mode: 0o644, Size: info.Size(), ModTime: created, Format: tar.FormatUSTAR}
+		h := &tar.Header{
+			Typeflag: tar.TypeReg, Name: path, Mode: 0o644, Size: info.Size(), ModTime: created,
+			Format: tar.FormatUSTAR,
+		}
 		switch {
 		case d.IsDir():
 			h.Typeflag, h.Name, h.Mode, h.Size = tar.TypeDir, path+"/", 0o755, 0

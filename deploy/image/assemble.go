@@ -22,8 +22,8 @@ import (
 
 const sourceURL = "https://countersign.io/countersign"
 
-// makeImage builds the binaries of one product and assembles their index: for each architecture the image, then its bill of
-// materials, which refers to the image by its digest.
+// makeImage builds the binaries of one product and assembles their index: for each architecture the image, then its
+// bill of materials, which refers to the image by its digest.
 func makeImage(ctx context.Context, o *options, p product) (v1.ImageIndex, error) {
 	var images, boms []mutate.IndexAddendum
 	for _, arch := range o.archs {
@@ -50,7 +50,9 @@ func makeImage(ctx context.Context, o *options, p product) (v1.ImageIndex, error
 		if err != nil {
 			return nil, err
 		}
-		images = append(images, mutate.IndexAddendum{Add: img, Descriptor: v1.Descriptor{Platform: &v1.Platform{OS: "linux", Architecture: arch}}})
+		images = append(images, mutate.IndexAddendum{
+			Add: img, Descriptor: v1.Descriptor{Platform: &v1.Platform{OS: "linux", Architecture: arch}},
+		})
 		// The platform unknown/unknown keeps runtimes from treating the artifact as a runnable image.
 		boms = append(boms, mutate.IndexAddendum{Add: artifact, Descriptor: v1.Descriptor{
 			ArtifactType: bomType, Platform: &v1.Platform{OS: "unknown", Architecture: "unknown"},
@@ -60,8 +62,8 @@ func makeImage(ctx context.Context, o *options, p product) (v1.ImageIndex, error
 	return mutate.AppendManifests(idx, slices.Concat(images, boms)...), nil
 }
 
-// buildBinary compiles one static binary, the same on every machine: no cgo, no paths, no state of the checkout, no flags from
-// the environment, and the lowest level of the processor that the architecture has.
+// buildBinary compiles one static binary, the same on every machine: no cgo, no paths, no state of the checkout, no
+// flags from the environment, and the lowest level of the processor that the architecture has.
 func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byte, error) {
 	dir, err := os.MkdirTemp("", "image-")
 	if err != nil {
@@ -74,7 +76,8 @@ func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byt
 	cmd.Dir = o.root
 	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool {
 		name, _, _ := strings.Cut(v, "=")
-		return slices.Contains([]string{"GOFLAGS", "GOEXPERIMENT", "GODEBUG", "GOWORK", "GOFIPS140"}, name) || strings.HasPrefix(name, "CGO_")
+		return slices.Contains([]string{"GOFLAGS", "GOEXPERIMENT", "GODEBUG", "GOWORK", "GOFIPS140"}, name) ||
+			strings.HasPrefix(name, "CGO_")
 	}), "CGO_ENABLED=0", "GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "GOWORK=off")
 	var log bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &log, &log
@@ -97,7 +100,10 @@ func imageOf(o *options, p product, arch string, binary []byte) (v1.Image, error
 	img := mutate.ConfigMediaType(mutate.MediaType(empty.Image, types.OCIManifestSchema1), types.OCIConfigJSON)
 	created := v1.Time{Time: o.created}
 	if img, err = mutate.Append(img,
-		mutate.Addendum{Layer: base, History: v1.History{Created: created, CreatedBy: "make image", Comment: "users, /tmp and roots"}},
+		mutate.Addendum{
+			Layer:   base,
+			History: v1.History{Created: created, CreatedBy: "make image", Comment: "users, /tmp and roots"},
+		},
 		mutate.Addendum{Layer: top, History: v1.History{Created: created, CreatedBy: "make image", Comment: p.Name}},
 	); err != nil {
 		return nil, err
@@ -129,7 +135,8 @@ type artifact struct {
 	blob     v1.Layer
 }
 
-// emptyJSON is the configuration of a manifest that has none (OCI image specification 1.1, "Guidance for an Empty Descriptor").
+// emptyJSON is the configuration of a manifest that has none (OCI image specification 1.1, "Guidance for an Empty
+// Descriptor").
 const emptyJSON = "{}"
 
 func newArtifact(data []byte, subject *v1.Descriptor) (v1.Image, error) {

@@ -35,7 +35,8 @@ import (
 
 const testEpoch = "1700000000"
 
-// built is the product's images, made once: of one architecture, for time's sake, from a copy of the source in a folder of its own.
+// built is the product's images, made once: of one architecture, for time's sake, from a copy of the source in a folder
+// of its own.
 var built = sync.OnceValues(func() (string, error) { return buildCopy("first") })
 
 func buildCopy(folder string) (string, error) {
@@ -77,7 +78,9 @@ func copySource(from, to string) error {
 			return err
 		}
 		if d.IsDir() {
-			if name := d.Name(); rel != "." && (strings.HasPrefix(name, ".") || slices.Contains([]string{"bin", "integration", "docs", "node_modules", "testdata"}, name)) {
+			if name := d.Name(); rel != "." &&
+				(strings.HasPrefix(name, ".") ||
+					slices.Contains([]string{"bin", "integration", "docs", "node_modules", "testdata"}, name)) {
 				return filepath.SkipDir
 			}
 			return os.MkdirAll(filepath.Join(to, rel), 0o755)
@@ -132,7 +135,8 @@ func unpack(t *testing.T, r io.Reader) (dir string, entries []string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, data, fs.FileMode(h.Mode&0o777))); err != nil {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o755),
+			os.WriteFile(path, data, fs.FileMode(h.Mode&0o777))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -176,7 +180,8 @@ func TestReproducible(t *testing.T) {
 		t.Fatal(err)
 	}
 	if len(names) != 5 {
-		t.Errorf("%d files were made: %v; want two archives, two bills of materials, and values for the chart", len(names), names)
+		t.Errorf("%d files were made: %v; want two archives, two bills of materials, and values for the chart",
+			len(names), names)
 	}
 	for _, n := range names {
 		a, errA := os.ReadFile(filepath.Join(first, n.Name()))
@@ -220,8 +225,10 @@ func TestContent(t *testing.T) {
 				t.Fatal(err)
 			}
 			user := map[string]string{"countersign": "65532:65532", "countersign-agent": "0:0"}[product]
-			if conf.Config.User != user || !slices.Equal(conf.Config.Entrypoint, []string{"/" + product}) || conf.Created.Unix() != 1700000000 ||
-				conf.Config.Labels["org.opencontainers.image.version"] != "1.2.3" || conf.Architecture != "amd64" || conf.OS != "linux" {
+			if conf.Config.User != user || !slices.Equal(conf.Config.Entrypoint, []string{"/" + product}) ||
+				conf.Created.Unix() != 1700000000 ||
+				conf.Config.Labels["org.opencontainers.image.version"] != "1.2.3" || conf.Architecture != "amd64" ||
+				conf.OS != "linux" {
 				t.Errorf("configuration %+v, %s/%s of %v", conf.Config, conf.OS, conf.Architecture, conf.Created)
 			}
 			if os.Getuid() != 0 {
@@ -260,8 +267,8 @@ func imageFor(t *testing.T, idx v1.ImageIndex, arch string) v1.Image {
 	return nil
 }
 
-// TestBillOfMaterials: it lists each module that the binary links, in the version of go.mod, and no other; it is about the image;
-// and the one in the index is the one beside it.
+// TestBillOfMaterials: it lists each module that the binary links, in the version of go.mod, and no other; it is about
+// the image; and the one in the index is the one beside it.
 func TestBillOfMaterials(t *testing.T) {
 	for _, p := range products() {
 		t.Run(p.Name, func(t *testing.T) {
@@ -282,11 +289,14 @@ func TestBillOfMaterials(t *testing.T) {
 					t.Errorf("%s has no version or no package URL", c.Name)
 				}
 			}
-			hasRoots := slices.ContainsFunc(*bom.Components, func(c cdx.Component) bool { return c.Name == rootsModule })
+			hasRoots := slices.ContainsFunc(*bom.Components, func(c cdx.Component) bool {
+				return c.Name == rootsModule
+			})
 			if hasRoots != p.Roots {
 				t.Errorf("the web's roots are listed: %v, and in the image: %v", hasRoots, p.Roots)
 			}
-			cmd := exec.Command("go", "list", "-deps", "-tags", p.Tags, "-f", "{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}}{{end}}{{end}}", "./cmd/"+p.Name)
+			cmd := exec.Command("go", "list", "-deps", "-tags", p.Tags,
+				"-f", "{{with .Module}}{{if not .Main}}{{.Path}} {{.Version}}{{end}}{{end}}", "./cmd/"+p.Name)
 			cmd.Dir = "../.."
 			cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS=linux", "GOARCH=amd64", "GOFLAGS=")
 			list, err := cmd.Output()
@@ -338,7 +348,8 @@ func TestValues(t *testing.T) {
 		t.Errorf("values.yaml: %v: %s, want %s", err, raw, want)
 	}
 	dir := t.TempDir()
-	if err := writeValues(&options{out: dir, version: "v2", repo: "countersign.io", push: "registry.example/team"}, io.Discard); err != nil {
+	if err := writeValues(&options{out: dir, version: "v2", repo: "countersign.io", push: "registry.example/team"},
+		io.Discard); err != nil {
 		t.Fatal(err)
 	}
 	raw, err = os.ReadFile(filepath.Join(dir, "values.yaml"))
@@ -376,10 +387,12 @@ func TestPush(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := m.Manifests[0].Annotations; a["io.containerd.image.name"] != "countersign.io/countersign:1.2.3" || a["org.opencontainers.image.ref.name"] != "1.2.3" {
+	if a := m.Manifests[0].Annotations; a["io.containerd.image.name"] != "countersign.io/countersign:1.2.3" ||
+		a["org.opencontainers.image.ref.name"] != "1.2.3" {
 		t.Errorf("the archive names its image %v", a)
 	}
-	srv := httptest.NewServer(registry.New(registry.WithReferrersSupport(true), registry.Logger(log.New(io.Discard, "", 0))))
+	srv := httptest.NewServer(registry.New(registry.WithReferrersSupport(true),
+		registry.Logger(log.New(io.Discard, "", 0))))
 	defer srv.Close()
 	repo := strings.TrimPrefix(srv.URL, "http://") + "/team/countersign"
 	if err := pushIndex(t.Context(), repo+":1.2.3", idx); err != nil {
@@ -449,14 +462,17 @@ func TestTwoArchitectures(t *testing.T) {
 		"cmd/countersign-agent/main.go": "package main\n\nvar version string\n\nfunc main() { println(version) }\n",
 	} {
 		path := filepath.Join(src, file)
-		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(text), 0o644)); err != nil {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o755),
+			os.WriteFile(path, []byte(text), 0o644)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	digest := func(sub string) string {
 		t.Helper()
 		var log bytes.Buffer
-		if code := run(t.Context(), []string{"-root", src, "-out", filepath.Join(dir, sub), "-version", "v2", "-repo", "r.example/x"}, &log, &log); code != 0 {
+		if code := run(t.Context(),
+			[]string{"-root", src, "-out", filepath.Join(dir, sub), "-version", "v2", "-repo", "r.example/x"},
+			&log, &log); code != 0 {
 			t.Fatalf("exit code %d: %s", code, log.Bytes())
 		}
 		_, idx := open(t, filepath.Join(dir, sub), "countersign")
@@ -498,7 +514,8 @@ func TestRefusals(t *testing.T) {
 	}
 	t.Setenv("SOURCE_DATE_EPOCH", "yesterday")
 	var log bytes.Buffer
-	if code := run(t.Context(), []string{"-version", "1"}, io.Discard, &log); code == 0 || !strings.Contains(log.String(), "SOURCE_DATE_EPOCH") {
+	if code := run(t.Context(), []string{"-version", "1"}, io.Discard, &log); code == 0 ||
+		!strings.Contains(log.String(), "SOURCE_DATE_EPOCH") {
 		t.Errorf("exit code %d, %q", code, log.String())
 	}
 }

@@ -38,7 +38,10 @@ type product struct {
 // have keys in the clouds' KMS.
 func products() []product {
 	return []product{
-		{Name: "countersign", Title: "Countersign member: certificate authority and workload identity server", User: "65532:65532", Roots: true, Tags: "aws,gcp,azure"},
+		{
+			Name: "countersign", Title: "Countersign member: certificate authority and workload identity server",
+			User: "65532:65532", Roots: true, Tags: "aws,gcp,azure",
+		},
 		{Name: "countersign-agent", Title: "Countersign node agent: SPIFFE Workload API and CSI driver", User: "0:0"},
 	}
 }
@@ -84,8 +87,10 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 	f.StringVar(&o.out, "out", "../../bin/image", "folder for the archives")
 	f.StringVar(&o.version, "version", "", "of the product, and the images' tag (default git describe)")
 	f.StringVar(&archs, "arch", "amd64,arm64", "architectures, the first of them first in the index")
-	f.StringVar(&o.repo, "repo", "countersign.io", "REPO/countersign:VERSION is the name by which ctr and others import an archive")
-	f.StringVar(&o.push, "push", "", "push to PUSH/countersign:VERSION and PUSH/countersign-agent:VERSION as well, with the credentials of docker login")
+	f.StringVar(&o.repo, "repo", "countersign.io",
+		"REPO/countersign:VERSION is the name by which ctr and others import an archive")
+	f.StringVar(&o.push, "push", "", "push to PUSH/countersign:VERSION and PUSH/countersign-agent:VERSION as well, "+
+		"with the credentials of docker login")
 	if err := f.Parse(args); err != nil {
 		return nil, err
 	}
@@ -132,7 +137,8 @@ func parse(ctx context.Context, args []string, stderr io.Writer) (*options, erro
 	return o, nil
 }
 
-// makeAll builds every image, writes its archive and its bills of materials, and pushes it if asked to. It prints a line for each.
+// makeAll builds every image, writes its archive and its bills of materials, and pushes it if asked to. It prints a
+// line for each.
 func makeAll(ctx context.Context, o *options, stdout io.Writer) error {
 	if err := os.MkdirAll(o.out, 0o755); err != nil {
 		return fmt.Errorf("making -out: %w", err)
@@ -169,14 +175,16 @@ func writeValues(o *options, stdout io.Writer) error {
 		registry = o.push
 	}
 	file := filepath.Join(o.out, "values.yaml")
-	if err := os.WriteFile(file, fmt.Appendf(nil, "image: {registry: %q, tag: %q}\n", registry, o.version), 0o644); err != nil {
+	if err := os.WriteFile(file, fmt.Appendf(nil, "image: {registry: %q, tag: %q}\n", registry, o.version),
+		0o644); err != nil {
 		return fmt.Errorf("writing the values for the chart: %w", err)
 	}
 	fmt.Fprintf(stdout, "helm install -f %s, and countersign install kube -f, ask for them\n", file)
 	return nil
 }
 
-// pushIndex pushes everything below the index, bills of materials included. A registry without referrers finds them in the index.
+// pushIndex pushes everything below the index, bills of materials included. A registry without referrers finds them in
+// the index.
 func pushIndex(ctx context.Context, to string, idx v1.ImageIndex) error {
 	ref, err := name.ParseReference(to)
 	if err != nil {

@@ -28,8 +28,10 @@ func bomOf(o *options, p product, arch string, binary []byte, image v1.Hash) ([]
 	main := cdx.Component{
 		BOMRef: purl(info.Main.Path, o.version), Type: cdx.ComponentTypeApplication, Name: p.Name, Version: o.version,
 		PackageURL: purl(info.Main.Path, o.version), Licenses: &cdx.Licenses{{License: &cdx.License{ID: "Apache-2.0"}}},
-		Hashes:     &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: hex.EncodeToString(sum[:])}},
-		Properties: &[]cdx.Property{{Name: "countersign:revision", Value: o.revision}, {Name: "countersign:architecture", Value: arch}},
+		Hashes: &[]cdx.Hash{{Algorithm: cdx.HashAlgoSHA256, Value: hex.EncodeToString(sum[:])}},
+		Properties: &[]cdx.Property{
+			{Name: "countersign:revision", Value: o.revision}, {Name: "countersign:architecture", Value: arch},
+		},
 	}
 	components := []cdx.Component{component("std", info.GoVersion, "")}
 	for _, m := range info.Deps {
@@ -59,21 +61,26 @@ func bomOf(o *options, p product, arch string, binary []byte, image v1.Hash) ([]
 	bom.Components = &components
 	bom.Dependencies = &[]cdx.Dependency{{Ref: main.BOMRef, Dependencies: &refs}}
 	var out bytes.Buffer
-	if err := cdx.NewBOMEncoder(&out, cdx.BOMFileFormatJSON).SetPretty(true).SetEscapeHTML(false).EncodeVersion(bom, cdx.SpecVersion1_6); err != nil {
+	if err := cdx.NewBOMEncoder(&out, cdx.BOMFileFormatJSON).SetPretty(true).SetEscapeHTML(false).
+		EncodeVersion(bom, cdx.SpecVersion1_6); err != nil {
 		return nil, err
 	}
 	return out.Bytes(), nil
 }
 
 func component(path, version, sum string) cdx.Component {
-	c := cdx.Component{BOMRef: purl(path, version), Type: cdx.ComponentTypeLibrary, Name: path, Version: version, PackageURL: purl(path, version)}
+	c := cdx.Component{
+		BOMRef: purl(path, version), Type: cdx.ComponentTypeLibrary, Name: path, Version: version,
+		PackageURL: purl(path, version),
+	}
 	if sum != "" {
 		c.Properties = &[]cdx.Property{{Name: "golang:sum", Value: sum}}
 	}
 	return c
 }
 
-// purl is a package URL of the type golang. Module paths and versions have no character that it would have to escape but "+".
+// purl is a package URL of the type golang. Module paths and versions have no character that it would have to escape
+// but "+".
 func purl(path, version string) string {
 	return "pkg:golang/" + path + "@" + strings.ReplaceAll(version, "+", "%2B")
 }

@@ -65,7 +65,8 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	}
 	want, unready, up := int(f.live.Load()), 0, map[string]bool{}
 	said := time.Now()
-	for end := time.Now().Add(2 * time.Minute); o.count() < want && time.Now().Before(end) && ctx.Err() == nil; pause(ctx, time.Second) {
+	for end := time.Now().Add(2 * time.Minute); o.count() < want && time.Now().Before(end) &&
+		ctx.Err() == nil; pause(ctx, time.Second) {
 		if time.Since(said) > 5*time.Second {
 			said = time.Now()
 			b.say("%d of %d workloads are back", o.count(), want)
@@ -91,13 +92,15 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	r.add(check{got: float64(want - len(o.waits)), bar: 0.5}, "%d of %d workloads are back", len(o.waits), want)
 	r.add(check{got: last, bar: 60, moonshot: 10}, "the last waited %.0f s", last)
 	r.add(check{got: float64(unready), bar: 0.5}, "once up, members were not ready %d times", unready)
-	r.note("half of them waited less than %.0f s, 99 %% less than %.0f s, from before the members' start; the agents are on the same cores", o.waits[len(o.waits)/2].Seconds(), o.waits[len(o.waits)*99/100].Seconds())
-	b.sample("FleetBack", len(o.waits), last, "last-s", o.waits[len(o.waits)/2].Seconds(), "p50-s", float64(unready), "not-ready")
+	r.note("half of them waited less than %.0f s, 99 %% less than %.0f s, from before the members' start; "+
+		"the agents are on the same cores", o.waits[len(o.waits)/2].Seconds(), o.waits[len(o.waits)*99/100].Seconds())
+	b.sample("FleetBack", len(o.waits), last, "last-s", o.waits[len(o.waits)/2].Seconds(), "p50-s",
+		float64(unready), "not-ready")
 	return nil
 }
 
-// useDefaultLifetimes takes fleetYAML out of the members' settings. Short lifetimes make two minutes stand for an outage
-// of an hour. The return is measured in real time, where no SVID is due again after a minute.
+// useDefaultLifetimes takes fleetYAML out of the members' settings. Short lifetimes make two minutes stand for an
+// outage of an hour. The return is measured in real time, where no SVID is due again after a minute.
 func (f *fleet) useDefaultLifetimes() error {
 	for _, m := range f.s.c.Members {
 		file := filepath.Join(m.Dir, "server.yaml")

@@ -18,7 +18,8 @@ const writers = 64
 
 // load creates entries until there are n more, or for d if that is not zero, through the members given. numbers keeps
 // entries apart.
-func (s *stage) load(ctx context.Context, members []int, n int, d time.Duration, numbers *atomic.Int64) (rate float64, err error) {
+func (s *stage) load(ctx context.Context, members []int, n int, d time.Duration,
+	numbers *atomic.Int64) (rate float64, err error) {
 	var conns []adminv1.AdminClient
 	for i := range 9 { // a connection carries 64 calls at the most
 		c, stop, err := s.c.Members[members[i%len(members)]].AdminConn()
@@ -38,8 +39,10 @@ func (s *stage) load(ctx context.Context, members []int, n int, d time.Duration,
 			for failed.Load() == nil && (d != 0 && time.Since(begin) < d || d == 0 && left.Add(-1) >= 0) {
 				x := numbers.Add(1)
 				_, err := conns[i%len(conns)].CreateEntry(ctx, &adminv1.Entry{
-					SpiffeId:  fmt.Sprintf("spiffe://%s/load/%d", trustDomain, x),
-					Selectors: []string{"k8s:cluster:" + kubeCluster, fmt.Sprintf("k8s:ns:ns-%d", x%97), fmt.Sprintf("k8s:sa:sa-%d", x)},
+					SpiffeId: fmt.Sprintf("spiffe://%s/load/%d", trustDomain, x),
+					Selectors: []string{
+						"k8s:cluster:" + kubeCluster, fmt.Sprintf("k8s:ns:ns-%d", x%97), fmt.Sprintf("k8s:sa:sa-%d", x),
+					},
 				})
 				if err != nil {
 					failed.CompareAndSwap(nil, &err)
@@ -68,7 +71,10 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 	for _, way := range []struct {
 		name, text string
 		members    []int
-	}{{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}}, {"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}}} {
+	}{
+		{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}},
+		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}},
+	} {
 		var rates []float64
 		for range b.n(3, 1) {
 			before, err := cpu(s.memberPIDs()...)
@@ -168,21 +174,27 @@ func (b *bench) flat(ctx context.Context, s *stage) error {
 		if err != nil {
 			return err
 		}
-		b.sample(fmt.Sprintf("Entries%d", size), 1, cost, "cpu-us/svid", ratio, "signatures/svid", push, "push-p50-ms", rate, "loaded/s", m.rss, "leader-rss-MiB")
-		r.note("%d entries: member CPU per SVID %.0f us, as much as %.1f signatures, entry -> stream p50 %.1f ms, the leader's memory %.0f MiB; loaded at %.0f/s", size, cost, ratio, push, m.rss, rate)
+		b.sample(fmt.Sprintf("Entries%d", size), 1, cost, "cpu-us/svid", ratio, "signatures/svid", push, "push-p50-ms",
+			rate, "loaded/s", m.rss, "leader-rss-MiB")
+		r.note("%d entries: member CPU per SVID %.0f us, as much as %.1f signatures, entry -> stream p50 %.1f ms, "+
+			"the leader's memory %.0f MiB; loaded at %.0f/s", size, cost, ratio, push, m.rss, rate)
 		costs, ratios, pushes = append(costs, cost), append(ratios, ratio), append(pushes, push)
 	}
 	// Minutes lie between the sizes, in which the machine may have become slower: so the growth is that in signatures.
-	r.add(check{got: growth(ratios), bar: 0.20, moonshot: 0.05}, "CPU %s us, in signatures %s (%+.0f %%)", list(costs), list(ratios), 100*growth(ratios))
-	r.add(check{got: growth(pushes), bar: 0.20, moonshot: 0.05}, "push %s ms (%+.0f %%)", list(pushes), 100*growth(pushes))
+	r.add(check{got: growth(ratios), bar: 0.20, moonshot: 0.05}, "CPU %s us, in signatures %s (%+.0f %%)",
+		list(costs), list(ratios), 100*growth(ratios))
+	r.add(check{got: growth(pushes), bar: 0.20, moonshot: 0.05}, "push %s ms (%+.0f %%)",
+		list(pushes), 100*growth(pushes))
 	return nil
 }
 
 // atSize is what an SVID costs the member, and how long a change takes to a stream.
-func (s *stage) atSize(ctx context.Context, member int, conns []workloadv1.WorkloadClient, load *issueLoad, w *watcher) (cost, ratio, push float64, err error) {
+func (s *stage) atSize(ctx context.Context, member int, conns []workloadv1.WorkloadClient, load *issueLoad,
+	w *watcher) (cost, ratio, push float64, err error) {
 	var costs, ratios []float64
 	for i := range s.n(6, 3) {
-		x, err := perOp(ctx, s.c.Members[member].PID(), time.Second, conns, batch, func(ctx context.Context, c workloadv1.WorkloadClient) error { return load.x509(ctx, c, batch) })
+		x, err := perOp(ctx, s.c.Members[member].PID(), time.Second, conns, batch,
+			func(ctx context.Context, c workloadv1.WorkloadClient) error { return load.x509(ctx, c, batch) })
 		if err != nil {
 			return 0, 0, 0, err
 		}

@@ -29,16 +29,19 @@ func (b *bench) failover(ctx context.Context, s *stage) error {
 		if err != nil {
 			return err
 		}
-		b.sample("LeaderKilledToCommit", 1, o.gap.Seconds(), "s", float64(o.failed), "failed-issuances", float64(o.issued), "issuances")
+		b.sample("LeaderKilledToCommit", 1, o.gap.Seconds(), "s", float64(o.failed), "failed-issuances",
+			float64(o.issued), "issuances")
 		gaps, issued, failed = append(gaps, o.gap.Seconds()), issued+o.issued, failed+o.failed
 		if o.why != nil {
 			b.result("failover-issue").note("refused: %v", o.why)
 		}
 	}
 	g := spreadOf(gaps)
-	b.result("failover-write").add(check{got: g.max, bar: 2.5, moonshot: 0.5}, "p50 %.2f s, slowest %.2f s of %d", g.p50, g.max, len(gaps))
+	b.result("failover-write").add(check{got: g.max, bar: 2.5, moonshot: 0.5}, "p50 %.2f s, slowest %.2f s of %d",
+		g.p50, g.max, len(gaps))
 	// A bar of nothing at all: half a failure is over it.
-	b.result("failover-issue").add(check{got: float64(failed), bar: 0.5, moonshot: 0.5}, "%d failed of %d", failed, issued)
+	b.result("failover-issue").add(check{got: float64(failed), bar: 0.5, moonshot: 0.5}, "%d failed of %d",
+		failed, issued)
 	return nil
 }
 
@@ -128,7 +131,10 @@ func firstWrite(ctx context.Context, admins []adminv1.AdminClient, since time.Ti
 	for i, c := range admins {
 		wg.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
-				_, err := c.CreateEntry(ctx, &adminv1.Entry{Selectors: []string{"k8s:ns:failover"}, SpiffeId: fmt.Sprintf("spiffe://%s/failover/%d/%d/%d", trustDomain, since.UnixNano(), i, n)})
+				_, err := c.CreateEntry(ctx, &adminv1.Entry{
+					Selectors: []string{"k8s:ns:failover"},
+					SpiffeId:  fmt.Sprintf("spiffe://%s/failover/%d/%d/%d", trustDomain, since.UnixNano(), i, n),
+				})
 				if err == nil {
 					first <- time.Since(since)
 					return

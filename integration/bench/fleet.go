@@ -41,7 +41,8 @@ type fleet struct {
 
 // fleet measures what many small nodes cost the members: connections, streams and renewals.
 func (b *bench) fleet(ctx context.Context, s *stage) error {
-	defer debug.SetGCPercent(debug.SetGCPercent(400)) // thousands of agents share this process: theirs is not the memory that counts
+	// thousands of agents share this process: theirs is not the memory that counts
+	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	raw, err := s.c.Admin(ctx, "token", "create", "--agent")
 	if err != nil {
 		return err
@@ -97,13 +98,21 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 		r.note("%s: %.0f MiB, peak %.0f MiB", m.Name, x.rss, x.peak)
 	}
 	renewals := f.updates.Load() - updates
-	b.sample("Fleet", int(f.live.Load()), cores, "members-cpu-cores", agentCores, "agents-cpu-cores", total, "members-rss-MiB", float64(renewals)/window.Seconds(), "renewals/s", ramp.Seconds(), "start-s", float64(f.lost.Load()), "lost")
-	r.add(check{got: cores, bar: 1}, "%d workloads on %d agents, renewing %d times as often as by default: all members together %.0f %% of one core, %.0f MiB", f.live.Load(), agents, fleetSpeed, 100*cores, total)
-	r.add(check{got: float64(f.lost.Load() + f.expired.Load()), bar: 0.5}, "%d identities lost", f.lost.Load()+f.expired.Load())
+	b.sample("Fleet", int(f.live.Load()), cores, "members-cpu-cores", agentCores, "agents-cpu-cores", total,
+		"members-rss-MiB", float64(renewals)/window.Seconds(), "renewals/s", ramp.Seconds(), "start-s",
+		float64(f.lost.Load()), "lost")
+	r.add(check{got: cores, bar: 1}, "%d workloads on %d agents, renewing %d times as often as by default: "+
+		"all members together %.0f %% of one core, %.0f MiB", f.live.Load(), agents, fleetSpeed, 100*cores, total)
+	r.add(check{got: float64(f.lost.Load() + f.expired.Load()), bar: 0.5}, "%d identities lost",
+		f.lost.Load()+f.expired.Load())
 	if want := f.live.Load() * 9 / 10; !b.quick && renewals < want {
-		r.err = fmt.Errorf("only %d of %d renewals came in %.0f s: the machine was too busy for the agents (%.1f cores)", renewals, f.live.Load(), window.Seconds(), agentCores)
+		r.err = fmt.Errorf(
+			"only %d of %d renewals came in %.0f s: the machine was too busy for the agents (%.1f cores)",
+			renewals, f.live.Load(), window.Seconds(), agentCores)
 	}
-	r.note("attested, connected and issued within %.0f s, the agents on the same cores; then %d renewals in %.0f s, not counting each agent's own SVID and its new connection; the agents took %.0f %% of a core", ramp.Seconds(), renewals, window.Seconds(), 100*agentCores)
+	r.note("attested, connected and issued within %.0f s, the agents on the same cores; then %d renewals in %.0f s, "+
+		"not counting each agent's own SVID and its new connection; the agents took %.0f %% of a core",
+		ramp.Seconds(), renewals, window.Seconds(), 100*agentCores)
 	if p := f.why.Load(); p != nil {
 		r.note("the first loss: %v", *p)
 	}
@@ -159,8 +168,9 @@ func (f *fleet) run(ctx context.Context, i int, live func()) error {
 	// A node has an address of its own, and members limit strangers by address.
 	d := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 1, byte(i>>8), byte(i))}}
 	a, err := agent.New(agent.Config{
-		Servers: f.servers, Pin: f.pin, Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(own), nil }),
-		Dial: func(ctx context.Context, addr string) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) },
+		Servers: f.servers, Pin: f.pin,
+		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(own), nil }),
+		Dial:       func(ctx context.Context, addr string) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) },
 	})
 	if err != nil {
 		return err

@@ -16,8 +16,8 @@ const (
 	callers  = 8
 	audience = "bench"
 	batch    = 50
-	// freshPods take turns showing their tokens: so many that a member has forgotten each when it comes again. knownPods are so few
-	// that it has not.
+	// freshPods take turns showing their tokens: so many that a member has forgotten each when it comes again.
+	// knownPods are so few that it has not.
 	freshPods, knownPods = 30000, 1000
 )
 
@@ -42,7 +42,9 @@ func newIssueLoad(tokens []string) (*issueLoad, error) {
 
 func (l *issueLoad) evidence() *workloadv1.Evidence {
 	i := int(l.next.Add(1)) % len(l.tokens)
-	return &workloadv1.Evidence{Token: l.tokens[i], Selectors: []string{"unix:gid:1000", "unix:path:/usr/local/bin/web", "unix:uid:1000"}}
+	return &workloadv1.Evidence{
+		Token: l.tokens[i], Selectors: []string{"unix:gid:1000", "unix:path:/usr/local/bin/web", "unix:uid:1000"},
+	}
 }
 
 // x509 asks for n SVIDs in one call.
@@ -82,7 +84,8 @@ type work struct {
 }
 
 // perOp lets every connection call f, which does ops operations, for a while.
-func perOp[T any](ctx context.Context, pid int, d time.Duration, conns []T, ops int, f func(context.Context, T) error) (w work, err error) {
+func perOp[T any](ctx context.Context, pid int, d time.Duration, conns []T, ops int,
+	f func(context.Context, T) error) (w work, err error) {
 	before, err := cpu(pid)
 	if err != nil {
 		return w, err
@@ -164,30 +167,40 @@ func (b *bench) issuance(ctx context.Context, s *stage) error {
 		load, other *issueLoad
 		otherwise   string
 	}{
-		{"x509-batch", "MemberX509Batch50", batch, 250, 120, batched, fresh, known, "with tokens that the member has seen before, as at a renewal"},
-		{"x509-single", "MemberX509Single", 1, 400, 250, single, fresh, known, "with tokens that the member has seen before, as at a renewal"},
+		{
+			"x509-batch", "MemberX509Batch50", batch, 250, 120, batched, fresh, known,
+			"with tokens that the member has seen before, as at a renewal",
+		},
+		{
+			"x509-single", "MemberX509Single", 1, 400, 250, single, fresh, known,
+			"with tokens that the member has seen before, as at a renewal",
+		},
 		{"jwt", "MemberJWT", 1, 250, 130, jwt, known, fresh, "with tokens that the member has not seen before"},
 	} {
 		if !b.only.MatchString(row.key) {
 			continue
 		}
-		costs, ratios, rates, err := b.issueCost(ctx, s.c.Members[leader].PID(), row.name, conns, row.ops, b.n(6, 3), func(ctx context.Context, c workloadv1.WorkloadClient) error { return row.f(ctx, c, row.load) })
+		costs, ratios, rates, err := b.issueCost(ctx, s.c.Members[leader].PID(), row.name, conns, row.ops, b.n(6, 3),
+			func(ctx context.Context, c workloadv1.WorkloadClient) error { return row.f(ctx, c, row.load) })
 		if err != nil {
 			return fmt.Errorf("%s: %w", row.key, err)
 		}
-		others, _, _, err := b.issueCost(ctx, s.c.Members[leader].PID(), row.name+"Otherwise", conns, row.ops, b.n(3, 2), func(ctx context.Context, c workloadv1.WorkloadClient) error { return row.f(ctx, c, row.other) })
+		others, _, _, err := b.issueCost(ctx, s.c.Members[leader].PID(), row.name+"Otherwise", conns, row.ops,
+			b.n(3, 2), func(ctx context.Context, c workloadv1.WorkloadClient) error { return row.f(ctx, c, row.other) })
 		if err != nil {
 			return fmt.Errorf("%s: %w", row.key, err)
 		}
 		r := b.result(row.key)
 		r.add(check{got: costs.p50, bar: row.bar, moonshot: row.moon}, "%.0f us", costs.p50)
-		r.note("%.0f to %.0f us, as much as %.1f P-256 signatures on the same cores at the same time; %.0f a second from one member; %s %.0f us", costs.min, costs.max, ratios.p50, rates.p50, row.otherwise, others.p50)
+		r.note("%.0f to %.0f us, as much as %.1f P-256 signatures on the same cores at the same time; %.0f a second "+
+			"from one member; %s %.0f us", costs.min, costs.max, ratios.p50, rates.p50, row.otherwise, others.p50)
 	}
 	return nil
 }
 
 // issueCost takes samples of perOp; in the first, connections, caches and the heap's size settle.
-func (b *bench) issueCost(ctx context.Context, pid int, name string, conns []workloadv1.WorkloadClient, ops, samples int, f func(context.Context, workloadv1.WorkloadClient) error) (cost, ratio, rate spread, err error) {
+func (b *bench) issueCost(ctx context.Context, pid int, name string, conns []workloadv1.WorkloadClient,
+	ops, samples int, f func(context.Context, workloadv1.WorkloadClient) error) (cost, ratio, rate spread, err error) {
 	var costs, ratios, rates []float64
 	for i := range samples {
 		w, err := perOp(ctx, pid, 1500*time.Millisecond, conns, ops, f)

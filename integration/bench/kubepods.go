@@ -15,8 +15,8 @@ import (
 
 const kubeInstallKey, kubePodsKey = "kube-install", "kube-pods"
 
-// kubePods installs on a real node of Kubernetes, and starts 200 pods at once there, with members, agent and all on the same cores. It
-// needs root and what make integration builds; without them the rows say so, and nothing else suffers.
+// kubePods installs on a real node of Kubernetes, and starts 200 pods at once there, with members, agent and all on the
+// same cores. It needs root and what make integration builds; without them the rows say so, and nothing else suffers.
 func (b *bench) kubePods(ctx context.Context) (failed bool) {
 	var keys []string
 	for _, k := range []string{kubeInstallKey, kubePodsKey} {
@@ -84,7 +84,8 @@ func (b *bench) measureKubePods(ctx context.Context, kube string) error {
 	}
 	defer os.RemoveAll(dir)
 	n, err := node.Start(ctx, node.Config{
-		Dir: dir, Bin: kube, Debs: filepath.Join(kube, "debs"), Hold: filepath.Join(b.bin, "hold"), Pause: filepath.Join(b.bin, "pod"),
+		Dir: dir, Bin: kube, Debs: filepath.Join(kube, "debs"), Hold: filepath.Join(b.bin, "hold"),
+		Pause: filepath.Join(b.bin, "pod"),
 	})
 	if err != nil {
 		return err
@@ -123,14 +124,19 @@ func (b *bench) measureKubePods(ctx context.Context, kube string) error {
 			ran, asked = append(ran, ms(d.Began)), append(asked, ms(d.Asked))
 		}
 		p, whole := spreadOf(ran), spreadOf(asked)
-		b.sample(c.name, count, p.p50, "p50-ms", p.p99, "p99-ms", p.max, "max-ms", whole.p50, "asked-p50-ms", whole.p99, "asked-p99-ms")
-		r.note("%s: program's start to first SVID p50 %.0f ms, p99 %.0f ms (fastest %.1f, slowest %.0f, of %d pods); from the request for all of them p50 %.1f s, p99 %.1f s; %d mounts were put off; all had come and gone after %.0f s",
-			c.what, p.p50, p.p99, p.min, p.max, count, whole.p50/1000, whole.p99/1000, refused, time.Since(began).Seconds())
+		b.sample(c.name, count, p.p50, "p50-ms", p.p99, "p99-ms", p.max, "max-ms", whole.p50, "asked-p50-ms",
+			whole.p99, "asked-p99-ms")
+		r.note("%s: program's start to first SVID p50 %.0f ms, p99 %.0f ms (fastest %.1f, slowest %.0f, of %d pods); "+
+			"from the request for all of them p50 %.1f s, p99 %.1f s; %d mounts were put off; "+
+			"all had come and gone after %.0f s",
+			c.what, p.p50, p.p99, p.min, p.max, count, whole.p50/1000, whole.p99/1000, refused,
+			time.Since(began).Seconds())
 		if c.burst.Alone {
 			alone = p
 			continue
 		}
-		r.add(check{got: p.p99 - alone.p99, bar: 250, moonshot: 50}, "%s: p50 %.0f ms, p99 %.0f ms, of which %.0f and %.0f without the product",
+		r.add(check{got: p.p99 - alone.p99, bar: 250, moonshot: 50},
+			"%s: p50 %.0f ms, p99 %.0f ms, of which %.0f and %.0f without the product",
 			c.what, p.p50, p.p99, alone.p50, alone.p99)
 	}
 	return nil

@@ -1,13 +1,13 @@
-// Command bench measures what docs/BENCHMARKS.md shows: it starts real members and agents, makes them do what a user feels or
-// pays for, and reads what it cost from the processes' own accounting. It prints a line in the format of Go benchmarks for each
-// sample, for benchstat, and at the end one table with every figure beside its bar.
+// Command bench measures what docs/BENCHMARKS.md shows: it starts real members and agents, makes them do what a user
+// feels or pays for, and reads what it cost from the processes' own accounting. It prints a line in the format of Go
+// benchmarks for each sample, for benchstat, and at the end one table with every figure beside its bar.
 //
 //	go run ./integration/bench                    every row, and writes docs/BENCHMARKS.md
 //	go run ./integration/bench -only 'jwt|memory' the rows whose key matches
 //	go run ./integration/bench -quick             fewer and shorter samples
 //
-// The load runs on the same machine as what it measures. CPU figures are of the measured process alone; latencies are what a
-// client sees that shares the cores with all of them.
+// The load runs on the same machine as what it measures. CPU figures are of the measured process alone; latencies are
+// what a client sees that shares the cores with all of them.
 package main
 
 import (
@@ -62,7 +62,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	b := &bench{stdout: stdout, stderr: stderr, started: time.Now(), rows: table(), results: map[string]*result{}}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(stderr)
-	only := flags.String("only", "", "measure only the rows whose key matches this expression; docs/BENCHMARKS.md is not written")
+	only := flags.String("only", "",
+		"measure only the rows whose key matches this expression; docs/BENCHMARKS.md is not written")
 	flags.BoolVar(&b.quick, "quick", false, "fewer and shorter samples; docs/BENCHMARKS.md is not written")
 	if err := flags.Parse(args); err != nil {
 		return 2

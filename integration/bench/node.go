@@ -56,13 +56,15 @@ func (b *bench) agentStart(ctx context.Context, s *stage) error {
 			b.sample("AgentMemory5000Identities", identities, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
 			r := b.result("agent-memory")
 			r.add(check{got: m.rss, bar: 60, moonshot: 40}, "5,000: %.0f MiB", m.rss)
-			r.note("5,000 identities with a stream each, 10 s after the last was had: %.1f MiB, of which %.1f are its own; peak %.1f MiB", m.rss, m.anon, m.peak)
+			r.note("5,000 identities with a stream each, 10 s after the last was had: "+
+				"%.1f MiB, of which %.1f are its own; peak %.1f MiB", m.rss, m.anon, m.peak)
 		}
 	}
 	if b.only.MatchString("agent-start") {
 		t, r := spreadOf(took), b.result("agent-start")
 		r.add(check{got: t.p50, bar: 2.5, moonshot: 1}, "%.1f s", t.p50)
-		r.note("%.1f to %.1f s of %d starts, the agent, the member and its callers sharing the cores", t.min, t.max, len(took))
+		r.note("%.1f to %.1f s of %d starts, the agent, the member and its callers sharing the cores",
+			t.min, t.max, len(took))
 	}
 	return nil
 }
@@ -86,7 +88,8 @@ func (s *stage) podTokens() (string, error) {
 }
 
 // startNode runs the program node once. With rest, it looks at its memory a while later.
-func (s *stage) startNode(ctx context.Context, tokens string, round int, rest bool) (seconds float64, m memory, err error) {
+func (s *stage) startNode(ctx context.Context, tokens string, round int,
+	rest bool) (seconds float64, m memory, err error) {
 	seconds, p, done, err := s.runNode(ctx, tokens, "many-"+strconv.Itoa(round))
 	if err != nil {
 		return 0, m, err
@@ -100,7 +103,8 @@ func (s *stage) startNode(ctx context.Context, tokens string, round int, rest bo
 }
 
 // runNode starts the program node and waits until all its callers have their SVIDs.
-func (s *stage) runNode(ctx context.Context, tokens, name string) (seconds float64, p *cluster.Process, done func(), err error) {
+func (s *stage) runNode(ctx context.Context,
+	tokens, name string) (seconds float64, p *cluster.Process, done func(), err error) {
 	raw, err := s.c.Admin(ctx, "token", "create", "--agent", "--kube-node", kubeCluster+"/node-1")
 	if err != nil {
 		return 0, nil, nil, err
@@ -157,10 +161,12 @@ func (b *bench) memberMemory(ctx context.Context, s *stage) error {
 			return err
 		}
 		b.sample("MemberMemoryIdle", 1, x.rss, "rss-MiB", x.anon, "anon-MiB", x.peak, "peak-MiB")
-		b.result("member-memory").note("%s: %.1f MiB, of which %.1f are its own and the rest mapped files", m.Name, x.rss, x.anon)
+		b.result("member-memory").note("%s: %.1f MiB, of which %.1f are its own and the rest mapped files",
+			m.Name, x.rss, x.anon)
 		all = append(all, x.rss)
 	}
 	largest := spreadOf(all).max
-	b.result("member-memory").add(check{got: largest, bar: 60, moonshot: 40}, "%.0f MiB (the largest of three)", largest)
+	b.result("member-memory").add(check{got: largest, bar: 60, moonshot: 40}, "%.0f MiB (the largest of three)",
+		largest)
 	return nil
 }

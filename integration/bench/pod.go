@@ -13,7 +13,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
 )
 
-// playPod is one pod: it connects to the agent's socket, takes its first X.509-SVID, and says how many nanoseconds that took.
+// playPod is one pod: it connects to the agent's socket, takes its first X.509-SVID, and says how many nanoseconds that
+// took.
 func playPod(ctx context.Context, stdout io.Writer) error {
 	ctx, cancel := context.WithTimeout(asWorkload(ctx), 30*time.Second)
 	defer cancel()

@@ -111,8 +111,8 @@ func spreadOf(samples []float64) spread {
 func ms(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
 func us(d time.Duration) float64 { return float64(d) / float64(time.Microsecond) }
 
-// meter tells what a P-256 signature costs while something else is measured: two hardware threads of one core, or a host that
-// is shared, make every figure of CPU time larger when others are busy, and this one alike.
+// meter tells what a P-256 signature costs while something else is measured: two hardware threads of one core, or a
+// host that is shared, make every figure of CPU time larger when others are busy, and this one alike.
 type meter struct {
 	stop    chan struct{}
 	samples chan []float64

@@ -33,7 +33,10 @@ type machine struct {
 }
 
 func describe(ctx context.Context, started time.Time) machine {
-	m := machine{date: started.UTC(), took: time.Since(started).Round(time.Second), cores: runtime.NumCPU(), goVersion: runtime.Version()}
+	m := machine{
+		date: started.UTC(), took: time.Since(started).Round(time.Second), cores: runtime.NumCPU(),
+		goVersion: runtime.Version(),
+	}
 	m.cpu = field("/proc/cpuinfo", "model name")
 	m.memory = field("/proc/meminfo", "MemTotal")
 	if data, err := os.ReadFile("/proc/sys/kernel/osrelease"); err == nil {
@@ -76,7 +79,10 @@ func primitives() (sign, verify, create time.Duration) {
 	if err != nil {
 		return 0, 0, 0
 	}
-	tmpl := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "bench"}, NotBefore: time.Now(), NotAfter: time.Now().Add(time.Hour), KeyUsage: x509.KeyUsageDigitalSignature}
+	tmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "bench"}, NotBefore: time.Now(),
+		NotAfter: time.Now().Add(time.Hour), KeyUsage: x509.KeyUsageDigitalSignature,
+	}
 	median := func(f func()) time.Duration {
 		var samples []float64
 		for range 400 {
@@ -102,9 +108,11 @@ func (b *bench) markdown(w io.Writer, m machine) {
 			continue
 		}
 		v := res.verdict()
-		fmt.Fprintf(w, "| %s | %s | %s | %s | %s | %s | %s |\n", r.what, r.reference, r.limit, r.bar, r.moonshot, res.measured(), v)
+		fmt.Fprintf(w, "| %s | %s | %s | %s | %s | %s | %s |\n",
+			r.what, r.reference, r.limit, r.bar, r.moonshot, res.measured(), v)
 		if v != "meets" && v != "meets, moonshot too" {
-			short = append(short, fmt.Sprintf("- %s (`%s`): %s: bar %s, measured %s", r.what, r.key, v, r.bar, res.measured()))
+			short = append(short,
+				fmt.Sprintf("- %s (`%s`): %s: bar %s, measured %s", r.what, r.key, v, r.bar, res.measured()))
 		}
 		if res != nil {
 			for _, n := range res.notes {
@@ -120,7 +128,8 @@ func (b *bench) markdown(w io.Writer, m machine) {
 	if len(notes) > 0 {
 		fmt.Fprintf(w, "\nIn detail:\n\n%s\n", strings.Join(notes, "\n"))
 	}
-	fmt.Fprintf(w, "\nOn the same machine, right after: one P-256 signature %.0f us, one verification %.0f us, x509.CreateCertificate %.0f us.\n", us(m.sign), us(m.verify), us(m.create))
+	fmt.Fprintf(w, "\nOn the same machine, right after: one P-256 signature %.0f us, one verification %.0f us, "+
+		"x509.CreateCertificate %.0f us.\n", us(m.sign), us(m.verify), us(m.create))
 }
 
 func (b *bench) print(w io.Writer, m machine) {
@@ -129,8 +138,10 @@ func (b *bench) print(w io.Writer, m machine) {
 }
 
 func (m machine) String() string {
-	return fmt.Sprintf("%s, %d cores, %s RAM, Linux %s, %s, %s, commit %s; run of %s, load average at its end %s, %.1f %% of CPU time stolen by the host since boot",
-		m.cpu, m.cores, m.memory, m.kernel, m.goVersion, m.date.Format("2006-01-02 15:04 MST"), m.commit, m.took, m.load, m.steal)
+	return fmt.Sprintf("%s, %d cores, %s RAM, Linux %s, %s, %s, commit %s; run of %s, load average at its end %s, "+
+		"%.1f %% of CPU time stolen by the host since boot",
+		m.cpu, m.cores, m.memory, m.kernel, m.goVersion, m.date.Format("2006-01-02 15:04 MST"), m.commit,
+		m.took, m.load, m.steal)
 }
 
 const preamble = `# Benchmarks

@@ -39,8 +39,8 @@ type crowd struct {
 	made, deleted int // resources
 }
 
-// resources measures what thousands of WorkloadIdentities cost and how soon they are followed. It needs what make integration
-// builds; without that the row says so, and nothing else suffers.
+// resources measures what thousands of WorkloadIdentities cost and how soon they are followed. It needs what make
+// integration builds; without that the row says so, and nothing else suffers.
 func (b *bench) resources(ctx context.Context, s *stage) error {
 	binary := filepath.Join(b.root, "integration", "kube", "bin", "kubeapi")
 	r := b.result(resourcesKey)
@@ -68,7 +68,8 @@ func (b *bench) resources(ctx context.Context, s *stage) error {
 
 // prepare registers the API server with the members, and lets the controller be an admin by its SVID.
 func (c *crowd) prepare(ctx context.Context) (err error) {
-	if _, err := c.c.Admin(ctx, "kube", "add", "kube", "--issuer", kubeIssuer, "--no-default-id", "--jwks-file", c.k.keysFile(),
+	if _, err := c.c.Admin(ctx, "kube", "add", "kube", "--issuer", kubeIssuer, "--no-default-id",
+		"--jwks-file", c.k.keysFile(),
 		"--token-review", "--kubeconfig", c.k.admin); err != nil {
 		return err
 	}
@@ -86,7 +87,8 @@ func (c *crowd) prepare(ctx context.Context) (err error) {
 	if err := json.Unmarshal([]byte(out), &list); err != nil || len(list.Agents) != 1 {
 		return fmt.Errorf("finding the agent: there are %d: %w", len(list.Agents), err)
 	}
-	_, err = c.c.Admin(ctx, "entry", "create", "-s", fmt.Sprintf("unix:uid:%d", os.Getuid()), "-s", "agent:id:"+list.Agents[0].ID,
+	_, err = c.c.Admin(ctx, "entry", "create", "-s", fmt.Sprintf("unix:uid:%d", os.Getuid()),
+		"-s", "agent:id:"+list.Agents[0].ID,
 		"--id", controllerID, "--admin-role", "security")
 	return err
 }
@@ -106,13 +108,17 @@ func (c *crowd) start() error {
 	for _, m := range c.c.Members {
 		members = append(members, m.Address)
 	}
-	c.proc, err = c.c.Start("controller", []string{"SPIFFE_ENDPOINT_SOCKET=" + c.agent.Endpoint()}, log, filepath.Join(c.bin, "countersign"), "controller", "run",
-		"--kubeconfig", c.login, "--cluster", "kube", "--member", strings.Join(members, ","), "--leader-election", chartNamespace)
+	c.proc, err = c.c.Start("controller", []string{"SPIFFE_ENDPOINT_SOCKET=" + c.agent.Endpoint()}, log,
+		filepath.Join(c.bin, "countersign"), "controller", "run",
+		"--kubeconfig", c.login, "--cluster", "kube", "--member", strings.Join(members, ","),
+		"--leader-election", chartNamespace)
 	return err
 }
 
 func workloadIdentity() *unstructured.Unstructured {
-	return &unstructured.Unstructured{Object: map[string]any{"apiVersion": "countersign.io/v1alpha1", "kind": "WorkloadIdentity"}}
+	return &unstructured.Unstructured{
+		Object: map[string]any{"apiVersion": "countersign.io/v1alpha1", "kind": "WorkloadIdentity"},
+	}
 }
 
 func crowdName(i int) string { return fmt.Sprintf("web-%05d", i) }
@@ -142,8 +148,8 @@ func (c *crowd) create(ctx context.Context, n int) (time.Duration, error) {
 
 const statusWrites = "patch workloadidentities/status"
 
-// ready waits until the controller has written so many statuses since before, and all resources say Ready, and returns when that was. Until
-// the statuses are written nobody lists the resources: the API server has enough to do.
+// ready waits until the controller has written so many statuses since before, and all resources say Ready, and returns
+// when that was. Until the statuses are written nobody lists the resources: the API server has enough to do.
 func (c *crowd) ready(ctx context.Context, before, more int) (at time.Time, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
 	defer cancel()
@@ -165,7 +171,9 @@ func (c *crowd) ready(ctx context.Context, before, more int) (at time.Time, err 
 	}
 	return at, eventually(ctx, time.Second, func() error {
 		at = time.Now()
-		list := &unstructured.UnstructuredList{Object: map[string]any{"apiVersion": "countersign.io/v1alpha1", "kind": "WorkloadIdentityList"}}
+		list := &unstructured.UnstructuredList{
+			Object: map[string]any{"apiVersion": "countersign.io/v1alpha1", "kind": "WorkloadIdentityList"},
+		}
 		if err := c.k.List(ctx, list); err != nil {
 			return fmt.Errorf("listing the resources: %w", err)
 		}
@@ -224,16 +232,20 @@ func (c *crowd) first(ctx context.Context, r *result, n int) error {
 	}
 	took := at.Sub(began).Seconds()
 	each := func(i int) float64 { return us(after[i]-before[i]) / float64(n) }
-	c.sample("ResourcesReady", n, took, "s", created.Seconds(), "create-s", each(0), "api-us", each(1), "controller-us", each(2), "members-us", sig, "signature-us")
+	c.sample("ResourcesReady", n, took, "s", created.Seconds(), "create-s", each(0), "api-us", each(1), "controller-us",
+		each(2), "members-us", sig, "signature-us")
 	r.add(check{got: took, bar: 30, moonshot: 15}, "all Ready after %.1f s", took)
-	r.note("%d resources, made before the controller starts, in %.1f s by 16 callers at once; then all are Ready after %.1f s, %.0f a second; "+
-		"for each the API server took %.0f us of CPU, the controller %.0f, the three members %.0f; a P-256 signature took %.0f",
+	r.note("%d resources, made before the controller starts, in %.1f s by 16 callers at once; "+
+		"then all are Ready after %.1f s, %.0f a second; "+
+		"for each the API server took %.0f us of CPU, the controller %.0f, the three members %.0f; "+
+		"a P-256 signature took %.0f",
 		n, created.Seconds(), took, float64(n)/took, each(0), each(1), each(2), sig)
 	return nil
 }
 
 // follow changes one resource, and waits until its entry is as it should be.
-func (c *crowd) follow(ctx context.Context, i int, change func(*unstructured.Unstructured) error, ok func(*adminv1.Entry, error) bool) (time.Duration, error) {
+func (c *crowd) follow(ctx context.Context, i int, change func(*unstructured.Unstructured) error,
+	ok func(*adminv1.Entry, error) bool) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
 	defer cancel()
 	w := workloadIdentity()
@@ -301,7 +313,8 @@ func (c *crowd) changes(ctx context.Context, r *result, n int) error {
 	return err
 }
 
-// rest measures what is asked while nothing changes, for longer than the controller lets pass between two looks at the members' state.
+// rest measures what is asked while nothing changes, for longer than the controller lets pass between two looks at the
+// members' state.
 func (c *crowd) rest(ctx context.Context, r *result, n int) error {
 	before, records, err := c.asked(ctx)
 	if err != nil {
@@ -327,7 +340,8 @@ func (c *crowd) rest(ctx context.Context, r *result, n int) error {
 		return err
 	}
 	c.sample("ResourcesAtRest", n, float64(lease+others)/took, "requests/s", mem.rss, "MiB")
-	r.note("at rest, for %.0f s: %.2f requests a second to the API server for the controller's Lease, %d others in all, and "+
+	r.note("at rest, for %.0f s: %.2f requests a second to the API server for the controller's Lease, "+
+		"%d others in all, and "+
 		"%d audit records at the members; the controller has %.0f MiB, of which %.0f are its own; peak %.0f MiB",
 		took, float64(lease)/took, others, recordsAfter-records, mem.rss, mem.anon, mem.peak)
 	return nil
@@ -378,7 +392,8 @@ func (c *crowd) restart(ctx context.Context, r *result, n int) error {
 		}
 	}
 	c.sample("ResourcesRestart", n, took.Seconds(), "s")
-	r.note("the controller starts again with all of them there: a change made meanwhile is followed after %.1f s, with %d writes to the API server",
+	r.note("the controller starts again with all of them there: a change made meanwhile is followed after %.1f s, "+
+		"with %d writes to the API server",
 		took.Seconds(), writes)
 	return nil
 }
@@ -400,7 +415,8 @@ func (c *crowd) more(ctx context.Context, r *result, n int) error {
 	}
 	took := at.Sub(began)
 	c.sample("ResourcesMore", n, took.Seconds(), "s", created.Seconds(), "create-s")
-	r.note("%d more, made while the controller runs: all are Ready %.1f s after the first was made, %.1f s after the last",
+	r.note(
+		"%d more, made while the controller runs: all are Ready %.1f s after the first was made, %.1f s after the last",
 		n, took.Seconds(), (took - created).Seconds())
 	return nil
 }

@@ -23,7 +23,8 @@ const (
 	agentNamespace, agentAccount = "kube-system", "countersign-agent"
 )
 
-// stage is a cluster of three members with a made-up kube cluster registered, and what is kept for more than one measurement.
+// stage is a cluster of three members with a made-up kube cluster registered, and what is kept for more than one
+// measurement.
 type stage struct {
 	*bench
 	c      *cluster.Cluster
@@ -62,7 +63,8 @@ func newStage(ctx context.Context, b *bench, yaml string) (_ *stage, err error) 
 	if s.iss, err = issuer.New(dir); err != nil {
 		return nil, err
 	}
-	_, err = s.c.Admin(ctx, "kube", "add", kubeCluster, "--issuer", s.iss.URL, "--jwks-file", s.iss.JWKSFile, "--agent-account", agentNamespace+"/"+agentAccount)
+	_, err = s.c.Admin(ctx, "kube", "add", kubeCluster, "--issuer", s.iss.URL, "--jwks-file", s.iss.JWKSFile,
+		"--agent-account", agentNamespace+"/"+agentAccount)
 	return s, err
 }
 
@@ -114,7 +116,9 @@ func ownSelectors() []string {
 
 // create makes an entry at a member and returns its ID.
 func (s *stage) create(ctx context.Context, member int, path string, selectors ...string) (string, error) {
-	e, err := s.admins[member].CreateEntry(ctx, &adminv1.Entry{Selectors: selectors, SpiffeId: "spiffe://" + trustDomain + path})
+	e, err := s.admins[member].CreateEntry(ctx, &adminv1.Entry{
+		Selectors: selectors, SpiffeId: "spiffe://" + trustDomain + path,
+	})
 	if err != nil {
 		return "", fmt.Errorf("creating an entry at %s: %w", s.c.Members[member].Name, err)
 	}

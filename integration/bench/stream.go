@@ -167,11 +167,13 @@ func (b *bench) push(ctx context.Context, s *stage) error {
 		times     pushTimes
 	}{{"entry-created", "EntryCreatedToStream", created}, {"entry-deleted", "EntryDeletedToStream", deleted}} {
 		p, c := spreadOf(row.times.stream), spreadOf(row.times.call)
-		b.sample(row.name, n, p.p50, "p50-ms", p.p99, "p99-ms", p.max, "max-ms", c.p50, "call-p50-ms", c.max, "call-max-ms")
+		b.sample(row.name, n, p.p50, "p50-ms", p.p99, "p99-ms", p.max, "max-ms", c.p50, "call-p50-ms",
+			c.max, "call-max-ms")
 		r := b.result(row.key)
 		r.add(check{got: p.p50, bar: 20, moonshot: 5}, "p50 %.1f ms", p.p50)
 		r.add(check{got: p.p99, bar: 100}, "p99 %.1f ms", p.p99)
-		r.note("fastest %.1f ms, slowest %.1f ms of %d; the operator has the answer after p50 %.1f ms, p99 %.1f ms", p.min, p.max, n, c.p50, c.p99)
+		r.note("fastest %.1f ms, slowest %.1f ms of %d; the operator has the answer after p50 %.1f ms, p99 %.1f ms",
+			p.min, p.max, n, c.p50, c.p99)
 	}
 	return nil
 }
@@ -193,7 +195,8 @@ func (b *bench) cached(ctx context.Context, s *stage) error {
 		b.sample("AgentMemory1Identity", 1, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
 		r := b.result("agent-memory")
 		r.add(check{got: m.rss, bar: 30, moonshot: 20}, "1: %.0f MiB", m.rss)
-		r.note("1 identity: %.1f MiB, of which %.1f are its own and the rest mapped files; peak %.1f MiB", m.rss, m.anon, m.peak)
+		r.note("1 identity: %.1f MiB, of which %.1f are its own and the rest mapped files; peak %.1f MiB",
+			m.rss, m.anon, m.peak)
 	}
 	conn, client, err := workloadAPI(s.agent.Endpoint())
 	if err != nil {
@@ -217,12 +220,13 @@ func (b *bench) cached(ctx context.Context, s *stage) error {
 		var costs, latencies []float64
 		for i := range b.n(6, 3) {
 			var took []float64
-			w, err := perOp(ctx, s.agent.PID(), 1200*time.Millisecond, []int{0}, 1, func(ctx context.Context, _ int) error {
-				begin := time.Now()
-				err := row.f(ctx)
-				took = append(took, ms(time.Since(begin)))
-				return err
-			})
+			w, err := perOp(ctx, s.agent.PID(), 1200*time.Millisecond, []int{0}, 1,
+				func(ctx context.Context, _ int) error {
+					begin := time.Now()
+					err := row.f(ctx)
+					took = append(took, ms(time.Since(begin)))
+					return err
+				})
 			if err != nil {
 				return fmt.Errorf("%s: %w", row.key, err)
 			}

@@ -10,8 +10,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
-// taint measures what it takes until nothing is under a compromised authority any more: 5,000 callers of one agent hold an SVID
-// that would last an hour, each with an open stream.
+// taint measures what it takes until nothing is under a compromised authority any more: 5,000 callers of one agent hold
+// an SVID that would last an hour, each with an open stream.
 func (b *bench) taint(ctx context.Context, s *stage) error {
 	tokens, err := s.podTokens()
 	if err != nil {
@@ -74,8 +74,12 @@ func (b *bench) taint(ctx context.Context, s *stage) error {
 	}
 	b.sample("TaintNow5000", identities, most.Seconds(), "s", (most - signs).Seconds(), "replace-s")
 	r := b.result("taint")
-	r.add(check{got: most.Seconds(), bar: 60, moonshot: 10}, "%.1f s until the old authority is revoked", most.Seconds())
-	r.note("the new authority signs after %.1f s, of which 5 are for programs to read the bundle; then %d SVIDs are replaced and the old one is revoked in %.1f s, %.0f a second; the agent took %.1f s of CPU for it, its callers included",
-		signs.Seconds(), identities, (most - signs).Seconds(), identities/(most-signs).Seconds(), (after - before).Seconds())
+	r.add(check{got: most.Seconds(), bar: 60, moonshot: 10}, "%.1f s until the old authority is revoked",
+		most.Seconds())
+	r.note("the new authority signs after %.1f s, of which 5 are for programs to read the bundle; "+
+		"then %d SVIDs are replaced and the old one is revoked in %.1f s, %.0f a second; "+
+		"the agent took %.1f s of CPU for it, its callers included",
+		signs.Seconds(), identities, (most - signs).Seconds(), identities/(most-signs).Seconds(),
+		(after - before).Seconds())
 	return nil
 }

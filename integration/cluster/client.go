@@ -58,7 +58,9 @@ func (c *Cluster) NewClient(ctx context.Context, kubeNode string) (*Client, erro
 	if err != nil {
 		return nil, err
 	}
-	begin := &nodev1.AttestRequest_Begin{PublicKey: public, Evidence: &nodev1.AttestRequest_Begin_JoinToken{JoinToken: t.Secret}}
+	begin := &nodev1.AttestRequest_Begin{
+		PublicKey: public, Evidence: &nodev1.AttestRequest_Begin_JoinToken{JoinToken: t.Secret},
+	}
 	if err := stream.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: begin}}); err != nil {
 		return nil, err
 	}
@@ -84,8 +86,11 @@ func (cl *Client) Dial(address string) (*grpc.ClientConn, error) {
 }
 
 // Issue asks one member for one X.509-SVID by a pod's token.
-func Issue(ctx context.Context, c workloadv1.WorkloadClient, token string, public []byte) (*workloadv1.X509Result, error) {
-	res, err := c.IssueX509(ctx, &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: public, Evidence: &workloadv1.Evidence{Token: token}}}})
+func Issue(ctx context.Context, c workloadv1.WorkloadClient, token string,
+	public []byte) (*workloadv1.X509Result, error) {
+	res, err := c.IssueX509(ctx, &workloadv1.IssueX509Request{
+		Requests: []*workloadv1.X509Request{{PublicKey: public, Evidence: &workloadv1.Evidence{Token: token}}},
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -71,10 +71,11 @@ func (a *Agent) Env() []string { return append([]string{"STATE_DIRECTORY=" + a.D
 // KeyFile is the agent's lasting key.
 func (a *Agent) KeyFile() string { return filepath.Join(a.Dir, "agent.key") }
 
-// Build compiles both binaries and the test workload into dir. The workload never gets the race detector: it contains no
-// product code, and its continuous TLS handshakes would then take the CPU from the members under test.
+// Build compiles both binaries and the test workload into dir. The workload never gets the race detector: it contains
+// no product code, and its continuous TLS handshakes would then take the CPU from the members under test.
 func Build(ctx context.Context, root, dir string, race bool) error {
-	if err := build(ctx, root, dir, fmt.Sprint("-race=", race), "./cmd/countersign", "./cmd/countersign-agent"); err != nil {
+	if err := build(ctx, root, dir, fmt.Sprint("-race=", race), "./cmd/countersign",
+		"./cmd/countersign-agent"); err != nil {
 		return err
 	}
 	return build(ctx, root, dir, "./integration/workload")
@@ -90,10 +91,10 @@ func build(ctx context.Context, root, dir string, args ...string) error {
 	return nil
 }
 
-// FreeAddress picks a loopback address that nobody listens on right now, and that no other call of it, in any process, picks
-// while this process lives: a UDP socket of the same number, which nothing else here uses, is held to the process's end. The
-// port is below those that the kernel gives to connections (from 32768 on): one of those may be taken again before its
-// listener is up, or while that restarts.
+// FreeAddress picks a loopback address that nobody listens on right now, and that no other call of it, in any process,
+// picks while this process lives: a UDP socket of the same number, which nothing else here uses, is held to the
+// process's end. The port is below those that the kernel gives to connections (from 32768 on): one of those may be
+// taken again before its listener is up, or while that restarts.
 func FreeAddress() (string, error) {
 	var last error
 	for range 100 {
@@ -140,7 +141,8 @@ func (c *Cluster) StartMember(ctx context.Context) (*Member, error) {
 			return nil, err
 		}
 	}
-	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nname: %s\ndata_dir: %s\nlisten: %s\nadmin_socket: %s\nhealth: %s\n%s",
+	yaml := fmt.Sprintf(
+		"version: 1\ntrust_domain: %s\nname: %s\ndata_dir: %s\nlisten: %s\nadmin_socket: %s\nhealth: %s\n%s",
 		c.TrustDomain, name, filepath.Join(m.Dir, "data"), m.Address, m.Socket, m.Health, c.ServerYAML)
 	if len(c.Members) > 0 {
 		token, err := c.Admin(ctx, "token", "create", "--server")
@@ -195,7 +197,8 @@ func (c *Cluster) AllVote(ctx context.Context) error {
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("waiting for the members' votes: %d of %d have one: %w", votes, len(c.Members), errors.Join(err, ctx.Err()))
+			return fmt.Errorf("waiting for the members' votes: %d of %d have one: %w",
+				votes, len(c.Members), errors.Join(err, ctx.Err()))
 		case <-tick.C:
 		}
 	}
@@ -321,7 +324,8 @@ func (c *Cluster) StartAgent(ctx context.Context, kubeNode string, flags ...stri
 	if err := os.WriteFile(filepath.Join(a.Dir, "join"), []byte(token), 0o600); err != nil {
 		return nil, fmt.Errorf("writing the join token: %w", err)
 	}
-	yaml := fmt.Sprintf("version: 1\ntrust_domain: %s\nsocket: %s\nstate_dir: %s\nhealth: %s\nattest:\n  join_token_file: %s\n%s",
+	yaml := fmt.Sprintf(
+		"version: 1\ntrust_domain: %s\nsocket: %s\nstate_dir: %s\nhealth: %s\nattest:\n  join_token_file: %s\n%s",
 		c.TrustDomain, a.Socket, StateDir(c.Dir, name), a.Health, filepath.Join(a.Dir, "join"), c.AgentYAML)
 	if err := os.WriteFile(filepath.Join(a.Dir, "agent.yaml"), []byte(yaml), 0o600); err != nil {
 		return nil, fmt.Errorf("writing the configuration: %w", err)
@@ -337,7 +341,8 @@ func StateDir(dir, name string) string {
 	if info, err := os.Stat(shm); err != nil || !info.IsDir() {
 		return "none"
 	}
-	return filepath.Join(shm, "countersign"+strings.ReplaceAll(dir, "/", "-")+"-"+name) // the whole path: two clusters may have folders of one name
+	// the whole path: two clusters may have folders of one name
+	return filepath.Join(shm, "countersign"+strings.ReplaceAll(dir, "/", "-")+"-"+name)
 }
 
 // RestartAgent starts the agent's process again and waits until it is ready.

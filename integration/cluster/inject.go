@@ -13,7 +13,8 @@ import (
 // Inject makes system calls of a running process fail or wait, with strace: faults are its -e inject= expressions, such
 // as "fdatasync:error=EIO". paths, if any, limit the faults to those files. Inject returns once the faults are active.
 // They end when the returned process is stopped or p exits. The file log lists the injected faults.
-func (c *Cluster) Inject(ctx context.Context, p *Process, log string, paths []string, faults ...string) (*Process, error) {
+func (c *Cluster) Inject(ctx context.Context, p *Process, log string, paths []string,
+	faults ...string) (*Process, error) {
 	argv := []string{"strace", "-f", "-qq", "-y", "-o", log, "-p", fmt.Sprint(p.PID())}
 	for _, path := range paths {
 		argv = append(argv, "-P", path)

@@ -8,8 +8,8 @@ import (
 	"sync"
 )
 
-// Net gives each member a network namespace of its own, all on one bridge with this machine. It needs root and iproute2. Its
-// methods can be called concurrently.
+// Net gives each member a network namespace of its own, all on one bridge with this machine. It needs root and
+// iproute2. Its methods can be called concurrently.
 type Net struct {
 	bridge, subnet string
 
@@ -20,7 +20,8 @@ type Net struct {
 // nowhere is an unused MAC address. Packets sent to it are dropped silently, as on a broken link.
 const nowhere = "02:00:00:00:00:01"
 
-// NewNet makes the bridge, under a name that this process's other nets do not have; Close removes it and the namespaces.
+// NewNet makes the bridge, under a name that this process's other nets do not have; Close removes it and the
+// namespaces.
 func NewNet(number int) (*Net, error) {
 	n := &Net{bridge: fmt.Sprintf("cs%x-%d", os.Getpid(), number), nodes: map[string]int{}}
 	n.subnet = fmt.Sprintf("10.%d.%d", 128+os.Getpid()%64*2+number/256, number%256)

@@ -1,6 +1,6 @@
 // Command demo shows the product's main job in half a minute: three CA members, a node agent and two pods as separate
-// processes; the pods get SVIDs from the agent's socket and talk mutual TLS; the root of trust is replaced; the leader is killed;
-// nothing stops.
+// processes; the pods get SVIDs from the agent's socket and talk mutual TLS; the root of trust is replaced; the leader
+// is killed; nothing stops.
 //
 //	go run ./integration/demo            runs and cleans up
 //	KEEP=1 go run ./integration/demo     leaves everything running and prints what to try
@@ -101,7 +101,8 @@ func (s *stage) play(ctx context.Context) error {
 	if _, err := s.c.Admin(ctx, "kube", "add", "demo", "--issuer", iss.URL, "--jwks-file", iss.JWKSFile); err != nil {
 		return err
 	}
-	s.say("token issuer", "DEVELOPMENT ONLY: stands in for a kube API server; its keys are registered as kube cluster \"demo\"")
+	s.say("token issuer",
+		"DEVELOPMENT ONLY: stands in for a kube API server; its keys are registered as kube cluster \"demo\"")
 	a, err := s.c.StartAgent(ctx, kubeNode, "--insecure-dev-pods", iss.Tokens)
 	if err != nil {
 		return err
@@ -148,7 +149,9 @@ func (s *stage) startPods(ctx context.Context, iss *issuer.Issuer, a *cluster.Ag
 		}
 		pod := newPod(s, p.name)
 		argv := append([]string{filepath.Join(s.c.Bin, "workload")}, p.args...)
-		if pod.Process, err = s.c.Start(p.name, []string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint(), "COUNTERSIGN_DEV_POD=" + token}, pod, argv...); err != nil {
+		if pod.Process, err = s.c.Start(p.name,
+			[]string{"SPIFFE_ENDPOINT_SOCKET=" + a.Endpoint(), "COUNTERSIGN_DEV_POD=" + token}, pod,
+			argv...); err != nil {
 			return err
 		}
 		s.pods = append(s.pods, pod)
@@ -166,12 +169,14 @@ func (s *stage) startPods(ctx context.Context, iss *issuer.Issuer, a *cluster.Ag
 
 // rotateRoot replaces the key that everybody trusts, under load.
 func (s *stage) rotateRoot(ctx context.Context) error {
-	s.say("bundle rotate", "a new root of trust: published, acknowledged by everyone, then it signs; what the old one signed is replaced")
+	s.say("bundle rotate",
+		"a new root of trust: published, acknowledged by everyone, then it signs; what the old one signed is replaced")
 	began, before := time.Now(), s.pods[1].handshakes()
 	if _, err := s.c.Admin(ctx, "bundle", "rotate", "--taint", "--watch"); err != nil {
 		return err
 	}
-	s.say("old root revoked", "after %.1f s, nothing was left under it; %d handshakes in the meantime", time.Since(began).Seconds(), s.pods[1].handshakes()-before)
+	s.say("old root revoked", "after %.1f s, nothing was left under it; %d handshakes in the meantime",
+		time.Since(began).Seconds(), s.pods[1].handshakes()-before)
 	return nil
 }
 
@@ -188,7 +193,8 @@ func (s *stage) killLeader(ctx context.Context) (time.Duration, error) {
 	for {
 		if next := s.c.Leader(ctx); next != nil && next != leader {
 			took := time.Since(killed)
-			s.say("new leader", "%s, seen after %.1f s; %d handshakes in the meantime", next.Name, took.Seconds(), s.pods[1].handshakes()-before)
+			s.say("new leader", "%s, seen after %.1f s; %d handshakes in the meantime",
+				next.Name, took.Seconds(), s.pods[1].handshakes()-before)
 			return took, nil
 		}
 		if time.Since(killed) > 20*time.Second {

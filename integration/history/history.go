@@ -75,7 +75,9 @@ func (r *Recorder) Begin(client int, in Input) func(Output) {
 		}
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.ops = append(r.ops, porcupine.Operation{ClientId: client, Input: in, Call: int64(call), Output: out, Return: int64(end)})
+		r.ops = append(r.ops, porcupine.Operation{
+			ClientId: client, Input: in, Call: int64(call), Output: out, Return: int64(end),
+		})
 	}
 }
 
@@ -172,7 +174,8 @@ func blame(part []porcupine.Operation, deadline time.Time) string {
 				known = append(known, p)
 			}
 		}
-		if porcupine.CheckOperationsTimeout(register(), known, max(time.Until(deadline), time.Second)) == porcupine.Illegal {
+		if porcupine.CheckOperationsTimeout(register(), known,
+			max(time.Until(deadline), time.Second)) == porcupine.Illegal {
 			return 0
 		}
 		return -1
@@ -192,7 +195,8 @@ func describe(o porcupine.Operation) string {
 		end = time.Duration(o.Return).Round(time.Microsecond).String()
 	}
 	return fmt.Sprintf("[%v-%s] client %d %s %s id=%s if=%d hint=%q: %s id=%s revision=%d hint=%q",
-		time.Duration(o.Call).Round(time.Microsecond), end, o.ClientId, in.Kind, in.Key, in.ID, in.IfRevision, in.Hint, out.Result, out.ID, out.Revision, out.Hint)
+		time.Duration(o.Call).Round(time.Microsecond), end, o.ClientId, in.Kind, in.Key, in.ID, in.IfRevision, in.Hint,
+		out.Result, out.ID, out.Revision, out.Hint)
 }
 
 // entry is a register's state.
@@ -239,7 +243,8 @@ func step(e entry, in Input, out Output) (bool, any) {
 			e.id = in.ID
 			return mine && in.IfRevision != 0 && (e.revision == 0 || e.revision != in.IfRevision), e
 		}
-		return out.Result == OK && mine && fits && out.Revision > e.highest, entry{there: true, id: in.ID, revision: out.Revision, hint: in.Hint, highest: out.Revision}
+		return out.Result == OK && mine && fits && out.Revision > e.highest,
+			entry{there: true, id: in.ID, revision: out.Revision, hint: in.Hint, highest: out.Revision}
 	case Delete:
 		if mine {
 			return out.Result == OK || out.Result == Unknown, entry{highest: e.highest}
@@ -252,7 +257,8 @@ func step(e entry, in Input, out Output) (bool, any) {
 func create(e entry, in Input, out Output) (bool, any) {
 	switch out.Result {
 	case OK:
-		return !e.there && out.Revision > e.highest, entry{there: true, id: out.ID, revision: out.Revision, hint: in.Hint, highest: out.Revision}
+		return !e.there && out.Revision > e.highest,
+			entry{there: true, id: out.ID, revision: out.Revision, hint: in.Hint, highest: out.Revision}
 	case Exists:
 		known := e.id == "" || e.id == out.ID
 		e.id = out.ID

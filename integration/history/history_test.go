@@ -38,7 +38,10 @@ func read(call, end int64, id string, rev uint64, hint string) op {
 }
 
 func updated(call, end int64, id string, ifRev, rev uint64, hint string) op {
-	return op{call, end, Input{Kind: Update, Key: "k", ID: id, IfRevision: ifRev, Hint: hint}, Output{Result: OK, ID: id, Revision: rev}}
+	return op{
+		call, end, Input{Kind: Update, Key: "k", ID: id, IfRevision: ifRev, Hint: hint},
+		Output{Result: OK, ID: id, Revision: rev},
+	}
 }
 
 func deleted(call, end int64, id string) op {
@@ -56,16 +59,39 @@ func absent(call, end int64, kind Kind, id string) op {
 
 func TestCheckAccepts(t *testing.T) {
 	for name, ops := range map[string][]op{
-		"a life":                             {made(1, 2, "a", 5), read(3, 4, "a", 5, "a"), updated(5, 6, "a", 5, 7, "x"), read(7, 8, "a", 7, "x"), deleted(9, 10, "a"), absent(11, 12, Get, "a"), made(13, 14, "b", 12)},
-		"a read during a write sees the old": {made(1, 2, "a", 5), updated(3, 10, "a", 5, 7, "x"), read(4, 5, "a", 5, "a")},
-		"a read during a write sees the new": {made(1, 2, "a", 5), updated(3, 10, "a", 5, 7, "x"), read(4, 5, "a", 7, "x")},
-		"a lost create that happened":        {lost(1, Input{Kind: Create, Hint: "a"}), read(3, 4, "a", 5, "a")},
-		"a lost create that did not happen":  {lost(1, Input{Kind: Create, Hint: "a"}), made(3, 4, "b", 9), read(5, 6, "b", 9, "b")},
-		"a lost create that happened late":   {lost(1, Input{Kind: Create, Hint: "a"}), absent(2, 3, Get, "a"), op{4, 5, Input{Kind: Create, Key: "k", Hint: "b"}, Output{Result: Exists, ID: "a"}}},
-		"a lost update that happened":        {made(1, 2, "a", 5), lost(3, Input{Kind: Update, ID: "a", IfRevision: 5, Hint: "x"}), read(5, 6, "a", 8, "x")},
-		"a lost update that did not happen":  {made(1, 2, "a", 5), lost(3, Input{Kind: Update, ID: "a", IfRevision: 5, Hint: "x"}), read(5, 6, "a", 5, "a"), updated(7, 8, "a", 5, 9, "y")},
-		"a lost delete that happened":        {made(1, 2, "a", 5), lost(3, Input{Kind: Delete, ID: "a"}), absent(4, 5, Update, "a")},
-		"a conflict":                         {made(1, 2, "a", 5), updated(3, 4, "a", 0, 7, "x"), op{5, 6, Input{Kind: Update, Key: "k", ID: "a", IfRevision: 5, Hint: "y"}, Output{Result: Conflict}}},
+		"a life": {
+			made(1, 2, "a", 5), read(3, 4, "a", 5, "a"), updated(5, 6, "a", 5, 7, "x"), read(7, 8, "a", 7, "x"),
+			deleted(9, 10, "a"), absent(11, 12, Get, "a"), made(13, 14, "b", 12),
+		},
+		"a read during a write sees the old": {
+			made(1, 2, "a", 5), updated(3, 10, "a", 5, 7, "x"), read(4, 5, "a", 5, "a"),
+		},
+		"a read during a write sees the new": {
+			made(1, 2, "a", 5), updated(3, 10, "a", 5, 7, "x"), read(4, 5, "a", 7, "x"),
+		},
+		"a lost create that happened": {lost(1, Input{Kind: Create, Hint: "a"}), read(3, 4, "a", 5, "a")},
+		"a lost create that did not happen": {
+			lost(1, Input{Kind: Create, Hint: "a"}), made(3, 4, "b", 9), read(5, 6, "b", 9, "b"),
+		},
+		"a lost create that happened late": {
+			lost(1, Input{Kind: Create, Hint: "a"}), absent(2, 3, Get, "a"),
+			op{4, 5, Input{Kind: Create, Key: "k", Hint: "b"}, Output{Result: Exists, ID: "a"}},
+		},
+		"a lost update that happened": {
+			made(1, 2, "a", 5), lost(3, Input{Kind: Update, ID: "a", IfRevision: 5, Hint: "x"}),
+			read(5, 6, "a", 8, "x"),
+		},
+		"a lost update that did not happen": {
+			made(1, 2, "a", 5), lost(3, Input{Kind: Update, ID: "a", IfRevision: 5, Hint: "x"}),
+			read(5, 6, "a", 5, "a"), updated(7, 8, "a", 5, 9, "y"),
+		},
+		"a lost delete that happened": {
+			made(1, 2, "a", 5), lost(3, Input{Kind: Delete, ID: "a"}), absent(4, 5, Update, "a"),
+		},
+		"a conflict": {
+			made(1, 2, "a", 5), updated(3, 4, "a", 0, 7, "x"),
+			op{5, 6, Input{Kind: Update, Key: "k", ID: "a", IfRevision: 5, Hint: "y"}, Output{Result: Conflict}},
+		},
 	} {
 		if v := recorded(ops...).Check(time.Minute); !v.Linearizable || v.Unchecked || v.Why != "" {
 			t.Errorf("%s: %+v", name, v)
@@ -79,20 +105,39 @@ func TestCheckRefuses(t *testing.T) {
 		ops []op
 		why string
 	}{
-		"a stale read":             {[]op{made(1, 2, "a", 5), updated(3, 4, "a", 5, 7, "x"), read(5, 6, "a", 5, "a")}, "get k id=a"},
-		"a lost create":            {[]op{made(1, 2, "a", 5), absent(3, 4, Get, "a")}, "not found"},
-		"made twice":               {[]op{made(1, 2, "a", 5), made(3, 4, "b", 7)}, "create"},
-		"two updates of one read":  {[]op{made(1, 2, "a", 5), updated(3, 9, "a", 5, 7, "x"), updated(3, 9, "a", 5, 8, "y")}, "update"},
-		"back from the dead":       {[]op{made(1, 2, "a", 5), deleted(3, 4, "a"), read(5, 6, "a", 5, "a")}, "get"},
-		"deleted twice":            {[]op{made(1, 2, "a", 5), deleted(3, 4, "a"), deleted(5, 6, "a")}, "delete"},
-		"a read of nothing":        {[]op{made(1, 2, "a", 5), read(3, 4, "a", 5, "never written")}, "never written"},
-		"a lost update flickers":   {[]op{made(1, 2, "a", 5), lost(3, Input{Kind: Update, ID: "a", IfRevision: 5, Hint: "x"}), read(4, 5, "a", 8, "x"), read(6, 7, "a", 5, "a")}, "get"},
-		"a revision goes back":     {[]op{made(1, 2, "a", 5), updated(3, 4, "a", 0, 4, "x")}, "lower revision"},
-		"a revision is used twice": {[]op{made(1, 2, "a", 5), deleted(3, 4, "a"), made(5, 6, "b", 5)}, "lower revision"},
-		"a conflict without cause": {[]op{made(1, 2, "a", 5), op{3, 4, Input{Kind: Update, Key: "k", ID: "a", IfRevision: 5}, Output{Result: Conflict}}}, "conflict"},
-		"exists without cause":     {[]op{op{1, 2, Input{Kind: Create, Key: "k"}, Output{Result: Exists, ID: "a"}}}, "exists"},
+		"a stale read": {
+			[]op{made(1, 2, "a", 5), updated(3, 4, "a", 5, 7, "x"), read(5, 6, "a", 5, "a")}, "get k id=a",
+		},
+		"a lost create": {[]op{made(1, 2, "a", 5), absent(3, 4, Get, "a")}, "not found"},
+		"made twice":    {[]op{made(1, 2, "a", 5), made(3, 4, "b", 7)}, "create"},
+		"two updates of one read": {
+			[]op{made(1, 2, "a", 5), updated(3, 9, "a", 5, 7, "x"), updated(3, 9, "a", 5, 8, "y")}, "update",
+		},
+		"back from the dead": {[]op{made(1, 2, "a", 5), deleted(3, 4, "a"), read(5, 6, "a", 5, "a")}, "get"},
+		"deleted twice":      {[]op{made(1, 2, "a", 5), deleted(3, 4, "a"), deleted(5, 6, "a")}, "delete"},
+		"a read of nothing":  {[]op{made(1, 2, "a", 5), read(3, 4, "a", 5, "never written")}, "never written"},
+		"a lost update flickers": {
+			[]op{
+				made(1, 2, "a", 5), lost(3, Input{Kind: Update, ID: "a", IfRevision: 5, Hint: "x"}),
+				read(4, 5, "a", 8, "x"), read(6, 7, "a", 5, "a"),
+			}, "get",
+		},
+		"a revision goes back": {[]op{made(1, 2, "a", 5), updated(3, 4, "a", 0, 4, "x")}, "lower revision"},
+		"a revision is used twice": {
+			[]op{made(1, 2, "a", 5), deleted(3, 4, "a"), made(5, 6, "b", 5)}, "lower revision",
+		},
+		"a conflict without cause": {
+			[]op{
+				made(1, 2, "a", 5),
+				op{3, 4, Input{Kind: Update, Key: "k", ID: "a", IfRevision: 5}, Output{Result: Conflict}},
+			}, "conflict",
+		},
+		"exists without cause": {
+			[]op{op{1, 2, Input{Kind: Create, Key: "k"}, Output{Result: Exists, ID: "a"}}}, "exists",
+		},
 		"other registers' order": {[]op{made(1, 2, "a", 50), made(3, 4, "b", 60),
-			op{5, 6, Input{Kind: Create, Key: "k2", Hint: "c"}, Output{Result: OK, ID: "c", Revision: 55}}}, "lower revision"},
+			op{5, 6, Input{Kind: Create, Key: "k2", Hint: "c"}, Output{Result: OK, ID: "c", Revision: 55}}},
+			"lower revision"},
 	} {
 		v := recorded(c.ops...).Check(time.Minute)
 		if v.Linearizable || v.Unchecked || !strings.Contains(v.Why, c.why) {
@@ -188,7 +233,9 @@ func TestSerials(t *testing.T) {
 }
 
 func TestOneActive(t *testing.T) {
-	list := []Authority{{"1", "x509", "active"}, {"2", "x509", "retiring"}, {"3", "jwt", "active"}, {"4", "x509", "prepared"}}
+	list := []Authority{
+		{"1", "x509", "active"}, {"2", "x509", "retiring"}, {"3", "jwt", "active"}, {"4", "x509", "prepared"},
+	}
 	if err := OneActive(list); err != nil {
 		t.Error(err)
 	}

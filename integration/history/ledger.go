@@ -87,8 +87,8 @@ type Serials struct {
 // NewSerials returns an empty Serials.
 func NewSerials() *Serials { return &Serials{seen: map[string]string{}} }
 
-// Add notes a credential: its issuer and serial number (or a JWT's ID), its bytes, and who gave it. The same bytes may come
-// again.
+// Add notes a credential: its issuer and serial number (or a JWT's ID), its bytes, and who gave it. The same bytes may
+// come again.
 func (s *Serials) Add(serial, credential, from string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

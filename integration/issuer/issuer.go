@@ -16,8 +16,8 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 )
 
-// Issuer stands in for a kube API server: it makes the tokens that one would project into pods. Development only: whoever
-// holds it can be any pod of its cluster.
+// Issuer stands in for a kube API server: it makes the tokens that one would project into pods. Development only:
+// whoever holds it can be any pod of its cluster.
 type Issuer struct {
 	URL      string
 	JWKSFile string
@@ -31,8 +31,13 @@ func New(dir string) (*Issuer, error) {
 	if err != nil {
 		return nil, fmt.Errorf("making the issuer's key: %w", err)
 	}
-	i := &Issuer{URL: "https://issuer.demo.test", JWKSFile: filepath.Join(dir, "jwks.json"), Tokens: filepath.Join(dir, "tokens")}
-	jwks, err := json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: key.Public(), KeyID: "demo", Algorithm: "ES256", Use: "sig"}}})
+	i := &Issuer{
+		URL: "https://issuer.demo.test", JWKSFile: filepath.Join(dir, "jwks.json"),
+		Tokens: filepath.Join(dir, "tokens"),
+	}
+	jwks, err := json.Marshal(jose.JSONWebKeySet{
+		Keys: []jose.JSONWebKey{{Key: key.Public(), KeyID: "demo", Algorithm: "ES256", Use: "sig"}},
+	})
 	if err != nil {
 		return nil, fmt.Errorf("encoding the issuer's key: %w", err)
 	}
@@ -42,7 +47,9 @@ func New(dir string) (*Issuer, error) {
 	if err := os.Mkdir(i.Tokens, 0o700); err != nil {
 		return nil, fmt.Errorf("making the tokens' folder: %w", err)
 	}
-	i.signer, err = jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: key, KeyID: "demo"}}, nil)
+	i.signer, err = jose.NewSigner(jose.SigningKey{
+		Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: key, KeyID: "demo"},
+	}, nil)
 	if err != nil {
 		return nil, fmt.Errorf("making the issuer: %w", err)
 	}

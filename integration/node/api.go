@@ -165,7 +165,8 @@ func (n *Node) Apply(ctx context.Context, manifest string) error {
 		return n.poll(ctx, "the kind "+o.Kind, func() error {
 			path, err := n.objectPath(ctx, o)
 			if err == nil {
-				err = n.call(ctx, http.MethodPatch, path+"?fieldManager=integration&force=true", "application/apply-patch+yaml", doc, nil)
+				err = n.call(ctx, http.MethodPatch, path+"?fieldManager=integration&force=true",
+					"application/apply-patch+yaml", doc, nil)
 			}
 			if err != nil && !Missing(err) {
 				return final{fmt.Errorf("applying %s %s: %w", o.Kind, o.Metadata.Name, err)}
@@ -175,12 +176,14 @@ func (n *Node) Apply(ctx context.Context, manifest string) error {
 	})
 }
 
-// Delete deletes the documents' objects, last first; those that are not there are no error. It does not wait for their end.
+// Delete deletes the documents' objects, last first; those that are not there are no error. It does not wait for their
+// end.
 func (n *Node) Delete(ctx context.Context, manifest string) error {
 	return n.each(manifest, true, func(o object, _ []byte) error {
 		path, err := n.objectPath(ctx, o)
 		if err == nil {
-			err = n.Do(ctx, http.MethodDelete, path, &metav1.DeleteOptions{PropagationPolicy: new(metav1.DeletePropagationBackground)}, nil)
+			err = n.Do(ctx, http.MethodDelete, path,
+				&metav1.DeleteOptions{PropagationPolicy: new(metav1.DeletePropagationBackground)}, nil)
 		}
 		if err != nil && !Missing(err) {
 			return fmt.Errorf("deleting %s %s: %w", o.Kind, o.Metadata.Name, err)
@@ -334,7 +337,8 @@ func (n *Node) WaitGone(ctx context.Context, path, name string) error {
 // Pods are those of a namespace that a label selector matches.
 func (n *Node) Pods(ctx context.Context, ns, selector string) ([]corev1.Pod, error) {
 	var list corev1.PodList
-	err := n.Do(ctx, http.MethodGet, "/api/v1/namespaces/"+ns+"/pods?"+url.Values{"labelSelector": {selector}}.Encode(), nil, &list)
+	err := n.Do(ctx, http.MethodGet, "/api/v1/namespaces/"+ns+"/pods?"+url.Values{"labelSelector": {selector}}.Encode(),
+		nil, &list)
 	return list.Items, err
 }
 
@@ -387,7 +391,8 @@ func describe(p *corev1.Pod) string {
 
 // Logs returns the output of a pod's container. container may be empty if the pod has only one.
 func (n *Node) Logs(ctx context.Context, ns, pod, container string) (string, error) {
-	res, err := n.request(ctx, http.MethodGet, "/api/v1/namespaces/"+ns+"/pods/"+pod+"/log?container="+container, "application/json", nil)
+	res, err := n.request(ctx, http.MethodGet, "/api/v1/namespaces/"+ns+"/pods/"+pod+"/log?container="+container,
+		"application/json", nil)
 	if err != nil {
 		return "", err
 	}
@@ -425,7 +430,8 @@ func (n *Node) Exec(ctx context.Context, ns, pod, container string, argv ...stri
 	return n.ctr(ctx, append([]string{"tasks", "exec", "--exec-id", hex.EncodeToString(id), c}, argv...)...)
 }
 
-// Signal sends a signal to a container's processes; one that ends by it is started again by the kubelet, where its pod says so.
+// Signal sends a signal to a container's processes; one that ends by it is started again by the kubelet, where its pod
+// says so.
 func (n *Node) Signal(ctx context.Context, p *corev1.Pod, container string, s syscall.Signal) error {
 	c, err := containerOf(p, container)
 	if err == nil {

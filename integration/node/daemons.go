@@ -14,7 +14,8 @@ import (
 	"time"
 )
 
-// startControllers starts the controller manager and the scheduler. They notice a lost node quickly, so that tests need not wait.
+// startControllers starts the controller manager and the scheduler. They notice a lost node quickly, so that tests need
+// not wait.
 func (n *Node) startControllers(ctx context.Context) error {
 	kubenode := filepath.Join(n.conf.Bin, "kubenode")
 	common := func(name string) []string {
@@ -26,7 +27,8 @@ func (n *Node) startControllers(ctx context.Context) error {
 	}
 	controllers := append([]string{kubenode, "kube-controller-manager"}, common("controller-manager")...)
 	if err := n.daemon(ctx, "controllers", append(controllers,
-		"--use-service-account-credentials", "--service-account-private-key-file="+n.path("pki/sa.key"), "--root-ca-file="+n.path("pki/ca.crt"),
+		"--use-service-account-credentials", "--service-account-private-key-file="+n.path("pki/sa.key"),
+		"--root-ca-file="+n.path("pki/ca.crt"),
 		"--allocate-node-cidrs=false", "--flex-volume-plugin-dir="+n.path("flex"),
 		"--node-monitor-period=1s", "--node-monitor-grace-period=10s",
 	)...); err != nil {
@@ -67,7 +69,8 @@ state = "/run/containerd"
 	network := fmt.Sprintf(`{"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": %q, "isGateway": %t, "ipam": {
   "type": "host-local", "dataDir": %q, "ranges": [[{"subnet": %q, "rangeStart": %q, "rangeEnd": %q}]], "routes": [{"dst": "0.0.0.0/0"}]}}]}
 `, Bridge, n.first == nil, n.path("ipam"), subnet, from, to)
-	if err := errors.Join(writeFile(n.path("containerd.toml"), config, 0o644), writeFile(n.path("cni/pods.conflist"), network, 0o644)); err != nil {
+	if err := errors.Join(writeFile(n.path("containerd.toml"), config, 0o644),
+		writeFile(n.path("cni/pods.conflist"), network, 0o644)); err != nil {
 		return err
 	}
 	if err := n.daemon(ctx, "containerd", n.conf.deb("bin/containerd"), "-c", n.path("containerd.toml")); err != nil {
@@ -76,7 +79,10 @@ state = "/run/containerd"
 	if err := n.poll(ctx, "containerd", func() error { _, err := n.ctr(ctx, "version"); return err }); err != nil {
 		return err
 	}
-	return n.Build(ctx, Image{Name: PauseImage, Programs: []string{n.conf.Pause}, Entrypoint: []string{"/" + filepath.Base(n.conf.Pause), "pause"}})
+	return n.Build(ctx, Image{
+		Name: PauseImage, Programs: []string{n.conf.Pause},
+		Entrypoint: []string{"/" + filepath.Base(n.conf.Pause), "pause"},
+	})
 }
 
 // StartKubelet starts the kubelet, also one that was stopped before; one that runs is left alone.
@@ -114,7 +120,8 @@ nodeStatusUpdateFrequency: 2s
 	if err := writeFile(n.path("kubelet.yaml"), config, 0o644); err != nil {
 		return err
 	}
-	return n.daemon(ctx, "kubelet", filepath.Join(n.conf.Bin, "kubenode"), "kubelet", "--config="+n.path("kubelet.yaml"),
+	return n.daemon(ctx, "kubelet", filepath.Join(n.conf.Bin, "kubenode"), "kubelet",
+		"--config="+n.path("kubelet.yaml"),
 		"--kubeconfig="+n.path("pki/kubelet.kubeconfig"), "--hostname-override="+n.Name(), "--node-ip="+n.address())
 }
 
@@ -151,7 +158,8 @@ func (n *Node) makeGroups() error {
 			if n.first != nil {
 				shares = "1024"
 			}
-			if err := errors.Join(os.Mkdir(n.slice, 0o755), os.WriteFile(filepath.Join(g, "cpu.shares"), []byte(shares), 0)); err != nil {
+			if err := errors.Join(os.Mkdir(n.slice, 0o755),
+				os.WriteFile(filepath.Join(g, "cpu.shares"), []byte(shares), 0)); err != nil {
 				return fmt.Errorf("making a control group: %w", err)
 			}
 		}

@@ -23,8 +23,8 @@ const (
 	DNSService = "10.96.0.10" // of the name server
 )
 
-// Request is one thing asked of the command hold: to run Argv to its end, to start it under a Name, or to send a Signal to what
-// runs under that name.
+// Request is one thing asked of the command hold: to run Argv to its end, to start it under a Name, or to send a Signal
+// to what runs under that name.
 type Request struct {
 	ID     int
 	Name   string
@@ -57,8 +57,12 @@ type holder struct {
 }
 
 func newHolder(binary, dir, address string, log io.Writer) (*holder, error) {
-	h := &holder{cmd: exec.Command(binary, dir, address), waiting: map[int]chan Answer{}, ended: map[string]chan struct{}{}}
-	h.cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: unix.CLONE_NEWPID | unix.CLONE_NEWNS | unix.CLONE_NEWNET, Setpgid: true}
+	h := &holder{
+		cmd: exec.Command(binary, dir, address), waiting: map[int]chan Answer{}, ended: map[string]chan struct{}{},
+	}
+	h.cmd.SysProcAttr = &syscall.SysProcAttr{
+		Cloneflags: unix.CLONE_NEWPID | unix.CLONE_NEWNS | unix.CLONE_NEWNET, Setpgid: true,
+	}
 	h.cmd.Stderr = log
 	in, err := h.cmd.StdinPipe()
 	if err != nil {

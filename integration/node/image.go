@@ -32,7 +32,8 @@ type descriptor struct {
 	Annotations map[string]string `json:"annotations,omitempty"`
 }
 
-// Write writes the image as an OCI image layout in a tar archive (OCI image specification 1.1), as containerd imports it.
+// Write writes the image as an OCI image layout in a tar archive (OCI image specification 1.1), as containerd imports
+// it.
 func (i Image) Write(w io.Writer) error {
 	layer, err := i.layer()
 	if err != nil {
@@ -63,8 +64,12 @@ func (i Image) Write(w io.Writer) error {
 	manifest := object(oci+"manifest.v1+json", map[string]any{
 		"schemaVersion": 2, "mediaType": oci + "manifest.v1+json", "config": config, "layers": []descriptor{l},
 	})
-	manifest.Annotations = map[string]string{"io.containerd.image.name": i.Name, "org.opencontainers.image.ref.name": i.Name}
-	index, e := json.Marshal(map[string]any{"schemaVersion": 2, "mediaType": oci + "index.v1+json", "manifests": []descriptor{manifest}})
+	manifest.Annotations = map[string]string{
+		"io.containerd.image.name": i.Name, "org.opencontainers.image.ref.name": i.Name,
+	}
+	index, e := json.Marshal(map[string]any{
+		"schemaVersion": 2, "mediaType": oci + "index.v1+json", "manifests": []descriptor{manifest},
+	})
 	if e != nil && err == nil {
 		err = e
 	}
@@ -88,7 +93,9 @@ func (i Image) layer() ([]byte, error) {
 		if dir == "tmp/" {
 			mode = 0o1777
 		}
-		if err := w.WriteHeader(&tar.Header{Name: dir, Mode: mode, Typeflag: tar.TypeDir, ModTime: time.Unix(0, 0)}); err != nil {
+		if err := w.WriteHeader(&tar.Header{
+			Name: dir, Mode: mode, Typeflag: tar.TypeDir, ModTime: time.Unix(0, 0),
+		}); err != nil {
 			return nil, err
 		}
 	}
@@ -115,7 +122,9 @@ func (i Image) layer() ([]byte, error) {
 }
 
 func addFile(w *tar.Writer, name string, mode int64, data []byte) error {
-	if err := w.WriteHeader(&tar.Header{Name: name, Mode: mode, Size: int64(len(data)), Typeflag: tar.TypeReg, ModTime: time.Unix(0, 0)}); err != nil {
+	if err := w.WriteHeader(&tar.Header{
+		Name: name, Mode: mode, Size: int64(len(data)), Typeflag: tar.TypeReg, ModTime: time.Unix(0, 0),
+	}); err != nil {
 		return err
 	}
 	_, err := w.Write(data)

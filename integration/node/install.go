@@ -17,8 +17,8 @@ type Installation struct {
 	Set         []string // more values, as for countersign install kube
 }
 
-// Install makes images of the programs, applies what countersign install kube prints, and waits until the members and the agent
-// are ready.
+// Install makes images of the programs, applies what countersign install kube prints, and waits until the members and
+// the agent are ready.
 func (n *Node) Install(ctx context.Context, i Installation) error {
 	if err := n.Build(ctx, i.Images()...); err != nil {
 		return err
@@ -43,7 +43,10 @@ func (n *Node) Install(ctx context.Context, i Installation) error {
 // Images returns the images that the installation asks for.
 func (i Installation) Images() []Image {
 	image := func(name, user string) Image {
-		return Image{Name: "node.test/" + name + ":it", Programs: []string{filepath.Join(i.Programs, name)}, Entrypoint: []string{"/" + name}, User: user}
+		return Image{
+			Name: "node.test/" + name + ":it", Programs: []string{filepath.Join(i.Programs, name)},
+			Entrypoint: []string{"/" + name}, User: user,
+		}
 	}
 	return []Image{image("countersign", "65532:65532"), image("countersign-agent", "")}
 }
@@ -52,7 +55,8 @@ func (i Installation) Images() []Image {
 func (i Installation) Render(ctx context.Context, more ...string) (string, error) {
 	args := []string{"install", "kube", "--trust-domain", i.TrustDomain}
 	for _, set := range append([]string{
-		"image.registry=node.test", "image.tag=it", fmt.Sprint("members.replicas=", i.Members), "members.antiAffinity=preferred",
+		"image.registry=node.test", "image.tag=it", fmt.Sprint("members.replicas=", i.Members),
+		"members.antiAffinity=preferred",
 	}, i.Set...) {
 		args = append(args, "--set", set)
 	}

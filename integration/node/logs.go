@@ -33,7 +33,8 @@ func (n *Node) Output(ctx context.Context, p *corev1.Pod, container string) (*Ou
 	return o, err
 }
 
-// Lines are the whole lines so far. The runtime puts before each the time, the stream and whether it is whole (F) or a part (P).
+// Lines are the whole lines so far. The runtime puts before each the time, the stream and whether it is whole (F) or a
+// part (P).
 func (o *Output) Lines() ([]string, error) {
 	if _, err := io.Copy(&o.text, o.file); err != nil {
 		return nil, err
@@ -65,7 +66,8 @@ func (o *Output) Wait(ctx context.Context, what string, ok func(lines []string) 
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("waiting for %s: %w; so far:\n%s", what, ctx.Err(), strings.Join(lines[max(0, len(lines)-15):], "\n"))
+			return fmt.Errorf("waiting for %s: %w; so far:\n%s",
+				what, ctx.Err(), strings.Join(lines[max(0, len(lines)-15):], "\n"))
 		case <-tick.C:
 		}
 	}

@@ -13,9 +13,10 @@ import (
 	discoveryv1 "k8s.io/api/discovery/v1"
 )
 
-// names answers for headless services as Kubernetes' DNS specification has it: SERVICE.NAMESPACE.svc.cluster.local with the
-// addresses of the ready endpoints, and HOSTNAME.SERVICE... with one's own. It knows nothing else, and forwards nothing. (CoreDNS as
-// a library would bring 150 modules more, the clients of clouds among them, and newer ones of those that Kubernetes is pinned to.)
+// names answers for headless services as Kubernetes' DNS specification has it: SERVICE.NAMESPACE.svc.cluster.local with
+// the addresses of the ready endpoints, and HOSTNAME.SERVICE... with one's own. It knows nothing else, and forwards
+// nothing. (CoreDNS as a library would bring 150 modules more, the clients of clouds among them, and newer ones of
+// those that Kubernetes is pinned to.)
 type names struct {
 	mu     sync.RWMutex // guards slices
 	slices map[string]discoveryv1.EndpointSlice
@@ -76,7 +77,10 @@ func (s *names) answer(query []byte) ([]byte, error) {
 		return nil, err
 	}
 	addrs, known := s.lookup(strings.ToLower(q.Name.String()))
-	reply := dnsmessage.Header{ID: head.ID, Response: true, Authoritative: true, RecursionDesired: head.RecursionDesired, RecursionAvailable: true}
+	reply := dnsmessage.Header{
+		ID: head.ID, Response: true, Authoritative: true, RecursionDesired: head.RecursionDesired,
+		RecursionAvailable: true,
+	}
 	if !known {
 		reply.RCode = dnsmessage.RCodeNameError
 	}
@@ -92,7 +96,8 @@ func (s *names) answer(query []byte) ([]byte, error) {
 	}
 	for _, a := range addrs {
 		if q.Type == dnsmessage.TypeA && a.Is4() {
-			if err := b.AResource(dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class, TTL: 1}, dnsmessage.AResource{A: a.As4()}); err != nil {
+			if err := b.AResource(dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class, TTL: 1},
+				dnsmessage.AResource{A: a.As4()}); err != nil {
 				return nil, err
 			}
 		}
@@ -122,7 +127,8 @@ func (s *names) lookup(name string) (addrs []netip.Addr, known bool) {
 		}
 		known = known || host == ""
 		for _, p := range e.Endpoints {
-			if p.Conditions.Ready != nil && !*p.Conditions.Ready || host != "" && (p.Hostname == nil || *p.Hostname != host) {
+			if p.Conditions.Ready != nil && !*p.Conditions.Ready ||
+				host != "" && (p.Hostname == nil || *p.Hostname != host) {
 				continue
 			}
 			for _, a := range p.Addresses {

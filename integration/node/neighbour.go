@@ -17,11 +17,18 @@ func (n *Node) Neighbour(ctx context.Context) (leave func(), err error) {
 	const name, leases = "neighbour", "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 	now := metav1.Now()
 	node := corev1.Node{
-		TypeMeta:   metav1.TypeMeta{APIVersion: "v1", Kind: "Node"},
-		ObjectMeta: metav1.ObjectMeta{Name: name, Labels: map[string]string{corev1.LabelOSStable: "windows", corev1.LabelHostname: name}},
-		Spec:       corev1.NodeSpec{Taints: []corev1.Taint{{Key: "os", Value: "windows", Effect: corev1.TaintEffectNoSchedule}}},
+		TypeMeta: metav1.TypeMeta{APIVersion: "v1", Kind: "Node"},
+		ObjectMeta: metav1.ObjectMeta{
+			Name: name, Labels: map[string]string{corev1.LabelOSStable: "windows", corev1.LabelHostname: name},
+		},
+		Spec: corev1.NodeSpec{
+			Taints: []corev1.Taint{{Key: "os", Value: "windows", Effect: corev1.TaintEffectNoSchedule}},
+		},
 		Status: corev1.NodeStatus{Conditions: []corev1.NodeCondition{
-			{Type: corev1.NodeReady, Status: corev1.ConditionTrue, Reason: "KubeletReady", LastHeartbeatTime: now, LastTransitionTime: now},
+			{
+				Type: corev1.NodeReady, Status: corev1.ConditionTrue, Reason: "KubeletReady", LastHeartbeatTime: now,
+				LastTransitionTime: now,
+			},
 		}},
 	}
 	if err := n.Do(ctx, "POST", "/api/v1/nodes", node, nil); err != nil {
@@ -31,7 +38,9 @@ func (n *Node) Neighbour(ctx context.Context) (leave func(), err error) {
 	lease := coordinationv1.Lease{
 		TypeMeta:   metav1.TypeMeta{APIVersion: "coordination.k8s.io/v1", Kind: "Lease"},
 		ObjectMeta: metav1.ObjectMeta{Name: name},
-		Spec:       coordinationv1.LeaseSpec{HolderIdentity: &holder, LeaseDurationSeconds: &seconds, RenewTime: &metav1.MicroTime{Time: now.Time}},
+		Spec: coordinationv1.LeaseSpec{
+			HolderIdentity: &holder, LeaseDurationSeconds: &seconds, RenewTime: &metav1.MicroTime{Time: now.Time},
+		},
 	}
 	if err := n.Do(ctx, "POST", leases, lease, &lease); err != nil {
 		return nil, fmt.Errorf("making a neighbour: %w", err)

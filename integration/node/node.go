@@ -1,7 +1,7 @@
-// Package node starts a whole Kubernetes of one node for tests: API server, controller manager, scheduler, kubelet, containerd,
-// runc and the bridge plugin, all real, and a name server for headless services. They run in PID, mount and network namespaces
-// of their own, so that they touch nothing of the machine's but control groups, and end with the process that started them. It
-// needs root, iproute2, and what integration/run builds and unpacks.
+// Package node starts a whole Kubernetes of one node for tests: API server, controller manager, scheduler, kubelet,
+// containerd, runc and the bridge plugin, all real, and a name server for headless services. They run in PID, mount and
+// network namespaces of their own, so that they touch nothing of the machine's but control groups, and end with the
+// process that started them. It needs root, iproute2, and what integration/run builds and unpacks.
 //
 // AddWorker adds nodes, each with its own namespaces, kubelet and containerd. DefaultStorageClass provisions volumes.
 //
@@ -42,7 +42,8 @@ type Config struct {
 	Debs  string // has the files of the packages containerd, runc and containernetworking-plugins
 	Hold  string // the command hold, built
 	Pause string // a static program that waits, for PauseImage
-	// Sandbox has runsc and containerd-shim-runsc-v1, gVisor's, for the handlers RunscOpen and RunscClosed of a RuntimeClass; empty: neither.
+	// Sandbox has runsc and containerd-shim-runsc-v1, gVisor's, for the handlers RunscOpen and RunscClosed of a
+	// RuntimeClass; empty: neither.
 	Sandbox string
 	// Issuer of service account tokens; the API server's flags beyond the usual.
 	Issuer   string
@@ -77,12 +78,17 @@ func Start(ctx context.Context, conf Config) (*Node, error) {
 	if len(conf.Dir) > 40 {
 		return nil, fmt.Errorf("starting a node: the path %s is too long for sockets", conf.Dir)
 	}
-	for _, f := range []string{filepath.Join(conf.Bin, "kubeapi"), filepath.Join(conf.Bin, "kubenode"), conf.deb("bin/containerd")} {
+	for _, f := range []string{
+		filepath.Join(conf.Bin, "kubeapi"), filepath.Join(conf.Bin, "kubenode"), conf.deb("bin/containerd"),
+	} {
 		if _, err := os.Stat(f); err != nil {
 			return nil, fmt.Errorf("starting a node: %w: make integration builds and unpacks it", err)
 		}
 	}
-	n := &Node{conf: conf, group: GroupName(filepath.Base(conf.Dir)), kinds: map[string]map[string]kind{}, URL: "https://" + Address}
+	n := &Node{
+		conf: conf, group: GroupName(filepath.Base(conf.Dir)), kinds: map[string]map[string]kind{},
+		URL: "https://" + Address,
+	}
 	n.background, n.stop = context.WithCancel(context.Background())
 	if err := n.start(ctx); err != nil {
 		return nil, errors.Join(fmt.Errorf("starting a node: %w", err), n.Close())
@@ -137,7 +143,8 @@ func (n *Node) start(ctx context.Context) error {
 	}
 	// A controller creates the account, and no pod can be created without it.
 	any := func(*corev1.ServiceAccount) bool { return true }
-	return WaitFor(ctx, n, "/api/v1/namespaces/default/serviceaccounts", "default", "there is the service account default", any)
+	return WaitFor(ctx, n, "/api/v1/namespaces/default/serviceaccounts", "default",
+		"there is the service account default", any)
 }
 
 // Ready reports whether a node has the condition Ready.
@@ -178,13 +185,16 @@ func (n *Node) daemon(ctx context.Context, name string, argv ...string) error {
 	if n.slice != "" {
 		// As systemd does: a group for each daemon, beside that of all pods. Otherwise each of their many processes
 		// would get as large a share of the processors as all pods together, those of members and agents among them.
-		argv = append([]string{"/bin/sh", "-ec", `mkdir -p "$0"; echo 0 > "$0/cgroup.procs"; exec "$@"`, filepath.Join(n.slice, name)}, argv...)
+		argv = append([]string{
+			"/bin/sh", "-ec", `mkdir -p "$0"; echo 0 > "$0/cgroup.procs"; exec "$@"`, filepath.Join(n.slice, name),
+		}, argv...)
 	}
 	path := n.conf.deb("bin") + ":" + n.conf.deb("sbin") + ":" + os.Getenv("PATH")
 	if n.conf.Sandbox != "" {
 		path = n.conf.Sandbox + ":" + path // containerd finds a shim there by its name
 	}
-	if _, err := n.hold.ask(ctx, Request{Name: name, Argv: argv, Env: []string{"PATH=" + path}, Log: n.path("log/" + name)}); err != nil {
+	if _, err := n.hold.ask(ctx,
+		Request{Name: name, Argv: argv, Env: []string{"PATH=" + path}, Log: n.path("log/" + name)}); err != nil {
 		return fmt.Errorf("starting %s: %w", name, err)
 	}
 	return nil
@@ -204,7 +214,10 @@ func (n *Node) StartAPI(ctx context.Context) error {
 	if n.hold.runs("api") {
 		return nil
 	}
-	argv := []string{filepath.Join(n.conf.Bin, "kubeapi"), "-dir", n.conf.Dir, "-port", "443", "-bind", "0.0.0.0", "-address", Address, "-node", Name}
+	argv := []string{
+		filepath.Join(n.conf.Bin, "kubeapi"), "-dir", n.conf.Dir, "-port", "443", "-bind", "0.0.0.0",
+		"-address", Address, "-node", Name,
+	}
 	if n.conf.Issuer != "" {
 		argv = append(argv, "-issuer", n.conf.Issuer)
 	}

@@ -23,8 +23,9 @@ func (n *Node) sandboxConfig() (string, error) {
 	config := ""
 	for handler, sockets := range map[string]string{RunscOpen: "open", RunscClosed: "none"} {
 		file := n.path(handler + ".toml")
-		if err := writeFile(file, fmt.Sprintf("binary_name = %q\n[runsc_config]\n  host-uds = %q\n  platform = \"systrap\"\n",
-			n.runsc(), sockets), 0o644); err != nil {
+		if err := writeFile(file,
+			fmt.Sprintf("binary_name = %q\n[runsc_config]\n  host-uds = %q\n  platform = \"systrap\"\n",
+				n.runsc(), sockets), 0o644); err != nil {
 			return "", err
 		}
 		config += fmt.Sprintf(`  [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.%[1]s]
@@ -53,7 +54,8 @@ func (n *Node) TrySandbox(ctx context.Context) error {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	if out, err := n.Run(ctx, "", n.runsc(), "--root", dir, "--platform", "systrap", "--ignore-cgroups", "--network", "none", "do", "true"); err != nil {
+	if out, err := n.Run(ctx, "", n.runsc(), "--root", dir, "--platform", "systrap", "--ignore-cgroups",
+		"--network", "none", "do", "true"); err != nil {
 		return fmt.Errorf("%w: runsc does not run on this machine: %w: %s", ErrNoSandbox, err, tail([]byte(out)))
 	}
 	return nil

@@ -46,7 +46,8 @@ func (n *Node) podRange() (from, to string) {
 // Methods that reach into a pod (Exec, Signal, Output) must be called on the node that runs the pod.
 func (n *Node) AddWorker(ctx context.Context, images ...Image) (*Node, error) {
 	w := &Node{
-		URL: n.URL, HTTP: n.HTTP, conf: n.conf, kinds: map[string]map[string]kind{}, first: n, index: len(n.workers) + 1,
+		URL: n.URL, HTTP: n.HTTP, conf: n.conf, kinds: map[string]map[string]kind{}, first: n,
+		index: len(n.workers) + 1,
 	}
 	w.background, w.stop = context.WithCancel(n.background)
 	w.conf.Dir, w.group = n.path(w.Name()), filepath.Join(n.group, w.Name())
@@ -88,7 +89,8 @@ func (n *Node) connect(ctx context.Context) error {
 	pid := strconv.Itoa(n.hold.cmd.Process.Pid)
 	link := "w" + pid // differs at each boot: the kernel removes the previous link asynchronously
 	err := n.first.Enter(func() error {
-		cmd := exec.CommandContext(ctx, "ip", "link", "add", link, "type", "veth", "peer", "name", "uplink", "netns", pid)
+		cmd := exec.CommandContext(ctx, "ip", "link", "add", link, "type", "veth", "peer", "name",
+			"uplink", "netns", pid)
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("%s: %w: %s", cmd, err, out)
 		}

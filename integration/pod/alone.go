@@ -54,7 +54,8 @@ func ownSVID() (*workload.X509SVIDResponse, error) {
 		return nil, err
 	}
 	t := &x509.Certificate{
-		SerialNumber: big.NewInt(1), URIs: []*url.URL{id}, NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour),
+		SerialNumber: big.NewInt(1), URIs: []*url.URL{id}, NotBefore: time.Now().Add(-time.Minute),
+		NotAfter: time.Now().Add(time.Hour),
 		KeyUsage: x509.KeyUsageDigitalSignature,
 	}
 	cert, err := x509.CreateCertificate(rand.Reader, t, t, key.Public(), key)
@@ -65,5 +66,7 @@ func ownSVID() (*workload.X509SVIDResponse, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &workload.X509SVIDResponse{Svids: []*workload.X509SVID{{SpiffeId: id.String(), X509Svid: cert, X509SvidKey: pkcs8, Bundle: cert}}}, nil
+	return &workload.X509SVIDResponse{
+		Svids: []*workload.X509SVID{{SpiffeId: id.String(), X509Svid: cert, X509SvidKey: pkcs8, Bundle: cert}},
+	}, nil
 }

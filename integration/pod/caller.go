@@ -22,8 +22,9 @@ import (
 // other is where connect expects a second program, another file with this same content.
 const other = "/bin/other"
 
-// connect opens a connection, waits until the agent has spoken on it, and so knows who called, and then asks for an identity:
-// by itself (stay), after having become another program (exec), or from a child when it is gone itself (exit).
+// connect opens a connection, waits until the agent has spoken on it, and so knows who called, and then asks for an
+// identity: by itself (stay), after having become another program (exec), or from a child when it is gone itself
+// (exit).
 func connect(socket, then string) error {
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM, 0)
 	if err != nil {
@@ -85,7 +86,8 @@ func ask(f *os.File) error {
 		return fmt.Errorf("making a client: %w", err)
 	}
 	defer cc.Close()
-	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(context.Background(), "workload.spiffe.io", "true"), 30*time.Second)
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(context.Background(), "workload.spiffe.io",
+		"true"), 30*time.Second)
 	defer cancel()
 	stream, err := workload.NewSpiffeWorkloadAPIClient(cc).FetchX509SVID(ctx, &workload.X509SVIDRequest{})
 	if err == nil {

@@ -1,5 +1,5 @@
-// Command pod starts a program as the kubelet and a container runtime start a container: in control groups of the pod's,
-// with a root of its own, as an ordinary user. It also plays callers that misbehave. For tests, as root.
+// Command pod starts a program as the kubelet and a container runtime start a container: in control groups of the
+// pod's, with a root of its own, as an ordinary user. It also plays callers that misbehave. For tests, as root.
 //
 //	pod -cgroup DIR ... -root DIR -mount FROM:TO ... [-proc] -- PROGRAM ARGS
 //	pod connect SOCKET stay|exec|exit     (see caller.go)
@@ -118,7 +118,8 @@ func enter(args []string) error {
 	if err := build(*root, mounts, *proc); err != nil {
 		return err
 	}
-	if err := errors.Join(syscall.Setgroups(nil), syscall.Setresgid(user, user, user), syscall.Setresuid(user, user, user)); err != nil {
+	if err := errors.Join(syscall.Setgroups(nil), syscall.Setresgid(user, user, user),
+		syscall.Setresuid(user, user, user)); err != nil {
 		return fmt.Errorf("becoming user %d: %w", user, err)
 	}
 	// Changing the user clears the parent-death signal, so set it again.
@@ -153,7 +154,8 @@ func build(root string, mounts []string, proc bool) error {
 			return fmt.Errorf("mounting /proc: %w", err)
 		}
 	}
-	if err := errors.Join(os.Chdir(root), unix.PivotRoot(".", "."), unix.Unmount(".", unix.MNT_DETACH), os.Chdir("/")); err != nil {
+	if err := errors.Join(os.Chdir(root), unix.PivotRoot(".", "."), unix.Unmount(".", unix.MNT_DETACH),
+		os.Chdir("/")); err != nil {
 		return fmt.Errorf("entering the root: %w", err)
 	}
 	return nil

@@ -28,7 +28,8 @@ type account struct {
 type counts struct{ taken, expired, stale int }
 
 func (c counts) String() string {
-	return fmt.Sprintf("%d live SVIDs taken from a workload, %d served after their end, %d served for longer than max_staleness (%v) after their entry's end",
+	return fmt.Sprintf("%d live SVIDs taken from a workload, %d served after their end, "+
+		"%d served for longer than max_staleness (%v) after their entry's end",
 		c.taken, c.expired, c.stale, maxStaleness)
 }
 
@@ -87,9 +88,11 @@ func (a *account) take(n notice) {
 	case has, lost:
 		before := a.has[n.Who]
 		for _, id := range before.ids {
-			if a.entries[id].there && n.Now.After(before.from) && n.Now.Before(before.until) && !slices.Contains(n.IDs, id) {
+			if a.entries[id].there && n.Now.After(before.from) && n.Now.Before(before.until) &&
+				!slices.Contains(n.IDs, id) {
 				a.wrong.taken++
-				a.tell("%s has lost %s, which had %v to live: %s", n.Who, id, before.until.Sub(n.Now).Round(time.Second), n.Why)
+				a.tell("%s has lost %s, which had %v to live: %s",
+					n.Who, id, before.until.Sub(n.Now).Round(time.Second), n.Why)
 			}
 		}
 		a.has[n.Who] = holding{n.IDs, n.From, n.Until, n.Event == has}
@@ -120,7 +123,8 @@ func (a *account) differs() (why string) {
 	for id, f := range a.entries {
 		h, since := a.has[f.who], time.Since(f.since)
 		if held := h.open && slices.Contains(h.ids, id); held != f.there && since > soon {
-			why = fmt.Sprintf("%s has %v, and for %v the entry of %s has been there: %v", f.who, h.ids, since.Round(time.Second), id, f.there)
+			why = fmt.Sprintf("%s has %v, and for %v the entry of %s has been there: %v",
+				f.who, h.ids, since.Round(time.Second), id, f.there)
 		} else if !held && !f.there && since > 2*maxStaleness {
 			delete(a.entries, id)
 		}

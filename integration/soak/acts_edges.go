@@ -14,14 +14,29 @@ func edgeActs() []act {
 		return func(w *world) bool { return len(w.edges.partnersThat(away)) > 0 }
 	}
 	return []act{
-		{name: "until-something-ends", weight: 6, alone: true, do: untilSomethingEnds, may: func(w *world) bool { return w.edges.next() != nil }},
+		{
+			name: "until-something-ends", weight: 6, alone: true, do: untilSomethingEnds,
+			may: func(w *world) bool { return w.edges.next() != nil },
+		},
 		{name: "partner-changes-its-root", weight: 2, calm: true, do: partnerChangesItsRoot, may: partners(false)},
 		{name: "partner-leaves", weight: 2, alone: true, do: partnerLeaves, may: partners(false)},
 		{name: "partner-returns", weight: 3, do: partnerReturns, may: partners(true)},
-		{name: "collector-leaves", weight: 2, calm: true, do: collectorLeaves, may: func(w *world) bool { return !w.edges.collector.away() }},
-		{name: "collector-returns", weight: 4, calm: true, do: collectorReturns, may: func(w *world) bool { return w.edges.collector.away() }},
-		{name: "collector-refuses-members", weight: 2, calm: true, do: collectorRefuses, may: func(w *world) bool { return !w.edges.collector.away() }},
-		{name: "upstream-loses-its-key", weight: 2, calm: true, do: upstreamLosesItsKey, may: func(w *world) bool { return w.edges.upstream != nil }},
+		{
+			name: "collector-leaves", weight: 2, calm: true, do: collectorLeaves,
+			may: func(w *world) bool { return !w.edges.collector.away() },
+		},
+		{
+			name: "collector-returns", weight: 4, calm: true, do: collectorReturns,
+			may: func(w *world) bool { return w.edges.collector.away() },
+		},
+		{
+			name: "collector-refuses-members", weight: 2, calm: true, do: collectorRefuses,
+			may: func(w *world) bool { return !w.edges.collector.away() },
+		},
+		{
+			name: "upstream-loses-its-key", weight: 2, calm: true, do: upstreamLosesItsKey,
+			may: func(w *world) bool { return w.edges.upstream != nil },
+		},
 	}
 }
 

@@ -54,7 +54,8 @@ func rotateWithoutOne(ctx context.Context, w *world, r *rand.Rand) error {
 	m := one(r, w.members())
 	cut(m.Process)
 	kind := one(r, []string{"x509", "x509", "jwt"})
-	if _, err := w.admin(ctx, "bundle", "rotate", "--kind", kind, "--taint", "--ack-deadline", "5s", "--use-deadline", "20s", "--ignore", m.Name); err != nil {
+	if _, err := w.admin(ctx, "bundle", "rotate", "--kind", kind, "--taint", "--ack-deadline", "5s",
+		"--use-deadline", "20s", "--ignore", m.Name); err != nil {
 		w.say("      rotating: %v", err)
 		return nil
 	}
@@ -86,7 +87,8 @@ func restore(ctx context.Context, w *world, r *rand.Rand) error {
 	if err := os.RemoveAll(filepath.Join(to.Dir, "data")); err != nil {
 		return fmt.Errorf("losing %s: %w", to.Name, err)
 	}
-	if err := w.command(ctx, r, "backup", "restore", file, "-c", filepath.Join(to.Dir, "server.yaml"), "--key", "file:"+key); err != nil {
+	if err := w.command(ctx, r, "backup", "restore", file, "-c", filepath.Join(to.Dir, "server.yaml"),
+		"--key", "file:"+key); err != nil {
 		return err
 	}
 	return w.rebuild(ctx, to, r)
@@ -112,7 +114,8 @@ func recoverFromALaggard(ctx context.Context, w *world, r *rand.Rand) error {
 	w.quiet.Unlock()
 	cut(left.Process)
 	if r.IntN(2) == 0 {
-		if _, err := w.admin(ctx, "bundle", "rotate", "--taint", "--ack-deadline", "5s", "--use-deadline", "15s", "--ignore", left.Name); err != nil {
+		if _, err := w.admin(ctx, "bundle", "rotate", "--taint", "--ack-deadline", "5s", "--use-deadline", "15s",
+			"--ignore", left.Name); err != nil {
 			w.say("      rotating: %v", err)
 		}
 	}
@@ -125,7 +128,8 @@ func recoverFromALaggard(ctx context.Context, w *world, r *rand.Rand) error {
 }
 
 func (w *world) recoverFrom(ctx context.Context, left *machine, r *rand.Rand) error {
-	if err := w.command(ctx, r, "cluster", "recover", "-c", filepath.Join(left.Dir, "server.yaml"), "--confirm", left.Name); err != nil {
+	if err := w.command(ctx, r, "cluster", "recover", "-c", filepath.Join(left.Dir, "server.yaml"),
+		"--confirm", left.Name); err != nil {
 		return err
 	}
 	return w.rebuild(ctx, left, r)
@@ -166,7 +170,8 @@ func (w *world) begin(ctx context.Context, m *machine, r *rand.Rand) error {
 		pause(ctx, after)
 		cut(m.Process)
 	}
-	for end, starts := time.Now().Add(patience), 0; time.Now().Before(end) && starts < 5 && pause(ctx, 50*time.Millisecond); {
+	for end, starts := time.Now().Add(patience), 0; time.Now().Before(end) && starts < 5 &&
+		pause(ctx, 50*time.Millisecond); {
 		if _, ok := ready(ctx, m.Health); ok {
 			return nil
 		}
@@ -185,7 +190,8 @@ func (w *world) command(ctx context.Context, r *rand.Rand, args ...string) error
 	run := func(limit time.Duration) error {
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
-		if out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), args...).CombinedOutput(); err != nil {
+		if out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), args...).
+			CombinedOutput(); err != nil {
 			return fmt.Errorf("countersign %s: %w: %s", strings.Join(args, " "), err, out)
 		}
 		return nil

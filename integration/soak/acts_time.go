@@ -15,7 +15,10 @@ const day = 24 * time.Hour
 
 // wrong returns the possible errors of a machine's clock.
 func wrong() []time.Duration {
-	return []time.Duration{-365 * day, -day, -2 * time.Hour, -10 * time.Second, 10 * time.Second, 2 * time.Hour, day, 365 * day, 4000 * day}
+	return []time.Duration{
+		-365 * day, -day, -2 * time.Hour, -10 * time.Second, 10 * time.Second, 2 * time.Hour, day,
+		365 * day, 4000 * day,
+	}
 }
 
 // away returns the possible downtimes of machines.
@@ -44,7 +47,8 @@ func clockOfOne(ctx context.Context, w *world, r *rand.Rand) error {
 	return nil
 }
 
-// startWithAWrongClock restarts one member while its clock is wrong; the clock is set right later, and the member left alone.
+// startWithAWrongClock restarts one member while its clock is wrong; the clock is set right later, and the member left
+// alone.
 func startWithAWrongClock(ctx context.Context, w *world, r *rand.Rand) error {
 	if err := w.keepsAuthorities(ctx); err != nil {
 		return err
@@ -103,7 +107,8 @@ func (w *world) keepsAuthorities(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(before.authorities, func(a history.Authority) bool { return a.State != "active" && a.State != "revoked" }) {
+	if slices.ContainsFunc(before.authorities,
+		func(a history.Authority) bool { return a.State != "active" && a.State != "revoked" }) {
 		return nil // a rotation that was begun before ends it
 	}
 	w.must = append(w.must, func(ctx context.Context) error {
@@ -122,7 +127,8 @@ func sameActive(before, after []history.Authority) error {
 		if a.State != "active" {
 			continue
 		}
-		if !slices.ContainsFunc(after, func(b history.Authority) bool { return a.ID == b.ID && b.State != "revoked" && b.State != "tainted" }) {
+		if !slices.ContainsFunc(after,
+			func(b history.Authority) bool { return a.ID == b.ID && b.State != "revoked" && b.State != "tainted" }) {
 			return &violation{fmt.Sprintf("a wrong clock ended %s authority %s: there are %v", a.Kind, a.ID, after)}
 		}
 	}

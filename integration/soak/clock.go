@@ -17,8 +17,8 @@ import (
 // clockEnv names the file that holds the wall clock offset of a process built here.
 const clockEnv = "COUNTERSIGN_SOAK_CLOCK"
 
-// clockSource becomes a file of Go's own package time: a whole process sees the wall clock step, its libraries too, while the
-// monotonic clock goes on, as on a machine whose clock is set.
+// clockSource becomes a file of Go's own package time: a whole process sees the wall clock step, its libraries too,
+// while the monotonic clock goes on, as on a machine whose clock is set.
 const clockSource = `package time
 
 import (
@@ -67,7 +67,8 @@ func build(ctx context.Context, root, dir string) error {
 	}
 	cache = filepath.Join(cache, "countersign-soak")
 	overlay, err := json.Marshal(map[string]any{"Replace": map[string]string{
-		file: filepath.Join(cache, "time.go"), filepath.Join(filepath.Dir(file), "wrong.go"): filepath.Join(cache, "wrong.go"),
+		file: filepath.Join(cache, "time.go"),
+		filepath.Join(filepath.Dir(file), "wrong.go"): filepath.Join(cache, "wrong.go"),
 	}})
 	if err != nil {
 		return fmt.Errorf("encoding the overlay: %w", err)
@@ -76,13 +77,15 @@ func build(ctx context.Context, root, dir string) error {
 		return fmt.Errorf("making the folder of the build: %w", err)
 	}
 	for name, data := range map[string][]byte{
-		"time.go": bytes.Replace(src, []byte(now), []byte(now+"\tsec += wrongSeconds()\n"), 1), "wrong.go": []byte(clockSource), "overlay.json": overlay,
+		"time.go":  bytes.Replace(src, []byte(now), []byte(now+"\tsec += wrongSeconds()\n"), 1),
+		"wrong.go": []byte(clockSource), "overlay.json": overlay,
 	} {
 		if err := os.WriteFile(filepath.Join(cache, name), data, 0o644); err != nil {
 			return fmt.Errorf("writing Go's package time anew: %w", err)
 		}
 	}
-	cmd := exec.CommandContext(ctx, "go", "build", "-tags", "faults", "-overlay", filepath.Join(cache, "overlay.json"), "-o", dir+"/",
+	cmd := exec.CommandContext(ctx, "go", "build", "-tags", "faults", "-overlay", filepath.Join(cache, "overlay.json"),
+		"-o", dir+"/",
 		"./cmd/countersign", "./cmd/countersign-agent", "./integration/workload", "./integration/soak")
 	cmd.Dir = root
 	if out, err := cmd.CombinedOutput(); err != nil {

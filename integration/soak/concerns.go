@@ -40,7 +40,8 @@ type warnings struct {
 }
 
 func (n warnings) String() string {
-	return fmt.Sprintf("%d warnings came in time, %d did not; %d things ended while all machines were off", n.inTime, n.late, n.unseen)
+	return fmt.Sprintf("%d warnings came in time, %d did not; %d things ended while all machines were off",
+		n.inTime, n.late, n.unseen)
 }
 
 // worry opens a concern, in place of the last one of that name.
@@ -54,7 +55,10 @@ func (e *edges) worry(c *concern) *concern {
 
 // ends opens the concern that a certificate expires. An operator may need a twelfth of its lifetime to replace it.
 func (e *edges) ends(what string, s *signer, renew func(context.Context) error) {
-	e.worry(&concern{what: what, says: named(s, ""), due: s.NotAfter.Add(-s.NotAfter.Sub(s.NotBefore) / 12), hurts: s.NotAfter, mend: renew})
+	e.worry(&concern{
+		what: what, says: named(s, ""), due: s.NotAfter.Add(-s.NotAfter.Sub(s.NotBefore) / 12),
+		hurts: s.NotAfter, mend: renew,
+	})
 }
 
 // named matches a certificate's name followed by then.
@@ -95,7 +99,8 @@ func (w *world) hears(ctx context.Context) (all []saying, err error) {
 	}
 	w.checks++
 	m := w.members()[w.checks%len(w.members())]
-	out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), "check", "-c", filepath.Join(m.Dir, "server.yaml"), "--socket", m.Socket, "-o", "json").Output()
+	out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), "check",
+		"-c", filepath.Join(m.Dir, "server.yaml"), "--socket", m.Socket, "-o", "json").Output()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
 		return nil, fmt.Errorf("running countersign check: %w", err)
@@ -108,7 +113,10 @@ func (w *world) hears(ctx context.Context) (all []saying, err error) {
 	}
 	for _, f := range report.Findings {
 		if f.Severity != "notice" {
-			all = append(all, saying{m, fmt.Sprintf("countersign check: %s: %s: %s: %s: %s", f.Severity, f.Check, f.Where, f.What, f.Todo), f.Severity == "error"})
+			all = append(all, saying{
+				m, fmt.Sprintf("countersign check: %s: %s: %s: %s: %s", f.Severity, f.Check, f.Where, f.What, f.Todo),
+				f.Severity == "error",
+			})
 		}
 	}
 	return all, nil
@@ -159,7 +167,9 @@ func (w *world) mind(ctx context.Context) (patient, error) {
 	}
 	for _, s := range said {
 		about := func(mended bool) bool {
-			return slices.ContainsFunc(w.edges.concerns, func(c *concern) bool { return c.mended == mended && c.says.MatchString(s.text) })
+			return slices.ContainsFunc(w.edges.concerns, func(c *concern) bool {
+				return c.mended == mended && c.says.MatchString(s.text)
+			})
 		}
 		if !about(false) && (s.status || about(true)) {
 			return patient{machine: s.by}, fmt.Errorf("%s needs care: %s", s.by.Name, s.text)

@@ -24,12 +24,13 @@ import (
 // records. All of them are in this process. They have the right time, whatever the members' clocks show, and their
 // certificates end by it.
 type edges struct {
-	w         *world
-	dir       string
-	r         *mathrand.Rand         // of the lives of certificates
-	made      int                    // certificates, so that each has a name of its own
-	company   atomic.Pointer[signer] // vouches for the servers of the web partner and of the collector, which read it for each connection
-	upstream  *upstream              // nil: the cluster has a root of its own
+	w    *world
+	dir  string
+	r    *mathrand.Rand // of the lives of certificates
+	made int            // certificates, so that each has a name of its own
+	// vouches for the servers of the web partner and of the collector, which read it for each connection
+	company   atomic.Pointer[signer]
+	upstream  *upstream // nil: the cluster has a root of its own
 	partners  []*partner
 	collector *collector
 	concerns  []*concern // open and mended
@@ -66,10 +67,13 @@ func newEdges(ctx context.Context, w *world, dir string, seed uint64) (e *edges,
 // settings configures a member to keep its audit records outside its data folder. They must outlive the data, because
 // the collector must get all of them.
 func (e *edges) settings(member string) string {
-	yaml := fmt.Sprintf("federation: {refresh_hint: 1s, web_ca_file: %[1]s}\naudit: {file: {dir: %[2]s}, syslog: {address: %[3]q, ca_file: %[1]s, cert_file: %[4]s, key_file: %[5]s}}\n",
-		e.file("company.pem"), filepath.Join(member, "audit"), e.collector.address, e.file("client.pem"), e.file("client.key"))
+	yaml := fmt.Sprintf("federation: {refresh_hint: 1s, web_ca_file: %[1]s}\n"+
+		"audit: {file: {dir: %[2]s}, syslog: {address: %[3]q, ca_file: %[1]s, cert_file: %[4]s, key_file: %[5]s}}\n",
+		e.file("company.pem"), filepath.Join(member, "audit"), e.collector.address, e.file("client.pem"),
+		e.file("client.key"))
 	if e.upstream != nil {
-		yaml += fmt.Sprintf("ca: {upstream: {disk: {cert_file: %s, key_file: %s, roots_file: %s}}}\n", e.file("chain.pem"), e.file("chain.key"), e.file("roots.pem"))
+		yaml += fmt.Sprintf("ca: {upstream: {disk: {cert_file: %s, key_file: %s, roots_file: %s}}}\n",
+			e.file("chain.pem"), e.file("chain.key"), e.file("roots.pem"))
 	}
 	return yaml
 }
@@ -117,7 +121,8 @@ func (e *edges) sign(by *signer, name string, life time.Duration, change func(*x
 	return certify(by, fmt.Sprintf("%s %d", name, e.made), e.w.now(), life, change)
 }
 
-func certify(by *signer, name string, now time.Time, life time.Duration, change func(*x509.Certificate)) (*signer, error) {
+func certify(by *signer, name string, now time.Time, life time.Duration,
+	change func(*x509.Certificate)) (*signer, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, fmt.Errorf("making the key of %s: %w", name, err)
@@ -127,7 +132,8 @@ func certify(by *signer, name string, now time.Time, life time.Duration, change 
 		return nil, fmt.Errorf("making the serial number of %s: %w", name, err)
 	}
 	t := &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-time.Hour), NotAfter: now.Add(life),
+		SerialNumber: serial, Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-time.Hour),
+		NotAfter: now.Add(life),
 		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true,
 	}
 	if change != nil {
@@ -152,7 +158,8 @@ func certify(by *signer, name string, now time.Time, life time.Duration, change 
 // leaf makes a server certificate for one connection.
 func leaf(by *signer, now time.Time, change func(*x509.Certificate)) (*tls.Certificate, error) {
 	s, err := certify(by, "a server", now, day, func(t *x509.Certificate) {
-		t.KeyUsage, t.IsCA, t.ExtKeyUsage = x509.KeyUsageDigitalSignature, false, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
+		t.KeyUsage, t.IsCA, t.ExtKeyUsage =
+			x509.KeyUsageDigitalSignature, false, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
 		change(t)
 	})
 	if err != nil {
@@ -163,7 +170,9 @@ func leaf(by *signer, now time.Time, change func(*x509.Certificate)) (*tls.Certi
 
 // web is the certificate of a server that is known by its address.
 func (e *edges) web(*tls.ClientHelloInfo) (*tls.Certificate, error) {
-	return leaf(e.company.Load(), e.w.now(), func(t *x509.Certificate) { t.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)} })
+	return leaf(e.company.Load(), e.w.now(), func(t *x509.Certificate) {
+		t.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)}
+	})
 }
 
 // life returns a random lifetime in a range of days.
@@ -188,7 +197,8 @@ func (e *edges) putPair(name string, s *signer) error {
 	if err != nil {
 		return fmt.Errorf("encoding a key: %w", err)
 	}
-	return errors.Join(e.put(name+".key", pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})), e.put(name+".pem", certificates(s)))
+	return errors.Join(e.put(name+".key", pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})),
+		e.put(name+".pem", certificates(s)))
 }
 
 func certificates(all ...*signer) (out []byte) {

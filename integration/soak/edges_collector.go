@@ -24,7 +24,8 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// collector takes the members' audit records by syslog over TLS (RFC 5425). It knows the members by certificates of its own authority.
+// collector takes the members' audit records by syslog over TLS (RFC 5425). It knows the members by certificates of its
+// own authority.
 type collector struct {
 	*edges
 	address string
@@ -67,7 +68,8 @@ func (c *collector) admit() error {
 	by := c.clients
 	c.mu.Unlock()
 	s, err := c.sign(by, "audit client", c.life(200, 400), func(t *x509.Certificate) {
-		t.KeyUsage, t.IsCA, t.ExtKeyUsage = x509.KeyUsageDigitalSignature, false, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+		t.KeyUsage, t.IsCA, t.ExtKeyUsage =
+			x509.KeyUsageDigitalSignature, false, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	})
 	if err != nil {
 		return err
@@ -78,7 +80,9 @@ func (c *collector) admit() error {
 
 // unsent is the concern that the members cannot send their records.
 func (c *collector) unsent(why string, mend func(context.Context) error) *concern {
-	return c.worry(&concern{what: "the collector, which " + why, says: regexp.MustCompile(`audit: syslog`), due: c.w.now(), mend: mend})
+	return c.worry(&concern{
+		what: "the collector, which " + why, says: regexp.MustCompile(`audit: syslog`), due: c.w.now(), mend: mend,
+	})
 }
 
 func (c *collector) come() error {
@@ -89,7 +93,9 @@ func (c *collector) come() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.listener = l
-	go c.accept(tls.NewListener(l, &tls.Config{GetCertificate: c.web, ClientAuth: tls.RequireAnyClientCert, VerifyPeerCertificate: c.admits}))
+	go c.accept(tls.NewListener(l, &tls.Config{
+		GetCertificate: c.web, ClientAuth: tls.RequireAnyClientCert, VerifyPeerCertificate: c.admits,
+	}))
 	return nil
 }
 
@@ -126,7 +132,9 @@ func (c *collector) admits(raw [][]byte, _ [][]*x509.Certificate) error {
 	defer c.mu.Unlock()
 	roots := x509.NewCertPool()
 	roots.AddCert(c.clients.Certificate)
-	_, err = cert.Verify(x509.VerifyOptions{Roots: roots, CurrentTime: c.w.now(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}})
+	_, err = cert.Verify(x509.VerifyOptions{
+		Roots: roots, CurrentTime: c.w.now(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+	})
 	return err
 }
 
@@ -149,7 +157,8 @@ func (c *collector) accept(l net.Listener) {
 	}
 }
 
-// read takes messages until the member ends its half: a length, a space, and so many bytes, with the record behind the header.
+// read takes messages until the member ends its half: a length, a space, and so many bytes, with the record behind the
+// header.
 func (c *collector) read(conn net.Conn) {
 	in := bufio.NewReader(conn)
 	for {
@@ -218,7 +227,8 @@ func (c *collector) complete(ctx context.Context) error {
 		return err
 	}
 	left := all
-	for end := time.Now().Add(c.w.limit); len(left) > 0 && time.Now().Before(end) && ctx.Err() == nil; pause(ctx, time.Second) {
+	for end := time.Now().Add(c.w.limit); len(left) > 0 && time.Now().Before(end) &&
+		ctx.Err() == nil; pause(ctx, time.Second) {
 		c.mu.Lock()
 		left = slices.DeleteFunc(slices.Clone(left), func(x written) bool { return c.have[x.hash] })
 		c.mu.Unlock()
@@ -228,10 +238,14 @@ func (c *collector) complete(ctx context.Context) error {
 		return err
 	}
 	named := func(x written) bool {
-		return slices.ContainsFunc(now, func(o written) bool { return o.by == x.by && o.missedFrom <= x.seq && x.seq <= o.missedTo })
+		return slices.ContainsFunc(now, func(o written) bool {
+			return o.by == x.by && o.missedFrom <= x.seq && x.seq <= o.missedTo
+		})
 	}
 	if i := slices.IndexFunc(left, func(x written) bool { return !named(x) }); i >= 0 {
-		return fmt.Errorf("%d of %d audit records have not arrived at the collector, such as number %d of %s, and no member says so", len(left), len(all), left[i].seq, left[i].by.Name)
+		return fmt.Errorf(
+			"%d of %d audit records have not arrived at the collector, such as number %d of %s, and no member says so",
+			len(left), len(all), left[i].seq, left[i].by.Name)
 	}
 	c.w.say("%d audit records: the collector has all but %d, which the members name", len(all), len(left))
 	return nil

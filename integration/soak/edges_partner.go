@@ -60,7 +60,9 @@ func newPartner(e *edges, profile string) (p *partner, err error) {
 
 // newRoot begins to publish another root, beside those that there are.
 func (p *partner) newRoot() error {
-	s, err := p.sign(nil, p.td.Name()+" root", p.life(200, 500), func(c *x509.Certificate) { c.URIs = []*url.URL{p.td.ID().URL()} })
+	s, err := p.sign(nil, p.td.Name()+" root", p.life(200, 500), func(c *x509.Certificate) {
+		c.URIs = []*url.URL{p.td.ID().URL()}
+	})
 	if err != nil {
 		return err
 	}
@@ -72,7 +74,8 @@ func (p *partner) newRoot() error {
 	return nil
 }
 
-// nextRoot replaces the root as the standard has it: the next one signs once those who federate have had the time to read of it.
+// nextRoot replaces the root as the standard has it: the next one signs once those who federate have had the time to
+// read of it.
 func (p *partner) nextRoot(ctx context.Context) error {
 	if err := p.newRoot(); err != nil {
 		return err
@@ -162,7 +165,10 @@ func (p *partner) come() error {
 	if p.profile == "https_web" {
 		certificate = p.web
 	}
-	s := &http.Server{Handler: p, TLSConfig: &tls.Config{GetCertificate: certificate}, ErrorLog: log.New(io.Discard, "", 0), ReadHeaderTimeout: 10 * time.Second}
+	s := &http.Server{
+		Handler: p, TLSConfig: &tls.Config{GetCertificate: certificate}, ErrorLog: log.New(io.Discard, "", 0),
+		ReadHeaderTimeout: 10 * time.Second,
+	}
 	go func() { _ = s.ServeTLS(l, "", "") }() // until it is closed
 	p.server = s
 	return nil
@@ -193,7 +199,8 @@ func (w *world) trusted(ctx context.Context) (patient, error) {
 	for _, p := range w.edges.partners {
 		want := p.bundle().X509Authorities()
 		b, ok := got.Get(p.td)
-		same := ok && len(b.X509Authorities()) == len(want) && !slices.ContainsFunc(want, func(c *x509.Certificate) bool { return !b.HasX509Authority(c) })
+		same := ok && len(b.X509Authorities()) == len(want) &&
+			!slices.ContainsFunc(want, func(c *x509.Certificate) bool { return !b.HasX509Authority(c) })
 		if p.server != nil && !same {
 			return patient{}, fmt.Errorf("a workload on %s does not trust what %s publishes now", n.Name, p.td)
 		}

@@ -64,11 +64,14 @@ func TestEdges(t *testing.T) {
 			t.Errorf("%s: %v, %v", p.td, b, err)
 		}
 	}
-	disk, err := upstreams.NewDisk(upstreams.DiskConfig{CertFile: e.file("chain.pem"), KeyFile: e.file("chain.key"), RootsFile: e.file("roots.pem"), Now: e.w.now})
+	disk, err := upstreams.NewDisk(upstreams.DiskConfig{
+		CertFile: e.file("chain.pem"), KeyFile: e.file("chain.key"), RootsFile: e.file("roots.pem"), Now: e.w.now,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := ca.NewX509AuthorityUnder(t.Context(), spiffeid.RequireTrustDomainFromString(trustDomain), disk, 30*day, e.w.now); err != nil {
+	if _, _, err := ca.NewX509AuthorityUnder(t.Context(), spiffeid.RequireTrustDomainFromString(trustDomain), disk,
+		30*day, e.w.now); err != nil {
 		t.Error(err)
 	}
 }
@@ -87,7 +90,8 @@ func TestCollector(t *testing.T) {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(e.read(t, "company.pem"))
 	sink, err := audit.Syslog(audit.SyslogConfig{Address: c.address, Member: "ca-1", TLS: &tls.Config{
-		RootCAs: roots, Time: e.w.now, GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		RootCAs: roots, Time: e.w.now,
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			pair, err := tls.X509KeyPair(e.read(t, "client.pem"), e.read(t, "client.key"))
 			return &pair, err
 		},
@@ -95,7 +99,9 @@ func TestCollector(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	l, err := audit.New(audit.Config{Member: "ca-1", Dir: dir, Outputs: []audit.Output{{Name: "syslog", Sink: sink, Mark: "syslog"}}})
+	l, err := audit.New(audit.Config{
+		Member: "ca-1", Dir: dir, Outputs: []audit.Output{{Name: "syslog", Sink: sink, Mark: "syslog"}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -106,7 +112,9 @@ func TestCollector(t *testing.T) {
 	}
 	record := func(n int) {
 		t.Helper()
-		if err := l.Record(t.Context(), audit.Event{Action: "test", Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Reason: fmt.Sprint(n)}); err != nil {
+		if err := l.Record(t.Context(), audit.Event{
+			Action: "test", Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Reason: fmt.Sprint(n),
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -159,7 +167,8 @@ func TestWarnings(t *testing.T) {
 	} {
 		e := edgesIn(t)
 		m := &machine{Member: &cluster.Member{Name: "ca-1"}}
-		e.w.judge(&concern{what: name, says: regexp.MustCompile("x"), hurts: now.Add(c.ends), silent: c.silent}, []saying{{m, c.says, true}}, now)
+		e.w.judge(&concern{what: name, says: regexp.MustCompile("x"), hurts: now.Add(c.ends), silent: c.silent},
+			[]saying{{m, c.says, true}}, now)
 		if e.warnings != c.want {
 			t.Errorf("%s: %v, want %v", name, e.warnings, c.want)
 		}

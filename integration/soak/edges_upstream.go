@@ -34,10 +34,15 @@ func (u *upstream) newRoot() error {
 		err = u.put("roots.pem", certificates(root))
 	} else {
 		err = u.put("roots.pem", certificates(root, before))
-		u.worry(&concern{what: "a root that has ended, in the upstream's file", says: named(before, " ended at"), due: before.NotAfter.Add(time.Hour),
-			mend: func(context.Context) error { return u.put("roots.pem", certificates(u.root)) }})
+		u.worry(&concern{
+			what: "a root that has ended, in the upstream's file", says: named(before, " ended at"),
+			due:  before.NotAfter.Add(time.Hour),
+			mend: func(context.Context) error { return u.put("roots.pem", certificates(u.root)) },
+		})
 	}
-	u.ends("the upstream's root", root, func(ctx context.Context) error { return errors.Join(u.newRoot(), u.rotate(ctx)) })
+	u.ends("the upstream's root", root, func(ctx context.Context) error {
+		return errors.Join(u.newRoot(), u.rotate(ctx))
+	})
 	return errors.Join(err, u.newIssuing())
 }
 
@@ -48,7 +53,9 @@ func (u *upstream) newIssuing() error {
 		return err
 	}
 	u.issuing = s
-	u.ends("what the upstream signs with", s, func(ctx context.Context) error { return errors.Join(u.renew(), u.rotate(ctx)) })
+	u.ends("what the upstream signs with", s, func(ctx context.Context) error {
+		return errors.Join(u.renew(), u.rotate(ctx))
+	})
 	return u.putPair("chain", s)
 }
 
@@ -74,8 +81,10 @@ func (u *upstream) renew() error {
 
 // lose has the upstream sign nothing until an operator gives it its key again.
 func (u *upstream) lose() error {
-	u.worry(&concern{what: "the upstream, which has lost its key", says: regexp.MustCompile(`the upstream has not`), due: u.w.now(),
-		mend: func(context.Context) error { return u.putPair("chain", u.issuing) }})
+	u.worry(&concern{
+		what: "the upstream, which has lost its key", says: regexp.MustCompile(`the upstream has not`), due: u.w.now(),
+		mend: func(context.Context) error { return u.putPair("chain", u.issuing) },
+	})
 	if err := os.Remove(u.file("chain.key")); err != nil {
 		return fmt.Errorf("taking the upstream's key away: %w", err)
 	}

@@ -8,12 +8,14 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
-// Each agent of a rack has a workload whose entry stays as long as the run (0), and one whose entry is replaced again and again (1).
+// Each agent of a rack has a workload whose entry stays as long as the run (0), and one whose entry is replaced again
+// and again (1).
 
 func (w *world) steady(ctx context.Context, agent int) error {
 	who := workloadName(agent, 0)
 	id := fmt.Sprintf("spiffe://%s/steady/%d", trustDomain, agent)
-	if _, ok := w.write(ctx, w.members()[0].admin, &adminv1.Entry{SpiffeId: id, Selectors: workloadSelectors(agent, 0)}); !ok {
+	if _, ok := w.write(ctx, w.members()[0].admin,
+		&adminv1.Entry{SpiffeId: id, Selectors: workloadSelectors(agent, 0)}); !ok {
 		return fmt.Errorf("no entry could be made for workload %s", who)
 	}
 	w.account.knows(who, id, true)
@@ -30,7 +32,8 @@ type moving struct {
 // made holds an entry's SPIFFE ID and entry ID.
 type made struct{ name, id string }
 
-// move replaces the entry of the workload whose turn it is: half of the times the old one goes before the new one comes.
+// move replaces the entry of the workload whose turn it is: half of the times the old one goes before the new one
+// comes.
 func (w *world) move(ctx context.Context, api adminv1.AdminClient) {
 	if len(w.moving) == 0 {
 		return
@@ -45,7 +48,10 @@ func (w *world) move(ctx context.Context, api adminv1.AdminClient) {
 	if m.next%2 == 0 {
 		w.moveAway(ctx, api, agent, m, old)
 	}
-	e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/moving/%d/%d", trustDomain, agent, m.next), Selectors: workloadSelectors(agent, 1)}
+	e := &adminv1.Entry{
+		SpiffeId:  fmt.Sprintf("spiffe://%s/moving/%d/%d", trustDomain, agent, m.next),
+		Selectors: workloadSelectors(agent, 1),
+	}
 	m.next++
 	id, ok := w.write(ctx, api, e)
 	if !ok {

@@ -24,7 +24,10 @@ func (w *world) keepWriting(ctx context.Context, name string, api adminv1.AdminC
 	var live []made
 	for n := 0; pause(ctx, writePause); n++ {
 		w.quiet.RLock()
-		e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/%s/%d", trustDomain, name, n), Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"}}
+		e := &adminv1.Entry{
+			SpiffeId:  fmt.Sprintf("spiffe://%s/%s/%d", trustDomain, name, n),
+			Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"},
+		}
 		if id, ok := w.write(ctx, api, e); ok {
 			live = append(live, made{e.SpiffeId, id})
 		}
@@ -110,11 +113,13 @@ func (w *world) forget() {
 // notDone reports whether an error says that nothing was changed, or that the question was never sent.
 func notDone(err error) bool {
 	switch s := status.Convert(err); s.Code() {
-	case codes.InvalidArgument, codes.AlreadyExists, codes.NotFound, codes.FailedPrecondition, codes.PermissionDenied, codes.Unauthenticated, codes.ResourceExhausted:
+	case codes.InvalidArgument, codes.AlreadyExists, codes.NotFound, codes.FailedPrecondition, codes.PermissionDenied,
+		codes.Unauthenticated, codes.ResourceExhausted:
 		return true
 	case codes.Unavailable:
 		return strings.Contains(s.Message(), "Error while dialing") ||
-			!strings.Contains(s.Message(), "unknown outcome") && (strings.Contains(s.Message(), "no leader") || strings.Contains(s.Message(), "raft node closed"))
+			!strings.Contains(s.Message(), "unknown outcome") &&
+				(strings.Contains(s.Message(), "no leader") || strings.Contains(s.Message(), "raft node closed"))
 	}
 	return false
 }

@@ -49,11 +49,15 @@ func run(args []string, stdout, stderr io.Writer) int {
 	var o options
 	flags := flag.NewFlagSet("soak", flag.ContinueOnError)
 	flags.SetOutput(stderr)
-	flags.Uint64Var(&o.seed, "seed", uint64(time.Now().Unix()), "of the choices; with an odd one the cluster is below an upstream, else it has a root of its own")
+	flags.Uint64Var(&o.seed, "seed", uint64(time.Now().Unix()),
+		"of the choices; with an odd one the cluster is below an upstream, else it has a root of its own")
 	flags.DurationVar(&o.length, "for", 30*time.Minute, "how long rounds are begun")
 	flags.DurationVar(&o.limit, "limit", 4*time.Minute, "for everything to be well after a round")
-	flags.DurationVar(&o.ttl, "ttl", time.Minute, "of X.509-SVIDs: a short life is seen renewed and ended, a long one is not renewed in time for what the product forgot")
-	flags.IntVar(&o.agents, "agents", 100, fmt.Sprintf("with %d workloads each, beside %d that are processes of their own; %d share one", workloadsEach, nodes, perRack))
+	flags.DurationVar(&o.ttl, "ttl", time.Minute, "of X.509-SVIDs: a short life is seen renewed and ended, "+
+		"a long one is not renewed in time for what the product forgot")
+	flags.IntVar(&o.agents, "agents", 100,
+		fmt.Sprintf("with %d workloads each, beside %d that are processes of their own; %d share one",
+			workloadsEach, nodes, perRack))
 	flags.StringVar(&o.only, "acts", "", "only these, separated by commas: "+strings.Join(names(), ", "))
 	flags.StringVar(&o.bin, "bin", "", "a folder with binaries of an earlier run, instead of building them")
 	flags.BoolVar(&o.keep, "keep", false, "keep the folder with all data and logs, also where all is well")
@@ -128,7 +132,8 @@ func soak(ctx context.Context, o options, dir string, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	w.say("seed %d: %d members, %d agents in processes of their own, %d in %d more", o.seed, firstOnes, nodes, o.agents, len(w.racks))
+	w.say("seed %d: %d members, %d agents in processes of their own, %d in %d more",
+		o.seed, firstOnes, nodes, o.agents, len(w.racks))
 	if err := w.settle(ctx); err != nil {
 		return fmt.Errorf("at the start: %w", err)
 	}
@@ -170,7 +175,8 @@ func (w *world) verifyAudits(ctx context.Context) error {
 	w.cutMembers()
 	for _, m := range w.members() {
 		dir := filepath.Join(m.Dir, "audit")
-		if out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), "audit", "verify", "--no-signatures", dir).CombinedOutput(); err != nil {
+		if out, err := exec.CommandContext(ctx, filepath.Join(w.Bin, "countersign"), "audit", "verify",
+			"--no-signatures", dir).CombinedOutput(); err != nil {
 			return fmt.Errorf("the audit log of %s: %w: %s", m.Name, err, out)
 		}
 	}
@@ -234,7 +240,8 @@ func (w *world) round(ctx context.Context, r *rand.Rand, n int, acts []act) (str
 		return a.name, fmt.Errorf("%s: all is well for %v, and the command has not ended", what, w.limit)
 	}
 	now := w.failures()
-	w.say("      well after %.1f s and %.1f s; %d handshakes failed", took.Seconds(), time.Since(began).Seconds()-took.Seconds(), now-failed)
+	w.say("      well after %.1f s and %.1f s; %d handshakes failed",
+		took.Seconds(), time.Since(began).Seconds()-took.Seconds(), now-failed)
 	if a.calm && now > failed {
 		return a.name, fmt.Errorf("%s: %d handshakes failed, and none should", what, now-failed)
 	}
@@ -258,10 +265,14 @@ func (w *world) sum(rounds int, d time.Duration, done map[string]int) {
 	for _, name := range slices.Sorted(maps.Keys(done)) {
 		fmt.Fprintf(w.out, "  %4d  %s\n", done[name], name)
 	}
-	fmt.Fprintf(w.out, "%d writes acknowledged, none lost (%d more were given up with the members that had them, or had no answer)\n", w.ledger.Acknowledged(), w.ledger.Unknown())
-	fmt.Fprintf(w.out, "%d workloads on %d agents: %v\n", workloadsEach*len(w.moving), len(w.moving), w.account.counts())
+	fmt.Fprintf(w.out,
+		"%d writes acknowledged, none lost (%d more were given up with the members that had them, or had no answer)\n",
+		w.ledger.Acknowledged(), w.ledger.Unknown())
+	fmt.Fprintf(w.out, "%d workloads on %d agents: %v\n",
+		workloadsEach*len(w.moving), len(w.moving), w.account.counts())
 	fmt.Fprintf(w.out, "%v\n", w.edges.warnings)
-	fmt.Fprintf(w.out, "%v passed by the clocks\nan operator did what the product said:\n", (w.later + d).Round(time.Hour))
+	fmt.Fprintf(w.out, "%v passed by the clocks\nan operator did what the product said:\n",
+		(w.later + d).Round(time.Hour))
 	for _, what := range slices.Sorted(maps.Keys(w.typed)) {
 		fmt.Fprintf(w.out, "  %4d  %s\n", w.typed[what], what)
 	}

@@ -28,14 +28,28 @@ var needsToken = regexp.MustCompile(`countersign token create --agent|a new join
 // known returns the advice in matching order, least destructive first.
 func known() []advice {
 	return []advice{
-		{regexp.MustCompile(`of the upstream ended at .* Renew it`), func(_ context.Context, w *world, _ patient) error { return w.renewAbove() }},
-		{regexp.MustCompile(`of the upstream ends at .* Renew it`), func(ctx context.Context, w *world, _ patient) error {
-			return errors.Join(w.renewAbove(), w.replaceAuthorities(ctx))
-		}},
+		{
+			regexp.MustCompile(`of the upstream ended at .* Renew it`),
+			func(_ context.Context, w *world, _ patient) error { return w.renewAbove() },
+		},
+		{
+			regexp.MustCompile(`of the upstream ends at .* Renew it`),
+			func(ctx context.Context, w *world, _ patient) error {
+				return errors.Join(w.renewAbove(), w.replaceAuthorities(ctx))
+			},
+		},
 		{needsToken, func(ctx context.Context, w *world, p patient) error { return w.admitAgain(ctx, p) }},
-		{regexp.MustCompile(`countersign federation update \S+ --bundle-file`), func(ctx context.Context, w *world, _ patient) error { return w.pinPartners(ctx) }},
-		{regexp.MustCompile(`countersign bundle change --ignore`), func(ctx context.Context, w *world, _ patient) error { return w.goOnWithout(ctx) }},
-		{regexp.MustCompile(`countersign bundle rotate --kind`), func(ctx context.Context, w *world, _ patient) error { return w.replaceAuthorities(ctx) }},
+		{
+			regexp.MustCompile(`countersign federation update \S+ --bundle-file`),
+			func(ctx context.Context, w *world, _ patient) error { return w.pinPartners(ctx) },
+		},
+		{
+			regexp.MustCompile(`countersign bundle change --ignore`),
+			func(ctx context.Context, w *world, _ patient) error { return w.goOnWithout(ctx) },
+		},
+		{regexp.MustCompile(`countersign bundle rotate --kind`), func(ctx context.Context, w *world, _ patient) error {
+			return w.replaceAuthorities(ctx)
+		}},
 		{regexp.MustCompile(`empty (its |the )?data_dir|countersign cluster remove|countersign token create --server|join (it )?(again )?with a new token|join it again|each admits once; make another one`),
 			func(ctx context.Context, w *world, p patient) error { return w.joinAgain(ctx, p.machine) }},
 	}
@@ -108,7 +122,8 @@ func (w *world) renewAbove() error {
 // replaceAuthorities rotates each authority that has no rotation in progress.
 func (w *world) replaceAuthorities(ctx context.Context) error {
 	for _, kind := range []string{"x509", "jwt"} {
-		if _, err := w.admin(ctx, "bundle", "rotate", "--kind", kind, "--ack-deadline", "10s"); err != nil && !strings.Contains(err.Error(), "is under way") {
+		if _, err := w.admin(ctx, "bundle", "rotate", "--kind", kind, "--ack-deadline", "10s"); err != nil &&
+			!strings.Contains(err.Error(), "is under way") {
 			return err
 		}
 	}
@@ -160,7 +175,9 @@ func (w *world) joinAgain(ctx context.Context, m *machine) error {
 		return errors.New("nobody to join again")
 	}
 	cut(m.Process)
-	if _, err := w.admin(ctx, "cluster", "remove", m.Name); err != nil && !strings.Contains(err.Error(), "the members are") { // it may already be removed
+	// it may already be removed
+	if _, err := w.admin(ctx, "cluster", "remove", m.Name); err != nil &&
+		!strings.Contains(err.Error(), "the members are") {
 		return err
 	}
 	if err := w.empty(ctx, m); err != nil {

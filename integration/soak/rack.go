@@ -26,8 +26,8 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// rackCommand has this program be a rack: many agents in one process, each on a node of its own with workloads that hold a stream
-// at it. A hundred processes would be the machine's whole load, and show no more.
+// rackCommand has this program be a rack: many agents in one process, each on a node of its own with workloads that
+// hold a stream at it. A hundred processes would be the machine's whole load, and show no more.
 const rackCommand = "rack"
 
 const (
@@ -195,11 +195,14 @@ func (r *rack) token(i int) (nodeattestor.Token, error) {
 	return nodeattestor.ParseToken(strings.TrimSpace(string(raw)))
 }
 
-// workload holds a stream, and opens it anew when it ends, as a program with go-spiffe does. Now and then its identity is asked for
-// by a new caller, such as another process of the same program.
+// workload holds a stream, and opens it anew when it ends, as a program with go-spiffe does. Now and then its identity
+// is asked for by a new caller, such as another process of the same program.
 func (r *rack) workload(ctx context.Context, a *agent.Agent, name, selector string) {
 	key := sha256.Sum256([]byte(name))
-	w := attestor.Workload{Key: hex.EncodeToString(key[:]), Evidence: identity.Evidence{Selectors: []identity.Selector{identity.Selector(selector)}}}
+	w := attestor.Workload{
+		Key:      hex.EncodeToString(key[:]),
+		Evidence: identity.Evidence{Selectors: []identity.Selector{identity.Selector(selector)}},
+	}
 	attest := func(context.Context) (*attestor.Workload, error) {
 		out := w
 		return &out, nil

@@ -38,7 +38,9 @@ type rackProcess struct {
 func (w *world) addRacks(ctx context.Context, agents int) error {
 	for first := 0; first < agents; first += perRack {
 		n := len(w.racks) + 1
-		k := &rackProcess{name: fmt.Sprint("rack-", n), first: first, size: min(perRack, agents-first), account: w.account}
+		k := &rackProcess{
+			name: fmt.Sprint("rack-", n), first: first, size: min(perRack, agents-first), account: w.account,
+		}
 		k.dir = filepath.Join(w.Dir, k.name)
 		if err := os.MkdirAll(k.dir, 0o700); err != nil {
 			return fmt.Errorf("making the folder of %s: %w", k.name, err)
@@ -142,7 +144,8 @@ func (w *world) wellRacks() (patient, error) {
 			return patient{rack: k}, fmt.Errorf("%s: %w", k.name, err)
 		}
 		for _, i := range slices.Sorted(maps.Keys(ill)) {
-			return patient{rack: k}, fmt.Errorf("%d agents of %s are not ready, such as %d: %s", len(ill), k.name, i, ill[i])
+			return patient{rack: k}, fmt.Errorf("%d agents of %s are not ready, such as %d: %s",
+				len(ill), k.name, i, ill[i])
 		}
 	}
 	if why := w.account.differs(); why != "" {

@@ -135,7 +135,8 @@ func (w *world) well(ctx context.Context) (patient, error) {
 	}
 	for _, n := range w.nodes {
 		if _, _, inARow, why := n.client.state(); inARow < proof {
-			return patient{node: n}, fmt.Errorf("%s made %d handshakes since the last failed: %s", n.client.name, inARow, why)
+			return patient{node: n}, fmt.Errorf("%s made %d handshakes since the last failed: %s",
+				n.client.name, inARow, why)
 		}
 	}
 	if sick, err := w.wellRacks(); err != nil {
@@ -143,7 +144,10 @@ func (w *world) well(ctx context.Context) (patient, error) {
 	}
 	for _, m := range w.members() {
 		w.proofs++ // a new name, because a write with a lost answer may have succeeded
-		e := &adminv1.Entry{SpiffeId: fmt.Sprintf("spiffe://%s/settled/%d", trustDomain, w.proofs), Selectors: []string{"unix:uid:999999", "agent:kind:join_token"}}
+		e := &adminv1.Entry{
+			SpiffeId:  fmt.Sprintf("spiffe://%s/settled/%d", trustDomain, w.proofs),
+			Selectors: []string{"unix:uid:999999", "agent:kind:join_token"},
+		}
 		id, ok := w.write(ctx, m.admin, e)
 		if !ok {
 			return patient{machine: m}, fmt.Errorf("%s takes no write", m.Name)
@@ -166,7 +170,8 @@ func (w *world) agree(ctx context.Context) (patient, error) {
 			return patient{machine: m}, fmt.Errorf("asking %s: %w", m.Name, err)
 		}
 		if v.members != len(w.members()) {
-			return patient{machine: m}, fmt.Errorf("%s knows %d members that are well, not %d: %s", m.Name, v.members, len(w.members()), v.ill)
+			return patient{machine: m}, fmt.Errorf("%s knows %d members that are well, not %d: %s",
+				m.Name, v.members, len(w.members()), v.ill)
 		}
 		if first == nil {
 			first = v
@@ -180,10 +185,16 @@ func (w *world) agree(ctx context.Context) (patient, error) {
 	}
 	lost, wrong := w.ledger.Compare(first.entries)
 	if len(lost)+len(wrong) > 0 {
-		return patient{}, &violation{fmt.Sprintf("%d acknowledged writes are lost and %d refused ones are there, as all members have it, such as: %s", len(lost), len(wrong), append(lost, wrong...)[0])}
+		return patient{}, &violation{
+			fmt.Sprintf(
+				"%d acknowledged writes are lost and %d refused ones are there, as all members have it, such as: %s",
+				len(lost), len(wrong), append(lost, wrong...)[0]),
+		}
 	}
 	if first.sequence < w.sequence {
-		return patient{}, &violation{fmt.Sprintf("the bundle's sequence fell from %d to %d", w.sequence, first.sequence)}
+		return patient{}, &violation{
+			fmt.Sprintf("the bundle's sequence fell from %d to %d", w.sequence, first.sequence),
+		}
 	}
 	w.sequence = first.sequence
 	return patient{}, nil

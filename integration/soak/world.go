@@ -43,7 +43,8 @@ oidc: {off: true}
 log: {level: info}
 `
 
-// world is the cluster and all that uses it. Its methods are for the one goroutine that breaks and mends; writers have their own.
+// world is the cluster and all that uses it. Its methods are for the one goroutine that breaks and mends; writers have
+// their own.
 type world struct {
 	*cluster.Cluster
 	out      io.Writer
@@ -94,8 +95,11 @@ type node struct {
 
 func newWorld(ctx context.Context, dir string, o options, out io.Writer) (*world, error) {
 	w := &world{
-		Cluster: &cluster.Cluster{Dir: dir, Bin: o.bin, TrustDomain: trustDomain, ServerYAML: fmt.Sprintf(settings, o.ttl, maxStaleness), AgentYAML: "log: {level: info}\n"},
-		out:     out, start: time.Now(), limit: o.limit, ttl: o.ttl, ledger: history.NewLedger(), typed: map[string]int{},
+		Cluster: &cluster.Cluster{
+			Dir: dir, Bin: o.bin, TrustDomain: trustDomain, ServerYAML: fmt.Sprintf(settings, o.ttl, maxStaleness),
+			AgentYAML: "log: {level: info}\n",
+		},
+		out: out, start: time.Now(), limit: o.limit, ttl: o.ttl, ledger: history.NewLedger(), typed: map[string]int{},
 	}
 	w.account = newAccount(w.say)
 	for range o.agents {
@@ -137,7 +141,10 @@ func newWorld(ctx context.Context, dir string, o options, out io.Writer) (*world
 	if err := w.AllVote(ctx); err != nil {
 		return nil, err
 	}
-	entry := []string{"entry", "create", "-s", fmt.Sprint("unix:uid:", os.Getuid()), "-s", "agent:kind:join_token", "--id", identified}
+	entry := []string{
+		"entry", "create", "-s", fmt.Sprint("unix:uid:", os.Getuid()), "-s", "agent:kind:join_token",
+		"--id", identified,
+	}
 	for _, p := range w.edges.partners {
 		if err := p.pin(ctx, "create"); err != nil {
 			return nil, err
@@ -163,7 +170,10 @@ func (w *world) grow(ctx context.Context) (*machine, error) {
 	}
 	m := w.machines[n]
 	conn, dialErr := grpc.NewClient("unix:"+m.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, MaxDelay: time.Second}, MinConnectTimeout: 2 * time.Second}))
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, MaxDelay: time.Second},
+			MinConnectTimeout: 2 * time.Second,
+		}))
 	if dialErr != nil {
 		return nil, fmt.Errorf("reaching %s: %w", m.Name, dialErr)
 	}
@@ -204,7 +214,8 @@ func (w *world) startWorkloads() error {
 			}
 			c := &caller{name: n.Name + "'s workload " + p.args[0][1:]}
 			var err error
-			if c.Process, err = w.Start(c.name, []string{"SPIFFE_ENDPOINT_SOCKET=" + n.Endpoint(), n.clock.env()}, c, append([]string{filepath.Join(w.Bin, "workload")}, p.args...)...); err != nil {
+			if c.Process, err = w.Start(c.name, []string{"SPIFFE_ENDPOINT_SOCKET=" + n.Endpoint(), n.clock.env()}, c,
+				append([]string{filepath.Join(w.Bin, "workload")}, p.args...)...); err != nil {
 				return err
 			}
 			*p.at = c

@@ -1,6 +1,6 @@
 // Command workload is a small program with a SPIFFE identity, as any user would write one with go-spiffe: it serves and
-// dials mutual TLS, checks the other side's ID at every handshake, and prints one JSON line for everything that happens. It
-// knows nothing of Countersign.
+// dials mutual TLS, checks the other side's ID at every handshake, and prints one JSON line for everything that
+// happens. It knows nothing of Countersign.
 package main
 
 import (

@@ -33,7 +33,8 @@ type Damage struct {
 
 // Error names the line.
 func (d *Damage) Error() string {
-	return fmt.Sprintf("line %d: a part of a PEM block is missing or damaged: copy it again, with its lines BEGIN and END", d.Line)
+	return fmt.Sprintf(
+		"line %d: a part of a PEM block is missing or damaged: copy it again, with its lines BEGIN and END", d.Line)
 }
 
 var (

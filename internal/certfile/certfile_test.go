@@ -24,7 +24,10 @@ func certificates(t testing.TB, n int) (out []string) {
 		t.Fatal(err)
 	}
 	for i := range n {
-		c := &x509.Certificate{SerialNumber: big.NewInt(int64(i + 1)), Subject: pkix.Name{CommonName: fmt.Sprint("root ", i+1)}, NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true}
+		c := &x509.Certificate{
+			SerialNumber: big.NewInt(int64(i + 1)), Subject: pkix.Name{CommonName: fmt.Sprint("root ", i+1)},
+			NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true,
+		}
 		der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 		if err != nil {
 			t.Fatal(err)
@@ -37,7 +40,8 @@ func certificates(t testing.TB, n int) (out []string) {
 func TestCleanReadsWhatPeopleMake(t *testing.T) {
 	c := certificates(t, 3)
 	whole := strings.Join(c, "")
-	utf16, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(strings.ReplaceAll(whole, "\n", "\r\n"))
+	utf16, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().
+		String(strings.ReplaceAll(whole, "\n", "\r\n"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -83,7 +87,8 @@ func TestCleanNamesTheLine(t *testing.T) {
 		if string(got) != c[0]+c[2] {
 			t.Errorf("%s: the other two are not returned", name)
 		}
-		if blocks, err := Passing(Blocks([]byte(c[0] + row.second + c[2]))); len(blocks) != 2 || (err == nil) != row.passable {
+		if blocks, err := Passing(Blocks([]byte(c[0] + row.second + c[2]))); len(blocks) != 2 ||
+			(err == nil) != row.passable {
 			t.Errorf("%s: of a file in use %d, %v", name, len(blocks), err)
 		}
 		want := x509.NewCertPool()

@@ -112,7 +112,8 @@ func OfOwnGroup(path string) bool {
 }
 
 func ofOwnGroup(st *unix.Stat_t, user, group int) bool {
-	return st.Mode&unix.S_IFMT == unix.S_IFDIR && st.Mode&unix.S_ISGID != 0 && st.Mode&0o007 == 0 && (st.Uid == 0 || int64(st.Uid) == int64(user)) &&
+	return st.Mode&unix.S_IFMT == unix.S_IFDIR && st.Mode&unix.S_ISGID != 0 && st.Mode&0o007 == 0 &&
+		(st.Uid == 0 || int64(st.Uid) == int64(user)) &&
 		group != 0 && int64(st.Gid) == int64(group)
 }
 
@@ -138,8 +139,8 @@ func checkPrivate(path string, st *unix.Stat_t, fix string) error {
 }
 
 // ReadPrivateFile reads a regular file of at most max bytes that only its owner (this process's user or root)
-// can read or change; or one of a Secret, see HandedOver. It never blocks on a FIFO or device, and does not follow a symlink in the last element
-// of path. The error of an absent file wraps fs.ErrNotExist.
+// can read or change; or one of a Secret, see HandedOver. It never blocks on a FIFO or device, and does not follow a
+// symlink in the last element of path. The error of an absent file wraps fs.ErrNotExist.
 func ReadPrivateFile(path string, max int64) ([]byte, error) {
 	// O_NONBLOCK: opening a FIFO returns, and the check of the opened file refuses it.
 	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_NONBLOCK|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
@@ -178,7 +179,8 @@ func handedOver(fd int, st *unix.Stat_t) bool {
 }
 
 func ofSecret(st *unix.Stat_t, fs *unix.Statfs_t, group int) bool {
-	return st.Uid == 0 && st.Mode&0o037 == 0 && group != 0 && int64(st.Gid) == int64(group) && fs.Type == unix.TMPFS_MAGIC && fs.Flags&unix.ST_RDONLY != 0
+	return st.Uid == 0 && st.Mode&0o037 == 0 && group != 0 && int64(st.Gid) == int64(group) &&
+		fs.Type == unix.TMPFS_MAGIC && fs.Flags&unix.ST_RDONLY != 0
 }
 
 // HandedOver reports whether ReadPrivateFile accepts the group-readable file at path because it belongs to a Secret of
@@ -207,7 +209,8 @@ func Lock(path string) (io.Closer, error) {
 	err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 	if errors.Is(err, unix.EWOULDBLOCK) {
 		f.Close()
-		return nil, fmt.Errorf("taking lock %s: another process uses folder %s; stop it first: %w", path, filepath.Dir(path), ErrLocked)
+		return nil, fmt.Errorf("taking lock %s: another process uses folder %s; stop it first: %w",
+			path, filepath.Dir(path), ErrLocked)
 	}
 	if err != nil {
 		f.Close()
@@ -223,5 +226,6 @@ func Newer(data []byte, reads int) error {
 	if err := json.Unmarshal(data, &f); err != nil || max(f.Version, f.Format) <= reads {
 		return nil
 	}
-	return fmt.Errorf("it has version %d, and this release reads version %d: run the newer release that wrote it", max(f.Version, f.Format), reads)
+	return fmt.Errorf("it has version %d, and this release reads version %d: run the newer release that wrote it",
+		max(f.Version, f.Format), reads)
 }

@@ -158,7 +158,8 @@ func TestReadPrivateFile(t *testing.T) {
 		if err := os.Chmod(path, mode); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := ReadPrivateFile(path, 32); !errors.Is(err, ErrLoose) || !strings.Contains(err.Error(), "chmod 0600 "+path) {
+		if _, err := ReadPrivateFile(path, 32); !errors.Is(err, ErrLoose) ||
+			!strings.Contains(err.Error(), "chmod 0600 "+path) {
 			t.Errorf("mode %v: %v", mode, err)
 		}
 	}
@@ -176,10 +177,13 @@ func TestFileOfASecret(t *testing.T) {
 		"the group may write": {0o460, 0, 65532, unix.Statfs_t{Type: unix.TMPFS_MAGIC, Flags: unix.ST_RDONLY}, false},
 		"another user's":      {0o440, 7, 65532, unix.Statfs_t{Type: unix.TMPFS_MAGIC, Flags: unix.ST_RDONLY}, false},
 		"another group's":     {0o440, 0, 7, unix.Statfs_t{Type: unix.TMPFS_MAGIC, Flags: unix.ST_RDONLY}, false},
-		"on a disk":           {0o440, 0, 65532, unix.Statfs_t{Type: unix.EXT4_SUPER_MAGIC, Flags: unix.ST_RDONLY}, false},
+		"on a disk": {
+			0o440, 0, 65532, unix.Statfs_t{Type: unix.EXT4_SUPER_MAGIC, Flags: unix.ST_RDONLY}, false,
+		},
 		"where one can write": {0o440, 0, 65532, unix.Statfs_t{Type: unix.TMPFS_MAGIC}, false},
 	} {
-		if got := ofSecret(&unix.Stat_t{Mode: unix.S_IFREG | c.mode, Uid: c.uid, Gid: c.gid}, &c.fs, 65532); got != c.ok {
+		if got := ofSecret(&unix.Stat_t{Mode: unix.S_IFREG | c.mode, Uid: c.uid, Gid: c.gid}, &c.fs,
+			65532); got != c.ok {
 			t.Errorf("%s: %v", what, got)
 		}
 	}
@@ -207,7 +211,8 @@ func TestFolderOfAVolume(t *testing.T) {
 			t.Errorf("%s: %v", what, got)
 		}
 	}
-	if path := filepath.Join(t.TempDir(), "d"); SharedDir(path) != nil || os.Chmod(path, 0o755) != nil || !errors.Is(SharedDir(path), ErrLoose) {
+	if path := filepath.Join(t.TempDir(), "d"); SharedDir(path) != nil || os.Chmod(path, 0o755) != nil ||
+		!errors.Is(SharedDir(path), ErrLoose) {
 		t.Error("a folder is made, and refused where others can read it")
 	}
 }

@@ -15,7 +15,8 @@ import (
 
 // Serve answers /live, /ready and /metrics on an open listener until ctx ends. ready returns nil, or why the process is
 // not ready. A ready response also lists the lines that notes return. If metrics is nil, /metrics is not served.
-func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http.Handler, notes ...func() []string) error {
+func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http.Handler,
+	notes ...func() []string) error {
 	mux := http.NewServeMux()
 	if metrics != nil {
 		mux.Handle("GET /metrics", metrics)
@@ -33,7 +34,10 @@ func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http
 			}
 		}
 	})
-	s := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 5 * time.Second, WriteTimeout: 5 * time.Second, IdleTimeout: 30 * time.Second, MaxHeaderBytes: 8 << 10}
+	s := &http.Server{
+		Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 5 * time.Second, WriteTimeout: 5 * time.Second,
+		IdleTimeout: 30 * time.Second, MaxHeaderBytes: 8 << 10,
+	}
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	defer stop()
 	if err := s.Serve(&evictingListener{Listener: l}); !errors.Is(err, http.ErrServerClosed) {
@@ -45,8 +49,8 @@ func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http
 // maxHealthConns is how many connections may ask for health at once.
 const maxHealthConns = 64
 
-// evictingListener is a listener that closes its oldest connection when there are too many. Any local process can connect, and
-// must neither exhaust the file descriptors nor lock out later probes.
+// evictingListener is a listener that closes its oldest connection when there are too many. Any local process can
+// connect, and must neither exhaust the file descriptors nor lock out later probes.
 type evictingListener struct {
 	net.Listener
 	mu   sync.Mutex

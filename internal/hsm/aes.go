@@ -60,28 +60,30 @@ func (k *AES) generateKey(s *session) (pkcs11.ObjectHandle, error) {
 		id = make([]byte, 16)
 		rand.Read(id)
 	}
-	h, err := s.ctx.GenerateKey(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_KEY_GEN, nil)}, []*pkcs11.Attribute{
-		pkcs11.NewAttribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY),
-		pkcs11.NewAttribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
-		pkcs11.NewAttribute(pkcs11.CKA_VALUE_LEN, aesBytes),
-		pkcs11.NewAttribute(pkcs11.CKA_LABEL, s.uri.Object),
-		pkcs11.NewAttribute(pkcs11.CKA_ID, id),
-		pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
-		pkcs11.NewAttribute(pkcs11.CKA_PRIVATE, true),
-		pkcs11.NewAttribute(pkcs11.CKA_SENSITIVE, true),
-		pkcs11.NewAttribute(pkcs11.CKA_EXTRACTABLE, false),
-		pkcs11.NewAttribute(pkcs11.CKA_ENCRYPT, true),
-		pkcs11.NewAttribute(pkcs11.CKA_DECRYPT, true),
-		pkcs11.NewAttribute(pkcs11.CKA_WRAP, false),
-		pkcs11.NewAttribute(pkcs11.CKA_UNWRAP, false),
-	})
+	h, err := s.ctx.GenerateKey(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_KEY_GEN, nil)},
+		[]*pkcs11.Attribute{
+			pkcs11.NewAttribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY),
+			pkcs11.NewAttribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_AES),
+			pkcs11.NewAttribute(pkcs11.CKA_VALUE_LEN, aesBytes),
+			pkcs11.NewAttribute(pkcs11.CKA_LABEL, s.uri.Object),
+			pkcs11.NewAttribute(pkcs11.CKA_ID, id),
+			pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
+			pkcs11.NewAttribute(pkcs11.CKA_PRIVATE, true),
+			pkcs11.NewAttribute(pkcs11.CKA_SENSITIVE, true),
+			pkcs11.NewAttribute(pkcs11.CKA_EXTRACTABLE, false),
+			pkcs11.NewAttribute(pkcs11.CKA_ENCRYPT, true),
+			pkcs11.NewAttribute(pkcs11.CKA_DECRYPT, true),
+			pkcs11.NewAttribute(pkcs11.CKA_WRAP, false),
+			pkcs11.NewAttribute(pkcs11.CKA_UNWRAP, false),
+		})
 	if err != nil {
 		return 0, fmt.Errorf("%w: making AES key %s in %s: %w", ErrToken, s.uri.key(), s.uri.token(), err)
 	}
 	// Another member may have generated the key concurrently. Two keys with one name would block both members
 	// permanently, so destroy ours, even if the other member does the same.
 	if _, err := k.find(s); err != nil {
-		return 0, fmt.Errorf("making key %s in %s: somebody else did at the same time: %w", s.uri.key(), s.uri.token(), errors.Join(err, s.ctx.DestroyObject(s.handle, h)))
+		return 0, fmt.Errorf("making key %s in %s: somebody else did at the same time: %w",
+			s.uri.key(), s.uri.token(), errors.Join(err, s.ctx.DestroyObject(s.handle, h)))
 	}
 	return h, nil
 }
@@ -108,7 +110,8 @@ func (k *AES) Encrypt(plaintext, ad []byte) ([]byte, error) {
 
 // Decrypt decrypts a result of Encrypt. The error wraps ErrOpen if the key or ad differs.
 func (k *AES) Decrypt(ciphertext, ad []byte) ([]byte, error) {
-	if len(ciphertext) < 2 || ciphertext[0] != aesFormat || ciphertext[1] == 0 || len(ciphertext) < 2+int(ciphertext[1])+tagBytes {
+	if len(ciphertext) < 2 || ciphertext[0] != aesFormat || ciphertext[1] == 0 ||
+		len(ciphertext) < 2+int(ciphertext[1])+tagBytes {
 		return nil, fmt.Errorf("%w: it is none of a token's", ErrOpen)
 	}
 	nonce, body := ciphertext[2:2+int(ciphertext[1])], ciphertext[2+int(ciphertext[1]):]

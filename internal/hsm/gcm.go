@@ -37,20 +37,24 @@ func (s *session) encrypt(h pkcs11.ObjectHandle, plaintext, ad []byte) (nonce, b
 			return nonce, body, nil
 		}
 		if hasCode(err, pkcs11.CKR_KEY_TYPE_INCONSISTENT) || hasCode(err, pkcs11.CKR_KEY_FUNCTION_NOT_PERMITTED) {
-			return nil, nil, fmt.Errorf("%w: key %s of %s may not be used by AES-GCM: %w", ErrKeyType, s.uri.key(), s.uri.token(), err)
+			return nil, nil, fmt.Errorf("%w: key %s of %s may not be used by AES-GCM: %w",
+				ErrKeyType, s.uri.key(), s.uri.token(), err)
 		}
 		if len(errs) == 0 || errs[len(errs)-1].Error() != err.Error() {
 			errs = append(errs, err)
 		}
 	}
-	return nil, nil, fmt.Errorf("%w: encrypting in %s, with a nonce of ours, with zeros in its place, and with none: %w", ErrToken, s.uri.token(), errors.Join(errs...))
+	return nil, nil, fmt.Errorf(
+		"%w: encrypting in %s, with a nonce of ours, with zeros in its place, and with none: %w",
+		ErrToken, s.uri.token(), errors.Join(errs...))
 }
 
 // encryptWith passes one nonce to the token, and finds the nonce that the token used by decrypting the result.
 func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte) (nonce, body []byte, err error) {
 	params := pkcs11.NewGCMParams(ours, ad, tagBits)
 	defer params.Free()
-	if err := s.ctx.EncryptInit(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_GCM, params)}, h); err != nil {
+	if err := s.ctx.EncryptInit(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_GCM, params)},
+		h); err != nil {
 		return nil, nil, err
 	}
 	out, err := s.ctx.Encrypt(s.handle, plaintext)
@@ -59,7 +63,8 @@ func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte)
 	}
 	type sealed struct{ nonce, body []byte }
 	found := []sealed{{params.IV(), out}}
-	if more := len(out) - len(plaintext) - tagBytes; more > 0 && more <= 255 { // the output includes the nonce, at one of its ends
+	// the output includes the nonce, at one of its ends
+	if more := len(out) - len(plaintext) - tagBytes; more > 0 && more <= 255 {
 		found = []sealed{{out[len(out)-more:], out[:len(out)-more]}, {out[:more], out[more:]}}
 	}
 	var last error
@@ -85,7 +90,8 @@ func (s *session) encryptWith(h pkcs11.ObjectHandle, ours, plaintext, ad []byte)
 func (s *session) decrypt(h pkcs11.ObjectHandle, nonce, body, ad []byte) ([]byte, error) {
 	params := pkcs11.NewGCMParams(nonce, ad, tagBits)
 	defer params.Free()
-	if err := s.ctx.DecryptInit(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_GCM, params)}, h); err != nil {
+	if err := s.ctx.DecryptInit(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_GCM, params)},
+		h); err != nil {
 		if hasCode(err, pkcs11.CKR_KEY_FUNCTION_NOT_PERMITTED) {
 			return nil, fmt.Errorf("%w: key %s of %s: %w", ErrDenied, s.uri.key(), s.uri.token(), err)
 		}
@@ -95,8 +101,10 @@ func (s *session) decrypt(h pkcs11.ObjectHandle, nonce, body, ad []byte) ([]byte
 	switch {
 	case err == nil:
 		return plain, nil
-	case hasCode(err, pkcs11.CKR_DEVICE_ERROR), hasCode(err, pkcs11.CKR_DEVICE_REMOVED), hasCode(err, pkcs11.CKR_DEVICE_MEMORY), hasCode(err, pkcs11.CKR_HOST_MEMORY),
-		hasCode(err, pkcs11.CKR_TOKEN_NOT_PRESENT), hasCode(err, pkcs11.CKR_SESSION_CLOSED), hasCode(err, pkcs11.CKR_SESSION_HANDLE_INVALID), hasCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN):
+	case hasCode(err, pkcs11.CKR_DEVICE_ERROR), hasCode(err, pkcs11.CKR_DEVICE_REMOVED),
+		hasCode(err, pkcs11.CKR_DEVICE_MEMORY), hasCode(err, pkcs11.CKR_HOST_MEMORY),
+		hasCode(err, pkcs11.CKR_TOKEN_NOT_PRESENT), hasCode(err, pkcs11.CKR_SESSION_CLOSED),
+		hasCode(err, pkcs11.CKR_SESSION_HANDLE_INVALID), hasCode(err, pkcs11.CKR_USER_NOT_LOGGED_IN):
 		return nil, fmt.Errorf("%w: decrypting in %s: %w", ErrAway, s.uri.token(), err)
 	}
 	// Tokens return different errors for a wrong tag. SoftHSM returns a general error.

@@ -51,8 +51,8 @@ type session struct {
 // operationTimeout is how long a token may take over one operation, logging in included.
 const operationTimeout = 20 * time.Second
 
-// withTimeout runs f in a new logged-in session, with a timeout. A call into a module cannot be cancelled, but the caller must
-// not hang with it. After a timeout f's result is discarded.
+// withTimeout runs f in a new logged-in session, with a timeout. A call into a module cannot be cancelled, but the
+// caller must not hang with it. After a timeout f's result is discarded.
 func withTimeout[T any](m *module, f func(*session) (T, error)) (T, error) {
 	type result struct {
 		value T
@@ -123,7 +123,8 @@ func (m *module) findToken() (uint, error) {
 		if info.Flags&pkcs11.CKF_TOKEN_INITIALIZED == 0 {
 			continue
 		}
-		if u.Slot != nil && *u.Slot == slot || u.Token != "" && u.Token == info.Label || u.Serial != "" && u.Serial == info.SerialNumber {
+		if u.Slot != nil && *u.Slot == slot || u.Token != "" && u.Token == info.Label ||
+			u.Serial != "" && u.Serial == info.SerialNumber {
 			found = append(found, slot)
 		} else {
 			others = true
@@ -137,9 +138,12 @@ func (m *module) findToken() (uint, error) {
 		if others { // the module works, so the URI is probably wrong
 			kind = ErrToken
 		}
-		return 0, fmt.Errorf("%w: %s shows no %s (in %d slots): is it plugged in and initialised, and may this user see it?", kind, m.uri.Module, m.uri.token(), len(slots))
+		return 0, fmt.Errorf(
+			"%w: %s shows no %s (in %d slots): is it plugged in and initialised, and may this user see it?",
+			kind, m.uri.Module, m.uri.token(), len(slots))
 	}
-	return 0, fmt.Errorf("%w: %s shows %d tokens like %s: name one by its serial", ErrToken, m.uri.Module, len(found), m.uri.token())
+	return 0, fmt.Errorf("%w: %s shows %d tokens like %s: name one by its serial",
+		ErrToken, m.uri.Module, len(found), m.uri.token())
 }
 
 func (s *session) login() error {
@@ -149,7 +153,9 @@ func (s *session) login() error {
 	}
 	if s.uri.PINSource == "" {
 		if info.Flags&pkcs11.CKF_LOGIN_REQUIRED != 0 {
-			return fmt.Errorf("%w is missing: %s wants one: put it into a file (0600) and add pin-source=/path to the URI", ErrPIN, s.uri.token())
+			return fmt.Errorf(
+				"%w is missing: %s wants one: put it into a file (0600) and add pin-source=/path to the URI",
+				ErrPIN, s.uri.token())
 		}
 		return nil
 	}
@@ -164,7 +170,8 @@ func (s *session) login() error {
 	}
 	sum := s.pinFingerprint(pin)
 	if was := s.refused.Load(); was != nil && *was == sum {
-		return fmt.Errorf("%w in %s was refused by %s, and is not tried again, or the token would lock itself: write the right one into the file", ErrPIN, s.uri.PINSource, s.uri.token())
+		return fmt.Errorf("%w in %s was refused by %s, and is not tried again, or the token would lock itself: "+
+			"write the right one into the file", ErrPIN, s.uri.PINSource, s.uri.token())
 	}
 	err = s.ctx.Login(s.handle, pkcs11.CKU_USER, string(pin))
 	switch {
@@ -172,7 +179,8 @@ func (s *session) login() error {
 		return nil
 	case hasCode(err, pkcs11.CKR_PIN_LOCKED):
 		return fmt.Errorf("%w is locked, after too many wrong ones: unlock %s with its tools", ErrPIN, s.uri.token())
-	case hasCode(err, pkcs11.CKR_PIN_INCORRECT), hasCode(err, pkcs11.CKR_PIN_INVALID), hasCode(err, pkcs11.CKR_PIN_LEN_RANGE), hasCode(err, pkcs11.CKR_PIN_EXPIRED):
+	case hasCode(err, pkcs11.CKR_PIN_INCORRECT), hasCode(err, pkcs11.CKR_PIN_INVALID),
+		hasCode(err, pkcs11.CKR_PIN_LEN_RANGE), hasCode(err, pkcs11.CKR_PIN_EXPIRED):
 		s.refused.Store(&sum)
 		return fmt.Errorf("%w in %s is refused by %s: %w", ErrPIN, s.uri.PINSource, s.uri.token(), err)
 	case hasCode(err, pkcs11.CKR_USER_PIN_NOT_INITIALIZED):
@@ -222,14 +230,18 @@ func (s *session) findOne(class uint) (pkcs11.ObjectHandle, error) {
 	case len(found) == 1:
 		return found[0], nil
 	case len(found) > 1:
-		return 0, fmt.Errorf("%w: %s has %d keys %s: add id=... to the URI, or remove all but one", ErrKeyType, s.uri.token(), len(found), s.uri.key())
+		return 0, fmt.Errorf("%w: %s has %d keys %s: add id=... to the URI, or remove all but one",
+			ErrKeyType, s.uri.token(), len(found), s.uri.key())
 	}
-	for _, other := range []uint{pkcs11.CKO_SECRET_KEY, pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_PUBLIC_KEY, pkcs11.CKO_CERTIFICATE, pkcs11.CKO_DATA} {
+	for _, other := range []uint{
+		pkcs11.CKO_SECRET_KEY, pkcs11.CKO_PRIVATE_KEY, pkcs11.CKO_PUBLIC_KEY, pkcs11.CKO_CERTIFICATE, pkcs11.CKO_DATA,
+	} {
 		if found, err := s.find(other); err == nil && len(found) > 0 && other != class {
 			return 0, fmt.Errorf("%w: key %s of %s is %s", ErrKeyType, s.uri.key(), s.uri.token(), className(other))
 		}
 	}
-	return 0, fmt.Errorf("%w: key %s of %s: restore it from the token's backup, or mend the URI", ErrNoKey, s.uri.key(), s.uri.token())
+	return 0, fmt.Errorf("%w: key %s of %s: restore it from the token's backup, or mend the URI",
+		ErrNoKey, s.uri.key(), s.uri.token())
 }
 
 func className(class uint) string {

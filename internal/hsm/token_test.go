@@ -68,7 +68,8 @@ func TestAES(t *testing.T) {
 		ad string
 	}{
 		"another place": {sealed[0], "place2"}, "a flipped bit": {flipped, "place"}, "another nonce": {nonce, "place"},
-		"truncated": {sealed[0][:20], "place"}, "empty": {nil, "place"}, "another format": {append([]byte{9}, sealed[0][1:]...), "place"},
+		"truncated": {sealed[0][:20], "place"}, "empty": {nil, "place"},
+		"another format": {append([]byte{9}, sealed[0][1:]...), "place"},
 	} {
 		if got, err := k.Decrypt(c.b, []byte(c.ad)); !errors.Is(err, ErrOpen) || got != nil {
 			t.Errorf("%s: %q, %v; want ErrOpen", name, got, err)
@@ -80,13 +81,17 @@ func TestAES(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		for attr, want := range map[uint]byte{pkcs11.CKA_SENSITIVE: 1, pkcs11.CKA_EXTRACTABLE: 0, pkcs11.CKA_PRIVATE: 1, pkcs11.CKA_NEVER_EXTRACTABLE: 1, pkcs11.CKA_ALWAYS_SENSITIVE: 1} {
+		for attr, want := range map[uint]byte{
+			pkcs11.CKA_SENSITIVE: 1, pkcs11.CKA_EXTRACTABLE: 0, pkcs11.CKA_PRIVATE: 1, pkcs11.CKA_NEVER_EXTRACTABLE: 1,
+			pkcs11.CKA_ALWAYS_SENSITIVE: 1,
+		} {
 			a, err := s.ctx.GetAttributeValue(s.handle, h, []*pkcs11.Attribute{pkcs11.NewAttribute(attr, nil)})
 			if err != nil || len(a[0].Value) != 1 || a[0].Value[0] != want {
 				t.Errorf("attribute %#x is %v, %v", attr, a, err)
 			}
 		}
-		if a, err := s.ctx.GetAttributeValue(s.handle, h, []*pkcs11.Attribute{pkcs11.NewAttribute(pkcs11.CKA_VALUE, nil)}); err == nil {
+		if a, err := s.ctx.GetAttributeValue(s.handle, h,
+			[]*pkcs11.Attribute{pkcs11.NewAttribute(pkcs11.CKA_VALUE, nil)}); err == nil {
 			t.Errorf("the token gave its key away: %d bytes", len(a[0].Value))
 		}
 		return nil
@@ -119,8 +124,10 @@ func TestTokenFaults(t *testing.T) {
 		t.Fatal(err)
 	}
 	small := func(s *session) error {
-		_, err := s.ctx.GenerateKey(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_KEY_GEN, nil)}, []*pkcs11.Attribute{
-			pkcs11.NewAttribute(pkcs11.CKA_VALUE_LEN, 16), pkcs11.NewAttribute(pkcs11.CKA_LABEL, "small"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true)})
+		_, err := s.ctx.GenerateKey(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_AES_KEY_GEN, nil)},
+			[]*pkcs11.Attribute{
+				pkcs11.NewAttribute(pkcs11.CKA_VALUE_LEN, 16), pkcs11.NewAttribute(pkcs11.CKA_LABEL, "small"),
+				pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true)})
 		return err
 	}
 	if err := k.m.withSession(small); err != nil {
@@ -131,17 +138,24 @@ func TestTokenFaults(t *testing.T) {
 		want error
 		says string
 	}{
-		"no pin-source":    {strings.Replace(tok.URI("kek"), "&pin-source="+tok.PINFile, "", 1), ErrPIN, "pin-source"},
-		"no PIN file":      {strings.Replace(tok.URI("kek"), tok.PINFile, filepath.Join(dir, "none"), 1), ErrPIN, "none"},
-		"others read it":   {pin("open", tok.PIN, 0o644), ErrPIN, "chmod"},
-		"empty PIN file":   {pin("empty", "\n", 0o600), ErrPIN, "empty"},
-		"wrong PIN":        {pin("wrong", "1234-wrong", 0o600), ErrPIN, "refused"},
-		"absent token":     {strings.Replace(tok.URI("kek"), tok.Label, "nobody", 1), ErrToken, "nobody"},
-		"absent module":    {strings.Replace(tok.URI("kek"), tok.Module, "/nonexistent/module.so", 1), ErrToken, "/nonexistent/module.so"},
-		"no module":        {strings.Replace(tok.URI("kek"), tok.Module, tok.PINFile, 1), ErrToken, "not a PKCS#11 module"},
-		"a key pair":       {tok.URI("pair"), ErrKeyType, "a key pair"},
-		"AES of 128 bits":  {tok.URI("small"), ErrKeyType, "AES-256"},
-		"another slot":     {strings.Replace(tok.URI("kek"), "token="+tok.Label, "slot-id=4000000000", 1), ErrToken, "slot 4000000000"},
+		"no pin-source":  {strings.Replace(tok.URI("kek"), "&pin-source="+tok.PINFile, "", 1), ErrPIN, "pin-source"},
+		"no PIN file":    {strings.Replace(tok.URI("kek"), tok.PINFile, filepath.Join(dir, "none"), 1), ErrPIN, "none"},
+		"others read it": {pin("open", tok.PIN, 0o644), ErrPIN, "chmod"},
+		"empty PIN file": {pin("empty", "\n", 0o600), ErrPIN, "empty"},
+		"wrong PIN":      {pin("wrong", "1234-wrong", 0o600), ErrPIN, "refused"},
+		"absent token":   {strings.Replace(tok.URI("kek"), tok.Label, "nobody", 1), ErrToken, "nobody"},
+		"absent module": {
+			strings.Replace(tok.URI("kek"), tok.Module, "/nonexistent/module.so", 1), ErrToken,
+			"/nonexistent/module.so",
+		},
+		"no module": {
+			strings.Replace(tok.URI("kek"), tok.Module, tok.PINFile, 1), ErrToken, "not a PKCS#11 module",
+		},
+		"a key pair":      {tok.URI("pair"), ErrKeyType, "a key pair"},
+		"AES of 128 bits": {tok.URI("small"), ErrKeyType, "AES-256"},
+		"another slot": {
+			strings.Replace(tok.URI("kek"), "token="+tok.Label, "slot-id=4000000000", 1), ErrToken, "slot 4000000000",
+		},
 		"another's serial": {strings.Replace(tok.URI("kek"), "token="+tok.Label, "serial=0", 1), ErrToken, "serial"},
 	} {
 		_, err := OpenAES(uri(t, c.uri))
@@ -219,9 +233,16 @@ func TestSigner(t *testing.T) {
 		}
 		if err := m.withSession(func(s *session) error {
 			oid := []byte{0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22}
-			_, _, err := s.ctx.GenerateKeyPair(s.handle, []*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_EC_KEY_PAIR_GEN, nil)},
-				[]*pkcs11.Attribute{pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p384"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true), pkcs11.NewAttribute(pkcs11.CKA_EC_PARAMS, oid)},
-				[]*pkcs11.Attribute{pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p384"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true), pkcs11.NewAttribute(pkcs11.CKA_SIGN, true)})
+			_, _, err := s.ctx.GenerateKeyPair(s.handle,
+				[]*pkcs11.Mechanism{pkcs11.NewMechanism(pkcs11.CKM_EC_KEY_PAIR_GEN, nil)},
+				[]*pkcs11.Attribute{
+					pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p384"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
+					pkcs11.NewAttribute(pkcs11.CKA_EC_PARAMS, oid),
+				},
+				[]*pkcs11.Attribute{
+					pkcs11.NewAttribute(pkcs11.CKA_LABEL, "p384"), pkcs11.NewAttribute(pkcs11.CKA_TOKEN, true),
+					pkcs11.NewAttribute(pkcs11.CKA_SIGN, true),
+				})
 			return err
 		}); err != nil {
 			t.Fatal(err)
@@ -314,7 +335,8 @@ func TestRefusedPINIsTriedOnce(t *testing.T) {
 		if i == 0 || i == 3 { // the last time it is written anew
 			file("1234-wrong", time.Duration(10-i)*time.Minute)
 		}
-		if _, err := k.Encrypt([]byte("x"), nil); !errors.Is(err, ErrPIN) || errors.Is(err, ErrAway) || !strings.Contains(err.Error(), says) {
+		if _, err := k.Encrypt([]byte("x"), nil); !errors.Is(err, ErrPIN) || errors.Is(err, ErrAway) ||
+			!strings.Contains(err.Error(), says) {
 			t.Errorf("try %d: %v; want it to say %q", i+1, err, says)
 		}
 	}

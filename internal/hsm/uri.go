@@ -1,6 +1,6 @@
-// Package hsm uses keys inside PKCS#11 tokens: an AES-256 key that wraps, a P-256 key that signs. Each operation logs in,
-// does its work and closes its session: nothing is held that a token's restart or removal could break, and the PIN is
-// in memory only meanwhile.
+// Package hsm uses keys inside PKCS#11 tokens: an AES-256 key that wraps, a P-256 key that signs. Each operation logs
+// in, does its work and closes its session: nothing is held that a token's restart or removal could break, and the PIN
+// is in memory only meanwhile.
 //
 // The module is loaded once for the process and stays initialised: PKCS#11 has one state per process and module, so
 // finalising it would break all its other users. For that reason, and because a higher-level library panics when a
@@ -54,9 +54,9 @@ type URI struct {
 	PINSource string // path of a file with the PIN; empty: the token wants no login
 }
 
-// ParseURI reads pkcs11:token=T;object=K?module-path=/M&pin-source=/P. The module is needed, and a label or an ID of the
-// key, and one of token, serial and slot-id. A PIN in the URI (pin-value) is refused: it would be in configuration files and error
-// messages. The error wraps ErrURI and does not repeat the URI.
+// ParseURI reads pkcs11:token=T;object=K?module-path=/M&pin-source=/P. The module is needed, and a label or an ID of
+// the key, and one of token, serial and slot-id. A PIN in the URI (pin-value) is refused: it would be in configuration
+// files and error messages. The error wraps ErrURI and does not repeat the URI.
 func ParseURI(s string) (URI, error) {
 	u, err := parseURI(s)
 	if err != nil {
@@ -69,7 +69,9 @@ func parseURI(s string) (URI, error) {
 	var u URI
 	rest, ok := strings.CutPrefix(s, "pkcs11:")
 	if !ok || len(s) > maxURI {
-		return u, fmt.Errorf("want pkcs11:token=TOKEN;object=KEY?module-path=/path/of/module.so&pin-source=/path/of/pin, at the most %d bytes", maxURI)
+		return u, fmt.Errorf(
+			"want pkcs11:token=TOKEN;object=KEY?module-path=/path/of/module.so&pin-source=/path/of/pin, "+
+				"at the most %d bytes", maxURI)
 	}
 	path, query, _ := strings.Cut(rest, "?")
 	seen := map[string]bool{}
@@ -120,13 +122,16 @@ func (u *URI) set(name, value string) error {
 	case "pin-source":
 		u.PINSource = strings.TrimPrefix(value, "file:")
 	case "pin-value":
-		return errors.New("a PIN (pin-value) does not belong into a URI: put it into a file (0600) and name that as pin-source=/path")
+		return errors.New(
+			"a PIN (pin-value) does not belong into a URI: put it into a file (0600) and name that as pin-source=/path")
 	case "type":
 		if value != "secret-key" && value != "private" {
 			return fmt.Errorf("type %q: want secret-key or private, or leave it out", clip(value))
 		}
 	default:
-		return fmt.Errorf("attribute %q is not understood: use token, serial, slot-id, object, id, module-path, pin-source", clip(name))
+		return fmt.Errorf(
+			"attribute %q is not understood: use token, serial, slot-id, object, id, module-path, pin-source",
+			clip(name))
 	}
 	return nil
 }
@@ -143,7 +148,8 @@ func (u *URI) validate() error {
 	}
 	switch {
 	case u.Module == "":
-		return errors.New("module-path is missing: name the token's PKCS#11 module, such as /usr/lib/softhsm/libsofthsm2.so")
+		return errors.New(
+			"module-path is missing: name the token's PKCS#11 module, such as /usr/lib/softhsm/libsofthsm2.so")
 	case !filepath.IsAbs(u.Module):
 		return fmt.Errorf("module-path %q is not absolute", clip(u.Module))
 	case tokens != 1:

@@ -12,11 +12,17 @@ import (
 func TestParseURI(t *testing.T) {
 	slot := uint(5)
 	for s, want := range map[string]URI{
-		"pkcs11:token=T;object=K?module-path=/m.so&pin-source=/pin":             {Module: "/m.so", Token: "T", Object: "K", PINSource: "/pin"},
-		"pkcs11:token=My%20token;object=a%3Bb?module-path=/m.so":                {Module: "/m.so", Token: "My token", Object: "a;b"},
-		"pkcs11:module-path=/m.so;serial=12;id=%00%ff?pin-source=file:/pin":     {Module: "/m.so", Serial: "12", ID: []byte{0, 0xff}, PINSource: "/pin"},
-		"pkcs11:slot-id=5;object=K;type=secret-key?module-path=/m.so":           {Module: "/m.so", Slot: &slot, Object: "K"},
-		"pkcs11:object=K;token=T?pin-source=/pin&module-path=/usr/lib/a-b.so.1": {Module: "/usr/lib/a-b.so.1", Token: "T", Object: "K", PINSource: "/pin"},
+		"pkcs11:token=T;object=K?module-path=/m.so&pin-source=/pin": {
+			Module: "/m.so", Token: "T", Object: "K", PINSource: "/pin",
+		},
+		"pkcs11:token=My%20token;object=a%3Bb?module-path=/m.so": {Module: "/m.so", Token: "My token", Object: "a;b"},
+		"pkcs11:module-path=/m.so;serial=12;id=%00%ff?pin-source=file:/pin": {
+			Module: "/m.so", Serial: "12", ID: []byte{0, 0xff}, PINSource: "/pin",
+		},
+		"pkcs11:slot-id=5;object=K;type=secret-key?module-path=/m.so": {Module: "/m.so", Slot: &slot, Object: "K"},
+		"pkcs11:object=K;token=T?pin-source=/pin&module-path=/usr/lib/a-b.so.1": {
+			Module: "/usr/lib/a-b.so.1", Token: "T", Object: "K", PINSource: "/pin",
+		},
 	} {
 		got, err := ParseURI(s)
 		if err != nil || !reflect.DeepEqual(got, want) {

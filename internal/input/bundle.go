@@ -20,8 +20,8 @@ const (
 	maxBundleRoots = 64
 )
 
-// ReadBundle reads the X.509 authorities (DER) of a trust domain from a file: PEM certificates, or a bundle in the SPIFFE
-// format (SPIFFE Trust Domain and Bundle, section 4).
+// ReadBundle reads the X.509 authorities (DER) of a trust domain from a file: PEM certificates, or a bundle in the
+// SPIFFE format (SPIFFE Trust Domain and Bundle, section 4).
 func ReadBundle(path string) ([][]byte, error) {
 	raw, err := ReadFile(path, MaxBundleBytes)
 	if err != nil {
@@ -52,7 +52,8 @@ func WarnOfDamage(log *slog.Logger, setting, path string) {
 func ParseRoots(raw []byte) ([][]byte, error) {
 	raw = bytes.TrimSpace(raw)
 	if len(raw) > MaxBundleBytes {
-		return nil, fmt.Errorf("%w: the bundle has %d bytes: at the most %d", identity.ErrInvalid, len(raw), MaxBundleBytes)
+		return nil, fmt.Errorf("%w: the bundle has %d bytes: at the most %d",
+			identity.ErrInvalid, len(raw), MaxBundleBytes)
 	}
 	parse := rootsFromPEM
 	if bytes.HasPrefix(raw, []byte("{")) {
@@ -63,7 +64,9 @@ func ParseRoots(raw []byte) ([][]byte, error) {
 		return nil, fmt.Errorf("%w: reading the bundle: %v", identity.ErrInvalid, err)
 	}
 	if len(roots) == 0 || len(roots) > maxBundleRoots {
-		return nil, fmt.Errorf("%w: the bundle has %d X.509 authorities: want 1 to %d; countersign bundle show --format pem prints it", identity.ErrInvalid, len(roots), maxBundleRoots)
+		return nil, fmt.Errorf(
+			"%w: the bundle has %d X.509 authorities: want 1 to %d; countersign bundle show --format pem prints it",
+			identity.ErrInvalid, len(roots), maxBundleRoots)
 	}
 	for i, der := range roots {
 		c, err := x509.ParseCertificate(der)
@@ -71,7 +74,8 @@ func ParseRoots(raw []byte) ([][]byte, error) {
 			return nil, fmt.Errorf("%w: X.509 authority %d of the bundle: %v", identity.ErrInvalid, i+1, err)
 		}
 		if !c.IsCA {
-			return nil, fmt.Errorf("%w: certificate %d of the bundle (%s) is no authority: give the CA's, not a leaf", identity.ErrInvalid, i+1, c.Subject)
+			return nil, fmt.Errorf("%w: certificate %d of the bundle (%s) is no authority: give the CA's, not a leaf",
+				identity.ErrInvalid, i+1, c.Subject)
 		}
 	}
 	return roots, nil

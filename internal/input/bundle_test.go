@@ -29,7 +29,8 @@ func authority(t testing.TB, isCA bool) []byte {
 		t.Fatal(err)
 	}
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "it"}, NotAfter: time.Now().Add(time.Hour), IsCA: isCA, BasicConstraintsValid: true,
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "it"}, NotAfter: time.Now().Add(time.Hour),
+		IsCA: isCA, BasicConstraintsValid: true,
 	}, &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "it"}}, &key.PublicKey, key)
 	if err != nil {
 		t.Fatal(err)
@@ -58,9 +59,11 @@ func spiffeOf(t testing.TB, ders ...[]byte) string {
 		if err != nil {
 			t.Fatal(err)
 		}
-		keys = append(keys, fmt.Sprintf(`%s, "use": "x509-svid", "x5c": [%q]}`, raw[:len(raw)-1], base64.StdEncoding.EncodeToString(der)))
+		keys = append(keys, fmt.Sprintf(`%s, "use": "x509-svid", "x5c": [%q]}`, raw[:len(raw)-1],
+			base64.StdEncoding.EncodeToString(der)))
 	}
-	return `{"spiffe_sequence": 1, "keys": [{"use": "jwt-svid", "kid": "x", "kty": "EC"}, ` + strings.Join(keys, ", ") + `]}`
+	return `{"spiffe_sequence": 1, "keys": [{"use": "jwt-svid", "kid": "x", "kty": "EC"}, ` +
+		strings.Join(keys, ", ") + `]}`
 }
 
 func TestParseRoots(t *testing.T) {
@@ -73,7 +76,8 @@ func TestParseRoots(t *testing.T) {
 	}
 	// The rest of a file with a damaged block is still read, because such files are in use.
 	damaged := strings.Replace(pemOf("CERTIFICATE", leaf), "-----END", "END", 1)
-	if roots, err := ParseRoots([]byte(pemOf("CERTIFICATE", a) + damaged + pemOf("CERTIFICATE", b))); err != nil || len(roots) != 2 {
+	if roots, err := ParseRoots([]byte(pemOf("CERTIFICATE", a) + damaged + pemOf("CERTIFICATE", b))); err != nil ||
+		len(roots) != 2 {
 		t.Errorf("%d roots, %v", len(roots), err)
 	}
 	var many [][]byte
@@ -94,7 +98,8 @@ func TestParseRoots(t *testing.T) {
 		"exactly one certific": `{"keys": [{"use": "x509-svid", "kty": "EC"}]}`,
 		"at the most 1048576":  strings.Repeat("x", MaxBundleBytes+1),
 	} {
-		if roots, err := ParseRoots([]byte(text)); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), says) || roots != nil {
+		if roots, err := ParseRoots([]byte(text)); !errors.Is(err, identity.ErrInvalid) ||
+			!strings.Contains(err.Error(), says) || roots != nil {
 			t.Errorf("%s: %d roots, %v", says, len(roots), err)
 		}
 	}

@@ -23,11 +23,13 @@ func TestReadFile(t *testing.T) {
 	if got, err := ReadFile(file, 8); err != nil || string(got) != "12345678" {
 		t.Errorf("%q, %v", got, err)
 	}
-	if _, err := ReadFile(file, 7); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "larger than 7 bytes") {
+	if _, err := ReadFile(file, 7); !errors.Is(err, identity.ErrInvalid) ||
+		!strings.Contains(err.Error(), "larger than 7 bytes") {
 		t.Errorf("too large: %v", err)
 	}
 	for _, path := range []string{fifo, dir, "/dev/zero"} {
-		if _, err := ReadFile(path, 8); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "not a regular file") {
+		if _, err := ReadFile(path, 8); !errors.Is(err, identity.ErrInvalid) ||
+			!strings.Contains(err.Error(), "not a regular file") {
 			t.Errorf("%s: %v", path, err)
 		}
 	}

@@ -46,7 +46,9 @@ func New(version string, table []Def, read func(Sink), log *slog.Logger) (*Metri
 	c := &collector{read: read, defs: map[string]*described{}}
 	for _, d := range table {
 		if !strings.HasPrefix(d.Name, "countersign_") || d.Help == "" || c.defs[d.Name] != nil {
-			return nil, fmt.Errorf("making the table of metrics: %q: want a name that begins with countersign_, once, and a help text", d.Name)
+			return nil, fmt.Errorf(
+				"making the table of metrics: %q: want a name that begins with countersign_, once, and a help text",
+				d.Name)
 		}
 		names := make([]string, len(d.Labels))
 		for i, l := range d.Labels {
@@ -55,10 +57,13 @@ func New(version string, table []Def, read func(Sink), log *slog.Logger) (*Metri
 		c.defs[d.Name] = &described{def: d, desc: prometheus.NewDesc(d.Name, d.Help, names, nil)}
 	}
 	build := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "countersign_build_info", Help: "1; the label is the version of the program.", ConstLabels: prometheus.Labels{"version": version},
+		Name: "countersign_build_info", Help: "1; the label is the version of the program.",
+		ConstLabels: prometheus.Labels{"version": version},
 	}, func() float64 { return 1 })
 	m := &Metrics{registry: prometheus.NewPedanticRegistry(), log: log}
-	for _, c := range []prometheus.Collector{c, build, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})} {
+	for _, c := range []prometheus.Collector{
+		c, build, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+	} {
 		if err := m.registry.Register(c); err != nil {
 			return nil, fmt.Errorf("making the table of metrics: %w", err)
 		}
@@ -137,7 +142,8 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	c.read(func(name string, value float64, labels ...string) {
 		d := c.defs[name]
 		if d == nil {
-			to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(fmt.Errorf("metric %s is not in the table", name)), fmt.Errorf("metric %s is not in the table", name))
+			to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(fmt.Errorf("metric %s is not in the table",
+				name)), fmt.Errorf("metric %s is not in the table", name))
 			return
 		}
 		m, err := d.metric(value, labels)

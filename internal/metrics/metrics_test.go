@@ -42,8 +42,10 @@ func TestMetrics(t *testing.T) {
 		t.Fatalf("%d: %s", code, text)
 	}
 	for _, want := range []string{
-		"# HELP countersign_x X.\n# TYPE countersign_x gauge\ncountersign_x 7\n", "# TYPE countersign_y_total counter\n",
-		`countersign_y_total{kind="a"} 1`, `countersign_y_total{kind="b"} 2`, "countersign_when_timestamp_seconds 1.7000000005e+09\n",
+		"# HELP countersign_x X.\n# TYPE countersign_x gauge\ncountersign_x 7\n",
+		"# TYPE countersign_y_total counter\n",
+		`countersign_y_total{kind="a"} 1`, `countersign_y_total{kind="b"} 2`,
+		"countersign_when_timestamp_seconds 1.7000000005e+09\n",
 		`countersign_build_info{version="1.2.3"} 1`, "\ngo_goroutines ", "\nprocess_resident_memory_bytes ",
 	} {
 		if !strings.Contains(text, want) {
@@ -56,7 +58,9 @@ func TestMetrics(t *testing.T) {
 }
 
 func TestNoTimeIsNotTold(t *testing.T) {
-	if _, text := scrape(t, http.MethodGet, func(set Sink) { set.Time("countersign_when_timestamp_seconds", time.Time{}) }); strings.Contains(text, "countersign_when") {
+	if _, text := scrape(t, http.MethodGet, func(set Sink) {
+		set.Time("countersign_when_timestamp_seconds", time.Time{})
+	}); strings.Contains(text, "countersign_when") {
 		t.Error(text)
 	}
 }
@@ -70,23 +74,31 @@ func TestOnlyTheTable(t *testing.T) {
 		"a label too few":  func(set Sink) { set("countersign_y_total", 1) },
 		"twice":            func(set Sink) { set("countersign_x", 1); set("countersign_x", 1) },
 	} {
-		if code, text := scrape(t, http.MethodGet, read); code != http.StatusInternalServerError || strings.Contains(text, "secret") || strings.Contains(text, "go_") {
+		if code, text := scrape(t, http.MethodGet, read); code != http.StatusInternalServerError ||
+			strings.Contains(text, "secret") || strings.Contains(text, "go_") {
 			t.Errorf("%s: %d %s", what, code, text)
 		}
 	}
 }
 
 func TestMethods(t *testing.T) {
-	for _, method := range []string{http.MethodPost, http.MethodHead, http.MethodPut, http.MethodDelete, http.MethodOptions} {
+	for _, method := range []string{
+		http.MethodPost, http.MethodHead, http.MethodPut, http.MethodDelete, http.MethodOptions,
+	} {
 		asked := errors.New("not asked")
-		if code, text := scrape(t, method, func(Sink) { asked = nil }); code != http.StatusMethodNotAllowed || strings.Contains(text, "go_") || asked == nil {
+		if code, text := scrape(t, method, func(Sink) { asked = nil }); code != http.StatusMethodNotAllowed ||
+			strings.Contains(text, "go_") || asked == nil {
 			t.Errorf("%s: %d %s", method, code, text)
 		}
 	}
 }
 
 func TestBadTable(t *testing.T) {
-	for _, d := range [][]Def{{{Name: "a", Help: "B."}}, {{Name: "countersign_a"}}, {{Name: "countersign_a", Help: "A."}, {Name: "countersign_a", Help: "A."}}, {{Name: "countersign_build_info", Help: "Ours."}}} {
+	for _, d := range [][]Def{
+		{{Name: "a", Help: "B."}}, {{Name: "countersign_a"}},
+		{{Name: "countersign_a", Help: "A."}, {Name: "countersign_a", Help: "A."}},
+		{{Name: "countersign_build_info", Help: "Ours."}},
+	} {
 		if _, err := New("", d, func(Sink) {}, slog.New(slog.DiscardHandler)); err == nil {
 			t.Errorf("%v is accepted", d)
 		}

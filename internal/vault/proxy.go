@@ -27,7 +27,8 @@ type routes struct {
 }
 
 // newTransport returns direct itself if no proxy applies to the server.
-func newTransport(direct *http.Transport, server *url.URL, proxy func(*http.Request) (*url.URL, error)) http.RoundTripper {
+func newTransport(direct *http.Transport, server *url.URL,
+	proxy func(*http.Request) (*url.URL, error)) http.RoundTripper {
 	dial := func(limit time.Duration) func(context.Context, string, string) (net.Conn, error) {
 		return (&net.Dialer{Timeout: limit}).DialContext
 	}

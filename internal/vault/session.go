@@ -117,7 +117,8 @@ func (c *Client) resetRelogin(ctx context.Context) {
 	}
 }
 
-// replaceSession installs a session, and revokes the old token if this client's login created it. The caller holds the lock.
+// replaceSession installs a session, and revokes the old token if this client's login created it. The caller holds the
+// lock.
 func (c *Client) replaceSession(ctx context.Context, fresh session) {
 	old := c.token
 	if fresh.token == old.token {
@@ -129,7 +130,8 @@ func (c *Client) replaceSession(ctx context.Context, fresh session) {
 		if fresh.denied {
 			fresh.renewAt = old.renewAt
 		}
-		if fresh.endsAt.IsZero() && !old.endsAt.IsZero() { // the lookup no longer works: the token has expired, and the file may get a new one
+		// the lookup no longer works: the token has expired, and the file may get a new one
+		if fresh.endsAt.IsZero() && !old.endsAt.IsZero() {
 			fresh.endsAt, fresh.renewAt = old.endsAt, c.cfg.Now().Add(maxCheckInterval)
 		}
 	}
@@ -226,8 +228,8 @@ func (c *Client) scheduleReread(now time.Time) {
 	}
 }
 
-// postponeRenewal schedules the next renewal after a quarter of the remaining lifetime, or after maxCheckInterval if the token has
-// expired.
+// postponeRenewal schedules the next renewal after a quarter of the remaining lifetime, or after maxCheckInterval if
+// the token has expired.
 func (c *Client) postponeRenewal(now time.Time) {
 	c.token.renewAt = now.Add(maxCheckInterval)
 	if left := c.token.endsAt.Sub(now); left > 0 {
@@ -253,13 +255,15 @@ func (c *Client) obtainToken(ctx context.Context, now time.Time) (session, error
 		if err != nil {
 			return session{}, fmt.Errorf("reading the secret ID: %w", err)
 		}
-		return c.exchange(ctx, now, mount(cfg.AppRole.Mount, "approle"), map[string]string{"role_id": cfg.AppRole.RoleID, "secret_id": secret})
+		return c.exchange(ctx, now, mount(cfg.AppRole.Mount, "approle"),
+			map[string]string{"role_id": cfg.AppRole.RoleID, "secret_id": secret})
 	case cfg.Kubernetes != nil:
 		jwt, err := readSecret(cfg.Kubernetes.TokenPath, false)
 		if err != nil {
 			return session{}, fmt.Errorf("reading the service account's token: %w", err)
 		}
-		return c.exchange(ctx, now, mount(cfg.Kubernetes.Mount, "kubernetes"), map[string]string{"role": cfg.Kubernetes.Role, "jwt": jwt})
+		return c.exchange(ctx, now, mount(cfg.Kubernetes.Mount, "kubernetes"),
+			map[string]string{"role": cfg.Kubernetes.Role, "jwt": jwt})
 	}
 	token, err := readSecret(c.cfg.TokenFile, true)
 	if err != nil {
@@ -281,7 +285,8 @@ func (c *Client) obtainToken(ctx context.Context, now time.Time) (session, error
 	s := newSession(now, auth{ClientToken: token, LeaseDuration: look.TTL, Renewable: look.Renewable})
 	if life := time.Duration(min(look.Created, 1<<31)) * time.Second; s.life > 0 && life > s.life {
 		s.life = life
-		if half := s.endsAt.Add(-life / 2); half.Before(s.renewAt) { // count the half-life from the token's creation, not from this lookup
+		// count the half-life from the token's creation, not from this lookup
+		if half := s.endsAt.Add(-life / 2); half.Before(s.renewAt) {
 			s.renewAt = half
 		}
 	}

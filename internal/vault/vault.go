@@ -133,7 +133,8 @@ func (c *Config) validate() (*url.URL, error) {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...))
 	}
 	base, err := url.Parse(c.Address)
-	if err != nil || base.Scheme != "https" || base.Host == "" || base.User != nil || base.RawQuery != "" || base.Fragment != "" || strings.Trim(base.Path, "/") != "" {
+	if err != nil || base.Scheme != "https" || base.Host == "" || base.User != nil || base.RawQuery != "" ||
+		base.Fragment != "" || strings.Trim(base.Path, "/") != "" {
 		// Do not quote the address, which might hold a password.
 		fault("the address must be https://host:port and no more")
 	}
@@ -291,7 +292,8 @@ func statusError(code int, raw []byte, secrets ...any) error {
 	kind, hint := ErrInvalid, ""
 	switch {
 	case code < 400:
-		return fmt.Errorf("%w: it answers with a redirect (%d), which is not followed: name the address of the active server, or of a load balancer that finds it", ErrUnavailable, code)
+		return fmt.Errorf("%w: it answers with a redirect (%d), which is not followed: "+
+			"name the address of the active server, or of a load balancer that finds it", ErrUnavailable, code)
 	case code == http.StatusForbidden || code == http.StatusUnauthorized:
 		kind = ErrDenied
 	case code == http.StatusNotFound:
@@ -342,7 +344,8 @@ func secretsOf(in any) []string {
 // access for the group is allowed, because Kubernetes gives secrets to non-root users that way.
 func readSecret(path string, private bool) (string, error) {
 	if st, err := os.Stat(path); err == nil && private && st.Mode().Perm()&0o027 != 0 {
-		return "", fmt.Errorf("%w: %s can be read or changed by others (mode %04o): chmod 0600", ErrInvalid, path, st.Mode().Perm())
+		return "", fmt.Errorf("%w: %s can be read or changed by others (mode %04o): chmod 0600",
+			ErrInvalid, path, st.Mode().Perm())
 	}
 	raw, err := readFile(path, maxSecret)
 	if err != nil {

@@ -32,7 +32,10 @@ type fake struct {
 }
 
 func newFake(t *testing.T) *fake {
-	f := &fake{now: time.Date(2026, 7, 1, 12, 0, 0, 0, time.UTC), tokens: map[string]time.Duration{"s.root": 0}, life: time.Hour}
+	f := &fake{
+		now: time.Date(2026, 7, 1, 12, 0, 0, 0, time.UTC), tokens: map[string]time.Duration{"s.root": 0},
+		life: time.Hour,
+	}
 	f.Server = httptest.NewTLSServer(f)
 	t.Cleanup(f.Close)
 	return f
@@ -62,7 +65,11 @@ func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		_ = json.NewEncoder(w).Encode(map[string]any{"errors": []string{why}})
 	}
 	grant := func(token string) {
-		_ = json.NewEncoder(w).Encode(map[string]any{"auth": map[string]any{"client_token": token, "lease_duration": int(f.life / time.Second), "renewable": true}})
+		_ = json.NewEncoder(w).Encode(map[string]any{
+			"auth": map[string]any{
+				"client_token": token, "lease_duration": int(f.life / time.Second), "renewable": true,
+			},
+		})
 	}
 	if strings.HasSuffix(r.URL.Path, "/login") {
 		var in map[string]string
@@ -83,7 +90,9 @@ func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case !ok:
 		refuse(403, "permission denied for "+token)
 	case r.URL.Path == "/v1/auth/token/lookup-self":
-		_ = json.NewEncoder(w).Encode(map[string]any{"data": map[string]any{"ttl": int(life / time.Second), "renewable": life > 0}})
+		_ = json.NewEncoder(w).Encode(map[string]any{
+			"data": map[string]any{"ttl": int(life / time.Second), "renewable": life > 0},
+		})
 	case r.URL.Path == "/v1/auth/token/renew-self":
 		f.renewed++
 		grant(token)
@@ -91,7 +100,9 @@ func (f *fake) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		delete(f.tokens, token)
 		w.WriteHeader(204)
 	case r.URL.Path == "/v1/echo":
-		_ = json.NewEncoder(w).Encode(map[string]any{"data": map[string]any{"namespace": r.Header.Get("X-Vault-Namespace")}})
+		_ = json.NewEncoder(w).Encode(map[string]any{
+			"data": map[string]any{"namespace": r.Header.Get("X-Vault-Namespace")},
+		})
 	default:
 		refuse(404, "no handler for route")
 	}
@@ -108,7 +119,10 @@ func write(t *testing.T, name, text string, mode os.FileMode) string {
 
 func (f *fake) config(t *testing.T) Config {
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: f.Certificate().Raw})
-	return Config{Address: f.URL, CAFile: write(t, "ca.pem", string(ca), 0o644), Now: f.time, TokenFile: write(t, "token", "s.root\n", 0o600)}
+	return Config{
+		Address: f.URL, CAFile: write(t, "ca.pem", string(ca), 0o644), Now: f.time,
+		TokenFile: write(t, "token", "s.root\n", 0o600),
+	}
 }
 
 func (f *fake) client(t *testing.T, change ...func(*Config)) *Client {
@@ -183,7 +197,8 @@ func TestKubernetes(t *testing.T) {
 	f := newFake(t)
 	login := func(mount, jwt string) *Client {
 		return f.client(t, func(c *Config) {
-			c.TokenFile, c.Kubernetes = "", &Kubernetes{Mount: mount, Role: "cs", TokenPath: write(t, "jwt", jwt, 0o644)}
+			c.TokenFile, c.Kubernetes = "",
+				&Kubernetes{Mount: mount, Role: "cs", TokenPath: write(t, "jwt", jwt, 0o644)}
 		})
 	}
 	mustEcho(t, login("k8s/prod", "jwt-1"))
@@ -210,7 +225,8 @@ func TestTokenIsRenewedAtHalfItsLife(t *testing.T) {
 	}
 	// Run does the same where nobody calls.
 	f.add(31 * time.Minute)
-	if wait := c.maintainToken(context.Background()); wait < minCheckInterval || wait > maxCheckInterval || f.renewed != 2 {
+	if wait := c.maintainToken(context.Background()); wait < minCheckInterval || wait > maxCheckInterval ||
+		f.renewed != 2 {
 		t.Fatalf("renewed %d times, looks again in %v", f.renewed, wait)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -274,7 +290,9 @@ func TestDeniedLogsInOnceMore(t *testing.T) {
 	}
 	f.calls = nil
 	wantErr(t, echo(c), ErrDenied)
-	if want := []string{"POST /v1/auth/approle/login", "POST /v1/auth/token/revoke-self", "GET /v1/echo"}; len(f.calls) != 4 || !slices.Equal(f.calls[1:], want) {
+	if want := []string{
+		"POST /v1/auth/approle/login", "POST /v1/auth/token/revoke-self", "GET /v1/echo",
+	}; len(f.calls) != 4 || !slices.Equal(f.calls[1:], want) {
 		t.Errorf("it should ask, log in, give the old token back, and ask once more: %v", f.calls)
 	}
 	// A token from a file that was replaced.
@@ -292,7 +310,8 @@ func TestDeniedLogsInOnceMore(t *testing.T) {
 	mustEcho(t, c)
 }
 
-// TestPolicyThatDenies: six hours of calls that a policy denies make few logins and leave one token; a policy that is mended counts at once.
+// TestPolicyThatDenies: six hours of calls that a policy denies make few logins and leave one token; a policy that is
+// mended counts at once.
 func TestPolicyThatDenies(t *testing.T) {
 	f := newFake(t)
 	c := f.client(t, approle(t, "sid-1"))
@@ -342,7 +361,8 @@ func TestTokenInAFile(t *testing.T) {
 			fmt.Fprintf(w, `{"data":{"ttl":%d,"creation_ttl":%d,"renewable":true}}`, int(left/time.Second), 30*60*60)
 		case "/v1/auth/token/renew-self":
 			f.renewed++
-			fmt.Fprintf(w, `{"auth":{"client_token":"s.root","lease_duration":%d,"renewable":true}}`, int(left/time.Second))
+			fmt.Fprintf(w, `{"auth":{"client_token":"s.root","lease_duration":%d,"renewable":true}}`,
+				int(left/time.Second))
 		default:
 			return false
 		}
@@ -396,7 +416,8 @@ func TestTokenInAFileHasEnded(t *testing.T) {
 			w.WriteHeader(403)
 			return true
 		}
-		fmt.Fprintf(w, `{"data":{"ttl":%d,"creation_ttl":%d,"renewable":false}}`, int(end.Sub(f.now)/time.Second), 3*60*60)
+		fmt.Fprintf(w, `{"data":{"ttl":%d,"creation_ttl":%d,"renewable":false}}`,
+			int(end.Sub(f.now)/time.Second), 3*60*60)
 		return true
 	}
 	c := f.client(t)
@@ -430,8 +451,12 @@ func TestHostileAnswers(t *testing.T) {
 		handle func(w http.ResponseWriter, r *http.Request)
 		kind   error
 	}{
-		"garbage":     {func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, "<html>"+r.Header.Get("X-Vault-Token")) }, ErrInvalid},
-		"wrong types": {func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, `{"data":["s.root"]}`) }, ErrInvalid},
+		"garbage": {func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprint(w, "<html>"+r.Header.Get("X-Vault-Token"))
+		}, ErrInvalid},
+		"wrong types": {
+			func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, `{"data":["s.root"]}`) }, ErrInvalid,
+		},
 		"100 MiB": {func(w http.ResponseWriter, _ *http.Request) {
 			chunk := strings.Repeat("a", 1<<20)
 			for range 100 {
@@ -451,7 +476,9 @@ func TestHostileAnswers(t *testing.T) {
 		"hangs up": {func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, ErrUnavailable},
 		"tells": {func(w http.ResponseWriter, r *http.Request) {
 			w.WriteHeader(400)
-			_ = json.NewEncoder(w).Encode(map[string]any{"errors": []string{"a\x1b[31m" + r.Header.Get("X-Vault-Token") + strings.Repeat("x", 10000)}})
+			_ = json.NewEncoder(w).Encode(map[string]any{
+				"errors": []string{"a\x1b[31m" + r.Header.Get("X-Vault-Token") + strings.Repeat("x", 10000)},
+			})
 		}, ErrInvalid},
 	} {
 		t.Run(name, func(t *testing.T) {

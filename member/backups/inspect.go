@@ -85,7 +85,8 @@ func CheckRestorable(authorities int) error {
 	if authorities > 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: the backup holds no authority: the member that made it did not have its state then, and there is nothing to restore: take another one",
+	return fmt.Errorf("%w: the backup holds no authority: the member that made it did not have its state then, "+
+		"and there is nothing to restore: take another one",
 		identity.ErrInvalid)
 }
 
@@ -152,10 +153,12 @@ func CheckReplace(ctx context.Context, at Source, name string, by backup.Header)
 	case !there.Confirmed:
 		return nil
 	case err != nil:
-		return fmt.Errorf("%w: no leader confirmed the new backup, and %s stays, since nobody can tell whether one confirmed that: name another file: %w",
+		return fmt.Errorf("%w: no leader confirmed the new backup, and %s stays, since nobody can tell whether one "+
+			"confirmed that: name another file: %w",
 			identity.ErrPrecondition, path, err)
 	}
-	return fmt.Errorf("%w: no leader confirmed the new backup, and %s stays, since one confirmed that: name another file",
+	return fmt.Errorf(
+		"%w: no leader confirmed the new backup, and %s stays, since one confirmed that: name another file",
 		identity.ErrPrecondition, path)
 }
 
@@ -194,7 +197,8 @@ func Newest(ctx context.Context, c *config.Server) (string, error) {
 		case errors.Is(err, fs.ErrNotExist): // its member has just made another
 			continue
 		case err != nil:
-			return "", fmt.Errorf("%s may be the newest backup, and cannot be read: name the one that you mean, or move that one away: %w",
+			return "", fmt.Errorf("%s may be the newest backup, and cannot be read: "+
+				"name the one that you mean, or move that one away: %w",
 				at.Path(name), err)
 		case h.TrustDomain != c.TrustDomain:
 			continue // damaged, or of another trust domain
@@ -213,8 +217,11 @@ func Newest(ctx context.Context, c *config.Server) (string, error) {
 			identity.ErrNotFound, len(names), at.Path(""), c.TrustDomain)
 	}
 	if last.Revision < best.Revision && last.CreatedAt.After(best.CreatedAt.Add(maxClockSkew)) {
-		return "", fmt.Errorf("%w: which backup is the newest cannot be told: %s has the higher revision (%d, made %s), and %s was made later (%d, %s), as if they were of two clusters: name the one that you mean, or move those of the other away",
-			identity.ErrPrecondition, at.Path(newest), best.Revision, best.CreatedAt.UTC().Format(time.RFC3339), at.Path(latest), last.Revision, last.CreatedAt.UTC().Format(time.RFC3339))
+		return "", fmt.Errorf("%w: which backup is the newest cannot be told: %s has the higher revision (%d, "+
+			"made %s), and %s was made later (%d, %s), as if they were of two clusters: "+
+			"name the one that you mean, or move those of the other away",
+			identity.ErrPrecondition, at.Path(newest), best.Revision, best.CreatedAt.UTC().Format(time.RFC3339),
+			at.Path(latest), last.Revision, last.CreatedAt.UTC().Format(time.RFC3339))
 	}
 	return at.Path(newest), nil
 }

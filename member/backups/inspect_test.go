@@ -36,8 +36,12 @@ func TestNewestBackup(t *testing.T) {
 		"of the same state":           {[]one{{"a", 10, time.Hour, true}, {"b", 10, 0, true}}, "a", ""},
 		"clocks that differ a little": {[]one{{"a", 10, time.Minute, true}, {"b", 20, 0, true}}, "b", ""},
 		"one that was cut off":        {[]one{{"a", 10, 24 * time.Hour, false}, {"b", 20, 0, true}}, "b", ""},
-		"a cluster begun anew":        {[]one{{"old", 5000, 0, true}, {"new", 20, 24 * time.Hour, true}}, "", "two clusters"},
-		"one that cannot be read":     {[]one{{"a", 10, 0, true}, {"folder", 0, 0, true}}, "", "folder.backup may be the newest"},
+		"a cluster begun anew": {
+			[]one{{"old", 5000, 0, true}, {"new", 20, 24 * time.Hour, true}}, "", "two clusters",
+		},
+		"one that cannot be read": {
+			[]one{{"a", 10, 0, true}, {"folder", 0, 0, true}}, "", "folder.backup may be the newest",
+		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			dir := t.TempDir()
@@ -57,9 +61,16 @@ func TestNewestBackup(t *testing.T) {
 					}
 					continue
 				}
-				h := backup.Header{TrustDomain: "example.org", Member: "ca-0", CreatedAt: time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC).Add(o.after), Revision: o.revision, Confirmed: o.confirmed}
+				h := backup.Header{
+					TrustDomain: "example.org", Member: "ca-0",
+					CreatedAt: time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC).Add(o.after), Revision: o.revision,
+					Confirmed: o.confirmed,
+				}
 				var file bytes.Buffer
-				err := backup.Save(t.Context(), &file, kek, h, keyring, 1, func(w io.Writer) error { _, err := w.Write([]byte("x")); return err })
+				err := backup.Save(t.Context(), &file, kek, h, keyring, 1, func(w io.Writer) error {
+					_, err := w.Write([]byte("x"))
+					return err
+				})
 				if err == nil {
 					err = os.WriteFile(path, file.Bytes(), 0o600)
 				}
@@ -68,7 +79,8 @@ func TestNewestBackup(t *testing.T) {
 				}
 			}
 			got, err := Newest(t.Context(), &config.Server{TrustDomain: "example.org", Backup: config.Backup{Dir: dir}})
-			if strings.TrimSuffix(filepath.Base(got), backupSuffix) != c.want && (c.want != "" || got != "") || (err != nil) != (c.says != "") || err != nil && !strings.Contains(err.Error(), c.says) {
+			if strings.TrimSuffix(filepath.Base(got), backupSuffix) != c.want && (c.want != "" || got != "") ||
+				(err != nil) != (c.says != "") || err != nil && !strings.Contains(err.Error(), c.says) {
 				t.Errorf("it is %q, %v", got, err)
 			}
 		})
@@ -102,7 +114,8 @@ func TestMayReplace(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if err := CheckReplace(t.Context(), folder(""), path, backup.Header{}); (c.says == "") != (err == nil) || err != nil && (!strings.Contains(err.Error(), c.says) || !errors.Is(err, identity.ErrPrecondition)) {
+		if err := CheckReplace(t.Context(), folder(""), path, backup.Header{}); (c.says == "") != (err == nil) ||
+			err != nil && (!strings.Contains(err.Error(), c.says) || !errors.Is(err, identity.ErrPrecondition)) {
 			t.Errorf("%s: %v, want %q", name, err, c.says)
 		}
 		if err := CheckReplace(t.Context(), folder(""), path, backup.Header{Confirmed: true}); err != nil {
@@ -120,7 +133,8 @@ func backupOf(t *testing.T, kek seal.KEK, h backup.Header, state string) []byte 
 	}
 	var b bytes.Buffer
 	h.Member, h.CreatedAt = "ca-1", time.Now()
-	if err := backup.Save(context.Background(), &b, kek, h, ring, int64(len(state)), func(w io.Writer) error { _, err := io.WriteString(w, state); return err }); err != nil {
+	if err := backup.Save(context.Background(), &b, kek, h, ring, int64(len(state)),
+		func(w io.Writer) error { _, err := io.WriteString(w, state); return err }); err != nil {
 		t.Fatal(err)
 	}
 	return b.Bytes()

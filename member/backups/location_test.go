@@ -34,14 +34,18 @@ func TestBackupsInABucket(t *testing.T) {
 	now := time.Now()
 	revision := uint64(10)
 	save := func(ctx context.Context, w io.Writer) error {
-		h := backup.Header{TrustDomain: c.TrustDomain, Member: c.Name, CreatedAt: now, Revision: revision, Confirmed: true}
+		h := backup.Header{
+			TrustDomain: c.TrustDomain, Member: c.Name, CreatedAt: now, Revision: revision, Confirmed: true,
+		}
 		return backup.Save(ctx, w, key, h, ring, 0, func(io.Writer) error { return nil })
 	}
 	backups := newSchedule(at, c.Name, time.Hour, 2, save, nil, slog.New(slog.DiscardHandler))
 	if err := backups.attempt(t.Context(), now); err == nil || !strings.Contains(err.Error(), "credentials") {
 		t.Errorf("without credentials: %v", err)
 	}
-	if err := os.WriteFile(c.Backup.CredentialsFile, fmt.Appendf(nil, "[default]\naws_access_key_id=%s\naws_secret_access_key=%s\n", standin.ID, secret), 0o600); err != nil {
+	if err := os.WriteFile(c.Backup.CredentialsFile,
+		fmt.Appendf(nil, "[default]\naws_access_key_id=%s\naws_secret_access_key=%s\n", standin.ID, secret),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	others := []string{"prod/countersign-other-20200101T000000Z.backup", "prod/notes"}
@@ -89,9 +93,11 @@ func TestBucketThatHangsUp(t *testing.T) {
 	key, ring := newKeys(t)
 	s := standin.New(t)
 	c := &config.Server{TrustDomain: "example.org", Backup: config.Backup{
-		Dir: "s3://" + standin.Name + "?endpoint=" + s.URL, CAFile: s.CAFile, CredentialsFile: filepath.Join(t.TempDir(), "credentials"),
+		Dir: "s3://" + standin.Name + "?endpoint=" + s.URL, CAFile: s.CAFile,
+		CredentialsFile: filepath.Join(t.TempDir(), "credentials"),
 	}}
-	if err := os.WriteFile(c.Backup.CredentialsFile, []byte("aws_access_key_id="+standin.ID+"\naws_secret_access_key=x\n"), 0o600); err != nil {
+	if err := os.WriteFile(c.Backup.CredentialsFile,
+		[]byte("aws_access_key_id="+standin.ID+"\naws_secret_access_key=x\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	at, err := Locate(c.Backup)
@@ -104,10 +110,14 @@ func TestBucketThatHangsUp(t *testing.T) {
 		t.Helper()
 		now = now.Add(time.Hour)
 		save := func(ctx context.Context, w io.Writer) error {
-			h := backup.Header{TrustDomain: c.TrustDomain, Member: "ca-1", CreatedAt: now, Revision: uint64(10 + len(made)), Confirmed: true}
+			h := backup.Header{
+				TrustDomain: c.TrustDomain, Member: "ca-1", CreatedAt: now, Revision: uint64(10 + len(made)),
+				Confirmed: true,
+			}
 			return backup.Save(ctx, w, key, h, ring, 0, func(io.Writer) error { return nil })
 		}
-		again := newSchedule(at, "ca-1", time.Hour, 2, save, nil, slog.New(slog.DiscardHandler)) // the member has just started
+		// the member has just started
+		again := newSchedule(at, "ca-1", time.Hour, 2, save, nil, slog.New(slog.DiscardHandler))
 		if err := again.attempt(t.Context(), now); err != nil {
 			t.Fatal(err)
 		}

@@ -32,7 +32,8 @@ type Schedule struct {
 	jitter func(most time.Duration) time.Duration
 	create func(ctx context.Context, name string, replace bool) (File, error) // at.Create, except in tests
 	limit  time.Duration                                                      // of one backup
-	grace  time.Duration                                                      // after limit, until an attempt counts as hung
+	// after limit, until an attempt counts as hung
+	grace time.Duration
 
 	mu     sync.Mutex
 	since  time.Time // start of the running or hung attempt; zero if there is none
@@ -288,7 +289,8 @@ func (s *Schedule) retain(ctx context.Context, made string) error {
 		for _, t := range list {
 			switch h := headers[t.name]; {
 			case t.at.After(at) != later:
-			case h.TrustDomain != "" && h.TrustDomain != headers[made].TrustDomain: // pods have the same names everywhere, and may have the same share
+			// pods have the same names everywhere, and may have the same share
+			case h.TrustDomain != "" && h.TrustDomain != headers[made].TrustDomain:
 			case h.Revision > headers[made].Revision:
 				lost = append(lost, t)
 			default:
@@ -297,7 +299,8 @@ func (s *Schedule) retain(ctx context.Context, made string) error {
 		}
 	}
 	if len(lost) > 0 {
-		s.log.Warn("earlier backups are of a newer state than this member has: they stay until it has got as far; was its folder put back to an earlier one?",
+		s.log.Warn("earlier backups are of a newer state than this member has: they stay until it has got as far; "+
+			"was its folder put back to an earlier one?",
 			"newest", s.at.Path(lost[len(lost)-1].name))
 	}
 	room := max(s.keep-len(kinds[true]), 0)

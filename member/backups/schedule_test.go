@@ -34,13 +34,16 @@ type scheduled struct {
 
 func newScheduled(t *testing.T, times int) *scheduled {
 	t.Helper()
-	s := &scheduled{dir: filepath.Join(t.TempDir(), "backups"), clock: time.Date(2027, 1, 2, 3, 4, 5, 600, time.UTC), left: times}
+	s := &scheduled{
+		dir: filepath.Join(t.TempDir(), "backups"), clock: time.Date(2027, 1, 2, 3, 4, 5, 600, time.UTC), left: times,
+	}
 	s.Schedule = newSchedule(folder(s.dir), "ca-1", time.Hour, 3, func(_ context.Context, w io.Writer) error {
 		if _, err := fmt.Fprintf(w, "backup of %s", s.clock); err != nil {
 			return err
 		}
 		return s.fail
-	}, func(file string, err error) { s.record = append(s.record, fmt.Sprint(filepath.Base(file), " ", err)) }, slog.New(slog.DiscardHandler))
+	}, func(file string, err error) { s.record = append(s.record, fmt.Sprint(filepath.Base(file), " ", err)) },
+		slog.New(slog.DiscardHandler))
 	s.now = func() time.Time { return s.clock }
 	s.jitter = func(time.Duration) time.Duration { return 0 }
 	s.sleep = func(_ context.Context, d time.Duration) bool {
@@ -70,10 +73,14 @@ func TestScheduleKeepsTheNewest(t *testing.T) {
 		t.Fatal(err)
 	}
 	others := []string{
-		"countersign-ca-1-20200101T000000Z.backup.old", "countersign-ca-1-x-20200101T000000Z.backup", "countersign-ca-2-20200101T000000Z.backup",
-		"countersign-ca-1-20200101T000000Z.backup2", "countersign-ca-1-2020-01-01.backup", "notes", ".countersign-ca-2-20200101T000000Z.backup.1.tmp",
+		"countersign-ca-1-20200101T000000Z.backup.old", "countersign-ca-1-x-20200101T000000Z.backup",
+		"countersign-ca-2-20200101T000000Z.backup",
+		"countersign-ca-1-20200101T000000Z.backup2", "countersign-ca-1-2020-01-01.backup", "notes",
+		".countersign-ca-2-20200101T000000Z.backup.1.tmp",
 	}
-	for _, name := range append([]string{"countersign-ca-1-20200101T000000Z.backup", ".countersign-ca-1-20200101T000000Z.backup.123.tmp"}, others...) {
+	for _, name := range append([]string{
+		"countersign-ca-1-20200101T000000Z.backup", ".countersign-ca-1-20200101T000000Z.backup.123.tmp",
+	}, others...) {
 		if err := os.WriteFile(filepath.Join(s.dir, name), []byte("x"), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -81,7 +88,8 @@ func TestScheduleKeepsTheNewest(t *testing.T) {
 	if err := s.Run(context.Background()); err != nil {
 		t.Fatal(err)
 	}
-	want := append(others, "countersign-ca-1-20270102T050405Z.backup", "countersign-ca-1-20270102T060405Z.backup", "countersign-ca-1-20270102T070405Z.backup")
+	want := append(others, "countersign-ca-1-20270102T050405Z.backup", "countersign-ca-1-20270102T060405Z.backup",
+		"countersign-ca-1-20270102T070405Z.backup")
 	slices.Sort(want)
 	if got := s.names(t); !slices.Equal(got, want) {
 		t.Errorf("the folder holds\n%s, want\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
@@ -147,8 +155,10 @@ func newKeys(t *testing.T) (seal.KEK, *seal.Keyring) {
 func TestScheduleKeepsConfirmed(t *testing.T) {
 	key, ring := newKeys(t)
 	for name, c := range map[string]struct {
-		keep  int
-		made  string // one after the other: "c" confirmed, "u" not, "o" another trust domain's of that name, "+" and "-" the clock is set a year ahead or back, "d" the newest is damaged, "<" the member's folder is put back by four backups
+		keep int
+		// one after the other: "c" confirmed, "u" not, "o" another trust domain's of that name, "+" and "-" the clock
+		// is set a year ahead or back, "d" the newest is damaged, "<" the member's folder is put back by four backups
+		made  string
 		files string // the remaining backups, in order of creation
 	}{
 		"confirmed ones":                  {2, "cccc", "cc"},
@@ -197,7 +207,10 @@ func TestScheduleKeepsConfirmed(t *testing.T) {
 				s.clock = s.clock.Add(time.Hour)
 				revision++
 				s.save = func(ctx context.Context, w io.Writer) error {
-					h := backup.Header{TrustDomain: "example.org", Member: "ca-1", CreatedAt: s.clock, Revision: revision, Confirmed: what != 'u'}
+					h := backup.Header{
+						TrustDomain: "example.org", Member: "ca-1", CreatedAt: s.clock, Revision: revision,
+						Confirmed: what != 'u',
+					}
 					if what == 'o' {
 						h.TrustDomain = "other.org"
 					}
@@ -251,7 +264,8 @@ func TestScheduleFails(t *testing.T) {
 	if after := s.names(t); !slices.Equal(before, after) {
 		t.Errorf("%v became %v", before, after)
 	}
-	if err := s.Health(); !errors.Is(err, unix.ENOSPC) || !strings.Contains(err.Error(), "the newest is of 2027-01-02T04:04:05Z") {
+	if err := s.Health(); !errors.Is(err, unix.ENOSPC) ||
+		!strings.Contains(err.Error(), "the newest is of 2027-01-02T04:04:05Z") {
 		t.Errorf("health: %v", err)
 	}
 	if len(s.record) != 6 || s.record[1] != before[1]+" <nil>" || !strings.Contains(s.record[5], "no space left") {
@@ -342,14 +356,16 @@ func TestScheduleGivesUp(t *testing.T) {
 	}
 	begun := s.clock
 	err := s.attempt(context.Background(), begun)
-	if err == nil || !strings.Contains(err.Error(), "not done after 50ms") || !strings.Contains(err.Error(), "hangs") || released != 1 {
+	if err == nil || !strings.Contains(err.Error(), "not done after 50ms") || !strings.Contains(err.Error(), "hangs") ||
+		released != 1 {
 		t.Fatalf("%v, let go of %d", err, released)
 	}
 	s.clock = begun.Add(time.Hour)
 	if err := s.Health(); err == nil || !strings.Contains(err.Error(), "running since 2027-01-02T03:04:05Z") {
 		t.Errorf("health: %v", err)
 	}
-	if err := s.attempt(context.Background(), s.clock); err == nil || !strings.Contains(err.Error(), "runs since 2027-01-02T03:04:05Z hangs") || calls != 1 {
+	if err := s.attempt(context.Background(), s.clock); err == nil ||
+		!strings.Contains(err.Error(), "runs since 2027-01-02T03:04:05Z hangs") || calls != 1 {
 		t.Errorf("another one: %v, after %d", err, calls)
 	}
 	close(hung.let)
@@ -357,8 +373,12 @@ func TestScheduleGivesUp(t *testing.T) {
 	if got := s.names(t); len(got) != 0 {
 		t.Errorf("it left %v", got)
 	}
-	s.save, s.create, s.limit = func(_ context.Context, w io.Writer) error { _, err := w.Write([]byte("whole")); return err }, s.at.Create, time.Minute
-	for err = s.attempt(context.Background(), s.clock); err != nil && strings.Contains(err.Error(), "hangs"); err = s.attempt(context.Background(), s.clock) {
+	s.save, s.create, s.limit = func(_ context.Context, w io.Writer) error {
+		_, err := w.Write([]byte("whole"))
+		return err
+	}, s.at.Create, time.Minute
+	for err = s.attempt(context.Background(), s.clock); err != nil &&
+		strings.Contains(err.Error(), "hangs"); err = s.attempt(context.Background(), s.clock) {
 		time.Sleep(time.Millisecond) // until the old one has gone
 	}
 	if got := s.names(t); err != nil || len(got) != 1 {
@@ -383,6 +403,9 @@ func TestScheduleEndsWithItsContext(t *testing.T) {
 	}
 }
 
-func newSchedule(at Location, member string, every time.Duration, keep int, save func(context.Context, io.Writer) error, record func(string, error), log *slog.Logger) *Schedule {
-	return NewSchedule(ScheduleConfig{Location: at, Member: member, Every: every, Keep: keep, Save: save, Record: record, Log: log})
+func newSchedule(at Location, member string, every time.Duration, keep int, save func(context.Context, io.Writer) error,
+	record func(string, error), log *slog.Logger) *Schedule {
+	return NewSchedule(ScheduleConfig{
+		Location: at, Member: member, Every: every, Keep: keep, Save: save, Record: record, Log: log,
+	})
 }

@@ -178,7 +178,8 @@ func ParseNamespaces(selector string) (labels.Selector, error) {
 	}
 	s, err := labels.Parse(selector)
 	if err != nil {
-		return nil, fmt.Errorf("%w: kubernetes.bundle.namespaces %q is no label selector, such as countersign.io/bundle=true: %v",
+		return nil, fmt.Errorf(
+			"%w: kubernetes.bundle.namespaces %q is no label selector, such as countersign.io/bundle=true: %v",
 			identity.ErrInvalid, selector, err)
 	}
 	return s, nil

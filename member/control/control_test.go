@@ -52,11 +52,14 @@ func TestOwnState(t *testing.T) {
 	if err != nil || len(kube.KubeClusters) != 2 || kube.KubeClusters[1].Kubeconfig != "/edge" {
 		t.Errorf("kube clusters %v, %v", kube, err)
 	}
-	if kube, err = own.ListKubeClusters(t.Context(), &adminv1.ListRequest{Status: true}); err != nil || len(kube.Statuses) != 1 {
+	if kube, err = own.ListKubeClusters(t.Context(), &adminv1.ListRequest{Status: true}); err != nil ||
+		len(kube.Statuses) != 1 {
 		t.Errorf("how they stand: %v, %v", kube, err)
 	}
 	want := &adminv1.ListFederationsResponse{}
-	got, err := localFederations{nil, func(context.Context) (*adminv1.ListFederationsResponse, error) { return want, nil }}.ListFederations(t.Context(), nil)
+	got, err := localFederations{nil, func(context.Context) (*adminv1.ListFederationsResponse, error) {
+		return want, nil
+	}}.ListFederations(t.Context(), nil)
 	if got != want || err != nil {
 		t.Errorf("federations %v, %v", got, err)
 	}
@@ -68,18 +71,20 @@ func TestFailingTask(t *testing.T) {
 	c.Kubernetes.Bundle.Namespaces = "bundle=(yes"
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
-	c.supervise(ctx, "publishing the bundle in other namespaces", func(_ context.Context, report func(string, error)) error {
-		if said := c.Faults.List(); len(said) > 0 { // the second time
-			if len(said) != 1 || !strings.Contains(said[0], "in other namespaces fails, and is tried again: ") || !strings.Contains(said[0], "kubernetes.bundle.namespaces") {
-				t.Errorf("%q", said)
+	c.supervise(ctx, "publishing the bundle in other namespaces",
+		func(_ context.Context, report func(string, error)) error {
+			if said := c.Faults.List(); len(said) > 0 { // the second time
+				if len(said) != 1 || !strings.Contains(said[0], "in other namespaces fails, and is tried again: ") ||
+					!strings.Contains(said[0], "kubernetes.bundle.namespaces") {
+					t.Errorf("%q", said)
+				}
+				report("", nil)
+				if left := c.Faults.List(); len(left) != 0 {
+					t.Errorf("once it is done: %q", left)
+				}
+				stop()
 			}
-			report("", nil)
-			if left := c.Faults.List(); len(left) != 0 {
-				t.Errorf("once it is done: %q", left)
-			}
-			stop()
-		}
-		_, err := ParseNamespaces(c.Kubernetes.Bundle.Namespaces)
-		return err
-	})
+			_, err := ParseNamespaces(c.Kubernetes.Bundle.Namespaces)
+			return err
+		})
 }

@@ -164,10 +164,12 @@ func (d *Dir) loadMember(raw []byte, c *config.Server) error {
 	m := d.member
 	switch {
 	case m.TrustDomain != c.TrustDomain:
-		return fmt.Errorf("%w: data_dir %s holds the state of trust domain %q, not %q, says its member.json: name another folder, or mend trust_domain",
+		return fmt.Errorf("%w: data_dir %s holds the state of trust domain %q, not %q, says its member.json: "+
+			"name another folder, or mend trust_domain",
 			identity.ErrPrecondition, d.path, m.TrustDomain, c.TrustDomain)
 	case m.Name != c.Name:
-		return fmt.Errorf("%w: data_dir %s belongs to member %q, not %q, says its member.json: name another folder, or mend name",
+		return fmt.Errorf(
+			"%w: data_dir %s belongs to member %q, not %q, says its member.json: name another folder, or mend name",
 			identity.ErrPrecondition, d.path, m.Name, c.Name)
 	}
 	return d.checkLog()
@@ -189,7 +191,8 @@ func (d *Dir) checkLog() error {
 	if !ran {
 		return nil
 	}
-	return fmt.Errorf("%w: %s is missing or empty, and this member has run: restore data_dir from a backup, or remove this member and join it again with an empty folder",
+	return fmt.Errorf("%w: %s is missing or empty, and this member has run: restore data_dir from a backup, "+
+		"or remove this member and join it again with an empty folder",
 		identity.ErrInvalid, path)
 }
 
@@ -207,12 +210,14 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 		}
 	}
 	if _, err := os.Stat(d.File(restoringFile)); err == nil {
-		return fmt.Errorf("%w: a restore of a backup broke off in %s: run countersign backup restore again, or empty the folder",
+		return fmt.Errorf(
+			"%w: a restore of a backup broke off in %s: run countersign backup restore again, or empty the folder",
 			identity.ErrPrecondition, d.path)
 	}
 	for _, name := range []string{"raft", "state"} {
 		if _, err := os.Stat(d.File(name)); err == nil {
-			return fmt.Errorf("%w: %s exists but member.json does not: this folder is incomplete; restore it, or start with an empty one",
+			return fmt.Errorf("%w: %s exists but member.json does not: this folder is incomplete; "+
+				"restore it, or start with an empty one",
 				identity.ErrPrecondition, d.File(name))
 		}
 	}

@@ -88,7 +88,8 @@ func TestDataDirLocked(t *testing.T) {
 		t.Errorf("after its owner's end: %v", err)
 	}
 	c.Name = "ca-2"
-	if err := openClose(t, c); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), `belongs to member "ca-1"`) {
+	if err := openClose(t, c); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), `belongs to member "ca-1"`) {
 		t.Errorf("another's: %v", err)
 	}
 	c.Name = "ca-1" // the refused start released the lock
@@ -110,8 +111,9 @@ func TestAuthoritiesFile(t *testing.T) {
 		t.Errorf("before there is any: %v, %v", got, err)
 	}
 	want := store.Known{
-		Revision: 9, Level: 3, Sequence: 4, Authorities: []identity.Authority{{ID: "a1", Kind: identity.AuthorityX509, Revision: 7}},
-		Members: []identity.Member{{ID: "m1", Address: "m1:1", Key: []byte("key")}},
+		Revision: 9, Level: 3, Sequence: 4,
+		Authorities: []identity.Authority{{ID: "a1", Kind: identity.AuthorityX509, Revision: 7}},
+		Members:     []identity.Member{{ID: "m1", Address: "m1:1", Key: []byte("key")}},
 	}
 	if err := d.SaveKnown(want); err != nil {
 		t.Fatal(err)
@@ -126,7 +128,8 @@ func TestAuthoritiesFile(t *testing.T) {
 	if err := os.WriteFile(d.File("authorities.json"), []byte(first), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := load(); err != nil || got.Revision != 7 || len(got.Authorities) != 1 || got.Authorities[0].ID != "a1" {
+	if got, err := load(); err != nil || got.Revision != 7 || len(got.Authorities) != 1 ||
+		got.Authorities[0].ID != "a1" {
 		t.Errorf("of the first release: %+v, %v", got, err)
 	}
 	// It is a copy of what the state has: without it the member goes on.
@@ -203,7 +206,8 @@ func TestLogGone(t *testing.T) {
 				write("raft/log.db", "x")
 			}
 			err := d.checkLog()
-			if bad := log != "there" && left != ""; bad != (err != nil) || bad && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "log.db")) {
+			if bad := log != "there" && left != ""; bad != (err != nil) ||
+				bad && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "log.db")) {
 				t.Errorf("%s, log %s: %v", name, log, err)
 			}
 		}

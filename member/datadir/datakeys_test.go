@@ -30,7 +30,10 @@ func testKeys(t *testing.T) *DataKeys {
 	if err != nil {
 		t.Fatal(err)
 	}
-	k := &DataKeys{ring: ring, path: filepath.Join(dir, "keyring"), td: spiffeid.RequireTrustDomainFromString("example.org"), kek: kek}
+	k := &DataKeys{
+		ring: ring, path: filepath.Join(dir, "keyring"), td: spiffeid.RequireTrustDomainFromString("example.org"),
+		kek: kek,
+	}
 	if err := k.Rewrap(context.Background()); err != nil {
 		t.Fatal(err)
 	}
@@ -166,7 +169,8 @@ func TestRetain(t *testing.T) {
 		t.Errorf("dropped keys that are needed: %v, %v", k.ring.Terms(), err)
 	}
 	fault = nil
-	if err := k.Retain(ctx, keep); err != nil || !slices.Equal(k.ring.Terms(), []uint32{3, 4}) || !slices.Equal(k.onDisk(t).Terms(), []uint32{3, 4}) {
+	if err := k.Retain(ctx, keep); err != nil || !slices.Equal(k.ring.Terms(), []uint32{3, 4}) ||
+		!slices.Equal(k.onDisk(t).Terms(), []uint32{3, 4}) {
 		t.Errorf("left are %v, on disk %v, %v", k.ring.Terms(), k.onDisk(t).Terms(), err)
 	}
 	if err := k.Retain(ctx, keep); err != nil || asked != 2 {
@@ -217,7 +221,8 @@ func TestOpenKEKs(t *testing.T) {
 		t.Fatal(err)
 	}
 	// A different key alone does not open the keyring, and its file is not created.
-	if err := open(conf(file("k2"))); !errors.Is(err, identity.ErrPrecondition) || !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "k2") {
+	if err := open(conf(file("k2"))); !errors.Is(err, identity.ErrPrecondition) || !errors.Is(err, fs.ErrNotExist) ||
+		!strings.Contains(err.Error(), "k2") {
 		t.Errorf("another key: %v", err)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "k2")); err == nil {
@@ -242,10 +247,14 @@ func TestOpenKEKs(t *testing.T) {
 	if err := open(conf(file("k2"))); err != nil {
 		t.Errorf("after the move: %v", err)
 	}
-	if err := open(conf(file("k3"), file("gone"))); !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "gone") {
+	if err := open(conf(file("k3"), file("gone"))); !errors.Is(err, fs.ErrNotExist) ||
+		!strings.Contains(err.Error(), "gone") {
 		t.Errorf("an absent old key that was needed: %v", err)
 	}
-	for uri, says := range map[string]string{"transit:transit/kek": "seal.vault", "awskms:alias/x": "-tags aws", "gcpkms:x": "-tags gcp", "azurekeyvault:v/k": "-tags azure", "nothing": "want a URI"} {
+	for uri, says := range map[string]string{
+		"transit:transit/kek": "seal.vault", "awskms:alias/x": "-tags aws", "gcpkms:x": "-tags gcp",
+		"azurekeyvault:v/k": "-tags azure", "nothing": "want a URI",
+	} {
 		if err := open(conf(uri)); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), says) {
 			t.Errorf("%s: %v; want it to say %q", uri, err, says)
 		}

@@ -22,7 +22,8 @@ func dataFiles(t *testing.T) *config.Server {
 	t.Helper()
 	c := serverConfig(t.TempDir())
 	copyPrivate(t, c.DataDir, "testdata/data")
-	if err := errors.Join(os.Mkdir(filepath.Join(c.DataDir, "raft"), 0o700), os.WriteFile(filepath.Join(c.DataDir, "raft/log.db"), []byte("looked at by raft alone"), 0o600)); err != nil {
+	if err := errors.Join(os.Mkdir(filepath.Join(c.DataDir, "raft"), 0o700),
+		os.WriteFile(filepath.Join(c.DataDir, "raft/log.db"), []byte("looked at by raft alone"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
 	return c
@@ -62,7 +63,8 @@ func TestDataFiles(t *testing.T) {
 		t.Errorf("keyring %v, member.json %+v", got, d.member)
 	}
 	known, err := d.LoadKnown(func(msg string, args ...any) { t.Error(msg, args) })
-	if err != nil || known.Revision != 29 || known.Level != 3 || known.Sequence != 3 || len(known.Authorities) != 3 || known.Authorities[1].ID != x509 || len(known.Members) != 1 {
+	if err != nil || known.Revision != 29 || known.Level != 3 || known.Sequence != 3 || len(known.Authorities) != 3 ||
+		known.Authorities[1].ID != x509 || len(known.Members) != 1 {
 		t.Fatalf("authorities.json: %+v, %v", known, err)
 	}
 	for _, a := range known.Authorities {
@@ -84,7 +86,10 @@ func TestDataFiles(t *testing.T) {
 
 // Files of a newer release are not treated as damaged, and stay unchanged. A member can start without some of them.
 func TestNewerDataFiles(t *testing.T) {
-	for name, optional := range map[string]bool{"member.json": false, "keyring": false, "authorities.json": false, "member.key": false, "issued.json": true, "clock.json": true} {
+	for name, optional := range map[string]bool{
+		"member.json": false, "keyring": false, "authorities.json": false, "member.key": false, "issued.json": true,
+		"clock.json": true,
+	} {
 		t.Run(name, func(t *testing.T) {
 			c := dataFiles(t)
 			var log bytes.Buffer
@@ -94,7 +99,8 @@ func TestNewerDataFiles(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			newer := strings.NewReplacer(`"version":1`, `"new":{},"version":2`, `"format":1`, `"new":{},"format":2`).Replace(string(raw))
+			newer := strings.NewReplacer(`"version":1`, `"new":{},"version":2`, `"format":1`, `"new":{},"format":2`).
+				Replace(string(raw))
 			if err := os.WriteFile(path, []byte(newer), 0o600); err != nil {
 				t.Fatal(err)
 			}
@@ -111,7 +117,9 @@ func TestNewerDataFiles(t *testing.T) {
 				d.LastSeen(logger)
 			}
 			said := fmt.Sprint(err, log.String())
-			if optional != (err == nil) || !strings.Contains(said, path) || !strings.Contains(said, "it has version 2, and this release reads version 1: run the newer release that wrote it") {
+			if optional != (err == nil) || !strings.Contains(said, path) ||
+				!strings.Contains(said,
+					"it has version 2, and this release reads version 1: run the newer release that wrote it") {
 				t.Errorf("%v, log %s", err, log.String())
 			}
 			if now, err := os.ReadFile(path); err != nil || string(now) != newer {

@@ -34,7 +34,8 @@ func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.
 	o.MustExist = exists && len(c.Seal.OldKeys) == 0
 	kek, err := seal.OpenKEK(ctx, cmp.Or(c.Seal.Key, "file:"+d.File("kek")), o)
 	if exists && errors.Is(err, fs.ErrNotExist) {
-		return nil, nil, fmt.Errorf("%w: seal.key: %w: the keyring needs the key that it was wrapped under: restore that key. %s",
+		return nil, nil, fmt.Errorf(
+			"%w: seal.key: %w: the keyring needs the key that it was wrapped under: restore that key. %s",
 			identity.ErrPrecondition, err, seal.IfLost)
 	}
 	if err != nil {

@@ -13,11 +13,14 @@ func TestForget(t *testing.T) {
 	d := &Dir{path: t.TempDir()}
 	make := func() {
 		for _, name := range []string{"raft", "state", "audit"} {
-			if err := errors.Join(os.MkdirAll(d.File(name), 0o700), os.WriteFile(d.File(name)+"/x", nil, 0o600)); err != nil {
+			if err := errors.Join(os.MkdirAll(d.File(name), 0o700),
+				os.WriteFile(d.File(name)+"/x", nil, 0o600)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		for _, name := range []string{"member.json", "keyring", "member.key", "authorities.json", "issued.json", "clock.json", "kek", "lock"} {
+		for _, name := range []string{
+			"member.json", "keyring", "member.key", "authorities.json", "issued.json", "clock.json", "kek", "lock",
+		} {
 			if err := os.WriteFile(d.File(name), []byte("{}"), 0o600); err != nil {
 				t.Fatal(err)
 			}

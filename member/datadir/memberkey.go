@@ -164,7 +164,8 @@ func newMemberKey(d *Dir, key *ecdsa.PrivateKey) (*MemberKey, error) {
 	tmpl := &x509.Certificate{
 		SerialNumber: big.NewInt(1), URIs: []*url.URL{id.URL()}, KeyUsage: x509.KeyUsageDigitalSignature,
 		BasicConstraintsValid: true,
-		NotBefore:             time.Unix(0, 0).UTC(), NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // RFC 5280, section 4.1.2.5: it has no end
+		// RFC 5280, section 4.1.2.5: it has no end
+		NotBefore: time.Unix(0, 0).UTC(), NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, &key.PublicKey, key)
 	if err != nil {

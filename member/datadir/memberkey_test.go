@@ -35,7 +35,8 @@ func TestMemberKeyFile(t *testing.T) {
 	}
 	d.Close()
 	d = open()
-	if !bytes.Equal(d.MemberKey.Public, public) || d.MemberKey.SelfSigned.Leaf.URIs[0].String() != "spiffe://example.org/countersign/member/ca-1" {
+	if !bytes.Equal(d.MemberKey.Public, public) ||
+		d.MemberKey.SelfSigned.Leaf.URIs[0].String() != "spiffe://example.org/countersign/member/ca-1" {
 		t.Fatal("another key, or another's name, after a restart")
 	}
 	raw, err := os.ReadFile(d.File(memberKeyName))
@@ -84,11 +85,13 @@ func TestMemberKeyFile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := d.OpenMemberKey(slog.New(slog.DiscardHandler)); err == nil || exists(d.File(memberKeyName+".damaged")) {
+		if err := d.OpenMemberKey(slog.New(slog.DiscardHandler)); err == nil ||
+			exists(d.File(memberKeyName+".damaged")) {
 			t.Errorf("%s: %v", name, err)
 		}
 		d.Close()
-		if err := errors.Join(os.Chmod(d.File(memberKeyName), 0o600), os.WriteFile(d.File(memberKeyName), again, 0o600)); err != nil {
+		if err := errors.Join(os.Chmod(d.File(memberKeyName), 0o600),
+			os.WriteFile(d.File(memberKeyName), again, 0o600)); err != nil {
 			t.Fatal(err)
 		}
 	}

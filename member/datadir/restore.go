@@ -59,11 +59,13 @@ func (d *Dir) Restore(
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if h.TrustDomain != d.TrustDomain.Name() {
-		return nil, fmt.Errorf("%w: %s is of trust domain %q, and the configuration is of %q: take a backup of this trust domain, or correct trust_domain",
+		return nil, fmt.Errorf("%w: %s is of trust domain %q, and the configuration is of %q: "+
+			"take a backup of this trust domain, or correct trust_domain",
 			identity.ErrPrecondition, path, h.TrustDomain, d.TrustDomain.Name())
 	}
 	if h.Level > store.Level {
-		return nil, fmt.Errorf("%w: %s is of a cluster at level %d, and this release knows up to %d: use release %s, which made it, or a newer one",
+		return nil, fmt.Errorf("%w: %s is of a cluster at level %d, and this release knows up to %d: "+
+			"use release %s, which made it, or a newer one",
 			identity.ErrPrecondition, path, h.Level, store.Level, h.Version)
 	}
 	if err := d.checkEmpty(); err != nil {
@@ -107,7 +109,8 @@ func (d *Dir) checkEmpty() error {
 	}
 	names = slices.DeleteFunc(names, func(n string) bool { return n == "kek" || n == "lock" || n == "lost+found" })
 	if len(names) > 0 {
-		return fmt.Errorf("%w: data_dir %s is not empty (%s): restoring replaces no state: move what is there away, or name another folder",
+		return fmt.Errorf("%w: data_dir %s is not empty (%s): restoring replaces no state: "+
+			"move what is there away, or name another folder",
 			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "))
 	}
 	return nil
@@ -211,12 +214,15 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 	at := h.CreatedAt.UTC().Format(time.RFC3339)
 	out := []string{
 		"make sure that no member of the lost cluster runs, or can come back with its old folder",
-		"start this member: countersign server run (it is the whole cluster now); if the backup is days old, countersign status says how to confirm the time",
+		"start this member: countersign server run (it is the whole cluster now); " +
+			"if the backup is days old, countersign status says how to confirm the time",
 		"let the others join anew, with empty folders: countersign token create --server",
-		fmt.Sprintf("repeat what was changed since %s: of bans, evictions, entries and rotations made later nothing is known (the backup has %d agents, %d of them banned)",
+		fmt.Sprintf("repeat what was changed since %s: of bans, evictions, entries and rotations made later nothing "+
+			"is known (the backup has %d agents, %d of them banned)",
 			at, sum.Agents, sum.Banned),
 		"make new join tokens where some are under way: all are spent",
-		"see to the agents: those that are on record go on once this member has an address that they know, others attest again",
+		"see to the agents: those that are on record go on once this member has an address that they know, " +
+			"others attest again",
 	}
 	return out
 }

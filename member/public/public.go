@@ -181,7 +181,8 @@ func (p *Ports) openACME() (*federation.ACME, error) {
 	if c.HTTPListen != "" {
 		l, err := net.Listen("tcp", c.HTTPListen)
 		if err != nil {
-			return nil, fmt.Errorf("listening (public.tls.acme.http_listen: %s): %w: end what uses the port, or name another",
+			return nil, fmt.Errorf(
+				"listening (public.tls.acme.http_listen: %s): %w: end what uses the port, or name another",
 				c.HTTPListen, err)
 		}
 		p.listeners = append(p.listeners, l)

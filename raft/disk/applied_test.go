@@ -17,7 +17,8 @@ func TestAppliedFile(t *testing.T) {
 	if err != nil || a != (Applied{31, 0x11cebc46}) || !bytes.Equal(a.Marshal(), applied) {
 		t.Errorf("applied: %+v, %v", a, err)
 	}
-	if _, err := ParseApplied(bytes.Replace(applied, []byte("version 1"), []byte("version 2, new"), 1)); err == nil || !strings.Contains(err.Error(), "version 2, this program reads version 1") {
+	if _, err := ParseApplied(bytes.Replace(applied, []byte("version 1"), []byte("version 2, new"), 1)); err == nil ||
+		!strings.Contains(err.Error(), "version 2, this program reads version 1") {
 		t.Errorf("a newer applied: %v", err)
 	}
 }

@@ -48,7 +48,8 @@ func (s *FailStop) write(f func() error) error {
 		s.mu.Lock()
 		s.broken = true
 		s.mu.Unlock()
-		s.fail(fmt.Errorf("writing the log: %w: this member stops, the others go on; see to its disk and start it again",
+		s.fail(fmt.Errorf(
+			"writing the log: %w: this member stops, the others go on; see to its disk and start it again",
 			err))
 	}
 	return err

@@ -16,7 +16,8 @@ func TestFailStop(t *testing.T) {
 	}
 	var failures []error
 	s := NewFailStop(logs, func(err error) { failures = append(failures, err) })
-	if err := errors.Join(s.SetUint64([]byte("CurrentTerm"), 3), s.StoreLog(&hraft.Log{Index: 1, Term: 3})); err != nil {
+	if err := errors.Join(s.SetUint64([]byte("CurrentTerm"), 3),
+		s.StoreLog(&hraft.Log{Index: 1, Term: 3})); err != nil {
 		t.Fatal(err)
 	}
 	if err := logs.Close(); err != nil {

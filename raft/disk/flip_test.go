@@ -124,10 +124,12 @@ func TestEveryPage(t *testing.T) {
 		case reflect.DeepEqual(got, want):
 			harmless++
 		default:
-			t.Errorf("byte %d of page %d: unseen, entries %d to %d instead of %d to %d", at%pageSize, at/pageSize, got.First, got.Last, want.First, want.Last)
+			t.Errorf("byte %d of page %d: unseen, entries %d to %d instead of %d to %d",
+				at%pageSize, at/pageSize, got.First, got.Last, want.First, want.Last)
 		}
 	}
-	t.Logf("%d flips in %d pages: %d noticed, %d in bytes that are not used", len(offsets), len(good)/pageSize, noticed, harmless)
+	t.Logf("%d flips in %d pages: %d noticed, %d in bytes that are not used",
+		len(offsets), len(good)/pageSize, noticed, harmless)
 	if noticed < len(offsets)/4 {
 		t.Errorf("only %d were noticed: the log is not in the file that was damaged", noticed)
 	}
@@ -141,7 +143,9 @@ func named(err error) bool {
 	if errors.Is(err, ErrForeign) { // the name of the member is what was hit
 		return true
 	}
-	for _, what := range []string{"page ", "log entry ", "raft's \"", "log key ", "meta key ", "format", "bucket", "cut off"} {
+	for _, what := range []string{
+		"page ", "log entry ", "raft's \"", "log key ", "meta key ", "format", "bucket", "cut off",
+	} {
 		if strings.Contains(err.Error(), what) {
 			return errors.Is(err, ErrCorrupt) || strings.Contains(err.Error(), "run the newer program")
 		}
@@ -176,7 +180,8 @@ func TestTornLog(t *testing.T) {
 		}
 		got, err := readLog(work)
 		if err == nil && !reflect.DeepEqual(got, want) {
-			t.Errorf("cut at %d (filled up: %v): unseen, last entry %d instead of %d", cut, i%2 == 1, got.Last, want.Last)
+			t.Errorf("cut at %d (filled up: %v): unseen, last entry %d instead of %d",
+				cut, i%2 == 1, got.Last, want.Last)
 		}
 		if err != nil && (!errors.Is(err, ErrCorrupt) || !strings.Contains(err.Error(), "log.db")) {
 			t.Errorf("cut at %d: %v", cut, err)

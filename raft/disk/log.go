@@ -142,7 +142,8 @@ func checkMeta(meta *bolt.Bucket, member string) error {
 			return fmt.Errorf("the log has format %q, this program reads format %s; run the newer program",
 				got, logFormat)
 		default:
-			return fmt.Errorf("the log is that of member %q, this is member %q; give each member its own data folder: %w",
+			return fmt.Errorf(
+				"the log is that of member %q, this is member %q; give each member its own data folder: %w",
 				got, member, ErrForeign)
 		}
 	}

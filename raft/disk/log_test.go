@@ -15,7 +15,10 @@ func TestCommandUpTo(t *testing.T) {
 	}
 	defer s.Close()
 	var logs []*hraft.Log
-	for i, typ := range []hraft.LogType{hraft.LogCommand, hraft.LogNoop, hraft.LogCommand, hraft.LogConfiguration, hraft.LogBarrier, hraft.LogCommand, hraft.LogNoop} {
+	for i, typ := range []hraft.LogType{
+		hraft.LogCommand, hraft.LogNoop, hraft.LogCommand, hraft.LogConfiguration, hraft.LogBarrier,
+		hraft.LogCommand, hraft.LogNoop,
+	} {
 		logs = append(logs, &hraft.Log{Index: uint64(i + 11), Term: uint64(i), Type: typ})
 	}
 	if got, err := s.CommandUpTo(5); got != 0 || err != nil {

@@ -50,7 +50,8 @@ const (
 	pageHeader   = 16 // id 8, flags 2, count 2, overflow 4
 	pageElement  = 16 // leaf: flags 4, pos 4, ksize 4, vsize 4; branch: pos 4, ksize 4, child 8
 	bucketHeader = 16 // root 8, sequence 8
-	metaSize     = 64 // magic 4, version 4, page size 4, flags 4, root 8, sequence 8, free list 8, end 8, txid 8, checksum 8
+	// magic 4, version 4, page size 4, flags 4, root 8, sequence 8, free list 8, end 8, txid 8, checksum 8
+	metaSize = 64
 
 	pageBranch   = 0x01
 	pageLeaf     = 0x02

@@ -60,7 +60,10 @@ func TestRecordRoundTrip(t *testing.T) {
 	at := time.Date(2026, 11, 23, 1, 2, 3, 456, time.UTC)
 	for _, want := range []hraft.Log{
 		{Index: 1, Term: 1, Type: hraft.LogConfiguration, Data: []byte("x")},
-		{Index: 1 << 60, Term: 1 << 50, Type: hraft.LogCommand, Data: bytes.Repeat([]byte{1}, 1<<16), Extensions: []byte("ext"), AppendedAt: at},
+		{
+			Index: 1 << 60, Term: 1 << 50, Type: hraft.LogCommand, Data: bytes.Repeat([]byte{1}, 1<<16),
+			Extensions: []byte("ext"), AppendedAt: at,
+		},
 		{Index: 3, Term: 2, Type: hraft.LogNoop},
 	} {
 		b, err := marshalRecord(&want)
@@ -71,7 +74,8 @@ func TestRecordRoundTrip(t *testing.T) {
 		if err := parseRecord(want.Index, b, &got); err != nil {
 			t.Fatal(err)
 		}
-		if got.Index != want.Index || got.Term != want.Term || got.Type != want.Type || !bytes.Equal(got.Data, want.Data) ||
+		if got.Index != want.Index || got.Term != want.Term || got.Type != want.Type ||
+			!bytes.Equal(got.Data, want.Data) ||
 			!bytes.Equal(got.Extensions, want.Extensions) || !got.AppendedAt.Equal(want.AppendedAt) {
 			t.Errorf("got %+v, want %+v", got, want)
 		}

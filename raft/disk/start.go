@@ -36,7 +36,8 @@ func (f *Folder) CheckStart(applied uint64) (restore bool, err error) {
 		return false, err
 	}
 	if applied > max(newest, last) {
-		return false, fmt.Errorf("the state machine has entry %d, the log ends at %d: the raft folder was emptied or is an older copy; restore both from one backup, or "+rejoin+": %w",
+		return false, fmt.Errorf("the state machine has entry %d, the log ends at %d: "+
+			"the raft folder was emptied or is an older copy; restore both from one backup, or "+rejoin+": %w",
 			applied, max(newest, last), ErrCorrupt)
 	}
 	if applied > 0 && applied >= newest {
@@ -67,6 +68,7 @@ func (s *Log) checkContinues(index uint64) error {
 	if last, _ := s.LastIndex(); last <= index || s.runFrom <= index+1 {
 		return nil
 	}
-	return fmt.Errorf("the log starts at entry %d, but the snapshot before it ends at %d: entries are missing; "+rejoin+": %w",
+	return fmt.Errorf("the log starts at entry %d, but the snapshot before it ends at %d: entries are missing; "+
+		rejoin+": %w",
 		s.runFrom, index, ErrCorrupt)
 }

@@ -14,10 +14,13 @@ import (
 
 // TestEvictedAgentIsToldWhatToDo: the advice depends on how the agent joined.
 func TestEvictedAgentIsToldWhatToDo(t *testing.T) {
-	for id, token := range map[string]bool{"/countersign/agent/join/1": true, "/countersign/agent/kube/c1/node-1": false} {
+	for id, token := range map[string]bool{
+		"/countersign/agent/join/1": true, "/countersign/agent/kube/c1/node-1": false,
+	} {
 		a := identity.Agent{ID: "spiffe://example.org" + id}
 		err := GoneError(&a)
-		if !errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "must attest again") || strings.Contains(err.Error(), "join_token_file") != token {
+		if !errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "must attest again") ||
+			strings.Contains(err.Error(), "join_token_file") != token {
 			t.Errorf("%s: %v", id, err)
 		}
 	}
@@ -25,10 +28,15 @@ func TestEvictedAgentIsToldWhatToDo(t *testing.T) {
 
 func TestConfiguredAdminsAreChecked(t *testing.T) {
 	for id, role := range map[string]identity.AdminRole{
-		"spiffe://example.org/countersign/member/m1": identity.AdminReader, "spiffe://other.org/x": identity.AdminReader,
-		"spiffe://example.org": identity.AdminReader, "spiffe://example.org/x": "root",
+		"spiffe://example.org/countersign/member/m1": identity.AdminReader,
+		"spiffe://other.org/x":                       identity.AdminReader,
+		"spiffe://example.org":                       identity.AdminReader,
+		"spiffe://example.org/x":                     "root",
 	} {
-		c := Config{Self: peers.Self{TrustDomain: spiffeid.RequireTrustDomainFromString("example.org")}, AdminRoles: map[spiffeid.ID]identity.AdminRole{spiffeid.RequireFromString(id): role}}
+		c := Config{
+			Self:       peers.Self{TrustDomain: spiffeid.RequireTrustDomainFromString("example.org")},
+			AdminRoles: map[spiffeid.ID]identity.AdminRole{spiffeid.RequireFromString(id): role},
+		}
 		if err := c.checkAdmins(); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%s as %s: %v", id, role, err)
 		}
@@ -41,7 +49,9 @@ func TestBannedAndUnknownAgentsAreNotServed(t *testing.T) {
 	m.State.Must(err)
 	good, banned := m.Node("good"), m.Node("banned")
 	m.State.Must(m.State.BanAgent(t.Context(), banned.ID))
-	for id, want := range map[string]error{good.ID: nil, banned.ID: identity.ErrDenied, good.ID + "x": identity.ErrDenied} {
+	for id, want := range map[string]error{
+		good.ID: nil, banned.ID: identity.ErrDenied, good.ID + "x": identity.ErrDenied,
+	} {
 		if err := s.CheckServed(id); !errors.Is(err, want) {
 			t.Errorf("%s: %v, want %v", id, err, want)
 		}

@@ -25,7 +25,8 @@ func (s *Service) CheckIssued(c rpc.Caller) error {
 	if s.issuedHere(c) {
 		return nil
 	}
-	return fmt.Errorf("%w: the certificate of %s is under no authority of this cluster that this member knows and that counts still: try another member, or connect with a new SVID", identity.ErrUnavailable, c.ID)
+	return fmt.Errorf("%w: the certificate of %s is under no authority of this cluster that this member knows and "+
+		"that counts still: try another member, or connect with a new SVID", identity.ErrUnavailable, c.ID)
 }
 
 // recordLag is how long an agent's record may take to reach every member, the difference of their clocks included:
@@ -63,7 +64,9 @@ func (e *evictions) after(id string, t time.Time) bool {
 func (s *Service) LiveAgent(c rpc.Caller) (*identity.Agent, error) {
 	now := s.cfg.Now()
 	if !now.Before(c.Expires) {
-		return nil, fmt.Errorf("%w: the SVID that this connection was made with expired at %s: renew it and connect anew", identity.ErrUnauthenticated, c.Expires.UTC().Format(time.RFC3339))
+		return nil, fmt.Errorf(
+			"%w: the SVID that this connection was made with expired at %s: renew it and connect anew",
+			identity.ErrUnauthenticated, c.Expires.UTC().Format(time.RFC3339))
 	}
 	if err := s.CheckIssued(c); err != nil {
 		return nil, err
@@ -71,15 +74,18 @@ func (s *Service) LiveAgent(c rpc.Caller) (*identity.Agent, error) {
 	a, ok := s.cfg.State.Agent(c.ID.String())
 	switch {
 	case !ok && now.Sub(c.Issued) < recordLag && !s.evicted.after(c.ID.String(), c.Issued.Add(rpc.Backdate)):
-		return nil, fmt.Errorf("%w: this member does not know agent %s yet: try again, or another member", identity.ErrUnavailable, c.ID)
+		return nil, fmt.Errorf("%w: this member does not know agent %s yet: try again, or another member",
+			identity.ErrUnavailable, c.ID)
 	case !ok:
 		return nil, GoneError(&identity.Agent{ID: c.ID.String()})
 	}
 	if err := s.CheckAgent(a); err != nil {
 		return nil, err
 	}
-	if begun := s.recordedSince(a); c.Issued.Add(rpc.Backdate).Before(begun) && !begun.After(now) { // a future time comes from a wrong clock
-		return nil, fmt.Errorf("%w: this SVID is from before agent %s was evicted: attest anew", identity.ErrUnauthenticated, a.ID)
+	// a future time comes from a wrong clock
+	if begun := s.recordedSince(a); c.Issued.Add(rpc.Backdate).Before(begun) && !begun.After(now) {
+		return nil, fmt.Errorf("%w: this SVID is from before agent %s was evicted: attest anew",
+			identity.ErrUnauthenticated, a.ID)
 	}
 	return a, nil
 }
@@ -118,7 +124,9 @@ func (s *Service) accountAllowed(a *identity.Agent) error {
 	if k, ok := s.cfg.State.KubeCluster(a.KubeCluster); ok && slices.Contains(k.AgentAccounts, a.KubeAccount) {
 		return nil
 	}
-	return fmt.Errorf("%w: agent %s was attested as service account %s, whose pods may no longer be agents of kube cluster %q: allow it with countersign kube add --replace --agent-account %s", identity.ErrDenied, a.ID, a.KubeAccount, a.KubeCluster, a.KubeAccount)
+	return fmt.Errorf("%w: agent %s was attested as service account %s, whose pods may no longer be "+
+		"agents of kube cluster %q: allow it with countersign kube add --replace --agent-account %s",
+		identity.ErrDenied, a.ID, a.KubeAccount, a.KubeCluster, a.KubeAccount)
 }
 
 // NewTokenAdvice tells an operator how to admit an agent that the cluster does not know.
@@ -127,11 +135,13 @@ func NewTokenAdvice(a *identity.Agent) string {
 	if a != nil && a.KubeNode != "" {
 		command += " --kube-node " + a.KubeCluster + "/" + a.KubeNode
 	}
-	return "make a new join token (" + command + ") and write it to the file that join_token_file names on the agent's node"
+	return "make a new join token (" + command +
+		") and write it to the file that join_token_file names on the agent's node"
 }
 
 // ErrNoToken refuses an unknown token without a write, which strangers could otherwise cause at will.
-var ErrNoToken = fmt.Errorf("%w: no such join token: it was not made here, or it expired long ago; make another one", identity.ErrUnauthenticated)
+var ErrNoToken = fmt.Errorf("%w: no such join token: it was not made here, or it expired long ago; make another one",
+	identity.ErrUnauthenticated)
 
 // CheckServed returns why the agent or agentless pod with this session name is no longer served, or nil.
 func (s *Service) CheckServed(id string) error {
@@ -149,21 +159,28 @@ func (s *Service) CheckServed(id string) error {
 // its ID set.
 func GoneError(a *identity.Agent) error {
 	if a.Banned {
-		return fmt.Errorf("%w: agent %s is banned, for good. If its node is to be trusted again, %s", identity.ErrDenied, a.ID, NewTokenAdvice(a))
+		return fmt.Errorf("%w: agent %s is banned, for good. If its node is to be trusted again, %s",
+			identity.ErrDenied, a.ID, NewTokenAdvice(a))
 	}
 	by := ""
 	if id, err := spiffeid.FromString(a.ID); err == nil && node.KeepsKey(node.KindOf(id)) {
 		by = ". It joined by a token: " + NewTokenAdvice(a)
 	}
-	return fmt.Errorf("%w: agent %s is not on record any more: it was evicted, or was away for too long. It must attest again%s", identity.ErrDenied, a.ID, by)
+	return fmt.Errorf(
+		"%w: agent %s is not on record any more: it was evicted, or was away for too long. It must attest again%s",
+		identity.ErrDenied, a.ID, by)
 }
 
 // BannedWithError tells an agent that another agent's ban covers it.
 func BannedWithError(a *identity.Agent, other string) error {
 	if a.KubeNode != "" {
-		return fmt.Errorf("%w: agent %s of node %q of kube cluster %q is banned, and so is every other of that node. If the node is to be trusted again, %s", identity.ErrDenied, other, a.KubeNode, a.KubeCluster, NewTokenAdvice(a))
+		return fmt.Errorf("%w: agent %s of node %q of kube cluster %q is banned, and so is every other of that node. "+
+			"If the node is to be trusted again, %s",
+			identity.ErrDenied, other, a.KubeNode, a.KubeCluster, NewTokenAdvice(a))
 	}
-	return fmt.Errorf("%w: agent %s, whose certificate has the common name %q too, is banned. If this machine is to be trusted, %s, or give it a certificate of another name", identity.ErrDenied, other, a.CommonName(), NewTokenAdvice(a))
+	return fmt.Errorf("%w: agent %s, whose certificate has the common name %q too, is banned. "+
+		"If this machine is to be trusted, %s, or give it a certificate of another name",
+		identity.ErrDenied, other, a.CommonName(), NewTokenAdvice(a))
 }
 
 // ActiveAgents returns the recorded agents that no ban covers.

@@ -18,10 +18,13 @@ import (
 func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 	for _, e := range s.cfg.State.PendingPowers(x.Now) {
 		ids := s.cfg.Cluster.Lagging(x.Healths, e.Revision)
-		if e.Expired(x.Now) || len(ids) == 0 || x.HealthErr != nil { // the power is about to begin, or the members did not answer
+		// the power is about to begin, or the members did not answer
+		if e.Expired(x.Now) || len(ids) == 0 || x.HealthErr != nil {
 			continue
 		}
-		x.Add(checkup.Notice, "entry "+e.ID, fmt.Sprintf("it gives no power yet. It waits for members that have not heard of it (%s), until %s at the latest", strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
+		x.Add(checkup.Notice, "entry "+e.ID, fmt.Sprintf(
+			"it gives no power yet. It waits for members that have not heard of it (%s), until %s at the latest",
+			strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
 			"bring them up; if one is gone for good, countersign cluster remove "+ids[0])
 	}
 	for after := ""; ; {
@@ -32,7 +35,9 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 			if why == "" || e.Expired(x.Now) || !e.Powerful() && (err != nil || s.cfg.AdminRoles[id] == "") {
 				continue
 			}
-			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("it makes an admin, or a cluster below, of whoever has %s, and %s. It counts only for kube clusters and agents that were there before the upgrade", e.SPIFFEID, why), s.tighteningAdvice(e))
+			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("it makes an admin, or a cluster below, of whoever "+
+				"has %s, and %s. It counts only for kube clusters and agents that were there before the upgrade",
+				e.SPIFFEID, why), s.tighteningAdvice(e))
 		}
 		if after = next; after == "" {
 			return
@@ -89,5 +94,7 @@ func (s *Service) tighteningAdvice(e *identity.Entry) string {
 	if some == "" {
 		some = "there is none now"
 	}
-	return fmt.Sprintf("%sNAME, with the %s that is meant (%s); for each further one countersign entry create%s%sNAME%s", update, what, some, selectors, add, rest)
+	return fmt.Sprintf(
+		"%sNAME, with the %s that is meant (%s); for each further one countersign entry create%s%sNAME%s",
+		update, what, some, selectors, add, rest)
 }

@@ -19,7 +19,8 @@ func (s *Service) CurrentMember(ctx context.Context, c rpc.Caller) (string, erro
 		return "", fmt.Errorf("%w: data keys are for members only", identity.ErrDenied)
 	}
 	if now := s.cfg.Now(); !now.Before(c.Expires) {
-		return "", fmt.Errorf("%w: the SVID that this connection was made with expired at %s", identity.ErrUnauthenticated, c.Expires.UTC().Format(time.RFC3339))
+		return "", fmt.Errorf("%w: the SVID that this connection was made with expired at %s",
+			identity.ErrUnauthenticated, c.Expires.UTC().Format(time.RFC3339))
 	}
 	// A removed member must not get keys from a member that has not seen the removal.
 	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
@@ -27,7 +28,8 @@ func (s *Service) CurrentMember(ctx context.Context, c rpc.Caller) (string, erro
 	}
 	// The upstream's roots are in the bundle, so any other CA under them could sign a member's name.
 	if !s.issuedHere(c) {
-		return "", fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster", identity.ErrDenied, c.ID)
+		return "", fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster",
+			identity.ErrDenied, c.ID)
 	}
 	for _, m := range s.cfg.State.Members() {
 		if m.ID != name {
@@ -35,9 +37,12 @@ func (s *Service) CurrentMember(ctx context.Context, c rpc.Caller) (string, erro
 		}
 		// A removed member's certificate must not pass for a later member with the same name.
 		if len(m.Key) > 0 && !bytes.Equal(m.Key, (*c.Chain)[0].RawSubjectPublicKeyInfo) {
-			return "", fmt.Errorf("%w: %s has another lasting key than the one on record: it is an earlier member of that name, or has lost its member.key; remove it (countersign cluster remove %s) and join it again", identity.ErrDenied, c.ID, name)
+			return "", fmt.Errorf("%w: %s has another lasting key than the one on record: it is an earlier member "+
+				"of that name, or has lost its member.key; remove it (countersign cluster remove %s) and join it again",
+				identity.ErrDenied, c.ID, name)
 		}
 		return name, nil
 	}
-	return "", fmt.Errorf("%w: %s is not on the list of members: it was removed, or is not registered yet", identity.ErrDenied, c.ID)
+	return "", fmt.Errorf("%w: %s is not on the list of members: it was removed, or is not registered yet",
+		identity.ErrDenied, c.ID)
 }

@@ -18,7 +18,9 @@ func IsPodID(id string) bool { return strings.HasPrefix(id, podIDPrefix) }
 func PodID(sel []identity.Selector) string {
 	var cluster, node, uid string
 	for _, x := range sel {
-		for prefix, to := range map[string]*string{"k8s:cluster:": &cluster, "k8s:node-name:": &node, "k8s:pod-uid:": &uid} {
+		for prefix, to := range map[string]*string{
+			"k8s:cluster:": &cluster, "k8s:node-name:": &node, "k8s:pod-uid:": &uid,
+		} {
 			if v, ok := strings.CutPrefix(string(x), prefix); ok {
 				*to = v
 			}
@@ -37,7 +39,9 @@ func (s *Service) CheckPod(id string) error {
 		return fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrDenied, parts[0])
 	}
 	if s.cfg.State.NodeBanned(parts[0], parts[1]) {
-		return fmt.Errorf("%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent", identity.ErrDenied, parts[1], parts[0])
+		return fmt.Errorf(
+			"%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent",
+			identity.ErrDenied, parts[1], parts[0])
 	}
 	return nil
 }

@@ -51,24 +51,34 @@ func (s *Service) roleByEntries(id spiffeid.ID) (role identity.AdminRole) {
 // CheckAdmin refuses a remote admin whose SVID does not give the needed role.
 func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminRole) error {
 	if now := s.cfg.Now(); !now.Before(who.Expires) {
-		return fmt.Errorf("%w: the SVID that this connection was made with expired at %s: connect anew with a renewed one", identity.ErrUnauthenticated, who.Expires.UTC().Format(time.RFC3339))
+		return fmt.Errorf(
+			"%w: the SVID that this connection was made with expired at %s: connect anew with a renewed one",
+			identity.ErrUnauthenticated, who.Expires.UTC().Format(time.RFC3339))
 	}
 	// A partitioned member may have missed the removal of an admin.
 	if stale := s.cfg.Cluster.Staleness(); stale > s.cfg.MaxStaleness {
-		return fmt.Errorf("%w: this member has not heard from a leader for longer than max_staleness (%v), so it cannot tell who is an admin: ask another member, or this one by its admin socket", identity.ErrUnavailable, s.cfg.MaxStaleness)
+		return fmt.Errorf("%w: this member has not heard from a leader for longer than max_staleness (%v), "+
+			"so it cannot tell who is an admin: ask another member, or this one by its admin socket",
+			identity.ErrUnavailable, s.cfg.MaxStaleness)
 	}
 	have := s.RoleOf(who)
 	switch {
 	case have == "" && s.IsAdmin(who.ID) && !s.issuedHere(who):
-		return fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster under an authority that it vouches for", identity.ErrDenied, who.ID)
+		return fmt.Errorf("%w: the certificate of %s was not issued by a member of this cluster under an authority "+
+			"that it vouches for", identity.ErrDenied, who.ID)
 	case have == "" && len(s.pendingOf(who.ID)) > 0:
-		return fmt.Errorf("%w: the entry that makes an admin of %s %s", identity.ErrDenied, who.ID, ExplainPending(s.pendingOf(who.ID)[0]))
+		return fmt.Errorf("%w: the entry that makes an admin of %s %s",
+			identity.ErrDenied, who.ID, ExplainPending(s.pendingOf(who.ID)[0]))
 	case have == "" && s.roleByEntries(who.ID) != "":
-		return fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made an admin: get a new one", identity.ErrDenied, who.Issued.Add(rpc.Backdate).UTC().Format(time.RFC3339), who.ID)
+		return fmt.Errorf(
+			"%w: the SVID that this connection was made with is of %s, from before %s was made an admin: get a new one",
+			identity.ErrDenied, who.Issued.Add(rpc.Backdate).UTC().Format(time.RFC3339), who.ID)
 	case have == "":
-		return fmt.Errorf("%w: %s is no admin: no entry gives it a role (countersign entry create --admin-role ... --id %s), nor does admin.ids of this member", identity.ErrDenied, who.ID, who.ID)
+		return fmt.Errorf("%w: %s is no admin: no entry gives it a role (countersign entry create --admin-role ... "+
+			"--id %s), nor does admin.ids of this member", identity.ErrDenied, who.ID, who.ID)
 	case !have.Includes(need):
-		return fmt.Errorf("%w: %s needs the role %s, and %s has the role %s", identity.ErrDenied, method, need, who.ID, have)
+		return fmt.Errorf("%w: %s needs the role %s, and %s has the role %s",
+			identity.ErrDenied, method, need, who.ID, have)
 	}
 	return nil
 }
@@ -112,7 +122,8 @@ func (s *Service) RoleFor(req any) (need identity.AdminRole, why string) {
 func (s *Service) isPrivileged(raw string) bool {
 	id, err := spiffeid.FromString(raw)
 	if err != nil {
-		return false // a template, which cannot give such an ID (see CheckGrant), or an invalid ID, which is refused later
+		// a template, which cannot give such an ID (see CheckGrant), or an invalid ID, which is refused later
+		return false
 	}
 	if s.cfg.AdminRoles[id] != "" || len(s.cfg.State.AdminEntries(id.String())) > 0 {
 		return true
@@ -125,17 +136,23 @@ func (s *Service) isPrivileged(raw string) bool {
 // whose selectors are too loose for its power, except for kube clusters and agents that predate this rule.
 func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.Selector) error {
 	if role := s.roleByEntries(id); role != "" && !e.Power().Includes(role) {
-		return fmt.Errorf("%w: %s is the ID of an admin (%s), which only an admin entry of that role gives", identity.ErrDenied, id, role)
+		return fmt.Errorf("%w: %s is the ID of an admin (%s), which only an admin entry of that role gives",
+			identity.ErrDenied, id, role)
 	}
 	if s.cfg.AdminRoles[id] != "" && e.ManagedBy != "" {
-		return fmt.Errorf("%w: %s is in admin.ids of this member, and no managed entry (%s) gives it", identity.ErrDenied, id, e.ManagedBy)
+		return fmt.Errorf("%w: %s is in admin.ids of this member, and no managed entry (%s) gives it",
+			identity.ErrDenied, id, e.ManagedBy)
 	}
 	if s.cfg.AdminRoles[id] != "" && e.SPIFFEID != id.String() {
-		return fmt.Errorf("%w: %s is in admin.ids of this member: only an entry that spells it out gives it, and no template", identity.ErrDenied, id)
+		return fmt.Errorf(
+			"%w: %s is in admin.ids of this member: only an entry that spells it out gives it, and no template",
+			identity.ErrDenied, id)
 	}
 	if e.Powerful() || s.cfg.AdminRoles[id] != "" {
 		if why := e.Loose(); why != "" && !s.predatesLevel3(sel) {
-			return fmt.Errorf("%w: %s is the ID of an admin, or of a cluster below, and %s; such an entry counts only for kube clusters and agents that were there before this was refused (countersign check)", identity.ErrDenied, id, why)
+			return fmt.Errorf("%w: %s is the ID of an admin, or of a cluster below, and %s; such an entry counts "+
+				"only for kube clusters and agents that were there before this was refused (countersign check)",
+				identity.ErrDenied, id, why)
 		}
 	}
 	return nil
@@ -188,10 +205,15 @@ func (c *Config) checkAdmins() error {
 }
 
 func (s *Service) pendingOf(id spiffeid.ID) []*identity.Entry {
-	return slices.DeleteFunc(s.cfg.State.PendingPowers(s.cfg.Now()), func(e *identity.Entry) bool { return e.SPIFFEID != id.String() })
+	return slices.DeleteFunc(s.cfg.State.PendingPowers(s.cfg.Now()), func(e *identity.Entry) bool {
+		return e.SPIFFEID != id.String()
+	})
 }
 
 // ExplainPending explains why an entry gives no power yet.
 func ExplainPending(e *identity.Entry) string {
-	return "gives no power yet: a member is away, and may give " + e.SPIFFEID + " to who had it before. It begins when all members have heard of it, at the latest at " + e.PowerSince.UTC().Format(time.RFC3339) + ". countersign check names that member; if it is gone for good, countersign cluster remove"
+	return "gives no power yet: a member is away, and may give " + e.SPIFFEID +
+		" to who had it before. It begins when all members have heard of it, at the latest at " +
+		e.PowerSince.UTC().Format(time.RFC3339) +
+		". countersign check names that member; if it is gone for good, countersign cluster remove"
 }

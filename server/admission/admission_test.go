@@ -14,14 +14,16 @@ func TestJoinTokenIsSpentOnce(t *testing.T) {
 	m := servertest.NewMember(t)
 	s := New(Config{Self: m.Self, State: m.State, ReadBarrier: m.Cluster.ReadBarrier, RPC: m.RPC})
 	secret, hash := node.NewSecret()
-	m.State.Must(m.State.CreateJoinToken(t.Context(), identity.JoinToken{ID: "t", Hash: hash, Purpose: identity.JoinAgent, ExpiresAt: m.Now.Add(time.Hour)}))
+	m.State.Must(m.State.CreateJoinToken(t.Context(),
+		identity.JoinToken{ID: "t", Hash: hash, Purpose: identity.JoinAgent, ExpiresAt: m.Now.Add(time.Hour)}))
 	for _, step := range []struct {
 		auditErr error
 		ok       bool
 		agents   int
 	}{{servertest.ErrAuditDown, false, 0}, {nil, true, 1}, {nil, false, 1}} {
 		m.Audit.Down = step.auditErr
-		if _, _, err := s.attestJoin(t.Context(), secret, nil); (err == nil) != step.ok || m.State.AgentCount() != step.agents {
+		if _, _, err := s.attestJoin(t.Context(), secret, nil); (err == nil) != step.ok ||
+			m.State.AgentCount() != step.agents {
 			t.Errorf("%+v: %v, %d agents", step, err, m.State.AgentCount())
 		}
 	}

@@ -59,7 +59,8 @@ func (s *Service) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	case *nodev1.AttestRequest_Begin_X509Pop:
 		record, err = s.attestX509Pop(stream, e.X509Pop.GetChain(), begin.PublicKey)
 	default:
-		err = fmt.Errorf("%w: no evidence: want a join token, a Kubernetes token, an x509pop chain or a lasting key", identity.ErrInvalid)
+		err = fmt.Errorf("%w: no evidence: want a join token, a Kubernetes token, an x509pop chain or a lasting key",
+			identity.ErrInvalid)
 	}
 	if err != nil {
 		return fmt.Errorf("attesting the node: %w", err)
@@ -78,13 +79,15 @@ func (s *Service) Attest(stream grpc.BidiStreamingServer[nodev1.AttestRequest, n
 	}
 	svid.Reattestable = node.Reattestable(record.Kind)
 	svid.KeyOnRecord = len(record.Key) > 0
-	s.cfg.Log.Info("agent attested", "agent", record.ID, "kind", record.Kind, "kube_cluster", record.KubeCluster, "kube_node", record.KubeNode, "evidence", details.Get("evidence"))
+	s.cfg.Log.Info("agent attested", "agent", record.ID, "kind", record.Kind, "kube_cluster", record.KubeCluster,
+		"kube_node", record.KubeNode, "evidence", details.Get("evidence"))
 	return stream.Send(&nodev1.AttestResponse{Step: &nodev1.AttestResponse_Svid{Svid: svid}})
 }
 
 // attestJoin spends the token. From level 2 on, the same write stores the agent, so that a crash cannot waste the
 // token. From level 3 on, it includes the agent's lasting key.
-func (s *Service) attestJoin(ctx context.Context, secret string, lasting []byte) (_ identity.Agent, recorded bool, err error) {
+func (s *Service) attestJoin(ctx context.Context, secret string,
+	lasting []byte) (_ identity.Agent, recorded bool, err error) {
 	if err := node.CheckSecret(secret); err != nil {
 		return identity.Agent{}, false, err
 	}
@@ -103,7 +106,8 @@ func (s *Service) attestJoin(ctx context.Context, secret string, lasting []byte)
 			return identity.Agent{}, false, access.ErrNoToken
 		}
 	}
-	if err := token.Admits(identity.JoinAgent, now); err != nil { // this refusal is final, so it needs no leader, write or attempt record
+	// this refusal is final, so it needs no leader, write or attempt record
+	if err := token.Admits(identity.JoinAgent, now); err != nil {
 		return identity.Agent{}, false, err
 	}
 	if level := s.cfg.State.Level(); level >= 2 {
@@ -139,14 +143,17 @@ func (s *Service) auditAdmission(ctx context.Context, a *identity.Agent, details
 
 func (s *Service) attestKube(ctx context.Context, token, cluster string) (identity.Agent, error) {
 	if len(token) == 0 || len(token) > identity.MaxTokenBytes {
-		return identity.Agent{}, fmt.Errorf("%w: a token of %d bytes: want 1 to %d", identity.ErrInvalid, len(token), identity.MaxTokenBytes)
+		return identity.Agent{}, fmt.Errorf("%w: a token of %d bytes: want 1 to %d",
+			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
-	claims, err := s.cfg.Issuer.VerifyToken(ctx, rpc.Guest, []byte(token)) // any caller may attest, so all count as guests
+	// any caller may attest, so all count as guests
+	claims, err := s.cfg.Issuer.VerifyToken(ctx, rpc.Guest, []byte(token))
 	if err != nil {
 		return identity.Agent{}, err
 	}
 	if cluster != "" && cluster != claims.Cluster {
-		return identity.Agent{}, fmt.Errorf("%w: the token is of kube cluster %q, not %q", identity.ErrDenied, claims.Cluster, cluster)
+		return identity.Agent{}, fmt.Errorf("%w: the token is of kube cluster %q, not %q",
+			identity.ErrDenied, claims.Cluster, cluster)
 	}
 	k, ok := s.cfg.State.KubeCluster(claims.Cluster)
 	if !ok {
@@ -154,23 +161,29 @@ func (s *Service) attestKube(ctx context.Context, token, cluster string) (identi
 	}
 	account := claims.Namespace + "/" + claims.ServiceAccount
 	if !slices.Contains(k.AgentAccounts, account) {
-		return identity.Agent{}, fmt.Errorf("%w: pods of service account %s may not be agents of kube cluster %q: allow it with countersign kube add --replace --agent-account %s", identity.ErrDenied, account, k.Name, account)
+		return identity.Agent{}, fmt.Errorf("%w: pods of service account %s may not be agents of kube cluster %q: "+
+			"allow it with countersign kube add --replace --agent-account %s",
+			identity.ErrDenied, account, k.Name, account)
 	}
 	record, err := node.KubeAgent(s.cfg.TrustDomain, claims.Cluster, claims.NodeName, s.cfg.Now())
 	record.KubeAccount = account
 	return record, err
 }
 
-func (s *Service) attestX509Pop(stream grpc.BidiStreamingServer[nodev1.AttestRequest, nodev1.AttestResponse], chain [][]byte, publicKey []byte) (identity.Agent, error) {
+func (s *Service) attestX509Pop(stream grpc.BidiStreamingServer[nodev1.AttestRequest, nodev1.AttestResponse],
+	chain [][]byte, publicKey []byte) (identity.Agent, error) {
 	if s.cfg.X509PopRoots == nil {
-		return identity.Agent{}, fmt.Errorf("%w: this member is not configured for x509pop: set x509pop.ca_file", identity.ErrPrecondition)
+		return identity.Agent{}, fmt.Errorf("%w: this member is not configured for x509pop: set x509pop.ca_file",
+			identity.ErrPrecondition)
 	}
 	// A chain that leads nowhere is refused before the stranger gets anything to sign.
 	if _, err := node.VerifyX509PopChain(chain, s.cfg.X509PopRoots, s.cfg.Now()); err != nil {
 		return identity.Agent{}, err
 	}
 	challenge := node.Challenge()
-	if err := stream.Send(&nodev1.AttestResponse{Step: &nodev1.AttestResponse_Challenge{Challenge: challenge}}); err != nil {
+	if err := stream.Send(&nodev1.AttestResponse{
+		Step: &nodev1.AttestResponse_Challenge{Challenge: challenge},
+	}); err != nil {
 		return identity.Agent{}, err
 	}
 	req, err := stream.Recv()
@@ -197,12 +210,15 @@ func (s *Service) RecordAgent(ctx context.Context, a identity.Agent) error {
 			return access.BannedWithError(&a, other)
 		}
 		if a.KubeNode != "" && s.cfg.State.NodeBanned(a.KubeCluster, a.KubeNode) { // a ban made below level 3
-			return fmt.Errorf("%w: an agent of node %q of kube cluster %q is banned. If the node is to be trusted again, %s", identity.ErrDenied, a.KubeNode, a.KubeCluster, access.NewTokenAdvice(&a))
+			return fmt.Errorf(
+				"%w: an agent of node %q of kube cluster %q is banned. If the node is to be trusted again, %s",
+				identity.ErrDenied, a.KubeNode, a.KubeCluster, access.NewTokenAdvice(&a))
 		}
 	}
 	// An old record without an account counts as the same, so that it needs no leader.
 	sameAccount := ok && (old.KubeAccount == "" || old.KubeAccount == a.KubeAccount)
-	known := sameAccount && old.Kind == a.Kind && old.KubeCluster == a.KubeCluster && old.KubeNode == a.KubeNode && slices.Equal(old.Selectors, a.Selectors)
+	known := sameAccount && old.Kind == a.Kind && old.KubeCluster == a.KubeCluster && old.KubeNode == a.KubeNode &&
+		slices.Equal(old.Selectors, a.Selectors)
 	if known {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, refreshTime)
@@ -210,7 +226,8 @@ func (s *Service) RecordAgent(ctx context.Context, a identity.Agent) error {
 	}
 	_, err := s.cfg.State.PutAgent(ctx, a)
 	if err != nil && known && rpc.NoLeader(err) {
-		s.cfg.Log.Warn("no leader to record an agent's attestation: its record from before stands", "agent", a.ID, "error", err)
+		s.cfg.Log.Warn("no leader to record an agent's attestation: its record from before stands",
+			"agent", a.ID, "error", err)
 		return nil
 	}
 	return err
@@ -238,7 +255,8 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	return svid, nil
 }
 
-func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identity.Agent, key crypto.PublicKey, details ...audit.Detail) (*nodev1.AgentSVID, error) {
+func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identity.Agent, key crypto.PublicKey,
+	details ...audit.Detail) (*nodev1.AgentSVID, error) {
 	id, err := spiffeid.FromString(a.ID)
 	if err != nil {
 		return nil, fmt.Errorf("reading the agent's record: %w", err)
@@ -249,7 +267,8 @@ func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identit
 	}
 	s.cfg.Ledger.RecordSent(prepared.Authority(), s.cfg.Now())
 	e := s.cfg.RPC.Event(ctx, action, audit.OK)
-	e.Subjects, e.Serial, e.NotAfter, e.Revision = []string{a.ID}, prepared.Serial(), prepared.NotAfter(), s.cfg.State.Revision()
+	e.Subjects, e.Serial, e.NotAfter, e.Revision =
+		[]string{a.ID}, prepared.Serial(), prepared.NotAfter(), s.cfg.State.Revision()
 	e.Details = append(append(audit.Details{{Key: "kind", Value: a.Kind}}, nodeOf(a)...), details...)
 	if err := s.cfg.Audit.Record(ctx, e); err != nil {
 		return nil, err
@@ -259,7 +278,9 @@ func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identit
 		s.cfg.RPC.RecordFailure(e, err)
 		return nil, fmt.Errorf("issuing %s: %w", id, err)
 	}
-	return &nodev1.AgentSVID{SpiffeId: id.String(), Chain: svid.Chain, Bundle: api.BundleToWire(s.cfg.State.Bundle())}, nil
+	return &nodev1.AgentSVID{
+		SpiffeId: id.String(), Chain: svid.Chain, Bundle: api.BundleToWire(s.cfg.State.Bundle()),
+	}, nil
 }
 
 // nodeOf returns the agent's Kubernetes node as audit details.

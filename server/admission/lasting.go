@@ -21,11 +21,14 @@ import (
 // recorded at admission, or at the first renewal after an upgrade.
 
 // errNotKnown is the only answer to a caller without an agent's key. It does not reveal whether the agent exists.
-var errNotKnown = fmt.Errorf("%w: no agent is on record by this name and lasting key. It was evicted, or was away for longer than the cluster remembers agents, or its key never got on record: %s",
+var errNotKnown = fmt.Errorf("%w: no agent is on record by this name and lasting key. "+
+	"It was evicted, or was away for longer than the cluster remembers agents, or its key never got on record: %s",
 	identity.ErrUnauthenticated, access.NewTokenAdvice(nil))
 
 // attestLasting lets in an agent that is on record with its key. It writes nothing: the record stays as it is.
-func (s *Service) attestLasting(ctx context.Context, stream grpc.BidiStreamingServer[nodev1.AttestRequest, nodev1.AttestResponse], e *nodev1.AttestRequest_Lasting, publicKey []byte) (identity.Agent, error) {
+func (s *Service) attestLasting(ctx context.Context,
+	stream grpc.BidiStreamingServer[nodev1.AttestRequest, nodev1.AttestResponse], e *nodev1.AttestRequest_Lasting,
+	publicKey []byte) (identity.Agent, error) {
 	var none identity.Agent
 	name := e.GetSpiffeId()
 	if secret := e.GetJoinToken(); secret != "" {
@@ -38,7 +41,9 @@ func (s *Service) attestLasting(ctx context.Context, stream grpc.BidiStreamingSe
 		return none, err
 	}
 	challenge := node.Challenge()
-	if err := stream.Send(&nodev1.AttestResponse{Step: &nodev1.AttestResponse_Challenge{Challenge: challenge}}); err != nil {
+	if err := stream.Send(&nodev1.AttestResponse{
+		Step: &nodev1.AttestResponse_Challenge{Challenge: challenge},
+	}); err != nil {
 		return none, err
 	}
 	req, err := stream.Recv()
@@ -60,7 +65,8 @@ func (s *Service) attestLasting(ctx context.Context, stream grpc.BidiStreamingSe
 	switch {
 	case ok && len(a.Key) > 0 && bytes.Equal(a.Key, e.Key):
 	case behind != nil: // the same answer for every name
-		return none, fmt.Errorf("%w: this member cannot make sure that it knows all agents: %v", identity.ErrUnavailable, behind)
+		return none, fmt.Errorf("%w: this member cannot make sure that it knows all agents: %v",
+			identity.ErrUnavailable, behind)
 	default:
 		return none, errNotKnown
 	}
@@ -86,18 +92,22 @@ func (s *Service) agentNamed(e *nodev1.AttestRequest_Lasting) string {
 
 // recordKey stores an agent's lasting key if it has none. It never replaces a key: the thief of an SVID must not be
 // able to register a key to return with. refused explains a refusal to the agent.
-func (s *Service) recordKey(ctx context.Context, a *identity.Agent, key []byte) (onRecord bool, refused string, err error) {
+func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
+	key []byte) (onRecord bool, refused string, err error) {
 	if len(key) == 0 {
 		return false, "", nil
 	}
 	if _, err := identity.ParseLastingKey(key); err != nil {
 		return false, "", err
 	}
-	other := fmt.Sprintf("another lasting key is on record for agent %s: its disk was replaced, or somebody else has had its SVID. To let it in by its present one, %s, and then run countersign agent evict %s; countersign agent ban if the SVID was stolen",
+	other := fmt.Sprintf("another lasting key is on record for agent %s: its disk was replaced, or somebody "+
+		"else has had its SVID. To let it in by its present one, %s, and then run countersign agent evict %s; "+
+		"countersign agent ban if the SVID was stolen",
 		a.ID, access.NewTokenAdvice(a), a.ID)
 	switch {
 	case !node.KeepsKey(a.Kind):
-		return false, fmt.Sprintf("agents of kind %s prove themselves anew and have no lasting key on record", a.Kind), nil
+		return false, fmt.Sprintf("agents of kind %s prove themselves anew and have no lasting key on record",
+			a.Kind), nil
 	case bytes.Equal(a.Key, key):
 		return true, "", nil
 	case len(a.Key) > 0:
@@ -124,7 +134,8 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent, key []byte) 
 	case rpc.NoLeader(err): // the agent sends the key again with its next renewal
 		return false, "", nil
 	}
-	return false, "", fmt.Errorf("recording the agent's lasting key: %w", err) // it was banned or evicted, and this member had yet to hear of it
+	// it was banned or evicted, and this member had yet to hear of it
+	return false, "", fmt.Errorf("recording the agent's lasting key: %w", err)
 }
 
 // keyDetail names a lasting key in a record.

@@ -49,7 +49,9 @@ func (u *upstreamLoop) reportUpstream() {
 	same := func(a, b identity.JWTKey) bool {
 		return a.ID == b.ID && bytes.Equal(a.PublicKey, b.PublicKey) && a.NotAfter.Equal(b.NotAfter)
 	}
-	if u.keys == nil || len(b.Keys) == 0 || u.sent != nil && u.sent.Acked == b.Acked && slices.Equal(u.sent.Uses, b.Uses) && slices.EqualFunc(u.sent.Keys, b.Keys, same) {
+	if u.keys == nil || len(b.Keys) == 0 ||
+		u.sent != nil && u.sent.Acked == b.Acked && slices.Equal(u.sent.Uses, b.Uses) &&
+			slices.EqualFunc(u.sent.Keys, b.Keys, same) {
 		return
 	}
 	select { // only the newest report matters
@@ -85,7 +87,8 @@ func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority
 	u.mu.Lock()
 	above := u.latest
 	u.mu.Unlock()
-	if above == nil || len(above.Ending) == 0 || active == nil || !u.rotates() || u.rotating(identity.AuthorityX509) || u.cfg.Clock.Steady().Before(u.retryAt) {
+	if above == nil || len(above.Ending) == 0 || active == nil || !u.rotates() || u.rotating(identity.AuthorityX509) ||
+		u.cfg.Clock.Steady().Before(u.retryAt) {
 		return nil
 	}
 	parent := parentOf(active)
@@ -94,8 +97,10 @@ func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority
 		return nil
 	}
 	r := identity.Rotation{
-		Kind: identity.AuthorityX509, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now, AckDeadline: defaultAckDeadline,
-		Taint: above.Ending[i].Tainted, Why: "the authority above it, " + parent + ", ends",
+		Kind: identity.AuthorityX509, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now,
+		AckDeadline: defaultAckDeadline,
+		Taint:       above.Ending[i].Tainted,
+		Why:         "the authority above it, " + parent + ", ends",
 	}
 	if r.Taint {
 		r.AckDeadline, r.UseDeadline = urgentAckDeadline, urgentUseDeadline

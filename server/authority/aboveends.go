@@ -39,22 +39,27 @@ func nearsEnd(c *x509.Certificate, now time.Time) bool {
 func (s *Service) renewalAdvice(a *identity.Authority, now time.Time) string {
 	const hurry = "countersign bundle rotate --kind x509"
 	for _, next := range s.cfg.State.Authorities() {
-		if next.Kind == a.Kind && next.State == identity.AuthorityPrepared && whyUnusable(&next, now) == "" && !nearsEnd(firstAbove(&next), now) {
+		if next.Kind == a.Kind && next.State == identity.AuthorityPrepared && whyUnusable(&next, now) == "" &&
+			!nearsEnd(firstAbove(&next), now) {
 			see := "countersign authority list"
 			if s.rotating(a.Kind) {
 				see = "countersign bundle status says for whom it waits"
 			}
-			return "the next authority is below a newer one already, and signs once everyone knows it: wait (" + see + ")"
+			return "the next authority is below a newer one already, and signs once everyone knows it: wait (" +
+				see + ")"
 		}
 	}
 	switch {
 	case whyUnusable(a, now) != "":
-		return fmt.Sprintf("nothing can be issued. Renew it where %s has it: the leader then has the next authority made by itself, within a minute", a.Upstream)
+		return fmt.Sprintf("nothing can be issued. Renew it where %s has it: "+
+			"the leader then has the next authority made by itself, within a minute", a.Upstream)
 	case s.rotating(a.Kind):
-		return fmt.Sprintf("nothing can be issued from then on. Renew it where %s has it: the next authority is below the new one. To have it made at once, wait for the rotation that is under way "+
+		return fmt.Sprintf("nothing can be issued from then on. Renew it where %s has it: the next authority is "+
+			"below the new one. To have it made at once, wait for the rotation that is under way "+
 			"(countersign bundle status says for whom it waits), and then type %s", a.Upstream, hurry)
 	}
-	return fmt.Sprintf("nothing can be issued from then on. Renew it where %s has it: the next authority is below the new one, and %s has it made at once", a.Upstream, hurry)
+	return fmt.Sprintf("nothing can be issued from then on. Renew it where %s has it: "+
+		"the next authority is below the new one, and %s has it made at once", a.Upstream, hurry)
 }
 
 // aboveEnded says that a certificate above the active x509 authority has ended, and what to do; empty: none has.
@@ -105,13 +110,15 @@ func onGivenUp(all []identity.Authority, vouched [][]byte, now time.Time) []iden
 	kept := slices.Clone(vouched)
 	var out []identity.Authority
 	for _, a := range all {
-		if a.Kind == identity.AuthorityX509 && (a.State == identity.AuthorityActive || a.State == identity.AuthorityPrepared) {
+		if a.Kind == identity.AuthorityX509 &&
+			(a.State == identity.AuthorityActive || a.State == identity.AuthorityPrepared) {
 			kept = append(kept, a.Anchor())
 		}
 	}
 	for _, a := range all {
 		retired := a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted
-		if a.Kind == identity.AuthorityX509 && retired && len(a.Roots) > 0 && now.Before(a.NotAfter) && !contains(kept, a.Roots[0]) {
+		if a.Kind == identity.AuthorityX509 && retired && len(a.Roots) > 0 && now.Before(a.NotAfter) &&
+			!contains(kept, a.Roots[0]) {
 			out = append(out, a)
 		}
 	}
@@ -141,7 +148,8 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) {
 		}
 		u.givenUpAt[a.ID] = now.Add(givenUpPoll)
 		if err := u.endUnused(ctx, &a); err != nil && ctx.Err() == nil {
-			u.cfg.Log.Warn("cannot end an authority whose root the upstream has given up: trying again", "authority", a.ID, "error", err)
+			u.cfg.Log.Warn("cannot end an authority whose root the upstream has given up: trying again",
+				"authority", a.ID, "error", err)
 		}
 	}
 }

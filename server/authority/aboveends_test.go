@@ -35,7 +35,8 @@ func (u *tiered) renew(t *testing.T, life time.Duration) {
 	key, _ := servertest.NewKey(t)
 	now := u.Now()
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: big.NewInt(now.UnixNano()), Subject: pkix.Name{CommonName: "the middle"}, NotBefore: now.Add(-time.Minute), NotAfter: now.Add(life),
+		SerialNumber: big.NewInt(now.UnixNano()), Subject: pkix.Name{CommonName: "the middle"},
+		NotBefore: now.Add(-time.Minute), NotAfter: now.Add(life),
 		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true,
 	}, u.Root, key.Public(), u.Upstream.Key)
 	if err != nil {
@@ -47,7 +48,8 @@ func (u *tiered) renew(t *testing.T, life time.Duration) {
 	u.key = key
 }
 
-func (u *tiered) Sign(_ context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+func (u *tiered) Sign(_ context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	u.Signed++
 	now := u.Now()
 	end := now.Add(ttl)
@@ -55,7 +57,8 @@ func (u *tiered) Sign(_ context.Context, req *x509.CertificateRequest, ttl time.
 		end = u.middle.NotAfter
 	}
 	der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
-		SerialNumber: big.NewInt(now.UnixNano()), RawSubject: req.RawSubject, URIs: req.URIs, NotBefore: now.Add(-time.Second), NotAfter: end,
+		SerialNumber: big.NewInt(now.UnixNano()), RawSubject: req.RawSubject, URIs: req.URIs,
+		NotBefore: now.Add(-time.Second), NotAfter: end,
 		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true,
 	}, u.middle, req.PublicKey, u.key)
 	return der, [][]byte{u.middle.Raw}, [][]byte{u.Root.Raw}, err
@@ -110,7 +113,8 @@ func TestCertificateAboveNearsItsEnd(t *testing.T) {
 		r.Now = r.Now.Add(24 * time.Hour)
 		settle()
 	}
-	if s := said(); !strings.Contains(s, end.UTC().Format(time.RFC3339)) || !strings.Contains(s, "countersign bundle rotate") {
+	if s := said(); !strings.Contains(s, end.UTC().Format(time.RFC3339)) ||
+		!strings.Contains(s, "countersign bundle rotate") {
 		t.Errorf("it says %q", s)
 	}
 	x := &checkup.Report{Now: r.Now}
@@ -158,7 +162,9 @@ func TestGivenUpRootEnds(t *testing.T) {
 		t.Fatal("the old authority still signs")
 	}
 	f := finds()
-	if len(f) != 1 || f[0].Severity != checkup.Notice || !strings.Contains(f[0].What, old.NotAfter.UTC().Format(time.RFC3339)) || !strings.Contains(f[0].Todo, "countersign bundle revoke "+old.ID) {
+	if len(f) != 1 || f[0].Severity != checkup.Notice ||
+		!strings.Contains(f[0].What, old.NotAfter.UTC().Format(time.RFC3339)) ||
+		!strings.Contains(f[0].Todo, "countersign bundle revoke "+old.ID) {
 		t.Errorf("check finds %v", f)
 	}
 	trusted := func(when string, want bool) {
@@ -218,7 +224,10 @@ func TestMendedIsNotDegraded(t *testing.T) {
 	w.srv.cfg.State = h
 	w.start(t)
 	servertest.Eventually(t, "both went wrong", func() bool { return h.foreign.Load() && h.lost.Load() })
-	servertest.Eventually(t, "and nothing is left of it", func() bool { w.pass(upstreamPoll); return len(w.srv.Degraded()) == 0 })
+	servertest.Eventually(t, "and nothing is left of it", func() bool {
+		w.pass(upstreamPoll)
+		return len(w.srv.Degraded()) == 0
+	})
 }
 
 // turns steps both of the leader's loops until neither has work.
@@ -253,7 +262,8 @@ func TestAboveIsRenewedDuringARotation(t *testing.T) {
 	r.Now = r.Now.Add(70 * day)
 	r.turns(settle)
 	const rotate = "countersign bundle rotate --kind x509"
-	if s := said(); !strings.Contains(s, "Renew it") || !strings.Contains(s, "wait for the rotation that is under way") || !strings.Contains(s, rotate) {
+	if s := said(); !strings.Contains(s, "Renew it") ||
+		!strings.Contains(s, "wait for the rotation that is under way") || !strings.Contains(s, rotate) {
 		t.Errorf("before it is renewed, status says %q", s)
 	}
 	up.renew(t, 365*day)
@@ -269,7 +279,9 @@ func TestAboveIsRenewedDuringARotation(t *testing.T) {
 	}
 	signs := r.Active(x509Kind).ID
 	ctx, trust := r.operator()
-	if _, err := trust.Rollback(ctx, &adminv1.RollbackRequest{Kind: "x509"}); !errors.Is(err, identity.ErrPrecondition) || r.Active(x509Kind).ID != signs {
+	if _, err := trust.Rollback(ctx,
+		&adminv1.RollbackRequest{Kind: "x509"}); !errors.Is(err, identity.ErrPrecondition) ||
+		r.Active(x509Kind).ID != signs {
 		t.Errorf("rolled back to what is about to end: %v, %s", err, r.ids())
 	}
 }
@@ -302,7 +314,8 @@ func TestAboveEndedWhileAllWereOff(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("/ready says %v, and not %s", err, want)
 		}
-		if s := strings.Join(r.srv.Degraded(), "\n"); !strings.Contains(s, want) || strings.Contains(s, "countersign bundle rotate --kind x509") {
+		if s := strings.Join(r.srv.Degraded(), "\n"); !strings.Contains(s, want) ||
+			strings.Contains(s, "countersign bundle rotate --kind x509") {
 			t.Errorf("status says %q, and not %s", s, want)
 		}
 	}

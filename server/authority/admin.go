@@ -25,7 +25,8 @@ func kindOf(name string) (identity.AuthorityKind, error) {
 	case identity.AuthorityX509, identity.AuthorityJWT:
 		return kind, nil
 	}
-	return "", fmt.Errorf("%w: kind %q: want %s or %s", identity.ErrInvalid, rpc.ShortText(name), identity.AuthorityX509, identity.AuthorityJWT)
+	return "", fmt.Errorf("%w: kind %q: want %s or %s",
+		identity.ErrInvalid, rpc.ShortText(name), identity.AuthorityX509, identity.AuthorityJWT)
 }
 
 // checkChangeable returns why this member cannot change authorities now.
@@ -34,7 +35,8 @@ func (s *Service) checkChangeable(ctx context.Context) error {
 		return fmt.Errorf("%w: this member changes no authorities", identity.ErrPrecondition)
 	}
 	if s.cfg.State.Level() < peers.LevelRotation {
-		return fmt.Errorf("%w: authorities cannot be changed until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+		return fmt.Errorf("%w: authorities cannot be changed until every member runs this version: "+
+			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	// Decide on a state that has every acknowledged write.
 	if err := s.cfg.ReadBarrier(ctx); err != nil {
@@ -45,11 +47,13 @@ func (s *Service) checkChangeable(ctx context.Context) error {
 
 func checkIgnore(names []string) error {
 	if len(names) > identity.MaxIgnored {
-		return fmt.Errorf("%w: %d names to ignore: at the most %d", identity.ErrInvalid, len(names), identity.MaxIgnored)
+		return fmt.Errorf("%w: %d names to ignore: at the most %d",
+			identity.ErrInvalid, len(names), identity.MaxIgnored)
 	}
 	for _, n := range names {
 		if n == "" || len(n) > 2048 {
-			return fmt.Errorf("%w: a name to ignore of %d bytes: want the SPIFFE ID of an agent or of a cluster below, or a member's name", identity.ErrInvalid, len(n))
+			return fmt.Errorf("%w: a name to ignore of %d bytes: "+
+				"want the SPIFFE ID of an agent or of a cluster below, or a member's name", identity.ErrInvalid, len(n))
 		}
 	}
 	return nil
@@ -61,7 +65,8 @@ func deadlineOr(asked *durationpb.Duration, otherwise time.Duration) (time.Durat
 		return otherwise, nil
 	}
 	if err := asked.CheckValid(); err != nil || asked.AsDuration() < 0 {
-		return 0, fmt.Errorf("%w: a deadline of %v: want 0, which is none, or more", identity.ErrInvalid, asked.AsDuration())
+		return 0, fmt.Errorf("%w: a deadline of %v: want 0, which is none, or more",
+			identity.ErrInvalid, asked.AsDuration())
 	}
 	return asked.AsDuration(), nil
 }
@@ -72,7 +77,10 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	if err != nil {
 		return nil, err
 	}
-	r := identity.Rotation{Kind: kind, Phase: identity.RotationPrepare, Taint: req.Taint || req.Compromised != "", Compromised: req.Compromised != "", Ignore: merged(req.Ignore, nil), Why: "by " + rpc.CallOf(ctx).Name()}
+	r := identity.Rotation{
+		Kind: kind, Phase: identity.RotationPrepare, Taint: req.Taint || req.Compromised != "",
+		Compromised: req.Compromised != "", Ignore: merged(req.Ignore, nil), Why: "by " + rpc.CallOf(ctx).Name(),
+	}
 	ack, use := defaultAckDeadline, time.Duration(0)
 	if req.Compromised != "" {
 		ack, use = urgentAckDeadline, urgentUseDeadline
@@ -86,11 +94,13 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	}
 	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
 	if !ok {
-		return nil, fmt.Errorf("%w: there is no active %s authority to replace yet: try again", identity.ErrUnavailable, kind)
+		return nil, fmt.Errorf("%w: there is no active %s authority to replace yet: try again",
+			identity.ErrUnavailable, kind)
 	}
 	r.Old = active.ID
 	if req.Compromised != "" && req.Compromised != active.ID {
-		return nil, fmt.Errorf("%w: the active %s authority is %s and not %s: of one that signs no longer, countersign authority taint is enough", identity.ErrPrecondition, kind, active.ID, req.Compromised)
+		return nil, fmt.Errorf("%w: the active %s authority is %s and not %s: of one that signs no longer, "+
+			"countersign authority taint is enough", identity.ErrPrecondition, kind, active.ID, req.Compromised)
 	}
 	if old, ok := s.rotation(kind); ok && !old.Ended() {
 		if req.Compromised != "" && old.Phase == identity.RotationRevoke {
@@ -101,16 +111,20 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 			}
 			r.StartedAt = s.cfg.Clock.TimeOnRecord(ctx)
 			r.PhaseAt = r.StartedAt
-			r.Why += "; authority " + old.Old + ", which was being replaced, is left to be revoked by hand (countersign bundle revoke)"
+			r.Why += "; authority " + old.Old +
+				", which was being replaced, is left to be revoked by hand (countersign bundle revoke)"
 			return s.submitRotation(ctx, r, old.Revision, req.DryRun)
 		}
 		if req.Compromised == "" {
-			return nil, fmt.Errorf("%w: a rotation of the %s authority is under way since %s (phase %s): countersign bundle status shows it", identity.ErrPrecondition, kind, old.StartedAt.UTC().Format(time.RFC3339), old.Phase)
+			return nil, fmt.Errorf("%w: a rotation of the %s authority is under way since %s (phase %s): "+
+				"countersign bundle status shows it",
+				identity.ErrPrecondition, kind, old.StartedAt.UTC().Format(time.RFC3339), old.Phase)
 		}
 		// Speed up the running rotation. Its prepared authority is as good as a new one.
 		hurried := old
 		hurried.Compromised = true
-		hurried.Why, hurried.Taint, hurried.AckDeadline, hurried.UseDeadline, hurried.NotBefore = r.Why, true, r.AckDeadline, r.UseDeadline, time.Time{}
+		hurried.Why, hurried.Taint, hurried.AckDeadline, hurried.UseDeadline, hurried.NotBefore =
+			r.Why, true, r.AckDeadline, r.UseDeadline, time.Time{}
 		hurried.Ignore, hurried.PhaseAt = merged(old.Ignore, r.Ignore), s.cfg.Clock.TimeOnRecord(ctx)
 		return s.submitRotation(ctx, hurried, old.Revision, req.DryRun)
 	}
@@ -131,10 +145,13 @@ func (s *Service) mayPrepare(kind identity.AuthorityKind) error {
 	if ok && s.cfg.Keys.NewX509Key != nil && s.cfg.Keys.NewX509Key(active.KeyURI) {
 		return nil
 	}
-	return fmt.Errorf("%w: the authority's key is at ca.key, and another needs another key: on every member, move what ca.key names to ca.old_keys, name a new key in ca.key, and restart it; then rotate", identity.ErrPrecondition)
+	return fmt.Errorf("%w: the authority's key is at ca.key, and another needs another key: "+
+		"on every member, move what ca.key names to ca.old_keys, name a new key in ca.key, and restart it; then rotate",
+		identity.ErrPrecondition)
 }
 
-func (s *Service) submitRotation(ctx context.Context, r identity.Rotation, ifRevision uint64, dry bool) (*adminv1.Rotation, error) {
+func (s *Service) submitRotation(ctx context.Context, r identity.Rotation, ifRevision uint64,
+	dry bool) (*adminv1.Rotation, error) {
 	if err := r.Check(); err != nil {
 		return nil, err
 	}
@@ -153,8 +170,11 @@ func (s *Service) submitRotation(ctx context.Context, r identity.Rotation, ifRev
 // rotationToWire returns a rotation's status with its gate.
 func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *adminv1.Rotation {
 	out := &adminv1.Rotation{
-		Kind: string(r.Kind), Phase: string(r.Phase), NewAuthority: r.New, OldAuthority: r.Old, Why: r.Why, StartedAt: api.TimeToWire(r.StartedAt),
-		PhaseAt: api.TimeToWire(r.PhaseAt), NotBefore: api.TimeToWire(r.NotBefore), Ignore: r.Ignore, Taint: r.Taint, Problem: s.rotations.problemOf(r.Kind),
+		Kind: string(r.Kind), Phase: string(r.Phase), NewAuthority: r.New, OldAuthority: r.Old, Why: r.Why,
+		StartedAt: api.TimeToWire(r.StartedAt),
+		PhaseAt:   api.TimeToWire(r.PhaseAt),
+		NotBefore: api.TimeToWire(r.NotBefore), Ignore: r.Ignore, Taint: r.Taint,
+		Problem: s.rotations.problemOf(r.Kind),
 	}
 	var d time.Duration
 	switch r.Phase {
@@ -165,7 +185,8 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 		}
 	case identity.RotationRevoke:
 		d = r.UseDeadline
-		if a, ok := s.findAuthority(r.Kind, r.Old, ""); ok && (a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted) {
+		if a, ok := s.findAuthority(r.Kind, r.Old, ""); ok &&
+			(a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted) {
 			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.useGate(ctx, a) })
 		}
 	}
@@ -231,7 +252,8 @@ func (s *Service) GetRotation(ctx context.Context, req *adminv1.RotationRequest)
 }
 
 // WatchRotation streams a rotation's status until it ends.
-func (s *Service) WatchRotation(req *adminv1.RotationRequest, stream grpc.ServerStreamingServer[adminv1.Rotation]) error {
+func (s *Service) WatchRotation(req *adminv1.RotationRequest,
+	stream grpc.ServerStreamingServer[adminv1.Rotation]) error {
 	ctx := stream.Context()
 	if _, err := kindOf(req.Kind); err != nil {
 		return err
@@ -300,7 +322,9 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 	}
 	r, ok := s.rotation(kind)
 	if !ok || r.Ended() {
-		return nil, fmt.Errorf("%w: no rotation of the %s authority is under way: what is revoked cannot come back, rotate anew instead", identity.ErrPrecondition, kind)
+		return nil, fmt.Errorf(
+			"%w: no rotation of the %s authority is under way: what is revoked cannot come back, rotate anew instead",
+			identity.ErrPrecondition, kind)
 	}
 	why := "rolled back by " + rpc.CallOf(ctx).Name()
 	fresh, made := s.findAuthority(kind, r.New, "")
@@ -319,7 +343,8 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 		if err == nil || s.cfg.ReadBarrier(ctx) != nil {
 			return out, err
 		}
-		if now, ok := s.rotation(kind); ok && now.StartedAt.Equal(r.StartedAt) && now.Phase == identity.RotationRolledBack {
+		if now, ok := s.rotation(kind); ok && now.StartedAt.Equal(r.StartedAt) &&
+			now.Phase == identity.RotationRolledBack {
 			return s.rotationToWire(ctx, now), nil
 		}
 		return out, err
@@ -329,12 +354,14 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 	case !ok || old.State == identity.AuthorityRevoked:
 		return nil, fmt.Errorf("%w: authority %s is revoked: it cannot come back", identity.ErrPrecondition, r.Old)
 	case old.State == identity.AuthorityTainted && !req.Force:
-		return nil, fmt.Errorf("%w: authority %s is tainted: if it is not compromised, go back to it by --force", identity.ErrPrecondition, r.Old)
+		return nil, fmt.Errorf("%w: authority %s is tainted: if it is not compromised, go back to it by --force",
+			identity.ErrPrecondition, r.Old)
 	}
 	// A third authority, under a renewed upstream certificate, may be active while the rotation waits to revoke. The
 	// earlier upstream certificate may be expired or close to it.
 	if signs, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && signs.ID != r.New && signs.ID != r.Old {
-		return nil, fmt.Errorf("%w: authority %s has replaced both of this rotation, which merely waits to revoke %s: rotate anew once that is done", identity.ErrPrecondition, signs.ID, r.Old)
+		return nil, fmt.Errorf("%w: authority %s has replaced both of this rotation, which merely waits to revoke "+
+			"%s: rotate anew once that is done", identity.ErrPrecondition, signs.ID, r.Old)
 	}
 	back := identity.Rotation{
 		Kind: kind, New: r.Old, Old: r.New, Phase: identity.RotationRevoke, Why: why, StartedAt: now, PhaseAt: now,

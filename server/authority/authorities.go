@@ -15,8 +15,10 @@ func (s *Service) ListAuthorities(context.Context, *adminv1.Empty) (*adminv1.Lis
 	resp := &adminv1.ListAuthoritiesResponse{}
 	for _, a := range s.cfg.State.Authorities() {
 		out := &adminv1.ListAuthoritiesResponse_Authority{
-			Id: a.ID, Kind: string(a.Kind), State: string(a.State), NotBefore: api.TimeToWire(a.NotBefore), NotAfter: api.TimeToWire(a.NotAfter),
-			Key: "sealed", Upstream: a.Upstream,
+			Id: a.ID, Kind: string(a.Kind), State: string(a.State), NotBefore: api.TimeToWire(a.NotBefore),
+			NotAfter: api.TimeToWire(a.NotAfter),
+			Key:      "sealed",
+			Upstream: a.Upstream,
 		}
 		switch {
 		case a.KeyURI != "":
@@ -44,7 +46,8 @@ func (s *Service) EnsureAuthorities(ctx context.Context) error {
 		}
 		// The outcome is recorded by every member, as a change of the bundle.
 		if err := s.cfg.RPC.Record(ctx, audit.Event{
-			Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(kind) + " " + a.ID}, NotAfter: a.NotAfter,
+			Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(kind) + " " + a.ID},
+			NotAfter: a.NotAfter,
 		}); err != nil {
 			return fmt.Errorf("recording the %s authority: %w", kind, err)
 		}
@@ -69,7 +72,8 @@ func (s *Service) hasActive(kind identity.AuthorityKind) bool {
 }
 
 // findAuthority returns the authority with the kind and ID or, for an empty ID, the one in the given state.
-func (s *Service) findAuthority(kind identity.AuthorityKind, id string, state identity.AuthorityState) (*identity.Authority, bool) {
+func (s *Service) findAuthority(kind identity.AuthorityKind, id string,
+	state identity.AuthorityState) (*identity.Authority, bool) {
 	for _, a := range s.cfg.State.Authorities() {
 		if a.Kind == kind && (id == "" && a.State == state || id != "" && a.ID == id) {
 			return &a, true

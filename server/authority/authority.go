@@ -1,6 +1,6 @@
 // Package authority manages the trust domain's signing authorities. The leader creates them (authorities.go), rotates
-// them (rotate.go) once the gates allow it (gate.go), and renews them under an upstream (upstream.go). Any member serves
-// operators (admin.go, steps.go) and downstream clusters (downstream.go).
+// them (rotate.go) once the gates allow it (gate.go), and renews them under an upstream (upstream.go). Any member
+// serves operators (admin.go, steps.go) and downstream clusters (downstream.go).
 package authority
 
 import (
@@ -86,7 +86,8 @@ type rotationStore interface {
 	// none is under way.
 	PutRotation(ctx context.Context, now time.Time, r identity.Rotation, ifRevision uint64) (identity.Rotation, error)
 	// TaintAuthority must remove the certificates by which a compromised authority vouches for others.
-	TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, spread time.Duration, compromised bool) error
+	TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, spread time.Duration,
+		compromised bool) error
 	// RevokeAuthority must fail with identity.ErrPrecondition for an authority that signs.
 	RevokeAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error
 }

@@ -60,7 +60,8 @@ func TestLeaderAheadOfItsTime(t *testing.T) {
 		r.Jump(d)
 		look()
 		if got := r.ids(); got != before || len(r.State.Rotations()) != 0 || r.Sweeps.Load() != 0 {
-			t.Errorf("%v: %s; %d rotations, %d sweeps; before: %s", d, got, len(r.State.Rotations()), r.Sweeps.Load(), before)
+			t.Errorf("%v: %s; %d rotations, %d sweeps; before: %s",
+				d, got, len(r.State.Rotations()), r.Sweeps.Load(), before)
 		}
 		if said := fmt.Sprint(r.srv.Degraded()); !strings.Contains(said, "m1: its clock is") {
 			t.Errorf("%v: status does not say whose clock is wrong: %s", d, said)
@@ -137,7 +138,8 @@ func TestAloneWithAClockThatJumps(t *testing.T) {
 			_ = r.clock.Sweep(t.Context())
 			r.Now = r.Now.Add(time.Hour)
 		}
-		if got := r.authorityNow(kind, old.ID); got.State != identity.AuthorityRetiring || len(got.SealedKey) == 0 || r.Active(kind).ID == old.ID {
+		if got := r.authorityNow(kind, old.ID); got.State != identity.AuthorityRetiring || len(got.SealedKey) == 0 ||
+			r.Active(kind).ID == old.ID {
 			t.Fatalf("%s: %s", kind, r.ids())
 		}
 		if r.Sweeps.Load() != 0 {
@@ -189,12 +191,19 @@ func TestKeysBelowStay(t *testing.T) {
 	r := newRotor(t)
 	r.Crowd(nil)
 	const below = "spiffe://example.org/below"
-	e := identity.Entry{ID: "below", SPIFFEID: below, Selectors: []identity.Selector{"k8s:cluster:c1", "k8s:ns:ca"}, Downstream: true, ExpiresAt: r.Now.Add(30 * 24 * time.Hour)}
+	e := identity.Entry{
+		ID: "below", SPIFFEID: below, Selectors: []identity.Selector{"k8s:cluster:c1", "k8s:ns:ca"}, Downstream: true,
+		ExpiresAt: r.Now.Add(30 * 24 * time.Hour),
+	}
 	if _, err := r.State.CreateEntry(t.Context(), r.Now, e); err != nil {
 		t.Fatal(err)
 	}
 	_, pub := servertest.NewKey(t)
-	msg := &downstreamv1.Keys{Keys: []*downstreamv1.Keys_Key{{Kid: "k1", PublicKey: pub, NotAfter: timestamppb.New(r.Now.Add(200 * 24 * time.Hour))}}}
+	msg := &downstreamv1.Keys{
+		Keys: []*downstreamv1.Keys_Key{
+			{Kid: "k1", PublicKey: pub, NotAfter: timestamppb.New(r.Now.Add(200 * 24 * time.Hour))},
+		},
+	}
 	f, err := r.srv.foreignKeys(below, msg)
 	if err != nil || len(f.JWT) != 1 {
 		t.Fatalf("%+v, %v", f, err)
@@ -208,7 +217,8 @@ func TestKeysBelowStay(t *testing.T) {
 		if got := r.State.Foreign(); len(got) != 1 || !got[0].JWT[0].NotAfter.Equal(f.JWT[0].NotAfter) {
 			t.Errorf("%v: the leader has %+v, was %+v", d, got, f)
 		}
-		if got, err := r.srv.foreignKeys(below, msg); err != nil || len(got.JWT) != 1 || !got.JWT[0].NotAfter.Equal(f.JWT[0].NotAfter) {
+		if got, err := r.srv.foreignKeys(below, msg); err != nil || len(got.JWT) != 1 ||
+			!got.JWT[0].NotAfter.Equal(f.JWT[0].NotAfter) {
 			t.Errorf("%v: told once more it is %+v, was %+v: %v", d, got, f, err)
 		}
 		r.Jump(-d)
@@ -220,7 +230,8 @@ func TestKeysBelowStay(t *testing.T) {
 	r.srv.EndKeysBelow(t.Context())
 	r.Jump(3 * year)
 	r.srv.EndKeysBelow(t.Context())
-	if got := r.State.Foreign(); len(got) != 1 || !got[0].JWT[0].NotAfter.Equal(r.Now.Add(identity.MaxJWTTL).UTC().Truncate(time.Second)) {
+	if got := r.State.Foreign(); len(got) != 1 ||
+		!got[0].JWT[0].NotAfter.Equal(r.Now.Add(identity.MaxJWTTL).UTC().Truncate(time.Second)) {
 		t.Errorf("its entry is gone, and it has %+v at %v", got, r.Now)
 	}
 }

@@ -58,7 +58,8 @@ func TestReportOfAMemberWithAWrongClock(t *testing.T) {
 		r.Crowd(map[string]time.Duration{"m3": off})
 		started := r.Now.Add(-time.Minute)
 		r.Other("m3", func(s *memberv1.ReportResponse_Self) {
-			s.StartedAt, s.KnowsSince, s.Now = timestamppb.New(started.Add(off)), timestamppb.New(started.Add(off)), timestamppb.New(r.Now.Add(off))
+			s.StartedAt, s.KnowsSince, s.Now = timestamppb.New(started.Add(off)), timestamppb.New(started.Add(off)),
+				timestamppb.New(r.Now.Add(off))
 		})
 		r.begin(x509Kind)
 		r.led(x509Kind)
@@ -102,7 +103,9 @@ func TestMembersWithoutATimeConfirmNothing(t *testing.T) {
 }
 
 // mute removes the time from the answers of all members but m1.
-func mute(health func(context.Context) ([]peers.MemberHealth, error)) func(context.Context) ([]peers.MemberHealth, error) {
+func mute(
+	health func(context.Context) ([]peers.MemberHealth, error),
+) func(context.Context) ([]peers.MemberHealth, error) {
 	return func(ctx context.Context) ([]peers.MemberHealth, error) {
 		all, err := health(ctx)
 		for i := range all {

@@ -25,7 +25,8 @@ func (s *Service) constrained(a *identity.Authority) bool {
 // not have. It is false while members of an earlier version remain: one may lead next, and would add the constraint
 // again.
 func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
-	if u.cfg.Keys.NameConstraint || u.cfg.Rotating.Manual || u.cfg.State.Level() < peers.LevelLastingKeys || u.constrains == active.ID {
+	if u.cfg.Keys.NameConstraint || u.cfg.Rotating.Manual || u.cfg.State.Level() < peers.LevelLastingKeys ||
+		u.constrains == active.ID {
 		return false
 	}
 	u.mu.Lock()

@@ -21,11 +21,17 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 		goes       bool
 		check      string // says this
 	}{
-		"upgraded":                    {peers.LevelLastingKeys, func(*Config) {}, false, 2, true, "notice: it is below a root of yours"},
-		"mixed":                       {2, func(*Config) {}, false, 1, false, "notice: it has a name constraint"},
-		"by hand":                     {peers.LevelLastingKeys, func(c *Config) { c.Rotating.Manual = true }, false, 1, false, "warning: it has a name constraint"},
-		"wanted":                      {peers.LevelLastingKeys, func(c *Config) { c.Keys.NameConstraint = true }, false, 1, false, "notice: ca.name_constraint is on"},
-		"an upstream that says wrong": {peers.LevelLastingKeys, func(*Config) {}, true, 2, false, "notice: it has a name constraint"},
+		"upgraded": {peers.LevelLastingKeys, func(*Config) {}, false, 2, true, "notice: it is below a root of yours"},
+		"mixed":    {2, func(*Config) {}, false, 1, false, "notice: it has a name constraint"},
+		"by hand": {peers.LevelLastingKeys, func(c *Config) {
+			c.Rotating.Manual = true
+		}, false, 1, false, "warning: it has a name constraint"},
+		"wanted": {peers.LevelLastingKeys, func(c *Config) {
+			c.Keys.NameConstraint = true
+		}, false, 1, false, "notice: ca.name_constraint is on"},
+		"an upstream that says wrong": {
+			peers.LevelLastingKeys, func(*Config) {}, true, 2, false, "notice: it has a name constraint",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w, u := newUpperWorld(t, row.edit)
@@ -41,7 +47,9 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 				servertest.Eventually(t, "another one is signed", func() bool { return u.Signings() > 1 })
 			}
 			if row.goes {
-				servertest.Eventually(t, "it signs", func() bool { return w.x509By(identity.AuthorityActive).ID != first.ID })
+				servertest.Eventually(t, "it signs", func() bool {
+					return w.x509By(identity.AuthorityActive).ID != first.ID
+				})
 				if old := w.x509By(identity.AuthorityRetiring); old == nil || old.ID != first.ID {
 					t.Error("what the old one signed is not trusted any longer")
 				}
@@ -51,8 +59,10 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 				servertest.Eventually(t, "the leader looked", func() bool { return len(w.srv.upstreamWake) == 0 })
 			}
 			active := w.x509By(identity.AuthorityActive)
-			if n := u.Signings(); n != row.signed || (active.ID != first.ID) != row.goes || w.srv.constrained(active) == row.goes || w.srv.signsUnconstrained() != row.goes {
-				t.Errorf("%d authorities were signed, want %d; it signs by another: %t, constrained: %t", n, row.signed, active.ID != first.ID, w.srv.constrained(active))
+			if n := u.Signings(); n != row.signed || (active.ID != first.ID) != row.goes ||
+				w.srv.constrained(active) == row.goes || w.srv.signsUnconstrained() != row.goes {
+				t.Errorf("%d authorities were signed, want %d; it signs by another: %t, constrained: %t",
+					n, row.signed, active.ID != first.ID, w.srv.constrained(active))
 			}
 			x := &checkup.Report{}
 			w.srv.ExamineConstraint(t.Context(), x)

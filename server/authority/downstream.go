@@ -77,7 +77,9 @@ func (d *downstreams) parties(authority string) []usage.Party {
 	defer d.mu.Unlock()
 	out := make([]usage.Party, 0, len(d.reports))
 	for id, b := range d.reports {
-		p := usage.Party{ID: id, Connected: d.streams[id] > 0, Seen: b.at, Sequence: b.sequence, ReportsUse: b.reportsUse}
+		p := usage.Party{
+			ID: id, Connected: d.streams[id] > 0, Seen: b.at, Sequence: b.sequence, ReportsUse: b.reportsUse,
+		}
 		if slices.Contains(b.uses, authority) {
 			p.SVIDs = 1
 		}
@@ -122,15 +124,21 @@ func (d *downstreams) close(id string) {
 // workloads.
 func (s *Service) downstreamEntry(who rpc.Caller) (*identity.Entry, error) {
 	if who.Kind != rpc.Workload {
-		return nil, fmt.Errorf("%w: an authority below ours is for a workload with a downstream entry, not for %s", identity.ErrDenied, who.Kind)
+		return nil, fmt.Errorf("%w: an authority below ours is for a workload with a downstream entry, not for %s",
+			identity.ErrDenied, who.Kind)
 	}
 	now := s.cfg.Now()
 	if !now.Before(who.Expires) {
-		return nil, fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one", identity.ErrUnauthenticated)
+		return nil, fmt.Errorf(
+			"%w: the SVID that this connection was made with has expired: connect anew with a renewed one",
+			identity.ErrUnauthenticated)
 	}
-	entries := slices.DeleteFunc(s.cfg.State.DownstreamEntries(who.ID.String()), func(e *identity.Entry) bool { return e.Expired(now) })
+	entries := slices.DeleteFunc(s.cfg.State.DownstreamEntries(who.ID.String()), func(e *identity.Entry) bool {
+		return e.Expired(now)
+	})
 	if len(entries) == 0 {
-		return nil, fmt.Errorf("%w: no entry marks %s as downstream: countersign entry create --downstream --id %s", identity.ErrDenied, who.ID, who.ID)
+		return nil, fmt.Errorf("%w: no entry marks %s as downstream: countersign entry create --downstream --id %s",
+			identity.ErrDenied, who.ID, who.ID)
 	}
 	issued := who.Issued.Add(rpc.Backdate)
 	for _, e := range entries {
@@ -141,7 +149,8 @@ func (s *Service) downstreamEntry(who rpc.Caller) (*identity.Entry, error) {
 	if e := entries[0]; e.PowerSince.After(now) {
 		return nil, fmt.Errorf("%w: entry %s %s", identity.ErrDenied, e.ID, access.ExplainPending(e))
 	}
-	return nil, fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made the ID of a cluster below: get a new one", identity.ErrDenied, issued.UTC().Format(time.RFC3339), who.ID)
+	return nil, fmt.Errorf("%w: the SVID that this connection was made with is of %s, from before %s was made the ID "+
+		"of a cluster below: get a new one", identity.ErrDenied, issued.UTC().Format(time.RFC3339), who.ID)
 }
 
 func (s *Service) allowDownstream(who rpc.Caller) (*identity.Entry, error) {
@@ -161,7 +170,8 @@ func (s *Service) allowDownstream(who rpc.Caller) (*identity.Entry, error) {
 		}
 	}
 	if !own.Allow() {
-		return nil, fmt.Errorf("%w: too many calls of %s: at the most %d a second", identity.ErrExhausted, id, downstreamRate)
+		return nil, fmt.Errorf("%w: too many calls of %s: at the most %d a second",
+			identity.ErrExhausted, id, downstreamRate)
 	}
 	return e, nil
 }
@@ -193,7 +203,8 @@ func (s *Service) Sign(ctx context.Context, req *downstreamv1.SignRequest) (*dow
 	}
 	record := audit.Event{
 		Action: audit.IssueDownstream, Outcome: audit.Attempted, Subjects: []string{who.ID.String()},
-		Entry: e.ID, EntryRevision: e.Revision, Revision: s.cfg.State.Revision(), Details: audit.Details{{Key: "ttl", Value: ttl.String()}},
+		Entry: e.ID, EntryRevision: e.Revision, Revision: s.cfg.State.Revision(),
+		Details: audit.Details{{Key: "ttl", Value: ttl.String()}},
 	}
 	if err := s.cfg.RPC.Record(ctx, record); err != nil {
 		return nil, err
@@ -211,7 +222,8 @@ func (s *Service) Sign(ctx context.Context, req *downstreamv1.SignRequest) (*dow
 	if err := s.cfg.RPC.Record(ctx, record); err != nil {
 		return nil, err
 	}
-	s.cfg.Log.Info("signed the authority of a cluster below", "caller", who.ID.String(), "entry", e.ID, "address", who.Addr)
+	s.cfg.Log.Info("signed the authority of a cluster below",
+		"caller", who.ID.String(), "entry", e.ID, "address", who.Addr)
 	return &downstreamv1.SignResponse{Certificate: cert, Chain: chain, Bundle: api.BundleToWire(bundle)}, nil
 }
 
@@ -275,7 +287,8 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 		}
 		if !first {
 			if own, ok := s.downstreams.rates.Get(id); ok && !own.Allow() {
-				return fmt.Errorf("%w: too many messages of %s: at the most %d a second", identity.ErrExhausted, id, downstreamRate)
+				return fmt.Errorf("%w: too many messages of %s: at the most %d a second",
+					identity.ErrExhausted, id, downstreamRate)
 			}
 		}
 		f, err := s.foreignKeys(id, msg)
@@ -283,9 +296,12 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 			return err
 		}
 		if len(msg.GetUses()) > usage.MaxUses {
-			return fmt.Errorf("%w: %d authorities in use: at the most %d", identity.ErrInvalid, len(msg.GetUses()), usage.MaxUses)
+			return fmt.Errorf("%w: %d authorities in use: at the most %d",
+				identity.ErrInvalid, len(msg.GetUses()), usage.MaxUses)
 		}
-		s.downstreams.setReport(id, clusterBelow{at: s.cfg.Now(), sequence: msg.GetAckedSequence(), reportsUse: msg.GetTells(), uses: msg.GetUses()})
+		s.downstreams.setReport(id, clusterBelow{
+			at: s.cfg.Now(), sequence: msg.GetAckedSequence(), reportsUse: msg.GetTells(), uses: msg.GetUses(),
+		})
 		if s.hasForeign(f) {
 			continue
 		}
@@ -293,7 +309,9 @@ func (s *Service) receiveKeys(stream grpc.BidiStreamingServer[downstreamv1.Keys,
 		for _, k := range f.JWT {
 			kids = append(kids, k.ID)
 		}
-		if err := s.cfg.RPC.Record(stream.Context(), audit.Event{Action: audit.PublishKeys, Outcome: audit.OK, Subjects: append([]string{id}, kids...)}); err != nil {
+		if err := s.cfg.RPC.Record(stream.Context(), audit.Event{
+			Action: audit.PublishKeys, Outcome: audit.OK, Subjects: append([]string{id}, kids...),
+		}); err != nil {
 			return err
 		}
 		if err := s.cfg.State.PutForeign(stream.Context(), f); err != nil {
@@ -405,9 +423,11 @@ func (s *Service) EndKeysBelow(ctx context.Context) {
 			continue
 		}
 		if err := s.cfg.State.PutForeign(ctx, short); err == nil {
-			s.cfg.Log.Info("no entry marks a cluster as downstream any longer: its JWT keys leave the bundle soon", "cluster", f.Source)
+			s.cfg.Log.Info("no entry marks a cluster as downstream any longer: its JWT keys leave the bundle soon",
+				"cluster", f.Source)
 		} else if ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot end the JWT keys of a cluster below: trying again", "cluster", f.Source, "error", err)
+			s.cfg.Log.Warn("cannot end the JWT keys of a cluster below: trying again",
+				"cluster", f.Source, "error", err)
 		}
 	}
 }

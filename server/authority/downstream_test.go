@@ -15,13 +15,16 @@ func FuzzDownstreamKeys(f *testing.F) {
 	f.Add("", []byte{}, int64(-1))
 	w := newWorld(f)
 	f.Fuzz(func(t *testing.T, kid string, key []byte, end int64) {
-		msg := &downstreamv1.Keys{Keys: []*downstreamv1.Keys_Key{{Kid: kid, PublicKey: key, NotAfter: &timestamppb.Timestamp{Seconds: end}}}}
+		msg := &downstreamv1.Keys{
+			Keys: []*downstreamv1.Keys_Key{{Kid: kid, PublicKey: key, NotAfter: &timestamppb.Timestamp{Seconds: end}}},
+		}
 		got, err := w.srv.foreignKeys("spiffe://example.org/below", msg)
 		if err != nil {
 			return
 		}
 		for _, k := range got.JWT {
-			if _, err := ca.ParsePublicKey(k.PublicKey); err != nil || k.ID == "" || k.NotAfter.IsZero() || !k.NotAfter.After(w.srv.cfg.Now()) {
+			if _, err := ca.ParsePublicKey(k.PublicKey); err != nil || k.ID == "" || k.NotAfter.IsZero() ||
+				!k.NotAfter.After(w.srv.cfg.Now()) {
 				t.Fatalf("taken: %+v", k)
 			}
 		}

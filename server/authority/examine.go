@@ -33,16 +33,24 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 	where := "x509 authority " + active.ID
 	switch constrained := s.constrained(active); {
 	case s.cfg.Keys.NameConstraint:
-		x.Add(checkup.Notice, where, "ca.name_constraint is on: rustls, Python's cryptography and other verifiers that know no name constraints of URIs refuse every SVID",
-			"unless another trust domain has the same root, take it out on every member and restart them (docs/UPSTREAM.md)")
+		x.Add(checkup.Notice, where, "ca.name_constraint is on: "+
+			"rustls, Python's cryptography and other verifiers that know no name constraints of URIs refuse every SVID",
+			"unless another trust domain has the same root, take it out on every member and restart them "+
+				"(docs/UPSTREAM.md)")
 	case constrained && s.cfg.Rotating.Manual:
-		x.Add(checkup.Warning, where, "it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID", "countersign bundle rotate")
+		x.Add(checkup.Warning, where,
+			"it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
+			"countersign bundle rotate")
 	case constrained:
-		x.Add(checkup.Notice, where, "it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
-			"it is replaced when every member here, and of the cluster above if there is one, runs this version and has ca.name_constraint off")
+		x.Add(checkup.Notice, where,
+			"it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
+			"it is replaced when every member here, and of the cluster above if there is one, "+
+				"runs this version and has ca.name_constraint off")
 	case len(active.Roots) > 0:
-		x.Add(checkup.Notice, where, "it is below a root of yours, without a name constraint: another trust domain below the same root could sign names of this one",
-			"if there is one, give each its own root, or set ca.name_constraint on every member of both (docs/UPSTREAM.md)")
+		x.Add(checkup.Notice, where, "it is below a root of yours, without a name constraint: "+
+			"another trust domain below the same root could sign names of this one",
+			"if there is one, give each its own root, or set ca.name_constraint on every member of both "+
+				"(docs/UPSTREAM.md)")
 	}
 }
 
@@ -71,9 +79,11 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 			if ended {
 				severity = checkup.Error
 			}
-			x.Add(severity, "trust bundle", "the root "+what+", and every SVID with it", "have the upstream sign below a newer root (docs/UPSTREAM.md)")
+			x.Add(severity, "trust bundle", "the root "+what+", and every SVID with it",
+				"have the upstream sign below a newer root (docs/UPSTREAM.md)")
 		case ended:
-			x.Add(checkup.Warning, "trust bundle", "the root "+what+": there are programs that refuse a bundle with it", "take it out of the upstream's roots (ca.upstream.disk.roots_file)")
+			x.Add(checkup.Warning, "trust bundle", "the root "+what+": there are programs that refuse a bundle with it",
+				"take it out of the upstream's roots (ca.upstream.disk.roots_file)")
 		}
 	}
 	s.examineGivenUpRoots(x)
@@ -92,7 +102,9 @@ func (s *Service) examineGivenUpRoots(x *checkup.Report) {
 		if c, err := x509.ParseCertificate(a.Roots[0]); err == nil {
 			name = fmt.Sprintf("its root %q", c.Subject.String())
 		}
-		x.Add(checkup.Notice, "x509 authority "+a.ID, name+" is trusted, though the upstream has given it up, until nothing live is below it, or "+a.NotAfter.UTC().Format(time.RFC3339),
+		x.Add(checkup.Notice, "x509 authority "+a.ID,
+			name+" is trusted, though the upstream has given it up, until nothing live is below it, or "+
+				a.NotAfter.UTC().Format(time.RFC3339),
 			"nothing, or end it sooner: countersign bundle revoke "+a.ID)
 	}
 }
@@ -113,12 +125,14 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				if left < lastHours {
 					severity = checkup.Error
 				}
-				x.Add(severity, where, "it is below a certificate that ends: "+endOfAbove(c, x.Now), s.renewalAdvice(&a, x.Now))
+				x.Add(severity, where, "it is below a certificate that ends: "+endOfAbove(c, x.Now),
+					s.renewalAdvice(&a, x.Now))
 			}
 			left, life := a.NotAfter.Sub(x.Now), a.NotAfter.Sub(a.NotBefore)
 			todo := "rotate it: countersign bundle rotate --kind " + string(a.Kind)
 			if a.Upstream != "" {
-				todo = "it should have been renewed by " + a.Upstream + ": see whether that answers (countersign status)"
+				todo = "it should have been renewed by " + a.Upstream +
+					": see whether that answers (countersign status)"
 			}
 			warn := checkup.LifeWarn
 			if a.Upstream != "" {
@@ -126,19 +140,23 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			}
 			switch part := float64(left) / float64(max(life, 1)); {
 			case left <= 0:
-				x.Add(checkup.Error, where, "it ended at "+a.NotAfter.UTC().Format(time.RFC3339)+": nothing can be issued under it", todo)
+				x.Add(checkup.Error, where,
+					"it ended at "+a.NotAfter.UTC().Format(time.RFC3339)+": nothing can be issued under it", todo)
 			case part < lifeError || left < lastHours && life > 4*lastHours:
-				x.Add(checkup.Error, where, "it ends in "+left.Round(time.Minute).String()+", and what it signs with it", todo)
+				x.Add(checkup.Error, where,
+					"it ends in "+left.Round(time.Minute).String()+", and what it signs with it", todo)
 			case part < warn:
 				x.Add(checkup.Warning, where, "it ends in "+left.Round(time.Hour).String(), todo)
 			}
 		}
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {
-			x.Add(checkup.Error, where, "its key is neither sealed nor elsewhere", "give the authority up, and report this")
+			x.Add(checkup.Error, where, "its key is neither sealed nor elsewhere",
+				"give the authority up, and report this")
 		}
 		if len(a.SealedKey) > 0 && s.cfg.Keys.SealTerm != nil {
 			if _, ok := s.cfg.Keys.SealTerm(a.SealedKey); !ok {
-				x.Add(checkup.Error, where, "its key is not sealed as this version seals", "give the authority up: what is not sealed may have been read")
+				x.Add(checkup.Error, where, "its key is not sealed as this version seals",
+					"give the authority up: what is not sealed may have been read")
 			}
 		}
 	}
@@ -162,7 +180,8 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		where, age := string(kind)+" rotation", x.Now.Sub(r.PhaseAt)
 		w := s.rotationToWire(ctx, r)
 		if w.Problem != "" {
-			x.Add(checkup.Warning, where, "it does not go on: "+w.Problem, "see to that; countersign bundle status shows how it stands")
+			x.Add(checkup.Warning, where, "it does not go on: "+w.Problem,
+				"see to that; countersign bundle status shows how it stands")
 			continue
 		}
 		var who []string
@@ -179,6 +198,8 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		if more := len(who) - 3 + int(w.Gate.More); more > 0 {
 			names += fmt.Sprintf(" and %d more", more)
 		}
-		x.Add(checkup.Warning, where, fmt.Sprintf("in its phase %s it has waited for %v for %s", w.Phase, age.Round(time.Minute), names), "bring those up, or countersign bundle change --kind "+string(kind)+" --ignore them")
+		x.Add(checkup.Warning, where,
+			fmt.Sprintf("in its phase %s it has waited for %v for %s", w.Phase, age.Round(time.Minute), names),
+			"bring those up, or countersign bundle change --kind "+string(kind)+" --ignore them")
 	}
 }

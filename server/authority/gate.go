@@ -63,7 +63,9 @@ func (g *gate) lacksMember() bool {
 // ignoring returns the gate without the named waiters.
 func (g gate) ignoring(names []string) gate {
 	before := len(g.waiting)
-	g.waiting = slices.DeleteFunc(slices.Clone(g.waiting), func(w waiter) bool { return slices.Contains(names, w.name) })
+	g.waiting = slices.DeleteFunc(slices.Clone(g.waiting), func(w waiter) bool {
+		return slices.Contains(names, w.name)
+	})
 	g.ready += before - len(g.waiting)
 	return g
 }
@@ -90,7 +92,9 @@ func (g *gate) toWire() *adminv1.Gate {
 			out.More = uint32(len(g.waiting) - maxNamed)
 			break
 		}
-		out.Waiting = append(out.Waiting, &adminv1.Gate_Waiting{Name: w.name, Because: w.because, Until: api.TimeToWire(w.until)})
+		out.Waiting = append(out.Waiting, &adminv1.Gate_Waiting{
+			Name: w.name, Because: w.because, Until: api.TimeToWire(w.until),
+		})
 	}
 	return out
 }
@@ -123,7 +127,8 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 		case s.agentExpired(c, rec, p, now):
 			g.timed = true
 		case known:
-			g.wait(time.Time{}, rec.ID, "it has not been connected to any member since %s", p.Seen.UTC().Format(time.RFC3339))
+			g.wait(time.Time{}, rec.ID, "it has not been connected to any member since %s",
+				p.Seen.UTC().Format(time.RFC3339))
 		default:
 			g.wait(time.Time{}, rec.ID, "it is connected to no member")
 		}
@@ -159,7 +164,8 @@ func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 		}
 		if ahead > 0 {
 			if at := prepared.Add(ahead); now.Before(at) {
-				g.wait(at, "publishing", "whoever reads the published bundle or keys now and then, such as federated trust domains, must have had the time to")
+				g.wait(at, "publishing", "whoever reads the published bundle or keys now and then, "+
+					"such as federated trust domains, must have had the time to")
 			} else {
 				g.timed = g.timed || !watched
 			}
@@ -260,7 +266,8 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 		case !p.Connected:
 			g.wait(time.Time{}, id, "the cluster below is not connected")
 		case !p.ReportsUse:
-			g.wait(time.Time{}, id, "the cluster below does not tell what is under the authority: it runs an older version")
+			g.wait(time.Time{}, id,
+				"the cluster below does not tell what is under the authority: it runs an older version")
 		case p.SVIDs > 0:
 			g.wait(time.Time{}, id, "the cluster below has something live under it")
 		default:
@@ -270,7 +277,8 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	return g
 }
 
-func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest time.Duration, bound, end, now time.Time) {
+func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest time.Duration,
+	bound, end, now time.Time) {
 	p, known := c.Parties[rec.ID]
 	until := clock.Sooner(p.Until, end)
 	if !rec.FirstAt.IsZero() { // an earlier process of the agent may have handed out SVIDs that this one does not know
@@ -278,7 +286,8 @@ func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest t
 	}
 	g.svids += uint64(p.SVIDs)
 	switch {
-	case p.Connected && p.ReportsUse && p.SVIDs > 0 && now.Before(end): // all SVIDs expire by end, whatever the agent reports
+	// all SVIDs expire by end, whatever the agent reports
+	case p.Connected && p.ReportsUse && p.SVIDs > 0 && now.Before(end):
 		g.wait(end, rec.ID, "it holds %d SVIDs under it", p.SVIDs)
 	case p.Connected && p.ReportsUse && now.Before(until):
 		g.wait(until, rec.ID, "programs that have left it may have an SVID under it")

@@ -32,7 +32,9 @@ func TestAckGate(t *testing.T) {
 	}{
 		{"nobody else", func(*rotor, *identity.Authority) {}, nil},
 		{"acknowledged", func(r *rotor, _ *identity.Authority) { r.says(r.connect(r.Node("a"))) }, nil},
-		{"connected and silent", func(r *rotor, _ *identity.Authority) { r.connect(r.Node("a")) }, []string{id("a") + "=acknowledged bundle 0"}},
+		{"connected and silent", func(r *rotor, _ *identity.Authority) {
+			r.connect(r.Node("a"))
+		}, []string{id("a") + "=acknowledged bundle 0"}},
 		{"connected and behind", func(r *rotor, a *identity.Authority) {
 			s := r.connect(r.Node("a"))
 			if err := r.push.HandleAck(s, &nodev1.Ack{BundleSequence: a.Sequence - 1, Tells: true}); err != nil {
@@ -50,7 +52,9 @@ func TestAckGate(t *testing.T) {
 			r.says(r.connect(a))
 			r.connect(a)
 		}, nil},
-		{"not connected", func(r *rotor, _ *identity.Authority) { r.Node("a") }, []string{id("a") + "=connected to no member"}},
+		{"not connected", func(r *rotor, _ *identity.Authority) {
+			r.Node("a")
+		}, []string{id("a") + "=connected to no member"}},
 		{"gone a moment ago", func(r *rotor, _ *identity.Authority) {
 			s := r.connect(r.Node("a"))
 			r.says(s)
@@ -64,7 +68,9 @@ func TestAckGate(t *testing.T) {
 		{"gone for a day, says a member that was not there", func(r *rotor, _ *identity.Authority) {
 			r.Node("a")
 			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
-			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.StartedAt = timestamppb.New(r.Now.Add(-time.Minute)) })
+			r.Other("m2", func(s *memberv1.ReportResponse_Self) {
+				s.StartedAt = timestamppb.New(r.Now.Add(-time.Minute))
+			})
 		}, []string{id("a") + "=connected to no member"}},
 		{"gone for a day, and a member cannot be asked", func(r *rotor, _ *identity.Authority) {
 			r.Node("a")
@@ -75,13 +81,19 @@ func TestAckGate(t *testing.T) {
 		{"seen by another a moment ago", func(r *rotor, _ *identity.Authority) {
 			a := r.Node("a")
 			r.Now = r.Now.Add(usage.GoneAfter + time.Second)
-			r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: a.ID, SeenAt: timestamppb.New(r.Now.Add(-time.Minute))})
+			r.Other("m2", nil, &memberv1.ReportResponse_Party{
+				Id: a.ID, SeenAt: timestamppb.New(r.Now.Add(-time.Minute)),
+			})
 		}, []string{id("a") + "=not been connected"}},
 		{"connected to another", func(r *rotor, a *identity.Authority) {
-			r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: r.Node("a").ID, Connected: true, BundleSequence: a.Sequence, Tells: true})
+			r.Other("m2", nil, &memberv1.ReportResponse_Party{
+				Id: r.Node("a").ID, Connected: true, BundleSequence: a.Sequence, Tells: true,
+			})
 		}, nil},
 		{"connected to another and behind", func(r *rotor, a *identity.Authority) {
-			r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: r.Node("a").ID, Connected: true, BundleSequence: a.Sequence - 1, Tells: true})
+			r.Other("m2", nil, &memberv1.ReportResponse_Party{
+				Id: r.Node("a").ID, Connected: true, BundleSequence: a.Sequence - 1, Tells: true,
+			})
 		}, []string{id("a") + "=acknowledged bundle"}},
 		{"banned", func(r *rotor, _ *identity.Authority) {
 			if err := r.State.BanAgent(r.T.Context(), r.Node("a").ID); err != nil {
@@ -94,8 +106,15 @@ func TestAckGate(t *testing.T) {
 			}
 		}, nil},
 		{"a member has it", self(nil), nil},
-		{"a member is behind", self(func(s *memberv1.ReportResponse_Self) { s.BundleSequence-- }), []string{"m2=it has bundle"}},
-		{"a member has not the key", self(func(s *memberv1.ReportResponse_Self) { s.NoKey = "ca.key names another key" }), []string{"m2=could not sign under it: ca.key names another key"}},
+		{
+			"a member is behind", self(func(s *memberv1.ReportResponse_Self) { s.BundleSequence-- }),
+			[]string{"m2=it has bundle"},
+		},
+		{
+			"a member has not the key",
+			self(func(s *memberv1.ReportResponse_Self) { s.NoKey = "ca.key names another key" }),
+			[]string{"m2=could not sign under it: ca.key names another key"},
+		},
 		{"this member has not the key", func(r *rotor, _ *identity.Authority) {
 			r.restartCensus(&r.srv.cfg)
 			r.State.EditAuthorities(func(a *identity.Authority) {
@@ -104,7 +123,10 @@ func TestAckGate(t *testing.T) {
 				}
 			})
 		}, []string{"m1=could not sign under it: sealed for another place"}},
-		{"a member cannot be asked", func(r *rotor, _ *identity.Authority) { r.Other("m2", nil); delete(r.Others, "m2") }, []string{"m2=cannot be asked"}},
+		{"a member cannot be asked", func(r *rotor, _ *identity.Authority) {
+			r.Other("m2", nil)
+			delete(r.Others, "m2")
+		}, []string{"m2=cannot be asked"}},
 		{"a member ends in the middle", func(r *rotor, _ *identity.Authority) {
 			r.Other("m2", nil)
 			r.Others["m2"] = func(*memberv1.ReportRequest) ([]*memberv1.ReportResponse, error) { return nil, nil }
@@ -117,7 +139,9 @@ func TestAckGate(t *testing.T) {
 		}, []string{"m2=does not begin with itself"}},
 		{"a member that is not on the list yet", func(r *rotor, _ *identity.Authority) {
 			members := r.Cluster.Members
-			r.Cluster.Members = func() []peers.MemberStatus { return append(members(), peers.MemberStatus{ID: "m9", Address: "m9:1"}) }
+			r.Cluster.Members = func() []peers.MemberStatus {
+				return append(members(), peers.MemberStatus{ID: "m9", Address: "m9:1"})
+			}
 		}, []string{"m9=cannot be asked"}},
 		{"published", func(r *rotor, _ *identity.Authority) {
 			r.srv.cfg.Gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return time.Minute }
@@ -128,7 +152,9 @@ func TestAckGate(t *testing.T) {
 		{"nobody reads it", func(r *rotor, _ *identity.Authority) {
 			r.srv.cfg.Gates.cfg.PublishAhead = func(identity.AuthorityKind) time.Duration { return 0 }
 		}, nil},
-		{"a cluster below that is away", func(r *rotor, _ *identity.Authority) { r.below() }, []string{"spiffe://example.org/below=not connected"}},
+		{"a cluster below that is away", func(r *rotor, _ *identity.Authority) {
+			r.below()
+		}, []string{"spiffe://example.org/below=not connected"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for _, kind := range []identity.AuthorityKind{x509Kind, jwtKind} {
@@ -163,7 +189,8 @@ func TestAckGateSettles(t *testing.T) {
 	r.Now = r.Now.Add(ackSettle - time.Millisecond)
 	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
 	r.push.RemoveSession(s) // gone again: it begins anew
-	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "spiffe://example.org/countersign/agent/join/late=not been connected")
+	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a),
+		"spiffe://example.org/countersign/agent/join/late=not been connected")
 	r.Now = r.Now.Add(ackSettle)
 	s = r.connect(identity.Agent{ID: "spiffe://example.org/countersign/agent/join/late"})
 	r.says(s)
@@ -201,7 +228,9 @@ func TestUseGate(t *testing.T) {
 		{"uses another", func(r *rotor, old identity.Authority) {
 			r.says(r.connect(r.Node("a")), used("another", 7, r.Now.Add(time.Hour)))
 		}, nil, 0},
-		{"holds some", func(r *rotor, old identity.Authority) { r.says(r.connect(r.Node("a")), used(old.ID, 3, time.Time{})) }, []string{id("a") + "=holds 3 SVIDs"}, end},
+		{"holds some", func(r *rotor, old identity.Authority) {
+			r.says(r.connect(r.Node("a")), used(old.ID, 3, time.Time{}))
+		}, []string{id("a") + "=holds 3 SVIDs"}, end},
 		{"others may hold some", func(r *rotor, old identity.Authority) {
 			r.says(r.connect(r.Node("a")), used(old.ID, 0, r.Now.Add(40*time.Minute)))
 		}, []string{id("a") + "=have left it"}, 40 * time.Minute},
@@ -212,7 +241,10 @@ func TestUseGate(t *testing.T) {
 			r.says(r.connect(r.Node("a")), used(old.ID, 0, r.Now.Add(1000*time.Hour)))
 		}, []string{id("a") + "=have left it"}, end},
 		{"does not know", func(r *rotor, old identity.Authority) {
-			r.push.HandleAck(r.connect(r.Node("a")), &nodev1.Ack{BundleSequence: r.State.Bundle().Sequence, Tells: true, Since: timestamppb.New(r.Now.Add(-20 * time.Minute))})
+			r.push.HandleAck(r.connect(r.Node("a")), &nodev1.Ack{
+				BundleSequence: r.State.Bundle().Sequence, Tells: true,
+				Since: timestamppb.New(r.Now.Add(-20 * time.Minute)),
+			})
 		}, []string{id("a") + "=have left it"}, 40 * time.Minute},
 		{"attested again 20 minutes ago", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
@@ -238,13 +270,17 @@ func TestUseGate(t *testing.T) {
 		{"of an older version", func(r *rotor, old identity.Authority) {
 			r.push.HandleAck(r.connect(r.Node("a")), &nodev1.Ack{BundleSequence: r.State.Bundle().Sequence})
 		}, []string{id("a") + "=older version"}, bound},
-		{"connected and silent", func(r *rotor, _ identity.Authority) { r.connect(r.Node("a")) }, []string{id("a") + "=does not tell"}, bound},
+		{"connected and silent", func(r *rotor, _ identity.Authority) {
+			r.connect(r.Node("a"))
+		}, []string{id("a") + "=does not tell"}, bound},
 		{"the newer of two streams is silent", func(r *rotor, _ identity.Authority) {
 			a := r.Node("a")
 			r.says(r.connect(a))
 			r.connect(a)
 		}, []string{id("a") + "=does not tell"}, bound},
-		{"not connected", func(r *rotor, _ identity.Authority) { r.Node("a") }, []string{id("a") + "=connected to no member"}, bound},
+		{"not connected", func(r *rotor, _ identity.Authority) {
+			r.Node("a")
+		}, []string{id("a") + "=connected to no member"}, bound},
 		{"gone a moment ago", func(r *rotor, _ identity.Authority) {
 			s := r.connect(r.Node("a"))
 			r.says(s)
@@ -262,19 +298,25 @@ func TestUseGate(t *testing.T) {
 		{"connected to two, and one does not know the worse", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
 			r.says(r.connect(a))
-			r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence, Tells: true, Svids: 2})
+			r.Other("m2", nil, &memberv1.ReportResponse_Party{
+				Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence, Tells: true, Svids: 2,
+			})
 		}, []string{id("a") + "=holds 2"}, end},
 		{"connected to two, and only this one knows the worse", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
 			r.says(r.connect(a), used(old.ID, 2, time.Time{}))
-			r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence + 1, Tells: true})
+			r.Other("m2", nil, &memberv1.ReportResponse_Party{
+				Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence + 1, Tells: true,
+			})
 		}, []string{id("a") + "=holds 2"}, end},
 		{"moved to another", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
 			s := r.connect(a)
 			r.says(s, used(old.ID, 9, time.Time{}))
 			r.push.RemoveSession(s)
-			r.Other("m2", nil, &memberv1.ReportResponse_Party{Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence, Tells: true})
+			r.Other("m2", nil, &memberv1.ReportResponse_Party{
+				Id: a.ID, Connected: true, BundleSequence: r.State.Bundle().Sequence, Tells: true,
+			})
 		}, nil, 0},
 		{"banned", func(r *rotor, old identity.Authority) {
 			a := r.Node("a")
@@ -297,7 +339,10 @@ func TestUseGate(t *testing.T) {
 		{"a member signs under it", func(r *rotor, old identity.Authority) {
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.SignsUnder = old.ID })
 		}, []string{"m2=signs under it still"}, 0},
-		{"a member cannot be asked", func(r *rotor, _ identity.Authority) { r.Other("m2", nil); delete(r.Others, "m2") }, []string{"m2=cannot be asked"}, 0},
+		{"a member cannot be asked", func(r *rotor, _ identity.Authority) {
+			r.Other("m2", nil)
+			delete(r.Others, "m2")
+		}, []string{"m2=cannot be asked"}, 0},
 		{"another member minted for a day", func(r *rotor, _ identity.Authority) {
 			until := timestamppb.New(r.Now.Add(23 * time.Hour))
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.Until = until })
@@ -312,13 +357,17 @@ func TestUseGate(t *testing.T) {
 			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.KnowsSince = since })
 		}, []string{"m2=no agent accounts for"}, 14 * time.Hour},
 		{"a member began to know after it was cut off", func(r *rotor, _ identity.Authority) {
-			r.Other("m2", func(s *memberv1.ReportResponse_Self) { s.KnowsSince = timestamppb.New(r.Now.Add(9 * time.Hour)) })
+			r.Other("m2", func(s *memberv1.ReportResponse_Self) {
+				s.KnowsSince = timestamppb.New(r.Now.Add(9 * time.Hour))
+			})
 		}, []string{"m2=no agent accounts for"}, end},
 		{"an answer is on its way", func(r *rotor, old identity.Authority) {
 			r.says(r.connect(r.Node("a")))
 			r.ledger.RecordSent(old.ID, r.Now)
 		}, []string{"m1=no agent accounts for"}, usage.AnswerTime},
-		{"a cluster below that is away", func(r *rotor, _ identity.Authority) { r.below() }, []string{"spiffe://example.org/below=not connected"}, 0},
+		{"a cluster below that is away", func(r *rotor, _ identity.Authority) {
+			r.below()
+		}, []string{"spiffe://example.org/below=not connected"}, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r := newRotor(t)
@@ -392,7 +441,8 @@ func TestGateNames(t *testing.T) {
 		t.Errorf("%d names, the last %q", len(names), names[len(names)-1])
 	}
 	wire := g.toWire()
-	if len(wire.Waiting) != maxNamed || wire.More != 7 || wire.Waiting[0].Name != "agent-001" || wire.Open || wire.Ready != 1 || wire.Total != maxNamed+8 {
+	if len(wire.Waiting) != maxNamed || wire.More != 7 || wire.Waiting[0].Name != "agent-001" || wire.Open ||
+		wire.Ready != 1 || wire.Total != maxNamed+8 {
 		t.Errorf("%d waiting, %d more, %d of %d", len(wire.Waiting), wire.More, wire.Ready, wire.Total)
 	}
 	left := g.ignoring([]string{"agent-001", "agent-002", "nobody"})

@@ -49,21 +49,26 @@ func (s *Service) revive(ctx context.Context, kind identity.AuthorityKind) (bool
 	if begun = begun && !r.Ended(); begun && r.Compromised {
 		return false, nil // that rotation must first revoke the compromised authority
 	}
-	next := identity.Rotation{Kind: kind, Old: active.ID, StartedAt: now, PhaseAt: now, NotBefore: now, Why: "authority " + active.ID + " " + whyUnusable(active, now)}
+	next := identity.Rotation{
+		Kind: kind, Old: active.ID, StartedAt: now, PhaseAt: now, NotBefore: now,
+		Why: "authority " + active.ID + " " + whyUnusable(active, now),
+	}
 	rev := uint64(0)
 	if begun {
 		rev = r.Revision
 	}
 	if back := s.previousAuthority(kind, now); back != nil {
 		// First record which authority must be revoked later.
-		if next.New, next.Phase = back.ID, identity.RotationRevoke; !begun || r.New != next.New || r.Old != next.Old || r.Phase != next.Phase {
+		if next.New, next.Phase = back.ID, identity.RotationRevoke; !begun || r.New != next.New || r.Old != next.Old ||
+			r.Phase != next.Phase {
 			if _, err := s.putRotation(ctx, next, rev); err != nil {
 				return false, err
 			}
 		}
 		return true, s.activate(ctx, back, true)
 	}
-	outside := kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.Keys.X509Key != nil) // see scheduleRotation
+	// see scheduleRotation
+	outside := kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.Keys.X509Key != nil)
 	if outside || begun && r.Phase != identity.RotationRevoke {
 		return false, nil // or the rotation that is under way replaces it
 	}
@@ -79,7 +84,8 @@ func (s *Service) revive(ctx context.Context, kind identity.AuthorityKind) (bool
 func (s *Service) previousAuthority(kind identity.AuthorityKind, now time.Time) (out *identity.Authority) {
 	for _, a := range s.cfg.State.Authorities() {
 		left := a.NotAfter.Sub(a.NotBefore) / 20
-		if a.Kind != kind || a.State != identity.AuthorityRetiring || whyUnusable(&a, now) != "" || now.Add(left).After(a.NotAfter) {
+		if a.Kind != kind || a.State != identity.AuthorityRetiring || whyUnusable(&a, now) != "" ||
+			now.Add(left).After(a.NotAfter) {
 			continue
 		}
 		if (out == nil || a.ActivatedAt.After(out.ActivatedAt)) && s.cfg.Gates.keyOpens(&a) {
@@ -93,7 +99,8 @@ func (s *Service) previousAuthority(kind identity.AuthorityKind, now time.Time) 
 // rotation.
 func (s *Service) wentBack(r *identity.Rotation, old *identity.Authority) bool {
 	fresh, ok := s.findAuthority(r.Kind, r.New, "")
-	if !ok || old.State != identity.AuthorityActive || fresh.State != identity.AuthorityRetiring && fresh.State != identity.AuthorityTainted {
+	if !ok || old.State != identity.AuthorityActive ||
+		fresh.State != identity.AuthorityRetiring && fresh.State != identity.AuthorityTainted {
 		return false
 	}
 	return s.cfg.Clock.SinceObserved("back to "+old.ID, r.PhaseAt) >= rollbackGrace

@@ -41,7 +41,9 @@ func TestBackAfterTheEnd(t *testing.T) {
 
 // TestEndedMeanwhile: a rotation stops waiting once the active authority has expired.
 func TestEndedMeanwhile(t *testing.T) {
-	for _, phase := range []identity.RotationPhase{identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke} {
+	for _, phase := range []identity.RotationPhase{
+		identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke,
+	} {
 		r := newRotor(t)
 		r.byAge()
 		r.Crowd(nil)
@@ -125,7 +127,9 @@ func TestReviveSurvives(t *testing.T) {
 				t.Fatal(err)
 			}
 			// An authority of next year signs, as a clock that was ahead had it.
-			r.State.Install(func(s *storetest.Snapshot) { s.Authorities["jwt/"+fresh.ID].NotBefore = fresh.NotBefore.Add(year) })
+			r.State.Install(func(s *storetest.Snapshot) {
+				s.Authorities["jwt/"+fresh.ID].NotBefore = fresh.NotBefore.Add(year)
+			})
 			if err := r.State.ActivateAuthority(t.Context(), r.Now, jwtKind, fresh.ID, false); err != nil {
 				t.Fatal(err)
 			}
@@ -145,7 +149,8 @@ func TestReviveSurvives(t *testing.T) {
 				}
 				r.Now = r.Now.Add(time.Hour)
 			}
-			if got := r.Active(jwtKind); got.ID != old.ID || r.authorityNow(jwtKind, fresh.ID).State != identity.AuthorityRevoked {
+			if got := r.Active(jwtKind); got.ID != old.ID ||
+				r.authorityNow(jwtKind, fresh.ID).State != identity.AuthorityRevoked {
 				t.Errorf("write %d lost (it happened: %t): %s", n, happened, r.ids())
 			}
 			r.at(jwtKind, identity.RotationDone)

@@ -66,7 +66,8 @@ func (r *rotations) setWaiting(kind identity.AuthorityKind, g gate) {
 	r.waits[kind] = ""
 	lasting := slices.DeleteFunc(slices.Clone(g.waiting), func(w waiter) bool { return !w.until.IsZero() })
 	if len(lasting) > 0 {
-		r.waits[kind] = fmt.Sprintf("%d of %d, such as %s (%s)", len(lasting), g.total, lasting[0].name, lasting[0].because)
+		r.waits[kind] = fmt.Sprintf("%d of %d, such as %s (%s)",
+			len(lasting), g.total, lasting[0].name, lasting[0].because)
 	}
 }
 
@@ -157,7 +158,8 @@ func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind)
 // scheduleRotation begins a rotation at half of the active authority's life.
 func (s *Service) scheduleRotation(ctx context.Context, kind identity.AuthorityKind) error {
 	active, ok := s.findAuthority(kind, "", identity.AuthorityActive)
-	if !ok || s.cfg.Rotating.Manual || kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.Keys.X509Key != nil) {
+	if !ok || s.cfg.Rotating.Manual ||
+		kind == identity.AuthorityX509 && (s.cfg.Upstream != nil || s.cfg.Keys.X509Key != nil) {
 		return nil // RunUpstream renews under an upstream; for an HSM, an operator must configure a new key
 	}
 	life := active.NotAfter.Sub(active.NotBefore)
@@ -206,12 +208,18 @@ func (s *Service) putRotation(ctx context.Context, r identity.Rotation, ifRevisi
 }
 
 func rotationEvent(r *identity.Rotation, more ...audit.Detail) audit.Event {
-	e := audit.Event{Action: audit.RotationChange, Outcome: audit.Attempted, Subjects: []string{string(r.Kind)}, Details: audit.Details{
-		{Key: "phase", Value: string(r.Phase)}, {Key: "new", Value: r.New}, {Key: "old", Value: r.Old}, {Key: "why", Value: r.Why},
-	}}
+	e := audit.Event{
+		Action: audit.RotationChange, Outcome: audit.Attempted, Subjects: []string{string(r.Kind)},
+		Details: audit.Details{
+			{Key: "phase", Value: string(r.Phase)}, {Key: "new", Value: r.New}, {Key: "old", Value: r.Old},
+			{Key: "why", Value: r.Why},
+		},
+	}
 	e.Details = append(e.Details, more...)
 	if len(r.Ignore) > 0 {
-		e.Details = append(e.Details, audit.Detail{Key: "ignored", Value: strings.Join(r.Ignore[:min(len(r.Ignore), maxNamed)], " ")})
+		e.Details = append(e.Details, audit.Detail{
+			Key: "ignored", Value: strings.Join(r.Ignore[:min(len(r.Ignore), maxNamed)], " "),
+		})
 	}
 	return e
 }
@@ -239,7 +247,8 @@ func (s *Service) rotatePrepare(ctx context.Context, r identity.Rotation) error 
 		return s.upstreamError()
 	}
 	if !ok {
-		if err := s.mayPrepare(r.Kind); err != nil { // the rotation may have begun at a member with another configuration
+		// the rotation may have begun at a member with another configuration
+		if err := s.mayPrepare(r.Kind); err != nil {
 			return err
 		}
 		a, err := s.prepareNew(ctx, r.Kind, r.Compromised)
@@ -255,7 +264,8 @@ func (s *Service) rotatePrepare(ctx context.Context, r identity.Rotation) error 
 // prepareNew makes an authority that signs nothing yet. A crash before it is stored leaves nothing: its key was in
 // memory only.
 // The active one vouches for it, unless that is compromised.
-func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind, compromised bool) (identity.Authority, error) {
+func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
+	compromised bool) (identity.Authority, error) {
 	if _, err := s.cfg.Clock.TimeToAdd(ctx); err != nil { // this member's clock dates the certificate
 		return identity.Authority{}, fmt.Errorf("making the %s authority: %w", kind, err)
 	}
@@ -264,7 +274,8 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind, c
 		return a, fmt.Errorf("making the %s authority: %w", kind, err)
 	}
 	a.State = identity.AuthorityPrepared
-	if active, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && kind == identity.AuthorityX509 && len(active.Roots) == 0 && !compromised {
+	if active, ok := s.findAuthority(kind, "", identity.AuthorityActive); ok && kind == identity.AuthorityX509 &&
+		len(active.Roots) == 0 && !compromised {
 		key, err := s.cfg.Keys.Open(*active)
 		if err != nil {
 			return a, fmt.Errorf("opening the key of authority %s, which is to vouch for the next: %w", active.ID, err)
@@ -275,8 +286,9 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind, c
 	}
 	// The outcome is recorded by every member, as a change of the bundle.
 	if err := s.cfg.RPC.Record(ctx, audit.Event{
-		Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(kind) + " " + a.ID}, NotAfter: a.NotAfter,
-		Details: audit.Details{{Key: "state", Value: string(a.State)}},
+		Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(kind) + " " + a.ID},
+		NotAfter: a.NotAfter,
+		Details:  audit.Details{{Key: "state", Value: string(a.State)}},
 	}); err != nil {
 		return a, fmt.Errorf("recording the %s authority: %w", kind, err)
 	}
@@ -303,7 +315,8 @@ func (s *Service) overdue(r *identity.Rotation, deadline time.Duration) (over, w
 
 // passGate lets a rotation proceed if the gate is open or the deadline has passed, and records the parties left behind.
 // sure must confirm the time for a decision that relies on the clock, and for every step of a scheduled rotation.
-func (s *Service) passGate(ctx context.Context, r *identity.Rotation, g gate, deadline time.Duration, sure func(context.Context) (time.Time, error)) (bool, error) {
+func (s *Service) passGate(ctx context.Context, r *identity.Rotation, g gate, deadline time.Duration,
+	sure func(context.Context) (time.Time, error)) (bool, error) {
 	left := g.ignoring(r.Ignore)
 	s.rotations.setWaiting(r.Kind, left)
 	over, watched := s.overdue(r, deadline)
@@ -318,18 +331,21 @@ func (s *Service) passGate(ctx context.Context, r *identity.Rotation, g gate, de
 		why = fmt.Sprintf("the deadline of %v is past", deadline)
 	}
 	if !r.NotBefore.IsZero() || !watched && (g.timed || !left.open()) {
-		if now, err := sure(ctx); err != nil || now.Before(g.at) { // the clock was set back since the gate was evaluated
+		// the clock was set back since the gate was evaluated
+		if now, err := sure(ctx); err != nil || now.Before(g.at) {
 			return false, err
 		}
 	}
 	if why == "" {
 		return true, nil
 	}
-	e := rotationEvent(r, audit.Detail{Key: "without", Value: strings.Join(g.names(), " ")}, audit.Detail{Key: "because", Value: why})
+	e := rotationEvent(r, audit.Detail{Key: "without", Value: strings.Join(g.names(), " ")},
+		audit.Detail{Key: "because", Value: why})
 	if err := s.cfg.RPC.Record(ctx, e); err != nil {
 		return false, err
 	}
-	s.cfg.Log.Warn("a rotation goes on without everyone", "kind", r.Kind, "phase", r.Phase, "without", g.names(), "because", why)
+	s.cfg.Log.Warn("a rotation goes on without everyone",
+		"kind", r.Kind, "phase", r.Phase, "without", g.names(), "because", why)
 	return true, nil
 }
 
@@ -367,16 +383,18 @@ func (s *Service) mayActivate(ctx context.Context, r *identity.Rotation, fresh *
 	if s.cfg.Now().Before(r.NotBefore) {
 		return false, nil
 	}
-	return s.passGate(ctx, r, s.cfg.Gates.ackGate(ctx, fresh), r.AckDeadline, func(ctx context.Context) (time.Time, error) {
-		return s.timeToActivate(ctx, active)
-	})
+	return s.passGate(ctx, r, s.cfg.Gates.ackGate(ctx, fresh), r.AckDeadline,
+		func(ctx context.Context) (time.Time, error) {
+			return s.timeToActivate(ctx, active)
+		})
 }
 
 // timeToActivate is KnownTime, except that a single member trusts its own clock in the last twentieth of the active
 // authority's lifetime.
 func (s *Service) timeToActivate(ctx context.Context, active *identity.Authority) (time.Time, error) {
 	now, err := s.cfg.Clock.KnownTime(ctx)
-	if life := active.NotAfter.Sub(active.NotBefore); err != nil && s.cfg.Clock.Alone() && !now.Before(active.NotAfter.Add(-life/20)) {
+	if life := active.NotAfter.Sub(active.NotBefore); err != nil && s.cfg.Clock.Alone() &&
+		!now.Before(active.NotAfter.Add(-life/20)) {
 		return now, nil
 	}
 	return now, err
@@ -396,7 +414,8 @@ func (s *Service) activate(ctx context.Context, a *identity.Authority, back bool
 }
 
 // changeState records a step of an authority before it is taken.
-func (s *Service) changeState(ctx context.Context, a *identity.Authority, to identity.AuthorityState, write func() error) error {
+func (s *Service) changeState(ctx context.Context, a *identity.Authority, to identity.AuthorityState,
+	write func() error) error {
 	err := s.cfg.RPC.Record(ctx, audit.Event{
 		Action: audit.AuthorityChange, Outcome: audit.Attempted, Subjects: []string{string(a.Kind) + " " + a.ID},
 		Details: audit.Details{{Key: "from", Value: string(a.State)}, {Key: "to", Value: string(to)}},
@@ -420,7 +439,8 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) error {
 		r.New, r.Old = r.Old, r.New
 		return s.enterPhase(ctx, r, identity.RotationRevoke)
 	case old.State != identity.AuthorityRetiring && old.State != identity.AuthorityTainted:
-		return fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another", identity.ErrPrecondition, old.ID, old.State)
+		return fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another",
+			identity.ErrPrecondition, old.ID, old.State)
 	}
 	g := s.cfg.Gates.useGate(ctx, old)
 	if r.Taint && old.State == identity.AuthorityRetiring {

@@ -52,7 +52,8 @@ func TestRotationWalk(t *testing.T) {
 	r.Now = r.Now.Add(ackSettle)
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationRevoke)
-	if r.Active(x509Kind).ID != fresh[0].ID || r.srv.cfg.CA.Signs(x509Kind) != fresh[0].ID || r.authorityNow(x509Kind, old.ID).State != identity.AuthorityRetiring {
+	if r.Active(x509Kind).ID != fresh[0].ID || r.srv.cfg.CA.Signs(x509Kind) != fresh[0].ID ||
+		r.authorityNow(x509Kind, old.ID).State != identity.AuthorityRetiring {
 		t.Fatalf("%+v", r.State.Authorities())
 	}
 	r.led(x509Kind)
@@ -60,7 +61,8 @@ func TestRotationWalk(t *testing.T) {
 	r.says(s, used(fresh[0].ID, 2, time.Time{}))
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationDone)
-	if got := r.authorityNow(x509Kind, old.ID); got.State != identity.AuthorityRevoked || got.SealedKey != nil || len(r.State.Bundle().X509) != 1 {
+	if got := r.authorityNow(x509Kind, old.ID); got.State != identity.AuthorityRevoked || got.SealedKey != nil ||
+		len(r.State.Bundle().X509) != 1 {
 		t.Errorf("%+v", got)
 	}
 	if phases := r.Audit.Text(); !strings.Contains(phases, "activate") || !strings.Contains(phases, "done") {
@@ -103,7 +105,9 @@ func TestRotationSurvives(t *testing.T) {
 					r.Now = r.Now.Add(ackSettle)
 				}
 				r.at(kind, identity.RotationDone)
-				if len(r.By(kind, identity.AuthorityPrepared)) != 0 || r.authorityNow(kind, old.ID).State != identity.AuthorityRevoked || r.Active(kind).ID == old.ID || len(r.By(kind, identity.AuthorityRetiring)) != 0 {
+				if len(r.By(kind, identity.AuthorityPrepared)) != 0 ||
+					r.authorityNow(kind, old.ID).State != identity.AuthorityRevoked || r.Active(kind).ID == old.ID ||
+					len(r.By(kind, identity.AuthorityRetiring)) != 0 {
 					t.Errorf("%s, write %d lost (it happened: %v): %+v", kind, n, happened, r.State.Authorities())
 				}
 				if !fell {
@@ -126,7 +130,9 @@ func TestRotationUnrecorded(t *testing.T) {
 		return err
 	}
 	r.begin(jwtKind)
-	for _, phase := range []identity.RotationPhase{identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke} {
+	for _, phase := range []identity.RotationPhase{
+		identity.RotationPrepare, identity.RotationActivate, identity.RotationRevoke,
+	} {
 		r.at(jwtKind, phase)
 		if phase == identity.RotationActivate {
 			if err := step(); err != nil { // all have it, and it settles
@@ -170,7 +176,8 @@ func TestRotationDeadlines(t *testing.T) {
 	r.at(x509Kind, identity.RotationDone)
 	left := 0
 	for _, e := range r.Audit.Find(audit.RotationChange, audit.Attempted) {
-		if strings.Contains(e.Details.Get("without"), gone.ID) && strings.Contains(e.Details.Get("because"), "deadline") {
+		if strings.Contains(e.Details.Get("without"), gone.ID) &&
+			strings.Contains(e.Details.Get("because"), "deadline") {
 			left++
 		}
 	}
@@ -188,7 +195,8 @@ func TestRotationDeadlines(t *testing.T) {
 	r.begun(func(x *identity.Rotation) { x.Ignore = []string{gone.ID} })
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationDone)
-	if e := r.Audit.Find(audit.RotationChange, audit.Attempted); !strings.Contains(fmt.Sprint(e), "told to ignore them") {
+	if e := r.Audit.Find(audit.RotationChange, audit.Attempted); !strings.Contains(fmt.Sprint(e),
+		"told to ignore them") {
 		t.Error("it is not on record that somebody was ignored")
 	}
 }
@@ -208,9 +216,12 @@ func (r *rotor) begun(change func(*identity.Rotation)) {
 func TestRotationNeedsTheLeader(t *testing.T) {
 	r := newRotor(t)
 	r.begin(x509Kind)
-	r.srv.cfg.ReadBarrier = func(context.Context) error { return fmt.Errorf("%w: it leads no longer", identity.ErrUnavailable) }
+	r.srv.cfg.ReadBarrier = func(context.Context) error {
+		return fmt.Errorf("%w: it leads no longer", identity.ErrUnavailable)
+	}
 	rev := r.State.Revision()
-	if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "leads no longer") || r.State.Revision() != rev {
+	if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "leads no longer") ||
+		r.State.Revision() != rev {
 		t.Errorf("%v", err)
 	}
 }
@@ -226,7 +237,8 @@ func TestRotationAtLevel1(t *testing.T) {
 		t.Error("begun")
 	}
 	ctx, trust := r.operator()
-	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}); err == nil || !strings.Contains(err.Error(), "every member runs this version") {
+	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}); err == nil ||
+		!strings.Contains(err.Error(), "every member runs this version") {
 		t.Errorf("%v", err)
 	}
 }
@@ -256,7 +268,8 @@ func TestScheduledRotation(t *testing.T) {
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationActivate)
 	at(0.94)
-	r.push.RemoveSession(r.connect(identity.Agent{ID: "spiffe://example.org/countersign/agent/join/gone"})) // it comes and goes
+	// it comes and goes
+	r.push.RemoveSession(r.connect(identity.Agent{ID: "spiffe://example.org/countersign/agent/join/gone"}))
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationActivate)
 	at(0.952)
@@ -322,7 +335,10 @@ func TestRollback(t *testing.T) {
 		_, err := trust.Rollback(ctx, &adminv1.RollbackRequest{Kind: "x509", Force: force})
 		return err
 	}
-	for _, phase := range []string{"none", "prepare", "activate", "activate, and the leader is quicker", "activate, and it signs meanwhile", "revoke", "revoke, half done", "revoke, tainted", "done"} {
+	for _, phase := range []string{
+		"none", "prepare", "activate", "activate, and the leader is quicker", "activate, and it signs meanwhile",
+		"revoke", "revoke, half done", "revoke, tainted", "done",
+	} {
 		t.Run(phase, func(t *testing.T) {
 			r := newRotor(t)
 			old := r.Active(x509Kind)
@@ -355,7 +371,8 @@ func TestRollback(t *testing.T) {
 			case "activate, and the leader is quicker":
 				r.Audit.Set(func() {
 					r.Audit.Before = func(e audit.Event) {
-						if e.Action != audit.RotationChange || e.Details.Get("phase") != "rolledback" || len(r.By(x509Kind, identity.AuthorityPrepared)) > 0 {
+						if e.Action != audit.RotationChange || e.Details.Get("phase") != "rolledback" ||
+							len(r.By(x509Kind, identity.AuthorityPrepared)) > 0 {
 							return
 						}
 						x := r.rotation(x509Kind)
@@ -368,7 +385,8 @@ func TestRollback(t *testing.T) {
 				r.Audit.Set(func() {
 					r.Audit.Before = func(e audit.Event) {
 						if e.Action == audit.AuthorityChange && e.Details.Get("to") == "revoked" {
-							if err := r.State.ActivateAuthority(t.Context(), r.Now, x509Kind, fresh, false); err != nil {
+							if err := r.State.ActivateAuthority(t.Context(), r.Now, x509Kind, fresh,
+								false); err != nil {
 								t.Error(err)
 							}
 						}
@@ -382,7 +400,8 @@ func TestRollback(t *testing.T) {
 			}
 			if detail == "half done" {
 				once := errLost
-				r.State.Log.Inject(func() (lost, late error) { late, once = once, nil; return nil, late }) // the old one signs, and that is all
+				// the old one signs, and that is all
+				r.State.Log.Inject(func() (lost, late error) { late, once = once, nil; return nil, late })
 				if err := roll(r, false); err == nil {
 					t.Fatal("it did not notice")
 				}
@@ -422,7 +441,8 @@ func TestRollback(t *testing.T) {
 					t.Errorf("the new one is %s", got.State)
 				}
 			}
-			if len(r.By(x509Kind, identity.AuthorityPrepared)) != 0 || len(r.State.Bundle().X509) != 1 || r.Active(x509Kind).ID != old.ID {
+			if len(r.By(x509Kind, identity.AuthorityPrepared)) != 0 || len(r.State.Bundle().X509) != 1 ||
+				r.Active(x509Kind).ID != old.ID {
 				t.Errorf("%+v", r.State.Authorities())
 			}
 		})
@@ -438,16 +458,19 @@ func (r *rotor) rotationOrNone() identity.Rotation {
 func TestRotateTwice(t *testing.T) {
 	r := newRotor(t)
 	ctx, trust := r.operator()
-	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509", DryRun: true}); err != nil || len(r.State.Rotations()) != 0 {
+	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509", DryRun: true}); err != nil ||
+		len(r.State.Rotations()) != 0 {
 		t.Fatalf("a rehearsal: %v, %+v", err, r.State.Rotations())
 	}
 	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}); err != nil {
 		t.Fatal(err)
 	}
-	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))), codes.FailedPrecondition, "under way")
+	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))),
+		codes.FailedPrecondition, "under way")
 	// At the same moment: each looked before the other wrote.
 	r.srv.cfg.State = fixedRotation{r.State, &identity.Rotation{}} // of no kind
-	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))), codes.FailedPrecondition, "wait for it, or roll it back")
+	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))),
+		codes.FailedPrecondition, "wait for it, or roll it back")
 	r.srv.cfg.State = r.State
 	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "jwt"}); err != nil {
 		t.Errorf("the other kind: %v", err)
@@ -459,7 +482,8 @@ func TestTaintNowMeanwhile(t *testing.T) {
 	r := newRotor(t)
 	ctx, trust := r.operator()
 	old := r.Active(x509Kind)
-	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509", Compromised: "another"}); err == nil || !strings.Contains(err.Error(), old.ID) {
+	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509", Compromised: "another"}); err == nil ||
+		!strings.Contains(err.Error(), old.ID) {
 		t.Errorf("%v", err)
 	}
 	gone := r.Node("gone")
@@ -467,10 +491,12 @@ func TestTaintNowMeanwhile(t *testing.T) {
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationActivate)
 	fresh := r.rotation(x509Kind).New
-	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509", Compromised: old.ID, Ignore: []string{"m8"}}); err != nil {
+	if _, err := trust.Rotate(ctx,
+		&adminv1.RotateRequest{Kind: "x509", Compromised: old.ID, Ignore: []string{"m8"}}); err != nil {
 		t.Fatal(err)
 	}
-	if x := r.rotation(x509Kind); x.New != fresh || !x.Taint || x.AckDeadline != urgentAckDeadline || x.UseDeadline != urgentUseDeadline || len(x.Ignore) != 2 || !strings.Contains(x.Why, "compromised") {
+	if x := r.rotation(x509Kind); x.New != fresh || !x.Taint || x.AckDeadline != urgentAckDeadline ||
+		x.UseDeadline != urgentUseDeadline || len(x.Ignore) != 2 || !strings.Contains(x.Why, "compromised") {
 		t.Errorf("hurried: %+v", x)
 	}
 	r.Now = r.Now.Add(urgentAckDeadline)
@@ -490,7 +516,9 @@ func TestTaintNowMeanwhile(t *testing.T) {
 	r.led(x509Kind)
 	r.Now = r.Now.Add(urgentAckDeadline)
 	r.led(x509Kind)
-	if got := r.Active(x509Kind).ID; got == fresh || got == old.ID || r.authorityNow(x509Kind, fresh).State != identity.AuthorityTainted || r.authorityNow(x509Kind, old.ID).State != identity.AuthorityTainted {
+	if got := r.Active(x509Kind).ID; got == fresh || got == old.ID ||
+		r.authorityNow(x509Kind, fresh).State != identity.AuthorityTainted ||
+		r.authorityNow(x509Kind, old.ID).State != identity.AuthorityTainted {
 		t.Errorf("%+v", r.State.Authorities())
 	}
 	_ = gone
@@ -507,7 +535,8 @@ func TestTaintOfARotation(t *testing.T) {
 	old := r.Active(x509Kind)
 	r.begin(x509Kind)
 	r.led(x509Kind)
-	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.TaintAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", Id: old.ID}))), codes.FailedPrecondition, "under way")
+	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.TaintAuthority(ctx,
+		&adminv1.AuthorityRequest{Kind: "x509", Id: old.ID}))), codes.FailedPrecondition, "under way")
 	r.says(s, used(old.ID, 600, time.Time{}))
 	r.led(x509Kind)
 	r.Now = r.Now.Add(ackSettle)
@@ -530,8 +559,11 @@ func TestRotationInAToken(t *testing.T) {
 	r.srv.cfg.Keys.X509Key = r.keyAt(key, "pkcs11:object=same")
 	for _, other := range []func(string) bool{nil, func(string) bool { return false }} {
 		r.srv.cfg.Keys.NewX509Key = other
-		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))), codes.FailedPrecondition, "ca.old_keys")
-		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.PrepareAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509"}))), codes.FailedPrecondition, "ca.old_keys")
+		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))),
+			codes.FailedPrecondition, "ca.old_keys")
+		servertest.WantCode(t,
+			api.ToStatus(servertest.ErrOf(trust.PrepareAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509"}))),
+			codes.FailedPrecondition, "ca.old_keys")
 	}
 	// Begun at a member that has another key; the leader has not.
 	r.begin(x509Kind)
@@ -539,7 +571,8 @@ func TestRotationInAToken(t *testing.T) {
 	if err := r.lead(x509Kind); err == nil || !strings.Contains(err.Error(), "ca.old_keys") {
 		t.Errorf("%v", err)
 	}
-	if len(r.Audit.Find(audit.AuthorityCreate, audit.Attempted)) != before || len(r.By(x509Kind, identity.AuthorityPrepared)) != 0 {
+	if len(r.Audit.Find(audit.AuthorityCreate, audit.Attempted)) != before ||
+		len(r.By(x509Kind, identity.AuthorityPrepared)) != 0 {
 		t.Error("an authority with the same key")
 	}
 	r.srv.cfg.Keys.NewX509Key = func(uri string) bool { return true }
@@ -556,7 +589,8 @@ func TestRotationInAToken(t *testing.T) {
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationActivate)
 	wire := r.srv.rotationToWire(ctx, r.rotation(x509Kind))
-	if wire.Gate == nil || len(wire.Gate.Waiting) != 1 || !strings.Contains(wire.Gate.Waiting[0].Because, "could not sign under it") {
+	if wire.Gate == nil || len(wire.Gate.Waiting) != 1 ||
+		!strings.Contains(wire.Gate.Waiting[0].Because, "could not sign under it") {
 		t.Errorf("%v", wire)
 	}
 }
@@ -571,20 +605,27 @@ func TestByHand(t *testing.T) {
 	if err != nil || p.State != "prepared" || p.Gate.Open {
 		t.Fatalf("%v, %v", p, err)
 	}
-	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.PrepareAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509"}))), codes.AlreadyExists, p.Id)
+	servertest.WantCode(t,
+		api.ToStatus(servertest.ErrOf(trust.PrepareAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509"}))),
+		codes.AlreadyExists, p.Id)
 	activate := func(req *adminv1.AuthorityRequest) error {
 		req.Kind = "x509"
 		return api.ToStatus(servertest.ErrOf(trust.ActivateAuthority(ctx, req)))
 	}
-	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{}), codes.FailedPrecondition, gone.ID, "--ignore", "--force")
+	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{}), codes.FailedPrecondition, gone.ID,
+		"--ignore", "--force")
 	r.Now = r.Now.Add(ackSettle)
-	if dry, err := trust.ActivateAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", DryRun: true}); err != nil || dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun {
+	if dry, err := trust.ActivateAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", DryRun: true}); err != nil ||
+		dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun {
 		t.Errorf("%v, %v", dry, err)
 	}
-	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Ignore: []string{"spiffe://example.org/another"}}), codes.FailedPrecondition, gone.ID)
+	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Ignore: []string{"spiffe://example.org/another"}}),
+		codes.FailedPrecondition, gone.ID)
 	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Id: "unknown"}), codes.NotFound, p.Id)
-	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Id: strings.Repeat("x", rpc.MaxKeyID+1)}), codes.InvalidArgument, "bytes")
-	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Ignore: []string{strings.Repeat("x", 2049)}}), codes.InvalidArgument, "2049")
+	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Id: strings.Repeat("x", rpc.MaxKeyID+1)}),
+		codes.InvalidArgument, "bytes")
+	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Ignore: []string{strings.Repeat("x", 2049)}}),
+		codes.InvalidArgument, "2049")
 	old := r.Active(x509Kind)
 	if err := activate(&adminv1.AuthorityRequest{Ignore: []string{gone.ID}}); err != nil {
 		t.Fatal(err)
@@ -599,7 +640,8 @@ func TestByHand(t *testing.T) {
 		t.Error("revoked all the same")
 	}
 	servertest.WantCode(t, revoke(&adminv1.AuthorityRequest{Id: p.Id}), codes.FailedPrecondition, "active")
-	if err := revoke(&adminv1.AuthorityRequest{Force: true}); err != nil || r.authorityNow(x509Kind, old.ID).State != identity.AuthorityRevoked {
+	if err := revoke(&adminv1.AuthorityRequest{Force: true}); err != nil ||
+		r.authorityNow(x509Kind, old.ID).State != identity.AuthorityRevoked {
 		t.Errorf("%v", err)
 	}
 }
@@ -621,13 +663,22 @@ func TestRotationRequests(t *testing.T) {
 	} {
 		servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, req))), codes.InvalidArgument, name)
 	}
-	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.ChangeRotation(ctx, &adminv1.ChangeRotationRequest{Kind: "x509", Ignore: []string{"m2"}}))), codes.FailedPrecondition, "no rotation")
-	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.GetRotation(ctx, &adminv1.RotationRequest{Kind: "wit"}))), codes.InvalidArgument, "wit")
-	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509", Ignore: []string{"b", "a", "b"}, AckDeadline: durationpb.New(0)}); err != nil {
+	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.ChangeRotation(ctx, &adminv1.ChangeRotationRequest{
+		Kind: "x509", Ignore: []string{"m2"},
+	}))), codes.FailedPrecondition, "no rotation")
+	servertest.WantCode(t,
+		api.ToStatus(servertest.ErrOf(trust.GetRotation(ctx, &adminv1.RotationRequest{Kind: "wit"}))),
+		codes.InvalidArgument, "wit")
+	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{
+		Kind: "x509", Ignore: []string{"b", "a", "b"}, AckDeadline: durationpb.New(0),
+	}); err != nil {
 		t.Fatal(err)
 	}
-	got, err := trust.ChangeRotation(ctx, &adminv1.ChangeRotationRequest{Kind: "x509", Ignore: []string{"c"}, UseDeadline: durationpb.New(time.Hour)})
-	if err != nil || strings.Join(got.Ignore, " ") != "a b c" || r.rotation(x509Kind).UseDeadline != time.Hour || r.rotation(x509Kind).AckDeadline != 0 {
+	got, err := trust.ChangeRotation(ctx, &adminv1.ChangeRotationRequest{
+		Kind: "x509", Ignore: []string{"c"}, UseDeadline: durationpb.New(time.Hour),
+	})
+	if err != nil || strings.Join(got.Ignore, " ") != "a b c" || r.rotation(x509Kind).UseDeadline != time.Hour ||
+		r.rotation(x509Kind).AckDeadline != 0 {
 		t.Errorf("%v, %v", got, err)
 	}
 	if len(r.State.Rotations()) != 1 {
@@ -643,16 +694,21 @@ func TestAckBounds(t *testing.T) {
 	for i := range usage.MaxUses + 1 {
 		uses = append(uses, used(fmt.Sprint("authority-", i), 1, time.Time{}))
 	}
-	if err := r.push.HandleAck(s, &nodev1.Ack{Tells: true, Uses: uses}); err == nil || !strings.Contains(err.Error(), "at the most 64") {
+	if err := r.push.HandleAck(s, &nodev1.Ack{Tells: true, Uses: uses}); err == nil ||
+		!strings.Contains(err.Error(), "at the most 64") {
 		t.Errorf("%v", err)
 	}
-	if err := r.push.HandleAck(s, &nodev1.Ack{Tells: true, Uses: []*nodev1.Ack_Use{used(strings.Repeat("x", rpc.MaxKeyID+1), 1, time.Time{})}}); err == nil || !strings.Contains(err.Error(), "bytes") {
+	if err := r.push.HandleAck(s, &nodev1.Ack{
+		Tells: true, Uses: []*nodev1.Ack_Use{used(strings.Repeat("x", rpc.MaxKeyID+1), 1, time.Time{})},
+	}); err == nil || !strings.Contains(err.Error(), "bytes") {
 		t.Errorf("%v", err)
 	}
 	if r.push.Parties("", 0, r.Now)[0].ReportsUse {
 		t.Error("some of it was taken")
 	}
-	if err := r.push.HandleAck(s, &nodev1.Ack{Tells: true, Uses: uses[:usage.MaxUses], Since: timestamppb.New(r.Now.Add(1000 * time.Hour))}); err != nil {
+	if err := r.push.HandleAck(s, &nodev1.Ack{
+		Tells: true, Uses: uses[:usage.MaxUses], Since: timestamppb.New(r.Now.Add(1000 * time.Hour)),
+	}); err != nil {
 		t.Error(err)
 	}
 }
@@ -677,7 +733,8 @@ func TestManyWatchOneCensus(t *testing.T) {
 		t.Errorf("another member was asked %d times", asked)
 	}
 	asked = 0
-	if _, err := trust.ChangeRotation(ctx, &adminv1.ChangeRotationRequest{Kind: "x509", Ignore: []string{"m2"}}); err != nil || asked != 1 {
+	if _, err := trust.ChangeRotation(ctx,
+		&adminv1.ChangeRotationRequest{Kind: "x509", Ignore: []string{"m2"}}); err != nil || asked != 1 {
 		t.Errorf("after a change it is asked anew: %v, %d", err, asked)
 	}
 }
@@ -697,7 +754,8 @@ func TestRotationPassesMembersByName(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRotor(t)
-			if err := r.State.PutMember(t.Context(), identity.Member{ID: "m2", Address: "m2:1"}); err != nil { // and nobody is there
+			// and nobody is there
+			if err := r.State.PutMember(t.Context(), identity.Member{ID: "m2", Address: "m2:1"}); err != nil {
 				t.Fatal(err)
 			}
 			r.begin(x509Kind, func(x *identity.Rotation) { x.AckDeadline = time.Hour; row.edit(x) })
@@ -719,10 +777,15 @@ func TestExamineRotations(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.State.Install(func(s *storetest.Snapshot) {
-		s.PutAuthority(identity.Authority{ID: "next", Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Sequence: 50})
+		s.PutAuthority(identity.Authority{
+			ID: "next", Kind: identity.AuthorityX509, State: identity.AuthorityPrepared, Sequence: 50,
+		})
 	})
 	stuck := func(phase identity.RotationPhase, age time.Duration) (out []string) {
-		rotation = identity.Rotation{Kind: identity.AuthorityX509, New: "next", Phase: phase, StartedAt: time.Now().Add(-age), PhaseAt: time.Now().Add(-age)}
+		rotation = identity.Rotation{
+			Kind: identity.AuthorityX509, New: "next", Phase: phase, StartedAt: time.Now().Add(-age),
+			PhaseAt: time.Now().Add(-age),
+		}
 		x := &checkup.Report{Now: time.Now()}
 		w.srv.ExamineRotations(servertest.Context(t), x)
 		for _, f := range x.Findings {
@@ -733,11 +796,13 @@ func TestExamineRotations(t *testing.T) {
 	if got := stuck(identity.RotationActivate, time.Minute); len(got) != 0 {
 		t.Errorf("a new one: %q", got)
 	}
-	if got := stuck(identity.RotationActivate, 2*time.Hour); len(got) != 1 || !strings.Contains(got[0], "in its phase activate it has waited for 2h0m0s for m1") {
+	if got := stuck(identity.RotationActivate, 2*time.Hour); len(got) != 1 ||
+		!strings.Contains(got[0], "in its phase activate it has waited for 2h0m0s for m1") {
 		t.Errorf("an old one: %q", got)
 	}
 	w.srv.rotations.setProblem(identity.AuthorityX509, "the key cannot be made")
-	if got := stuck(identity.RotationActivate, time.Minute); len(got) != 1 || !strings.Contains(got[0], "the key cannot be made") {
+	if got := stuck(identity.RotationActivate, time.Minute); len(got) != 1 ||
+		!strings.Contains(got[0], "the key cannot be made") {
 		t.Errorf("one that fails: %q", got)
 	}
 	if got := stuck(identity.RotationDone, time.Minute); len(got) != 0 {

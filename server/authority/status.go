@@ -25,8 +25,10 @@ func (s *Service) waitsLong() []string {
 		if r.NotBefore.After(since) {
 			since = r.NotBefore
 		}
-		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" && now.Sub(since) > longWait+s.cfg.Gates.usualWait(r.Kind) {
-			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s: countersign bundle status names them, countersign bundle change --ignore goes on without one",
+		if waits := s.rotations.waits[r.Kind]; !r.Ended() && waits != "" &&
+			now.Sub(since) > longWait+s.cfg.Gates.usualWait(r.Kind) {
+			out = append(out, fmt.Sprintf("the rotation of the %s authority has waited in phase %s since %s for %s: "+
+				"countersign bundle status names them, countersign bundle change --ignore goes on without one",
 				r.Kind, r.Phase, since.UTC().Format(time.RFC3339), waits))
 		}
 	}
@@ -75,13 +77,16 @@ func (h *upstreamHealth) troubles() []string {
 	defer h.mu.Unlock()
 	var out []string
 	if h.sign != nil {
-		out = append(out, fmt.Sprintf("the upstream has not signed an authority since %s: %v", h.signFailedAt.UTC().Format(time.RFC3339), h.sign))
+		out = append(out, fmt.Sprintf("the upstream has not signed an authority since %s: %v",
+			h.signFailedAt.UTC().Format(time.RFC3339), h.sign))
 	}
 	if h.follow != nil {
-		out = append(out, fmt.Sprintf("the upstream has not told its roots since %s: %v", h.followFailedAt.UTC().Format(time.RFC3339), h.follow))
+		out = append(out, fmt.Sprintf("the upstream has not told its roots since %s: %v",
+			h.followFailedAt.UTC().Format(time.RFC3339), h.follow))
 	}
 	if h.store != nil {
-		out = append(out, fmt.Sprintf("what the upstream vouches for cannot be stored, and is tried again: %v", h.store))
+		out = append(out,
+			fmt.Sprintf("what the upstream vouches for cannot be stored, and is tried again: %v", h.store))
 	}
 	return out
 }
@@ -103,11 +108,16 @@ func (s *Service) Degraded() []string {
 		switch {
 		case reported && !a.NotAfter.Before(c.NotAfter): // the authority expires with that certificate
 		case a.Upstream != "" && left < life/3:
-			out = append(out, fmt.Sprintf("the %s authority %s under %s ends at %s and has not been renewed: the leader's log and status say why", a.Kind, a.ID, a.Upstream, a.NotAfter.UTC().Format(time.RFC3339)))
+			out = append(out, fmt.Sprintf(
+				"the %s authority %s under %s ends at %s and has not been renewed: the leader's log and status say why",
+				a.Kind, a.ID, a.Upstream, a.NotAfter.UTC().Format(time.RFC3339)))
 		case whyUnusable(&a, now) != "":
-			out = append(out, fmt.Sprintf("the %s authority %s %s: countersign bundle rotate --kind %s, unless that is under way (countersign bundle status)", a.Kind, a.ID, whyUnusable(&a, now), a.Kind))
+			out = append(out, fmt.Sprintf("the %s authority %s %s: countersign bundle rotate --kind %s, "+
+				"unless that is under way (countersign bundle status)", a.Kind, a.ID, whyUnusable(&a, now), a.Kind))
 		case a.Upstream == "" && left < life/10:
-			out = append(out, fmt.Sprintf("the %s authority %s ends at %s: countersign bundle rotate --kind %s, unless that is under way (countersign bundle status)", a.Kind, a.ID, a.NotAfter.UTC().Format(time.RFC3339), a.Kind))
+			out = append(out, fmt.Sprintf("the %s authority %s ends at %s: "+
+				"countersign bundle rotate --kind %s, unless that is under way (countersign bundle status)",
+				a.Kind, a.ID, a.NotAfter.UTC().Format(time.RFC3339), a.Kind))
 		}
 	}
 	out = append(out, s.cfg.Clock.Doubts()...)
@@ -120,7 +130,10 @@ func (s *Service) SigningTrouble() []string {
 	if why == nil {
 		return nil
 	}
-	return []string{fmt.Sprintf("this member cannot renew what it signs with, tries again, and issues until %s: %v", ends.UTC().Format(time.RFC3339), why)}
+	return []string{
+		fmt.Sprintf("this member cannot renew what it signs with, tries again, and issues until %s: %v",
+			ends.UTC().Format(time.RFC3339), why),
+	}
 }
 
 // upstreamError is why the upstream has signed nothing yet, if that is known.
@@ -139,7 +152,8 @@ func (s *Service) noAuthority() error {
 	if problems := s.upstream.troubles(); len(problems) > 0 {
 		return fmt.Errorf("%w: there is no x509 authority yet: %s", identity.ErrUnavailable, problems[0])
 	}
-	return fmt.Errorf("%w: there is no x509 authority yet: the leader is asking %s to sign one", identity.ErrUnavailable, s.cfg.Upstream)
+	return fmt.Errorf("%w: there is no x509 authority yet: the leader is asking %s to sign one",
+		identity.ErrUnavailable, s.cfg.Upstream)
 }
 
 // UpstreamTroubles returns the part of Degraded that concerns the connection to the upstream.

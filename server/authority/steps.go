@@ -14,7 +14,8 @@ import (
 )
 
 // manualTarget finds the authority of a manual step. It refuses during a rotation.
-func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityRequest, states ...identity.AuthorityState) (*identity.Authority, error) {
+func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityRequest,
+	states ...identity.AuthorityState) (*identity.Authority, error) {
 	kind, err := kindOf(req.Kind)
 	if err := errors.Join(err, checkIgnore(req.Ignore)); err != nil {
 		return nil, err
@@ -26,7 +27,8 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 		return nil, err
 	}
 	if s.rotating(kind) {
-		return nil, fmt.Errorf("%w: a rotation of the %s authority is under way and takes care of it: wait, or roll it back (countersign bundle rollback --kind %s)", identity.ErrPrecondition, kind, kind)
+		return nil, fmt.Errorf("%w: a rotation of the %s authority is under way and takes care of it: "+
+			"wait, or roll it back (countersign bundle rollback --kind %s)", identity.ErrPrecondition, kind, kind)
 	}
 	var found []identity.Authority
 	var known []string
@@ -43,7 +45,8 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 	case len(states) == 0:
 		return nil, nil
 	case len(found) == 0:
-		return nil, fmt.Errorf("%w: no such %s authority to do that with: there are %s", identity.ErrNotFound, kind, strings.Join(known, ", "))
+		return nil, fmt.Errorf("%w: no such %s authority to do that with: there are %s",
+			identity.ErrNotFound, kind, strings.Join(known, ", "))
 	case len(found) > 1:
 		return nil, fmt.Errorf("%w: there are several: name one of %s", identity.ErrInvalid, strings.Join(known, ", "))
 	case !slices.Contains(states, found[0].State):
@@ -57,7 +60,9 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 	left := g.ignoring(req.Ignore)
 	if left.open() && g.timed && !req.Force {
 		if _, err := s.cfg.Clock.KnownTime(ctx); err != nil {
-			return fmt.Errorf("whether anybody still needs authority %s goes by the time (--force goes on without all): %w", a.ID, err)
+			return fmt.Errorf(
+				"whether anybody still needs authority %s goes by the time (--force goes on without all): %w",
+				a.ID, err)
 		}
 	}
 	if len(g.waiting) == 0 {
@@ -68,7 +73,9 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 		for _, w := range left.waiting[:min(len(left.waiting), 5)] {
 			why = append(why, w.name+": "+w.because)
 		}
-		return fmt.Errorf("%w: authority %s waits for %d of %d: %s; --ignore NAME goes on without one, --force without all", identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
+		return fmt.Errorf(
+			"%w: authority %s waits for %d of %d: %s; --ignore NAME goes on without one, --force without all",
+			identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
 	}
 	rpc.About(ctx, "", audit.Detail{Key: "without", Value: strings.Join(g.names(), " ")})
 	s.cfg.Log.Warn("an authority is changed without everyone", "authority", a.ID, "without", g.names())
@@ -80,16 +87,20 @@ func answer(a *identity.Authority, to identity.AuthorityState, g gate, dry bool)
 }
 
 // PrepareAuthority makes an authority that is in the bundle and signs nothing.
-func (s *Service) PrepareAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+func (s *Service) PrepareAuthority(ctx context.Context,
+	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
 	if _, err := s.manualTarget(ctx, req); err != nil {
 		return nil, err
 	}
 	kind := identity.AuthorityKind(req.Kind)
 	if a, ok := s.findAuthority(kind, "", identity.AuthorityPrepared); ok {
-		return nil, fmt.Errorf("%w: authority %s is prepared already: activate it, or revoke it first", identity.ErrExists, a.ID)
+		return nil, fmt.Errorf("%w: authority %s is prepared already: activate it, or revoke it first",
+			identity.ErrExists, a.ID)
 	}
 	if kind == identity.AuthorityX509 && s.cfg.Upstream != nil {
-		return nil, fmt.Errorf("%w: the authority is below %s: rotate it (countersign bundle rotate), and the leader asks for another", identity.ErrPrecondition, s.cfg.Upstream)
+		return nil, fmt.Errorf(
+			"%w: the authority is below %s: rotate it (countersign bundle rotate), and the leader asks for another",
+			identity.ErrPrecondition, s.cfg.Upstream)
 	}
 	if err := s.mayPrepare(kind); err != nil {
 		return nil, err
@@ -106,7 +117,8 @@ func (s *Service) PrepareAuthority(ctx context.Context, req *adminv1.AuthorityRe
 }
 
 // ActivateAuthority lets a prepared authority sign, once everyone has it.
-func (s *Service) ActivateAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+func (s *Service) ActivateAuthority(ctx context.Context,
+	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
 	a, err := s.manualTarget(ctx, req, identity.AuthorityPrepared)
 	if err != nil {
 		return nil, err
@@ -122,13 +134,15 @@ func (s *Service) ActivateAuthority(ctx context.Context, req *adminv1.AuthorityR
 }
 
 // TaintAuthority makes agents replace all SVIDs of a retired authority.
-func (s *Service) TaintAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+func (s *Service) TaintAuthority(ctx context.Context,
+	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
 	kind, err := kindOf(req.Kind)
 	if err != nil {
 		return nil, err
 	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
-	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) && !req.DryRun {
+	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) &&
+		!req.DryRun {
 		if err := s.checkChangeable(ctx); err != nil {
 			return nil, err
 		}
@@ -154,7 +168,8 @@ func (s *Service) TaintAuthority(ctx context.Context, req *adminv1.AuthorityRequ
 }
 
 // RevokeAuthority takes an authority out of the bundle, once nothing live is under it.
-func (s *Service) RevokeAuthority(ctx context.Context, req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
+func (s *Service) RevokeAuthority(ctx context.Context,
+	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
 	states := []identity.AuthorityState{identity.AuthorityRetiring, identity.AuthorityTainted}
 	if req.Id != "" {
 		states = append(states, identity.AuthorityPrepared)

@@ -53,12 +53,13 @@ type upstreamLoop struct {
 	// authority's root. The leader cannot know how long the others have been there.
 	since         map[string]time.Time
 	failures      int
-	earlyRenewals int                  // renewals before half the life was over
-	retryAt       time.Time            // a Clock.Steady time
-	constrains    string               // ID of the active authority that the upstream would not replace by one without our name constraint
-	givenUpAt     map[string]time.Time // the steady time of the next check of each authority under a withdrawn root, by ID
-	keys          chan identity.Below  // of the Follow that runs
-	sent          *identity.Below
+	earlyRenewals int       // renewals before half the life was over
+	retryAt       time.Time // a Clock.Steady time
+	// ID of the active authority that the upstream would not replace by one without our name constraint
+	constrains string
+	givenUpAt  map[string]time.Time // the steady time of the next check of each authority under a withdrawn root, by ID
+	keys       chan identity.Below  // of the Follow that runs
+	sent       *identity.Below
 
 	acked               uint64 // the upstream bundle sequence that all parties have
 	awaited, awaitedOwn uint64 // the upstream sequence that they need next, and our sequence that includes it
@@ -133,7 +134,8 @@ func (u *upstreamLoop) follow(ctx context.Context, started chan<- chan identity.
 
 func (u *upstreamLoop) receive(f *identity.Above, err error) {
 	if u.upstream.setFollow(err, u.cfg.Now()) {
-		u.cfg.Log.Warn("the upstream does not tell its roots: issuance goes on", "upstream", u.up.String(), "error", err)
+		u.cfg.Log.Warn("the upstream does not tell its roots: issuance goes on",
+			"upstream", u.up.String(), "error", err)
 	}
 	if err != nil || f == nil {
 		return
@@ -214,7 +216,8 @@ func (u *upstreamLoop) stepAuthority(ctx context.Context) time.Duration {
 		u.failures++
 		u.retryAt = u.cfg.Clock.Steady().Add(wait)
 		if u.upstream.setSign(err, now) {
-			u.cfg.Log.Warn("the upstream did not sign an authority: trying again", "upstream", u.up.String(), "error", err)
+			u.cfg.Log.Warn("the upstream did not sign an authority: trying again",
+				"upstream", u.up.String(), "error", err)
 		}
 		return min(wait, upstreamPoll)
 	}
@@ -258,7 +261,9 @@ func contains(certs [][]byte, der []byte) bool {
 // fails, without a quorum or at too low a level, the next call reuses the signed authority. With free, it accepts only
 // an authority without our name constraint.
 func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, free bool) error {
-	if u.made != nil && (u.made.NotAfter.Sub(u.cfg.Now()) < u.made.NotAfter.Sub(u.made.NotBefore)/2 || u.cfg.Keys.SealedBefore(u.made)) {
+	if u.made != nil &&
+		(u.made.NotAfter.Sub(u.cfg.Now()) < u.made.NotAfter.Sub(u.made.NotBefore)/2 ||
+			u.cfg.Keys.SealedBefore(u.made)) {
 		u.made = nil
 	}
 	if u.made == nil {
@@ -271,14 +276,16 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 		u.made = &a
 	}
 	a := *u.made
-	if free && u.constrained(&a) { // an upstream member's version or configuration adds the constraint, so retrying would not help
+	// an upstream member's version or configuration adds the constraint, so retrying would not help
+	if free && u.constrained(&a) {
 		u.constrains, u.made = active.ID, nil
 		return nil
 	}
 	// The outcome is recorded by every member, as a change of the bundle.
 	err := u.cfg.RPC.Record(ctx, audit.Event{
-		Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(a.Kind) + " " + a.ID}, NotAfter: a.NotAfter,
-		Details: audit.Details{{Key: "upstream", Value: a.Upstream}},
+		Action: audit.AuthorityCreate, Outcome: audit.Attempted, Subjects: []string{string(a.Kind) + " " + a.ID},
+		NotAfter: a.NotAfter,
+		Details:  audit.Details{{Key: "upstream", Value: a.Upstream}},
 	})
 	if err != nil {
 		return fmt.Errorf("recording it: %w", err)
@@ -295,7 +302,8 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 	}
 	u.cfg.Clock.Observe("prepared "+a.ID, a.PreparedAt)
 	u.made = nil
-	u.cfg.Log.Info("made an authority under the upstream", "upstream", u.up.String(), "authority", a.ID, "state", a.State, "not_after", a.NotAfter)
+	u.cfg.Log.Info("made an authority under the upstream",
+		"upstream", u.up.String(), "authority", a.ID, "state", a.State, "not_after", a.NotAfter)
 	return nil
 }
 
@@ -303,7 +311,8 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.Authority, now time.Time) time.Duration {
 	if prepared.Upstream != u.up.String() || whyUnusable(prepared, now) != "" {
 		if err := u.cfg.State.DropAuthority(ctx, now, prepared.Kind, prepared.ID); err != nil && ctx.Err() == nil {
-			u.cfg.Log.Warn("cannot drop a prepared authority that is of no use any longer: trying again", "authority", prepared.ID, "error", err)
+			u.cfg.Log.Warn("cannot drop a prepared authority that is of no use any longer: trying again",
+				"authority", prepared.ID, "error", err)
 		}
 		return upstreamRetryFirst
 	}
@@ -320,12 +329,15 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 	left := u.settle() - now.Sub(since)
 	switch {
 	case seen && (since.IsZero() || left <= 0):
-		if g := u.cfg.Gates.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil && active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
+		if g := u.cfg.Gates.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil &&
+			active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
 			u.cfg.Log.Debug("the prepared authority waits", "authority", prepared.ID, "for", g.names())
 			return upstreamRetryFirst
 		}
 	case active == nil || active.NotAfter.Sub(now) < lastMoment:
-		u.cfg.Log.Warn("the active authority is at its end: the next one signs, though not everyone may know its root yet", "authority", prepared.ID)
+		u.cfg.Log.Warn(
+			"the active authority is at its end: the next one signs, though not everyone may know its root yet",
+			"authority", prepared.ID)
 	case !seen:
 		return upstreamRetryFirst // our own state is behind
 	default:
@@ -342,11 +354,13 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 	}
 	if err := u.activate(ctx, prepared, false); err != nil {
 		if ctx.Err() == nil {
-			u.cfg.Log.Warn("cannot activate the prepared authority: trying again", "authority", prepared.ID, "error", err)
+			u.cfg.Log.Warn("cannot activate the prepared authority: trying again",
+				"authority", prepared.ID, "error", err)
 		}
 		return upstreamRetryFirst
 	}
-	u.cfg.Log.Info("activated an authority under the upstream", "authority", prepared.ID, "not_after", prepared.NotAfter)
+	u.cfg.Log.Info("activated an authority under the upstream",
+		"authority", prepared.ID, "not_after", prepared.NotAfter)
 	return 0
 }
 

@@ -15,7 +15,8 @@ import (
 // TestEndedRootsOfTheUpstream: one that has ended never gets into the bundle, and one that ends leaves it.
 func TestEndedRootsOfTheUpstream(t *testing.T) {
 	w, u := newUpperWorld(t)
-	ended, ends := servertest.RootUntil(t, time.Now().Add(-time.Hour)), servertest.RootUntil(t, time.Now().Add(2*time.Hour))
+	ended, ends := servertest.RootUntil(t, time.Now().Add(-time.Hour)),
+		servertest.RootUntil(t, time.Now().Add(2*time.Hour))
 	u.Old = [][]byte{ended, ends}
 	w.start(t)
 	bundle := func() [][]byte { return w.State.Bundle().X509 }
@@ -24,7 +25,9 @@ func TestEndedRootsOfTheUpstream(t *testing.T) {
 		t.Errorf("%d roots in the bundle, with the one that has ended: %t", len(bundle()), contains(bundle(), ended))
 	}
 	w.pass(3 * time.Hour)
-	servertest.Eventually(t, "the other one leaves when it ends", func() bool { return len(bundle()) == 1 && bytes.Equal(bundle()[0], u.Root.Raw) })
+	servertest.Eventually(t, "the other one leaves when it ends", func() bool {
+		return len(bundle()) == 1 && bytes.Equal(bundle()[0], u.Root.Raw)
+	})
 }
 
 func TestLiveOr(t *testing.T) {
@@ -73,7 +76,9 @@ func TestNewRootIsOutBeforeItIsUsed(t *testing.T) {
 	first := w.x509By(identity.AuthorityActive).ID
 	u.Set(func() { u.JWT = []identity.JWTKey{} })
 	u.Rotate(t)
-	servertest.Eventually(t, "an authority is prepared below the new root", func() bool { return w.x509By(identity.AuthorityPrepared) != nil })
+	servertest.Eventually(t, "an authority is prepared below the new root", func() bool {
+		return w.x509By(identity.AuthorityPrepared) != nil
+	})
 	next := w.x509By(identity.AuthorityPrepared).ID
 	if n := len(w.State.Bundle().X509); n != 2 {
 		t.Fatalf("%d roots in the bundle", n)
@@ -151,11 +156,16 @@ func TestUpstreamAfterARootOfOurOwn(t *testing.T) {
 	wg.Go(func() { w.srv.RunUpstream(ctx) })
 	defer wg.Wait()
 	defer cancel()
-	servertest.Eventually(t, "an authority is prepared below the upstream", func() bool { return w.x509By(identity.AuthorityPrepared) != nil })
+	servertest.Eventually(t, "an authority is prepared below the upstream", func() bool {
+		return w.x509By(identity.AuthorityPrepared) != nil
+	})
 	if w.x509By(identity.AuthorityActive).ID != own.ID || !contains(w.State.Bundle().X509, own.Cert) {
 		t.Fatal("the own root is given up before its time")
 	}
-	servertest.Eventually(t, "it signs", func() bool { w.pass(time.Minute); return w.x509By(identity.AuthorityActive).Upstream == "test:upper" })
+	servertest.Eventually(t, "it signs", func() bool {
+		w.pass(time.Minute)
+		return w.x509By(identity.AuthorityActive).Upstream == "test:upper"
+	})
 }
 
 func TestJWTKeysFromAbove(t *testing.T) {
@@ -163,7 +173,9 @@ func TestJWTKeysFromAbove(t *testing.T) {
 	_, pub := servertest.NewKey(t)
 	u.JWT = []identity.JWTKey{{ID: "above", PublicKey: pub}}
 	w.start(t)
-	servertest.Eventually(t, "the key from above is in the bundle", func() bool { return bytes.Equal(w.State.Bundle().JWT["above"], pub) })
+	servertest.Eventually(t, "the key from above is in the bundle", func() bool {
+		return bytes.Equal(w.State.Bundle().JWT["above"], pub)
+	})
 	// Our own key comes back from above: it is ours already.
 	own := w.State.Authorities()[0]
 	for _, a := range w.State.Authorities() {
@@ -175,7 +187,9 @@ func TestJWTKeysFromAbove(t *testing.T) {
 	u.Set(func() { u.JWT = append(u.JWT, identity.JWTKey{ID: own.ID, PublicKey: own.PublicKey}) })
 	w.pass(time.Hour) // the end that we give a key moves, and that alone changes nothing
 	u.Poke()
-	servertest.Eventually(t, "the leader looked", func() bool { return len(w.srv.upstreamWake) == 0 && len(u.Wake) == 0 })
+	servertest.Eventually(t, "the leader looked", func() bool {
+		return len(w.srv.upstreamWake) == 0 && len(u.Wake) == 0
+	})
 	if w.State.Bundle().Sequence != seq {
 		t.Error("the bundle changed for nothing")
 	}

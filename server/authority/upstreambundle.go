@@ -42,7 +42,9 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 // more informative than an empty bundle.
 func liveOr(roots, known [][]byte, now time.Time) [][]byte {
 	live, _, _ := identity.LiveRoots(roots, now)
-	out := slices.DeleteFunc(slices.Clone(roots), func(der []byte) bool { return !contains(live, der) && !contains(known, der) })
+	out := slices.DeleteFunc(slices.Clone(roots), func(der []byte) bool {
+		return !contains(live, der) && !contains(known, der)
+	})
 	if len(out) == 0 {
 		return roots
 	}
@@ -53,7 +55,8 @@ func liveOr(roots, known [][]byte, now time.Time) [][]byte {
 // clock was wrong.
 func (u *upstreamLoop) rootsEnded(reported *identity.Above) bool {
 	want, have := liveOr(reported.X509, nil, u.cfg.Now()), u.upstreamBundle().X509
-	return len(have) > 0 && (len(want) != len(have) || slices.ContainsFunc(want, func(der []byte) bool { return !contains(have, der) }))
+	return len(have) > 0 &&
+		(len(want) != len(have) || slices.ContainsFunc(want, func(der []byte) bool { return !contains(have, der) }))
 }
 
 // upstreamBundle returns the state's copy of the upstream's bundle.
@@ -81,7 +84,8 @@ func (u *upstreamLoop) sameForeign(f identity.Foreign) bool {
 	soon := u.cfg.Now().Add(upstreamKeyLife / 2)
 	for _, k := range f.JWT {
 		if !slices.ContainsFunc(old.JWT, func(o identity.JWTKey) bool {
-			return o.ID == k.ID && bytes.Equal(o.PublicKey, k.PublicKey) && (o.NotAfter.Equal(k.NotAfter) || o.NotAfter.After(soon) && k.NotAfter.After(soon))
+			return o.ID == k.ID && bytes.Equal(o.PublicKey, k.PublicKey) &&
+				(o.NotAfter.Equal(k.NotAfter) || o.NotAfter.After(soon) && k.NotAfter.After(soon))
 		}) {
 			return false
 		}
@@ -129,7 +133,8 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 func (u *upstreamLoop) forgetUpstream(ctx context.Context) {
 	backoff := retry.Backoff{Min: peers.RetryFirst, Max: upstreamRetryMost}
 	for {
-		if !slices.ContainsFunc(u.cfg.State.Foreign(), func(f identity.Foreign) bool { return f.Source == identity.SourceUpstream }) {
+		if !slices.ContainsFunc(u.cfg.State.Foreign(),
+			func(f identity.Foreign) bool { return f.Source == identity.SourceUpstream }) {
 			return
 		}
 		if err := u.cfg.State.PutForeign(ctx, identity.Foreign{Source: identity.SourceUpstream}); err == nil {

@@ -18,7 +18,8 @@ func TestRotationThatWaitsDegrades(t *testing.T) {
 	gone := r.Node("gone")
 	degraded := func() bool {
 		return slices.ContainsFunc(r.srv.Degraded(), func(s string) bool {
-			return strings.Contains(s, "x509 authority has waited in phase activate") && strings.Contains(s, gone.ID) && strings.Contains(s, "--ignore")
+			return strings.Contains(s, "x509 authority has waited in phase activate") && strings.Contains(s, gone.ID) &&
+				strings.Contains(s, "--ignore")
 		})
 	}
 	r.begin(identity.AuthorityX509, func(x *identity.Rotation) { x.AckDeadline = 0 })
@@ -78,7 +79,8 @@ func TestAuthorityThatEndsSaysWhatToDo(t *testing.T) {
 	r := newRotor(t)
 	a := r.Active(identity.AuthorityX509)
 	r.Now = a.NotAfter.Add(-a.NotAfter.Sub(a.NotBefore) / 20)
-	if said := strings.Join(r.srv.Degraded(), "\n"); !strings.Contains(said, a.ID+" ends at") || !strings.Contains(said, "countersign bundle rotate --kind x509") {
+	if said := strings.Join(r.srv.Degraded(), "\n"); !strings.Contains(said, a.ID+" ends at") ||
+		!strings.Contains(said, "countersign bundle rotate --kind x509") {
 		t.Errorf("%q", said)
 	}
 }

@@ -74,7 +74,8 @@ func (r *rotor) newClock() *clock.Service {
 func (r *rotor) restartCensus(cfg *Config) {
 	var err error
 	r.census, err = census.New(census.Config{
-		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: cfg.CA, Clock: r.clock, Ledger: r.ledger, Push: r.push,
+		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: cfg.CA, Clock: r.clock,
+		Ledger: r.ledger, Push: r.push,
 		Open: cfg.Keys.Open, Downstreams: func(id string) []usage.Party { return r.srv.Downstreams(id) },
 	})
 	r.State.Must(err)
@@ -155,7 +156,10 @@ func (f fixedRotation) Rotations() []identity.Rotation { return []identity.Rotat
 // below creates a downstream entry.
 func (r *rotor) below() {
 	r.T.Helper()
-	e := identity.Entry{ID: "below", SPIFFEID: "spiffe://example.org/below", Selectors: []identity.Selector{"k8s:cluster:c1", "k8s:ns:ca"}, Downstream: true}
+	e := identity.Entry{
+		ID: "below", SPIFFEID: "spiffe://example.org/below",
+		Selectors: []identity.Selector{"k8s:cluster:c1", "k8s:ns:ca"}, Downstream: true,
+	}
 	if _, err := r.State.CreateEntry(r.T.Context(), r.Now, e); err != nil {
 		r.T.Fatal(err)
 	}
@@ -174,7 +178,8 @@ func (r *rotor) connect(a identity.Agent) *push.Session {
 // says makes an agent acknowledge the current bundle and report its uses.
 func (r *rotor) says(s *push.Session, uses ...*nodev1.Ack_Use) {
 	r.T.Helper()
-	if err := r.push.HandleAck(s, &nodev1.Ack{BundleSequence: r.State.Bundle().Sequence, Tells: true, Uses: uses}); err != nil {
+	if err := r.push.HandleAck(s,
+		&nodev1.Ack{BundleSequence: r.State.Bundle().Sequence, Tells: true, Uses: uses}); err != nil {
 		r.T.Fatal(err)
 	}
 }
@@ -220,7 +225,10 @@ func (r *rotor) at(kind identity.AuthorityKind, phase identity.RotationPhase) {
 // begin begins a rotation, as an operator does.
 func (r *rotor) begin(kind identity.AuthorityKind, changes ...func(*identity.Rotation)) {
 	r.T.Helper()
-	x := identity.Rotation{Kind: kind, Phase: identity.RotationPrepare, Why: "by a test", StartedAt: r.Now, PhaseAt: r.Now, Old: r.Active(kind).ID}
+	x := identity.Rotation{
+		Kind: kind, Phase: identity.RotationPrepare, Why: "by a test", StartedAt: r.Now, PhaseAt: r.Now,
+		Old: r.Active(kind).ID,
+	}
 	for _, c := range changes {
 		c(&x)
 	}

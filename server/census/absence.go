@@ -47,7 +47,8 @@ func (s *Service) RunLeader(ctx context.Context) {
 		}
 		all, err := s.checkAttendance(ctx, whole)
 		if err != nil && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot note which agents are connected: trying again, and none is forgotten until then", "error", err)
+			s.cfg.Log.Warn("cannot note which agents are connected: trying again, and none is forgotten until then",
+				"error", err)
 		}
 		switch {
 		case !all:
@@ -85,7 +86,8 @@ func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, e
 		return false, fmt.Errorf("noting which agents are connected: %w", err)
 	}
 	if len(c.Failed) > 0 {
-		s.cfg.Log.Info("no absent agent is forgotten while a member cannot be asked who is connected to it", "members", strings.Join(slices.Sorted(maps.Keys(c.Failed)), " "))
+		s.cfg.Log.Info("no absent agent is forgotten while a member cannot be asked who is connected to it",
+			"members", strings.Join(slices.Sorted(maps.Keys(c.Failed)), " "))
 		return false, nil
 	}
 	if !forget {

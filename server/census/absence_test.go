@@ -95,7 +95,8 @@ func TestForgetsAbsentAgents(t *testing.T) {
 		t.Error("it is still there")
 	}
 	recorded := r.Audit.Find(audit.ForgetAgent, audit.OK)
-	if i := slices.IndexFunc(recorded, func(e audit.Event) bool { return e.Subjects[0] == banned.ID }); i < 0 || recorded[i].Details.Get("ban") != "stays" {
+	if i := slices.IndexFunc(recorded, func(e audit.Event) bool { return e.Subjects[0] == banned.ID }); i < 0 ||
+		recorded[i].Details.Get("ban") != "stays" {
 		t.Errorf("recorded: %+v", recorded)
 	}
 	if i := slices.IndexFunc(recorded, func(e audit.Event) bool { return e.Subjects[0] == gone.ID }); i < 0 {
@@ -134,8 +135,12 @@ func TestForgetsNobodyInDoubt(t *testing.T) {
 	}{
 		"the first look":                {func(*rotor, *attendance) {}, false, true, ""},
 		"a member that cannot be asked": {func(r *rotor, _ *attendance) { delete(r.Others, "m2") }, true, false, ""},
-		"a clock that is a year ahead":  {func(r *rotor, _ *attendance) { r.Jump(365 * 24 * time.Hour) }, true, false, "clocks"},
-		"no leader any more":            {func(_ *rotor, a *attendance) { a.err = errors.New("no quorum") }, true, false, "no quorum"},
+		"a clock that is a year ahead": {
+			func(r *rotor, _ *attendance) { r.Jump(365 * 24 * time.Hour) }, true, false, "clocks",
+		},
+		"no leader any more": {
+			func(_ *rotor, a *attendance) { a.err = errors.New("no quorum") }, true, false, "no quorum",
+		},
 		"members that know no such thing": {func(r *rotor, _ *attendance) {
 			r.State.Install(func(s *storetest.Snapshot) {
 				for _, a := range s.Agents {
@@ -144,7 +149,9 @@ func TestForgetsNobodyInDoubt(t *testing.T) {
 			})
 			r.State.ForceLevel(2)
 		}, true, false, ""},
-		"no record of it": {func(r *rotor, _ *attendance) { r.Audit.Set(func() { r.Audit.Deaf = errors.New("the disk is full") }) }, true, true, "the disk is full"},
+		"no record of it": {func(r *rotor, _ *attendance) {
+			r.Audit.Set(func() { r.Audit.Deaf = errors.New("the disk is full") })
+		}, true, true, "the disk is full"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, a := newAttendance(t)
@@ -158,7 +165,8 @@ func TestForgetsNobodyInDoubt(t *testing.T) {
 			}
 			row.doubt(r, a)
 			all, err := r.srv.checkAttendance(t.Context(), row.forget)
-			if all != row.all || (err == nil) != (row.says == "") || err != nil && !strings.Contains(err.Error(), row.says) {
+			if all != row.all || (err == nil) != (row.says == "") ||
+				err != nil && !strings.Contains(err.Error(), row.says) {
 				t.Errorf("%v, %v", all, err)
 			}
 			if _, ok := r.State.Agent(gone.ID); !ok || len(a.forgotten) > 0 {
@@ -170,7 +178,8 @@ func TestForgetsNobodyInDoubt(t *testing.T) {
 
 func TestAbsenceIsNotTooShort(t *testing.T) {
 	for after, ok := range map[time.Duration]bool{0: true, MinAbsence: true, MinAbsence - 1: false, -1: false} {
-		if _, err := New(Config{ForgetAfter: after}); (err == nil) != ok || err != nil && !errors.Is(err, identity.ErrInvalid) {
+		if _, err := New(Config{ForgetAfter: after}); (err == nil) != ok ||
+			err != nil && !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%v: %v", after, err)
 		}
 	}

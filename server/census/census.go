@@ -1,5 +1,6 @@
-// Package census asks all members which agents and downstream clusters are connected to them, which bundle each has, and
-// what each holds under an authority. Rotations wait on the result. The leader also uses it to forget absent agents.
+// Package census asks all members which agents and downstream clusters are connected to them, which bundle each has,
+// and what each holds under an authority. Rotations wait on the result. The leader also uses it to forget absent
+// agents.
 package census
 
 import (
@@ -113,7 +114,8 @@ type Service struct {
 // New checks ForgetAfter and starts nothing.
 func New(cfg Config) (*Service, error) {
 	if cfg.ForgetAfter != 0 && cfg.ForgetAfter < MinAbsence {
-		return nil, fmt.Errorf("%w: agents may be away for %v: want at least %v", identity.ErrInvalid, cfg.ForgetAfter, MinAbsence)
+		return nil, fmt.Errorf("%w: agents may be away for %v: want at least %v",
+			identity.ErrInvalid, cfg.ForgetAfter, MinAbsence)
 	}
 	return &Service{cfg: cfg}, nil
 }
@@ -147,8 +149,11 @@ type Report struct {
 func (s *Service) OwnReport(kind identity.AuthorityKind, authority string) Report {
 	longest := s.cfg.Ledger.LongestTTL(kind)
 	r := Report{
-		Member: s.cfg.MemberID, Sequence: s.cfg.State.Bundle().Sequence, Signs: s.cfg.CA.Signs(kind), StartedAt: s.cfg.Clock.StartedAt(),
-		Since: s.cfg.Ledger.KnownSince(), Until: s.cfg.Ledger.LiveUntil(authority), Longest: longest,
+		Member: s.cfg.MemberID, Sequence: s.cfg.State.Bundle().Sequence, Signs: s.cfg.CA.Signs(kind),
+		StartedAt: s.cfg.Clock.StartedAt(),
+		Since:     s.cfg.Ledger.KnownSince(),
+		Until:     s.cfg.Ledger.LiveUntil(authority),
+		Longest:   longest,
 	}
 	for _, a := range s.cfg.State.Authorities() {
 		if a.Kind != kind || a.ID != authority || a.State != identity.AuthorityPrepared {
@@ -177,24 +182,28 @@ func (s *Service) CheckKeyOpens(a *identity.Authority) error {
 }
 
 // Report sends this member's report to another member.
-func (s *Service) Report(req *memberv1.ReportRequest, stream grpc.ServerStreamingServer[memberv1.ReportResponse]) error {
+func (s *Service) Report(req *memberv1.ReportRequest,
+	stream grpc.ServerStreamingServer[memberv1.ReportResponse]) error {
 	ctx := stream.Context()
 	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
 		return err
 	}
 	kind := identity.AuthorityKind(req.Kind)
 	if kind != identity.AuthorityX509 && kind != identity.AuthorityJWT || len(req.Authority) > rpc.MaxKeyID {
-		return fmt.Errorf("%w: a report on kind %q: want %s or %s, and an ID of at the most %d bytes", identity.ErrInvalid, rpc.ShortText(req.Kind), identity.AuthorityX509, identity.AuthorityJWT, rpc.MaxKeyID)
+		return fmt.Errorf("%w: a report on kind %q: want %s or %s, and an ID of at the most %d bytes",
+			identity.ErrInvalid, rpc.ShortText(req.Kind), identity.AuthorityX509, identity.AuthorityJWT, rpc.MaxKeyID)
 	}
 	r := s.OwnReport(kind, req.Authority)
 	msg := &memberv1.ReportResponse{Self: &memberv1.ReportResponse_Self{
-		BundleSequence: r.Sequence, SignsUnder: r.Signs, StartedAt: api.TimeToWire(r.StartedAt), Until: api.TimeToWire(r.Until), KnowsSince: api.TimeToWire(r.Since), LongestMs: r.Longest.Milliseconds(),
+		BundleSequence: r.Sequence, SignsUnder: r.Signs, StartedAt: api.TimeToWire(r.StartedAt),
+		Until: api.TimeToWire(r.Until), KnowsSince: api.TimeToWire(r.Since), LongestMs: r.Longest.Milliseconds(),
 		NoKey: r.NoKey, Now: api.TimeToWire(s.cfg.Clock.Now()),
 	}}
 	for i := range r.Parties {
 		p := &r.Parties[i]
 		msg.Parties = append(msg.Parties, &memberv1.ReportResponse_Party{
-			Id: p.ID, Connected: p.Connected, SeenAt: api.TimeToWire(p.Seen), BundleSequence: p.Sequence, Tells: p.ReportsUse, Svids: p.SVIDs, Until: api.TimeToWire(p.Until),
+			Id: p.ID, Connected: p.Connected, SeenAt: api.TimeToWire(p.Seen), BundleSequence: p.Sequence,
+			Tells: p.ReportsUse, Svids: p.SVIDs, Until: api.TimeToWire(p.Until),
 		})
 		if len(msg.Parties) == PartyChunk {
 			if err := stream.Send(msg); err != nil {
@@ -207,7 +216,8 @@ func (s *Service) Report(req *memberv1.ReportRequest, stream grpc.ServerStreamin
 }
 
 // askReport asks another member.
-func (s *Service) askReport(ctx context.Context, m identity.Member, kind identity.AuthorityKind, authority string) (Report, error) {
+func (s *Service) askReport(ctx context.Context, m identity.Member, kind identity.AuthorityKind,
+	authority string) (Report, error) {
 	r := Report{Member: m.ID}
 	report := s.cfg.Cluster.Reports()
 	if report == nil {
@@ -236,9 +246,11 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 				now := s.cfg.Clock.Now()
 				off = clock.Offset(reported, now.Add(began-s.cfg.Clock.Uptime()), now)
 			}
-			r.StartedAt, r.Until, r.Longest = toLocalTime(self.StartedAt, off), api.TimeFromWire(self.Until), time.Duration(self.LongestMs)*time.Millisecond
+			r.StartedAt, r.Until, r.Longest = toLocalTime(self.StartedAt, off), api.TimeFromWire(self.Until),
+				time.Duration(self.LongestMs)*time.Millisecond
 			// Its clock may have been set since it stored this time. The later value is the safe one.
-			r.Since, r.NoKey = clock.Later(api.TimeFromWire(self.KnowsSince), toLocalTime(self.KnowsSince, off)), rpc.ShortText(self.NoKey)
+			r.Since, r.NoKey = clock.Later(api.TimeFromWire(self.KnowsSince), toLocalTime(self.KnowsSince, off)),
+				rpc.ShortText(self.NoKey)
 		} else if first {
 			return r, fmt.Errorf("%w: it does not begin with itself", identity.ErrInvalid)
 		}
@@ -247,7 +259,8 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 		}
 		for _, p := range msg.Parties {
 			r.Parties = append(r.Parties, usage.Party{
-				ID: p.GetId(), Connected: p.GetConnected(), Seen: toLocalTime(p.GetSeenAt(), off), Sequence: p.GetBundleSequence(),
+				ID: p.GetId(), Connected: p.GetConnected(), Seen: toLocalTime(p.GetSeenAt(), off),
+				Sequence:   p.GetBundleSequence(),
 				ReportsUse: p.GetTells(), SVIDs: p.GetSvids(), Until: api.TimeFromWire(p.GetUntil()),
 			})
 		}

@@ -32,7 +32,9 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	}
 	want := s.cfg.State.Bundle().Sequence
 	for _, id := range slices.Sorted(maps.Keys(behind)) {
-		x.Add(checkup.Warning, "agent "+id, fmt.Sprintf("it has acknowledged bundle %d, and the trust domain is at %d: its workloads may not trust what is new", behind[id], want), "see the agent's log; countersign agent evict makes it attest again")
+		x.Add(checkup.Warning, "agent "+id, fmt.Sprintf(
+			"it has acknowledged bundle %d, and the trust domain is at %d: its workloads may not trust what is new",
+			behind[id], want), "see the agent's log; countersign agent evict makes it attest again")
 	}
 	if len(c.Failed) > 0 { // agents may be connected to those members, which another check reports
 		return
@@ -42,13 +44,16 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		last := a.AttestedAt
-		for _, at := range []time.Time{c.Parties[a.ID].Seen, c.Oldest} { // a member that has just started has seen nobody before
+		// a member that has just started has seen nobody before
+		for _, at := range []time.Time{c.Parties[a.ID].Seen, c.Oldest} {
 			if at.After(last) {
 				last = at
 			}
 		}
 		if x.Now.Sub(last) > absentTime {
-			x.Add(checkup.Warning, "agent "+a.ID, "it is connected to no member, at least since "+last.UTC().Format(time.RFC3339), "start it; if its node is gone, countersign agent evict "+a.ID)
+			x.Add(checkup.Warning, "agent "+a.ID,
+				"it is connected to no member, at least since "+last.UTC().Format(time.RFC3339),
+				"start it; if its node is gone, countersign agent evict "+a.ID)
 		}
 	}
 }

@@ -19,7 +19,9 @@ func newRotor(t *testing.T, edit func(*Config)) *rotor {
 	r := &rotor{Member: servertest.NewMember(t).WithAuthorities()}
 	cfg := Config{
 		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: r.CA, RPC: r.RPC, Push: r,
-		Clock:       clock.New(clock.Config{Self: r.Self, Cluster: r.Cluster.View(), Source: clock.Source{Uptime: r.Uptime}}),
+		Clock: clock.New(clock.Config{
+			Self: r.Self, Cluster: r.Cluster.View(), Source: clock.Source{Uptime: r.Uptime},
+		}),
 		Ledger:      usage.NewLedger(usage.Config{State: r.State, Now: r.Self.Now}),
 		Downstreams: func(string) []usage.Party { return nil },
 	}

@@ -39,7 +39,9 @@ func (x *Report) Add(severity, where, what, todo string) {
 		x.Omitted++
 		return
 	}
-	x.Findings = append(x.Findings, &adminv1.Finding{Severity: severity, Check: x.Check, Where: where, What: what, Todo: todo})
+	x.Findings = append(x.Findings, &adminv1.Finding{
+		Severity: severity, Check: x.Check, Where: where, What: what, Todo: todo,
+	})
 }
 
 const (

@@ -18,19 +18,25 @@ import (
 const clockWarn, clockError = 2 * time.Second, 10 * time.Second
 
 // ConfirmTime trusts this member's clock if it shows the date that the operator gave.
-func (s *Service) ConfirmTime(ctx context.Context, req *adminv1.ConfirmTimeRequest) (*adminv1.ConfirmTimeResponse, error) {
+func (s *Service) ConfirmTime(ctx context.Context,
+	req *adminv1.ConfirmTimeRequest) (*adminv1.ConfirmTimeResponse, error) {
 	day, err := time.Parse(time.DateOnly, req.Date)
 	if err != nil {
-		return nil, fmt.Errorf("%w: date %q: want today's, as in 2006-01-02", identity.ErrInvalid, rpc.ShortText(req.Date))
+		return nil, fmt.Errorf("%w: date %q: want today's, as in 2006-01-02",
+			identity.ErrInvalid, rpc.ShortText(req.Date))
 	}
 	now := s.cfg.Now().UTC()
-	if now.Before(day.AddDate(0, 0, -1)) || !now.Before(day.AddDate(0, 0, 2)) { // it may be another day where the operator is
-		return nil, fmt.Errorf("%w: you say that today is %s, and the clock of %s says %s: set that right (NTP), or type today's date",
+	// it may be another day where the operator is
+	if now.Before(day.AddDate(0, 0, -1)) || !now.Before(day.AddDate(0, 0, 2)) {
+		return nil, fmt.Errorf(
+			"%w: you say that today is %s, and the clock of %s says %s: set that right (NTP), or type today's date",
 			identity.ErrPrecondition, req.Date, s.cfg.MemberID, now.Format(time.RFC3339))
 	}
 	if !s.Alone() {
 		if _, err := s.KnownTime(ctx); err != nil {
-			return nil, fmt.Errorf("%w: where several members have a vote, their clocks must agree, and no word stands for that: %v", identity.ErrPrecondition, err)
+			return nil, fmt.Errorf(
+				"%w: where several members have a vote, their clocks must agree, and no word stands for that: %v",
+				identity.ErrPrecondition, err)
 		}
 		return &adminv1.ConfirmTimeResponse{Now: timestamppb.New(now)}, nil
 	}
@@ -62,7 +68,8 @@ func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
 			if d >= clockError {
 				severity = checkup.Error
 			}
-			x.Add(severity, "member "+id, fmt.Sprintf("its clock is %v %s that of %s", d.Round(100*time.Millisecond), aheadOf(off), s.cfg.MemberID),
+			x.Add(severity, "member "+id, fmt.Sprintf("its clock is %v %s that of %s",
+				d.Round(100*time.Millisecond), aheadOf(off), s.cfg.MemberID),
 				"run NTP on both machines: what one issues the other's agents may refuse")
 		}
 	}

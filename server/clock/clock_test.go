@@ -51,22 +51,48 @@ func TestClocksOfMembers(t *testing.T) {
 		{"all agree", map[string]time.Duration{"m1": 0, "m2": time.Second, "m3": -time.Minute}, 3, 0, "", "", ""},
 		{"one is off", map[string]time.Duration{"m1": 0, "m2": 0, "m3": h}, 3, 0, "", "m3", ""},
 		{"one does not answer", map[string]time.Duration{"m1": 0, "m3": 0}, 3, 0, "", "", ""},
-		{"this one is off", map[string]time.Duration{"m1": 0, "m2": -year, "m3": -year}, 3, 0, "m1: its clock is 8760h0m0s ahead of that of m2", "m1", "m2"},
-		{"this one is behind", map[string]time.Duration{"m1": 0, "m2": h, "m3": h}, 3, 0, "m1: its clock is 1h0m0s behind that of m2", "m1", "m2"},
-		{"all three differ", map[string]time.Duration{"m1": 0, "m2": h, "m3": 2 * h}, 3, 0, "m3: its clock is 2h0m0s ahead of that of m1, and no majority", "m2 m3", ""},
-		{"two differ", map[string]time.Duration{"m1": 0, "m2": -h}, 2, 0, "m2: its clock is 1h0m0s behind that of m1, and no majority", "m2", ""},
+		{
+			"this one is off", map[string]time.Duration{"m1": 0, "m2": -year, "m3": -year}, 3, 0,
+			"m1: its clock is 8760h0m0s ahead of that of m2", "m1", "m2",
+		},
+		{
+			"this one is behind", map[string]time.Duration{"m1": 0, "m2": h, "m3": h}, 3, 0,
+			"m1: its clock is 1h0m0s behind that of m2", "m1", "m2",
+		},
+		{
+			"all three differ", map[string]time.Duration{"m1": 0, "m2": h, "m3": 2 * h}, 3, 0,
+			"m3: its clock is 2h0m0s ahead of that of m1, and no majority", "m2 m3", "",
+		},
+		{
+			"two differ", map[string]time.Duration{"m1": 0, "m2": -h}, 2, 0,
+			"m2: its clock is 1h0m0s behind that of m1, and no majority", "m2", "",
+		},
 		{"nobody else answers", map[string]time.Duration{"m1": 0}, 3, 0, "fewer than half", "", ""},
 		{"one without a vote agrees", map[string]time.Duration{"m1": 0, "m4": 0}, 3, 0, "fewer than half", "", ""},
-		{"this one has jumped, and one answers", map[string]time.Duration{"m1": 0, "m3": -year}, 3, year, "m1: its clock is 8760h0m0s ahead of that of m3", "m1", "m3"},
-		{"this one has jumped, and the one that answers is off as well", map[string]time.Duration{"m1": 0, "m3": -time.Hour}, 3, year, "m3: its clock is 1h0m0s behind that of m1, and no majority", "m3", ""},
-		{"all have jumped, as their host did", map[string]time.Duration{"m1": 0, "m2": 0, "m3": 0}, 3, year, "", "", ""},
+		{
+			"this one has jumped, and one answers", map[string]time.Duration{"m1": 0, "m3": -year}, 3, year,
+			"m1: its clock is 8760h0m0s ahead of that of m3", "m1", "m3",
+		},
+		{
+			"this one has jumped, and the one that answers is off as well",
+			map[string]time.Duration{"m1": 0, "m3": -time.Hour}, 3, year,
+			"m3: its clock is 1h0m0s behind that of m1, and no majority", "m3", "",
+		},
+		{
+			"all have jumped, as their host did", map[string]time.Duration{"m1": 0, "m2": 0, "m3": 0},
+			3, year, "", "", "",
+		},
 		{"a few minutes", map[string]time.Duration{"m1": 0, "m2": Tolerance}, 2, 0, "", "", ""},
-		{"a few minutes more", map[string]time.Duration{"m1": 0, "m2": Tolerance + time.Second}, 2, 0, "m2: its clock is", "m2", ""},
+		{
+			"a few minutes more", map[string]time.Duration{"m1": 0, "m2": Tolerance + time.Second}, 2, 0,
+			"m2: its clock is", "m2", "",
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			k := Comparison{self: "m1", off: c.off, voters: []string{"m1", "m2", "m3"}[:c.voters], jumped: c.jumped}
 			differs, err := k.checkMajority()
-			if (err == nil) != (c.err == "") || err != nil && !strings.Contains(err.Error(), c.err) || differs != (c.err != "" && c.wrong != "") {
+			if (err == nil) != (c.err == "") || err != nil && !strings.Contains(err.Error(), c.err) ||
+				differs != (c.err != "" && c.wrong != "") {
 				t.Errorf("%v, %t; want %q", err, differs, c.err)
 			}
 			var wrong []string
@@ -100,16 +126,40 @@ func TestTimekeeper(t *testing.T) {
 		steps []step
 	}{
 		{"a first start", -1, []step{{0, 0, "believed"}, {2 * time.Hour, 0, "believed"}, {year, 0, "believed"}}},
-		{"a first start, and the clock is set right", -1, []step{{time.Minute, -2 * time.Hour, "held"}, {time.Hour, 0, "believed"}}},
+		{
+			"a first start, and the clock is set right", -1,
+			[]step{{time.Minute, -2 * time.Hour, "held"}, {time.Hour, 0, "believed"}},
+		},
 		{"a restart", time.Minute, []step{{0, 0, "believed"}}},
-		{"a night off", 12 * time.Hour, []step{{0, 0, "held"}, {SteadyTime - time.Minute, 0, "held"}, {time.Minute, 0, "believed"}}},
-		{"a night off, and a clock in local time that is set right", 14 * time.Hour, []step{{time.Minute, -2 * time.Hour, "held"}, {SteadyTime, 0, "believed"}}},
+		{
+			"a night off", 12 * time.Hour,
+			[]step{{0, 0, "held"}, {SteadyTime - time.Minute, 0, "held"}, {time.Minute, 0, "believed"}},
+		},
+		{
+			"a night off, and a clock in local time that is set right", 14 * time.Hour,
+			[]step{{time.Minute, -2 * time.Hour, "held"}, {SteadyTime, 0, "believed"}},
+		},
 		{"two weeks off", 14 * day, []step{{0, 0, "doubted"}, {30 * day, 0, "doubted"}}},
 		{"a year ahead after a restart", year, []step{{time.Minute, 0, "doubted"}, {time.Minute, -year, "believed"}}},
 		{"a year behind after a restart", -year, []step{{time.Minute, 0, "doubted"}, {time.Minute, year, "believed"}}},
-		{"a jump ahead", -1, []step{{2 * time.Hour, 0, "believed"}, {time.Minute, time.Hour, "doubted"}, {10 * day, 0, "doubted"}, {0, -time.Hour, "believed"}}},
-		{"a jump back", -1, []step{{2 * time.Hour, 0, "believed"}, {time.Minute, -year, "doubted"}, {time.Minute, year, "believed"}}},
-		{"seconds, again and again", -1, []step{{2 * time.Hour, time.Second, "believed"}, {day, time.Minute, "believed"}, {day, time.Minute, "believed"}, {day, Tolerance, "believed"}, {day, Tolerance, "believed"}}},
+		{
+			"a jump ahead", -1,
+			[]step{
+				{2 * time.Hour, 0, "believed"}, {time.Minute, time.Hour, "doubted"}, {10 * day, 0, "doubted"},
+				{0, -time.Hour, "believed"},
+			},
+		},
+		{
+			"a jump back", -1,
+			[]step{{2 * time.Hour, 0, "believed"}, {time.Minute, -year, "doubted"}, {time.Minute, year, "believed"}},
+		},
+		{
+			"seconds, again and again", -1,
+			[]step{
+				{2 * time.Hour, time.Second, "believed"}, {day, time.Minute, "believed"},
+				{day, time.Minute, "believed"}, {day, Tolerance, "believed"}, {day, Tolerance, "believed"},
+			},
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			now, up := begin, time.Duration(0)
@@ -230,7 +280,8 @@ func TestConfirmTime(t *testing.T) {
 	}
 	today := r.Now.UTC()
 	r.Jump(year)
-	servertest.WantCode(t, confirm(today.Format(time.DateOnly)), codes.FailedPrecondition, today.Format(time.DateOnly), r.Now.UTC().Format(time.RFC3339))
+	servertest.WantCode(t, confirm(today.Format(time.DateOnly)), codes.FailedPrecondition, today.Format(time.DateOnly),
+		r.Now.UTC().Format(time.RFC3339))
 	for _, bad := range []string{"", "today", "2026-13-01", r.Now.Format(time.RFC3339)} {
 		servertest.WantCode(t, confirm(bad), codes.InvalidArgument, "2006-01-02")
 	}
@@ -246,7 +297,8 @@ func TestConfirmTime(t *testing.T) {
 		t.Errorf("%v, %v, kept %v", now, err, kept)
 	}
 	r.Crowd(map[string]time.Duration{"m2": time.Hour, "m3": 3 * time.Hour})
-	servertest.WantCode(t, confirm(r.Now.UTC().Format(time.DateOnly)), codes.FailedPrecondition, "m2", "m3", "no word stands for that")
+	servertest.WantCode(t, confirm(r.Now.UTC().Format(time.DateOnly)), codes.FailedPrecondition, "m2", "m3",
+		"no word stands for that")
 }
 
 // A member stops reporting its clock once it is corrected, even if it does not lead.

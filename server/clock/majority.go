@@ -153,9 +153,12 @@ func (c *Comparison) checkMajority() (differs bool, err error) {
 		}
 	}
 	if len(all) == 0 {
-		return false, fmt.Errorf("%w: fewer than half of the voting members tell their time: what time alone decides waits for them", identity.ErrUnavailable)
+		return false, fmt.Errorf(
+			"%w: fewer than half of the voting members tell their time: what time alone decides waits for them",
+			identity.ErrUnavailable)
 	}
-	err = fmt.Errorf("%w: the members' clocks are apart: %s. Set the wrong ones right (NTP): no authority is replaced by age until then, and nothing that has ended is removed",
+	err = fmt.Errorf("%w: the members' clocks are apart: %s. Set the wrong ones right (NTP): "+
+		"no authority is replaced by age until then, and nothing that has ended is removed",
 		identity.ErrUnavailable, strings.Join(all, "; "))
 	if by := c.trustedVoters(); by != nil {
 		err = &outvoted{err, by, c.ahead()}

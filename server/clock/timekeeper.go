@@ -67,8 +67,12 @@ type poll struct {
 }
 
 func newTimekeeper(c Source, now func() time.Time) *timekeeper {
-	wall := func() time.Time { return now().Round(0) } // without Go's monotonic reading, which hides that a clock was set
-	k := &timekeeper{now: wall, begun: wall(), uptime: c.Uptime, keep: c.Keep, right: c.Seen, spare: longestOff, seen: map[string]time.Duration{}}
+	// without Go's monotonic reading, which hides that a clock was set
+	wall := func() time.Time { return now().Round(0) }
+	k := &timekeeper{
+		now: wall, begun: wall(), uptime: c.Uptime, keep: c.Keep, right: c.Seen, spare: longestOff,
+		seen: map[string]time.Duration{},
+	}
 	if k.uptime == nil {
 		k.uptime = kernelUptime(time.Now())
 	}
@@ -141,7 +145,9 @@ func (k *timekeeper) trustedNow() (time.Time, error) {
 	case doubt:
 		return now, k.doubtError(true)
 	case k.onProbation():
-		return now, fmt.Errorf("%w: this member was off for %v, or its clock was set: what time alone takes away waits until the clock has run evenly for %v; countersign cluster confirm-time DATE, with today's date, ends that",
+		return now, fmt.Errorf("%w: this member was off for %v, or its clock was set: "+
+			"what time alone takes away waits until the clock has run evenly for %v; "+
+			"countersign cluster confirm-time DATE, with today's date, ends that",
 			identity.ErrUnavailable, k.off.Abs().Round(time.Minute), SteadyTime)
 	}
 	return now, nil
@@ -155,10 +161,12 @@ func (k *timekeeper) onProbation() bool { return k.off.Abs() > 2*Tolerance }
 func (k *timekeeper) doubtError(alone bool) error {
 	todo := "if it is wrong, set it right (NTP); else it counts again once a majority of the members agrees with it"
 	if alone {
-		todo = "no old authority, key or entry is removed until that is settled: if it shows today's date, type countersign cluster confirm-time DATE with that date; else set it right (NTP)"
+		todo = "no old authority, key or entry is removed until that is settled: if it shows today's date, " +
+			"type countersign cluster confirm-time DATE with that date; else set it right (NTP)"
 	}
 	return fmt.Errorf("%w: this member's clock (%s) is %v %s the time that it has seen pass: %s",
-		identity.ErrUnavailable, k.now().UTC().Format(time.DateOnly), k.off.Abs().Round(time.Minute), aheadOf(k.off), todo)
+		identity.ErrUnavailable, k.now().UTC().Format(time.DateOnly), k.off.Abs().Round(time.Minute),
+		aheadOf(k.off), todo)
 }
 
 // jumped is how far the clock is off if it is in doubt, else 0.

@@ -29,7 +29,8 @@ func (s *Service) SaveBackup(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	case s.backups <- struct{}{}:
 		defer func() { <-s.backups }()
 	default:
-		return fmt.Errorf("%w: %d backups are being made already: wait for one to end", identity.ErrExhausted, MaxBackups)
+		return fmt.Errorf("%w: %d backups are being made already: wait for one to end",
+			identity.ErrExhausted, MaxBackups)
 	}
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	defer cancel(nil)

@@ -36,7 +36,8 @@ func TestSaveBackupStalls(t *testing.T) {
 		}
 		return ended
 	}
-	if err := s.SaveBackup(nil, stalledClient{ctx: t.Context()}); !errors.Is(err, ErrStalled) || !errors.Is(ended, ErrStalled) {
+	if err := s.SaveBackup(nil, stalledClient{ctx: t.Context()}); !errors.Is(err, ErrStalled) ||
+		!errors.Is(ended, ErrStalled) {
 		t.Errorf("the call ended with %v, and the backup with %v", err, ended)
 	}
 }

@@ -146,7 +146,8 @@ func (s *Service) CheckClaimed() error {
 	if p := s.status.problem.Load(); p != nil {
 		why = *p
 	}
-	return fmt.Errorf("%w: this member has begun a cluster, and must know that no other was begun in its place before it serves anybody: %s", identity.ErrUnavailable, why)
+	return fmt.Errorf("%w: this member has begun a cluster, and must know that no other was begun in its place "+
+		"before it serves anybody: %s", identity.ErrUnavailable, why)
 }
 
 // RunLeader registers the kube cluster, and keeps its ConfigMap there, for as long as this member leads.
@@ -175,7 +176,8 @@ func (s *Service) RunLeader(ctx context.Context) {
 			text := err.Error()
 			s.status.problem.Store(&text)
 			if text != logged {
-				s.cfg.Log.Warn("cannot do all that this member leads for in its kube cluster: trying again", "kube_cluster", s.cfg.Home.Cluster, "error", err)
+				s.cfg.Log.Warn("cannot do all that this member leads for in its kube cluster: trying again",
+					"kube_cluster", s.cfg.Home.Cluster, "error", err)
 			}
 			logged = text
 		}
@@ -211,7 +213,10 @@ func (s *Service) publishBundle(ctx context.Context) error {
 	}
 	if err := s.checkSameCluster(own, found); err != nil {
 		if h.Unclaimed != nil && h.Unclaimed() {
-			err = fmt.Errorf("%w: another cluster was begun before this member's: it has served nobody. If the other is the one to keep, delete this member's volume and its pod, and it joins; if the ConfigMap is left over from an installation that is gone, delete the ConfigMap (kubectl -n %s delete configmap %s) and start this member again", err, namespaceOf(h.API.ConfigMapName()), kube.BundleConfigMap)
+			err = fmt.Errorf("%w: another cluster was begun before this member's: it has served nobody. If the other "+
+				"is the one to keep, delete this member's volume and its pod, and it joins; if the ConfigMap is left "+
+				"over from an installation that is gone, delete the ConfigMap (kubectl -n %s delete configmap %s) "+
+				"and start this member again", err, namespaceOf(h.API.ConfigMapName()), kube.BundleConfigMap)
 			h.Rival(err)
 		}
 		return err
@@ -222,7 +227,8 @@ func (s *Service) publishBundle(ctx context.Context) error {
 	if err := h.Claim(); err != nil {
 		return fmt.Errorf("noting that this cluster is the one: %w", err)
 	}
-	s.cfg.Log.Info("the cluster that this member began is published: others may join", "config_map", h.API.ConfigMapName())
+	s.cfg.Log.Info("the cluster that this member began is published: others may join",
+		"config_map", h.API.ConfigMapName())
 	return nil
 }
 
@@ -248,7 +254,8 @@ func (s *Service) createConfigMap(ctx context.Context, own *identity.Bundle) (*k
 func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBundle) error {
 	name := s.cfg.Home.API.ConfigMapName()
 	if td := found.TrustDomain; td != "" && td != s.cfg.TrustDomain.Name() {
-		return fmt.Errorf("%w: ConfigMap %s is of trust domain %q, not of %q", identity.ErrExists, name, td, s.cfg.TrustDomain.Name())
+		return fmt.Errorf("%w: ConfigMap %s is of trust domain %q, not of %q",
+			identity.ErrExists, name, td, s.cfg.TrustDomain.Name())
 	}
 	for rest := []byte(found.Data[kube.BundlePEM]); ; {
 		var b *pem.Block
@@ -259,7 +266,8 @@ func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBu
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: ConfigMap %s holds no X.509 authority of this cluster: it is another cluster's, or older than its last rotation", identity.ErrExists, name)
+	return fmt.Errorf("%w: ConfigMap %s holds no X.509 authority of this cluster: "+
+		"it is another cluster's, or older than its last rotation", identity.ErrExists, name)
 }
 
 // Register registers the kube cluster as an operator would with countersign kube add. One that is registered stays as
@@ -274,11 +282,15 @@ func (s *Service) Register(ctx context.Context) error {
 	if k, ok := s.cfg.State.KubeCluster(h.Cluster); ok {
 		s.status.warn.Do(func() {
 			if h.Audience != "" && h.Audience != k.Audience {
-				s.cfg.Log.Warn("tokens for kubernetes.audience are refused, for the kube cluster is registered with another audience: change it with countersign kube add --replace --audience", "kube_cluster", h.Cluster, "audience", h.Audience, "registered", k.Audience)
+				s.cfg.Log.Warn("tokens for kubernetes.audience are refused, for the kube cluster is "+
+					"registered with another audience: change it with countersign kube add --replace --audience",
+					"kube_cluster", h.Cluster, "audience", h.Audience, "registered", k.Audience)
 			}
 			for _, a := range h.AgentAccounts {
 				if !slices.Contains(k.AgentAccounts, a) {
-					s.cfg.Log.Warn("a service account that kubernetes.agent_accounts names may have no agents, for the kube cluster is registered without it: allow it with countersign kube add --replace --agent-account", "kube_cluster", h.Cluster, "account", a)
+					s.cfg.Log.Warn("a service account that kubernetes.agent_accounts names may have no agents, "+
+						"for the kube cluster is registered without it: allow it with countersign kube add --replace "+
+						"--agent-account", "kube_cluster", h.Cluster, "account", a)
 				}
 			}
 		})
@@ -293,19 +305,22 @@ func (s *Service) Register(ctx context.Context) error {
 		return fmt.Errorf("registering kube cluster %q: %w", h.Cluster, err)
 	}
 	req := &adminv1.KubeCluster{
-		Name: h.Cluster, Issuer: issuer, Audience: audience, JwksUrl: homeKeys, Kubeconfig: h.Kubeconfig, TokenReview: true,
+		Name: h.Cluster, Issuer: issuer, Audience: audience, JwksUrl: homeKeys, Kubeconfig: h.Kubeconfig,
+		TokenReview:   true,
 		AgentAccounts: h.AgentAccounts, DefaultId: h.DefaultID,
 	}
-	return s.cfg.RPC.AsSelf(ctx, adminv1.Admin_AddKubeCluster_FullMethodName, req, func(ctx context.Context) (any, error) {
-		return s.cfg.Operator.AddKubeCluster(ctx, req)
-	})
+	return s.cfg.RPC.AsSelf(ctx, adminv1.Admin_AddKubeCluster_FullMethodName, req,
+		func(ctx context.Context) (any, error) {
+			return s.cfg.Operator.AddKubeCluster(ctx, req)
+		})
 }
 
 // VerifyPod asks the API server about the token of a pod that wants to join. The caller waits for a verification slot,
 // and gets no details until its token is authenticated.
 func (s *Service) VerifyPod(ctx context.Context, token []byte, name string) (*kube.Claims, error) {
 	if s.cfg.Home.API == nil || !s.cfg.Home.Forms {
-		return nil, fmt.Errorf("%w: this member admits no pods by their tokens: set kubernetes.stateful_set on all members, or make a join token (countersign token create --server)", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: this member admits no pods by their tokens: set kubernetes.stateful_set on all "+
+			"members, or make a join token (countersign token create --server)", identity.ErrPrecondition)
 	}
 	release, err := s.cfg.RPC.WaitForVerification(ctx)
 	if err != nil {

@@ -35,7 +35,8 @@ func TestClaimsOnlyItsOwnConfigMap(t *testing.T) {
 			Rival:     func(error) { rival = true },
 		}})
 		m.State.Must(err)
-		if err := s.publishBundle(t.Context()); (err == nil) != ours || rival == ours || (s.CheckClaimed() == nil) != ours {
+		if err := s.publishBundle(t.Context()); (err == nil) != ours || rival == ours ||
+			(s.CheckClaimed() == nil) != ours {
 			t.Errorf("ours %t: claimed %t, rival %t, %v", ours, claimed, rival, err)
 		}
 	}

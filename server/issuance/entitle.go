@@ -36,7 +36,8 @@ func (s *Service) Entitled(sel []identity.Selector, now time.Time) (grants []gra
 		return nil, nil, fmt.Errorf("%w: no entry matches the workload; it has %v", identity.ErrDenied, sel)
 	}
 	if len(entries) > rpc.MaxIdentities {
-		return nil, nil, fmt.Errorf("%w: %d entries match the workload: at the most %d", identity.ErrPrecondition, len(entries), rpc.MaxIdentities)
+		return nil, nil, fmt.Errorf("%w: %d entries match the workload: at the most %d",
+			identity.ErrPrecondition, len(entries), rpc.MaxIdentities)
 	}
 	for _, e := range entries {
 		g, err := s.expandEntry(e, sel)
@@ -100,7 +101,8 @@ func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant
 	// The holder of a downstream ID can have a CA signed, so no template or ordinary entry may give that ID.
 	if !e.Downstream {
 		if d, ok := s.cfg.State.Downstream(g.ID.String()); ok {
-			return g, fmt.Errorf("%w: %s is the ID of a cluster below (entry %s), which only a downstream entry gives", identity.ErrDenied, g.ID, d.ID)
+			return g, fmt.Errorf("%w: %s is the ID of a cluster below (entry %s), which only a downstream entry gives",
+				identity.ErrDenied, g.ID, d.ID)
 		}
 	}
 	if err := s.cfg.Access.CheckGrant(e, g.ID, sel); err != nil {
@@ -156,7 +158,9 @@ func (s *Service) defaultEntry(cluster string) *identity.Entry {
 	if !ok || k.DefaultID == "" {
 		return nil
 	}
-	return &identity.Entry{ID: DefaultEntryID(cluster), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID, Revision: k.Revision}
+	return &identity.Entry{
+		ID: DefaultEntryID(cluster), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID, Revision: k.Revision,
+	}
 }
 
 // certifiable returns the grants whose DNS names the upstream chain permits. outside explains the others and wraps
@@ -167,7 +171,8 @@ func (s *Service) certifiable(grants []grant) (can []grant, outside error) {
 	}
 	for _, g := range grants {
 		if err := s.cfg.CA.CheckDNSNames(g.dns); err != nil {
-			outside = errors.Join(outside, fmt.Errorf("%w: %s by entry %s: %v", identity.ErrDenied, g.ID, g.entry.ID, err))
+			outside = errors.Join(outside,
+				fmt.Errorf("%w: %s by entry %s: %v", identity.ErrDenied, g.ID, g.entry.ID, err))
 			continue
 		}
 		can = append(can, g)

@@ -19,13 +19,15 @@ import (
 
 // withFacts adds the facts of a pod to what its token proves, if an entry could match by them. sel must be sorted; so
 // is the result.
-func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims, sel []identity.Selector) ([]identity.Selector, error) {
+func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims,
+	sel []identity.Selector) ([]identity.Selector, error) {
 	if !s.cfg.State.FactsMatter(sel) {
 		return sel, nil
 	}
 	facts, err := s.cfg.Pods.Facts(ctx, pod)
 	if err != nil && who.Kind != rpc.Agent {
-		err = rpc.Withhold(err, "an entry for labels or owners could match the pod, and this member cannot tell them now: ask its operators")
+		err = rpc.Withhold(err, "an entry for labels or owners could match the pod, and this member cannot tell them "+
+			"now: ask its operators")
 	}
 	if err != nil {
 		return nil, err

@@ -27,16 +27,24 @@ func TestRecordsBeforeSigning(t *testing.T) {
 	diskErr := errors.New("no space left on device")
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{}, Ready: m.Ready,
-		Ledger: usage.NewLedger(usage.Config{Now: m.Self.Now, Keep: func(map[string]time.Time) error { return diskErr }}),
+		Ledger: usage.NewLedger(usage.Config{
+			Now: m.Self.Now, Keep: func(map[string]time.Time) error { return diskErr },
+		}),
 	})
 	agent := m.Node("a")
-	entry := identity.Entry{ID: "e", SPIFFEID: "spiffe://example.org/web", Selectors: []identity.Selector{"agent:kind:join_token", "unix:uid:7"}}
+	entry := identity.Entry{
+		ID: "e", SPIFFEID: "spiffe://example.org/web",
+		Selectors: []identity.Selector{"agent:kind:join_token", "unix:uid:7"},
+	}
 	m.State.Must(servertest.ErrOf(m.State.CreateEntry(t.Context(), m.Now, entry)))
 	ctx := rpc.WithCall(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Agent}, Agent: &agent})
 	issue := func(selector string, want error, records int) {
 		t.Helper()
-		resp, err := s.IssueJWT(ctx, &workloadv1.IssueJWTRequest{Audience: []string{"db"}, Evidence: &workloadv1.Evidence{Selectors: []string{selector}}})
-		if n := len(m.Audit.Find(audit.IssueJWT, audit.OK)); !errors.Is(err, want) || n != records || len(resp.GetSvids()) != records {
+		resp, err := s.IssueJWT(ctx, &workloadv1.IssueJWTRequest{
+			Audience: []string{"db"}, Evidence: &workloadv1.Evidence{Selectors: []string{selector}},
+		})
+		if n := len(m.Audit.Find(audit.IssueJWT, audit.OK)); !errors.Is(err, want) || n != records ||
+			len(resp.GetSvids()) != records {
 			t.Errorf("%d SVIDs, %d records, error %v; want %d and %v", len(resp.GetSvids()), n, err, records, want)
 		}
 	}
@@ -70,7 +78,10 @@ func FuzzEvidence(f *testing.F) {
 			return
 		}
 		ev.Token = ""
-		sel, err := (&Service{}).Prove(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Agent}, Agent: &identity.Agent{Selectors: []identity.Selector{"agent:kind:kube"}}}, &ev)
+		sel, err := (&Service{}).Prove(t.Context(), rpc.Call{
+			Caller: rpc.Caller{Kind: rpc.Agent},
+			Agent:  &identity.Agent{Selectors: []identity.Selector{"agent:kind:kube"}},
+		}, &ev)
 		for _, s := range sel {
 			if err != nil || s.Proven() && s != "agent:kind:kube" {
 				t.Fatalf("proven: %v (error %v)", sel, err)

@@ -40,7 +40,8 @@ const (
 )
 
 // IssueX509 signs X.509-SVIDs, each request on its own: one that fails does not fail the others.
-func (s *Service) IssueX509(ctx context.Context, req *workloadv1.IssueX509Request) (*workloadv1.IssueX509Response, error) {
+func (s *Service) IssueX509(ctx context.Context,
+	req *workloadv1.IssueX509Request) (*workloadv1.IssueX509Response, error) {
 	if err := s.cfg.Ready(); err != nil {
 		return nil, err
 	}
@@ -71,7 +72,8 @@ func (s *Service) IssueX509(ctx context.Context, req *workloadv1.IssueX509Reques
 	return nil, errRenewed
 }
 
-func (s *Service) issueBatch(ctx context.Context, who rpc.Call, reqs []*workloadv1.X509Request) (results []*workloadv1.X509Result, chain [][]byte, mixed bool) {
+func (s *Service) issueBatch(ctx context.Context, who rpc.Call,
+	reqs []*workloadv1.X509Request) (results []*workloadv1.X509Result, chain [][]byte, mixed bool) {
 	recordCtx := ctx // the batch's time limit applies to verifying evidence, not to recording
 	if end, ok := ctx.Deadline(); ok {
 		// An unresponsive API server must not make the whole batch time out.
@@ -165,7 +167,8 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 	if err != nil {
 		return fail(err)
 	}
-	w.res.Selectors, w.workload = api.SelectorsToWire(identity.WithoutFacts(sel)), workloadOf(sel) // agents need not know labels
+	// agents need not know labels
+	w.res.Selectors, w.workload = api.SelectorsToWire(identity.WithoutFacts(sel)), workloadOf(sel)
 	now := s.cfg.Now()
 	grants, unusable, err := s.Entitled(sel, now)
 	if err != nil {
@@ -184,12 +187,15 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 	w.prepared = make([]*ca.PreparedX509, len(grants))
 	w.events = make([]audit.Event, len(grants))
 	for i, g := range grants {
-		p, err := s.cfg.CA.PrepareX509(identity.Issuance{ID: g.ID, PublicKey: key, DNSNames: g.dns, TTL: clampTTL(g.entry.X509TTL, s.cfg.X509TTL, g.entry, now)})
+		p, err := s.cfg.CA.PrepareX509(identity.Issuance{
+			ID: g.ID, PublicKey: key, DNSNames: g.dns, TTL: clampTTL(g.entry.X509TTL, s.cfg.X509TTL, g.entry, now),
+		})
 		if err != nil {
 			return fail(fmt.Errorf("preparing the SVID of entry %s: %w", g.entry.ID, err))
 		}
 		e := s.cfg.RPC.Event(ctx, audit.IssueX509, audit.OK)
-		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision = []string{g.ID.String()}, w.workload, g.entry.ID, g.entry.Revision, rev
+		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
+			[]string{g.ID.String()}, w.workload, g.entry.ID, g.entry.Revision, rev
 		e.Serial, e.NotAfter = p.Serial(), p.NotAfter()
 		w.prepared[i], w.events[i] = p, e
 		if who.Kind == rpc.Agent { // the agent reports the SVID once it has it
@@ -290,12 +296,15 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 	events := make([]audit.Event, len(grants))
 	workload := workloadOf(sel)
 	for i, g := range grants {
-		if prepared[i], err = s.cfg.CA.PrepareJWT(g.ID, req.Audience, clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
+		if prepared[i], err = s.cfg.CA.PrepareJWT(g.ID, req.Audience,
+			clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
 			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
 		}
 		e := s.cfg.RPC.Event(ctx, audit.IssueJWT, audit.OK)
-		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision = []string{g.ID.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
-		e.Audience, e.NotAfter, e.Details = req.Audience, prepared[i].ExpiresAt(), audit.Details{{Key: "kid", Value: prepared[i].KeyID()}}
+		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
+			[]string{g.ID.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
+		e.Audience, e.NotAfter, e.Details =
+			req.Audience, prepared[i].ExpiresAt(), audit.Details{{Key: "kid", Value: prepared[i].KeyID()}}
 		events[i] = e
 		if err := s.cfg.Ledger.RecordIssued(prepared[i].KeyID(), prepared[i].ExpiresAt(), now); err != nil {
 			return nil, err
@@ -316,7 +325,8 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 			return nil, fmt.Errorf("issuing %s: %w", g.ID, err)
 		}
 		resp.Svids = append(resp.Svids, &workloadv1.JWTSVID{
-			EntryId: g.entry.ID, EntryRevision: g.entry.Revision, SpiffeId: g.ID.String(), Token: svid.Token, Hint: g.entry.Hint,
+			EntryId: g.entry.ID, EntryRevision: g.entry.Revision, SpiffeId: g.ID.String(), Token: svid.Token,
+			Hint:     g.entry.Hint,
 			IssuedAt: timestamppb.New(svid.IssuedAt), ExpiresAt: timestamppb.New(svid.ExpiresAt),
 		})
 	}
@@ -333,7 +343,8 @@ func checkBatch(n int, who rpc.Call) error {
 	case n > identity.MaxBatch:
 		return fmt.Errorf("%w: %d requests: at the most %d in one call", identity.ErrInvalid, n, identity.MaxBatch)
 	case n > 1 && who.Kind == rpc.Guest:
-		return fmt.Errorf("%w: %d requests: a caller without a certificate asks for itself only, with exactly one", identity.ErrInvalid, n)
+		return fmt.Errorf("%w: %d requests: a caller without a certificate asks for itself only, with exactly one",
+			identity.ErrInvalid, n)
 	}
 	return nil
 }
@@ -344,7 +355,8 @@ func checkAudience(aud []string) error {
 	}
 	for _, a := range aud {
 		if a == "" || len(a) > identity.MaxAudienceBytes {
-			return fmt.Errorf("%w: an audience of %d bytes: want 1 to %d", identity.ErrInvalid, len(a), identity.MaxAudienceBytes)
+			return fmt.Errorf("%w: an audience of %d bytes: want 1 to %d",
+				identity.ErrInvalid, len(a), identity.MaxAudienceBytes)
 		}
 	}
 	return nil
@@ -355,7 +367,8 @@ func workloadOf(sel []identity.Selector) []string {
 	var out []string
 	for _, x := range sel {
 		switch x.Name() {
-		case "k8s:cluster", "k8s:ns", "k8s:pod-name", "k8s:pod-uid", "unix:uid", "unix:path", "unix:sha256", "systemd:unit":
+		case "k8s:cluster", "k8s:ns", "k8s:pod-name", "k8s:pod-uid", "unix:uid", "unix:path",
+			"unix:sha256", "systemd:unit":
 			out = append(out, string(x))
 		}
 	}

@@ -33,12 +33,15 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 		return nil, err
 	}
 	bundle := s.cfg.State.Bundle() // read before signing, so that it holds the signer's root
-	p, err := s.cfg.CA.PrepareX509(identity.Issuance{ID: id, PublicKey: key, DNSNames: req.DnsNames, TTL: req.Ttl.AsDuration()})
+	p, err := s.cfg.CA.PrepareX509(identity.Issuance{
+		ID: id, PublicKey: key, DNSNames: req.DnsNames, TTL: req.Ttl.AsDuration(),
+	})
 	if err != nil {
 		return nil, err
 	}
 	e := s.cfg.RPC.Event(ctx, audit.MintX509, audit.OK)
-	e.Subjects, e.Revision, e.Serial, e.NotAfter = []string{id.String()}, s.cfg.State.Revision(), p.Serial(), p.NotAfter()
+	e.Subjects, e.Revision, e.Serial, e.NotAfter =
+		[]string{id.String()}, s.cfg.State.Revision(), p.Serial(), p.NotAfter()
 	if len(req.DnsNames) > 0 {
 		e.Details = audit.Details{{Key: "dns_names", Value: strings.Join(req.DnsNames, " ")}}
 	}
@@ -53,7 +56,10 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 		s.cfg.RPC.RecordFailure(e, err)
 		return nil, err
 	}
-	return &adminv1.MintX509Response{Chain: svid.Chain, Bundle: api.BundleToWire(bundle), Serial: p.Serial(), NotAfter: timestamppb.New(svid.NotAfter)}, nil
+	return &adminv1.MintX509Response{
+		Chain: svid.Chain, Bundle: api.BundleToWire(bundle), Serial: p.Serial(),
+		NotAfter: timestamppb.New(svid.NotAfter),
+	}, nil
 }
 
 // MintJWT signs a JWT-SVID.
@@ -76,7 +82,8 @@ func (s *Service) MintJWT(ctx context.Context, req *adminv1.MintJWTRequest) (*ad
 		return nil, err
 	}
 	e := s.cfg.RPC.Event(ctx, audit.MintJWT, audit.OK)
-	e.Subjects, e.Revision, e.Audience, e.NotAfter = []string{id.String()}, s.cfg.State.Revision(), req.Audience, p.ExpiresAt()
+	e.Subjects, e.Revision, e.Audience, e.NotAfter =
+		[]string{id.String()}, s.cfg.State.Revision(), req.Audience, p.ExpiresAt()
 	e.Details = audit.Details{{Key: "kid", Value: p.KeyID()}}
 	if err := s.cfg.Ledger.RecordIssued(p.KeyID(), p.ExpiresAt(), s.cfg.Now()); err != nil {
 		return nil, err
@@ -89,7 +96,9 @@ func (s *Service) MintJWT(ctx context.Context, req *adminv1.MintJWTRequest) (*ad
 		s.cfg.RPC.RecordFailure(e, err)
 		return nil, err
 	}
-	return &adminv1.MintJWTResponse{Token: svid.Token, ExpiresAt: timestamppb.New(svid.ExpiresAt), KeyId: p.KeyID()}, nil
+	return &adminv1.MintJWTResponse{
+		Token: svid.Token, ExpiresAt: timestamppb.New(svid.ExpiresAt), KeyId: p.KeyID(),
+	}, nil
 }
 
 func checkMintTTL(ttl, most time.Duration) error {

@@ -21,19 +21,24 @@ func (s *Service) Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 	var pod *kube.Claims
 	if who.Kind == rpc.Guest {
 		if len(seen) > 0 || token == "" {
-			return nil, fmt.Errorf("%w: a caller without a certificate shows its pod's service account token and nothing else", identity.ErrUnauthenticated)
+			return nil, fmt.Errorf(
+				"%w: a caller without a certificate shows its pod's service account token and nothing else",
+				identity.ErrUnauthenticated)
 		}
 	} else if len(seen) == 0 && token == "" {
 		return nil, fmt.Errorf("%w: no evidence: neither selectors nor a token", identity.ErrInvalid)
 	}
 	for _, sel := range seen {
 		if sel.Proven() {
-			return nil, fmt.Errorf("%w: selector %q cannot be asserted, only proven: agents only say unix: and systemd: ones", identity.ErrDenied, sel)
+			return nil, fmt.Errorf(
+				"%w: selector %q cannot be asserted, only proven: agents only say unix: and systemd: ones",
+				identity.ErrDenied, sel)
 		}
 	}
 	if token != "" {
 		if len(token) > identity.MaxTokenBytes {
-			return nil, fmt.Errorf("%w: a token of %d bytes: at the most %d", identity.ErrInvalid, len(token), identity.MaxTokenBytes)
+			return nil, fmt.Errorf("%w: a token of %d bytes: at the most %d",
+				identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 		}
 		vctx := ctx
 		if who.Agent != nil {
@@ -44,12 +49,15 @@ func (s *Service) Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 			return nil, fmt.Errorf("verifying the pod's token: %w", err)
 		}
 		if who.Agent != nil {
-			if err := sameNode(who.Agent, claims.Cluster, claims.NodeName, claims.Namespace, claims.PodName); err != nil {
+			if err := sameNode(who.Agent, claims.Cluster, claims.NodeName, claims.Namespace,
+				claims.PodName); err != nil {
 				return nil, err
 			}
 		} else if s.cfg.State.NodeBanned(claims.Cluster, claims.NodeName) {
 			// The owner of a banned node has its pods' tokens, and must not be able to use them without the agent.
-			return nil, fmt.Errorf("%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent", identity.ErrDenied, claims.NodeName, claims.Cluster)
+			return nil, fmt.Errorf(
+				"%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent",
+				identity.ErrDenied, claims.NodeName, claims.Cluster)
 		}
 		seen, pod = append(seen, claims.Selectors()...), claims
 	}
@@ -75,7 +83,9 @@ func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (
 	}
 	claims, err := s.cfg.Pods.Verify(ctx, token)
 	if err != nil && !s.VerifierCurrent() {
-		return nil, fmt.Errorf("%w: this member is taking up a change of the kube clusters: try again, or another member", identity.ErrUnavailable)
+		return nil, fmt.Errorf(
+			"%w: this member is taking up a change of the kube clusters: try again, or another member",
+			identity.ErrUnavailable)
 	}
 	if err != nil && who != rpc.Agent {
 		err = rpc.Withhold(err, "verifying the service account token: "+kube.Reason(err))
@@ -86,10 +96,14 @@ func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (
 // sameNode keeps a token from being used anywhere but on the node that its pod runs on: promise 1.
 func sameNode(a *identity.Agent, cluster, node, namespace, pod string) error {
 	if a.KubeNode == "" {
-		return fmt.Errorf("%w: agent %s was attested without a Kubernetes node, so it cannot speak for pods: attest it with its pod's own token (attest.kube), or make its join token with the node (countersign token create --agent --kube-node %s/NODE)", identity.ErrDenied, a.ID, cluster)
+		return fmt.Errorf("%w: agent %s was attested without a Kubernetes node, so it cannot speak for pods: "+
+			"attest it with its pod's own token (attest.kube), or make its join token with the node (countersign "+
+			"token create --agent --kube-node %s/NODE)", identity.ErrDenied, a.ID, cluster)
 	}
 	if a.KubeCluster != cluster || a.KubeNode != node {
-		return fmt.Errorf("%w: pod %s/%s runs on node %q of kube cluster %q, but agent %s speaks for node %q of kube cluster %q", identity.ErrDenied, namespace, pod, node, cluster, a.ID, a.KubeNode, a.KubeCluster)
+		return fmt.Errorf(
+			"%w: pod %s/%s runs on node %q of kube cluster %q, but agent %s speaks for node %q of kube cluster %q",
+			identity.ErrDenied, namespace, pod, node, cluster, a.ID, a.KubeNode, a.KubeCluster)
 	}
 	return nil
 }

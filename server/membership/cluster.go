@@ -35,7 +35,8 @@ func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1
 	}
 	clocks := s.cfg.Clock.Compare(all, s.cfg.Now(), s.cfg.Clock.Uptime()-began)
 	resp := &adminv1.ClusterStatusResponse{
-		TrustDomain: s.cfg.TrustDomain.Name(), Level: s.cfg.State.Level(), FailureTolerance: uint32(tolerance(all)), Healthy: len(all) > 0,
+		TrustDomain: s.cfg.TrustDomain.Name(), Level: s.cfg.State.Level(), FailureTolerance: uint32(tolerance(all)),
+		Healthy: len(all) > 0,
 	}
 	agreed := agreedIndex(all)
 	for _, h := range all {
@@ -44,7 +45,8 @@ func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1
 			s.cfg.Log.Warn("a member tells nonsense of itself", "member", h.ID, "error", err)
 		}
 		m := &adminv1.ClusterStatusResponse_Member{
-			Id: h.ID, Address: h.Address, Voter: h.Voter, Leader: h.Leader, AppliedIndex: h.Applied, Lag: agreed - min(agreed, h.Applied),
+			Id: h.ID, Address: h.Address, Voter: h.Voter, Leader: h.Leader, AppliedIndex: h.Applied,
+			Lag:     agreed - min(agreed, h.Applied),
 			Version: info.Version, DiskFree: info.DiskFree, DiskTotal: info.DiskTotal,
 			Issuing: info.Issuing, NotIssuingBecause: info.NotIssuingBecause, StartedAt: api.TimeToWire(info.StartedAt),
 		}
@@ -56,7 +58,8 @@ func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1
 		if h.Reachable && len(h.Info) > 0 { // an answer without an info has no contact time
 			m.LastContact = durationpb.New(h.LastContact)
 		}
-		if m.UnhealthyBecause = s.cfg.Clock.ExplainWrongClock(&clocks, h.ID); m.UnhealthyBecause == "" { // a wrong clock may be why it does not issue
+		// a wrong clock may be why it does not issue
+		if m.UnhealthyBecause = s.cfg.Clock.ExplainWrongClock(&clocks, h.ID); m.UnhealthyBecause == "" {
 			m.UnhealthyBecause = unhealthy(h, info, m.Lag)
 		}
 		m.Healthy = m.UnhealthyBecause == ""
@@ -140,7 +143,8 @@ func (s *Service) RemoveMember(ctx context.Context, req *adminv1.NameRequest) (*
 	}
 	if !self {
 		if err := s.forgetMember(ctx, target.ID); err != nil {
-			s.cfg.Log.Warn("cannot tell the agents that a member is gone: the leader will", "member", target.ID, "error", err)
+			s.cfg.Log.Warn("cannot tell the agents that a member is gone: the leader will",
+				"member", target.ID, "error", err)
 		}
 	}
 	s.cfg.Log.Info("member removed", "member", target.ID, "address", target.Address)
@@ -176,12 +180,13 @@ func (s *Service) Leave(ctx context.Context) error { return s.Release(ctx, s.cfg
 // Release is Leave for another member that will not come back and cannot do it itself.
 func (s *Service) Release(ctx context.Context, id string) error {
 	req := &adminv1.NameRequest{Name: id}
-	return s.cfg.RPC.AsSelf(ctx, adminv1.Admin_RemoveMember_FullMethodName, req, func(ctx context.Context) (any, error) {
-		if _, err := s.prepareRemoval(ctx, req.Name); err != nil {
-			return nil, err
-		}
-		return &adminv1.Empty{}, s.cfg.Cluster.RemoveMember(ctx, req.Name)
-	})
+	return s.cfg.RPC.AsSelf(ctx, adminv1.Admin_RemoveMember_FullMethodName, req,
+		func(ctx context.Context) (any, error) {
+			if _, err := s.prepareRemoval(ctx, req.Name); err != nil {
+				return nil, err
+			}
+			return &adminv1.Empty{}, s.cfg.Cluster.RemoveMember(ctx, req.Name)
+		})
 }
 
 func (s *Service) forgetMember(ctx context.Context, id string) error {
@@ -212,7 +217,8 @@ func checkRemovable(all []peers.MemberHealth, id string) (*peers.MemberHealth, e
 		}
 	}
 	if len(rest) == 0 {
-		return nil, fmt.Errorf("%w: it is the last member with a vote: let another join first", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: it is the last member with a vote: let another join first",
+			identity.ErrPrecondition)
 	}
 	up, why := 0, []string(nil)
 	for _, h := range rest {
@@ -223,7 +229,9 @@ func checkRemovable(all []peers.MemberHealth, id string) (*peers.MemberHealth, e
 		}
 	}
 	if need := peers.Quorum(len(rest)); up < need {
-		return nil, fmt.Errorf("%w: of the %d members that would be left, %d must be up to decide anything, and %d are (%s cannot be reached): bring up or remove those first, or if they are lost for good see countersign cluster recover",
+		return nil, fmt.Errorf("%w: of the %d members that would be left, %d must be up to decide anything, "+
+			"and %d are (%s cannot be reached): bring up or remove those first, or if they are lost for good see "+
+			"countersign cluster recover",
 			identity.ErrPrecondition, len(rest), need, up, strings.Join(why, ", "))
 	}
 	return &all[i], nil
@@ -248,13 +256,15 @@ func (s *Service) TransferLeader(ctx context.Context, req *adminv1.NameRequest) 
 			for i, m := range members {
 				names[i] = m.ID
 			}
-			return nil, fmt.Errorf("%w: member %q: the members are %s", identity.ErrNotFound, req.Name, strings.Join(names, ", "))
+			return nil, fmt.Errorf("%w: member %q: the members are %s",
+				identity.ErrNotFound, req.Name, strings.Join(names, ", "))
 		case !members[i].Voter:
 			return nil, fmt.Errorf("%w: member %q has no vote yet: it cannot lead", identity.ErrPrecondition, req.Name)
 		case members[i].Leader:
 			return &adminv1.Empty{}, nil
 		}
-	} else if others := slices.DeleteFunc(slices.Clone(members), func(m peers.MemberStatus) bool { return !m.Voter || m.Leader }); len(others) == 0 {
+	} else if others := slices.DeleteFunc(slices.Clone(members),
+		func(m peers.MemberStatus) bool { return !m.Voter || m.Leader }); len(others) == 0 {
 		return nil, fmt.Errorf("%w: there is no other member with a vote", identity.ErrPrecondition)
 	}
 	if err := s.cfg.Cluster.TransferLeader(ctx, req.Name); err != nil {

@@ -81,17 +81,23 @@ func TestUnhealthy(t *testing.T) {
 		"well":              {func(*peers.MemberHealth) {}, 5, ""},
 		"of an old version": {func(h *peers.MemberHealth) { h.Info = nil }, 0, ""},
 		"down":              {servertest.Down, 0, "it cannot be reached: connection refused"},
-		"down, without why": {func(h *peers.MemberHealth) { servertest.Down(h); h.Problem = "" }, 0, "it cannot be reached"},
+		"down, without why": {
+			func(h *peers.MemberHealth) { servertest.Down(h); h.Problem = "" }, 0, "it cannot be reached",
+		},
 		"not issuing": {func(h *peers.MemberHealth) {
 			h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Issuing, i.NotIssuingBecause = false, "no leader" })
 		}, 0, "it does not issue: no leader"},
-		"out of contact": {func(h *peers.MemberHealth) { h.LastContact = time.Minute }, 0, "has not heard from a leader for 1m0s"},
+		"out of contact": {
+			func(h *peers.MemberHealth) { h.LastContact = time.Minute }, 0, "has not heard from a leader for 1m0s",
+		},
 		"behind":         {func(*peers.MemberHealth) {}, maxLag + 1, "2049 log entries behind"},
 		"without a vote": {func(h *peers.MemberHealth) { h.Voter = false }, 0, "no vote yet"},
 		"with a full disk": {func(h *peers.MemberHealth) {
 			h.Info = servertest.Info(func(i *peers.MemberInfo) { i.DiskFree = 5 << 20 })
 		}, 0, "5 MiB free"},
-		"in trouble, but up": {func(h *peers.MemberHealth) { h.Problem = "the log is damaged" }, 0, "the log is damaged"},
+		"in trouble, but up": {
+			func(h *peers.MemberHealth) { h.Problem = "the log is damaged" }, 0, "the log is damaged",
+		},
 	} {
 		h := servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m2": c.edit})[1]
 		i, err := peers.ParseMemberInfo(h.Info)
@@ -111,18 +117,32 @@ func TestMayRemove(t *testing.T) {
 		want error
 		says string
 	}{
-		"one of three":                      {servertest.ThreeMembers(nil), "m3", nil, ""},
-		"the leader":                        {servertest.ThreeMembers(nil), "m1", nil, ""},
-		"the dead one":                      {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": servertest.Down}), "m3", nil, ""},
-		"a living one beside a dead one":    {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": servertest.Down}), "m2", identity.ErrPrecondition, "m3 cannot be reached"},
-		"nobody":                            {servertest.ThreeMembers(nil), "m4", identity.ErrNotFound, "m1, m2, m3"},
-		"the last":                          {servertest.ThreeMembers(nil)[:1], "m1", identity.ErrPrecondition, "last member with a vote"},
-		"the last but a newcomer":           {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m2": func(h *peers.MemberHealth) { h.Voter = false }})[:2], "m1", identity.ErrPrecondition, "last member with a vote"},
-		"a newcomer, whatever else is down": {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m2": servertest.Down, "m3": func(h *peers.MemberHealth) { h.Voter = false }}), "m3", nil, ""},
-		"one of two":                        {servertest.ThreeMembers(nil)[:2], "m2", nil, ""},
+		"one of three": {servertest.ThreeMembers(nil), "m3", nil, ""},
+		"the leader":   {servertest.ThreeMembers(nil), "m1", nil, ""},
+		"the dead one": {
+			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": servertest.Down}), "m3", nil, "",
+		},
+		"a living one beside a dead one": {
+			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": servertest.Down}), "m2",
+			identity.ErrPrecondition, "m3 cannot be reached",
+		},
+		"nobody":   {servertest.ThreeMembers(nil), "m4", identity.ErrNotFound, "m1, m2, m3"},
+		"the last": {servertest.ThreeMembers(nil)[:1], "m1", identity.ErrPrecondition, "last member with a vote"},
+		"the last but a newcomer": {
+			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
+				"m2": func(h *peers.MemberHealth) { h.Voter = false },
+			})[:2], "m1", identity.ErrPrecondition, "last member with a vote",
+		},
+		"a newcomer, whatever else is down": {
+			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
+				"m2": servertest.Down, "m3": func(h *peers.MemberHealth) { h.Voter = false },
+			}), "m3", nil, "",
+		},
+		"one of two": {servertest.ThreeMembers(nil)[:2], "m2", nil, ""},
 	} {
 		got, err := checkRemovable(c.all, c.id)
-		if !errors.Is(err, c.want) || c.want == nil && got.ID != c.id || c.want != nil && !strings.Contains(err.Error(), c.says) {
+		if !errors.Is(err, c.want) || c.want == nil && got.ID != c.id ||
+			c.want != nil && !strings.Contains(err.Error(), c.says) {
 			t.Errorf("%s: %v, %v", name, got, err)
 		}
 	}
@@ -135,10 +155,18 @@ func TestTolerance(t *testing.T) {
 		all  []peers.MemberHealth
 		want int
 	}{
-		"none": {nil, 0}, "one": {servertest.ThreeMembers(nil)[:1], 0}, "two": {servertest.ThreeMembers(nil)[:2], 0}, "three": {servertest.ThreeMembers(nil), 1}, "five": {five, 2},
-		"two of three up":    {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": servertest.Down}), 0},
-		"one of three up":    {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m2": servertest.Down, "m3": servertest.Down}), 0},
-		"two and a newcomer": {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": func(h *peers.MemberHealth) { h.Voter = false }}), 0},
+		"none": {nil, 0}, "one": {servertest.ThreeMembers(nil)[:1], 0}, "two": {servertest.ThreeMembers(nil)[:2], 0},
+		"three": {servertest.ThreeMembers(nil), 1}, "five": {five, 2},
+		"two of three up": {servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": servertest.Down}), 0},
+		"one of three up": {
+			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m2": servertest.Down, "m3": servertest.Down}),
+			0,
+		},
+		"two and a newcomer": {
+			servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
+				"m3": func(h *peers.MemberHealth) { h.Voter = false },
+			}), 0,
+		},
 	} {
 		if got := tolerance(c.all); got != c.want {
 			t.Errorf("%s: %d, want %d", name, got, c.want)

@@ -23,7 +23,8 @@ const (
 // ExamineMembers checks each member's health, the leader, and how many failures the cluster survives.
 func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 	if x.HealthErr != nil {
-		x.Add(checkup.Error, "cluster", "the members cannot be asked: "+x.HealthErr.Error(), "see countersign cluster status")
+		x.Add(checkup.Error, "cluster", "the members cannot be asked: "+x.HealthErr.Error(),
+			"see countersign cluster status")
 		return
 	}
 	agreed, leader, voters, up := agreedIndex(x.Healths), false, 0, 0
@@ -44,18 +45,25 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 			if h.Reachable && !h.Voter {
 				severity = checkup.Notice
 			}
-			x.Add(severity, "member "+h.ID, why, "see its log and countersign cluster status; if it is lost for good, countersign cluster remove "+h.ID)
+			x.Add(severity, "member "+h.ID, why,
+				"see its log and countersign cluster status; if it is lost for good, countersign cluster remove "+h.ID)
 		}
 	}
 	switch {
 	case !leader:
-		x.Add(checkup.Error, "cluster", "no member leads: nothing can be changed, and issuance ends after max_staleness", "bring up members until a majority can reach each other; if that is lost for good, see countersign cluster recover --help")
+		x.Add(checkup.Error, "cluster",
+			"no member leads: nothing can be changed, and issuance ends after max_staleness",
+			"bring up members until a majority can reach each other; "+
+				"if that is lost for good, see countersign cluster recover --help")
 	case voters == 1:
-		x.Add(checkup.Notice, "cluster", "there is one member: if it is down, nothing is issued", "let two more join: "+s.joinBy())
+		x.Add(checkup.Notice, "cluster", "there is one member: if it is down, nothing is issued",
+			"let two more join: "+s.joinBy())
 	case voters%2 == 0:
-		x.Add(checkup.Notice, "cluster", fmt.Sprintf("%d members survive no more losses than %d", voters, voters-1), "let one more join, or remove one")
+		x.Add(checkup.Notice, "cluster", fmt.Sprintf("%d members survive no more losses than %d", voters, voters-1),
+			"let one more join, or remove one")
 	case up-peers.Quorum(voters) == 0:
-		x.Add(checkup.Warning, "cluster", "no further member may fail: there would be no leader", "bring up the members that are down")
+		x.Add(checkup.Warning, "cluster", "no further member may fail: there would be no leader",
+			"bring up the members that are down")
 	}
 }
 
@@ -80,10 +88,12 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 			all = append(all, v+" on "+strings.Join(ids, ", "))
 		}
 		slices.Sort(all)
-		x.Add(checkup.Warning, "cluster", "members run different versions: "+strings.Join(all, "; "), "upgrade all to the newest, one at a time (docs/OPERATIONS.md)")
+		x.Add(checkup.Warning, "cluster", "members run different versions: "+strings.Join(all, "; "),
+			"upgrade all to the newest, one at a time (docs/OPERATIONS.md)")
 	}
 	if have := s.cfg.State.Level(); have < s.cfg.Level {
-		x.Add(checkup.Warning, "cluster", fmt.Sprintf("the cluster works at level %d, and this version knows %d", have, s.cfg.Level), "upgrade or remove the members that hold it back: countersign cluster status")
+		x.Add(checkup.Warning, "cluster", fmt.Sprintf("the cluster works at level %d, and this version knows %d",
+			have, s.cfg.Level), "upgrade or remove the members that hold it back: countersign cluster status")
 	}
 }
 
@@ -91,7 +101,9 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if info.DiskTotal > 0 && float64(info.DiskFree) < diskWarn*float64(info.DiskTotal) {
-			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("its disk has %d%% free (%d MiB)", info.DiskFree*100/info.DiskTotal, info.DiskFree>>20), "make room: on a full disk nothing is recorded, and so nothing decided")
+			x.Add(checkup.Warning, "member "+id,
+				fmt.Sprintf("its disk has %d%% free (%d MiB)", info.DiskFree*100/info.DiskTotal, info.DiskFree>>20),
+				"make room: on a full disk nothing is recorded, and so nothing decided")
 		}
 	}
 }
@@ -107,7 +119,8 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 	}
 	for id, what := range trouble {
 		if what != "" {
-			x.Add(checkup.Warning, "member "+id, what, "mend it before that member is restarted, and leave its data folder as it is (docs/SEALING.md)")
+			x.Add(checkup.Warning, "member "+id, what,
+				"mend it before that member is restarted, and leave its data folder as it is (docs/SEALING.md)")
 		}
 	}
 	if !c.enabled() {
@@ -122,20 +135,27 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 			}
 		}
 		if old > 0 {
-			x.Add(checkup.Warning, "cluster", fmt.Sprintf("%d keys are sealed under an old data key", old), "countersign seal rewrap")
+			x.Add(checkup.Warning, "cluster", fmt.Sprintf("%d keys are sealed under an old data key", old),
+				"countersign seal rewrap")
 		}
 	}
 	for _, t := range s.cfg.State.SealTerms() {
 		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > 10*time.Minute {
-			x.Add(checkup.Warning, "data key "+strconv.FormatUint(uint64(t.Number), 10), fmt.Sprintf("members are waited for since %v; %s have it", age.Round(time.Minute), strings.Join(t.Holders, ", ")), "bring up the others, or remove them; countersign seal status names them")
+			x.Add(checkup.Warning, "data key "+strconv.FormatUint(uint64(t.Number), 10),
+				fmt.Sprintf("members are waited for since %v; %s have it",
+					age.Round(time.Minute), strings.Join(t.Holders, ", ")),
+				"bring up the others, or remove them; countersign seal status names them")
 		}
 	}
 	if n := len(s.cfg.State.SealTerms()); n > keepTerms+1 {
-		x.Add(checkup.Warning, "cluster", fmt.Sprintf("there are %d data keys: the old ones cannot be dropped while a member is away", n), "bring up every member, or remove it; countersign seal drop says what else is in the way")
+		x.Add(checkup.Warning, "cluster",
+			fmt.Sprintf("there are %d data keys: the old ones cannot be dropped while a member is away", n),
+			"bring up every member, or remove it; countersign seal drop says what else is in the way")
 	}
 	for _, m := range s.sealReports(ctx) {
 		if m.Problem == "" && ok && !slices.Contains(m.Terms, active.Number) {
-			x.Add(checkup.Error, "member "+m.Id, fmt.Sprintf("it does not have data key %d, which is active", active.Number), "see its log: it should have fetched it")
+			x.Add(checkup.Error, "member "+m.Id, fmt.Sprintf("it does not have data key %d, which is active",
+				active.Number), "see its log: it should have fetched it")
 		}
 	}
 }
@@ -144,7 +164,9 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if strings.HasPrefix(info.KEK, "file:") {
-			x.Add(checkup.Warning, "member "+id, "its key-encryption key is a file on its machine ("+info.KEK+"): whoever has the disk has both", "name an HSM, a KMS, or Vault in seal.key, or put the file on another disk (docs/SEALING.md)")
+			x.Add(checkup.Warning, "member "+id,
+				"its key-encryption key is a file on its machine ("+info.KEK+"): whoever has the disk has both",
+				"name an HSM, a KMS, or Vault in seal.key, or put the file on another disk (docs/SEALING.md)")
 		}
 	}
 }
@@ -160,13 +182,17 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 		every := time.Duration(info.BackupEvery) * time.Second
 		switch age := x.Now.Sub(info.BackupAt); {
 		case info.BackupAt.IsZero() && x.Now.Sub(info.StartedAt) > oldBackups*every:
-			x.Add(checkup.Error, "member "+id, "it has made no backup, though it should every "+every.String(), "see its log, and countersign status there")
+			x.Add(checkup.Error, "member "+id, "it has made no backup, though it should every "+every.String(),
+				"see its log, and countersign status there")
 		case !info.BackupAt.IsZero() && age > oldBackups*every+time.Minute:
-			x.Add(checkup.Error, "member "+id, fmt.Sprintf("its newest backup is %v old, and it should make one every %v", age.Round(time.Second), every), "see its log, and countersign status there")
+			x.Add(checkup.Error, "member "+id,
+				fmt.Sprintf("its newest backup is %v old, and it should make one every %v",
+					age.Round(time.Second), every), "see its log, and countersign status there")
 		}
 	}
 	if !some && len(x.Infos) > 0 {
-		x.Add(checkup.Warning, "cluster", "no member makes backups by itself", "set backup.dir on one or more members, or call countersign backup save from a timer (then --ignore backups)")
+		x.Add(checkup.Warning, "cluster", "no member makes backups by itself", "set backup.dir on one or more "+
+			"members, or call countersign backup save from a timer (then --ignore backups)")
 	}
 }
 
@@ -178,7 +204,8 @@ func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.Admins != own.Admins && info.Level >= own.Level {
-			x.Add(checkup.Warning, "member "+id, "admin.ids of its configuration differ from those of "+s.cfg.MemberID, "name the same admins on every member: one that does not know them may give their identities away")
+			x.Add(checkup.Warning, "member "+id, "admin.ids of its configuration differ from those of "+s.cfg.MemberID,
+				"name the same admins on every member: one that does not know them may give their identities away")
 		}
 	}
 }
@@ -192,7 +219,9 @@ func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness {
-			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("max_staleness of its configuration is %v, and %v on %s", time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second, s.cfg.MemberID),
+			x.Add(checkup.Warning, "member "+id, fmt.Sprintf("max_staleness of its configuration is %v, and %v on %s",
+				time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second,
+				s.cfg.MemberID),
 				"give every member the same: when one is cut off, the others count on it")
 		}
 	}

@@ -43,7 +43,8 @@ func (s *Service) Join(ctx context.Context, req *memberv1.JoinRequest) (*memberv
 		}
 	}
 	if len(req.Version) > rpc.MaxVersion {
-		return nil, fmt.Errorf("%w: a version of %d bytes: at the most %d", identity.ErrInvalid, len(req.Version), rpc.MaxVersion)
+		return nil, fmt.Errorf("%w: a version of %d bytes: at the most %d",
+			identity.ErrInvalid, len(req.Version), rpc.MaxVersion)
 	}
 	pod, err := s.admit(ctx, req)
 	if err != nil {
@@ -108,10 +109,14 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 	there := false
 	for _, m := range s.cfg.Cluster.Members() {
 		if m.ID == req.Id && (m.Voter || m.Address != req.Address) && pod != nil {
-			return nil, fmt.Errorf("%w: there is one at %s, and this pod's volume is blank: if that one's volume is lost for good, remove it (countersign cluster remove %s), and the pod joins by itself; if it is not, give the pod its volume back", identity.ErrExists, m.Address, req.Id)
+			return nil, fmt.Errorf("%w: there is one at %s, and this pod's volume is blank: if that one's volume "+
+				"is lost for good, remove it (countersign cluster remove %s), and the pod joins by itself; "+
+				"if it is not, give the pod its volume back", identity.ErrExists, m.Address, req.Id)
 		}
 		if m.ID == req.Id && (m.Voter || m.Address != req.Address) {
-			return nil, fmt.Errorf("%w: there is one at %s: choose another name, or remove that one first (countersign cluster remove)", identity.ErrExists, m.Address)
+			return nil, fmt.Errorf(
+				"%w: there is one at %s: choose another name, or remove that one first (countersign cluster remove)",
+				identity.ErrExists, m.Address)
 		}
 		there = there || m.ID == req.Id
 	}
@@ -130,7 +135,8 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 	// Undo the admission after a lost race for the token. A write with an unknown outcome may have succeeded.
 	if err != nil && !there && !errors.Is(err, identity.ErrUnavailable) && ctx.Err() == nil {
 		if rerr := s.cfg.Cluster.RemoveMember(ctx, req.Id); rerr != nil {
-			s.cfg.Log.Warn("cannot take back the admission of a member: remove it with countersign cluster remove", "member", req.Id, "error", rerr)
+			s.cfg.Log.Warn("cannot take back the admission of a member: remove it with countersign cluster remove",
+				"member", req.Id, "error", rerr)
 		}
 	}
 	return pod, err
@@ -139,11 +145,15 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 func joinEvent(req *memberv1.JoinRequest, pod *kube.Claims, outcome audit.Outcome) audit.Event {
 	e := audit.Event{
 		Action: audit.JoinMember, Outcome: outcome, Subjects: []string{req.Id},
-		Details: audit.Details{{Key: "address", Value: req.Address}, {Key: "version", Value: rpc.ShortText(req.Version)}},
+		Details: audit.Details{
+			{Key: "address", Value: req.Address}, {Key: "version", Value: rpc.ShortText(req.Version)},
+		},
 	}
 	if pod != nil {
-		e.Details = append(e.Details, audit.Detail{Key: "pod", Value: pod.Namespace + "/" + pod.PodName}, audit.Detail{Key: "pod_uid", Value: pod.PodUID},
-			audit.Detail{Key: "account", Value: pod.ServiceAccount}, audit.Detail{Key: "kube_node", Value: pod.Cluster + "/" + pod.NodeName})
+		e.Details = append(e.Details, audit.Detail{Key: "pod", Value: pod.Namespace + "/" + pod.PodName},
+			audit.Detail{Key: "pod_uid", Value: pod.PodUID},
+			audit.Detail{Key: "account", Value: pod.ServiceAccount},
+			audit.Detail{Key: "kube_node", Value: pod.Cluster + "/" + pod.NodeName})
 	}
 	return e
 }
@@ -151,7 +161,8 @@ func joinEvent(req *memberv1.JoinRequest, pod *kube.Claims, outcome audit.Outcom
 // checkLevel refuses a version that could not read the log.
 func (s *Service) checkLevel(req *memberv1.JoinRequest) error {
 	if level := s.cfg.State.Level(); max(req.Level, 1) < level {
-		return fmt.Errorf("%w: the cluster is at level %d, and version %q of the new member knows level %d: install the version that the members run (%s) and start it again",
+		return fmt.Errorf("%w: the cluster is at level %d, and version %q of the new member knows level %d: "+
+			"install the version that the members run (%s) and start it again",
 			identity.ErrPrecondition, level, rpc.ShortText(req.Version), max(req.Level, 1), s.cfg.Version)
 	}
 	return nil
@@ -160,7 +171,8 @@ func (s *Service) checkLevel(req *memberv1.JoinRequest) error {
 func checkAddress(a string) error {
 	host, port, err := net.SplitHostPort(a)
 	if err != nil || host == "" || port == "" || port == "0" || len(a) > 261 {
-		return fmt.Errorf("%w: address %q: want host:port by which the other members and the agents reach it", identity.ErrInvalid, a)
+		return fmt.Errorf("%w: address %q: want host:port by which the other members and the agents reach it",
+			identity.ErrInvalid, a)
 	}
 	if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() {
 		return fmt.Errorf("%w: address %q is unspecified: others cannot reach it; name one", identity.ErrInvalid, a)

@@ -19,7 +19,8 @@ func (s *Service) RegisterMembers(ctx context.Context) {
 		if known[m.ID] == m.Address {
 			continue
 		}
-		if err := s.cfg.State.PutMember(ctx, identity.Member{ID: m.ID, Address: m.Address}); err != nil && ctx.Err() == nil {
+		if err := s.cfg.State.PutMember(ctx, identity.Member{ID: m.ID, Address: m.Address}); err != nil &&
+			ctx.Err() == nil {
 			s.cfg.Log.Warn("cannot register a member: trying again", "member", m.ID, "error", err)
 		}
 	}

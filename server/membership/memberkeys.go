@@ -27,8 +27,10 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 		return nil
 	}
 	for _, old := range s.cfg.State.Members() {
-		if old.ID == m.ID && len(old.Key) > 0 && !bytes.Equal(old.Key, m.Key) { // the leader would not replace the old key
-			return fmt.Errorf("registering the new member in the place of an earlier one of its name: %w; remove it (countersign cluster remove %s) and join with another token", err, m.ID)
+		// the leader would not replace the old key
+		if old.ID == m.ID && len(old.Key) > 0 && !bytes.Equal(old.Key, m.Key) {
+			return fmt.Errorf("registering the new member in the place of an earlier one of its name: %w; "+
+				"remove it (countersign cluster remove %s) and join with another token", err, m.ID)
 		}
 	}
 	s.cfg.Log.Warn("cannot put a new member on the list yet: the leader will", "member", m.ID, "error", err)
@@ -88,5 +90,9 @@ func (s *Service) KeyTrouble() []string {
 	if !lost {
 		return nil
 	}
-	return []string{fmt.Sprintf("this member has lost its lasting key (member.key) and made another, by which the others do not know it. On another member: countersign cluster remove %s; then empty data_dir here and join it with a new token", own.ID)}
+	return []string{
+		fmt.Sprintf("this member has lost its lasting key (member.key) and made another, "+
+			"by which the others do not know it. On another member: countersign cluster remove %s; "+
+			"then empty data_dir here and join it with a new token", own.ID),
+	}
 }

@@ -44,11 +44,13 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 		return nil, errNoSealing
 	}
 	if s.cfg.State.Level() < peers.LevelRotation {
-		return nil, fmt.Errorf("%w: data keys cannot change until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: data keys cannot change until every member runs this version: "+
+			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	active, ok := s.activeTerm()
 	if !ok {
-		return nil, fmt.Errorf("%w: the first data key is not on record yet: try again shortly", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: the first data key is not on record yet: try again shortly",
+			identity.ErrUnavailable)
 	}
 	var out checkup.Effects
 	next := active.Number + 1
@@ -60,7 +62,8 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 		}
 	}
 	if len(out) == 0 {
-		out.Addf("data key %d would be made, given to every member, and everything sealed anew under it; data key %d stays, to open what is old", next, active.Number)
+		out.Addf("data key %d would be made, given to every member, and everything sealed anew under it; "+
+			"data key %d stays, to open what is old", next, active.Number)
 	}
 	for _, m := range s.sealReports(ctx) {
 		if m.Problem != "" {

@@ -67,7 +67,8 @@ type SealKeys interface {
 func (c *Sealing) enabled() bool { return c.Keys != nil }
 
 func (c *Sealing) validate() error {
-	if !c.enabled() || c.Active != nil && c.TermOf != nil && c.Open != nil && c.Retain != nil && c.Rewrap != nil && c.Fetch != nil {
+	if !c.enabled() ||
+		c.Active != nil && c.TermOf != nil && c.Open != nil && c.Retain != nil && c.Rewrap != nil && c.Fetch != nil {
 		return nil
 	}
 	return fmt.Errorf("%w: Sealing is set in part only", identity.ErrInvalid)
@@ -99,7 +100,8 @@ func (s *Service) Keyring(ctx context.Context, _ *memberv1.KeyringRequest) (*mem
 	if err != nil {
 		return nil, err
 	}
-	if err := s.cfg.RPC.Record(ctx, audit.Event{Action: audit.GiveKeyring, Outcome: audit.OK, Subjects: []string{name}}); err != nil {
+	if err := s.cfg.RPC.Record(ctx,
+		audit.Event{Action: audit.GiveKeyring, Outcome: audit.OK, Subjects: []string{name}}); err != nil {
 		return nil, err
 	}
 	plain, err := s.cfg.Sealing.Keyring()
@@ -196,7 +198,8 @@ func (s *Service) fetchTerm(ctx context.Context, t identity.SealTerm) error {
 		// Either the local key with this number was never accepted by the cluster, or this member's state is stale and
 		// the key may have been dropped. The number of a once active key is never reused, so the current state decides.
 		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
-			return fmt.Errorf("data key %d (%s) is not here, or another one is: making sure: %w", t.Number, t.State, err)
+			return fmt.Errorf("data key %d (%s) is not here, or another one is: making sure: %w",
+				t.Number, t.State, err)
 		}
 		if !slices.ContainsFunc(s.cfg.State.SealTerms(), func(n identity.SealTerm) bool {
 			return n.Number == t.Number && subtle.ConstantTimeCompare(n.KeyID, t.KeyID) == 1
@@ -219,7 +222,8 @@ func (s *Service) fetchTerm(ctx context.Context, t identity.SealTerm) error {
 			errs = append(errs, fmt.Errorf("from %s: %w", m.ID, err))
 		}
 	}
-	return fmt.Errorf("%w: data key %d (%s) is not here, and no other member gave it: %w", identity.ErrUnavailable, t.Number, t.State, errors.Join(errs...))
+	return fmt.Errorf("%w: data key %d (%s) is not here, and no other member gave it: %w",
+		identity.ErrUnavailable, t.Number, t.State, errors.Join(errs...))
 }
 
 func holderRank(t *identity.SealTerm, m identity.Member) int {

@@ -68,7 +68,10 @@ type sealSim struct {
 
 func newSealSim(t testing.TB) *sealSim {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	s := &sealSim{t: t, td: td, state: storetest.New(t, td, 2), now: time.Unix(1e9, 0), orphan: map[string]*orphanWatch{}, plain: map[string][]byte{}}
+	s := &sealSim{
+		t: t, td: td, state: storetest.New(t, td, 2), now: time.Unix(1e9, 0), orphan: map[string]*orphanWatch{},
+		plain: map[string][]byte{},
+	}
 	first, err := seal.NewKeyring()
 	if err != nil {
 		t.Fatal(err)
@@ -80,7 +83,9 @@ func newSealSim(t testing.TB) *sealSim {
 		s.state.Must(s.state.PutMember(t.Context(), identity.Member{ID: id, Address: id + ":1"}))
 	}
 	for i := range 3 {
-		a := identity.Authority{ID: fmt.Sprint("a", i), Kind: identity.AuthorityX509, State: identity.AuthorityRetiring, Revision: 1}
+		a := identity.Authority{
+			ID: fmt.Sprint("a", i), Kind: identity.AuthorityX509, State: identity.AuthorityRetiring, Revision: 1,
+		}
 		s.plain[a.ID] = []byte("the key of " + a.ID)
 		if a.SealedKey, err = first.Seal(s.plain[a.ID], identity.AuthorityAD(td, a.Kind, a.ID)); err != nil {
 			t.Fatal(err)
@@ -99,15 +104,20 @@ func (s *sealSim) start(m *sealMember) {
 		s.t.Fatal(err)
 	}
 	m.Dead, m.Steps = false, -1
-	self := peers.Self{TrustDomain: s.td, MemberID: m.id, Now: func() time.Time { return s.now }, Log: slog.New(slog.DiscardHandler)}
+	self := peers.Self{
+		TrustDomain: s.td, MemberID: m.id, Now: func() time.Time { return s.now }, Log: slog.New(slog.DiscardHandler),
+	}
 	m.Service, err = New(Config{
 		Self: self, State: sealProposer{s.state, m},
 		Cluster: &peers.Cluster{ReadBarrier: func(context.Context) error { return nil }, Health: s.health},
-		Clock:   clock.New(clock.Config{Self: self, Source: clock.Source{Uptime: func() time.Duration { return s.now.Sub(time.Unix(0, 0)) }}}),
+		Clock: clock.New(clock.Config{
+			Self: self, Source: clock.Source{Uptime: func() time.Duration { return s.now.Sub(time.Unix(0, 0)) }},
+		}),
 		Sealing: Sealing{
 			Seal: func(plain, ad []byte) ([]byte, error) { return m.Ring.Seal(plain, ad) },
 			Keys: m, Active: func() uint32 { return m.Ring.Active() }, TermOf: seal.TermOf,
-			Open: func(c, ad []byte) ([]byte, error) { return m.Ring.Open(c, ad) }, Rewrap: func(context.Context) error { return nil }, Retain: m.Retain,
+			Open:   func(c, ad []byte) ([]byte, error) { return m.Ring.Open(c, ad) },
+			Rewrap: func(context.Context) error { return nil }, Retain: m.Retain,
 			Fetch: func(_ context.Context, from identity.Member) ([]byte, error) {
 				for _, o := range s.members {
 					if o.id == from.ID && !o.Dead && !m.Dead {
@@ -230,17 +240,21 @@ func TestSealRotates(t *testing.T) {
 	}
 	s.settle()
 	p, err := s.members[0].rotationProgress(5)
-	if err != nil || p.Phase != "distribute" || !slices.Equal(p.WaitingFor, []string{"m3"}) || p.Done != 2 || p.Total != 3 {
+	if err != nil || p.Phase != "distribute" || !slices.Equal(p.WaitingFor, []string{"m3"}) ||
+		p.Done != 2 || p.Total != 3 {
 		t.Errorf("progress %v, %v", p, err)
 	}
-	if n, detail, err := s.members[1].beginRotation(context.Background()); err != nil || n != 5 || !strings.Contains(detail, "already") {
+	if n, detail, err := s.members[1].beginRotation(context.Background()); err != nil || n != 5 ||
+		!strings.Contains(detail, "already") {
 		t.Errorf("rotating at once at another: %d, %q, %v", n, detail, err)
 	}
 	s.start(s.members[2])
 	s.settle()
 	s.check(5)
 	// A new member gets what it lacks from the others.
-	fresh := &sealMember{id: "m4", sim: s, DataKeys: &servertest.DataKeys{Disk: s.members[0].Disk[:len(s.members[0].Disk)-2*36]}}
+	fresh := &sealMember{
+		id: "m4", sim: s, DataKeys: &servertest.DataKeys{Disk: s.members[0].Disk[:len(s.members[0].Disk)-2*36]},
+	}
 	s.members = append(s.members, fresh)
 	s.start(fresh)
 	s.state.Must(s.state.PutMember(t.Context(), identity.Member{ID: "m4", Address: "m4:1"}))
@@ -274,7 +288,8 @@ func TestSealRotationCrashes(t *testing.T) {
 				}
 				n, _, err := s.members[2-by].beginRotation(context.Background())
 				if err != nil || n <= before {
-					t.Fatalf("m%d rotates, m%d dies at step %d: the next rotation: %d, %v", by+1, victim+1, steps, n, err)
+					t.Fatalf("m%d rotates, m%d dies at step %d: the next rotation: %d, %v",
+						by+1, victim+1, steps, n, err)
 				}
 				s.settle()
 				s.check(n)
@@ -306,7 +321,8 @@ func TestSealOrphanIsDropped(t *testing.T) {
 		t.Fatalf("terms: %v", s.state.SealTerms())
 	}
 	s.settle()
-	if _, err := s.members[0].rotationProgress(2); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "given up") {
+	if _, err := s.members[0].rotationProgress(2); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "given up") {
 		t.Errorf("the watcher is told %v", err)
 	}
 	s.check(1)
@@ -328,7 +344,8 @@ func TestSealRotationRefuses(t *testing.T) {
 	s := newSealSim(t)
 	s.state.Install(func(s *storetest.Snapshot) { clear(s.SealTerms) })
 	s.state.ForceLevel(1)
-	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "every member") {
+	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), "every member") {
 		t.Errorf("at level 1: %v", err)
 	}
 	s = newSealSim(t)
@@ -336,7 +353,8 @@ func TestSealRotationRefuses(t *testing.T) {
 	before := s.members[0].Disk
 	nine := &identity.SealTerm{Number: 9, KeyID: s.state.SealTerms()[0].KeyID, State: identity.SealRetired}
 	s.state.Install(func(s *storetest.Snapshot) { s.SealTerms["0000000009"] = nine })
-	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "data key 9") {
+	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "data key 9") {
 		t.Errorf("with a key that this member lacks: %v", err)
 	}
 	s.state.Must(s.state.DropSealTerms(ctx, 9))

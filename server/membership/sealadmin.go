@@ -75,7 +75,9 @@ func (s *Service) sealReports(ctx context.Context) []*adminv1.SealStatusResponse
 			}
 		}
 	}
-	return slices.SortedFunc(maps.Values(byID), func(a, b *adminv1.SealStatusResponse_Member) int { return strings.Compare(a.Id, b.Id) })
+	return slices.SortedFunc(maps.Values(byID), func(a, b *adminv1.SealStatusResponse_Member) int {
+		return strings.Compare(a.Id, b.Id)
+	})
 }
 
 // RotateSeal makes a data key and streams the progress of its activation. Any member can make the key. The leader does
@@ -97,18 +99,21 @@ func (s *Service) RotateSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 func (s *Service) beginRotation(ctx context.Context) (number uint32, detail string, err error) {
 	c := &s.cfg.Sealing
 	if s.cfg.State.Level() < peers.LevelRotation {
-		return 0, "", fmt.Errorf("%w: data keys cannot change until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+		return 0, "", fmt.Errorf("%w: data keys cannot change until every member runs this version: "+
+			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	terms := s.cfg.State.SealTerms()
 	if _, ok := s.activeTerm(); !ok {
-		return 0, "", fmt.Errorf("%w: the first data key is not on record yet: try again shortly", identity.ErrUnavailable)
+		return 0, "", fmt.Errorf("%w: the first data key is not on record yet: try again shortly",
+			identity.ErrUnavailable)
 	}
 	for _, t := range terms {
 		if t.State == identity.SealPending {
 			return t.Number, fmt.Sprintf("data key %d was on its way already", t.Number), nil
 		}
 		if !s.holdsTerm(&t) {
-			return 0, "", fmt.Errorf("%w: this member has yet to fetch data key %d: try again, or ask another member", identity.ErrUnavailable, t.Number)
+			return 0, "", fmt.Errorf("%w: this member has yet to fetch data key %d: try again, or ask another member",
+				identity.ErrUnavailable, t.Number)
 		}
 	}
 	number, id, err := c.Keys.Generate(ctx)
@@ -128,7 +133,8 @@ func (s *Service) beginRotation(ctx context.Context) (number uint32, detail stri
 }
 
 // followRotation sends progress until every value is sealed under the key.
-func (s *Service) followRotation(ctx context.Context, number uint32, detail string, send func(*adminv1.SealProgress) error) error {
+func (s *Service) followRotation(ctx context.Context, number uint32, detail string,
+	send func(*adminv1.SealProgress) error) error {
 	tick := time.NewTicker(sealPoll)
 	defer tick.Stop()
 	var last *adminv1.SealProgress
@@ -151,7 +157,8 @@ func (s *Service) followRotation(ctx context.Context, number uint32, detail stri
 		}
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("%w: it goes on without you (countersign seal status shows how): %w", identity.ErrUnavailable, context.Cause(ctx))
+			return fmt.Errorf("%w: it goes on without you (countersign seal status shows how): %w",
+				identity.ErrUnavailable, context.Cause(ctx))
 		case <-tick.C:
 		}
 	}
@@ -167,13 +174,16 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 	terms := s.cfg.State.SealTerms()
 	i := slices.IndexFunc(terms, func(t identity.SealTerm) bool { return t.Number == number })
 	if i < 0 {
-		return nil, fmt.Errorf("%w: it was given up, since no other member had the key when its maker was lost: nothing changed, rotate again", identity.ErrUnavailable)
+		return nil, fmt.Errorf("%w: it was given up, since no other member had the key when its maker was lost: "+
+			"nothing changed, rotate again", identity.ErrUnavailable)
 	}
 	t := terms[i]
 	if t.State == identity.SealPending {
 		waiting := s.waitingFor(&t)
 		total := uint64(max(1, len(s.cfg.State.Members())))
-		p := &adminv1.SealProgress{Phase: "distribute", Done: total - uint64(len(waiting)), Total: total, WaitingFor: waiting}
+		p := &adminv1.SealProgress{
+			Phase: "distribute", Done: total - uint64(len(waiting)), Total: total, WaitingFor: waiting,
+		}
 		if len(waiting) == 0 {
 			p.Phase = "activate"
 		} else {
@@ -182,7 +192,9 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 		return p, nil
 	}
 	if t.State == identity.SealRetired {
-		return &adminv1.SealProgress{Phase: "done", Detail: fmt.Sprintf("data key %d has a successor already", number)}, nil
+		return &adminv1.SealProgress{
+			Phase: "done", Detail: fmt.Sprintf("data key %d has a successor already", number),
+		}, nil
 	}
 	var total, done uint64
 	for _, v := range s.cfg.State.SealedValues() {
@@ -192,9 +204,16 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 		}
 	}
 	if done < total {
-		return &adminv1.SealProgress{Phase: "reseal", Done: done, Total: total, Detail: fmt.Sprintf("data key %d seals from now on", number)}, nil
+		return &adminv1.SealProgress{
+			Phase: "reseal", Done: done, Total: total, Detail: fmt.Sprintf("data key %d seals from now on", number),
+		}, nil
 	}
-	return &adminv1.SealProgress{Phase: "done", Done: done, Total: total, Detail: fmt.Sprintf("everything is sealed under data key %d; the ones before open what is in old logs, snapshots and backups", number)}, nil
+	return &adminv1.SealProgress{
+		Phase: "done", Done: done, Total: total,
+		Detail: fmt.Sprintf(
+			"everything is sealed under data key %d; the ones before open what is in old logs, snapshots and backups",
+			number),
+	}, nil
 }
 
 // RewrapSeal seals everything under the active data key, and wraps this member's keyring under its present
@@ -209,7 +228,10 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 		return fmt.Errorf("wrapping this member's keyring: %w", err)
 	}
 	s.cfg.Log.Info("keyring wrapped anew")
-	if err := stream.Send(&adminv1.SealProgress{Phase: "rewrap", Done: 1, Total: 1, Detail: "this member's keyring is wrapped under its present key-encryption key"}); err != nil {
+	if err := stream.Send(&adminv1.SealProgress{
+		Phase: "rewrap", Done: 1, Total: 1,
+		Detail: "this member's keyring is wrapped under its present key-encryption key",
+	}); err != nil {
 		return err
 	}
 	n, err := 0, error(nil)
@@ -221,5 +243,8 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	if err != nil {
 		return fmt.Errorf("sealing anew: %w", err)
 	}
-	return stream.Send(&adminv1.SealProgress{Phase: "done", Done: uint64(n), Total: uint64(n), Detail: fmt.Sprintf("%d values were under an older data key", n)})
+	return stream.Send(&adminv1.SealProgress{
+		Phase: "done", Done: uint64(n), Total: uint64(n),
+		Detail: fmt.Sprintf("%d values were under an older data key", n),
+	})
 }

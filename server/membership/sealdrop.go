@@ -36,7 +36,9 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 		return nil, errNoSealing
 	}
 	if s.cfg.State.Level() < peers.LevelDropKeys {
-		return nil, fmt.Errorf("%w: they stay until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+		return nil, fmt.Errorf(
+			"%w: they stay until every member runs this version: countersign cluster status shows versions",
+			identity.ErrPrecondition)
 	}
 	var retired []uint32
 	for _, t := range s.cfg.State.SealTerms() {
@@ -49,7 +51,8 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	}
 	for _, v := range s.cfg.State.SealedValues() {
 		if n, ok := c.TermOf(v.Ciphertext); ok && slices.Contains(retired, n) {
-			return nil, fmt.Errorf("%w: the %s is still sealed under data key %d: the leader seals it anew by itself; try again, or see its log", identity.ErrPrecondition, v.Name, n)
+			return nil, fmt.Errorf("%w: the %s is still sealed under data key %d: "+
+				"the leader seals it anew by itself; try again, or see its log", identity.ErrPrecondition, v.Name, n)
 		}
 	}
 	active, _ := s.activeTerm()
@@ -63,7 +66,8 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 		}
 	}
 	if len(away) > 0 {
-		return nil, fmt.Errorf("%w: every member must be there, for one that is away may need an old data key to start; missing: %s: bring them up, or remove them", identity.ErrPrecondition, strings.Join(away, ", "))
+		return nil, fmt.Errorf("%w: every member must be there, for one that is away may need an old data key to "+
+			"start; missing: %s: bring them up, or remove them", identity.ErrPrecondition, strings.Join(away, ", "))
 	}
 	return retired, nil
 }

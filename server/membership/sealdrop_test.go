@@ -58,12 +58,14 @@ func (s *sealSim) keeps(want ...uint32) {
 func TestSealDrop(t *testing.T) {
 	s := newRotatedSim(t, 3)
 	s.members[1].Dead = true
-	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "m2 (it does not answer)") {
+	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), "m2 (it does not answer)") {
 		t.Errorf("with a member away: %v", err)
 	}
 	s.start(s.members[1])
 	s.state.ForceLevel(2)
-	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "every member runs this version") {
+	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), "every member runs this version") {
 		t.Errorf("at level 2: %v", err)
 	}
 	s.state.ForceLevel(peers.LevelDropKeys)
@@ -81,7 +83,8 @@ func TestSealDrop(t *testing.T) {
 		t.Fatal(err)
 	}
 	s.state.Must(s.state.ResealAuthority(t.Context(), identity.AuthorityX509, "a0", old, 0))
-	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "authority a0 is still sealed under data key 1") {
+	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) ||
+		!strings.Contains(err.Error(), "authority a0 is still sealed under data key 1") {
 		t.Errorf("with a value under an old data key: %v", err)
 	}
 	s.state.Must(s.state.ResealAuthority(t.Context(), identity.AuthorityX509, "a0", now, 0))

@@ -114,7 +114,8 @@ func (s *Service) settleTerm(ctx context.Context, t identity.SealTerm, orphan *o
 	if err := s.cfg.State.DropSealTerms(ctx, t.Number); err != nil {
 		return fmt.Errorf("dropping data key %d, which no member has: %w", t.Number, err)
 	}
-	s.cfg.Log.Warn("data key dropped: the member that made it died before another had it; rotate again", "term", t.Number)
+	s.cfg.Log.Warn("data key dropped: the member that made it died before another had it; rotate again",
+		"term", t.Number)
 	return nil
 }
 

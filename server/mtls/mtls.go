@@ -54,7 +54,8 @@ func (c Config) byLastingKey(leaf *x509.Certificate) (spiffeid.ID, bool, error) 
 		return spiffeid.ID{}, false, nil
 	}
 	keys, strict := c.MemberKeys(name)
-	if slices.ContainsFunc(keys, func(k []byte) bool { return len(k) > 0 && bytes.Equal(k, leaf.RawSubjectPublicKeyInfo) }) {
+	if slices.ContainsFunc(keys,
+		func(k []byte) bool { return len(k) > 0 && bytes.Equal(k, leaf.RawSubjectPublicKeyInfo) }) {
 		return id, true, nil
 	}
 	if strict && len(keys) > 0 {
@@ -216,11 +217,16 @@ func (c Config) unknownMember(name string, err error) error {
 	keys, strict := c.MemberKeys(name)
 	switch {
 	case len(keys) == 0:
-		return fmt.Errorf("%w; its certificate does not count, and it has no lasting key on record: if it was away while its authority was replaced, remove it (countersign cluster remove %s), empty its data_dir, and join it with a new token", err, name)
+		return fmt.Errorf("%w; its certificate does not count, and it has no lasting key on record: "+
+			"if it was away while its authority was replaced, remove it (countersign cluster remove %s), "+
+			"empty its data_dir, and join it with a new token", err, name)
 	case !strict:
-		return fmt.Errorf("%w; its lasting key is none that this member knows: it may have joined while this one was away, which the others tell in a moment", err)
+		return fmt.Errorf("%w; its lasting key is none that this member knows: "+
+			"it may have joined while this one was away, which the others tell in a moment", err)
 	}
-	return fmt.Errorf("%w has another lasting key than the one on record: an earlier member of that name, a folder that was made anew, or another program has its address. If it lost its member.key, remove it (countersign cluster remove %s) and join it with a new token", err, name)
+	return fmt.Errorf("%w has another lasting key than the one on record: "+
+		"an earlier member of that name, a folder that was made anew, or another program has its address. "+
+		"If it lost its member.key, remove it (countersign cluster remove %s) and join it with a new token", err, name)
 }
 
 // Pinned is for a newcomer's first contact: it accepts a member of any trust domain whose chain leads to the
@@ -281,12 +287,14 @@ func verifyPinned(raw [][]byte, pin string, td spiffeid.TrustDomain) error {
 		shown = append(shown, c)
 	}
 	if believed := node.PinnedRoots(shown, pin, time.Now()); len(believed) > 0 {
-		if _, _, err := x509svid.ParseAndVerify(raw, x509bundle.FromX509Authorities(id.TrustDomain(), believed)); err != nil {
+		if _, _, err := x509svid.ParseAndVerify(raw,
+			x509bundle.FromX509Authorities(id.TrustDomain(), believed)); err != nil {
 			return err
 		}
 		return checkMember(id, "")
 	}
-	return fmt.Errorf("no certificate of the server's chain has the CA pin %s: the token is of another cluster, or this is not the cluster that made it", pin)
+	return fmt.Errorf("no certificate of the server's chain has the CA pin %s: the token is of another cluster, "+
+		"or this is not the cluster that made it", pin)
 }
 
 func checkMember(id spiffeid.ID, want string) error {

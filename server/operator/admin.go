@@ -86,7 +86,8 @@ const (
 )
 
 // CreateToken makes a one-time join token. The secret is in the answer and nowhere else: the state keeps its hash.
-func (s *Service) CreateToken(ctx context.Context, req *adminv1.CreateTokenRequest) (*adminv1.CreateTokenResponse, error) {
+func (s *Service) CreateToken(ctx context.Context,
+	req *adminv1.CreateTokenRequest) (*adminv1.CreateTokenResponse, error) {
 	ttl := req.Ttl.AsDuration()
 	if req.Ttl == nil || ttl == 0 {
 		ttl = defaultTokenTTL
@@ -107,7 +108,9 @@ func (s *Service) CreateToken(ctx context.Context, req *adminv1.CreateTokenReque
 		ExpiresAt: s.cfg.Now().Add(ttl).UTC().Truncate(time.Second),
 	}
 	addresses := s.cfg.Push.Addresses()
-	text, err := node.FormatToken(node.Token{Addresses: addresses[:min(len(addresses), node.MaxAddresses)], Pin: pin, Secret: secret, Purpose: req.Purpose})
+	text, err := node.FormatToken(node.Token{
+		Addresses: addresses[:min(len(addresses), node.MaxAddresses)], Pin: pin, Secret: secret, Purpose: req.Purpose,
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -115,13 +118,15 @@ func (s *Service) CreateToken(ctx context.Context, req *adminv1.CreateTokenReque
 		return nil, fmt.Errorf("creating the join token: %w", err)
 	}
 	rpc.About(ctx, token.ID, audit.Detail{Key: "expires_at", Value: token.ExpiresAt.Format(time.RFC3339)})
-	s.cfg.Log.Info("join token created", "token", token.ID, "purpose", token.Purpose, "kube_cluster", token.KubeCluster, "kube_node", token.KubeNode, "expires_at", token.ExpiresAt)
+	s.cfg.Log.Info("join token created", "token", token.ID, "purpose", token.Purpose, "kube_cluster", token.KubeCluster,
+		"kube_node", token.KubeNode, "expires_at", token.ExpiresAt)
 	return &adminv1.CreateTokenResponse{Token: text, ExpiresAt: api.TimeToWire(token.ExpiresAt)}, nil
 }
 
 func (s *Service) checkTokenNode(req *adminv1.CreateTokenRequest) error {
 	if req.Purpose != identity.JoinAgent && req.Purpose != identity.JoinServer {
-		return fmt.Errorf("%w: token purpose %q: want %s or %s", identity.ErrInvalid, req.Purpose, identity.JoinAgent, identity.JoinServer)
+		return fmt.Errorf("%w: token purpose %q: want %s or %s",
+			identity.ErrInvalid, req.Purpose, identity.JoinAgent, identity.JoinServer)
 	}
 	if req.KubeCluster == "" && req.KubeNode == "" {
 		return nil
@@ -133,7 +138,8 @@ func (s *Service) checkTokenNode(req *adminv1.CreateTokenRequest) error {
 		return fmt.Errorf("%w: name both the kube cluster and the node, or neither", identity.ErrInvalid)
 	}
 	if _, ok := s.cfg.State.KubeCluster(req.KubeCluster); !ok {
-		return fmt.Errorf("%w: kube cluster %q: register it first (countersign kube add)", identity.ErrNotFound, req.KubeCluster)
+		return fmt.Errorf("%w: kube cluster %q: register it first (countersign kube add)",
+			identity.ErrNotFound, req.KubeCluster)
 	}
 	return nil
 }
@@ -150,7 +156,8 @@ func (s *Service) caPin() (string, error) {
 		}
 		return node.Pin(key), nil
 	}
-	return "", fmt.Errorf("%w: the trust domain has no x509 authority yet: try again in a moment", identity.ErrUnavailable)
+	return "", fmt.Errorf("%w: the trust domain has no x509 authority yet: try again in a moment",
+		identity.ErrUnavailable)
 }
 
 // newID is the ID of an entry or a join token: 26 letters and digits, 130 random bits.
@@ -181,7 +188,8 @@ func (s *Service) Status(ctx context.Context, _ *adminv1.Empty) (*adminv1.Status
 	resp := &adminv1.StatusResponse{
 		TrustDomain: s.cfg.TrustDomain.Name(), MemberId: s.cfg.MemberID, Version: s.cfg.Version,
 		Revision: s.cfg.State.Revision(), Issuing: true, AgentsConnected: uint32(s.cfg.Push.ConnectedAgents()),
-		BundleSequence: s.cfg.State.Bundle().Sequence, Staleness: durationpb.New(s.cfg.Cluster.Staleness()), Degraded: s.cfg.Degraded(),
+		BundleSequence: s.cfg.State.Bundle().Sequence, Staleness: durationpb.New(s.cfg.Cluster.Staleness()),
+		Degraded: s.cfg.Degraded(),
 	}
 	resp.Degraded = append(resp.Degraded, s.cfg.Partners.TroublesAtLeader(ctx)...)
 	if err := s.cfg.Ready(); err != nil {
@@ -191,7 +199,9 @@ func (s *Service) Status(ctx context.Context, _ *adminv1.Empty) (*adminv1.Status
 		if m.Leader {
 			resp.LeaderId = m.ID
 		}
-		resp.Members = append(resp.Members, &adminv1.StatusResponse_MemberStatus{Id: m.ID, Address: m.Address, Voter: m.Voter, Leader: m.Leader})
+		resp.Members = append(resp.Members, &adminv1.StatusResponse_MemberStatus{
+			Id: m.ID, Address: m.Address, Voter: m.Voter, Leader: m.Leader,
+		})
 	}
 	return resp, nil
 }

@@ -50,7 +50,8 @@ func (s *Service) BanAgent(ctx context.Context, req *adminv1.NameRequest) (*admi
 	}
 	s.cfg.Log.Info("agent banned", "agent", req.Name)
 	if s.cfg.State.Level() < peers.LevelLastingKeys {
-		s.cfg.Log.Warn("other agents of its machine go on: to shut those out too, ban it again once every member runs this version", "agent", req.Name)
+		s.cfg.Log.Warn("other agents of its machine go on: "+
+			"to shut those out too, ban it again once every member runs this version", "agent", req.Name)
 	}
 	return &adminv1.Empty{}, nil
 }
@@ -84,7 +85,8 @@ func (s *Service) checkOwnBan(id string) error {
 		return nil
 	}
 	if other, with := s.cfg.State.BannedWith(a); with {
-		return fmt.Errorf("%w: agent %s is shut out with agent %s of the same machine: end that one's ban (countersign agent evict --banned %s)", identity.ErrPrecondition, id, other, other)
+		return fmt.Errorf("%w: agent %s is shut out with agent %s of the same machine: "+
+			"end that one's ban (countersign agent evict --banned %s)", identity.ErrPrecondition, id, other, other)
 	}
 	return nil
 }

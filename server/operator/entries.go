@@ -79,7 +79,8 @@ func (s *Service) entryToWire(e *identity.Entry) *adminv1.Entry {
 		out.Warnings = append(out.Warnings, "it "+access.ExplainPending(e))
 	}
 	if e.ManagedBy != "" {
-		out.Warnings = append(out.Warnings, "it is managed by "+e.ManagedBy+", which puts it back as it was: change that instead")
+		out.Warnings = append(out.Warnings,
+			"it is managed by "+e.ManagedBy+", which puts it back as it was: change that instead")
 	}
 	return out
 }
@@ -90,14 +91,16 @@ func (s *Service) entryFromWire(req *adminv1.Entry) (*identity.Entry, error) {
 		return nil, err
 	}
 	old, _ := s.cfg.State.Entry(e.ID)
-	if err := errors.Join(identity.CheckChange(s.cfg.TrustDomain, old, e), s.cfg.Access.CheckAdminSelectors(old, e)); err != nil {
+	if err := errors.Join(identity.CheckChange(s.cfg.TrustDomain, old, e),
+		s.cfg.Access.CheckAdminSelectors(old, e)); err != nil {
 		return nil, err
 	}
 	if err := s.checkFactsAvailable(e); err != nil {
 		return nil, err
 	}
 	if e.Expired(s.cfg.Now()) {
-		return nil, fmt.Errorf("%w: the entry would have expired at %s already", identity.ErrInvalid, e.ExpiresAt.UTC().Format(time.RFC3339))
+		return nil, fmt.Errorf("%w: the entry would have expired at %s already",
+			identity.ErrInvalid, e.ExpiresAt.UTC().Format(time.RFC3339))
 	}
 	if err := s.cfg.CA.CheckDNSNames(plainNames(e)); err != nil {
 		return nil, err
@@ -143,7 +146,9 @@ func (s *Service) checkFactsAvailable(e *identity.Entry) error {
 		return nil
 	}
 	if k, ok := s.cfg.State.KubeCluster(identity.KubeClusterOf(e.Selectors)); ok && k.Kubeconfig == "" {
-		return fmt.Errorf("%w: the entry is for labels or owners of pods, and nobody can tell those of kube cluster %q, which is registered without a kubeconfig: register it with one (countersign kube add --replace --kubeconfig), or leave those selectors out", identity.ErrPrecondition, k.Name)
+		return fmt.Errorf("%w: the entry is for labels or owners of pods, and nobody can tell those of kube cluster "+
+			"%q, which is registered without a kubeconfig: register it with one (countersign kube add --replace "+
+			"--kubeconfig), or leave those selectors out", identity.ErrPrecondition, k.Name)
 	}
 	return nil
 }
@@ -155,10 +160,12 @@ func (s *Service) checkPowerChange(old, e *identity.Entry) error {
 	}
 	const instead = "until every member runs this version (countersign cluster status), delete it and create it anew"
 	if old.Expired(s.cfg.Now()) {
-		return fmt.Errorf("%w: entry %s has ended, and SVIDs from after its end would have its power again: %s", identity.ErrPrecondition, old.ID, instead)
+		return fmt.Errorf("%w: entry %s has ended, and SVIDs from after its end would have its power again: %s",
+			identity.ErrPrecondition, old.ID, instead)
 	}
 	if e.Downstream && (!old.Downstream || old.SPIFFEID != e.SPIFFEID) {
-		return fmt.Errorf("%w: entry %s would make a cluster below of whoever had %s before: %s", identity.ErrPrecondition, old.ID, e.SPIFFEID, instead)
+		return fmt.Errorf("%w: entry %s would make a cluster below of whoever had %s before: %s",
+			identity.ErrPrecondition, old.ID, e.SPIFFEID, instead)
 	}
 	return nil
 }

@@ -26,7 +26,10 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 		c.Run(ctx, &x)
 		out.Examined, out.Findings = append(out.Examined, c.Name), append(out.Findings, x.Findings...)
 		if x.Omitted > 0 {
-			out.Findings = append(out.Findings, &adminv1.Finding{Severity: checkup.Warning, Check: c.Name, Where: "cluster", What: fmt.Sprintf("%d more of the same", x.Omitted), Todo: "see to the first ones, and check again"})
+			out.Findings = append(out.Findings, &adminv1.Finding{
+				Severity: checkup.Warning, Check: c.Name, Where: "cluster",
+				What: fmt.Sprintf("%d more of the same", x.Omitted), Todo: "see to the first ones, and check again",
+			})
 		}
 	}
 	return out, nil

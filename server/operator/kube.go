@@ -28,7 +28,8 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	}
 	old, ok := s.cfg.State.KubeCluster(k.Name)
 	if ok && !req.Replace {
-		return nil, fmt.Errorf("registering kube cluster %q: %w: ask for it to be replaced, or choose another name", k.Name, identity.ErrExists)
+		return nil, fmt.Errorf("registering kube cluster %q: %w: ask for it to be replaced, or choose another name",
+			k.Name, identity.ErrExists)
 	}
 	var warnings []string
 	if req.Try {
@@ -45,7 +46,8 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		}
 	}
 	if k.Kubeconfig == "" && !s.cfg.State.Interests()[k.Name].Empty() {
-		s.cfg.Log.Warn("there are entries for labels or owners of this kube cluster's pods, and without a kubeconfig nobody can tell those: they match nobody", "kube_cluster", k.Name)
+		s.cfg.Log.Warn("there are entries for labels or owners of this kube cluster's pods, "+
+			"and without a kubeconfig nobody can tell those: they match nobody", "kube_cluster", k.Name)
 	}
 	var kept identity.KubeCluster
 	switch anew := ok && req.Replace && kube.OtherKeys(old, k); {
@@ -54,13 +56,16 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	default:
 		kept, err = s.cfg.State.PutKubeCluster(ctx, *k, req.Replace)
 		if anew && err == nil {
-			s.cfg.Log.Warn("the agents that the cluster's keys before have let in go on, until every member runs this version and the cluster is replaced again: evict them if those keys are not to be trusted", "kube_cluster", k.Name)
+			s.cfg.Log.Warn("the agents that the cluster's keys before have let in go on, until every member runs "+
+				"this version and the cluster is replaced again: evict them if those keys are not to be trusted",
+				"kube_cluster", k.Name)
 		}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("registering kube cluster %q: %w", k.Name, err)
 	}
-	s.cfg.Log.Info("kube cluster registered", "kube_cluster", k.Name, "issuer", rpc.IssuersOf(req), "replaced", req.Replace)
+	s.cfg.Log.Info("kube cluster registered",
+		"kube_cluster", k.Name, "issuer", rpc.IssuersOf(req), "replaced", req.Replace)
 	out := api.KubeClusterToWire(&kept)
 	out.Warnings = warnings
 	return out, nil
@@ -89,7 +94,9 @@ func (s *Service) checkOwnDefault(k *identity.KubeCluster) error {
 	}
 	for _, o := range s.cfg.State.KubeClusters() {
 		if o.Name != k.Name && o.DefaultID == k.DefaultID {
-			return fmt.Errorf("%w: kube cluster %q has the usual default ID (%s) already: the pods of %q would get the same identities. Give it IDs of its own, such as --default-id '/%s%s', or none (--no-default-id); if the two are to be one, say --default-id '%s'",
+			return fmt.Errorf("%w: kube cluster %q has the usual default ID (%s) already: "+
+				"the pods of %q would get the same identities. Give it IDs of its own, such as --default-id '/%s%s', "+
+				"or none (--no-default-id); if the two are to be one, say --default-id '%s'",
 				identity.ErrPrecondition, o.Name, o.DefaultID, k.Name, k.Name, k.DefaultID, k.DefaultID)
 		}
 	}
@@ -108,7 +115,9 @@ func (s *Service) checkUsable(k identity.KubeCluster) error {
 	if err != nil {
 		return err
 	}
-	others := slices.DeleteFunc(s.cfg.State.KubeClusters(), func(o identity.KubeCluster) bool { return o.Name == k.Name })
+	others := slices.DeleteFunc(s.cfg.State.KubeClusters(), func(o identity.KubeCluster) bool {
+		return o.Name == k.Name
+	})
 	if err := v.SetClusters([]identity.KubeCluster{k}); errors.Is(err, identity.ErrInvalid) {
 		return err
 	}
@@ -122,7 +131,8 @@ func (s *Service) checkUsable(k identity.KubeCluster) error {
 }
 
 // ListKubeClusters lists all on one page: there are few.
-func (s *Service) ListKubeClusters(ctx context.Context, req *adminv1.ListRequest) (*adminv1.ListKubeClustersResponse, error) {
+func (s *Service) ListKubeClusters(ctx context.Context,
+	req *adminv1.ListRequest) (*adminv1.ListKubeClustersResponse, error) {
 	resp := &adminv1.ListKubeClustersResponse{}
 	if req.Status {
 		var err error
@@ -164,7 +174,9 @@ func (s *Service) checkKubeconfigKept(old, k *identity.KubeCluster) error {
 		return nil
 	}
 	which := strings.Join(need[:min(len(need), 5)], ", ")
-	return fmt.Errorf("%w: without a kubeconfig nobody can tell the labels and owners of pods of kube cluster %q, and %d entries for them would match nobody any more (%s): say --kubeconfig again, or delete those entries first", identity.ErrPrecondition, k.Name, len(need), which)
+	return fmt.Errorf("%w: without a kubeconfig nobody can tell the labels and owners of pods of kube cluster %q, "+
+		"and %d entries for them would match nobody any more (%s): "+
+		"say --kubeconfig again, or delete those entries first", identity.ErrPrecondition, k.Name, len(need), which)
 }
 
 // tryKube tests a registration against its API server. If the same kubeconfig worked before, an unreachable API server
@@ -181,5 +193,6 @@ func (s *Service) tryKube(ctx context.Context, old, k *identity.KubeCluster) (wa
 	if old != nil && old.TokenReview && old.Kubeconfig == k.Kubeconfig {
 		return []string{trimKubeError(err, k.Name)}, nil
 	}
-	return nil, fmt.Errorf("%w: no token of kube cluster %q could be verified: %s. If its API server is not up yet, or the kubeconfig not there, say --untried", identity.ErrPrecondition, k.Name, trimKubeError(err, k.Name))
+	return nil, fmt.Errorf("%w: no token of kube cluster %q could be verified: %s. If its API server is not up yet, "+
+		"or the kubeconfig not there, say --untried", identity.ErrPrecondition, k.Name, trimKubeError(err, k.Name))
 }

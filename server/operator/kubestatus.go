@@ -20,11 +20,17 @@ func (s *Service) KubeTroubles() (out []peers.KubeTrouble) {
 	for _, st := range s.cfg.Pods.Status() {
 		switch {
 		case st.Unverified != nil:
-			out = append(out, peers.KubeTrouble{Cluster: st.Cluster, What: trimKubeError(st.Unverified, st.Cluster), Partly: false})
+			out = append(out, peers.KubeTrouble{
+				Cluster: st.Cluster, What: trimKubeError(st.Unverified, st.Cluster), Partly: false,
+			})
 		case st.JWKSFault != nil:
-			out = append(out, peers.KubeTrouble{Cluster: st.Cluster, What: trimKubeError(st.JWKSFault, st.Cluster), Partly: true})
+			out = append(out, peers.KubeTrouble{
+				Cluster: st.Cluster, What: trimKubeError(st.JWKSFault, st.Cluster), Partly: true,
+			})
 		case st.APIFault != nil:
-			out = append(out, peers.KubeTrouble{Cluster: st.Cluster, What: trimKubeError(st.APIFault, st.Cluster), Partly: true})
+			out = append(out, peers.KubeTrouble{
+				Cluster: st.Cluster, What: trimKubeError(st.APIFault, st.Cluster), Partly: true,
+			})
 		}
 	}
 	return out
@@ -88,7 +94,10 @@ func (s *Service) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus,
 	}
 	var out []*adminv1.KubeClusterStatus
 	for _, st := range s.kubeStates(peers.InfosOf(all)) {
-		out = append(out, &adminv1.KubeClusterStatus{Name: st.name, Problems: describeByMember(st.problems), Warnings: describeByMember(st.warnings), Issuer: issuers[st.name]})
+		out = append(out, &adminv1.KubeClusterStatus{
+			Name: st.name, Problems: describeByMember(st.problems), Warnings: describeByMember(st.warnings),
+			Issuer: issuers[st.name],
+		})
 	}
 	return out, nil
 }
@@ -102,7 +111,8 @@ func (s *Service) ExamineKubeClusters(_ context.Context, x *checkup.Report) {
 			severity = checkup.Error
 		}
 		for _, what := range slices.Sorted(maps.Keys(st.problems)) {
-			x.Add(severity, where, fmt.Sprintf("its pods get nothing new from %s: %s", strings.Join(st.problems[what], ", "), what), todo)
+			x.Add(severity, where,
+				fmt.Sprintf("its pods get nothing new from %s: %s", strings.Join(st.problems[what], ", "), what), todo)
 		}
 		for _, what := range describeByMember(st.warnings) {
 			x.Add(checkup.Warning, where, what, todo)

@@ -26,7 +26,10 @@ func (noObjections) EntryWarnings(*identity.Entry) []string         { return nil
 func newRotor(t *testing.T) *rotor {
 	m := servertest.NewMember(t).WithAuthorities()
 	return &rotor{m, New(Config{
-		Self: m.Self, State: m.State, Cluster: m.Cluster.View(), CA: m.CA, Access: noObjections{}, Partners: noObjections{},
-		Clock: clock.New(clock.Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), Source: clock.Source{Uptime: m.Uptime}}),
+		Self: m.Self, State: m.State, Cluster: m.Cluster.View(), CA: m.CA, Access: noObjections{},
+		Partners: noObjections{},
+		Clock: clock.New(clock.Config{
+			Self: m.Self, State: m.State, Cluster: m.Cluster.View(), Source: clock.Source{Uptime: m.Uptime},
+		}),
 	})}
 }

@@ -43,7 +43,8 @@ func (s *Service) powerFrom(ctx context.Context, now time.Time, old, e *identity
 func (s *Service) longestStaleness(all []peers.MemberHealth) time.Duration {
 	for _, h := range all {
 		info, err := peers.ParseMemberInfo(h.Info)
-		if reported := int64(time.Duration(info.MaxStaleness) * time.Second); err == nil && reported > s.staleness.Load() {
+		if reported := int64(time.Duration(info.MaxStaleness) * time.Second); err == nil &&
+			reported > s.staleness.Load() {
 			s.staleness.Store(reported)
 		}
 	}
@@ -96,13 +97,15 @@ func (s *Service) BeginPowers(ctx context.Context) {
 	}
 	all, err := s.cfg.Cluster.Health(ctx) // only once: asking a member that is down takes long
 	for _, e := range s.cfg.State.PendingPowers(now) {
-		if e.Expired(now) || e.PowerSince.Sub(now) > powerTime && (err != nil || len(s.cfg.Cluster.Lagging(all, e.Revision)) > 0) {
+		if e.Expired(now) ||
+			e.PowerSince.Sub(now) > powerTime && (err != nil || len(s.cfg.Cluster.Lagging(all, e.Revision)) > 0) {
 			continue
 		}
 		next := *e
 		next.PowerSince = time.Time{}
 		if _, err := s.cfg.State.UpdateEntry(ctx, now, next, e.Revision); err == nil {
-			s.cfg.Log.Info("an entry's power begins: no member can give its ID to others any longer", "entry", e.ID, "spiffe_id", e.SPIFFEID)
+			s.cfg.Log.Info("an entry's power begins: no member can give its ID to others any longer",
+				"entry", e.ID, "spiffe_id", e.SPIFFEID)
 		} else if ctx.Err() == nil {
 			s.cfg.Log.Warn("cannot have an entry's power begin: trying again", "entry", e.ID, "error", err)
 		}

@@ -45,15 +45,19 @@ func (s Previews) CreateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.P
 
 // checkStorable makes the checks that the state makes.
 func (s *Service) checkStorable(e *identity.Entry) error {
-	if (e.Downstream || e.AdminRole != "" || e.ManagedBy != "" || slices.ContainsFunc(e.Selectors, identity.Selector.Fact)) && s.cfg.State.Level() < peers.LevelRoles {
-		return fmt.Errorf("%w: a downstream entry, an admin's role, or a selector of labels or owners must wait until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+	if (e.Downstream || e.AdminRole != "" || e.ManagedBy != "" ||
+		slices.ContainsFunc(e.Selectors, identity.Selector.Fact)) && s.cfg.State.Level() < peers.LevelRoles {
+		return fmt.Errorf("%w: a downstream entry, an admin's role, or a selector of labels or owners must wait "+
+			"until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	if e.KeepDefault != "" && s.cfg.State.Level() < peers.LevelLastingKeys {
-		return fmt.Errorf("%w: an entry that keeps the default ID must wait until every member runs this version: countersign cluster status shows versions", identity.ErrPrecondition)
+		return fmt.Errorf("%w: an entry that keeps the default ID must wait until every member runs this version: "+
+			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	for _, o := range s.cfg.State.Match(e.Selectors) {
 		if o.ID != e.ID && o.SPIFFEID == e.SPIFFEID && slices.Equal(o.Selectors, e.Selectors) {
-			return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one", identity.ErrExists, o.ID, e.SPIFFEID)
+			return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one",
+				identity.ErrExists, o.ID, e.SPIFFEID)
 		}
 	}
 	return nil
@@ -62,9 +66,12 @@ func (s *Service) checkStorable(e *identity.Entry) error {
 // describeGains describes which workloads an entry matches and what it gives them.
 func (s *Service) describeGains(out *checkup.Effects, e *identity.Entry) {
 	if rest := identity.WithoutFacts(e.Selectors); len(rest) < len(e.Selectors) {
-		out.Addf("%d workloads that agents serve at this member have these selectors now, but for labels and owners: %s", s.cfg.Push.CountWorkloads(rest), api.SelectorsToWire(rest))
+		out.Addf(
+			"%d workloads that agents serve at this member have these selectors now, but for labels and owners: %s",
+			s.cfg.Push.CountWorkloads(rest), api.SelectorsToWire(rest))
 	} else {
-		out.Addf("%d workloads that agents serve at this member have these selectors now", s.cfg.Push.CountWorkloads(e.Selectors))
+		out.Addf("%d workloads that agents serve at this member have these selectors now",
+			s.cfg.Push.CountWorkloads(e.Selectors))
 	}
 	if role := e.Power(); role != "" {
 		out.Addf("whoever has %s becomes an admin with the role %s, with the next SVID", e.SPIFFEID, role)
@@ -91,7 +98,8 @@ func (s Previews) UpdateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.P
 	case !ok:
 		return nil, fmt.Errorf("%w: entry %q", identity.ErrNotFound, req.Id)
 	case req.Revision != 0 && req.Revision != old.Revision:
-		return nil, fmt.Errorf("%w: entry %s is at revision %d, not %d: somebody changed it meanwhile; read it again", identity.ErrPrecondition, old.ID, old.Revision, req.Revision)
+		return nil, fmt.Errorf("%w: entry %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
+			identity.ErrPrecondition, old.ID, old.Revision, req.Revision)
 	}
 	if err := errors.Join(s.checkStorable(e), s.checkPowerChange(old, e)); err != nil {
 		return nil, err
@@ -103,7 +111,8 @@ func (s Previews) UpdateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.P
 		return out.Response()
 	}
 	out.Addf("entry %s would change: %s", old.ID, strings.Join(changed, ", "))
-	out.Addf("%d workloads that agents serve at this member have an SVID by it now, and get another or none", s.cfg.Push.CountHolders(old.ID))
+	out.Addf("%d workloads that agents serve at this member have an SVID by it now, and get another or none",
+		s.cfg.Push.CountHolders(old.ID))
 	if role := old.Power(); role != "" && role != e.Power() {
 		out.Addf("whoever has %s is no longer an admin with the role %s by it", old.SPIFFEID, role)
 	}
@@ -118,7 +127,8 @@ func changedFields(a, b *identity.Entry) (out []string) {
 	fields := x.ProtoReflect().Descriptor().Fields()
 	for i := range fields.Len() {
 		f := fields.Get(i)
-		if x.ProtoReflect().Has(f) != y.ProtoReflect().Has(f) || !x.ProtoReflect().Get(f).Equal(y.ProtoReflect().Get(f)) {
+		if x.ProtoReflect().Has(f) != y.ProtoReflect().Has(f) ||
+			!x.ProtoReflect().Get(f).Equal(y.ProtoReflect().Get(f)) {
 			out = append(out, string(f.Name()))
 		}
 	}
@@ -132,13 +142,16 @@ func (s Previews) DeleteEntry(_ context.Context, req *adminv1.NameRequest) (*adm
 		return nil, fmt.Errorf("%w: entry %q", identity.ErrNotFound, req.Name)
 	}
 	var out checkup.Effects
-	out.Addf("entry %s would be deleted: workloads with %s get %s by it no longer", e.ID, api.SelectorsToWire(e.Selectors), e.SPIFFEID)
-	out.Addf("%d workloads that agents serve at this member have an SVID by it now, and lose it at once unless another entry gives one", s.cfg.Push.CountHolders(e.ID))
+	out.Addf("entry %s would be deleted: workloads with %s get %s by it no longer",
+		e.ID, api.SelectorsToWire(e.Selectors), e.SPIFFEID)
+	out.Addf("%d workloads that agents serve at this member have an SVID by it now, "+
+		"and lose it at once unless another entry gives one", s.cfg.Push.CountHolders(e.ID))
 	if role := e.Power(); role != "" {
 		out.Addf("whoever has %s is no longer an admin with the role %s by it", e.SPIFFEID, role)
 	}
 	if e.Downstream {
-		out.Addf("the cluster below that has %s gets no authority any more; the one it has lasts until it ends", e.SPIFFEID)
+		out.Addf("the cluster below that has %s gets no authority any more; the one it has lasts until it ends",
+			e.SPIFFEID)
 	}
 	return out.Response()
 }
@@ -160,7 +173,8 @@ func (s Previews) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		}
 		out.Addf("kube cluster %s would be replaced", k.Name)
 		if kube.OtherKeys(old, k) && s.cfg.State.Level() >= peers.LevelLastingKeys {
-			out.Addf("its tokens are signed by other keys, or by what cannot be told to be the same: agents that were attested by them must attest anew, which they do by themselves")
+			out.Addf("its tokens are signed by other keys, or by what cannot be told to be the same: " +
+				"agents that were attested by them must attest anew, which they do by themselves")
 		}
 		for _, a := range old.AgentAccounts {
 			if !slices.Contains(k.AgentAccounts, a) {
@@ -168,7 +182,8 @@ func (s Previews) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 			}
 		}
 	default:
-		out.Addf("kube cluster %s would be registered: what issuer %s signs is believed about its pods", k.Name, rpc.IssuersOf(req))
+		out.Addf("kube cluster %s would be registered: what issuer %s signs is believed about its pods",
+			k.Name, rpc.IssuersOf(req))
 	}
 	if req.Try {
 		warnings, err := s.tryKube(ctx, old, k)
@@ -198,7 +213,8 @@ func (s Previews) DeleteKubeCluster(_ context.Context, req *adminv1.NameRequest)
 	}
 	var out checkup.Effects
 	out.Addf("kube cluster %s would be forgotten: its pods and agents get nothing more", req.Name)
-	out.Addf("%d of its workloads are served by agents at this member now, and lose their SVIDs at once", s.cfg.Push.CountWorkloads([]identity.Selector{identity.Selector("k8s:cluster:" + req.Name)}))
+	out.Addf("%d of its workloads are served by agents at this member now, and lose their SVIDs at once",
+		s.cfg.Push.CountWorkloads([]identity.Selector{identity.Selector("k8s:cluster:" + req.Name)}))
 	return out.Response()
 }
 
@@ -217,11 +233,15 @@ func (s Previews) BanAgent(_ context.Context, req *adminv1.NameRequest) (*adminv
 	}
 	for _, o := range s.cfg.Access.ActiveAgents() {
 		switch {
-		case o.ID == a.ID, a.Banned && o.Kind == node.KindJoin && o.Revision > a.Revision: // a token admitted it after the ban
+		// a token admitted it after the ban
+		case o.ID == a.ID, a.Banned && o.Kind == node.KindJoin && o.Revision > a.Revision:
 		case a.KubeNode != "" && o.KubeCluster == a.KubeCluster && o.KubeNode == a.KubeNode:
-			out.Effects = append(out.Effects, fmt.Sprintf("agent %s would be shut out too: it is of the same node", o.ID))
+			out.Effects = append(out.Effects,
+				fmt.Sprintf("agent %s would be shut out too: it is of the same node", o.ID))
 		case a.CommonName() != "" && o.CommonName() == a.CommonName():
-			out.Effects = append(out.Effects, fmt.Sprintf("agent %s would be shut out too: its certificate has the same common name %q", o.ID, a.CommonName()))
+			out.Effects = append(out.Effects,
+				fmt.Sprintf("agent %s would be shut out too: its certificate has the same common name %q",
+					o.ID, a.CommonName()))
 		}
 	}
 	return out, nil
@@ -236,7 +256,8 @@ func (s Previews) EvictAgent(_ context.Context, req *adminv1.NameRequest) (*admi
 	}
 	if a, ok := s.cfg.State.Agent(req.Name); ok && a.Banned && req.Banned {
 		var out checkup.Effects
-		out.Addf("agent %s would not be banned any more: it may attest again, and so may whoever was shut out with it, unless another agent of the machine is banned too", a.ID)
+		out.Addf("agent %s would not be banned any more: it may attest again, and so may whoever was shut out with "+
+			"it, unless another agent of the machine is banned too", a.ID)
 		return out.Response()
 	}
 	return s.previewAgentRemoval(req.Name, "would be forgotten: it must attest again")
@@ -253,13 +274,15 @@ func (s Previews) previewAgentRemoval(id, what string) (*adminv1.PreviewResponse
 		out.Addf("it is banned already")
 	}
 	if node.KeepsKey(a.Kind) {
-		out.Addf("it joined by a token, and its lasting key would not let it in again: to have its node back, %s", access.NewTokenAdvice(a))
+		out.Addf("it joined by a token, and its lasting key would not let it in again: to have its node back, %s",
+			access.NewTokenAdvice(a))
 	}
 	if a.KubeNode != "" {
 		out.Addf("it speaks for node %s of kube cluster %s", a.KubeNode, a.KubeCluster)
 	}
 	if st := s.cfg.Push.AgentStatus(id); st.Connected {
-		out.Addf("it is connected to this member and serves %d workloads, which get no new SVIDs meanwhile", st.Workloads)
+		out.Addf("it is connected to this member and serves %d workloads, which get no new SVIDs meanwhile",
+			st.Workloads)
 	} else {
 		out.Addf("it is not connected to this member")
 	}

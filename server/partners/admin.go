@@ -17,7 +17,8 @@ import (
 )
 
 // CreateFederation makes a relationship.
-func (s *Service) CreateFederation(ctx context.Context, req *adminv1.PutFederationRequest) (*adminv1.FederationRelationship, error) {
+func (s *Service) CreateFederation(ctx context.Context,
+	req *adminv1.PutFederationRequest) (*adminv1.FederationRelationship, error) {
 	if req.Revision != 0 {
 		return nil, fmt.Errorf("%w: a revision is for an update", identity.ErrInvalid)
 	}
@@ -25,11 +26,13 @@ func (s *Service) CreateFederation(ctx context.Context, req *adminv1.PutFederati
 }
 
 // UpdateFederation replaces a relationship. It keeps the bundle unless the request has one.
-func (s *Service) UpdateFederation(ctx context.Context, req *adminv1.PutFederationRequest) (*adminv1.FederationRelationship, error) {
+func (s *Service) UpdateFederation(ctx context.Context,
+	req *adminv1.PutFederationRequest) (*adminv1.FederationRelationship, error) {
 	return s.putFederation(ctx, req, true)
 }
 
-func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationRequest, replace bool) (*adminv1.FederationRelationship, error) {
+func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationRequest,
+	replace bool) (*adminv1.FederationRelationship, error) {
 	c := &s.cfg.Federation
 	if !c.enabled() {
 		return nil, errNoFederation
@@ -41,13 +44,18 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 	old, there := s.findFederation(f.TrustDomain)
 	switch {
 	case there && !replace:
-		return nil, fmt.Errorf("%w: federation with %q: update it, or delete it first", identity.ErrExists, f.TrustDomain)
+		return nil, fmt.Errorf("%w: federation with %q: update it, or delete it first",
+			identity.ErrExists, f.TrustDomain)
 	case !there && replace:
 		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, f.TrustDomain)
 	case there && req.Revision != 0 && req.Revision != old.Revision:
-		return nil, fmt.Errorf("%w: the federation with %q is at revision %d, not %d: somebody changed it meanwhile; read it again", identity.ErrPrecondition, f.TrustDomain, old.Revision, req.Revision)
+		return nil, fmt.Errorf(
+			"%w: the federation with %q is at revision %d, not %d: somebody changed it meanwhile; read it again",
+			identity.ErrPrecondition, f.TrustDomain, old.Revision, req.Revision)
 	case f.Profile == identity.ProfileSPIFFE && f.Bundle == nil && (old.Bundle == nil || len(old.Bundle.X509) == 0):
-		return nil, fmt.Errorf("%w: profile %s needs the partner's bundle as it is now, to know its endpoint by: pin it (--bundle-file), or use its invite (countersign federation accept)", identity.ErrInvalid, identity.ProfileSPIFFE)
+		return nil, fmt.Errorf("%w: profile %s needs the partner's bundle as it is now, to know its endpoint by: "+
+			"pin it (--bundle-file), or use its invite (countersign federation accept)",
+			identity.ErrInvalid, identity.ProfileSPIFFE)
 	}
 	f.ManagedBy = cmp.Or(f.ManagedBy, old.ManagedBy) // omitting the manager does not remove it
 	if req.DryRun {
@@ -65,13 +73,17 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 	if err != nil {
 		return nil, fmt.Errorf("federating with %q: %w", f.TrustDomain, err)
 	}
-	s.cfg.Log.Info("federation put", "trust_domain", kept.TrustDomain, "url", identity.RedactURL(kept.URL), "profile", kept.Profile, "endpoint_id", kept.EndpointID, "pinned", f.Bundle != nil)
+	s.cfg.Log.Info("federation put", "trust_domain", kept.TrustDomain, "url", identity.RedactURL(kept.URL),
+		"profile", kept.Profile, "endpoint_id", kept.EndpointID, "pinned", f.Bundle != nil)
 	return s.relationshipToWire(&kept, true), nil
 }
 
 // relationshipFromWire validates the request.
 func (s *Service) relationshipFromWire(req *adminv1.PutFederationRequest) (identity.Federation, error) {
-	f := identity.Federation{TrustDomain: req.TrustDomain, URL: req.Url, Profile: req.Profile, EndpointID: req.EndpointId, ManagedBy: req.ManagedBy}
+	f := identity.Federation{
+		TrustDomain: req.TrustDomain, URL: req.Url, Profile: req.Profile, EndpointID: req.EndpointId,
+		ManagedBy: req.ManagedBy,
+	}
 	if err := identity.CheckFederation(s.cfg.TrustDomain, &f); err != nil {
 		return f, err
 	}
@@ -83,7 +95,9 @@ func (s *Service) relationshipFromWire(req *adminv1.PutFederationRequest) (ident
 		return f, err
 	}
 	if b.TrustDomain.Name() != f.TrustDomain {
-		return f, fmt.Errorf("%w: the bundle is of trust domain %q, not %q: bundles of different trust domains are never mixed", identity.ErrInvalid, b.TrustDomain.Name(), f.TrustDomain)
+		return f, fmt.Errorf(
+			"%w: the bundle is of trust domain %q, not %q: bundles of different trust domains are never mixed",
+			identity.ErrInvalid, b.TrustDomain.Name(), f.TrustDomain)
 	}
 	if len(b.X509) == 0 && f.Profile == identity.ProfileSPIFFE {
 		return f, fmt.Errorf("%w: the bundle has no X.509 authority to know the endpoint by", identity.ErrInvalid)
@@ -102,7 +116,8 @@ func (s *Service) findFederation(td string) (identity.Federation, bool) {
 }
 
 // DeleteFederation ends a relationship: its bundle is gone from every agent at once.
-func (s *Service) DeleteFederation(ctx context.Context, req *adminv1.DeleteFederationRequest) (*adminv1.DeleteFederationResponse, error) {
+func (s *Service) DeleteFederation(ctx context.Context,
+	req *adminv1.DeleteFederationRequest) (*adminv1.DeleteFederationResponse, error) {
 	c := &s.cfg.Federation
 	if !c.enabled() {
 		return nil, errNoFederation
@@ -158,7 +173,8 @@ func (s *Service) Federations(ctx context.Context) (*adminv1.ListFederationsResp
 }
 
 // GetFederation returns one relationship with its bundle.
-func (s *Service) GetFederation(ctx context.Context, req *adminv1.NameRequest) (*adminv1.FederationRelationship, error) {
+func (s *Service) GetFederation(ctx context.Context,
+	req *adminv1.NameRequest) (*adminv1.FederationRelationship, error) {
 	if !s.cfg.Federation.enabled() {
 		return nil, errNoFederation
 	}
@@ -185,7 +201,8 @@ func withStatus(r *adminv1.FederationRelationship, known map[string]*adminv1.Ref
 }
 
 // RefreshFederation has the member that leads ask the partner now.
-func (s *Service) RefreshFederation(ctx context.Context, req *adminv1.NameRequest) (*adminv1.FederationRelationship, error) {
+func (s *Service) RefreshFederation(ctx context.Context,
+	req *adminv1.NameRequest) (*adminv1.FederationRelationship, error) {
 	c := &s.cfg.Federation
 	if !c.enabled() {
 		return nil, errNoFederation
@@ -216,7 +233,8 @@ func (s *Service) RefreshFederation(ctx context.Context, req *adminv1.NameReques
 }
 
 // DescribeEndpoint says what a partner needs to know of us.
-func (s *Service) DescribeEndpoint(_ context.Context, req *adminv1.DescribeEndpointRequest) (*adminv1.BundleEndpoint, error) {
+func (s *Service) DescribeEndpoint(_ context.Context,
+	req *adminv1.DescribeEndpointRequest) (*adminv1.BundleEndpoint, error) {
 	profile := req.Profile
 	all := s.cfg.Federation.Endpoints
 	for _, p := range []string{identity.ProfileSPIFFE, identity.ProfileWeb} {
@@ -227,15 +245,20 @@ func (s *Service) DescribeEndpoint(_ context.Context, req *adminv1.DescribeEndpo
 	i := slices.IndexFunc(all, func(e Endpoint) bool { return e.Profile == profile })
 	switch {
 	case len(all) == 0:
-		return nil, fmt.Errorf("%w: this member does not serve the bundle: set public.listen and public.url on every member", identity.ErrPrecondition)
+		return nil, fmt.Errorf(
+			"%w: this member does not serve the bundle: set public.listen and public.url on every member",
+			identity.ErrPrecondition)
 	case i < 0:
-		return nil, fmt.Errorf("%w: this member does not serve the bundle by profile %q: it serves %s", identity.ErrPrecondition, rpc.ShortText(profile), all[0].Profile)
+		return nil, fmt.Errorf("%w: this member does not serve the bundle by profile %q: it serves %s",
+			identity.ErrPrecondition, rpc.ShortText(profile), all[0].Profile)
 	}
 	b := s.cfg.State.Bundle()
 	if b.Sequence == 0 {
 		return nil, fmt.Errorf("%w: the trust domain has no bundle yet: try again in a moment", identity.ErrUnavailable)
 	}
-	out := &adminv1.BundleEndpoint{TrustDomain: s.cfg.TrustDomain.Name(), Url: all[i].URL, Profile: profile, Bundle: api.BundleToWire(b)}
+	out := &adminv1.BundleEndpoint{
+		TrustDomain: s.cfg.TrustDomain.Name(), Url: all[i].URL, Profile: profile, Bundle: api.BundleToWire(b),
+	}
 	out.Bundle.RefreshHintSeconds = int64(s.cfg.Federation.RefreshHint.Seconds())
 	if profile == identity.ProfileSPIFFE {
 		id, err := identity.BundleEndpointID(s.cfg.TrustDomain)
@@ -249,7 +272,8 @@ func (s *Service) DescribeEndpoint(_ context.Context, req *adminv1.DescribeEndpo
 
 func (s *Service) relationshipToWire(f *identity.Federation, whole bool) *adminv1.FederationRelationship {
 	out := &adminv1.FederationRelationship{
-		TrustDomain: f.TrustDomain, Url: f.URL, Profile: f.Profile, EndpointId: f.EndpointID, CreatedAt: api.TimeToWire(f.CreatedAt), Revision: f.Revision, ManagedBy: f.ManagedBy,
+		TrustDomain: f.TrustDomain, Url: f.URL, Profile: f.Profile, EndpointId: f.EndpointID,
+		CreatedAt: api.TimeToWire(f.CreatedAt), Revision: f.Revision, ManagedBy: f.ManagedBy,
 	}
 	b := f.Bundle
 	if b == nil {

@@ -41,23 +41,31 @@ func (s *Service) RunLeader(ctx context.Context) {
 
 // StoreBundle writes a fetched bundle to the replicated state, whose change then notifies the agents. An unchanged or
 // invalid bundle causes no write, however often a partner publishes it.
-func (s *Service) StoreBundle(ctx context.Context, f identity.Federation, b *identity.Bundle) (warning string, err error) {
+func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
+	b *identity.Bundle) (warning string, err error) {
 	next := identity.FederatedBundle{Sequence: b.Sequence, RefreshHint: b.RefreshHint, X509: b.X509, JWT: b.JWT}
 	if err := f.CheckNext(next.Sequence); err != nil {
 		return "", err
 	}
-	if was := f.Bundle; was != nil && was.SameKeys(&next) && was.Sequence == next.Sequence && was.RefreshHint == next.RefreshHint {
+	if was := f.Bundle; was != nil && was.SameKeys(&next) && was.Sequence == next.Sequence &&
+		was.RefreshHint == next.RefreshHint {
 		return "", nil
 	}
 	if err := s.checkDistinctAuthorities(f.TrustDomain, &next); err != nil {
 		return "", err
 	}
 	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !f.Bundle.SameKeys(&next) {
-		warning = fmt.Sprintf("the partner changed its bundle and not its sequence, %d: an older one could be taken for a newer", next.Sequence)
-		s.cfg.Log.Warn("a federated bundle changed without its sequence", "trust_domain", f.TrustDomain, "sequence", next.Sequence)
+		warning = fmt.Sprintf(
+			"the partner changed its bundle and not its sequence, %d: an older one could be taken for a newer",
+			next.Sequence)
+		s.cfg.Log.Warn("a federated bundle changed without its sequence",
+			"trust_domain", f.TrustDomain, "sequence", next.Sequence)
 	}
 	// The outcome is recorded by every member, as a change of the federation.
-	e := audit.Event{Action: audit.FederationTake, Outcome: audit.Attempted, Subjects: []string{f.TrustDomain}, Details: rpc.BundleDetails(&next)}
+	e := audit.Event{
+		Action: audit.FederationTake, Outcome: audit.Attempted, Subjects: []string{f.TrustDomain},
+		Details: rpc.BundleDetails(&next),
+	}
 	if err := s.cfg.RPC.Record(ctx, e); err != nil {
 		return "", fmt.Errorf("recording it: %w", err)
 	}
@@ -65,7 +73,8 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation, b *ide
 		s.cfg.RPC.RecordFailure(e, err)
 		return "", err
 	}
-	s.cfg.Log.Info("a federated bundle was taken", "trust_domain", f.TrustDomain, "sequence", next.Sequence, "x509_authorities", len(next.X509), "jwt_authorities", len(next.JWT))
+	s.cfg.Log.Info("a federated bundle was taken", "trust_domain", f.TrustDomain, "sequence", next.Sequence,
+		"x509_authorities", len(next.X509), "jwt_authorities", len(next.JWT))
 	return warning, nil
 }
 
@@ -84,13 +93,17 @@ func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundl
 		}
 		for _, der := range b.X509 {
 			if slices.ContainsFunc(o.X509, func(x []byte) bool { return bytes.Equal(x, der) }) {
-				return fmt.Errorf("%w: the bundle of %q has an X.509 authority (sha256 %s) that is one of %q: is the URL right? Whoever signs for both could take the names of either", identity.ErrPrecondition, td, rpc.Fingerprint(der), name)
+				return fmt.Errorf("%w: the bundle of %q has an X.509 authority (sha256 %s) that is one of %q: "+
+					"is the URL right? Whoever signs for both could take the names of either",
+					identity.ErrPrecondition, td, rpc.Fingerprint(der), name)
 			}
 		}
 		for kid, key := range b.JWT {
 			for _, k := range o.JWT {
 				if bytes.Equal(k, key) {
-					return fmt.Errorf("%w: the bundle of %q has a JWT key (%q) that is one of %q: is the URL right? Whoever signs for both could take the names of either", identity.ErrPrecondition, td, rpc.ShortText(kid), name)
+					return fmt.Errorf("%w: the bundle of %q has a JWT key (%q) that is one of %q: "+
+						"is the URL right? Whoever signs for both could take the names of either",
+						identity.ErrPrecondition, td, rpc.ShortText(kid), name)
 				}
 			}
 		}
@@ -100,7 +113,8 @@ func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundl
 
 // WakeRefresher notifies the refresher if a relationship has changed.
 func (s *Service) WakeRefresher(changes []identity.Change) {
-	if !s.cfg.Federation.enabled() || !slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Federation != "" || c.Reset }) {
+	if !s.cfg.Federation.enabled() ||
+		!slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Federation != "" || c.Reset }) {
 		return
 	}
 	s.cfg.Federation.Refresher.Changed()
@@ -123,7 +137,10 @@ func (s *Service) AuditChanges(changes []identity.Change) {
 	}
 	rev := s.cfg.State.Revision()
 	note := func(td string, d audit.Details) {
-		s.cfg.Audit.Note("", audit.Event{Action: audit.FederationChange, Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: []string{td}, Revision: rev, Details: d})
+		s.cfg.Audit.Note("", audit.Event{
+			Action: audit.FederationChange, Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: []string{td},
+			Revision: rev, Details: d,
+		})
 	}
 	for _, f := range s.cfg.State.Federations() {
 		if !reset && !changed[f.TrustDomain] {
@@ -135,7 +152,8 @@ func (s *Service) AuditChanges(changes []identity.Change) {
 			d = append(d, audit.Detail{Key: "endpoint_id", Value: f.EndpointID})
 		}
 		if f.Bundle != nil {
-			d = append(append(d, rpc.BundleDetails(f.Bundle)...), audit.Detail{Key: "pinned", Value: strconv.FormatBool(f.Bundle.Pinned)})
+			d = append(append(d, rpc.BundleDetails(f.Bundle)...),
+				audit.Detail{Key: "pinned", Value: strconv.FormatBool(f.Bundle.Pinned)})
 		}
 		note(f.TrustDomain, d)
 	}
@@ -155,7 +173,8 @@ func (s *Service) EntryWarnings(e *identity.Entry) []string {
 			continue
 		}
 		what := "there is no federation with it (countersign federation accept, or create)"
-		if slices.ContainsFunc(s.cfg.State.Federations(), func(f identity.Federation) bool { return f.TrustDomain == td }) {
+		if slices.ContainsFunc(s.cfg.State.Federations(),
+			func(f identity.Federation) bool { return f.TrustDomain == td }) {
 			what = "its bundle was never fetched (countersign federation show " + td + ")"
 		}
 		out = append(out, fmt.Sprintf("federates_with %s has no effect yet: %s", td, what))

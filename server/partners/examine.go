@@ -39,7 +39,8 @@ func (s *Service) examinePartnerRoots(x *checkup.Report, where, name string, roo
 	case what != "":
 		x.Add(checkup.Warning, where, "its last root "+what+": then nothing of it is trusted", refresh)
 	case gone > 0:
-		x.Add(checkup.Notice, where, fmt.Sprintf("%d of its roots have ended: workloads are not given them", gone), "ask its operators to take them out of their bundle")
+		x.Add(checkup.Notice, where, fmt.Sprintf("%d of its roots have ended: workloads are not given them", gone),
+			"ask its operators to take them out of their bundle")
 	}
 }
 
@@ -55,13 +56,15 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 	}
 	known, err := s.refreshStates(ctx)
 	if err != nil {
-		x.Add(checkup.Warning, "cluster", "whether partners answer is not known: "+rpc.ShortText(err.Error()), "see to the member that leads, and check again")
+		x.Add(checkup.Warning, "cluster", "whether partners answer is not known: "+rpc.ShortText(err.Error()),
+			"see to the member that leads, and check again")
 	}
 	for _, f := range all {
 		where := "trust domain " + f.TrustDomain
 		held := s.cfg.State.Federated(f.TrustDomain)
 		if held == nil {
-			x.Add(checkup.Error, where, "there is no bundle of it: nothing of it is trusted", "countersign federation refresh "+f.TrustDomain+" says why")
+			x.Add(checkup.Error, where, "there is no bundle of it: nothing of it is trusted",
+				"countersign federation refresh "+f.TrustDomain+" says why")
 		}
 		st := known[f.TrustDomain]
 		if st == nil {
@@ -73,7 +76,8 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 				severity = checkup.Notice // the next attempt may succeed
 			}
 			x.Add(severity, where, unreadable(st),
-				"see that its URL is right and reachable from every member (countersign federation show "+f.TrustDomain+"), and ask its operators")
+				"see that its URL is right and reachable from every member (countersign federation show "+f.TrustDomain+
+					"), and ask its operators")
 		}
 		if st.Warning != "" {
 			x.Add(checkup.Warning, where, "what it publishes is odd: "+st.Warning, "ask its operators")
@@ -86,7 +90,8 @@ func unreadable(st *adminv1.RefreshStatus) string {
 	if at := api.TimeFromWire(st.LastSuccess); !at.IsZero() {
 		since = "it was read last at " + at.UTC().Format(time.RFC3339)
 	}
-	return fmt.Sprintf("its bundle endpoint cannot be read, %d times in a row (%s): %s", st.Failures, since, st.LastError)
+	return fmt.Sprintf("its bundle endpoint cannot be read, %d times in a row (%s): %s",
+		st.Failures, since, st.LastError)
 }
 
 // ToleratedFailures is how many attempts in a row may fail before that is more than a notice.

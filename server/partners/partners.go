@@ -52,11 +52,13 @@ type federationStore interface {
 	Federated(trustDomain string) *identity.Bundle
 	// PutFederation must fail with identity.ErrExists if the relationship exists and replace is false, and with
 	// identity.ErrPrecondition if ifRevision is neither 0 nor its revision.
-	PutFederation(ctx context.Context, now time.Time, f identity.Federation, replace bool, ifRevision uint64) (identity.Federation, error)
+	PutFederation(ctx context.Context, now time.Time, f identity.Federation, replace bool,
+		ifRevision uint64) (identity.Federation, error)
 	DeleteFederation(ctx context.Context, trustDomain string) error
 	// PutFederatedBundle must fail with identity.ErrPrecondition if the bundle was fetched for another revision of the
 	// relationship, or if its sequence goes back.
-	PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64, b identity.FederatedBundle) error
+	PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64,
+		b identity.FederatedBundle) error
 }
 
 // Access decides which callers are served. *access.Service implements it.
@@ -94,9 +96,11 @@ type Endpoint struct{ Profile, URL string }
 // Refresher asks partners for their bundles. *federation.Refresher does.
 type Refresher interface {
 	// Run must fetch the bundle of each relationship in source at its refresh hint and pass it to take, until ctx ends.
-	Run(ctx context.Context, source func() []identity.Federation, take func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error
+	Run(ctx context.Context, source func() []identity.Federation,
+		take func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error
 	// Refresh fetches one trust domain's bundle now.
-	Refresh(ctx context.Context, trustDomain string, source func() []identity.Federation, take func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error
+	Refresh(ctx context.Context, trustDomain string, source func() []identity.Federation,
+		take func(context.Context, identity.Federation, *identity.Bundle) (warning string, err error)) error
 	// Status returns the refresh status; ok is false if this member has made no attempt since it became leader.
 	Status(trustDomain string) (st identity.FederationStatus, ok bool)
 	// Changed is called when the relationships may have changed.

@@ -43,7 +43,8 @@ func (s *Service) State(ctx context.Context, _ *memberv1.RefreshStateRequest) (*
 			continue
 		}
 		resp.Relationships = append(resp.Relationships, &memberv1.RefreshStateResponse_Relationship{
-			TrustDomain: f.TrustDomain, LastAttempt: api.TimeToWire(st.LastAttempt), LastSuccess: api.TimeToWire(st.LastSuccess), NextRefresh: api.TimeToWire(st.NextRefresh),
+			TrustDomain: f.TrustDomain, LastAttempt: api.TimeToWire(st.LastAttempt),
+			LastSuccess: api.TimeToWire(st.LastSuccess), NextRefresh: api.TimeToWire(st.NextRefresh),
 			Failures: uint32(st.Failures), LastError: st.LastError, Warning: st.Warning,
 		})
 	}
@@ -82,8 +83,11 @@ func (s *Service) ownStates() map[string]*adminv1.RefreshStatus {
 	for _, f := range s.cfg.State.Federations() {
 		if st, ok := s.cfg.Federation.Refresher.Status(f.TrustDomain); ok {
 			out[f.TrustDomain] = &adminv1.RefreshStatus{
-				LastAttempt: api.TimeToWire(st.LastAttempt), LastSuccess: api.TimeToWire(st.LastSuccess), NextRefresh: api.TimeToWire(st.NextRefresh),
-				Failures: uint32(st.Failures), LastError: st.LastError, Warning: st.Warning,
+				LastAttempt: api.TimeToWire(st.LastAttempt), LastSuccess: api.TimeToWire(st.LastSuccess),
+				NextRefresh: api.TimeToWire(st.NextRefresh),
+				Failures:    uint32(st.Failures),
+				LastError:   st.LastError,
+				Warning:     st.Warning,
 			}
 		}
 	}
@@ -106,7 +110,8 @@ func (s *Service) Unread() int {
 func longUnread(states map[string]*adminv1.RefreshStatus) (out []string) {
 	for _, td := range slices.Sorted(maps.Keys(states)) {
 		if st := states[td]; st.Failures >= ToleratedFailures {
-			out = append(out, fmt.Sprintf("federation with %s: %s: countersign federation show %s", td, unreadable(st), td))
+			out = append(out,
+				fmt.Sprintf("federation with %s: %s: countersign federation show %s", td, unreadable(st), td))
 		}
 	}
 	return out
@@ -128,7 +133,8 @@ func (s *Service) refreshStates(ctx context.Context) (map[string]*adminv1.Refres
 		resp, err := c.State(ctx, &memberv1.RefreshStateRequest{})
 		for _, r := range resp.GetRelationships() {
 			out[r.TrustDomain] = &adminv1.RefreshStatus{
-				LastAttempt: r.LastAttempt, LastSuccess: r.LastSuccess, NextRefresh: r.NextRefresh, Failures: r.Failures,
+				LastAttempt: r.LastAttempt, LastSuccess: r.LastSuccess, NextRefresh: r.NextRefresh,
+				Failures:  r.Failures,
 				LastError: r.LastError, Warning: r.Warning,
 			}
 		}
@@ -142,7 +148,8 @@ func (s *Service) Troubles() []string { return longUnread(s.ownStates()) }
 
 // TroublesAtLeader asks the leader for its Troubles, unless this member leads.
 func (s *Service) TroublesAtLeader(ctx context.Context) []string {
-	if _, self, err := s.leader(); err != nil || self || !s.cfg.Federation.enabled() || len(s.cfg.State.Federations()) == 0 {
+	if _, self, err := s.leader(); err != nil || self || !s.cfg.Federation.enabled() ||
+		len(s.cfg.State.Federations()) == 0 {
 		return nil
 	}
 	states, _ := s.refreshStates(ctx) // countersign check reports a leader that does not answer

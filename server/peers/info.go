@@ -27,12 +27,13 @@ type MemberInfo struct {
 	KEK               string    `json:"kek,omitempty"`         // the URI of its key-encryption key
 	KEKTrouble        string    `json:"kek_trouble,omitempty"` // why that key would keep it from restarting
 	SealTerms         []uint32  `json:"seal_terms,omitempty"`
-	Now               time.Time `json:"now,omitzero"`            // by its clock, at the time of the report
-	BackupEvery       int64     `json:"backup_every,omitempty"`  // seconds between its scheduled backups; 0: it makes none
-	BackupAt          time.Time `json:"backup_at,omitzero"`      // of the newest; zero: none
-	Admins            string    `json:"admins,omitempty"`        // see AdminsHash
-	MaxStaleness      int64     `json:"max_staleness,omitempty"` // seconds; 0: its version does not report it
-	Key               []byte    `json:"key,omitempty"`           // the public half of its lasting key, PKIX DER
+	Now               time.Time `json:"now,omitzero"` // by its clock, at the time of the report
+	// seconds between its scheduled backups; 0: it makes none
+	BackupEvery  int64     `json:"backup_every,omitempty"`
+	BackupAt     time.Time `json:"backup_at,omitzero"`      // of the newest; zero: none
+	Admins       string    `json:"admins,omitempty"`        // see AdminsHash
+	MaxStaleness int64     `json:"max_staleness,omitempty"` // seconds; 0: its version does not report it
+	Key          []byte    `json:"key,omitempty"`           // the public half of its lasting key, PKIX DER
 	// Keys are the lasting keys of all members, by name. A member that was away while others joined needs them.
 	Keys map[string][]byte `json:"keys,omitempty"`
 	Kube []KubeTrouble     `json:"kube,omitempty"` // see KubeTroubles
@@ -82,10 +83,12 @@ func ParseMemberInfo(raw []byte) (MemberInfo, error) {
 		return i, nil
 	}
 	if len(raw) > maxInfo {
-		return i, fmt.Errorf("%w: a member tells %d bytes of itself: at the most %d", identity.ErrInvalid, len(raw), maxInfo)
+		return i, fmt.Errorf("%w: a member tells %d bytes of itself: at the most %d",
+			identity.ErrInvalid, len(raw), maxInfo)
 	}
 	if err := json.Unmarshal(raw, &i); err != nil {
-		return MemberInfo{Level: 1}, fmt.Errorf("%w: reading what a member tells of itself: %v", identity.ErrInvalid, err)
+		return MemberInfo{Level: 1}, fmt.Errorf("%w: reading what a member tells of itself: %v",
+			identity.ErrInvalid, err)
 	}
 	i.Level = max(i.Level, 1)
 	i.bound()
@@ -93,7 +96,8 @@ func ParseMemberInfo(raw []byte) (MemberInfo, error) {
 }
 
 func (i *MemberInfo) bound() {
-	i.Version, i.NotIssuingBecause, i.KEK = rpc.ShortText(i.Version), rpc.ShortText(i.NotIssuingBecause), rpc.ShortText(i.KEK)
+	i.Version, i.NotIssuingBecause, i.KEK =
+		rpc.ShortText(i.Version), rpc.ShortText(i.NotIssuingBecause), rpc.ShortText(i.KEK)
 	i.KEKTrouble = rpc.ShortText(i.KEKTrouble)
 	i.SealTerms = i.SealTerms[max(0, len(i.SealTerms)-maxInfoTerms):]
 	if len(i.Admins) > adminsHashBytes {
@@ -102,7 +106,8 @@ func (i *MemberInfo) bound() {
 	if len(i.Key) > maxInfoText {
 		i.Key = nil
 	}
-	i.Kube = append([]KubeTrouble(nil), i.Kube[:min(len(i.Kube), maxInfoTroubles)]...) // a copy: the caller's texts stay whole
+	// a copy: the caller's texts stay whole
+	i.Kube = append([]KubeTrouble(nil), i.Kube[:min(len(i.Kube), maxInfoTroubles)]...)
 	i.Home = append([]string(nil), i.Home[:min(len(i.Home), maxInfoTroubles)]...)
 	for n := range i.Kube {
 		i.Kube[n].Cluster, i.Kube[n].What = rpc.ShortText(i.Kube[n].Cluster), rpc.ShortText(i.Kube[n].What)

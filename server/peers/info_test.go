@@ -14,7 +14,10 @@ import (
 )
 
 func TestMemberInfo(t *testing.T) {
-	want := MemberInfo{Version: "v1.2.3", Level: 2, StartedAt: time.Unix(1e9, 0).UTC(), DiskFree: 1, DiskTotal: 2, NotIssuingBecause: "x", KEK: "file:/k", SealTerms: []uint32{1, 2}}
+	want := MemberInfo{
+		Version: "v1.2.3", Level: 2, StartedAt: time.Unix(1e9, 0).UTC(), DiskFree: 1, DiskTotal: 2,
+		NotIssuingBecause: "x", KEK: "file:/k", SealTerms: []uint32{1, 2},
+	}
 	raw, err := want.Marshal()
 	if err != nil {
 		t.Fatal(err)
@@ -29,15 +32,22 @@ func TestMemberInfo(t *testing.T) {
 	if got, err := ParseMemberInfo([]byte(`{"version":"v9","level":9,"mood":["good"]}`)); err != nil || got.Level != 9 {
 		t.Errorf("of a newer version: %+v, %v", got, err)
 	}
-	if got, err := ParseMemberInfo([]byte("{\"version\":\"v\\u001b[2J\\n\"}")); err != nil || got.Version != "v?[2J?" || got.Level != 1 {
+	if got, err := ParseMemberInfo([]byte("{\"version\":\"v\\u001b[2J\\n\"}")); err != nil || got.Version != "v?[2J?" ||
+		got.Level != 1 {
 		t.Errorf("what a terminal would act on: %+v, %v", got, err)
 	}
-	for _, bad := range []string{"x", "[]", `{"level":-1}`, `{"level":"2"}`, `{"version":"` + strings.Repeat("v", maxInfo) + `"}`} {
-		if got, err := ParseMemberInfo([]byte(bad)); !errors.Is(err, identity.ErrInvalid) || got.Level != 1 || got.Issuing {
+	for _, bad := range []string{
+		"x", "[]", `{"level":-1}`, `{"level":"2"}`, `{"version":"` + strings.Repeat("v", maxInfo) + `"}`,
+	} {
+		if got, err := ParseMemberInfo([]byte(bad)); !errors.Is(err, identity.ErrInvalid) ||
+			got.Level != 1 || got.Issuing {
 			t.Errorf("%.40s: %+v, %v", bad, got, err)
 		}
 	}
-	long := MemberInfo{Version: strings.Repeat("\x01", 1e4), NotIssuingBecause: strings.Repeat("é", 1e4), KEK: strings.Repeat("<", 1e4), SealTerms: slices.Repeat([]uint32{1 << 31}, 1e4)}
+	long := MemberInfo{
+		Version: strings.Repeat("\x01", 1e4), NotIssuingBecause: strings.Repeat("é", 1e4),
+		KEK: strings.Repeat("<", 1e4), SealTerms: slices.Repeat([]uint32{1 << 31}, 1e4),
+	}
 	if raw, err := long.Marshal(); err != nil || len(raw) > maxInfo {
 		t.Errorf("%d bytes, %v", len(raw), err)
 	}
@@ -82,7 +92,10 @@ func FuzzMemberInfo(f *testing.F) {
 }
 
 func TestMemberInfoIsBounded(t *testing.T) {
-	i := MemberInfo{Admins: strings.Repeat("x", 4000), BackupEvery: 1 << 60, Now: time.Now(), BackupAt: time.Now(), Version: strings.Repeat("<", 4000), KEK: strings.Repeat("<", 4000), NotIssuingBecause: "x"}
+	i := MemberInfo{
+		Admins: strings.Repeat("x", 4000), BackupEvery: 1 << 60, Now: time.Now(), BackupAt: time.Now(),
+		Version: strings.Repeat("<", 4000), KEK: strings.Repeat("<", 4000), NotIssuingBecause: "x",
+	}
 	raw, err := i.Marshal()
 	if err != nil || len(raw) > maxInfo {
 		t.Fatalf("%d bytes, %v", len(raw), err)
@@ -91,7 +104,8 @@ func TestMemberInfoIsBounded(t *testing.T) {
 	if err != nil || got.Admins != "" || got.BackupEvery > 1<<40 {
 		t.Errorf("%+v, %v", got, err)
 	}
-	if got, err := ParseMemberInfo([]byte(`{"backup_every":-5,"admins":"` + strings.Repeat("y", 33) + `"}`)); err != nil || got.BackupEvery != 0 || got.Admins != "" {
+	if got, err := ParseMemberInfo([]byte(`{"backup_every":-5,"admins":"` + strings.Repeat("y", 33) +
+		`"}`)); err != nil || got.BackupEvery != 0 || got.Admins != "" {
 		t.Errorf("%+v, %v", got, err)
 	}
 }

@@ -94,7 +94,8 @@ type MemberHealth struct {
 func Quorum(voters int) int { return voters/2 + 1 }
 
 // Reports calls Member.Report on exactly the given member.
-type Reports func(ctx context.Context, m identity.Member, req *memberv1.ReportRequest) (grpc.ServerStreamingClient[memberv1.ReportResponse], func(), error)
+type Reports func(ctx context.Context, m identity.Member,
+	req *memberv1.ReportRequest) (grpc.ServerStreamingClient[memberv1.ReportResponse], func(), error)
 
 // View offers a Cluster's functions as methods, so that each service can declare the ones that it uses. It cannot add
 // or remove members.

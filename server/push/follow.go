@@ -25,8 +25,10 @@ const (
 )
 
 var (
-	errTooManyPods  = fmt.Errorf("%w: this member serves %d pods without an agent already: use another", identity.ErrUnavailable, maxPodSessions)
-	errTooManyOfPod = fmt.Errorf("%w: a pod follows at the most %d workloads: its own", identity.ErrExhausted, MaxPodWatches)
+	errTooManyPods = fmt.Errorf("%w: this member serves %d pods without an agent already: use another",
+		identity.ErrUnavailable, maxPodSessions)
+	errTooManyOfPod = fmt.Errorf("%w: a pod follows at the most %d workloads: its own",
+		identity.ErrExhausted, MaxPodWatches)
 )
 
 // Follow is the stream of a pod without an agent (a sidecar). The pod gets an agent's notifications, about itself only.
@@ -58,6 +60,8 @@ func (s *Service) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nod
 		who.Proven() // the pod no longer competes with strangers for connections
 	}
 	s.catchUp(stream.Context(), hello)
-	s.cfg.Log.Debug("a pod without an agent follows", "pod", sess.agentID, "version", hello.Version, "address", who.Addr)
-	return s.serveStream(stream, sess, followTime, fmt.Errorf("%w: show the pod's token again", identity.ErrUnavailable))
+	s.cfg.Log.Debug("a pod without an agent follows",
+		"pod", sess.agentID, "version", hello.Version, "address", who.Addr)
+	return s.serveStream(stream, sess, followTime,
+		fmt.Errorf("%w: show the pod's token again", identity.ErrUnavailable))
 }

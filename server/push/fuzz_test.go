@@ -27,7 +27,8 @@ func FuzzHub(f *testing.F) {
 		for _, s := range m.sessions {
 			m.h.RemoveSession(s)
 		}
-		if n := len(m.h.postings) + len(m.h.holders) + len(m.h.expiries) + len(m.h.sessions) + len(m.h.byAgent); n != 0 {
+		if n := len(m.h.postings) + len(m.h.holders) + len(m.h.expiries) + len(m.h.sessions) +
+			len(m.h.byAgent); n != 0 {
 			t.Fatalf("%d things are left in the index", n)
 		}
 	})

@@ -28,7 +28,8 @@ type hub struct {
 	postings map[identity.Selector]*posting
 	holders  map[string]map[*watch]struct{} // by the ID of an entry that their SVIDs were issued by
 	expiries map[string]*expiry             // by the ID of an entry that will expire and is held
-	seen     map[string]time.Time           // the steady time at which each disconnected agent left, kept for usage.GoneAfter
+	// the steady time at which each disconnected agent left, kept for usage.GoneAfter
+	seen map[string]time.Time
 	// federating are the streams that get the bundle of a trust domain, see watch.federates
 	federating map[string]map[*Session]struct{}
 	pods       int   // how many sessions are of pods without an agent
@@ -82,7 +83,8 @@ func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now fu
 	return &hub{
 		matching: matching, now: now, steady: now,
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
-		holders: map[string]map[*watch]struct{}{}, expiries: map[string]*expiry{}, federating: map[string]map[*Session]struct{}{}, seen: map[string]time.Time{},
+		holders: map[string]map[*watch]struct{}{}, expiries: map[string]*expiry{},
+		federating: map[string]map[*Session]struct{}{}, seen: map[string]time.Time{},
 	}
 }
 
@@ -361,7 +363,9 @@ func (h *hub) PodGone(cluster, podUID string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	concerned := map[*watch]struct{}{}
-	h.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + cluster), identity.Selector("k8s:pod-uid:" + podUID)}, concerned)
+	h.collectWatches([]identity.Selector{
+		identity.Selector("k8s:cluster:" + cluster), identity.Selector("k8s:pod-uid:" + podUID),
+	}, concerned)
 	for w := range concerned {
 		w.session.notifyEnded(w.handle)
 	}

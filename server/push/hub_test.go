@@ -31,7 +31,11 @@ func BenchmarkEntryChange(b *testing.B) {
 				if i%1000 == 0 {
 					s, _ = h.OpenSession(rpc.Caller{}, fmt.Sprintf("agent-%d", i/1000), "")
 				}
-				sel := identity.SortSelectors([]identity.Selector{"k8s:cluster:c1", identity.Selector(fmt.Sprintf("k8s:ns:ns-%d", i%1000)), identity.Selector(fmt.Sprintf("k8s:pod-uid:%d", i)), identity.Selector(fmt.Sprintf("k8s:sa:sa-%d", i))})
+				sel := identity.SortSelectors([]identity.Selector{
+					"k8s:cluster:c1", identity.Selector(fmt.Sprintf("k8s:ns:ns-%d", i%1000)),
+					identity.Selector(fmt.Sprintf("k8s:pod-uid:%d", i)),
+					identity.Selector(fmt.Sprintf("k8s:sa:sa-%d", i)),
+				})
 				if err := h.setWatch(s, uint64(i), sel, nil); err != nil {
 					b.Fatal(err)
 				}
@@ -85,10 +89,15 @@ func TestHubBoundsAnAgent(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range maxWatches {
-		sel := []identity.Selector{"agent:id:spiffe://example.org/countersign/agent/kube/east/node-with-a-name-17", "agent:kind:kube", "agent:kube-cluster:east",
-			"agent:kube-node:node-with-a-name-17", "k8s:cluster:east", "k8s:node-name:node-with-a-name-17", "k8s:ns:a-namespace-of-some-team",
-			identity.Selector(fmt.Sprintf("k8s:pod-name:a-deployment-7c9f8d6b5-%05d", i)), identity.Selector(fmt.Sprintf("k8s:pod-uid:0a1b2c3d-0000-4000-8000-%012d", i)),
-			"k8s:sa:the-service-account", "unix:gid:1000", "unix:path:/usr/local/bin/the-server", "unix:uid:1000"}
+		sel := []identity.Selector{
+			"agent:id:spiffe://example.org/countersign/agent/kube/east/node-with-a-name-17", "agent:kind:kube",
+			"agent:kube-cluster:east",
+			"agent:kube-node:node-with-a-name-17", "k8s:cluster:east", "k8s:node-name:node-with-a-name-17",
+			"k8s:ns:a-namespace-of-some-team",
+			identity.Selector(fmt.Sprintf("k8s:pod-name:a-deployment-7c9f8d6b5-%05d", i)),
+			identity.Selector(fmt.Sprintf("k8s:pod-uid:0a1b2c3d-0000-4000-8000-%012d", i)),
+			"k8s:sa:the-service-account", "unix:gid:1000", "unix:path:/usr/local/bin/the-server", "unix:uid:1000",
+		}
 		if err := h.setWatch(s, uint64(i), sel, []held{{id: "ABCDEFGHIJKLMNOPQRSTUVWXYZ"}}); err != nil {
 			t.Fatalf("workload %d: %v", i, err)
 		}

@@ -39,13 +39,15 @@ func TestNotificationsMerge(t *testing.T) {
 		{Handle: 1, Selectors: []string{"k8s:ns:a"}}, {Handle: 2, Selectors: []string{"k8s:ns:b"}},
 	}}))
 	e, err := m.State.CreateEntry(t.Context(), m.Now, identity.Entry{
-		ID: "e", SPIFFEID: "spiffe://example.org/a", Selectors: []identity.Selector{"k8s:ns:a"}, FederatesWith: []string{"other.org"},
+		ID: "e", SPIFFEID: "spiffe://example.org/a", Selectors: []identity.Selector{"k8s:ns:a"},
+		FederatesWith: []string{"other.org"},
 	})
 	m.State.Must(err)
 	for range 100 {
 		s.Apply([]identity.Change{{NewEntry: &e}})
 	}
-	if mail := sess.takeMail(); !slices.Equal(handles(mail.changed), []uint64{1}) || len(mail.ended) != 0 || len(s.federating) != 1 {
+	if mail := sess.takeMail(); !slices.Equal(handles(mail.changed), []uint64{1}) || len(mail.ended) != 0 ||
+		len(s.federating) != 1 {
 		t.Errorf("mail %+v, federating %v", mail, s.federating)
 	}
 	m.State.Must(s.HandleWatch(sess, &nodev1.Watch{Unset: []uint64{1}}))

@@ -12,8 +12,10 @@ import (
 )
 
 var (
-	errReplaced       = fmt.Errorf("%w: the agent has too many streams: newer ones have replaced this one", identity.ErrExhausted)
-	errTooManyWatches = fmt.Errorf("%w: an agent may serve at the most %d workloads, with %d MiB of selectors", identity.ErrExhausted, maxWatches, maxWeight>>20)
+	errReplaced = fmt.Errorf("%w: the agent has too many streams: newer ones have replaced this one",
+		identity.ErrExhausted)
+	errTooManyWatches = fmt.Errorf("%w: an agent may serve at the most %d workloads, with %d MiB of selectors",
+		identity.ErrExhausted, maxWatches, maxWeight>>20)
 )
 
 // Session is the member's end of one Sync stream. Its mailbox merges unsent notifications, so an agent that does not
@@ -50,7 +52,10 @@ type mail struct {
 }
 
 func newSession(agentID, version string) *Session {
-	s := &Session{agentID: agentID, version: version, watches: map[uint64]*watch{}, federates: map[string]int{}, granted: map[string]time.Time{}, wake: retry.NewSignal(), done: make(chan struct{})}
+	s := &Session{
+		agentID: agentID, version: version, watches: map[uint64]*watch{}, federates: map[string]int{},
+		granted: map[string]time.Time{}, wake: retry.NewSignal(), done: make(chan struct{}),
+	}
 	s.refresh(true, true) // the first message is the full state
 	return s
 }

@@ -26,7 +26,8 @@ const (
 )
 
 // receiveHello checks that this member is ready, and reads the first message of the named stream.
-func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], name string) (*nodev1.Hello, error) {
+func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse],
+	name string) (*nodev1.Hello, error) {
 	if err := s.cfg.Ready(); err != nil {
 		return nil, err
 	}
@@ -36,7 +37,8 @@ func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncReques
 	}
 	hello := first.GetHello()
 	if hello == nil || len(hello.Version) > rpc.MaxVersion {
-		return nil, fmt.Errorf("%w: a %s stream starts with Hello, with a version of at the most %d bytes", identity.ErrInvalid, name, rpc.MaxVersion)
+		return nil, fmt.Errorf("%w: a %s stream starts with Hello, with a version of at the most %d bytes",
+			identity.ErrInvalid, name, rpc.MaxVersion)
 	}
 	return hello, nil
 }
@@ -63,13 +65,15 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 	defer s.cfg.Log.Info("agent disconnected", "agent", who.Agent.ID, "address", who.Addr)
 
 	return s.serveStream(stream, sess, who.Expires.Sub(s.cfg.Now()),
-		fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one", identity.ErrUnauthenticated))
+		fmt.Errorf("%w: the SVID that this connection was made with has expired: connect anew with a renewed one",
+			identity.ErrUnauthenticated))
 }
 
 // serveStream receives and sends until either fails or the session ends. After lasts it returns over. Each direction
 // has its own goroutine, so that a silent or stuck agent cannot keep the stream open. Both end when the handler
 // returns.
-func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session, lasts time.Duration, over error) error {
+func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session,
+	lasts time.Duration, over error) error {
 	failed := make(chan error, 2)
 	go func() { failed <- s.receiveLoop(stream, sess) }()
 	go func() { failed <- s.sendLoop(stream, sess) }()
@@ -88,7 +92,8 @@ func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest
 }
 
 // receiveLoop handles the agent's messages until it hangs up.
-func (s *Service) receiveLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session) error {
+func (s *Service) receiveLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse],
+	sess *Session) error {
 	for {
 		req, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -107,7 +112,8 @@ func (s *Service) receiveLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest
 				return err
 			}
 		default:
-			return fmt.Errorf("%w: unexpected message on a Sync stream: after Hello come Watch and Ack", identity.ErrInvalid)
+			return fmt.Errorf("%w: unexpected message on a Sync stream: after Hello come Watch and Ack",
+				identity.ErrInvalid)
 		}
 	}
 }
@@ -115,12 +121,16 @@ func (s *Service) receiveLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest
 // HandleAck records which bundle an agent has and which authorities it uses.
 func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	if len(a.GetUses()) > usage.MaxUses {
-		return fmt.Errorf("%w: an Ack with %d authorities: at the most %d", identity.ErrInvalid, len(a.GetUses()), usage.MaxUses)
+		return fmt.Errorf("%w: an Ack with %d authorities: at the most %d",
+			identity.ErrInvalid, len(a.GetUses()), usage.MaxUses)
 	}
-	u := uses{reportsUse: a.GetTells(), by: make(map[string]use, len(a.GetUses())), since: api.TimeFromWire(a.GetSince())}
+	u := uses{
+		reportsUse: a.GetTells(), by: make(map[string]use, len(a.GetUses())), since: api.TimeFromWire(a.GetSince()),
+	}
 	for _, x := range a.GetUses() {
 		if len(x.GetAuthority()) > rpc.MaxKeyID {
-			return fmt.Errorf("%w: an Ack with an authority's ID of %d bytes: at the most %d", identity.ErrInvalid, len(x.GetAuthority()), rpc.MaxKeyID)
+			return fmt.Errorf("%w: an Ack with an authority's ID of %d bytes: at the most %d",
+				identity.ErrInvalid, len(x.GetAuthority()), rpc.MaxKeyID)
 		}
 		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}
 	}
@@ -143,7 +153,9 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 	}
 	for _, wl := range w.GetSet() {
 		if len(wl.Selectors) > MaxWatchSelectors || len(wl.Entries) > rpc.MaxIdentities {
-			return fmt.Errorf("%w: workload %d has %d selectors and %d entries: at the most %d and %d", identity.ErrInvalid, wl.Handle, len(wl.Selectors), len(wl.Entries), MaxWatchSelectors, rpc.MaxIdentities)
+			return fmt.Errorf("%w: workload %d has %d selectors and %d entries: at the most %d and %d",
+				identity.ErrInvalid, wl.Handle, len(wl.Selectors), len(wl.Entries), MaxWatchSelectors,
+				rpc.MaxIdentities)
 		}
 		sel := make([]identity.Selector, len(wl.Selectors))
 		for i, x := range wl.Selectors {
@@ -158,11 +170,13 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 		holds := make([]held, len(wl.Entries))
 		for i, e := range wl.Entries {
 			if len(e.GetId()) > MaxEntryID {
-				return fmt.Errorf("%w: workload %d has an entry ID of %d bytes: at the most %d", identity.ErrInvalid, wl.Handle, len(e.GetId()), MaxEntryID)
+				return fmt.Errorf("%w: workload %d has an entry ID of %d bytes: at the most %d",
+					identity.ErrInvalid, wl.Handle, len(e.GetId()), MaxEntryID)
 			}
 			holds[i] = held{id: e.GetId(), revision: e.GetRevision()}
 		}
-		if err := s.hub.setWatch(sess, wl.Handle, identity.SortSelectors(identity.WithoutFacts(sel)), holds); err != nil {
+		if err := s.hub.setWatch(sess, wl.Handle, identity.SortSelectors(identity.WithoutFacts(sel)),
+			holds); err != nil {
 			return err
 		}
 	}
@@ -170,7 +184,8 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 }
 
 // sendLoop sends the pending notifications with the state at the time of sending.
-func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session) error {
+func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse],
+	sess *Session) error {
 	for {
 		select {
 		case <-sess.wake:
@@ -191,9 +206,13 @@ func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, n
 				state.Bundles.Federated, with = s.cfg.Partners.FederatedToWire(state.Bundles.FederatesWith)
 			}
 			if m.members {
-				state.Members = &nodev1.State_Members{Addresses: s.Addresses(), Agents: uint32(s.cfg.State.AgentCount())}
+				state.Members = &nodev1.State_Members{
+					Addresses: s.Addresses(), Agents: uint32(s.cfg.State.AgentCount()),
+				}
 			}
-			if err := stream.Send(&nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_State{State: state}}); err != nil {
+			if err := stream.Send(&nodev1.SyncResponse{
+				Revision: revision, Message: &nodev1.SyncResponse_State{State: state},
+			}); err != nil {
 				return err
 			}
 			if m.bundles {
@@ -215,7 +234,10 @@ func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, n
 }
 
 func changedMessage(revision uint64, handles, ended []uint64) *nodev1.SyncResponse {
-	return &nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_Changed{Changed: &nodev1.Changed{Handles: handles, Ended: ended}}}
+	return &nodev1.SyncResponse{
+		Revision: revision,
+		Message:  &nodev1.SyncResponse_Changed{Changed: &nodev1.Changed{Handles: handles, Ended: ended}},
+	}
 }
 
 // Addresses are where agents reach the members.
@@ -238,7 +260,8 @@ const (
 // catchUp waits until this member has the revision that the agent saw at another member.
 func (s *Service) catchUp(ctx context.Context, hello *nodev1.Hello) {
 	behind := func() bool {
-		return s.cfg.State.Revision() < hello.GetRevision() && !identity.Recovered(hello.GetBundleSequence(), s.cfg.State.Bundle().Sequence)
+		return s.cfg.State.Revision() < hello.GetRevision() &&
+			!identity.Recovered(hello.GetBundleSequence(), s.cfg.State.Bundle().Sequence)
 	}
 	if !behind() {
 		return

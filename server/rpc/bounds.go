@@ -35,7 +35,9 @@ func (s *Server) WaitForVerification(ctx context.Context) (release func(), err e
 	case s.verifying <- struct{}{}:
 		return func() { <-s.verifying }, nil
 	case <-limit.C:
-		return nil, fmt.Errorf("%w: too many tokens of callers without a certificate are being verified: try again, or another member", identity.ErrUnavailable)
+		return nil, fmt.Errorf(
+			"%w: too many tokens of callers without a certificate are being verified: try again, or another member",
+			identity.ErrUnavailable)
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}

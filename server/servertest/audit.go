@@ -81,5 +81,7 @@ var ErrAuditDown = fmt.Errorf("%w: the audit log is down", identity.ErrUnavailab
 func (f *Audit) Find(action audit.Action, outcome audit.Outcome) []audit.Event {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(f.events), func(e audit.Event) bool { return e.Action != action || e.Outcome != outcome })
+	return slices.DeleteFunc(slices.Clone(f.events), func(e audit.Event) bool {
+		return e.Action != action || e.Outcome != outcome
+	})
 }

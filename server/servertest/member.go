@@ -59,7 +59,9 @@ func NewMember(t testing.TB) *Member {
 		Staleness: func() time.Duration { return 0 },
 		Members: func() (out []peers.MemberStatus) {
 			for _, m := range r.State.Members() {
-				out = append(out, peers.MemberStatus{ID: m.ID, Address: m.Address, Voter: m.ID == "m1", Leader: m.ID == "m1"})
+				out = append(out, peers.MemberStatus{
+					ID: m.ID, Address: m.Address, Voter: m.ID == "m1", Leader: m.ID == "m1",
+				})
 			}
 			return out
 		},
@@ -117,7 +119,9 @@ func (r *Member) Jump(d time.Duration) { r.Now, r.Off = r.Now.Add(d), r.Off+d }
 func (r *Member) Crowd(off map[string]time.Duration, silent ...string) *int {
 	r.T.Helper()
 	asked := new(int)
-	members := []peers.MemberStatus{{ID: "m1", Voter: true, Leader: true}, {ID: "m2", Voter: true}, {ID: "m3", Voter: true}}
+	members := []peers.MemberStatus{
+		{ID: "m1", Voter: true, Leader: true}, {ID: "m2", Voter: true}, {ID: "m3", Voter: true},
+	}
 	for _, m := range members[1:] {
 		r.Other(m.ID, nil)
 	}
@@ -134,7 +138,9 @@ func (r *Member) Crowd(off map[string]time.Duration, silent ...string) *int {
 			if err != nil {
 				return nil, err
 			}
-			out = append(out, peers.MemberHealth{MemberStatus: m, Reachable: !slices.Contains(silent, m.ID), Info: info})
+			out = append(out, peers.MemberHealth{
+				MemberStatus: m, Reachable: !slices.Contains(silent, m.ID), Info: info,
+			})
 		}
 		return out, nil
 	}
@@ -143,7 +149,10 @@ func (r *Member) Crowd(off map[string]time.Duration, silent ...string) *int {
 
 // Info encodes the MemberInfo of a healthy member.
 func Info(edits ...func(*peers.MemberInfo)) []byte {
-	i := peers.MemberInfo{Version: "v2", Level: 2, Issuing: true, DiskFree: 1 << 40, DiskTotal: 1 << 41, StartedAt: time.Unix(1e9, 0).UTC()}
+	i := peers.MemberInfo{
+		Version: "v2", Level: 2, Issuing: true, DiskFree: 1 << 40, DiskTotal: 1 << 41,
+		StartedAt: time.Unix(1e9, 0).UTC(),
+	}
 	for _, e := range edits {
 		e(&i)
 	}
@@ -158,7 +167,13 @@ func Info(edits ...func(*peers.MemberInfo)) []byte {
 func ThreeMembers(edits map[string]func(*peers.MemberHealth)) []peers.MemberHealth {
 	all := []peers.MemberHealth{}
 	for _, id := range []string{"m1", "m2", "m3"} {
-		h := peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: id, Address: id + ":8443", Voter: true, Leader: id == "m1"}, Reachable: true, Applied: 100, Commit: 100, Info: Info()}
+		h := peers.MemberHealth{
+			MemberStatus: peers.MemberStatus{ID: id, Address: id + ":8443", Voter: true, Leader: id == "m1"},
+			Reachable:    true,
+			Applied:      100,
+			Commit:       100,
+			Info:         Info(),
+		}
 		if e := edits[id]; e != nil {
 			e(&h)
 		}
@@ -188,7 +203,8 @@ func (s *stream) Recv() (*memberv1.ReportResponse, error) {
 	return m, nil
 }
 
-func (r *Member) report(_ context.Context, m identity.Member, req *memberv1.ReportRequest) (grpc.ServerStreamingClient[memberv1.ReportResponse], func(), error) {
+func (r *Member) report(_ context.Context, m identity.Member,
+	req *memberv1.ReportRequest) (grpc.ServerStreamingClient[memberv1.ReportResponse], func(), error) {
 	answer := r.Others[m.ID]
 	if answer == nil {
 		return nil, nil, fmt.Errorf("%w: nobody is there", identity.ErrUnavailable)
@@ -201,14 +217,16 @@ func (r *Member) report(_ context.Context, m identity.Member, req *memberv1.Repo
 }
 
 // Other adds an up-to-date member that reports these parties. change may edit its report.
-func (r *Member) Other(name string, change func(*memberv1.ReportResponse_Self), parties ...*memberv1.ReportResponse_Party) {
+func (r *Member) Other(name string, change func(*memberv1.ReportResponse_Self),
+	parties ...*memberv1.ReportResponse_Party) {
 	r.T.Helper()
 	if err := r.State.PutMember(r.T.Context(), identity.Member{ID: name, Address: name + ":1"}); err != nil {
 		r.T.Fatal(err)
 	}
 	r.Others[name] = func(req *memberv1.ReportRequest) ([]*memberv1.ReportResponse, error) {
 		self := &memberv1.ReportResponse_Self{
-			BundleSequence: r.State.Bundle().Sequence, SignsUnder: r.Active(identity.AuthorityKind(req.Kind)).ID, StartedAt: timestamppb.New(r.started.Add(r.Off)),
+			BundleSequence: r.State.Bundle().Sequence, SignsUnder: r.Active(identity.AuthorityKind(req.Kind)).ID,
+			StartedAt: timestamppb.New(r.started.Add(r.Off)),
 			LongestMs: time.Hour.Milliseconds(),
 		}
 		if change != nil {

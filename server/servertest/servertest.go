@@ -35,7 +35,10 @@ func BareMember(t *testing.T, name string) (*tls.Certificate, []byte) {
 		t.Fatal(err)
 	}
 	id := spiffeid.RequireFromString("spiffe://example.org/countersign/member/" + name)
-	tmpl := &x509.Certificate{SerialNumber: big.NewInt(1), URIs: []*url.URL{id.URL()}, NotBefore: time.Unix(0, 0), NotAfter: time.Unix(1, 0)} // long over
+	// long over
+	tmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(1), URIs: []*url.URL{id.URL()}, NotBefore: time.Unix(0, 0), NotAfter: time.Unix(1, 0),
+	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
 	if err != nil {
 		t.Fatal(err)

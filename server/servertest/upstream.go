@@ -20,7 +20,8 @@ func RootUntil(t *testing.T, end time.Time) []byte {
 	t.Helper()
 	key, _ := NewKey(t)
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(end.UnixNano()), Subject: pkix.Name{CommonName: "root " + rand.Text()}, NotBefore: end.Add(-1000 * time.Hour), NotAfter: end,
+		SerialNumber: big.NewInt(end.UnixNano()), Subject: pkix.Name{CommonName: "root " + rand.Text()},
+		NotBefore: end.Add(-1000 * time.Hour), NotAfter: end,
 		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
@@ -61,8 +62,10 @@ func (u *Upstream) Rotate(t testing.TB) {
 	t.Helper()
 	key, _ := NewKey(t)
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: "upper " + rand.Text()}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(1000 * 24 * time.Hour),
-		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, PermittedDNSDomains: u.Permits, PermittedDNSDomainsCritical: len(u.Permits) > 0,
+		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: "upper " + rand.Text()},
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(1000 * 24 * time.Hour),
+		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true, PermittedDNSDomains: u.Permits,
+		PermittedDNSDomainsCritical: len(u.Permits) > 0,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, key.Public(), key)
 	if err != nil {
@@ -105,7 +108,8 @@ func (u *Upstream) String() string {
 	return u.Name
 }
 
-func (u *Upstream) Sign(_ context.Context, req *x509.CertificateRequest, ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+func (u *Upstream) Sign(_ context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
 	u.Mu.Lock()
 	defer u.Mu.Unlock()
 	if u.Down != nil {
@@ -114,7 +118,8 @@ func (u *Upstream) Sign(_ context.Context, req *x509.CertificateRequest, ttl tim
 	u.Signed++
 	now := u.Now()
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), RawSubject: req.RawSubject, URIs: req.URIs, NotBefore: now.Add(-time.Second), NotAfter: now.Add(min(ttl, u.TTL)),
+		SerialNumber: big.NewInt(time.Now().UnixNano()), RawSubject: req.RawSubject, URIs: req.URIs,
+		NotBefore: now.Add(-time.Second), NotAfter: now.Add(min(ttl, u.TTL)),
 		KeyUsage: x509.KeyUsageCertSign, BasicConstraintsValid: true, IsCA: true,
 	}
 	if u.Constrains {
@@ -127,7 +132,10 @@ func (u *Upstream) Sign(_ context.Context, req *x509.CertificateRequest, ttl tim
 func (u *Upstream) Follow(ctx context.Context, keys <-chan identity.Below, tell func(*identity.Above, error)) error {
 	for {
 		u.Mu.Lock()
-		f, err := &identity.Above{Foreign: identity.Foreign{X509: append([][]byte{u.Root.Raw}, u.Old...), JWT: slices.Clone(u.JWT)}, Unconstrained: u.Free}, u.Down
+		f, err := &identity.Above{
+			Foreign:       identity.Foreign{X509: append([][]byte{u.Root.Raw}, u.Old...), JWT: slices.Clone(u.JWT)},
+			Unconstrained: u.Free,
+		}, u.Down
 		u.Mu.Unlock()
 		if err != nil {
 			tell(nil, err)

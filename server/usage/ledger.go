@@ -44,9 +44,10 @@ func NewLedger(cfg Config) *Ledger {
 type Ledger struct {
 	cfg Config
 
-	mu      sync.Mutex
-	until   map[string]time.Time // by authority ID or unknown; equals the copy on disk
-	sent    map[string]time.Time // the last signature for an agent, which reports it later; not saved, because it is lost with the connection
+	mu    sync.Mutex
+	until map[string]time.Time // by authority ID or unknown; equals the copy on disk
+	// the last signature for an agent, which reports it later; not saved, because it is lost with the connection
+	sent    map[string]time.Time
 	longest map[identity.AuthorityKind]time.Duration
 	scanned bool // longest covers all entries, and Apply keeps it current
 }
@@ -106,13 +107,16 @@ func (l *Ledger) RecordIssued(authority string, notAfter, now time.Time) error {
 	}
 	next := maps.Clone(l.until)
 	if len(next) >= MaxUses { // evict by count, because the clock may be ahead
-		first := slices.MinFunc(slices.Collect(maps.Keys(next)), func(a, b string) int { return next[a].Compare(next[b]) })
+		first := slices.MinFunc(slices.Collect(maps.Keys(next)), func(a, b string) int {
+			return next[a].Compare(next[b])
+		})
 		delete(next, first)
 	}
 	next[authority] = notAfter.Add(min(MaxAhead, notAfter.Sub(now))).UTC()
 	if l.cfg.Keep != nil {
 		if err := l.cfg.Keep(next); err != nil {
-			return fmt.Errorf("%w: this member cannot keep until when what it signs lasts, so it does not sign: %v", identity.ErrUnavailable, err)
+			return fmt.Errorf("%w: this member cannot keep until when what it signs lasts, so it does not sign: %v",
+				identity.ErrUnavailable, err)
 		}
 	}
 	l.until = next
@@ -151,7 +155,9 @@ func (l *Ledger) LongestTTL(kind identity.AuthorityKind) time.Duration {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return max(l.longest[kind], map[identity.AuthorityKind]time.Duration{identity.AuthorityX509: l.cfg.X509TTL, identity.AuthorityJWT: l.cfg.JWTTTL}[kind])
+	return max(l.longest[kind], map[identity.AuthorityKind]time.Duration{
+		identity.AuthorityX509: l.cfg.X509TTL, identity.AuthorityJWT: l.cfg.JWTTTL,
+	}[kind])
 }
 
 func (l *Ledger) scanTTLs() {

@@ -95,7 +95,8 @@ type hooks struct {
 	mounts mounts
 }
 
-// New checks the configuration, takes the folder's lock and binds both sockets. Errors wrap identity.ErrInvalid where the configuration is wrong. Close undoes it.
+// New checks the configuration, takes the folder's lock and binds both sockets. Errors wrap identity.ErrInvalid where
+// the configuration is wrong. Close undoes it.
 func New(c Config) (*Driver, error) {
 	return newDriver(c, hooks{memory: durable.OnMemory, caller: peerUID, mounts: kernel{c.KubeletDir}})
 }
@@ -111,8 +112,10 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 		c.Version = "dev"
 	}
 	d := &Driver{cfg: c, log: c.Log, volumes: map[string]*volume{}, busy: map[string]struct{}{}, mounts: h.mounts,
-		waitLimit: waitLimit, minRetry: retryFirst, clockEvery: checkClockEvery, now: time.Now, step: func(string) error { return nil },
-		registrationErr: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet: does it watch %s?", identity.ErrUnavailable, c.RegistrationDir)}
+		waitLimit: waitLimit, minRetry: retryFirst, clockEvery: checkClockEvery, now: time.Now,
+		step: func(string) error { return nil },
+		registrationErr: fmt.Errorf("%w: the kubelet has not registered the CSI driver yet: does it watch %s?",
+			identity.ErrUnavailable, c.RegistrationDir)}
 	if err := d.checkConfig(); err != nil {
 		return nil, err
 	}
@@ -137,17 +140,20 @@ func (d *Driver) checkConfig() error {
 		return fmt.Errorf("%w: the CSI driver needs a source and a Workload API server", identity.ErrInvalid)
 	}
 	for _, f := range []struct{ name, path string }{
-		{"csi.socket", c.Socket}, {"csi.registration_dir", c.RegistrationDir}, {"csi.kubelet_dir", c.KubeletDir}, {"csi.dir", c.Dir},
+		{"csi.socket", c.Socket}, {"csi.registration_dir", c.RegistrationDir}, {"csi.kubelet_dir", c.KubeletDir},
+		{"csi.dir", c.Dir},
 	} {
 		if !filepath.IsAbs(f.path) || filepath.Clean(f.path) != f.path {
 			return fmt.Errorf("%w: %s %q: want an absolute path, written plainly", identity.ErrInvalid, f.name, f.path)
 		}
 	}
 	if !isName(c.Node) {
-		return fmt.Errorf("%w: csi.node %q: want the node's name, such as from the environment variable NODE_NAME", identity.ErrInvalid, c.Node)
+		return fmt.Errorf("%w: csi.node %q: want the node's name, such as from the environment variable NODE_NAME",
+			identity.ErrInvalid, c.Node)
 	}
 	if c.Audience == "" || len(c.Audience) > identity.MaxAudienceBytes {
-		return fmt.Errorf("%w: csi.audience %q: want 1 to %d bytes", identity.ErrInvalid, c.Audience, identity.MaxAudienceBytes)
+		return fmt.Errorf("%w: csi.audience %q: want 1 to %d bytes",
+			identity.ErrInvalid, c.Audience, identity.MaxAudienceBytes)
 	}
 	return nil
 }
@@ -247,7 +253,8 @@ func (d *Driver) Volumes() int {
 // restore serves the volumes of an earlier process that are still mounted, and removes the rest.
 func (d *Driver) restore() error {
 	kept := func(path string, err error) {
-		d.log.Error("a volume's record cannot be read: its pod has no identity until the kubelet asks again", "path", path, "error", err)
+		d.log.Error("a volume's record cannot be read: its pod has no identity until the kubelet asks again",
+			"path", path, "error", err)
 	}
 	all, err := d.dir.read(kept)
 	if err != nil {
@@ -268,7 +275,8 @@ func (d *Driver) restore() error {
 		}
 		v := newVolume(w)
 		if err := d.serve(v); err != nil {
-			d.log.Error("could not take a volume up again: its pod has no identity until the kubelet asks again", "volume", w.ID, "error", err)
+			d.log.Error("could not take a volume up again: its pod has no identity until the kubelet asks again",
+				"volume", w.ID, "error", err)
 			_ = v.close()
 			continue
 		}
@@ -297,13 +305,16 @@ func (d *Driver) serve(v *volume) error {
 	if err := d.dir.make(name); err != nil {
 		return err
 	}
-	if err := labelForPods(d.dir.volume(name)); err != nil { // pods need no label under permissive SELinux or a custom policy
-		d.log.Warn("where SELinux enforces, the pod may not be able to open its volume", "pod", v.Pod.Namespace+"/"+v.Pod.Name, "error", err)
+	// pods need no label under permissive SELinux or a custom policy
+	if err := labelForPods(d.dir.volume(name)); err != nil {
+		d.log.Warn("where SELinux enforces, the pod may not be able to open its volume",
+			"pod", v.Pod.Namespace+"/"+v.Pod.Name, "error", err)
 	}
 	if err := d.step("folder"); err != nil {
 		return err
 	}
-	socket, err := d.cfg.API.Open(filepath.Join(d.dir.volume(name), socketName), os.FileMode(0o777), v.Pod.Namespace+"/"+v.Pod.Name+" "+v.ID, v.attest)
+	socket, err := d.cfg.API.Open(filepath.Join(d.dir.volume(name), socketName), os.FileMode(0o777),
+		v.Pod.Namespace+"/"+v.Pod.Name+" "+v.ID, v.attest)
 	if err != nil {
 		return err
 	}
@@ -312,7 +323,10 @@ func (d *Driver) serve(v *volume) error {
 		return err
 	}
 	if v.Files {
-		v.files = &keeper{v: v, dir: d.dir.volume(name), source: d.cfg.Source, log: d.log, now: d.now, minRetry: d.minRetry, clockEvery: d.clockEvery}
+		v.files = &keeper{
+			v: v, dir: d.dir.volume(name), source: d.cfg.Source, log: d.log, now: d.now, minRetry: d.minRetry,
+			clockEvery: d.clockEvery,
+		}
 		v.files.start()
 	}
 	return nil

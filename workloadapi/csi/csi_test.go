@@ -101,7 +101,9 @@ func TestRefusals(t *testing.T) {
 		return func(r *request) { r.VolumeContext[key] = value }
 	}
 	claims := func(change func(kube map[string]any)) func(*request) {
-		return context(tokensKey, tokens("countersign", token(uidOf(1), "x", func(c map[string]any) { change(c["kubernetes.io"].(map[string]any)) })))
+		return context(tokensKey, tokens("countersign", token(uidOf(1), "x", func(c map[string]any) {
+			change(c["kubernetes.io"].(map[string]any))
+		})))
 	}
 	target := func(rest string) func(*request) {
 		return func(r *request) { r.TargetPath = w.kubelet() + rest }
@@ -115,57 +117,131 @@ func TestRefusals(t *testing.T) {
 		code   codes.Code
 		text   string
 	}{
-		"no volume ID":           {func(r *request) { r.VolumeId = "" }, codes.InvalidArgument, "volume ID is missing"},
-		"volume ID with a path":  {func(r *request) { r.VolumeId = "../../etc" }, codes.InvalidArgument, "not well formed"},
-		"volume ID too long":     {func(r *request) { r.VolumeId = strings.Repeat("a", 129) }, codes.InvalidArgument, "not well formed"},
-		"no target":              {func(r *request) { r.TargetPath = "" }, codes.InvalidArgument, "target path is missing"},
-		"target elsewhere":       {func(r *request) { r.TargetPath = "/etc" + in }, codes.InvalidArgument, "target path"},
-		"target with dots":       {target("/pods/../pods/" + uidOf(1) + "/volumes/kubernetes.io~csi/identity/mount"), codes.InvalidArgument, "target path"},
-		"target of a volume ..":  {target("/pods/" + uidOf(1) + "/volumes/kubernetes.io~csi/../mount"), codes.InvalidArgument, "target path"},
-		"target with a slash":    {target(in + "/"), codes.InvalidArgument, "target path"},
-		"target one deeper":      {target(in + "/mount"), codes.InvalidArgument, "target path"},
-		"target of another kind": {target("/pods/" + uidOf(1) + "/volumes/kubernetes.io~secret/identity/mount"), codes.InvalidArgument, "target path"},
-		"target not a mount":     {target("/pods/" + uidOf(1) + "/volumes/kubernetes.io~csi/identity/other"), codes.InvalidArgument, "target path"},
-		"target of another pod":  {target("/pods/" + uidOf(2) + "/volumes/kubernetes.io~csi/identity/mount"), codes.InvalidArgument, "target path is of pod"},
-		"target of a bad pod":    {target("/pods/x/volumes/kubernetes.io~csi/identity/mount"), codes.InvalidArgument, "target path"},
-		"no capability":          {func(r *request) { r.VolumeCapability = nil }, codes.InvalidArgument, "capability is missing"},
-		"a block device":         {func(r *request) { r.VolumeCapability.AccessType = &csispec.VolumeCapability_Block{} }, codes.InvalidArgument, "access type"},
+		"no volume ID": {func(r *request) { r.VolumeId = "" }, codes.InvalidArgument, "volume ID is missing"},
+		"volume ID with a path": {
+			func(r *request) { r.VolumeId = "../../etc" }, codes.InvalidArgument, "not well formed",
+		},
+		"volume ID too long": {
+			func(r *request) { r.VolumeId = strings.Repeat("a", 129) }, codes.InvalidArgument, "not well formed",
+		},
+		"no target":        {func(r *request) { r.TargetPath = "" }, codes.InvalidArgument, "target path is missing"},
+		"target elsewhere": {func(r *request) { r.TargetPath = "/etc" + in }, codes.InvalidArgument, "target path"},
+		"target with dots": {
+			target("/pods/../pods/" + uidOf(1) + "/volumes/kubernetes.io~csi/identity/mount"),
+			codes.InvalidArgument, "target path",
+		},
+		"target of a volume ..": {
+			target("/pods/" + uidOf(1) + "/volumes/kubernetes.io~csi/../mount"), codes.InvalidArgument, "target path",
+		},
+		"target with a slash": {target(in + "/"), codes.InvalidArgument, "target path"},
+		"target one deeper":   {target(in + "/mount"), codes.InvalidArgument, "target path"},
+		"target of another kind": {
+			target("/pods/" + uidOf(1) + "/volumes/kubernetes.io~secret/identity/mount"),
+			codes.InvalidArgument, "target path",
+		},
+		"target not a mount": {
+			target("/pods/" + uidOf(1) + "/volumes/kubernetes.io~csi/identity/other"),
+			codes.InvalidArgument, "target path",
+		},
+		"target of another pod": {
+			target("/pods/" + uidOf(2) + "/volumes/kubernetes.io~csi/identity/mount"), codes.InvalidArgument,
+			"target path is of pod",
+		},
+		"target of a bad pod": {
+			target("/pods/x/volumes/kubernetes.io~csi/identity/mount"), codes.InvalidArgument, "target path",
+		},
+		"no capability": {
+			func(r *request) { r.VolumeCapability = nil }, codes.InvalidArgument, "capability is missing",
+		},
+		"a block device": {func(r *request) {
+			r.VolumeCapability.AccessType = &csispec.VolumeCapability_Block{}
+		}, codes.InvalidArgument, "access type"},
 		"many nodes": {func(r *request) {
 			r.VolumeCapability.AccessMode.Mode = csispec.VolumeCapability_AccessMode_MULTI_NODE_MULTI_WRITER
 		}, codes.InvalidArgument, "access mode"},
-		"no access mode":          {func(r *request) { r.VolumeCapability.AccessMode = nil }, codes.InvalidArgument, "access mode"},
-		"a file system":           {mount(func(m *csispec.VolumeCapability_MountVolume) { m.FsType = "ext4" }), codes.InvalidArgument, "fsType"},
-		"mount flags":             {mount(func(m *csispec.VolumeCapability_MountVolume) { m.MountFlags = []string{"exec"} }), codes.InvalidArgument, "mount flags"},
-		"a group by name":         {mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "wheel" }), codes.InvalidArgument, "no group's number"},
-		"a group below zero":      {mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "-1" }), codes.InvalidArgument, "no group's number"},
-		"a group too high":        {mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "4294967295" }), codes.InvalidArgument, "no group's number"},
-		"a staging path":          {func(r *request) { r.StagingTargetPath = "/x" }, codes.InvalidArgument, "persistent volume"},
-		"a publish context":       {func(r *request) { r.PublishContext = map[string]string{"a": "b"} }, codes.InvalidArgument, "persistent volume"},
-		"writable":                {func(r *request) { r.Readonly = false }, codes.InvalidArgument, "readOnly: true"},
-		"persistent":              {context(ephemeralKey, "false"), codes.InvalidArgument, "only inline volumes"},
-		"no ephemeral":            {func(r *request) { delete(r.VolumeContext, ephemeralKey) }, codes.InvalidArgument, "only inline volumes"},
-		"no pod info":             {func(r *request) { delete(r.VolumeContext, podUIDKey) }, codes.InvalidArgument, "podInfoOnMount"},
-		"no service account":      {func(r *request) { delete(r.VolumeContext, podAccountKey) }, codes.InvalidArgument, "podInfoOnMount"},
-		"a bad UID":               {context(podUIDKey, "../.."), codes.InvalidArgument, "pod.uid"},
-		"a bad name":              {context(podNameKey, "Web"), codes.InvalidArgument, "pod.name"},
-		"a bad namespace":         {context(podNamespaceKey, "a.b"), codes.InvalidArgument, "pod.namespace"},
-		"a bad service account":   {context(podAccountKey, "a b"), codes.InvalidArgument, "serviceAccount.name"},
-		"an unknown attribute":    {context("fiels", "true"), codes.InvalidArgument, `unknown volume attributes "fiels"`},
-		"the wrong case":          {context("Files", "true"), codes.InvalidArgument, `"Files"`},
-		"files maybe":             {context("files", "yes"), codes.InvalidArgument, "volume attribute files"},
-		"wait maybe":              {context("wait", ""), codes.InvalidArgument, "volume attribute wait"},
-		"JWTs without files":      {context("jwtAudiences", "a"), codes.InvalidArgument, "needs files"},
-		"JWTs and no files":       {func(r *request) { context("jwtAudiences", "a")(r); context("files", "false")(r) }, codes.InvalidArgument, "needs files"},
-		"no token":                {func(r *request) { delete(r.VolumeContext, tokensKey) }, codes.InvalidArgument, "tokenRequests"},
-		"an empty token":          {context(tokensKey, ""), codes.InvalidArgument, "not a JSON object"},
-		"another audience's":      {context(tokensKey, tokens("vault", token(uidOf(1), "x"))), codes.InvalidArgument, `for "vault", and none is for "countersign"`},
-		"an audience in the name": {context(tokensKey, tokens("countersign", token(uidOf(1), "x", func(c map[string]any) { c["aud"] = []string{"vault"} }))), codes.Unauthenticated, "not for the audience"},
-		"no JWT":                  {context(tokensKey, tokens("countersign", "secret")), codes.Unauthenticated, "no service account token"},
-		"another pod's":           {context(tokensKey, tokens("countersign", token(uidOf(2), "x"))), codes.Unauthenticated, "pod UID"},
-		"another name's":          {claims(func(k map[string]any) { k["pod"].(map[string]any)["name"] = "db" }), codes.Unauthenticated, "another pod's: its pod is"},
-		"another namespace's":     {claims(func(k map[string]any) { k["namespace"] = "bank" }), codes.Unauthenticated, "namespace"},
-		"another account's":       {claims(func(k map[string]any) { k["serviceaccount"].(map[string]any)["name"] = "root" }), codes.Unauthenticated, "service account"},
-		"bound to no pod":         {claims(func(k map[string]any) { delete(k, "pod") }), codes.Unauthenticated, "not bound to a pod"},
+		"no access mode": {
+			func(r *request) { r.VolumeCapability.AccessMode = nil }, codes.InvalidArgument, "access mode",
+		},
+		"a file system": {
+			mount(func(m *csispec.VolumeCapability_MountVolume) { m.FsType = "ext4" }), codes.InvalidArgument, "fsType",
+		},
+		"mount flags": {
+			mount(func(m *csispec.VolumeCapability_MountVolume) { m.MountFlags = []string{"exec"} }),
+			codes.InvalidArgument, "mount flags",
+		},
+		"a group by name": {
+			mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "wheel" }),
+			codes.InvalidArgument, "no group's number",
+		},
+		"a group below zero": {
+			mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "-1" }), codes.InvalidArgument,
+			"no group's number",
+		},
+		"a group too high": {
+			mount(func(m *csispec.VolumeCapability_MountVolume) { m.VolumeMountGroup = "4294967295" }),
+			codes.InvalidArgument, "no group's number",
+		},
+		"a staging path": {func(r *request) { r.StagingTargetPath = "/x" }, codes.InvalidArgument, "persistent volume"},
+		"a publish context": {func(r *request) {
+			r.PublishContext = map[string]string{"a": "b"}
+		}, codes.InvalidArgument, "persistent volume"},
+		"writable":   {func(r *request) { r.Readonly = false }, codes.InvalidArgument, "readOnly: true"},
+		"persistent": {context(ephemeralKey, "false"), codes.InvalidArgument, "only inline volumes"},
+		"no ephemeral": {
+			func(r *request) { delete(r.VolumeContext, ephemeralKey) }, codes.InvalidArgument, "only inline volumes",
+		},
+		"no pod info": {
+			func(r *request) { delete(r.VolumeContext, podUIDKey) }, codes.InvalidArgument, "podInfoOnMount",
+		},
+		"no service account": {
+			func(r *request) { delete(r.VolumeContext, podAccountKey) }, codes.InvalidArgument, "podInfoOnMount",
+		},
+		"a bad UID":             {context(podUIDKey, "../.."), codes.InvalidArgument, "pod.uid"},
+		"a bad name":            {context(podNameKey, "Web"), codes.InvalidArgument, "pod.name"},
+		"a bad namespace":       {context(podNamespaceKey, "a.b"), codes.InvalidArgument, "pod.namespace"},
+		"a bad service account": {context(podAccountKey, "a b"), codes.InvalidArgument, "serviceAccount.name"},
+		"an unknown attribute":  {context("fiels", "true"), codes.InvalidArgument, `unknown volume attributes "fiels"`},
+		"the wrong case":        {context("Files", "true"), codes.InvalidArgument, `"Files"`},
+		"files maybe":           {context("files", "yes"), codes.InvalidArgument, "volume attribute files"},
+		"wait maybe":            {context("wait", ""), codes.InvalidArgument, "volume attribute wait"},
+		"JWTs without files":    {context("jwtAudiences", "a"), codes.InvalidArgument, "needs files"},
+		"JWTs and no files": {func(r *request) {
+			context("jwtAudiences", "a")(r)
+			context("files", "false")(r)
+		}, codes.InvalidArgument, "needs files"},
+		"no token": {
+			func(r *request) { delete(r.VolumeContext, tokensKey) }, codes.InvalidArgument, "tokenRequests",
+		},
+		"an empty token": {context(tokensKey, ""), codes.InvalidArgument, "not a JSON object"},
+		"another audience's": {
+			context(tokensKey, tokens("vault", token(uidOf(1), "x"))), codes.InvalidArgument,
+			`for "vault", and none is for "countersign"`,
+		},
+		"an audience in the name": {
+			context(tokensKey, tokens("countersign", token(uidOf(1), "x", func(c map[string]any) {
+				c["aud"] = []string{"vault"}
+			}))), codes.Unauthenticated, "not for the audience",
+		},
+		"no JWT": {
+			context(tokensKey, tokens("countersign", "secret")), codes.Unauthenticated, "no service account token",
+		},
+		"another pod's": {
+			context(tokensKey, tokens("countersign", token(uidOf(2), "x"))), codes.Unauthenticated, "pod UID",
+		},
+		"another name's": {
+			claims(func(k map[string]any) { k["pod"].(map[string]any)["name"] = "db" }), codes.Unauthenticated,
+			"another pod's: its pod is",
+		},
+		"another namespace's": {
+			claims(func(k map[string]any) { k["namespace"] = "bank" }), codes.Unauthenticated, "namespace",
+		},
+		"another account's": {
+			claims(func(k map[string]any) { k["serviceaccount"].(map[string]any)["name"] = "root" }),
+			codes.Unauthenticated, "service account",
+		},
+		"bound to no pod": {
+			claims(func(k map[string]any) { delete(k, "pod") }), codes.Unauthenticated, "not bound to a pod",
+		},
 		"too many values": {func(r *request) {
 			for i := range 65 {
 				r.VolumeContext[fmt.Sprint(i)] = ""
@@ -208,10 +284,13 @@ func TestNotRoot(t *testing.T) {
 	w.uid = func(net.Conn) (uint32, error) { return 1000, nil }
 	n := w.start()
 	wantCode(t, n.publish(w.request(1)), codes.Unavailable)
-	_, err := registration.NewRegistrationClient(dial(t, filepath.Join(w.dir, "reg", Name+"-reg.sock"))).GetInfo(n.ctx(), &registration.InfoRequest{})
+	_, err := registration.NewRegistrationClient(dial(t, filepath.Join(w.dir, "reg", Name+"-reg.sock"))).
+		GetInfo(n.ctx(), &registration.InfoRequest{})
 	wantCode(t, err, codes.Unavailable)
 	w.wantNothing()
-	for _, p := range []string{filepath.Join(w.dir, "plugin", "csi.sock"), filepath.Join(w.dir, "reg", Name+"-reg.sock")} {
+	for _, p := range []string{
+		filepath.Join(w.dir, "plugin", "csi.sock"), filepath.Join(w.dir, "reg", Name+"-reg.sock"),
+	} {
 		if info, err := os.Stat(p); err != nil || info.Mode().Perm() != 0o600 {
 			t.Errorf("%s: %v, %v", p, info.Mode(), err)
 		}
@@ -229,16 +308,19 @@ func TestRegistration(t *testing.T) {
 	}
 	c := registration.NewRegistrationClient(dial(t, filepath.Join(w.dir, "reg", Name+"-reg.sock")))
 	info, err := c.GetInfo(n.ctx(), &registration.InfoRequest{})
-	if err != nil || info.Type != registration.CSIPlugin || info.Name != Name || info.Endpoint != n.d.cfg.Socket || !slices.Equal(info.SupportedVersions, []string{"1.0.0"}) {
+	if err != nil || info.Type != registration.CSIPlugin || info.Name != Name || info.Endpoint != n.d.cfg.Socket ||
+		!slices.Equal(info.SupportedVersions, []string{"1.0.0"}) {
 		t.Errorf("%v, %v", info, err)
 	}
-	if _, err := c.NotifyRegistrationStatus(n.ctx(), &registration.RegistrationStatus{Error: "no such node"}); err != nil {
+	if _, err := c.NotifyRegistrationStatus(n.ctx(),
+		&registration.RegistrationStatus{Error: "no such node"}); err != nil {
 		t.Fatal(err)
 	}
 	if err := n.d.Ready(); err == nil || !strings.Contains(err.Error(), "no such node") {
 		t.Errorf("refused: %v", err)
 	}
-	if _, err := c.NotifyRegistrationStatus(n.ctx(), &registration.RegistrationStatus{PluginRegistered: true}); err != nil {
+	if _, err := c.NotifyRegistrationStatus(n.ctx(),
+		&registration.RegistrationStatus{PluginRegistered: true}); err != nil {
 		t.Fatal(err)
 	}
 	if err := n.d.Ready(); err != nil {

@@ -62,9 +62,15 @@ type fakeSource struct {
 var td = spiffeid.RequireTrustDomainFromString("example.org")
 
 func newSource() *fakeSource {
-	s := &fakeSource{denied: map[string]error{}, held: map[string]bool{}, issued: map[string]*identity.Update{}, changed: make(chan struct{}), now: time.Now}
+	s := &fakeSource{
+		denied: map[string]error{}, held: map[string]bool{}, issued: map[string]*identity.Update{},
+		changed: make(chan struct{}), now: time.Now,
+	}
 	s.caKey = must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
-	tmpl := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "ca"}, NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true}
+	tmpl := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "ca"}, NotAfter: time.Now().Add(time.Hour),
+		IsCA: true, BasicConstraintsValid: true,
+	}
 	s.ca = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, tmpl, tmpl, s.caKey.Public(), s.caKey))))
 	return s
 }
@@ -103,13 +109,19 @@ func (s *fakeSource) get(w *attestor.Workload) (*identity.Update, <-chan struct{
 	if s.issued[w.PodUID] == nil {
 		id := spiffeid.RequireFromPath(td, "/pod/"+w.PodUID)
 		key := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
-		tmpl := &x509.Certificate{SerialNumber: big.NewInt(time.Now().UnixNano()), NotAfter: time.Now().Add(time.Hour), URIs: []*url.URL{id.URL()}, KeyUsage: x509.KeyUsageDigitalSignature}
+		tmpl := &x509.Certificate{
+			SerialNumber: big.NewInt(time.Now().UnixNano()), NotAfter: time.Now().Add(time.Hour),
+			URIs: []*url.URL{id.URL()}, KeyUsage: x509.KeyUsageDigitalSignature,
+		}
 		der := must(x509.CreateCertificate(rand.Reader, tmpl, s.ca, key.Public(), s.caKey))
 		partner := spiffeid.RequireTrustDomainFromString("partner.test")
 		s.issued[w.PodUID] = &identity.Update{
-			SVIDs: []identity.X509SVID{{ID: id, Chain: [][]byte{der}, Key: must(x509.MarshalPKCS8PrivateKey(key)), NotAfter: tmpl.NotAfter}},
+			SVIDs: []identity.X509SVID{
+				{ID: id, Chain: [][]byte{der}, Key: must(x509.MarshalPKCS8PrivateKey(key)), NotAfter: tmpl.NotAfter},
+			},
 			Bundles: map[spiffeid.TrustDomain]*identity.Bundle{
-				td: {TrustDomain: td, X509: [][]byte{s.ca.Raw}}, partner: {TrustDomain: partner, X509: [][]byte{s.ca.Raw}},
+				td:      {TrustDomain: td, X509: [][]byte{s.ca.Raw}},
+				partner: {TrustDomain: partner, X509: [][]byte{s.ca.Raw}},
 			},
 		}
 	}
@@ -148,14 +160,18 @@ func (s *fakeSource) Current(ctx context.Context, attest attestor.Func) (*identi
 	return u, err
 }
 
-func (s *fakeSource) FetchJWT(ctx context.Context, attest attestor.Func, audience []string, id spiffeid.ID) ([]identity.JWTSVID, error) {
+func (s *fakeSource) FetchJWT(ctx context.Context, attest attestor.Func, audience []string,
+	id spiffeid.ID) ([]identity.JWTSVID, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.jwtErr != nil {
 		return nil, s.jwtErr
 	}
 	s.jwts++
-	return []identity.JWTSVID{{ID: id, Token: fmt.Sprintf("jwt %d for %s", s.jwts, audience[0]), IssuedAt: s.now(), ExpiresAt: s.now().Add(time.Hour)}}, nil
+	return []identity.JWTSVID{{
+		ID: id, Token: fmt.Sprintf("jwt %d for %s", s.jwts, audience[0]), IssuedAt: s.now(),
+		ExpiresAt: s.now().Add(time.Hour),
+	}}, nil
 }
 
 // fakeMounts only records mounts. It outlives a driver, as the kernel's table does.
@@ -245,8 +261,10 @@ func newWorld(t testing.TB) *world {
 	if err := os.Mkdir(filepath.Join(dir, "reg"), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	return &world{t: t, dir: dir, source: newSource(), mounts: &fakeMounts{at: map[place]os.FileInfo{}}, log: &syncBuffer{},
-		uid: func(net.Conn) (uint32, error) { return 0, nil }}
+	return &world{
+		t: t, dir: dir, source: newSource(), mounts: &fakeMounts{at: map[place]os.FileInfo{}}, log: &syncBuffer{},
+		uid: func(net.Conn) (uint32, error) { return 0, nil },
+	}
 }
 
 func (w *world) kubelet() string { return filepath.Join(w.dir, "kubelet") }
@@ -266,18 +284,30 @@ func (attestNobody) Attest(context.Context, *attestor.Peer) (*attestor.Workload,
 }
 
 func (w *world) config(api *workloadapi.Server) Config {
-	return Config{Socket: filepath.Join(w.dir, "plugin", "csi.sock"), RegistrationDir: filepath.Join(w.dir, "reg"), KubeletDir: w.kubelet(),
-		Dir: filepath.Join(w.dir, "v"), Node: "node-1", Audience: "countersign", Version: "1.2.3", Source: w.source, API: api,
-		Log: slog.New(slog.NewTextHandler(w.log, &slog.HandlerOptions{Level: slog.LevelDebug}))}
+	return Config{
+		Socket: filepath.Join(w.dir, "plugin", "csi.sock"), RegistrationDir: filepath.Join(w.dir, "reg"),
+		KubeletDir: w.kubelet(),
+		Dir:        filepath.Join(w.dir, "v"),
+		Node:       "node-1",
+		Audience:   "countersign",
+		Version:    "1.2.3",
+		Source:     w.source,
+		API:        api,
+		Log:        slog.New(slog.NewTextHandler(w.log, &slog.HandlerOptions{Level: slog.LevelDebug})),
+	}
 }
 
 func (w *world) make() (*Driver, *workloadapi.Server) {
 	w.t.Helper()
-	api, err := workloadapi.New(workloadapi.Config{Path: filepath.Join(w.dir, "agent.sock"), Source: w.source, Attestor: attestNobody{}})
+	api, err := workloadapi.New(workloadapi.Config{
+		Path: filepath.Join(w.dir, "agent.sock"), Source: w.source, Attestor: attestNobody{},
+	})
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	d, err := newDriver(w.config(api), hooks{memory: func(string) (bool, error) { return true, nil }, caller: w.uid, mounts: w.mounts})
+	d, err := newDriver(w.config(api), hooks{
+		memory: func(string) (bool, error) { return true, nil }, caller: w.uid, mounts: w.mounts,
+	})
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -324,7 +354,8 @@ func (n *node) publish(req *csispec.NodePublishVolumeRequest) error {
 }
 
 func (n *node) unpublish(req *csispec.NodePublishVolumeRequest) error {
-	_, err := n.node().NodeUnpublishVolume(n.ctx(), &csispec.NodeUnpublishVolumeRequest{VolumeId: req.VolumeId, TargetPath: req.TargetPath})
+	_, err := n.node().NodeUnpublishVolume(n.ctx(),
+		&csispec.NodeUnpublishVolumeRequest{VolumeId: req.VolumeId, TargetPath: req.TargetPath})
 	return err
 }
 
@@ -339,16 +370,20 @@ func uidOf(n int) string { return fmt.Sprintf("0f5c8c3e-0000-4000-8000-%012x", n
 // token returns a token like the one that the API server would sign for a pod. mark makes it distinct.
 func token(uid, mark string, change ...func(map[string]any)) string {
 	claims := map[string]any{"aud": []string{"countersign"}, "exp": 4e9, "jti": mark, "kubernetes.io": map[string]any{
-		"namespace": "shop", "pod": map[string]any{"name": "web-" + uid[30:], "uid": uid}, "serviceaccount": map[string]any{"name": "web", "uid": "x"},
+		"namespace": "shop", "pod": map[string]any{"name": "web-" + uid[30:], "uid": uid},
+		"serviceaccount": map[string]any{"name": "web", "uid": "x"},
 	}}
 	for _, c := range change {
 		c(claims)
 	}
-	return "e30." + base64.RawURLEncoding.EncodeToString(must(json.Marshal(claims))) + ".c2ln" + strings.ReplaceAll(mark, " ", "")
+	return "e30." + base64.RawURLEncoding.EncodeToString(must(json.Marshal(claims))) + ".c2ln" +
+		strings.ReplaceAll(mark, " ", "")
 }
 
 func tokens(audience, token string) string {
-	return string(must(json.Marshal(map[string]any{audience: map[string]any{"token": token, "expirationTimestamp": "2030-01-01T00:00:00Z"}})))
+	return string(must(json.Marshal(map[string]any{
+		audience: map[string]any{"token": token, "expirationTimestamp": "2030-01-01T00:00:00Z"},
+	})))
 }
 
 // request is the kubelet's for pod n's volume.
@@ -360,11 +395,14 @@ func (w *world) request(n int, attributes ...string) *csispec.NodePublishVolumeR
 		Readonly:   true,
 		VolumeCapability: &csispec.VolumeCapability{
 			AccessType: &csispec.VolumeCapability_Mount{Mount: &csispec.VolumeCapability_MountVolume{}},
-			AccessMode: &csispec.VolumeCapability_AccessMode{Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER},
+			AccessMode: &csispec.VolumeCapability_AccessMode{
+				Mode: csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER,
+			},
 		},
 		VolumeContext: map[string]string{
-			ephemeralKey: "true", podUIDKey: uid, podNameKey: "web-" + uid[30:], podNamespaceKey: "shop", podAccountKey: "web",
-			tokensKey: tokens("countersign", token(uid, "first")),
+			ephemeralKey: "true", podUIDKey: uid, podNameKey: "web-" + uid[30:], podNamespaceKey: "shop",
+			podAccountKey: "web",
+			tokensKey:     tokens("countersign", token(uid, "first")),
 		},
 	}
 	for i := 0; i < len(attributes); i += 2 {
@@ -380,7 +418,8 @@ func (n *node) folder(req *csispec.NodePublishVolumeRequest) string {
 
 // x509 asks on a volume's socket and returns the SPIFFE ID.
 func (n *node) x509(req *csispec.NodePublishVolumeRequest) (string, error) {
-	stream, err := workload.NewSpiffeWorkloadAPIClient(dial(n.t, filepath.Join(n.folder(req), socketName))).FetchX509SVID(n.ctx(), &workload.X509SVIDRequest{})
+	stream, err := workload.NewSpiffeWorkloadAPIClient(dial(n.t, filepath.Join(n.folder(req), socketName))).
+		FetchX509SVID(n.ctx(), &workload.X509SVIDRequest{})
 	if err != nil {
 		return "", err
 	}
@@ -441,7 +480,8 @@ func eventually(t testing.TB, what string, ok func() bool) {
 // stream opens one on a volume's socket.
 func (n *node) stream(req *csispec.NodePublishVolumeRequest) grpc.ServerStreamingClient[workload.X509SVIDResponse] {
 	n.t.Helper()
-	s, err := workload.NewSpiffeWorkloadAPIClient(dial(n.t, filepath.Join(n.folder(req), socketName))).FetchX509SVID(n.ctx(), &workload.X509SVIDRequest{})
+	s, err := workload.NewSpiffeWorkloadAPIClient(dial(n.t, filepath.Join(n.folder(req), socketName))).
+		FetchX509SVID(n.ctx(), &workload.X509SVIDRequest{})
 	if err != nil {
 		n.t.Fatal(err)
 	}

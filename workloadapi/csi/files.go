@@ -181,7 +181,8 @@ func (k *keeper) write(ctx context.Context) {
 
 // renewJWTs fetches the ID's JWT-SVIDs that are past half of their lifetime, and returns when the next one is due. If
 // one fails, it still returns the others.
-func (k *keeper) renewJWTs(ctx context.Context, id spiffeid.ID, held []identity.JWTSVID) ([]identity.JWTSVID, time.Time, error) {
+func (k *keeper) renewJWTs(ctx context.Context, id spiffeid.ID,
+	held []identity.JWTSVID) ([]identity.JWTSVID, time.Time, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchLimit)
 	defer cancel()
 	out := make([]identity.JWTSVID, len(k.v.JWTs))
@@ -235,12 +236,16 @@ func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 	}
 	for td, b := range u.Bundles { // one file per federated trust domain: bundles are never merged
 		if td != svid.ID.TrustDomain() && len(b.X509) > 0 {
-			list = append(list, files.File{Name: "bundle-" + td.Name() + ".pem", Data: certificates(b.X509), Mode: 0o644, GID: gid})
+			list = append(list, files.File{
+				Name: "bundle-" + td.Name() + ".pem", Data: certificates(b.X509), Mode: 0o644, GID: gid,
+			})
 		}
 	}
 	for i := range jwts {
 		if jwts[i].Token != "" {
-			list = append(list, files.File{Name: jwtPrefix + k.v.JWTs[i].Name, Data: []byte(jwts[i].Token), Mode: mode, GID: gid})
+			list = append(list, files.File{
+				Name: jwtPrefix + k.v.JWTs[i].Name, Data: []byte(jwts[i].Token), Mode: mode, GID: gid,
+			})
 		}
 	}
 	slices.SortFunc(list, func(a, b files.File) int { return strings.Compare(a.Name, b.Name) })

@@ -57,7 +57,8 @@ func TestFiles(t *testing.T) {
 			t.Errorf("%s: %q", b, n.read(r, b))
 		}
 	}
-	if one, two := n.read(r, "jwt-billing"), n.read(r, "jwt-vault"); one != "jwt 1 for billing" || two != "jwt 2 for https://vault.example.org/v1" {
+	if one, two := n.read(r, "jwt-billing"), n.read(r, "jwt-vault"); one != "jwt 1 for billing" ||
+		two != "jwt 2 for https://vault.example.org/v1" {
 		t.Errorf("%q, %q", one, two)
 	}
 	for _, secret := range []string{"key.pem", "jwt-billing"} {
@@ -106,7 +107,8 @@ func TestFiles(t *testing.T) {
 	w.wantNothing()
 }
 
-// TestFilesWithoutGroup: a pod whose user is not root and that has no fsGroup can read them, as it can connect to the socket.
+// TestFilesWithoutGroup: a pod whose user is not root and that has no fsGroup can read them, as it can connect to the
+// socket.
 func TestFilesWithoutGroup(t *testing.T) {
 	w := newWorld(t)
 	n := w.start()
@@ -192,7 +194,10 @@ func TestFilesWait(t *testing.T) {
 	w.source.mu.Lock()
 	w.source.jwtErr = nil
 	w.source.mu.Unlock()
-	eventually(t, "the files come later", func() bool { _, err := os.Stat(filepath.Join(n.folder(r), "jwt-billing")); return err == nil })
+	eventually(t, "the files come later", func() bool {
+		_, err := os.Stat(filepath.Join(n.folder(r), "jwt-billing"))
+		return err == nil
+	})
 }
 
 // TestFilesPoked: a newer token is tried at once, however long the pause after the last failure would be.
@@ -231,8 +236,11 @@ func TestParseJWTs(t *testing.T) {
 	if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("%v, %v", got, err)
 	}
-	for _, bad := range []string{"", ",", "a,", "a,a", "a=b,a=c", "https://a", "a b", "a=b c", "../x=y", ".x", "a/b=c", "=a", "a=", "a=\n", "ä", strings.Repeat("x", 64),
-		"a=" + strings.Repeat("x", 513), "1,2,3,4,5,6,7,8,9"} {
+	for _, bad := range []string{
+		"", ",", "a,", "a,a", "a=b,a=c", "https://a", "a b", "a=b c", "../x=y", ".x", "a/b=c", "=a", "a=", "a=\n", "ä",
+		strings.Repeat("x", 64),
+		"a=" + strings.Repeat("x", 513), "1,2,3,4,5,6,7,8,9",
+	} {
 		if got, err := parseJWTs(bad); err == nil {
 			t.Errorf("%q: %v", bad, got)
 		}

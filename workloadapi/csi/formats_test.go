@@ -16,7 +16,8 @@ func TestRecordFile(t *testing.T) {
 	}
 	group := 1000
 	want := &wanted{
-		ID: "csi-1", Pod: pod{"0f5c8c3e-0000-4000-8000-000000000001", "web-1", "shop", "web"}, Volume: "identity", Files: true,
+		ID: "csi-1", Pod: pod{"0f5c8c3e-0000-4000-8000-000000000001", "web-1", "shop", "web"},
+		Volume: "identity", Files: true,
 		JWTs: []jwtFile{{"a", "b"}}, Wait: true, Group: &group,
 	}
 	if w, err := parseRecord(data); err != nil || !w.same(want) {
@@ -25,7 +26,8 @@ func TestRecordFile(t *testing.T) {
 	if again, err := json.Marshal(record{recordVersion, *want}); err != nil || !bytes.Equal(again, data) {
 		t.Errorf("it is written as %s, %v", again, err)
 	}
-	if _, err := parseRecord(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":2,"new":1`), 1)); err == nil || !strings.Contains(err.Error(), "run the newer release") {
+	if _, err := parseRecord(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":2,"new":1`),
+		1)); err == nil || !strings.Contains(err.Error(), "run the newer release") {
 		t.Errorf("a newer one: %v", err)
 	}
 }

@@ -39,7 +39,9 @@ func FuzzPublish(f *testing.F) {
 			}
 			return
 		}
-		if !strings.HasPrefix(r.TargetPath, "/var/lib/kubelet/pods/"+got.Pod.UID+"/volumes/kubernetes.io~csi/"+got.Volume+"/") || strings.Contains(r.TargetPath, "..") {
+		if !strings.HasPrefix(r.TargetPath,
+			"/var/lib/kubelet/pods/"+got.Pod.UID+"/volumes/kubernetes.io~csi/"+got.Volume+"/") ||
+			strings.Contains(r.TargetPath, "..") {
 			t.Errorf("target %q of %+v", r.TargetPath, got)
 		}
 		if len(token) == 0 || len(token) > identity.MaxTokenBytes {

@@ -35,7 +35,8 @@ func (l *rootOnly) Accept() (net.Conn, error) {
 		if err == nil && uid == 0 {
 			return c, nil
 		}
-		l.log.Warn("refused a caller of the CSI driver that is not root", "socket", l.Addr().String(), "uid", uid, "error", err)
+		l.log.Warn("refused a caller of the CSI driver that is not root",
+			"socket", l.Addr().String(), "uid", uid, "error", err)
 		c.Close()
 	}
 }
@@ -51,7 +52,9 @@ func peerUID(c net.Conn) (uint32, error) {
 		return 0, err
 	}
 	var cred *unix.Ucred
-	ctlErr := raw.Control(func(fd uintptr) { cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) })
+	ctlErr := raw.Control(func(fd uintptr) {
+		cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	})
 	if err := errors.Join(ctlErr, err); err != nil {
 		return 0, fmt.Errorf("reading the caller's credentials: %w", err)
 	}
@@ -64,7 +67,8 @@ func (d *Driver) server() *grpc.Server {
 		grpc.MaxRecvMsgSize(maxRequestBytes),
 		grpc.MaxConcurrentStreams(256),
 		grpc.ConnectionTimeout(10*time.Second),
-		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo,
+			handler grpc.UnaryHandler) (any, error) {
 			resp, err := handler(ctx, req)
 			if err != nil {
 				return nil, toStatus(err)
@@ -101,15 +105,19 @@ func toStatus(err error) error {
 
 // GetInfo tells the kubelet what the driver is, and where.
 func (d *Driver) GetInfo(context.Context, *registration.InfoRequest) (*registration.PluginInfo, error) {
-	return &registration.PluginInfo{Type: registration.CSIPlugin, Name: Name, Endpoint: d.cfg.Socket, SupportedVersions: []string{staticVersion}}, nil
+	return &registration.PluginInfo{
+		Type: registration.CSIPlugin, Name: Name, Endpoint: d.cfg.Socket, SupportedVersions: []string{staticVersion},
+	}, nil
 }
 
 // NotifyRegistrationStatus receives the result of the driver's registration from the kubelet.
-func (d *Driver) NotifyRegistrationStatus(_ context.Context, r *registration.RegistrationStatus) (*registration.RegistrationStatusResponse, error) {
+func (d *Driver) NotifyRegistrationStatus(_ context.Context,
+	r *registration.RegistrationStatus) (*registration.RegistrationStatusResponse, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.registrationErr = nil; !r.GetPluginRegistered() {
-		d.registrationErr = fmt.Errorf("%w: the kubelet did not register the CSI driver: %s", identity.ErrUnavailable, quote(r.GetError()))
+		d.registrationErr = fmt.Errorf("%w: the kubelet did not register the CSI driver: %s",
+			identity.ErrUnavailable, quote(r.GetError()))
 		d.log.Error("the kubelet did not register the CSI driver", "error", quote(r.GetError()))
 		return &registration.RegistrationStatusResponse{}, nil
 	}

@@ -71,9 +71,12 @@ func openFolder(base int, path string) (int, error) {
 		case errors.Is(err, unix.EAGAIN) && try < 10: // something was renamed meanwhile
 			continue
 		case errors.Is(err, unix.ELOOP):
-			return -1, fmt.Errorf("%w: there is a symlink on the way to %s, and none belongs there: %w", identity.ErrInvalid, path, err)
+			return -1, fmt.Errorf("%w: there is a symlink on the way to %s, and none belongs there: %w",
+				identity.ErrInvalid, path, err)
 		case errors.Is(err, unix.ENOSYS):
-			return -1, fmt.Errorf("%w: opening %s: openat2 is missing: this needs Linux 5.12, and a seccomp profile that allows it: %w", identity.ErrUnavailable, path, err)
+			return -1, fmt.Errorf(
+				"%w: opening %s: openat2 is missing: this needs Linux 5.12, and a seccomp profile that allows it: %w",
+				identity.ErrUnavailable, path, err)
 		case err != nil:
 			return -1, fmt.Errorf("opening %s: %w", path, err)
 		}
@@ -128,7 +131,8 @@ func stat(fd int, path string) (file, bool, error) {
 		return file{}, false, fmt.Errorf("looking at the volume: %w", err)
 	}
 	if st.Attributes_mask&unix.STATX_ATTR_MOUNT_ROOT == 0 {
-		return file{}, false, fmt.Errorf("%w: the kernel does not say what is a mount: this needs Linux 5.12", identity.ErrUnavailable)
+		return file{}, false, fmt.Errorf("%w: the kernel does not say what is a mount: this needs Linux 5.12",
+			identity.ErrUnavailable)
 	}
 	return file{st.Dev_major, st.Dev_minor, st.Ino}, st.Attributes&unix.STATX_ATTR_MOUNT_ROOT != 0, nil
 }
@@ -154,7 +158,8 @@ func (k kernel) bind(folder string, p place) (err error) {
 		return err
 	}
 	defer unix.Close(target)
-	source, err := unix.OpenTree(unix.AT_FDCWD, folder, unix.OPEN_TREE_CLONE|unix.OPEN_TREE_CLOEXEC|unix.AT_SYMLINK_NOFOLLOW)
+	source, err := unix.OpenTree(unix.AT_FDCWD, folder,
+		unix.OPEN_TREE_CLONE|unix.OPEN_TREE_CLOEXEC|unix.AT_SYMLINK_NOFOLLOW)
 	if err != nil {
 		return mountError("taking the volume's folder", err)
 	}
@@ -167,7 +172,8 @@ func (k kernel) bind(folder string, p place) (err error) {
 	if err != nil {
 		return mountError("making the volume read-only", err)
 	}
-	if err := unix.MoveMount(source, "", target, "", unix.MOVE_MOUNT_F_EMPTY_PATH|unix.MOVE_MOUNT_T_EMPTY_PATH); err != nil {
+	if err := unix.MoveMount(source, "", target, "",
+		unix.MOVE_MOUNT_F_EMPTY_PATH|unix.MOVE_MOUNT_T_EMPTY_PATH); err != nil {
 		return mountError("mounting the volume", err)
 	}
 	return nil
@@ -176,9 +182,11 @@ func (k kernel) bind(folder string, p place) (err error) {
 func mountError(what string, err error) error {
 	switch {
 	case errors.Is(err, unix.EPERM):
-		return fmt.Errorf("%w: %s: the agent needs CAP_SYS_ADMIN (a privileged container), and the kubelet's folder with mountPropagation Bidirectional: %w", identity.ErrUnavailable, what, err)
+		return fmt.Errorf("%w: %s: the agent needs CAP_SYS_ADMIN (a privileged container), "+
+			"and the kubelet's folder with mountPropagation Bidirectional: %w", identity.ErrUnavailable, what, err)
 	case errors.Is(err, unix.ENOSYS):
-		return fmt.Errorf("%w: %s: this needs Linux 5.12, and a seccomp profile that allows it: %w", identity.ErrUnavailable, what, err)
+		return fmt.Errorf("%w: %s: this needs Linux 5.12, and a seccomp profile that allows it: %w",
+			identity.ErrUnavailable, what, err)
 	}
 	return fmt.Errorf("%s: %w", what, err)
 }
@@ -204,7 +212,8 @@ func (k kernel) unbind(p place) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: more than %d mounts at the target: somebody keeps mounting there", identity.ErrUnavailable, maxStacked)
+	return fmt.Errorf("%w: more than %d mounts at the target: somebody keeps mounting there",
+		identity.ErrUnavailable, maxStacked)
 }
 
 // unmountOne takes the topmost mount away; more is false when there was none.

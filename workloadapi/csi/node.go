@@ -17,7 +17,8 @@ import (
 )
 
 // NodePublishVolume mounts a pod's volume, or gives an existing volume its newest token. It is idempotent.
-func (d *Driver) NodePublishVolume(ctx context.Context, req *csispec.NodePublishVolumeRequest) (*csispec.NodePublishVolumeResponse, error) {
+func (d *Driver) NodePublishVolume(ctx context.Context,
+	req *csispec.NodePublishVolumeRequest) (*csispec.NodePublishVolumeResponse, error) {
 	w, token, err := d.parsePublish(req)
 	if err != nil {
 		return nil, err
@@ -29,7 +30,8 @@ func (d *Driver) NodePublishVolume(ctx context.Context, req *csispec.NodePublish
 	}
 	defer done()
 	if err := d.publish(ctx, w, token); err != nil {
-		d.log.Warn("a pod's volume could not be mounted", "namespace", w.Pod.Namespace, "pod", w.Pod.Name, "volume", w.Volume, "error", err)
+		d.log.Warn("a pod's volume could not be mounted",
+			"namespace", w.Pod.Namespace, "pod", w.Pod.Name, "volume", w.Volume, "error", err)
 		return nil, err
 	}
 	return &csispec.NodePublishVolumeResponse{}, nil
@@ -65,7 +67,8 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 	if !isNew {
 		if !v.same(w) {
 			clear(token)
-			return fmt.Errorf("%w: volume %s is mounted with other attributes, or for another pod", identity.ErrExists, w.ID)
+			return fmt.Errorf("%w: volume %s is mounted with other attributes, or for another pod",
+				identity.ErrExists, w.ID)
 		}
 		v.setToken(token)
 	} else {
@@ -184,7 +187,8 @@ func (d *Driver) awaitIdentity(ctx context.Context, v *volume) error {
 			last = err
 		}
 		if ended || !backoff.Wait(ctx) {
-			return fmt.Errorf("%w: the pod has no identity yet: %w (wait: \"false\" would start it all the same)", identity.ErrUnavailable, last)
+			return fmt.Errorf("%w: the pod has no identity yet: %w (wait: \"false\" would start it all the same)",
+				identity.ErrUnavailable, last)
 		}
 	}
 }
@@ -200,7 +204,8 @@ func (d *Driver) dropVolume(v *volume) error {
 }
 
 // NodeUnpublishVolume removes a pod's volume, even one that was only partly set up.
-func (d *Driver) NodeUnpublishVolume(_ context.Context, req *csispec.NodeUnpublishVolumeRequest) (*csispec.NodeUnpublishVolumeResponse, error) {
+func (d *Driver) NodeUnpublishVolume(_ context.Context,
+	req *csispec.NodeUnpublishVolumeRequest) (*csispec.NodeUnpublishVolumeResponse, error) {
 	id := req.GetVolumeId()
 	if err := checkVolumeID(id); err != nil {
 		return nil, err
@@ -233,9 +238,12 @@ func (d *Driver) NodeUnpublishVolume(_ context.Context, req *csispec.NodeUnpubli
 
 // NodeGetCapabilities announces that the driver sets the files' group, so that the kubelet does not try that on a
 // read-only mount.
-func (d *Driver) NodeGetCapabilities(context.Context, *csispec.NodeGetCapabilitiesRequest) (*csispec.NodeGetCapabilitiesResponse, error) {
+func (d *Driver) NodeGetCapabilities(context.Context,
+	*csispec.NodeGetCapabilitiesRequest) (*csispec.NodeGetCapabilitiesResponse, error) {
 	return &csispec.NodeGetCapabilitiesResponse{Capabilities: []*csispec.NodeServiceCapability{{
-		Type: &csispec.NodeServiceCapability_Rpc{Rpc: &csispec.NodeServiceCapability_RPC{Type: csispec.NodeServiceCapability_RPC_VOLUME_MOUNT_GROUP}},
+		Type: &csispec.NodeServiceCapability_Rpc{
+			Rpc: &csispec.NodeServiceCapability_RPC{Type: csispec.NodeServiceCapability_RPC_VOLUME_MOUNT_GROUP},
+		},
 	}}}, nil
 }
 
@@ -250,7 +258,8 @@ func (d *Driver) GetPluginInfo(context.Context, *csispec.GetPluginInfoRequest) (
 }
 
 // GetPluginCapabilities says that there are none: there is no controller.
-func (d *Driver) GetPluginCapabilities(context.Context, *csispec.GetPluginCapabilitiesRequest) (*csispec.GetPluginCapabilitiesResponse, error) {
+func (d *Driver) GetPluginCapabilities(context.Context,
+	*csispec.GetPluginCapabilitiesRequest) (*csispec.GetPluginCapabilitiesResponse, error) {
 	return &csispec.GetPluginCapabilitiesResponse{}, nil
 }
 

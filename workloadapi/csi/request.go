@@ -69,13 +69,16 @@ func (p pod) validate() error {
 		key, value string
 		form       func(string) bool
 	}{
-		{podUIDKey, p.UID, isUID}, {podNameKey, p.Name, isName}, {podNamespaceKey, p.Namespace, isLabel}, {podAccountKey, p.ServiceAccount, isName},
+		{podUIDKey, p.UID, isUID}, {podNameKey, p.Name, isName}, {podNamespaceKey, p.Namespace, isLabel},
+		{podAccountKey, p.ServiceAccount, isName},
 	} {
 		if f.value == "" {
-			return fmt.Errorf("%w: the volume context has no %s: the CSIDriver object must have podInfoOnMount: true", identity.ErrInvalid, f.key)
+			return fmt.Errorf("%w: the volume context has no %s: the CSIDriver object must have podInfoOnMount: true",
+				identity.ErrInvalid, f.key)
 		}
 		if !f.form(f.value) {
-			return fmt.Errorf("%w: the volume context's %s %s is not well formed", identity.ErrInvalid, f.key, quote(f.value))
+			return fmt.Errorf("%w: the volume context's %s %s is not well formed",
+				identity.ErrInvalid, f.key, quote(f.value))
 		}
 	}
 	return nil
@@ -132,11 +135,13 @@ func (w *wanted) validate() error {
 		return fmt.Errorf("%w: the volume's name %s is not well formed", identity.ErrInvalid, quote(w.Volume))
 	}
 	if len(w.JWTs) > maxJWTs || len(w.JWTs) > 0 && !w.Files {
-		return fmt.Errorf("%w: %d JWT-SVIDs: at the most %d, and only with files", identity.ErrInvalid, len(w.JWTs), maxJWTs)
+		return fmt.Errorf("%w: %d JWT-SVIDs: at the most %d, and only with files",
+			identity.ErrInvalid, len(w.JWTs), maxJWTs)
 	}
 	for _, j := range w.JWTs {
 		if !isJWTName(j.Name) || !isAudience(j.Audience) {
-			return fmt.Errorf("%w: file %s for audience %s: not well formed", identity.ErrInvalid, quote(j.Name), quote(j.Audience))
+			return fmt.Errorf("%w: file %s for audience %s: not well formed",
+				identity.ErrInvalid, quote(j.Name), quote(j.Audience))
 		}
 	}
 	return nil
@@ -147,7 +152,8 @@ func checkVolumeID(id string) error {
 		return fmt.Errorf("%w: the volume ID is missing", identity.ErrInvalid)
 	}
 	if !isVolumeID(id) {
-		return fmt.Errorf("%w: the volume ID %s is not well formed: want 1 to 128 letters, digits, '.', '_' and '-'", identity.ErrInvalid, quote(id))
+		return fmt.Errorf("%w: the volume ID %s is not well formed: want 1 to 128 letters, digits, '.', '_' and '-'",
+			identity.ErrInvalid, quote(id))
 	}
 	return nil
 }
@@ -167,17 +173,23 @@ func (d *Driver) parsePublish(req *csispec.NodePublishVolumeRequest) (*wanted, [
 	}
 	values := req.GetVolumeContext()
 	if len(values) > maxContextValues {
-		return nil, nil, fmt.Errorf("%w: the volume context has %d values: at the most %d", identity.ErrInvalid, len(values), maxContextValues)
+		return nil, nil, fmt.Errorf("%w: the volume context has %d values: at the most %d",
+			identity.ErrInvalid, len(values), maxContextValues)
 	}
 	if values[ephemeralKey] != "true" {
-		return nil, nil, fmt.Errorf("%w: only inline volumes of a pod (spec.volumes[].csi) are served: the volume context's %s is %s, not \"true\"", identity.ErrInvalid, ephemeralKey, quote(values[ephemeralKey]))
+		return nil, nil, fmt.Errorf("%w: only inline volumes of a pod (spec.volumes[].csi) are served: the volume "+
+			"context's %s is %s, not \"true\"", identity.ErrInvalid, ephemeralKey, quote(values[ephemeralKey]))
 	}
-	w.Pod = pod{UID: values[podUIDKey], Name: values[podNameKey], Namespace: values[podNamespaceKey], ServiceAccount: values[podAccountKey]}
+	w.Pod = pod{
+		UID: values[podUIDKey], Name: values[podNameKey], Namespace: values[podNamespaceKey],
+		ServiceAccount: values[podAccountKey],
+	}
 	if err := w.Pod.validate(); err != nil {
 		return nil, nil, err
 	}
 	if at.podUID != w.Pod.UID {
-		return nil, nil, fmt.Errorf("%w: the target path is of pod %s, and the volume context's %s is %s", identity.ErrInvalid, at.podUID, podUIDKey, w.Pod.UID)
+		return nil, nil, fmt.Errorf("%w: the target path is of pod %s, and the volume context's %s is %s",
+			identity.ErrInvalid, at.podUID, podUIDKey, w.Pod.UID)
 	}
 	w.Volume = at.volume
 	if err := w.parseAttributes(values); err != nil {
@@ -192,13 +204,15 @@ func (d *Driver) parseTarget(path string) (place, error) {
 	if path == "" {
 		return place{}, fmt.Errorf("%w: the target path is missing", identity.ErrInvalid)
 	}
-	bad := fmt.Errorf("%w: the target path %s is not %s/pods/UID/volumes/kubernetes.io~csi/NAME/mount (is csi.kubelet_dir the kubelet's --root-dir?)", identity.ErrInvalid, quote(path), d.cfg.KubeletDir)
+	bad := fmt.Errorf("%w: the target path %s is not %s/pods/UID/volumes/kubernetes.io~csi/NAME/mount (is "+
+		"csi.kubelet_dir the kubelet's --root-dir?)", identity.ErrInvalid, quote(path), d.cfg.KubeletDir)
 	rest, ok := strings.CutPrefix(path, filepath.Join(d.cfg.KubeletDir, "pods")+"/")
 	if !ok {
 		return place{}, bad
 	}
 	p := strings.Split(rest, "/")
-	if len(p) != 5 || p[1] != "volumes" || p[2] != "kubernetes.io~csi" || p[4] != "mount" || !isUID(p[0]) || !isLabel(p[3]) {
+	if len(p) != 5 || p[1] != "volumes" || p[2] != "kubernetes.io~csi" || p[4] != "mount" ||
+		!isUID(p[0]) || !isLabel(p[3]) {
 		return place{}, bad
 	}
 	return place{podUID: p[0], volume: p[3]}, nil
@@ -223,8 +237,10 @@ func checkCapability(req *csispec.NodePublishVolumeRequest) (*int, error) {
 		return bad("a staging path or publish context belongs to a persistent volume, and only inline ones are served")
 	}
 	switch c.GetAccessMode().GetMode() {
-	case csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER, csispec.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY,
-		csispec.VolumeCapability_AccessMode_SINGLE_NODE_SINGLE_WRITER, csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER:
+	case csispec.VolumeCapability_AccessMode_SINGLE_NODE_WRITER,
+		csispec.VolumeCapability_AccessMode_SINGLE_NODE_READER_ONLY,
+		csispec.VolumeCapability_AccessMode_SINGLE_NODE_SINGLE_WRITER,
+		csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER:
 	default:
 		return bad("access mode %s: want a single node's", c.GetAccessMode().GetMode())
 	}
@@ -248,7 +264,8 @@ func checkCapability(req *csispec.NodePublishVolumeRequest) (*int, error) {
 func (w *wanted) parseAttributes(values map[string]string) error {
 	flag := func(key, value string) (bool, error) {
 		if value != "true" && value != "false" {
-			return false, fmt.Errorf("%w: volume attribute %s is %s: want \"true\" or \"false\"", identity.ErrInvalid, key, quote(value))
+			return false, fmt.Errorf("%w: volume attribute %s is %s: want \"true\" or \"false\"",
+				identity.ErrInvalid, key, quote(value))
 		}
 		return value == "true", nil
 	}
@@ -273,10 +290,12 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 		}
 	}
 	if len(unknown) > 0 {
-		return fmt.Errorf("%w: unknown volume attributes %s: want %s, %s or %s", identity.ErrInvalid, strings.Join(unknown, ", "), filesAttribute, jwtAttribute, waitAttribute)
+		return fmt.Errorf("%w: unknown volume attributes %s: want %s, %s or %s",
+			identity.ErrInvalid, strings.Join(unknown, ", "), filesAttribute, jwtAttribute, waitAttribute)
 	}
 	if len(w.JWTs) > 0 && !w.Files {
-		return fmt.Errorf("%w: volume attribute %s needs %s: \"true\": it names files", identity.ErrInvalid, jwtAttribute, filesAttribute)
+		return fmt.Errorf("%w: volume attribute %s needs %s: \"true\": it names files",
+			identity.ErrInvalid, jwtAttribute, filesAttribute)
 	}
 	return nil
 }
@@ -286,7 +305,8 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 func parseJWTs(value string) ([]jwtFile, error) {
 	items := strings.Split(value, ",")
 	if len(items) > maxJWTs {
-		return nil, fmt.Errorf("%w: volume attribute %s names %d audiences: at the most %d", identity.ErrInvalid, jwtAttribute, len(items), maxJWTs)
+		return nil, fmt.Errorf("%w: volume attribute %s names %d audiences: at the most %d",
+			identity.ErrInvalid, jwtAttribute, len(items), maxJWTs)
 	}
 	var out []jwtFile
 	for _, item := range items {
@@ -295,11 +315,13 @@ func parseJWTs(value string) ([]jwtFile, error) {
 			audience = name
 		}
 		if !isJWTName(name) || !isAudience(audience) {
-			return nil, fmt.Errorf("%w: volume attribute %s: %s: want AUDIENCE or NAME=AUDIENCE, the name of at the most 63 letters, digits, '.', '_' and '-', the audience without spaces and commas",
+			return nil, fmt.Errorf("%w: volume attribute %s: %s: want AUDIENCE or NAME=AUDIENCE, "+
+				"the name of at the most 63 letters, digits, '.', '_' and '-', the audience without spaces and commas",
 				identity.ErrInvalid, jwtAttribute, quote(item))
 		}
 		if slices.ContainsFunc(out, func(j jwtFile) bool { return j.Name == name }) {
-			return nil, fmt.Errorf("%w: volume attribute %s names %s twice", identity.ErrInvalid, jwtAttribute, quote(name))
+			return nil, fmt.Errorf("%w: volume attribute %s names %s twice",
+				identity.ErrInvalid, jwtAttribute, quote(name))
 		}
 		out = append(out, jwtFile{Name: name, Audience: audience})
 	}
@@ -311,16 +333,21 @@ func parseJWTs(value string) ([]jwtFile, error) {
 func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, error) {
 	for _, key := range slices.Sorted(maps.Keys(secrets)) {
 		if key != tokensKey {
-			return nil, fmt.Errorf("%w: the volume takes no secrets (%s): leave nodePublishSecretRef out", identity.ErrInvalid, quote(key))
+			return nil, fmt.Errorf("%w: the volume takes no secrets (%s): leave nodePublishSecretRef out",
+				identity.ErrInvalid, quote(key))
 		}
 	}
 	fromContext, inContext := values[tokensKey]
 	fromSecrets, inSecrets := secrets[tokensKey]
 	if inContext && inSecrets {
-		return nil, fmt.Errorf("%w: tokens both in the volume context and in the secrets: a pod must not name the attribute %s", identity.ErrInvalid, tokensKey)
+		return nil, fmt.Errorf(
+			"%w: tokens both in the volume context and in the secrets: a pod must not name the attribute %s",
+			identity.ErrInvalid, tokensKey)
 	}
 	if !inContext && !inSecrets {
-		return nil, fmt.Errorf("%w: the kubelet handed over no token: the CSIDriver object must have tokenRequests with the audience %q", identity.ErrInvalid, d.cfg.Audience)
+		return nil, fmt.Errorf(
+			"%w: the kubelet handed over no token: the CSIDriver object must have tokenRequests with the audience %q",
+			identity.ErrInvalid, d.cfg.Audience)
 	}
 	token, err := parseTokens(fromContext+fromSecrets, d.cfg.Audience)
 	if err != nil {
@@ -340,13 +367,16 @@ func (d *Driver) tokenOf(p pod, values, secrets map[string]string) ([]byte, erro
 // checkClaims returns an error for the first claim that does not match the pod or the audience.
 func checkClaims(c attestor.Claims, p pod, audience string) error {
 	if !slices.Contains(c.Audience, audience) {
-		return fmt.Errorf("%w: the token that was handed over is not for the audience %q", identity.ErrUnauthenticated, audience)
+		return fmt.Errorf("%w: the token that was handed over is not for the audience %q",
+			identity.ErrUnauthenticated, audience)
 	}
 	for _, f := range []struct{ what, token, pod string }{
-		{"pod UID", c.PodUID, p.UID}, {"pod", c.PodName, p.Name}, {"namespace", c.Namespace, p.Namespace}, {"service account", c.ServiceAccount, p.ServiceAccount},
+		{"pod UID", c.PodUID, p.UID}, {"pod", c.PodName, p.Name}, {"namespace", c.Namespace, p.Namespace},
+		{"service account", c.ServiceAccount, p.ServiceAccount},
 	} {
 		if f.token != f.pod {
-			return fmt.Errorf("%w: the token that was handed over is another pod's: its %s is %s, the volume's %s", identity.ErrUnauthenticated, f.what, quote(f.token), quote(f.pod))
+			return fmt.Errorf("%w: the token that was handed over is another pod's: its %s is %s, the volume's %s",
+				identity.ErrUnauthenticated, f.what, quote(f.token), quote(f.pod))
 		}
 	}
 	return nil

@@ -94,7 +94,9 @@ func TestUnpublishAfterRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	n = w.start()
-	eventually(t, "the record is told about", func() bool { return strings.Contains(w.log.String(), "it has version 2") })
+	eventually(t, "the record is told about", func() bool {
+		return strings.Contains(w.log.String(), "it has version 2")
+	})
 	if _, err := os.Stat(n.folder(r)); err != nil || w.mounts.count() != 1 {
 		t.Fatalf("a pod's folder was taken away: %v", err)
 	}
@@ -121,8 +123,8 @@ func TestUnpublishAfterRestart(t *testing.T) {
 // killed is what a step panics with in place of a kill -9: nothing that would clean up runs.
 type killed struct{}
 
-// TestKilled: whatever step a kill comes after, the next process has either the whole volume or nothing of it, and the kubelet's same call
-// again gives the pod its identity.
+// TestKilled: whatever step a kill comes after, the next process has either the whole volume or nothing of it, and the
+// kubelet's same call again gives the pod its identity.
 func TestKilled(t *testing.T) {
 	for _, at := range []string{"record", "folder", "socket", "mount"} {
 		t.Run(at, func(t *testing.T) {
@@ -147,13 +149,17 @@ func TestKilled(t *testing.T) {
 				}
 				t.Fatal(err)
 			}()
-			// What the kernel does to a process that is killed: its sockets and locks are gone, its files and mounts are not.
+			// What the kernel does to a process that is killed: its sockets and locks are gone, its files and mounts
+			// are not.
 			folder := d.dir.volume(nameOf(r.VolumeId))
 			if err := errors.Join(d.unlock(), d.csi.Close(), d.reg.Close(), api.Close()); err != nil {
 				t.Fatal(err)
 			}
 			n := w.start()
-			eventually(t, "the driver answers", func() bool { _, err := n.node().NodeGetInfo(w.ctx(), nil); return err == nil })
+			eventually(t, "the driver answers", func() bool {
+				_, err := n.node().NodeGetInfo(w.ctx(), nil)
+				return err == nil
+			})
 			if at == "mount" {
 				n.wantID(r, 1)
 			} else if _, err := os.Lstat(folder); !errors.Is(err, os.ErrNotExist) || n.d.Volumes() != 0 {
@@ -201,7 +207,8 @@ func TestLeftovers(t *testing.T) {
 	}
 	orphan := filepath.Join(w.dir, "v", "volumes", strings.Repeat("ab", 16))
 	for _, err := range []error{
-		os.Mkdir(orphan, 0o755), os.Symlink(outside, filepath.Join(orphan, "key.pem")), os.Symlink(w.dir, filepath.Join(orphan, "..at-1")),
+		os.Mkdir(orphan, 0o755), os.Symlink(outside, filepath.Join(orphan, "key.pem")),
+		os.Symlink(w.dir, filepath.Join(orphan, "..at-1")),
 		os.Symlink(w.dir, filepath.Join(w.dir, "v", "volumes", strings.Repeat("cd", 16))),
 		os.WriteFile(filepath.Join(w.dir, "v", "records", ".x.json.1.tmp"), []byte("half"), 0o600),
 	} {
@@ -224,7 +231,8 @@ func TestFolderRefused(t *testing.T) {
 	disk := func(string) (bool, error) { return false, nil }
 	memory := func(string) (bool, error) { return true, nil }
 	loose := filepath.Join(w.dir, "loose")
-	if err := errors.Join(os.Mkdir(loose, 0o755), os.Chmod(loose, 0o777), os.Symlink(w.dir, filepath.Join(w.dir, "link"))); err != nil {
+	if err := errors.Join(os.Mkdir(loose, 0o755), os.Chmod(loose, 0o777),
+		os.Symlink(w.dir, filepath.Join(w.dir, "link"))); err != nil {
 		t.Fatal(err)
 	}
 	for name, c := range map[string]struct {
@@ -242,7 +250,10 @@ func TestFolderRefused(t *testing.T) {
 		"no node":             {func(c *Config) { c.Node = "" }, memory, "NODE_NAME"},
 		"no audience":         {func(c *Config) { c.Audience = "" }, memory, "audience"},
 		"no source":           {func(c *Config) { c.Source = nil }, memory, "source"},
-		"socket in a loose":   {func(c *Config) { c.Dir = filepath.Join(w.dir, "y"); c.Socket = filepath.Join(loose, "csi.sock") }, memory, "lets other users in"},
+		"socket in a loose": {func(c *Config) {
+			c.Dir = filepath.Join(w.dir, "y")
+			c.Socket = filepath.Join(loose, "csi.sock")
+		}, memory, "lets other users in"},
 		"registration nowhere": {func(c *Config) {
 			c.Dir = filepath.Join(w.dir, "z")
 			c.RegistrationDir = filepath.Join(w.dir, "link", "agent.sock")
@@ -277,7 +288,10 @@ func TestSocketsRemoved(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	paths := []string{filepath.Join(n.folder(r), socketName), n.d.cfg.Socket, filepath.Join(n.d.cfg.RegistrationDir, Name+"-reg.sock")}
+	paths := []string{
+		filepath.Join(n.folder(r), socketName), n.d.cfg.Socket,
+		filepath.Join(n.d.cfg.RegistrationDir, Name+"-reg.sock"),
+	}
 	for _, path := range paths {
 		if err := os.Remove(path); err != nil {
 			t.Fatal(err)

@@ -17,32 +17,44 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// provisioner stands for the pods that ask for volumes: the suite wants something to create them, and an inline volume is never created.
+// provisioner stands for the pods that ask for volumes: the suite wants something to create them, and an inline volume
+// is never created.
 type provisioner struct {
 	csispec.UnimplementedControllerServer
 	w *world
 }
 
-func (p *provisioner) ControllerGetCapabilities(context.Context, *csispec.ControllerGetCapabilitiesRequest) (*csispec.ControllerGetCapabilitiesResponse, error) {
-	return &csispec.ControllerGetCapabilitiesResponse{Capabilities: []*csispec.ControllerServiceCapability{{Type: &csispec.ControllerServiceCapability_Rpc{
-		Rpc: &csispec.ControllerServiceCapability_RPC{Type: csispec.ControllerServiceCapability_RPC_CREATE_DELETE_VOLUME},
-	}}}}, nil
+func (p *provisioner) ControllerGetCapabilities(context.Context,
+	*csispec.ControllerGetCapabilitiesRequest) (*csispec.ControllerGetCapabilitiesResponse, error) {
+	return &csispec.ControllerGetCapabilitiesResponse{Capabilities: []*csispec.ControllerServiceCapability{{
+		Type: &csispec.ControllerServiceCapability_Rpc{
+			Rpc: &csispec.ControllerServiceCapability_RPC{
+				Type: csispec.ControllerServiceCapability_RPC_CREATE_DELETE_VOLUME,
+			},
+		},
+	}}}, nil
 }
 
-func (p *provisioner) CreateVolume(context.Context, *csispec.CreateVolumeRequest) (*csispec.CreateVolumeResponse, error) {
+func (p *provisioner) CreateVolume(context.Context,
+	*csispec.CreateVolumeRequest) (*csispec.CreateVolumeResponse, error) {
 	r := p.w.request(1)
-	return &csispec.CreateVolumeResponse{Volume: &csispec.Volume{VolumeId: r.VolumeId, VolumeContext: r.VolumeContext}}, nil
+	return &csispec.CreateVolumeResponse{
+		Volume: &csispec.Volume{VolumeId: r.VolumeId, VolumeContext: r.VolumeContext},
+	}, nil
 }
 
-func (p *provisioner) DeleteVolume(context.Context, *csispec.DeleteVolumeRequest) (*csispec.DeleteVolumeResponse, error) {
+func (p *provisioner) DeleteVolume(context.Context,
+	*csispec.DeleteVolumeRequest) (*csispec.DeleteVolumeResponse, error) {
 	return &csispec.DeleteVolumeResponse{}, nil
 }
 
-// TestSanity runs the suite of the Kubernetes CSI project that every driver is held to. The volumes that it mounts are those of a pod, mounted as the
-// kubelet does: read-only, at the path that it uses.
+// TestSanity runs the suite of the Kubernetes CSI project that every driver is held to. The volumes that it mounts are
+// those of a pod, mounted as the kubelet does: read-only, at the path that it uses.
 func TestSanity(t *testing.T) {
-	if flag.Lookup("test.count").Value.String() != "1" { // the suite's framework runs once in a process, and refuses the flag
-		if out, err := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSanity$", "-test.count=1").CombinedOutput(); err != nil {
+	// the suite's framework runs once in a process, and refuses the flag
+	if flag.Lookup("test.count").Value.String() != "1" {
+		if out, err := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSanity$", "-test.count=1").
+			CombinedOutput(); err != nil {
 			t.Errorf("%v\n%s", err, out)
 		}
 		return
@@ -62,7 +74,8 @@ func TestSanity(t *testing.T) {
 	conf := sanity.NewTestConfig()
 	conf.Address, conf.ControllerAddress = "unix://"+n.d.cfg.Socket, "unix://"+l.Addr().String()
 	conf.TargetPath, conf.StagingPath = filepath.Join(w.dir, "target"), ""
-	kubelet := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	kubelet := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		opts ...grpc.CallOption) error {
 		path := w.request(1).TargetPath
 		switch r := req.(type) {
 		case *csispec.NodePublishVolumeRequest:
@@ -83,7 +96,10 @@ func TestSanity(t *testing.T) {
 		}
 		return err
 	}
-	conf.DialOptions = []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithAuthority("localhost"), grpc.WithUnaryInterceptor(kubelet)}
+	conf.DialOptions = []grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithAuthority("localhost"),
+		grpc.WithUnaryInterceptor(kubelet),
+	}
 	conf.CheckPath = func(string) (sanity.PathKind, error) {
 		if w.mounts.count() > 0 {
 			return sanity.PathIsDir, nil

@@ -12,8 +12,9 @@ import (
 
 func TestContainerLabel(t *testing.T) {
 	for old, want := range map[string]string{
-		"system_u:object_r:var_run_t:s0":                "system_u:object_r:container_file_t:s0",
-		"system_u:object_r:container_file_t:s0:c12,c34": "system_u:object_r:container_file_t:s0", // another container's alone
+		"system_u:object_r:var_run_t:s0": "system_u:object_r:container_file_t:s0",
+		// another container's alone
+		"system_u:object_r:container_file_t:s0:c12,c34": "system_u:object_r:container_file_t:s0",
 		"system_u:object_r:container_file_t:s0":         "system_u:object_r:container_file_t:s0",
 		"user_u:object_r:tmpfs_t":                       "user_u:object_r:container_file_t",
 		"unlabeled":                                     "",
@@ -34,7 +35,8 @@ func TestLabelForPods(t *testing.T) {
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	volume, outside := filepath.Join(dir, "volume"), filepath.Join(dir, "outside")
-	if err := errors.Join(os.MkdirAll(filepath.Join(volume, "..1"), 0o755), os.WriteFile(filepath.Join(volume, "..1", "key.pem"), nil, 0o600), os.WriteFile(outside, nil, 0o600),
+	if err := errors.Join(os.MkdirAll(filepath.Join(volume, "..1"), 0o755),
+		os.WriteFile(filepath.Join(volume, "..1", "key.pem"), nil, 0o600), os.WriteFile(outside, nil, 0o600),
 		os.Symlink(outside, filepath.Join(volume, "..1", "link"))); err != nil {
 		t.Fatal(err)
 	}

@@ -15,11 +15,12 @@ const (
 	maxAudiences   = 16
 )
 
-// parseTokens finds the token for an audience in what the kubelet hands over: a JSON object of objects by audience, each with a token. The
-// result is the caller's to wipe. No part of a token is in an error.
+// parseTokens finds the token for an audience in what the kubelet hands over: a JSON object of objects by audience,
+// each with a token. The result is the caller's to wipe. No part of a token is in an error.
 func parseTokens(value, audience string) ([]byte, error) {
 	bad := func(format string, args ...any) ([]byte, error) {
-		return nil, fmt.Errorf("%w: the tokens that the kubelet handed over: "+format, append([]any{identity.ErrInvalid}, args...)...)
+		return nil, fmt.Errorf("%w: the tokens that the kubelet handed over: "+format,
+			append([]any{identity.ErrInvalid}, args...)...)
 	}
 	if len(value) > maxTokensBytes {
 		return bad("%d bytes: at the most %d", len(value), maxTokensBytes)
@@ -44,7 +45,8 @@ func parseTokens(value, audience string) ([]byte, error) {
 		for _, n := range slices.Sorted(maps.Keys(byAudience)) {
 			names = append(names, quote(n))
 		}
-		return bad("they are for %s, and none is for %q: set tokenRequests of the CSIDriver object, or csi.audience of the agent", strings.Join(names, ", "), audience)
+		return bad("they are for %s, and none is for %q: set tokenRequests of the CSIDriver object, "+
+			"or csi.audience of the agent", strings.Join(names, ", "), audience)
 	}
 	var one map[string]json.RawMessage
 	if json.Unmarshal(raw, &one) != nil {

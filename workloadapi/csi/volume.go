@@ -45,7 +45,9 @@ func (v *volume) attest(context.Context) (*attestor.Workload, error) {
 	if v.closed {
 		return nil, fmt.Errorf("%w: the volume has been unmounted", identity.ErrDenied)
 	}
-	return &attestor.Workload{Key: v.key, PodUID: v.Pod.UID, Evidence: identity.Evidence{Token: bytes.Clone(v.token)}}, nil
+	return &attestor.Workload{
+		Key: v.key, PodUID: v.Pod.UID, Evidence: identity.Evidence{Token: bytes.Clone(v.token)},
+	}, nil
 }
 
 // setToken takes ownership of a newer token and wipes the previous one.
@@ -85,7 +87,8 @@ func (v *volume) close() error {
 //	volumes/HEX/    what a pod sees: agent.sock, and files
 //	records/HEX.json  the volume's pod and attributes
 //
-// HEX is a hash of the volume ID. A record is written before its folder is made and removed after it: a folder without a record is an orphan.
+// HEX is a hash of the volume ID. A record is written before its folder is made and removed after it: a folder without
+// a record is an orphan.
 type folder struct{ path string }
 
 const (
@@ -103,7 +106,9 @@ type record struct {
 
 func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
 	if len(path) > maxDirBytes {
-		return nil, fmt.Errorf("%w: csi.dir %s has %d bytes, and the addresses of sockets in it allow %d: choose a shorter one", identity.ErrInvalid, path, len(path), maxDirBytes)
+		return nil, fmt.Errorf(
+			"%w: csi.dir %s has %d bytes, and the addresses of sockets in it allow %d: choose a shorter one",
+			identity.ErrInvalid, path, len(path), maxDirBytes)
 	}
 	if err := ownFolder(path); err != nil {
 		return nil, fmt.Errorf("opening csi.dir: %w", err)
@@ -113,7 +118,9 @@ func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
 		return nil, fmt.Errorf("opening csi.dir: %w", err)
 	}
 	if !ok {
-		return nil, fmt.Errorf("opening csi.dir: %w: %s is not on a tmpfs, and keys are not written to a disk: use a folder below /run", identity.ErrInvalid, path)
+		return nil, fmt.Errorf(
+			"opening csi.dir: %w: %s is not on a tmpfs, and keys are not written to a disk: use a folder below /run",
+			identity.ErrInvalid, path)
 	}
 	d := &folder{path}
 	for _, p := range []string{d.volumes(), d.records()} {
@@ -178,7 +185,8 @@ func parseRecord(data []byte) (*wanted, error) {
 		return nil, fmt.Errorf("%w: there is more after its end", identity.ErrInvalid)
 	}
 	if r.Version != recordVersion {
-		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, recordVersion), fmt.Errorf("it has version %d", r.Version)))
+		return nil, fmt.Errorf("%w: %w",
+			identity.ErrInvalid, cmp.Or(durable.Newer(data, recordVersion), fmt.Errorf("it has version %d", r.Version)))
 	}
 	if err := r.validate(); err != nil {
 		return nil, err
@@ -198,7 +206,8 @@ func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 		path := filepath.Join(d.records(), e.Name())
 		name, ok := strings.CutSuffix(e.Name(), ".json")
 		if !ok {
-			if strings.HasPrefix(e.Name(), ".") && strings.HasSuffix(e.Name(), ".tmp") { // left by a crash during a write
+			// left by a crash during a write
+			if strings.HasPrefix(e.Name(), ".") && strings.HasSuffix(e.Name(), ".tmp") {
 				if err := os.Remove(path); err != nil {
 					bad(path, err)
 				}

@@ -32,14 +32,16 @@ type File struct {
 	GID  int // 0: the default group
 }
 
-// Publish makes files the newest generation in dir. A crash leaves the one before, and a folder that the next call removes.
+// Publish makes files the newest generation in dir. A crash leaves the one before, and a folder that the next call
+// removes.
 func Publish(dir string, files []File) (err error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return fmt.Errorf("making the folder: %w", err)
 	}
 	for _, f := range files { // never replace a file that someone else put there
 		if info, err := os.Lstat(filepath.Join(dir, f.Name)); err == nil && info.Mode().Type() != fs.ModeSymlink {
-			return fmt.Errorf("%w: %s is there and is no link of ours: move it away, or name another folder", identity.ErrExists, filepath.Join(dir, f.Name))
+			return fmt.Errorf("%w: %s is there and is no link of ours: move it away, or name another folder",
+				identity.ErrExists, filepath.Join(dir, f.Name))
 		}
 	}
 	at, err := os.MkdirTemp(dir, generation)

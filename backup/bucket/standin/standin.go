@@ -51,7 +51,8 @@ func New(t *testing.T) *Server {
 	srv := httptest.NewTLSServer(s)
 	t.Cleanup(srv.Close)
 	s.URL, s.CAFile = srv.URL, filepath.Join(t.TempDir(), "ca.pem")
-	if err := os.WriteFile(s.CAFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: srv.Certificate().Raw}), 0o600); err != nil {
+	if err := os.WriteFile(s.CAFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: srv.Certificate().Raw}),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	return s

@@ -56,7 +56,10 @@ func output(t *testing.T, format string, v any, table Table) string {
 
 func TestOutput(t *testing.T) {
 	// The YAML keeps the order of the fields, and strings that look like other types stay strings.
-	e := &adminv1.Entry{Id: "7", SpiffeId: "spiffe://example.org/web", Selectors: []string{"k8s:ns:shop"}, X509Ttl: durationpb.New(90e9), Hint: "2026-01-02T03:04:05Z"}
+	e := &adminv1.Entry{
+		Id: "7", SpiffeId: "spiffe://example.org/web", Selectors: []string{"k8s:ns:shop"},
+		X509Ttl: durationpb.New(90e9), Hint: "2026-01-02T03:04:05Z",
+	}
 	table := Table{Header: []string{"ID", "SPIFFE ID"}, Rows: [][]string{{"7", "spiffe://example.org/web"}}}
 	for format, want := range map[string]string{
 		"table": "ID  SPIFFE ID\n7   spiffe://example.org/web\n",
@@ -82,7 +85,8 @@ hint: "2026-01-02T03:04:05Z"
 			t.Errorf("%s:\n%s\nwant\n%s", format, got, want)
 		}
 	}
-	if got := output(t, "yaml", []map[string]any{{"a": true, "b": "true", "c": nil}}, Table{}); got != "- a: true\n  b: \"true\"\n  c: null\n" {
+	if got := output(t, "yaml", []map[string]any{{"a": true, "b": "true", "c": nil}},
+		Table{}); got != "- a: true\n  b: \"true\"\n  c: null\n" {
 		t.Errorf("plain values: %s", got)
 	}
 	var o Output
@@ -102,7 +106,10 @@ func TestExecute(t *testing.T) {
 	root := func() *cobra.Command {
 		root := &cobra.Command{Use: "tool"}
 		group := &cobra.Command{Use: "group"}
-		group.AddCommand(&cobra.Command{Use: "do NAME", Args: cobra.ExactArgs(1), RunE: func(*cobra.Command, []string) error { ran++; return identity.ErrNotFound }})
+		group.AddCommand(&cobra.Command{
+			Use: "do NAME", Args: cobra.ExactArgs(1),
+			RunE: func(*cobra.Command, []string) error { ran++; return identity.ErrNotFound },
+		})
 		root.AddCommand(group)
 		return root
 	}
@@ -110,17 +117,24 @@ func TestExecute(t *testing.T) {
 		code int
 		says string
 	}{
-		"":                   {ExitOK, ""},
-		"group":              {ExitOK, ""},
-		"group do x":         {ExitNotFound, "tool: not found\n"},
-		"group do":           {ExitUsage, "tool: invalid input: accepts 1 arg(s), received 0: see tool group do --help\n"},
-		"group dp x":         {ExitUsage, "tool: invalid input: unknown command \"dp\", perhaps do: see tool group --help\n"},
-		"grup":               {ExitUsage, "tool: invalid input: unknown command \"grup\", perhaps group: see tool --help\n"},
-		"group do x --loud":  {ExitUsage, "tool: invalid input: unknown flag: --loud: see tool group do --help\n"},
-		"completion nothing": {ExitUsage, "tool: invalid input: unknown command \"nothing\": see tool completion --help\n"},
+		"":           {ExitOK, ""},
+		"group":      {ExitOK, ""},
+		"group do x": {ExitNotFound, "tool: not found\n"},
+		"group do":   {ExitUsage, "tool: invalid input: accepts 1 arg(s), received 0: see tool group do --help\n"},
+		"group dp x": {
+			ExitUsage, "tool: invalid input: unknown command \"dp\", perhaps do: see tool group --help\n",
+		},
+		"grup": {
+			ExitUsage, "tool: invalid input: unknown command \"grup\", perhaps group: see tool --help\n",
+		},
+		"group do x --loud": {ExitUsage, "tool: invalid input: unknown flag: --loud: see tool group do --help\n"},
+		"completion nothing": {
+			ExitUsage, "tool: invalid input: unknown command \"nothing\": see tool completion --help\n",
+		},
 	} {
 		var out, errOut bytes.Buffer
-		if got := Execute(root(), strings.Fields(line), &out, &errOut); got != want.code || errOut.String() != want.says {
+		if got := Execute(root(), strings.Fields(line), &out, &errOut); got != want.code ||
+			errOut.String() != want.says {
 			t.Errorf("%q: %d %q, want %d %q", line, got, errOut.String(), want.code, want.says)
 		}
 	}
@@ -134,7 +148,8 @@ func TestLogger(t *testing.T) {
 	log := Logger(&b, config.Log{Level: "warn", Format: "json"})
 	log.Info("not this")
 	log.Warn("but this", "key", "value")
-	if got := b.String(); strings.Contains(got, "not this") || !strings.HasPrefix(got, "{") || !strings.Contains(got, `"msg":"but this","key":"value"`) {
+	if got := b.String(); strings.Contains(got, "not this") || !strings.HasPrefix(got, "{") ||
+		!strings.Contains(got, `"msg":"but this","key":"value"`) {
 		t.Error(got)
 	}
 }

@@ -42,7 +42,8 @@ func (l *wholeList) Set(text string) error {
 	r.FieldsPerRecord = -1
 	lines, err := r.ReadAll()
 	if err != nil {
-		return fmt.Errorf("%w; values are separated by commas or line breaks, and one that holds a comma or a quote is written as \"a,\"\"b\"\"\"", err)
+		return fmt.Errorf("%w; values are separated by commas or line breaks, and one that holds a comma or a quote "+
+			"is written as \"a,\"\"b\"\"\"", err)
 	}
 	var values []string
 	for _, line := range lines {

@@ -15,12 +15,17 @@ func TestWholeLists(t *testing.T) {
 		want []string
 		err  string
 	}{
-		"one":                  {args: []string{"-s", "k8s:ns:web"}, want: []string{"k8s:ns:web"}},
-		"commas":               {args: []string{"-s", "a,b", "-s", "c"}, want: []string{"a", "b", "c"}},
-		"lines":                {args: []string{"-s", "k8s:ns:web\nk8s:sa:web\n"}, want: []string{"k8s:ns:web", "k8s:sa:web"}},
-		"lines of Windows":     {args: []string{"-s", "a\r\n\r\nb,c\r\n", "-s", "d"}, want: []string{"a", "b", "c", "d"}},
-		"a quoted comma":       {args: []string{"-s", `"unix:path:/a,b"` + "\nc"}, want: []string{"unix:path:/a,b", "c"}},
-		"a quoted line break":  {args: []string{"-s", "\"a\nb\",c"}, want: []string{"a\nb", "c"}}, // kept intact for later validation
+		"one":    {args: []string{"-s", "k8s:ns:web"}, want: []string{"k8s:ns:web"}},
+		"commas": {args: []string{"-s", "a,b", "-s", "c"}, want: []string{"a", "b", "c"}},
+		"lines":  {args: []string{"-s", "k8s:ns:web\nk8s:sa:web\n"}, want: []string{"k8s:ns:web", "k8s:sa:web"}},
+		"lines of Windows": {
+			args: []string{"-s", "a\r\n\r\nb,c\r\n", "-s", "d"}, want: []string{"a", "b", "c", "d"},
+		},
+		"a quoted comma": {
+			args: []string{"-s", `"unix:path:/a,b"` + "\nc"}, want: []string{"unix:path:/a,b", "c"},
+		},
+		// kept intact for later validation
+		"a quoted line break":  {args: []string{"-s", "\"a\nb\",c"}, want: []string{"a\nb", "c"}},
 		"empty":                {args: []string{"-s", ""}},
 		"line breaks":          {args: []string{"-s", "\n\n"}, err: "nothing but line breaks"},
 		"a quote by itself":    {args: []string{"-s", "a\nb\"c"}, err: "separated by commas or line breaks"},
@@ -51,7 +56,8 @@ func TestWholeLists(t *testing.T) {
 				t.Errorf("exit %d, %q, want %q: %s", code, got, test.want, &out)
 			}
 			usage := sub.UsageString()
-			if !strings.Contains(usage, "-s, --selector strings") || strings.Contains(usage, "[]") || !strings.Contains(usage, "(default [x])") {
+			if !strings.Contains(usage, "-s, --selector strings") || strings.Contains(usage, "[]") ||
+				!strings.Contains(usage, "(default [x])") {
 				t.Errorf("help has changed:\n%s", usage)
 			}
 		})

@@ -26,7 +26,8 @@ type Output struct{ format string }
 func (o *Output) Flag(cmd *cobra.Command) {
 	o.format = "table"
 	cmd.PersistentFlags().VarP(o, "output", "o", "output format: table, json or yaml")
-	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{"table", "json", "yaml"}, cobra.ShellCompDirectiveNoFileComp))
+	_ = cmd.RegisterFlagCompletionFunc("output",
+		cobra.FixedCompletions([]string{"table", "json", "yaml"}, cobra.ShellCompDirectiveNoFileComp))
 }
 
 // String is the format.
@@ -137,7 +138,11 @@ type Code struct {
 func ExitCodes() []Code {
 	return []Code{
 		{ExitOK, "done; of `cluster status` and `check`: all is well"},
-		{ExitFailure, "it failed, and the message says why; of `cluster status` and `check`: somebody should look after something; of `audit verify`: a record was altered"},
+		{
+			ExitFailure,
+			"it failed, and the message says why; of `cluster status` and `check`: " +
+				"somebody should look after something; of `audit verify`: a record was altered",
+		},
 		{ExitUsage, "the command line, a file or a value is wrong: nothing was done"},
 		{ExitNotFound, "what was named is not there"},
 		{ExitDenied, "not authenticated, or not permitted"},

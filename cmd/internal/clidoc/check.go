@@ -72,7 +72,8 @@ func CheckMan(t *testing.T, root *cobra.Command, f Flags) {
 	}
 	for _, c := range Leaves(root) {
 		page, err := os.ReadFile(filepath.Join(dir, strings.ReplaceAll(c.CommandPath(), " ", "-")+".1"))
-		if err != nil || !strings.HasPrefix(string(page), ".nh\n.TH") || !strings.Contains(string(page), ".SH EXAMPLE") {
+		if err != nil || !strings.HasPrefix(string(page), ".nh\n.TH") ||
+			!strings.Contains(string(page), ".SH EXAMPLE") {
 			t.Errorf("%s: %v", c.CommandPath(), err)
 		}
 	}
@@ -89,14 +90,16 @@ func CheckWhole(t *testing.T, root *cobra.Command, least int, printNothing ...st
 	for _, c := range leaves {
 		path := c.CommandPath()
 		if c.Short == "" || c.Example == "" || c.Args == nil || c.RunE == nil {
-			t.Errorf("%s: Short %q, Example %q, Args %t, RunE %t", path, c.Short, c.Example, c.Args != nil, c.RunE != nil)
+			t.Errorf("%s: Short %q, Example %q, Args %t, RunE %t",
+				path, c.Short, c.Example, c.Args != nil, c.RunE != nil)
 		}
 		c.InheritedFlags() // merges the parents' flags into c.Flags
 		has := c.Flags().Lookup("output") != nil
 		if prints := !slices.Contains(printNothing, path); prints != has {
 			t.Errorf("%s: it has -o: %t", path, has)
 		}
-		if use := strings.Fields(c.Use); len(use) > 1 && slices.Contains([]string{"NAME", "[NAME]", "ENTRY-ID", "SPIFFE-ID"}, use[1]) && c.ValidArgsFunction == nil {
+		if use := strings.Fields(c.Use); len(use) > 1 &&
+			slices.Contains([]string{"NAME", "[NAME]", "ENTRY-ID", "SPIFFE-ID"}, use[1]) && c.ValidArgsFunction == nil {
 			t.Errorf("%s: the shell does not complete its names", path)
 		}
 	}

@@ -43,7 +43,8 @@ func Markdown(root *cobra.Command) string {
 			flags[line(f)] = f
 		})
 	}
-	fmt.Fprintf(&b, "## %s\n\n%s\n\n### Flags that many commands share\n\n", root.Name(), sentence(cmp.Or(root.Long, root.Short)))
+	fmt.Fprintf(&b, "## %s\n\n%s\n\n### Flags that many commands share\n\n",
+		root.Name(), sentence(cmp.Or(root.Long, root.Short)))
 	var common []string
 	for l, n := range counts {
 		if n >= commonTo {
@@ -130,5 +131,6 @@ func Man(root *cobra.Command, version, dir string) error {
 		return fmt.Errorf("making the folder of the man pages: %w", err)
 	}
 	root.DisableAutoGenTag = true
-	return doc.GenManTree(root, &doc.GenManHeader{Section: "1", Source: "Countersign " + version, Manual: "Countersign"}, dir)
+	return doc.GenManTree(root,
+		&doc.GenManHeader{Section: "1", Source: "Countersign " + version, Manual: "Countersign"}, dir)
 }

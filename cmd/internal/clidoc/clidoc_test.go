@@ -14,7 +14,10 @@ func tree() *cobra.Command {
 	group := &cobra.Command{Use: "group", Short: "A group"}
 	group.PersistentFlags().String("shared", "x", "what | all have")
 	for _, name := range []string{"a", "b", "c", "d"} {
-		c := &cobra.Command{Use: name + " NAME", Short: "Does " + name, Example: "  tool group " + name + " x\n  tool group " + name + " y", Run: func(*cobra.Command, []string) {}}
+		c := &cobra.Command{
+			Use: name + " NAME", Short: "Does " + name,
+			Example: "  tool group " + name + " x\n  tool group " + name + " y", Run: func(*cobra.Command, []string) {},
+		}
 		if name == "b" {
 			c.Flags().BoolP("own", "o", false, "only here")
 		}
@@ -27,7 +30,10 @@ func tree() *cobra.Command {
 
 func TestMarkdown(t *testing.T) {
 	got := Markdown(tree())
-	for _, want := range []string{"## tool\n", "### tool group b\n\n    tool group b NAME", "Does b.", "| `-o, --own` | only here |", "    tool group b x\n    tool group b y\n", `| what \| all have (default x) |`} {
+	for _, want := range []string{
+		"## tool\n", "### tool group b\n\n    tool group b NAME", "Does b.", "| `-o, --own` | only here |",
+		"    tool group b x\n    tool group b y\n", `| what \| all have (default x) |`,
+	} {
 		if !strings.Contains(got, want) {
 			t.Errorf("%q is not in\n%s", want, got)
 		}

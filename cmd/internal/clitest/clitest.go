@@ -81,7 +81,8 @@ func Run(t *testing.T, programs map[string]Program, commands map[string]Command)
 type shellKey struct{}
 
 // scriptCommands adapts the shell's commands, the programs and the Go commands to testscript.
-func scriptCommands(programs map[string]Program, commands map[string]Command) map[string]func(*testscript.TestScript, bool, []string) {
+func scriptCommands(programs map[string]Program, commands map[string]Command) map[string]func(*testscript.TestScript,
+	bool, []string) {
 	out := map[string]func(*testscript.TestScript, bool, []string){}
 	add := func(name string, run func(*shell, []string)) {
 		out[name] = func(ts *testscript.TestScript, negated bool, args []string) {

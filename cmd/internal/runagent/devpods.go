@@ -23,7 +23,8 @@ func devPods(dir string) func(*attestor.Peer) (attestor.Place, error) {
 	return func(p *attestor.Peer) (attestor.Place, error) {
 		environ, err := input.ReadFile(fmt.Sprintf("/proc/%d/environ", p.PID()), 1<<20)
 		if err != nil {
-			return attestor.Place{}, fmt.Errorf("%w: reading the caller's environment: %v", identity.ErrUnavailable, err)
+			return attestor.Place{}, fmt.Errorf("%w: reading the caller's environment: %v",
+				identity.ErrUnavailable, err)
 		}
 		for v := range bytes.SplitSeq(environ, []byte{0}) {
 			path, ok := strings.CutPrefix(string(v), devPodVariable)
@@ -31,7 +32,8 @@ func devPods(dir string) func(*attestor.Peer) (attestor.Place, error) {
 				continue
 			}
 			if filepath.Dir(path) != filepath.Clean(dir) {
-				return attestor.Place{}, fmt.Errorf("%w: %s%s is not in %s", identity.ErrDenied, devPodVariable, path, dir)
+				return attestor.Place{}, fmt.Errorf("%w: %s%s is not in %s",
+					identity.ErrDenied, devPodVariable, path, dir)
 			}
 			uid, err := podUID(path)
 			if err != nil {

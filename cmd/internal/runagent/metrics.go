@@ -13,28 +13,65 @@ func metricsTable() []metrics.Def {
 	return []metrics.Def{
 		{Name: "countersign_agent_ready", Help: "1 if new SVIDs can be had; live ones are served all the same."},
 		{Name: "countersign_agent_connected", Help: "1 if a member is connected."},
-		{Name: "countersign_agent_last_contact_timestamp_seconds", Help: "When a member was last connected: now, if one is. Absent if none was since the start."},
-		{Name: "countersign_agent_own_svid_not_after_timestamp_seconds", Help: "When the agent's own SVID ends. Absent until it has one."},
-		{Name: "countersign_agent_lasting_key", Help: "1 if the agent's lasting key is on record: it is let in again after a reboot or a long outage. Absent for agents that need none."},
+		{
+			Name: "countersign_agent_last_contact_timestamp_seconds",
+			Help: "When a member was last connected: now, if one is. Absent if none was since the start.",
+		},
+		{
+			Name: "countersign_agent_own_svid_not_after_timestamp_seconds",
+			Help: "When the agent's own SVID ends. Absent until it has one.",
+		},
+		{
+			Name: "countersign_agent_lasting_key",
+			Help: "1 if the agent's lasting key is on record: it is let in again after a reboot or a long outage. " +
+				"Absent for agents that need none.",
+		},
 		{Name: "countersign_agent_bundle_sequence", Help: "Sequence number of the trust bundle that the agent has."},
 		{Name: "countersign_agent_workloads", Help: "Workloads that the agent holds an X.509-SVID for."},
 		{Name: "countersign_agent_svids", Help: "X.509-SVIDs that the agent holds for workloads."},
 		{Name: "countersign_agent_streams", Help: "Open streams of workloads on the Workload API."},
-		{Name: "countersign_agent_svid_earliest_not_after_timestamp_seconds", Help: "When the first of the workloads' X.509-SVIDs ends. Absent if there are none."},
-		{Name: "countersign_agent_svids_issued_total", Help: "SVIDs that members issued for workloads of this agent since it started.", Labels: kinds},
+		{
+			Name: "countersign_agent_svid_earliest_not_after_timestamp_seconds",
+			Help: "When the first of the workloads' X.509-SVIDs ends. Absent if there are none.",
+		},
+		{
+			Name: "countersign_agent_svids_issued_total",
+			Help: "SVIDs that members issued for workloads of this agent since it started.", Labels: kinds,
+		},
 		{Name: "countersign_agent_renewals_total", Help: "Workloads' X.509-SVIDs that were replaced by newer ones."},
-		{Name: "countersign_agent_renewal_failures_total", Help: "Times that no member renewed a workload's X.509-SVID; it is tried again until the SVID ends."},
-		{Name: "countersign_agent_late_tokens", Help: "Workloads whose X.509-SVID cannot be renewed now, for their pod's token has expired or is not valid yet."},
-		{Name: "countersign_agent_issue_failures_total", Help: "Questions for a workload without an SVID that no member answered."},
+		{
+			Name: "countersign_agent_renewal_failures_total",
+			Help: "Times that no member renewed a workload's X.509-SVID; it is tried again until the SVID ends.",
+		},
+		{
+			Name: "countersign_agent_late_tokens",
+			Help: "Workloads whose X.509-SVID cannot be renewed now, for their pod's token has expired " +
+				"or is not valid yet.",
+		},
+		{
+			Name: "countersign_agent_issue_failures_total",
+			Help: "Questions for a workload without an SVID that no member answered.",
+		},
 		{Name: "countersign_agent_denials_total", Help: "Questions for a workload to which a member said no."},
-		{Name: "countersign_agent_unsaved_files", Help: "Files of the state folder that could not be written, as when it is full: a restart may not find their SVIDs. They are tried again."},
-		{Name: "countersign_agent_csi_ready", Help: "1 if the kubelet has taken the CSI driver. Absent without the driver."},
-		{Name: "countersign_agent_csi_volumes", Help: "Volumes that the CSI driver has mounted. Absent without the driver."},
+		{
+			Name: "countersign_agent_unsaved_files",
+			Help: "Files of the state folder that could not be written, as when it is full: " +
+				"a restart may not find their SVIDs. They are tried again.",
+		},
+		{
+			Name: "countersign_agent_csi_ready",
+			Help: "1 if the kubelet has taken the CSI driver. Absent without the driver.",
+		},
+		{
+			Name: "countersign_agent_csi_volumes",
+			Help: "Volumes that the CSI driver has mounted. Absent without the driver.",
+		},
 	}
 }
 
 // newMetrics exports the metrics of the agent and of the optional CSI driver.
-func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func() error, log *slog.Logger) (*metrics.Metrics, error) {
+func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func() error,
+	log *slog.Logger) (*metrics.Metrics, error) {
 	return metrics.New(version, metricsTable(), func(set metrics.Sink) {
 		s := a.Status()
 		set("countersign_agent_ready", metrics.Bool(ready() == nil))

@@ -17,7 +17,8 @@ import (
 // The metrics show that an agent has not reached a member yet.
 func TestMetricsBeforeReady(t *testing.T) {
 	a, err := agent.New(agent.Config{
-		Servers: []string{"member.test:1"}, Pin: "sha256:" + strings.Repeat("0", 64), Credential: agent.JoinToken(strings.Repeat("0", 32)),
+		Servers: []string{"member.test:1"}, Pin: "sha256:" + strings.Repeat("0", 64),
+		Credential: agent.JoinToken(strings.Repeat("0", 32)),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -29,12 +30,17 @@ func TestMetricsBeforeReady(t *testing.T) {
 	w := httptest.NewRecorder()
 	m.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	text := w.Body.String()
-	for _, want := range []string{"countersign_agent_ready 0\n", "countersign_agent_connected 0\n", "countersign_agent_workloads 0\n", `countersign_build_info{version="v"} 1`} {
+	for _, want := range []string{
+		"countersign_agent_ready 0\n", "countersign_agent_connected 0\n", "countersign_agent_workloads 0\n",
+		`countersign_build_info{version="v"} 1`,
+	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is not in:\n%s", want, text)
 		}
 	}
-	for _, not := range []string{"countersign_agent_last_contact", "not_after", "countersign_agent_csi", "member.test"} {
+	for _, not := range []string{
+		"countersign_agent_last_contact", "not_after", "countersign_agent_csi", "member.test",
+	} {
 		if strings.Contains(text, not) {
 			t.Errorf("%q is in:\n%s", not, text)
 		}

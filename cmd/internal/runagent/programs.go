@@ -40,7 +40,9 @@ func openPrograms(stateDir string, of *attestor.Attestor, log *slog.Logger) *pro
 		err = of.Restore(data)
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		log.Warn("cannot read what workloads ran before the restart: those whose file was replaced since have no unix:path", "path", f.path, "error", err)
+		log.Warn(
+			"cannot read what workloads ran before the restart: those whose file was replaced since have no unix:path",
+			"path", f.path, "error", err)
 	}
 	return f
 }

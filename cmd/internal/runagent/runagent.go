@@ -47,9 +47,12 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	if err != nil {
 		return err
 	}
-	attest := attestor.Config{TokenPath: c.Workload.TokenPath, SHA256: c.Workload.SHA256, Systemd: c.Workload.Systemd, Log: o.Log}
+	attest := attestor.Config{
+		TokenPath: c.Workload.TokenPath, SHA256: c.Workload.SHA256, Systemd: c.Workload.Systemd, Log: o.Log,
+	}
 	if o.DevPods != "" {
-		o.Log.Warn("development only: any process of this user may be any pod whose token lies in this folder", "folder", o.DevPods)
+		o.Log.Warn("development only: any process of this user may be any pod whose token lies in this folder",
+			"folder", o.DevPods)
 		attest.Locate = devPods(o.DevPods)
 	}
 	workloads, err := attestor.New(attest)
@@ -61,20 +64,24 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	if c.Attest.Kube != nil && c.Socket == config.DefaultAgentSocket {
 		shared = config.SharedAgentSocket
 	}
-	api, err := workloadapi.New(workloadapi.Config{Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log})
+	api, err := workloadapi.New(workloadapi.Config{
+		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log,
+	})
 	if err != nil {
 		return err
 	}
 	defer api.Close() // harmless after its Run
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
-		return fmt.Errorf("listening for health (health: %s): %w: end what uses the port, or name another", c.Health, err)
+		return fmt.Errorf("listening for health (health: %s): %w: end what uses the port, or name another",
+			c.Health, err)
 	}
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
 	var driver *csi.Driver // nil: there is none
 	if c.CSI != nil {
 		driver, err = csi.New(csi.Config{
-			Socket: c.CSI.Socket, RegistrationDir: c.CSI.RegistrationDir, KubeletDir: c.CSI.KubeletDir, Dir: c.CSI.Dir, Node: c.CSI.Node,
+			Socket: c.CSI.Socket, RegistrationDir: c.CSI.RegistrationDir, KubeletDir: c.CSI.KubeletDir, Dir: c.CSI.Dir,
+			Node:     c.CSI.Node,
 			Audience: c.CSI.Audience, Version: o.Version, Source: a, Forget: a.Forget, API: api, Log: o.Log,
 		})
 		if err != nil {
@@ -90,7 +97,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	if shared != "" {
 		if err := errors.Join(csi.LabelSocket(c.Socket), csi.LabelSocket(shared)); err != nil {
-			o.Log.Warn("where SELinux enforces, pods may not be able to open the node's shared socket", "socket", shared, "error", err)
+			o.Log.Warn("where SELinux enforces, pods may not be able to open the node's shared socket",
+				"socket", shared, "error", err)
 		}
 	}
 	g, ctx := errgroup.WithContext(ctx)
@@ -108,7 +116,9 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 }
 
 func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
-	conf := agent.Config{Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: o.Version, Log: o.Log}
+	conf := agent.Config{
+		Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: o.Version, Log: o.Log,
+	}
 	if c.StateDir != "none" {
 		conf.StateDir = c.StateDir
 	}
@@ -135,11 +145,15 @@ func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
 	case c.Attest.Kube != nil:
 		path := c.Attest.Kube.TokenPath
 		// The kubelet's file may be readable by the pod's group, so its mode is not checked.
-		conf.Credential = agent.KubeToken(c.Attest.Kube.Cluster, func() ([]byte, error) { return input.ReadFile(path, identity.MaxTokenBytes) })
+		conf.Credential = agent.KubeToken(c.Attest.Kube.Cluster, func() ([]byte, error) {
+			return input.ReadFile(path, identity.MaxTokenBytes)
+		})
 	default:
 		x := c.Attest.X509Pop
 		input.WarnOfDamage(o.Log, "attest.x509pop.cert_file", x.CertFile)
-		conf.Credential = agent.X509Pop(func() ([][]byte, crypto.Signer, error) { return loadPair(x.CertFile, x.KeyFile) })
+		conf.Credential = agent.X509Pop(func() ([][]byte, crypto.Signer, error) {
+			return loadPair(x.CertFile, x.KeyFile)
+		})
 	}
 	return conf, nil
 }
@@ -169,7 +183,8 @@ func joinToken(conf *agent.Config, c *config.Agent) error {
 	}
 	conf.Credential = agent.JoinTokens(func() (node.Token, error) {
 		t, err := read()
-		if err != nil && last.Secret != "" { // the file is missing or half written, and the previous token may still be valid
+		// the file is missing or half written, and the previous token may still be valid
+		if err != nil && last.Secret != "" {
 			return last, nil
 		}
 		last = t
@@ -188,7 +203,9 @@ func readToken(path string) (node.Token, error) {
 		return node.Token{}, fmt.Errorf("reading attest.join_token_file %s: %w", path, err)
 	}
 	if t.Purpose != identity.JoinAgent {
-		return node.Token{}, fmt.Errorf("%w: the token in %s admits a %s: make one with countersign token create --agent", identity.ErrInvalid, path, t.Purpose)
+		return node.Token{}, fmt.Errorf(
+			"%w: the token in %s admits a %s: make one with countersign token create --agent",
+			identity.ErrInvalid, path, t.Purpose)
 	}
 	return t, nil
 }

@@ -61,7 +61,8 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	defer api.Close() // harmless after its Run
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
-		return fmt.Errorf("listening for health (--health %s): %w: end what uses the port, or name another", c.Health, err)
+		return fmt.Errorf("listening for health (--health %s): %w: end what uses the port, or name another",
+			c.Health, err)
 	}
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
 	numbers, err := newMetrics(c.Version, a, nil, ready, c.Log)
@@ -80,13 +81,16 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 }
 
 func (c *Sidecar) agentConfig() (agent.Config, error) {
-	conf := agent.Config{Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: c.Version, Log: c.Log}
+	conf := agent.Config{
+		Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: c.Version, Log: c.Log,
+	}
 	var err error
 	if conf.TrustDomain, err = spiffeid.TrustDomainFromString(c.TrustDomain); err != nil {
 		return conf, fmt.Errorf("%w: --trust-domain: %v", identity.ErrInvalid, err)
 	}
 	if (c.CAPin == "") == (c.BundleFile == "") {
-		return conf, fmt.Errorf("%w: name what verifies the members: --bundle-file (or $COUNTERSIGN_BUNDLE_FILE), or --ca-pin ($COUNTERSIGN_CA_PIN), one of the two", identity.ErrInvalid)
+		return conf, fmt.Errorf("%w: name what verifies the members: --bundle-file (or $COUNTERSIGN_BUNDLE_FILE), "+
+			"or --ca-pin ($COUNTERSIGN_CA_PIN), one of the two", identity.ErrInvalid)
 	}
 	if c.BundleFile != "" {
 		conf.Roots = func() ([][]byte, error) { return input.ReadBundle(c.BundleFile) }

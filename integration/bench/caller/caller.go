@@ -1,4 +1,5 @@
-// Package caller makes up the callers of a node agent, for measurements that need more of them than there can be processes.
+// Package caller makes up the callers of a node agent, for measurements that need more of them than there can be
+// processes.
 package caller
 
 import (

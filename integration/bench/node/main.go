@@ -1,6 +1,6 @@
 // Command node is a node agent for measurements: package agent with callers that are made up, and nothing else that a
-// countersign-agent does not have. Each caller takes its SVID and stays for updates. It prints the seconds from before the
-// node's attestation until the last caller had its SVID, and goes on until it is ended.
+// countersign-agent does not have. Each caller takes its SVID and stays for updates. It prints the seconds from before
+// the node's attestation until the last caller had its SVID, and goes on until it is ended.
 package main
 
 import (
@@ -51,7 +51,9 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	begin := time.Now()
-	a, err := agent.New(agent.Config{Servers: t.Addresses, Pin: t.Pin, Credential: agent.JoinToken(t.Secret), StateDir: *state})
+	a, err := agent.New(agent.Config{
+		Servers: t.Addresses, Pin: t.Pin, Credential: agent.JoinToken(t.Secret), StateDir: *state,
+	})
 	if err != nil {
 		return err
 	}

@@ -56,7 +56,8 @@ func run() error {
 	}
 }
 
-// sysctls are what the kubelet insists on. It finds them in files laid over the machine's, which it therefore never writes.
+// sysctls are what the kubelet insists on. It finds them in files laid over the machine's, which it therefore never
+// writes.
 func sysctls() map[string]string {
 	return map[string]string{
 		"vm/overcommit_memory": "1", "vm/panic_on_oom": "0", "kernel/panic": "10", "kernel/panic_on_oops": "1",
@@ -64,8 +65,8 @@ func sysctls() map[string]string {
 	}
 }
 
-// mounts makes a mount tree of the node's own: what is mounted in it reaches its containers, and not the machine. /run and
-// /var/lib are empty, but for the kubelet's folder, which is one of the node's.
+// mounts makes a mount tree of the node's own: what is mounted in it reaches its containers, and not the machine. /run
+// and /var/lib are empty, but for the kubelet's folder, which is one of the node's.
 func mounts(dir string) error {
 	kubelet := filepath.Join(dir, "kubelet")
 	steps := []error{
@@ -80,7 +81,8 @@ func mounts(dir string) error {
 	}
 	for key, value := range sysctls() {
 		file := filepath.Join(dir, strings.ReplaceAll(key, "/", "-"))
-		steps = append(steps, os.WriteFile(file, []byte(value+"\n"), 0o644), unix.Mount(file, filepath.Join("/proc/sys", key), "", unix.MS_BIND, ""))
+		steps = append(steps, os.WriteFile(file, []byte(value+"\n"), 0o644),
+			unix.Mount(file, filepath.Join("/proc/sys", key), "", unix.MS_BIND, ""))
 	}
 	if err := errors.Join(steps...); err != nil {
 		return fmt.Errorf("making the node's mounts: %w", err)
@@ -88,20 +90,23 @@ func mounts(dir string) error {
 	return nil
 }
 
-// network makes the bridge that pods are on, up from the start by a pair of interfaces of its own, and the addresses of the
-// services that are served without a kube-proxy: the API server's and the name server's. Only the first node has those.
+// network makes the bridge that pods are on, up from the start by a pair of interfaces of its own, and the addresses of
+// the services that are served without a kube-proxy: the API server's and the name server's. Only the first node has
+// those.
 func network(address string) error {
 	ip := net.ParseIP(address).To4()
 	if ip == nil {
 		return fmt.Errorf("%q is not an IPv4 address", address)
 	}
-	// A bridge without a fixed MAC address changes it as ports come and go, which leaves stale ARP entries on other nodes.
+	// A bridge without a fixed MAC address changes it as ports come and go, which leaves stale ARP entries on other
+	// nodes.
 	mac := append(net.HardwareAddr{2, 0}, ip...).String()
 	steps := []string{
 		"link set lo up",
 		"link add " + node.Bridge + " address " + mac + " type bridge",
 		"addr add " + address + "/16 dev " + node.Bridge, "link set " + node.Bridge + " up",
-		"link add up0 type veth peer name up1", "link set up1 master " + node.Bridge, "link set up0 up", "link set up1 up",
+		"link add up0 type veth peer name up1", "link set up1 master " + node.Bridge, "link set up0 up",
+		"link set up1 up",
 		"route add default dev " + node.Bridge,
 	}
 	if address == node.Address {

@@ -50,7 +50,8 @@ func Configure(dir string) (conf string, err error) {
 		return "", err
 	}
 	conf = filepath.Join(dir, "softhsm2.conf")
-	text := "directories.tokendir = " + filepath.Join(dir, "tokens") + "\nobjectstore.backend = file\nlog.level = ERROR\nslots.removable = false\n"
+	text := "directories.tokendir = " + filepath.Join(dir, "tokens") +
+		"\nobjectstore.backend = file\nlog.level = ERROR\nslots.removable = false\n"
 	return conf, os.WriteFile(conf, []byte(text), 0o600)
 }
 
@@ -66,7 +67,8 @@ func Make() (Token, error) {
 	t := Token{Module: Module(), Label: "t-" + hex.EncodeToString(random)}
 	rand.Read(random)
 	t.PIN = "4711-" + hex.EncodeToString(random)
-	out, err := exec.Command("softhsm2-util", "--init-token", "--free", "--label", t.Label, "--so-pin", "officer-"+t.Label, "--pin", t.PIN, "--module", t.Module).CombinedOutput()
+	out, err := exec.Command("softhsm2-util", "--init-token", "--free", "--label", t.Label,
+		"--so-pin", "officer-"+t.Label, "--pin", t.PIN, "--module", t.Module).CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("making a token: %w: %s", err, out)
 	}
@@ -103,7 +105,9 @@ func Module() string {
 	if _, err := exec.LookPath("softhsm2-util"); err != nil {
 		return ""
 	}
-	for _, p := range []string{"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/softhsm/libsofthsm2.so", "/usr/lib64/pkcs11/libsofthsm2.so"} {
+	for _, p := range []string{
+		"/usr/lib/softhsm/libsofthsm2.so", "/usr/lib64/softhsm/libsofthsm2.so", "/usr/lib64/pkcs11/libsofthsm2.so",
+	} {
 		if _, err := os.Stat(p); err == nil {
 			return p
 		}

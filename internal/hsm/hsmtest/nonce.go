@@ -42,7 +42,8 @@ func (t Token) OwnNonce(tb testing.TB, tells string) Token {
 	}
 	module := t.Module
 	t.Module = filepath.Join(dir, tells+".so")
-	out, err := exec.Command(cc, "-shared", "-fPIC", "-w", "-I", strings.TrimSpace(string(headers)), "-DTELLS="+tells, `-DMODULE="`+module+`"`, "-o", t.Module, source, "-ldl").CombinedOutput()
+	out, err := exec.Command(cc, "-shared", "-fPIC", "-w", "-I", strings.TrimSpace(string(headers)),
+		"-DTELLS="+tells, `-DMODULE="`+module+`"`, "-o", t.Module, source, "-ldl").CombinedOutput()
 	if err != nil {
 		tb.Fatalf("building a PKCS#11 module: %v: %s", err, out)
 	}

@@ -22,7 +22,8 @@ func TestEncodingsAreFound(t *testing.T) {
 					t.Errorf("%s with %d bytes before and %d after is not found", how, before, after)
 				}
 			}
-			if found := Find(bytes.ReplaceAll(text, secret[:8], []byte("--------")), map[string][]byte{"s": secret}); len(found) > 0 {
+			if found := Find(bytes.ReplaceAll(text, secret[:8], []byte("--------")),
+				map[string][]byte{"s": secret}); len(found) > 0 {
 				t.Errorf("found what is not there: %v", found)
 			}
 		}

@@ -1,5 +1,5 @@
-// Command containerd-shim-runsc-v1 is gVisor's shim for containerd as it is, but for one thing: it also starts on a machine without
-// CAP_SYS_RESOURCE. For tests.
+// Command containerd-shim-runsc-v1 is gVisor's shim for containerd as it is, but for one thing: it also starts on a
+// machine without CAP_SYS_RESOURCE. For tests.
 package main
 
 import (

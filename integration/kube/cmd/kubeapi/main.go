@@ -4,9 +4,9 @@
 //
 //	kubeapi -dir DIR -port 16443 [-node NAME] [-bind ADDRESS] [-address ADDRESS] [flag of the API server ...]
 //
-// It writes DIR/pki (admin.kubeconfig among it), where there is none yet, and prints READY once the API server says so. With
-// -node it is the control plane of a node with that name: it has pairs for the kubelet, the controller manager and the
-// scheduler as well, and may call the kubelet.
+// It writes DIR/pki (admin.kubeconfig among it), where there is none yet, and prints READY once the API server says so.
+// With -node it is the control plane of a node with that name: it has pairs for the kubelet, the controller manager and
+// the scheduler as well, and may call the kubelet.
 package main
 
 import (
@@ -135,7 +135,10 @@ func waitReady(server, pki string) {
 	if err != nil {
 		return
 	}
-	c := http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool, Certificates: []tls.Certificate{cert}}}}
+	c := http.Client{
+		Timeout:   2 * time.Second,
+		Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool, Certificates: []tls.Certificate{cert}}},
+	}
 	for range time.Tick(100 * time.Millisecond) {
 		req, err := http.NewRequestWithContext(context.Background(), http.MethodGet, server+"/readyz", nil)
 		if err != nil {

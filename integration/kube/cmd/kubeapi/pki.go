@@ -17,8 +17,8 @@ import (
 	"time"
 )
 
-// writePKI makes a throw-away CA, the pairs of the API server, the administrator and the node's parts, and the service account
-// key; once, since a control plane that starts again is the same one.
+// writePKI makes a throw-away CA, the pairs of the API server, the administrator and the node's parts, and the service
+// account key; once, since a control plane that starts again is the same one.
 func writePKI(dir string, p place) error {
 	done := filepath.Join(dir, "sa.key")
 	if _, err := os.Stat(done); err == nil {
@@ -38,7 +38,8 @@ func writePKI(dir string, p place) error {
 	}
 	api := template("kube-apiserver")
 	api.DNSNames = []string{"localhost", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"}
-	api.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1), net.ParseIP(p.address), net.IPv4(10, 96, 0, 1)} // the last: service "kubernetes"
+	// the last: service "kubernetes"
+	api.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1), net.ParseIP(p.address), net.IPv4(10, 96, 0, 1)}
 	api.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}
 	pairs := map[string]*x509.Certificate{"apiserver": api, "admin": client("test-admin", "system:masters")}
 	if p.node != "" {
@@ -96,7 +97,8 @@ func client(user string, groups ...string) *x509.Certificate {
 func template(cn string) *x509.Certificate {
 	return &x509.Certificate{
 		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: cn},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(48 * time.Hour), KeyUsage: x509.KeyUsageDigitalSignature,
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(48 * time.Hour),
+		KeyUsage: x509.KeyUsageDigitalSignature,
 	}
 }
 
