@@ -8,8 +8,9 @@ import "time"
 // maxSlack bounds how much longer than usual a member may take to answer during a rush.
 const maxSlack = 20 * time.Second
 
-// slackShare divides the time until a deadline, so that every try of a call gets its turn before it.
-const slackShare = callTries + 1
+// slackShare divides the time until a deadline. A call and its probe each get the slack, which leaves half of the time
+// for another member.
+const slackShare = 4
 
 // returnTime is how long the members need to admit all agents of the cluster.
 func (a *Agent) returnTime() time.Duration {

@@ -207,7 +207,7 @@ func (s *session) try(ctx context.Context, f func(context.Context, *session) err
 	defer cancel()
 	ctx, hung := context.WithCancelCause(ctx)
 	defer hung(nil)
-	defer time.AfterFunc(probeAfter+slack, func() { s.probe(ctx, hung) }).Stop()
+	defer time.AfterFunc(probeAfter+slack, func() { s.probe(ctx, slack, hung) }).Stop()
 	err := f(ctx, s)
 	if cause := context.Cause(ctx); err != nil && errors.Is(cause, errHung) {
 		return cause
@@ -216,9 +216,9 @@ func (s *session) try(ctx context.Context, f func(context.Context, *session) err
 }
 
 // probe asks the member for its health until ctx ends, and calls hung when it does not answer.
-func (s *session) probe(ctx context.Context, hung context.CancelCauseFunc) {
+func (s *session) probe(ctx context.Context, slack time.Duration, hung context.CancelCauseFunc) {
 	for ctx.Err() == nil {
-		pctx, cancel := context.WithTimeout(ctx, s.agent.link.probeTimeout())
+		pctx, cancel := context.WithTimeout(ctx, s.agent.link.probeTimeout()+slack)
 		_, err := healthv1.NewHealthClient(s.conn).Check(pctx, &healthv1.HealthCheckRequest{})
 		cancel()
 		if ctx.Err() == nil && status.Code(err) == codes.DeadlineExceeded {
