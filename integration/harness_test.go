@@ -84,6 +84,7 @@ func newWorldOf(t *testing.T, bin string, members int, serverYAML string, edits 
 	}
 	t.Cleanup(func() {
 		w.Close()
+		logsLack(t, dir, "DATA RACE")
 		if t.Failed() {
 			w.logs()
 		}

@@ -521,6 +521,18 @@ func TestRotationByHand(t *testing.T) {
 	if s := r.state(); len(s.in("jwt", "revoked")) != 1 || len(s.in("jwt", "active")) != 1 {
 		t.Errorf("%+v", s.Authorities)
 	}
+
+	// The command does not force a gate that an absent agent keeps shut.
+	absent, err := r.StartAgent(r.ctx, "test/node-3")
+	if err != nil {
+		t.Fatal(err)
+	}
+	absent.Kill()
+	r.admin("bundle", "prepare", "--kind", "jwt")
+	_, err = r.Admin(r.ctx, "bundle", "activate", "--kind", "jwt")
+	if err == nil || !strings.Contains(err.Error(), "--force") {
+		t.Errorf("activating without an agent: %v", err)
+	}
 }
 
 // TestTaintNow: a compromised authority signs no more within seconds, everything that it signed is replaced, though it

@@ -78,6 +78,11 @@ func worldOf(t *testing.T, members int, serverYAML string) *world {
 // soundLogs searches the logs for panics and races, because a killed process has no exit code that shows them.
 func soundLogs(t *testing.T, dir string) {
 	t.Helper()
+	logsLack(t, dir, "DATA RACE", "panic: ", "fatal error: ")
+}
+
+func logsLack(t *testing.T, dir string, texts ...string) {
+	t.Helper()
 	for _, pattern := range []string{"log", "*/log"} {
 		files, err := filepath.Glob(filepath.Join(dir, pattern))
 		if err != nil {
@@ -88,7 +93,7 @@ func soundLogs(t *testing.T, dir string) {
 			if err != nil {
 				t.Error(err)
 			}
-			for _, broken := range []string{"DATA RACE", "panic: ", "fatal error: "} {
+			for _, broken := range texts {
 				if i := bytes.Index(log, []byte(broken)); i >= 0 {
 					t.Errorf("%s says: %s", f, log[i:min(len(log), i+4000)])
 				}
