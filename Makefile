@@ -13,12 +13,12 @@ demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing
 	@$(GO) run ./integration/demo
 
 # Many tests wait more than they compute, so one more package runs than there are cores, and the longest start first.
-# By default the race runtime sleeps for a second at the end of every process.
+# By default the race runtime sleeps for a second at the end of every process. GOGC trades memory for CPU time.
 TESTFLAGS ?= -race -timeout 25m -p $(shell echo $$(($$(nproc) + 1)))
 PACKAGES  ?= ./integration ./agent ./raft ./...
 GOTEST    ?= $(GO) test $(PACKAGES)
 test: ## Unit, conformance and process tests, race detector on
-	GORACE="atexit_sleep_ms=0 $$GORACE" $(GOTEST) $(TESTFLAGS)
+	GOGC=$${GOGC:-300} GORACE="atexit_sleep_ms=0 $$GORACE" $(GOTEST) $(TESTFLAGS)
 
 # PKCS#11 needs cgo; the clouds' keys need TAGS="aws gcp azure".
 CGO_ENABLED ?= 0

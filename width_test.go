@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"unicode/utf8"
@@ -30,12 +31,16 @@ func TestHouseWidth(t *testing.T) {
 		if err != nil {
 			return err
 		}
+		files++
+		if !slices.ContainsFunc(strings.Split(string(src), "\n"),
+			func(s string) bool { return columns(s) > maxColumns }) {
+			return nil
+		}
 		fset := token.NewFileSet()
 		file, err := parser.ParseFile(fset, path, src, parser.ParseComments|parser.SkipObjectResolution)
 		if err != nil {
 			return err
 		}
-		files++
 		for _, line := range longLines(fset, file, src) {
 			t.Errorf("%s:%d is wider than %d columns (a tab counts as %d)", path, line, maxColumns, tabColumns)
 		}
