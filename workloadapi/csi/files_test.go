@@ -183,7 +183,7 @@ func TestJWTRenewedAfterSleep(t *testing.T) {
 func TestFilesWait(t *testing.T) {
 	w := newWorld(t)
 	w.source.jwtErr = fmt.Errorf("%w: no member answers", identity.ErrUnavailable)
-	n := w.start(func(d *Driver) { d.waitLimit = 200 * time.Millisecond })
+	n := w.start(func(d *Driver) { d.waitLimit = 2 * time.Second })
 	r := w.request(1, "files", "true", "jwtAudiences", "billing")
 	wantCode(t, n.publish(r), codes.Unavailable, "the volume's files", "no member answers")
 	w.wantNothing()
