@@ -1,0 +1,155 @@
+package intention
+
+import (
+	"strings"
+	"unicode"
+
+	"countersign.io/countersign/identity"
+)
+
+// Servers differ in which spellings of a request they treat alike. So an allow matches only the spelling that it
+// names, and a deny matches every spelling that a common server would take for the same request.
+
+// httpMatch is an identity.HTTPMatch with its path decoded.
+type httpMatch struct {
+	rule    *rule
+	method  string
+	headers []identity.HeaderMatch
+	path    string // without the star; empty: any
+	folded  string
+	prefix  bool
+}
+
+func newHTTPMatch(r *rule, m identity.HTTPMatch) httpMatch {
+	raw, prefix := strings.CutSuffix(m.Path, "*")
+	path, plain := identity.DecodePath(raw)
+	if m.Path != "" && !plain && r.Action == identity.Allow {
+		path = "\x00" // fail closed: this allow matches no path, while such a deny matches all
+	}
+	return httpMatch{rule: r, method: m.Method, headers: m.Headers, path: path, folded: foldPath(path), prefix: prefix}
+}
+
+// foldPath removes the differences that many routers ignore: case, and slashes, dots and spaces at the end.
+func foldPath(path string) string {
+	return strings.Map(func(r rune) rune { return unicode.ToLower(unicode.ToUpper(r)) },
+		strings.TrimRightFunc(path, func(r rune) bool { return r == '/' || r == '.' || unicode.IsSpace(r) }))
+}
+
+func (m *httpMatch) matches(r *Request) bool {
+	if m.rule.Action == identity.Allow {
+		return m.allows(r)
+	}
+	return m.denies(r)
+}
+
+func (m *httpMatch) allows(r *Request) bool {
+	if r.method == "" || m.method != "" && m.method != r.method ||
+		m.path != "" && m.path != r.path && !(m.prefix && strings.HasPrefix(r.path, m.path)) {
+		return false
+	}
+	for _, h := range m.headers {
+		if !r.hasExactly(h) {
+			return false
+		}
+	}
+	return true
+}
+
+func (m *httpMatch) denies(r *Request) bool {
+	if r.method == "" || m.path != "" && r.path == "" {
+		return true
+	}
+	if m.method != "" && !r.mayUse(m.method) {
+		return false
+	}
+	if m.path != "" {
+		if rest, ok := strings.CutPrefix(r.folded, m.folded); !ok || rest != "" && !(m.prefix && rest[0] == '/') {
+			return false
+		}
+	}
+	for _, h := range m.headers {
+		if !r.mayHave(h) {
+			return false
+		}
+	}
+	return true
+}
+
+// mayUse reports whether a server could run the handler of the method for this request.
+func (r *Request) mayUse(method string) bool {
+	return strings.EqualFold(r.method, method) || method == "GET" && strings.EqualFold(r.method, "HEAD")
+}
+
+// hasExactly reports whether the header is there, and no line that a server could take for it has another value.
+func (r *Request) hasExactly(h identity.HeaderMatch) (found bool) {
+	if h.Name == "host" {
+		return r.host != "" && (h.Value == "" || strings.EqualFold(r.host, h.Value) ||
+			strings.EqualFold(hostName(r.host), h.Value))
+	}
+	for name, values := range r.header {
+		if !similarName(name, h.Name) {
+			continue
+		}
+		for _, v := range values {
+			if h.Value != "" && v != h.Value {
+				return false
+			}
+			found = found || strings.EqualFold(name, h.Name)
+		}
+	}
+	return found
+}
+
+// mayHave reports whether a server could find the value in the header, in any line or list element.
+func (r *Request) mayHave(h identity.HeaderMatch) bool {
+	if h.Name == "host" {
+		return h.Value == "" || strings.EqualFold(hostName(r.host), hostName(h.Value))
+	}
+	for name, values := range r.header {
+		if !similarName(name, h.Name) {
+			continue
+		}
+		for _, v := range values {
+			if h.Value == "" || strings.EqualFold(strings.TrimSpace(v), h.Value) {
+				return true
+			}
+			for element := range strings.SplitSeq(v, ",") {
+				if strings.EqualFold(strings.TrimSpace(element), h.Value) {
+					return true
+				}
+			}
+		}
+	}
+	return false
+}
+
+// hostName removes a port and a final dot.
+func hostName(host string) string {
+	if i := strings.LastIndexByte(host, ':'); i > strings.LastIndexByte(host, ']') {
+		host = host[:i]
+	}
+	return strings.TrimSuffix(host, ".")
+}
+
+// similarName compares header names as CGI does, which ignores case and turns punctuation into underscores.
+func similarName(a, b string) bool {
+	if len(a) != len(b) {
+		return false
+	}
+	for i := range len(a) {
+		if cgiByte(a[i]) != cgiByte(b[i]) {
+			return false
+		}
+	}
+	return true
+}
+
+func cgiByte(c byte) byte {
+	switch {
+	case 'a' <= c && c <= 'z':
+		return c - 'a' + 'A'
+	case 'A' <= c && c <= 'Z', '0' <= c && c <= '9':
+		return c
+	}
+	return '_'
+}

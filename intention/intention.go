@@ -1,0 +1,75 @@
+// Package intention decides whether one service may call another. Any deny that matches wins, else any allow, else
+// the call is denied. The order of rules and their specificity play no part.
+//
+// The package is pure: it does no I/O, reads no clock and does not know where rules come from. Every enforcement
+// point and every explanation uses it, so they cannot disagree.
+package intention
+
+import (
+	"strings"
+
+	"countersign.io/countersign/identity"
+)
+
+// Query is a connection, or one request on it.
+type Query struct {
+	From, To string   // verified SPIFFE IDs
+	Port     uint16   // the program's own; zero matches only the rules without ports
+	Request  *Request // nil: the connection itself
+}
+
+// Request is an HTTP request as the program would receive it. The zero value stands for bytes that are not HTTP.
+type Request struct {
+	method, host string
+	header       map[string][]string
+	path         string // decoded; empty if it is ambiguous
+	folded       string // see foldPath
+}
+
+// NewRequest takes the path as it was sent, with its escapes. It ignores a query. Header names may have any case.
+func NewRequest(method, rawPath, host string, header map[string][]string) Request {
+	rawPath, _, _ = strings.Cut(rawPath, "?")
+	path, _ := identity.DecodePath(rawPath)
+	return Request{method: method, host: host, header: header, path: path, folded: foldPath(path)}
+}
+
+// Verdict is the result of a decision. The zero value denies.
+type Verdict uint8
+
+// The verdicts.
+const (
+	Denied Verdict = iota
+	Allowed
+	// PerRequest is given only to connections. The connection must carry HTTP, and each request needs a decision.
+	PerRequest
+)
+
+// String returns "denied", "allowed" or "per-request".
+func (v Verdict) String() string { return [...]string{"denied", "allowed", "per-request"}[v] }
+
+// The reasons of decisions.
+const (
+	ReasonAllowed   = "a rule allows it"
+	ReasonDenied    = "a rule denies it"
+	ReasonNoRule    = "no rule allows it"
+	ReasonHTTPRules = "HTTP rules decide each request"
+	ReasonNotHTTP   = "an HTTP rule applies, and this is not HTTP"
+	ReasonAmbiguous = "a path rule applies, and the path is ambiguous"
+)
+
+// Decision is a verdict with its cause.
+type Decision struct {
+	Verdict Verdict
+	// Rule is the deciding rule: the oldest of those that qualify. It is nil if traffic is denied because no rule
+	// allows it. For PerRequest it is an allow rule.
+	Rule   *identity.Intention
+	Reason string
+}
+
+// RuleID returns the deciding rule's ID, or "".
+func (d Decision) RuleID() string {
+	if d.Rule == nil {
+		return ""
+	}
+	return d.Rule.ID
+}
