@@ -61,7 +61,7 @@ type Pattern string
 // ParsePattern accepts spiffe://td/path, spiffe://td/path/*, spiffe://td/* and spiffe://td. It returns the last two
 // in the same form.
 func ParsePattern(s string) (Pattern, error) {
-	if len(s) > maxPatternBytes {
+	if len(strings.TrimSuffix(s, "/*")) > maxPatternBytes {
 		return "", fmt.Errorf("a name of %d bytes: at the most %d", len(s), maxPatternBytes)
 	}
 	base, below := strings.CutSuffix(s, "/*")

@@ -29,10 +29,21 @@ func newHTTPMatch(r *rule, m identity.HTTPMatch) httpMatch {
 	return httpMatch{rule: r, method: m.Method, headers: m.Headers, path: path, folded: foldPath(path), prefix: prefix}
 }
 
-// foldPath removes the differences that many routers ignore: case, and slashes, dots and spaces at the end.
+// foldPath removes the differences that many routers ignore: case, a final slash, spaces around a segment and dots at
+// its end. It does not allocate for a path that has none of them.
 func foldPath(path string) string {
-	return strings.Map(func(r rune) rune { return unicode.ToLower(unicode.ToUpper(r)) },
-		strings.TrimRightFunc(path, func(r rune) bool { return r == '/' || r == '.' || unicode.IsSpace(r) }))
+	path = strings.Map(func(r rune) rune { return unicode.ToLower(unicode.ToUpper(r)) }, path)
+	folded := make([]byte, 0, 256)
+	for segment := range strings.SplitSeq(path, "/") {
+		segment = strings.TrimRightFunc(segment, func(r rune) bool { return r == '.' || unicode.IsSpace(r) })
+		if segment != "" {
+			folded = append(append(folded, '/'), strings.TrimSpace(segment)...)
+		}
+	}
+	if string(folded) == path {
+		return path
+	}
+	return string(folded)
 }
 
 func (m *httpMatch) matches(r *Request) bool {

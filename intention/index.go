@@ -126,14 +126,11 @@ func (p *pair) add(r *rule) {
 	p.addClass(r, httpAllow)
 	for _, match := range r.HTTP {
 		m := newHTTPMatch(r, match)
-		if m.path != "" {
-			p.addClass(r, pathAllow)
-		}
-		// Folding shortens a prefix that ends in a dot or space, so that it no longer ends at a slash.
-		if m.path == "" || m.prefix && foldPath(m.path+"x") != m.folded+"/x" {
+		if m.path == "" {
 			p.anyPath = append(p.anyPath, m)
 			continue
 		}
+		p.addClass(r, pathAllow)
 		if p.byPath == nil {
 			p.byPath = &names[[]httpMatch]{}
 		}

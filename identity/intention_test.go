@@ -1,0 +1,101 @@
+package identity
+
+import (
+	"errors"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+)
+
+func TestPatterns(t *testing.T) {
+	const id = "spiffe://a.org/ns/shop/web"
+	for text, want := range map[string]bool{
+		id: true, "spiffe://a.org": true, "spiffe://a.org/*": true, "spiffe://a.org/ns/shop/*": true,
+		id + "/*": false, "spiffe://a.org/ns/shop": false, "spiffe://a.org/ns/sho/*": false, "spiffe://a.or": false,
+	} {
+		p, err := ParsePattern(text)
+		if err != nil || p.Matches(id) != want || slices.Contains(PatternsOf(id), p) != want {
+			t.Errorf("%s: parsed as %q, %v; want a match: %v", text, p, err, want)
+		}
+	}
+	for _, text := range []string{
+		"", "*", "web", "spiffe://*", "spiffe:///*", "spiffe://a.org/", "spiffe://a.org/we*", "spiffe://a.org/*/web",
+		"spiffe://a.org/../*", "spiffe://A.org/web", "spiffe://a.org/" + strings.Repeat("x", 2048),
+	} {
+		if p, err := ParsePattern(text); err == nil {
+			t.Errorf("%.40q was accepted as %.40q", text, p)
+		}
+	}
+}
+
+func TestDecodePath(t *testing.T) {
+	for raw, want := range map[string]string{
+		"/": "/", "/a/b.c/": "/a/b.c/", "/.well-known/x": "/.well-known/x", "/%61%20b": "/a b", "/100%25": "/100%",
+		"": "", "*": "", "//a": "", "/a//b": "", "/a/../b": "", "/a/./b": "", "/a/.": "", "/%2e%2E/": "", "/a;b": "",
+		"/a%3bb": "", "/a%2fb": "", "/a%2Fb": "", `/a\b`: "", "/a%5cb": "", "/%252f": "", "/a%00": "", "/%c0%af": "",
+		"/%": "", "/%25u002f": "", "/a#b": "", "/a%3fb": "",
+	} {
+		if got, plain := DecodePath(raw); got != want || plain != (want != "") {
+			t.Errorf("%q: got %q, %v; want %q", raw, got, plain, want)
+		}
+	}
+}
+
+func TestNormalizeIntention(t *testing.T) {
+	domain := spiffeid.RequireTrustDomainFromString("a.org")
+	good := Intention{
+		From: "spiffe://b.org", To: "spiffe://a.org/db", Action: Allow, Ports: []uint16{9, 8, 9},
+		HTTP: []HTTPMatch{{Method: "get", Path: "/b"}, {Method: "*", Path: "/a/*"}, {Method: "GET", Path: "/b"}},
+	}
+	want := Intention{
+		From: "spiffe://b.org/*", To: good.To, Action: Allow, Ports: []uint16{8, 9},
+		HTTP: []HTTPMatch{{Path: "/a/*"}, {Method: "GET", Path: "/b"}},
+	}
+	if got, err := NormalizeIntention(domain, good); err != nil || !reflect.DeepEqual(got, want) {
+		t.Fatalf("got %+v, %v", got, err)
+	}
+	header := func(h ...HeaderMatch) []HTTPMatch { return []HTTPMatch{{Headers: h}} }
+	for message, spoil := range map[string]func(*Intention){
+		"from:":              func(r *Intention) { r.From = "" },
+		"is outside a.org":   func(r *Intention) { r.To = "spiffe://a.org.evil/db" },
+		"want allow or deny": func(r *Intention) { r.Action = "" },
+		"from 1 to 65535":    func(r *Intention) { r.Ports = []uint16{0} },
+		"17 HTTP matches":    func(r *Intention) { r.HTTP = make([]HTTPMatch, 17) },
+		"one method":         func(r *Intention) { r.HTTP = []HTTPMatch{{Method: "GET,PUT"}} },
+		"starts with /":      func(r *Intention) { r.HTTP = []HTTPMatch{{Path: "/a?b=c"}} },
+		"whole last segment": func(r *Intention) { r.HTTP = []HTTPMatch{{Path: "/a*"}} },
+		"at the most 8192":   func(r *Intention) { r.HTTP = []HTTPMatch{{Path: strings.Repeat("/a", 5000)}} },
+		"given twice":        func(r *Intention) { r.HTTP = header(HeaderMatch{"A", "1"}, HeaderMatch{"a", "2"}) },
+		"are not secret":     func(r *Intention) { r.HTTP = header(HeaderMatch{"Authorization", "s3cret"}) },
+		"note:":              func(r *Intention) { r.Note = "a\x1b[2J" },
+	} {
+		r := good
+		spoil(&r)
+		_, err := NormalizeIntention(domain, r)
+		if !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), message) ||
+			strings.Contains(err.Error(), "s3cret") {
+			t.Errorf("want %q, got %v", message, err)
+		}
+	}
+}
+
+func FuzzIntentionText(f *testing.F) {
+	for _, s := range []string{"GET /orders/*", "*", "/a%20b", "spiffe://a.org", "spiffe://a.org/b/*"} {
+		f.Add(s)
+	}
+	f.Fuzz(func(t *testing.T, s string) {
+		if m, err := ParseHTTPMatch(s); err == nil {
+			if again, err := ParseHTTPMatch(m.String()); err != nil || !reflect.DeepEqual(m, again) {
+				t.Errorf("%q became %q, then %q: %v", s, m, again, err)
+			}
+		}
+		if p, err := ParsePattern(s); err == nil {
+			if again, err := ParsePattern(string(p)); err != nil || again != p {
+				t.Errorf("%q became %q, then %q: %v", s, p, again, err)
+			}
+		}
+	})
+}

@@ -1,0 +1,189 @@
+package intention
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+const web, db = "spiffe://a.org/ns/shop/sa/web", "spiffe://a.org/ns/shop/sa/db"
+
+var now = time.Unix(2e9, 0)
+
+// setOf reads rules from web to db, such as "allow; deny GET /a x-a=1 80 shadow". Their IDs count from 0.
+func setOf(text string) *Set {
+	var rules []*identity.Intention
+	for i, line := range strings.FieldsFunc(text, func(r rune) bool { return r == ';' }) {
+		words := strings.Fields(line)
+		r := &identity.Intention{ID: strconv.Itoa(i), From: web, To: db, Action: identity.Action(words[0])}
+		var m identity.HTTPMatch
+		for _, w := range words[1:] {
+			name, value, isHeader := strings.Cut(w, "=")
+			switch port, _ := strconv.Atoi(w); {
+			case port > 0:
+				r.Ports = append(r.Ports, uint16(port))
+			case w == "shadow":
+				r.Shadow = true
+			case w == "expired":
+				r.ExpiresAt = now
+			case w == "everyone":
+				r.From, r.To = "spiffe://a.org/*", "spiffe://a.org/*"
+			case isHeader:
+				m.Headers = append(m.Headers, identity.HeaderMatch{Name: name, Value: value})
+			case w[0] == '/':
+				m.Path = w
+			default:
+				m.Method = w
+			}
+		}
+		if m.String() != "*" {
+			r.HTTP = []identity.HTTPMatch{m}
+		}
+		rules = append(rules, r)
+	}
+	return NewSet(rules)
+}
+
+// queryOf reads "" (the connection), "garbage" or "GET /a X-A=1", all to port 80.
+func queryOf(text string) Query {
+	q := Query{From: web, To: db, Port: 80}
+	if words := strings.Fields(text); len(words) == 1 {
+		q.Request = &Request{}
+	} else if len(words) > 1 {
+		header := map[string][]string{}
+		for _, w := range words[2:] {
+			name, value, _ := strings.Cut(w, "=")
+			header[name] = append(header[name], value)
+		}
+		q.Request = new(NewRequest(words[0], words[1], "DB.shop:80", header))
+	}
+	return q
+}
+
+func TestDecide(t *testing.T) {
+	for _, c := range []struct{ rules, query, rule, reason string }{
+		{"", "", "", ReasonNoRule},
+		{"allow; allow", "", "0", ReasonAllowed},
+		{"allow 81; allow expired; allow shadow", "", "", ReasonNoRule},
+		{"allow 80; deny everyone", "", "1", ReasonDenied},
+		{"allow; deny expired; deny shadow; deny 81", "", "0", ReasonAllowed},
+		{"deny /a", "", "", ReasonNoRule},
+		{"allow GET /a/*", "", "0", ReasonHTTPRules},
+		{"allow GET /a/*", "GET /a/7?x=..", "0", ReasonAllowed},
+		{"allow GET /a/*", "GET /a", "", ReasonNoRule},
+		{"allow GET /a/*", "GET /ab", "", ReasonNoRule},
+		{"allow GET /a/*", "GET /A/7", "", ReasonNoRule},
+		{"allow GET /a/*", "PUT /a/7", "", ReasonNoRule},
+		{"allow GET /a/*", "GET /a/../b", "", ReasonAmbiguous},
+		{"allow GET /a/*", "garbage", "", ReasonNotHTTP},
+		{"allow GET /a/*; allow", "", "1", ReasonAllowed},
+		{"allow GET /a/*; allow GET", "GET //b", "1", ReasonAllowed},
+		{"allow; deny PUT", "garbage", "1", ReasonNotHTTP},
+		{"allow; deny PUT", "GET //b", "0", ReasonAllowed},
+		{"allow; deny /a", "GET //b", "1", ReasonAmbiguous},
+		{"allow; deny GET /a", "head /%41/", "1", ReasonDenied},
+		{"allow; deny /a/*", "GET /a", "1", ReasonDenied},
+		{"allow; deny /a/*", "GET /ab", "0", ReasonAllowed},
+		{"allow; deny /a./*", "GET /a./b", "1", ReasonDenied},
+		{"allow; deny /a/*", "GET /a%20/b", "1", ReasonDenied},
+		{"allow x-a=1", "GET / X-A=1", "0", ReasonAllowed},
+		{"allow x-a=1", "GET / X-A=1 X-A=2", "", ReasonNoRule},
+		{"allow x-a=1", "GET / X-A=1 X_a=2", "", ReasonNoRule},
+		{"allow x-a=", "GET / X_a=1", "", ReasonNoRule},
+		{"allow; deny x-a=b", "GET / X_a=c,B", "1", ReasonDenied},
+		{"allow; deny x-a=b", "GET / X-A=bb", "0", ReasonAllowed},
+		{"allow host=db.shop", "GET /", "0", ReasonAllowed},
+		{"allow host=db", "GET /", "", ReasonNoRule},
+		{"allow; deny host=db.shop", "GET /", "1", ReasonDenied},
+	} {
+		want := map[string]Verdict{ReasonAllowed: Allowed, ReasonHTTPRules: PerRequest}[c.reason]
+		d := setOf(c.rules).Decide(queryOf(c.query), now)
+		if d.Verdict != want || d.RuleID() != c.rule || d.Reason != c.reason {
+			t.Errorf("%+v: got %v by %q: %s", c, d.Verdict, d.RuleID(), d.Reason)
+		}
+	}
+}
+
+func TestShadow(t *testing.T) {
+	for _, c := range []struct{ rules, query, want string }{
+		{"allow; deny shadow", "", "denied 1"},
+		{"allow; allow shadow", "", "allowed 1"},
+		{"deny; allow shadow", "", "denied 0"},
+		{"allow; deny /a shadow", "", "per-request 0"},
+		{"allow; allow /a shadow", "", "per-request 1"},
+		{"allow; deny /a shadow", "GET /a", "denied 1"},
+		{"allow; deny /a shadow", "GET /b", "allowed 0"},
+	} {
+		if d := setOf(c.rules).Shadow(queryOf(c.query), now); fmt.Sprint(d.Verdict, " ", d.RuleID()) != c.want {
+			t.Errorf("%+v: got %v by %q", c, d.Verdict, d.RuleID())
+		}
+	}
+}
+
+func TestExplain(t *testing.T) {
+	set := setOf("allow 81; allow PUT; deny expired; deny shadow; allow; deny everyone; deny /a")
+	_, considered := set.Explain(queryOf("GET /a"), now)
+	got := ""
+	for _, c := range considered {
+		got += fmt.Sprintf("%s:%s ", c.Rule.ID, c.Part)
+	}
+	if got != "5:decides 4:beaten 6:agrees 3:shadow 2:expired 1:other-request 0:other-port " {
+		t.Error(got)
+	}
+}
+
+func TestNextExpiry(t *testing.T) {
+	set := setOf("allow; allow expired")
+	if before, at := set.NextExpiry(now.Add(-1)), set.NextExpiry(now); !before.Equal(now) || !at.IsZero() {
+		t.Errorf("just before the end: %v; at the end: %v", before, at)
+	}
+}
+
+// crowds returns sets of 10,000 rules that differ in one respect each. All allow "GET /orders/80/items" to port 80.
+func crowds() map[string]*Set {
+	sets := map[string]*Set{}
+	for name, vary := range map[string]func(*identity.Intention, int){
+		"sources":      func(r *identity.Intention, i int) { r.From += identity.Pattern(fmt.Sprint(i)) },
+		"destinations": func(r *identity.Intention, i int) { r.To += identity.Pattern(fmt.Sprint(i, "/*")) },
+		"ports":        func(r *identity.Intention, i int) { r.Ports = []uint16{uint16(i)} },
+		"paths": func(r *identity.Intention, i int) {
+			r.HTTP = []identity.HTTPMatch{{Method: "GET", Path: fmt.Sprintf("/orders/%d/*", i)}}
+		},
+	} {
+		rules := []*identity.Intention{{
+			From: "spiffe://a.org/ns/shop/*", To: "spiffe://a.org/*", Action: identity.Allow,
+			HTTP: []identity.HTTPMatch{{Path: "/orders/*", Headers: []identity.HeaderMatch{{Name: "x-a"}}}},
+		}}
+		for i := 1; i < 10000; i++ {
+			rules = append(rules, &identity.Intention{ID: fmt.Sprint(i), From: web, To: db, Action: identity.Allow})
+			vary(rules[i], i)
+		}
+		sets[name] = NewSet(rules)
+	}
+	return sets
+}
+
+func TestDecideDoesNotAllocate(t *testing.T) {
+	q := queryOf("GET /orders/80/items X-A=1")
+	for name, set := range crowds() {
+		var d Decision
+		if n := testing.AllocsPerRun(10, func() { d = set.Decide(q, now) }); n != 0 || d.Verdict != Allowed {
+			t.Errorf("%s: %v with %v allocations", name, d.Verdict, n)
+		}
+	}
+}
+
+func BenchmarkDecide(b *testing.B) {
+	q := queryOf("GET /orders/80/items X-A=1")
+	for name, set := range crowds() {
+		b.Run(name, func(b *testing.B) {
+			for b.Loop() {
+				set.Decide(q, now)
+			}
+		})
+	}
+}
