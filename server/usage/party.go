@@ -53,3 +53,9 @@ const MaxUses = 64
 
 // GoneAfter is how long the SVIDs of a disconnected agent can stay valid. After that, rotations do not wait for it.
 const GoneAfter = identity.MaxX509TTL
+
+// Delivery says whether an agent, or a pod without one, has acknowledged a revision of its proxies' rules.
+type Delivery struct {
+	Agent          string
+	Has, Connected bool
+}

@@ -1,0 +1,73 @@
+package audit
+
+import (
+	"errors"
+	"slices"
+	"strconv"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// Connect is traffic that a proxy has decided on. Unlike the other actions, it is recorded after it took effect.
+const Connect Action = "connect"
+
+// ConnectEvent describes traffic. The subjects are the source, if it is known, and the destination. The time of the
+// record stays that of its writing, because queries rely on the order of the files.
+func ConnectEvent(t identity.Traffic) Event {
+	e := Event{Action: Connect, Outcome: OK, Subjects: []string{t.From, t.To}, Count: t.Count, Reason: t.Reason}
+	if t.From == "" {
+		e.Subjects = e.Subjects[1:]
+	}
+	if t.Denied {
+		e.Outcome = Refused
+	}
+	var parsed string
+	if t.Parsed {
+		parsed = "true"
+	}
+	var shadow identity.Action
+	if t.ShadowDenied {
+		shadow = identity.Deny
+	} else if t.ShadowRule != "" {
+		shadow = identity.Allow
+	}
+	e.Details = slices.DeleteFunc(Details{
+		{"client", t.Address}, {"first", t.First.UTC().Format(timeFormat)}, {"kind", string(t.Kind)},
+		{"last", t.Last.UTC().Format(timeFormat)}, {"method", t.Method}, {"parsed", parsed}, {"path", t.Path},
+		{"port", strconv.Itoa(int(t.Port))}, {"rule", t.Rule}, {"shadow", string(shadow)},
+		{"shadow_rule", t.ShadowRule},
+	}, func(d Detail) bool { return d.Value == "" })
+	return e
+}
+
+// TrafficOf is the inverse of ConnectEvent, to the microsecond. It returns false for any other event.
+func TrafficOf(e *Event) (identity.Traffic, bool) {
+	n, d := len(e.Subjects), e.Details
+	if e.Action != Connect || n < 1 || n > 2 || e.Outcome != OK && e.Outcome != Refused {
+		return identity.Traffic{}, false
+	}
+	port, portErr := strconv.ParseUint(d.Get("port"), 10, 16)
+	first, firstErr := time.Parse(timeFormat, d.Get("first"))
+	last, lastErr := time.Parse(timeFormat, d.Get("last"))
+	if errors.Join(portErr, firstErr, lastErr) != nil {
+		return identity.Traffic{}, false
+	}
+	t := identity.Traffic{
+		Flow: identity.Flow{
+			Kind: identity.TrafficKind(d.Get("kind")), To: e.Subjects[n-1], Port: uint16(port),
+			Method: d.Get("method"), Path: d.Get("path"), Parsed: d.Get("parsed") == "true",
+			Denied: e.Outcome == Refused, Rule: d.Get("rule"), Reason: e.Reason,
+			ShadowRule: d.Get("shadow_rule"), ShadowDenied: d.Get("shadow") == string(identity.Deny),
+		},
+		Count: max(1, e.Count), First: first, Last: last, Address: d.Get("client"),
+	}
+	if n == 2 {
+		t.From = e.Subjects[0]
+	}
+	return t, true
+}
+
+// ReportKey is the detail that identifies a connect record across members. If an answer was lost, two records may have
+// the same value and the same caller. They then count once.
+const ReportKey = "report"
