@@ -450,6 +450,8 @@ type Change struct {
 	Reset bool
 	// An entry: created (Old nil), updated, or deleted (New nil).
 	OldEntry, NewEntry *Entry
+	// An intention, likewise.
+	OldIntention, NewIntention *Intention
 	// An agent's record; AgentGone says that it was banned or evicted and its streams must end.
 	Agent     *Agent
 	AgentGone bool

@@ -19,6 +19,9 @@ type change struct {
 	putEntry    *entryRecord
 	deleteEntry string // ID
 
+	putIntention    *identity.Intention
+	deleteIntention string // ID
+
 	agent     *identity.Agent
 	agentGone bool // banned (the record stays) or evicted (it does not)
 

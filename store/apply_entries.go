@@ -138,6 +138,11 @@ func (a *applier) sweep(d *sweepData) (any, error) {
 				return fmt.Errorf("the expiry index is damaged: %v", err)
 			}
 			return a.removeEntry(r)
+		case kindIntention:
+			if _, err := a.deleteIntention(&keyData{key}); err != nil {
+				return fmt.Errorf("sweeping an intention: %v", err)
+			}
+			return nil
 		case kindJoinToken:
 			j, err := tokenTable.get(a.state, key)
 			if err != nil || j == nil {

@@ -26,7 +26,8 @@ type entryRecord struct {
 const (
 	bucketRules    = "entries_by_rule" // hash of selectors and ID template -> entry ID
 	bucketTokenIDs = "join_tokens_by_id"
-	bucketExpiry   = "expiry" // see expiryKey -> nothing
+	bucketExpiry   = "expiry"                // see expiryKey -> nothing
+	bucketTwins    = "intentions_by_content" // see twinKey -> nothing
 )
 
 // bucketMeta holds counters, 8 bytes big-endian each.
@@ -34,6 +35,9 @@ const (
 	bucketMeta   = "meta"
 	metaApplied  = "applied"
 	metaSequence = "bundle_sequence"
+	// These are derived from the table of intentions.
+	metaIntentions     = "intentions"
+	metaIntentionBytes = "intention_bytes"
 )
 
 // maxKeyBytes lies between the Writer's limit (a SPIFFE ID of 2048 bytes) and bbolt's.
@@ -44,7 +48,9 @@ const maxKeyBytes = 4096
 const tokenMemory = 24 * time.Hour
 
 func createBuckets(tx *bbolt.Tx) error {
-	names := [][]byte{[]byte(bucketMeta), []byte(bucketRules), []byte(bucketTokenIDs), []byte(bucketExpiry)}
+	names := [][]byte{
+		[]byte(bucketMeta), []byte(bucketRules), []byte(bucketTokenIDs), []byte(bucketExpiry), []byte(bucketTwins),
+	}
 	for _, tb := range tables {
 		names = append(names, []byte(tb.info().bucket))
 	}

@@ -30,6 +30,7 @@ type Summary struct {
 	SealTerms    int
 	Foreign      int
 	Federations  int
+	Intentions   int
 }
 
 // Inspect reads and verifies a whole snapshot in constant memory; an error names the offset. Only Restore detects

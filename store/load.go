@@ -17,11 +17,13 @@ type loader struct {
 	rules    map[string]string // see bucketRules
 	tokenIDs map[string]string
 	expiry   map[string]string
+	twins    map[string]string
 }
 
 func newLoader(t state) *loader {
 	return &loader{
 		state: t, rules: make(map[string]string), tokenIDs: make(map[string]string), expiry: make(map[string]string),
+		twins: make(map[string]string),
 	}
 }
 
@@ -92,7 +94,7 @@ func (c *recordChecker) end() error {
 
 func (l *loader) finish() error {
 	for bucket, rows := range map[string]map[string]string{
-		bucketRules: l.rules, bucketTokenIDs: l.tokenIDs, bucketExpiry: l.expiry,
+		bucketRules: l.rules, bucketTokenIDs: l.tokenIDs, bucketExpiry: l.expiry, bucketTwins: l.twins,
 	} {
 		for _, key := range slices.Sorted(maps.Keys(rows)) {
 			if err := l.tx.Bucket([]byte(bucket)).Put([]byte(key), []byte(rows[key])); err != nil {

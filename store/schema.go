@@ -27,12 +27,15 @@ const (
 	kindForeign
 	kindRotation
 	kindFederation
+
+	// From level 3 on.
+	kindIntention
 )
 
 // tables lists all tables in the order of their kinds, which is their order in a snapshot.
 var tables = []anyTable{
 	&entryTable, &kubeTable, &tokenTable, &agentTable, &authorityTable, &memberTable,
-	&clusterTable, &sealTermTable, &foreignTable, &rotationTable, &federationTable,
+	&clusterTable, &sealTermTable, &foreignTable, &rotationTable, &federationTable, &intentionTable,
 }
 
 var entryTable = table[entryRecord]{
@@ -160,6 +163,17 @@ var federationTable = table[identity.Federation]{
 	derive:    federatedBundle,
 }
 
+var intentionTable = table[identity.Intention]{
+	tableInfo: tableInfo{kind: kindIntention, bucket: "intentions", level: level3},
+	key:       func(r *identity.Intention) string { return r.ID },
+	sample:    `{"id":"a","from":"spiffe://example.org/*","to":"spiffe://example.org/db","action":"allow"}`,
+	check:     checkIntention,
+	revision:  func(r *identity.Intention) uint64 { return r.Revision },
+	count:     func(s *Summary, _ *identity.Intention) { s.Intentions++ },
+	reindex:   (*loader).reindexIntention,
+	load:      func(v *view, r *identity.Intention) { v.intentions.put(r) },
+}
+
 // The commands. A name is never used again with another meaning.
 const (
 	createEntry       = "create_entry"
@@ -205,6 +219,9 @@ const (
 	forgetAgents     = "forget_agents"
 	raiseSequence    = "raise_sequence"
 	moveAuthorityKey = "move_authority_key"
+	createIntention  = "create_intention"
+	updateIntention  = "update_intention"
+	deleteIntention  = "delete_intention"
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
@@ -250,4 +267,7 @@ var handlers = map[string]handler{
 	forgetAgents:     handle(level3, (*applier).forgetAgents),
 	raiseSequence:    handle(level3, (*applier).raiseSequence),
 	moveAuthorityKey: handle(level3, (*applier).moveAuthorityKey),
+	createIntention:  handle(level3, (*applier).createIntention),
+	updateIntention:  handle(level3, (*applier).updateIntention),
+	deleteIntention:  handle(level3, (*applier).deleteIntention),
 }

@@ -1,5 +1,6 @@
-// Package store is the replicated state: entries, kube clusters, agents, join tokens, authorities, members, the terms
-// of the seal, and what other clusters of the trust domain publish. schema.go declares the tables and the commands.
+// Package store is the replicated state: entries, intentions, kube clusters, agents, join tokens, authorities, members,
+// the terms of the seal, and what other clusters of the trust domain publish. schema.go declares the tables and the
+// commands.
 //
 // A write is a command that a Writer proposes to the log. Every member's Store, which is raft's StateMachine, applies
 // the same commands in the same order. Apply uses no clock, randomness or network, so the same log gives the same bytes

@@ -21,6 +21,7 @@ type view struct {
 	entries     map[string]*entryRecord
 	index       *matchIndex
 	facts       *factIndex
+	intentions  *intentionIndex
 	agents      map[string]*identity.Agent
 	bannedNodes map[kubeNode]struct{} // nodes that have a banned agent
 	nodeBans    map[kubeNode]ban      // nodes whose ban covers their other agents too
@@ -45,7 +46,7 @@ func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 	t := state{tx}
 	v := &view{
 		revision: t.counter(metaApplied), entries: make(map[string]*entryRecord), index: newMatchIndex(),
-		facts:  newFactIndex(),
+		facts: newFactIndex(), intentions: newIntentionIndex(),
 		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}),
 		nodeBans: make(map[kubeNode]ban), nameBans: make(map[string]ban),
 		downstream: make(map[string][]*entryRecord), admins: make(map[string][]*identity.Entry),
@@ -153,6 +154,10 @@ func (v *view) apply(c change) identity.Change {
 			out.OldEntry = &old.Entry
 		}
 		v.removeEntry(c.deleteEntry)
+	case c.putIntention != nil:
+		out.OldIntention, out.NewIntention = v.intentions.put(c.putIntention), c.putIntention
+	case c.deleteIntention != "":
+		out.OldIntention = v.intentions.remove(c.deleteIntention)
 	case c.agent != nil && c.agentGone && !c.agent.Banned:
 		v.removeAgent(c.agent.ID)
 	case c.agent != nil:

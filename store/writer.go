@@ -169,9 +169,9 @@ func (w *Writer) RemoveMember(ctx context.Context, id string) error {
 // sweepBatch bounds the removals of one command.
 const sweepBatch = 500
 
-// Sweep removes the entries that have expired at now and the join tokens that expired a day before; from level 2 on the
-// retiring authorities and the other clusters' JWT keys that have expired, too. It costs no write when there is nothing
-// to remove. Call it on the leader, every minute or so.
+// Sweep removes the entries and intentions that have expired at now and the join tokens that expired a day before; from
+// level 2 on the retiring authorities and the other clusters' JWT keys that have expired, too. It costs no write when
+// there is nothing to remove. Call it on the leader, every minute or so.
 func (w *Writer) Sweep(ctx context.Context, now time.Time) error {
 	for w.store.anyDue(now) {
 		res, err := propose[sweepResult](ctx, w, sweep, now, sweepData{Limit: sweepBatch})
