@@ -73,7 +73,7 @@ var serverLayers = [][]string{
 	{"checkup", "servertest"},
 	{"access", "clock"},
 	{"census"},
-	{"admission", "authority", "export", "home", "issuance", "membership", "operator", "partners", "push"},
+	{"admission", "authority", "export", "home", "issuance", "membership", "operator", "partners", "push", "rules"},
 	{"server"},
 }
 

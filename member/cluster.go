@@ -176,6 +176,7 @@ func (m *member) cluster() peers.Cluster {
 		Removed:        m.node.Removed(),
 		Refused:        m.refusals.explain,
 		Reports:        m.askReport,
+		Dial:           m.dialMember,
 	}
 }
 

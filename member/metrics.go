@@ -47,6 +47,7 @@ func metricsTable() []metrics.Def {
 		{Name: "countersign_members", Help: "Members as this one knows them.",
 			Labels: one("role", "voter", "non_voter")},
 		{Name: "countersign_entries", Help: "Entries."},
+		{Name: "countersign_intentions", Help: "Intentions."},
 		{Name: "countersign_agents", Help: "Agents on record.", Labels: one("state", "admitted", "banned")},
 		{Name: "countersign_agents_connected", Help: "Agents and clusters below that are connected to this member."},
 		{Name: "countersign_authorities", Help: "Authorities by kind and state.", Labels: authority},
@@ -139,6 +140,7 @@ func (m *member) collectCluster(set metrics.Sink) {
 func (m *member) collectState(set metrics.Sink) {
 	n := m.store.Counts()
 	set("countersign_entries", float64(n.Entries))
+	set("countersign_intentions", float64(n.Intentions))
 	set("countersign_agents", float64(n.Agents-n.Banned), "admitted")
 	set("countersign_agents", float64(n.Banned), "banned")
 	type group struct{ kind, state string }

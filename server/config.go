@@ -28,6 +28,7 @@ import (
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -112,6 +113,7 @@ type State interface {
 	operator.State
 	partners.State
 	push.State
+	rules.State
 	usage.State
 	// Watch calls f with a Reset at once, and then with every change, in order, once reads show it. It returns when ctx
 	// ends.

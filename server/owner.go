@@ -43,6 +43,18 @@ func (s *Server) Federations(ctx context.Context) (*adminv1.ListFederationsRespo
 	return s.partners.Federations(ctx)
 }
 
+// ListIntentions lists rules from this member's state, without an audit record.
+func (s *Server) ListIntentions(ctx context.Context,
+	req *adminv1.ListIntentionsRequest) (*adminv1.ListIntentionsResponse, error) {
+	return s.rules.ListIntentions(ctx, req)
+}
+
+// IntentionStatus asks every member which agents have the rules, without an audit record.
+func (s *Server) IntentionStatus(ctx context.Context,
+	req *adminv1.IntentionStatusRequest) (*adminv1.IntentionStatusResponse, error) {
+	return s.rules.IntentionStatus(ctx, req)
+}
+
 // KubeStates asks every member for the status of the registered kube clusters.
 func (s *Server) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus, error) {
 	return s.operator.KubeStates(ctx)

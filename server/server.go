@@ -33,6 +33,7 @@ import (
 	"countersign.io/countersign/server/partners"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -50,6 +51,7 @@ type Server struct {
 	push       *push.Service
 	operator   *operator.Service
 	export     *export.Service
+	rules      *rules.Service
 	home       *home.Service
 	membership *membership.Service
 	census     *census.Service

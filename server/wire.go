@@ -28,6 +28,7 @@ import (
 	"countersign.io/countersign/server/partners"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -81,6 +82,10 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
 		Clock: s.clock, Push: s.push, Partners: s.partners,
 		Health: operator.Health{Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks},
+	})
+	s.rules = rules.New(rules.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, CurrentMember: s.access.CurrentMember,
+		Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
 	})
 	s.export = export.New(export.Config{Self: c.Self, Audit: c.Audit, Backup: c.Backup})
 	s.home, err = home.New(home.Config{
@@ -142,6 +147,7 @@ type (
 	operatorCalls      = operator.Service
 	partnerCalls       = partners.Service
 	pushCalls          = push.Service
+	ruleCalls          = rules.Service
 	membershipPreviews = membership.Previews
 	operatorPreviews   = operator.Previews
 )
@@ -180,6 +186,11 @@ type (
 		*operatorCalls
 		*partnerCalls
 	}
+	rulesAPIs struct {
+		adminv1.UnsafeIntentionsServer
+		memberv1.UnsafeRulesServer
+		*ruleCalls
+	}
 	previewAPI struct {
 		adminv1.UnsafePreviewServer
 		membershipPreviews
@@ -197,6 +208,7 @@ func (s *Server) registerServices() {
 		workloadv1.RegisterWorkloadServer(g, peer)
 		memberv1.RegisterMemberServer(g, peer)
 		memberv1.RegisterRefreshingServer(g, peer)
+		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
 		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 	}
@@ -213,6 +225,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterCheckupServer(g, admin)
 		adminv1.RegisterPreviewServer(g, preview)
 		adminv1.RegisterTimekeepingServer(g, admin)
+		adminv1.RegisterIntentionsServer(g, rulesAPIs{ruleCalls: s.rules})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)
 	}
@@ -241,6 +254,7 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "agents", Run: s.census.ExamineAgents},
 		{Name: "name-constraint", Run: s.authority.ExamineConstraint},
 		{Name: "powers", Run: s.access.ExaminePowers},
+		{Name: "intentions", Run: s.rules.Examine},
 		{Name: "kube-clusters", Run: s.operator.ExamineKubeClusters},
 		{Name: "kube-home", Run: s.home.Examine},
 	}

@@ -245,8 +245,8 @@ func stateRows(s *backups.StateReport) [][]string {
 		{"holds", fmt.Sprintf("revision %d, bundle sequence %d, level %d", s.Revision, s.Sequence, s.Level)},
 		{
 			"",
-			fmt.Sprintf("%d entries, %d kube clusters, %d agents (%d banned), %d join tokens",
-				s.Entries, s.KubeClusters, s.Agents, s.Banned, s.JoinTokens),
+			fmt.Sprintf("%d entries, %d kube clusters, %d agents (%d banned), %d join tokens, %d intentions",
+				s.Entries, s.KubeClusters, s.Agents, s.Banned, s.JoinTokens, s.Intentions),
 		},
 		{
 			"",

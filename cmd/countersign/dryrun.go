@@ -34,7 +34,7 @@ func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 		for _, e := range res.Effects {
 			t.Rows = append(t.Rows, []string{e})
 		}
-		t.Rows = append(t.Rows, []string{"nothing was changed (--dry-run)"})
+		t.Rows = append(t.Rows, []string{nothingChanged})
 		return t
 	})
 }

@@ -28,6 +28,7 @@ type StateReport struct {
 	SealTerms    int    `json:"seal_terms"`
 	Foreign      int    `json:"foreign_bundles"`
 	Federations  int    `json:"federations"`
+	Intentions   int    `json:"intentions"`
 }
 
 // ReportState describes a state from its summary.
@@ -36,6 +37,6 @@ func ReportState(s store.Summary) *StateReport {
 		TrustDomain: s.TrustDomain, Revision: s.Revision, Sequence: s.Sequence, Level: s.Level,
 		Entries: s.Entries, KubeClusters: s.KubeClusters, JoinTokens: s.JoinTokens, Agents: s.Agents, Banned: s.Banned,
 		Authorities: s.Authorities, Members: s.Members, SealTerms: s.SealTerms, Foreign: s.Foreign,
-		Federations: s.Federations,
+		Federations: s.Federations, Intentions: s.Intentions,
 	}
 }

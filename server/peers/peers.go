@@ -70,6 +70,8 @@ type Cluster struct {
 	Refused func() string
 	// Reports asks another member what its agents have and use; nil: a rotation waits for that member for ever.
 	Reports Reports
+	// Dial connects to exactly the given member, as this member; nil: the others cannot be asked.
+	Dial func(context.Context, identity.Member) (*grpc.ClientConn, error)
 }
 
 // MemberStatus is one member as the consensus layer sees it.
@@ -117,6 +119,13 @@ func (v View) TransferLeader(ctx context.Context, id string) error {
 }
 
 func (v View) Reports() Reports { return v.c.Reports }
+
+func (v View) Dial(ctx context.Context, m identity.Member) (*grpc.ClientConn, error) {
+	if v.c.Dial == nil {
+		return nil, identity.ErrUnavailable
+	}
+	return v.c.Dial(ctx, m)
+}
 
 // Lagging returns the members that are out of contact with the leader or have not applied revision.
 func (v View) Lagging(all []MemberHealth, revision uint64) (ids []string) {

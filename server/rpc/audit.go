@@ -184,7 +184,7 @@ func (s *Server) recordOutcome(ctx context.Context, a *callRecord, resp any, err
 		if a.row.After != nil && resp != nil {
 			e.Subjects = append(e.Subjects, a.row.After(resp)...)
 		}
-		if r, ok := resp.(interface{ GetRevision() uint64 }); ok {
+		if r, ok := resp.(interface{ GetRevision() uint64 }); ok && !a.row.Deletes {
 			e.Revision = r.GetRevision()
 		} else {
 			e.Revision = s.cfg.Revision()

@@ -62,6 +62,16 @@ var calls = map[string]Row{
 		Action: "member.refresh_federation", Mode: AuditRead, On: federationSubject,
 	},
 
+	// They decide nothing, so only refusals are recorded. The asking member records an admin's call.
+	memberv1.Rules_Deliveries_FullMethodName: {
+		By:     Member,
+		Action: "member.deliveries", Mode: AuditByHandler, Streams: true,
+	},
+	memberv1.Rules_SeenTraffic_FullMethodName: {
+		By:     Member,
+		Action: "member.seen_traffic", Mode: AuditByHandler,
+	},
+
 	// The handlers also require a downstream entry.
 	downstreamv1.Downstream_Sign_FullMethodName: {
 		By:     Workload,
@@ -174,6 +184,44 @@ var calls = map[string]Row{
 	adminv1.Admin_QueryAudit_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader,
 		Action: "admin.query_audit", Mode: AuditBestEffort,
+	},
+
+	adminv1.Intentions_CreateIntention_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminOperator,
+		Action: "admin.create_intention", Mode: AuditChange, On: intentionSubjects, With: putIntentionDetails,
+	},
+	adminv1.Intentions_UpdateIntention_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminOperator, Leader: confirmAlways,
+		Action: "admin.update_intention", Mode: AuditChange, On: intentionSubjects, With: putIntentionDetails,
+	},
+	adminv1.Intentions_DeleteIntention_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminOperator,
+		Action: "admin.delete_intention", Mode: AuditChange, Deletes: true, On: intentionSubjects,
+	},
+	adminv1.Intentions_PreviewIntention_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminOperator, Leader: confirmUnlessStale,
+		Action: "admin.preview_intention", Mode: AuditRead, On: intentionSubjects, With: putIntentionDetails,
+	},
+	adminv1.Intentions_GetIntention_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader, Leader: confirmUnlessStale,
+		Action: "admin.get_intention", Mode: AuditRead, On: intentionSubjects,
+	},
+	adminv1.Intentions_ListIntentions_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader, Leader: confirmUnlessStale,
+		Action: "admin.list_intentions", Mode: AuditRead, On: intentionSubjects,
+	},
+	adminv1.Intentions_IntentionStatus_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader, Leader: confirmUnlessStale,
+		Action: "admin.intention_status", Mode: AuditRead,
+	},
+	adminv1.Intentions_ExplainIntention_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader, Leader: confirmUnlessStale,
+		Action: "admin.explain_intention", Mode: AuditRead, On: intentionSubjects,
+	},
+	// It reveals what the audit log holds, so it needs the role of QueryAudit.
+	adminv1.Intentions_ListTraffic_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader,
+		Action: "admin.list_traffic", Mode: AuditBestEffort,
 	},
 
 	// A preview reveals as much as the change does, so it needs the same role.

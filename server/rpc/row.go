@@ -15,6 +15,7 @@ type Row struct {
 	Action  audit.Action
 	Mode    AuditMode
 	Streams bool // the stream lasts while all is well, so its failure is not recorded
+	Deletes bool // the response is the deleted record, whose revision is not that of the change
 
 	// These copy from the messages field by field, so that a new field never reaches the audit log by accident.
 	On    func(req any) []string      // the objects of the call

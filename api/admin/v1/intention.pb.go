@@ -10,6 +10,7 @@ import (
 	v1 "countersign.io/countersign/api/mesh/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -337,7 +338,7 @@ func (x *IntentionStatusRequest) GetIds() []string {
 type IntentionStatusResponse struct {
 	state         protoimpl.MessageState            `protogen:"open.v1"`
 	Statuses      []*IntentionStatusResponse_Status `protobuf:"bytes,1,rep,name=statuses,proto3" json:"statuses,omitempty"`
-	SilentMembers []string                          `protobuf:"bytes,2,rep,name=silent_members,json=silentMembers,proto3" json:"silent_members,omitempty"` // their agents are missing from the counts
+	SilentMembers []string                          `protobuf:"bytes,2,rep,name=silent_members,json=silentMembers,proto3" json:"silent_members,omitempty"` // each as "NAME (reason)"; their agents are missing from the counts
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -386,6 +387,279 @@ func (x *IntentionStatusResponse) GetSilentMembers() []string {
 	return nil
 }
 
+type ExplainIntentionRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	From          string                 `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"` // a SPIFFE ID
+	To            string                 `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
+	Port          uint32                 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`    // 0: every port
+	Method        string                 `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"` // without method and path, the question is about a connection
+	Path          string                 `protobuf:"bytes,5,opt,name=path,proto3" json:"path,omitempty"`
+	Headers       []*v1.Header           `protobuf:"bytes,6,rep,name=headers,proto3" json:"headers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainIntentionRequest) Reset() {
+	*x = ExplainIntentionRequest{}
+	mi := &file_api_admin_v1_intention_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainIntentionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainIntentionRequest) ProtoMessage() {}
+
+func (x *ExplainIntentionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_intention_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainIntentionRequest.ProtoReflect.Descriptor instead.
+func (*ExplainIntentionRequest) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_intention_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ExplainIntentionRequest) GetFrom() string {
+	if x != nil {
+		return x.From
+	}
+	return ""
+}
+
+func (x *ExplainIntentionRequest) GetTo() string {
+	if x != nil {
+		return x.To
+	}
+	return ""
+}
+
+func (x *ExplainIntentionRequest) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *ExplainIntentionRequest) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *ExplainIntentionRequest) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *ExplainIntentionRequest) GetHeaders() []*v1.Header {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
+type ExplainIntentionResponse struct {
+	state         protoimpl.MessageState             `protogen:"open.v1"`
+	Decision      *ExplainIntentionResponse_Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
+	Shadow        *ExplainIntentionResponse_Decision `protobuf:"bytes,2,opt,name=shadow,proto3" json:"shadow,omitempty"`    // if the shadow rules were enforced; absent if there are none between the two names
+	Rules         []*ExplainIntentionResponse_Rule   `protobuf:"bytes,3,rep,name=rules,proto3" json:"rules,omitempty"`      // the deciding one first
+	Omitted       uint32                             `protobuf:"varint,4,opt,name=omitted,proto3" json:"omitted,omitempty"` // further rules
+	Warnings      []string                           `protobuf:"bytes,5,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainIntentionResponse) Reset() {
+	*x = ExplainIntentionResponse{}
+	mi := &file_api_admin_v1_intention_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainIntentionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainIntentionResponse) ProtoMessage() {}
+
+func (x *ExplainIntentionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_intention_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainIntentionResponse.ProtoReflect.Descriptor instead.
+func (*ExplainIntentionResponse) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_intention_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ExplainIntentionResponse) GetDecision() *ExplainIntentionResponse_Decision {
+	if x != nil {
+		return x.Decision
+	}
+	return nil
+}
+
+func (x *ExplainIntentionResponse) GetShadow() *ExplainIntentionResponse_Decision {
+	if x != nil {
+		return x.Shadow
+	}
+	return nil
+}
+
+func (x *ExplainIntentionResponse) GetRules() []*ExplainIntentionResponse_Rule {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+func (x *ExplainIntentionResponse) GetOmitted() uint32 {
+	if x != nil {
+		return x.Omitted
+	}
+	return 0
+}
+
+func (x *ExplainIntentionResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+type ListTrafficRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Since         *durationpb.Duration   `protobuf:"bytes,1,opt,name=since,proto3" json:"since,omitempty"` // how far back
+	From          string                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`   // a pattern; empty: any
+	To            string                 `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTrafficRequest) Reset() {
+	*x = ListTrafficRequest{}
+	mi := &file_api_admin_v1_intention_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTrafficRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTrafficRequest) ProtoMessage() {}
+
+func (x *ListTrafficRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_intention_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTrafficRequest.ProtoReflect.Descriptor instead.
+func (*ListTrafficRequest) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_intention_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ListTrafficRequest) GetSince() *durationpb.Duration {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
+func (x *ListTrafficRequest) GetFrom() string {
+	if x != nil {
+		return x.From
+	}
+	return ""
+}
+
+func (x *ListTrafficRequest) GetTo() string {
+	if x != nil {
+		return x.To
+	}
+	return ""
+}
+
+// ListTrafficResponse is a part of the answer. Each flow appears once, in no order.
+type ListTrafficResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Traffic       []*v1.Traffic          `protobuf:"bytes,1,rep,name=traffic,proto3" json:"traffic,omitempty"`
+	Gaps          []string               `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"` // sentences about what is missing
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTrafficResponse) Reset() {
+	*x = ListTrafficResponse{}
+	mi := &file_api_admin_v1_intention_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTrafficResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTrafficResponse) ProtoMessage() {}
+
+func (x *ListTrafficResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_intention_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTrafficResponse.ProtoReflect.Descriptor instead.
+func (*ListTrafficResponse) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_intention_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListTrafficResponse) GetTraffic() []*v1.Traffic {
+	if x != nil {
+		return x.Traffic
+	}
+	return nil
+}
+
+func (x *ListTrafficResponse) GetGaps() []string {
+	if x != nil {
+		return x.Gaps
+	}
+	return nil
+}
+
 type IntentionStatusResponse_Status struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -394,13 +668,15 @@ type IntentionStatusResponse_Status struct {
 	Delivered     uint32                 `protobuf:"varint,4,opt,name=delivered,proto3" json:"delivered,omitempty"`              // of those, how many have this revision
 	Waiting       []string               `protobuf:"bytes,5,rep,name=waiting,proto3" json:"waiting,omitempty"`                   // the first few of the others
 	BeatenBy      []string               `protobuf:"bytes,6,rep,name=beaten_by,json=beatenBy,proto3" json:"beaten_by,omitempty"` // IDs of deny rules that cover all that this allow rule matches
+	Disconnected  uint32                 `protobuf:"varint,7,opt,name=disconnected,proto3" json:"disconnected,omitempty"`        // how many of the agents that lack it are not connected
+	Warnings      []string               `protobuf:"bytes,8,rep,name=warnings,proto3" json:"warnings,omitempty"`                 // as of PutIntentionResponse, by the rules as they are now
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *IntentionStatusResponse_Status) Reset() {
 	*x = IntentionStatusResponse_Status{}
-	mi := &file_api_admin_v1_intention_proto_msgTypes[7]
+	mi := &file_api_admin_v1_intention_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -412,7 +688,7 @@ func (x *IntentionStatusResponse_Status) String() string {
 func (*IntentionStatusResponse_Status) ProtoMessage() {}
 
 func (x *IntentionStatusResponse_Status) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_intention_proto_msgTypes[7]
+	mi := &file_api_admin_v1_intention_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -470,11 +746,137 @@ func (x *IntentionStatusResponse_Status) GetBeatenBy() []string {
 	return nil
 }
 
+func (x *IntentionStatusResponse_Status) GetDisconnected() uint32 {
+	if x != nil {
+		return x.Disconnected
+	}
+	return 0
+}
+
+func (x *IntentionStatusResponse_Status) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+type ExplainIntentionResponse_Decision struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Verdict       string                 `protobuf:"bytes,1,opt,name=verdict,proto3" json:"verdict,omitempty"` // allowed, denied, per-request or per-port
+	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	Rule          string                 `protobuf:"bytes,3,opt,name=rule,proto3" json:"rule,omitempty"` // an ID
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainIntentionResponse_Decision) Reset() {
+	*x = ExplainIntentionResponse_Decision{}
+	mi := &file_api_admin_v1_intention_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainIntentionResponse_Decision) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainIntentionResponse_Decision) ProtoMessage() {}
+
+func (x *ExplainIntentionResponse_Decision) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_intention_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainIntentionResponse_Decision.ProtoReflect.Descriptor instead.
+func (*ExplainIntentionResponse_Decision) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_intention_proto_rawDescGZIP(), []int{8, 0}
+}
+
+func (x *ExplainIntentionResponse_Decision) GetVerdict() string {
+	if x != nil {
+		return x.Verdict
+	}
+	return ""
+}
+
+func (x *ExplainIntentionResponse_Decision) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *ExplainIntentionResponse_Decision) GetRule() string {
+	if x != nil {
+		return x.Rule
+	}
+	return ""
+}
+
+type ExplainIntentionResponse_Rule struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Part          string                 `protobuf:"bytes,1,opt,name=part,proto3" json:"part,omitempty"` // countersign intention explain --help lists the values
+	Intention     *v1.Intention          `protobuf:"bytes,2,opt,name=intention,proto3" json:"intention,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainIntentionResponse_Rule) Reset() {
+	*x = ExplainIntentionResponse_Rule{}
+	mi := &file_api_admin_v1_intention_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainIntentionResponse_Rule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainIntentionResponse_Rule) ProtoMessage() {}
+
+func (x *ExplainIntentionResponse_Rule) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_intention_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainIntentionResponse_Rule.ProtoReflect.Descriptor instead.
+func (*ExplainIntentionResponse_Rule) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_intention_proto_rawDescGZIP(), []int{8, 1}
+}
+
+func (x *ExplainIntentionResponse_Rule) GetPart() string {
+	if x != nil {
+		return x.Part
+	}
+	return ""
+}
+
+func (x *ExplainIntentionResponse_Rule) GetIntention() *v1.Intention {
+	if x != nil {
+		return x.Intention
+	}
+	return nil
+}
+
 var File_api_admin_v1_intention_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_intention_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/admin/v1/intention.proto\x12\x14countersign.admin.v1\x1a\x16api/mesh/v1/mesh.proto\"S\n" +
+	"\x1capi/admin/v1/intention.proto\x12\x14countersign.admin.v1\x1a\x16api/mesh/v1/mesh.proto\x1a\x1egoogle/protobuf/duration.proto\"S\n" +
 	"\x13PutIntentionRequest\x12<\n" +
 	"\tintention\x18\x01 \x01(\v2\x1e.countersign.mesh.v1.IntentionR\tintention\"p\n" +
 	"\x14PutIntentionResponse\x12<\n" +
@@ -496,17 +898,46 @@ const file_api_admin_v1_intention_proto_rawDesc = "" +
 	"intentions\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"*\n" +
 	"\x16IntentionStatusRequest\x12\x10\n" +
-	"\x03ids\x18\x01 \x03(\tR\x03ids\"\xb6\x02\n" +
+	"\x03ids\x18\x01 \x03(\tR\x03ids\"\xf6\x02\n" +
 	"\x17IntentionStatusResponse\x12P\n" +
 	"\bstatuses\x18\x01 \x03(\v24.countersign.admin.v1.IntentionStatusResponse.StatusR\bstatuses\x12%\n" +
-	"\x0esilent_members\x18\x02 \x03(\tR\rsilentMembers\x1a\xa1\x01\n" +
+	"\x0esilent_members\x18\x02 \x03(\tR\rsilentMembers\x1a\xe1\x01\n" +
 	"\x06Status\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
 	"\x06agents\x18\x03 \x01(\rR\x06agents\x12\x1c\n" +
 	"\tdelivered\x18\x04 \x01(\rR\tdelivered\x12\x18\n" +
 	"\awaiting\x18\x05 \x03(\tR\awaiting\x12\x1b\n" +
-	"\tbeaten_by\x18\x06 \x03(\tR\bbeatenBy2\xf0\x04\n" +
+	"\tbeaten_by\x18\x06 \x03(\tR\bbeatenBy\x12\"\n" +
+	"\fdisconnected\x18\a \x01(\rR\fdisconnected\x12\x1a\n" +
+	"\bwarnings\x18\b \x03(\tR\bwarnings\"\xb4\x01\n" +
+	"\x17ExplainIntentionRequest\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\tR\x02to\x12\x12\n" +
+	"\x04port\x18\x03 \x01(\rR\x04port\x12\x16\n" +
+	"\x06method\x18\x04 \x01(\tR\x06method\x12\x12\n" +
+	"\x04path\x18\x05 \x01(\tR\x04path\x125\n" +
+	"\aheaders\x18\x06 \x03(\v2\x1b.countersign.mesh.v1.HeaderR\aheaders\"\xed\x03\n" +
+	"\x18ExplainIntentionResponse\x12S\n" +
+	"\bdecision\x18\x01 \x01(\v27.countersign.admin.v1.ExplainIntentionResponse.DecisionR\bdecision\x12O\n" +
+	"\x06shadow\x18\x02 \x01(\v27.countersign.admin.v1.ExplainIntentionResponse.DecisionR\x06shadow\x12I\n" +
+	"\x05rules\x18\x03 \x03(\v23.countersign.admin.v1.ExplainIntentionResponse.RuleR\x05rules\x12\x18\n" +
+	"\aomitted\x18\x04 \x01(\rR\aomitted\x12\x1a\n" +
+	"\bwarnings\x18\x05 \x03(\tR\bwarnings\x1aP\n" +
+	"\bDecision\x12\x18\n" +
+	"\averdict\x18\x01 \x01(\tR\averdict\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x12\n" +
+	"\x04rule\x18\x03 \x01(\tR\x04rule\x1aX\n" +
+	"\x04Rule\x12\x12\n" +
+	"\x04part\x18\x01 \x01(\tR\x04part\x12<\n" +
+	"\tintention\x18\x02 \x01(\v2\x1e.countersign.mesh.v1.IntentionR\tintention\"i\n" +
+	"\x12ListTrafficRequest\x12/\n" +
+	"\x05since\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05since\x12\x12\n" +
+	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
+	"\x02to\x18\x03 \x01(\tR\x02to\"a\n" +
+	"\x13ListTrafficResponse\x126\n" +
+	"\atraffic\x18\x01 \x03(\v2\x1c.countersign.mesh.v1.TrafficR\atraffic\x12\x12\n" +
+	"\x04gaps\x18\x02 \x03(\tR\x04gaps2\xb4\a\n" +
 	"\n" +
 	"Intentions\x12h\n" +
 	"\x0fCreateIntention\x12).countersign.admin.v1.PutIntentionRequest\x1a*.countersign.admin.v1.PutIntentionResponse\x12h\n" +
@@ -514,7 +945,10 @@ const file_api_admin_v1_intention_proto_rawDesc = "" +
 	"\x0fDeleteIntention\x12&.countersign.admin.v1.IntentionRequest\x1a\x1e.countersign.mesh.v1.Intention\x12V\n" +
 	"\fGetIntention\x12&.countersign.admin.v1.IntentionRequest\x1a\x1e.countersign.mesh.v1.Intention\x12k\n" +
 	"\x0eListIntentions\x12+.countersign.admin.v1.ListIntentionsRequest\x1a,.countersign.admin.v1.ListIntentionsResponse\x12n\n" +
-	"\x0fIntentionStatus\x12,.countersign.admin.v1.IntentionStatusRequest\x1a-.countersign.admin.v1.IntentionStatusResponseB1Z/countersign.io/countersign/api/admin/v1;adminv1b\x06proto3"
+	"\x0fIntentionStatus\x12,.countersign.admin.v1.IntentionStatusRequest\x1a-.countersign.admin.v1.IntentionStatusResponse\x12i\n" +
+	"\x10PreviewIntention\x12).countersign.admin.v1.PutIntentionRequest\x1a*.countersign.admin.v1.PutIntentionResponse\x12q\n" +
+	"\x10ExplainIntention\x12-.countersign.admin.v1.ExplainIntentionRequest\x1a..countersign.admin.v1.ExplainIntentionResponse\x12d\n" +
+	"\vListTraffic\x12(.countersign.admin.v1.ListTrafficRequest\x1a).countersign.admin.v1.ListTrafficResponse0\x01B1Z/countersign.io/countersign/api/admin/v1;adminv1b\x06proto3"
 
 var (
 	file_api_admin_v1_intention_proto_rawDescOnce sync.Once
@@ -528,40 +962,62 @@ func file_api_admin_v1_intention_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_intention_proto_rawDescData
 }
 
-var file_api_admin_v1_intention_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_api_admin_v1_intention_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_api_admin_v1_intention_proto_goTypes = []any{
-	(*PutIntentionRequest)(nil),            // 0: countersign.admin.v1.PutIntentionRequest
-	(*PutIntentionResponse)(nil),           // 1: countersign.admin.v1.PutIntentionResponse
-	(*IntentionRequest)(nil),               // 2: countersign.admin.v1.IntentionRequest
-	(*ListIntentionsRequest)(nil),          // 3: countersign.admin.v1.ListIntentionsRequest
-	(*ListIntentionsResponse)(nil),         // 4: countersign.admin.v1.ListIntentionsResponse
-	(*IntentionStatusRequest)(nil),         // 5: countersign.admin.v1.IntentionStatusRequest
-	(*IntentionStatusResponse)(nil),        // 6: countersign.admin.v1.IntentionStatusResponse
-	(*IntentionStatusResponse_Status)(nil), // 7: countersign.admin.v1.IntentionStatusResponse.Status
-	(*v1.Intention)(nil),                   // 8: countersign.mesh.v1.Intention
+	(*PutIntentionRequest)(nil),               // 0: countersign.admin.v1.PutIntentionRequest
+	(*PutIntentionResponse)(nil),              // 1: countersign.admin.v1.PutIntentionResponse
+	(*IntentionRequest)(nil),                  // 2: countersign.admin.v1.IntentionRequest
+	(*ListIntentionsRequest)(nil),             // 3: countersign.admin.v1.ListIntentionsRequest
+	(*ListIntentionsResponse)(nil),            // 4: countersign.admin.v1.ListIntentionsResponse
+	(*IntentionStatusRequest)(nil),            // 5: countersign.admin.v1.IntentionStatusRequest
+	(*IntentionStatusResponse)(nil),           // 6: countersign.admin.v1.IntentionStatusResponse
+	(*ExplainIntentionRequest)(nil),           // 7: countersign.admin.v1.ExplainIntentionRequest
+	(*ExplainIntentionResponse)(nil),          // 8: countersign.admin.v1.ExplainIntentionResponse
+	(*ListTrafficRequest)(nil),                // 9: countersign.admin.v1.ListTrafficRequest
+	(*ListTrafficResponse)(nil),               // 10: countersign.admin.v1.ListTrafficResponse
+	(*IntentionStatusResponse_Status)(nil),    // 11: countersign.admin.v1.IntentionStatusResponse.Status
+	(*ExplainIntentionResponse_Decision)(nil), // 12: countersign.admin.v1.ExplainIntentionResponse.Decision
+	(*ExplainIntentionResponse_Rule)(nil),     // 13: countersign.admin.v1.ExplainIntentionResponse.Rule
+	(*v1.Intention)(nil),                      // 14: countersign.mesh.v1.Intention
+	(*v1.Header)(nil),                         // 15: countersign.mesh.v1.Header
+	(*durationpb.Duration)(nil),               // 16: google.protobuf.Duration
+	(*v1.Traffic)(nil),                        // 17: countersign.mesh.v1.Traffic
 }
 var file_api_admin_v1_intention_proto_depIdxs = []int32{
-	8,  // 0: countersign.admin.v1.PutIntentionRequest.intention:type_name -> countersign.mesh.v1.Intention
-	8,  // 1: countersign.admin.v1.PutIntentionResponse.intention:type_name -> countersign.mesh.v1.Intention
-	8,  // 2: countersign.admin.v1.ListIntentionsResponse.intentions:type_name -> countersign.mesh.v1.Intention
-	7,  // 3: countersign.admin.v1.IntentionStatusResponse.statuses:type_name -> countersign.admin.v1.IntentionStatusResponse.Status
-	0,  // 4: countersign.admin.v1.Intentions.CreateIntention:input_type -> countersign.admin.v1.PutIntentionRequest
-	0,  // 5: countersign.admin.v1.Intentions.UpdateIntention:input_type -> countersign.admin.v1.PutIntentionRequest
-	2,  // 6: countersign.admin.v1.Intentions.DeleteIntention:input_type -> countersign.admin.v1.IntentionRequest
-	2,  // 7: countersign.admin.v1.Intentions.GetIntention:input_type -> countersign.admin.v1.IntentionRequest
-	3,  // 8: countersign.admin.v1.Intentions.ListIntentions:input_type -> countersign.admin.v1.ListIntentionsRequest
-	5,  // 9: countersign.admin.v1.Intentions.IntentionStatus:input_type -> countersign.admin.v1.IntentionStatusRequest
-	1,  // 10: countersign.admin.v1.Intentions.CreateIntention:output_type -> countersign.admin.v1.PutIntentionResponse
-	1,  // 11: countersign.admin.v1.Intentions.UpdateIntention:output_type -> countersign.admin.v1.PutIntentionResponse
-	8,  // 12: countersign.admin.v1.Intentions.DeleteIntention:output_type -> countersign.mesh.v1.Intention
-	8,  // 13: countersign.admin.v1.Intentions.GetIntention:output_type -> countersign.mesh.v1.Intention
-	4,  // 14: countersign.admin.v1.Intentions.ListIntentions:output_type -> countersign.admin.v1.ListIntentionsResponse
-	6,  // 15: countersign.admin.v1.Intentions.IntentionStatus:output_type -> countersign.admin.v1.IntentionStatusResponse
-	10, // [10:16] is the sub-list for method output_type
-	4,  // [4:10] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	14, // 0: countersign.admin.v1.PutIntentionRequest.intention:type_name -> countersign.mesh.v1.Intention
+	14, // 1: countersign.admin.v1.PutIntentionResponse.intention:type_name -> countersign.mesh.v1.Intention
+	14, // 2: countersign.admin.v1.ListIntentionsResponse.intentions:type_name -> countersign.mesh.v1.Intention
+	11, // 3: countersign.admin.v1.IntentionStatusResponse.statuses:type_name -> countersign.admin.v1.IntentionStatusResponse.Status
+	15, // 4: countersign.admin.v1.ExplainIntentionRequest.headers:type_name -> countersign.mesh.v1.Header
+	12, // 5: countersign.admin.v1.ExplainIntentionResponse.decision:type_name -> countersign.admin.v1.ExplainIntentionResponse.Decision
+	12, // 6: countersign.admin.v1.ExplainIntentionResponse.shadow:type_name -> countersign.admin.v1.ExplainIntentionResponse.Decision
+	13, // 7: countersign.admin.v1.ExplainIntentionResponse.rules:type_name -> countersign.admin.v1.ExplainIntentionResponse.Rule
+	16, // 8: countersign.admin.v1.ListTrafficRequest.since:type_name -> google.protobuf.Duration
+	17, // 9: countersign.admin.v1.ListTrafficResponse.traffic:type_name -> countersign.mesh.v1.Traffic
+	14, // 10: countersign.admin.v1.ExplainIntentionResponse.Rule.intention:type_name -> countersign.mesh.v1.Intention
+	0,  // 11: countersign.admin.v1.Intentions.CreateIntention:input_type -> countersign.admin.v1.PutIntentionRequest
+	0,  // 12: countersign.admin.v1.Intentions.UpdateIntention:input_type -> countersign.admin.v1.PutIntentionRequest
+	2,  // 13: countersign.admin.v1.Intentions.DeleteIntention:input_type -> countersign.admin.v1.IntentionRequest
+	2,  // 14: countersign.admin.v1.Intentions.GetIntention:input_type -> countersign.admin.v1.IntentionRequest
+	3,  // 15: countersign.admin.v1.Intentions.ListIntentions:input_type -> countersign.admin.v1.ListIntentionsRequest
+	5,  // 16: countersign.admin.v1.Intentions.IntentionStatus:input_type -> countersign.admin.v1.IntentionStatusRequest
+	0,  // 17: countersign.admin.v1.Intentions.PreviewIntention:input_type -> countersign.admin.v1.PutIntentionRequest
+	7,  // 18: countersign.admin.v1.Intentions.ExplainIntention:input_type -> countersign.admin.v1.ExplainIntentionRequest
+	9,  // 19: countersign.admin.v1.Intentions.ListTraffic:input_type -> countersign.admin.v1.ListTrafficRequest
+	1,  // 20: countersign.admin.v1.Intentions.CreateIntention:output_type -> countersign.admin.v1.PutIntentionResponse
+	1,  // 21: countersign.admin.v1.Intentions.UpdateIntention:output_type -> countersign.admin.v1.PutIntentionResponse
+	14, // 22: countersign.admin.v1.Intentions.DeleteIntention:output_type -> countersign.mesh.v1.Intention
+	14, // 23: countersign.admin.v1.Intentions.GetIntention:output_type -> countersign.mesh.v1.Intention
+	4,  // 24: countersign.admin.v1.Intentions.ListIntentions:output_type -> countersign.admin.v1.ListIntentionsResponse
+	6,  // 25: countersign.admin.v1.Intentions.IntentionStatus:output_type -> countersign.admin.v1.IntentionStatusResponse
+	1,  // 26: countersign.admin.v1.Intentions.PreviewIntention:output_type -> countersign.admin.v1.PutIntentionResponse
+	8,  // 27: countersign.admin.v1.Intentions.ExplainIntention:output_type -> countersign.admin.v1.ExplainIntentionResponse
+	10, // 28: countersign.admin.v1.Intentions.ListTraffic:output_type -> countersign.admin.v1.ListTrafficResponse
+	20, // [20:29] is the sub-list for method output_type
+	11, // [11:20] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_intention_proto_init() }
@@ -575,7 +1031,7 @@ func file_api_admin_v1_intention_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_intention_proto_rawDesc), len(file_api_admin_v1_intention_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

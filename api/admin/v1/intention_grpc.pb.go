@@ -20,12 +20,15 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Intentions_CreateIntention_FullMethodName = "/countersign.admin.v1.Intentions/CreateIntention"
-	Intentions_UpdateIntention_FullMethodName = "/countersign.admin.v1.Intentions/UpdateIntention"
-	Intentions_DeleteIntention_FullMethodName = "/countersign.admin.v1.Intentions/DeleteIntention"
-	Intentions_GetIntention_FullMethodName    = "/countersign.admin.v1.Intentions/GetIntention"
-	Intentions_ListIntentions_FullMethodName  = "/countersign.admin.v1.Intentions/ListIntentions"
-	Intentions_IntentionStatus_FullMethodName = "/countersign.admin.v1.Intentions/IntentionStatus"
+	Intentions_CreateIntention_FullMethodName  = "/countersign.admin.v1.Intentions/CreateIntention"
+	Intentions_UpdateIntention_FullMethodName  = "/countersign.admin.v1.Intentions/UpdateIntention"
+	Intentions_DeleteIntention_FullMethodName  = "/countersign.admin.v1.Intentions/DeleteIntention"
+	Intentions_GetIntention_FullMethodName     = "/countersign.admin.v1.Intentions/GetIntention"
+	Intentions_ListIntentions_FullMethodName   = "/countersign.admin.v1.Intentions/ListIntentions"
+	Intentions_IntentionStatus_FullMethodName  = "/countersign.admin.v1.Intentions/IntentionStatus"
+	Intentions_PreviewIntention_FullMethodName = "/countersign.admin.v1.Intentions/PreviewIntention"
+	Intentions_ExplainIntention_FullMethodName = "/countersign.admin.v1.Intentions/ExplainIntention"
+	Intentions_ListTraffic_FullMethodName      = "/countersign.admin.v1.Intentions/ListTraffic"
 )
 
 // IntentionsClient is the client API for Intentions service.
@@ -34,6 +37,7 @@ const (
 //
 // Intentions manages the rules about who may call whom.
 type IntentionsClient interface {
+	// CreateIntention generates an ID if the rule has none. With an ID, the same call can be repeated without an error.
 	CreateIntention(ctx context.Context, in *PutIntentionRequest, opts ...grpc.CallOption) (*PutIntentionResponse, error)
 	// UpdateIntention replaces a rule. If the rule in the request has a revision, the stored one must have the same.
 	UpdateIntention(ctx context.Context, in *PutIntentionRequest, opts ...grpc.CallOption) (*PutIntentionResponse, error)
@@ -42,6 +46,12 @@ type IntentionsClient interface {
 	ListIntentions(ctx context.Context, in *ListIntentionsRequest, opts ...grpc.CallOption) (*ListIntentionsResponse, error)
 	// IntentionStatus asks every member which agents have the rules.
 	IntentionStatus(ctx context.Context, in *IntentionStatusRequest, opts ...grpc.CallOption) (*IntentionStatusResponse, error)
+	// PreviewIntention checks a new rule, or the replacement of the one with its ID, and stores nothing.
+	PreviewIntention(ctx context.Context, in *PutIntentionRequest, opts ...grpc.CallOption) (*PutIntentionResponse, error)
+	// ExplainIntention decides a connection or a request as a proxy would now.
+	ExplainIntention(ctx context.Context, in *ExplainIntentionRequest, opts ...grpc.CallOption) (*ExplainIntentionResponse, error)
+	// ListTraffic adds up the connect records in the audit logs of all members.
+	ListTraffic(ctx context.Context, in *ListTrafficRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ListTrafficResponse], error)
 }
 
 type intentionsClient struct {
@@ -112,12 +122,52 @@ func (c *intentionsClient) IntentionStatus(ctx context.Context, in *IntentionSta
 	return out, nil
 }
 
+func (c *intentionsClient) PreviewIntention(ctx context.Context, in *PutIntentionRequest, opts ...grpc.CallOption) (*PutIntentionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PutIntentionResponse)
+	err := c.cc.Invoke(ctx, Intentions_PreviewIntention_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *intentionsClient) ExplainIntention(ctx context.Context, in *ExplainIntentionRequest, opts ...grpc.CallOption) (*ExplainIntentionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExplainIntentionResponse)
+	err := c.cc.Invoke(ctx, Intentions_ExplainIntention_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *intentionsClient) ListTraffic(ctx context.Context, in *ListTrafficRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ListTrafficResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Intentions_ServiceDesc.Streams[0], Intentions_ListTraffic_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ListTrafficRequest, ListTrafficResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Intentions_ListTrafficClient = grpc.ServerStreamingClient[ListTrafficResponse]
+
 // IntentionsServer is the server API for Intentions service.
 // All implementations must embed UnimplementedIntentionsServer
 // for forward compatibility.
 //
 // Intentions manages the rules about who may call whom.
 type IntentionsServer interface {
+	// CreateIntention generates an ID if the rule has none. With an ID, the same call can be repeated without an error.
 	CreateIntention(context.Context, *PutIntentionRequest) (*PutIntentionResponse, error)
 	// UpdateIntention replaces a rule. If the rule in the request has a revision, the stored one must have the same.
 	UpdateIntention(context.Context, *PutIntentionRequest) (*PutIntentionResponse, error)
@@ -126,6 +176,12 @@ type IntentionsServer interface {
 	ListIntentions(context.Context, *ListIntentionsRequest) (*ListIntentionsResponse, error)
 	// IntentionStatus asks every member which agents have the rules.
 	IntentionStatus(context.Context, *IntentionStatusRequest) (*IntentionStatusResponse, error)
+	// PreviewIntention checks a new rule, or the replacement of the one with its ID, and stores nothing.
+	PreviewIntention(context.Context, *PutIntentionRequest) (*PutIntentionResponse, error)
+	// ExplainIntention decides a connection or a request as a proxy would now.
+	ExplainIntention(context.Context, *ExplainIntentionRequest) (*ExplainIntentionResponse, error)
+	// ListTraffic adds up the connect records in the audit logs of all members.
+	ListTraffic(*ListTrafficRequest, grpc.ServerStreamingServer[ListTrafficResponse]) error
 	mustEmbedUnimplementedIntentionsServer()
 }
 
@@ -153,6 +209,15 @@ func (UnimplementedIntentionsServer) ListIntentions(context.Context, *ListIntent
 }
 func (UnimplementedIntentionsServer) IntentionStatus(context.Context, *IntentionStatusRequest) (*IntentionStatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method IntentionStatus not implemented")
+}
+func (UnimplementedIntentionsServer) PreviewIntention(context.Context, *PutIntentionRequest) (*PutIntentionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PreviewIntention not implemented")
+}
+func (UnimplementedIntentionsServer) ExplainIntention(context.Context, *ExplainIntentionRequest) (*ExplainIntentionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ExplainIntention not implemented")
+}
+func (UnimplementedIntentionsServer) ListTraffic(*ListTrafficRequest, grpc.ServerStreamingServer[ListTrafficResponse]) error {
+	return status.Error(codes.Unimplemented, "method ListTraffic not implemented")
 }
 func (UnimplementedIntentionsServer) mustEmbedUnimplementedIntentionsServer() {}
 func (UnimplementedIntentionsServer) testEmbeddedByValue()                    {}
@@ -283,6 +348,53 @@ func _Intentions_IntentionStatus_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Intentions_PreviewIntention_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PutIntentionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(IntentionsServer).PreviewIntention(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Intentions_PreviewIntention_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(IntentionsServer).PreviewIntention(ctx, req.(*PutIntentionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Intentions_ExplainIntention_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExplainIntentionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(IntentionsServer).ExplainIntention(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Intentions_ExplainIntention_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(IntentionsServer).ExplainIntention(ctx, req.(*ExplainIntentionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Intentions_ListTraffic_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ListTrafficRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(IntentionsServer).ListTraffic(m, &grpc.GenericServerStream[ListTrafficRequest, ListTrafficResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Intentions_ListTrafficServer = grpc.ServerStreamingServer[ListTrafficResponse]
+
 // Intentions_ServiceDesc is the grpc.ServiceDesc for Intentions service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -314,7 +426,21 @@ var Intentions_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "IntentionStatus",
 			Handler:    _Intentions_IntentionStatus_Handler,
 		},
+		{
+			MethodName: "PreviewIntention",
+			Handler:    _Intentions_PreviewIntention_Handler,
+		},
+		{
+			MethodName: "ExplainIntention",
+			Handler:    _Intentions_ExplainIntention_Handler,
+		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "ListTraffic",
+			Handler:       _Intentions_ListTraffic_Handler,
+			ServerStreams: true,
+		},
+	},
 	Metadata: "api/admin/v1/intention.proto",
 }

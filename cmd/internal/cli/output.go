@@ -126,7 +126,11 @@ const (
 	ExitNotFound    = 3
 	ExitDenied      = 4 // not authenticated or not permitted
 	ExitUnavailable = 5 // try again
+	ExitCallDenied  = 6 // the answer of intention check
 )
+
+// ErrCallDenied is the answer "no" to whether one service may call another. The command itself was permitted.
+var ErrCallDenied = errors.New("the call is denied")
 
 // Code is an exit code and what it means.
 type Code struct {
@@ -147,6 +151,7 @@ func ExitCodes() []Code {
 		{ExitNotFound, "what was named is not there"},
 		{ExitDenied, "not authenticated, or not permitted"},
 		{ExitUnavailable, "nobody answers, or cannot decide now: try again, or another member"},
+		{ExitCallDenied, "of `intention check`: the rules deny the call"},
 	}
 }
 
@@ -163,6 +168,8 @@ func ExitCode(err error) int {
 		return ExitDenied
 	case errors.Is(err, identity.ErrUnavailable):
 		return ExitUnavailable
+	case errors.Is(err, ErrCallDenied):
+		return ExitCallDenied
 	}
 	return ExitFailure
 }

@@ -1,0 +1,232 @@
+// Package rules serves the intentions to admins: it stores them, explains their decisions, and collects from all
+// members which agents have them and what traffic was seen. Package rpc has authorized each call before its handler
+// runs. Package push delivers the rules.
+package rules
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
+)
+
+const (
+	defaultPage = 500
+	maxPage     = 1000
+	// messageBytes is the size at which a page or a part of a stream is full, well below gRPC's limit of 4 MiB.
+	messageBytes = 1 << 20
+)
+
+// Config is what a Service needs. All of it is required.
+type Config struct {
+	peers.Self
+	State   State
+	Cluster Cluster
+	// CurrentMember refuses a caller that is not a member now. After it, State has every acknowledged write.
+	CurrentMember func(context.Context, rpc.Caller) (string, error)
+	// Delivery lists this member's agents that serve a proxy under the pattern.
+	Delivery func(to identity.Pattern, revision uint64) []usage.Delivery
+	// QueryAudit is Query of this member's audit.Log.
+	QueryAudit func(ctx context.Context, q audit.Query, f func(line []byte) error) error
+}
+
+// State is the replicated state; package store documents the methods.
+type State interface {
+	Reads
+	Writes
+	Federated(trustDomain string) *identity.Bundle
+}
+
+// Reads include the expired rules that are not swept yet.
+type Reads interface {
+	Intention(id string) (*identity.Intention, bool)
+	Intentions(after string, limit int) (page []*identity.Intention, next string)
+	IntentionsTo(spiffeID string) []*identity.Intention
+	IntentionsBetween(from, to string, limit int) []*identity.Intention
+	IntentionUsage() (count int, share float64)
+}
+
+// Writes must validate and normalize the rule.
+type Writes interface {
+	CheckIntention(now time.Time, r identity.Intention) (identity.Intention, error)
+	CreateIntention(ctx context.Context, now time.Time, r identity.Intention) (identity.Intention, error)
+	UpdateIntention(ctx context.Context, now time.Time, r identity.Intention,
+		ifRevision uint64) (identity.Intention, error)
+	DeleteIntention(ctx context.Context, id string) (identity.Intention, error)
+}
+
+// Cluster reaches the other members. peers.View implements it.
+type Cluster interface {
+	Members() []peers.MemberStatus
+	Dial(context.Context, identity.Member) (*grpc.ClientConn, error)
+}
+
+// Service serves the Intentions API for admins and the Rules API for members.
+type Service struct {
+	cfg         Config
+	scans       chan struct{} // one element for each reading of the audit log
+	collections chan struct{} // one element for each ListTraffic
+}
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, scans: make(chan struct{}, maxScans), collections: make(chan struct{}, maxCollections)}
+}
+
+// CreateIntention stores a new rule, and generates its ID unless the caller chose one.
+func (s *Service) CreateIntention(ctx context.Context,
+	req *adminv1.PutIntentionRequest) (*adminv1.PutIntentionResponse, error) {
+	r := api.IntentionFromWire(req.Intention)
+	r.ID = cmp.Or(r.ID, rand.Text())
+	r, err := s.cfg.State.CreateIntention(ctx, s.cfg.Now(), r)
+	if err != nil {
+		return nil, fmt.Errorf("creating the intention: %w", err)
+	}
+	s.recordChange(ctx, "intention created", &r)
+	return s.putResponse(&r), nil
+}
+
+// UpdateIntention replaces a rule.
+func (s *Service) UpdateIntention(ctx context.Context,
+	req *adminv1.PutIntentionRequest) (*adminv1.PutIntentionResponse, error) {
+	r := s.replacement(req)
+	r, err := s.cfg.State.UpdateIntention(ctx, s.cfg.Now(), r, r.Revision)
+	if err != nil {
+		return nil, fmt.Errorf("updating the intention: %w", err)
+	}
+	s.recordChange(ctx, "intention updated", &r)
+	return s.putResponse(&r), nil
+}
+
+// PreviewIntention checks a new rule, or the replacement of the one with its ID.
+func (s *Service) PreviewIntention(_ context.Context,
+	req *adminv1.PutIntentionRequest) (*adminv1.PutIntentionResponse, error) {
+	r := s.replacement(req)
+	r.ID = cmp.Or(r.ID, rand.Text())
+	r, err := s.cfg.State.CheckIntention(s.cfg.Now(), r)
+	if err != nil {
+		return nil, err
+	}
+	r.ID = req.Intention.GetId()
+	return s.putResponse(&r), nil
+}
+
+// replacement returns the request's rule. Omitting the manager does not remove it.
+func (s *Service) replacement(req *adminv1.PutIntentionRequest) identity.Intention {
+	r := api.IntentionFromWire(req.Intention)
+	if old, ok := s.cfg.State.Intention(r.ID); ok {
+		r.ManagedBy = cmp.Or(r.ManagedBy, old.ManagedBy)
+	}
+	return r
+}
+
+func (s *Service) putResponse(r *identity.Intention) *adminv1.PutIntentionResponse {
+	return &adminv1.PutIntentionResponse{Intention: api.IntentionToWire(r), Warnings: s.warnings(r)}
+}
+
+func (s *Service) recordChange(ctx context.Context, message string, r *identity.Intention) {
+	for _, subject := range []string{r.ID, string(r.From), string(r.To)} {
+		rpc.About(ctx, subject)
+	}
+	s.cfg.Log.Info(message, "intention", r.ID, "action", r.Action, "from", r.From, "to", r.To)
+}
+
+// DeleteIntention deletes a rule and returns it. The audit record says what the rule was.
+func (s *Service) DeleteIntention(ctx context.Context, req *adminv1.IntentionRequest) (*meshv1.Intention, error) {
+	r, err := s.cfg.State.DeleteIntention(ctx, req.Id)
+	if err != nil {
+		return nil, fmt.Errorf("deleting the intention: %w", err)
+	}
+	s.recordChange(ctx, "intention deleted", &r)
+	out := api.IntentionToWire(&r)
+	rpc.About(ctx, "", rpc.IntentionDetails(out)...)
+	return out, nil
+}
+
+// GetIntention returns one rule.
+func (s *Service) GetIntention(_ context.Context, req *adminv1.IntentionRequest) (*meshv1.Intention, error) {
+	r, ok := s.cfg.State.Intention(req.Id)
+	if !ok {
+		return nil, fmt.Errorf("%w: intention %.80q: list the intentions to see which there are",
+			identity.ErrNotFound, req.Id)
+	}
+	return api.IntentionToWire(r), nil
+}
+
+// ListIntentions lists rules by ID. A page of large rules is shorter than asked for.
+func (s *Service) ListIntentions(ctx context.Context,
+	req *adminv1.ListIntentionsRequest) (*adminv1.ListIntentionsResponse, error) {
+	names, err := parseFilter(req.From, req.To)
+	if err != nil {
+		return nil, err
+	}
+	if req.PageSize < 0 || req.PageSize > maxPage {
+		return nil, fmt.Errorf("%w: page size %d: want 0 to %d", identity.ErrInvalid, req.PageSize, maxPage)
+	}
+	resp, limit, size := &adminv1.ListIntentionsResponse{}, cmp.Or(int(req.PageSize), defaultPage), 0
+	for after := req.PageToken; ctx.Err() == nil; {
+		page, next := s.cfg.State.Intentions(after, maxPage)
+		for _, r := range page {
+			if !overlap(names.from, r.From) || !overlap(names.to, r.To) ||
+				!strings.HasPrefix(r.ManagedBy, req.ManagedBy) {
+				continue
+			}
+			if n := len(resp.Intentions); n == limit || size >= messageBytes {
+				resp.NextPageToken = resp.Intentions[n-1].Id
+				return resp, nil
+			}
+			w := api.IntentionToWire(r)
+			resp.Intentions, size = append(resp.Intentions, w), size+proto.Size(w)
+		}
+		if after = next; after == "" {
+			return resp, nil
+		}
+	}
+	return nil, ctx.Err()
+}
+
+// filter selects rules or traffic by their names.
+type filter struct{ from, to identity.Pattern }
+
+func parseFilter(from, to string) (f filter, err error) {
+	parse := func(field, text string) identity.Pattern {
+		if text == "" {
+			return "*"
+		}
+		p, fault := identity.ParsePattern(text)
+		if fault != nil {
+			err = errors.Join(err, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, field, fault))
+		}
+		return p
+	}
+	f = filter{parse("from", from), parse("to", to)}
+	return f, err
+}
+
+func overlap(a, b identity.Pattern) bool { return a.Matches(string(b)) || b.Matches(string(a)) }
+
+// Examine warns before the store refuses new rules.
+func (s *Service) Examine(_ context.Context, x *checkup.Report) {
+	if count, share := s.cfg.State.IntentionUsage(); share >= 0.9 {
+		x.Add(checkup.Warning, "cluster",
+			fmt.Sprintf("%d intentions use %.0f%% of their room; at 100%% only operators' denies can be added",
+				count, 100*share),
+			"delete some (countersign intention list), or replace many by one with a prefix")
+	}
+}

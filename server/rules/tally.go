@@ -1,0 +1,108 @@
+package rules
+
+import (
+	"fmt"
+	"hash/maphash"
+	"math"
+
+	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+)
+
+// tallyBytes bounds the allowed flows of a tally, about 50,000 of them. Denied flows have the same room of their own,
+// so that a scanner cannot crowd out the traffic that a change would break.
+const tallyBytes = 24 << 20
+
+// tally adds up traffic by flow, in bounded memory. The zero value is empty.
+type tally struct {
+	flows           map[identity.Flow]*identity.Traffic
+	allowed, denied int    // bytes in use
+	omitted         uint64 // the count of the flows that found no room
+}
+
+func flowBytes(f *identity.Flow) int {
+	const fixed = 350
+	return fixed + len(f.From) + len(f.To) + len(f.Method) + len(f.Path) + len(f.Rule) + len(f.Reason) +
+		len(f.ShadowRule)
+}
+
+// addCounts does not wrap around: the counts are the agents' claims.
+func addCounts(a, b uint64) uint64 { return a + min(b, math.MaxUint64-a) }
+
+func (t *tally) add(seen identity.Traffic) {
+	if sum := t.flows[seen.Flow]; sum != nil {
+		sum.Count = addCounts(sum.Count, seen.Count)
+		if seen.First.Before(sum.First) {
+			sum.First, sum.Address = seen.First, seen.Address
+		}
+		if seen.Last.After(sum.Last) {
+			sum.Last = seen.Last
+		}
+		return
+	}
+	used := &t.allowed
+	if seen.Denied {
+		used = &t.denied
+	}
+	if *used >= tallyBytes {
+		t.omitted = addCounts(t.omitted, seen.Count)
+		return
+	}
+	if t.flows == nil {
+		t.flows = map[identity.Flow]*identity.Traffic{}
+	}
+	*used += flowBytes(&seen.Flow)
+	t.flows[seen.Flow] = new(seen)
+}
+
+// send passes on the flows in parts, in no order. The last part, which may be empty, comes with the gaps.
+func (t *tally) send(gaps []string, f func(part []*meshv1.Traffic, gaps []string) error) error {
+	var part []*meshv1.Traffic
+	size := 0
+	for _, sum := range t.flows {
+		part = append(part, api.TrafficToWire(sum))
+		if size += flowBytes(&sum.Flow); size >= messageBytes {
+			if err := f(part, nil); err != nil {
+				return err
+			}
+			part, size = nil, 0
+		}
+	}
+	if t.omitted > 0 {
+		gaps = append(gaps, fmt.Sprintf("%d connections or requests are left out, because there are too many "+
+			"different ones: narrow the question with --to, --from or --since", t.omitted))
+	}
+	return f(part, gaps)
+}
+
+// recentRecords is the least number of records among which a repetition is noticed.
+const recentRecords = 1 << 17
+
+// repeats recognizes the records that an agent sent twice because it got no answer.
+type repeats struct {
+	seed         maphash.Seed
+	newer, older map[uint64]bool
+}
+
+func newRepeats() *repeats { return &repeats{seed: maphash.MakeSeed(), newer: map[uint64]bool{}} }
+
+// seen remembers a record, and reports whether it came before.
+func (r *repeats) seen(caller, report string, flow identity.Flow) bool {
+	if report == "" {
+		return false
+	}
+	type record struct {
+		caller, report string
+		flow           identity.Flow
+	}
+	key := maphash.Comparable(r.seed, record{caller, report, flow})
+	if r.newer[key] || r.older[key] {
+		return true
+	}
+	if len(r.newer) >= recentRecords {
+		r.newer, r.older = map[uint64]bool{}, r.newer
+	}
+	r.newer[key] = true
+	return false
+}
