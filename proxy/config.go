@@ -1,0 +1,145 @@
+package proxy
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"strconv"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+)
+
+// Config describes a proxy. Run closes the listeners. They must be TCP or Unix stream listeners of package net, whose
+// default keep-alive is what detects a peer that has vanished.
+type Config struct {
+	Inbound  []Inbound
+	Outbound []Outbound
+	Limits   Limits
+	Log      *slog.Logger     // nil: no log
+	Now      func() time.Time // nil: time.Now; for certificates, rules and records
+}
+
+// Inbound accepts mutual TLS, decides, and forwards to the program in plain.
+type Inbound struct {
+	Listener net.Listener
+	Target   string // the program's host:port; rules see this port
+	Protocol Protocol
+	// XFCC tells the program the caller's name in X-Forwarded-Client-Cert. Every connection must then carry HTTP.
+	XFCC bool
+	// ProxyProtocol starts each connection to the program with a PROXY v2 header. Its TLV of type TLVSPIFFEID holds
+	// the caller's name.
+	ProxyProtocol bool
+}
+
+// Outbound accepts plain connections and forwards them by mutual TLS to one name.
+type Outbound struct {
+	Listener net.Listener
+	Target   string      // host:port of the destination's inbound proxy, or of any server with an SVID
+	ID       spiffeid.ID // the name that the destination must prove
+}
+
+// Protocol says what the program behind an inbound listener speaks. It selects the answer to a TLS client's ALPN
+// offer and nothing else: the proxy never translates, so the program gets the protocol that the client speaks.
+type Protocol string
+
+// The protocols.
+const (
+	// ProtocolAuto selects HTTP/1.1 if the client offers it, as curl does. Otherwise it selects h2, which is all
+	// that gRPC offers, or else the first offer.
+	ProtocolAuto  Protocol = ""
+	ProtocolTCP   Protocol = "tcp"   // no answer
+	ProtocolHTTP1 Protocol = "http1" // HTTP/1.1 only
+	ProtocolHTTP2 Protocol = "http2" // HTTP/2 without TLS (h2c), and HTTP/1.1 for clients that offer nothing else
+)
+
+// ParseProtocol reads auto, tcp, http1 or http2.
+func ParseProtocol(s string) (Protocol, error) {
+	switch p := Protocol(s); p {
+	case "auto":
+		return ProtocolAuto, nil
+	case ProtocolAuto, ProtocolTCP, ProtocolHTTP1, ProtocolHTTP2:
+		return p, nil
+	}
+	return "", fmt.Errorf("protocol %.20q: want auto, tcp, http1 or http2", s)
+}
+
+// Limits bounds what callers can use. A zero field takes its value from DefaultLimits.
+type Limits struct {
+	// Connections is the number of open connections in each direction. Each takes two file descriptors.
+	Connections int
+	// PerSource is the number of inbound connections of one SPIFFE ID. Its default is three quarters of Connections.
+	PerSource int
+	// Handshakes is the number of inbound connections that have not proven a name yet. They do not count as
+	// Connections. One more closes the oldest of the address that has the most.
+	Handshakes       int
+	HandshakeTimeout time.Duration
+	DialTimeout      time.Duration
+	HeaderTimeout    time.Duration // for the head of a request, where HTTP is parsed
+	HeaderBytes      int           // of the head of a request, where HTTP is parsed
+	// HalfCloseTimeout ends a connection that one side has closed and on which the other has sent nothing since.
+	HalfCloseTimeout time.Duration
+	// Drain is how long Run lets open connections finish after its context has ended. Negative: not at all.
+	Drain time.Duration
+}
+
+// DefaultLimits returns the limits of a zero Limits.
+func DefaultLimits() Limits { return Limits{}.withDefaults() }
+
+func (l Limits) withDefaults() Limits {
+	l.Connections = cmp.Or(l.Connections, 16384)
+	l.PerSource = cmp.Or(l.PerSource, l.Connections-l.Connections/4)
+	l.Handshakes = cmp.Or(l.Handshakes, 1024)
+	l.HandshakeTimeout = cmp.Or(l.HandshakeTimeout, 10*time.Second)
+	l.DialTimeout = cmp.Or(l.DialTimeout, 5*time.Second)
+	l.HeaderTimeout = cmp.Or(l.HeaderTimeout, 10*time.Second)
+	l.HeaderBytes = cmp.Or(l.HeaderBytes, 64<<10)
+	l.HalfCloseTimeout = cmp.Or(l.HalfCloseTimeout, time.Hour)
+	l.Drain = cmp.Or(l.Drain, 20*time.Second)
+	return l
+}
+
+func (c *Config) check() error {
+	var faults []error
+	bad := func(format string, args ...any) { faults = append(faults, fmt.Errorf(format, args...)) }
+	checkRoute := func(direction string, l net.Listener, target string) {
+		if portOf(target) == 0 {
+			bad("%s target %q: want host:port, such as 127.0.0.1:8080", direction, target)
+		}
+		if l == nil {
+			bad("%s target %q has no listener", direction, target)
+		} else if l.Addr().String() == target {
+			bad("%s target %q is the listener itself: use two different ports", direction, target)
+		}
+	}
+	for _, in := range c.Inbound {
+		checkRoute("inbound", in.Listener, in.Target)
+		if _, err := ParseProtocol(string(in.Protocol)); err != nil {
+			bad("inbound target %q: %w", in.Target, err)
+		}
+	}
+	for _, out := range c.Outbound {
+		checkRoute("outbound", out.Listener, out.Target)
+		if out.ID.Path() == "" {
+			bad("outbound target %q: want the SPIFFE ID that it must prove, such as spiffe://example.org/db",
+				out.Target)
+		}
+	}
+	if l := c.Limits; min(l.Connections, l.PerSource, l.Handshakes, l.HeaderBytes) < 0 ||
+		min(l.HandshakeTimeout, l.DialTimeout, l.HeaderTimeout, l.HalfCloseTimeout) < 0 {
+		bad("a limit or timeout is negative: leave it out for its default")
+	}
+	return errors.Join(faults...)
+}
+
+// portOf returns the port of host:port, or 0.
+func portOf(address string) uint16 {
+	_, text, _ := net.SplitHostPort(address)
+	port, err := strconv.ParseUint(text, 10, 16)
+	if err != nil {
+		return 0
+	}
+	return uint16(port)
+}

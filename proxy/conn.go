@@ -1,0 +1,248 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+)
+
+// maxSockets bounds the sockets of one conn. HTTP/2 needs several to a program that allows few streams on each.
+const maxSockets = 16
+
+// conn is an admitted connection with all sockets that serve it.
+type conn struct {
+	// These do not change after the admission.
+	p        *Proxy
+	service  Service
+	row      *row
+	own      string // the proxy's name in the handshake
+	client   *socket
+	route    route // inbound only, like the next two
+	parsed   bool
+	observed bool // a copy is parsed for shadow rules
+
+	peer atomic.Pointer[peer] // nil until the handshake of an outbound connection is done
+
+	mu        sync.Mutex
+	closed    bool
+	sockets   []*socket
+	exchanges map[*exchange]struct{}
+	idle      *time.Timer // runs once one direction has ended
+}
+
+func refusal(reason string) intention.Decision { return intention.Decision{Reason: reason} }
+
+func (c *conn) query(r *intention.Request) intention.Query {
+	return intention.Query{From: c.service.Peer, To: c.own, Port: c.service.Port, Request: r}
+}
+
+// decide returns the decision about the connection, or about a request on it.
+func (c *conn) decide(s *state, r *intention.Request, now time.Time) intention.Decision {
+	if !s.hasIdentity(now) || s.name != c.own {
+		return refusal(reasonNoIdentity)
+	}
+	if peer := c.peer.Load(); peer != nil {
+		if err := s.creds.stillTrusts(peer); err != nil {
+			return refusal(err.Error())
+		}
+	}
+	if c.service.Outbound {
+		return intention.Decision{Verdict: intention.Allowed} // the destination decides
+	}
+	if !s.hasRules(now) {
+		return refusal(reasonNoRules)
+	}
+	return s.rules.Decide(c.query(r), now)
+}
+
+// shadow returns the decision with the shadow rules, or the zero value if there are none.
+func (c *conn) shadow(s *state, r *intention.Request, now time.Time) intention.Decision {
+	if c.service.Outbound || s.rules == nil || !s.rules.HasShadow() || !s.hasRules(now) {
+		return intention.Decision{}
+	}
+	return s.rules.Shadow(c.query(r), now)
+}
+
+// admit decides a new connection and, unless it is denied, enters it in the table. The caller must then call finish.
+func (p *Proxy) admit(c *conn) (d, shadow intention.Decision) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s, now, out := p.state.Load(), p.cfg.Now(), c.service.Outbound
+	d, shadow = c.decide(s, nil, now), c.shadow(s, nil, now)
+	switch limits := &p.cfg.Limits; {
+	case d.Verdict == intention.Denied:
+		return d, shadow
+	case p.life.Err() != nil:
+		return refusal(reasonStopping), intention.Decision{}
+	case p.open[out] >= limits.Connections, !out && p.bySource[c.service.Peer] >= limits.PerSource:
+		return refusal(reasonLimit), intention.Decision{}
+	}
+	c.parsed = d.Verdict == intention.PerRequest || c.route.xfcc
+	c.observed = !c.parsed && shadow.Verdict == intention.PerRequest
+	c.sockets = append(make([]*socket, 0, 2), c.client)
+	p.conns[c] = struct{}{}
+	p.countOpen(c, 1)
+	return d, shadow
+}
+
+// countOpen needs p.mu.
+func (p *Proxy) countOpen(c *conn, delta int) {
+	c.row.add(func(s *ServiceStats) { s.Open += int64(delta) })
+	p.open[c.service.Outbound] += delta
+	if c.service.Outbound {
+		p.outbound.Add(delta)
+		return
+	}
+	p.inbound.Add(delta)
+	if p.bySource[c.service.Peer] += delta; p.bySource[c.service.Peer] == 0 {
+		delete(p.bySource, c.service.Peer)
+	}
+}
+
+func (p *Proxy) openConns() []*conn {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Collect(maps.Keys(p.conns))
+}
+
+// review decides the connection and its requests again, and closes what is no longer allowed.
+func (c *conn) review(s *state, now time.Time) {
+	d := c.decide(s, nil, now)
+	if d.Verdict == intention.PerRequest && !c.parsed {
+		d = c.decide(s, &intention.Request{}, now) // names the HTTP deny, if there is one
+		d.Verdict, d.Reason = intention.Denied, reasonNeedsHTTP
+	}
+	if d.Verdict == intention.Denied {
+		c.cut(d)
+		return
+	}
+	if !c.parsed {
+		return
+	}
+	c.mu.Lock()
+	exchanges := slices.Collect(maps.Keys(c.exchanges))
+	c.mu.Unlock()
+	for _, x := range exchanges {
+		if d := x.head.decide(c.decide, s, now); d.Verdict != intention.Allowed {
+			x.cut(d)
+		}
+	}
+}
+
+// takeSockets marks the connection as closed. Only its first caller gets the sockets.
+func (c *conn) takeSockets() []*socket {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.idle != nil {
+		c.idle.Stop()
+	}
+	all := c.sockets
+	c.closed, c.sockets = true, nil
+	return all
+}
+
+// abort resets all sockets, which ends the goroutines that serve them.
+func (c *conn) abort() {
+	for _, s := range c.takeSockets() {
+		s.reset()
+	}
+}
+
+// cut aborts the connection and records why.
+func (c *conn) cut(d intention.Decision) {
+	all := c.takeSockets()
+	if all == nil {
+		return
+	}
+	c.record(identity.TrafficCut, nil, d, intention.Decision{})
+	for _, s := range all {
+		s.reset()
+	}
+	c.logDenial("closed an open connection", d)
+}
+
+// finish closes what is still open, cleanly or not, and takes the connection out of the table.
+func (c *conn) finish(clean bool) {
+	all := c.takeSockets()
+	for _, s := range all {
+		if clean {
+			s.Close()
+		} else {
+			s.reset()
+		}
+	}
+	c.p.mu.Lock()
+	defer c.p.mu.Unlock()
+	delete(c.p.conns, c)
+	c.p.countOpen(c, -1)
+}
+
+// halfClosed aborts the connection after a whole HalfCloseTimeout in which nobody has set moved. Without it a program
+// that ignores the end of its input would keep the connections of callers that are long gone.
+func (c *conn) halfClosed(moved *atomic.Bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed || c.idle != nil {
+		return
+	}
+	moved.Store(false)
+	c.idle = time.AfterFunc(c.p.cfg.Limits.HalfCloseTimeout, func() {
+		if !moved.Swap(false) {
+			c.row.add(func(s *ServiceStats) { s.Limited++ })
+			c.abort()
+		}
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if !c.closed {
+			c.idle.Reset(c.p.cfg.Limits.HalfCloseTimeout)
+		}
+	})
+}
+
+// dial opens a socket that ends with the connection.
+func (c *conn) dial(ctx context.Context, target string) (*socket, error) {
+	dialer := net.Dialer{Timeout: c.p.cfg.Limits.DialTimeout}
+	nc, err := dialer.DialContext(ctx, "tcp", target)
+	for outOfFiles(err) && c.p.pending.evict() {
+		nc, err = dialer.DialContext(ctx, "tcp", target)
+	}
+	if err != nil {
+		return nil, err
+	}
+	s, err := c.p.sockets.wrap(nc)
+	if err != nil {
+		return nil, err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch {
+	case c.closed:
+		err = net.ErrClosed
+	case len(c.sockets) >= maxSockets:
+		err = errors.New("one client's streams need too many connections: let the program accept more on each")
+	default:
+		c.sockets = append(c.sockets, s)
+		return s, nil
+	}
+	s.reset()
+	return nil, err
+}
+
+// forget reports whether a socket of dial still belonged to the connection. If so, the caller must end it.
+func (c *conn) forget(s *socket) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	i := slices.Index(c.sockets, s)
+	if i >= 0 {
+		c.sockets = slices.Delete(c.sockets, i, i+1)
+	}
+	return i >= 0
+}

@@ -1,0 +1,150 @@
+package proxy
+
+import (
+	"crypto/tls"
+	"errors"
+	"net"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+)
+
+var errNoIdentity = errors.New(reasonNoIdentity)
+
+// route says where an inbound connection goes and how.
+type route struct {
+	target              string
+	port                uint16 // as rules see it
+	protocol            Protocol
+	xfcc, proxyProtocol bool
+}
+
+// routeOf is the only place that derives a route from a listener and a connection.
+func (in *Inbound) routeOf(net.Conn) route {
+	return route{in.Target, portOf(in.Target), in.Protocol, in.XFCC, in.ProxyProtocol}
+}
+
+func (p *Proxy) startInbound(in *Inbound, s *socket) {
+	if p.pending.add(s) > p.cfg.Limits.Handshakes || p.life.Err() != nil {
+		p.pending.evict()
+	}
+	p.inbound.Go(func() { p.serveInbound(in.routeOf(s), s) })
+}
+
+// serveInbound returns once other goroutines have taken over, which frees the large stack of the handshake.
+func (p *Proxy) serveInbound(r route, s *socket) {
+	c := &conn{p: p, client: s, route: r, service: Service{Port: r.port}}
+	client, err := c.authenticate()
+	evicted := !p.pending.remove(s)
+	c.row = p.rows.of(c.service)
+	if evicted {
+		c.row.add(func(s *ServiceStats) { s.Limited++ })
+		return
+	} else if err != nil {
+		c.refuseStranger(client, err)
+		return
+	}
+	client.row = c.row
+	d, shadow := p.admit(c)
+	c.record(identity.TrafficConnection, nil, d, shadow)
+	if d.Verdict == intention.Denied {
+		s.reset()
+		c.logDenial("refused a connection", d)
+		return
+	}
+	if c.parsed {
+		c.serveHTTP(client)
+		return
+	}
+	program, err := c.dialProgram()
+	if err != nil {
+		c.programFailed(err)
+		c.finish(false)
+		return
+	}
+	var from stream = client
+	if r.proxyProtocol {
+		from = &withoutProxyHeader{stream: from, conn: c}
+	}
+	t := &tunnel{conn: c}
+	if c.observed {
+		o := c.observe(from)
+		from, t.peerEnded = o, o.stop
+	}
+	t.start(from, program)
+}
+
+// authenticate runs the handshake and sets both names. No decision is taken inside the handshake, because package tls
+// calls back before the client has proven that it has the certificate's key.
+func (c *conn) authenticate() (*secure, error) {
+	p := c.p
+	s := p.state.Load()
+	c.own = s.name
+	if !s.hasIdentity(p.cfg.Now()) {
+		return nil, errNoIdentity
+	}
+	client, err := handshake(c.client, tls.Server, s.creds.serverConfig(c.route.protocol),
+		p.cfg.Limits.HandshakeTimeout)
+	if err == nil {
+		err = c.identify(client)
+	}
+	if err == nil {
+		c.service.Peer = c.peer.Load().id.String()
+	}
+	return client, err
+}
+
+// identify sets the peer of a finished handshake. It uses the current bundles, because a peer can drag a handshake out.
+func (c *conn) identify(side *secure) error {
+	s := c.p.state.Load()
+	if s.creds == nil {
+		return errNoIdentity
+	}
+	peer, err := s.creds.verify(side.tls.ConnectionState().PeerCertificates)
+	c.peer.Store(peer)
+	return err
+}
+
+// refuseStranger records and closes a connection whose client has proven no name.
+func (c *conn) refuseStranger(client *secure, err error) {
+	defer c.client.reset()
+	if client != nil && client.records.received == 0 {
+		return // a probe of the port
+	}
+	reason := reasonHandshake
+	for _, known := range []error{errNoIdentity, errNotFederated, errRevoked, errBadSVID} {
+		if errors.Is(err, known) {
+			reason = known.Error()
+		}
+	}
+	const handshakeRecord = 22
+	if client != nil && client.records.received <= recordHeader && client.records.header[0] != handshakeRecord {
+		reason = reasonPlaintext
+	}
+	c.record(identity.TrafficConnection, nil, refusal(reason), intention.Decision{})
+	c.row.log.warn(c.p.cfg.Log, "refused a connection: "+reason, "address", c.client.RemoteAddr().String(),
+		"port", c.service.Port, "error", printable(err))
+}
+
+func (c *conn) dialProgram() (*socket, error) {
+	s, err := c.dial(c.p.life, c.route.target)
+	if err == nil && c.route.proxyProtocol {
+		// A socket keeps its write error, so its next use reports a failure here.
+		_, _ = s.Write(proxyHeader(c.client.RemoteAddr(), c.client.LocalAddr(), c.service.Peer))
+	}
+	return s, err
+}
+
+func (c *conn) programFailed(err error) {
+	if errors.Is(err, net.ErrClosed) {
+		return // the proxy itself has ended the connection
+	}
+	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
+	// The errors of net/http can quote a request or an answer, which may hold secrets.
+	text := "it closed the connection, or does not speak the client's version of HTTP"
+	if network, ok := errors.AsType[*net.OpError](err); ok {
+		text = printable(network)
+	}
+	c.row.log.warn(c.p.cfg.Log, "the program does not answer", "target", c.route.target, "error", text,
+		"hint", "check that the program runs and listens on this address")
+}

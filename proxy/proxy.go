@@ -1,0 +1,174 @@
+// Package proxy is the data plane beside an unmodified program. An inbound listener accepts mutual TLS, decides by the
+// caller's SPIFFE ID and forwards in plain. An outbound listener accepts plain connections and forwards them by mutual
+// TLS to one name.
+//
+// The package does not know where identities and rules come from. Its user pushes them in (SetIdentity, SetRules,
+// SetRevoked) and takes the counts out (TakeTraffic, Stats). All methods are safe for concurrent use.
+//
+// A connection starts in inbound.go or outbound.go and is admitted in conn.go. Then tunnel.go copies its bytes, or
+// httpconn.go and exchange.go parse them. Only a clean end reaches the other side as an end of file. A refusal, a cut,
+// a failure and the death of the process all reach it as a reset.
+package proxy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// Proxy serves the listeners of one identity.
+type Proxy struct {
+	cfg     Config
+	sockets *sockets
+	alarm   *alarm
+	http    *http.Server
+	pending pending
+	traffic traffic
+	rows    rows
+
+	life context.Context // ends with Close
+	end  context.CancelFunc
+	// These count the accept loops, and each connection from its accept to its end.
+	inbound, outbound sync.WaitGroup
+
+	changing sync.Mutex // orders changes of state and their reviews; taken before mu
+	state    atomic.Pointer[state]
+
+	mu       sync.Mutex // taken before a conn's mu
+	conns    map[*conn]struct{}
+	open     map[bool]int   // by Service.Outbound
+	bySource map[string]int // inbound
+}
+
+// New validates the configuration and starts nothing. The proxy refuses connections until it has an identity, and
+// inbound ones until it has rules too.
+func New(cfg Config) (*Proxy, error) {
+	if err := cfg.check(); err != nil {
+		return nil, err
+	}
+	cfg.Limits = cfg.Limits.withDefaults()
+	if cfg.Log == nil {
+		cfg.Log = slog.New(slog.DiscardHandler)
+	}
+	if cfg.Now == nil {
+		cfg.Now = time.Now
+	}
+	p := &Proxy{cfg: cfg, conns: map[*conn]struct{}{}, open: map[bool]int{}, bySource: map[string]int{}}
+	var err error
+	if p.sockets, err = newSockets(); err != nil {
+		return nil, err
+	}
+	if p.alarm, err = newAlarm(); err != nil {
+		p.sockets.close()
+		return nil, err
+	}
+	p.traffic.wake = make(chan struct{}, 1)
+	p.life, p.end = context.WithCancel(context.Background())
+	p.http = p.newHTTPServer()
+	p.state.Store(&state{})
+	return p, nil
+}
+
+// Run serves until ctx ends, and then drains. Rules hold during the drain, so keep pushing them until Run returns.
+// Call TakeTraffic once more afterwards. Run can be called once.
+func (p *Proxy) Run(ctx context.Context) error {
+	failed := make(chan error, len(p.cfg.Inbound)+len(p.cfg.Outbound))
+	for i := range p.cfg.Inbound {
+		in := &p.cfg.Inbound[i]
+		p.inbound.Go(func() { failed <- p.accept(in.Listener, func(s *socket) { p.startInbound(in, s) }) })
+	}
+	for i := range p.cfg.Outbound {
+		out := &p.cfg.Outbound[i]
+		dials := make(chan struct{}, maxDials)
+		p.outbound.Go(func() { failed <- p.accept(out.Listener, func(s *socket) { p.startOutbound(out, dials, s) }) })
+	}
+	var background sync.WaitGroup
+	background.Go(func() {
+		for p.alarm.wait() {
+			p.change(func(*state) {})
+		}
+	})
+	background.Go(p.reportHourly)
+
+	var err error
+	select {
+	case <-ctx.Done():
+	case <-p.life.Done():
+	case err = <-failed:
+	}
+	limit := time.AfterFunc(p.cfg.Limits.Drain, p.Close)
+	defer limit.Stop()
+	for _, in := range p.cfg.Inbound {
+		in.Listener.Close()
+	}
+	background.Go(func() { _ = p.http.Shutdown(p.life) })
+	p.inbound.Wait()
+	// Until here the program may have needed new outbound connections to answer its last callers.
+	for _, out := range p.cfg.Outbound {
+		out.Listener.Close()
+	}
+	p.outbound.Wait()
+	p.Close()
+	background.Wait()
+	return err
+}
+
+// Close closes the listeners and resets all connections, which ends Run and its drain. It also releases a proxy that
+// never ran.
+func (p *Proxy) Close() {
+	p.end()
+	for _, in := range p.cfg.Inbound {
+		in.Listener.Close()
+	}
+	for _, out := range p.cfg.Outbound {
+		out.Listener.Close()
+	}
+	for p.pending.evict() {
+	}
+	for _, c := range p.openConns() {
+		c.abort()
+	}
+	p.alarm.close()
+	p.sockets.close()
+}
+
+// accept hands each connection to start, which must not block. It outlasts every error but a closed listener.
+func (p *Proxy) accept(l net.Listener, start func(*socket)) error {
+	var pause time.Duration
+	var logged throttle
+	for {
+		c, err := l.Accept()
+		var s *socket
+		if err == nil {
+			s, err = p.sockets.wrap(c)
+		}
+		switch {
+		case err == nil:
+			pause = 0
+			start(s)
+			runtime.Gosched() // a flood of new connections must not hold up those that are under way
+			continue
+		case p.life.Err() != nil:
+			return nil
+		case errors.Is(err, net.ErrClosed):
+			return fmt.Errorf("accepting on %s: %w", l.Addr(), err)
+		}
+		logged.warn(p.cfg.Log, "cannot accept a connection", "listener", l.Addr().String(), "error", err,
+			"hint", "each connection takes two file descriptors: check ulimit -n")
+		if outOfFiles(err) && p.pending.evict() {
+			continue
+		}
+		pause = min(max(2*pause, 5*time.Millisecond), 250*time.Millisecond)
+		select {
+		case <-time.After(pause):
+		case <-p.life.Done():
+		}
+	}
+}

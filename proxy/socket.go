@@ -1,0 +1,237 @@
+package proxy
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	readsPerTurn = 8
+	// lastWords is how long the data that came before a failure may take to be passed on.
+	lastWords = 5 * time.Second
+)
+
+// sockets holds what all sockets of a proxy share.
+type sockets struct {
+	buffers
+	bodies  bodyBuffers
+	turns   *os.File // an eventfd
+	rawTurn syscall.RawConn
+}
+
+func newSockets() (*sockets, error) {
+	fd, err := unix.Eventfd(0, unix.EFD_NONBLOCK|unix.EFD_CLOEXEC)
+	if err != nil {
+		return nil, fmt.Errorf("creating an eventfd: %w", err)
+	}
+	all := &sockets{turns: os.NewFile(uintptr(fd), "turns")}
+	all.rawTurn, err = all.turns.SyscallConn()
+	return all, err
+}
+
+func (all *sockets) close() { all.turns.Close() }
+
+// yield lets every goroutine run whose socket is ready. The runtime looks at the network only when nothing is runnable,
+// so runtime.Gosched would let one bulk transfer hold up all other connections, and the arrival of a deny.
+func (all *sockets) yield() {
+	rung := false
+	_ = all.rawTurn.Read(func(fd uintptr) bool {
+		count := [8]byte{1}
+		if rung {
+			transfer(unix.SYS_READ, fd, count[:], 0)
+			return true
+		}
+		rung = true
+		_, errno := transfer(unix.SYS_WRITE, fd, count[:], 0)
+		return errno != 0
+	})
+}
+
+// transfer reads or writes a non-blocking descriptor without telling the scheduler. An ordinary system call wakes the
+// runtime's monitor thread after every idle moment, which costs more than forwarding a small message.
+func transfer(call, fd uintptr, p []byte, flags uintptr) (int, syscall.Errno) {
+	for {
+		n, _, errno := syscall.RawSyscall6(call, fd, uintptr(unsafe.Pointer(&p[0])), uintptr(len(p)), flags, 0, 0)
+		if errno == 0 {
+			return int(n), 0
+		} else if errno != unix.EINTR {
+			return 0, errno
+		}
+	}
+}
+
+func outOfFiles(err error) bool { return errors.Is(err, unix.EMFILE) || errors.Is(err, unix.ENFILE) }
+
+type streamConn interface {
+	net.Conn
+	syscall.Conn
+	CloseWrite() error
+}
+
+// socket is a connection that waits for data without holding a buffer. It takes one reader and one writer at a time.
+type socket struct {
+	streamConn
+	all *sockets
+	raw syscall.RawConn
+
+	// The reader's. onReadable and onWritable are method values that are kept so that no call allocates.
+	onReadable func(uintptr) bool
+	in         *buffer // read and not yet consumed; nil or not empty
+	readErr    error
+	class      int // index of readSizes
+	streak     int // reads since the last wait
+
+	// The writer's.
+	onWritable func(uintptr) bool
+	out        []byte
+
+	sending  sync.Mutex // held during a send, which never waits
+	writeErr syscall.Errno
+}
+
+// wrap takes over c, also when it fails.
+func (all *sockets) wrap(c net.Conn) (*socket, error) {
+	stream, ok := c.(streamConn)
+	if !ok {
+		c.Close()
+		return nil, fmt.Errorf("a connection of type %T: want TCP or a Unix stream", c)
+	}
+	raw, err := stream.SyscallConn()
+	if err != nil {
+		c.Close()
+		return nil, err
+	}
+	s := &socket{streamConn: stream, all: all, raw: raw}
+	s.onReadable, s.onWritable = s.receive, s.send
+	s.setLinger(0) // if the process is killed, the kernel resets the connection
+	return s, nil
+}
+
+func (s *socket) setLinger(seconds int) {
+	if tcp, ok := s.streamConn.(*net.TCPConn); ok {
+		_ = tcp.SetLinger(seconds)
+	}
+}
+
+// receive tries one read. Even after a short read the next one is not skipped: an end or a reset that arrived together
+// with the data raises no event of its own.
+func (s *socket) receive(fd uintptr) bool {
+	b := s.all.get(readSizes[s.class])
+	n, errno := transfer(unix.SYS_RECVFROM, fd, b.room[:readSizes[s.class]], 0)
+	if n > 0 {
+		b.data, s.in, s.class = b.room[:n], b, 0
+		for s.class < len(readSizes)-1 && n >= readSizes[s.class] {
+			s.class++
+		}
+		return true
+	}
+	b.release()
+	if errno == unix.EAGAIN {
+		s.streak = 0
+		return false
+	}
+	// The kernel reports a reset once. If the writer got it, the reader sees what looks like a clean end.
+	s.sending.Lock()
+	defer s.sending.Unlock()
+	if errno == 0 && s.writeErr != unix.EPIPE {
+		errno = s.writeErr
+	}
+	if s.readErr = io.EOF; errno != 0 {
+		s.readErr = &net.OpError{Op: "read", Err: errno}
+	}
+	return true
+}
+
+// fill waits until s.in has data.
+func (s *socket) fill() error {
+	if s.in == nil && s.readErr == nil {
+		if s.streak++; s.streak%readsPerTurn == 0 {
+			s.all.yield()
+		}
+		if err := s.raw.Read(s.onReadable); err != nil {
+			return err
+		}
+	}
+	return s.readErr
+}
+
+// quiet reports, without waiting, whether the socket is open and has nothing to read.
+func (s *socket) quiet() bool {
+	if s.in != nil || s.readErr != nil {
+		return false
+	}
+	return s.raw.Control(func(fd uintptr) { s.receive(fd) }) == nil && s.in == nil && s.readErr == nil
+}
+
+func (s *socket) next() (*buffer, error) {
+	err := s.fill()
+	b := s.in
+	s.in = nil
+	return b, err
+}
+
+func (s *socket) Read(p []byte) (int, error) {
+	if err := s.fill(); err != nil {
+		return 0, err
+	}
+	n := copy(p, s.in.data)
+	if s.in.data = s.in.data[n:]; len(s.in.data) == 0 {
+		s.in.release()
+		s.in = nil
+	}
+	return n, nil
+}
+
+func (s *socket) send(fd uintptr) bool {
+	s.sending.Lock()
+	defer s.sending.Unlock()
+	for len(s.out) > 0 && s.writeErr == 0 {
+		n, errno := transfer(unix.SYS_SENDTO, fd, s.out, unix.MSG_NOSIGNAL)
+		if errno == unix.EAGAIN {
+			return false
+		}
+		s.out, s.writeErr = s.out[n:], errno
+	}
+	return true
+}
+
+func (s *socket) Write(p []byte) (int, error) {
+	s.out = p
+	err := s.raw.Write(s.onWritable)
+	n := len(p) - len(s.out)
+	s.out = nil
+	if err == nil && s.writeErr != 0 {
+		err = &net.OpError{Op: "write", Err: s.writeErr}
+	}
+	return n, err
+}
+
+// awaitSent waits until the kernel has sent what was written, because a reset discards the rest.
+func (s *socket) awaitSent() {
+	_ = s.SetWriteDeadline(time.Now().Add(lastWords))
+	_ = s.raw.Write(func(fd uintptr) bool {
+		if unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, 1) != nil {
+			return true
+		}
+		n, err := unix.Poll([]unix.PollFd{{Fd: int32(fd), Events: unix.POLLOUT}}, 0)
+		return n > 0 || err != nil && err != unix.EINTR
+	})
+}
+
+// Close ends the connection cleanly.
+func (s *socket) Close() error {
+	s.setLinger(-1)
+	return s.streamConn.Close()
+}
+
+// reset ends the connection so that the other side gets an error.
+func (s *socket) reset() { s.streamConn.Close() }

@@ -1,0 +1,158 @@
+package proxy
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+
+	"countersign.io/countersign/intention"
+)
+
+// The proxy's own reasons for a denial or a cut. Package intention has those of the rules.
+const (
+	reasonNoIdentity   = "the proxy has no valid SVID"
+	reasonNoRules      = "the proxy has no valid rules"
+	reasonNotFederated = "the peer's trust domain is not federated"
+	reasonRevoked      = "the peer's authority is revoked"
+	reasonBadSVID      = "the peer's certificate is not a valid X.509-SVID"
+	reasonHandshake    = "the TLS handshake failed"
+	reasonPlaintext    = "the client did not speak TLS"
+	reasonLimit        = "too many connections"
+	reasonStopping     = "the proxy is stopping"
+	reasonNeedsHTTP    = "an HTTP rule now applies, and the connection was not parsed"
+	reasonMalformed    = "the request is malformed, too large or too slow"
+	reasonTunnel       = "the method would open a tunnel"
+	reasonResets       = "too many HTTP/2 streams were reset"
+	reasonProxyHeader  = "the client sent its own PROXY header"
+)
+
+// state is all that was pushed into the proxy. It is immutable once it is stored.
+type state struct {
+	creds    *credentials // nil: no identity
+	credsEnd deadline
+	name     string // of the latest SVID, even if it was withdrawn
+	revoked  map[string]bool
+
+	rules    *intention.Set // nil: none
+	rulesFor string
+	rulesEnd deadline
+}
+
+// deadline is a time on both the wall clock and the monotonic clock. The one that comes first counts, so neither a
+// suspended machine nor a clock that is set back extends it.
+type deadline struct{ at time.Time }
+
+// moveTo sets the deadline. The same time again changes nothing, whatever the wall clock has done meanwhile.
+func (d *deadline) moveTo(t, now time.Time) {
+	if t = t.Round(0); !t.Equal(d.at) {
+		d.at = now.Add(t.Sub(now))
+	}
+}
+
+func (d deadline) left(now time.Time) time.Duration {
+	return min(d.at.Sub(now), d.at.Sub(now.Round(0)))
+}
+
+func (d deadline) String() string { return d.at.UTC().Format(time.RFC3339) }
+
+func (s *state) hasIdentity(now time.Time) bool { return s.creds != nil && s.credsEnd.left(now) > 0 }
+
+func (s *state) hasRules(now time.Time) bool {
+	return s.rules != nil && s.rulesFor == s.name && s.rulesEnd.left(now) > 0
+}
+
+// untilExpiry returns how long it is until something in the state ends.
+func (s *state) untilExpiry(now time.Time) time.Duration {
+	wait := 365 * 24 * time.Hour
+	ends := []deadline{s.credsEnd, s.rulesEnd}
+	if s.rules != nil {
+		ends = append(ends, deadline{s.rules.NextExpiry(now)})
+	}
+	for _, end := range ends {
+		if left := end.left(now); left > 0 {
+			wait = min(wait, left)
+		}
+	}
+	return wait
+}
+
+// SetIdentity replaces the SVID and the bundles, which the caller must not modify afterwards. Open connections stay,
+// unless the name has changed or their peer's trust domain has no bundle any more. A nil svid withdraws the identity
+// and closes all of them, so do not pass nil when the agent is merely away.
+func (p *Proxy) SetIdentity(svid *x509svid.SVID, bundles *x509bundle.Set) {
+	p.change(func(s *state) {
+		s.creds = nil
+		if svid != nil && len(svid.Certificates) > 0 && bundles != nil {
+			s.creds, s.name = newCredentials(svid, bundles, s.revoked, p.cfg.Now), svid.ID.String()
+			s.credsEnd.moveTo(svid.Certificates[0].NotAfter, p.cfg.Now())
+		}
+	})
+}
+
+// SetRules replaces the rules. They count until validUntil, and only while to is the SVID's name. A nil set withdraws
+// them. When SetRules returns, the connections and requests that the rules forbid are closed.
+func (p *Proxy) SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Time) {
+	p.change(func(s *state) {
+		s.rules, s.rulesFor = set, to.String()
+		s.rulesEnd.moveTo(validUntil, p.cfg.Now())
+	})
+}
+
+// SetRevoked replaces the subject key IDs, in hex, of compromised authorities. A peer with one of them in its chain is
+// refused, and its connections are closed. An authority that merely leaves the bundle closes nothing, because that is
+// how every rotation ends.
+func (p *Proxy) SetRevoked(keyIDs []string) {
+	revoked := map[string]bool{}
+	for _, id := range keyIDs {
+		revoked[strings.ToLower(id)] = true
+	}
+	p.change(func(s *state) {
+		if s.creds != nil && !maps.Equal(revoked, s.revoked) {
+			s.creds = newCredentials(s.creds.svid, s.creds.bundles, revoked, p.cfg.Now)
+		}
+		s.revoked = revoked
+	})
+}
+
+// change stores an edited state and decides everything that is open again.
+//
+// Nothing slips between the two steps. A connection loads the state and enters the table under p.mu, and a request
+// does so under its connection's mu. The review takes those locks after the store. So each one either sees the new
+// state or is seen by the review.
+func (p *Proxy) change(edit func(*state)) {
+	p.changing.Lock()
+	defer p.changing.Unlock()
+	s := *p.state.Load()
+	edit(&s)
+	p.state.Store(&s)
+	conns := p.openConns()
+	now := p.cfg.Now()
+	p.alarm.set(time.Now().Add(s.untilExpiry(now)))
+	for _, c := range conns {
+		c.review(&s, now)
+	}
+}
+
+// Ready returns nil, or the reason why the proxy refuses connections. The reason contains no name.
+func (p *Proxy) Ready() error {
+	s, now := p.state.Load(), p.cfg.Now()
+	switch {
+	case p.life.Err() != nil:
+		return errors.New(reasonStopping)
+	case s.creds == nil:
+		return errors.New("no SVID: check that the agent runs and gives this process an identity")
+	case !s.hasIdentity(now):
+		return fmt.Errorf("the SVID ended at %s: check the agent and this machine's clock", s.credsEnd)
+	case len(p.cfg.Inbound) == 0 || s.hasRules(now):
+		return nil
+	case s.rules == nil || s.rulesFor != s.name:
+		return errors.New("no rules yet: check that the agent reaches a member, and that both support intentions")
+	}
+	return fmt.Errorf("the rules ended at %s: check that the agent reaches a member", s.rulesEnd)
+}

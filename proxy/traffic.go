@@ -1,0 +1,171 @@
+package proxy
+
+import (
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+)
+
+// While nobody takes the counts, new flows lose their minute, method and path beyond maxExactFlows, and their source
+// and rule beyond maxFlows. What then remains of a flow has few possible values.
+const (
+	maxExactFlows = 3072
+	maxFlows      = 4096
+)
+
+// traffic holds the counts that were not taken yet.
+type traffic struct {
+	wake chan struct{}
+
+	mu     sync.Mutex
+	counts map[flowMinute]*identity.Traffic
+}
+
+type flowMinute struct {
+	identity.Flow
+	minute int64
+}
+
+// TrafficWake returns a channel that receives when TakeTraffic has something new.
+func (p *Proxy) TrafficWake() <-chan struct{} { return p.traffic.wake }
+
+// TakeTraffic returns what the inbound listeners have decided since the last call, the oldest first. Beyond about 4,000
+// different flows the counts are folded, but none is lost.
+func (p *Proxy) TakeTraffic() []identity.Traffic {
+	p.traffic.mu.Lock()
+	counts := p.traffic.counts
+	p.traffic.counts = nil
+	p.traffic.mu.Unlock()
+	out := make([]identity.Traffic, 0, len(counts))
+	for _, t := range counts {
+		out = append(out, *t)
+	}
+	slices.SortFunc(out, func(a, b identity.Traffic) int { return a.First.Compare(b.First) })
+	return out
+}
+
+func (t *traffic) add(f identity.Flow, client net.Addr, now time.Time) {
+	now = now.Round(0)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	key := flowMinute{f, now.Unix() / 60}
+	count := t.counts[key]
+	if count == nil && len(t.counts) >= maxExactFlows {
+		if key.minute = 0; key.Method != "" {
+			key.Method, key.Path = identity.Folded, identity.Folded
+		}
+		count = t.counts[key]
+	}
+	if count == nil && len(t.counts) >= maxFlows {
+		if key.Rule, key.ShadowRule, key.ShadowDenied = "", "", false; key.From != "" {
+			key.From = identity.Folded
+		}
+		count = t.counts[key]
+	}
+	if count == nil {
+		count = &identity.Traffic{Flow: key.Flow, First: now}
+		if tcp, ok := client.(*net.TCPAddr); ok && f.Denied {
+			count.Address = tcp.String()
+		}
+		if t.counts == nil {
+			t.counts = map[flowMinute]*identity.Traffic{}
+		}
+		t.counts[key] = count
+		select {
+		case t.wake <- struct{}{}:
+		default:
+		}
+	}
+	if count.Count++; now.After(count.Last) {
+		count.Last = now
+	}
+}
+
+// record counts a decision in the stats and, for an inbound connection, in the traffic. The head may be nil.
+func (c *conn) record(kind identity.TrafficKind, h *head, d, shadow intention.Decision) {
+	f := identity.Flow{
+		Kind: kind, From: c.service.Peer, To: c.own, Port: c.service.Port, Rule: d.RuleID(),
+		Parsed: kind != identity.TrafficRequest && (c.parsed || c.observed),
+	}
+	seen := &c.row.allowed
+	if d.Verdict == intention.Denied {
+		f.Denied, f.Reason, seen = true, d.Reason, &c.row.denied
+	}
+	if shadow.Rule != nil && shadow.Rule.Shadow {
+		f.ShadowRule, f.ShadowDenied = shadow.Rule.ID, shadow.Verdict == intention.Denied
+	}
+	c.row.add(func(s *ServiceStats) {
+		s.count(&f)
+		if h != nil {
+			f.Method, f.Path = seen.of(h.method, h.path)
+		}
+	})
+	if !c.service.Outbound && f.To != "" {
+		c.p.traffic.add(f, c.client.RemoteAddr(), c.p.cfg.Now())
+	}
+}
+
+func (s *ServiceStats) count(f *identity.Flow) {
+	switch {
+	case f.Kind == identity.TrafficOpen:
+		return
+	case f.Reason == reasonLimit, f.Reason == reasonResets:
+		s.Limited++
+	case f.Kind == identity.TrafficCut:
+		s.Cut++
+	case f.Kind == identity.TrafficRequest:
+		if f.Denied {
+			s.DeniedRequests++
+		}
+	case f.Reason == reasonPlaintext:
+		s.Plaintext++
+	case f.From == "" && f.Reason != reasonNoIdentity:
+		s.HandshakeFailures++
+	case f.Denied:
+		s.DeniedConnections++
+	default:
+		s.Connections++
+	}
+	if f.ShadowDenied {
+		s.ShadowDenied++
+	} else if f.ShadowRule != "" {
+		s.ShadowAllowed++
+	}
+}
+
+func (c *conn) logDenial(what string, d intention.Decision) {
+	from, to := c.service.Peer, c.own
+	if c.service.Outbound {
+		from, to = to, from
+	}
+	c.row.log.warn(c.p.cfg.Log, what+": "+d.Reason, "from", from, "to", to, "port", c.service.Port, "rule", d.RuleID())
+}
+
+func (p *Proxy) reportHourly() {
+	hour := time.NewTicker(time.Hour)
+	defer hour.Stop()
+	for {
+		select {
+		case <-hour.C:
+			p.reportOpen()
+		case <-p.life.Done():
+			return
+		}
+	}
+}
+
+// reportOpen counts the open connections, so that the last day's records show one that is a month old. It also forgets
+// the path patterns, which makes room for new ones.
+func (p *Proxy) reportOpen() {
+	p.rows.each(func(r *row) { r.allowed, r.denied = nil, nil })
+	s, now := p.state.Load(), p.cfg.Now()
+	for _, c := range p.openConns() {
+		if d := c.decide(s, nil, now); d.Verdict != intention.Denied {
+			c.record(identity.TrafficOpen, nil, d, c.shadow(s, nil, now))
+		}
+	}
+}
