@@ -22,6 +22,9 @@ import (
 	"countersign.io/countersign/identity"
 )
 
+const endpointHelp = "Workload API: unix:///PATH or tcp://IP:PORT (default $SPIFFE_ENDPOINT_SOCKET, " +
+	config.DefaultAgentSocket + ", or that of countersign dev)"
+
 // workload holds the settings that all Workload API commands share.
 type workload struct {
 	endpoint string
@@ -30,9 +33,7 @@ type workload struct {
 }
 
 func (w *workload) flags(cmd *cobra.Command) {
-	cmd.PersistentFlags().StringVar(&w.endpoint, "endpoint", "",
-		"Workload API: unix:///PATH or tcp://IP:PORT (default $SPIFFE_ENDPOINT_SOCKET, "+config.DefaultAgentSocket+
-			", or that of countersign dev)")
+	cmd.PersistentFlags().StringVar(&w.endpoint, "endpoint", "", endpointHelp)
 	cmd.PersistentFlags().DurationVar(&w.timeout, "timeout", 10*time.Second, "how long a call may take")
 	w.out.Flag(cmd)
 }

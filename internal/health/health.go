@@ -34,8 +34,15 @@ func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http
 			}
 		}
 	})
+	return ServeHandler(ctx, l, mux)
+}
+
+// ServeHandler serves h with the limits of a health port until ctx ends.
+func ServeHandler(ctx context.Context, l net.Listener, h http.Handler) error {
 	s := &http.Server{
-		Handler: mux, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 5 * time.Second, WriteTimeout: 5 * time.Second,
+		DisableGeneralOptionsHandler: true, // h sees every request
+
+		Handler: h, ReadHeaderTimeout: 5 * time.Second, ReadTimeout: 5 * time.Second, WriteTimeout: 5 * time.Second,
 		IdleTimeout: 30 * time.Second, MaxHeaderBytes: 8 << 10,
 	}
 	stop := context.AfterFunc(ctx, func() { s.Close() })

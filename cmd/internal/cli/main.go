@@ -22,3 +22,11 @@ func Main(run func(ctx context.Context, args []string, stdout, stderr io.Writer)
 	defer stop()
 	return run(ctx, os.Args[1:], os.Stdout, os.Stderr)
 }
+
+// ExitError makes Execute return the exit code of another program.
+type ExitError struct {
+	Code int
+	Err  error // nil: the program has spoken for itself, and nothing is printed
+}
+
+func (e *ExitError) Error() string { return fmt.Sprint("exit code ", e.Code) }

@@ -187,6 +187,12 @@ func Execute(root *cobra.Command, args []string, stdout, stderr io.Writer) int {
 	strict(root)
 	wholeLists(root)
 	err := root.Execute()
+	if exit, ok := errors.AsType[*ExitError](err); ok {
+		if exit.Err != nil {
+			fmt.Fprintf(stderr, "%s: %v\n", root.Name(), exit.Err)
+		}
+		return exit.Code
+	}
 	if err != nil {
 		fmt.Fprintf(stderr, "%s: %v\n", root.Name(), err)
 	}

@@ -1,0 +1,266 @@
+package runproxy
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/url"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
+	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/retry"
+)
+
+// plane is the part of proxy.Proxy that the client feeds. Its methods MUST be safe for concurrent use, and it MUST stop
+// using an SVID or rules at their end without being told.
+type plane interface {
+	SetIdentity(*x509svid.SVID, *x509bundle.Set)
+	SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Time)
+	SetRevoked(keyIDs []string)
+}
+
+// The reasons why a stream from the agent delivers nothing. They hold no names, because /ready shows them.
+const (
+	faultStarting   = "waiting for the agent's first answer"
+	faultAway       = "waiting for the agent, which is not running or cannot answer now"
+	faultNoIdentity = "the agent refuses this process its identity: see countersign entry list"
+	faultOtherID    = "the proxy's identity is not among those of this process: restore its entry, or restart with --id"
+	faultRulesDue   = "waiting for the rules: the agent needs a member of this version or later"
+	faultOldAgent   = "the agent is too old to serve rules, and inbound connections need them: upgrade the agent"
+	faultNoRules    = "the agent refuses this process its rules: see the agent's log"
+	faultBadRules   = "the rules cannot be used, so inbound connections are refused"
+)
+
+// fault is the state of one stream. The zero value means that the stream delivers.
+type fault struct {
+	reason string // one of the constants
+	detail string // may hold names
+}
+
+// state is what the client knows.
+type state struct {
+	endpoint            string      // fixed by the first connection
+	id                  spiffeid.ID // fixed by --id or by the first SVID
+	identity, rules     fault
+	svidEnds, rulesEnds time.Time
+	revision            uint64
+	ruleCount           int
+}
+
+// client brings identity and rules from the agent to the proxy.
+type client struct {
+	conn    *grpc.ClientConn
+	plane   plane
+	log     *slog.Logger
+	inbound bool // without inbound listeners, the stream of rules serves only to learn of revoked authorities
+
+	mu      sync.Mutex // orders the writers of state
+	state   atomic.Pointer[state]
+	changed retry.Broadcast // after the plane and state have changed
+}
+
+func newClient(endpoint func() (string, error), id spiffeid.ID, p plane, inbound bool,
+	log *slog.Logger) (*client, error) {
+	c := &client{plane: p, log: log, inbound: inbound}
+	c.state.Store(&state{id: id, identity: fault{reason: faultStarting}, rules: fault{reason: faultRulesDue}})
+	var err error
+	c.conn, err = grpc.NewClient("passthrough:///localhost",
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return c.dial(ctx, endpoint) }),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff: backoff.Config{
+				BaseDelay: 20 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 500 * time.Millisecond,
+			},
+			MinConnectTimeout: 10 * time.Second,
+		}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(16<<20)))
+	return c, err
+}
+
+// dial looks for the agent until one has answered. It then stays with that socket: another could be another trust
+// domain's.
+func (c *client) dial(ctx context.Context, find func() (string, error)) (conn net.Conn, err error) {
+	endpoint := c.state.Load().endpoint
+	if endpoint == "" {
+		if endpoint, err = find(); err != nil {
+			return nil, err
+		}
+	}
+	u, err := url.Parse(endpoint)
+	if err != nil {
+		return nil, err
+	}
+	if conn, err = new(net.Dialer).DialContext(ctx, u.Scheme, u.Host+u.Path); err == nil {
+		c.update(func(s *state) { s.endpoint = endpoint })
+	}
+	return conn, err
+}
+
+// withHeader adds the security header of the Workload Endpoint standard, section 3.
+func withHeader(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true")
+}
+
+// update changes the state. It logs a fault when it begins and when it ends, not at every attempt.
+func (c *client) update(change func(*state)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	was := c.state.Load()
+	s := *was
+	change(&s)
+	c.state.Store(&s)
+	c.changed.Notify()
+	switch s.identity.reason {
+	case was.identity.reason:
+	case "":
+		c.log.Info("the proxy has its identity", "id", s.id.String(), "until", s.svidEnds)
+	default:
+		c.log.Warn(s.identity.reason, "stream", "identity", "error", s.identity.detail)
+	}
+	switch {
+	case s.rules.reason == was.rules.reason, !c.inbound:
+	case s.rules.reason == "":
+		c.log.Info("the proxy has its rules", "rules", s.ruleCount, "revision", s.revision)
+	default:
+		c.log.Warn(s.rules.reason, "stream", "rules", "error", s.rules.detail)
+	}
+}
+
+// await returns true once ok holds, or false when ctx ends.
+func (c *client) await(ctx context.Context, ok func(*state) bool) bool {
+	for {
+		changed := c.changed.Changed()
+		if ok(c.state.Load()) {
+			return true
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+// keepOpen runs stream again and again until ctx ends, and passes each of its errors to failed.
+func (c *client) keepOpen(ctx context.Context, stream func(context.Context) error, failed func(codes.Code, string)) {
+	delay := retry.Backoff{Min: 50 * time.Millisecond}
+	for {
+		began := time.Now()
+		attempt, cancel := context.WithCancel(withHeader(ctx))
+		st := status.Convert(stream(attempt))
+		cancel()
+		if ctx.Err() != nil {
+			return
+		}
+		failed(st.Code(), identity.Printable(st.Message()))
+		if delay.Max = time.Second; st.Code() != codes.Unavailable {
+			delay.Max = 5 * time.Second // each refusal costs a member work and a record
+		}
+		if time.Since(began) > delay.Max {
+			delay.Reset()
+		}
+		if c.conn.GetState() == connectivity.TransientFailure {
+			c.conn.WaitForStateChange(ctx, connectivity.TransientFailure)
+		} else {
+			retry.Sleep(ctx, retry.Jitter(delay.Next()))
+		}
+	}
+}
+
+// watchIdentity follows the SVID. Only the agent's refusal withdraws it; after any other failure it lasts to its end.
+func (c *client) watchIdentity(ctx context.Context) {
+	c.keepOpen(ctx, func(ctx context.Context) error {
+		stream, err := workload.NewSpiffeWorkloadAPIClient(c.conn).FetchX509SVID(ctx, &workload.X509SVIDRequest{})
+		for err == nil {
+			var res *workload.X509SVIDResponse
+			if res, err = stream.Recv(); err == nil {
+				err = c.takeIdentity(res)
+			}
+		}
+		return err
+	}, func(code codes.Code, detail string) {
+		if code == codes.PermissionDenied {
+			c.withdrawIdentity(fault{faultNoIdentity, detail})
+		} else {
+			c.update(func(s *state) { s.identity = fault{faultAway, detail} })
+		}
+	})
+}
+
+func (c *client) withdrawIdentity(f fault) {
+	c.plane.SetIdentity(nil, nil)
+	c.update(func(s *state) { s.identity, s.svidEnds = f, time.Time{} })
+}
+
+// takeIdentity never changes the proxy's name, because another name's rules would then guard the program.
+func (c *client) takeIdentity(res *workload.X509SVIDResponse) error {
+	var ids []string
+	for _, s := range res.Svids {
+		ids = append(ids, s.SpiffeId)
+		defer clear(s.X509SvidKey)
+	}
+	want := c.state.Load().id.String()
+	if want == "" && len(ids) > 0 {
+		if want = ids[0]; len(ids) > 1 {
+			c.log.Warn("this process has several identities, and the proxy takes the first: choose one with --id",
+				"ids", ids)
+		}
+	}
+	i := slices.Index(ids, want)
+	if i < 0 {
+		c.withdrawIdentity(fault{faultOtherID, fmt.Sprintf("want %s, have %q", want, ids)})
+		return nil
+	}
+	svid, err := x509svid.ParseRaw(res.Svids[i].X509Svid, res.Svids[i].X509SvidKey)
+	if err != nil {
+		return fmt.Errorf("reading the SVID of %s: %w", want, err)
+	}
+	if svid.ID.String() != want {
+		return fmt.Errorf("reading the SVID of %s: its certificate names %s", want, svid.ID)
+	}
+	own, err := x509bundle.ParseRaw(svid.ID.TrustDomain(), res.Svids[i].Bundle)
+	if err != nil {
+		return fmt.Errorf("reading the bundle: %w", err)
+	}
+	bundles := c.federatedBundles(res)
+	bundles.Add(own)
+	c.plane.SetIdentity(svid, bundles)
+	c.update(func(s *state) { s.id, s.identity, s.svidEnds = svid.ID, fault{}, svid.Certificates[0].NotAfter })
+	return nil
+}
+
+// federatedBundles leaves out a bundle that cannot be read, so that a partner's fault does not stop our renewals.
+func (c *client) federatedBundles(res *workload.X509SVIDResponse) *x509bundle.Set {
+	bundles := x509bundle.NewSet()
+	for name, der := range res.FederatedBundles {
+		var b *x509bundle.Bundle
+		td, err := spiffeid.TrustDomainFromString(name)
+		if err == nil {
+			b, err = x509bundle.ParseRaw(td, der)
+		}
+		if err != nil {
+			c.log.Warn("a federated bundle cannot be read, so its services are refused",
+				"trust_domain", name, "error", err)
+			continue
+		}
+		bundles.Add(b)
+	}
+	return bundles
+}

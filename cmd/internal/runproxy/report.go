@@ -1,0 +1,155 @@
+package runproxy
+
+import (
+	"context"
+	"crypto/rand"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+)
+
+// The agent's socket takes messages of 64 KiB, and 4,000 KiB a second from one caller. Reports use half of that rate at
+// most, so that they do not delay SVIDs and rules.
+const (
+	maxReportBytes = 48 << 10
+	partPause      = 25 * time.Millisecond  // between the reports of one batch
+	batchPause     = 250 * time.Millisecond // after a batch; the first count after a quiet time goes out at once
+	reportTimeout  = 10 * time.Second
+	flushTimeout   = 3 * time.Second // for the last reports, at the exit
+	maxRefusals    = 3               // of one report, before it is given up
+)
+
+// trafficSource is the part of proxy.Proxy that counts. It MUST bound the counts that nobody takes.
+type trafficSource interface {
+	TrafficWake() <-chan struct{}
+	TakeTraffic() []identity.Traffic
+}
+
+// reporter hands the proxy's counts to the agent. All but lost belongs to run.
+type reporter struct {
+	mesh     meshv1.MeshClient
+	source   trafficSource
+	log      *slog.Logger
+	logLimit rate.Sometimes
+	lost     atomic.Uint64 // connections and requests that the agent never confirmed
+
+	name     string
+	sequence uint64
+	queue    []*meshv1.ReportRequest // never modified once they may have been sent
+}
+
+func newReporter(mesh meshv1.MeshClient, source trafficSource, log *slog.Logger) *reporter {
+	return &reporter{
+		mesh: mesh, source: source, log: log, logLimit: rate.Sometimes{Interval: time.Minute}, name: rand.Text(),
+	}
+}
+
+// run reports until ctx ends, and then flushes. While the agent is away it holds one batch, and the proxy holds the
+// rest.
+func (r *reporter) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		select {
+		case <-r.source.TrafficWake():
+			r.takeBatch()
+			r.sendQueue(ctx)
+			retry.Sleep(ctx, batchPause)
+		case <-ctx.Done():
+		}
+	}
+	if r.takeBatch(); r.sequence == 0 {
+		return
+	}
+	r.newReport().Last = true
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), flushTimeout)
+	defer cancel()
+	r.sendQueue(ctx)
+	if n := occurrences(r.queue...); n > 0 {
+		r.lost.Add(n)
+		r.log.Error("the agent is away at the proxy's exit, so the audit log may lack connections", "count", n)
+	}
+}
+
+func (r *reporter) newReport() *meshv1.ReportRequest {
+	r.sequence++
+	req := &meshv1.ReportRequest{Reporter: r.name, Sequence: r.sequence}
+	r.queue = append(r.queue, req)
+	return req
+}
+
+// takeBatch moves the proxy's counts into new reports, the denials first.
+func (r *reporter) takeBatch() {
+	batch := r.source.TakeTraffic()
+	var req *meshv1.ReportRequest
+	room := 0
+	for _, denied := range []bool{true, false} {
+		for i := range batch {
+			if batch[i].Denied != denied {
+				continue
+			}
+			w := api.TrafficToWire(&batch[i])
+			size := proto.Size(w) + 4 // with its tag and length
+			if size > room {
+				req, room = r.newReport(), maxReportBytes
+			}
+			req.Traffic = append(req.Traffic, w)
+			room -= size
+		}
+	}
+}
+
+// sendQueue returns when the queue is empty or ctx has ended.
+func (r *reporter) sendQueue(ctx context.Context) {
+	for len(r.queue) > 0 && r.send(ctx, r.queue[0]) {
+		r.queue[0] = nil
+		if r.queue = r.queue[1:]; len(r.queue) > 0 && !r.queue[0].Last {
+			retry.Sleep(ctx, partPause)
+		}
+	}
+}
+
+// send repeats a report until the agent has taken it or refused it for good. It returns false if ctx ends first.
+func (r *reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
+	delay := retry.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
+	for refusals := 0; ; {
+		call, cancel := context.WithTimeout(withHeader(ctx), reportTimeout)
+		_, err := r.mesh.Report(call, req, grpc.WaitForReady(!req.Last))
+		cancel()
+		switch code := status.Code(err); {
+		case err == nil, req.Last: // the last report has no counts, so it is not worth delaying the exit
+			return true
+		case code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled:
+			refusals++
+		}
+		if refusals == maxRefusals {
+			total := r.lost.Add(occurrences(req))
+			r.logLimit.Do(func() {
+				r.log.Error("the agent refused a report, so the audit log lacks connections",
+					"total", total, "error", err)
+			})
+			return true
+		}
+		if !retry.Sleep(ctx, retry.Jitter(delay.Next())) {
+			return false
+		}
+	}
+}
+
+func occurrences(reports ...*meshv1.ReportRequest) (n uint64) {
+	for _, req := range reports {
+		for _, t := range req.Traffic {
+			n += t.Count
+		}
+	}
+	return n
+}

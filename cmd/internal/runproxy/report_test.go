@@ -1,0 +1,142 @@
+package runproxy
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+)
+
+// reportRig plays the proxy and the agent for a reporter.
+type reportRig struct {
+	meshv1.MeshClient
+	wake    retry.Signal
+	batches chan []identity.Traffic
+	calls   chan *meshv1.ReportRequest
+	answers chan codes.Code
+
+	reporter *reporter
+	stop     func()
+	done     chan struct{}
+}
+
+func withReporter(t *testing.T, test func(*testing.T, *reportRig)) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, stop := context.WithCancel(t.Context())
+		r := &reportRig{
+			wake: retry.NewSignal(), batches: make(chan []identity.Traffic, 1), calls: make(chan *meshv1.ReportRequest),
+			answers: make(chan codes.Code), stop: stop, done: make(chan struct{}),
+		}
+		r.reporter = newReporter(r, r, quiet)
+		go func() { defer close(r.done); r.reporter.run(ctx) }()
+		defer func() { stop(); <-r.done }()
+		test(t, r)
+	})
+}
+
+func (r *reportRig) TrafficWake() <-chan struct{} { return r.wake }
+
+func (r *reportRig) TakeTraffic() []identity.Traffic {
+	if len(r.batches) == 0 {
+		return nil
+	}
+	return <-r.batches
+}
+
+func (r *reportRig) Report(ctx context.Context, req *meshv1.ReportRequest,
+	_ ...grpc.CallOption) (*meshv1.ReportResponse, error) {
+	select {
+	case r.calls <- proto.CloneOf(req):
+		return nil, status.Error(<-r.answers, "as the test says")
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+}
+
+// count makes n flows, of which the last is denied.
+func (r *reportRig) count(n int) {
+	batch := make([]identity.Traffic, n)
+	for i := range batch {
+		batch[i] = identity.Traffic{
+			Count: 1, Flow: identity.Flow{To: dbID, From: strings.Repeat("x", 500), Denied: i == n-1},
+		}
+	}
+	r.batches <- batch
+	r.wake.Notify()
+}
+
+func (r *reportRig) answer(code codes.Code) *meshv1.ReportRequest {
+	req := <-r.calls
+	r.answers <- code
+	return req
+}
+
+func TestReportsArePaced(t *testing.T) {
+	withReporter(t, func(t *testing.T, r *reportRig) {
+		began := time.Now()
+		r.count(1000)
+		first := r.answer(codes.OK)
+		if !first.Traffic[0].Denied || first.Sequence != 1 || time.Since(began) != 0 {
+			t.Errorf("after %s: report %d begins with %v", time.Since(began), first.Sequence, first.Traffic[0])
+		}
+		r.count(1)
+		bytes := 0
+		for n := len(first.Traffic); n < 1001; {
+			req := r.answer(codes.OK)
+			n, bytes = n+len(req.Traffic), bytes+proto.Size(req)
+			if took := time.Since(began).Seconds(); proto.Size(req) > 64<<10 || took > 1 || float64(bytes) > took*2e6 {
+				t.Fatalf("a report of %d bytes; %d bytes in %v s", proto.Size(req), bytes, took)
+			}
+		}
+		select {
+		case req := <-r.calls:
+			t.Errorf("an idle proxy reported %v", req)
+		case <-time.After(24 * time.Hour):
+		}
+	})
+}
+
+func TestReportsAreRepeated(t *testing.T) {
+	withReporter(t, func(t *testing.T, r *reportRig) {
+		r.count(2)
+		first := r.answer(codes.Unavailable)
+		r.count(3)
+		time.Sleep(time.Hour)
+		for range maxRefusals {
+			if again := r.answer(codes.InvalidArgument); !proto.Equal(again, first) {
+				t.Fatalf("repeated as %v", again)
+			}
+		}
+		second := r.answer(codes.Unavailable)
+		if second.Sequence != 2 || len(second.Traffic) != 3 || r.reporter.lost.Load() != 2 {
+			t.Errorf("after a refusal: %v; lost %d", second, r.reporter.lost.Load())
+		}
+		r.count(4)
+		r.stop()
+		again, third, last := r.answer(codes.OK), r.answer(codes.OK), r.answer(codes.OK)
+		if !proto.Equal(again, second) || len(third.Traffic) != 4 || !last.Last || last.Sequence != 4 {
+			t.Errorf("at the exit: %v, %v, %v", again, third, last)
+		}
+	})
+}
+
+func TestExitWithoutAgent(t *testing.T) {
+	withReporter(t, func(t *testing.T, r *reportRig) {
+		began := time.Now()
+		r.count(5)
+		r.stop()
+		if <-r.done; time.Since(began) != flushTimeout || r.reporter.lost.Load() != 5 {
+			t.Errorf("took %s, lost %d", time.Since(began), r.reporter.lost.Load())
+		}
+	})
+}

@@ -1,0 +1,213 @@
+// Package runproxy wires a proxy to its listeners and its agent, for countersign-agent proxy and exec.
+package runproxy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"golang.org/x/sync/errgroup"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/proxy"
+)
+
+// startGrace is how long the first clients wait in the listeners' queues for the identity and the rules.
+const startGrace = 5 * time.Second
+
+// Config holds the flags as they were typed.
+type Config struct {
+	Inbound, Outbound []string
+	// Endpoint returns the address of the Workload API. An error means that there is none yet.
+	Endpoint      func() (string, error)
+	ID            string // empty: the first identity that the agent names
+	RemoteCallers bool   // outbound listeners may be reachable from other machines
+	SameUser      bool   // outbound listeners accept only this process's user
+	Limits        proxy.Limits
+	Monitoring    Monitoring
+	Version       string
+	Log           *slog.Logger
+}
+
+// Service is a proxy with its client of the agent and its monitoring ports.
+type Service struct {
+	log      *slog.Logger
+	routes   []*route // with the ports that were bound
+	proxy    *proxy.Proxy
+	client   *client
+	reporter *reporter
+	ports    []func(context.Context) error // serve health and metrics
+	closers  []io.Closer
+	draining atomic.Bool
+}
+
+// New checks the flags and binds all listeners. A fault of the flags wraps identity.ErrInvalid. The caller must call
+// Close.
+func New(ctx context.Context, c Config) (*Service, error) {
+	s := &Service{log: c.Log}
+	id, err := s.parse(ctx, &c)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
+	}
+	if err := s.open(&c, id); err != nil {
+		s.Close()
+		return nil, err
+	}
+	return s, nil
+}
+
+func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err error) {
+	if c.SameUser && c.RemoteCallers {
+		return id, errors.New("--same-user refuses the callers that --allow-remote-callers lets in: give one")
+	}
+	if c.ID != "" {
+		if id, err = parseID(c.ID); err != nil {
+			return id, fmt.Errorf("--id %w", err)
+		}
+	}
+	if s.routes, err = parseRoutes(ctx, c); err != nil {
+		return id, err
+	}
+	return id, c.Monitoring.parse()
+}
+
+func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
+	conf := proxy.Config{Limits: c.Limits, Log: c.Log}
+	for _, r := range s.routes {
+		l, err := s.bind(r)
+		if err != nil {
+			return err
+		}
+		if !r.outbound {
+			r.in.Listener, r.in.Target = l, r.target.String()
+			conf.Inbound = append(conf.Inbound, r.in)
+			continue
+		}
+		if c.SameUser {
+			l = onlyUser(l, os.Geteuid(), c.Log)
+		}
+		conf.Outbound = append(conf.Outbound, proxy.Outbound{Listener: l, Target: r.target.String(), ID: r.id})
+	}
+	if s.proxy, err = proxy.New(conf); err != nil {
+		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
+	}
+	if s.client, err = newClient(c.Endpoint, id, s.proxy, len(c.Inbound) > 0, c.Log); err != nil {
+		return fmt.Errorf("making the agent's client: %w", err)
+	}
+	s.closers = append(s.closers, s.client.conn)
+	s.reporter = newReporter(meshv1.NewMeshClient(s.client.conn), s.proxy, c.Log)
+	return s.openMonitoring(&c.Monitoring, c.Version)
+}
+
+// bind opens a route's listener, and replaces port 0 by the port that it got.
+func (s *Service) bind(r *route) (net.Listener, error) {
+	l, err := listen(r.listen, r.mode)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w: free that address, or name another", r.flag, err)
+	}
+	s.closers = append(s.closers, l)
+	if a, ok := l.Addr().(*net.TCPAddr); ok {
+		r.listen.port = uint16(a.Port)
+	}
+	return l, nil
+}
+
+// Close releases the listeners and the connection to the agent.
+func (s *Service) Close() {
+	if s.proxy != nil {
+		s.proxy.Close()
+	}
+	for _, c := range s.closers {
+		c.Close()
+	}
+}
+
+// EndDrain closes the connections that Run still waits for. Their counts are reported all the same.
+func (s *Service) EndDrain() { s.proxy.Close() }
+
+// Run serves until ctx ends, and then drains. Renewals, rules and reports go on during the drain, so a deny still cuts.
+func (s *Service) Run(ctx context.Context) error {
+	for _, r := range s.routes {
+		s.log.Info("listening", "direction", direction(r.outbound), "listen", r.listen.String(),
+			"target", r.target.String())
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	defer context.AfterFunc(ctx, func() { s.draining.Store(true) })()
+	serving, drained := context.WithCancel(context.WithoutCancel(ctx))
+	// The agent takes counts only for a name whose rules it watches, so the streams end after the last report.
+	watching, reported := context.WithCancel(context.WithoutCancel(ctx))
+	g.Go(func() error { defer drained(); return s.serve(ctx) })
+	g.Go(func() error { defer reported(); s.reporter.run(serving); return nil })
+	g.Go(func() error { s.client.watchIdentity(watching); return nil })
+	if len(s.routes) > 0 {
+		g.Go(func() error { s.client.watchRules(watching); return nil })
+	}
+	for _, serve := range s.ports {
+		g.Go(func() error { return serve(watching) })
+	}
+	return g.Wait()
+}
+
+func (s *Service) serve(ctx context.Context) error {
+	if err := s.awaitReady(ctx, startGrace); err != nil && ctx.Err() == nil && len(s.routes) > 0 {
+		s.log.Warn("the proxy refuses connections until it is ready", "error", err)
+	}
+	return s.proxy.Run(ctx)
+}
+
+// awaitReady returns nil once the proxy is ready. Its error is for the proxy's own user, and may hold names.
+func (s *Service) awaitReady(ctx context.Context, limit time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	var err error
+	if s.client.await(ctx, func(*state) bool { err = s.ready(); return err == nil }) {
+		return nil
+	}
+	f, kind := s.fault(), identity.ErrUnavailable
+	if f.reason == faultNoIdentity || f.reason == faultOtherID || f.reason == faultNoRules {
+		kind = identity.ErrDenied
+	}
+	if f.detail != "" {
+		return fmt.Errorf("%w: %v (%s)", kind, err, f.detail)
+	}
+	return fmt.Errorf("%w: %v", kind, err)
+}
+
+// fault returns the first fault of the streams that the proxy needs.
+func (s *Service) fault() fault {
+	st := s.client.state.Load()
+	if !s.client.inbound {
+		return st.identity
+	}
+	return cmp.Or(st.identity, st.rules)
+}
+
+// ready returns nil, or why connections are refused, without names.
+func (s *Service) ready() error {
+	if s.draining.Load() {
+		return errors.New("the proxy is stopping")
+	}
+	known := !s.client.state.Load().id.IsZero() // the proxy learns its name a moment before the state does
+	err := s.proxy.Ready()
+	if f := s.fault(); (err != nil || !known) && f.reason != "" {
+		return errors.New(f.reason)
+	}
+	return err
+}
+
+// notes says why a ready proxy will not stay so.
+func (s *Service) notes() []string {
+	if f := s.fault(); f.reason != "" {
+		return []string{f.reason + "; the last SVID and rules count until they end"}
+	}
+	return nil
+}

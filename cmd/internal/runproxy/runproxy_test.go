@@ -1,0 +1,264 @@
+package runproxy
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
+	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+)
+
+// authority returns a function that issues SVIDs.
+func authority() func(ids ...string) *workload.X509SVIDResponse {
+	key, ends := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader)), time.Now().Add(time.Hour)
+	root := &x509.Certificate{NotAfter: ends, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
+	root.Subject.CommonName = "root"
+	root = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, root, root, key.Public(), key))))
+	return func(ids ...string) *workload.X509SVIDResponse {
+		res := &workload.X509SVIDResponse{FederatedBundles: map[string][]byte{"spiffe://damaged.test": {1}}}
+		for _, id := range ids {
+			leaf := &x509.Certificate{
+				NotAfter: ends, KeyUsage: x509.KeyUsageDigitalSignature, URIs: []*url.URL{must(url.Parse(id))},
+			}
+			res.Svids = append(res.Svids, &workload.X509SVID{
+				SpiffeId: id, Bundle: root.Raw, X509SvidKey: must(x509.MarshalPKCS8PrivateKey(key)),
+				X509Svid: must(x509.CreateCertificate(rand.Reader, leaf, root, key.Public(), key)),
+			})
+		}
+		return res
+	}
+}
+
+// rig is a running Service and its agent, which sends what the test puts into svids and rules: messages or errors.
+type rig struct {
+	workload.UnimplementedSpiffeWorkloadAPIServer
+	meshv1.UnimplementedMeshServer
+	*Service
+	t            *testing.T
+	socket       string
+	svids, rules chan any
+}
+
+func newRig(t *testing.T, c Config) *rig {
+	r := &rig{t: t, socket: filepath.Join(t.TempDir(), "s"), svids: make(chan any), rules: make(chan any)}
+	c.Endpoint = func() (string, error) { return "unix://" + r.socket, nil }
+	c.Log, c.Limits.Drain = quiet, -1
+	r.Service = must(New(t.Context(), c))
+	return r
+}
+
+// run starts the service. An old agent has no rules.
+func (r *rig) run(oldAgent bool) (agent *grpc.Server) {
+	done := make(chan error)
+	go func() { done <- r.Run(r.t.Context()) }()
+	r.expect(faultAway, false)
+	agent = r.startAgent(oldAgent)
+	r.t.Cleanup(func() {
+		if err := <-done; err != nil {
+			r.t.Error(err)
+		}
+		r.Close()
+	})
+	return agent
+}
+
+func (r *rig) startAgent(old bool) *grpc.Server {
+	g := grpc.NewServer(grpc.WaitForHandlers(true))
+	workload.RegisterSpiffeWorkloadAPIServer(g, r)
+	if !old {
+		meshv1.RegisterMeshServer(g, r)
+	}
+	go g.Serve(must(net.Listen("unix", r.socket)))
+	r.t.Cleanup(g.Stop)
+	return g
+}
+
+func relay(from chan any, to grpc.ServerStream) error {
+	for {
+		select {
+		case m := <-from:
+			if err, ok := m.(error); ok {
+				return err
+			}
+			_ = to.SendMsg(m)
+		case <-to.Context().Done():
+			return nil
+		}
+	}
+}
+
+func (r *rig) FetchX509SVID(_ *workload.X509SVIDRequest, s workload.SpiffeWorkloadAPI_FetchX509SVIDServer) error {
+	return relay(r.svids, s)
+}
+
+func (r *rig) WatchRules(_ *meshv1.WatchRulesRequest, s meshv1.Mesh_WatchRulesServer) error {
+	return relay(r.rules, s)
+}
+
+func (r *rig) Report(context.Context, *meshv1.ReportRequest) (*meshv1.ReportResponse, error) {
+	return &meshv1.ReportResponse{}, nil
+}
+
+// expect waits for a fault, or for none, and then checks whether the proxy is ready.
+func (r *rig) expect(reason string, ready bool) {
+	r.t.Helper()
+	ctx, cancel := context.WithTimeout(r.t.Context(), time.Minute)
+	defer cancel()
+	if !r.client.await(ctx, func(*state) bool { return r.fault().reason == reason }) || (r.ready() == nil) != ready {
+		r.t.Fatalf("fault %q, want %q; ready: %v", r.fault(), reason, r.ready())
+	}
+}
+
+// bound returns the address of the i-th listener: the routes, then health, then metrics.
+func (r *rig) bound(i int) string {
+	var all []string
+	for _, c := range r.closers {
+		if l, ok := c.(net.Listener); ok {
+			all = append(all, l.Addr().String())
+		}
+	}
+	return all[i]
+}
+
+// program starts a web server, and returns an inbound route to it.
+func program(t *testing.T) []string {
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "hello") }))
+	t.Cleanup(s.Close)
+	return []string{"127.0.0.1:0=" + s.Listener.Addr().String() + ",xfcc"}
+}
+
+// request sends a GET now, and returns a function that reads the answer's body.
+func request(address, path string) func() string {
+	c := must(net.Dial("tcp", address))
+	fmt.Fprintf(c, "GET %s HTTP/1.0\r\nHost: x\r\n\r\n", path)
+	return func() string {
+		defer c.Close()
+		answer, _ := io.ReadAll(c)
+		_, body, _ := strings.Cut(string(answer), "\r\n\r\n")
+		return body
+	}
+}
+
+func TestClient(t *testing.T) {
+	issue, denied := authority(), status.Error(codes.PermissionDenied, "no")
+	r := newRig(t, Config{Inbound: program(t)})
+	agent := r.run(false)
+	r.svids <- issue(dbID, webID)
+	r.expect(faultRulesDue, false)
+	r.rules <- wireSet("allow")
+	r.expect("", true)
+
+	r.rules <- &meshv1.RuleSet{More: true, Rules: wireSet("deny").Rules}
+	agent.Stop()
+	r.expect(faultAway, true)
+	r.client.await(t.Context(), func(s *state) bool { return s.identity.reason != "" && s.rules.reason != "" })
+	r.startAgent(false)
+	r.svids <- issue(webID, dbID)
+	r.rules <- wireSet("allow")
+	r.expect("", true)
+	if s := r.client.state.Load(); s.id.String() != dbID || s.ruleCount != 1 {
+		t.Errorf("after the agent's restart: %+v", s)
+	}
+
+	for reason, answer := range map[string]any{faultOtherID: issue(webID), faultNoIdentity: denied} {
+		r.svids <- answer
+		r.expect(reason, false)
+		if err := r.awaitReady(t.Context(), 0); !errors.Is(err, identity.ErrDenied) {
+			t.Error(err)
+		}
+		r.svids <- issue(dbID)
+		r.expect("", true)
+	}
+	r.rules <- denied
+	r.expect(faultNoRules, false)
+	r.rules <- wireSet("allow")
+	r.expect("", true)
+	r.rules <- wireSet("allow", "quarantine")
+	r.expect(faultBadRules, false)
+}
+
+func TestOldAgent(t *testing.T) {
+	r := newRig(t, Config{Inbound: program(t)})
+	r.run(true)
+	r.svids <- authority()(dbID)
+	r.expect(faultOldAgent, false)
+}
+
+// A client that comes before the rules is served, and shows in the metrics. The callers' agents are old ones.
+func TestFirstCallAndMetrics(t *testing.T) {
+	issue := authority()
+	db := newRig(t, Config{
+		Inbound:    program(t),
+		Monitoring: Monitoring{Health: "127.0.0.1:0", Metrics: "127.0.0.1:0", Readers: []string{webID}},
+	})
+	caller := func(id, target string) string {
+		r := newRig(t, Config{ID: id, SameUser: true, Outbound: []string{"127.0.0.1:0=" + target + "," + dbID}})
+		r.run(true)
+		r.svids <- issue(dbID, webID)
+		r.expect("", true)
+		return r.bound(0)
+	}
+	early := request(caller(webID, db.bound(0)), "/")
+	db.run(false)
+	db.svids <- issue(dbID)
+	db.expect(faultRulesDue, false)
+	db.rules <- wireSet("allow")
+	if got := early(); got != "hello" {
+		t.Fatalf("the first client got %q", got)
+	}
+
+	plain, named := request(db.bound(1), "/metrics")(), request(caller(webID, db.bound(2)), "/metrics")()
+	for page, want := range map[string]string{
+		plain: `(?s)proxy_connections_total{direction="inbound"} 1\n.*proxy_requests_total{class="2xx"} 1\n`,
+		named: latencyName + `_count{direction="inbound",from="` + webID + `",port="\d+",to="` + dbID + `"} 1\n`,
+	} {
+		if problems := must(promlint.New(strings.NewReader(page)).Lint()); len(problems) > 0 ||
+			!regexp.MustCompile(want).MatchString(page) {
+			t.Errorf("%v; want %s in:\n%s", problems, want, page)
+		}
+	}
+	stranger := request(caller(dbID, db.bound(2)), "/metrics")() + request(db.bound(2), "/metrics")()
+	db.svids <- issue(webID)
+	db.expect(faultOtherID, false)
+	if open := plain + stranger + request(db.bound(1), "/ready")(); strings.Contains(open, "example.org") {
+		t.Errorf("anybody can read a name:\n%s", open)
+	}
+}
+
+// The documentation lists exactly the metrics that exist.
+func TestMetricsPage(t *testing.T) {
+	page := string(must(os.ReadFile("../../../docs/OPERATIONS.md")))
+	known := map[string]bool{latencyName: true, servicePrefix: true}
+	for _, d := range metricsTable() {
+		if known[d.Name] = true; !strings.Contains(page, "| `"+d.Name+"`") {
+			t.Errorf("docs/OPERATIONS.md has no row of %s: %s", d.Name, d.Help)
+		}
+	}
+	for _, name := range regexp.MustCompile(totalPrefix+`\w+`).FindAllString(page, -1) {
+		if !known[name] {
+			t.Errorf("docs/OPERATIONS.md names %s, which does not exist", name)
+		}
+	}
+}
