@@ -260,6 +260,9 @@ func (c *call) add(l *Log, e *Event, cp *Checkpoint) {
 }
 
 func (c *call) put(l *Log, e *Event, cp *Checkpoint, count uint64) {
+	if e.Action == Connect {
+		count = min(count, 1) // a workload chooses that count, and must not drive the member's metrics
+	}
 	c.buf = appendBody(c.buf, l.cfg.Member, e, cp)
 	c.meta = append(c.meta, meta{end: len(c.buf), time: e.Time, action: e.Action, outcome: e.Outcome, count: count})
 }

@@ -1,6 +1,15 @@
 package identity
 
-import "time"
+import (
+	"fmt"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+)
 
 // TrafficKind says what a Traffic counts.
 type TrafficKind string
@@ -13,7 +22,7 @@ const (
 	TrafficCut        TrafficKind = "cut"        // open connections that the proxy closed because of a change
 )
 
-// Folded replaces a source, method or path in a Flow when there were too many different ones to keep apart.
+// Folded replaces a source, method, path or rule in a Flow when there were too many different ones to keep apart.
 const Folded = "*"
 
 // Flow is one class of traffic that an inbound proxy has decided on. It is comparable.
@@ -43,4 +52,95 @@ type Traffic struct {
 	First   time.Time `json:"first"`
 	Last    time.Time `json:"last"`
 	Address string    `json:"address,omitempty"` // of a denial: the first client's ip:port
+}
+
+// Limits of a Traffic.
+const (
+	// MaxTrafficCount is where counts saturate. Every JSON parser reads it exactly.
+	MaxTrafficCount = 1<<53 - 1
+	// MaxTrafficAge is how long counts can wait for a member after the end of their destination's SVID.
+	MaxTrafficAge = 7 * 24 * time.Hour
+	// maxTrafficText bounds a path or a reason, in bytes. With its escapes it still fits one detail of a record.
+	maxTrafficText = 254
+)
+
+var trafficRule = regexp.MustCompile(`^([A-Za-z0-9_-]{0,64}|\*)$`)
+
+// NormalizeTraffic checks reported traffic, and moves its times into the MaxTrafficAge up to latest. It folds an
+// unusable method, path or overlong source instead of refusing it: a client chooses those, and must not be able to
+// spoil the report that it appears in. The error wraps ErrInvalid.
+func NormalizeTraffic(t Traffic, latest time.Time) (Traffic, error) {
+	if len(t.From) > maxPatternBytes {
+		t.From = Folded
+	}
+	if fault := t.fault(); fault != "" {
+		return Traffic{}, fmt.Errorf("%w: traffic to %.200q: %s", ErrInvalid, t.To, fault)
+	}
+	if t.Method != "" && !httpMethod.MatchString(t.Method) {
+		t.Method = Folded
+	}
+	if t.Path != "" && (t.Path[0] != '/' || strings.Contains(t.Path, "?") || !shortText(t.Path)) {
+		t.Path = Folded
+	}
+	t.Count = min(t.Count, MaxTrafficCount)
+	earliest := latest.Add(-MaxTrafficAge)
+	t.Last = clampTime(t.Last, earliest, latest)
+	t.First = clampTime(t.First, earliest, t.Last)
+	return t, nil
+}
+
+func (t *Traffic) fault() string {
+	isID := func(s string) bool {
+		_, err := spiffeid.FromString(s)
+		return err == nil && len(s) <= maxPatternBytes
+	}
+	_, addressErr := netip.ParseAddrPort(t.Address)
+	switch {
+	case !slices.Contains([]TrafficKind{TrafficConnection, TrafficRequest, TrafficOpen, TrafficCut}, t.Kind):
+		return fmt.Sprintf("kind %.20q: want connection, request, open or cut", t.Kind)
+	case !isID(t.To):
+		return "the destination is not a SPIFFE ID"
+	case t.From != "" && t.From != Folded && !isID(t.From):
+		return "the source is not a SPIFFE ID"
+	case t.Port == 0 && t.From != Folded:
+		return "want a port from 1 to 65535"
+	case t.Count == 0:
+		return "the count is zero"
+	case !trafficRule.MatchString(t.Rule) || !trafficRule.MatchString(t.ShadowRule):
+		return "a rule is not an intention's ID"
+	case !shortText(t.Reason):
+		return fmt.Sprintf("want a reason of at the most %d printable bytes", maxTrafficText)
+	case t.Address != "" && (addressErr != nil || !shortText(t.Address)):
+		return "the client's address is not ip:port"
+	}
+	return ""
+}
+
+func shortText(s string) bool { return len(s) <= maxTrafficText && Printable(s) == s }
+
+func clampTime(t, earliest, latest time.Time) time.Time {
+	if t.After(latest) {
+		t = latest
+	} else if t.Before(earliest) {
+		t = earliest
+	}
+	return t.UTC()
+}
+
+// Add merges the count and times of o into t. Both must be normalized.
+func (t *Traffic) Add(o *Traffic) {
+	t.Count = min(t.Count+o.Count, MaxTrafficCount)
+	if o.First.Before(t.First) {
+		t.First, t.Address = o.First, o.Address
+	}
+	if o.Last.After(t.Last) {
+		t.Last = o.Last
+	}
+}
+
+// Size estimates the bytes that a count of the flow takes in memory.
+func (f *Flow) Size() int {
+	const fixed = 400
+	return fixed + len(f.From) + len(f.To) + len(f.Method) + len(f.Path) + len(f.Rule) + len(f.Reason) +
+		len(f.ShadowRule)
 }

@@ -76,19 +76,27 @@ func (s *Store) Intention(id string) (*identity.Intention, bool) {
 
 // IntentionsTo returns the rules whose destination matches a SPIFFE ID, ordered by ID. The slice is the caller's.
 func (s *Store) IntentionsTo(spiffeID string) []*identity.Intention {
+	rules, _ := s.IntentionSet(spiffeID)
+	return rules
+}
+
+// IntentionSet returns the result of IntentionsTo, and the revision of the state that had exactly those rules.
+func (s *Store) IntentionSet(spiffeID string) ([]*identity.Intention, uint64) {
 	return s.findIntentions([]identity.Pattern{""}, spiffeID, 0)
 }
 
 // IntentionsBetween returns the rules that cover both names, each a SPIFFE ID or a pattern, ordered by ID. If limit is
 // not zero, it returns at most so many for each pair of patterns.
 func (s *Store) IntentionsBetween(from, to string, limit int) []*identity.Intention {
-	return s.findIntentions(slices.Compact(identity.PatternsOf(from)), to, limit)
+	rules, _ := s.findIntentions(slices.Compact(identity.PatternsOf(from)), to, limit)
+	return rules
 }
 
-func (s *Store) findIntentions(sources []identity.Pattern, name string, limit int) (out []*identity.Intention) {
+func (s *Store) findIntentions(sources []identity.Pattern, name string,
+	limit int) (out []*identity.Intention, revision uint64) {
 	destinations := slices.Compact(identity.PatternsOf(name))
 	s.mu.RLock()
-	lists := s.view.intentions.lists
+	lists, revision := s.view.intentions.lists, s.view.revision
 	for _, to := range destinations {
 		if lists[route{"", to}] == nil {
 			continue
@@ -105,7 +113,7 @@ func (s *Store) findIntentions(sources []identity.Pattern, name string, limit in
 	}
 	s.mu.RUnlock()
 	slices.SortFunc(out, func(a, b *identity.Intention) int { return strings.Compare(a.ID, b.ID) })
-	return out
+	return out, revision
 }
 
 // Intentions pages through the rules, as Entries does.

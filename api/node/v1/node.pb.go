@@ -9,6 +9,7 @@
 package nodev1
 
 import (
+	v11 "countersign.io/countersign/api/mesh/v1"
 	v1 "countersign.io/countersign/api/workload/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -332,6 +333,9 @@ type SyncRequest struct {
 	//	*SyncRequest_Hello
 	//	*SyncRequest_Watch
 	//	*SyncRequest_Ack
+	//	*SyncRequest_Subscribe
+	//	*SyncRequest_RulesAck
+	//	*SyncRequest_Report
 	Message       isSyncRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -401,6 +405,33 @@ func (x *SyncRequest) GetAck() *Ack {
 	return nil
 }
 
+func (x *SyncRequest) GetSubscribe() *Subscribe {
+	if x != nil {
+		if x, ok := x.Message.(*SyncRequest_Subscribe); ok {
+			return x.Subscribe
+		}
+	}
+	return nil
+}
+
+func (x *SyncRequest) GetRulesAck() *RulesAck {
+	if x != nil {
+		if x, ok := x.Message.(*SyncRequest_RulesAck); ok {
+			return x.RulesAck
+		}
+	}
+	return nil
+}
+
+func (x *SyncRequest) GetReport() *Report {
+	if x != nil {
+		if x, ok := x.Message.(*SyncRequest_Report); ok {
+			return x.Report
+		}
+	}
+	return nil
+}
+
 type isSyncRequest_Message interface {
 	isSyncRequest_Message()
 }
@@ -417,11 +448,30 @@ type SyncRequest_Ack struct {
 	Ack *Ack `protobuf:"bytes,3,opt,name=ack,proto3,oneof"`
 }
 
+type SyncRequest_Subscribe struct {
+	// These three only after State.holder: a member of the first release ends the stream on an unknown message.
+	Subscribe *Subscribe `protobuf:"bytes,4,opt,name=subscribe,proto3,oneof"`
+}
+
+type SyncRequest_RulesAck struct {
+	RulesAck *RulesAck `protobuf:"bytes,5,opt,name=rules_ack,json=rulesAck,proto3,oneof"`
+}
+
+type SyncRequest_Report struct {
+	Report *Report `protobuf:"bytes,6,opt,name=report,proto3,oneof"`
+}
+
 func (*SyncRequest_Hello) isSyncRequest_Message() {}
 
 func (*SyncRequest_Watch) isSyncRequest_Message() {}
 
 func (*SyncRequest_Ack) isSyncRequest_Message() {}
+
+func (*SyncRequest_Subscribe) isSyncRequest_Message() {}
+
+func (*SyncRequest_RulesAck) isSyncRequest_Message() {}
+
+func (*SyncRequest_Report) isSyncRequest_Message() {}
 
 type Hello struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -641,6 +691,8 @@ type SyncResponse struct {
 	//
 	//	*SyncResponse_State
 	//	*SyncResponse_Changed
+	//	*SyncResponse_Rules
+	//	*SyncResponse_Recorded
 	Message       isSyncResponse_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -708,6 +760,24 @@ func (x *SyncResponse) GetChanged() *Changed {
 	return nil
 }
 
+func (x *SyncResponse) GetRules() *Rules {
+	if x != nil {
+		if x, ok := x.Message.(*SyncResponse_Rules); ok {
+			return x.Rules
+		}
+	}
+	return nil
+}
+
+func (x *SyncResponse) GetRecorded() *Recorded {
+	if x != nil {
+		if x, ok := x.Message.(*SyncResponse_Recorded); ok {
+			return x.Recorded
+		}
+	}
+	return nil
+}
+
 type isSyncResponse_Message interface {
 	isSyncResponse_Message()
 }
@@ -720,15 +790,29 @@ type SyncResponse_Changed struct {
 	Changed *Changed `protobuf:"bytes,3,opt,name=changed,proto3,oneof"`
 }
 
+type SyncResponse_Rules struct {
+	Rules *Rules `protobuf:"bytes,4,opt,name=rules,proto3,oneof"` // only after Subscribe
+}
+
+type SyncResponse_Recorded struct {
+	Recorded *Recorded `protobuf:"bytes,5,opt,name=recorded,proto3,oneof"` // answers Report
+}
+
 func (*SyncResponse_State) isSyncResponse_Message() {}
 
 func (*SyncResponse_Changed) isSyncResponse_Message() {}
 
+func (*SyncResponse_Rules) isSyncResponse_Message() {}
+
+func (*SyncResponse_Recorded) isSyncResponse_Message() {}
+
 // State is full in each part that is set: bundles and members replace what the agent held.
 type State struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Bundles       *State_Bundles         `protobuf:"bytes,1,opt,name=bundles,proto3" json:"bundles,omitempty"`
-	Members       *State_Members         `protobuf:"bytes,2,opt,name=members,proto3" json:"members,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Bundles *State_Bundles         `protobuf:"bytes,1,opt,name=bundles,proto3" json:"bundles,omitempty"`
+	Members *State_Members         `protobuf:"bytes,2,opt,name=members,proto3" json:"members,omitempty"`
+	// The name of this agent or pod, which a Proof must sign. A member that knows no rules leaves it empty.
+	Holder        string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -775,6 +859,13 @@ func (x *State) GetMembers() *State_Members {
 		return x.Members
 	}
 	return nil
+}
+
+func (x *State) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
 }
 
 // Changed names the workloads whose entries are no longer those that their SVIDs were issued by.
@@ -830,6 +921,438 @@ func (x *Changed) GetEnded() []uint64 {
 	return nil
 }
 
+// Proof shows that the agent has the key of a workload's X.509-SVID. See api.NewProof.
+type Proof struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Leaf          []byte                 `protobuf:"bytes,1,opt,name=leaf,proto3" json:"leaf,omitempty"`     // DER
+	Issuer        []byte                 `protobuf:"bytes,2,opt,name=issuer,proto3" json:"issuer,omitempty"` // DER
+	Signature     []byte                 `protobuf:"bytes,3,opt,name=signature,proto3" json:"signature,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Proof) Reset() {
+	*x = Proof{}
+	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Proof) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Proof) ProtoMessage() {}
+
+func (x *Proof) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Proof.ProtoReflect.Descriptor instead.
+func (*Proof) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *Proof) GetLeaf() []byte {
+	if x != nil {
+		return x.Leaf
+	}
+	return nil
+}
+
+func (x *Proof) GetIssuer() []byte {
+	if x != nil {
+		return x.Issuer
+	}
+	return nil
+}
+
+func (x *Proof) GetSignature() []byte {
+	if x != nil {
+		return x.Signature
+	}
+	return nil
+}
+
+// Subscribe asks for the rules of a destination, now and after each change, until its SVIDs end. It replaces the
+// stream's earlier subscription to that destination, unless it is refused.
+type Subscribe struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	SpiffeId string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"` // labels the answer; a proof of another name does not count
+	Proofs   []*Proof               `protobuf:"bytes,2,rep,name=proofs,proto3" json:"proofs,omitempty"`                     // one for each authority; the member takes those that it can verify
+	// The set that the agent has, if any.
+	Digest         []byte `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"`
+	Revision       uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
+	BundleSequence uint64 `protobuf:"varint,5,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Subscribe) Reset() {
+	*x = Subscribe{}
+	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Subscribe) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Subscribe) ProtoMessage() {}
+
+func (x *Subscribe) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
+func (*Subscribe) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *Subscribe) GetSpiffeId() string {
+	if x != nil {
+		return x.SpiffeId
+	}
+	return ""
+}
+
+func (x *Subscribe) GetProofs() []*Proof {
+	if x != nil {
+		return x.Proofs
+	}
+	return nil
+}
+
+func (x *Subscribe) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
+func (x *Subscribe) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *Subscribe) GetBundleSequence() uint64 {
+	if x != nil {
+		return x.BundleSequence
+	}
+	return 0
+}
+
+// Rules is a part of a destination's complete set, a confirmation, or a refusal. Other messages may come between the
+// parts of a set.
+type Rules struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	SpiffeId       string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
+	Refused        string                 `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`    // the reason; no later field is set, and the agent subscribes again after a while
+	Revision       uint64                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"` // of the state that had exactly these rules
+	BundleSequence uint64                 `protobuf:"varint,4,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"`
+	Digest         []byte                 `protobuf:"bytes,5,opt,name=digest,proto3" json:"digest,omitempty"` // SHA-256 of all parts
+	ValidUntil     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=valid_until,json=validUntil,proto3" json:"valid_until,omitempty"`
+	Unchanged      bool                   `protobuf:"varint,7,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // the agent has the set with this digest; no later field is set
+	Size           uint64                 `protobuf:"varint,8,opt,name=size,proto3" json:"size,omitempty"`           // bytes of all parts
+	Offset         uint64                 `protobuf:"varint,9,opt,name=offset,proto3" json:"offset,omitempty"`       // bytes of the parts before this one
+	Part           []byte                 `protobuf:"bytes,10,opt,name=part,proto3" json:"part,omitempty"`           // an encoded countersign.mesh.v1.RuleSet with only rules, which the agent passes on as it is
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Rules) Reset() {
+	*x = Rules{}
+	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rules) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rules) ProtoMessage() {}
+
+func (x *Rules) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rules.ProtoReflect.Descriptor instead.
+func (*Rules) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *Rules) GetSpiffeId() string {
+	if x != nil {
+		return x.SpiffeId
+	}
+	return ""
+}
+
+func (x *Rules) GetRefused() string {
+	if x != nil {
+		return x.Refused
+	}
+	return ""
+}
+
+func (x *Rules) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *Rules) GetBundleSequence() uint64 {
+	if x != nil {
+		return x.BundleSequence
+	}
+	return 0
+}
+
+func (x *Rules) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
+func (x *Rules) GetValidUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ValidUntil
+	}
+	return nil
+}
+
+func (x *Rules) GetUnchanged() bool {
+	if x != nil {
+		return x.Unchanged
+	}
+	return false
+}
+
+func (x *Rules) GetSize() uint64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *Rules) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *Rules) GetPart() []byte {
+	if x != nil {
+		return x.Part
+	}
+	return nil
+}
+
+// RulesAck says which set the agent serves to the proxies of a destination.
+type RulesAck struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	SpiffeId      string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
+	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RulesAck) Reset() {
+	*x = RulesAck{}
+	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RulesAck) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RulesAck) ProtoMessage() {}
+
+func (x *RulesAck) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RulesAck.ProtoReflect.Descriptor instead.
+func (*RulesAck) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *RulesAck) GetSpiffeId() string {
+	if x != nil {
+		return x.SpiffeId
+	}
+	return ""
+}
+
+func (x *RulesAck) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+// Report is traffic to one destination. An agent waits for the answer before it sends the next.
+type Report struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`         // random; a report without an answer is sent again with the same ID and traffic
+	Proofs        []*Proof               `protobuf:"bytes,2,rep,name=proofs,proto3" json:"proofs,omitempty"` // their SVIDs may have ended, by up to identity.MaxTrafficAge
+	Traffic       []*v11.Traffic         `protobuf:"bytes,3,rep,name=traffic,proto3" json:"traffic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Report) Reset() {
+	*x = Report{}
+	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Report) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Report) ProtoMessage() {}
+
+func (x *Report) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Report.ProtoReflect.Descriptor instead.
+func (*Report) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Report) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Report) GetProofs() []*Proof {
+	if x != nil {
+		return x.Proofs
+	}
+	return nil
+}
+
+func (x *Report) GetTraffic() []*v11.Traffic {
+	if x != nil {
+		return x.Traffic
+	}
+	return nil
+}
+
+type Recorded struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Refused       string                 `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`  // the reason; empty: the records are durable
+	Invalid       bool                   `protobuf:"varint,3,opt,name=invalid,proto3" json:"invalid,omitempty"` // sending it again cannot help
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Recorded) Reset() {
+	*x = Recorded{}
+	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Recorded) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Recorded) ProtoMessage() {}
+
+func (x *Recorded) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Recorded.ProtoReflect.Descriptor instead.
+func (*Recorded) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *Recorded) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Recorded) GetRefused() string {
+	if x != nil {
+		return x.Refused
+	}
+	return ""
+}
+
+func (x *Recorded) GetInvalid() bool {
+	if x != nil {
+		return x.Invalid
+	}
+	return false
+}
+
 type AttestRequest_Begin struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	PublicKey []byte                 `protobuf:"bytes,1,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // PKIX, of the agent's SVID
@@ -848,7 +1371,7 @@ type AttestRequest_Begin struct {
 
 func (x *AttestRequest_Begin) Reset() {
 	*x = AttestRequest_Begin{}
-	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	mi := &file_api_node_v1_node_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -860,7 +1383,7 @@ func (x *AttestRequest_Begin) String() string {
 func (*AttestRequest_Begin) ProtoMessage() {}
 
 func (x *AttestRequest_Begin) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	mi := &file_api_node_v1_node_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -977,7 +1500,7 @@ type AttestRequest_X509Pop struct {
 
 func (x *AttestRequest_X509Pop) Reset() {
 	*x = AttestRequest_X509Pop{}
-	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	mi := &file_api_node_v1_node_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -989,7 +1512,7 @@ func (x *AttestRequest_X509Pop) String() string {
 func (*AttestRequest_X509Pop) ProtoMessage() {}
 
 func (x *AttestRequest_X509Pop) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	mi := &file_api_node_v1_node_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1027,7 +1550,7 @@ type AttestRequest_Lasting struct {
 
 func (x *AttestRequest_Lasting) Reset() {
 	*x = AttestRequest_Lasting{}
-	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	mi := &file_api_node_v1_node_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1039,7 +1562,7 @@ func (x *AttestRequest_Lasting) String() string {
 func (*AttestRequest_Lasting) ProtoMessage() {}
 
 func (x *AttestRequest_Lasting) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	mi := &file_api_node_v1_node_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1114,7 +1637,7 @@ type Watch_Workload struct {
 
 func (x *Watch_Workload) Reset() {
 	*x = Watch_Workload{}
-	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	mi := &file_api_node_v1_node_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1649,7 @@ func (x *Watch_Workload) String() string {
 func (*Watch_Workload) ProtoMessage() {}
 
 func (x *Watch_Workload) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	mi := &file_api_node_v1_node_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1173,7 +1696,7 @@ type Watch_EntryRef struct {
 
 func (x *Watch_EntryRef) Reset() {
 	*x = Watch_EntryRef{}
-	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	mi := &file_api_node_v1_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1185,7 +1708,7 @@ func (x *Watch_EntryRef) String() string {
 func (*Watch_EntryRef) ProtoMessage() {}
 
 func (x *Watch_EntryRef) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	mi := &file_api_node_v1_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1226,7 +1749,7 @@ type Ack_Use struct {
 
 func (x *Ack_Use) Reset() {
 	*x = Ack_Use{}
-	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	mi := &file_api_node_v1_node_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1238,7 +1761,7 @@ func (x *Ack_Use) String() string {
 func (*Ack_Use) ProtoMessage() {}
 
 func (x *Ack_Use) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	mi := &file_api_node_v1_node_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1811,7 @@ type State_Bundles struct {
 
 func (x *State_Bundles) Reset() {
 	*x = State_Bundles{}
-	mi := &file_api_node_v1_node_proto_msgTypes[17]
+	mi := &file_api_node_v1_node_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1823,7 @@ func (x *State_Bundles) String() string {
 func (*State_Bundles) ProtoMessage() {}
 
 func (x *State_Bundles) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[17]
+	mi := &file_api_node_v1_node_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1348,7 +1871,7 @@ type State_Members struct {
 
 func (x *State_Members) Reset() {
 	*x = State_Members{}
-	mi := &file_api_node_v1_node_proto_msgTypes[18]
+	mi := &file_api_node_v1_node_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1360,7 +1883,7 @@ func (x *State_Members) String() string {
 func (*State_Members) ProtoMessage() {}
 
 func (x *State_Members) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[18]
+	mi := &file_api_node_v1_node_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1394,7 +1917,7 @@ var File_api_node_v1_node_proto protoreflect.FileDescriptor
 
 const file_api_node_v1_node_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/node/v1/node.proto\x12\x13countersign.node.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eapi/workload/v1/workload.proto\"\xc2\x04\n" +
+	"\x16api/node/v1/node.proto\x12\x13countersign.node.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16api/mesh/v1/mesh.proto\x1a\x1eapi/workload/v1/workload.proto\"\xc2\x04\n" +
 	"\rAttestRequest\x12@\n" +
 	"\x05begin\x18\x01 \x01(\v2(.countersign.node.v1.AttestRequest.BeginH\x00R\x05begin\x12\x16\n" +
 	"\x05proof\x18\x02 \x01(\fH\x00R\x05proof\x1a\xc8\x02\n" +
@@ -1437,11 +1960,14 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\freattestable\x18\x04 \x01(\bR\freattestable\x12\"\n" +
 	"\rkey_on_record\x18\x05 \x01(\bR\vkeyOnRecord\x12\x1f\n" +
 	"\vkey_refused\x18\x06 \x01(\tR\n" +
-	"keyRefused\"\xae\x01\n" +
+	"keyRefused\"\xe3\x02\n" +
 	"\vSyncRequest\x122\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1a.countersign.node.v1.HelloH\x00R\x05hello\x122\n" +
 	"\x05watch\x18\x02 \x01(\v2\x1a.countersign.node.v1.WatchH\x00R\x05watch\x12,\n" +
-	"\x03ack\x18\x03 \x01(\v2\x18.countersign.node.v1.AckH\x00R\x03ackB\t\n" +
+	"\x03ack\x18\x03 \x01(\v2\x18.countersign.node.v1.AckH\x00R\x03ack\x12>\n" +
+	"\tsubscribe\x18\x04 \x01(\v2\x1e.countersign.node.v1.SubscribeH\x00R\tsubscribe\x12<\n" +
+	"\trules_ack\x18\x05 \x01(\v2\x1d.countersign.node.v1.RulesAckH\x00R\brulesAck\x125\n" +
+	"\x06report\x18\x06 \x01(\v2\x1b.countersign.node.v1.ReportH\x00R\x06reportB\t\n" +
 	"\amessage\"\x99\x01\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1b\n" +
@@ -1468,15 +1994,18 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x03Use\x12\x1c\n" +
 	"\tauthority\x18\x01 \x01(\tR\tauthority\x12\x14\n" +
 	"\x05svids\x18\x02 \x01(\rR\x05svids\x120\n" +
-	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xa3\x01\n" +
+	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x94\x02\n" +
 	"\fSyncResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x122\n" +
 	"\x05state\x18\x02 \x01(\v2\x1a.countersign.node.v1.StateH\x00R\x05state\x128\n" +
-	"\achanged\x18\x03 \x01(\v2\x1c.countersign.node.v1.ChangedH\x00R\achangedB\t\n" +
-	"\amessage\"\xe9\x02\n" +
+	"\achanged\x18\x03 \x01(\v2\x1c.countersign.node.v1.ChangedH\x00R\achanged\x122\n" +
+	"\x05rules\x18\x04 \x01(\v2\x1a.countersign.node.v1.RulesH\x00R\x05rules\x12;\n" +
+	"\brecorded\x18\x05 \x01(\v2\x1d.countersign.node.v1.RecordedH\x00R\brecordedB\t\n" +
+	"\amessage\"\x81\x03\n" +
 	"\x05State\x12<\n" +
 	"\abundles\x18\x01 \x01(\v2\".countersign.node.v1.State.BundlesR\abundles\x12<\n" +
-	"\amembers\x18\x02 \x01(\v2\".countersign.node.v1.State.MembersR\amembers\x1a\xa2\x01\n" +
+	"\amembers\x18\x02 \x01(\v2\".countersign.node.v1.State.MembersR\amembers\x12\x16\n" +
+	"\x06holder\x18\x03 \x01(\tR\x06holder\x1a\xa2\x01\n" +
 	"\aBundles\x121\n" +
 	"\x03own\x18\x01 \x01(\v2\x1f.countersign.workload.v1.BundleR\x03own\x12=\n" +
 	"\tfederated\x18\x02 \x03(\v2\x1f.countersign.workload.v1.BundleR\tfederated\x12%\n" +
@@ -1486,7 +2015,41 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x06agents\x18\x02 \x01(\rR\x06agents\"9\n" +
 	"\aChanged\x12\x18\n" +
 	"\ahandles\x18\x01 \x03(\x04R\ahandles\x12\x14\n" +
-	"\x05ended\x18\x02 \x03(\x04R\x05ended2\xcd\x02\n" +
+	"\x05ended\x18\x02 \x03(\x04R\x05ended\"Q\n" +
+	"\x05Proof\x12\x12\n" +
+	"\x04leaf\x18\x01 \x01(\fR\x04leaf\x12\x16\n" +
+	"\x06issuer\x18\x02 \x01(\fR\x06issuer\x12\x1c\n" +
+	"\tsignature\x18\x03 \x01(\fR\tsignature\"\xb9\x01\n" +
+	"\tSubscribe\x12\x1b\n" +
+	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x122\n" +
+	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x12\x16\n" +
+	"\x06digest\x18\x03 \x01(\fR\x06digest\x12\x1a\n" +
+	"\brevision\x18\x04 \x01(\x04R\brevision\x12'\n" +
+	"\x0fbundle_sequence\x18\x05 \x01(\x04R\x0ebundleSequence\"\xb6\x02\n" +
+	"\x05Rules\x12\x1b\n" +
+	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x18\n" +
+	"\arefused\x18\x02 \x01(\tR\arefused\x12\x1a\n" +
+	"\brevision\x18\x03 \x01(\x04R\brevision\x12'\n" +
+	"\x0fbundle_sequence\x18\x04 \x01(\x04R\x0ebundleSequence\x12\x16\n" +
+	"\x06digest\x18\x05 \x01(\fR\x06digest\x12;\n" +
+	"\vvalid_until\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"validUntil\x12\x1c\n" +
+	"\tunchanged\x18\a \x01(\bR\tunchanged\x12\x12\n" +
+	"\x04size\x18\b \x01(\x04R\x04size\x12\x16\n" +
+	"\x06offset\x18\t \x01(\x04R\x06offset\x12\x12\n" +
+	"\x04part\x18\n" +
+	" \x01(\fR\x04part\"C\n" +
+	"\bRulesAck\x12\x1b\n" +
+	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\x84\x01\n" +
+	"\x06Report\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
+	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x126\n" +
+	"\atraffic\x18\x03 \x03(\v2\x1c.countersign.mesh.v1.TrafficR\atraffic\"N\n" +
+	"\bRecorded\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
+	"\arefused\x18\x02 \x01(\tR\arefused\x12\x18\n" +
+	"\ainvalid\x18\x03 \x01(\bR\ainvalid2\xcd\x02\n" +
 	"\x04Node\x12U\n" +
 	"\x06Attest\x12\".countersign.node.v1.AttestRequest\x1a#.countersign.node.v1.AttestResponse(\x010\x01\x12J\n" +
 	"\x05Renew\x12!.countersign.node.v1.RenewRequest\x1a\x1e.countersign.node.v1.AgentSVID\x12O\n" +
@@ -1505,7 +2068,7 @@ func file_api_node_v1_node_proto_rawDescGZIP() []byte {
 	return file_api_node_v1_node_proto_rawDescData
 }
 
-var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_api_node_v1_node_proto_goTypes = []any{
 	(*AttestRequest)(nil),         // 0: countersign.node.v1.AttestRequest
 	(*AttestResponse)(nil),        // 1: countersign.node.v1.AttestResponse
@@ -1518,50 +2081,66 @@ var file_api_node_v1_node_proto_goTypes = []any{
 	(*SyncResponse)(nil),          // 8: countersign.node.v1.SyncResponse
 	(*State)(nil),                 // 9: countersign.node.v1.State
 	(*Changed)(nil),               // 10: countersign.node.v1.Changed
-	(*AttestRequest_Begin)(nil),   // 11: countersign.node.v1.AttestRequest.Begin
-	(*AttestRequest_X509Pop)(nil), // 12: countersign.node.v1.AttestRequest.X509Pop
-	(*AttestRequest_Lasting)(nil), // 13: countersign.node.v1.AttestRequest.Lasting
-	(*Watch_Workload)(nil),        // 14: countersign.node.v1.Watch.Workload
-	(*Watch_EntryRef)(nil),        // 15: countersign.node.v1.Watch.EntryRef
-	(*Ack_Use)(nil),               // 16: countersign.node.v1.Ack.Use
-	(*State_Bundles)(nil),         // 17: countersign.node.v1.State.Bundles
-	(*State_Members)(nil),         // 18: countersign.node.v1.State.Members
-	(*v1.Bundle)(nil),             // 19: countersign.workload.v1.Bundle
-	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
+	(*Proof)(nil),                 // 11: countersign.node.v1.Proof
+	(*Subscribe)(nil),             // 12: countersign.node.v1.Subscribe
+	(*Rules)(nil),                 // 13: countersign.node.v1.Rules
+	(*RulesAck)(nil),              // 14: countersign.node.v1.RulesAck
+	(*Report)(nil),                // 15: countersign.node.v1.Report
+	(*Recorded)(nil),              // 16: countersign.node.v1.Recorded
+	(*AttestRequest_Begin)(nil),   // 17: countersign.node.v1.AttestRequest.Begin
+	(*AttestRequest_X509Pop)(nil), // 18: countersign.node.v1.AttestRequest.X509Pop
+	(*AttestRequest_Lasting)(nil), // 19: countersign.node.v1.AttestRequest.Lasting
+	(*Watch_Workload)(nil),        // 20: countersign.node.v1.Watch.Workload
+	(*Watch_EntryRef)(nil),        // 21: countersign.node.v1.Watch.EntryRef
+	(*Ack_Use)(nil),               // 22: countersign.node.v1.Ack.Use
+	(*State_Bundles)(nil),         // 23: countersign.node.v1.State.Bundles
+	(*State_Members)(nil),         // 24: countersign.node.v1.State.Members
+	(*v1.Bundle)(nil),             // 25: countersign.workload.v1.Bundle
+	(*timestamppb.Timestamp)(nil), // 26: google.protobuf.Timestamp
+	(*v11.Traffic)(nil),           // 27: countersign.mesh.v1.Traffic
 }
 var file_api_node_v1_node_proto_depIdxs = []int32{
-	11, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
+	17, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
 	3,  // 1: countersign.node.v1.AttestResponse.svid:type_name -> countersign.node.v1.AgentSVID
-	19, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
+	25, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
 	5,  // 3: countersign.node.v1.SyncRequest.hello:type_name -> countersign.node.v1.Hello
 	6,  // 4: countersign.node.v1.SyncRequest.watch:type_name -> countersign.node.v1.Watch
 	7,  // 5: countersign.node.v1.SyncRequest.ack:type_name -> countersign.node.v1.Ack
-	14, // 6: countersign.node.v1.Watch.set:type_name -> countersign.node.v1.Watch.Workload
-	16, // 7: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
-	20, // 8: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
-	9,  // 9: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
-	10, // 10: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
-	17, // 11: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
-	18, // 12: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
-	12, // 13: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
-	13, // 14: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
-	15, // 15: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
-	20, // 16: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
-	19, // 17: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
-	19, // 18: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
-	0,  // 19: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
-	2,  // 20: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
-	4,  // 21: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
-	4,  // 22: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
-	1,  // 23: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
-	3,  // 24: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
-	8,  // 25: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
-	8,  // 26: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
-	23, // [23:27] is the sub-list for method output_type
-	19, // [19:23] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	12, // 6: countersign.node.v1.SyncRequest.subscribe:type_name -> countersign.node.v1.Subscribe
+	14, // 7: countersign.node.v1.SyncRequest.rules_ack:type_name -> countersign.node.v1.RulesAck
+	15, // 8: countersign.node.v1.SyncRequest.report:type_name -> countersign.node.v1.Report
+	20, // 9: countersign.node.v1.Watch.set:type_name -> countersign.node.v1.Watch.Workload
+	22, // 10: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
+	26, // 11: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
+	9,  // 12: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
+	10, // 13: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
+	13, // 14: countersign.node.v1.SyncResponse.rules:type_name -> countersign.node.v1.Rules
+	16, // 15: countersign.node.v1.SyncResponse.recorded:type_name -> countersign.node.v1.Recorded
+	23, // 16: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
+	24, // 17: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
+	11, // 18: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
+	26, // 19: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
+	11, // 20: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
+	27, // 21: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
+	18, // 22: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
+	19, // 23: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
+	21, // 24: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
+	26, // 25: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
+	25, // 26: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
+	25, // 27: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
+	0,  // 28: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
+	2,  // 29: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
+	4,  // 30: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
+	4,  // 31: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
+	1,  // 32: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
+	3,  // 33: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
+	8,  // 34: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
+	8,  // 35: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
+	32, // [32:36] is the sub-list for method output_type
+	28, // [28:32] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_api_node_v1_node_proto_init() }
@@ -1581,18 +2160,23 @@ func file_api_node_v1_node_proto_init() {
 		(*SyncRequest_Hello)(nil),
 		(*SyncRequest_Watch)(nil),
 		(*SyncRequest_Ack)(nil),
+		(*SyncRequest_Subscribe)(nil),
+		(*SyncRequest_RulesAck)(nil),
+		(*SyncRequest_Report)(nil),
 	}
 	file_api_node_v1_node_proto_msgTypes[8].OneofWrappers = []any{
 		(*SyncResponse_State)(nil),
 		(*SyncResponse_Changed)(nil),
+		(*SyncResponse_Rules)(nil),
+		(*SyncResponse_Recorded)(nil),
 	}
-	file_api_node_v1_node_proto_msgTypes[11].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[17].OneofWrappers = []any{
 		(*AttestRequest_Begin_JoinToken)(nil),
 		(*AttestRequest_Begin_KubeToken)(nil),
 		(*AttestRequest_Begin_X509Pop)(nil),
 		(*AttestRequest_Begin_Lasting)(nil),
 	}
-	file_api_node_v1_node_proto_msgTypes[13].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[19].OneofWrappers = []any{
 		(*AttestRequest_Lasting_SpiffeId)(nil),
 		(*AttestRequest_Lasting_JoinToken)(nil),
 	}
@@ -1602,7 +2186,7 @@ func file_api_node_v1_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_node_v1_node_proto_rawDesc), len(file_api_node_v1_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
