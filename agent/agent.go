@@ -21,6 +21,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -31,6 +32,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
 
+	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
@@ -104,6 +106,7 @@ type Agent struct {
 	log   *slog.Logger
 	state *stateDir // nil without one
 	kept  *kept
+	relay *relay.Relay
 	slot  time.Time // a random moment before the start: see untilNextRound
 
 	before    *trust                     // from the key file; nil: first start, or configured for another cluster
@@ -190,6 +193,11 @@ func New(cfg Config) (*Agent, error) {
 		return nil, fmt.Errorf("configuring the agent: %w", err)
 	}
 	a.slot = time.Now().Add(-spread(time.Hour))
+	mesh := relay.Config{Log: cfg.Log}
+	if cfg.StateDir != "" {
+		mesh.Dir = filepath.Join(cfg.StateDir, "mesh")
+	}
+	a.relay = relay.New(mesh)
 	a.link.init()
 	a.cache.init(a.state != nil)
 	a.cache.pod = cfg.Pod != nil
@@ -199,6 +207,9 @@ func New(cfg Config) (*Agent, error) {
 	a.processes.init()
 	return a, nil
 }
+
+// Relay returns the source of rules for package workloadapi/mesh. Use it only with SVIDs that this agent has served.
+func (a *Agent) Relay() *relay.Relay { return a.relay }
 
 // firstTrust checks the pin and the bundle that verify members at first contact.
 func (a *Agent) firstTrust() error {
@@ -234,14 +245,23 @@ func (a *Agent) Run(ctx context.Context) error {
 			return fmt.Errorf("running the agent: %w", err)
 		}
 		defer unlock.Close()
+		configured := a.trust.Load()
 		a.restore(wall())
+		a.relay.Restore(a.trust.Load() != configured) // the saved rules count only with the saved bundle
 	} else {
 		a.cache.markUsesUnknown(wall())
 	}
 	a.resume(wall())
 	close(a.loaded)
 	g, ctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return a.runLink(ctx) })
+	linked, unlink := context.WithCancel(context.WithoutCancel(ctx))
+	g.Go(func() error {
+		defer unlink()
+		<-ctx.Done()
+		a.relay.Stop() // it hands its last counts to the member
+		return nil
+	})
+	g.Go(func() error { return a.runLink(linked) })
 	g.Go(func() error { return a.runTimers(ctx) })
 	g.Go(func() error { return a.runClock(ctx) })
 	g.Go(func() error { return a.runSettler(ctx) })

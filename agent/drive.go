@@ -204,6 +204,7 @@ func (a *Agent) adopt(s *session) error {
 		s.close()
 		return err
 	}
+	s.relay = a.relay.Connect(s.first.GetState().GetHolder(), s.wake)
 	s.first = nil
 	a.recontact.Store(false)
 	a.cache.watchAll(s.wake)

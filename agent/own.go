@@ -255,6 +255,7 @@ func (a *Agent) setTrust(t *trust) {
 	}
 	if old != nil && !sharesAuthority(old.own, t.own) { // the cluster was made anew
 		a.beginHistory(0)
+		a.relay.BeginHistory()
 	}
 	a.trust.Store(t)
 	a.kept.wake.Notify()

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
@@ -42,6 +43,7 @@ type session struct {
 	stream      grpc.BidiStreamingClient[nodev1.SyncRequest, nodev1.SyncResponse]
 	cancel      context.CancelCauseFunc // ends the stream
 	first       *nodev1.SyncResponse    // the state, until it is adopted
+	relay       *relay.Link             // from then on
 
 	wake retry.Signal  // there is something to send
 	done chan struct{} // closed when the stream has ended
@@ -235,10 +237,14 @@ func (s *session) close() {
 }
 
 func (a *Agent) receive(s *session) error {
+	defer s.relay.Close()
 	for {
 		m, err := s.stream.Recv()
 		if err != nil {
 			return api.FromStatus(err)
+		}
+		if s.relay.Handle(m) {
+			continue
 		}
 		if err := a.handle(s, m); err != nil {
 			return fmt.Errorf("applying a push: %w", err)
@@ -258,6 +264,8 @@ func (a *Agent) handle(s *session, m *nodev1.SyncResponse) error {
 			if stale {
 				a.log.Warn("the member lags: keeping the newer bundle",
 					"member", s.addr, "sequence", b.GetOwn().GetSequence())
+			} else {
+				a.relay.SetBundle(a.trust.Load().own)
 			}
 			// also long after the first push: a recovered cluster's sequence is raised once it has a leader
 			if a.link.isNewHistory(m) {
@@ -318,6 +326,11 @@ func (a *Agent) send(s *session) error {
 				break
 			}
 			if err := s.stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Watch{Watch: w}}); err != nil {
+				return s.sendFailed()
+			}
+		}
+		for _, m := range s.relay.Take() {
+			if err := s.stream.Send(m); err != nil {
 				return s.sendFailed()
 			}
 		}

@@ -37,6 +37,7 @@ const (
 //	trust.json   bundles and members
 //	uses.json    expiry of the SVIDs that disconnected callers may still use
 //	svid/HEX.json  one workload each
+//	mesh/        rules and counts of proxies: see package relay
 //
 // Every file is replaced whole. A crash leaves the old one, at worst an SVID that was dropped a moment before: the
 // first member the next process connects to says so, since it is told what the agent serves.

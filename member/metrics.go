@@ -74,6 +74,11 @@ func metricsTable() []metrics.Def {
 			Labels: one("outcome", outcomes()...)},
 		{Name: "countersign_audit_failures_total",
 			Help: "Writes of the audit log that failed, since this member started."},
+		{Name: "countersign_connect_records_total", Help: "Records of proxies' traffic that this member has written."},
+		{Name: "countersign_connect_records_folded_total",
+			Help: "Records of proxies' traffic that this member has written with a folded source or path."},
+		{Name: "countersign_connect_records_waiting",
+			Help: "Records of proxies' traffic that wait for their agent's budget or for the audit log."},
 		{Name: "countersign_audit_waiting", Help: "Calls whose records wait to be written."},
 		{Name: "countersign_audit_write_seconds", Help: "How long the write under way has taken; 0 if there is none."},
 		{Name: "countersign_kube_clusters", Help: "Registered kube clusters."},
@@ -176,6 +181,9 @@ func (m *member) collectDecisions(set metrics.Sink) {
 	set("countersign_federation_faults", float64(m.server.PartnersUnread()))
 	s := m.server.Stats()
 	set("countersign_agents_connected", float64(s.Agents))
+	set("countersign_connect_records_total", float64(s.Connects.Written))
+	set("countersign_connect_records_folded_total", float64(s.Connects.Folded))
+	set("countersign_connect_records_waiting", float64(s.Connects.Waiting))
 	for code, n := range s.Refused {
 		set("countersign_refused_total", float64(n), code.String())
 	}

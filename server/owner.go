@@ -10,6 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/push"
 )
 
 // This file holds the methods of the services that the owner of a Server calls.
@@ -17,13 +18,17 @@ import (
 // Stats are the counts of this run.
 type Stats struct {
 	Agents       int // that have a Sync stream with this member
+	Connects     push.RecordStats
 	Refused      map[codes.Code]uint64
 	Attestations map[string]admission.Attestations // by node.Kind..., and node.EvidenceLasting
 }
 
 // Stats may be called at any time and does not block.
 func (s *Server) Stats() Stats {
-	return Stats{Agents: s.push.ConnectedAgents(), Refused: s.rpc.Refusals(), Attestations: s.admission.Attestations()}
+	return Stats{
+		Agents: s.push.ConnectedAgents(), Refused: s.rpc.Refusals(), Attestations: s.admission.Attestations(),
+		Connects: s.push.RecordStats(),
+	}
 }
 
 // IsAdmin reports whether an identity has any role now, for ListenConfig.Admin.

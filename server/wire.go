@@ -76,7 +76,7 @@ func (s *Server) makeServices() (err error) {
 	})
 	s.push = push.New(push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
-		Steady: s.clock.Steady,
+		Steady: s.clock.Steady, Audit: s.rpc,
 	})
 	s.operator = operator.New(operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,

@@ -37,14 +37,26 @@ func (s *Server) FetchJWTBundles(_ *workload.JWTBundlesRequest,
 }
 
 func (s *Server) updates(stream grpc.ServerStream, view func(*identity.Update) (*message, error)) error {
-	ctx, cancel := context.WithCancel(stream.Context())
+	p := &pusher{stream: stream}
+	return s.WatchIdentities(stream.Context(), func(u *identity.Update) error {
+		m, err := view(u)
+		if err != nil {
+			return err
+		}
+		return p.push(m)
+	})
+}
+
+// WatchIdentities calls send with the identities of a call's caller, at once and on every change, and keeps them
+// renewed. send must not block. It returns when the call, the server or the caller's last identity ends.
+func (s *Server) WatchIdentities(call context.Context, send func(*identity.Update) error) error {
+	ctx, cancel := context.WithCancel(call)
 	defer cancel()
 	defer context.AfterFunc(s.stopping, cancel)()
 	attest, err := s.attest(ctx)
 	if err != nil {
 		return err
 	}
-	p := &pusher{stream: stream}
 	first := true
 	err = s.source.Updates(ctx, attest, func(u *identity.Update) error {
 		if len(u.SVIDs) == 0 {
@@ -56,17 +68,13 @@ func (s *Server) updates(stream grpc.ServerStream, view func(*identity.Update) (
 			}
 		}
 		first = false
-		m, err := view(u)
-		if err != nil {
-			return err
-		}
-		return p.push(m)
+		return send(u)
 	})
 	switch {
-	case stream.Context().Err() != nil && first:
-		return sourceError{stream.Context().Err()}
-	case stream.Context().Err() != nil:
-		return stream.Context().Err()
+	case call.Err() != nil && first:
+		return sourceError{call.Err()}
+	case call.Err() != nil:
+		return call.Err()
 	case s.stopping.Err() != nil:
 		return fmt.Errorf("%w: the agent is stopping: try again", identity.ErrUnavailable)
 	case err == nil:
@@ -139,16 +147,9 @@ func (s *Server) ValidateJWTSVID(ctx context.Context,
 	if req.Svid == "" {
 		return nil, fmt.Errorf("%w: the JWT-SVID to validate is empty", identity.ErrInvalid)
 	}
-	attest, err := s.attest(ctx)
+	u, err := s.Identities(ctx)
 	if err != nil {
 		return nil, err
-	}
-	u, err := s.source.Current(ctx, attest)
-	if err != nil {
-		return nil, sourceError{err}
-	}
-	if len(u.SVIDs) == 0 {
-		return nil, sourceError{errNoIdentity()}
 	}
 	id, claims, err := validateJWT(req.Svid, req.Audience, s.now(),
 		func(td spiffeid.TrustDomain) map[string]crypto.PublicKey {
@@ -167,10 +168,9 @@ func (s *Server) ValidateJWTSVID(ctx context.Context,
 	return &workload.ValidateJWTSVIDResponse{SpiffeId: id.String(), Claims: fields}, nil
 }
 
-// serviceDesc is the Workload API's with its unary methods served as streams of one message, which is the same on
+// asStreams returns a service with its unary methods served as streams of one message, which is the same on
 // the wire. For a unary method gRPC asks no interceptor before it waits for the request, which may never come.
-func (s *Server) serviceDesc() *grpc.ServiceDesc {
-	d := workload.SpiffeWorkloadAPI_ServiceDesc
+func (s *Server) asStreams(d grpc.ServiceDesc) *grpc.ServiceDesc {
 	d.Streams = slices.Clone(d.Streams)
 	for _, m := range d.Methods {
 		d.Streams = append(d.Streams, grpc.StreamDesc{

@@ -241,7 +241,7 @@ func (s *Server) grpcServer() *grpc.Server {
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
 		}),
 	)
-	g.RegisterService(s.serviceDesc(), s)
+	g.RegisterService(s.asStreams(workload.SpiffeWorkloadAPI_ServiceDesc), s)
 	reflection.Register(g) // Workload Endpoint section 7
 	return g
 }

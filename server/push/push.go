@@ -1,12 +1,18 @@
 // Package push notifies connected agents, and pods without an agent, of the changes that concern them. hub.go finds the
 // affected workloads, session.go queues the notifications, and sync.go and follow.go serve the streams.
+//
+// The same streams carry rules to proxies and their traffic back. proof.go verifies which destinations an agent serves,
+// subscriptions.go indexes them, ruleset.go and channel.go send their sets, and records.go writes the audit records.
 package push
 
 import (
 	"context"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -19,6 +25,7 @@ type Config struct {
 	Access   Access
 	Issuer   Issuer
 	Partners Partners
+	Audit    Audit
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// Steady returns a time that setting the clock does not affect.
@@ -32,6 +39,22 @@ type State interface {
 	Bundle() *identity.Bundle
 	Members() []identity.Member
 	Revision() uint64
+	ruleReader
+}
+
+type ruleReader interface {
+	Authorities() []identity.Authority
+	// IntentionSet returns a destination's rules by ID, and the revision of the state that had exactly those.
+	IntentionSet(spiffeID string) ([]*identity.Intention, uint64)
+}
+
+// Audit writes records in the name of a stream's caller. *rpc.Server implements it.
+type Audit interface {
+	Event(ctx context.Context, action audit.Action, outcome audit.Outcome) audit.Event
+	// Record must return nil only once the events are durable, and must not fold them.
+	Record(ctx context.Context, events ...audit.Event) error
+	// RecordRefusal must not block.
+	RecordRefusal(ctx context.Context, action audit.Action, err error, subjects, workload []string)
 }
 
 // Access decides which callers are served. *access.Service implements it.
@@ -60,12 +83,19 @@ type Partners interface {
 type Service struct {
 	cfg Config
 	*hub
+	rules   ruleIndex
+	records recorder
 }
 
 // New starts nothing.
 func New(cfg Config) *Service {
 	s := &Service{cfg: cfg, hub: newHub(cfg.Issuer.Matching, cfg.Now)}
 	s.hub.steady = cfg.Steady
+	s.rules = ruleIndex{
+		now: cfg.Now, steady: cfg.Steady, holders: map[string]*holder{}, byID: map[string]*destination{},
+		byPattern: map[identity.Pattern]map[*destination]struct{}{},
+	}
+	s.records.room = semaphore.NewWeighted(maxRecording)
 	return s
 }
 

@@ -74,9 +74,11 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 // returns.
 func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse], sess *Session,
 	lasts time.Duration, over error) error {
+	c := &channel{BidiStreamingServer: stream, service: s, session: sess, turn: make(chan struct{}, 1)}
+	defer c.close()
 	failed := make(chan error, 2)
-	go func() { failed <- s.receiveLoop(stream, sess) }()
-	go func() { failed <- s.sendLoop(stream, sess) }()
+	go func() { failed <- s.receiveLoop(c, sess) }()
+	go func() { failed <- s.sendLoop(c, sess) }()
 	expired := time.NewTimer(lasts)
 	defer expired.Stop()
 	select {
@@ -92,8 +94,7 @@ func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest
 }
 
 // receiveLoop handles the agent's messages until it hangs up.
-func (s *Service) receiveLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse],
-	sess *Session) error {
+func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 	for {
 		req, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -104,16 +105,21 @@ func (s *Service) receiveLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest
 		}
 		switch m := req.Message.(type) {
 		case *nodev1.SyncRequest_Watch:
-			if err := s.HandleWatch(sess, m.Watch); err != nil {
-				return err
-			}
+			err = s.HandleWatch(sess, m.Watch)
 		case *nodev1.SyncRequest_Ack:
-			if err := s.HandleAck(sess, m.Ack); err != nil {
-				return err
-			}
+			err = s.HandleAck(sess, m.Ack)
+		case *nodev1.SyncRequest_Subscribe:
+			err = stream.handleSubscribe(m.Subscribe)
+		case *nodev1.SyncRequest_RulesAck:
+			stream.handleRulesAck(m.RulesAck)
+		case *nodev1.SyncRequest_Report:
+			err = stream.handleReport(m.Report)
 		default:
-			return fmt.Errorf("%w: unexpected message on a Sync stream: after Hello come Watch and Ack",
-				identity.ErrInvalid)
+			err = fmt.Errorf("%w: unexpected message on a Sync stream: after Hello come Watch and Ack, "+
+				"and those about rules and traffic", identity.ErrInvalid)
+		}
+		if err != nil {
+			return err
 		}
 	}
 }
@@ -198,7 +204,7 @@ func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, n
 		// Read the revision before the data, so that it may be too low but never too high.
 		revision := s.cfg.State.Revision()
 		if m.bundles || m.members {
-			state := &nodev1.State{}
+			state := &nodev1.State{Holder: sess.agentID}
 			var with []string
 			if m.bundles {
 				state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(s.cfg.State.Bundle())}

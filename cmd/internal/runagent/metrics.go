@@ -59,6 +59,26 @@ func metricsTable() []metrics.Def {
 				"a restart may not find their SVIDs. They are tried again.",
 		},
 		{
+			Name: "countersign_agent_rule_sets",
+			Help: "Identities whose rules the agent follows for proxies.",
+		},
+		{
+			Name: "countersign_agent_rule_sets_unconfirmed",
+			Help: "Identities whose rules no member has confirmed for the newest SVID.",
+		},
+		{
+			Name: "countersign_agent_counts_waiting",
+			Help: "Counts of proxies' traffic that no member has recorded yet.",
+		},
+		{
+			Name: "countersign_agent_counts_folded_total",
+			Help: "Times that a waiting count lost its path, minute, source or rule, to bound memory.",
+		},
+		{
+			Name: "countersign_agent_counts_lost_total",
+			Help: "Counts that were given up because members refuse them for good.",
+		},
+		{
 			Name: "countersign_agent_csi_ready",
 			Help: "1 if the kubelet has taken the CSI driver. Absent without the driver.",
 		},
@@ -94,6 +114,12 @@ func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func()
 		set("countersign_agent_issue_failures_total", float64(s.Failed))
 		set("countersign_agent_denials_total", float64(s.Denied))
 		set("countersign_agent_unsaved_files", float64(s.Unsaved))
+		mesh := a.Relay().Stats()
+		set("countersign_agent_rule_sets", float64(mesh.Destinations))
+		set("countersign_agent_rule_sets_unconfirmed", float64(mesh.Unconfirmed))
+		set("countersign_agent_counts_waiting", float64(mesh.Waiting))
+		set("countersign_agent_counts_folded_total", float64(mesh.Folded))
+		set("countersign_agent_counts_lost_total", float64(mesh.Lost))
 		if driver != nil {
 			set("countersign_agent_csi_ready", metrics.Bool(driver.Ready() == nil))
 			set("countersign_agent_csi_volumes", float64(driver.Volumes()))

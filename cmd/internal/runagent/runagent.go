@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
+	"countersign.io/countersign/workloadapi/mesh"
 )
 
 // Options are the settings that do not come from the configuration file.
@@ -71,6 +72,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		return err
 	}
 	defer api.Close() // harmless after its Run
+	mesh.Register(api, a.Relay())
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (health: %s): %w: end what uses the port, or name another",

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/workloadapi"
+	"countersign.io/countersign/workloadapi/mesh"
 )
 
 // Sidecar holds the flags of an agent that runs inside a pod.
@@ -59,6 +60,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 		return err
 	}
 	defer api.Close() // harmless after its Run
+	mesh.Register(api, a.Relay())
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (--health %s): %w: end what uses the port, or name another",

@@ -1,0 +1,102 @@
+package server
+
+import (
+	"context"
+	"path/filepath"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+
+	"countersign.io/countersign/agent"
+	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/workloadapi"
+	"countersign.io/countersign/workloadapi/mesh"
+)
+
+// meshAgent runs a real agent for the pod prod/web-0, and returns a client of its socket.
+func (w *world) meshAgent(t *testing.T, cfg agent.Config) (client meshv1.MeshClient, stop func()) {
+	cfg.TrustDomain, cfg.Bundle, cfg.Servers = w.td, w.state.Bundle(), []string{w.port.Addr().String()}
+	a, err := agent.New(cfg)
+	w.state.Must(err)
+	path, token := filepath.Join(privateDir(t), "s"), w.podToken(t, pod{})
+	sockets, err := workloadapi.New(workloadapi.Config{
+		Path: path, Source: a,
+		Pod: func(context.Context) (*attestor.Workload, error) {
+			evidence := identity.Evidence{Token: []byte(token)}
+			return &attestor.Workload{Key: attestor.VolumeKey("", "v"), Evidence: evidence}, nil
+		},
+	})
+	w.state.Must(err)
+	mesh.Register(sockets, a.Relay())
+	ctx, cancel := context.WithCancel(t.Context())
+	var wg sync.WaitGroup
+	wg.Go(func() { a.Run(ctx) })
+	wg.Go(func() { sockets.Run(ctx) })
+	t.Cleanup(wg.Wait)
+	return meshv1.NewMeshClient(dialWith(t, path, insecure.NewCredentials())), func() { cancel(); wg.Wait() }
+}
+
+// Rules and records pass between a real member and the socket of a real agent, on both kinds of stream.
+func TestMeshBothWays(t *testing.T) {
+	const from, to = "spiffe://example.org/client", "spiffe://example.org/ns/prod/sa/web"
+	for _, stream := range []string{"Sync", "Follow"} {
+		t.Run(stream, func(t *testing.T) {
+			w := newWorld(t, func(c *Config) { c.Level = 3; storeOf(c).ForceLevel(3) }).start(t)
+			w.registerCluster(t)
+			token := func(p pod) func() ([]byte, error) {
+				raw := w.podToken(t, p)
+				return func() ([]byte, error) { return []byte(raw), nil }
+			}
+			cfg := agent.Config{Pod: token(pod{})}
+			if stream == "Sync" {
+				cfg = agent.Config{Credential: agent.KubeToken(cluster, token(pod{ns: "countersign", sa: "agent"}))}
+			}
+			client, stop := w.meshAgent(t, cfg)
+			ctx := metadata.AppendToOutgoingContext(servertest.Context(t), "workload.spiffe.io", "true")
+			watch, err := client.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: to})
+			w.state.Must(err)
+			if set, err := watch.Recv(); err != nil || len(set.Rules) != 0 || set.ValidUntil == nil {
+				t.Fatalf("the first set: %v, %v", set, err)
+			}
+			rule, err := w.state.CreateIntention(ctx, time.Now(), identity.Intention{
+				ID: "r", From: from, To: "spiffe://example.org/ns/prod/*", Action: identity.Allow, Note: "private",
+			})
+			w.state.Must(err)
+			if set, err := watch.Recv(); err != nil || len(set.Rules) != 1 || set.Rules[0].Note != "" {
+				t.Fatalf("the second set: %v, %v", set, err)
+			}
+			servertest.Eventually(t, "the agent acknowledges", func() bool {
+				d := w.srv.push.RuleDelivery(rule.To, rule.Revision)
+				return len(d) == 1 && d[0].Has && d[0].Connected
+			})
+
+			count := func(denied bool) *meshv1.Traffic {
+				return api.TrafficToWire(&identity.Traffic{
+					Flow:  identity.Flow{Kind: identity.TrafficConnection, From: from, To: to, Port: 1, Denied: denied},
+					Count: 7, First: time.Now(), Last: time.Now(),
+				})
+			}
+			w.state.Must(servertest.ErrOf(client.Report(ctx, &meshv1.ReportRequest{
+				Reporter: "p", Sequence: 1, Traffic: []*meshv1.Traffic{count(false), count(true)},
+			})))
+			servertest.Eventually(t, "the denial is on record", func() bool {
+				return len(w.audit.Find(audit.Connect, audit.Refused)) == 1
+			})
+			w.pods.end(t, cluster, "uid-prod-web-0")
+			servertest.WantCode(t, servertest.ErrOf(watch.Recv()), codes.PermissionDenied)
+			stop()
+			if got := w.audit.Find(audit.Connect, audit.OK); len(got) != 1 || got[0].Count != 7 || got[0].Who.ID == "" {
+				t.Errorf("after the end of the pod and the agent's stop: %+v", got)
+			}
+		})
+	}
+}

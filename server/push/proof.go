@@ -1,0 +1,122 @@
+package push
+
+import (
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+
+	"countersign.io/countersign/api"
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
+)
+
+const (
+	maxProofBytes = 32 << 10
+	// clockSkew is how far in the future an SVID from another member may begin.
+	clockSkew = time.Minute
+)
+
+var errAuthority = fmt.Errorf("%w: the SVID is under no authority that this member knows and that counts still",
+	identity.ErrDenied)
+
+// grant is a verified proof: an agent has the key of a workload's SVID.
+type grant struct {
+	leaf      [sha256.Size]byte
+	authority string
+	until     time.Time
+}
+
+// verifyProofs returns what the proofs show of the destination id, and the result of grantedUntil for that.
+func (s *Service) verifyProofs(h *holder, id string, proofs []*nodev1.Proof,
+	since time.Time) (grants []grant, until time.Time, err error) {
+	if len(proofs) == 0 || len(proofs) > api.MaxProofs {
+		return nil, until, fmt.Errorf("%w: %d proofs: want 1 to %d", identity.ErrDenied, len(proofs), api.MaxProofs)
+	}
+	known := s.rules.grantsOf(h, id)
+	var refusal error
+	for _, p := range proofs {
+		sum := sha256.Sum256(p.GetLeaf())
+		if i := slices.IndexFunc(known, func(g grant) bool { return g.leaf == sum }); i >= 0 {
+			grants = append(grants, known[i])
+		} else if g, err := s.verifyProof(h, id, p); err != nil {
+			refusal = err
+		} else {
+			grants = append(grants, g)
+		}
+	}
+	if until, err = s.grantedUntil(grants, since); err != nil && refusal != nil {
+		err = refusal
+	}
+	return grants, until, err
+}
+
+// verifyProof checks the signatures from the authority downwards, so it never computes with an uncertified key.
+func (s *Service) verifyProof(h *holder, want string, p *nodev1.Proof) (grant, error) {
+	refuse := func(format string, args ...any) (grant, error) {
+		return grant{}, fmt.Errorf("%w: %s", identity.ErrDenied, fmt.Sprintf(format, args...))
+	}
+	if !h.proofs.Allow() {
+		return grant{}, fmt.Errorf("%w: too many proofs of this agent: try again later", identity.ErrExhausted)
+	}
+	if len(p.GetLeaf())+len(p.GetIssuer())+len(p.GetSignature()) > maxProofBytes {
+		return refuse("a proof has more than %d bytes", maxProofBytes)
+	}
+	leaf, leafErr := x509.ParseCertificate(p.GetLeaf())
+	issuer, issuerErr := x509.ParseCertificate(p.GetIssuer())
+	if leafErr != nil || issuerErr != nil {
+		return refuse("a certificate of the proof cannot be parsed")
+	}
+	a, ok := s.countingAuthority(hex.EncodeToString(issuer.AuthorityKeyId))
+	if !ok {
+		return grant{}, errAuthority
+	}
+	// Only a member's issuer has path length zero. A downstream cluster's authority can sign any name.
+	above, err := x509.ParseCertificate(a.Cert)
+	if err != nil || !issuer.MaxPathLenZero || leaf.IsCA || issuer.CheckSignatureFrom(above) != nil ||
+		leaf.CheckSignatureFrom(issuer) != nil || leaf.NotAfter.After(issuer.NotAfter) {
+		return refuse("no member of this cluster has issued the SVID")
+	}
+	switch id, err := x509svid.IDFromCert(leaf); {
+	case err != nil || !id.MemberOf(s.cfg.TrustDomain) ||
+		strings.HasPrefix(id.Path()+"/", "/"+identity.ReservedPath+"/"):
+		return refuse("the SVID is not that of a workload of %s", s.cfg.TrustDomain)
+	case id.String() != want:
+		return refuse("the SVID is that of %s", id)
+	case leaf.NotBefore.After(s.cfg.Now().Add(clockSkew)):
+		return refuse("the SVID is not valid yet by this member's clock")
+	}
+	g := grant{leaf: sha256.Sum256(leaf.Raw), authority: a.ID, until: leaf.NotAfter}
+	return g, api.CheckProof(leaf, h.id, p.GetSignature())
+}
+
+func (s *Service) countingAuthority(id string) (identity.Authority, bool) {
+	for _, a := range s.cfg.State.Authorities() {
+		if a.ID == id && a.Kind == identity.AuthorityX509 && a.State.Vouched() {
+			return a, true
+		}
+	}
+	return identity.Authority{}, false
+}
+
+// grantedUntil returns the latest end of the SVIDs whose authorities count now. It must lie after since.
+func (s *Service) grantedUntil(grants []grant, since time.Time) (until time.Time, err error) {
+	for _, g := range grants {
+		if _, ok := s.countingAuthority(g.authority); ok && g.until.After(until) {
+			until = g.until
+		}
+	}
+	switch {
+	case until.IsZero():
+		err = errAuthority
+	case !until.After(since):
+		err = fmt.Errorf("%w: the SVID ended at %s, which is past by this member's clock",
+			identity.ErrDenied, until.UTC().Format(time.RFC3339))
+	}
+	return until, err
+}

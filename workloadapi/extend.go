@@ -1,0 +1,44 @@
+package workloadapi
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/identity"
+)
+
+// This file is for other services on the Workload API's sockets. Each ctx must be that of one of their calls.
+
+// sentPerWork is how many bytes of a large response count as one unit of work: 64 MiB a second by default.
+const sentPerWork = 1 << 10
+
+// RegisterService adds a service to all sockets, with the Workload API's header, limits and error codes. Call it before
+// Run and Open.
+func (s *Server) RegisterService(d *grpc.ServiceDesc, impl any) {
+	s.grpc.RegisterService(s.asStreams(*d), impl)
+}
+
+// Identities returns the caller's identities, of which there is at least one.
+func (s *Server) Identities(ctx context.Context) (*identity.Update, error) {
+	attest, err := s.attest(ctx)
+	if err != nil {
+		return nil, err
+	}
+	u, err := s.source.Current(ctx, attest)
+	if err != nil {
+		return nil, sourceError{err}
+	}
+	if len(u.SVIDs) == 0 {
+		return nil, sourceError{errNoIdentity()}
+	}
+	return u, nil
+}
+
+// BeforeSend fails unless the caller is still the process that connected, and charges it for a response of size bytes.
+func (s *Server) BeforeSend(ctx context.Context, size int) error {
+	if c, ok := connOf(ctx); ok {
+		s.admit.chargeWork(c, size/sentPerWork)
+	}
+	return sameCaller(ctx)
+}

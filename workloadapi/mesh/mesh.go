@@ -1,0 +1,193 @@
+// Package mesh serves proxies on the Workload API's sockets: it sends them the rules of their own identities, and takes
+// their counts. Proxies are as untrusted as any other caller.
+package mesh
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+)
+
+const (
+	// sendTime is how long a proxy may take to read a set. A stuck stream keeps an outdated set in memory.
+	sendTime    = time.Minute
+	maxReporter = 64 // bytes
+)
+
+var errNotRead = fmt.Errorf("%w: the proxy has not read its rules within %v", identity.ErrUnavailable, sendTime)
+
+// Sockets identifies callers. *workloadapi.Server implements it, and describes the methods.
+type Sockets interface {
+	grpc.ServiceRegistrar
+	Identities(ctx context.Context) (*identity.Update, error)
+	WatchIdentities(ctx context.Context, send func(*identity.Update) error) error
+	BeforeSend(ctx context.Context, size int) error
+}
+
+// Source connects to the members. Its methods must not wait for one. *relay.Relay implements it.
+type Source interface {
+	// Rules returns the rules of the SVID's identity, or nil, and a channel that is closed when they may have changed.
+	Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, error)
+	// Report takes normalized traffic to the SVID's identity. It must count a reporter's sequence number once.
+	Report(svid *identity.X509SVID, reporter string, sequence uint64, traffic []identity.Traffic, last bool) error
+}
+
+type service struct {
+	meshv1.UnsafeMeshServer
+	sockets Sockets
+	source  Source
+}
+
+// Register adds the service Mesh to the sockets.
+func Register(sockets Sockets, source Source) {
+	meshv1.RegisterMeshServer(sockets, &service{sockets: sockets, source: source})
+}
+
+// svidOf returns the caller's longest-lived SVID with the ID.
+func svidOf(u *identity.Update, id string) (best *identity.X509SVID, err error) {
+	for i := range u.SVIDs {
+		if s := &u.SVIDs[i]; s.ID.String() == id && (best == nil || s.NotAfter.After(best.NotAfter)) {
+			best = s
+		}
+	}
+	if best == nil {
+		return nil, fmt.Errorf("%w: %.200q is not an identity of this workload: is there an entry that gives it?",
+			identity.ErrDenied, id)
+	}
+	return best, nil
+}
+
+// WatchRules follows the caller's identity, and sends from another goroutine. The stream thus ends with the identity
+// even if the caller does not read: gRPC interrupts a send when the handler returns.
+func (s *service) WatchRules(req *meshv1.WatchRulesRequest, stream grpc.ServerStreamingServer[meshv1.RuleSet]) error {
+	if _, err := spiffeid.FromString(req.SpiffeId); err != nil {
+		return fmt.Errorf("%w: spiffe_id %.200q: %v", identity.ErrInvalid, req.SpiffeId, err)
+	}
+	ctx, end := context.WithCancelCause(stream.Context())
+	defer end(nil)
+	w := &watcher{service: s, stream: stream, renewed: retry.NewSignal(), end: end}
+	err := s.sockets.WatchIdentities(ctx, func(u *identity.Update) error {
+		svid, err := svidOf(u, req.SpiffeId)
+		if err != nil {
+			return err
+		}
+		if w.svid.Swap(svid) == nil {
+			go func() { end(w.run(ctx)) }()
+		} else {
+			w.renewed.Notify()
+		}
+		return nil
+	})
+	if ctx.Err() != nil && stream.Context().Err() == nil {
+		return context.Cause(ctx)
+	}
+	return err
+}
+
+// watcher sends the sets of one stream. Changes merge while it waits for the caller to read.
+type watcher struct {
+	*service
+	stream  grpc.ServerStreamingServer[meshv1.RuleSet]
+	svid    atomic.Pointer[identity.X509SVID]
+	renewed retry.Signal
+	end     context.CancelCauseFunc
+
+	// What was sent last. Owned by run.
+	digest []byte
+	header *meshv1.RuleSet
+}
+
+func (w *watcher) run(ctx context.Context) error {
+	for ctx.Err() == nil {
+		svid := w.svid.Load()
+		set, changed, err := w.source.Rules(svid)
+		if err == nil && set != nil {
+			err = w.send(ctx, svid, set)
+		}
+		if err != nil {
+			return err
+		}
+		select {
+		case <-changed:
+		case <-w.renewed:
+		case <-ctx.Done():
+		}
+	}
+	return ctx.Err()
+}
+
+func (w *watcher) send(ctx context.Context, svid *identity.X509SVID, set *api.Rules) error {
+	// The set may be confirmed for the SVID of another workload with this identity.
+	until := slices.MinFunc([]time.Time{set.ValidUntil, svid.NotAfter}, time.Time.Compare)
+	header := &meshv1.RuleSet{
+		SpiffeId: svid.ID.String(), Revision: set.Revision, BundleSequence: set.Sequence,
+		ValidUntil: api.TimeToWire(until), Tainted: set.Tainted,
+	}
+	parts, unchanged := set.Parts, w.header != nil && bytes.Equal(w.digest, set.Digest)
+	if unchanged && proto.Equal(header, w.header) {
+		return nil
+	}
+	if unchanged || len(parts) == 0 {
+		parts = [][]byte{nil}
+	}
+	defer time.AfterFunc(sendTime, func() { w.end(errNotRead) }).Stop()
+	for i, part := range parts {
+		m := proto.CloneOf(header)
+		m.More, m.Unchanged = i < len(parts)-1, unchanged
+		m.ProtoReflect().SetUnknown(part) // the rules as the member encoded them
+		if err := w.sockets.BeforeSend(ctx, len(part)); err != nil {
+			return err
+		}
+		if err := w.stream.Send(m); err != nil {
+			return err
+		}
+	}
+	w.digest, w.header = set.Digest, header
+	return nil
+}
+
+// Report checks the whole request before it takes any of it.
+func (s *service) Report(ctx context.Context, req *meshv1.ReportRequest) (*meshv1.ReportResponse, error) {
+	if req.Reporter == "" || len(req.Reporter) > maxReporter || req.Sequence == 0 {
+		return nil, fmt.Errorf("%w: a report needs a reporter of 1 to %d bytes and a sequence number from 1",
+			identity.ErrInvalid, maxReporter)
+	}
+	u, err := s.sockets.Identities(ctx)
+	if err != nil {
+		return nil, err
+	}
+	now, traffic := time.Now(), map[*identity.X509SVID][]identity.Traffic{}
+	for _, w := range req.Traffic {
+		t, err := identity.NormalizeTraffic(api.TrafficFromWire(w), now)
+		if err != nil {
+			return nil, err
+		}
+		svid, err := svidOf(u, t.To)
+		if err != nil {
+			return nil, err
+		}
+		traffic[svid] = append(traffic[svid], t)
+	}
+	for i := range u.SVIDs {
+		svid := &u.SVIDs[i]
+		if best, _ := svidOf(u, svid.ID.String()); best != svid || traffic[svid] == nil && !req.Last {
+			continue
+		}
+		if err := s.source.Report(svid, req.Reporter, req.Sequence, traffic[svid], req.Last); err != nil {
+			return nil, err
+		}
+	}
+	return &meshv1.ReportResponse{}, nil
+}
