@@ -35,8 +35,8 @@ type Kubernetes struct {
 	// the default ID of pods, as in countersign kube add --default-id; for a cluster that the leader registers
 	DefaultID string `yaml:"default_id"`
 	Bundle    Bundle `yaml:"bundle"`
-	// the leader follows WorkloadIdentity, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says whom that
-	// trusts)
+	// the leader follows WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says
+	// whom that trusts)
 	Resources bool `yaml:"resources"`
 }
 

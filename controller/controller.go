@@ -1,6 +1,6 @@
 // Package controller reconciles custom resources of Kubernetes. A WorkloadIdentity becomes entries, a
-// FederatedTrustDomain a federation, and a KubeCluster a registered kube cluster. The controller also publishes the
-// trust domain's bundle as ConfigMaps and as a ClusterTrustBundle.
+// FederatedTrustDomain a federation, a KubeCluster a registered kube cluster, and an Intention a rule. The controller
+// also publishes the trust domain's bundle as ConfigMaps and as a ClusterTrustBundle.
 //
 // It runs in the leading member or standalone. Either way it makes changes only through the admin API, so the same
 // checks, roles and audit log apply as for operators. It marks its records with managed_by, reverts manual changes to
@@ -51,6 +51,7 @@ type Config struct {
 
 	Admin      adminv1.AdminClient
 	Federation adminv1.FederationClient
+	Intentions adminv1.IntentionsClient
 	// ParseBundle reads another trust domain's bundle in the SPIFFE format; needed with Resources.
 	ParseBundle func(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error)
 	// Watch calls f with a Reset at once and then with every change of the trust domain's state, as store.Watch does.
@@ -102,8 +103,8 @@ func (c *Config) validate() error {
 	case c.REST == nil || c.Log == nil || c.TrustDomain.IsZero() || c.Cluster == "":
 		return fmt.Errorf("%w: making the controller: REST, Log, TrustDomain and Cluster must be set",
 			identity.ErrInvalid)
-	case c.Resources && (c.Admin == nil || c.Federation == nil || c.ParseBundle == nil):
-		return fmt.Errorf("%w: making the controller: Admin, Federation and ParseBundle must be set",
+	case c.Resources && (c.Admin == nil || c.Federation == nil || c.Intentions == nil || c.ParseBundle == nil):
+		return fmt.Errorf("%w: making the controller: Admin, Federation, Intentions and ParseBundle must be set",
 			identity.ErrInvalid)
 	case c.Bundle.Current != nil && (c.Bundle.Data == nil || c.Bundle.ConfigMap != "" && c.Bundle.Namespace == ""):
 		return fmt.Errorf("%w: making the controller: Bundle is not whole", identity.ErrInvalid)

@@ -302,7 +302,8 @@ func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *k
 		// nobody asks who wrote which field
 		WithObjectTracker(clienttesting.NewObjectTracker(scheme,
 			serializer.NewCodecFactory(scheme).UniversalDecoder())).
-		WithStatusSubresource(&v1alpha1.WorkloadIdentity{}, &v1alpha1.FederatedTrustDomain{}, &v1alpha1.KubeCluster{}).
+		WithStatusSubresource(&v1alpha1.WorkloadIdentity{}, &v1alpha1.FederatedTrustDomain{}, &v1alpha1.KubeCluster{},
+			&v1alpha1.Intention{}).
 		WithObjects(&corev1.Namespace{
 			ObjectMeta: metav1.ObjectMeta{Name: "shop", Labels: map[string]string{"team": "red"}},
 		},

@@ -20,6 +20,8 @@ type mirror struct {
 	// changed is called, without the lock, for an entry that was added, changed or deleted by anyone but this
 	// controller.
 	changed func(*identity.Entry)
+	// touched is called likewise, and for this controller's own writes too. It is set before the mirror is used.
+	touched func(*identity.Entry)
 	all     *cached[struct{}]
 
 	mu      sync.Mutex
@@ -27,6 +29,7 @@ type mirror struct {
 	byID    map[string]*identity.Entry
 	byOwner map[string]map[string]*identity.Entry // ManagedBy -> ID
 	others  templates[*identity.Entry]            // those that are not ours
+	own     templates[*identity.Entry]
 	// IDs of entries that this controller deleted, until the feed confirms it
 	ended map[string]struct{}
 	// owners whose entries are being written, with the changes held back meanwhile
@@ -36,12 +39,14 @@ type mirror struct {
 func newMirror(admin adminv1.AdminClient, keep time.Duration, ours func(string) bool,
 	changed func(*identity.Entry)) *mirror {
 	m := &mirror{admin: admin, ours: ours, changed: changed, busy: map[string][]identity.Change{}}
+	m.touched = func(*identity.Entry) {}
 	m.all = newCached(keep, m.read)
 	m.clear()
 	return m
 }
 
 func (m *mirror) clear() {
+	m.own = templates[*identity.Entry]{}
 	m.byID, m.byOwner, m.others, m.ended = map[string]*identity.Entry{}, map[string]map[string]*identity.Entry{},
 		templates[*identity.Entry]{}, map[string]struct{}{}
 }
@@ -53,6 +58,7 @@ func (m *mirror) put(e *identity.Entry) {
 		m.others.put(e.SPIFFEID, e.ID, e)
 		return
 	}
+	m.own.put(e.SPIFFEID, e.ID, e)
 	if m.byOwner[e.ManagedBy] == nil {
 		m.byOwner[e.ManagedBy] = map[string]*identity.Entry{}
 	}
@@ -69,6 +75,7 @@ func (m *mirror) drop(id string) {
 		m.others.drop(old.SPIFFEID, id)
 		return
 	}
+	m.own.drop(old.SPIFFEID, id)
 	if delete(m.byOwner[old.ManagedBy], id); len(m.byOwner[old.ManagedBy]) == 0 {
 		delete(m.byOwner, old.ManagedBy)
 	}
@@ -89,6 +96,7 @@ func (m *mirror) applyChanges(changes []identity.Change) {
 	m.mu.Unlock()
 	for _, e := range changed {
 		m.changed(e)
+		m.touched(e)
 	}
 }
 
@@ -193,6 +201,7 @@ func (m *mirror) replace(all []*identity.Entry, before uint64) bool {
 	m.mu.Unlock()
 	for _, e := range changed {
 		m.changed(e)
+		m.touched(e)
 	}
 	return true
 }
@@ -245,17 +254,25 @@ func (m *mirror) has(e *adminv1.Entry) bool {
 // recordWrite records an entry that this controller has just written.
 func (m *mirror) recordWrite(e *identity.Entry) {
 	m.mu.Lock()
-	defer m.mu.Unlock()
+	old := m.byID[e.ID]
 	m.changes++
 	m.put(e)
+	m.mu.Unlock()
+	if m.touched(e); old != nil {
+		m.touched(old)
+	}
 }
 
 func (m *mirror) recordDelete(id string) {
 	m.mu.Lock()
-	defer m.mu.Unlock()
+	old := m.byID[id]
 	m.changes++
 	m.drop(id)
 	m.ended[id] = struct{}{}
+	m.mu.Unlock()
+	if old != nil {
+		m.touched(old)
+	}
 }
 
 // overlapping returns the entries that could yield one of the template's IDs, the oldest first. It omits those of this
@@ -266,5 +283,16 @@ func (m *mirror) overlapping(template string) []*identity.Entry {
 	var out []*identity.Entry
 	m.others.overlapping(template, func(e *identity.Entry) { out = append(out, e) })
 	slices.SortFunc(out, func(a, b *identity.Entry) int { return a.CreatedAt.Compare(b.CreatedAt) })
+	return out
+}
+
+// within returns all entries that could yield an ID which the pattern matches, by ID.
+func (m *mirror) within(p identity.Pattern) (out []*identity.Entry) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	add := func(e *identity.Entry) { out = append(out, e) }
+	m.others.within(p, add)
+	m.own.within(p, add)
+	slices.SortFunc(out, func(a, b *identity.Entry) int { return strings.Compare(a.ID, b.ID) })
 	return out
 }

@@ -13,6 +13,7 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client"
 	"sigs.k8s.io/controller-runtime/pkg/event"
 	"sigs.k8s.io/controller-runtime/pkg/handler"
+	"sigs.k8s.io/controller-runtime/pkg/manager"
 	"sigs.k8s.io/controller-runtime/pkg/predicate"
 	"sigs.k8s.io/controller-runtime/pkg/reconcile"
 
@@ -29,10 +30,11 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 	if err != nil {
 		return err
 	}
-	var idKick, fedKick, kubeKick kicker
+	var idKick, fedKick, kubeKick, ruleKick kicker
 	kube := kubeClusters(cfg.Admin, longResync)
 	partners := federationsOf(cfg.Federation, statusEvery-time.Second)
 	ids := newIdentities(cfg, api, kube, partners, longResync, idKick.kick)
+	rules := newIntentions(c, live, recorder, ids, ruleKick.kick)
 
 	asked := builder.WithPredicates(specOnly()) // our own status writes need no reconciliation
 	following := func(name string, obj client.Object, kick *kicker) *builder.Builder {
@@ -54,9 +56,13 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 	if err == nil {
 		err = mgr.Add(ids.census)
 	}
+	if err == nil {
+		err = mgr.Add(manager.RunnableFunc(func(ctx context.Context) error { return rules.start(ctx, mgr, &ruleKick) }))
+	}
 	if err != nil {
 		return err
 	}
+	listed := false // the entries, which finds those whose resources went while no controller ran
 	changes.on(func(all []identity.Change) {
 		ids.entries.applyChanges(all)
 		var reset, clusters bool
@@ -68,9 +74,9 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 				with = append(with, c.Federation)
 			}
 		}
-		followed := ids.claims.list() // without resources, no request is needed
-		if reset && len(followed) > 0 {
-			_ = ids.entries.fresh(ctx) // enqueues the affected resources; after a failure, the next resource retries
+		followed := ids.claims.list() // without resources, polling is not needed
+		if reset && (len(followed) > 0 || !listed || cfg.Watch != nil) {
+			listed = ids.entries.fresh(ctx) == nil // enqueues the affected resources
 		}
 		if reset || clusters {
 			kube.forget()
@@ -94,6 +100,7 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 			})
 		}
 	})
+	changes.on(rules.applyChanges)
 	return nil
 }
 

@@ -20,7 +20,7 @@ import (
 // leaseName is that of the Lease by which one of several controllers works at a time.
 const leaseName = "countersign-controller"
 
-// plurals are the kinds that are followed, as the API server names them in paths.
+// plurals are the kinds without which the controller does not start, as the API server names them in paths.
 func plurals() map[string]string {
 	return map[string]string{
 		"WorkloadIdentity": "workloadidentities", "FederatedTrustDomain": "federatedtrustdomains",
@@ -49,10 +49,7 @@ func (r right) String() string {
 // conditions.
 func rightsFor(cfg *Config) (out []right) {
 	for _, plural := range slices.Sorted(maps.Values(plurals())) {
-		for _, verb := range []string{"get", "list", "watch", "patch"} {
-			out = append(out, right{verb: verb, group: v1alpha1.Group, resource: plural})
-		}
-		out = append(out, right{verb: "patch", group: v1alpha1.Group, resource: plural + "/status"})
+		out = append(out, rightsToFollow(plural)...)
 	}
 	if ns := cfg.LeaderElection; ns != "" {
 		out = append(out, right{"create", "coordination.k8s.io", "leases", ns, ""},
@@ -60,6 +57,18 @@ func rightsFor(cfg *Config) (out []right) {
 			right{"update", "coordination.k8s.io", "leases", ns, leaseName})
 	}
 	return out
+}
+
+func rightsToFollow(plural string) (out []right) {
+	for _, verb := range []string{"get", "list", "watch", "patch"} {
+		out = append(out, right{verb: verb, group: v1alpha1.Group, resource: plural})
+	}
+	return append(out, right{verb: "patch", group: v1alpha1.Group, resource: plural + "/status"})
+}
+
+func errLacking(lacking []string) error {
+	return fmt.Errorf("%w: at the API server the controller's account may not: %s. docs/KUBERNETES.md lists what "+
+		"it needs; the chart gives that", identity.ErrDenied, strings.Join(lacking, "; "))
 }
 
 // checkKube reports unknown kinds and missing permissions at the start. Otherwise the controller would silently do
@@ -80,8 +89,7 @@ func checkKube(ctx context.Context, c client.Client, cfg *Config) error {
 		return err
 	}
 	if len(lacking) > 0 {
-		return fmt.Errorf("%w: at the API server the controller's account may not: %s. docs/KUBERNETES.md lists what "+
-			"it needs; the chart gives that", identity.ErrDenied, strings.Join(lacking, "; "))
+		return errLacking(lacking)
 	}
 	return nil
 }

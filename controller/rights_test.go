@@ -101,7 +101,7 @@ func TestRunWithoutKube(t *testing.T) {
 		REST: &rest.Config{Host: stopped.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"),
 		Cluster: "main", Resources: true,
 		Admin: &fakeMember{}, Federation: &fakeFederation{}, ParseBundle: federation.Parse,
-		Log: slog.New(slog.DiscardHandler),
+		Intentions: &fakeRules{}, Log: slog.New(slog.DiscardHandler),
 	}
 	if err := Run(t.Context(), cfg); !errors.Is(err, identity.ErrUnavailable) {
 		t.Error(err)

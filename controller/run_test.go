@@ -340,7 +340,7 @@ func (m *sharedMember) count() (entries, asked int) {
 }
 
 // TestRun: the whole controller over HTTP. Many resources are made at once, two of them for the same ID; one changes;
-// one goes. With MANY=10000 there are as many, and -v says how long it took.
+// one goes. With MANY=10000 there are as many, and -v says how long it took. The API server does not know Intention.
 func TestRun(t *testing.T) {
 	n := 300
 	if s := os.Getenv("MANY"); s != "" {
@@ -353,7 +353,17 @@ func TestRun(t *testing.T) {
 	server := httptest.NewServer(kube)
 	defer server.Close()
 	member := &sharedMember{fakeMember: newKubeWorld(t).member, news: make(chan identity.Change, 100_000)}
-	member.tell = func(c identity.Change) { member.news <- c }
+	member.tell = func(c identity.Change) {
+		member.news <- c
+		select {
+		case kube.changed <- struct{}{}:
+		default:
+		}
+	}
+	member.entries["orphan"] = &adminv1.Entry{
+		Id: "orphan", SpiffeId: "spiffe://example.org/old", Selectors: []string{"k8s:ns:shop"},
+		ManagedBy: "workloadidentity/main/gone",
+	}
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() {
@@ -361,7 +371,7 @@ func TestRun(t *testing.T) {
 			REST: &rest.Config{Host: server.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"),
 			Cluster: "main", Resources: true,
 			Admin: member, Federation: &fakeFederation{member: member.fakeMember}, Watch: member.watch,
-			ParseBundle: federation.Parse, Log: slog.New(slog.DiscardHandler),
+			Intentions: &fakeRules{}, ParseBundle: federation.Parse, Log: slog.New(slog.DiscardHandler),
 		})
 	}()
 	until := func(what string, f func() bool) {
@@ -385,6 +395,10 @@ func TestRun(t *testing.T) {
 			"spiffeIDTemplate": fmt.Sprintf("spiffe://example.org/apps/{k8s:ns}/web-%d", i),
 		}
 	}
+	until("an orphan goes though there is no resource", func() bool {
+		entries, _ := member.count()
+		return entries == 0
+	})
 	kube.create("namespaces", "shop", nil)
 	for i := range n {
 		kube.create("workloadidentities", fmt.Sprintf("w%d", i), spec(i))

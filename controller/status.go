@@ -3,6 +3,7 @@ package controller
 import (
 	"errors"
 	"fmt"
+	"strings"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -22,7 +23,7 @@ const (
 	reasonConflict = "Conflict" // an older resource or record has the same claim
 	reasonDenied   = "Denied"   // the controller may not do it
 	reasonFailed   = "Failed"   // it will be tried again
-	reasonUnknown  = "Unknown"  // of conditionPartners
+	reasonUnknown  = "Unknown"  // of conditionPartners and conditionDelivered
 )
 
 // finalizer keeps a resource until its records are gone.
@@ -66,7 +67,7 @@ func ignoreNotFound(err error) error {
 
 func cut(s string) string {
 	if len(s) > maxMessage {
-		return s[:maxMessage-3] + "..."
+		return strings.ToValidUTF8(s[:maxMessage-3], "") + "..." // half a character would not be read back as written
 	}
 	return s
 }

@@ -1,6 +1,10 @@
 package controller
 
-import "strings"
+import (
+	"strings"
+
+	"countersign.io/countersign/identity"
+)
 
 // templates finds those ID templates that could come to the same ID as another one, without looking at all. It is a
 // tree of the paths' segments. The zero value is empty.
@@ -50,14 +54,36 @@ func (s *segment[T]) drop(path []string, key string) (empty bool) {
 
 // overlapping calls f with all that could give an ID which the template gives too.
 func (t *templates[T]) overlapping(template string, f func(T)) {
-	t.root.overlapping(pathOf(template), f)
+	t.root.overlapping(pathOf(template), func(s *segment[T]) { s.each(f) })
 }
 
-func (s *segment[T]) overlapping(path []string, f func(T)) {
-	if len(path) == 0 {
-		for _, v := range s.here {
-			f(v)
+// within calls f with all that could give an ID which the pattern matches.
+func (t *templates[T]) within(p identity.Pattern, f func(T)) {
+	if base, prefix := strings.CutSuffix(string(p), "/*"); prefix {
+		t.root.overlapping(pathOf(base), func(s *segment[T]) { s.eachBelow(f) })
+	} else {
+		t.overlapping(base, f)
+	}
+}
+
+func (s *segment[T]) each(f func(T)) {
+	for _, v := range s.here {
+		f(v)
+	}
+}
+
+func (s *segment[T]) eachBelow(f func(T)) {
+	for _, all := range []map[string]*segment[T]{s.plain, s.open} {
+		for _, next := range all {
+			next.each(f)
+			next.eachBelow(f)
 		}
+	}
+}
+
+func (s *segment[T]) overlapping(path []string, f func(*segment[T])) {
+	if len(path) == 0 {
+		f(s)
 		return
 	}
 	if part := path[0]; !strings.Contains(part, "{") {

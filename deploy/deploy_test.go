@@ -211,7 +211,8 @@ func TestAgentHasNoRights(t *testing.T) {
 
 // definitions names only Countersign's own CustomResourceDefinitions.
 const definitions = "apiextensions.k8s.io customresourcedefinitions " +
-	"workloadidentities.countersign.io,federatedtrustdomains.countersign.io,kubeclusters.countersign.io get,patch"
+	"workloadidentities.countersign.io,federatedtrustdomains.countersign.io,kubeclusters.countersign.io," +
+	"intentions.countersign.io get,patch"
 
 // TestRights: members have these rights and no other; each switch adds its own.
 func TestRights(t *testing.T) {
@@ -226,8 +227,9 @@ func TestRights(t *testing.T) {
 	}
 	spaces := []string{"core configmaps create", "core configmaps countersign-bundle get,list,watch,update,delete"}
 	res := []string{
-		"countersign.io workloadidentities,federatedtrustdomains,kubeclusters get,list,watch,patch",
-		"countersign.io workloadidentities/status,federatedtrustdomains/status,kubeclusters/status patch",
+		"countersign.io workloadidentities,federatedtrustdomains,kubeclusters,intentions get,list,watch,patch",
+		"countersign.io " +
+			"workloadidentities/status,federatedtrustdomains/status,kubeclusters/status,intentions/status patch",
 		"events.k8s.io events create,patch", definitions, "core services get",
 	}
 	for _, c := range []struct {
@@ -262,8 +264,9 @@ const elsewhere = "trustDomain: example.org\ncluster: edge\nmembers: {enabled: f
 func TestController(t *testing.T) {
 	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "9.8.7", Values: values(t, elsewhere)})
 	want := []string{
-		"countersign.io workloadidentities,federatedtrustdomains,kubeclusters get,list,watch,patch",
-		"countersign.io workloadidentities/status,federatedtrustdomains/status,kubeclusters/status patch",
+		"countersign.io workloadidentities,federatedtrustdomains,kubeclusters,intentions get,list,watch,patch",
+		"countersign.io " +
+			"workloadidentities/status,federatedtrustdomains/status,kubeclusters/status,intentions/status patch",
 		"events.k8s.io events create,patch", definitions,
 		"core pods,namespaces list,watch", "core services get", "/.well-known/openid-configuration,/openid/v1/jwks get",
 	}

@@ -301,7 +301,7 @@ func TestKeep(t *testing.T) {
 			}
 		}
 	}
-	if kept != 4 {
+	if kept != 5 {
 		t.Errorf("%d objects are kept", kept)
 	}
 	for id := range gone {

@@ -67,7 +67,7 @@ func TestDeletedByThePipe(t *testing.T) {
 	m.refuses("kubectl delete namespace countersign --dry-run=server", "uninstall kube")
 	for i := range 2 {
 		_, faults, err := m.run(strings.Replace(install, "kubectl apply", "kubectl delete", 1))
-		if err == nil || strings.Count(faults, "countersign uninstall kube prints what may go") != 4 {
+		if err == nil || strings.Count(faults, "countersign uninstall kube prints what may go") != 5 {
 			t.Errorf("delete %d: %v: %s", i+1, err, faults)
 		}
 		var space corev1.Namespace
@@ -187,6 +187,7 @@ func TestSecondInstallation(t *testing.T) {
 func TestDocumentedManifests(t *testing.T) {
 	k := newKubeAPI(t, "--allow-privileged=true")
 	m := k.terminal()
+	k.crd("intentions")
 	for _, level := range []string{"restricted", "privileged"} {
 		k.secured(level, level)
 	}
@@ -205,6 +206,7 @@ func TestDocumentedManifests(t *testing.T) {
 		if strings.Contains(text, "hostPath:") {
 			space = "privileged"
 		}
+		text = strings.ReplaceAll(text, "namespace: shop", "namespace: "+space)
 		if err := os.WriteFile(filepath.Join(m.dir, "example.yaml"), []byte(text), 0o644); err != nil {
 			t.Fatal(err)
 		}

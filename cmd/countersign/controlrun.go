@@ -32,11 +32,11 @@ func controllerCommand(a *admin) *cobra.Command {
 	var log config.Log
 	run := &cobra.Command{
 		Use:   "run",
-		Short: "Follow WorkloadIdentity, FederatedTrustDomain and KubeCluster resources until it is interrupted",
+		Short: "Follow WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster until it is interrupted",
 		Args:  cobra.NoArgs,
 		Long: `Follow the custom resources of a Kubernetes cluster until it is interrupted, as the member that leads does with
 kubernetes.resources: true. This is for clusters that the members do not live in. With --member it is an admin by its SVID, which it
-takes anew before it ends: WorkloadIdentity needs the role operator, the other two need security (docs/ADMIN.md); what needs a role
+takes anew before it ends: WorkloadIdentity and Intention need the role operator, the other two need security (docs/ADMIN.md); what needs a role
 that it does not have is refused, and its resource says so. Where a member cannot be asked, another one is; where none can, or the API
 server cannot, it waits, and says so. What waiting does not mend ends it at once: another cluster's name, rights that it lacks.`,
 		Example: `  countersign controller run --kubeconfig in-cluster --cluster edge --member ca-1.example.org:8443 --leader-election countersign`,
@@ -58,6 +58,7 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 				LeaderElection: lease,
 				Admin:          adminv1.NewAdminClient(conn),
 				Federation:     adminv1.NewFederationClient(conn),
+				Intentions:     adminv1.NewIntentionsClient(conn),
 				Log:            logger,
 			}
 			return startController(cmd.Context(), cfg, func(ctx context.Context, k identity.KubeCluster) error {

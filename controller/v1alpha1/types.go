@@ -22,7 +22,7 @@ const (
 func AddToScheme(s *runtime.Scheme) {
 	gv := schema.GroupVersion{Group: Group, Version: Version}
 	s.AddKnownTypes(gv, &WorkloadIdentity{}, &WorkloadIdentityList{}, &FederatedTrustDomain{},
-		&FederatedTrustDomainList{}, &KubeCluster{}, &KubeClusterList{})
+		&FederatedTrustDomainList{}, &KubeCluster{}, &KubeClusterList{}, &Intention{}, &IntentionList{})
 	metav1.AddToGroupVersion(s, gv)
 }
 

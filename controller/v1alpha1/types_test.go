@@ -6,6 +6,7 @@ import (
 	"time"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
 )
 
 // fill gives every field a value, and every slice, map and pointer something to hold.
@@ -66,16 +67,20 @@ func shared(path string, a, b reflect.Value) (out []string) {
 
 // TestDeepCopy: a copy is whole, and changing it changes nothing else, whatever fields there will be.
 func TestDeepCopy(t *testing.T) {
-	in := &WorkloadIdentity{}
+	checkCopy(t, &WorkloadIdentity{}, &WorkloadIdentity{})
+	checkCopy(t, &Intention{}, &Intention{})
+}
+
+func checkCopy(t *testing.T, in, empty runtime.Object) {
 	fill(reflect.ValueOf(in).Elem())
-	out := in.DeepCopyObject().(*WorkloadIdentity)
+	out := in.DeepCopyObject()
 	if !reflect.DeepEqual(in, out) {
 		t.Errorf("copied %+v\nto %+v", in, out)
 	}
 	if all := shared("", reflect.ValueOf(in).Elem(), reflect.ValueOf(out).Elem()); len(all) > 0 {
 		t.Errorf("the copy shares %q", all)
 	}
-	if got := (&WorkloadIdentity{}).DeepCopyObject(); !reflect.DeepEqual(got, &WorkloadIdentity{}) {
+	if got := empty.DeepCopyObject(); !reflect.DeepEqual(got, empty) {
 		t.Errorf("nothing is copied to %+v", got)
 	}
 }

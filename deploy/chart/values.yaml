@@ -86,7 +86,7 @@ bundle:
   # auto: as a ClusterTrustBundle where the API server has those; off
   clusterTrustBundle: auto
 
-# Whether the members follow the resources WorkloadIdentity, FederatedTrustDomain and KubeCluster.
+# Whether the members follow the resources WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster.
 resources: false
 
 # For a cluster that the members do not live in (members.enabled: false): countersign controller run, which follows those resources there.

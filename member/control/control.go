@@ -201,6 +201,7 @@ func (c Config) followResources(ctx context.Context, report func(string, error))
 	}
 	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
 	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
+	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.State.Intentions}
 	return controller.Run(ctx, cfg)
 }
 

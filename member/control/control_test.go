@@ -88,3 +88,14 @@ func TestFailingTask(t *testing.T) {
 			return err
 		})
 }
+
+func TestOwnRules(t *testing.T) {
+	own := localIntentions{nil, func(after string, limit int) ([]*identity.Intention, string) {
+		return []*identity.Intention{{ID: "b"}, {ID: "c", ManagedBy: "intention/main/shop/x"}}, fmt.Sprint(after, limit)
+	}}
+	req := &adminv1.ListIntentionsRequest{ManagedBy: "intention/main/", PageToken: "a", PageSize: 2}
+	res, err := own.ListIntentions(t.Context(), req)
+	if err != nil || len(res.Intentions) != 1 || res.Intentions[0].Id != "c" || res.NextPageToken != "a2" {
+		t.Error(res, err)
+	}
+}

@@ -2,6 +2,7 @@ package control
 
 import (
 	"context"
+	"strings"
 
 	"google.golang.org/grpc"
 
@@ -65,4 +66,24 @@ func (o localFederations) ListFederations(
 	ctx context.Context, _ *adminv1.Empty, _ ...grpc.CallOption,
 ) (*adminv1.ListFederationsResponse, error) {
 	return o.list(ctx)
+}
+
+// localIntentions is the same for rules.
+type localIntentions struct {
+	adminv1.IntentionsClient
+	page func(after string, limit int) (page []*identity.Intention, next string)
+}
+
+// ListIntentions filters by managed_by only. A page may be empty without being the last.
+func (o localIntentions) ListIntentions(
+	_ context.Context, req *adminv1.ListIntentionsRequest, _ ...grpc.CallOption,
+) (*adminv1.ListIntentionsResponse, error) {
+	page, next := o.page(req.PageToken, int(req.PageSize))
+	out := &adminv1.ListIntentionsResponse{NextPageToken: next}
+	for _, r := range page {
+		if strings.HasPrefix(r.ManagedBy, req.ManagedBy) {
+			out.Intentions = append(out.Intentions, api.IntentionToWire(r))
+		}
+	}
+	return out, nil
 }

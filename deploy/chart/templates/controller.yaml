@@ -21,10 +21,10 @@ metadata:
 rules:
   # Following resources: a finalizer keeps one until what it made is gone, and its status and events say what came of it.
   - apiGroups: [countersign.io]
-    resources: [workloadidentities, federatedtrustdomains, kubeclusters]
+    resources: [workloadidentities, federatedtrustdomains, kubeclusters, intentions]
     verbs: [get, list, watch, patch]
   - apiGroups: [countersign.io]
-    resources: [workloadidentities/status, federatedtrustdomains/status, kubeclusters/status]
+    resources: [workloadidentities/status, federatedtrustdomains/status, kubeclusters/status, intentions/status]
     verbs: [patch]
   - apiGroups: [events.k8s.io]
     resources: [events]
@@ -32,7 +32,7 @@ rules:
   # Bringing the definitions of the resources up to this release, where they are older.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [workloadidentities.countersign.io, federatedtrustdomains.countersign.io, kubeclusters.countersign.io]
+    resourceNames: [workloadidentities.countersign.io, federatedtrustdomains.countersign.io, kubeclusters.countersign.io, intentions.countersign.io]
     verbs: [get, patch]
   # Counting the pods that match (metadata only).
   - apiGroups: [""]

@@ -59,10 +59,10 @@ rules:
   {{- if .Values.resources }}
   # Following resources: a finalizer keeps one until what it made is gone, and its status and events say what came of it.
   - apiGroups: [countersign.io]
-    resources: [workloadidentities, federatedtrustdomains, kubeclusters]
+    resources: [workloadidentities, federatedtrustdomains, kubeclusters, intentions]
     verbs: [get, list, watch, patch]
   - apiGroups: [countersign.io]
-    resources: [workloadidentities/status, federatedtrustdomains/status, kubeclusters/status]
+    resources: [workloadidentities/status, federatedtrustdomains/status, kubeclusters/status, intentions/status]
     verbs: [patch]
   - apiGroups: [events.k8s.io]
     resources: [events]
@@ -70,7 +70,7 @@ rules:
   # Bringing the definitions of the resources up to this release, where they are older.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
-    resourceNames: [workloadidentities.countersign.io, federatedtrustdomains.countersign.io, kubeclusters.countersign.io]
+    resourceNames: [workloadidentities.countersign.io, federatedtrustdomains.countersign.io, kubeclusters.countersign.io, intentions.countersign.io]
     verbs: [get, patch]
   # Whether a DNS name is that of a service in another namespace (metadata only).
   - apiGroups: [""]

@@ -1,0 +1,120 @@
+package controller
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"k8s.io/apimachinery/pkg/util/validation"
+
+	"countersign.io/countersign/controller/v1alpha1"
+	"countersign.io/countersign/identity"
+)
+
+const (
+	// maxSegments bounds the memory that one destination takes in an index.
+	maxSegments = 32
+	// maxRuleBytes bounds a rule's stored size. The members limit bytes too, so a quota of rules alone is not enough.
+	maxRuleBytes = 4096
+)
+
+// ruleOwner is the managed_by of an Intention's rule. Without a name it is the prefix that a namespace's rules share.
+func ruleOwner(cluster, namespace, name string) string {
+	return "intention/" + cluster + "/" + namespace + "/" + name
+}
+
+// destinationOf resolves a resource's destination. The caller must still check it with checkOwn.
+func (n *naming) destinationOf(o *v1alpha1.Intention) (identity.Pattern, error) {
+	to, err := n.patternOf(v1alpha1.Source{Workloads: o.Spec.To}, o.Namespace)
+	if err != nil {
+		return "", fmt.Errorf("%w: to: %v", identity.ErrInvalid, err)
+	}
+	if len(pathOf(string(to))) > maxSegments {
+		return "", fmt.Errorf("%w: to: at the most %d path segments", identity.ErrInvalid, maxSegments)
+	}
+	return to, nil
+}
+
+// patternOf resolves one end of a rule. home is the resource's namespace.
+func (n *naming) patternOf(s v1alpha1.Source, home string) (identity.Pattern, error) {
+	pods := s.Namespace != "" || s.ServiceAccount != ""
+	switch {
+	case pods && s.SPIFFEID == "" && s.TrustDomain == "":
+		namespace := cmp.Or(s.Namespace, home)
+		if len(validation.IsDNS1123Label(namespace)) > 0 {
+			return "", fmt.Errorf("%.80q is not the name of a namespace", namespace)
+		}
+		if s.ServiceAccount != "" && len(validation.IsDNS1123Subdomain(s.ServiceAccount)) > 0 {
+			return "", fmt.Errorf("%.80q is not the name of a service account", s.ServiceAccount)
+		}
+		return n.defaultIDs(cmp.Or(s.Cluster, n.cluster), namespace, s.ServiceAccount)
+	case pods, s.Cluster != "", (s.SPIFFEID == "") == (s.TrustDomain == ""):
+		return "", errors.New("name the workloads in exactly one way (kubectl explain intention.spec)")
+	case s.SPIFFEID != "":
+		return identity.ParsePattern(s.SPIFFEID)
+	}
+	td, err := spiffeid.TrustDomainFromString(s.TrustDomain)
+	if err != nil || td.Name() != s.TrustDomain { // the parser would widen a whole ID to its trust domain
+		return "", fmt.Errorf("trustDomain %.80q: want a name such as example.org", s.TrustDomain)
+	}
+	return identity.ParsePattern(td.IDString())
+}
+
+// ruleOf returns the rule that a resource asks for, given its destination. Errors wrap identity.ErrInvalid.
+func (n *naming) ruleOf(o *v1alpha1.Intention, to identity.Pattern) (*identity.Intention, error) {
+	s := &o.Spec
+	from, err := n.patternOf(s.From, o.Namespace)
+	if err != nil {
+		return nil, fmt.Errorf("%w: from: %v", identity.ErrInvalid, err)
+	}
+	rule := identity.Intention{
+		From: from, To: to, Action: identity.Action(s.Action), Shadow: s.Shadow, Note: s.Note,
+		ManagedBy: ruleOwner(n.cluster, o.Namespace, o.Name),
+	}
+	if s.ExpiresAt != "" {
+		at, err := time.Parse(time.RFC3339, strings.ToUpper(s.ExpiresAt))
+		if at = at.UTC(); err != nil || at.Year() < 1970 || at.Year() > 9999 { // the zero time would mean never
+			return nil, fmt.Errorf("%w: expiresAt %.40q: want a time such as 2030-01-31T18:00:00Z",
+				identity.ErrInvalid, s.ExpiresAt)
+		}
+		rule.ExpiresAt = at.Truncate(time.Second)
+	}
+	for _, port := range s.Ports {
+		if port < 1 || port > math.MaxUint16 {
+			return nil, fmt.Errorf("%w: port %d: want 1 to 65535", identity.ErrInvalid, port)
+		}
+		rule.Ports = append(rule.Ports, uint16(port))
+	}
+	for _, m := range s.HTTP {
+		match := identity.HTTPMatch{Method: m.Method, Path: m.Path}
+		for _, h := range m.Headers {
+			match.Headers = append(match.Headers, identity.HeaderMatch(h))
+		}
+		rule.HTTP = append(rule.HTTP, match)
+	}
+	if rule, err = identity.NormalizeIntention(n.td, rule); err != nil {
+		return nil, err
+	}
+	if raw, _ := json.Marshal(&rule); len(raw) > maxRuleBytes { // only a time could fail, and that is checked
+		return nil, fmt.Errorf("%w: its rule has %d bytes, at the most %d: split it into several Intentions",
+			identity.ErrInvalid, len(raw), maxRuleBytes)
+	}
+	return &rule, nil
+}
+
+// sameRule compares all the fields of a rule that a resource determines.
+func sameRule(a, b *identity.Intention) bool {
+	return a.SameTraffic(b) && a.Action == b.Action && a.Shadow == b.Shadow && a.Note == b.Note &&
+		a.ExpiresAt.Equal(b.ExpiresAt)
+}
+
+// denies and allows report what a rule enforces. The rule may be nil.
+func denies(r *identity.Intention) bool { return r != nil && r.Action == identity.Deny && !r.Shadow }
+func allows(r *identity.Intention) bool { return r != nil && r.Action == identity.Allow && !r.Shadow }
+
+func intersect(a, b identity.Pattern) bool { return a.Matches(string(b)) || b.Matches(string(a)) }
