@@ -12,11 +12,9 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// TestStageController: the chart's controller runs in a real kubelet's pods, known to the members by its CSI volume
-// alone, and pods have the IDs that a WorkloadIdentity gives them. The active controller is killed, and the other takes
-// over.
-func TestStageController(t *testing.T) {
-	p := onStage(t)
+// withController runs the chart's controller until the test ends.
+func (p *play) withController() {
+	t := p.t
 	const controller = "spiffe://" + kubeDomain + "/controller"
 	out, err := p.admin(p.ctx, "entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:countersign",
 		"-s", "k8s:sa:countersign-controller", "--id", controller, "--admin-role", "operator", "-o", "json")
@@ -50,7 +48,14 @@ func TestStageController(t *testing.T) {
 	if _, err := p.n.WaitReady(p.ctx, "countersign", selector, 2); err != nil {
 		t.Fatal(err)
 	}
+}
 
+// TestStageController: the chart's controller runs in a real kubelet's pods, known to the members by its CSI volume
+// alone, and pods have the IDs that a WorkloadIdentity gives them. The active controller is killed, and the other takes
+// over.
+func TestStageController(t *testing.T) {
+	p := onStage(t)
+	p.withController()
 	p.account("web")
 	r := p.follow("web", "web", "")
 	r.identity()

@@ -8,6 +8,7 @@
 //	pod files FOLDER                      says what the SVID in svid.pem, key.pem and bundle.pem is, and of which mode the key is
 //	pod plant FOLDER                      tries to change a folder that is not its to change, and says what it could
 //	pod dial SOCKET                       tries to connect to a socket that is not its to use, and says whether it could
+//	pod greet|visit ADDRESS               a server and its client that know no TLS (see plain.go)
 //	pod kernel                            says which kernel it sees
 //	pod resolve NAME ...                  prints the addresses of each name in a line
 //	pod pause                             waits to be ended, as the container does that keeps a pod's namespaces
@@ -50,6 +51,10 @@ func main() {
 		plant(arg(2))
 	case "dial":
 		dial(arg(2))
+	case "greet":
+		err = greet(arg(2))
+	case "visit":
+		visit(arg(2))
 	case "kernel":
 		var u unix.Utsname
 		err = unix.Uname(&u)

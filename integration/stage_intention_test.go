@@ -1,0 +1,94 @@
+//go:build integration
+
+package integration
+
+import (
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/internal/retry"
+)
+
+// documentedYAML returns the first manifest after a heading of docs/KUBERNETES.md.
+func documentedYAML(t *testing.T, heading string) string {
+	t.Helper()
+	raw, err := os.ReadFile("../docs/KUBERNETES.md")
+	_, text, _ := strings.Cut(string(raw), heading+"\n")
+	_, text, _ = strings.Cut(text, "```yaml\n")
+	text, _, found := strings.Cut(text, "```")
+	if !found {
+		t.Fatalf("no manifest after %q: %v", heading, err)
+	}
+	return text
+}
+
+// TestStageIntention runs the pods and the Intention of docs/KUBERNETES.md, as an editor of their namespace.
+func TestStageIntention(t *testing.T) {
+	p, other := onStage(t), onStage(t)
+	p.withController()
+	m := p.terminal()
+	t.Cleanup(func() { m.ok(documented(t, "KUBERNETES.md", "kubectl delete intentions") + " --timeout=1m") })
+	here := strings.NewReplacer("shop", p.ns, "example.org", kubeDomain,
+		"image: countersign-agent", "image: "+agentImage,
+		"image: api", "image: "+appImage+"\n      command: [/pod, greet, '127.0.0.1:8080']",
+		"image: web", "image: "+appImage+"\n      command: [/pod, visit, '127.0.0.1:9000']").Replace
+	m.ok(here("kubectl create rolebinding -n shop team --clusterrole=edit --user=team"))
+	m.ok(here("kubectl create rolebinding -n shop guest --clusterrole=view --user=guest"))
+	web := p.start("web", here(documentedYAML(t, "### A pod with the proxy")))
+	event := func(name string) func(glimpse) bool { return func(g glimpse) bool { return g.Event == name } }
+	recorded := func(words string) {
+		t.Helper()
+		for began := time.Now(); retry.Sleep(p.ctx, time.Second); {
+			var all string
+			for _, pod := range []string{"countersign-0", "countersign-1", "countersign-2"} {
+				out, _ := p.n.Exec(p.ctx, "countersign", pod, "countersign",
+					"/countersign", "audit", "query", "--action", "connect", "-o", "json")
+				all += out
+			}
+			if strings.Contains(all, words) {
+				return
+			}
+			if time.Since(began) > time.Minute {
+				t.Fatalf("no record with %s: %s", words, all)
+			}
+		}
+	}
+
+	// Without a rule the call reaches the other proxy, and is refused there. Another namespace cannot change that.
+	recorded(here("/ns/shop/sa/web"))
+	allow := here(documentedYAML(t, "## Who may call whom: Intention"))
+	other.apply(strings.NewReplacer("namespace: "+p.ns, "namespace: "+other.ns,
+		"{serviceAccount:", "{namespace: "+p.ns+", serviceAccount:").Replace(allow))
+	m.ok("kubectl wait -n " + other.ns + " intention/web-to-api --for=condition=Ready=False --timeout=1m")
+	if out := m.ok("kubectl get intentions -o wide -n " + other.ns); !strings.Contains(out, "does not belong") {
+		t.Errorf("the rule for a foreign namespace:\n%s", out)
+	}
+	web.until("another try", len(web.seen())+1, event("refused"))
+
+	for _, may := range []string{
+		"create intentions -n shop --as guest", "create intentions -n default --as team",
+		"patch intentions --subresource status -n shop --as team",
+	} {
+		if out, _, _ := m.run(here("kubectl auth can-i " + may)); !strings.HasPrefix(out, "no") {
+			t.Errorf("can-i %s: %s", may, out)
+		}
+	}
+	apply := func(manifest string) { m.ok("kubectl apply --as team -f - <<'END'\n" + manifest + "END") }
+	apply(allow)
+	m.ok(here(documented(t, "KUBERNETES.md", "kubectl wait -n shop intention/")))
+	web.until("a connection", 0, event("through"))
+	message := m.ok(here("kubectl get -n shop intention/web-to-api --as guest -o jsonpath={..message}"))
+	if !strings.Contains(message, "1 of 1 agents have it") {
+		t.Errorf("the status says %s", message)
+	}
+
+	before := len(web.seen())
+	apply(strings.NewReplacer("web-to-api", "stop", "action: allow", "action: deny").Replace(allow))
+	web.until("the end of the open connection", before, event("cut"))
+	web.until("a refusal", before, event("refused"))
+	m.ok(here("kubectl wait -n shop intention/web-to-api --for=jsonpath={.status.effect}=Beaten"))
+	m.ok(here("kubectl delete -n shop intention/stop --as team"))
+	web.until("a connection again", before, event("through"))
+}
