@@ -55,6 +55,17 @@ func (r *Intention) Expired(now time.Time) bool {
 	return !r.ExpiresAt.IsZero() && !now.Before(r.ExpiresAt)
 }
 
+var intentionID = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$`)
+
+// CheckIntentionID checks an ID that a caller chose. The error wraps ErrInvalid.
+func CheckIntentionID(id string) error {
+	if !intentionID.MatchString(id) {
+		return fmt.Errorf("%w: intention ID %.80q: want a letter or digit, then up to 63 of those, - and _",
+			ErrInvalid, id)
+	}
+	return nil
+}
+
 // Pattern is an exact SPIFFE ID, or ends in "/*" and stands for every ID below that path or trust domain.
 type Pattern string
 

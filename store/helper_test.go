@@ -178,6 +178,7 @@ func checkConsistent(t testing.TB, s *Store) {
 			{"authorities", values(have.authorities), values(v.authorities)},
 			{"level", have.level, v.level}, {"downstream entries", downstreamIDs(have), downstreamIDs(v)},
 			{"admin entries", adminIDs(have), adminIDs(v)},
+			{"intentions", listedIntentions(have), listedIntentions(v)},
 			{"cached tables", cachedRows(have), cachedRows(v)},
 			{"foreign keys", values(have.foreign), values(v.foreign)},
 		} {
@@ -187,7 +188,7 @@ func checkConsistent(t testing.TB, s *Store) {
 		}
 		// The derived buckets are what loading every record anew would make.
 		count := func(name string) int { return tx.Bucket([]byte(name)).Stats().KeyN }
-		expiring := 0
+		expiring := checkIntentionIndexes(t, state{tx}, v)
 		for _, r := range v.entries {
 			if owner := (state{tx}).ruleOwner(&r.Entry); owner != r.ID {
 				t.Errorf("rule of entry %s is owned by %q", r.ID, owner)

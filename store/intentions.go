@@ -3,7 +3,6 @@ package store
 import (
 	"context"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -140,17 +139,15 @@ func (s *Store) IntentionUsage() (count int, share float64) {
 	return count, share
 }
 
-var intentionID = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$`)
-
 // prepareIntention returns the normalized rule, or why it must not be proposed.
 func (w *Writer) prepareIntention(now time.Time, r identity.Intention) (identity.Intention, error) {
 	r, err := identity.NormalizeIntention(w.store.td, r)
+	if err == nil {
+		err = identity.CheckIntentionID(r.ID)
+	}
 	switch {
 	case err != nil:
 		return r, err
-	case !intentionID.MatchString(r.ID):
-		return r, fmt.Errorf("%w: intention ID %.80q: want up to 64 letters, digits, - and _",
-			identity.ErrInvalid, r.ID)
 	case r.Expired(now):
 		return r, fmt.Errorf("%w: the intention expires at %s, which is past: give it a later expiry, or none",
 			identity.ErrInvalid, r.ExpiresAt.UTC().Format(time.RFC3339))

@@ -68,6 +68,9 @@ func writeLevel3(t *testing.T) {
 	for len(l.out) < 600 {
 		[]func(){l.level1, l.level2, l.level3}[l.rnd.IntN(3)]()
 	}
+	for range 150 {
+		l.intentions()
+	}
 	s := openAt(t, stateDir(t))
 	var log bytes.Buffer
 	for i, answer := range s.ApplyBatch(l.out) {

@@ -225,6 +225,30 @@ func (l *randomLog) level2() {
 	}
 }
 
+// intentions adds one command about rules, among few IDs and contents so that they collide.
+func (l *randomLog) intentions() {
+	r := ruleFor(l.id("r"), []string{"web", "*"}[l.rnd.IntN(2)], l.few("db"))
+	if l.yes() {
+		r.Action, r.Ports, r.Shadow, r.Note, r.ManagedBy = identity.Deny, []uint16{80}, l.yes(), l.few("note"), "tool"
+		r.HTTP = []identity.HTTPMatch{
+			{Method: "GET", Path: "/*", Headers: []identity.HeaderMatch{{Name: "a", Value: "b"}}},
+		}
+	}
+	if l.yes() {
+		r.ExpiresAt = l.clock.Add(time.Duration(l.rnd.IntN(20)) * time.Minute)
+	}
+	switch l.rnd.IntN(8) {
+	case 0:
+		l.add(sweep, sweepData{Limit: 2})
+	case 1:
+		l.add(deleteIntention, keyData{r.ID})
+	case 2, 3, 4:
+		l.add(updateIntention, updateIntentionData{r, uint64(l.rnd.IntN(3) / 2)})
+	default:
+		l.add(createIntention, r)
+	}
+}
+
 func (l *randomLog) level3() {
 	switch l.rnd.IntN(10) {
 	case 8:
