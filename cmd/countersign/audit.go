@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -103,6 +104,7 @@ func (a *admin) auditQuery() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "query", Short: "Show the records of a time, of somebody, or about something", Args: cobra.NoArgs,
 		Example: `  countersign audit query --since 24h --on spiffe://example.org/ns/prod/sa/web
+  countersign audit query --action connect --outcome refused --since 10m
   countersign audit query --on 7cd1a05e        # which request got the certificate with this serial number?
   countersign audit query --since 2027-01-31T00:00:00Z --until 2027-02-01T00:00:00Z --action admin. -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -166,6 +168,10 @@ func (a *admin) printRecord(w io.Writer, line string) error {
 func recordLine(r *audit.Record) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s  %-9s %-22s", r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), r.Outcome, r.Action)
+	if t, ok := audit.TrafficOf(&r.Event); ok {
+		return fmt.Sprintf("%s  %s  reported by %s",
+			strings.TrimSpace(b.String()), trafficLine(&t), clean(cmp.Or(r.Who.ID, r.Who.Kind)))
+	}
 	who := r.Who.Kind
 	for _, x := range []string{r.Who.Role, r.Who.ID, r.Who.UID, r.Who.Address} {
 		if x != "" {

@@ -78,6 +78,19 @@ func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration,
 	return l.explain(f(ctx, l.conn))
 }
 
+// connectForMany is like connect for a command with any number of calls. f limits each of them with oneCall.
+func (a *admin) connectForMany(cmd *cobra.Command, f func(context.Context, *grpc.ClientConn) error) error {
+	return a.connectFor(cmd, 0, f)
+}
+
+// oneCall applies --timeout to one of a command's many calls.
+func (a *admin) oneCall(ctx context.Context) (context.Context, context.CancelFunc) {
+	if a.timeout <= 0 {
+		return context.WithCancel(ctx)
+	}
+	return context.WithTimeout(ctx, a.timeout)
+}
+
 // requestID remembers the ID of the last call if it failed. The ID identifies the call in the member's audit log.
 type requestID struct {
 	mu sync.Mutex

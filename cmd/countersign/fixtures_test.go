@@ -7,6 +7,7 @@ import (
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
+	"encoding/json"
 	"encoding/pem"
 	"fmt"
 	"io"
@@ -26,6 +27,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/member"
 	"countersign.io/countersign/seal"
@@ -37,7 +39,7 @@ import (
 // health address.
 func startMember(t *testing.T, ts *testscript.TestScript, args []string) {
 	dir := ts.MkAbs(args[1])
-	ts.Check(os.Mkdir(dir, 0o700))
+	ts.Check(os.MkdirAll(dir, 0o700))
 	socketDir, err := os.MkdirTemp("", "cs-") // a socket's path must be short
 	ts.Check(err)
 	ts.Defer(func() { os.RemoveAll(socketDir) })
@@ -173,4 +175,23 @@ func freeAddress(t *testing.T) string {
 		t.Fatal(err)
 	}
 	return address
+}
+
+// writeTraffic is "traffic FILE DIR". It writes an audit log with a connect record for each JSON value in the file.
+func writeTraffic(t *testing.T, ts *testscript.TestScript, args []string) {
+	l, err := audit.New(audit.Config{Member: "ca-1", Dir: ts.MkAbs(args[1]), Reserve: 1 << 16, Deadline: time.Minute})
+	ts.Check(err)
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- l.Run(ctx) }()
+	for l.Ready() != nil {
+		time.Sleep(time.Millisecond)
+	}
+	for d := json.NewDecoder(strings.NewReader(ts.ReadFile(args[0]))); d.More(); {
+		seen := identity.Traffic{First: time.Now(), Last: time.Now()}
+		ts.Check(d.Decode(&seen))
+		ts.Check(l.Record(ctx, audit.ConnectEvent(seen)))
+	}
+	cancel()
+	ts.Check(<-done)
 }

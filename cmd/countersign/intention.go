@@ -30,7 +30,7 @@ or a trust domain (spiffe://example.org). See docs/ACCESS.md.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(intentionCreate(a), intentionUpdate(a), intentionList(a), intentionShow(a), intentionDelete(a),
-		intentionCheck(a), intentionExplain(a))
+		intentionCheck(a), intentionExplain(a), intentionSimulate(a), intentionTraffic(a))
 	return cmd
 }
 
@@ -39,14 +39,6 @@ func (a *admin) intentions(cmd *cobra.Command, f func(context.Context, adminv1.I
 	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 		return f(ctx, adminv1.NewIntentionsClient(conn))
 	})
-}
-
-// oneCall applies --timeout to one of a command's many calls.
-func (a *admin) oneCall(ctx context.Context) (context.Context, context.CancelFunc) {
-	if a.timeout <= 0 {
-		return context.WithCancel(ctx)
-	}
-	return context.WithTimeout(ctx, a.timeout)
 }
 
 // listIntentions reads all pages.
@@ -76,7 +68,7 @@ func intentionList(a *admin) *cobra.Command {
 		Example: `  countersign intention list --to spiffe://example.org/db
   countersign intention list -o yaml > rules.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.connectFor(cmd, 0, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				all, err := a.listIntentions(ctx, conn, req)
 				if err != nil {
 					return err

@@ -186,12 +186,22 @@ func putIntention(ctx context.Context, c adminv1.IntentionsClient, r *identity.I
 
 func intentionCreate(a *admin) *cobra.Command {
 	var f intentionFlags
+	var file *string
 	cmd := &cobra.Command{
-		Use: "create", Short: "Create an intention", Args: cobra.NoArgs,
+		Use: "create", Short: "Create an intention, or apply a file of them", Args: cobra.NoArgs,
+		Long: `Create one rule from the flags, or with -f make the changes that simulate shows for the same file.
+The whole file is checked first. The changes are then made one by one: denies, then allows, then deletions.
+After a failure, the same command makes the rest.
+
+` + ruleFileHelp,
 		Example: `  countersign intention create --from spiffe://example.org/web --to spiffe://example.org/db --allow --port 5432
   countersign intention create --from spiffe://example.org/web --to spiffe://example.org/api --allow --http 'GET /orders/*'
-  countersign intention create --from 'spiffe://example.org/ns/lab/*' --to spiffe://example.org --deny --expires-in 4h`,
+  countersign intention create --from 'spiffe://example.org/ns/lab/*' --to spiffe://example.org --deny --expires-in 4h
+  countersign intention create -f change.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if cmd.Flags().Changed("file") {
+				return a.createFromFile(cmd, *file, *f.dry)
+			}
 			var r identity.Intention
 			if err := f.merge(cmd, &r); err != nil {
 				return err
@@ -206,6 +216,7 @@ func intentionCreate(a *admin) *cobra.Command {
 		},
 	}
 	f.add(a, cmd)
+	file = ruleFileFlag(cmd)
 	return cmd
 }
 

@@ -47,6 +47,7 @@ func TestScripts(t *testing.T) {
 		"svids":           writeSVIDs,
 		"web-certificate": writeWebCertificate,
 		"audit-log":       writeAuditLog,
+		"traffic":         writeTraffic,
 		"bad-backups":     writeBadBackups,
 		"scrape":          scrape,
 		"valid-jwks":      validJWKS,

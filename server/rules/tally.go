@@ -3,7 +3,6 @@ package rules
 import (
 	"fmt"
 	"hash/maphash"
-	"math"
 
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
@@ -21,24 +20,9 @@ type tally struct {
 	omitted         uint64 // the count of the flows that found no room
 }
 
-func flowBytes(f *identity.Flow) int {
-	const fixed = 350
-	return fixed + len(f.From) + len(f.To) + len(f.Method) + len(f.Path) + len(f.Rule) + len(f.Reason) +
-		len(f.ShadowRule)
-}
-
-// addCounts does not wrap around: the counts are the agents' claims.
-func addCounts(a, b uint64) uint64 { return a + min(b, math.MaxUint64-a) }
-
 func (t *tally) add(seen identity.Traffic) {
 	if sum := t.flows[seen.Flow]; sum != nil {
-		sum.Count = addCounts(sum.Count, seen.Count)
-		if seen.First.Before(sum.First) {
-			sum.First, sum.Address = seen.First, seen.Address
-		}
-		if seen.Last.After(sum.Last) {
-			sum.Last = seen.Last
-		}
+		sum.Add(&seen)
 		return
 	}
 	used := &t.allowed
@@ -46,13 +30,13 @@ func (t *tally) add(seen identity.Traffic) {
 		used = &t.denied
 	}
 	if *used >= tallyBytes {
-		t.omitted = addCounts(t.omitted, seen.Count)
+		t.omitted = min(t.omitted+seen.Count, identity.MaxTrafficCount)
 		return
 	}
 	if t.flows == nil {
 		t.flows = map[identity.Flow]*identity.Traffic{}
 	}
-	*used += flowBytes(&seen.Flow)
+	*used += seen.Size()
 	t.flows[seen.Flow] = new(seen)
 }
 
@@ -62,7 +46,7 @@ func (t *tally) send(gaps []string, f func(part []*meshv1.Traffic, gaps []string
 	size := 0
 	for _, sum := range t.flows {
 		part = append(part, api.TrafficToWire(sum))
-		if size += flowBytes(&sum.Flow); size >= messageBytes {
+		if size += sum.Size(); size >= messageBytes {
 			if err := f(part, nil); err != nil {
 				return err
 			}

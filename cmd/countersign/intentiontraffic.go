@@ -1,0 +1,262 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/simulate"
+	"countersign.io/countersign/identity"
+)
+
+// trafficTimeout replaces the default of --timeout, because members read a day of their audit logs.
+const trafficTimeout = 5 * time.Minute
+
+// trafficFlags select recorded traffic.
+type trafficFlags struct {
+	from, to string
+	since    time.Duration
+}
+
+func (f *trafficFlags) add(a *admin, cmd *cobra.Command) {
+	a.nameFlags(cmd, &f.from, &f.to, "only traffic whose %s matches this name")
+	cmd.Flags().DurationVar(&f.since, "since", 24*time.Hour,
+		"how far to look back; the members have 5m to read their logs, unless --timeout is given")
+}
+
+// seenTraffic is what all members have on record.
+type seenTraffic struct {
+	Traffic []identity.Traffic `json:"traffic"`
+	Gaps    []string           `json:"gaps,omitempty"`
+}
+
+func (a *admin) fetchTraffic(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
+	f trafficFlags) (seenTraffic, error) {
+	patient := *a
+	if !cmd.Flags().Changed("timeout") {
+		patient.timeout = trafficTimeout
+	}
+	ctx, cancel := patient.oneCall(ctx)
+	defer cancel()
+	seen := seenTraffic{Traffic: []identity.Traffic{}}
+	stream, err := adminv1.NewIntentionsClient(conn).ListTraffic(ctx,
+		&adminv1.ListTrafficRequest{Since: durationpb.New(f.since), From: f.from, To: f.to})
+	for err == nil {
+		var part *adminv1.ListTrafficResponse
+		if part, err = stream.Recv(); errors.Is(err, io.EOF) {
+			return seen, nil
+		}
+		seen.Gaps = append(seen.Gaps, part.GetGaps()...)
+		for _, t := range part.GetTraffic() {
+			seen.Traffic = append(seen.Traffic, api.TrafficFromWire(t))
+		}
+	}
+	return seen, err
+}
+
+func intentionTraffic(a *admin) *cobra.Command {
+	var f trafficFlags
+	var denied bool
+	cmd := &cobra.Command{
+		Use: "traffic", Short: "Show who called whom, and what the rules decided", Args: cobra.NoArgs,
+		Long: `Add up what the proxies have reported to all members. Denials arrive at once, and allowed traffic after its minute.
+A row counts new connections, requests, connections that were still open (once an hour), or connections that were cut.
+SHADOW is what a shadow rule would have decided. A star stands for values that were not recorded apart.`,
+		Example: `  countersign intention traffic --to spiffe://example.org/db
+  countersign intention traffic --denied --since 10m`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				seen, err := a.fetchTraffic(ctx, cmd, conn, f)
+				if err != nil {
+					return err
+				}
+				seen.Traffic = slices.DeleteFunc(seen.Traffic, func(t identity.Traffic) bool {
+					return denied && !t.Denied && !t.ShadowDenied
+				})
+				slices.SortFunc(seen.Traffic, func(x, y identity.Traffic) int {
+					return cmp.Or(cmp.Compare(x.To, y.To), cmp.Compare(x.From, y.From), cmp.Compare(x.Port, y.Port),
+						cmp.Compare(x.Kind, y.Kind), cmp.Compare(x.Path, y.Path), cmp.Compare(x.Method, y.Method),
+						x.Last.Compare(y.Last))
+				})
+				warn(cmd, seen.Gaps...)
+				return a.out.Print(cmd.OutOrStdout(), seen, func() cli.Table { return trafficTable(seen.Traffic) })
+			})
+		},
+	}
+	f.add(a, cmd)
+	cmd.Flags().BoolVar(&denied, "denied", false, "only what was denied, or what a shadow rule would deny")
+	return cmd
+}
+
+// noName stands for a client that proved no SPIFFE ID.
+const noName = "(no name)"
+
+func trafficTable(all []identity.Traffic) cli.Table {
+	table := cli.Table{Header: []string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "VERDICT", "SHADOW"}}
+	for _, t := range all {
+		table.Rows = append(table.Rows,
+			cells(cmp.Or(t.From, noName), t.To, portCell(t.Port), trafficWhat(t.Kind, t.Method, t.Path),
+				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339), verdictText(t.Denied, t.Rule, t.Reason),
+				shadowText(&t.Flow)))
+	}
+	return table
+}
+
+// trafficLine describes a connect record of the audit log.
+func trafficLine(t *identity.Traffic) string {
+	line := fmt.Sprintf("%s -> %s port %s  %d x %s  %s", cmp.Or(t.From, noName), t.To, portCell(t.Port), t.Count,
+		trafficWhat(t.Kind, t.Method, t.Path), verdictText(t.Denied, t.Rule, t.Reason))
+	if shadow := shadowText(&t.Flow); shadow != "" {
+		line += "  shadow: " + shadow
+	}
+	if t.Address != "" {
+		line += "  client " + t.Address
+	}
+	return identity.Printable(line + "  last at " + t.Last.UTC().Format(time.RFC3339))
+}
+
+func portCell(port uint16) string {
+	if port == 0 {
+		return identity.Folded
+	}
+	return fmt.Sprint(port)
+}
+
+func trafficWhat(kind identity.TrafficKind, method, path string) string {
+	if kind == identity.TrafficOpen || kind == identity.TrafficCut {
+		return string(kind) + " connection"
+	}
+	return cmp.Or(strings.TrimSpace(method+" "+path), string(kind))
+}
+
+func verdictText(denied bool, rule, reason string) string {
+	text := "allowed"
+	if denied {
+		text = "denied"
+	}
+	if text = withRule(text, rule); reason != "" {
+		text += ": " + reason
+	}
+	return text
+}
+
+func withRule(verdict, rule string) string {
+	if rule == "" {
+		return verdict
+	}
+	return verdict + " (" + rule + ")"
+}
+
+func shadowText(f *identity.Flow) string {
+	if f.ShadowRule == "" && !f.ShadowDenied {
+		return ""
+	}
+	return verdictText(f.ShadowDenied, f.ShadowRule, "")
+}
+
+// simulationReport is the answer of intention simulate.
+type simulationReport struct {
+	Added    int `json:"rules_added"`
+	Replaced int `json:"rules_replaced"`
+	Deleted  int `json:"rules_deleted"`
+	simulate.Result
+	Gaps []string `json:"gaps"`
+}
+
+func intentionSimulate(a *admin) *cobra.Command {
+	var f trafficFlags
+	cmd := &cobra.Command{
+		Use: "simulate", Short: "Say which of the last day's connections a file of rules would change",
+		Args: cobra.NoArgs,
+		Long: `Decide the traffic that all members have on record twice: by the rules as they are now, and as the file would make
+them. Print what differs, and what the records cannot tell. Nothing is changed: create -f applies the same file.
+
+` + ruleFileHelp,
+		Example: `  countersign intention simulate -f change.yaml
+  countersign intention simulate -f all.yaml --replace-all --since 168h`,
+	}
+	f.add(a, cmd)
+	path := ruleFileFlag(cmd)
+	replaceAll := cmd.Flags().Bool("replace-all", false,
+		"the file holds all rules: those that it lacks count as deleted")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		return a.withRulePlan(cmd, *path, *replaceAll,
+			func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
+				seen, err := a.fetchTraffic(ctx, cmd, conn, f)
+				if err != nil {
+					return err
+				}
+				report, err := p.simulate(ctx, seen)
+				if err != nil {
+					return err
+				}
+				return a.out.Print(cmd.OutOrStdout(), report, report.table)
+			})
+	}
+	return cmd
+}
+
+func (p rulePlan) simulate(ctx context.Context, seen seenTraffic) (r simulationReport, err error) {
+	change := simulate.Change{Current: p.current}
+	for _, s := range p.steps {
+		if s.Old != nil {
+			change.Removed = append(change.Removed, s.Old)
+		}
+		if s.New != nil {
+			s.New.ID = cmp.Or(s.New.ID, s.Place)
+			change.Added = append(change.Added, s.New)
+		}
+	}
+	r.Added, r.Deleted = len(p.steps)-len(change.Removed), len(p.steps)-len(change.Added)
+	r.Replaced = len(p.steps) - r.Added - r.Deleted
+	r.Gaps = append(seen.Gaps, "the current minute, what agents could not report yet, the records of removed members, "+
+		"and calls that passed no proxy")
+	if len(seen.Traffic) == 0 {
+		r.Gaps = append(r.Gaps, "no traffic is on record for this time, so this result says nothing about the file")
+	}
+	if slices.ContainsFunc(change.Added, func(r *identity.Intention) bool { return r.Shadow }) {
+		r.Gaps = append(r.Gaps, "the file's shadow rules enforce nothing: remove the field shadow to see their effect")
+	}
+	r.Result, err = simulate.Run(ctx, change, seen.Traffic, time.Now())
+	return r, err
+}
+
+func (r *simulationReport) table() cli.Table {
+	rows := [][]string{cells(fmt.Sprintf("rules: %d added, %d replaced, %d deleted", r.Added, r.Replaced, r.Deleted))}
+	section := func(title string, findings []simulate.Finding, more ...string) {
+		if len(findings) == 0 {
+			return
+		}
+		header := append([]string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "NOW", "WITH THE FILE"}, more...)
+		rows = append(rows, nil, cells(title), header)
+		for _, f := range findings {
+			row := cells(f.From, f.To, portCell(f.Port), trafficWhat(f.Kind, f.Method, f.Path), fmt.Sprint(f.Count),
+				f.Last.UTC().Format(time.RFC3339), withRule(f.Before.Verdict, f.Before.Rule),
+				withRule(f.After.Verdict, f.After.Rule), f.Why)
+			rows = append(rows, row[:len(header)])
+		}
+	}
+	section("would change:", r.Changes)
+	section("cannot tell:", r.Unknown, "WHY")
+	if len(r.Changes)+len(r.Unknown) == 0 {
+		rows = append(rows, nil, cells("nothing on record would change"))
+	}
+	rows = append(rows, nil, cells(fmt.Sprintf("unchanged: %d connections and requests", r.Unchanged)),
+		cells("not covered:"))
+	for _, gap := range r.Gaps {
+		rows = append(rows, cells("  - "+gap))
+	}
+	return cli.Table{Rows: rows}
+}

@@ -1,0 +1,134 @@
+package rulefile
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// Step is one change: a creation (Old is nil), a replacement, or a deletion (New is nil).
+type Step struct {
+	Old   *identity.Intention
+	New   *identity.Intention // with Old's revision; a created rule may have no ID
+	Place string              // in the file; empty for a rule that is deleted because the file lacks it
+}
+
+// Phase orders the steps, because a file is not applied at once. New denies come before new allows, so that nothing
+// is open by accident. Old allows end after that, so that no wanted connection is cut, and old denies end last.
+// Replacements precede creations, which may take over their former content.
+func (s Step) Phase() int {
+	enforces := func(r *identity.Intention, a identity.Action) bool { return r != nil && r.Action == a && !r.Shadow }
+	phase := 4
+	switch {
+	case enforces(s.New, identity.Deny):
+		phase = 0
+	case enforces(s.Old, identity.Deny):
+		phase = 6
+	case enforces(s.New, identity.Allow):
+		phase = 2
+	}
+	if s.Old == nil {
+		phase++
+	}
+	return phase
+}
+
+// content is equal for rules that the store takes for duplicates.
+func content(r *identity.Intention) string {
+	return fmt.Sprintf("%s %s %s %v %#v %t %s", r.From, r.To, r.Action, r.Ports, r.HTTP, r.Shadow, r.ManagedBy)
+}
+
+// planner matches a file's rules with the current ones.
+type planner struct {
+	now        time.Time
+	replaceAll bool
+	byID       map[string]*identity.Intention
+	byContent  map[string]*identity.Intention // the live rules that the file does not replace by ID
+	named      map[string]string              // the place where the file mentions an ID
+	said       map[string]string              // the place where the file has some content
+	steps      []Step
+	faults
+}
+
+// Plan returns the steps that lead from the current rules to what the file asks for, ordered by Phase. A rule replaces
+// the one with its ID, and is otherwise added unless it exists. With replaceAll, all rules that the file lacks are
+// deleted. After the steps, the same file gives no more steps. The error wraps identity.ErrInvalid.
+func (f *File) Plan(current []*identity.Intention, replaceAll bool,
+	now time.Time) (steps []Step, warnings []string, _ error) {
+	p := &planner{
+		now: now, replaceAll: replaceAll, named: map[string]string{}, said: map[string]string{},
+		byID: map[string]*identity.Intention{}, byContent: map[string]*identity.Intention{},
+	}
+	for _, r := range f.Rules {
+		p.claim(r.ID, r.Place)
+	}
+	for _, r := range current {
+		if p.byID[r.ID] = r; p.named[r.ID] == "" && !r.Expired(now) {
+			p.byContent[content(r)] = r
+		}
+	}
+	for _, r := range f.Delete {
+		if p.claim(r.ID, r.Place); p.byID[r.ID] == nil {
+			warnings = append(warnings, fmt.Sprintf("%s: there is no intention %.80q to delete", r.Place, r.ID))
+		} else {
+			p.steps = append(p.steps, Step{Old: p.byID[r.ID], Place: r.Place})
+		}
+	}
+	for _, r := range f.Rules {
+		p.put(r)
+	}
+	for _, r := range current {
+		if replaceAll && p.named[r.ID] == "" {
+			p.steps = append(p.steps, Step{Old: r})
+		}
+	}
+	slices.SortStableFunc(p.steps, func(a, b Step) int { return a.Phase() - b.Phase() })
+	return p.steps, warnings, p.err()
+}
+
+func (p *planner) claim(id, place string) {
+	if other := p.named[id]; other != "" && id != "" {
+		p.add(place, "%s is about intention %.80s too: keep one of the two", other, id)
+	}
+	p.named[id] = place
+}
+
+func (p *planner) put(r Rule) {
+	old := p.byID[r.ID]
+	if old != nil {
+		r.ManagedBy = cmp.Or(r.ManagedBy, old.ManagedBy)
+	}
+	key := content(&r.Intention)
+	if other := p.said[key]; !r.Expired(p.now) {
+		if p.said[key] = r.Place; other != "" {
+			p.add(r.Place, "%s says the same: keep one of the two", other)
+			return
+		}
+	}
+	twin := p.byContent[key]
+	if old == nil && twin != nil {
+		old, r.ID, r.Note = twin, twin.ID, cmp.Or(r.Note, twin.Note)
+		p.claim(r.ID, r.Place)
+	}
+	switch {
+	case old != nil && content(old) == key && old.Note == r.Note && old.ExpiresAt.Equal(r.ExpiresAt):
+	case r.Expired(p.now):
+		p.add(r.Place, "it expired at %s: remove it, or give it a later expiry", r.ExpiresAt.Format(time.RFC3339))
+	case old == nil:
+		r.CreatedAt, r.Revision = p.now, 0
+		p.steps = append(p.steps, Step{New: &r.Intention, Place: r.Place})
+	case twin != nil && !p.replaceAll:
+		p.add(r.Place, "intention %s says the same: to change its note or expiry, give its id", twin.ID)
+	case r.Revision != 0 && r.Revision != old.Revision && !p.replaceAll:
+		p.add(r.Place, "intention %s is at revision %d, not %d: it was changed since the file was written; "+
+			"list it again, or remove the revision to overwrite it", r.ID, old.Revision, r.Revision)
+	case old.ManagedBy != "" && r.ManagedBy != old.ManagedBy:
+		p.add(r.Place, "intention %s is managed by %s, and stays so: write a rule of your own", r.ID, old.ManagedBy)
+	default:
+		r.CreatedAt, r.Revision = old.CreatedAt, old.Revision
+		p.steps = append(p.steps, Step{Old: old, New: &r.Intention, Place: r.Place})
+	}
+}
