@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"os"
 	"path/filepath"
 	"sync"
 	"testing"
@@ -59,6 +60,12 @@ func TestMeshBothWays(t *testing.T) {
 			cfg := agent.Config{Pod: token(pod{})}
 			if stream == "Sync" {
 				cfg = agent.Config{Credential: agent.KubeToken(cluster, token(pod{ns: "countersign", sa: "agent"}))}
+				dir, err := os.MkdirTemp("/dev/shm", "mesh")
+				if err != nil {
+					t.Skipf("no tmpfs for the state folder: %v", err)
+				}
+				t.Cleanup(func() { os.RemoveAll(dir) })
+				cfg.StateDir = dir
 			}
 			client, stop := w.meshAgent(t, cfg)
 			ctx := metadata.AppendToOutgoingContext(servertest.Context(t), "workload.spiffe.io", "true")
@@ -91,11 +98,24 @@ func TestMeshBothWays(t *testing.T) {
 			servertest.Eventually(t, "the denial is on record", func() bool {
 				return len(w.audit.Find(audit.Connect, audit.Refused)) == 1
 			})
-			w.pods.end(t, cluster, "uid-prod-web-0")
-			servertest.WantCode(t, servertest.ErrOf(watch.Recv()), codes.PermissionDenied)
+			if cfg.Pod != nil {
+				w.pods.end(t, cluster, "uid-prod-web-0")
+				servertest.WantCode(t, servertest.ErrOf(watch.Recv()), codes.PermissionDenied)
+			}
 			stop()
 			if got := w.audit.Find(audit.Connect, audit.OK); len(got) != 1 || got[0].Count != 7 || got[0].Who.ID == "" {
-				t.Errorf("after the end of the pod and the agent's stop: %+v", got)
+				t.Errorf("after the agent's stop: %+v", got)
+			}
+			if cfg.StateDir == "" {
+				return
+			}
+			w.stop()
+			<-w.finished
+			client, _ = w.meshAgent(t, cfg)
+			watch, err = client.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: to})
+			w.state.Must(err)
+			if set, err := watch.Recv(); err != nil || len(set.Rules) != 1 {
+				t.Errorf("after a restart without a member: %v, %v", set, err)
 			}
 		})
 	}

@@ -20,7 +20,7 @@ const (
 	agentRecords = 50
 	podRecords   = 10
 	burstSeconds = 200
-	// maxRecording bounds the connect records in the audit log's queue, to leave most of it to issuance. It exceeds the
+	// maxRecording bounds the connect records in the audit log's queue, to leave most of it to issuance. It covers the
 	// cost of any report.
 	maxRecording = 768
 )

@@ -1,0 +1,126 @@
+package relay
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
+)
+
+func TestOnlyCompleteNewerSetsCount(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		r.wantRules(none)
+		if ack := r.push(r.set(5, "a", "b")...).GetRulesAck(); ack.GetRevision() != 5 {
+			t.Errorf("ack %v", ack)
+		}
+		parts, huge, other := r.set(6, "x", "y", "z"), r.set(6, "x"), r.set(6, "x")
+		huge[0].Size, other[0].Unchanged = maxLargeBytes+1, true
+		for name, bad := range map[string][]*nodev1.Rules{
+			"older": r.set(4, "x"), "a gap": {parts[0], parts[2]}, "no beginning": parts[1:], "too large": huge,
+			"confirms another": other, "refused": {{SpiffeId: db, Refused: "not yet"}},
+		} {
+			if m := r.push(bad...); m != nil || r.Stats().Unconfirmed != 1 {
+				t.Errorf("%s: %v, %+v", name, m, r.Stats())
+			}
+			r.wantRules("ab")
+			if time.Sleep(answerTime); r.sent().GetSubscribe().GetRevision() != 5 {
+				t.Errorf("%s: no new subscription", name)
+			}
+			r.push(r.set(5, "ab")...)
+		}
+		r.push(parts[:2]...)
+		r.wantRules("ab")
+		r.connect()
+		r.push(parts[2])
+		r.wantRules("ab")
+
+		recovered := r.set(2, "")
+		recovered[0].BundleSequence += identity.RecoveredBy
+		r.push(recovered...)
+		r.wantRules("")
+		r.push(r.set(9, "from a lost member")...)
+		r.wantRules("")
+		r.BeginHistory()
+		r.push(r.set(1, "a new cluster")...)
+		r.wantRules("a new cluster")
+	})
+}
+
+func TestOnlyAMemberExtendsRules(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		r.wantRules(none)
+		r.push(r.set(5, "a")...)
+		if time.Sleep(30 * time.Minute); r.sent() != nil {
+			t.Error("the agent polls")
+		}
+		r.svid = newSVID(db)
+		if set := r.wantRules("a"); !slices.Equal(r.sent().GetSubscribe().GetDigest(), set.Digest) {
+			t.Error("the renewal does not subscribe with the digest")
+		}
+		time.Sleep(30 * time.Minute)
+		r.wantRules(none)
+		same := r.set(4, "a")[0]
+		same.Unchanged, same.Part = true, nil
+		r.push(same)
+		if set := r.wantRules("a"); set.Revision != 5 || !set.ValidUntil.Equal(r.svid.NotAfter) {
+			t.Errorf("%+v", set)
+		}
+		time.Sleep(30 * time.Minute)
+		if r.wantFiles(0); r.Stats() != (Stats{}) {
+			t.Errorf("after the SVID's end: %+v", r.Stats())
+		}
+	})
+}
+
+func TestOneProofForEachAuthority(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		r.wantRules(none)
+		r.sent()
+		for i, authority := range []string{"aa", "bb"} {
+			r.svid = newSVID(db)
+			r.svid.Authority, r.svid.NotAfter = authority, wall().Add(time.Minute)
+			if r.wantRules(none); len(r.sent().GetSubscribe().GetProofs()) != 2*i {
+				t.Errorf("a shorter SVID under %s: want %d proofs", authority, 2*i)
+			}
+		}
+	})
+}
+
+func TestOldMemberIsSentNothing(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		if r.wantFiles(0); r.sent() != nil {
+			t.Error("an agent without proxies sends something")
+		}
+		r.member = r.Connect("", nil)
+		_, _, err := r.Rules(r.svid)
+		r.report(true, count(web, "/", true))
+		if time.Sleep(5 * time.Minute); !errors.Is(err, errOldMember) || r.sent() != nil {
+			t.Errorf("a message was sent, or the proxy hears %v", err)
+		}
+		r.connect()
+		if time.Sleep(time.Second); len(r.member.Take()) != 2 {
+			t.Error("a new member does not get the subscription and the report")
+		}
+	})
+}
+
+func TestTaintsFollowTheBundle(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		r.wantRules(none)
+		r.push(r.set(5, "a")...)
+		r.SetBundle(&identity.Bundle{
+			Sequence: 3, JWT: map[string][]byte{"kid": nil},
+			Ending: []identity.Ending{{ID: "aa", Tainted: true}, {ID: "bb"}, {ID: "kid", Tainted: true}},
+		})
+		r.restart()
+		if set := r.wantRules("a"); !slices.Equal(set.Tainted, []string{"aa"}) || set.Sequence != 3 {
+			t.Errorf("%+v", set)
+		}
+		if r.SetBundle(&identity.Bundle{Sequence: 4}); r.wantRules("a").Tainted != nil {
+			t.Error("still tainted after the revocation")
+		}
+	})
+}

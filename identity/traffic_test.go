@@ -1,0 +1,43 @@
+package identity
+
+import (
+	"errors"
+	"math"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestNormalizeTraffic(t *testing.T) {
+	now, long := time.Unix(1e9, 0), "spiffe://example.org/"+strings.Repeat("a", 2048)
+	odd := Traffic{
+		Flow: Flow{
+			Kind: TrafficRequest, From: long, To: "spiffe://example.org/a", Port: 1, Method: "g\n", Path: "/?k=v",
+		},
+		Count: math.MaxUint64, Last: now.Add(time.Hour),
+	}
+	got, err := NormalizeTraffic(odd, now)
+	if got.Add(&got); err != nil || got.From+got.Method+got.Path != "***" || got.Count != MaxTrafficCount ||
+		!got.Last.Equal(now) || now.Sub(got.First) != MaxTrafficAge {
+		t.Errorf("%+v, %v", got, err)
+	}
+	for i, spoil := range []func(*Traffic){
+		func(t *Traffic) { t.Kind = "" },
+		func(t *Traffic) { t.To = Folded },
+		func(t *Traffic) { t.To = long },
+		func(t *Traffic) { t.From = "web" },
+		func(t *Traffic) { t.From, t.Port = "", 0 },
+		func(t *Traffic) { t.Count = 0 },
+		func(t *Traffic) { t.Rule = "a b" },
+		func(t *Traffic) { t.ShadowRule = strings.Repeat("a", 65) },
+		func(t *Traffic) { t.Reason = "\x1b[2J" },
+		func(t *Traffic) { t.Address = "host:1" },
+		func(t *Traffic) { t.Address = "[::1%\n]:1" },
+	} {
+		bad := odd
+		spoil(&bad)
+		if _, err := NormalizeTraffic(bad, now); !errors.Is(err, ErrInvalid) {
+			t.Errorf("case %d: %v", i, err)
+		}
+	}
+}

@@ -1,0 +1,86 @@
+package push
+
+import (
+	"crypto/rand"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/api"
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
+)
+
+func reportOf(n int, proofs []*nodev1.Proof) *nodev1.Report {
+	m := &nodev1.Report{Id: rand.Text(), Proofs: proofs}
+	for range n {
+		m.Traffic = append(m.Traffic, api.TrafficToWire(&identity.Traffic{
+			Flow:  identity.Flow{Kind: identity.TrafficConnection, From: web, To: db, Port: 5432},
+			Count: 1, First: time.Now(), Last: time.Now(),
+		}))
+	}
+	return m
+}
+
+func wantRecorded(t *testing.T, m *nodev1.Recorded) {
+	t.Helper()
+	if m == nil || m.Refused != "" {
+		t.Fatalf("not recorded: %v", m)
+	}
+}
+
+func TestReportsAreCheckedAndCountOnce(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		p, log := r.connect("a"), r.member.Audit
+		proofs, end := p.proofs(db), time.Now().Add(time.Hour)
+		wantRefused(t, p.report(reportOf(1, p.proofs(web))), "is that of")
+		wantRefused(t, p.report(reportOf(1, nil)), "0 proofs")
+		m := reportOf(2, proofs)
+		m.Traffic[1].To = web
+		wantRefused(t, p.report(m), "another destination")
+		if m.Traffic[1].To, m.Traffic[1].Kind = db, "x"; !p.report(m).Invalid {
+			t.Error("an unknown kind is not invalid")
+		}
+
+		time.Sleep(24 * time.Hour) // the workload has long ended
+		m = reportOf(2, proofs)
+		log.Set(func() { log.Down = servertest.ErrAuditDown })
+		if a := p.report(m); a.Refused == "" || a.Invalid {
+			t.Errorf("without an audit log: %v", a)
+		}
+		log.Set(func() { log.Down = nil })
+		wantRecorded(t, p.report(m))
+		wantRecorded(t, r.connect("a").report(m))
+		got := log.Find(audit.Connect, audit.OK)
+		if len(got) != 2 || got[1].Details.Get(audit.ReportKey) != m.Id+"-2" {
+			t.Fatalf("%+v", got)
+		}
+		if traffic, _ := audit.TrafficOf(&got[0]); !traffic.Last.Equal(end) {
+			t.Errorf("traffic at %v by an SVID that ended at %v", traffic.Last, end)
+		}
+		time.Sleep(identity.MaxTrafficAge)
+		wantRefused(t, p.report(reportOf(1, proofs)), "ended at")
+		if p.report(reportOf(api.MaxReportTraffic+1, proofs)); p.ctx.Err() == nil {
+			t.Error("the stream outlives an oversized report")
+		}
+	})
+}
+
+func TestReportsBeyondTheBudgetWait(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		loud, quiet := r.connect("pod:c/n/u"), r.connect("quiet")
+		proofs := loud.proofs(db)
+		for range podRecords * burstSeconds / 100 {
+			wantRecorded(t, loud.report(reportOf(100, proofs)))
+		}
+		loud = r.connect(loud.name)
+		if a := loud.report(reportOf(100, proofs)); a != nil || r.RecordStats().Waiting != 100 {
+			t.Fatalf("beyond the budget: %v, %+v", a, r.RecordStats())
+		}
+		wantRefused(t, loud.report(reportOf(1, proofs)), "not answered yet")
+		wantSet(t, loud.subscribe(db, nil), 0)
+		wantRecorded(t, quiet.report(reportOf(1, quiet.proofs(db))))
+		wantRecorded(t, (<-loud.out).GetRecorded())
+	})
+}

@@ -1,0 +1,206 @@
+package mesh
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/workloadapi"
+)
+
+const db, web = "spiffe://example.org/db", "spiffe://example.org/web"
+
+// node is an agent behind real sockets. A caller is db on the node's socket, and web on a volume's.
+type node struct {
+	workloadapi.Source
+	ctx            context.Context
+	public, volume meshv1.MeshClient
+	ends           time.Time
+	renamed        atomic.Bool // every caller has another identity now
+	set            atomic.Pointer[api.Rules]
+	changed        retry.Broadcast
+	reported       chan []identity.Traffic
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+func codeOf[T any](_ T, err error) codes.Code { return status.Code(err) }
+
+func newNode(t *testing.T) *node {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	t.Cleanup(cancel)
+	n := &node{
+		ctx: metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true"), ends: time.Now().Add(time.Hour),
+		reported: make(chan []identity.Traffic, 8),
+	}
+	dir := must(os.MkdirTemp("", "mesh")) // short enough for a socket
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	s := must(workloadapi.New(workloadapi.Config{
+		Path: filepath.Join(dir, "n"), Source: n, Attestor: n,
+		Limits: workloadapi.Limits{Caller: workloadapi.Quota{Streams: 2}},
+	}))
+	Register(s, n)
+	must(s.Open(filepath.Join(dir, "v"), 0, "web", func(context.Context) (*attestor.Workload, error) {
+		return &attestor.Workload{Key: web}, nil
+	}))
+	var wg sync.WaitGroup
+	wg.Go(func() { s.Run(ctx) })
+	t.Cleanup(wg.Wait)
+	dial := func(name string) meshv1.MeshClient {
+		c := must(grpc.NewClient("unix://"+filepath.Join(dir, name), grpc.WithStaticStreamWindowSize(64<<10),
+			grpc.WithTransportCredentials(insecure.NewCredentials())))
+		t.Cleanup(func() { c.Close() })
+		return meshv1.NewMeshClient(c)
+	}
+	n.public, n.volume = dial("n"), dial("v")
+	n.publish(&api.Rules{ValidUntil: n.ends.Add(-time.Minute)})
+	return n
+}
+
+func (n *node) Attest(context.Context, *attestor.Peer) (*attestor.Workload, error) {
+	return &attestor.Workload{Key: db}, nil
+}
+
+func (n *node) Current(ctx context.Context, attest attestor.Func) (*identity.Update, error) {
+	id := must(attest(ctx)).Key
+	if n.renamed.Load() {
+		id += "2"
+	}
+	return &identity.Update{SVIDs: []identity.X509SVID{{ID: spiffeid.RequireFromString(id), NotAfter: n.ends}}}, nil
+}
+
+func (n *node) Updates(ctx context.Context, attest attestor.Func, send func(*identity.Update) error) error {
+	for {
+		changed := n.changed.Changed()
+		if err := send(must(n.Current(ctx, attest))); err != nil {
+			return err
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+func (n *node) Rules(*identity.X509SVID) (*api.Rules, <-chan struct{}, error) {
+	changed := n.changed.Changed()
+	if set := n.set.Load(); set != nil {
+		return set, changed, nil
+	}
+	return nil, nil, identity.ErrUnavailable
+}
+
+func (n *node) Report(_ *identity.X509SVID, _ string, _ uint64, traffic []identity.Traffic, _ bool) error {
+	n.reported <- traffic
+	return nil
+}
+
+func (n *node) publish(set *api.Rules) { n.set.Store(set); n.changed.Notify() }
+
+func (n *node) watch(c meshv1.MeshClient, id string) meshv1.Mesh_WatchRulesClient {
+	return must(c.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: id}))
+}
+
+func TestCallersGetOnlyTheirOwnRules(t *testing.T) {
+	n := newNode(t)
+	bare := must(n.public.WatchRules(t.Context(), &meshv1.WatchRulesRequest{SpiffeId: db}))
+	if got := codeOf(bare.Recv()); got != codes.InvalidArgument {
+		t.Errorf("without the header: %v", got)
+	}
+	for i, c := range []struct {
+		client meshv1.MeshClient
+		id     string
+		want   codes.Code
+	}{
+		{n.public, web, codes.PermissionDenied}, {n.volume, db, codes.PermissionDenied},
+		{n.public, "spiffe://example.org/*", codes.InvalidArgument}, {n.volume, web, codes.OK},
+		{n.public, db, codes.OK}, {n.public, db, codes.OK}, {n.public, db, codes.Unavailable}, // the limit of streams
+	} {
+		if got := codeOf(n.watch(c.client, c.id).Recv()); got != c.want {
+			t.Errorf("case %d: %v, want %v", i, got, c.want)
+		}
+	}
+	if n.publish(nil); codeOf(n.watch(n.volume, web).Recv()) != codes.Unavailable {
+		t.Error("the source's error does not reach the proxy")
+	}
+}
+
+func TestPartsConfirmationsAndAStuckProxy(t *testing.T) {
+	n := newNode(t)
+	stuck, w := n.watch(n.volume, web), n.watch(n.public, db)
+	must(stuck.Recv())
+	if m := must(w.Recv()); m.Unchanged || m.More || !m.ValidUntil.AsTime().Before(n.ends) {
+		t.Errorf("the empty set: %v", m)
+	}
+	part := must(proto.Marshal(&meshv1.RuleSet{Rules: slices.Repeat([]*meshv1.Intention{{To: db}}, 1000)}))
+	set := api.Rules{Digest: []byte{1}, Parts: slices.Repeat([][]byte{part}, 100)}
+	n.publish(&set)
+	rules := 0
+	for more := true; more; {
+		m := must(w.Recv())
+		rules, more = rules+len(m.Rules), m.More
+	}
+	longer := set
+	longer.ValidUntil, longer.Tainted = n.ends.Add(time.Hour), []string{"aa"}
+	n.publish(&longer)
+	if m := must(w.Recv()); rules != 100_000 || !m.Unchanged || m.Rules != nil || len(m.Tainted) != 1 ||
+		!m.ValidUntil.AsTime().Equal(n.ends) {
+		t.Errorf("%d rules, then %v", rules, m)
+	}
+	n.renamed.Store(true)
+	if n.changed.Notify(); codeOf(w.Recv()) != codes.PermissionDenied {
+		t.Error("the stream outlives the identity")
+	}
+}
+
+func TestCallersReportOnlyTheirOwnTraffic(t *testing.T) {
+	n := newNode(t)
+	count := func(to string, port uint32) *meshv1.Traffic {
+		return &meshv1.Traffic{Kind: "connection", To: to, Port: port, Count: 1, Last: api.TimeToWire(n.ends)}
+	}
+	for i, c := range []struct {
+		reporter string
+		second   *meshv1.Traffic
+		want     codes.Code
+	}{
+		{"p", count(web, 1), codes.PermissionDenied}, {"p", count(db, 65537), codes.InvalidArgument},
+		{"", count(db, 1), codes.InvalidArgument}, {"p", count(db, 2), codes.OK},
+	} {
+		if got := codeOf(n.public.Report(n.ctx, &meshv1.ReportRequest{
+			Reporter: c.reporter, Sequence: 1, Traffic: []*meshv1.Traffic{count(db, 1), c.second},
+		})); got != c.want {
+			t.Fatalf("case %d: %v, want %v", i, got, c.want)
+		}
+	}
+	if got := <-n.reported; len(n.reported) != 0 || len(got) != 2 || got[0].Last.After(time.Now()) {
+		t.Errorf("%+v", got)
+	}
+	if must(n.public.Report(n.ctx,
+		&meshv1.ReportRequest{Reporter: "p", Sequence: 2, Last: true})); len(n.reported) != 1 {
+		t.Error("an empty last report is dropped")
+	}
+}
