@@ -367,6 +367,21 @@ func (c *Cluster) LaunchAgent(a *Agent) error {
 	return nil
 }
 
+// StartProxy starts a proxy as a client of an agent, and waits until it is ready.
+func (c *Cluster) StartProxy(ctx context.Context, name string, a *Agent, env []string,
+	flags ...string) (*Process, error) {
+	health, err := FreeAddress()
+	if err = errors.Join(err, os.MkdirAll(filepath.Join(c.Dir, name), 0o700)); err != nil {
+		return nil, err
+	}
+	argv := []string{filepath.Join(c.Bin, "countersign-agent"), "proxy", "--endpoint", a.Endpoint(), "--health", health}
+	p, err := c.start(name, filepath.Join(c.Dir, name, "log"), env, append(argv, flags...)...)
+	if err != nil {
+		return nil, err
+	}
+	return p, waitReady(ctx, p, health)
+}
+
 // Start runs any other program of the cluster's, such as a workload, with its output to out.
 func (c *Cluster) Start(name string, env []string, out io.Writer, argv ...string) (*Process, error) {
 	return c.launch(name, env, out, nil, argv...)

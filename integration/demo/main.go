@@ -1,6 +1,6 @@
 // Command demo shows the product's main job in half a minute: three CA members, a node agent and two pods as separate
-// processes; the pods get SVIDs from the agent's socket and talk mutual TLS; the root of trust is replaced; the leader
-// is killed; nothing stops.
+// processes; the pods get SVIDs from the agent's socket and talk mutual TLS; intentions decide between two proxies; the
+// root of trust is replaced; the leader is killed; nothing stops.
 //
 //	go run ./integration/demo            runs and cleans up
 //	KEEP=1 go run ./integration/demo     leaves everything running and prints what to try
@@ -117,6 +117,9 @@ func (s *stage) play(ctx context.Context) error {
 	if err := s.c.AllVote(ctx); err != nil { // a new member votes only after it has been stable for two seconds
 		return err
 	}
+	if err := s.showAccess(ctx, iss); err != nil {
+		return err
+	}
 	if err := s.rotateRoot(ctx); err != nil {
 		return err
 	}
@@ -135,13 +138,12 @@ func (s *stage) startPods(ctx context.Context, iss *issuer.Issuer, a *cluster.Ag
 	if err != nil {
 		return err
 	}
-	id := func(sa string) string { return "spiffe://" + trustDomain + "/ns/shop/sa/" + sa }
 	for _, p := range []struct {
 		name string
 		args []string
 	}{
-		{"backend", []string{"-listen", addr, "-peer", id("frontend")}},
-		{"frontend", []string{"-dial", addr, "-peer", id("backend")}},
+		{"backend", []string{"-listen", addr, "-peer", podID("frontend")}},
+		{"frontend", []string{"-dial", addr, "-peer", podID("backend")}},
 	} {
 		token, err := iss.Pod("shop", p.name, "node-1")
 		if err != nil {
