@@ -97,7 +97,12 @@ func (r *reporter) takeBatch() {
 			if batch[i].Denied != denied {
 				continue
 			}
-			w := api.TrafficToWire(&batch[i])
+			t, err := identity.NormalizeTraffic(batch[i], time.Now())
+			if err != nil { // the agent would refuse the whole report for it
+				r.giveUp(batch[i].Count, err)
+				continue
+			}
+			w := api.TrafficToWire(&t)
 			size := proto.Size(w) + 4 // with its tag and length
 			if size > room {
 				req, room = r.newReport(), maxReportBytes
@@ -132,17 +137,20 @@ func (r *reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 			refusals++
 		}
 		if refusals == maxRefusals {
-			total := r.lost.Add(occurrences(req))
-			r.logLimit.Do(func() {
-				r.log.Error("the agent refused a report, so the audit log lacks connections",
-					"total", total, "error", err)
-			})
+			r.giveUp(occurrences(req), err)
 			return true
 		}
 		if !retry.Sleep(ctx, retry.Jitter(delay.Next())) {
 			return false
 		}
 	}
+}
+
+func (r *reporter) giveUp(count uint64, err error) {
+	total := r.lost.Add(count)
+	r.logLimit.Do(func() {
+		r.log.Error("a report was refused, so the audit log lacks connections", "total", total, "error", err)
+	})
 }
 
 func occurrences(reports ...*meshv1.ReportRequest) (n uint64) {

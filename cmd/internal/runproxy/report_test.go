@@ -68,7 +68,11 @@ func (r *reportRig) count(n int) {
 	batch := make([]identity.Traffic, n)
 	for i := range batch {
 		batch[i] = identity.Traffic{
-			Count: 1, Flow: identity.Flow{To: dbID, From: strings.Repeat("x", 500), Denied: i == n-1},
+			Count: 1,
+			Flow: identity.Flow{
+				To: dbID, Kind: identity.TrafficConnection, Port: 1, From: webID + strings.Repeat("x", 500),
+				Denied: i == n-1,
+			},
 		}
 	}
 	r.batches <- batch
@@ -137,6 +141,18 @@ func TestExitWithoutAgent(t *testing.T) {
 		r.stop()
 		if <-r.done; time.Since(began) != flushTimeout || r.reporter.lost.Load() != 5 {
 			t.Errorf("took %s, lost %d", time.Since(began), r.reporter.lost.Load())
+		}
+	})
+}
+
+func TestBadCountSpoilsNoReport(t *testing.T) {
+	withReporter(t, func(t *testing.T, r *reportRig) {
+		flow := identity.Flow{Kind: identity.TrafficRequest, To: dbID, Port: 1, Path: "/\xff"}
+		r.batches <- []identity.Traffic{{Count: 2}, {Count: 1, Flow: flow}}
+		r.wake.Notify()
+		req := r.answer(codes.OK)
+		if _, err := proto.Marshal(req); err != nil || occurrences(req) != 1 || r.reporter.lost.Load() != 2 {
+			t.Errorf("%v: %v; lost %d", req, err, r.reporter.lost.Load())
 		}
 	})
 }

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	maxSetBytes = 256 << 20 // of all parts of one set, on the wire
+	maxSetBytes = 128 << 20 // of all parts of one set; twice what a cluster stores
 	maxRevoked  = 256       // authorities that are remembered; older ones' certificates have long ended
 )
 

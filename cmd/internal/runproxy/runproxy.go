@@ -143,7 +143,7 @@ func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	defer context.AfterFunc(ctx, func() { s.draining.Store(true) })()
 	serving, drained := context.WithCancel(context.WithoutCancel(ctx))
-	// The agent takes counts only for a name whose rules it watches, so the streams end after the last report.
+	// The streams keep the workload known to the agent, so they end after the last report.
 	watching, reported := context.WithCancel(context.WithoutCancel(ctx))
 	g.Go(func() error { defer drained(); return s.serve(ctx) })
 	g.Go(func() error { defer reported(); s.reporter.run(serving); return nil })
