@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -108,7 +109,7 @@ func TestAccessUnderLoad(t *testing.T) {
 	w.awaitCut(open)
 }
 
-// TestAccessCompromised revokes a tainted root: new connections never fail, and those that rest on it are closed.
+// TestAccessCompromised revokes a tainted root: new connections go on, and those that rest on it are closed.
 func TestAccessCompromised(t *testing.T) {
 	t.Parallel()
 	w := newAccessWorld(t, 1, "")
@@ -262,4 +263,32 @@ func TestAccessManyRules(t *testing.T) {
 	lap("denied and cut")
 	memory, _ := w.metric(db.health, "process_resident_memory_bytes")
 	t.Logf("the proxy has %.0f MiB", memory/(1<<20))
+}
+
+// TestSkewAccess starts proxies beside an agent and a member of the first release, and upgrades those under them.
+func TestSkewAccess(t *testing.T) {
+	t.Parallel()
+	old := buildOld(t)
+	w := newAccessWorld(t, 1, "", func(c *cluster.Cluster) { c.Bin = old })
+	in, health := freeAddress(t), freeAddress(t)
+	db := w.launch("db", w.envOf("db"), filepath.Join(bin, "countersign-agent"), "proxy",
+		"--inbound", in+"="+w.echoProgram(), "--health", health)
+	web := w.proxyOf("web", "--outbound", in+","+w.idOf("db")) // is ready without rules
+	w.notReady(health, "upgrade the agent")
+	w.isRefused(web, "with an old agent")
+
+	w.Bin = bin
+	w.node.Stop()
+	w.must(w.RestartAgent(w.ctx, w.node))
+	w.notReady(health, "a member of this version")
+	w.isRefused(web, "with an old member")
+
+	w.Members[0].Stop()
+	w.must(w.RestartMember(w.ctx, w.Members[0]))
+	w.awaitReady(db, health)
+	w.eventually("the cluster takes rules", func() error {
+		_, err := w.Admin(w.ctx, "intention", "create", "--from", w.idOf("web"), "--to", w.idOf("db"), "--allow")
+		return err
+	})
+	w.eventually("a call gets through", web.call)
 }

@@ -42,7 +42,7 @@ const (
 	faultAway       = "waiting for the agent, which is not running or cannot answer now"
 	faultNoIdentity = "the agent refuses this process its identity: see countersign entry list"
 	faultOtherID    = "the proxy's identity is not among those of this process: restore its entry, or restart with --id"
-	faultRulesDue   = "waiting for the rules: the agent needs a member of this version or later"
+	faultRulesDue   = "waiting for the rules: the agent must reach a member of this version or later"
 	faultOldAgent   = "the agent is too old to serve rules, and inbound connections need them: upgrade the agent"
 	faultNoRules    = "the agent refuses this process its rules: see the agent's log"
 	faultBadRules   = "the rules cannot be used, so inbound connections are refused"

@@ -95,7 +95,7 @@ func (c *client) watchRules(ctx context.Context) {
 		case codes.Unimplemented:
 			c.update(func(s *state) { s.rules = fault{faultOldAgent, detail} })
 		default:
-			c.update(func(s *state) { s.rules = fault{faultAway, detail} })
+			c.update(func(s *state) { s.rules = fault{faultRulesDue, detail} })
 		}
 	})
 }
