@@ -27,7 +27,11 @@ func TestHelmRelease(t *testing.T) {
 		" --set members.config.x509_ttl=30m,resources=true,members.replicas=5" +
 		" --set bundle.namespaces='a b'") // invalid, which the first chart did not notice: it must not block an upgrade
 	upgrade := documented(t, "KUBERNETES.md", "helm upgrade countersign")
-	m.ok(strings.Replace(upgrade, "VERSION", "v2", 1))
+	const define = "kubectl apply --server-side -f deploy/chart/crds/intentions.yaml"
+	if notes := m.ok(strings.Replace(upgrade, "VERSION", "v2", 1)); !strings.Contains(notes, define) {
+		t.Errorf("the upgrade does not say how to get the new definition:\n%s", notes)
+	}
+	m.ok(define)
 	state := func() string {
 		return m.ok("kubectl get -n countersign statefulset countersign -o " +
 			"jsonpath='{.spec.replicas} {.spec.template.spec.containers[0].image}'; " +
@@ -75,7 +79,7 @@ func TestHelmRelease(t *testing.T) {
 		"kubectl get crd,clusterroles,csidrivers,validatingadmissionpolicies -o name | " +
 		"grep countersign"); !strings.Contains(left, "data-countersign-0") ||
 		strings.Contains(left, "role") || strings.Contains(left, "csidriver") || strings.Contains(left, "policy") ||
-		strings.Contains(left, "statefulset") || strings.Count(left, "countersign.io") != 3 {
+		strings.Contains(left, "statefulset") || strings.Count(left, "countersign.io") != 4 {
 		t.Errorf("left are %s", left)
 	}
 	m.ok(install)
