@@ -166,7 +166,7 @@ func (c *conn) cut(d intention.Decision) {
 	for _, s := range all {
 		s.reset()
 	}
-	c.logDenial("closed an open connection", d)
+	go c.logDenial("closed an open connection", d) // a log that is stuck must not hold up the next cut
 }
 
 // finish closes what is still open, cleanly or not, and takes the connection out of the table.

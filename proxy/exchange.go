@@ -114,7 +114,7 @@ func (x *exchange) cut(d intention.Decision) {
 		c.record(identity.TrafficCut, nil, d, intention.Decision{})
 		x.cancel()
 		x.request.Body.Close() // the transport ignores the context while it waits for the body
-		c.logDenial("closed an open stream", d)
+		go c.logDenial("closed an open stream", d)
 	}
 }
 

@@ -260,3 +260,13 @@ func TestServerTLS(t *testing.T) {
 	w.SetIdentity(nil, nil)
 	check(w.as(web), false)
 }
+
+func TestStuckLogHoldsUpNoCut(t *testing.T) {
+	w := newWorld(t)
+	a, _ := w.through(w.dialTLS(w.as(web)))
+	b, _ := w.through(w.dialTLS(w.as(web)))
+	w.logMu.Lock()
+	defer w.logMu.Unlock()
+	go w.setRules()
+	wantBroken(t, a, b)
+}

@@ -153,6 +153,8 @@ func start(t *testing.T, l net.Listener, cfg Config) *running {
 			t.Error("the proxy has left connections behind, or has panicked")
 		}
 		if t.Failed() {
+			r.logMu.Lock()
+			defer r.logMu.Unlock()
 			t.Log(r.log.String())
 		}
 	})
