@@ -132,6 +132,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			{[]string{"commits"}, b.commits},
 			{[]string{"flat"}, b.flat},
 		}},
+		{"", b.accessGroups()},
 		{"", []group{{[]string{"taint"}, b.taint}}},
 		{"", []group{{[]string{resourcesKey}, b.resources}}},
 		{fleetYAML, []group{{[]string{"fleet", "fleet-back"}, b.fleet}}},

@@ -202,4 +202,15 @@ const methods = `
   process and an SVID of its own. Until all say Ready; then 30 are changed and 30 deleted, one after the other, each until a member,
   in turn, has its entry so. In detail: the controller at rest, its restart, and as many resources again while it runs.
 - Flatness: the first and the fourth row again with 1,000, 10,000 and 100,000 entries of other workloads.
+- Proxy, CPU: a client, an outbound proxy, an inbound proxy and a program. Samples alternate between two countersign-agent processes and
+  two of the installed HAProxy, with one thread each, the same SVIDs, mutual TLS 1.3 and AES-128-GCM. HAProxy has its default buffers of
+  16 KiB, checks the chain but no name, and records nothing. The agent's and members' CPU for our records is not counted. ghostunnel's
+  figures are quoted from an earlier run on another machine, where HAProxy took 3.5-4.3 ms, 3.3-4.1 s and 84-108 us.
+- Proxy, new connection: one round trip on each. A relay ends TLS between the two proxies, allows or prevents resumption for both products,
+  and checks that they use X25519. In a full handshake our proxy finds the peer's chain in its cache; it still verifies the peer's signature.
+- Proxy, round trip and request: 100 bytes each way, or an HTTP/1.1 GET with an answer of 100 bytes, on open connections. In both
+  products only the inbound end parses HTTP.
+- Proxy memory: the larger end, right after each connection has carried one round trip. HTTP is not parsed.
+- Deny: from before the operator's call, at each member in turn, until the client behind the outbound proxy reads the reset.
+- Decision: in the benchmark's own process. All rules have one destination, half of the sources are prefixes, and a third are HTTP rules.
 `

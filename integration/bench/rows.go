@@ -89,6 +89,31 @@ func table() []*row {
 			"30 s; 1 s", "15 s; 100 ms",
 		},
 		{"flat", "cost with 1k / 10k / 100k entries", "-", "the same", "within 20 %", "within 5 %"},
+		{
+			"proxy-connection", "proxy, CPU of both ends per new connection", "ghostunnel 3.2-4 ms (quoted)",
+			"the handshake's signatures", "ahead of HAProxy and ghostunnel", "0.7 of the better",
+		},
+		{
+			"proxy-gib", "proxy, CPU of both ends per GiB", "ghostunnel 2.7 s (quoted)", "AES-GCM",
+			"ahead of HAProxy and ghostunnel", "0.7 of the better",
+		},
+		{
+			"proxy-round-trip", "proxy, CPU of both ends per round trip", "ghostunnel 150-180 us (quoted)",
+			"four reads and four writes", "ahead of HAProxy and ghostunnel", "0.7 of the better",
+		},
+		{
+			"proxy-http", "proxy, CPU of both ends per HTTP request under a path rule", "-", "a round trip",
+			"2 times HAProxy", "1.2 times",
+		},
+		{
+			"proxy-memory", "proxy memory: 100 / 1,000 / 10,000 connections", "-", "-",
+			"20 MiB, then linear within 20 %", "15 MiB",
+		},
+		{
+			"intention-cut", "deny created -> an open connection is cut", "-", "one commit + three hops",
+			"p99 50 ms", "p50 5 ms",
+		},
+		{"intention-decide", "one decision among 10,000 rules", "-", "-", "1 us", "0.25 us"},
 	}
 }
 

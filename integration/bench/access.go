@@ -1,0 +1,181 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+)
+
+// accessGroups measures the proxy and the rules.
+func (b *bench) accessGroups() []group {
+	on := withRig()
+	return []group{
+		{[]string{"intention-decide"}, b.decide},
+		{[]string{"intention-cut"}, on((*rig).cut)},
+		{[]string{"proxy-connection"}, on((*rig).connections)},
+		{[]string{"proxy-gib"}, on((*rig).bulk)},
+		{[]string{"proxy-round-trip"}, on((*rig).roundTrip)},
+		{[]string{"proxy-http"}, on((*rig).request)},
+		{[]string{"proxy-memory"}, on((*rig).memory)},
+	}
+}
+
+// decide asks about a different caller each time, so that the processor's first caches do not hold the answer.
+func (b *bench) decide(context.Context, *stage) error {
+	const n = 10_000
+	var rules []*identity.Intention
+	var queries []intention.Query
+	for i := range n {
+		namespace := fmt.Sprintf("spiffe://%s/ns/team-%d", trustDomain, i)
+		r := &identity.Intention{
+			ID: fmt.Sprint(i), From: identity.Pattern(namespace + []string{"/sa/web", "/*"}[i%2]), To: serviceID,
+			Action: identity.Allow, Ports: []uint16{8080},
+		}
+		if i%3 == 0 {
+			r.HTTP = []identity.HTTPMatch{{Method: "GET", Path: "/orders/*"}}
+		}
+		rules = append(rules, r)
+		queries = append(queries, intention.Query{From: namespace + "/sa/web", To: serviceID, Port: 8080})
+	}
+	set, request := intention.NewSet(rules), intention.NewRequest("GET", "/orders/7", "service", nil)
+	for i, kind := range []string{"connection", "request"} {
+		var samples []float64
+		for range 51 {
+			begin := time.Now()
+			for _, q := range queries {
+				if q.Request = []*intention.Request{nil, &request}[i]; set.Decide(q, begin).Rule == nil {
+					return fmt.Errorf("no rule has matched %s", q.From)
+				}
+			}
+			samples = append(samples, us(time.Since(begin))/n)
+		}
+		took := spreadOf(samples).p50
+		b.sample("IntentionDecide/"+kind, n, took, "us/op")
+		b.result("intention-decide").add(check{got: took, bar: 1, moonshot: 0.25}, "a %s %.2f us", kind, took)
+	}
+	return nil
+}
+
+// cut measures from before the operator's call until the client behind the outbound proxy sees the reset.
+func (r *rig) cut(ctx context.Context) error {
+	p, err := r.startPair(r.countersign, r.echo, nil)
+	if err != nil {
+		return err
+	}
+	defer p.stop()
+	var admins []adminv1.IntentionsClient
+	for _, m := range r.c.Members {
+		conn, err := grpc.NewClient("unix:"+m.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		admins = append(admins, adminv1.NewIntentionsClient(conn))
+	}
+	var samples []float64
+	for i := range r.n(200, 30) {
+		took, err := cutOnce(ctx, p, admins[i%len(admins)])
+		if err != nil {
+			return err
+		}
+		samples = append(samples, ms(took))
+	}
+	s, res := spreadOf(samples), r.result("intention-cut")
+	r.sample("IntentionCut", len(samples), s.p50, "p50-ms", s.p99, "p99-ms")
+	res.add(check{got: s.p50, bar: 50, moonshot: 5}, "p50 %.1f ms", s.p50)
+	res.add(check{got: s.p99, bar: 50}, "p99 %.1f ms", s.p99)
+	return retryFor(10*time.Second, func() error { return roundTrips(p.address, 1) })
+}
+
+func cutOnce(ctx context.Context, p pair, admin adminv1.IntentionsClient) (took time.Duration, err error) {
+	var c net.Conn
+	if err := retryFor(10*time.Second, func() error { c, err = dialEcho(p.address, 1); return err }); err != nil {
+		return 0, err
+	}
+	defer c.Close()
+	begin, ended := time.Now(), make(chan time.Duration, 1)
+	var readErr error
+	go func() {
+		_, readErr = c.Read(make([]byte, 1))
+		ended <- time.Since(begin)
+	}()
+	made, err := admin.CreateIntention(ctx, &adminv1.PutIntentionRequest{
+		Intention: &meshv1.Intention{From: callerID, To: serviceID, Action: string(identity.Deny)},
+	})
+	if err != nil {
+		return 0, fmt.Errorf("creating the deny: %w", err)
+	}
+	took = <-ended
+	_, err = admin.DeleteIntention(ctx, &adminv1.IntentionRequest{Id: made.GetIntention().GetId()})
+	if !errors.Is(readErr, syscall.ECONNRESET) {
+		return 0, fmt.Errorf("the denied connection was not reset: %v", readErr)
+	}
+	return took, err
+}
+
+// memory opens more and more connections, and reads the resident set of the larger end.
+func (r *rig) memory(context.Context) error {
+	p, err := r.startPair(r.countersign, r.echo, nil)
+	if err != nil {
+		return err
+	}
+	defer p.stop()
+	var files syscall.Rlimit
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
+		return err
+	}
+	res, most := r.result("proxy-memory"), int(min(10_000, files.Max/2-50))
+	if most < 2000 {
+		return fmt.Errorf("a process may open only %d files: raise ulimit -Hn to 20100", files.Max)
+	} else if most < 10_000 {
+		res.note("%d connections, because a process may open only %d files here", most, files.Max)
+	}
+	conns, open := make([]net.Conn, most), 0
+	defer func() {
+		for _, c := range conns {
+			if c != nil {
+				c.Close()
+			}
+		}
+	}()
+	var before, slope float64
+	for step, n := range []int{100, 1000, most} {
+		var g errgroup.Group
+		g.SetLimit(4)
+		for i := open; i < n; i++ {
+			g.Go(func() (err error) { conns[i], err = dialEcho(p.address, 1); return err })
+		}
+		err := g.Wait()
+		in, inErr := memoryOf(p.in.PID())
+		out, outErr := memoryOf(p.out.PID())
+		if err := errors.Join(err, inErr, outErr); err != nil {
+			return err
+		}
+		rss := max(in.rss, out.rss)
+		each := (rss - before) * 1024 / float64(n-open)
+		r.sample(fmt.Sprint("ProxyMemory/", n), n, rss, "MiB")
+		if step == 0 {
+			res.add(check{got: rss, bar: 20, moonshot: 15}, "%.1f MiB (%.1f its own, the rest the shared binary)", rss,
+				max(in.anon, out.anon))
+		} else {
+			res.add(check{got: each, bar: 1.2 * slope}, "%.0f MiB (%.0f KiB for each further one)", rss, each)
+			slope = each
+		}
+		res.note("%d connections: inbound %.1f MiB, outbound %.1f; without the program's file %.1f and %.1f",
+			n, in.rss, out.rss, in.anon, out.anon)
+		before, open = rss, n
+	}
+	return nil
+}

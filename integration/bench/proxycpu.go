@@ -1,0 +1,248 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+// contest is one load that goes through our pair of proxies and through HAProxy's in turn.
+type contest struct {
+	key, name, label string
+	program          string
+	between          func(inbound string) (string, error)
+	clients, each    int // each client does this many operations in a sample
+	load             func(address string, operations int) error
+	unit             string
+	scale            float64 // from microseconds per operation to the unit
+	bar, moonshot    float64 // as multiples of HAProxy's figure
+	ghostunnel       float64 // quoted, in the unit; the bar holds against it too
+}
+
+func (r *rig) compete(ctx context.Context, c contest) error {
+	var pairs [2]pair
+	for i, start := range []product{r.countersign, r.haproxy} {
+		p, err := r.startPair(start, c.program, c.between)
+		if err != nil {
+			return err
+		}
+		defer p.stop()
+		if err := c.load(p.address, c.each/10+1); err != nil {
+			return fmt.Errorf("warming up %s: %w", p.in.Name, err)
+		}
+		pairs[i] = p
+	}
+	var both, inbound [2][]float64
+	for range r.n(5, 3) {
+		for i, p := range pairs {
+			in, out, err := c.sample(ctx, p)
+			if err != nil {
+				return fmt.Errorf("through %s: %w", p.in.Name, err)
+			}
+			both[i], inbound[i] = append(both[i], in+out), append(inbound[i], in)
+			r.sample(c.name+"/"+p.in.Name, c.clients*c.each, in+out, "cpu-"+c.unit+"/op")
+		}
+	}
+	ours, theirs := spreadOf(both[0]), spreadOf(both[1])
+	best := theirs.p50
+	if c.ghostunnel > 0 {
+		best = min(best, c.ghostunnel)
+	}
+	res := r.result(c.key)
+	res.add(check{got: ours.p50 / best, bar: c.bar, moonshot: c.moonshot}, "%s: %.3g %s, HAProxy %.3g %s (%.2f times)",
+		c.label, ours.p50, c.unit, theirs.p50, c.unit, ours.p50/theirs.p50)
+	res.note("%s: samples from %.3g to %.3g %s, HAProxy %.3g to %.3g; the inbound end alone %.3g, HAProxy %.3g",
+		c.label, ours.min, ours.max, c.unit, theirs.min, theirs.max, spreadOf(inbound[0]).p50, spreadOf(inbound[1]).p50)
+	return nil
+}
+
+// sample returns each end's CPU time per operation, in the contest's unit.
+func (c contest) sample(ctx context.Context, p pair) (in, out float64, err error) {
+	inBefore, outBefore, err := p.cpu()
+	if err != nil {
+		return 0, 0, err
+	}
+	var g errgroup.Group
+	g.Go(ctx.Err)
+	for range c.clients {
+		g.Go(func() error { return c.load(p.address, c.each) })
+	}
+	if err := g.Wait(); err != nil {
+		return 0, 0, err
+	}
+	inAfter, outAfter, err := p.cpu()
+	per := c.scale / float64(c.clients*c.each)
+	return us(inAfter-inBefore) * per, us(outAfter-outBefore) * per, err
+}
+
+func (r *rig) connections(ctx context.Context) error {
+	for _, kind := range []string{"full", "resumed"} {
+		middle := &relay{rig: r, resume: kind == "resumed"}
+		err := r.compete(ctx, contest{
+			key: "proxy-connection", name: "ProxyConnection/" + kind, label: kind + " handshake", program: r.echo,
+			between: middle.start, clients: 1, each: r.n(300, 100), unit: "ms", scale: 1e-3,
+			bar: 1, moonshot: 0.7, ghostunnel: 3.2,
+			load: func(address string, n int) (err error) {
+				for ; n > 0 && err == nil; n-- {
+					err = roundTrips(address, 1)
+				}
+				return err
+			},
+		})
+		if err != nil {
+			return err
+		}
+		// The first handshakes, during the warm-up, have nothing to resume.
+		if n := middle.unlike.Load(); n > 12 {
+			return fmt.Errorf("%d handshakes were not %s ones with X25519 and AES-128-GCM", n, kind)
+		}
+	}
+	return nil
+}
+
+// relay ends TLS between the two proxies of a pair. So it decides for both products alike whether sessions are resumed,
+// and sees what they negotiate.
+type relay struct {
+	rig    *rig
+	resume bool
+	unlike atomic.Int64
+}
+
+func (m *relay) start(inbound string) (string, error) {
+	server, client := m.rig.serverTLS.Clone(), m.rig.clientTLS.Clone()
+	server.SessionTicketsDisabled, client.SessionTicketsDisabled = !m.resume, !m.resume
+	client.ClientSessionCache = tls.NewLRUClientSessionCache(1)
+	return m.rig.serve(func(c net.Conn) {
+		from := tls.Server(c, server)
+		if from.Handshake() != nil {
+			return
+		}
+		defer from.Close()
+		to, err := tls.Dial("tcp", inbound, client)
+		if err != nil {
+			return
+		}
+		defer to.Close()
+		for _, s := range []tls.ConnectionState{from.ConnectionState(), to.ConnectionState()} {
+			if s.DidResume != m.resume || s.CipherSuite != tls.TLS_AES_128_GCM_SHA256 || s.CurveID != tls.X25519 {
+				m.unlike.Add(1)
+			}
+		}
+		go func() { copyBy(to, from, 512); _ = to.CloseWrite() }()
+		copyBy(from, to, 512)
+	})
+}
+
+func (r *rig) bulk(ctx context.Context) error {
+	chunk := make([]byte, 1<<20)
+	return r.compete(ctx, contest{
+		key: "proxy-gib", name: "ProxyGiB", label: "1 connection", program: r.sink, clients: 1, each: r.n(512, 256),
+		unit: "s", scale: 1024e-6, bar: 1, moonshot: 0.7, ghostunnel: 2.7,
+		load: func(address string, n int) error {
+			c, err := dialProxy(address)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			for range n {
+				if _, err := c.Write(chunk); err != nil {
+					return err
+				}
+			}
+			_ = c.(*net.TCPConn).CloseWrite()
+			if got, err := io.ReadAll(c); string(got) != fmt.Sprint(n*len(chunk)) {
+				return fmt.Errorf("sent %d bytes, and the program counted %q: %v", n*len(chunk), got, err)
+			}
+			return nil
+		},
+	})
+}
+
+func (r *rig) roundTrip(ctx context.Context) error {
+	return r.aloneAndBusy(ctx, contest{
+		key: "proxy-round-trip", name: "ProxyRoundTrip", program: r.echo, load: roundTrips,
+		bar: 1, moonshot: 0.7, ghostunnel: 150,
+	})
+}
+
+func (r *rig) request(ctx context.Context) error {
+	return r.aloneAndBusy(ctx, contest{
+		key: "proxy-http", name: "ProxyHTTP", program: r.web, load: getOrders, bar: 2, moonshot: 1.2,
+	})
+}
+
+// aloneAndBusy runs a contest with one client, where every message wakes the proxies, and with several.
+func (r *rig) aloneAndBusy(ctx context.Context, base contest) error {
+	for _, clients := range []int{1, 16} {
+		c := base
+		c.name, c.label = fmt.Sprint(c.name, "/", clients), fmt.Sprint(clients, " at a time")
+		c.clients, c.each, c.unit, c.scale = clients, r.n(4000, 2000)/min(clients, 4), "us", 1
+		if err := r.compete(ctx, c); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func dialProxy(address string) (net.Conn, error) {
+	c, err := net.Dial("tcp", address)
+	if err == nil {
+		err = c.SetDeadline(time.Now().Add(time.Minute))
+	}
+	return c, err
+}
+
+// dialEcho returns a connection on which n messages of 100 bytes have come back.
+func dialEcho(address string, n int) (net.Conn, error) {
+	c, err := dialProxy(address)
+	if err != nil {
+		return nil, err
+	}
+	message := make([]byte, 100)
+	for range n {
+		if _, err = c.Write(message); err == nil {
+			_, err = io.ReadFull(c, message)
+		}
+		if err != nil {
+			c.Close()
+			return nil, err
+		}
+	}
+	return c, nil
+}
+
+func roundTrips(address string, n int) error {
+	c, err := dialEcho(address, n)
+	if err != nil {
+		return err
+	}
+	return c.Close()
+}
+
+func getOrders(address string, n int) error {
+	c, err := dialProxy(address)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	in := bufio.NewReader(c)
+	for i := range n {
+		fmt.Fprintf(c, "GET /orders/%d HTTP/1.1\r\nHost: service\r\nUser-Agent: bench\r\nAccept: */*\r\n\r\n", i)
+		answer, err := http.ReadResponse(in, nil)
+		if err != nil {
+			return err
+		}
+		if _, err := io.Copy(io.Discard, answer.Body); err != nil || answer.StatusCode != http.StatusOK {
+			return fmt.Errorf("the answer is %s: %v", answer.Status, err)
+		}
+	}
+	return nil
+}
