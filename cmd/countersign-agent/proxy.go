@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 	"os/signal"
+	"runtime"
 	"syscall"
 	"time"
 
@@ -35,7 +37,9 @@ reaches this listener acts under your name. On a shared machine add --same-user,
 0600 unless an option such as mode=0660 follows.
 
 The proxy waits for an absent agent. Without the agent, the last SVID and rules count until the SVID ends. SIGTERM or
-SIGINT closes the listeners and lets open connections finish for --drain; a second signal closes them.`,
+SIGINT closes the listeners and lets open connections finish for --drain; a second signal closes them.
+
+The proxy uses one core, which costs the least CPU time. If that core is busy, set GOMAXPROCS in its environment.`,
 		Example: `  countersign-agent proxy --inbound :8443=127.0.0.1:8080
   countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db
   countersign-agent proxy --outbound unix:/run/web/.s.PGSQL.5432=db.shop:8443,spiffe://example.org/db
@@ -161,6 +165,10 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	p.Endpoint = func() (string, error) { return endpoint(p.endpoint) }
 	if _, err := p.Endpoint(); errors.Is(err, identity.ErrInvalid) {
 		return nil, err
+	}
+	// With a second processor, the scheduler wakes another thread for most messages, which then finds nothing to do.
+	if os.Getenv("GOMAXPROCS") == "" {
+		runtime.GOMAXPROCS(1)
 	}
 	p.Version, p.Log = version, cli.Logger(cmd.ErrOrStderr(), p.log)
 	return runproxy.New(cmd.Context(), p.Config)
