@@ -88,7 +88,7 @@ func (r *rig) connections(ctx context.Context) error {
 		middle := &relay{rig: r, resume: kind == "resumed"}
 		err := r.compete(ctx, contest{
 			key: "proxy-connection", name: "ProxyConnection/" + kind, label: kind + " handshake", program: r.echo,
-			between: middle.start, clients: 1, each: r.n(300, 100), unit: "ms", scale: 1e-3,
+			between: middle.start, clients: 1, each: r.n(150, 50), unit: "ms", scale: 1e-3,
 			bar: 1, moonshot: 0.7, ghostunnel: 3.2,
 			load: func(address string, n int) (err error) {
 				for ; n > 0 && err == nil; n-- {
@@ -102,7 +102,8 @@ func (r *rig) connections(ctx context.Context) error {
 		}
 		// The first handshakes, during the warm-up, have nothing to resume.
 		if n := middle.unlike.Load(); n > 12 {
-			return fmt.Errorf("%d handshakes were not %s ones with X25519 and AES-128-GCM", n, kind)
+			return fmt.Errorf("%d handshakes were not %s ones with X25519 and AES-128-GCM; the last: %v", n, kind,
+				middle.last.Load())
 		}
 	}
 	return nil
@@ -114,6 +115,7 @@ type relay struct {
 	rig    *rig
 	resume bool
 	unlike atomic.Int64
+	last   atomic.Value // describes the last of those
 }
 
 func (m *relay) start(inbound string) (string, error) {
@@ -131,9 +133,11 @@ func (m *relay) start(inbound string) (string, error) {
 			return
 		}
 		defer to.Close()
-		for _, s := range []tls.ConnectionState{from.ConnectionState(), to.ConnectionState()} {
+		for i, s := range []tls.ConnectionState{from.ConnectionState(), to.ConnectionState()} {
 			if s.DidResume != m.resume || s.CipherSuite != tls.TLS_AES_128_GCM_SHA256 || s.CurveID != tls.X25519 {
 				m.unlike.Add(1)
+				m.last.Store(fmt.Sprintf("%s end, resumed %v, %s, %s", []string{"outbound", "inbound"}[i],
+					s.DidResume, s.CurveID, tls.CipherSuiteName(s.CipherSuite)))
 			}
 		}
 		go func() { copyBy(to, from, 512); _ = to.CloseWrite() }()
@@ -144,7 +148,7 @@ func (m *relay) start(inbound string) (string, error) {
 func (r *rig) bulk(ctx context.Context) error {
 	chunk := make([]byte, 1<<20)
 	return r.compete(ctx, contest{
-		key: "proxy-gib", name: "ProxyGiB", label: "1 connection", program: r.sink, clients: 1, each: r.n(512, 256),
+		key: "proxy-gib", name: "ProxyGiB", label: "1 connection", program: r.sink, clients: 1, each: r.n(384, 128),
 		unit: "s", scale: 1024e-6, bar: 1, moonshot: 0.7, ghostunnel: 2.7,
 		load: func(address string, n int) error {
 			c, err := dialProxy(address)
@@ -184,7 +188,7 @@ func (r *rig) aloneAndBusy(ctx context.Context, base contest) error {
 	for _, clients := range []int{1, 16} {
 		c := base
 		c.name, c.label = fmt.Sprint(c.name, "/", clients), fmt.Sprint(clients, " at a time")
-		c.clients, c.each, c.unit, c.scale = clients, r.n(4000, 2000)/min(clients, 4), "us", 1
+		c.clients, c.each, c.unit, c.scale = clients, r.n(3000, 1000)/min(clients, 8), "us", 1
 		if err := r.compete(ctx, c); err != nil {
 			return err
 		}

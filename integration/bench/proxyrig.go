@@ -187,6 +187,17 @@ listen bench
   %s
 `
 
+// HAProxy 2.6 takes the key exchange of outgoing connections from OpenSSL's configuration. The machine's may prefer
+// P-384, which doubles HAProxy's figure.
+const opensslConfig = `openssl_conf = init
+[init]
+ssl_conf = ssl
+[ssl]
+system_default = tls
+[tls]
+Groups = X25519:P-256
+`
+
 func (r *rig) haproxy(inbound bool, listen, target string, parse bool) (*cluster.Process, error) {
 	program, err := exec.LookPath("haproxy")
 	if err != nil {
@@ -208,7 +219,10 @@ func (r *rig) haproxy(inbound bool, listen, target string, parse bool) (*cluster
 	if err := os.WriteFile(file, fmt.Appendf(nil, haproxyConfig, listen, target, mode), 0o600); err != nil {
 		return nil, err
 	}
-	return r.launch("haproxy", nil, program, "-db", "-f", file)
+	if err := os.WriteFile(file+".openssl", []byte(opensslConfig), 0o600); err != nil {
+		return nil, err
+	}
+	return r.launch("haproxy", []string{"OPENSSL_CONF=" + file + ".openssl"}, program, "-db", "-f", file)
 }
 
 // startPair returns once both ends listen. If between is set, it puts something in front of the inbound end.
