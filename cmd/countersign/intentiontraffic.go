@@ -138,6 +138,9 @@ func trafficWhat(kind identity.TrafficKind, method, path string) string {
 	if kind == identity.TrafficOpen || kind == identity.TrafficCut {
 		return string(kind) + " connection"
 	}
+	if kind == identity.TrafficRequest && method == "" {
+		return "unparsed request"
+	}
 	return cmp.Or(strings.TrimSpace(method+" "+path), string(kind))
 }
 

@@ -18,8 +18,11 @@ import (
 
 // question is something that every member answers with a stream of T.
 type question[T any] struct {
-	own   func(send func(*T) error) error
-	other func(memberv1.RulesClient) (grpc.ServerStreamingClient[T], error)
+	own func(send func(*T) error) error
+	// other calls another member. last is the end of its previous answer, or nil.
+	other func(c memberv1.RulesClient, last *T) (grpc.ServerStreamingClient[T], error)
+	// unfinished reports whether an answer with this end needs another call; nil: never.
+	unfinished func(last *T) bool
 }
 
 // askAll asks all members at once, and calls take with one part of an answer at a time. It names the members whose
@@ -58,19 +61,24 @@ func (q question[T]) askAll(ctx context.Context, cfg *Config, take func(member s
 }
 
 func (q question[T]) askOther(ctx context.Context, cfg *Config, m peers.MemberStatus, send func(*T) error) error {
-	conn, err := cfg.Cluster.Dial(ctx, identity.Member{ID: m.ID, Address: m.Address})
-	if err != nil {
-		return err
-	}
-	defer conn.Close()
-	stream, err := q.other(memberv1.NewRulesClient(conn))
-	for err == nil {
-		var part *T
-		if part, err = stream.Recv(); errors.Is(err, io.EOF) {
+	for last := (*T)(nil); ; {
+		conn, err := cfg.Cluster.Dial(ctx, identity.Member{ID: m.ID, Address: m.Address})
+		if err != nil {
+			return err
+		}
+		stream, err := q.other(memberv1.NewRulesClient(conn), last)
+		for last = nil; err == nil; {
+			var part *T
+			if part, err = stream.Recv(); err == nil {
+				last, err = part, send(part)
+			}
+		}
+		conn.Close()
+		if !errors.Is(err, io.EOF) {
+			return err
+		}
+		if q.unfinished == nil || !q.unfinished(last) {
 			return nil
-		} else if err == nil {
-			err = send(part)
 		}
 	}
-	return err
 }

@@ -117,6 +117,30 @@ func TestTrafficOfAllMembers(t *testing.T) {
 	}
 }
 
+// A log that takes longer to read than a connection between members lasts is read in turns, and each record once.
+func TestLongLogsAreReadInTurns(t *testing.T) {
+	w := newWorld(t)
+	slow, turns := w.member("slow"), 0
+	flow := identity.Flow{Kind: identity.TrafficConnection, From: home + "web", To: home + "db", Port: 1}
+	e := audit.ConnectEvent(identity.Traffic{Flow: flow, Count: 1})
+	w.record(slow, t.TempDir(), time.Hour, e, e, e, e, e)
+	query := slow.cfg.QueryAudit
+	slow.cfg.QueryAudit = func(ctx context.Context, q audit.Query, f func([]byte) error) error {
+		turns++
+		lines := turns
+		return query(ctx, q, func(line []byte) error {
+			if lines--; lines < 0 {
+				return context.DeadlineExceeded
+			}
+			return f(line)
+		})
+	}
+	a := &answer{ctx: t.Context()}
+	if err := w.ListTraffic(lastDay(), a); err != nil || a.all.Traffic[0].Count != 5 || len(a.all.Gaps) != 2 {
+		t.Error(&a.all, err)
+	}
+}
+
 func TestTrafficLimitsItsCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)

@@ -103,8 +103,10 @@ func (s *Service) IntentionStatus(ctx context.Context,
 	defer cancel()
 	all := deliveries{numbers: map[string]int{}, rules: map[string][]progress{}}
 	resp.SilentMembers = question[memberv1.DeliveriesResponse]{
-		own:   func(send func(*memberv1.DeliveriesResponse) error) error { return s.sendDeliveries(ask, send) },
-		other: func(c memberv1.RulesClient) (memberv1.Rules_DeliveriesClient, error) { return c.Deliveries(ctx, ask) },
+		own: func(send func(*memberv1.DeliveriesResponse) error) error { return s.sendDeliveries(ask, send) },
+		other: func(c memberv1.RulesClient, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
+			return c.Deliveries(ctx, ask)
+		},
 	}.askAll(ctx, &s.cfg, all.add)
 	all.count(resp.Statuses)
 	return resp, nil

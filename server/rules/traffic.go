@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -22,9 +23,13 @@ const (
 	// Reading the log takes a core, and each tally takes memory. A reader must not take either from issuance.
 	maxScans       = 1
 	maxCollections = 4
-	trafficTime    = 10 * time.Minute // for callers without a shorter deadline
-	sendTime       = time.Minute      // for a caller to take the answer
+	trafficTime    = time.Hour   // for callers without a shorter deadline
+	sendTime       = time.Minute // for a caller to take the answer
+	// turnTime is how long a member reads in one call of another. Package rpc ends their connection soon after.
+	turnTime = 50 * time.Second
 )
+
+type trafficPart = memberv1.SeenTrafficResponse
 
 // ListTraffic adds up the connect records of all members.
 func (s *Service) ListTraffic(req *adminv1.ListTrafficRequest,
@@ -60,12 +65,15 @@ func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficR
 	ctx, cancel := withinDeadline(ctx, trafficTime)
 	defer cancel()
 	all = &tally{}
-	silent := question[memberv1.SeenTrafficResponse]{
-		own: func(send func(*memberv1.SeenTrafficResponse) error) error { return s.sendTraffic(ctx, ask, send) },
-		other: func(c memberv1.RulesClient) (memberv1.Rules_SeenTrafficClient, error) {
-			return c.SeenTraffic(ctx, ask)
+	silent := question[trafficPart]{
+		own: func(send func(*trafficPart) error) error { return s.sendTraffic(ctx, ask, trafficTime, send) },
+		other: func(c memberv1.RulesClient, last *trafficPart) (memberv1.Rules_SeenTrafficClient, error) {
+			return c.SeenTraffic(ctx, &memberv1.SeenTrafficRequest{
+				Since: ask.Since, From: ask.From, To: ask.To, After: last.GetMore(),
+			})
 		},
-	}.askAll(ctx, &s.cfg, func(member string, part *memberv1.SeenTrafficResponse) {
+		unfinished: func(last *trafficPart) bool { return last.GetMore() != nil },
+	}.askAll(ctx, &s.cfg, func(member string, part *trafficPart) {
 		for _, t := range part.Traffic {
 			all.add(api.TrafficFromWire(t))
 		}
@@ -89,41 +97,48 @@ func parseTrafficRequest(req *memberv1.SeenTrafficRequest) (filter, error) {
 
 // SeenTraffic tells another member the sums of this member's connect records.
 func (s *Service) SeenTraffic(req *memberv1.SeenTrafficRequest,
-	stream grpc.ServerStreamingServer[memberv1.SeenTrafficResponse]) error {
+	stream grpc.ServerStreamingServer[trafficPart]) error {
 	ctx := stream.Context()
 	if _, err := s.cfg.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
 		return err
 	}
-	return s.sendTraffic(ctx, req, stream.Send)
+	return s.sendTraffic(ctx, req, turnTime, stream.Send)
 }
 
-// sendTraffic sends as much as it can read in time, and says what is missing.
-func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequest,
-	send func(*memberv1.SeenTrafficResponse) error) error {
+// sendTraffic sends as much as it can read in one turn. It then says what is missing, or where to go on.
+func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequest, turn time.Duration,
+	send func(*trafficPart) error) error {
 	names, err := parseTrafficRequest(req)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := withinDeadline(ctx, trafficTime)
 	defer cancel()
-	since := s.cfg.Now().Add(-req.Since.AsDuration())
-	var gaps []string
-	if start := s.logStart(ctx); start.After(since) {
-		gaps = append(gaps, "its audit log reaches back only to "+start.UTC().Format(time.RFC3339))
+	r := &reading{names: names, repeats: newRepeats(), reached: s.cfg.Now().Add(-req.Since.AsDuration())}
+	end := &trafficPart{}
+	if req.After != nil {
+		r.after, r.reached = req.After.Sequence, req.After.Time.AsTime()
+	} else if start := s.logStart(ctx); start.After(r.reached) {
+		end.Gaps = append(end.Gaps, "its audit log reaches back only to "+start.UTC().Format(time.RFC3339))
 	}
-	own := &tally{}
-	switch reached, err := s.scan(ctx, since, names, own); {
+	switch err := s.scan(ctx, turn, r); {
+	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil:
+		end.More = &memberv1.LogPosition{Sequence: max(r.after, r.sequence), Time: api.TimeToWire(r.reached)}
 	case errors.Is(err, context.DeadlineExceeded):
-		gaps = append(gaps, "it had no time to read its audit log beyond "+reached.UTC().Format(time.RFC3339)+
+		end.Gaps = append(end.Gaps, "it had no time to read its audit log beyond "+r.reached.UTC().Format(time.RFC3339)+
 			": give a longer --timeout or a shorter --since")
 	case errors.Is(err, identity.ErrPrecondition):
-		gaps = append(gaps, "it keeps no audit files (audit.file.off), so what its agents reported is missing")
+		end.Gaps = append(end.Gaps, "it keeps no audit files (audit.file.off), so what its agents reported is missing")
 	case err != nil:
-		gaps = append(gaps, "it cannot read all of its audit log: "+err.Error())
+		end.Gaps = append(end.Gaps, "it cannot read all of its audit log: "+err.Error())
 	}
-	return own.send(gaps, func(part []*meshv1.Traffic, gaps []string) error {
-		return send(&memberv1.SeenTrafficResponse{Traffic: part, Gaps: gaps})
+	err = r.sums.send(nil, func(part []*meshv1.Traffic, gaps []string) error {
+		return send(&trafficPart{Traffic: part, Gaps: gaps})
 	})
+	if err != nil {
+		return err
+	}
+	return send(end)
 }
 
 var errFound = errors.New("found")
@@ -144,28 +159,48 @@ func (s *Service) logStart(ctx context.Context) (start time.Time) {
 	return start
 }
 
-// scan adds the selected records to the tally, and returns the time of the last one that it read.
-func (s *Service) scan(ctx context.Context, since time.Time, names filter, into *tally) (time.Time, error) {
+// reading is one turn of reading the audit log.
+type reading struct {
+	names   filter
+	after   uint64 // the last record of the previous turn
+	repeats *repeats
+	sums    tally
+
+	lines    int
+	sequence uint64    // of the last record that was parsed
+	reached  time.Time // its time; at first, the time from which to read
+}
+
+func (s *Service) scan(ctx context.Context, turn time.Duration, r *reading) error {
+	ctx, cancel := context.WithTimeout(ctx, turn)
+	defer cancel()
 	select {
 	case s.scans <- struct{}{}:
 		defer func() { <-s.scans }()
 	case <-ctx.Done():
-		return since, ctx.Err()
+		return ctx.Err()
 	}
-	reached, repeated := since, newRepeats()
-	q := audit.Query{Filter: audit.Filter{Since: since, Actions: []audit.Action{audit.Connect}}}
-	err := s.cfg.QueryAudit(ctx, q, func(line []byte) error {
-		r, err := audit.Parse(line)
-		if err != nil {
-			return err
-		}
-		reached = r.Time
-		t, ok := audit.TrafficOf(&r.Event)
-		if ok && names.to.Matches(t.To) && (names.from.Matches(t.From) || t.From == identity.Folded) &&
-			!repeated.seen(r.Who.ID, r.Details.Get(audit.ReportKey), t.Flow) {
-			into.add(t)
-		}
+	since := r.reached
+	if r.after != 0 {
+		since = since.Add(-time.Minute) // records are not exactly in the order of their times
+	}
+	return s.cfg.QueryAudit(ctx, audit.Query{Filter: audit.Filter{Since: since}}, r.add)
+}
+
+// add parses the connect records, and enough of the others to know how far it has come.
+func (r *reading) add(line []byte) error {
+	if r.lines++; r.lines%1000 != 0 && !bytes.Contains(line, []byte(`"`+audit.Connect+`"`)) {
 		return nil
-	})
-	return reached, err
+	}
+	record, err := audit.Parse(line)
+	if err != nil || record.Seq <= r.after {
+		return err
+	}
+	r.sequence, r.reached = record.Seq, record.Time
+	t, ok := audit.TrafficOf(&record.Event)
+	if ok && r.names.to.Matches(t.To) && (r.names.from.Matches(t.From) || t.From == identity.Folded) &&
+		!r.repeats.seen(record.Who.ID, record.Details.Get(audit.ReportKey), t.Flow) {
+		r.sums.add(t)
+	}
+	return nil
 }

@@ -13,6 +13,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -127,6 +128,7 @@ type SeenTrafficRequest struct {
 	Since         *durationpb.Duration   `protobuf:"bytes,1,opt,name=since,proto3" json:"since,omitempty"` // how far back, by the clock that dated the records
 	From          string                 `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`   // a pattern; empty: any
 	To            string                 `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
+	After         *LogPosition           `protobuf:"bytes,4,opt,name=after,proto3" json:"after,omitempty"` // the "more" of the previous answer
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -182,10 +184,18 @@ func (x *SeenTrafficRequest) GetTo() string {
 	return ""
 }
 
+func (x *SeenTrafficRequest) GetAfter() *LogPosition {
+	if x != nil {
+		return x.After
+	}
+	return nil
+}
+
 type SeenTrafficResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Traffic       []*v1.Traffic          `protobuf:"bytes,1,rep,name=traffic,proto3" json:"traffic,omitempty"`
 	Gaps          []string               `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"` // sentences about what is missing
+	More          *LogPosition           `protobuf:"bytes,3,opt,name=more,proto3" json:"more,omitempty"` // in the last message: the rest takes another call, on a new connection
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -234,6 +244,66 @@ func (x *SeenTrafficResponse) GetGaps() []string {
 	return nil
 }
 
+func (x *SeenTrafficResponse) GetMore() *LogPosition {
+	if x != nil {
+		return x.More
+	}
+	return nil
+}
+
+// LogPosition is a record in a member's audit log.
+type LogPosition struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sequence      uint64                 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	Time          *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=time,proto3" json:"time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LogPosition) Reset() {
+	*x = LogPosition{}
+	mi := &file_api_member_v1_rules_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LogPosition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LogPosition) ProtoMessage() {}
+
+func (x *LogPosition) ProtoReflect() protoreflect.Message {
+	mi := &file_api_member_v1_rules_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LogPosition.ProtoReflect.Descriptor instead.
+func (*LogPosition) Descriptor() ([]byte, []int) {
+	return file_api_member_v1_rules_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *LogPosition) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *LogPosition) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
 type DeliveriesResponse_Agent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -245,7 +315,7 @@ type DeliveriesResponse_Agent struct {
 
 func (x *DeliveriesResponse_Agent) Reset() {
 	*x = DeliveriesResponse_Agent{}
-	mi := &file_api_member_v1_rules_proto_msgTypes[5]
+	mi := &file_api_member_v1_rules_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -257,7 +327,7 @@ func (x *DeliveriesResponse_Agent) String() string {
 func (*DeliveriesResponse_Agent) ProtoMessage() {}
 
 func (x *DeliveriesResponse_Agent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_member_v1_rules_proto_msgTypes[5]
+	mi := &file_api_member_v1_rules_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -298,7 +368,7 @@ var File_api_member_v1_rules_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_rules_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/member/v1/rules.proto\x12\x15countersign.member.v1\x1a\x16api/mesh/v1/mesh.proto\x1a\x1egoogle/protobuf/duration.proto\"\xa8\x01\n" +
+	"\x19api/member/v1/rules.proto\x12\x15countersign.member.v1\x1a\x16api/mesh/v1/mesh.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa8\x01\n" +
 	"\x11DeliveriesRequest\x12U\n" +
 	"\trevisions\x18\x01 \x03(\v27.countersign.member.v1.DeliveriesRequest.RevisionsEntryR\trevisions\x1a<\n" +
 	"\x0eRevisionsEntry\x12\x10\n" +
@@ -310,14 +380,19 @@ const file_api_member_v1_rules_proto_rawDesc = "" +
 	"\x05Agent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03has\x18\x02 \x01(\bR\x03has\x12\x1c\n" +
-	"\tconnected\x18\x03 \x01(\bR\tconnected\"i\n" +
+	"\tconnected\x18\x03 \x01(\bR\tconnected\"\xa3\x01\n" +
 	"\x12SeenTrafficRequest\x12/\n" +
 	"\x05since\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05since\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\tR\x02to\"a\n" +
+	"\x02to\x18\x03 \x01(\tR\x02to\x128\n" +
+	"\x05after\x18\x04 \x01(\v2\".countersign.member.v1.LogPositionR\x05after\"\x99\x01\n" +
 	"\x13SeenTrafficResponse\x126\n" +
 	"\atraffic\x18\x01 \x03(\v2\x1c.countersign.mesh.v1.TrafficR\atraffic\x12\x12\n" +
-	"\x04gaps\x18\x02 \x03(\tR\x04gaps2\xd4\x01\n" +
+	"\x04gaps\x18\x02 \x03(\tR\x04gaps\x126\n" +
+	"\x04more\x18\x03 \x01(\v2\".countersign.member.v1.LogPositionR\x04more\"Y\n" +
+	"\vLogPosition\x12\x1a\n" +
+	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12.\n" +
+	"\x04time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x04time2\xd4\x01\n" +
 	"\x05Rules\x12c\n" +
 	"\n" +
 	"Deliveries\x12(.countersign.member.v1.DeliveriesRequest\x1a).countersign.member.v1.DeliveriesResponse0\x01\x12f\n" +
@@ -335,31 +410,36 @@ func file_api_member_v1_rules_proto_rawDescGZIP() []byte {
 	return file_api_member_v1_rules_proto_rawDescData
 }
 
-var file_api_member_v1_rules_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_api_member_v1_rules_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_api_member_v1_rules_proto_goTypes = []any{
 	(*DeliveriesRequest)(nil),        // 0: countersign.member.v1.DeliveriesRequest
 	(*DeliveriesResponse)(nil),       // 1: countersign.member.v1.DeliveriesResponse
 	(*SeenTrafficRequest)(nil),       // 2: countersign.member.v1.SeenTrafficRequest
 	(*SeenTrafficResponse)(nil),      // 3: countersign.member.v1.SeenTrafficResponse
-	nil,                              // 4: countersign.member.v1.DeliveriesRequest.RevisionsEntry
-	(*DeliveriesResponse_Agent)(nil), // 5: countersign.member.v1.DeliveriesResponse.Agent
-	(*durationpb.Duration)(nil),      // 6: google.protobuf.Duration
-	(*v1.Traffic)(nil),               // 7: countersign.mesh.v1.Traffic
+	(*LogPosition)(nil),              // 4: countersign.member.v1.LogPosition
+	nil,                              // 5: countersign.member.v1.DeliveriesRequest.RevisionsEntry
+	(*DeliveriesResponse_Agent)(nil), // 6: countersign.member.v1.DeliveriesResponse.Agent
+	(*durationpb.Duration)(nil),      // 7: google.protobuf.Duration
+	(*v1.Traffic)(nil),               // 8: countersign.mesh.v1.Traffic
+	(*timestamppb.Timestamp)(nil),    // 9: google.protobuf.Timestamp
 }
 var file_api_member_v1_rules_proto_depIdxs = []int32{
-	4, // 0: countersign.member.v1.DeliveriesRequest.revisions:type_name -> countersign.member.v1.DeliveriesRequest.RevisionsEntry
-	5, // 1: countersign.member.v1.DeliveriesResponse.agents:type_name -> countersign.member.v1.DeliveriesResponse.Agent
-	6, // 2: countersign.member.v1.SeenTrafficRequest.since:type_name -> google.protobuf.Duration
-	7, // 3: countersign.member.v1.SeenTrafficResponse.traffic:type_name -> countersign.mesh.v1.Traffic
-	0, // 4: countersign.member.v1.Rules.Deliveries:input_type -> countersign.member.v1.DeliveriesRequest
-	2, // 5: countersign.member.v1.Rules.SeenTraffic:input_type -> countersign.member.v1.SeenTrafficRequest
-	1, // 6: countersign.member.v1.Rules.Deliveries:output_type -> countersign.member.v1.DeliveriesResponse
-	3, // 7: countersign.member.v1.Rules.SeenTraffic:output_type -> countersign.member.v1.SeenTrafficResponse
-	6, // [6:8] is the sub-list for method output_type
-	4, // [4:6] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	5, // 0: countersign.member.v1.DeliveriesRequest.revisions:type_name -> countersign.member.v1.DeliveriesRequest.RevisionsEntry
+	6, // 1: countersign.member.v1.DeliveriesResponse.agents:type_name -> countersign.member.v1.DeliveriesResponse.Agent
+	7, // 2: countersign.member.v1.SeenTrafficRequest.since:type_name -> google.protobuf.Duration
+	4, // 3: countersign.member.v1.SeenTrafficRequest.after:type_name -> countersign.member.v1.LogPosition
+	8, // 4: countersign.member.v1.SeenTrafficResponse.traffic:type_name -> countersign.mesh.v1.Traffic
+	4, // 5: countersign.member.v1.SeenTrafficResponse.more:type_name -> countersign.member.v1.LogPosition
+	9, // 6: countersign.member.v1.LogPosition.time:type_name -> google.protobuf.Timestamp
+	0, // 7: countersign.member.v1.Rules.Deliveries:input_type -> countersign.member.v1.DeliveriesRequest
+	2, // 8: countersign.member.v1.Rules.SeenTraffic:input_type -> countersign.member.v1.SeenTrafficRequest
+	1, // 9: countersign.member.v1.Rules.Deliveries:output_type -> countersign.member.v1.DeliveriesResponse
+	3, // 10: countersign.member.v1.Rules.SeenTraffic:output_type -> countersign.member.v1.SeenTrafficResponse
+	9, // [9:11] is the sub-list for method output_type
+	7, // [7:9] is the sub-list for method input_type
+	7, // [7:7] is the sub-list for extension type_name
+	7, // [7:7] is the sub-list for extension extendee
+	0, // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_rules_proto_init() }
@@ -373,7 +453,7 @@ func file_api_member_v1_rules_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_member_v1_rules_proto_rawDesc), len(file_api_member_v1_rules_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -180,7 +180,7 @@ func (s *simulation) judge(f *identity.Flow) (Finding, bool) {
 	case f.From == identity.Folded:
 		out.Before, out.After, out.Why = recorded(f), Outcome{Unknown, changed[0].ID}, whySource
 		return out, true
-	case f.Reason == intention.ReasonNotHTTP:
+	case f.Reason == intention.ReasonNotHTTP, f.Kind == identity.TrafficRequest && f.Method == "":
 		q.Request = &intention.Request{}
 	case f.Kind == identity.TrafficRequest:
 		return s.judgeRequests(f, changed, out)

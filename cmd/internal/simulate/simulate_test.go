@@ -70,6 +70,7 @@ func TestSimulate(t *testing.T) {
 		{"allow", "allow GET /*", flow{From: web}, whyUnparsed},
 		{"allow", "allow GET /*", flow{From: web, Parsed: true}, "unchanged"},
 		{"allow GET /*", "allow", flow{From: web, Denied: true, Reason: intention.ReasonNotHTTP}, "allowed"},
+		{"allow", "allow, deny GET /a", flow{Kind: identity.TrafficRequest, From: web}, "denied"},
 		{"allow", "allow GET /a/*", get("/a/*/**"), "unchanged"},
 		{"allow", "allow GET /a/*", get("/b/*"), "denied"},
 		{"allow", "allow GET /a/7", get("/a/*"), whyPattern},
