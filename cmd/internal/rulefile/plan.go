@@ -14,11 +14,13 @@ type Step struct {
 	Old   *identity.Intention
 	New   *identity.Intention // with Old's revision; a created rule may have no ID
 	Place string              // in the file; empty for a rule that is deleted because the file lacks it
+
+	firstPhase int // of a creation that would be a duplicate until another rule is replaced
 }
 
 // Phase orders the steps, because a file is not applied at once. New denies come before new allows, so that nothing
 // is open by accident. Old allows end after that, so that no wanted connection is cut, and old denies end last.
-// Replacements precede creations, which may take over their former content.
+// Creations precede replacements, so that a rule can be split in two without a gap.
 func (s Step) Phase() int {
 	enforces := func(r *identity.Intention, a identity.Action) bool { return r != nil && r.Action == a && !r.Shadow }
 	phase := 4
@@ -30,10 +32,10 @@ func (s Step) Phase() int {
 	case enforces(s.New, identity.Allow):
 		phase = 2
 	}
-	if s.Old == nil {
+	if s.Old != nil {
 		phase++
 	}
-	return phase
+	return max(2*phase, s.firstPhase) // the odd phases are for steps that wait
 }
 
 // content is equal for rules that the store takes for duplicates.
@@ -85,8 +87,23 @@ func (f *File) Plan(current []*identity.Intention, replaceAll bool,
 			p.steps = append(p.steps, Step{Old: r})
 		}
 	}
-	slices.SortStableFunc(p.steps, func(a, b Step) int { return a.Phase() - b.Phase() })
+	p.order()
 	return p.steps, warnings, p.err()
+}
+
+func (p *planner) order() {
+	freeFrom := map[string]int{} // by content
+	for _, s := range p.steps {
+		if s.Old != nil && !s.Old.Expired(p.now) {
+			freeFrom[content(s.Old)] = s.Phase() + 1
+		}
+	}
+	for i, s := range p.steps {
+		if s.Old == nil {
+			p.steps[i].firstPhase = freeFrom[content(s.New)]
+		}
+	}
+	slices.SortStableFunc(p.steps, func(a, b Step) int { return a.Phase() - b.Phase() })
 }
 
 func (p *planner) claim(id, place string) {

@@ -47,7 +47,8 @@ func Parse(td spiffeid.TrustDomain, name string, data []byte) (*File, error) {
 		if err := d.Decode(&doc); errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
-			p.add(name, "not YAML or JSON: %.200s", strings.TrimPrefix(err.Error(), "yaml: "))
+			clearer := strings.NewReplacer("yaml: ", "", "any token", "a value, such as a tab or a backquote")
+			p.add(name, "not YAML or JSON: %.200s", clearer.Replace(err.Error()))
 			return nil, p.err()
 		}
 		if root := doc.Content[0]; root.Tag != "!!null" {
@@ -196,7 +197,11 @@ func (p *parser) boolean(n *yaml.Node) bool {
 }
 
 func (p *parser) time(n *yaml.Node) time.Time {
-	t, err := time.Parse(time.RFC3339, strings.Replace(n.Value, " ", "T", 1))
+	text := strings.Replace(n.Value, " ", "T", 1)
+	t, err := time.Parse(time.RFC3339, text)
+	if err != nil {
+		t, err = time.Parse("2006-01-02T15:04:05-0700", text)
+	}
 	if t = t.UTC(); err != nil || t.Year() < 1970 || t.Year() > 9999 {
 		p.bad(n, "%.40q: want a time with its zone, such as 2027-01-31T12:00:00Z", n.Value)
 	}

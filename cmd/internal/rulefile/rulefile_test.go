@@ -57,7 +57,10 @@ func TestRuleFileSample(t *testing.T) {
 		`"to":"spiffe://example.org/api/*","action":"deny","http":[{"method":"POST","path":"/orders",` +
 		`"headers":[{"name":"x-tenant","value":"blue"}]},{"method":"DELETE","path":"/orders/*"}],"shadow":true,` +
 		`"expires_at":"2099-01-31T12:00:00Z","managed_by":"terraform"}]`
-	for _, text := range []string{sample(t), "\ufeff" + strings.ReplaceAll(sample(t), "\n", "\r\n")} {
+	for _, text := range []string{
+		sample(t), strings.ReplaceAll(sample(t), "T12:00:00Z", " 13:00:00+0100"),
+		"\ufeff" + strings.ReplaceAll(sample(t), "\n", "\r\n"),
+	} {
 		if f := mustParse(t, text); f.json() != want || f.Delete[0].ID != "old" || f.Rules[1].Place != "f:10:5" {
 			t.Errorf("got %+v", f)
 		}
@@ -81,6 +84,7 @@ func TestBadFiles(t *testing.T) {
 	for text, want := range map[string]string{
 		"# nothing":                          "f: it is empty",
 		"a: [":                               "f: not YAML or JSON: line 1",
+		"a:\n\tb: c":                         "such as a tab",
 		"[] []":                              "not YAML",
 		"rules: []":                          `f:1:1: unknown field "rules"`,
 		"apiVersion: v1":                     "Kubernetes resource",
@@ -133,6 +137,7 @@ func TestPlan(t *testing.T) {
 		{`{id: m, WEB, action: allow}`, "", false},
 		{`[{WEB, action: allow}, {id: a, WEB, action: allow, ports: 1}]`, "+a@5 +new@0", false},
 		{`{delete: [d, a], intentions: [{id: b, WEB, action: allow, ports: 1}, {id: c, WEB, action: deny, ports: 2}]}`, "+c@0 +b@0 -a -d", false},
+		{`[{id: d, WEB, action: deny, ports: 1}, {WEB, action: deny, ports: 2}]`, "+new@0 +d@6", false},
 		{`delete: gone`, `f:1:9: there is no intention "gone" to delete`, false},
 		{`{id: a, WEB, action: allow, revision: 4}`, "!revision 5, not 4", false},
 		{`{WEB, action: deny, expires_at: "2099-01-01T00:00:00Z"}`, "!intention d says the same", false},
