@@ -23,8 +23,10 @@ test: ## Unit, conformance and process tests, race detector on
 # PKCS#11 needs cgo; the clouds' keys need TAGS="aws gcp azure".
 CGO_ENABLED ?= 0
 TAGS ?=
+COMMA := ,
+# grpcnotrace leaves out gRPC's debug pages, whose templates keep the linker from dropping unused methods.
 build: ## Both binaries, static, into bin/ (CGO_ENABLED=1 for PKCS#11; TAGS="aws gcp azure")
-	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath -tags '$(TAGS)' -ldflags '$(LDFLAGS)' -o bin/ ./cmd/...
+	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath -tags '$(subst $() ,$(COMMA),$(strip grpcnotrace $(TAGS)))' -ldflags '$(LDFLAGS)' -o bin/ ./cmd/...
 
 PUSH ?=
 image: ## Container images for amd64 and arm64 with their bills of materials, into bin/image/ (PUSH=registry/repo pushes them)

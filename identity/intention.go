@@ -147,7 +147,7 @@ func (m HTTPMatch) String() string {
 
 var (
 	httpMethod    = regexp.MustCompile(`^[A-Z][A-Z_-]{0,23}$`)
-	headerName    = regexp.MustCompile(`^[a-z0-9][a-z0-9_.-]{0,127}$`)
+	headerName    = regexp.MustCompile(`^[a-z0-9][a-z0-9_.-]*$`)
 	percentEscape = regexp.MustCompile(`%[0-9a-fA-F]{2}|%[uU][0-9a-fA-F]{4}`)
 )
 
@@ -178,7 +178,7 @@ func (m HTTPMatch) normalized() (HTTPMatch, error) {
 	for _, h := range m.Headers {
 		h.Name, h.Value = strings.ToLower(h.Name), strings.TrimSpace(h.Value)
 		switch {
-		case !headerName.MatchString(h.Name):
+		case len(h.Name) > 128 || !headerName.MatchString(h.Name):
 			return m, fmt.Errorf("header %.40q: want a name such as x-tenant", h.Name)
 		case !plainText(h.Value):
 			return m, fmt.Errorf("header %s: its value has control characters or is not UTF-8", h.Name)

@@ -39,7 +39,7 @@ reaches this listener acts under your name. On a shared machine add --same-user,
 The proxy waits for an absent agent. Without the agent, the last SVID and rules count until the SVID ends. SIGTERM or
 SIGINT closes the listeners and lets open connections finish for --drain; a second signal closes them.
 
-The proxy uses one core, which costs the least CPU time. If that core is busy, set GOMAXPROCS in its environment.`,
+The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment.`,
 		Example: `  countersign-agent proxy --inbound :8443=127.0.0.1:8080
   countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db
   countersign-agent proxy --outbound unix:/run/web/.s.PGSQL.5432=db.shop:8443,spiffe://example.org/db
@@ -166,7 +166,7 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	if _, err := p.Endpoint(); errors.Is(err, identity.ErrInvalid) {
 		return nil, err
 	}
-	// With a second processor, the scheduler wakes another thread for most messages, which then finds nothing to do.
+	// A proxy stands beside every program. Its threads and caches must not grow with the machine's cores.
 	if os.Getenv("GOMAXPROCS") == "" {
 		runtime.GOMAXPROCS(1)
 	}

@@ -42,7 +42,10 @@ func products() []product {
 			Name: "countersign", Title: "Countersign member: certificate authority and workload identity server",
 			User: "65532:65532", Roots: true, Tags: "aws,gcp,azure",
 		},
-		{Name: "countersign-agent", Title: "Countersign node agent: SPIFFE Workload API and CSI driver", User: "0:0"},
+		{
+			Name: "countersign-agent", Title: "Countersign node agent: SPIFFE Workload API and CSI driver",
+			User: "0:0", Tags: "grpcnotrace",
+		},
 	}
 }
 

@@ -147,7 +147,8 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 
 // build makes the binaries as make build does, and the program that stands in for a large node.
 func (b *bench) build(ctx context.Context) error {
-	if err := os.Setenv("CGO_ENABLED", "0"); err != nil {
+	if err := errors.Join(os.Setenv("CGO_ENABLED", "0"),
+		os.Setenv("GOFLAGS", os.Getenv("GOFLAGS")+" -trimpath -tags=grpcnotrace")); err != nil {
 		return fmt.Errorf("building: %w", err)
 	}
 	if err := cluster.Build(ctx, b.root, b.bin, false); err != nil {

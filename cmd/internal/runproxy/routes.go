@@ -37,14 +37,15 @@ func (a address) String() string {
 }
 
 var (
-	hostName  = regexp.MustCompile(`^[A-Za-z0-9_.-]{0,254}$`)
+	hostName  = regexp.MustCompile(`^[A-Za-z0-9_.-]*$`)
 	routeName = regexp.MustCompile(`^[A-Z][A-Z0-9]{0,31}$`) // without _, so that DB_PORT cannot collide with DB's port
 )
 
 func parseAddress(s string) (address, error) {
 	host, port, err := net.SplitHostPort(s)
 	n, badPort := strconv.ParseUint(port, 10, 16)
-	if _, notIP := netip.ParseAddr(host); err != nil || badPort != nil || notIP != nil && !hostName.MatchString(host) {
+	if _, notIP := netip.ParseAddr(host); err != nil || badPort != nil || len(host) > 254 ||
+		notIP != nil && !hostName.MatchString(host) {
 		return address{}, fmt.Errorf("address %.80q: want host:port, such as 127.0.0.1:8080 or [::1]:8080", s)
 	}
 	return address{host: host, port: uint16(n)}, nil
