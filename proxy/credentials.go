@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
@@ -108,7 +109,7 @@ func (c *credentials) verify(chain []*x509.Certificate) (*peer, error) {
 }
 
 func (c *credentials) verifySignatures(chain []*x509.Certificate, now time.Time) (*peer, error) {
-	id, paths, err := x509svid.Verify(chain, c.bundles, x509svid.WithTime(now))
+	id, paths, err := x509svid.Verify(c.anchored(chain), c.bundles, x509svid.WithTime(now))
 	switch {
 	case !id.IsZero() && !c.domains[id.TrustDomain()]:
 		return nil, fmt.Errorf("%w: %s", errNotFederated, id.TrustDomain())
@@ -127,6 +128,29 @@ func (c *credentials) verifySignatures(chain []*x509.Certificate, now time.Time)
 		}
 	}
 	return p, c.stillTrusts(p)
+}
+
+// anchored drops the intermediates that do not descend from the leaf's bundle, using trusted keys only. Package x509
+// searches upwards, so a stranger's intermediates that sign each other would cost 100 checks with a key of his choice.
+func (c *credentials) anchored(chain []*x509.Certificate) []*x509.Certificate {
+	if len(chain) <= 2 {
+		return chain // nothing to search
+	}
+	id, _ := x509svid.IDFromCert(chain[0])
+	bundle, ok := c.bundles.Get(id.TrustDomain())
+	if !ok {
+		return chain[:1]
+	}
+	kept, rest := []*x509.Certificate{chain[0]}, slices.Clone(chain[1:])
+	for signers := bundle.X509Authorities(); len(signers) > 0; signers = signers[1:] {
+		for i, cert := range rest {
+			if cert != nil && bytes.Equal(cert.RawIssuer, signers[0].RawSubject) &&
+				cert.CheckSignatureFrom(signers[0]) == nil {
+				kept, signers, rest[i] = append(kept, cert), append(signers, cert), nil
+			}
+		}
+	}
+	return kept
 }
 
 // stillTrusts checks what must hold for as long as a connection is open. The peer's certificate and its root may end
