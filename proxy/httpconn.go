@@ -22,7 +22,6 @@ import (
 
 const (
 	httpIdleTimeout = 10 * time.Minute // without a request
-	closeTimeout    = 30 * time.Second // for close_notify, behind an answer that the client has not read yet
 	maxStreams      = 250
 	streamWindow    = 256 << 10 // of an answer that waits for a slow client
 	maxAnswerHead   = 1 << 20
@@ -112,7 +111,7 @@ func (h *httpConn) Read(p []byte) (int, error) {
 	case err == nil, errors.Is(err, os.ErrDeadlineExceeded):
 		h.tried.Store(true)
 		h.moved.Store(true)
-	case err == io.EOF:
+	case err == io.EOF, err == errTruncated: // HTTP itself shows whether a request is complete
 		h.conn.halfClosed(&h.moved)
 		h.http1.clientEnded()
 	default:
@@ -146,8 +145,7 @@ func (h *httpConn) finish() {
 		h.conn.finish(false)
 		return
 	}
-	limit := time.AfterFunc(closeTimeout, h.conn.abort)
-	defer limit.Stop()
+	h.conn.halfClosed(&h.moved) // close_notify may wait behind an answer that the client has not read yet
 	_ = h.CloseWrite()
 	h.awaitSent()
 	h.conn.finish(true)

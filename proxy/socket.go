@@ -215,9 +215,14 @@ func (s *socket) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// awaitSent waits until the kernel has sent what was written, because a reset discards the rest.
+// awaitSent is flush for at most lastWords.
 func (s *socket) awaitSent() {
 	_ = s.SetWriteDeadline(time.Now().Add(lastWords))
+	s.flush()
+}
+
+// flush waits until the kernel has sent what was written, because a reset discards the rest.
+func (s *socket) flush() {
 	_ = s.raw.Write(func(fd uintptr) bool {
 		if unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, 1) != nil {
 			return true

@@ -15,6 +15,7 @@ type stream interface {
 	CloseWrite() error
 	SetWriteDeadline(time.Time) error
 	awaitSent()
+	flush()
 }
 
 // tunnel copies bytes in both directions, each until its own end.
@@ -54,7 +55,10 @@ func (t *tunnel) run(to, from stream, ended func(error)) {
 	case readErr == io.EOF:
 		_ = to.CloseWrite() // if that side is gone, the other direction learns how it went
 	default:
-		to.awaitSent()
+		// The sender may have closed in good faith, only without close_notify. So the reader can take its time, as in
+		// plain TCP. If it writes instead, the other direction fails and sets a deadline.
+		t.conn.halfClosed(&t.moved)
+		to.flush()
 		t.conn.abort()
 	}
 	if !t.oneEnded.Swap(true) {
