@@ -152,7 +152,13 @@ var (
 )
 
 // Rules are readable by every reader and are sent to workloads, so they must not hold the values of these headers.
-var credentialHeaders = []string{"authorization", "proxy-authorization", "cookie"}
+var credentialHeaders = []string{"authorization", "cookie"}
+
+// The proxy removes these headers or writes them anew after its decision, so a rule about one would not hold.
+var hopHeaders = []string{
+	"connection", "content-length", "http2-settings", "keep-alive", "proxy-authenticate", "proxy-authorization",
+	"proxy-connection", "te", "trailer", "transfer-encoding",
+}
 
 func (m HTTPMatch) normalized() (HTTPMatch, error) {
 	if m.Method = strings.ToUpper(m.Method); m.Method == "*" {
@@ -182,6 +188,10 @@ func (m HTTPMatch) normalized() (HTTPMatch, error) {
 			return m, fmt.Errorf("header %.40q: want a name such as x-tenant", h.Name)
 		case !plainText(h.Value):
 			return m, fmt.Errorf("header %s: its value has control characters or is not UTF-8", h.Name)
+		case slices.Contains(hopHeaders, h.Name):
+			return m, fmt.Errorf("header %s does not pass the proxy as it was sent: match another one", h.Name)
+		case h.Name == "host" && h.Value != "" && HostName(h.Value) == "":
+			return m, fmt.Errorf("host %.80q: want one name without a star, such as db.shop or db.shop:8080", h.Value)
 		case h.Value != "" && slices.Contains(credentialHeaders, h.Name):
 			return m, fmt.Errorf("header %s: rules are not secret; leave out the value to match its presence", h.Name)
 		case slices.ContainsFunc(headers, func(o HeaderMatch) bool { return o.Name == h.Name }):
@@ -196,6 +206,25 @@ func (m HTTPMatch) normalized() (HTTPMatch, error) {
 
 func plainText(s string) bool {
 	return utf8.ValidString(s) && !strings.ContainsFunc(s, unicode.IsControl)
+}
+
+// HostName returns the value of a Host header without its port and final dot. It returns "" if servers disagree about
+// which host the value names, as with a:1:2 or a,b.
+func HostName(host string) string {
+	if name, ok := strings.CutSuffix(strings.TrimRight(host, "0123456789"), ":"); ok {
+		host = name
+	}
+	host = strings.TrimSuffix(host, ".")
+	inner, signs := host, "-._"
+	if strings.HasPrefix(host, "[") && strings.HasSuffix(host, "]") {
+		inner, signs = host[1:len(host)-1], ":."
+	}
+	if strings.HasSuffix(host, ".") || strings.ContainsFunc(inner, func(r rune) bool {
+		return (r|0x20 < 'a' || r|0x20 > 'z') && (r < '0' || r > '9') && !strings.ContainsRune(signs, r)
+	}) {
+		return ""
+	}
+	return host
 }
 
 // DecodePath decodes a URL path as it was sent. plain is false if servers disagree about which resource the path

@@ -44,6 +44,18 @@ func TestDecodePath(t *testing.T) {
 	}
 }
 
+func TestHostName(t *testing.T) {
+	for host, want := range map[string]string{
+		"a": "a", "A-1.b_2.:80": "A-1.b_2", "a:": "a", "192.0.2.1": "192.0.2.1", "[::1]": "[::1]", "[::1]:80": "[::1]",
+		"": "", ":80": "", "a:80:80": "", "a:80@b": "", "a:80,b": "", "a:b": "", "a,b": "", "a..": "", "[": "",
+		"[::1]a": "", "::1": "", "%61": "",
+	} {
+		if got := HostName(host); got != want {
+			t.Errorf("%q: got %q, want %q", host, got, want)
+		}
+	}
+}
+
 func TestNormalizeIntention(t *testing.T) {
 	domain := spiffeid.RequireTrustDomainFromString("a.org")
 	good := Intention{
@@ -70,6 +82,8 @@ func TestNormalizeIntention(t *testing.T) {
 		"at the most 8192":   func(r *Intention) { r.HTTP = []HTTPMatch{{Path: strings.Repeat("/a", 5000)}} },
 		"given twice":        func(r *Intention) { r.HTTP = header(HeaderMatch{"A", "1"}, HeaderMatch{"a", "2"}) },
 		"are not secret":     func(r *Intention) { r.HTTP = header(HeaderMatch{"Authorization", "s3cret"}) },
+		"does not pass":      func(r *Intention) { r.HTTP = header(HeaderMatch{"Transfer-Encoding", "chunked"}) },
+		"without a star":     func(r *Intention) { r.HTTP = header(HeaderMatch{"Host", "*.shop"}) },
 		"note:":              func(r *Intention) { r.Note = "a\x1b[2J" },
 	} {
 		r := good

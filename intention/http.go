@@ -95,7 +95,7 @@ func (r *Request) mayUse(method string) bool {
 func (r *Request) hasExactly(h identity.HeaderMatch) (found bool) {
 	if h.Name == "host" {
 		return r.host != "" && (h.Value == "" || strings.EqualFold(r.host, h.Value) ||
-			strings.EqualFold(hostName(r.host), h.Value))
+			strings.EqualFold(identity.HostName(r.host), h.Value))
 	}
 	for name, values := range r.header {
 		if !similarName(name, h.Name) {
@@ -114,7 +114,7 @@ func (r *Request) hasExactly(h identity.HeaderMatch) (found bool) {
 // mayHave reports whether a server could find the value in the header, in any line or list element.
 func (r *Request) mayHave(h identity.HeaderMatch) bool {
 	if h.Name == "host" {
-		return h.Value == "" || strings.EqualFold(hostName(r.host), hostName(h.Value))
+		return h.Value == "" || r.mayAddress(identity.HostName(h.Value))
 	}
 	for name, values := range r.header {
 		if !similarName(name, h.Name) {
@@ -134,12 +134,29 @@ func (r *Request) mayHave(h identity.HeaderMatch) bool {
 	return false
 }
 
-// hostName removes a port and a final dot.
-func hostName(host string) string {
-	if i := strings.LastIndexByte(host, ':'); i > strings.LastIndexByte(host, ']') {
-		host = host[:i]
+// mayAddress reports whether a server could take the request as one for this host. Many believe the forwarding headers
+// of a caller on loopback, which the proxy is.
+func (r *Request) mayAddress(want string) bool {
+	mayBe := func(host string) bool {
+		name := identity.HostName(host)
+		return host != "" && (name == "" || strings.EqualFold(name, want))
 	}
-	return strings.TrimSuffix(host, ".")
+	for name, values := range r.header {
+		bare := similarName(name, "x-forwarded-host")
+		if !bare && !similarName(name, "forwarded") {
+			continue
+		}
+		for _, v := range values {
+			for element := range strings.FieldsFuncSeq(v, func(r rune) bool { return r == ',' || r == ';' }) {
+				key, value, _ := strings.Cut(element, "=")
+				if bare && mayBe(strings.TrimSpace(element)) ||
+					strings.EqualFold(strings.TrimSpace(key), "host") && mayBe(strings.Trim(value, `" `)) {
+					return true
+				}
+			}
+		}
+	}
+	return mayBe(r.host)
 }
 
 // similarName compares header names as CGI does, which ignores case and turns punctuation into underscores.

@@ -97,6 +97,10 @@ func TestDecide(t *testing.T) {
 		{"allow; deny x-a=b", "GET / X_a=c,B", "1", ReasonDenied},
 		{"allow; deny x-a=b", "GET / X-A=bb", "0", ReasonAllowed},
 		{"allow host=db.shop", "GET /", "0", ReasonAllowed},
+		{"allow; deny host=a", "GET / X-Forwarded-Host=b,c:80 Forwarded=for=a;host=b", "0", ReasonAllowed},
+		{"allow; deny host=a", "GET / X_Forwarded_Host=b,A:80", "1", ReasonDenied},
+		{"allow; deny host=a", `GET / Forwarded=for=b;Host="a:80"`, "1", ReasonDenied},
+		{"allow host=a", "GET / X-Forwarded-Host=a", "", ReasonNoRule},
 		{"allow host=db", "GET /", "", ReasonNoRule},
 		{"allow; deny host=db.shop", "GET /", "1", ReasonDenied},
 	} {

@@ -96,6 +96,11 @@ func TestRequestsAsTheProgramGetsThem(t *testing.T) {
 		request("GET /orders/7", "Connection: Upgrade", "Upgrade: h2c"): "200 GET /orders/7 db map[] ",
 		request("GET /orders/7", "X-Forwarded-Client-Cert: URI=x"):      "200 GET /orders/7 db map[] ",
 
+		"GET /orders/7 HTTP/1.1\r\nHost: admin:80:80\r\n\r\n":     denied,
+		"GET /orders/7 HTTP/1.1\r\nHost: db:80@admin\r\n\r\n":     "400",
+		request("GET http://db:80@admin/orders/7"):                denied,
+		request("GET /orders/7", "X-Forwarded-Host: a, admin:80"): denied,
+
 		// The forms of request smuggling.
 		request(post, "Content-Length: 3", chunked) + "1\r\na\r\n0\r\n\r\n": "200 " + post + " db map[] map[] a",
 		request(post, "Content-Length: 1", "Content-Length: 2") + "ab":      "400",
