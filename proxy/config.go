@@ -81,6 +81,9 @@ type Limits struct {
 	HeaderBytes      int           // of the head of a request, where HTTP is parsed
 	// HalfCloseTimeout ends a connection that one side has closed and on which the other has sent nothing since.
 	HalfCloseTimeout time.Duration
+	// PeerGrace is how long a connection may outlast the SVID that its peer showed. It also ends the connections of
+	// peers that have renewed theirs, because TLS 1.3 cannot show a new one. Zero: no limit.
+	PeerGrace time.Duration
 	// Drain is how long Run lets open connections finish after its context has ended. Negative: not at all.
 	Drain time.Duration
 }
@@ -128,7 +131,7 @@ func (c *Config) check() error {
 		}
 	}
 	if l := c.Limits; min(l.Connections, l.PerSource, l.Handshakes, l.HeaderBytes) < 0 ||
-		min(l.HandshakeTimeout, l.DialTimeout, l.HeaderTimeout, l.HalfCloseTimeout) < 0 {
+		min(l.HandshakeTimeout, l.DialTimeout, l.HeaderTimeout, l.HalfCloseTimeout, l.PeerGrace) < 0 {
 		bad("a limit or timeout is negative: leave it out for its default")
 	}
 	return errors.Join(faults...)

@@ -36,6 +36,7 @@ type conn struct {
 	sockets   []*socket
 	exchanges map[*exchange]struct{}
 	idle      *time.Timer // runs once one direction has ended
+	grace     *time.Timer // for Limits.PeerGrace
 }
 
 func refusal(reason string) intention.Decision { return intention.Decision{Reason: reason} }
@@ -52,6 +53,9 @@ func (c *conn) decide(s *state, r *intention.Request, now time.Time) intention.D
 	if peer := c.peer.Load(); peer != nil {
 		if err := s.creds.stillTrusts(peer); err != nil {
 			return refusal(err.Error())
+		}
+		if grace := c.p.cfg.Limits.PeerGrace; grace > 0 && now.Sub(peer.until) >= grace {
+			return refusal(reasonPeerEnded)
 		}
 	}
 	if c.service.Outbound {
@@ -90,6 +94,7 @@ func (p *Proxy) admit(c *conn) (d, shadow intention.Decision) {
 	c.sockets = append(make([]*socket, 0, 2), c.client)
 	p.conns[c] = struct{}{}
 	p.countOpen(c, 1)
+	c.watchPeer(now)
 	return d, shadow
 }
 
@@ -124,6 +129,7 @@ func (c *conn) review(s *state, now time.Time) {
 		c.cut(d)
 		return
 	}
+	c.watchPeer(now)
 	if !c.parsed {
 		return
 	}
@@ -137,12 +143,35 @@ func (c *conn) review(s *state, now time.Time) {
 	}
 }
 
+// watchPeer arranges a review for the end of Limits.PeerGrace. Each review does so anew, as the clock may have been
+// set.
+func (c *conn) watchPeer(now time.Time) {
+	peer, grace := c.peer.Load(), c.p.cfg.Limits.PeerGrace
+	if peer == nil || grace == 0 {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch left := peer.until.Add(grace).Sub(now); {
+	case c.closed:
+	case c.grace == nil:
+		c.grace = time.AfterFunc(left, c.reviewNow)
+	default:
+		c.grace.Reset(left)
+	}
+}
+
+func (c *conn) reviewNow() { c.review(c.p.state.Load(), c.p.cfg.Now()) }
+
 // takeSockets marks the connection as closed. Only its first caller gets the sockets.
 func (c *conn) takeSockets() []*socket {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.idle != nil {
 		c.idle.Stop()
+	}
+	if c.grace != nil {
+		c.grace.Stop()
 	}
 	all := c.sockets
 	c.closed, c.sockets = true, nil

@@ -50,7 +50,7 @@ func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
 		return
 	}
 	// A review during the handshake did not know the peer yet.
-	c.review(p.state.Load(), p.cfg.Now())
+	c.reviewNow()
 	t := &tunnel{conn: c, peerEnded: func(err error) { c.explainEnd(to, server.heard, err) }}
 	t.start(server, s)
 }

@@ -21,6 +21,7 @@ const (
 	reasonNotFederated = "the peer's trust domain is not federated"
 	reasonRevoked      = "the peer's authority is revoked"
 	reasonBadSVID      = "the peer's certificate is not a valid X.509-SVID"
+	reasonPeerEnded    = "the SVID that the peer showed has ended"
 	reasonHandshake    = "the TLS handshake failed"
 	reasonPlaintext    = "the client did not speak TLS"
 	reasonLimit        = "too many connections"

@@ -270,3 +270,20 @@ func TestStuckLogHoldsUpNoCut(t *testing.T) {
 	go w.setRules()
 	wantBroken(t, a, b)
 }
+
+func TestPeerGrace(t *testing.T) {
+	w := newWorld(t, func(c *Config) { c.Limits.PeerGrace = time.Hour })
+	short := w.ca.issue(web, lasting(time.Hour))
+	client, program := w.through(w.dialTLS(w.tlsWith(short)))
+	fresh, itsProgram := w.through(w.dialTLS(w.as(web)))
+	pastTheEnd := func(d time.Duration) {
+		w.ahead.Store(int64(time.Until(short.Certificates[0].NotAfter) + d))
+		w.setRules(allow(web))
+	}
+	pastTheEnd(time.Minute)
+	pass(t, client, program, "still here")
+	pastTheEnd(time.Hour - 50*time.Millisecond)
+	wantBroken(t, client, program)
+	w.awaitDenial(identity.TrafficCut, reasonPeerEnded)
+	pass(t, fresh, itsProgram, "still here")
+}

@@ -146,6 +146,8 @@ func (p *proxyFlags) flags(cmd *cobra.Command, logLevel string) {
 	f.DurationVar(&l.HeaderTimeout, "header-timeout", def.HeaderTimeout, "for a request's head, where HTTP is parsed")
 	f.DurationVar(&l.HalfCloseTimeout, "half-close-timeout", def.HalfCloseTimeout,
 		"for silence on a connection that one side has closed")
+	f.DurationVar(&l.PeerGrace, "peer-grace", 0,
+		"cut a connection this long after the end of the SVID that its peer showed, renewed or not (default never)")
 	f.DurationVar(&l.Drain, "drain", def.Drain, "how long open connections may go on at the end; 0 closes them at once")
 	f.StringVar(&p.log.Level, "log", logLevel, "debug, info, warn or error")
 	f.StringVar(&p.log.Format, "log-format", "text", "text or json")
