@@ -20,6 +20,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -183,7 +184,7 @@ func (s *Service) ListIntentions(ctx context.Context,
 	for after := req.PageToken; ctx.Err() == nil; {
 		page, next := s.cfg.State.Intentions(after, maxPage)
 		for _, r := range page {
-			if !overlap(names.from, r.From) || !overlap(names.to, r.To) ||
+			if !intention.Overlap(names.from, r.From) || !intention.Overlap(names.to, r.To) ||
 				!strings.HasPrefix(r.ManagedBy, req.ManagedBy) {
 				continue
 			}
@@ -218,8 +219,6 @@ func parseFilter(from, to string) (f filter, err error) {
 	f = filter{parse("from", from), parse("to", to)}
 	return f, err
 }
-
-func overlap(a, b identity.Pattern) bool { return a.Matches(string(b)) || b.Matches(string(a)) }
 
 // Examine warns before the store refuses new rules.
 func (s *Service) Examine(_ context.Context, x *checkup.Report) {

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
 )
 
 const (
@@ -28,18 +29,18 @@ func (s *Service) relationsOf(r *identity.Intention) (out relations) {
 	for _, o := range s.cfg.State.IntentionsBetween(string(r.From), string(r.To), maxCompared) {
 		var list *[]string
 		switch {
-		case o.ID == r.ID || o.Shadow || o.Expired(now) || !sharePort(r, o):
+		case o.ID == r.ID || o.Shadow || o.Expired(now) || !intention.SharePort(r, o):
 		case r.Action == identity.Deny:
-			if o.Action == identity.Allow && covers(r, o) {
+			if o.Action == identity.Allow && intention.Covers(r, o) {
 				list = &out.contradicts
 			}
 		case o.Action == identity.Allow:
 			if len(r.HTTP) > 0 && len(o.HTTP) == 0 {
 				list = &out.openedBy
 			}
-		case covers(o, r):
+		case intention.Covers(o, r):
 			list = &out.beatenBy
-		case shareRequest(r, o):
+		case intention.ShareRequest(r, o):
 			list = &out.limitedBy
 		}
 		if list != nil && len(*list) < maxNamed {
@@ -76,7 +77,7 @@ func (s *Service) warnings(r *identity.Intention) (out []string) {
 	if r.Action == identity.Allow {
 		out = append(out, s.sourceWarnings(string(r.From))...)
 	}
-	return out
+	return append(out, literalWarnings(r.HTTP)...)
 }
 
 // sourceWarnings warns of a source whose certificates no proxy can verify.
@@ -88,44 +89,21 @@ func (s *Service) sourceWarnings(from string) []string {
 	return []string{"there is no federation with " + td + ", so proxies refuse its certificates whatever the rules say"}
 }
 
-func sharePort(a, b *identity.Intention) bool {
-	return len(a.Ports) == 0 || len(b.Ports) == 0 ||
-		slices.ContainsFunc(a.Ports, func(p uint16) bool { return slices.Contains(b.Ports, p) })
-}
+var usualMethods = []string{"", "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT", "TRACE"}
 
-func shareRequest(a, b *identity.Intention) bool {
-	for _, x := range a.HTTP {
-		for _, y := range b.HTTP {
-			if (x.Method == "" || y.Method == "" || x.Method == y.Method) &&
-				(coversPath(x.Path, y.Path) || coversPath(y.Path, x.Path)) {
-				return true
-			}
+// literalWarnings finds what other tools take for wildcards. Here it is plain text, so such a deny denies nothing.
+func literalWarnings(matches []identity.HTTPMatch) (out []string) {
+	for _, m := range matches {
+		if !slices.Contains(usualMethods, m.Method) {
+			out = append(out, m.Method+" is no usual method, and matches only itself: leave it out to match any")
+		}
+		if strings.Contains(m.Path, "{") || strings.Contains(m.Path, "/:") {
+			out = append(out, fmt.Sprintf("path %.80q is taken literally: the only wildcard is a final /*", m.Path))
+		}
+		if slices.ContainsFunc(m.Headers, func(h identity.HeaderMatch) bool { return strings.Contains(h.Value, "*") }) {
+			out = append(out, "a star in a header's value is taken literally: leave out the value to match any")
 		}
 	}
-	return len(a.HTTP) == 0 || len(b.HTTP) == 0
+	slices.Sort(out)
+	return slices.Compact(out)
 }
-
-// covers reports whether a matches all that b matches. It may miss a different spelling of a path.
-func covers(a, b *identity.Intention) bool {
-	return a.From.Matches(string(b.From)) && a.To.Matches(string(b.To)) &&
-		coversEach(a.Ports, b.Ports, func(x, y uint16) bool { return x == y }) &&
-		coversEach(a.HTTP, b.HTTP, coversMatch)
-}
-
-// coversEach compares two lists of alternatives. An empty list stands for everything.
-func coversEach[T any](a, b []T, covers func(x, y T) bool) bool {
-	missed := func(y T) bool { return !slices.ContainsFunc(a, func(x T) bool { return covers(x, y) }) }
-	return len(a) == 0 || len(b) > 0 && !slices.ContainsFunc(b, missed)
-}
-
-func coversMatch(a, b identity.HTTPMatch) bool {
-	for _, h := range a.Headers {
-		implies := func(o identity.HeaderMatch) bool { return o == h || o.Name == h.Name && h.Value == "" }
-		if !slices.ContainsFunc(b.Headers, implies) {
-			return false
-		}
-	}
-	return (a.Method == "" || a.Method == b.Method) && coversPath(a.Path, b.Path)
-}
-
-func coversPath(a, b string) bool { return a == "" || identity.Pattern(a).Matches(b) }
