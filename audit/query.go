@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
@@ -34,6 +35,13 @@ func (f *Filter) empty() bool {
 		f.Who == "" && f.Subject == ""
 }
 
+// mayMatch rules out most lines of other actions, at a small part of the cost of parsing them.
+func (f *Filter) mayMatch(line []byte) bool {
+	return len(f.Actions) == 0 || slices.ContainsFunc(f.Actions, func(a Action) bool {
+		return bytes.Contains(line, []byte(a))
+	})
+}
+
 // Match reports whether the filter selects a record.
 func (f *Filter) Match(r *Record) bool {
 	if !f.Since.IsZero() && r.Time.Before(f.Since) || !f.Until.IsZero() && !r.Time.Before(f.Until) {
@@ -62,6 +70,14 @@ type Query struct {
 	Filter
 	Tail   int  // return only this many of the newest records, at most 10,000; 0: all
 	Follow bool // keep returning new records
+	// Cursor, if set, says where to begin, and Query advances it. It cannot be combined with Tail.
+	Cursor *Cursor
+}
+
+// Cursor lets one query continue another that was interrupted.
+type Cursor struct {
+	Sequence uint64 // of the last record that was read, whether it matched or not
+	Damaged  bool   // among the lines that were read, one was changed, unreadable or missing
 }
 
 // MaxTail bounds Query.Tail.
@@ -81,7 +97,10 @@ func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) err
 	if q.Tail < 0 || q.Tail > MaxTail {
 		return fmt.Errorf("%w: the newest %d records: at the most %d", identity.ErrInvalid, q.Tail, MaxTail)
 	}
-	r := &reader{l: l, filter: &q.Filter, ctx: ctx}
+	r := &reader{l: l, filter: &q.Filter, ctx: ctx, cursor: q.Cursor}
+	if q.Cursor != nil {
+		r.after = q.Cursor.Sequence
+	}
 	r.more = l.durable.Changed()
 	r.current, r.size = l.files.end()
 	var err error
@@ -109,6 +128,10 @@ type reader struct {
 	size    int64
 	at      uint64 // the file in which follow resumes
 	offset  int64
+
+	cursor   *Cursor
+	after    uint64            // the cursor's sequence at the start
+	previous [sha256.Size]byte // the hash of the line before; zero before the first
 }
 
 // list returns the files to read, the current one last.
@@ -127,8 +150,12 @@ func (r *reader) all(f func([]byte) error) error {
 		return err
 	}
 	for i, first := range files {
+		if i+1 < len(files) && files[i+1] <= r.after {
+			continue
+		}
 		if !r.filter.Since.IsZero() && i+1 < len(files) {
 			if t, ok := r.firstRecordTime(files[i+1]); ok && t.Add(slack).Before(r.filter.Since) {
+				clear(r.previous[:])
 				continue
 			}
 		}
@@ -239,13 +266,32 @@ func (r *reader) readFrom(first uint64, offset, limit int64, f func([]byte) erro
 }
 
 func (r *reader) pass(line []byte, f func([]byte) error) error {
+	if r.cursor != nil && !r.advance(line) || !r.filter.mayMatch(line) {
+		return nil
+	}
 	if !r.filter.empty() {
 		rec, err := Parse(line)
+		if err != nil && r.cursor != nil {
+			r.cursor.Damaged = true
+		}
 		if err != nil || !r.filter.Match(rec) {
 			return nil
 		}
 	}
 	return f(line)
+}
+
+// advance checks the hash chain and moves the cursor. It returns false for a line that an earlier query has read.
+func (r *reader) advance(line []byte) bool {
+	seq, prev, ok := parsePrefix(line)
+	if !ok || prev != r.previous && r.previous != [sha256.Size]byte{} {
+		r.cursor.Damaged = true
+	}
+	if r.previous = sha256.Sum256(line); !ok || seq <= r.after {
+		return false
+	}
+	r.cursor.Sequence = seq
+	return true
 }
 
 // follow streams new records, starting where the initial read ended.

@@ -18,8 +18,8 @@ import (
 
 // question is something that every member answers with a stream of T.
 type question[T any] struct {
-	own func(send func(*T) error) error
-	// other calls another member. last is the end of its previous answer, or nil.
+	// own answers here, and other calls another member. last is the end of the previous answer, or nil.
+	own   func(last *T, send func(*T) error) error
 	other func(c memberv1.RulesClient, last *T) (grpc.ServerStreamingClient[T], error)
 	// unfinished reports whether an answer with this end needs another call; nil: never.
 	unfinished func(last *T) bool
@@ -30,13 +30,20 @@ type question[T any] struct {
 func (q question[T]) askAll(ctx context.Context, cfg *Config, take func(member string, part *T)) (silent []string) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
-	ask := func(id string, answer func(send func(*T) error) error) {
-		err := answer(func(part *T) error {
-			mu.Lock()
-			defer mu.Unlock()
-			take(id, part)
-			return nil
-		})
+	ask := func(id string, answer func(last *T, send func(*T) error) error) {
+		var last *T
+		var err error
+		for more := true; more; more = err == nil && q.unfinished != nil && q.unfinished(last) {
+			previous := last
+			last = nil
+			err = answer(previous, func(part *T) error {
+				mu.Lock()
+				defer mu.Unlock()
+				last = part
+				take(id, part)
+				return nil
+			})
+		}
 		if err == nil {
 			return
 		}
@@ -51,7 +58,9 @@ func (q question[T]) askAll(ctx context.Context, cfg *Config, take func(member s
 	}
 	for _, m := range cfg.Cluster.Members() {
 		if m.ID != cfg.MemberID {
-			wg.Go(func() { ask(m.ID, func(send func(*T) error) error { return q.askOther(ctx, cfg, m, send) }) })
+			wg.Go(func() {
+				ask(m.ID, func(last *T, send func(*T) error) error { return q.askOther(ctx, cfg, m, last, send) })
+			})
 		}
 	}
 	ask(cfg.MemberID, q.own)
@@ -60,25 +69,21 @@ func (q question[T]) askAll(ctx context.Context, cfg *Config, take func(member s
 	return silent
 }
 
-func (q question[T]) askOther(ctx context.Context, cfg *Config, m peers.MemberStatus, send func(*T) error) error {
-	for last := (*T)(nil); ; {
-		conn, err := cfg.Cluster.Dial(ctx, identity.Member{ID: m.ID, Address: m.Address})
-		if err != nil {
-			return err
-		}
-		stream, err := q.other(memberv1.NewRulesClient(conn), last)
-		for last = nil; err == nil; {
-			var part *T
-			if part, err = stream.Recv(); err == nil {
-				last, err = part, send(part)
-			}
-		}
-		conn.Close()
-		if !errors.Is(err, io.EOF) {
-			return err
-		}
-		if q.unfinished == nil || !q.unfinished(last) {
+func (q question[T]) askOther(ctx context.Context, cfg *Config, m peers.MemberStatus, last *T,
+	send func(*T) error) error {
+	conn, err := cfg.Cluster.Dial(ctx, identity.Member{ID: m.ID, Address: m.Address})
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	stream, err := q.other(memberv1.NewRulesClient(conn), last)
+	for err == nil {
+		var part *T
+		if part, err = stream.Recv(); errors.Is(err, io.EOF) {
 			return nil
+		} else if err == nil {
+			err = send(part)
 		}
 	}
+	return err
 }

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -117,27 +119,43 @@ func TestTrafficOfAllMembers(t *testing.T) {
 	}
 }
 
-// A log that takes longer to read than a connection between members lasts is read in turns, and each record once.
-func TestLongLogsAreReadInTurns(t *testing.T) {
-	w := newWorld(t)
-	slow, turns := w.member("slow"), 0
+func oneConnection() audit.Event {
 	flow := identity.Flow{Kind: identity.TrafficConnection, From: home + "web", To: home + "db", Port: 1}
-	e := audit.ConnectEvent(identity.Traffic{Flow: flow, Count: 1})
-	w.record(slow, t.TempDir(), time.Hour, e, e, e, e, e)
-	query := slow.cfg.QueryAudit
-	slow.cfg.QueryAudit = func(ctx context.Context, q audit.Query, f func([]byte) error) error {
-		turns++
-		lines := turns
-		return query(ctx, q, func(line []byte) error {
-			if lines--; lines < 0 {
-				return context.DeadlineExceeded
-			}
-			return f(line)
-		})
+	return audit.ConnectEvent(identity.Traffic{Flow: flow, Count: 1})
+}
+
+// A long log is read in turns, here and at other members. Each record counts once, even if the clock was set back.
+func TestLongLogsAreReadInTurns(t *testing.T) {
+	w, e := newWorld(t), oneConnection()
+	for _, slow := range []*Service{w.Service, w.member("slow")} {
+		dir := t.TempDir()
+		for _, hours := range []time.Duration{25, 1, 2} {
+			w.record(slow, dir, hours*time.Hour, e, e)
+		}
+		query := slow.cfg.QueryAudit
+		slow.cfg.QueryAudit = func(ctx context.Context, q audit.Query, f func([]byte) error) error {
+			return query(ctx, q, func(line []byte) error { return errors.Join(f(line), context.DeadlineExceeded) })
+		}
 	}
 	a := &answer{ctx: t.Context()}
-	if err := w.ListTraffic(lastDay(), a); err != nil || a.all.Traffic[0].Count != 5 || len(a.all.Gaps) != 2 {
+	if err := w.ListTraffic(lastDay(), a); err != nil || a.all.Traffic[0].Count != 8 || len(a.all.Gaps) != 0 {
 		t.Error(&a.all, err)
+	}
+}
+
+func TestTrafficNamesADamagedLog(t *testing.T) {
+	w, dir := newWorld(t), t.TempDir()
+	w.record(w.Service, dir, time.Hour, oneConnection(), oneConnection())
+	files, _ := filepath.Glob(dir + "/audit/*.jsonl")
+	whole, err := os.ReadFile(files[0])
+	w.state.Must(err)
+	for _, word := range []string{`"connect"`, `"cXnnect"`, `"connect?`, "\"con\nect\""} {
+		w.state.Must(os.WriteFile(files[0], []byte(strings.Replace(string(whole), `"connect"`, word, 1)), 0o600))
+		a := &answer{ctx: t.Context()}
+		w.state.Must(w.ListTraffic(lastDay(), a))
+		if named := strings.Contains(fmt.Sprint(a.all.Gaps), "damaged"); named != (a.all.Traffic[0].Count < 2) {
+			t.Errorf("%s: %v", word, &a.all)
+		}
 	}
 }
 

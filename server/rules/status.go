@@ -103,7 +103,9 @@ func (s *Service) IntentionStatus(ctx context.Context,
 	defer cancel()
 	all := deliveries{numbers: map[string]int{}, rules: map[string][]progress{}}
 	resp.SilentMembers = question[memberv1.DeliveriesResponse]{
-		own: func(send func(*memberv1.DeliveriesResponse) error) error { return s.sendDeliveries(ask, send) },
+		own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
+			return s.sendDeliveries(ask, send)
+		},
 		other: func(c memberv1.RulesClient, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
 			return c.Deliveries(ctx, ask)
 		},

@@ -1,7 +1,6 @@
 package rules
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -25,7 +24,8 @@ const (
 	maxCollections = 4
 	trafficTime    = time.Hour   // for callers without a shorter deadline
 	sendTime       = time.Minute // for a caller to take the answer
-	// turnTime is how long a member reads in one call of another. Package rpc ends their connection soon after.
+	// turnTime is how long a member reads for one caller before the next has its turn. Package rpc ends a connection
+	// between members soon after.
 	turnTime = 50 * time.Second
 )
 
@@ -65,12 +65,15 @@ func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficR
 	ctx, cancel := withinDeadline(ctx, trafficTime)
 	defer cancel()
 	all = &tally{}
+	next := func(last *trafficPart) *memberv1.SeenTrafficRequest {
+		return &memberv1.SeenTrafficRequest{Since: ask.Since, From: ask.From, To: ask.To, After: last.GetMore()}
+	}
 	silent := question[trafficPart]{
-		own: func(send func(*trafficPart) error) error { return s.sendTraffic(ctx, ask, trafficTime, send) },
+		own: func(last *trafficPart, send func(*trafficPart) error) error {
+			return s.sendTraffic(ctx, next(last), send)
+		},
 		other: func(c memberv1.RulesClient, last *trafficPart) (memberv1.Rules_SeenTrafficClient, error) {
-			return c.SeenTraffic(ctx, &memberv1.SeenTrafficRequest{
-				Since: ask.Since, From: ask.From, To: ask.To, After: last.GetMore(),
-			})
+			return c.SeenTraffic(ctx, next(last))
 		},
 		unfinished: func(last *trafficPart) bool { return last.GetMore() != nil },
 	}.askAll(ctx, &s.cfg, func(member string, part *trafficPart) {
@@ -85,7 +88,7 @@ func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficR
 		gaps = append(gaps, "member "+member+": what its agents reported is missing")
 	}
 	slices.Sort(gaps)
-	return all, gaps
+	return all, slices.Compact(gaps)
 }
 
 func parseTrafficRequest(req *memberv1.SeenTrafficRequest) (filter, error) {
@@ -102,11 +105,11 @@ func (s *Service) SeenTraffic(req *memberv1.SeenTrafficRequest,
 	if _, err := s.cfg.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
 		return err
 	}
-	return s.sendTraffic(ctx, req, turnTime, stream.Send)
+	return s.sendTraffic(ctx, req, stream.Send)
 }
 
 // sendTraffic sends as much as it can read in one turn. It then says what is missing, or where to go on.
-func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequest, turn time.Duration,
+func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequest,
 	send func(*trafficPart) error) error {
 	names, err := parseTrafficRequest(req)
 	if err != nil {
@@ -114,16 +117,17 @@ func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequ
 	}
 	ctx, cancel := withinDeadline(ctx, trafficTime)
 	defer cancel()
-	r := &reading{names: names, repeats: newRepeats(), reached: s.cfg.Now().Add(-req.Since.AsDuration())}
+	since := s.cfg.Now().Add(-req.Since.AsDuration())
+	r := &reading{names: names, repeats: newRepeats(), reached: since}
 	end := &trafficPart{}
 	if req.After != nil {
-		r.after, r.reached = req.After.Sequence, req.After.Time.AsTime()
+		r.cursor.Sequence, r.reached = req.After.Sequence, req.After.Time.AsTime()
 	} else if start := s.logStart(ctx); start.After(r.reached) {
 		end.Gaps = append(end.Gaps, "its audit log reaches back only to "+start.UTC().Format(time.RFC3339))
 	}
-	switch err := s.scan(ctx, turn, r); {
+	switch err := s.scan(ctx, since, r); {
 	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil:
-		end.More = &memberv1.LogPosition{Sequence: max(r.after, r.sequence), Time: api.TimeToWire(r.reached)}
+		end.More = &memberv1.LogPosition{Sequence: r.cursor.Sequence, Time: api.TimeToWire(r.reached)}
 	case errors.Is(err, context.DeadlineExceeded):
 		end.Gaps = append(end.Gaps, "it had no time to read its audit log beyond "+r.reached.UTC().Format(time.RFC3339)+
 			": give a longer --timeout or a shorter --since")
@@ -131,6 +135,9 @@ func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequ
 		end.Gaps = append(end.Gaps, "it keeps no audit files (audit.file.off), so what its agents reported is missing")
 	case err != nil:
 		end.Gaps = append(end.Gaps, "it cannot read all of its audit log: "+err.Error())
+	}
+	if r.cursor.Damaged {
+		end.Gaps = append(end.Gaps, "its audit log is damaged, so traffic may be missing: run countersign audit verify")
 	}
 	err = r.sums.send(nil, func(part []*meshv1.Traffic, gaps []string) error {
 		return send(&trafficPart{Traffic: part, Gaps: gaps})
@@ -162,17 +169,14 @@ func (s *Service) logStart(ctx context.Context) (start time.Time) {
 // reading is one turn of reading the audit log.
 type reading struct {
 	names   filter
-	after   uint64 // the last record of the previous turn
 	repeats *repeats
 	sums    tally
-
-	lines    int
-	sequence uint64    // of the last record that was parsed
-	reached  time.Time // its time; at first, the time from which to read
+	cursor  audit.Cursor
+	reached time.Time // of the last connect record; at first, the time from which to read
 }
 
-func (s *Service) scan(ctx context.Context, turn time.Duration, r *reading) error {
-	ctx, cancel := context.WithTimeout(ctx, turn)
+func (s *Service) scan(ctx context.Context, since time.Time, r *reading) error {
+	ctx, cancel := context.WithTimeout(ctx, turnTime)
 	defer cancel()
 	select {
 	case s.scans <- struct{}{}:
@@ -180,23 +184,16 @@ func (s *Service) scan(ctx context.Context, turn time.Duration, r *reading) erro
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	since := r.reached
-	if r.after != 0 {
-		since = since.Add(-time.Minute) // records are not exactly in the order of their times
-	}
-	return s.cfg.QueryAudit(ctx, audit.Query{Filter: audit.Filter{Since: since}}, r.add)
+	connects := audit.Filter{Since: since, Actions: []audit.Action{audit.Connect}}
+	return s.cfg.QueryAudit(ctx, audit.Query{Filter: connects, Cursor: &r.cursor}, r.add)
 }
 
-// add parses the connect records, and enough of the others to know how far it has come.
 func (r *reading) add(line []byte) error {
-	if r.lines++; r.lines%1000 != 0 && !bytes.Contains(line, []byte(`"`+audit.Connect+`"`)) {
-		return nil
-	}
 	record, err := audit.Parse(line)
-	if err != nil || record.Seq <= r.after {
+	if err != nil {
 		return err
 	}
-	r.sequence, r.reached = record.Seq, record.Time
+	r.reached = record.Time
 	t, ok := audit.TrafficOf(&record.Event)
 	if ok && r.names.to.Matches(t.To) && (r.names.from.Matches(t.From) || t.From == identity.Folded) &&
 		!r.repeats.seen(record.Who.ID, record.Details.Get(audit.ReportKey), t.Flow) {
