@@ -248,6 +248,9 @@ func (f *onceFlag) Set(text string) error {
 	if *f.value != "" {
 		return errors.New("it can be given only once")
 	}
+	if text == "" { // probably an unset variable, which must not widen a filter to everything
+		return errors.New("it is empty")
+	}
 	*f.value = text
 	return nil
 }

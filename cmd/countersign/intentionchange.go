@@ -190,7 +190,7 @@ func intentionCreate(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "create", Short: "Create an intention, or apply a file of them", Args: cobra.NoArgs,
 		Long: `Create one rule from the flags, or with -f make the changes that simulate shows for the same file.
-The whole file is checked first. The changes are then made one by one: denies, then allows, then deletions.
+The whole file is checked first. The changes are then made one by one, in an order that opens nothing by accident.
 After a failure, the same command makes the rest.
 
 ` + ruleFileHelp,

@@ -23,7 +23,8 @@ import (
 )
 
 const ruleFileHelp = `The file is YAML or JSON, as list and show print it. A rule with the id of an existing one replaces that one, and any
-other is added unless it exists. If a rule has a revision, the existing one must still have it.
+other is added unless it exists. A rule with an id and a revision must still exist at that revision.
+Rules that the file does not mention stay: list them under delete to remove them.
 
   intentions:
     - from: spiffe://example.org/web
@@ -147,11 +148,11 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string, dry bool) (err e
 		}
 		switch {
 		case len(p.steps) == 0:
-			t = cli.Table{Rows: [][]string{{"the rules are as the file says: nothing to change"}}}
+			t = cli.Table{Rows: [][]string{{"nothing to change; rules that the file does not mention stay"}}}
 		case dry:
 			t.Rows = append(t.Rows, cells(nothingChanged))
 		case err != nil:
-			err = fmt.Errorf("%w; %d of %d changes are confirmed, and the same command makes the rest",
+			err = fmt.Errorf("%w; %d of %d changes are confirmed, and a later run makes only the rest",
 				err, len(done), len(p.steps))
 		}
 		return cmp.Or(err, a.out.Print(cmd.OutOrStdout(), map[string]any{"changes": done}, func() cli.Table {

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/rulefile"
 	"countersign.io/countersign/cmd/internal/simulate"
 	"countersign.io/countersign/identity"
 )
@@ -71,8 +72,9 @@ func intentionTraffic(a *admin) *cobra.Command {
 	var denied bool
 	cmd := &cobra.Command{
 		Use: "traffic", Short: "Show who called whom, and what the rules decided", Args: cobra.NoArgs,
-		Long: `Add up what the proxies have reported to all members. Denials arrive at once, and allowed traffic after its minute.
+		Long: `Add up what the proxies have reported to all members. Denials arrive at once, and the rest within two minutes.
 A row counts new connections, requests, connections that were still open (once an hour), or connections that were cut.
+The requests of a parsed connection have rows of their own.
 SHADOW is what a shadow rule would have decided. A star stands for values that were not recorded apart.`,
 		Example: `  countersign intention traffic --to spiffe://example.org/db
   countersign intention traffic --denied --since 10m`,
@@ -106,8 +108,12 @@ const noName = "(no name)"
 func trafficTable(all []identity.Traffic) cli.Table {
 	table := cli.Table{Header: []string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "VERDICT", "SHADOW"}}
 	for _, t := range all {
+		what := trafficWhat(t.Kind, t.Method, t.Path)
+		if t.Parsed {
+			what += " (parsed)"
+		}
 		table.Rows = append(table.Rows,
-			cells(cmp.Or(t.From, noName), t.To, portCell(t.Port), trafficWhat(t.Kind, t.Method, t.Path),
+			cells(cmp.Or(t.From, noName), t.To, portCell(t.Port), what,
 				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339), verdictText(t.Denied, t.Rule, t.Reason),
 				shadowText(&t.Flow)))
 	}
@@ -205,6 +211,10 @@ them. Print what differs, and what the records cannot tell. Nothing is changed: 
 				if err != nil {
 					return err
 				}
+				if slices.ContainsFunc(p.steps, func(s rulefile.Step) bool { return s.Place == "" }) {
+					warn(cmd,
+						"create -f keeps the rules that the file lacks: list them under delete to get this result")
+				}
 				return a.out.Print(cmd.OutOrStdout(), report, report.table)
 			})
 	}
@@ -224,13 +234,18 @@ func (p rulePlan) simulate(ctx context.Context, seen seenTraffic) (r simulationR
 	}
 	r.Added, r.Deleted = len(p.steps)-len(change.Removed), len(p.steps)-len(change.Added)
 	r.Replaced = len(p.steps) - r.Added - r.Deleted
-	r.Gaps = append(seen.Gaps, "the current minute, what agents could not report yet, the records of removed members, "+
-		"and calls that passed no proxy")
+	r.Gaps = append(seen.Gaps,
+		"the last two minutes, what agents could not report yet, the records of removed members, "+
+			"and calls that passed no proxy",
+		"requests and streams that began before --since; with less than 1h, such connections too")
 	if len(seen.Traffic) == 0 {
 		r.Gaps = append(r.Gaps, "no traffic is on record for this time, so this result says nothing about the file")
 	}
 	if slices.ContainsFunc(change.Added, func(r *identity.Intention) bool { return r.Shadow }) {
 		r.Gaps = append(r.Gaps, "the file's shadow rules enforce nothing: remove the field shadow to see their effect")
+	}
+	if slices.ContainsFunc(change.Added, func(r *identity.Intention) bool { return !r.ExpiresAt.IsZero() }) {
+		r.Gaps = append(r.Gaps, "what changes when the file's rules expire: simulate their deletion to see it")
 	}
 	r.Result, err = simulate.Run(ctx, change, seen.Traffic, time.Now())
 	return r, err

@@ -14,28 +14,6 @@ type Step struct {
 	Old   *identity.Intention
 	New   *identity.Intention // with Old's revision; a created rule may have no ID
 	Place string              // in the file; empty for a rule that is deleted because the file lacks it
-
-	firstPhase int // of a creation that would be a duplicate until another rule is replaced
-}
-
-// Phase orders the steps, because a file is not applied at once. New denies come before new allows, so that nothing
-// is open by accident. Old allows end after that, so that no wanted connection is cut, and old denies end last.
-// Creations precede replacements, so that a rule can be split in two without a gap.
-func (s Step) Phase() int {
-	enforces := func(r *identity.Intention, a identity.Action) bool { return r != nil && r.Action == a && !r.Shadow }
-	phase := 4
-	switch {
-	case enforces(s.New, identity.Deny):
-		phase = 0
-	case enforces(s.Old, identity.Deny):
-		phase = 6
-	case enforces(s.New, identity.Allow):
-		phase = 2
-	}
-	if s.Old != nil {
-		phase++
-	}
-	return max(2*phase, s.firstPhase) // the odd phases are for steps that wait
 }
 
 // content is equal for rules that the store takes for duplicates.
@@ -87,23 +65,11 @@ func (f *File) Plan(current []*identity.Intention, replaceAll bool,
 			p.steps = append(p.steps, Step{Old: r})
 		}
 	}
-	p.order()
-	return p.steps, warnings, p.err()
-}
-
-func (p *planner) order() {
-	freeFrom := map[string]int{} // by content
-	for _, s := range p.steps {
-		if s.Old != nil && !s.Old.Expired(p.now) {
-			freeFrom[content(s.Old)] = s.Phase() + 1
-		}
-	}
-	for i, s := range p.steps {
-		if s.Old == nil {
-			p.steps[i].firstPhase = freeFrom[content(s.New)]
-		}
+	if !replaceAll { // which is only simulated
+		p.checkOrder()
 	}
 	slices.SortStableFunc(p.steps, func(a, b Step) int { return a.Phase() - b.Phase() })
+	return p.steps, warnings, p.err()
 }
 
 func (p *planner) claim(id, place string) {
@@ -134,6 +100,9 @@ func (p *planner) put(r Rule) {
 	case old != nil && content(old) == key && old.Note == r.Note && old.ExpiresAt.Equal(r.ExpiresAt):
 	case r.Expired(p.now):
 		p.add(r.Place, "it expired at %s: remove it, or give it a later expiry", r.ExpiresAt.Format(time.RFC3339))
+	case old == nil && r.ID != "" && r.Revision != 0 && !p.replaceAll:
+		p.add(r.Place, "intention %s was deleted since the file was written, or is of another cluster: "+
+			"remove the rule, or remove its revision to create it", r.ID)
 	case old == nil:
 		r.CreatedAt, r.Revision = p.now, 0
 		p.steps = append(p.steps, Step{New: &r.Intention, Place: r.Place})
