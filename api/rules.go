@@ -26,8 +26,8 @@ const (
 type Rules struct {
 	Position
 	Digest     []byte
-	Parts      [][]byte // each an encoded meshv1.RuleSet with only rules
-	ValidUntil time.Time
+	Parts      [][]byte  // each an encoded meshv1.RuleSet with only rules
+	ValidUntil time.Time // zero: withdrawn, because the agent has no room for the rules
 	Tainted    []string
 }
 

@@ -25,8 +25,8 @@ const (
 var (
 	errOldMember = fmt.Errorf("%w: the agent's member is of a release without intentions: upgrade the members",
 		identity.ErrUnavailable)
-	errTooLarge = fmt.Errorf("the rules of this node's destinations exceed %d MiB: replace rules by prefixes",
-		maxLargeBytes>>20)
+	errTooLarge = fmt.Errorf("the rules of this node's destinations exceed %d MiB, so this one's proxies refuse "+
+		"every caller: replace rules by prefixes, or move workloads", maxLargeBytes>>20)
 )
 
 // subscription follows the rules of one destination until the last of its SVIDs ends.
@@ -57,8 +57,9 @@ type partialSet struct {
 	parts          [][]byte
 }
 
-// Rules returns the valid rules of the SVID's identity, or nil while there are none, and a channel that is closed when
-// the result may have changed. The agent follows the rules until the SVID ends. The SVID must not be modified.
+// Rules returns the valid or withdrawn rules of the SVID's identity, or nil while there are none, and a channel that is
+// closed when the result may have changed. The agent follows the rules until the SVID ends. The SVID must not be
+// modified.
 func (r *Relay) Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, error) {
 	now := wall()
 	if !now.Before(svid.NotAfter) {
@@ -79,7 +80,7 @@ func (r *Relay) Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, err
 		s.backoff.Reset()
 		s.wake.Notify()
 	}
-	if s.served != nil && now.Before(s.served.ValidUntil) {
+	if s.served != nil && (now.Before(s.served.ValidUntil) || s.served.ValidUntil.IsZero()) {
 		return s.served, s.changed.Changed(), nil
 	}
 	if k := r.link.Load(); k != nil && !k.usable() {
@@ -168,7 +169,8 @@ func (s *subscription) subscribeIfDue() {
 // cannot be saved is served all the same, because it may hold a deny.
 func (s *subscription) publish(saveAgain bool) (saved bool) {
 	s.mu.Lock()
-	if t := s.relay.tainted.Load(); t != nil && s.newest != nil && !slices.Equal(t.ids, s.newest.Tainted) {
+	if t := s.relay.tainted.Load(); t != nil && s.newest != nil &&
+		(s.newest != s.served || !slices.Equal(t.ids, s.newest.Tainted)) {
 		next := *s.newest
 		next.Tainted, s.newest = t.ids, &next
 		// A proxy orders the lists by the sequence. A recovery's sequence must come with the recovered rules.
@@ -195,7 +197,7 @@ func (s *subscription) publish(saveAgain bool) (saved bool) {
 	return s.saved != nil
 }
 
-// receive applies a member's message. After any fault the previous set stays, and the agent subscribes again.
+// receive applies a member's message. After any fault the agent subscribes again.
 func (s *subscription) receive(k *Link, m *nodev1.Rules) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -271,6 +273,7 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 		return nil, fmt.Errorf("the member lags: it is at revision %d, the agent at %d", m.Revision, old.Revision)
 	case m.Offset == 0:
 		if m.Size > maxLargeBytes || !s.reserve(max(int64(m.Size), sizeOf(old))) {
+			s.withdraw(set)
 			return nil, errTooLarge
 		}
 		s.partial = &partialSet{digest: m.Digest, size: m.Size}
@@ -287,19 +290,27 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	return set, nil
 }
 
+// withdraw puts an empty, invalid set in the place of one that has no room. The previous set must not stay, because the
+// new one may hold a deny. The member gets no acknowledgement.
+func (s *subscription) withdraw(set *api.Rules) {
+	s.newest = &api.Rules{Position: set.Position, Digest: sha256.New().Sum(nil), Tainted: set.Tainted}
+	s.unacked = false
+}
+
 func (s *subscription) dropPartial() {
 	s.partial = nil
 	s.reserve(sizeOf(s.newest))
 }
 
-// reserve changes the subscription's share of maxLargeBytes, if there is room.
+// reserve changes the subscription's share of maxLargeBytes, if there is room. If there is none, a set may still
+// exceed its share by largeSet, so that other teams' rules do not turn a small change into an outage.
 func (s *subscription) reserve(size int64) bool {
 	if size <= largeSet {
 		size = 0
 	}
 	if more := size - s.reserved; s.relay.largeBytes.Add(more) > maxLargeBytes && more > 0 {
 		s.relay.largeBytes.Add(-more)
-		return false
+		return more <= largeSet
 	}
 	s.reserved = size
 	return true

@@ -3,6 +3,7 @@ package relay
 import (
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -16,10 +17,10 @@ func TestOnlyCompleteNewerSetsCount(t *testing.T) {
 		if ack := r.push(r.set(5, "a", "b")...).GetRulesAck(); ack.GetRevision() != 5 {
 			t.Errorf("ack %v", ack)
 		}
-		parts, huge, other := r.set(6, "x", "y", "z"), r.set(6, "x"), r.set(6, "x")
-		huge[0].Size, other[0].Unchanged = maxLargeBytes+1, true
+		parts, other := r.set(6, "x", "y", "z"), r.set(6, "x")
+		other[0].Unchanged = true
 		for name, bad := range map[string][]*nodev1.Rules{
-			"older": r.set(4, "x"), "a gap": {parts[0], parts[2]}, "no beginning": parts[1:], "too large": huge,
+			"older": r.set(4, "x"), "a gap": {parts[0], parts[2]}, "no beginning": parts[1:],
 			"confirms another": other, "refused": {{SpiffeId: db, Refused: "not yet"}},
 		} {
 			if m := r.push(bad...); m != nil || r.Stats().Unconfirmed != 1 {
@@ -122,5 +123,41 @@ func TestTaintsFollowTheBundle(t *testing.T) {
 		if r.SetBundle(&identity.Bundle{Sequence: 4}); r.wantRules("a").Tainted != nil {
 			t.Error("still tainted after the revocation")
 		}
+		r.kill()
+		r.start(false)
+		r.SetBundle(&identity.Bundle{Sequence: 4})
+		r.connect()
+		r.wantRules(none)
+		if r.push(r.set(5, "a")...); r.wantRules("a").Sequence != 4 {
+			t.Error("a set that the member read before the taint hides the revocation")
+		}
+	})
+}
+
+func TestSetWithoutRoomEndsThePreviousOne(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		large := strings.Repeat("a", largeSet+1)
+		r.wantRules(none)
+		r.push(r.set(4, large)...)
+		r.largeBytes.Store(maxLargeBytes) // other destinations take the rest
+		r.push(r.set(5, large, "deny")...)
+		r.wantRules(large + "deny")
+
+		if m := r.push(r.set(6, large, large)...); m != nil || r.Stats().Unconfirmed != 1 {
+			t.Errorf("a set without room: %v, %+v", m, r.Stats())
+		}
+		r.wantRules("")
+		if time.Sleep(answerTime); r.sent().GetSubscribe() == nil {
+			t.Error("the agent does not ask again")
+		}
+		r.restart()
+		r.connect()
+		if r.push(r.set(5, "older")...); !r.wantRules("").ValidUntil.IsZero() {
+			t.Error("the withdrawn set is valid")
+		}
+		if r.push(r.set(6, large, large)...).GetRulesAck().GetRevision() != 6 {
+			t.Error("the set does not arrive once there is room")
+		}
+		r.wantRules(large + large)
 	})
 }

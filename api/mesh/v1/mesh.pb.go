@@ -76,12 +76,14 @@ type RuleSet struct {
 	Revision       uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`                                   // of the state that the rules were read from
 	BundleSequence uint64                 `protobuf:"varint,3,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // of that state: revisions go back only when the cluster was recovered
 	Rules          []*Intention           `protobuf:"bytes,4,rep,name=rules,proto3" json:"rules,omitempty"`
-	More           bool                   `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`                              // another part follows; nothing applies before the last
-	Unchanged      bool                   `protobuf:"varint,6,opt,name=unchanged,proto3" json:"unchanged,omitempty"`                    // the rules are those last sent on this stream
-	ValidUntil     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=valid_until,json=validUntil,proto3" json:"valid_until,omitempty"` // the end of the SVID for which a member last confirmed the rules
-	Tainted        []string               `protobuf:"bytes,8,rep,name=tainted,proto3" json:"tainted,omitempty"`                         // subject key IDs, in hex, of compromised authorities that are not revoked yet
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	More           bool                   `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`           // another part follows; nothing applies before the last
+	Unchanged      bool                   `protobuf:"varint,6,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // the rules are those last sent on this stream
+	// The end of the SVID for which a member last confirmed the rules. Absent: the agent has no room for them, and the
+	// earlier ones no longer count.
+	ValidUntil    *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=valid_until,json=validUntil,proto3" json:"valid_until,omitempty"`
+	Tainted       []string               `protobuf:"bytes,8,rep,name=tainted,proto3" json:"tainted,omitempty"` // subject key IDs, in hex, of compromised authorities that are not revoked yet
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RuleSet) Reset() {

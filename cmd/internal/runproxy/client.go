@@ -45,6 +45,8 @@ const (
 	faultRulesDue   = "waiting for the rules: the agent must reach a member of this version or later"
 	faultOldAgent   = "the agent is too old to serve rules, and inbound connections need them: upgrade the agent"
 	faultNoRules    = "the agent refuses this process its rules: see the agent's log"
+	faultNoRoom     = "the agent has no room for the rules, so inbound connections are refused: see the agent's log"
+	faultOlderRules = "the agent's rules are older than the proxy's: if the cluster was made anew, restart the proxy"
 	faultBadRules   = "the rules cannot be used, so inbound connections are refused"
 )
 
@@ -56,8 +58,9 @@ type fault struct {
 
 // state is what the client knows.
 type state struct {
-	endpoint            string      // fixed by the first connection
-	id                  spiffeid.ID // fixed by --id or by the first SVID
+	endpoint            string             // fixed by the first connection
+	id                  spiffeid.ID        // fixed by --id or by the first SVID
+	roots               *x509bundle.Bundle // of the own trust domain; set with the first SVID
 	identity, rules     fault
 	svidEnds, rulesEnds time.Time
 	revision            uint64
@@ -242,7 +245,9 @@ func (c *client) takeIdentity(res *workload.X509SVIDResponse) error {
 	bundles := c.federatedBundles(res)
 	bundles.Add(own)
 	c.plane.SetIdentity(svid, bundles)
-	c.update(func(s *state) { s.id, s.identity, s.svidEnds = svid.ID, fault{}, svid.Certificates[0].NotAfter })
+	c.update(func(s *state) {
+		s.id, s.roots, s.identity, s.svidEnds = svid.ID, own, fault{}, svid.Certificates[0].NotAfter
+	})
 	return nil
 }
 

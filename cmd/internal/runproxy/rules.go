@@ -2,10 +2,11 @@ package runproxy
 
 import (
 	"context"
+	"crypto/sha256"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -26,15 +27,11 @@ const (
 
 // ruleSet is a complete set with the state that it was read from.
 type ruleSet struct {
-	rules              *intention.Set
-	revision, sequence uint64
-	until              time.Time
-	tainted            []string
-}
-
-func (s *ruleSet) olderThan(held *ruleSet) bool {
-	return identity.Recovered(s.sequence, held.sequence) ||
-		s.revision < held.revision && !identity.Recovered(held.sequence, s.sequence)
+	api.Position
+	rules   *intention.Set
+	digest  [sha256.Size]byte // of the rules' IDs and revisions
+	until   time.Time
+	tainted []string
 }
 
 // assembly joins the parts that arrive on one stream.
@@ -42,7 +39,7 @@ type assembly struct {
 	id    spiffeid.ID
 	parts []*identity.Intention
 	bytes int
-	last  *intention.Set // what "unchanged" refers to, even if it was too old to apply
+	last  ruleSet // the rules and digest that "unchanged" refers to
 }
 
 // add returns a set once its last part has come. It rejects a set with a rule that it cannot read, which may be a deny.
@@ -52,6 +49,9 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	}
 	for _, w := range part.Rules {
 		r, err := identity.NormalizeIntention(a.id.TrustDomain(), api.IntentionFromWire(w))
+		if hasUnknownFields(w) {
+			err = errors.New("it has a condition of a later release")
+		}
 		if err != nil {
 			return nil, fmt.Errorf("rule %.64q: %w: delete it, or upgrade the proxy", w.GetId(), err)
 		}
@@ -63,35 +63,58 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	case part.SpiffeId != a.id.String():
 		return nil, fmt.Errorf("the agent sent the rules of %.200q", part.SpiffeId)
 	case !part.Unchanged:
-		a.last = intention.NewSet(a.parts)
-	case a.last == nil || len(a.parts) > 0:
+		a.last = ruleSet{digest: digestOf(a.parts), rules: intention.NewSet(a.parts)}
+	case a.last.rules == nil || len(a.parts) > 0:
 		return nil, errors.New("the agent confirmed rules that it has not sent")
 	}
 	a.parts, a.bytes = nil, 0
-	return &ruleSet{a.last, part.Revision, part.BundleSequence, api.TimeFromWire(part.ValidUntil), part.Tainted}, nil
+	set := a.last
+	set.Position = api.Position{Revision: part.Revision, Sequence: part.BundleSequence}
+	set.until, set.tainted = api.TimeFromWire(part.ValidUntil), part.Tainted
+	return &set, nil
 }
 
-// ruleKeeper decides which set counts. It outlives the streams.
-type ruleKeeper struct {
-	client *client
+// hasUnknownFields reports whether a rule says more than this release reads. Without it, an allow might allow more.
+func hasUnknownFields(w *meshv1.Intention) bool {
+	n := len(w.ProtoReflect().GetUnknown())
+	for _, m := range w.GetHttp() {
+		n += len(m.ProtoReflect().GetUnknown())
+		for _, h := range m.GetHeaders() {
+			n += len(h.ProtoReflect().GetUnknown())
+		}
+	}
+	return n > 0
+}
 
-	mu      sync.Mutex
+func digestOf(rules []*identity.Intention) [sha256.Size]byte {
+	h := sha256.New()
+	for _, r := range rules {
+		fmt.Fprintln(h, r.ID, r.Revision)
+	}
+	return [sha256.Size]byte(h.Sum(nil))
+}
+
+// ruleKeeper decides which set counts. It outlives the streams, and belongs to watchRules.
+type ruleKeeper struct {
+	client  *client
 	held    ruleSet
-	standby *time.Timer // applies an older set when the held one runs out
-	revoked []string    // the oldest first
+	roots   []*x509.Certificate // of the cluster that held came from
+	inStep  bool                // the present stream has reached the position of held
+	revoked []string            // the oldest first
 }
 
 // watchRules follows the rules of the proxy's identity.
 func (c *client) watchRules(ctx context.Context) {
 	k := &ruleKeeper{client: c}
-	defer k.dropStandby()
 	c.keepOpen(ctx, k.readStream, func(code codes.Code, detail string) {
-		k.dropStandby()
+		k.inStep = false
 		switch code {
 		case codes.PermissionDenied:
 			k.withdraw(fault{faultNoRules, detail})
 		case codes.DataLoss, codes.ResourceExhausted:
 			k.withdraw(fault{faultBadRules, detail})
+		case codes.Aborted:
+			c.update(func(s *state) { s.rules = fault{faultOlderRules, detail} })
 		case codes.Unimplemented:
 			c.update(func(s *state) { s.rules = fault{faultOldAgent, detail} })
 		default:
@@ -122,67 +145,58 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 		if err != nil {
 			return status.Error(codes.DataLoss, err.Error())
 		}
-		if set != nil {
-			k.offer(set)
+		if set != nil && !k.offer(*set) {
+			return status.Errorf(codes.Aborted, "the agent has revision %d, the proxy %d",
+				set.Revision, k.held.Revision)
 		}
 	}
 }
 
-// offer applies a set unless it would undo a change. An older set counts once the held one has run out, because a
-// cluster that was built anew never reaches the old revision.
-func (k *ruleKeeper) offer(s *ruleSet) {
-	k.dropStandby()
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	left := time.Until(k.held.until)
-	if !s.olderThan(&k.held) || left <= 0 {
-		k.apply(s)
-		return
+// offer applies a set unless it would undo a change, and reports whether it did. The rule is the agent's: an older set
+// may only confirm the same rules, unless the cluster was recovered or made anew with other roots. The proxy checks it
+// because a restarted agent may have lost its state. Once the agent has caught up, its order counts.
+func (k *ruleKeeper) offer(s ruleSet) bool {
+	roots := k.client.state.Load().roots
+	sameCluster := slices.ContainsFunc(k.roots, roots.HasX509Authority)
+	switch older := s.Before(k.held.Position); {
+	case !older:
+		k.inStep = true
+	case k.inStep || !sameCluster:
+		k.inStep, k.held = true, ruleSet{}
+	case s.digest != k.held.digest:
+		return false
+	default:
+		s.Revision = k.held.Revision
 	}
-	k.client.log.Warn("the agent has older rules than the proxy, which keeps its own",
-		"offered", s.revision, "held", k.held.revision, "until", k.held.until)
-	var timer *time.Timer
-	timer = time.AfterFunc(left, func() {
-		k.mu.Lock()
-		defer k.mu.Unlock()
-		if k.standby == timer {
-			k.apply(s)
-		}
-	})
-	k.standby = timer
+	if sameCluster && s.Sequence < k.held.Sequence { // this state may be from before a taint
+		s.Sequence, s.tainted = k.held.Sequence, k.held.tainted
+	}
+	k.roots = roots.X509Authorities()
+	k.apply(&s)
+	return true
 }
 
-func (k *ruleKeeper) dropStandby() {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if k.standby != nil {
-		k.standby.Stop()
-		k.standby = nil
-	}
-}
-
-// apply needs k.mu.
 func (k *ruleKeeper) apply(s *ruleSet) {
 	c := k.client
 	if revoked := k.revokedAfter(s); !slices.Equal(revoked, k.revoked) {
 		k.revoked = revoked
 		c.plane.SetRevoked(revoked)
 	}
-	k.held = *s
+	if k.held = *s; s.until.IsZero() {
+		k.withdraw(fault{reason: faultNoRoom})
+		return
+	}
 	c.plane.SetRules(c.state.Load().id, s.rules, s.until)
 	c.update(func(to *state) {
-		to.rules, to.rulesEnds, to.revision, to.ruleCount = fault{}, s.until, s.revision, s.rules.Len()
+		to.rules, to.rulesEnds, to.revision, to.ruleCount = fault{}, s.until, s.Revision, s.rules.Len()
 	})
 }
 
 // revokedAfter adds the authorities that are no longer tainted: the only way out of that state is revocation. Under an
 // upstream root the bundle does not show it.
 func (k *ruleKeeper) revokedAfter(s *ruleSet) []string {
-	if identity.Recovered(k.held.sequence, s.sequence) {
+	if identity.Recovered(k.held.Sequence, s.Sequence) {
 		return nil // the recovered cluster may sign with any of them again
-	}
-	if s.sequence < k.held.sequence {
-		return k.revoked // this state is from before the taint
 	}
 	revoked := slices.Clone(k.revoked)
 	for _, id := range k.held.tainted {

@@ -1,11 +1,12 @@
 package runproxy
 
 import (
+	"crypto/x509"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/api"
@@ -31,13 +32,21 @@ func TestAssembly(t *testing.T) {
 	}
 	unchanged := &meshv1.RuleSet{SpiffeId: dbID, Unchanged: true, Revision: 9}
 	whole, again := must(a.add(wireSet("deny"))), must(a.add(unchanged))
-	if whole.rules.Len() != 2 || again.rules != whole.rules || again.revision != 9 {
+	if whole.rules.Len() != 2 || again.rules != whole.rules || again.Revision != 9 {
 		t.Errorf("%+v, then %+v", whole, again)
 	}
 	if n := must(a.add(wireSet())).rules.Len(); n != 0 {
 		t.Errorf("an empty set has %d rules", n)
 	}
-	for _, bad := range []*meshv1.RuleSet{unchanged, {SpiffeId: webID}, wireSet("allow", "quarantine")} {
+	changed, later := wireSet("allow", "deny"), wireSet("allow")
+	if must(a.add(changed)).digest != whole.digest {
+		t.Error("the same rules have another digest")
+	}
+	if changed.Rules[0].Revision++; must(a.add(changed)).digest == whole.digest {
+		t.Error("a changed rule has the same digest")
+	}
+	later.Rules[0].ProtoReflect().SetUnknown([]byte{15 << 3, 1})
+	for _, bad := range []*meshv1.RuleSet{unchanged, later, {SpiffeId: webID}, wireSet("allow", "quarantine")} {
 		if _, err := (&assembly{id: id}).add(bad); err == nil {
 			t.Errorf("accepted: %v", bad)
 		}
@@ -59,43 +68,46 @@ func (p *fakePlane) SetRevoked(ids []string)                         { p.revoked
 func newKeeper() (*ruleKeeper, *fakePlane) {
 	p := &fakePlane{}
 	c := &client{plane: p, log: quiet}
-	c.state.Store(&state{})
+	c.state.Store(&state{roots: rootsOf("first")})
 	return &ruleKeeper{client: c}, p
 }
 
+func rootsOf(name string) *x509bundle.Bundle {
+	return x509bundle.FromX509Authorities(spiffeid.TrustDomain{}, []*x509.Certificate{{Raw: []byte(name)}})
+}
+
+// setAt returns a set that has run out, which must not make room for an older one.
+func setAt(revision, sequence uint64, digest byte, tainted ...string) ruleSet {
+	return ruleSet{
+		Position: api.Position{Revision: revision, Sequence: sequence}, rules: &intention.Set{},
+		digest: [32]byte{digest}, until: time.Unix(1, 0), tainted: tainted,
+	}
+}
+
 func TestRulesNeverStepBack(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		k, _ := newKeeper()
-		offer := func(revision, sequence uint64, lasts time.Duration) {
-			k.offer(&ruleSet{&intention.Set{}, revision, sequence, time.Now().Add(lasts), nil})
-		}
-		holds := func(after time.Duration, want uint64, why string) {
-			t.Helper()
-			time.Sleep(after)
-			synctest.Wait()
-			if got := k.client.state.Load().revision; got != want {
-				t.Errorf("%s: revision %d, want %d", why, got, want)
-			}
-		}
-		offer(50, 3, time.Hour)
-		offer(40, 3, 9*time.Hour)
-		holds(0, 50, "a member that lags")
-		offer(60, 3, 2*time.Hour)
-		holds(time.Hour, 60, "a newer set drops the older one that waits")
+	k, _ := newKeeper()
+	for _, step := range []struct {
+		what, roots        string
+		set                ruleSet
+		sameStream, counts bool
+	}{
+		{"the first set", "first", setAt(50, 3, 'a'), false, true},
+		{"a member that lags", "first", setAt(40, 3, 'b'), false, false},
+		{"the same rules, read earlier", "first", setAt(30, 3, 'a'), false, true},
+		{"other rules after those", "first", setAt(40, 3, 'b'), true, false},
+		{"a recovered cluster", "first", setAt(30, 3+identity.RecoveredBy, 'c'), false, true},
+		{"a member from before the recovery", "first", setAt(70, 3, 'd'), false, false},
+		{"a new cluster", "second", setAt(5, 1, 'e'), false, true},
+		{"a new cluster that the agent sees first", "second", setAt(3, 1, 'f'), true, true},
+		{"its member that lags", "second", setAt(2, 1, 'g'), false, false},
+	} {
+		k.client.update(func(s *state) { s.roots = rootsOf(step.roots) })
 		k.withdraw(fault{reason: faultNoRules})
-		offer(40, 3, time.Hour)
-		holds(0, 60, "a withdrawal keeps the revision")
-		offer(30, 3+identity.RecoveredBy, time.Hour)
-		holds(0, 30, "a recovered cluster")
-		offer(70, 3, time.Hour)
-		holds(0, 30, "a member from before the recovery")
-		offer(5, 1, 2*time.Hour)
-		holds(time.Hour-1, 30, "a rebuilt cluster, while the held set lasts")
-		holds(1, 5, "a rebuilt cluster, at its end")
-		time.Sleep(time.Hour)
-		offer(2, 1, time.Hour)
-		holds(0, 2, "a rebuilt cluster, after its end")
-	})
+		k.inStep = k.inStep && step.sameStream
+		if got := k.offer(step.set); got != step.counts || got == k.client.state.Load().rulesEnds.IsZero() {
+			t.Errorf("%s: counts: %v", step.what, got)
+		}
+	}
 }
 
 func TestRevoked(t *testing.T) {
@@ -110,7 +122,8 @@ func TestRevoked(t *testing.T) {
 		{4, 3, []string{"b"}, []string{"a"}},
 		{1, identity.RecoveredBy, nil, nil},
 	} {
-		k.offer(&ruleSet{&intention.Set{}, step.revision, step.sequence, time.Now().Add(time.Hour), step.tainted})
+		k.inStep = false
+		k.offer(setAt(step.revision, step.sequence, 0, step.tainted...))
 		if !slices.Equal(p.revoked, step.revoked) {
 			t.Errorf("%+v: revoked %v", step, p.revoked)
 		}

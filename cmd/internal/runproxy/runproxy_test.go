@@ -195,8 +195,23 @@ func TestClient(t *testing.T) {
 	r.expect(faultNoRules, false)
 	r.rules <- wireSet("allow")
 	r.expect("", true)
+	r.rules <- &meshv1.RuleSet{SpiffeId: dbID, Revision: 1}
+	r.expect(faultNoRoom, false)
+	r.rules <- wireSet("allow")
+	r.expect("", true)
 	r.rules <- wireSet("allow", "quarantine")
 	r.expect(faultBadRules, false)
+}
+
+func TestAgentThatLostItsState(t *testing.T) {
+	r, deny := newRig(t, Config{Inbound: program(t)}), wireSet("allow", "deny")
+	deny.Revision++
+	r.run(false)
+	r.svids <- authority()(dbID)
+	r.rules <- deny
+	r.rules <- status.Error(codes.Unavailable, "restarting")
+	r.rules <- wireSet("allow")
+	r.expect(faultOlderRules, true)
 }
 
 func TestOldAgent(t *testing.T) {
