@@ -130,6 +130,7 @@ type conn struct {
 	peer        atomic.Pointer[attestor.Peer] // set when the caller is pinned, which it is not on a private socket
 	prefaceSeen atomic.Bool                   // the client's preface has arrived
 	evidence    evidence
+	memo        atomic.Value // see Server.Memo
 
 	closing sync.Once
 	closed  chan struct{}

@@ -2,6 +2,7 @@ package workloadapi
 
 import (
 	"context"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 
@@ -41,4 +42,12 @@ func (s *Server) BeforeSend(ctx context.Context, size int) error {
 		s.admit.chargeWork(c, size/sentPerWork)
 	}
 	return sameCaller(ctx)
+}
+
+// Memo returns a place for one value that the calls of a connection share, and that ends with the connection.
+func (s *Server) Memo(ctx context.Context) *atomic.Value {
+	if c, ok := connOf(ctx); ok {
+		return &c.memo
+	}
+	return new(atomic.Value)
 }

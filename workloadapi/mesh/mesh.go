@@ -24,6 +24,8 @@ const (
 	// sendTime is how long a proxy may take to read a set. A stuck stream keeps an outdated set in memory.
 	sendTime    = time.Minute
 	maxReporter = 64 // bytes
+	// reportGrace is how long a proxy that lost its identity may still report its last counts and the cuts.
+	reportGrace = time.Minute
 )
 
 var errNotRead = fmt.Errorf("%w: the proxy has not read its rules within %v", identity.ErrUnavailable, sendTime)
@@ -34,6 +36,7 @@ type Sockets interface {
 	Identities(ctx context.Context) (*identity.Update, error)
 	WatchIdentities(ctx context.Context, send func(*identity.Update) error) error
 	BeforeSend(ctx context.Context, size int) error
+	Memo(ctx context.Context) *atomic.Value
 }
 
 // Source connects to the members. Its methods must not wait for one. *relay.Relay implements it.
@@ -53,6 +56,29 @@ type service struct {
 // Register adds the service Mesh to the sockets.
 func Register(sockets Sockets, source Source) {
 	meshv1.RegisterMeshServer(sockets, &service{sockets: sockets, source: source})
+}
+
+// watched is the memo of a connection: the SVID whose rules it followed last, and until when it may report under it.
+type watched struct {
+	svid  *identity.X509SVID
+	until time.Time
+}
+
+// reportingAs returns the caller's identities, and one that this process on this connection has just lost.
+func (s *service) reportingAs(ctx context.Context) (*identity.Update, error) {
+	u, err := s.sockets.Identities(ctx)
+	last, _ := s.sockets.Memo(ctx).Load().(watched)
+	if now := time.Now(); !now.Before(last.until) || !now.Before(last.svid.NotAfter) {
+		return u, err
+	}
+	svids := []identity.X509SVID{*last.svid}
+	if err == nil {
+		if _, err := svidOf(u, last.svid.ID.String()); err == nil {
+			return u, nil
+		}
+		svids = append(svids, u.SVIDs...)
+	}
+	return &identity.Update{SVIDs: svids}, s.sockets.BeforeSend(ctx, 0)
 }
 
 // svidOf returns the caller's longest-lived SVID with the ID.
@@ -83,6 +109,7 @@ func (s *service) WatchRules(req *meshv1.WatchRulesRequest, stream grpc.ServerSt
 		if err != nil {
 			return err
 		}
+		s.sockets.Memo(ctx).Store(watched{svid, svid.NotAfter})
 		if w.svid.Swap(svid) == nil {
 			go func() { end(w.run(ctx)) }()
 		} else {
@@ -90,6 +117,9 @@ func (s *service) WatchRules(req *meshv1.WatchRulesRequest, stream grpc.ServerSt
 		}
 		return nil
 	})
+	if svid := w.svid.Load(); svid != nil {
+		s.sockets.Memo(ctx).Store(watched{svid, time.Now().Add(reportGrace)})
+	}
 	if ctx.Err() != nil && stream.Context().Err() == nil {
 		return context.Cause(ctx)
 	}
@@ -164,7 +194,7 @@ func (s *service) Report(ctx context.Context, req *meshv1.ReportRequest) (*meshv
 		return nil, fmt.Errorf("%w: a report needs a reporter of 1 to %d bytes and a sequence number from 1",
 			identity.ErrInvalid, maxReporter)
 	}
-	u, err := s.sockets.Identities(ctx)
+	u, err := s.reportingAs(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -36,8 +36,20 @@ type node struct {
 	ends           time.Time
 	renamed        atomic.Bool // every caller has another identity now
 	set            atomic.Pointer[api.Rules]
+	memo           atomic.Pointer[atomic.Value] // of the last call
 	changed        retry.Broadcast
 	reported       chan []identity.Traffic
+}
+
+type memoSpy struct {
+	Sockets
+	node *node
+}
+
+func (s memoSpy) Memo(ctx context.Context) *atomic.Value {
+	memo := s.Sockets.Memo(ctx)
+	s.node.memo.Store(memo)
+	return memo
 }
 
 func must[T any](v T, err error) T {
@@ -62,7 +74,7 @@ func newNode(t *testing.T) *node {
 		Path: filepath.Join(dir, "n"), Source: n, Attestor: n,
 		Limits: workloadapi.Limits{Caller: workloadapi.Quota{Streams: 2}},
 	}))
-	Register(s, n)
+	Register(memoSpy{s, n}, n)
 	must(s.Open(filepath.Join(dir, "v"), 0, "web", func(context.Context) (*attestor.Workload, error) {
 		return &attestor.Workload{Key: web}, nil
 	}))
@@ -202,5 +214,29 @@ func TestCallersReportOnlyTheirOwnTraffic(t *testing.T) {
 	if must(n.public.Report(n.ctx,
 		&meshv1.ReportRequest{Reporter: "p", Sequence: 2, Last: true})); len(n.reported) != 1 {
 		t.Error("an empty last report is dropped")
+	}
+}
+
+func TestLastReportAfterTheIdentity(t *testing.T) {
+	n := newNode(t)
+	report := func(c meshv1.MeshClient, to string) codes.Code {
+		return codeOf(c.Report(n.ctx, &meshv1.ReportRequest{
+			Reporter: "p", Sequence: 1, Traffic: []*meshv1.Traffic{{Kind: "cut", To: to, Port: 1, Count: 1}},
+		}))
+	}
+	w := n.watch(n.public, db)
+	must(w.Recv())
+	n.renamed.Store(true)
+	if n.changed.Notify(); codeOf(w.Recv()) != codes.PermissionDenied || report(n.public, db) != codes.OK {
+		t.Fatal("the stream goes on, or the cuts are refused")
+	}
+	if report(n.volume, db) != codes.PermissionDenied || report(n.public, web) != codes.PermissionDenied {
+		t.Error("the grace covers another connection or name")
+	}
+	last := n.memo.Load().Load().(watched)
+	n.memo.Load().Store(watched{last.svid, last.until.Add(-reportGrace)})
+	if codeOf(n.watch(n.public, db).Recv()) != codes.PermissionDenied ||
+		report(n.public, db) != codes.PermissionDenied {
+		t.Error("the grace does not end, or a refused stream renews it")
 	}
 }
