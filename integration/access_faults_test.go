@@ -4,9 +4,12 @@ package integration
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
+	"os"
 	"path/filepath"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -231,9 +234,68 @@ func TestAccessFederated(t *testing.T) {
 	home.isRefused(web, "after the federation's end")
 }
 
-// TestAccessManyRules brings 100,000 rules to one proxy, and then one more.
+// TestAccessRestored restores an older backup under a running agent and its proxies, twice. The backup's rules count,
+// and so do later changes.
+func TestAccessRestored(t *testing.T) {
+	t.Parallel()
+	key := filepath.Join(t.TempDir(), "key")
+	writeFile(t, key, []byte(rand.Text() + rand.Text())[:32])
+	w := newAccessWorld(t, 1, "backup: {key: 'file:"+key+"'}\n")
+	m, file := w.Members[0], filepath.Join(w.Dir, "backup")
+	w.rule("web", "db", "--allow")
+	w.rule("job", "db", "--allow")
+	web, db := w.link("web", "db", w.echoProgram())
+	toDB := db.address + "," + w.idOf("db")
+	lab, ofJob := w.proxyOf("lab", "--outbound", toDB), w.hold(w.proxyOf("job", "--outbound", toDB))
+	w.admin("backup", "save", file)
+	denyWeb := func() string {
+		open, deny := w.hold(web), w.rule("web", "db", "--deny")
+		w.awaitCut(open)
+		return deny
+	}
+	denyWeb()
+	for range 2 {
+		w.rule("lab", "db", "--allow")
+		ofLab := w.hold(lab)
+		m.Kill()
+		w.must(os.RemoveAll(filepath.Join(m.Dir, "data")))
+		_, err := m.Admin(w.ctx, bin, "backup", "restore", file, "-c", filepath.Join(m.Dir, "server.yaml"))
+		w.must(err)
+		w.must(w.RestartMember(w.ctx, m))
+		w.awaitCut(ofLab)
+		w.onRecord("refused", denyWeb(), `"cut"`)
+		w.must(echoOn(ofJob))
+		nextSecond := time.Now().Truncate(time.Second).Add(time.Second) // a restore's revisions come from the clock
+		time.Sleep(time.Until(nextSecond))
+	}
+}
+
+// TestAccessIdentityLost deletes a destination's only entry. The cut is on record all the same.
+func TestAccessIdentityLost(t *testing.T) {
+	t.Parallel()
+	w := newAccessWorld(t, 1, "")
+	entry := w.createEntry(append(uidSelectors(), "--id", w.idOf("db"))...)
+	in, health := freeAddress(t), freeAddress(t)
+	db := w.launch("db", nil, filepath.Join(bin, "countersign-agent"), "proxy", "--endpoint", w.node.Endpoint(),
+		"--inbound", in+"="+w.echoProgram(), "--health", health)
+	w.awaitReady(db, health)
+	allow := w.rule("*", "db", "--allow")
+	w.createEntry("-s", "k8s:cluster:test", "-s", "k8s:ns:shop", "-s", "k8s:sa:web", "--id", w.idOf("web"))
+	open := w.hold(w.proxyOf("web", "--outbound", in+","+w.idOf("db"), "--id", w.idOf("web")))
+	w.admin("entry", "delete", entry)
+	w.awaitCut(open)
+	w.onRecord("refused", w.idOf("db"), `"cut"`)
+	db.Stop()
+	w.onRecord("ok", allow)
+}
+
+// TestAccessManyRules brings a large set of many parts to one proxy, and then one more rule. COUNTERSIGN_RULES=100000
+// takes over a minute.
 func TestAccessManyRules(t *testing.T) {
-	const rules = 100_000
+	rules := 4000
+	if n, err := strconv.Atoi(os.Getenv("COUNTERSIGN_RULES")); err == nil {
+		rules = n
+	}
 	w := newAccessWorld(t, 1, "")
 	conn, err := grpc.NewClient("unix:"+w.Members[0].Socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	w.must(err)
@@ -254,7 +316,7 @@ func TestAccessManyRules(t *testing.T) {
 	lap("created")
 	web, db := w.link(fmt.Sprint("web-", rules-1), "db", w.echoProgram())
 	lap("the proxies are ready")
-	w.reaches(db, "rules", rules)
+	w.reaches(db, "rules", float64(rules))
 	w.isRefused(w.proxyOf("lab", "--outbound", db.address+","+w.idOf("db")), "without a rule")
 	open := w.hold(web)
 	lap("called")
