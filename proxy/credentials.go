@@ -1,7 +1,6 @@
 package proxy
 
 import (
-	"bytes"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
@@ -16,6 +15,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+
+	"countersign.io/countersign/identity"
 )
 
 const (
@@ -130,27 +131,14 @@ func (c *credentials) verifySignatures(chain []*x509.Certificate, now time.Time)
 	return p, c.stillTrusts(p)
 }
 
-// anchored drops the intermediates that do not descend from the leaf's bundle, using trusted keys only. Package x509
-// searches upwards, so a stranger's intermediates that sign each other would cost 100 checks with a key of his choice.
+// anchored drops the intermediates that do not descend from the leaf's bundle.
 func (c *credentials) anchored(chain []*x509.Certificate) []*x509.Certificate {
-	if len(chain) <= 2 {
-		return chain // nothing to search
-	}
 	id, _ := x509svid.IDFromCert(chain[0])
 	bundle, ok := c.bundles.Get(id.TrustDomain())
 	if !ok {
 		return chain[:1]
 	}
-	kept, rest := []*x509.Certificate{chain[0]}, slices.Clone(chain[1:])
-	for signers := bundle.X509Authorities(); len(signers) > 0; signers = signers[1:] {
-		for i, cert := range rest {
-			if cert != nil && bytes.Equal(cert.RawIssuer, signers[0].RawSubject) &&
-				cert.CheckSignatureFrom(signers[0]) == nil {
-				kept, signers, rest[i] = append(kept, cert), append(signers, cert), nil
-			}
-		}
-	}
-	return kept
+	return identity.Anchored(chain, bundle.X509Authorities())
 }
 
 // stillTrusts checks what must hold for as long as a connection is open. The peer's certificate and its root may end

@@ -169,11 +169,15 @@ func Server(c Config) *tls.Config {
 					return err
 				}
 			}
-			raw := make([][]byte, len(cs.PeerCertificates))
-			for i, x := range cs.PeerCertificates {
-				raw[i] = x.Raw
+			bundle, err := roots.GetX509BundleForTrustDomain(c.TrustDomain)
+			if err != nil {
+				return err
 			}
-			_, err := c.verify(raw, roots)
+			var raw [][]byte
+			for _, x := range identity.Anchored(cs.PeerCertificates, bundle.X509Authorities()) {
+				raw = append(raw, x.Raw)
+			}
+			_, err = c.verify(raw, roots)
 			return err
 		},
 	}
