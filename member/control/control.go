@@ -44,6 +44,7 @@ type Config struct {
 	State       *store.Store
 	KubeStates  func(context.Context) ([]*adminv1.KubeClusterStatus, error)
 	Federations func(context.Context) (*adminv1.ListFederationsResponse, error)
+	Rules       Rules
 	Faults      *Faults
 	Log         *slog.Logger
 }
@@ -201,7 +202,7 @@ func (c Config) followResources(ctx context.Context, report func(string, error))
 	}
 	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
 	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
-	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.State.Intentions}
+	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.Rules}
 	return controller.Run(ctx, cfg)
 }
 

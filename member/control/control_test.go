@@ -89,13 +89,22 @@ func TestFailingTask(t *testing.T) {
 		})
 }
 
+func (someState) ListIntentions(context.Context,
+	*adminv1.ListIntentionsRequest) (*adminv1.ListIntentionsResponse, error) {
+	return nil, identity.ErrInvalid
+}
+
+func (someState) IntentionStatus(context.Context,
+	*adminv1.IntentionStatusRequest) (*adminv1.IntentionStatusResponse, error) {
+	return nil, identity.ErrInvalid
+}
+
+// Without an admin API, a read that is not answered locally panics.
 func TestOwnRules(t *testing.T) {
-	own := localIntentions{nil, func(after string, limit int) ([]*identity.Intention, string) {
-		return []*identity.Intention{{ID: "b"}, {ID: "c", ManagedBy: "intention/main/shop/x"}}, fmt.Sprint(after, limit)
-	}}
-	req := &adminv1.ListIntentionsRequest{ManagedBy: "intention/main/", PageToken: "a", PageSize: 2}
-	res, err := own.ListIntentions(t.Context(), req)
-	if err != nil || len(res.Intentions) != 1 || res.Intentions[0].Id != "c" || res.NextPageToken != "a2" {
-		t.Error(res, err)
+	own := localIntentions{nil, someState{}}
+	_, listed := own.ListIntentions(t.Context(), nil)
+	_, asked := own.IntentionStatus(t.Context(), nil)
+	if listed == nil || asked == nil {
+		t.Errorf("the member's errors are lost: %v, %v", listed, asked)
 	}
 }

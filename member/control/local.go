@@ -2,7 +2,6 @@ package control
 
 import (
 	"context"
-	"strings"
 
 	"google.golang.org/grpc"
 
@@ -68,22 +67,26 @@ func (o localFederations) ListFederations(
 	return o.list(ctx)
 }
 
-// localIntentions is the same for rules.
-type localIntentions struct {
-	adminv1.IntentionsClient
-	page func(after string, limit int) (page []*identity.Intention, next string)
+// Rules reads rules without an audit record. *server.Server implements it.
+type Rules interface {
+	ListIntentions(context.Context, *adminv1.ListIntentionsRequest) (*adminv1.ListIntentionsResponse, error)
+	IntentionStatus(context.Context, *adminv1.IntentionStatusRequest) (*adminv1.IntentionStatusResponse, error)
 }
 
-// ListIntentions filters by managed_by only. A page may be empty without being the last.
+// localIntentions is to rules what localAdmin is to entries.
+type localIntentions struct {
+	adminv1.IntentionsClient
+	own Rules
+}
+
 func (o localIntentions) ListIntentions(
-	_ context.Context, req *adminv1.ListIntentionsRequest, _ ...grpc.CallOption,
+	ctx context.Context, req *adminv1.ListIntentionsRequest, _ ...grpc.CallOption,
 ) (*adminv1.ListIntentionsResponse, error) {
-	page, next := o.page(req.PageToken, int(req.PageSize))
-	out := &adminv1.ListIntentionsResponse{NextPageToken: next}
-	for _, r := range page {
-		if strings.HasPrefix(r.ManagedBy, req.ManagedBy) {
-			out.Intentions = append(out.Intentions, api.IntentionToWire(r))
-		}
-	}
-	return out, nil
+	return o.own.ListIntentions(ctx, req)
+}
+
+func (o localIntentions) IntentionStatus(
+	ctx context.Context, req *adminv1.IntentionStatusRequest, _ ...grpc.CallOption,
+) (*adminv1.IntentionStatusResponse, error) {
+	return o.own.IntentionStatus(ctx, req)
 }
