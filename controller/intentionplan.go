@@ -33,12 +33,14 @@ type pass struct {
 type wish struct {
 	name    string
 	obj     *v1alpha1.Intention   // shared with the cache; nil: it is gone
-	to      identity.Pattern      // set if it is the namespace's own
+	to      identity.Pattern      // empty: it cannot be resolved
 	want    *identity.Intention   // nil: the resource is ending or invalid
 	expired bool                  // want has ended
 	have    []*identity.Intention // more than one while a deny is replaced, or after a lost answer
 	err     error                 // why want is not made
 	current bool                  // the API server has confirmed obj
+	unseen  bool                  // obj is nil, but no deletion was seen: after a restore it may be yet to come
+	lost    []*identity.Intention // those of have whose destination is another namespace's now
 }
 
 func (w *wish) ending() bool { return w.obj == nil || !w.obj.DeletionTimestamp.IsZero() }
@@ -62,10 +64,12 @@ func (w *wish) pending() bool { return w.want != nil && !w.expired && w.err == n
 // surplus reports whether one of the resource's rules must go.
 func (w *wish) surplus(r *identity.Intention) bool {
 	switch {
+	case slices.Contains(w.lost, r):
+		return true
+	case w.unseen, w.err != nil:
+		return !denies(r) && r != w.made() // fail closed
 	case w.ending():
 		return true
-	case w.err != nil:
-		return !denies(r) // fail closed
 	case w.want == nil, w.pending():
 		return false
 	}
@@ -112,37 +116,57 @@ func (p *pass) collect(resources []v1alpha1.Intention) {
 	for _, id := range slices.Sorted(maps.Keys(p.rules)) {
 		_, name, _ := p.book.resourceOf(p.rules[id])
 		if byName[name] == nil {
-			byName[name] = &wish{name: name}
+			byName[name] = &wish{name: name, unseen: !p.page.seen[name]}
 			p.wishes = append(p.wishes, byName[name])
 		}
 		byName[name].have = append(byName[name].have, p.rules[id])
+	}
+	for _, w := range p.wishes {
+		if _, known := p.page.seen[w.name]; !known && w.unseen && w.find(denies) != nil {
+			p.cfg.Log.Warn("a deny has no Intention, and stays: apply the resource, or countersign intention delete",
+				"namespace", p.namespace, "name", w.name, "intention", w.find(denies).ID)
+		}
+		p.page.seen[w.name] = !w.unseen
+	}
+	if p.rules != nil {
+		maps.DeleteFunc(p.page.seen, func(name string, _ bool) bool { return byName[name] == nil })
 	}
 }
 
 // resolve works out the rule of each resource.
 func (p *pass) resolve() {
-	owned := map[identity.Pattern]error{}
+	targets := map[identity.Pattern]bool{}
 	for _, w := range p.wishes {
 		if !w.ending() {
 			if w.to, w.err = p.names.destinationOf(w.obj); w.err == nil {
-				owned[w.to] = nil
+				targets[w.to] = true
 			}
+		}
+		for _, r := range w.have {
+			targets[r.To] = true
 		}
 	}
 	// Follow the entries before reading them, or a change in between would be missed.
-	p.book.follow(p.namespace, slices.Sorted(maps.Keys(owned)))
-	for to := range owned {
-		owned[to] = p.names.checkOwn(p.namespace, to)
+	p.book.follow(p.namespace, targets)
+	verdicts := map[identity.Pattern]*verdict{}
+	for to := range targets {
+		verdicts[to] = p.book.judge(p.page, p.names, to)
 	}
 	for _, w := range p.wishes {
+		for _, r := range w.have {
+			if verdicts[r.To].lost {
+				w.lost = append(w.lost, r)
+			}
+		}
 		if w.to == "" {
 			continue
 		}
-		if w.err = owned[w.to]; w.err != nil {
-			w.to = ""
-		} else if w.want, w.err = p.names.ruleOf(w.obj, w.to); w.err == nil {
-			w.expired = w.want.Expired(p.began)
+		v := verdicts[w.to]
+		if v.err == nil || v.shared {
+			w.want, w.err = p.names.ruleOf(w.obj, w.to)
 		}
+		w.err = cmp.Or(v.err, w.err)
+		w.expired = w.want != nil && w.want.Expired(p.began)
 	}
 }
 

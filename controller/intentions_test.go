@@ -382,16 +382,10 @@ func TestIntentionFollowsOwnership(t *testing.T) {
 	}
 	w.holds("allow web /apps/shop/*", "deny web *")
 	w.shows("d", "Denies Ready Delivered", "not ~/apps/shop/*, which Intention a opens")
-	give := func(path string) {
-		e := &adminv1.Entry{SpiffeId: "spiffe://example.org" + path, Selectors: []string{"k8s:ns:bank"}}
-		if _, err := w.member.CreateEntry(t.Context(), e); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if give("/apps/bank/vault"); len(w.queue) > 0 {
+	if w.give("/apps/bank/vault", "k8s:ns:bank"); len(w.queue) > 0 {
 		t.Errorf("an unrelated entry enqueues %v", w.queue)
 	}
-	give("/apps/shop/vault")
+	w.give("/apps/shop/vault", "k8s:ns:bank")
 	w.holds("deny web *")
 	w.member.clusters["spare"] = &adminv1.KubeCluster{Name: "spare", DefaultId: identity.DefaultKubeID}
 	w.feed(identity.Change{KubeCluster: "spare"})

@@ -28,7 +28,7 @@ func ruleOwner(cluster, namespace, name string) string {
 	return "intention/" + cluster + "/" + namespace + "/" + name
 }
 
-// destinationOf resolves a resource's destination. The caller must still check it with checkOwn.
+// destinationOf resolves a resource's destination. The caller must still judge it.
 func (n *naming) destinationOf(o *v1alpha1.Intention) (identity.Pattern, error) {
 	to, err := n.patternOf(v1alpha1.Source{Workloads: o.Spec.To}, o.Namespace)
 	if err != nil {

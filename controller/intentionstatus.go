@@ -37,7 +37,7 @@ const (
 const reportsAtOnce = 50
 
 // report brings finalizers and statuses up to date. failure is the error that ended the pass, if any. The finalizer
-// comes after the rule, so that it delays no deny: a rule without a resource is deleted in any case.
+// comes after the rule, so that it delays no deny: an allow without a resource is deleted in any case.
 func (p *pass) report(ctx context.Context, failure error) error {
 	reword := sync.OnceValue(func() bool { return p.messages.due(p.namespace) })
 	var errs []error

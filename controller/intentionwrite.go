@@ -66,7 +66,7 @@ func (p *pass) holdAllows() {
 			w.find(func(r *identity.Intention) bool { return allows(r) && r.SameTraffic(w.want) }) != nil
 	})
 	for _, deny := range p.wishes {
-		if deny.err == nil || deny.to == "" || missing[deny.to] || deny.obj.Spec.Shadow ||
+		if deny.err == nil || deny.made() != nil || deny.to == "" || missing[deny.to] || deny.obj.Spec.Shadow ||
 			deny.obj.Spec.Action != string(identity.Deny) {
 			continue
 		}
@@ -169,7 +169,10 @@ func (p *pass) removeSurplus(ctx context.Context, deniesToo bool) error {
 			if err = api.FromStatus(err); err != nil && !errors.Is(err, identity.ErrNotFound) {
 				return sharedError(fmt.Errorf("deleting rule %s of Intention %s: %w", r.ID, w.name, err))
 			}
-			p.record(w, r, nil)
+			if p.record(w, r, nil); w.err != nil {
+				p.cfg.Log.Warn("deleted the rule of an Intention that is refused now",
+					"namespace", p.namespace, "name", w.name, "intention", r.ID, "error", w.err)
+			}
 		}
 	}
 	return nil

@@ -25,6 +25,7 @@ type mirror struct {
 	all     *cached[struct{}]
 
 	mu      sync.Mutex
+	listed  bool
 	changes uint64 // counts changes, to detect a list that they have overtaken
 	byID    map[string]*identity.Entry
 	byOwner map[string]map[string]*identity.Entry // ManagedBy -> ID
@@ -198,6 +199,11 @@ func (m *mirror) replace(all []*identity.Entry, before uint64) bool {
 	for _, gone := range old {
 		changed = append(changed, gone)
 	}
+	// The first list is no change. An entry in it may lack its resource only because the members were restored into a
+	// new kube cluster, so it must stay.
+	if !m.listed {
+		m.listed, changed = true, nil
+	}
 	m.mu.Unlock()
 	for _, e := range changed {
 		m.changed(e)
@@ -286,13 +292,12 @@ func (m *mirror) overlapping(template string) []*identity.Entry {
 	return out
 }
 
-// within returns all entries that could yield an ID which the pattern matches, by ID.
+// within returns all entries that could yield an ID which the pattern matches, in no order.
 func (m *mirror) within(p identity.Pattern) (out []*identity.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	add := func(e *identity.Entry) { out = append(out, e) }
 	m.others.within(p, add)
 	m.own.within(p, add)
-	slices.SortFunc(out, func(a, b *identity.Entry) int { return strings.Compare(a.ID, b.ID) })
 	return out
 }

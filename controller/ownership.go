@@ -1,8 +1,8 @@
 package controller
 
 import (
+	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 
@@ -50,44 +50,112 @@ func (n *naming) twin(cluster string) bool {
 	return cluster != n.cluster && n.defaults[cluster] != "" && n.defaults[cluster] == n.defaults[n.cluster]
 }
 
-// checkOwn refuses a destination unless pods of the namespace can have it, and nobody else can. It goes by who is
-// granted an ID, because the text of an ID proves nothing.
-func (n *naming) checkOwn(namespace string, to identity.Pattern) error {
+// reach says to whom a grant gives the IDs of a namespace's destination.
+type reach int
+
+const (
+	toNobody    reach = iota
+	toOwn             // pods of the namespace only
+	toUnfenced        // the same, but the destination is a prefix under which the next entry may be anybody's
+	toNamesakes       // pods of namespaces of that name, in every kube cluster
+	toNeighbour       // pods of another namespace only
+	toAnybody
+	reaches
+)
+
+func (n *naming) reachOf(g grant, namespace string, to identity.Pattern) reach {
 	base, prefix := strings.CutSuffix(string(to), "/*")
-	if _, err := identity.ParseWorkloadID(n.td, base); err != nil {
-		return errNotOwn(to, namespace, "it names no workload of this trust domain, or all of them")
+	named, ok := yields(pathOf(g.template), pathOf(base), prefix)
+	switch holder := cmp.Or(named, g.namespace); {
+	case !ok, g.namespace != "" && holder != g.namespace:
+		return toNobody
+	case holder != "" && holder != namespace:
+		return toNeighbour
+	case holder == "", g.cluster != "" && g.cluster != n.cluster && !n.twin(g.cluster):
+		return toAnybody
+	case prefix && named == "":
+		return toUnfenced
+	case g.cluster == "":
+		for name := range n.defaults {
+			if name != n.cluster && !n.twin(name) {
+				return toNamesakes
+			}
+		}
 	}
-	var grants []grant
-	alone := true // no kube cluster has other workloads than ours
-	for _, name := range slices.Sorted(maps.Keys(n.defaults)) {
-		alone = alone && (name == n.cluster || n.twin(name))
-		if path := n.defaults[name]; path != "" {
-			grants = append(grants, grant{"the default ID of kube cluster " + name, n.td.IDString() + path, name, ""})
+	return toOwn
+}
+
+// verdict says whose a destination is.
+type verdict struct {
+	err error // nil: it is the namespace's own
+	// shared: others have some of its IDs, but only such as the namespace's pods can have too. No proxy can tell them
+	// apart, so the rules that were made before stay.
+	shared bool
+	// lost: it is given to other namespaces only, so even a deny must go.
+	lost bool
+
+	names *naming
+	first [reaches]string // the name of one grant of each reach
+}
+
+// judge refuses a destination unless pods of the namespace can have it, and nobody else can. It goes by who is granted
+// an ID, because the text of an ID proves nothing.
+func (n *naming) judge(namespace string, to identity.Pattern) *verdict {
+	v := &verdict{names: n}
+	base := strings.TrimSuffix(string(to), "/*")
+	if _, err := identity.ParseWorkloadID(n.td, base); err != nil {
+		v.err = errNotOwn(to, namespace, "it names no workload of this trust domain, or all of them")
+		return v
+	}
+	var given [reaches][]string // templates
+	add := func(g grant) {
+		r := n.reachOf(g, namespace, to)
+		given[r], v.first[r] = append(given[r], g.template), min(cmp.Or(v.first[r], g.what), g.what)
+	}
+	for name, path := range n.defaults {
+		if path != "" {
+			add(grant{"the default ID of kube cluster " + name, n.td.IDString() + path, name, ""})
 		}
 	}
 	for _, e := range n.entries(to) {
-		grants = append(grants, grantOf(e))
+		add(grantOf(e))
 	}
-	proven, lack := false, "no default ID, WorkloadIdentity or entry gives it to pods there"
-	for _, g := range grants {
-		named, ok := yields(pathOf(g.template), pathOf(base), prefix)
-		switch {
-		case !ok, named != "" && g.namespace != "" && named != g.namespace: // it gives no such ID
-		case named != namespace && g.namespace != namespace,
-			g.cluster != "" && g.cluster != n.cluster && !n.twin(g.cluster):
-			return errNotOwn(to, namespace, g.what+" can give it to others")
-		case prefix && named == "": // the next entry below it may be anybody's
-			lack = "a prefix must reach as far as the " + nsPart + " of an ID template"
-		case g.cluster == "" && !alone:
-			lack = g.what + " applies to every kube cluster, for it has no selector k8s:cluster"
-		default:
-			proven = true
-		}
+	why := "no default ID, WorkloadIdentity or entry gives it to pods there"
+	switch other := cmp.Or(v.first[toNeighbour], v.first[toAnybody]); {
+	case other != "":
+		why = other + " can give it to others"
+	case v.first[toOwn] != "":
+		return v
+	case v.first[toNamesakes] != "":
+		why = v.first[toNamesakes] + " applies to every kube cluster, for it has no selector k8s:cluster"
+	case v.first[toUnfenced] != "":
+		why = "a prefix must reach as far as the " + nsPart + " of an ID template"
 	}
-	if !proven {
-		return errNotOwn(to, namespace, lack)
+	own := slices.Concat(given[toOwn], given[toNamesakes])
+	v.err = errNotOwn(to, namespace, why)
+	v.shared = len(own) > 0 && covers(own, slices.Concat(given[toNeighbour], given[toAnybody]), len(pathOf(base)))
+	v.lost = len(given[toNeighbour]) > 0 && len(own)+len(given[toUnfenced])+len(given[toAnybody]) == 0
+	return v
+}
+
+// covers reports whether the own templates give every ID that the others give, apart from the first segments. When in
+// doubt it says no.
+func covers(own, others []string, skip int) bool {
+	tail := func(template string) string { return strings.Join(pathOf(template)[skip:], "/") }
+	tails := map[string]bool{}
+	for _, template := range own {
+		tails[tail(template)] = true
 	}
-	return nil
+	return !slices.ContainsFunc(others, func(template string) bool {
+		t := tail(template)
+		return !tails[t] && !tails[t[:strings.LastIndexByte(t, '/')+1]+saPart] // a team names its accounts freely
+	})
+}
+
+// outlasts reports whether the verdict holds with and without the grant.
+func (v *verdict) outlasts(g grant, namespace string, to identity.Pattern) bool {
+	r := v.names.reachOf(g, namespace, to)
+	return r == toNobody || (v.err == nil || v.lost) && v.first[r] != "" && v.first[r] != g.what
 }
 
 func errNotOwn(to identity.Pattern, namespace, why string) error {

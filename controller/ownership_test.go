@@ -105,7 +105,7 @@ func TestIntentionDestinations(t *testing.T) {
 		o.Spec = specOf(t, "to: {"+c.to+"}")
 		to, err := n.destinationOf(o)
 		if err == nil {
-			err = n.checkOwn("shop", to)
+			err = n.judge("shop", to).err
 		}
 		expectPattern(t, c, to, err, c.want)
 	}
@@ -125,7 +125,7 @@ func TestOwnershipAgainstExpansion(t *testing.T) {
 				for _, account := range names {
 					fill := strings.NewReplacer("{ns}", namespace, "{sa}", account).Replace
 					for _, to := range identity.PatternsOf("spiffe://example.org" + fill(entry)) {
-						if n.checkOwn("shop", to) == nil {
+						if n.judge("shop", to).err == nil {
 							t.Errorf("%s and %s: shop may open %s of %s", usual, entry, to, namespace)
 						}
 					}

@@ -62,7 +62,6 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 	if err != nil {
 		return err
 	}
-	listed := false // the entries, which finds those whose resources went while no controller ran
 	changes.on(func(all []identity.Change) {
 		ids.entries.applyChanges(all)
 		var reset, clusters bool
@@ -74,9 +73,9 @@ func addResources(ctx context.Context, mgr ctrl.Manager, cfg *Config, changes *f
 				with = append(with, c.Federation)
 			}
 		}
-		followed := ids.claims.list() // without resources, polling is not needed
-		if reset && (len(followed) > 0 || !listed || cfg.Watch != nil) {
-			listed = ids.entries.fresh(ctx) == nil // enqueues the affected resources
+		followed := ids.claims.list() // without resources, no request is needed
+		if reset && len(followed) > 0 {
+			_ = ids.entries.fresh(ctx) // enqueues the affected resources; after a failure, the next resource retries
 		}
 		if reset || clusters {
 			kube.forget()

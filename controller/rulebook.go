@@ -27,7 +27,7 @@ type ruleBook struct {
 
 	mu      sync.Mutex
 	pages   map[string]*rulePage // by namespace
-	targets templates[string]    // the namespaces, by the destinations of their resources
+	targets templates[*target]   // of all pages
 	denies  ruleSet              // of everybody else
 }
 
@@ -38,13 +38,25 @@ type rulePage struct {
 	news    []identity.Change // not yet compared with rules; most are echoes of our own writes
 	stale   bool              // rules may be wrong
 	recheck bool              // another's deny has changed
-	targets []identity.Pattern
+	targets map[identity.Pattern]*target
 
 	// owned by the namespace's reconciliation
 	delivery deliveries
 	asking   <-chan deliveryAnswer // nil: no question is under way
 	refusals map[string]*refusal   // by the resource's name
+	seen     map[string]bool       // by the name of each wish: whether this controller has ever seen its resource
 }
+
+// target is a destination of a namespace. Its verdict is cached, because a prefix may cover thousands of entries.
+type target struct {
+	namespace string
+	to        identity.Pattern
+	verdict   *verdict // nil: unknown
+	changes   int      // of entries, to detect a verdict that they have overtaken
+}
+
+// key includes the destination, because the index ignores its trust domain.
+func (t *target) key() string { return t.namespace + " " + string(t.to) }
 
 // maxNews bounds rulePage.news.
 const maxNews = 4 * namespaceQuota
@@ -82,7 +94,10 @@ func (b *ruleBook) open(ctx context.Context, namespace string) (*rulePage, ruleS
 	b.mu.Lock()
 	p := b.pages[namespace]
 	if p == nil {
-		p = &rulePage{delivery: deliveries{}, refusals: map[string]*refusal{}}
+		p = &rulePage{
+			delivery: deliveries{}, refusals: map[string]*refusal{}, targets: map[identity.Pattern]*target{},
+			seen: map[string]bool{},
+		}
 		b.pages[namespace] = p
 	}
 	if p.stale || slices.ContainsFunc(p.news, p.rules.lacks) {
@@ -122,34 +137,69 @@ func (b *ruleBook) close(namespace string, rules ruleSet, resources int) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	p := b.pages[namespace]
-	if p.rules = rules; resources == 0 && len(p.targets) == 0 && rules != nil && len(rules) == 0 {
+	if p.rules = rules; resources == 0 && rules != nil && len(rules) == 0 {
+		b.dropTargets(p, nil)
 		delete(b.pages, namespace)
 	}
 }
 
 // follow sets the destinations whose entries and denies concern an open namespace.
-func (b *ruleBook) follow(namespace string, targets []identity.Pattern) {
+func (b *ruleBook) follow(namespace string, targets map[identity.Pattern]bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	p := b.pages[namespace]
-	if slices.Equal(p.targets, targets) {
-		return
-	}
-	for _, to := range p.targets {
-		b.targets.drop(string(to), namespace)
-	}
-	p.targets = targets
-	for _, to := range targets {
-		b.targets.put(string(to), namespace, namespace)
+	b.dropTargets(p, targets)
+	for to := range targets {
+		if p.targets[to] == nil {
+			p.targets[to] = &target{namespace: namespace, to: to}
+			b.targets.put(string(to), p.targets[to].key(), p.targets[to])
+		}
 	}
 }
 
-// entryChanged enqueues the namespaces with a destination that covers an ID of the entry.
+// dropTargets stops following all but some destinations. The caller holds b.mu.
+func (b *ruleBook) dropTargets(p *rulePage, except map[identity.Pattern]bool) {
+	for to, t := range p.targets {
+		if !except[to] {
+			delete(p.targets, to)
+			b.targets.drop(string(to), t.key())
+		}
+	}
+}
+
+// judge returns the verdict on a destination that the page follows.
+func (b *ruleBook) judge(p *rulePage, n *naming, to identity.Pattern) *verdict {
+	b.mu.Lock()
+	t := p.targets[to]
+	v, before := t.verdict, t.changes
+	if v != nil && maps.Equal(v.names.defaults, n.defaults) {
+		b.mu.Unlock()
+		return v
+	}
+	t.verdict = nil
+	b.mu.Unlock()
+	v = n.judge(t.namespace, to)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if t.changes == before {
+		t.verdict = v
+	}
+	return v
+}
+
+// entryChanged enqueues the namespaces with a destination whose verdict may depend on the entry.
 func (b *ruleBook) entryChanged(e *identity.Entry) {
+	g := grantOf(e)
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, pattern := range identity.PatternsOf(e.SPIFFEID) {
-		b.targets.overlapping(string(pattern), b.enqueue)
+		b.targets.overlapping(string(pattern), func(t *target) {
+			if t.verdict == nil || !t.verdict.outlasts(g, t.namespace, t.to) {
+				t.verdict = nil
+				t.changes++
+				b.enqueue(t.namespace)
+			}
+		})
 	}
 }
 
@@ -178,9 +228,9 @@ func (b *ruleBook) ruleChanged(c identity.Change) {
 
 // denyChanged enqueues the namespaces whose rules a deny may beat. The caller holds b.mu.
 func (b *ruleBook) denyChanged(r *identity.Intention) {
-	b.targets.within(r.To, func(namespace string) {
-		b.pages[namespace].recheck = true
-		b.enqueue(namespace)
+	b.targets.within(r.To, func(t *target) {
+		b.pages[t.namespace].recheck = true
+		b.enqueue(t.namespace)
 	})
 }
 

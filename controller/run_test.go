@@ -353,13 +353,8 @@ func TestRun(t *testing.T) {
 	server := httptest.NewServer(kube)
 	defer server.Close()
 	member := &sharedMember{fakeMember: newKubeWorld(t).member, news: make(chan identity.Change, 100_000)}
-	member.tell = func(c identity.Change) {
-		member.news <- c
-		select {
-		case kube.changed <- struct{}{}:
-		default:
-		}
-	}
+	member.tell = func(c identity.Change) { member.news <- c }
+	// As after a restore into a new kube cluster, this entry has no resource. It stays.
 	member.entries["orphan"] = &adminv1.Entry{
 		Id: "orphan", SpiffeId: "spiffe://example.org/old", Selectors: []string{"k8s:ns:shop"},
 		ManagedBy: "workloadidentity/main/gone",
@@ -395,10 +390,6 @@ func TestRun(t *testing.T) {
 			"spiffeIDTemplate": fmt.Sprintf("spiffe://example.org/apps/{k8s:ns}/web-%d", i),
 		}
 	}
-	until("an orphan goes though there is no resource", func() bool {
-		entries, _ := member.count()
-		return entries == 0
-	})
 	kube.create("namespaces", "shop", nil)
 	for i := range n {
 		kube.create("workloadidentities", fmt.Sprintf("w%d", i), spec(i))
@@ -407,7 +398,7 @@ func TestRun(t *testing.T) {
 	until("all but one are ready", func() bool {
 		return kube.ready() == n && strings.Contains(kube.statusOf("x"), `"reason":"Conflict"`)
 	})
-	if entries, asked := member.count(); entries != n || asked > n+10 {
+	if entries, asked := member.count(); entries != n+1 || asked > n+10 {
 		t.Errorf("%d entries of %d resources, by %d requests", entries, n, asked)
 	}
 	patches := func() int {
@@ -429,7 +420,7 @@ func TestRun(t *testing.T) {
 	until("one goes, and another has its ID", func() bool {
 		return kube.statusOf("w1") == "" && strings.Contains(kube.statusOf("x"), `"reason":"Ready"`)
 	})
-	if entries, _ := member.count(); entries != n {
+	if entries, _ := member.count(); entries != n+1 {
 		t.Errorf("%d entries of %d resources", entries, n)
 	}
 	if got := patches(); got > 2*(n+1)+15 {

@@ -111,7 +111,7 @@ func TestIntentionResource(t *testing.T) {
 	listed("intention/kube/shop/web", false)
 	listed("intention/kube/shop/stop", true)
 
-	// Every resource goes by force while no controller runs.
+	// The member starts without any resource, as after a restore into a new kube cluster. Only the allows go.
 	w.Members[0].Kill()
 	for _, path := range []string{
 		shopIntentions + "/db", shopIntentions + "/web", shopIntentions + "/stop", shopIntentions + "/foreign",
@@ -121,7 +121,12 @@ func TestIntentionResource(t *testing.T) {
 		k.must(http.MethodDelete, resourcesAPI+path, nil, nil)
 	}
 	must(w.RestartMember(w.ctx, w.Members[0]))
-	listed("intention/kube/", false)
+	listed("intention/kube/shop/db", false)
+	must(k.intend("later", "to: {serviceAccount: api}"))
+	w.becomes(k, shopIntentions, "later", "True", "Ready")
+	listed("intention/kube/shop/stop", true)
 	listed("by hand", true)
-	prints("/apps/", false, "entry", "list", "-o", "json")
+	prints("/apps/", true, "entry", "list", "-o", "json")
+	prints("admin.create_intention", true, "audit", "query", "-o", "json")
+	prints("admin.intention_status", false, "audit", "query", "-o", "json")
 }
