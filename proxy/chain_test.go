@@ -32,7 +32,7 @@ func TestStrangersChainIsNotSearched(t *testing.T) {
 func TestLongChainInAnyOrder(t *testing.T) {
 	root := newAuthority("example.org")
 	signer, between := root, []*x509.Certificate{newAuthority("example.org").cert, root.cert}
-	for range 3 {
+	for range 13 { // 16 with the leaf
 		next := newAuthority("example.org")
 		der := must(x509.CreateCertificate(rand.Reader, next.cert, signer.cert, next.key.Public(), signer.key))
 		signer, between = next, append(between, must(x509.ParseCertificate(der)))
@@ -43,6 +43,9 @@ func TestLongChainInAnyOrder(t *testing.T) {
 		if _, err := creds.verify(append(signer.issue(web).Certificates, between...)); err != nil {
 			t.Error(err)
 		}
+	}
+	if _, err := creds.verify(slices.Concat(signer.issue(web).Certificates, between, between[:1])); err == nil {
+		t.Error("a chain of 17 is accepted")
 	}
 	foreign := signer.issue("spiffe://partner.org/web").Certificates
 	if _, err := creds.verify(append(foreign, between...)); !errors.Is(err, errNotFederated) {

@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	maxChain    = 10   // certificates that a peer may send
+	maxChain    = 16   // certificates that a peer may send; the CA issues up to 11
 	maxVerified = 1024 // chains in the cache
 	maxSessions = 256  // destinations with a session to resume
 	maxIDBytes  = 2048 // SPIFFE ID standard, section 2.3
