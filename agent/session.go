@@ -264,8 +264,10 @@ func (a *Agent) handle(s *session, m *nodev1.SyncResponse) error {
 			if stale {
 				a.log.Warn("the member lags: keeping the newer bundle",
 					"member", s.addr, "sequence", b.GetOwn().GetSequence())
-			} else {
-				a.relay.SetBundle(a.trust.Load().own)
+			}
+			// A member from before a recovery may name an authority that signs again.
+			if sequence := b.GetOwn().GetSequence(); !identity.Recovered(sequence, a.trust.Load().own.Sequence) {
+				a.relay.AddRevoked(api.Revoked{IDs: b.Revoked, Sequence: sequence})
 			}
 			// also long after the first push: a recovered cluster's sequence is raised once it has a leader
 			if a.link.isNewHistory(m) {

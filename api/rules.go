@@ -28,7 +28,6 @@ type Rules struct {
 	Digest     []byte
 	Parts      [][]byte  // each an encoded meshv1.RuleSet with only rules
 	ValidUntil time.Time // zero: withdrawn, because the agent has no room for the rules
-	Tainted    []string
 }
 
 // Position is a point in the cluster's history.

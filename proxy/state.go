@@ -39,6 +39,7 @@ type state struct {
 	credsEnd deadline
 	name     string // of the latest SVID, even if it was withdrawn
 	revoked  map[string]bool
+	held     bool // see AwaitRevoked
 
 	rules    *intention.Set // nil: none
 	rulesFor string
@@ -62,7 +63,9 @@ func (d deadline) left(now time.Time) time.Duration {
 
 func (d deadline) String() string { return d.at.UTC().Format(time.RFC3339) }
 
-func (s *state) hasIdentity(now time.Time) bool { return s.creds != nil && s.credsEnd.left(now) > 0 }
+func (s *state) hasIdentity(now time.Time) bool {
+	return s.creds != nil && !s.held && s.credsEnd.left(now) > 0
+}
 
 func (s *state) hasRules(now time.Time) bool {
 	return s.rules != nil && s.rulesFor == s.name && s.rulesEnd.left(now) > 0
@@ -105,6 +108,9 @@ func (p *Proxy) SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Tim
 	})
 }
 
+// AwaitRevoked keeps the proxy from using its SVID until SetRevoked is called. Call it before Run.
+func (p *Proxy) AwaitRevoked() { p.change(func(s *state) { s.held = true }) }
+
 // SetRevoked replaces the subject key IDs, in hex, of compromised authorities. A peer with one of them in its chain is
 // refused, and its connections are closed. An authority that merely leaves the bundle closes nothing, because that is
 // how every rotation ends.
@@ -117,7 +123,7 @@ func (p *Proxy) SetRevoked(keyIDs []string) {
 		if s.creds != nil && !maps.Equal(revoked, s.revoked) {
 			s.creds = newCredentials(s.creds.svid, s.creds.bundles, revoked, p.cfg.Now)
 		}
-		s.revoked = revoked
+		s.revoked, s.held = revoked, false
 	})
 }
 
@@ -148,6 +154,8 @@ func (p *Proxy) Ready() error {
 		return errors.New(reasonStopping)
 	case s.creds == nil:
 		return errors.New("no SVID: check that the agent runs and gives this process an identity")
+	case s.held:
+		return errors.New("no list of revoked authorities yet: check that the agent reaches a member")
 	case !s.hasIdentity(now):
 		return fmt.Errorf("the SVID ended at %s: check the agent and this machine's clock", s.credsEnd)
 	case len(p.cfg.Inbound) == 0 || s.hasRules(now):

@@ -69,8 +69,15 @@ func TestMeshBothWays(t *testing.T) {
 			}
 			client, stop := w.meshAgent(t, cfg)
 			ctx := metadata.AppendToOutgoingContext(servertest.Context(t), "workload.spiffe.io", "true")
-			watch, err := client.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: to})
-			w.state.Must(err)
+			watchRules := func() meshv1.Mesh_WatchRulesClient {
+				watch, err := client.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: to})
+				w.state.Must(err)
+				if m, err := watch.Recv(); m.GetRevoked() == nil {
+					t.Fatalf("want the revoked authorities first: %v, %v", m, err)
+				}
+				return watch
+			}
+			watch := watchRules()
 			if set, err := watch.Recv(); err != nil || len(set.Rules) != 0 || set.ValidUntil == nil {
 				t.Fatalf("the first set: %v, %v", set, err)
 			}
@@ -112,9 +119,7 @@ func TestMeshBothWays(t *testing.T) {
 			w.stop()
 			<-w.finished
 			client, _ = w.meshAgent(t, cfg)
-			watch, err = client.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: to})
-			w.state.Must(err)
-			if set, err := watch.Recv(); err != nil || len(set.Rules) != 1 {
+			if set, err := watchRules().Recv(); err != nil || len(set.Rules) != 1 {
 				t.Errorf("after a restart without a member: %v, %v", set, err)
 			}
 		})

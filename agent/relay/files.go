@@ -31,8 +31,10 @@ const (
 //	HEX.rules.json    which set counts, until when, and the proofs to subscribe with
 //	HEX.DIGEST.rules  the parts of that set; a renewal does not write them again
 //	HEX.counts.json   the traffic that no member has recorded
+//	revoked.json      the revoked authorities, if there are any
 //
-// A file that cannot be replaced is removed: old rules might open a door, and old counts would be recorded twice.
+// A destination's file that cannot be replaced is removed: old rules might open a door, and old counts would be
+// recorded twice.
 type files struct {
 	dir     string // empty: nothing is kept
 	log     *slog.Logger
@@ -52,7 +54,6 @@ type rulesFile struct {
 	Digest     []byte    `json:"digest"`
 	Parts      []int     `json:"parts"` // their lengths
 	ValidUntil time.Time `json:"valid_until"`
-	Tainted    []string  `json:"tainted"`
 }
 
 type countsFile struct {
@@ -115,7 +116,7 @@ func (f *files) saveRules(id string, set *api.Rules, ps proofs, old []byte) []by
 	}
 	file := &rulesFile{
 		header: header{Version: fileVersion, ID: id, Proofs: ps}, Position: set.Position, Digest: set.Digest,
-		ValidUntil: set.ValidUntil, Tainted: set.Tainted,
+		ValidUntil: set.ValidUntil,
 	}
 	for _, p := range set.Parts {
 		file.Parts = append(file.Parts, len(p))
@@ -144,7 +145,13 @@ func (r *Relay) Restore(sameCluster bool) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		r.log.Warn("cannot read the rules and counts of the state folder", "error", err)
 	}
-	used := map[string]bool{}
+	used := map[string]bool{revokedName: sameCluster}
+	if sameCluster {
+		if err := r.restoreRevoked(); err != nil {
+			r.log.Warn("cannot read the revoked authorities: new proxies wait until the agent reaches a member",
+				"path", filepath.Join(r.files.dir, revokedName), "error", err)
+		}
+	}
 	for _, e := range entries {
 		var parts string
 		switch name := e.Name(); {
@@ -194,7 +201,7 @@ func (r *Relay) restoreRules(name string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	set := &api.Rules{Position: f.Position, Digest: f.Digest, ValidUntil: f.ValidUntil, Tainted: f.Tainted}
+	set := &api.Rules{Position: f.Position, Digest: f.Digest, ValidUntil: f.ValidUntil}
 	sum := sha256.New()
 	for _, n := range f.Parts {
 		n = min(max(n, 0), len(data))
@@ -210,7 +217,7 @@ func (r *Relay) restoreRules(name string) (string, error) {
 	}
 	defer s.mu.Unlock()
 	s.proofs, s.newest, s.served, s.saved = f.Proofs, set, set, f.Digest
-	s.reserve(sizeOf(set))
+	s.book(sizeOf(set))
 	return parts, nil
 }
 

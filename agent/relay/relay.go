@@ -53,13 +53,16 @@ type Relay struct {
 	// delay is how long after its end a minute's counts are sent. It is random, to spread the agents.
 	delay time.Duration
 
-	link     atomic.Pointer[Link]   // nil: no member is connected
-	holder   atomic.Value           // string: the name by which members last knew this agent
-	tainted  atomic.Pointer[taints] // nil until a member has told
-	stopping atomic.Bool            // set under mu
-	ctx      context.Context        // ends the goroutines
+	link     atomic.Pointer[Link] // nil: no member is connected
+	holder   atomic.Value         // string: the name by which members last knew this agent
+	stopping atomic.Bool          // set under mu
+	ctx      context.Context      // ends the goroutines
 	cancel   context.CancelFunc
 	running  sync.WaitGroup
+
+	revoked        atomic.Pointer[api.Revoked] // nil: unknown; changed under mu
+	revokedChanged retry.Broadcast
+	savingRevoked  sync.Mutex
 
 	largeBytes   atomic.Int64 // of the large sets, see maxLargeBytes
 	folded, lost atomic.Uint64
@@ -109,25 +112,6 @@ func (r *Relay) wakeAll() {
 	}
 	for _, l := range ledgers {
 		l.wake.Notify()
-	}
-}
-
-// taints are the tainted X.509 authorities of the bundle with that sequence.
-type taints struct {
-	ids      []string
-	sequence uint64
-}
-
-// SetBundle passes the tainted X.509 authorities of a member's bundle on to the proxies.
-func (r *Relay) SetBundle(b *identity.Bundle) {
-	var ids []string
-	for _, e := range b.Ending {
-		if _, jwt := b.JWT[e.ID]; e.Tainted && !jwt {
-			ids = append(ids, e.ID)
-		}
-	}
-	if old := r.tainted.Swap(&taints{ids, b.Sequence}); old == nil || !slices.Equal(old.ids, ids) {
-		r.wakeAll()
 	}
 }
 

@@ -169,15 +169,6 @@ func (s *subscription) subscribeIfDue() {
 // cannot be saved is served all the same, because it may hold a deny.
 func (s *subscription) publish(saveAgain bool) (saved bool) {
 	s.mu.Lock()
-	if t := s.relay.tainted.Load(); t != nil && s.newest != nil &&
-		(s.newest != s.served || !slices.Equal(t.ids, s.newest.Tainted)) {
-		next := *s.newest
-		next.Tainted, s.newest = t.ids, &next
-		// A proxy orders the lists by the sequence. A recovery's sequence must come with the recovered rules.
-		if !identity.Recovered(next.Sequence, t.sequence) {
-			next.Sequence = max(next.Sequence, t.sequence)
-		}
-	}
 	set, proofs, changed, ack := s.newest, slices.Clone(s.proofs), s.newest != s.served, s.unacked
 	s.unacked = false
 	s.mu.Unlock()
@@ -254,9 +245,6 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 	if old == nil {
 		old = &api.Rules{}
 	}
-	if set.Tainted = old.Tainted; !set.Before(old.Position) {
-		set.Sequence = max(set.Sequence, old.Sequence) // see publish
-	}
 	switch {
 	case len(m.Digest) != sha256.Size:
 		return nil, errors.New("the member sent a set without a digest")
@@ -293,7 +281,7 @@ func (s *subscription) assemble(m *nodev1.Rules) (*api.Rules, error) {
 // withdraw puts an empty, invalid set in the place of one that has no room. The previous set must not stay, because the
 // new one may hold a deny. The member gets no acknowledgement.
 func (s *subscription) withdraw(set *api.Rules) {
-	s.newest = &api.Rules{Position: set.Position, Digest: sha256.New().Sum(nil), Tainted: set.Tainted}
+	s.newest = &api.Rules{Position: set.Position, Digest: sha256.New().Sum(nil)}
 	s.unacked = false
 }
 
@@ -302,18 +290,27 @@ func (s *subscription) dropPartial() {
 	s.reserve(sizeOf(s.newest))
 }
 
-// reserve changes the subscription's share of maxLargeBytes, if there is room. If there is none, a set may still
-// exceed its share by largeSet, so that other teams' rules do not turn a small change into an outage.
+// reserve changes the subscription's share of maxLargeBytes, if there is room. If there is none, a set in force may
+// still exceed what it is entitled to by largeSet, so that other teams' rules do not turn a small change into an
+// outage.
 func (s *subscription) reserve(size int64) bool {
+	had := s.reserved
+	if total := s.book(size); total <= maxLargeBytes || s.reserved <= had {
+		return true
+	}
+	s.book(had)
+	inForce := s.newest != nil && !s.newest.ValidUntil.IsZero()
+	return inForce && size <= max(had, largeSet)+largeSet
+}
+
+// book sets the subscription's share whether or not there is room, and returns the sum of all shares.
+func (s *subscription) book(size int64) int64 {
 	if size <= largeSet {
 		size = 0
 	}
-	if more := size - s.reserved; s.relay.largeBytes.Add(more) > maxLargeBytes && more > 0 {
-		s.relay.largeBytes.Add(-more)
-		return more <= largeSet
-	}
+	more := size - s.reserved
 	s.reserved = size
-	return true
+	return s.relay.largeBytes.Add(more)
 }
 
 func sizeOf(set *api.Rules) (n int64) {

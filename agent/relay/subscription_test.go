@@ -108,28 +108,39 @@ func TestOldMemberIsSentNothing(t *testing.T) {
 	})
 }
 
-func TestTaintsFollowTheBundle(t *testing.T) {
+func TestSmallSetMayBecomeLargeWithoutRoom(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
+		small, more := strings.Repeat("a", largeSet-1024), strings.Repeat("b", 2048)
+		r.largeBytes.Store(maxLargeBytes)
 		r.wantRules(none)
-		r.push(r.set(5, "a")...)
-		r.SetBundle(&identity.Bundle{
-			Sequence: 3, JWT: map[string][]byte{"kid": nil},
-			Ending: []identity.Ending{{ID: "aa", Tainted: true}, {ID: "bb"}, {ID: "kid", Tainted: true}},
-		})
-		r.restart()
-		if set := r.wantRules("a"); !slices.Equal(set.Tainted, []string{"aa"}) || set.Sequence != 3 {
-			t.Errorf("%+v", set)
+		for range 2 { // neither a new set nor a withdrawn one has the grace
+			r.push(r.set(3, small, more)...)
+			r.wantRules("")
 		}
-		if r.SetBundle(&identity.Bundle{Sequence: 4}); r.wantRules("a").Tainted != nil {
-			t.Error("still tainted after the revocation")
+		r.push(r.set(4, small)...)
+		r.push(r.set(5, small, more)...)
+		r.wantRules(small + more)
+		r.push(r.set(6, small, more, small, "x")...) // the grace does not add up
+		if r.wantRules(""); r.largeBytes.Load() != maxLargeBytes {
+			t.Errorf("%d bytes are booked", r.largeBytes.Load())
 		}
+	})
+}
+
+func TestRestoredSetKeepsItsRoom(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		large := strings.Repeat("a", 3*largeSet)
+		r.wantRules(none)
+		r.push(r.set(4, large)...)
 		r.kill()
-		r.start(false)
-		r.SetBundle(&identity.Bundle{Sequence: 4})
+		r.Relay, r.member = New(Config{Dir: r.dir, Log: r.log}), nil
+		r.largeBytes.Store(maxLargeBytes) // other destinations were restored first
+		r.Restore(true)
 		r.connect()
-		r.wantRules(none)
-		if r.push(r.set(5, "a")...); r.wantRules("a").Sequence != 4 {
-			t.Error("a set that the member read before the taint hides the revocation")
+		r.push(r.set(5, large, "deny")...)
+		r.wantRules(large + "deny")
+		if r.push(r.set(6, "small")...); r.largeBytes.Load() != maxLargeBytes {
+			t.Errorf("%d bytes are booked", r.largeBytes.Load())
 		}
 	})
 }

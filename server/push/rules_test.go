@@ -212,3 +212,24 @@ func TestSubscriptionsAreBounded(t *testing.T) {
 		wantRefused(t, p.subscribe(db, nil), "too many proofs")
 	})
 }
+
+func TestOnlyTaintedAndRevokedAuthoritiesAreStated(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		p := r.connect("a")
+		for _, c := range []struct {
+			state   identity.AuthorityState
+			tainted time.Time
+			want    int // the JWT key never counts
+		}{
+			{identity.AuthorityTainted, time.Now(), 0},
+			{identity.AuthorityRevoked, time.Time{}, 0},
+			{identity.AuthorityRevoked, time.Now(), 1},
+		} {
+			r.member.State.EditAuthorities(func(a *identity.Authority) { a.State, a.TaintedAt = c.state, c.tainted })
+			r.change(identity.Change{Bundle: true})
+			if b := p.next().GetState().GetBundles(); b == nil || len(b.Revoked) != c.want {
+				t.Errorf("%+v: %v", c, b)
+			}
+		}
+	})
+}

@@ -189,6 +189,17 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 	return nil
 }
 
+// revokedAuthorities returns the X.509 authorities that were tainted and are revoked. The state keeps them until their
+// certificates end. A revocation without a taint is how an ordinary rotation ends, which must cut no connection.
+func (s *Service) revokedAuthorities() (ids []string) {
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind == identity.AuthorityX509 && a.State == identity.AuthorityRevoked && !a.TaintedAt.IsZero() {
+			ids = append(ids, a.ID)
+		}
+	}
+	return ids
+}
+
 // sendLoop sends the pending notifications with the state at the time of sending.
 func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse],
 	sess *Session) error {
@@ -208,6 +219,7 @@ func (s *Service) sendLoop(stream grpc.BidiStreamingServer[nodev1.SyncRequest, n
 			var with []string
 			if m.bundles {
 				state.Bundles = &nodev1.State_Bundles{Own: api.BundleToWire(s.cfg.State.Bundle())}
+				state.Bundles.Revoked = s.revokedAuthorities()
 				state.Bundles.FederatesWith = s.hub.federatedWith(sess)
 				state.Bundles.Federated, with = s.cfg.Partners.FederatedToWire(state.Bundles.FederatesWith)
 			}

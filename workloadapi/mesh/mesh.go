@@ -43,6 +43,8 @@ type Sockets interface {
 type Source interface {
 	// Rules returns the rules of the SVID's identity, or nil, and a channel that is closed when they may have changed.
 	Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, error)
+	// Revoked returns the revoked authorities, or nil while they are unknown, and such a channel.
+	Revoked() (*api.Revoked, <-chan struct{})
 	// Report takes normalized traffic to the SVID's identity. It must count a reporter's sequence number once.
 	Report(svid *identity.X509SVID, reporter string, sequence uint64, traffic []identity.Traffic, last bool) error
 }
@@ -103,7 +105,7 @@ func (s *service) WatchRules(req *meshv1.WatchRulesRequest, stream grpc.ServerSt
 	}
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
-	w := &watcher{service: s, stream: stream, renewed: retry.NewSignal(), end: end}
+	w := &watcher{service: s, stream: stream, renewed: retry.NewSignal(), end: end, onlyRevoked: req.OnlyRevoked}
 	err := s.sockets.WatchIdentities(ctx, func(u *identity.Update) error {
 		svid, err := svidOf(u, req.SpiffeId)
 		if err != nil {
@@ -134,23 +136,28 @@ type watcher struct {
 	renewed retry.Signal
 	end     context.CancelCauseFunc
 
+	onlyRevoked bool
+
 	// What was sent last. Owned by run.
-	digest []byte
-	header *meshv1.RuleSet
+	revoked *api.Revoked
+	digest  []byte
+	header  *meshv1.RuleSet
 }
 
 func (w *watcher) run(ctx context.Context) error {
 	for ctx.Err() == nil {
-		svid := w.svid.Load()
-		set, changed, err := w.source.Rules(svid)
-		if err == nil && set != nil {
-			err = w.send(ctx, svid, set)
+		var rulesChanged <-chan struct{}
+		revoked, revokedChanged := w.source.Revoked()
+		err := w.sendRevoked(ctx, revoked)
+		if err == nil && revoked != nil && !w.onlyRevoked { // rules let callers in, so they come second
+			rulesChanged, err = w.sendRules(ctx)
 		}
 		if err != nil {
 			return err
 		}
 		select {
-		case <-changed:
+		case <-revokedChanged:
+		case <-rulesChanged:
 		case <-w.renewed:
 		case <-ctx.Done():
 		}
@@ -158,12 +165,34 @@ func (w *watcher) run(ctx context.Context) error {
 	return ctx.Err()
 }
 
+func (w *watcher) sendRevoked(ctx context.Context, list *api.Revoked) error {
+	if list == nil || list == w.revoked {
+		return nil
+	}
+	w.revoked = list
+	defer time.AfterFunc(sendTime, func() { w.end(errNotRead) }).Stop()
+	m := &meshv1.RuleSet{Revoked: &meshv1.Revoked{Ids: list.IDs, BundleSequence: list.Sequence}}
+	if err := w.sockets.BeforeSend(ctx, proto.Size(m)); err != nil {
+		return err
+	}
+	return w.stream.Send(m)
+}
+
+func (w *watcher) sendRules(ctx context.Context) (changed <-chan struct{}, err error) {
+	svid := w.svid.Load()
+	set, changed, err := w.source.Rules(svid)
+	if err == nil && set != nil {
+		err = w.send(ctx, svid, set)
+	}
+	return changed, err
+}
+
 func (w *watcher) send(ctx context.Context, svid *identity.X509SVID, set *api.Rules) error {
 	// The set may be confirmed for the SVID of another workload with this identity.
 	until := slices.MinFunc([]time.Time{set.ValidUntil, svid.NotAfter}, time.Time.Compare)
 	header := &meshv1.RuleSet{
 		SpiffeId: svid.ID.String(), Revision: set.Revision, BundleSequence: set.Sequence,
-		ValidUntil: api.TimeToWire(until), Tainted: set.Tainted,
+		ValidUntil: api.TimeToWire(until),
 	}
 	parts, unchanged := set.Parts, w.header != nil && bytes.Equal(w.digest, set.Digest)
 	if unchanged && proto.Equal(header, w.header) {

@@ -36,6 +36,7 @@ type node struct {
 	ends           time.Time
 	renamed        atomic.Bool // every caller has another identity now
 	set            atomic.Pointer[api.Rules]
+	revoked        atomic.Pointer[api.Revoked]
 	memo           atomic.Pointer[atomic.Value] // of the last call
 	changed        retry.Broadcast
 	reported       chan []identity.Traffic
@@ -88,6 +89,7 @@ func newNode(t *testing.T) *node {
 		return meshv1.NewMeshClient(c)
 	}
 	n.public, n.volume = dial("n"), dial("v")
+	n.revoked.Store(&api.Revoked{})
 	n.publish(&api.Rules{ValidUntil: n.ends.Add(-time.Minute)})
 	return n
 }
@@ -133,8 +135,39 @@ func (n *node) Report(_ *identity.X509SVID, _ string, _ uint64, traffic []identi
 
 func (n *node) publish(set *api.Rules) { n.set.Store(set); n.changed.Notify() }
 
+func (n *node) Revoked() (*api.Revoked, <-chan struct{}) {
+	changed := n.changed.Changed()
+	return n.revoked.Load(), changed
+}
+
+// onlyRules skips the lists of revoked authorities.
+type onlyRules struct{ meshv1.Mesh_WatchRulesClient }
+
+func (s onlyRules) Recv() (*meshv1.RuleSet, error) {
+	for {
+		if m, err := s.Mesh_WatchRulesClient.Recv(); m.GetRevoked() == nil {
+			return m, err
+		}
+	}
+}
+
 func (n *node) watch(c meshv1.MeshClient, id string) meshv1.Mesh_WatchRulesClient {
-	return must(c.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: id}))
+	return onlyRules{must(c.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: id}))}
+}
+
+func TestRevokedComesFirstAndAfterAChange(t *testing.T) {
+	for _, only := range []bool{false, true} {
+		n := newNode(t)
+		w := must(n.public.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: db, OnlyRevoked: only}))
+		if must(w.Recv()).Revoked == nil || !only && must(w.Recv()).SpiffeId != db {
+			t.Fatal("want the list, and then the rules")
+		}
+		n.revoked.Store(&api.Revoked{IDs: []string{"aa"}})
+		n.changed.Notify()
+		if m := must(w.Recv()); len(m.Revoked.GetIds()) != 1 {
+			t.Errorf("only revoked: %v: got %v", only, m)
+		}
+	}
 }
 
 func TestCallersGetOnlyTheirOwnRules(t *testing.T) {
@@ -177,10 +210,9 @@ func TestPartsConfirmationsAndAStuckProxy(t *testing.T) {
 		rules, more = rules+len(m.Rules), m.More
 	}
 	longer := set
-	longer.ValidUntil, longer.Tainted = n.ends.Add(time.Hour), []string{"aa"}
+	longer.ValidUntil = n.ends.Add(time.Hour)
 	n.publish(&longer)
-	if m := must(w.Recv()); rules != 100_000 || !m.Unchanged || m.Rules != nil || len(m.Tainted) != 1 ||
-		!m.ValidUntil.AsTime().Equal(n.ends) {
+	if m := must(w.Recv()); rules != 100_000 || !m.Unchanged || m.Rules != nil || !m.ValidUntil.AsTime().Equal(n.ends) {
 		t.Errorf("%d rules, then %v", rules, m)
 	}
 	n.renamed.Store(true)

@@ -28,6 +28,7 @@ const (
 type WatchRulesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SpiffeId      string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
+	OnlyRevoked   bool                   `protobuf:"varint,2,opt,name=only_revoked,json=onlyRevoked,proto3" json:"only_revoked,omitempty"` // the proxy has no inbound listener, and needs no rules
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -69,6 +70,13 @@ func (x *WatchRulesRequest) GetSpiffeId() string {
 	return ""
 }
 
+func (x *WatchRulesRequest) GetOnlyRevoked() bool {
+	if x != nil {
+		return x.OnlyRevoked
+	}
+	return false
+}
+
 // RuleSet is all rules of one destination, or a part of them. The fields of the last part count for the whole set.
 type RuleSet struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -80,8 +88,9 @@ type RuleSet struct {
 	Unchanged      bool                   `protobuf:"varint,6,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // the rules are those last sent on this stream
 	// The end of the SVID for which a member last confirmed the rules. Absent: the agent has no room for them, and the
 	// earlier ones no longer count.
-	ValidUntil    *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=valid_until,json=validUntil,proto3" json:"valid_until,omitempty"`
-	Tainted       []string               `protobuf:"bytes,8,rep,name=tainted,proto3" json:"tainted,omitempty"` // subject key IDs, in hex, of compromised authorities that are not revoked yet
+	ValidUntil *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=valid_until,json=validUntil,proto3" json:"valid_until,omitempty"`
+	// A message with this field has no other, and is no part of a set. One comes first, and another after each change.
+	Revoked       *Revoked `protobuf:"bytes,8,opt,name=revoked,proto3" json:"revoked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -165,11 +174,64 @@ func (x *RuleSet) GetValidUntil() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *RuleSet) GetTainted() []string {
+func (x *RuleSet) GetRevoked() *Revoked {
 	if x != nil {
-		return x.Tainted
+		return x.Revoked
 	}
 	return nil
+}
+
+// Revoked is api.Revoked.
+type Revoked struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Ids            []string               `protobuf:"bytes,1,rep,name=ids,proto3" json:"ids,omitempty"`
+	BundleSequence uint64                 `protobuf:"varint,2,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Revoked) Reset() {
+	*x = Revoked{}
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Revoked) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Revoked) ProtoMessage() {}
+
+func (x *Revoked) ProtoReflect() protoreflect.Message {
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
+func (*Revoked) Descriptor() ([]byte, []int) {
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Revoked) GetIds() []string {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+func (x *Revoked) GetBundleSequence() uint64 {
+	if x != nil {
+		return x.BundleSequence
+	}
+	return 0
 }
 
 type ReportRequest struct {
@@ -186,7 +248,7 @@ type ReportRequest struct {
 
 func (x *ReportRequest) Reset() {
 	*x = ReportRequest{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -198,7 +260,7 @@ func (x *ReportRequest) String() string {
 func (*ReportRequest) ProtoMessage() {}
 
 func (x *ReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -211,7 +273,7 @@ func (x *ReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
 func (*ReportRequest) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{2}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ReportRequest) GetReporter() string {
@@ -250,7 +312,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -262,7 +324,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -275,7 +337,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{3}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{4}
 }
 
 // Intention is identity.Intention.
@@ -299,7 +361,7 @@ type Intention struct {
 
 func (x *Intention) Reset() {
 	*x = Intention{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -311,7 +373,7 @@ func (x *Intention) String() string {
 func (*Intention) ProtoMessage() {}
 
 func (x *Intention) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -324,7 +386,7 @@ func (x *Intention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Intention.ProtoReflect.Descriptor instead.
 func (*Intention) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{4}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Intention) GetId() string {
@@ -422,7 +484,7 @@ type HTTPMatch struct {
 
 func (x *HTTPMatch) Reset() {
 	*x = HTTPMatch{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -434,7 +496,7 @@ func (x *HTTPMatch) String() string {
 func (*HTTPMatch) ProtoMessage() {}
 
 func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -447,7 +509,7 @@ func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HTTPMatch.ProtoReflect.Descriptor instead.
 func (*HTTPMatch) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *HTTPMatch) GetMethod() string {
@@ -481,7 +543,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -493,7 +555,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -506,7 +568,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{6}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Header) GetName() string {
@@ -548,7 +610,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -560,7 +622,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -573,7 +635,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Traffic) GetKind() string {
@@ -692,9 +754,10 @@ var File_api_mesh_v1_mesh_proto protoreflect.FileDescriptor
 
 const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/mesh/v1/mesh.proto\x12\x13countersign.mesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"0\n" +
+	"\x16api/mesh/v1/mesh.proto\x12\x13countersign.mesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"S\n" +
 	"\x11WatchRulesRequest\x12\x1b\n" +
-	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\"\xaa\x02\n" +
+	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12!\n" +
+	"\fonly_revoked\x18\x02 \x01(\bR\vonlyRevoked\"\xc8\x02\n" +
 	"\aRuleSet\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12'\n" +
@@ -703,8 +766,11 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\x04more\x18\x05 \x01(\bR\x04more\x12\x1c\n" +
 	"\tunchanged\x18\x06 \x01(\bR\tunchanged\x12;\n" +
 	"\vvalid_until\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"validUntil\x12\x18\n" +
-	"\atainted\x18\b \x03(\tR\atainted\"\x93\x01\n" +
+	"validUntil\x126\n" +
+	"\arevoked\x18\b \x01(\v2\x1c.countersign.mesh.v1.RevokedR\arevoked\"D\n" +
+	"\aRevoked\x12\x10\n" +
+	"\x03ids\x18\x01 \x03(\tR\x03ids\x12'\n" +
+	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"\x93\x01\n" +
 	"\rReportRequest\x12\x1a\n" +
 	"\breporter\x18\x01 \x01(\tR\breporter\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x126\n" +
@@ -771,37 +837,39 @@ func file_api_mesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_api_mesh_v1_mesh_proto_rawDescData
 }
 
-var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_api_mesh_v1_mesh_proto_goTypes = []any{
 	(*WatchRulesRequest)(nil),     // 0: countersign.mesh.v1.WatchRulesRequest
 	(*RuleSet)(nil),               // 1: countersign.mesh.v1.RuleSet
-	(*ReportRequest)(nil),         // 2: countersign.mesh.v1.ReportRequest
-	(*ReportResponse)(nil),        // 3: countersign.mesh.v1.ReportResponse
-	(*Intention)(nil),             // 4: countersign.mesh.v1.Intention
-	(*HTTPMatch)(nil),             // 5: countersign.mesh.v1.HTTPMatch
-	(*Header)(nil),                // 6: countersign.mesh.v1.Header
-	(*Traffic)(nil),               // 7: countersign.mesh.v1.Traffic
-	(*timestamppb.Timestamp)(nil), // 8: google.protobuf.Timestamp
+	(*Revoked)(nil),               // 2: countersign.mesh.v1.Revoked
+	(*ReportRequest)(nil),         // 3: countersign.mesh.v1.ReportRequest
+	(*ReportResponse)(nil),        // 4: countersign.mesh.v1.ReportResponse
+	(*Intention)(nil),             // 5: countersign.mesh.v1.Intention
+	(*HTTPMatch)(nil),             // 6: countersign.mesh.v1.HTTPMatch
+	(*Header)(nil),                // 7: countersign.mesh.v1.Header
+	(*Traffic)(nil),               // 8: countersign.mesh.v1.Traffic
+	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
 }
 var file_api_mesh_v1_mesh_proto_depIdxs = []int32{
-	4,  // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
-	8,  // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
-	7,  // 2: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
-	5,  // 3: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
-	8,  // 4: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
-	8,  // 5: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
-	6,  // 6: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
-	8,  // 7: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
-	8,  // 8: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
-	0,  // 9: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
-	2,  // 10: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
-	1,  // 11: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
-	3,  // 12: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
-	11, // [11:13] is the sub-list for method output_type
-	9,  // [9:11] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	5,  // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
+	9,  // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
+	2,  // 2: countersign.mesh.v1.RuleSet.revoked:type_name -> countersign.mesh.v1.Revoked
+	8,  // 3: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
+	6,  // 4: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
+	9,  // 5: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
+	9,  // 6: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
+	7,  // 7: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
+	9,  // 8: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
+	9,  // 9: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
+	0,  // 10: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
+	3,  // 11: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
+	1,  // 12: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
+	4,  // 13: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
+	12, // [12:14] is the sub-list for method output_type
+	10, // [10:12] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_api_mesh_v1_mesh_proto_init() }
@@ -815,7 +883,7 @@ func file_api_mesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_mesh_v1_mesh_proto_rawDesc), len(file_api_mesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,7 +31,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type MeshClient interface {
 	// WatchRules sends the rules whose destination is one of the caller's identities, and again whenever they change.
-	// It sends nothing while the agent does not know them.
+	// It sends no rules while the agent does not know them.
 	WatchRules(ctx context.Context, in *WatchRulesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RuleSet], error)
 	// Report hands over what the proxy has decided since its last report.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
@@ -79,7 +79,7 @@ func (c *meshClient) Report(ctx context.Context, in *ReportRequest, opts ...grpc
 // for forward compatibility.
 type MeshServer interface {
 	// WatchRules sends the rules whose destination is one of the caller's identities, and again whenever they change.
-	// It sends nothing while the agent does not know them.
+	// It sends no rules while the agent does not know them.
 	WatchRules(*WatchRulesRequest, grpc.ServerStreamingServer[RuleSet]) error
 	// Report hands over what the proxy has decided since its last report.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)

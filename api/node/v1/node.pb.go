@@ -1805,6 +1805,8 @@ type State_Bundles struct {
 	// The trust domains that the workloads of this stream federate with, as far as the member has been told of them: there is no
 	// bundle of one that is here and not among federated. Of one that is not here, the member knows nothing.
 	FederatesWith []string `protobuf:"bytes,3,rep,name=federates_with,json=federatesWith,proto3" json:"federates_with,omitempty"`
+	// The IDs of this cluster's X.509 authorities that were tainted and are revoked. The agent adds them to its own list.
+	Revoked       []string `protobuf:"bytes,4,rep,name=revoked,proto3" json:"revoked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1856,6 +1858,13 @@ func (x *State_Bundles) GetFederated() []*v1.Bundle {
 func (x *State_Bundles) GetFederatesWith() []string {
 	if x != nil {
 		return x.FederatesWith
+	}
+	return nil
+}
+
+func (x *State_Bundles) GetRevoked() []string {
+	if x != nil {
+		return x.Revoked
 	}
 	return nil
 }
@@ -2001,15 +2010,16 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\achanged\x18\x03 \x01(\v2\x1c.countersign.node.v1.ChangedH\x00R\achanged\x122\n" +
 	"\x05rules\x18\x04 \x01(\v2\x1a.countersign.node.v1.RulesH\x00R\x05rules\x12;\n" +
 	"\brecorded\x18\x05 \x01(\v2\x1d.countersign.node.v1.RecordedH\x00R\brecordedB\t\n" +
-	"\amessage\"\x81\x03\n" +
+	"\amessage\"\x9b\x03\n" +
 	"\x05State\x12<\n" +
 	"\abundles\x18\x01 \x01(\v2\".countersign.node.v1.State.BundlesR\abundles\x12<\n" +
 	"\amembers\x18\x02 \x01(\v2\".countersign.node.v1.State.MembersR\amembers\x12\x16\n" +
-	"\x06holder\x18\x03 \x01(\tR\x06holder\x1a\xa2\x01\n" +
+	"\x06holder\x18\x03 \x01(\tR\x06holder\x1a\xbc\x01\n" +
 	"\aBundles\x121\n" +
 	"\x03own\x18\x01 \x01(\v2\x1f.countersign.workload.v1.BundleR\x03own\x12=\n" +
 	"\tfederated\x18\x02 \x03(\v2\x1f.countersign.workload.v1.BundleR\tfederated\x12%\n" +
-	"\x0efederates_with\x18\x03 \x03(\tR\rfederatesWith\x1a?\n" +
+	"\x0efederates_with\x18\x03 \x03(\tR\rfederatesWith\x12\x18\n" +
+	"\arevoked\x18\x04 \x03(\tR\arevoked\x1a?\n" +
 	"\aMembers\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x16\n" +
 	"\x06agents\x18\x02 \x01(\rR\x06agents\"9\n" +

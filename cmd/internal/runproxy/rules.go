@@ -20,18 +20,14 @@ import (
 	"countersign.io/countersign/intention"
 )
 
-const (
-	maxSetBytes = 128 << 20 // of all parts of one set; twice what a cluster stores
-	maxRevoked  = 256       // authorities that are remembered; older ones' certificates have long ended
-)
+const maxSetBytes = 128 << 20 // of all parts of one set; twice what a cluster stores
 
 // ruleSet is a complete set with the state that it was read from.
 type ruleSet struct {
 	api.Position
-	rules   *intention.Set
-	digest  [sha256.Size]byte // of the rules' IDs and revisions
-	until   time.Time
-	tainted []string
+	rules  *intention.Set
+	digest [sha256.Size]byte // of the rules' IDs and revisions
+	until  time.Time
 }
 
 // assembly joins the parts that arrive on one stream.
@@ -70,7 +66,7 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	a.parts, a.bytes = nil, 0
 	set := a.last
 	set.Position = api.Position{Revision: part.Revision, Sequence: part.BundleSequence}
-	set.until, set.tainted = api.TimeFromWire(part.ValidUntil), part.Tainted
+	set.until = api.TimeFromWire(part.ValidUntil)
 	return &set, nil
 }
 
@@ -100,7 +96,7 @@ type ruleKeeper struct {
 	held    ruleSet
 	roots   []*x509.Certificate // of the cluster that held came from
 	inStep  bool                // the present stream has reached the position of held
-	revoked []string            // the oldest first
+	revoked *api.Revoked        // nil until the agent has told
 }
 
 // watchRules follows the rules of the proxy's identity.
@@ -116,6 +112,7 @@ func (c *client) watchRules(ctx context.Context) {
 		case codes.Aborted:
 			c.update(func(s *state) { s.rules = fault{faultOlderRules, detail} })
 		case codes.Unimplemented:
+			k.addRevoked(api.Revoked{}) // this agent has no list to wait for
 			c.update(func(s *state) { s.rules = fault{faultOldAgent, detail} })
 		default:
 			c.update(func(s *state) { s.rules = fault{faultRulesDue, detail} })
@@ -129,7 +126,8 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 		return ctx.Err()
 	}
 	a := assembly{id: c.state.Load().id}
-	stream, err := meshv1.NewMeshClient(c.conn).WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: a.id.String()})
+	stream, err := meshv1.NewMeshClient(c.conn).WatchRules(ctx,
+		&meshv1.WatchRulesRequest{SpiffeId: a.id.String(), OnlyRevoked: !c.inbound})
 	if err != nil {
 		return err
 	}
@@ -138,8 +136,9 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if !c.inbound {
-			part.Rules = nil
+		if r := part.Revoked; r != nil {
+			k.addRevoked(api.Revoked{IDs: r.Ids, Sequence: r.BundleSequence})
+			continue
 		}
 		set, err := a.add(part)
 		if err != nil {
@@ -166,10 +165,7 @@ func (k *ruleKeeper) offer(s ruleSet) bool {
 	case s.digest != k.held.digest:
 		return false
 	default:
-		s.Revision = k.held.Revision
-	}
-	if sameCluster && s.Sequence < k.held.Sequence { // this state may be from before a taint
-		s.Sequence, s.tainted = k.held.Sequence, k.held.tainted
+		s.Position = k.held.Position
 	}
 	k.roots = roots.X509Authorities()
 	k.apply(&s)
@@ -178,10 +174,6 @@ func (k *ruleKeeper) offer(s ruleSet) bool {
 
 func (k *ruleKeeper) apply(s *ruleSet) {
 	c := k.client
-	if revoked := k.revokedAfter(s); !slices.Equal(revoked, k.revoked) {
-		k.revoked = revoked
-		c.plane.SetRevoked(revoked)
-	}
 	if k.held = *s; s.until.IsZero() {
 		k.withdraw(fault{reason: faultNoRoom})
 		return
@@ -192,19 +184,13 @@ func (k *ruleKeeper) apply(s *ruleSet) {
 	})
 }
 
-// revokedAfter adds the authorities that are no longer tainted: the only way out of that state is revocation. Under an
-// upstream root the bundle does not show it.
-func (k *ruleKeeper) revokedAfter(s *ruleSet) []string {
-	if identity.Recovered(k.held.Sequence, s.Sequence) {
-		return nil // the recovered cluster may sign with any of them again
+// addRevoked merges the lists, because a restarted agent may have lost its state and reached a member that lags.
+func (k *ruleKeeper) addRevoked(answer api.Revoked) {
+	if list := k.revoked.Merge(answer); list != k.revoked {
+		k.revoked = list
+		k.client.plane.SetRevoked(list.IDs)
+		k.client.changed.Notify()
 	}
-	revoked := slices.Clone(k.revoked)
-	for _, id := range k.held.tainted {
-		if !slices.Contains(s.tainted, id) && !slices.Contains(revoked, id) {
-			revoked = append(revoked, id)
-		}
-	}
-	return revoked[max(0, len(revoked)-maxRevoked):]
 }
 
 // withdraw takes the rules from the proxy. Their revision still counts against older sets.

@@ -77,10 +77,10 @@ func rootsOf(name string) *x509bundle.Bundle {
 }
 
 // setAt returns a set that has run out, which must not make room for an older one.
-func setAt(revision, sequence uint64, digest byte, tainted ...string) ruleSet {
+func setAt(revision, sequence uint64, digest byte) ruleSet {
 	return ruleSet{
 		Position: api.Position{Revision: revision, Sequence: sequence}, rules: &intention.Set{},
-		digest: [32]byte{digest}, until: time.Unix(1, 0), tainted: tainted,
+		digest: [32]byte{digest}, until: time.Unix(1, 0),
 	}
 }
 
@@ -110,22 +110,13 @@ func TestRulesNeverStepBack(t *testing.T) {
 	}
 }
 
-func TestRevoked(t *testing.T) {
+func TestRevokedOutlivesTheAgentsState(t *testing.T) {
 	k, p := newKeeper()
-	for _, step := range []struct {
-		revision, sequence uint64
-		tainted, revoked   []string
-	}{
-		{2, 2, []string{"a", "b"}, nil},
-		{1, 1, nil, nil}, // from before the taint
-		{3, 3, []string{"b"}, []string{"a"}},
-		{4, 3, []string{"b"}, []string{"a"}},
-		{1, identity.RecoveredBy, nil, nil},
-	} {
-		k.inStep = false
-		k.offer(setAt(step.revision, step.sequence, 0, step.tainted...))
-		if !slices.Equal(p.revoked, step.revoked) {
-			t.Errorf("%+v: revoked %v", step, p.revoked)
-		}
+	k.addRevoked(api.Revoked{IDs: []string{"a"}, Sequence: 2})
+	if k.addRevoked(api.Revoked{Sequence: 2}); !slices.Equal(p.revoked, []string{"a"}) {
+		t.Errorf("after an older answer: %v", p.revoked)
+	}
+	if k.addRevoked(api.Revoked{Sequence: identity.RecoveredBy}); p.revoked != nil {
+		t.Errorf("after a recovery: %v", p.revoked)
 	}
 }

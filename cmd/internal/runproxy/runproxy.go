@@ -100,6 +100,9 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 	if s.proxy, err = proxy.New(conf); err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
+	if len(c.Outbound) > 0 { // inbound listeners wait for the rules, which come after the list
+		s.proxy.AwaitRevoked()
+	}
 	if s.client, err = newClient(c.Endpoint, id, s.proxy, len(c.Inbound) > 0, c.Log); err != nil {
 		return fmt.Errorf("making the agent's client: %w", err)
 	}

@@ -221,6 +221,24 @@ func TestOldAgent(t *testing.T) {
 	r.expect(faultOldAgent, false)
 }
 
+func TestOutboundWaitsForRevoked(t *testing.T) {
+	issue, db := authority(), newRig(t, Config{Inbound: program(t)})
+	db.run(false)
+	db.svids <- issue(dbID)
+	db.rules <- wireSet("allow")
+	web := newRig(t, Config{Outbound: []string{"127.0.0.1:0=" + db.bound(0) + "," + dbID}})
+	web.run(false)
+	web.svids <- issue(webID)
+	web.expect("", false)
+	if got := request(web.bound(0), "/")(); got != "" { // the answer comes after startGrace
+		t.Errorf("without the list, a client got %q", got)
+	}
+	web.rules <- &meshv1.RuleSet{Revoked: &meshv1.Revoked{}}
+	if err := web.awaitReady(t.Context(), time.Minute); err != nil || request(web.bound(0), "/")() != "hello" {
+		t.Errorf("with the list, a client is refused: %v", err)
+	}
+}
+
 // A client that comes before the rules is served, and shows in the metrics. The callers' agents are old ones.
 func TestFirstCallAndMetrics(t *testing.T) {
 	issue := authority()
@@ -232,7 +250,9 @@ func TestFirstCallAndMetrics(t *testing.T) {
 		r := newRig(t, Config{ID: id, SameUser: true, Outbound: []string{"127.0.0.1:0=" + target + "," + dbID}})
 		r.run(true)
 		r.svids <- issue(dbID, webID)
-		r.expect("", true)
+		if err := r.awaitReady(t.Context(), time.Minute); err != nil {
+			t.Fatal(err)
+		}
 		return r.bound(0)
 	}
 	early := request(caller(webID, db.bound(0)), "/")

@@ -1,0 +1,88 @@
+package relay
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"path/filepath"
+
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/retry"
+)
+
+const revokedName = "revoked.json"
+
+type revokedFile struct {
+	Version int `json:"version"`
+	api.Revoked
+}
+
+// Revoked returns the revoked authorities, or nil while neither a member nor the state folder has told, and a channel
+// that is closed when they have changed.
+func (r *Relay) Revoked() (*api.Revoked, <-chan struct{}) {
+	changed := r.revokedChanged.Changed()
+	return r.revoked.Load(), changed
+}
+
+// AddRevoked applies a member's list. It does not wait for the disk, and neither do the proxies.
+func (r *Relay) AddRevoked(answer api.Revoked) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	list := r.revoked.Load().Merge(answer)
+	if r.revoked.Swap(list) == list {
+		return
+	}
+	r.revokedChanged.Notify()
+	if r.files.dir != "" && !r.stopping.Load() {
+		r.running.Go(func() {
+			for !r.saveRevoked(list) && retry.Sleep(r.ctx, maxRetry) {
+			}
+		})
+	}
+}
+
+// saveRevoked reports whether the list is saved or outdated. A failure leaves the old file, which is better than none.
+func (r *Relay) saveRevoked(list *api.Revoked) bool {
+	r.savingRevoked.Lock()
+	defer r.savingRevoked.Unlock()
+	if r.revoked.Load() != list {
+		return true
+	}
+	if len(list.IDs) == 0 {
+		r.files.remove(revokedName)
+		return true
+	}
+	data, err := json.Marshal(revokedFile{fileVersion, *list})
+	if err = cmp.Or(err, durable.PrivateDir(r.files.dir)); err == nil {
+		err = r.files.write(filepath.Join(r.files.dir, revokedName), data, 0o600)
+	}
+	if err != nil {
+		r.log.Error("could not write the revoked authorities to the state folder: trying again", "error", err)
+	}
+	return err == nil
+}
+
+// restoreRevoked takes a missing file for an empty list. After an error the list is unknown, so new proxies wait for a
+// member.
+func (r *Relay) restoreRevoked() error {
+	defer r.revokedChanged.Notify()
+	data, err := durable.ReadPrivateFile(filepath.Join(r.files.dir, revokedName), maxFileBytes)
+	if errors.Is(err, fs.ErrNotExist) {
+		r.revoked.Store(&api.Revoked{})
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	var f revokedFile
+	if err := cmp.Or(durable.Newer(data, fileVersion), json.Unmarshal(data, &f)); err != nil {
+		return err
+	}
+	if f.Version != fileVersion || len(f.IDs) == 0 {
+		return errors.New("it lacks its version or its authorities")
+	}
+	r.revoked.Store(&f.Revoked)
+	return nil
+}
