@@ -48,6 +48,18 @@ func TestIntentionSharedLater(t *testing.T) {
 	w.holds("allow web /db")
 }
 
+func TestIntentionDeniesWhatItKeepsOpen(t *testing.T) {
+	w := newRuleWorld(t)
+	w.apply("a", calls("allow", "*", "db"))
+	w.settle()
+	w.give("/ns/shop/sa/db", "unix:uid:70")
+	w.give("/ns/shop/sa/vm", "unix:uid:71")
+	w.apply("d", calls("deny", "eve", "db"))
+	w.apply("never-its-own", calls("deny", "eve", "vm"))
+	w.holds("allow * db", "deny eve db")
+	w.rests()
+}
+
 func TestIntentionRefusedDestinationHoldsAllows(t *testing.T) {
 	w := newRuleWorld(t)
 	take := w.give("/ns/shop/sa/vm", "unix:uid:70")

@@ -165,9 +165,22 @@ func (p *pass) resolve() {
 		if v.err == nil || v.shared {
 			w.want, w.err = p.names.ruleOf(w.obj, w.to)
 		}
-		w.err = cmp.Or(v.err, w.err)
+		// A namespace that keeps its rules for an ID that became shared must still be able to shut a caller out.
+		if w.want == nil || !denies(w.want) || !p.governs(w.to, verdicts) {
+			w.err = cmp.Or(v.err, w.err)
+		}
 		w.expired = w.want != nil && w.want.Expired(p.began)
 	}
+}
+
+// governs reports whether the namespace has an enforced rule for all of a destination that it now shares with others.
+func (p *pass) governs(to identity.Pattern, verdicts map[identity.Pattern]*verdict) bool {
+	for _, r := range p.rules {
+		if verdicts[r.To].shared && !r.Shadow && r.To.Matches(string(to)) {
+			return true
+		}
+	}
+	return false
 }
 
 // applyQuota refuses the youngest resources that have no room. One that has a rule never loses it to another.
