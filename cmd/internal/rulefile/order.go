@@ -33,6 +33,9 @@ func (s Step) loses(a identity.Action) bool { return exceeds(s.Old, s.New, a) }
 
 // Phase orders the steps. Those of one phase may run in any order, once all earlier phases are complete.
 func (s Step) Phase() int {
+	if s.renews {
+		s.Old = nil
+	}
 	switch {
 	case s.loses(identity.Deny) && s.gains(identity.Deny):
 		return denyMoves

@@ -28,6 +28,9 @@ func TestNoStepOpensWhatStaysClosed(t *testing.T) {
 	}
 	for round := range 5000 {
 		rules, file := []*identity.Intention{rule(0), rule(1), rule(2)}, &File{}
+		if round%4 == 0 {
+			rules[0].ExpiresAt = now
+		}
 		for _, id := range random.Perm(5)[:3] {
 			if r := (Rule{*rule(id), "f"}); random.IntN(4) == 0 {
 				file.Delete = append(file.Delete, r)

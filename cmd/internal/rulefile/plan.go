@@ -14,6 +14,8 @@ type Step struct {
 	Old   *identity.Intention
 	New   *identity.Intention // with Old's revision; a created rule may have no ID
 	Place string              // in the file; empty for a rule that is deleted because the file lacks it
+
+	renews bool // Old is a deny that has expired, so it holds nothing back
 }
 
 // content is equal for rules that the store takes for duplicates.
@@ -115,6 +117,7 @@ func (p *planner) put(r Rule) {
 		p.add(r.Place, "intention %s is managed by %s, and stays so: write a rule of your own", r.ID, old.ManagedBy)
 	default:
 		r.CreatedAt, r.Revision = old.CreatedAt, old.Revision
-		p.steps = append(p.steps, Step{Old: old, New: &r.Intention, Place: r.Place})
+		renews := old.Action == identity.Deny && old.Expired(p.now)
+		p.steps = append(p.steps, Step{Old: old, New: &r.Intention, Place: r.Place, renews: renews})
 	}
 }
