@@ -94,8 +94,9 @@ func (r *Request) mayUse(method string) bool {
 // hasExactly reports whether the header is there, and no line that a server could take for it has another value.
 func (r *Request) hasExactly(h identity.HeaderMatch) (found bool) {
 	if h.Name == "host" {
-		return r.host != "" && (h.Value == "" || strings.EqualFold(r.host, h.Value) ||
-			strings.EqualFold(identity.HostName(r.host), h.Value))
+		return r.host != "" && (h.Value == "" || !r.anyHost(func(host string) bool {
+			return !strings.EqualFold(host, h.Value) && !strings.EqualFold(identity.HostName(host), h.Value)
+		}))
 	}
 	for name, values := range r.header {
 		if !similarName(name, h.Name) {
@@ -114,7 +115,10 @@ func (r *Request) hasExactly(h identity.HeaderMatch) (found bool) {
 // mayHave reports whether a server could find the value in the header, in any line or list element.
 func (r *Request) mayHave(h identity.HeaderMatch) bool {
 	if h.Name == "host" {
-		return h.Value == "" || r.mayAddress(identity.HostName(h.Value))
+		return h.Value == "" || r.anyHost(func(host string) bool {
+			name := identity.HostName(host)
+			return host != "" && (name == "" || strings.EqualFold(name, identity.HostName(h.Value)))
+		})
 	}
 	for name, values := range r.header {
 		if !similarName(name, h.Name) {
@@ -134,13 +138,9 @@ func (r *Request) mayHave(h identity.HeaderMatch) bool {
 	return false
 }
 
-// mayAddress reports whether a server could take the request as one for this host. Many believe the forwarding headers
-// of a caller on loopback, which the proxy is.
-func (r *Request) mayAddress(want string) bool {
-	mayBe := func(host string) bool {
-		name := identity.HostName(host)
-		return host != "" && (name == "" || strings.EqualFold(name, want))
-	}
+// anyHost reports whether f accepts one of the hosts that a server could take the request to be for. Many believe the
+// forwarding headers of a caller on loopback, which the proxy is.
+func (r *Request) anyHost(f func(host string) bool) bool {
 	for name, values := range r.header {
 		bare := similarName(name, "x-forwarded-host")
 		if !bare && !similarName(name, "forwarded") {
@@ -149,14 +149,14 @@ func (r *Request) mayAddress(want string) bool {
 		for _, v := range values {
 			for element := range strings.FieldsFuncSeq(v, func(r rune) bool { return r == ',' || r == ';' }) {
 				key, value, _ := strings.Cut(element, "=")
-				if bare && mayBe(strings.TrimSpace(element)) ||
-					strings.EqualFold(strings.TrimSpace(key), "host") && mayBe(strings.Trim(value, `" `)) {
+				if bare && f(strings.TrimSpace(element)) ||
+					strings.EqualFold(strings.TrimSpace(key), "host") && f(strings.Trim(value, `" `)) {
 					return true
 				}
 			}
 		}
 	}
-	return mayBe(r.host)
+	return f(r.host)
 }
 
 // similarName compares header names as CGI does, which ignores case and turns punctuation into underscores.

@@ -100,6 +100,8 @@ func TestDecide(t *testing.T) {
 		{"allow; deny host=a", "GET / X-Forwarded-Host=b,c:80 Forwarded=for=a;host=b", "0", ReasonAllowed},
 		{"allow; deny host=a", "GET / X_Forwarded_Host=b,A:80", "1", ReasonDenied},
 		{"allow; deny host=a", `GET / Forwarded=for=b;Host="a:80"`, "1", ReasonDenied},
+		{"allow host=db.shop", "GET / X-Forwarded-Host=admin", "", ReasonNoRule},
+		{"allow host=db.shop", "GET / Forwarded=for=a;host=db.shop", "0", ReasonAllowed},
 		{"allow host=a", "GET / X-Forwarded-Host=a", "", ReasonNoRule},
 		{"allow host=db", "GET /", "", ReasonNoRule},
 		{"allow; deny host=db.shop", "GET /", "1", ReasonDenied},
