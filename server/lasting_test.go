@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"strings"
 	"testing"
 	"time"
@@ -43,7 +44,8 @@ func comeBack(t testing.TB, conn *grpc.ClientConn, key *ecdsa.PrivateKey,
 		return nil, err
 	}
 	begin := &nodev1.AttestRequest_Begin{PublicKey: pub, Evidence: &nodev1.AttestRequest_Begin_Lasting{Lasting: e}}
-	if err := s.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: begin}}); err != nil {
+	err = s.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: begin}})
+	if err != nil && !errors.Is(err, io.EOF) { // the member has refused already, and Recv says why
 		return nil, err
 	}
 	resp, err := s.Recv()
