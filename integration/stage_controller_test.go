@@ -91,28 +91,26 @@ spec:
 	take("one")
 
 	// The pod that holds the Lease vanishes at once, as if its node were lost.
-	holder := func() (who string) {
+	holderBut := func(gone string) (who string) {
 		t.Helper()
 		if err := node.WaitFor(p.ctx, p.n, "/apis/coordination.k8s.io/v1/namespaces/countersign/leases",
 			"countersign-controller", "a controller holds the Lease", func(l *object) bool {
 				id, _ := l.at("spec", "holderIdentity").(string)
 				who, _, _ = strings.Cut(id, "_")
-				return who != ""
+				return who != "" && who != gone
 			}); err != nil {
 			t.Fatal(err)
 		}
 		return who
 	}
-	before := holder()
+	before := holderBut("")
 	var now int64
 	if err := p.n.Do(p.ctx, "DELETE", "/api/v1/namespaces/countersign/pods/"+before,
 		&metav1.DeleteOptions{GracePeriodSeconds: &now}, nil); err != nil {
 		t.Fatal(err)
 	}
+	holderBut(before) // the deleted pod's process may work on for a moment
 	give("two", "/later/{k8s:ns}/web")
 	has("/later/" + p.ns + "/web")
-	if after := holder(); after == before {
-		t.Errorf("%s still holds the Lease", after)
-	}
 	take("two")
 }
