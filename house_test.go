@@ -54,7 +54,7 @@ var house = map[string][]string{
 	"workloadapi":       {"identity", "attestor", "internal/durable"},
 	"workloadapi/mesh":  {"identity", "api", "attestor", "intention", "workloadapi"},
 	"federation":        {"identity"},
-	"controller":        {"identity", "api"},
+	"controller":        {"identity", "api", "intention"},
 	"deploy":            {"identity"},
 	"member": {
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",

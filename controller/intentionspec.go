@@ -116,5 +116,3 @@ func sameRule(a, b *identity.Intention) bool {
 // denies and allows report what a rule enforces. The rule may be nil.
 func denies(r *identity.Intention) bool { return r != nil && r.Action == identity.Deny && !r.Shadow }
 func allows(r *identity.Intention) bool { return r != nil && r.Action == identity.Allow && !r.Shadow }
-
-func intersect(a, b identity.Pattern) bool { return a.Matches(string(b)) || b.Matches(string(a)) }

@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
 )
 
 // The values of an Intention's status.effect.
@@ -205,7 +206,8 @@ func (p *pass) uncovered(deny *identity.Intention) string {
 		return ""
 	}
 	for _, w := range p.wishes {
-		if r := w.find(allows); r != nil && intersect(r.From, deny.From) && !intersect(r.To, deny.To) {
+		r := w.find(allows)
+		if r != nil && intention.Overlap(r.From, deny.From) && !intention.Overlap(r.To, deny.To) {
 			return fmt.Sprintf("; it covers default IDs only, and not %s, which Intention %s opens", r.To, w.name)
 		}
 	}

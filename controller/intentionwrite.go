@@ -15,6 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -72,7 +73,7 @@ func (p *pass) holdAllows() {
 		}
 		missing[deny.to] = true
 		for _, w := range pending {
-			if w.err == nil && intersect(w.to, deny.to) {
+			if w.err == nil && intention.Overlap(w.to, deny.to) {
 				w.err = fmt.Errorf("%w: it waits for Intention %s, a deny for the same destination that could not be "+
 					"made: correct or delete that one", errConflict, deny.name)
 			}

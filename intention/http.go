@@ -99,7 +99,7 @@ func (r *Request) hasExactly(h identity.HeaderMatch) (found bool) {
 		}))
 	}
 	for name, values := range r.header {
-		if !similarName(name, h.Name) {
+		if !SimilarName(name, h.Name) {
 			continue
 		}
 		for _, v := range values {
@@ -121,7 +121,7 @@ func (r *Request) mayHave(h identity.HeaderMatch) bool {
 		})
 	}
 	for name, values := range r.header {
-		if !similarName(name, h.Name) {
+		if !SimilarName(name, h.Name) {
 			continue
 		}
 		for _, v := range values {
@@ -142,8 +142,8 @@ func (r *Request) mayHave(h identity.HeaderMatch) bool {
 // forwarding headers of a caller on loopback, which the proxy is.
 func (r *Request) anyHost(f func(host string) bool) bool {
 	for name, values := range r.header {
-		bare := similarName(name, "x-forwarded-host")
-		if !bare && !similarName(name, "forwarded") {
+		bare := SimilarName(name, "x-forwarded-host")
+		if !bare && !SimilarName(name, "forwarded") {
 			continue
 		}
 		for _, v := range values {
@@ -159,8 +159,8 @@ func (r *Request) anyHost(f func(host string) bool) bool {
 	return f(r.host)
 }
 
-// similarName compares header names as CGI does, which ignores case and turns punctuation into underscores.
-func similarName(a, b string) bool {
+// SimilarName compares header names as CGI does, which ignores case and turns punctuation into underscores.
+func SimilarName(a, b string) bool {
 	if len(a) != len(b) {
 		return false
 	}

@@ -224,7 +224,7 @@ func (p *Proxy) ServerTLS(authorize func(spiffeid.ID) error) *tls.Config {
 	current := func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		s := p.state.Load()
 		if !s.hasIdentity(p.cfg.Now()) {
-			return nil, errors.New(reasonNoIdentity)
+			return nil, errNoIdentity
 		}
 		cfg := s.creds.serverConfig(ProtocolTCP).Clone()
 		cfg.SessionTicketsDisabled = true

@@ -138,22 +138,7 @@ func removeHopByHop(r *http.Request) {
 
 // spelledLike compares names as CGI does, which ignores case and treats all punctuation alike.
 func spelledLike(name string, others ...string) bool {
-	fold := func(c byte) byte {
-		if lower := c | 0x20; 'a' <= lower && lower <= 'z' || '0' <= c && c <= '9' {
-			return lower
-		}
-		return '_'
-	}
-	for _, other := range others {
-		same := len(name) == len(other)
-		for i := 0; same && i < len(name); i++ {
-			same = fold(name[i]) == fold(other[i])
-		}
-		if same {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(others, func(other string) bool { return intention.SimilarName(name, other) })
 }
 
 // decide returns the first denial of any reading, or else the decision about the literal one.
