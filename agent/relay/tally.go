@@ -30,7 +30,7 @@ func (y *tally) add(t identity.Traffic, minute int64) {
 	if y.counts == nil {
 		y.counts = map[bucket]*identity.Traffic{}
 	}
-	y.counts[b] = &t
+	y.counts[b] = new(t)
 	y.size += b.Size()
 }
 

@@ -138,7 +138,7 @@ func (s *Service) replacement(req *adminv1.PutIntentionRequest) identity.Intenti
 }
 
 func (s *Service) putResponse(r *identity.Intention) *adminv1.PutIntentionResponse {
-	return &adminv1.PutIntentionResponse{Intention: api.IntentionToWire(r), Warnings: s.warnings(r)}
+	return &adminv1.PutIntentionResponse{Intention: api.IntentionToWire(r), Warnings: s.warnings(r, s.relationsOf(r))}
 }
 
 func (s *Service) recordChange(ctx context.Context, message string, r *identity.Intention) {

@@ -51,7 +51,7 @@ func (s *Service) relationsOf(r *identity.Intention) (out relations) {
 }
 
 // warnings says where a rule does something other than its author probably expects.
-func (s *Service) warnings(r *identity.Intention) (out []string) {
+func (s *Service) warnings(r *identity.Intention, others relations) (out []string) {
 	name := func(format string, ids []string) {
 		if len(ids) > 0 {
 			out = append(out, fmt.Sprintf(format, strings.Join(ids, ", ")))
@@ -60,7 +60,6 @@ func (s *Service) warnings(r *identity.Intention) (out []string) {
 	if r.Expired(s.cfg.Now()) {
 		return []string{"it has expired and decides nothing"}
 	}
-	others := s.relationsOf(r)
 	name("it allows nothing: all that it matches is denied by %s, and deny wins", others.beatenBy)
 	name("a part of what it matches is denied by %s, and deny wins", others.limitedBy)
 	name("it restricts nothing where whole connections are allowed by %s: "+
