@@ -20,6 +20,8 @@ const (
 	TrafficRequest    TrafficKind = "request"    // HTTP requests
 	TrafficOpen       TrafficKind = "open"       // connections that are still open, reported once an hour
 	TrafficCut        TrafficKind = "cut"        // open connections that the proxy closed because of a change
+	// TrafficOutside counts the connections of To to a Peer outside the mesh. It is the only kind that a source reports.
+	TrafficOutside TrafficKind = "outside"
 )
 
 // Folded replaces a source, method, path or rule in a Flow when there were too many different ones to keep apart.
@@ -31,6 +33,9 @@ type Flow struct {
 	From string      `json:"from,omitempty"` // a verified SPIFFE ID, or Folded; empty: the client proved no name
 	To   string      `json:"to"`
 	Port uint16      `json:"port"`
+	// Peer is the other end of a plaintext connection in the mesh, and From is then empty. It proves nothing: it is the
+	// directory's name for an address, that address, or Folded.
+	Peer string `json:"peer,omitempty"`
 	// Method and Path are set for requests. Path has no query. A segment of it is "*" where it looked like a
 	// number, key or token, and the last one is "**" where further segments were dropped.
 	Method string `json:"method,omitempty"`

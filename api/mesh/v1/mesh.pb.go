@@ -604,6 +604,7 @@ type Traffic struct {
 	First         *timestamppb.Timestamp `protobuf:"bytes,14,opt,name=first,proto3" json:"first,omitempty"`
 	Last          *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=last,proto3" json:"last,omitempty"`
 	Address       string                 `protobuf:"bytes,16,opt,name=address,proto3" json:"address,omitempty"`
+	Peer          string                 `protobuf:"bytes,17,opt,name=peer,proto3" json:"peer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -750,6 +751,13 @@ func (x *Traffic) GetAddress() string {
 	return ""
 }
 
+func (x *Traffic) GetPeer() string {
+	if x != nil {
+		return x.Peer
+	}
+	return ""
+}
+
 var File_api_mesh_v1_mesh_proto protoreflect.FileDescriptor
 
 const file_api_mesh_v1_mesh_proto_rawDesc = "" +
@@ -800,7 +808,7 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\aheaders\x18\x03 \x03(\v2\x1b.countersign.mesh.v1.HeaderR\aheaders\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xb5\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xc9\x03\n" +
 	"\aTraffic\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
@@ -819,7 +827,8 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\x05count\x18\r \x01(\x04R\x05count\x120\n" +
 	"\x05first\x18\x0e \x01(\v2\x1a.google.protobuf.TimestampR\x05first\x12.\n" +
 	"\x04last\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\x04last\x12\x18\n" +
-	"\aaddress\x18\x10 \x01(\tR\aaddress2\xaf\x01\n" +
+	"\aaddress\x18\x10 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04peer\x18\x11 \x01(\tR\x04peer2\xaf\x01\n" +
 	"\x04Mesh\x12T\n" +
 	"\n" +
 	"WatchRules\x12&.countersign.mesh.v1.WatchRulesRequest\x1a\x1c.countersign.mesh.v1.RuleSet0\x01\x12Q\n" +
