@@ -17,6 +17,7 @@ import (
 type Config struct {
 	Inbound  []Inbound
 	Outbound []Outbound
+	Mesh     *Mesh // nil: no captured listeners
 	Limits   Limits
 	Log      *slog.Logger     // nil: no log
 	Now      func() time.Time // nil: time.Now; for certificates, rules and records

@@ -44,6 +44,8 @@ type state struct {
 	rules    *intention.Set // nil: none
 	rulesFor string
 	rulesEnd deadline
+
+	hasMode, permissive bool // see SetStrict
 }
 
 // deadline is a time on both the wall clock and the monotonic clock. The one that comes first counts, so neither a

@@ -43,8 +43,10 @@ type ServiceStats struct {
 	Cut               uint64 // open connections that a change closed
 	Limited           uint64 // connections that a limit refused or closed
 	HandshakeFailures uint64 // Plaintext is not included
-	Plaintext         uint64 // clients that did not speak TLS
+	Plaintext         uint64 // clients that were refused because they did not speak TLS
+	PlainConnections  uint64 // those of Connections that the mesh passed on without TLS
 	TargetFailures    uint64 // the target could not be reached or gave no answer
+	LookupFailures    uint64 // connections that were refused because the directory gave no answer
 	ShadowAllowed     uint64 // connections and requests that a shadow rule would allow
 	ShadowDenied      uint64
 	BytesReceived     uint64    // from the peer, without the overhead of TLS

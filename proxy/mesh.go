@@ -1,0 +1,63 @@
+package proxy
+
+import (
+	"context"
+	"net"
+	"net/netip"
+
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
+)
+
+// Mesh describes the listeners to which a pod's connections are redirected. docs/dev/MESH.md has their behaviour.
+type Mesh struct {
+	Pod               *mesh.Pod
+	Inbound, Outbound []net.Listener
+	Directory         Directory
+	// Original returns the address that a connection's client dialled. Nil: SO_ORIGINAL_DST.
+	Original func(net.Conn) (netip.AddrPort, error)
+}
+
+// Directory says what an address stands for. Its methods MUST be safe for concurrent use.
+type Directory interface {
+	// Dialled MUST return a cached answer at once, even if ctx has ended. Otherwise it waits until ctx ends. If after
+	// is not nil, it waits for an answer that is not that pointer.
+	Dialled(ctx context.Context, to netip.AddrPort, after *Destination) (*Destination, error)
+	// Source returns the name of the pod that has an address, or "", and whether it has a proxy. It waits as Dialled.
+	Source(ctx context.Context, from netip.Addr) (name string, inMesh bool, err error)
+	// Watch calls changed after the answer about to has changed, until stop. The proxy's changed does not block.
+	Watch(to netip.AddrPort, changed func()) (stop func())
+}
+
+// Kind says how a destination is reached.
+type Kind uint8
+
+// The kinds.
+const (
+	KindRefused Kind = iota // not at all
+	KindOutside             // in plain
+	KindMesh                // by mutual TLS
+	KindMixed               // in plain if that is allowed, else by mutual TLS
+)
+
+// Destination is the directory's answer about an address. It is immutable.
+type Destination struct {
+	Kind         Kind
+	IDs          []string // the handshake must show one of them
+	Name, Reason string   // Reason explains KindRefused
+	Via          []string // gateways to dial instead of the address
+	ServerName   string   // empty: mesh.ServerName
+	Services     []OutsideService
+}
+
+// OutsideService is a Service that a plain destination belongs to.
+type OutsideService struct {
+	Service mesh.Service
+	Rules   *intention.Set // nil: too many or unreadable, so strict pods refuse
+}
+
+// SetStrict sets the mode of the pod's namespace. Until the first call the proxy is strict and not ready. When
+// SetStrict returns, the plaintext connections that the mode forbids are closed.
+func (p *Proxy) SetStrict(strict bool) {
+	p.change(func(s *state) { s.hasMode, s.permissive = true, !strict })
+}
