@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/signal"
 	"runtime"
+	"runtime/debug"
 	"syscall"
 	"time"
 
@@ -171,6 +172,9 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	// A proxy stands beside every program. Its threads and caches must not grow with the machine's cores.
 	if os.Getenv("GOMAXPROCS") == "" {
 		runtime.GOMAXPROCS(1)
+	}
+	if os.Getenv("GOGC") == "" {
+		debug.SetGCPercent(50) // most of its heap is open connections, which the default would double
 	}
 	p.Version, p.Log = version, cli.Logger(cmd.ErrOrStderr(), p.log)
 	return runproxy.New(cmd.Context(), p.Config)

@@ -164,6 +164,7 @@ func (s *Service) serve(ctx context.Context) error {
 	if err := s.awaitReady(ctx, startGrace); err != nil && ctx.Err() == nil && len(s.routes) > 0 {
 		s.log.Warn("the proxy refuses connections until it is ready", "error", err)
 	}
+	releaseStartup()
 	return s.proxy.Run(ctx)
 }
 

@@ -1,0 +1,43 @@
+package runproxy
+
+import (
+	"fmt"
+	"os"
+	"runtime/debug"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+// releaseStartup gives back what only the start has used: its garbage, and the pages of the program's file. The proxy
+// shares that file with the agent, and initializing all its packages maps nearly the whole of it. The kernel maps a
+// page again when it is used. A failure only leaves the memory as it is.
+func releaseStartup() {
+	smaps, _ := os.ReadFile("/proc/self/smaps")
+	ranges := unmodifiedMappings(string(smaps))
+	debug.FreeOSMemory()
+	for _, r := range ranges {
+		_, _, _ = unix.Syscall(unix.SYS_MADVISE, r.from, r.to-r.from, unix.MADV_DONTNEED)
+	}
+}
+
+type addressRange struct{ from, to uintptr }
+
+// unmodifiedMappings returns the read-only mappings of files that have no private copy of a page. Such copies, which
+// a dynamic linker or a debugger makes, could not be read from the file again.
+func unmodifiedMappings(smaps string) (ranges []addressRange) {
+	var r addressRange
+	candidate := false
+	for line := range strings.Lines(smaps) {
+		switch f := strings.Fields(line); {
+		case len(f) >= 5 && !strings.HasSuffix(f[0], ":"): // range, permissions, offset, device, inode
+			_, err := fmt.Sscanf(f[0], "%x-%x", &r.from, &r.to)
+			candidate = err == nil && (f[1] == "r--p" || f[1] == "r-xp") && f[4] != "0"
+		case candidate && len(f) > 1 && (f[0] == "Anonymous:" || f[0] == "Swap:") && f[1] != "0":
+			candidate = false
+		case candidate && len(f) > 0 && f[0] == "VmFlags:": // the last line of a mapping
+			ranges = append(ranges, r)
+		}
+	}
+	return ranges
+}
