@@ -51,3 +51,17 @@ func (s *Server) Memo(ctx context.Context) *atomic.Value {
 	}
 	return new(atomic.Value)
 }
+
+// Pod returns the UID of the caller's pod, or "" for a plain process. It counts only once the caller has an identity.
+func (s *Server) Pod(ctx context.Context) (uid string, err error) {
+	attest, err := s.attest(ctx)
+	if err != nil {
+		return "", err
+	}
+	w, err := attest(ctx)
+	if err != nil {
+		return "", err
+	}
+	defer w.Wipe()
+	return w.PodUID, nil
+}

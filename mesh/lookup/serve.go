@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
 )
 
@@ -38,6 +39,12 @@ type Source interface {
 	Answer(key mesh.Key) *meshv1.Answer
 }
 
+// Explainer is a Source that can say why it has no answers. Serve passes that on.
+type Explainer interface {
+	// Problem returns the reason or "", and a channel that is closed when that may have changed.
+	Problem() (string, <-chan struct{})
+}
+
 // served is a key that a stream watches.
 type served struct {
 	key  mesh.Key
@@ -50,7 +57,8 @@ type server struct {
 	source  Source
 	maxKeys int
 	keys    map[string]*served // owned by Serve's goroutine
-	wake    chan struct{}
+	problem string             // likewise; as it was last sent
+	wake    retry.Signal
 
 	mu    sync.Mutex
 	dirty map[string]struct{} // a slow reader costs at most one of these per key
@@ -62,7 +70,7 @@ func Serve(
 	stream grpc.BidiStreamingServer[meshv1.ResolveRequest, meshv1.ResolveResponse], source Source, maxKeys int,
 ) error {
 	s := &server{
-		stream: stream, source: source, maxKeys: maxKeys, keys: map[string]*served{}, wake: make(chan struct{}, 1),
+		stream: stream, source: source, maxKeys: maxKeys, keys: map[string]*served{}, wake: retry.NewSignal(),
 	}
 	defer func() {
 		for _, k := range s.keys {
@@ -86,8 +94,12 @@ func Serve(
 		}
 	}()
 	for {
-		var err error
+		problemChanged, err := s.explain()
+		if err != nil {
+			return err
+		}
 		select {
+		case <-problemChanged:
 		case req := <-requests:
 			err = s.take(req)
 		case <-s.wake:
@@ -139,14 +151,20 @@ func (s *server) mark(name string) {
 	}
 	s.dirty[name] = struct{}{}
 	s.mu.Unlock()
-	signal(s.wake)
+	s.wake.Notify()
 }
 
-func signal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+func (s *server) explain() (changed <-chan struct{}, err error) {
+	e, ok := s.source.(Explainer)
+	if !ok {
+		return nil, nil
 	}
+	problem, changed := e.Problem()
+	if problem != s.problem {
+		s.problem = problem
+		err = s.stream.Send(&meshv1.ResolveResponse{Problem: &problem})
+	}
+	return changed, err
 }
 
 // flush sends the answers that have changed.

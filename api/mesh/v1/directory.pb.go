@@ -129,8 +129,10 @@ func (x *ResolveRequest) GetForget() []string {
 }
 
 type ResolveResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Answers       []*Answer              `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Answers []*Answer              `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
+	// Why new keys get no answer, for the log. It is sent when it changes, and empty once answers come again.
+	Problem       *string `protobuf:"bytes,2,opt,name=problem,proto3,oneof" json:"problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -170,6 +172,13 @@ func (x *ResolveResponse) GetAnswers() []*Answer {
 		return x.Answers
 	}
 	return nil
+}
+
+func (x *ResolveResponse) GetProblem() string {
+	if x != nil && x.Problem != nil {
+		return *x.Problem
+	}
+	return ""
 }
 
 type Answer struct {
@@ -553,9 +562,12 @@ const file_api_mesh_v1_directory_proto_rawDesc = "" +
 	"\x1bapi/mesh/v1/directory.proto\x12\x13countersign.mesh.v1\x1a\x16api/mesh/v1/mesh.proto\">\n" +
 	"\x0eResolveRequest\x12\x14\n" +
 	"\x05watch\x18\x01 \x03(\tR\x05watch\x12\x16\n" +
-	"\x06forget\x18\x02 \x03(\tR\x06forget\"H\n" +
+	"\x06forget\x18\x02 \x03(\tR\x06forget\"s\n" +
 	"\x0fResolveResponse\x125\n" +
-	"\aanswers\x18\x01 \x03(\v2\x1b.countersign.mesh.v1.AnswerR\aanswers\"\xf6\x01\n" +
+	"\aanswers\x18\x01 \x03(\v2\x1b.countersign.mesh.v1.AnswerR\aanswers\x12\x1d\n" +
+	"\aproblem\x18\x02 \x01(\tH\x00R\aproblem\x88\x01\x01B\n" +
+	"\n" +
+	"\b_problem\"\xf6\x01\n" +
 	"\x06Answer\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05stale\x18\x02 \x01(\bR\x05stale\x12D\n" +
@@ -640,6 +652,7 @@ func file_api_mesh_v1_directory_proto_init() {
 		return
 	}
 	file_api_mesh_v1_mesh_proto_init()
+	file_api_mesh_v1_directory_proto_msgTypes[1].OneofWrappers = []any{}
 	file_api_mesh_v1_directory_proto_msgTypes[2].OneofWrappers = []any{
 		(*Answer_Destination)(nil),
 		(*Answer_Source)(nil),

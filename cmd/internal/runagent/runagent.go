@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
 	"countersign.io/countersign/workloadapi/mesh"
@@ -73,6 +74,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	defer api.Close() // harmless after its Run
 	mesh.Register(api, a.Relay())
+	directory := newDirectory(a, o.Log)
+	mesh.RegisterDirectory(api, directory)
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (health: %s): %w: end what uses the port, or name another",
@@ -85,6 +88,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 			Socket: c.CSI.Socket, RegistrationDir: c.CSI.RegistrationDir, KubeletDir: c.CSI.KubeletDir, Dir: c.CSI.Dir,
 			Node:     c.CSI.Node,
 			Audience: c.CSI.Audience, Version: o.Version, Source: a, Forget: a.Forget, API: api, Log: o.Log,
+			Capture: capture.NewServer(o.Log).Open,
 		})
 		if err != nil {
 			healthPort.Close()
@@ -110,7 +114,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
-	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes) })
+	g.Go(func() error { return directory.run(ctx) })
+	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes, directory.notes) })
 	if o.Ready != nil {
 		o.Ready()
 	}

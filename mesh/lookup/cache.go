@@ -1,0 +1,251 @@
+package lookup
+
+import (
+	"container/list"
+	"context"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"sync"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/mesh"
+)
+
+// Cache holds answers, each also in the form T that its user needs. Follow keeps them current. Without a stream they
+// stay as they are. It is safe for concurrent use.
+//
+// A key that somebody watches or waits for is kept. Of the others, the least recently used go first. Keys that stand for
+// nothing have a small share of their own, because strangers can invent any number of them.
+type Cache[T any] struct {
+	maxKeys int
+	convert func(*meshv1.Answer) T
+	wake    retry.Signal // there is something to send
+	needed  chan struct{}
+	need    func() // closes needed
+
+	mu             sync.Mutex
+	entries        map[mesh.Key]*entry[T]
+	real           int       // entries that stand for something, watched or not
+	idle, idleVoid list.List // of the entries without watchers, the most recently used first
+	problem        string
+	problemChanged retry.Broadcast
+
+	// The state of the stream.
+	toAsk    map[*entry[T]]struct{}
+	toForget []string
+	asked    int // never more than maxKeys; further keys wait in toAsk
+}
+
+type entry[T any] struct {
+	key      mesh.Key
+	answer   *meshv1.Answer // nil: unknown
+	value    T
+	held     *meshv1.Answer // see settleTime
+	watchers map[*func()]struct{}
+	place    *list.Element // in idle or idleVoid, while there are no watchers
+	used     bool          // since the last sweep
+	asked    bool          // on the present stream
+	current  bool          // the present stream has answered, and the member had its watch
+}
+
+// void reports whether the key stands for nothing, as far as is known.
+func (e *entry[T]) void() bool {
+	return e.answer == nil || e.answer.GetDestination().GetKind() == meshv1.Destination_KIND_REFUSED ||
+		e.answer.GetSource() != nil && e.answer.GetSource().GetName() == ""
+}
+
+// NewCache starts nothing. maxKeys is what the other end lets a stream watch. convert is called once for each new
+// answer, and must not change it. If it is nil, Get returns zero values.
+func NewCache[T any](maxKeys int, convert func(*meshv1.Answer) T) *Cache[T] {
+	c := &Cache[T]{
+		maxKeys: maxKeys, convert: convert, wake: retry.NewSignal(), needed: make(chan struct{}),
+		entries: map[mesh.Key]*entry[T]{}, toAsk: map[*entry[T]]struct{}{},
+	}
+	c.need = sync.OnceFunc(func() { close(c.needed) })
+	return c
+}
+
+// Needed is closed at the first question. Until then no stream is needed.
+func (c *Cache[T]) Needed() <-chan struct{} { return c.needed }
+
+// Len returns the number of keys.
+func (c *Cache[T]) Len() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.entries)
+}
+
+// Problem implements Explainer.
+func (c *Cache[T]) Problem() (string, <-chan struct{}) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.problem, c.problemChanged.Changed()
+}
+
+// SetProblem says why there is no stream. The next response clears it.
+func (c *Cache[T]) SetProblem(problem string) {
+	problem = identity.Printable(fmt.Sprintf("%.1000s", problem))
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if problem != c.problem {
+		c.problem = problem
+		c.problemChanged.Notify()
+	}
+}
+
+// LogProblems logs each change of the problem until ctx ends.
+func (c *Cache[T]) LogProblems(ctx context.Context, log *slog.Logger) {
+	for last := ""; ctx.Err() == nil; {
+		problem, changed := c.Problem()
+		switch problem {
+		case last:
+		case "":
+			log.Info("the mesh's directory answers again")
+		default:
+			log.Warn("the mesh's directory gives no new answers, so only known addresses work", "error", problem)
+		}
+		last = problem
+		select {
+		case <-changed:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// canonical returns the key as ParseKey would.
+func canonical(k mesh.Key) mesh.Key {
+	k.Dialled = netip.AddrPortFrom(k.Dialled.Addr().Unmap().WithZone(""), k.Dialled.Port())
+	k.Source = k.Source.Unmap().WithZone("")
+	return k
+}
+
+// Get returns a cached answer at once, even if ctx has ended. Otherwise it asks, and waits until ctx ends. If accept is
+// not nil, Get waits for an answer that it accepts.
+func (c *Cache[T]) Get(ctx context.Context, key mesh.Key, accept func(T) bool) (T, error) {
+	key = canonical(key)
+	if v, ok := c.read(key); ok && (accept == nil || accept(v)) {
+		return v, nil
+	}
+	var none T
+	changed := retry.NewSignal()
+	stop, err := c.watch(key, changed.Notify)
+	if err != nil {
+		return none, err
+	}
+	defer stop()
+	for {
+		if v, ok := c.read(key); ok && (accept == nil || accept(v)) {
+			return v, nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			if problem, _ := c.Problem(); problem != "" {
+				return none, fmt.Errorf("waiting for the directory: %w: %s", ctx.Err(), problem)
+			}
+			return none, fmt.Errorf("waiting for the directory: %w", ctx.Err())
+		}
+	}
+}
+
+func (c *Cache[T]) read(key mesh.Key) (v T, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e := c.entries[key]
+	if e == nil || e.answer == nil {
+		return v, false
+	}
+	if e.used = true; e.place != nil {
+		c.listOf(e).MoveToFront(e.place)
+	}
+	return e.value, true
+}
+
+// Answer implements Source. It does not ask.
+func (c *Cache[T]) Answer(key mesh.Key) *meshv1.Answer {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if e := c.entries[canonical(key)]; e != nil {
+		return e.answer
+	}
+	return nil
+}
+
+// Watch implements Source. A call of changed that has begun may outlast stop. A malformed key is never answered.
+func (c *Cache[T]) Watch(key mesh.Key, changed func()) (stop func()) {
+	stop, err := c.watch(canonical(key), changed)
+	if err != nil {
+		return func() {}
+	}
+	return stop
+}
+
+func (c *Cache[T]) watch(key mesh.Key, changed func()) (stop func(), err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e := c.entries[key]
+	if e == nil {
+		if _, err := mesh.ParseKey(key.String()); err != nil { // it would end the stream
+			return nil, err
+		}
+		e = &entry[T]{key: key, watchers: map[*func()]struct{}{}}
+		c.entries[key], c.toAsk[e] = e, struct{}{}
+		c.need()
+		c.wake.Notify()
+	}
+	c.unlist(e)
+	e.watchers[&changed] = struct{}{}
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if _, ok := e.watchers[&changed]; ok {
+			delete(e.watchers, &changed)
+			e.used = true
+			c.enlist(e)
+		}
+	}, nil
+}
+
+func (c *Cache[T]) listOf(e *entry[T]) *list.List {
+	if e.void() {
+		return &c.idleVoid
+	}
+	return &c.idle
+}
+
+func (c *Cache[T]) unlist(e *entry[T]) {
+	if e.place != nil {
+		c.listOf(e).Remove(e.place)
+		e.place = nil
+	}
+}
+
+// enlist lets an entry without watchers be evicted, and evicts until an eighth of the keys is free for new questions.
+func (c *Cache[T]) enlist(e *entry[T]) {
+	if len(e.watchers) == 0 {
+		e.place = c.listOf(e).PushFront(e)
+	}
+	for c.idleVoid.Len() > c.maxKeys/8 {
+		c.drop(c.idleVoid.Back().Value.(*entry[T]))
+	}
+	for c.real > c.maxKeys*3/4 && c.idle.Len() > 0 {
+		c.drop(c.idle.Back().Value.(*entry[T]))
+	}
+}
+
+func (c *Cache[T]) drop(e *entry[T]) {
+	c.unlist(e)
+	delete(c.entries, e.key)
+	delete(c.toAsk, e)
+	if !e.void() {
+		c.real--
+	}
+	if e.asked {
+		c.asked--
+		c.toForget = append(c.toForget, e.key.String())
+		c.wake.Notify()
+	}
+}

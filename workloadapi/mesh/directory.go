@@ -1,0 +1,146 @@
+package mesh
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/lookup"
+)
+
+// maxPodStreams leaves room for the stream of a restarted proxy while the old one is not known to be dead.
+const maxPodStreams = 4
+
+var (
+	errNoPod = fmt.Errorf("%w: only pods may ask the mesh's directory", identity.ErrDenied)
+	errKeys  = fmt.Errorf("%w: a pod may watch at most %d keys of the directory", identity.ErrExhausted,
+		lookup.MaxPodKeys)
+	errStreams = fmt.Errorf("%w: a pod may have at most %d streams to the directory", identity.ErrExhausted,
+		maxPodStreams)
+	errAnswersNotRead = fmt.Errorf("%w: the caller has not read its answers within %v", identity.ErrUnavailable,
+		sendTime)
+)
+
+// PodSockets identifies callers and their pods. *workloadapi.Server implements it, and describes the methods.
+type PodSockets interface {
+	grpc.ServiceRegistrar
+	Pod(ctx context.Context) (uid string, err error)
+	WatchIdentities(ctx context.Context, send func(*identity.Update) error) error
+	BeforeSend(ctx context.Context, size int) error
+}
+
+// Answers is the agent's cache. It MUST keep the keys that are watched.
+type Answers interface {
+	lookup.Source
+	lookup.Explainer
+}
+
+type directory struct {
+	meshv1.UnsafeDirectoryServer
+	sockets PodSockets
+	answers Answers
+
+	mu   sync.Mutex
+	pods map[string]usage // by UID, while they have streams
+}
+
+// usage is what a pod holds over all its sockets and connections.
+type usage struct{ streams, keys int }
+
+// RegisterDirectory adds the service Directory to the sockets.
+func RegisterDirectory(sockets PodSockets, answers Answers) {
+	meshv1.RegisterDirectoryServer(sockets, &directory{sockets: sockets, answers: answers, pods: map[string]usage{}})
+}
+
+// charge adds to a pod's usage, unless that would exceed a limit.
+func (d *directory) charge(pod string, streams, keys int) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	switch u := (usage{d.pods[pod].streams + streams, d.pods[pod].keys + keys}); {
+	case u.streams > maxPodStreams:
+		return errStreams
+	case u.keys > lookup.MaxPodKeys:
+		return errKeys
+	case u == usage{}:
+		delete(d.pods, pod)
+	default:
+		d.pods[pod] = u
+	}
+	return nil
+}
+
+type resolveStream = grpc.BidiStreamingServer[meshv1.ResolveRequest, meshv1.ResolveResponse]
+
+// Resolve follows the caller's identity and answers from another goroutine, as WatchRules does. A pod is charged only
+// once it has an identity, so a process that pretends to be in the pod cannot use up its share.
+func (d *directory) Resolve(stream resolveStream) error {
+	pod, err := d.sockets.Pod(stream.Context())
+	if err != nil {
+		return err
+	}
+	if pod == "" {
+		return errNoPod
+	}
+	ctx, end := context.WithCancelCause(stream.Context())
+	defer end(nil)
+	r := &resolver{directory: d, resolveStream: stream, pod: pod, ctx: ctx, end: end}
+	start := sync.OnceFunc(func() { go func() { end(r.run()) }() })
+	err = d.sockets.WatchIdentities(ctx, func(*identity.Update) error { start(); return nil })
+	if ctx.Err() != nil && stream.Context().Err() == nil {
+		return context.Cause(ctx)
+	}
+	return err
+}
+
+// resolver is the stream and the source that lookup.Serve sees, each with the pod's limits.
+type resolver struct {
+	*directory
+	resolveStream
+	pod string
+	ctx context.Context
+	end context.CancelCauseFunc
+}
+
+func (r *resolver) run() error {
+	if err := r.charge(r.pod, 1, 0); err != nil {
+		return err
+	}
+	defer func() { _ = r.charge(r.pod, -1, 0) }() // less is never too much
+	return lookup.Serve(r, r, lookup.MaxPodKeys)
+}
+
+func (r *resolver) Context() context.Context { return r.ctx }
+
+func (r *resolver) Send(m *meshv1.ResolveResponse) error {
+	defer time.AfterFunc(sendTime, func() { r.end(errAnswersNotRead) }).Stop()
+	if err := r.sockets.BeforeSend(r.ctx, proto.Size(m)); err != nil {
+		return err
+	}
+	if err := r.ctx.Err(); err != nil {
+		return err
+	}
+	return r.resolveStream.Send(m)
+}
+
+func (r *resolver) Watch(key mesh.Key, changed func()) (stop func()) {
+	if err := r.charge(r.pod, 0, 1); err != nil {
+		r.end(err)
+		return func() {}
+	}
+	unwatch := r.answers.Watch(key, changed)
+	return func() {
+		unwatch()
+		_ = r.charge(r.pod, 0, -1)
+	}
+}
+
+func (r *resolver) Answer(key mesh.Key) *meshv1.Answer { return r.answers.Answer(key) }
+
+func (r *resolver) Problem() (string, <-chan struct{}) { return r.answers.Problem() }
