@@ -19,8 +19,12 @@ import (
 	"countersign.io/countersign/cmd/internal/runproxy"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/proxy"
 )
+
+// meshDrain is short because the kubelet stops a pod's proxy after its programs. Only their last bytes are under way.
+const meshDrain = 2 * time.Second
 
 func proxyCommand() *cobra.Command {
 	var p proxyFlags
@@ -40,6 +44,9 @@ reaches this listener acts under your name. On a shared machine add --same-user,
 The proxy waits for an absent agent. Without the agent, the last SVID and rules count until the SVID ends. SIGTERM or
 SIGINT closes the listeners and lets open connections finish for --drain; a second signal closes them.
 
+--mesh is for the container that the mesh adds to a pod (docs/MESH.md). It replaces --inbound, --outbound and --health:
+the agent redirects the pod's connections to the proxy. --drain is then 2s unless it is given.
+
 The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment.`,
 		Example: `  countersign-agent proxy --inbound :8443=127.0.0.1:8080
   countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db
@@ -48,7 +55,12 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
   countersign-agent proxy --inbound :8443=127.0.0.1:8080 --health 127.0.0.1:8082 \
     --metrics :9102 --metrics-reader spiffe://example.org/prometheus`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if len(p.Inbound)+len(p.Outbound) == 0 {
+			if p.Mesh.Pod != "" {
+				p.Mesh.Namespace, p.Mesh.PodIP = os.Getenv(mesh.EnvNamespace), os.Getenv(mesh.EnvPodIP)
+				if !cmd.Flags().Changed("drain") {
+					p.Limits.Drain = meshDrain
+				}
+			} else if len(p.Inbound)+len(p.Outbound) == 0 {
 				return fmt.Errorf("%w: --inbound or --outbound is needed: see %s --help",
 					identity.ErrInvalid, cmd.CommandPath())
 			}
@@ -70,6 +82,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 		},
 	}
 	p.flags(cmd, "info")
+	cmd.Flags().StringVar(&p.Mesh.Pod, "mesh", "", "the pod's settings as `JSON`, which the mesh's injection writes")
 	return cmd
 }
 
@@ -161,9 +174,9 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	if p.Limits.Drain == 0 {
 		p.Limits.Drain = -1 // to package proxy, zero means the default
 	}
-	if new(slog.Level).UnmarshalText([]byte(p.log.Level)) != nil || p.log.Format != "text" && p.log.Format != "json" {
-		return nil, fmt.Errorf("%w: want --log debug, info, warn or error, and --log-format text or json",
-			identity.ErrInvalid)
+	log, err := flagLogger(cmd, p.log)
+	if err != nil {
+		return nil, err
 	}
 	p.Endpoint = func() (string, error) { return endpoint(p.endpoint) }
 	if _, err := p.Endpoint(); errors.Is(err, identity.ErrInvalid) {
@@ -176,8 +189,16 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(50) // most of its heap is open connections, which the default would double
 	}
-	p.Version, p.Log = version, cli.Logger(cmd.ErrOrStderr(), p.log)
+	p.Version, p.Log = version, log
 	return runproxy.New(cmd.Context(), p.Config)
+}
+
+func flagLogger(cmd *cobra.Command, c config.Log) (*slog.Logger, error) {
+	if new(slog.Level).UnmarshalText([]byte(c.Level)) != nil || c.Format != "text" && c.Format != "json" {
+		return nil, fmt.Errorf("%w: want --log debug, info, warn or error, and --log-format text or json",
+			identity.ErrInvalid)
+	}
+	return cli.Logger(cmd.ErrOrStderr(), c), nil
 }
 
 // checkLimits refuses negative numbers and times. It refuses zero too, which a user could take for "no limit".

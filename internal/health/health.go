@@ -17,6 +17,11 @@ import (
 // not ready. A ready response also lists the lines that notes return. If metrics is nil, /metrics is not served.
 func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http.Handler,
 	notes ...func() []string) error {
+	return ServeHandler(ctx, l, Handler(ready, metrics, notes...))
+}
+
+// Handler returns what Serve serves.
+func Handler(ready func() error, metrics http.Handler, notes ...func() []string) http.Handler {
 	mux := http.NewServeMux()
 	if metrics != nil {
 		mux.Handle("GET /metrics", metrics)
@@ -34,7 +39,7 @@ func Serve(ctx context.Context, l net.Listener, ready func() error, metrics http
 			}
 		}
 	})
-	return ServeHandler(ctx, l, mux)
+	return mux
 }
 
 // ServeHandler serves h with the limits of a health port until ctx ends.

@@ -34,6 +34,8 @@ var trafficMetrics = []struct {
 	{"limited_connections_total", "Connections beyond a limit.", func(s *stats) uint64 { return s.Limited }},
 	{"handshake_failures_total", "TLS handshakes that failed.", func(s *stats) uint64 { return s.HandshakeFailures }},
 	{"plaintext_connections_total", "Clients that did not speak TLS.", func(s *stats) uint64 { return s.Plaintext }},
+	{"plain_connections_total", "Passed on without TLS.", func(s *stats) uint64 { return s.PlainConnections }},
+	{"lookup_failures_total", "Refusals for want of the directory.", func(s *stats) uint64 { return s.LookupFailures }},
 	{"target_failures_total", "Times that a target did not answer.", func(s *stats) uint64 { return s.TargetFailures }},
 	{"shadow_allowed_total", "Calls that a shadow rule would allow.", func(s *stats) uint64 { return s.ShadowAllowed }},
 	{"shadow_denied_total", "Calls that a shadow rule would deny.", func(s *stats) uint64 { return s.ShadowDenied }},

@@ -44,14 +44,11 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 		return nil, fmt.Errorf("the rules have more than %d MiB: delete some", maxSetBytes>>20)
 	}
 	for _, w := range part.Rules {
-		r, err := identity.NormalizeIntention(a.id.TrustDomain(), api.IntentionFromWire(w))
-		if hasUnknownFields(w) {
-			err = errors.New("it has a condition of a later release")
-		}
+		r, err := readRule(a.id.TrustDomain(), w)
 		if err != nil {
 			return nil, fmt.Errorf("rule %.64q: %w: delete it, or upgrade the proxy", w.GetId(), err)
 		}
-		a.parts = append(a.parts, &r)
+		a.parts = append(a.parts, r)
 	}
 	switch {
 	case part.More:
@@ -68,6 +65,14 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	set.Position = api.Position{Revision: part.Revision, Sequence: part.BundleSequence}
 	set.until = api.TimeFromWire(part.ValidUntil)
 	return &set, nil
+}
+
+func readRule(td spiffeid.TrustDomain, w *meshv1.Intention) (*identity.Intention, error) {
+	if hasUnknownFields(w) {
+		return nil, errors.New("it has a condition of a later release")
+	}
+	r, err := identity.NormalizeIntention(td, api.IntentionFromWire(w))
+	return &r, err
 }
 
 // hasUnknownFields reports whether a rule says more than this release reads. Without it, an allow might allow more.

@@ -27,6 +27,7 @@ const startGrace = 5 * time.Second
 // Config holds the flags as they were typed.
 type Config struct {
 	Inbound, Outbound []string
+	Mesh              Mesh
 	// Endpoint returns the address of the Workload API. An error means that there is none yet.
 	Endpoint      func() (string, error)
 	ID            string // empty: the first identity that the agent names
@@ -42,6 +43,7 @@ type Config struct {
 type Service struct {
 	log      *slog.Logger
 	routes   []*route // with the ports that were bound
+	pod      *pod     // nil without --mesh
 	proxy    *proxy.Proxy
 	client   *client
 	reporter *reporter
@@ -66,6 +68,11 @@ func New(ctx context.Context, c Config) (*Service, error) {
 }
 
 func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err error) {
+	if c.Mesh.Pod != "" {
+		if s.pod, err = parseMesh(c); err != nil {
+			return id, err
+		}
+	}
 	if c.SameUser && c.RemoteCallers {
 		return id, errors.New("--same-user refuses the callers that --allow-remote-callers lets in: give one")
 	}
@@ -97,17 +104,27 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 		}
 		conf.Outbound = append(conf.Outbound, proxy.Outbound{Listener: l, Target: r.target.String(), ID: r.id})
 	}
+	if s.pod != nil {
+		if conf.Mesh, err = s.openMesh(); err != nil {
+			return err
+		}
+	}
 	if s.proxy, err = proxy.New(conf); err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
-	if len(c.Outbound) > 0 { // inbound listeners wait for the rules, which come after the list
+	if len(c.Outbound) > 0 || s.pod != nil { // inbound listeners wait for the rules, which come after the list
 		s.proxy.AwaitRevoked()
 	}
-	if s.client, err = newClient(c.Endpoint, id, s.proxy, len(c.Inbound) > 0, c.Log); err != nil {
+	if s.client, err = newClient(c.Endpoint, id, s.proxy, len(c.Inbound) > 0 || s.pod != nil, c.Log); err != nil {
 		return fmt.Errorf("making the agent's client: %w", err)
 	}
 	s.closers = append(s.closers, s.client.conn)
 	s.reporter = newReporter(meshv1.NewMeshClient(s.client.conn), s.proxy, c.Log)
+	if s.pod != nil {
+		if err := s.openProbes(c.Version); err != nil {
+			return err
+		}
+	}
 	return s.openMonitoring(&c.Monitoring, c.Version)
 }
 
@@ -151,8 +168,11 @@ func (s *Service) Run(ctx context.Context) error {
 	g.Go(func() error { defer drained(); return s.serve(ctx) })
 	g.Go(func() error { defer reported(); s.reporter.run(serving); return nil })
 	g.Go(func() error { s.client.watchIdentity(watching); return nil })
-	if len(s.routes) > 0 {
+	if len(s.routes) > 0 || s.pod != nil {
 		g.Go(func() error { s.client.watchRules(watching); return nil })
+	}
+	if s.pod != nil {
+		s.runMesh(ctx, watching, g)
 	}
 	for _, serve := range s.ports {
 		g.Go(func() error { return serve(watching) })
@@ -161,6 +181,9 @@ func (s *Service) Run(ctx context.Context) error {
 }
 
 func (s *Service) serve(ctx context.Context) error {
+	if s.pod != nil { // it is not ready before it has received the test of the capture
+		return s.proxy.Run(ctx)
+	}
 	if err := s.awaitReady(ctx, startGrace); err != nil && ctx.Err() == nil && len(s.routes) > 0 {
 		s.log.Warn("the proxy refuses connections until it is ready", "error", err)
 	}
@@ -202,8 +225,12 @@ func (s *Service) ready() error {
 	}
 	known := !s.client.state.Load().id.IsZero() // the proxy learns its name a moment before the state does
 	err := s.proxy.Ready()
-	if f := s.fault(); (err != nil || !known) && f.reason != "" {
-		return errors.New(f.reason)
+	f := s.fault()
+	if (err != nil || !known) && f.reason != "" {
+		err = errors.New(f.reason)
+	}
+	if s.pod != nil {
+		return s.pod.ready(err, f)
 	}
 	return err
 }

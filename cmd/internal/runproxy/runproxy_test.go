@@ -286,12 +286,12 @@ func TestFirstCallAndMetrics(t *testing.T) {
 func TestMetricsPage(t *testing.T) {
 	page := string(must(os.ReadFile("../../../docs/OPERATIONS.md")))
 	known := map[string]bool{latencyName: true, servicePrefix: true}
-	for _, d := range metricsTable() {
+	for _, d := range append(metricsTable(), gatewayTable()...) {
 		if known[d.Name] = true; !strings.Contains(page, "| `"+d.Name+"`") {
 			t.Errorf("docs/OPERATIONS.md has no row of %s: %s", d.Name, d.Help)
 		}
 	}
-	for _, name := range regexp.MustCompile(totalPrefix+`\w+`).FindAllString(page, -1) {
+	for _, name := range regexp.MustCompile(`countersign_(proxy|gateway)_\w+`).FindAllString(page, -1) {
 		if !known[name] {
 			t.Errorf("docs/OPERATIONS.md names %s, which does not exist", name)
 		}
