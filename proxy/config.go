@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
 	"strconv"
 	"time"
 
@@ -72,6 +73,7 @@ type Limits struct {
 	// Connections is the number of open connections in each direction. Each takes two file descriptors.
 	Connections int
 	// PerSource is the number of inbound connections of one SPIFFE ID. Its default is three quarters of Connections.
+	// All plaintext clients of the mesh count as one source.
 	PerSource int
 	// Handshakes is the number of inbound connections that have not proven a name yet. They do not count as
 	// Connections. One more closes the oldest of the address that has the most.
@@ -131,11 +133,30 @@ func (c *Config) check() error {
 				out.Target)
 		}
 	}
+	if m := c.Mesh; m != nil && (m.Pod == nil || m.Directory == nil) {
+		bad("the mesh needs a pod's settings and a directory")
+	} else if m != nil && slices.Contains(slices.Concat(m.Inbound, m.Outbound), nil) {
+		bad("a listener of the mesh is nil")
+	}
 	if l := c.Limits; min(l.Connections, l.PerSource, l.Handshakes, l.HeaderBytes) < 0 ||
 		min(l.HandshakeTimeout, l.DialTimeout, l.HeaderTimeout, l.HalfCloseTimeout, l.PeerGrace) < 0 {
 		bad("a limit or timeout is negative: leave it out for its default")
 	}
 	return errors.Join(faults...)
+}
+
+// listeners returns the fixed and the captured listeners.
+func (c *Config) listeners() (inbound, outbound []net.Listener) {
+	for _, in := range c.Inbound {
+		inbound = append(inbound, in.Listener)
+	}
+	for _, out := range c.Outbound {
+		outbound = append(outbound, out.Listener)
+	}
+	if c.Mesh != nil {
+		return append(inbound, c.Mesh.Inbound...), append(outbound, c.Mesh.Outbound...)
+	}
+	return inbound, outbound
 }
 
 // portOf returns the port of host:port, or 0.

@@ -27,7 +27,8 @@ type conn struct {
 	client   *socket
 	route    route // inbound only, like the next two
 	parsed   bool
-	observed bool // a copy is parsed for shadow rules
+	observed bool   // a copy is parsed for shadow rules
+	plain    *plain // nil: mutual TLS
 
 	peer atomic.Pointer[peer] // nil until the handshake of an outbound connection is done
 
@@ -36,7 +37,7 @@ type conn struct {
 	sockets   []*socket
 	exchanges map[*exchange]struct{}
 	idle      *time.Timer // runs once one direction has ended
-	grace     *time.Timer // for Limits.PeerGrace
+	grace     *time.Timer // for the next review: see watchPeer
 }
 
 func refusal(reason string) intention.Decision { return intention.Decision{Reason: reason} }
@@ -47,6 +48,9 @@ func (c *conn) query(r *intention.Request) intention.Query {
 
 // decide returns the decision about the connection, or about a request on it.
 func (c *conn) decide(s *state, r *intention.Request, now time.Time) intention.Decision {
+	if c.plain != nil {
+		return c.decidePlain(s, now)
+	}
 	if !s.hasIdentity(now) || s.name != c.own {
 		return refusal(reasonNoIdentity)
 	}
@@ -69,7 +73,10 @@ func (c *conn) decide(s *state, r *intention.Request, now time.Time) intention.D
 
 // shadow returns the decision with the shadow rules, or the zero value if there are none.
 func (c *conn) shadow(s *state, r *intention.Request, now time.Time) intention.Decision {
-	if c.service.Outbound || s.rules == nil || !s.rules.HasShadow() || !s.hasRules(now) {
+	if c.outside() != nil {
+		return c.shadowOutside(s, now)
+	}
+	if c.service.Outbound || c.plain != nil || s.rules == nil || !s.rules.HasShadow() || !s.hasRules(now) {
 		return intention.Decision{}
 	}
 	return s.rules.Shadow(c.query(r), now)
@@ -89,7 +96,7 @@ func (p *Proxy) admit(c *conn) (d, shadow intention.Decision) {
 	case p.open[out] >= limits.Connections, !out && p.bySource[c.service.Peer] >= limits.PerSource:
 		return refusal(reasonLimit), intention.Decision{}
 	}
-	c.parsed = d.Verdict == intention.PerRequest || c.route.xfcc
+	c.parsed = d.Verdict == intention.PerRequest || c.route.xfcc || c.route.http && c.plain == nil
 	c.observed = !c.parsed && shadow.Verdict == intention.PerRequest
 	c.sockets = append(make([]*socket, 0, 2), c.client)
 	p.conns[c] = struct{}{}
@@ -143,17 +150,23 @@ func (c *conn) review(s *state, now time.Time) {
 	}
 }
 
-// watchPeer arranges a review for the end of Limits.PeerGrace. Each review does so anew, as the clock may have been
-// set.
+// watchPeer arranges a review for the end of Limits.PeerGrace, or of a rule about an outside destination. Each review
+// does so anew, as the clock may have been set.
 func (c *conn) watchPeer(now time.Time) {
-	peer, grace := c.peer.Load(), c.p.cfg.Limits.PeerGrace
-	if peer == nil || grace == 0 {
+	peer, grace, outside := c.peer.Load(), c.p.cfg.Limits.PeerGrace, c.outside()
+	if outside == nil && (peer == nil || grace == 0) {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	switch left := peer.until.Add(grace).Sub(now); {
-	case c.closed:
+	var end time.Time
+	if outside != nil {
+		end = outside.nextExpiry(now) // under the lock, so that an older answer's time cannot replace a newer one's
+	} else {
+		end = peer.until.Add(grace)
+	}
+	switch left := end.Sub(now); {
+	case c.closed, end.IsZero():
 	case c.grace == nil:
 		c.grace = time.AfterFunc(left, c.reviewNow)
 	default:
@@ -208,10 +221,20 @@ func (c *conn) finish(clean bool) {
 			s.reset()
 		}
 	}
+	if o := c.outside(); o != nil {
+		o.stopWatch()
+	}
 	c.p.mu.Lock()
 	defer c.p.mu.Unlock()
 	delete(c.p.conns, c)
 	c.p.countOpen(c, -1)
+}
+
+// release is finish, but leaves the client's socket to the caller. It returns false if that was reset already.
+func (c *conn) release(clean bool) bool {
+	open := c.forget(c.client)
+	c.finish(clean)
+	return open
 }
 
 // halfClosed aborts the connection after a whole HalfCloseTimeout in which nobody has set moved. Without it a program
@@ -238,7 +261,11 @@ func (c *conn) halfClosed(moved *atomic.Bool) {
 
 // dial opens a socket that ends with the connection.
 func (c *conn) dial(ctx context.Context, target string) (*socket, error) {
-	dialer := net.Dialer{Timeout: c.p.cfg.Limits.DialTimeout}
+	return c.dialWithin(ctx, target, c.p.cfg.Limits.DialTimeout)
+}
+
+func (c *conn) dialWithin(ctx context.Context, target string, timeout time.Duration) (*socket, error) {
+	dialer := net.Dialer{Timeout: timeout}
 	nc, err := dialer.DialContext(ctx, "tcp", target)
 	for outOfFiles(err) && c.p.pending.evict() {
 		nc, err = dialer.DialContext(ctx, "tcp", target)

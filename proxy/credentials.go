@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
@@ -191,17 +192,23 @@ func (c *credentials) serverConfig(protocol Protocol) *tls.Config {
 // proxy's certificate nor any data.
 func (c *credentials) clientConfig(to destination) *tls.Config {
 	host, _, _ := net.SplitHostPort(to.target)
+	// Behind a Service, another pod may answer next time. It cannot read the ticket, and runs a full handshake.
+	session := to.target + " " + to.serverName
+	if to.serverName == "" {
+		session += to.ids[0]
+	}
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, Time: c.now, DynamicRecordSizingDisabled: true, ServerName: host,
+		MinVersion: tls.VersionTLS13, Time: c.now, DynamicRecordSizingDisabled: true,
+		ServerName: cmp.Or(to.serverName, host),
 		// The hybrid with ML-KEM is not offered because of its CPU time. Inbound listeners accept it.
 		CurvePreferences:     []tls.CurveID{tls.X25519, tls.CurveP256, tls.CurveP384},
-		ClientSessionCache:   sessionSlot{c.sessions, to.target + " " + to.id.String()},
+		ClientSessionCache:   sessionSlot{c.sessions, session},
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &c.cert, nil },
 		InsecureSkipVerify:   true, // of the host name: VerifyConnection checks the chain and the SPIFFE ID
 		VerifyConnection: func(s tls.ConnectionState) error {
 			p, err := c.verify(s.PeerCertificates)
-			if err == nil && p.id != to.id {
-				return fmt.Errorf("the destination shows the name %s, not %s", p.id, to.id)
+			if err == nil && !slices.Contains(to.ids, p.id.String()) {
+				return fmt.Errorf("the destination shows the name %s, not %s", p.id, to.names())
 			}
 			return err
 		},

@@ -88,6 +88,17 @@ func (c *conn) serveHTTP(client *secure) {
 	}
 }
 
+// serveHTTPLater starts the time for a request's head with its first byte. A pool may open a connection long before
+// it needs one, and where the protocol is known, silence does not mean that the client waits for a greeting.
+func (c *conn) serveHTTPLater(client *secure) {
+	if c.client.speaksWithin(httpIdleTimeout) {
+		c.serveHTTP(client)
+		return
+	}
+	_ = client.CloseWrite()
+	c.finish(true)
+}
+
 // oneConn hands one connection to an http.Server, which goes on serving it after Serve has returned.
 type oneConn struct {
 	conn  net.Conn

@@ -4,9 +4,12 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
+	"os"
+	"syscall"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
 )
 
 var errNoIdentity = errors.New(reasonNoIdentity)
@@ -17,17 +20,25 @@ type route struct {
 	port                uint16 // as rules see it
 	protocol            Protocol
 	xfcc, proxyProtocol bool
+	captured            bool // the client has chosen the target
+	http                bool // the program speaks only HTTP, and it is always parsed
 }
 
-// routeOf is the only place that derives a route from a listener and a connection.
+// routeOf returns the route of a fixed listener. Function serveCaptured derives the others.
 func (in *Inbound) routeOf(net.Conn) route {
-	return route{in.Target, portOf(in.Target), in.Protocol, in.XFCC, in.ProxyProtocol}
+	return route{
+		target: in.Target, port: portOf(in.Target), protocol: in.Protocol, xfcc: in.XFCC, proxyProtocol: in.ProxyProtocol,
+	}
 }
 
-func (p *Proxy) startInbound(in *Inbound, s *socket) {
+func (p *Proxy) addPending(s *socket) {
 	if p.pending.add(s) > p.cfg.Limits.Handshakes || p.life.Err() != nil {
 		p.pending.evict()
 	}
+}
+
+func (p *Proxy) startInbound(in *Inbound, s *socket) {
+	p.addPending(s)
 	p.inbound.Go(func() { p.serveInbound(in.routeOf(s), s) })
 }
 
@@ -36,7 +47,11 @@ func (p *Proxy) serveInbound(r route, s *socket) {
 	c := &conn{p: p, client: s, route: r, service: Service{Port: r.port}}
 	client, err := c.authenticate()
 	evicted := !p.pending.remove(s)
-	c.row = p.rows.of(c.service)
+	if r.captured {
+		c.row = p.rows.ofCaptured(c.service)
+	} else {
+		c.row = p.rows.of(c.service)
+	}
 	if evicted {
 		c.row.add(func(s *ServiceStats) { s.Limited++ })
 		return
@@ -52,7 +67,10 @@ func (p *Proxy) serveInbound(r route, s *socket) {
 		c.logDenial("refused a connection", d)
 		return
 	}
-	if c.parsed {
+	if r.http {
+		p.inbound.Go(func() { c.serveHTTPLater(client) })
+		return
+	} else if c.parsed {
 		c.serveHTTP(client)
 		return
 	}
@@ -108,7 +126,8 @@ func (c *conn) identify(side *secure) error {
 // refuseStranger records and closes a connection whose client has proven no name.
 func (c *conn) refuseStranger(client *secure, err error) {
 	defer c.client.reset()
-	if client != nil && client.records.received == 0 {
+	// One who waits for a greeting until the deadline is worth a record in the mesh, which may have refused it.
+	if client != nil && client.records.received == 0 && !(c.route.captured && errors.Is(err, os.ErrDeadlineExceeded)) {
 		return // a probe of the port
 	}
 	reason := reasonHandshake
@@ -121,9 +140,13 @@ func (c *conn) refuseStranger(client *secure, err error) {
 	if client != nil && client.records.received <= recordHeader && client.records.header[0] != handshakeRecord {
 		reason = reasonPlaintext
 	}
+	attrs := []any{"address", c.client.RemoteAddr().String(), "port", c.service.Port, "error", printable(err)}
+	if c.route.captured && client != nil && !mesh.IsServerName(client.tls.ConnectionState().ServerName) {
+		c.plain, _ = c.p.sourceOf(c.client)
+		attrs = append(attrs, "from", c.plain.name, "hint", strictHint)
+	}
 	c.record(identity.TrafficConnection, nil, refusal(reason), intention.Decision{})
-	c.row.log.warn(c.p.cfg.Log, "refused a connection: "+reason, "address", c.client.RemoteAddr().String(),
-		"port", c.service.Port, "error", printable(err))
+	c.row.log.warn(c.p.cfg.Log, "refused a connection: "+reason, attrs...)
 }
 
 func (c *conn) dialProgram() (*socket, error) {
@@ -145,6 +168,9 @@ func (c *conn) programFailed(err error) {
 	if network, ok := errors.AsType[*net.OpError](err); ok {
 		text = printable(network)
 	}
-	c.row.log.warn(c.p.cfg.Log, "the program does not answer", "target", c.route.target, "error", text,
-		"hint", "check that the program runs and listens on this address")
+	hint := "check that the program runs and listens on this address"
+	if c.route.captured && errors.Is(err, syscall.ECONNREFUSED) {
+		hint = "the program does not run, or listens on localhost only: it must listen on the pod's address"
+	}
+	c.row.log.warn(c.p.cfg.Log, "the program does not answer", "target", c.route.target, "error", text, "hint", hint)
 }

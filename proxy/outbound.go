@@ -7,25 +7,30 @@ import (
 	"fmt"
 	"io"
 	"net"
-
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"strings"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
 )
 
-// maxDials bounds the handshakes that one listener runs at a time. A burst of the program's connections then waits
+// maxDials bounds the handshakes that run to one address at a time. A burst of the program's connections then waits
 // here, and does not overrun the destination's Limits.Handshakes.
 const maxDials = 256
 
 // destination says where an outbound connection goes and whom it must reach.
 type destination struct {
-	target string
-	id     spiffeid.ID
+	target     string
+	ids        []string // any of them
+	serverName string   // empty: the target's host
 }
 
-// destinationOf is the only place that derives a destination from a listener and a connection.
-func (out *Outbound) destinationOf(net.Conn) destination { return destination{out.Target, out.ID} }
+func (to destination) names() string { return fmt.Sprintf("%.400s", strings.Join(to.ids, " or ")) }
+
+// destinationOf returns the destination of a fixed listener. Function reach derives the others.
+func (out *Outbound) destinationOf(net.Conn) destination {
+	return destination{target: out.Target, ids: []string{out.ID.String()}}
+}
 
 func (p *Proxy) startOutbound(out *Outbound, dials chan struct{}, s *socket) {
 	p.outbound.Go(func() { p.serveOutbound(out.destinationOf(s), dials, s) })
@@ -34,7 +39,7 @@ func (p *Proxy) startOutbound(out *Outbound, dials chan struct{}, s *socket) {
 func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
 	c := &conn{
 		p: p, client: s, own: p.state.Load().name,
-		service: Service{Outbound: true, Peer: to.id.String(), Port: portOf(to.target)},
+		service: Service{Outbound: true, Peer: to.ids[0], Port: portOf(to.target)},
 	}
 	c.row = p.rows.of(c.service)
 	d, shadow := p.admit(c)
@@ -44,19 +49,24 @@ func (p *Proxy) serveOutbound(to destination, dials chan struct{}, s *socket) {
 		c.logDenial("refused a connection", d)
 		return
 	}
-	server := c.connect(to, dials)
+	server, _ := c.connect(to, dials)
 	if server == nil {
 		c.finish(false)
 		return
 	}
+	c.startTunnel(to, server)
+}
+
+func (c *conn) startTunnel(to destination, server *secure) {
 	// A review during the handshake did not know the peer yet.
 	c.reviewNow()
 	t := &tunnel{conn: c, peerEnded: func(err error) { c.explainEnd(to, server.heard, err) }}
-	t.start(server, s)
+	t.start(server, c.client)
 }
 
-// connect returns a connection whose server has proven the destination's name. Otherwise it logs why and returns nil.
-func (c *conn) connect(to destination, dials chan struct{}) *secure {
+// connect returns a connection whose server has proven the destination's name. Otherwise it logs why and returns nil,
+// and whether it came as far as the handshake.
+func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached bool) {
 	limits := &c.p.cfg.Limits
 	ctx, cancel := context.WithTimeout(c.p.life, limits.HandshakeTimeout+limits.DialTimeout)
 	defer cancel()
@@ -69,11 +79,11 @@ func (c *conn) connect(to destination, dials chan struct{}) *secure {
 	if err != nil {
 		c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
 		c.logOutbound("cannot reach the destination", to, err, "check the address, and that its proxy runs")
-		return nil
+		return nil, false
 	}
 	creds := c.p.state.Load().creds
 	if creds == nil {
-		return nil // the review has logged it
+		return nil, false // the review has logged it
 	}
 	server, err := handshake(s, tls.Client, creds.clientConfig(to), limits.HandshakeTimeout)
 	if err == nil {
@@ -81,12 +91,20 @@ func (c *conn) connect(to destination, dials chan struct{}) *secure {
 	}
 	if err != nil {
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
-		c.logOutbound("the destination did not prove its name", to, err,
-			"check that this address is the inbound proxy of that name, and that it is ready")
-		return nil
+		hint := "check that this address is the inbound proxy of that name, and that it is ready"
+		if to.serverName == mesh.ServerName {
+			hint = "the address may have a new owner, or the pod's proxy is missing or not ready: see countersign mesh status"
+		} else if to.serverName != "" {
+			hint = "check that the other cluster exports this Service and port, and the import's IDs: see its gateway's log"
+		}
+		c.logOutbound("the destination did not prove its name", to, err, hint)
+		if c.forget(s) {
+			s.reset()
+		}
+		return nil, true
 	}
 	server.row = c.row
-	return server
+	return server, true
 }
 
 // explainEnd logs why reading from the destination has ended. In TLS 1.3 a client finishes its handshake before the
@@ -96,7 +114,7 @@ func (c *conn) explainEnd(to destination, heard bool, err error) {
 		return
 	}
 	explain := fmt.Sprintf("see its proxy's log, or run: countersign intention explain --from %s --to %s "+
-		"--port PORT_OF_ITS_PROGRAM", c.own, to.id)
+		"--port PORT_OF_ITS_PROGRAM", c.own, c.peer.Load().id)
 	if heard {
 		c.logOutbound("the destination broke off a connection", to, err,
 			"a rule changed, or its program or proxy ended; "+explain)
@@ -111,6 +129,6 @@ func (c *conn) explainEnd(to destination, heard bool, err error) {
 }
 
 func (c *conn) logOutbound(message string, to destination, err error, hint string) {
-	c.row.log.warn(c.p.cfg.Log, message, "to", to.id.String(), "target", to.target, "error", printable(err),
+	c.row.log.warn(c.p.cfg.Log, message, "to", to.names(), "target", to.target, "error", printable(err),
 		"hint", hint)
 }

@@ -8,6 +8,10 @@
 // A connection starts in inbound.go or outbound.go and is admitted in conn.go. Then tunnel.go copies its bytes, or
 // httpconn.go and exchange.go parse them. Only a clean end reaches the other side as an end of file. A refusal, a cut,
 // a failure and the death of the process all reach it as a reset.
+//
+// The captured listeners of the mesh (mesh.go) learn each connection's destination from the kernel (original.go).
+// Inbound, plain.go tells plaintext from the mesh's TLS. Outbound, dialled.go asks the directory, and outside.go decides
+// about what stays plain.
 package proxy
 
 import (
@@ -32,6 +36,11 @@ type Proxy struct {
 	pending pending
 	traffic traffic
 	rows    rows
+
+	// For captured listeners.
+	dials         dials
+	gateways      gateways
+	sourceLookups atomic.Int32
 
 	life context.Context // ends with Close
 	end  context.CancelFunc
@@ -79,7 +88,8 @@ func New(cfg Config) (*Proxy, error) {
 // Run serves until ctx ends, and then drains. Rules hold during the drain, so keep pushing them until Run returns.
 // Call TakeTraffic once more afterwards. Run can be called once.
 func (p *Proxy) Run(ctx context.Context) error {
-	failed := make(chan error, len(p.cfg.Inbound)+len(p.cfg.Outbound))
+	inbound, outbound := p.cfg.listeners()
+	failed := make(chan error, len(inbound)+len(outbound))
 	for i := range p.cfg.Inbound {
 		in := &p.cfg.Inbound[i]
 		p.inbound.Go(func() { failed <- p.accept(in.Listener, func(s *socket) { p.startInbound(in, s) }) })
@@ -88,6 +98,14 @@ func (p *Proxy) Run(ctx context.Context) error {
 		out := &p.cfg.Outbound[i]
 		dials := make(chan struct{}, maxDials)
 		p.outbound.Go(func() { failed <- p.accept(out.Listener, func(s *socket) { p.startOutbound(out, dials, s) }) })
+	}
+	if m := p.cfg.Mesh; m != nil {
+		for _, l := range m.Inbound {
+			p.inbound.Go(func() { failed <- p.accept(l, p.startCaptured) })
+		}
+		for _, l := range m.Outbound {
+			p.outbound.Go(func() { failed <- p.accept(l, p.startDialled) })
+		}
 	}
 	var background sync.WaitGroup
 	background.Go(func() {
@@ -105,15 +123,11 @@ func (p *Proxy) Run(ctx context.Context) error {
 	}
 	limit := time.AfterFunc(p.cfg.Limits.Drain, p.Close)
 	defer limit.Stop()
-	for _, in := range p.cfg.Inbound {
-		in.Listener.Close()
-	}
+	closeAll(inbound)
 	background.Go(func() { _ = p.http.Shutdown(p.life) })
 	p.inbound.Wait()
 	// Until here the program may have needed new outbound connections to answer its last callers.
-	for _, out := range p.cfg.Outbound {
-		out.Listener.Close()
-	}
+	closeAll(outbound)
 	p.outbound.Wait()
 	p.Close()
 	background.Wait()
@@ -124,12 +138,9 @@ func (p *Proxy) Run(ctx context.Context) error {
 // never ran.
 func (p *Proxy) Close() {
 	p.end()
-	for _, in := range p.cfg.Inbound {
-		in.Listener.Close()
-	}
-	for _, out := range p.cfg.Outbound {
-		out.Listener.Close()
-	}
+	inbound, outbound := p.cfg.listeners()
+	closeAll(inbound)
+	closeAll(outbound)
 	for p.pending.evict() {
 	}
 	for _, c := range p.openConns() {
@@ -137,6 +148,12 @@ func (p *Proxy) Close() {
 	}
 	p.alarm.close()
 	p.sockets.close()
+}
+
+func closeAll(listeners []net.Listener) {
+	for _, l := range listeners {
+		l.Close()
+	}
 }
 
 // accept hands each connection to start, which must not block. It outlasts every error but a closed listener.

@@ -172,6 +172,42 @@ func (s *socket) quiet() bool {
 	return s.raw.Control(func(fd uintptr) { s.receive(fd) }) == nil && s.in == nil && s.readErr == nil
 }
 
+// speaksWithin waits at most d for data, an end or a failure.
+func (s *socket) speaksWithin(d time.Duration) bool {
+	if d > 0 {
+		_ = s.SetReadDeadline(time.Now().Add(d))
+		_ = s.fill()
+		_ = s.SetReadDeadline(time.Time{})
+	}
+	return !s.quiet()
+}
+
+// awaitEnd waits until the other side has ended its direction, or until the read deadline. It reads nothing.
+func (s *socket) awaitEnd() {
+	_ = s.raw.Read(func(fd uintptr) bool {
+		for {
+			n, err := unix.Poll([]unix.PollFd{{Fd: int32(fd), Events: unix.POLLRDHUP}}, 0)
+			if err != unix.EINTR {
+				return n > 0
+			}
+		}
+	})
+}
+
+// unread puts the first bytes of the stream back.
+func (s *socket) unread(p []byte) {
+	if len(p) == 0 {
+		return
+	}
+	var rest []byte
+	if s.in != nil {
+		rest = s.in.data
+		defer s.in.release()
+	}
+	s.in = s.all.get(len(p) + len(rest))
+	s.in.data = append(append(s.in.data, p...), rest...)
+}
+
 func (s *socket) next() (*buffer, error) {
 	err := s.fill()
 	b := s.in

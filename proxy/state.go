@@ -31,6 +31,14 @@ const (
 	reasonTunnel       = "the method would open a tunnel"
 	reasonResets       = "too many HTTP/2 streams were reset"
 	reasonProxyHeader  = "the client sent its own PROXY header"
+
+	reasonStrict       = "the namespace is strict, and the connection is plaintext"
+	reasonLateHello    = "the mesh's handshake came after the program's greeting"
+	reasonNoAnswer     = "the directory gave no answer about the address"
+	reasonUnreachable  = "the directory refuses the address"
+	reasonOutside      = "the destination is outside the mesh, and neither a rule nor the annotation allows it"
+	reasonOutsideRules = "the rules about the destination are too many or unreadable"
+	reasonNotOutside   = "the destination is no longer outside the mesh"
 )
 
 // state is all that was pushed into the proxy. It is immutable once it is stored.
@@ -160,7 +168,9 @@ func (p *Proxy) Ready() error {
 		return errors.New("no list of revoked authorities yet: check that the agent reaches a member")
 	case !s.hasIdentity(now):
 		return fmt.Errorf("the SVID ended at %s: check the agent and this machine's clock", s.credsEnd)
-	case len(p.cfg.Inbound) == 0 || s.hasRules(now):
+	case p.cfg.Mesh != nil && !s.hasMode:
+		return errors.New("the namespace's mode is not known yet: check that the agent reaches a member with the mesh on")
+	case len(p.cfg.Inbound) == 0 && p.cfg.Mesh == nil || s.hasRules(now):
 		return nil
 	case s.rules == nil || s.rulesFor != s.name:
 		return errors.New("no rules yet: check that the agent reaches a member, and that both support intentions")

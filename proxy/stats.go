@@ -13,8 +13,9 @@ import (
 )
 
 const (
-	maxRows  = 256
-	logEvery = 10 * time.Second
+	maxRows         = 256
+	maxNamelessRows = 64 // of captured listeners, in each direction
+	logEvery        = 10 * time.Second
 )
 
 // LatencyBounds are the upper bounds of the buckets of ServiceStats.Latency.
@@ -28,9 +29,10 @@ var LatencyBounds = [...]time.Duration{
 type Service struct {
 	Outbound bool
 	// Peer is the caller's SPIFFE ID, or the destination's if Outbound. It is empty for callers that proved no name,
-	// and identity.Folded for those beyond the first 256 rows.
+	// and identity.Folded for those beyond the first 256 rows. A captured destination that is outside the mesh or has
+	// several IDs goes by the directory's name for it, which may be empty.
 	Peer string
-	Port uint16 // of the target
+	Port uint16 // of the target; 0 where captured listeners have seen too many
 }
 
 // ServiceStats holds the counts since the start. All but Open only grow.
@@ -92,17 +94,48 @@ func (r *row) add(count func(*ServiceStats)) {
 type rows struct {
 	mu  sync.Mutex
 	all map[Service]*row
+	// Each class of captured connections has its own room, so that a scan of ports folds no row of a name.
+	captured [classes]endpoints
+}
+
+const classes = 4
+
+func class(outbound, named bool) (n int) {
+	if outbound {
+		n += 2
+	}
+	if named {
+		n++
+	}
+	return n
+}
+
+// ofCaptured is of for a connection whose port and destination no listener bounds.
+func (rs *rows) ofCaptured(s Service) *row {
+	rs.mu.Lock()
+	defer rs.mu.Unlock()
+	if room := &rs.captured[class(s.Outbound, s.Peer != "")]; s.Peer == "" {
+		_, s.Port = room.fold("", s.Port, maxNamelessRows)
+	} else {
+		s.Peer, s.Port = room.fold(s.Peer, s.Port, maxRows)
+	}
+	return rs.get(s)
 }
 
 func (rs *rows) of(s Service) *row {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
-	if rs.all == nil {
-		rs.all = map[Service]*row{}
-	}
 	// Callers cannot add outbound rows or rows without a name: the listeners bound those.
 	if rs.all[s] == nil && len(rs.all) >= maxRows && s.Peer != "" && !s.Outbound {
 		s.Peer = identity.Folded
+	}
+	return rs.get(s)
+}
+
+// get needs rs.mu.
+func (rs *rows) get(s Service) *row {
+	if rs.all == nil {
+		rs.all = map[Service]*row{}
 	}
 	if rs.all[s] == nil {
 		rs.all[s] = &row{stats: ServiceStats{Service: s}}

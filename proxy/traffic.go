@@ -11,10 +11,13 @@ import (
 )
 
 // While nobody takes the counts, new flows lose their minute, method and path beyond maxExactFlows, and their source
-// and rule beyond maxFlows. What then remains of a flow has few possible values.
+// and rule beyond maxFlows. What then remains of a flow has few possible values, but for the port of a captured
+// connection, which it loses beyond maxPortFlows.
 const (
 	maxExactFlows = 3072
 	maxFlows      = 4096
+	maxPortFlows  = 5120
+	maxPeers      = 256 // of plaintext connections in one hour, for each direction, and for names and addresses apart
 )
 
 // traffic holds the counts that were not taken yet.
@@ -23,6 +26,7 @@ type traffic struct {
 
 	mu     sync.Mutex
 	counts map[flowMinute]*identity.Traffic
+	peers  [classes]endpoints
 }
 
 type flowMinute struct {
@@ -33,8 +37,8 @@ type flowMinute struct {
 // TrafficWake returns a channel that receives when TakeTraffic has something new.
 func (p *Proxy) TrafficWake() <-chan struct{} { return p.traffic.wake }
 
-// TakeTraffic returns what the inbound listeners have decided since the last call, the oldest first. Beyond about 4,000
-// different flows the counts are folded, but none is lost.
+// TakeTraffic returns what was decided about inbound and outside connections since the last call, the oldest first.
+// Beyond about 4,000 different flows the counts are folded, but none is lost.
 func (p *Proxy) TakeTraffic() []identity.Traffic {
 	p.traffic.mu.Lock()
 	counts := p.traffic.counts
@@ -63,6 +67,14 @@ func (t *traffic) add(f identity.Flow, client net.Addr, now time.Time) {
 	if count == nil && len(t.counts) >= maxFlows {
 		if key.Rule, key.ShadowRule, key.ShadowDenied = "", "", false; key.From != "" {
 			key.From = identity.Folded
+		} else if key.Peer != "" {
+			key.Peer = identity.Folded
+		}
+		count = t.counts[key]
+	}
+	if count == nil && len(t.counts) >= maxPortFlows {
+		if key.Port = 0; key.From == "" {
+			key.Peer = identity.Folded
 		}
 		count = t.counts[key]
 	}
@@ -85,7 +97,19 @@ func (t *traffic) add(f identity.Flow, client net.Addr, now time.Time) {
 	}
 }
 
-// record counts a decision in the stats and, for an inbound connection, in the traffic. The head may be nil.
+// addPlain counts the flow of a connection without mutual TLS.
+func (t *traffic) addPlain(f identity.Flow, c *conn) {
+	client := c.client.RemoteAddr()
+	if c.service.Outbound {
+		f.Kind, f.From, client = identity.TrafficOutside, "", nil
+	}
+	t.mu.Lock()
+	f.Peer, f.Port = t.peers[class(c.service.Outbound, c.plain.named)].fold(c.plain.name, f.Port, maxPeers)
+	t.mu.Unlock()
+	t.add(f, client, c.p.cfg.Now())
+}
+
+// record counts a decision in the stats and, for an inbound or outside connection, in the traffic. The head may be nil.
 func (c *conn) record(kind identity.TrafficKind, h *head, d, shadow intention.Decision) {
 	f := identity.Flow{
 		Kind: kind, From: c.service.Peer, To: c.own, Port: c.service.Port, Rule: d.RuleID(),
@@ -97,14 +121,21 @@ func (c *conn) record(kind identity.TrafficKind, h *head, d, shadow intention.De
 	}
 	if shadow.Rule != nil && shadow.Rule.Shadow {
 		f.ShadowRule, f.ShadowDenied = shadow.Rule.ID, shadow.Verdict == intention.Denied
+	} else if c.outside() != nil && shadow.Reason != "" { // strict mode would refuse it
+		f.ShadowRule, f.ShadowDenied = shadow.RuleID(), true
 	}
 	c.row.add(func(s *ServiceStats) {
 		s.count(&f)
+		if c.plain != nil && kind == identity.TrafficConnection && !f.Denied {
+			s.PlainConnections++
+		}
 		if h != nil {
 			f.Method, f.Path = seen.of(h.method, h.path)
 		}
 	})
-	if !c.service.Outbound && f.To != "" {
+	if c.plain != nil && f.To != "" {
+		c.p.traffic.addPlain(f, c)
+	} else if !c.service.Outbound && f.To != "" {
 		c.p.traffic.add(f, c.client.RemoteAddr(), c.p.cfg.Now())
 	}
 }
@@ -121,9 +152,11 @@ func (s *ServiceStats) count(f *identity.Flow) {
 		if f.Denied {
 			s.DeniedRequests++
 		}
-	case f.Reason == reasonPlaintext:
+	case f.Reason == reasonPlaintext, f.Reason == reasonStrict:
 		s.Plaintext++
-	case f.From == "" && f.Reason != reasonNoIdentity:
+	case f.Reason == reasonNoAnswer:
+		s.LookupFailures++
+	case f.Denied && !s.Outbound && f.From == "" && f.Reason != reasonNoIdentity:
 		s.HandshakeFailures++
 	case f.Denied:
 		s.DeniedConnections++
@@ -137,12 +170,21 @@ func (s *ServiceStats) count(f *identity.Flow) {
 	}
 }
 
-func (c *conn) logDenial(what string, d intention.Decision) {
+func (c *conn) logDenial(what string, d intention.Decision, more ...any) {
 	from, to := c.service.Peer, c.own
+	if c.plain != nil {
+		from = c.plain.name
+	}
+	if d.Reason == reasonOutside {
+		more = append(more, "hint", c.outside().hint())
+	} else if d.Reason == reasonStrict {
+		more = append(more, "hint", strictHint)
+	}
 	if c.service.Outbound {
 		from, to = to, from
 	}
-	c.row.log.warn(c.p.cfg.Log, what+": "+d.Reason, "from", from, "to", to, "port", c.service.Port, "rule", d.RuleID())
+	c.row.log.warn(c.p.cfg.Log, what+": "+d.Reason,
+		append([]any{"from", from, "to", to, "port", c.service.Port, "rule", d.RuleID()}, more...)...)
 }
 
 func (p *Proxy) reportHourly() {
@@ -159,9 +201,12 @@ func (p *Proxy) reportHourly() {
 }
 
 // reportOpen counts the open connections, so that the last day's records show one that is a month old. It also forgets
-// the path patterns, which makes room for new ones.
+// the path patterns and the peers, which makes room for new ones.
 func (p *Proxy) reportOpen() {
 	p.rows.each(func(r *row) { r.allowed, r.denied = nil, nil })
+	p.traffic.mu.Lock()
+	clear(p.traffic.peers[:])
+	p.traffic.mu.Unlock()
 	s, now := p.state.Load(), p.cfg.Now()
 	for _, c := range p.openConns() {
 		if d := c.decide(s, nil, now); d.Verdict != intention.Denied {

@@ -1,0 +1,122 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"net/netip"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
+)
+
+const (
+	newerAnswerWait = time.Second // after a handshake has failed
+	maxAnswers      = 3           // that one connection tries
+)
+
+func (p *Proxy) startDialled(s *socket) { p.outbound.Go(func() { p.serveDialled(s) }) }
+
+// serveDialled takes a captured connection of the program. It reads none of its bytes before a tunnel starts, so it can
+// try again.
+func (p *Proxy) serveDialled(s *socket) {
+	to, err := p.cfg.Mesh.dialled(s)
+	if err != nil {
+		p.refuseStray(s, true, err)
+		return
+	}
+	if to.Addr().IsLoopback() && to.Port() == mesh.CapturedPort {
+		_, _ = io.WriteString(s, mesh.Captured)
+		s.Close()
+		return
+	}
+	// An address that does not answer may hold only a part of the connections.
+	slots, ok := p.dials.join(to, p.cfg.Limits.Connections)
+	defer p.dials.leave(to)
+	if !ok {
+		p.dialledConn(s, to, &Destination{}).refuse(refusal(reasonLimit), "target", to.String(),
+			"hint", "too many connections wait for their destination: check that it can be reached")
+		return
+	}
+	answer, err := p.ask(to, nil, p.cfg.Limits.DialTimeout)
+	if err != nil {
+		p.dialledConn(s, to, &Destination{}).refuse(refusal(reasonNoAnswer), "target", to.String(),
+			"error", printable(err), "hint", "check that the node's agent runs and reaches a member")
+		return
+	}
+	for tries := 1; p.dialledConn(s, to, answer).reach(to, answer, slots); tries++ {
+		if answer, err = p.ask(to, answer, newerAnswerWait); err != nil || tries == maxAnswers {
+			s.reset()
+			return
+		}
+	}
+}
+
+func (p *Proxy) ask(to netip.AddrPort, after *Destination, wait time.Duration) (*Destination, error) {
+	ctx, cancel := context.WithTimeout(p.life, wait)
+	defer cancel()
+	return p.cfg.Mesh.Directory.Dialled(ctx, to, after)
+}
+
+func (p *Proxy) dialledConn(s *socket, to netip.AddrPort, answer *Destination) *conn {
+	c := &conn{
+		p: p, client: s, own: p.state.Load().name, service: Service{Outbound: true, Peer: answer.Name, Port: to.Port()},
+	}
+	if answer.Kind == KindMesh && len(answer.IDs) == 1 {
+		c.service.Peer = answer.IDs[0]
+	}
+	c.row = p.rows.ofCaptured(c.service)
+	return c
+}
+
+// refuse ends an outbound connection that was not admitted.
+func (c *conn) refuse(d intention.Decision, attrs ...any) {
+	c.record(identity.TrafficConnection, nil, d, intention.Decision{})
+	c.logDenial("refused a connection", d, attrs...)
+	c.client.reset()
+}
+
+// reach serves the connection by one answer. It returns true if a handshake has failed and the client still waits.
+func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}) (again bool) {
+	if answer.Kind == KindOutside || answer.Kind == KindMixed {
+		c.plain = newOutside(to, answer)
+		if answer.Kind == KindOutside || c.decide(c.p.state.Load(), nil, c.p.cfg.Now()).Verdict == intention.Allowed {
+			c.passOutside()
+			return false
+		}
+		c.plain = nil
+	} else if answer.Kind != KindMesh {
+		c.refuse(refusal(reasonUnreachable), "target", to.String(), "hint", printable(errors.New(answer.Reason)))
+		return false
+	}
+	d, shadow := c.p.admit(c)
+	if d.Verdict == intention.Denied {
+		c.refuse(d)
+		return false
+	}
+	c.record(identity.TrafficConnection, nil, d, shadow)
+	targets := []string{to.String()}
+	if len(answer.Via) > 0 {
+		targets = c.p.gateways.order(answer.Via)
+	}
+	for _, target := range targets {
+		way := destination{target: target, ids: answer.IDs, serverName: cmp.Or(answer.ServerName, mesh.ServerName)}
+		server, reached := c.connect(way, slots)
+		if len(answer.Via) > 0 {
+			c.p.gateways.note(target, server != nil)
+		}
+		if server != nil {
+			c.startTunnel(way, server)
+			return false
+		}
+		again = again || reached
+	}
+	if !again {
+		c.finish(false)
+		return false
+	}
+	return c.release(false)
+}

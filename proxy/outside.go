@@ -1,0 +1,178 @@
+package proxy
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
+)
+
+const (
+	dnsPort = 53
+	// outsideDialTimeout is about as long as the kernel would try for the program.
+	outsideDialTimeout = 2 * time.Minute
+)
+
+// outside is the destination of a plain outbound connection.
+type outside struct {
+	to        netip.AddrPort
+	answer    atomic.Pointer[Destination]
+	asking    sync.Mutex // held from a question to the store, so that the last answer stays
+	stopWatch func()     // set before the tunnel starts
+}
+
+func newOutside(to netip.AddrPort, answer *Destination) *plain {
+	o := &outside{to: to}
+	o.answer.Store(answer)
+	return &plain{name: cmp.Or(answer.Name, to.Addr().String()), named: answer.Name != "", outside: o}
+}
+
+// outside returns nil unless the connection is a plain outbound one.
+func (c *conn) outside() *outside {
+	if c.plain == nil {
+		return nil
+	}
+	return c.plain.outside
+}
+
+// decidePlain is decide for a connection without mutual TLS.
+func (c *conn) decidePlain(s *state, now time.Time) intention.Decision {
+	switch {
+	case s.permissive:
+		return intention.Decision{Verdict: intention.Allowed}
+	case c.outside() == nil:
+		return refusal(reasonStrict)
+	case !s.hasIdentity(now): // the answer's rules count no longer than the SVID
+		return refusal(reasonNoIdentity)
+	}
+	return c.decideOutside(s, (*intention.Set).Decide, now)
+}
+
+// shadowOutside returns the refusal that strict mode would bring, or else the decision of a shadow rule.
+func (c *conn) shadowOutside(s *state, now time.Time) intention.Decision {
+	if s.permissive {
+		if d := c.decideOutside(s, (*intention.Set).Decide, now); d.Verdict == intention.Denied {
+			return d
+		}
+	}
+	if d := c.decideOutside(s, (*intention.Set).Shadow, now); d.Rule != nil && d.Rule.Shadow {
+		return d
+	}
+	return intention.Decision{}
+}
+
+// decideOutside returns the decision of a strict pod.
+func (c *conn) decideOutside(s *state, by func(*intention.Set, intention.Query, time.Time) intention.Decision,
+	now time.Time) intention.Decision {
+	o := c.outside()
+	answer := o.answer.Load()
+	if answer.Kind != KindOutside && answer.Kind != KindMixed {
+		return refusal(reasonNotOutside)
+	}
+	own, _ := spiffeid.FromString(s.name)
+	d := refusal(reasonOutside)
+	var services []mesh.Service
+	for _, service := range answer.Services {
+		if service.Rules == nil {
+			return refusal(reasonOutsideRules)
+		}
+		// Nothing is parsed here, so an HTTP allow allows nothing, and an HTTP deny denies all.
+		ruled := by(service.Rules, intention.Query{
+			From: s.name, To: service.Service.OutsideID(own.TrustDomain()), Port: o.to.Port(),
+			Request: &intention.Request{},
+		}, now)
+		if ruled.Verdict == intention.Denied && ruled.Rule != nil {
+			return ruled
+		} else if ruled.Verdict == intention.Allowed {
+			d = ruled
+		}
+		services = append(services, service.Service)
+	}
+	listed := func(allowed mesh.Outside) bool { return allowed.Matches(o.to, services) }
+	if d.Verdict == intention.Denied && (o.to.Port() == dnsPort || slices.ContainsFunc(c.p.cfg.Mesh.Pod.Outside, listed)) {
+		return intention.Decision{Verdict: intention.Allowed}
+	}
+	return d
+}
+
+// nextExpiry returns when the first of the answer's rules ends, or the zero time.
+func (o *outside) nextExpiry(now time.Time) (first time.Time) {
+	for _, service := range o.answer.Load().Services {
+		if service.Rules == nil {
+			continue
+		}
+		if end := service.Rules.NextExpiry(now); first.IsZero() || !end.IsZero() && end.Before(first) {
+			first = end
+		}
+	}
+	return first
+}
+
+// hint says how to allow a connection that was refused for reasonOutside.
+func (o *outside) hint() string {
+	item := o.to.String()
+	if services := o.answer.Load().Services; len(services) > 0 {
+		item = fmt.Sprintf("%s:%d", services[0].Service, o.to.Port())
+	}
+	return fmt.Sprintf("to allow it, add %s to the pod's annotation %s", item, mesh.AnnotationOutside)
+}
+
+func (c *conn) passOutside() {
+	o := c.outside()
+	d, shadow := c.p.admit(c)
+	if d.Verdict == intention.Denied {
+		c.refuse(d)
+		return
+	}
+	c.record(identity.TrafficConnection, nil, d, shadow)
+	o.stopWatch = c.p.cfg.Mesh.Directory.Watch(o.to, func() { go c.askAgain() })
+	c.askAgain() // the answer may have changed before the watch began
+	server, err := c.dialOutside()
+	if err != nil {
+		c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
+		c.row.log.warn(c.p.cfg.Log, "cannot reach a destination outside the mesh", "to", c.plain.name,
+			"target", o.to.String(), "error", printable(err))
+		c.finish(false)
+		return
+	}
+	(&tunnel{conn: c}).start(counted{server, c.row}, c.client)
+}
+
+// askAgain decides by the directory's current answer. Without one, the last one still counts.
+func (c *conn) askAgain() {
+	o := c.outside()
+	o.asking.Lock()
+	defer o.asking.Unlock()
+	if answer, err := c.p.ask(o.to, nil, newerAnswerWait); err == nil && o.answer.Swap(answer) != answer {
+		c.reviewNow()
+	}
+}
+
+// dialOutside leaves it to the program how long to wait: after DialTimeout, it goes on only while the program does.
+func (c *conn) dialOutside() (*socket, error) {
+	ctx, cancel := context.WithCancel(c.p.life)
+	defer cancel()
+	watched := make(chan struct{})
+	watch := time.AfterFunc(c.p.cfg.Limits.DialTimeout, func() {
+		defer close(watched)
+		c.client.awaitEnd()
+		cancel()
+	})
+	server, err := c.dialWithin(ctx, c.outside().to.String(), max(outsideDialTimeout, c.p.cfg.Limits.DialTimeout))
+	if !watch.Stop() {
+		_ = c.client.SetReadDeadline(time.Now())
+		<-watched
+		_ = c.client.SetReadDeadline(time.Time{})
+	}
+	return server, err
+}
