@@ -54,11 +54,11 @@ var house = map[string][]string{
 	"backup":            {"identity", "seal", "internal/durable"},
 	"attestor":          {"identity", "internal/certfile"},
 	// see also serverLayers
-	"server":            {"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "server/rpc"},
+	"server":            {"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "server/rpc"},
 	"server/rpc":        {"identity", "api", "audit"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
 	"agent":             {"identity", "api", "attestor", "internal/durable"},
-	"workloadapi":       {"identity", "attestor", "internal/durable"},
+	"workloadapi":       {"identity", "attestor", "internal/durable", "mesh"},
 	"workloadapi/mesh":  {"identity", "api", "attestor", "intention", "mesh", "mesh/lookup", "workloadapi"},
 	"federation":        {"identity"},
 	"controller":        {"identity", "api", "intention"},
@@ -67,6 +67,7 @@ var house = map[string][]string{
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
+		"mesh/inject", "mesh/webhook",
 	},
 	"cmd":         {"*"},
 	"integration": {"*"},
@@ -80,7 +81,10 @@ var serverLayers = [][]string{
 	{"checkup", "servertest"},
 	{"access", "clock"},
 	{"census"},
-	{"admission", "authority", "export", "home", "issuance", "membership", "operator", "partners", "push", "rules"},
+	{
+		"admission", "authority", "directory", "export", "home", "issuance", "membership", "operator", "partners",
+		"push", "rules",
+	},
 	{"server"},
 }
 
@@ -221,7 +225,7 @@ func TestHouseServerLayers(t *testing.T) {
 
 // oversizedConfigs lists the exceptions to TestHouseServerConfigs, with their exact field counts.
 var oversizedConfigs = map[string]int{
-	"server.Config": 29, // not a service: it carries the inputs of all of them
+	"server.Config": 30, // not a service: it carries the inputs of all of them
 }
 
 // A service that needs more than a dozen things has more than one job. An embedded group counts with all its fields,

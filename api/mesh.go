@@ -62,7 +62,7 @@ func TrafficToWire(t *identity.Traffic) *meshv1.Traffic {
 		Kind: string(t.Kind), From: t.From, To: t.To, Port: uint32(t.Port), Method: t.Method, Path: t.Path,
 		Parsed: t.Parsed, Denied: t.Denied, Rule: t.Rule, Reason: t.Reason, ShadowRule: t.ShadowRule,
 		ShadowDenied: t.ShadowDenied, Count: t.Count, First: TimeToWire(t.First), Last: TimeToWire(t.Last),
-		Address: t.Address,
+		Address: t.Address, Peer: t.Peer,
 	}
 }
 
@@ -73,6 +73,7 @@ func TrafficFromWire(w *meshv1.Traffic) identity.Traffic {
 			Kind: identity.TrafficKind(w.GetKind()), From: w.GetFrom(), To: w.GetTo(), Port: portFromWire(w.GetPort()),
 			Method: w.GetMethod(), Path: w.GetPath(), Parsed: w.GetParsed(), Denied: w.GetDenied(), Rule: w.GetRule(),
 			Reason: w.GetReason(), ShadowRule: w.GetShadowRule(), ShadowDenied: w.GetShadowDenied(),
+			Peer: w.GetPeer(),
 		},
 		Count: w.GetCount(), First: TimeFromWire(w.GetFirst()), Last: TimeFromWire(w.GetLast()),
 		Address: w.GetAddress(),

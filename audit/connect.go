@@ -12,11 +12,17 @@ import (
 // Connect is traffic that a proxy has decided on. Unlike the other actions, it is recorded after it took effect.
 const Connect Action = "connect"
 
-// ConnectEvent describes traffic. The subjects are the source, if it is known, and the destination. The time of the
-// record stays that of its writing, because queries rely on the order of the files.
+// ConnectEvent describes traffic. The subjects are the source, if it is known, and the destination. Of a plaintext
+// connection, one of them is the peer. The time of the record stays that of its writing, because queries rely on the
+// order of the files.
 func ConnectEvent(t identity.Traffic) Event {
 	e := Event{Action: Connect, Outcome: OK, Subjects: []string{t.From, t.To}, Count: t.Count, Reason: t.Reason}
-	if t.From == "" {
+	switch {
+	case t.Kind == identity.TrafficOutside:
+		e.Subjects = []string{t.To, t.Peer}
+	case t.Peer != "":
+		e.Subjects[0] = t.Peer
+	case t.From == "":
 		e.Subjects = e.Subjects[1:]
 	}
 	if t.Denied {
@@ -35,7 +41,7 @@ func ConnectEvent(t identity.Traffic) Event {
 	e.Details = slices.DeleteFunc(Details{
 		{"client", t.Address}, {"first", t.First.UTC().Format(timeFormat)}, {"kind", string(t.Kind)},
 		{"last", t.Last.UTC().Format(timeFormat)}, {"method", t.Method}, {"parsed", parsed}, {"path", t.Path},
-		{"port", strconv.Itoa(int(t.Port))}, {"rule", t.Rule}, {"shadow", string(shadow)},
+		{"peer", t.Peer}, {"port", strconv.Itoa(int(t.Port))}, {"rule", t.Rule}, {"shadow", string(shadow)},
 		{"shadow_rule", t.ShadowRule},
 	}, func(d Detail) bool { return d.Value == "" })
 	return e
@@ -56,13 +62,15 @@ func TrafficOf(e *Event) (identity.Traffic, bool) {
 	t := identity.Traffic{
 		Flow: identity.Flow{
 			Kind: identity.TrafficKind(d.Get("kind")), To: e.Subjects[n-1], Port: uint16(port),
-			Method: d.Get("method"), Path: d.Get("path"), Parsed: d.Get("parsed") == "true",
+			Method: d.Get("method"), Path: d.Get("path"), Parsed: d.Get("parsed") == "true", Peer: d.Get("peer"),
 			Denied: e.Outcome == Refused, Rule: d.Get("rule"), Reason: e.Reason,
 			ShadowRule: d.Get("shadow_rule"), ShadowDenied: d.Get("shadow") == string(identity.Deny),
 		},
 		Count: max(1, e.Count), First: first, Last: last, Address: d.Get("client"),
 	}
-	if n == 2 {
+	if t.Kind == identity.TrafficOutside {
+		t.To = e.Subjects[0]
+	} else if n == 2 && t.Peer == "" {
 		t.From = e.Subjects[0]
 	}
 	return t, true

@@ -22,12 +22,18 @@ func someTraffic() identity.Traffic {
 
 // FuzzConnect checks that all valid traffic fits one record, and is read back as it was.
 func FuzzConnect(f *testing.F) {
-	f.Add("", "", "", true)
-	f.Add("*", "/"+strings.Repeat(`"`, 253), "why", false)
-	f.Add("spiffe://a/"+strings.Repeat("b", 2037), "/ü/*", "", true)
-	f.Fuzz(func(t *testing.T, from, path, reason string, denied bool) {
+	f.Add("", "", "", "", true, false)
+	f.Add("", strings.Repeat("a", 63)+"/"+strings.Repeat("b", 253), "", "", false, false)
+	f.Add("", "*", "", "", false, false)
+	f.Add("", "db.legacy", "", "why", true, true)
+	f.Add("*", "", "/"+strings.Repeat(`"`, 253), "why", false, false)
+	f.Add("spiffe://a/"+strings.Repeat("b", 2037), "", "/ü/*", "", true, false)
+	f.Fuzz(func(t *testing.T, from, peer, path, reason string, denied, outside bool) {
 		want := someTraffic()
 		want.From, want.Path, want.Reason, want.Denied = from, path, reason, denied
+		if want.Peer = peer; outside {
+			want.Kind, want.ShadowRule = identity.TrafficOutside, ""
+		}
 		want, err := identity.NormalizeTraffic(want, want.Last)
 		if err != nil {
 			return

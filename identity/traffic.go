@@ -20,14 +20,14 @@ const (
 	TrafficRequest    TrafficKind = "request"    // HTTP requests
 	TrafficOpen       TrafficKind = "open"       // connections that are still open, reported once an hour
 	TrafficCut        TrafficKind = "cut"        // open connections that the proxy closed because of a change
-	// TrafficOutside counts the connections of To to a Peer outside the mesh. It is the only kind that a source reports.
+	// TrafficOutside counts connections from To to a Peer outside the mesh. It is the only kind that a source reports.
 	TrafficOutside TrafficKind = "outside"
 )
 
-// Folded replaces a source, method, path or rule in a Flow when there were too many different ones to keep apart.
+// Folded replaces a source, peer, method, path or rule in a Flow when there were too many to keep apart.
 const Folded = "*"
 
-// Flow is one class of traffic that an inbound proxy has decided on. It is comparable.
+// Flow is one class of traffic that a proxy has decided on. It is comparable.
 type Flow struct {
 	Kind TrafficKind `json:"kind"`
 	From string      `json:"from,omitempty"` // a verified SPIFFE ID, or Folded; empty: the client proved no name
@@ -46,6 +46,7 @@ type Flow struct {
 	Rule   string `json:"rule,omitempty"`   // the ID of the deciding intention
 	Reason string `json:"reason,omitempty"` // of a denial: a constant text, never the client's
 	// ShadowRule is the shadow intention that would decide if it were enforced, and ShadowDenied its decision.
+	// ShadowDenied also marks a permissive pod's connection to the outside that strict mode would refuse.
 	ShadowRule   string `json:"shadow_rule,omitempty"`
 	ShadowDenied bool   `json:"shadow_denied,omitempty"`
 }
@@ -69,14 +70,21 @@ const (
 	maxTrafficText = 254
 )
 
-var trafficRule = regexp.MustCompile(`^([A-Za-z0-9_-]{0,64}|\*)$`)
+var (
+	trafficRule = regexp.MustCompile(`^([A-Za-z0-9_-]{0,64}|\*)$`)
+	// peerName is SERVICE.NAMESPACE or NAMESPACE/WORKLOAD. It can pass neither for a SPIFFE ID nor for a flag.
+	peerName = regexp.MustCompile(`^([a-z0-9][a-z0-9-]{0,62}/)?[A-Za-z0-9][A-Za-z0-9._-]{0,252}$`)
+)
 
 // NormalizeTraffic checks reported traffic, and moves its times into the MaxTrafficAge up to latest. It folds an
-// unusable method, path or overlong source instead of refusing it: a client chooses those, and must not be able to
-// spoil the report that it appears in. The error wraps ErrInvalid.
+// unusable peer, method, path or overlong source instead of refusing it: a client chooses those, and must not be able
+// to spoil the report that it appears in. The error wraps ErrInvalid.
 func NormalizeTraffic(t Traffic, latest time.Time) (Traffic, error) {
 	if len(t.From) > maxPatternBytes {
 		t.From = Folded
+	}
+	if t.Peer != "" || t.Kind == TrafficOutside {
+		t.Peer = normalPeer(t.Peer)
 	}
 	if fault := t.fault(); fault != "" {
 		return Traffic{}, fmt.Errorf("%w: traffic to %.200q: %s", ErrInvalid, t.To, fault)
@@ -94,20 +102,44 @@ func NormalizeTraffic(t Traffic, latest time.Time) (Traffic, error) {
 	return t, nil
 }
 
+// normalPeer drops the port and the zone of an address, so that one machine is one peer.
+func normalPeer(peer string) string {
+	addr, err := netip.ParseAddr(peer)
+	if withPort, portErr := netip.ParseAddrPort(peer); portErr == nil {
+		addr, err = withPort.Addr(), nil
+	}
+	if err == nil {
+		return addr.WithZone("").Unmap().String()
+	}
+	if peerName.MatchString(peer) {
+		return peer
+	}
+	return Folded
+}
+
+// PeerIsAddress reports whether Peer is an address. A stranger can have any number of those, but not of names.
+func (f *Flow) PeerIsAddress() bool {
+	_, err := netip.ParseAddr(f.Peer)
+	return err == nil
+}
+
 func (t *Traffic) fault() string {
+	kinds := []TrafficKind{TrafficConnection, TrafficRequest, TrafficOpen, TrafficCut, TrafficOutside}
 	isID := func(s string) bool {
 		_, err := spiffeid.FromString(s)
 		return err == nil && len(s) <= maxPatternBytes
 	}
 	_, addressErr := netip.ParseAddrPort(t.Address)
 	switch {
-	case !slices.Contains([]TrafficKind{TrafficConnection, TrafficRequest, TrafficOpen, TrafficCut}, t.Kind):
-		return fmt.Sprintf("kind %.20q: want connection, request, open or cut", t.Kind)
+	case !slices.Contains(kinds, t.Kind):
+		return fmt.Sprintf("kind %.20q: want connection, request, open, cut or outside", t.Kind)
 	case !isID(t.To):
 		return "the destination is not a SPIFFE ID"
 	case t.From != "" && t.From != Folded && !isID(t.From):
 		return "the source is not a SPIFFE ID"
-	case t.Port == 0 && t.From != Folded:
+	case t.From != "" && t.Peer != "":
+		return "a plaintext connection has a peer, and no source"
+	case t.Port == 0 && t.From != Folded && t.Peer != Folded:
 		return "want a port from 1 to 65535"
 	case t.Count == 0:
 		return "the count is zero"
@@ -147,5 +179,5 @@ func (t *Traffic) Add(o *Traffic) {
 func (f *Flow) Size() int {
 	const fixed = 400
 	return fixed + len(f.From) + len(f.To) + len(f.Method) + len(f.Path) + len(f.Rule) + len(f.Reason) +
-		len(f.ShadowRule)
+		len(f.ShadowRule) + len(f.Peer)
 }

@@ -28,6 +28,8 @@ func TestNormalizeTraffic(t *testing.T) {
 		func(t *Traffic) { t.From = "web" },
 		func(t *Traffic) { t.From, t.Port = "", 0 },
 		func(t *Traffic) { t.Count = 0 },
+		func(t *Traffic) { t.Peer = "shop/web" },
+		func(t *Traffic) { t.From, t.Peer, t.Port = "", "shop/web", 0 },
 		func(t *Traffic) { t.Rule = "a b" },
 		func(t *Traffic) { t.ShadowRule = strings.Repeat("a", 65) },
 		func(t *Traffic) { t.Reason = "\x1b[2J" },
@@ -38,6 +40,20 @@ func TestNormalizeTraffic(t *testing.T) {
 		spoil(&bad)
 		if _, err := NormalizeTraffic(bad, now); !errors.Is(err, ErrInvalid) {
 			t.Errorf("case %d: %v", i, err)
+		}
+	}
+}
+
+func TestPeersAreBounded(t *testing.T) {
+	for peer, want := range map[string]string{
+		"shop/web": "shop/web", "db.legacy": "db.legacy", "192.0.2.1": "192.0.2.1", "192.0.2.1:4000": "192.0.2.1",
+		"[fe80::1%\n]:1": "fe80::1", "::ffff:192.0.2.1": "192.0.2.1", "": Folded, Folded: Folded, "a b": Folded,
+		"spiffe://example.org/a": Folded, "\x1b[2J": Folded, "--flag": Folded, strings.Repeat("a", 254): Folded,
+	} {
+		f := Flow{Kind: TrafficOutside, To: "spiffe://example.org/a", Peer: peer, Port: 1}
+		got, err := NormalizeTraffic(Traffic{Flow: f, Count: 1}, time.Unix(1e9, 0))
+		if again, _ := NormalizeTraffic(got, got.Last); err != nil || got.Peer != want || again != got {
+			t.Errorf("%q: %+v, %v", peer, got, err)
 		}
 	}
 }

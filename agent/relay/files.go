@@ -249,7 +249,7 @@ func (r *Relay) restoreCounts(name string) error {
 	defer l.mu.Unlock()
 	l.proofs, l.reporters, l.denials, l.pending, l.flushTo = f.Proofs, f.Reporters, f.Denials, f.Pending, f.FlushTo
 	for _, s := range f.Sums {
-		l.sums.add(s.Traffic, s.Minute)
+		l.tallyOf(&s.Flow).add(s.Traffic, s.Minute)
 	}
 	return nil
 }

@@ -22,6 +22,10 @@ const (
 	// The records of sums that one destination may cause, a second and at once. What waits behind them is folded.
 	sumRate  = 5
 	sumBurst = 2000
+	// Plaintext flows have their own room and budgets, because anybody can cause them: half as many bytes, pairDenials
+	// for all peers together, and these records of one destination and of all.
+	peerRate, peerBurst         = 2, 500
+	allPeersRate, allPeersBurst = 15, 3000
 	// The sums of all destinations share tallyBytes equally, within these bounds for each.
 	tallyBytes    = 32 << 20
 	minTallyBytes = 32 << 10
@@ -39,7 +43,9 @@ type ledger struct {
 	relay  *Relay
 	id     string
 	wake   retry.Signal
-	budget *rate.Limiter
+	budget *rate.Limiter // of sums
+
+	peerBudget *rate.Limiter
 
 	saving   chan struct{} // held during a write; taken before Relay.mu
 	nextSave time.Time     // guarded by saving
@@ -49,6 +55,7 @@ type ledger struct {
 	reporters []origin           // the last report of each, the most recent last
 	denials   []identity.Traffic // to be sent at once
 	sums      tally
+	peers     tally   // the sums of the flows with a Peer
 	pending   *report // sent until a member answers
 	flushTo   int64   // the sums up to this minute need not wait
 	quota     denialQuota
@@ -70,13 +77,18 @@ type report struct {
 // denialQuota counts the single denials of one minute.
 type denialQuota struct {
 	minute   int64
-	all      int
+	all      int // without those of peers
+	peers    int
 	bySource map[string]int
 }
 
 func (q *denialQuota) allow(t identity.Traffic, minute int64) bool {
 	if q.minute != minute || q.bySource == nil {
 		*q = denialQuota{minute: minute, bySource: map[string]int{}}
+	}
+	if t.Peer != "" {
+		q.peers++
+		return q.peers <= pairDenials
 	}
 	if q.all >= allDenials || q.bySource[t.From] >= pairDenials {
 		return false
@@ -98,13 +110,13 @@ func (r *Relay) Report(svid *identity.X509SVID, reporter string, sequence uint64
 	l.proofs.offer(svid, r.holderName(), now)
 	if l.isNew(origin{reporter, sequence}) {
 		for _, t := range traffic {
-			if t.Denied && len(l.denials) < allDenials && l.quota.allow(t, minuteOf(now)) {
+			if t.Denied && l.hasRoomForDenial(&t.Flow) && l.quota.allow(t, minuteOf(now)) {
 				l.denials = append(l.denials, t)
 			} else {
-				l.sums.add(t, minuteOf(t.Last))
+				l.tallyOf(&t.Flow).add(t, minuteOf(t.Last))
 			}
 		}
-		r.folded.Add(l.sums.fold(limit))
+		r.folded.Add(l.sums.fold(limit) + l.peers.fold(limit/2))
 	}
 	if l.unsaved = true; last {
 		l.flushTo = minuteOf(now)
@@ -141,7 +153,7 @@ func (r *Relay) lockLedger(id string, create bool) (l *ledger, limit int, err er
 	}
 	l = &ledger{
 		relay: r, id: id, wake: retry.NewSignal(), budget: rate.NewLimiter(sumRate, sumBurst),
-		saving: make(chan struct{}, 1),
+		peerBudget: rate.NewLimiter(peerRate, peerBurst), saving: make(chan struct{}, 1),
 	}
 	l.mu.Lock()
 	r.ledgers[id] = l
@@ -149,7 +161,7 @@ func (r *Relay) lockLedger(id string, create bool) (l *ledger, limit int, err er
 	return l, limit, nil
 }
 
-// isNew remembers a report. The caller holds l.mu, as for waiting, ended and cutReport.
+// isNew remembers a report. The caller holds l.mu, as for the next three methods, and for ended and cutReport.
 func (l *ledger) isNew(o origin) bool {
 	if i := slices.IndexFunc(l.reporters, func(x origin) bool { return x.Reporter == o.Reporter }); i >= 0 {
 		if o.Sequence <= l.reporters[i].Sequence {
@@ -163,8 +175,28 @@ func (l *ledger) isNew(o origin) bool {
 	return true
 }
 
+func (l *ledger) tallyOf(f *identity.Flow) *tally {
+	if f.Peer != "" {
+		return &l.peers
+	}
+	return &l.sums
+}
+
+func (l *ledger) hasRoomForDenial(f *identity.Flow) bool {
+	peers := 0
+	for i := range l.denials {
+		if l.denials[i].Peer != "" {
+			peers++
+		}
+	}
+	if f.Peer != "" {
+		return peers < pairDenials
+	}
+	return len(l.denials)-peers < allDenials
+}
+
 func (l *ledger) waiting() int {
-	n := len(l.denials) + len(l.sums.counts)
+	n := len(l.denials) + len(l.sums.counts) + len(l.peers.counts)
 	if l.pending != nil {
 		n += len(l.pending.Traffic)
 	}
@@ -247,6 +279,7 @@ func (l *ledger) cutReport(everything bool) (wait time.Duration) {
 	if everything {
 		upTo = minuteOf(now)
 	}
+	flushed := false
 	// Waiting for the budget of a whole report keeps a backlog from leaving one record at a time.
 	if missing := api.MaxReportTraffic - l.budget.Tokens(); missing > 0 && !everything {
 		wait = time.Duration(missing/sumRate+1) * time.Second
@@ -257,9 +290,20 @@ func (l *ledger) cutReport(everything bool) (wait time.Duration) {
 			l.budget.ReserveN(time.Now(), api.TrafficCost(t))
 			add(t)
 		}
-		if len(due) == 0 {
-			l.flushTo = 0
+		flushed = len(due) == 0
+	}
+	// Peers get the rest of the report. What exceeds their budgets waits for the next minute.
+	due := l.peers.due(upTo, minuteOf(now))
+	for ; len(due) > 0 && size < reportBytes; due = due[1:] {
+		cost, at := api.TrafficCost(*l.peers.counts[due[0]]), time.Now()
+		if !everything && (l.peerBudget.TokensAt(at) < float64(cost) || !l.relay.peerBudget.AllowN(at, cost)) {
+			break
 		}
+		l.peerBudget.ReserveN(at, cost)
+		add(l.peers.remove(due[0]))
+	}
+	if flushed && len(due) == 0 {
+		l.flushTo = 0
 	}
 	if len(traffic) > 0 {
 		l.pending, l.unsaved = &report{ID: rand.Text(), Traffic: traffic}, true
@@ -323,8 +367,10 @@ func (l *ledger) save() {
 		header:    header{Version: fileVersion, ID: l.id, Proofs: slices.Clone(l.proofs)},
 		Reporters: slices.Clone(l.reporters), Denials: slices.Clone(l.denials), Pending: l.pending, FlushTo: l.flushTo,
 	}
-	for b, t := range l.sums.counts {
-		f.Sums = append(f.Sums, savedSum{*t, b.minute})
+	for _, y := range []*tally{&l.sums, &l.peers} {
+		for b, t := range y.counts {
+			f.Sums = append(f.Sums, savedSum{*t, b.minute})
+		}
 	}
 	l.unsaved = false
 	l.mu.Unlock()

@@ -151,3 +151,70 @@ func TestFoldingKeepsEveryCount(t *testing.T) {
 		}
 	}
 }
+
+func plainCount(peer string, denied bool) identity.Traffic {
+	x := count("", "", denied)
+	x.Kind, x.Peer = identity.TrafficConnection, peer
+	return x
+}
+
+func TestPeersTakeNothingFromNamedCallers(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		r.files.dir = ""
+		const strangers, named = 3000, 300
+		traffic := []identity.Traffic{plainCount("shop/old", false)}
+		for i := range strangers {
+			traffic = append(traffic, plainCount(fmt.Sprintf("10.0.%d.%d", i/256, i%256), i%2 == 0))
+		}
+		for i := range named {
+			traffic = append(traffic, count(fmt.Sprint(web, i), "/", i < allDenials))
+		}
+		r.report(true, traffic...)
+		exact, peers, total := 0, map[string]bool{}, uint64(0)
+		drain := func() {
+			for m := r.nextReport(); m != nil; m = r.nextReport() {
+				for _, x := range m.Traffic {
+					if x.Peer != "" {
+						peers[x.Peer], total = true, total+x.Count
+					} else if x.From != identity.Folded && x.Path == "/" {
+						exact++
+					}
+				}
+				r.answer(&nodev1.Recorded{Id: m.Id})
+			}
+		}
+		if drain(); exact != named || len(peers) > peerBurst+pairDenials+10 {
+			t.Errorf("at once: %d named callers and %d peers", exact, len(peers))
+		}
+		for r.Stats().Waiting > 0 {
+			time.Sleep(time.Minute)
+			drain()
+		}
+		if total != strangers+1 || !peers["shop/old"] || !peers[identity.Folded] {
+			t.Errorf("%d connections of %d peers", total, len(peers))
+		}
+	})
+}
+
+func TestPeersSurviveFoldingAndARestart(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		var traffic []identity.Traffic
+		for i := range 1500 {
+			x := plainCount("db.legacy", false)
+			x.Kind, x.Port = identity.TrafficOutside, uint16(i+1)
+			traffic = append(traffic, x)
+		}
+		r.report(false, traffic...)
+		r.restart()
+		r.connect()
+		var total uint64
+		for r.Stats().Waiting > 0 {
+			time.Sleep(time.Minute)
+			_, sum := r.record()
+			total += sum
+		}
+		if total != 1500 {
+			t.Errorf("%d are on record", total)
+		}
+	})
+}

@@ -16,6 +16,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
@@ -52,6 +54,8 @@ type Relay struct {
 	files *files
 	// delay is how long after its end a minute's counts are sent. It is random, to spread the agents.
 	delay time.Duration
+	// peerBudget keeps the plaintext flows of all destinations within a part of what a member takes from an agent.
+	peerBudget *rate.Limiter
 
 	link     atomic.Pointer[Link] // nil: no member is connected
 	holder   atomic.Value         // string: the name by which members last knew this agent
@@ -78,6 +82,7 @@ func New(cfg Config) *Relay {
 		log: cfg.Log, files: &files{dir: cfg.Dir, log: cfg.Log, write: durable.WriteFile},
 		delay: 3*time.Second + rand.N(55*time.Second),
 		subs:  map[string]*subscription{}, ledgers: map[string]*ledger{},
+		peerBudget: rate.NewLimiter(allPeersRate, allPeersBurst),
 	}
 	r.holder.Store("")
 	r.ctx, r.cancel = context.WithCancel(context.Background())

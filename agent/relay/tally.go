@@ -47,9 +47,18 @@ func (y *tally) remove(b bucket) identity.Traffic {
 var folds = []func(*bucket){
 	func(b *bucket) { foldText(&b.Path) },
 	func(b *bucket) { b.minute = 0 },
-	func(b *bucket) { foldText(&b.From, &b.Method) },
+	func(b *bucket) {
+		if b.PeerIsAddress() {
+			b.Peer = identity.Folded
+		}
+	},
+	func(b *bucket) { foldText(&b.From, &b.Peer, &b.Method) },
 	func(b *bucket) { foldText(&b.Rule, &b.ShadowRule, &b.Reason) },
-	func(b *bucket) { b.From, b.Port, b.Method, b.Path, b.Reason = identity.Folded, 0, "", "", "" },
+	func(b *bucket) {
+		if b.Port, b.Method, b.Path, b.Reason = 0, "", "", ""; b.Peer == "" {
+			b.From = identity.Folded
+		}
+	},
 }
 
 func foldText(fields ...*string) {

@@ -36,7 +36,7 @@ type recorder struct {
 type RecordStats struct {
 	Waiting int64 // for their agent's budget, or for the audit log
 	Written uint64
-	Folded  uint64 // of Written: those whose source or path is folded
+	Folded  uint64 // of Written: those whose source, peer or path is folded
 }
 
 // RecordStats does not block.
@@ -109,7 +109,7 @@ func (s *Service) recordReport(ctx context.Context, h *holder, m *nodev1.Report)
 		if e.Who = s.cfg.Audit.Event(ctx, e.Action, e.Outcome).Who; e.Who.ID == "" {
 			e.Who.ID = h.id // a pod has no certificate
 		}
-		if events[i] = e; t.From == identity.Folded || t.Path == identity.Folded {
+		if events[i] = e; t.From == identity.Folded || t.Peer == identity.Folded || t.Path == identity.Folded {
 			folded++
 		}
 	}

@@ -13,11 +13,15 @@ import (
 // so that a scanner cannot crowd out the traffic that a change would break.
 const tallyBytes = 24 << 20
 
+// peerBytes is the room of plaintext flows whose peer has a name, and again of those whose peer is an address.
+const peerBytes = 8 << 20
+
 // tally adds up traffic by flow, in bounded memory. The zero value is empty.
 type tally struct {
-	flows           map[identity.Flow]*identity.Traffic
-	allowed, denied int    // bytes in use
-	omitted         uint64 // the count of the flows that found no room
+	flows            map[identity.Flow]*identity.Traffic
+	allowed, denied  int    // bytes in use
+	names, addresses int    // the same for plaintext flows, by their peer
+	omitted          uint64 // the count of the flows that found no room
 }
 
 func (t *tally) add(seen identity.Traffic) {
@@ -25,11 +29,20 @@ func (t *tally) add(seen identity.Traffic) {
 		sum.Add(&seen)
 		return
 	}
-	used := &t.allowed
-	if seen.Denied {
+	used, room := &t.allowed, tallyBytes
+	switch {
+	case seen.PeerIsAddress() && t.addresses >= peerBytes:
+		seen.Peer = identity.Folded
+		t.add(seen)
+		return
+	case seen.PeerIsAddress():
+		used, room = &t.addresses, peerBytes
+	case seen.Peer != "":
+		used, room = &t.names, peerBytes
+	case seen.Denied:
 		used = &t.denied
 	}
-	if *used >= tallyBytes {
+	if *used >= room {
 		t.omitted = min(t.omitted+seen.Count, identity.MaxTrafficCount)
 		return
 	}

@@ -15,6 +15,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -188,6 +189,13 @@ func (s *Service) scan(ctx context.Context, since time.Time, r *reading) error {
 	return s.cfg.QueryAudit(ctx, audit.Query{Filter: connects, Cursor: &r.cursor}, r.add)
 }
 
+// mayMatch also accepts a flow whose record is too coarse to tell.
+func (f filter) mayMatch(flow *identity.Flow) bool {
+	from, to := mesh.Ends(flow)
+	return (f.from.Matches(from) || from == identity.Folded) &&
+		(f.to.Matches(string(to)) || to.Matches(string(f.to)))
+}
+
 func (r *reading) add(line []byte) error {
 	record, err := audit.Parse(line)
 	if err != nil {
@@ -195,8 +203,7 @@ func (r *reading) add(line []byte) error {
 	}
 	r.reached = record.Time
 	t, ok := audit.TrafficOf(&record.Event)
-	if ok && r.names.to.Matches(t.To) && (r.names.from.Matches(t.From) || t.From == identity.Folded) &&
-		!r.repeats.seen(record.Who.ID, record.Details.Get(audit.ReportKey), t.Flow) {
+	if ok && r.names.mayMatch(&t.Flow) && !r.repeats.seen(record.Who.ID, record.Details.Get(audit.ReportKey), t.Flow) {
 		r.sums.add(t)
 	}
 	return nil

@@ -34,6 +34,7 @@ type Finding struct {
 	Kind   identity.TrafficKind `json:"kind"`
 	From   string               `json:"from"`
 	To     string               `json:"to"`
+	Peer   string               `json:"peer,omitempty"` // of kind outside; From is then the caller, and To the name that rules use
 	Port   uint16               `json:"port"`
 	Method string               `json:"method,omitempty"`
 	Path   string               `json:"path,omitempty"`
@@ -64,9 +65,10 @@ func Run(ctx context.Context, c Change, traffic []identity.Traffic, now time.Tim
 		removed[r.ID] = true
 	}
 	kept := slices.DeleteFunc(slices.Clone(c.Current), func(r *identity.Intention) bool { return removed[r.ID] })
+	changed := c.effective(now)
 	s := &simulation{
 		now: now, before: newRules(c.Current, now), after: newRules(append(kept, c.Added...), now),
-		changed: newRules(c.effective(now), now), alone: map[*identity.Intention]*intention.Set{},
+		changed: newRules(changed, now), changedList: changed, alone: map[*identity.Intention]*intention.Set{},
 	}
 	res, sums := Result{Changes: []Finding{}, Unknown: []Finding{}}, map[Finding]Finding{}
 	for _, t := range traffic {
@@ -122,6 +124,7 @@ func compareFindings(a, b Finding) int {
 	rank := func(f Finding) int { return slices.Index([]string{intention.Denied.String()}, f.After.Verdict) }
 	return cmp.Or(cmp.Compare(rank(b), rank(a)), cmp.Compare(b.Count, a.Count), cmp.Compare(a.To, b.To),
 		cmp.Compare(a.From, b.From), cmp.Compare(a.Port, b.Port), cmp.Compare(a.Kind, b.Kind),
+		cmp.Compare(a.Peer, b.Peer),
 		cmp.Compare(a.Path, b.Path), cmp.Compare(a.Method, b.Method), cmp.Compare(a.Before.Verdict, b.Before.Verdict))
 }
 
@@ -161,6 +164,7 @@ func (x rules) concerning(f *identity.Flow) (out []*identity.Intention) {
 type simulation struct {
 	now                    time.Time
 	before, after, changed rules
+	changedList            []*identity.Intention
 	alone                  map[*identity.Intention]*intention.Set // each rule as a set of its own, made on demand
 }
 
@@ -172,6 +176,11 @@ var ruleReasons = []string{
 
 // judge returns false if the change does not affect the flow.
 func (s *simulation) judge(f *identity.Flow) (Finding, bool) {
+	if f.Kind == identity.TrafficOutside {
+		return s.judgeOutside(f)
+	} else if f.Peer != "" {
+		return Finding{}, false // only the mode decides about a plaintext caller
+	}
 	out := Finding{Kind: f.Kind, From: f.From, To: f.To, Port: f.Port, Method: f.Method, Path: f.Path}
 	changed, q := s.changed.concerning(f), intention.Query{From: f.From, To: f.To, Port: f.Port}
 	switch {

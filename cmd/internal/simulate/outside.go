@@ -1,0 +1,68 @@
+package simulate
+
+import (
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
+)
+
+// Why the records of a connection to the outside cannot tell.
+const (
+	whyService    = "the record does not say which Services the destination belongs to"
+	whyMode       = "this holds only while the caller's namespace is strict"
+	whyAnnotation = "without a rule, the caller's annotation " + mesh.AnnotationOutside + " decides"
+	whyOutsideL7  = "connections to the outside are not parsed: use a rule without HTTP matches"
+)
+
+const dnsPort = 53 // is open to every pod
+
+// judgeOutside is judge for connections to the outside. A strict pod may make one if its annotation or a rule allows it
+// and no rule denies it.
+func (s *simulation) judgeOutside(f *identity.Flow) (Finding, bool) {
+	from, to := mesh.Ends(f)
+	out := Finding{Kind: f.Kind, From: from, To: string(to), Peer: f.Peer, Port: f.Port}
+	i := slices.IndexFunc(s.changedList, func(r *identity.Intention) bool {
+		return !r.Shadow && !r.Expired(s.now) && r.From.Matches(from) &&
+			(r.To.Matches(string(to)) || to.Matches(string(r.To))) &&
+			(f.Port == 0 || len(r.Ports) == 0 || slices.Contains(r.Ports, f.Port))
+	})
+	if i < 0 || f.Port == dnsPort {
+		return out, false
+	}
+	if strings.HasSuffix(out.To, "*") {
+		out.Before, out.After, out.Why = recorded(f), Outcome{Unknown, s.changedList[i].ID}, whyService
+		return out, true
+	}
+	q := intention.Query{From: from, To: out.To, Port: f.Port}
+	var doubt string
+	out.Before, doubt = whenStrict(s.before.Decide(q, s.now), f)
+	out.After, out.Why = whenStrict(s.after.Decide(q, s.now), f)
+	switch {
+	case out.Why != "":
+	case doubt != "":
+		out.Why = doubt
+	case out.Before.Verdict == out.After.Verdict:
+		return out, false
+	case !f.Denied: // only a denial shows that the pod is strict
+		out.Why = whyMode
+	}
+	return out, true
+}
+
+// whenStrict returns what a strict pod would do with the flow, or why that is unknown.
+func whenStrict(d intention.Decision, f *identity.Flow) (_ Outcome, why string) {
+	switch {
+	case d.Verdict == intention.PerRequest:
+		return Outcome{Unknown, d.RuleID()}, whyOutsideL7
+	case d.Rule != nil:
+		return Outcome{d.Verdict.String(), d.RuleID()}, ""
+	case f.Rule != "" || f.ShadowRule != "":
+		return Outcome{Verdict: Unknown}, whyAnnotation
+	case f.Denied || f.ShadowDenied: // no rule decided, so the annotation did
+		return Outcome{Verdict: intention.Denied.String()}, ""
+	}
+	return Outcome{Verdict: intention.Allowed.String()}, ""
+}
