@@ -70,7 +70,7 @@ func kubernetes(t *testing.T) (context.Context, *node.Node) {
 	return ctx, n
 }
 
-func startNode() (n *node.Node, err error) {
+func startNode(edits ...func(*node.Config)) (n *node.Node, err error) {
 	programs, err := static()
 	if err != nil {
 		return nil, err
@@ -92,11 +92,15 @@ func startNode() (n *node.Node, err error) {
 	if _, err := os.Stat(filepath.Join(sandbox, "containerd-shim-runsc-v1")); err != nil {
 		sandbox = "" // one test misses it, and says so
 	}
-	n, err = node.Start(ctx, node.Config{
+	conf := node.Config{
 		Dir: dir, Bin: kube, Debs: filepath.Join(kube, "debs"), Hold: filepath.Join(programs, "hold"),
 		Pause:   filepath.Join(programs, "pod"),
 		Sandbox: sandbox, Issuer: kubeIssuer,
-	})
+	}
+	for _, edit := range edits {
+		edit(&conf)
+	}
+	n, err = node.Start(ctx, conf)
 	if err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}

@@ -5,9 +5,7 @@ package integration
 import (
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -21,13 +19,9 @@ func nginxImage(t *testing.T) node.Image {
 	if err != nil {
 		t.Fatal(err)
 	}
-	out, err := exec.Command("ldd", program).Output()
-	if err != nil {
-		t.Fatalf("%v: make integration unpacks nginx", err)
-	}
-	image := node.Image{Name: "node.test/nginx:it", Programs: []string{program}, Files: map[string]string{}}
-	for _, lib := range regexp.MustCompile(`/\S+`).FindAllString(string(out), -1) {
-		image.Files[lib] = lib
+	image := node.Image{Name: "node.test/nginx:it", StopSignal: "SIGQUIT"}
+	if err := image.AddLinked(filepath.Dir(program), program); err != nil {
+		t.Fatal(err)
 	}
 	return image
 }

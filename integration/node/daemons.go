@@ -66,9 +66,15 @@ state = "/run/containerd"
 	config += sandbox
 	// All nodes share one subnet, and the first node is its gateway.
 	from, to := n.podRange()
-	network := fmt.Sprintf(`{"cniVersion": "0.4.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": %q, "isGateway": %t, "ipam": {
-  "type": "host-local", "dataDir": %q, "ranges": [[{"subnet": %q, "rangeStart": %q, "rangeEnd": %q}]], "routes": [{"dst": "0.0.0.0/0"}]}}]}
-`, Bridge, n.first == nil, n.path("ipam"), subnet, from, to)
+	ranges := fmt.Sprintf(`[{"subnet": %q, "rangeStart": %q, "rangeEnd": %q}]`, subnet, from, to)
+	routes := `{"dst": "0.0.0.0/0"}`
+	if n.conf.Services {
+		ranges, routes = ranges+`, [{"subnet": "`+subnet6+`"}]`, routes+`, {"dst": "::/0"}`
+	}
+	network := fmt.Sprintf(`{"cniVersion": "0.4.0", "name": "pods", "plugins": [{
+  "type": "bridge", "bridge": %q, "isGateway": %t, "hairpinMode": %t,
+  "ipam": {"type": "host-local", "dataDir": %q, "ranges": [%s], "routes": [%s]}}]}
+`, Bridge, n.first == nil, n.conf.Services, n.path("ipam"), ranges, routes)
 	if err := errors.Join(writeFile(n.path("containerd.toml"), config, 0o644),
 		writeFile(n.path("cni/pods.conflist"), network, 0o644)); err != nil {
 		return err
@@ -120,9 +126,13 @@ nodeStatusUpdateFrequency: 2s
 	if err := writeFile(n.path("kubelet.yaml"), config, 0o644); err != nil {
 		return err
 	}
+	addresses := n.address()
+	if n.conf.Services {
+		addresses += "," + Address6
+	}
 	return n.daemon(ctx, "kubelet", filepath.Join(n.conf.Bin, "kubenode"), "kubelet",
 		"--config="+n.path("kubelet.yaml"),
-		"--kubeconfig="+n.path("pki/kubelet.kubeconfig"), "--hostname-override="+n.Name(), "--node-ip="+n.address())
+		"--kubeconfig="+n.path("pki/kubelet.kubeconfig"), "--hostname-override="+n.Name(), "--node-ip="+addresses)
 }
 
 // groups are the folders of this node in each cgroup hierarchy.

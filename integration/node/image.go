@@ -23,6 +23,7 @@ type Image struct {
 	Files      map[string]string // files of this machine, by their paths in the image: a program with its libraries
 	Entrypoint []string
 	User       string // "uid:gid"; empty: root
+	StopSignal string // empty: SIGTERM
 }
 
 type descriptor struct {
@@ -58,7 +59,9 @@ func (i Image) Write(w io.Writer) error {
 	l := blob(oci+"layer.v1.tar", layer)
 	config := object(oci+"config.v1+json", map[string]any{
 		"architecture": runtime.GOARCH, "os": "linux",
-		"config": map[string]any{"Entrypoint": i.Entrypoint, "User": i.User, "Env": []string{"PATH=/"}},
+		"config": map[string]any{
+			"Entrypoint": i.Entrypoint, "User": i.User, "Env": []string{"PATH=/"}, "StopSignal": i.StopSignal,
+		},
 		"rootfs": map[string]any{"type": "layers", "diff_ids": []string{l.Digest}},
 	})
 	manifest := object(oci+"manifest.v1+json", map[string]any{

@@ -10,16 +10,18 @@ import (
 	"sync"
 
 	"golang.org/x/net/dns/dnsmessage"
+	corev1 "k8s.io/api/core/v1"
 	discoveryv1 "k8s.io/api/discovery/v1"
 )
 
 // names answers for headless services as Kubernetes' DNS specification has it: SERVICE.NAMESPACE.svc.cluster.local with
-// the addresses of the ready endpoints, and HOSTNAME.SERVICE... with one's own. It knows nothing else, and forwards
-// nothing. (CoreDNS as a library would bring 150 modules more, the clients of clouds among them, and newer ones of
-// those that Kubernetes is pinned to.)
+// the addresses of the ready endpoints, and HOSTNAME.SERVICE... with one's own. With Config.Services, a service that has
+// cluster IPs is answered with those. It knows nothing else, and forwards nothing. (CoreDNS as a library would bring
+// 150 modules more, the clients of clouds among them, and newer ones of those that Kubernetes is pinned to.)
 type names struct {
-	mu     sync.RWMutex // guards slices
-	slices map[string]discoveryv1.EndpointSlice
+	mu         sync.RWMutex // guards the rest
+	slices     map[string]discoveryv1.EndpointSlice
+	clusterIPs map[string][]netip.Addr // by SERVICE.NAMESPACE
 }
 
 const zone = ".svc.cluster.local."
@@ -27,13 +29,20 @@ const zone = ".svc.cluster.local."
 // serveNames follows the endpoint slices and answers on UDP, until ctx ends. Answers are small: nobody needs TCP.
 func (n *Node) serveNames(ctx context.Context) error {
 	var conn net.PacketConn
+	address := DNSService
+	if n.conf.Services {
+		address = Address // kube-proxy sends the questions here
+	}
 	if err := n.Enter(func() (err error) {
-		conn, err = net.ListenPacket("udp", DNSService+":53")
+		conn, err = net.ListenPacket("udp", address+":53")
 		return err
 	}); err != nil {
 		return fmt.Errorf("starting the name server: %w", err)
 	}
-	s := &names{slices: map[string]discoveryv1.EndpointSlice{}}
+	s := &names{slices: map[string]discoveryv1.EndpointSlice{}, clusterIPs: map[string][]netip.Addr{}}
+	if n.conf.Services {
+		n.done.Go(func() { _ = n.Watch(ctx, "/api/v1/services", nil, s.takeService) })
+	}
 	n.done.Go(func() {
 		_ = n.Watch(ctx, "/apis/discovery.k8s.io/v1/endpointslices", nil, func(ev Event) (bool, error) {
 			var e discoveryv1.EndpointSlice
@@ -66,6 +75,23 @@ func (n *Node) serveNames(ctx context.Context) error {
 	return nil
 }
 
+func (s *names) takeService(ev Event) (bool, error) {
+	var service corev1.Service
+	if err := json.Unmarshal(ev.Object, &service); err != nil {
+		return false, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	key := service.Name + "." + service.Namespace
+	delete(s.clusterIPs, key)
+	for _, ip := range service.Spec.ClusterIPs {
+		if addr, err := netip.ParseAddr(ip); err == nil && ev.Type != "DELETED" {
+			s.clusterIPs[key] = append(s.clusterIPs[key], addr)
+		}
+	}
+	return false, nil
+}
+
 func (s *names) answer(query []byte) ([]byte, error) {
 	var p dnsmessage.Parser
 	head, err := p.Start(query)
@@ -95,11 +121,14 @@ func (s *names) answer(query []byte) ([]byte, error) {
 		return nil, err
 	}
 	for _, a := range addrs {
+		header := dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class, TTL: 1}
 		if q.Type == dnsmessage.TypeA && a.Is4() {
-			if err := b.AResource(dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class, TTL: 1},
-				dnsmessage.AResource{A: a.As4()}); err != nil {
-				return nil, err
-			}
+			err = b.AResource(header, dnsmessage.AResource{A: a.As4()})
+		} else if q.Type == dnsmessage.TypeAAAA && a.Is6() {
+			err = b.AAAAResource(header, dnsmessage.AAAAResource{AAAA: a.As16()})
+		}
+		if err != nil {
+			return nil, err
 		}
 	}
 	return b.Finish()
@@ -121,6 +150,9 @@ func (s *names) lookup(name string) (addrs []netip.Addr, known bool) {
 	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
+	if addrs := s.clusterIPs[rest]; addrs != nil {
+		return addrs, true
+	}
 	for _, e := range s.slices {
 		if e.Namespace != ns || e.Labels[discoveryv1.LabelServiceName] != service {
 			continue

@@ -5,7 +5,8 @@
 //
 // AddWorker adds nodes, each with its own namespaces, kubelet and containerd. DefaultStorageClass provisions volumes.
 //
-// There is no kube-proxy: of all services with an address of their own, only "kubernetes" and the name server work.
+// Without Config.Services there is no kube-proxy: of all services with an address of their own, only "kubernetes" and
+// the name server work.
 package node
 
 import (
@@ -48,6 +49,9 @@ type Config struct {
 	// Issuer of service account tokens; the API server's flags beyond the usual.
 	Issuer   string
 	APIFlags []string
+	// Services adds kube-proxy, names for cluster IPs, and IPv6 beside IPv4 for pods and Services. It needs the program
+	// nft. Such a cluster has no workers.
+	Services bool
 }
 
 // Node is a node of Kubernetes: the first one, which runs the control plane, or a worker. Its methods can be called
@@ -123,6 +127,11 @@ func (n *Node) start(ctx context.Context) error {
 	if err := n.boot(); err != nil {
 		return err
 	}
+	if n.conf.Services {
+		if err := n.prepareServices(ctx); err != nil {
+			return err
+		}
+	}
 	if err := n.StartAPI(ctx); err != nil {
 		return err
 	}
@@ -140,6 +149,11 @@ func (n *Node) start(ctx context.Context) error {
 	}
 	if err := WaitFor(ctx, n, "/api/v1/nodes", Name, "the node is ready", Ready); err != nil {
 		return err
+	}
+	if n.conf.Services {
+		if err := n.startProxy(ctx); err != nil {
+			return err
+		}
 	}
 	// A controller creates the account, and no pod can be created without it.
 	any := func(*corev1.ServiceAccount) bool { return true }
@@ -221,9 +235,13 @@ func (n *Node) StartAPI(ctx context.Context) error {
 	if n.conf.Issuer != "" {
 		argv = append(argv, "-issuer", n.conf.Issuer)
 	}
+	argv = append(argv, "--")
+	if n.conf.Services { // the API server then publishes its own endpoint, for kube-proxy
+		argv = append(argv, "--service-cluster-ip-range="+serviceSubnets, "--endpoint-reconciler-type=lease")
+	}
 	log := n.path("log/api")
 	before, _ := os.Stat(log)
-	if err := n.daemon(ctx, "api", append(append(argv, "--"), n.conf.APIFlags...)...); err != nil {
+	if err := n.daemon(ctx, "api", append(argv, n.conf.APIFlags...)...); err != nil {
 		return err
 	}
 	return n.poll(ctx, "the API server", func() error {

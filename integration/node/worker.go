@@ -45,6 +45,9 @@ func (n *Node) podRange() (from, to string) {
 // AddWorker starts another node that has the images, and waits until it is ready. The worker ends with the first node.
 // Methods that reach into a pod (Exec, Signal, Output) must be called on the node that runs the pod.
 func (n *Node) AddWorker(ctx context.Context, images ...Image) (*Node, error) {
+	if n.conf.Services {
+		return nil, errors.New("adding a worker: only the first node can have kube-proxy")
+	}
 	w := &Node{
 		URL: n.URL, HTTP: n.HTTP, conf: n.conf, kinds: map[string]map[string]kind{}, first: n,
 		index: len(n.workers) + 1,

@@ -9,6 +9,7 @@
 //	pod plant FOLDER                      tries to change a folder that is not its to change, and says what it could
 //	pod dial SOCKET                       tries to connect to a socket that is not its to use, and says whether it could
 //	pod greet|visit ADDRESS               a server and its client that know no TLS (see plain.go)
+//	pod load URL, pod publish ADDRESS WORD, pod probed KIND ADDRESS     programs that know no mesh (see apps.go)
 //	pod kernel                            says which kernel it sees
 //	pod resolve NAME ...                  prints the addresses of each name in a line
 //	pod pause                             waits to be ended, as the container does that keeps a pod's namespaces
@@ -55,6 +56,12 @@ func main() {
 		err = greet(arg(2))
 	case "visit":
 		visit(arg(2))
+	case "load":
+		load(arg(2))
+	case "publish":
+		err = publish(arg(2), arg(3))
+	case "probed":
+		err = probed(arg(2), arg(3))
 	case "kernel":
 		var u unix.Utsname
 		err = unix.Uname(&u)
