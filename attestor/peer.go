@@ -186,6 +186,32 @@ func (p *Peer) Unchanged() error {
 	return nil
 }
 
+// PodUID returns the pod that the caller's cgroups name, or "" if they name none. A process in a pod cannot choose the
+// result, but one on the host may.
+func (p *Peer) PodUID() (string, error) {
+	cgroups, err := p.cgroups()
+	if err != nil {
+		return "", err
+	}
+	place, err := parseCgroups(cgroups)
+	return place.PodUID, err
+}
+
+// NetworkNamespace identifies the network namespace of the caller's main thread, as stat(2) does. The kernel reuses the
+// numbers, so compare them only with those of a namespace that is held open.
+func (p *Peer) NetworkNamespace() (device, inode uint64, err error) {
+	fd, err := p.handle("ns/net", 0)
+	if err != nil {
+		return 0, 0, err
+	}
+	defer unix.Close(fd)
+	id, err := statID(fd, "", unix.AT_EMPTY_PATH)
+	if err != nil {
+		return 0, 0, p.procError("looking at its network namespace", err)
+	}
+	return unix.Mkdev(id.major, id.minor), id.inode, nil
+}
+
 // Close releases the descriptors. Later calls fail with ErrPeerChanged.
 func (p *Peer) Close() error {
 	p.mu.Lock()

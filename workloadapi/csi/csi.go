@@ -17,6 +17,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"os"
@@ -31,6 +32,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/workloadapi"
 )
 
@@ -46,7 +48,7 @@ const (
 	staticVersion   = "1.0.0" // the CSI version reported to the kubelet, which checks the major number
 )
 
-// Config of a Driver. All but Log, Forget and Version are required.
+// Config of a Driver. All but Log, Forget, Version and Capture are required.
 type Config struct {
 	Socket          string // of the driver; the kubelet finds it under the same path
 	RegistrationDir string // the kubelet's, watched by it
@@ -59,6 +61,9 @@ type Config struct {
 	Forget          func(key string)    // makes the source drop its state for a volume that is gone
 	API             *workloadapi.Server // serves the volumes' sockets
 	Log             *slog.Logger
+	// Capture serves the socket of a volume for the mesh, by which the pod has its connections captured. If it is nil,
+	// such volumes are refused.
+	Capture func(path, podUID, podName string) (io.Closer, error)
 }
 
 // Driver serves the kubelet.
@@ -299,7 +304,7 @@ func (d *Driver) restore() error {
 	return nil
 }
 
-// serve makes the folder of a volume and opens its socket.
+// serve makes the folder of a volume and opens its sockets.
 func (d *Driver) serve(v *volume) error {
 	name := nameOf(v.ID)
 	if err := d.dir.make(name); err != nil {
@@ -312,6 +317,18 @@ func (d *Driver) serve(v *volume) error {
 	}
 	if err := d.step("folder"); err != nil {
 		return err
+	}
+	if v.Mesh {
+		if d.cfg.Capture == nil {
+			return fmt.Errorf("%w: volume attribute %s: this agent captures no connections",
+				identity.ErrInvalid, mesh.VolumeAttribute)
+		}
+		var err error
+		v.capture, err = d.cfg.Capture(filepath.Join(d.dir.volume(name), mesh.CaptureSocket), v.Pod.UID,
+			v.Pod.Namespace+"/"+v.Pod.Name)
+		if err != nil {
+			return err
+		}
 	}
 	socket, err := d.cfg.API.Open(filepath.Join(d.dir.volume(name), socketName), os.FileMode(0o777),
 		v.Pod.Namespace+"/"+v.Pod.Name+" "+v.ID, v.attest)

@@ -52,7 +52,7 @@ func FuzzPublish(f *testing.F) {
 				t.Errorf("%+v", j)
 			}
 		}
-		data, err := json.Marshal(record{recordVersion, *got})
+		data, err := json.Marshal(record{got.version(), *got})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh"
 )
 
 // The keys that the kubelet adds to a volume's context, besides the pod's own attributes.
@@ -106,7 +107,8 @@ type wanted struct {
 	Files  bool      `json:"files"`
 	JWTs   []jwtFile `json:"jwts"`
 	Wait   bool      `json:"wait"`
-	Group  *int      `json:"group"` // of the files: the pod's fsGroup
+	Group  *int      `json:"group"`          // of the files: the pod's fsGroup
+	Mesh   bool      `json:"mesh,omitempty"` // it also has mesh.CaptureSocket
 }
 
 func (w *wanted) place() place { return place{podUID: w.Pod.UID, volume: w.Volume} }
@@ -120,7 +122,7 @@ func (w *wanted) same(o *wanted) bool {
 		return *g
 	}
 	return w.ID == o.ID && w.Pod == o.Pod && w.Volume == o.Volume && w.Files == o.Files && w.Wait == o.Wait &&
-		group(w.Group) == group(o.Group) && slices.Equal(w.JWTs, o.JWTs)
+		w.Mesh == o.Mesh && group(w.Group) == group(o.Group) && slices.Equal(w.JWTs, o.JWTs)
 }
 
 // validate applies the checks for a request to a volume that was read from a record.
@@ -278,6 +280,8 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 			w.Files, err = flag(key, value)
 		case waitAttribute:
 			w.Wait, err = flag(key, value)
+		case mesh.VolumeAttribute:
+			w.Mesh, err = flag(key, value)
 		case jwtAttribute:
 			w.JWTs, err = parseJWTs(value)
 		default:

@@ -86,7 +86,7 @@ func TestUnpublishAfterRestart(t *testing.T) {
 	// Its record is unreadable, as after the rollback of a newer version.
 	path := filepath.Join(w.dir, "v", "records", nameOf(r.VolumeId)+".json")
 	data := must(os.ReadFile(path))
-	newer := strings.Replace(string(data), `"version":1`, `"version":2`, 1)
+	newer := strings.Replace(string(data), `"version":1`, `"version":3`, 1)
 	if newer == string(data) {
 		t.Fatal("no version in the record")
 	}
@@ -95,7 +95,7 @@ func TestUnpublishAfterRestart(t *testing.T) {
 	}
 	n = w.start()
 	eventually(t, "the record is told about", func() bool {
-		return strings.Contains(w.log.String(), "it has version 2")
+		return strings.Contains(w.log.String(), "it has version 3")
 	})
 	if _, err := os.Stat(n.folder(r)); err != nil || w.mounts.count() != 1 {
 		t.Fatalf("a pod's folder was taken away: %v", err)

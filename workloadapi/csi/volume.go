@@ -24,9 +24,10 @@ import (
 // volume is a volume that the driver serves.
 type volume struct {
 	wanted
-	key    string // attestor.Workload.Key
-	socket io.Closer
-	files  *keeper // nil without files
+	key     string // attestor.Workload.Key
+	socket  io.Closer
+	capture io.Closer // nil unless Mesh
+	files   *keeper   // nil without files
 
 	mu           sync.Mutex
 	stopPrefetch func() // stops Driver.prefetchIdentity; nil: not started
@@ -61,7 +62,7 @@ func (v *volume) setToken(token []byte) {
 	}
 }
 
-// close ends the socket and the files' renewal, and wipes the token. It may be called again.
+// close ends the sockets and the files' renewal, and wipes the token. It may be called again.
 func (v *volume) close() error {
 	v.mu.Lock()
 	v.closed = true
@@ -75,16 +76,19 @@ func (v *volume) close() error {
 	if v.files != nil {
 		v.files.stop()
 	}
-	if v.socket == nil {
-		return nil
+	var errs []error
+	for _, socket := range []io.Closer{v.capture, v.socket} {
+		if socket != nil {
+			errs = append(errs, socket.Close())
+		}
 	}
-	return v.socket.Close()
+	return errors.Join(errs...)
 }
 
 // folder holds the volumes, on a tmpfs:
 //
 //	lock            held while an agent runs
-//	volumes/HEX/    what a pod sees: agent.sock, and files
+//	volumes/HEX/    what a pod sees: agent.sock, capture.sock for the mesh, and files
 //	records/HEX.json  the volume's pod and attributes
 //
 // HEX is a hash of the volume ID. A record is written before its folder is made and removed after it: a folder without
@@ -93,6 +97,7 @@ type folder struct{ path string }
 
 const (
 	recordVersion = 1
+	meshVersion   = 2 // only of volumes for the mesh, so that the first release reads all others
 	maxRecord     = 64 << 10
 	socketName    = "agent.sock"
 	maxDirBytes   = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path, so that socket addresses fit
@@ -102,6 +107,13 @@ const (
 type record struct {
 	Version int `json:"version"`
 	wanted
+}
+
+func (w *wanted) version() int {
+	if w.Mesh {
+		return meshVersion
+	}
+	return recordVersion
 }
 
 func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
@@ -163,7 +175,7 @@ func nameOf(id string) string {
 
 // write writes a volume's record.
 func (d *folder) write(w *wanted) error {
-	data, err := json.Marshal(record{recordVersion, *w})
+	data, err := json.Marshal(record{w.version(), *w})
 	if err == nil {
 		err = durable.WriteFile(d.recordFile(nameOf(w.ID)), data, 0o600)
 	}
@@ -179,14 +191,14 @@ func parseRecord(data []byte) (*wanted, error) {
 	d := json.NewDecoder(bytes.NewReader(data))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&r); err != nil {
-		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, recordVersion), err))
+		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, meshVersion), err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return nil, fmt.Errorf("%w: there is more after its end", identity.ErrInvalid)
 	}
-	if r.Version != recordVersion {
+	if r.Version != r.version() {
 		return nil, fmt.Errorf("%w: %w",
-			identity.ErrInvalid, cmp.Or(durable.Newer(data, recordVersion), fmt.Errorf("it has version %d", r.Version)))
+			identity.ErrInvalid, cmp.Or(durable.Newer(data, meshVersion), fmt.Errorf("it has version %d", r.Version)))
 	}
 	if err := r.validate(); err != nil {
 		return nil, err

@@ -1,0 +1,238 @@
+package capture
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/mesh"
+)
+
+const (
+	tableName = "countersign"
+	// plainInbound holds the skipped inbound ports and the probe port.
+	plainInbound, plainOutbound = "plain_inbound", "plain_outbound"
+	// proxyMark is the bit of a connection's mark that says that it is the proxy's. A packet has no user ID when it
+	// arrives, or when its socket has been closed.
+	proxyMark = 1 << 20
+
+	loopbackIndex = 1 // in every namespace
+	statusDNAT    = 1 << 5
+	flagSYN       = 0x02
+	flagRST       = 0x04
+	flagACK       = 0x10
+)
+
+// step is a test or an action. A rule ends at its first test that fails.
+type step = []expr.Any
+
+type chain struct {
+	name     string
+	kind     nftables.ChainType
+	hook     *nftables.ChainHook
+	priority *nftables.ChainPriority
+	rules    [][]step // each applies only to TCP
+}
+
+// chains returns the rules. The first two chains redirect, and see only the first packet of a connection. The guards
+// see every packet afterwards, and stop TCP that was not redirected: untracked, invalid, older than the rules, or in
+// the tracking entry of an earlier connection.
+//
+// The subflows of Multipath TCP are TCP, so each is redirected. The proxy must not listen with it, because such a
+// socket does not tell its original destination. UDP, SCTP and forwarded packets are left alone.
+func chains(r *request) []chain {
+	var (
+		accept = step{&expr.Verdict{Kind: expr.VerdictAccept}}
+		drop   = step{&expr.Verdict{Kind: expr.VerdictDrop}}
+		reset  = step{&expr.Reject{Type: unix.NFT_REJECT_TCP_RST}}
+
+		proxy      = is(meta(expr.MetaKeySKUID), native(r.UID))
+		program    = isNot(meta(expr.MetaKeySKUID), native(r.UID))
+		toLoopback = is(meta(expr.MetaKeyOIF), native(loopbackIndex))
+		redirected = hasBit(expr.CtKeySTATUS, statusDNAT)
+		invalid    = hasBit(expr.CtKeySTATE, expr.CtStateBitINVALID)
+		marked     = hasBit(expr.CtKeyMARK, proxyMark)
+		isReply    = is(&expr.Ct{Register: 1, Key: expr.CtKeyDIRECTION}, []byte{1})
+		opens      = hasFlags(flagSYN|flagACK, flagSYN)
+		answers    = hasFlags(flagSYN|flagACK, flagSYN|flagACK)
+		from, to   = tcpField(0, 2), tcpField(2, 2)
+	)
+	var tests, loops [][]step
+	for _, addr := range loopbacks() {
+		family, source, destination := addressFields(addr)
+		tests = append(tests,
+			[]step{proxy, family, is(destination, addr.AsSlice()), is(to, port(mesh.CapturedPort)), redirect(r.Outbound)})
+		// Apart from the test, the proxy must never be redirected to itself.
+		loops = append(loops,
+			[]step{opens, proxy, redirected, family, isNot(source, addr.AsSlice()), is(to, port(r.Outbound)), reset})
+	}
+	return []chain{
+		{"outbound", nftables.ChainTypeNAT, nftables.ChainHookOutput, nftables.ChainPriorityNATDest,
+			append(tests, [][]step{
+				{proxy, accept},
+				{toLoopback, accept}, // localhost, and the pod's own addresses
+				{in(to, plainOutbound), accept},
+				{redirect(r.Outbound)},
+			}...)},
+		{"inbound", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityNATDest, [][]step{
+			{in(to, plainInbound), accept},
+			{is(&expr.Fib{Register: 1, FlagDADDR: true, ResultADDRTYPE: true}, native(unix.RTN_LOCAL)),
+				redirect(r.Inbound)},
+		}},
+		{"guard_outbound", nftables.ChainTypeFilter, nftables.ChainHookOutput, nftables.ChainPriorityFilter,
+			append(loops, [][]step{
+				// A program that takes the port of a dead proxy does not get its connections.
+				{answers, program, redirected, is(from, port(r.Inbound)), drop},
+				{answers, program, redirected, is(from, port(r.Outbound)), drop},
+				{redirected, accept},
+				// Untranslated, this would find no socket, and the reset in answer would end a healthy connection.
+				{invalid, is(from, port(r.Outbound)), drop},
+				{toLoopback, accept},
+				{in(to, plainOutbound), accept},
+				{proxy, setMark(proxyMark)},
+				{proxy, accept},
+				{opens, reset},
+				{marked, accept},
+				{isReply, in(from, plainInbound), accept},
+				{hasFlags(flagRST, flagRST), accept},
+				{invalid, drop},
+				{reset},
+			}...)},
+		{"guard_inbound", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter, [][]step{
+			{is(meta(expr.MetaKeyIIF), native(loopbackIndex)), accept},
+			{redirected, accept},
+			{in(to, plainInbound), accept},
+			{invalid, drop}, // it may be a stray packet of a healthy connection, which a reset would end
+			{opens, reset},
+			{marked, accept},
+			{isReply, in(from, plainOutbound), accept},
+			{reset},
+		}},
+	}
+}
+
+// writeRules creates or replaces the rules in the thread's namespace, in one transaction.
+//
+// An empty chain is named after the pod, and the transaction fails in a table without it. So the namespace itself
+// remembers its owner: across restarts of the agent, and no longer than it exists.
+func writeRules(r *request, podUID string) error {
+	table := &nftables.Table{Family: nftables.TableFamilyINet, Name: tableName}
+	owner := &nftables.Chain{Table: table, Name: "pod_" + podUID}
+	err := commit(r, table, func(c *nftables.Conn) {
+		c.CreateTable(table)
+		c.AddChain(owner)
+	})
+	if errors.Is(err, unix.EEXIST) {
+		// The chains stay hooked. A packet could slip between an old chain and a new one.
+		err = commit(r, table, func(c *nftables.Conn) {
+			c.FlushChain(owner)
+			c.FlushTable(table)
+		})
+		if errors.Is(err, unix.ENOENT) {
+			return errors.New("the network namespace has been captured for another pod")
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("writing the nftables rules: %.200v: the node's kernel needs nf_tables for the family inet, "+
+			"with nft_chain_nat, nft_redir, nft_ct, nft_fib_inet and nft_reject_inet", err)
+	}
+	return nil
+}
+
+func commit(r *request, table *nftables.Table, begin func(*nftables.Conn)) error {
+	c := &nftables.Conn{} // Flush opens a socket on this thread, and closes it
+	begin(c)
+	for i, s := range []struct {
+		name  string
+		ports []uint16
+	}{{plainInbound, append(slices.Clone(r.SkipInbound), r.Probe)}, {plainOutbound, r.SkipOutbound}} {
+		// Without an ID, the library would take one from a counter that it does not lock.
+		set := &nftables.Set{Table: table, ID: uint32(i + 1), Name: s.name, KeyType: nftables.TypeInetService}
+		if err := c.AddSet(set, nil); err != nil {
+			return err
+		}
+		c.FlushSet(set)
+		var elements []nftables.SetElement
+		for _, p := range slices.Compact(slices.Sorted(slices.Values(s.ports))) {
+			elements = append(elements, nftables.SetElement{Key: port(p)})
+		}
+		if len(elements) > 0 {
+			if err := c.SetAddElements(set, elements); err != nil {
+				return err
+			}
+		}
+	}
+	tcp := is(meta(expr.MetaKeyL4PROTO), []byte{unix.IPPROTO_TCP})
+	for _, ch := range chains(r) {
+		added := c.AddChain(&nftables.Chain{
+			Table: table, Name: ch.name, Type: ch.kind, Hooknum: ch.hook, Priority: ch.priority,
+		})
+		for _, rule := range ch.rules {
+			c.AddRule(&nftables.Rule{Table: table, Chain: added, Exprs: slices.Concat(tcp, slices.Concat(rule...))})
+		}
+	}
+	return c.Flush()
+}
+
+// The functions below build steps. Every value passes through register 1.
+
+func native(n uint32) []byte { return binary.NativeEndian.AppendUint32(nil, n) }
+func port(p uint16) []byte   { return binary.BigEndian.AppendUint16(nil, p) }
+
+func meta(key expr.MetaKey) expr.Any { return &expr.Meta{Register: 1, Key: key} }
+
+func tcpField(offset, size uint32) expr.Any {
+	return &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: offset, Len: size}
+}
+
+// addressFields returns the test for addr's family, and the addresses in that family's header.
+func addressFields(addr netip.Addr) (family step, source, destination expr.Any) {
+	number, offset, size := byte(unix.NFPROTO_IPV4), uint32(12), uint32(4)
+	if addr.Is6() {
+		number, offset, size = unix.NFPROTO_IPV6, 8, 16
+	}
+	return is(meta(expr.MetaKeyNFPROTO), []byte{number}),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: size},
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset + size, Len: size}
+}
+
+func is(load expr.Any, value []byte) step {
+	return step{load, &expr.Cmp{Register: 1, Op: expr.CmpOpEq, Data: value}}
+}
+
+func isNot(load expr.Any, value []byte) step {
+	return step{load, &expr.Cmp{Register: 1, Op: expr.CmpOpNeq, Data: value}}
+}
+
+func in(load expr.Any, set string) step {
+	return step{load, &expr.Lookup{SourceRegister: 1, SetName: set}}
+}
+
+func bitwise(and, xor []byte) expr.Any {
+	return &expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: uint32(len(and)), Mask: and, Xor: xor}
+}
+
+func hasBit(key expr.CtKey, bit uint32) step {
+	return append(step{&expr.Ct{Register: 1, Key: key}}, isNot(bitwise(native(bit), native(0)), native(0))...)
+}
+
+func hasFlags(mask, want byte) step {
+	return append(step{tcpField(13, 1)}, is(bitwise([]byte{mask}, []byte{0}), []byte{want})...)
+}
+
+func setMark(bit uint32) step {
+	return step{
+		&expr.Ct{Register: 1, Key: expr.CtKeyMARK}, bitwise(native(^bit), native(bit)),
+		&expr.Ct{Register: 1, Key: expr.CtKeyMARK, SourceRegister: true},
+	}
+}
+
+func redirect(to uint16) step {
+	return step{&expr.Immediate{Register: 1, Data: port(to)}, &expr.Redir{RegisterProtoMin: 1}}
+}
