@@ -1,12 +1,151 @@
-// Package probe carries out the kubelet's probes and hooks.
+// Package probe carries out the kubelet's probes and HTTP hooks from inside a pod, because the kubelet has no SVID and
+// could not pass the proxy. Each goes to the pod's own address, as the kubelet's would.
+//
+// Anybody on the network can call the handler. It takes only the choice of a listed probe from a request, and reveals
+// only that probe's verdict.
 package probe
 
 import (
+	"context"
+	"crypto/sha256"
+	"crypto/subtle"
+	"fmt"
 	"net/http"
 	"net/netip"
+	"strings"
+	"sync"
+	"time"
 
 	"countersign.io/countersign/mesh"
 )
 
-// Handler serves the probes, each at its path At.
-func Handler(probes []mesh.Probe, podIP netip.Addr) (http.Handler, error) { return http.NotFoundHandler(), nil }
+// reuse is how long after its start a run answers further requests. It is below the kubelet's shortest period, one
+// second, so the kubelet alone does not see a result twice.
+const reuse = 500 * time.Millisecond
+
+// check returns nil for success. Its error is shown to anybody, so it must hold nothing that the program sent but a
+// status.
+type check func(context.Context) error
+
+type route struct {
+	at [sha256.Size]byte // a hook's path is a secret
+	http.Handler
+}
+
+type routes []route
+
+// Handler serves each probe at its path At: 200 for success, else 503 and a short reason. A probe without Timeout is a
+// hook. The handler starts nothing until it is called.
+func Handler(probes []mesh.Probe, podIP netip.Addr) (http.Handler, error) {
+	if len(probes) > 0 && (!podIP.IsValid() || podIP.IsUnspecified()) {
+		return nil, fmt.Errorf("the probes need the pod's address: set %s from status.podIP", mesh.EnvPodIP)
+	}
+	var all routes
+	seen := map[string]bool{}
+	for i, p := range probes {
+		if !strings.HasPrefix(p.At, "/probe/") || seen[p.At] || p.Port == 0 || p.Timeout < 0 {
+			return nil, fmt.Errorf("probe %d: want a path of its own below /probe/, a port, and no negative timeout", i+1)
+		}
+		seen[p.At] = true
+		c, err := newCheck(p, netip.AddrPortFrom(podIP.Unmap(), p.Port))
+		if err != nil {
+			return nil, fmt.Errorf("probe %d: %w", i+1, err)
+		}
+		var h http.Handler = &shared{check: c, timeout: time.Duration(p.Timeout) * time.Second}
+		if isHook(p) {
+			h = &hook{check: c, turn: make(chan struct{}, 1)}
+		}
+		all = append(all, route{sha256.Sum256([]byte(p.At)), h})
+	}
+	return all, nil
+}
+
+func isHook(p mesh.Probe) bool { return p.Timeout == 0 }
+
+func (all routes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	at := sha256.Sum256([]byte(r.URL.Path))
+	for _, route := range all {
+		if subtle.ConstantTimeCompare(at[:], route.at[:]) == 1 && r.Method == http.MethodGet {
+			// The kubelet decides how long it waits, not the limits of the server around this handler.
+			_ = http.NewResponseController(w).SetWriteDeadline(time.Time{})
+			// On a reused connection, the kubelet's client would repeat a hook that failed.
+			w.Header().Set("Connection", "close")
+			route.ServeHTTP(w, r)
+			return
+		}
+	}
+	http.NotFound(w, r)
+}
+
+// shared is a probe whose callers share its runs. So a stranger can neither keep the kubelet from its answer nor make
+// the program answer more than twice a second.
+type shared struct {
+	check   check
+	timeout time.Duration
+
+	mu   sync.Mutex
+	last *run
+}
+
+type run struct {
+	started time.Time
+	done    chan struct{}
+	err     error // set before done is closed
+}
+
+func (s *shared) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	current := s.join()
+	select {
+	case <-r.Context().Done():
+		panic(http.ErrAbortHandler) // returning would answer 200
+	case <-current.done:
+	}
+	if current.err != nil {
+		http.Error(w, current.err.Error(), http.StatusServiceUnavailable)
+	}
+}
+
+// join returns the run that is under way or recent, or starts one.
+func (s *shared) join() *run {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.last != nil {
+		select {
+		case <-s.last.done:
+			if time.Since(s.last.started) < reuse {
+				return s.last
+			}
+		default:
+			return s.last
+		}
+	}
+	next := &run{started: time.Now(), done: make(chan struct{})}
+	s.last = next
+	go func() {
+		// Not the caller's context: by leaving, a stranger would fail the kubelet's probe.
+		ctx, cancel := context.WithTimeout(context.Background(), s.timeout)
+		defer cancel()
+		next.err = s.check(ctx)
+		close(next.done)
+	}()
+	return next
+}
+
+// hook runs once for each call, one call at a time, and for as long as its caller waits.
+type hook struct {
+	check check
+	turn  chan struct{}
+}
+
+func (h *hook) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
+	select {
+	case h.turn <- struct{}{}:
+		defer func() { <-h.turn }()
+		if h.check(r.Context()) == nil {
+			return
+		}
+	case <-r.Context().Done():
+	}
+	// The kubelet takes any status as a hook's success. Only a broken connection tells it of a failure.
+	panic(http.ErrAbortHandler)
+}

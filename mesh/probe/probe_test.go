@@ -1,0 +1,253 @@
+package probe
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	healthserver "google.golang.org/grpc/health"
+	health "google.golang.org/grpc/health/grpc_health_v1"
+
+	"countersign.io/countersign/mesh"
+)
+
+const secret = "s3cret"
+
+var podIP = netip.MustParseAddr("127.0.0.1")
+
+func portOf(l net.Listener) uint16 { return uint16(l.Addr().(*net.TCPAddr).Port) }
+
+func serve(t *testing.T, start func(http.Handler) *httptest.Server, h http.HandlerFunc) uint16 {
+	s := start(h)
+	t.Cleanup(s.Close)
+	return portOf(s.Listener)
+}
+
+// closedPort is the local port of a connection, so that nothing else can listen there.
+func closedPort(t *testing.T, open uint16) uint16 {
+	c, err := dial(t.Context(), netip.AddrPortFrom(podIP, open))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { c.Close() })
+	return uint16(c.LocalAddr().(*net.TCPAddr).Port)
+}
+
+// ask returns "STATUS body", or "broken".
+func ask(t *testing.T, p mesh.Probe, method, path string) string {
+	t.Helper()
+	p.At = "/probe/a"
+	h, err := Handler([]mesh.Probe{p}, podIP)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := httptest.NewServer(h)
+	defer s.Close()
+	r, _ := http.NewRequest(method, s.URL+path, nil)
+	r.Header.Set("Stranger", "yes")
+	response, err := s.Client().Do(r)
+	if err != nil {
+		return "broken"
+	}
+	defer response.Body.Close()
+	body, _ := io.ReadAll(response.Body)
+	return fmt.Sprintf("%d %s", response.StatusCode, body)
+}
+
+func TestVerdicts(t *testing.T) {
+	unlisted := serve(t, httptest.NewServer, func(http.ResponseWriter, *http.Request) {
+		t.Error("a redirect to another port was followed")
+	})
+	program := func(w http.ResponseWriter, r *http.Request) {
+		switch r.URL.Path {
+		case "/bad":
+			w.WriteHeader(500)
+		case "/moved":
+			http.Redirect(w, r, "/bad", http.StatusFound)
+		case "/loop":
+			http.Redirect(w, r, "/loop?"+secret, http.StatusFound)
+		case "/port":
+			http.Redirect(w, r, fmt.Sprintf("http://%s:%d/", podIP, unlisted), http.StatusFound)
+		case "/host":
+			http.Redirect(w, r, "//"+strings.Replace(r.Host, "127.0.0.1", "localhost", 1)+"/bad", http.StatusFound)
+		case "/cut":
+			w.Header().Set("Content-Length", "100")
+		}
+		io.WriteString(w, secret)
+	}
+	plain, secure := serve(t, httptest.NewServer, program), serve(t, httptest.NewTLSServer, program)
+	closed := closedPort(t, plain)
+
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	rpc, states := grpc.NewServer(), healthserver.NewServer()
+	states.SetServingStatus("down", health.HealthCheckResponse_NOT_SERVING)
+	health.RegisterHealthServer(rpc, states)
+	go rpc.Serve(l)
+	defer rpc.Stop()
+
+	const probe, hook = 20, 0
+	for _, c := range []struct {
+		kind    string
+		port    uint16
+		path    string
+		timeout int32
+		want    string
+	}{
+		{"http", plain, "", probe, "200 "},
+		{"http", plain, "bad", probe, "503 the program answered with status 500"},
+		{"http", plain, "/moved", probe, "status 500"},
+		{"http", plain, "/loop", probe, "503 the connection"},
+		{"http", plain, "/port", probe, "200 "},
+		{"http", plain, "/host", probe, "200 "},
+		{"http", plain, "/cut", probe, "503 the connection"},
+		{"http", plain, "/%zz", probe, "200 "},
+		{"http", closed, "/?" + secret, probe, "503 nothing listens"},
+		{"https", secure, "/", probe, "200 "},
+		{"https", secure, "/bad", probe, "status 500"},
+		{"https", plain, "/", probe, "503 the connection"},
+		{"tcp", plain, "", probe, "200 "},
+		{"tcp", closed, "", probe, "503 nothing listens"},
+		{"grpc", portOf(l), "", probe, "200 "},
+		{"grpc", portOf(l), "down", probe, "503 the program's gRPC health is NOT_SERVING"},
+		{"grpc", portOf(l), secret, probe, "NotFound"},
+		{"grpc", closed, "", probe, "Unavailable"},
+		{"http", plain, "/bad", hook, "200 "},
+		{"https", plain, "/", hook, "200 "},
+		{"http", closed, "/", hook, "broken"},
+	} {
+		got := ask(t, mesh.Probe{Kind: c.kind, Port: c.port, Path: c.path, Timeout: c.timeout}, "GET", "/probe/a")
+		if !strings.Contains(got, c.want) || strings.Contains(got, secret) {
+			t.Errorf("%+v: %q", c, got)
+		}
+	}
+}
+
+func TestWhatTheProgramReceives(t *testing.T) {
+	seen := make(chan string, 10)
+	port := serve(t, httptest.NewServer, func(_ http.ResponseWriter, r *http.Request) {
+		host, _, _ := strings.Cut(r.Host, ":")
+		seen <- fmt.Sprint(r.Method, " ", host, r.RequestURI, " ", r.Header)
+	})
+	for want, headers := range map[string][][]string{
+		"GET 127.0.0.1/up?a=1 map[Accept:[*/*] Connection:[close] User-Agent:[" + probeAgent + "]]": nil,
+		"GET web/up?a=1 map[Connection:[close] X:[1 2]]": {
+			{"host", "web"}, {"Accept", ""}, {"User-Agent", ""}, {"x", "1"}, {"X", "2"},
+		},
+	} {
+		p := mesh.Probe{Kind: "http", Port: port, Path: "/up?a=1", Headers: headers, Timeout: 20}
+		if got := ask(t, p, "GET", "/probe/a?b=2") + <-seen; got != "200 "+want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+	for _, r := range [][2]string{{"POST", "/probe/a"}, {"GET", "/probe/"}, {"GET", "/probe/a/b"}, {"GET", "/probe/A"}} {
+		if got := ask(t, mesh.Probe{Kind: "http", Port: port}, r[0], r[1]); got[:3] != "404" || len(seen) > 0 {
+			t.Errorf("%s: %s", r, got)
+		}
+	}
+}
+
+func TestBadProbes(t *testing.T) {
+	at, good := "/probe/"+secret, mesh.Probe{At: "/probe/" + secret, Kind: "tcp", Port: 1}
+	for name, probes := range map[string][]mesh.Probe{
+		"twice":   {good, good},
+		"path":    {{At: "/" + secret, Kind: "tcp", Port: 1}},
+		"kind":    {{At: at, Kind: "exec", Port: 1}},
+		"port":    {{At: at, Kind: "tcp"}},
+		"timeout": {{At: at, Kind: "tcp", Port: 1, Timeout: -1}},
+		"header":  {{At: at, Kind: "http", Port: 1, Headers: [][]string{{secret}}}},
+	} {
+		if _, err := Handler(probes, podIP); err == nil || strings.Contains(err.Error(), secret) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	if _, err := Handler([]mesh.Probe{good}, netip.Addr{}); err == nil {
+		t.Error("a probe without the pod's address")
+	}
+	if _, err := Handler(nil, netip.Addr{}); err != nil {
+		t.Error(err)
+	}
+}
+
+// call returns the status, or 0 for a broken connection.
+func call(ctx context.Context, h http.Handler) (status int) {
+	defer func() {
+		if r := recover(); r != nil && r != http.ErrAbortHandler {
+			panic(r)
+		}
+	}()
+	w := httptest.NewRecorder()
+	h.ServeHTTP(w, httptest.NewRequestWithContext(ctx, "GET", "/", nil))
+	return w.Code
+}
+
+func TestCallersShareRuns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var runs atomic.Int32
+		verdict := make(chan error)
+		s := &shared{timeout: time.Minute, check: func(ctx context.Context) error {
+			runs.Add(1)
+			select {
+			case err := <-verdict:
+				return err
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		}}
+		gone, cancel := context.WithCancel(t.Context())
+		cancel()
+		if got := call(gone, s); got != 0 {
+			t.Errorf("a caller that left got %d", got)
+		}
+		var wg sync.WaitGroup
+		for range 50 {
+			wg.Go(func() {
+				if got := call(t.Context(), s); got != 200 {
+					t.Errorf("a caller that stayed got %d", got)
+				}
+			})
+		}
+		synctest.Wait()
+		verdict <- nil
+		wg.Wait()
+		if got := call(t.Context(), s); got != 200 || runs.Load() != 1 {
+			t.Errorf("%d after %d runs", got, runs.Load())
+		}
+		time.Sleep(reuse)
+		if got := call(t.Context(), s); got != 503 || runs.Load() != 2 {
+			t.Errorf("a program that hangs: %d after %d runs", got, runs.Load())
+		}
+	})
+}
+
+func TestHookLastsAsLongAsItsCaller(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := &hook{turn: make(chan struct{}, 1), check: func(ctx context.Context) error {
+			select {
+			case <-time.After(time.Hour):
+				return nil
+			case <-ctx.Done():
+				return errors.New("ended")
+			}
+		}}
+		brief, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		if first, second := call(brief, h), call(t.Context(), h); first != 0 || second != 200 {
+			t.Errorf("%d, then %d", first, second)
+		}
+	})
+}
