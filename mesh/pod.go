@@ -13,7 +13,7 @@ import (
 // DefaultPort is the first of the proxy's three ports.
 const DefaultPort = 4810
 
-// maxListed bounds each list of a Pod.
+// maxListed bounds each list of a Pod but its probes.
 const maxListed = 256
 
 // The protocols that a pod can name for its ports.
@@ -61,12 +61,26 @@ func (p *Pod) Encode() string {
 
 // DecodePod is the inverse of Encode. It ignores the fields of later releases.
 func DecodePod(text string) (*Pod, error) {
-	var p Pod
-	if err := json.Unmarshal([]byte(text), &p); err != nil {
+	var raw struct {
+		Pod
+		Outside []*Outside `json:"outside"` // as a value, null would become the entry that allows everything
+	}
+	err := json.Unmarshal([]byte(text), &raw)
+	p := raw.Pod
+	switch {
+	case err != nil:
+	case max(len(p.SkipInbound), len(p.SkipOutbound), len(p.Protocols), len(raw.Outside)) > maxListed:
+		err = fmt.Errorf("a list has more than %d items", maxListed)
+	case slices.Contains(raw.Outside, nil) || slices.Contains(p.SkipInbound, 0) || slices.Contains(p.SkipOutbound, 0):
+		err = errors.New("a list has an empty item")
+	default:
+		err = checkProxyPort(p.Port)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("reading the pod's mesh settings: %w", err)
 	}
-	if err := checkProxyPort(p.Port); err != nil {
-		return nil, fmt.Errorf("reading the pod's mesh settings: %w", err)
+	for _, o := range raw.Outside {
+		p.Outside = append(p.Outside, *o)
 	}
 	return &p, nil
 }
@@ -159,7 +173,8 @@ type Outside struct {
 
 // Matches takes the address that was dialled, and the Services that it belongs to.
 func (o Outside) Matches(to netip.AddrPort, services []Service) bool {
-	return (o.Port == 0 || o.Port == to.Port()) && (!o.Range.IsValid() || o.Range.Contains(to.Addr().Unmap())) &&
+	addr := to.Addr().Unmap().WithZone("")
+	return (o.Port == 0 || o.Port == to.Port()) && (!o.Range.IsValid() || o.Range.Contains(addr)) &&
 		(o.Service == Service{} || slices.Contains(services, o.Service))
 }
 
@@ -176,11 +191,14 @@ func (o *Outside) UnmarshalText(text []byte) (err error) {
 	if addr, addrErr := netip.ParseAddr(host); addrErr == nil && addr.Zone() == "" {
 		o.Range = netip.PrefixFrom(addr.Unmap(), addr.Unmap().BitLen())
 	} else if prefix, prefixErr := netip.ParsePrefix(host); prefixErr == nil {
-		o.Range = prefix.Masked()
+		if o.Range = prefix.Masked(); o.Range.Addr().Is4In6() {
+			o.Range = netip.PrefixFrom(o.Range.Addr().Unmap(), o.Range.Bits()-96)
+		}
 	} else if host != "*" {
 		o.Service, err = ParseService(host)
 	}
-	if err != nil {
+	// Digits alone, such as 10.1, are a mistyped address.
+	if err != nil || strings.Trim(host, "0123456789") == "." {
 		return fmt.Errorf("%.140q: want SERVICE.NAMESPACE, an address, a range or *, each with an optional :PORT, "+
 			"such as db.legacy, 10.1.0.0/16:5432 or *:443; the proxy sees no DNS names", text)
 	}
