@@ -38,6 +38,7 @@ type Kubernetes struct {
 	// the leader follows WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says
 	// whom that trusts)
 	Resources bool `yaml:"resources"`
+	Mesh      Mesh `yaml:"mesh"`
 }
 
 // Bundle is where the leader publishes the trust domain's bundle in the kube cluster.
@@ -75,6 +76,7 @@ func (k *Kubernetes) complete() {
 	def(&k.Bundle.ClusterTrustBundle, BundleAuto)
 	def(&k.JoinTokenPath, DefaultJoinTokenPath)
 	def(&k.Audience, DefaultAudience)
+	k.Mesh.complete()
 	if k.Namespace == "" {
 		if raw, err := os.ReadFile(namespaceFile); err == nil && len(raw) <= 64 {
 			k.Namespace = strings.TrimSpace(string(raw))
@@ -117,7 +119,8 @@ func isKubeAccount(s string) bool {
 func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	if k.Cluster == "" {
 		if k.StatefulSet != "" || k.Kubeconfig != "" || k.Namespace != "" || k.JoinTokenPath != "" ||
-			k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) || k.Resources {
+			k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) ||
+			k.Resources || k.Mesh.isSet() {
 			f.add("kubernetes.cluster is missing: the name under which the kube cluster is registered " +
 				"turns the others on")
 		}
@@ -138,6 +141,7 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 		f.add("kubernetes.audience %q: want at the most %d bytes", k.Audience, identity.MaxAudienceBytes)
 	}
 	k.Bundle.validate(f, k)
+	k.Mesh.validate(f, k.Namespace)
 	if !k.Forms() {
 		return
 	}

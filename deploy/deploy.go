@@ -98,6 +98,14 @@ func Warnings(o Options) (out []string) {
 		out = append(out, fmt.Sprintf("members.replicas is %d: so many survive no more losses than %d do, "+
 			"and there is one more that can fail: take %d or %d", n, n-1, n-1, n+1))
 	}
+	enabled := func(part string) bool {
+		v, _ := values[part].(map[string]any)
+		return v["enabled"] == true
+	}
+	if enabled("mesh") && !enabled("members") && !enabled("controller") {
+		out = append(out, "without members or controller.enabled, nothing here serves the mesh's webhook: "+
+			`pods get a proxy only by "countersign inject"`)
+	}
 	return out
 }
 

@@ -490,7 +490,7 @@ func TestSchemaIsWhole(t *testing.T) {
 		"members.config", "agent.config", "members.nodeSelector", "members.annotations", "controller.nodeSelector",
 		"controller.annotations", "agent.nodeSelector", "agent.annotations", "monitoring.labels", "global",
 		"members.labels", "members.serviceAccountAnnotations", "agent.labels", "agent.serviceAccountAnnotations",
-		"backup.volume",
+		"backup.volume", "mesh.gateway.service.annotations", "mesh.gateway.nodeSelector", "mesh.gateway.annotations",
 	}
 	var walk func(path string, schema, values map[string]any)
 	walk = func(path string, schema, values map[string]any) {
@@ -580,8 +580,11 @@ func FuzzValues(f *testing.F) {
 		"Role/countersign-controller", "RoleBinding/countersign-controller", "Deployment/countersign-controller",
 		"NetworkPolicy/countersign-controller",
 		"ClusterRole/countersign-agent", "ClusterRoleBinding/countersign-agent",
+		"Service/countersign-webhook", "MutatingWebhookConfiguration/countersign-mesh",
+		"ServiceAccount/countersign-gateway", "Service/countersign-gateway", "Deployment/countersign-gateway",
+		"PodDisruptionBudget/countersign-gateway", "NetworkPolicy/countersign-gateway",
 	}
-	for _, part := range []string{"members", "agent", "controller", "edits", "trust-domain"} {
+	for _, part := range []string{"members", "agent", "controller", "edits", "trust-domain", "webhook", "mesh-label"} {
 		known = append(known, "ValidatingAdmissionPolicy/countersign-"+part,
 			"ValidatingAdmissionPolicyBinding/countersign-"+part)
 	}

@@ -75,3 +75,13 @@ func (m *member) runControllers(ctx context.Context) {
 		Faults: &m.controlFaults, Log: m.log,
 	})
 }
+
+// startWebhook serves the mesh's webhook, if it is configured, until the member closes. The webhook needs nothing of
+// the cluster, and starts before it: its certificate should be published by the time that this member is ready, and
+// its Service sends it requests.
+func (m *member) startWebhook(ctx context.Context) {
+	if m.c.Kubernetes.Mesh.Listen != "" {
+		m.webhook = control.NewWebhook(m.c.Kubernetes, m.c.Name, m.log)
+		m.run(context.WithoutCancel(ctx), m.webhook.Run)
+	}
+}

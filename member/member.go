@@ -37,6 +37,7 @@ import (
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/member/public"
+	"countersign.io/countersign/mesh/webhook"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
@@ -68,6 +69,7 @@ type member struct {
 	server  *server.Server
 	public  *public.Ports
 	backups *backups.Schedule // nil: none are configured
+	webhook *webhook.Webhook  // nil: the mesh is off
 	closers []io.Closer
 
 	controlFaults    control.Faults
@@ -128,6 +130,7 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	m.run(ctx, func(ctx context.Context) error {
 		return health.Serve(ctx, m.health, m.ready, metricsHandler, m.healthWarnings)
 	})
+	m.startWebhook(ctx)
 	if err := m.open(ctx); err != nil {
 		return err
 	}
@@ -391,6 +394,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Issuing: server.Issuing{
 			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
 			X509PopRoots: m.popRoots, X509PopKubeCluster: c.X509Pop.KubeCluster,
+			MeshCluster: c.Kubernetes.MeshCluster(),
 		},
 		Disk: server.Disk{
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,

@@ -55,6 +55,9 @@ func (m *member) degraded() []string {
 	if s := tokenExpiryWarning("ca.upstream.vault", m.upstreamVault); s != "" {
 		out = append(out, s)
 	}
+	if m.webhook != nil {
+		out = append(out, m.webhook.Faults()...)
+	}
 	if m.backups == nil {
 		return out
 	}

@@ -17,6 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/meshinject"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/controller"
 	"countersign.io/countersign/deploy"
@@ -28,7 +29,7 @@ import (
 func controllerCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "controller", Short: "Follow custom resources of a Kubernetes cluster"}
 	a.flags(cmd)
-	var kubeconfig, cluster, lease string
+	var kubeconfig, cluster, lease, mesh string
 	var log config.Log
 	run := &cobra.Command{
 		Use:   "run",
@@ -49,6 +50,11 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 			conn := newRenewingConn(a, logger)
 			defer conn.Close()
 			klog.SetSlogLogger(logger) // the Kubernetes client logs through klog
+			stop, err := meshinject.StartWebhook(cmd.Context(), mesh, kubeconfig, lease, logger)
+			if err != nil {
+				return err
+			}
+			defer stop()
 			definitions, err := deploy.Definitions()
 			if err != nil {
 				return err
@@ -71,6 +77,7 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 	f.StringVar(&cluster, "cluster", "", "the name under which the Kubernetes cluster is registered")
 	f.StringVar(&lease, "leader-election", "",
 		"namespace of a Lease by which one of several controllers works at a time (default: there is but this one)")
+	f.StringVar(&mesh, "mesh", "", "serve the mesh's webhook too: a member's section kubernetes.mesh, as YAML or JSON")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
 	_ = run.MarkFlagRequired("cluster") // fails only for an undefined flag

@@ -151,6 +151,42 @@ agent:
   # containers that run before it, as in a pod, and with restartPolicy: Always beside it
   initContainers: []
 
+mesh:
+  # whether pods of namespaces with the label countersign.io/mesh get a proxy (docs/MESH.md); needs agent.csi.enabled and agent.hostPID
+  enabled: false
+  proxy:
+    # of the container that each pod gets, whose image is the agent's
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+      limits: {memory: 256Mi}
+    # names of Secrets that are added to each pod's imagePullSecrets, and must exist in the pod's own namespace
+    pullSecrets: []
+  webhook:
+    # in the pods that serve it; firewalls usually let the API server reach this one, because kubelets have it
+    port: 10250
+    # who reaches it: NetworkPolicyPeers that cover the API servers; [] is everybody
+    from: []
+  gateway:
+    # whether other clusters can call exported services
+    enabled: false
+    replicas: 2
+    service:
+      # LoadBalancer, NodePort or ClusterIP; its port is 8443
+      type: LoadBalancer
+      # 0: any
+      nodePort: 0
+      # address ranges of the other clusters; [] is everybody
+      loadBalancerSourceRanges: []
+      # such as those that ask for an internal load balancer, which must not end TLS
+      annotations: {}
+    resources:
+      requests: {cpu: 20m, memory: 32Mi}
+      limits: {memory: 256Mi}
+    nodeSelector: {}
+    tolerations: []
+    # of the pods
+    annotations: {}
+
 networkPolicy:
   enabled: true
   # who reaches the members' port 8443 beside members and agents: NetworkPolicyPeers. The default is every pod of this cluster, for
@@ -163,7 +199,8 @@ networkPolicy:
 openshift: false
 
 # Admission policies by which the API server refuses a second installation of the same parts, which would break the first,
-# a change of trustDomain, and edits of a WorkloadIdentity that would take from pods the ID that they have.
+# a change of trustDomain, edits of a WorkloadIdentity that would take from pods the ID that they have, a mistyped label
+# countersign.io/mesh, and any change that the mesh's webhook makes to its own configuration beyond the certificates.
 guard: true
 
 # For Prometheus: /metrics of members (port 8080) and agents (8081).

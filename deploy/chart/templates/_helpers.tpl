@@ -48,6 +48,9 @@ countersign.io/trust-domain-hash: {{ .Values.trustDomain | sha256sum | trunc 16 
 {{- if ne .Values.audience "countersign" -}}
 {{- $kube = set $kube "audience" .Values.audience -}}
 {{- end -}}
+{{- if (.Values.mesh).enabled -}}
+{{- $kube = set $kube "mesh" (include "countersign.webhook.settings" . | fromYaml) -}}
+{{- end -}}
 {{- $conf := dict "version" 1 "trust_domain" .Values.trustDomain "data_dir" "/var/lib/countersign/data" "health" "0.0.0.0:8080" "kubernetes" $kube "log" (dict "format" .Values.logFormat) -}}
 {{- with .Values.backup -}}
 {{- if or .volume .url -}}

@@ -45,6 +45,10 @@ rules:
   # Whether this is the cluster that the members know by its name: the issuer and the keys of tokens.
   - nonResourceURLs: [/.well-known/openid-configuration, /openid/v1/jwks]
     verbs: [get]
+  {{- if (.Values.mesh).enabled }}
+  # Publishing the certificate of the mesh's webhook.
+  {{- include "countersign.webhook.rights" . | nindent 2 }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -156,6 +160,15 @@ spec:
             - --log-format={{ .Values.logFormat }}
             {{- with .Values.controller.spiffeID }}
             - --as={{ . }}
+            {{- end }}
+            {{- if (.Values.mesh).enabled }}
+            - {{ printf "--mesh=%s" (include "countersign.webhook.settings" .) | quote }}
+          ports:
+            - {name: webhook, containerPort: {{ include "countersign.webhook.port" . }}}
+          # The port opens once the webhook has a certificate that the API server knows.
+          readinessProbe:
+            tcpSocket: {port: webhook}
+            periodSeconds: 2
             {{- end }}
           env:
             - {name: COUNTERSIGN_MEMBER, value: {{ .Values.controller.members | default .Values.agent.servers | join "," | quote }}}

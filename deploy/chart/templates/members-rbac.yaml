@@ -77,6 +77,17 @@ rules:
     resources: [services]
     verbs: [get]
   {{- end }}
+  {{- if (.Values.mesh).enabled }}
+  # The mesh: which pods an address stands for.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [get, list, watch]
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [get, list, watch]
+  # Publishing the certificate of its webhook.
+  {{- include "countersign.webhook.rights" . | nindent 2 }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -90,6 +90,9 @@ spec:
           ports:
             - {name: tls, containerPort: 8443}
             - {name: health, containerPort: 8080}
+            {{- if (.Values.mesh).enabled }}
+            - {name: webhook, containerPort: {{ include "countersign.webhook.port" . }}}
+            {{- end }}
           startupProbe:
             httpGet: {path: /live, port: health}
             periodSeconds: 2

@@ -26,6 +26,9 @@ spec:
     - ports: [{port: health, protocol: TCP}]
       from: {{- toYaml . | nindent 8 }}
     {{- end }}
+    {{- if (.Values.mesh).enabled }}
+    {{- include "countersign.webhook.ingress" . | nindent 4 }}
+    {{- end }}
     {{- with .Values.networkPolicy.extraIngress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -82,4 +85,8 @@ spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: countersign-controller}
   policyTypes: [Ingress]
+  {{- if (.Values.mesh).enabled }}
+  # Except for the mesh's webhook.
+  ingress: {{- include "countersign.webhook.ingress" . | nindent 4 }}
+  {{- end }}
 {{- end }}

@@ -1,0 +1,104 @@
+// Package meshinject holds the two ways in which the command line adds the mesh's proxy to pods: countersign inject,
+// and the webhook of countersign controller run.
+package meshinject
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+
+	"github.com/spf13/cobra"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/member/control"
+	"countersign.io/countersign/mesh/inject"
+)
+
+// maxBytes is more than other input files may have, because a rendered chart often holds large definitions.
+const maxBytes = 32 << 20
+
+// Command returns countersign inject. version is the tag of the default image.
+func Command(version string) *cobra.Command {
+	var files []string
+	var s inject.Settings
+	cmd := &cobra.Command{
+		Use: "inject -f FILE", Short: "Print manifests with the mesh's proxy added to their pods", Args: cobra.NoArgs,
+		Long: `Print manifests with the mesh's proxy added to their pods, as the webhook adds it. It asks no member and no cluster.
+
+It reads YAML documents or JSON, and changes Pod, Deployment, StatefulSet, DaemonSet, ReplicaSet, ReplicationController,
+Job, CronJob and PodTemplate, also within a List. Those lose their comments. Other documents pass unchanged.
+Its output may be injected again, by this command or by the webhook: changed annotations and another image then take effect.
+The namespace's label countersign.io/mesh still decides between permissive and strict (docs/MESH.md).`,
+		Example: `  countersign inject -f app.yaml | kubectl apply -f -
+  helm template shop ./chart | countersign inject -f - --image registry.example/countersign-agent:1.2.0`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if len(files) != 1 || files[0] == "" {
+				return fmt.Errorf("%w: name one file with -f, or - for standard input", identity.ErrInvalid)
+			}
+			if !config.IsImage(s.Image) {
+				return fmt.Errorf("%w: --image %q: want the agent's image, such as REGISTRY/countersign-agent:TAG",
+					identity.ErrInvalid, s.Image)
+			}
+			name, data, err := read(files[0], cmd.InOrStdin())
+			if err != nil {
+				return err
+			}
+			out, warnings, err := inject.Manifests(data, s)
+			if err != nil {
+				return fmt.Errorf("%s: %w", name, err)
+			}
+			for _, w := range warnings {
+				fmt.Fprintln(cmd.ErrOrStderr(), "warning:", w)
+			}
+			_, err = cmd.OutOrStdout().Write(out)
+			return err
+		},
+	}
+	// A list, so that a second -f is refused instead of replacing the first.
+	cmd.Flags().StringArrayVarP(&files, "file", "f", nil, "the manifests, - for standard input")
+	cmd.Flags().StringVar(&s.Image, "image", "countersign.io/countersign-agent:"+version,
+		"the proxy's image, which is the agent's")
+	return cmd
+}
+
+func read(path string, stdin io.Reader) (name string, data []byte, err error) {
+	if path != "-" {
+		if data, err = input.ReadFile(path, maxBytes); os.IsNotExist(err) || os.IsPermission(err) {
+			err = fmt.Errorf("%w: %w", identity.ErrInvalid, err)
+		}
+		return path, data, err
+	}
+	data, err = io.ReadAll(io.LimitReader(stdin, maxBytes+1))
+	if len(data) > maxBytes {
+		err = fmt.Errorf("%w: standard input is larger than %d bytes", identity.ErrInvalid, maxBytes)
+	}
+	return "standard input", data, err
+}
+
+// StartWebhook serves the webhook that settings describe, if they are not empty, until stop is called.
+func StartWebhook(ctx context.Context, settings, kubeconfig, namespace string, log *slog.Logger) (
+	stop func(), err error) {
+	if settings == "" {
+		return func() {}, nil
+	}
+	if namespace == "" {
+		return nil, fmt.Errorf("%w: --mesh needs --leader-election, whose namespace has the webhook's Service",
+			identity.ErrInvalid)
+	}
+	k := config.Kubernetes{Kubeconfig: kubeconfig, Namespace: namespace}
+	if k.Mesh, err = config.ParseMesh("--mesh", []byte(settings), namespace); err != nil {
+		return nil, err
+	}
+	name, err := os.Hostname()
+	if err != nil {
+		return nil, fmt.Errorf("reading the host's name, which marks the webhook's certificate: %w", err)
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	done := make(chan error, 1)
+	go func() { done <- control.NewWebhook(k, name, log).Run(ctx) }()
+	return func() { cancel(); <-done }, nil
+}

@@ -1,0 +1,158 @@
+{{- if ((.Values.mesh).gateway).enabled }}
+{{- include "countersign.checkMesh" . }}
+{{- if and .Values.members.enabled (not .Values.mesh.enabled) }}
+{{- fail "mesh.gateway.enabled needs mesh.enabled: without it the members may not watch Services" }}
+{{- end }}
+{{- $gateway := .Values.mesh.gateway }}
+{{- $service := $gateway.service | default dict }}
+{{- $type := $service.type | default "LoadBalancer" }}
+{{- if and $service.nodePort (eq $type "ClusterIP") }}
+{{- fail "mesh.gateway.service.nodePort needs the type NodePort or LoadBalancer" }}
+{{- end }}
+# No rights at the API server: the gateway asks its node's agent.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: countersign-gateway
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign-gateway
+    {{- include "countersign.labels" . | nindent 4 }}
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: countersign-gateway
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign-gateway
+    {{- include "countersign.labels" . | nindent 4 }}
+  {{- with $service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ $type }}
+  {{- with $service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  selector:
+    app.kubernetes.io/name: countersign-gateway
+  ports:
+    - {name: tls, port: 8443, targetPort: tls{{ with $service.nodePort }}, nodePort: {{ . }}{{ end }}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: countersign-gateway
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign-gateway
+    {{- include "countersign.labels" . | nindent 4 }}
+spec:
+  replicas: {{ $gateway.replicas | default 2 }}
+  selector:
+    matchLabels: {app.kubernetes.io/name: countersign-gateway}
+  strategy:
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: countersign-gateway
+      {{- with $gateway.annotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      serviceAccountName: countersign-gateway
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        {{- /* OpenShift gives each namespace users of its own. */}}
+        {{- if not (include "countersign.constraints" (dict "root" . "name" "")) }}
+        runAsUser: 65532
+        runAsGroup: 65532
+        {{- end }}
+        seccompProfile: {type: RuntimeDefault}
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ . }}
+        {{- end }}
+      {{- end }}
+      nodeSelector: {{- include "countersign.nodes" $gateway.nodeSelector | nindent 8 }}
+      {{- with $gateway.tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app.kubernetes.io/name: countersign-gateway}
+      containers:
+        - name: countersign-gateway
+          image: {{ include "countersign.agent.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args: [gateway, --listen, ":8443", --health, ":8082"]
+          env:
+            - {name: SPIFFE_ENDPOINT_SOCKET, value: "unix:///run/countersign/agent.sock"}
+          ports:
+            - {name: tls, containerPort: 8443}
+            - {name: health, containerPort: 8082}
+          livenessProbe:
+            httpGet: {path: /live, port: health}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /ready, port: health}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          resources: {{- toYaml ($gateway.resources | default (fromYaml "{requests: {cpu: 20m, memory: 32Mi}, limits: {memory: 256Mi}}")) | nindent 12 }}
+          securityContext: {{- include "countersign.restricted" . | nindent 12 }}
+          volumeMounts:
+            - {name: identity, mountPath: /run/countersign, readOnly: true}
+      volumes:
+        - name: identity
+          csi: {driver: csi.countersign.io, readOnly: true}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: countersign-gateway
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign-gateway
+    {{- include "countersign.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {app.kubernetes.io/name: countersign-gateway}
+{{- if .Values.networkPolicy.enabled }}
+---
+# Other clusters may be anywhere, and so may the pods that the gateway reaches.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: countersign-gateway
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign-gateway
+    {{- include "countersign.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: countersign-gateway}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: tls, protocol: TCP}]
+    {{- with .Values.monitoring.from }}
+    - ports: [{port: health, protocol: TCP}]
+      from: {{- toYaml . | nindent 8 }}
+    {{- end }}
+{{- end }}
+{{- end }}

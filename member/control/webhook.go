@@ -1,0 +1,25 @@
+package control
+
+import (
+	"log/slog"
+
+	"k8s.io/client-go/rest"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/mesh/inject"
+	"countersign.io/countersign/mesh/webhook"
+)
+
+// NewWebhook returns the mesh's webhook for the server of that name. Unlike Run, it is for every member.
+func NewWebhook(k config.Kubernetes, name string, log *slog.Logger) *webhook.Webhook {
+	m := k.Mesh
+	return webhook.New(webhook.Config{
+		Listen: m.Listen, Name: name, Host: m.Service + "." + k.Namespace + ".svc", Configuration: m.Configuration,
+		Proxy: inject.Settings{
+			Image: m.Image, PullPolicy: m.PullPolicy, PullSecrets: m.PullSecrets,
+			Requests: m.Resources.Requests.Map(), Limits: m.Resources.Limits.Map(),
+		},
+		REST: func() (*rest.Config, error) { return kube.RESTConfig(k.Kubeconfig) }, Log: log,
+	})
+}

@@ -1,0 +1,125 @@
+package inject
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/mesh"
+)
+
+var podAnnotations = []string{
+	mesh.AnnotationInject, mesh.AnnotationSkipInbound, mesh.AnnotationSkipOutbound, mesh.AnnotationProtocols,
+	mesh.AnnotationOutside, mesh.AnnotationProxyPort,
+}
+
+const optOut = "to keep a pod out of the mesh, give it the annotation " + mesh.AnnotationInject + `: "false"`
+
+// readAnnotations returns nil if it cannot tell the pod's settings.
+func (in *injection) readAnnotations() *mesh.Pod {
+	annotations, labels := in.Metadata.Annotations, in.Metadata.Labels
+	if value, ok := annotations[mesh.AnnotationInject]; ok && value != "true" {
+		in.refuse(`annotation %s: %.40q: want "true" or "false"`, mesh.AnnotationInject, value)
+	}
+	if _, ok := annotations[mesh.Label]; ok {
+		in.refuse("annotation %s: that is a label of namespaces: remove it; %s", mesh.Label, optOut)
+	}
+	if value, ok := labels[mesh.Label]; ok && !isMode(value) {
+		in.refuse("label %s: %.70q: it counts only on a namespace, as %s or %s: remove it; %s",
+			mesh.Label, value, mesh.Permissive, mesh.Strict, optOut)
+	}
+	for _, name := range podAnnotations {
+		if _, ok := labels[name]; ok {
+			in.refuse("label %s has no effect: move it to the pod's annotations", name)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(annotations)) {
+		if meant := misspelt(name); meant != "" {
+			in.refuse("annotation %.80q is unknown: write %s, or remove it", name, meant)
+		}
+	}
+	settings, err := mesh.ParseAnnotations(annotations)
+	if err != nil {
+		in.refuse("%s", strings.ReplaceAll(err.Error(), "\n", "; "))
+		return nil
+	}
+	return settings
+}
+
+func isMode(value string) bool { return value == mesh.Permissive || value == mesh.Strict }
+
+// misspelt returns the annotation that name resembles. Other unknown names pass: they may be of a later release.
+func misspelt(name string) string {
+	const enough = len("countersign.io/skip-in") // a shortened name that tells which one was meant
+	if slices.Contains(podAnnotations, name) || len(name) > 64 {
+		return ""
+	}
+	name = strings.ToLower(name)
+	best, least := "", 3
+	for _, known := range podAnnotations {
+		d := distance(name, known)
+		if len(name) >= enough && strings.HasPrefix(known, name) || name == known+"ion" {
+			d = 1
+		}
+		if d < least {
+			best, least = known, d
+		}
+	}
+	return best
+}
+
+// distance is Levenshtein's.
+func distance(a, b string) int {
+	row := make([]int, len(b)+1)
+	for j := range row {
+		row[j] = j
+	}
+	for i := range len(a) {
+		diagonal := row[0]
+		row[0]++
+		for j := range len(b) {
+			if a[i] != b[j] {
+				diagonal++
+			}
+			diagonal, row[j+1] = row[j+1], min(diagonal, row[j]+1, row[j+1]+1)
+		}
+	}
+	return row[len(b)]
+}
+
+// check refuses what would collide with the proxy, or get around it.
+func (in *injection) check(settings *mesh.Pod) {
+	for _, port := range settings.SkipInbound {
+		in.checkPort(settings, int(port), "annotation "+mesh.AnnotationSkipInbound)
+	}
+	for _, c := range in.programs {
+		for _, p := range c.Ports {
+			if p.Protocol == "" || p.Protocol == "TCP" {
+				in.checkPort(settings, p.Port, "container "+c.Name)
+			}
+		}
+		user := cmp.Or(c.SecurityContext.RunAsUser, in.Spec.SecurityContext.RunAsUser)
+		if user != nil && *user == mesh.ProxyUser {
+			in.refuse("container %.63s runs as user %d, which is the proxy's, so its connections would bypass the "+
+				"mesh: choose another runAsUser", c.Name, mesh.ProxyUser)
+		}
+		if slices.Contains(c.VolumeMounts, named{mesh.Volume}) {
+			in.refuse("container %.63s mounts volume %s, which is for the proxy alone: for the Workload API, add a "+
+				"volume of driver %s under another name", c.Name, mesh.Volume, driver)
+		}
+	}
+	for _, v := range in.Spec.Volumes {
+		if v.Name != mesh.Volume && v.CSI.Driver == driver && v.CSI.Attributes[mesh.VolumeAttribute] == "true" {
+			in.refuse("volume %.63s has the attribute %s, which is for the proxy alone: remove the attribute",
+				v.Name, mesh.VolumeAttribute)
+		}
+	}
+}
+
+func (in *injection) checkPort(settings *mesh.Pod, port int, where string) {
+	if first, last := int(settings.Port), int(settings.ProbePort()); first <= port && port <= last {
+		in.refuse("%.100s uses port %d, and the proxy needs %d to %d: name the first of three free ports in the "+
+			"annotation %s", where, port, first, last, mesh.AnnotationProxyPort)
+	}
+}

@@ -1,0 +1,297 @@
+// Package inject adds the mesh's proxy to a pod. Pod is the one function behind the webhook and countersign inject;
+// Manifests applies it to files. It edits plain JSON values, so fields that this release does not know are kept.
+//
+// Pod first takes out an earlier injection, and then injects anew. So a second pass changes nothing, changed
+// annotations and settings take effect, and nothing that a pod brings under the proxy's name is ever run.
+package inject
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	kubejson "k8s.io/apimachinery/pkg/util/json"
+
+	"countersign.io/countersign/mesh"
+)
+
+const driver = "csi.countersign.io"
+
+// maxSettingsBytes keeps the proxy's argument below the 128 KiB that Linux allows for one.
+const maxSettingsBytes = 100 << 10
+
+// Settings describe the proxy's container.
+type Settings struct {
+	Image      string // of countersign-agent; required
+	PullPolicy string // default IfNotPresent
+	// PullSecrets are added to the pod's imagePullSecrets. They name Secrets of the pod's own namespace.
+	PullSecrets []string
+	// Requests and Limits map resource names to quantities. If both are empty, small defaults apply.
+	Requests, Limits map[string]string
+}
+
+// Result is the outcome for a pod that is not refused.
+type Result struct {
+	Spec     map[string]any // replaces the pod's spec; nil if that stays as it is
+	Warnings []string
+}
+
+type object = map[string]any
+
+// pod is the part of a pod, or of a pod template, that the injection reads.
+type pod struct {
+	Metadata struct {
+		Labels      map[string]string `json:"labels"`
+		Annotations map[string]string `json:"annotations"`
+	} `json:"metadata"`
+	Spec struct {
+		HostNetwork      bool              `json:"hostNetwork"`
+		OS               named             `json:"os"`
+		NodeSelector     map[string]string `json:"nodeSelector"`
+		SecurityContext  security          `json:"securityContext"`
+		InitContainers   []container       `json:"initContainers"`
+		Containers       []container       `json:"containers"`
+		Volumes          []volume          `json:"volumes"`
+		ImagePullSecrets []named           `json:"imagePullSecrets"`
+	} `json:"spec"`
+}
+
+type named struct {
+	Name string `json:"name"`
+}
+
+type security struct {
+	RunAsUser *int64 `json:"runAsUser"`
+}
+
+type container struct {
+	Name  string   `json:"name"`
+	Args  []string `json:"args"`
+	Ports []struct {
+		Name     string `json:"name"`
+		Port     int    `json:"containerPort"`
+		Protocol string `json:"protocol"`
+	} `json:"ports"`
+	SecurityContext security `json:"securityContext"`
+	VolumeMounts    []named  `json:"volumeMounts"`
+
+	fields object // the container itself, to be edited
+}
+
+type volume struct {
+	Name string `json:"name"`
+	CSI  struct {
+		Driver     string            `json:"driver"`
+		Attributes map[string]string `json:"volumeAttributes"`
+	} `json:"csi"`
+}
+
+// injection is the work on one pod.
+type injection struct {
+	pod
+	spec     object      // the pod's spec, to be edited
+	programs []container // all containers and init containers but the proxy
+	earlier  container   // the proxy that the pod came with, if any
+	faults   []string
+	warnings []string
+}
+
+// Pod takes the JSON of a pod or a pod template. An error refuses the pod, and names its faults.
+func Pod(data []byte, s Settings) (Result, error) {
+	in, err := read(data)
+	if err != nil {
+		return Result{}, err
+	}
+	before := encode(in.spec)
+	hooks := in.restoreHandlers()
+	if why := in.skipReason(); why != "" {
+		in.warn("the pod gets no proxy and is outside the mesh: %s", why)
+		if in.earlier.fields != nil {
+			in.replace("initContainers", mesh.Container, nil)
+			in.replace("volumes", mesh.Volume, nil)
+		}
+	} else if settings := in.readAnnotations(); settings != nil {
+		in.check(settings)
+		in.rewriteHandlers(settings, hooks)
+		in.addProxy(settings, s)
+	}
+	if len(in.faults) > 0 {
+		return Result{}, fmt.Errorf("%s", strings.Join(in.faults, "; "))
+	}
+	if bytes.Equal(before, encode(in.spec)) {
+		return Result{Warnings: in.warnings}, nil
+	}
+	return Result{Spec: in.spec, Warnings: in.warnings}, nil
+}
+
+// read decodes the pod twice: as types to read, and as plain values to edit. Like the API server, and unlike
+// encoding/json, the decoder minds the case of names.
+func read(data []byte) (*injection, error) {
+	var whole object
+	if err := kubejson.Unmarshal(data, &whole); err != nil {
+		return nil, fmt.Errorf("reading the pod: %w", err)
+	}
+	in := &injection{}
+	// Encoding it again drops duplicate names, so both forms have the same lists.
+	if err := kubejson.Unmarshal(encode(whole), &in.pod); err != nil {
+		return nil, fmt.Errorf("reading the pod: %.300s: correct that field; text such as \"false\" or \"8080\" "+
+			"needs quotes in YAML", strings.TrimPrefix(err.Error(), "json: "))
+	}
+	if len(in.Spec.Containers) == 0 {
+		return nil, fmt.Errorf("the pod has no spec.containers: give a whole pod, not a patch")
+	}
+	in.spec = child(whole, "spec")
+	for _, key := range []string{"initContainers", "containers"} {
+		list := in.Spec.Containers
+		if key == "initContainers" {
+			list = in.Spec.InitContainers
+		}
+		for i, c := range list {
+			c.fields, _ = items(in.spec, key)[i].(object)
+			switch {
+			case c.Name == "":
+				return nil, fmt.Errorf("spec.%s[%d] has no name: give it one", key, i)
+			case c.Name != mesh.Container:
+				in.programs = append(in.programs, c)
+			case key == "containers":
+				return nil, fmt.Errorf("spec.containers[%d]: the name %s is the mesh's: rename the container", i, c.Name)
+			default:
+				in.earlier = c
+			}
+		}
+	}
+	return in, nil
+}
+
+// skipReason says why the pod gets no proxy. The chart's matchConditions repeat these conditions.
+func (in *injection) skipReason() string {
+	_, mirror := in.Metadata.Annotations["kubernetes.io/config.mirror"]
+	switch {
+	case in.Metadata.Annotations[mesh.AnnotationInject] == "false":
+		return "it has the annotation " + mesh.AnnotationInject + `: "false"`
+	case in.Spec.HostNetwork:
+		return "with hostNetwork, its connections are the node's"
+	case in.Spec.OS.Name == "windows" || in.Spec.NodeSelector["kubernetes.io/os"] == "windows":
+		return "it runs on Windows"
+	case mirror:
+		return "it is a static pod, which the kubelet runs from a file"
+	}
+	return ""
+}
+
+func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
+	encoded := settings.Encode()
+	if len(encoded) > maxSettingsBytes {
+		in.refuse("the pod's probes and hooks take %d bytes, and the proxy accepts %d: shorten their paths and headers",
+			len(encoded), maxSettingsBytes)
+	}
+	field := func(name, path string) object {
+		return object{"name": name, "valueFrom": object{"fieldRef": object{"apiVersion": "v1", "fieldPath": path}}}
+	}
+	ready := func(period, failures int) object {
+		return object{
+			"httpGet": proxyGet("/ready", settings), "periodSeconds": period, "timeoutSeconds": 5,
+			"failureThreshold": failures,
+		}
+	}
+	if s.PullPolicy == "" {
+		s.PullPolicy = "IfNotPresent"
+	}
+	in.replace("initContainers", mesh.Container, object{
+		"name": mesh.Container, "image": s.Image, "imagePullPolicy": s.PullPolicy, "restartPolicy": "Always",
+		"args": []any{"proxy", mesh.PodFlag + encoded},
+		"env": []any{
+			field(mesh.EnvNamespace, "metadata.namespace"), field(mesh.EnvPodIP, "status.podIP"),
+			object{"name": "SPIFFE_ENDPOINT_SOCKET", "value": "unix://" + mesh.VolumePath + "/agent.sock"},
+		},
+		// A restart does not help a proxy that waits for its agent or a member, and the kubelet's back-off would
+		// delay the pod once they are back.
+		"startupProbe":   ready(1, 3600),
+		"readinessProbe": ready(2, 5),
+		"resources":      in.resources(s),
+		"securityContext": object{
+			"runAsUser": mesh.ProxyUser, "runAsGroup": mesh.ProxyUser, "runAsNonRoot": true,
+			"allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
+			"capabilities": object{"drop": []any{"ALL"}}, "seccompProfile": object{"type": "RuntimeDefault"},
+		},
+		"terminationMessagePolicy": "FallbackToLogsOnError",
+		"volumeMounts":             []any{object{"name": mesh.Volume, "mountPath": mesh.VolumePath, "readOnly": true}},
+	})
+	in.replace("volumes", mesh.Volume, object{"name": mesh.Volume, "csi": object{
+		"driver": driver, "readOnly": true, "volumeAttributes": object{mesh.VolumeAttribute: "true"},
+	}})
+	for _, name := range s.PullSecrets {
+		if !slices.Contains(in.Spec.ImagePullSecrets, named{name}) {
+			in.spec["imagePullSecrets"] = append(items(in.spec, "imagePullSecrets"), object{"name": name})
+		}
+	}
+}
+
+// resources keeps the quantities of an earlier proxy that the settings do not name. The API server adds a LimitRange's
+// defaults between the webhook's two invocations, and a quota would refuse the pod without them.
+func (in *injection) resources(s Settings) object {
+	if len(s.Requests)+len(s.Limits) == 0 {
+		s.Requests, s.Limits = map[string]string{"cpu": "10m", "memory": "32Mi"}, map[string]string{"memory": "256Mi"}
+	}
+	out := object{}
+	for kind, set := range map[string]map[string]string{"requests": s.Requests, "limits": s.Limits} {
+		all := object{}
+		maps.Copy(all, child(child(in.earlier.fields, "resources"), kind))
+		for name, quantity := range set {
+			all[name] = quantity
+		}
+		if len(all) > 0 {
+			out[kind] = all
+		}
+	}
+	return out
+}
+
+// replace removes the elements of that name from a list of the spec, and puts first before the rest unless it is nil.
+func (in *injection) replace(key, name string, first object) {
+	list := slices.DeleteFunc(items(in.spec, key), func(v any) bool {
+		element, _ := v.(object)
+		return element["name"] == name
+	})
+	if first != nil {
+		list = slices.Insert(list, 0, any(first))
+	}
+	if in.spec[key] = list; len(list) == 0 {
+		delete(in.spec, key)
+	}
+}
+
+// maxNotes bounds the faults, and the warnings, of one pod.
+const maxNotes = 10
+
+func (in *injection) refuse(format string, args ...any) {
+	if len(in.faults) < maxNotes {
+		in.faults = append(in.faults, fmt.Sprintf(format, args...))
+	}
+}
+
+func (in *injection) warn(format string, args ...any) {
+	if len(in.warnings) < maxNotes {
+		in.warnings = append(in.warnings, fmt.Sprintf(format, args...))
+	}
+}
+
+// child returns nil if the field is missing or is no object.
+func child(o object, key string) object {
+	v, _ := o[key].(object)
+	return v
+}
+
+// items returns nil if the field is missing or is no list.
+func items(o object, key string) []any {
+	v, _ := o[key].([]any)
+	return v
+}
+
+func encode(o object) []byte {
+	data, _ := json.Marshal(o) // it holds only what JSON can express
+	return data
+}

@@ -1,0 +1,222 @@
+package inject
+
+import (
+	"crypto/rand"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"k8s.io/apimachinery/pkg/util/intstr"
+	kubejson "k8s.io/apimachinery/pkg/util/json"
+
+	"countersign.io/countersign/mesh"
+)
+
+// handler is a probe or a lifecycle hook of a container.
+type handler struct {
+	container *container
+	name      string // the field, such as livenessProbe or preStop
+	hook      bool
+	fields    object
+}
+
+func (h handler) String() string { return "container " + h.container.Name + ": " + h.name }
+
+func (in *injection) handlers() (out []handler) {
+	for i := range in.programs {
+		c := &in.programs[i]
+		for _, name := range []string{"startupProbe", "readinessProbe", "livenessProbe"} {
+			if fields := child(c.fields, name); fields != nil {
+				out = append(out, handler{c, name, false, fields})
+			}
+		}
+		for _, name := range []string{"postStart", "preStop"} {
+			if fields := child(child(c.fields, "lifecycle"), name); fields != nil {
+				out = append(out, handler{c, name, true, fields})
+			}
+		}
+	}
+	return out
+}
+
+// action holds the fields of httpGet, tcpSocket and grpc.
+type action struct {
+	Host    string             `json:"host"`
+	Port    intstr.IntOrString `json:"port"`
+	Scheme  string             `json:"scheme"`
+	Path    string             `json:"path"`
+	Service string             `json:"service"`
+	Headers []struct {
+		Name  string `json:"name"`
+		Value string `json:"value"`
+	} `json:"httpHeaders"`
+}
+
+// unknownField returns a field of an action that the proxy would not honour. Some are harmless at their default.
+func unknownField(fields object) (unknown string) {
+	for name, value := range fields {
+		known := slices.Contains([]string{"host", "port", "scheme", "path", "service", "httpHeaders"}, name) ||
+			name == "protocol" && value == "HTTP1" || name == "mode" && value == "Plaintext"
+		if !known && value != nil {
+			unknown = max(unknown, name)
+		}
+	}
+	return unknown
+}
+
+// rewriteHandlers points the kubelet at the proxy, and lists in the settings what the proxy is to do for it. hooks
+// holds the paths that hooks had in an earlier injection.
+func (in *injection) rewriteHandlers(settings *mesh.Pod, hooks map[string]string) {
+	for _, h := range in.handlers() {
+		var keys []string
+		for _, key := range []string{"httpGet", "tcpSocket", "grpc", "exec", "sleep"} {
+			if h.fields[key] != nil {
+				keys = append(keys, key)
+			}
+		}
+		if len(keys) != 1 || keys[0] == "exec" || keys[0] == "sleep" || h.hook && keys[0] != "httpGet" {
+			continue // it needs no network, or the API server refuses it
+		}
+		p, ok := in.readAction(h, keys[0], settings)
+		if !ok {
+			continue
+		}
+		p.At = "/probe/" + h.container.Name + "/" + strings.TrimSuffix(h.name, "Probe")
+		if h.hook {
+			// Anybody can reach the probe port, and a hook may well stop the program.
+			if secret, ok := strings.CutPrefix(hooks[h.String()], p.At+"/"); ok && secretForm.MatchString(secret) {
+				p.At += "/" + secret
+			} else {
+				p.At += "/" + rand.Text()
+			}
+		} else {
+			seconds, _ := h.fields["timeoutSeconds"].(int64)
+			p.Timeout = int32(min(max(seconds, 1), 1<<31-1))
+		}
+		settings.Probes = append(settings.Probes, p)
+		delete(h.fields, keys[0])
+		h.fields["httpGet"] = proxyGet(p.At, settings)
+	}
+}
+
+var secretForm = regexp.MustCompile(`^[A-Z2-7]{26,}$`)
+
+// readAction returns false for an action that stays as it is.
+func (in *injection) readAction(h handler, key string, settings *mesh.Pod) (p mesh.Probe, ok bool) {
+	var a action
+	if err := kubejson.Unmarshal(encode(child(h.fields, key)), &a); err != nil {
+		in.refuse("%.100s: %s: %.200s: correct that field", h, key, err)
+		return p, false
+	}
+	if a.Host != "" {
+		return p, false
+	}
+	port := h.container.resolve(a.Port)
+	if port < 1 || port > 65535 {
+		in.warn("%.100s stays as it is: the container has no port %.20q", h, a.Port.String())
+		return p, false
+	}
+	if port == int(settings.ProbePort()) && strings.HasPrefix(a.Path, "/probe/") {
+		in.refuse("%.100s points at a proxy that the pod no longer has: put the program's own back", h)
+		return p, false
+	}
+	in.checkPort(settings, port, h.String())
+	if slices.Contains(settings.SkipInbound, uint16(port)) {
+		return p, false
+	}
+	if name := unknownField(child(h.fields, key)); name != "" {
+		in.warn("%.100s stays as it is, because the proxy does not know its field %.40q: a strict namespace refuses "+
+			"it unless %s lists port %d", h, name, mesh.AnnotationSkipInbound, port)
+		return p, false
+	}
+	p.Port = uint16(port)
+	switch key {
+	case "tcpSocket":
+		p.Kind = "tcp"
+	case "grpc":
+		p.Kind, p.Path = "grpc", a.Service
+	default:
+		if !slices.Contains([]string{"", "HTTP", "HTTPS"}, a.Scheme) {
+			in.refuse("%.100s: scheme %.20q: want HTTP or HTTPS", h, a.Scheme)
+		}
+		p.Kind, p.Path = "http", "/"+strings.TrimPrefix(a.Path, "/")
+		if a.Scheme == "HTTPS" {
+			p.Kind = "https"
+		}
+		for _, header := range a.Headers {
+			p.Headers = append(p.Headers, []string{header.Name, header.Value})
+		}
+	}
+	return p, true
+}
+
+// resolve finds a port's number as the kubelet does. It returns 0 if there is none.
+func (c *container) resolve(port intstr.IntOrString) int {
+	if port.Type == intstr.Int {
+		return int(port.IntVal)
+	}
+	for _, p := range c.Ports {
+		if p.Name == port.StrVal {
+			return p.Port
+		}
+	}
+	n, _ := strconv.Atoi(port.StrVal)
+	return n
+}
+
+func proxyGet(path string, settings *mesh.Pod) object {
+	return object{"path": path, "port": int64(settings.ProbePort()), "scheme": "HTTP"}
+}
+
+// restoreHandlers undoes rewriteHandlers by the settings of the proxy that the pod came with. Whoever forges those
+// gains only probes that they could have written directly. It returns the paths of the hooks.
+func (in *injection) restoreHandlers() map[string]string {
+	i := slices.IndexFunc(in.earlier.Args, func(arg string) bool { return strings.HasPrefix(arg, mesh.PodFlag) })
+	if i < 0 || len(in.earlier.Args[i]) > len(mesh.PodFlag)+maxSettingsBytes {
+		return nil
+	}
+	earlier, err := mesh.DecodePod(strings.TrimPrefix(in.earlier.Args[i], mesh.PodFlag))
+	if err != nil {
+		return nil
+	}
+	probes, hooks, restored := map[string]mesh.Probe{}, map[string]string{}, 0
+	for _, p := range earlier.Probes {
+		probes[p.At] = p
+	}
+	for _, h := range in.handlers() {
+		get := child(h.fields, "httpGet")
+		path, _ := get["path"].(string)
+		p, ok := probes[path]
+		if !ok || get["port"] != int64(earlier.ProbePort()) {
+			continue
+		}
+		key, fields := original(p)
+		// Containers that were copied share an entry. Many of them could multiply a large one.
+		if restored += len(encode(fields)); restored > 4*maxSettingsBytes {
+			break
+		}
+		delete(h.fields, "httpGet")
+		h.fields[key], hooks[h.String()] = fields, path
+	}
+	return hooks
+}
+
+// original returns the action that p was made from.
+func original(p mesh.Probe) (key string, fields object) {
+	fields = object{"port": int64(p.Port)}
+	switch p.Kind {
+	case "tcp":
+		return "tcpSocket", fields
+	case "grpc":
+		fields["service"] = p.Path
+		return "grpc", fields
+	}
+	fields["scheme"], fields["path"] = strings.ToUpper(p.Kind), p.Path
+	for _, pair := range p.Headers {
+		if len(pair) == 2 {
+			fields["httpHeaders"] = append(items(fields, "httpHeaders"), object{"name": pair[0], "value": pair[1]})
+		}
+	}
+	return "httpGet", fields
+}

@@ -1,0 +1,107 @@
+package webhook
+
+import (
+	"context"
+	"encoding/json"
+	"io"
+	"net/http"
+
+	admissionv1 "k8s.io/api/admission/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"countersign.io/countersign/mesh/inject"
+)
+
+// Path is where the API server posts its reviews.
+const Path = "/inject"
+
+const (
+	maxBody   = 2 << 20 // etcd stores no object beyond 1.5 MiB
+	smallBody = 64 << 10
+)
+
+// reviewer answers AdmissionReviews. It shares a process with the CA and anybody may call it, so it bounds the memory
+// and the processors that callers can take.
+type reviewer struct {
+	settings inject.Settings
+	large    chan struct{} // a slot for each body beyond smallBody that is in memory
+	working  chan struct{} // a slot for each review that is being decoded or answered
+}
+
+func newReviewer(s inject.Settings) *reviewer {
+	return &reviewer{settings: s, large: make(chan struct{}, 8), working: make(chan struct{}, 1)}
+}
+
+func (v *reviewer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path != Path || r.Method != http.MethodPost {
+		http.Error(w, "want POST "+Path, http.StatusNotFound)
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), requestTimeout)
+	defer cancel()
+	take := func(slots chan struct{}) bool {
+		select {
+		case slots <- struct{}{}:
+			return true
+		case <-ctx.Done():
+			http.Error(w, "the webhook is busy: try again", http.StatusServiceUnavailable)
+			return false
+		}
+	}
+	if r.ContentLength < 0 || r.ContentLength > smallBody {
+		if !take(v.large) {
+			return
+		}
+		defer func() { <-v.large }()
+	}
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
+	if err != nil {
+		http.Error(w, "the review is cut short, or larger than 2 MiB", http.StatusRequestEntityTooLarge)
+		return
+	}
+	if !take(v.working) {
+		return
+	}
+	answer := func() []byte {
+		defer func() { <-v.working }()
+		return v.answer(body)
+	}()
+	if answer == nil {
+		http.Error(w, "want an AdmissionReview of admission.k8s.io/v1 with a request", http.StatusBadRequest)
+		return
+	}
+	w.Header().Set("Content-Type", "application/json")
+	_, _ = w.Write(answer) // the API server reports what it does not get
+}
+
+// answer returns nil if body is no review.
+func (v *reviewer) answer(body []byte) []byte {
+	var review admissionv1.AdmissionReview
+	if json.Unmarshal(body, &review) != nil || review.Request == nil || review.APIVersion != "admission.k8s.io/v1" {
+		return nil
+	}
+	answer, _ := json.Marshal(admissionv1.AdmissionReview{TypeMeta: review.TypeMeta, Response: v.admit(review.Request)})
+	return answer
+}
+
+func (v *reviewer) admit(req *admissionv1.AdmissionRequest) *admissionv1.AdmissionResponse {
+	resp := &admissionv1.AdmissionResponse{UID: req.UID, Allowed: true}
+	if req.Operation != admissionv1.Create || req.Resource.Group != "" || req.Resource.Resource != "pods" ||
+		req.SubResource != "" {
+		return resp
+	}
+	result, err := inject.Pod(req.Object.Raw, v.settings)
+	if err == nil && result.Spec != nil {
+		resp.PatchType = new(admissionv1.PatchTypeJSONPatch)
+		resp.Patch, err = json.Marshal([]any{map[string]any{"op": "replace", "path": "/spec", "value": result.Spec}})
+	}
+	if err != nil {
+		return &admissionv1.AdmissionResponse{UID: req.UID, Result: &metav1.Status{
+			Code: http.StatusBadRequest, Reason: metav1.StatusReasonBadRequest, Message: err.Error(),
+		}}
+	}
+	for _, text := range result.Warnings {
+		resp.Warnings = append(resp.Warnings, "countersign: "+text)
+	}
+	return resp
+}

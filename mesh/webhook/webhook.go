@@ -1,0 +1,185 @@
+// Package webhook serves package inject to the API server as a mutating admission webhook.
+//
+// Every server makes its own self-signed certificate in memory, and adds it to the caBundle of the
+// MutatingWebhookConfiguration before it uses it. So there is no stored key and no leader. The webhook does not
+// authenticate its callers: it reads nothing but the request, and its answer changes nothing by itself.
+package webhook
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"k8s.io/client-go/rest"
+
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/mesh/inject"
+)
+
+const (
+	maxConnections = 1024
+	maxPerSource   = 128 // so that one pod cannot take them all
+	// requestTimeout is the timeoutSeconds of the chart's webhook.
+	requestTimeout = 10 * time.Second
+	// idleTimeout exceeds the API server's 90 seconds, so that no request meets a connection that is closing.
+	idleTimeout = 2 * time.Minute
+)
+
+// Config configures a Webhook. All fields are required.
+type Config struct {
+	Listen        string // host:port
+	Name          string // of this server; it differs from the others', and marks its certificates
+	Host          string // the DNS name by which the API server calls: SERVICE.NAMESPACE.svc
+	Configuration string // the name of the MutatingWebhookConfiguration
+	Proxy         inject.Settings
+	REST          func() (*rest.Config, error) // is called again after an error
+	Log           *slog.Logger
+}
+
+// Webhook is one server of the webhook.
+type Webhook struct {
+	cfg    Config
+	keeper *keeper
+
+	mu     sync.Mutex
+	faults map[string]string // by task
+}
+
+// New starts nothing.
+func New(cfg Config) *Webhook {
+	w := &Webhook{cfg: cfg, faults: map[string]string{}}
+	w.keeper = newKeeper(cfg, func(err error) { w.report(publishing, err) })
+	return w
+}
+
+// The tasks of a Webhook, as its faults name them.
+const (
+	serving    = "serving the mesh's webhook"
+	publishing = "publishing the certificate of the mesh's webhook"
+)
+
+// Run serves until ctx ends. It outlasts every fault, and shows it in the log and in Faults. It returns nil.
+func (w *Webhook) Run(ctx context.Context) error {
+	var wg sync.WaitGroup
+	wg.Go(func() { w.supervise(ctx, serving, w.serve) })
+	wg.Go(func() {
+		w.supervise(ctx, publishing, func(ctx context.Context) error {
+			api, now, err := connect(w.cfg.REST)
+			if err == nil {
+				w.keeper.run(ctx, api, now)
+			}
+			return err
+		})
+	})
+	wg.Wait()
+	return nil
+}
+
+func (w *Webhook) supervise(ctx context.Context, task string, run func(context.Context) error) {
+	for backoff := (retry.Backoff{Min: time.Second, Max: time.Minute}); ; {
+		err := run(ctx)
+		if ctx.Err() != nil {
+			return
+		}
+		w.report(task, err)
+		if !backoff.Wait(ctx) {
+			return
+		}
+	}
+}
+
+// report records the state of a task, and logs changes.
+func (w *Webhook) report(task string, err error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	before, failed := w.faults[task]
+	if err == nil && failed {
+		delete(w.faults, task)
+		w.cfg.Log.Info("the mesh's webhook has recovered", "task", task)
+	} else if err != nil && err.Error() != before {
+		w.faults[task] = err.Error()
+		w.cfg.Log.Warn("the mesh's webhook has a fault: trying again", "task", task, "error", err)
+	}
+}
+
+// Faults describes for operators what does not work.
+func (w *Webhook) Faults() (out []string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, task := range slices.Sorted(maps.Keys(w.faults)) {
+		out = append(out, task+" fails, so new pods of the mesh may be refused: "+w.faults[task])
+	}
+	return out
+}
+
+func (w *Webhook) serve(ctx context.Context) error {
+	// An open port then means a working webhook, so a TCP probe can tell.
+	select {
+	case <-w.keeper.usable:
+	case <-ctx.Done():
+		return nil
+	}
+	l, err := net.Listen("tcp", w.cfg.Listen)
+	if err != nil {
+		return fmt.Errorf("%w: end what uses the port, or name another", err)
+	}
+	w.report(serving, nil)
+	w.cfg.Log.Info("the mesh's webhook listens", "address", l.Addr().String())
+	return w.serveOn(ctx, l)
+}
+
+func (w *Webhook) serveOn(ctx context.Context, l net.Listener) error {
+	s := &http.Server{
+		Handler: newReviewer(w.cfg.Proxy), ConnState: (&connections{bySource: map[string]int{}}).track,
+		ReadHeaderTimeout: requestTimeout / 2, ReadTimeout: requestTimeout, WriteTimeout: requestTimeout,
+		IdleTimeout: idleTimeout, MaxHeaderBytes: 16 << 10,
+		ErrorLog: slog.NewLogLogger(w.cfg.Log.Handler(), slog.LevelDebug), // anybody can fail a handshake
+	}
+	done := make(chan error, 1)
+	// Without HTTP/2, the limits on connections also bound the requests.
+	secured := tls.NewListener(l, &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: w.keeper.certificate})
+	go func() { done <- s.Serve(secured) }()
+	defer s.Close()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+	}
+	grace, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
+	defer cancel()
+	_ = s.Shutdown(grace) // Close ends what is left
+	<-done
+	return nil
+}
+
+// connections closes the connections that exceed a limit.
+type connections struct {
+	mu       sync.Mutex
+	all      int
+	bySource map[string]int
+}
+
+func (c *connections) track(conn net.Conn, state http.ConnState) {
+	source, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch state {
+	case http.StateNew:
+		c.all++
+		if c.bySource[source]++; c.all > maxConnections || c.bySource[source] > maxPerSource {
+			conn.Close() // before the handshake, so it does not block; StateClosed follows
+		}
+	case http.StateClosed:
+		c.all--
+		if c.bySource[source]--; c.bySource[source] == 0 {
+			delete(c.bySource, source)
+		}
+	}
+}
