@@ -48,7 +48,10 @@ func (p *Proxy) serveDialled(s *socket) {
 		return
 	}
 	for tries := 1; p.dialledConn(s, to, answer).reach(to, answer, slots); tries++ {
-		if answer, err = p.ask(to, answer, newerAnswerWait); err != nil || tries == maxAnswers {
+		if tries < maxAnswers {
+			answer, err = p.ask(to, answer, newerAnswerWait)
+		}
+		if err != nil || tries == maxAnswers {
 			s.reset()
 			return
 		}

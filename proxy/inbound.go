@@ -27,7 +27,8 @@ type route struct {
 // routeOf returns the route of a fixed listener. Function serveCaptured derives the others.
 func (in *Inbound) routeOf(net.Conn) route {
 	return route{
-		target: in.Target, port: portOf(in.Target), protocol: in.Protocol, xfcc: in.XFCC, proxyProtocol: in.ProxyProtocol,
+		target: in.Target, port: portOf(in.Target), protocol: in.Protocol,
+		xfcc: in.XFCC, proxyProtocol: in.ProxyProtocol,
 	}
 }
 

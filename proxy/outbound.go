@@ -93,9 +93,9 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
 		hint := "check that this address is the inbound proxy of that name, and that it is ready"
 		if to.serverName == mesh.ServerName {
-			hint = "the address may have a new owner, or the pod's proxy is missing or not ready: see countersign mesh status"
+			hint = "the address may have a new owner, or its pod's proxy is not ready: run countersign mesh status"
 		} else if to.serverName != "" {
-			hint = "check that the other cluster exports this Service and port, and the import's IDs: see its gateway's log"
+			hint = "check the import's IDs, and that the other cluster exports this port: see its gateway's log"
 		}
 		c.logOutbound("the destination did not prove its name", to, err, hint)
 		if c.forget(s) {

@@ -99,7 +99,8 @@ func (c *conn) decideOutside(s *state, by func(*intention.Set, intention.Query, 
 		services = append(services, service.Service)
 	}
 	listed := func(allowed mesh.Outside) bool { return allowed.Matches(o.to, services) }
-	if d.Verdict == intention.Denied && (o.to.Port() == dnsPort || slices.ContainsFunc(c.p.cfg.Mesh.Pod.Outside, listed)) {
+	annotated := slices.ContainsFunc(c.p.cfg.Mesh.Pod.Outside, listed)
+	if d.Verdict == intention.Denied && (annotated || o.to.Port() == dnsPort) {
 		return intention.Decision{Verdict: intention.Allowed}
 	}
 	return d

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"os"
 	"sync/atomic"
 	"time"
 
@@ -139,10 +140,11 @@ func readOpening(s *socket) opening {
 		return opensBroken
 	}
 	_ = s.SetReadDeadline(time.Now().Add(meshSilence))
-	name, read, _ := mesh.ReadHello(s)
+	name, read, err := mesh.ReadHello(s)
 	_ = s.SetReadDeadline(time.Time{})
 	s.unread(read)
-	if mesh.IsServerName(name) {
+	// A ClientHello that stalls must not become plaintext: a stranger behind a gateway may have sent it.
+	if mesh.IsServerName(name) || len(read) > recordHeader && errors.Is(err, os.ErrDeadlineExceeded) {
 		return opensMesh
 	}
 	return opensPlain

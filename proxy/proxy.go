@@ -10,8 +10,8 @@
 // a failure and the death of the process all reach it as a reset.
 //
 // The captured listeners of the mesh (mesh.go) learn each connection's destination from the kernel (original.go).
-// Inbound, plain.go tells plaintext from the mesh's TLS. Outbound, dialled.go asks the directory, and outside.go decides
-// about what stays plain.
+// Inbound, plain.go tells plaintext from the mesh's TLS. Outbound, dialled.go asks the directory, and outside.go
+// decides about what stays plain.
 package proxy
 
 import (

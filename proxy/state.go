@@ -169,7 +169,7 @@ func (p *Proxy) Ready() error {
 	case !s.hasIdentity(now):
 		return fmt.Errorf("the SVID ended at %s: check the agent and this machine's clock", s.credsEnd)
 	case p.cfg.Mesh != nil && !s.hasMode:
-		return errors.New("the namespace's mode is not known yet: check that the agent reaches a member with the mesh on")
+		return errors.New("no mode of the namespace yet: check that the agent reaches a member with the mesh on")
 	case len(p.cfg.Inbound) == 0 && p.cfg.Mesh == nil || s.hasRules(now):
 		return nil
 	case s.rules == nil || s.rulesFor != s.name:
