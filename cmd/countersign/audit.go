@@ -14,6 +14,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/cmd/internal/traffictext"
 	"countersign.io/countersign/identity"
 )
 
@@ -170,7 +171,7 @@ func recordLine(r *audit.Record) string {
 	fmt.Fprintf(&b, "%s  %-9s %-22s", r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), r.Outcome, r.Action)
 	if t, ok := audit.TrafficOf(&r.Event); ok {
 		return fmt.Sprintf("%s  %s  reported by %s",
-			strings.TrimSpace(b.String()), trafficLine(&t), clean(cmp.Or(r.Who.ID, r.Who.Kind)))
+			strings.TrimSpace(b.String()), traffictext.Line(&t), clean(cmp.Or(r.Who.ID, r.Who.Kind)))
 	}
 	who := r.Who.Kind
 	for _, x := range []string{r.Who.Role, r.Who.ID, r.Who.UID, r.Who.Address} {

@@ -25,6 +25,8 @@ func startFakeMember(t *testing.T, ts *testscript.TestScript, args []string) {
 	s, calls := grpc.NewServer(), make(callLog, 100)
 	adminv1.RegisterAdminServer(s, fakeMember{callLog: calls})
 	adminv1.RegisterPreviewServer(s, fakePreview{callLog: calls})
+	adminv1.RegisterMeshServer(s, fakeMesh{})
+	adminv1.RegisterIntentionsServer(s, fakeMesh{})
 	done := make(chan error, 1)
 	go func() { done <- s.Serve(l) }()
 	ts.Defer(func() {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -19,6 +18,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/rulefile"
 	"countersign.io/countersign/cmd/internal/simulate"
+	"countersign.io/countersign/cmd/internal/traffictext"
 	"countersign.io/countersign/identity"
 )
 
@@ -33,6 +33,10 @@ type trafficFlags struct {
 
 func (f *trafficFlags) add(a *admin, cmd *cobra.Command) {
 	a.nameFlags(cmd, &f.from, &f.to, "only traffic whose %s matches this name")
+	f.addSince(cmd)
+}
+
+func (f *trafficFlags) addSince(cmd *cobra.Command) {
 	cmd.Flags().DurationVar(&f.since, "since", 24*time.Hour,
 		"how far to look back; the members have 5m to read their logs, unless --timeout is given")
 }
@@ -75,7 +79,8 @@ func intentionTraffic(a *admin) *cobra.Command {
 		Long: `Add up what the proxies have reported to all members. Denials arrive at once, and the rest within two minutes.
 A row counts new connections, requests, connections that were still open (once an hour), or connections that were cut.
 The requests of a parsed connection have rows of their own.
-SHADOW is what a shadow rule would have decided. A star stands for values that were not recorded apart.`,
+SHADOW is what a shadow rule would have decided. A star stands for values that were not recorded apart.
+In the mesh, (plain) marks a caller without a proxy, and (outside) a destination without one.`,
 		Example: `  countersign intention traffic --to spiffe://example.org/db
   countersign intention traffic --denied --since 10m`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -88,91 +93,18 @@ SHADOW is what a shadow rule would have decided. A star stands for values that w
 					return denied && !t.Denied && !t.ShadowDenied
 				})
 				slices.SortFunc(seen.Traffic, func(x, y identity.Traffic) int {
-					return cmp.Or(cmp.Compare(x.To, y.To), cmp.Compare(x.From, y.From), cmp.Compare(x.Port, y.Port),
-						cmp.Compare(x.Kind, y.Kind), cmp.Compare(x.Path, y.Path), cmp.Compare(x.Method, y.Method),
-						x.Last.Compare(y.Last))
+					return cmp.Or(cmp.Compare(x.To, y.To), cmp.Compare(x.From, y.From), cmp.Compare(x.Peer, y.Peer),
+						cmp.Compare(x.Port, y.Port), cmp.Compare(x.Kind, y.Kind), cmp.Compare(x.Path, y.Path),
+						cmp.Compare(x.Method, y.Method), x.Last.Compare(y.Last))
 				})
 				warn(cmd, seen.Gaps...)
-				return a.out.Print(cmd.OutOrStdout(), seen, func() cli.Table { return trafficTable(seen.Traffic) })
+				return a.out.Print(cmd.OutOrStdout(), seen, func() cli.Table { return traffictext.Table(seen.Traffic) })
 			})
 		},
 	}
 	f.add(a, cmd)
-	cmd.Flags().BoolVar(&denied, "denied", false, "only what was denied, or what a shadow rule would deny")
+	cmd.Flags().BoolVar(&denied, "denied", false, "only what was denied, or what a shadow rule or strict would deny")
 	return cmd
-}
-
-// noName stands for a client that proved no SPIFFE ID.
-const noName = "(no name)"
-
-func trafficTable(all []identity.Traffic) cli.Table {
-	table := cli.Table{Header: []string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "VERDICT", "SHADOW"}}
-	for _, t := range all {
-		what := trafficWhat(t.Kind, t.Method, t.Path)
-		if t.Parsed {
-			what += " (parsed)"
-		}
-		table.Rows = append(table.Rows,
-			cells(cmp.Or(t.From, noName), t.To, portCell(t.Port), what,
-				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339), verdictText(t.Denied, t.Rule, t.Reason),
-				shadowText(&t.Flow)))
-	}
-	return table
-}
-
-// trafficLine describes a connect record of the audit log.
-func trafficLine(t *identity.Traffic) string {
-	line := fmt.Sprintf("%s -> %s port %s  %d x %s  %s", cmp.Or(t.From, noName), t.To, portCell(t.Port), t.Count,
-		trafficWhat(t.Kind, t.Method, t.Path), verdictText(t.Denied, t.Rule, t.Reason))
-	if shadow := shadowText(&t.Flow); shadow != "" {
-		line += "  shadow: " + shadow
-	}
-	if t.Address != "" {
-		line += "  client " + t.Address
-	}
-	return identity.Printable(line + "  last at " + t.Last.UTC().Format(time.RFC3339))
-}
-
-func portCell(port uint16) string {
-	if port == 0 {
-		return identity.Folded
-	}
-	return fmt.Sprint(port)
-}
-
-func trafficWhat(kind identity.TrafficKind, method, path string) string {
-	if kind == identity.TrafficOpen || kind == identity.TrafficCut {
-		return string(kind) + " connection"
-	}
-	if kind == identity.TrafficRequest && method == "" {
-		return "unparsed request"
-	}
-	return cmp.Or(strings.TrimSpace(method+" "+path), string(kind))
-}
-
-func verdictText(denied bool, rule, reason string) string {
-	text := "allowed"
-	if denied {
-		text = "denied"
-	}
-	if text = withRule(text, rule); reason != "" {
-		text += ": " + reason
-	}
-	return text
-}
-
-func withRule(verdict, rule string) string {
-	if rule == "" {
-		return verdict
-	}
-	return verdict + " (" + rule + ")"
-}
-
-func shadowText(f *identity.Flow) string {
-	if f.ShadowRule == "" && !f.ShadowDenied {
-		return ""
-	}
-	return verdictText(f.ShadowDenied, f.ShadowRule, "")
 }
 
 // simulationReport is the answer of intention simulate.
@@ -238,6 +170,10 @@ func (p rulePlan) simulate(ctx context.Context, seen seenTraffic) (r simulationR
 		"the last two minutes, what agents could not report yet, the records of removed members, "+
 			"and calls that passed no proxy",
 		"requests and streams that began before --since; with less than 1h, such connections too")
+	if slices.ContainsFunc(seen.Traffic, func(t identity.Traffic) bool { return t.Peer != "" }) {
+		r.Gaps = append(r.Gaps, "plaintext callers, and connections to addresses of no Service, count as unchanged: "+
+			"rules do not decide them (see countersign mesh status)")
+	}
 	if len(seen.Traffic) == 0 {
 		r.Gaps = append(r.Gaps, "no traffic is on record for this time, so this result says nothing about the file")
 	}
@@ -253,21 +189,7 @@ func (p rulePlan) simulate(ctx context.Context, seen seenTraffic) (r simulationR
 
 func (r *simulationReport) table() cli.Table {
 	rows := [][]string{cells(fmt.Sprintf("rules: %d added, %d replaced, %d deleted", r.Added, r.Replaced, r.Deleted))}
-	section := func(title string, findings []simulate.Finding, more ...string) {
-		if len(findings) == 0 {
-			return
-		}
-		header := append([]string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "NOW", "WITH THE FILE"}, more...)
-		rows = append(rows, nil, cells(title), header)
-		for _, f := range findings {
-			row := cells(f.From, f.To, portCell(f.Port), trafficWhat(f.Kind, f.Method, f.Path), fmt.Sprint(f.Count),
-				f.Last.UTC().Format(time.RFC3339), withRule(f.Before.Verdict, f.Before.Rule),
-				withRule(f.After.Verdict, f.After.Rule), f.Why)
-			rows = append(rows, row[:len(header)])
-		}
-	}
-	section("would change:", r.Changes)
-	section("cannot tell:", r.Unknown, "WHY")
+	rows = append(rows, traffictext.Findings(&r.Result)...)
 	if len(r.Changes)+len(r.Unknown) == 0 {
 		rows = append(rows, nil, cells("nothing on record would change"))
 	}

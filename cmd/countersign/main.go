@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/meshinject"
 )
 
 // version is set by the linker.
@@ -36,6 +37,7 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 	root.AddCommand(serverCommand(), devCommand(), tokenCommand(a), kubeCommand(a), entryCommand(a), agentCommand(a),
 		bundleCommand(a), statusCommand(a), sealCommand(a), authorityCommand(a), federationCommand(a),
 		clusterCommand(a), backupCommand(a), auditCommand(a), x509Command(a), jwtCommand(a), checkCommand(a),
-		intentionCommand(a), controllerCommand(a), installCommand(), uninstallCommand())
+		intentionCommand(a), meshCommand(a), controllerCommand(a), installCommand(), uninstallCommand())
+	root.AddCommand(meshinject.Command(version))
 	return root
 }

@@ -14,10 +14,9 @@ const (
 	whyService    = "the record does not say which Services the destination belongs to"
 	whyMode       = "this holds only while the caller's namespace is strict"
 	whyAnnotation = "without a rule, the caller's annotation " + mesh.AnnotationOutside + " decides"
-	whyOutsideL7  = "connections to the outside are not parsed: use a rule without HTTP matches"
 )
 
-const dnsPort = 53 // is open to every pod
+const dnsPort = 53 // needs no annotation
 
 // judgeOutside is judge for connections to the outside. A strict pod may make one if its annotation or a rule allows it
 // and no rule denies it.
@@ -29,14 +28,14 @@ func (s *simulation) judgeOutside(f *identity.Flow) (Finding, bool) {
 			(r.To.Matches(string(to)) || to.Matches(string(r.To))) &&
 			(f.Port == 0 || len(r.Ports) == 0 || slices.Contains(r.Ports, f.Port))
 	})
-	if i < 0 || f.Port == dnsPort {
+	if i < 0 {
 		return out, false
 	}
 	if strings.HasSuffix(out.To, "*") {
 		out.Before, out.After, out.Why = recorded(f), Outcome{Unknown, s.changedList[i].ID}, whyService
 		return out, true
 	}
-	q := intention.Query{From: from, To: out.To, Port: f.Port}
+	q := intention.Query{From: from, To: out.To, Port: f.Port, Request: &intention.Request{}} // as if not HTTP
 	var doubt string
 	out.Before, doubt = whenStrict(s.before.Decide(q, s.now), f)
 	out.After, out.Why = whenStrict(s.after.Decide(q, s.now), f)
@@ -55,10 +54,10 @@ func (s *simulation) judgeOutside(f *identity.Flow) (Finding, bool) {
 // whenStrict returns what a strict pod would do with the flow, or why that is unknown.
 func whenStrict(d intention.Decision, f *identity.Flow) (_ Outcome, why string) {
 	switch {
-	case d.Verdict == intention.PerRequest:
-		return Outcome{Unknown, d.RuleID()}, whyOutsideL7
 	case d.Rule != nil:
 		return Outcome{d.Verdict.String(), d.RuleID()}, ""
+	case f.Port == dnsPort:
+		return Outcome{Verdict: intention.Allowed.String()}, ""
 	case f.Rule != "" || f.ShadowRule != "":
 		return Outcome{Verdict: Unknown}, whyAnnotation
 	case f.Denied || f.ShadowDenied: // no rule decided, so the annotation did

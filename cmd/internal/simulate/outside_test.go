@@ -20,10 +20,10 @@ func TestPlainConnections(t *testing.T) {
 		{"", "allow", flow{ShadowDenied: true}, whyMode},
 		{"", "allow", flow{}, "unchanged"}, // the annotation allows it
 		{"", "deny", flow{}, whyMode},
-		{"", "deny", flow{Port: 53}, "unchanged"},
+		{"allow", "", flow{Port: 53, Rule: "allow"}, "unchanged"},
 		{"allow", "", flow{Rule: "allow"}, whyAnnotation},
 		{"deny", "", flow{Denied: true, Rule: "deny"}, whyAnnotation},
-		{"", "allow GET /", flow{Denied: true}, whyOutsideL7},
+		{"", "allow GET /", flow{Denied: true}, "unchanged"},
 		{"", "deny", flow{Peer: "legacy/db"}, whyService},
 		{"", "deny", flow{Peer: identity.Folded}, whyService},
 		{"", "deny", flow{Peer: "192.0.2.1"}, "unchanged"},

@@ -34,7 +34,7 @@ type Finding struct {
 	Kind   identity.TrafficKind `json:"kind"`
 	From   string               `json:"from"`
 	To     string               `json:"to"`
-	Peer   string               `json:"peer,omitempty"` // of kind outside; From is then the caller, and To the name that rules use
+	Peer   string               `json:"peer,omitempty"` // of kind outside, whose From is the caller
 	Port   uint16               `json:"port"`
 	Method string               `json:"method,omitempty"`
 	Path   string               `json:"path,omitempty"`

@@ -1,0 +1,88 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/meshexport"
+	"countersign.io/countersign/cmd/internal/meshstatus"
+)
+
+func meshCommand(a *admin) *cobra.Command {
+	cmd := &cobra.Command{Use: "mesh", Short: "See the mesh on Kubernetes, and connect it across clusters"}
+	cmd.AddCommand(meshStatus(a), meshexport.ExportCommand(), meshexport.ImportCommand())
+	return cmd
+}
+
+func meshStatus(a *admin) *cobra.Command {
+	var f trafficFlags
+	var cluster string
+	cmd := &cobra.Command{
+		Use: "status [NAMESPACE]", Short: "Show who calls whom, and what stands in the way of strict mode",
+		Long: meshstatus.Help, Args: cobra.MaximumNArgs(1), ValidArgsFunction: a.completeNamespaces,
+		Example: `  countersign mesh status
+  countersign mesh status shop --since 168h`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				shown, gaps, err := a.listMesh(ctx, conn, cluster, append(args, "")[0])
+				all, seen := shown, seenTraffic{}
+				if err == nil && (cluster != "" || len(args) > 0) {
+					all, _, err = a.listMesh(ctx, conn, "", "")
+				}
+				if err == nil && len(shown) > 0 {
+					seen, err = a.fetchTraffic(ctx, cmd, conn, f)
+				}
+				if err != nil {
+					return err
+				}
+				s := meshstatus.Build(meshstatus.Input{
+					Shown: shown, All: all, Traffic: seen.Traffic, Gaps: append(gaps, seen.Gaps...), Since: f.since,
+					Now: time.Now(),
+				})
+				return a.out.Print(cmd.OutOrStdout(), s, s.Table)
+			})
+		},
+	}
+	a.flags(cmd)
+	f.addSince(cmd)
+	cmd.Flags().StringVar(&cluster, "cluster", "", "only this kube cluster")
+	_ = cmd.RegisterFlagCompletionFunc("cluster",
+		func(cmd *cobra.Command, _ []string, typed string) ([]string, cobra.ShellCompDirective) {
+			return a.completeKube(cmd, nil, typed)
+		})
+	return cmd
+}
+
+func (a *admin) listMesh(ctx context.Context, conn *grpc.ClientConn,
+	cluster, namespace string) (all []*adminv1.MeshNamespace, gaps []string, _ error) {
+	ctx, cancel := a.oneCall(ctx)
+	defer cancel()
+	req := &adminv1.ListMeshRequest{Cluster: cluster, Namespace: namespace}
+	stream, err := adminv1.NewMeshClient(conn).ListMesh(ctx, req)
+	for err == nil {
+		var part *adminv1.ListMeshResponse
+		if part, err = stream.Recv(); errors.Is(err, io.EOF) {
+			return all, gaps, nil
+		}
+		if gaps = append(gaps, part.GetGaps()...); part.GetNamespace() != nil {
+			all = append(all, part.Namespace)
+		}
+	}
+	return nil, nil, err
+}
+
+func (a *admin) completeNamespaces(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+	return a.completeBy(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) (out []string, _ error) {
+		all, _, err := a.listMesh(ctx, conn, "", "")
+		for _, n := range all {
+			out = append(out, n.Name+"\t"+n.Cluster)
+		}
+		return out, err
+	})
+}

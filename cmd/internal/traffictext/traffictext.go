@@ -1,0 +1,139 @@
+// Package traffictext describes recorded traffic for a terminal.
+package traffictext
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/simulate"
+	"countersign.io/countersign/identity"
+)
+
+const (
+	noName  = "(no name)" // stands for a client that proved no SPIFFE ID
+	plain   = " (plain)"
+	outside = " (outside)"
+)
+
+// ends returns who called, and whom.
+func ends(f *identity.Flow) (from, to string) {
+	switch {
+	case f.Kind == identity.TrafficOutside:
+		return f.To, f.Peer + outside
+	case f.Peer != "":
+		return f.Peer + plain, f.To
+	}
+	return cmp.Or(f.From, noName), f.To
+}
+
+// Table has a row for each count.
+func Table(all []identity.Traffic) cli.Table {
+	table := cli.Table{Header: []string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "VERDICT", "SHADOW"}}
+	for _, t := range all {
+		what := trafficWhat(t.Kind, t.Method, t.Path)
+		if t.Parsed {
+			what += " (parsed)"
+		}
+		from, to := ends(&t.Flow)
+		table.Rows = append(table.Rows,
+			cells(from, to, portCell(t.Port), what,
+				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339), verdictText(t.Denied, t.Rule, t.Reason),
+				shadowText(&t.Flow)))
+	}
+	return table
+}
+
+// Line describes a connect record of the audit log.
+func Line(t *identity.Traffic) string {
+	from, to := ends(&t.Flow)
+	line := fmt.Sprintf("%s -> %s port %s  %d x %s  %s", from, to, portCell(t.Port), t.Count,
+		trafficWhat(t.Kind, t.Method, t.Path), verdictText(t.Denied, t.Rule, t.Reason))
+	if shadow := shadowText(&t.Flow); shadow != "" {
+		line += "  shadow: " + shadow
+	}
+	if t.Address != "" {
+		line += "  client " + t.Address
+	}
+	return identity.Printable(line + "  last at " + t.Last.UTC().Format(time.RFC3339))
+}
+
+func portCell(port uint16) string {
+	if port == 0 {
+		return identity.Folded
+	}
+	return fmt.Sprint(port)
+}
+
+func trafficWhat(kind identity.TrafficKind, method, path string) string {
+	if kind == identity.TrafficOpen || kind == identity.TrafficCut {
+		return string(kind) + " connection"
+	}
+	if kind == identity.TrafficOutside {
+		return string(identity.TrafficConnection)
+	}
+	if kind == identity.TrafficRequest && method == "" {
+		return "unparsed request"
+	}
+	return cmp.Or(strings.TrimSpace(method+" "+path), string(kind))
+}
+
+func verdictText(denied bool, rule, reason string) string {
+	text := "allowed"
+	if denied {
+		text = "denied"
+	}
+	if text = withRule(text, rule); reason != "" {
+		text += ": " + reason
+	}
+	return text
+}
+
+func withRule(verdict, rule string) string {
+	if rule == "" {
+		return verdict
+	}
+	return verdict + " (" + rule + ")"
+}
+
+func shadowText(f *identity.Flow) string {
+	if f.ShadowRule == "" && !f.ShadowDenied {
+		return ""
+	}
+	if f.ShadowRule == "" && f.Kind == identity.TrafficOutside {
+		return "denied when strict"
+	}
+	return verdictText(f.ShadowDenied, f.ShadowRule, "")
+}
+
+// Findings lists what a simulation would change, and what it cannot tell.
+func Findings(r *simulate.Result) (rows [][]string) {
+	section := func(title string, findings []simulate.Finding, more ...string) {
+		if len(findings) == 0 {
+			return
+		}
+		header := append([]string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "NOW", "WITH THE FILE"}, more...)
+		rows = append(rows, nil, cells(title), header)
+		for _, f := range findings {
+			if f.Kind == identity.TrafficOutside {
+				f.To = f.Peer + outside
+			}
+			row := cells(f.From, f.To, portCell(f.Port), trafficWhat(f.Kind, f.Method, f.Path), fmt.Sprint(f.Count),
+				f.Last.UTC().Format(time.RFC3339), withRule(f.Before.Verdict, f.Before.Rule),
+				withRule(f.After.Verdict, f.After.Rule), f.Why)
+			rows = append(rows, row[:len(header)])
+		}
+	}
+	section("would change:", r.Changes)
+	section("cannot tell:", r.Unknown, "WHY")
+	return rows
+}
+
+func cells(texts ...string) []string {
+	for i, text := range texts {
+		texts[i] = cmp.Or(identity.Printable(text), "-")
+	}
+	return texts
+}
