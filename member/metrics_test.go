@@ -44,7 +44,7 @@ func TestMetricsPage(t *testing.T) {
 	}
 	for _, name := range regexp.MustCompile(`\bcountersign_[a-z0-9_]+`).FindAllString(string(raw), -1) {
 		if !known[name] && !strings.HasPrefix(name, "countersign_agent_") &&
-			!strings.HasPrefix(name, "countersign_proxy_") {
+			!strings.HasPrefix(name, "countersign_proxy_") && !strings.HasPrefix(name, "countersign_gateway_") {
 			t.Errorf("docs/OPERATIONS.md names %s, which there is not", name)
 		}
 	}

@@ -17,8 +17,8 @@ import (
 // Cache holds answers, each also in the form T that its user needs. Follow keeps them current. Without a stream they
 // stay as they are. It is safe for concurrent use.
 //
-// A key that somebody watches or waits for is kept. Of the others, the least recently used go first. Keys that stand for
-// nothing have a small share of their own, because strangers can invent any number of them.
+// A key that somebody watches or waits for is kept. Of the others, the least recently used go first. Keys that stand
+// for nothing have a small share of their own, because strangers can invent any number of them.
 type Cache[T any] struct {
 	maxKeys int
 	convert func(*meshv1.Answer) T

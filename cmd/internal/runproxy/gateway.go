@@ -87,7 +87,7 @@ func (g *Gateway) open(c *GatewayConfig) (err error) {
 		return fmt.Errorf("making the agent's client: %w", err)
 	}
 	g.gateway, err = gateway.New(gateway.Config{
-		Listener: g.listen, Route: g.route, Log: c.Log, MaxConnections: c.MaxConnections,
+		Listener: g.listen, Route: g.route, Log: c.Log, MaxConnections: c.MaxConnections, Drain: c.Drain,
 		Watch: func(name string, changed func()) (stop func()) {
 			return g.directory.cache.Watch(mesh.Key{Export: name}, changed)
 		},

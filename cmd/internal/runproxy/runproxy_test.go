@@ -59,6 +59,7 @@ type rig struct {
 	t            *testing.T
 	socket       string
 	svids, rules chan any
+	directory    *fakeDirectory // nil: the agent has none
 }
 
 func newRig(t *testing.T, c Config) *rig {
@@ -89,6 +90,9 @@ func (r *rig) startAgent(old bool) *grpc.Server {
 	workload.RegisterSpiffeWorkloadAPIServer(g, r)
 	if !old {
 		meshv1.RegisterMeshServer(g, r)
+	}
+	if r.directory != nil {
+		meshv1.RegisterDirectoryServer(g, r.directory)
 	}
 	go g.Serve(must(net.Listen("unix", r.socket)))
 	r.t.Cleanup(g.Stop)
