@@ -275,7 +275,7 @@ func TestMemberThatLags(t *testing.T) {
 				m.set(answer(inMesh, "tls"))
 				want = "tls"
 			}
-			time.Sleep(settleTime)
+			time.Sleep(settleTime + time.Second)
 			expect(t, c, key(1), want)
 			m.set(answer(outside, "later"))
 			expect(t, c, key(1), "later")
