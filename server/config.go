@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/issuance"
@@ -78,6 +79,7 @@ type Issuing struct {
 	X509PopRoots       *x509.CertPool // see admission.Config
 	X509PopKubeCluster string
 	ForgetAgentsAfter  time.Duration // see census.Config
+	MeshCluster        string        // see directory.Config
 }
 
 // Disk gives access to what this member stores outside the replicated state. Only Keep is required.
@@ -107,6 +109,7 @@ type State interface {
 	authority.GateState
 	census.State
 	clock.State
+	directory.State
 	home.State
 	issuance.State
 	membership.State
@@ -122,6 +125,7 @@ type State interface {
 
 // Pods verifies the tokens of pods and watches the pods. *kube.Verifier implements it.
 type Pods interface {
+	directory.Kube
 	issuance.Pods
 	operator.Pods
 	// SetInterest sets the labels and owners that entries name, by kube cluster.

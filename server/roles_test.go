@@ -38,7 +38,7 @@ func roleOfRPC() map[string]identity.AdminRole {
 	for role, methods := range map[identity.AdminRole]string{
 		identity.AdminReader: `Admin/ListKubeClusters Admin/GetEntry Admin/ListEntries Admin/ListAgents Admin/GetAgent Admin/GetBundle Admin/Status
 			Admin/ClusterStatus Admin/ListAuthorities Admin/SealStatus Admin/QueryAudit Checkup/Examine Checkup/Clock Trust/GetRotation Trust/WatchRotation
-			Intentions/GetIntention Intentions/ListIntentions Intentions/IntentionStatus Intentions/ExplainIntention Intentions/ListTraffic
+			Intentions/GetIntention Intentions/ListIntentions Intentions/IntentionStatus Intentions/ExplainIntention Intentions/ListTraffic Mesh/ListMesh
 			Federation/ListFederations Federation/GetFederation Federation/DescribeEndpoint Health/Check Health/List Health/Watch ServerReflection/ServerReflectionInfo`,
 		identity.AdminOperator: `Admin/CreateToken Admin/CreateEntry Admin/UpdateEntry Admin/DeleteEntry Admin/BanAgent Admin/EvictAgent Admin/TransferLeader
 			Intentions/CreateIntention Intentions/UpdateIntention Intentions/DeleteIntention Intentions/PreviewIntention

@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/issuance"
@@ -49,6 +50,7 @@ type Server struct {
 	issuance   *issuance.Service
 	admission  *admission.Service
 	push       *push.Service
+	directory  *directory.Service
 	operator   *operator.Service
 	export     *export.Service
 	rules      *rules.Service
@@ -91,8 +93,9 @@ func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return ended(outer, s.cfg.State.Watch(ctx, s.applyChanges)) })
 	g.Go(func() error {
-		return ended(outer, s.cfg.Pods.Run(ctx, kube.Events{Gone: s.push.PodGone, Changed: s.push.PodChanged}))
+		return ended(outer, s.cfg.Pods.Run(ctx, kube.Events{Gone: s.push.PodGone, Changed: s.podChanged}))
 	})
+	g.Go(func() error { return s.directory.Run(ctx) })
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
 	g.Go(func() error { return s.watchReady(ctx) })
 	g.Go(func() error { return s.clock.Run(ctx) })
@@ -178,8 +181,15 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	}
 	s.partners.WakeRefresher(changes)
 	s.push.Apply(changes)
+	s.directory.Apply(changes)
 	s.auditChanges(changes)
 	s.partners.AuditChanges(changes)
+}
+
+// podChanged passes on that the labels or the owner of pods may have changed.
+func (s *Server) podChanged(cluster, namespace, podUID string) {
+	s.push.PodChanged(cluster, namespace, podUID)
+	s.directory.PodChanged(cluster, namespace, podUID)
 }
 
 // loadAuthorities gives the authorities to the CA, and saves them for the next start even if this member cannot sign

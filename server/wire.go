@@ -11,6 +11,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
@@ -20,6 +21,7 @@ import (
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/issuance"
@@ -77,6 +79,9 @@ func (s *Server) makeServices() (err error) {
 	s.push = push.New(push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
 		Steady: s.clock.Steady, Audit: s.rpc,
+	})
+	s.directory = directory.New(directory.Config{
+		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
 	})
 	s.operator = operator.New(operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
@@ -141,6 +146,7 @@ type (
 	authorityCalls     = authority.Service
 	censusCalls        = census.Service
 	clockCalls         = clock.Service
+	directoryCalls     = directory.Service
 	exportCalls        = export.Service
 	issuanceCalls      = issuance.Service
 	membershipCalls    = membership.Service
@@ -191,6 +197,11 @@ type (
 		memberv1.UnsafeRulesServer
 		*ruleCalls
 	}
+	meshAPIs struct {
+		adminv1.UnsafeMeshServer
+		meshv1.UnsafeDirectoryServer
+		*directoryCalls
+	}
 	previewAPI struct {
 		adminv1.UnsafePreviewServer
 		membershipPreviews
@@ -209,6 +220,7 @@ func (s *Server) registerServices() {
 		memberv1.RegisterMemberServer(g, peer)
 		memberv1.RegisterRefreshingServer(g, peer)
 		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
+		meshv1.RegisterDirectoryServer(g, meshAPIs{directoryCalls: s.directory})
 		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 	}
@@ -226,6 +238,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterPreviewServer(g, preview)
 		adminv1.RegisterTimekeepingServer(g, admin)
 		adminv1.RegisterIntentionsServer(g, rulesAPIs{ruleCalls: s.rules})
+		adminv1.RegisterMeshServer(g, meshAPIs{directoryCalls: s.directory})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)
 	}
@@ -257,5 +270,6 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "intentions", Run: s.rules.Examine},
 		{Name: "kube-clusters", Run: s.operator.ExamineKubeClusters},
 		{Name: "kube-home", Run: s.home.Examine},
+		{Name: "mesh", Run: s.directory.Examine},
 	}
 }

@@ -72,6 +72,7 @@ type apiClient struct {
 	http   *http.Client // with the kubeconfig's credentials and CA
 	review rest.Interface
 	meta   metadata.Interface
+	whole  rest.Interface
 	fault  error // set: there is no client, and this is why
 }
 
@@ -203,7 +204,11 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 	if err != nil {
 		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
 	}
-	return &apiClient{host: host, http: &hc, review: review, meta: meta}, nil
+	whole, err := newWholeClient(cfg, &hc)
+	if err != nil {
+		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
+	}
+	return &apiClient{host: host, http: &hc, review: review, meta: meta, whole: whole}, nil
 }
 
 // loadKubeconfig never quotes the file: a wrong path may lead to a secret.

@@ -406,11 +406,11 @@ func (a *apiServer) getObject(ctx context.Context, client *apiClient,
 	switch {
 	case resource == "pods":
 		var found *metav1.PartialObjectMetadata
-		_, err := eachPage(ctx, r.Namespace(namespace), metav1.ListOptions{
+		_, err := eachPage(ctx, metadataFrom(r.Namespace(namespace)), metav1.ListOptions{
 			FieldSelector: "metadata.name=" + name + "," + unfinished,
-		}, a.cfg.RequestTimeout, func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
+		}, a.cfg.RequestTimeout, func(page []*metav1.PartialObjectMetadata) (isNew bool, err error) {
 			if len(page) == 1 && page[0].Name == name {
-				found = &page[0]
+				found = page[0]
 			}
 			return len(page) > 0, nil
 		})

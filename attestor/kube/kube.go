@@ -11,6 +11,7 @@
 //   - for TokenReview, create on tokenreviews.authentication.k8s.io (ClusterRole system:auth-delegator);
 //   - get, list and watch on pods;
 //   - for namespace labels and for owners, the same on namespaces and replicasets.apps;
+//   - for the mesh (mirror.go), list and watch on namespaces, services and endpointslices.discovery.k8s.io;
 //   - for a JWKS behind the API server, ClusterRole system:service-account-issuer-discovery.
 //
 // One faulty cluster (a kubeconfig that cannot be read, a JWKS endpoint that hangs) never affects another.

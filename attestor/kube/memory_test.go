@@ -35,7 +35,7 @@ func BenchmarkListMemory(b *testing.B) {
 			for b.Loop() {
 				var err error
 				if way == "ours" {
-					_, err = a.list(b.Context(), pods, "", to)
+					_, err = list(b.Context(), a, metadataFrom(pods), "", table(to))
 				} else {
 					err = listByReflector(b.Context(), pods, to, way != "reflector")
 				}

@@ -9,7 +9,9 @@ import (
 	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	"k8s.io/apimachinery/pkg/api/meta"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/metadata"
@@ -88,15 +90,35 @@ func (v *Verifier) Run(ctx context.Context, events Events) error {
 	}
 }
 
-// table receives the lists and watch events of one kind of object.
-type table interface {
-	begin()                                 // a list begins
-	listed(m *metav1.PartialObjectMetadata) // one object of the list
-	len() int                               // the number of distinct objects listed so far
-	commit()                                // the list is complete: objects that it lacks are gone
-	put(m *metav1.PartialObjectMetadata)    // an object was added or changed
-	drop(m *metav1.PartialObjectMetadata)   // an object was deleted
+// tableOf receives the lists and watch events of one kind of object.
+type tableOf[T metav1.Object] interface {
+	begin()     // a list begins
+	listed(m T) // one object of the list
+	len() int   // the number of distinct objects listed so far
+	commit()    // the list is complete: objects that it lacks are gone
+	put(m T)    // an object was added or changed
+	drop(m T)   // an object was deleted
 	setState(watching bool, fault error) (isNew bool)
+}
+
+// table receives only the metadata of objects.
+type table = tableOf[*metav1.PartialObjectMetadata]
+
+// source lists and watches one kind of object.
+type source struct {
+	list  func(context.Context, metav1.ListOptions) (runtime.Object, error)
+	watch func(context.Context, metav1.ListOptions) (watch.Interface, error)
+}
+
+func metadataFrom(r metadata.ResourceInterface) source {
+	return source{
+		list:  func(ctx context.Context, opts metav1.ListOptions) (runtime.Object, error) { return r.List(ctx, opts) },
+		watch: r.Watch,
+	}
+}
+
+func (c *apiClient) metadataOf(resource string) source {
+	return metadataFrom(c.meta.Resource(resources()[resource]))
 }
 
 // resources are the kinds of objects that are watched, by their names.
@@ -147,19 +169,21 @@ func (a *apiServer) run(ctx context.Context, events Events) {
 						stop()
 					}
 				})
-				a.watch(wctx, w.resource, w.table(want))
+				watchAll(wctx, a, w.resource, (*apiClient).metadataOf, w.table(want))
 				stop()
 			}
 		})
 	}
 }
 
-// watch follows one kind of object until ctx ends. docs/dev/WATCHES.md explains why this is not client-go's reflector.
-func (a *apiServer) watch(ctx context.Context, resource string, to table) {
+// watchAll follows one kind of object until ctx ends. docs/dev/WATCHES.md says why this is not client-go's reflector.
+func watchAll[T metav1.Object](ctx context.Context, a *apiServer, resource string,
+	open func(*apiClient, string) source, to tableOf[T]) {
 	backoff := retry.Backoff{Min: a.cfg.RetryInterval, Max: 32 * a.cfg.RetryInterval}
 	defer to.setState(false, nil)
 	for {
-		progress, err := a.listAndWatch(ctx, resource, to)
+		began := time.Now()
+		progress, err := listAndWatch(ctx, a, resource, open, to)
 		if ctx.Err() != nil {
 			return
 		}
@@ -167,31 +191,34 @@ func (a *apiServer) watch(ctx context.Context, resource string, to table) {
 			a.cfg.Log.Warn("cannot watch the "+resource+
 				" of a kube cluster; what ends or changes there is noticed late", "cluster", a.cluster, "error", err)
 		}
-		if progress {
+		// A quiet kind of object ends each watch like this. A wait would be a gap that nobody is told of.
+		routine := err == nil && time.Since(began) >= a.cfg.WatchTime
+		if progress || routine {
 			backoff.Reset()
 		}
-		if !retry.Sleep(ctx, retry.Jitter(backoff.Next())) {
+		if !routine && !retry.Sleep(ctx, retry.Jitter(backoff.Next())) {
 			return
 		}
 	}
 }
 
 // listAndWatch returns when a new list is needed. progress reports whether any event arrived.
-func (a *apiServer) listAndWatch(ctx context.Context, resource string, to table) (progress bool, err error) {
+func listAndWatch[T metav1.Object](ctx context.Context, a *apiServer, resource string,
+	open func(*apiClient, string) source, to tableOf[T]) (progress bool, err error) {
 	client, err := a.client()
 	if err != nil {
 		return false, err
 	}
-	from, selector := client.meta.Resource(resources()[resource]), ""
+	from, selector := open(client, resource), ""
 	if resource == "pods" {
 		selector = unfinished
 	}
-	revision, err := a.list(ctx, from, selector, to)
+	revision, err := list(ctx, a, from, selector, to)
 	if err != nil {
 		return false, a.failure(client, "listing the "+resource, "list on "+resource, err, "")
 	}
 	for {
-		next, err := a.follow(ctx, from, selector, revision, to)
+		next, err := follow(ctx, a, from, selector, revision, to)
 		if next != revision {
 			progress = true
 		}
@@ -209,14 +236,14 @@ func (a *apiServer) listAndWatch(ctx context.Context, resource string, to table)
 }
 
 // list reads the objects that match the field selector, page by page.
-func (a *apiServer) list(ctx context.Context, from metadata.Getter, selector string,
-	to table) (revision string, err error) {
+func list[T metav1.Object](ctx context.Context, a *apiServer, from source, selector string,
+	to tableOf[T]) (revision string, err error) {
 	to.begin()
 	revision, err = eachPage(ctx, from, metav1.ListOptions{Limit: listPage, FieldSelector: selector}, a.cfg.ListTimeout,
-		func(page []metav1.PartialObjectMetadata) (isNew bool, err error) {
+		func(page []T) (isNew bool, err error) {
 			before := to.len()
-			for i := range page {
-				to.listed(&page[i])
+			for _, m := range page {
+				to.listed(m)
 			}
 			n := to.len()
 			if n > maxPods {
@@ -232,42 +259,62 @@ func (a *apiServer) list(ctx context.Context, from metadata.Getter, selector str
 
 // eachPage reads a list to its end; timeout applies to each page. An empty page with a continue token is not the last
 // one, because the API server may have scanned a range without matches. visit reports whether a page had new objects.
-func eachPage(ctx context.Context, from metadata.ResourceInterface, opts metav1.ListOptions, timeout time.Duration,
-	visit func([]metav1.PartialObjectMetadata) (isNew bool, err error)) (revision string, err error) {
+func eachPage[T metav1.Object](ctx context.Context, from source, opts metav1.ListOptions, timeout time.Duration,
+	visit func([]T) (isNew bool, err error)) (revision string, err error) {
 	for idle := 0; ; {
 		pctx, cancel := context.WithTimeout(ctx, timeout)
-		page, err := from.List(pctx, opts)
+		items, page, err := readPage[T](pctx, from, opts)
 		cancel()
 		if err != nil {
 			return "", err
 		}
-		isNew, err := visit(page.Items)
+		isNew, err := visit(items)
 		if err != nil {
 			return "", err
 		}
-		if page.Continue == "" {
-			return page.ResourceVersion, nil
+		if page.GetContinue() == "" {
+			return page.GetResourceVersion(), nil
 		}
 		if idle++; isNew {
 			idle = 0
 		}
-		if idle > maxIdlePages || idle > 0 && page.Continue == opts.Continue {
+		if idle > maxIdlePages || idle > 0 && page.GetContinue() == opts.Continue {
 			return "", errors.New("the list does not end: there is always one more page, and nothing new on it")
 		}
-		opts.Continue = page.Continue
+		opts.Continue = page.GetContinue()
 	}
 }
 
+func readPage[T metav1.Object](ctx context.Context, from source,
+	opts metav1.ListOptions) (items []T, page metav1.ListInterface, err error) {
+	answer, err := from.list(ctx, opts)
+	if err != nil {
+		return nil, nil, err
+	}
+	if page, err = meta.ListAccessor(answer); err != nil {
+		return nil, nil, err
+	}
+	err = meta.EachListItem(answer, func(o runtime.Object) error {
+		m, ok := o.(T)
+		if !ok {
+			return fmt.Errorf("a list with a %T", o)
+		}
+		items = append(items, m)
+		return nil
+	})
+	return items, page, err
+}
+
 // follow watches from the revision until the API server closes the watch, and returns the last revision seen.
-func (a *apiServer) follow(ctx context.Context, from metadata.Getter, selector, revision string,
-	to table) (string, error) {
+func follow[T metav1.Object](ctx context.Context, a *apiServer, from source, selector, revision string,
+	to tableOf[T]) (string, error) {
 	// The duration is random, so that members do not all reconnect at once. We enforce it ourselves as well: an API
 	// server that stays silent and ignores the timeout would make us believe that no pod ends.
 	last := a.cfg.WatchTime + rand.N(a.cfg.WatchTime)
 	ctx, cancel := context.WithTimeout(ctx, last+a.cfg.WatchTime/10)
 	defer cancel()
 	seconds := int64(last/time.Second) + 1
-	w, err := from.Watch(ctx, metav1.ListOptions{
+	w, err := from.watch(ctx, metav1.ListOptions{
 		FieldSelector: selector, ResourceVersion: revision, AllowWatchBookmarks: true, TimeoutSeconds: &seconds,
 	})
 	if err != nil {
@@ -279,11 +326,11 @@ func (a *apiServer) follow(ctx context.Context, from metadata.Getter, selector, 
 		if ev.Type == watch.Error {
 			return revision, apierrors.FromObject(ev.Object)
 		}
-		m, ok := ev.Object.(*metav1.PartialObjectMetadata)
+		m, ok := ev.Object.(T)
 		if !ok {
 			return revision, fmt.Errorf("%w: a watch event with a %T", identity.ErrUnavailable, ev.Object)
 		}
-		revision = m.ResourceVersion
+		revision = m.GetResourceVersion()
 		switch ev.Type {
 		case watch.Bookmark:
 		case watch.Deleted:

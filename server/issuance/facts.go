@@ -3,6 +3,7 @@ package issuance
 import (
 	"context"
 	"slices"
+	"time"
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
@@ -38,6 +39,28 @@ func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims,
 // Matching returns the entries that issuance would use, for package push. decided is false if the pod's facts are not
 // cached. The pod watch then delivers them and triggers another check.
 func (s *Service) Matching(sel []identity.Selector) (entries []*identity.Entry, decided bool) {
+	grants, decided := s.knownGrants(sel)
+	for _, g := range grants {
+		entries = append(entries, g.entry)
+	}
+	return entries, decided
+}
+
+// ExpectedIDs is like Matching, but returns the sorted IDs, for package directory. until is when the first of their
+// entries expires, or zero.
+func (s *Service) ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool) {
+	grants, decided := s.knownGrants(sel)
+	for _, g := range grants {
+		ids = append(ids, g.ID.String())
+		if at := g.entry.ExpiresAt; !at.IsZero() && (until.IsZero() || at.Before(until)) {
+			until = at
+		}
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids), until, decided
+}
+
+func (s *Service) knownGrants(sel []identity.Selector) (grants []grant, decided bool) {
 	if s.cfg.State.FactsMatter(sel) {
 		var cluster, namespace, uid string
 		for _, x := range sel {
@@ -61,9 +84,5 @@ func (s *Service) Matching(sel []identity.Selector) (entries []*identity.Entry, 
 		return nil, true
 	}
 	grants, _ = s.certifiable(grants)
-	out := make([]*identity.Entry, len(grants))
-	for i, g := range grants {
-		out[i] = g.entry
-	}
-	return out, true
+	return grants, true
 }

@@ -4,6 +4,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
@@ -37,6 +38,12 @@ var calls = map[string]Row{
 	nodev1.Node_Follow_FullMethodName: {
 		By:     Guest,
 		Action: audit.FollowPod, Mode: AuditByHandler, Streams: true,
+	},
+
+	// It decides nothing, so only refusals are recorded.
+	meshv1.Directory_Resolve_FullMethodName: {
+		By:     Agent,
+		Action: "agent.resolve", Mode: AuditByHandler, Streams: true,
 	},
 
 	memberv1.Member_Join_FullMethodName: {
@@ -222,6 +229,12 @@ var calls = map[string]Row{
 	adminv1.Intentions_ListTraffic_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader,
 		Action: "admin.list_traffic", Mode: AuditBestEffort,
+	},
+
+	// Its answer comes from Kubernetes, so it needs no leader.
+	adminv1.Mesh_ListMesh_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader,
+		Action: "admin.list_mesh", Mode: AuditRead,
 	},
 
 	// A preview reveals as much as the change does, so it needs the same role.

@@ -1,0 +1,325 @@
+package directory
+
+import (
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/apimachinery/pkg/util/intstr"
+
+	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/mesh"
+)
+
+const (
+	// maxAnswerPart bounds the rules of an answer, and each annotation of an import, in bytes.
+	maxAnswerPart = 64 << 10
+	// maxIDBytes bounds the IDs of a Service. Only pods that each have their own ID get near it.
+	maxIDBytes = 256 << 10
+	// maxListed bounds the Services of an address, and the addresses of a headless export.
+	maxListed = 64
+)
+
+// answer returns nil if the answer is unknown. It needs the read lock, as does the rest of this file.
+func (v *view) answer(key mesh.Key) *meshv1.Answer {
+	a := &meshv1.Answer{Key: key.String(), Stale: v.stale()}
+	var to *meshv1.Destination
+	switch {
+	case key.Dialled.IsValid():
+		to = v.dialled(key.Dialled)
+	case key.Export != "":
+		name, port, _ := mesh.ParseGatewayName(key.Export)
+		to = v.exported(name, port)
+	case key.Source.IsValid():
+		from := &meshv1.Source{}
+		if p := v.owner(key.Source); p != nil {
+			from.Name, from.Mesh = p.namespace+"/"+p.workload, p.proxy != nil || p.gateway
+		}
+		a.About = &meshv1.Answer_Source{Source: from}
+	default:
+		if ns := v.namespaces[key.Namespace]; ns != nil && ns.known {
+			about := &meshv1.Namespace{Strict: ns.strict()}
+			for prefix := range v.ranges {
+				about.Ranges = append(about.Ranges, prefix.String())
+			}
+			slices.Sort(about.Ranges)
+			a.About = &meshv1.Answer_Namespace{Namespace: about}
+		}
+	}
+	if to != nil {
+		a.About = &meshv1.Answer_Destination{Destination: to}
+	}
+	if a.About == nil {
+		return nil
+	}
+	return a
+}
+
+func refused(name, format string, args ...any) *meshv1.Destination {
+	return &meshv1.Destination{Kind: meshv1.Destination_KIND_REFUSED, Name: name, Reason: fmt.Sprintf(format, args...)}
+}
+
+const giveID = "create an entry that matches, or give the kube cluster a default ID"
+
+func (v *view) dialled(to netip.AddrPort) *meshv1.Destination {
+	if p := v.owner(to.Addr()); p != nil {
+		return v.dialledPod(p, to)
+	}
+	if s := v.clusterIPs[to.Addr()]; s != nil {
+		return v.dialledService(s, to.Port())
+	}
+	// Anyone can list this address in a slice, so it belongs to no Service.
+	return &meshv1.Destination{Kind: meshv1.Destination_KIND_OUTSIDE}
+}
+
+func (v *view) dialledPod(p *pod, to netip.AddrPort) *meshv1.Destination {
+	name := p.namespace + "/" + p.workload
+	switch {
+	case !p.captures(to.Port()):
+		return &meshv1.Destination{
+			Kind: meshv1.Destination_KIND_OUTSIDE, Name: name, Services: v.withRules(v.servicesOf(p, to.Addr())),
+		}
+	case !p.decided:
+		return nil
+	case len(p.ids) == 0:
+		return refused(name, "pod %s/%s has a proxy but no identity: %s", p.namespace, p.name, giveID)
+	}
+	return &meshv1.Destination{Kind: meshv1.Destination_KIND_MESH, Name: name, Ids: p.ids}
+}
+
+// servicesOf leaves out the Services of other namespaces. A rule for one of them would otherwise open any pod that its
+// owner lists.
+func (v *view) servicesOf(p *pod, addr netip.Addr) (names []mesh.Service) {
+	for _, s := range p.selectedBy {
+		names = append(names, s.Service)
+	}
+	for _, name := range v.listedIn[addr] {
+		if name.Namespace == p.namespace && v.service(name) != nil {
+			names = append(names, name)
+		}
+	}
+	slices.SortFunc(names, func(a, b mesh.Service) int { return strings.Compare(a.Name, b.Name) })
+	return slices.Compact(names)
+}
+
+func (v *view) withRules(names []mesh.Service) (out []*meshv1.OutsideService) {
+	room := maxAnswerPart
+	for i, name := range names {
+		s := &meshv1.OutsideService{Name: name.String()}
+		if out = append(out, s); i == maxListed {
+			s.TooManyRules = true // a rule for one of the rest may deny
+			break
+		}
+		rules, _ := v.cfg.State.IntentionSet(name.OutsideID(v.cfg.TrustDomain))
+		for _, r := range rules {
+			wire := api.IntentionToWire(r)
+			wire.Note, wire.ManagedBy = "", "" // operators do not write these for workloads
+			if room -= proto.Size(wire); room < 0 {
+				s.Rules, s.TooManyRules = nil, true
+				break
+			}
+			s.Rules = append(s.Rules, wire)
+		}
+	}
+	return out
+}
+
+// backend is something that a Service may send a connection to.
+type backend struct {
+	pod   *pod           // nil: an address outside the cluster, or unsure
+	to    netip.AddrPort // without an address if only the selector names the pod
+	ready bool
+	// unsure: the slice says that it is a pod, and the watch of pods is ahead or behind. It must not count as plain.
+	unsure bool
+}
+
+func (b backend) captured() bool { return b.pod != nil && b.pod.captures(b.to.Port()) }
+
+// backends returns the endpoints of a Service's port, ready or not, and the pods that are about to become endpoints.
+func (v *view) backends(s *service, port servicePort) (out []backend) {
+	for _, slice := range v.namespaces[s.Namespace].slicesOf[s.Name] {
+		if target := portNamed(slice.ports, port.name); target != 0 {
+			for _, e := range slice.endpoints {
+				b := backend{to: netip.AddrPortFrom(e.addr, target), ready: e.ready}
+				b.pod, b.unsure = v.podAt(s, e)
+				out = append(out, b)
+			}
+		}
+	}
+	for p := range s.selected {
+		target := port.number
+		if port.target.Type == intstr.String {
+			target = portNamed(p.ports, port.target.StrVal)
+		} else if port.target.IntVal != 0 {
+			target = uint16(port.target.IntVal)
+		}
+		if target != 0 {
+			out = append(out, backend{pod: p, to: netip.AddrPortFrom(netip.Addr{}, target)})
+		}
+	}
+	return out
+}
+
+// podAt finds an endpoint's pod by its address. The slice's reference never adds an ID to an answer.
+func (v *view) podAt(s *service, e endpoint) (p *pod, unsure bool) {
+	p = v.owner(e.addr)
+	if e.pod.Name == "" {
+		return p, false
+	}
+	if e.pod.Namespace == "" {
+		e.pod.Namespace = s.Namespace
+	}
+	if p != nil && (p.proxy != nil || e.pod == types.NamespacedName{Namespace: p.namespace, Name: p.name}) {
+		return p, false
+	}
+	if named := v.namespaces[s.Namespace].pods[e.pod.Name]; named != nil && named.hostNetwork &&
+		e.pod.Namespace == s.Namespace {
+		return named, false
+	}
+	return nil, true
+}
+
+// tally sums up backends.
+type tally struct {
+	captured, plain, undecided, unsure int
+	ids                                []string
+}
+
+func tallyOf(backends []backend) (t tally) {
+	ids := map[string]struct{}{}
+	for _, b := range backends {
+		switch {
+		case b.unsure:
+			t.unsure++
+		case !b.captured():
+			t.plain++
+		default:
+			if t.captured++; !b.pod.decided {
+				t.undecided++
+			}
+			for _, id := range b.pod.ids {
+				ids[id] = struct{}{}
+			}
+		}
+	}
+	t.ids = slices.Sorted(maps.Keys(ids))
+	return t
+}
+
+func (s *service) port(number uint16) (servicePort, bool) {
+	i := slices.IndexFunc(s.ports, func(p servicePort) bool { return p.number == number })
+	if i < 0 {
+		return servicePort{}, false
+	}
+	return s.ports[i], true
+}
+
+func (v *view) dialledService(s *service, number uint16) *meshv1.Destination {
+	name := s.String()
+	port, ok := s.port(number)
+	switch {
+	case s.imports != nil && s.fault != "":
+		return refused(name, "the import %s is wrong: %s", name, s.fault)
+	case !ok:
+		return refused(name, "Service %s has no TCP port %d", name, number)
+	case s.imports != nil:
+		return &meshv1.Destination{
+			Kind: meshv1.Destination_KIND_MESH, Name: name, Ids: s.imports.ids, Via: s.imports.gateways,
+			ServerName: s.imports.remote.GatewayName(number),
+		}
+	}
+	t := tallyOf(v.backends(s, port))
+	if t.plain == 0 || t.captured > 0 && v.namespaces[s.Namespace].strict() {
+		return t.mutual(name, number)
+	}
+	to := &meshv1.Destination{
+		Kind: meshv1.Destination_KIND_OUTSIDE, Name: name, Services: v.withRules([]mesh.Service{s.Service}),
+	}
+	if t.captured > 0 {
+		to.Kind, to.Ids = meshv1.Destination_KIND_MIXED, t.mutual(name, number).GetIds()
+	}
+	return to
+}
+
+// mutual is the answer for a Service that must not be reached plainly.
+func (t tally) mutual(name string, port uint16) *meshv1.Destination {
+	size := 0
+	for _, id := range t.ids {
+		size += len(id)
+	}
+	switch {
+	case t.captured == 0 && t.unsure > 0:
+		return refused(name, "the EndpointSlices of Service %s refer only to pods that do not have those addresses: "+
+			"if that lasts, remove their targetRef", name)
+	case t.captured == 0:
+		return refused(name, "Service %s has no pods for port %d: check its selector, its targetPort and its pods",
+			name, port)
+	case size == 0 && t.undecided > 0:
+		return nil
+	case size == 0:
+		return refused(name, "the pods of Service %s have proxies but no identity: %s", name, giveID)
+	case size > maxIDBytes:
+		return refused(name, "the pods of Service %s have %d IDs, more than %d bytes in all: let them share one",
+			name, len(t.ids), maxIDBytes)
+	}
+	return &meshv1.Destination{Kind: meshv1.Destination_KIND_MESH, Name: name, Ids: t.ids}
+}
+
+func (v *view) isExported(s *service, port uint16) bool {
+	for _, by := range v.namespaces[s.Namespace].services {
+		if by.exports == s.Name && (len(by.exportPorts) == 0 || slices.Contains(by.exportPorts, port)) {
+			return true
+		}
+	}
+	return false
+}
+
+// exported tells a gateway where to send a stranger's bytes. Nothing but a proxy may receive them.
+func (v *view) exported(service mesh.Service, number uint16) *meshv1.Destination {
+	name, s := service.String(), v.service(service)
+	if s == nil || !v.isExported(s, number) {
+		return refused(name, "port %d of Service %s is not exported: see countersign mesh export", number, name)
+	}
+	port, ok := s.port(number)
+	if !ok {
+		return refused(name, "Service %s has no TCP port %d", name, number)
+	}
+	backends := v.backends(s, port)
+	var via []string
+	for _, b := range backends {
+		if b.ready && b.captured() {
+			via = append(via, b.to.String())
+		}
+	}
+	for _, b := range backends {
+		switch {
+		case b.unsure && !b.ready && len(via) > 0: // as after each pod's end; the ready ones get the connections
+		case !b.captured():
+			return refused(name, "not every endpoint of Service %s is a pod with a proxy for port %d: "+
+				"see countersign mesh status", name, number)
+		case b.pod.namespace != s.Namespace:
+			return refused(name, "Service %s has endpoints in another namespace, which it may not export", name)
+		}
+	}
+	to := tallyOf(backends).mutual(name, number)
+	if to.GetKind() != meshv1.Destination_KIND_MESH {
+		return to
+	}
+	for _, a := range s.addrs {
+		to.Via = append(to.Via, netip.AddrPortFrom(a, number).String())
+	}
+	if len(s.addrs) == 0 {
+		slices.Sort(via)
+		via = slices.Compact(via)
+		to.Via = via[:min(len(via), maxListed)]
+	}
+	if len(to.Via) == 0 {
+		return refused(name, "Service %s has no pod that is ready", name)
+	}
+	return to
+}

@@ -1,0 +1,242 @@
+// Package directory tells agents which identities an address of their kube cluster stands for, and tells operators what
+// is in the mesh. docs/dev/MESH.md has the whole path.
+//
+// A view (view.go) mirrors one kube cluster, and exists only while someone needs it. objects.go trims what it keeps,
+// entitle.go follows the pods' IDs, answer.go computes answers, and wake.go tells the streams whom a change concerns.
+// resolve.go and list.go serve the two calls.
+package directory
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+// idleTime is how long a view outlives its last user. One look at a cluster without a mesh must not cost for ever.
+const idleTime = 10 * time.Minute
+
+// Config is what a Service needs. Only MeshCluster is optional.
+type Config struct {
+	peers.Self
+	State  State
+	Kube   Kube
+	Issuer Issuer
+	Access Access
+	// MeshCluster names a kube cluster that is watched whenever it is registered, so that no pod waits for the lists.
+	MeshCluster string
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	Agent(id string) (*identity.Agent, bool)
+	IntentionSet(spiffeID string) ([]*identity.Intention, uint64)
+	KubeCluster(name string) (*identity.KubeCluster, bool)
+	KubeClusters() []identity.KubeCluster
+}
+
+// Kube watches kube clusters. *kube.Verifier implements it.
+type Kube interface {
+	// Mirror must return when ctx ends, and not before.
+	Mirror(ctx context.Context, cluster, kubeconfig string, to kube.Mirror)
+}
+
+// Issuer knows what pods are entitled to. *issuance.Service implements it.
+type Issuer interface {
+	// ExpectedIDs must return the IDs that issuance would give, sorted. It runs under a lock and must not block.
+	ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool)
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	// LiveAgent must refuse a banned or evicted agent and an expired SVID.
+	LiveAgent(c rpc.Caller) (*identity.Agent, error)
+}
+
+// Service serves the Directory and Mesh APIs.
+type Service struct {
+	cfg     Config
+	wake    retry.Signal    // Run has views to start or to end
+	recheck retry.Broadcast // an agent may have lost its rights
+
+	mu      sync.Mutex // taken before a view's
+	views   map[string]*lease
+	streams map[string][]*context.CancelCauseFunc // by agent, the oldest first
+	unready bool
+	stopped bool
+}
+
+// lease is a view and its lifetime. Service.mu guards the last three fields.
+type lease struct {
+	*view
+	ctx context.Context
+	end context.CancelCauseFunc
+
+	running  bool
+	users    int
+	lastUsed time.Time // by the process's own clock
+}
+
+var errStopping = fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	return &Service{
+		cfg: cfg, wake: retry.NewSignal(), views: map[string]*lease{}, streams: map[string][]*context.CancelCauseFunc{},
+	}
+}
+
+// Run keeps the views that are needed until ctx ends. It then ends the streams and returns nil.
+func (s *Service) Run(ctx context.Context) error {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	for {
+		var idle <-chan time.Time
+		if wait := s.reconcile(&wg); wait > 0 {
+			idle = time.After(wait)
+		}
+		select {
+		case <-s.wake:
+		case <-idle:
+		case <-ctx.Done():
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.stopped = true
+			for _, l := range s.views {
+				l.end(errStopping)
+			}
+			return nil
+		}
+	}
+}
+
+// reconcile starts and ends views. It returns when the next one will have been idle for too long, or zero.
+func (s *Service) reconcile(wg *sync.WaitGroup) (wait time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for name, l := range s.views {
+		k, ok := s.cfg.State.KubeCluster(name)
+		idle, left := l.users == 0 && name != s.cfg.MeshCluster, idleTime-time.Since(l.lastUsed)
+		if !ok || k.Kubeconfig != l.kubeconfig || idle && left <= 0 {
+			l.end(fmt.Errorf("%w: the registration of kube cluster %q has changed: try again",
+				identity.ErrUnavailable, name))
+			delete(s.views, name)
+		} else if idle && (wait == 0 || left < wait) {
+			wait = left
+		}
+	}
+	if k, ok := s.cfg.State.KubeCluster(s.cfg.MeshCluster); ok {
+		s.leaseOf(k)
+	}
+	for _, l := range s.views {
+		if !l.running && l.kubeconfig != "" {
+			l.running = true
+			wg.Go(func() { s.cfg.Kube.Mirror(l.ctx, l.cluster, l.kubeconfig, l.view) })
+			wg.Go(func() { l.followState(l.ctx) })
+		}
+	}
+	return wait
+}
+
+func (s *Service) leaseOf(k *identity.KubeCluster) *lease {
+	l := s.views[k.Name]
+	if l == nil {
+		l = &lease{view: newView(&s.cfg, k.Name, k.Kubeconfig)}
+		l.unready = s.unready
+		l.ctx, l.end = context.WithCancelCause(context.Background())
+		s.views[k.Name] = l
+	}
+	return l
+}
+
+// use returns the view of a kube cluster, which may still be empty, and keeps it until release is called.
+func (s *Service) use(cluster string) (l *lease, release func(), err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	k, ok := s.cfg.State.KubeCluster(cluster)
+	switch {
+	case s.stopped:
+		return nil, nil, errStopping
+	case !ok:
+		return nil, nil, fmt.Errorf("%w: kube cluster %.100q is not registered: see countersign kube list",
+			identity.ErrNotFound, cluster)
+	}
+	l = s.leaseOf(k)
+	l.users++
+	s.wake.Notify()
+	return l, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		l.users, l.lastUsed = l.users-1, time.Now()
+		s.wake.Notify()
+	}, nil
+}
+
+// Apply takes changes of the state. It does not wait for their effects.
+func (s *Service) Apply(changes []identity.Change) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i := range changes {
+		c := &changes[i]
+		if c.Reset || c.KubeCluster != "" {
+			s.wake.Notify()
+		}
+		if c.Reset || c.KubeCluster != "" || c.AgentGone || c.Bundle {
+			s.recheck.Notify()
+		}
+		for _, l := range s.views {
+			l.apply(c)
+		}
+	}
+}
+
+// PodChanged is kube.Events.Changed.
+func (s *Service) PodChanged(cluster, namespace, podUID string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if l := s.views[cluster]; l != nil && podUID != "" {
+		l.due.add(scope{podUID: podUID})
+	} else if l != nil {
+		l.due.add(scope{namespace: namespace})
+	}
+}
+
+// SetReady says whether this member issues. While it does not, its answers are stale.
+func (s *Service) SetReady(ready bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.unready == ready {
+		s.unready = !ready
+		for _, l := range s.views {
+			l.setReady(ready)
+		}
+	}
+}
+
+// Examine reports what this member cannot watch. It starts no watch.
+func (s *Service) Examine(_ context.Context, x *checkup.Report) {
+	s.mu.Lock()
+	views := maps.Clone(s.views)
+	s.mu.Unlock()
+	for _, name := range slices.Sorted(maps.Keys(views)) {
+		complete, faults := views[name].state()
+		effect := "gives the mesh no answers"
+		if complete {
+			effect = "gives the mesh stale answers"
+		}
+		for _, fault := range faults {
+			x.Add(checkup.Warning, "kube cluster "+name,
+				fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(fault)),
+				"do what that says; if the cluster has no mesh, this finding ends ten minutes after the last question")
+		}
+	}
+}

@@ -1,0 +1,217 @@
+package directory
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/mesh"
+)
+
+// This file keeps answers in step with the replicated state and with the pods' facts.
+
+// maxBacklog bounds the scopes that wait. Beyond it, everything is checked.
+const maxBacklog = 4096
+
+// scope is a part of a view that has to be checked again. At most one field is set; none means everything.
+type scope struct {
+	namespace, podUID, node string           // the IDs of these pods
+	rulesTo                 identity.Pattern // the rules of the Services that it covers
+}
+
+// backlog lets those who report changes go on at once. The view's goroutine works it off.
+type backlog struct {
+	wake retry.Signal
+
+	mu     sync.Mutex
+	scopes map[scope]struct{}
+	expiry time.Time // of the first entry that gives a pod an ID; zero: none
+}
+
+func (b *backlog) add(s scope) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.scopes) >= maxBacklog {
+		b.scopes, s = nil, scope{}
+	}
+	if b.scopes == nil {
+		b.scopes = map[scope]struct{}{}
+	}
+	b.scopes[s] = struct{}{}
+	b.wake.Notify()
+}
+
+func (b *backlog) expireAt(at time.Time) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.expiry.IsZero() || at.Before(b.expiry) {
+		b.expiry = at
+		b.wake.Notify()
+	}
+}
+
+func (b *backlog) take(now time.Time) (scopes map[scope]struct{}, expiry time.Time) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	scopes, b.scopes = b.scopes, nil
+	_, all := scopes[scope{}]
+	if all || !b.expiry.IsZero() && !now.Before(b.expiry) {
+		scopes, b.expiry = map[scope]struct{}{{}: {}}, time.Time{} // checking all pods finds the next expiry
+	}
+	return scopes, b.expiry
+}
+
+// apply notes what a change of the state can affect.
+func (v *view) apply(c *identity.Change) {
+	if c.Reset || c.Bundle || c.Level || c.KubeCluster == v.cluster {
+		v.due.add(scope{})
+	}
+	for _, e := range []*identity.Entry{c.OldEntry, c.NewEntry} {
+		if s, ok := v.scopeOf(e); ok {
+			v.due.add(s)
+		}
+	}
+	for _, r := range []*identity.Intention{c.OldIntention, c.NewIntention} {
+		outside := strings.TrimSuffix(mesh.Service{}.OutsideID(v.cfg.TrustDomain), "/")
+		if r != nil && (r.To.Matches(outside) || strings.HasPrefix(string(r.To), outside)) {
+			v.due.add(scope{rulesTo: r.To})
+		}
+	}
+	if a := c.Agent; a != nil && a.KubeCluster == v.cluster {
+		v.due.add(scope{node: a.KubeNode})
+	}
+}
+
+func (v *view) scopeOf(e *identity.Entry) (s scope, ok bool) {
+	if e == nil {
+		return s, false
+	}
+	if e.Powerful() { // it takes its ID away from all other entries
+		return s, true
+	}
+	for _, x := range e.Selectors {
+		switch {
+		case !x.Proven(), x.Name() == "k8s:cluster" && x.Value() != v.cluster:
+			return s, false
+		case x.Name() == "k8s:ns":
+			s.namespace = x.Value()
+		}
+	}
+	return s, true
+}
+
+// followState works off the backlog until ctx ends.
+func (v *view) followState(ctx context.Context) {
+	for {
+		var expired <-chan time.Time
+		if expiry := v.catchUp(); !expiry.IsZero() {
+			expired = time.After(expiry.Sub(v.cfg.Now()))
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-v.due.wake:
+		case <-expired:
+		}
+	}
+}
+
+func (v *view) catchUp() (expiry time.Time) {
+	scopes, expiry := v.due.take(v.cfg.Now())
+	for s := range scopes {
+		// The lock is released now and then, so that answers do not wait for all pods of a large cluster.
+		for pods := range slices.Chunk(v.podsIn(s), 256) {
+			v.mu.Lock()
+			for _, p := range pods {
+				if v.byUID[p.uid] == p && v.entitle(p) {
+					v.wakePod(p)
+				}
+			}
+			v.mu.Unlock()
+		}
+		if s == (scope{}) || s.rulesTo != "" {
+			v.wakeRules(s.rulesTo)
+		}
+	}
+	return expiry
+}
+
+func (v *view) podsIn(s scope) (pods []*pod) {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	switch {
+	case s.rulesTo != "":
+	case s.podUID != "":
+		if p := v.byUID[s.podUID]; p != nil {
+			pods = append(pods, p)
+		}
+	case s.namespace != "":
+		if ns := v.namespaces[s.namespace]; ns != nil {
+			pods = slices.Collect(maps.Values(ns.pods))
+		}
+	default:
+		for _, p := range v.byUID {
+			if s.node == "" || s.node == p.node {
+				pods = append(pods, p)
+			}
+		}
+	}
+	return pods
+}
+
+// wakeRules wakes the answers that can carry a rule with this destination, or any rule if it is empty.
+func (v *view) wakeRules(to identity.Pattern) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for _, ns := range v.namespaces {
+		for _, s := range ns.services {
+			if to == "" || to.Matches(s.OutsideID(v.cfg.TrustDomain)) {
+				v.wakeWithPods(s)
+			}
+		}
+	}
+}
+
+// entitle sets the IDs of a pod with a proxy, and reports whether they changed. While its facts are unknown, as after
+// the first entry for a new label, the pod keeps its SVIDs and so its IDs.
+func (v *view) entitle(p *pod) (changed bool) {
+	if p.proxy == nil {
+		return false
+	}
+	ids, until, decided := v.expectedIDs(p)
+	if !until.IsZero() {
+		v.due.expireAt(until)
+	}
+	if !decided || p.decided && slices.Equal(ids, p.ids) {
+		return false
+	}
+	p.ids, p.decided = ids, true
+	return true
+}
+
+// expectedIDs asks issuance with the selectors of the pod's token and of its node's agent. It cannot know what an agent
+// asserts about a process, nor the ID of an agent that attested without Kubernetes.
+func (v *view) expectedIDs(p *pod) (ids []string, until time.Time, decided bool) {
+	if p.node == "" {
+		return nil, until, false
+	}
+	claims := kube.Claims{
+		Cluster: v.cluster, Namespace: p.namespace, ServiceAccount: p.account, PodName: p.name, PodUID: p.uid,
+		NodeName: p.node,
+	}
+	sel := append(claims.Selectors(), identity.Selector("agent:kube-cluster:"+v.cluster),
+		identity.Selector("agent:kube-node:"+p.node))
+	if would, err := node.KubeAgent(v.cfg.TrustDomain, v.cluster, p.node, time.Time{}); err == nil {
+		if a, ok := v.cfg.State.Agent(would.ID); ok {
+			sel = append(sel, a.Selectors...)
+		}
+	}
+	return v.cfg.Issuer.ExpectedIDs(identity.SortSelectors(sel))
+}

@@ -1,0 +1,258 @@
+package directory
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checkup"
+)
+
+const (
+	// listWait is how long ListMesh waits for the first lists of all clusters.
+	listWait = 10 * time.Second
+	// maxRows bounds the workloads and the Services of a namespace, and maxCell each of their lists.
+	maxRows, maxCell = 5000, 32
+	// maxNamed is how many pods without a proxy are named for each reason.
+	maxNamed = 3
+)
+
+// ListMesh sends the namespaces of the mesh. Gaps come in messages without a namespace, unless they concern only one.
+func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
+	stream grpc.ServerStreamingServer[adminv1.ListMeshResponse]) error {
+	clusters := []string{req.GetCluster()}
+	if req.GetCluster() == "" {
+		clusters = nil
+		for _, k := range s.cfg.State.KubeClusters() {
+			if k.Kubeconfig != "" || k.Name == s.cfg.MeshCluster {
+				clusters = append(clusters, k.Name)
+			}
+		}
+	}
+	if len(clusters) == 0 {
+		return stream.Send(&adminv1.ListMeshResponse{Gaps: []string{
+			"no kube cluster has a kubeconfig, which the mesh needs: see countersign kube add --kubeconfig",
+		}})
+	}
+	var views []*view
+	for _, name := range clusters { // so that they all load at once
+		l, release, err := s.use(name)
+		if err != nil {
+			return err
+		}
+		defer release()
+		views = append(views, l.view)
+	}
+	ctx, cancel := context.WithTimeout(stream.Context(), listWait)
+	defer cancel()
+	for _, v := range views {
+		complete, gaps := v.await(ctx)
+		var names []string
+		if complete {
+			if names = v.meshNamespaces(req.GetNamespace()); len(names) == 0 && req.GetNamespace() != "" {
+				gaps = append(gaps,
+					fmt.Sprintf("kube cluster %q has no namespace %.70q", v.cluster, req.GetNamespace()))
+			}
+		}
+		if len(gaps) > 0 {
+			if err := stream.Send(&adminv1.ListMeshResponse{Gaps: gaps}); err != nil {
+				return err
+			}
+		}
+		for _, name := range names {
+			if err := stream.Send(v.describe(name)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// await waits until the view is complete, has a fault, or ctx ends.
+func (v *view) await(ctx context.Context) (complete bool, gaps []string) {
+	for {
+		progress := v.progress.Changed()
+		complete, faults := v.state()
+		effect := "is missing"
+		if complete {
+			effect = "may be out of date"
+		}
+		for _, fault := range faults {
+			gaps = append(gaps, fmt.Sprintf("kube cluster %q %s: %s", v.cluster, effect, checkup.Reason(fault)))
+		}
+		if complete || len(faults) > 0 {
+			return complete, gaps
+		}
+		select {
+		case <-progress:
+		case <-ctx.Done():
+			return false, []string{fmt.Sprintf("kube cluster %q is still being listed: try again", v.cluster)}
+		}
+	}
+}
+
+func (v *view) meshNamespaces(only string) (names []string) {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	for name, ns := range v.namespaces {
+		if name == only || only == "" && ns.inMesh() {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+func (ns *namespace) inMesh() bool {
+	for _, p := range ns.pods {
+		if p.proxy != nil {
+			return true
+		}
+	}
+	for _, s := range ns.services {
+		if s.imports != nil || s.exports != "" || s.fault != "" {
+			return true
+		}
+	}
+	return ns.label != ""
+}
+
+func (v *view) describe(name string) *adminv1.ListMeshResponse {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	ns := cmp.Or(v.namespaces[name], &namespace{})
+	out := &adminv1.MeshNamespace{Cluster: v.cluster, Name: name, Label: ns.label}
+	byWorkload := map[string][]*pod{}
+	for _, p := range ns.pods {
+		byWorkload[p.workload] = append(byWorkload[p.workload], p)
+	}
+	for _, workload := range firstOf(slices.Collect(maps.Keys(byWorkload)), maxRows) {
+		out.Workloads = append(out.Workloads, v.describeWorkload(ns, byWorkload[workload]))
+	}
+	for _, service := range firstOf(slices.Collect(maps.Keys(ns.services)), maxRows) {
+		if s := v.describeService(ns, ns.services[service]); s != nil {
+			out.Services = append(out.Services, s)
+		}
+	}
+	resp := &adminv1.ListMeshResponse{Namespace: out}
+	if max(len(byWorkload), len(ns.services)) > maxRows {
+		resp.Gaps = append(resp.Gaps,
+			fmt.Sprintf("only the first %d workloads and Services of namespace %s are listed", maxRows, name))
+	}
+	return resp
+}
+
+// firstOf sorts the list and returns its first n distinct items.
+func firstOf[T cmp.Ordered](list []T, n int) []T {
+	slices.Sort(list)
+	list = slices.Compact(list)
+	return list[:min(len(list), n)]
+}
+
+func (v *view) describeWorkload(ns *namespace, pods []*pod) *adminv1.MeshWorkload {
+	w := &adminv1.MeshWorkload{Name: pods[0].workload, Pods: uint32(len(pods))}
+	unmeshed := map[string][]string{}
+	for _, p := range pods {
+		if p.proxy == nil {
+			why := p.whyUnmeshed(ns.label)
+			unmeshed[why] = append(unmeshed[why], p.name)
+			ids, _, _ := v.expectedIDs(p)
+			w.Ids = append(w.Ids, ids...)
+			continue
+		}
+		w.Ids = append(w.Ids, p.ids...)
+		for _, port := range p.proxy.SkipInbound {
+			w.SkipInbound = append(w.SkipInbound, uint32(port))
+		}
+		for _, port := range p.proxy.SkipOutbound {
+			w.SkipOutbound = append(w.SkipOutbound, uint32(port))
+		}
+		for _, o := range p.proxy.Outside {
+			text, _ := o.MarshalText() // it cannot fail
+			w.Outside = append(w.Outside, string(text))
+		}
+	}
+	// The exceptions are listed in full, up to what an annotation can hold.
+	const maxExceptions = 256
+	w.Ids, w.Outside = firstOf(w.Ids, maxCell), firstOf(w.Outside, maxExceptions)
+	w.SkipInbound, w.SkipOutbound = firstOf(w.SkipInbound, maxExceptions), firstOf(w.SkipOutbound, maxExceptions)
+	for _, why := range slices.Sorted(maps.Keys(unmeshed)) {
+		w.Unmeshed = append(w.Unmeshed, &adminv1.MeshWorkload_Unmeshed{
+			Reason: why, Count: uint32(len(unmeshed[why])), Pods: firstOf(unmeshed[why], maxNamed),
+		})
+	}
+	return w
+}
+
+func (p *pod) whyUnmeshed(label string) string {
+	switch {
+	case p.hostNetwork:
+		return "it uses the host's network (hostNetwork), which the mesh never captures"
+	case p.windows:
+		return "it runs on Windows, and the proxy needs Linux"
+	case p.optedOut:
+		return "it opts out by the annotation " + mesh.AnnotationInject + ": remove that to join"
+	case label == "":
+		return "its namespace is not labelled: set " + mesh.Label + "=" + mesh.Permissive + ", then restart it"
+	}
+	return "it was created before its namespace was labelled or the webhook was installed: restart it"
+}
+
+// describeService returns nil for a sound export, which shows as a mark on the Service that it names.
+func (v *view) describeService(ns *namespace, s *service) *adminv1.MeshService {
+	out := &adminv1.MeshService{Name: s.Name, Fault: s.fault}
+	if s.exports != "" {
+		if out.Fault = cmp.Or(s.fault, v.exportFault(ns, s)); out.Fault == "" {
+			return nil
+		}
+		return out
+	}
+	if s.imports != nil && s.fault == "" {
+		out.ImportedFrom = s.imports.remote.String() + " at " + strings.Join(s.imports.gateways, ",")
+	}
+	pods := maps.Clone(s.selected)
+	for _, slice := range ns.slicesOf[s.Name] {
+		for _, e := range slice.endpoints {
+			if p, _ := v.podAt(s, e); p != nil {
+				pods[p] = struct{}{}
+			}
+		}
+	}
+	for p := range pods {
+		if out.Pods++; p.proxy != nil {
+			out.Meshed++
+		}
+		if p.namespace == s.Namespace {
+			out.Workloads = append(out.Workloads, p.workload)
+		}
+	}
+	out.Workloads = firstOf(out.Workloads, maxCell)
+	for _, port := range s.ports {
+		if v.isExported(s, port.number) {
+			out.Exported = true
+			out.Fault = cmp.Or(out.Fault, v.exported(s.Service, port.number).GetReason())
+		}
+	}
+	return out
+}
+
+func (v *view) exportFault(ns *namespace, by *service) string {
+	s := ns.services[by.exports]
+	if s == nil || len(s.ports) == 0 {
+		return fmt.Sprintf("it exports %s, but the namespace has no such Service with a TCP port", by.exports)
+	}
+	for _, number := range by.exportPorts {
+		if _, ok := s.port(number); !ok {
+			return fmt.Sprintf("it exports port %d, which is no TCP port of Service %s", number, s)
+		}
+	}
+	return ""
+}

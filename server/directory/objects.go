@@ -1,0 +1,324 @@
+package directory
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"unique"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	corev1 "k8s.io/api/core/v1"
+	discoveryv1 "k8s.io/api/discovery/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/apimachinery/pkg/util/intstr"
+	"k8s.io/apimachinery/pkg/util/validation"
+
+	"countersign.io/countersign/mesh"
+)
+
+// This file reduces Kubernetes' objects to what answers depend on. The results are immutable.
+
+// labels holds KEY=VALUE, sorted. The pods of a workload share the strings.
+type labels []unique.Handle[string]
+
+func labelsOf(in map[string]string) (out labels) {
+	for k, v := range in {
+		out = append(out, unique.Make(k+"="+v))
+	}
+	slices.SortFunc(out, func(a, b unique.Handle[string]) int { return strings.Compare(a.Value(), b.Value()) })
+	return out
+}
+
+// selects reports whether a Service with this selector selects a pod. An empty selector selects none.
+func (l labels) selects(pod labels) bool {
+	for _, x := range l {
+		if !slices.Contains(pod, x) {
+			return false
+		}
+	}
+	return len(l) > 0
+}
+
+type podSpec struct {
+	namespace, name, uid string
+	account, node        string
+	workload             string
+	created              int64
+	labels               labels
+	addrs                []netip.Addr // none with hostNetwork
+	ports                []namedPort
+	proxy                *mesh.Pod // nil: it has none
+
+	terminating, hostNetwork, windows, optedOut, gateway bool
+}
+
+type namedPort struct {
+	name   string
+	number uint16
+}
+
+func portNamed(ports []namedPort, name string) uint16 {
+	for _, p := range ports {
+		if p.name == name {
+			return p.number
+		}
+	}
+	return 0
+}
+
+func isTCP(p corev1.Protocol) bool { return p == "" || p == corev1.ProtocolTCP }
+
+func trimPod(p *corev1.Pod) podSpec {
+	out := podSpec{
+		namespace: p.Namespace, name: p.Name, uid: string(p.UID), account: p.Spec.ServiceAccountName,
+		node: p.Spec.NodeName, workload: workloadOf(p), created: p.CreationTimestamp.Unix(), labels: labelsOf(p.Labels),
+		terminating: p.DeletionTimestamp != nil, hostNetwork: p.Spec.HostNetwork,
+		windows: p.Spec.OS != nil && p.Spec.OS.Name == corev1.Windows ||
+			p.Spec.NodeSelector[corev1.LabelOSStable] == string(corev1.Windows),
+		optedOut: p.Annotations[mesh.AnnotationInject] == "false",
+		gateway:  p.Labels["app.kubernetes.io/name"] == "countersign-gateway",
+	}
+	for _, containers := range [][]corev1.Container{p.Spec.Containers, p.Spec.InitContainers} {
+		for i := range containers {
+			for _, port := range containers[i].Ports {
+				if port.Name != "" && isTCP(port.Protocol) {
+					out.ports = append(out.ports, namedPort{port.Name, uint16(port.ContainerPort)})
+				}
+			}
+		}
+	}
+	if !out.hostNetwork {
+		out.proxy = proxyOf(p)
+		out.addrs = appendAddr(nil, p.Status.PodIP)
+		for _, ip := range p.Status.PodIPs {
+			out.addrs = appendAddr(out.addrs, ip.IP)
+		}
+	}
+	return out
+}
+
+// appendAddr skips duplicates and what is no address, such as the cluster IP "None".
+func appendAddr(to []netip.Addr, text string) []netip.Addr {
+	a, err := netip.ParseAddr(text)
+	if a = a.Unmap().WithZone(""); err != nil || slices.Contains(to, a) {
+		return to
+	}
+	return append(to, a)
+}
+
+// proxyOf reads the container's arguments, which cannot be edited, and never the annotations, which can.
+func proxyOf(p *corev1.Pod) *mesh.Pod {
+	for i := range p.Spec.InitContainers {
+		c := &p.Spec.InitContainers[i]
+		if c.Name != mesh.Container {
+			continue
+		}
+		for _, arg := range slices.Backward(slices.Concat(c.Command, c.Args)) { // the last one counts, as in the proxy
+			if text, ok := strings.CutPrefix(arg, mesh.PodFlag); ok {
+				settings, err := mesh.DecodePod(text)
+				if err != nil {
+					return nil
+				}
+				settings.Probes, settings.Protocols = nil, nil
+				return settings
+			}
+		}
+	}
+	return nil
+}
+
+// captures reports whether a proxy answers at this port of the pod.
+func (p *podSpec) captures(port uint16) bool {
+	return p.proxy != nil && port != p.proxy.ProbePort() && !slices.Contains(p.proxy.SkipInbound, port)
+}
+
+// scheduledJob matches the name that a CronJob gives its Jobs, which ends in the minutes since 1970.
+var scheduledJob = regexp.MustCompile(`^(.+)-[2-9][0-9]{7}$`)
+
+// workloadOf derives the top owner's name from the pod alone. The result is for people, and decides nothing.
+func workloadOf(p *corev1.Pod) string {
+	owner := metav1.GetControllerOfNoCopy(p)
+	if owner == nil || owner.Kind == "Node" || len(owner.Name) > validation.DNS1123SubdomainMaxLength ||
+		strings.ContainsFunc(owner.Name, func(r rune) bool { return r <= ' ' || r > '~' || r == '/' }) {
+		return p.Name // the API server does not check an owner's name
+	}
+	if hash := p.Labels["pod-template-hash"]; owner.Kind == "ReplicaSet" && hash != "" {
+		return strings.TrimSuffix(owner.Name, "-"+hash)
+	}
+	if owner.Kind == "Job" {
+		return scheduledJob.ReplaceAllString(owner.Name, "$1")
+	}
+	return owner.Name
+}
+
+type serviceSpec struct {
+	mesh.Service
+	addrs    []netip.Addr // its cluster IPs; a tenant can choose the other kinds of addresses, so they do not count
+	selector labels
+	ports    []servicePort
+
+	imports     *imported
+	exports     string   // the name of the Service that this one exports
+	exportPorts []uint16 // none: all
+	fault       string   // of its annotations
+}
+
+type servicePort struct {
+	namedPort
+	target intstr.IntOrString
+}
+
+type imported struct {
+	remote        mesh.Service
+	gateways, ids []string
+}
+
+func trimService(s *corev1.Service) serviceSpec {
+	out := serviceSpec{Service: mesh.Service{Name: s.Name, Namespace: s.Namespace}}
+	alias := s.Spec.Type == corev1.ServiceTypeExternalName
+	if !alias {
+		out.selector = labelsOf(s.Spec.Selector)
+		for _, ip := range append([]string{s.Spec.ClusterIP}, s.Spec.ClusterIPs...) {
+			out.addrs = appendAddr(out.addrs, ip)
+		}
+	}
+	for _, p := range s.Spec.Ports {
+		if isTCP(p.Protocol) {
+			out.ports = append(out.ports, servicePort{namedPort{p.Name, uint16(p.Port)}, p.TargetPort})
+		}
+	}
+	if err := errors.Join(out.readImport(s.Annotations), out.readExport(s.Annotations, alias)); err != nil {
+		out.fault = strings.ReplaceAll(err.Error(), "\n", "; ")
+	}
+	return out
+}
+
+func hasAny(annotations map[string]string, names ...string) bool {
+	return slices.ContainsFunc(names, func(name string) bool { _, ok := annotations[name]; return ok })
+}
+
+func annotationError(name string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("annotation %s: %w", name, err)
+}
+
+// readImport sets imports even if it fails, so that a faulty import is refused and does not pass for a plain Service.
+func (s *serviceSpec) readImport(annotations map[string]string) error {
+	if !hasAny(annotations, mesh.AnnotationImport, mesh.AnnotationImportGateway, mesh.AnnotationImportIDs) {
+		return nil
+	}
+	s.imports = &imported{}
+	if len(s.selector) > 0 || len(s.addrs) == 0 {
+		return errors.New("an import needs a Service with a cluster IP and without a selector")
+	}
+	var faults [3]error
+	s.imports.remote, faults[0] = mesh.ParseService(strings.TrimSpace(annotations[mesh.AnnotationImport]))
+	s.imports.gateways, faults[1] = readList(annotations[mesh.AnnotationImportGateway], "HOST:PORT", isHostPort)
+	s.imports.ids, faults[2] = readList(annotations[mesh.AnnotationImportIDs], "a workload's SPIFFE ID", isID)
+	return errors.Join(annotationError(mesh.AnnotationImport, faults[0]),
+		annotationError(mesh.AnnotationImportGateway, faults[1]), annotationError(mesh.AnnotationImportIDs, faults[2]))
+}
+
+func readList(list, want string, valid func(string) bool) (items []string, err error) {
+	if len(list) > maxAnswerPart {
+		return nil, fmt.Errorf("%d bytes: want at most %d", len(list), maxAnswerPart)
+	}
+	err = mesh.EachListed(list, func(item string) error {
+		if !valid(item) {
+			return fmt.Errorf("%.100q: want %s", item, want)
+		}
+		items = append(items, item)
+		return nil
+	})
+	if err == nil && len(items) == 0 {
+		err = fmt.Errorf("it is missing or empty: want %s, or several separated by commas", want)
+	}
+	return items, err
+}
+
+func isID(s string) bool {
+	id, err := spiffeid.FromString(s)
+	return err == nil && id.Path() != ""
+}
+
+func isHostPort(s string) bool {
+	host, port, err := net.SplitHostPort(s)
+	if n, portErr := strconv.ParseUint(port, 10, 16); err != nil || portErr != nil || n == 0 {
+		return false
+	}
+	return net.ParseIP(host) != nil ||
+		len(validation.IsDNS1123Subdomain(strings.ToLower(strings.TrimSuffix(host, ".")))) == 0
+}
+
+// readExport exports nothing if it fails.
+func (s *serviceSpec) readExport(annotations map[string]string, alias bool) error {
+	if !hasAny(annotations, mesh.AnnotationExport, mesh.AnnotationExportPorts) {
+		return nil
+	}
+	if !alias {
+		return fmt.Errorf("annotation %s belongs on a Service of type ExternalName: see countersign mesh export",
+			mesh.AnnotationExport)
+	}
+	name := strings.TrimSpace(annotations[mesh.AnnotationExport])
+	if len(validation.IsDNS1123Label(name)) > 0 {
+		return fmt.Errorf("annotation %s: %.70q: want the name of a Service in the same namespace",
+			mesh.AnnotationExport, name)
+	}
+	list, limited := annotations[mesh.AnnotationExportPorts]
+	ports, err := mesh.ParsePorts(list)
+	if err == nil && limited && len(ports) == 0 {
+		err = errors.New("it is empty: name ports, or remove it to export all")
+	}
+	if err == nil {
+		s.exports, s.exportPorts = name, ports
+	}
+	return annotationError(mesh.AnnotationExportPorts, err)
+}
+
+type slice struct {
+	service   string
+	ports     []namedPort
+	endpoints []endpoint
+}
+
+type endpoint struct {
+	addr  netip.Addr
+	pod   types.NamespacedName // what the slice's author claims; zero: not a pod
+	ready bool
+}
+
+func trimSlice(s *discoveryv1.EndpointSlice) *slice {
+	out := &slice{service: s.Labels[discoveryv1.LabelServiceName]}
+	for _, p := range s.Ports {
+		if p.Port != nil && (p.Protocol == nil || isTCP(*p.Protocol)) {
+			port := namedPort{number: uint16(*p.Port)}
+			if p.Name != nil {
+				port.name = *p.Name
+			}
+			out.ports = append(out.ports, port)
+		}
+	}
+	for _, e := range s.Endpoints {
+		to := endpoint{ready: e.Conditions.Ready == nil || *e.Conditions.Ready}
+		if ref := e.TargetRef; ref != nil && ref.Kind == "Pod" {
+			to.pod = types.NamespacedName{Namespace: ref.Namespace, Name: ref.Name}
+		}
+		// Kubernetes gives no meaning to further addresses of an endpoint.
+		if len(e.Addresses) > 0 {
+			for _, to.addr = range appendAddr(nil, e.Addresses[0]) {
+				out.endpoints = append(out.endpoints, to)
+			}
+		}
+	}
+	// The controller shuffles them.
+	slices.SortFunc(out.endpoints, func(a, b endpoint) int { return a.addr.Compare(b.addr) })
+	return out
+}

@@ -1,0 +1,117 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/servertest"
+)
+
+// onePod is a kube cluster with one pod that has a proxy.
+type onePod struct {
+	Pods
+	fault error
+}
+
+func (p onePod) Mirror(ctx context.Context, _, _ string, to kube.Mirror) {
+	defer func() { <-ctx.Done() }()
+	if p.fault != nil {
+		to.Watching(kube.Services, p.fault)
+		return
+	}
+	for _, resource := range kube.Mirrored() {
+		if resource == kube.Namespaces { // last, so that the pod is there for the first answer
+			to.Put(&corev1.Pod{
+				ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: "web-0", UID: "u1"},
+				Spec: corev1.PodSpec{NodeName: "node-1", ServiceAccountName: "web", InitContainers: []corev1.Container{{
+					Name: mesh.Container, Args: []string{mesh.PodFlag + (&mesh.Pod{Port: mesh.DefaultPort}).Encode()},
+				}}},
+				Status: corev1.PodStatus{PodIP: "10.1.0.1"},
+			})
+		}
+		to.Listed(resource, nil)
+	}
+}
+
+func meshWorld(t *testing.T, kubeconfig string, fault error) *world {
+	w := newWorld(t, func(c *Config) { c.Pods = onePod{c.Pods, fault} }).start(t)
+	w.registerCluster(t, func(k *identity.KubeCluster) { k.Kubeconfig, k.DefaultID = kubeconfig, "/sa/{k8s:sa}" })
+	return w
+}
+
+func resolve(t *testing.T, client meshv1.DirectoryClient) meshv1.Directory_ResolveClient {
+	t.Helper()
+	stream, err := client.Resolve(servertest.Context(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	_ = stream.Send(&meshv1.ResolveRequest{Watch: []string{"dialled/10.1.0.1:80"}}) // Recv has the error
+	return stream
+}
+
+func TestDirectoryFollowsEntriesUntilABan(t *testing.T) {
+	w := meshWorld(t, t.TempDir()+"/kubeconfig", nil)
+	agent, cert := w.agent(t, "a", "node-2")
+	stream := resolve(t, meshv1.NewDirectoryClient(w.dial(t, cert)))
+	want := func(path string) {
+		t.Helper()
+		for {
+			resp, err := stream.Recv()
+			if err != nil {
+				t.Fatalf("waiting for %s: %v", path, err)
+			}
+			a := resp.GetAnswers()[0]
+			if !a.Stale && slices.Equal(a.GetDestination().GetIds(), []string{w.td.IDString() + path}) {
+				return
+			}
+		}
+	}
+	want("/sa/web")
+	w.createEntry(t, &adminv1.Entry{
+		SpiffeId: w.td.IDString() + "/other", Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:shop",
+			"agent:kube-node:node-1"},
+	})
+	want("/other")
+
+	w.state.Must(servertest.ErrOf(w.admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: agent.ID})))
+	servertest.WantCode(t, servertest.ErrOf(stream.Recv()), codes.PermissionDenied, "banned")
+}
+
+func TestDirectoryIsForTheAgentsOfAKubeCluster(t *testing.T) {
+	w := meshWorld(t, "", nil)
+	_, onNode := w.agent(t, "a", "node-1")
+	_, onHost := w.agent(t, "b", "")
+	ask := func(client meshv1.DirectoryClient) error { return servertest.ErrOf(resolve(t, client).Recv()) }
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, nil))), codes.Unauthenticated)
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, w.certificate(t, "/web")))), codes.PermissionDenied)
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, onHost))), codes.PermissionDenied,
+		"without a Kubernetes node")
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, onNode))), codes.FailedPrecondition, "no kubeconfig")
+}
+
+func TestDirectorySaysWhichRightIsMissing(t *testing.T) {
+	w := meshWorld(t, t.TempDir()+"/kubeconfig", fmt.Errorf("%w: allow list on services", identity.ErrUnavailable))
+	_, cert := w.agent(t, "a", "node-1")
+	_, err := resolve(t, meshv1.NewDirectoryClient(w.dial(t, cert))).Recv()
+	servertest.WantCode(t, err, codes.Unavailable, "list on services")
+
+	list, err := adminv1.NewMeshClient(dialWith(t, w.socket,
+		insecure.NewCredentials())).ListMesh(servertest.Context(t), &adminv1.ListMeshRequest{})
+	w.state.Must(err)
+	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp.Gaps), "list on services") {
+		t.Errorf("ListMesh: %v, %v", resp, err)
+	}
+}
