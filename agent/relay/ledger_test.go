@@ -205,6 +205,7 @@ func TestPeersSurviveFoldingAndARestart(t *testing.T) {
 			traffic = append(traffic, x)
 		}
 		r.report(false, traffic...)
+		time.Sleep(time.Second) // the rest between two writes of the file
 		r.restart()
 		r.connect()
 		var total uint64
