@@ -59,8 +59,8 @@ func TestKeys(t *testing.T) {
 		}
 	}
 	for _, bad := range []string{
-		"", "namespace/", "namespace/a/b", "export/", "export/db.shop", "source/::ffff:192.0.2.1", "source/fe80::1%eth0",
-		"source/2001:DB8::1", "dialled/192.0.2.1", "dialled/192.0.2.1:080", "other/x",
+		"", "namespace/", "namespace/a/b", "export/", "export/db.shop", "source/::ffff:192.0.2.1",
+		"source/fe80::1%eth0", "source/2001:DB8::1", "dialled/192.0.2.1", "dialled/192.0.2.1:080", "other/x",
 	} {
 		if _, err := ParseKey(bad); err == nil {
 			t.Errorf("%q was accepted", bad)

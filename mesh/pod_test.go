@@ -73,8 +73,11 @@ func TestOutsideMatches(t *testing.T) {
 }
 
 func TestDecodePod(t *testing.T) {
-	p := &Pod{Port: DefaultPort, Probes: []Probe{{At: "/probe/0", Path: `/$(HOME)\$`, Headers: [][]string{{"a", "$$"}}}}}
-	if got, err := DecodePod(p.Encode()); err != nil || !reflect.DeepEqual(got, p) || strings.Contains(p.Encode(), "$") {
+	p := &Pod{Port: DefaultPort, Probes: []Probe{
+		{At: "/probe/0", Path: `/$(HOME)\$`, Headers: [][]string{{"a", "$$"}}},
+	}}
+	got, err := DecodePod(p.Encode())
+	if err != nil || !reflect.DeepEqual(got, p) || strings.Contains(p.Encode(), "$") {
 		t.Errorf("%s: %+v, %v", p.Encode(), got, err)
 	}
 	if _, err := DecodePod(`{"port":4810,"later":1}`); err != nil {

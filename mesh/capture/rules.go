@@ -66,8 +66,9 @@ func chains(r *request) []chain {
 	var tests, loops [][]step
 	for _, addr := range loopbacks() {
 		family, source, destination := addressFields(addr)
-		tests = append(tests,
-			[]step{proxy, family, is(destination, addr.AsSlice()), is(to, port(mesh.CapturedPort)), redirect(r.Outbound)})
+		tests = append(tests, []step{
+			proxy, family, is(destination, addr.AsSlice()), is(to, port(mesh.CapturedPort)), redirect(r.Outbound),
+		})
 		// Apart from the test, the proxy must never be redirected to itself.
 		loops = append(loops,
 			[]step{opens, proxy, redirected, family, isNot(source, addr.AsSlice()), is(to, port(r.Outbound)), reset})

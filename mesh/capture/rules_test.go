@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -219,10 +220,7 @@ func TestManyQuickConnections(t *testing.T) {
 			to, want string
 		}{{pod, f.far, "out program"}, {pod, f.second, "out program"}, {far, f.pod, "in program"}} {
 			wg.Go(func() {
-				var slowest time.Duration
-				defer func() { t.Logf("to %s: the slowest took %v", way.to, slowest) }()
 				for i := range 800 {
-					start := time.Now()
 					c, got := way.from.open(net.Dialer{}, programUser, way.to+":90")
 					if got != way.want {
 						t.Errorf("connection %d to %s: %s", i, way.to, got)
@@ -237,7 +235,6 @@ func TestManyQuickConnections(t *testing.T) {
 						}
 					}
 					c.Close()
-					slowest = max(slowest, time.Since(start))
 				}
 			})
 		}
@@ -246,4 +243,17 @@ func TestManyQuickConnections(t *testing.T) {
 		pod.capture(validRequest())
 	}
 	wg.Wait()
+	// A stall shows as a repeated SYN, and counts do not depend on the machine's speed. One cause is part of
+	// any redirect: a SYN meets the proxy's socket in TIME-WAIT with the timestamps of another destination. The kernel
+	// repeats that SYN within milliseconds. Older kernels do not count it.
+	for _, s := range []*space{pod, far} {
+		lines := strings.Split(s.run("cat", "", "/proc/self/net/netstat"), "\n")
+		counts := map[string]int{}
+		for i, name := range strings.Fields(lines[0]) {
+			counts[name], _ = strconv.Atoi(strings.Fields(lines[1])[i])
+		}
+		if quick, ok := counts["PAWSTimewait"]; ok && counts["TCPSynRetrans"] > quick {
+			t.Errorf("%d SYNs were repeated, only %d of them at once", counts["TCPSynRetrans"], quick)
+		}
+	}
 }

@@ -65,7 +65,7 @@ func (s *Server) Open(path, podUID, name string) (io.Closer, error) {
 			identity.ErrInvalid)
 	}
 	if s.serving >= maxSockets {
-		return nil, fmt.Errorf("%w: %d pods of the mesh are or were served on this node, and hold the agent's threads: "+
+		return nil, fmt.Errorf("%w: %d present or former pods of the mesh hold sockets of this agent: "+
 			"restart the agent", identity.ErrExhausted, s.serving)
 	}
 	l, err := listen(path)
@@ -208,7 +208,7 @@ func (m *message) read(conn *net.UnixConn) error {
 		}
 		switch {
 		case len(m.fds) > 1 || flags&unix.MSG_CTRUNC != 0 || n == 0 && len(m.fds) == 0:
-			return errors.New("the request must come with exactly one descriptor, which the agent is allowed to receive")
+			return errors.New("the request must come with exactly one descriptor, which the agent may receive")
 		case len(m.data) > maxMessage:
 			return fmt.Errorf("the request is longer than %d bytes", maxMessage)
 		case n == 0:

@@ -309,7 +309,8 @@ func original(c *net.TCPConn) (to netip.AddrPort) {
 		// The two getters are chosen for the sizes of their results.
 		if c.LocalAddr().(*net.TCPAddr).IP.To4() != nil {
 			if v, err := unix.GetsockoptIPv6Mreq(int(fd), unix.SOL_IP, unix.SO_ORIGINAL_DST); err == nil {
-				to = netip.AddrPortFrom(netip.AddrFrom4([4]byte(v.Multiaddr[4:])), binary.BigEndian.Uint16(v.Multiaddr[2:]))
+				to = netip.AddrPortFrom(netip.AddrFrom4([4]byte(v.Multiaddr[4:])),
+					binary.BigEndian.Uint16(v.Multiaddr[2:]))
 			}
 		} else if v, err := unix.GetsockoptIPv6MTUInfo(int(fd), unix.SOL_IPV6, unix.SO_ORIGINAL_DST); err == nil {
 			to = netip.AddrPortFrom(netip.AddrFrom16(v.Addr.Addr),

@@ -44,7 +44,7 @@ func Handler(probes []mesh.Probe, podIP netip.Addr) (http.Handler, error) {
 	seen := map[string]bool{}
 	for i, p := range probes {
 		if !strings.HasPrefix(p.At, "/probe/") || seen[p.At] || p.Port == 0 || p.Timeout < 0 {
-			return nil, fmt.Errorf("probe %d: want a path of its own below /probe/, a port, and no negative timeout", i+1)
+			return nil, fmt.Errorf("probe %d: want its own path below /probe/, a port, and no negative timeout", i+1)
 		}
 		seen[p.At] = true
 		c, err := newCheck(p, netip.AddrPortFrom(podIP.Unmap(), p.Port))

@@ -154,7 +154,9 @@ func TestWhatTheProgramReceives(t *testing.T) {
 			t.Errorf("got %s, want %s", got, want)
 		}
 	}
-	for _, r := range [][2]string{{"POST", "/probe/a"}, {"GET", "/probe/"}, {"GET", "/probe/a/b"}, {"GET", "/probe/A"}} {
+	for _, r := range [][2]string{
+		{"POST", "/probe/a"}, {"GET", "/probe/"}, {"GET", "/probe/a/b"}, {"GET", "/probe/A"},
+	} {
 		if got := ask(t, mesh.Probe{Kind: "http", Port: port}, r[0], r[1]); got[:3] != "404" || len(seen) > 0 {
 			t.Errorf("%s: %s", r, got)
 		}
