@@ -98,15 +98,16 @@ func Warnings(o Options) (out []string) {
 		out = append(out, fmt.Sprintf("members.replicas is %d: so many survive no more losses than %d do, "+
 			"and there is one more that can fail: take %d or %d", n, n-1, n-1, n+1))
 	}
-	enabled := func(part string) bool {
-		v, _ := values[part].(map[string]any)
-		return v["enabled"] == true
-	}
-	if enabled("mesh") && !enabled("members") && !enabled("controller") {
+	if enabled(values, "mesh") && !enabled(values, "members") && !enabled(values, "controller") {
 		out = append(out, "without members or controller.enabled, nothing here serves the mesh's webhook: "+
 			`pods get a proxy only by "countersign inject"`)
 	}
 	return out
+}
+
+func enabled(values map[string]any, part string) bool {
+	v, _ := values[part].(map[string]any)
+	return v["enabled"] == true
 }
 
 // Removable lists by name, for kubectl delete, the objects that Render installs with the same options and whose
@@ -123,6 +124,13 @@ func Removable(o Options) ([]byte, error) {
 	manifests, err := execute(&o, chart, values)
 	if err != nil {
 		return nil, err
+	}
+	// A webhook configuration that outlives its servers refuses every pod of the mesh's namespaces. So it goes even if
+	// the values forget to say that the mesh was on.
+	const webhook = "MutatingWebhookConfiguration"
+	if (enabled(values, "members") || enabled(values, "controller")) && !enabled(values, "mesh") {
+		manifests = append(manifests,
+			manifest{apiVersion: "admissionregistration.k8s.io/v1", kind: webhook, name: "countersign-mesh"})
 	}
 	var out bytes.Buffer
 	for _, m := range slices.Backward(manifests) {

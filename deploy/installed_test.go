@@ -305,7 +305,8 @@ func TestKeep(t *testing.T) {
 		t.Errorf("%d objects are kept", kept)
 	}
 	for id := range gone {
-		if _, ok := all[id]; !ok && id != "Pod/countersign-test" {
+		// The webhook goes even if the values forget that the mesh was on.
+		if _, ok := all[id]; !ok && id != "Pod/countersign-test" && id != "MutatingWebhookConfiguration/countersign-mesh" {
 			t.Errorf("%s is deleted, and was never there", id)
 		}
 	}

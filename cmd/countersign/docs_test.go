@@ -14,5 +14,5 @@ func TestManPages(t *testing.T) { clidoc.CheckMan(t, newRoot(), docFlags) }
 
 func TestEveryCommandIsWhole(t *testing.T) {
 	clidoc.CheckWhole(t, newRoot(), 30, "countersign server run", "countersign dev", "countersign install kube",
-		"countersign uninstall kube", "countersign mesh export", "countersign mesh import")
+		"countersign uninstall kube", "countersign mesh export", "countersign mesh import", "countersign inject")
 }

@@ -7,9 +7,12 @@ package inject
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -119,7 +122,7 @@ func Pod(data []byte, s Settings) (Result, error) {
 		in.addProxy(settings, s)
 	}
 	if len(in.faults) > 0 {
-		return Result{}, fmt.Errorf("%s", strings.Join(in.faults, "; "))
+		return Result{}, errors.New(strings.Join(in.faults, "; "))
 	}
 	if bytes.Equal(before, encode(in.spec)) {
 		return Result{Warnings: in.warnings}, nil
@@ -137,11 +140,10 @@ func read(data []byte) (*injection, error) {
 	in := &injection{}
 	// Encoding it again drops duplicate names, so both forms have the same lists.
 	if err := kubejson.Unmarshal(encode(whole), &in.pod); err != nil {
-		return nil, fmt.Errorf("reading the pod: %.300s: correct that field; text such as \"false\" or \"8080\" "+
-			"needs quotes in YAML", strings.TrimPrefix(err.Error(), "json: "))
+		return nil, explainType(err)
 	}
 	if len(in.Spec.Containers) == 0 {
-		return nil, fmt.Errorf("the pod has no spec.containers: give a whole pod, not a patch")
+		return nil, errors.New("the pod has no spec.containers: give a whole pod, not a patch")
 	}
 	in.spec = child(whole, "spec")
 	for _, key := range []string{"initContainers", "containers"} {
@@ -157,13 +159,27 @@ func read(data []byte) (*injection, error) {
 			case c.Name != mesh.Container:
 				in.programs = append(in.programs, c)
 			case key == "containers":
-				return nil, fmt.Errorf("spec.containers[%d]: the name %s is the mesh's: rename the container", i, c.Name)
+				return nil, fmt.Errorf("spec.containers[%d]: the name %s is the mesh's: rename it", i, c.Name)
 			default:
 				in.earlier = c
 			}
 		}
 	}
 	return in, nil
+}
+
+// explainType words a decoder's error for people who write YAML.
+func explainType(err error) error {
+	e, ok := errors.AsType[*json.UnmarshalTypeError](err)
+	if !ok {
+		return err
+	}
+	want := map[reflect.Kind]string{
+		reflect.String: `text, so a value such as "false" or "8080" needs quotes`, reflect.Slice: "a list",
+		reflect.Bool: "true or false without quotes", reflect.Map: "a mapping", reflect.Struct: "a mapping",
+	}[e.Type.Kind()]
+	return fmt.Errorf("%.200s has a value of type %.40s: want %s",
+		e.Field, e.Value, cmp.Or(want, "a whole number without quotes"))
 }
 
 // skipReason says why the pod gets no proxy. The chart's matchConditions repeat these conditions.

@@ -106,7 +106,7 @@ var secretForm = regexp.MustCompile(`^[A-Z2-7]{26,}$`)
 func (in *injection) readAction(h handler, key string, settings *mesh.Pod) (p mesh.Probe, ok bool) {
 	var a action
 	if err := kubejson.Unmarshal(encode(child(h.fields, key)), &a); err != nil {
-		in.refuse("%.100s: %s: %.200s: correct that field", h, key, err)
+		in.refuse("%.100s: %s: %.300s", h, key, explainType(err))
 		return p, false
 	}
 	if a.Host != "" {

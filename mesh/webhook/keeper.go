@@ -187,11 +187,12 @@ func (k *keeper) reconcile(ctx context.Context) error {
 		k.published = time.Now()
 	}
 	if c := k.current.Load(); c == nil || !validAt(c.Leaf, k.now()) || time.Since(k.published) >= settle {
-		k.current.Store(k.next) // the next pass prunes the old one
+		k.current.Store(k.next)
 		k.next, k.published = nil, time.Time{}
-		if c == nil {
-			close(k.usable)
+		if c != nil {
+			return k.reconcile(ctx) // prunes the old one
 		}
+		close(k.usable)
 	}
 	return nil
 }
@@ -219,7 +220,8 @@ func (k *keeper) publish(ctx context.Context) error {
 		found = true
 		before, _ := client["caBundle"].(string)
 		bundle, _ := base64.StdEncoding.DecodeString(before) // what is damaged is replaced
-		if after := base64.StdEncoding.EncodeToString(merge(bundle, k.cfg.Name, now, current, k.next)); after != before {
+		after := base64.StdEncoding.EncodeToString(merge(bundle, k.cfg.Name, now, current, k.next))
+		if after != before {
 			client["caBundle"], changed = after, true
 		}
 	}

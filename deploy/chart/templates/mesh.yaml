@@ -64,7 +64,9 @@ spec:
         w.?name, w.?rules, w.?namespaceSelector, w.?objectSelector, w.?matchConditions, w.?matchPolicy, w.?failurePolicy, w.?sideEffects,
         w.?timeoutSeconds, w.?reinvocationPolicy, w.?admissionReviewVersions, w.clientConfig.?service, w.clientConfig.?url]))
   validations:
-    - expression: variables.both[0] == variables.both[1] && object.metadata.?finalizers == oldObject.metadata.?finalizers
+    - expression: >-
+        variables.both[0] == variables.both[1] && object.metadata.?finalizers == oldObject.metadata.?finalizers
+        && object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences
       reason: Forbidden
       message: the servers of the webhook may change nothing but its caBundle
 ---

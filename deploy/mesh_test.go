@@ -1,0 +1,104 @@
+package deploy_test
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	admissionv1 "k8s.io/api/admissionregistration/v1"
+	appsv1 "k8s.io/api/apps/v1"
+	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/deploy"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/webhook"
+)
+
+const publishes = "admissionregistration.k8s.io mutatingwebhookconfigurations countersign-mesh get,list,watch,update"
+
+// checkWebhook follows a call from the API server to the pods of app, which have that port and those settings.
+func checkWebhook(t *testing.T, got map[string]object, app string, c corev1.Container, settings config.Mesh) {
+	t.Helper()
+	hooks := into[admissionv1.MutatingWebhookConfiguration](t,
+		got["MutatingWebhookConfiguration/"+settings.Configuration]).Webhooks
+	h := hooks[0]
+	if to := h.ClientConfig.Service; *h.FailurePolicy != admissionv1.Fail || h.ClientConfig.CABundle != nil ||
+		to.Name != settings.Service || to.Namespace != "cs" || *to.Path != webhook.Path ||
+		h.NamespaceSelector.MatchExpressions[0].Key != mesh.Label ||
+		!slices.Equal(h.NamespaceSelector.MatchExpressions[1].Values, []string{"cs", "kube-system"}) {
+		t.Errorf("the webhook is %+v", h)
+	}
+	if skipped := hooks[1].MatchConditions[0].Expression; h.MatchConditions[0].Expression != "!"+skipped ||
+		!strings.Contains(skipped, mesh.AnnotationInject) || !strings.Contains(skipped, mesh.Container) {
+		t.Errorf("the two webhooks do not divide the pods between them: %+v", hooks)
+	}
+	service := into[corev1.Service](t, got["Service/"+settings.Service]).Spec
+	port := c.Ports[len(c.Ports)-1]
+	if service.Selector["app.kubernetes.io/name"] != app || service.Ports[0].TargetPort.StrVal != port.Name ||
+		port.ContainerPort != 10250 || settings.Listen != ":10250" {
+		t.Errorf("the Service is %+v, the port %+v, the settings %+v", service, port, settings)
+	}
+	ingress := into[networkingv1.NetworkPolicy](t, got["NetworkPolicy/"+app]).Spec.Ingress
+	if last := ingress[len(ingress)-1]; last.Ports[0].Port.StrVal != port.Name || last.From != nil {
+		t.Errorf("the policy lets in %+v", ingress)
+	}
+}
+
+func TestMesh(t *testing.T) {
+	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "7", Values: values(t, "trustDomain: example.org\n"+
+		"mesh: {enabled: true, proxy: {resources: {limits: {cpu: 1, memory: 134217728}}, pullSecrets: [a]}}")})
+	text := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
+	c, err := config.ParseServer("server.yaml", []byte(text+"\nname: countersign-0\n"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	m := c.Kubernetes.Mesh
+	if m.Image != "countersign.io/countersign-agent:7" || m.Resources.Limits.CPU != "1" || m.PullSecrets[0] != "a" {
+		t.Errorf("the settings are %+v", m)
+	}
+	pod := into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec
+	checkWebhook(t, got, "countersign", pod.Containers[0], m)
+	want := []string{"core services get,list,watch", "discovery.k8s.io endpointslices get,list,watch", publishes}
+	if rules := rulesOf(t, got["ClusterRole/countersign-members"]); !slices.Equal(rules[6:], want) {
+		t.Errorf("members may %q", rules)
+	}
+	for _, name := range []string{"countersign-webhook", "countersign-mesh-label"} {
+		into[admissionv1.ValidatingAdmissionPolicy](t, got["ValidatingAdmissionPolicy/"+name])
+	}
+}
+
+// TestMeshElsewhere: without members, the controller serves the webhook. The nulls are what --reuse-values leaves.
+func TestMeshElsewhere(t *testing.T) {
+	got := render(t, deploy.Options{Namespace: "cs", Values: values(t, elsewhere+"mesh: {enabled: true, proxy: null, "+
+		"webhook: null, gateway: {enabled: true, replicas: null, service: null, resources: null}}")})
+	c := into[appsv1.Deployment](t, got["Deployment/countersign-controller"]).Spec.Template.Spec.Containers[0]
+	m, err := config.ParseMesh("--mesh", []byte(strings.TrimPrefix(c.Args[len(c.Args)-1], "--mesh=")), "cs")
+	if err != nil || !slices.Contains(rulesOf(t, got["ClusterRole/countersign-controller"]), publishes) {
+		t.Fatalf("%v, or the controller may not publish its certificate", err)
+	}
+	checkWebhook(t, got, "countersign-controller", c, m)
+	gateway := into[appsv1.Deployment](t, got["Deployment/countersign-gateway"]).Spec
+	checkRestricted(t, gateway.Template.Spec)
+	if s := into[corev1.Service](t, got["Service/countersign-gateway"]).Spec; *gateway.Replicas != 2 ||
+		s.Type != corev1.ServiceTypeLoadBalancer || s.Ports[0].Port != 8443 {
+		t.Errorf("the gateway is %+v behind %+v", gateway, s)
+	}
+}
+
+func TestBadMeshValues(t *testing.T) {
+	for text, want := range map[string]string{
+		"mesh: {enabled: true}\nagent: {csi: {enabled: false}}": "agent.csi.enabled",
+		"mesh: {enabled: true}\nagent: {hostPID: false}":        "agent.hostPID",
+		"mesh: {gateway: {enabled: true}}":                      "needs mesh.enabled",
+		"mesh: {webhook: {port: 8443}}":                         "mesh.webhook.port",
+	} {
+		_, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v; want one about %q", text, err, want)
+		}
+	}
+}
