@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -15,15 +16,11 @@ import (
 
 const kubeInstallKey, kubePodsKey = "kube-install", "kube-pods"
 
-// kubePods installs on a real node of Kubernetes, and starts 200 pods at once there, with members, agent and all on the
-// same cores. It needs root and what make integration builds; without them the rows say so, and nothing else suffers.
-func (b *bench) kubePods(ctx context.Context) (failed bool) {
-	var keys []string
-	for _, k := range []string{kubeInstallKey, kubePodsKey} {
-		if b.only.MatchString(k) {
-			keys = append(keys, k)
-		}
-	}
+// onKubernetes measures rows on a new node of real Kubernetes, with members, agent and all on the same cores. It needs
+// root and what make integration builds; without them the rows say so, and nothing else suffers.
+func (b *bench) onKubernetes(ctx context.Context, services bool, measure func(context.Context, *node.Node) error,
+	keys ...string) (failed bool) {
+	keys = slices.DeleteFunc(keys, func(k string) bool { return !b.only.MatchString(k) })
 	if len(keys) == 0 {
 		return false
 	}
@@ -35,7 +32,7 @@ func (b *bench) kubePods(ctx context.Context) (failed bool) {
 		return false
 	}
 	b.say("starting Kubernetes, measuring %s", strings.Join(keys, ", "))
-	if err := b.measureKubePods(ctx, kube); err != nil {
+	if err := b.withNode(ctx, kube, services, measure); err != nil {
 		b.fail([]group{{keys: keys}}, err)
 		return true
 	}
@@ -70,10 +67,12 @@ func (b *bench) measureKubeInstall(ctx context.Context, n *node.Node, app string
 	return err
 }
 
-func (b *bench) measureKubePods(ctx context.Context, kube string) error {
+func (b *bench) withNode(ctx context.Context, kube string, services bool,
+	measure func(context.Context, *node.Node) error) error {
 	ctx, cancel := context.WithTimeout(ctx, 40*time.Minute)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, "go", "build", "-o", b.bin+"/", "./integration/pod", "./integration/node/hold")
+	cmd := exec.CommandContext(ctx, "go", "build", "-o", b.bin+"/", "./integration/pod", "./integration/node/hold",
+		"./integration/bench/meshpod")
 	cmd.Dir = b.root
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("building: %w\n%s", err, out)
@@ -85,12 +84,17 @@ func (b *bench) measureKubePods(ctx context.Context, kube string) error {
 	defer os.RemoveAll(dir)
 	n, err := node.Start(ctx, node.Config{
 		Dir: dir, Bin: kube, Debs: filepath.Join(kube, "debs"), Hold: filepath.Join(b.bin, "hold"),
-		Pause: filepath.Join(b.bin, "pod"),
+		Pause: filepath.Join(b.bin, "pod"), Services: services,
 	})
 	if err != nil {
 		return err
 	}
 	defer n.Close()
+	return measure(ctx, n)
+}
+
+// measureKubePods installs the chart, and starts 200 pods at once.
+func (b *bench) measureKubePods(ctx context.Context, n *node.Node) error {
 	const app = "node.test/app:1"
 	if err := n.Build(ctx, node.Image{Name: app, Programs: []string{filepath.Join(b.bin, "pod")}}); err != nil {
 		return err

@@ -142,7 +142,8 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			return true, ctx.Err()
 		}
 	}
-	return b.kubePods(ctx) || failed, nil
+	failed = b.onKubernetes(ctx, false, b.measureKubePods, kubeInstallKey, kubePodsKey) || failed
+	return b.onKubernetes(ctx, true, b.measureMesh, meshLatencyKey, meshMemoryKey, meshDirectoryKey) || failed, nil
 }
 
 // build makes the binaries as make build does, and the program that stands in for a large node.

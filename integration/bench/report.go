@@ -213,4 +213,7 @@ const methods = `
 - Proxy memory: the larger end, right after each connection has carried one round trip. HTTP is not parsed.
 - Deny: from before the operator's call, at each member in turn, until the client behind the outbound proxy reads the reset.
 - Decision: in the benchmark's own process. All rules have one destination, half of the sources are prefixes, and a third are HTTP rules.
+- Mesh: real Kubernetes with kube-proxy, one member, one node. The same client and server run in a strict namespace and in one without
+  the label, and take turns: one GET at a time through a Service, with an answer of 100 bytes. The 5,000 pods pass the webhook and have
+  addresses and EndpointSlices, but do not run.
 `

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -114,6 +115,12 @@ func table() []*row {
 			"p99 50 ms", "p50 5 ms",
 		},
 		{"intention-decide", "one decision among 10,000 rules", "-", "-", "1 us", "0.25 us"},
+		{meshLatencyKey, "mesh: latency added to an HTTP request between two pods", "-", "two proxies", "-", "-"},
+		{meshMemoryKey, "mesh: memory added to a pod, after that load", "-", "-", "-", "-"},
+		{
+			meshDirectoryKey, "mesh: a member that knows 500 Services and 5,000 pods", "-", "-",
+			"no growth per connection", "-",
+		},
 	}
 }
 
@@ -156,6 +163,9 @@ func (r *result) verdict() string {
 		return "not measured: " + firstLine(r.err.Error())
 	case len(r.checks) == 0:
 		return "not measured"
+	}
+	if !slices.ContainsFunc(r.checks, func(c check) bool { return c.bar != 0 || c.moonshot != 0 }) {
+		return "no bar"
 	}
 	moon := true
 	for _, c := range r.checks {
