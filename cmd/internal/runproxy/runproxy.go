@@ -174,6 +174,7 @@ func (s *Service) Run(ctx context.Context) error {
 	if s.pod != nil {
 		s.runMesh(ctx, watching, g)
 	}
+	g.Go(func() error { _ = s.awaitReady(ctx, time.Minute); releaseStartup(); return nil })
 	for _, serve := range s.ports {
 		g.Go(func() error { return serve(watching) })
 	}
@@ -181,13 +182,11 @@ func (s *Service) Run(ctx context.Context) error {
 }
 
 func (s *Service) serve(ctx context.Context) error {
-	if s.pod != nil { // it is not ready before it has received the test of the capture
-		return s.proxy.Run(ctx)
+	if s.pod == nil { // a pod's proxy is not ready before it has received the test of the capture
+		if err := s.awaitReady(ctx, startGrace); err != nil && ctx.Err() == nil && len(s.routes) > 0 {
+			s.log.Warn("the proxy refuses connections until it is ready", "error", err)
+		}
 	}
-	if err := s.awaitReady(ctx, startGrace); err != nil && ctx.Err() == nil && len(s.routes) > 0 {
-		s.log.Warn("the proxy refuses connections until it is ready", "error", err)
-	}
-	releaseStartup()
 	return s.proxy.Run(ctx)
 }
 
