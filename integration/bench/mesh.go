@@ -182,8 +182,7 @@ func (r *meshRig) directory(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	first, err := r.ask(ctx, "strict", "touch", 1, addresses...)
-	if err != nil {
+	if _, err := r.ask(ctx, "strict", "touch", 1, addresses...); err != nil {
 		return err
 	}
 	status, err := r.node.Exec(ctx, "countersign", "countersign-0", "countersign",
@@ -208,8 +207,6 @@ func (r *meshRig) directory(ctx context.Context) error {
 	res.add(check{got: later.rss, bar: 1.05 * full.rss},
 		"after %d connections %.0f MiB, and %.0f us of its CPU for each, its idle work included",
 		connections, later.rss, each)
-	res.note("first connection to a Service, which asks the member and is then refused: p50 %.1f ms, p99 %.1f ms",
-		spreadOf(first).p50/1000, spreadOf(first).p99/1000)
 	return nil
 }
 

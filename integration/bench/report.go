@@ -110,7 +110,7 @@ func (b *bench) markdown(w io.Writer, m machine) {
 		v := res.verdict()
 		fmt.Fprintf(w, "| %s | %s | %s | %s | %s | %s | %s |\n",
 			r.what, r.reference, r.limit, r.bar, r.moonshot, res.measured(), v)
-		if v != "meets" && v != "meets, moonshot too" {
+		if v != "meets" && v != "meets, moonshot too" && v != "no bar" {
 			short = append(short,
 				fmt.Sprintf("- %s (`%s`): %s: bar %s, measured %s", r.what, r.key, v, r.bar, res.measured()))
 		}

@@ -37,6 +37,9 @@ func ask(way, number string, addresses []string) error {
 		return err
 	}
 	client := http.Client{Timeout: 30 * time.Second, Transport: &http.Transport{DisableKeepAlives: way != "kept"}}
+	if way == "touch" {
+		client.Timeout = 50 * time.Millisecond
+	}
 	var took []float64
 	for _, address := range addresses {
 		for range count {
