@@ -15,7 +15,9 @@ import (
 
 const (
 	newerAnswerWait = time.Second // after a handshake has failed
-	maxAnswers      = 3           // that one connection tries
+	maxTries        = 3           // of one connection
+	// lateAnswerWait lets the first connection to an address outlast a restart of the agent or of the members.
+	lateAnswerWait = 30 * time.Second
 )
 
 func (p *Proxy) startDialled(s *socket) { p.outbound.Go(func() { p.serveDialled(s) }) }
@@ -41,17 +43,25 @@ func (p *Proxy) serveDialled(s *socket) {
 			"hint", "too many connections wait for their destination: check that it can be reached")
 		return
 	}
+	<-p.starting.Done()
 	answer, err := p.ask(to, nil, p.cfg.Limits.DialTimeout)
+	if err != nil {
+		answer, err = p.askLonger(to, s)
+	}
 	if err != nil {
 		p.dialledConn(s, to, &Destination{}).refuse(refusal(reasonNoAnswer), "target", to.String(),
 			"error", printable(err), "hint", "check that the node's agent runs and reaches a member")
 		return
 	}
 	for tries := 1; p.dialledConn(s, to, answer).reach(to, answer, slots); tries++ {
-		if tries < maxAnswers {
-			answer, err = p.ask(to, answer, newerAnswerWait)
+		if tries == maxTries {
+			s.reset()
+			return
 		}
-		if err != nil || tries == maxAnswers {
+		// The same answer is worth a second try: another pod may take it, or the ClientHello came after a greeting.
+		if newer, err := p.ask(to, answer, newerAnswerWait); err == nil {
+			answer = newer
+		} else if tries > 1 {
 			s.reset()
 			return
 		}
@@ -62,6 +72,15 @@ func (p *Proxy) ask(to netip.AddrPort, after *Destination, wait time.Duration) (
 	ctx, cancel := context.WithTimeout(p.life, wait)
 	defer cancel()
 	return p.cfg.Mesh.Directory.Dialled(ctx, to, after)
+}
+
+// askLonger gives up early if the program does.
+func (p *Proxy) askLonger(to netip.AddrPort, client *socket) (*Destination, error) {
+	ctx, done := p.whileWaiting(client, 0)
+	defer done()
+	ctx, cancel := context.WithTimeout(ctx, lateAnswerWait)
+	defer cancel()
+	return p.cfg.Mesh.Directory.Dialled(ctx, to, nil)
 }
 
 func (p *Proxy) dialledConn(s *socket, to netip.AddrPort, answer *Destination) *conn {

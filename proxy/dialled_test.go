@@ -98,6 +98,31 @@ func TestDialledInTheMesh(t *testing.T) {
 	}
 }
 
+func TestDialledOutlastsTheDirectory(t *testing.T) {
+	t.Parallel()
+	w, k := newSource(t, newAuthority("example.org"), "*")
+	w.SetStrict(false)
+	k.set(w.program.Addr().String(), &Destination{Kind: KindOutside})
+	k.edit(func() { k.misses = 1 })
+	w.speaking(w.dial(), "late, but whole")
+}
+
+func TestHandshakeIsTriedAgainAfterAGreeting(t *testing.T) {
+	t.Parallel()
+	w, k := newSource(t, newAuthority("example.org"), "")
+	k.set(w.program.Addr().String(), &Destination{Kind: KindMesh, IDs: []string{db}})
+	client := w.dial()
+	for range 2 {
+		server := w.accepted()
+		wantText(t, server, "\x16\x03")
+		io.WriteString(server, "INFO {}\r\n")
+	}
+	wantBroken(t, client)
+	if s := w.statsOf(db); s.HandshakeFailures != 2 {
+		t.Errorf("%+v", s)
+	}
+}
+
 func TestDialledWithoutADestination(t *testing.T) {
 	t.Parallel()
 	w, k := newSource(t, newAuthority("example.org"), "*")

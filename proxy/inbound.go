@@ -1,11 +1,13 @@
 package proxy
 
 import (
+	"cmp"
 	"crypto/tls"
 	"errors"
 	"net"
 	"os"
 	"syscall"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
@@ -22,6 +24,8 @@ type route struct {
 	xfcc, proxyProtocol bool
 	captured            bool // the client has chosen the target
 	http                bool // the program speaks only HTTP, and it is always parsed
+
+	handshakeTimeout time.Duration // 0: that of the limits
 }
 
 // routeOf returns the route of a fixed listener. Function serveCaptured derives the others.
@@ -103,7 +107,7 @@ func (c *conn) authenticate() (*secure, error) {
 		return nil, errNoIdentity
 	}
 	client, err := handshake(c.client, tls.Server, s.creds.serverConfig(c.route.protocol),
-		p.cfg.Limits.HandshakeTimeout)
+		cmp.Or(c.route.handshakeTimeout, p.cfg.Limits.HandshakeTimeout))
 	if err == nil {
 		err = c.identify(client)
 	}

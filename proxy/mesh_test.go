@@ -7,8 +7,10 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"os"
 	"sync"
 	"testing"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
@@ -24,6 +26,7 @@ type cluster struct {
 	newer    *Destination // for one who asks after answer
 	watchers map[*func()]bool
 	inMesh   bool
+	misses   int // so many questions get no answer in time
 }
 
 func (k *cluster) edit(change func()) {
@@ -51,7 +54,7 @@ func (k *cluster) Dialled(_ context.Context, _ netip.AddrPort, after *Destinatio
 	if after != nil && k.newer != nil {
 		k.answer = k.newer
 	}
-	if k.answer == after {
+	if k.misses--; k.answer == after || k.misses >= 0 {
 		return nil, context.DeadlineExceeded
 	}
 	return k.answer, nil
@@ -153,6 +156,42 @@ func TestPermissiveThenStrict(t *testing.T) {
 	if s := w.statsOf(""); s.Connections != 3 || s.PlainConnections != 3 || s.Plaintext != 1 || s.Cut != 3 {
 		t.Errorf("%+v", s)
 	}
+}
+
+func TestStrictRefusesASilentStrangerSoon(t *testing.T) {
+	t.Parallel()
+	w, _ := newPod(t, "", Limits{HandshakeTimeout: time.Hour})
+	w.SetStrict(true)
+	unknown := w.dialFrom("127.0.0.2") // it may be a slow proxy behind a translated address
+	wantBroken(t, w.dial())
+	w.awaitPlain(identity.TrafficConnection, caller, reasonPlaintext)
+	secure := tls.Client(unknown, w.asProxy(web))
+	if err := secure.Handshake(); err != nil {
+		t.Fatal(err)
+	}
+	w.through(secure)
+}
+
+func TestConnectionsWaitForARestartedProxy(t *testing.T) {
+	t.Parallel()
+	k, m := newCluster(t)
+	m.StartGrace, m.Outbound = time.Hour, []net.Listener{listen(t)}
+	w := newWorld(t, func(cfg *Config) {
+		k.set(cfg.Inbound[0].Target, &Destination{Kind: KindOutside})
+		m.Inbound = []net.Listener{cfg.Inbound[0].Listener}
+		*cfg = Config{Mesh: m}
+	})
+	inbound, outbound := w.dial(), keep(t, must(net.Dial("tcp", m.Outbound[0].Addr().String())))
+	for _, c := range []net.Conn{inbound, outbound} {
+		io.WriteString(c, "early")
+		c.SetReadDeadline(time.Now().Add(50 * time.Millisecond)) // a slow machine can only make this pass
+		if _, err := c.Read(make([]byte, 1)); !errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Fatalf("before the mode is known: %v", err)
+		}
+	}
+	w.SetStrict(false)
+	wantText(t, w.accepted(), "early")
+	wantText(t, w.accepted(), "early")
 }
 
 func TestMeshCallersNeverFallToPlain(t *testing.T) {

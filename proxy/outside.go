@@ -161,19 +161,27 @@ func (c *conn) askAgain() {
 
 // dialOutside leaves it to the program how long to wait: after DialTimeout, it goes on only while the program does.
 func (c *conn) dialOutside() (*socket, error) {
-	ctx, cancel := context.WithCancel(c.p.life)
-	defer cancel()
+	ctx, done := c.p.whileWaiting(c.client, c.p.cfg.Limits.DialTimeout)
+	defer done()
+	return c.dialWithin(ctx, c.outside().to.String(), max(outsideDialTimeout, c.p.cfg.Limits.DialTimeout))
+}
+
+// whileWaiting returns a context that ends when the client has closed, but not before the given time. Call done before
+// reading from the client.
+func (p *Proxy) whileWaiting(client *socket, least time.Duration) (_ context.Context, done func()) {
+	ctx, cancel := context.WithCancel(p.life)
 	watched := make(chan struct{})
-	watch := time.AfterFunc(c.p.cfg.Limits.DialTimeout, func() {
+	watch := time.AfterFunc(least, func() {
 		defer close(watched)
-		c.client.awaitEnd()
+		client.awaitEnd()
 		cancel()
 	})
-	server, err := c.dialWithin(ctx, c.outside().to.String(), max(outsideDialTimeout, c.p.cfg.Limits.DialTimeout))
-	if !watch.Stop() {
-		_ = c.client.SetReadDeadline(time.Now())
-		<-watched
-		_ = c.client.SetReadDeadline(time.Time{})
+	return ctx, func() {
+		defer cancel()
+		if !watch.Stop() {
+			_ = client.SetReadDeadline(time.Now())
+			<-watched
+			_ = client.SetReadDeadline(time.Time{})
+		}
 	}
-	return server, err
 }

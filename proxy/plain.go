@@ -17,7 +17,12 @@ import (
 const (
 	// A silent client has this long to send a ClientHello before the program may speak first.
 	strangerSilence = 100 * time.Millisecond
-	meshSilence     = 2 * time.Second // from a pod of the mesh; also for the rest of what may be a ClientHello
+	// A pod of the mesh also calls plainly, such as through a Service with pods of both kinds, and its program may wait
+	// only a second or two for a greeting. A proxy that was too slow tries again.
+	meshSilence = 500 * time.Millisecond
+	restOfHello = 2 * time.Second // for what may be a ClientHello
+	// strangerHandshake is what a strict proxy then leaves a pod without a proxy, which may speak TLS by itself.
+	strangerHandshake = time.Second
 
 	sourceWait       = 250 * time.Millisecond // for the name of a client's address
 	maxSourceLookups = 256                    // that wait at a time
@@ -59,7 +64,14 @@ func (p *Proxy) serveCaptured(s *socket) {
 	}
 	protocol := m.Pod.Protocols[to.Port()]
 	r := route{target: to.String(), port: to.Port(), captured: true, http: protocol == mesh.ProtocolHTTP}
+	<-p.starting.Done()
 	if !p.state.Load().permissive {
+		// A pod without a proxy that is silent waits for a greeting. It should not wait long for its refusal.
+		if !s.speaksWithin(strangerSilence) {
+			if from, silence := p.sourceOf(s); from.named && silence == 0 {
+				r.handshakeTimeout = min(strangerHandshake, p.cfg.Limits.HandshakeTimeout)
+			}
+		}
 		p.serveInbound(r, s)
 		return
 	}
@@ -139,7 +151,7 @@ func readOpening(s *socket) opening {
 	if err := s.fill(); err != nil && err != io.EOF {
 		return opensBroken
 	}
-	_ = s.SetReadDeadline(time.Now().Add(meshSilence))
+	_ = s.SetReadDeadline(time.Now().Add(restOfHello))
 	name, read, err := mesh.ReadHello(s)
 	_ = s.SetReadDeadline(time.Time{})
 	s.unread(read)
