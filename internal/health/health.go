@@ -61,8 +61,8 @@ func ServeHandler(ctx context.Context, l net.Listener, h http.Handler) error {
 // maxHealthConns is how many connections may ask for health at once.
 const maxHealthConns = 64
 
-// evictingListener is a listener that closes its oldest connection when there are too many. Any local process can
-// connect, and must neither exhaust the file descriptors nor lock out later probes.
+// evictingListener closes, when there are too many connections, the oldest of the address that has the most. Anybody
+// can connect, and must neither exhaust the file descriptors nor lock out or break off the kubelet's probes.
 type evictingListener struct {
 	net.Listener
 	mu   sync.Mutex
@@ -71,21 +71,27 @@ type evictingListener struct {
 
 type healthConn struct {
 	net.Conn
-	of *evictingListener
+	of   *evictingListener
+	host string // the client's
 }
 
-// Accept closes the oldest connection if necessary, instead of waiting for a free slot.
+// Accept closes a connection if necessary, instead of waiting for a free slot.
 func (n *evictingListener) Accept() (net.Conn, error) {
 	c, err := n.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
 	h := &healthConn{Conn: c, of: n}
+	h.host, _, _ = net.SplitHostPort(c.RemoteAddr().String())
 	n.mu.Lock()
 	n.open = append(n.open, h)
 	var old *healthConn
 	if len(n.open) > maxHealthConns {
-		old = n.open[0]
+		count := map[string]int{}
+		for _, o := range n.open {
+			count[o.host]++
+		}
+		old = slices.MaxFunc(n.open, func(a, b *healthConn) int { return count[a.host] - count[b.host] })
 	}
 	n.mu.Unlock()
 	if old != nil {

@@ -52,6 +52,34 @@ func TestHealthUnderSilentConnections(t *testing.T) {
 	}
 }
 
+func TestFloodSparesOtherAddresses(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	n := &evictingListener{Listener: l}
+	acceptFrom := func(ip string) net.Conn {
+		client, err := (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(ip)}}).Dial("tcp", l.Addr().String())
+		if err != nil {
+			t.Skip(err) // not every system has 127.0.0.2
+		}
+		c, err := n.Accept()
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { client.Close(); c.Close() })
+		return c
+	}
+	kubelet := acceptFrom("127.0.0.1")
+	for range 2 * maxHealthConns {
+		acceptFrom("127.0.0.2")
+	}
+	if _, err := kubelet.Write([]byte("x")); err != nil || len(n.open) != maxHealthConns {
+		t.Errorf("%d connections are open, and the kubelet's: %v", len(n.open), err)
+	}
+}
+
 func TestServeHealth(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
