@@ -91,20 +91,25 @@ func visit(fd int, do func() error) (returned bool, err error) {
 	return unix.Setns(own, unix.CLONE_NEWNET) == nil, err
 }
 
-// tuneTracking sets up connection tracking in the thread's namespace.
+// tuneTracking sets up connection tracking and TCP in the thread's namespace.
 //
 // The program and the proxy dial the same destinations from the same range of ports. The kernel lets a new connection
 // take over the entry of one that closed in order. After a reset or an unanswered SYN it keeps the entry instead, with
 // the old decision whether to redirect. The guards refuse a connection that inherits the wrong decision, and short
 // timeouts keep that from happening.
+//
+// The proxy calls the program from one address for all callers. If each port rested for a minute in TIME-WAIT, the
+// program could take fewer than 500 connections a second.
 func tuneTracking() error {
+	const tracking = "netfilter/nf_conntrack_tcp_"
 	var errs []error
 	for name, value := range map[string]string{
-		"timeout_close":    "0",
-		"timeout_syn_sent": "5",
-		"be_liberal":       "1", // a packet that seems outside the window is still translated, not dropped
+		tracking + "timeout_close":    "0",
+		tracking + "timeout_syn_sent": "5",
+		tracking + "be_liberal":       "1", // a packet that seems outside the window is still translated, not dropped
+		"ipv4/tcp_tw_reuse":           "1", // also for IPv6
 	} {
-		errs = append(errs, os.WriteFile("/proc/sys/net/netfilter/nf_conntrack_tcp_"+name, []byte(value), 0))
+		errs = append(errs, os.WriteFile("/proc/sys/net/"+name, []byte(value), 0))
 	}
 	return errors.Join(errs...)
 }

@@ -193,6 +193,30 @@ func TestSourcePortChangesHands(t *testing.T) {
 	}
 }
 
+// The proxy calls the program from one address for all callers, and closes first if they do.
+func TestPortsInTimeWaitAreUsedAgain(t *testing.T) {
+	pod, _ := newMeshed(t)
+	pod.capture(validRequest())
+	if err := pod.as(0, func() error {
+		return os.WriteFile("/proc/sys/net/ipv4/ip_local_port_range", []byte("40000 40000"), 0)
+	}); err != nil {
+		t.Fatal(err)
+	}
+	first := pod.want(mesh.ProxyUser, "192.0.2.1:80", "pod")
+	first.CloseWrite()
+	io.ReadAll(first)
+	first.Close()
+	// The kernel waits one second instead of sixty, and does not tell when that is over.
+	for end := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
+		if c, got := pod.open(net.Dialer{}, mesh.ProxyUser, "192.0.2.1:80"); c != nil {
+			c.Close()
+			return
+		} else if time.Now().After(end) {
+			t.Fatal(got)
+		}
+	}
+}
+
 // With few source ports, each changes hands between program and proxy many times. The rules are rewritten meanwhile.
 func TestManyQuickConnections(t *testing.T) {
 	pod, far := newMeshed(t)
