@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"net/netip"
+	"time"
 
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/mesh"
@@ -14,6 +15,9 @@ type Mesh struct {
 	Pod               *mesh.Pod
 	Inbound, Outbound []net.Listener
 	Directory         Directory
+	// StartGrace is how long after the start of Run connections wait for the proxy to become ready. A restarted proxy
+	// gets them at once, and would refuse them for want of its mode, its SVID or its rules.
+	StartGrace time.Duration
 	// Original returns the address that a connection's client dialled. Nil: SO_ORIGINAL_DST.
 	Original func(net.Conn) (netip.AddrPort, error)
 }

@@ -41,6 +41,8 @@ type Proxy struct {
 	dials         dials
 	gateways      gateways
 	sourceLookups atomic.Int32
+	starting      context.Context // see Mesh.StartGrace
+	started       context.CancelFunc
 
 	life context.Context // ends with Close
 	end  context.CancelFunc
@@ -80,6 +82,7 @@ func New(cfg Config) (*Proxy, error) {
 	}
 	p.traffic.wake = make(chan struct{}, 1)
 	p.life, p.end = context.WithCancel(context.Background())
+	p.starting, p.started = context.WithCancel(p.life)
 	p.http = p.newHTTPServer()
 	p.state.Store(&state{})
 	return p, nil
@@ -100,6 +103,7 @@ func (p *Proxy) Run(ctx context.Context) error {
 		p.outbound.Go(func() { failed <- p.accept(out.Listener, func(s *socket) { p.startOutbound(out, dials, s) }) })
 	}
 	if m := p.cfg.Mesh; m != nil {
+		defer time.AfterFunc(m.StartGrace, p.started).Stop()
 		for _, l := range m.Inbound {
 			p.inbound.Go(func() { failed <- p.accept(l, p.startCaptured) })
 		}

@@ -148,6 +148,9 @@ func (p *Proxy) change(edit func(*state)) {
 	s := *p.state.Load()
 	edit(&s)
 	p.state.Store(&s)
+	if p.Ready() == nil {
+		p.started()
+	}
 	conns := p.openConns()
 	now := p.cfg.Now()
 	p.alarm.set(time.Now().Add(s.untilExpiry(now)))
