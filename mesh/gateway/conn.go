@@ -63,6 +63,11 @@ func (c *conn) fail(count *uint64, message string, attrs ...any) {
 	}
 }
 
+func (c *conn) unreachable(name string, err error) {
+	c.fail(&c.g.stats.TargetFailures, "cannot reach an exported Service", "server_name", name,
+		"error", printable(err), "hint", "check that its pods and their proxies are ready")
+}
+
 func printable(err error) string { return identity.Printable(fmt.Sprintf("%.400s", err)) }
 
 func (c *conn) serve() {
@@ -94,8 +99,7 @@ func (c *conn) serve() {
 		err = c.greet(server, hello)
 	}
 	if err != nil {
-		c.fail(&g.stats.TargetFailures, "cannot reach an exported Service", "server_name", name,
-			"error", printable(err), "hint", "check that its pods and their proxies are ready")
+		c.unreachable(name, err)
 		return
 	}
 	defer time.AfterFunc(provenAfter, func() {
@@ -118,7 +122,7 @@ func (c *conn) readHello() (name string, hello []byte, ok bool) {
 	return name, hello, ok
 }
 
-// route returns at least one address, or an error. That wraps errNoAnswer if the name may still be exported.
+// route returns at least one address, or an error. That wraps errNoAnswer or ErrPaused, or the name is not exported.
 func (c *conn) route(name string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(c.ctx, lookupTimeout)
 	defer cancel()
@@ -127,7 +131,7 @@ func (c *conn) route(name string) ([]string, error) {
 	case err != nil && (ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded)):
 		return nil, fmt.Errorf("%w: %w", errNoAnswer, err)
 	case err == nil && len(addresses) == 0:
-		return nil, errors.New("the Service has no ready pod")
+		return nil, ErrPaused
 	}
 	return addresses, err
 }
@@ -144,7 +148,7 @@ func (c *conn) lookUp(name string) []string {
 	}
 	addresses, err := c.route(name)
 	g.mu.Lock()
-	end(err == nil)
+	end(err == nil || errors.Is(err, ErrPaused))
 	g.mu.Unlock()
 	switch {
 	case err == nil:
@@ -152,6 +156,8 @@ func (c *conn) lookUp(name string) []string {
 	case errors.Is(err, errNoAnswer):
 		c.fail(&g.stats.LookupFailures, "refused a connection: the directory gave no answer", "server_name", name,
 			"error", printable(err), "hint", "check that the node's agent runs and reaches a member")
+	case errors.Is(err, ErrPaused):
+		c.unreachable(name, err)
 	default:
 		c.fail(&g.stats.NotExported, "refused a connection: the Service is not exported, or cannot be called",
 			"server_name", name, "error", printable(err))
@@ -161,7 +167,7 @@ func (c *conn) lookUp(name string) []string {
 
 // review closes the connection if its export is withdrawn. Without an answer, the last one still counts.
 func (c *conn) review(name string) {
-	if _, err := c.route(name); err != nil && !errors.Is(err, errNoAnswer) {
+	if _, err := c.route(name); err != nil && !errors.Is(err, errNoAnswer) && !errors.Is(err, ErrPaused) {
 		c.fail(&c.g.stats.Cut, "closed an open connection: the export is withdrawn", "server_name", name,
 			"error", printable(err))
 	}

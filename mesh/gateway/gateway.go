@@ -19,11 +19,14 @@ import (
 
 const logEvery = 10 * time.Second
 
+// ErrPaused means that an export stands, but that its pods cannot be called just now. Open connections stay.
+var ErrPaused = errors.New("the export takes no new connections")
+
 // Config describes a gateway.
 type Config struct {
 	Listener net.Listener // TCP; Run closes it
 	// Route returns the host:port addresses of an export. It MUST return a cached answer at once, and otherwise wait
-	// until ctx ends. An error before that, or no address, means that the name is not exported.
+	// until ctx ends. Any other error but ErrPaused means that the name is not exported.
 	Route func(ctx context.Context, serverName string) (addresses []string, err error)
 	// Watch calls changed after Route's answer has changed, until stop. The gateway's changed does not block.
 	Watch          func(serverName string, changed func()) (stop func())

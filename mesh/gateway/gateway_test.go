@@ -203,7 +203,7 @@ func TestRefuses(t *testing.T) {
 		"another name":    {send: hello("example.org"), want: Stats{BadHellos: 1}},
 		"no export named": {send: hello(mesh.ServerName), want: Stats{BadHellos: 1}},
 		"not exported":    {send: hello("1" + db), want: Stats{NotExported: 1}},
-		"no pods":         {send: hello(db), want: Stats{NotExported: 1}},
+		"no pods":         {send: hello(db), want: Stats{TargetFailures: 1}},
 		"no answer":       {send: hello(db), err: context.DeadlineExceeded, want: Stats{LookupFailures: 1}},
 		"dead pod":        {send: hello(db), addresses: []string{dead.Addr().String()}, want: Stats{TargetFailures: 1}},
 	} {
@@ -236,6 +236,19 @@ func TestWithdrawalCuts(t *testing.T) {
 	w.pass(client, pod, "without an answer")
 	w.answer(errors.New("not exported"))
 	if w.wantEnd(client, pod); w.Stats() != (Stats{Connections: 1, Cut: 1}) {
+		t.Errorf("%+v", w.Stats())
+	}
+}
+
+func TestPauseCutsNothing(t *testing.T) {
+	w := newWorld(t, nil)
+	client, pod := w.through("127.0.0.1")
+	w.answer(ErrPaused)
+	for range lookupBurst + 2 { // these are no guesses
+		w.wantEnd(w.send("127.0.0.1", hello(db)))
+	}
+	w.pass(client, pod, "still open")
+	if w.Stats() != (Stats{Open: 1, Connections: 1, TargetFailures: lookupBurst + 2}) {
 		t.Errorf("%+v", w.Stats())
 	}
 }

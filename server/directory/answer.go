@@ -296,19 +296,23 @@ func (v *view) exported(service mesh.Service, number uint16) *meshv1.Destination
 			via = append(via, b.to.String())
 		}
 	}
+	const notAll = "not every endpoint of Service %s is a pod with a proxy for port %d: see countersign mesh status"
+	unsure := false
 	for _, b := range backends {
 		switch {
-		case b.unsure && !b.ready && len(via) > 0: // as after each pod's end; the ready ones get the connections
+		case b.unsure: // as after each pod's end; if it is not ready, the ready ones get the connections
+			unsure = unsure || b.ready || len(via) == 0
 		case !b.captured():
-			return refused(name, "not every endpoint of Service %s is a pod with a proxy for port %d: "+
-				"see countersign mesh status", name, number)
+			return refused(name, notAll, name, number)
 		case b.pod.namespace != s.Namespace:
 			return refused(name, "Service %s has endpoints in another namespace, which it may not export", name)
 		}
 	}
 	to := tallyOf(backends).mutual(name, number)
-	if to.GetKind() != meshv1.Destination_KIND_MESH {
-		return to
+	if unsure {
+		return paused(refused(name, notAll, name, number))
+	} else if to.GetKind() != meshv1.Destination_KIND_MESH {
+		return paused(to)
 	}
 	for _, a := range s.addrs {
 		to.Via = append(to.Via, netip.AddrPortFrom(a, number).String())
@@ -319,7 +323,15 @@ func (v *view) exported(service mesh.Service, number uint16) *meshv1.Destination
 		to.Via = via[:min(len(via), maxListed)]
 	}
 	if len(to.Via) == 0 {
-		return refused(name, "Service %s has no pod that is ready", name)
+		return paused(refused(name, "Service %s has no pod that is ready", name))
+	}
+	return to
+}
+
+// paused marks a refusal that a rollout can cause, and that says nothing against the open connections.
+func paused(to *meshv1.Destination) *meshv1.Destination {
+	if to != nil {
+		to.Paused = true
 	}
 	return to
 }

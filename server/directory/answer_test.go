@@ -117,7 +117,8 @@ func TestAnswers(t *testing.T) {
 		"an import": {objects{importOf()}, answers{
 			atService: "MESH spiffe://far.org/db gw.far.org:443 [2001:db8::1]:443 80.db.data." + mesh.ServerName + ".",
 		}},
-		"an import passed on": {objects{importOf(), export}, answers{atGateway: "REFUSED"}},
+		"an import passed on": {objects{importOf(), export},
+			answers{atGateway: "PAUSED Service web.shop has no pods"}},
 		"not exported": {objects{web, service},
 			answers{atGateway: "REFUSED port 80 of Service web.shop is not exported"}},
 		"exported": {objects{web, service, export}, answers{
@@ -135,7 +136,10 @@ func TestAnswers(t *testing.T) {
 		"an export of both kinds": {objects{web, old, service, export, namespaceOf("shop", mesh.Strict)},
 			answers{atGateway: notAll}},
 		"an export of a false pod": {objects{web, service, export, sliceOf("web", "10.1.0.1", "192.0.2.7=x")},
-			answers{atGateway: notAll}},
+			answers{atGateway: "PAUSED not every endpoint"}},
+		"an export without pods": {objects{service, export}, answers{atGateway: "PAUSED Service web.shop has no pods"}},
+		"an export without a ready pod": {objects{web, serviceOf("web", "None"), export, sliceOf("web", "!10.1.0.1")},
+			answers{atGateway: "PAUSED Service web.shop has no pod that is ready"}},
 		"an export whose pod has ended": {objects{web, service, export, sliceOf("web", "10.1.0.1", "!10.1.0.7=web-7")},
 			answers{atGateway: "MESH"}},
 		"an export of foreign pods": {objects{podOf("db-0", "10.1.0.1", foreign), manual, export,

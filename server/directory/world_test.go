@@ -131,7 +131,9 @@ func summary(a *meshv1.Answer) string {
 		words = append([]string{fmt.Sprint(a.GetNamespace().Strict)}, a.GetNamespace().Ranges...)
 	default:
 		words = append(append([]string{strings.TrimPrefix(to.Kind.String(), "KIND_"), to.Reason}, to.Ids...), to.Via...)
-		words = append(words, to.ServerName)
+		if words = append(words, to.ServerName); to.Paused {
+			words[0] = "PAUSED"
+		}
 		for _, s := range to.Services {
 			words = append(words, s.Name)
 			for _, r := range s.Rules {

@@ -131,7 +131,7 @@ func (x *ResolveRequest) GetForget() []string {
 type ResolveResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Answers []*Answer              `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
-	// Why new keys get no answer, for the log. It is sent when it changes, and empty once answers come again.
+	// Why answers are missing or stale, or empty. It is sent first, and whenever it changes.
 	Problem       *string `protobuf:"bytes,2,opt,name=problem,proto3,oneof" json:"problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -304,9 +304,11 @@ type Destination struct {
 	Reason string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"` // of REFUSED: what is wrong and what to do
 	// Of an imported Service: dial one of these gateways (host:port) with this TLS server name.
 	// Of export/ with MESH: the gateway dials one of these addresses, and server_name is empty.
-	Via           []string          `protobuf:"bytes,5,rep,name=via,proto3" json:"via,omitempty"`
-	ServerName    string            `protobuf:"bytes,6,opt,name=server_name,json=serverName,proto3" json:"server_name,omitempty"`
-	Services      []*OutsideService `protobuf:"bytes,7,rep,name=services,proto3" json:"services,omitempty"` // of OUTSIDE and MIXED: the Services that the address belongs to
+	Via        []string          `protobuf:"bytes,5,rep,name=via,proto3" json:"via,omitempty"`
+	ServerName string            `protobuf:"bytes,6,opt,name=server_name,json=serverName,proto3" json:"server_name,omitempty"`
+	Services   []*OutsideService `protobuf:"bytes,7,rep,name=services,proto3" json:"services,omitempty"` // of OUTSIDE and MIXED: the Services that the address belongs to
+	// Of export/ with REFUSED: the export stands, but its pods cannot be called just now. Open connections stay.
+	Paused        bool `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -390,10 +392,17 @@ func (x *Destination) GetServices() []*OutsideService {
 	return nil
 }
 
+func (x *Destination) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
 type OutsideService struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                                        // SERVICE.NAMESPACE
-	Rules         []*Intention           `protobuf:"bytes,2,rep,name=rules,proto3" json:"rules,omitempty"`                                      // whose destination covers its mesh.Service.OutsideID, without their notes
+	Rules         []*Intention           `protobuf:"bytes,2,rep,name=rules,proto3" json:"rules,omitempty"`                                      // for its mesh.Service.OutsideID (see mesh.CountsOutside), without their notes
 	TooManyRules  bool                   `protobuf:"varint,3,opt,name=too_many_rules,json=tooManyRules,proto3" json:"too_many_rules,omitempty"` // they were left out, and strict pods must refuse
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -574,7 +583,7 @@ const file_api_mesh_v1_directory_proto_rawDesc = "" +
 	"\vdestination\x18\x03 \x01(\v2 .countersign.mesh.v1.DestinationH\x00R\vdestination\x125\n" +
 	"\x06source\x18\x04 \x01(\v2\x1b.countersign.mesh.v1.SourceH\x00R\x06source\x12>\n" +
 	"\tnamespace\x18\x05 \x01(\v2\x1e.countersign.mesh.v1.NamespaceH\x00R\tnamespaceB\a\n" +
-	"\x05about\"\xdb\x02\n" +
+	"\x05about\"\xf3\x02\n" +
 	"\vDestination\x129\n" +
 	"\x04kind\x18\x01 \x01(\x0e2%.countersign.mesh.v1.Destination.KindR\x04kind\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\x12\n" +
@@ -583,7 +592,8 @@ const file_api_mesh_v1_directory_proto_rawDesc = "" +
 	"\x03via\x18\x05 \x03(\tR\x03via\x12\x1f\n" +
 	"\vserver_name\x18\x06 \x01(\tR\n" +
 	"serverName\x12?\n" +
-	"\bservices\x18\a \x03(\v2#.countersign.mesh.v1.OutsideServiceR\bservices\"_\n" +
+	"\bservices\x18\a \x03(\v2#.countersign.mesh.v1.OutsideServiceR\bservices\x12\x16\n" +
+	"\x06paused\x18\b \x01(\bR\x06paused\"_\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fKIND_OUTSIDE\x10\x01\x12\r\n" +

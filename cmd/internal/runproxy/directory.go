@@ -24,6 +24,7 @@ import (
 type answer struct {
 	to         *proxy.Destination // never nil
 	from       *meshv1.Source
+	paused     bool // of an export
 	permissive bool
 	ranges     ranges
 }
@@ -41,6 +42,7 @@ func newDirectory(trustDomain func() spiffeid.TrustDomain) *directory {
 		ns := a.GetNamespace()
 		return &answer{
 			to: destinationOf(trustDomain(), a.GetDestination()), from: a.GetSource(),
+			paused:     a.GetDestination().GetPaused(),
 			permissive: ns != nil && !ns.GetStrict(), ranges: parseRanges(ns.GetRanges()),
 		}
 	}

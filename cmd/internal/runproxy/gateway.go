@@ -117,6 +117,9 @@ func (g *Gateway) route(ctx context.Context, serverName string) ([]string, error
 	if err != nil {
 		return nil, err
 	}
+	if a.paused {
+		return nil, fmt.Errorf("%w: %s", gateway.ErrPaused, a.to.Reason)
+	}
 	if a.to.Kind != proxy.KindMesh {
 		return nil, errors.New(cmp.Or(a.to.Reason, "the Service is not in the mesh"))
 	}

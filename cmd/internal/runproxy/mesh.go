@@ -95,7 +95,7 @@ func (s *Service) bindPod(host string, port uint16) (net.Listener, error) {
 func (s *Service) openMesh() (*proxy.Mesh, error) {
 	p := s.pod
 	p.directory = newDirectory(func() spiffeid.TrustDomain { return s.client.state.Load().id.TrustDomain() })
-	m := &proxy.Mesh{Pod: p.Pod, Directory: p.directory}
+	m := &proxy.Mesh{Pod: p.Pod, Directory: p.directory, StartGrace: startGrace}
 	for _, host := range []string{"127.0.0.1", "::1"} {
 		l, err := s.bindPod(host, p.OutboundPort())
 		if host == "::1" && (errors.Is(err, unix.EADDRNOTAVAIL) || errors.Is(err, unix.EAFNOSUPPORT)) {

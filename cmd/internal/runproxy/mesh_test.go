@@ -20,6 +20,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/gateway"
 	"countersign.io/countersign/mesh/lookup"
 	"countersign.io/countersign/proxy"
 )
@@ -244,9 +245,16 @@ func TestGateway(t *testing.T) {
 		kind, name := meshv1.Destination_Kind(number), fmt.Sprintf("80.db%d.shop.%s", number, mesh.ServerName)
 		r.directory.set(mesh.Key{Export: name}, destination(kind, "10.0.0.1:80"))
 		via, err := g.route(t.Context(), name)
-		if (len(via) == 1 && err == nil) != (kind == meshv1.Destination_KIND_MESH) {
+		if (len(via) == 1 && err == nil) != (kind == meshv1.Destination_KIND_MESH) ||
+			errors.Is(err, gateway.ErrPaused) {
 			t.Errorf("%v: %v, %v", kind, via, err)
 		}
+	}
+	paused, name := destination(meshv1.Destination_KIND_REFUSED), "80.rolling.shop."+mesh.ServerName
+	paused.GetDestination().Paused = true
+	r.directory.set(mesh.Key{Export: name}, paused)
+	if _, err := g.route(t.Context(), name); !errors.Is(err, gateway.ErrPaused) {
+		t.Errorf("a paused export: %v", err)
 	}
 
 	c.Listen = g.listen.Addr().(*net.TCPAddr).String()
