@@ -6,9 +6,10 @@ import (
 	"google.golang.org/grpc"
 )
 
-// WithMembers calls use with the connection to each member that the agent uses, one after the other, until ctx ends. It
-// is for a stream beside the agent's own. use must return when its context ends, which it does when the agent leaves
-// the member. While no member can be used, away gets the reason.
+// WithMembers calls use with a connection to the agent's member, until ctx ends. It is for a stream beside the agent's
+// own. use must return when its context ends, which it does when the agent leaves the member. If it returns earlier, it
+// is called at once for each other member in turn, so it must pause first. While the agent has no member, away gets the
+// reason.
 func (a *Agent) WithMembers(ctx context.Context, away func(error),
 	use func(context.Context, grpc.ClientConnInterface)) {
 	for ctx.Err() == nil {
@@ -37,5 +38,19 @@ func (s *session) lend(ctx context.Context, use func(context.Context, grpc.Clien
 		case <-ctx.Done():
 		}
 	}()
-	use(ctx, s.conn)
+	// The agent stays where it is: a member that fails this stream may serve identities well.
+	a := s.agent
+	verify, show := a.contacts(s.connectedAs)
+	for ctx.Err() == nil {
+		use(ctx, s.conn)
+		for _, addr := range a.addresses() {
+			if addr == s.addr || ctx.Err() != nil {
+				continue
+			}
+			if conn, err := a.dial(addr, clientTLS(verify, show, nil), attemptTimeout+a.slack(), nil); err == nil {
+				use(ctx, conn)
+				conn.Close()
+			}
+		}
+	}
 }

@@ -39,3 +39,26 @@ func TestWithMembers(t *testing.T) {
 		}
 	})
 }
+
+func TestWithMembersMovesOnAlone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.memoryMember("b")
+		a, used := run(t, c.config()), make(chan *grpc.ClientConn)
+		go a.WithMembers(t.Context(), func(error) {}, func(ctx context.Context, conn grpc.ClientConnInterface) {
+			err := conn.Invoke(ctx, "/later.Service/Call", nil, nil)
+			if status.Code(err) != codes.Unimplemented && ctx.Err() == nil {
+				t.Errorf("the member was not reached: %v", err)
+			}
+			select {
+			case used <- conn.(*grpc.ClientConn):
+			case <-ctx.Done():
+			}
+		})
+		if first, second, third := <-used, <-used, <-used; first.Target() == second.Target() || third != first {
+			t.Errorf("used %s, %s and %s; want the agent's own connection, another member, and the first again",
+				first.Target(), second.Target(), third.Target())
+		}
+	})
+}

@@ -80,7 +80,22 @@ func (s Service) String() string { return s.Name + "." + s.Namespace }
 
 // OutsideID is the name by which a rule lets strict pods reach a Service that has no proxies. No workload can have it.
 func (s Service) OutsideID(td spiffeid.TrustDomain) string {
-	return td.IDString() + "/" + identity.ReservedPath + "/outside/" + s.Namespace + "/" + s.Name
+	return td.IDString() + outsidePath + s.Namespace + "/" + s.Name
+}
+
+const outsidePath = "/" + identity.ReservedPath + "/outside/"
+
+// IsOutside reports whether an ID or a pattern lies among the names that OutsideID returns.
+func IsOutside(name string) bool {
+	rest := strings.TrimPrefix(name, "spiffe://")
+	i := strings.IndexByte(rest, '/')
+	return i >= 0 && strings.HasPrefix(rest[i:], outsidePath)
+}
+
+// CountsOutside reports whether a rule applies to the Services outside the mesh that its destination covers. A wider
+// allow does not: whoever allows all workloads does not mean plaintext to everything else.
+func CountsOutside(r *identity.Intention) bool {
+	return r.Action != identity.Allow || IsOutside(string(r.To))
 }
 
 // GatewayName is the TLS server name that asks a gateway for a port of the Service.

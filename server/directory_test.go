@@ -62,20 +62,31 @@ func resolve(t *testing.T, client meshv1.DirectoryClient) meshv1.Directory_Resol
 	return stream
 }
 
+func endOf(stream meshv1.Directory_ResolveClient) (err error) {
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	return err
+}
+
 func TestDirectoryFollowsEntriesUntilABan(t *testing.T) {
 	w := meshWorld(t, t.TempDir()+"/kubeconfig", nil)
 	agent, cert := w.agent(t, "a", "node-2")
 	stream := resolve(t, meshv1.NewDirectoryClient(w.dial(t, cert)))
-	want := func(path string) {
+	want := func(ids ...string) {
 		t.Helper()
+		for i := range ids {
+			ids[i] = w.td.IDString() + ids[i]
+		}
 		for {
 			resp, err := stream.Recv()
 			if err != nil {
-				t.Fatalf("waiting for %s: %v", path, err)
+				t.Fatalf("waiting for %s: %v", ids, err)
 			}
-			a := resp.GetAnswers()[0]
-			if !a.Stale && slices.Equal(a.GetDestination().GetIds(), []string{w.td.IDString() + path}) {
-				return
+			for _, a := range resp.GetAnswers() {
+				if !a.Stale && slices.Equal(a.GetDestination().GetIds(), ids) {
+					return
+				}
 			}
 		}
 	}
@@ -85,16 +96,22 @@ func TestDirectoryFollowsEntriesUntilABan(t *testing.T) {
 			"agent:kube-node:node-1"},
 	})
 	want("/other")
+	// An agent that joined by a token has an ID that does not follow from its node.
+	onNode, _ := w.agent(t, "b", "node-1")
+	w.createEntry(t, &adminv1.Entry{
+		SpiffeId: w.td.IDString() + "/pinned", Selectors: []string{"k8s:cluster:" + cluster, "agent:id:" + onNode.ID},
+	})
+	want("/other", "/pinned")
 
 	w.state.Must(servertest.ErrOf(w.admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: agent.ID})))
-	servertest.WantCode(t, servertest.ErrOf(stream.Recv()), codes.PermissionDenied, "banned")
+	servertest.WantCode(t, endOf(stream), codes.PermissionDenied, "banned")
 }
 
 func TestDirectoryIsForTheAgentsOfAKubeCluster(t *testing.T) {
 	w := meshWorld(t, "", nil)
 	_, onNode := w.agent(t, "a", "node-1")
 	_, onHost := w.agent(t, "b", "")
-	ask := func(client meshv1.DirectoryClient) error { return servertest.ErrOf(resolve(t, client).Recv()) }
+	ask := func(client meshv1.DirectoryClient) error { return endOf(resolve(t, client)) }
 	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, nil))), codes.Unauthenticated)
 	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, w.certificate(t, "/web")))), codes.PermissionDenied)
 	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, onHost))), codes.PermissionDenied,
@@ -105,7 +122,7 @@ func TestDirectoryIsForTheAgentsOfAKubeCluster(t *testing.T) {
 func TestDirectorySaysWhichRightIsMissing(t *testing.T) {
 	w := meshWorld(t, t.TempDir()+"/kubeconfig", fmt.Errorf("%w: allow list on services", identity.ErrUnavailable))
 	_, cert := w.agent(t, "a", "node-1")
-	_, err := resolve(t, meshv1.NewDirectoryClient(w.dial(t, cert))).Recv()
+	err := endOf(resolve(t, meshv1.NewDirectoryClient(w.dial(t, cert))))
 	servertest.WantCode(t, err, codes.Unavailable, "list on services")
 
 	list, err := adminv1.NewMeshClient(dialWith(t, w.socket,

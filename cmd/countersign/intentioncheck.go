@@ -110,6 +110,7 @@ Each rule has one part:
   expired        it would match, but has ended
   other-request  it is for another method, path or header
   other-port     it is for another port
+  too-wide       an allow opens a Service outside the mesh only if its destination is below /countersign/outside
   reversed       it allows the opposite direction
   other-source   it allows another source to call this destination`,
 		Example: "  countersign intention explain --from spiffe://example.org/web --to " +

@@ -85,7 +85,7 @@ func (c *Cache[T]) Problem() (string, <-chan struct{}) {
 	return c.problem, c.problemChanged.Changed()
 }
 
-// SetProblem says why there is no stream. The next response clears it.
+// SetProblem says why there is no stream. The next stream replaces it.
 func (c *Cache[T]) SetProblem(problem string) {
 	problem = identity.Printable(fmt.Sprintf("%.1000s", problem))
 	c.mu.Lock()
@@ -175,12 +175,31 @@ func (c *Cache[T]) Answer(key mesh.Key) *meshv1.Answer {
 }
 
 // Watch implements Source. A call of changed that has begun may outlast stop. A malformed key is never answered.
+// Unlike the keys that Get waits for, a watched key displaces any idle one.
 func (c *Cache[T]) Watch(key mesh.Key, changed func()) (stop func()) {
-	stop, err := c.watch(canonical(key), changed)
+	unwatch, err := c.watch(canonical(key), changed)
 	if err != nil {
 		return func() {}
 	}
-	return stop
+	c.makeRoom()
+	return func() { unwatch(); c.makeRoom() }
+}
+
+func (c *Cache[T]) makeRoom() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, idle := range []*list.List{&c.idleVoid, &c.idle} {
+		for len(c.entries) > c.maxKeys && idle.Len() > 0 {
+			c.drop(idle.Back().Value.(*entry[T]))
+		}
+	}
+}
+
+// Overfull reports whether more keys are watched than a stream may ask about, so that some get no answer.
+func (c *Cache[T]) Overfull() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.entries)-c.idle.Len()-c.idleVoid.Len() > c.maxKeys
 }
 
 func (c *Cache[T]) watch(key mesh.Key, changed func()) (stop func(), err error) {

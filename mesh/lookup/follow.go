@@ -19,7 +19,7 @@ const (
 	// A key is forgotten if nobody has used it between two sweeps.
 	sweepEvery = 30 * time.Minute
 	// A new stream may lead to a member that lags behind the last one, and answers have no order. So an answer that
-	// allows plaintext where the cached one does not is held back for this long after the stream's first response.
+	// allows plaintext where the cached one does not is held back for this long after the stream's first answer.
 	settleTime = 3 * time.Second
 )
 
@@ -60,13 +60,12 @@ func (c *Cache[T]) Follow(ctx context.Context, client meshv1.DirectoryClient) er
 			if !ok {
 				return context.Cause(ctx)
 			}
-			if first {
-				settled = time.After(settleTime)
+			if first && len(resp.GetAnswers()) > 0 {
+				first, settled = false, time.After(settleTime)
 			}
-			if first || resp.Problem != nil {
+			if resp.Problem != nil {
 				c.SetProblem(resp.GetProblem())
 			}
-			first = false
 			for _, a := range resp.GetAnswers() {
 				c.take(a, settled != nil)
 			}

@@ -127,6 +127,10 @@ func newCache(maxKeys int) *Cache[*string] {
 	return NewCache(maxKeys, func(a *meshv1.Answer) *string { return proto.String(a.GetDestination().GetName()) })
 }
 
+type withoutProblem struct{ *member }
+
+func (withoutProblem) Problem() (string, <-chan struct{}) { return "", nil }
+
 // connect lets the cache follow a source. The stream must last until the result is called, or the test ends.
 func connect[T any](t *testing.T, c *Cache[T], source Source) (disconnect func()) {
 	ctx, cancel := context.WithCancel(t.Context())
@@ -242,7 +246,7 @@ func TestChainThroughOutages(t *testing.T) {
 		agent = NewCache[struct{}](64, nil)
 		connect(t, proxy, agent)
 		time.Sleep(3 * sweepEvery)
-		connect(t, agent, m)
+		connect(t, agent, withoutProblem{m})
 		time.Sleep(3 * sweepEvery)
 		if problem, _ := proxy.Problem(); problem != "" {
 			t.Errorf("the problem stays: %s", problem)
@@ -313,7 +317,8 @@ func TestInventedKeysEvictNoRealOne(t *testing.T) {
 			m.mu.Unlock()
 			var stops []func()
 			for i := 2; i < 1000; i++ { // more at once than the stream may watch
-				stops = append(stops, c.Watch(key(i), func() {}))
+				stop, _ := c.watch(key(i), func() {}) // as Get does
+				stops = append(stops, stop)
 			}
 			if m.watched() != 16 {
 				t.Errorf("the member watches %d keys", m.watched())
@@ -330,6 +335,59 @@ func TestInventedKeysEvictNoRealOne(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestWatchedKeysDisplaceIdleOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, c := newMember(answer(inMesh, "a")), newCache(16)
+		connect(t, c, m)
+		for i := range 12 {
+			expect(t, c, key(100+i), "a")
+		}
+		m.mu.Lock()
+		m.answer = answer(refused, "no")
+		m.mu.Unlock()
+		var stop func()
+		for i := range 16 {
+			stop = c.Watch(key(i), func() {})
+			expect(t, c, key(i), "no")
+		}
+		if c.Overfull() {
+			t.Error("overfull, although all are answered")
+		}
+		c.Watch(key(16), func() {})
+		if !c.Overfull() {
+			t.Error("not overfull, although a key waits")
+		}
+		stop()
+		expect(t, c, key(16), "no")
+	})
+}
+
+// A restarted agent speaks of its problem long before it has answers.
+func TestSettlingBeginsWithTheAnswers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		agent, proxy := NewCache[struct{}](64, nil), newCache(16)
+		leave := connect(t, proxy, newMember(answer(inMesh, "tls")))
+		expect(t, proxy, key(1), "tls")
+		leave()
+		agent.SetProblem("no member")
+		connect(t, proxy, agent)
+		time.Sleep(2 * settleTime)
+		connect(t, agent, newMember(answer(outside, "plain")))
+		expect(t, proxy, key(1), "tls")
+	})
+}
+
+func TestProblemEndsWithoutAQuestion(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCache(16)
+		c.SetProblem("no stream")
+		connect(t, c, newCache(16))
+		if problem, _ := c.Problem(); problem != "" {
+			t.Errorf("the problem stays: %s", problem)
+		}
+	})
 }
 
 func TestHitIsFree(t *testing.T) {

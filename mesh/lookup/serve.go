@@ -57,7 +57,7 @@ type server struct {
 	source  Source
 	maxKeys int
 	keys    map[string]*served // owned by Serve's goroutine
-	problem string             // likewise; as it was last sent
+	problem *string            // likewise; as it was last sent
 	wake    retry.Signal
 
 	mu    sync.Mutex
@@ -154,14 +154,15 @@ func (s *server) mark(name string) {
 	s.wake.Notify()
 }
 
+// explain also begins a stream without a problem, because the client may have one from its last stream.
 func (s *server) explain() (changed <-chan struct{}, err error) {
 	e, ok := s.source.(Explainer)
 	if !ok {
 		return nil, nil
 	}
 	problem, changed := e.Problem()
-	if problem != s.problem {
-		s.problem = problem
+	if s.problem == nil || problem != *s.problem {
+		s.problem = &problem
 		err = s.stream.Send(&meshv1.ResolveResponse{Problem: &problem})
 	}
 	return changed, err

@@ -117,6 +117,9 @@ func (v *view) withRules(names []mesh.Service) (out []*meshv1.OutsideService) {
 		}
 		rules, _ := v.cfg.State.IntentionSet(name.OutsideID(v.cfg.TrustDomain))
 		for _, r := range rules {
+			if !mesh.CountsOutside(r) {
+				continue
+			}
 			wire := api.IntentionToWire(r)
 			wire.Note, wire.ManagedBy = "", "" // operators do not write these for workloads
 			if room -= proto.Size(wire); room < 0 {

@@ -196,11 +196,12 @@ func TestRulesOfOutsideServices(t *testing.T) {
 	w := newWorld(t, podOf("web-0", "10.1.0.1", plain), serviceOf("web", "10.96.0.1"), serviceOf("db", "10.96.0.2"))
 	service, pod, other := w.watch("dialled/10.96.0.1:80"), w.watch("dialled/10.1.0.1:80"),
 		w.watch("dialled/10.96.0.2:80")
+	action := identity.Allow
 	add := func(to string) {
 		t.Helper()
 		r, err := identity.NormalizeIntention(w.cfg.TrustDomain, identity.Intention{
 			ID: fmt.Sprint("r", len(w.rules)), From: "spiffe://example.org", To: identity.Pattern(to),
-			Action: identity.Allow, Note: "private",
+			Action: action, Note: "private",
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -216,10 +217,14 @@ func TestRulesOfOutsideServices(t *testing.T) {
 	if w.catchUp(); !service() || !pod() || other() {
 		t.Error("a rule for the Service did not wake exactly its keys")
 	}
+	add("spiffe://example.org") // r2 and r3 are too wide for an allow
+	add("spiffe://example.org/countersign/*")
+	add("spiffe://example.org/countersign/outside/*")
+	action = identity.Deny
 	add("spiffe://example.org")
 	w.catchUp()
-	w.want("dialled/10.96.0.1:80", "OUTSIDE web.shop r1 r2.")
-	w.want("dialled/10.1.0.1:80", "OUTSIDE web.shop r1 r2.")
+	w.want("dialled/10.96.0.1:80", "OUTSIDE web.shop r1 r4 r5.")
+	w.want("dialled/10.1.0.1:80", "OUTSIDE web.shop r1 r4 r5.")
 	for range 1000 {
 		add("spiffe://example.org/countersign/outside/shop/*")
 	}

@@ -39,6 +39,7 @@ type Config struct {
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
 	Agent(id string) (*identity.Agent, bool)
+	Agents(after string, limit int) (agents []*identity.Agent, next string)
 	IntentionSet(spiffeID string) ([]*identity.Intention, uint64)
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	KubeClusters() []identity.KubeCluster
@@ -140,8 +141,11 @@ func (s *Service) reconcile(wg *sync.WaitGroup) (wait time.Duration) {
 	for _, l := range s.views {
 		if !l.running && l.kubeconfig != "" {
 			l.running = true
-			wg.Go(func() { s.cfg.Kube.Mirror(l.ctx, l.cluster, l.kubeconfig, l.view) })
-			wg.Go(func() { l.followState(l.ctx) })
+			wg.Go(func() {
+				l.loadAgents()
+				wg.Go(func() { l.followState(l.ctx) })
+				s.cfg.Kube.Mirror(l.ctx, l.cluster, l.kubeconfig, l.view)
+			})
 		}
 	}
 	return wait

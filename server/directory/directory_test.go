@@ -125,9 +125,32 @@ type silentAgent struct {
 
 func (a silentAgent) Context() context.Context { return a.ctx }
 
+func (a silentAgent) Send(*meshv1.ResolveResponse) error { return nil }
+
 func (a silentAgent) Recv() (*meshv1.ResolveRequest, error) {
 	<-a.ctx.Done()
 	return nil, a.ctx.Err()
+}
+
+func TestViewSaysWhyItIsNotCurrent(t *testing.T) {
+	w := emptyWorld(t)
+	for _, step := range []struct {
+		do   func()
+		want string
+	}{
+		{func() { w.Watching(kube.Pods, nil) }, "the member is still listing"},
+		{func() { load(w.view) }, "."},
+		{func() { w.Watching(kube.Pods, errors.New("private")) }, "the member has lost its watch"},
+		{func() { w.Watching(kube.Pods, nil); w.setReady(false) }, "the member is not ready"},
+		{func() { w.setReady(true) }, "."},
+	} {
+		_, changed := w.Problem()
+		step.do()
+		<-changed
+		if got, _ := w.Problem(); !strings.HasPrefix(got+".", step.want) || strings.Contains(got, "private") {
+			t.Errorf("%q, want %q", got, step.want)
+		}
+	}
 }
 
 func TestStreamsEnd(t *testing.T) {

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/mesh"
@@ -20,10 +19,12 @@ import (
 // maxBacklog bounds the scopes that wait. Beyond it, everything is checked.
 const maxBacklog = 4096
 
-// scope is a part of a view that has to be checked again. At most one field is set; none means everything.
+// scope is a part of a view that has to be checked again. At most one line is set; none means everything.
 type scope struct {
-	namespace, podUID, node string           // the IDs of these pods
-	rulesTo                 identity.Pattern // the rules of the Services that it covers
+	namespace   string // the IDs of its pods
+	podUID      string
+	node, agent string           // the record of an agent, and the IDs of its node's pods
+	rulesTo     identity.Pattern // the rules of the Services that it covers
 }
 
 // backlog lets those who report changes go on at once. The view's goroutine works it off.
@@ -80,12 +81,12 @@ func (v *view) apply(c *identity.Change) {
 	}
 	for _, r := range []*identity.Intention{c.OldIntention, c.NewIntention} {
 		outside := strings.TrimSuffix(mesh.Service{}.OutsideID(v.cfg.TrustDomain), "/")
-		if r != nil && (r.To.Matches(outside) || strings.HasPrefix(string(r.To), outside)) {
+		if r != nil && mesh.CountsOutside(r) && (r.To.Matches(outside) || mesh.IsOutside(string(r.To))) {
 			v.due.add(scope{rulesTo: r.To})
 		}
 	}
 	if a := c.Agent; a != nil && a.KubeCluster == v.cluster {
-		v.due.add(scope{node: a.KubeNode})
+		v.due.add(scope{node: a.KubeNode, agent: a.ID})
 	}
 }
 
@@ -126,6 +127,11 @@ func (v *view) followState(ctx context.Context) {
 func (v *view) catchUp() (expiry time.Time) {
 	scopes, expiry := v.due.take(v.cfg.Now())
 	for s := range scopes {
+		if s == (scope{}) {
+			v.loadAgents()
+		} else if s.agent != "" {
+			v.noteAgent(s.node, s.agent)
+		}
 		// The lock is released now and then, so that answers do not wait for all pods of a large cluster.
 		for pods := range slices.Chunk(v.podsIn(s), 256) {
 			v.mu.Lock()
@@ -141,6 +147,31 @@ func (v *view) catchUp() (expiry time.Time) {
 		}
 	}
 	return expiry
+}
+
+func (v *view) loadAgents() {
+	agents := map[string][]string{}
+	for after, more := "", true; more; more = after != "" {
+		var page []*identity.Agent
+		page, after = v.cfg.State.Agents(after, 1000)
+		for _, a := range page {
+			if a.KubeCluster == v.cluster {
+				agents[a.KubeNode] = append(agents[a.KubeNode], a.ID)
+			}
+		}
+	}
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.agents = agents
+}
+
+func (v *view) noteAgent(node, id string) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	removeOne(v.agents, node, id)
+	if _, ok := v.cfg.State.Agent(id); ok {
+		v.agents[node] = append(v.agents[node], id)
+	}
 }
 
 func (v *view) podsIn(s scope) (pods []*pod) {
@@ -196,22 +227,36 @@ func (v *view) entitle(p *pod) (changed bool) {
 	return true
 }
 
-// expectedIDs asks issuance with the selectors of the pod's token and of its node's agent. It cannot know what an agent
-// asserts about a process, nor the ID of an agent that attested without Kubernetes.
+// expectedIDs asks issuance with the selectors of the pod's token, and those of each agent that may serve its node. An
+// agent asserts nothing about the callers of a volume.
 func (v *view) expectedIDs(p *pod) (ids []string, until time.Time, decided bool) {
 	if p.node == "" {
 		return nil, until, false
+	}
+	var agents [][]identity.Selector
+	for _, id := range v.agents[p.node] {
+		if a, ok := v.cfg.State.Agent(id); ok && !a.Banned {
+			agents = append(agents, a.Selectors)
+		}
+	}
+	if len(agents) == 0 { // what any agent of the node will have
+		agents = append(agents, []identity.Selector{
+			identity.Selector("agent:kube-cluster:" + v.cluster), identity.Selector("agent:kube-node:" + p.node),
+		})
 	}
 	claims := kube.Claims{
 		Cluster: v.cluster, Namespace: p.namespace, ServiceAccount: p.account, PodName: p.name, PodUID: p.uid,
 		NodeName: p.node,
 	}
-	sel := append(claims.Selectors(), identity.Selector("agent:kube-cluster:"+v.cluster),
-		identity.Selector("agent:kube-node:"+p.node))
-	if would, err := node.KubeAgent(v.cfg.TrustDomain, v.cluster, p.node, time.Time{}); err == nil {
-		if a, ok := v.cfg.State.Agent(would.ID); ok {
-			sel = append(sel, a.Selectors...)
+	for _, agent := range agents {
+		some, end, decided := v.cfg.Issuer.ExpectedIDs(identity.SortSelectors(append(claims.Selectors(), agent...)))
+		if !decided {
+			return nil, until, false
+		}
+		if ids = append(ids, some...); until.IsZero() || !end.IsZero() && end.Before(until) {
+			until = end
 		}
 	}
-	return v.cfg.Issuer.ExpectedIDs(identity.SortSelectors(sel))
+	slices.Sort(ids)
+	return slices.Compact(ids), until, true
 }

@@ -23,7 +23,7 @@ import (
 // maxRanges bounds the ranges of a namespace's answer. Beyond it they become the whole address space.
 const maxRanges = 1024
 
-// view is what this member knows of one kube cluster. It is a kube.Mirror and a lookup.Source.
+// view is what this member knows of one kube cluster. It is a kube.Mirror, a lookup.Source and an Explainer.
 type view struct {
 	cfg                 *Config
 	cluster, kubeconfig string
@@ -31,9 +31,10 @@ type view struct {
 	due                 backlog
 
 	mu         sync.RWMutex
-	listed     map[string]bool  // by resource
-	faults     map[string]error // by resource
-	unready    bool             // the member may have missed changes of entries and rules
+	listed     map[string]bool     // by resource
+	faults     map[string]error    // by resource
+	unready    bool                // the member may have missed changes of entries and rules
+	agents     map[string][]string // their IDs by node; some may be off the record by now
 	namespaces map[string]*namespace
 	byUID      map[string]*pod
 	claims     map[netip.Addr][]*pod
@@ -71,7 +72,7 @@ func newView(cfg *Config, cluster, kubeconfig string) *view {
 		listed: map[string]bool{}, faults: map[string]error{}, namespaces: map[string]*namespace{},
 		byUID: map[string]*pod{}, claims: map[netip.Addr][]*pod{}, clusterIPs: map[netip.Addr]*service{},
 		listedIn: map[netip.Addr][]mesh.Service{}, ranges: map[netip.Prefix]struct{}{},
-		watched: map[topic]map[mesh.Key]*watched{},
+		watched: map[topic]map[mesh.Key]*watched{}, agents: map[string][]string{},
 	}
 	if kubeconfig == "" {
 		v.faults[kube.Pods] = fmt.Errorf("%w: kube cluster %q has no kubeconfig, so the mesh cannot tell whose an "+
@@ -186,6 +187,22 @@ func (v *view) state() (complete bool, faults []error) {
 		}
 	}
 	return v.complete(), faults
+}
+
+// Problem implements lookup.Explainer. Pods read it, so it has none of the API server's words.
+func (v *view) Problem() (string, <-chan struct{}) {
+	v.mu.RLock()
+	defer v.mu.RUnlock()
+	problem := ""
+	switch {
+	case !v.complete():
+		problem = "the member is still listing the kube cluster"
+	case len(v.faults) > 0:
+		problem = "the member has lost its watch of the API server: see its log"
+	case v.unready:
+		problem = "the member is not ready: see its log"
+	}
+	return problem, v.progress.Changed()
 }
 
 // unusable returns why the view has never answered, unless it is merely loading.

@@ -60,8 +60,9 @@ func load(to kube.Mirror, objects ...metav1.Object) {
 	}
 }
 
-func (w *world) Agent(string) (*identity.Agent, bool) { return nil, false }
-func (w *world) KubeClusters() []identity.KubeCluster { return w.clusters }
+func (w *world) Agent(string) (*identity.Agent, bool)           { return nil, false }
+func (w *world) Agents(string, int) ([]*identity.Agent, string) { return nil, "" }
+func (w *world) KubeClusters() []identity.KubeCluster           { return w.clusters }
 
 func (w *world) KubeCluster(name string) (*identity.KubeCluster, bool) {
 	for _, k := range w.clusters {

@@ -13,6 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
 )
 
 const (
@@ -25,6 +26,7 @@ const (
 const (
 	reversed    intention.Part = "reversed"
 	otherSource intention.Part = "other-source"
+	tooWide     intention.Part = "too-wide" // see mesh.CountsOutside
 )
 
 // perPort is the verdict of a query without a port whose answer depends on it.
@@ -38,6 +40,17 @@ func (s *Service) ExplainIntention(ctx context.Context,
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 	}
 	now, rules := s.cfg.Now(), s.cfg.State.IntentionsBetween(q.From, q.To, 0)
+	outside := mesh.IsOutside(q.To)
+	var ignored []intention.Considered
+	if outside {
+		q.Request = &intention.Request{} // a proxy parses nothing that goes there
+		rules = slices.DeleteFunc(rules, func(r *identity.Intention) bool {
+			if !mesh.CountsOutside(r) {
+				ignored = append(ignored, intention.Considered{Rule: r, Part: tooWide})
+			}
+			return !mesh.CountsOutside(r)
+		})
+	}
 	var ports []uint16 // those on which the answer may differ
 	if q.Port == 0 {
 		for _, r := range rules {
@@ -54,6 +67,11 @@ func (s *Service) ExplainIntention(ctx context.Context,
 		resp.Shadow = decideOnPorts(ctx, enforceAll(rules), q, ports, now)
 	}
 	d, considered := set.Explain(q, now)
+	considered = append(considered, ignored...)
+	if outside && d.Rule == nil {
+		resp.Warnings = append(resp.Warnings, "without a rule, a strict pod may still reach this Service on port 53, "+
+			"or if its annotation "+mesh.AnnotationOutside+" names it")
+	}
 	if d.Rule == nil && resp.Decision.Verdict != perPort {
 		considered = append(considered, s.nearMisses(q, now)...)
 	}
@@ -135,6 +153,7 @@ func (s *Service) nearMisses(q intention.Query, now time.Time) (out []intention.
 	add := func(part intention.Part, rules []*identity.Intention) {
 		rules = slices.DeleteFunc(rules, func(r *identity.Intention) bool {
 			return r.Action != identity.Allow || r.Expired(now) || r.From.Matches(q.From) && r.To.Matches(q.To) ||
+				mesh.IsOutside(q.To) && !mesh.CountsOutside(r) ||
 				slices.Contains(out, intention.Considered{Rule: r, Part: reversed})
 		})
 		slices.SortStableFunc(rules, func(a, b *identity.Intention) int {

@@ -129,6 +129,26 @@ func TestExplainWithoutAPort(t *testing.T) {
 	}
 }
 
+func TestExplainAServiceOutsideTheMesh(t *testing.T) {
+	const db = "countersign/outside/legacy/db"
+	w := newWorld(t)
+	for _, step := range [][3]string{
+		{"a allow web *", "denied", "too-wide"},
+		{"b allow web " + db + " /orders", "denied", "other-request"},
+		{"c allow web countersign/outside/*", "allowed", "decides"},
+		{"d deny web *", "denied", "decides"},
+	} {
+		if warnings := w.create(rule(step[0])).GetWarnings(); step[0][0] == 'b' && len(warnings) > 0 {
+			t.Errorf("the wide allow opens nothing there, but: %v", warnings)
+		}
+		res, err := w.ExplainIntention(t.Context(),
+			&adminv1.ExplainIntentionRequest{From: home + "web", To: home + db, Port: 5432})
+		if res.GetDecision().GetVerdict() != step[1] || res.Rules[0].Part != step[2] {
+			t.Errorf("%v: got %v, %v", step, res, err)
+		}
+	}
+}
+
 type nearlyFull struct{ State }
 
 func (nearlyFull) IntentionUsage() (int, float64) { return 140_000, 0.93 }

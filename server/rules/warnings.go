@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh"
 )
 
 const (
@@ -30,6 +31,7 @@ func (s *Service) relationsOf(r *identity.Intention) (out relations) {
 		var list *[]string
 		switch {
 		case o.ID == r.ID || o.Shadow || o.Expired(now) || !intention.SharePort(r, o):
+		case mesh.IsOutside(string(r.To)) && !mesh.CountsOutside(o):
 		case r.Action == identity.Deny:
 			if o.Action == identity.Allow && intention.Covers(r, o) {
 				list = &out.contradicts

@@ -1,8 +1,10 @@
 package mesh
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,6 +26,8 @@ var (
 		lookup.MaxPodKeys)
 	errStreams = fmt.Errorf("%w: a pod may have at most %d streams to the directory", identity.ErrExhausted,
 		maxPodStreams)
+	errMostKeys = fmt.Errorf("%w: the node's pods watch more than %d keys of the directory, and this pod has the most",
+		identity.ErrExhausted, lookup.MaxAgentKeys)
 	errAnswersNotRead = fmt.Errorf("%w: the caller has not read its answers within %v", identity.ErrUnavailable,
 		sendTime)
 )
@@ -40,6 +44,8 @@ type PodSockets interface {
 type Answers interface {
 	lookup.Source
 	lookup.Explainer
+	// Overfull reports whether some watched keys get no answer, because there are too many.
+	Overfull() bool
 }
 
 type directory struct {
@@ -48,32 +54,68 @@ type directory struct {
 	answers Answers
 
 	mu   sync.Mutex
-	pods map[string]usage // by UID, while they have streams
+	pods map[string]*usage // by UID, while they have streams
 }
 
 // usage is what a pod holds over all its sockets and connections.
-type usage struct{ streams, keys int }
+type usage struct {
+	streams []*resolver
+	keys    int
+}
 
 // RegisterDirectory adds the service Directory to the sockets.
 func RegisterDirectory(sockets PodSockets, answers Answers) {
-	meshv1.RegisterDirectoryServer(sockets, &directory{sockets: sockets, answers: answers, pods: map[string]usage{}})
+	meshv1.RegisterDirectoryServer(sockets, &directory{sockets: sockets, answers: answers, pods: map[string]*usage{}})
 }
 
-// charge adds to a pod's usage, unless that would exceed a limit.
-func (d *directory) charge(pod string, streams, keys int) error {
+func (d *directory) join(r *resolver) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	switch u := (usage{d.pods[pod].streams + streams, d.pods[pod].keys + keys}); {
-	case u.streams > maxPodStreams:
+	u := cmp.Or(d.pods[r.pod], &usage{})
+	if len(u.streams) == maxPodStreams {
 		return errStreams
-	case u.keys > lookup.MaxPodKeys:
-		return errKeys
-	case u == usage{}:
-		delete(d.pods, pod)
-	default:
-		d.pods[pod] = u
 	}
+	d.pods[r.pod], u.streams = u, append(u.streams, r)
 	return nil
+}
+
+func (d *directory) leave(r *resolver) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	u := d.pods[r.pod]
+	if u.streams = slices.DeleteFunc(u.streams, func(x *resolver) bool { return x == r }); len(u.streams) == 0 {
+		delete(d.pods, r.pod)
+	}
+}
+
+// charge adds to the keys of a pod that has a stream, unless that would exceed its limit.
+func (d *directory) charge(pod string, keys int) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.pods[pod].keys+keys > lookup.MaxPodKeys {
+		return errKeys
+	}
+	d.pods[pod].keys += keys
+	return nil
+}
+
+// relieve ends the streams of the pod with the most keys if the node has too many, so that a few pods cannot leave the
+// others without answers. It is called again when they have ended, because other pods may watch the same keys.
+func (d *directory) relieve() {
+	if !d.answers.Overfull() {
+		return
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	most := &usage{}
+	for _, u := range d.pods {
+		if u.keys > most.keys {
+			most = u
+		}
+	}
+	for _, r := range most.streams {
+		r.end(errMostKeys)
+	}
 }
 
 type resolveStream = grpc.BidiStreamingServer[meshv1.ResolveRequest, meshv1.ResolveResponse]
@@ -109,10 +151,11 @@ type resolver struct {
 }
 
 func (r *resolver) run() error {
-	if err := r.charge(r.pod, 1, 0); err != nil {
+	if err := r.join(r); err != nil {
 		return err
 	}
-	defer func() { _ = r.charge(r.pod, -1, 0) }() // less is never too much
+	defer r.relieve()
+	defer r.leave(r)
 	return lookup.Serve(r, r, lookup.MaxPodKeys)
 }
 
@@ -130,14 +173,15 @@ func (r *resolver) Send(m *meshv1.ResolveResponse) error {
 }
 
 func (r *resolver) Watch(key mesh.Key, changed func()) (stop func()) {
-	if err := r.charge(r.pod, 0, 1); err != nil {
+	if err := r.charge(r.pod, 1); err != nil {
 		r.end(err)
 		return func() {}
 	}
 	unwatch := r.answers.Watch(key, changed)
+	r.relieve()
 	return func() {
 		unwatch()
-		_ = r.charge(r.pod, 0, -1)
+		_ = r.charge(r.pod, -1) // less is never too much
 	}
 }
 

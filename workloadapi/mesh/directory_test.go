@@ -36,12 +36,14 @@ type podNode struct {
 	lost    atomic.Bool // nobody has an identity
 	changed retry.Broadcast
 	watched sync.WaitGroup
+	room    atomic.Int64 // for further keys
 }
 
 func newPodNode(t *testing.T) *podNode {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	t.Cleanup(cancel)
 	n := &podNode{t: t, ctx: metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true")}
+	n.room.Store(lookup.MaxAgentKeys)
 	n.dir = must(os.MkdirTemp("", "mesh")) // short enough for a socket
 	t.Cleanup(func() { os.RemoveAll(n.dir) })
 	n.server = must(workloadapi.New(workloadapi.Config{Path: filepath.Join(n.dir, "n"), Source: n, Attestor: &node{}}))
@@ -69,7 +71,13 @@ func (n *podNode) Updates(ctx context.Context, _ attestor.Func, send func(*ident
 	}
 }
 
-func (n *podNode) Watch(mesh.Key, func()) func()      { n.watched.Add(1); return n.watched.Done }
+func (n *podNode) Watch(mesh.Key, func()) func() {
+	n.watched.Add(1)
+	n.room.Add(-1)
+	return func() { n.room.Add(1); n.watched.Done() }
+}
+
+func (n *podNode) Overfull() bool                     { return n.room.Load() < 0 }
 func (n *podNode) Answer(mesh.Key) *meshv1.Answer     { return &meshv1.Answer{} }
 func (n *podNode) Problem() (string, <-chan struct{}) { return "", nil }
 
@@ -126,4 +134,16 @@ func TestDirectoryLimitsEachPod(t *testing.T) {
 	if code := codeOf(n.ask("other", 1)); code != codes.Unavailable {
 		t.Errorf("one stream too many: %v", code)
 	}
+}
+
+func TestFullNodeDropsThePodWithTheMostKeys(t *testing.T) {
+	n := newPodNode(t)
+	n.room.Store(30)
+	modest, greedy := must(n.ask("modest", 10)), must(n.ask("greedy", 20))
+	must(n.ask("new", 5))
+	if code := codeOf(greedy.Recv()); code != codes.Unavailable {
+		t.Errorf("the pod with the most keys: %v", code)
+	}
+	_ = modest.Send(&meshv1.ResolveRequest{Watch: []string{"namespace/another"}}) // Recv has the reason
+	must(modest.Recv())
 }

@@ -3,6 +3,7 @@ package runagent
 import (
 	"context"
 	"log/slog"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -18,44 +19,72 @@ import (
 // directory is the node's cache of the mesh's directory. It is not saved: each proxy has its own.
 type directory struct {
 	*lookup.Cache[struct{}]
-	agent *agent.Agent
-	log   *slog.Logger
+	log *slog.Logger
+	// pause follows each stream. patience is how long a member may have a problem. It grows because all members have
+	// one while the API server is away, and each new stream asks about all keys.
+	pause, patience retry.Backoff
 }
 
-func newDirectory(a *agent.Agent, log *slog.Logger) *directory {
-	return &directory{lookup.NewCache[struct{}](lookup.MaxAgentKeys, nil), a, log}
+func newDirectory(log *slog.Logger) *directory {
+	return &directory{
+		Cache: lookup.NewCache[struct{}](lookup.MaxAgentKeys, nil), log: log,
+		pause:    retry.Backoff{Min: 250 * time.Millisecond, Max: 10 * time.Second},
+		patience: retry.Backoff{Min: 5 * time.Second, Max: 2 * time.Minute},
+	}
 }
 
-// run keeps one stream to the agent's member from the first question on.
-func (d *directory) run(ctx context.Context) error {
+// run keeps one stream to a member from the first question on.
+func (d *directory) run(ctx context.Context, a *agent.Agent) error {
 	select {
 	case <-d.Needed():
 	case <-ctx.Done():
 		return nil
 	}
 	go d.LogProblems(ctx, d.log)
-	d.agent.WithMembers(ctx, func(err error) { d.SetProblem(err.Error()) }, d.follow)
+	a.WithMembers(ctx, func(err error) { d.SetProblem(err.Error()) },
+		func(ctx context.Context, member grpc.ClientConnInterface) {
+			d.follow(ctx, meshv1.NewDirectoryClient(member))
+		})
 	return nil
 }
 
-// follow asks one member until the agent leaves it.
-func (d *directory) follow(ctx context.Context, member grpc.ClientConnInterface) {
-	delay := retry.Backoff{Min: 250 * time.Millisecond, Max: 10 * time.Second}
+// follow asks one member, and returns when it is time to try the next.
+func (d *directory) follow(ctx context.Context, member meshv1.DirectoryClient) {
+	stream, leave := context.WithCancel(ctx)
+	var watching sync.WaitGroup
+	watching.Go(func() { d.awaitLastingProblem(stream); leave() })
+	began := time.Now()
+	switch st := status.Convert(d.Follow(stream, member)); {
+	case stream.Err() != nil:
+	case st.Code() == codes.Unimplemented:
+		d.SetProblem("the member is too old for the mesh: upgrade the members")
+	default:
+		d.SetProblem("the member does not answer: " + st.Message())
+	}
+	leave()
+	watching.Wait()
+	if time.Since(began) > d.pause.Max {
+		d.pause.Reset()
+	}
+	retry.Sleep(ctx, retry.Jitter(d.pause.Next()))
+}
+
+// awaitLastingProblem returns when a problem has outlasted the patience, or ctx has ended.
+func (d *directory) awaitLastingProblem(ctx context.Context) {
+	var lasted <-chan time.Time
 	for {
-		began := time.Now()
-		st := status.Convert(d.Follow(ctx, meshv1.NewDirectoryClient(member)))
-		switch {
-		case ctx.Err() != nil:
+		problem, changed := d.Problem()
+		if problem == "" {
+			lasted = nil
+			d.patience.Reset()
+		} else if lasted == nil {
+			lasted = time.After(retry.Jitter(d.patience.Next()))
+		}
+		select {
+		case <-changed:
+		case <-lasted:
 			return
-		case st.Code() == codes.Unimplemented:
-			d.SetProblem("the agent's member is too old for the mesh: upgrade the members")
-		default:
-			d.SetProblem("the agent's member does not answer: " + st.Message())
-		}
-		if time.Since(began) > delay.Max {
-			delay.Reset()
-		}
-		if !retry.Sleep(ctx, retry.Jitter(delay.Next())) {
+		case <-ctx.Done():
 			return
 		}
 	}

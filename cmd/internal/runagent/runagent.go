@@ -74,7 +74,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	defer api.Close() // harmless after its Run
 	mesh.Register(api, a.Relay())
-	directory := newDirectory(a, o.Log)
+	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, directory)
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
@@ -114,8 +114,10 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
-	g.Go(func() error { return directory.run(ctx) })
-	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes, directory.notes) })
+	g.Go(func() error { return directory.run(ctx, a) })
+	g.Go(func() error {
+		return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes, directory.notes)
+	})
 	if o.Ready != nil {
 		o.Ready()
 	}

@@ -18,12 +18,25 @@ const (
 
 const dnsPort = 53 // needs no annotation
 
+// outsideRules holds the rules that count for Services outside the mesh.
+type outsideRules struct {
+	before, after *intention.Set
+	changed       []*identity.Intention
+}
+
+func newOutsideRules(before, after, changed []*identity.Intention) outsideRules {
+	counting := func(all []*identity.Intention) []*identity.Intention {
+		return slices.DeleteFunc(slices.Clone(all), func(r *identity.Intention) bool { return !mesh.CountsOutside(r) })
+	}
+	return outsideRules{intention.NewSet(counting(before)), intention.NewSet(counting(after)), counting(changed)}
+}
+
 // judgeOutside is judge for connections to the outside. A strict pod may make one if its annotation or a rule allows it
 // and no rule denies it.
 func (s *simulation) judgeOutside(f *identity.Flow) (Finding, bool) {
 	from, to := mesh.Ends(f)
 	out := Finding{Kind: f.Kind, From: from, To: string(to), Peer: f.Peer, Port: f.Port}
-	i := slices.IndexFunc(s.changedList, func(r *identity.Intention) bool {
+	i := slices.IndexFunc(s.outside.changed, func(r *identity.Intention) bool {
 		return !r.Shadow && !r.Expired(s.now) && r.From.Matches(from) &&
 			(r.To.Matches(string(to)) || to.Matches(string(r.To))) &&
 			(f.Port == 0 || len(r.Ports) == 0 || slices.Contains(r.Ports, f.Port))
@@ -32,13 +45,13 @@ func (s *simulation) judgeOutside(f *identity.Flow) (Finding, bool) {
 		return out, false
 	}
 	if strings.HasSuffix(out.To, "*") {
-		out.Before, out.After, out.Why = recorded(f), Outcome{Unknown, s.changedList[i].ID}, whyService
+		out.Before, out.After, out.Why = recorded(f), Outcome{Unknown, s.outside.changed[i].ID}, whyService
 		return out, true
 	}
 	q := intention.Query{From: from, To: out.To, Port: f.Port, Request: &intention.Request{}} // as if not HTTP
 	var doubt string
-	out.Before, doubt = whenStrict(s.before.Decide(q, s.now), f)
-	out.After, out.Why = whenStrict(s.after.Decide(q, s.now), f)
+	out.Before, doubt = whenStrict(s.outside.before.Decide(q, s.now), f)
+	out.After, out.Why = whenStrict(s.outside.after.Decide(q, s.now), f)
 	switch {
 	case out.Why != "":
 	case doubt != "":

@@ -2,6 +2,7 @@ package simulate
 
 import (
 	"cmp"
+	"strings"
 	"testing"
 	"time"
 
@@ -10,12 +11,24 @@ import (
 
 func TestPlainConnections(t *testing.T) {
 	type flow = identity.Flow
+	rules := func(text string) []*identity.Intention { // a deny is always for the whole trust domain
+		text, wide := strings.CutPrefix(text, "wide ")
+		list := ruleList(text)
+		for _, r := range list {
+			if r.Action == identity.Allow && !wide {
+				r.To = "spiffe://example.org/countersign/outside/*"
+			}
+		}
+		return list
+	}
 	for _, row := range []struct {
 		before, after string
 		flow          flow
 		want          string
 	}{
 		{"", "allow", flow{Denied: true}, "allowed"},
+		{"", "wide allow", flow{Denied: true}, "unchanged"},
+		{"wide allow", "allow", flow{Denied: true}, "allowed"},
 		{"", "deny", flow{Denied: true}, "unchanged"},
 		{"", "allow", flow{ShadowDenied: true}, whyMode},
 		{"", "allow", flow{}, "unchanged"}, // the annotation allows it
@@ -32,8 +45,8 @@ func TestPlainConnections(t *testing.T) {
 		f := row.flow
 		f.Kind, f.To = cmp.Or(f.Kind, identity.TrafficOutside), web
 		f.Peer, f.Port = cmp.Or(f.Peer, "db.legacy"), cmp.Or(f.Port, 5432)
-		old := ruleList(row.before)
-		res, err := Run(t.Context(), Change{old, old, ruleList(row.after)}, []identity.Traffic{{Flow: f}}, time.Now())
+		old := rules(row.before)
+		res, err := Run(t.Context(), Change{old, old, rules(row.after)}, []identity.Traffic{{Flow: f}}, time.Now())
 		got := "unchanged"
 		for _, found := range append(res.Changes, res.Unknown...) {
 			got = cmp.Or(found.Why, found.After.Verdict)

@@ -65,10 +65,10 @@ func Run(ctx context.Context, c Change, traffic []identity.Traffic, now time.Tim
 		removed[r.ID] = true
 	}
 	kept := slices.DeleteFunc(slices.Clone(c.Current), func(r *identity.Intention) bool { return removed[r.ID] })
-	changed := c.effective(now)
+	after, changed := append(kept, c.Added...), c.effective(now)
 	s := &simulation{
-		now: now, before: newRules(c.Current, now), after: newRules(append(kept, c.Added...), now),
-		changed: newRules(changed, now), changedList: changed, alone: map[*identity.Intention]*intention.Set{},
+		now: now, before: newRules(c.Current, now), after: newRules(after, now), changed: newRules(changed, now),
+		outside: newOutsideRules(c.Current, after, changed), alone: map[*identity.Intention]*intention.Set{},
 	}
 	res, sums := Result{Changes: []Finding{}, Unknown: []Finding{}}, map[Finding]Finding{}
 	for _, t := range traffic {
@@ -164,7 +164,7 @@ func (x rules) concerning(f *identity.Flow) (out []*identity.Intention) {
 type simulation struct {
 	now                    time.Time
 	before, after, changed rules
-	changedList            []*identity.Intention
+	outside                outsideRules
 	alone                  map[*identity.Intention]*intention.Set // each rule as a set of its own, made on demand
 }
 
