@@ -2,6 +2,8 @@ package api
 
 import (
 	"math"
+	"strings"
+	"time"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
@@ -78,4 +80,16 @@ func TrafficFromWire(w *meshv1.Traffic) identity.Traffic {
 		Count: w.GetCount(), First: TimeFromWire(w.GetFirst()), Last: TimeFromWire(w.GetLast()),
 		Address: w.GetAddress(),
 	}
+}
+
+const logStartGap = "its audit log reaches back only to "
+
+// LogStartGap is the gap in the traffic of a member whose log is younger than the question.
+func LogStartGap(start time.Time) string { return logStartGap + start.UTC().Format(time.RFC3339) }
+
+// ParseLogStartGap is the inverse of LogStartGap, also behind the member's name.
+func ParseLogStartGap(gap string) (start time.Time, ok bool) {
+	_, text, _ := strings.Cut(gap, logStartGap)
+	start, err := time.Parse(time.RFC3339, text)
+	return start, err == nil
 }

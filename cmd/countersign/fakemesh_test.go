@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/mesh"
 )
 
-// fakeMesh has two namespaces, and a denied call from one to the other.
+// fakeMesh has two namespaces, and a denied call from one to the other. A second cluster cannot be listed.
 type fakeMesh struct {
 	adminv1.UnimplementedMeshServer
 	adminv1.UnimplementedIntentionsServer
@@ -30,7 +30,7 @@ func (fakeMesh) ListMesh(r *adminv1.ListMeshRequest, s grpc.ServerStreamingServe
 			return err
 		}
 	}
-	return nil
+	return s.Send(&adminv1.ListMeshResponse{Gaps: []string{`kube cluster "edge" is missing`}})
 }
 
 func (fakeMesh) ListTraffic(_ *adminv1.ListTrafficRequest,

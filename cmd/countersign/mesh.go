@@ -30,20 +30,20 @@ func meshStatus(a *admin) *cobra.Command {
   countersign mesh status shop --since 168h`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-				shown, gaps, err := a.listMesh(ctx, conn, cluster, append(args, "")[0])
+				shown, err := a.listMesh(ctx, conn, cluster, append(args, "")[0])
 				all, seen := shown, seenTraffic{}
 				if err == nil && (cluster != "" || len(args) > 0) {
-					all, _, err = a.listMesh(ctx, conn, "", "")
+					all, err = a.listMesh(ctx, conn, "", "")
 				}
-				if err == nil && len(shown) > 0 {
+				if err == nil && len(shown.namespaces) > 0 {
 					seen, err = a.fetchTraffic(ctx, cmd, conn, f)
 				}
 				if err != nil {
 					return err
 				}
 				s := meshstatus.Build(meshstatus.Input{
-					Shown: shown, All: all, Traffic: seen.Traffic, Gaps: append(gaps, seen.Gaps...), Since: f.since,
-					Now: time.Now(),
+					Shown: shown.namespaces, All: all.namespaces, Traffic: seen.Traffic, Since: f.since,
+					Gaps: append(shown.gaps, seen.Gaps...), Elsewhere: shown.elsewhere, Now: time.Now(),
 				})
 				return a.out.Print(cmd.OutOrStdout(), s, s.Table)
 			})
@@ -59,8 +59,12 @@ func meshStatus(a *admin) *cobra.Command {
 	return cmd
 }
 
-func (a *admin) listMesh(ctx context.Context, conn *grpc.ClientConn,
-	cluster, namespace string) (all []*adminv1.MeshNamespace, gaps []string, _ error) {
+type meshList struct {
+	namespaces      []*adminv1.MeshNamespace
+	gaps, elsewhere []string // of those namespaces, and of other clusters
+}
+
+func (a *admin) listMesh(ctx context.Context, conn *grpc.ClientConn, cluster, namespace string) (l meshList, _ error) {
 	ctx, cancel := a.oneCall(ctx)
 	defer cancel()
 	req := &adminv1.ListMeshRequest{Cluster: cluster, Namespace: namespace}
@@ -68,19 +72,21 @@ func (a *admin) listMesh(ctx context.Context, conn *grpc.ClientConn,
 	for err == nil {
 		var part *adminv1.ListMeshResponse
 		if part, err = stream.Recv(); errors.Is(err, io.EOF) {
-			return all, gaps, nil
+			return l, nil
 		}
-		if gaps = append(gaps, part.GetGaps()...); part.GetNamespace() != nil {
-			all = append(all, part.Namespace)
+		if part.GetNamespace() == nil {
+			l.elsewhere = append(l.elsewhere, part.GetGaps()...)
+		} else {
+			l.namespaces, l.gaps = append(l.namespaces, part.Namespace), append(l.gaps, part.Gaps...)
 		}
 	}
-	return nil, nil, err
+	return meshList{}, err
 }
 
 func (a *admin) completeNamespaces(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 	return a.completeBy(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) (out []string, _ error) {
-		all, _, err := a.listMesh(ctx, conn, "", "")
-		for _, n := range all {
+		all, err := a.listMesh(ctx, conn, "", "")
+		for _, n := range all.namespaces {
 			out = append(out, n.Name+"\t"+n.Cluster)
 		}
 		return out, err

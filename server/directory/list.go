@@ -25,7 +25,7 @@ const (
 	maxNamed = 3
 )
 
-// ListMesh sends the namespaces of the mesh. Gaps come in messages without a namespace, unless they concern only one.
+// ListMesh sends the namespaces of the mesh. A gap comes with each namespace that it concerns, or else alone.
 func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 	stream grpc.ServerStreamingServer[adminv1.ListMeshResponse]) error {
 	clusters := []string{req.GetCluster()}
@@ -62,13 +62,15 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 					fmt.Sprintf("kube cluster %q has no namespace %.70q", v.cluster, req.GetNamespace()))
 			}
 		}
-		if len(gaps) > 0 {
+		if len(gaps) > 0 && len(names) == 0 {
 			if err := stream.Send(&adminv1.ListMeshResponse{Gaps: gaps}); err != nil {
 				return err
 			}
 		}
 		for _, name := range names {
-			if err := stream.Send(v.describe(name)); err != nil {
+			resp := v.describe(name)
+			resp.Gaps = append(resp.Gaps, gaps...)
+			if err := stream.Send(resp); err != nil {
 				return err
 			}
 		}

@@ -124,7 +124,7 @@ func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequ
 	if req.After != nil {
 		r.cursor.Sequence, r.reached = req.After.Sequence, req.After.Time.AsTime()
 	} else if start := s.logStart(ctx); start.After(r.reached) {
-		end.Gaps = append(end.Gaps, "its audit log reaches back only to "+start.UTC().Format(time.RFC3339))
+		end.Gaps = append(end.Gaps, api.LogStartGap(start))
 	}
 	switch err := s.scan(ctx, since, r); {
 	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil:

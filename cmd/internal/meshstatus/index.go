@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 )
 
 // place is a namespace of a cluster.
@@ -22,10 +24,14 @@ type index struct {
 	namespaces map[place]*adminv1.MeshNamespace
 	holders    map[string][]holder // by ID
 	names      map[string]string   // by ID, filled on demand
+	proxied    map[string]span     // by ID: the records that show it with a proxy
+	now        time.Time
 }
 
 func newIndex(all []*adminv1.MeshNamespace) *index {
-	x := &index{map[place]*adminv1.MeshNamespace{}, map[string][]holder{}, map[string]string{}}
+	x := &index{
+		namespaces: map[place]*adminv1.MeshNamespace{}, holders: map[string][]holder{}, names: map[string]string{},
+	}
 	for _, n := range all {
 		at := place{n.Cluster, n.Name}
 		if x.namespaces[at] != nil {
@@ -39,6 +45,16 @@ func newIndex(all []*adminv1.MeshNamespace) *index {
 		}
 	}
 	return x
+}
+
+// noteProxies relies on records having IDs only of ends with a proxy.
+func (x *index) noteProxies(traffic []identity.Traffic, now time.Time) {
+	x.proxied, x.now = map[string]span{}, now
+	for _, t := range traffic {
+		for _, id := range []string{t.From, t.To} {
+			x.proxied[id] = x.proxied[id].with(&t)
+		}
+	}
 }
 
 // name returns NAMESPACE/WORKLOAD for an ID. It never picks one of several workloads that share the ID.

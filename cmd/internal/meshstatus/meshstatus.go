@@ -25,10 +25,11 @@ type Input struct {
 	Shown []*adminv1.MeshNamespace // the namespaces that were asked for
 	All   []*adminv1.MeshNamespace // those of all clusters, to name callers and to notice shared IDs
 
-	Traffic []identity.Traffic
-	Gaps    []string // of both answers
-	Since   time.Duration
-	Now     time.Time
+	Traffic   []identity.Traffic
+	Gaps      []string // of the traffic, and of the namespaces that are shown
+	Elsewhere []string // gaps of clusters with no namespace on the page; they do not affect a verdict
+	Since     time.Duration
+	Now       time.Time
 }
 
 // Status is the page. Its texts are as others wrote them, until Table makes them printable.
@@ -62,7 +63,7 @@ type Namespace struct {
 	Outside   []*Call    `json:"outside,omitempty"`
 	Notes     []string   `json:"notes,omitempty"`
 
-	RecordsSince time.Time  `json:"records_since,omitzero"` // the first traffic that its proxies have reported
+	RecordsSince time.Time  `json:"records_since,omitzero"` // its first traffic that no member can have lost
 	Verdict      string     `json:"verdict"`
 	Obstacles    []Obstacle `json:"obstacles,omitempty"` // of a strict namespace: what it refuses
 	Doubts       []string   `json:"doubts,omitempty"`    // why the records may not show every obstacle
@@ -132,7 +133,8 @@ type Obstacle struct {
 
 // Build makes the page.
 func Build(in Input) *Status {
-	s := &Status{Namespaces: []*Namespace{}, Gaps: in.Gaps, now: in.Now}
+	s := &Status{Namespaces: []*Namespace{}, now: in.Now}
+	s.Gaps = slices.Compact(slices.Sorted(slices.Values(slices.Concat(in.Gaps, in.Elsewhere))))
 	x := newIndex(slices.Concat(in.Shown, in.All))
 	for _, w := range in.Shown {
 		s.Namespaces = append(s.Namespaces, newNamespace(w))
@@ -140,8 +142,13 @@ func Build(in Input) *Status {
 	slices.SortFunc(s.Namespaces, func(a, b *Namespace) int {
 		return cmp.Or(cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Name, b.Name))
 	})
+	x.noteProxies(in.Traffic, in.Now)
 	strays := x.distribute(in.Traffic, s.Namespaces)
+	complete, _ := readGaps(in.Gaps)
 	for _, n := range s.Namespaces {
+		if !n.RecordsSince.IsZero() && n.RecordsSince.Before(complete) {
+			n.RecordsSince = complete
+		}
 		n.Notes = append(n.Notes, x.sharedIDs(n)...)
 		x.judge(n, &in, strays)
 	}

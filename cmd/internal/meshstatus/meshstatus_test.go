@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
@@ -118,6 +119,9 @@ func TestVerdicts(t *testing.T) {
 	twin := func(w *world) {
 		w.shop.Workloads = append(w.shop.Workloads, &adminv1.MeshWorkload{Name: "job", Ids: w.web.Ids, Pods: 1})
 	}
+	logOf := func(age time.Duration) func(*world) {
+		return func(w *world) { w.Gaps = []string{"member ca-2: " + api.LogStartGap(w.Now.Add(-age))} }
+	}
 	for name, row := range map[string]struct {
 		change        func(*world)
 		verdict, text string
@@ -129,11 +133,22 @@ func TestVerdicts(t *testing.T) {
 		"young records":     {func(w *world) { w.Now = w.Traffic[0].First.Add(time.Minute) }, Unknown, "too young"},
 		"short window":      {func(w *world) { w.Since = time.Minute }, Unknown, "below 1h"},
 		"silent member":     {func(w *world) { w.Gaps = []string{"member ca-2 is away"} }, Unknown, "ca-2 is away"},
-		"young member":      {func(w *world) { w.Gaps = []string{"ca-2: " + shortLog} }, Ready, shortLog},
+		"young member":      {logOf(time.Hour), Ready, "records that begin 60m ago"},
+		"member's log lost": {logOf(time.Second), Unknown, "too young"},
 		"plain caller":      {func(w *world) { w.plain("old/cron") }, Blocked, "label namespace old "},
 		"folded callers":    {func(w *world) { w.plain(identity.Folded) }, Blocked, `skip-inbound-ports: "80"`},
 		"caller has joined": {func(w *world) { w.plain("data/db") }, Ready, "has the proxy now"},
 		"system caller":     {func(w *world) { w.plain("kube-system/metrics") }, Blocked, "skip-inbound-ports"},
+		"caller goes around the mesh": {
+			func(w *world) { w.plain("shop/web") }, Blocked, "no node port",
+		},
+		"both were rolled at once": {
+			func(w *world) { w.saw(175*time.Minute, flow{Peer: "shop/web", To: id("shop", "api")}) },
+			Ready, "has the proxy now",
+		},
+		"caller's ID had a proxy in another workload": {
+			func(w *world) { twin(w); w.plain("shop/job") }, Ready, "has the proxy now",
+		},
 		"caller skips the port": {
 			func(w *world) { w.plain("shop/web"); w.web.SkipOutbound = []uint32{8080} }, Blocked, "take the port out",
 		},

@@ -7,27 +7,40 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 )
 
 const (
 	recordDelay = 2 * time.Minute // within which allowed calls are on record
-	// shortLog is in the gap of a member that is younger than the question. RecordsSince says the same.
-	shortLog = "its audit log reaches back only to"
 	// maxAddresses is how many addresses of one port a suggested annotation lists, before it has a star instead.
 	maxAddresses = 8
 )
 
 // settledPlain says why a plaintext caller will not call plainly again, if that is known.
 func (x *index) settledPlain(n *Namespace, c *Call) string {
-	if w := x.workload(n.Cluster, c.From); allMeshed(w) && len(w.SkipOutbound) == 0 {
+	if w := x.workload(n.Cluster, c.From); allMeshed(w) && len(w.SkipOutbound) == 0 && !x.goesAround(w, c) {
 		return "has the proxy now"
 	}
 	if all(x.holdersIn(n, c.ToID), func(h holder) bool { return slices.Contains(h.SkipInbound, uint32(c.Port)) }) {
 		return "the port is skipped now"
 	}
 	return ""
+}
+
+// goesAround reports whether a plain call was made long after both ends had been seen with proxies. A rollout does not
+// explain that. The caller dials something that its proxy does not know as the destination, such as a load balancer.
+func (x *index) goesAround(caller *adminv1.MeshWorkload, c *Call) bool {
+	longBefore := func(id string) bool {
+		s, ok := x.proxied[id]
+		return ok && c.Last.Sub(s.first) > settleTime
+	}
+	// Another workload with the same ID may have had its proxy for longer.
+	return longBefore(c.ToID) && all(caller.Ids, func(id string) bool {
+		return longBefore(id) && (len(x.holders[id]) == 1 || x.now.Sub(c.Last) < settleTime)
+	})
 }
 
 // settledOutside says why strict mode will not refuse a connection again, if that is known.
@@ -112,6 +125,17 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 	}
 }
 
+// readGaps returns since when all members have records, and whether anything else is missing.
+func readGaps(gaps []string) (since time.Time, missing bool) {
+	for _, gap := range gaps {
+		start, ok := api.ParseLogStartGap(gap)
+		if missing = missing || !ok; start.After(since) {
+			since = start
+		}
+	}
+	return since, missing
+}
+
 func doubts(n *Namespace, in *Input, strays []string) (out []string) {
 	if n.RecordsSince.IsZero() {
 		out = append(out, "its proxies have reported no traffic: allowed calls show within two minutes")
@@ -121,7 +145,7 @@ func doubts(n *Namespace, in *Input, strays []string) (out []string) {
 	if in.Since < time.Hour {
 		out = append(out, "with --since below 1h, connections that stay open may be missing")
 	}
-	if slices.ContainsFunc(in.Gaps, func(gap string) bool { return !strings.Contains(gap, shortLog) }) {
+	if _, missing := readGaps(in.Gaps); missing {
 		out = append(out, "the members' answers have gaps, which are listed at the end")
 	}
 	if i := slices.IndexFunc(n.Outside, func(c *Call) bool { return c.unsure }); i >= 0 {
@@ -183,8 +207,11 @@ func (x *index) plainObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 		case x.namespaces[place{n.Cluster, namespace}].GetLabel() == "":
 			o.Do = "allow the call by a rule, turn the mesh on for the caller, and restart its pods"
 			o.Paste = labelCommand(namespace, mesh.Permissive)
-		case allMeshed(w):
+		case allMeshed(w) && len(w.SkipOutbound) > 0:
 			o.Do = "take the port out of the caller's annotation " + mesh.AnnotationSkipOutbound
+		case allMeshed(w):
+			o.Do = "the caller has the proxy, so let it dial the Service's own name, and no node port or load " +
+				"balancer; if these calls have ended with a slow rollout, leave them out by --since"
 		default:
 			o.Do = "allow the call by a rule, and give the caller's pods the proxy"
 			if len(w.GetIds()) == 1 {
