@@ -64,6 +64,17 @@ agent: {enabled: false}
 image: {tag: v1, pullSecrets: [one]}
 controller: {enabled: true, replicas: 3, members: ['ca.example.org:8443'], spiffeID: 'spiffe://example.org/edge/controller', image: r.example/c:v2, priorityClassName: system-cluster-critical, nodeSelector: {a: b}, tolerations: [{operator: Exists}], annotations: {c: d}}
 `,
+		"trustDomain: example.org\nmesh: {enabled: true, gateway: {enabled: true}}\n",
+		`trustDomain: example.org
+members: {enabled: false}
+agent: {servers: ['ca.example.org:8443']}
+controller: {enabled: true}
+mesh:
+  enabled: true
+  proxy: {resources: {limits: {cpu: 1, memory: 134217728}}, pullSecrets: [one]}
+  webhook: {port: 9443, from: [{ipBlock: {cidr: 192.0.2.0/24}}]}
+  gateway: {enabled: true, replicas: 3, service: {type: NodePort, nodePort: 30443, annotations: {a: b}}, nodeSelector: {c: d}, tolerations: [{operator: Exists}], annotations: {e: f}}
+`,
 	}
 }
 

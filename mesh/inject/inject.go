@@ -34,12 +34,16 @@ type Settings struct {
 	PullSecrets []string
 	// Requests and Limits map resource names to quantities. If both are empty, small defaults apply.
 	Requests, Limits map[string]string
+	// HookKey is a secret from which the paths of hooks are derived. Without it they are random.
+	HookKey []byte
 }
 
 // Result is the outcome for a pod that is not refused.
 type Result struct {
 	Spec     map[string]any // replaces the pod's spec; nil if that stays as it is
 	Warnings []string
+
+	random bool // the same input would give another result
 }
 
 type object = map[string]any
@@ -100,6 +104,7 @@ type injection struct {
 	earlier  container   // the proxy that the pod came with, if any
 	faults   []string
 	warnings []string
+	random   bool
 }
 
 // Pod takes the JSON of a pod or a pod template. An error refuses the pod, and names its faults.
@@ -118,7 +123,7 @@ func Pod(data []byte, s Settings) (Result, error) {
 		}
 	} else if settings := in.readAnnotations(); settings != nil {
 		in.check(settings)
-		in.rewriteHandlers(settings, hooks)
+		in.rewriteHandlers(settings, hooks, s.HookKey)
 		in.addProxy(settings, s)
 	}
 	if len(in.faults) > 0 {
@@ -127,7 +132,7 @@ func Pod(data []byte, s Settings) (Result, error) {
 	if bytes.Equal(before, encode(in.spec)) {
 		return Result{Warnings: in.warnings}, nil
 	}
-	return Result{Spec: in.spec, Warnings: in.warnings}, nil
+	return Result{Spec: in.spec, Warnings: in.warnings, random: in.random}, nil
 }
 
 // read decodes the pod twice: as types to read, and as plain values to edit. Like the API server, and unlike
@@ -213,9 +218,11 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 			"failureThreshold": failures,
 		}
 	}
-	if s.PullPolicy == "" {
-		s.PullPolicy = "IfNotPresent"
+	// The admission plugin AlwaysPullImages sets this between the webhook's two invocations, and insists on it later.
+	if text(in.earlier.fields, "imagePullPolicy") == "Always" {
+		s.PullPolicy = "Always"
 	}
+	s.PullPolicy = cmp.Or(s.PullPolicy, "IfNotPresent")
 	in.replace("initContainers", mesh.Container, object{
 		"name": mesh.Container, "image": s.Image, "imagePullPolicy": s.PullPolicy, "restartPolicy": "Always",
 		"args": []any{"proxy", mesh.PodFlag + encoded},
@@ -247,17 +254,20 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 }
 
 // resources keeps the quantities of an earlier proxy that the settings do not name. The API server adds a LimitRange's
-// defaults between the webhook's two invocations, and a quota would refuse the pod without them.
+// defaults between the webhook's two invocations, and a quota would refuse the pod without them. The proxy shares what
+// the pod has as a whole, because the API server refuses a pod whose containers ask for more than that.
 func (in *injection) resources(s Settings) object {
 	if len(s.Requests)+len(s.Limits) == 0 {
 		s.Requests, s.Limits = map[string]string{"cpu": "10m", "memory": "32Mi"}, map[string]string{"memory": "256Mi"}
 	}
-	out := object{}
+	out, shared := object{}, child(in.spec, "resources")
 	for kind, set := range map[string]map[string]string{"requests": s.Requests, "limits": s.Limits} {
 		all := object{}
 		maps.Copy(all, child(child(in.earlier.fields, "resources"), kind))
 		for name, quantity := range set {
-			all[name] = quantity
+			if child(shared, "requests")[name] == nil && child(shared, "limits")[name] == nil {
+				all[name] = quantity
+			}
 		}
 		if len(all) > 0 {
 			out[kind] = all

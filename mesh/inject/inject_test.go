@@ -91,6 +91,13 @@ func TestProxy(t *testing.T) {
 	}
 }
 
+func TestProxySharesThePodsResources(t *testing.T) {
+	p, _ := injected(t, fromYAML(t, small("", "resources: {limits: {memory: 128Mi}}", "")), settings)
+	if r := p.Spec.InitContainers[0].Resources; r.Limits != nil || len(r.Requests) != 1 || r.Requests.Cpu().IsZero() {
+		t.Errorf("the proxy has %+v", r)
+	}
+}
+
 func TestProbes(t *testing.T) {
 	p, got := injected(t, fromYAML(t, web), settings)
 	c := p.Spec.Containers[0]
@@ -156,6 +163,14 @@ func TestSecondPass(t *testing.T) {
 			len(got.Probes) != 7 || !reflect.DeepEqual(got.Probes[:3], before.Probes[:3]) ||
 			got.Probes[5].At != "/probe/copy/readiness" || got.Probes[5].Port != 8080 {
 			t.Errorf("%+v\n%+v", c, got)
+		}
+	})
+	t.Run("AlwaysPullImages came between", func(t *testing.T) {
+		p := first()
+		p.Spec.InitContainers[0].ImagePullPolicy = corev1.PullAlways
+		data, _ := json.Marshal(p)
+		if r, err := Pod(data, settings); err != nil || r.Spec != nil {
+			t.Errorf("%s, %v", encode(r.Spec), err)
 		}
 	})
 	t.Run("annotations and image changed", func(t *testing.T) {

@@ -194,9 +194,17 @@ func (m *manifests) injectObject(o, list object, where string) (changed bool, er
 		where += ", " + path
 	}
 	m.pods++
-	result, err := Pod(encode(template), m.settings)
+	s := m.settings
+	if len(s.HookKey) > 0 { // whoever may read one workload must not learn the paths of another
+		s.HookKey = derive(s.HookKey, kind+"/"+text(metadata, "namespace")+"/"+text(metadata, "name"))
+	}
+	result, err := Pod(encode(template), s)
 	if err != nil {
 		return false, fmt.Errorf("%s: %w", where, err)
+	}
+	if result.random {
+		m.warn(where, "its HTTP hooks get another secret path in each run, so each apply replaces its pods: "+
+			"give --hook-key to keep the paths")
 	}
 	for _, warning := range result.Warnings {
 		m.warn(where, warning)

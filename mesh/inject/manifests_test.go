@@ -2,6 +2,7 @@ package inject
 
 import (
 	"errors"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -54,6 +55,23 @@ func TestManifests(t *testing.T) {
 		if again, _, err := Manifests(out, settings); err != nil || string(again) != string(out) {
 			t.Errorf("%s\nbecomes\n%s%v", out, again, err)
 		}
+	}
+}
+
+func TestHookKey(t *testing.T) {
+	path := func(name, key string) string {
+		out, warnings, err := Manifests([]byte("apiVersion: v1\nkind: Pod\nmetadata: {name: "+name+"}"+web),
+			Settings{Image: "agent:1", HookKey: []byte(key)})
+		if err != nil || (warnings == nil) != (key != "") {
+			t.Fatalf("%q, %v", warnings, err)
+		}
+		if again, warnings, _ := Manifests(out, settings); string(again) != string(out) || warnings != nil {
+			t.Errorf("a pass without the key changes the path, or says %q", warnings)
+		}
+		return regexp.MustCompile(`/preStop/\w+`).FindString(string(out))
+	}
+	if p := path("a", "k"); p != path("a", "k") || p == path("b", "k") || p == path("a", "l") || p == path("a", "") {
+		t.Errorf("%s does not depend on just the name and the key", p)
 	}
 }
 

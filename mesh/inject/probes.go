@@ -1,7 +1,10 @@
 package inject
 
 import (
+	"crypto/hmac"
 	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base32"
 	"regexp"
 	"slices"
 	"strconv"
@@ -67,7 +70,7 @@ func unknownField(fields object) (unknown string) {
 
 // rewriteHandlers points the kubelet at the proxy, and lists in the settings what the proxy is to do for it. hooks
 // holds the paths that hooks had in an earlier injection.
-func (in *injection) rewriteHandlers(settings *mesh.Pod, hooks map[string]string) {
+func (in *injection) rewriteHandlers(settings *mesh.Pod, hooks map[string]string, hookKey []byte) {
 	for _, h := range in.handlers() {
 		var keys []string
 		for _, key := range []string{"httpGet", "tcpSocket", "grpc", "exec", "sleep"} {
@@ -85,11 +88,13 @@ func (in *injection) rewriteHandlers(settings *mesh.Pod, hooks map[string]string
 		p.At = "/probe/" + h.container.Name + "/" + strings.TrimSuffix(h.name, "Probe")
 		if h.hook {
 			// Anybody can reach the probe port, and a hook may well stop the program.
-			if secret, ok := strings.CutPrefix(hooks[h.String()], p.At+"/"); ok && secretForm.MatchString(secret) {
-				p.At += "/" + secret
-			} else {
-				p.At += "/" + rand.Text()
+			secret, ok := strings.CutPrefix(hooks[h.String()], p.At+"/")
+			if len(hookKey) > 0 {
+				secret = base32.StdEncoding.EncodeToString(derive(hookKey, p.At)[:20])
+			} else if !ok || !secretForm.MatchString(secret) {
+				secret, in.random = rand.Text(), true
 			}
+			p.At += "/" + secret
 		} else {
 			seconds, _ := h.fields["timeoutSeconds"].(int64)
 			p.Timeout = int32(min(max(seconds, 1), 1<<31-1))
@@ -101,6 +106,12 @@ func (in *injection) rewriteHandlers(settings *mesh.Pod, hooks map[string]string
 }
 
 var secretForm = regexp.MustCompile(`^[A-Z2-7]{26,}$`)
+
+func derive(key []byte, name string) []byte {
+	mac := hmac.New(sha256.New, key)
+	mac.Write([]byte(name))
+	return mac.Sum(nil)
+}
 
 // readAction returns false for an action that stays as it is.
 func (in *injection) readAction(h handler, key string, settings *mesh.Pod) (p mesh.Probe, ok bool) {

@@ -3,6 +3,7 @@
 package meshinject
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -24,6 +25,7 @@ const maxBytes = 32 << 20
 // Command returns countersign inject. version is the tag of the default image.
 func Command(version string) *cobra.Command {
 	var files []string
+	var keyFile string
 	var s inject.Settings
 	cmd := &cobra.Command{
 		Use: "inject -f FILE", Short: "Print manifests with the mesh's proxy added to their pods", Args: cobra.NoArgs,
@@ -32,6 +34,7 @@ func Command(version string) *cobra.Command {
 It reads YAML documents or JSON, and changes Pod, Deployment, StatefulSet, DaemonSet, ReplicaSet, ReplicationController,
 Job, CronJob and PodTemplate, also within a List. Those lose their comments. Other documents pass unchanged.
 Its output may be injected again, by this command or by the webhook: changed annotations and another image then take effect.
+The proxy runs a pod's HTTP hooks for whoever knows their secret paths. These are random, unless --hook-key is given.
 The namespace's label countersign.io/mesh still decides between permissive and strict (docs/MESH.md).`,
 		Example: `  countersign inject -f app.yaml | kubectl apply -f -
   helm template shop ./chart | countersign inject -f - --image registry.example/countersign-agent:1.2.0`,
@@ -42,6 +45,12 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 			if !config.IsImage(s.Image) {
 				return fmt.Errorf("%w: --image %q: want the agent's image, such as REGISTRY/countersign-agent:TAG",
 					identity.ErrInvalid, s.Image)
+			}
+			if cmd.Flags().Changed("hook-key") {
+				var err error
+				if s.HookKey, err = readKey(keyFile); err != nil {
+					return err
+				}
 			}
 			name, data, err := read(files[0], cmd.InOrStdin())
 			if err != nil {
@@ -62,7 +71,21 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 	cmd.Flags().StringArrayVarP(&files, "file", "f", nil, "the manifests, - for standard input")
 	cmd.Flags().StringVar(&s.Image, "image", "countersign.io/countersign-agent:"+version,
 		"the proxy's image, which is the agent's")
+	cmd.Flags().StringVar(&keyFile, "hook-key", "", "a `FILE` with a secret of yours, so that each run prints the same")
 	return cmd
+}
+
+func readKey(path string) ([]byte, error) {
+	const least = 16
+	key, err := input.Read(path)
+	if err != nil {
+		return nil, fmt.Errorf("%w: --hook-key: %w", identity.ErrInvalid, err)
+	}
+	if key = bytes.TrimSpace(key); len(key) < least {
+		return nil, fmt.Errorf("%w: --hook-key %s: want at least %d random bytes, as from openssl rand -hex 16",
+			identity.ErrInvalid, path, least)
+	}
+	return key, nil
 }
 
 func read(path string, stdin io.Reader) (name string, data []byte, err error) {
