@@ -306,7 +306,8 @@ func TestKeep(t *testing.T) {
 	}
 	for id := range gone {
 		// The webhook goes even if the values forget that the mesh was on.
-		if _, ok := all[id]; !ok && id != "Pod/countersign-test" && id != "MutatingWebhookConfiguration/countersign-mesh" {
+		const webhook = "MutatingWebhookConfiguration/countersign-mesh"
+		if _, ok := all[id]; !ok && id != "Pod/countersign-test" && id != webhook {
 			t.Errorf("%s is deleted, and was never there", id)
 		}
 	}
