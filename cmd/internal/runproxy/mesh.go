@@ -139,7 +139,7 @@ func (s *Service) openProbes(version string) error {
 func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 	p := s.pod
 	s.log.Info("listening", "outbound", p.OutboundPort(), "inbound", p.InboundPort(), "probes", p.ProbePort())
-	g.Go(func() error { s.capture(ctx); releaseStartup(); return nil })
+	g.Go(func() error { s.capture(ctx); return nil })
 	g.Go(func() error { return s.awaitOtherName(ctx) })
 	g.Go(func() error {
 		s.client.watchDirectory(watching, p.directory, func(st *state) bool { return st.identity == fault{} })
