@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
+	"path/filepath"
 	"syscall"
 	"time"
 
@@ -125,8 +127,51 @@ func cutOnce(ctx context.Context, p pair, admin adminv1.IntentionsClient) (took 
 	return took, err
 }
 
-// memory opens more and more connections, and reads the resident set of the larger end.
+// memory measures a copy of the program that was written as a package manager or a container runtime writes it. The
+// linker's own output lies in large folios of the page cache, which newer kernels map whole; a note has that figure.
 func (r *rig) memory(context.Context) error {
+	if err := r.linkedMemory(); err != nil {
+		return err
+	}
+	linked, err := os.Open(r.program)
+	if err != nil {
+		return err
+	}
+	defer linked.Close()
+	installed := *r
+	installed.program = filepath.Join(r.c.Dir, "installed-agent")
+	f, err := os.OpenFile(installed.program, os.O_CREATE|os.O_WRONLY, 0o755)
+	if err != nil {
+		return err
+	}
+	copyBy(f, linked, 32<<10) // an incomplete copy does not start
+	if err := f.Close(); err != nil {
+		return err
+	}
+	return installed.growingMemory()
+}
+
+func (r *rig) linkedMemory() error {
+	p, err := r.startPair(r.countersign, r.echo, nil)
+	if err != nil {
+		return err
+	}
+	defer p.stop()
+	for range 100 {
+		c, err := dialEcho(p.address, 1)
+		if err != nil {
+			return err
+		}
+		defer c.Close()
+	}
+	in, inErr := memoryOf(p.in.PID())
+	out, outErr := memoryOf(p.out.PID())
+	r.result("proxy-memory").note("100 connections, run from the linker's own output: %.1f MiB", max(in.rss, out.rss))
+	return errors.Join(inErr, outErr)
+}
+
+// growingMemory opens more and more connections, and reads the resident set of the larger end.
+func (r *rig) growingMemory() error {
 	p, err := r.startPair(r.countersign, r.echo, nil)
 	if err != nil {
 		return err

@@ -27,6 +27,7 @@ const callerID, serviceID = "spiffe://" + trustDomain + "/caller", "spiffe://" +
 // rig is a stage with two identities, the programs behind the proxies, and the rules that let one call the other.
 type rig struct {
 	*stage
+	program              string // our proxy's file
 	echo, sink, web      string // the programs' addresses
 	clientTLS, serverTLS *tls.Config
 }
@@ -47,7 +48,7 @@ func withRig() func(func(*rig, context.Context) error) func(context.Context, *st
 	return func(measure func(*rig, context.Context) error) func(context.Context, *stage) error {
 		return func(ctx context.Context, s *stage) error {
 			if r == nil {
-				r = &rig{stage: s}
+				r = &rig{stage: s, program: filepath.Join(s.bin, "countersign-agent")}
 				err = r.setUp(ctx)
 			}
 			if err != nil {
@@ -170,7 +171,7 @@ func (r *rig) countersign(inbound bool, listen, target string, _ bool) (*cluster
 		id, flag, route = callerID, "--outbound", route+","+serviceID
 	}
 	return r.launch("proxy", []string{"SPIFFE_ENDPOINT_SOCKET=" + r.agent.Endpoint()},
-		filepath.Join(r.bin, "countersign-agent"), "proxy", "--id", id, flag, route)
+		r.program, "proxy", "--id", id, flag, route)
 }
 
 // HAProxy gets one thread like our proxy, and the same cipher and key exchange. The rest are its defaults.

@@ -210,7 +210,8 @@ const methods = `
   and checks that they use X25519. In a full handshake our proxy finds the peer's chain in its cache; it still verifies the peer's signature.
 - Proxy, round trip and request: 100 bytes each way, or an HTTP/1.1 GET with an answer of 100 bytes, on open connections. In both
   products only the inbound end parses HTTP.
-- Proxy memory: the larger end, right after each connection has carried one round trip. HTTP is not parsed.
+- Proxy memory: the larger end, right after each connection has carried one round trip. HTTP is not parsed. The program is
+  a copy, written in pieces of 32 KiB as an installer does: the kernel maps more of a file that the linker has just written.
 - Deny: from before the operator's call, at each member in turn, until the client behind the outbound proxy reads the reset.
 - Decision: in the benchmark's own process. All rules have one destination, half of the sources are prefixes, and a third are HTTP rules.
 - Mesh: real Kubernetes with kube-proxy, one member, one node. The same client and server run in a strict namespace and in one without
