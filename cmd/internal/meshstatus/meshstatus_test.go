@@ -138,6 +138,7 @@ func TestVerdicts(t *testing.T) {
 		"plain caller":      {func(w *world) { w.plain("old/cron") }, Blocked, "label namespace old "},
 		"folded callers":    {func(w *world) { w.plain(identity.Folded) }, Blocked, `skip-inbound-ports: "80"`},
 		"caller has joined": {func(w *world) { w.plain("data/db") }, Ready, "has the proxy now"},
+		"its pool is plain": {func(w *world) { w.plain("data/db") }, Ready, "data/db may still hold plain"},
 		"system caller":     {func(w *world) { w.plain("kube-system/metrics") }, Blocked, "skip-inbound-ports"},
 		"caller goes around the mesh": {
 			func(w *world) { w.plain("shop/web") }, Blocked, "no node port",

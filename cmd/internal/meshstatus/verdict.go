@@ -17,12 +17,13 @@ const (
 	recordDelay = 2 * time.Minute // within which allowed calls are on record
 	// maxAddresses is how many addresses of one port a suggested annotation lists, before it has a star instead.
 	maxAddresses = 8
+	hasProxyNow  = "has the proxy now"
 )
 
 // settledPlain says why a plaintext caller will not call plainly again, if that is known.
 func (x *index) settledPlain(n *Namespace, c *Call) string {
 	if w := x.workload(n.Cluster, c.From); allMeshed(w) && len(w.SkipOutbound) == 0 && !x.goesAround(w, c) {
-		return "has the proxy now"
+		return hasProxyNow
 	}
 	if all(x.holdersIn(n, c.ToID), func(h holder) bool { return slices.Contains(h.SkipInbound, uint32(c.Port)) }) {
 		return "the port is skipped now"
@@ -115,6 +116,7 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 	if n.Mode == mesh.Strict {
 		return
 	}
+	n.Notes = append(n.Notes, leftovers(n)...)
 	switch n.Doubts = doubts(n, in, strays); {
 	case len(n.Obstacles) > 0:
 		n.Verdict = Blocked
@@ -123,6 +125,22 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 	default:
 		n.Verdict, n.Command = Ready, labelCommand(n.Name, mesh.Strict)
 	}
+}
+
+// leftovers names the callers whose pools may hold a plain connection from the time when only some of the destination's
+// pods had the proxy.
+func leftovers(n *Namespace) []string {
+	var callers []string
+	for _, c := range n.Plain {
+		if c.Settled == hasProxyNow && !c.Denied {
+			callers = append(callers, c.From)
+		}
+	}
+	if slices.Sort(callers); len(callers) == 0 {
+		return nil
+	}
+	return []string{strings.Join(firstFew(slices.Compact(callers)), ", ") + " may still hold plain connections " +
+		"from the rollout, which strict mode closes: restart a caller first if it does not reconnect"}
 }
 
 // readGaps returns since when all members have records, and whether anything else is missing.
