@@ -4,7 +4,7 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration nodes thirdparty soak bench generate man clean
+.PHONY: help demo test build image race fuzz lint integration nodes mesh thirdparty soak bench generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -56,6 +56,9 @@ integration: ## A whole Kubernetes, mount namespaces, faults, clients not ours (
 
 nodes: ## The default chart on four kubelets: drain, eviction, a reboot and a lost node (root)
 	NODES=1 ./integration/run -run '^TestNodesDrainedAndLost$$'
+
+mesh: ## The mesh under nginx, PostgreSQL and NATS, also across two clusters (root)
+	MESH=1 ./integration/run -run '^TestMesh'
 
 thirdparty: ## The tests with Helm and gVisor, which take ten minutes to build (root)
 	THIRDPARTY=1 ./integration/run -run '^Test(RenderedAsHelmDoes|HelmRelease|StageSandboxed)'

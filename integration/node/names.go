@@ -15,9 +15,9 @@ import (
 )
 
 // names answers for headless services as Kubernetes' DNS specification has it: SERVICE.NAMESPACE.svc.cluster.local with
-// the addresses of the ready endpoints, and HOSTNAME.SERVICE... with one's own. With Config.Services, a service that has
-// cluster IPs is answered with those. It knows nothing else, and forwards nothing. (CoreDNS as a library would bring
-// 150 modules more, the clients of clouds among them, and newer ones of those that Kubernetes is pinned to.)
+// the addresses of the ready endpoints, and HOSTNAME.SERVICE... with one's own. With Config.Services, a service that
+// has cluster IPs is answered with those. It knows nothing else, and forwards nothing. (CoreDNS as a library would
+// bring 150 modules more, the clients of clouds among them, and newer ones of those that Kubernetes is pinned to.)
 type names struct {
 	mu         sync.RWMutex // guards the rest
 	slices     map[string]discoveryv1.EndpointSlice

@@ -77,10 +77,10 @@ endpoints: [{addresses: [`+Address+`]}]
 
 // Forward plays a load balancer until the node is closed. It listens on a port of Beyond, and copies the bytes of each
 // connection to and from a numeric address in the network of another cluster's node.
-func (n *Node) Forward(port int, far *Node, address string) error {
+func (n *Node) Forward(port string, far *Node, address string) error {
 	var l net.Listener
 	if err := n.Enter(func() (err error) {
-		l, err = net.Listen("tcp", fmt.Sprintf("%s:%d", Beyond, port))
+		l, err = net.Listen("tcp", net.JoinHostPort(Beyond, port))
 		return err
 	}); err != nil {
 		return fmt.Errorf("forwarding to %s: %w", address, err)

@@ -10,6 +10,7 @@
 //	pod dial SOCKET                       tries to connect to a socket that is not its to use, and says whether it could
 //	pod greet|visit ADDRESS               a server and its client that know no TLS (see plain.go)
 //	pod load URL, pod publish ADDRESS WORD, pod probed KIND ADDRESS     programs that know no mesh (see apps.go)
+//	pod handover SOCKET FILE              hands a namespace to the mesh's socket, and prints the answer
 //	pod kernel                            says which kernel it sees
 //	pod resolve NAME ...                  prints the addresses of each name in a line
 //	pod pause                             waits to be ended, as the container does that keeps a pod's namespaces
@@ -62,6 +63,8 @@ func main() {
 		err = publish(arg(2), arg(3))
 	case "probed":
 		err = probed(arg(2), arg(3))
+	case "handover":
+		err = handOver(arg(2), arg(3))
 	case "kernel":
 		var u unix.Utsname
 		err = unix.Uname(&u)
