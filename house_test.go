@@ -54,7 +54,9 @@ var house = map[string][]string{
 	"backup":            {"identity", "seal", "internal/durable"},
 	"attestor":          {"identity", "internal/certfile"},
 	// see also serverLayers
-	"server":            {"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "server/rpc"},
+	"server": {
+		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "server/rpc",
+	},
 	"server/rpc":        {"identity", "api", "audit"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
 	"agent":             {"identity", "api", "attestor", "internal/durable"},
