@@ -14,6 +14,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/identity"
 )
 
@@ -188,16 +189,6 @@ func agentTable(agents ...*adminv1.Agent) cli.Table {
 	return t
 }
 
-func timeCell(t *timestamppb.Timestamp) string {
-	if t == nil {
-		return "-"
-	}
-	return t.AsTime().UTC().Format(time.RFC3339)
-}
+func timeCell(t *timestamppb.Timestamp) string { return operate.TimeCell(t) }
 
-func orDash(s string) string {
-	if s == "" {
-		return "-"
-	}
-	return s
-}
+func orDash(s string) string { return operate.OrDash(s) }

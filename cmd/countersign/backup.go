@@ -12,11 +12,11 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"golang.org/x/sys/unix"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/member/backups"
@@ -52,7 +52,7 @@ restarted saves nothing, and says so.`,
   countersign backup save - | ssh vault 'cat > countersign.backup'`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if args[0] == "-" {
-				if f, ok := cmd.OutOrStdout().(*os.File); ok && isTerminal(f) {
+				if f, ok := cmd.OutOrStdout().(*os.File); ok && operate.IsTerminal(f) {
 					return fmt.Errorf("%w: a backup is not for a terminal: name a file, or pipe it on",
 						identity.ErrInvalid)
 				}
@@ -222,12 +222,6 @@ func backupTable(r backups.Report) cli.Table {
 		t.Rows = append(t.Rows, stateRows(r.State)...)
 	}
 	return t
-}
-
-// isTerminal reports whether f is a terminal.
-func isTerminal(f *os.File) bool {
-	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
-	return err == nil
 }
 
 func bytesOf(n int64) string {

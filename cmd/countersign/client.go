@@ -20,6 +20,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
@@ -45,6 +46,14 @@ func (a *admin) flags(cmd *cobra.Command) {
 	cmd.PersistentFlags().BoolVar(&a.stale, "stale", false,
 		"read what this member knows, without asking the leader: it may be of the past")
 	a.out.Flag(cmd)
+}
+
+// forGroups returns what the groups of commands in other packages need.
+func (a *admin) forGroups() operate.Admin {
+	return operate.Admin{
+		Flags: a.flags, Out: &a.out, Connect: a.connect, ConnectForMany: a.connectForMany, OneCall: a.oneCall,
+		Complete: a.completeBy,
+	}
 }
 
 // call connects and runs f within the timeout. It converts the member's errors to sentinel errors.

@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/meshinject"
+	"countersign.io/countersign/cmd/internal/secretcmd"
 )
 
 // version is set by the linker.
@@ -39,5 +40,6 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 		clusterCommand(a), backupCommand(a), auditCommand(a), x509Command(a), jwtCommand(a), checkCommand(a),
 		intentionCommand(a), meshCommand(a), controllerCommand(a), installCommand(), uninstallCommand())
 	root.AddCommand(meshinject.Command(version))
+	root.AddCommand(secretcmd.Secret(a.forGroups()))
 	return root
 }

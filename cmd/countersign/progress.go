@@ -3,12 +3,12 @@ package main
 import (
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/member/backups"
 )
 
@@ -30,9 +30,8 @@ const (
 )
 
 func newProgress(w io.Writer, what string) *progress {
-	f, ok := w.(*os.File)
 	now := time.Now()
-	return &progress{w: w, what: what, bar: ok && isTerminal(f), first: now, last: now}
+	return &progress{w: w, what: what, bar: operate.IsTerminal(w), first: now, last: now}
 }
 
 // at records that done of all bytes have been processed. all is 0 while the total is unknown.
@@ -99,8 +98,7 @@ func (r *progressReader) Read(b []byte) (int, error) {
 // working shows that an operation of unknown duration is running: at once on a terminal, and otherwise as an occasional
 // line. The returned function stops the display.
 func working(w io.Writer, what string) (stop func()) {
-	f, ok := w.(*os.File)
-	return workingEvery(w, what, ok && isTerminal(f), barEvery, lineEvery)
+	return workingEvery(w, what, operate.IsTerminal(w), barEvery, lineEvery)
 }
 
 func workingEvery(w io.Writer, what string, bar bool, quick, slow time.Duration) (stop func()) {

@@ -1,16 +1,13 @@
 package main
 
 import (
-	"bufio"
-	"errors"
 	"fmt"
 	"io"
-	"strings"
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/raft"
 )
@@ -51,7 +48,7 @@ func recoverMember(c *config.Server, confirm string, in io.Reader, out io.Writer
 	err = d.Recover(c, func(r raft.Recovery) error {
 		changed = true
 		explain(out, c, r)
-		return confirmed(c.Name, confirm, in, out)
+		return operate.Confirmed("member", c.Name, confirm, in, out)
 	})
 	if err != nil {
 		return err
@@ -94,22 +91,4 @@ They must be off, and must never run with their old data again. If a majority of
 instead.
 
 `)
-}
-
-// confirmed requires the member's name, from the flag or typed at the prompt.
-func confirmed(name, given string, in io.Reader, out io.Writer) error {
-	if given == "" {
-		fmt.Fprintf(out, "Type the member's name (%s) to go on: ", name)
-		line, err := bufio.NewReader(io.LimitReader(in, 4096)).ReadString('\n')
-		fmt.Fprintln(out)
-		if err != nil && !errors.Is(err, io.EOF) {
-			return fmt.Errorf("reading the confirmation: %w", err)
-		}
-		given = strings.TrimSpace(line)
-	}
-	if given != name {
-		return fmt.Errorf("%w: not confirmed: the member is %s, not %q: nothing was changed",
-			identity.ErrPrecondition, name, given)
-	}
-	return nil
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"io"
-	"os"
 	"strconv"
 	"strings"
 
@@ -11,6 +10,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
 )
 
 // printRotations prints the status of rotations.
@@ -109,8 +109,7 @@ type rotationProgress struct {
 }
 
 func newRotationProgress(w io.Writer) *rotationProgress {
-	f, ok := w.(*os.File)
-	return &rotationProgress{w: w, bar: ok && isTerminal(f)}
+	return &rotationProgress{w: w, bar: operate.IsTerminal(w)}
 }
 
 // shownNames limits the names in a frame.
