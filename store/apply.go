@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/secret"
 )
 
 // change describes the effect of a command for the view and its watchers.
@@ -21,6 +22,10 @@ type change struct {
 
 	putIntention    *identity.Intention
 	deleteIntention string // ID
+
+	secret     string // name
+	policy     *secret.Policy
+	policyGone bool
 
 	agent     *identity.Agent
 	agentGone bool // banned (the record stays) or evicted (it does not)
@@ -54,6 +59,9 @@ func (s *Store) ApplyBatch(entries []raft.Entry) [][]byte {
 		s.applied = b.applied
 		s.publish(b.changes, b.applied)
 	}
+	if b.erased {
+		s.erased()
+	}
 	if b.unknown != nil {
 		s.stop(b.unknown)
 	}
@@ -65,6 +73,7 @@ type batch struct {
 	results [][]byte
 	changes []change
 	applied uint64
+	erased  bool  // see applier
 	unknown error // set if an unknown command ended the batch early
 }
 
@@ -95,7 +104,7 @@ func (s *Store) applyAll(entries []raft.Entry) (batch, error) {
 		}
 		b.results, b.applied = append(b.results, res), e.Index
 	}
-	b.changes = a.changes
+	b.changes, b.erased = a.changes, a.erased
 	if b.applied > s.applied {
 		if err := errors.Join(a.setCounter(metaApplied, b.applied), tx.Commit()); err != nil {
 			return b, fmt.Errorf("committing up to log entry %d: %w", b.applied, err)
@@ -120,6 +129,7 @@ type applier struct {
 	index   uint64    // of the current command
 	now     time.Time // by the proposer's clock
 	changes []change
+	erased  bool // a value or a wrapped key of a secret was removed
 }
 
 func newApplier(tx *bbolt.Tx, td spiffeid.TrustDomain) (*applier, error) {

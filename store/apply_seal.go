@@ -157,6 +157,9 @@ func (a *applier) dropSealTerm(d *sealTermData) (any, error) {
 		return nil, fmt.Errorf("%w: seal term %d is active: make another one active first",
 			identity.ErrPrecondition, t.Number)
 	}
+	if err := a.checkNoSecretsUnder(t.Number); err != nil {
+		return nil, err
+	}
 	return nil, sealTermTable.remove(a, sealTermKey(t.Number))
 }
 
@@ -172,6 +175,9 @@ func (a *applier) dropSealTerms(d *sealTermsData) (any, error) {
 			return nil, fmt.Errorf("%w: seal term %d is active: make another one active first",
 				identity.ErrPrecondition, t.Number)
 		}
+	}
+	if err := a.checkNoSecretsUnder(d.Numbers...); err != nil {
+		return nil, err
 	}
 	for _, tb := range tables {
 		if err := tb.checkNotSealedUnder(a.state, d.Numbers); err != nil {

@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/secretdb"
 )
 
 // entryRecord is an entry with the index of the command that created it, which orders a workload's entries.
@@ -38,6 +39,8 @@ const (
 	// These are derived from the table of intentions.
 	metaIntentions     = "intentions"
 	metaIntentionBytes = "intention_bytes"
+
+	metaPolicies = "secret_policies" // derived from their table
 )
 
 // maxKeyBytes lies between the Writer's limit (a SPIFFE ID of 2048 bytes) and bbolt's.
@@ -59,7 +62,7 @@ func createBuckets(tx *bbolt.Tx) error {
 			return err
 		}
 	}
-	return nil
+	return secretdb.Create(tx)
 }
 
 // state is one transaction, seen as typed tables. An error of its methods that wraps no identity sentinel means

@@ -31,6 +31,8 @@ type Summary struct {
 	Foreign      int
 	Federations  int
 	Intentions   int
+
+	Secrets, SecretPolicies int
 }
 
 // Inspect reads and verifies a whole snapshot in constant memory; an error names the offset. Only Restore detects

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/secretdb"
 )
 
 // loader fills the tables of an empty state from a snapshot's records. It writes the derived buckets last and in key
@@ -68,6 +69,11 @@ type recordChecker struct {
 
 // decode parses a record and notes the level that it needs.
 func (c *recordChecker) decode(k kind, key string, value []byte) (anyRecord, error) {
+	if k == kindSecret {
+		r, err := secretdb.Parse(key, value)
+		c.needed = max(c.needed, level3)
+		return secretRecord{r}, err
+	}
 	tb := tableOf(k)
 	if tb == nil {
 		return nil, fmt.Errorf("unknown kind of record %d: it may be a newer version's", k)

@@ -3,6 +3,7 @@ package store
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
@@ -15,6 +16,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/secretdb"
 )
 
 // Restore replaces the state with that of a snapshot, in one transaction: a snapshot that is truncated, damaged, of
@@ -34,34 +36,85 @@ func (s *Store) Restore(r io.Reader) error {
 	return nil
 }
 
-func (s *Store) restore(r io.Reader) error {
-	tx, err := s.db.Begin(true)
+func (s *Store) restore(r io.Reader) (err error) {
+	in := newSnapshotReader(r)
+	h, err := in.header()
 	if err != nil {
 		return err
 	}
-	defer tx.Rollback() // does nothing once committed
-	if err := clearBuckets(tx); err != nil {
-		return err
+	if h.trustDomain != s.td.Name() {
+		return fmt.Errorf("%w: the snapshot is of trust domain %q, and this member is of %q",
+			identity.ErrInvalid, h.trustDomain, s.td.Name())
 	}
-	if err := newSnapshotReader(r).load(state{tx}, s.td.Name()); err != nil {
-		return err
+	l, staging, hadSecrets := newLoader(state{}), secretdb.NewStaging(s.db), false
+	defer func() {
+		if l.tx != nil {
+			l.tx.Rollback() // does nothing once committed
+		}
+		if err != nil {
+			err = errors.Join(err, staging.Abandon())
+		}
+	}()
+	begin := func() (err error) { // the transaction, once the secrets are staged
+		if l.tx != nil {
+			return nil
+		}
+		if err = staging.Flush(); err == nil {
+			l.tx, err = s.db.Begin(true)
+		}
+		if err != nil {
+			return err
+		}
+		hadSecrets = secretdb.In(l.tx).Usage().Secrets > 0
+		if err := clearBuckets(l.tx); err != nil {
+			return err
+		}
+		return errors.Join(l.setCounter(metaApplied, h.revision), l.setCounter(metaSequence, h.sequence))
 	}
-	v, err := loadView(tx, s.td)
+	var fault error // of this member, which each would report as damage to the snapshot
+	err = in.each(func(k kind, key string, value []byte) error {
+		if k != kindSecret {
+			if fault = begin(); fault != nil {
+				return fault
+			}
+			return l.load(k, key, value)
+		}
+		r, err := l.decode(k, key, value)
+		if err == nil {
+			fault = staging.Add(r.(secretRecord).Record)
+		}
+		return cmp.Or(err, fault)
+	})
+	if err = cmp.Or(fault, err); err == nil {
+		err = begin()
+	}
+	if err == nil {
+		err = errors.Join(l.end(), l.finish(), staging.Install(l.tx))
+	}
 	if err != nil {
 		return err
 	}
-	if err := tx.Commit(); err != nil {
+	v, err := loadView(l.tx, s.td)
+	if err != nil {
+		return err
+	}
+	if err := l.tx.Commit(); err != nil {
 		return err
 	}
 	s.applied = v.revision
 	s.replace(v)
+	if hadSecrets {
+		s.erased()
+	}
 	return nil
 }
 
 func clearBuckets(tx *bbolt.Tx) error {
 	var names [][]byte
 	err := tx.ForEach(func(name []byte, _ *bbolt.Bucket) error {
-		names = append(names, bytes.Clone(name))
+		if string(name) != secretdb.StagingBucket {
+			names = append(names, bytes.Clone(name))
+		}
 		return nil
 	})
 	for _, name := range names {
@@ -123,29 +176,10 @@ func (in *snapshotReader) checkCRC() error {
 	return err
 }
 
-func (in *snapshotReader) load(t state, td string) error {
-	h, err := in.header()
-	if err != nil {
-		return err
-	}
-	if h.trustDomain != td {
-		return fmt.Errorf("%w: the snapshot is of trust domain %q, and this member is of %q",
-			identity.ErrInvalid, h.trustDomain, td)
-	}
-	if err := errors.Join(t.setCounter(metaApplied, h.revision), t.setCounter(metaSequence, h.sequence)); err != nil {
-		return err
-	}
-	l := newLoader(t)
-	if err := in.each(l.load); err != nil {
-		return err
-	}
-	return errors.Join(l.end(), l.finish())
-}
-
 // each verifies every record's checksum, calls f with the record, and checks the end of the snapshot. The value is
 // valid only during the call.
 func (in *snapshotReader) each(f func(k kind, key string, value []byte) error) error {
-	var lastKind kind
+	lastKind := kindSecret
 	var lastKey string
 	for {
 		in.begin()
@@ -161,7 +195,7 @@ func (in *snapshotReader) each(f func(k kind, key string, value []byte) error) e
 		if err != nil {
 			return err
 		}
-		if k < lastKind || k == lastKind && key <= lastKey {
+		if k+1 < lastKind+1 || k == lastKind && key <= lastKey { // kindSecret+1 is 0
 			return in.bad("records out of order")
 		}
 		lastKind, lastKey = k, key

@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 )
 
 // result is the outcome of a command. Members also send it to each other.
@@ -29,6 +30,7 @@ func codes() []struct {
 		{"denied", identity.ErrDenied},
 		{"not_found", identity.ErrNotFound},
 		{"exists", identity.ErrExists},
+		{"conflict", secret.ErrConflict}, // before the sentinel that it wraps
 		{"precondition", identity.ErrPrecondition},
 		{"exhausted", identity.ErrExhausted},
 		{"unavailable", identity.ErrUnavailable},

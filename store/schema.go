@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 )
 
 // This file declares what the state consists of: its tables and its commands.
@@ -30,12 +31,18 @@ const (
 
 	// From level 3 on.
 	kindIntention
+	kindSecretPolicy
 )
+
+// kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
+// in small transactions before it begins the one that replaces the state.
+const kindSecret kind = 255
 
 // tables lists all tables in the order of their kinds, which is their order in a snapshot.
 var tables = []anyTable{
 	&entryTable, &kubeTable, &tokenTable, &agentTable, &authorityTable, &memberTable,
 	&clusterTable, &sealTermTable, &foreignTable, &rotationTable, &federationTable, &intentionTable,
+	&policyTable,
 }
 
 var entryTable = table[entryRecord]{
@@ -174,6 +181,19 @@ var intentionTable = table[identity.Intention]{
 	load:      func(v *view, r *identity.Intention) { v.intentions.put(r) },
 }
 
+var policyTable = table[secret.Policy]{
+	tableInfo: tableInfo{kind: kindSecretPolicy, bucket: "secret_policies", level: level3},
+	key:       (*secret.Policy).Key,
+	sample:    `{"prefix":"shop/","id":"spiffe://example.org/*","can":["read"]}`,
+	check:     (*secret.Policy).Check,
+	revision:  func(r *secret.Policy) uint64 { return r.Revision },
+	count:     func(s *Summary, _ *secret.Policy) { s.SecretPolicies++ },
+	load:      func(v *view, r *secret.Policy) { v.policies.Put(r) },
+	reindex: func(l *loader, _ *secret.Policy) error {
+		return l.setCounter(metaPolicies, l.counter(metaPolicies)+1)
+	},
+}
+
 // The commands. A name is never used again with another meaning.
 const (
 	createEntry       = "create_entry"
@@ -222,6 +242,12 @@ const (
 	createIntention  = "create_intention"
 	updateIntention  = "update_intention"
 	deleteIntention  = "delete_intention"
+
+	putSecret          = "put_secret"
+	destroySecret      = "destroy_secret"
+	rewrapSecrets      = "rewrap_secrets"
+	setSecretPolicy    = "set_secret_policy"
+	deleteSecretPolicy = "delete_secret_policy"
 )
 
 // handlers gives each command the level that it needs and the function that applies it.
@@ -270,4 +296,10 @@ var handlers = map[string]handler{
 	createIntention:  handle(level3, (*applier).createIntention),
 	updateIntention:  handle(level3, (*applier).updateIntention),
 	deleteIntention:  handle(level3, (*applier).deleteIntention),
+
+	putSecret:          handle(level3, (*applier).putSecret),
+	destroySecret:      handle(level3, (*applier).destroySecret),
+	rewrapSecrets:      handle(level3, (*applier).rewrapSecrets),
+	setSecretPolicy:    handle(level3, (*applier).setSecretPolicy),
+	deleteSecretPolicy: handle(level3, (*applier).deleteSecretPolicy),
 }

@@ -21,7 +21,7 @@ type sealedField[T any] struct {
 	value func(*T) *[]byte
 }
 
-// SealedValues returns every ciphertext in the state.
+// SealedValues returns every ciphertext in the state, except the keys of secrets: see CountSecrets.
 func (s *Store) SealedValues() []identity.SealedValue {
 	s.mu.RLock()
 	defer s.mu.RUnlock()

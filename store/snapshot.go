@@ -12,13 +12,14 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/store/secretdb"
 )
 
 // A snapshot is, integers big-endian:
 //
 //	"cs-state", version uint32
 //	length uint32, trust domain, revision uint64, bundle sequence uint64, CRC-32C of this block uint32
-//	per record, by kind and key:
+//	per record, by kind (kindSecret first) and key:
 //	  kind uint8, key length uint16, value length uint32, key, value, CRC-32C of this record uint32
 //	0 uint8, SHA-256 of all before
 //
@@ -57,6 +58,12 @@ func (n *snapshot) WriteTo(w io.Writer) (int64, error) {
 	out := newSnapshotWriter(b)
 	t := state{n.tx}
 	out.header(n.td, t.counter(metaApplied), t.counter(metaSequence))
+	if out.err == nil {
+		out.err = secretdb.In(n.tx).Export(func(name, record []byte) error {
+			out.record(kindSecret, name, record)
+			return out.err
+		})
+	}
 	for _, tb := range tables {
 		c := tb.info().in(t).Cursor()
 		for key, value := c.First(); key != nil && out.err == nil; key, value = c.Next() {

@@ -21,15 +21,19 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"math"
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/raft"
 )
 
@@ -60,6 +64,10 @@ type Store struct {
 	watchers map[*watcher]struct{}
 	fault    error // why the store stopped applying
 
+	wiping  sync.Mutex  // serializes wipes; taken before applying
+	unwiped atomic.Bool // see erased
+	wipeDue retry.Signal
+
 	stopped   chan struct{} // closed when fault is set
 	closed    chan struct{}
 	closeOnce sync.Once
@@ -74,7 +82,7 @@ func Open(c Config) (*Store, error) {
 		return nil, fmt.Errorf("%w: the store needs a folder and a trust domain", identity.ErrInvalid)
 	}
 	s := &Store{
-		dir: c.Dir, td: c.TrustDomain, log: c.Log,
+		dir: c.Dir, td: c.TrustDomain, log: c.Log, wipeDue: retry.NewSignal(),
 		watchers: make(map[*watcher]struct{}), stopped: make(chan struct{}), closed: make(chan struct{}),
 	}
 	if s.log == nil {
@@ -97,6 +105,9 @@ func Open(c Config) (*Store, error) {
 	}
 	return s, nil
 }
+
+// mapBytes has room for two states with 2 GiB of secrets each, as during a restore. With 32 bits it is 1 GiB.
+const mapBytes = min(16<<30, math.MaxInt/2+1)
 
 func (s *Store) open() error {
 	if err := checkHeader(s.dir, s.td); err != nil {
@@ -122,7 +133,7 @@ func (s *Store) open() error {
 		NoSync: true, NoGrowSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType,
 		// A write that has to grow the mapping waits for every open read, such as a snapshot being streamed.
 		// This much address space (it costs no memory) keeps that from happening.
-		InitialMmapSize: 1 << 30,
+		InitialMmapSize: mapBytes,
 	})
 	if err != nil {
 		return fmt.Errorf("opening %s: %w; remove the folder's contents to have them rebuilt from the raft log",
@@ -144,8 +155,13 @@ func (s *Store) open() error {
 }
 
 // Run returns nil when ctx ends, or the reason when the store stops applying. The member must then exit, because it
-// would miss bans.
+// would miss bans. Meanwhile Run wipes destroyed secrets from the file.
 func (s *Store) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	var wiper sync.WaitGroup
+	defer wiper.Wait()
+	defer cancel()
+	wiper.Go(func() { s.keepWiping(ctx) })
 	select {
 	case <-ctx.Done():
 		return nil
@@ -178,8 +194,12 @@ func (s *Store) stop(err error) {
 func (s *Store) Close() error {
 	s.closeOnce.Do(func() {
 		close(s.closed)
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		defer cancel()
+		wipeErr := s.wipe(ctx)
 		s.applying.Lock()
 		defer s.applying.Unlock()
+		s.discard = s.discard || wipeErr != nil // the next start then removes the file
 		s.closeErr = errors.Join(s.closeState(), s.lock.Close())
 	})
 	return s.closeErr

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 )
 
 // view is the decoded state that reads are answered from. Its maps change under Store.mu; the values they hold
@@ -22,6 +23,7 @@ type view struct {
 	index       *matchIndex
 	facts       *factIndex
 	intentions  *intentionIndex
+	policies    secret.Policies
 	agents      map[string]*identity.Agent
 	bannedNodes map[kubeNode]struct{} // nodes that have a banned agent
 	nodeBans    map[kubeNode]ban      // nodes whose ban covers their other agents too
@@ -158,6 +160,14 @@ func (v *view) apply(c change) identity.Change {
 		out.OldIntention, out.NewIntention = v.intentions.put(c.putIntention), c.putIntention
 	case c.deleteIntention != "":
 		out.OldIntention = v.intentions.remove(c.deleteIntention)
+	case c.secret != "":
+		out.Secret = c.secret
+	case c.policyGone:
+		out.SecretPolicy = c.policy.Prefix
+		v.policies.Remove(c.policy.Prefix, c.policy.ID)
+	case c.policy != nil:
+		out.SecretPolicy = c.policy.Prefix
+		v.policies.Put(c.policy)
 	case c.agent != nil && c.agentGone && !c.agent.Banned:
 		v.removeAgent(c.agent.ID)
 	case c.agent != nil:

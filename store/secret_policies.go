@@ -1,0 +1,115 @@
+package store
+
+import (
+	"context"
+	"fmt"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+)
+
+// DecideSecret asks the policies: see secret.Policies.Decide.
+func (s *Store) DecideSecret(ids []string, name string, c secret.Capability) secret.Decision {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	d := s.view.policies.Decide(ids, name, c)
+	d.Revision = s.view.revision
+	return d
+}
+
+// SecretPolicy returns one policy.
+func (s *Store) SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	p := s.view.policies.Get(prefix, id)
+	return p, p != nil
+}
+
+// SecretPolicies returns all policies, ordered by key.
+func (s *Store) SecretPolicies() []secret.Policy {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.view.policies.All()
+}
+
+// GuardedSecretPolicies returns the guarded policies, ordered by key.
+func (s *Store) GuardedSecretPolicies() []secret.Policy {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.view.policies.Guarded()
+}
+
+type policyData struct {
+	Policy   secret.Policy `json:"policy"` // of a deletion: only its prefix and ID
+	MayGuard bool          `json:"may_guard,omitempty"`
+}
+
+// SetSecretPolicy normalizes a policy and creates or replaces it. Unless mayGuard is set, it refuses (ErrDenied) a
+// guarded policy, and to replace one. ErrExhausted: there are too many.
+func (w *Writer) SetSecretPolicy(ctx context.Context, p secret.Policy, mayGuard bool) (secret.Policy, error) {
+	p, err := secret.Normalize(p)
+	if err != nil {
+		return p, err
+	}
+	return proposeSecrets[secret.Policy](ctx, w, setSecretPolicy, policyData{p, mayGuard})
+}
+
+// DeleteSecretPolicy removes a policy and returns it, or ErrNotFound. A guarded one needs mayGuard (ErrDenied).
+func (w *Writer) DeleteSecretPolicy(ctx context.Context, prefix string, id identity.Pattern,
+	mayGuard bool) (secret.Policy, error) {
+	p, err := secret.Normalize(secret.Policy{Prefix: prefix, ID: id, Deny: true})
+	if err != nil {
+		return p, err
+	}
+	return proposeSecrets[secret.Policy](ctx, w, deleteSecretPolicy,
+		policyData{secret.Policy{Prefix: p.Prefix, ID: p.ID}, mayGuard})
+}
+
+// policyToChange returns the stored policy with the command's key, or nil.
+func (a *applier) policyToChange(d *policyData) (*secret.Policy, error) {
+	old, err := policyTable.get(a.state, d.Policy.Key())
+	if err == nil && !d.MayGuard && (d.Policy.Guarded || old != nil && old.Guarded) {
+		err = fmt.Errorf("%w: policy %s is guarded: changing it needs the role security",
+			identity.ErrDenied, d.Policy.Key())
+	}
+	return old, err
+}
+
+func (a *applier) setSecretPolicy(d *policyData) (any, error) {
+	p, limit := &d.Policy, uint64(secret.MaxPolicies)
+	if err := p.Check(); err != nil {
+		return nil, err
+	}
+	if p.Deny {
+		limit += secret.PolicyReserve
+	}
+	old, err := a.policyToChange(d)
+	if err == nil && old == nil {
+		if a.counter(metaPolicies) >= limit {
+			return nil, fmt.Errorf("%w: there are %d policies for secrets: delete some, or use wider prefixes and patterns",
+				identity.ErrExhausted, a.counter(metaPolicies))
+		}
+		err = a.setCounter(metaPolicies, a.counter(metaPolicies)+1)
+	}
+	if err != nil {
+		return nil, err
+	}
+	p.Revision = a.index
+	a.changed(change{policy: p})
+	return p, policyTable.put(a.state, p)
+}
+
+func (a *applier) deleteSecretPolicy(d *policyData) (any, error) {
+	old, err := a.policyToChange(d)
+	if err == nil && old == nil {
+		err = fmt.Errorf("%w: policy %s", identity.ErrNotFound, d.Policy.Key())
+	}
+	if err == nil {
+		err = a.setCounter(metaPolicies, a.counter(metaPolicies)-1)
+	}
+	if err != nil {
+		return nil, err
+	}
+	a.changed(change{policy: old, policyGone: true})
+	return old, policyTable.delete(a.state, old.Key())
+}
