@@ -56,7 +56,7 @@ var house = map[string][]string{
 	"attestor":          {"identity", "internal/certfile"},
 	// see also serverLayers
 	"server": {
-		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "server/rpc",
+		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
 	},
 	"server/rpc":        {"identity", "api", "audit"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
@@ -64,13 +64,18 @@ var house = map[string][]string{
 	"workloadapi":       {"identity", "attestor", "internal/durable", "mesh"},
 	"workloadapi/mesh":  {"identity", "api", "attestor", "intention", "mesh", "mesh/lookup", "workloadapi"},
 	"federation":        {"identity"},
+	"vaultapi":          {"identity", "secret"},
 	"controller":        {"identity", "api", "intention"},
 	"deploy":            {"identity"},
 	"member": {
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
-		"mesh/inject", "mesh/webhook",
+		"mesh/inject", "mesh/webhook", "vaultapi",
+	},
+	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi"},
+	"workloadapi/csi": {
+		"identity", "attestor", "internal/durable", "mesh", "workloadapi", "workloadapi/secrets",
 	},
 	"cmd":         {"*"},
 	"integration": {"*"},

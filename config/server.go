@@ -43,6 +43,7 @@ type Server struct {
 	Public       Public        `yaml:"public"`
 	Federation   Federation    `yaml:"federation"`
 	OIDC         OIDC          `yaml:"oidc"`
+	VaultAPI     VaultAPI      `yaml:"vault_api"`
 	Log          Log           `yaml:"log"`
 }
 
@@ -256,6 +257,7 @@ func (c *Server) complete() {
 	def(&c.Backup.Key, c.Seal.Key)
 	c.OIDC.complete(&c.Public)
 	c.Public.complete(c.Advertise)
+	c.VaultAPI.complete(c.TrustDomain)
 	defDuration(&c.Federation.RefreshHint, identity.DefaultRefreshHint)
 	c.Log.complete()
 }
@@ -358,6 +360,7 @@ func (c *Server) Check() error {
 	}
 	c.Public.validate(&f)
 	c.OIDC.validate(&f)
+	c.VaultAPI.validate(&f)
 	f.ttl("federation.refresh_hint", c.Federation.RefreshHint, time.Second, 24*time.Hour)
 	if c.Federation.WebCAFile != "" {
 		f.absolute("federation.web_ca_file", c.Federation.WebCAFile)

@@ -31,7 +31,10 @@ type PublicConfig struct {
 	// MaxConns bounds the open connections; 0: 1024. Beyond it, the oldest is evicted. MaxPerAddress bounds those from
 	// one address (one /64 for IPv6); 0: 64.
 	MaxConns, MaxPerAddress int
-	Log                     *slog.Logger
+	// API, if set, serves the port instead of documents. It must authenticate its callers and bound the bodies that it
+	// reads. The port then asks for a client certificate, which it does not verify, and has room for a token.
+	API http.Handler
+	Log *slog.Logger
 }
 
 // Public serves documents by HTTPS to anybody. It asks for no client certificate, reads no request's body, and gives
@@ -82,6 +85,11 @@ func (p *Public) Run(ctx context.Context) error {
 		MaxHeaderBytes: publicHeader,
 		HTTP2:          &http.HTTP2Config{MaxConcurrentStreams: publicStreams},
 		ErrorLog:       log.New(debugLines{p.cfg.Log}, "", 0),
+	}
+	if p.cfg.API != nil {
+		s.Handler, s.MaxHeaderBytes = p.cfg.API, 2*identity.MaxTokenBytes
+		// A resumed session would stand for the client's certificate without proof of its key.
+		conf.ClientAuth, conf.SessionTicketsDisabled = tls.RequestClientCert, true
 	}
 	stop := context.AfterFunc(ctx, func() { s.Close() })
 	defer stop()

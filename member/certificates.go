@@ -24,6 +24,7 @@ func CertificateFiles(c *config.Server) (out []CertificateFile) {
 	if a := c.Public.TLS.ACME; a != nil {
 		add("public.tls.acme.ca_file", a.CAFile)
 	}
+	add("vault_api.cert_file", c.VaultAPI.CertFile)
 	add("federation.web_ca_file", c.Federation.WebCAFile)
 	if v := c.Seal.Vault; v != nil {
 		add("seal.vault.ca_file", v.CAFile)

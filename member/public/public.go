@@ -1,4 +1,5 @@
-// Package public serves the ports of a member that need no authentication: the bundle endpoint and OIDC discovery.
+// Package public serves the HTTPS ports of a member: the bundle endpoint and OIDC discovery, which need no
+// authentication, and the port for Vault's clients.
 package public
 
 import (
@@ -27,7 +28,9 @@ type Config struct {
 	Bundle func() *identity.Bundle
 	// SVID returns the bundle endpoint's certificate for the https_spiffe profile.
 	SVID func(*tls.ClientHelloInfo) (*tls.Certificate, error)
-	Log  *slog.Logger
+	// VaultAPI serves vault_api.listen. It is not called before Run either.
+	VaultAPI http.Handler
+	Log      *slog.Logger
 }
 
 // Ports are a member's public ports.
@@ -43,6 +46,9 @@ type Ports struct {
 func Listen(c Config) (*Ports, error) {
 	p := &Ports{c: c}
 	if err := p.listen(); err != nil {
+		return nil, errors.Join(err, p.Close())
+	}
+	if err := p.openVaultAPI(); err != nil {
 		return nil, errors.Join(err, p.Close())
 	}
 	return p, nil
@@ -67,12 +73,14 @@ func (p *Ports) listen() error {
 		if err != nil {
 			return err
 		}
-		if err := p.openPort("public.listen", c.Listen, certificate, protocols); err != nil {
+		port := federation.PublicConfig{Certificate: certificate, Protocols: protocols}
+		if err := p.openPort("public.listen", c.Listen, port); err != nil {
 			return err
 		}
 	}
 	if c.SPIFFEListen != "" {
-		if err := p.openPort("public.spiffe_listen", c.SPIFFEListen, p.c.SVID, nil); err != nil {
+		port := federation.PublicConfig{Certificate: p.c.SVID}
+		if err := p.openPort("public.spiffe_listen", c.SPIFFEListen, port); err != nil {
 			return err
 		}
 	}
@@ -99,17 +107,14 @@ func (p *Ports) listen() error {
 	return nil
 }
 
-func (p *Ports) openPort(
-	field, address string, certificate func(*tls.ClientHelloInfo) (*tls.Certificate, error), protocols []string,
-) error {
+func (p *Ports) openPort(field, address string, c federation.PublicConfig) error {
 	l, err := net.Listen("tcp", address)
 	if err != nil {
 		return fmt.Errorf("listening (%s: %s): %w: end what uses the port, or name another", field, address, err)
 	}
 	p.listeners = append(p.listeners, l)
-	port, err := federation.NewPublic(federation.PublicConfig{
-		TCP: l, Certificate: certificate, Protocols: protocols, Log: p.c.Log,
-	})
+	c.TCP, c.Log = l, p.c.Log
+	port, err := federation.NewPublic(c)
 	if err != nil {
 		return err
 	}
@@ -148,17 +153,8 @@ func (p *Ports) webCertificate() (func(*tls.ClientHelloInfo) (*tls.Certificate, 
 	t := p.c.Server.Public.TLS
 	switch {
 	case t.CertFile != "":
-		files := &certFiles{cert: t.CertFile, key: t.KeyFile}
-		if _, err := files.load(time.Now()); err != nil {
-			return nil, nil, fmt.Errorf("%w: public.tls: %w", identity.ErrInvalid, err)
-		}
-		return func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
-			c, err := files.load(time.Now())
-			if err != nil {
-				p.c.Log.Error("cannot use the changed public.tls: going on with the certificate before", "error", err)
-			}
-			return c, nil
-		}, nil, nil
+		certificate, err := p.fromFiles("public.tls", t.CertFile, t.KeyFile)
+		return certificate, nil, err
 	case t.ACME != nil:
 		a, err := p.openACME()
 		if err != nil {
@@ -167,6 +163,35 @@ func (p *Ports) webCertificate() (func(*tls.ClientHelloInfo) (*tls.Certificate, 
 		return a.Certificate, a.Protocols(), nil
 	}
 	return p.c.SVID, nil, nil
+}
+
+// fromFiles returns a certificate that follows its files.
+func (p *Ports) fromFiles(field, cert, key string) (func(*tls.ClientHelloInfo) (*tls.Certificate, error), error) {
+	files := &certFiles{cert: cert, key: key}
+	if _, err := files.load(time.Now()); err != nil {
+		return nil, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, field, err)
+	}
+	return func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+		c, err := files.load(time.Now())
+		if err != nil {
+			p.c.Log.Error("cannot use the changed "+field+": going on with the certificate before", "error", err)
+		}
+		return c, nil
+	}, nil
+}
+
+// openVaultAPI binds the port for Vault's clients, if there is one.
+func (p *Ports) openVaultAPI() error {
+	c := p.c.Server.VaultAPI
+	if c.Listen == "" {
+		return nil
+	}
+	certificate, err := p.fromFiles("vault_api", c.CertFile, c.KeyFile)
+	if err != nil {
+		return err
+	}
+	port := federation.PublicConfig{Certificate: certificate, API: p.c.VaultAPI}
+	return p.openPort("vault_api.listen", c.Listen, port)
 }
 
 func (p *Ports) openACME() (*federation.ACME, error) {

@@ -1,0 +1,45 @@
+package config
+
+import (
+	"strings"
+	"time"
+)
+
+// VaultAPI is the HTTPS port on which clients of Vault and OpenBao read secrets.
+type VaultAPI struct {
+	Listen   string `yaml:"listen"`    // host:port for clients of Vault and OpenBao, such as :8200; empty: none
+	CertFile string `yaml:"cert_file"` // PEM, leaf first, for the name that clients dial; read again when it changes
+	KeyFile  string `yaml:"key_file"`  // PEM
+	// the one audience that JWT-SVIDs must have here, the same on every member; default vault.TRUST_DOMAIN
+	Audience string `yaml:"audience"`
+	// the longest life of a token that a login returns, 5s to 24h; default 15m. Tokens cannot be revoked
+	TokenTTL time.Duration `yaml:"token_ttl"`
+}
+
+func (v *VaultAPI) complete(trustDomain string) {
+	if v.Listen != "" {
+		def(&v.Audience, "vault."+trustDomain)
+		defDuration(&v.TokenTTL, 15*time.Minute)
+	}
+}
+
+func (v *VaultAPI) validate(f *faults) {
+	if v.Listen == "" {
+		if *v != (VaultAPI{}) {
+			f.add("vault_api without vault_api.listen")
+		}
+		return
+	}
+	f.listenAddress("vault_api.listen", v.Listen)
+	if v.CertFile == "" || v.KeyFile == "" {
+		f.add("vault_api.listen needs vault_api.cert_file and vault_api.key_file: " +
+			"Vault's clients verify a host name, which an SVID does not have")
+	} else {
+		f.absolute("vault_api.cert_file", v.CertFile)
+		f.absolute("vault_api.key_file", v.KeyFile)
+	}
+	if len(v.Audience) > 255 || strings.ContainsFunc(v.Audience, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		f.add("vault_api.audience %q: want at most 255 printable ASCII characters without spaces", v.Audience)
+	}
+	f.ttl("vault_api.token_ttl", v.TokenTTL, 5*time.Second, 24*time.Hour)
+}

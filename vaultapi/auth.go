@@ -1,0 +1,224 @@
+package vaultapi
+
+import (
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+)
+
+// tokenPrefix tells the tokens of logins from JWT-SVIDs, and names their format.
+const tokenPrefix = "csv1."
+
+// credential is what a client has proved. A token is a sealed credential, so no member has to remember it.
+type credential struct {
+	Method    string `json:"method"` // cert, jwt or kubernetes
+	ID        string `json:"id"`     // of a pod: its first identity at the login, which grants nothing
+	Serial    string `json:"serial,omitempty"`
+	Authority string `json:"authority,omitempty"` // the ID of the one that signed the SVID
+	// PodToken is verified again at every request, so that a token ends with its pod's identity.
+	PodToken string `json:"pod_token,omitempty"`
+	From     int64  `json:"from,omitempty"` // in Unix seconds
+	Until    int64  `json:"until"`
+}
+
+func (h *Handler) tokenAD() []byte {
+	return identity.SealedAD(h.cfg.TrustDomain, "vault-token", "1", "credential")
+}
+
+// bearer returns the request's token, if it has one.
+func (r *request) bearer() string {
+	if token := r.Header.Get("X-Vault-Token"); token != "" {
+		return token
+	}
+	if scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); strings.EqualFold(scheme, "Bearer") {
+		return strings.TrimSpace(token)
+	}
+	return ""
+}
+
+// authenticate establishes the caller. A token that is refused is not made up for by a certificate, which may be that
+// of a proxy.
+func (h *Handler) authenticate(r *request) error {
+	var c credential
+	var err error
+	switch token := r.bearer(); {
+	case token == "":
+		c, err = h.fromCertificate(r)
+	case strings.HasPrefix(token, tokenPrefix):
+		c, err = h.openToken(token)
+	default:
+		c, err = h.fromJWT(r, token)
+	}
+	if err == nil {
+		err = h.admit(r, c)
+	}
+	if err != nil {
+		h.cfg.Service.Note(r.caller, nil, err)
+	}
+	return err
+}
+
+// admit makes the credential the request's, if it still counts.
+func (h *Handler) admit(r *request, c credential) error {
+	now := h.cfg.Now()
+	if now.Unix() >= c.Until || now.Unix() < c.From {
+		return fmt.Errorf("%w: the credential of %s has expired, or is not valid yet",
+			identity.ErrUnauthenticated, c.ID)
+	}
+	if c.PodToken == "" {
+		if !slices.ContainsFunc(h.cfg.Authorities(),
+			func(a identity.Authority) bool { return a.ID == c.Authority && trusted(a) }) {
+			return fmt.Errorf("%w: the SVID of %s is under authority %s, which is tainted or revoked",
+				identity.ErrUnauthenticated, c.ID, c.Authority)
+		}
+		id, err := spiffeid.FromString(c.ID)
+		if err != nil {
+			return fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
+		}
+		r.caller.ID, r.caller.Serial = id, c.Serial
+	}
+	r.shown, r.caller.PodToken, r.caller.Until = c, c.PodToken, time.Unix(c.Until, 0)
+	return h.limits.callers.take(c.ID, now)
+}
+
+func (h *Handler) openToken(token string) (c credential, err error) {
+	errToken := fmt.Errorf("%w: the token is not of this cluster, or its data key was dropped",
+		identity.ErrUnauthenticated)
+	sealed, err := base64.RawURLEncoding.Strict().DecodeString(strings.TrimPrefix(token, tokenPrefix))
+	if err != nil {
+		return c, errToken
+	}
+	plain, err := h.cfg.Open(sealed, h.tokenAD())
+	defer clear(plain)
+	if err != nil || json.Unmarshal(plain, &c) != nil {
+		return credential{}, errToken
+	}
+	return c, nil
+}
+
+func (h *Handler) sealToken(c credential) (string, error) {
+	if !h.limits.tokens.AllowN(h.cfg.Now(), 1) {
+		return "", errRate
+	}
+	plain, err := json.Marshal(c)
+	if err != nil {
+		return "", err
+	}
+	defer clear(plain)
+	sealed, err := h.cfg.Seal(plain, h.tokenAD())
+	if err != nil {
+		return "", fmt.Errorf("sealing a token: %w", err)
+	}
+	return tokenPrefix + base64.RawURLEncoding.EncodeToString(sealed), nil
+}
+
+// login exchanges an SVID or a pod's token for a token. It ignores the role, because policies name identities, and any
+// token in the header, which clients keep sending after its end.
+func (h *Handler) login(r *request) (*envelope, error) {
+	if err := r.only(http.MethodPost); err != nil {
+		return nil, err
+	}
+	if err := h.limits.countStranger(r.caller.Addr, h.cfg.Now()); err != nil {
+		return nil, err
+	}
+	var body struct {
+		JWT string `json:"jwt"`
+	}
+	if err := r.decode(&body); err != nil {
+		return nil, err
+	}
+	shown := strings.TrimSpace(body.JWT) // it often comes from a file
+	if shown == "" && r.path != "auth/cert/login" {
+		return nil, refusal{http.StatusBadRequest, "missing jwt"}
+	}
+	var c credential
+	var err error
+	switch r.path {
+	case "auth/cert/login":
+		c, err = h.fromCertificate(r)
+	case "auth/jwt/login":
+		c, err = h.fromJWT(r, shown)
+	default:
+		c, err = h.fromPod(r, shown)
+	}
+	if err == nil {
+		c.Until = min(c.Until, h.cfg.Now().Add(h.cfg.TokenTTL).Unix())
+		err = h.admit(r, c)
+	}
+	var token string
+	if err == nil {
+		token, err = h.sealToken(c)
+	}
+	if err != nil {
+		h.cfg.Service.Note(r.caller, nil, err)
+		return nil, err
+	}
+	id, _ := spiffeid.FromString(c.ID)
+	h.cfg.Service.Note(r.caller, []spiffeid.ID{id}, nil)
+	return h.granted(token, c), nil
+}
+
+func (h *Handler) fromPod(r *request, token string) (credential, error) {
+	pod := r.caller
+	pod.PodToken = token
+	ids, err := h.cfg.Service.Identify(r.Context(), pod)
+	switch {
+	case errors.Is(err, identity.ErrUnavailable), errors.Is(err, identity.ErrExhausted):
+		return credential{}, err
+	case err != nil: // a stranger must not learn why
+		return credential{}, fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
+	case len(ids) == 0:
+		return credential{}, fmt.Errorf("%w: the pod has no identity", identity.ErrDenied)
+	}
+	until := podTokenExpiry(token).Unix()
+	return credential{Method: "kubernetes", ID: ids[0].String(), PodToken: token, Until: until}, nil
+}
+
+// granted describes a token. It is called renewable, because some clients only log in again after a renewal has given
+// them too little time, as Vault's does at a token's maximum life.
+func (h *Handler) granted(token string, c credential) *envelope {
+	return &envelope{Auth: object{
+		"client_token": token, "accessor": "", "policies": []string{"default"}, "token_policies": []string{"default"},
+		"metadata": object{"spiffe_id": c.ID}, "lease_duration": h.secondsUntil(time.Unix(c.Until, 0)),
+		"renewable": true, "entity_id": "", "token_type": "service", "orphan": true, "num_uses": 0,
+	}}
+}
+
+// token serves the calls of a token about itself.
+func (h *Handler) token(r *request, call string) (*envelope, error) {
+	c := r.shown
+	if c.PodToken != "" {
+		if _, err := h.cfg.Service.Identify(r.Context(), r.caller); err != nil {
+			return nil, err
+		}
+	}
+	switch call {
+	case "lookup-self":
+		if r.verb == http.MethodPost { // Vault takes both
+			r.verb = http.MethodGet
+		}
+		ttl := h.secondsUntil(r.caller.Until)
+		return &envelope{Data: object{
+			"id": r.bearer(), "accessor": "", "display_name": c.ID, "meta": object{"spiffe_id": c.ID},
+			"path": "auth/" + c.Method + "/login", "policies": []string{"default"}, "type": "service", "orphan": true,
+			"renewable": true, "ttl": ttl, "creation_ttl": ttl, "explicit_max_ttl": 0, "num_uses": 0, "entity_id": "",
+			"expire_time": r.caller.Until.UTC(),
+		}}, r.only(http.MethodGet)
+	case "renew-self": // its end is sealed into it, and clients go on with the token that they have
+		return h.granted(r.bearer(), c), r.only(http.MethodPost)
+	case "revoke-self": // clients call it when they close, and fail if it does
+		return &envelope{Warnings: []string{"nothing was revoked: members keep no record of tokens, and this one is " +
+			"valid until " + r.caller.Until.UTC().Format(time.RFC3339) + "; a policy that denies " + c.ID +
+			" stops it at once"}}, r.only(http.MethodPost)
+	}
+	return nil, identity.ErrDenied
+}

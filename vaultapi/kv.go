@@ -1,0 +1,159 @@
+package vaultapi
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+)
+
+// maxListed bounds the names that one LIST walks, because Vault's has no pages.
+const maxListed = 100_000
+
+// kv serves version 2 of the KV engine, for reading.
+func (h *Handler) kv(r *request, path string) (*envelope, error) {
+	kind, name, _ := strings.Cut(path, "/")
+	switch {
+	case r.verb != http.MethodGet && r.verb != "LIST":
+		return nil, refusal{http.StatusForbidden, "permission denied: this API only reads; use countersign secret put"}
+	case kind == "metadata" && r.verb == "LIST":
+		return h.list(r, name)
+	case kind != "data" && kind != "metadata":
+		return nil, refusal{http.StatusNotFound,
+			"invalid path for a versioned K/V secrets engine: use secret/data/NAME or secret/metadata/NAME"}
+	case r.verb == "LIST":
+		return nil, r.only(http.MethodGet)
+	case secret.Reserved(name): // a read of KV must not make a login
+		return nil, identity.ErrNotFound
+	case secret.CheckName(name) != nil:
+		// Clients probe for names of their own making, such as "application,profile", and go on only after a 404.
+		return nil, identity.ErrNotFound
+	case kind == "metadata":
+		return h.metadata(r, name)
+	}
+	var version uint64
+	if v := r.URL.Query().Get("version"); v != "" {
+		var err error
+		if version, err = strconv.ParseUint(v, 10, 64); err != nil {
+			return nil, refusal{http.StatusBadRequest, "version: want a whole number, or 0 for the newest"}
+		}
+	}
+	s, err := h.cfg.Service.Read(r.Context(), r.caller, name, version)
+	if err != nil {
+		return nil, err
+	}
+	defer clear(s.Value)
+	about := describe(s.Version)
+	about["version"], about["custom_metadata"] = s.Number, nil
+	return &envelope{Data: object{"data": dataOf(s.Value), "metadata": about}}, nil
+}
+
+// dataOf returns a copy of a value as the JSON object that Vault's clients expect.
+func dataOf(value []byte) any {
+	switch {
+	case !utf8.Valid(value):
+		return object{"value_base64": bytes.Clone(value)}
+	case bytes.HasPrefix(bytes.TrimLeft(value, " \t\r\n"), []byte("{")) && json.Valid(value):
+		return json.RawMessage(bytes.Clone(value))
+	}
+	return object{"value": string(value)}
+}
+
+// describe gives a version's expiry as its time of deletion, as Vault does with delete_version_after.
+func describe(v Version) object {
+	deletion := ""
+	if !v.Expires.IsZero() {
+		deletion = v.Expires.UTC().Format(time.RFC3339Nano)
+	}
+	return object{"created_time": v.Created.UTC(), "deletion_time": deletion, "destroyed": false}
+}
+
+func (h *Handler) metadata(r *request, name string) (*envelope, error) {
+	all, err := h.cfg.Service.Versions(r.Context(), r.caller, name)
+	if err != nil {
+		return nil, err
+	}
+	if len(all) == 0 {
+		return nil, identity.ErrNotFound
+	}
+	versions := object{}
+	for _, v := range all {
+		versions[strconv.FormatUint(v.Number, 10)] = describe(v)
+	}
+	oldest, newest := all[0], all[len(all)-1]
+	return &envelope{Data: object{
+		"versions": versions, "current_version": newest.Number, "oldest_version": oldest.Number,
+		"created_time": oldest.Created.UTC(), "updated_time": newest.Created.UTC(), "max_versions": secret.MaxVersions,
+		"cas_required": false, "delete_version_after": "0s", "custom_metadata": nil,
+	}}, nil
+}
+
+// list returns the secrets and the folders in a folder. A folder's name ends in a slash.
+func (h *Handler) list(r *request, folder string) (*envelope, error) {
+	if folder = strings.TrimSuffix(folder, "/"); folder != "" {
+		folder += "/"
+	}
+	var keys []string
+	for after, walked := "", 0; ; {
+		names, next, err := h.cfg.Service.List(r.Context(), r.caller, folder, after)
+		if err != nil {
+			return nil, err
+		}
+		for _, name := range names {
+			key, ok := strings.CutPrefix(name, folder)
+			if !ok || secret.Reserved(name) {
+				continue
+			}
+			if i := strings.IndexByte(key, '/'); i >= 0 {
+				key = key[:i+1]
+			}
+			if len(keys) == 0 || keys[len(keys)-1] != key {
+				keys = append(keys, key)
+			}
+		}
+		if after = next; next == "" {
+			break
+		}
+		if walked += max(1, len(names)); walked > maxListed || r.Context().Err() != nil {
+			return nil, refusal{http.StatusBadRequest, "the folder has too many secrets: list one below it"}
+		}
+	}
+	if len(keys) == 0 {
+		return nil, identity.ErrNotFound
+	}
+	slices.Sort(keys)
+	return &envelope{Data: object{"keys": keys}}, nil
+}
+
+// database makes a login. Its lease cannot be renewed, so clients ask for another before it ends.
+func (h *Handler) database(r *request, path string) (*envelope, error) {
+	name, ok := strings.CutPrefix(path, "creds/")
+	if !ok {
+		return nil, identity.ErrDenied
+	}
+	if err := r.only(http.MethodGet); err != nil {
+		return nil, err
+	}
+	s, err := h.cfg.Service.Read(r.Context(), r.caller, secret.DatabasePrefix+name, 0)
+	if errors.Is(err, identity.ErrNotFound) {
+		return nil, refusal{http.StatusBadRequest, "unknown role: countersign database list shows the databases"}
+	} else if err != nil {
+		return nil, err
+	}
+	defer clear(s.Value)
+	if s.Expires.IsZero() {
+		return nil, fmt.Errorf("the login of database %q has no end", name)
+	}
+	return &envelope{
+		LeaseID: "database/creds/" + name + "/" + s.ID, LeaseDuration: h.secondsUntil(s.Expires), Data: dataOf(s.Value),
+	}, nil
+}

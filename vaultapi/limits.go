@@ -1,0 +1,92 @@
+package vaultapi
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"countersign.io/countersign/identity"
+)
+
+const (
+	// Logins and credentials that this member has not verified yet, per second and address (one /64 for IPv6).
+	strangerRate, strangerBurst = 20, 100
+	// Requests per second of one identity, or of one pod. Each may cost an audit record.
+	callerRate, callerBurst = 1000, 2000
+	// Tokens per second. Each uses one of the 2^32 nonces that a data key is good for.
+	tokenRate, tokenBurst = 100, 2000
+	// maxVerifications is how many SVIDs are verified at once, so that strangers leave processors for issuing.
+	maxVerifications = 2
+	verificationWait = 2 * time.Second
+	// maxRemembered bounds each table of this package.
+	maxRemembered = 16 << 10
+)
+
+var errRate = fmt.Errorf("%w: too many requests", identity.ErrExhausted)
+
+type limits struct {
+	strangers buckets[netip.Addr]
+	callers   buckets[string]
+	tokens    *rate.Limiter
+	logged    *rate.Limiter
+	slots     chan struct{}
+}
+
+func newLimits() *limits {
+	return &limits{
+		strangers: buckets[netip.Addr]{rate: strangerRate, burst: strangerBurst},
+		callers:   buckets[string]{rate: callerRate, burst: callerBurst},
+		tokens:    rate.NewLimiter(tokenRate, tokenBurst), logged: rate.NewLimiter(1, 10),
+		slots: make(chan struct{}, maxVerifications),
+	}
+}
+
+func (l *limits) countStranger(from netip.Addr, now time.Time) error {
+	if from.Is6() {
+		block, _ := from.Prefix(64)
+		from = block.Addr()
+	}
+	return l.strangers.take(from, now)
+}
+
+func (l *limits) waitForSlot(ctx context.Context) (release func(), err error) {
+	ctx, cancel := context.WithTimeout(ctx, verificationWait)
+	defer cancel()
+	select {
+	case l.slots <- struct{}{}:
+		return func() { <-l.slots }, nil
+	case <-ctx.Done():
+		return nil, errRate
+	}
+}
+
+// buckets limits the rate of each key.
+type buckets[K comparable] struct {
+	rate  rate.Limit
+	burst int
+
+	mu sync.Mutex
+	of map[K]*rate.Limiter
+}
+
+func (b *buckets[K]) take(key K, now time.Time) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	l := b.of[key]
+	if l == nil {
+		// Whoever can fill the table has so many keys that a limit for each does not hold them back.
+		if b.of == nil || len(b.of) >= maxRemembered {
+			b.of = map[K]*rate.Limiter{}
+		}
+		l = rate.NewLimiter(b.rate, b.burst)
+		b.of[key] = l
+	}
+	if !l.AllowN(now, 1) {
+		return errRate
+	}
+	return nil
+}

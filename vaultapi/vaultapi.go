@@ -1,0 +1,274 @@
+// Package vaultapi lets clients of Vault and OpenBao read secrets. It establishes who calls (auth.go, svid.go) and
+// translates paths and answers (kv.go, sys.go). It decides nothing about a secret and stores nothing.
+package vaultapi
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"net/netip"
+	"strings"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+)
+
+// MaxBody bounds a request's body, in bytes. The largest is a login with a pod's token.
+const MaxBody = 2 * identity.MaxTokenBytes
+
+// requestTime bounds the work for one request, and ends before the port gives up writing the answer.
+const requestTime = 15 * time.Second
+
+// Caller is a client with either a verified SVID or the token of a pod.
+type Caller struct {
+	ID       spiffeid.ID
+	Serial   string    // of the X.509-SVID, in hex
+	PodToken string    // the Service must verify it at every call
+	Until    time.Time // when the credential of this request ends; zero at a pod's login
+	Addr     netip.Addr
+	Request  string // the request's ID, which the client is told
+}
+
+// Version describes one value of a secret.
+type Version struct {
+	Number           uint64
+	Created, Expires time.Time // a zero Expires means never
+}
+
+// Secret is one value of a secret, or a database login.
+type Secret struct {
+	Version
+	ID    string // of a login: its lease
+	Value []byte
+}
+
+// Service holds the secrets and their policies. Every method must authorize the caller, must wrap a sentinel of package
+// identity in each refusal, and must keep values and tokens out of its errors.
+type Service interface {
+	// Read returns a version of a secret (0: the newest), or a new login for database/NAME. It must record the read
+	// first. The Handler clears the value.
+	Read(ctx context.Context, c Caller, name string, version uint64) (Secret, error)
+	// Versions describes the stored versions of a secret, oldest first.
+	Versions(ctx context.Context, c Caller, name string) ([]Version, error)
+	// List returns a sorted page of the names with this prefix. next is the following page's after, or empty.
+	List(ctx context.Context, c Caller, prefix, after string) (names []string, next string, err error)
+	// Identify returns the identities that a pod has now, or refuses it.
+	Identify(ctx context.Context, c Caller) ([]spiffeid.ID, error)
+	// Note records a login, or a credential that was refused. It must not block.
+	Note(c Caller, ids []spiffeid.ID, err error)
+}
+
+// Config is what a Handler needs. All fields are required.
+type Config struct {
+	TrustDomain spiffeid.TrustDomain
+	Audience    string        // that JWT-SVIDs must have
+	TokenTTL    time.Duration // the longest life of a token
+	Service     Service
+	Authorities func() []identity.Authority
+	// Seal and Open use a key that every member has.
+	Seal, Open func(text, ad []byte) ([]byte, error)
+	Ready      func() error // why this member cannot serve now
+	Now        func() time.Time
+	Log        *slog.Logger
+}
+
+// Handler serves Vault's HTTP API. Its port must request client certificates, and need not verify them.
+type Handler struct {
+	cfg      Config
+	limits   *limits
+	verified verified
+}
+
+// New checks the configuration.
+func New(cfg Config) (*Handler, error) {
+	if cfg.TrustDomain.IsZero() || cfg.Audience == "" || cfg.TokenTTL <= 0 || cfg.Service == nil ||
+		cfg.Authorities == nil || cfg.Seal == nil || cfg.Open == nil || cfg.Ready == nil || cfg.Now == nil ||
+		cfg.Log == nil {
+		return nil, fmt.Errorf("making the API for Vault's clients: %w: a field is not set", identity.ErrInvalid)
+	}
+	return &Handler{cfg: cfg, limits: newLimits()}, nil
+}
+
+// request is an HTTP request in Vault's terms.
+type request struct {
+	*http.Request
+	verb   string // GET, LIST, POST (also for PUT), or the method as it came
+	path   string // below /v1/
+	caller Caller
+	shown  credential // once it is authenticated
+}
+
+// envelope is the frame of most of Vault's answers.
+type envelope struct {
+	RequestID     string   `json:"request_id"`
+	LeaseID       string   `json:"lease_id"`
+	Renewable     bool     `json:"renewable"`
+	LeaseDuration int64    `json:"lease_duration"`
+	Data          any      `json:"data"`
+	WrapInfo      any      `json:"wrap_info"`
+	Warnings      []string `json:"warnings"`
+	Auth          any      `json:"auth"`
+}
+
+type object = map[string]any
+
+// refusal is an error with the status and the text that Vault would give.
+type refusal struct {
+	status int
+	text   string
+}
+
+func (r refusal) Error() string { return r.text }
+
+// ServeHTTP answers one request.
+func (h *Handler) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
+	ctx, cancel := context.WithTimeout(hr.Context(), requestTime)
+	defer cancel()
+	from, _ := netip.ParseAddrPort(hr.RemoteAddr)
+	r := &request{
+		Request: hr.WithContext(ctx), verb: hr.Method, caller: Caller{Addr: from.Addr().Unmap(), Request: rand.Text()},
+	}
+	if list := r.URL.Query().Get("list"); r.verb == http.MethodGet && (list == "true" || list == "1") {
+		r.verb = "LIST"
+	} else if r.verb == http.MethodPut {
+		r.verb = http.MethodPost
+	}
+	status := http.StatusOK
+	answer, err := h.route(r)
+	switch a := answer.(type) {
+	case *envelope:
+		if a != nil {
+			a.RequestID = r.caller.Request
+		}
+	case health:
+		status = a.status
+	}
+	if err != nil {
+		status, answer = h.report(r, err)
+	}
+	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Cache-Control", "no-store")
+	w.Header().Set("X-Content-Type-Options", "nosniff")
+	if status == http.StatusTooManyRequests {
+		w.Header().Set("Retry-After", "1")
+	}
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(answer) // only the connection can fail
+}
+
+func (h *Handler) route(r *request) (any, error) {
+	var ok bool
+	if r.path, ok = strings.CutPrefix(r.URL.Path, "/v1/"); !ok {
+		return nil, identity.ErrNotFound
+	}
+	// A client that asks for wrapping may pass the answer through hands that must not see a secret.
+	if len(r.Header.Values("X-Vault-Wrap-TTL")) > 0 && !noWrapping(r.Header.Values("X-Vault-Wrap-TTL")) {
+		return nil, refusal{http.StatusBadRequest, "response wrapping is not supported: ask without X-Vault-Wrap-TTL"}
+	}
+	if ns := strings.Trim(r.Header.Get("X-Vault-Namespace"), "/"); ns != "" && ns != "root" {
+		return nil, refusal{http.StatusNotFound, "namespace not found: there are no namespaces here"}
+	}
+	switch r.path {
+	case "sys/health":
+		return h.health(r)
+	case "sys/seal-status":
+		return h.sealStatus(r)
+	}
+	// A member that is behind may not know that an authority was revoked.
+	if err := h.cfg.Ready(); err != nil {
+		return nil, refusal{http.StatusServiceUnavailable, "this member cannot serve now: try again, or another member"}
+	}
+	switch r.path {
+	case "auth/cert/login", "auth/jwt/login", "auth/kubernetes/login":
+		return h.login(r)
+	}
+	if err := h.authenticate(r); err != nil {
+		return nil, err
+	}
+	first, rest, _ := strings.Cut(r.path, "/")
+	switch first {
+	case "secret":
+		return h.kv(r, rest)
+	case "database":
+		return h.database(r, rest)
+	case "sys":
+		return h.sys(r, rest)
+	case "auth":
+		if call, ok := strings.CutPrefix(rest, "token/"); ok {
+			return h.token(r, call)
+		}
+	}
+	return nil, refusal{http.StatusNotFound, "no handler for route: the mounts here are secret/ and database/"}
+}
+
+// noWrapping reports whether the header's values all say "none", as some clients' do by default.
+func noWrapping(values []string) bool {
+	for _, v := range values {
+		if v != "" && v != "0" {
+			return false
+		}
+	}
+	return true
+}
+
+// only refuses any other verb.
+func (r *request) only(verb string) error {
+	if r.verb != verb {
+		return refusal{http.StatusMethodNotAllowed, "unsupported operation"}
+	}
+	return nil
+}
+
+// decode reads the request's body, which may be empty.
+func (r *request) decode(into any) error {
+	body, err := io.ReadAll(io.LimitReader(r.Body, MaxBody+1))
+	defer clear(body)
+	if _, tooLong := errors.AsType[*http.MaxBytesError](err); tooLong || len(body) > MaxBody {
+		return refusal{http.StatusRequestEntityTooLarge, fmt.Sprintf("the body has more than %d bytes", MaxBody)}
+	}
+	if err != nil || len(body) > 0 && json.Unmarshal(body, into) != nil { // the parser's error may quote a token
+		return refusal{http.StatusBadRequest, "failed to parse JSON input"}
+	}
+	return nil
+}
+
+// report turns an error into Vault's status and body. Clients compare the text "permission denied", and take a 404
+// without errors for a secret that does not exist.
+func (h *Handler) report(r *request, err error) (int, object) {
+	status, texts := http.StatusInternalServerError, []string{"internal error"}
+	level := slog.LevelDebug
+	own, isOwn := errors.AsType[refusal](err)
+	switch {
+	case isOwn:
+		status, texts[0] = own.status, own.text
+	case errors.Is(err, identity.ErrUnavailable), r.Context().Err() != nil:
+		status, texts[0] = http.StatusServiceUnavailable, "this member cannot serve now: try again, or another member"
+	case errors.Is(err, identity.ErrExhausted):
+		status, texts[0] = http.StatusTooManyRequests, "rate limit quota exceeded"
+	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrDenied):
+		status, texts[0] = http.StatusForbidden, "permission denied"
+	case errors.Is(err, identity.ErrNotFound):
+		status, texts = http.StatusNotFound, []string{}
+	case errors.Is(err, identity.ErrInvalid), errors.Is(err, identity.ErrPrecondition):
+		status, texts[0] = http.StatusBadRequest, identity.Printable(err.Error())
+	}
+	if !isOwn && status >= http.StatusInternalServerError && h.limits.logged.AllowN(h.cfg.Now(), 1) {
+		level = slog.LevelWarn
+	}
+	// The path stays out of the log: some of Vault's paths hold a token.
+	h.cfg.Log.Log(r.Context(), level, "request of a Vault client refused",
+		"request", r.caller.Request, "from", r.caller.Addr, "status", status, "error", err)
+	return status, object{"errors": texts}
+}
+
+// secondsUntil rounds down, but never to 0, which Vault's clients take for "for ever".
+func (h *Handler) secondsUntil(t time.Time) int64 {
+	return max(1, int64(t.Sub(h.cfg.Now())/time.Second))
+}
