@@ -39,6 +39,7 @@ var house = map[string][]string{
 	"api":               {"identity"},
 	"store":             {"identity", "secret", "raft", "internal/durable", "internal/retry"},
 	"intention":         {"identity"},
+	"dbcreds":           {},
 	"secret":            {"identity"},
 	"proxy":             {"identity", "intention", "mesh"},
 	"mesh":              {"identity"},
@@ -57,6 +58,7 @@ var house = map[string][]string{
 	// see also serverLayers
 	"server": {
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
+		"dbcreds",
 	},
 	"server/rpc":        {"identity", "api", "audit"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
@@ -93,6 +95,8 @@ var serverLayers = [][]string{
 		"admission", "authority", "directory", "export", "home", "issuance", "membership", "operator", "partners",
 		"push", "rules",
 	},
+	{"secrets"},
+	{"databases", "transit"},
 	{"server"},
 }
 
@@ -100,7 +104,7 @@ var serverLayers = [][]string{
 // memory.
 var agentMustNotLink = []string{
 	"member", "raft", "raft/disk", "store", "ca", "seal", "server", "server/rpc", "audit", "backup", "federation",
-	"controller", "deploy", "internal/vault", "internal/hsm",
+	"controller", "deploy", "internal/vault", "internal/hsm", "dbcreds",
 }
 
 type source struct {

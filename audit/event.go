@@ -27,6 +27,10 @@ const (
 	JoinMember      Action = "member.join"
 	GiveKeyring     Action = "member.keyring" // the seal's data keys, to a member
 	ReportUses      Action = "member.report"
+	ReadSecret      Action = "secret.read" // a version or a database login is delivered
+	WriteSecret     Action = "secret.write"
+	ListSecrets     Action = "secret.list"
+	UseTransit      Action = "secret.transit"
 	Call            Action = "call" // a call of a method that has no access rule
 )
 
@@ -38,6 +42,7 @@ const (
 	RotationChange  Action = "rotation.change"
 	MemberChange    Action = "member.change"
 	SealChange      Action = "seal.change"
+	LoginEnd        Action = "database.end" // the leader dropped a login
 
 	FederationTake   Action = "federation.take"   // a fetched bundle, before it is stored
 	FederationChange Action = "federation.change" // a relationship, or its bundle, as every member sees it
@@ -69,7 +74,7 @@ const (
 
 // Who identifies the caller. An empty field is unknown.
 type Who struct {
-	// guest, workload, agent, member, operator (on the socket), admin (by an SVID); self: the member
+	// guest, workload, agent, member, operator (on the socket), admin (by an SVID), resource; self: the member
 	Kind    string `json:"kind,omitempty"`
 	ID      string `json:"id,omitempty"`     // SPIFFE ID
 	Serial  string `json:"serial,omitempty"` // of the caller's certificate, in hex

@@ -211,25 +211,31 @@ func sorted(all []Policy) []Policy {
 // Decide says whether a caller with these SPIFFE IDs has a capability on a name, or on a prefix. A denial for any of
 // the IDs wins, else any allowance, else the answer is no. Among equals the narrowest prefix is named. An invalid name
 // is denied. The cost depends on the segments of the name and the IDs, and not on the number of policies.
+//
+// Under a guard only guarded allowances count, because an operator can take the identities that the others name.
 func (x *Policies) Decide(ids []string, name string, c Capability) (d Decision) {
 	if name != Root && faultOf(strings.TrimSuffix(name, "/")) != "" {
 		return d
 	}
 	var patterns [][]identity.Pattern
-	for _, prefix := range prefixesOf(make([]string, 0, 8), name) {
+	prefixes := prefixesOf(make([]string, 0, 8), name)
+	d.Guarded = slices.ContainsFunc(prefixes, func(prefix string) bool {
+		at := x.byPrefix[prefix]
+		return at != nil && at.guarded > 0 && (prefix != Root || !Reserved(name))
+	})
+	for _, prefix := range prefixes {
 		at := x.byPrefix[prefix]
 		if at == nil {
 			continue
 		}
 		grants := prefix != Root || !Reserved(name)
-		d.Guarded = d.Guarded || grants && at.guarded > 0
 		for i, id := range ids {
 			if i == len(patterns) {
 				patterns = append(patterns, identity.PatternsOf(id))
 			}
 			for _, pattern := range slices.Backward(patterns[i]) {
 				p := at.byID[pattern]
-				if p == nil || !slices.Contains(p.Can, c) {
+				if p == nil || !slices.Contains(p.Can, c) || d.Guarded && !p.Guarded && !p.Deny {
 					continue
 				}
 				if p.Deny && (d.Policy == nil || d.Allowed) || grants && d.Policy == nil {

@@ -30,6 +30,7 @@ import (
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/rules"
+	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -117,6 +118,7 @@ type State interface {
 	partners.State
 	push.State
 	rules.State
+	secrets.State
 	usage.State
 	// Watch calls f with a Reset at once, and then with every change, in order, once reads show it. It returns when ctx
 	// ends.

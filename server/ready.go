@@ -98,6 +98,7 @@ func (s *Server) watchReady(ctx context.Context) error {
 		}
 		if err != nil { // every time, because streams may have opened since the last check
 			s.push.EndAll(err, false)
+			s.secrets.EndAll(err, false)
 		}
 		s.directory.SetReady(err == nil)
 		was = err

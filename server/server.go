@@ -35,6 +35,7 @@ import (
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/rules"
+	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -54,6 +55,7 @@ type Server struct {
 	operator   *operator.Service
 	export     *export.Service
 	rules      *rules.Service
+	secrets    *secrets.Service
 	home       *home.Service
 	membership *membership.Service
 	census     *census.Service
@@ -126,7 +128,9 @@ func (s *Server) Run(ctx context.Context) error {
 func (s *Server) stop() {
 	s.export.Stop()
 	s.health.Shutdown()
-	s.push.EndAll(fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable), true)
+	stopping := fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
+	s.push.EndAll(stopping, true)
+	s.secrets.EndAll(stopping, true)
 	s.authority.Stop()
 	s.rpc.Stop()
 }
@@ -182,6 +186,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	s.partners.WakeRefresher(changes)
 	s.push.Apply(changes)
 	s.directory.Apply(changes)
+	s.secrets.Apply(changes)
 	s.auditChanges(changes)
 	s.partners.AuditChanges(changes)
 }

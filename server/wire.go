@@ -13,8 +13,10 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
@@ -31,6 +33,7 @@ import (
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/rules"
+	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -91,6 +94,11 @@ func (s *Server) makeServices() (err error) {
 	s.rules = rules.New(rules.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CurrentMember: s.access.CurrentMember,
 		Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
+	})
+	s.secrets = secrets.New(secrets.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
+		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog,
+		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
 	})
 	s.export = export.New(export.Config{Self: c.Self, Audit: c.Audit, Backup: c.Backup})
 	s.home, err = home.New(home.Config{
@@ -154,6 +162,7 @@ type (
 	partnerCalls       = partners.Service
 	pushCalls          = push.Service
 	ruleCalls          = rules.Service
+	secretCalls        = secrets.Service
 	membershipPreviews = membership.Previews
 	operatorPreviews   = operator.Previews
 )
@@ -197,6 +206,12 @@ type (
 		memberv1.UnsafeRulesServer
 		*ruleCalls
 	}
+	secretAPIs struct {
+		adminv1.UnsafeSecretsServer
+		memberv1.UnsafeSecretReadsServer
+		secretv1.UnsafeBrokerServer
+		*secretCalls
+	}
 	meshAPIs struct {
 		adminv1.UnsafeMeshServer
 		meshv1.UnsafeDirectoryServer
@@ -220,6 +235,8 @@ func (s *Server) registerServices() {
 		memberv1.RegisterMemberServer(g, peer)
 		memberv1.RegisterRefreshingServer(g, peer)
 		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
+		memberv1.RegisterSecretReadsServer(g, secretAPIs{secretCalls: s.secrets})
+		secretv1.RegisterBrokerServer(g, secretAPIs{secretCalls: s.secrets})
 		meshv1.RegisterDirectoryServer(g, meshAPIs{directoryCalls: s.directory})
 		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
@@ -238,6 +255,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterPreviewServer(g, preview)
 		adminv1.RegisterTimekeepingServer(g, admin)
 		adminv1.RegisterIntentionsServer(g, rulesAPIs{ruleCalls: s.rules})
+		adminv1.RegisterSecretsServer(g, secretAPIs{secretCalls: s.secrets})
 		adminv1.RegisterMeshServer(g, meshAPIs{directoryCalls: s.directory})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)
@@ -268,6 +286,7 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "name-constraint", Run: s.authority.ExamineConstraint},
 		{Name: "powers", Run: s.access.ExaminePowers},
 		{Name: "intentions", Run: s.rules.Examine},
+		{Name: "secrets", Run: s.secrets.Examine},
 		{Name: "kube-clusters", Run: s.operator.ExamineKubeClusters},
 		{Name: "kube-home", Run: s.home.Examine},
 		{Name: "mesh", Run: s.directory.Examine},

@@ -4,6 +4,7 @@ package access
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -35,6 +36,7 @@ type State interface {
 	kubeStore
 	agentReader
 	clusterReader
+	guardReader
 }
 
 type entryReader interface {
@@ -78,6 +80,7 @@ type clusterReader interface {
 type Service struct {
 	cfg     Config
 	evicted evictions
+	guarded atomic.Pointer[guardedIDs]
 }
 
 // New checks the configured admins.

@@ -114,6 +114,9 @@ func (s *Service) RoleFor(req any) (need identity.AdminRole, why string) {
 			return identity.AdminSecurity, r.SpiffeId + " is the ID of an admin, or of a cluster below"
 		}
 	}
+	if why := s.secretRole(req); why != "" {
+		return identity.AdminSecurity, why
+	}
 	return "", ""
 }
 
@@ -155,7 +158,7 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 				identity.ErrDenied, id, why)
 		}
 	}
-	return nil
+	return s.checkGuardedGrant(e, id.String())
 }
 
 // predatesLevel3 reports whether a workload's kube cluster keys or agent were recorded before level 3. An x509pop agent
@@ -178,9 +181,12 @@ func (s *Service) predatesLevel3(sel []identity.Selector) bool {
 	return ok && !k.Later
 }
 
-// CheckAdminSelectors refuses an entry for a configured admin's ID if its selectors are too loose. old is the replaced
-// entry, or nil.
+// CheckAdminSelectors refuses an entry for a configured admin's ID, or for a guarded one, if its selectors are too
+// loose. old is the replaced entry, or nil.
 func (s *Service) CheckAdminSelectors(old, e *identity.Entry) error {
+	if err := s.checkGuardedEntry(e); err != nil {
+		return err
+	}
 	id, err := spiffeid.FromString(e.SPIFFEID)
 	if err != nil || s.cfg.AdminRoles[id] == "" || old != nil && !e.Extends(old) {
 		return nil

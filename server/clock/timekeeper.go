@@ -88,6 +88,15 @@ func newTimekeeper(c Source, now func() time.Time) *timekeeper {
 // Steady returns a time that setting the clock does not affect, for waits within this process.
 func (k *timekeeper) Steady() time.Time { return k.begun.Add(k.uptime() - k.started) }
 
+// Latest returns the time, or the time that this member has seen pass if its clock was set back. What expired by it
+// stays expired. It asks nobody.
+func (k *timekeeper) Latest() time.Time {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	now, _ := k.checkDrift()
+	return now.Add(max(-k.off, 0))
+}
+
 // StartedAt returns this member's start time by its current clock, which may have been far off at the start.
 func (k *timekeeper) StartedAt() time.Time { return k.now().Add(k.started - k.uptime()) }
 

@@ -53,6 +53,31 @@ func (s *Service) Entitled(sel []identity.Selector, now time.Time) (grants []gra
 	return grants, unusable, nil
 }
 
+// Identities returns the IDs that the workload would get X.509-SVIDs for, for package secrets. until is when the first
+// of their entries expires, or zero.
+func (s *Service) Identities(sel []identity.Selector, now time.Time) (ids []string, until time.Time, err error) {
+	grants, _, err := s.Entitled(sel, now)
+	if err != nil {
+		return nil, until, err
+	}
+	if grants, err = s.certifiable(grants); len(grants) == 0 {
+		return nil, until, err
+	}
+	ids, until = idsOf(grants)
+	return ids, until, nil
+}
+
+// idsOf also returns when the first of the entries expires, or zero.
+func idsOf(grants []grant) (ids []string, until time.Time) {
+	for _, g := range grants {
+		ids = append(ids, g.ID.String())
+		if at := g.entry.ExpiresAt; !at.IsZero() && (until.IsZero() || at.Before(until)) {
+			until = at
+		}
+	}
+	return ids, until
+}
+
 // processesOnly reports whether an entry is for host processes: it has a selector that an agent asserts, and none that
 // a pod proves. A pod must not match it. Its image determines its user IDs and paths, so any image could pose as a host
 // daemon.

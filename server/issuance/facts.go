@@ -50,12 +50,7 @@ func (s *Service) Matching(sel []identity.Selector) (entries []*identity.Entry, 
 // entries expires, or zero.
 func (s *Service) ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool) {
 	grants, decided := s.knownGrants(sel)
-	for _, g := range grants {
-		ids = append(ids, g.ID.String())
-		if at := g.entry.ExpiresAt; !at.IsZero() && (until.IsZero() || at.Before(until)) {
-			until = at
-		}
-	}
+	ids, until = idsOf(grants)
 	slices.Sort(ids)
 	return slices.Compact(ids), until, decided
 }

@@ -168,7 +168,7 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 		return fail(err)
 	}
 	// agents need not know labels
-	w.res.Selectors, w.workload = api.SelectorsToWire(identity.WithoutFacts(sel)), workloadOf(sel)
+	w.res.Selectors, w.workload = api.SelectorsToWire(identity.WithoutFacts(sel)), WorkloadOf(sel)
 	now := s.cfg.Now()
 	grants, unusable, err := s.Entitled(sel, now)
 	if err != nil {
@@ -294,7 +294,7 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 	}
 	prepared := make([]*ca.PreparedJWT, len(grants))
 	events := make([]audit.Event, len(grants))
-	workload := workloadOf(sel)
+	workload := WorkloadOf(sel)
 	for i, g := range grants {
 		if prepared[i], err = s.cfg.CA.PrepareJWT(g.ID, req.Audience,
 			clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
@@ -362,8 +362,8 @@ func checkAudience(aud []string) error {
 	return nil
 }
 
-// workloadOf returns the selectors that identify the pod or process in an audit record.
-func workloadOf(sel []identity.Selector) []string {
+// WorkloadOf returns the selectors that identify the pod or process in an audit record.
+func WorkloadOf(sel []identity.Selector) []string {
 	var out []string
 	for _, x := range sel {
 		switch x.Name() {

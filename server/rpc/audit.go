@@ -68,8 +68,8 @@ func (s *Server) Event(ctx context.Context, action audit.Action, outcome audit.O
 
 // beginAudit gives the call its ID.
 func (s *Server) beginAudit(ctx context.Context, who Caller, method string) (context.Context, *callRecord) {
-	row, ok := calls[method]
-	if !ok {
+	row := RowOf(method)
+	if row.By == 0 {
 		row = Row{Action: audit.Call, Mode: AuditByHandler} // it admits nobody, and the refusal is recorded
 	}
 	a := &callRecord{row: row, request: s.nextRequest(), who: s.auditWho(ctx, who)}
@@ -111,8 +111,8 @@ func (s *Server) auditWho(ctx context.Context, c Caller) audit.Who {
 	return w
 }
 
-// outcomeOf classifies the error of a call. ok is false if the caller merely went away, which needs no record.
-func outcomeOf(err error) (o audit.Outcome, kind string, ok bool) {
+// OutcomeOf classifies the error of a call. ok is false if the caller merely went away, which needs no record.
+func OutcomeOf(err error) (o audit.Outcome, kind string, ok bool) {
 	code := api.Code(err)
 	switch code {
 	case codes.Canceled:
@@ -163,7 +163,7 @@ func (s *Server) recordOutcome(ctx context.Context, a *callRecord, resp any, err
 			return nil // the handler recorded it
 		}
 		kind, ok := "", false
-		if e.Outcome, kind, ok = outcomeOf(err); !ok && !a.tried {
+		if e.Outcome, kind, ok = OutcomeOf(err); !ok && !a.tried {
 			return nil
 		}
 		if !ok {
@@ -206,7 +206,7 @@ func (s *Server) RecordFailure(e audit.Event, err error) {
 
 // RecordRefusal records why one request of a batch was refused.
 func (s *Server) RecordRefusal(ctx context.Context, action audit.Action, err error, subjects, workload []string) {
-	outcome, kind, ok := outcomeOf(err)
+	outcome, kind, ok := OutcomeOf(err)
 	if !ok {
 		return
 	}

@@ -88,13 +88,27 @@ func (l *limits) admin(ctx context.Context, who Caller, hasRole bool) error {
 		return l.allow(who.Addr)
 	}
 	id := who.ID.String()
-	own := limiterOf(l.byAdmin, id, l.cfg.AdminRate, l.cfg.AdminBurst)
-	turn := own.Reserve()
+	return takeTurn(ctx, limiterOf(l.byAdmin, id, l.cfg.AdminRate, l.cfg.AdminBurst), 1, id)
+}
+
+// PaceSecrets counts n against an agent's limit for secrets and waits for its turn. The limit is as high as that for
+// SVIDs and apart from it, so that a rush at a secret delays no renewal. Guests are counted per call instead.
+func (s *Server) PaceSecrets(ctx context.Context, who Call, n int) error {
+	l := s.limits
+	if who.Agent == nil {
+		return nil
+	}
+	own := limiterOf(l.byAgent, who.Agent.ID+" secrets", l.cfg.AgentRate, l.cfg.AgentBurst)
+	return takeTurn(ctx, own, min(n, l.cfg.AgentBurst), who.Agent.ID)
+}
+
+func takeTurn(ctx context.Context, own *rate.Limiter, n int, id string) error {
+	turn := own.ReserveN(time.Now(), n)
 	wait := turn.Delay()
 	if wait > longestTurn {
 		turn.Cancel()
 		return fmt.Errorf("%w: too many calls of %s: at the most %v a second",
-			identity.ErrExhausted, id, l.cfg.AdminRate)
+			identity.ErrExhausted, id, float64(own.Limit())/float64(n))
 	}
 	if wait <= 0 {
 		return nil

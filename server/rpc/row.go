@@ -24,7 +24,14 @@ type Row struct {
 }
 
 // RowOf returns the row of a full method name. An unknown method has the zero Row, which admits nobody.
-func RowOf(method string) Row { return calls[method] }
+func RowOf(method string) Row {
+	for _, rows := range []map[string]Row{calls, secretCalls} {
+		if row, ok := rows[method]; ok {
+			return row
+		}
+	}
+	return Row{}
+}
 
 // anyone is every caller outside the connections for remote admins.
 const anyone = Guest | Workload | Member | Agent | Local

@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -100,17 +101,17 @@ func (s *Service) IntentionStatus(ctx context.Context,
 	if len(resp.Statuses) == 0 {
 		return resp, nil
 	}
-	ctx, cancel := withinDeadline(ctx, statusTime)
+	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
 	defer cancel()
 	all := deliveries{numbers: map[string]int{}, rules: map[string][]progress{}}
-	resp.SilentMembers = question[memberv1.DeliveriesResponse]{
-		own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
+	resp.SilentMembers = peers.Question[memberv1.DeliveriesResponse]{
+		Own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
 			return s.sendDeliveries(ask, send)
 		},
-		other: func(c memberv1.RulesClient, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
-			return c.Deliveries(ctx, ask)
+		Other: func(c *grpc.ClientConn, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
+			return memberv1.NewRulesClient(c).Deliveries(ctx, ask)
 		},
-	}.askAll(ctx, &s.cfg, all.add)
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, all.add)
 	all.count(resp.Statuses)
 	return resp, nil
 }
@@ -121,14 +122,6 @@ func checkStatusCount(n int) error {
 			identity.ErrInvalid, n, maxStatuses)
 	}
 	return nil
-}
-
-// withinDeadline returns a context that ends after the limit, and early enough to give the caller a partial answer.
-func withinDeadline(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
-	if deadline, ok := ctx.Deadline(); ok {
-		limit = min(limit, time.Until(deadline)/10*9)
-	}
-	return context.WithTimeout(ctx, limit)
 }
 
 // Deliveries tells another member which of this member's agents have the rules.

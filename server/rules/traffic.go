@@ -2,7 +2,6 @@ package rules
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -16,6 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -63,21 +63,21 @@ func (s *Service) ListTraffic(req *adminv1.ListTrafficRequest,
 }
 
 func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficRequest) (all *tally, gaps []string) {
-	ctx, cancel := withinDeadline(ctx, trafficTime)
+	ctx, cancel := peers.WithinDeadline(ctx, trafficTime)
 	defer cancel()
 	all = &tally{}
 	next := func(last *trafficPart) *memberv1.SeenTrafficRequest {
 		return &memberv1.SeenTrafficRequest{Since: ask.Since, From: ask.From, To: ask.To, After: last.GetMore()}
 	}
-	silent := question[trafficPart]{
-		own: func(last *trafficPart, send func(*trafficPart) error) error {
+	silent := peers.Question[trafficPart]{
+		Own: func(last *trafficPart, send func(*trafficPart) error) error {
 			return s.sendTraffic(ctx, next(last), send)
 		},
-		other: func(c memberv1.RulesClient, last *trafficPart) (memberv1.Rules_SeenTrafficClient, error) {
-			return c.SeenTraffic(ctx, next(last))
+		Other: func(c *grpc.ClientConn, last *trafficPart) (memberv1.Rules_SeenTrafficClient, error) {
+			return memberv1.NewRulesClient(c).SeenTraffic(ctx, next(last))
 		},
-		unfinished: func(last *trafficPart) bool { return last.GetMore() != nil },
-	}.askAll(ctx, &s.cfg, func(member string, part *trafficPart) {
+		Unfinished: func(last *trafficPart) bool { return last.GetMore() != nil },
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, part *trafficPart) {
 		for _, t := range part.Traffic {
 			all.add(api.TrafficFromWire(t))
 		}
@@ -116,30 +116,11 @@ func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequ
 	if err != nil {
 		return err
 	}
-	ctx, cancel := withinDeadline(ctx, trafficTime)
-	defer cancel()
-	since := s.cfg.Now().Add(-req.Since.AsDuration())
-	r := &reading{names: names, repeats: newRepeats(), reached: since}
-	end := &trafficPart{}
-	if req.After != nil {
-		r.cursor.Sequence, r.reached = req.After.Sequence, req.After.Time.AsTime()
-	} else if start := s.logStart(ctx); start.After(r.reached) {
-		end.Gaps = append(end.Gaps, api.LogStartGap(start))
-	}
-	switch err := s.scan(ctx, since, r); {
-	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil:
-		end.More = &memberv1.LogPosition{Sequence: r.cursor.Sequence, Time: api.TimeToWire(r.reached)}
-	case errors.Is(err, context.DeadlineExceeded):
-		end.Gaps = append(end.Gaps, "it had no time to read its audit log beyond "+r.reached.UTC().Format(time.RFC3339)+
-			": give a longer --timeout or a shorter --since")
-	case errors.Is(err, identity.ErrPrecondition):
-		end.Gaps = append(end.Gaps, "it keeps no audit files (audit.file.off), so what its agents reported is missing")
-	case err != nil:
-		end.Gaps = append(end.Gaps, "it cannot read all of its audit log: "+err.Error())
-	}
-	if r.cursor.Damaged {
-		end.Gaps = append(end.Gaps, "its audit log is damaged, so traffic may be missing: run countersign audit verify")
-	}
+	r, end := &reading{names: names, repeats: newRepeats()}, &trafficPart{}
+	end.Gaps, end.More = s.ScanLog(ctx, Scan{
+		Filter: audit.Filter{Since: s.cfg.Now().Add(-req.Since.AsDuration()), Actions: []audit.Action{audit.Connect}},
+		After:  req.After, What: "traffic", Each: r.add,
+	})
 	err = r.sums.send(nil, func(part []*meshv1.Traffic, gaps []string) error {
 		return send(&trafficPart{Traffic: part, Gaps: gaps})
 	})
@@ -149,44 +130,11 @@ func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequ
 	return send(end)
 }
 
-var errFound = errors.New("found")
-
-// logStart returns the time of the oldest record. It is zero if the log cannot be read, which scan reports.
-func (s *Service) logStart(ctx context.Context) (start time.Time) {
-	err := s.cfg.QueryAudit(ctx, audit.Query{}, func(line []byte) error {
-		r, err := audit.Parse(line)
-		if err != nil {
-			return nil
-		}
-		start = r.Time
-		return errFound
-	})
-	if err == nil { // it is empty
-		return s.cfg.Now()
-	}
-	return start
-}
-
 // reading is one turn of reading the audit log.
 type reading struct {
 	names   filter
 	repeats *repeats
 	sums    tally
-	cursor  audit.Cursor
-	reached time.Time // of the last connect record; at first, the time from which to read
-}
-
-func (s *Service) scan(ctx context.Context, since time.Time, r *reading) error {
-	ctx, cancel := context.WithTimeout(ctx, turnTime)
-	defer cancel()
-	select {
-	case s.scans <- struct{}{}:
-		defer func() { <-s.scans }()
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-	connects := audit.Filter{Since: since, Actions: []audit.Action{audit.Connect}}
-	return s.cfg.QueryAudit(ctx, audit.Query{Filter: connects, Cursor: &r.cursor}, r.add)
 }
 
 // mayMatch also accepts a flow whose record is too coarse to tell.
@@ -196,15 +144,9 @@ func (f filter) mayMatch(flow *identity.Flow) bool {
 		(f.to.Matches(string(to)) || to.Matches(string(f.to)))
 }
 
-func (r *reading) add(line []byte) error {
-	record, err := audit.Parse(line)
-	if err != nil {
-		return err
-	}
-	r.reached = record.Time
+func (r *reading) add(record *audit.Record) {
 	t, ok := audit.TrafficOf(&record.Event)
 	if ok && r.names.mayMatch(&t.Flow) && !r.repeats.seen(record.Who.ID, record.Details.Get(audit.ReportKey), t.Flow) {
 		r.sums.add(t)
 	}
-	return nil
 }

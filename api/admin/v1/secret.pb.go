@@ -159,6 +159,7 @@ type SecretVersion struct {
 	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // absent: never
 	Expired       bool                   `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
+	By            string                 `protobuf:"bytes,5,opt,name=by,proto3" json:"by,omitempty"` // who wrote it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -219,6 +220,13 @@ func (x *SecretVersion) GetExpired() bool {
 		return x.Expired
 	}
 	return false
+}
+
+func (x *SecretVersion) GetBy() string {
+	if x != nil {
+		return x.By
+	}
+	return ""
 }
 
 type ListSecretsRequest struct {
@@ -334,12 +342,13 @@ func (x *ListSecretsResponse) GetNextPageToken() string {
 }
 
 type ShowSecretResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Secret        *SecretInfo            `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
-	Versions      []*SecretVersion       `protobuf:"bytes,2,rep,name=versions,proto3" json:"versions,omitempty"` // oldest first
-	Policies      []*SecretPolicy        `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"` // those that cover the name
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Secret          *SecretInfo            `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
+	Versions        []*SecretVersion       `protobuf:"bytes,2,rep,name=versions,proto3" json:"versions,omitempty"`                                       // oldest first
+	Policies        []*SecretPolicy        `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`                                       // those that cover the name
+	OmittedPolicies uint32                 `protobuf:"varint,4,opt,name=omitted_policies,json=omittedPolicies,proto3" json:"omitted_policies,omitempty"` // beyond the first 1,000
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ShowSecretResponse) Reset() {
@@ -391,6 +400,13 @@ func (x *ShowSecretResponse) GetPolicies() []*SecretPolicy {
 		return x.Policies
 	}
 	return nil
+}
+
+func (x *ShowSecretResponse) GetOmittedPolicies() uint32 {
+	if x != nil {
+		return x.OmittedPolicies
+	}
+	return 0
 }
 
 type DestroySecretRequest struct {
@@ -1046,14 +1062,15 @@ const file_api_admin_v1_secret_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x18\n" +
 	"\aexpired\x18\x05 \x01(\bR\aexpired\x12\x18\n" +
-	"\aguarded\x18\x06 \x01(\bR\aguarded\"\xb9\x01\n" +
+	"\aguarded\x18\x06 \x01(\bR\aguarded\"\xc9\x01\n" +
 	"\rSecretVersion\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x129\n" +
 	"\n" +
 	"created_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x129\n" +
 	"\n" +
 	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x18\n" +
-	"\aexpired\x18\x04 \x01(\bR\aexpired\"h\n" +
+	"\aexpired\x18\x04 \x01(\bR\aexpired\x12\x0e\n" +
+	"\x02by\x18\x05 \x01(\tR\x02by\"h\n" +
 	"\x12ListSecretsRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1d\n" +
 	"\n" +
@@ -1061,11 +1078,12 @@ const file_api_admin_v1_secret_proto_rawDesc = "" +
 	"\tpage_size\x18\x03 \x01(\x05R\bpageSize\"y\n" +
 	"\x13ListSecretsResponse\x12:\n" +
 	"\asecrets\x18\x01 \x03(\v2 .countersign.admin.v1.SecretInfoR\asecrets\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcf\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xfa\x01\n" +
 	"\x12ShowSecretResponse\x128\n" +
 	"\x06secret\x18\x01 \x01(\v2 .countersign.admin.v1.SecretInfoR\x06secret\x12?\n" +
 	"\bversions\x18\x02 \x03(\v2#.countersign.admin.v1.SecretVersionR\bversions\x12>\n" +
-	"\bpolicies\x18\x03 \x03(\v2\".countersign.admin.v1.SecretPolicyR\bpolicies\"D\n" +
+	"\bpolicies\x18\x03 \x03(\v2\".countersign.admin.v1.SecretPolicyR\bpolicies\x12)\n" +
+	"\x10omitted_policies\x18\x04 \x01(\rR\x0fomittedPolicies\"D\n" +
 	"\x14DestroySecretRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\"\x17\n" +

@@ -43,10 +43,10 @@ type SecretsClient interface {
 	ListSecrets(ctx context.Context, in *ListSecretsRequest, opts ...grpc.CallOption) (*ListSecretsResponse, error)
 	ShowSecret(ctx context.Context, in *SecretRequest, opts ...grpc.CallOption) (*ShowSecretResponse, error)
 	DestroySecret(ctx context.Context, in *DestroySecretRequest, opts ...grpc.CallOption) (*DestroySecretResponse, error)
-	// SetSecretPolicy creates or replaces the policy with this prefix, ID pattern and effect.
+	// SetSecretPolicy creates or replaces the policy with this prefix and ID pattern.
 	SetSecretPolicy(ctx context.Context, in *SecretPolicy, opts ...grpc.CallOption) (*SecretPolicyResponse, error)
 	ListSecretPolicies(ctx context.Context, in *ListSecretPoliciesRequest, opts ...grpc.CallOption) (*ListSecretPoliciesResponse, error)
-	// DeleteSecretPolicy reads only the prefix, the ID pattern and the effect.
+	// DeleteSecretPolicy reads only the prefix and the ID pattern.
 	DeleteSecretPolicy(ctx context.Context, in *SecretPolicy, opts ...grpc.CallOption) (*SecretPolicyResponse, error)
 	// CheckSecretAccess decides as for a workload with these identities.
 	CheckSecretAccess(ctx context.Context, in *CheckSecretAccessRequest, opts ...grpc.CallOption) (*CheckSecretAccessResponse, error)
@@ -173,10 +173,10 @@ type SecretsServer interface {
 	ListSecrets(context.Context, *ListSecretsRequest) (*ListSecretsResponse, error)
 	ShowSecret(context.Context, *SecretRequest) (*ShowSecretResponse, error)
 	DestroySecret(context.Context, *DestroySecretRequest) (*DestroySecretResponse, error)
-	// SetSecretPolicy creates or replaces the policy with this prefix, ID pattern and effect.
+	// SetSecretPolicy creates or replaces the policy with this prefix and ID pattern.
 	SetSecretPolicy(context.Context, *SecretPolicy) (*SecretPolicyResponse, error)
 	ListSecretPolicies(context.Context, *ListSecretPoliciesRequest) (*ListSecretPoliciesResponse, error)
-	// DeleteSecretPolicy reads only the prefix, the ID pattern and the effect.
+	// DeleteSecretPolicy reads only the prefix and the ID pattern.
 	DeleteSecretPolicy(context.Context, *SecretPolicy) (*SecretPolicyResponse, error)
 	// CheckSecretAccess decides as for a workload with these identities.
 	CheckSecretAccess(context.Context, *CheckSecretAccessRequest) (*CheckSecretAccessResponse, error)

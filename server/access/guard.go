@@ -1,0 +1,230 @@
+package access
+
+import (
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+)
+
+// This file keeps operators from the secrets that a guarded policy covers. An ID is guarded if a guarded policy allows
+// it something. These are the ways to such a secret, and what closes each:
+//
+//	the admins' calls on it, or a policy that overlaps the guard   secretRole
+//	an allowance for another ID                                    secret.Policies.Decide ignores it
+//	minting the ID                                                 secretRole
+//	an entry that may expand to the ID                             entryRole
+//	a change that lets a pod fall back to a guarded default ID     entryRole
+//	a new agent that asserts the selectors of an entry             openToOthers: such an entry gives no guarded ID
+//	a resource, whose controller has every role                    openToOthers
+//	a kube cluster, a downstream entry, a federation, a backup     they need the role security anyway
+
+type guardReader interface {
+	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
+	GuardedSecretPolicies() []secret.Policy
+	Revision() uint64
+}
+
+// guardedIDs holds the patterns of the guarded allowances at one revision.
+type guardedIDs struct {
+	revision uint64
+	patterns map[identity.Pattern]bool
+}
+
+// guardedPatterns may run at every issuance, so it reads the policies once for each revision.
+func (s *Service) guardedPatterns() map[identity.Pattern]bool {
+	revision := s.cfg.State.Revision()
+	if known := s.guarded.Load(); known != nil && known.revision == revision {
+		return known.patterns
+	}
+	next := &guardedIDs{revision, map[identity.Pattern]bool{}}
+	for _, p := range s.cfg.State.GuardedSecretPolicies() {
+		if !p.Deny {
+			next.patterns[p.ID] = true
+		}
+	}
+	s.guarded.Store(next)
+	return next.patterns
+}
+
+func (s *Service) isGuarded(id string) bool {
+	patterns := s.guardedPatterns()
+	return len(patterns) > 0 &&
+		slices.ContainsFunc(identity.PatternsOf(id), func(p identity.Pattern) bool { return patterns[p] })
+}
+
+// mayGiveGuarded reports whether a template could expand to a guarded ID for a workload with these selectors.
+func (s *Service) mayGiveGuarded(template string, sel []identity.Selector) bool {
+	for p := range s.guardedPatterns() {
+		if mayGive(template, sel, p) {
+			return true
+		}
+	}
+	return false
+}
+
+// mayGive takes a placeholder for any text within a segment, unless one of the selectors fixes its value.
+func mayGive(template string, sel []identity.Selector, p identity.Pattern) bool {
+	t, err := identity.ParseTemplate(template)
+	if err != nil {
+		return false // no such entry is stored
+	}
+	for _, name := range t.Names() {
+		value := "*"
+		if i := slices.IndexFunc(sel, func(x identity.Selector) bool { return x.Name() == name }); i >= 0 {
+			value = sel[i].Value()
+		}
+		template = strings.ReplaceAll(template, "{"+name+"}", value)
+	}
+	base, below := strings.CutSuffix(string(p), "/*")
+	globs, segments := strings.Split(template, "/"), strings.Split(base, "/")
+	if below && len(globs) <= len(segments) || !below && len(globs) != len(segments) {
+		return false
+	}
+	for i, segment := range segments {
+		if ok, err := path.Match(globs[i], segment); !ok && err == nil {
+			return false
+		}
+	}
+	return true
+}
+
+// GuardsName reports whether a guarded policy covers the name of a secret, a database or a key.
+func (s *Service) GuardsName(name string) bool {
+	return s.cfg.State.DecideSecret(nil, name, secret.Read).Guarded
+}
+
+// secretRole returns why the guard reserves a request for the role security; empty: it does not.
+func (s *Service) secretRole(req any) (why string) {
+	switch r := req.(type) {
+	case *secretv1.PutRequest, *secretv1.GetRequest, *adminv1.DestroySecretRequest:
+		if name := r.(interface{ GetName() string }).GetName(); s.GuardsName(name) {
+			return "a guarded policy covers " + name
+		}
+	case *adminv1.SecretPolicy:
+		if r.Guarded {
+			return "the policy is guarded"
+		}
+		for _, p := range s.cfg.State.GuardedSecretPolicies() {
+			if secret.Covers(p.Prefix, r.Prefix) || secret.Covers(r.Prefix, p.Prefix) {
+				return "it overlaps the guarded policy " + p.Key()
+			}
+		}
+	case *adminv1.MintX509Request, *adminv1.MintJWTRequest:
+		if id := r.(interface{ GetSpiffeId() string }).GetSpiffeId(); len(id) <= maxIDBytes && s.isGuarded(id) {
+			return "a guarded policy for secrets names " + id
+		}
+	case *adminv1.Entry:
+		old, _ := s.cfg.State.Entry(r.Id)
+		sel, _ := identity.ParseSelectors(r.Selectors) // the handler refuses bad ones
+		e := &identity.Entry{SPIFFEID: r.SpiffeId, Selectors: sel, KeepDefault: r.KeepDefault}
+		if r.ExpiresAt != nil {
+			e.ExpiresAt = r.ExpiresAt.AsTime()
+		}
+		return s.entryRole(old, e)
+	case *adminv1.NameRequest:
+		if old, ok := s.cfg.State.Entry(r.Name); ok {
+			return s.entryRole(old, nil)
+		}
+	}
+	return ""
+}
+
+// maxIDBytes is the longest SPIFFE ID that a member signs.
+const maxIDBytes = 2048
+
+// entryRole is secretRole for a change of an entry. old is nil for a new entry, and e for a deleted one.
+func (s *Service) entryRole(old, e *identity.Entry) (why string) {
+	if len(s.guardedPatterns()) == 0 {
+		return ""
+	}
+	for _, x := range []*identity.Entry{old, e} {
+		if x != nil && s.mayGiveGuarded(x.SPIFFEID, x.Selectors) {
+			return "the entry can give an ID that a guarded policy for secrets names"
+		}
+	}
+	releases := old != nil &&
+		(e == nil || !slices.Equal(old.Selectors, e.Selectors) || !old.ExpiresAt.Equal(e.ExpiresAt))
+	if releases && s.defaultGuarded(old) || e != nil && e.KeepDefault != "" && s.defaultGuarded(e) {
+		return "the entry's pods could get their default ID, which a guarded policy for secrets names"
+	}
+	return ""
+}
+
+// defaultGuarded reports whether a pod that the entry matches could have a guarded default ID.
+func (s *Service) defaultGuarded(e *identity.Entry) bool {
+	if !namesPods(e) && slices.ContainsFunc(e.Selectors, func(x identity.Selector) bool { return !x.Proven() }) {
+		return false // it matches only host processes
+	}
+	only := identity.KubeClusterOf(e.Selectors)
+	return slices.ContainsFunc(s.cfg.State.KubeClusters(), func(k identity.KubeCluster) bool {
+		return k.DefaultID != "" && (only == "" || only == k.Name) &&
+			s.mayGiveGuarded(s.cfg.TrustDomain.IDString()+k.DefaultID, e.Selectors)
+	})
+}
+
+func namesPods(e *identity.Entry) bool {
+	return slices.ContainsFunc(e.Selectors, func(x identity.Selector) bool {
+		return strings.HasPrefix(string(x), "k8s:")
+	})
+}
+
+// openToOthers explains how somebody without the role security could take an entry's ID; empty: nobody can. A kube
+// cluster's default has no selectors.
+func openToOthers(e *identity.Entry) string {
+	if e.ManagedBy != "" {
+		return "it is managed by " + e.ManagedBy + ", so whoever may write that resource has the power: " +
+			"use the pods' default ID, or countersign entry create"
+	}
+	if len(e.Selectors) == 0 || namesPods(e) {
+		return ""
+	}
+	return e.Loose()
+}
+
+// checkGuardedGrant holds whatever the order in which the entry and the guard were made.
+func (s *Service) checkGuardedGrant(e *identity.Entry, id string) error {
+	if !s.isGuarded(id) {
+		return nil
+	}
+	if why := openToOthers(e); why != "" {
+		return fmt.Errorf("%w: a guarded policy for secrets names %s, and this entry does not give it: %s",
+			identity.ErrDenied, id, why)
+	}
+	return nil
+}
+
+// checkGuardedEntry refuses an entry that checkGuardedGrant would make useless.
+func (s *Service) checkGuardedEntry(e *identity.Entry) error {
+	if why := openToOthers(e); why != "" && s.mayGiveGuarded(e.SPIFFEID, e.Selectors) {
+		return fmt.Errorf("%w: the entry can give an ID that a guarded policy for secrets names, and %s",
+			identity.ErrInvalid, why)
+	}
+	return nil
+}
+
+// CheckGuard returns the entries that can give an ID of the pattern. It refuses if guarding the pattern would take the
+// ID from the workloads of one of them.
+func (s *Service) CheckGuard(p identity.Pattern) (entries []string, err error) {
+	now := s.cfg.Now()
+	for after, more := "", true; more; more = after != "" {
+		var page []*identity.Entry
+		page, after = s.cfg.State.Entries(after, 1000)
+		for _, e := range page {
+			if e.Expired(now) || !mayGive(e.SPIFFEID, e.Selectors, p) {
+				continue
+			}
+			if why := openToOthers(e); why != "" {
+				return nil, fmt.Errorf("%w: %s cannot be guarded while entry %s can give such an ID, because %s",
+					identity.ErrPrecondition, p, e.ID, why)
+			}
+			entries = append(entries, e.ID)
+		}
+	}
+	return entries, nil
+}

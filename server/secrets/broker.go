@@ -1,0 +1,140 @@
+package secrets
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc/codes"
+
+	"countersign.io/countersign/api"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/rpc"
+)
+
+// What a call counts against its agent's limit, in reads. With the default limit, an agent writes 100 times a second.
+const (
+	readCost  = 1
+	listCost  = 10
+	writeCost = 40
+)
+
+// prove takes the issuing walk up to the selectors.
+func (s *Service) prove(ctx context.Context, ev *workloadv1.Evidence, cost int) ([]identity.Selector, error) {
+	if err := s.cfg.Ready(); err != nil {
+		return nil, err
+	}
+	who := rpc.CallOf(ctx)
+	if err := s.cfg.RPC.PaceSecrets(ctx, who, cost); err != nil {
+		return nil, err
+	}
+	return s.cfg.Issuer.Prove(ctx, who, ev)
+}
+
+// entitle takes the walk on to the identities.
+func (s *Service) entitle(ctx context.Context, sel []identity.Selector) (p Principal, err error) {
+	who := rpc.CallOf(ctx)
+	p.Selectors = sel
+	if who.Agent != nil {
+		p.Agent = who.Agent.ID
+	}
+	p.Still = func() (ids []string, err error) {
+		if who.Agent != nil {
+			_, err = s.cfg.Access.LiveAgent(who.Caller)
+		} else {
+			err = s.cfg.Access.CheckPod(access.PodID(sel))
+		}
+		if err == nil {
+			ids, _, err = s.cfg.Issuer.Identities(sel, s.cfg.Now())
+		}
+		return ids, err
+	}
+	p.IDs, p.Until, err = s.cfg.Issuer.Identities(sel, s.cfg.Now())
+	return p, err
+}
+
+func (s *Service) principalOf(ctx context.Context, ev *workloadv1.Evidence, cost int) (Principal, error) {
+	sel, err := s.prove(ctx, ev, cost)
+	if err != nil {
+		return Principal{}, err
+	}
+	return s.entitle(ctx, sel)
+}
+
+// report turns an error that is already on record into the call's status.
+func (s *Service) report(ctx context.Context, method string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return rpc.Reported(s.cfg.RPC.Report(rpc.CallOf(ctx).Caller, method, err))
+}
+
+// ReadSecret answers a decision against the read in the response, because the agent then withdraws the value. A fault
+// is the call's status, and the workload keeps what it has.
+func (s *Service) ReadSecret(ctx context.Context,
+	req *secretv1.ReadSecretRequest) (*secretv1.ReadSecretResponse, error) {
+	const method = secretv1.Broker_ReadSecret_FullMethodName
+	sel, err := s.prove(ctx, req.Evidence, readCost)
+	if err != nil {
+		return nil, err
+	}
+	resp := &secretv1.ReadSecretResponse{Revision: s.cfg.State.Revision()}
+	if b := s.cfg.State.Bundle(); b != nil {
+		resp.BundleSequence = b.Sequence
+	}
+	p, err := s.entitle(ctx, sel)
+	if err != nil {
+		s.recordRefusal(ctx, &p, audit.ReadSecret, req.Get.GetName(), err)
+	} else {
+		resp.Secret, resp.Unchanged, err = s.Read(ctx, p, req.Get.GetName(), req.Get.GetVersion(), req.Have)
+	}
+	if err == nil {
+		return resp, nil
+	}
+	switch api.Code(err) {
+	case codes.PermissionDenied, codes.NotFound, codes.InvalidArgument, codes.FailedPrecondition:
+		resp.Secret, resp.Unchanged = nil, false
+		resp.Refused = api.ErrorToWire(s.cfg.RPC.Report(rpc.CallOf(ctx).Caller, method, err))
+		return resp, nil
+	}
+	return nil, s.report(ctx, method, err)
+}
+
+// WriteSecret adds a version for a workload.
+func (s *Service) WriteSecret(ctx context.Context, req *secretv1.WriteSecretRequest) (*secretv1.PutResponse, error) {
+	p, err := s.principalOf(ctx, req.Evidence, writeCost)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := s.Write(ctx, p, req.Put)
+	return resp, s.report(ctx, secretv1.Broker_WriteSecret_FullMethodName, err)
+}
+
+// ListSecretNames lists names for a workload.
+func (s *Service) ListSecretNames(ctx context.Context,
+	req *secretv1.ListSecretNamesRequest) (*secretv1.ListResponse, error) {
+	p, err := s.principalOf(ctx, req.Evidence, listCost)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := s.List(ctx, p, req.List.GetPrefix(), req.List.GetAfter())
+	return resp, s.report(ctx, secretv1.Broker_ListSecretNames_FullMethodName, err)
+}
+
+// UseTransit passes a workload's operation on to Config.Transit.
+func (s *Service) UseTransit(ctx context.Context, req *secretv1.UseTransitRequest) (*secretv1.TransitResponse, error) {
+	if s.cfg.Transit == nil || req.Transit == nil {
+		return nil, fmt.Errorf("%w: the request has no operation that this member performs", identity.ErrInvalid)
+	}
+	p, err := s.principalOf(ctx, req.Evidence, readCost)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := s.cfg.Transit(ctx, p, req.Transit)
+	s.recordRefusal(ctx, &p, audit.UseTransit, secret.TransitPrefix+req.Transit.Key, err)
+	return resp, s.report(ctx, secretv1.Broker_UseTransit_FullMethodName, err)
+}

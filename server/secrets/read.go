@@ -1,0 +1,293 @@
+package secrets
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/api"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/rpc"
+)
+
+// This file holds the only path from a workload's identities to a value:
+//
+//	1  can this member decide?           Config.Ready
+//	2  do the policies allow it?         Authorize, which does not look whether the secret exists
+//	3  is there a version that counts?   current: an expired one is withdrawn, and no older one takes its place
+//	4  does the workload have it?        then nothing is recorded, and nothing opened
+//	5  is it on record?                  Record: if that fails, nothing is opened
+//	6  do 2 and 3 still hold?            Record and open: a disk may have taken seconds
+//	7  open
+//
+// No step writes to the replicated state, so a member without a quorum takes the same path.
+
+// versionKey is the detail of an audit record that holds the version's number.
+const versionKey = "version"
+
+// listPage is the number of names in a page of a list.
+const listPage = 1000
+
+// Read returns a version (0: the newest). If its ID is have, it comes without its value, and unchanged is true. Like
+// Describe, List and Write, it records its own refusals.
+func (s *Service) Read(ctx context.Context, p Principal, name string, version uint64,
+	have string) (_ *secretv1.Secret, unchanged bool, err error) {
+	defer func() { s.recordRefusal(ctx, &p, audit.ReadSecret, name, err) }()
+	g, err := s.Authorize(p, name, secret.Read)
+	if err != nil {
+		return nil, false, err
+	}
+	if strings.HasPrefix(name, secret.DatabasePrefix) && s.cfg.Logins != nil {
+		if version != 0 {
+			return nil, false, fmt.Errorf("%w: the logins of %s have no versions", identity.ErrInvalid, name)
+		}
+		return s.cfg.Logins(ctx, g, have)
+	}
+	sealed, err := s.current(name, version)
+	if err != nil {
+		return nil, false, err
+	}
+	if have == sealed.ID {
+		return secretToWire(sealed), true, nil
+	}
+	e, err := s.Record(ctx, g, audit.ReadSecret, versionDetail(sealed.Number))
+	if err != nil {
+		return nil, false, err
+	}
+	out, err := s.open(ctx, sealed, e)
+	return out, false, err
+}
+
+// Authorize asks the policies, and records nothing. For secret.List the name is a prefix.
+func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Grant, error) {
+	if err := s.cfg.Ready(); err != nil {
+		return Grant{}, err
+	}
+	check := secret.CheckName
+	if c == secret.List {
+		check = secret.CheckPrefix
+	}
+	if err := check(name); err != nil {
+		return Grant{}, err
+	}
+	if s.passed(p.Until) {
+		return Grant{}, fmt.Errorf("%w: the identity of %s ended at %s", identity.ErrDenied, nameIDs(p.IDs),
+			p.Until.UTC().Format(time.RFC3339))
+	}
+	d := s.decide(p.IDs, name, c)
+	if !d.Allowed {
+		// The same words for a denial and for no policy, because a denial would hint at what exists.
+		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: an admin sees why with countersign secret show",
+			identity.ErrDenied, nameIDs(p.IDs), c, name)
+	}
+	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil
+}
+
+// decide gives no allowance to the SVID of an agent or a member. A pattern for the whole trust domain matches those,
+// and any operator can admit an agent.
+func (s *Service) decide(ids []string, name string, c secret.Capability) secret.Decision {
+	d := s.cfg.State.DecideSecret(ids, name, c)
+	if d.Allowed && strings.HasPrefix(d.ID, s.ownIDs) {
+		return secret.Decision{Guarded: d.Guarded, Revision: d.Revision}
+	}
+	return d
+}
+
+func nameIDs(ids []string) string {
+	if len(ids) > maxNamed {
+		return fmt.Sprintf("%s or its %d other identities", ids[0], len(ids)-1)
+	}
+	return strings.Join(ids, " or ")
+}
+
+// Record durably records that a grant is used, and then checks that it still holds. After an error, the caller must not
+// act. If the action fails later, the caller passes the event to rpc.Server.RecordFailure.
+func (s *Service) Record(ctx context.Context, g Grant, action audit.Action,
+	details ...audit.Detail) (audit.Event, error) {
+	return s.record(ctx, g, action, audit.OK, details)
+}
+
+func (s *Service) record(ctx context.Context, g Grant, action audit.Action, outcome audit.Outcome,
+	details []audit.Detail) (audit.Event, error) {
+	e := s.event(ctx, &g.Principal, action, outcome)
+	e.Subjects, e.Revision = []string{g.Name, g.ID}, g.Revision
+	e.Details = append(slices.Clip(details), audit.Detail{Key: "policy", Value: g.Policy})
+	if err := s.cfg.Audit.Record(ctx, e); err != nil {
+		return e, err
+	}
+	if err := s.recheck(g); err != nil {
+		s.cfg.RPC.RecordFailure(e, err)
+		return e, err
+	}
+	return e, nil
+}
+
+func (s *Service) recheck(g Grant) (err error) {
+	p := g.Principal
+	if p.Still != nil {
+		if p.IDs, err = p.Still(); err != nil {
+			return err
+		}
+	}
+	again, err := s.Authorize(p, g.Name, g.Capability)
+	if err == nil && again.ID != g.ID { // the record names the wrong identity
+		return fmt.Errorf("%w: the workload's identities or policies just changed: try again", identity.ErrUnavailable)
+	}
+	return err
+}
+
+func (s *Service) event(ctx context.Context, p *Principal, action audit.Action, outcome audit.Outcome) audit.Event {
+	e := s.cfg.RPC.Event(ctx, action, outcome)
+	if p.Who != (audit.Who{}) {
+		e.Who = p.Who
+	}
+	e.Workload = issuance.WorkloadOf(p.Selectors)
+	return e
+}
+
+// recordRefusal notes an error, if there is one, within the audit log's limits for refusals.
+func (s *Service) recordRefusal(ctx context.Context, p *Principal, action audit.Action, name string, err error) {
+	if err == nil {
+		return
+	}
+	if outcome, kind, ok := rpc.OutcomeOf(err); ok {
+		e := s.event(ctx, p, action, outcome)
+		e.Subjects, e.Reason = append([]string{rpc.ShortText(name)}, p.IDs...), err.Error()
+		s.cfg.Audit.Note(kind, e)
+	}
+}
+
+// passed reports whether an expiry is over; the zero time never is. A clock that jumps ahead withholds a value until it
+// is set right, and one that jumps back revives none.
+func (s *Service) passed(expiry time.Time) bool {
+	return !expiry.IsZero() && !s.cfg.Clock.Latest().Before(expiry)
+}
+
+// checkStatic refuses the names whose records hold settings and keys.
+func checkStatic(name string) error {
+	if err := secret.CheckName(name); err != nil {
+		return err
+	}
+	if secret.Reserved(name) {
+		return fmt.Errorf("%w: %s is no secret: names under %s and %s belong to countersign database and "+
+			"countersign transit", identity.ErrInvalid, name, secret.DatabasePrefix, secret.TransitPrefix)
+	}
+	return nil
+}
+
+// current returns a version that has not expired.
+func (s *Service) current(name string, version uint64) (*secret.Sealed, error) {
+	if err := checkStatic(name); err != nil {
+		return nil, err
+	}
+	sealed, err := s.cfg.State.SealedSecret(name, version)
+	if err != nil {
+		return nil, err
+	}
+	return sealed, s.checkExpiry(sealed)
+}
+
+func (s *Service) checkExpiry(v *secret.Sealed) error {
+	if s.passed(v.ExpiresAt) {
+		return fmt.Errorf("%w: version %d of secret %s expired at %s: put a new one",
+			identity.ErrNotFound, v.Number, v.Name, v.ExpiresAt.UTC().Format(time.RFC3339))
+	}
+	return nil
+}
+
+// open opens the version whose delivery e records, unless it was destroyed or has expired since.
+func (s *Service) open(ctx context.Context, sealed *secret.Sealed, e audit.Event) (_ *secretv1.Secret, err error) {
+	defer func() {
+		if err != nil {
+			s.cfg.RPC.RecordFailure(e, err)
+		}
+	}()
+	if s.cfg.State.Revision() != e.Revision {
+		again, err := s.cfg.State.SealedSecret(sealed.Name, sealed.Number)
+		if errors.Is(err, identity.ErrNotFound) || err == nil && again.ID != sealed.ID {
+			return nil, fmt.Errorf("%w: version %d of secret %s was just destroyed: try again",
+				identity.ErrUnavailable, sealed.Number, sealed.Name)
+		} else if err != nil {
+			return nil, err
+		}
+		sealed = again // its data key may have been rewrapped
+	}
+	if err := s.checkExpiry(sealed); err != nil {
+		return nil, err
+	}
+	out := secretToWire(sealed)
+	if out.Value, err = s.cfg.Envelope.Open(sealed); err != nil {
+		return nil, err
+	}
+	rpc.WipeAfter(ctx, out.Value)
+	return out, nil
+}
+
+func secretToWire(v *secret.Sealed) *secretv1.Secret {
+	return &secretv1.Secret{
+		Name: v.Name, Version: v.Number, Id: v.ID,
+		CreatedAt: api.TimeToWire(v.CreatedAt), ExpiresAt: api.TimeToWire(v.ExpiresAt),
+	}
+}
+
+func versionDetail(n uint64) audit.Detail {
+	return audit.Detail{Key: versionKey, Value: strconv.FormatUint(n, 10)}
+}
+
+// Describe returns the versions of a secret, oldest first, to a principal that may read it. It opens nothing, so only
+// refusals are recorded.
+func (s *Service) Describe(ctx context.Context, p Principal, name string) (_ []secret.Version, err error) {
+	defer func() { s.recordRefusal(ctx, &p, audit.ReadSecret, name, err) }()
+	if _, err := s.Authorize(p, name, secret.Read); err != nil {
+		return nil, err
+	}
+	if err := checkStatic(name); err != nil {
+		return nil, err
+	}
+	found, err := s.cfg.State.Secret(name)
+	if err != nil {
+		return nil, err
+	}
+	return found.Versions, nil
+}
+
+// List returns a page of the names under a prefix (empty: all). It omits those that a narrower denial or guard hides.
+func (s *Service) List(ctx context.Context, p Principal, prefix, after string) (_ *secretv1.ListResponse, err error) {
+	if prefix == "" {
+		prefix = secret.Root
+	}
+	defer func() { s.recordRefusal(ctx, &p, audit.ListSecrets, prefix, err) }()
+	g, err := s.Authorize(p, prefix, secret.List)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.Record(ctx, g, audit.ListSecrets); err != nil {
+		return nil, err
+	}
+	out := &secretv1.ListResponse{}
+	for more := true; more && ctx.Err() == nil; more = after != "" {
+		var page []string
+		if page, after, err = s.cfg.State.SecretNames(prefix, after, listPage+1); err != nil {
+			return nil, err
+		}
+		for _, name := range page {
+			if !s.decide(p.IDs, name, secret.List).Allowed {
+				continue
+			}
+			if len(out.Names) == listPage { // the store's own cursor could be a hidden name
+				out.Next = out.Names[listPage-1]
+				return out, nil
+			}
+			out.Names = append(out.Names, name)
+		}
+	}
+	return out, ctx.Err()
+}

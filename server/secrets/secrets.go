@@ -1,0 +1,145 @@
+// Package secrets hands secrets to the workloads that policies name, and lets admins manage both. Start reading at
+// read.go, which lists the steps. broker.go serves agents and pods, changes.go tells agents when to ask again, and
+// admin.go, policies.go and uses.go serve admins. Package access enforces the guard.
+package secrets
+
+import (
+	"context"
+	"time"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/rules"
+)
+
+// Config is what a Service needs. Only Logins and Transit are optional.
+type Config struct {
+	peers.Self
+	State    State
+	Cluster  Cluster
+	RPC      *rpc.Server
+	Audit    rpc.Audit
+	Access   Access
+	Issuer   Issuer
+	Clock    Clock
+	Envelope secret.Envelope
+	// Ready must return an error while this member may not issue.
+	Ready func() error
+	// ScanLog is that of rules.Service.
+	ScanLog func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
+	Logins  Logins
+	Transit Transit
+}
+
+// Logins answers an allowed read of database/NAME. If the login with the ID have belongs to this caller and still
+// counts, it returns that without its value, and unchanged. Before it makes a new one it must call Service.Record with
+// audit.ReadSecret. ErrDenied, ErrNotFound, ErrInvalid and ErrPrecondition make the agent withdraw the workload's
+// login, so a fault that may pass must wrap none of them.
+type Logins func(ctx context.Context, g Grant, have string) (login *secretv1.Secret, unchanged bool, err error)
+
+// Transit performs an operation for a proven workload. It must call Service.Authorize and Service.Record before it
+// uses a key. Its caller records its errors.
+type Transit func(ctx context.Context, p Principal, req *secretv1.TransitRequest) (*secretv1.TransitResponse, error)
+
+// Principal is a workload whose identities are established.
+type Principal struct {
+	IDs       []string
+	Selectors []identity.Selector // sorted; empty if it came with an SVID
+	Agent     string              // the ID of the agent that speaks for it, if any
+	Until     time.Time           // when its SVID or the first of its entries expires; zero: never
+	Who       audit.Who           // zero: the caller of the current gRPC call
+	// Still returns the identities that it has now, or why it has none. It runs after the audit record is written, and
+	// must not wait for the network. nil: it has IDs up to Until.
+	Still func() ([]string, error)
+}
+
+// Grant says that the policies let a principal do one thing. Only Authorize makes one.
+type Grant struct {
+	Principal
+	Name       string
+	Capability secret.Capability
+	ID         string // the identity that the policy names
+	Policy     string // that policy's key
+	Revision   uint64 // of the state that was decided on
+}
+
+// State is the replicated state; package store documents the methods.
+type State interface {
+	secretReader
+	policyReader
+	writer
+	Bundle() *identity.Bundle
+	Revision() uint64
+}
+
+type secretReader interface {
+	Secret(name string) (*secret.Secret, error)
+	SealedSecret(name string, version uint64) (*secret.Sealed, error)
+	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
+	Secrets(prefix, after string, limit int) (page []*secret.Secret, next string, err error)
+	SecretUsage() secret.Usage
+}
+
+type policyReader interface {
+	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
+	SecretPolicies() []secret.Policy
+}
+
+type writer interface {
+	PutSecret(ctx context.Context, p secret.Put) (secret.Written, error)
+	DestroySecret(ctx context.Context, name string, version uint64, ifLastID string) ([]secret.Version, error)
+	SetSecretPolicy(ctx context.Context, p secret.Policy, mayGuard bool) (secret.Policy, error)
+	DeleteSecretPolicy(ctx context.Context, prefix string, id identity.Pattern, mayGuard bool) (secret.Policy, error)
+}
+
+// Cluster reaches the leader and the other members. peers.View implements it.
+type Cluster interface {
+	peers.Asked
+	ReadBarrier(ctx context.Context) error
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	LiveAgent(rpc.Caller) (*identity.Agent, error)
+	CheckPod(id string) error
+	RoleOf(rpc.Caller) identity.AdminRole
+	CurrentMember(context.Context, rpc.Caller) (string, error)
+	// CheckGuard must refuse to guard IDs that an operator could still take. It returns the entries that give them.
+	CheckGuard(identity.Pattern) (entries []string, err error)
+}
+
+// Issuer takes the first steps of the issuing walk. *issuance.Service implements it.
+type Issuer interface {
+	Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error)
+	Identities(sel []identity.Selector, now time.Time) (ids []string, until time.Time, err error)
+}
+
+// Clock dates expiries. *clock.Service implements it.
+type Clock interface {
+	// Latest must not go back with a clock that is set back.
+	Latest() time.Time
+	// TimeOnRecord must follow the majority of the members where this one's clock is wrong.
+	TimeOnRecord(ctx context.Context) time.Time
+}
+
+// Service serves the Broker API for workloads, the Secrets API for admins, and the SecretReads API for members.
+type Service struct {
+	cfg         Config
+	ownIDs      string // the prefix of the IDs of agents and members
+	watchers    watchers
+	collections chan struct{} // one element for each ListSecretUses
+}
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	return &Service{
+		cfg: cfg, ownIDs: cfg.TrustDomain.IDString() + "/" + identity.ReservedPath + "/",
+		collections: make(chan struct{}, maxCollections),
+	}
+}

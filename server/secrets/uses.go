@@ -1,0 +1,173 @@
+package secrets
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/rules"
+)
+
+const (
+	maxCollections = 4
+	usesTime       = time.Hour // for callers without a shorter deadline
+	// tallyBytes keeps an answer below gRPC's limit of 4 MiB. It holds about 20,000 uses.
+	tallyBytes = 7 << 19
+	useBytes   = 48 // of a use without its names
+)
+
+type readsPart = memberv1.SeenReadsResponse
+
+type useKey struct {
+	reader, via string
+	version     uint64
+}
+
+// tally adds up deliveries in bounded memory. The zero value is empty.
+type tally struct {
+	uses    map[useKey]*adminv1.SecretUse
+	bytes   int
+	omitted uint64
+}
+
+func (t *tally) add(u *adminv1.SecretUse) {
+	key, size := useKey{u.Reader, u.Via, u.Version}, len(u.Reader)+len(u.Via)+useBytes
+	sum := t.uses[key]
+	switch {
+	case sum != nil:
+		sum.Count += u.Count
+		if u.First.AsTime().Before(sum.First.AsTime()) {
+			sum.First = u.First
+		}
+		if u.Last.AsTime().After(sum.Last.AsTime()) {
+			sum.Last = u.Last
+		}
+	case t.bytes+size > tallyBytes:
+		t.omitted += u.Count
+	default:
+		if t.uses == nil {
+			t.uses = map[useKey]*adminv1.SecretUse{}
+		}
+		t.uses[key] = u
+		t.bytes += size
+	}
+}
+
+// result returns the most recent use first.
+func (t *tally) result() (uses []*adminv1.SecretUse, gaps []string) {
+	if t.omitted > 0 {
+		gaps = []string{fmt.Sprintf("%d reads are left out, because there are too many readers: give a shorter --since",
+			t.omitted)}
+	}
+	return slices.SortedFunc(maps.Values(t.uses), func(a, b *adminv1.SecretUse) int {
+		return cmp.Or(b.Last.AsTime().Compare(a.Last.AsTime()), cmp.Compare(a.Reader, b.Reader))
+	}), gaps
+}
+
+func checkUses(req *adminv1.ListSecretUsesRequest) error {
+	if d := req.GetSince().AsDuration(); d <= 0 {
+		return fmt.Errorf("%w: since %v: want how far to look back, such as 24h", identity.ErrInvalid, d)
+	}
+	return secret.CheckName(req.Name)
+}
+
+// ListSecretUses adds up the recorded reads of all members. A read that failed after its record counts too, so the
+// answer errs towards naming a reader.
+func (s *Service) ListSecretUses(ctx context.Context,
+	req *adminv1.ListSecretUsesRequest) (*adminv1.ListSecretUsesResponse, error) {
+	if err := checkUses(req); err != nil {
+		return nil, err
+	}
+	select {
+	case s.collections <- struct{}{}:
+		defer func() { <-s.collections }()
+	default:
+		return nil, fmt.Errorf("%w: this member is collecting uses for %d callers: try again, or another member",
+			identity.ErrUnavailable, maxCollections)
+	}
+	ctx, cancel := peers.WithinDeadline(ctx, usesTime)
+	defer cancel()
+	var all tally
+	var gaps []string
+	silent := peers.Question[readsPart]{
+		Own: func(last *readsPart, send func(*readsPart) error) error {
+			return send(s.seenReads(ctx, req, last.GetMore()))
+		},
+		Other: func(c *grpc.ClientConn, last *readsPart) (memberv1.SecretReads_SeenReadsClient, error) {
+			ask := &memberv1.SeenReadsRequest{Of: req, After: last.GetMore()}
+			return memberv1.NewSecretReadsClient(c).SeenReads(ctx, ask)
+		},
+		Unfinished: func(last *readsPart) bool { return last.GetMore() != nil },
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, part *readsPart) {
+		for _, u := range part.Uses {
+			all.add(u)
+		}
+		for _, gap := range part.Gaps {
+			gaps = append(gaps, "member "+member+": "+rpc.ShortText(gap))
+		}
+	})
+	for _, member := range silent {
+		gaps = append(gaps, "member "+member+": the reads that it served are missing")
+	}
+	slices.Sort(gaps)
+	uses, omitted := all.result()
+	return &adminv1.ListSecretUsesResponse{Uses: uses, Gaps: append(slices.Compact(gaps), omitted...)}, nil
+}
+
+// SeenReads tells another member the sums of this member's records.
+func (s *Service) SeenReads(req *memberv1.SeenReadsRequest, stream grpc.ServerStreamingServer[readsPart]) error {
+	ctx := stream.Context()
+	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
+		return err
+	}
+	if err := checkUses(req.Of); err != nil {
+		return err
+	}
+	return stream.Send(s.seenReads(ctx, req.Of, req.After))
+}
+
+func (s *Service) seenReads(ctx context.Context, of *adminv1.ListSecretUsesRequest,
+	after *memberv1.LogPosition) *readsPart {
+	var own tally
+	gaps, more := s.cfg.ScanLog(ctx, rules.Scan{
+		Filter: audit.Filter{
+			Since: s.cfg.Now().Add(-of.Since.AsDuration()), Outcome: audit.OK, Subject: of.Name,
+			Actions: []audit.Action{audit.ReadSecret, audit.UseTransit},
+		},
+		After: after, What: "reads",
+		Each: func(r *audit.Record) {
+			if len(r.Subjects) > 0 && r.Subjects[0] == of.Name {
+				own.add(useOf(&r.Event))
+			}
+		},
+	})
+	uses, omitted := own.result()
+	return &readsPart{Uses: uses, Gaps: append(gaps, omitted...), More: more}
+}
+
+func useOf(e *audit.Event) *adminv1.SecretUse {
+	at := api.TimeToWire(e.Time)
+	u := &adminv1.SecretUse{Reader: cmp.Or(e.Who.ID, "uid "+e.Who.UID), Via: e.Who.Kind, Count: 1, First: at, Last: at}
+	if len(e.Subjects) > 1 {
+		u.Reader = e.Subjects[1]
+	}
+	if e.Who.Kind == "agent" || e.Who.Kind == syncKind {
+		u.Via = e.Who.ID
+	}
+	u.Version, _ = strconv.ParseUint(e.Details.Get(versionKey), 10, 64) // a login has none
+	return u
+}

@@ -1,0 +1,191 @@
+package secrets
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"countersign.io/countersign/api"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/secret"
+)
+
+const (
+	maxTTLSeconds = 100 * 365 * 24 * 60 * 60
+	// A put without if_version that loses a race tries again, after a random pause that doubles.
+	putAttempts = 8
+	firstPause  = 4 * time.Millisecond
+)
+
+// Write adds a version. It records the attempt before, and the outcome after.
+func (s *Service) Write(ctx context.Context, p Principal, req *secretv1.PutRequest) (*secretv1.PutResponse, error) {
+	g, e, err := s.admitWrite(ctx, p, req)
+	if err != nil {
+		s.recordRefusal(ctx, &p, audit.WriteSecret, req.GetName(), err)
+		return nil, err
+	}
+	resp, err := s.put(ctx, req, g.ID)
+	if err != nil {
+		s.cfg.RPC.RecordFailure(e, err)
+		return nil, err
+	}
+	e.Outcome, e.Revision, e.Details = audit.OK, s.cfg.State.Revision(), audit.Details{versionDetail(resp.Version)}
+	s.cfg.Audit.Note("", e)
+	return resp, nil
+}
+
+func (s *Service) admitWrite(ctx context.Context, p Principal,
+	req *secretv1.PutRequest) (g Grant, e audit.Event, err error) {
+	if g, err = s.Authorize(p, req.GetName(), secret.Write); err != nil {
+		return g, e, err
+	}
+	if err := checkPut(req); err != nil {
+		return g, e, err
+	}
+	// The check that follows the record then sees every denial and ban that was acknowledged before this call.
+	if err := s.catchUp(ctx); err != nil {
+		return g, e, err
+	}
+	e, err = s.record(ctx, g, audit.WriteSecret, audit.Attempted, nil)
+	return g, e, err
+}
+
+func (s *Service) catchUp(ctx context.Context) error {
+	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
+		return fmt.Errorf("asking the leader whether this member knows all: %w", err)
+	}
+	return nil
+}
+
+func checkPut(req *secretv1.PutRequest) error {
+	if err := checkStatic(req.Name); err != nil {
+		return err
+	}
+	if req.TtlSeconds < 0 || req.TtlSeconds > maxTTLSeconds {
+		return fmt.Errorf("%w: a TTL of %d seconds: want up to 100 years, or 0 for a value that does not expire",
+			identity.ErrInvalid, req.TtlSeconds)
+	}
+	return secret.CheckValue(req.Name, len(req.Value))
+}
+
+// put needs a checked request, and a member that has caught up.
+func (s *Service) put(ctx context.Context, req *secretv1.PutRequest, by string) (*secretv1.PutResponse, error) {
+	for attempt := 1; ; attempt++ {
+		v, err := s.putOnce(ctx, req, by)
+		switch {
+		case err == nil:
+			return &secretv1.PutResponse{Version: v.Number, ExpiresAt: api.TimeToWire(v.ExpiresAt)}, nil
+		case !errors.Is(err, secret.ErrConflict) || req.IfVersion != nil || attempt == putAttempts:
+			return nil, fmt.Errorf("putting secret %s: %w", req.Name, err)
+		case !retry.Sleep(ctx, rand.N(firstPause<<attempt)):
+			return nil, ctx.Err()
+		}
+	}
+}
+
+func (s *Service) putOnce(ctx context.Context, req *secretv1.PutRequest, by string) (secret.Version, error) {
+	now, expiry := s.cfg.Now(), time.Time{}
+	if req.TtlSeconds > 0 { // every member will judge the expiry, so this one's clock must not date it alone
+		now = s.cfg.Clock.TimeOnRecord(ctx)
+		expiry = now.Add(time.Duration(req.TtlSeconds) * time.Second)
+	}
+	old, err := s.find(req.Name)
+	if err != nil {
+		return secret.Version{}, err
+	}
+	var newest uint64
+	if old != nil {
+		newest = old.Newest().Number
+	}
+	if req.IfVersion != nil && *req.IfVersion != newest {
+		return secret.Version{}, fmt.Errorf("%w: the newest version is %d, not %d: read it, and decide again",
+			secret.ErrConflict, newest, *req.IfVersion)
+	}
+	p, err := s.cfg.Envelope.Seal(old, req.Name, req.Value, now, expiry, by)
+	if err != nil {
+		return secret.Version{}, err
+	}
+	written, err := s.cfg.State.PutSecret(ctx, p)
+	return written.Version, err
+}
+
+// find returns nil if there is no such secret.
+func (s *Service) find(name string) (*secret.Secret, error) {
+	found, err := s.cfg.State.Secret(name)
+	if errors.Is(err, identity.ErrNotFound) {
+		return nil, nil
+	}
+	return found, err
+}
+
+// The methods below keep the records under the reserved prefixes. They ask no policy and record nothing.
+
+func checkReserved(name string) error {
+	if !secret.Reserved(name) {
+		return fmt.Errorf("%w: %+.80q is not under a reserved prefix", identity.ErrInvalid, name)
+	}
+	return nil
+}
+
+// LoadInternal returns a record with the ID of its version, or identity.ErrNotFound. The caller clears the value.
+func (s *Service) LoadInternal(name string) (value []byte, id string, err error) {
+	if err := checkReserved(name); err != nil {
+		return nil, "", err
+	}
+	sealed, err := s.cfg.State.SealedSecret(name, 0)
+	if err != nil {
+		return nil, "", err
+	}
+	value, err = s.cfg.Envelope.Open(sealed)
+	return value, sealed.ID, err
+}
+
+// StoreInternal replaces the record whose ID is ifID, or creates one if ifID is empty, and returns the new ID.
+// Otherwise the error wraps secret.ErrConflict.
+func (s *Service) StoreInternal(ctx context.Context, name string, value []byte, ifID string) (id string, err error) {
+	if err := checkReserved(name); err != nil {
+		return "", err
+	}
+	old, err := s.find(name)
+	if err != nil {
+		return "", err
+	}
+	if old == nil && ifID != "" || old != nil && old.LastID != ifID {
+		return "", fmt.Errorf("storing %s: %w", name, secret.ErrConflict)
+	}
+	p, err := s.cfg.Envelope.Seal(old, name, value, s.cfg.Now(), time.Time{}, "")
+	if err != nil {
+		return "", err
+	}
+	written, err := s.cfg.State.PutSecret(ctx, p)
+	return written.Version.ID, err
+}
+
+// DeleteInternal removes a record. If ifID is set and not the record's, the error wraps secret.ErrConflict.
+func (s *Service) DeleteInternal(ctx context.Context, name, ifID string) error {
+	if err := checkReserved(name); err != nil {
+		return err
+	}
+	_, err := s.cfg.State.DestroySecret(ctx, name, 0, ifID)
+	return err
+}
+
+// ListInternal returns all full names under a reserved prefix, in order.
+func (s *Service) ListInternal(prefix string) (names []string, err error) {
+	if err := checkReserved(prefix); err != nil {
+		return nil, err
+	}
+	for after, more := "", true; more; more = after != "" {
+		var page []string
+		if page, after, err = s.cfg.State.SecretNames(prefix, after, listPage); err != nil {
+			return nil, err
+		}
+		names = append(names, page...)
+	}
+	return names, nil
+}
