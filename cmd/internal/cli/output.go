@@ -151,7 +151,7 @@ func ExitCodes() []Code {
 		{ExitNotFound, "what was named is not there"},
 		{ExitDenied, "not authenticated, or not permitted"},
 		{ExitUnavailable, "nobody answers, or cannot decide now: try again, or another member"},
-		{ExitCallDenied, "of `intention check`: the rules deny the call"},
+		{ExitCallDenied, "of `intention check` and `secret policy check`: the rules deny the call"},
 	}
 }
 

@@ -2,14 +2,276 @@
 package secretcmd
 
 import (
-	"github.com/spf13/cobra"
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
 
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/operate"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 )
 
+// commands makes the commands of both groups.
+type commands struct{ operate.Admin }
+
 // Secret returns the group "secret".
-func Secret(a operate.Admin) *cobra.Command {
+func Secret(admin operate.Admin) *cobra.Command {
+	a := commands{admin}
 	cmd := &cobra.Command{Use: "secret", Short: "Keep secrets, and say which workloads may have them"}
 	a.Flags(cmd)
+	cmd.AddCommand(a.put(), a.get(), a.list(), a.show(), a.versions(), a.destroy(), a.uses(), a.importFile(),
+		a.policy())
 	return cmd
+}
+
+func (a commands) call(cmd *cobra.Command, f func(context.Context, adminv1.SecretsClient) error) error {
+	return a.Connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		return f(ctx, adminv1.NewSecretsClient(conn))
+	})
+}
+
+func (a commands) callMany(cmd *cobra.Command, f func(context.Context, adminv1.SecretsClient) error) error {
+	return a.ConnectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		return f(ctx, adminv1.NewSecretsClient(conn))
+	})
+}
+
+// once makes one of a command's many calls, within --timeout.
+func once[Req, Res any](ctx context.Context, a commands,
+	call func(context.Context, Req, ...grpc.CallOption) (Res, error), req Req) (Res, error) {
+	ctx, cancel := a.OneCall(ctx)
+	defer cancel()
+	return call(ctx, req)
+}
+
+func (a commands) completeNames(cmd *cobra.Command, args []string, typed string) ([]string, cobra.ShellCompDirective) {
+	return a.Complete(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) (names []string, err error) {
+		res, err := adminv1.NewSecretsClient(conn).ListSecrets(ctx,
+			&adminv1.ListSecretsRequest{Prefix: folderOf(typed)})
+		for _, s := range res.GetSecrets() {
+			if strings.HasPrefix(s.Name, typed) {
+				names = append(names, s.Name)
+			}
+		}
+		return names, err
+	})
+}
+
+// folderOf cuts a name after its last slash.
+func folderOf(name string) string { return name[:strings.LastIndex(name, "/")+1] }
+
+// named completes a command whose only argument is the name of a secret.
+func (a commands) named(cmd *cobra.Command) *cobra.Command {
+	cmd.Args, cmd.ValidArgsFunction = cobra.ExactArgs(1), a.completeNames
+	cmd.PreRunE = func(_ *cobra.Command, args []string) error { return secret.CheckName(args[0]) }
+	return cmd
+}
+
+// checkVersion refuses --version 0. The API reads 0 as the newest version, or as all of them.
+func checkVersion(cmd *cobra.Command, version uint64) error {
+	if cmd.Flags().Changed("version") && version == 0 {
+		return fmt.Errorf("%w: --version 0: versions begin at 1", identity.ErrInvalid)
+	}
+	return nil
+}
+
+func (a commands) list() *cobra.Command {
+	return &cobra.Command{
+		Use: "list [PREFIX]", Short: "List secrets, without their values",
+		Example: "  countersign secret list\n  countersign secret list shop/ -o json",
+		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: a.completeNames,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return a.callMany(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
+				all, err := a.listAll(ctx, c, strings.Join(args, ""))
+				if err != nil {
+					return err
+				}
+				return a.Out.Print(cmd.OutOrStdout(), &adminv1.ListSecretsResponse{Secrets: all},
+					func() cli.Table { return secretTable(all...) })
+			})
+		},
+	}
+}
+
+func (a commands) listAll(ctx context.Context, c adminv1.SecretsClient, prefix string) ([]*adminv1.SecretInfo, error) {
+	var all []*adminv1.SecretInfo
+	for req := (&adminv1.ListSecretsRequest{Prefix: prefix}); ; {
+		res, err := once(ctx, a, c.ListSecrets, req)
+		if err != nil {
+			return nil, err
+		}
+		all, req.PageToken = append(all, res.Secrets...), res.NextPageToken
+		if req.PageToken == "" {
+			return all, nil
+		}
+	}
+}
+
+func secretTable(all ...*adminv1.SecretInfo) cli.Table {
+	t := cli.Table{Header: []string{"NAME", "VERSION", "CREATED", "EXPIRES", "STATE", "GUARDED"}}
+	for _, s := range all {
+		t.Rows = append(t.Rows, []string{
+			s.Name, number(s.Version), operate.TimeCell(s.CreatedAt), operate.TimeCell(s.ExpiresAt), state(s.Expired),
+			yesNo(s.Guarded),
+		})
+	}
+	return t
+}
+
+func (a commands) show() *cobra.Command {
+	return a.named(&cobra.Command{
+		Use: "show NAME", Short: "Show a secret and the policies that cover it, without its value",
+		Example: "  countersign secret show shop/db-password",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return a.call(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
+				res, err := c.ShowSecret(ctx, &adminv1.SecretRequest{Name: args[0]})
+				if err != nil {
+					return err
+				}
+				w := cmd.OutOrStdout()
+				err = a.Out.Print(w, res, func() cli.Table { return secretTable(res.Secret) })
+				if err != nil || a.Out.JSON() {
+					return err
+				}
+				if fmt.Fprintln(w); len(res.Policies) == 0 {
+					_, err = fmt.Fprintln(w, "No policy covers it, so no workload can read it: countersign secret policy set")
+					return err
+				}
+				return a.Out.Print(w, nil, func() cli.Table { return policyTable(res.Policies...) })
+			})
+		},
+	})
+}
+
+func (a commands) versions() *cobra.Command {
+	return a.named(&cobra.Command{
+		Use: "versions NAME", Short: "List the versions of a secret that are kept",
+		Example: "  countersign secret versions shop/db-password",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return a.call(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
+				res, err := c.ShowSecret(ctx, &adminv1.SecretRequest{Name: args[0]})
+				if err != nil {
+					return err
+				}
+				t := cli.Table{Header: []string{"VERSION", "CREATED", "EXPIRES", "STATE"}}
+				for _, v := range res.Versions {
+					t.Rows = append(t.Rows, []string{
+						number(v.Version), operate.TimeCell(v.CreatedAt), operate.TimeCell(v.ExpiresAt), state(v.Expired),
+					})
+				}
+				return a.Out.Print(cmd.OutOrStdout(), &adminv1.ShowSecretResponse{Versions: res.Versions},
+					func() cli.Table { return t })
+			})
+		},
+	})
+}
+
+func (a commands) destroy() *cobra.Command {
+	var version uint64
+	var confirm string
+	cmd := a.named(&cobra.Command{
+		Use: "destroy NAME", Short: "Destroy a secret, or one of its versions",
+		Long: `Destroy a secret, or one of its versions. It is gone from the state at once, and agents withdraw it from
+their workloads. Raft's log, snapshots and backups still hold it encrypted for a while: see docs/SECRETS.md.
+The command asks for the secret's name, unless --confirm gives it.`,
+		Example: `  countersign secret destroy shop/db-password
+  countersign secret destroy shop/db-password --version 3 --confirm shop/db-password`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := checkVersion(cmd, version); err != nil {
+				return err
+			}
+			what := "secret " + args[0] + " with all its versions"
+			if version != 0 {
+				what = fmt.Sprintf("version %d of secret %s", version, args[0])
+			}
+			if confirm == "" {
+				fmt.Fprintf(cmd.ErrOrStderr(), "This destroys %s, and cannot be undone.\n", what)
+			}
+			if err := operate.Confirmed("secret", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
+				return err
+			}
+			return a.call(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
+				req := &adminv1.DestroySecretRequest{Name: args[0], Version: version}
+				if _, err := c.DestroySecret(ctx, req); err != nil {
+					return err
+				}
+				return a.Out.Print(cmd.OutOrStdout(), req, line("destroyed "+what))
+			})
+		},
+	})
+	cmd.Flags().Uint64Var(&version, "version", 0, "destroy only this version")
+	cmd.Flags().StringVar(&confirm, "confirm", "", "the secret's name, in place of asking for it")
+	return cmd
+}
+
+func (a commands) uses() *cobra.Command {
+	var since time.Duration
+	cmd := a.named(&cobra.Command{
+		Use: "uses NAME", Short: "Say who read which version of a secret, and when",
+		Long: `Say who read which version of a secret, and when. The answer comes from the audit logs of all members. If a
+part of them cannot be read, the command says so on standard error.`,
+		Example: "  countersign secret uses shop/db-password --since 24h",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if since <= 0 {
+				return fmt.Errorf("%w: --since %v: want a duration such as 24h", identity.ErrInvalid, since)
+			}
+			return a.call(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
+				res, err := c.ListSecretUses(ctx,
+					&adminv1.ListSecretUsesRequest{Name: args[0], Since: durationpb.New(since)})
+				if err != nil {
+					return err
+				}
+				warn(cmd, res.Gaps...)
+				t := cli.Table{Header: []string{"READER", "VIA", "VERSION", "READS", "FIRST", "LAST"}}
+				for _, u := range res.Uses {
+					t.Rows = append(t.Rows, []string{
+						u.Reader, operate.OrDash(u.Via), number(u.Version), number(u.Count), operate.TimeCell(u.First),
+						operate.TimeCell(u.Last),
+					})
+				}
+				return a.Out.Print(cmd.OutOrStdout(), res, func() cli.Table { return t })
+			})
+		},
+	})
+	cmd.Flags().DurationVar(&since, "since", 7*24*time.Hour, "how far back to look")
+	return cmd
+}
+
+func warn(cmd *cobra.Command, warnings ...string) {
+	for _, w := range warnings {
+		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", w)
+	}
+}
+
+func line(text string) func() cli.Table {
+	return func() cli.Table { return cli.Table{Rows: [][]string{{text}}} }
+}
+
+func number[N uint32 | uint64](n N) string {
+	if n == 0 {
+		return "-"
+	}
+	return strconv.FormatUint(uint64(n), 10)
+}
+
+func state(expired bool) string {
+	if expired {
+		return "expired"
+	}
+	return "valid"
+}
+
+func yesNo(b bool) string {
+	if b {
+		return "yes"
+	}
+	return "no"
 }

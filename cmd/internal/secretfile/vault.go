@@ -1,0 +1,97 @@
+package secretfile
+
+import (
+	"bytes"
+	"encoding/json"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// export reads one answer of Vault, or an object that maps paths to answers or to their data.
+func (p *parser) export(n *yaml.Node) {
+	if !p.mapping(n, "the export") {
+		return
+	}
+	if _, isAnswer := dataOf(n); isAnswer {
+		if p.Name == "" {
+			p.bad(n, "this is one output of vault kv get, which does not hold its path: give one with --name")
+			return
+		}
+		p.named = true
+		p.path(n, p.Name, n)
+		return
+	}
+	for key, value := range pairs(n) {
+		p.path(key, strings.TrimPrefix(key.Value, "/"), value)
+	}
+}
+
+// dataOf unwraps a whole answer of Vault, or its field data, which holds data and metadata. It goes by Vault's own
+// fields, because a secret may have keys that are called data and metadata.
+func dataOf(n *yaml.Node) (data *yaml.Node, isAnswer bool) {
+	versioned := func(n *yaml.Node) bool {
+		metadata := field(n, "metadata")
+		return field(n, "data") != nil && field(metadata, "version") != nil && field(metadata, "created_time") != nil
+	}
+	switch inner := field(n, "data"); {
+	case versioned(n):
+		return inner, true
+	case versioned(inner):
+		return field(inner, "data"), true
+	case inner != nil && field(n, "request_id") != nil && field(n, "lease_duration") != nil: // KV version 1
+		return inner, true
+	}
+	return n, false
+}
+
+func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
+	data, isAnswer := dataOf(n)
+	if data.Kind != yaml.MappingNode && !(isAnswer && isNull(data)) {
+		p.bad(at, "want a path with a JSON object, or an output of vault kv get; the data of one secret alone needs "+
+			`its path around it: {"PATH": {...}}`)
+		return
+	}
+	name, ok := p.name(at, path)
+	if !ok {
+		return
+	}
+	if isNull(data) {
+		p.skip(at, name, "its version is deleted or destroyed in Vault")
+		return
+	}
+	// Keys are sorted and white space is dropped, so that the same data always gives the same bytes.
+	var value bytes.Buffer
+	e := json.NewEncoder(&value)
+	e.SetEscapeHTML(false)
+	if e.Encode(p.plain(data)) != nil {
+		p.bad(at, "the data of %s cannot be written as JSON", name)
+		return
+	}
+	p.add(at, name, bytes.TrimSuffix(value.Bytes(), []byte("\n")))
+}
+
+// plain converts a node of the JSON decoder. Numbers keep their digits.
+func (p *parser) plain(n *yaml.Node) any {
+	switch {
+	case n.Kind == yaml.MappingNode:
+		object := map[string]any{}
+		if p.mapping(n, "the object") {
+			for key, value := range pairs(n) {
+				object[key.Value] = p.plain(value)
+			}
+		}
+		return object
+	case n.Kind == yaml.SequenceNode:
+		list := make([]any, len(n.Content))
+		for i, item := range n.Content {
+			list[i] = p.plain(item)
+		}
+		return list
+	case n.Tag == "!!str":
+		return n.Value
+	case isNull(n):
+		return nil
+	}
+	return json.RawMessage(n.Value)
+}
