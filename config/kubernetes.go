@@ -38,7 +38,9 @@ type Kubernetes struct {
 	// the leader follows WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says
 	// whom that trusts)
 	Resources bool `yaml:"resources"`
-	Mesh      Mesh `yaml:"mesh"`
+	// the leader follows SecretSync, and writes Kubernetes Secrets
+	SecretSync bool `yaml:"secret_sync"`
+	Mesh       Mesh `yaml:"mesh"`
 }
 
 // Bundle is where the leader publishes the trust domain's bundle in the kube cluster.
@@ -120,7 +122,7 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	if k.Cluster == "" {
 		if k.StatefulSet != "" || k.Kubeconfig != "" || k.Namespace != "" || k.JoinTokenPath != "" ||
 			k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) ||
-			k.Resources || k.Mesh.isSet() {
+			k.Resources || k.SecretSync || k.Mesh.isSet() {
 			f.add("kubernetes.cluster is missing: the name under which the kube cluster is registered " +
 				"turns the others on")
 		}

@@ -1,6 +1,7 @@
 // Package controller reconciles custom resources of Kubernetes. A WorkloadIdentity becomes entries, a
 // FederatedTrustDomain a federation, a KubeCluster a registered kube cluster, and an Intention a rule. The controller
-// also publishes the trust domain's bundle as ConfigMaps and as a ClusterTrustBundle.
+// also publishes the trust domain's bundle as ConfigMaps and as a ClusterTrustBundle, and fills the Secret of a
+// SecretSync.
 //
 // It runs in the leading member or standalone. Either way it makes changes only through the admin API, so the same
 // checks, roles and audit log apply as for operators. It marks its records with managed_by, reverts manual changes to
@@ -43,11 +44,12 @@ type Config struct {
 	REST        *rest.Config // of the kube cluster whose resources these are
 	TrustDomain spiffeid.TrustDomain
 	Cluster     string // the name under which that kube cluster is registered
-	// Resources says whether custom resources are followed; Bundle what is published. At least one of the two.
+	// Resources says whether custom resources are followed; Bundle what is published.
 	Resources bool
 	// Definitions of the resources, YAML: where the API server has older ones, they are replaced.
 	Definitions [][]byte
 	Bundle      BundleConfig
+	Secrets     SecretSource // if set, SecretSyncs are followed
 
 	Admin      adminv1.AdminClient
 	Federation adminv1.FederationClient
@@ -72,6 +74,14 @@ func (c *Config) report(part string, err error) {
 	if c.Report != nil {
 		c.Report(part, err)
 	}
+}
+
+// ignores reports whether the resources of a definition are not followed.
+func (c *Config) ignores(definition string) bool {
+	if definition == "secretsyncs."+v1alpha1.Group {
+		return c.Secrets == nil
+	}
+	return !c.Resources
 }
 
 // BundleConfig says where the bundle is published. Without Current, it is not published.
@@ -129,21 +139,23 @@ func Run(ctx context.Context, cfg Config) error {
 		return fmt.Errorf("%w: making the client of kube cluster %q: %v", identity.ErrUnavailable, cfg.Cluster, err)
 	}
 	changes := newFeed(cfg.Watch, cfg.Resync)
-	if cfg.Resources {
+	if cfg.Resources || cfg.Secrets != nil {
 		d := &definitions{
 			client: mgr.GetClient(), all: cfg.Definitions, log: cfg.Log, again: definitionsAgain,
-			logged: map[string]string{},
+			logged: map[string]string{}, skip: cfg.ignores,
 		}
 		var left bool
 		if left, err = d.update(ctx); err == nil && left {
 			err = mgr.Add(d)
 		}
-		if err == nil {
-			err = checkKube(ctx, mgr.GetClient(), &cfg)
-		}
-		if err == nil {
+	}
+	if err == nil && cfg.Resources {
+		if err = checkKube(ctx, mgr.GetClient(), &cfg); err == nil {
 			err = addResources(ctx, mgr, &cfg, changes)
 		}
+	}
+	if err == nil && cfg.Secrets != nil {
+		err = addSecretSyncs(ctx, mgr, &cfg, changes)
 	}
 	if err == nil && cfg.Bundle.Current != nil {
 		reportLacking(ctx, mgr.GetClient(), &cfg)

@@ -30,6 +30,8 @@ type definitions struct {
 	log    *slog.Logger
 	again  time.Duration
 	logged map[string]string // the last logged error, by name
+	// skip, if set, names the definitions that this controller does not follow, and so has no right to.
+	skip func(name string) bool
 }
 
 // update upgrades the definitions and reports whether any is still out of date.
@@ -38,6 +40,9 @@ func (d *definitions) update(ctx context.Context) (left bool, err error) {
 		own := &unstructured.Unstructured{}
 		if err := yaml.Unmarshal(raw, &own.Object); err != nil {
 			return false, fmt.Errorf("%w: reading the definition of a resource: %v", identity.ErrInvalid, err)
+		}
+		if d.skip != nil && d.skip(own.GetName()) {
+			continue
 		}
 		there := &unstructured.Unstructured{}
 		there.SetGroupVersionKind(own.GroupVersionKind())

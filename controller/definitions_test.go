@@ -24,7 +24,7 @@ import (
 // server does not stop the controller.
 func TestUpdateDefinitions(t *testing.T) {
 	own, err := deploy.Definitions()
-	if err != nil || len(own) != 4 {
+	if err != nil || len(own) != 5 {
 		t.Fatalf("%d definitions, %v", len(own), err)
 	}
 	there := func(name, revision string) client.Object {

@@ -64,7 +64,7 @@ func (f *feed) Start(ctx context.Context) error {
 // kicker is a source of requests that are not caused by an object of Kubernetes.
 type kicker struct {
 	mu      sync.Mutex
-	waiting map[string]struct{} // for the queue
+	waiting map[reconcile.Request]struct{} // for the queue
 	queue   workqueue.TypedRateLimitingInterface[reconcile.Request]
 }
 
@@ -73,8 +73,8 @@ func (k *kicker) source() source.Source {
 		k.mu.Lock()
 		defer k.mu.Unlock()
 		k.queue = q
-		for name := range k.waiting {
-			q.Add(requestFor(name))
+		for req := range k.waiting {
+			q.Add(req)
 		}
 		k.waiting = nil
 		return nil
@@ -82,15 +82,17 @@ func (k *kicker) source() source.Source {
 }
 
 // kick enqueues a name.
-func (k *kicker) kick(name string) {
+func (k *kicker) kick(name string) { k.kickRequest(requestFor(name)) }
+
+func (k *kicker) kickRequest(req reconcile.Request) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.queue == nil {
 		if k.waiting == nil {
-			k.waiting = map[string]struct{}{}
+			k.waiting = map[reconcile.Request]struct{}{}
 		}
-		k.waiting[name] = struct{}{}
+		k.waiting[req] = struct{}{}
 		return
 	}
-	k.queue.Add(requestFor(name))
+	k.queue.Add(req)
 }

@@ -240,6 +240,11 @@ func TestRights(t *testing.T) {
 		{"bundle: {clusterTrustBundle: 'off'}", [][]string{base}},
 		{"bundle: {clusterTrustBundle: 'off', namespaces: a=b}", [][]string{base, spaces}},
 		{"bundle: {clusterTrustBundle: 'off'}\nresources: true", [][]string{base, res}},
+		{"bundle: {clusterTrustBundle: 'off'}\nsecretSync: true", [][]string{base, {
+			"countersign.io secretsyncs get,list,watch", "countersign.io secretsyncs/status patch",
+			"core secrets create,update",
+			"apiextensions.k8s.io customresourcedefinitions secretsyncs.countersign.io get,patch",
+		}}},
 	} {
 		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+c.values)})
 		if rules, want := rulesOf(t, got["ClusterRole/countersign-members"]),

@@ -106,7 +106,7 @@ func TestDefinitionsCount(t *testing.T) {
 		t.Fatal(err)
 	}
 	names, err := filepath.Glob("chart/crds/*.yaml")
-	if err != nil || len(names) != 4 {
+	if err != nil || len(names) != 5 {
 		t.Fatalf("%v, %v", names, err)
 	}
 	for _, name := range names {

@@ -301,7 +301,7 @@ func TestKeep(t *testing.T) {
 			}
 		}
 	}
-	if kept != 5 {
+	if kept != 6 {
 		t.Errorf("%d objects are kept", kept)
 	}
 	for id := range gone {

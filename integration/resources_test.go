@@ -52,7 +52,7 @@ func (o object) ready() (status, reason, message string) {
 func (k *kubeAPI) crds() {
 	k.t.Helper()
 	files, err := filepath.Glob("../deploy/chart/crds/*.yaml")
-	if err != nil || len(files) != 4 {
+	if err != nil || len(files) != 5 {
 		k.t.Fatal(files, err)
 	}
 	for _, f := range files {

@@ -22,7 +22,8 @@ const (
 func AddToScheme(s *runtime.Scheme) {
 	gv := schema.GroupVersion{Group: Group, Version: Version}
 	s.AddKnownTypes(gv, &WorkloadIdentity{}, &WorkloadIdentityList{}, &FederatedTrustDomain{},
-		&FederatedTrustDomainList{}, &KubeCluster{}, &KubeClusterList{}, &Intention{}, &IntentionList{})
+		&FederatedTrustDomainList{}, &KubeCluster{}, &KubeClusterList{}, &Intention{}, &IntentionList{},
+		&SecretSync{}, &SecretSyncList{})
 	metav1.AddToGroupVersion(s, gv)
 }
 

@@ -69,6 +69,7 @@ func shared(path string, a, b reflect.Value) (out []string) {
 func TestDeepCopy(t *testing.T) {
 	checkCopy(t, &WorkloadIdentity{}, &WorkloadIdentity{})
 	checkCopy(t, &Intention{}, &Intention{})
+	checkCopy(t, &SecretSync{}, &SecretSync{})
 }
 
 func checkCopy(t *testing.T, in, empty runtime.Object) {

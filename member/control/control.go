@@ -45,6 +45,7 @@ type Config struct {
 	KubeStates  func(context.Context) ([]*adminv1.KubeClusterStatus, error)
 	Federations func(context.Context) (*adminv1.ListFederationsResponse, error)
 	Rules       Rules
+	Secrets     controller.SecretSource
 	Faults      *Faults
 	Log         *slog.Logger
 }
@@ -64,6 +65,9 @@ func Run(ctx context.Context, c Config) {
 	}
 	if k.Resources {
 		wg.Go(func() { c.supervise(ctx, "following custom resources", c.followResources) })
+	}
+	if k.SecretSync {
+		wg.Go(func() { c.supervise(ctx, "following SecretSyncs", c.followSecretSyncs) })
 	}
 }
 
@@ -203,6 +207,18 @@ func (c Config) followResources(ctx context.Context, report func(string, error))
 	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
 	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
 	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.Rules}
+	return controller.Run(ctx, cfg)
+}
+
+func (c Config) followSecretSyncs(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	cfg.Secrets = c.Secrets
+	if cfg.Definitions, err = deploy.Definitions(); err != nil {
+		return err
+	}
 	return controller.Run(ctx, cfg)
 }
 

@@ -77,6 +77,22 @@ rules:
     resources: [services]
     verbs: [get]
   {{- end }}
+  {{- if .Values.secretSync }}
+  # Following SecretSync. Neither verb for Secrets returns what a Secret held before; get, list, patch and delete would.
+  - apiGroups: [countersign.io]
+    resources: [secretsyncs]
+    verbs: [get, list, watch]
+  - apiGroups: [countersign.io]
+    resources: [secretsyncs/status]
+    verbs: [patch]
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create, update]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [secretsyncs.countersign.io]
+    verbs: [get, patch]
+  {{- end }}
   {{- if (.Values.mesh).enabled }}
   # The mesh: which pods an address stands for.
   - apiGroups: [""]

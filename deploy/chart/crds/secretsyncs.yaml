@@ -1,0 +1,105 @@
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: secretsyncs.countersign.io
+  labels:
+    app.kubernetes.io/part-of: countersign
+    countersign.io/keep: "true"
+  annotations:
+    # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
+    countersign.io/revision: "1"
+spec:
+  group: countersign.io
+  scope: Namespaced
+  names: {kind: SecretSync, listKind: SecretSyncList, plural: secretsyncs, singular: secretsync}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      subresources: {status: {}}
+      additionalPrinterColumns:
+        - {name: Target, type: string, jsonPath: .spec.target}
+        - {name: Account, type: string, jsonPath: .spec.serviceAccount}
+        - {name: Status, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].reason'}
+        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
+        - {name: Message, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].message', priority: 1}
+      schema:
+        openAPIV3Schema:
+          description: Copies secrets into a Kubernetes Secret of this namespace, which protects them less (status.weaknesses). Followed only with the chart's value secretSync.
+          type: object
+          required: [spec]
+          properties:
+            apiVersion: {type: string}
+            kind: {type: string}
+            metadata: {type: object}
+            spec:
+              type: object
+              required: [serviceAccount, target, items]
+              properties:
+                serviceAccount:
+                  description: The secrets are read as this service account of this namespace. Entries that select by a pod's own labels, owner, name or node do not count.
+                  type: string
+                  maxLength: 253
+                  pattern: &name '^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$'
+                target:
+                  description: The name of the Secret. It must not exist yet, and is deleted with this resource.
+                  type: string
+                  maxLength: 253
+                  pattern: *name
+                  x-kubernetes-validations:
+                    - rule: self == oldSelf
+                      message: the target cannot change; make another SecretSync
+                items:
+                  type: array
+                  minItems: 1
+                  maxItems: 64
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [key]
+                  items:
+                    type: object
+                    required: [secret, key]
+                    properties:
+                      secret:
+                        description: "NAME, or NAME#FIELD for one field of a value that is a JSON object."
+                        type: string
+                        minLength: 1
+                        maxLength: 1024
+                      key:
+                        description: The key in the Secret.
+                        type: string
+                        maxLength: 253
+                        pattern: '^\.?[A-Za-z0-9_-][A-Za-z0-9._-]*$'
+            status:
+              type: object
+              properties:
+                observedGeneration: {type: integer, format: int64}
+                targetUID: {type: string, description: The UID of the Secret that this resource made. No other is ever written.}
+                synced:
+                  description: The keys that the Secret has.
+                  type: array
+                  items:
+                    type: object
+                    properties:
+                      secret: {type: string}
+                      key: {type: string}
+                      version: {type: integer, format: int64, minimum: 0}
+                      expiresAt: {type: string}
+                weaknesses:
+                  description: What a secret loses by being copied into a Kubernetes Secret.
+                  type: array
+                  items: {type: string}
+                lastError: {type: string}
+                conditions:
+                  type: array
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [type]
+                  items:
+                    type: object
+                    required: [type, status, reason, message, lastTransitionTime]
+                    properties:
+                      type: {type: string}
+                      status: {type: string}
+                      reason: {type: string}
+                      message: {type: string}
+                      lastTransitionTime: {type: string, format: date-time}
+                      observedGeneration: {type: integer, format: int64}
