@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 )
 
@@ -34,6 +35,20 @@ func (s *Server) Identities(ctx context.Context) (*identity.Update, error) {
 		return nil, sourceError{errNoIdentity()}
 	}
 	return u, nil
+}
+
+// Attest returns the function that collects the caller's evidence; see Source.
+func (s *Server) Attest(ctx context.Context) (attestor.Func, error) { return s.attest(ctx) }
+
+// ChargeMemberCall charges the caller for a call that a member had to decide.
+func (s *Server) ChargeMemberCall(ctx context.Context, refused bool) {
+	work := 4 * workPerCall
+	if refused {
+		work = workOfRefusal
+	}
+	if c, ok := connOf(ctx); ok {
+		s.admit.chargeWork(c, work)
+	}
 }
 
 // BeforeSend fails unless the caller is still the process that connected, and charges it for a response of size bytes.

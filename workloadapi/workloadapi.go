@@ -106,7 +106,7 @@ type Server struct {
 // How long a caller may take, and how much it may send in one piece. All of it is generous: a client that
 // meets one of these is broken or hostile.
 const (
-	maxMessageBytes  = 64 << 10 // 32 audiences of 512 bytes, or one token of 16 KiB, and room
+	maxMessageBytes  = 100 << 10 // a secret of 64 KiB, or its ciphertext in base64, and room
 	maxHeaderBytes   = 8 << 10
 	streamsPerConn   = 64
 	handshakeTimeout = 10 * time.Second // of a connection that sends nothing, or half a preface

@@ -30,6 +30,6 @@ func newRoot() *cobra.Command {
 	}
 	w := &workload{}
 	root.AddCommand(runCommand(), sidecarCommand(), fetchCommand(w), watchCommand(w), validateCommand(w),
-		healthCommand(), proxyCommand(), execCommand(), gatewayCommand())
+		healthCommand(), proxyCommand(), execCommand(), gatewayCommand(), secretCommand(w), transitCommand(w))
 	return root
 }

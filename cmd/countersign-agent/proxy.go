@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/runproxy"
+	"countersign.io/countersign/cmd/internal/runsecrets"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
@@ -89,6 +91,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 func execCommand() *cobra.Command {
 	var p proxyFlags
 	var wait time.Duration
+	var wanted runsecrets.Flags
 	cmd := &cobra.Command{
 		Use: "exec [flags] -- COMMAND [ARG...]", Short: "Run a program with a proxy and its environment set up",
 		Args: func(cmd *cobra.Command, args []string) error {
@@ -104,23 +107,45 @@ The program gets SPIFFE_ENDPOINT_SOCKET and COUNTERSIGN_SPIFFE_ID. COUNTERSIGN_O
 --outbound, COUNTERSIGN_OUTBOUND_1_HOST and COUNTERSIGN_OUTBOUND_1_PORT are its parts, and so on. The option name=DB
 replaces the number, and port 0 picks a free port.
 
+The program starts only with all its secrets. The files of --secret-file have mode 0600, follow every change, and are
+removed at the end. The environment cannot follow. --on-change exit stops the program after a change (SIGTERM, and SIGKILL
+after 30s) and exits with code 5, so that its supervisor restarts it. Use that for a database login in the environment:
+the restart then comes while the old login still works. Otherwise the program is stopped when that login expires, unless
+--on-change is none.
+
 The program gets the terminal and the signals, writes no core files, and is killed if this process is. After its end the
 proxy drains. The exit code is the program's: 128+N after signal N, 126 if it cannot be run, 127 if it is not found.`,
 		Example: `  countersign-agent exec --inbound :8443=127.0.0.1:8080 -- ./api --listen 127.0.0.1:8080
   countersign-agent exec --same-user --outbound 127.0.0.1:0=db.shop:8443,spiffe://example.org/db,name=DB -- \
     sh -c 'psql -h 127.0.0.1 -p $COUNTERSIGN_OUTBOUND_DB_PORT'
+  countersign-agent exec --secret shop/db-password=DB_PASSWORD -- ./app
+  countersign-agent exec --secret 'database/shop#url=DATABASE_URL' --on-change exit -- ./app
+  countersign-agent exec --secret-file shop/tls-key=KEY_FILE --on-change signal:HUP -- ./app
   countersign-agent exec -- ./program-that-uses-the-workload-api`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			supply, err := runsecrets.New(wanted)
+			if err != nil {
+				return err
+			}
 			s, err := p.open(cmd)
 			if err != nil {
 				return err
 			}
 			defer s.Close()
-			return s.Exec(cmd.Context(), args, wait)
+			err = s.Exec(cmd.Context(), args, wait, supply, p.Log)
+			return cmp.Or(supply.Close(), err)
 		},
 	}
 	p.flags(cmd, "warn") // standard error is the program's too
-	cmd.Flags().DurationVar(&wait, "wait", 30*time.Second, "how long to wait for the identity and the rules")
+	cmd.Flags().DurationVar(&wait, "wait", 30*time.Second, "how long to wait for the identity, the rules and secrets")
+	cmd.Flags().StringArrayVar(&wanted.Env, "secret", nil,
+		"`NAME=VARIABLE`: put a secret, or NAME#FIELD of it, into the environment (repeatable)")
+	cmd.Flags().StringArrayVar(&wanted.Files, "secret-file", nil,
+		"`NAME=VARIABLE`: keep a secret in a file, and put its path into the environment (repeatable)")
+	cmd.Flags().StringVar(&wanted.Dir, "secret-dir", "",
+		"a tmpfs for the folder of --secret-file (default $XDG_RUNTIME_DIR, /dev/shm or $TMPDIR)")
+	cmd.Flags().StringVar(&wanted.OnChange, "on-change", "warn",
+		"when a secret changes or is withdrawn: warn, exit, none, or a signal as in signal:HUP")
 	return cmd
 }
 

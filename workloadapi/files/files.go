@@ -20,11 +20,11 @@ import (
 )
 
 const (
-	dataLink   = "..data"
-	generation = "..at-" // followed by a random suffix
+	DataLink   = "..data" // links to the newest generation
+	generation = "..at-"  // followed by a random suffix
 )
 
-// File is one file of a generation. Its name has no slash and does not begin with a dot.
+// File is one file of a generation. Its name has no slash, does not begin with two dots or end in .next.
 type File struct {
 	Name string
 	Data []byte
@@ -66,15 +66,15 @@ func Publish(dir string, files []File) (err error) {
 			}
 		}
 	}
-	before, err := os.Readlink(filepath.Join(dir, dataLink))
+	before, err := os.Readlink(filepath.Join(dir, DataLink))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("reading the link to the newest files: %w", err)
 	}
-	if err := relink(filepath.Join(dir, dataLink), filepath.Base(at)); err != nil {
+	if err := relink(filepath.Join(dir, DataLink), filepath.Base(at)); err != nil {
 		return err
 	}
 	for _, f := range files {
-		if err := relink(filepath.Join(dir, f.Name), filepath.Join(dataLink, f.Name)); err != nil {
+		if err := relink(filepath.Join(dir, f.Name), filepath.Join(DataLink, f.Name)); err != nil {
 			return err
 		}
 	}
@@ -112,4 +112,48 @@ func removeOld(dir string, kept ...string) error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// Prune deletes all generations but the newest.
+func Prune(dir string) error {
+	newest, err := os.Readlink(filepath.Join(dir, DataLink))
+	if err != nil {
+		return fmt.Errorf("reading the link to the newest files: %w", err)
+	}
+	return removeOld(dir, newest)
+}
+
+// Withdraw removes a file from every generation, and overwrites it for those who have it open. A missing file is no
+// error.
+func Withdraw(dir, name string) error {
+	root, err := os.OpenRoot(dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	defer root.Close()
+	entries, err := fs.ReadDir(root.FS(), ".")
+	errs := []error{err, root.Remove(name)}
+	for _, e := range entries {
+		if e.IsDir() && strings.HasPrefix(e.Name(), generation) {
+			errs = append(errs, shred(root, filepath.Join(e.Name(), name)))
+		}
+	}
+	return errors.Join(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, fs.ErrNotExist) })...)
+}
+
+// shred unlinks first, so that nobody who opens the file later reads zeros.
+func shred(root *os.Root, path string) error {
+	f, err := root.OpenFile(path, os.O_WRONLY, 0)
+	if err != nil {
+		return root.Remove(path)
+	}
+	defer f.Close()
+	removed := root.Remove(path)
+	info, err := f.Stat()
+	if err == nil {
+		_, err = f.Write(make([]byte, min(info.Size(), 1<<20)))
+	}
+	return errors.Join(removed, err)
 }

@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
 	"countersign.io/countersign/workloadapi/mesh"
+	"countersign.io/countersign/workloadapi/secrets"
 )
 
 // Options are the settings that do not come from the configuration file.
@@ -74,6 +75,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	defer api.Close() // harmless after its Run
 	mesh.Register(api, a.Relay())
+	held := secrets.New(a, o.Log)
+	secrets.Register(api, held)
 	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, directory)
 	healthPort, err := net.Listen("tcp", c.Health)
@@ -113,6 +116,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
+	g.Go(func() error { return held.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
 	g.Go(func() error { return directory.run(ctx, a) })
 	g.Go(func() error {

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/mesh"
+	"countersign.io/countersign/workloadapi/secrets"
 )
 
 // Sidecar holds the flags of an agent that runs inside a pod.
@@ -61,6 +62,8 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	}
 	defer api.Close() // harmless after its Run
 	mesh.Register(api, a.Relay())
+	held := secrets.New(a, c.Log)
+	secrets.Register(api, held)
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (--health %s): %w: end what uses the port, or name another",
@@ -75,6 +78,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
+	g.Go(func() error { return held.Run(ctx) })
 	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes) })
 	if c.Ready != nil {
 		c.Ready()

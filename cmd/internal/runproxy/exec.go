@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -39,10 +40,19 @@ var (
 	terminalSignals = []os.Signal{unix.SIGINT, unix.SIGQUIT, unix.SIGWINCH}
 )
 
+// Supply gives the program more than its identity. *runsecrets.Supply implements it.
+type Supply interface {
+	// Start returns more variables for the program. ctx bounds only this call.
+	Start(ctx context.Context, endpoint string, log *slog.Logger) ([]string, error)
+	// Orders delivers signals for the program.
+	Orders() <-chan os.Signal
+}
+
 // Exec runs the proxy, and argv once the proxy is ready, with this process's standard files. It takes over the
 // process's signals. ctx and wait bound only the time before the program starts. The program's failure is a
 // *cli.ExitError.
-func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration) error {
+func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, supply Supply,
+	log *slog.Logger) error {
 	path, err := exec.LookPath(argv[0])
 	if err != nil {
 		return startError(err)
@@ -55,7 +65,13 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration) e
 
 	signals := make(chan os.Signal, 2*len(passedSignals))
 	defer signal.Stop(signals)
-	err = s.awaitReady(ctx, wait)
+	starting, started := context.WithTimeout(ctx, wait)
+	defer started()
+	var supplied []string
+	var supplyErr error
+	if err = s.awaitReady(ctx, wait); err == nil {
+		supplied, supplyErr = supply.Start(starting, s.client.state.Load().endpoint, log)
+	}
 	signal.Notify(signals, unix.SIGPIPE) // a log that nobody reads must not kill the program
 	// What nohup has ignored stays ignored, for the program too.
 	signal.Notify(signals, slices.DeleteFunc(slices.Clone(passedSignals), signal.Ignored)...)
@@ -64,8 +80,11 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration) e
 		err = fmt.Errorf("%q was not started: %w", argv[0], context.Cause(ctx))
 	case err != nil:
 		err = fmt.Errorf("%q was not started, because the proxy is not ready after %s (--wait): %w", argv[0], wait, err)
+	case supplyErr != nil:
+		err = fmt.Errorf("%q was not started: %w", argv[0], supplyErr)
 	default:
-		err = runProgram(&exec.Cmd{Path: path, Args: argv, Env: s.environment(os.Environ())}, signals, ended)
+		env := append(s.environment(os.Environ()), supplied...)
+		err = runProgram(&exec.Cmd{Path: path, Args: argv, Env: env}, signals, supply.Orders(), ended)
 	}
 	drain()
 	for {
@@ -115,7 +134,7 @@ func (s *Service) environment(env []string) []string {
 //
 // The program stays in our process group, so that pipelines and job control work as without us. As a container's first
 // process we have neither, and hand the terminal to the program.
-func runProgram(cmd *exec.Cmd, signals <-chan os.Signal, proxyEnded <-chan struct{}) error {
+func runProgram(cmd *exec.Cmd, signals, orders <-chan os.Signal, proxyEnded <-chan struct{}) error {
 	runtime.LockOSThread() // the kernel sends the death signal when the thread that forked ends
 	defer runtime.UnlockOSThread()
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
@@ -132,6 +151,8 @@ func runProgram(cmd *exec.Cmd, signals <-chan os.Signal, proxyEnded <-chan struc
 		select {
 		case err := <-result:
 			return err
+		case sig := <-orders:
+			_ = cmd.Process.Signal(sig)
 		case <-proxyEnded:
 			proxyEnded = nil
 			_ = cmd.Process.Signal(unix.SIGTERM)

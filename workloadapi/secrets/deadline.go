@@ -1,0 +1,56 @@
+package secrets
+
+import "time"
+
+// checkClockEvery bounds how late a deadline is noticed after a step of the clock or a suspend, which timers miss.
+const checkClockEvery = 5 * time.Second
+
+// Deadline passes when either the wall clock or the monotonic clock has reached it. Setting the clock back thus
+// prolongs nothing, and neither does a suspend. The zero value never passes.
+type Deadline struct{ wall, steady time.Time }
+
+// At returns the deadline for a time of the wall clock. The zero time means never.
+func At(t time.Time) Deadline {
+	if t.IsZero() {
+		return Deadline{}
+	}
+	now := time.Now()
+	return Deadline{wall: t.Round(0), steady: now.Add(min(t.Sub(now.Round(0)), never))}
+}
+
+const never = 100 * 365 * 24 * time.Hour
+
+// within brings the deadline forward to at most d from now.
+func (d Deadline) within(limit time.Duration) Deadline {
+	if end := time.Now().Add(limit); !d.wall.IsZero() && end.Before(d.steady) {
+		d.steady = end
+	}
+	return d
+}
+
+// moved returns d if it is the deadline for t, and else a new one. A repeated answer must not restart the monotonic
+// part.
+func (d Deadline) moved(t time.Time) Deadline {
+	if d.wall.Equal(t) {
+		return d
+	}
+	return At(t)
+}
+
+// Passed reports whether the deadline has passed.
+func (d Deadline) Passed() bool { return d.left() <= 0 }
+
+func (d Deadline) left() time.Duration {
+	if d.wall.IsZero() {
+		return never
+	}
+	return min(time.Until(d.wall), time.Until(d.steady))
+}
+
+// Wait returns how long to sleep before Passed is asked again.
+func (d Deadline) Wait() time.Duration {
+	if d.wall.IsZero() {
+		return never
+	}
+	return min(d.left(), checkClockEvery)
+}

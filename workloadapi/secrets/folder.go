@@ -1,0 +1,117 @@
+package secrets
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/workloadapi/files"
+)
+
+const (
+	// endsFile is part of each generation, so that a crash cannot pair a value with another's expiry.
+	endsFile    = ".ends.json"
+	endsVersion = 1
+	// readersTime is how long a replaced generation stays, for programs that have begun to read it.
+	readersTime = 5 * time.Second
+	retryWrite  = time.Second
+)
+
+// ends tells the next agent how long the files may stay. A zero time means never.
+type ends struct {
+	Version  int                  `json:"version"`
+	Identity time.Time            `json:"identity,omitzero"`
+	Secrets  map[string]time.Time `json:"secrets"`
+}
+
+// Folder keeps a Set in files, which are named by the items' keys and change together. Dir must be on a tmpfs, and
+// nobody else may write to it.
+type Folder struct {
+	*Set
+	Dir  string
+	Mode os.FileMode
+	GID  int
+
+	written int       // Set.edits at the last write
+	pruneAt time.Time // when the previous generation goes; zero: there is none
+	started bool
+}
+
+// Restore takes up the files of an earlier process. Sync removes what it could not read.
+func (f *Folder) Restore() {
+	var e ends
+	data, err := os.ReadFile(filepath.Join(f.Dir, files.DataLink, endsFile))
+	if err != nil || json.Unmarshal(data, &e) != nil || e.Version != endsVersion {
+		return
+	}
+	f.until = At(e.Identity)
+	var lost []string
+	for _, it := range f.items {
+		if end, ok := e.Secrets[it.Name]; ok {
+			f.expires[it.Name] = At(end)
+			if f.values[it.Key], err = os.ReadFile(filepath.Join(f.Dir, files.DataLink, it.Key)); err != nil {
+				lost = append(lost, it.Name)
+			}
+		}
+	}
+	for _, name := range lost {
+		f.withdraw(name, nil)
+	}
+}
+
+// Sync makes the files equal to the Set, and returns when to call it again.
+func (f *Folder) Sync() (wait time.Duration, err error) {
+	wait = f.Expire()
+	if !f.started || f.written != f.edits {
+		// Withdrawing needs no free space, so it does not depend on the write.
+		for _, it := range f.items {
+			if _, held := f.values[it.Key]; !held {
+				err = errors.Join(err, files.Withdraw(f.Dir, it.Key))
+			}
+		}
+		if err = errors.Join(err, f.publish()); err != nil {
+			return min(wait, retryWrite), fmt.Errorf("writing the secrets' files: %w", err)
+		}
+		f.started, f.written, f.pruneAt = true, f.edits, time.Now().Add(readersTime)
+	}
+	if f.pruneAt.IsZero() {
+		return wait, nil
+	}
+	if left := time.Until(f.pruneAt); left > 0 {
+		return min(wait, left), nil
+	}
+	if err := files.Prune(f.Dir); err != nil {
+		return min(wait, retryWrite), fmt.Errorf("removing replaced secrets: %w", err)
+	}
+	f.pruneAt = time.Time{}
+	return wait, nil
+}
+
+func (f *Folder) publish() error {
+	e := ends{Version: endsVersion, Identity: f.until.wall.UTC(), Secrets: map[string]time.Time{}}
+	for name, end := range f.expires {
+		e.Secrets[name] = end.wall.UTC()
+	}
+	data, err := json.Marshal(e)
+	if err != nil {
+		return err
+	}
+	list := []files.File{{Name: endsFile, Data: data, Mode: 0o600}}
+	for _, key := range slices.Sorted(maps.Keys(f.values)) {
+		list = append(list, files.File{Name: key, Data: f.values[key], Mode: f.Mode, GID: f.GID})
+	}
+	return files.Publish(f.Dir, list)
+}
+
+// Remove wipes the files and deletes the folder.
+func (f *Folder) Remove() (err error) {
+	for _, it := range f.items {
+		err = errors.Join(err, files.Withdraw(f.Dir, it.Key))
+	}
+	return errors.Join(err, os.RemoveAll(f.Dir))
+}

@@ -1,0 +1,206 @@
+package secrets
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+)
+
+// State is what a workload has of a name.
+type State struct {
+	Name   string
+	Secret *secretv1.Secret // must not be modified
+	// Err says why there is no secret. If it is Passing, no member has decided yet.
+	Err error
+}
+
+// Identities calls send with a workload's identities, at once and on every change, until they or ctx end.
+type Identities func(ctx context.Context, send func(*identity.Update) error) error
+
+// follower is one call of Follow.
+type follower struct {
+	ctx    context.Context
+	end    context.CancelCauseFunc
+	wake   retry.Signal
+	caller caller // guarded by Store.mu
+	names  []followed
+}
+
+// followed is owned by the goroutine of Follow.
+type followed struct {
+	*entry
+	after uint64 // the follower sees only what a read later than this one has left
+	sent  State
+}
+
+// Follow calls send with the state of each name, and again with those that change. until is when the workload's last
+// SVID ends, and a change of it alone is sent too. Follow returns when ctx ends, send fails, or the identities end. In
+// the last case it first withdraws the values, unless the agent is only stopping.
+func (s *Store) Follow(ctx context.Context, attest attestor.Func, identities Identities, names []string,
+	send func(changed []State, until time.Time) error) error {
+	c, err := s.identify(ctx, attest)
+	if err != nil {
+		return err
+	}
+	f := &follower{wake: retry.NewSignal(), caller: c}
+	f.ctx, f.end = context.WithCancelCause(ctx)
+	defer s.leave(f)
+	defer f.end(nil)
+	if err := s.join(f, names); err != nil {
+		return err
+	}
+	go func() {
+		f.end(identities(f.ctx, func(u *identity.Update) error { s.renewed(f, u); return nil }))
+	}()
+	var told time.Time
+	for {
+		select {
+		case <-f.wake:
+		case <-f.ctx.Done():
+		}
+		changed, until := s.news(f)
+		if f.ctx.Err() != nil {
+			return f.finish(ctx, until, send)
+		}
+		if len(changed) > 0 || !until.Equal(told) {
+			if err := send(changed, until); err != nil {
+				return err
+			}
+			told = until
+		}
+	}
+}
+
+// finish tells a follower whose identities have ended.
+func (f *follower) finish(call context.Context, until time.Time, send func([]State, time.Time) error) error {
+	err := context.Cause(f.ctx)
+	if call.Err() != nil || Passing(err) && time.Until(until) > time.Second {
+		return err
+	}
+	var all []State
+	for _, n := range f.names {
+		all = append(all, State{Name: n.name, Err: fmt.Errorf("%w: the workload's identity has ended: %v",
+			identity.ErrDenied, err)})
+	}
+	_ = send(all, until) // err says more
+	return err
+}
+
+func (s *Store) join(f *follower, names []string) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	select {
+	case <-s.needed:
+	default:
+		close(s.needed)
+	}
+	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
+		e, err := s.open(f.caller, name)
+		if err != nil {
+			return err
+		}
+		if s.followed[name] == nil {
+			s.followed[name] = map[*entry]struct{}{}
+			s.edited.Notify()
+		}
+		s.followed[name][e], e.followers[f] = struct{}{}, struct{}{}
+		f.names = append(f.names, followed{entry: e, after: e.begun})
+		e.stale, e.notBefore = true, time.Time{}
+		s.settle(e)
+	}
+	return nil
+}
+
+func (s *Store) leave(f *follower) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, n := range f.names {
+		e := n.entry
+		if delete(e.followers, f); len(e.followers) == 0 {
+			e.used, e.idleEnd = time.Now(), At(f.caller.until)
+			if errors.Is(context.Cause(f.ctx), identity.ErrDenied) {
+				s.set(e, nil, context.Cause(f.ctx))
+			}
+			if delete(s.followed[e.name], e); len(s.followed[e.name]) == 0 {
+				delete(s.followed, e.name)
+				s.edited.Notify()
+			}
+		}
+		s.settle(e)
+	}
+}
+
+// renewed asks again after every new SVID. The identities may be the same and still rest on other entries.
+func (s *Store) renewed(f *follower, u *identity.Update) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	was := f.caller
+	if len(u.SVIDs) == 0 {
+		return
+	}
+	if f.caller = was.with(u); f.caller.until.Equal(was.until) && slices.Equal(f.caller.ids, was.ids) {
+		return
+	}
+	f.wake.Notify()
+	for i := range f.names {
+		if e := f.names[i].entry; f.ctx.Err() == nil {
+			e.stale, e.notBefore = true, time.Time{}
+			s.settle(e)
+		}
+	}
+}
+
+// news returns the states that the follower has not been sent.
+func (s *Store) news(f *follower) (changed []State, until time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i := range f.names {
+		n := &f.names[i]
+		if n.ended <= n.after {
+			continue
+		}
+		s.expire(n.entry)
+		now := State{Name: n.name, Secret: n.secret, Err: n.withdrawn}
+		if now.Secret == nil && now.Err == nil {
+			if now.Err = n.failure; !Passing(now.Err) {
+				now.Err = fmt.Errorf("%w: %v", identity.ErrUnavailable, n.failure)
+			}
+		}
+		if now.Secret != n.sent.Secret || fmt.Sprint(now.Err) != fmt.Sprint(n.sent.Err) {
+			n.sent, changed = now, append(changed, now)
+		}
+	}
+	return changed, f.caller.until
+}
+
+// readFor reads an entry for all its followers, with the evidence of one.
+func (s *Store) readFor(f *follower, c caller, e *entry) {
+	err := s.read(f.ctx, c, e)
+	if errors.Is(err, attestor.ErrPeerChanged) {
+		f.end(err)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f.ctx.Err() != nil { // it may be stuck in a send, and must not be picked again meanwhile
+		delete(e.followers, f)
+	} else if err != nil {
+		s.warn("a watched secret could not be read: asking again", "name", e.name, "error", err)
+	}
+	e.running = false
+	s.settle(e)
+}
+
+// warn logs at most once in ten seconds. The caller holds mu.
+func (s *Store) warn(message string, args ...any) {
+	if time.Since(s.loggedAt) > 10*time.Second {
+		s.loggedAt = time.Now()
+		go s.log.Warn(message, args...) // a blocked log must not block the Store
+	}
+}

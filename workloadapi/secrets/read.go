@@ -1,0 +1,216 @@
+package secrets
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+)
+
+const (
+	readLimit = 30 * time.Second
+	// heldWait is how long a Get waits for a member before it settles for the value that is held.
+	heldWait = 5 * time.Second
+)
+
+var (
+	errOldMembers = fmt.Errorf("%w: the members are of a release without secrets: upgrade all members",
+		identity.ErrUnavailable)
+	errAnswer = fmt.Errorf("%w: the member's answer does not fit the question", identity.ErrUnavailable)
+)
+
+type question func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (revision uint64, err error)
+
+// ask calls a member when it is the caller's turn. One identity gets only a part of the node's calls, so that its slow
+// ones do not hold up the others.
+func (s *Store) ask(ctx context.Context, c caller, since uint64, once bool, q question) error {
+	s.mu.Lock()
+	own := s.openAccount(c.ids[0])
+	s.mu.Unlock()
+	defer func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.closeAccount(own)
+	}()
+	for _, a := range []*account{own, s.total} {
+		select {
+		case a.calls <- struct{}{}:
+			defer func() { <-a.calls }()
+		case <-ctx.Done():
+			return fmt.Errorf("%w: waiting behind other calls of %s: %v", identity.ErrUnavailable, a.id, ctx.Err())
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, readLimit)
+	defer cancel()
+	err := s.source.Ask(ctx, c.attest, since, once, q)
+	if api.Code(err) == codes.Unimplemented {
+		return errOldMembers
+	}
+	return api.FromStatus(err)
+}
+
+// answer is a member's decision about a read.
+type answer struct {
+	*secretv1.ReadSecretResponse
+	refused error
+	from    grpc.ClientConnInterface
+}
+
+func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest, have string,
+	since uint64) (a answer, err error) {
+	err = s.ask(ctx, c, since, false,
+		func(ctx context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
+			resp, err := secretv1.NewBrokerClient(conn).ReadSecret(ctx,
+				&secretv1.ReadSecretRequest{Evidence: ev, Get: get, Have: have})
+			if err != nil {
+				return 0, err
+			}
+			a = answer{ReadSecretResponse: resp, from: conn}
+			if resp.Refused != nil {
+				a.refused = api.ErrorFromWire(resp.Refused)
+			}
+			switch {
+			case a.refused != nil && (Passing(a.refused) || errors.Is(a.refused, identity.ErrWrongTime)):
+				return 0, fmt.Errorf("%w: %v", identity.ErrUnavailable, a.refused)
+			case a.refused != nil:
+			case resp.Unchanged && have == "", !resp.Unchanged && resp.Secret.GetName() != get.Name:
+				return 0, errAnswer
+			}
+			return max(resp.Revision, 1), nil
+		})
+	return a, err
+}
+
+// read asks a member about an entry, and applies the answer. An error means that there was no answer.
+func (s *Store) read(ctx context.Context, c caller, e *entry) error {
+	select {
+	case e.reading <- struct{}{}:
+		defer func() { <-e.reading }()
+	case <-ctx.Done():
+		return fmt.Errorf("%w: waiting for another read of %s: %v", identity.ErrUnavailable, e.name, ctx.Err())
+	}
+	s.mu.Lock()
+	s.expire(e)
+	had, since := e.secret, e.revision
+	e.stale = false // a change from now on sets it again
+	e.begun++
+	s.mu.Unlock()
+
+	a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: e.name}, had.GetId(), since)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err == nil {
+		err = s.apply(e, c, a, had)
+	}
+	if err != nil && ctx.Err() == context.Canceled { // the caller left: another follower asks at once
+		e.stale = true
+		return err
+	}
+	e.ended, e.failure = e.begun, err
+	if err != nil && e.secret != nil && e.lostIdentity(c) {
+		s.set(e, nil, fmt.Errorf("%w: an identity with which %s was read has ended", identity.ErrDenied, e.name))
+	}
+	e.wake()
+	// The member that told of a change may be ahead of another that answered. And by this node's clock a fresh answer
+	// may be due or over already. Neither must become a tight loop.
+	elsewhere := s.changes != nil && a.from != s.changes
+	if err != nil || elsewhere || e.expires.Passed() || e.refresh.Passed() {
+		e.stale, e.notBefore = true, time.Now().Add(retry.Jitter(e.backoff.Next()))
+	} else {
+		e.notBefore = time.Time{}
+		e.backoff.Reset()
+	}
+	return err
+}
+
+// apply takes an answer. had is the secret that the question named.
+func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error {
+	e.revision = a.Revision
+	if a.refused != nil {
+		s.set(e, nil, a.refused)
+		return nil
+	}
+	next := a.Secret
+	if a.Unchanged {
+		if e.secret == nil {
+			return Expired(e.name, api.TimeFromWire(had.ExpiresAt)) // during the call
+		}
+		if next = had; a.Secret.GetId() == had.Id { // it may have new times
+			next = proto.CloneOf(a.Secret)
+			next.Value = had.Value
+		}
+	}
+	e.ids = c.ids
+	if proto.Equal(next, e.secret) {
+		return nil
+	}
+	if err := s.makeRoom(e.account, 0, len(next.Value)-len(e.secret.GetValue())); err != nil {
+		return err
+	}
+	s.set(e, next, nil)
+	expires, refresh := api.TimeFromWire(next.ExpiresAt), api.TimeFromWire(next.RefreshAt)
+	e.expires, e.refresh = e.expires.moved(expires), e.refresh.moved(refresh)
+	if made := api.TimeFromWire(next.CreatedAt); !a.Unchanged && !made.IsZero() {
+		// A clock that is behind must not make it last longer than its whole life.
+		e.expires, e.refresh = e.expires.within(expires.Sub(made)), e.refresh.within(refresh.Sub(made))
+	}
+	return nil
+}
+
+// Get asks a member for a secret. If none answers, it returns the newest version that this workload was given, unless
+// that has expired. The result must not be modified.
+func (s *Store) Get(ctx context.Context, attest attestor.Func, name string, version uint64) (*secretv1.Secret, error) {
+	c, err := s.identify(ctx, attest)
+	if err != nil {
+		return nil, err
+	}
+	if version != 0 {
+		a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: name, Version: version}, "", 0)
+		if err = cmp.Or(err, a.refused); err != nil {
+			return nil, err
+		}
+		if end := api.TimeFromWire(a.Secret.ExpiresAt); At(end).Passed() {
+			return nil, Expired(name, end)
+		}
+		return a.Secret, nil
+	}
+	s.mu.Lock()
+	e, err := s.open(c, name)
+	if err != nil {
+		s.mu.Unlock()
+		return nil, err
+	}
+	e.gets++
+	held := e.secret != nil
+	s.mu.Unlock()
+	if held {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, heldWait)
+		defer cancel()
+	}
+
+	err = s.read(ctx, c, e)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	defer s.settle(e)
+	e.gets--
+	s.expire(e)
+	if e.secret != nil && (err == nil || Passing(err) && !e.lostIdentity(c) && !At(c.until).Passed()) {
+		return e.secret, nil
+	}
+	return nil, cmp.Or(err, e.withdrawn, errAnswer)
+}

@@ -1,0 +1,141 @@
+package secrets
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/identity"
+)
+
+// Item puts a selected value under a key, such as the name of a file or a variable.
+type Item struct {
+	Selector
+	Key string
+}
+
+// Set is a consumer's copy of some secrets. It withdraws them by itself when they expire, also while nobody feeds it.
+// The items of one name change together, and so are always of one version. It is not safe for concurrent use.
+type Set struct {
+	items   []Item
+	values  map[string][]byte   // by key
+	expires map[string]Deadline // by name, of those that are held
+	why     map[string]error    // by name, of those that are not
+	until   Deadline            // the end of the workload's last SVID
+	edits   int                 // counts the changes of all but why
+}
+
+// NewSet returns a Set that holds nothing yet.
+func NewSet(items []Item) *Set {
+	return &Set{items: items, values: map[string][]byte{}, expires: map[string]Deadline{}, why: map[string]error{}}
+}
+
+// Names lists the secrets that the items need.
+func (s *Set) Names() (names []string) {
+	for _, it := range s.items {
+		names = append(names, it.Name)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// Values returns the values by key. They must not be modified.
+func (s *Set) Values() map[string][]byte { return maps.Clone(s.values) }
+
+// Apply takes the state of a name. It keeps what it has if the state is no decision.
+func (s *Set) Apply(st State) {
+	if st.Secret == nil {
+		if _, held := s.expires[st.Name]; !held || !Passing(st.Err) {
+			s.withdraw(st.Name, st.Err)
+		}
+		return
+	}
+	for _, it := range s.items {
+		if it.Name != st.Name {
+			continue
+		}
+		value, err := it.Pick(st.Secret.Value)
+		if err != nil {
+			s.withdraw(st.Name, err)
+			return
+		}
+		if old, ok := s.values[it.Key]; !ok || !bytes.Equal(old, value) {
+			s.values[it.Key] = value
+			s.edits++
+		}
+		was := s.expires[st.Name]
+		if s.expires[st.Name] = was.moved(api.TimeFromWire(st.Secret.ExpiresAt)); s.expires[st.Name] != was {
+			s.edits++
+		}
+		delete(s.why, st.Name)
+	}
+	s.Expire()
+}
+
+// Until sets the time at which all values end, because the workload's last SVID does.
+func (s *Set) Until(t time.Time) {
+	if !s.until.wall.Equal(t) {
+		s.until = At(t)
+		s.edits++
+	}
+}
+
+// Fail applies an error to all names.
+func (s *Set) Fail(err error) {
+	for _, name := range s.Names() {
+		s.Apply(State{Name: name, Err: err})
+	}
+}
+
+func (s *Set) withdraw(name string, why error) {
+	if _, held := s.expires[name]; held {
+		s.edits++
+	}
+	delete(s.expires, name)
+	s.why[name] = why
+	for _, it := range s.items {
+		if it.Name == name {
+			delete(s.values, it.Key)
+		}
+	}
+}
+
+// Expire withdraws what has expired, and returns when to call it again.
+func (s *Set) Expire() time.Duration {
+	wait := never
+	for name, end := range s.expires {
+		switch {
+		case end.Passed():
+			s.withdraw(name, Expired(name, end.wall))
+		case s.until.Passed():
+			s.withdraw(name, fmt.Errorf("%w: the workload's last SVID has ended", identity.ErrDenied))
+		default:
+			wait = min(wait, end.Wait(), s.until.Wait())
+		}
+	}
+	return wait
+}
+
+// Why returns the reason why a name is not held, or nil.
+func (s *Set) Why(name string) error {
+	if _, held := s.expires[name]; held {
+		return nil
+	}
+	if s.why[name] == nil {
+		return fmt.Errorf("secret %s: %w: no answer yet", name, identity.ErrUnavailable)
+	}
+	return fmt.Errorf("secret %s: %w", name, s.why[name])
+}
+
+// Missing returns nil if all names are held. It prefers a reason that is not Passing.
+func (s *Set) Missing() (err error) {
+	for _, name := range s.Names() {
+		if why := s.Why(name); why != nil && (err == nil || Passing(err) && !Passing(why)) {
+			err = why
+		}
+	}
+	return err
+}

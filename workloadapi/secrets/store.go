@@ -1,0 +1,285 @@
+// Package secrets delivers secrets to the workloads of a node: on the Workload API's sockets, and as files.
+//
+// The agent decides nothing. Each read goes to a member with the workload's evidence. The Store remembers the last
+// answer for each workload and name, in memory only. It does so to share one database login among a workload's callers,
+// and to bridge an outage of the members. docs/dev/SECRETS.md has the hops.
+package secrets
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+)
+
+// MaxNames is how many names one stream, volume or program may follow.
+const MaxNames = 64
+
+// Source connects to the members. *agent.Agent implements it, and describes the methods.
+type Source interface {
+	Identify(ctx context.Context, attest attestor.Func) (key string, u *identity.Update, err error)
+	Ask(ctx context.Context, attest attestor.Func, since uint64, once bool,
+		ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error
+	WithMembers(ctx context.Context, away func(error), use func(context.Context, grpc.ClientConnInterface))
+}
+
+// quota bounds what is held and asked, for one SPIFFE ID or for all. A workload's key would not do as the account,
+// because a user can make any number of them.
+type quota struct{ entries, bytes, calls int }
+
+// account counts against a quota. Store.mu guards the numbers.
+type account struct {
+	id                    string
+	limit                 quota
+	entries, bytes, users int
+	calls                 chan struct{} // a semaphore
+}
+
+func newAccount(id string, q quota) *account {
+	return &account{id: id, limit: q, calls: make(chan struct{}, q.calls)}
+}
+
+type entryKey struct{ workload, name string }
+
+// entry is what one workload has of one name. Store.mu guards all but the first three fields.
+type entry struct {
+	entryKey
+	account *account
+	reading chan struct{} // held during a read, so that answers apply in order and one lease is made at a time
+
+	secret           *secretv1.Secret // never modified; nil: none
+	expires, refresh Deadline
+	ids              []string // the identities with which it was read
+	revision         uint64   // of the last answer
+	withdrawn        error    // why the workload must not use the name; nil with a secret, and before any answer
+	failure          error    // why the last read got no answer
+
+	followers map[*follower]struct{}
+	gets      int      // under way
+	idleEnd   Deadline // without followers, the entry ends with the SVID of its last caller
+	used      time.Time
+
+	stale, running bool // a read is due; one is under way for the followers
+	begun, ended   uint64
+	notBefore      time.Time
+	backoff        retry.Backoff
+	timer          *time.Timer
+}
+
+// Store holds the secrets of a node's workloads.
+type Store struct {
+	source Source
+	log    *slog.Logger
+	perID  quota
+	needed chan struct{} // closed by the first follower
+	edited retry.Signal  // the followed names have changed
+
+	mu       sync.Mutex
+	entries  map[entryKey]*entry
+	followed map[string]map[*entry]struct{} // by name
+	accounts map[string]*account
+	total    *account
+	changes  grpc.ClientConnInterface // that of the stream Changes; nil: there is none
+	loggedAt time.Time
+}
+
+// New starts nothing. Without Run, followers hear of no changes.
+func New(source Source, log *slog.Logger) *Store {
+	return &Store{
+		source: source, log: log, needed: make(chan struct{}), edited: retry.NewSignal(),
+		perID:   quota{entries: 1024, bytes: 16 << 20, calls: 8},
+		total:   newAccount("all workloads", quota{entries: 16384, bytes: 64 << 20, calls: 32}),
+		entries: map[entryKey]*entry{}, followed: map[string]map[*entry]struct{}{}, accounts: map[string]*account{},
+	}
+}
+
+// caller is a workload with a live identity.
+type caller struct {
+	key    string
+	attest attestor.Func
+	ids    []string
+	until  time.Time // when its last SVID ends
+}
+
+func (s *Store) identify(ctx context.Context, attest attestor.Func) (caller, error) {
+	key, u, err := s.source.Identify(ctx, attest)
+	if err != nil {
+		return caller{}, err
+	}
+	if len(u.SVIDs) == 0 {
+		return caller{}, fmt.Errorf("%w: no identity is issued for this workload", identity.ErrDenied)
+	}
+	return caller{key: key, attest: attest}.with(u), nil
+}
+
+func (c caller) with(u *identity.Update) caller {
+	c.ids, c.until = nil, time.Time{}
+	for i := range u.SVIDs {
+		c.ids = append(c.ids, u.SVIDs[i].ID.String())
+		if u.SVIDs[i].NotAfter.After(c.until) {
+			c.until = u.SVIDs[i].NotAfter
+		}
+	}
+	return c
+}
+
+// openAccount returns an account that stays until closeAccount. The caller holds mu, as for all that follow.
+func (s *Store) openAccount(id string) *account {
+	if s.accounts[id] == nil {
+		s.accounts[id] = newAccount(id, s.perID)
+	}
+	s.accounts[id].users++
+	return s.accounts[id]
+}
+
+func (s *Store) closeAccount(a *account) {
+	if a.users--; a.users == 0 {
+		delete(s.accounts, a.id)
+	}
+}
+
+// open finds or makes an entry. Use it, and then call settle.
+func (s *Store) open(c caller, name string) (*entry, error) {
+	key := entryKey{c.key, name}
+	e := s.entries[key]
+	if e == nil {
+		a := s.openAccount(c.ids[0])
+		if err := s.makeRoom(a, 1, 0); err != nil {
+			s.closeAccount(a)
+			return nil, err
+		}
+		e = &entry{
+			entryKey: key, account: a, reading: make(chan struct{}, 1), followers: map[*follower]struct{}{},
+			backoff: retry.Backoff{Min: 250 * time.Millisecond, Max: 30 * time.Second},
+		}
+		s.entries[key] = e
+		a.entries++
+		s.total.entries++
+	}
+	e.used, e.idleEnd = time.Now(), At(c.until)
+	return e, nil
+}
+
+func (e *entry) idle() bool { return len(e.followers) == 0 && e.gets == 0 && !e.running }
+
+// makeRoom drops the idle entries that were used longest ago, until the additions fit.
+func (s *Store) makeRoom(own *account, entries, bytes int) error {
+	for _, a := range []*account{own, s.total} {
+		for a.entries+entries > a.limit.entries || a.bytes+bytes > a.limit.bytes {
+			var oldest *entry
+			for _, e := range s.entries {
+				if e.idle() && (a == s.total || e.account == a) && (oldest == nil || e.used.Before(oldest.used)) {
+					oldest = e
+				}
+			}
+			if oldest == nil {
+				return fmt.Errorf("%w: the agent holds at most %d secrets and %d MiB for %s: watch fewer",
+					identity.ErrExhausted, a.limit.entries, a.limit.bytes>>20, a.id)
+			}
+			s.drop(oldest)
+		}
+	}
+	return nil
+}
+
+func (s *Store) drop(e *entry) {
+	s.set(e, nil, nil)
+	if e.timer != nil {
+		e.timer.Stop()
+	}
+	delete(s.entries, e.entryKey)
+	e.account.entries--
+	s.total.entries--
+	s.closeAccount(e.account)
+}
+
+// set replaces the entry's secret, or withdraws it.
+func (s *Store) set(e *entry, secret *secretv1.Secret, withdrawn error) {
+	more := len(secret.GetValue()) - len(e.secret.GetValue())
+	e.account.bytes += more
+	s.total.bytes += more
+	e.secret, e.withdrawn = secret, withdrawn
+	if secret == nil {
+		e.expires, e.refresh = Deadline{}, Deadline{}
+	}
+	e.wake()
+}
+
+func (e *entry) wake() {
+	for f := range e.followers {
+		f.wake.Notify()
+	}
+}
+
+// Expired is the reason for withdrawing a value at its expiry.
+func Expired(name string, at time.Time) error {
+	return fmt.Errorf("%w: secret %s expired at %s by this node's clock", identity.ErrNotFound, name,
+		at.UTC().Format(time.RFC3339))
+}
+
+// expire withdraws a value whose time is over. All who hand out a value call it first, and do not rely on the timer.
+func (s *Store) expire(e *entry) {
+	if e.secret != nil && e.expires.Passed() {
+		s.set(e, nil, Expired(e.name, api.TimeFromWire(e.secret.ExpiresAt)))
+		e.stale = true
+	}
+}
+
+// settle does what is due for an entry, and sets its timer for the rest.
+func (s *Store) settle(e *entry) {
+	if s.entries[e.entryKey] != e {
+		return
+	}
+	s.expire(e)
+	wait := e.expires.Wait()
+	switch {
+	case e.idle() && (e.secret == nil || e.idleEnd.Passed()):
+		s.drop(e)
+		return
+	case e.idle(): // no hurry, because nobody gets the value without a check
+		wait = min(e.expires.left(), e.idleEnd.left())
+	case e.running || len(e.followers) == 0:
+	case !e.stale && !e.refresh.Passed():
+		wait = min(wait, e.refresh.Wait())
+	case time.Now().Before(e.notBefore):
+		wait = min(wait, time.Until(e.notBefore))
+	default:
+		for f := range e.followers { // any will do: they are one workload
+			e.running = true
+			go s.readFor(f, f.caller, e)
+			break
+		}
+	}
+	if e.timer != nil {
+		e.timer.Reset(wait)
+		return
+	}
+	e.timer = time.AfterFunc(wait, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.settle(e)
+	})
+}
+
+// lostIdentity reports whether the value was read with an identity that the caller no longer has.
+func (e *entry) lostIdentity(c caller) bool {
+	return slices.ContainsFunc(e.ids, func(id string) bool { return !slices.Contains(c.ids, id) })
+}
+
+// Passing reports whether an error is no decision about the workload, so that it may keep what it has.
+func Passing(err error) bool {
+	return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrExhausted) ||
+		errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
+}
