@@ -34,6 +34,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/workloadapi"
+	"countersign.io/countersign/workloadapi/secrets"
 )
 
 // Name is the driver's, in the CSIDriver object and in pods.
@@ -48,7 +49,7 @@ const (
 	staticVersion   = "1.0.0" // the CSI version reported to the kubelet, which checks the major number
 )
 
-// Config of a Driver. All but Log, Forget, Version and Capture are required.
+// Config of a Driver. All but Log, Forget, Version, Secrets and Capture are required.
 type Config struct {
 	Socket          string // of the driver; the kubelet finds it under the same path
 	RegistrationDir string // the kubelet's, watched by it
@@ -60,6 +61,7 @@ type Config struct {
 	Source          workloadapi.Source
 	Forget          func(key string)    // makes the source drop its state for a volume that is gone
 	API             *workloadapi.Server // serves the volumes' sockets
+	Secrets         *secrets.Store      // nil: volumes with secrets are refused
 	Log             *slog.Logger
 	// Capture serves the socket of a volume for the mesh, by which the pod has its connections captured. If it is nil,
 	// such volumes are refused.
@@ -346,5 +348,8 @@ func (d *Driver) serve(v *volume) error {
 		}
 		v.files.start()
 	}
-	return nil
+	if len(v.Secrets) > 0 {
+		v.secrets, err = d.keepSecrets(v)
+	}
+	return err
 }

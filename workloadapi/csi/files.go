@@ -212,16 +212,21 @@ func (k *keeper) renewJWTs(ctx context.Context, id spiffeid.ID,
 
 func halfLife(s *identity.JWTSVID) time.Time { return s.IssuedAt.Add(s.ExpiresAt.Sub(s.IssuedAt) / 2) }
 
-// publish writes all files as one generation.
+// secretMode returns the mode and the group of files with keys, tokens and secrets.
 //
-// Any process that reaches the volume can get the same key from the socket, so the key's mode adds no protection. With
-// a group (the pod's fsGroup) the secrets are 0640, because some programs check the mode of their key. Without a group
-// they are 0644, or a pod that does not run as root could not read them.
-func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
-	mode, gid := os.FileMode(0o644), 0
-	if g := k.v.Group; g != nil {
-		mode, gid = 0o640, *g
+// Any process that reaches the volume can get the same from the socket, so the mode adds no protection. With a group
+// (the pod's fsGroup) it is 0640, because some programs check the mode of their key. Without a group it is 0644, or a
+// pod that does not run as root could not read the files.
+func (w *wanted) secretMode() (mode os.FileMode, gid int) {
+	if w.Group != nil {
+		return 0o640, *w.Group
 	}
+	return 0o644, 0
+}
+
+// publish writes all files as one generation.
+func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
+	mode, gid := k.v.secretMode()
 	svid := &u.SVIDs[0]
 	bundle := u.Bundles[svid.ID.TrustDomain()]
 	if bundle == nil || len(svid.Chain) == 0 || len(svid.Key) == 0 {

@@ -90,6 +90,10 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 		if v.files != nil {
 			v.files.retryNow()
 		}
+		if v.secrets != nil {
+			v.secrets.again.Notify()
+			d.cfg.Secrets.Retry(v.key)
+		}
 		return nil // only a newer token: the pod may be running, so do not wait
 	}
 	if err := d.mount(ctx, v, at); err != nil {
@@ -137,6 +141,11 @@ func (d *Driver) mount(ctx context.Context, v *volume, at mountState) error {
 	}
 	if v.Wait && v.files != nil {
 		if err := v.files.wait(wait); err != nil {
+			return err
+		}
+	}
+	if v.Wait && v.secrets != nil {
+		if err := v.secrets.wait(wait); err != nil {
 			return err
 		}
 	}
@@ -199,7 +208,11 @@ func (d *Driver) dropVolume(v *volume) error {
 	if errors.Is(err, net.ErrClosed) {
 		err = nil
 	}
-	d.cfg.Forget(attestor.VolumeKey(v.Pod.UID, v.ID))
+	key := attestor.VolumeKey(v.Pod.UID, v.ID)
+	d.cfg.Forget(key)
+	if d.cfg.Secrets != nil {
+		d.cfg.Secrets.Forget(key)
+	}
 	return errors.Join(err, d.mounts.unbind(v.place()), d.dir.remove(nameOf(v.ID)))
 }
 

@@ -109,6 +109,8 @@ type wanted struct {
 	Wait   bool      `json:"wait"`
 	Group  *int      `json:"group"`          // of the files: the pod's fsGroup
 	Mesh   bool      `json:"mesh,omitempty"` // it also has mesh.CaptureSocket
+
+	Secrets []secretFile `json:"secrets,omitempty"`
 }
 
 func (w *wanted) place() place { return place{podUID: w.Pod.UID, volume: w.Volume} }
@@ -122,7 +124,8 @@ func (w *wanted) same(o *wanted) bool {
 		return *g
 	}
 	return w.ID == o.ID && w.Pod == o.Pod && w.Volume == o.Volume && w.Files == o.Files && w.Wait == o.Wait &&
-		w.Mesh == o.Mesh && group(w.Group) == group(o.Group) && slices.Equal(w.JWTs, o.JWTs)
+		w.Mesh == o.Mesh && group(w.Group) == group(o.Group) && slices.Equal(w.JWTs, o.JWTs) &&
+		slices.Equal(w.Secrets, o.Secrets)
 }
 
 // validate applies the checks for a request to a volume that was read from a record.
@@ -146,7 +149,8 @@ func (w *wanted) validate() error {
 				identity.ErrInvalid, quote(j.Name), quote(j.Audience))
 		}
 	}
-	return nil
+	_, err := secretItems(w.Secrets)
+	return err
 }
 
 func checkVolumeID(id string) error {
@@ -282,6 +286,8 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 			w.Wait, err = flag(key, value)
 		case mesh.VolumeAttribute:
 			w.Mesh, err = flag(key, value)
+		case secretsAttribute:
+			w.Secrets, err = parseSecrets(value)
 		case jwtAttribute:
 			w.JWTs, err = parseJWTs(value)
 		default:
@@ -294,8 +300,8 @@ func (w *wanted) parseAttributes(values map[string]string) error {
 		}
 	}
 	if len(unknown) > 0 {
-		return fmt.Errorf("%w: unknown volume attributes %s: want %s, %s or %s",
-			identity.ErrInvalid, strings.Join(unknown, ", "), filesAttribute, jwtAttribute, waitAttribute)
+		return fmt.Errorf("%w: unknown volume attributes %s: want %s, %s, %s or %s", identity.ErrInvalid,
+			strings.Join(unknown, ", "), filesAttribute, jwtAttribute, secretsAttribute, waitAttribute)
 	}
 	if len(w.JWTs) > 0 && !w.Files {
 		return fmt.Errorf("%w: volume attribute %s needs %s: \"true\": it names files",

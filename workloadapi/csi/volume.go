@@ -26,8 +26,9 @@ type volume struct {
 	wanted
 	key     string // attestor.Workload.Key
 	socket  io.Closer
-	capture io.Closer // nil unless Mesh
-	files   *keeper   // nil without files
+	capture io.Closer     // nil unless Mesh
+	files   *keeper       // nil without files
+	secrets *secretKeeper // nil without secrets
 
 	mu           sync.Mutex
 	stopPrefetch func() // stops Driver.prefetchIdentity; nil: not started
@@ -76,6 +77,9 @@ func (v *volume) close() error {
 	if v.files != nil {
 		v.files.stop()
 	}
+	if v.secrets != nil {
+		v.secrets.stop()
+	}
 	var errs []error
 	for _, socket := range []io.Closer{v.capture, v.socket} {
 		if socket != nil {
@@ -88,7 +92,7 @@ func (v *volume) close() error {
 // folder holds the volumes, on a tmpfs:
 //
 //	lock            held while an agent runs
-//	volumes/HEX/    what a pod sees: agent.sock, capture.sock for the mesh, and files
+//	volumes/HEX/    what a pod sees: agent.sock, capture.sock for the mesh, files, and secrets/
 //	records/HEX.json  the volume's pod and attributes
 //
 // HEX is a hash of the volume ID. A record is written before its folder is made and removed after it: a folder without
@@ -96,11 +100,12 @@ func (v *volume) close() error {
 type folder struct{ path string }
 
 const (
-	recordVersion = 1
-	meshVersion   = 2 // only of volumes for the mesh, so that the first release reads all others
-	maxRecord     = 64 << 10
-	socketName    = "agent.sock"
-	maxDirBytes   = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path, so that socket addresses fit
+	recordVersion  = 1
+	meshVersion    = 2 // only of volumes for the mesh, so that the first release reads all others
+	secretsVersion = 3 // likewise, only of volumes with secrets
+	maxRecord      = 64 << 10
+	socketName     = "agent.sock"
+	maxDirBytes    = 107 - len("/volumes/") - 2*16 - len("/"+socketName) // of folder.path, so that socket addresses fit
 )
 
 // record preserves a volume across a restart of the agent. It holds no token.
@@ -110,6 +115,9 @@ type record struct {
 }
 
 func (w *wanted) version() int {
+	if len(w.Secrets) > 0 {
+		return secretsVersion
+	}
 	if w.Mesh {
 		return meshVersion
 	}
@@ -191,14 +199,14 @@ func parseRecord(data []byte) (*wanted, error) {
 	d := json.NewDecoder(bytes.NewReader(data))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&r); err != nil {
-		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, meshVersion), err))
+		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, secretsVersion), err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return nil, fmt.Errorf("%w: there is more after its end", identity.ErrInvalid)
 	}
 	if r.Version != r.version() {
-		return nil, fmt.Errorf("%w: %w",
-			identity.ErrInvalid, cmp.Or(durable.Newer(data, meshVersion), fmt.Errorf("it has version %d", r.Version)))
+		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid,
+			cmp.Or(durable.Newer(data, secretsVersion), fmt.Errorf("it has version %d", r.Version)))
 	}
 	if err := r.validate(); err != nil {
 		return nil, err
@@ -300,7 +308,7 @@ func (d *folder) remove(name string) error {
 // wipe overwrites the secrets in a volume's files. It ignores errors, because the folder is deleted right afterwards.
 func wipe(v *os.Root) {
 	_ = fs.WalkDir(v.FS(), ".", func(path string, e fs.DirEntry, err error) error {
-		if err != nil || !e.Type().IsRegular() || !isSecret(e.Name()) {
+		if err != nil || !e.Type().IsRegular() || !isSecret(e.Name()) && !strings.HasPrefix(path, secretsDir+"/") {
 			return nil
 		}
 		f, err := v.OpenFile(path, os.O_WRONLY, 0)

@@ -197,6 +197,27 @@ func (s *Store) readFor(f *follower, c caller, e *entry) {
 	s.settle(e)
 }
 
+// Retry ends the backoff of a workload's failed reads, because it has new evidence.
+func (s *Store) Retry(workload string) {
+	s.each(workload, func(e *entry) { e.notBefore = time.Time{} })
+}
+
+// Forget drops the values of a workload that will not come again.
+func (s *Store) Forget(workload string) {
+	s.each(workload, func(e *entry) { s.set(e, nil, fmt.Errorf("%w: the workload is gone", identity.ErrDenied)) })
+}
+
+func (s *Store) each(workload string, change func(*entry)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for key, e := range s.entries {
+		if key.workload == workload {
+			change(e)
+			s.settle(e)
+		}
+	}
+}
+
 // warn logs at most once in ten seconds. The caller holds mu.
 func (s *Store) warn(message string, args ...any) {
 	if time.Since(s.loggedAt) > 10*time.Second {

@@ -91,7 +91,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 			Socket: c.CSI.Socket, RegistrationDir: c.CSI.RegistrationDir, KubeletDir: c.CSI.KubeletDir, Dir: c.CSI.Dir,
 			Node:     c.CSI.Node,
 			Audience: c.CSI.Audience, Version: o.Version, Source: a, Forget: a.Forget, API: api, Log: o.Log,
-			Capture: capture.NewServer(o.Log).Open,
+			Capture: capture.NewServer(o.Log).Open, Secrets: held,
 		})
 		if err != nil {
 			healthPort.Close()

@@ -1,0 +1,204 @@
+package csi
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/workloadapi/secrets"
+)
+
+const (
+	secretsAttribute = "secrets"
+	// secretsDir is a folder of its own in the volume, so that no name collides with the identity's files and sockets.
+	secretsDir = "secrets"
+)
+
+// secretFile is a file with a secret.
+type secretFile struct {
+	Secret string `json:"secret"` // NAME or NAME#FIELD
+	File   string `json:"file"`
+}
+
+// parseSecrets reads a comma-separated list of NAME[#FIELD][=FILE]. The default file is the field, or else the name's
+// last part.
+func parseSecrets(value string) (out []secretFile, _ error) {
+	for item := range strings.SplitSeq(value, ",") {
+		name, file, named := strings.Cut(strings.TrimSpace(item), "=")
+		if !named {
+			file = path.Base(name[strings.IndexByte(name, '#')+1:])
+		}
+		if out = append(out, secretFile{name, file}); len(out) > secrets.MaxNames {
+			break
+		}
+	}
+	_, err := secretItems(out)
+	return out, err
+}
+
+// secretItems checks the files of a request or a record.
+func secretItems(list []secretFile) (items []secrets.Item, _ error) {
+	if len(list) > secrets.MaxNames {
+		return nil, fmt.Errorf("%w: volume attribute %s names more than %d files",
+			identity.ErrInvalid, secretsAttribute, secrets.MaxNames)
+	}
+	for _, f := range list {
+		sel, err := secrets.ParseSelector(f.Secret)
+		if err != nil {
+			return nil, fmt.Errorf("volume attribute %s: %w", secretsAttribute, err)
+		}
+		if !isVolumeID(f.File) || strings.HasSuffix(f.File, ".next") { // the suffix of a link that is being replaced
+			return nil, fmt.Errorf("%w: volume attribute %s: file %s: want NAME=FILE, the file of at most 128 "+
+				"letters, digits, '.', '_' and '-', beginning with a letter or digit and not ending in .next",
+				identity.ErrInvalid, secretsAttribute, quote(f.File))
+		}
+		if slices.ContainsFunc(items, func(it secrets.Item) bool { return it.Key == f.File }) {
+			return nil, fmt.Errorf("%w: volume attribute %s names the file %s twice: choose another by NAME=FILE",
+				identity.ErrInvalid, secretsAttribute, quote(f.File))
+		}
+		items = append(items, secrets.Item{Selector: sel, Key: f.File})
+	}
+	return items, nil
+}
+
+// secretKeeper keeps the secrets' files of one volume.
+type secretKeeper struct {
+	log    *slog.Logger
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+	edited retry.Signal    // tells write that the folder's Set has changed
+	again  retry.Signal    // ends the backoff of follow early
+	synced retry.Broadcast // write has run
+
+	mu      sync.Mutex
+	folder  *secrets.Folder
+	problem error // as of the last write: why not all files are there
+}
+
+// keepSecrets takes up the files of an earlier agent, and keeps them until stop.
+func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
+	items, err := secretItems(v.Secrets)
+	if err != nil {
+		return nil, err
+	}
+	if d.cfg.Secrets == nil {
+		return nil, fmt.Errorf("%w: volume attribute %s: this agent delivers none", identity.ErrInvalid, secretsAttribute)
+	}
+	folder := &secrets.Folder{Set: secrets.NewSet(items), Dir: filepath.Join(d.dir.volume(nameOf(v.ID)), secretsDir)}
+	folder.Mode, folder.GID = v.secretMode()
+	if err = os.MkdirAll(folder.Dir, 0o755); err == nil {
+		err = os.Chmod(folder.Dir, 0o755) // whatever the umask
+	}
+	if err != nil {
+		return nil, fmt.Errorf("making the folder for the volume's secrets: %w", err)
+	}
+	folder.Restore()
+	ctx, cancel := context.WithCancel(context.Background())
+	k := &secretKeeper{
+		log: d.log.With("namespace", v.Pod.Namespace, "pod", v.Pod.Name, "volume", v.Volume), cancel: cancel,
+		edited: retry.NewSignal(), again: retry.NewSignal(), folder: folder, problem: folder.Missing(),
+	}
+	names := folder.Names()
+	k.wg.Go(func() { k.follow(ctx, d, v, names) })
+	k.wg.Go(func() { k.write(ctx) })
+	return k, nil
+}
+
+func (k *secretKeeper) stop() { k.cancel(); k.wg.Wait() }
+
+func (k *secretKeeper) edit(change func(*secrets.Set)) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	change(k.folder.Set)
+	k.edited.Notify()
+}
+
+// follow feeds the Set. It retries when the identity ends, because the pod may get a new one.
+func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume, names []string) {
+	backoff := retry.Backoff{Min: d.minRetry, Max: retryAtMost}
+	identities := func(ctx context.Context, send func(*identity.Update) error) error {
+		return d.cfg.Source.Updates(ctx, v.attest, send)
+	}
+	for {
+		// All states are applied each time. That restores a file which a clock removed while it was briefly ahead.
+		states := map[string]secrets.State{}
+		err := d.cfg.Secrets.Follow(ctx, v.attest, identities, names,
+			func(changed []secrets.State, until time.Time) error {
+				backoff.Reset()
+				for _, st := range changed {
+					states[st.Name] = st
+				}
+				k.edit(func(s *secrets.Set) {
+					s.Until(until)
+					for _, st := range states {
+						s.Apply(st)
+					}
+				})
+				return nil
+			})
+		if ctx.Err() != nil {
+			return
+		}
+		k.edit(func(s *secrets.Set) { s.Fail(err) })
+		if !retry.SleepOrWake(ctx, backoff.Next(), k.again) || ctx.Err() != nil {
+			return
+		}
+	}
+}
+
+func (k *secretKeeper) write(ctx context.Context) {
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	var logged string
+	complete := false // until then the mount's error tells what is missing
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-k.edited:
+		case <-timer.C:
+		}
+		k.mu.Lock()
+		wait, err := k.folder.Sync()
+		if err == nil {
+			err = k.folder.Missing()
+		}
+		k.problem = err
+		k.mu.Unlock()
+		k.synced.Notify()
+		if err != nil && err.Error() != logged && (complete || !secrets.Passing(err)) {
+			k.log.Warn("a volume lacks a secret", "error", err)
+		}
+		logged, complete = fmt.Sprint(err), complete || err == nil
+		timer.Reset(wait)
+	}
+}
+
+// wait returns once all files are there. It returns a refusal at once, and any other reason when ctx ends.
+func (k *secretKeeper) wait(ctx context.Context) error {
+	for {
+		synced := k.synced.Changed()
+		k.mu.Lock()
+		err := k.problem
+		k.mu.Unlock()
+		if err == nil {
+			return nil
+		}
+		if !secrets.Passing(err) || ctx.Err() != nil {
+			return fmt.Errorf("the pod is not given its secrets: %w", err)
+		}
+		select {
+		case <-synced:
+		case <-ctx.Done():
+		}
+	}
+}

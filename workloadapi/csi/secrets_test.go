@@ -1,0 +1,183 @@
+package csi
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/workloadapi"
+	"countersign.io/countersign/workloadapi/secrets"
+)
+
+// broker is the agent and its member, as far as secrets go. It refuses the names that it does not have.
+type broker struct {
+	grpc.ClientConnInterface
+	source workloadapi.Source
+	mu     sync.Mutex
+	values map[string]string // nil: it is away
+	asked  int
+}
+
+func (b *broker) Identify(ctx context.Context, attest attestor.Func) (string, *identity.Update, error) {
+	w, err := attest(ctx)
+	if err != nil {
+		return "", nil, err
+	}
+	u, err := b.source.Current(ctx, attest)
+	return w.Key, u, err
+}
+
+func (b *broker) Ask(ctx context.Context, _ attestor.Func, _ uint64, _ bool,
+	ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error {
+	_, err := ask(ctx, b, nil)
+	return err
+}
+
+func (*broker) WithMembers(context.Context, func(error), func(context.Context, grpc.ClientConnInterface)) {
+}
+
+func (b *broker) Invoke(_ context.Context, _ string, in, out any, _ ...grpc.CallOption) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.asked++
+	name, resp := in.(*secretv1.ReadSecretRequest).Get.Name, out.(*secretv1.ReadSecretResponse)
+	if b.values == nil {
+		return identity.ErrUnavailable
+	} else if v, ok := b.values[name]; ok {
+		resp.Secret = &secretv1.Secret{Name: name, Id: v, Value: []byte(v)}
+	} else {
+		resp.Refused = &workloadv1.Error{Code: uint32(codes.PermissionDenied), Message: "no policy allows it"}
+	}
+	return nil
+}
+
+func (b *broker) set(values map[string]string) (asked int) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	asked, b.values, b.asked = b.asked, values, 0
+	return asked
+}
+
+func TestSecretsVolume(t *testing.T) {
+	w, b := newWorld(t), &broker{}
+	start := func() *node {
+		return w.start(func(d *Driver) {
+			b.source, d.cfg.Secrets = d.cfg.Source, secrets.New(b, slog.New(slog.DiscardHandler))
+		})
+	}
+	req := w.request(1)
+	req.VolumeContext[secretsAttribute] = "shop/a=key.pem, database/shop#password"
+	n := start()
+	file := func(name string) string { return filepath.Join(n.folder(req), secretsDir, name) }
+	has := func(name, want string) bool { got, _ := os.ReadFile(file(name)); return string(got) == want }
+
+	b.set(map[string]string{"shop/a": "first"})
+	wantCode(t, n.publish(req), codes.PermissionDenied, "database/shop", "no policy allows it")
+	w.wantNothing()
+
+	b.set(map[string]string{"shop/a": "first", "database/shop": `{"password":"pw"}`})
+	if err := n.publish(req); err != nil || !has("key.pem", "first") || !has("password", "pw") {
+		t.Fatalf("the files are not there after the mount: %v", err)
+	}
+
+	if err := n.stop(); err != nil {
+		t.Fatal(err)
+	}
+	b.set(nil)
+	n = start()
+	eventually(t, "the new agent asks", func() bool { return n.d.Volumes() == 1 && b.set(nil) > 0 })
+	if !has("key.pem", "first") || !has("password", "pw") {
+		t.Fatal("a restart without a member took the files away")
+	}
+
+	withdrawn := must(os.Open(file("password")))
+	defer withdrawn.Close()
+	b.set(map[string]string{"shop/a": "second"})
+	if err := n.publish(req); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "one file is replaced, and one removed", func() bool {
+		_, err := os.Lstat(file("password"))
+		return has("key.pem", "second") && errors.Is(err, os.ErrNotExist)
+	})
+	last := must(os.Open(file("key.pem")))
+	defer last.Close()
+	if err := n.unpublish(req); err != nil {
+		t.Fatal(err)
+	}
+	for _, f := range []*os.File{withdrawn, last} {
+		if got := make([]byte, 2); must(f.Read(got)) != 2 || string(got) != "\x00\x00" {
+			t.Errorf("%s was not wiped", f.Name())
+		}
+	}
+	w.wantNothing()
+}
+
+func TestSecretsVolumeWaits(t *testing.T) {
+	w, b := newWorld(t), &broker{}
+	n := w.start(func(d *Driver) {
+		b.source, d.cfg.Secrets = d.cfg.Source, secrets.New(b, slog.New(slog.DiscardHandler))
+		d.waitLimit = 50 * time.Millisecond
+	})
+	req := w.request(1)
+	req.VolumeContext[secretsAttribute] = "shop/a"
+	wantCode(t, n.publish(req), codes.Unavailable)
+	req.VolumeContext[waitAttribute] = "false"
+	if err := n.publish(req); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func FuzzSecretsAttribute(f *testing.F) {
+	for _, bad := range []string{
+		"", "a,", "../a", "a=../b", "a=/b", "a=..data", "a=.ends.json", "a=", "a=b.next", "x/a,y/a", "a#", "a#b/c",
+		"a#..", "a=b\x00", "a=" + strings.Repeat("b", 129), strings.Repeat("a,", 65),
+	} {
+		if _, err := parseSecrets(bad); !errors.Is(err, identity.ErrInvalid) {
+			f.Errorf("%q: %v", bad, err)
+		}
+		f.Add(bad)
+	}
+	f.Add("shop/db-password,shop/api-key=key.txt,database/shop#url")
+	f.Fuzz(func(t *testing.T, value string) {
+		list, err := parseSecrets(value)
+		seen := map[string]bool{}
+		for _, s := range list {
+			if err == nil && (seen[s.File] || filepath.Base(s.File) != s.File || s.File[0] == '.') {
+				t.Errorf("%q gives the file %q", value, s.File)
+			}
+			seen[s.File] = true
+		}
+	})
+}
+
+func TestSecretsRecordFile(t *testing.T) {
+	data := must(os.ReadFile("testdata/record-secrets.json"))
+	w, err := parseRecord(data)
+	if err != nil || len(w.Secrets) != 1 {
+		t.Fatalf("%+v, %v", w, err)
+	}
+	if again := must(json.Marshal(record{w.version(), *w})); !bytes.Equal(again, data) {
+		t.Errorf("it is written as %s", again)
+	}
+	for old, bad := range map[string]string{`"version":3`: `"version":1`, `"file":"`: `"file":"../`} {
+		if _, err := parseRecord(bytes.Replace(data, []byte(old), []byte(bad), 1)); err == nil {
+			t.Errorf("a record with %s was read", bad)
+		}
+	}
+}

@@ -1,0 +1,109 @@
+package secrets
+
+import (
+	"bytes"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"countersign.io/countersign/api"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/identity"
+)
+
+func newFolder(dir string) *Folder {
+	return &Folder{Dir: dir, Mode: 0o600, Set: NewSet([]Item{
+		{Selector{"shop/a", "user"}, "user"}, {Selector{"shop/a", "port"}, "port"},
+	})}
+}
+
+func state(value string, end time.Time) State {
+	return State{Name: "shop/a", Secret: &secretv1.Secret{Value: []byte(value), ExpiresAt: api.TimeToWire(end)}}
+}
+
+// wantFiles checks what a program reads, and how many generations have the file user.
+func wantFiles(t *testing.T, f *Folder, want string, generations int) {
+	t.Helper()
+	_, err := f.Sync()
+	user, _ := os.ReadFile(filepath.Join(f.Dir, "user"))
+	port, _ := os.ReadFile(filepath.Join(f.Dir, "port"))
+	all, _ := filepath.Glob(filepath.Join(f.Dir, "..at-*", "user"))
+	if got := string(user) + string(port); err != nil || got != want || len(all) != generations {
+		t.Fatalf("%q in %d generations, %v: want %q in %d", got, len(all), err, want, generations)
+	}
+}
+
+func TestFolder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFolder(t.TempDir())
+		f.Apply(state(`{"user":"a","port":1}`, time.Time{}))
+		wantFiles(t, f, "a1", 1)
+		f.Apply(state(`{"user":"b"}`, time.Time{})) // never one version's user with another's port
+		wantFiles(t, f, "", 0)
+		f.Apply(state(`{"user":"b","port":2}`, time.Time{}))
+		wantFiles(t, f, "b2", 1)
+		f.Apply(state(`{"user":"c","port":3}`, time.Now().Add(time.Hour)))
+		wantFiles(t, f, "c3", 2)
+		time.Sleep(readersTime)
+		wantFiles(t, f, "c3", 1)
+
+		f = newFolder(f.Dir)
+		f.Restore()
+		f.Fail(identity.ErrUnavailable)
+		wantFiles(t, f, "c3", 2)
+		time.Sleep(time.Hour)
+		wantFiles(t, f, "", 0)
+
+		f.Until(time.Now().Add(time.Minute))
+		f.Apply(state(`{"user":"d","port":4}`, time.Time{}))
+		wantFiles(t, f, "d4", 1)
+		time.Sleep(time.Minute)
+		f = newFolder(f.Dir)
+		f.Restore()
+		wantFiles(t, f, "", 0)
+	})
+}
+
+func TestEndsFile(t *testing.T) {
+	sample, _ := os.ReadFile("testdata/ends.json")
+	f := newFolder(t.TempDir())
+	f.Until(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC))
+	f.Apply(state(`{"user":"a","port":1}`, time.Date(2099, 1, 1, 0, 0, 0, 0, time.UTC)))
+	wantFiles(t, f, "a1", 1)
+	path := filepath.Join(f.Dir, endsFile)
+	if got, err := os.ReadFile(path); err != nil || !bytes.Equal(got, sample) {
+		t.Fatalf("it is written as %s, %v", got, err)
+	}
+	if err := os.WriteFile(path, bytes.Replace(sample, []byte(":1,"), []byte(":2,"), 1), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	f = newFolder(f.Dir)
+	f.Restore()
+	wantFiles(t, f, "", 0)
+}
+
+func FuzzSelector(f *testing.F) {
+	for _, bad := range []string{"", "#a", "a#", "a#b#c", "../a", "a\n", "a#b c", "shоp/a"} {
+		if _, err := ParseSelector(bad); !errors.Is(err, identity.ErrInvalid) {
+			f.Errorf("%q: %v", bad, err)
+		}
+	}
+	for _, value := range []string{`{"b":"s3cret"}`, `{"b":null}`, `null`, `s3cret`, `["s3cret"]`} {
+		f.Add("shop/a#b", []byte(value))
+	}
+	f.Fuzz(func(t *testing.T, text string, value []byte) {
+		sel, err := ParseSelector(text)
+		if err != nil {
+			return
+		}
+		_, err = sel.Pick(value)
+		if sel.String() != text ||
+			err != nil && strings.Contains(err.Error(), "s3cret") != strings.Contains(text, "s3cret") {
+			t.Errorf("%q is read as %q, %v", text, sel, err)
+		}
+	})
+}
