@@ -88,7 +88,7 @@ func (e Envelope) Open(s *Sealed) ([]byte, error) {
 	}
 	value, err := aead.Open(nil, nil, s.Ciphertext, e.valueAD(s))
 	if err != nil {
-		return nil, fmt.Errorf("version %d of secret %s does not open, so its record was altered or moved: put it again",
+		return nil, fmt.Errorf("version %d of secret %s does not open, so its record was altered: put it again",
 			s.Number, s.Name)
 	}
 	return value, nil

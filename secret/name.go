@@ -44,7 +44,7 @@ func CheckPrefix(prefix string) error {
 		return nil
 	}
 	if fault := faultOf(strings.TrimSuffix(prefix, "/")); fault != "" {
-		return fmt.Errorf("%w: prefix %+.80q %s; a prefix is shop/ for all names below shop, an exact name, or / for all",
+		return fmt.Errorf("%w: prefix %+.80q %s; a prefix is like shop/, an exact name, or / for all",
 			identity.ErrInvalid, prefix, fault)
 	}
 	return nil
@@ -64,9 +64,11 @@ func faultOf(name string) string {
 		case unicode.IsControl(r):
 			return fmt.Sprintf("has the control character %U at byte %d: remove it", r, i)
 		case r >= utf8.RuneSelf:
-			return fmt.Sprintf("has %U at byte %d, which is not ASCII and may only look like it: type the name again", r, i)
+			return fmt.Sprintf("has %U at byte %d, which is not ASCII and may only look like it: type the name again",
+				r, i)
 		default:
-			return fmt.Sprintf(`has %q at byte %d: use letters, digits, ".", "_" and "-", with "/" between segments`, r, i)
+			return fmt.Sprintf(`has %q at byte %d: use letters, digits, ".", "_" and "-", with "/" between segments`,
+				r, i)
 		}
 	}
 	for segment := range strings.SplitSeq(name, "/") {

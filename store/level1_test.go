@@ -71,6 +71,11 @@ func writeLevel3(t *testing.T) {
 	for range 150 {
 		l.intentions()
 	}
+	before := openAt(t, stateDir(t))
+	before.ApplyBatch(l.out)
+	for range 100 {
+		l.secrets(byte(before.SealTerms()[0].Number))
+	}
 	s := openAt(t, stateDir(t))
 	var log bytes.Buffer
 	for i, answer := range s.ApplyBatch(l.out) {

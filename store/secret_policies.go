@@ -86,7 +86,7 @@ func (a *applier) setSecretPolicy(d *policyData) (any, error) {
 	old, err := a.policyToChange(d)
 	if err == nil && old == nil {
 		if a.counter(metaPolicies) >= limit {
-			return nil, fmt.Errorf("%w: there are %d policies for secrets: delete some, or use wider prefixes and patterns",
+			return nil, fmt.Errorf("%w: there are %d policies for secrets: delete some, or use wider ones",
 				identity.ErrExhausted, a.counter(metaPolicies))
 		}
 		err = a.setCounter(metaPolicies, a.counter(metaPolicies)+1)

@@ -45,7 +45,8 @@ func parseHead(name string, raw []byte) (*secret.Secret, []byte, error) {
 	r := reader{rest: raw}
 	format := r.number()
 	s := &secret.Secret{
-		Name: name, WrappedKey: bytes.Clone(r.bytes()), Last: r.number(), LastID: string(r.bytes()), Revision: r.number(),
+		Name: name, WrappedKey: bytes.Clone(r.bytes()), Last: r.number(), LastID: string(r.bytes()),
+		Revision: r.number(),
 	}
 	n := r.number()
 	for range min(n, secret.MaxVersions) {

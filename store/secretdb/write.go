@@ -114,7 +114,8 @@ func (d DB) Destroy(c *Destroy, revision uint64) ([]secret.Version, error) {
 // refuse a key under a term that was dropped.
 func (d DB) Rewrap(batch []secret.Rewrap, checkTerm func(key []byte) error) (done int, _ error) {
 	if len(batch) > secret.MaxRewraps {
-		return 0, fmt.Errorf("%w: %d keys in one batch: at the most %d", identity.ErrInvalid, len(batch), secret.MaxRewraps)
+		return 0, fmt.Errorf("%w: %d keys in one batch: at the most %d",
+			identity.ErrInvalid, len(batch), secret.MaxRewraps)
 	}
 	checked := map[uint32]bool{}
 	for _, r := range batch {
