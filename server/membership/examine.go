@@ -128,10 +128,11 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 	}
 	active, ok := s.activeTerm()
 	if ok {
-		old := 0
-		for _, v := range s.cfg.State.SealedValues() {
-			if n, sealed := c.TermOf(v.Ciphertext); sealed && n != active.Number {
-				old++
+		under, _, _ := s.countSealed() // it fails only while the member stops
+		var old uint64
+		for n, count := range under {
+			if n != active.Number {
+				old += count
 			}
 		}
 		if old > 0 {

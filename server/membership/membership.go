@@ -35,7 +35,8 @@ type State interface {
 	clusterReader
 	memberWriter
 	sealStore
-	// SealedValues must return every ciphertext in the state.
+	secretKeys
+	// SealedValues must return every other ciphertext in the state.
 	SealedValues() []identity.SealedValue
 	// Reseal must fail with identity.ErrPrecondition if the value has changed, or identity.ErrNotFound if it is gone.
 	Reseal(ctx context.Context, old identity.SealedValue, ciphertext []byte) error
@@ -123,6 +124,8 @@ func New(cfg Config) (*Service, error) {
 func (s *Service) Apply(changes []identity.Change) {
 	if slices.ContainsFunc(changes, concernsSeal) {
 		s.WakeSeal()
+	} else if slices.ContainsFunc(changes, s.lateSecret) {
+		s.seal.leader.Notify()
 	}
 }
 

@@ -30,14 +30,11 @@ func (s *Service) SealStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.Se
 	if !c.enabled() {
 		return nil, errNoSealing
 	}
-	resp := &adminv1.SealStatusResponse{}
-	under := map[uint32]uint64{}
-	for _, v := range s.cfg.State.SealedValues() {
-		resp.Values++
-		if n, ok := c.TermOf(v.Ciphertext); ok {
-			under[n]++
-		}
+	under, total, err := s.countSealed()
+	if err != nil {
+		return nil, err
 	}
+	resp := &adminv1.SealStatusResponse{Values: total}
 	active, _ := s.activeTerm()
 	resp.ValuesOld = resp.Values - under[active.Number]
 	for _, t := range s.cfg.State.SealTerms() {
@@ -196,13 +193,11 @@ func (s *Service) rotationProgress(number uint32) (*adminv1.SealProgress, error)
 			Phase: "done", Detail: fmt.Sprintf("data key %d has a successor already", number),
 		}, nil
 	}
-	var total, done uint64
-	for _, v := range s.cfg.State.SealedValues() {
-		total++
-		if n, ok := s.cfg.Sealing.TermOf(v.Ciphertext); ok && n == number {
-			done++
-		}
+	under, total, err := s.countSealed()
+	if err != nil {
+		return nil, err
 	}
+	done := under[number]
 	if done < total {
 		return &adminv1.SealProgress{
 			Phase: "reseal", Done: done, Total: total, Detail: fmt.Sprintf("data key %d seals from now on", number),

@@ -55,6 +55,16 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 				"the leader seals it anew by itself; try again, or see its log", identity.ErrPrecondition, v.Name, n)
 		}
 	}
+	secrets, err := s.cfg.State.CountSecrets()
+	if err != nil {
+		return nil, err
+	}
+	for _, n := range retired {
+		if secrets.ByTerm[n] > 0 {
+			return nil, fmt.Errorf("%w: the keys of %d secrets are still sealed under data key %d: the leader seals "+
+				"them anew by itself; try again, or see its log", identity.ErrPrecondition, secrets.ByTerm[n], n)
+		}
+	}
 	active, _ := s.activeTerm()
 	var away []string
 	for _, m := range s.sealReports(ctx) {
@@ -114,12 +124,10 @@ func (s *Service) retainTerms(ctx context.Context) error {
 	for _, t := range s.cfg.State.SealTerms() {
 		known[t.Number] = true
 	}
-	for _, v := range s.cfg.State.SealedValues() {
-		if n, ok := s.cfg.Sealing.TermOf(v.Ciphertext); ok {
-			known[n] = true
-		}
+	under, _, err := s.countSealed()
+	if err == nil {
+		err = s.cfg.Sealing.Retain(ctx, func(n uint32) bool { return n >= active.Number || known[n] || under[n] > 0 })
 	}
-	err := s.cfg.Sealing.Retain(ctx, func(n uint32) bool { return n >= active.Number || known[n] })
 	if err != nil {
 		return fmt.Errorf("dropping old data keys from this member's keyring: %w", err)
 	}

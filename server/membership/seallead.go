@@ -154,19 +154,30 @@ func (s *Service) reseal(ctx context.Context, progress func(done, total int) err
 			old = append(old, v)
 		}
 	}
+	secrets, err := s.cfg.State.CountSecrets()
+	if err != nil {
+		return 0, err
+	}
+	oldSecrets := secrets.Secrets - secrets.ByTerm[active.Number]
 	var errs []error
 	done := 0
+	report := func(n int) error {
+		if done += n; progress == nil {
+			return nil
+		}
+		return progress(done, max(done, len(old)+oldSecrets))
+	}
 	for _, v := range old {
 		if err := s.resealValue(ctx, v); err != nil {
 			errs = append(errs, err)
 			continue
 		}
-		done++
-		if progress != nil {
-			if err := progress(done, len(old)); err != nil {
-				return done, err
-			}
+		if err := report(1); err != nil {
+			return done, err
 		}
+	}
+	if oldSecrets > 0 {
+		errs = append(errs, s.rewrapSecrets(ctx, active.Number, report))
 	}
 	if done > 0 {
 		s.cfg.Log.Info("sealed anew", "values", done, "term", active.Number)
