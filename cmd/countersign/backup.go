@@ -235,7 +235,7 @@ func bytesOf(n int64) string {
 }
 
 func stateRows(s *backups.StateReport) [][]string {
-	return [][]string{
+	rows := [][]string{
 		{"holds", fmt.Sprintf("revision %d, bundle sequence %d, level %d", s.Revision, s.Sequence, s.Level)},
 		{
 			"",
@@ -248,4 +248,8 @@ func stateRows(s *backups.StateReport) [][]string {
 				s.Authorities, s.Members, s.SealTerms, s.Foreign, s.Federations),
 		},
 	}
+	if s.Secrets+s.SecretPolicies > 0 {
+		rows = append(rows, []string{"", fmt.Sprintf("%d secrets, %d policies for them", s.Secrets, s.SecretPolicies)})
+	}
+	return rows
 }

@@ -29,6 +29,9 @@ type StateReport struct {
 	Foreign      int    `json:"foreign_bundles"`
 	Federations  int    `json:"federations"`
 	Intentions   int    `json:"intentions"`
+
+	Secrets        int `json:"secrets,omitempty"`
+	SecretPolicies int `json:"secret_policies,omitempty"`
 }
 
 // ReportState describes a state from its summary.
@@ -37,6 +40,6 @@ func ReportState(s store.Summary) *StateReport {
 		TrustDomain: s.TrustDomain, Revision: s.Revision, Sequence: s.Sequence, Level: s.Level,
 		Entries: s.Entries, KubeClusters: s.KubeClusters, JoinTokens: s.JoinTokens, Agents: s.Agents, Banned: s.Banned,
 		Authorities: s.Authorities, Members: s.Members, SealTerms: s.SealTerms, Foreign: s.Foreign,
-		Federations: s.Federations, Intentions: s.Intentions,
+		Federations: s.Federations, Intentions: s.Intentions, Secrets: s.Secrets, SecretPolicies: s.SecretPolicies,
 	}
 }
