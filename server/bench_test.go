@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
@@ -37,7 +38,7 @@ type benchCallers struct {
 	Chain        [][]byte
 	Key          []byte
 	Token        string
-	JWT          bool
+	JWT, Secret  bool
 	Batch, Calls int
 }
 
@@ -91,6 +92,15 @@ func runCallers(conf string) error {
 	for range callers {
 		go func() {
 			for left.Add(-1) >= 0 {
+				if c.Secret {
+					resp, err := secretv1.NewBrokerClient(conn).ReadSecret(context.Background(),
+						&secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: "shop/a"}})
+					if resp.GetSecret() == nil {
+						errs <- fmt.Errorf("%v, %v", resp, err)
+						return
+					}
+					continue
+				}
 				if c.JWT {
 					if _, err := w.IssueJWT(context.Background(),
 						&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}}); err != nil {
@@ -127,6 +137,10 @@ func cpuTime() time.Duration {
 
 func benchmarkIssue(b *testing.B, jwt, token bool, batch int) {
 	w := newWorld(b, func(c *Config) { c.Log = slog.New(slog.DiscardHandler) }).start(b)
+	measureCallers(b, w, benchCallers{JWT: jwt, Batch: batch}, token, "cpu-us/svid")
+}
+
+func measureCallers(b *testing.B, w *world, c benchCallers, token bool, unit string) {
 	var err error
 	if w.kubeKey, err = rsa.GenerateKey(rand.Reader, 2048); err != nil {
 		b.Fatal(err)
@@ -142,10 +156,7 @@ func benchmarkIssue(b *testing.B, jwt, token bool, batch int) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	c := benchCallers{
-		Address: w.port.Addr().String(), Pin: node.Pin(root.RawSubjectPublicKeyInfo), Chain: cert.Certificate,
-		JWT: jwt, Batch: batch,
-	}
+	c.Address, c.Pin, c.Chain = w.port.Addr().String(), node.Pin(root.RawSubjectPublicKeyInfo), cert.Certificate
 	if c.Key, err = x509.MarshalPKCS8PrivateKey(cert.PrivateKey); err != nil {
 		b.Fatal(err)
 	}
@@ -166,14 +177,25 @@ func benchmarkIssue(b *testing.B, jwt, token bool, batch int) {
 		}
 	}
 	run(callers) // connections and buffers
-	calls := max((b.N+batch-1)/batch, callers)
+	calls := max((b.N+c.Batch-1)/c.Batch, callers)
 	b.ResetTimer()
 	before := cpuTime()
 	run(calls)
 	spent := cpuTime() - before
 	b.StopTimer()
-	b.ReportMetric(float64(spent.Microseconds())/float64(calls*batch), "cpu-us/svid")
+	b.ReportMetric(float64(spent.Microseconds())/float64(calls*c.Batch), unit)
 }
+
+func benchmarkReadSecret(b *testing.B, token bool) {
+	w := newSecretsWorld(b, func(c *Config) { c.Log = slog.New(slog.DiscardHandler) })
+	w.state.Must(w.state.DeleteEntry(b.Context(), w.entry.Id))
+	w.policy("shop/ /bench/app read")
+	measureCallers(b, w.world, benchCallers{Secret: true, Batch: 1}, token, "cpu-us/read")
+}
+
+func BenchmarkReadSecret(b *testing.B) { benchmarkReadSecret(b, false) }
+
+func BenchmarkReadSecretToken(b *testing.B) { benchmarkReadSecret(b, true) }
 
 func BenchmarkIssueX509Batch50(b *testing.B) { benchmarkIssue(b, false, false, 50) }
 

@@ -1,0 +1,67 @@
+package secrets
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rules"
+	"countersign.io/countersign/server/servertest"
+)
+
+func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
+	m := servertest.NewMember(t)
+	m.Cluster.Members = func() []peers.MemberStatus { return []peers.MemberStatus{{ID: "m1"}, {ID: "m2"}} }
+	log := []audit.Event{
+		{Subjects: []string{"a", "web"}, Who: audit.Who{Kind: "agent", ID: "node"}},
+		{Subjects: []string{"ab", "web"}},
+		{Subjects: []string{"a"}, Who: audit.Who{Kind: "operator", UID: "0"}},
+		{Subjects: []string{"a", "web"}, Who: audit.Who{Kind: "agent", ID: "node"}},
+	}
+	s := New(Config{
+		Self: m.Self, Cluster: m.Cluster.View(),
+		ScanLog: func(_ context.Context, q rules.Scan) ([]string, *memberv1.LogPosition) { // one record a turn
+			i := q.After.GetSequence()
+			if int(i) == len(log) {
+				return []string{"damaged"}, nil
+			}
+			log[i].Time, log[i].Details = time.Unix(int64(i+1), 0), audit.Details{versionDetail(3)}
+			q.Each(&audit.Record{Event: log[i]})
+			return nil, &memberv1.LogPosition{Sequence: i + 1}
+		},
+	})
+	resp, err := s.ListSecretUses(t.Context(), &adminv1.ListSecretUsesRequest{Name: "a", Since: durationpb.New(1)})
+	m.State.Must(err)
+	var got []string
+	for _, u := range resp.Uses {
+		got = append(got,
+			fmt.Sprintf("%s by %s: v%d x%d %d-%d", u.Reader, u.Via, u.Version, u.Count, u.First.Seconds, u.Last.Seconds))
+	}
+	if want := []string{
+		"web by node: v3 x2 1-4", "uid 0 by operator: v3 x1 3-3",
+		"member m1: damaged", "member m2 (no answer): the reads that it served are missing",
+	}; !slices.Equal(append(got, resp.Gaps...), want) {
+		t.Errorf("got %q and %q, want %q", got, resp.Gaps, want)
+	}
+	if _, err := s.ListSecretUses(t.Context(), &adminv1.ListSecretUsesRequest{Name: "a"}); err == nil {
+		t.Error("a question without a period is answered")
+	}
+}
+
+func TestTallyIsBounded(t *testing.T) {
+	var all tally
+	for i := range uint64(3000) {
+		all.add(&adminv1.SecretUse{Reader: string(make([]byte, 2048)), Version: i, Count: 1})
+	}
+	if uses, gaps := all.result(); len(uses) > tallyBytes/2048 || len(gaps) != 1 {
+		t.Errorf("%d uses, gaps %q", len(uses), gaps)
+	}
+}
