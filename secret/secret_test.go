@@ -138,7 +138,8 @@ func TestNormalize(t *testing.T) {
 	}
 	for _, p := range []Policy{
 		{Prefix: "a/", ID: org}, {Prefix: "a/", ID: org, Can: []Capability{"sudo"}},
-		{Prefix: "a/", ID: "web", Deny: true}, {ID: org, Deny: true}, {Prefix: "/", ID: org, Can: []Capability{Decrypt}},
+		{Prefix: "a/", ID: "web", Deny: true}, {ID: org, Deny: true},
+		{Prefix: "/", ID: org, Can: []Capability{Decrypt}},
 	} {
 		if _, err := Normalize(p); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%+v: %v", p, err)

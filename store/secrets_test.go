@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"runtime"
+	"sync"
 	"testing"
 	"time"
 
@@ -299,6 +300,34 @@ func TestDestroyedSecretsLeaveTheFile(t *testing.T) {
 		t.Error("the closed file holds a destroyed secret")
 	}
 	wantValue(t, openAt(t, s.dir), "stays", 0, long)
+}
+
+// A wipe writes to the file behind bbolt's back, so it must never touch a page that a read or a write uses.
+func TestWipeBesideReadsAndWrites(t *testing.T) {
+	s, w, _ := newStore3(t)
+	long := string(make([]byte, 9000))
+	putValue(t, w, "a", long)
+	ctx, cancel := context.WithCancel(t.Context())
+	var others sync.WaitGroup
+	for _, f := range []func(){
+		func() { _ = s.Run(ctx) },
+		func() { _ = s.wipe(ctx) },
+		func() { wantValue(t, s, "a", 0, long) },
+	} {
+		others.Go(func() {
+			for ctx.Err() == nil {
+				f()
+				runtime.Gosched()
+			}
+		})
+	}
+	for range 40 {
+		putValue(t, w, "a", long)
+	}
+	cancel()
+	others.Wait()
+	noErr(t, s.Close())
+	noErr(t, openAt(t, s.dir).db.View(func(tx *bbolt.Tx) error { return <-tx.Check() }))
 }
 
 // BenchmarkSecrets measures a store at the limit of secrets, and one at the limit of bytes (with SECRETS_SLOW=1).
