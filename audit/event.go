@@ -31,7 +31,8 @@ const (
 	WriteSecret     Action = "secret.write"
 	ListSecrets     Action = "secret.list"
 	UseTransit      Action = "secret.transit"
-	Call            Action = "call" // a call of a method that has no access rule
+	VaultLogin      Action = "secret.login" // of a Vault client; also a credential that their port refuses
+	Call            Action = "call"         // a call of a method that has no access rule
 )
 
 // Actions of the member itself.

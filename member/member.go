@@ -72,6 +72,7 @@ type member struct {
 	webhook *webhook.Webhook  // nil: the mesh is off
 	closers []io.Closer
 
+	vaultPort        vaultPort
 	controlFaults    control.Faults
 	savedRevision    uint64 // revision of what was written last into authorities.json; saveKnown's
 	refusals         refusals
@@ -140,6 +141,9 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 		return err
 	}
 	if err := m.checkNotCloned(ctx); err != nil {
+		return err
+	}
+	if err := m.connectVaultPort(); err != nil {
 		return err
 	}
 	m.run(context.WithoutCancel(ctx), m.public.Run)
@@ -242,7 +246,7 @@ func (m *member) listen() error {
 	}
 	m.closers = append(m.closers, ignoreClosed(m.admin))
 	m.public, err = public.Listen(public.Config{
-		Server: c, Log: m.log,
+		Server: c, Log: m.log, VaultAPI: &m.vaultPort,
 		// The store and the CA do not exist yet. They will before the ports are served.
 		Bundle: func() *identity.Bundle { return m.store.Bundle() },
 		SVID:   func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return m.ca.EndpointCertificate() },

@@ -3,7 +3,6 @@ package vaultapi
 import (
 	"encoding/base64"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -54,7 +53,10 @@ func (h *Handler) authenticate(r *request) error {
 	case token == "":
 		c, err = h.fromCertificate(r)
 	case strings.HasPrefix(token, tokenPrefix):
-		c, err = h.openToken(token)
+		// Verifying a pod's token may cost a request to an API server, whose capacity the agents share.
+		if c, err = h.openToken(token); err == nil && c.PodToken != "" {
+			err = h.limits.countStranger(r.caller.Addr, h.cfg.Now())
+		}
 	default:
 		c, err = h.fromJWT(r, token)
 	}
@@ -62,7 +64,7 @@ func (h *Handler) authenticate(r *request) error {
 		err = h.admit(r, c)
 	}
 	if err != nil {
-		h.cfg.Service.Note(r.caller, nil, err)
+		h.cfg.Service.Note(r.caller, "", err)
 	}
 	return err
 }
@@ -159,11 +161,10 @@ func (h *Handler) login(r *request) (*envelope, error) {
 		token, err = h.sealToken(c)
 	}
 	if err != nil {
-		h.cfg.Service.Note(r.caller, nil, err)
+		h.cfg.Service.Note(r.caller, "", err)
 		return nil, err
 	}
-	id, _ := spiffeid.FromString(c.ID)
-	h.cfg.Service.Note(r.caller, []spiffeid.ID{id}, nil)
+	h.cfg.Service.Note(r.caller, c.ID, nil)
 	return h.granted(token, c), nil
 }
 
@@ -171,16 +172,14 @@ func (h *Handler) fromPod(r *request, token string) (credential, error) {
 	pod := r.caller
 	pod.PodToken = token
 	ids, err := h.cfg.Service.Identify(r.Context(), pod)
-	switch {
-	case errors.Is(err, identity.ErrUnavailable), errors.Is(err, identity.ErrExhausted):
+	if err != nil {
 		return credential{}, err
-	case err != nil: // a stranger must not learn why
-		return credential{}, fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
-	case len(ids) == 0:
+	}
+	if len(ids) == 0 {
 		return credential{}, fmt.Errorf("%w: the pod has no identity", identity.ErrDenied)
 	}
 	until := podTokenExpiry(token).Unix()
-	return credential{Method: "kubernetes", ID: ids[0].String(), PodToken: token, Until: until}, nil
+	return credential{Method: "kubernetes", ID: ids[0], PodToken: token, Until: until}, nil
 }
 
 // granted describes a token. It is called renewable, because some clients only log in again after a renewal has given

@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// Logins and credentials that this member has not verified yet, per second and address (one /64 for IPv6).
+	// Logins, pods' tokens, and SVIDs that this member has not verified yet, per second and address (one /64 for IPv6).
 	strangerRate, strangerBurst = 20, 100
-	// Requests per second of one identity, or of one pod. Each may cost an audit record.
+	// Requests per second of one identity. Each may cost an audit record.
 	callerRate, callerBurst = 1000, 2000
 	// Tokens per second. Each uses one of the 2^32 nonces that a data key is good for.
 	tokenRate, tokenBurst = 100, 2000
@@ -45,7 +45,8 @@ func newLimits() *limits {
 	}
 }
 
-func (l *limits) countStranger(from netip.Addr, now time.Time) error {
+func (l *limits) countStranger(client netip.AddrPort, now time.Time) error {
+	from := client.Addr().Unmap()
 	if from.Is6() {
 		block, _ := from.Prefix(64)
 		from = block.Addr()

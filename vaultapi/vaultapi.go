@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/netip"
+	"strconv"
 	"strings"
 	"time"
 
@@ -32,7 +33,7 @@ type Caller struct {
 	Serial   string    // of the X.509-SVID, in hex
 	PodToken string    // the Service must verify it at every call
 	Until    time.Time // when the credential of this request ends; zero at a pod's login
-	Addr     netip.Addr
+	Addr     netip.AddrPort
 	Request  string // the request's ID, which the client is told
 }
 
@@ -50,7 +51,8 @@ type Secret struct {
 }
 
 // Service holds the secrets and their policies. Every method must authorize the caller, must wrap a sentinel of package
-// identity in each refusal, and must keep values and tokens out of its errors.
+// identity in each refusal, and must keep values and tokens out of its errors. It must refuse a pod's token with
+// ErrUnauthenticated alone, so that a stranger does not learn why.
 type Service interface {
 	// Read returns a version of a secret (0: the newest), or a new login for database/NAME. It must record the read
 	// first. The Handler clears the value.
@@ -60,9 +62,9 @@ type Service interface {
 	// List returns a sorted page of the names with this prefix. next is the following page's after, or empty.
 	List(ctx context.Context, c Caller, prefix, after string) (names []string, next string, err error)
 	// Identify returns the identities that a pod has now, or refuses it.
-	Identify(ctx context.Context, c Caller) ([]spiffeid.ID, error)
-	// Note records a login, or a credential that was refused. It must not block.
-	Note(c Caller, ids []spiffeid.ID, err error)
+	Identify(ctx context.Context, c Caller) ([]string, error)
+	// Note records the login of id, or a credential that was refused. It must not block.
+	Note(c Caller, id string, err error)
 }
 
 // Config is what a Handler needs. All fields are required.
@@ -132,10 +134,8 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 	ctx, cancel := context.WithTimeout(hr.Context(), requestTime)
 	defer cancel()
 	from, _ := netip.ParseAddrPort(hr.RemoteAddr)
-	r := &request{
-		Request: hr.WithContext(ctx), verb: hr.Method, caller: Caller{Addr: from.Addr().Unmap(), Request: rand.Text()},
-	}
-	if list := r.URL.Query().Get("list"); r.verb == http.MethodGet && (list == "true" || list == "1") {
+	r := &request{Request: hr.WithContext(ctx), verb: hr.Method, caller: Caller{Addr: from, Request: rand.Text()}}
+	if list, _ := strconv.ParseBool(r.URL.Query().Get("list")); list && r.verb == http.MethodGet {
 		r.verb = "LIST"
 	} else if r.verb == http.MethodPut {
 		r.verb = http.MethodPost
@@ -169,7 +169,7 @@ func (h *Handler) route(r *request) (any, error) {
 		return nil, identity.ErrNotFound
 	}
 	// A client that asks for wrapping may pass the answer through hands that must not see a secret.
-	if len(r.Header.Values("X-Vault-Wrap-TTL")) > 0 && !noWrapping(r.Header.Values("X-Vault-Wrap-TTL")) {
+	if !noWrapping(r.Header.Values("X-Vault-Wrap-TTL")) {
 		return nil, refusal{http.StatusBadRequest, "response wrapping is not supported: ask without X-Vault-Wrap-TTL"}
 	}
 	if ns := strings.Trim(r.Header.Get("X-Vault-Namespace"), "/"); ns != "" && ns != "root" {
@@ -180,6 +180,8 @@ func (h *Handler) route(r *request) (any, error) {
 		return h.health(r)
 	case "sys/seal-status":
 		return h.sealStatus(r)
+	case "sys/leader": // vault status asks. Every member serves reads, so clients need know of no leader.
+		return object{"ha_enabled": false, "is_self": false, "leader_address": ""}, r.only(http.MethodGet)
 	}
 	// A member that is behind may not know that an authority was revoked.
 	if err := h.cfg.Ready(); err != nil {

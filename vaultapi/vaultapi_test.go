@@ -183,12 +183,13 @@ func TestUnreadyMember(t *testing.T) {
 
 func TestStrangersAreLimited(t *testing.T) {
 	w := newWorld(t)
-	known := w.goodJWT()
+	known, pod := w.goodJWT(), w.login("kubernetes", w.pod)
 	w.expect(200, "s3cret", read, known)
-	for range strangerBurst - 1 {
+	for range strangerBurst - 2 {
 		w.expect(403, "permission denied", read, "forged")
 	}
 	w.expect(429, "rate limit", read, "forged")
+	w.expect(429, "rate limit", read, pod)
 	w.expect(429, "rate limit", `PUT auth/kubernetes/login {"jwt":"forged"}`)
 	w.expect(200, "s3cret", read, known)
 	w.now = w.now.Add(time.Second)

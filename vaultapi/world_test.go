@@ -183,14 +183,14 @@ func (w *world) login(method, shown string, with ...any) string {
 	return answer.Auth.Token
 }
 
-func (w *world) Identify(_ context.Context, c Caller) ([]spiffeid.ID, error) {
+func (w *world) Identify(_ context.Context, c Caller) ([]string, error) {
 	if c.PodToken == "" {
-		return []spiffeid.ID{c.ID}, nil
+		return []string{c.ID.String()}, nil
 	}
 	if c.PodToken != w.pod || !c.ID.IsZero() {
 		return nil, identity.ErrUnauthenticated
 	}
-	return []spiffeid.ID{spiffeid.RequireFromString(web)}, nil
+	return []string{web}, nil
 }
 
 func (w *world) Versions(ctx context.Context, c Caller, name string) ([]Version, error) {
@@ -228,4 +228,4 @@ func (w *world) List(_ context.Context, _ Caller, prefix, after string) (names [
 	return names, "", nil
 }
 
-func (w *world) Note(_ Caller, _ []spiffeid.ID, err error) { w.cfg.Log.Info("noted", "error", err) }
+func (w *world) Note(_ Caller, _ string, err error) { w.cfg.Log.Info("noted", "error", err) }

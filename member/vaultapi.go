@@ -1,0 +1,120 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/vaultapi"
+)
+
+// vaultPort lets the port for Vault's clients be bound before there is a server. Its handler is set before it runs.
+type vaultPort struct{ http.Handler }
+
+// connectVaultPort gives the port its handler, if it is configured.
+func (m *member) connectVaultPort() (err error) {
+	c := m.c.VaultAPI
+	if c.Listen == "" {
+		return nil
+	}
+	m.vaultPort.Handler, err = vaultapi.New(vaultapi.Config{
+		TrustDomain: m.td, Audience: c.Audience, TokenTTL: c.TokenTTL,
+		Service: vaultSecrets{m.server.Secrets(), m.audit}, Authorities: m.store.Authorities,
+		Seal: m.sealForAll, Open: m.data.Keyring.Open, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
+	})
+	return err
+}
+
+// vaultSecrets is the vaultapi.Service.
+type vaultSecrets struct {
+	secrets *secrets.Service
+	audit   rpc.Audit
+}
+
+func whoIs(c vaultapi.Caller) audit.Who {
+	if c.ID.IsZero() {
+		return audit.Who{Kind: "guest", Address: c.Addr.String()}
+	}
+	return audit.Who{Kind: "workload", ID: c.ID.String(), Serial: c.Serial, Address: c.Addr.String()}
+}
+
+// principal also returns the context that names the caller in audit records.
+func (v vaultSecrets) principal(ctx context.Context, c vaultapi.Caller) (context.Context, secrets.Principal, error) {
+	ctx = rpc.WithRequest(ctx, c.Request, whoIs(c))
+	if c.PodToken == "" {
+		return ctx, secrets.Principal{IDs: []string{c.ID.String()}, Until: c.Until}, nil
+	}
+	p, err := v.secrets.PodPrincipal(ctx, c.PodToken)
+	if err != nil && !errors.Is(err, identity.ErrUnavailable) && !errors.Is(err, identity.ErrExhausted) {
+		err = fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
+	}
+	if c.Until.IsZero() { // a login, which the handler notes
+		return ctx, p, err
+	}
+	if err != nil {
+		v.Note(c, "", err)
+	}
+	if p.Until.IsZero() || c.Until.Before(p.Until) {
+		p.Until = c.Until
+	}
+	return ctx, p, err
+}
+
+func (v vaultSecrets) Identify(ctx context.Context, c vaultapi.Caller) ([]string, error) {
+	_, p, err := v.principal(ctx, c)
+	return p.IDs, err
+}
+
+func (v vaultSecrets) Read(ctx context.Context, c vaultapi.Caller, name string,
+	version uint64) (vaultapi.Secret, error) {
+	ctx, p, err := v.principal(ctx, c)
+	if err != nil {
+		return vaultapi.Secret{}, err
+	}
+	s, _, err := v.secrets.Read(ctx, p, name, version, "")
+	if err != nil {
+		return vaultapi.Secret{}, err
+	}
+	return vaultapi.Secret{ID: s.Id, Value: s.Value, Version: vaultapi.Version{
+		Number: s.Version, Created: api.TimeFromWire(s.CreatedAt), Expires: api.TimeFromWire(s.ExpiresAt),
+	}}, nil
+}
+
+func (v vaultSecrets) Versions(ctx context.Context, c vaultapi.Caller, name string) ([]vaultapi.Version, error) {
+	ctx, p, err := v.principal(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	all, err := v.secrets.Describe(ctx, p, name)
+	out := make([]vaultapi.Version, len(all))
+	for i, x := range all {
+		out[i] = vaultapi.Version{Number: x.Number, Created: x.CreatedAt, Expires: x.ExpiresAt}
+	}
+	return out, err
+}
+
+func (v vaultSecrets) List(ctx context.Context, c vaultapi.Caller, prefix, after string) ([]string, string, error) {
+	ctx, p, err := v.principal(ctx, c)
+	if err != nil {
+		return nil, "", err
+	}
+	page, err := v.secrets.List(ctx, p, prefix, after)
+	return page.GetNames(), page.GetNext(), err
+}
+
+func (v vaultSecrets) Note(c vaultapi.Caller, id string, err error) {
+	e := audit.Event{Action: audit.VaultLogin, Outcome: audit.OK, RequestID: c.Request, Who: whoIs(c)}
+	if err == nil {
+		e.Subjects, e.NotAfter = []string{id}, c.Until
+		v.audit.Note("", e)
+	} else if outcome, kind, ok := rpc.OutcomeOf(err); ok {
+		e.Outcome, e.Reason = outcome, err.Error()
+		v.audit.Note(kind, e)
+	}
+}
