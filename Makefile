@@ -4,7 +4,7 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration nodes mesh thirdparty soak bench generate man clean
+.PHONY: help demo test build image race fuzz lint integration nodes mesh thirdparty vaultclients soak bench generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -63,6 +63,9 @@ mesh: ## The mesh under nginx, PostgreSQL and NATS, also across two clusters (ro
 thirdparty: ## The tests with Helm and gVisor, which take ten minutes to build (root)
 	THIRDPARTY=1 ./integration/run -run '^Test(RenderedAsHelmDoes|HelmRelease|StageSandboxed)'
 
+vaultclients: ## Vault's clients, with consul-template, Spring Cloud Vault and External Secrets, which are slow to build (root)
+	SECRETS_SLOW=1 ./integration/run -run '^TestVaultAPI'
+
 SOAK ?= -for 30m
 soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h -seed 1")
 	$(GO) run ./integration/soak $(SOAK)
@@ -82,4 +85,4 @@ man: ## Man pages of every command, into MANDIR (default bin/man/man1)
 	$(GO) test -count 1 -run '^TestManPages$$' ./cmd/countersign ./cmd/countersign-agent -args -man $(MANDIR) -manversion $(VERSION)
 
 clean: ## Remove what was built
-	rm -rf bin integration/{kube,vault,pebble,helm,gvisor}/bin
+	rm -rf bin integration/{kube,vault,pebble,helm,gvisor,vaultclients}/bin

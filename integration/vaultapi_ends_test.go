@@ -1,0 +1,142 @@
+//go:build integration
+
+package integration
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+// vaultAnswer has the parts of Vault's answers that these tests read.
+type vaultAnswer struct {
+	LeaseDuration int `json:"lease_duration"`
+	Data          struct{ URL string }
+	Auth          struct {
+		Token string `json:"client_token"`
+	}
+}
+
+// client keeps one connection, on which it shows the SVID.
+func (v *vaultPort) client() func(status int, method, path, token, body string) vaultAnswer {
+	ca, err := os.ReadFile(v.file("ca.pem"))
+	svid, errSVID := tls.LoadX509KeyPair(v.file("svid/svid.pem"), v.file("svid/key.pem"))
+	if err != nil || errSVID != nil {
+		v.t.Fatal(err, errSVID)
+	}
+	conf := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{svid}}
+	conf.RootCAs.AppendCertsFromPEM(ca)
+	client := &http.Client{Transport: &http.Transport{TLSClientConfig: conf}, Timeout: time.Minute}
+	v.t.Cleanup(client.CloseIdleConnections)
+	return func(status int, method, path, token, body string) (a vaultAnswer) {
+		v.t.Helper()
+		req, _ := http.NewRequestWithContext(v.ctx, method, "https://"+v.addr+"/v1/"+path, strings.NewReader(body))
+		req.Header.Set("X-Vault-Token", token)
+		res, err := client.Do(req)
+		if err != nil {
+			v.t.Fatal(err)
+		}
+		defer res.Body.Close()
+		raw, _ := io.ReadAll(res.Body)
+		if res.StatusCode != status || json.Unmarshal(raw, &a) != nil {
+			v.t.Fatalf("%s %s: %d %s, want %d", method, path, res.StatusCode, raw, status)
+		}
+		return a
+	}
+}
+
+// TestVaultAPIEnds: a token, and a connection that is open already, end with what stood behind them.
+func TestVaultAPIEnds(t *testing.T) {
+	v := newVaultPort(t)
+	call := v.client()
+	const db = "secret/data/shop/db"
+	login := func(method, jwt string) string {
+		return call(200, "POST", "auth/"+method+"/login", "", `{"jwt":"`+jwt+`"}`).Auth.Token
+	}
+	byCert, byJWT, byPod := login("cert", ""), login("jwt", v.jwt), login("kubernetes", v.token("web", "node-1"))
+	for _, token := range []string{"", v.jwt, byCert, byJWT, byPod} {
+		call(200, "GET", db, token, "")
+	}
+	call(403, "GET", db, login("kubernetes", v.token("other", "node-1")), "")
+
+	v.admin("kube", "delete", "test")
+	call(403, "GET", db, byPod, "")
+	call(200, "GET", db, byCert, "")
+
+	v.admin("authority", "taint", "--now", "--use-deadline", "5s", "--watch")
+	call(403, "GET", db, "", "")
+	call(403, "GET", db, byCert, "")
+
+	records := v.admin("audit", "query", "-o", "json")
+	for _, want := range []string{"secret.login", "secret.read", "tainted or revoked"} {
+		if !strings.Contains(records, want) {
+			t.Errorf("the audit log lacks %q", want)
+		}
+	}
+	for _, leak := range []string{vaultPassword, v.jwt, byCert, byJWT, byPod} {
+		if strings.Contains(records, leak) {
+			t.Error("the audit log has a secret")
+		}
+	}
+}
+
+// TestVaultAPIDatabase logs in to PostgreSQL with what database/creds returns.
+func TestVaultAPIDatabase(t *testing.T) {
+	if found, _ := filepath.Glob(unpackedServers + "/usr/lib/postgresql/*/bin"); len(found) == 0 || os.Getuid() != 0 {
+		t.Skip("it needs root and PostgreSQL: integration/run unpacks it")
+	}
+	v := newVaultPort(t)
+	run := func(argv ...string) string {
+		t.Helper()
+		out, err := v.run(nil, argv...)
+		if err != nil {
+			t.Fatalf("%s: %v: %s", argv[0], err, out)
+		}
+		return out
+	}
+	// PostgreSQL refuses root, and other users may be unable to enter the checkout.
+	run("chmod", "755", v.Dir)
+	run("cp", "-a", "--parents", unpackedServers+"/usr/lib/postgresql", unpackedServers+"/usr/share/postgresql", v.Dir)
+	pg, _ := filepath.Glob(filepath.Join(v.Dir, unpackedServers, "usr/lib/postgresql/*/bin"))
+	data, address := filepath.Join(v.Dir, "pg"), freeAddress(t)
+	_, port, _ := net.SplitHostPort(address)
+	nobody := []string{"setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups", "--pdeathsig", "keep"}
+	run("install", "-d", "-o", "65534", data)
+	run(append(nobody, pg[0]+"/initdb", "--no-sync", "-A", "trust", "-U", "root", data)...)
+	server, err := v.Start("postgres", nil, nil,
+		append(nobody, pg[0]+"/postgres", "-D", data, "-h", "127.0.0.1", "-p", port, "-k", "", "-c", "jit=off")...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer server.Signal(syscall.SIGINT)
+	v.eventually("PostgreSQL is up", func() error {
+		return exec.Command("psql", fmt.Sprintf("postgresql://root@%s/postgres", address), "-c",
+			"CREATE ROLE app; CREATE ROLE broker LOGIN CREATEROLE; GRANT app TO broker WITH ADMIN OPTION").Run()
+	})
+	v.admin("database", "add", "orders", "--address", address, "--database", "postgres", "--user", "broker",
+		"--group", "app", "--no-tls", "--ttl", "1h", "--password-file", v.write("password", "unused"))
+
+	call := v.client()
+	call(403, "GET", "database/creds/orders", "", "")
+	v.admin("secret", "policy", "set", "database/orders", "--id", "spiffe://"+trustDomain+"/ns/shop/*", "--can", "read")
+	token := call(200, "POST", "auth/cert/login", "", "").Auth.Token
+	login := call(200, "GET", "database/creds/orders", token, "")
+	if login.LeaseDuration < 60 || login.LeaseDuration > 15*60 {
+		t.Errorf("the lease lasts %d s, and the token 15 minutes", login.LeaseDuration)
+	}
+	if role := run("psql", login.Data.URL, "-Atc", "select current_user"); role != "app" {
+		t.Errorf("the login acts as %q", role)
+	}
+	call(404, "GET", "secret/data/database/orders", token, "")
+}
