@@ -6,9 +6,11 @@ import (
 	"crypto/ed25519"
 	"crypto/sha256"
 	"crypto/x509"
+	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -85,7 +87,8 @@ func TestVerify(t *testing.T) {
 			moved, _, _ := k.Verify(input, strings.Replace(proof, ":v1:", ":v2:", 1))
 			stranger, _, _ := newKey(typ).Verify(input, proof)
 			_, _, old := must(k.WithMinimum(2)).Verify(input, proof)
-			if !good || n != 1 || err != nil || other || moved || stranger || !errors.Is(old, identity.ErrPrecondition) {
+			if !good || n != 1 || err != nil || other || moved || stranger ||
+				!errors.Is(old, identity.ErrPrecondition) {
 				t.Error(typ, proof, good, n, err, other, moved, stranger, old)
 			}
 		}
@@ -160,4 +163,27 @@ func FuzzParse(f *testing.F) {
 			t.Error("the key changed")
 		}
 	})
+}
+
+// Users keep ciphertexts for years, so the sample must never be written anew.
+func TestReleasedKeysStayUsable(t *testing.T) {
+	var samples []struct {
+		Key        json.RawMessage
+		Ciphertext string
+		Proofs     []string
+	}
+	if err := json.Unmarshal(must(os.ReadFile("testdata/keys.json")), &samples); err != nil || len(samples) != 3 {
+		t.Fatal(len(samples), err)
+	}
+	for _, s := range samples {
+		k := must(Parse("example.org", "k", s.Key))
+		if got, _, err := k.Decrypt(s.Ciphertext, []byte("context")); k.Type() == AES256GCM && string(got) != "input" {
+			t.Errorf("%q, %v", got, err)
+		}
+		for _, proof := range s.Proofs {
+			if ok, _, err := k.Verify([]byte("input"), proof); !ok {
+				t.Errorf("%s: %v", proof, err)
+			}
+		}
+	}
 }

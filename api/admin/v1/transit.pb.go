@@ -210,6 +210,51 @@ func (x *CreateTransitKeyRequest) GetType() string {
 	return ""
 }
 
+type GetTransitKeyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetTransitKeyRequest) Reset() {
+	*x = GetTransitKeyRequest{}
+	mi := &file_api_admin_v1_transit_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetTransitKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetTransitKeyRequest) ProtoMessage() {}
+
+func (x *GetTransitKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_transit_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetTransitKeyRequest.ProtoReflect.Descriptor instead.
+func (*GetTransitKeyRequest) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *GetTransitKeyRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+// TransitKeyRequest names a key to change.
 type TransitKeyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -219,7 +264,7 @@ type TransitKeyRequest struct {
 
 func (x *TransitKeyRequest) Reset() {
 	*x = TransitKeyRequest{}
-	mi := &file_api_admin_v1_transit_proto_msgTypes[3]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -231,7 +276,7 @@ func (x *TransitKeyRequest) String() string {
 func (*TransitKeyRequest) ProtoMessage() {}
 
 func (x *TransitKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_transit_proto_msgTypes[3]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -244,7 +289,7 @@ func (x *TransitKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransitKeyRequest.ProtoReflect.Descriptor instead.
 func (*TransitKeyRequest) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{3}
+	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *TransitKeyRequest) GetName() string {
@@ -263,7 +308,7 @@ type ListTransitKeysRequest struct {
 
 func (x *ListTransitKeysRequest) Reset() {
 	*x = ListTransitKeysRequest{}
-	mi := &file_api_admin_v1_transit_proto_msgTypes[4]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -275,7 +320,7 @@ func (x *ListTransitKeysRequest) String() string {
 func (*ListTransitKeysRequest) ProtoMessage() {}
 
 func (x *ListTransitKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_transit_proto_msgTypes[4]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -288,7 +333,7 @@ func (x *ListTransitKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTransitKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListTransitKeysRequest) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{4}
+	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListTransitKeysRequest) GetPageToken() string {
@@ -308,7 +353,7 @@ type ListTransitKeysResponse struct {
 
 func (x *ListTransitKeysResponse) Reset() {
 	*x = ListTransitKeysResponse{}
-	mi := &file_api_admin_v1_transit_proto_msgTypes[5]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -320,7 +365,7 @@ func (x *ListTransitKeysResponse) String() string {
 func (*ListTransitKeysResponse) ProtoMessage() {}
 
 func (x *ListTransitKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_transit_proto_msgTypes[5]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -333,7 +378,7 @@ func (x *ListTransitKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTransitKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListTransitKeysResponse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{5}
+	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListTransitKeysResponse) GetKeys() []*TransitKey {
@@ -360,7 +405,7 @@ type UpdateTransitKeyRequest struct {
 
 func (x *UpdateTransitKeyRequest) Reset() {
 	*x = UpdateTransitKeyRequest{}
-	mi := &file_api_admin_v1_transit_proto_msgTypes[6]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -372,7 +417,7 @@ func (x *UpdateTransitKeyRequest) String() string {
 func (*UpdateTransitKeyRequest) ProtoMessage() {}
 
 func (x *UpdateTransitKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_transit_proto_msgTypes[6]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -385,7 +430,7 @@ func (x *UpdateTransitKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTransitKeyRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTransitKeyRequest) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{6}
+	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *UpdateTransitKeyRequest) GetName() string {
@@ -410,7 +455,7 @@ type DeleteTransitKeyResponse struct {
 
 func (x *DeleteTransitKeyResponse) Reset() {
 	*x = DeleteTransitKeyResponse{}
-	mi := &file_api_admin_v1_transit_proto_msgTypes[7]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -422,7 +467,7 @@ func (x *DeleteTransitKeyResponse) String() string {
 func (*DeleteTransitKeyResponse) ProtoMessage() {}
 
 func (x *DeleteTransitKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_transit_proto_msgTypes[7]
+	mi := &file_api_admin_v1_transit_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -435,7 +480,7 @@ func (x *DeleteTransitKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTransitKeyResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTransitKeyResponse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{7}
+	return file_api_admin_v1_transit_proto_rawDescGZIP(), []int{8}
 }
 
 var File_api_admin_v1_transit_proto protoreflect.FileDescriptor
@@ -459,7 +504,9 @@ const file_api_admin_v1_transit_proto_rawDesc = "" +
 	"public_key\x18\x03 \x01(\tR\tpublicKey\"A\n" +
 	"\x17CreateTransitKeyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type\"'\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\"*\n" +
+	"\x14GetTransitKeyRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"'\n" +
 	"\x11TransitKeyRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"7\n" +
 	"\x16ListTransitKeysRequest\x12\x1d\n" +
@@ -472,11 +519,11 @@ const file_api_admin_v1_transit_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vmin_version\x18\x02 \x01(\rR\n" +
 	"minVersion\"\x1a\n" +
-	"\x18DeleteTransitKeyResponse2\xeb\x04\n" +
+	"\x18DeleteTransitKeyResponse2\xee\x04\n" +
 	"\aTransit\x12c\n" +
 	"\x10CreateTransitKey\x12-.countersign.admin.v1.CreateTransitKeyRequest\x1a .countersign.admin.v1.TransitKey\x12n\n" +
-	"\x0fListTransitKeys\x12,.countersign.admin.v1.ListTransitKeysRequest\x1a-.countersign.admin.v1.ListTransitKeysResponse\x12Z\n" +
-	"\rGetTransitKey\x12'.countersign.admin.v1.TransitKeyRequest\x1a .countersign.admin.v1.TransitKey\x12]\n" +
+	"\x0fListTransitKeys\x12,.countersign.admin.v1.ListTransitKeysRequest\x1a-.countersign.admin.v1.ListTransitKeysResponse\x12]\n" +
+	"\rGetTransitKey\x12*.countersign.admin.v1.GetTransitKeyRequest\x1a .countersign.admin.v1.TransitKey\x12]\n" +
 	"\x10RotateTransitKey\x12'.countersign.admin.v1.TransitKeyRequest\x1a .countersign.admin.v1.TransitKey\x12c\n" +
 	"\x10UpdateTransitKey\x12-.countersign.admin.v1.UpdateTransitKeyRequest\x1a .countersign.admin.v1.TransitKey\x12k\n" +
 	"\x10DeleteTransitKey\x12'.countersign.admin.v1.TransitKeyRequest\x1a..countersign.admin.v1.DeleteTransitKeyResponseB1Z/countersign.io/countersign/api/admin/v1;adminv1b\x06proto3"
@@ -493,34 +540,35 @@ func file_api_admin_v1_transit_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_transit_proto_rawDescData
 }
 
-var file_api_admin_v1_transit_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_api_admin_v1_transit_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_api_admin_v1_transit_proto_goTypes = []any{
 	(*TransitKey)(nil),               // 0: countersign.admin.v1.TransitKey
 	(*TransitKeyVersion)(nil),        // 1: countersign.admin.v1.TransitKeyVersion
 	(*CreateTransitKeyRequest)(nil),  // 2: countersign.admin.v1.CreateTransitKeyRequest
-	(*TransitKeyRequest)(nil),        // 3: countersign.admin.v1.TransitKeyRequest
-	(*ListTransitKeysRequest)(nil),   // 4: countersign.admin.v1.ListTransitKeysRequest
-	(*ListTransitKeysResponse)(nil),  // 5: countersign.admin.v1.ListTransitKeysResponse
-	(*UpdateTransitKeyRequest)(nil),  // 6: countersign.admin.v1.UpdateTransitKeyRequest
-	(*DeleteTransitKeyResponse)(nil), // 7: countersign.admin.v1.DeleteTransitKeyResponse
-	(*timestamppb.Timestamp)(nil),    // 8: google.protobuf.Timestamp
+	(*GetTransitKeyRequest)(nil),     // 3: countersign.admin.v1.GetTransitKeyRequest
+	(*TransitKeyRequest)(nil),        // 4: countersign.admin.v1.TransitKeyRequest
+	(*ListTransitKeysRequest)(nil),   // 5: countersign.admin.v1.ListTransitKeysRequest
+	(*ListTransitKeysResponse)(nil),  // 6: countersign.admin.v1.ListTransitKeysResponse
+	(*UpdateTransitKeyRequest)(nil),  // 7: countersign.admin.v1.UpdateTransitKeyRequest
+	(*DeleteTransitKeyResponse)(nil), // 8: countersign.admin.v1.DeleteTransitKeyResponse
+	(*timestamppb.Timestamp)(nil),    // 9: google.protobuf.Timestamp
 }
 var file_api_admin_v1_transit_proto_depIdxs = []int32{
 	1, // 0: countersign.admin.v1.TransitKey.versions:type_name -> countersign.admin.v1.TransitKeyVersion
-	8, // 1: countersign.admin.v1.TransitKeyVersion.created_at:type_name -> google.protobuf.Timestamp
+	9, // 1: countersign.admin.v1.TransitKeyVersion.created_at:type_name -> google.protobuf.Timestamp
 	0, // 2: countersign.admin.v1.ListTransitKeysResponse.keys:type_name -> countersign.admin.v1.TransitKey
 	2, // 3: countersign.admin.v1.Transit.CreateTransitKey:input_type -> countersign.admin.v1.CreateTransitKeyRequest
-	4, // 4: countersign.admin.v1.Transit.ListTransitKeys:input_type -> countersign.admin.v1.ListTransitKeysRequest
-	3, // 5: countersign.admin.v1.Transit.GetTransitKey:input_type -> countersign.admin.v1.TransitKeyRequest
-	3, // 6: countersign.admin.v1.Transit.RotateTransitKey:input_type -> countersign.admin.v1.TransitKeyRequest
-	6, // 7: countersign.admin.v1.Transit.UpdateTransitKey:input_type -> countersign.admin.v1.UpdateTransitKeyRequest
-	3, // 8: countersign.admin.v1.Transit.DeleteTransitKey:input_type -> countersign.admin.v1.TransitKeyRequest
+	5, // 4: countersign.admin.v1.Transit.ListTransitKeys:input_type -> countersign.admin.v1.ListTransitKeysRequest
+	3, // 5: countersign.admin.v1.Transit.GetTransitKey:input_type -> countersign.admin.v1.GetTransitKeyRequest
+	4, // 6: countersign.admin.v1.Transit.RotateTransitKey:input_type -> countersign.admin.v1.TransitKeyRequest
+	7, // 7: countersign.admin.v1.Transit.UpdateTransitKey:input_type -> countersign.admin.v1.UpdateTransitKeyRequest
+	4, // 8: countersign.admin.v1.Transit.DeleteTransitKey:input_type -> countersign.admin.v1.TransitKeyRequest
 	0, // 9: countersign.admin.v1.Transit.CreateTransitKey:output_type -> countersign.admin.v1.TransitKey
-	5, // 10: countersign.admin.v1.Transit.ListTransitKeys:output_type -> countersign.admin.v1.ListTransitKeysResponse
+	6, // 10: countersign.admin.v1.Transit.ListTransitKeys:output_type -> countersign.admin.v1.ListTransitKeysResponse
 	0, // 11: countersign.admin.v1.Transit.GetTransitKey:output_type -> countersign.admin.v1.TransitKey
 	0, // 12: countersign.admin.v1.Transit.RotateTransitKey:output_type -> countersign.admin.v1.TransitKey
 	0, // 13: countersign.admin.v1.Transit.UpdateTransitKey:output_type -> countersign.admin.v1.TransitKey
-	7, // 14: countersign.admin.v1.Transit.DeleteTransitKey:output_type -> countersign.admin.v1.DeleteTransitKeyResponse
+	8, // 14: countersign.admin.v1.Transit.DeleteTransitKey:output_type -> countersign.admin.v1.DeleteTransitKeyResponse
 	9, // [9:15] is the sub-list for method output_type
 	3, // [3:9] is the sub-list for method input_type
 	3, // [3:3] is the sub-list for extension type_name
@@ -539,7 +587,7 @@ func file_api_admin_v1_transit_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_transit_proto_rawDesc), len(file_api_admin_v1_transit_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -35,7 +35,7 @@ const (
 type TransitClient interface {
 	CreateTransitKey(ctx context.Context, in *CreateTransitKeyRequest, opts ...grpc.CallOption) (*TransitKey, error)
 	ListTransitKeys(ctx context.Context, in *ListTransitKeysRequest, opts ...grpc.CallOption) (*ListTransitKeysResponse, error)
-	GetTransitKey(ctx context.Context, in *TransitKeyRequest, opts ...grpc.CallOption) (*TransitKey, error)
+	GetTransitKey(ctx context.Context, in *GetTransitKeyRequest, opts ...grpc.CallOption) (*TransitKey, error)
 	// RotateTransitKey adds a version, which makes all new ciphertexts, signatures and HMACs.
 	RotateTransitKey(ctx context.Context, in *TransitKeyRequest, opts ...grpc.CallOption) (*TransitKey, error)
 	UpdateTransitKey(ctx context.Context, in *UpdateTransitKeyRequest, opts ...grpc.CallOption) (*TransitKey, error)
@@ -70,7 +70,7 @@ func (c *transitClient) ListTransitKeys(ctx context.Context, in *ListTransitKeys
 	return out, nil
 }
 
-func (c *transitClient) GetTransitKey(ctx context.Context, in *TransitKeyRequest, opts ...grpc.CallOption) (*TransitKey, error) {
+func (c *transitClient) GetTransitKey(ctx context.Context, in *GetTransitKeyRequest, opts ...grpc.CallOption) (*TransitKey, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TransitKey)
 	err := c.cc.Invoke(ctx, Transit_GetTransitKey_FullMethodName, in, out, cOpts...)
@@ -118,7 +118,7 @@ func (c *transitClient) DeleteTransitKey(ctx context.Context, in *TransitKeyRequ
 type TransitServer interface {
 	CreateTransitKey(context.Context, *CreateTransitKeyRequest) (*TransitKey, error)
 	ListTransitKeys(context.Context, *ListTransitKeysRequest) (*ListTransitKeysResponse, error)
-	GetTransitKey(context.Context, *TransitKeyRequest) (*TransitKey, error)
+	GetTransitKey(context.Context, *GetTransitKeyRequest) (*TransitKey, error)
 	// RotateTransitKey adds a version, which makes all new ciphertexts, signatures and HMACs.
 	RotateTransitKey(context.Context, *TransitKeyRequest) (*TransitKey, error)
 	UpdateTransitKey(context.Context, *UpdateTransitKeyRequest) (*TransitKey, error)
@@ -139,7 +139,7 @@ func (UnimplementedTransitServer) CreateTransitKey(context.Context, *CreateTrans
 func (UnimplementedTransitServer) ListTransitKeys(context.Context, *ListTransitKeysRequest) (*ListTransitKeysResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListTransitKeys not implemented")
 }
-func (UnimplementedTransitServer) GetTransitKey(context.Context, *TransitKeyRequest) (*TransitKey, error) {
+func (UnimplementedTransitServer) GetTransitKey(context.Context, *GetTransitKeyRequest) (*TransitKey, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetTransitKey not implemented")
 }
 func (UnimplementedTransitServer) RotateTransitKey(context.Context, *TransitKeyRequest) (*TransitKey, error) {
@@ -209,7 +209,7 @@ func _Transit_ListTransitKeys_Handler(srv interface{}, ctx context.Context, dec 
 }
 
 func _Transit_GetTransitKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(TransitKeyRequest)
+	in := new(GetTransitKeyRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -221,7 +221,7 @@ func _Transit_GetTransitKey_Handler(srv interface{}, ctx context.Context, dec fu
 		FullMethod: Transit_GetTransitKey_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TransitServer).GetTransitKey(ctx, req.(*TransitKeyRequest))
+		return srv.(TransitServer).GetTransitKey(ctx, req.(*GetTransitKeyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -156,7 +156,7 @@ func (a commands) plan(ctx context.Context, cmd *cobra.Command, c adminv1.Secret
 		steps = append(steps, st)
 	}
 	if total > secret.MaxSecrets {
-		return nil, fmt.Errorf("%w: the import would make at least %d secrets, and the limit is %d: nothing was written",
+		return nil, fmt.Errorf("%w: that makes at least %d secrets, and the limit is %d: nothing was written",
 			identity.ErrExhausted, total, secret.MaxSecrets)
 	}
 	return steps, nil
@@ -164,7 +164,9 @@ func (a commands) plan(ctx context.Context, cmd *cobra.Command, c adminv1.Secret
 
 // write names the version that the plan saw, so that it never overwrites what somebody stored in between.
 func (a commands) write(ctx context.Context, cmd *cobra.Command, c adminv1.SecretsClient, steps []step) error {
-	steps = slices.DeleteFunc(slices.Clone(steps), func(s step) bool { return s.Action == keep || s.Action == unchanged })
+	steps = slices.DeleteFunc(slices.Clone(steps), func(s step) bool {
+		return s.Action == keep || s.Action == unchanged
+	})
 	progress := newProgress(cmd, "importing", len(steps))
 	defer progress.end()
 	for i, s := range steps {

@@ -47,7 +47,9 @@ security for the identities that the policy names.`,
 			if err != nil {
 				return err
 			}
-			_, err = secret.Normalize(secret.Policy{Prefix: p.Prefix, ID: identity.Pattern(p.Id), Can: can, Deny: p.Deny})
+			_, err = secret.Normalize(secret.Policy{
+				Prefix: p.Prefix, ID: identity.Pattern(p.Id), Can: can, Deny: p.Deny,
+			})
 			if err != nil {
 				return err
 			}
@@ -111,7 +113,8 @@ func (a commands) policyList() *cobra.Command {
 					}
 					all.Policies, req.PageToken = append(all.Policies, res.Policies...), res.NextPageToken
 					if req.PageToken == "" {
-						return a.Out.Print(cmd.OutOrStdout(), all, func() cli.Table { return policyTable(all.Policies...) })
+						return a.Out.Print(cmd.OutOrStdout(), all,
+							func() cli.Table { return policyTable(all.Policies...) })
 					}
 				}
 			})

@@ -142,7 +142,8 @@ func (a commands) show() *cobra.Command {
 					return err
 				}
 				if fmt.Fprintln(w); len(res.Policies) == 0 {
-					_, err = fmt.Fprintln(w, "No policy covers it, so no workload can read it: countersign secret policy set")
+					_, err = fmt.Fprintln(w,
+						"No policy covers it, so no workload can read it: countersign secret policy set")
 					return err
 				}
 				return a.Out.Print(w, nil, func() cli.Table { return policyTable(res.Policies...) })
@@ -164,7 +165,8 @@ func (a commands) versions() *cobra.Command {
 				t := cli.Table{Header: []string{"VERSION", "CREATED", "EXPIRES", "STATE"}}
 				for _, v := range res.Versions {
 					t.Rows = append(t.Rows, []string{
-						number(v.Version), operate.TimeCell(v.CreatedAt), operate.TimeCell(v.ExpiresAt), state(v.Expired),
+						number(v.Version), operate.TimeCell(v.CreatedAt), operate.TimeCell(v.ExpiresAt),
+						state(v.Expired),
 					})
 				}
 				return a.Out.Print(cmd.OutOrStdout(), &adminv1.ShowSecretResponse{Versions: res.Versions},

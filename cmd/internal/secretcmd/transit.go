@@ -117,7 +117,7 @@ func (a commands) keyShow() *cobra.Command {
 		Use: "show NAME", Short: "Show a key's versions and their public keys",
 		Example: "  countersign transit show releases",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return printKey(a, cmd, &adminv1.TransitKeyRequest{Name: args[0]}, versionRows,
+			return printKey(a, cmd, &adminv1.GetTransitKeyRequest{Name: args[0]}, versionRows,
 				adminv1.TransitClient.GetTransitKey)
 		},
 	})

@@ -55,7 +55,7 @@ Names are not encrypted, so put nothing secret in them.`,
 				}
 				// Files of several lines, such as PEM, end in a line break on purpose.
 				if bytes.IndexByte(value, '\n') == len(value)-1 {
-					warn(cmd, "the value ends in a newline, which is stored with it: use printf instead of echo to avoid that")
+					warn(cmd, "the value ends in a newline, which is stored with it: printf, unlike echo, adds none")
 				}
 				text := fmt.Sprintf("stored version %d of secret %s", res.Version, args[0])
 				if res.ExpiresAt != nil {

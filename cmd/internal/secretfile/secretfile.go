@@ -91,7 +91,7 @@ func (p *parser) document(n *yaml.Node, isJSON bool) {
 	case isJSON && n.Kind == yaml.MappingNode:
 		p.export(n)
 	default:
-		p.bad(n, "this is neither a Kubernetes manifest, which has a kind, nor an export of Vault, which is a JSON object")
+		p.bad(n, "this is neither a Kubernetes manifest, which has a kind, nor an export of Vault in JSON")
 	}
 }
 
@@ -137,7 +137,8 @@ func (p *parser) add(n *yaml.Node, name string, value []byte) {
 	case len(value) == 0:
 		p.skip(n, name, "it is empty")
 	case len(value) > secret.MaxValueBytes:
-		p.bad(n, "%s has %d bytes, and the limit is %d: take it out of the file", name, len(value), secret.MaxValueBytes)
+		p.bad(n, "%s has %d bytes, and the limit is %d: take it out of the file",
+			name, len(value), secret.MaxValueBytes)
 	case len(p.Secrets) == secret.MaxSecrets:
 		p.bad(n, "the file has more than %d secrets", secret.MaxSecrets)
 	default:

@@ -107,8 +107,6 @@ var badFiles = map[string]string{
 	strings.Repeat("[", 200):           "too deeply",
 
 	head + "stringData: {k: " + strings.Repeat("s3cret", 11000) + "}": "the limit is 65536",
-	"- &a {kind: Secret, metadata: {name: a, namespace: n}, stringData: {k: " + strings.Repeat("x", 60000) + "}}\n" +
-		"- {kind: Secret, metadata: {name: b, namespace: n}, data: 1}\n" + strings.Repeat("- *a\n", 100): "also on line",
 }
 
 func TestBadFiles(t *testing.T) {

@@ -1,0 +1,144 @@
+package transit
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secret/transit"
+)
+
+// listPage is small, because a list opens each key.
+const listPage = 100
+
+// CreateTransitKey never replaces a key.
+func (s *Service) CreateTransitKey(ctx context.Context,
+	req *adminv1.CreateTransitKeyRequest) (*adminv1.TransitKey, error) {
+	if err := checkName(req.Name); err != nil {
+		return nil, err
+	}
+	key, err := transit.New(s.cfg.TrustDomain.Name(), req.Name, req.Type, s.cfg.Now())
+	if err != nil {
+		return nil, err
+	}
+	err = s.store(ctx, req.Name, key, "")
+	if errors.Is(err, secret.ErrConflict) {
+		return nil, fmt.Errorf("%w: transit key %s: countersign transit rotate adds a version to it",
+			identity.ErrExists, req.Name)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return describe(req.Name, key, key.Oldest())
+}
+
+func (s *Service) store(ctx context.Context, name string, key *transit.Key, ifID string) error {
+	data, err := key.Marshal()
+	if err != nil {
+		return err
+	}
+	defer clear(data)
+	_, err = s.cfg.Records.StoreInternal(ctx, secret.TransitPrefix+name, data, ifID)
+	return err
+}
+
+// RotateTransitKey adds a version.
+func (s *Service) RotateTransitKey(ctx context.Context, req *adminv1.TransitKeyRequest) (*adminv1.TransitKey, error) {
+	return s.change(ctx, req.Name, func(k *transit.Key) (*transit.Key, error) { return k.Rotate(s.cfg.Now()) })
+}
+
+// UpdateTransitKey sets the minimum version.
+func (s *Service) UpdateTransitKey(ctx context.Context,
+	req *adminv1.UpdateTransitKeyRequest) (*adminv1.TransitKey, error) {
+	return s.change(ctx, req.Name, func(k *transit.Key) (*transit.Key, error) { return k.WithMinimum(req.MinVersion) })
+}
+
+// change compares and sets. Overwriting another admin's rotation would lose what that version has encrypted.
+func (s *Service) change(ctx context.Context, name string,
+	edit func(*transit.Key) (*transit.Key, error)) (*adminv1.TransitKey, error) {
+	for attempt := 1; ; attempt++ {
+		old, err := s.load(name)
+		if err != nil {
+			return nil, err
+		}
+		key, err := edit(old.Key)
+		if err != nil {
+			return nil, err
+		}
+		if err = s.store(ctx, name, key, old.id); err == nil {
+			return describe(name, key, key.Oldest())
+		}
+		if !errors.Is(err, secret.ErrConflict) || attempt == attempts {
+			return nil, err
+		}
+		if err := s.cfg.ReadBarrier(ctx); err != nil {
+			return nil, fmt.Errorf("asking the leader for news of transit key %s: %w", name, err)
+		}
+	}
+}
+
+// DeleteTransitKey does not open the key, so it also deletes a damaged one.
+func (s *Service) DeleteTransitKey(ctx context.Context,
+	req *adminv1.TransitKeyRequest) (*adminv1.DeleteTransitKeyResponse, error) {
+	if err := checkName(req.Name); err != nil {
+		return nil, err
+	}
+	if err := s.cfg.Records.DeleteInternal(ctx, secret.TransitPrefix+req.Name, ""); err != nil {
+		return nil, explain(req.Name, err)
+	}
+	return &adminv1.DeleteTransitKeyResponse{}, nil
+}
+
+// GetTransitKey describes a key with all its versions.
+func (s *Service) GetTransitKey(_ context.Context, req *adminv1.GetTransitKeyRequest) (*adminv1.TransitKey, error) {
+	key, err := s.load(req.Name)
+	if err != nil {
+		return nil, err
+	}
+	return describe(req.Name, key.Key, key.Oldest())
+}
+
+// ListTransitKeys describes each key with its newest version.
+func (s *Service) ListTransitKeys(_ context.Context,
+	req *adminv1.ListTransitKeysRequest) (*adminv1.ListTransitKeysResponse, error) {
+	names, next, err := s.cfg.State.SecretNames(secret.TransitPrefix, req.PageToken, listPage)
+	if err != nil {
+		return nil, err
+	}
+	res := &adminv1.ListTransitKeysResponse{NextPageToken: next}
+	for _, name := range names {
+		name = strings.TrimPrefix(name, secret.TransitPrefix)
+		key, err := s.load(name)
+		if errors.Is(err, identity.ErrNotFound) { // it was just deleted
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		described, err := describe(name, key.Key, key.Newest())
+		if err != nil {
+			return nil, err
+		}
+		res.Keys = append(res.Keys, described)
+	}
+	return res, nil
+}
+
+// describe returns the public parts of a key, with its versions from first on.
+func describe(name string, key *transit.Key, first uint32) (*adminv1.TransitKey, error) {
+	out := &adminv1.TransitKey{Name: name, Type: key.Type(), Version: key.Newest(), MinVersion: key.Minimum()}
+	for n := first; n <= key.Newest(); n++ {
+		created, public, err := key.Describe(n)
+		if err != nil {
+			return nil, err
+		}
+		out.Versions = append(out.Versions,
+			&adminv1.TransitKeyVersion{Version: n, CreatedAt: api.TimeToWire(created), PublicKey: public})
+	}
+	return out, nil
+}
