@@ -468,4 +468,6 @@ type Change struct {
 	Secret string
 	// SecretPolicy is the prefix of a policy that was set or deleted.
 	SecretPolicy string
+	// Leases says that a database's record or one of its leases changed.
+	Leases bool
 }

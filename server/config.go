@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
@@ -110,6 +111,7 @@ type State interface {
 	authority.GateState
 	census.State
 	clock.State
+	databases.State
 	directory.State
 	home.State
 	issuance.State
@@ -130,6 +132,8 @@ type Pods interface {
 	directory.Kube
 	issuance.Pods
 	operator.Pods
+	// Ended reports whether a pod has ended, also if Run did not report that.
+	Ended(context.Context, *kube.Claims) (bool, error)
 	// SetInterest sets the labels and owners that entries name, by kube cluster.
 	SetInterest(map[string]identity.Interest)
 	// Run reports each pod that ends or whose facts change, until ctx ends.

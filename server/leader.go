@@ -24,6 +24,7 @@ func (s *Server) RunLeader(ctx context.Context) error {
 	wg.Go(func() { s.authority.LeadRotations(ctx) })
 	wg.Go(func() { s.census.RunLeader(ctx) })
 	wg.Go(func() { s.clock.RunLeader(ctx) })
+	wg.Go(func() { s.databases.RunLeader(ctx) })
 	backoff := retry.Backoff{Min: peers.RetryFirst, Max: peers.RetryMost}
 	for {
 		err := s.authority.EnsureAuthorities(ctx)

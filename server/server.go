@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
@@ -36,6 +37,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/transit"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -56,6 +58,8 @@ type Server struct {
 	export     *export.Service
 	rules      *rules.Service
 	secrets    *secrets.Service
+	transit    *transit.Service
+	databases  *databases.Service
 	home       *home.Service
 	membership *membership.Service
 	census     *census.Service
@@ -95,7 +99,7 @@ func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return ended(outer, s.cfg.State.Watch(ctx, s.applyChanges)) })
 	g.Go(func() error {
-		return ended(outer, s.cfg.Pods.Run(ctx, kube.Events{Gone: s.push.PodGone, Changed: s.podChanged}))
+		return ended(outer, s.cfg.Pods.Run(ctx, kube.Events{Gone: s.podGone, Changed: s.podChanged}))
 	})
 	g.Go(func() error { return s.directory.Run(ctx) })
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
@@ -187,14 +191,22 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	s.push.Apply(changes)
 	s.directory.Apply(changes)
 	s.secrets.Apply(changes)
+	s.transit.Apply(changes)
+	s.databases.Apply(changes)
 	s.auditChanges(changes)
 	s.partners.AuditChanges(changes)
+}
+
+func (s *Server) podGone(cluster, podUID string) {
+	s.push.PodGone(cluster, podUID)
+	s.databases.PodGone(cluster, podUID)
 }
 
 // podChanged passes on that the labels or the owner of pods may have changed.
 func (s *Server) podChanged(cluster, namespace, podUID string) {
 	s.push.PodChanged(cluster, namespace, podUID)
 	s.directory.PodChanged(cluster, namespace, podUID)
+	s.databases.Reconsider()
 }
 
 // loadAuthorities gives the authorities to the CA, and saves them for the next start even if this member cannot sign

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
@@ -34,6 +35,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/transit"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -53,8 +55,8 @@ func (s *Server) makeServices() (err error) {
 	}
 	s.clock = clock.New(clock.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Source: c.Clock,
-		Jumped:    func() { s.authority.WakeRotations() },
-		Confirmed: func() { s.authority.WakeRotations(); s.authority.WakeUpstream() },
+		Jumped:    func() { s.authority.WakeRotations(); s.databases.Reconsider() },
+		Confirmed: func() { s.authority.WakeRotations(); s.authority.WakeUpstream(); s.databases.Reconsider() },
 	})
 	s.ledger = usage.NewLedger(usage.Config{
 		State: c.State, Until: c.IssuedUntil, Keep: c.KeepIssued, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Now: c.Now,
@@ -99,6 +101,21 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog,
 		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
+		Transit: func(ctx context.Context, p secrets.Principal,
+			req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {
+			return s.transit.Use(ctx, p, req)
+		},
+		Logins: func(ctx context.Context, g secrets.Grant, have string) (*secretv1.Secret, bool, error) {
+			return s.databases.Login(ctx, g, have)
+		},
+	})
+	s.databases = databases.New(databases.Config{
+		Self: c.Self, State: c.State, Secrets: s.secrets, Clock: s.clock, ExpectedIDs: s.issuance.ExpectedIDs,
+		CheckServed: s.access.CheckServed, PodEnded: c.Pods.Ended, Note: c.Audit.Note,
+	})
+	s.transit = transit.New(transit.Config{
+		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets,
+		ReadBarrier: cluster.ReadBarrier,
 	})
 	s.export = export.New(export.Config{Self: c.Self, Audit: c.Audit, Backup: c.Backup})
 	s.home, err = home.New(home.Config{
@@ -154,6 +171,7 @@ type (
 	authorityCalls     = authority.Service
 	censusCalls        = census.Service
 	clockCalls         = clock.Service
+	databaseCalls      = databases.Service
 	directoryCalls     = directory.Service
 	exportCalls        = export.Service
 	issuanceCalls      = issuance.Service
@@ -163,6 +181,7 @@ type (
 	pushCalls          = push.Service
 	ruleCalls          = rules.Service
 	secretCalls        = secrets.Service
+	transitCalls       = transit.Service
 	membershipPreviews = membership.Previews
 	operatorPreviews   = operator.Previews
 )
@@ -212,10 +231,18 @@ type (
 		secretv1.UnsafeBrokerServer
 		*secretCalls
 	}
+	transitAPI struct {
+		adminv1.UnsafeTransitServer
+		*transitCalls
+	}
 	meshAPIs struct {
 		adminv1.UnsafeMeshServer
 		meshv1.UnsafeDirectoryServer
 		*directoryCalls
+	}
+	databaseAPI struct {
+		adminv1.UnsafeDatabasesServer
+		*databaseCalls
 	}
 	previewAPI struct {
 		adminv1.UnsafePreviewServer
@@ -256,6 +283,8 @@ func (s *Server) registerServices() {
 		adminv1.RegisterTimekeepingServer(g, admin)
 		adminv1.RegisterIntentionsServer(g, rulesAPIs{ruleCalls: s.rules})
 		adminv1.RegisterSecretsServer(g, secretAPIs{secretCalls: s.secrets})
+		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})
+		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})
 		adminv1.RegisterMeshServer(g, meshAPIs{directoryCalls: s.directory})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)
@@ -287,6 +316,7 @@ func (s *Server) checks() []checkup.Check {
 		{Name: "powers", Run: s.access.ExaminePowers},
 		{Name: "intentions", Run: s.rules.Examine},
 		{Name: "secrets", Run: s.secrets.Examine},
+		{Name: "databases", Run: s.databases.Examine},
 		{Name: "kube-clusters", Run: s.operator.ExamineKubeClusters},
 		{Name: "kube-home", Run: s.home.Examine},
 		{Name: "mesh", Run: s.directory.Examine},

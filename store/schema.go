@@ -32,6 +32,8 @@ const (
 	// From level 3 on.
 	kindIntention
 	kindSecretPolicy
+	kindDatabase
+	kindLease
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -42,7 +44,7 @@ const kindSecret kind = 255
 var tables = []anyTable{
 	&entryTable, &kubeTable, &tokenTable, &agentTable, &authorityTable, &memberTable,
 	&clusterTable, &sealTermTable, &foreignTable, &rotationTable, &federationTable, &intentionTable,
-	&policyTable,
+	&policyTable, &databaseTable, &leaseTable,
 }
 
 var entryTable = table[entryRecord]{

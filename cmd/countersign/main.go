@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/databasecmd"
 	"countersign.io/countersign/cmd/internal/meshinject"
 	"countersign.io/countersign/cmd/internal/secretcmd"
 )
@@ -40,6 +41,7 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 		clusterCommand(a), backupCommand(a), auditCommand(a), x509Command(a), jwtCommand(a), checkCommand(a),
 		intentionCommand(a), meshCommand(a), controllerCommand(a), installCommand(), uninstallCommand())
 	root.AddCommand(meshinject.Command(version))
-	root.AddCommand(secretcmd.Secret(a.forGroups()))
+	root.AddCommand(secretcmd.Secret(a.forGroups()), secretcmd.Transit(a.forGroups()))
+	root.AddCommand(databasecmd.Command(a.forGroups()))
 	return root
 }

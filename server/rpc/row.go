@@ -25,7 +25,7 @@ type Row struct {
 
 // RowOf returns the row of a full method name. An unknown method has the zero Row, which admits nobody.
 func RowOf(method string) Row {
-	for _, rows := range []map[string]Row{calls, secretCalls} {
+	for _, rows := range []map[string]Row{calls, secretCalls, transitCalls, databaseCalls} {
 		if row, ok := rows[method]; ok {
 			return row
 		}

@@ -1,0 +1,255 @@
+package dbcreds
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/pbkdf2"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
+)
+
+// pgBlank overrides everything that the driver would take from the environment or the home folder. With a password it
+// reads no password file.
+const pgBlank = "host=localhost port=1 user=x password=x dbname=x passfile='' sslmode=disable sslrootcert='' " +
+	"sslcert='' sslkey='' sslpassword='' sslcertmode=disable sslnegotiation=postgres connect_timeout=0 " +
+	"target_session_attrs=any min_protocol_version=3.0 max_protocol_version=3.0 channel_binding=prefer require_auth=''"
+
+type postgres struct {
+	conn     *pgconn.PgConn
+	target   Target
+	password string // to reach other databases in which a login owns something
+}
+
+func pgConfig(t Target, password string) (*pgconn.Config, error) {
+	c, err := pgconn.ParseConfig(pgBlank)
+	if err != nil { // a service is the one setting that cannot be overridden
+		return nil, errors.New("the member's environment names a PostgreSQL service: unset PGSERVICE")
+	}
+	c.Host, c.Port = t.HostPort()
+	c.Database, c.User, c.Password, c.Fallbacks = t.Database, t.User, password, nil
+	c.MaxProtocolMessageBodyLen = 1 << 20
+	if t.NoTLS {
+		c.RequireAuth = "!password" // never in the clear
+	}
+	// The group may own the database and set its defaults. These win over them, so that the broker neither runs the
+	// group's functions nor waits for ever.
+	c.RuntimeParams = map[string]string{
+		"application_name": "countersign", "search_path": "pg_catalog", "client_encoding": "UTF8", "role": "none",
+		"statement_timeout": "8s", "lock_timeout": "2s", "default_transaction_read_only": "off",
+	}
+	c.TLSConfig, err = t.tls()
+	return c, err
+}
+
+func openPostgres(ctx context.Context, t Target, password string) (*postgres, error) {
+	c, err := pgConfig(t, password)
+	if err != nil {
+		return nil, err
+	}
+	conn, err := pgconn.ConnectConfig(ctx, c)
+	if pgCode(err) == "28P01" {
+		return nil, ErrPassword
+	}
+	if failed, ok := errors.AsType[*pgconn.ConnectError](err); ok {
+		err = failed.Unwrap()
+	}
+	return &postgres{conn, t, password}, err
+}
+
+func pgCode(err error) string {
+	if e, ok := errors.AsType[*pgconn.PgError](err); ok {
+		return e.Code
+	}
+	return ""
+}
+
+// unlessGone ignores the error about a role that does not exist.
+func unlessGone(err error) error {
+	if pgCode(err) == "42704" {
+		return nil
+	}
+	return err
+}
+
+func pgQuote(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
+
+func (p *postgres) close() {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	_ = p.conn.Close(ctx) // it closes the socket in any case
+}
+
+// exec runs the statements in one transaction.
+func (p *postgres) exec(ctx context.Context, statements ...string) error {
+	return p.conn.Exec(ctx, strings.Join(statements, "; ")).Close()
+}
+
+// column returns the first column of a query's rows.
+func (p *postgres) column(ctx context.Context, query string, args ...string) (out []string, err error) {
+	var values [][]byte
+	for _, a := range args {
+		values = append(values, []byte(a))
+	}
+	rows := p.conn.ExecParams(ctx, query, values, nil, nil, nil)
+	for rows.NextRow() && len(rows.Values()) > 0 && len(out) < 1000 {
+		out = append(out, string(rows.Values()[0]))
+	}
+	_, err = rows.Close()
+	return out, err
+}
+
+func (p *postgres) finds(ctx context.Context, query string, args ...string) (bool, error) {
+	rows, err := p.column(ctx, query, args...)
+	return len(rows) > 0, err
+}
+
+// scram returns the verifier of a password of ASCII letters and digits (RFC 5803).
+func scram(password string, salt []byte) (string, error) {
+	const rounds = 4096
+	salted, err := pbkdf2.Key(sha256.New, password, salt, rounds, sha256.Size)
+	key := func(name string) []byte {
+		h := hmac.New(sha256.New, salted)
+		h.Write([]byte(name))
+		return h.Sum(nil)
+	}
+	stored, text := sha256.Sum256(key("Client Key")), base64.StdEncoding.EncodeToString
+	return fmt.Sprintf("SCRAM-SHA-256$%d:%s$%s:%s", rounds, text(salt), text(stored[:]), text(key("Server Key"))), err
+}
+
+func (p *postgres) claim(ctx context.Context, user string) error {
+	return p.exec(ctx, "SET application_name = '"+user+"'")
+}
+
+func (p *postgres) endClaim(ctx context.Context, user string) error {
+	return untilNone(ctx, func() (bool, error) {
+		return p.finds(ctx, `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+			WHERE application_name = $1 AND usename = session_user AND pid <> pg_backend_pid()`, user)
+	})
+}
+
+// creation makes the login act as the group, which then owns what it creates. The broker becomes a member of the
+// login, because only a member may end its sessions and hand over what it owns.
+func (p *postgres) creation(user, options string) []string {
+	role, group := pgQuote(user), pgQuote(p.target.Group)
+	return []string{
+		"CREATE ROLE " + role + " " + options + " IN ROLE " + group,
+		"GRANT " + role + " TO CURRENT_USER",
+		"ALTER ROLE " + role + " SET role = " + group,
+	}
+}
+
+func (p *postgres) create(ctx context.Context, user string, l Login) error {
+	verifier, err := scram(l.Password, []byte(rand.Text()))
+	if err != nil {
+		return err
+	}
+	now, err := p.column(ctx, "SELECT ceil(extract(epoch FROM now()))::bigint")
+	if err != nil {
+		return err
+	}
+	seconds, err := strconv.ParseInt(strings.Join(now, " "), 10, 64)
+	if err != nil {
+		return fmt.Errorf("reading the database's clock: %w", err)
+	}
+	until := time.Unix(seconds, 0).Add(l.Life).UTC().Format(time.RFC3339Nano)
+	return p.exec(ctx, p.creation(user,
+		fmt.Sprintf("LOGIN PASSWORD '%s' VALID UNTIL '%s' CONNECTION LIMIT %d", verifier, until, l.Connections))...)
+}
+
+func (p *postgres) disable(ctx context.Context, user string) error {
+	return unlessGone(p.exec(ctx, "ALTER ROLE "+pgQuote(user)+" NOLOGIN"))
+}
+
+func (p *postgres) endSessions(ctx context.Context, user string) error {
+	// The broker may have been replaced by another user since the login was made.
+	foreign, err := p.finds(ctx, "SELECT 1 FROM pg_roles WHERE rolname = $1 AND NOT pg_has_role(oid, 'USAGE')", user)
+	if foreign {
+		err = unlessGone(p.exec(ctx, "GRANT "+pgQuote(user)+" TO CURRENT_USER"))
+	}
+	if err != nil {
+		return err
+	}
+	return untilNone(ctx, func() (bool, error) {
+		return p.finds(ctx, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = $1", user)
+	})
+}
+
+// disowning hands over the login's objects in one database. All that is then left to drop are its privileges.
+func (p *postgres) disowning(user string) []string {
+	return []string{
+		"REASSIGN OWNED BY " + pgQuote(user) + " TO " + pgQuote(p.target.Group), "DROP OWNED BY " + pgQuote(user),
+	}
+}
+
+func (p *postgres) drop(ctx context.Context, user string) error {
+	if exists, err := p.finds(ctx, "SELECT 1 FROM pg_roles WHERE rolname = $1", user); !exists {
+		return err
+	}
+	others, err := p.column(ctx, `SELECT DISTINCT d.datname FROM pg_shdepend s
+		JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.refobjid
+		WHERE s.refclassid = 'pg_authid'::regclass AND r.rolname = $1 AND d.datname <> current_database()`, user)
+	if err != nil {
+		return err
+	}
+	for _, name := range others {
+		t := p.target
+		t.Database = name
+		other, err := openPostgres(ctx, t, p.password)
+		if err == nil {
+			err = other.exec(ctx, p.disowning(user)...)
+			other.close()
+		}
+		if err != nil {
+			return fmt.Errorf("handing over what it owns in the database %q: %w", name, err)
+		}
+	}
+	return p.exec(ctx, append(p.disowning(user), "DROP ROLE "+pgQuote(user))...)
+}
+
+func (p *postgres) probe(ctx context.Context) error {
+	group, broker := pgQuote(p.target.Group), pgQuote(p.target.User)
+	if exists, err := p.finds(ctx, "SELECT 1 FROM pg_roles WHERE rolname = $1", p.target.Group); err != nil {
+		return err
+	} else if !exists {
+		return fmt.Errorf("there is no role %s: CREATE ROLE %[1]s NOLOGIN, and grant it what the logins need", group)
+	}
+	mighty, err := p.column(ctx, `SELECT rolname FROM pg_roles
+		WHERE (rolsuper OR rolcreaterole) AND pg_has_role($1::name, oid, 'MEMBER')`, p.target.Group)
+	if err != nil {
+		return err
+	}
+	if len(mighty) > 0 {
+		return fmt.Errorf("a member of %s can act as %s, which may create roles, so a login could outlast its lease: "+
+			"use a group without SUPERUSER and CREATEROLE", group, pgQuote(mighty[0]))
+	}
+	user := Username(NewID())
+	steps := append([]string{"BEGIN"}, p.creation(user, "NOLOGIN")...)
+	steps = append(append(steps, p.disowning(user)...), "DROP ROLE "+pgQuote(user), "ROLLBACK")
+	if err := p.exec(ctx, steps...); pgCode(err) == "42501" {
+		return fmt.Errorf("%w: it needs ALTER ROLE %s CREATEROLE INHERIT; GRANT %s TO %[2]s WITH ADMIN OPTION",
+			err, broker, group)
+	} else if err != nil {
+		return err
+	}
+	return nil
+}
+
+func (p *postgres) lock(ctx context.Context) (bool, error) {
+	return p.finds(ctx, "SELECT 1 WHERE pg_try_advisory_lock(hashtext('countersign'), hashtext(session_user))")
+}
+
+func (p *postgres) setPassword(ctx context.Context, password string) error {
+	verifier, err := scram(password, []byte(rand.Text()))
+	if err != nil {
+		return err
+	}
+	return p.exec(ctx, "ALTER ROLE SESSION_USER PASSWORD '"+verifier+"'")
+}

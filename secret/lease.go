@@ -1,0 +1,71 @@
+package secret
+
+import (
+	"fmt"
+	"regexp"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+var (
+	databasePattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
+	leasePattern    = regexp.MustCompile(`^[a-z2-7]{26}$`)
+)
+
+// Database is what all members must know about a database without opening its settings, which are the secret
+// database/NAME. A database without this record is not used.
+type Database struct {
+	Name string `json:"name"`
+	// Restored is set by a restore. Nothing may touch the database until an operator clears it, because the cluster
+	// that the backup came from may still run.
+	Restored bool `json:"restored,omitempty"`
+	// Deleting has the leader end all leases, and then remove the settings and this record.
+	Deleting bool   `json:"deleting,omitempty"`
+	Trouble  string `json:"trouble,omitempty"` // why the leader cannot reach it to end leases
+	Revision uint64 `json:"revision,omitempty"`
+}
+
+// Check accepts a name of one segment. The error wraps identity.ErrInvalid.
+func (d *Database) Check() error {
+	if !databasePattern.MatchString(d.Name) {
+		return fmt.Errorf(`%w: a database's name has 1 to 63 ASCII letters, digits, ".", "_" and "-", `+
+			"and begins with a letter or digit", identity.ErrInvalid)
+	}
+	return nil
+}
+
+// Lease is the record of one login in a database. It is written before the login is made, and deleted after the login
+// is dropped. It holds no password.
+type Lease struct {
+	ID       string `json:"id"` // random, and part of the login's name
+	Database string `json:"database"`
+	Identity string `json:"identity"` // the SPIFFE ID that a policy allowed
+	// Selectors are the workload's, without its pod's facts. They are empty if the caller came with an SVID.
+	Selectors []identity.Selector `json:"selectors,omitempty"`
+	Replaces  string              `json:"replaces,omitempty"` // the lease that the workload had when it asked
+	CreatedAt time.Time           `json:"created_at"`
+	ExpiresAt time.Time           `json:"expires_at"`
+	Made      bool                `json:"made,omitempty"`    // the login was made, and its password may be out
+	Ending    string              `json:"ending,omitempty"`  // why it must end; this is never taken back
+	Trouble   string              `json:"trouble,omitempty"` // why the login could not be ended
+	Revision  uint64              `json:"revision,omitempty"`
+}
+
+// Key sorts leases by database.
+func (l *Lease) Key() string { return l.Database + "/" + l.ID }
+
+// Life is how long the lease lasts in all.
+func (l *Lease) Life() time.Duration { return l.ExpiresAt.Sub(l.CreatedAt) }
+
+// RefreshAt is when the workload gets the next login. Both work for the last third of this one's life.
+func (l *Lease) RefreshAt() time.Time { return l.CreatedAt.Add(l.Life() / 3 * 2) }
+
+// Check checks what the sweep relies on. The error wraps identity.ErrInvalid.
+func (l *Lease) Check() error {
+	if !leasePattern.MatchString(l.ID) || l.Identity == "" || l.Life() <= 0 {
+		return fmt.Errorf("%w: lease %q needs a random ID, an identity, and an expiry after its creation",
+			identity.ErrInvalid, l.ID)
+	}
+	return (&Database{Name: l.Database}).Check()
+}

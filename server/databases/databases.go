@@ -1,0 +1,235 @@
+// Package databases gives workloads logins in databases, and ends them.
+//
+// Any member makes a login (logins.go). The leader marks the leases that must end (judge.go), and one goroutine for
+// each database ends the marked ones (sweep.go). admin.go has the operators' calls.
+package databases
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/secrets"
+)
+
+// Config is what a Service needs. Only Open is optional.
+type Config struct {
+	peers.Self
+	State   State
+	Secrets Secrets
+	Clock   Clock
+	// ExpectedIDs and CheckServed are those of issuance.Service and access.Service.
+	ExpectedIDs func([]identity.Selector) (ids []string, until time.Time, decided bool)
+	CheckServed func(id string) error
+	PodEnded    func(context.Context, *kube.Claims) (bool, error) // see kube.Verifier.Ended
+	Note        func(kind string, e audit.Event)                  // see audit.Log.Note
+	// Open connects to a database; nil: dbcreds.Open.
+	Open func(ctx context.Context, t dbcreds.Target, password string) (Session, error)
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
+	Database(name string) (*secret.Database, bool)
+	Databases() []secret.Database
+	Lease(database, id string) (*secret.Lease, bool)
+	Leases(database string) []*secret.Lease
+	// The puts MUST refuse a record whose revision is not the stored one; 0 stands for no record.
+	PutDatabase(context.Context, secret.Database) (secret.Database, error)
+	PutLease(context.Context, secret.Lease) (secret.Lease, error)
+	DeleteDatabase(ctx context.Context, name string) error
+	DeleteLease(ctx context.Context, key string) error
+}
+
+// Secrets keeps the settings sealed, and records reads. *secrets.Service implements it.
+type Secrets interface {
+	// LoadInternal MUST wrap identity.ErrNotFound if there is no such value.
+	LoadInternal(name string) (value []byte, version string, err error)
+	// StoreInternal MUST refuse unless ifVersion is the stored version; empty stands for none.
+	StoreInternal(ctx context.Context, name string, value []byte, ifVersion string) (string, error)
+	DeleteInternal(ctx context.Context, name, ifVersion string) error
+	// Record MUST fail unless the record is durable and the grant still holds.
+	Record(context.Context, secrets.Grant, audit.Action, ...audit.Detail) (audit.Event, error)
+}
+
+// Clock is implemented by *clock.Service.
+type Clock interface {
+	KnownTime(context.Context) (time.Time, error)
+	Uptime() time.Duration
+}
+
+// Session is a connection as the broker. *dbcreds.Session implements it, and has the rules.
+type Session interface {
+	Claim(ctx context.Context, id string) error
+	Create(context.Context, dbcreds.Login) error
+	Disable(ctx context.Context, id string) error
+	Drop(ctx context.Context, id string) error
+	Lock(context.Context) error
+	Probe(context.Context) error
+	SetPassword(ctx context.Context, password string) error
+	Close()
+}
+
+// Service is safe for concurrent use.
+type Service struct {
+	cfg  Config
+	wake chan struct{} // has the leader look at the leases
+
+	mu       sync.Mutex               // guards what follows
+	creating map[string]chan struct{} // by database: a slot for each create that is under way
+	doubts   doubts
+}
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	if cfg.Open == nil {
+		cfg.Open = func(ctx context.Context, t dbcreds.Target, password string) (Session, error) {
+			return dbcreds.Open(ctx, t, password)
+		}
+	}
+	return &Service{cfg: cfg, wake: make(chan struct{}, 1), creating: map[string]chan struct{}{}}
+}
+
+// The bounds and defaults of the settings.
+const (
+	MaxDatabases = 200
+	// MaxLeases bounds the leases of all databases, which every member keeps in memory.
+	MaxLeases = 50_000
+
+	minTTL, defaultTTL, maxTTL         = 5 * time.Second, time.Hour, 30 * 24 * time.Hour
+	defaultConnections, maxConnections = 20, 10_000
+	defaultLogins, maxLogins           = 1000, 10_000
+	defaultPerIdentity                 = 100
+)
+
+// settings is the value of the internal secret database/NAME. The address is sealed with the password, so the password
+// cannot be sent to any other.
+type settings struct {
+	dbcreds.Target
+	Password string `json:"password"`
+	// Next is the password of a rotation that has begun. The database has either this one or Password.
+	Next        string        `json:"next,omitempty"`
+	RotatedAt   time.Time     `json:"rotated_at,omitzero"`
+	TTL         time.Duration `json:"ttl"`
+	Connections int           `json:"connections"`
+	MaxLogins   int           `json:"max_logins"`
+	PerIdentity int           `json:"max_logins_per_identity"`
+
+	version string // of the secret
+}
+
+func (c *settings) fillDefaults() {
+	c.TTL, c.Connections = cmp.Or(c.TTL, defaultTTL), cmp.Or(c.Connections, defaultConnections)
+	c.MaxLogins = cmp.Or(c.MaxLogins, defaultLogins)
+	c.PerIdentity = cmp.Or(c.PerIdentity, min(defaultPerIdentity, c.MaxLogins))
+}
+
+func (c *settings) check() error {
+	errs := []error{c.Target.Check()}
+	need := func(ok bool, format string, args ...any) {
+		if !ok {
+			errs = append(errs, fmt.Errorf(format, args...))
+		}
+	}
+	need(c.TTL >= minTTL && c.TTL <= maxTTL, "the TTL must be from %v to %v", minTTL, maxTTL)
+	need(c.Connections > 0 && c.Connections <= maxConnections, "a login has 1 to %d connections", maxConnections)
+	need(c.MaxLogins > 0 && c.MaxLogins <= maxLogins, "a database has 1 to %d logins", maxLogins)
+	need(c.PerIdentity > 0 && c.PerIdentity <= c.MaxLogins, "an identity has from 1 login to as many as the database")
+	if err := errors.Join(append(errs, dbcreds.CheckPassword(c.Password))...); err != nil {
+		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
+	}
+	return nil
+}
+
+func (s *Service) load(name string) (*settings, error) {
+	raw, version, err := s.cfg.Secrets.LoadInternal(secret.DatabasePrefix + name)
+	if errors.Is(err, identity.ErrNotFound) {
+		return nil, fmt.Errorf("%w: database %s has no settings: repeat countersign database add", identity.ErrNotFound, name)
+	} else if err != nil {
+		return nil, err
+	}
+	defer clear(raw)
+	c := &settings{version: version}
+	if json.Unmarshal(raw, c) != nil { // its error may quote the value
+		return nil, fmt.Errorf("%w: the settings of database %s cannot be read", identity.ErrPrecondition, name)
+	}
+	return c, nil
+}
+
+// save stores the settings unless they have changed since they were loaded.
+func (s *Service) save(ctx context.Context, name string, c *settings) error {
+	raw, err := json.Marshal(c)
+	if err != nil {
+		return err
+	}
+	defer clear(raw)
+	c.version, err = s.cfg.Secrets.StoreInternal(ctx, secret.DatabasePrefix+name, raw, c.version)
+	return err
+}
+
+func (s *Service) record(name string) (*secret.Database, error) {
+	if err := (&secret.Database{Name: name}).Check(); err != nil {
+		return nil, err
+	}
+	d, ok := s.cfg.State.Database(name)
+	if !ok {
+		return nil, fmt.Errorf("%w: database %s: countersign database list names those that were added",
+			identity.ErrNotFound, name)
+	}
+	return d, nil
+}
+
+func restoredText(name string) string {
+	return "this cluster was restored from a backup, and does not touch database " + name + " while the original " +
+		"may still run: once that has stopped for good, type countersign database resume " + name
+}
+
+// usable returns the settings of a database that may be touched.
+func (s *Service) usable(name string) (*secret.Database, *settings, error) {
+	d, err := s.record(name)
+	if err != nil {
+		return nil, nil, err
+	}
+	if d.Restored {
+		return nil, nil, fmt.Errorf("%w: %s", identity.ErrPrecondition, restoredText(name))
+	}
+	c, err := s.load(name)
+	return d, c, err
+}
+
+// connect tries both passwords of a rotation, the old one first: if that has just been replaced, the new one works.
+func (s *Service) connect(ctx context.Context, name string, c *settings) (Session, error) {
+	session, err := s.cfg.Open(ctx, c.Target, c.Password)
+	if errors.Is(err, dbcreds.ErrPassword) && c.Next != "" {
+		session, err = s.cfg.Open(ctx, c.Target, c.Next)
+	}
+	if errors.Is(err, dbcreds.ErrPassword) {
+		err = fmt.Errorf("%w: give the right one with countersign database add %s --replace", err, name)
+	}
+	if err != nil {
+		return nil, failed(name, err)
+	}
+	return session, nil
+}
+
+// failed marks an error of a database as one that may pass.
+func failed(name string, err error) error {
+	return fmt.Errorf("%w: database %s: %v", identity.ErrUnavailable, name, err)
+}
+
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}

@@ -1,0 +1,273 @@
+package databases
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/access"
+)
+
+const (
+	// abandonedAfter is how long a lease may be without its login. Ending it earlier would be safe too, because the
+	// sweep first ends the session that creates the login.
+	abandonedAfter = createTime + 10*time.Second
+	// lookPause lets one look at the leases serve a burst of events.
+	lookPause    = 50 * time.Millisecond
+	retryFirst   = 500 * time.Millisecond
+	retryMost    = 15 * time.Second
+	askClocksFor = 2 * time.Second
+	never        = time.Duration(1<<63 - 1)
+)
+
+// doubts holds the events since the leader's last look.
+type doubts struct {
+	all  bool            // any lease may have lost its identity or its policy
+	gone map[string]bool // pods that have ended, by podKey; nil unless this member leads
+}
+
+func podKey(cluster, uid string) string { return cluster + "/" + uid }
+
+// Apply takes the changes of the state. It does not block.
+func (s *Service) Apply(changes []identity.Change) {
+	for _, c := range changes {
+		switch {
+		case c.Reset, c.OldEntry != nil, c.NewEntry != nil, c.AgentGone, c.KubeCluster != "", c.SecretPolicy != "":
+			s.Reconsider()
+		case c.Leases:
+			signal(s.wake)
+		}
+	}
+}
+
+// Reconsider has the leader judge all leases again, such as after the clock or the labels of pods changed.
+func (s *Service) Reconsider() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.doubts.all = true
+	signal(s.wake)
+}
+
+// PodGone ends the leases of a pod. It does not block.
+func (s *Service) PodGone(cluster, uid string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.doubts.gone != nil {
+		s.doubts.gone[podKey(cluster, uid)] = true
+		signal(s.wake)
+	}
+}
+
+// takeDoubts returns the events, and collects further ones if this member leads.
+func (s *Service) takeDoubts(leading bool) doubts {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	d := s.doubts
+	if s.doubts = (doubts{}); leading {
+		s.doubts.gone = map[string]bool{}
+	}
+	return d
+}
+
+// watched is what the leader remembers about a lease.
+type watched struct {
+	seen    time.Duration // the uptime when it first saw the lease
+	pod     *kube.Claims  // nil: the holder is no pod
+	judged  bool
+	until   time.Time // when an entry of the holder expires; zero: never
+	verdict string    // why it must end, until that is on record
+}
+
+// judge is the state of one term as leader. It belongs to RunLeader's goroutine.
+type judge struct {
+	*Service
+	tasks    sync.WaitGroup
+	leases   map[string]*watched      // by key
+	sweepers map[string]*sweeper      // by database
+	asking   map[string]chan struct{} // by kube cluster: a slot for each question to its API server
+}
+
+// RunLeader ends leases until ctx ends. Call it while this member leads. It runs only after an event or at a deadline.
+func (s *Service) RunLeader(ctx context.Context) {
+	j := &judge{Service: s, sweepers: map[string]*sweeper{}, asking: map[string]chan struct{}{}}
+	defer j.tasks.Wait()
+	defer s.takeDoubts(false)
+	for retry.SleepOrWake(ctx, j.look(ctx), s.wake) && retry.Sleep(ctx, lookPause) {
+	}
+}
+
+// look marks the leases that must end, and returns when to look again.
+func (j *judge) look(ctx context.Context) time.Duration {
+	events, next := j.takeDoubts(true), never
+	knownTime := sync.OnceValues(func() (time.Time, error) {
+		ctx, cancel := context.WithTimeout(ctx, askClocksFor)
+		defer cancel()
+		return j.cfg.Clock.KnownTime(ctx)
+	})
+	leases, work := j.cfg.State.Leases(""), map[string]bool{}
+	current := make(map[string]*watched, len(leases))
+	for _, l := range leases {
+		if l.Ending != "" {
+			work[l.Database] = true
+			continue
+		}
+		w := j.watch(ctx, l)
+		current[l.Key()] = w
+		if w.verdict == "" {
+			w.verdict = j.lost(l, w, events)
+		}
+		if w.verdict == "" {
+			var left time.Duration
+			w.verdict, left = j.expired(l, w, knownTime)
+			next = min(next, left)
+		}
+	}
+	j.leases = current
+	for _, d := range j.cfg.State.Databases() {
+		if d.Deleting || d.Trouble != "" {
+			work[d.Name] = true
+		}
+	}
+	j.assign(ctx, work)
+	for _, l := range leases { // each mark wakes the leader again, which then assigns it
+		if w := current[l.Key()]; w != nil && w.verdict != "" {
+			if err := j.end(ctx, l, w.verdict); err != nil && ctx.Err() == nil {
+				j.cfg.Log.Warn("cannot mark a lease as ending: trying again", "lease", l.Key(), "error", err)
+				return retryFirst
+			}
+		}
+	}
+	return next
+}
+
+func (j *judge) watch(ctx context.Context, l *secret.Lease) *watched {
+	if w := j.leases[l.Key()]; w != nil {
+		return w
+	}
+	w := &watched{seen: j.cfg.Clock.Uptime()}
+	if uid := valueOf(l.Selectors, "k8s:pod-uid"); uid != "" {
+		w.pod = &kube.Claims{
+			Cluster: valueOf(l.Selectors, "k8s:cluster"), Namespace: valueOf(l.Selectors, "k8s:ns"),
+			PodName: valueOf(l.Selectors, "k8s:pod-name"), PodUID: uid,
+		}
+		if j.asking[w.pod.Cluster] == nil {
+			j.asking[w.pod.Cluster] = make(chan struct{}, 4)
+		}
+		slots := j.asking[w.pod.Cluster]
+		j.tasks.Go(func() { j.askAboutPod(ctx, l, w.pod, slots) })
+	}
+	return w
+}
+
+// askAboutPod finds out whether a pod ended before this leader saw its lease. Later ends come as events.
+func (s *Service) askAboutPod(ctx context.Context, l *secret.Lease, pod *kube.Claims, slots chan struct{}) {
+	for backoff := (retry.Backoff{Min: retryFirst, Max: time.Minute}); ; {
+		select {
+		case slots <- struct{}{}:
+		case <-ctx.Done():
+			return
+		}
+		ended, err := s.cfg.PodEnded(ctx, pod)
+		<-slots
+		if ended {
+			s.PodGone(pod.Cluster, pod.PodUID)
+		}
+		if _, ok := s.cfg.State.Lease(l.Database, l.ID); err == nil || !ok || !backoff.Wait(ctx) {
+			return
+		}
+	}
+}
+
+func valueOf(sel []identity.Selector, name string) string {
+	if i := slices.IndexFunc(sel, func(x identity.Selector) bool { return x.Name() == name }); i >= 0 {
+		return sel[i].Value()
+	}
+	return ""
+}
+
+// lost says why the holder may no longer have the login; empty: it may.
+func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
+	switch d, ok := j.cfg.State.Database(l.Database); {
+	case !ok || d.Deleting:
+		return "its database is deleted"
+	case w.pod != nil && events.gone[podKey(w.pod.Cluster, w.pod.PodUID)]:
+		return "its pod is gone"
+	case w.judged && !events.all && (w.until.IsZero() || j.cfg.Now().Before(w.until)):
+		return ""
+	}
+	w.judged, w.until = true, time.Time{}
+	ids := []string{l.Identity}
+	if len(l.Selectors) > 0 {
+		if agent := valueOf(l.Selectors, "agent:id"); agent != "" && j.cfg.CheckServed(agent) != nil {
+			return "its agent is banned or evicted"
+		}
+		if w.pod != nil && j.cfg.CheckServed(access.PodID(l.Selectors)) != nil {
+			return "its node is banned, or its kube cluster is removed"
+		}
+		// While a pod's facts are unknown, it keeps its identity. Their arrival is an event.
+		if now, until, decided := j.cfg.ExpectedIDs(l.Selectors); decided {
+			ids, w.until = now, until
+		}
+	}
+	if !slices.Contains(ids, l.Identity) {
+		return "no entry gives the workload this identity any more"
+	}
+	if !j.cfg.State.DecideSecret(ids, secret.DatabasePrefix+l.Database, secret.Read).Allowed {
+		return "the policies no longer allow it"
+	}
+	return ""
+}
+
+// expired says why time has ended the lease, or else how long it has left. The wall clock counts only if it is known
+// to be right, so a leader whose clock is ahead ends nothing early. The uptime always counts, so with any clock a lease
+// ends at most one life after this leader first saw it.
+func (j *judge) expired(l *secret.Lease, w *watched, known func() (time.Time, error)) (string, time.Duration) {
+	const expired = "it has expired"
+	age, now := j.cfg.Clock.Uptime()-w.seen, j.cfg.Now()
+	left := l.Life() - age
+	switch {
+	case left <= 0:
+		return expired, never
+	case !l.Made && age >= abandonedAfter:
+		return fmt.Sprintf("its login was not made within %v", abandonedAfter), never
+	case !l.Made:
+		left = min(left, abandonedAfter-age)
+	}
+	if !w.until.IsZero() {
+		left = min(left, w.until.Sub(now))
+	}
+	if now.Before(l.ExpiresAt) {
+		return "", min(left, l.ExpiresAt.Sub(now))
+	}
+	if at, err := known(); err != nil {
+		return "", min(left, retryMost)
+	} else if at.Before(l.ExpiresAt) {
+		return "", min(left, l.ExpiresAt.Sub(at))
+	}
+	return expired, never
+}
+
+// assign wakes the sweepers of the databases that have work, and stops those of databases that are gone.
+func (j *judge) assign(ctx context.Context, work map[string]bool) {
+	for name, w := range j.sweepers {
+		if _, ok := j.cfg.State.Database(name); !ok && !work[name] {
+			w.stop()
+			delete(j.sweepers, name)
+		}
+	}
+	for name := range work {
+		if j.sweepers[name] == nil {
+			ctx, stop := context.WithCancel(ctx)
+			w := &sweeper{Service: j.Service, name: name, work: make(chan struct{}, 1), stop: stop}
+			j.sweepers[name] = w
+			j.tasks.Go(func() { w.run(ctx) })
+		}
+		signal(j.sweepers[name].work)
+	}
+}

@@ -1,0 +1,232 @@
+package databases
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/secrets"
+)
+
+const (
+	createTime = 20 * time.Second
+	// maxCreating bounds a member's connections to one database.
+	maxCreating = 4
+	// maxSuccessors is how many leases may replace one. A second covers a request that overtook its own repetition.
+	maxSuccessors = 2
+)
+
+func databaseOf(g secrets.Grant) string { return strings.TrimPrefix(g.Name, secret.DatabasePrefix) }
+
+// held returns the caller's lease with this ID, or nil.
+func (s *Service) held(g secrets.Grant, id string) *secret.Lease {
+	l, ok := s.cfg.State.Lease(databaseOf(g), id)
+	if !ok || !slices.Contains(g.IDs, l.Identity) || !slices.Equal(l.Selectors, identity.WithoutFacts(g.Selectors)) {
+		return nil
+	}
+	return l
+}
+
+// Current returns the caller's lease with this ID, or nil if it has none or that has ended. A lease is never extended.
+func (s *Service) Current(g secrets.Grant, id string) *secret.Lease {
+	if l := s.held(g, id); l != nil && l.Made && l.Ending == "" && s.cfg.Now().Before(l.ExpiresAt) {
+		return l
+	}
+	return nil
+}
+
+// Revoke has the leader end the caller's lease with this ID. It succeeds if the caller has no such lease.
+func (s *Service) Revoke(ctx context.Context, g secrets.Grant, id string) error {
+	if l := s.held(g, id); l != nil {
+		return s.end(ctx, l, "its holder gave it back")
+	}
+	return nil
+}
+
+// Login implements secrets.Logins.
+func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*secretv1.Secret, bool, error) {
+	old := s.Current(g, have)
+	l, value, err := old, []byte(nil), error(nil)
+	if old == nil || !s.cfg.Now().Before(old.RefreshAt()) {
+		l, value, err = s.issue(ctx, g, old)
+	}
+	// A hold or a conflict is no decision against the workload, which must keep the login that it has.
+	if errors.Is(err, identity.ErrPrecondition) {
+		err = fmt.Errorf("%w: %s", identity.ErrUnavailable,
+			strings.TrimPrefix(err.Error(), identity.ErrPrecondition.Error()+": "))
+	}
+	if err != nil {
+		return nil, false, err
+	}
+	return &secretv1.Secret{
+		Name: g.Name, Version: l.Revision, Id: l.ID, Value: value, CreatedAt: timestamppb.New(l.CreatedAt),
+		ExpiresAt: timestamppb.New(l.ExpiresAt), RefreshAt: timestamppb.New(l.RefreshAt()),
+	}, value == nil, nil
+}
+
+// issue makes a login, and returns its lease and the value for the workload. old is the lease that it replaces, or nil.
+func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease) (*secret.Lease, []byte, error) {
+	name := databaseOf(g)
+	l := &secret.Lease{ID: dbcreds.NewID(), Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors)}
+	if old != nil {
+		l.Replaces = old.ID
+	}
+	if _, err := s.admit(l); err != nil { // before a refusal costs a slot or a connection
+		return nil, nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, createTime)
+	defer cancel()
+	slots := s.slots(name)
+	select {
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
+	case <-ctx.Done():
+		return nil, nil, failed(name, fmt.Errorf("other logins are being made: %w", ctx.Err()))
+	}
+	password := dbcreds.NewPassword()
+	c, err := s.create(ctx, g, l, password)
+	if err != nil {
+		return nil, nil, err
+	}
+	s.endLostAnswers(ctx, l)
+	host, port := c.HostPort()
+	user := dbcreds.Username(l.ID)
+	value, err := json.Marshal(map[string]any{
+		"username": user, "password": password, "host": host, "port": port, "database": c.Database,
+		"url": c.URL(user, password),
+	})
+	return l, value, err
+}
+
+func (s *Service) slots(name string) chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.creating[name] == nil {
+		s.creating[name] = make(chan struct{}, maxCreating)
+	}
+	return s.creating[name]
+}
+
+// create completes the lease, commits it, and makes its login.
+func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, password string) (*settings, error) {
+	c, err := s.admit(l)
+	if err != nil {
+		return nil, err
+	}
+	// 1. Connect and claim the login. A database that is down thus costs no lease.
+	session, err := s.connect(ctx, l.Database, c)
+	if err != nil {
+		return nil, err
+	}
+	defer session.Close()
+	if err := session.Claim(ctx, l.ID); err != nil {
+		return nil, failed(l.Database, err)
+	}
+	l.CreatedAt = s.cfg.Now().UTC()
+	l.ExpiresAt = l.CreatedAt.Add(c.TTL)
+	if len(g.Selectors) == 0 && !g.Until.IsZero() && g.Until.Before(l.ExpiresAt) { // only this tells when it ends
+		l.ExpiresAt = g.Until.UTC()
+	}
+	if l.Life() < time.Second {
+		return nil, fmt.Errorf("%w: the SVID ends before a login could be used: renew it", identity.ErrUnauthenticated)
+	}
+	if _, err := s.cfg.Secrets.Record(ctx, g, audit.ReadSecret,
+		audit.Detail{Key: "username", Value: dbcreds.Username(l.ID)}); err != nil {
+		return nil, err
+	}
+	// 2. Commit the lease. From here on a crash leaves a record, and its sweep ends this session before the drop.
+	stored, err := s.cfg.State.PutLease(ctx, *l)
+	if err != nil {
+		return nil, err
+	}
+	// 3. Check again, because this member now has every write before the lease. Then make the login.
+	now, err := s.admit(l)
+	if err == nil && now.Target != c.Target {
+		err = fmt.Errorf("%w: the settings of database %s have just changed: try again", identity.ErrUnavailable, l.Database)
+	}
+	if err == nil {
+		login := dbcreds.Login{Password: password, Life: l.Life(), Connections: c.Connections}
+		if err = session.Create(ctx, login); err != nil {
+			err = failed(l.Database, err)
+		}
+	}
+	// 4. Confirm the lease. That fails if the leader has marked it meanwhile, and nobody then learns the password.
+	if err == nil {
+		made := stored
+		made.Made = true
+		if *l, err = s.cfg.State.PutLease(ctx, made); err == nil {
+			return c, nil
+		}
+		err = failed(stored.Database, fmt.Errorf("confirming the lease: %w", err))
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
+	defer cancel()
+	_ = s.end(ctx, &stored, "its login could not be made") // else the leader finds it after abandonedAfter
+	return nil, err
+}
+
+// admit returns the database's settings if there is room for the lease. A replacement may exceed the limits twofold, so
+// that a full database keeps serving the workloads that it has.
+func (s *Service) admit(l *secret.Lease) (*settings, error) {
+	d, c, err := s.usable(l.Database)
+	if err != nil {
+		return nil, err
+	}
+	if d.Deleting {
+		return nil, fmt.Errorf("%w: database %s is being deleted", identity.ErrNotFound, d.Name)
+	}
+	var all, ofDatabase, ofIdentity int
+	for _, other := range s.cfg.State.Leases("") {
+		if other.ID == l.ID {
+			continue
+		}
+		if all++; other.Database == l.Database {
+			if ofDatabase++; other.Identity == l.Identity {
+				ofIdentity++
+			}
+		}
+	}
+	room := 1
+	if l.Replaces != "" {
+		room = 2
+	}
+	const advice = "keep a login for its life, or have the limit raised; countersign database leases lists them"
+	switch {
+	case ofIdentity >= room*c.PerIdentity:
+		return nil, fmt.Errorf("%w: %s has %d logins in database %s, and --max-logins-per-identity is %d: %s",
+			identity.ErrExhausted, l.Identity, ofIdentity, d.Name, c.PerIdentity, advice)
+	case ofDatabase >= room*c.MaxLogins:
+		return nil, fmt.Errorf("%w: database %s has %d logins, and --max-logins is %d: %s",
+			identity.ErrExhausted, d.Name, ofDatabase, c.MaxLogins, advice)
+	case all >= room*MaxLeases:
+		return nil, fmt.Errorf("%w: all databases together have %d logins, and the limit is %d: shorten their TTLs",
+			identity.ErrExhausted, all, MaxLeases)
+	}
+	return c, nil
+}
+
+// endLostAnswers ends the older successors of a lease. A workload that still names that lease did not get them.
+func (s *Service) endLostAnswers(ctx context.Context, l *secret.Lease) {
+	if l.Replaces == "" {
+		return
+	}
+	successors := slices.DeleteFunc(s.cfg.State.Leases(l.Database), func(o *secret.Lease) bool {
+		return o.Replaces != l.Replaces || o.Ending != "" || !o.Made
+	})
+	slices.SortFunc(successors, func(a, b *secret.Lease) int { return cmp.Compare(a.Revision, b.Revision) })
+	for _, o := range successors[:max(0, len(successors)-maxSuccessors)] {
+		_ = s.end(ctx, o, "the workload did not get it") // else it expires
+	}
+}

@@ -1,0 +1,200 @@
+package databases
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/checkup"
+)
+
+const (
+	sweepBatch = 100
+	// settleTime lets a session appear that had passed the password check when its login was disabled.
+	settleTime = 100 * time.Millisecond
+	// reportEvery bounds the writes about a trouble whose text keeps changing, such as by a port number.
+	reportEvery = time.Minute
+)
+
+// end marks a lease, so that the leader ends its login. The mark survives a change of leader, and keeps a create that
+// is under way from handing out the password.
+func (s *Service) end(ctx context.Context, l *secret.Lease, why string) error {
+	for ok := true; ok && l.Ending == ""; {
+		marked := *l
+		marked.Ending = why
+		_, err := s.cfg.State.PutLease(ctx, marked)
+		if l, ok = s.cfg.State.Lease(l.Database, l.ID); ok && err != nil && l.Revision == marked.Revision {
+			return err
+		}
+	}
+	return nil
+}
+
+// sweeper ends the marked leases of one database, so that a dead database holds up no other.
+type sweeper struct {
+	*Service
+	name string
+	work chan struct{}
+	stop context.CancelFunc
+
+	// These belong to run.
+	stuck    map[string]*attempt // by lease ID
+	reported time.Duration       // the uptime of the last report about the database
+}
+
+// attempt paces the retries for one login. Its times are uptimes.
+type attempt struct {
+	backoff       retry.Backoff
+	due, reported time.Duration
+}
+
+func (w *sweeper) run(ctx context.Context) {
+	backoff := retry.Backoff{Min: retryFirst, Max: retryMost}
+	for {
+		next, err := w.sweep(ctx)
+		if ctx.Err() != nil {
+			return
+		}
+		if err = errors.Join(err, w.report(ctx, err)); err != nil {
+			backoff.Wait(ctx)
+			continue
+		}
+		backoff.Reset()
+		retry.SleepOrWake(ctx, next, w.work)
+	}
+}
+
+// sweep ends a batch of logins, and returns when the next is due. An error is about the database as a whole.
+func (w *sweeper) sweep(ctx context.Context) (next time.Duration, _ error) {
+	d, known := w.cfg.State.Database(w.name)
+	if known && d.Restored {
+		return never, nil
+	}
+	all := w.cfg.State.Leases(w.name)
+	if len(all) == 0 && known && d.Deleting {
+		return never, w.forget(ctx, w.name)
+	}
+	due, next := w.choose(all)
+	if len(due) == 0 {
+		return next, nil
+	}
+	if !known { // it was abandoned, or deleted before these logins could be made
+		for _, l := range due {
+			if err := w.cfg.State.DeleteLease(ctx, l.Key()); unlessGone(err) != nil {
+				return 0, err
+			}
+		}
+		return 0, nil
+	}
+	c, err := w.load(w.name)
+	if err != nil {
+		return 0, err
+	}
+	session, err := w.connect(ctx, w.name, c)
+	if err != nil {
+		return 0, err
+	}
+	defer session.Close()
+	// Disabling is the urgent part, so no drop comes before the last of it. After a failure the session may be broken,
+	// so the rest waits for the next.
+	for i, l := range due {
+		if err := session.Disable(ctx, l.ID); err != nil {
+			w.postpone(ctx, l, err)
+			if due = due[:i]; i == 0 {
+				return 0, nil
+			}
+			break
+		}
+	}
+	retry.Sleep(ctx, settleTime)
+	for _, l := range due {
+		if err := session.Drop(ctx, l.ID); err != nil {
+			w.postpone(ctx, l, err)
+			break
+		}
+		if err := w.cfg.State.DeleteLease(ctx, l.Key()); unlessGone(err) != nil {
+			return 0, err
+		}
+		w.cfg.Note("", audit.Event{
+			Action: audit.LoginEnd, Outcome: audit.OK, Who: audit.Who{Kind: "self"},
+			Subjects: []string{secret.DatabasePrefix + w.name, l.Identity},
+			Details:  audit.Details{{Key: "username", Value: dbcreds.Username(l.ID)}, {Key: "why", Value: l.Ending}},
+		})
+	}
+	return 0, nil
+}
+
+// choose returns the marked leases that are due, with those first that have not failed yet.
+func (w *sweeper) choose(all []*secret.Lease) (due []*secret.Lease, next time.Duration) {
+	var again []*secret.Lease
+	stuck, now, next := map[string]*attempt{}, w.cfg.Clock.Uptime(), never
+	for _, l := range all {
+		switch a := w.stuck[l.ID]; {
+		case l.Ending == "":
+		case a == nil:
+			due = append(due, l)
+		case a.due <= now:
+			stuck[l.ID], again = a, append(again, l)
+		default:
+			stuck[l.ID], next = a, min(next, a.due-now)
+		}
+	}
+	w.stuck, due = stuck, append(due, again...)
+	return due[:min(len(due), sweepBatch)], next
+}
+
+// postpone schedules another attempt, and puts the reason on record for the operator.
+func (w *sweeper) postpone(ctx context.Context, l *secret.Lease, cause error) {
+	a, now := w.stuck[l.ID], w.cfg.Clock.Uptime()
+	if a == nil {
+		a = &attempt{backoff: retry.Backoff{Min: retryFirst, Max: retryMost}}
+		w.stuck[l.ID] = a
+	}
+	a.due = now + a.backoff.Next()
+	if ctx.Err() != nil || l.Trouble == cause.Error() || l.Trouble != "" && now-a.reported < reportEvery {
+		return
+	}
+	w.cfg.Log.Warn("cannot end a database login: trying again until it works", "database", w.name, "error", cause)
+	noted := *l
+	noted.Trouble, a.reported = cause.Error(), now
+	_, _ = w.cfg.State.PutLease(ctx, noted) // the next attempt repeats it
+}
+
+// report puts on record why the database cannot be swept, or that it can again.
+func (w *sweeper) report(ctx context.Context, cause error) error {
+	d, ok := w.cfg.State.Database(w.name)
+	text, now := "", w.cfg.Clock.Uptime()
+	if cause != nil {
+		text = checkup.Reason(cause)
+	}
+	if !ok || d.Trouble == text || d.Trouble != "" && text != "" && now-w.reported < reportEvery {
+		return nil
+	}
+	if cause != nil {
+		w.cfg.Log.Warn("cannot end database logins: trying again until it works", "database", w.name, "error", cause)
+	}
+	noted := *d
+	noted.Trouble, w.reported = text, now
+	_, err := w.cfg.State.PutDatabase(ctx, noted)
+	return err
+}
+
+// forget removes the settings before the record, so that a crash leaves something to see and to delete again.
+func (s *Service) forget(ctx context.Context, name string) error {
+	if err := unlessGone(s.cfg.Secrets.DeleteInternal(ctx, secret.DatabasePrefix+name, "")); err != nil {
+		return err
+	}
+	return unlessGone(s.cfg.State.DeleteDatabase(ctx, name))
+}
+
+func unlessGone(err error) error {
+	if errors.Is(err, identity.ErrNotFound) {
+		return nil
+	}
+	return err
+}
