@@ -54,7 +54,7 @@ func TestCommands(t *testing.T) {
 		usage("see "+path+" --help", with("--no-such-flag")...)
 		if c.HasSubCommands() {
 			usage(`unknown command "bogus": see `+path+" --help", with("bogus")...)
-		} else {
+		} else if !strings.HasSuffix(c.Use, "NAME...") {
 			usage("see "+path+" --help", with("too", "many", "words")...)
 		}
 		if f := c.Flags().Lookup("output"); f != nil || c.InheritedFlags().Lookup("output") != nil {

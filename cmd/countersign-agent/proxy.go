@@ -110,8 +110,8 @@ replaces the number, and port 0 picks a free port.
 The program starts only with all its secrets. The files of --secret-file have mode 0600, follow every change, and are
 removed at the end. The environment cannot follow. --on-change exit stops the program after a change (SIGTERM, and SIGKILL
 after 30s) and exits with code 5, so that its supervisor restarts it. Use that for a database login in the environment:
-the restart then comes while the old login still works. Otherwise the program is stopped when that login expires, unless
---on-change is none.
+the restart then comes while the old login still works. Otherwise the program is stopped when that login expires or is
+refused, unless --on-change is none.
 
 The program gets the terminal and the signals, writes no core files, and is killed if this process is. After its end the
 proxy drains. The exit code is the program's: 128+N after signal N, 126 if it cannot be run, 127 if it is not found.`,

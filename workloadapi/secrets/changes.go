@@ -46,12 +46,25 @@ func (s *Store) Run(ctx context.Context) error {
 		if time.Since(began) > longestPause {
 			pause.Reset()
 		}
-		// Some never get the stream, such as an agent without a certificate. They learn of changes after each pause.
+		// A member that refuses the stream may still answer reads.
 		s.log.Debug("no member tells of changed secrets: asking for them instead", "error", api.FromStatus(err))
 		if retry.Sleep(ctx, retry.Jitter(pause.Next())) {
 			s.changed(s.followedNames(), false)
 		}
 	})
+	return nil
+}
+
+// RunWithoutChanges replaces Run for an agent without a certificate, which members refuse the stream. It asks again
+// about all followed names at intervals.
+func (s *Store) RunWithoutChanges(ctx context.Context) error {
+	select {
+	case <-s.needed:
+	case <-ctx.Done():
+	}
+	for retry.Sleep(ctx, retry.Jitter(longestPause)) {
+		s.changed(s.followedNames(), false)
+	}
 	return nil
 }
 

@@ -58,7 +58,10 @@ func (s *Store) ask(ctx context.Context, c caller, since uint64, once bool, q qu
 	if api.Code(err) == codes.Unimplemented {
 		return errOldMembers
 	}
-	return api.FromStatus(err)
+	if err = api.FromStatus(err); errors.Is(err, identity.ErrWrongTime) { // it may be the member's clock
+		return fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
+	}
+	return err
 }
 
 // answer is a member's decision about a read.

@@ -78,7 +78,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
-	g.Go(func() error { return held.Run(ctx) })
+	g.Go(func() error { return held.RunWithoutChanges(ctx) })
 	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes) })
 	if c.Ready != nil {
 		c.Ready()

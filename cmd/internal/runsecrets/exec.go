@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -58,6 +59,14 @@ type Supply struct {
 
 // New checks the flags, and starts nothing.
 func New(f Flags) (*Supply, error) {
+	s, err := parse(f)
+	if err == nil && len(f.Files) > 0 {
+		s.flags.Dir, err = memoryDir(f.Dir)
+	}
+	return s, err
+}
+
+func parse(f Flags) (*Supply, error) {
 	s := &Supply{flags: f, orders: make(chan os.Signal, 4), cancel: func() {}}
 	if n := len(f.Env) + len(f.Files); n > secrets.MaxNames {
 		return nil, fmt.Errorf("%w: %d secrets: at the most %d", identity.ErrInvalid, n, secrets.MaxNames)
@@ -92,11 +101,7 @@ func New(f Flags) (*Supply, error) {
 			identity.ErrInvalid)
 	}
 	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
-	var err error
-	if len(f.Files) > 0 {
-		s.flags.Dir, err = memoryDir(f.Dir)
-	}
-	return s, err
+	return s, nil
 }
 
 func memoryDir(named string) (string, error) {
@@ -243,7 +248,8 @@ func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
 			s.react()
 		}
 		if s.login != "" && s.flags.OnChange != "none" && s.stopped == nil {
-			if wait = min(wait, s.ends.Wait()); s.ends.Passed() {
+			wait = min(wait, s.ends.Wait())
+			if s.ends.Passed() || errors.Is(s.env.Why(s.login), identity.ErrDenied) {
 				s.stop("the login " + s.login + " in its environment has ended")
 			}
 		}

@@ -1,0 +1,61 @@
+package agent
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/api"
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+)
+
+func TestAsk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.memoryMember("b")
+		c.grant("web", web())
+		a := run(t, c.config())
+		current(t, a.Agent, caller("web"))
+		own, _ := a.link.status()
+		type reply struct {
+			revision uint64
+			code     codes.Code
+		}
+		for _, row := range []struct {
+			name, token string
+			since       uint64
+			once        bool
+			replies     []reply
+			want        codes.Code
+		}{
+			{"answered", "web", 0, false, []reply{{100, 0}}, codes.OK},
+			{"no identity", "nobody", 0, false, nil, codes.PermissionDenied},
+			{"refused", "web", 0, false, []reply{{0, codes.PermissionDenied}}, codes.PermissionDenied},
+			{"failover", "web", 0, false, []reply{{0, codes.Unavailable}, {100, 0}}, codes.OK},
+			{"a write is not repeated", "web", 0, true, []reply{{0, codes.Unavailable}}, codes.Unavailable},
+			{"one old member", "web", 0, true, []reply{{0, codes.Unimplemented}, {0, 0}}, codes.OK},
+			{"one lags", "web", 100, false, []reply{{99, 0}, {100, 0}}, codes.OK},
+			{"both lag", "web", 100, false, []reply{{99, 0}, {99, 0}}, codes.Unavailable},
+			{"a revision from before a restore", "web", 5000, false, []reply{{100, 0}}, codes.OK},
+		} {
+			asked := map[grpc.ClientConnInterface]bool{}
+			err := a.Ask(t.Context(), caller(row.token), row.since, row.once,
+				func(_ context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
+					if ev.Token != row.token || len(asked) == len(row.replies) {
+						t.Fatalf("%s: a call too many, or with other evidence", row.name)
+					}
+					r := row.replies[len(asked)]
+					asked[conn] = true
+					return r.revision, status.Error(r.code, "scripted")
+				})
+			if now, _ := a.link.status(); api.Code(err) != row.want || len(asked) != len(row.replies) || now != own {
+				t.Errorf("%s: %v after %d calls; the agent is at %s, was at %s", row.name, err, len(asked), now, own)
+			}
+		}
+	})
+}
