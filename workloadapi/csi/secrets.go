@@ -91,7 +91,8 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 		return nil, err
 	}
 	if d.cfg.Secrets == nil {
-		return nil, fmt.Errorf("%w: volume attribute %s: this agent delivers none", identity.ErrInvalid, secretsAttribute)
+		return nil, fmt.Errorf("%w: volume attribute %s: this agent delivers none",
+			identity.ErrInvalid, secretsAttribute)
 	}
 	folder := &secrets.Folder{Set: secrets.NewSet(items), Dir: filepath.Join(d.dir.volume(nameOf(v.ID)), secretsDir)}
 	folder.Mode, folder.GID = v.secretMode()
