@@ -2,6 +2,7 @@ package server
 
 import (
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -20,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
 )
@@ -140,7 +142,11 @@ func TestSecretReads(t *testing.T) {
 		codes.InvalidArgument)
 
 	var rush sync.WaitGroup // beyond the agent's burst, calls wait
-	for uid := range 50 {
+	identities := 50
+	if os.Getenv("SECRETS_SLOW") != "" {
+		identities = 10_000
+	}
+	for uid := range identities {
 		rush.Go(func() {
 			if resp, err := w.read(100+uid, "shop/a", ""); err != nil || resp.Secret == nil {
 				t.Errorf("in a rush: %v, %v", resp, err)
@@ -207,6 +213,10 @@ func TestSecretsExpireWhateverTheClock(t *testing.T) {
 	w.want(1, "shop/a", "", codes.NotFound)
 	jump(-11 * time.Minute)
 	w.want(1, "shop/a", "", codes.NotFound)
+	var report checkup.Report
+	if w.srv.secrets.Examine(t.Context(), &report); !strings.Contains(fmt.Sprint(report.Findings), "expired: shop/a") {
+		t.Errorf("findings: %v", report.Findings)
+	}
 }
 
 func TestSecretWritesAndLists(t *testing.T) {
@@ -351,6 +361,13 @@ func TestGuardedSecrets(t *testing.T) {
 		{"Admin/CreateEntry", keeps, true},
 		{"Preview/UpdateEntry", moved, true},
 		{"Admin/DeleteEntry", &adminv1.NameRequest{Name: override.Id}, true},
+		{"Secrets/SetSecretPolicy", secretPolicy("transit/k /cards hmac guarded"), true},
+		{"Transit/CreateTransitKey", &adminv1.CreateTransitKeyRequest{Name: "j", Type: "ed25519"}, false},
+		{"Transit/CreateTransitKey", &adminv1.CreateTransitKeyRequest{Name: "k", Type: "ed25519"}, true},
+		{"Transit/GetTransitKey", &adminv1.GetTransitKeyRequest{Name: "k"}, false},
+		{"Transit/RotateTransitKey", &adminv1.TransitKeyRequest{Name: "k"}, true},
+		{"Transit/UpdateTransitKey", &adminv1.UpdateTransitKeyRequest{Name: "k", MinVersion: 2}, true},
+		{"Transit/DeleteTransitKey", &adminv1.TransitKeyRequest{Name: "k"}, true},
 		{"Secrets/DeleteSecretPolicy", guard, true},
 	} {
 		err := operator.Invoke(ctx, service+c.method, c.req, &adminv1.Empty{})
@@ -366,7 +383,8 @@ func TestGuardedSecrets(t *testing.T) {
 	}
 
 	w.policy("all/ /* read")
-	if _, err := w.srv.secrets.Authorize(secrets.Principal{IDs: []string{w.node.ID}}, "all/x", secret.Read); err == nil {
+	agent := secrets.Principal{IDs: []string{w.node.ID}}
+	if _, err := w.srv.secrets.Authorize(agent, "all/x", secret.Read); err == nil {
 		t.Error("an agent's own SVID is allowed")
 	}
 }

@@ -101,12 +101,14 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog,
 		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		Transit: func(ctx context.Context, p secrets.Principal,
-			req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {
-			return s.transit.Use(ctx, p, req)
-		},
-		Logins: func(ctx context.Context, g secrets.Grant, have string) (*secretv1.Secret, bool, error) {
-			return s.databases.Login(ctx, g, have)
+		Reserved: secrets.Reserved{
+			Transit: func(ctx context.Context, p secrets.Principal,
+				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {
+				return s.transit.Use(ctx, p, req)
+			},
+			Logins: func(ctx context.Context, g secrets.Grant, have string) (*secretv1.Secret, bool, error) {
+				return s.databases.Login(ctx, g, have)
+			},
 		},
 	})
 	s.databases = databases.New(databases.Config{

@@ -142,7 +142,8 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		{"policies", int64(len(s.cfg.State.SecretPolicies())), secret.MaxPolicies},
 	} {
 		if float64(l.used) >= nearlyFull*float64(l.most) {
-			x.Add(checkup.Warning, "secrets", fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
+			x.Add(checkup.Warning, "secrets",
+				fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
 				"remove what is no longer needed (countersign secret destroy, countersign secret policy delete)")
 		}
 	}

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/server/rules"
 )
 
-// Config is what a Service needs. Only Logins and Transit are optional.
+// Config is what a Service needs. Only Reserved is optional.
 type Config struct {
 	peers.Self
 	State    State
@@ -33,6 +33,11 @@ type Config struct {
 	Ready func() error
 	// ScanLog is that of rules.Service.
 	ScanLog func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
+	Reserved
+}
+
+// Reserved holds the services for the names under the reserved prefixes.
+type Reserved struct {
 	Logins  Logins
 	Transit Transit
 }

@@ -42,8 +42,8 @@ func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
 	m.State.Must(err)
 	var got []string
 	for _, u := range resp.Uses {
-		got = append(got,
-			fmt.Sprintf("%s by %s: v%d x%d %d-%d", u.Reader, u.Via, u.Version, u.Count, u.First.Seconds, u.Last.Seconds))
+		got = append(got, fmt.Sprintf("%s by %s: v%d x%d %d-%d",
+			u.Reader, u.Via, u.Version, u.Count, u.First.Seconds, u.Last.Seconds))
 	}
 	if want := []string{
 		"web by node: v3 x2 1-4", "uid 0 by operator: v3 x1 3-3",
