@@ -106,6 +106,10 @@ func (s *Service) secretRole(req any) (why string) {
 		if name := r.(interface{ GetName() string }).GetName(); s.GuardsName(name) {
 			return "a guarded policy covers " + name
 		}
+	case *adminv1.CreateTransitKeyRequest, *adminv1.TransitKeyRequest, *adminv1.UpdateTransitKeyRequest:
+		if name := secret.TransitPrefix + r.(interface{ GetName() string }).GetName(); s.GuardsName(name) {
+			return "a guarded policy covers " + name
+		}
 	case *adminv1.SecretPolicy:
 		if r.Guarded {
 			return "the policy is guarded"

@@ -85,7 +85,7 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 	d := s.decide(p.IDs, name, c)
 	if !d.Allowed {
 		// The same words for a denial and for no policy, because a denial would hint at what exists.
-		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: an admin sees why with countersign secret show",
+		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: countersign secret policy check says why",
 			identity.ErrDenied, nameIDs(p.IDs), c, name)
 	}
 	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil

@@ -2,14 +2,17 @@ package secretcmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -28,6 +31,9 @@ const (
 	keep      = "keep"      // it exists, and was not compared
 	unchanged = "unchanged" // it has this value already
 )
+
+// writers is how many puts run at once, so that the members can flush them together.
+const writers = 8
 
 type step struct {
 	Name   string `json:"name"`
@@ -169,15 +175,30 @@ func (a commands) write(ctx context.Context, cmd *cobra.Command, c adminv1.Secre
 	})
 	progress := newProgress(cmd, "importing", len(steps))
 	defer progress.end()
-	for i, s := range steps {
-		progress.at(i)
-		_, err := once(ctx, a, c.PutSecret, &secretv1.PutRequest{Name: s.Name, Value: s.value, IfVersion: &s.after})
-		if err != nil {
-			return within(err, fmt.Sprintf("%d of %d secrets were written, and repeating the import goes on from %s",
-				i, len(steps), s.Name))
+	// After a failure no put begins, but those under way may finish.
+	group, failed := errgroup.WithContext(ctx)
+	group.SetLimit(writers)
+	var written atomic.Int64
+	for _, s := range steps {
+		if failed.Err() != nil {
+			break
 		}
+		progress.at(int(written.Load()))
+		group.Go(func() error {
+			req := &secretv1.PutRequest{Name: s.Name, Value: s.value, IfVersion: &s.after}
+			if _, err := once(ctx, a, c.PutSecret, req); err != nil {
+				return within(err, "importing "+s.Name)
+			}
+			written.Add(1)
+			return nil
+		})
 	}
-	return nil
+	err := group.Wait()
+	if int(written.Load()) == len(steps) {
+		return nil
+	}
+	return within(cmp.Or(err, ctx.Err()),
+		fmt.Sprintf("at least %d of %d were written: repeat the import for the rest", written.Load(), len(steps)))
 }
 
 // within adds to the message of a member's error, and keeps its code and details.

@@ -90,7 +90,13 @@ func (a commands) list() *cobra.Command {
 		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: a.completeNames,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callMany(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
-				all, err := a.listAll(ctx, c, strings.Join(args, ""))
+				prefix := strings.Join(args, "")
+				all, err := a.listAll(ctx, c, prefix)
+				if err == nil && prefix != folderOf(prefix) { // to the API, "shop" is only the secret of that name
+					var below []*adminv1.SecretInfo
+					below, err = a.listAll(ctx, c, prefix+"/")
+					all = append(all, below...)
+				}
 				if err != nil {
 					return err
 				}

@@ -46,7 +46,7 @@ func (p *parser) manifest(n *yaml.Node, kind string) {
 	}
 	metadata := field(n, "metadata")
 	switch {
-	case !kubeKind.MatchString(kind):
+	case !kubeKind.MatchString(kind), strings.HasPrefix(kind, "SECRET"):
 		p.bad(n, "the manifest has no valid kind: want kind: Secret")
 		return
 	case kind != "Secret":

@@ -79,6 +79,7 @@ func TestOptions(t *testing.T) {
 var badFiles = map[string]string{
 	"":                                        "holds no secrets",
 	"s3cret":                                  "neither",
+	"kind: SECRET":                            "no valid kind",
 	"s3cret\xff":                              "not text",
 	head + "data: {k: s3cret}":                "f:3: the value of n/a/k is not base64",
 	head + "stringData: {k: *s3cret}":         "not valid YAML",
