@@ -125,8 +125,9 @@ func (m *maria) create(ctx context.Context, user string, l Login) error {
 	if m.target.NoTLS {
 		require = "NONE"
 	}
-	return m.exec(ctx, m.creation(user, fmt.Sprintf("IDENTIFIED BY PASSWORD '%s' REQUIRE %s WITH MAX_USER_CONNECTIONS %d",
-		nativeHash(l.Password), require, l.Connections))...)
+	options := fmt.Sprintf("IDENTIFIED BY PASSWORD '%s' REQUIRE %s WITH MAX_USER_CONNECTIONS %d",
+		nativeHash(l.Password), require, l.Connections)
+	return m.exec(ctx, m.creation(user, options)...)
 }
 
 func (m *maria) disable(ctx context.Context, user string) error {

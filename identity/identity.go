@@ -468,6 +468,6 @@ type Change struct {
 	Secret string
 	// SecretPolicy is the prefix of a policy that was set or deleted.
 	SecretPolicy string
-	// Leases says that a database's record or one of its leases changed.
-	Leases bool
+	// Database is the name of a database whose record changed, or one of whose leases did. Lease is that lease's ID.
+	Database, Lease string
 }

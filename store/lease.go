@@ -16,7 +16,7 @@ var databaseTable = table[secret.Database]{
 	sample:    `{"name":"shop"}`,
 	check:     (*secret.Database).Check,
 	stamp:     func(r *secret.Database) *uint64 { return &r.Revision },
-	notify:    func(c *identity.Change, _ string) { c.Leases = true },
+	notify:    func(c *identity.Change, name string) { c.Database = name },
 	rewrite: func(r *secret.Database, _ time.Time) (changed bool) {
 		changed, r.Restored = !r.Restored, true
 		return changed
@@ -31,7 +31,7 @@ var leaseTable = table[secret.Lease]{
 		`"created_at":"2026-01-01T00:00:00Z","expires_at":"2026-01-01T01:00:00Z"}`,
 	check:  (*secret.Lease).Check,
 	stamp:  func(r *secret.Lease) *uint64 { return &r.Revision },
-	notify: func(c *identity.Change, _ string) { c.Leases = true },
+	notify: func(c *identity.Change, key string) { c.Database, c.Lease, _ = strings.Cut(key, "/") },
 }
 
 // Database returns a database's record.

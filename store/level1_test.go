@@ -76,6 +76,7 @@ func writeLevel3(t *testing.T) {
 	for range 100 {
 		l.secrets(byte(before.SealTerms()[0].Number))
 	}
+	l.leases()
 	s := openAt(t, stateDir(t))
 	var log bytes.Buffer
 	for i, answer := range s.ApplyBatch(l.out) {

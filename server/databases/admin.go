@@ -87,7 +87,8 @@ func (s *Service) checkMove(name string, old, c *settings, moved bool) error {
 			"add it under another name, or delete it first", identity.ErrPrecondition, name, n)
 	case c.Address != old.Address && !moved:
 		return fmt.Errorf("%w: database %s has %d logins at %s: if %s is the same server, say --moved; "+
-			"else add it under another name, or delete it first", identity.ErrPrecondition, name, n, old.Address, c.Address)
+			"else add it under another name, or delete it first",
+			identity.ErrPrecondition, name, n, old.Address, c.Address)
 	}
 	return nil
 }
@@ -291,7 +292,8 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 			}
 		}
 		if stuck > 0 {
-			x.Add(checkup.Error, where, fmt.Sprintf("%d of its logins cannot be ended, and may still work: %s", stuck, why),
+			x.Add(checkup.Error, where,
+				fmt.Sprintf("%d of its logins cannot be ended, and may still work: %s", stuck, why),
 				"remove the cause; the leader keeps trying. countersign database leases "+d.Name+" lists them")
 		}
 	}

@@ -60,6 +60,8 @@ type Secrets interface {
 	DeleteInternal(ctx context.Context, name, ifVersion string) error
 	// Record MUST fail unless the record is durable and the grant still holds.
 	Record(context.Context, secrets.Grant, audit.Action, ...audit.Detail) (audit.Event, error)
+	// Apply MUST have the watchers of a changed secret ask again, and MUST NOT block.
+	Apply([]identity.Change)
 }
 
 // Clock is implemented by *clock.Service.
@@ -154,7 +156,8 @@ func (c *settings) check() error {
 func (s *Service) load(name string) (*settings, error) {
 	raw, version, err := s.cfg.Secrets.LoadInternal(secret.DatabasePrefix + name)
 	if errors.Is(err, identity.ErrNotFound) {
-		return nil, fmt.Errorf("%w: database %s has no settings: repeat countersign database add", identity.ErrNotFound, name)
+		return nil, fmt.Errorf("%w: database %s has no settings: repeat countersign database add",
+			identity.ErrNotFound, name)
 	} else if err != nil {
 		return nil, err
 	}

@@ -63,7 +63,7 @@ func TestLimits(t *testing.T) {
 
 func TestLeaderEndsLeases(t *testing.T) {
 	for name, end := range map[string]func(w *world){
-		"entry":  func(w *world) { w.ids = []string{web + "2"}; w.Apply([]identity.Change{{OldEntry: &identity.Entry{}}}) },
+		"entry":  func(w *world) { w.ids = nil; w.Apply([]identity.Change{{OldEntry: &identity.Entry{}}}) },
 		"policy": func(w *world) { w.denied = true; w.Apply([]identity.Change{{SecretPolicy: "/"}}) },
 		"agent":  func(w *world) { w.banned = identity.ErrDenied; w.Apply([]identity.Change{{AgentGone: true}}) },
 		"pod":    func(w *world) { w.PodGone("c", "p") },
@@ -78,7 +78,9 @@ func TestLeaderEndsLeases(t *testing.T) {
 				w.expect(1)
 				w.set(func() { end(w) })
 				w.pass(time.Second)
-				w.expect(0)
+				if w.expect(0); (w.askAgain == "database/shop") != (name == "entry" || name == "policy") {
+					t.Errorf("watchers were told %q", w.askAgain)
+				}
 			})
 		})
 	}
@@ -118,7 +120,9 @@ func TestWrongClock(t *testing.T) {
 func TestCrashLeavesNoOrphan(t *testing.T) {
 	for _, applied := range []bool{false, true} {
 		inWorld(t, func(t *testing.T, w *world) {
-			w.must(w.add("shop", "a:1", func(r *adminv1.AddDatabaseRequest) { r.Replace, r.Database.TtlSeconds = true, 600 }))
+			w.must(w.add("shop", "a:1", func(r *adminv1.AddDatabaseRequest) {
+				r.Replace, r.Database.TtlSeconds = true, 600
+			}))
 			w.lead()
 			for n := 0; ; n++ {
 				revive := w.crashAt(n, applied)

@@ -26,6 +26,12 @@ const (
 	never        = time.Duration(1<<63 - 1)
 )
 
+// The reasons to end a lease that an operator can undo at once.
+const (
+	lostEntry  = "no entry gives the workload this identity any more"
+	lostPolicy = "the policies no longer allow it"
+)
+
 // doubts holds the events since the leader's last look.
 type doubts struct {
 	all  bool            // any lease may have lost its identity or its policy
@@ -37,11 +43,17 @@ func podKey(cluster, uid string) string { return cluster + "/" + uid }
 // Apply takes the changes of the state. It does not block.
 func (s *Service) Apply(changes []identity.Change) {
 	for _, c := range changes {
-		switch {
-		case c.Reset, c.OldEntry != nil, c.NewEntry != nil, c.AgentGone, c.KubeCluster != "", c.SecretPolicy != "":
+		if c.Reset || c.OldEntry != nil || c.NewEntry != nil || c.AgentGone || c.KubeCluster != "" ||
+			c.SecretPolicy != "" {
 			s.Reconsider()
-		case c.Leases:
-			signal(s.wake)
+		}
+		if c.Database == "" {
+			continue
+		}
+		signal(s.wake)
+		// The entry or policy may be back already, and the workload may have heard that its login still counts.
+		if l, ok := s.cfg.State.Lease(c.Database, c.Lease); ok && (l.Ending == lostEntry || l.Ending == lostPolicy) {
+			s.cfg.Secrets.Apply([]identity.Change{{Secret: secret.DatabasePrefix + c.Database}})
 		}
 	}
 }
@@ -135,12 +147,14 @@ func (j *judge) look(ctx context.Context) time.Duration {
 		}
 	}
 	j.assign(ctx, work)
-	for _, l := range leases { // each mark wakes the leader again, which then assigns it
+	for _, l := range leases {
 		if w := current[l.Key()]; w != nil && w.verdict != "" {
 			if err := j.end(ctx, l, w.verdict); err != nil && ctx.Err() == nil {
 				j.cfg.Log.Warn("cannot mark a lease as ending: trying again", "lease", l.Key(), "error", err)
 				return retryFirst
 			}
+			work[l.Database] = true
+			j.assign(ctx, work) // at once, because thousands of marks may follow
 		}
 	}
 	return next
@@ -216,10 +230,10 @@ func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
 		}
 	}
 	if !slices.Contains(ids, l.Identity) {
-		return "no entry gives the workload this identity any more"
+		return lostEntry
 	}
 	if !j.cfg.State.DecideSecret(ids, secret.DatabasePrefix+l.Database, secret.Read).Allowed {
-		return "the policies no longer allow it"
+		return lostPolicy
 	}
 	return ""
 }

@@ -79,7 +79,9 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 // issue makes a login, and returns its lease and the value for the workload. old is the lease that it replaces, or nil.
 func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease) (*secret.Lease, []byte, error) {
 	name := databaseOf(g)
-	l := &secret.Lease{ID: dbcreds.NewID(), Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors)}
+	l := &secret.Lease{
+		ID: dbcreds.NewID(), Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
+	}
 	if old != nil {
 		l.Replaces = old.ID
 	}
@@ -154,7 +156,8 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	// 3. Check again, because this member now has every write before the lease. Then make the login.
 	now, err := s.admit(l)
 	if err == nil && now.Target != c.Target {
-		err = fmt.Errorf("%w: the settings of database %s have just changed: try again", identity.ErrUnavailable, l.Database)
+		err = fmt.Errorf("%w: the settings of database %s have just changed: try again",
+			identity.ErrUnavailable, l.Database)
 	}
 	if err == nil {
 		login := dbcreds.Login{Password: password, Life: l.Life(), Connections: c.Connections}

@@ -45,6 +45,7 @@ type world struct {
 	denied   bool
 	banned   error
 	podEnded bool
+	askAgain string
 }
 
 type stored struct{ value, version string }
@@ -66,6 +67,10 @@ func (d decider) DecideSecret([]string, string, secret.Capability) secret.Decisi
 	return secret.Decision{Allowed: !d.w.denied}
 }
 
+type watchers struct{ *world }
+
+func (w watchers) Apply(c []identity.Change) { w.set(func() { w.askAgain = c[0].Secret }) }
+
 func (w *world) lock() func() { w.mu.Lock(); return w.mu.Unlock }
 
 func (w *world) set(edit func()) { defer w.lock()(); edit() }
@@ -78,7 +83,7 @@ func inWorld(t *testing.T, test func(*testing.T, *world)) {
 		}
 		w.Service = New(Config{
 			Self: peers.Self{Now: w.now, Log: slog.New(slog.DiscardHandler)}, State: decider{w.state, w},
-			Secrets: w, Clock: w, Open: w.open, Note: func(string, audit.Event) {},
+			Secrets: watchers{w}, Clock: w, Open: w.open, Note: func(string, audit.Event) {},
 			ExpectedIDs: func([]identity.Selector) ([]string, time.Time, bool) {
 				defer w.lock()()
 				return w.ids, time.Time{}, true

@@ -32,7 +32,8 @@ var databaseCalls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminSecurity, Leader: confirmAlways,
 		Action: "admin.delete_database", Mode: AuditChange, On: databaseSubject,
 		With: func(req any) audit.Details {
-			return audit.Details{{Key: "abandon", Value: strconv.FormatBool(req.(*adminv1.DeleteDatabaseRequest).Abandon)}}
+			abandon := req.(*adminv1.DeleteDatabaseRequest).Abandon
+			return audit.Details{{Key: "abandon", Value: strconv.FormatBool(abandon)}}
 		},
 	},
 	adminv1.Databases_ListLeases_FullMethodName: {
@@ -57,8 +58,9 @@ func addDatabaseDetails(req any) audit.Details {
 		address = "(malformed)"
 	}
 	return audit.Details{
-		{Key: "engine", Value: d.GetEngine()}, {Key: "address", Value: address}, {Key: "database", Value: d.GetDatabase()},
-		{Key: "user", Value: d.GetUser()}, {Key: "group", Value: d.GetGroup()},
+		{Key: "engine", Value: d.GetEngine()}, {Key: "address", Value: address},
+		{Key: "database", Value: d.GetDatabase()}, {Key: "user", Value: d.GetUser()},
+		{Key: "group", Value: d.GetGroup()},
 		{Key: "tls", Value: strconv.FormatBool(!d.GetNoTls())}, {Key: "replace", Value: strconv.FormatBool(r.Replace)},
 	}
 }

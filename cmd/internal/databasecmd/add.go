@@ -23,8 +23,8 @@ func (g group) add() *cobra.Command {
 	req := &adminv1.AddDatabaseRequest{Database: d}
 	cmd := &cobra.Command{
 		Use: "add NAME", Short: "Test and store the settings of a database", Args: cobra.ExactArgs(1),
-		Long: `Test and store the settings of a database. It needs a group, which has the rights of the logins, and a user for
-the broker, which makes them. The address must be that of the server, not of a connection pool. In PostgreSQL:
+		Long: `Test and store the settings of a database. It needs a group, which has the rights of the logins, and a
+user for the broker, which makes them. The address must be the server's, not a connection pool's. In PostgreSQL:
 
   CREATE ROLE shop_app NOLOGIN;  -- and grant it what the workloads need
   CREATE ROLE countersign LOGIN CREATEROLE;  -- and set its password
@@ -75,12 +75,13 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 	f.StringVar(&d.User, "user", "", "the broker's user `name`")
 	f.StringVar(&d.Group, "group", "", "the `role` whose rights the logins have")
 	f.StringVar(&passwordFile, "password-file", "-", "the `file` with the broker's password; - is standard input")
-	f.StringVar(&caFile, "ca-file", "", "the `file` with the CAs of the server's certificate (default: the member's own)")
+	f.StringVar(&caFile, "ca-file", "", "the `file` with the server's CAs (default: the members' system roots)")
 	f.BoolVar(&d.NoTls, "no-tls", false, "connect without TLS, so that the network can read and change everything")
 	f.DurationVar(&ttl, "ttl", time.Hour, "how long a login lasts")
 	f.Int32Var(&d.Connections, "connections", 20, "how many connections one login may have")
 	f.Int32Var(&d.MaxLogins, "max-logins", 1000, "how many logins the database may have")
-	f.Int32Var(&d.MaxLoginsPerIdentity, "max-logins-per-identity", 0, "how many logins a SPIFFE ID may have (default 100)")
+	f.Int32Var(&d.MaxLoginsPerIdentity, "max-logins-per-identity", 0,
+		"how many logins a SPIFFE ID may have (default 100)")
 	f.BoolVar(&req.Replace, "replace", false, "replace all settings and the password of a database that was added")
 	f.BoolVar(&req.Moved, "moved", false, "with --replace: the new address is the same server, with its logins")
 	_ = cmd.RegisterFlagCompletionFunc("engine",

@@ -90,8 +90,8 @@ func (g group) list() *cobra.Command {
 func (g group) rotate() *cobra.Command {
 	return &cobra.Command{
 		Use: "rotate NAME", Short: "Replace the broker's own password", Args: cobra.ExactArgs(1),
-		Long: `Replace the broker's own password by a random one that nobody is shown. The workloads' logins stay. If the
-command fails, both passwords are kept and tried, and the next rotation finishes this one.
+		Long: `Replace the broker's own password by a random one that nobody is shown. The workloads' logins stay.
+If the command fails, both passwords are kept and tried, and the next rotation finishes this one.
 
 Earlier backups hold the earlier password. After restoring one, set a password in the database and give it to
 "database add --replace".`,
@@ -107,8 +107,8 @@ Earlier backups hold the earlier password. After restoring one, set a password i
 func (g group) resume() *cobra.Command {
 	return &cobra.Command{
 		Use: "resume NAME", Short: "Let a restored cluster use a database again", Args: cobra.ExactArgs(1),
-		Long: `Let a restored cluster use a database again. Until then it makes, ends and rotates nothing there. Resume only
-once the cluster that the backup came from has stopped for good, because this one then ends that cluster's logins.
+		Long: `Let a restored cluster use a database again. Until then it makes, ends and rotates nothing there.
+Resume only once the original cluster has stopped for good, because this one then ends that cluster's logins.
 
 Logins that were made after the backup have no lease here. Drop by hand those named cs_... that "database leases" does
 not list.`,
@@ -126,8 +126,8 @@ func (g group) delete() *cobra.Command {
 	var confirm string
 	cmd := &cobra.Command{
 		Use: "delete NAME", Short: "End all logins of a database, and forget it", Args: cobra.ExactArgs(1),
-		Long: `End all logins of a database, and then forget its settings and the broker's password. "database list" shows
-it as deleting until its last login is dropped. Its data and the broker's user stay.`,
+		Long: `End all logins of a database, and then forget its settings and the broker's password.
+"database list" shows it as deleting until its last login is dropped. Its data and the broker's user stay.`,
 		Example: "  countersign database delete shop --confirm shop", ValidArgsFunction: g.names,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := operate.Confirmed("database", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
@@ -136,7 +136,7 @@ it as deleting until its last login is dropped. Its data and the broker's user s
 			return g.show(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
 				d, err := c.DeleteDatabase(ctx, &adminv1.DeleteDatabaseRequest{Name: args[0], Abandon: abandon})
 				if abandon && d.GetLeases() > 0 {
-					fmt.Fprintf(cmd.ErrOrStderr(), "Logins left in the database: %d. Their names begin with cs_.\n", d.Leases)
+					fmt.Fprintf(cmd.ErrOrStderr(), "Logins left in the database, named cs_...: %d\n", d.Leases)
 				}
 				return d, err
 			})
