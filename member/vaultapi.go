@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/vaultapi"
 )
@@ -25,17 +24,14 @@ func (m *member) connectVaultPort() (err error) {
 	}
 	m.vaultPort.Handler, err = vaultapi.New(vaultapi.Config{
 		TrustDomain: m.td, Audience: c.Audience, TokenTTL: c.TokenTTL,
-		Service: vaultSecrets{m.server.Secrets(), m.audit}, Authorities: m.store.Authorities,
+		Service: vaultSecrets{m.server.Secrets()}, Authorities: m.store.Authorities,
 		Seal: m.sealForAll, Open: m.data.Keyring.Open, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
 	})
 	return err
 }
 
 // vaultSecrets is the vaultapi.Service.
-type vaultSecrets struct {
-	secrets *secrets.Service
-	audit   rpc.Audit
-}
+type vaultSecrets struct{ secrets *secrets.Service }
 
 func whoIs(c vaultapi.Caller) audit.Who {
 	if c.ID.IsZero() {
@@ -46,7 +42,7 @@ func whoIs(c vaultapi.Caller) audit.Who {
 
 // principal also returns the context that names the caller in audit records.
 func (v vaultSecrets) principal(ctx context.Context, c vaultapi.Caller) (context.Context, secrets.Principal, error) {
-	ctx = rpc.WithRequest(ctx, c.Request, whoIs(c))
+	ctx = secrets.WithRequest(ctx, c.Request, whoIs(c))
 	if c.PodToken == "" {
 		return ctx, secrets.Principal{IDs: []string{c.ID.String()}, Until: c.Until}, nil
 	}
@@ -109,12 +105,5 @@ func (v vaultSecrets) List(ctx context.Context, c vaultapi.Caller, prefix, after
 }
 
 func (v vaultSecrets) Note(c vaultapi.Caller, id string, err error) {
-	e := audit.Event{Action: audit.VaultLogin, Outcome: audit.OK, RequestID: c.Request, Who: whoIs(c)}
-	if err == nil {
-		e.Subjects, e.NotAfter = []string{id}, c.Until
-		v.audit.Note("", e)
-	} else if outcome, kind, ok := rpc.OutcomeOf(err); ok {
-		e.Outcome, e.Reason = outcome, err.Error()
-		v.audit.Note(kind, e)
-	}
+	v.secrets.NoteLogin(secrets.WithRequest(context.Background(), c.Request, whoIs(c)), id, c.Until, err)
 }

@@ -1,0 +1,34 @@
+package secrets
+
+import (
+	"context"
+	"time"
+
+	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/server/rpc"
+)
+
+// WithRequest returns the context for a request that came outside gRPC. Its audit records name id and who.
+func WithRequest(ctx context.Context, id string, who audit.Who) context.Context {
+	return rpc.WithRequest(ctx, id, who)
+}
+
+// NoteLogin records that a Vault client got a token for id, or with an error that its credential was refused. It does
+// not wait for the disk, because every read with the token does.
+func (s *Service) NoteLogin(ctx context.Context, id string, until time.Time, err error) {
+	if err != nil {
+		s.cfg.RPC.RecordRefusal(ctx, audit.VaultLogin, err, nil, nil)
+		return
+	}
+	e := s.cfg.RPC.Event(ctx, audit.VaultLogin, audit.OK)
+	e.Subjects, e.NotAfter = []string{id}, until
+	s.cfg.Audit.Note("", e)
+}
+
+// PodPrincipal takes the issuing walk for a pod's token that came without an agent and outside gRPC. The caller limits
+// the rate, and records a refusal.
+func (s *Service) PodPrincipal(ctx context.Context, token string) (Principal, error) {
+	ctx = rpc.WithCall(ctx, rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}})
+	return s.principalOf(ctx, &workloadv1.Evidence{Token: token}, readCost)
+}
