@@ -125,16 +125,16 @@ func (s *Service) ListSecretNames(ctx context.Context,
 	return resp, s.report(ctx, secretv1.Broker_ListSecretNames_FullMethodName, err)
 }
 
-// UseTransit passes a workload's operation on to Config.Transit.
+// UseTransit passes a workload's operation on to Reserved.Transit.
 func (s *Service) UseTransit(ctx context.Context, req *secretv1.UseTransitRequest) (*secretv1.TransitResponse, error) {
-	if s.cfg.Transit == nil || req.Transit == nil {
+	if s.cfg.Reserved.Transit == nil || req.Transit == nil {
 		return nil, fmt.Errorf("%w: the request has no operation that this member performs", identity.ErrInvalid)
 	}
 	p, err := s.principalOf(ctx, req.Evidence, readCost)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.cfg.Transit(ctx, p, req.Transit)
+	resp, err := s.cfg.Reserved.Transit(ctx, p, req.Transit)
 	s.recordRefusal(ctx, &p, audit.UseTransit, secret.TransitPrefix+req.Transit.Key, err)
 	return resp, s.report(ctx, secretv1.Broker_UseTransit_FullMethodName, err)
 }

@@ -45,11 +45,11 @@ func (s *Service) Read(ctx context.Context, p Principal, name string, version ui
 	if err != nil {
 		return nil, false, err
 	}
-	if strings.HasPrefix(name, secret.DatabasePrefix) && s.cfg.Logins != nil {
+	if strings.HasPrefix(name, secret.DatabasePrefix) && s.cfg.Reserved.Logins != nil {
 		if version != 0 {
 			return nil, false, fmt.Errorf("%w: the logins of %s have no versions", identity.ErrInvalid, name)
 		}
-		return s.cfg.Logins(ctx, g, have)
+		return s.cfg.Reserved.Logins(ctx, g, have)
 	}
 	sealed, err := s.current(name, version)
 	if err != nil {

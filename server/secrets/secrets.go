@@ -32,8 +32,8 @@ type Config struct {
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// ScanLog is that of rules.Service.
-	ScanLog func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
-	Reserved
+	ScanLog  func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
+	Reserved Reserved
 }
 
 // Reserved holds the services for the names under the reserved prefixes.
