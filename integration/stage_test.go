@@ -47,7 +47,7 @@ var sharedStage = sync.OnceValues(func() (*stage, error) {
 		// Lifetimes are short, so that tests see many renewals.
 		Set: []string{
 			"logFormat=text", "members.config={x509_ttl: 20s, max_staleness: 1m}",
-			"bundle.namespaces=countersign.io/bundle=true",
+			"bundle.namespaces=countersign.io/bundle=true", "secretSync=true",
 		},
 	}}
 	if err := n.Install(ctx, s.installed); err != nil {

@@ -8,6 +8,8 @@ import (
 	"google.golang.org/grpc/codes"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/push"
@@ -46,6 +48,12 @@ func (s *Server) PartnersUnread() int { return s.partners.Unread() }
 // Federations lists the relationships without an audit record.
 func (s *Server) Federations(ctx context.Context) (*adminv1.ListFederationsResponse, error) {
 	return s.partners.Federations(ctx)
+}
+
+// ReadForSync is that of secrets.Service.
+func (s *Server) ReadForSync(ctx context.Context, resource string, sel []identity.Selector,
+	name, have string) (*secretv1.Secret, time.Time, error) {
+	return s.secrets.ReadForSync(ctx, resource, sel, name, have)
 }
 
 // ListIntentions lists rules from this member's state, without an audit record.

@@ -417,6 +417,11 @@ func (n *Node) Events(ctx context.Context, ns, name string) ([]string, error) {
 
 // Exec runs a program in a pod's running container, as that container's user would, and returns its output.
 func (n *Node) Exec(ctx context.Context, ns, pod, container string, argv ...string) (string, error) {
+	return n.ExecInput(ctx, "", ns, pod, container, argv...)
+}
+
+// ExecInput is Exec with a standard input.
+func (n *Node) ExecInput(ctx context.Context, stdin, ns, pod, container string, argv ...string) (string, error) {
 	var p corev1.Pod
 	if err := n.Do(ctx, http.MethodGet, "/api/v1/namespaces/"+ns+"/pods/"+pod, nil, &p); err != nil {
 		return "", err
@@ -427,7 +432,8 @@ func (n *Node) Exec(ctx context.Context, ns, pod, container string, argv ...stri
 	}
 	id := make([]byte, 8)
 	rand.Read(id)
-	return n.ctr(ctx, append([]string{"tasks", "exec", "--exec-id", hex.EncodeToString(id), c}, argv...)...)
+	args := append([]string{"tasks", "exec", "--exec-id", hex.EncodeToString(id), c}, argv...)
+	return n.ctrInput(ctx, stdin, args...)
 }
 
 // Signal sends a signal to a container's processes; one that ends by it is started again by the kubelet, where its pod

@@ -372,7 +372,12 @@ spec:
 }
 
 func (n *Node) ctr(ctx context.Context, args ...string) (string, error) {
-	return n.Run(ctx, "", append([]string{n.conf.deb("bin/ctr"), "-a", n.path("cri.sock"), "-n", "k8s.io"}, args...)...)
+	return n.ctrInput(ctx, "", args...)
+}
+
+func (n *Node) ctrInput(ctx context.Context, stdin string, args ...string) (string, error) {
+	argv := []string{n.conf.deb("bin/ctr"), "-a", n.path("cri.sock"), "-n", "k8s.io"}
+	return n.Run(ctx, stdin, append(argv, args...)...)
 }
 
 var _ io.Closer = (*Node)(nil)

@@ -6,6 +6,7 @@
 //	pod follow [SOCKET]                   (see follow.go)
 //	pod alone SOCKET                      follows an SVID of its own making (see alone.go)
 //	pod files FOLDER                      says what the SVID in svid.pem, key.pem and bundle.pem is, and of which mode the key is
+//	pod read FILE                         prints a file
 //	pod plant FOLDER                      tries to change a folder that is not its to change, and says what it could
 //	pod dial SOCKET                       tries to connect to a socket that is not its to use, and says whether it could
 //	pod greet|visit ADDRESS               a server and its client that know no TLS (see plain.go)
@@ -49,6 +50,10 @@ func main() {
 		err = alone(arg(2))
 	case "files":
 		err = files(arg(2))
+	case "read":
+		var data []byte
+		data, err = os.ReadFile(arg(2))
+		fmt.Print(string(data))
 	case "plant":
 		plant(arg(2))
 	case "dial":

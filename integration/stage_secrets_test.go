@@ -1,0 +1,116 @@
+//go:build integration
+
+package integration
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"countersign.io/countersign/controller/v1alpha1"
+)
+
+// TestStageSecrets: a file in a pod's volume and the Secret of the documented SecretSync follow a new version and a
+// withdrawal.
+func TestStageSecrets(t *testing.T) {
+	p := onStage(t)
+	w, m := &world{t: t, ctx: p.ctx}, p.terminal()
+	here := strings.NewReplacer("shop", p.ns).Replace
+	admin := func(stdin, line string) string {
+		t.Helper()
+		ctx, cancel := context.WithTimeout(p.ctx, 30*time.Second)
+		defer cancel()
+		out, err := p.n.ExecInput(ctx, stdin, "countersign", "countersign-0", "countersign",
+			strings.Fields("/countersign "+here(line))...)
+		if err != nil {
+			t.Fatal(err, out)
+		}
+		return out
+	}
+	const web = " --id spiffe://" + kubeDomain + "/ns/shop/sa/web"
+	p.account("web")
+	admin("first", "secret put shop/db-password")
+	admin(`{"user": "me"}`, "secret put shop/mail")
+	admin("", "secret policy set shop/ --can read"+web)
+
+	p.start("web", p.podManifest("web", "web", here(`
+  volumes:
+  - name: identity
+    csi: {driver: csi.countersign.io, readOnly: true, volumeAttributes: {secrets: shop/db-password=password}}
+`), volumeMounts, "", "/pod", "pause"))
+	file := func(want string) error {
+		got, _ := p.n.Exec(p.ctx, p.ns, "web", "main", "/pod", "read", "/run/countersign/secrets/password")
+		if !strings.Contains(got, want) {
+			return fmt.Errorf("the pod reads %q, want %q", got, want)
+		}
+		return nil
+	}
+	if err := file("first"); err != nil { // it is there before the program starts
+		t.Fatal(err)
+	}
+
+	sync := here(documentedYAML(t, "## A secret as a Kubernetes Secret: SecretSync"))
+	synced := func(name, target, data, reason, message string) {
+		t.Helper()
+		w.eventually("SecretSync "+name+" is "+reason, func() error {
+			var s v1alpha1.SecretSync
+			var copied corev1.Secret
+			_ = p.n.Do(p.ctx, "GET", resourcesAPI+"namespaces/"+p.ns+"/secretsyncs/"+name, nil, &s)
+			err := p.n.Do(p.ctx, "GET", "/api/v1/namespaces/"+p.ns+"/secrets/"+target, nil, &copied)
+			if c := s.Status.Conditions; err != nil || fmt.Sprintf("%s", copied.Data) != "map["+data+"]" ||
+				len(c) != 1 || c[0].Reason != reason || !strings.Contains(c[0].Message, message) ||
+				len(s.Status.Weaknesses) == 0 {
+				return fmt.Errorf("the Secret has %s, the status %+v: %v", copied.Data, s.Status, err)
+			}
+			return nil
+		})
+	}
+	m.ok(here("kubectl create rolebinding -n shop team --clusterrole=edit --user=team"))
+	m.ok("kubectl apply --as team -f - <<'END'\n" + sync + "END")
+	synced("db", "db-login", "password:first user:me", "Ready", "")
+	like := func(name string, more ...string) {
+		p.apply(strings.NewReplacer(append(more, "name: db", "name: "+name, "db-login", name)...).Replace(sync))
+	}
+	like("other", "serviceAccount: web", "serviceAccount: other")
+	synced("other", "other", "", "Denied", "polic")
+	m.ok(here("kubectl create secret generic -n shop taken --from-literal=mine=yes"))
+	like("taken")
+	synced("taken", "taken", "mine:yes", "Conflict", "")
+	admin("", "secret policy set transit/shop --can read"+web)
+	admin("", "transit create shop")
+	like("reserved", p.ns+"/db-password", "transit/"+p.ns)
+	synced("reserved", "reserved", "user:me", "Denied", "never")
+	for _, verb := range []string{"get", "list", "patch", "delete"} {
+		if out, _, _ := m.run("kubectl auth can-i --as system:serviceaccount:countersign:countersign -n " + p.ns +
+			" " + verb + " secrets"); !strings.HasPrefix(out, "no") {
+			t.Errorf("can the members %s Secrets: %s", verb, out)
+		}
+	}
+
+	// A Secret that somebody has put in the place of the resource's own is not the resource's.
+	like("swapped")
+	synced("swapped", "swapped", "password:first user:me", "Ready", "")
+	m.ok(here("kubectl delete secret -n shop swapped; " +
+		"kubectl create secret generic -n shop swapped --from-literal=mine=yes"))
+	admin("second", "secret put shop/db-password")
+	w.eventually("the new version is in the volume", func() error { return file("second") })
+	synced("db", "db-login", "password:second user:me", "Ready", "")
+	synced("swapped", "swapped", "mine:yes", "Conflict", "")
+	if out := admin("", "secret uses shop/db-password"); !strings.Contains(out, here("SecretSync main/shop/db")) {
+		t.Errorf("the uses do not name the resource:\n%s", out)
+	}
+
+	admin("", "secret policy set shop/db-password --deny"+web)
+	w.eventually("the file is withdrawn", func() error { return file("no such file") })
+	synced("db", "db-login", "user:me", "Denied", "password")
+	admin("", "secret policy set shop/mail --can read --guarded"+web)
+	synced("db", "db-login", "", "Denied", "guarded")
+	admin("", "secret policy delete shop/mail"+web)
+
+	m.ok(here("kubectl delete secretsyncs -n shop --all && " +
+		"kubectl wait -n shop --for=delete secret/db-login --timeout=1m && kubectl get -n shop secret/taken"))
+}
