@@ -189,6 +189,7 @@ func (m *maria) lock(ctx context.Context) (bool, error) {
 	return got == 1, err
 }
 
+// setPassword does not use ALTER USER CURRENT_USER(), after which MariaDB 10.11 refuses the new password.
 func (m *maria) setPassword(ctx context.Context, password string) error {
-	return m.exec(ctx, "ALTER USER CURRENT_USER() IDENTIFIED BY PASSWORD '"+nativeHash(password)+"'")
+	return m.exec(ctx, "SET PASSWORD = '"+nativeHash(password)+"'")
 }
