@@ -41,6 +41,7 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 		Example: `  countersign database add shop --engine postgresql --address db.example.org:5432 --database shop \
     --user countersign --group shop_app --ca-file db-ca.pem --password-file password
   countersign secret policy set database/shop --id 'spiffe://example.org/ns/shop/*' --can read`,
+		ValidArgsFunction: g.names,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if ttl < time.Second {
 				return fmt.Errorf("%w: --ttl is %v: give a duration such as 1h", identity.ErrInvalid, ttl)
