@@ -133,6 +133,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			{[]string{"flat"}, b.flat},
 		}},
 		{"", b.accessGroups()},
+		{"", b.secretGroups()},
 		{"", []group{{[]string{"taint"}, b.taint}}},
 		{"", []group{{[]string{resourcesKey}, b.resources}}},
 		{fleetYAML, []group{{[]string{"fleet", "fleet-back"}, b.fleet}}},

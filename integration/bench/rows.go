@@ -121,6 +121,19 @@ func table() []*row {
 			meshDirectoryKey, "mesh: a member that knows 500 Services and 5,000 pods", "-", "-",
 			"no growth per connection", "-",
 		},
+		{
+			"secret-read", "member CPU per read of a secret, kept connections, 8 callers", "-",
+			"one RPC + an audit record", "150 us", "80 us",
+		},
+		{
+			"secret-version", "new version of a secret -> open stream", "-", "one commit + four hops",
+			"p50 20 ms", "p50 5 ms",
+		},
+		{
+			"secret-many", "10,000 and 100,000 secrets: a member's start, more memory, list by prefix", "-", "-",
+			"5 s, 100 MiB, 50 ms", "-",
+		},
+		{"secret-crowd", "10,000 new identities read one secret at one member", "-", "a token check each", "-", "-"},
 	}
 }
 
