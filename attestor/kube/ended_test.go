@@ -1,0 +1,28 @@
+package kube
+
+import (
+	"testing"
+	"time"
+)
+
+func TestEnded(t *testing.T) {
+	api, i := newFakeAPI(t), newIssuer(t, "key-1", time.Now)
+	api.addPod("web-0", podUID(0))
+	r := newRig(t, time.Now, func(*Config) {})
+	r.set(t, api.watched(t, jwksOf(t, i)))
+	claims, err := r.Verify(t.Context(), i.token(t, forPod("web-0", podUID(0))))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if ended, err := r.Ended(t.Context(), claims); ended || err != nil {
+		t.Errorf("a pod that runs: %v, %v", ended, err)
+	}
+	claims.PodUID = podUID(1)
+	if ended, err := r.Ended(t.Context(), claims); !ended || err != nil {
+		t.Errorf("an earlier pod of the same name: %v, %v", ended, err)
+	}
+	api.setRefuse("get pods", 403)
+	if ended, err := r.Ended(t.Context(), claims); ended || err == nil {
+		t.Errorf("while nobody can be asked: %v, %v", ended, err)
+	}
+}
