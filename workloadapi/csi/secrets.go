@@ -130,22 +130,15 @@ func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume, names [
 		return d.cfg.Source.Updates(ctx, v.attest, send)
 	}
 	for {
-		// All states are applied each time. That restores a file which a clock removed while it was briefly ahead.
-		states := map[string]secrets.State{}
-		err := d.cfg.Secrets.Follow(ctx, v.attest, identities, names,
-			func(changed []secrets.State, until time.Time) error {
-				backoff.Reset()
+		err := d.cfg.Secrets.Follow(ctx, v.attest, identities, names, func(changed []secrets.State) error {
+			backoff.Reset()
+			k.edit(func(s *secrets.Set) {
 				for _, st := range changed {
-					states[st.Name] = st
+					s.Apply(st)
 				}
-				k.edit(func(s *secrets.Set) {
-					s.Until(until)
-					for _, st := range states {
-						s.Apply(st)
-					}
-				})
-				return nil
 			})
+			return nil
+		})
 		if ctx.Err() != nil {
 			return
 		}

@@ -58,7 +58,7 @@ func TestFolder(t *testing.T) {
 		time.Sleep(time.Hour)
 		wantFiles(t, f, "", 0)
 
-		f.Until(time.Now().Add(time.Minute))
+		f.Apply(State{Name: "shop/a", Until: time.Now().Add(time.Minute)})
 		f.Apply(state(`{"user":"d","port":4}`, time.Time{}))
 		wantFiles(t, f, "d4", 1)
 		time.Sleep(time.Minute)
@@ -71,7 +71,7 @@ func TestFolder(t *testing.T) {
 func TestEndsFile(t *testing.T) {
 	sample, _ := os.ReadFile("testdata/ends.json")
 	f := newFolder(t.TempDir())
-	f.Until(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC))
+	f.Apply(State{Name: "shop/a", Until: time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)})
 	f.Apply(state(`{"user":"a","port":1}`, time.Date(2099, 1, 1, 0, 0, 0, 0, time.UTC)))
 	wantFiles(t, f, "a1", 1)
 	path := filepath.Join(f.Dir, endsFile)

@@ -19,6 +19,8 @@ type State struct {
 	Secret *secretv1.Secret // must not be modified
 	// Err says why there is no secret. If it is Passing, no member has decided yet.
 	Err error
+	// Until is when the workload's last SVID ends, and the value with it. Zero: unknown.
+	Until time.Time
 }
 
 // Identities calls send with a workload's identities, at once and on every change, until they or ctx end.
@@ -40,11 +42,11 @@ type followed struct {
 	sent  State
 }
 
-// Follow calls send with the state of each name, and again with those that change. until is when the workload's last
-// SVID ends, and a change of it alone is sent too. Follow returns when ctx ends, send fails, or the identities end. In
-// the last case it first withdraws the values, unless the agent is only stopping.
+// Follow calls send with the state of each name, and again with those that change. A new SVID changes all, which also
+// restores a value that the consumer dropped while its clock was ahead. Follow returns when ctx ends, send fails, or
+// the identities end. In the last case it first withdraws the values, unless the agent is only stopping.
 func (s *Store) Follow(ctx context.Context, attest attestor.Func, identities Identities, names []string,
-	send func(changed []State, until time.Time) error) error {
+	send func(changed []State) error) error {
 	c, err := s.identify(ctx, attest)
 	if err != nil {
 		return err
@@ -59,7 +61,6 @@ func (s *Store) Follow(ctx context.Context, attest attestor.Func, identities Ide
 	go func() {
 		f.end(identities(f.ctx, func(u *identity.Update) error { s.renewed(f, u); return nil }))
 	}()
-	var told time.Time
 	for {
 		select {
 		case <-f.wake:
@@ -69,17 +70,16 @@ func (s *Store) Follow(ctx context.Context, attest attestor.Func, identities Ide
 		if f.ctx.Err() != nil {
 			return f.finish(ctx, until, send)
 		}
-		if len(changed) > 0 || !until.Equal(told) {
-			if err := send(changed, until); err != nil {
+		if len(changed) > 0 {
+			if err := send(changed); err != nil {
 				return err
 			}
-			told = until
 		}
 	}
 }
 
 // finish tells a follower whose identities have ended.
-func (f *follower) finish(call context.Context, until time.Time, send func([]State, time.Time) error) error {
+func (f *follower) finish(call context.Context, until time.Time, send func([]State) error) error {
 	err := context.Cause(f.ctx)
 	if call.Err() != nil || Passing(err) && time.Until(until) > time.Second {
 		return err
@@ -89,7 +89,7 @@ func (f *follower) finish(call context.Context, until time.Time, send func([]Sta
 		all = append(all, State{Name: n.name, Err: fmt.Errorf("%w: the workload's identity has ended: %v",
 			identity.ErrDenied, err)})
 	}
-	_ = send(all, until) // err says more
+	_ = send(all) // err says more
 	return err
 }
 
@@ -167,13 +167,14 @@ func (s *Store) news(f *follower) (changed []State, until time.Time) {
 			continue
 		}
 		s.expire(n.entry)
-		now := State{Name: n.name, Secret: n.secret, Err: n.withdrawn}
+		now := State{Name: n.name, Secret: n.secret, Err: n.withdrawn, Until: f.caller.until}
 		if now.Secret == nil && now.Err == nil {
 			if now.Err = n.failure; !Passing(now.Err) {
 				now.Err = fmt.Errorf("%w: %v", identity.ErrUnavailable, n.failure)
 			}
 		}
-		if now.Secret != n.sent.Secret || fmt.Sprint(now.Err) != fmt.Sprint(n.sent.Err) {
+		if now.Secret != n.sent.Secret || !now.Until.Equal(n.sent.Until) ||
+			fmt.Sprint(now.Err) != fmt.Sprint(n.sent.Err) {
 			n.sent, changed = now, append(changed, now)
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -128,10 +127,10 @@ func (s *service) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingS
 	for range selectors {
 		s.sockets.ChargeMemberCall(ctx, false)
 	}
-	err = s.store.Follow(ctx, attest, s.sockets.WatchIdentities, names, func(changed []State, _ time.Time) error {
+	err = s.store.Follow(ctx, attest, s.sockets.WatchIdentities, names, func(changed []State) error {
 		for _, st := range changed {
 			for _, sel := range selectors[st.Name] {
-				u, why := &secretv1.Update{Name: sel.String()}, st.Err
+				u, why := &secretv1.Update{Name: sel.String(), IdentityEndsAt: api.TimeToWire(st.Until)}, st.Err
 				if why == nil {
 					u.Secret, why = selected(st.Secret, sel)
 				}

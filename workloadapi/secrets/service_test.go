@@ -74,6 +74,7 @@ func TestService(t *testing.T) {
 	r.put("a", `{"x":"y"}`, 0)
 	stream := must(c.Watch(ctx, &secretv1.WatchRequest{Names: []string{"a#x", "a#z"}}))
 	if x, z := must(stream.Recv()), must(stream.Recv()); x.Name != "a#x" || string(x.Secret.Value) != "y" ||
+		!x.IdentityEndsAt.AsTime().Equal(r.svidEnd) ||
 		z.Secret != nil || z.Withdrawn.Code != uint32(codes.NotFound) {
 		t.Errorf("%v, %v", x, z)
 	}

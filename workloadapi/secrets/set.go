@@ -47,6 +47,10 @@ func (s *Set) Values() map[string][]byte { return maps.Clone(s.values) }
 
 // Apply takes the state of a name. It keeps what it has if the state is no decision.
 func (s *Set) Apply(st State) {
+	if !st.Until.IsZero() && !s.until.wall.Equal(st.Until) {
+		s.until = At(st.Until)
+		s.edits++
+	}
 	if st.Secret == nil {
 		if _, held := s.expires[st.Name]; !held || !Passing(st.Err) {
 			s.withdraw(st.Name, st.Err)
@@ -73,14 +77,6 @@ func (s *Set) Apply(st State) {
 		delete(s.why, st.Name)
 	}
 	s.Expire()
-}
-
-// Until sets the time at which all values end, because the workload's last SVID does.
-func (s *Set) Until(t time.Time) {
-	if !s.until.wall.Equal(t) {
-		s.until = At(t)
-		s.edits++
-	}
 }
 
 // Fail applies an error to all names.

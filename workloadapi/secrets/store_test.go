@@ -178,7 +178,7 @@ func (r *rig) watch(key, name string) *watcher {
 			return ctx.Err()
 		}
 	}
-	go r.Follow(r.t.Context(), as(key), identities, []string{name}, func(changed []State, _ time.Time) error {
+	go r.Follow(r.t.Context(), as(key), identities, []string{name}, func(changed []State) error {
 		for _, st := range changed {
 			r.with(func() { w.last = st })
 		}
@@ -235,6 +235,33 @@ func TestFollowChanges(t *testing.T) {
 		w.want("", identity.ErrDenied)
 		if len(r.entries)+len(r.accounts)+len(r.followed)+r.total.bytes != 0 {
 			r.t.Error("something is held after the identity's end")
+		}
+	})
+}
+
+func TestRenewalIsTold(t *testing.T) {
+	bubble(t, func(r *rig) {
+		r.put("a", "one", 0)
+		renewed := r.svidEnd.Add(time.Hour)
+		identities := func(ctx context.Context, send func(*identity.Update) error) error {
+			time.Sleep(time.Minute)
+			_, u, _ := r.Identify(ctx, as("w"))
+			u.SVIDs[0].NotAfter = renewed
+			_ = send(u)
+			<-ctx.Done()
+			return ctx.Err()
+		}
+		set := NewSet([]Item{{Selector{Name: "a"}, "a"}})
+		go r.Follow(r.t.Context(), as("w"), identities, set.Names(), func(changed []State) error {
+			r.with(func() { set.Apply(changed[0]) })
+			return nil
+		})
+		for _, at := range []time.Time{r.svidEnd, renewed} {
+			time.Sleep(time.Until(at))
+			r.with(func() { set.Expire() })
+			if err := set.Missing(); errors.Is(err, identity.ErrDenied) != at.Equal(renewed) {
+				r.t.Errorf("at %v: %v", at, err)
+			}
 		}
 	})
 }

@@ -216,12 +216,14 @@ func (x *WatchRequest) GetNames() []string {
 
 // Update has either the secret, or the reason why the workload must not use the name's value any more.
 type Update struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Secret        *Secret                `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
-	Withdrawn     *v1.Error              `protobuf:"bytes,3,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Secret    *Secret                `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
+	Withdrawn *v1.Error              `protobuf:"bytes,3,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
+	// When the workload's last SVID ends. A client that has lost the stream drops the value then.
+	IdentityEndsAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=identity_ends_at,json=identityEndsAt,proto3" json:"identity_ends_at,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Update) Reset() {
@@ -271,6 +273,13 @@ func (x *Update) GetSecret() *Secret {
 func (x *Update) GetWithdrawn() *v1.Error {
 	if x != nil {
 		return x.Withdrawn
+	}
+	return nil
+}
+
+func (x *Update) GetIdentityEndsAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.IdentityEndsAt
 	}
 	return nil
 }
@@ -1053,11 +1062,12 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\n" +
 	"refresh_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\trefreshAt\"$\n" +
 	"\fWatchRequest\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\x91\x01\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xd7\x01\n" +
 	"\x06Update\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x06secret\x18\x02 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12<\n" +
-	"\twithdrawn\x18\x03 \x01(\v2\x1e.countersign.workload.v1.ErrorR\twithdrawn\"\x8a\x01\n" +
+	"\twithdrawn\x18\x03 \x01(\v2\x1e.countersign.workload.v1.ErrorR\twithdrawn\x12D\n" +
+	"\x10identity_ends_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x0eidentityEndsAt\"\x8a\x01\n" +
 	"\n" +
 	"PutRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
@@ -1169,42 +1179,43 @@ var file_api_secret_v1_secret_proto_depIdxs = []int32{
 	17, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
 	18, // 4: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
-	17, // 5: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
-	19, // 6: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	0,  // 7: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
-	18, // 8: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
-	1,  // 9: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
-	19, // 10: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	4,  // 11: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
-	19, // 12: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	6,  // 13: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
-	19, // 14: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	8,  // 15: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
-	0,  // 16: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
-	2,  // 17: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
-	4,  // 18: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
-	6,  // 19: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
-	8,  // 20: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
-	10, // 21: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
-	12, // 22: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
-	13, // 23: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
-	14, // 24: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
-	15, // 25: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
-	1,  // 26: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
-	3,  // 27: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
-	5,  // 28: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
-	7,  // 29: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
-	9,  // 30: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
-	11, // 31: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
-	5,  // 32: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
-	7,  // 33: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
-	9,  // 34: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
-	16, // 35: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
-	26, // [26:36] is the sub-list for method output_type
-	16, // [16:26] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	17, // 5: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
+	17, // 6: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
+	19, // 7: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	0,  // 8: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
+	18, // 9: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
+	1,  // 10: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
+	19, // 11: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	4,  // 12: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
+	19, // 13: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	6,  // 14: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
+	19, // 15: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	8,  // 16: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
+	0,  // 17: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
+	2,  // 18: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
+	4,  // 19: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
+	6,  // 20: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
+	8,  // 21: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
+	10, // 22: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
+	12, // 23: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
+	13, // 24: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
+	14, // 25: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
+	15, // 26: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
+	1,  // 27: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
+	3,  // 28: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
+	5,  // 29: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
+	7,  // 30: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
+	9,  // 31: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
+	11, // 32: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
+	5,  // 33: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
+	7,  // 34: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
+	9,  // 35: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
+	16, // 36: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
+	27, // [27:37] is the sub-list for method output_type
+	17, // [17:27] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_api_secret_v1_secret_proto_init() }

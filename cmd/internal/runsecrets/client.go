@@ -93,7 +93,7 @@ func (c *Client) watch(ctx context.Context, names []string, send func(secrets.St
 		if u, err = stream.Recv(); err != nil {
 			break
 		}
-		st := secrets.State{Name: u.Name, Secret: u.Secret}
+		st := secrets.State{Name: u.Name, Secret: u.Secret, Until: api.TimeFromWire(u.IdentityEndsAt)}
 		if u.Withdrawn != nil {
 			st.Secret, st.Err = nil, api.ErrorFromWire(u.Withdrawn)
 		}

@@ -177,7 +177,9 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 		case st := <-states:
 			s.env.Apply(st)
 			s.folder.Apply(st)
-			logins[st.Name] = api.TimeFromWire(st.Secret.GetExpiresAt())
+			if st.Secret != nil { // a broken stream leaves the value, and so its end
+				logins[st.Name] = api.TimeFromWire(st.Secret.ExpiresAt)
+			}
 		case <-ctx.Done():
 			return cmp.Or(inEnv, inFiles)
 		}

@@ -119,6 +119,35 @@ func TestProgramIsStopped(t *testing.T) {
 	}
 }
 
+func TestFilesEndWithTheSVID(t *testing.T) {
+	s, updates, env, err := start(t, Flags{Files: []string{"a=A"}, OnChange: "signal:hup"}, value("a", "one"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, step := range []struct {
+		left time.Duration
+		want string
+	}{{-time.Second, ""}, {time.Hour, "two"}} {
+		u := value("a", "two")
+		u.IdentityEndsAt = api.TimeToWire(time.Now().Add(step.left))
+		updates <- u
+		<-s.Orders()
+		if got, _ := os.ReadFile(strings.TrimPrefix(env[0], "A=")); string(got) != step.want {
+			t.Fatalf("the file has %q with an SVID that ends in %v", got, step.left)
+		}
+	}
+}
+
+func TestLoginKeepsItsEndOverABreak(t *testing.T) {
+	login := value("database/a", "one")
+	login.Secret.ExpiresAt = api.TimeToWire(time.Now().Add(time.Hour))
+	s, _, _, err := start(t, Flags{Env: []string{"database/a=A", "b=B"}, OnChange: "warn"},
+		login, withdrawn("database/a", codes.Unavailable), value("b", "one"))
+	if err != nil || s.ends.Wait() > time.Hour {
+		t.Error("the program would outlive its login:", err)
+	}
+}
+
 func TestProgramIsNotStarted(t *testing.T) {
 	for want, u := range map[error]*secretv1.Update{
 		identity.ErrInvalid:  value("a", `{"x":"s3cret\u0000"}`),
