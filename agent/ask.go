@@ -14,12 +14,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Identify is Current, and also returns the key that all callers of this workload share.
+// Identify is Current, and also returns the key that all callers of this workload share. The key outlasts a
+// pod's token, so that the pod keeps its database login. Each token must still earn an identity.
 func (a *Agent) Identify(ctx context.Context, attest attestor.Func) (key string, u *identity.Update, err error) {
 	u, err = a.Current(ctx, func(ctx context.Context) (*attestor.Workload, error) {
 		wl, err := attest(ctx)
 		if err == nil && wl != nil {
-			key = cacheKey(wl.Key, wl.Evidence.Token)
+			key = wl.Key
 		}
 		return wl, err
 	})

@@ -11,7 +11,29 @@ import (
 
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/attestor"
 )
+
+// With another key, a pod would get a new database login for each token.
+func TestIdentifyAcrossTokens(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.grant("old", web())
+		c.grant("new", web())
+		a := run(t, c.config())
+		for token, want := range map[string]codes.Code{"old": 0, "new": 0, "forged": codes.PermissionDenied} {
+			key, _, err := a.Identify(t.Context(), func(ctx context.Context) (*attestor.Workload, error) {
+				wl, err := caller(token)(ctx)
+				wl.Key = "pod"
+				return wl, err
+			})
+			if api.Code(err) != want || err == nil && key != "pod" {
+				t.Errorf("with the %s token: key %q, %v", token, key, err)
+			}
+		}
+	})
+}
 
 func TestAsk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
