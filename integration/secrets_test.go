@@ -284,6 +284,20 @@ func secretTransit(b *broker) {
 		return b.isRefused("countersign-agent transit decrypt cards <old", "version")
 	})
 	opens("new")
+	b.sh("countersign transit create releases --type ed25519")
+	b.allow("transit/releases", "sign,verify,hmac")
+	b.sh("head -c 65536 /dev/urandom >largest")
+	b.sh("countersign-agent transit encrypt cards <largest | countersign-agent transit decrypt cards | cmp - largest")
+	for _, operation := range []string{"sign", "hmac"} {
+		b.eventually(operation+" is allowed", func() error {
+			_, err := b.shAt(b.Members[0], "countersign-agent transit "+operation+" releases --file largest >proof")
+			return err
+		})
+		const verify = `countersign-agent transit verify releases --proof "$(cat proof)"`
+		b.sh("%s <largest | grep -x valid", verify)
+		b.refused(verify+" <new", "status 1: .*not valid")
+	}
+	b.refused("countersign-agent transit hmac cards <new", "polic")
 	// The key's material is no secret that anybody can read.
 	b.allow("transit/", "read")
 	b.refused("countersign-agent secret get transit/cards", "transit")
