@@ -120,6 +120,9 @@ func (s *stage) play(ctx context.Context) error {
 	if err := s.showAccess(ctx, iss); err != nil {
 		return err
 	}
+	if err := s.showSecret(ctx, iss); err != nil {
+		return err
+	}
 	if err := s.rotateRoot(ctx); err != nil {
 		return err
 	}
