@@ -121,7 +121,7 @@ func (a *applier) putSecret(p *secret.Put) (any, error) {
 }
 
 // DestroySecret removes one version, or all (0), and returns them. With its last version the secret is gone. If
-// ifLastID is set, it must be the secret's (secret.ErrConflict).
+// ifLastID is set, it must be the secret's (secret.ErrConflict). ErrPrecondition: the version is the newest of several.
 func (w *Writer) DestroySecret(ctx context.Context, name string, version uint64,
 	ifLastID string) ([]secret.Version, error) {
 	if err := secret.CheckName(name); err != nil {

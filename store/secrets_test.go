@@ -68,13 +68,13 @@ func TestSecretVersions(t *testing.T) {
 	_, err := s.SealedSecret("a", 1)
 	wantErr(t, err, identity.ErrNotFound, "oldest is 2")
 
-	must[[]secret.Version](t)(w.DestroySecret(ctx, "a", 11, ""))
-	wantValue(t, s, "a", 0, "v10")
 	_, err = w.DestroySecret(ctx, "a", 11, "")
+	wantErr(t, err, identity.ErrPrecondition, "version 10 would be delivered")
+	wantValue(t, s, "a", 0, "v11")
+	must[[]secret.Version](t)(w.DestroySecret(ctx, "a", 10, ""))
+	_, err = w.DestroySecret(ctx, "a", 10, "")
 	wantErr(t, err, identity.ErrNotFound)
-	if p := putValue(t, w, "a", "v12"); p.Number != 12 {
-		t.Errorf("number %d is used again", p.Number)
-	}
+	putValue(t, w, "a", "v12")
 	if u := s.SecretUsage(); u.Secrets != 1 || u.Bytes != 30 || u.ByTerm[1] != 1 {
 		t.Errorf("usage %+v", u)
 	}
@@ -89,6 +89,8 @@ func TestSecretVersions(t *testing.T) {
 	if len(watch.pending) != 14 || watch.pending[13] != (identity.Change{Revision: s.Revision(), Secret: "a"}) {
 		t.Errorf("a watcher hears %+v", watch.pending)
 	}
+	putValue(t, w, "only", "x")
+	must[[]secret.Version](t)(w.DestroySecret(ctx, "only", 1, ""))
 }
 
 func TestSecretsWaitForTheLevel(t *testing.T) {
@@ -265,6 +267,11 @@ func TestFailedRestoreKeepsSecrets(t *testing.T) {
 		t.Error("the failed restore changed the state")
 	}
 	noErr(t, s.Restore(bytes.NewReader(snap)))
+	// The restore moved a bucket and deleted its parent. A wipe would ruin any page that this freed by mistake.
+	if noErr(t, s.wipe(t.Context())); !bytes.Equal(snapshotOf(t, s), snap) {
+		t.Error("the wipe changed the restored state")
+	}
+	noErr(t, s.db.View(func(tx *bbolt.Tx) error { return <-tx.Check() }))
 	wantValue(t, s, "0", 0, value)
 	if _, err := s.Secret("mine"); err == nil || s.SecretUsage().Secrets != 70 {
 		t.Errorf("after the restore: %v, %+v", err, s.SecretUsage())

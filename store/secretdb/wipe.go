@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
-// wipePages is how many pages Wipe examines while it keeps writers waiting.
-const wipePages = 1024
+// wipePages is how many pages Wipe examines while it keeps writers waiting. Each may take a read of the disk.
+const wipePages = 128
 
 var errInUse = errors.New("a read still uses freed pages")
 

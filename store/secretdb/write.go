@@ -85,7 +85,8 @@ type Destroy struct {
 	IfLastID string `json:"if_last_id,omitempty"`
 }
 
-// Destroy returns the versions that it removed.
+// Destroy returns the versions that it removed. It refuses to remove only the newest of several, because every reader
+// would then get a value that was replaced, perhaps after a leak.
 func (d DB) Destroy(c *Destroy, revision uint64) ([]secret.Version, error) {
 	old, err := d.Get(c.Name)
 	if err != nil {
@@ -93,6 +94,11 @@ func (d DB) Destroy(c *Destroy, revision uint64) ([]secret.Version, error) {
 	}
 	if c.IfLastID != "" && c.IfLastID != old.LastID {
 		return nil, fmt.Errorf("%w: secret %s has a new version: read it again", secret.ErrConflict, c.Name)
+	}
+	if n := len(old.Versions); n > 1 && c.Version == old.Newest().Number {
+		return nil, fmt.Errorf("%w: version %d is the newest of secret %s, and version %d would be delivered in its "+
+			"place: put a new version first, or destroy the whole secret",
+			identity.ErrPrecondition, c.Version, c.Name, old.Versions[n-2].Number)
 	}
 	s := *old
 	s.Versions, s.Revision = nil, revision

@@ -188,7 +188,8 @@ func (a commands) destroy() *cobra.Command {
 	cmd := a.named(&cobra.Command{
 		Use: "destroy NAME", Short: "Destroy a secret, or one of its versions",
 		Long: `Destroy a secret, or one of its versions. It is gone from the state at once, and agents withdraw it from
-their workloads. Raft's log, snapshots and backups still hold it encrypted for a while: see docs/SECRETS.md.
+their workloads. Raft's log, snapshots and backups still hold it encrypted, with no limit in time: see
+docs/SECRETS.md. The newest of several versions cannot be destroyed alone: put a new version first.
 The command asks for the secret's name, unless --confirm gives it.`,
 		Example: `  countersign secret destroy shop/db-password
   countersign secret destroy shop/db-password --version 3 --confirm shop/db-password`,
