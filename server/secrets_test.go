@@ -169,6 +169,36 @@ func TestSecretReads(t *testing.T) {
 	w.wantNoSecrets(t, nil, secretValue)
 }
 
+func TestSecretReadsWithoutAnAgent(t *testing.T) {
+	w := newSecretsWorld(t)
+	w.registerCluster(t)
+	w.policy("shop/a /ns/prod/* read guarded")
+	guest := secretv1.NewBrokerClient(w.dial(t, nil))
+	read := func(ev *workloadv1.Evidence) (*secretv1.ReadSecretResponse, error) {
+		return guest.ReadSecret(t.Context(),
+			&secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: "shop/a"}})
+	}
+	token := w.podToken(t, pod{})
+	if resp, err := read(&workloadv1.Evidence{Token: token}); string(resp.GetSecret().GetValue()) != secretValue {
+		t.Fatalf("the pod gets %v, %v", resp, err)
+	}
+	if got := w.audit.Find(audit.ReadSecret, audit.OK); len(got) != 1 ||
+		!slices.Equal(got[0].Subjects, []string{"shop/a", secretsTD + "/ns/prod/sa/web"}) {
+		t.Errorf("records %+v: want one", got)
+	}
+	resp, err := read(&workloadv1.Evidence{Token: w.podToken(t, pod{ns: "test"})})
+	if resp.GetSecret() != nil || codes.Code(resp.GetRefused().GetCode()) != codes.PermissionDenied {
+		t.Errorf("a pod of another namespace gets %v, %v", resp, err)
+	}
+	for _, bad := range []*workloadv1.Evidence{
+		nil, uidEvidence(1), {Token: token, Selectors: []string{"unix:uid:1"}},
+		{Token: w.podToken(t, pod{aud: "other"})}, {Token: w.podToken(t, pod{exp: -time.Hour})},
+	} {
+		servertest.WantCode(t, servertest.ErrOf(read(bad)), codes.Unauthenticated)
+	}
+	w.wantNoSecrets(t, nil, secretValue, token)
+}
+
 func TestSecretReadsEndBetweenRecordAndValue(t *testing.T) {
 	w := newSecretsWorld(t)
 	ctx := t.Context()
@@ -359,6 +389,7 @@ func TestGuardedSecrets(t *testing.T) {
 		{"Admin/CreateEntry", entry("/ns/{k8s:ns}/y", "k8s:ns:mine"), false},
 		{"Admin/CreateEntry", entry("/ns/{k8s:sa}", "k8s:ns:mine"), false},
 		{"Admin/CreateEntry", keeps, true},
+		{"Admin/GetEntry", &adminv1.NameRequest{Name: override.Id}, false},
 		{"Preview/UpdateEntry", moved, true},
 		{"Admin/DeleteEntry", &adminv1.NameRequest{Name: override.Id}, true},
 		{"Secrets/SetSecretPolicy", secretPolicy("transit/k /cards hmac guarded"), true},

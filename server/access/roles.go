@@ -85,7 +85,7 @@ func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminR
 
 // RoleFor returns the role that a message needs beyond its method's, and why. Otherwise an admin who assigns identities
 // could take one with a higher role.
-func (s *Service) RoleFor(req any) (need identity.AdminRole, why string) {
+func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why string) {
 	switch r := req.(type) {
 	case *adminv1.CreateTokenRequest:
 		if r.Purpose != identity.JoinAgent {
@@ -114,7 +114,8 @@ func (s *Service) RoleFor(req any) (need identity.AdminRole, why string) {
 			return identity.AdminSecurity, r.SpiffeId + " is the ID of an admin, or of a cluster below"
 		}
 	}
-	if why := s.secretRole(req); why != "" {
+	// GetEntry has the message of DeleteEntry, and shows no more than ListEntries.
+	if why := s.secretRole(req); why != "" && method != adminv1.Admin_GetEntry_FullMethodName {
 		return identity.AdminSecurity, why
 	}
 	return "", ""

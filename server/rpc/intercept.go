@@ -176,7 +176,7 @@ func (s *Server) checkMessage(ctx context.Context, a *callRecord, who Caller, me
 		}
 	}
 	need, why := a.row.Role, ""
-	if more, reason := s.cfg.Policy.RoleFor(req); more != "" {
+	if more, reason := s.cfg.Policy.RoleFor(method, req); more != "" {
 		need, why = need.Higher(more), reason
 	}
 	err := s.cfg.Policy.CheckAdmin(who, method, need)

@@ -36,7 +36,7 @@ type Policy interface {
 	// CheckAdmin must refuse unless the SVID gives at least the needed role now. It must also refuse if it cannot tell.
 	CheckAdmin(c Caller, method string, need identity.AdminRole) error
 	// RoleFor returns the role that a request needs beyond its method's, and why; empty: none. It must accept nil.
-	RoleFor(req any) (need identity.AdminRole, why string)
+	RoleFor(method string, req any) (need identity.AdminRole, why string)
 }
 
 // Audit records decisions. *audit.Log implements it.
