@@ -145,7 +145,7 @@ type Login struct {
 
 // creator makes logins, and ender ends them. Their user names need no escaping.
 type creator interface {
-	// claim MUST mark the session so that disable finds it.
+	// claim MUST mark the session so that endClaim finds it.
 	claim(ctx context.Context, user string) error
 	create(ctx context.Context, user string, l Login) error
 	// probe MUST fail if a login could not be made or ended, and MUST NOT leave one that works.
@@ -231,7 +231,7 @@ func (s *Session) stepOn(ctx context.Context, what, id string, f func(context.Co
 }
 
 // Claim makes this session the only one that may create the login. Claim before the login is put on record. Whoever
-// then finds the record and calls Disable ends this session first, so a create that is late cannot follow the drop.
+// then finds the record and calls Drop ends this session first, so a create that is late cannot follow the drop.
 func (s *Session) Claim(ctx context.Context, id string) error {
 	err := s.stepOn(ctx, "claiming", id, s.engine.claim)
 	if err == nil {
@@ -251,9 +251,6 @@ func (s *Session) Create(ctx context.Context, l Login) error {
 // Disable makes a login refuse new sessions, and ends those that it has.
 func (s *Session) Disable(ctx context.Context, id string) error {
 	return s.stepOn(ctx, "disabling", id, func(ctx context.Context, user string) error {
-		if err := s.engine.endClaim(ctx, user); err != nil {
-			return err
-		}
 		if s.engine.disable(ctx, user) != nil { // one of its sessions may hold a lock on the login
 			if err := errors.Join(s.engine.endSessions(ctx, user), s.engine.disable(ctx, user)); err != nil {
 				return err
@@ -264,9 +261,13 @@ func (s *Session) Disable(ctx context.Context, id string) error {
 }
 
 // Drop removes a disabled login. What it owns goes to the group. It ends sessions again, because one that was just
-// starting was not yet listed for Disable.
+// starting was not yet listed for Disable. The claim ends only here, because in MariaDB a login can keep taking its
+// own. Nobody must learn the password of a login whose create ends after Disable.
 func (s *Session) Drop(ctx context.Context, id string) error {
 	return s.stepOn(ctx, "dropping", id, func(ctx context.Context, user string) error {
+		if err := s.engine.endClaim(ctx, user); err != nil {
+			return err
+		}
 		if err := s.engine.endSessions(ctx, user); err != nil {
 			return err
 		}
@@ -274,7 +275,8 @@ func (s *Session) Drop(ctx context.Context, id string) error {
 	})
 }
 
-// Probe tests that the broker has the rights to make and end logins. The error says which to grant. Call Lock first.
+// Probe tests that the broker has the rights to make and end logins. The error says which to grant. It also refuses a
+// group through which a login could outlast its lease. Call Lock first, and only Close after it.
 func (s *Session) Probe(ctx context.Context) error {
 	return s.step(ctx, "testing the broker's rights", s.engine.probe)
 }

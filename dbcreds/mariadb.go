@@ -22,6 +22,10 @@ var mariaKillers = []*regexp.Regexp{
 	regexp.MustCompile(`(?m)^GRANT .*\b(ALL PRIVILEGES|CONNECTION ADMIN|SUPER)\b.* ON \*\.\* `),
 }
 
+// mariaMighty matches the grants with which a login can make an account, or unlock its own.
+var mariaMighty = regexp.MustCompile(`(?m)^GRANT .*\b(ALL PRIVILEGES|CREATE USER|INSERT|UPDATE)\b.* ON ` +
+	"(\\*\\.\\*|`mysql`\\.(\\*|`global_priv`)) ")
+
 type maria struct {
 	pool   *sql.DB
 	conn   *sql.Conn
@@ -148,8 +152,8 @@ func (m *maria) drop(ctx context.Context, user string) error {
 	return m.exec(ctx, "DROP USER IF EXISTS "+account(user))
 }
 
-func (m *maria) grants(ctx context.Context) (all string, _ error) {
-	rows, err := m.conn.QueryContext(ctx, "SHOW GRANTS")
+func (m *maria) grants(ctx context.Context, query string) (all string, _ error) {
+	rows, err := m.conn.QueryContext(ctx, query)
 	if err != nil {
 		return "", err
 	}
@@ -163,7 +167,7 @@ func (m *maria) grants(ctx context.Context) (all string, _ error) {
 }
 
 func (m *maria) probe(ctx context.Context) error {
-	grants, err := m.grants(ctx)
+	grants, err := m.grants(ctx, "SHOW GRANTS")
 	if err != nil {
 		return err
 	}
@@ -181,7 +185,21 @@ func (m *maria) probe(ctx context.Context) error {
 		return fmt.Errorf("%w: it needs CREATE USER, PROCESS and CONNECTION ADMIN ON *.*, UPDATE ON mysql.*, "+
 			"and the role %s WITH ADMIN OPTION", err, mariaQuote(m.target.Group))
 	}
-	return nil
+	return m.checkGroup(ctx)
+}
+
+// checkGroup leaves the session in the group's role, because only then may the broker see its grants.
+func (m *maria) checkGroup(ctx context.Context) error {
+	group := mariaQuote(m.target.Group)
+	if err := m.exec(ctx, "SET ROLE "+group); err != nil {
+		return err
+	}
+	grants, err := m.grants(ctx, "SHOW GRANTS FOR CURRENT_ROLE")
+	if mariaMighty.MatchString(grants) {
+		return fmt.Errorf("the role %s may make accounts, so a login could outlast its lease: "+
+			"grant it rights in its own database only, not ON *.* or mysql.*", group)
+	}
+	return err
 }
 
 func (m *maria) lock(ctx context.Context) (bool, error) {

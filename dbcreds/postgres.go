@@ -221,14 +221,15 @@ func (p *postgres) probe(ctx context.Context) error {
 	} else if !exists {
 		return fmt.Errorf("there is no role %s: CREATE ROLE %[1]s NOLOGIN, and grant it what the logins need", group)
 	}
+	// Whoever acts as a role may set its password, so LOGIN is as good as CREATEROLE.
 	mighty, err := p.column(ctx, `SELECT rolname FROM pg_roles
-		WHERE (rolsuper OR rolcreaterole) AND pg_has_role($1::name, oid, 'MEMBER')`, p.target.Group)
+		WHERE (rolsuper OR rolcreaterole OR rolcanlogin) AND pg_has_role($1::name, oid, 'MEMBER')`, p.target.Group)
 	if err != nil {
 		return err
 	}
 	if len(mighty) > 0 {
-		return fmt.Errorf("a member of %s can act as %s, which may create roles, so a login could outlast its lease: "+
-			"use a group without SUPERUSER and CREATEROLE", group, pgQuote(mighty[0]))
+		return fmt.Errorf("a member of %s can act as %s, which may log in or create roles, so a login could outlast "+
+			"its lease: use a group without LOGIN, SUPERUSER and CREATEROLE", group, pgQuote(mighty[0]))
 	}
 	user := Username(NewID())
 	steps := append([]string{"BEGIN"}, p.creation(user, "NOLOGIN")...)

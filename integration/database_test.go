@@ -164,6 +164,13 @@ func testDatabase(w *dbWorld) {
 	w.refuses("refuses the broker's user or password", db.add("shop", "--password-file", db.file("wrong"))...)
 	w.refuses("certificate", db.add("shop", "--ca-file", "")...)
 	w.refuses("nobody", db.add("shop", "--group", "nobody")...)
+	if db.root("CREATE ROLE app"); db.engine == dbcreds.PostgreSQL {
+		db.root("ALTER ROLE app LOGIN") // a login acts as the group, and may so set the group's password
+	} else {
+		db.root("GRANT ALL ON *.* TO app")
+	}
+	db.root("GRANT app TO broker WITH ADMIN OPTION")
+	w.refuses("outlast its lease", db.add("shop", "--group", "app")...)
 	w.admin(db.add("shop", "--ca-file", "", "--no-tls")...)
 	w.admin(db.add("shop", "--replace", "--connections", "2", "--max-logins-per-identity", "1")...)
 	w.lateCreateFails()
@@ -247,7 +254,12 @@ func (w *dbWorld) lateCreateFails() {
 	if leader.Lock(w.ctx) == nil {
 		w.t.Error("two sessions have the lock")
 	}
-	w.must(errors.Join(leader.Disable(w.ctx, id), leader.Drop(w.ctx, id)))
+	// In MariaDB any login can take a claim, again and again, so disabling must not wait until there is none.
+	w.must(leader.Disable(w.ctx, id))
+	if err := member.Lock(w.ctx); err != nil {
+		w.t.Errorf("disabling waited for the end of a claim: %v", err)
+	}
+	w.must(leader.Drop(w.ctx, id))
 	err := member.Create(w.ctx, dbcreds.Login{Password: dbcreds.NewPassword(), Life: time.Hour, Connections: 1})
 	if err == nil || w.db.has("cs%") {
 		w.t.Fatalf("a login was made after its sweep: %v", err)
