@@ -23,7 +23,7 @@ func TestReplacement(t *testing.T) {
 		}
 		stranger := grant("shop")
 		stranger.Selectors = []identity.Selector{"agent:id:other"}
-		if w.must(w.Revoke(t.Context(), stranger, first.Id)); w.Current(stranger, first.Id) != nil {
+		if w.current(stranger, first.Id) != nil {
 			t.Error("another workload holds the lease")
 		}
 		w.pass(time.Minute)
@@ -34,9 +34,6 @@ func TestReplacement(t *testing.T) {
 		w.expect(1 + maxSuccessors)
 		w.pass(20 * time.Minute)
 		w.expect(maxSuccessors)
-		w.must(w.Revoke(t.Context(), grant("shop"), w.state.Leases("")[0].ID))
-		w.pass(time.Second)
-		w.expect(maxSuccessors - 1)
 	})
 }
 

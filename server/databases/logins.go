@@ -30,34 +30,19 @@ const (
 
 func databaseOf(g secrets.Grant) string { return strings.TrimPrefix(g.Name, secret.DatabasePrefix) }
 
-// held returns the caller's lease with this ID, or nil.
-func (s *Service) held(g secrets.Grant, id string) *secret.Lease {
+// current returns the caller's lease with this ID, or nil if it has none or that has ended. A lease is never extended.
+func (s *Service) current(g secrets.Grant, id string) *secret.Lease {
 	l, ok := s.cfg.State.Lease(databaseOf(g), id)
-	if !ok || !slices.Contains(g.IDs, l.Identity) || !slices.Equal(l.Selectors, identity.WithoutFacts(g.Selectors)) {
+	if !ok || !slices.Contains(g.IDs, l.Identity) || !slices.Equal(l.Selectors, identity.WithoutFacts(g.Selectors)) ||
+		!l.Made || l.Ending != "" || !s.cfg.Now().Before(l.ExpiresAt) {
 		return nil
 	}
 	return l
 }
 
-// Current returns the caller's lease with this ID, or nil if it has none or that has ended. A lease is never extended.
-func (s *Service) Current(g secrets.Grant, id string) *secret.Lease {
-	if l := s.held(g, id); l != nil && l.Made && l.Ending == "" && s.cfg.Now().Before(l.ExpiresAt) {
-		return l
-	}
-	return nil
-}
-
-// Revoke has the leader end the caller's lease with this ID. It succeeds if the caller has no such lease.
-func (s *Service) Revoke(ctx context.Context, g secrets.Grant, id string) error {
-	if l := s.held(g, id); l != nil {
-		return s.end(ctx, l, "its holder gave it back")
-	}
-	return nil
-}
-
 // Login implements secrets.Logins.
 func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*secretv1.Secret, bool, error) {
-	old := s.Current(g, have)
+	old := s.current(g, have)
 	l, value, err := old, []byte(nil), error(nil)
 	if old == nil || !s.cfg.Now().Before(old.RefreshAt()) {
 		l, value, err = s.issue(ctx, g, old)
