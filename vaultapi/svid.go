@@ -29,7 +29,7 @@ func trusted(a identity.Authority) bool {
 	return a.State.Vouched() && a.State != identity.AuthorityTainted
 }
 
-// verified remembers the SVIDs whose signatures were good, by their hashes. Handler.check judges them at every request.
+// verified remembers the SVIDs whose signatures were good, by their hashes. Handler.admit judges them at every request.
 type verified struct {
 	mu sync.Mutex
 	of map[[sha256.Size]byte]credential
