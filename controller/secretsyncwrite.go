@@ -115,7 +115,9 @@ func (r *secretSyncs) targetOf(s *v1alpha1.SecretSync) *syncTarget {
 	if t := r.targets[key]; t != nil && t.owner == s.UID {
 		return t
 	}
-	t := &syncTarget{owner: s.UID, uid: s.Status.TargetUID, keys: map[v1alpha1.SecretItem]syncedValue{}, status: s.Status}
+	t := &syncTarget{
+		owner: s.UID, uid: s.Status.TargetUID, keys: map[v1alpha1.SecretItem]syncedValue{}, status: s.Status,
+	}
 	for _, k := range s.Status.Synced {
 		until, _ := time.Parse(time.RFC3339Nano, k.ExpiresAt) // zero if there is none
 		t.keys[k.SecretItem] = syncedValue{version: k.Version, until: until}
@@ -284,8 +286,9 @@ func (r *secretSyncs) updateTarget(ctx context.Context, s *v1alpha1.SecretSync, 
 		return fmt.Errorf("the Secret %s was deleted, and is made again", filled.Name)
 	} else if err != nil {
 		// Only the reason, because an admission webhook's message may quote the values.
-		return fmt.Errorf("writing Secret %s failed (reason %q): it needs the right to update Secrets, and must not "+
-			"be immutable or above 1 MiB", filled.Name, apierrors.ReasonForError(err))
+		return fmt.Errorf("writing Secret %s failed (reason %q): it needs the right to update Secrets, and the Secret "+
+			"must keep its owner reference, and not be immutable or above 1 MiB",
+			filled.Name, apierrors.ReasonForError(err))
 	}
 	return nil
 }

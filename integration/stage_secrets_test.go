@@ -10,8 +10,7 @@ import (
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
-
-	"countersign.io/countersign/controller/v1alpha1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 )
 
 // TestStageSecrets: a file in a pod's volume and the Secret of the documented SecretSync follow a new version and a
@@ -57,7 +56,12 @@ func TestStageSecrets(t *testing.T) {
 	synced := func(name, target, data, reason, message string) {
 		t.Helper()
 		w.eventually("SecretSync "+name+" is "+reason, func() error {
-			var s v1alpha1.SecretSync
+			var s struct {
+				Status struct {
+					Conditions []metav1.Condition
+					Weaknesses []string
+				}
+			}
 			var copied corev1.Secret
 			_ = p.n.Do(p.ctx, "GET", resourcesAPI+"namespaces/"+p.ns+"/secretsyncs/"+name, nil, &s)
 			err := p.n.Do(p.ctx, "GET", "/api/v1/namespaces/"+p.ns+"/secrets/"+target, nil, &copied)
@@ -89,6 +93,13 @@ func TestStageSecrets(t *testing.T) {
 			" " + verb + " secrets"); !strings.HasPrefix(out, "no") {
 			t.Errorf("can the members %s Secrets: %s", verb, out)
 		}
+	}
+	for _, line := range []string{
+		"kubectl create secret generic -n shop token --type=bootstrap.kubernetes.io/token",
+		"kubectl get secret -n shop taken -o yaml | kubectl replace -f -",
+	} {
+		m.refuses(here(line)+" --dry-run=server --as system:serviceaccount:countersign:countersign",
+			"that a SecretSync owns")
 	}
 
 	// A Secret that somebody has put in the place of the resource's own is not the resource's.

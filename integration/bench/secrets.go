@@ -191,7 +191,9 @@ func (b *bench) secretCrowd(ctx context.Context, s *stage) error {
 	return nil
 }
 
-func manyName(i int) string { return fmt.Sprintf("shop/team-%03d/secret-%03d", i/perFolder, i%perFolder) }
+func manyName(i int) string {
+	return fmt.Sprintf("shop/team-%03d/secret-%03d", i/perFolder, i%perFolder)
+}
 
 // secretsMany fills the cluster in two steps, and measures one follower at each size.
 func (b *bench) secretsMany(ctx context.Context, s *stage) error {

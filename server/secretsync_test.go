@@ -1,0 +1,43 @@
+package server
+
+import (
+	"errors"
+	"testing"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest"
+)
+
+func TestReadForSync(t *testing.T) {
+	w := newSecretsWorld(t)
+	const resource = "SecretSync home/shop/db"
+	sel := identity.SortSelectors([]identity.Selector{identity.Selector("agent:id:" + w.node.ID), "unix:uid:7"})
+	w.put("shop/brief", 3600)
+	got, until, err := w.srv.ReadForSync(t.Context(), resource, sel, "shop/brief", "")
+	if err != nil || string(got.Value) != secretValue || !until.Equal(got.ExpiresAt.AsTime()) {
+		t.Fatalf("%v until %v: %v", got, until, err)
+	}
+	got, _, err = w.srv.ReadForSync(t.Context(), resource, sel, "shop/brief", got.Id)
+	if err != nil || got.Value != nil {
+		t.Errorf("a version that the resource has: %v, %v", got, err)
+	}
+	if all := w.audit.Find(audit.ReadSecret, audit.OK); len(all) != 1 || all[0].Who.ID != resource {
+		t.Errorf("on record: %+v", all)
+	}
+
+	for _, policy := range []string{"shop/brief /uid/7 read guarded", "database/ /uid/* read", "transit/ /uid/* read"} {
+		w.policy(policy)
+	}
+	w.put("other/a", 0)
+	for _, name := range []string{"shop/brief", "database/orders", "transit/cards", "other/a"} {
+		if _, _, err := w.srv.ReadForSync(t.Context(), resource, sel, name, ""); !errors.Is(err, identity.ErrDenied) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+	w.audit.Set(func() { w.audit.Deaf = servertest.ErrAuditDown })
+	if _, _, err := w.srv.ReadForSync(t.Context(), resource, sel, "shop/a", ""); !errors.Is(err,
+		identity.ErrUnavailable) {
+		t.Errorf("without an audit log: %v", err)
+	}
+}
