@@ -25,6 +25,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"syscall"
 	"sync/atomic"
 	"time"
 
@@ -129,12 +130,17 @@ func (s *Store) open() error {
 	if err := os.Remove(filepath.Join(s.dir, markerFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("removing the clean-shutdown marker: %w", err)
 	}
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{
+	options := &bbolt.Options{
 		NoSync: true, NoGrowSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType,
 		// A write that has to grow the mapping waits for every open read, such as a snapshot being streamed.
 		// This much address space (it costs no memory) keeps that from happening.
 		InitialMmapSize: mapBytes,
-	})
+	}
+	db, err := bbolt.Open(path, 0o600, options)
+	if errors.Is(err, syscall.ENOMEM) { // the address space is limited: take what the first release took
+		options.InitialMmapSize = 1 << 30
+		db, err = bbolt.Open(path, 0o600, options)
+	}
 	if err != nil {
 		return fmt.Errorf("opening %s: %w; remove the folder's contents to have them rebuilt from the raft log",
 			path, err)
