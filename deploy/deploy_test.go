@@ -589,7 +589,10 @@ func FuzzValues(f *testing.F) {
 		"ServiceAccount/countersign-gateway", "Service/countersign-gateway", "Deployment/countersign-gateway",
 		"PodDisruptionBudget/countersign-gateway", "NetworkPolicy/countersign-gateway",
 	}
-	for _, part := range []string{"members", "agent", "controller", "edits", "trust-domain", "webhook", "mesh-label"} {
+	known = append(known, "ClusterRole/countersign-secretsyncs-edit")
+	for _, part := range []string{
+		"members", "agent", "controller", "edits", "trust-domain", "webhook", "mesh-label", "secretsyncs",
+	} {
 		known = append(known, "ValidatingAdmissionPolicy/countersign-"+part,
 			"ValidatingAdmissionPolicyBinding/countersign-"+part)
 	}

@@ -89,7 +89,7 @@ bundle:
 # Whether the members follow the resources WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster.
 resources: false
 
-# Whether the members follow the resource SecretSync. They may then create and overwrite Secrets in every namespace.
+# Whether the members follow the resource SecretSync. They may then write Secrets in every namespace; guard limits which.
 secretSync: false
 
 # For a cluster that the members do not live in (members.enabled: false): countersign controller run, which follows those resources there.

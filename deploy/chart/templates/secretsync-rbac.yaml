@@ -13,4 +13,40 @@ rules:
   - apiGroups: [countersign.io]
     resources: [secretsyncs]
     verbs: [get, list, watch, create, update, patch, delete, deletecollection]
+{{- if ne (toString .Values.guard) "false" }}
+---
+# RBAC cannot narrow the members' right to write Secrets, which would let them make a bootstrap token or replace anybody's key.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: countersign-secretsyncs
+  labels:
+    app.kubernetes.io/name: countersign
+    {{- include "countersign.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [secrets]}
+  matchConditions:
+    - name: a-member
+      expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:countersign'
+  validations:
+    - expression: >-
+        object.type == 'Opaque' && object.metadata.?ownerReferences.orValue([]).exists(o, o.kind == 'SecretSync')
+        && (oldObject == null || oldObject.metadata.?ownerReferences.orValue([]).exists(o, o.kind == 'SecretSync'))
+      message: members write only the Opaque Secrets that a SecretSync owns
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: countersign-secretsyncs
+  labels:
+    app.kubernetes.io/name: countersign
+    {{- include "countersign.labels" . | nindent 4 }}
+spec:
+  policyName: countersign-secretsyncs
+  validationActions: [Deny]
+{{- end }}
 {{- end }}
