@@ -138,7 +138,8 @@ func (k *Key) mac(n uint32, input []byte) []byte {
 func (k *Key) Verify(input []byte, proof string) (bool, uint32, error) {
 	kind, n, raw, ok := parse(proof)
 	if !ok || kind != kindSignature && kind != kindHMAC {
-		return false, 0, fmt.Errorf("%w: that is neither a signature nor an HMAC: want cs:sig:vN:... or cs:hmac:vN:...",
+		return false, 0, fmt.Errorf(
+			"%w: that is neither a signature nor an HMAC: want cs:sig:vN:BASE64 or cs:hmac:vN:BASE64",
 			identity.ErrInvalid)
 	}
 	if err := k.check("verify signatures", kind == kindHMAC || k.signers != nil, input, nil); err != nil {
