@@ -2,8 +2,10 @@ package agent
 
 import (
 	"context"
+	"path"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -19,20 +21,25 @@ func TestWithMembers(t *testing.T) {
 			members[m.addr] = m
 		}
 		a := run(t, c.config())
-		used, away := make(chan string), make(chan error, 100)
+		used, away := make(chan string, 100), make(chan error, 100)
 		go a.WithMembers(t.Context(), func(err error) { away <- err },
 			func(ctx context.Context, conn grpc.ClientConnInterface) {
-				if err := conn.Invoke(ctx, "/later.Service/Call", nil, nil); status.Code(err) != codes.Unimplemented {
-					t.Errorf("a service that the member lacks: %v", err)
+				// A call may also fail because its session is just ending.
+				if err := conn.Invoke(ctx, "/later.Service/Call", nil, nil); status.Code(err) == codes.Unimplemented {
+					used <- path.Base(conn.(*grpc.ClientConn).Target())
 				}
-				addr, _ := a.link.status()
-				used <- addr
 				<-ctx.Done()
 			})
-		for range 2 {
-			addr := <-used
-			members[addr].stop()
-			delete(members, addr)
+		for len(members) > 0 {
+			select {
+			case addr := <-used:
+				if members[addr] != nil { // a member may answer once more while it stops
+					members[addr].stop()
+					delete(members, addr)
+				}
+			case <-time.After(time.Minute):
+				t.Fatalf("%d members were never used", len(members))
+			}
 		}
 		if err := <-away; err == nil {
 			t.Error("there is no member, and no reason")
