@@ -42,12 +42,13 @@ func TestAuditOnAFullDisk(t *testing.T) {
 	fill.Close()
 	end := time.Now().Add(time.Minute)
 	var failed error
+	long := strings.Repeat("x", 400) // so that a busy machine uses up the reserve in time
 	for i := 0; failed == nil; i++ {
 		if time.Now().After(end) {
 			t.Fatal("a full disk stops nothing")
 		}
 		_, failed = w.Admin(w.ctx, "entry", "create", "-s", fmt.Sprintf("k8s:ns:b%d", i),
-			"--id", fmt.Sprintf("spiffe://%s/b%d", trustDomain, i))
+			"--id", fmt.Sprintf("spiffe://%s/b%d/%s", trustDomain, i, long))
 	}
 	if !strings.Contains(failed.Error(), "audit") {
 		t.Errorf("the operator is told: %v", failed)

@@ -67,7 +67,7 @@ func TestDeletedByThePipe(t *testing.T) {
 	m.refuses("kubectl delete namespace countersign --dry-run=server", "uninstall kube")
 	for i := range 2 {
 		_, faults, err := m.run(strings.Replace(install, "kubectl apply", "kubectl delete", 1))
-		if err == nil || strings.Count(faults, "countersign uninstall kube prints what may go") != 5 {
+		if err == nil || strings.Count(faults, "countersign uninstall kube prints what may go") != 6 {
 			t.Errorf("delete %d: %v: %s", i+1, err, faults)
 		}
 		var space corev1.Namespace
@@ -188,6 +188,7 @@ func TestDocumentedManifests(t *testing.T) {
 	k := newKubeAPI(t, "--allow-privileged=true")
 	m := k.terminal()
 	k.crd("intentions")
+	k.crd("secretsyncs")
 	for _, level := range []string{"restricted", "privileged"} {
 		k.secured(level, level)
 	}

@@ -79,7 +79,7 @@ func TestHelmRelease(t *testing.T) {
 		"kubectl get crd,clusterroles,csidrivers,validatingadmissionpolicies -o name | " +
 		"grep countersign"); !strings.Contains(left, "data-countersign-0") ||
 		strings.Contains(left, "role") || strings.Contains(left, "csidriver") || strings.Contains(left, "policy") ||
-		strings.Contains(left, "statefulset") || strings.Count(left, "countersign.io") != 4 {
+		strings.Contains(left, "statefulset") || strings.Count(left, "countersign.io") != 5 {
 		t.Errorf("left are %s", left)
 	}
 	m.ok(install)
