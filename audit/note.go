@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"sync"
 	"time"
+
+	"countersign.io/countersign/identity"
 )
 
 // Refusals must not fill the disk, although an unauthenticated caller can cause any number of them. The first ones of
@@ -78,10 +80,9 @@ func hostOf(addr string) string {
 	if err != nil {
 		return ""
 	}
-	ip := ap.Addr().Unmap().WithZone("")
+	ip := identity.Origin(ap.Addr())
 	if ip.Is6() {
-		p, _ := ip.Prefix(64)
-		return p.String()
+		return ip.String() + "/64"
 	}
 	return ip.String()
 }

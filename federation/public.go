@@ -138,7 +138,7 @@ func (c *limitListener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		g := &limitedConn{Conn: conn, of: c, addr: addressBlock(conn.RemoteAddr())}
+		g := &limitedConn{Conn: conn, of: c, addr: identity.OriginOf(conn.RemoteAddr())}
 		old, ok := c.admit(g)
 		if old != nil {
 			old.Conn.Close()
@@ -184,18 +184,3 @@ func (g *limitedConn) Close() error {
 	return g.Conn.Close()
 }
 
-// addressBlock returns an IPv4 address itself, and the /64 of an IPv6 address, because one client controls a whole /64.
-func addressBlock(a net.Addr) netip.Addr {
-	ap, err := netip.ParseAddrPort(a.String())
-	if err != nil {
-		return netip.Addr{}
-	}
-	addr := ap.Addr().Unmap().WithZone("")
-	if addr.Is6() {
-		p, err := addr.Prefix(64)
-		if err == nil {
-			return p.Addr()
-		}
-	}
-	return addr
-}

@@ -134,18 +134,3 @@ func TestPublicCrowd(t *testing.T) {
 		t.Errorf("a second connection of one address: %v", err)
 	}
 }
-
-func TestBlockOfAddress(t *testing.T) {
-	for in, want := range map[string]string{
-		"192.0.2.1:5": "192.0.2.1", "[::ffff:192.0.2.1]:5": "192.0.2.1", "[2001:db8::1:2]:5": "2001:db8::",
-		"[fe80::1%eth0]:5": "fe80::",
-	} {
-		a, err := net.ResolveTCPAddr("tcp", in)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if got := addressBlock(a); got.String() != want {
-			t.Errorf("%s: %s", in, got)
-		}
-	}
-}

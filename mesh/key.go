@@ -38,7 +38,7 @@ func ParseKey(s string) (k Key, err error) {
 		k.Source, err = netip.ParseAddr(value)
 		ok = err == nil
 	case "namespace":
-		k.Namespace, ok = value, isLabel(value)
+		k.Namespace, ok = value, IsLabel(value)
 	case "export":
 		k.Export = value
 		_, _, ok = ParseGatewayName(value)

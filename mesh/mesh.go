@@ -70,7 +70,7 @@ type Service struct{ Name, Namespace string }
 // ParseService reads NAME.NAMESPACE.
 func ParseService(s string) (Service, error) {
 	name, namespace, _ := strings.Cut(s, ".")
-	if !isLabel(name) || !isLabel(namespace) {
+	if !IsLabel(name) || !IsLabel(namespace) {
 		return Service{}, fmt.Errorf("%.140q: want SERVICE.NAMESPACE, such as db.shop", s)
 	}
 	return Service{name, namespace}, nil
@@ -117,8 +117,8 @@ func IsServerName(name string) bool {
 	return name == ServerName || strings.HasSuffix(name, "."+ServerName)
 }
 
-// isLabel reports whether s is a DNS label as Kubernetes wants it (RFC 1123).
-func isLabel(s string) bool {
+// IsLabel reports whether s is a DNS label as Kubernetes wants it (RFC 1123).
+func IsLabel(s string) bool {
 	return s != "" && len(s) <= 63 && s[0] != '-' && s[len(s)-1] != '-' &&
 		strings.Trim(s, "abcdefghijklmnopqrstuvwxyz0123456789-") == ""
 }

@@ -1,10 +1,11 @@
 package proxy
 
 import (
-	"net"
 	"net/netip"
 	"slices"
 	"sync"
+
+	"countersign.io/countersign/identity"
 )
 
 // pending holds the inbound connections that have not proven a name. When it is full, a new one displaces the oldest of
@@ -21,16 +22,6 @@ type stranger struct {
 	arrival uint64
 }
 
-// originOf returns the client's address. An IPv6 host can choose among a whole /64.
-func originOf(s *socket) netip.Addr {
-	tcp, _ := s.RemoteAddr().(*net.TCPAddr)
-	addr := tcp.AddrPort().Addr().Unmap()
-	if addr.Is6() {
-		return netip.PrefixFrom(addr, 64).Masked().Addr()
-	}
-	return addr
-}
-
 // add returns how many there are now.
 func (p *pending) add(s *socket) int {
 	p.mu.Lock()
@@ -38,7 +29,7 @@ func (p *pending) add(s *socket) int {
 	if p.byOrigin == nil {
 		p.byOrigin = map[netip.Addr][]stranger{}
 	}
-	origin := originOf(s)
+	origin := identity.OriginOf(s.RemoteAddr())
 	p.arrivals++
 	p.count++
 	p.byOrigin[origin] = append(p.byOrigin[origin], stranger{s, p.arrivals})
@@ -53,7 +44,7 @@ func (p *pending) remove(s *socket) bool {
 }
 
 func (p *pending) removeLocked(s *socket) bool {
-	origin := originOf(s)
+	origin := identity.OriginOf(s.RemoteAddr())
 	list := p.byOrigin[origin]
 	i := slices.IndexFunc(list, func(o stranger) bool { return o.socket == s })
 	if i < 0 {

@@ -46,12 +46,7 @@ func newLimits() *limits {
 }
 
 func (l *limits) countStranger(client netip.AddrPort, now time.Time) error {
-	from := client.Addr().Unmap()
-	if from.Is6() {
-		block, _ := from.Prefix(64)
-		from = block.Addr()
-	}
-	return l.strangers.take(from, now)
+	return l.strangers.take(identity.Origin(client.Addr()), now)
 }
 
 func (l *limits) waitForSlot(ctx context.Context) (release func(), err error) {

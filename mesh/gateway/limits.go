@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"slices"
 	"time"
+
+	"countersign.io/countersign/identity"
 )
 
 const (
@@ -20,16 +22,6 @@ const (
 	lookupEvery  = 500 * time.Millisecond
 	maxExported  = 4096
 )
-
-// originOf returns the client's address. An IPv6 host can choose among a whole /64.
-func originOf(client *net.TCPConn) netip.Addr {
-	tcp, _ := client.RemoteAddr().(*net.TCPAddr)
-	addr := tcp.AddrPort().Addr().Unmap()
-	if addr.Is6() {
-		return netip.PrefixFrom(addr, 64).Masked().Addr()
-	}
-	return addr
-}
 
 // crowd holds connections by their origin, the oldest first.
 type crowd struct {
@@ -71,7 +63,7 @@ func (cr *crowd) largest() (most []*conn) {
 // arrive enters a new client. If too many wait, it displaces the oldest of the address with the most. To refuse the new
 // one instead would let a stranger lock everybody out with idle sockets.
 func (g *Gateway) arrive(life context.Context, client *net.TCPConn) *conn {
-	c := &conn{g: g, client: client, origin: originOf(client), arrived: time.Now()}
+	c := &conn{g: g, client: client, origin: identity.OriginOf(client.RemoteAddr()), arrived: time.Now()}
 	c.ctx, c.end = context.WithCancel(life)
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/x509"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -115,20 +114,6 @@ func tlsCaller(certs []*x509.Certificate, addr netip.Addr) (Caller, error) {
 		c.Kind = Workload
 	}
 	return c, nil
-}
-
-// addrOf is the address that limits count: one host's IPv6 addresses count as one.
-func addrOf(a net.Addr) netip.Addr {
-	ap, err := netip.ParseAddrPort(a.String())
-	if err != nil {
-		return netip.Addr{}
-	}
-	ip := ap.Addr().Unmap()
-	if ip.Is6() {
-		p, _ := ip.WithZone("").Prefix(64)
-		return p.Addr()
-	}
-	return ip
 }
 
 // above caches the ID of the authority above a connection's certificate, because finding it verifies signatures.

@@ -15,7 +15,7 @@ func TestLimitsTotal(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	addr := func(i int) error { return l.allow(addrOf(stringAddr(fmt.Sprintf("10.0.0.%d:1", i)))) }
+	addr := func(i int) error { return l.allow(identity.OriginOf(stringAddr(fmt.Sprintf("10.0.0.%d:1", i)))) }
 	if err := addr(1); err != nil {
 		t.Fatal(err)
 	}
@@ -36,19 +36,6 @@ type stringAddr string
 
 func (stringAddr) Network() string  { return "tcp" }
 func (s stringAddr) String() string { return string(s) }
-
-func TestAddressesCountAsOne(t *testing.T) {
-	for _, tc := range []struct{ a, b string }{
-		{"[2001:db8::1]:1", "[2001:db8::ffff]:2"}, {"10.0.0.1:1", "[::ffff:10.0.0.1]:9"},
-	} {
-		if a, b := addrOf(stringAddr(tc.a)), addrOf(stringAddr(tc.b)); a != b || !a.IsValid() {
-			t.Errorf("%s is %v, %s is %v: want one", tc.a, a, tc.b, b)
-		}
-	}
-	if a, b := addrOf(stringAddr("[2001:db8:0:1::1]:1")), addrOf(stringAddr("[2001:db8:0:2::1]:1")); a == b {
-		t.Error("two networks count as one")
-	}
-}
 
 // Strangers must not fill the log. It still shows refusals of agents, internal faults, and how many lines it left out.
 func TestStrangersDoNotFillTheLog(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/identity"
 )
 
 // ALPN is the protocol name of HTTP/2, and so of gRPC.
@@ -194,7 +195,7 @@ func (l *Listener) close() {
 // admit counts a new connection, and evicts the oldest silent one if necessary. It returns nil if the address has too
 // many.
 func (l *Listener) admit(tcp net.Conn) *stranger {
-	s := &stranger{tcp: tcp, addr: addrOf(tcp.RemoteAddr())}
+	s := &stranger{tcp: tcp, addr: identity.OriginOf(tcp.RemoteAddr())}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.perAddr[s.addr] >= l.cfg.MaxPerAddress {

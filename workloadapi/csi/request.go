@@ -41,13 +41,11 @@ const (
 var (
 	isVolumeIDForm = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]*$`)
 	isUIDForm      = regexp.MustCompile(`^[0-9a-f]+-[0-9a-f]+-[0-9a-f]+-[0-9a-f]+-[0-9a-f]+$`)
-	isLabelForm    = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]*[a-z0-9])?$`)
 	isNameForm     = regexp.MustCompile(`^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$`)
 	isAudienceForm = regexp.MustCompile(`^[!-+\--~]+$`) // printable ASCII without space and comma
 )
 
 func isVolumeID(s string) bool { return len(s) <= 128 && isVolumeIDForm.MatchString(s) }
-func isLabel(s string) bool    { return len(s) <= 63 && isLabelForm.MatchString(s) }
 func isName(s string) bool     { return len(s) <= 253 && isNameForm.MatchString(s) }
 func isJWTName(s string) bool  { return len(s) <= 63 && isVolumeIDForm.MatchString(s) }
 func isAudience(s string) bool { return len(s) <= 512 && isAudienceForm.MatchString(s) }
@@ -70,7 +68,7 @@ func (p pod) validate() error {
 		key, value string
 		form       func(string) bool
 	}{
-		{podUIDKey, p.UID, isUID}, {podNameKey, p.Name, isName}, {podNamespaceKey, p.Namespace, isLabel},
+		{podUIDKey, p.UID, isUID}, {podNameKey, p.Name, isName}, {podNamespaceKey, p.Namespace, mesh.IsLabel},
 		{podAccountKey, p.ServiceAccount, isName},
 	} {
 		if f.value == "" {
@@ -136,7 +134,7 @@ func (w *wanted) validate() error {
 	if err := w.Pod.validate(); err != nil {
 		return err
 	}
-	if !isLabel(w.Volume) {
+	if !mesh.IsLabel(w.Volume) {
 		return fmt.Errorf("%w: the volume's name %s is not well formed", identity.ErrInvalid, quote(w.Volume))
 	}
 	if len(w.JWTs) > maxJWTs || len(w.JWTs) > 0 && !w.Files {
@@ -218,7 +216,7 @@ func (d *Driver) parseTarget(path string) (place, error) {
 	}
 	p := strings.Split(rest, "/")
 	if len(p) != 5 || p[1] != "volumes" || p[2] != "kubernetes.io~csi" || p[4] != "mount" ||
-		!isUID(p[0]) || !isLabel(p[3]) {
+		!isUID(p[0]) || !mesh.IsLabel(p[3]) {
 		return place{}, bad
 	}
 	return place{podUID: p[0], volume: p[3]}, nil
