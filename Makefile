@@ -4,7 +4,7 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration nodes mesh thirdparty vaultclients soak bench generate man clean
+.PHONY: help demo test build image race fuzz lint integration slow nodes mesh thirdparty vaultclients soak bench generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -53,6 +53,9 @@ lint: ## Formatting, vet, staticcheck, tidy module files
 
 integration: ## A whole Kubernetes, mount namespaces, faults, clients not ours (root; installs what it needs)
 	./integration/run
+
+slow: ## The integration tests that are too slow for CI and rarely break (root)
+	SLOW=1 ./integration/run -run "^($$(awk '/^func Test/ { sub(/\(.*/, ""); name = $$2 } /^\tneedSlow\(t\)/ { print name }' integration/*_test.go | paste -sd'|'))$$"
 
 nodes: ## The default chart on four kubelets: drain, eviction, a reboot and a lost node (root)
 	NODES=1 ./integration/run -run '^TestNodesDrainedAndLost$$'

@@ -16,6 +16,7 @@ import (
 // TestStagePodsAtOnce starts some pods at once. As many as a node carries, 200, are measured by make bench -only
 // kube-pods, which takes minutes; COUNTERSIGN_PODS=200 has them here.
 func TestStagePodsAtOnce(t *testing.T) {
+	needSlow(t)
 	count := 20
 	if n, err := strconv.Atoi(os.Getenv("COUNTERSIGN_PODS")); err == nil {
 		count = n

@@ -135,6 +135,7 @@ func veteran(t *testing.T, ctx context.Context, kill bool) (data, served string)
 // TestFaultDamage spoils each file of a member's folder in many ways while the member is down. Whatever it was, the
 // member then either comes up and serves exactly what it served, or does not and names the file.
 func TestFaultDamage(t *testing.T) {
+	needSlow(t)
 	needRoot(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 12*time.Minute)
 	t.Cleanup(cancel)

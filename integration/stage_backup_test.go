@@ -66,6 +66,7 @@ spec:
 // installation, and brings the cluster back each time, by what the documentation says. It is the same trust domain,
 // with what was written, and a pod that runs meanwhile is renewed by it.
 func TestStageBackup(t *testing.T) {
+	needSlow(t)
 	p := onStage(t)
 	m := p.terminal()
 	values := "image: {registry: node.test, tag: it}\nlogFormat: text\nmembers: {antiAffinity: preferred, config: " +
