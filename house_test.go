@@ -69,6 +69,7 @@ var house = map[string][]string{
 	"vaultapi":          {"identity", "secret"},
 	"controller":        {"identity", "api", "intention"},
 	"deploy":            {"identity"},
+	"console":           {"identity", "api"},
 	"member": {
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
