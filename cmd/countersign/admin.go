@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/identity"
@@ -170,20 +171,9 @@ func (a *admin) printAlsoBanned(cmd *cobra.Command, id string) {
 func agentTable(agents ...*adminv1.Agent) cli.Table {
 	t := cli.Table{Header: []string{"ID", "KIND", "NODE", "ATTESTED", "STATE", "WORKLOADS", "ACKED"}}
 	for _, g := range agents {
-		state := "away"
-		switch {
-		case g.Banned:
-			state = "banned"
-		case g.Connected:
-			state = "connected"
-		}
-		node := g.KubeNode
-		if node != "" {
-			node = g.KubeCluster + "/" + node
-		}
 		t.Rows = append(t.Rows, []string{
-			g.Id, g.Kind, orDash(node), timeCell(g.AttestedAt), state, strconv.Itoa(int(g.Workloads)),
-			strconv.FormatUint(g.AckedRevision, 10),
+			g.Id, g.Kind, orDash(words.AgentNode(g)), timeCell(g.AttestedAt), words.AgentState(g),
+			strconv.Itoa(int(g.Workloads)), strconv.FormatUint(g.AckedRevision, 10),
 		})
 	}
 	return t

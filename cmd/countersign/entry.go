@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 )
@@ -266,22 +267,8 @@ func entryTable(entries ...*adminv1.Entry) cli.Table {
 	for _, e := range entries {
 		t.Rows = append(t.Rows, []string{
 			e.Id, e.SpiffeId, strings.Join(e.Selectors, " "), ttl(e.X509Ttl), ttl(e.JwtTtl), timeCell(e.ExpiresAt),
-			orDash(strings.Join(privileges(e), " ")),
+			orDash(strings.Join(words.Privileges(e), " ")),
 		})
 	}
 	return t
-}
-
-// privileges lists the entry's rights beyond those of an ordinary workload.
-func privileges(e *adminv1.Entry) (out []string) {
-	switch {
-	case e.AdminRole != "":
-		out = append(out, "admin:"+e.AdminRole)
-	case e.Admin:
-		out = append(out, "admin:"+string(identity.AdminSecurity))
-	}
-	if e.Downstream {
-		out = append(out, "downstream")
-	}
-	return out
 }

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
@@ -372,26 +373,10 @@ func federationTable(all ...*adminv1.FederationRelationship) cli.Table {
 		t.Rows = append(t.Rows, []string{
 			f.TrustDomain, f.Profile, sequence, strconv.Itoa(int(f.X509Authorities)),
 			strconv.Itoa(int(f.JwtAuthorities)),
-			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), federationState(f),
+			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), words.FederationState(f),
 		})
 	}
 	return t
-}
-
-// federationState describes the state of a relationship.
-func federationState(f *adminv1.FederationRelationship) string {
-	st := f.Status
-	switch {
-	case st == nil:
-		return "not known: " + f.StatusUnknownBecause
-	case st.LastError != "":
-		return fmt.Sprintf("%d failures: %s", st.Failures, st.LastError)
-	case st.Warning != "":
-		return "warning: " + st.Warning
-	case st.LastSuccess == nil:
-		return "not asked yet"
-	}
-	return "ok"
 }
 
 func ago(t *timestamppb.Timestamp) string {
@@ -432,7 +417,7 @@ func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 	}
 	if f.Status != nil || f.StatusUnknownBecause != "" {
 		t.Rows = append(t.Rows, []string{"refreshed", ago(f.Status.GetLastSuccess())},
-			[]string{"next", in(f.Status.GetNextRefresh())}, []string{"state", federationState(f)})
+			[]string{"next", in(f.Status.GetNextRefresh())}, []string{"state", words.FederationState(f)})
 	}
 	return t
 }

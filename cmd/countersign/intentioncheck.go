@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
@@ -68,7 +69,7 @@ the port, or the request.`,
 	return a.asksAboutCall(cmd, func(res *adminv1.ExplainIntentionResponse) error {
 		d := res.Decision
 		err := a.out.Print(cmd.OutOrStdout(), d, func() cli.Table {
-			return cli.Table{Rows: [][]string{cells(decisionLine(d))}}
+			return cli.Table{Rows: [][]string{cells(words.Decision(d))}}
 		})
 		if err != nil {
 			return err
@@ -84,14 +85,6 @@ the port, or the request.`,
 		}
 		return fmt.Errorf("%w: countersign intention explain with the same flags says why", cli.ErrCallDenied)
 	})
-}
-
-func decisionLine(d *adminv1.ExplainIntentionResponse_Decision) string {
-	line := d.GetVerdict() + ": " + d.GetReason()
-	if d.GetRule() != "" {
-		line += " (" + d.Rule + ")"
-	}
-	return line
 }
 
 func intentionExplain(a *admin) *cobra.Command {
@@ -122,9 +115,9 @@ Each rule has one part:
 }
 
 func explanationTable(res *adminv1.ExplainIntentionResponse) cli.Table {
-	rows := [][]string{cells(decisionLine(res.Decision))}
+	rows := [][]string{cells(words.Decision(res.Decision))}
 	if res.Shadow != nil {
-		rows = append(rows, cells("if the shadow rules were enforced, "+decisionLine(res.Shadow)))
+		rows = append(rows, cells("if the shadow rules were enforced, "+words.Decision(res.Shadow)))
 	}
 	for i, r := range res.Rules {
 		t := intentionTable(new(api.IntentionFromWire(r.Intention)))

@@ -4,42 +4,25 @@ package traffictext
 import (
 	"cmp"
 	"fmt"
-	"strings"
 	"time"
 
+	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/simulate"
 	"countersign.io/countersign/identity"
 )
 
-const (
-	noName  = "(no name)" // stands for a client that proved no SPIFFE ID
-	plain   = " (plain)"
-	outside = " (outside)"
-)
-
-// ends returns who called, and whom.
-func ends(f *identity.Flow) (from, to string) {
-	switch {
-	case f.Kind == identity.TrafficOutside:
-		return f.To, f.Peer + outside
-	case f.Peer != "":
-		return f.Peer + plain, f.To
-	}
-	return cmp.Or(f.From, noName), f.To
-}
-
 // Table has a row for each count.
 func Table(all []identity.Traffic) cli.Table {
 	table := cli.Table{Header: []string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "VERDICT", "SHADOW"}}
 	for _, t := range all {
-		what := trafficWhat(t.Kind, t.Method, t.Path)
+		what := words.TrafficWhat(t.Kind, t.Method, t.Path)
 		if t.Parsed {
 			what += " (parsed)"
 		}
-		from, to := ends(&t.Flow)
+		from, to := words.TrafficEnds(&t.Flow)
 		table.Rows = append(table.Rows,
-			cells(from, to, portCell(t.Port), what,
+			cells(from, to, words.TrafficPort(t.Port), what,
 				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339), verdictText(t.Denied, t.Rule, t.Reason),
 				shadowText(&t.Flow)))
 	}
@@ -48,9 +31,9 @@ func Table(all []identity.Traffic) cli.Table {
 
 // Line describes a connect record of the audit log.
 func Line(t *identity.Traffic) string {
-	from, to := ends(&t.Flow)
-	line := fmt.Sprintf("%s -> %s port %s  %d x %s  %s", from, to, portCell(t.Port), t.Count,
-		trafficWhat(t.Kind, t.Method, t.Path), verdictText(t.Denied, t.Rule, t.Reason))
+	from, to := words.TrafficEnds(&t.Flow)
+	line := fmt.Sprintf("%s -> %s port %s  %d x %s  %s", from, to, words.TrafficPort(t.Port), t.Count,
+		words.TrafficWhat(t.Kind, t.Method, t.Path), verdictText(t.Denied, t.Rule, t.Reason))
 	if shadow := shadowText(&t.Flow); shadow != "" {
 		line += "  shadow: " + shadow
 	}
@@ -58,26 +41,6 @@ func Line(t *identity.Traffic) string {
 		line += "  client " + t.Address
 	}
 	return identity.Printable(line + "  last at " + t.Last.UTC().Format(time.RFC3339))
-}
-
-func portCell(port uint16) string {
-	if port == 0 {
-		return identity.Folded
-	}
-	return fmt.Sprint(port)
-}
-
-func trafficWhat(kind identity.TrafficKind, method, path string) string {
-	if kind == identity.TrafficOpen || kind == identity.TrafficCut {
-		return string(kind) + " connection"
-	}
-	if kind == identity.TrafficOutside {
-		return string(identity.TrafficConnection)
-	}
-	if kind == identity.TrafficRequest && method == "" {
-		return "unparsed request"
-	}
-	return cmp.Or(strings.TrimSpace(method+" "+path), string(kind))
 }
 
 func verdictText(denied bool, rule, reason string) string {
@@ -118,10 +81,10 @@ func Findings(r *simulate.Result) (rows [][]string) {
 		rows = append(rows, nil, cells(title), header)
 		for _, f := range findings {
 			if f.Kind == identity.TrafficOutside {
-				f.To = f.Peer + outside
+				f.To = f.Peer + words.Outside
 			}
-			row := cells(f.From, f.To, portCell(f.Port), trafficWhat(f.Kind, f.Method, f.Path), fmt.Sprint(f.Count),
-				f.Last.UTC().Format(time.RFC3339), withRule(f.Before.Verdict, f.Before.Rule),
+			row := cells(f.From, f.To, words.TrafficPort(f.Port), words.TrafficWhat(f.Kind, f.Method, f.Path),
+				fmt.Sprint(f.Count), f.Last.UTC().Format(time.RFC3339), withRule(f.Before.Verdict, f.Before.Rule),
 				withRule(f.After.Verdict, f.After.Rule), f.Why)
 			rows = append(rows, row[:len(header)])
 		}

@@ -1,0 +1,106 @@
+// Package words describes the answers of the admin API, so that the commands and the console say the same. Its results
+// hold text that others wrote: the caller makes them printable.
+package words
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+)
+
+// Outside follows the name of a destination without a proxy.
+const Outside = " (outside)"
+
+// AgentState says how an agent stands at the member that answered.
+func AgentState(g *adminv1.Agent) string {
+	switch {
+	case g.Banned:
+		return "banned"
+	case g.Connected:
+		return "connected"
+	}
+	return "away"
+}
+
+// AgentNode returns the agent's Kubernetes node as CLUSTER/NODE, or nothing.
+func AgentNode(g *adminv1.Agent) string {
+	if g.KubeNode == "" {
+		return ""
+	}
+	return g.KubeCluster + "/" + g.KubeNode
+}
+
+// Privileges lists the entry's rights beyond those of an ordinary workload.
+func Privileges(e *adminv1.Entry) (out []string) {
+	switch {
+	case e.AdminRole != "":
+		out = append(out, "admin:"+e.AdminRole)
+	case e.Admin:
+		out = append(out, "admin:"+string(identity.AdminSecurity))
+	}
+	if e.Downstream {
+		out = append(out, "downstream")
+	}
+	return out
+}
+
+// FederationState says how the refreshing of a relationship stands.
+func FederationState(f *adminv1.FederationRelationship) string {
+	st := f.Status
+	switch {
+	case st == nil:
+		return "not known: " + f.StatusUnknownBecause
+	case st.LastError != "":
+		return fmt.Sprintf("%d failures: %s", st.Failures, st.LastError)
+	case st.Warning != "":
+		return "warning: " + st.Warning
+	case st.LastSuccess == nil:
+		return "not asked yet"
+	}
+	return "ok"
+}
+
+// Decision gives the verdict on a call, its reason and its rule.
+func Decision(d *adminv1.ExplainIntentionResponse_Decision) string {
+	line := d.GetVerdict() + ": " + d.GetReason()
+	if d.GetRule() != "" {
+		line += " (" + d.Rule + ")"
+	}
+	return line
+}
+
+// TrafficEnds returns who called, and whom.
+func TrafficEnds(f *identity.Flow) (from, to string) {
+	switch {
+	case f.Kind == identity.TrafficOutside:
+		return f.To, f.Peer + Outside
+	case f.Peer != "":
+		return f.Peer + " (plain)", f.To
+	}
+	return cmp.Or(f.From, "(no name)"), f.To
+}
+
+// TrafficPort returns the port, or a star for ports that were not recorded apart.
+func TrafficPort(port uint16) string {
+	if port == 0 {
+		return identity.Folded
+	}
+	return fmt.Sprint(port)
+}
+
+// TrafficWhat says what a count of traffic counts.
+func TrafficWhat(kind identity.TrafficKind, method, path string) string {
+	if kind == identity.TrafficOpen || kind == identity.TrafficCut {
+		return string(kind) + " connection"
+	}
+	if kind == identity.TrafficOutside {
+		return string(identity.TrafficConnection)
+	}
+	if kind == identity.TrafficRequest && method == "" {
+		return "unparsed request"
+	}
+	return cmp.Or(strings.TrimSpace(method+" "+path), string(kind))
+}
