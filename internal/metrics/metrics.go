@@ -4,7 +4,7 @@
 package metrics
 
 import (
-	"bytes"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -15,13 +15,27 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
+	dto "github.com/prometheus/client_model/go"
 	"github.com/prometheus/common/expfmt"
 )
 
-// Def declares a metric. Its name decides its type: a name that ends in _total is a counter.
+// Def declares a metric. With Buckets it is a histogram, which package timed makes. Otherwise a name that ends in
+// _total is a counter, and any other a gauge.
 type Def struct {
 	Name, Help string
 	Labels     []Label
+	Buckets    []float64 // upper bounds in seconds, ascending
+}
+
+// Type returns "histogram", "counter" or "gauge".
+func (d *Def) Type() string {
+	switch {
+	case d.Buckets != nil:
+		return "histogram"
+	case strings.HasSuffix(d.Name, "_total"):
+		return "counter"
+	}
+	return "gauge"
 }
 
 // Label is a label with all the values that it may have.
@@ -42,7 +56,8 @@ type Metrics struct {
 
 // New makes the metrics of a table, and those of the Go runtime and of the process. read is called for each scrape,
 // from one goroutine at a time; it must not wait for anything. An error means that the table is invalid.
-func New(version string, table []Def, read func(Sink), log *slog.Logger) (*Metrics, error) {
+func New(version string, table []Def, read func(Sink), log *slog.Logger,
+	histograms ...prometheus.Collector) (*Metrics, error) {
 	c := &collector{read: read, defs: map[string]*described{}}
 	for _, d := range table {
 		if !strings.HasPrefix(d.Name, "countersign_") || d.Help == "" || c.defs[d.Name] != nil {
@@ -61,9 +76,9 @@ func New(version string, table []Def, read func(Sink), log *slog.Logger) (*Metri
 		ConstLabels: prometheus.Labels{"version": version},
 	}, func() float64 { return 1 })
 	m := &Metrics{registry: prometheus.NewPedanticRegistry(), log: log}
-	for _, c := range []prometheus.Collector{
+	for _, c := range append([]prometheus.Collector{
 		c, build, collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
-	} {
+	}, histograms...) {
 		if err := m.registry.Register(c); err != nil {
 			return nil, fmt.Errorf("making the table of metrics: %w", err)
 		}
@@ -78,30 +93,30 @@ func (m *Metrics) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "want GET", http.StatusMethodNotAllowed)
 		return
 	}
-	m.one.Lock()
-	text, err := m.text()
-	m.one.Unlock()
+	families, err := m.Gather()
 	if err != nil {
-		m.log.Error("cannot tell the metrics", "error", err)
-		http.Error(w, "the metrics could not be read: see the log", http.StatusInternalServerError)
+		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-	w.Write(text)
-}
-
-func (m *Metrics) text() ([]byte, error) {
-	families, err := m.registry.Gather()
-	if err != nil {
-		return nil, err
-	}
-	var b bytes.Buffer
 	for _, f := range families {
-		if _, err := expfmt.MetricFamilyToText(&b, f); err != nil {
-			return nil, err
+		if _, err := expfmt.MetricFamilyToText(w, f); err != nil {
+			return // the scraper has gone
 		}
 	}
-	return b.Bytes(), nil
+}
+
+// Gather implements prometheus.Gatherer. The lock is free again before anything is sent, so a slow scraper holds up
+// nobody. The cause of an error goes only to the log.
+func (m *Metrics) Gather() ([]*dto.MetricFamily, error) {
+	m.one.Lock()
+	defer m.one.Unlock()
+	families, err := m.registry.Gather()
+	if err != nil {
+		m.log.Error("cannot tell the metrics", "error", err)
+		return nil, errors.New("the metrics could not be read: see the log")
+	}
+	return families, nil
 }
 
 // Time reports t as seconds since 1970. It omits the zero time.
@@ -165,7 +180,7 @@ func (d *described) metric(value float64, labels []string) (prometheus.Metric, e
 		}
 	}
 	t := prometheus.GaugeValue
-	if strings.HasSuffix(d.def.Name, "_total") {
+	if d.def.Type() == "counter" {
 		t = prometheus.CounterValue
 	}
 	return prometheus.NewConstMetric(d.desc, t, value, labels...)

@@ -60,6 +60,7 @@ type Config struct {
 	Operator    func(uid uint32) bool // who may use the admin socket; nil: root and this process's user
 	Now         func() time.Time
 	Log         *slog.Logger
+	Timer       Timer // nil: nothing is timed
 }
 
 // Server has one gRPC server for each class of connection, all behind the same interceptors. Its owner registers the
@@ -75,6 +76,7 @@ type Server struct {
 	requestPrefix    string        // of the call IDs of this run
 	requestCount     atomic.Uint64
 	byCode           [lastCode + 1]atomic.Uint64 // counts refusals
+	byReason         [identity.Refusals]atomic.Uint64
 }
 
 const (

@@ -1,0 +1,41 @@
+package member
+
+import (
+	"countersign.io/countersign/internal/metrics"
+)
+
+func clusterMetrics() []metrics.Def {
+	return []metrics.Def{
+		{Name: "countersign_ready", Help: "1 if this member can issue now."},
+		{
+			Name: "countersign_degraded",
+			Help: "Things that do not keep this member from issuing and that somebody should look after: " +
+				"countersign status names them.",
+		},
+		{Name: "countersign_leader", Help: "1 on the member that leads."},
+		{Name: "countersign_leader_known", Help: "1 if this member knows one that leads."},
+		{Name: "countersign_leader_last_contact_seconds",
+			Help: "How long ago this member heard from the leader; 0 on the leader. " +
+				"Absent if it has not since it started."},
+		{Name: "countersign_members", Help: "Members as this one knows them.",
+			Labels: label("role", "voter", "non_voter")},
+		{Name: "countersign_applied_index", Help: "Last entry of the replicated log that this member has applied."},
+		{Name: "countersign_raft_term", Help: "Election term. It grows with each election."},
+		{Name: "countersign_raft_commit_index", Help: "Last entry that this member knows to be committed."},
+		{Name: "countersign_raft_log_entries", Help: "Entries in this member's log."},
+		{Name: "countersign_raft_log_size_bytes", Help: "Size of the log's file, which reuses space and never shrinks."},
+		{Name: "countersign_raft_snapshot_index", Help: "Last entry in this member's newest snapshot; 0 without one."},
+		{Name: "countersign_raft_snapshot_size_bytes", Help: "Size of this member's newest snapshot; 0 without one."},
+		{Name: "countersign_raft_replay_remaining_entries",
+			Help: "Entries that this member had applied before its start and has yet to apply again."},
+		{Name: "countersign_raft_replay_duration_seconds",
+			Help: "How long this member's start took to restore its snapshot and replay its log. Absent until then."},
+		{Name: "countersign_time_in_doubt", Help: "1 if this member's clock may be wrong."},
+		{Name: "countersign_backup_newest_timestamp_seconds",
+			Help: "When the newest scheduled backup of this member was made. Absent if there is none."},
+		{Name: "countersign_backup_failing",
+			Help: "1 if this member's scheduled backups fail or are overdue. Absent if none are configured."},
+		{Name: "countersign_disk_free_bytes", Help: "Free on the file system of data_dir."},
+		{Name: "countersign_disk_size_bytes", Help: "Size of the file system of data_dir."},
+	}
+}
