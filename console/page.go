@@ -30,8 +30,7 @@ type page struct {
 
 // A part is a section of a page. It loads, fails and is refreshed alone.
 type part struct {
-	// name is the template, whose dot is what load returned, and the ID of the section. A part that several pages
-	// share is loaded once for each query.
+	// name is the template, whose dot is what load returned, and the ID of the section.
 	name  string
 	title string
 	// half lets the part share a row with its neighbour on a wide screen.
@@ -40,6 +39,10 @@ type part struct {
 	on []kind
 	// load MUST only read, and MUST limit what it returns. It wraps identity.ErrInvalid for a bad query.
 	load func(ctx context.Context, r request) (any, error)
+	// outdated, if set, reports a change that no kind covers. It blocks until data is out of date or ctx ends.
+	outdated func(ctx context.Context, r request, data any)
+	// costly gives a part that asks every member more time to load, and longer pauses between loads.
+	costly bool
 }
 
 // A request is what a part is loaded with.
@@ -54,16 +57,19 @@ type kind string
 const (
 	onEntries     kind = "entries"
 	onAgents      kind = "agents"
-	onKube        kind = "kube"
+	onKube        kind = "kube-clusters"
 	onMembers     kind = "members"
 	onAuthorities kind = "authorities"
 	onRotation    kind = "rotation"
 	onFederation  kind = "federation"
-	onRules       kind = "rules"
-	onServices    kind = "services"
+	onRules       kind = "intentions"
+	onServices    kind = "traffic"
 	onSecrets     kind = "secrets"
 	onRefusals    kind = "refusals"
-	// onTime is for what no member reports, such as traffic and free disk space: it happens once a minute.
+	onAudit       kind = "audit"
+	onSeal        kind = "seal"
+	onDatabases   kind = "databases"
+	// onTime is for what no member reports, such as free disk space: it happens a minute after each load.
 	onTime kind = "time"
 )
 
@@ -82,27 +88,43 @@ func explain(err error) *failure {
 	if err == nil {
 		return nil
 	}
-	s := status.Convert(err)
-	f := &failure{Detail: s.Message()}
-	switch code := s.Code(); {
-	case code == codes.PermissionDenied:
+	f := &failure{Detail: status.Convert(err).Message()}
+	switch codeOf(err) {
+	case codes.PermissionDenied:
 		f.Title, f.Todo = "Your role does not allow this", "Ask a security admin for the role."
-	case code == codes.Unauthenticated:
+	case codes.Unauthenticated:
 		f.Title, f.Todo = "The member does not accept your credentials", "Start countersign console with valid ones."
-	case code == codes.Unimplemented:
+	case codes.Unimplemented:
 		f.Title, f.Todo = "This member is too old for this part", "Upgrade it, or name a newer one with --member."
-	case code == codes.Unavailable:
-		f.Title, f.Todo = "The member cannot answer", "Name another with --member. Without a leader, add --stale."
-	case code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded):
+	case codes.Unavailable:
+		f.Title, f.Todo = "The member cannot answer", "The console keeps trying. Without a leader, use --stale."
+	case codes.DeadlineExceeded:
 		f.Title, f.Todo = "The member did not answer in time", "Reload the page, or allow more time with --timeout."
-	case code == codes.ResourceExhausted:
+	case codes.ResourceExhausted:
 		f.Title, f.Todo = "The member is limiting your calls", "Reload the page in a moment."
-	case code == codes.NotFound || errors.Is(err, identity.ErrNotFound):
+	case codes.NotFound:
 		f.Title = "Not found"
-	case code == codes.InvalidArgument || errors.Is(err, identity.ErrInvalid):
+	case codes.InvalidArgument:
 		f.Title = "This request is not valid"
 	default:
 		f.Title, f.Todo = "This part could not be loaded", "Reload the page."
 	}
 	return f
+}
+
+// codeOf classifies a member's error, and one that arose here before a call.
+func codeOf(err error) codes.Code {
+	if s, ok := status.FromError(err); ok {
+		return s.Code()
+	}
+	for sentinel, code := range map[error]codes.Code{
+		context.DeadlineExceeded: codes.DeadlineExceeded, identity.ErrUnavailable: codes.Unavailable,
+		identity.ErrUnauthenticated: codes.Unauthenticated, identity.ErrDenied: codes.PermissionDenied,
+		identity.ErrNotFound: codes.NotFound, identity.ErrInvalid: codes.InvalidArgument,
+	} {
+		if errors.Is(err, sentinel) {
+			return code
+		}
+	}
+	return codes.Unknown
 }

@@ -1,0 +1,203 @@
+package console
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/retry"
+)
+
+const (
+	// maxTabs is how many tabs are live at a time. Browsers allow six connections to a host, and pages need some.
+	maxTabs = 4
+	// linger keeps the member's stream open while the operator goes from one page to the next.
+	linger = 3 * time.Second
+	// maxKinds limits what a member can make the console remember.
+	maxKinds = 64
+)
+
+var errDisplaced = errors.New("newer tabs have taken this one's place")
+
+// liveness is what a tab is told about the member's stream. The zero value means that it is being opened.
+type liveness struct {
+	Live  bool      `json:"live"`
+	Since time.Time `json:"since,omitzero"` // when it broke
+	Why   string    `json:"why,omitempty"`
+}
+
+type tab struct{ end context.CancelCauseFunc }
+
+// changes follows the member's stream of changes while a tab is open. It numbers the messages, so that a load can tell
+// whether it is out of date.
+type changes struct {
+	conn    grpc.ClientConnInterface
+	timeout time.Duration
+
+	mu      sync.Mutex
+	wake    chan struct{} // closed and replaced when a field below changes
+	number  uint64
+	kinds   map[kind]uint64 // the number of each kind's last change
+	opened  uint64          // the number of the stream's first message: anything may have changed before it
+	state   liveness
+	tabs    []*tab // oldest first
+	restart context.CancelFunc
+}
+
+func newChanges(conn grpc.ClientConnInterface, timeout time.Duration) *changes {
+	return &changes{conn: conn, timeout: timeout, wake: make(chan struct{}), kinds: map[kind]uint64{},
+		restart: func() {}}
+}
+
+func (c *changes) update(f func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	f()
+	close(c.wake)
+	c.wake = make(chan struct{})
+}
+
+// until waits for a condition, which runs under mu. It returns false if ctx ends first.
+func (c *changes) until(ctx context.Context, condition func() bool) bool {
+	for ctx.Err() == nil {
+		c.mu.Lock()
+		met, wake := condition(), c.wake
+		c.mu.Unlock()
+		if met {
+			return true
+		}
+		select {
+		case <-wake:
+		case <-ctx.Done():
+		}
+	}
+	return false
+}
+
+func (c *changes) last() uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.number
+}
+
+// outdates waits for a change that a finished load has not seen.
+func (c *changes) outdates(ctx context.Context, ld *load) {
+	c.until(ctx, func() bool {
+		// A denied call is itself a refusal, so following refusals would repeat it forever.
+		if ld.code == codes.PermissionDenied {
+			return false
+		}
+		return c.opened > ld.seen && (len(ld.part.on) > 0 || ld.code != codes.OK) ||
+			slices.ContainsFunc(ld.part.on, func(k kind) bool { return c.kinds[k] > ld.seen })
+	})
+}
+
+// join counts a tab until leave is called. It ends the oldest tab if there are too many.
+func (c *changes) join(end context.CancelCauseFunc) (leave func()) {
+	t := &tab{end}
+	c.update(func() {
+		if c.tabs = append(c.tabs, t); len(c.tabs) > maxTabs {
+			c.tabs[0].end(errDisplaced)
+			c.tabs = c.tabs[1:]
+		}
+	})
+	return func() {
+		c.update(func() { c.tabs = slices.DeleteFunc(c.tabs, func(other *tab) bool { return other == t }) })
+	}
+}
+
+// doubt opens the stream again. The stream of a frozen member looks like that of a quiet one.
+func (c *changes) doubt() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.state.Live {
+		c.restart()
+	}
+}
+
+func (c *changes) run(ctx context.Context) {
+	some, none := func() bool { return len(c.tabs) > 0 }, func() bool { return len(c.tabs) == 0 }
+	for c.until(ctx, some) {
+		following, stop := context.WithCancel(ctx)
+		var wg sync.WaitGroup
+		wg.Go(func() { c.follow(following) })
+		for back := true; back && c.until(ctx, none); {
+			grace, cancel := context.WithTimeout(ctx, linger)
+			back = c.until(grace, some)
+			cancel()
+		}
+		stop()
+		wg.Wait()
+		c.update(func() { c.state = liveness{} })
+	}
+}
+
+// follow keeps the stream open until ctx ends.
+func (c *changes) follow(ctx context.Context) {
+	for pause := minPause; ; {
+		began := time.Now()
+		heard, err := c.watch(ctx)
+		if ctx.Err() != nil {
+			return
+		}
+		if heard && time.Since(began) > maxPause {
+			pause = minPause
+			continue // a stream ends with its SVID, and the next usually opens at once
+		}
+		c.update(func() {
+			if c.state.Live {
+				c.number++
+				c.kinds[onMembers] = c.number
+			}
+			if c.state.Since.IsZero() {
+				c.state.Since = time.Now()
+			}
+			c.state.Live, c.state.Why = false, explain(err).Title
+		})
+		pause = min(2*pause, maxPause)
+		if code := codeOf(err); code == codes.Unimplemented || code == codes.PermissionDenied {
+			pause = timeStep
+		}
+		if !retry.Sleep(ctx, pause) {
+			return
+		}
+	}
+}
+
+// watch reads one stream to its end, and reports whether it had a message.
+func (c *changes) watch(ctx context.Context) (heard bool, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	silence := time.AfterFunc(c.timeout, cancel)
+	defer silence.Stop()
+	stream, err := adminv1.NewInsightClient(c.conn).WatchChanges(ctx, &adminv1.WatchChangesRequest{})
+	for err == nil {
+		var m *adminv1.Changes
+		if m, err = stream.Recv(); err != nil {
+			break
+		}
+		silence.Stop()
+		c.update(func() {
+			c.number++
+			if !heard {
+				c.opened, c.state, c.restart = c.number, liveness{Live: true}, cancel
+			}
+			for _, k := range m.Kinds {
+				if _, known := c.kinds[kind(k)]; known || len(c.kinds) < maxKinds {
+					c.kinds[kind(k)] = c.number
+				}
+			}
+		})
+		heard = true
+	}
+	if ctx.Err() != nil {
+		err = context.DeadlineExceeded
+	}
+	return heard, err
+}

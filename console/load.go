@@ -1,0 +1,183 @@
+package console
+
+import (
+	"context"
+	"fmt"
+	"html/template"
+	"maps"
+	"net/url"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	// The pause between two loads of a part doubles from minPause to maxPause while changes keep coming. Each load
+	// costs the member a call and an audit record.
+	minPause = 500 * time.Millisecond
+	maxPause = 4 * time.Second
+	// A costly part has this many times the pauses and the time limit.
+	costlyPause   = 8
+	costlyTimeout = 4
+
+	retryAfter = 15 * time.Second // a failure that may pass
+	timeStep   = time.Minute      // see onTime
+
+	maxLoading = 16  // at a time
+	maxLoads   = 128 // kept for tabs to share, or waiting for their turn
+)
+
+// A source is a part of a page with its query.
+type source struct {
+	page  string
+	part  part
+	query url.Values
+}
+
+func (s source) key() string { return s.page + "/" + s.part.name + "?" + s.query.Encode() }
+
+// A load is one reading of a source. It belongs to no request: a page starts it, and its stream may deliver it.
+type load struct {
+	source
+	seen  uint64        // the number of the last change before it began
+	pause time.Duration // from its end to the next load
+	done  chan struct{} // closed when the fields below are set
+
+	ended time.Time
+	data  any
+	code  codes.Code
+	html  template.HTML
+}
+
+func (ld *load) finished() bool {
+	select {
+	case <-ld.done:
+		return true
+	default:
+		return false
+	}
+}
+
+// life returns how long after its end a load is repeated without any change; zero means never.
+func (ld *load) life() time.Duration {
+	switch ld.code {
+	case codes.OK, codes.NotFound, codes.InvalidArgument:
+		if !slices.Contains(ld.part.on, onTime) {
+			return 0
+		}
+		return timeStep
+	case codes.PermissionDenied, codes.Unimplemented:
+		return timeStep
+	}
+	return retryAfter
+}
+
+// loader runs loads, and lets all tabs share the newest one of each source.
+type loader struct {
+	c     *Console
+	queue chan *load
+
+	mu     sync.Mutex
+	newest map[string]*load
+}
+
+func newLoader(c *Console) *loader {
+	return &loader{c: c, queue: make(chan *load, maxLoads), newest: map[string]*load{}}
+}
+
+func (l *loader) run(ctx context.Context) {
+	var wg sync.WaitGroup
+	for range maxLoading {
+		wg.Go(func() {
+			for {
+				select {
+				case ld := <-l.queue:
+					l.read(ctx, ld)
+				case <-ctx.Done():
+					return
+				}
+			}
+		})
+	}
+	wg.Wait()
+}
+
+// fresh returns a load that has not finished before now.
+func (l *loader) fresh(s source) *load {
+	return l.share(s, minPause, func(ld *load) bool { return !ld.finished() })
+}
+
+// latest returns the load that a page was made from, or a newer one.
+func (l *loader) latest(s source) *load {
+	return l.share(s, minPause, func(*load) bool { return true })
+}
+
+// after returns a load that is newer than old.
+func (l *loader) after(old *load) *load {
+	pause := minPause
+	if time.Since(old.ended) < 2*old.rest() {
+		pause = min(2*old.pause, maxPause)
+	}
+	return l.share(old.source, pause, func(ld *load) bool { return ld != old })
+}
+
+// rest is how long a source is left alone after this load.
+func (ld *load) rest() time.Duration {
+	if ld.part.costly {
+		return costlyPause * ld.pause
+	}
+	return ld.pause
+}
+
+func (l *loader) share(s source, pause time.Duration, usable func(*load) bool) *load {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	key := s.key()
+	if ld := l.newest[key]; ld != nil && usable(ld) {
+		return ld
+	}
+	if len(l.newest) >= maxLoads {
+		maps.DeleteFunc(l.newest, func(_ string, ld *load) bool { return ld.finished() })
+	}
+	ld := &load{source: s, seen: l.c.changes.last(), pause: pause, done: make(chan struct{})}
+	select {
+	case l.queue <- ld:
+		l.newest[key] = ld
+	default:
+		l.finish(ld, status.Error(codes.Aborted, "too many parts are waiting for the member"))
+	}
+	return ld
+}
+
+func (l *loader) read(ctx context.Context, ld *load) {
+	timeout := l.c.cfg.Timeout
+	if ld.part.costly {
+		timeout *= costlyTimeout
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var err error
+	defer func() {
+		if p := recover(); p != nil { // an unforeseen answer costs one part, as it would in an HTTP handler
+			err = fmt.Errorf("a bug in the console: %v", p)
+		}
+		l.finish(ld, err)
+	}()
+	ld.data, err = ld.part.load(ctx, request{conn: l.c.cfg.Conn, query: ld.query})
+	if codeOf(err) == codes.DeadlineExceeded {
+		l.c.changes.doubt()
+	}
+}
+
+func (l *loader) finish(ld *load, err error) {
+	var body template.HTML
+	if err == nil {
+		body, err = l.c.render(ld.part.name, ld.data)
+	}
+	ld.ended, ld.code = time.Now(), codeOf(err)
+	ld.html = l.c.frame(ld.part, section{Failure: explain(err), Body: body})
+	close(ld.done)
+}

@@ -1,0 +1,109 @@
+package console
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+)
+
+// overviewRows is the length of the first screen's lists.
+const overviewRows = 8
+
+func overviewPage(check func(context.Context) (*adminv1.ExamineResponse, error)) page {
+	return page{path: "overview", title: "Overview", parts: []part{
+		{name: "overview-status", title: "Status", on: []kind{onMembers, onAgents, onTime}, load: loadOverviewStatus},
+		{
+			name: "overview-findings", title: "Findings", costly: true,
+			on: []kind{onMembers, onAuthorities, onAgents, onKube, onFederation, onSeal, onDatabases, onTime},
+			load: func(ctx context.Context, _ request) (any, error) {
+				res, err := check(ctx)
+				if err != nil && len(res.GetFindings()) == 0 {
+					return nil, err
+				}
+				return overviewFindings{res, explain(err)}, nil
+			},
+		},
+		{
+			name: "overview-members", title: "Members", half: true, on: []kind{onMembers, onTime},
+			load: loadOverviewMembers,
+		},
+		{
+			name: "overview-authorities", title: "Authorities", half: true, on: []kind{onAuthorities, onRotation},
+			load: loadOverviewAuthorities, outdated: awaitRotation,
+		},
+		{
+			name: "overview-lagging", title: "Agents that lag", half: true,
+			on: []kind{onAgents, onAuthorities, onMembers, onTime}, load: loadOverviewLagging,
+		},
+		{
+			name: "overview-refusals", title: "Newest refusals", half: true, on: []kind{onRefusals, onTime},
+			load: loadOverviewRefusals,
+		},
+	}}
+}
+
+type overviewFindings struct {
+	*adminv1.ExamineResponse
+	Failure *failure // the member did not answer, so the findings are only those of this machine
+}
+
+func loadOverviewStatus(ctx context.Context, r request) (any, error) {
+	return adminv1.NewAdminClient(r.conn).Status(ctx, &adminv1.Empty{})
+}
+
+func loadOverviewMembers(ctx context.Context, r request) (any, error) {
+	return adminv1.NewAdminClient(r.conn).ClusterStatus(ctx, &adminv1.Empty{})
+}
+
+func loadOverviewLagging(ctx context.Context, r request) (any, error) {
+	return adminv1.NewInsightClient(r.conn).ListLaggingAgents(ctx,
+		&adminv1.ListLaggingAgentsRequest{Limit: overviewRows})
+}
+
+func loadOverviewRefusals(ctx context.Context, r request) (any, error) {
+	return adminv1.NewInsightClient(r.conn).ListEvents(ctx,
+		&adminv1.ListEventsRequest{Outcome: "refused", Limit: overviewRows})
+}
+
+type overviewAuthorities struct {
+	Authorities []*adminv1.ListAuthoritiesResponse_Authority
+	Running     []*adminv1.Rotation
+	Failure     *failure // of asking for the rotations
+}
+
+func loadOverviewAuthorities(ctx context.Context, r request) (any, error) {
+	list, err := adminv1.NewAdminClient(r.conn).ListAuthorities(ctx, &adminv1.Empty{})
+	if err != nil {
+		return nil, err
+	}
+	rotations, err := adminv1.NewTrustClient(r.conn).GetRotation(ctx, &adminv1.RotationRequest{})
+	return overviewAuthorities{
+		Authorities: slices.DeleteFunc(list.Authorities,
+			func(a *adminv1.ListAuthoritiesResponse_Authority) bool { return a.State == "revoked" }),
+		Running: slices.DeleteFunc(rotations.GetRotations(),
+			func(r *adminv1.Rotation) bool { return r.Phase == "done" || r.Phase == "rolledback" }),
+		Failure: explain(err),
+	}, nil
+}
+
+// awaitRotation returns when a running rotation has moved on. Whom it waits for is not part of the replicated state.
+func awaitRotation(ctx context.Context, r request, data any) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var wg sync.WaitGroup
+	for _, shown := range data.(overviewAuthorities).Running {
+		wg.Go(func() {
+			defer cancel()
+			stream, err := adminv1.NewTrustClient(r.conn).WatchRotation(ctx, &adminv1.RotationRequest{Kind: shown.Kind})
+			for now := shown; err == nil && proto.Equal(now, shown); {
+				now, err = stream.Recv()
+			}
+		})
+	}
+	<-ctx.Done()
+	wg.Wait()
+}
