@@ -21,7 +21,7 @@ var searchKinds = map[string]struct{ title, page, key string }{
 	"service":  {"Services", "services", "name"},
 	"agent":    {"Agents", "agent", "id"},
 	"entry":    {"Entries", "entry", "id"},
-	"secret":   {"Secrets", "secrets", "path"},
+	"secret":   {"Secrets", "secret", "name"},
 }
 
 func searchPage() page {

@@ -21,7 +21,7 @@ var files embed.FS
 
 // parseTemplates parses all of templates/*.html into one set.
 func parseTemplates(now func() time.Time) (*template.Template, error) {
-	return template.New("").Funcs(template.FuncMap{
+	return template.New("").Funcs(pageFuncs()).Funcs(template.FuncMap{
 		"text":     visible,                                                // {{text .Name}}
 		"ago":      func(t any) template.HTML { return timeTag(t, now()) }, // "3 min ago" or "in 2 days"
 		"duration": duration,                                               // "90 min"

@@ -1,0 +1,103 @@
+package console
+
+import (
+	"context"
+	"fmt"
+	"html/template"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+)
+
+// An eventPage is one page of audit records.
+type eventPage struct {
+	*adminv1.ListEventsResponse
+	Pager pager
+	// Flags make "countersign audit query" select the same records.
+	Flags []string
+}
+
+func (r request) events(ctx context.Context, path string, req *adminv1.ListEventsRequest) (eventPage, error) {
+	req.Limit, req.PageToken = pageRows, r.field("after")
+	res, err := adminv1.NewInsightClient(r.conn).ListEvents(ctx, req)
+	p := eventPage{ListEventsResponse: res, Pager: r.pager(path, "after", res.GetNextPageToken())}
+	for _, f := range [][2]string{
+		{"--action", strings.Join(req.Actions, ",")}, {"--outcome", req.Outcome},
+		{"--who", req.Who}, {"--on", req.Subject},
+	} {
+		if f[1] != "" {
+			p.Flags = append(p.Flags, f[:]...)
+		}
+	}
+	return p, err
+}
+
+// Command returns the command that prints these records in full.
+func (p eventPage) Command() template.HTML { return command("audit query", p.Flags...) }
+
+func loadAudit(ctx context.Context, r request) (any, error) {
+	req := &adminv1.ListEventsRequest{
+		Outcome: r.field("outcome"), Who: r.field("who"), Subject: r.field("on"),
+		Actions: strings.Fields(strings.ReplaceAll(r.field("action"), ",", " ")),
+	}
+	var flags []string
+	for _, bound := range []struct {
+		key string
+		to  **timestamppb.Timestamp
+	}{{"since", &req.Since}, {"until", &req.Until}} {
+		text := r.field(bound.key)
+		if text == "" {
+			continue
+		}
+		t, err := time.Parse(time.RFC3339, text)
+		if d, notAgo := time.ParseDuration(text); notAgo == nil {
+			t = time.Now().Add(-d)
+		} else if err != nil {
+			return nil, fmt.Errorf(
+				"%w: %s %.40q: want a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h",
+				identity.ErrInvalid, bound.key, text)
+		}
+		*bound.to, flags = timestamppb.New(t), append(flags, "--"+bound.key, text)
+	}
+	p, err := r.events(ctx, "audit", req)
+	p.Flags = append(p.Flags, flags...)
+	return p, err
+}
+
+// loadAgentEvents stands in for a list of the agent's workloads, of which members know only the number.
+func loadAgentEvents(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	p, err := r.events(ctx, "agent", &adminv1.ListEventsRequest{Who: id, Actions: []string{"issue."}})
+	if err != nil {
+		return nil, err
+	}
+	// The member matches parts of names, so node-1 also finds node-10.
+	p.Events = slices.DeleteFunc(p.Events, func(e *adminv1.Event) bool { return e.Who != id })
+	return p, nil
+}
+
+func loadEntryEvents(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	p, err := r.events(ctx, "entry", &adminv1.ListEventsRequest{
+		Subject: id,
+		Actions: []string{"issue.", "admin.create_entry", "admin.update_entry", "admin.delete_entry"},
+	})
+	if err != nil {
+		return nil, err
+	}
+	p.Events = slices.DeleteFunc(p.Events, func(e *adminv1.Event) bool {
+		return e.Entry != id && !slices.Contains(e.Subjects, id)
+	})
+	return p, nil
+}

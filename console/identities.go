@@ -1,0 +1,60 @@
+package console
+
+import (
+	"context"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+)
+
+func loadIdentity(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	return adminv1.NewInsightClient(r.conn).DescribeIdentity(ctx, &adminv1.DescribeIdentityRequest{Id: id})
+}
+
+// A listing is one page of a list.
+type listing[T any] struct {
+	Rows  []T
+	Pager pager
+	// Filtered says that an empty page does not mean an empty cluster.
+	Filtered bool
+	Gaps     []string
+}
+
+func loadEntries(ctx context.Context, r request) (any, error) {
+	res, err := adminv1.NewAdminClient(r.conn).ListEntries(ctx,
+		&adminv1.ListRequest{PageSize: pageRows, PageToken: r.field("after")})
+	links := r.pager("entries", "after", res.GetNextPageToken())
+	return listing[*adminv1.Entry]{Rows: res.GetEntries(), Pager: links}, err
+}
+
+func loadEntry(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	return adminv1.NewAdminClient(r.conn).GetEntry(ctx, &adminv1.NameRequest{Name: id})
+}
+
+func loadAgents(ctx context.Context, r request) (any, error) {
+	res, err := adminv1.NewAdminClient(r.conn).ListAgents(ctx,
+		&adminv1.ListRequest{PageSize: pageRows, PageToken: r.field("after")})
+	links := r.pager("agents", "after", res.GetNextPageToken())
+	return listing[*adminv1.Agent]{Rows: res.GetAgents(), Pager: links}, err
+}
+
+func loadAgent(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	return adminv1.NewAdminClient(r.conn).GetAgent(ctx, &adminv1.NameRequest{Name: id})
+}
+
+func loadFederations(ctx context.Context, r request) (any, error) {
+	res, err := adminv1.NewFederationClient(r.conn).ListFederations(ctx, &adminv1.Empty{})
+	rows, next := window(res.GetFederations(), r.field("skip"), pageRows)
+	return listing[*adminv1.FederationRelationship]{Rows: rows, Pager: r.pager("federation", "skip", next)}, err
+}

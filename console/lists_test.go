@@ -1,0 +1,121 @@
+package console
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+)
+
+func TestPoliciesArePagedAcrossTheMembersPages(t *testing.T) {
+	const total, perCall = 130, 70
+	rows := followPages(t, func(_ string, req, res proto.Message) error {
+		if req, ok := req.(*adminv1.ListSecretPoliciesRequest); ok && req.Prefix == "shop/" {
+			res := res.(*adminv1.ListSecretPoliciesResponse)
+			from, _ := strconv.Atoi(req.PageToken)
+			for i := from; i < min(total, from+perCall); i++ {
+				res.Policies = append(res.Policies, &adminv1.SecretPolicy{Id: serviceID(i)})
+			}
+			if from+perCall < total {
+				res.NextPageToken = strconv.Itoa(from + perCall)
+			}
+		}
+		return nil
+	}, "secrets?path=shop/", pageRows)
+	if len(rows) != total || len(slices.Compact(rows)) != total || !slices.IsSorted(rows) {
+		t.Fatalf("%d rows: %q", len(rows), rows)
+	}
+}
+
+func TestAgentWithManyWorkloadsIsPaged(t *testing.T) {
+	const id = "spiffe://a.test/countersign/agent/node-1"
+	api := func(_ string, req, res proto.Message) error {
+		switch res := res.(type) {
+		case *adminv1.Agent:
+			res.Id, res.Connected, res.Workloads = id, true, 10000
+		case *adminv1.ListEventsResponse:
+			req := req.(*adminv1.ListEventsRequest)
+			for range req.Limit - 1 {
+				res.Events = append(res.Events, &adminv1.Event{Who: req.Who})
+			}
+			res.Events = append(res.Events, &adminv1.Event{Who: req.Who + "0"}) // another agent
+			if req.PageToken == "" {
+				res.NextPageToken = "more"
+			}
+		}
+		return nil
+	}
+	if rows := followPages(t, api, link("agent", "id", id), pageRows); len(rows) != 2*(pageRows-1) {
+		t.Errorf("%d rows", len(rows))
+	}
+	if got := pageViewer(t)(api, link("agent", "id", id)).text(); !strings.Contains(got, "10,000") {
+		t.Error(got)
+	}
+}
+
+// meshOf answers with a chain of services, of which the last has a denied caller and one without a proxy.
+func meshOf(n int) scriptedAPI {
+	return func(_ string, _, res proto.Message) error {
+		switch res := res.(type) {
+		case *adminv1.ListTrafficResponse:
+			for i := range n {
+				for _, kind := range []string{"connection", "open"} {
+					res.Traffic = append(res.Traffic,
+						&meshv1.Traffic{Kind: kind, From: serviceID(i), To: serviceID(i + 1), Port: 80, Count: 7})
+				}
+			}
+			res.Traffic = append(res.Traffic,
+				&meshv1.Traffic{Kind: "connection", Peer: "shop/cron", To: serviceID(n), Port: 80, Count: 1},
+				&meshv1.Traffic{Kind: "connection", From: serviceID(0), To: serviceID(n), Count: 1, Denied: true})
+		case *adminv1.ListMeshResponse:
+			res.Namespace = &adminv1.MeshNamespace{
+				Services: []*adminv1.MeshService{{Name: "db", Workloads: []string{"pg"}}},
+				Workloads: []*adminv1.MeshWorkload{
+					{Name: "pg", Ids: []string{serviceID(n)}}, {Name: "web", Ids: []string{serviceID(1)}},
+				},
+			}
+		case *adminv1.ListIntentionsResponse:
+			res.Intentions = []*meshv1.Intention{
+				{Id: "A", Action: "allow", From: "spiffe://a.test/*", To: "spiffe://b.test/db"},
+				{Id: "B", Action: "deny", From: serviceID(1), To: serviceID(2), Shadow: true},
+			}
+		}
+		return nil
+	}
+}
+
+func TestGraphIsBoundedAndFocuses(t *testing.T) {
+	view := pageViewer(t)
+	for address, want := range map[string]struct{ allow, deny, plaintext int }{
+		"services":                                          {graphArrows - 2, 1, 1},
+		link("services", "name", serviceID(5)):              {2, 0, 0},
+		link("services", "name", "main/shop/db"):            {1, 1, 1},
+		link("services", "name", "shop/cron (plain)"):       {0, 0, 1},
+		link("services", "name", "spiffe://b.test"):         {},
+		"services?show=rules&name=spiffe://a.test/s0001":    {1, 0, 0},
+		"services?show=rules&name=spiffe://other.test/none": {},
+	} {
+		p, got := view(meshOf(2000), address), map[string]int{}
+		for _, n := range p.with("class", "line") {
+			if nodeAttr(n, "marker-end") != "" { // not the legend
+				got[strings.TrimPrefix(nodeAttr(n.Parent, "class"), "arrow ")]++
+			}
+		}
+		if got["allow"] != want.allow || got["deny"] != want.deny || got["plaintext"] != want.plaintext {
+			t.Errorf("%s draws %v, want %+v", address, got, want)
+		}
+	}
+}
+
+func TestGraphsTableHasEveryArrowOnce(t *testing.T) {
+	rows := followPages(t, meshOf(70), "services", graphArrows)
+	if len(slices.Compact(rows)) != 72 || !strings.HasPrefix(rows[0], "deny") ||
+		!strings.HasPrefix(rows[1], "plaintext") || !strings.HasSuffix(rows[2], " 7") {
+		t.Fatalf("%d rows: %q", len(rows), rows)
+	}
+}

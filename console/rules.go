@@ -1,0 +1,72 @@
+package console
+
+import (
+	"context"
+	"fmt"
+	"html/template"
+	"strconv"
+	"strings"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+)
+
+func loadRules(ctx context.Context, r request) (any, error) {
+	req := &adminv1.ListIntentionsRequest{
+		From: r.field("from"), To: r.field("to"), PageSize: pageRows, PageToken: r.field("after"),
+	}
+	res, err := adminv1.NewIntentionsClient(r.conn).ListIntentions(ctx, req)
+	return listing[*meshv1.Intention]{
+		Rows: res.GetIntentions(), Pager: r.pager("rules", "after", res.GetNextPageToken()),
+		Filtered: req.From != "" || req.To != "",
+	}, err
+}
+
+// An explanation is the member's answer about one call. Answer is nil if the form does not describe one.
+type explanation struct {
+	Answer *adminv1.ExplainIntentionResponse
+	// Ask is the same question as a command, and Allow makes a rule for exactly this call.
+	Ask, Allow template.HTML
+}
+
+func loadVerdict(ctx context.Context, r request) (any, error) {
+	req := &adminv1.ExplainIntentionRequest{
+		From: r.field("from"), To: r.field("to"), Method: strings.ToUpper(r.field("method")), Path: r.field("path"),
+	}
+	if !exactID(req.From) || !exactID(req.To) {
+		return explanation{}, nil
+	}
+	ask := []string{"--from", req.From, "--to", req.To}
+	if text := r.field("port"); text != "" {
+		port, err := strconv.ParseUint(text, 10, 16)
+		if err != nil || port == 0 {
+			return nil, fmt.Errorf("%w: port %.20q: want 1 to 65535", identity.ErrInvalid, text)
+		}
+		req.Port, ask = uint32(port), append(ask, "--port", text)
+	}
+	allow := append([]string{"--allow"}, ask...)
+	if req.Method != "" || req.Path != "" {
+		path, _, _ := strings.Cut(req.Path, "?")
+		ask = append(ask, "--method", req.Method, "--path", req.Path)
+		allow = append(allow, "--http", req.Method+" "+path)
+	}
+	res, err := adminv1.NewIntentionsClient(r.conn).ExplainIntention(ctx, req)
+	return explanation{res, command("intention explain", ask...), command("intention create", allow...)}, err
+}
+
+func loadRule(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	return adminv1.NewIntentionsClient(r.conn).GetIntention(ctx, &adminv1.IntentionRequest{Id: id})
+}
+
+func loadRuleDelivery(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	return adminv1.NewIntentionsClient(r.conn).IntentionStatus(ctx, &adminv1.IntentionStatusRequest{Ids: []string{id}})
+}
