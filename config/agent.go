@@ -32,6 +32,7 @@ type Agent struct {
 	Workload AgentWorkload `yaml:"workload"`
 	CSI      *AgentCSI     `yaml:"csi"`
 	Log      Log           `yaml:"log"`
+	Traces   Traces        `yaml:"traces"`
 }
 
 // AgentAttest is how the agent proves its node: exactly one kind.
@@ -179,5 +180,6 @@ func (c *Agent) Check() error {
 		c.CSI.validate(&f)
 	}
 	f.log(c.Log)
+	c.Traces.validate(&f)
 	return errors.Join(f.errs...)
 }

@@ -45,6 +45,7 @@ type Server struct {
 	OIDC         OIDC          `yaml:"oidc"`
 	VaultAPI     VaultAPI      `yaml:"vault_api"`
 	Log          Log           `yaml:"log"`
+	Traces       Traces        `yaml:"traces"`
 }
 
 // The values of ca.rotation.
@@ -366,6 +367,7 @@ func (c *Server) Check() error {
 		f.absolute("federation.web_ca_file", c.Federation.WebCAFile)
 	}
 	f.log(c.Log)
+	c.Traces.validate(&f)
 	return errors.Join(f.errs...)
 }
 

@@ -1,0 +1,47 @@
+package config
+
+import "net/url"
+
+// Traces sends OpenTelemetry spans to a collector (docs/TRACES.md).
+type Traces struct {
+	// the collector's URL for OTLP over HTTP, such as https://otel.example.org:4318; without a path, /v1/traces is
+	// added. Empty: no traces
+	Endpoint string `yaml:"endpoint"`
+	// the share of calls that begin a trace, 0 to 1; default 0.01. A member also follows every trace of an agent
+	SampleRatio *float64 `yaml:"sample_ratio"`
+	CAFile      string   `yaml:"ca_file"` // PEM, for the collector's certificate; empty: the system's roots
+	// a file with one "Name: value" a line, such as a credential for the collector; read again for each export
+	HeadersFile string `yaml:"headers_file"`
+}
+
+// Ratio returns sample_ratio or its default.
+func (t Traces) Ratio() float64 {
+	if t.SampleRatio == nil {
+		return 0.01
+	}
+	return *t.SampleRatio
+}
+
+func (t Traces) validate(f *faults) {
+	if r := t.Ratio(); !(r >= 0 && r <= 1) {
+		f.add("traces.sample_ratio is %v: it must be from 0 to 1", r)
+	}
+	if t.CAFile != "" {
+		f.absolute("traces.ca_file", t.CAFile)
+	}
+	if t.HeadersFile != "" {
+		f.absolute("traces.headers_file", t.HeadersFile)
+	}
+	if t.Endpoint == "" {
+		return
+	}
+	// The messages do not quote the URL, which may hold a password.
+	switch u, err := url.Parse(t.Endpoint); {
+	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "":
+		f.add("traces.endpoint: want the URL of a collector's OTLP/HTTP port, such as https://otel.example.org:4318")
+	case u.User != nil || u.RawQuery != "" || u.Fragment != "":
+		f.add("traces.endpoint has a user, a query or a fragment: put credentials into traces.headers_file")
+	case u.Scheme == "http" && t.CAFile != "":
+		f.add("traces.ca_file is set, but traces.endpoint is plain http: write https")
+	}
+}
