@@ -74,14 +74,13 @@ func (s *keySource) signed(t *token) bool {
 	if len(keys) == 0 {
 		return false
 	}
-	sum := sha256.Sum256([]byte(t.raw))
-	if _, ok := seen.Get(sum); ok {
+	if _, ok := seen.Get(t.sum); ok {
 		return true
 	}
 	if !t.signedBy(keys) {
 		return false
 	}
-	seen.Add(sum, struct{}{})
+	seen.Add(t.sum, struct{}{})
 	return true
 }
 
@@ -316,11 +315,18 @@ func usable(key any) bool {
 
 // signedBy reports whether one of the keys signed the token, with the algorithm that the key is published for.
 func (t *token) signedBy(keys []jose.JSONWebKey) bool {
+	jws := t.jws
+	if jws == nil {
+		var err error
+		if jws, err = jose.ParseSignedCompact(t.raw, allowedAlgorithms()); err != nil {
+			return false
+		}
+	}
 	for _, k := range keys {
 		if k.Algorithm != "" && k.Algorithm != string(t.alg) {
 			continue
 		}
-		if _, err := t.jws.Verify(k.Key); err == nil {
+		if _, err := jws.Verify(k.Key); err == nil {
 			return true
 		}
 	}

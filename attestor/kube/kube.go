@@ -18,6 +18,7 @@
 package kube
 
 import (
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -27,6 +28,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	lru "github.com/hashicorp/golang-lru/v2"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
@@ -67,6 +70,7 @@ type Verifier struct {
 	interests map[string]identity.Interest
 	changed   retry.Signal // tells Run that clusters has changed
 	running   atomic.Bool
+	known     *lru.Cache[[sha256.Size]byte, *contents] // by the SHA-256 of accepted tokens; it proves nothing
 }
 
 // clusterSet is immutable once published.
@@ -102,6 +106,7 @@ func New(cfg Config) (*Verifier, error) {
 	orDefault(&cfg.WatchTime, 5*time.Minute)
 	orDefault(&cfg.RetryInterval, time.Second)
 	v := &Verifier{cfg: cfg, changed: retry.NewSignal()}
+	v.known, _ = lru.New[[sha256.Size]byte, *contents](maxKnown) // fails only for a size that is not positive
 	v.clusters.Store(&clusterSet{})
 	return v, nil
 }

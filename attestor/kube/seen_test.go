@@ -69,3 +69,31 @@ func BenchmarkVerifySeen(b *testing.B) {
 		}
 	}
 }
+
+// TestKnownTokens: only what an accepted token says is kept, and a token that is known is still checked.
+func TestKnownTokens(t *testing.T) {
+	c := newClock()
+	ours, forger := newIssuer(t, "key-1", c.now), newIssuer(t, "key-1", c.now)
+	r := newRig(t, c.now)
+	r.set(t, offline("east", jwksOf(t, ours)))
+	if _, err := r.Verify(t.Context(), forger.token(t)); err == nil || r.known.Len() != 0 {
+		t.Fatalf("a forged token: %v, and %d are known", err, r.known.Len())
+	}
+	token := ours.token(t)
+	first, err := r.Verify(t.Context(), token)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if known, err := r.read(append(bytes.Clone(token), '\n')); err != nil || known.jws != nil {
+		t.Errorf("it was parsed again: %v", err)
+	}
+	want := *first
+	first.Namespace = "changed-by-the-caller"
+	if again, err := r.Verify(t.Context(), token); err != nil || *again != want {
+		t.Errorf("the second time %+v, %v: want %+v", again, err, want)
+	}
+	r.set(t, offline("east", jwksOf(t, forger)))
+	if _, err := r.Verify(t.Context(), token); !errors.Is(err, identity.ErrUnauthenticated) {
+		t.Errorf("another key has its key's ID now: %v", err)
+	}
+}

@@ -2,6 +2,7 @@ package kube
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"regexp"
@@ -46,11 +47,43 @@ func allowedAlgorithms() []jose.SignatureAlgorithm {
 
 // token is a parsed token: well formed, its claims consistent; not yet verified.
 type token struct {
-	raw    string
-	jws    *jose.JSONWebSignature
+	raw string
+	sum [sha256.Size]byte      // of raw
+	jws *jose.JSONWebSignature // nil if the contents come from Verifier.known
+	*contents
+}
+
+// contents is what a token says, without the signature that would let anybody use it. It is immutable.
+type contents struct {
 	kid    string
 	alg    jose.SignatureAlgorithm
 	claims tokenClaims
+}
+
+// read is parseToken, but does not parse a token again that was accepted lately. Parsing depends on nothing but the
+// bytes, and takes longer than all other checks of a known token together.
+func (v *Verifier) read(in []byte) (*token, error) {
+	if in := bytes.TrimSpace(in); len(in) <= identity.MaxTokenBytes {
+		sum := sha256.Sum256(in)
+		if known, ok := v.known.Get(sum); ok {
+			return &token{raw: string(in), sum: sum, contents: known}, nil
+		}
+	}
+	return parseToken(in)
+}
+
+// Bounds of Verifier.known. A real token has 1.2 KiB, of which less than 1 KiB is kept.
+const (
+	maxKnown      = 4096
+	maxKnownBytes = 2 << 10
+)
+
+// remember keeps the contents of an accepted token for read. Refused tokens never get here, so a stranger cannot push
+// out those of pods.
+func (v *Verifier) remember(t *token) {
+	if t.jws != nil && len(t.raw) <= maxKnownBytes {
+		v.known.Add(t.sum, t.contents)
+	}
 }
 
 // tokenClaims are those of a bound token (KEP-1205, KEP-4193).
@@ -94,7 +127,7 @@ func parseToken(in []byte) (*token, error) {
 	case bytes.Count(in, []byte{'.'}) != 2:
 		return nil, malformed("it is not three parts with dots between: %s", bindHint)
 	}
-	t := &token{raw: string(in)}
+	t := &token{raw: string(in), sum: sha256.Sum256(in), contents: &contents{}}
 	// The base64 decoder would accept embedded white space, which would then reach the TokenReview.
 	if !identity.IsCompact(in) {
 		return nil, malformed("it has bytes that are not base64url: %s", bindHint)

@@ -24,7 +24,7 @@ import (
 // identity.ErrUnavailable if the keys or the API server are unreachable. A token that is expired or not yet valid goes
 // through all checks except the TokenReview. If none refuses it, the error also wraps identity.ErrWrongTime.
 func (v *Verifier) Verify(ctx context.Context, raw []byte) (*Claims, error) {
-	t, err := parseToken(raw)
+	t, err := v.read(raw)
 	if err != nil {
 		return nil, err
 	}
@@ -71,6 +71,7 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 		return nil, err
 	}
 	if live {
+		v.remember(t)
 		c.outcomes.accept(v.cfg.Now())
 	}
 	return claims, nil
