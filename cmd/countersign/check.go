@@ -73,7 +73,7 @@ member answers. What you know of and accept you leave out with --ignore and the 
 				a.timeout = time.Minute // the check waits for members that are down, and for agents
 			}
 			stop := working(cmd.ErrOrStderr(), "examining")
-			asked := a.examine(cmd, r)
+			asked := a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error { return r.askMember(ctx, c) })
 			stop()
 			r.sortAndFilter(ignore)
 			if err := a.printReport(cmd, r); err != nil {
@@ -112,31 +112,29 @@ func checkConfig(file string, remote bool) (*localConfig, error) {
 	return &localConfig{file, c}, nil
 }
 
-// examine asks the member for its findings. It reads the clock in a separate call, so that the duration of Examine does
+// askMember adds the member's findings. It reads the clock in a separate call, so that the duration of Examine does
 // not count as skew.
-func (a *admin) examine(cmd *cobra.Command, r *checkReport) error {
-	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-		c := adminv1.NewCheckupClient(conn)
-		if _, err := c.Clock(ctx, &adminv1.ClockRequest{}); err != nil { // the first call only opens the connection
-			return err
-		}
-		before := time.Now()
-		clock, err := c.Clock(ctx, &adminv1.ClockRequest{})
-		if err != nil {
-			return err
-		}
-		compareClocks(r, before, clock.Now.AsTime(), time.Now())
-		res, err := c.Examine(ctx, &adminv1.ExamineRequest{})
-		if err != nil {
-			return err
-		}
-		r.TrustDomain, r.Member = res.TrustDomain, res.MemberId
-		r.Examined = append(r.Examined, res.Examined...)
-		for _, f := range res.Findings {
-			r.addFinding(f.Severity, f.Check, f.Where, f.What, f.Todo)
-		}
-		return nil
-	})
+func (r *checkReport) askMember(ctx context.Context, conn grpc.ClientConnInterface) error {
+	c := adminv1.NewCheckupClient(conn)
+	if _, err := c.Clock(ctx, &adminv1.ClockRequest{}); err != nil { // the first call only opens the connection
+		return err
+	}
+	before := time.Now()
+	clock, err := c.Clock(ctx, &adminv1.ClockRequest{})
+	if err != nil {
+		return err
+	}
+	compareClocks(r, before, clock.Now.AsTime(), time.Now())
+	res, err := c.Examine(ctx, &adminv1.ExamineRequest{})
+	if err != nil {
+		return err
+	}
+	r.TrustDomain, r.Member = res.TrustDomain, res.MemberId
+	r.Examined = append(r.Examined, res.Examined...)
+	for _, f := range res.Findings {
+		r.addFinding(f.Severity, f.Check, f.Where, f.What, f.Todo)
+	}
+	return nil
 }
 
 // compareClocks reports clock skew. The member read its clock between the local times before and after.

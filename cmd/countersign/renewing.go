@@ -37,6 +37,8 @@ type renewingConn struct {
 	cur       *countedLink // nil while not connected
 	first     int          // index of the member to try first
 	connected bool         // whether a connection has ever succeeded
+	// keepStatus makes Invoke return the member's status, and not the sentinel error that it stands for.
+	keepStatus bool
 }
 
 // countedLink is one underlying connection. Calls in flight finish on it after it has been replaced.
@@ -67,7 +69,8 @@ func (l *renewingConn) Invoke(ctx context.Context, method string, args, reply an
 	}
 	var trailer metadata.MD
 	late := false
-	if err = c.conn.Invoke(ctx, method, args, reply, append(opts, grpc.Trailer(&trailer))...); err != nil {
+	raw := c.conn.Invoke(ctx, method, args, reply, append(opts, grpc.Trailer(&trailer))...)
+	if err = raw; err != nil {
 		late = status.Code(err) == codes.DeadlineExceeded // the member may report the deadline just before ctx expires
 		err = c.translateError(err)
 		l.log.Debug("a call of a member failed", "member", c.where, "method", method,
@@ -77,14 +80,30 @@ func (l *renewingConn) Invoke(ctx context.Context, method string, args, reply an
 	// A denied caller may have become an admin after its SVID was issued, and then needs a new SVID.
 	old := errors.Is(err, identity.ErrDenied) && l.now().Sub(c.made) >= renewDeniedAfter
 	l.releaseLink(c, another || errors.Is(err, identity.ErrUnauthenticated) || old, another)
+	if l.keepStatus {
+		return raw
+	}
 	return err
 }
 
-// NewStream implements grpc.ClientConnInterface. It always fails: long-running processes use no streams.
-func (l *renewingConn) NewStream(_ context.Context, _ *grpc.StreamDesc, method string,
-	_ ...grpc.CallOption) (grpc.ClientStream, error) {
-	return nil, fmt.Errorf("%w: opening stream %s: a lasting connection has calls only",
-		identity.ErrPrecondition, method)
+// NewStream implements grpc.ClientConnInterface. A stream stays on its connection, and has no timeout.
+func (l *renewingConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string,
+	opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	c, err := l.acquireLink(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var once sync.Once // a stream that fails to open may or may not report its end
+	release := func(err error) {
+		another := status.Code(err) == codes.Unavailable
+		once.Do(func() { l.releaseLink(c, another || status.Code(err) == codes.Unauthenticated, another) })
+	}
+	// gRPC reports the end while it holds the stream's lock, and releasing may close the connection.
+	s, err := c.conn.NewStream(ctx, desc, method, append(opts, grpc.OnFinish(func(err error) { go release(err) }))...)
+	if err != nil {
+		release(err)
+	}
+	return s, err
 }
 
 // Close closes the connection once its calls have ended.

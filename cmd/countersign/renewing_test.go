@@ -269,10 +269,6 @@ func TestLasting(t *testing.T) {
 
 	l.a.timeout = 0
 	answers("with all the time", "two "+fourth)
-	if _, err := adminv1.NewAdminClient(l).RotateSeal(t.Context(), &adminv1.Empty{}); !errors.Is(err,
-		identity.ErrPrecondition) {
-		t.Errorf("a stream: %v", err)
-	}
 }
 
 // TestLastingBegins checks that concurrent first calls share one connection.
