@@ -21,7 +21,7 @@ import (
 const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
-// import each other. Every package may import internal/retry.
+// import each other. Every package may import internal/retry and internal/trace.
 var house = map[string][]string{
 	"identity":          {},
 	"internal/durable":  {},
@@ -32,12 +32,14 @@ var house = map[string][]string{
 	"internal/health":   {},
 	"internal/metrics":  {},
 	"internal/retry":    {},
+	"internal/trace":    {},
+	"internal/loglevel": {"identity"},
 	"seal":              {"internal/durable", "internal/hsm", "internal/vault"},
 	"raft":              {"raft/disk", "internal/durable", "internal/retry"},
-	"raft/disk":         {"internal/durable"},
+	"raft/disk":         {"internal/durable", "internal/freepages"},
 	"config":            {"identity"},
 	"api":               {"identity"},
-	"store":             {"identity", "secret", "raft", "internal/durable", "internal/retry"},
+	"store":             {"identity", "secret", "raft", "internal/durable", "internal/freepages"},
 	"intention":         {"identity"},
 	"dbcreds":           {},
 	"secret":            {"identity"},
@@ -58,7 +60,7 @@ var house = map[string][]string{
 	// see also serverLayers
 	"server": {
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
-		"dbcreds",
+		"dbcreds", "internal/loglevel",
 	},
 	"server/rpc":        {"identity", "api", "audit"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
@@ -74,12 +76,14 @@ var house = map[string][]string{
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
-		"mesh/inject", "mesh/webhook", "vaultapi",
+		"mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 	},
 	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi"},
 	"workloadapi/csi": {
 		"identity", "attestor", "internal/durable", "mesh", "workloadapi", "workloadapi/secrets",
 	},
+	"internal/freepages": {},
+
 	"cmd":         {"*"},
 	"integration": {"*"},
 }
@@ -94,10 +98,10 @@ var serverLayers = [][]string{
 	{"census"},
 	{
 		"admission", "authority", "directory", "export", "home", "issuance", "membership", "operator", "partners",
-		"push", "rules",
+		"push", "rules", "logging",
 	},
 	{"secrets"},
-	{"databases", "transit"},
+	{"databases", "insight", "transit"},
 	{"server"},
 }
 
@@ -200,7 +204,7 @@ func TestHouseImportsGoDown(t *testing.T) {
 		for _, imp := range imports(s) {
 			to, ok := owner(imp)
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
-			if !ok || to != own && to != "internal/retry" && !listed && !s.test {
+			if !ok || to != own && to != "internal/retry" && to != "internal/trace" && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
 			}
 			if to == "controller" && own != "cmd" && own != "member" && own != "controller" {
@@ -238,7 +242,7 @@ func TestHouseServerLayers(t *testing.T) {
 
 // oversizedConfigs lists the exceptions to TestHouseServerConfigs, with their exact field counts.
 var oversizedConfigs = map[string]int{
-	"server.Config": 30, // not a service: it carries the inputs of all of them
+	"server.Config": 31, // not a service: it carries the inputs of all of them
 }
 
 // A service that needs more than a dozen things has more than one job. An embedded group counts with all its fields,

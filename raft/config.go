@@ -39,6 +39,9 @@ type Config struct {
 	Bootstrap bool
 	// Log gets raft's warnings and errors. Nil discards them.
 	Log *slog.Logger
+	// Proposed is told how long each Propose took, and Applied each ApplyBatch. They MUST NOT block, and may be nil.
+	Proposed func(time.Duration, error)
+	Applied  func(time.Duration)
 
 	// HeartbeatTimeout is how long a follower waits for a leader before it asks for votes; the actual wait
 	// is random between this and twice this. At least 20 ms; default 500 ms. The election timeout is the same.
@@ -65,6 +68,8 @@ type Config struct {
 	SnapshotInterval time.Duration
 	// TrailingLogs is how many entries stay in the log behind a snapshot, for followers that lag; default 10240.
 	TrailingLogs uint64
+	// PurgeAfter is how long what an Eraser has erased may stay in the log and in snapshots; default 15 minutes.
+	PurgeAfter time.Duration
 
 	commitTimeout time.Duration // raft's fallback for what pipeline.go does; default 50 ms, longer in its test
 }
@@ -97,6 +102,7 @@ func (c Config) withDefaults() (Config, error) {
 	def(&c.RPCTimeout, 5*time.Second)
 	def(&c.StableFor, 2*time.Second)
 	def(&c.SnapshotInterval, 30*time.Second)
+	def(&c.PurgeAfter, 15*time.Minute)
 	def(&c.commitTimeout, 50*time.Millisecond)
 	if c.SnapshotThreshold == 0 {
 		c.SnapshotThreshold = 8192

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -65,11 +66,14 @@ var errStopped = errors.New("the state machine stopped applying")
 type fsm struct {
 	machine StateMachine
 	fail    func(error)
+	timed   func(time.Duration) // Config.Applied
 
 	// onApplied, if set, is told the last entry of each applied batch. Set before raft starts.
 	onApplied func(index, term uint64)
 	// onConfigured, if set, is told each committed configuration. Set before raft starts.
 	onConfigured func(term uint64, data []byte)
+	// onChanged, if set, is called with driving held after the machine has changed. Set before raft starts.
+	onChanged func()
 
 	driving sync.Mutex // held over each use of the machine
 
@@ -114,7 +118,11 @@ func (f *fsm) applyLocked(logs []*hraft.Log) []any {
 	}
 	var results [][]byte
 	if !stopped {
+		start := time.Now()
 		results = f.machine.ApplyBatch(entries)
+		if f.timed != nil {
+			f.timed(time.Since(start))
+		}
 	}
 	done := min(len(results), len(entries))
 	for i, where := range at {
@@ -179,6 +187,9 @@ func (f *fsm) appliedIndex() uint64 {
 }
 
 func (f *fsm) advance(index uint64) {
+	if f.onChanged != nil {
+		f.onChanged()
+	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.applied = index

@@ -24,9 +24,11 @@ import (
 	"log/slog"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
 
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/raft/disk"
 )
 
@@ -71,6 +73,10 @@ type Node struct {
 	removal   removal      // whether this member was removed
 	lastRun   lastRun      // what the state machine had applied before this start
 	admission admission    // who was a member
+	purges    purges
+
+	opened   time.Time    // when Open was called
+	replayed atomic.Int64 // Stats.Replayed
 
 	ctx    context.Context // ends when Close stops the goroutines
 	cancel context.CancelFunc
@@ -102,7 +108,7 @@ func Open(cfg Config) (_ *Node, err error) {
 		return nil, err
 	}
 	n := &Node{
-		cfg: cfg, self: hraft.ServerID(cfg.ID), log: cfg.Log,
+		cfg: cfg, self: hraft.ServerID(cfg.ID), log: cfg.Log, opened: time.Now(),
 		failed: make(chan struct{}), goodbye: make(chan struct{}),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
@@ -123,6 +129,8 @@ func Open(cfg Config) (_ *Node, err error) {
 	n.addresses = newAddressBook(cfg.ID)
 	n.loadAddresses()
 	n.fsm = newFSM(cfg.Machine, n.fail)
+	n.fsm.timed = cfg.Applied
+	n.purges.wake, n.purges.noted, n.fsm.onChanged = retry.NewSignal(), n.folder.PurgeDue(), n.noteErasures
 	restore, err := n.checkStart()
 	if err != nil {
 		return nil, fmt.Errorf("checking raft folder %s: %w", cfg.Dir, err)

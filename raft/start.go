@@ -23,7 +23,7 @@ func (n *Node) checkStart() (restore bool, err error) {
 
 // start makes the raft and the goroutines around it.
 func (n *Node) start(restore bool) error {
-	notify := make(chan bool, 16)
+	notify, purgeDue := make(chan bool, 16), n.folder.PurgeDue()
 	conf := n.cfg.hraft(restore, notify)
 	if n.cfg.Bootstrap {
 		if err := n.bootstrap(conf); err != nil {
@@ -46,6 +46,7 @@ func (n *Node) start(restore bool) error {
 	n.spawn(n.replay)
 	n.spawn(n.persistApplied)
 	n.spawn(n.checkSnapshots)
+	n.spawn(func() { n.keepPurging(purgeDue) })
 	n.watchLeader()
 	return nil
 }

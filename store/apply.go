@@ -61,6 +61,7 @@ func (s *Store) ApplyBatch(entries []raft.Entry) [][]byte {
 	}
 	if b.erased {
 		s.erased()
+		s.erasures.Add(1)
 	}
 	if b.unknown != nil {
 		s.stop(b.unknown)

@@ -106,6 +106,9 @@ func (s *Store) restore(r io.Reader) (err error) {
 	if hadSecrets {
 		s.erased()
 	}
+	if hadSecrets || s.SecretUsage().Secrets > 0 { // the snapshot may have skipped a destruction
+		s.erasures.Add(1)
+	}
 	return nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/freepages"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/secretdb"
@@ -176,6 +177,9 @@ func (s *Store) erased() {
 	s.wipeDue.Notify()
 }
 
+// Erasures implements raft.Eraser.
+func (s *Store) Erasures() uint64 { return s.erasures.Load() }
+
 // keepWiping wipes after each call of erased, until ctx ends.
 func (s *Store) keepWiping(ctx context.Context) {
 	for {
@@ -197,7 +201,7 @@ func (s *Store) wipe(ctx context.Context) error {
 	if !s.unwiped.Swap(false) {
 		return nil
 	}
-	err := secretdb.Wipe(ctx, s.db, &s.applying)
+	err := freepages.Wipe(ctx, s.db, &s.applying)
 	if err != nil {
 		s.erased()
 	}

@@ -38,7 +38,10 @@ import (
 	"countersign.io/countersign/raft"
 )
 
-var _ raft.StateMachine = (*Store)(nil)
+var _ interface {
+	raft.StateMachine
+	raft.Eraser
+} = (*Store)(nil)
 
 // Config is what a Store needs.
 type Config struct {
@@ -68,6 +71,8 @@ type Store struct {
 	wiping  sync.Mutex  // serializes wipes; taken before applying
 	unwiped atomic.Bool // see erased
 	wipeDue retry.Signal
+
+	erasures atomic.Uint64
 
 	stopped   chan struct{} // closed when fault is set
 	closed    chan struct{}

@@ -4,6 +4,7 @@
 //	log.db      the entries, the term and the vote, in bbolt (Log)
 //	snapshots/  the two newest snapshots (Snapshots)
 //	applied     how far the state machine had got (Applied)
+//	purge       there while the others may hold what the state machine has erased
 //
 // Every write is synced before it returns, and every record has a checksum. The package reports damage and never
 // repairs it by dropping an entry, because the member may have acknowledged that entry. ../DESIGN.md has the arguments.

@@ -24,7 +24,8 @@ const deleteBatch = 1024
 // checksummed meta page. A record that does not fit its checksum is therefore damage, never a torn write
 // that may be dropped, and the store refuses to open.
 type Log struct {
-	db *bolt.DB
+	db      *bolt.DB
+	writing sync.Mutex // held over a write and its effect on the indexes below; taken before mu
 
 	mu      sync.Mutex
 	first   uint64 // 0 when empty
@@ -61,7 +62,6 @@ func OpenLog(path, member string) (s *Log, err error) {
 		FreelistType: bolt.FreelistMapType,
 		// Not NoFreelistSync: rebuilding the free list reads the file in a goroutine of bbolt's, where a
 		// fault in a truncated file ends the process.
-		NoStatistics: true,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("opening %s: %w", path, err)
@@ -246,6 +246,8 @@ func (s *Log) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Log{l})
 
 // StoreLogs implements hraft.LogStore: all of them or none, on disk when it returns.
 func (s *Log) StoreLogs(logs []*hraft.Log) error {
+	s.writing.Lock()
+	defer s.writing.Unlock()
 	err := s.db.Update(func(tx *bolt.Tx) error {
 		b := tx.Bucket(bucketLog())
 		b.FillPercent = 1 // keys only grow: full pages, half the writes
@@ -291,6 +293,8 @@ func (s *Log) DeleteRange(from, to uint64) error {
 }
 
 func (s *Log) deleteOnce(from, to uint64) error {
+	s.writing.Lock()
+	defer s.writing.Unlock()
 	var first, last, term, command uint64
 	err := s.db.Update(func(tx *bolt.Tx) error {
 		c := tx.Bucket(bucketLog()).Cursor()

@@ -15,6 +15,8 @@ const (
 
 // Set implements hraft.StableStore.
 func (s *Log) Set(key, val []byte) error {
+	s.writing.Lock()
+	defer s.writing.Unlock()
 	err := s.db.Update(func(tx *bolt.Tx) error {
 		return tx.Bucket(bucketStable()).Put(key, marshalStable(key, val))
 	})

@@ -1,4 +1,5 @@
-package secretdb
+// Package freepages removes deleted data from a bbolt file.
+package freepages
 
 import (
 	"bytes"
@@ -22,7 +23,8 @@ var errInUse = errors.New("a read still uses freed pages")
 // Wipe overwrites the file's free pages with zeros, because bbolt leaves deleted data in them until it reuses them. It
 // waits for reads that began before the deletion, such as a snapshot. Every writer of db must hold writers.
 //
-// The file's previous root becomes unreadable. That is safe only because the store discards its file after a crash.
+// The file's previous root becomes unreadable. So db must sync each write, or be discarded after a crash. It must keep
+// statistics.
 func Wipe(ctx context.Context, db *bbolt.DB, writers sync.Locker) error {
 	f, err := os.OpenFile(db.Path(), os.O_RDWR, 0)
 	if err != nil {

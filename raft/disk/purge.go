@@ -1,0 +1,71 @@
+package disk
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/freepages"
+)
+
+// purgeFile is empty. It exists while the log or a snapshot may hold data that the state machine has erased.
+const purgeFile = "purge"
+
+// PurgeDue reports whether SetPurgeDue was last called with true, also before a restart.
+func (f *Folder) PurgeDue() bool {
+	_, err := os.Lstat(filepath.Join(f.dir, purgeFile))
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// SetPurgeDue writes or removes the note. A removal that a crash undoes only costs another purge.
+func (f *Folder) SetPurgeDue(due bool) error {
+	path := filepath.Join(f.dir, purgeFile)
+	if due {
+		return durable.WriteFile(path, nil, 0o600)
+	}
+	return os.RemoveAll(path)
+}
+
+// RemoveBefore removes the snapshots that end before an index, also damaged ones.
+func (s *Snapshots) RemoveBefore(index uint64) error {
+	all, err := os.ReadDir(s.path)
+	if err != nil {
+		return err
+	}
+	for _, e := range all {
+		var term, at uint64
+		if _, err := fmt.Sscanf(e.Name(), "%d-%d-", &term, &at); err != nil || at >= index {
+			continue
+		}
+		// A crash leaves an unfinished snapshot, which the next start removes, and not a damaged one.
+		path := filepath.Join(s.path, e.Name())
+		doomed := strings.TrimSuffix(path, ".tmp") + ".tmp"
+		if doomed != path {
+			if err := os.Rename(path, doomed); err != nil && !errors.Is(err, fs.ErrNotExist) {
+				return err
+			}
+		}
+		if err := os.RemoveAll(doomed); err != nil {
+			return err
+		}
+	}
+	dir, err := os.Open(s.path)
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+// Wipe overwrites what deleted entries have left in the file. It touches only pages that the next write could take, so
+// a crash during it leaves no more than a crash during that write.
+func (s *Log) Wipe(ctx context.Context) error {
+	if err := freepages.Wipe(ctx, s.db, &s.writing); err != nil {
+		return err
+	}
+	return s.db.Sync()
+}
