@@ -130,14 +130,16 @@ func jwtAlgorithm(pub crypto.PublicKey) (jose.SignatureAlgorithm, error) {
 	return "", fmt.Errorf("%w: its key is neither P-256 (%s) nor RSA (%s)", identity.ErrInvalid, ES256, RS256)
 }
 
-// claims of a JWT-SVID (section 3), and no others; iss is for consumers that know nothing of SPIFFE. The audience is an
-// array even when it has one value, so that consumers see one form.
+// claims of a JWT-SVID (section 3), and two more: iss is for consumers that know nothing of SPIFFE, and basis is for
+// members. The audience is an array even when it has one value, so that consumers see one form.
 type claims struct {
 	Issuer   string   `json:"iss,omitempty"`
 	Subject  string   `json:"sub"`
 	Audience []string `json:"aud"`
 	IssuedAt int64    `json:"iat"` // seconds since 1970
 	Expiry   int64    `json:"exp"`
+
+	Basis identity.Basis `json:"basis,omitzero"`
 }
 
 // PreparedJWT is a JWT-SVID that was checked and is not signed yet. It is good for one Issue.
@@ -206,6 +208,9 @@ func checkAudience(audience []string) error {
 	}
 	return nil
 }
+
+// SetBasis has the token say what it is issued on. Call it before Issue.
+func (p *PreparedJWT) SetBasis(b identity.Basis) { p.claims.Basis = b }
 
 // KeyID returns the kid of the key that will sign, for the audit record that precedes the signature.
 func (p *PreparedJWT) KeyID() string { return p.signer.kid }

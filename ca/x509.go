@@ -65,7 +65,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance) (*Pre
 		return fail(err)
 	}
 	l := leaf{
-		serial:    newSerial(),
+		serial:    iss.Basis.Serial(newSerial()),
 		notBefore: later(now.Add(-backdate), is.cert.NotBefore).UTC().Truncate(time.Second),
 		notAfter:  earlier(now.Add(ttl), is.cert.NotAfter).UTC().Truncate(time.Second),
 		id:        iss.ID.String(),

@@ -410,6 +410,7 @@ type Issuance struct {
 	PublicKey crypto.PublicKey
 	DNSNames  []string
 	TTL       time.Duration // zero: the default of the trust domain
+	Basis     Basis
 }
 
 // X509SVID is an issued X.509-SVID with, at the agent only, its private key.

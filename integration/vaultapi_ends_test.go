@@ -3,6 +3,9 @@
 package integration
 
 import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
@@ -17,6 +20,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	workloadv1 "countersign.io/countersign/api/workload/v1"
 )
 
 // vaultAnswer has the parts of Vault's answers that these tests read.
@@ -28,13 +33,18 @@ type vaultAnswer struct {
 	}
 }
 
-// client keeps one connection, on which it shows the SVID.
-func (v *vaultPort) client() func(status int, method, path, token, body string) vaultAnswer {
+type vaultCall func(status int, method, path, token, body string) vaultAnswer
+
+// client keeps one connection, on which it shows the minted SVID.
+func (v *vaultPort) client() vaultCall {
+	svid, err := tls.LoadX509KeyPair(v.file("svid/svid.pem"), v.file("svid/key.pem"))
+	v.must(err)
+	return v.clientWith(svid)
+}
+
+func (v *vaultPort) clientWith(svid tls.Certificate) vaultCall {
 	ca, err := os.ReadFile(v.file("ca.pem"))
-	svid, errSVID := tls.LoadX509KeyPair(v.file("svid/svid.pem"), v.file("svid/key.pem"))
-	if err != nil || errSVID != nil {
-		v.t.Fatal(err, errSVID)
-	}
+	v.must(err)
 	conf := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{svid}}
 	conf.RootCAs.AppendCertsFromPEM(ca)
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: conf}, Timeout: time.Minute}
@@ -88,6 +98,64 @@ func TestVaultAPIEnds(t *testing.T) {
 		if strings.Contains(records, leak) {
 			t.Error("the audit log has a secret")
 		}
+	}
+}
+
+// TestVaultAPIIdentityEnds: SVIDs that are still valid, and their tokens, end with their entry and with their agent.
+func TestVaultAPIIdentityEnds(t *testing.T) {
+	t.Parallel()
+	v := newVaultPort(t)
+	const db = "secret/data/shop/db"
+	node, err := v.NewClient(v.ctx, "")
+	v.must(err)
+	conn, err := node.Dial(v.Members[0].Address)
+	v.must(err)
+	defer conn.Close()
+	id, workloads := "spiffe://"+trustDomain+"/ns/shop/sa/web", workloadv1.NewWorkloadClient(conn)
+	// issue returns an entry, and a function that expects a status for all that its workload can show.
+	issue := func(uid string) (string, func(status int)) {
+		entry := v.createEntry("-s", "unix:uid:"+uid, "-s", "agent:kind:join_token", "--id", id)
+		ev := &workloadv1.Evidence{Selectors: []string{"unix:uid:" + uid}}
+		key, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+		public, _ := x509.MarshalPKIXPublicKey(key.Public())
+		certs, err := workloads.IssueX509(v.ctx, &workloadv1.IssueX509Request{
+			Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: public}},
+		})
+		v.must(err)
+		jwts, err := workloads.IssueJWT(v.ctx,
+			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"vault." + trustDomain}})
+		v.must(err)
+		chain := append([][]byte{certs.Results[0].Svids[0].Leaf}, certs.IssuerChain...)
+		call, jwt := v.clientWith(tls.Certificate{Certificate: chain, PrivateKey: key}), jwts.Svids[0].Token
+		body := `{"jwt":"` + jwt + `"}`
+		shown := []string{
+			"", jwt, call(200, "POST", "auth/cert/login", "", "").Auth.Token,
+			call(200, "POST", "auth/jwt/login", "", body).Auth.Token,
+		}
+		return entry, func(status int) {
+			t.Helper()
+			for _, token := range shown {
+				call(status, "GET", db, token, "")
+				call(status, "GET", "auth/token/lookup-self", token, "")
+			}
+			call(status, "POST", "auth/jwt/login", "", body)
+		}
+	}
+	entry, first := issue("1")
+	first(200)
+	_, second := issue("2")
+	v.admin("entry", "delete", entry)
+	first(403)
+	second(200) // the same ID by another entry
+	v.admin("agent", "ban", node.ID)
+	second(403)
+	v.client()(200, "GET", db, "", "") // a minted SVID rests on neither
+}
+
+func (v *vaultPort) must(err error) {
+	v.t.Helper()
+	if err != nil {
+		v.t.Fatal(err)
 	}
 }
 

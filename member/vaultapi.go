@@ -24,14 +24,19 @@ func (m *member) connectVaultPort() (err error) {
 	}
 	m.vaultPort.Handler, err = vaultapi.New(vaultapi.Config{
 		TrustDomain: m.td, Audience: c.Audience, TokenTTL: c.TokenTTL,
-		Service: vaultSecrets{m.server.Secrets()}, Authorities: m.store.Authorities,
-		Seal: m.sealForAll, Open: m.data.Keyring.Open, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
+		Service:     vaultSecrets{m.server.Secrets(), m.server.CountReason, m.server.CheckSVID},
+		Authorities: m.store.Authorities,
+		Seal:        m.sealForAll, Open: m.data.Keyring.Open, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
 	})
 	return err
 }
 
 // vaultSecrets is the vaultapi.Service.
-type vaultSecrets struct{ secrets *secrets.Service }
+type vaultSecrets struct {
+	secrets   *secrets.Service
+	count     func(error) // counts a refusal; ignores nil
+	checkSVID func(id string, b identity.Basis) error
+}
 
 func whoIs(c vaultapi.Caller) audit.Who {
 	if c.ID.IsZero() {
@@ -43,10 +48,7 @@ func whoIs(c vaultapi.Caller) audit.Who {
 // principal also returns the context that names the caller in audit records.
 func (v vaultSecrets) principal(ctx context.Context, c vaultapi.Caller) (context.Context, secrets.Principal, error) {
 	ctx = secrets.WithRequest(ctx, c.Request, whoIs(c))
-	if c.PodToken == "" {
-		return ctx, secrets.Principal{IDs: []string{c.ID.String()}, Until: c.Until}, nil
-	}
-	p, err := v.secrets.PodPrincipal(ctx, c.PodToken)
+	p, err := v.establish(ctx, c)
 	if err != nil && !errors.Is(err, identity.ErrUnavailable) && !errors.Is(err, identity.ErrExhausted) {
 		err = fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
 	}
@@ -62,6 +64,17 @@ func (v vaultSecrets) principal(ctx context.Context, c vaultapi.Caller) (context
 	return ctx, p, err
 }
 
+func (v vaultSecrets) establish(ctx context.Context, c vaultapi.Caller) (p secrets.Principal, err error) {
+	if c.PodToken != "" {
+		return v.secrets.PodPrincipal(ctx, c.PodToken)
+	}
+	p.Basis, p.Still = c.Basis, func() ([]string, error) {
+		return []string{c.ID.String()}, v.checkSVID(c.ID.String(), c.Basis)
+	}
+	p.IDs, err = p.Still()
+	return p, err
+}
+
 func (v vaultSecrets) Identify(ctx context.Context, c vaultapi.Caller) ([]string, error) {
 	_, p, err := v.principal(ctx, c)
 	return p.IDs, err
@@ -74,6 +87,7 @@ func (v vaultSecrets) Read(ctx context.Context, c vaultapi.Caller, name string,
 		return vaultapi.Secret{}, err
 	}
 	s, _, err := v.secrets.Read(ctx, p, name, version, "")
+	v.count(err)
 	if err != nil {
 		return vaultapi.Secret{}, err
 	}
@@ -88,6 +102,7 @@ func (v vaultSecrets) Versions(ctx context.Context, c vaultapi.Caller, name stri
 		return nil, err
 	}
 	all, err := v.secrets.Describe(ctx, p, name)
+	v.count(err)
 	out := make([]vaultapi.Version, len(all))
 	for i, x := range all {
 		out[i] = vaultapi.Version{Number: x.Number, Created: x.CreatedAt, Expires: x.ExpiresAt}
@@ -101,9 +116,11 @@ func (v vaultSecrets) List(ctx context.Context, c vaultapi.Caller, prefix, after
 		return nil, "", err
 	}
 	page, err := v.secrets.List(ctx, p, prefix, after)
+	v.count(err)
 	return page.GetNames(), page.GetNext(), err
 }
 
 func (v vaultSecrets) Note(c vaultapi.Caller, id string, err error) {
+	v.count(err)
 	v.secrets.NoteLogin(secrets.WithRequest(context.Background(), c.Request, whoIs(c)), id, c.Until, err)
 }

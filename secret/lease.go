@@ -43,6 +43,7 @@ type Lease struct {
 	Identity string `json:"identity"` // the SPIFFE ID that a policy allowed
 	// Selectors are the workload's, without its pod's facts. They are empty if the caller came with an SVID.
 	Selectors []identity.Selector `json:"selectors,omitempty"`
+	Basis     identity.Basis      `json:"basis,omitzero"`     // of that SVID
 	Replaces  string              `json:"replaces,omitempty"` // the lease that the workload had when it asked
 	CreatedAt time.Time           `json:"created_at"`
 	ExpiresAt time.Time           `json:"expires_at"`
@@ -51,6 +52,9 @@ type Lease struct {
 	Trouble   string              `json:"trouble,omitempty"` // why the login could not be ended
 	Revision  uint64              `json:"revision,omitempty"`
 }
+
+// LoginTime is how long a member may take to make a login. An agent must wait longer.
+const LoginTime = 20 * time.Second
 
 // Key sorts leases by database.
 func (l *Lease) Key() string { return l.Database + "/" + l.ID }

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/insight"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
@@ -70,6 +71,7 @@ type Ports struct {
 	// AdminRoles names the admins of this member's configuration, in addition to those that entries make.
 	AdminRoles map[spiffeid.ID]identity.AdminRole
 	Limits     Limits
+	Timer      rpc.Timer // is told how long calls took; may be nil
 
 	operator func(uid uint32) bool // lets tests choose who may use the Admin socket
 }
@@ -114,6 +116,8 @@ type State interface {
 	databases.State
 	directory.State
 	home.State
+	insight.State
+	issuance.Records
 	issuance.State
 	membership.State
 	operator.State
@@ -131,6 +135,7 @@ type State interface {
 type Pods interface {
 	directory.Kube
 	issuance.Pods
+	issuance.PodWatch
 	operator.Pods
 	// Ended reports whether a pod has ended, also if Run did not report that.
 	Ended(context.Context, *kube.Claims) (bool, error)
@@ -144,6 +149,7 @@ type Pods interface {
 type Audit interface {
 	rpc.Audit
 	export.Audit
+	insight.Audit
 	// Ready returns why nothing can be recorded now, or nil.
 	Ready() error
 }

@@ -1,6 +1,12 @@
 package server
 
-import "countersign.io/countersign/server/secrets"
+import (
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/secrets"
+)
 
 // Secrets returns the service of secrets, for a port that authenticates its callers itself.
 func (s *Server) Secrets() *secrets.Service { return s.secrets }
+
+// CheckSVID refuses an SVID that such a port has verified, if its entry, its node or its pod has ended.
+func (s *Server) CheckSVID(id string, b identity.Basis) error { return s.standing.Check(id, b) }

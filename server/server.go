@@ -29,6 +29,7 @@ import (
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/insight"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
@@ -51,6 +52,7 @@ type Server struct {
 	ledger     *usage.Ledger
 	partners   *partners.Service
 	issuance   *issuance.Service
+	standing   *issuance.Standing
 	admission  *admission.Service
 	push       *push.Service
 	directory  *directory.Service
@@ -64,6 +66,7 @@ type Server struct {
 	membership *membership.Service
 	census     *census.Service
 	authority  *authority.Service
+	insight    *insight.Service
 
 	keeper   *keeper
 	health   *health.Server
@@ -102,6 +105,7 @@ func (s *Server) Run(ctx context.Context) error {
 		return ended(outer, s.cfg.Pods.Run(ctx, kube.Events{Gone: s.podGone, Changed: s.podChanged}))
 	})
 	g.Go(func() error { return s.directory.Run(ctx) })
+	g.Go(func() error { return s.insight.Run(ctx) })
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
 	g.Go(func() error { return s.watchReady(ctx) })
 	g.Go(func() error { return s.clock.Run(ctx) })
@@ -193,6 +197,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	s.secrets.Apply(changes)
 	s.transit.Apply(changes)
 	s.databases.Apply(changes)
+	s.insight.Apply(changes)
 	s.auditChanges(changes)
 	s.partners.AuditChanges(changes)
 }

@@ -27,7 +27,9 @@ import (
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/insight"
 	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/logging"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
 	"countersign.io/countersign/server/partners"
@@ -48,7 +50,7 @@ func (s *Server) makeServices() (err error) {
 	}
 	s.rpc, err = rpc.New(rpc.Config{
 		Policy: s.access, Audit: c.Audit, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
-		Limits: c.Limits, Operator: c.operator, Now: c.Now, Log: c.Log,
+		Limits: c.Limits, Operator: c.operator, Now: c.Now, Log: c.Log, Timer: c.Timer, Tracer: c.Tracer,
 	})
 	if err != nil {
 		return err
@@ -75,6 +77,7 @@ func (s *Server) makeServices() (err error) {
 			return s.push.FederatedFor(who, results)
 		},
 	})
+	s.standing = s.issuance.Standing(c.State, c.Pods, s.access.CheckServed)
 	s.admission = admission.New(admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
@@ -83,7 +86,7 @@ func (s *Server) makeServices() (err error) {
 	})
 	s.push = push.New(push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners, Ready: s.Ready,
-		Steady: s.clock.Steady, Audit: s.rpc,
+		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
 	})
 	s.directory = directory.New(directory.Config{
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
@@ -113,7 +116,7 @@ func (s *Server) makeServices() (err error) {
 	})
 	s.databases = databases.New(databases.Config{
 		Self: c.Self, State: c.State, Secrets: s.secrets, Clock: s.clock, ExpectedIDs: s.issuance.ExpectedIDs,
-		CheckServed: s.access.CheckServed, PodEnded: c.Pods.Ended, Note: c.Audit.Note,
+		CheckServed: s.access.CheckServed, PodEnded: c.Pods.Ended, CheckSVID: s.standing.Check, Note: c.Audit.Note,
 	})
 	s.transit = transit.New(transit.Config{
 		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets,
@@ -142,6 +145,10 @@ func (s *Server) makeServices() (err error) {
 	if err != nil {
 		return err
 	}
+	s.insight = insight.New(insight.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: s.access, Census: s.census.Take,
+		Inventories: s.directory.Inventories,
+	})
 	s.authority, err = authority.New(authority.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Clock: s.clock, Ready: s.Ready,
 		ReadBarrier: cluster.ReadBarrier,
@@ -176,6 +183,7 @@ type (
 	databaseCalls      = databases.Service
 	directoryCalls     = directory.Service
 	exportCalls        = export.Service
+	insightCalls       = insight.Service
 	issuanceCalls      = issuance.Service
 	membershipCalls    = membership.Service
 	operatorCalls      = operator.Service
@@ -246,6 +254,11 @@ type (
 		adminv1.UnsafeDatabasesServer
 		*databaseCalls
 	}
+	insightAPIs struct {
+		adminv1.UnsafeInsightServer
+		memberv1.UnsafeEventsServer
+		*insightCalls
+	}
 	previewAPI struct {
 		adminv1.UnsafePreviewServer
 		membershipPreviews
@@ -265,6 +278,7 @@ func (s *Server) registerServices() {
 		memberv1.RegisterRefreshingServer(g, peer)
 		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
 		memberv1.RegisterSecretReadsServer(g, secretAPIs{secretCalls: s.secrets})
+		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.insight})
 		secretv1.RegisterBrokerServer(g, secretAPIs{secretCalls: s.secrets})
 		meshv1.RegisterDirectoryServer(g, meshAPIs{directoryCalls: s.directory})
 		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
@@ -286,7 +300,9 @@ func (s *Server) registerServices() {
 		adminv1.RegisterIntentionsServer(g, rulesAPIs{ruleCalls: s.rules})
 		adminv1.RegisterSecretsServer(g, secretAPIs{secretCalls: s.secrets})
 		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})
+		adminv1.RegisterLoggingServer(g, logging.Service{Member: s.cfg.MemberID, Switch: s.cfg.LogLevel})
 		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})
+		adminv1.RegisterInsightServer(g, insightAPIs{insightCalls: s.insight})
 		adminv1.RegisterMeshServer(g, meshAPIs{directoryCalls: s.directory})
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)

@@ -1,6 +1,7 @@
 package vaultapi
 
 import (
+	"crypto/sha256"
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
@@ -27,6 +28,9 @@ type credential struct {
 	PodToken string `json:"pod_token,omitempty"`
 	From     int64  `json:"from,omitempty"` // in Unix seconds
 	Until    int64  `json:"until"`
+
+	Basis identity.Basis    `json:"basis,omitzero"` // of the SVID
+	sum   [sha256.Size]byte // of the token that it came in, if any
 }
 
 func (h *Handler) tokenAD() []byte {
@@ -86,7 +90,7 @@ func (h *Handler) admit(r *request, c credential) error {
 		if err != nil {
 			return fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
 		}
-		r.caller.ID, r.caller.Serial = id, c.Serial
+		r.caller.ID, r.caller.Serial, r.caller.Basis = id, c.Serial, c.Basis
 	}
 	r.shown, r.caller.PodToken, r.caller.Until = c, c.PodToken, time.Unix(c.Until, 0)
 	return h.limits.callers.take(c.ID, now)
@@ -103,6 +107,9 @@ func (h *Handler) openToken(token string) (c credential, err error) {
 	defer clear(plain)
 	if err != nil || json.Unmarshal(plain, &c) != nil {
 		return credential{}, errToken
+	}
+	if c.sum = sha256.Sum256(sealed); h.revoked.has(c) {
+		return credential{}, fmt.Errorf("%w: the token of %s was revoked", identity.ErrUnauthenticated, c.ID)
 	}
 	return c, nil
 }
@@ -156,6 +163,10 @@ func (h *Handler) login(r *request) (*envelope, error) {
 		c.Until = min(c.Until, h.cfg.Now().Add(h.cfg.TokenTTL).Unix())
 		err = h.admit(r, c)
 	}
+	if svid := r.caller; err == nil && c.PodToken == "" {
+		svid.Until = time.Time{}
+		_, err = h.cfg.Service.Identify(r.Context(), svid)
+	}
 	var token string
 	if err == nil {
 		token, err = h.sealToken(c)
@@ -195,10 +206,8 @@ func (h *Handler) granted(token string, c credential) *envelope {
 // token serves the calls of a token about itself.
 func (h *Handler) token(r *request, call string) (*envelope, error) {
 	c := r.shown
-	if c.PodToken != "" {
-		if _, err := h.cfg.Service.Identify(r.Context(), r.caller); err != nil {
-			return nil, err
-		}
+	if _, err := h.cfg.Service.Identify(r.Context(), r.caller); err != nil {
+		return nil, err
 	}
 	switch call {
 	case "lookup-self":
@@ -214,10 +223,11 @@ func (h *Handler) token(r *request, call string) (*envelope, error) {
 		}}, r.only(http.MethodGet)
 	case "renew-self": // its end is sealed into it, and clients go on with the token that they have
 		return h.granted(r.bearer(), c), r.only(http.MethodPost)
-	case "revoke-self": // clients call it when they close, and fail if it does
-		return &envelope{Warnings: []string{"nothing was revoked: members keep no record of tokens, and this one is " +
-			"valid until " + r.caller.Until.UTC().Format(time.RFC3339) + "; a policy that denies " + c.ID +
-			" stops it at once"}}, r.only(http.MethodPost)
+	case "revoke-self":
+		if err := r.only(http.MethodPost); err != nil {
+			return nil, err
+		}
+		return h.revoke(c), nil
 	}
 	return nil, identity.ErrDenied
 }

@@ -114,6 +114,7 @@ func (h *Handler) verifyX509(shown []*x509.Certificate) (credential, error) {
 	return credential{
 		Method: "cert", ID: id.String(), Serial: chain[0].SerialNumber.Text(16), Authority: ids[string(root.Raw)],
 		From: chain[0].NotBefore.Unix(), Until: first.NotAfter.Unix(),
+		Basis: identity.BasisOfSerial(chain[0].SerialNumber),
 	}, nil
 }
 
@@ -146,7 +147,10 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 	if err != nil {
 		return credential{}, fmt.Errorf("parsing authority %s: %w", all[i].ID, err)
 	}
-	var claims jwt.Claims
+	var claims struct {
+		jwt.Claims
+		Basis identity.Basis `json:"basis"`
+	}
 	if parsed.Claims(key, &claims) != nil || claims.Expiry == nil {
 		return credential{}, errors.New("its signature or its claims are not valid")
 	}
@@ -155,7 +159,7 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 		return credential{}, fmt.Errorf("its only audience must be %q", h.cfg.Audience)
 	}
 	c := credential{Method: "jwt", ID: claims.Subject, Authority: all[i].ID, Until: claims.Expiry.Time().Unix()}
-	if claims.NotBefore != nil {
+	if c.Basis = claims.Basis; claims.NotBefore != nil {
 		c.From = claims.NotBefore.Time().Unix()
 	}
 	return c, nil

@@ -30,9 +30,10 @@ const requestTime = 15 * time.Second
 // Caller is a client with either a verified SVID or the token of a pod.
 type Caller struct {
 	ID       spiffeid.ID
-	Serial   string    // of the X.509-SVID, in hex
-	PodToken string    // the Service must verify it at every call
-	Until    time.Time // when the credential of this request ends; zero at a pod's login
+	Serial   string         // of the X.509-SVID, in hex
+	Basis    identity.Basis // of the SVID; the Service must check it at every call
+	PodToken string         // the Service must verify it at every call
+	Until    time.Time      // when the credential of this request ends; zero at a login
 	Addr     netip.AddrPort
 	Request  string // the request's ID, which the client is told
 }
@@ -61,7 +62,7 @@ type Service interface {
 	Versions(ctx context.Context, c Caller, name string) ([]Version, error)
 	// List returns a sorted page of the names with this prefix. next is the following page's after, or empty.
 	List(ctx context.Context, c Caller, prefix, after string) (names []string, next string, err error)
-	// Identify returns the identities that a pod has now, or refuses it.
+	// Identify returns the identities that the caller has now, or refuses it.
 	Identify(ctx context.Context, c Caller) ([]string, error)
 	// Note records the login of id, or a credential that was refused. It must not block.
 	Note(c Caller, id string, err error)
@@ -86,6 +87,7 @@ type Handler struct {
 	cfg      Config
 	limits   *limits
 	verified verified
+	revoked  revoked
 }
 
 // New checks the configuration.

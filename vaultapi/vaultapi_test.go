@@ -162,11 +162,29 @@ func TestTokens(t *testing.T) {
 	token := w.login("jwt", w.goodJWT(), "a stale token")
 	w.now = w.now.Add(14 * time.Minute)
 	w.expect(200, `"lease_duration":60,`, `PUT auth/token/renew-self {"increment":3600}`, token)
-	w.expect(200, "nothing was revoked", "PUT auth/token/revoke-self", token)
 	second := newWorld(t) // another member of the cluster
 	second.cfg.Open, second.authorities = w.keyring.Open, w.authorities
 	second.expect(200, "s3cret", read, token)
 	w.now = w.now.Add(time.Minute)
+	w.expect(403, "permission denied", read, token)
+}
+
+func TestRevokeSaysWhatItDid(t *testing.T) {
+	const revoke = "PUT auth/token/revoke-self"
+	w := newWorld(t)
+	svid := w.goodJWT()
+	token, other := w.login("jwt", svid), w.login("jwt", svid)
+	w.expect(405, "unsupported", "GET auth/token/revoke-self", token)
+	w.expect(200, "revoked at this member only", revoke, token)
+	w.expect(403, "permission denied", read, token)
+	w.expect(200, "nothing was revoked", revoke, svid)
+	w.expect(200, "s3cret", read, svid)
+	for i := range maxRevoked {
+		w.revoked.until[[32]byte{byte(i), byte(i >> 8), byte(i >> 16)}] = w.now.Unix() + 1
+	}
+	w.expect(200, "nothing was revoked", revoke, other)
+	w.now = w.now.Add(time.Minute)
+	w.expect(200, "revoked at this member only", revoke, other)
 	w.expect(403, "permission denied", read, token)
 }
 

@@ -1,6 +1,10 @@
 package kube
 
-import "context"
+import (
+	"context"
+	"maps"
+	"slices"
+)
 
 // Ended reports whether the pod of earlier claims is gone or has finished. It is for a caller that may have missed
 // Events.Gone, and asks the API server if the watch does not know the pod. A cluster without a kubeconfig cannot tell,
@@ -20,4 +24,36 @@ func (v *Verifier) Ended(ctx context.Context, claims *Claims) (bool, error) {
 		return err == nil && !exists, err
 	}
 	return false, nil
+}
+
+// KnownPods returns the UIDs of a cluster's pods that run or have lately ended, and whether no pod that runs is missing.
+func (v *Verifier) KnownPods(cluster string) (uids []string, complete bool) {
+	p := v.podsOf(cluster)
+	if p == nil {
+		return nil, false
+	}
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	return slices.AppendSeq(p.gone.Keys(), maps.Keys(p.live)), p.fresh.watching && len(p.live) < maxPods
+}
+
+// PodRuns reports whether the watch has seen the pod, and not its end.
+func (v *Verifier) PodRuns(cluster, uid string) bool {
+	p := v.podsOf(cluster)
+	if p == nil || p.isGone(uid, v.cfg.Now()) {
+		return false
+	}
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	_, live := p.live[uid]
+	return live
+}
+
+func (v *Verifier) podsOf(cluster string) *podSet {
+	for _, c := range v.clusters.Load().all {
+		if c.Name == cluster && c.api != nil {
+			return c.api.pods
+		}
+	}
+	return nil
 }

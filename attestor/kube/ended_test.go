@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"slices"
 	"testing"
 	"time"
 )
@@ -24,5 +25,25 @@ func TestEnded(t *testing.T) {
 	api.setRefuse("get pods", 403)
 	if ended, err := r.Ended(t.Context(), claims); ended || err == nil {
 		t.Errorf("while nobody can be asked: %v, %v", ended, err)
+	}
+}
+
+func TestKnownPods(t *testing.T) {
+	api := newFakeAPI(t)
+	api.addPod("web-0", podUID(0))
+	api.addPod("web-1", podUID(1))
+	r := newRig(t, time.Now)
+	r.set(t, api.watched(t, jwksOf(t, newIssuer(t, "key-1", time.Now))))
+	if _, complete := r.KnownPods("east"); complete {
+		t.Error("the pods are known before they were listed")
+	}
+	gone := r.run(t)
+	await(t, api.watching, "the watch")
+	api.deletePod(podUID(0))
+	await(t, gone, "the pod's end")
+	uids, complete := r.KnownPods("east")
+	if !complete || !slices.Equal(uids, []string{podUID(0), podUID(1)}) || r.PodRuns("east", podUID(0)) ||
+		!r.PodRuns("east", podUID(1)) || r.PodRuns("west", podUID(1)) {
+		t.Errorf("pods %v, complete %v", uids, complete)
 	}
 }

@@ -31,6 +31,7 @@ type Config struct {
 	// ExpectedIDs and CheckServed are those of issuance.Service and access.Service.
 	ExpectedIDs func([]identity.Selector) (ids []string, until time.Time, decided bool)
 	CheckServed func(id string) error
+	CheckSVID   func(id string, b identity.Basis) error           // see issuance.Standing.Check
 	PodEnded    func(context.Context, *kube.Claims) (bool, error) // see kube.Verifier.Ended
 	Note        func(kind string, e audit.Event)                  // see audit.Log.Note
 	// Open connects to a database; nil: dbcreds.Open.

@@ -279,3 +279,18 @@ func TestBadSettings(t *testing.T) {
 		w.refused(err, identity.ErrNotFound, "database new")
 	})
 }
+
+func TestLoginEndsWithTheBasisOfItsSVID(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		g := grant("shop")
+		g.Selectors, g.Basis = nil, identity.Basis{0x40}
+		_, _, err := w.Login(t.Context(), g, "")
+		w.must(err)
+		w.lead()
+		w.expect(1)
+		w.set(func() { w.banned = identity.ErrDenied })
+		w.PodGone("c", "p")
+		w.pass(time.Second)
+		w.expect(0)
+	})
+}

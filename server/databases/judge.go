@@ -212,6 +212,9 @@ func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
 		return "its database is deleted"
 	case w.pod != nil && events.gone[podKey(w.pod.Cluster, w.pod.PodUID)]:
 		return "its pod is gone"
+	case l.Basis != identity.Basis{} && (!w.judged || events.all || len(events.gone) > 0) &&
+		j.cfg.CheckSVID(l.Identity, l.Basis) != nil:
+		return "the entry, node or pod of its SVID has ended"
 	case w.judged && !events.all && (w.until.IsZero() || j.cfg.Now().Before(w.until)):
 		return ""
 	}

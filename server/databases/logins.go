@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	createTime = 20 * time.Second
+	createTime = secret.LoginTime
 	// maxCreating bounds a member's connections to one database.
 	maxCreating = 4
 	// maxSuccessors is how many leases may replace one. A second covers a request that overtook its own repetition.
@@ -66,6 +66,7 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 	name := databaseOf(g)
 	l := &secret.Lease{
 		ID: dbcreds.NewID(), Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
+		Basis: g.Basis,
 	}
 	if old != nil {
 		l.Replaces = old.ID

@@ -89,6 +89,7 @@ func inWorld(t *testing.T, test func(*testing.T, *world)) {
 				return w.ids, time.Time{}, true
 			},
 			CheckServed: func(string) error { defer w.lock()(); return w.banned },
+			CheckSVID:   func(string, identity.Basis) error { defer w.lock()(); return w.banned },
 			PodEnded:    func(context.Context, *kube.Claims) (bool, error) { defer w.lock()(); return w.podEnded, nil },
 		})
 		w.must(w.add("shop", "a:1", nil))

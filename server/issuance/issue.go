@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -15,6 +16,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -42,14 +44,8 @@ const (
 // IssueX509 signs X.509-SVIDs, each request on its own: one that fails does not fail the others.
 func (s *Service) IssueX509(ctx context.Context,
 	req *workloadv1.IssueX509Request) (*workloadv1.IssueX509Response, error) {
-	if err := s.cfg.Ready(); err != nil {
-		return nil, err
-	}
 	who := rpc.CallOf(ctx)
-	if err := checkBatch(len(req.Requests), who); err != nil {
-		return nil, err
-	}
-	if err := s.cfg.RPC.CountSVIDs(who, len(req.Requests)); err != nil {
+	if err := s.accept(ctx, who, len(req.Requests), checkBatch(len(req.Requests), who)); err != nil {
 		return nil, err
 	}
 	resp := &workloadv1.IssueX509Response{Revision: s.cfg.State.Revision()}
@@ -72,6 +68,47 @@ func (s *Service) IssueX509(ctx context.Context,
 	return nil, errRenewed
 }
 
+// accept runs steps 1 and 3 for n requests. malformed is the result of checking their form.
+func (s *Service) accept(ctx context.Context, who rpc.Call, n int, malformed error) error {
+	step := trace.Step(ctx, "member.ready")
+	err := s.cfg.Ready()
+	step.End(err)
+	if err != nil {
+		return err
+	}
+	step = trace.Step(ctx, "member.bounds")
+	if err = malformed; err == nil {
+		err = s.cfg.RPC.CountSVIDs(who, n)
+	}
+	step.End(err)
+	return err
+}
+
+// entitle runs step 5.
+func (s *Service) entitle(ctx context.Context, sel []identity.Selector,
+	now time.Time) (grants []grant, unusable, err error) {
+	step := trace.Step(ctx, "member.entitle")
+	grants, unusable, err = s.Entitled(sel, now)
+	if step != nil && err == nil {
+		ids, _ := idsOf(grants)
+		step.Set("countersign.ids", strings.Join(ids, " "))
+	}
+	step.End(err)
+	return grants, unusable, err
+}
+
+// record runs step 7. more counts the SVIDs beyond the one per request that is already counted.
+func (s *Service) record(ctx context.Context, who rpc.Call, more int, events []audit.Event) error {
+	step := trace.Step(ctx, "member.record")
+	step.SetInt("countersign.records", len(events))
+	err := s.cfg.RPC.CountSVIDs(who, more)
+	if err == nil {
+		err = s.cfg.Audit.Record(ctx, events...)
+	}
+	step.End(err)
+	return err
+}
+
 func (s *Service) issueBatch(ctx context.Context, who rpc.Call,
 	reqs []*workloadv1.X509Request) (results []*workloadv1.X509Result, chain [][]byte, mixed bool) {
 	recordCtx := ctx // the batch's time limit applies to verifying evidence, not to recording
@@ -86,7 +123,9 @@ func (s *Service) issueBatch(ctx context.Context, who rpc.Call,
 	g.SetLimit(batchWidth)
 	for i, r := range reqs {
 		g.Go(func() error {
-			walks[i] = s.prepareX509(ctx, who, r)
+			ctx, span := trace.Start(ctx, "member.issue")
+			span.SetInt("countersign.batch.index", i)
+			walks[i] = s.prepareX509(ctx, who, r, span)
 			return nil
 		})
 	}
@@ -94,7 +133,8 @@ func (s *Service) issueBatch(ctx context.Context, who rpc.Call,
 	s.recordBatch(recordCtx, who, walks)
 	for _, w := range walks {
 		g.Go(func() error {
-			s.signX509(recordCtx, w)
+			s.signX509(trace.With(recordCtx, w.span), w)
+			w.span.End(nil)
 			return nil
 		})
 	}
@@ -131,6 +171,7 @@ type walk struct {
 	events   []audit.Event // one for each SVID that is about to be signed
 	workload []string
 	chain    [][]byte // above the leaves
+	span     *trace.Span
 }
 
 // failWalk ends a request with an error and no SVID.
@@ -138,6 +179,7 @@ func (s *Service) failWalk(ctx context.Context, w *walk, err error) {
 	refusal := s.cfg.RPC.Report(w.caller, workloadv1.Workload_IssueX509_FullMethodName, err)
 	w.res = &workloadv1.X509Result{Selectors: w.res.Selectors, Error: api.ErrorToWire(refusal)}
 	w.prepared = nil
+	rpc.EndSpan(w.span, err)
 	var subjects []string
 	for _, g := range w.grants {
 		subjects = append(subjects, g.ID.String())
@@ -153,9 +195,12 @@ func (w *walk) withdraw(s *Service, err error) {
 }
 
 // prepareX509 runs steps 4 to 6.
-func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1.X509Request) *walk {
-	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller}
+func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1.X509Request,
+	span *trace.Span) *walk {
+	w := &walk{res: &workloadv1.X509Result{}, caller: who.Caller, span: span}
+	var step *trace.Span
 	fail := func(err error) *walk {
+		step.End(err)
 		s.failWalk(ctx, w, err)
 		return w
 	}
@@ -170,11 +215,13 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 	// agents need not know labels
 	w.res.Selectors, w.workload = api.SelectorsToWire(identity.WithoutFacts(sel)), WorkloadOf(sel)
 	now := s.cfg.Now()
-	grants, unusable, err := s.Entitled(sel, now)
+	grants, unusable, err := s.entitle(ctx, sel, now)
 	if err != nil {
 		return fail(err)
 	}
 	w.grants = grants
+	step = trace.Step(ctx, "member.prepare")
+	defer step.End(nil)
 	grants, outside := s.certifiable(grants)
 	if len(grants) == 0 {
 		return fail(outside)
@@ -189,6 +236,7 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 	for i, g := range grants {
 		p, err := s.cfg.CA.PrepareX509(identity.Issuance{
 			ID: g.ID, PublicKey: key, DNSNames: g.dns, TTL: clampTTL(g.entry.X509TTL, s.cfg.X509TTL, g.entry, now),
+			Basis: s.basisOf(who, g.entry, sel),
 		})
 		if err != nil {
 			return fail(fmt.Errorf("preparing the SVID of entry %s: %w", g.entry.ID, err))
@@ -210,17 +258,14 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 // recordBatch records all prepared SVIDs in one write. If that fails, none is signed.
 func (s *Service) recordBatch(ctx context.Context, who rpc.Call, walks []*walk) {
 	var events []audit.Event
-	more := 0 // SVIDs beyond the one per request that is already counted
+	more := 0
 	for _, w := range walks {
 		if w.res.Error == nil {
 			events = append(events, w.events...)
 			more += len(w.events) - 1
 		}
 	}
-	err := s.cfg.RPC.CountSVIDs(who, more)
-	if err == nil {
-		err = s.cfg.Audit.Record(ctx, events...)
-	}
+	err := s.record(ctx, who, more, events)
 	if err == nil {
 		return
 	}
@@ -237,7 +282,10 @@ func (s *Service) signX509(ctx context.Context, w *walk) {
 	if w.res.Error != nil {
 		return
 	}
+	step := trace.Step(ctx, "member.sign")
+	defer step.End(nil)
 	fail := func(err error) {
+		step.End(err)
 		w.withdraw(s, err)
 		w.chain = nil
 		s.failWalk(ctx, w, err)
@@ -265,15 +313,10 @@ func (s *Service) signX509(ctx context.Context, w *walk) {
 }
 
 // IssueJWT signs JWT-SVIDs for one workload.
-func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) (*workloadv1.IssueJWTResponse, error) {
-	if err := s.cfg.Ready(); err != nil {
-		return nil, err
-	}
+func (s *Service) IssueJWT(ctx context.Context,
+	req *workloadv1.IssueJWTRequest) (_ *workloadv1.IssueJWTResponse, err error) {
 	who := rpc.CallOf(ctx)
-	if err := checkAudience(req.Audience); err != nil {
-		return nil, err
-	}
-	if err := s.cfg.RPC.CountSVIDs(who, 1); err != nil {
+	if err := s.accept(ctx, who, 1, checkAudience(req.Audience)); err != nil {
 		return nil, err
 	}
 	resp := &workloadv1.IssueJWTResponse{Revision: s.cfg.State.Revision()}
@@ -282,16 +325,18 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 		return nil, err
 	}
 	now := s.cfg.Now()
-	grants, _, err := s.Entitled(sel, now)
+	grants, _, err := s.entitle(ctx, sel, now)
 	if err != nil {
 		return nil, err
 	}
 	if req.SpiffeId != "" {
 		grants = slices.DeleteFunc(grants, func(g grant) bool { return g.ID.String() != req.SpiffeId })
 		if len(grants) == 0 {
-			return nil, fmt.Errorf("%w: the workload is not entitled to %q", identity.ErrDenied, req.SpiffeId)
+			return nil, fmt.Errorf("%w: the workload is not entitled to %q", identity.RefusedNoEntry, req.SpiffeId)
 		}
 	}
+	step := trace.Step(ctx, "member.prepare")
+	defer func() { step.End(err) }()
 	prepared := make([]*ca.PreparedJWT, len(grants))
 	events := make([]audit.Event, len(grants))
 	workload := WorkloadOf(sel)
@@ -300,6 +345,7 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 			clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
 			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
 		}
+		prepared[i].SetBasis(s.basisOf(who, g.entry, sel))
 		e := s.cfg.RPC.Event(ctx, audit.IssueJWT, audit.OK)
 		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
 			[]string{g.ID.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
@@ -310,12 +356,11 @@ func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest)
 			return nil, err
 		}
 	}
-	if err := s.cfg.RPC.CountSVIDs(who, len(grants)-1); err != nil {
+	step.End(nil)
+	if err := s.record(ctx, who, len(grants)-1, events); err != nil {
 		return nil, err
 	}
-	if err := s.cfg.Audit.Record(ctx, events...); err != nil {
-		return nil, err
-	}
+	step = trace.Step(ctx, "member.sign")
 	for i, g := range grants {
 		svid, err := prepared[i].Issue()
 		if err != nil {

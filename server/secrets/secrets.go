@@ -56,6 +56,7 @@ type Transit func(ctx context.Context, p Principal, req *secretv1.TransitRequest
 type Principal struct {
 	IDs       []string
 	Selectors []identity.Selector // sorted; empty if it came with an SVID
+	Basis     identity.Basis      // of that SVID
 	Agent     string              // the ID of the agent that speaks for it, if any
 	Until     time.Time           // when its SVID or the first of its entries expires; zero: never
 	Who       audit.Who           // zero: the caller of the current gRPC call
