@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -30,11 +31,11 @@ func (a *Agent) Identify(ctx context.Context, attest attestor.Func) (key string,
 // Ask calls a member with the evidence of a workload that has a live identity. ask returns the call's status as it is,
 // and the revision at which the member decided, or 0 if the answer names none. An answer from before the revision since
 // counts as a failure. After a failure that may pass, ask is called for other members. If once is set, that happens
-// only where the member did not know the call.
+// only where the member did not know the call. A member gets slow more time for this call than for others.
 //
 // The agent stays with its member unless that one hangs. Otherwise any workload could move the agent from member to
 // member, by asking for a login of a database that is down.
-func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, once bool,
+func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, once bool, slow time.Duration,
 	ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error {
 	wl, err := identify(ctx, attest)
 	if err != nil {
@@ -70,7 +71,7 @@ func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, onc
 		}
 		return nil
 	}
-	err = s.try(ctx, func(ctx context.Context, s *session) error { return at(ctx, s.conn) })
+	err = s.try(ctx, slow, func(ctx context.Context, s *session) error { return at(ctx, s.conn) })
 	if errors.Is(err, errHung) {
 		a.link.fail(s, err)
 	}
@@ -90,7 +91,7 @@ func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, onc
 		if dialErr != nil {
 			continue
 		}
-		try, cancel := context.WithTimeout(ctx, callTimeout)
+		try, cancel := context.WithTimeout(ctx, callTimeout+slow)
 		// The first failure says more than that of a member which is away.
 		if other := at(try, conn); other == nil || !transient(other) || code == codes.Unimplemented && once {
 			err = other

@@ -4,6 +4,7 @@ import (
 	"context"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -12,6 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/internal/retry"
 )
 
 // With another key, a pod would get a new database login for each token.
@@ -66,7 +68,7 @@ func TestAsk(t *testing.T) {
 			{"a revision from before a restore", "web", 5000, false, []reply{{100, 0}}, codes.OK},
 		} {
 			asked := map[grpc.ClientConnInterface]bool{}
-			err := a.Ask(t.Context(), caller(row.token), row.since, row.once,
+			err := a.Ask(t.Context(), caller(row.token), row.since, row.once, 0,
 				func(_ context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
 					if ev.Token != row.token || len(asked) == len(row.replies) {
 						t.Fatalf("%s: a call too many, or with other evidence", row.name)
@@ -77,6 +79,30 @@ func TestAsk(t *testing.T) {
 				})
 			if now, _ := a.link.status(); api.Code(err) != row.want || len(asked) != len(row.replies) || now != own {
 				t.Errorf("%s: %v after %d calls; the agent is at %s, was at %s", row.name, err, len(asked), now, own)
+			}
+		}
+	})
+}
+
+// A second member would make a second login in a database that is slow already.
+func TestAskWaitsForSlowWork(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.memoryMember("b")
+		c.grant("web", web())
+		a := run(t, c.config())
+		current(t, a.Agent, caller("web"))
+		for _, slow := range []time.Duration{20 * time.Second, 0} {
+			calls := 0
+			err := a.Ask(t.Context(), caller("web"), 0, false, slow,
+				func(ctx context.Context, _ grpc.ClientConnInterface, _ *workloadv1.Evidence) (uint64, error) {
+					calls++
+					retry.Sleep(ctx, 20*time.Second)
+					return 100, status.FromContextError(ctx.Err()).Err()
+				})
+			if (err == nil && calls == 1) != (slow > 0) {
+				t.Errorf("with %v more: %v after %d calls", slow, err, calls)
 			}
 		}
 	})

@@ -217,7 +217,7 @@ func (a *Agent) call(ctx context.Context, f func(context.Context, *session) erro
 		if err != nil {
 			return errors.Join(err, last)
 		}
-		err = s.try(ctx, f)
+		err = s.try(ctx, 0, f)
 		a.link.release(s)
 		switch {
 		case err == nil:

@@ -90,7 +90,9 @@ func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration,
 		grpc.WithContextDialer(dial),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithIdleTimeout(0),
+		a.cfg.Tracer.Calls(requestIDKey),
 		grpc.WithReadBufferSize(4<<10), // TLS buffers whole records already
+		grpc.WithStaticStreamWindowSize(api.Window), grpc.WithStaticConnWindowSize(api.Window),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: patience}),
 		// Without the slack, a rush would throw off the agents that are back already, and they would join it again.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
@@ -200,12 +202,12 @@ func (s *session) stopSync() {
 
 // try runs one call. A concurrent health probe distinguishes a member that hangs from one that is slow, for example
 // because it waits for an API server. Any response to the probe will do.
-func (s *session) try(ctx context.Context, f func(context.Context, *session) error) error {
+func (s *session) try(ctx context.Context, slow time.Duration, f func(context.Context, *session) error) error {
 	slack := s.agent.slack()
 	if deadline, ok := ctx.Deadline(); ok {
 		slack = min(slack, time.Until(deadline)/slackShare)
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout+slack)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout+slow+slack)
 	defer cancel()
 	ctx, hung := context.WithCancelCause(ctx)
 	defer hung(nil)

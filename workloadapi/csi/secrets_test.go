@@ -42,7 +42,7 @@ func (b *broker) Identify(ctx context.Context, attest attestor.Func) (string, *i
 	return w.Key, u, err
 }
 
-func (b *broker) Ask(ctx context.Context, _ attestor.Func, _ uint64, _ bool,
+func (b *broker) Ask(ctx context.Context, _ attestor.Func, _ uint64, _ bool, _ time.Duration,
 	ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error {
 	_, err := ask(ctx, b, nil)
 	return err

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -17,6 +18,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/secret"
 )
 
 const (
@@ -35,7 +37,7 @@ type question func(context.Context, grpc.ClientConnInterface, *workloadv1.Eviden
 
 // ask calls a member when it is the caller's turn. One identity gets only a part of the node's calls, so that its slow
 // ones do not hold up the others.
-func (s *Store) ask(ctx context.Context, c caller, since uint64, once bool, q question) error {
+func (s *Store) ask(ctx context.Context, c caller, since uint64, once bool, slow time.Duration, q question) error {
 	s.mu.Lock()
 	own := s.openAccount(c.ids[0])
 	s.mu.Unlock()
@@ -54,7 +56,7 @@ func (s *Store) ask(ctx context.Context, c caller, since uint64, once bool, q qu
 	}
 	ctx, cancel := context.WithTimeout(ctx, readLimit)
 	defer cancel()
-	err := s.source.Ask(ctx, c.attest, since, once, q)
+	err := s.source.Ask(ctx, c.attest, since, once, slow, q)
 	if api.Code(err) == codes.Unimplemented {
 		return errOldMembers
 	}
@@ -73,7 +75,11 @@ type answer struct {
 
 func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest, have string,
 	since uint64) (a answer, err error) {
-	err = s.ask(ctx, c, since, false,
+	var slow time.Duration
+	if strings.HasPrefix(get.Name, secret.DatabasePrefix) {
+		slow = secret.LoginTime
+	}
+	err = s.ask(ctx, c, since, false, slow,
 		func(ctx context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (uint64, error) {
 			resp, err := secretv1.NewBrokerClient(conn).ReadSecret(ctx,
 				&secretv1.ReadSecretRequest{Evidence: ev, Get: get, Have: have})
@@ -197,11 +203,14 @@ func (s *Store) Get(ctx context.Context, attest attestor.Func, name string, vers
 		return nil, err
 	}
 	e.gets++
-	held := e.secret != nil
+	held, wait := e.secret != nil, heldWait
+	if end, ok := ctx.Deadline(); ok && e.refresh.Passed() && strings.HasPrefix(name, secret.DatabasePrefix) {
+		wait = max(wait, time.Until(end)*3/4) // giving up early would undo the replacement each time
+	}
 	s.mu.Unlock()
 	if held {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, heldWait)
+		ctx, cancel = context.WithTimeout(ctx, wait)
 		defer cancel()
 	}
 

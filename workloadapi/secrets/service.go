@@ -70,7 +70,7 @@ func relay[R proto.Message](ctx context.Context, s *service, once bool,
 		if err != nil {
 			return resp, err
 		}
-		err = s.store.ask(ctx, c, 0, once,
+		err = s.store.ask(ctx, c, 0, once, 0,
 			func(ctx context.Context, conn grpc.ClientConnInterface, ev *workloadv1.Evidence) (_ uint64, err error) {
 				resp, err = call(ctx, secretv1.NewBrokerClient(conn), ev)
 				return 0, err

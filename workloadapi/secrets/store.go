@@ -30,7 +30,7 @@ const MaxNames = 64
 // Source connects to the members. *agent.Agent implements it, and describes the methods.
 type Source interface {
 	Identify(ctx context.Context, attest attestor.Func) (key string, u *identity.Update, err error)
-	Ask(ctx context.Context, attest attestor.Func, since uint64, once bool,
+	Ask(ctx context.Context, attest attestor.Func, since uint64, once bool, slow time.Duration,
 		ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error
 	WithMembers(ctx context.Context, away func(error), use func(context.Context, grpc.ClientConnInterface))
 }

@@ -32,7 +32,7 @@ type rig struct {
 	values                            map[string]*secretv1.Secret
 	revision                          uint64
 	down                              error
-	slow                              time.Duration
+	slow, patience                    time.Duration
 	reads, leases, streams, now, peak int
 	stream                            *changesStream
 	svidEnd                           time.Time
@@ -60,8 +60,10 @@ func (r *rig) Identify(ctx context.Context, attest attestor.Func) (string, *iden
 	return w.Key, &identity.Update{SVIDs: []identity.X509SVID{{ID: id, NotAfter: r.svidEnd}}}, nil
 }
 
-func (r *rig) Ask(ctx context.Context, _ attestor.Func, since uint64, _ bool,
+func (r *rig) Ask(ctx context.Context, _ attestor.Func, since uint64, _ bool, slow time.Duration,
 	ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error {
+	end, _ := ctx.Deadline()
+	r.with(func() { r.patience = min(slow, time.Until(end)) })
 	revision, err := ask(ctx, r, nil)
 	if err == nil && revision != 0 && revision < since {
 		return identity.ErrUnavailable
@@ -332,6 +334,19 @@ func TestOneLease(t *testing.T) {
 		b.want("lease2", nil)
 		r.wantGet("w", "database/shop", "lease2", nil)
 		r.wantGet("other", "database/shop", "lease3", nil)
+	})
+}
+
+func TestSlowDatabaseIsWaitedFor(t *testing.T) {
+	bubble(t, func(r *rig) {
+		for _, what := range []string{"first login", "replacement"} {
+			ctx, cancel := context.WithTimeout(r.t.Context(), 30*time.Second)
+			_, err := r.Get(ctx, as("web"), "database/shop", 0)
+			if cancel(); err != nil || r.patience < 20*time.Second {
+				r.t.Errorf("the member has %v for the %s: %v", r.patience, what, err)
+			}
+			time.Sleep(2 * time.Minute)
+		}
 	})
 }
 
