@@ -46,6 +46,8 @@ type Supply interface {
 	Start(ctx context.Context, endpoint string, log *slog.Logger) ([]string, error)
 	// Orders delivers signals for the program.
 	Orders() <-chan os.Signal
+	// Close takes back what the program was given. A later call must return the same error.
+	Close() error
 }
 
 // Exec runs the proxy, and argv once the proxy is ready, with this process's standard files. It takes over the
@@ -87,6 +89,7 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 		err = runProgram(&exec.Cmd{Path: path, Args: argv, Env: env}, signals, supply.Orders(), ended)
 	}
 	drain()
+	_ = supply.Close() // the files must not wait for the drain, which a supervisor may cut short
 	for {
 		select {
 		case sig := <-signals:

@@ -48,6 +48,7 @@ type Supply struct {
 	// Start owns these, then the goroutine that it starts, and then Close.
 	env     *secrets.Set
 	folder  *secrets.Folder
+	lock    *os.File          // of the folder; nil: there is none
 	given   map[string][]byte // the values that the program was last told of
 	login   string            // the login in the environment that ends first
 	ends    secrets.Deadline  // when it does
@@ -127,6 +128,9 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	names := secrets.NewSet(slices.Concat(s.inEnv, s.inFiles)).Names()
 	if len(names) == 0 {
 		return nil, nil
+	}
+	if len(s.inFiles) > 0 { // also if this run is refused what the last one had
+		sweep(s.flags.Dir, log)
 	}
 	client, err := Dial(endpoint)
 	if err != nil {
@@ -208,9 +212,10 @@ func (s *Supply) environment() (env []string, err error) {
 	if len(s.inFiles) == 0 {
 		return env, nil
 	}
-	if s.folder.Dir, err = os.MkdirTemp(s.flags.Dir, "countersign-secrets-"); err != nil { // 0700
-		return nil, fmt.Errorf("making the secrets' folder: %w", err)
+	if s.lock, err = makeFolder(s.flags.Dir); err != nil {
+		return nil, err
 	}
+	s.folder.Dir = s.lock.Name()
 	for _, it := range s.inFiles {
 		env = append(env, it.Key+"="+filepath.Join(s.folder.Dir, it.Key))
 	}
@@ -308,13 +313,16 @@ func (s *Supply) stop(why string) {
 }
 
 // Close removes the files. It returns an error if the Supply has stopped the program, so that a supervisor restarts it.
+// It may be called again.
 func (s *Supply) Close() error {
 	s.cancel()
 	s.running.Wait()
-	if s.folder.Dir != "" {
+	if s.lock != nil {
 		if err := s.folder.Remove(); err != nil {
 			s.log.Error("the secrets' files could not be removed", "folder", s.folder.Dir, "error", err)
 		}
+		s.lock.Close()
+		s.lock = nil
 	}
 	return s.stopped
 }

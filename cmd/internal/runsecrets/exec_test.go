@@ -177,3 +177,36 @@ func TestBadFlags(t *testing.T) {
 		}
 	}
 }
+
+func TestLeftoversAreSwept(t *testing.T) {
+	s, _, env, err := start(t, Flags{Files: []string{"a=A"}, OnChange: "warn"}, value("a", "one"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	path, foreign := strings.TrimPrefix(env[0], "A="), filepath.Join(s.flags.Dir, "other", "file")
+	link := filepath.Join(s.flags.Dir, folderPrefix+"link")
+	if err := errors.Join(os.MkdirAll(foreign, 0o700), os.Symlink("other", link)); err != nil {
+		t.Fatal(err)
+	}
+	another := func() { // which gets no secret
+		next, _ := parse(s.flags)
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, _ = next.Start(ctx, "unix://"+filepath.Join(s.flags.Dir, "absent"), s.log)
+		_ = next.Close()
+	}
+	another()
+	if _, err := os.Stat(path); err != nil {
+		t.Errorf("a running program lost its file: %v", err)
+	}
+	s.cancel()
+	s.running.Wait()
+	s.lock.Close() // as when it is killed
+	another()
+	if _, err := os.Stat(filepath.Dir(path)); err == nil {
+		t.Error("the folder of a dead run is left")
+	}
+	if _, err := os.Stat(filepath.Join(link, "file")); err != nil {
+		t.Errorf("the sweep took what is not its own: %v", err)
+	}
+}
