@@ -103,7 +103,7 @@ func (s *Service) GetTransitKey(_ context.Context, req *adminv1.GetTransitKeyReq
 	return describe(req.Name, key.Key, key.Oldest())
 }
 
-// ListTransitKeys describes each key with its newest version.
+// ListTransitKeys describes each key with its newest version. A key that cannot be opened hides no other.
 func (s *Service) ListTransitKeys(_ context.Context,
 	req *adminv1.ListTransitKeysRequest) (*adminv1.ListTransitKeysResponse, error) {
 	names, next, err := s.cfg.State.SecretNames(secret.TransitPrefix, req.PageToken, listPage)
@@ -117,12 +117,12 @@ func (s *Service) ListTransitKeys(_ context.Context,
 		if errors.Is(err, identity.ErrNotFound) { // it was just deleted
 			continue
 		}
-		if err != nil {
-			return nil, err
+		var described *adminv1.TransitKey
+		if err == nil {
+			described, err = describe(name, key.Key, key.Newest())
 		}
-		described, err := describe(name, key.Key, key.Newest())
 		if err != nil {
-			return nil, err
+			described = &adminv1.TransitKey{Name: name, Damage: identity.Printable(err.Error())}
 		}
 		res.Keys = append(res.Keys, described)
 	}

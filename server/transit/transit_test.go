@@ -203,3 +203,14 @@ func TestTwoRotationsKeepBothVersions(t *testing.T) {
 		t.Error("a changed key stays in memory")
 	}
 }
+
+func TestListShowsADamagedKeyBesideTheOthers(t *testing.T) {
+	w := newWorld(t)
+	w.state.Must(servertest.ErrOf(w.cfg.Records.StoreInternal(t.Context(), "transit/bad", []byte("s3cret"), "")))
+	res, err := w.ListTransitKeys(t.Context(), &adminv1.ListTransitKeysRequest{})
+	keys := res.GetKeys()
+	if err != nil || len(keys) != 2 || keys[0].Name != "bad" || keys[0].Damage == "" || keys[1].Damage != "" ||
+		keys[1].Version != 1 || strings.Contains(res.String(), "s3cret") {
+		t.Errorf("got %v, %v", res, err)
+	}
+}

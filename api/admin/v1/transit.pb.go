@@ -29,6 +29,7 @@ type TransitKey struct {
 	Version       uint32                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`                         // the newest
 	MinVersion    uint32                 `protobuf:"varint,4,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"` // what older versions made is refused
 	Versions      []*TransitKeyVersion   `protobuf:"bytes,5,rep,name=versions,proto3" json:"versions,omitempty"`                        // oldest first; a list has only the newest
+	Damage        string                 `protobuf:"bytes,6,opt,name=damage,proto3" json:"damage,omitempty"`                            // in a list: why the key cannot be opened; only its name is known then
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -96,6 +97,13 @@ func (x *TransitKey) GetVersions() []*TransitKeyVersion {
 		return x.Versions
 	}
 	return nil
+}
+
+func (x *TransitKey) GetDamage() string {
+	if x != nil {
+		return x.Damage
+	}
+	return ""
 }
 
 type TransitKeyVersion struct {
@@ -487,7 +495,7 @@ var File_api_admin_v1_transit_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_transit_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/admin/v1/transit.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb4\x01\n" +
+	"\x1aapi/admin/v1/transit.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xcc\x01\n" +
 	"\n" +
 	"TransitKey\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
@@ -495,7 +503,8 @@ const file_api_admin_v1_transit_proto_rawDesc = "" +
 	"\aversion\x18\x03 \x01(\rR\aversion\x12\x1f\n" +
 	"\vmin_version\x18\x04 \x01(\rR\n" +
 	"minVersion\x12C\n" +
-	"\bversions\x18\x05 \x03(\v2'.countersign.admin.v1.TransitKeyVersionR\bversions\"\x87\x01\n" +
+	"\bversions\x18\x05 \x03(\v2'.countersign.admin.v1.TransitKeyVersionR\bversions\x12\x16\n" +
+	"\x06damage\x18\x06 \x01(\tR\x06damage\"\x87\x01\n" +
 	"\x11TransitKeyVersion\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x129\n" +
 	"\n" +

@@ -58,6 +58,10 @@ func printKey[Req any](a commands, cmd *cobra.Command, req Req, more func(*admin
 func keyTable(keys ...*adminv1.TransitKey) cli.Table {
 	t := cli.Table{Header: []string{"NAME", "TYPE", "VERSION", "MIN-VERSION", "ROTATED"}}
 	for _, k := range keys {
+		if k.Damage != "" {
+			t.Rows = append(t.Rows, []string{k.Name, "damaged", "-", "-", "-"})
+			continue
+		}
 		rotated := "-"
 		if n := len(k.Versions); n > 0 {
 			rotated = operate.TimeCell(k.Versions[n-1].CreatedAt)
