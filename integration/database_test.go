@@ -25,7 +25,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 )
 
-// dbWorld is one member and one server. It asks for logins as an agent does, for any user ID.
+// dbWorld is a cluster and one server. It asks for logins as an agent does, for any user ID.
 type dbWorld struct {
 	*world
 	db        *sqlServer
@@ -35,9 +35,11 @@ type dbWorld struct {
 
 type dbLogin struct{ ID, Username, Password, URL string }
 
-func newDBWorld(t *testing.T, engine string) *dbWorld {
+func newDBWorld(t *testing.T, engine string) *dbWorld { return newDBWorldOf(t, engine, 1) }
+
+func newDBWorldOf(t *testing.T, engine string, members int) *dbWorld {
 	t.Parallel()
-	w := &dbWorld{world: newWorld(t, 1, ""), passwords: []string{brokerPassword}}
+	w := &dbWorld{world: newWorld(t, members, ""), passwords: []string{brokerPassword}}
 	w.db = newSQLServer(w, engine)
 	var err error
 	w.node, err = w.NewClient(w.ctx, "")
