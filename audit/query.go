@@ -27,12 +27,13 @@ type Filter struct {
 	Outcome      Outcome
 	Who          string // substring of the caller's ID, serial, uid or address
 	Subject      string // substring of a subject, the entry or the request ID
+	Identity     string // the caller's ID or a subject, exactly
 }
 
 // empty reports whether the filter matches every line, so that lines need not be parsed.
 func (f *Filter) empty() bool {
 	return f.Since.IsZero() && f.Until.IsZero() && len(f.Actions) == 0 && f.Outcome == "" &&
-		f.Who == "" && f.Subject == ""
+		f.Who == "" && f.Subject == "" && f.Identity == ""
 }
 
 // mayMatch rules out most lines of other actions, at a small part of the cost of parsing them.
@@ -53,6 +54,9 @@ func (f *Filter) Match(r *Record) bool {
 		return false
 	}
 	if f.Outcome != "" && r.Outcome != f.Outcome {
+		return false
+	}
+	if f.Identity != "" && r.Who.ID != f.Identity && !slices.Contains(r.Subjects, f.Identity) {
 		return false
 	}
 	part := func(of string) func(string) bool { return func(s string) bool { return strings.Contains(s, of) } }
@@ -80,6 +84,9 @@ type Cursor struct {
 	Damaged  bool   // among the lines that were read, one was changed, unreadable or missing
 }
 
+var errNoFiles = fmt.Errorf("%w: this member keeps no audit files (audit.file.off): ask where its records are sent",
+	identity.ErrPrecondition)
+
 // MaxTail bounds Query.Tail.
 const MaxTail = 10000
 
@@ -91,8 +98,7 @@ const slack = time.Hour
 // retention deletes meanwhile. Damaged lines are passed to f only if the filter is empty.
 func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) error {
 	if l.files == nil {
-		return fmt.Errorf("%w: this member keeps no audit files (audit.file.off): ask where its records are sent",
-			identity.ErrPrecondition)
+		return errNoFiles
 	}
 	if q.Tail < 0 || q.Tail > MaxTail {
 		return fmt.Errorf("%w: the newest %d records: at the most %d", identity.ErrInvalid, q.Tail, MaxTail)
@@ -183,35 +189,6 @@ func (r *reader) firstRecordTime(first uint64) (t time.Time, ok bool) {
 		return t, false
 	}
 	return rec.Time, true
-}
-
-// tail reads from the newest file back until there are n lines.
-func (r *reader) tail(n int, f func([]byte) error) error {
-	files, err := r.list()
-	if err != nil {
-		return err
-	}
-	var newest [][]byte
-	for i := len(files) - 1; i >= 0 && len(newest) < n; i-- {
-		want := n - len(newest)
-		var of [][]byte
-		if err := r.read(files[i], func(line []byte) error {
-			if of = append(of, bytes.Clone(line)); len(of) >= 2*want {
-				of = append(of[:0], of[len(of)-want:]...)
-			}
-			return nil
-		}); err != nil {
-			return err
-		}
-		newest = append(of[max(0, len(of)-want):len(of):len(of)], newest...)
-	}
-	for _, line := range newest {
-		if err := f(line); err != nil {
-			return err
-		}
-	}
-	r.at, r.offset = r.current, r.size
-	return nil
 }
 
 // read reads one file: to its end, or the current one as far as it is durable.

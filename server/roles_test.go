@@ -40,14 +40,15 @@ func roleOfRPC() map[string]identity.AdminRole {
 			Admin/ClusterStatus Admin/ListAuthorities Admin/SealStatus Admin/QueryAudit Checkup/Examine Checkup/Clock Trust/GetRotation Trust/WatchRotation
 			Intentions/GetIntention Intentions/ListIntentions Intentions/IntentionStatus Intentions/ExplainIntention Intentions/ListTraffic Mesh/ListMesh
 			Secrets/ListSecrets Secrets/ShowSecret Secrets/ListSecretPolicies Secrets/CheckSecretAccess Secrets/ListSecretUses
-			Transit/ListTransitKeys Transit/GetTransitKey
+			Transit/ListTransitKeys Transit/GetTransitKey Logging/GetLogLevel
 			Databases/ListDatabases Databases/ListLeases
+			Insight/Search Insight/DescribeIdentity Insight/ListEvents Insight/ListLaggingAgents Insight/WatchChanges
 			Federation/ListFederations Federation/GetFederation Federation/DescribeEndpoint Health/Check Health/List Health/Watch ServerReflection/ServerReflectionInfo`,
 		identity.AdminOperator: `Admin/CreateToken Admin/CreateEntry Admin/UpdateEntry Admin/DeleteEntry Admin/BanAgent Admin/EvictAgent Admin/TransferLeader
 			Intentions/CreateIntention Intentions/UpdateIntention Intentions/DeleteIntention Intentions/PreviewIntention
 			Secrets/PutSecret Secrets/GetSecret Secrets/DestroySecret Secrets/SetSecretPolicy Secrets/DeleteSecretPolicy
 			Transit/CreateTransitKey Transit/RotateTransitKey Transit/UpdateTransitKey Transit/DeleteTransitKey
-			Databases/RotateDatabase
+			Databases/RotateDatabase Logging/SetLogLevel
 			Federation/RefreshFederation Preview/CreateEntry Preview/UpdateEntry Preview/DeleteEntry Preview/BanAgent Preview/EvictAgent Mint/MintX509 Mint/MintJWT`,
 		identity.AdminSecurity: `Admin/AddKubeCluster Admin/DeleteKubeCluster Admin/RotateSeal Admin/RewrapSeal Admin/DropSeal Admin/RemoveMember Admin/SaveBackup
 			Preview/AddKubeCluster Preview/DeleteKubeCluster Preview/RemoveMember Preview/RotateSeal Preview/DropSeal

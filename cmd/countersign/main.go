@@ -10,7 +10,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/consolecmd"
 	"countersign.io/countersign/cmd/internal/databasecmd"
+	"countersign.io/countersign/cmd/internal/insightcmd"
 	"countersign.io/countersign/cmd/internal/meshinject"
 	"countersign.io/countersign/cmd/internal/secretcmd"
 )
@@ -36,12 +38,14 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 		Version: version,
 	}
 	a := &admin{}
-	root.AddCommand(serverCommand(), devCommand(), tokenCommand(a), kubeCommand(a), entryCommand(a), agentCommand(a),
+	root.AddCommand(serverCommand(a), devCommand(), tokenCommand(a), kubeCommand(a), entryCommand(a), agentCommand(a),
 		bundleCommand(a), statusCommand(a), sealCommand(a), authorityCommand(a), federationCommand(a),
 		clusterCommand(a), backupCommand(a), auditCommand(a), x509Command(a), jwtCommand(a), checkCommand(a),
 		intentionCommand(a), meshCommand(a), controllerCommand(a), installCommand(), uninstallCommand())
 	root.AddCommand(meshinject.Command(version))
 	root.AddCommand(secretcmd.Secret(a.forGroups()), secretcmd.Transit(a.forGroups()))
 	root.AddCommand(databasecmd.Command(a.forGroups()))
+	root.AddCommand(insightcmd.Search(a.forGroups()), insightcmd.Identity(a.forGroups()))
+	root.AddCommand(consolecmd.Command(a.forGroups(), a.connectConsole))
 	return root
 }

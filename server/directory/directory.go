@@ -76,7 +76,7 @@ type Service struct {
 	stopped bool
 }
 
-// lease is a view and its lifetime. Service.mu guards the last three fields.
+// lease is a view and its lifetime. Service.mu guards the last four fields.
 type lease struct {
 	*view
 	ctx context.Context
@@ -85,6 +85,7 @@ type lease struct {
 	running  bool
 	users    int
 	lastUsed time.Time // by the process's own clock
+	searched bool      // only searches have asked for it, so its faults do not concern the mesh
 }
 
 var errStopping = fmt.Errorf("%w: this member is stopping: use another", identity.ErrUnavailable)
@@ -175,7 +176,7 @@ func (s *Service) use(cluster string) (l *lease, release func(), err error) {
 			identity.ErrNotFound, cluster)
 	}
 	l = s.leaseOf(k)
-	l.users++
+	l.users, l.searched = l.users+1, false
 	s.wake.Notify()
 	return l, func() {
 		s.mu.Lock()
@@ -230,6 +231,7 @@ func (s *Service) SetReady(ready bool) {
 func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	s.mu.Lock()
 	views := maps.Clone(s.views)
+	maps.DeleteFunc(views, func(_ string, l *lease) bool { return l.searched })
 	s.mu.Unlock()
 	for _, name := range slices.Sorted(maps.Keys(views)) {
 		complete, faults := views[name].state()

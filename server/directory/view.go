@@ -29,6 +29,7 @@ type view struct {
 	cluster, kubeconfig string
 	progress            retry.Broadcast // a list is complete, or a fault came or went
 	due                 backlog
+	inventory           inventoryCache
 
 	mu         sync.RWMutex
 	listed     map[string]bool     // by resource

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Every field is required.
+// Config is what a Service needs. Only AgentChanged is optional.
 type Config struct {
 	peers.Self
 	State    State
@@ -30,6 +30,8 @@ type Config struct {
 	Ready func() error
 	// Steady returns a time that setting the clock does not affect.
 	Steady func() time.Time
+	// AgentChanged is called when an agent comes, goes or acknowledges a new bundle. It may be nil, and must not block.
+	AgentChanged func()
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

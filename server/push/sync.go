@@ -55,6 +55,8 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 	if err != nil {
 		return err
 	}
+	s.agentChanged()
+	defer s.agentChanged()
 	defer s.hub.RemoveSession(sess)
 	// Check again now that the hub has the session. A ban since the first check would not have ended it.
 	if _, err := s.cfg.Access.LiveAgent(who.Caller); err != nil {
@@ -148,8 +150,17 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 		// cluster has lost that bundle, and its number says nothing about its content.
 		seq = 0
 	}
-	sess.ack(a.GetRevision(), seq)
+	_, before := sess.acked()
+	if sess.ack(a.GetRevision(), seq); seq != before {
+		s.agentChanged()
+	}
 	return nil
+}
+
+func (s *Service) agentChanged() {
+	if s.cfg.AgentChanged != nil {
+		s.cfg.AgentChanged()
+	}
 }
 
 // HandleWatch validates and applies an agent's changes to its workloads.

@@ -25,12 +25,16 @@ type Row struct {
 
 // RowOf returns the row of a full method name. An unknown method has the zero Row, which admits nobody.
 func RowOf(method string) Row {
-	for _, rows := range []map[string]Row{calls, secretCalls, transitCalls, databaseCalls} {
+	for _, rows := range tables() {
 		if row, ok := rows[method]; ok {
 			return row
 		}
 	}
 	return Row{}
+}
+
+func tables() []map[string]Row {
+	return []map[string]Row{calls, secretCalls, transitCalls, loggingCalls, databaseCalls, insightCalls}
 }
 
 // anyone is every caller outside the connections for remote admins.

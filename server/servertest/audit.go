@@ -56,6 +56,9 @@ func (f *Audit) Query(ctx context.Context, q audit.Query, yield func([]byte) err
 	return ctx.Err()
 }
 
+// Newest finds nothing. Tests of it use the real log.
+func (f *Audit) Newest(context.Context, audit.Back) (audit.Found, error) { return audit.Found{}, nil }
+
 func (f *Audit) Ready() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -37,7 +37,7 @@ type InsightClient interface {
 	Search(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
 	// DescribeIdentity collects what is known about a SPIFFE ID. An ID that nothing gives is not an error.
 	DescribeIdentity(ctx context.Context, in *DescribeIdentityRequest, opts ...grpc.CallOption) (*DescribeIdentityResponse, error)
-	// ListEvents reads the audit log backwards, and only so far in one call.
+	// ListEvents reads the audit logs of all members backwards, and only so far in one call.
 	ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error)
 	// ListLaggingAgents asks every member which agents are away or lack the current bundle.
 	ListLaggingAgents(ctx context.Context, in *ListLaggingAgentsRequest, opts ...grpc.CallOption) (*ListLaggingAgentsResponse, error)
@@ -124,7 +124,7 @@ type InsightServer interface {
 	Search(context.Context, *SearchRequest) (*SearchResponse, error)
 	// DescribeIdentity collects what is known about a SPIFFE ID. An ID that nothing gives is not an error.
 	DescribeIdentity(context.Context, *DescribeIdentityRequest) (*DescribeIdentityResponse, error)
-	// ListEvents reads the audit log backwards, and only so far in one call.
+	// ListEvents reads the audit logs of all members backwards, and only so far in one call.
 	ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error)
 	// ListLaggingAgents asks every member which agents are away or lack the current bundle.
 	ListLaggingAgents(context.Context, *ListLaggingAgentsRequest) (*ListLaggingAgentsResponse, error)

@@ -1,0 +1,235 @@
+package insight
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+const (
+	// effort is how many bytes of its log a member searches for one call: about 100,000 records.
+	effort = 64 << 20
+	// maxAnswer bounds the bytes of the events in one message.
+	maxAnswer = 1 << 20
+	// maxQuery bounds the bytes of a request, so that it fits into a call to another member.
+	maxQuery = 8 << 10
+)
+
+type seenEvents = memberv1.SeenEventsResponse
+
+// ListEvents merges the newest matching records of all members.
+func (s *Service) ListEvents(ctx context.Context, req *adminv1.ListEventsRequest) (*adminv1.ListEventsResponse, error) {
+	if _, err := parseEventQuery(req); err != nil {
+		return nil, err
+	}
+	from, err := parsePageToken(req.PageToken)
+	if err != nil {
+		return nil, err
+	}
+	req = proto.CloneOf(req)
+	req.PageToken = ""
+	return s.collectEvents(ctx, req, from), nil
+}
+
+func parseEventQuery(req *adminv1.ListEventsRequest) (q audit.Back, err error) {
+	if n := len(req.GetActions()); n > 64 || proto.Size(req) > maxQuery {
+		return q, fmt.Errorf("%w: a query of %d bytes with %d actions: at the most %d and 64",
+			identity.ErrInvalid, proto.Size(req), n, maxQuery)
+	}
+	q = audit.Back{Effort: effort, Filter: audit.Filter{
+		Since: api.TimeFromWire(req.GetSince()), Until: api.TimeFromWire(req.GetUntil()),
+		Outcome: audit.Outcome(req.GetOutcome()), Who: req.GetWho(), Subject: req.GetSubject(),
+		Identity: req.GetIdentity(),
+	}}
+	for _, a := range req.GetActions() {
+		q.Actions = append(q.Actions, audit.Action(a))
+	}
+	q.Limit, err = limitOf(req.GetLimit(), 50, 500)
+	return q, err
+}
+
+// positions says, for each member with more to read, below which record that goes on. nil is the newest of all members.
+type positions map[string]uint64
+
+func (p positions) token() string {
+	v := url.Values{}
+	for member, before := range p {
+		v.Set(member, strconv.FormatUint(before, 10))
+	}
+	return v.Encode()
+}
+
+func parsePageToken(token string) (positions, error) {
+	if token == "" {
+		return nil, nil
+	}
+	values, err := url.ParseQuery(token)
+	p := positions{}
+	for member := range values {
+		if p[member], _ = strconv.ParseUint(values.Get(member), 10, 64); p[member] == 0 {
+			delete(p, member)
+		}
+	}
+	if err != nil || p.token() != token {
+		return nil, fmt.Errorf("%w: the page token is not from an answer of this call: begin without one",
+			identity.ErrInvalid)
+	}
+	return p, nil
+}
+
+// unfinished narrows a cluster to the members that have more to read.
+type unfinished struct {
+	peers.Asked
+	from positions
+}
+
+func (u unfinished) Members() []peers.MemberStatus {
+	return slices.DeleteFunc(slices.Clone(u.Asked.Members()), func(m peers.MemberStatus) bool {
+		return u.from != nil && u.from[m.ID] == 0
+	})
+}
+
+// collectEvents takes a valid query. A member that does not answer is a gap, and is missing from the later pages too.
+func (s *Service) collectEvents(ctx context.Context, req *adminv1.ListEventsRequest,
+	from positions) *adminv1.ListEventsResponse {
+	ctx, cancel := peers.WithinDeadline(ctx, askTime)
+	defer cancel()
+	q, _ := parseEventQuery(req)
+	answers := map[string]*seenEvents{}
+	silent := peers.Question[seenEvents]{
+		Own: func(_ *seenEvents, send func(*seenEvents) error) error {
+			if q.Before = from[s.cfg.MemberID]; from != nil && q.Before == 0 {
+				return nil
+			}
+			return send(s.ownEvents(ctx, q))
+		},
+		Other: func(c *grpc.ClientConn, _ *seenEvents) (memberv1.Events_SeenEventsClient, error) {
+			return memberv1.NewEventsClient(c).SeenEvents(ctx, &memberv1.SeenEventsRequest{Query: req, Before: from})
+		},
+	}.AskAll(ctx, s.cfg.Self, unfinished{s.cfg.Cluster, from}, func(member string, part *seenEvents) {
+		answers[member] = part
+	})
+	resp := merge(answers, q.Limit)
+	for _, member := range silent {
+		resp.Gaps = append(resp.Gaps, "member "+member+": its records are missing")
+	}
+	return resp
+}
+
+// merge takes the newest events of the answers, and keeps the order of each.
+func merge(answers map[string]*seenEvents, limit int) *adminv1.ListEventsResponse {
+	resp := &adminv1.ListEventsResponse{Members: slices.Sorted(maps.Keys(answers))}
+	size := 0
+	for len(resp.Events) < limit && size < maxAnswer {
+		var newest *seenEvents
+		for _, member := range resp.Members {
+			a := answers[member]
+			if len(a.Events) > 0 &&
+				(newest == nil || a.Events[0].Time.AsTime().After(newest.Events[0].Time.AsTime())) {
+				newest = a
+			}
+		}
+		if newest == nil {
+			break
+		}
+		size += proto.Size(newest.Events[0])
+		resp.Events, newest.Events = append(resp.Events, newest.Events[0]), newest.Events[1:]
+	}
+	next := positions{}
+	for _, member := range resp.Members {
+		a := answers[member]
+		if a.Gap != "" {
+			resp.Gaps = append(resp.Gaps, "member "+member+": "+rpc.ShortText(a.Gap))
+		}
+		if len(a.Events) > 0 {
+			a.Next, a.Reached = a.Events[0].Seq+1, a.Events[0].Time
+		}
+		if a.Next == 0 {
+			continue
+		}
+		if next[member] = a.Next; a.Reached.AsTime().After(resp.SearchedTo.AsTime()) {
+			resp.SearchedTo = a.Reached
+		}
+	}
+	resp.NextPageToken = next.token()
+	return resp
+}
+
+// SeenEvents tells another member this member's newest matching records.
+func (s *Service) SeenEvents(req *memberv1.SeenEventsRequest, stream grpc.ServerStreamingServer[seenEvents]) error {
+	ctx := stream.Context()
+	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
+		return err
+	}
+	q, err := parseEventQuery(req.Query)
+	if err != nil {
+		return err
+	}
+	q.Before = req.Before[s.cfg.MemberID]
+	return stream.Send(s.ownEvents(ctx, q))
+}
+
+func (s *Service) ownEvents(ctx context.Context, q audit.Back) *seenEvents {
+	var found audit.Found
+	err := s.logScans.take(ctx)
+	if err == nil {
+		found, err = s.cfg.Audit.Newest(ctx, q)
+		s.logScans.release()
+	}
+	out, size := &seenEvents{Next: found.Next, Reached: api.TimeToWire(found.Reached)}, 0
+	switch {
+	case errors.Is(err, identity.ErrPrecondition):
+		out.Gap = "it keeps no audit files (audit.file.off), so its records are missing"
+	case errors.Is(err, context.DeadlineExceeded):
+		out.Gap = "it had no time to search its audit log: try again"
+	case err != nil:
+		out.Gap = "it cannot read all of its audit log: " + checkup.Reason(err)
+	case found.Next != 0 && len(found.Records) < q.Limit:
+		out.Gap = "its audit log was searched back to " + found.Reached.UTC().Format(time.RFC3339) +
+			"; countersign audit query searches all of it"
+	}
+	for _, r := range found.Records {
+		e := eventToWire(r)
+		out.Events = append(out.Events, e)
+		if size += proto.Size(e); size >= maxAnswer {
+			out.Next, out.Reached = e.Seq, e.Time
+			break
+		}
+	}
+	return out
+}
+
+func eventToWire(r *audit.Record) *adminv1.Event {
+	e := &adminv1.Event{
+		Member: r.Member, Seq: r.Seq, Time: api.TimeToWire(r.Time), Action: string(r.Action),
+		Outcome: string(r.Outcome), RequestId: r.RequestID, Who: cmp.Or(r.Who.ID, r.Who.Address), WhoKind: r.Who.Kind,
+		Subjects: r.Subjects, Workload: r.Workload, Entry: r.Entry, Serial: r.Serial,
+		NotAfter: api.TimeToWire(r.NotAfter), Audience: r.Audience, Count: r.Count, Reason: r.Reason,
+		Details: map[string]string{},
+	}
+	if r.Who.UID != "" {
+		e.Who = "uid " + r.Who.UID
+	}
+	for _, d := range r.Details {
+		e.Details[d.Key] = d.Value
+	}
+	return e
+}

@@ -1,0 +1,115 @@
+// Package insight answers an operator who looks for something: the console, countersign search and countersign identity
+// show. It changes nothing, keeps no index, and limits every answer.
+//
+// search.go and describe.go read the state in memory. events.go reads the audit logs of all members, agents.go takes a
+// census, and watch.go says when to look again.
+package insight
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"iter"
+	"time"
+
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/directory"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+const (
+	// askTime is how long the other members are waited for. A page must appear while one of them is away.
+	askTime = 2 * time.Second
+	// maxScans is how many scans of the state, and how many of the audit log, run at once. The others wait, so that
+	// consoles leave the cores to issuance.
+	maxScans = 2
+)
+
+// Config is what a Service needs. Every field is required.
+type Config struct {
+	peers.Self
+	State   State
+	Cluster peers.Asked
+	Audit   Audit
+	Access  Access
+	// Census is census.Service.Take.
+	Census func(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
+	// Inventories is directory.Service.Inventories.
+	Inventories func(context.Context) (all []*directory.Inventory, gaps []string)
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	recordScanner
+	policyReader
+	Agent(id string) (*identity.Agent, bool)
+	Bundle() *identity.Bundle
+	Members() []identity.Member
+	Revision() uint64
+}
+
+type recordScanner interface {
+	// AllEntries and AllAgents must not hold up writes while the caller works.
+	AllEntries() iter.Seq[*identity.Entry]
+	AllAgents() iter.Seq[*identity.Agent]
+	KubeClusters() []identity.KubeCluster
+	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
+}
+
+type policyReader interface {
+	Intentions(after string, limit int) (page []*identity.Intention, next string)
+	SecretPolicies() []secret.Policy
+}
+
+// Audit reads this member's audit log. *audit.Log implements it.
+type Audit interface {
+	Newest(ctx context.Context, q audit.Back) (audit.Found, error)
+	Query(ctx context.Context, q audit.Query, f func(line []byte) error) error
+}
+
+// Access decides which callers are served. *access.Service implements it.
+type Access interface {
+	ActiveAgents() []identity.Agent
+	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
+	CurrentMember(ctx context.Context, c rpc.Caller) (string, error)
+}
+
+// Service serves the admins' Insight API and the members' Events API.
+type Service struct {
+	cfg                  Config
+	stateScans, logScans turns
+	watchers             watchers
+}
+
+// New starts nothing.
+func New(cfg Config) *Service {
+	return &Service{
+		cfg: cfg, stateScans: make(turns, maxScans), logScans: make(turns, maxScans), watchers: newWatchers(),
+	}
+}
+
+// turns has an element for each scan that runs.
+type turns chan struct{}
+
+func (t turns) take(ctx context.Context) error {
+	select {
+	case t <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (t turns) release() { <-t }
+
+// limitOf applies the default and the maximum of a request's limit.
+func limitOf(asked uint32, standard, most int) (int, error) {
+	if asked > uint32(most) {
+		return 0, fmt.Errorf("%w: a limit of %d: at the most %d", identity.ErrInvalid, asked, most)
+	}
+	return cmp.Or(int(asked), standard), nil
+}

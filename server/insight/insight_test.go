@@ -1,0 +1,333 @@
+package insight
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/directory"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/usage"
+)
+
+const td = "spiffe://example.org"
+
+// world is member m1 with the real store and audit log. Member m2 is down.
+type world struct {
+	*Service
+	m      *servertest.Member
+	log    *audit.Log
+	agents []identity.Agent
+	census census.Result
+	stop   func()
+}
+
+func newWorld(t *testing.T) *world {
+	w := &world{m: servertest.NewMember(t).WithAuthorities()}
+	var err error
+	if w.log, err = audit.New(audit.Config{Member: "m1", Dir: t.TempDir() + "/audit"}); err != nil {
+		t.Fatal(err)
+	}
+	w.Service = New(Config{
+		Self: w.m.Self, State: w.m.State, Cluster: w, Audit: w.log, Access: w,
+		Census: func(context.Context, identity.AuthorityKind, string) census.Result { return w.census },
+		Inventories: func(context.Context) ([]*directory.Inventory, []string) {
+			return []*directory.Inventory{{Cluster: "main", Services: []string{"main/shop/web"}, Pods: []directory.Pod{
+				{Namespace: "shop", Name: "cart-7f", Account: "web", IDs: []string{td + "/ns/shop/sa/web"}},
+			}}}, nil
+		},
+	})
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan error)
+	go func() { done <- w.log.Run(ctx) }()
+	go func() { done <- w.Run(ctx) }()
+	w.stop = cancel
+	t.Cleanup(func() { cancel(); <-done; <-done })
+	servertest.Eventually(t, "the log is ready", func() bool { return w.log.Ready() == nil })
+	return w
+}
+
+func (w *world) Members() []peers.MemberStatus  { return []peers.MemberStatus{{ID: "m1"}, {ID: "m2"}} }
+func (w *world) ActiveAgents() []identity.Agent { return w.agents }
+
+func (w *world) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
+	return nil, identity.ErrUnavailable
+}
+
+func (w *world) CurrentMember(context.Context, rpc.Caller) (string, error) {
+	return "", identity.ErrDenied
+}
+
+func (w *world) entry(id, spiffeID string, sel ...identity.Selector) {
+	_, err := w.m.State.CreateEntry(context.Background(), w.m.Now,
+		identity.Entry{ID: id, SPIFFEID: td + spiffeID, Selectors: identity.SortSelectors(sel)})
+	w.m.State.Must(err)
+}
+
+func (w *world) record(action audit.Action, outcome audit.Outcome, subject string) {
+	w.m.State.Must(w.log.Record(context.Background(),
+		audit.Event{Action: action, Outcome: outcome, Subjects: []string{subject}}))
+}
+
+func TestSearch(t *testing.T) {
+	w := newWorld(t)
+	w.entry("a", "/Shop/db-replica", "k8s:cluster:main", "k8s:sa:pg")
+	w.entry("b", "/Shop/db", "k8s:cluster:main", "k8s:sa:one")
+	w.entry("c", "/Shop/db", "k8s:cluster:main", "k8s:sa:two")
+	w.entry("d", "/jobs/{k8s:sa}", "k8s:cluster:main", "k8s:ns:jobs")
+	agent := strings.TrimPrefix(w.m.Node("n1").ID, td)
+	for text, want := range map[string]string{
+		"shop":         "identity /Shop/db /ns/shop/sa/web +; service main/shop/web; entry a b +",
+		"DB shop":      "identity /Shop/db /Shop/db-replica; entry a b +",
+		"db sa:pg":     "entry a",
+		"cart-7":       "identity /ns/shop/sa/web",
+		"jobs":         "entry d",
+		"/jobs/report": "identity /jobs/report",
+		"agent n1":     "agent " + agent,
+		"<b>\u202e":    "",
+	} {
+		resp, err := w.Search(t.Context(), &adminv1.SearchRequest{Text: text, Limit: 2})
+		var groups []string
+		for _, g := range resp.GetGroups() {
+			line := g.Kind
+			for _, hit := range g.Hits {
+				line += " " + strings.TrimPrefix(hit.Name, td)
+			}
+			if g.More {
+				line += " +"
+			}
+			groups = append(groups, line)
+		}
+		if got := strings.Join(groups, "; "); err != nil || got != want {
+			t.Errorf("%q: %q, %v; want %q", text, got, err, want)
+		}
+	}
+	for _, req := range []*adminv1.SearchRequest{
+		{Text: " "}, {Text: strings.Repeat("x", 257)}, {Text: strings.Repeat("x ", 9)}, {Text: "x", Limit: 101},
+	} {
+		if _, err := w.Search(t.Context(), req); !errors.Is(err, identity.ErrInvalid) {
+			t.Errorf("%v: %v", req, err)
+		}
+	}
+}
+
+// A role that may search or describe must not learn what it could not list.
+func TestRolesCoverWhatIsRevealed(t *testing.T) {
+	for _, own := range []string{
+		adminv1.Insight_Search_FullMethodName, adminv1.Insight_DescribeIdentity_FullMethodName,
+		adminv1.Insight_ListEvents_FullMethodName,
+	} {
+		for _, other := range []string{
+			adminv1.Secrets_ListSecrets_FullMethodName, adminv1.Secrets_ListSecretPolicies_FullMethodName,
+			adminv1.Admin_ListEntries_FullMethodName, adminv1.Admin_ListAgents_FullMethodName,
+			adminv1.Admin_QueryAudit_FullMethodName, adminv1.Mesh_ListMesh_FullMethodName,
+			adminv1.Intentions_ListIntentions_FullMethodName,
+		} {
+			if !rpc.RowOf(own).Role.Includes(rpc.RowOf(other).Role) {
+				t.Errorf("%s reveals what %s does, and needs a lower role", own, other)
+			}
+		}
+	}
+}
+
+func TestDescribeIdentity(t *testing.T) {
+	w, id := newWorld(t), td+"/ns/shop/sa/web"
+	agent := w.m.Node("n1")
+	w.entry("plain", "/ns/shop/sa/web", identity.Selector("agent:id:"+agent.ID), "unix:uid:7")
+	w.entry("fits", "/ns/{k8s:ns}/sa/{k8s:sa}", "k8s:cluster:main", "k8s:ns:shop")
+	w.entry("elsewhere", "/ns/{k8s:ns}/sa/{k8s:sa}", "k8s:cluster:main", "k8s:ns:bank")
+	w.record(audit.IssueX509, audit.OK, id)
+	w.record(audit.IssueX509, audit.OK, id+"2")
+	w.record(audit.ReadSecret, audit.Refused, id)
+	d, err := w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: "/ns/shop/sa/web"})
+	if err != nil || len(d.Sources) != 2 || d.Sources[0].Name != "plain" || d.Sources[1].Name != "fits" ||
+		len(d.Pods) != 1 || len(d.Agents) != 1 || len(d.Svids) != 1 || len(d.Refusals) != 1 ||
+		!slices.Equal(d.Gaps, []string{"member m2 (no answer): its records are missing"}) {
+		t.Errorf("%v, %v", d, err)
+	}
+	for i := range maxItems {
+		w.entry(fmt.Sprint("e", i), "/ns/shop/sa/web", "k8s:cluster:main", identity.Selector(fmt.Sprint("k8s:sa:s", i)))
+	}
+	d, _ = w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: id})
+	if len(d.Sources) != maxItems || !slices.Contains(d.Gaps, "only 50 of its 52 sources are listed") {
+		t.Errorf("%d sources, %q", len(d.Sources), d.Gaps)
+	}
+	for _, bad := range []string{"", "web", td, "/a/../b", "/\x1b[2J", "/" + strings.Repeat("a", maxID)} {
+		_, err := w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: bad})
+		if !errors.Is(err, identity.ErrInvalid) || strings.Contains(err.Error(), "\x1b") {
+			t.Errorf("%.20q: %v", bad, err)
+		}
+	}
+}
+
+func FuzzMayGive(f *testing.F) {
+	for _, seed := range [][2]string{
+		{"a/{k8s:sa}", "a/b"}, {"a/{k8s:sa}", "a/b/c"}, {"{k8s:sa}", ""}, {"{k8s:sa}-{k8s:ns}", "a-b-shop"},
+		{"{k8s:sa}{k8s:sa}", "a"}, {"x{k8s:sa}x", "xx"}, {"x{k8s:sa}x{k8s:sa}", "xxxx"}, {"{k8s:ns}", "ashop"},
+	} {
+		f.Add(seed[0], seed[1])
+	}
+	f.Fuzz(func(t *testing.T, template, id string) {
+		if _, err := identity.ParseTemplate(template); err != nil || !regexp.MustCompile(`^[!-~]*$`).
+			MatchString(template+id) {
+			return
+		}
+		expr := strings.ReplaceAll(regexp.QuoteMeta(template), `\{k8s:ns\}`, "shop")
+		want := regexp.MustCompile("^" + regexp.MustCompile(`\\\{.*?\}`).ReplaceAllString(expr, "[^/]+") + "$")
+		if got := mayGive(template, []identity.Selector{"k8s:ns:shop"}, id); got != want.MatchString(id) {
+			t.Errorf("%q gives %q: %v", template, id, got)
+		}
+	})
+}
+
+func FuzzPageToken(f *testing.F) {
+	for _, seed := range []string{"m1=3&m2=9", "m1=0", "m1=1&m1=2", "%zz", "m1=-1", "&"} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, token string) {
+		if p, err := parsePageToken(token); err == nil && (p.token() != token || (p == nil) != (token == "")) {
+			t.Errorf("%q is read as %v", token, p)
+		}
+	})
+}
+
+func TestMergeLosesNothing(t *testing.T) {
+	events := func(seconds ...int64) (out []*adminv1.Event) {
+		for _, s := range seconds {
+			out = append(out, &adminv1.Event{Seq: uint64(s), Time: api.TimeToWire(time.Unix(s, 0))})
+		}
+		return out
+	}
+	resp := merge(map[string]*seenEvents{
+		"a": {Events: events(9, 4)}, "b": {Events: events(8, 7)}, "c": {Events: events(3)},
+		"d": {Next: 2, Reached: api.TimeToWire(time.Unix(6, 0))},
+	}, 3)
+	if len(resp.Events) != 3 || resp.Events[2].Seq != 7 || resp.NextPageToken != "a=5&c=4&d=2" ||
+		resp.SearchedTo.Seconds != 6 {
+		t.Error(resp)
+	}
+}
+
+func TestListEventsPages(t *testing.T) {
+	w := newWorld(t)
+	for _, name := range []string{"a", "b", "c"} {
+		w.record(audit.IssueJWT, audit.Refused, name)
+		w.record(audit.IssueJWT, audit.OK, name)
+	}
+	req, got := &adminv1.ListEventsRequest{Outcome: "refused", Limit: 2}, ""
+	for more := true; more; more = req.PageToken != "" {
+		resp, err := w.ListEvents(t.Context(), req)
+		w.m.State.Must(err)
+		for _, e := range resp.Events {
+			got += e.Subjects[0]
+		}
+		got, req.PageToken = got+"|", resp.NextPageToken
+	}
+	if got != "cb|a|" {
+		t.Error(got)
+	}
+	for _, req := range []*adminv1.ListEventsRequest{
+		{Limit: 501}, {PageToken: "x"}, {Actions: make([]string, 65)}, {Who: strings.Repeat("x", maxQuery)},
+	} {
+		if _, err := w.ListEvents(t.Context(), req); !errors.Is(err, identity.ErrInvalid) {
+			t.Errorf("%.60v: %v", req, err)
+		}
+	}
+}
+
+func TestLaggingAgents(t *testing.T) {
+	w := newWorld(t)
+	w.agents = []identity.Agent{{ID: "away"}, {ID: "behind"}, {ID: "fine"}}
+	w.census = census.Result{Failed: map[string]error{"m2": identity.ErrUnavailable}, Parties: map[string]usage.Party{
+		"behind": {Connected: true}, "fine": {Connected: true, Sequence: w.m.State.Bundle().Sequence},
+	}}
+	r, err := w.ListLaggingAgents(t.Context(), &adminv1.ListLaggingAgentsRequest{Limit: 1})
+	if err != nil || len(r.Agents) != 1 || r.Agents[0].Id != "behind" || r.Lagging != 2 || r.Total != 3 ||
+		r.Connected != 2 || len(r.Gaps) != 1 {
+		t.Error(r, err)
+	}
+}
+
+type stream[T any] struct {
+	grpc.ServerStream
+	ctx  context.Context
+	sent chan *T
+}
+
+func (s stream[T]) Context() context.Context { return s.ctx }
+
+func (s stream[T]) Send(m *T) error {
+	select {
+	case s.sent <- m:
+		return nil
+	case <-s.ctx.Done():
+		return s.ctx.Err()
+	}
+}
+
+func TestWatchChanges(t *testing.T) {
+	w := newWorld(t)
+	s, ended := stream[adminv1.Changes]{ctx: servertest.Context(t), sent: make(chan *adminv1.Changes)}, make(chan error)
+	go func() { ended <- w.WatchChanges(nil, s) }()
+	if got := (<-s.sent).Kinds; !slices.Equal(got, kindNames) {
+		t.Fatal(got)
+	}
+	<-s.sent // following the log has begun
+
+	// The records of reads are no changes, even if they are refusals. Many changes make one message.
+	for _, read := range []audit.Action{"admin.get_entry", "admin.list_events", "member.seen_events"} {
+		w.record(read, audit.Refused, "x")
+	}
+	for range 3 {
+		w.record(audit.Connect, audit.OK, "x")
+		w.Apply([]identity.Change{{Secret: "a"}})
+	}
+	var got kinds
+	for got&ofTraffic == 0 || got&ofSecrets == 0 {
+		got |= kindsNamed((<-s.sent).Kinds)
+	}
+	if got != ofSecrets|ofTraffic|ofAudit {
+		t.Error(got.names())
+	}
+	w.record(audit.IssueX509, audit.Refused, "x")
+	for !slices.Contains((<-s.sent).Kinds, "refusals") {
+	}
+	w.stop()
+	if err := <-ended; !errors.Is(err, identity.ErrUnavailable) {
+		t.Error(err)
+	}
+}
+
+func TestStreamsAreGuarded(t *testing.T) {
+	w := newWorld(t)
+	s := stream[adminv1.Changes]{ctx: t.Context(), sent: make(chan *adminv1.Changes)}
+	for range maxWatchers {
+		go w.WatchChanges(nil, s)
+		<-s.sent
+	}
+	if err := w.WatchChanges(nil, s); !errors.Is(err, identity.ErrExhausted) {
+		t.Errorf("one watcher too many: %v", err)
+	}
+	for _, err := range []error{
+		w.WatchOwn(nil, s), w.SeenEvents(&memberv1.SeenEventsRequest{}, stream[seenEvents]{ctx: t.Context()}),
+	} {
+		if !errors.Is(err, identity.ErrDenied) {
+			t.Errorf("a former member: %v", err)
+		}
+	}
+}
