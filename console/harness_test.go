@@ -136,7 +136,9 @@ func withRig(t *testing.T, f func(*rig)) {
 		r := &rig{Console: c, t: t, member: m, base: "http://" + c.host + "/" + c.session.prefix + "/",
 			ended: make(chan error, 1), browser: &http.Client{Jar: jar, Transport: &http.Transport{
 				DisableKeepAlives: true,
-				DialContext:       func(ctx context.Context, _, _ string) (net.Conn, error) { return l.DialContext(ctx) },
+				DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+					return l.DialContext(ctx)
+				},
 			}}}
 		go func() { r.ended <- c.Run(t.Context()); close(r.ended) }()
 		t.Cleanup(func() { <-r.ended })

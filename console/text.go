@@ -78,7 +78,8 @@ func timeTag(v any, now time.Time) template.HTML {
 	if t.After(now) {
 		words = "in " + duration(t.Sub(now))
 	}
-	return template.HTML(fmt.Sprintf(`<time datetime="%s" title="%[1]s">%s</time>`, t.UTC().Format(time.RFC3339), words))
+	return template.HTML(fmt.Sprintf(`<time datetime="%s" title="%[1]s">%s</time>`,
+		t.UTC().Format(time.RFC3339), words))
 }
 
 // duration rounds a time.Duration or a Duration down to one unit.

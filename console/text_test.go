@@ -33,7 +33,8 @@ func TestNumbersAndTimes(t *testing.T) {
 }
 
 var awkwardWords = []string{
-	"", "spiffe://example.org/a", "a b", "it's", `a\`, "$(echo x)", "`echo x`", "*", "~", "a\nb", "\u202e\x1b\xff", "!'!",
+	"", "spiffe://example.org/a", "a b", "it's", `a\`, "$(echo x)", "`echo x`", "*", "~",
+	"a\nb", "\u202e\x1b\xff", "!'!",
 }
 
 func TestShellReadsQuotedWords(t *testing.T) {
