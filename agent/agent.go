@@ -37,6 +37,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/trace"
 )
 
 const (
@@ -96,6 +97,7 @@ type Config struct {
 	KubeNode string  // told to members, informational
 	Version  string  // told to members, informational
 	Log      *slog.Logger
+	Tracer   *trace.Tracer // nil: no traces
 	// Dial opens a connection to a member; nil: TCP.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
 }

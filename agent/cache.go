@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/trace"
 )
 
 // workload is one caller that has an identity or a pending request. cache.mu guards all fields except who, which never
@@ -84,6 +85,9 @@ type stream struct {
 type flight struct {
 	done chan struct{}
 	err  error // set before done is closed
+	// span is that of the request, for the other waiters to link to. It is set before done is closed.
+	span    *trace.Span
+	renewal *trace.Span // ends with the flight
 }
 
 // live reports whether the workload has SVIDs that may be handed out.

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 )
 
 // issueRequest is one workload waiting for SVIDs.
@@ -21,6 +22,7 @@ type issueRequest struct {
 	cacheKey string // of the workload with this evidence
 	evidence identity.Evidence
 	key      keyPair
+	span     *trace.Span // from launch to finish
 }
 
 // issued is a member's verified answer for one workload: its SVIDs, or err.
@@ -79,15 +81,19 @@ func (q *issueQueue) stop() []*issueRequest {
 
 // launch generates a key for the workload and queues the request. It does not wait: the flight delivers the result.
 func (a *Agent) launch(ctx context.Context, w *workload, f *flight, ev identity.Evidence) {
+	ctx, span := trace.Start(ctx, "agent.request")
 	var key keyPair
 	err := tokenNeeded(w.who, ev.Token)
 	if err == nil {
 		err = a.link.outage() // callers ask again and again meanwhile, and each key would be made in vain
 	}
 	if err == nil {
+		step := trace.Step(ctx, "agent.key")
 		key, err = a.newKey(ctx)
+		step.End(err)
 	}
 	r := &issueRequest{w: w, f: f, cacheKey: cacheKey(w.who, ev.Token), evidence: cloneEvidence(ev), key: key}
+	r.span, f.span = span, span
 	q := &a.processes
 	if len(ev.Token) > 0 {
 		q = &a.pods
@@ -118,6 +124,8 @@ func (a *Agent) finish(r *issueRequest, res *issued, err error) {
 	}
 	res.shown = sha256.Sum256(r.evidence.Token)
 	clear(r.evidence.Token)
+	r.span.End(res.err)
+	r.f.renewal.End(res.err)
 	a.burst.answered()
 	a.cache.finishFlight(r.w, r.f, r.cacheKey, res, wall())
 	a.logLateTokens(res.err)
@@ -146,14 +154,18 @@ func (a *Agent) issueBatch(ctx context.Context, batch []*issueRequest) {
 	var results []issued
 	var at *session
 	asked := wall()
-	err := a.call(ctx, func(ctx context.Context, s *session) (err error) {
+	traced, span := traceBatch(ctx, batch)
+	err := a.call(traced, func(ctx context.Context, s *session) (err error) {
 		at = s
 		results, err = a.issueAt(ctx, s, batch)
 		return err
 	})
+	if err == nil {
+		a.issueElsewhere(traced, at, batch, results)
+	}
+	endBatch(span, batch, err)
 	switch {
 	case err == nil:
-		a.issueElsewhere(ctx, at, batch, results)
 		for i, r := range batch {
 			a.clock.issued(results[i].svids, asked)
 			a.finish(r, &results[i], nil)
@@ -172,7 +184,7 @@ func (a *Agent) issueBatch(ctx context.Context, batch []*issueRequest) {
 }
 
 // issueAt asks one member and verifies all that it answers.
-func (a *Agent) issueAt(ctx context.Context, s *session, batch []*issueRequest) ([]issued, error) {
+func (a *Agent) issueAt(ctx context.Context, s *session, batch []*issueRequest) (_ []issued, err error) {
 	req := &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, len(batch))}
 	for i, r := range batch {
 		req.Requests[i] = &workloadv1.X509Request{Evidence: evidenceToWire(r.evidence), PublicKey: r.key.public}
@@ -184,6 +196,8 @@ func (a *Agent) issueAt(ctx context.Context, s *session, batch []*issueRequest) 
 	if err != nil {
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 	}
+	step := trace.Step(ctx, "agent.verify")
+	defer func() { step.End(err) }()
 	if len(resp.Results) != len(batch) {
 		return nil, fmt.Errorf("asking for X.509-SVIDs: %w: %d results for %d requests",
 			errAnswer, len(resp.Results), len(batch))

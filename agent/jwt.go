@@ -16,6 +16,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 )
 
 // jwtKey is the key of a cached response. A change of the workload's entries changes its epoch, which invalidates the
@@ -145,7 +146,9 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 			at, verdict = s, errLags
 			return nil
 		}
+		step := trace.Step(ctx, "agent.verify")
 		out, err = verifyJWTs(a.trust.Load().jwt, resp.Svids, audience, id, wall())
+		step.End(err)
 		a.jwtsIssued.Add(uint64(len(out.svids)))
 		return err
 	}

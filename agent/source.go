@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/trace"
 )
 
 // Updates calls send with the caller's full state, at once and on every change. It returns the error when ctx ends,
@@ -134,6 +135,9 @@ func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*workload, er
 	for {
 		select {
 		case <-f.done:
+			if !mine {
+				trace.Of(ctx).ServedBy(f.span)
+			}
 			if f.err != nil && !(transient(f.err) && a.cache.usable(w, wall())) {
 				return nil, f.err
 			}

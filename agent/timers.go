@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/trace"
 )
 
 // timers is a heap of workloads by due.
@@ -186,6 +187,8 @@ func (a *Agent) clockWasSet(by time.Duration) {
 // renew renews a workload with fresh evidence from the first of its callers that can be attested. A caller that no
 // longer attests as this workload loses its stream.
 func (a *Agent) renew(ctx context.Context, w *workload) {
+	ctx, span := a.cfg.Tracer.Sample(ctx, "agent.renew", trace.Internal, trace.ID{})
+	defer func() { span.End(nil) }()
 	for _, s := range a.cache.streamsOf(w) {
 		actx, cancel := context.WithTimeout(ctx, attestTimeout)
 		wl, err := identify(actx, s.attest)
@@ -214,6 +217,7 @@ func (a *Agent) renew(ctx context.Context, w *workload) {
 			return
 		}
 		if f := a.cache.beginRenewal(w); f != nil {
+			f.renewal, span = span, nil
 			a.launch(ctx, w, f, wl.Evidence)
 		}
 		wl.Wipe()

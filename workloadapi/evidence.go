@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 )
 
 // evidenceAge is for how long evidence collected on a connection serves to recognise its caller. It is bounded
@@ -136,7 +137,9 @@ func (c *conn) ensureAttested(ctx context.Context) error {
 }
 
 // collect attests the caller anew.
-func (c *conn) collect(ctx context.Context) (*attestor.Workload, error) {
+func (c *conn) collect(ctx context.Context) (_ *attestor.Workload, err error) {
+	step := trace.Step(ctx, "agent.attest")
+	defer func() { step.End(err) }()
 	ctx, cancel := context.WithTimeout(ctx, c.server.callTimeout)
 	defer cancel()
 	if c.private != nil {

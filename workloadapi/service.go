@@ -197,7 +197,9 @@ func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamS
 		return s.status(info.FullMethod, err)
 	}
 	defer s.admit.release(held, streams)
+	stream, span := s.beginSpan(stream, info.FullMethod)
 	err = handler(srv, stream)
+	span.End(err)
 	if err == nil {
 		return nil
 	}

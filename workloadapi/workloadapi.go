@@ -29,6 +29,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 )
 
 // Source provides the identities. Its updates and bundles are immutable and may be shared between callers. Its errors
@@ -71,6 +72,7 @@ type Config struct {
 	Pod    attestor.Func
 	Limits Limits // zero fields mean DefaultLimits
 	Log    *slog.Logger
+	Tracer *trace.Tracer // nil: no traces
 	// Now is the clock against which JWT-SVIDs are validated and evidence ages; nil means time.Now.
 	Now func() time.Time
 }
@@ -82,6 +84,7 @@ type Server struct {
 	source   Source
 	attestor Attestor
 	log      *slog.Logger
+	tracer   *trace.Tracer
 	now      func() time.Time
 
 	listener *listener
@@ -151,7 +154,7 @@ func New(c Config) (*Server, error) {
 	if info, err := os.Stat(filepath.Dir(c.Path)); err == nil {
 		socket.folder = info.Mode().Perm()
 	}
-	s := &Server{source: c.Source, attestor: c.Attestor, log: c.Log, now: c.Now,
+	s := &Server{source: c.Source, attestor: c.Attestor, log: c.Log, tracer: c.Tracer, now: c.Now,
 		identify: identifyPeer, handshakeTimeout: handshakeTimeout, callTimeout: callTimeout, checkEvery: checkEvery}
 	s.admit = newAdmission(limits, c.Log)
 	s.listener = &listener{socket: socket, server: s}

@@ -181,7 +181,7 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 	if cfg.ExecProvider != nil {
 		cfg.ExecProvider.StdinUnavailable = true
 	}
-	cfg.Wrap(func(rt http.RoundTripper) http.RoundTripper { return limitAnswers{rt} })
+	cfg.Wrap(func(rt http.RoundTripper) http.RoundTripper { return traceRequests{limitAnswers{rt}} })
 	shared, err := rest.HTTPClientFor(cfg)
 	if err != nil {
 		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 )
 
 // sharedRequest merges concurrent requests for the same thing into one, and sends at most one per FetchInterval.
@@ -24,6 +25,9 @@ type sharedRequest struct {
 // callers share one attempt. what and cluster appear in error messages.
 func (q *sharedRequest) do(ctx context.Context, cfg *Config, what, cluster string,
 	ask func(context.Context) error) error {
+	step := trace.Step(ctx, "kube.wait")
+	step.Set("countersign.waits_for", what)
+	defer step.End(nil)
 	// The attempt is shared, so it does not end with the first caller's context. RequestTimeout bounds it.
 	done := q.flight.DoChan("", func() (any, error) { return nil, q.once(cfg, ask) })
 	select {

@@ -30,6 +30,7 @@ func newRoot() *cobra.Command {
 	}
 	w := &workload{}
 	root.AddCommand(runCommand(), sidecarCommand(), fetchCommand(w), watchCommand(w), validateCommand(w),
-		healthCommand(), proxyCommand(), execCommand(), gatewayCommand(), secretCommand(w), transitCommand(w))
+		healthCommand(), proxyCommand(), execCommand(), gatewayCommand(), secretCommand(w), transitCommand(w),
+		logLevelCommand())
 	return root
 }

@@ -27,8 +27,9 @@ socket. docs/CONFIG.md lists the settings.`,
 			if err != nil {
 				return err
 			}
+			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
 			return runagent.Run(cmd.Context(), c,
-				runagent.Options{Version: version, Log: cli.Logger(cmd.ErrOrStderr(), c.Log), DevPods: devPods})
+				runagent.Options{Version: version, Log: level.Log, Level: level, DevPods: devPods})
 		},
 	}
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "configuration file")

@@ -4,11 +4,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/levelcmd"
+	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/member"
 )
 
-func serverCommand() *cobra.Command {
+func serverCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "server", Short: "Run a member of the CA cluster"}
 	var file string
 	run := &cobra.Command{
@@ -28,12 +30,18 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 			if err != nil {
 				return err
 			}
-			return member.Run(cmd.Context(), c, member.Options{
-				Version: version, Log: cli.Logger(cmd.ErrOrStderr(), c.Log),
-			})
+			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
+			tracer, stop, err := otlp.Start(c.Traces,
+				otlp.Service{Name: "countersign", Instance: c.Name, Version: version}, level.Log)
+			if err != nil {
+				return err
+			}
+			defer stop()
+			return member.Run(cmd.Context(), c,
+				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer})
 		},
 	}
 	run.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file")
-	cmd.AddCommand(run)
+	cmd.AddCommand(run, levelcmd.Command(a.forGroups()))
 	return cmd
 }

@@ -13,6 +13,8 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/trace"
 )
 
 // Self is what every service knows about the member that it runs in.
@@ -26,6 +28,8 @@ type Self struct {
 	MaxStaleness time.Duration
 	Now          func() time.Time
 	Log          *slog.Logger
+	LogLevel     *loglevel.Switch // of Log; nil: its level is fixed
+	Tracer       *trace.Tracer    // nil: no traces
 }
 
 // The cluster levels that features need; see docs/OPERATIONS.md.

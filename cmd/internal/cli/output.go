@@ -17,6 +17,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/loglevel"
 )
 
 // Output is the -o flag: parsing refuses an unknown format, before any work is done.
@@ -106,16 +107,15 @@ func blockStyle(n *yaml.Node) {
 }
 
 // Logger writes to w as the configuration says.
-func Logger(w io.Writer, c config.Log) *slog.Logger {
+func Logger(w io.Writer, c config.Log) *slog.Logger { return LogSwitch(w, c).Log }
+
+// LogSwitch is like Logger for a process whose level an operator may change.
+func LogSwitch(w io.Writer, c config.Log) *loglevel.Switch {
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(c.Level)); err != nil {
 		level = slog.LevelInfo
 	}
-	opts := &slog.HandlerOptions{Level: level}
-	if c.Format == "json" {
-		return slog.New(slog.NewJSONHandler(w, opts))
-	}
-	return slog.New(slog.NewTextHandler(w, opts))
+	return loglevel.New(w, c.Format == "json", level)
 }
 
 // Exit codes, stable for scripts.

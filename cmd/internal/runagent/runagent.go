@@ -2,12 +2,14 @@
 package runagent
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
+	"os"
 	"strings"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -16,12 +18,15 @@ import (
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
@@ -33,6 +38,7 @@ import (
 type Options struct {
 	Version string
 	Log     *slog.Logger
+	Level   *loglevel.Switch // of Log; nil: its level is fixed
 	// DevPods, if not empty, is a folder of service account tokens for processes that play pods. Development only.
 	DevPods string
 	// Ready, if not nil, is called once the Workload API socket is open.
@@ -46,6 +52,13 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	if err != nil {
 		return err
 	}
+	tracer, stop, err := otlp.Start(c.Traces,
+		otlp.Service{Name: "countersign-agent", Instance: nodeName(), Version: o.Version}, o.Log)
+	if err != nil {
+		return err
+	}
+	defer stop()
+	conf.Tracer = tracer
 	a, err := agent.New(conf)
 	if err != nil {
 		return err
@@ -68,7 +81,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		shared = config.SharedAgentSocket
 	}
 	api, err := workloadapi.New(workloadapi.Config{
-		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log,
+		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log, Tracer: tracer,
 	})
 	if err != nil {
 		return err
@@ -90,7 +103,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		driver, err = csi.New(csi.Config{
 			Socket: c.CSI.Socket, RegistrationDir: c.CSI.RegistrationDir, KubeletDir: c.CSI.KubeletDir, Dir: c.CSI.Dir,
 			Node:     c.CSI.Node,
-			Audience: c.CSI.Audience, Version: o.Version, Source: a, Forget: a.Forget, API: api, Log: o.Log,
+			Audience: c.CSI.Audience, Version: o.Version, Forget: a.Forget, API: api, Log: o.Log,
+			Source:  volumeSource{a, tracer},
 			Capture: capture.NewServer(o.Log).Open, Secrets: held,
 		})
 		if err != nil {
@@ -114,6 +128,13 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	if driver != nil {
 		g.Go(func() error { return driver.Run(ctx) })
 	}
+	if o.Level != nil && conf.StateDir != "" {
+		if l, err := listenForLevel(conf.StateDir); err != nil {
+			o.Log.Warn("countersign-agent log-level cannot reach this agent", "error", err)
+		} else {
+			g.Go(func() error { serveLevel(ctx, l, o.Level, os.Geteuid()); return nil })
+		}
+	}
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
 	g.Go(func() error { return held.Run(ctx) })
@@ -126,6 +147,25 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		o.Ready()
 	}
 	return g.Wait()
+}
+
+// volumeSource traces the first issuance for a pod's volume, which the kubelet causes before the pod can call.
+type volumeSource struct {
+	*agent.Agent
+	tracer *trace.Tracer
+}
+
+func (s volumeSource) Current(ctx context.Context, attest attestor.Func) (*identity.Update, error) {
+	ctx, span := s.tracer.Sample(ctx, "agent.publish_volume", trace.Internal, trace.ID{})
+	u, err := s.Agent.Current(ctx, attest)
+	span.End(err)
+	return u, err
+}
+
+// nodeName names this agent in its spans. A pod's host name would not say which node it serves.
+func nodeName() string {
+	host, _ := os.Hostname() // a span can do without
+	return cmp.Or(os.Getenv("NODE_NAME"), host)
 }
 
 func agentConfig(c *config.Agent, o Options) (agent.Config, error) {

@@ -85,6 +85,9 @@ countersign.io/trust-domain-hash: {{ .Values.trustDomain | sha256sum | trunc 16 
 {{- fail "backup.restore without backup.volume or backup.url: the members would begin a new cluster" -}}
 {{- end -}}
 {{- end -}}
+{{- with include "countersign.traces.settings" . -}}
+{{- $conf = set $conf "traces" (fromYaml .) -}}
+{{- end -}}
 {{- toYaml (mustMergeOverwrite $conf (deepCopy .Values.members.config)) }}
 {{- end }}
 
@@ -100,6 +103,9 @@ countersign.io/trust-domain-hash: {{ .Values.trustDomain | sha256sum | trunc 16 
 {{- if .enabled -}}
 {{- $conf = set $conf "csi" (dict "socket" (printf "%s/plugins/csi.countersign.io/csi.sock" .kubeletDir) "registration_dir" (printf "%s/plugins_registry" .kubeletDir) "kubelet_dir" .kubeletDir "audience" $.Values.audience) -}}
 {{- end -}}
+{{- end -}}
+{{- with include "countersign.traces.settings" . -}}
+{{- $conf = set $conf "traces" (fromYaml .) -}}
 {{- end -}}
 {{- toYaml (mustMergeOverwrite $conf (deepCopy .Values.agent.config)) }}
 {{- end }}

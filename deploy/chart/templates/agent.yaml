@@ -144,6 +144,9 @@ spec:
             - {name: registration, mountPath: {{ $csi.kubeletDir }}/plugins_registry}
             - {name: pods, mountPath: {{ $csi.kubeletDir }}/pods, mountPropagation: Bidirectional}
             {{- end }}
+            {{- if include "countersign.traces.sources" . }}
+            - {name: traces, mountPath: /etc/countersign-traces, readOnly: true}
+            {{- end }}
             {{- with .Values.agent.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -168,6 +171,12 @@ spec:
           hostPath: {path: {{ $csi.kubeletDir }}/plugins_registry, type: Directory}
         - name: pods
           hostPath: {path: {{ $csi.kubeletDir }}/pods, type: Directory}
+        {{- end }}
+        {{- with include "countersign.traces.sources" . }}
+        - name: traces
+          projected:
+            defaultMode: 0440
+            sources: {{- trim . | nindent 14 }}
         {{- end }}
         {{- with .Values.agent.volumes }}
         {{- toYaml . | nindent 8 }}

@@ -132,6 +132,9 @@ spec:
             {{- end }}
             {{- end }}
             {{- end }}
+            {{- if include "countersign.traces.sources" . }}
+            - {name: traces, mountPath: /etc/countersign-traces, readOnly: true}
+            {{- end }}
             {{- with .Values.members.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -158,6 +161,12 @@ spec:
           secret: {secretName: {{ .keySecret }}, defaultMode: 0400, items: [{key: key, path: key}]}
         {{- end }}
         {{- end }}
+        {{- end }}
+        {{- with include "countersign.traces.sources" . }}
+        - name: traces
+          projected:
+            defaultMode: 0440
+            sources: {{- trim . | nindent 14 }}
         {{- end }}
         {{- with .Values.members.volumes }}
         {{- toYaml . | nindent 8 }}

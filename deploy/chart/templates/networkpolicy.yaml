@@ -68,6 +68,10 @@ spec:
       to:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: countersign}
+    {{- with include "countersign.traces.port" . }}
+    # The collector of traces. A policy cannot name a host, so only its port is given.
+    - ports: [{port: {{ . }}, protocol: TCP}]
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- if and .Values.networkPolicy.enabled .Values.controller.enabled }}

@@ -1,0 +1,23 @@
+package rpc
+
+import (
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+)
+
+// loggingCalls holds the rows for the log level. They ask no leader, because the log matters most when there is none.
+var loggingCalls = map[string]Row{
+	adminv1.Logging_GetLogLevel_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader, Action: "admin.get_log_level", Mode: AuditBestEffort,
+	},
+	adminv1.Logging_SetLogLevel_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminOperator, Action: "admin.set_log_level", Mode: AuditChange,
+		With: func(req any) audit.Details {
+			r := req.(*adminv1.SetLogLevelRequest)
+			return audit.Details{
+				{Key: "level", Value: ShortText(r.Level)}, {Key: "for", Value: r.Duration.AsDuration().String()},
+			}
+		},
+	},
+}
