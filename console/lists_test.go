@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
@@ -117,5 +118,36 @@ func TestGraphsTableHasEveryArrowOnce(t *testing.T) {
 	if len(slices.Compact(rows)) != 72 || !strings.HasPrefix(rows[0], "deny") ||
 		!strings.HasPrefix(rows[1], "plaintext") || !strings.HasSuffix(rows[2], " 7") {
 		t.Fatalf("%d rows: %q", len(rows), rows)
+	}
+}
+
+func TestDeniedRequestLinksToItsExplanation(t *testing.T) {
+	for path, want := range map[string]string{"/admin": "/admin", "/orders/*": ""} {
+		var asked *adminv1.ExplainIntentionRequest
+		api := func(_ string, req, res proto.Message) error {
+			switch res := res.(type) {
+			case *adminv1.ListTrafficResponse:
+				res.Traffic = []*meshv1.Traffic{{
+					Kind: "request", From: serviceID(1), To: serviceID(2), Port: 80, Method: "GET", Path: path,
+					Denied: true, Last: timestamppb.Now(),
+				}}
+			case *adminv1.ExplainIntentionResponse:
+				asked = req.(*adminv1.ExplainIntentionRequest)
+				res.Decision = &adminv1.ExplainIntentionResponse_Decision{Verdict: "denied"}
+			}
+			return nil
+		}
+		view := pageViewer(t)
+		for n := range view(api, "services").root.Descendants() {
+			if n.Data != "a" || nodeText(n) != "Explain" {
+				continue
+			}
+			if !strings.Contains(view(api, nodeAttr(n, "href")).text(), "To allow this") {
+				t.Error("the explanation lacks the command that allows the call")
+			}
+		}
+		if asked.GetFrom() != serviceID(1) || asked.GetPort() != 80 || asked.GetPath() != want {
+			t.Errorf("%s: asked %v", path, asked)
+		}
 	}
 }

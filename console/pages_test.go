@@ -176,7 +176,7 @@ func pagesAbout(name string) (all []string) {
 // filledAPIs give every answer with the name in all of its texts, and so that each branch of the templates is taken.
 func filledAPIs(name string) (all []scriptedAPI) {
 	for i, edit := range []map[protoreflect.Name]string{
-		nil, {"verdict": "denied", "rule": ""}, {"verdict": "denied", "peer": ""},
+		nil, {"verdict": "denied", "rule": ""}, {"verdict": "denied", "peer": "", "action": "deny"},
 	} {
 		all = append(all, func(_ string, _, res proto.Message) error {
 			fillAll(res.ProtoReflect(), name, i == 0, edit)

@@ -30,6 +30,17 @@ type explanation struct {
 	Ask, Allow template.HTML
 }
 
+// Denial returns the ID of the deny rule that decides the call, if one does.
+func (e explanation) Denial() string {
+	for _, r := range e.Answer.Rules {
+		rule := r.Intention
+		if rule.GetId() == e.Answer.Decision.GetRule() && rule.GetAction() == string(identity.Deny) {
+			return rule.Id
+		}
+	}
+	return ""
+}
+
 func loadVerdict(ctx context.Context, r request) (any, error) {
 	req := &adminv1.ExplainIntentionRequest{
 		From: r.field("from"), To: r.field("to"), Method: strings.ToUpper(r.field("method")), Path: r.field("path"),

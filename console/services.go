@@ -46,6 +46,8 @@ type arrow struct {
 	Reason       string // of the last denial
 	Explain      string // a link; empty unless both ends are SPIFFE IDs
 	Line         graph.Line
+
+	method, path string // of the last request, if they were recorded in full
 }
 
 // A box is a node of the picture.
@@ -213,7 +215,10 @@ func (g *serviceGraph) addCall(t identity.Traffic) {
 	}
 	a.Ports, a.Rules = addDetail(a.Ports, words.TrafficPort(t.Port)), addDetail(a.Rules, t.Rule)
 	if t.Last.After(a.Last) {
-		a.Last, a.Reason = t.Last, t.Reason
+		a.Last, a.Reason, a.method, a.path = t.Last, t.Reason, "", ""
+		if t.Method != "" && t.Path != "" && !strings.Contains(t.Method+t.Path, identity.Folded) {
+			a.method, a.path = t.Method, t.Path
+		}
 	}
 }
 
@@ -276,7 +281,7 @@ func (g *serviceGraph) draw() {
 			if len(a.Ports) == 1 && a.Ports[0] != allPorts && a.Ports[0] != identity.Folded {
 				port = a.Ports[0]
 			}
-			a.Explain = link("rules", "from", a.From, "to", a.To, "port", port)
+			a.Explain = link("rules", "from", a.From, "to", a.To, "port", port, "method", a.method, "path", a.path)
 		}
 	}
 	for _, n := range p.Nodes {
