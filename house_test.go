@@ -76,7 +76,7 @@ var house = map[string][]string{
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
-		"mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
+		"secret", "server/rpc", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 	},
 	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi"},
 	"workloadapi/csi": {

@@ -52,6 +52,8 @@ type Config struct {
 	// Doubt reports whether Now may be wrong, in which case no file is deleted for its age. Default: never.
 	Doubt func() bool
 	Log   *slog.Logger // default: none
+	// Synced is told how long each write to the files took, with its sync. It must not wait. It may be nil.
+	Synced func(time.Duration)
 
 	open     func(path string, flag int) (disk, error)      // tests make disks that fail
 	space    func(dir string) (size, free int64, err error) // of the file system; default fileSystem
@@ -228,7 +230,7 @@ func (l *Log) Record(ctx context.Context, events ...Event) error {
 
 func unrecorded(why any) error {
 	return fmt.Errorf("%w: this member's audit log cannot record it, so it is not done: %v",
-		identity.ErrUnavailable, why)
+		identity.RefusedUnrecorded, why)
 }
 
 func (l *Log) newCall(events []Event) *call {
@@ -354,7 +356,8 @@ func (l *Log) Ready() error {
 		}
 	}
 	if problem != nil {
-		return fmt.Errorf("%w: this member's audit log cannot record decisions: %v", identity.ErrUnavailable, problem)
+		return fmt.Errorf("%w: this member's audit log cannot record decisions: %v",
+			identity.RefusedUnrecorded, problem)
 	}
 	return nil
 }

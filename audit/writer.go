@@ -273,10 +273,14 @@ func (l *Log) writeRecords(calls []*call) error {
 }
 
 func (l *Log) append(buf []byte) error {
+	start := time.Now()
 	l.mu.Lock()
-	l.writingSince = time.Now()
+	l.writingSince = start
 	l.mu.Unlock()
 	err := l.files.append(buf)
+	if l.cfg.Synced != nil {
+		l.cfg.Synced(time.Since(start))
+	}
 	l.mu.Lock()
 	l.writingSince = time.Time{}
 	l.mu.Unlock()

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/crypto/acme"
@@ -42,7 +43,8 @@ type ACMEConfig struct {
 type ACME struct {
 	cfg        ACMEConfig
 	m          *autocert.Manager
-	challenges http.Handler // nil: by tls-alpn-01 only
+	challenges http.Handler                     // nil: by tls-alpn-01 only
+	first      atomic.Pointer[x509.Certificate] // see FirstToEnd
 }
 
 const (
@@ -115,6 +117,9 @@ func overdue(leaf *x509.Certificate, now time.Time) error {
 	return nil
 }
 
+// FirstToEnd returns the certificate that ends first, as of Run's last hourly check; nil: there is none yet.
+func (a *ACME) FirstToEnd() *x509.Certificate { return a.first.Load() }
+
 // Challenges answers http-01, on plain HTTP, and nothing else.
 func (a *ACME) Challenges() http.Handler { return a.challenges }
 
@@ -125,6 +130,7 @@ func (a *ACME) Run(ctx context.Context) error {
 	for {
 		wait := backoff.Next()
 		var failed error
+		var first *x509.Certificate
 		for _, host := range a.cfg.Hosts {
 			// Imitate a current browser, so that the manager chooses a P-256 key.
 			hello := &tls.ClientHelloInfo{
@@ -135,12 +141,18 @@ func (a *ACME) Run(ctx context.Context) error {
 			c, err := a.m.GetCertificate(hello)
 			if err == nil {
 				err = overdue(c.Leaf, time.Now())
+				if first == nil || c.Leaf != nil && c.Leaf.NotAfter.Before(first.NotAfter) {
+					first = c.Leaf
+				}
 			}
 			if err != nil {
 				failed = err
 				a.cfg.Log.Error("cannot get a certificate from the ACME CA: trying again",
 					"host", host, "directory", a.cfg.Directory, "error", cut(err.Error(), 500), "in", wait)
 			}
+		}
+		if first != nil {
+			a.first.Store(first)
 		}
 		if failed == nil {
 			backoff.Reset()

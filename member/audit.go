@@ -27,7 +27,8 @@ func (m *member) openAudit() error {
 		Member: m.c.Name, MaxSize: f.MaxSize, Keep: f.Keep, KeepBytes: f.KeepBytes, Reserve: f.Reserve,
 		Outputs:  outputs,
 		Deadline: m.c.Audit.Deadline, Sign: m.signCheckpoint, Now: m.hooks.now, Log: m.log,
-		Doubt: func() bool { s := m.serving.Load(); return s == nil || s.TimeInDoubt() },
+		Doubt:  func() bool { s := m.serving.Load(); return s == nil || s.TimeInDoubt() },
+		Synced: m.timings.synced,
 	}
 	if !f.Off {
 		c.Dir = f.Dir

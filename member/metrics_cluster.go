@@ -2,6 +2,7 @@ package member
 
 import (
 	"countersign.io/countersign/internal/metrics"
+	"countersign.io/countersign/raft"
 )
 
 func clusterMetrics() []metrics.Def {
@@ -23,7 +24,8 @@ func clusterMetrics() []metrics.Def {
 		{Name: "countersign_raft_term", Help: "Election term. It grows with each election."},
 		{Name: "countersign_raft_commit_index", Help: "Last entry that this member knows to be committed."},
 		{Name: "countersign_raft_log_entries", Help: "Entries in this member's log."},
-		{Name: "countersign_raft_log_size_bytes", Help: "Size of the log's file, which reuses space and never shrinks."},
+		{Name: "countersign_raft_log_size_bytes",
+			Help: "Size of the log's file, which reuses space and never shrinks."},
 		{Name: "countersign_raft_snapshot_index", Help: "Last entry in this member's newest snapshot; 0 without one."},
 		{Name: "countersign_raft_snapshot_size_bytes", Help: "Size of this member's newest snapshot; 0 without one."},
 		{Name: "countersign_raft_replay_remaining_entries",
@@ -34,8 +36,48 @@ func clusterMetrics() []metrics.Def {
 		{Name: "countersign_backup_newest_timestamp_seconds",
 			Help: "When the newest scheduled backup of this member was made. Absent if there is none."},
 		{Name: "countersign_backup_failing",
-			Help: "1 if this member's scheduled backups fail or are overdue. Absent if none are configured."},
+			Help: "1 if this member's scheduled backups fail or are slow. Absent if none are configured."},
 		{Name: "countersign_disk_free_bytes", Help: "Free on the file system of data_dir."},
 		{Name: "countersign_disk_size_bytes", Help: "Size of the file system of data_dir."},
+	}
+}
+
+func (m *member) collectCluster(set metrics.Sink) {
+	set("countersign_degraded", float64(len(m.server.Degraded())))
+	set("countersign_time_in_doubt", metrics.Bool(m.server.TimeInDoubt()))
+	leader, _ := m.node.Leader()
+	set("countersign_leader", metrics.Bool(m.node.IsLeader()))
+	set("countersign_leader_known", metrics.Bool(leader != ""))
+	if since := m.node.Staleness(); since < raft.Never {
+		set("countersign_leader_last_contact_seconds", since.Seconds())
+	}
+	set("countersign_applied_index", float64(m.node.AppliedIndex()))
+	voters, others := 0, 0
+	for _, x := range m.node.Members() {
+		if x.Voter {
+			voters++
+		} else {
+			others++
+		}
+	}
+	set("countersign_members", float64(voters), "voter")
+	set("countersign_members", float64(others), "non_voter")
+	if m.backups != nil {
+		_, newest := m.backups.Newest()
+		set.Time("countersign_backup_newest_timestamp_seconds", newest)
+		set("countersign_backup_failing", metrics.Bool(m.backups.Health() != nil))
+	}
+}
+
+func collectRaft(set metrics.Sink, s raft.Stats) {
+	set("countersign_raft_term", float64(s.Term))
+	set("countersign_raft_commit_index", float64(s.Commit))
+	set("countersign_raft_log_entries", float64(s.LogEntries))
+	set("countersign_raft_log_size_bytes", float64(s.LogBytes))
+	set("countersign_raft_snapshot_index", float64(s.SnapshotIndex))
+	set("countersign_raft_snapshot_size_bytes", float64(s.SnapshotBytes))
+	set("countersign_raft_replay_remaining_entries", float64(s.ToReplay))
+	if s.Replayed > 0 {
+		set("countersign_raft_replay_duration_seconds", s.Replayed.Seconds())
 	}
 }

@@ -1,10 +1,14 @@
 package member
 
 import (
+	"google.golang.org/grpc/codes"
+
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/metrics"
-	"google.golang.org/grpc/codes"
+	"countersign.io/countersign/server"
+	"countersign.io/countersign/store"
 )
 
 func decisionMetrics() []metrics.Def {
@@ -16,6 +20,7 @@ func decisionMetrics() []metrics.Def {
 		reasons = append(reasons, r.Name())
 	}
 	return []metrics.Def{
+		{Name: "countersign_spans_dropped_total", Help: "Spans that did not reach the collector of traces."},
 		{Name: "countersign_entries", Help: "Entries."},
 		{Name: "countersign_intentions", Help: "Intentions."},
 		{Name: "countersign_agents", Help: "Agents on record.", Labels: label("state", "admitted", "banned")},
@@ -42,7 +47,7 @@ func decisionMetrics() []metrics.Def {
 		{Name: "countersign_audit_waiting", Help: "Calls whose records wait to be written."},
 		{Name: "countersign_audit_write_seconds", Help: "How long the write under way has taken; 0 if there is none."},
 		{Name: "countersign_audit_faults",
-			Help: "Problems of the audit log that do not stop it, such as a sink that fails: countersign status names them."},
+			Help: "Optional sinks of the audit log that take no records: countersign status names them."},
 		{Name: "countersign_connect_records_total", Help: "Records of proxies' traffic that this member has written."},
 		{Name: "countersign_connect_records_folded_total",
 			Help: "Records of proxies' traffic that this member has written with a folded source or path."},
@@ -58,5 +63,79 @@ func decisionMetrics() []metrics.Def {
 			Help: "What the leader cannot do in the kube cluster that it runs in, such as publishing the bundle."},
 		{Name: "countersign_webhook_faults",
 			Help: "Tasks of the mesh's webhook that fail, so that new pods may be refused. Absent without the mesh."},
+	}
+}
+
+func outcomes() []string {
+	return []string{string(audit.Attempted), string(audit.OK), string(audit.Refused), string(audit.Failed)}
+}
+
+func collectDecisions(set metrics.Sink, s *server.Stats, n store.Counts) {
+	set("countersign_entries", float64(n.Entries))
+	set("countersign_intentions", float64(n.Intentions))
+	set("countersign_agents", float64(n.Agents-n.Banned), "admitted")
+	set("countersign_agents", float64(n.Banned), "banned")
+	set("countersign_agents_connected", float64(s.Agents))
+	set("countersign_connect_records_total", float64(s.Connects.Written))
+	set("countersign_connect_records_folded_total", float64(s.Connects.Folded))
+	set("countersign_connect_records_waiting", float64(s.Connects.Waiting))
+	for code, n := range s.Refused {
+		set("countersign_refused_total", float64(n), code.String())
+	}
+	for why, n := range s.Reasons {
+		set("countersign_refusals_total", float64(n), identity.Refusal(why).Name())
+	}
+	for kind, n := range s.Attestations {
+		set("countersign_attestations_total", float64(n.Accepted), kind, "accepted")
+		set("countersign_attestations_total", float64(n.Refused), kind, "refused")
+	}
+}
+
+func (m *member) collectAudit(set metrics.Sink) {
+	log := m.audit.Stats()
+	issued := func(kind string, actions ...audit.Action) {
+		n := uint64(0)
+		for _, a := range actions {
+			n += log.Events[audit.Count{Action: a, Outcome: audit.OK}]
+		}
+		set("countersign_issued_total", float64(n), kind)
+	}
+	issued("x509", audit.IssueX509, audit.MintX509)
+	issued("agent", audit.AttestNode, audit.RenewAgent)
+	issued("jwt", audit.IssueJWT, audit.MintJWT)
+	issued("downstream", audit.IssueDownstream)
+	events := map[string]uint64{}
+	for c, n := range log.Events {
+		events[string(c.Outcome)] += n
+	}
+	for _, o := range outcomes() {
+		set("countersign_audit_events_total", float64(events[o]), o)
+	}
+	set("countersign_audit_failures_total", float64(log.Failures))
+	set("countersign_audit_waiting", float64(log.Waiting))
+	set("countersign_audit_write_seconds", log.Writing.Seconds())
+	set("countersign_audit_faults", float64(len(m.audit.Degraded())))
+}
+
+func (m *member) collectKube(set metrics.Sink) {
+	all := m.pods.Status()
+	faults := map[string]int{}
+	pods := 0
+	for _, s := range all {
+		for part, err := range map[string]error{"tokens": s.Unverified, "keys": s.JWKSFault, "api": s.APIFault} {
+			if err != nil {
+				faults[part]++
+			}
+		}
+		pods += s.Pods
+	}
+	set("countersign_kube_clusters", float64(len(all)))
+	for _, part := range []string{"tokens", "keys", "api"} {
+		set("countersign_kube_cluster_faults", float64(faults[part]), part)
+	}
+	set("countersign_kube_pods", float64(pods))
+	set("countersign_kube_home_faults", float64(len(m.server.HomeTroubles())))
+	if m.webhook != nil {
+		set("countersign_webhook_faults", float64(len(m.webhook.Faults())))
 	}
 }

@@ -2,6 +2,8 @@ package member
 
 import (
 	"countersign.io/countersign/internal/metrics"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/databases"
 )
 
 func secretMetrics() []metrics.Def {
@@ -19,4 +21,43 @@ func secretMetrics() []metrics.Def {
 			Help: "Database logins. stuck: the login must end, could not be ended, and may still work."},
 		{Name: "countersign_database_leases_limit", Help: "How many logins there may be in all databases together."},
 	}
+}
+
+func collectSecrets(set metrics.Sink, u secret.Usage, policies int) {
+	set("countersign_secrets", float64(u.Secrets))
+	set("countersign_secrets_limit", secret.MaxSecrets)
+	set("countersign_secrets_size_bytes", float64(u.Bytes))
+	set("countersign_secrets_limit_bytes", secret.MaxTotalBytes)
+	set("countersign_secret_policies", float64(policies))
+	set("countersign_secret_policies_limit", secret.MaxPolicies)
+}
+
+// collectDatabases calls a lease stuck when countersign check does.
+func collectDatabases(set metrics.Sink, all []secret.Database, leases []*secret.Lease) {
+	count, held := map[string]int{}, map[string]bool{}
+	for _, d := range all {
+		state := "ready"
+		if d.Restored {
+			state = "restored"
+		} else if d.Trouble != "" {
+			state = "failing"
+		}
+		count[state]++
+		held[d.Name] = state != "ready"
+	}
+	for _, state := range []string{"ready", "failing", "restored"} {
+		set("countersign_databases", float64(count[state]), state)
+	}
+	live, stuck := 0, 0
+	for _, l := range leases {
+		if l.Ending == "" {
+			live++
+		} else if l.Trouble != "" || held[l.Database] {
+			stuck++
+		}
+	}
+	set("countersign_database_leases", float64(live), "live")
+	set("countersign_database_leases", float64(len(leases)-live-stuck), "ending")
+	set("countersign_database_leases", float64(stuck), "stuck")
+	set("countersign_database_leases_limit", databases.MaxLeases)
 }

@@ -86,6 +86,7 @@ func (n *Node) persistApplied() {
 // replay applies what the state machine had applied before this start. Raft gives it the same again once there is a
 // leader; the state machine's adapter skips what it has.
 func (n *Node) replay() {
+	defer func() { n.replayed.Store(int64(time.Since(n.opened))) }()
 	if !n.lastRun.log {
 		return
 	}

@@ -72,7 +72,10 @@ func (g *gauge) drain(limit time.Duration) {
 // until ctx ended or for Config.LeaderWait), ErrUnknownOutcome (sent, answer lost), ErrRefused (Config.Check on
 // the leader did not let it pass), ErrTooLarge or ErrClosed.
 // ErrNoLeader and ErrUnknownOutcome also wrap ctx's error where that was the reason.
-func (n *Node) Propose(ctx context.Context, cmd []byte) ([]byte, error) {
+func (n *Node) Propose(ctx context.Context, cmd []byte) (_ []byte, err error) {
+	if n.cfg.Proposed != nil {
+		defer func(start time.Time) { n.cfg.Proposed(time.Since(start), err) }(time.Now())
+	}
 	if len(cmd) > MaxCommand {
 		return nil, fmt.Errorf("proposing a command of %d bytes, the limit is %d: %w",
 			len(cmd), MaxCommand, ErrTooLarge)

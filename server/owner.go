@@ -11,6 +11,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/admission"
+	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/push"
 )
@@ -22,6 +23,8 @@ type Stats struct {
 	Agents       int // that have a Sync stream with this member
 	Connects     push.RecordStats
 	Refused      map[codes.Code]uint64
+	Reasons      [identity.Refusals]uint64
+	Authority    authority.Stats
 	Attestations map[string]admission.Attestations // by node.Kind..., and node.EvidenceLasting
 }
 
@@ -29,9 +32,12 @@ type Stats struct {
 func (s *Server) Stats() Stats {
 	return Stats{
 		Agents: s.push.ConnectedAgents(), Refused: s.rpc.Refusals(), Attestations: s.admission.Attestations(),
-		Connects: s.push.RecordStats(),
+		Connects: s.push.RecordStats(), Reasons: s.rpc.Reasons(), Authority: s.authority.Stats(),
 	}
 }
+
+// CountReason counts the error, if there is one, of a request that came outside gRPC.
+func (s *Server) CountReason(err error) { s.rpc.CountReason(err) }
 
 // IsAdmin reports whether an identity has any role now, for ListenConfig.Admin.
 func (s *Server) IsAdmin(id spiffeid.ID) bool { return s.access.IsAdmin(id) }

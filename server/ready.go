@@ -27,7 +27,7 @@ func (s *Server) Ready() error {
 	default:
 	}
 	if err := s.authority.CheckSigning(); err != nil {
-		return err
+		return identity.RefusedCannotSign.Mark(err)
 	}
 	if err := s.cfg.Audit.Ready(); err != nil {
 		return err
@@ -41,7 +41,7 @@ func (s *Server) Ready() error {
 			since = "for " + stale.Round(time.Second).String()
 		}
 		why := fmt.Errorf("%w: this member has not heard from a leader %s, longer than max_staleness (%v): "+
-			"it may have missed a ban; ask another member", identity.ErrUnavailable, since, s.cfg.MaxStaleness)
+			"it may have missed a ban; ask another member", identity.RefusedStale, since, s.cfg.MaxStaleness)
 		if s.cfg.Cluster.Refused != nil {
 			if refused := s.cfg.Cluster.Refused(); refused != "" {
 				return fmt.Errorf("%w (%s)", why, refused)

@@ -371,13 +371,14 @@ func (s *Store) Members() []identity.Member {
 }
 
 // Counts is how many records of a kind there are.
-type Counts struct{ Entries, Agents, Banned, Intentions int }
+type Counts struct{ Entries, Agents, Banned, Intentions, SecretPolicies int }
 
 // Counts counts the records, in time proportional to the number of agents.
 func (s *Store) Counts() Counts {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	c := Counts{Entries: len(s.view.entries), Agents: len(s.view.agents), Intentions: len(s.view.intentions.byID)}
+	c.SecretPolicies = s.view.policies.Len()
 	for _, a := range s.view.agents {
 		if a.Banned {
 			c.Banned++

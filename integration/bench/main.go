@@ -125,6 +125,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			{[]string{"entry-created", "entry-deleted"}, b.push},
 			{[]string{"first-svid"}, b.firstSVID},
 			{[]string{"x509-batch", "x509-single", "jwt"}, b.issuance},
+			{[]string{"telemetry", "scrape"}, b.telemetry},
 			{[]string{"agent-start", "agent-memory"}, b.agentStart},
 			{[]string{"failover-write", "failover-issue"}, b.failover},
 		}},
@@ -137,6 +138,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		{"", []group{{[]string{"taint"}, b.taint}}},
 		{"", []group{{[]string{resourcesKey}, b.resources}}},
 		{fleetYAML, []group{{[]string{"fleet", "fleet-back"}, b.fleet}}},
+		{fleetYAML, []group{{[]string{"console-page", "console-search"}, b.console}}},
 	} {
 		failed = b.stage(ctx, s.yaml, s.groups) || failed
 		if ctx.Err() != nil {

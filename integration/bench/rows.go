@@ -89,6 +89,13 @@ func table() []*row {
 				"deleted -> its entry has followed", "-", "20,000 writes by the API server, 10,000 commits",
 			"30 s; 1 s", "15 s; 100 ms",
 		},
+		{"telemetry", "histograms and scrapes, as a share of a member's CPU for JWT-SVIDs", "-", "-", "2 %", "0.5 %"},
+		{"scrape", "one scrape of a member", "-", "-", "p50 10 ms", "p50 3 ms"},
+		{
+			"console-page", "console: first page with 100,000 identities and 5,000 agents that are away", "-", "-",
+			"p50 100 ms", "-",
+		},
+		{"console-search", "console: page of a search among the same", "-", "-", "p50 50 ms", "-"},
 		{"flat", "cost with 1k / 10k / 100k entries", "-", "the same", "within 20 %", "within 5 %"},
 		{
 			"proxy-connection", "proxy, CPU of both ends per new connection", "ghostunnel 3.2-4 ms (quoted)",

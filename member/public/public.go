@@ -40,11 +40,13 @@ type Ports struct {
 	ports     []*federation.Public
 	acme      *federation.ACME // nil without ACME
 	http      net.Listener     // for ACME's HTTP challenges, or nil
+	// files has what fromFiles returned, by setting.
+	files map[string]func(*tls.ClientHelloInfo) (*tls.Certificate, error)
 }
 
 // Listen binds the configured ports, of which there may be none.
 func Listen(c Config) (*Ports, error) {
-	p := &Ports{c: c}
+	p := &Ports{c: c, files: map[string]func(*tls.ClientHelloInfo) (*tls.Certificate, error){}}
 	if err := p.listen(); err != nil {
 		return nil, errors.Join(err, p.Close())
 	}
@@ -171,13 +173,14 @@ func (p *Ports) fromFiles(field, cert, key string) (func(*tls.ClientHelloInfo) (
 	if _, err := files.load(time.Now()); err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, field, err)
 	}
-	return func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
+	p.files[field] = func(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 		c, err := files.load(time.Now())
 		if err != nil {
 			p.c.Log.Error("cannot use the changed "+field+": going on with the certificate before", "error", err)
 		}
 		return c, nil
-	}, nil
+	}
+	return p.files[field], nil
 }
 
 // openVaultAPI binds the port for Vault's clients, if there is one.

@@ -119,6 +119,9 @@ func (w *Webhook) Faults() (out []string) {
 	return out
 }
 
+// Certificate returns the certificate that the webhook shows; nil until one has been published.
+func (w *Webhook) Certificate() *tls.Certificate { return w.keeper.current.Load() }
+
 func (w *Webhook) serve(ctx context.Context) error {
 	// An open port then means a working webhook, so a TCP probe can tell.
 	select {

@@ -66,7 +66,7 @@ func (s *Service) LiveAgent(c rpc.Caller) (*identity.Agent, error) {
 	if !now.Before(c.Expires) {
 		return nil, fmt.Errorf(
 			"%w: the SVID that this connection was made with expired at %s: renew it and connect anew",
-			identity.ErrUnauthenticated, c.Expires.UTC().Format(time.RFC3339))
+			identity.RefusedSVIDExpired, c.Expires.UTC().Format(time.RFC3339))
 	}
 	if err := s.CheckIssued(c); err != nil {
 		return nil, err
@@ -141,7 +141,7 @@ func NewTokenAdvice(a *identity.Agent) string {
 
 // ErrNoToken refuses an unknown token without a write, which strangers could otherwise cause at will.
 var ErrNoToken = fmt.Errorf("%w: no such join token: it was not made here, or it expired long ago; make another one",
-	identity.ErrUnauthenticated)
+	identity.RefusedJoinToken)
 
 // CheckServed returns why the agent or agentless pod with this session name is no longer served, or nil.
 func (s *Service) CheckServed(id string) error {
@@ -160,7 +160,7 @@ func (s *Service) CheckServed(id string) error {
 func GoneError(a *identity.Agent) error {
 	if a.Banned {
 		return fmt.Errorf("%w: agent %s is banned, for good. If its node is to be trusted again, %s",
-			identity.ErrDenied, a.ID, NewTokenAdvice(a))
+			identity.RefusedBanned, a.ID, NewTokenAdvice(a))
 	}
 	by := ""
 	if id, err := spiffeid.FromString(a.ID); err == nil && node.KeepsKey(node.KindOf(id)) {
@@ -168,7 +168,7 @@ func GoneError(a *identity.Agent) error {
 	}
 	return fmt.Errorf(
 		"%w: agent %s is not on record any more: it was evicted, or was away for too long. It must attest again%s",
-		identity.ErrDenied, a.ID, by)
+		identity.RefusedAgentGone, a.ID, by)
 }
 
 // BannedWithError tells an agent that another agent's ban covers it.
@@ -176,11 +176,11 @@ func BannedWithError(a *identity.Agent, other string) error {
 	if a.KubeNode != "" {
 		return fmt.Errorf("%w: agent %s of node %q of kube cluster %q is banned, and so is every other of that node. "+
 			"If the node is to be trusted again, %s",
-			identity.ErrDenied, other, a.KubeNode, a.KubeCluster, NewTokenAdvice(a))
+			identity.RefusedBanned, other, a.KubeNode, a.KubeCluster, NewTokenAdvice(a))
 	}
 	return fmt.Errorf("%w: agent %s, whose certificate has the common name %q too, is banned. "+
 		"If this machine is to be trusted, %s, or give it a certificate of another name",
-		identity.ErrDenied, other, a.CommonName(), NewTokenAdvice(a))
+		identity.RefusedBanned, other, a.CommonName(), NewTokenAdvice(a))
 }
 
 // ActiveAgents returns the recorded agents that no ban covers.

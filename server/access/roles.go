@@ -53,13 +53,13 @@ func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminR
 	if now := s.cfg.Now(); !now.Before(who.Expires) {
 		return fmt.Errorf(
 			"%w: the SVID that this connection was made with expired at %s: connect anew with a renewed one",
-			identity.ErrUnauthenticated, who.Expires.UTC().Format(time.RFC3339))
+			identity.RefusedSVIDExpired, who.Expires.UTC().Format(time.RFC3339))
 	}
 	// A partitioned member may have missed the removal of an admin.
 	if stale := s.cfg.Cluster.Staleness(); stale > s.cfg.MaxStaleness {
 		return fmt.Errorf("%w: this member has not heard from a leader for longer than max_staleness (%v), "+
 			"so it cannot tell who is an admin: ask another member, or this one by its admin socket",
-			identity.ErrUnavailable, s.cfg.MaxStaleness)
+			identity.RefusedStale, s.cfg.MaxStaleness)
 	}
 	have := s.RoleOf(who)
 	switch {
@@ -68,17 +68,17 @@ func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminR
 			"that it vouches for", identity.ErrDenied, who.ID)
 	case have == "" && len(s.pendingOf(who.ID)) > 0:
 		return fmt.Errorf("%w: the entry that makes an admin of %s %s",
-			identity.ErrDenied, who.ID, ExplainPending(s.pendingOf(who.ID)[0]))
+			identity.RefusedNoRole, who.ID, ExplainPending(s.pendingOf(who.ID)[0]))
 	case have == "" && s.roleByEntries(who.ID) != "":
 		return fmt.Errorf(
 			"%w: the SVID that this connection was made with is of %s, from before %s was made an admin: get a new one",
-			identity.ErrDenied, who.Issued.Add(rpc.Backdate).UTC().Format(time.RFC3339), who.ID)
+			identity.RefusedNoRole, who.Issued.Add(rpc.Backdate).UTC().Format(time.RFC3339), who.ID)
 	case have == "":
 		return fmt.Errorf("%w: %s is no admin: no entry gives it a role (countersign entry create --admin-role ... "+
-			"--id %s), nor does admin.ids of this member", identity.ErrDenied, who.ID, who.ID)
+			"--id %s), nor does admin.ids of this member", identity.RefusedNoRole, who.ID, who.ID)
 	case !have.Includes(need):
 		return fmt.Errorf("%w: %s needs the role %s, and %s has the role %s",
-			identity.ErrDenied, method, need, who.ID, have)
+			identity.RefusedNoRole, method, need, who.ID, have)
 	}
 	return nil
 }

@@ -202,7 +202,7 @@ func (s *Service) attestX509Pop(stream grpc.BidiStreamingServer[nodev1.AttestReq
 func (s *Service) RecordAgent(ctx context.Context, a identity.Agent) error {
 	old, ok := s.cfg.State.Agent(a.ID)
 	if ok && old.Banned {
-		return fmt.Errorf("%w: agent %s is banned", identity.ErrDenied, a.ID)
+		return fmt.Errorf("%w: agent %s is banned", identity.RefusedBanned, a.ID)
 	}
 	// A banned node may have evidence of another kind, which must not readmit it. Only an operator's token does.
 	if a.Kind != node.KindJoin {

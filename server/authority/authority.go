@@ -138,7 +138,7 @@ func New(cfg Config) (*Service, error) {
 		cfg: cfg, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
 		rotations: rotations{
 			wake: retry.NewSignal(), problem: map[identity.AuthorityKind]string{},
-			waits: map[identity.AuthorityKind]string{},
+			waits: map[identity.AuthorityKind]string{}, waiting: map[identity.AuthorityKind]int{},
 		},
 	}, nil
 }

@@ -41,6 +41,7 @@ type rotations struct {
 	mu      sync.Mutex
 	problem map[identity.AuthorityKind]string
 	waits   map[identity.AuthorityKind]string // describes the waiters; empty: none
+	waiting map[identity.AuthorityKind]int    // counts them, with those whose wait expires
 }
 
 // setProblem records why a rotation's step failed (empty: it did not), and reports whether the problem is new.
@@ -63,7 +64,7 @@ func (r *rotations) problemOf(kind identity.AuthorityKind) string {
 func (r *rotations) setWaiting(kind identity.AuthorityKind, g gate) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.waits[kind] = ""
+	r.waits[kind], r.waiting[kind] = "", len(g.waiting)
 	lasting := slices.DeleteFunc(slices.Clone(g.waiting), func(w waiter) bool { return !w.until.IsZero() })
 	if len(lasting) > 0 {
 		r.waits[kind] = fmt.Sprintf("%d of %d, such as %s (%s)",

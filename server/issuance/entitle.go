@@ -33,7 +33,7 @@ func (s *Service) Entitled(sel []identity.Selector, now time.Time) (grants []gra
 	})
 	entries = s.withDefault(cluster, entries)
 	if len(entries) == 0 {
-		return nil, nil, fmt.Errorf("%w: no entry matches the workload; it has %v", identity.ErrDenied, sel)
+		return nil, nil, fmt.Errorf("%w: no entry matches the workload; it has %v", identity.RefusedNoEntry, sel)
 	}
 	if len(entries) > rpc.MaxIdentities {
 		return nil, nil, fmt.Errorf("%w: %d entries match the workload: at the most %d",

@@ -108,7 +108,7 @@ func takeTurn(ctx context.Context, own *rate.Limiter, n int, id string) error {
 	if wait > longestTurn {
 		turn.Cancel()
 		return fmt.Errorf("%w: too many calls of %s: at the most %v a second",
-			identity.ErrExhausted, id, float64(own.Limit())/float64(n))
+			identity.RefusedRate, id, float64(own.Limit())/float64(n))
 	}
 	if wait <= 0 {
 		return nil
@@ -131,7 +131,7 @@ func (s *Server) CountSVIDs(who Call, n int) error {
 	own := limiterOf(l.byAgent, who.Agent.ID, l.cfg.AgentRate, l.cfg.AgentBurst)
 	if !own.AllowN(time.Now(), n) {
 		return fmt.Errorf("%w: agent %s asks for too many SVIDs: at the most %v a second, %d at once; try again",
-			identity.ErrExhausted, who.Agent.ID, l.cfg.AgentRate, l.cfg.AgentBurst)
+			identity.RefusedRate, who.Agent.ID, l.cfg.AgentRate, l.cfg.AgentBurst)
 	}
 	return nil
 }
@@ -141,7 +141,7 @@ func (l *limits) allow(addr netip.Addr) error {
 	// The address's limit comes first, so that its excess calls do not use up the total.
 	if !own.Allow() {
 		return fmt.Errorf("%w: too many calls without an agent's certificate from %s: at the most %v a second",
-			identity.ErrExhausted, addr, l.cfg.GuestRate)
+			identity.RefusedRate, addr, l.cfg.GuestRate)
 	}
 	if !l.total.Allow() {
 		return fmt.Errorf("%w: too many calls without an agent's certificate: try again, or another member",

@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
@@ -16,7 +17,7 @@ import (
 // Work is something that is timed.
 type Work uint8
 
-// The interceptors time the first four, and the services the others.
+// The interceptors time the first five, and the services the others.
 const (
 	WorkX509 Work = iota
 	WorkJWT
@@ -90,6 +91,8 @@ func (s *Server) timeCall(a *callRecord, who Caller, method string, start time.T
 		s.timed(WorkJWT, codeOf(err), time.Since(start), a.request)
 	case nodev1.Node_Renew_FullMethodName:
 		s.timed(WorkAgentSVID, codeOf(err), time.Since(start), a.request)
+	case downstreamv1.Downstream_Sign_FullMethodName:
+		s.timed(WorkDownstream, codeOf(err), time.Since(start), a.request)
 	case nodev1.Node_Attest_FullMethodName:
 		s.timed(WorkAttestation, codeOf(err), time.Since(start), a.request)
 	}

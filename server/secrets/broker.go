@@ -3,6 +3,7 @@ package secrets
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"google.golang.org/grpc/codes"
 
@@ -134,7 +135,9 @@ func (s *Service) UseTransit(ctx context.Context, req *secretv1.UseTransitReques
 	if err != nil {
 		return nil, err
 	}
+	start := time.Now()
 	resp, err := s.cfg.Reserved.Transit(ctx, p, req.Transit)
+	s.cfg.RPC.Timed(ctx, rpc.WorkTransit, start, err)
 	s.recordRefusal(ctx, &p, audit.UseTransit, secret.TransitPrefix+req.Transit.Key, err)
 	return resp, s.report(ctx, secretv1.Broker_UseTransit_FullMethodName, err)
 }

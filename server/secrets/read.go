@@ -40,7 +40,15 @@ const listPage = 1000
 // Describe, List and Write, it records its own refusals.
 func (s *Service) Read(ctx context.Context, p Principal, name string, version uint64,
 	have string) (_ *secretv1.Secret, unchanged bool, err error) {
-	defer func() { s.recordRefusal(ctx, &p, audit.ReadSecret, name, err) }()
+	start := time.Now()
+	defer func() {
+		s.recordRefusal(ctx, &p, audit.ReadSecret, name, err)
+		if !strings.HasPrefix(name, secret.DatabasePrefix) {
+			s.cfg.RPC.Timed(ctx, rpc.WorkSecretRead, start, err)
+		} else if !unchanged { // confirming a login asks no database, and would hide how long making one takes
+			s.cfg.RPC.Timed(ctx, rpc.WorkDatabaseLogin, start, err)
+		}
+	}()
 	g, err := s.Authorize(p, name, secret.Read)
 	if err != nil {
 		return nil, false, err
@@ -86,7 +94,7 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 	if !d.Allowed {
 		// The same words for a denial and for no policy, because a denial would hint at what exists.
 		return Grant{}, fmt.Errorf("%w: no policy lets %s %s %s: countersign secret policy check says why",
-			identity.ErrDenied, nameIDs(p.IDs), c, name)
+			identity.RefusedNoPolicy, nameIDs(p.IDs), c, name)
 	}
 	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil
 }

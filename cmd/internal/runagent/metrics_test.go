@@ -1,17 +1,17 @@
 package runagent
 
 import (
+	"flag"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
-	"os"
-	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/internal/metrics/metricstest"
 )
 
 // The metrics show that an agent has not reached a member yet.
@@ -50,22 +50,8 @@ func TestMetricsBeforeReady(t *testing.T) {
 	}
 }
 
-// The documentation lists exactly the metrics that exist.
+var update = flag.Bool("update", false, "rewrite the tables of docs/METRICS.md")
+
 func TestMetricsPage(t *testing.T) {
-	raw, err := os.ReadFile("../../../docs/OPERATIONS.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	known := map[string]bool{}
-	for _, d := range metricsTable() {
-		known[d.Name] = true
-		if !strings.Contains(string(raw), "| `"+d.Name) {
-			t.Errorf("docs/OPERATIONS.md has no row of %s: %s", d.Name, d.Help)
-		}
-	}
-	for _, name := range regexp.MustCompile(`\bcountersign_agent_[a-z0-9_]+`).FindAllString(string(raw), -1) {
-		if !known[name] {
-			t.Errorf("docs/OPERATIONS.md names %s, which there is not", name)
-		}
-	}
+	metricstest.CheckPage(t, "../../../docs/METRICS.md", "agent", metricsTable(), *update)
 }

@@ -162,7 +162,8 @@ func gatewayTable() []metrics.Def {
 		{Name: gatewayPrefix + "connections_total", Help: "Connections that were passed on."},
 		{Name: gatewayPrefix + "cut_connections_total", Help: "Open connections whose export was withdrawn."},
 		{
-			Name: gatewayPrefix + "refused_connections_total", Help: "Connections that were not passed on.",
+			Name: gatewayPrefix + "refused_connections_total",
+			Help: "Connections that were not passed on. lookup: the directory gave no answer.",
 			Labels: []metrics.Label{
 				{Name: "reason", Values: []string{"bad_hello", "not_exported", "lookup", "target", "limit"}},
 			},

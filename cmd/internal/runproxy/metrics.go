@@ -15,6 +15,7 @@ const (
 	totalPrefix   = "countersign_proxy_"
 	servicePrefix = "countersign_proxy_service_"
 	latencyName   = servicePrefix + "request_duration_seconds"
+	latencyHelp   = "Time until the head of the program's answer, where HTTP is parsed."
 	requestsName  = "requests_total"
 	requestsHelp  = "Requests by the class of their status, where HTTP is parsed."
 )
@@ -133,6 +134,6 @@ func collectRequests(to chan<- prometheus.Metric, row *stats, labels prometheus.
 			buckets[proxy.LatencyBounds[i].Seconds()] = count
 		}
 	}
-	desc = prometheus.NewDesc(latencyName, "Time until the head of the program's answer.", nil, labels)
+	desc = prometheus.NewDesc(latencyName, latencyHelp, nil, labels)
 	to <- prometheus.MustNewConstHistogram(desc, count, row.LatencySum.Seconds(), buckets)
 }

@@ -13,7 +13,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
-	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -283,21 +282,5 @@ func TestFirstCallAndMetrics(t *testing.T) {
 	db.expect(faultOtherID, false)
 	if open := plain + stranger + request(db.bound(1), "/ready")(); strings.Contains(open, "example.org") {
 		t.Errorf("anybody can read a name:\n%s", open)
-	}
-}
-
-// The documentation lists exactly the metrics that exist.
-func TestMetricsPage(t *testing.T) {
-	page := string(must(os.ReadFile("../../../docs/OPERATIONS.md")))
-	known := map[string]bool{latencyName: true, servicePrefix: true}
-	for _, d := range append(metricsTable(), gatewayTable()...) {
-		if known[d.Name] = true; !strings.Contains(page, "| `"+d.Name+"`") {
-			t.Errorf("docs/OPERATIONS.md has no row of %s: %s", d.Name, d.Help)
-		}
-	}
-	for _, name := range regexp.MustCompile(`countersign_(proxy|gateway)_\w+`).FindAllString(page, -1) {
-		if !known[name] {
-			t.Errorf("docs/OPERATIONS.md names %s, which does not exist", name)
-		}
 	}
 }
