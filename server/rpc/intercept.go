@@ -43,6 +43,7 @@ func CallOf(ctx context.Context) Call {
 }
 
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	growStack(0)
 	who := callerOf(ctx)
 	ctx, a := s.beginAudit(ctx, who, info.FullMethod)
 	_ = grpc.SetTrailer(ctx, metadata.Pairs(RequestIDKey, a.request)) // the call works without it

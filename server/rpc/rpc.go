@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 )
@@ -110,7 +111,7 @@ func New(cfg Config) (*Server, error) {
 	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 64, keepalive.ServerParameters{})
 	s.Agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{
 		Time: 30 * time.Second, Timeout: 10 * time.Second,
-	})
+	}, grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window))
 	// An admin's connection ends now and then, between calls, so that a former admin comes back as a candidate.
 	s.Admins = s.newGRPC(handshaken{}, maxAgentMessage, 64, keepalive.ServerParameters{
 		MaxConnectionIdle: time.Minute, MaxConnectionAge: 5 * time.Minute,
