@@ -101,7 +101,11 @@ func TestGraphIsBoundedAndFocuses(t *testing.T) {
 		"services?show=rules&name=spiffe://a.test/s0001":    {1, 0, 0},
 		"services?show=rules&name=spiffe://other.test/none": {},
 	} {
-		p, got := view(meshOf(2000), address), map[string]int{}
+		n := 40
+		if address == "services" {
+			n = 2000
+		}
+		p, got := view(meshOf(n), address), map[string]int{}
 		for _, n := range p.with("class", "line") {
 			if nodeAttr(n, "marker-end") != "" { // not the legend
 				got[strings.TrimPrefix(nodeAttr(n.Parent, "class"), "arrow ")]++

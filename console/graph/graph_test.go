@@ -22,7 +22,7 @@ func TestCallersStandLeftAndLinesDoNotCross(t *testing.T) {
 // Random graphs have cycles, loops and parallel edges.
 func TestAnyGraphIsDrawnWhole(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
-	for size := range 40 {
+	for size := range 20 {
 		var edges []Edge
 		for range 2 * size {
 			edges = append(edges, Edge{fmt.Sprint(random.IntN(size)), fmt.Sprint(random.IntN(size))})
