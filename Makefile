@@ -4,7 +4,7 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration slow nodes mesh thirdparty vaultclients soak bench generate man clean
+.PHONY: help demo test build image race fuzz lint integration slow alerts nodes mesh thirdparty vaultclients soak bench generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -48,6 +48,7 @@ lint: ## Formatting, vet, staticcheck, tidy module files
 	$(GO) vet -tags 'aws gcp azure' ./seal ./ca/... ./member/... ./cmd/countersign
 	$(GO) vet -tags 'integration faults' ./integration/... ./member/... ./cmd/countersign
 	cd deploy/image && $(GO) vet ./... && $(GO) mod tidy -diff
+	cd deploy/monitoring && $(GO) vet ./... && $(GO) mod tidy -diff && $(GO) test ./...
 	$(GO) run $(STATICCHECK) ./...
 	$(GO) mod tidy -diff
 
@@ -56,6 +57,9 @@ integration: ## A whole Kubernetes, mount namespaces, faults, clients not ours (
 
 slow: ## The integration tests that are too slow for CI and rarely break (root)
 	SLOW=1 ./integration/run -run "^($$(awk '/^func Test/ { sub(/\(.*/, ""); name = $$2 } /^\tneedSlow\(t\)/ { print name }' integration/*_test.go | paste -sd'|'))$$"
+
+alerts: ## Every alert in a real fault, under a real Prometheus (root)
+	SLOW=1 ./integration/run -run '^TestAlerts'
 
 nodes: ## The default chart on four kubelets: drain, eviction, a reboot and a lost node (root)
 	NODES=1 ./integration/run -run '^TestNodesDrainedAndLost$$'

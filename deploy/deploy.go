@@ -233,7 +233,7 @@ func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, e
 		return nil, err
 	}
 	data := map[string]any{
-		"Values": values, "Chart": chart,
+		"Values": values, "Chart": chart, "Files": chartFiles{},
 		"Capabilities": map[string]any{
 			"KubeVersion": map[string]any{"Version": o.KubeVersion}, "APIVersions": apiVersions{},
 		},
@@ -259,6 +259,25 @@ func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, e
 	}
 	slices.SortStableFunc(out, func(a, b manifest) int { return compareKinds(a.kind, b.kind) })
 	return out, nil
+}
+
+// chartFiles is the template's .Files.
+type chartFiles struct{}
+
+// Get returns a file of the chart.
+func (chartFiles) Get(name string) (string, error) {
+	raw, err := files.ReadFile("chart/" + name)
+	return string(raw), err
+}
+
+// Glob returns the names of the files that match, as the keys of a map.
+func (chartFiles) Glob(pattern string) (map[string]bool, error) {
+	names, err := fs.Glob(files, "chart/"+pattern)
+	out := map[string]bool{}
+	for _, name := range names {
+		out[strings.TrimPrefix(name, "chart/")] = true
+	}
+	return out, err
 }
 
 // apiVersions is always empty, because no cluster is contacted. The values say which extensions the cluster has.

@@ -2,11 +2,15 @@ package deploy_test
 
 import (
 	"encoding/json"
+	"path/filepath"
+	"reflect"
+	"regexp"
 	"strings"
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
+	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/deploy"
 )
@@ -119,6 +123,127 @@ func TestScrapersAreLetIn(t *testing.T) {
 			if n != 1 {
 				t.Errorf("%s has %d rules for who watches", name, n)
 			}
+		}
+	}
+}
+
+type ruleFile struct {
+	Groups []struct {
+		Name  string
+		Rules []struct {
+			Alert, Record, Expr, For string
+			Labels, Annotations      map[string]string
+		}
+	}
+}
+
+func shippedRules(t *testing.T) (f ruleFile) {
+	t.Helper()
+	if err := yaml.UnmarshalStrict(mustRead(t, "chart/monitoring/rules.yaml"), &f); err != nil || len(f.Groups) != 2 {
+		t.Fatalf("%d groups of rules: %v", len(f.Groups), err)
+	}
+	return f
+}
+
+func TestRulesAreInstalled(t *testing.T) {
+	all := shippedRules(t)
+	const on = "trustDomain: example.org\nmonitoring: {rules: true, labels: {release: prometheus}}\n"
+	const agentsOnly = "members: {enabled: false}\nagent: {servers: ['ca.example.org:8443'], caPin: 'sha256:"
+	for text, want := range map[string]ruleFile{
+		on: all, on + agentsOnly + strings.Repeat("0", 64) + "'}": {all.Groups[1:]},
+	} {
+		o := render(t, deploy.Options{Values: values(t, text)})["PrometheusRule/countersign"]
+		var got struct{ Spec ruleFile }
+		if err := yaml.Unmarshal([]byte(o.text), &got); err != nil || !reflect.DeepEqual(got.Spec, want) ||
+			o.Metadata.Labels["release"] != "prometheus" {
+			t.Errorf("%s gives %s: %v", text, o.text, err)
+		}
+	}
+}
+
+func TestDashboardsAreInstalled(t *testing.T) {
+	names, _ := filepath.Glob("chart/monitoring/dashboards/*.json")
+	if len(names) != 6 {
+		t.Fatalf("the dashboards are %v", names)
+	}
+	for labels, want := range map[string]string{"{}": "1", "null": "1", "{grafana_dashboard: ours}": "ours"} {
+		got := render(t, deploy.Options{
+			Values: values(t, "trustDomain: example.org\nmonitoring: {dashboards: true, labels: "+labels+"}"),
+		})
+		for _, name := range names {
+			file := filepath.Base(name)
+			c := into[corev1.ConfigMap](t, got["ConfigMap/"+strings.TrimSuffix(file, ".json")+"-dashboard"])
+			if c.Data[file]+"\n" != string(mustRead(t, name)) || c.Labels["grafana_dashboard"] != want {
+				t.Errorf("with labels %s, %s is changed or has the labels %v", labels, file, c.Labels)
+			}
+		}
+	}
+}
+
+// monitoring.enabled is older than rules and dashboards, and installs neither.
+func TestRulesAndDashboardsAreOptional(t *testing.T) {
+	for id := range render(t, deploy.Options{Values: values(t, withMonitoring)}) {
+		if strings.HasPrefix(id, "PrometheusRule/") || strings.HasSuffix(id, "-dashboard") {
+			t.Errorf("%s is installed", id)
+		}
+	}
+}
+
+func TestRunbooks(t *testing.T) {
+	page := string(mustRead(t, "../docs/RUNBOOKS.md"))
+	alerts := 0
+	for _, g := range shippedRules(t).Groups {
+		for _, r := range g.Rules {
+			if r.Alert == "" {
+				continue
+			}
+			alerts++
+			a := r.Annotations
+			if !strings.Contains(page, "\n## "+r.Alert+"\n\n    "+a["command"]+"\n") ||
+				a["runbook"] != "docs/RUNBOOKS.md#"+strings.ToLower(r.Alert) || a["summary"] == "" {
+				t.Errorf("%s needs a summary, and a runbook that begins with its command: %v", r.Alert, a)
+			}
+		}
+	}
+	if n := strings.Count(page, "\n## "); n != alerts {
+		t.Errorf("%d runbooks for %d alerts", n, alerts)
+	}
+}
+
+// unknownWord returns the part of a command line that docs/CLI.md lacks. A test of cmd keeps that page current.
+func unknownWord(manual, line string) string {
+	command := regexp.MustCompile(`^countersign(-agent)?( [a-z][a-z0-9-]*)+`).FindString(line)
+	_, section, ok := strings.Cut(manual, "\n### "+command+"\n")
+	if !ok {
+		return line
+	}
+	section, _, _ = strings.Cut(section, "\n#")
+	program, _, _ := strings.Cut(command, " ")
+	_, shared, _ := strings.Cut(manual, "\n## "+program+"\n")
+	shared, _, _ = strings.Cut(shared, "\n### "+program+" ")
+	for _, flag := range regexp.MustCompile(`--[a-z0-9-]+`).FindAllString(line, -1) {
+		if !regexp.MustCompile("(?m)^\\| `(-., )?" + flag + "[ `]").MatchString(section + shared) {
+			return flag
+		}
+	}
+	return ""
+}
+
+func TestRunbooksNameRealCommands(t *testing.T) {
+	manual := string(mustRead(t, "../docs/CLI.md"))
+	lines := regexp.MustCompile("(?m)(?:^    |`)(countersign(?:-agent)? [^`\n#]+)").
+		FindAllStringSubmatch(string(mustRead(t, "../docs/RUNBOOKS.md")), -1)
+	if len(lines) < 20 {
+		t.Fatalf("found only %d commands", len(lines))
+	}
+	for _, line := range lines {
+		if word := unknownWord(manual, line[1]); word != "" {
+			t.Errorf("%s: there is no %s", line[1], word)
+		}
+	}
+	for _, line := range []string{"countersign cluster mend", "countersign check --mend", "countersign"} {
+		if unknownWord(manual, line) == "" {
+			t.Errorf("%s passes", line)
 		}
 	}
 }

@@ -115,7 +115,8 @@ func TestRenderedAsHelmDoes(t *testing.T) {
 		out, err := cmd.Output()
 		return out, faults.String(), err
 	}
-	for i, values := range chartValues() {
+	const monitoring = "trustDomain: example.org\nmonitoring: {rules: true, dashboards: true, labels: {a: b}}\n"
+	for i, values := range append(chartValues(), monitoring) {
 		for _, version := range []string{"1.30.0", "1.37.2"} {
 			want, faults, err := run(values, "--kube-version", version, "--skip-tests")
 			if err != nil {

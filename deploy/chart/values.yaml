@@ -22,6 +22,17 @@ image:
 # text or json, on standard error
 logFormat: json
 
+# OpenTelemetry traces of members and agents (docs/TRACES.md).
+traces:
+  # the collector's URL for OTLP over HTTP, such as http://otel-collector.monitoring.svc:4318; empty: no traces
+  endpoint: ""
+  # the share of calls that begin a trace, 0 to 1
+  sampleRatio: 0.01
+  # ConfigMap whose item "ca.crt" verifies the collector; empty: the image's roots
+  caConfigMap: ""
+  # Secret whose item "headers" has one "Name: value" a line for the collector; empty: none
+  headersSecret: ""
+
 members:
   # false: this cluster has agents only, of members elsewhere (agent.servers)
   enabled: true
@@ -210,7 +221,11 @@ guard: true
 monitoring:
   # a ServiceMonitor and a PodMonitor, for the Prometheus operator, whose CRDs must be there
   enabled: false
-  # labels of the two, such as {release: prometheus}: what the operator selects them by
+  # a PrometheusRule with the recording rules and alerts, for the same operator (docs/MONITORING.md)
+  rules: false
+  # six Grafana dashboards, as ConfigMaps with the label grafana_dashboard, by which Grafana's sidecar finds them
+  dashboards: false
+  # labels of all these, such as {release: prometheus}: what the operator selects them by
   labels: {}
   # between two scrapes
   interval: 30s

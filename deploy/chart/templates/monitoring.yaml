@@ -36,3 +36,44 @@ spec:
   podMetricsEndpoints:
     - {port: health, path: /metrics, interval: {{ .Values.monitoring.interval }}}
 {{- end }}
+{{- if .Values.monitoring.rules }}
+{{- /* Where no member runs, the members' alerts would fire for ever. */}}
+{{- $groups := list }}
+{{- range (.Files.Get "monitoring/rules.yaml" | fromYaml).groups }}
+{{- if or $.Values.members.enabled (ne .name "countersign-members") }}
+{{- $groups = append $groups . }}
+{{- end }}
+{{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: countersign
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign
+    {{- include "countersign.labels" . | nindent 4 }}
+    {{- with .Values.monitoring.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  groups:
+    {{- toYaml $groups | nindent 4 }}
+{{- end }}
+{{- if .Values.monitoring.dashboards }}
+{{- range $path, $_ := .Files.Glob "monitoring/dashboards/*.json" }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ base $path | trimSuffix ".json" }}-dashboard
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign
+    {{- include "countersign.labels" $ | nindent 4 }}
+    {{- merge (dict) (default (dict) $.Values.monitoring.labels) (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
+data:
+  {{ base $path }}: |-
+    {{- $.Files.Get $path | trim | nindent 4 }}
+{{- end }}
+{{- end }}

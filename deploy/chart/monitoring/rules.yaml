@@ -1,0 +1,113 @@
+# Countersign's recording rules and alerts: a rule file for Prometheus, which the chart installs as a PrometheusRule.
+# The members of a trust domain must share one job. "critical" is worth a page at night, and "warning" can wait a day.
+# Times that are left are written as "- time() < SECONDS", so that the test with real faults can shorten them.
+groups:
+  - name: countersign-members
+    rules:
+      - record: job:countersign_ready:sum
+        expr: sum by (job) (countersign_ready)
+      - record: job:countersign_voters:max
+        expr: max by (job) (countersign_members{role="voter"})
+      - record: job:countersign_issuance_failures:rate5m
+        expr: sum by (job) (rate(countersign_issuance_duration_seconds_count{outcome="failed"}[5m]))
+      # Refusals are left out: they are correct answers, and a flood of them must not hide failures.
+      - record: job:countersign_issuance_failures:ratio_rate5m
+        expr: >-
+          job:countersign_issuance_failures:rate5m
+          / sum by (job) (rate(countersign_issuance_duration_seconds_count{outcome!="refused"}[5m]))
+
+      - alert: CountersignCannotIssue
+        expr: job:countersign_ready:sum == 0 or absent(countersign_ready)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No member issues SVIDs. New workloads get none, and the others keep theirs until they end.
+          command: countersign cluster status
+          runbook: docs/RUNBOOKS.md#countersigncannotissue
+
+      # If no member answers at all, CountersignCannotIssue says so.
+      - alert: CountersignHasNoLeader
+        expr: sum by (job) (countersign_leader) != 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The members have no single leader. Nothing can be changed, and issuance stops after max_staleness.
+          command: countersign cluster status
+          runbook: docs/RUNBOOKS.md#countersignhasnoleader
+
+      - alert: CountersignNoMemberToSpare
+        expr: >-
+          job:countersign_ready:sum < job:countersign_voters:max
+          and job:countersign_ready:sum <= floor(job:countersign_voters:max / 2) + 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: A member is down or cannot issue, and the cluster would not survive the loss of another.
+          command: countersign cluster status
+          runbook: docs/RUNBOOKS.md#countersignnomembertospare
+
+      # "for" is longer than the rate's range, so that one burst does not page.
+      - alert: CountersignIssuanceFails
+        expr: job:countersign_issuance_failures:ratio_rate5m > 0.05
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: More than 5 % of the requests for SVIDs fail, and not because they are refused.
+          command: countersign check
+          runbook: docs/RUNBOOKS.md#countersignissuancefails
+
+      # An authority that is made to last a day is always within a week of its end. Members know when it is overdue.
+      - alert: CountersignAuthorityEnds
+        expr: >-
+          min by (job) (countersign_authority_not_after_timestamp_seconds{state="active"}) - time() < 604800
+          and max by (job) (countersign_degraded) > 0
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: An authority that signs ends within a week and has not been replaced. All SVIDs end with it.
+          command: countersign authority list
+          runbook: docs/RUNBOOKS.md#countersignauthorityends
+
+      - alert: CountersignNeedsCare
+        expr: >-
+          max by (job) (countersign_degraded) > 0
+          or sum by (job) (increase(countersign_audit_failures_total[15m])) > 0
+          or sum by (job) (countersign_kube_cluster_faults) > 0
+          or min by (job) (countersign_disk_free_bytes / countersign_disk_size_bytes) < 0.1
+          or job:countersign_ready:sum < job:countersign_voters:max
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Something needs care, such as a backup, an audit sink, a kube cluster, a disk or a member.
+          command: countersign check
+          runbook: docs/RUNBOOKS.md#countersignneedscare
+
+  - name: countersign-workloads
+    rules:
+      # The time of the earliest end vanishes with the last SVID. The second part keeps the alert firing then.
+      - alert: CountersignWorkloadLosesIdentity
+        expr: >-
+          countersign_agent_svid_earliest_not_after_timestamp_seconds - time() < 600
+          and increase(countersign_agent_renewal_failures_total[15m]) > 0
+          or countersign_agent_svids == 0 and countersign_agent_ready == 0
+          and max_over_time(countersign_agent_svids[6h]) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The agent {{ $labels.instance }} cannot renew an SVID that ends within ten minutes, or has ended.
+          command: countersign-agent health
+          runbook: docs/RUNBOOKS.md#countersignworkloadlosesidentity
+
+      # With short SVIDs the end is always near, but it moves. A proxy that was never ready has lost nothing.
+      - alert: CountersignProxyLosesRules
+        expr: >-
+          countersign_proxy_rules_not_after_timestamp_seconds - time() < 600
+          and countersign_proxy_rules_not_after_timestamp_seconds
+          == countersign_proxy_rules_not_after_timestamp_seconds offset 10m
+          or countersign_proxy_ready == 0 and max_over_time(countersign_proxy_ready[6h]) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The proxy {{ $labels.instance }} refuses every connection within ten minutes, or does so already.
+          command: countersign-agent health
+          runbook: docs/RUNBOOKS.md#countersignproxylosesrules
