@@ -9,6 +9,9 @@ import (
 // requestIDKey is the trailer in which a member names its request ID.
 const requestIDKey = "countersign-request"
 
+// DroppedSpans returns how many spans did not reach the collector.
+func (a *Agent) DroppedSpans() uint64 { return a.cfg.Tracer.Dropped() }
+
 // traceBatch begins the span of a batch, if any of its requests is traced. A span has only one parent, so the batch
 // belongs to the first of them and links to the others.
 func traceBatch(ctx context.Context, batch []*issueRequest) (context.Context, *trace.Span) {

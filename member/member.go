@@ -32,6 +32,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/internal/vault"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/control"
@@ -51,6 +53,8 @@ import (
 type member struct {
 	c       *config.Server
 	log     *slog.Logger
+	level   *loglevel.Switch
+	tracer  *trace.Tracer
 	version string
 	td      spiffeid.TrustDomain
 	tcp     net.Listener
@@ -72,6 +76,7 @@ type member struct {
 	webhook *webhook.Webhook  // nil: the mesh is off
 	closers []io.Closer
 
+	timings          *timings
 	vaultPort        vaultPort
 	controlFaults    control.Faults
 	savedRevision    uint64 // revision of what was written last into authorities.json; saveKnown's
@@ -94,13 +99,15 @@ type member struct {
 type Options struct {
 	Version string // of the program
 	Log     *slog.Logger
-	Ready   func() // if set, it is called once the member can issue
+	Level   *loglevel.Switch // of Log; nil: its level is fixed
+	Tracer  *trace.Tracer    // nil: no traces
+	Ready   func()           // if set, it is called once the member can issue
 }
 
 // Run runs a member until ctx ends or the member fails.
 func Run(ctx context.Context, c *config.Server, o Options) error {
 	m := newMember(c, o.Log)
-	m.version = o.Version
+	m.version, m.level, m.tracer = o.Version, o.Level, o.Tracer
 	return m.serve(ctx, o.Ready)
 }
 
@@ -111,6 +118,7 @@ func newMember(c *config.Server, log *slog.Logger) *member {
 	return &member{
 		c: c, log: log, hooks: newHooks(), started: time.Now(), rival: make(chan error, 1),
 		refusals: refusals{self: c.Name}, openKMS: kmskey.Open, kekCheckInterval: kekCheckInterval,
+		timings: newTimings(),
 	}
 }
 
@@ -372,7 +380,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Peers: c.Cluster.Peers, RemoveDeadAfter: max(0, c.Cluster.RemoveDeadAfter), Bootstrap: m.data.Bootstrapped(),
 		Log:               m.log,
 		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
-		TrailingLogs: m.hooks.trailingLogs,
+		TrailingLogs: m.hooks.trailingLogs, Proposed: m.timings.proposed, Applied: m.timings.applied,
 	})
 	if err != nil {
 		return err
@@ -389,11 +397,11 @@ func (m *member) replicate(ctx context.Context) error {
 	m.server, err = server.New(server.Config{
 		Self: peers.Self{
 			TrustDomain: m.td, MemberID: c.Name, Version: m.version, Level: store.Level, Key: m.data.MemberKey.Public,
-			MaxStaleness: c.MaxStaleness, Now: m.hooks.now, Log: m.log,
+			MaxStaleness: c.MaxStaleness, Now: m.hooks.now, Log: m.log, LogLevel: m.level, Tracer: m.tracer,
 		},
 		Ports: server.Ports{
 			Agents: m.port.Agents(), Guests: m.port.Guests(), Admins: m.port.Admins(), Candidates: m.port.Candidates(),
-			Admin: m.admin, AdminRoles: m.adminRoles(),
+			Admin: m.admin, AdminRoles: m.adminRoles(), Timer: m.timings.work,
 		},
 		Issuing: server.Issuing{
 			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),

@@ -1,11 +1,11 @@
 package main
 
 import (
-	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/runagent"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/loglevel"
@@ -13,6 +13,7 @@ import (
 
 func logLevelCommand() *cobra.Command {
 	var file string
+	var out cli.Output
 	var d time.Duration
 	cmd := &cobra.Command{
 		Use: "log-level [LEVEL]", Short: "Show the running agent's log level, or change it for a time",
@@ -37,10 +38,12 @@ at a restart, or when you name it. Only root and the agent's user can ask, throu
 			if err != nil {
 				return err
 			}
-			_, err = fmt.Fprintln(cmd.OutOrStdout(), "The agent", state.String()+".")
-			return err
+			return out.Print(cmd.OutOrStdout(), state, func() cli.Table {
+				return cli.Table{Rows: [][]string{{"The agent " + state.String() + "."}}}
+			})
 		},
 	}
+	out.Flag(cmd)
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "the agent's configuration file")
 	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at the most 24h")
 	return cmd

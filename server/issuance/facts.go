@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -25,7 +26,9 @@ func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims,
 	if !s.cfg.State.FactsMatter(sel) {
 		return sel, nil
 	}
+	ctx, span := trace.Start(ctx, "member.facts")
 	facts, err := s.cfg.Pods.Facts(ctx, pod)
+	span.End(err)
 	if err != nil && who.Kind != rpc.Agent {
 		err = rpc.Withhold(err, "an entry for labels or owners could match the pod, and this member cannot tell them "+
 			"now: ask its operators")

@@ -2,17 +2,31 @@ package issuance
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"strings"
+	"time"
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/server/rpc"
 )
 
 // Prove turns evidence into sorted selectors. They come only from the token's claims, the pod's facts, the selectors
 // that an agent may assert, and the agent's record.
 func (s *Service) Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error) {
+	ctx, span := trace.Start(ctx, "member.prove")
+	sel, err := s.prove(ctx, who, ev)
+	if span != nil && err == nil {
+		span.Set("countersign.workload", strings.Join(WorkloadOf(sel), " "))
+	}
+	span.End(err)
+	return sel, err
+}
+
+func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error) {
 	seen, err := identity.ParseSelectors(ev.GetSelectors())
 	if err != nil {
 		return nil, err
@@ -57,7 +71,7 @@ func (s *Service) Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 			// The owner of a banned node has its pods' tokens, and must not be able to use them without the agent.
 			return nil, fmt.Errorf(
 				"%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent",
-				identity.ErrDenied, claims.NodeName, claims.Cluster)
+				identity.RefusedBanned, claims.NodeName, claims.Cluster)
 		}
 		seen, pod = append(seen, claims.Selectors()...), claims
 	}
@@ -81,7 +95,12 @@ func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (
 		}
 		defer release()
 	}
+	ctx, span := trace.Start(ctx, "member.verify_token")
+	start := time.Now()
 	claims, err := s.cfg.Pods.Verify(ctx, token)
+	s.cfg.RPC.Timed(ctx, rpc.WorkToken, start, err)
+	err = markToken(err)
+	span.End(err)
 	if err != nil && !s.VerifierCurrent() {
 		return nil, fmt.Errorf(
 			"%w: this member is taking up a change of the kube clusters: try again, or another member",
@@ -93,17 +112,30 @@ func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (
 	return claims, err
 }
 
+// markToken gives the verifier's error its reason.
+func markToken(err error) error {
+	switch {
+	case errors.Is(err, identity.ErrWrongTime):
+		return identity.RefusedTokenTime.Mark(err)
+	case errors.Is(err, identity.ErrUnauthenticated), errors.Is(err, identity.ErrInvalid):
+		return identity.RefusedToken.Mark(err)
+	case errors.Is(err, identity.ErrUnavailable):
+		return identity.RefusedKubeAway.Mark(err)
+	}
+	return err
+}
+
 // sameNode keeps a token from being used anywhere but on the node that its pod runs on: promise 1.
 func sameNode(a *identity.Agent, cluster, node, namespace, pod string) error {
 	if a.KubeNode == "" {
 		return fmt.Errorf("%w: agent %s was attested without a Kubernetes node, so it cannot speak for pods: "+
 			"attest it with its pod's own token (attest.kube), or make its join token with the node (countersign "+
-			"token create --agent --kube-node %s/NODE)", identity.ErrDenied, a.ID, cluster)
+			"token create --agent --kube-node %s/NODE)", identity.RefusedWrongNode, a.ID, cluster)
 	}
 	if a.KubeCluster != cluster || a.KubeNode != node {
 		return fmt.Errorf(
 			"%w: pod %s/%s runs on node %q of kube cluster %q, but agent %s speaks for node %q of kube cluster %q",
-			identity.ErrDenied, namespace, pod, node, cluster, a.ID, a.KubeNode, a.KubeCluster)
+			identity.RefusedWrongNode, namespace, pod, node, cluster, a.ID, a.KubeNode, a.KubeCluster)
 	}
 	return nil
 }

@@ -58,9 +58,10 @@ type Caller struct {
 	Addr    netip.Addr           // of its TLS connection
 	Proven  func()               // exempts a stranger's connection from the Listener's limits; nil for others
 
-	serial string // of its SVID's certificate, in hex
-	above  *above // of Chain
-	uid    uint32 // on the Unix socket
+	serial  string // of its SVID's certificate, in hex
+	above   *above // of Chain
+	uid     uint32 // on the Unix socket
+	request string // the ID of the current call, for the log; empty outside a call
 }
 
 // Name describes the caller in messages for people.

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 )
 
 // MetadataStale, set to "true" in a call's metadata, asks for this member's own state without the leader's
@@ -44,17 +45,23 @@ func CallOf(ctx context.Context) Call {
 
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	growStack(0)
-	who := callerOf(ctx)
+	who, start := callerOf(ctx), time.Now()
 	ctx, a := s.beginAudit(ctx, who, info.FullMethod)
 	_ = grpc.SetTrailer(ctx, metadata.Pairs(RequestIDKey, a.request)) // the call works without it
+	who.request = a.request
+	ctx, span := s.beginSpan(ctx, a, who, info.FullMethod)
 	var resp any
+	step := trace.Step(ctx, "member.admit")
 	c, err := s.admitCall(ctx, a, who, info.FullMethod, req)
+	step.End(err)
 	if err == nil {
 		resp, err = next(WithCall(ctx, c), req)
 	}
 	if auditErr := s.recordOutcome(ctx, a, resp, err); err == nil {
 		err = auditErr
 	}
+	s.timeCall(a, who, info.FullMethod, start, req, resp, err)
+	EndSpan(span, err)
 	if err != nil {
 		return nil, s.Report(who, info.FullMethod, err)
 	}
@@ -62,9 +69,10 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 }
 
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-	who := callerOf(ss.Context())
+	who, start := callerOf(ss.Context()), time.Now()
 	ctx, a := s.beginAudit(ss.Context(), who, info.FullMethod)
 	ss.SetTrailer(metadata.Pairs(RequestIDKey, a.request))
+	who.request = a.request
 	c, err := s.admitCall(ctx, a, who, info.FullMethod, nil)
 	if err == nil && (a.row.Mode == AuditRead || a.row.Mode == AuditBestEffort) {
 		err = s.recordOutcome(ctx, a, nil, nil) // a read is recorded before the first message leaves
@@ -80,6 +88,7 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 	if err != nil || a.row.Mode == AuditChange {
 		err = errors.Join(err, s.recordOutcome(ctx, a, nil, err))
 	}
+	s.timeCall(a, who, info.FullMethod, start, nil, nil, err)
 	if err != nil {
 		return s.Report(who, info.FullMethod, err)
 	}
@@ -119,7 +128,8 @@ func (s *Server) authorize(ctx context.Context, row *Row, who Caller, method str
 	case who.Kind == Guest && row.By&Agent != 0:
 		return Call{}, fmt.Errorf("%w: %s needs the SVID of an agent", identity.ErrUnauthenticated, method)
 	default:
-		return Call{}, fmt.Errorf("%w: %s is not for %s%s", identity.ErrDenied, method, who.Kind, idSuffix(who))
+		return Call{}, fmt.Errorf("%w: %s is not for %s%s",
+			identity.RefusedWrongCaller, method, who.Kind, idSuffix(who))
 	}
 	c := Call{Caller: who}
 	var err error

@@ -51,6 +51,7 @@ func (s *Server) Report(c Caller, method string, err error) error {
 		return done.error
 	}
 	s.countRefusal(api.Code(err))
+	s.CountReason(err)
 	level := slog.LevelInfo
 	switch api.Code(err) {
 	case codes.Internal:
@@ -59,6 +60,9 @@ func (s *Server) Report(c Caller, method string, err error) error {
 		level = slog.LevelDebug // the caller went away, or is told to come back: nothing to look into
 	}
 	attrs := []any{"method", method, "caller", c.Kind, "id", c.ID, "address", c.Addr, "error", err}
+	if c.request != "" {
+		attrs = append(attrs, "request", c.request)
+	}
 	var w *withheld
 	if !errors.As(err, &w) || api.Code(err) == codes.Internal {
 		s.logRefusal(c, level, attrs...)

@@ -64,9 +64,9 @@ func TestExport(t *testing.T) {
 	}))
 	defer collector.Close()
 	headers := file(t, "Authorization: Bearer old")
+	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: collector.Certificate().Raw})
 	tracer, stop, _ := start(t, config.Traces{
-		Endpoint: collector.URL, HeadersFile: headers,
-		CAFile: file(t, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: collector.Certificate().Raw}))),
+		Endpoint: collector.URL, HeadersFile: headers, CAFile: file(t, string(ca)),
 	})
 	if err := os.WriteFile(headers, []byte("# rotated\r\nAuthorization: Bearer new\r\n"), 0o600); err != nil {
 		t.Fatal(err)

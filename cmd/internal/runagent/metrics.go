@@ -52,6 +52,7 @@ func metricsTable() []metrics.Def {
 			Name: "countersign_agent_issue_failures_total",
 			Help: "Questions for a workload without an SVID that no member answered.",
 		},
+		{Name: "countersign_agent_spans_dropped_total", Help: "Spans that did not reach the collector of traces."},
 		{Name: "countersign_agent_denials_total", Help: "Questions for a workload to which a member said no."},
 		{
 			Name: "countersign_agent_unsaved_files",
@@ -114,6 +115,7 @@ func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func()
 		set("countersign_agent_issue_failures_total", float64(s.Failed))
 		set("countersign_agent_denials_total", float64(s.Denied))
 		set("countersign_agent_unsaved_files", float64(s.Unsaved))
+		set("countersign_agent_spans_dropped_total", float64(a.DroppedSpans()))
 		mesh := a.Relay().Stats()
 		set("countersign_agent_rule_sets", float64(mesh.Destinations))
 		set("countersign_agent_rule_sets_unconfirmed", float64(mesh.Unconfirmed))
