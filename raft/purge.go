@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strconv"
@@ -53,6 +54,11 @@ func (n *Node) noteErasures() {
 // keepPurging lets one purge serve all erasures of a period. What was due before the start does not wait, so that
 // restarts cannot put it off.
 func (n *Node) keepPurging(due bool) {
+	if due { // after a crash the erasure may have to be applied again first
+		ctx, cancel := context.WithTimeout(n.ctx, n.cfg.PurgeAfter)
+		_ = n.WaitComplete(ctx)
+		cancel()
+	}
 	for ; ; due = false {
 		if !due {
 			select {

@@ -44,7 +44,7 @@ func (m *member) filesWithDoomed() (n int) {
 
 func TestErasedDataLeavesTheDisk(t *testing.T) {
 	t.Parallel()
-	after := map[string]time.Duration{"m1": time.Millisecond, "m2": time.Millisecond, "m3": time.Hour}
+	after := map[string]time.Duration{"m1": time.Millisecond, "m2": time.Hour, "m3": time.Hour}
 	c := newCluster(t, 3, func(cfg *Config) {
 		cfg.Machine, cfg.PurgeAfter = &eraser{machine: cfg.Machine.(*machine)}, after[cfg.ID]
 	})
@@ -75,11 +75,10 @@ func TestErasedDataLeavesTheDisk(t *testing.T) {
 		c.start(m, false)
 	}
 	restart(late)
+	eventually(t, "m2 has noted it", c.members[1].folder.PurgeDue)
+	restart(c.members[1]) // from the snapshot before the erasure
 	for _, m := range c.members {
-		eventually(t, m.name+" is purged", func() bool { return !m.folder.PurgeDue() && m.machine.has("erase") > 0 })
-		if n := m.filesWithDoomed(); n > 0 {
-			t.Errorf("%s has it in %d files", m.name, n)
-		}
+		eventually(t, m.name+" is purged", func() bool { return m.filesWithDoomed() == 0 && !m.folder.PurgeDue() })
 	}
 
 	// What is left is enough to start from, and to fill a new member.

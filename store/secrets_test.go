@@ -289,6 +289,9 @@ func TestDestroyedSecretsLeaveTheFile(t *testing.T) {
 	putValue(t, w, "stays", long)
 	want, open := snapshotOf(t, s), must[raft.Snapshot](t)(s.Snapshot())
 	must[[]secret.Version](t)(w.DestroySecret(t.Context(), "a", 0, ""))
+	if n := s.Erasures(); n != 1 {
+		t.Errorf("raft hears of %d erasures after three puts and a destruction", n)
+	}
 
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()

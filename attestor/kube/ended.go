@@ -26,7 +26,7 @@ func (v *Verifier) Ended(ctx context.Context, claims *Claims) (bool, error) {
 	return false, nil
 }
 
-// KnownPods returns the UIDs of a cluster's pods that run or have lately ended, and whether no pod that runs is missing.
+// KnownPods returns the UIDs of a cluster's pods that run or have lately ended, and whether all that run are there.
 func (v *Verifier) KnownPods(cluster string) (uids []string, complete bool) {
 	p := v.podsOf(cluster)
 	if p == nil {
