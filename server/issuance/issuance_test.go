@@ -61,7 +61,7 @@ func TestNoRefusalBeforeClustersAreLoaded(t *testing.T) {
 	m := servertest.NewMember(t)
 	pods, err := kube.New(kube.Config{Log: m.Self.Log, Now: m.Self.Now})
 	m.State.Must(err)
-	s := New(Config{Self: m.Self, State: m.State, Pods: pods})
+	s := New(Config{Self: m.Self, State: m.State, Pods: pods, RPC: &rpc.Server{}})
 	for _, want := range []error{identity.ErrUnavailable, identity.ErrInvalid} {
 		if _, err := s.VerifyToken(t.Context(), rpc.Agent, []byte("a.b.c")); !errors.Is(err, want) {
 			t.Errorf("%v, want %v", err, want)
