@@ -16,9 +16,16 @@ type VaultAPI struct {
 	TokenTTL time.Duration `yaml:"token_ttl"`
 }
 
+// AudienceIn also answers for a member without the port, which signs JWT-SVIDs for the ports of the others.
+func (v *VaultAPI) AudienceIn(trustDomain string) string {
+	audience := v.Audience
+	def(&audience, "vault."+trustDomain)
+	return audience
+}
+
 func (v *VaultAPI) complete(trustDomain string) {
 	if v.Listen != "" {
-		def(&v.Audience, "vault."+trustDomain)
+		v.Audience = v.AudienceIn(trustDomain)
 		defDuration(&v.TokenTTL, 15*time.Minute)
 	}
 }

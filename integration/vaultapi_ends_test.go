@@ -8,6 +8,7 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -125,6 +126,12 @@ func TestVaultAPIIdentityEnds(t *testing.T) {
 		jwts, err := workloads.IssueJWT(v.ctx,
 			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"vault." + trustDomain}})
 		v.must(err)
+		plain, err := workloads.IssueJWT(v.ctx, &workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"api"}})
+		v.must(err)
+		claims, _ := base64.RawURLEncoding.DecodeString(strings.Split(plain.Svids[0].Token, ".")[1])
+		if strings.Contains(string(claims), "basis") {
+			t.Errorf("another audience gets the claims %s", claims)
+		}
 		chain := append([][]byte{certs.Results[0].Svids[0].Leaf}, certs.IssuerChain...)
 		call, jwt := v.clientWith(tls.Certificate{Certificate: chain, PrivateKey: key}), jwts.Svids[0].Token
 		body := `{"jwt":"` + jwt + `"}`

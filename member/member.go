@@ -404,6 +404,8 @@ func (m *member) replicate(ctx context.Context) error {
 			Admin: m.admin, AdminRoles: m.adminRoles(), Timer: m.timings.work,
 		},
 		Issuing: server.Issuing{
+			VaultAudience: c.VaultAPI.AudienceIn(m.td.Name()),
+
 			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
 			X509PopRoots: m.popRoots, X509PopKubeCluster: c.X509Pop.KubeCluster,
 			MeshCluster: c.Kubernetes.MeshCluster(),
