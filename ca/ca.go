@@ -54,7 +54,9 @@ type Config struct {
 	X509TTL   time.Duration
 	JWTTTL    time.Duration // of tokens that ask for none; default identity.DefaultJWTTL
 	JWTIssuer string        // iss of tokens, an https URL; empty: they have none
-	IssuerTTL time.Duration // at least twice X509TTL; default DefaultIssuerTTL
+	// BasisAudience is that of the JWT-SVIDs that carry their basis. Other consumers get only standard claims.
+	BasisAudience string
+	IssuerTTL     time.Duration // at least twice X509TTL; default DefaultIssuerTTL
 	// MemberKey is this member's lasting key, used for its TLS certificate. By default each certificate gets a new key.
 	MemberKey *ecdsa.PrivateKey
 	// NameConstraint constrains the CA certificates that this member signs to the trust domain's URIs. See

@@ -209,8 +209,12 @@ func checkAudience(audience []string) error {
 	return nil
 }
 
-// SetBasis has the token say what it is issued on. Call it before Issue.
-func (p *PreparedJWT) SetBasis(b identity.Basis) { p.claims.Basis = b }
+// SetBasis has the token say what it is issued on, if it is for Config.BasisAudience. Call it before Issue.
+func (p *PreparedJWT) SetBasis(b identity.Basis) {
+	if slices.Contains(p.claims.Audience, p.ca.cfg.BasisAudience) {
+		p.claims.Basis = b
+	}
+}
 
 // KeyID returns the kid of the key that will sign, for the audit record that precedes the signature.
 func (p *PreparedJWT) KeyID() string { return p.signer.kid }

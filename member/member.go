@@ -299,7 +299,8 @@ func (m *member) open(ctx context.Context) error {
 	m.closers = append(m.closers, m.store)
 	if m.ca, err = ca.New(ca.Config{
 		TrustDomain: m.td, MemberName: c.Name, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, JWTIssuer: c.OIDC.Issuer,
-		MemberKey: m.data.MemberKey.Private, NameConstraint: c.CA.NameConstraint, Now: m.hooks.now, Log: m.log,
+		BasisAudience: m.c.VaultAPI.AudienceIn(m.td.Name()),
+		MemberKey:     m.data.MemberKey.Private, NameConstraint: c.CA.NameConstraint, Now: m.hooks.now, Log: m.log,
 	}); err != nil {
 		return err
 	}
@@ -404,8 +405,6 @@ func (m *member) replicate(ctx context.Context) error {
 			Admin: m.admin, AdminRoles: m.adminRoles(), Timer: m.timings.work,
 		},
 		Issuing: server.Issuing{
-			VaultAudience: c.VaultAPI.AudienceIn(m.td.Name()),
-
 			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
 			X509PopRoots: m.popRoots, X509PopKubeCluster: c.X509Pop.KubeCluster,
 			MeshCluster: c.Kubernetes.MeshCluster(),

@@ -78,8 +78,6 @@ type Ports struct {
 
 // Issuing holds the settings for agents and workloads. Only Pods is required.
 type Issuing struct {
-	VaultAudience string // of the JWT-SVIDs for the port of Vault's clients
-
 	Pods               Pods
 	X509TTL, JWTTTL    time.Duration  // the CA's default lifetimes; 0: the defaults of package identity
 	X509PopRoots       *x509.CertPool // see admission.Config

@@ -32,8 +32,6 @@ type Config struct {
 	// Federated returns the federated bundles that the caller needs with these results.
 	Federated       func(rpc.Call, []*workloadv1.X509Result) []*workloadv1.Bundle
 	X509TTL, JWTTTL time.Duration // the CA's default lifetimes
-	// BasisAudience is that of the JWT-SVIDs that carry their basis. Other consumers get only standard claims.
-	BasisAudience string
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

@@ -345,9 +345,7 @@ func (s *Service) IssueJWT(ctx context.Context,
 			clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
 			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
 		}
-		if slices.Contains(req.Audience, s.cfg.BasisAudience) {
-			prepared[i].SetBasis(s.basisOf(who, g.entry, sel))
-		}
+		prepared[i].SetBasis(s.basisOf(who, g.entry, sel))
 		e := s.cfg.RPC.Event(ctx, audit.IssueJWT, audit.OK)
 		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
 			[]string{g.ID.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
