@@ -7,8 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
-
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
 )
@@ -27,12 +25,18 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 			strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
 			"bring them up; if one is gone for good, countersign cluster remove "+ids[0])
 	}
+	configured := map[string]bool{}
+	for id := range s.cfg.AdminRoles {
+		configured[id.String()] = true
+	}
 	for after := ""; ; {
 		page, next := s.cfg.State.Entries(after, 1000)
 		for _, e := range page {
-			id, err := spiffeid.FromString(e.SPIFFEID)
+			if !e.Powerful() && !configured[e.SPIFFEID] { // nearly all, so this must be cheap
+				continue
+			}
 			why := e.Loose()
-			if why == "" || e.Expired(x.Now) || !e.Powerful() && (err != nil || s.cfg.AdminRoles[id] == "") {
+			if why == "" || e.Expired(x.Now) {
 				continue
 			}
 			x.Add(checkup.Error, "entry "+e.ID, fmt.Sprintf("it makes an admin, or a cluster below, of whoever "+

@@ -61,15 +61,16 @@ func (s *Service) isGuarded(id string) bool {
 // mayGiveGuarded reports whether a template could expand to a guarded ID for a workload with these selectors.
 func (s *Service) mayGiveGuarded(template string, sel []identity.Selector) bool {
 	for p := range s.guardedPatterns() {
-		if mayGive(template, sel, p) {
+		if MayGive(template, sel, p) {
 			return true
 		}
 	}
 	return false
 }
 
-// mayGive takes a placeholder for any text within a segment, unless one of the selectors fixes its value.
-func mayGive(template string, sel []identity.Selector, p identity.Pattern) bool {
+// MayGive reports whether an entry can give an ID of the pattern. It takes a placeholder for any text within a segment,
+// unless one of the selectors fixes its value.
+func MayGive(template string, sel []identity.Selector, p identity.Pattern) bool {
 	t, err := identity.ParseTemplate(template)
 	if err != nil {
 		return false // no such entry is stored
@@ -220,7 +221,7 @@ func (s *Service) CheckGuard(p identity.Pattern) (entries []string, err error) {
 		var page []*identity.Entry
 		page, after = s.cfg.State.Entries(after, 1000)
 		for _, e := range page {
-			if e.Expired(now) || !mayGive(e.SPIFFEID, e.Selectors, p) {
+			if e.Expired(now) || !MayGive(e.SPIFFEID, e.Selectors, p) {
 				continue
 			}
 			if why := openToOthers(e); why != "" {

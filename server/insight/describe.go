@@ -15,6 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/directory"
 )
 
@@ -137,7 +138,7 @@ func trueFirst(a, b bool) int {
 func (s *Service) sourcesOf(id string) (out []*source) {
 	var entries []*identity.Entry
 	for e := range s.cfg.State.AllEntries() {
-		if e.SPIFFEID == id || isTemplate(e.SPIFFEID) && mayGive(e.SPIFFEID, e.Selectors, id) {
+		if mayGive(e.SPIFFEID, e.Selectors, id) {
 			entries = append(entries, e)
 		}
 	}
@@ -164,6 +165,14 @@ func (s *Service) sourcesOf(id string) (out []*source) {
 		}
 	}
 	return out
+}
+
+func isTemplate(id string) bool { return strings.Contains(id, "{") }
+
+// mayGive rules out most entries without parsing their templates.
+func mayGive(template string, sel []identity.Selector, id string) bool {
+	fixed, _, more := strings.Cut(template, "{")
+	return template == id || more && strings.HasPrefix(id, fixed) && access.MayGive(template, sel, identity.Pattern(id))
 }
 
 func (s *Service) entrySource(e *identity.Entry) *source {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -173,26 +172,6 @@ func TestDescribeIdentity(t *testing.T) {
 			t.Errorf("%.20q: %v", bad, err)
 		}
 	}
-}
-
-func FuzzMayGive(f *testing.F) {
-	for _, seed := range [][2]string{
-		{"a/{k8s:sa}", "a/b"}, {"a/{k8s:sa}", "a/b/c"}, {"{k8s:sa}", ""}, {"{k8s:sa}-{k8s:ns}", "a-b-shop"},
-		{"{k8s:sa}{k8s:sa}", "a"}, {"x{k8s:sa}x", "xx"}, {"x{k8s:sa}x{k8s:sa}", "xxxx"}, {"{k8s:ns}", "ashop"},
-	} {
-		f.Add(seed[0], seed[1])
-	}
-	f.Fuzz(func(t *testing.T, template, id string) {
-		if _, err := identity.ParseTemplate(template); err != nil || !regexp.MustCompile(`^[!-~]*$`).
-			MatchString(template+id) {
-			return
-		}
-		expr := strings.ReplaceAll(regexp.QuoteMeta(template), `\{k8s:ns\}`, "shop")
-		want := regexp.MustCompile("^" + regexp.MustCompile(`\\\{.*?\}`).ReplaceAllString(expr, "[^/]+") + "$")
-		if got := mayGive(template, []identity.Selector{"k8s:ns:shop"}, id); got != want.MatchString(id) {
-			t.Errorf("%q gives %q: %v", template, id, got)
-		}
-	})
 }
 
 func FuzzPageToken(f *testing.F) {

@@ -14,11 +14,7 @@ import (
 	"countersign.io/countersign/server/directory"
 )
 
-const (
-	maxText, maxWords = 256, 8
-	// maxSecrets bounds the names that one search reads, because they come from the disk.
-	maxSecrets = 200_000
-)
+const maxText, maxWords = 256, 8
 
 // Search finds identities, services, agents, entries and the names of secrets.
 func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*adminv1.SearchResponse, error) {
@@ -97,7 +93,7 @@ func (s *Service) searchTyped(text string, ids *group) {
 }
 
 func (s *Service) searchSecrets(q *query, secrets *group) (gap string) {
-	for after, read := "", 0; read < maxSecrets; {
+	for after, more := "", true; more; more = after != "" {
 		page, next, err := s.cfg.State.SecretNames(secret.Root, after, 0)
 		if err != nil {
 			return "the names of secrets cannot be read: " + checkup.Reason(err)
@@ -107,11 +103,9 @@ func (s *Service) searchSecrets(q *query, secrets *group) (gap string) {
 				secrets.add(name, func() string { return "" })
 			}
 		}
-		if after, read = next, read+len(page); next == "" {
-			return ""
-		}
+		after = next
 	}
-	return fmt.Sprintf("only the first %d secrets were searched: see countersign secret list PREFIX", maxSecrets)
+	return ""
 }
 
 func agentDetail(a *identity.Agent) string {

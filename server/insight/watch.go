@@ -50,6 +50,8 @@ const (
 	everything = ofAudit<<1 - 1
 	// ofAgentState includes the rotation, which waits for agents.
 	ofAgentState = ofAgents | ofRotation
+	// ofOwn is what only one member knows.
+	ofOwn = ofAgentState | ofRefusals | ofTraffic | ofAudit
 )
 
 var kindNames = []string{
@@ -278,7 +280,7 @@ func (s *Service) followMember(ctx context.Context, m identity.Member) {
 		answered := false
 		err := s.watchMember(ctx, m, func(c *adminv1.Changes) {
 			// Whatever happened there between two streams is not known.
-			s.watchers.tell(kindsNamed(c.Kinds)|(ofAgentState|ofRefusals|ofTraffic|ofAudit).when(!answered)|
+			s.watchers.tell(kindsNamed(c.Kinds)|ofOwn.when(!answered)|
 				ofMembers.when(failures > 0), false)
 			answered, failures = true, 0
 			backoff.Reset()
@@ -286,7 +288,7 @@ func (s *Service) followMember(ctx context.Context, m identity.Member) {
 		if !answered && ctx.Err() == nil {
 			// An election, and the others' opinion of the member, take some seconds. So this tells several times.
 			failures++
-			s.watchers.tell((ofMembers | ofAgentState).when(failures <= 6), false)
+			s.watchers.tell((ofMembers | ofOwn).when(failures <= 6), false)
 		}
 		if s.cfg.Log.Debug("watching a member ended", "member", m.ID, "error", err); !backoff.Wait(ctx) {
 			return
