@@ -183,4 +183,3 @@ func (g *limitedConn) Close() error {
 	g.of.mu.Unlock()
 	return g.Conn.Close()
 }
-
