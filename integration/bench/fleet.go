@@ -43,17 +43,9 @@ type fleet struct {
 func (b *bench) fleet(ctx context.Context, s *stage) error {
 	// thousands of agents share this process: theirs is not the memory that counts
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
-	raw, err := s.c.Admin(ctx, "token", "create", "--agent")
+	f, err := newFleet(ctx, s)
 	if err != nil {
 		return err
-	}
-	t, err := node.ParseToken(strings.TrimSpace(raw))
-	if err != nil {
-		return err
-	}
-	f := &fleet{s: s, pin: t.Pin}
-	for _, m := range s.c.Members {
-		f.servers = append(f.servers, m.Address)
 	}
 	agents := b.n(fleetAgents, 200)
 	ctx, stop := context.WithCancel(ctx)
@@ -120,6 +112,22 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 		return nil
 	}
 	return b.fleetBack(ctx, f)
+}
+
+func newFleet(ctx context.Context, s *stage) (*fleet, error) {
+	raw, err := s.c.Admin(ctx, "token", "create", "--agent")
+	if err != nil {
+		return nil, err
+	}
+	t, err := node.ParseToken(strings.TrimSpace(raw))
+	if err != nil {
+		return nil, err
+	}
+	f := &fleet{s: s, pin: t.Pin}
+	for _, m := range s.c.Members {
+		f.servers = append(f.servers, m.Address)
+	}
+	return f, nil
 }
 
 // start brings the agents up, some at a time, and returns when every workload is live.

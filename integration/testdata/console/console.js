@@ -1,0 +1,240 @@
+// Uses the console in Chromium, for TestConsoleInBrowser. It reads and writes lines of JSON: see browse there.
+"use strict";
+
+const { chromium } = require("playwright-core");
+const axe = require("axe-core").source;
+const lines = require("node:readline").createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+
+const say = (line) => console.log(JSON.stringify(line));
+const want = (ok, what) => ok || say({ fail: what });
+const read = async () => JSON.parse((await lines.next()).value);
+const ask = (step) => (say({ do: step }), read());
+const query = (path, values) => `${path}?${new URLSearchParams(values)}`;
+const wide = { width: 1200, height: 800 };
+const narrow = { width: 400, height: 800 };
+
+// newContext is a browser without cookies. It fails the test at any script error, dialog, or request to outside.
+async function newContext(browser, link) {
+  const context = await browser.newContext({ viewport: wide, locale: "en-GB", timezoneId: "UTC" });
+  context.setDefaultTimeout(45_000);
+  context.on("request", (r) => want(r.url().startsWith(new URL(link).origin + "/"), `a request to ${r.url()}`));
+  context.on("weberror", (e) => want(false, `a script failed: ${e.error()}`));
+  context.on("dialog", (d) => (want(false, "a name ran as a script"), d.dismiss()));
+  context.on("console", (m) => want(!/Content.Security.Policy/i.test(m.text()), m.text()));
+  return context;
+}
+
+const shows = (page, where, text) => page.locator(where).filter({ hasText: text }).first().waitFor();
+
+async function open(page, url) {
+  await page.goto(new URL(url, page.url()).href);
+  await settled(page);
+}
+
+async function settled(page) {
+  await page.locator("#live.on").waitFor();
+  await page.locator("[aria-busy]").first().waitFor({ state: "detached" });
+}
+
+// inspect checks what holds for every page, in every state.
+async function inspect(page, name, folder) {
+  await page.evaluate(axe); // by the debugger, which the page's policy does not bind
+  const violations = (options) =>
+    page.evaluate(async (options) => {
+      const { violations } = await axe.run({ preload: false, resultTypes: ["violations"], ...options });
+      return violations.map((v) => `${v.id} at ${v.nodes[0].target}: ${v.nodes[0].failureSummary}`);
+    }, options);
+  const picture = (suffix) =>
+    folder && page.screenshot({ path: `${folder}/${name.replace(/\W+/g, "-")}-${suffix}.png`, fullPage: true });
+  for (const v of await violations({ rules: { "target-size": { enabled: true } } })) want(false, `${name}: ${v}`);
+  await picture("light");
+
+  // Only these rules depend on colours or on the width.
+  await page.emulateMedia({ colorScheme: "dark" });
+  await page.setViewportSize(narrow);
+  const runOnly = ["color-contrast", "link-in-text-block", "scrollable-region-focusable"];
+  for (const v of await violations({ runOnly })) want(false, `${name}, dark and narrow: ${v}`);
+  const width = await page.evaluate(() => document.documentElement.scrollWidth);
+  want(width <= narrow.width, `${name} is ${width} px wide in a window of ${narrow.width}`);
+  await picture("dark");
+  await page.emulateMedia({ colorScheme: "light" });
+  await page.setViewportSize(wide);
+
+  const text = await page.evaluate(() => document.title + document.body.textContent);
+  want(!/[\u202e\x1b]/.test(text), `${name} has a raw control character`);
+  want(!(await page.content()).includes("never-on-a-page"), `${name} has the value of a secret`);
+  want((await page.locator(".injected").count()) === 0, `${name} took a name for markup`);
+}
+
+// tabThrough requires that the Tab key reaches everything, and that the focus can be seen.
+async function tabThrough(page, name) {
+  const stops = await page.evaluate(() => {
+    const all = [...document.querySelectorAll("a[href], button, input, select, summary, [tabindex='0']")];
+    window.unreached = new Set(all.filter((e) => e.checkVisibility()));
+    addEventListener("focusin", ({ target }) => {
+      if (getComputedStyle(target).outlineStyle !== "none" || target.closest("svg")) window.unreached.delete(target);
+    });
+    return window.unreached.size;
+  });
+  const left = () => page.evaluate(() => [...window.unreached].filter((e) => e.isConnected).map((e) => e.outerHTML));
+  for (let i = 0; i < stops + 5; i++) await page.keyboard.press("Tab");
+  const unreached = await left();
+  want(unreached.length === 0, `${name}: no visible focus by Tab on ${unreached.join(" ").slice(0, 400)}`);
+}
+
+async function takePictures(page, input) {
+  for (const [name, colorScheme] of [["services", "dark"], ["overview", "light"]]) {
+    await page.emulateMedia({ colorScheme });
+    await open(page, name);
+    await page.screenshot({ path: `${input.pictures}/console-${name}.png`, fullPage: true });
+  }
+}
+
+async function everyPage(page, input) {
+  await ask("refuse a hostile name");
+  await open(page, "agents");
+  const agent = await page.locator("main a[href^='agent?']").first().getAttribute("href");
+  const markup = "<img src=x";
+  const pages = [
+    ["overview", "overview", ["may fail", "is being rotated", "It waits for", "1 of 2 agents", "stray", markup]],
+    ["search", query("search", { q: "shop" }), [input.web, "shop/db-password"]],
+    ["identity", query("identity", { id: input.web }), [input.api, "shop/", "k8s:sa:web"]],
+    ["entries", "entries", [input.web]],
+    ["entry", query("entry", { id: input.entry }), [markup]],
+    ["agents", "agents", ["node-1"]],
+    ["agent", agent, ["node-"]],
+    ["services", "services", ["batch", "web", "api"]],
+    ["rules", query("rules", { from: input.web, to: input.api, port: 80, method: "GET", path: "/orders" }), ["llowed"]],
+    ["rule", query("rule", { id: input.rule }), ["/orders"]],
+    ["secrets", "secrets", ["db-password", input.web]],
+    ["secret", query("secret", { name: "shop/db-password" }), [input.web, "uid "]],
+    ["federation", "federation", ["partner.test"]],
+    ["audit", query("audit", { outcome: "refused" }), [markup, "\\u202e", "stray"]],
+    ["hostile search", query("search", { q: input.hostile }), [markup, "\\u202e"]],
+    ["hostile identity", query("identity", { id: input.hostile }), [markup, "not valid"]],
+  ];
+  for (const [name, url, texts] of pages) {
+    await open(page, url);
+    const shown = await page.locator("main").textContent();
+    for (const text of texts) want(shown.includes(text), `${name} lacks ${text}`);
+    const failures = await page.locator(".failure").allTextContents();
+    want(name === "hostile identity" || failures.length === 0, `${name}: ${failures}`);
+    await inspect(page, name, input.everyPage);
+    if (input.slow || ["overview", "services", "rules"].includes(name)) await tabThrough(page, name);
+  }
+}
+
+async function byKeyboard(page, input) {
+  await open(page, "federation");
+  await page.keyboard.press("/");
+  await page.keyboard.type("sa/web");
+  await page.keyboard.press("Enter");
+  await shows(page, "main a", input.web);
+  await settled(page);
+  for (const key of ["Tab", "Enter", "Tab", "Enter"]) await page.keyboard.press(key); // the skip link, the first hit
+  await shows(page, "h1", input.web);
+}
+
+async function liveUpdates(page) {
+  await open(page, "overview");
+  await page.keyboard.press("/");
+  await page.keyboard.type("half a wo");
+  const second = await page.context().newPage();
+  await second.goto(page.url());
+  await settled(second);
+  const link = second.locator("#overview-refusals a").first();
+  const href = await link.getAttribute("href");
+  await link.focus();
+
+  await ask("refuse at another member");
+  for (const tab of [page, second]) await shows(tab, "#overview-refusals", "latecomer");
+  await page.keyboard.type("rd");
+  const typed = await page.locator("[role=search] input").inputValue();
+  want(typed === "half a word", `after an update the search box holds "${typed}"`);
+  const focus = await second.evaluate(() => document.activeElement.getAttribute("href"));
+  want(focus === href, `an update moved the focus from ${href} to ${focus}`);
+  await second.close();
+}
+
+// The records of its own reads must not keep a page busy.
+async function idlePage(page) {
+  await open(page, "audit");
+  await page.waitForTimeout(1000);
+  const before = await ask("count the console's reads");
+  await page.waitForTimeout(5000);
+  const reads = (await ask("count the console's reads")) - before;
+  want(reads <= 1, `an idle page read the audit log ${reads} times in five seconds`);
+}
+
+async function refusedLinks(browser, input) {
+  const page = await (await newContext(browser, input.link)).newPage();
+  for (const [url, text] of [[input.link, "has been used"], [input.link + "X", "not valid"], [input.home, "No session"]]) {
+    want((await page.goto(url)).status() === 403, `no refusal where "${text}" is due`);
+    await shows(page, "h1", text);
+  }
+  await inspect(page, "refusal", input.everyPage);
+  await page.context().close();
+}
+
+async function withoutRole(browser, input) {
+  const link = await ask("start a reader's console");
+  const page = await (await newContext(browser, link)).newPage();
+  await page.goto(link);
+  await settled(page);
+  await shows(page, "#overview-members", "may fail");
+  await ask("take the role away");
+  await shows(page, "#live", "Not live since");
+  await page.reload();
+  await shows(page, "#overview-members", "Your role does not allow this");
+  await inspect(page, "no role", input.everyPage);
+  await page.context().close();
+}
+
+async function membersDown(page, input) {
+  await open(page, "overview");
+  await ask("kill another member");
+  await shows(page, "#overview-members tr:has(.bad)", input.down);
+  await shows(page, "#overview-members", "No member may fail");
+  await shows(page, "#overview-refusals", `member ${input.down} (no answer)`);
+  await inspect(page, "member down", input.everyPage);
+  await ask("kill the console's member");
+  await shows(page, "#live", "Not live since");
+  await page.reload();
+  await shows(page, "#overview-members", "The member cannot answer");
+}
+
+async function expiredLink(browser) {
+  const link = await ask("let a link expire");
+  const page = await (await newContext(browser, link)).newPage();
+  await page.goto(link);
+  await shows(page, "body", /has expired.*countersign console/s);
+}
+
+async function main() {
+  const input = await read();
+  const browser = await chromium.launch({
+    executablePath: input.chromium,
+    args: ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update",
+      "--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
+  });
+  try {
+    const page = await (await newContext(browser, input.link)).newPage();
+    await page.goto(input.link);
+    input.home = page.url();
+    const steps = [[everyPage, page], [byKeyboard, page], [liveUpdates, page], [refusedLinks, browser],
+      [withoutRole, browser], [membersDown, page]];
+    if (input.slow) steps.splice(3, 0, [idlePage, page]);
+    if (input.slow) steps.push([expiredLink, browser]);
+    if (input.pictures) steps.unshift([takePictures, page]);
+    for (const [step, on] of steps) {
+      const began = Date.now();
+      await step(on, input).catch((e) => want(false, `${step.name}: ${e.message}`));
+      say({ note: `${step.name} took ${Date.now() - began} ms` });
+    }
+  } finally {
+    await browser.close();
+    process.stdin.destroy();
+  }
+}
+
+main();
