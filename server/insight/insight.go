@@ -1,5 +1,5 @@
 // Package insight answers an operator who looks for something: the console, countersign search and countersign identity
-// show. It changes nothing, keeps no index, and limits every answer.
+// show. It changes nothing, and limits every answer.
 //
 // search.go and describe.go read the state in memory. events.go reads the audit logs of all members, agents.go takes a
 // census, and watch.go says when to look again.
@@ -83,6 +83,7 @@ type Service struct {
 	cfg                  Config
 	stateScans, logScans turns
 	watchers             watchers
+	corpus               corpus
 }
 
 // New starts nothing.

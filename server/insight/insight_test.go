@@ -310,3 +310,51 @@ func TestStreamsAreGuarded(t *testing.T) {
 		}
 	}
 }
+
+// A write from inside a scan would block for ever if the scan held the store's lock.
+func TestScanLetsWritesPass(t *testing.T) {
+	w, seen := newWorld(t), map[string]int{}
+	for i := range 300 { // more than one batch
+		w.entry(fmt.Sprint("e", i), "/a", "k8s:cluster:main", identity.Selector(fmt.Sprint("k8s:sa:s", i)))
+	}
+	for e := range w.m.State.AllEntries() {
+		if seen[e.ID]++; len(seen) == 1 {
+			w.m.State.Must(w.m.State.DeleteEntry(t.Context(), e.ID))
+		}
+		if seen[e.ID] > 1 {
+			t.Errorf("entry %s again", e.ID)
+		}
+	}
+	for range w.m.State.AllEntries() {
+		break
+	}
+	if w.entry("after", "/b", "k8s:cluster:main", "k8s:sa:b"); len(seen) != 300 {
+		t.Errorf("%d entries", len(seen))
+	}
+}
+
+func TestCorpusFollowsChanges(t *testing.T) {
+	var c corpus
+	entries, scans := make([]*identity.Entry, smallCorpus), 0
+	for i := range entries {
+		entries[i] = &identity.Entry{ID: fmt.Sprint("e", i), SPIFFEID: fmt.Sprint("/w", i, "/")}
+	}
+	want := func(word, want string, wantScans int) {
+		t.Helper()
+		got := ""
+		c.search(func(yield func(*identity.Entry) bool) { scans++; slices.Values(entries)(yield) },
+			&query{words: []string{word}}, func(r *row, _ bool) { got += r.id })
+		if got != want || scans != wantScans {
+			t.Errorf("%s: %q after %d scans, want %q after %d", word, got, scans, want, wantScans)
+		}
+	}
+	want("/w7/", "e7", 1)
+	moved := &identity.Entry{ID: "e7", SPIFFEID: "/Moved"}
+	c.apply(&identity.Change{OldEntry: entries[7], NewEntry: moved})
+	want("/w7/", "", 1)
+	want("moved", "e7", 1)
+	c.apply(&identity.Change{OldEntry: moved})
+	want("moved", "", 1)
+	c.apply(&identity.Change{Reset: true})
+	want("/w7/", "e7", 2)
+}

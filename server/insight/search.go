@@ -50,16 +50,12 @@ func (s *Service) Search(ctx context.Context, req *adminv1.SearchRequest) (*admi
 }
 
 func (s *Service) searchEntries(q *query, ids, entries *group) {
-	for e := range s.cfg.State.AllEntries() {
-		missing := q.without(q.all, e.SPIFFEID)
-		if missing == 0 && !isTemplate(e.SPIFFEID) {
-			ids.add(e.SPIFFEID, func() string { return "by entry " + e.ID })
+	s.corpus.search(s.cfg.State.AllEntries(), q, func(r *row, named bool) {
+		if named {
+			ids.add(r.spiffeID, func() string { return "by entry " + r.id })
 		}
-		missing = q.without(q.without(q.without(missing, e.ID), e.Hint), e.ManagedBy)
-		if missingFrom(missingFrom(missing, q, e.DNSNames), q, e.Selectors) == 0 {
-			entries.add(e.ID, func() string { return "gives " + e.SPIFFEID })
-		}
-	}
+		entries.add(r.id, func() string { return "gives " + r.spiffeID })
+	})
 }
 
 // searchClusters also finds an identity by the name of one of its pods.

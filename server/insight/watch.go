@@ -128,6 +128,7 @@ func (s *Service) Apply(changes []identity.Change) {
 	var k kinds
 	for i := range changes {
 		c := &changes[i]
+		s.corpus.apply(c)
 		k |= everything.when(c.Reset) | ofEntries.when(c.OldEntry != nil || c.NewEntry != nil) |
 			ofIntentions.when(c.OldIntention != nil || c.NewIntention != nil) | ofAgents.when(c.Agent != nil) |
 			ofKubeClusters.when(c.KubeCluster != "") | (ofAuthorities | ofAgents).when(c.Bundle) |
