@@ -194,6 +194,10 @@ func TestUnreadSnapshotDamaged(t *testing.T) {
 		return strings.Contains(logged.String(), "a snapshot is damaged on disk") &&
 			strings.Contains(logged.String(), "CRC mismatch")
 	})
+	eventually(t, "it is replaced", func() bool {
+		list, _ := m.folder.Snapshots.List()
+		return len(list) > 0 && m.folder.Snapshots.Verify(list[0].ID) == nil
+	})
 	c.propose(m, "last")
 	c.same("0", "last")
 }

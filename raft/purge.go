@@ -114,6 +114,7 @@ func (n *Node) purge() error {
 	if !retry.Sleep(n.ctx, n.cfg.HeartbeatTimeout) {
 		return ErrClosed
 	}
+	n.takeSpare(index)
 	if err := n.folder.Snapshots.RemoveBefore(index); err != nil {
 		return fmt.Errorf("removing old snapshots: %w", err)
 	}
@@ -133,6 +134,17 @@ func (n *Node) purge() error {
 	}
 	p.noted = false
 	return n.folder.SetPurgeDue(false)
+}
+
+// takeSpare takes a second snapshot that has the index. With the log gone, damage to a sole one would end this member
+// at its next crash. A failure does not hold up the purge.
+func (n *Node) takeSpare(index uint64) {
+	if list, _ := n.folder.Snapshots.List(); len(list) > 1 && list[1].Index >= index {
+		return
+	}
+	if err := n.await(n.raft.Snapshot()); err != nil && n.ctx.Err() == nil {
+		n.log.Warn("taking a spare snapshot failed: until the next there is none to fall back on", "error", err)
+	}
 }
 
 // checkCovered checks that raft needs no entry up to index any more, and that its snapshot can be read back.

@@ -64,6 +64,12 @@ func TestErasedDataLeavesTheDisk(t *testing.T) {
 	}
 	c.propose(c.leader(), "erase")
 
+	first := c.members[0]
+	eventually(t, "m1 is purged", func() bool { return first.filesWithDoomed() == 0 && !first.folder.PurgeDue() })
+	if list, err := first.folder.Snapshots.List(); len(list) != 2 {
+		t.Fatalf("the purge left %d snapshots (%v): want one to fall back on", len(list), err)
+	}
+
 	// With this snapshot the erasure is not applied again, so only the note tells of it after the crash.
 	late := c.members[2]
 	if snapshot(late, "erase"); late.filesWithDoomed() != 2 {
@@ -82,6 +88,7 @@ func TestErasedDataLeavesTheDisk(t *testing.T) {
 	}
 
 	// What is left is enough to start from, and to fill a new member.
+	flipSnapshot(t, first)
 	for _, m := range c.members {
 		restart(m)
 	}

@@ -6,6 +6,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/raft/disk"
 )
 
@@ -78,7 +79,13 @@ func (n *Node) checkSnapshots() {
 	}
 	n.log.Error("a snapshot is damaged on disk; the state is whole, and a new snapshot is taken; look after the disk",
 		"error", damage)
-	if err := n.await(n.raft.Snapshot()); err != nil && n.ctx.Err() == nil {
+	// After a start raft takes no snapshot until it has applied an entry from a leader.
+	backoff := retry.Backoff{Min: n.cfg.HeartbeatTimeout, Max: max(n.cfg.HeartbeatTimeout, n.cfg.SnapshotInterval)}
+	err = n.await(n.raft.Snapshot())
+	for errors.Is(err, hraft.ErrNothingNewToSnapshot) && backoff.Wait(n.ctx) {
+		err = n.await(n.raft.Snapshot())
+	}
+	if err != nil && n.ctx.Err() == nil {
 		n.log.Warn("taking a new snapshot in the place of a damaged one failed; the next will be taken in its time",
 			"error", err)
 	}
