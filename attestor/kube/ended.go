@@ -37,7 +37,8 @@ func (v *Verifier) KnownPods(cluster string) (uids []string, complete bool) {
 	return slices.AppendSeq(p.gone.Keys(), maps.Keys(p.live)), p.fresh.watching && len(p.live) < maxPods
 }
 
-// PodRuns reports whether the watch has seen the pod, and not its end.
+// PodRuns reports whether the watch has seen the pod, and not its end. A watch that has not listed the pods yet, as
+// after a change of the kubeconfig, takes none for ended.
 func (v *Verifier) PodRuns(cluster, uid string) bool {
 	p := v.podsOf(cluster)
 	if p == nil || p.isGone(uid, v.cfg.Now()) {
@@ -46,7 +47,7 @@ func (v *Verifier) PodRuns(cluster, uid string) bool {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	_, live := p.live[uid]
-	return live
+	return live || p.live == nil
 }
 
 func (v *Verifier) podsOf(cluster string) *podSet {

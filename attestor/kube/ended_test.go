@@ -37,6 +37,9 @@ func TestKnownPods(t *testing.T) {
 	if _, complete := r.KnownPods("east"); complete {
 		t.Error("the pods are known before they were listed")
 	}
+	if !r.PodRuns("east", podUID(1)) {
+		t.Error("a pod counts as ended before the pods were listed")
+	}
 	gone := r.run(t)
 	await(t, api.watching, "the watch")
 	api.deletePod(podUID(0))
