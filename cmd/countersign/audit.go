@@ -106,7 +106,7 @@ func (a *admin) auditQuery() *cobra.Command {
 		Use: "query", Short: "Show the records of a time, of somebody, or about something", Args: cobra.NoArgs,
 		Example: `  countersign audit query --since 24h --on spiffe://example.org/ns/prod/sa/web
   countersign audit query --action connect --outcome refused --since 10m
-  countersign audit query --on 7cd1a05e        # which request got the certificate with this serial number?
+  countersign audit query --on 7cd1a05e        # which request got the certificate whose serial number ends so?
   countersign audit query --since 2027-01-31T00:00:00Z --until 2027-02-01T00:00:00Z --action admin. -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			q, err := f.query(time.Now())

@@ -62,7 +62,7 @@ func (p *pod) line(line []byte) {
 		if p.svids == 1 {
 			what = "is " + e.ID + ", "
 		}
-		p.stage.say("pod "+p.name, "%sserial %.12s...", what, e.Serial)
+		p.stage.say("pod "+p.name, "%sserial ...%s", what, e.Serial[max(0, len(e.Serial)-12):]) // the start stays
 	case "first":
 		p.ok = max(p.ok, 1)
 	case "count":
