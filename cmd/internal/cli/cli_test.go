@@ -153,3 +153,15 @@ func TestLogger(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+func TestErrorsAreHarmless(t *testing.T) {
+	hostile := errors.New("no entry a\u202eb\x1b[2J\r\x9b\n\tsee Zürich")
+	for _, err := range []error{hostile, &ExitError{Code: 7, Err: hostile}} {
+		var stderr bytes.Buffer
+		root := &cobra.Command{Use: "x", RunE: func(*cobra.Command, []string) error { return err }}
+		Execute(root, []string{}, &stderr, &stderr)
+		if got := stderr.String(); got != "x: no entry a?b?[2J??\n see Zürich\n" {
+			t.Errorf("%q", got)
+		}
+	}
+}

@@ -189,14 +189,23 @@ func Execute(root *cobra.Command, args []string, stdout, stderr io.Writer) int {
 	err := root.Execute()
 	if exit, ok := errors.AsType[*ExitError](err); ok {
 		if exit.Err != nil {
-			fmt.Fprintf(stderr, "%s: %v\n", root.Name(), exit.Err)
+			printError(stderr, root, exit.Err)
 		}
 		return exit.Code
 	}
 	if err != nil {
-		fmt.Fprintf(stderr, "%s: %v\n", root.Name(), err)
+		printError(stderr, root, err)
 	}
 	return ExitCode(err)
+}
+
+// printError keeps an error from driving the terminal or reordering a line. It may quote an argument, a file or a peer.
+func printError(w io.Writer, root *cobra.Command, err error) {
+	lines := strings.Split(strings.ReplaceAll(err.Error(), "\t", " "), "\n")
+	for i, line := range lines {
+		lines[i] = identity.Printable(line)
+	}
+	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
 }
 
 func usage(c *cobra.Command, err error) error {
