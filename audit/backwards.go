@@ -32,6 +32,8 @@ type Back struct {
 	Before uint64 // only records with a lower sequence number; 0: all
 	Limit  int    // of the records that are returned
 	Effort int    // about how many bytes are searched
+	// Routine names actions whose records are left out if their outcome is OK.
+	Routine map[Action]bool
 }
 
 // Found is the result of Log.Newest.
@@ -60,6 +62,9 @@ func (l *Log) Newest(ctx context.Context, q Back) (found Found, err error) {
 		for rest, any := lines, mayMatch(lines); any && len(rest) > 0; {
 			var line []byte
 			if rest, line = cutLastLine(rest); !mayMatch(line) {
+				continue
+			}
+			if action, outcome := KindOf(line); outcome == OK && q.Routine[action] {
 				continue
 			}
 			q.Effort -= parseCost

@@ -20,6 +20,8 @@ type eventPage struct {
 	Pager pager
 	// Flags make "countersign audit query" select the same records.
 	Flags []string
+	// WithoutReads says that the reads of admins are left out.
+	WithoutReads bool
 }
 
 func (r request) events(ctx context.Context, path string, req *adminv1.ListEventsRequest) (eventPage, error) {
@@ -64,8 +66,10 @@ func loadAudit(ctx context.Context, r request) (any, error) {
 		}
 		*bound.to, flags = timestamppb.New(t), append(flags, "--"+bound.key, text)
 	}
+	// The console's own reads would fill the page. Whoever asks for something gets all that matches.
+	req.WithoutReads = req.Outcome+req.Who+req.Subject == "" && len(req.Actions) == 0
 	p, err := r.events(ctx, "audit", req)
-	p.Flags = append(p.Flags, flags...)
+	p.Flags, p.WithoutReads = append(p.Flags, flags...), req.WithoutReads
 	return p, err
 }
 

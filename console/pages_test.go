@@ -20,6 +20,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
 // scriptedAPI answers every call by one function. A stream has one message.
@@ -317,6 +319,24 @@ func TestEmptyPagesSayHowToBegin(t *testing.T) {
 		p := view(func(string, proto.Message, proto.Message) error { return nil }, address)
 		if len(p.with("class", "empty")) == 0 || !strings.Contains(p.text(), "countersign "+want) {
 			t.Errorf("%s: %s", address, p.text())
+		}
+	}
+}
+
+func TestOnlyTheUnfilteredLogLeavesOutReads(t *testing.T) {
+	view := pageViewer(t)
+	for address, want := range map[string]bool{
+		"audit": true, "audit?since=2h": true,
+		"audit?who=a": false, "audit?on=a": false, "audit?action=admin.": false, "audit?outcome=ok": false,
+	} {
+		got := view(func(_ string, req, _ proto.Message) error {
+			if req, ok := req.(*adminv1.ListEventsRequest); ok && req.WithoutReads != want {
+				t.Errorf("%s asks for %v", address, req)
+			}
+			return nil
+		}, address).text()
+		if strings.Contains(got, "are left out") != want {
+			t.Errorf("%s: %s", address, got)
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -61,6 +62,10 @@ func parseEventQuery(req *adminv1.ListEventsRequest) (q audit.Back, err error) {
 	}}
 	for _, a := range req.GetActions() {
 		q.Actions = append(q.Actions, audit.Action(a))
+	}
+	if req.GetWithoutReads() {
+		q.Routine = rpc.Reads()
+		maps.DeleteFunc(q.Routine, func(a audit.Action, _ bool) bool { return !strings.HasPrefix(string(a), "admin.") })
 	}
 	q.Limit, err = limitOf(req.GetLimit(), 50, 500)
 	return q, err

@@ -229,6 +229,27 @@ func TestListEventsPages(t *testing.T) {
 	}
 }
 
+func TestListEventsWithoutReads(t *testing.T) {
+	w := newWorld(t)
+	w.record("admin.create_entry", audit.OK, "a")
+	w.record("admin.search", audit.Refused, "b")
+	w.record("secret.read", audit.OK, "c")
+	for range 3 {
+		w.record("admin.list_events", audit.OK, "-")
+	}
+	for without, want := range map[bool]string{false: "---", true: "cba"} {
+		resp, err := w.ListEvents(t.Context(), &adminv1.ListEventsRequest{WithoutReads: without, Limit: 3})
+		w.m.State.Must(err)
+		got := ""
+		for _, e := range resp.Events {
+			got += e.Subjects[0]
+		}
+		if got != want {
+			t.Errorf("without reads %v: %s", without, got)
+		}
+	}
+}
+
 func TestLaggingAgents(t *testing.T) {
 	w := newWorld(t)
 	w.agents = []identity.Agent{{ID: "away"}, {ID: "behind"}, {ID: "fine"}}

@@ -480,7 +480,8 @@ type ListEventsRequest struct {
 	Subject       string                 `protobuf:"bytes,6,opt,name=subject,proto3" json:"subject,omitempty"`
 	Limit         uint32                 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"` // 0: 50; at the most 500
 	PageToken     string                 `protobuf:"bytes,8,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	Identity      string                 `protobuf:"bytes,9,opt,name=identity,proto3" json:"identity,omitempty"` // a SPIFFE ID that is the caller or a subject, exactly
+	Identity      string                 `protobuf:"bytes,9,opt,name=identity,proto3" json:"identity,omitempty"`                               // a SPIFFE ID that is the caller or a subject, exactly
+	WithoutReads  bool                   `protobuf:"varint,10,opt,name=without_reads,json=withoutReads,proto3" json:"without_reads,omitempty"` // leaves out the reads of admins that succeeded, such as a console's own
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -576,6 +577,13 @@ func (x *ListEventsRequest) GetIdentity() string {
 		return x.Identity
 	}
 	return ""
+}
+
+func (x *ListEventsRequest) GetWithoutReads() bool {
+	if x != nil {
+		return x.WithoutReads
+	}
+	return false
 }
 
 type ListEventsResponse struct {
@@ -1298,7 +1306,7 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\adetails\x18\x11 \x03(\v2(.countersign.admin.v1.Event.DetailsEntryR\adetails\x1a:\n" +
 	"\fDetailsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa8\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x02\n" +
 	"\x11ListEventsRequest\x120\n" +
 	"\x05since\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x120\n" +
 	"\x05until\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x12\x18\n" +
@@ -1309,7 +1317,9 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\x05limit\x18\a \x01(\rR\x05limit\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\b \x01(\tR\tpageToken\x12\x1a\n" +
-	"\bidentity\x18\t \x01(\tR\bidentity\"\xdc\x01\n" +
+	"\bidentity\x18\t \x01(\tR\bidentity\x12#\n" +
+	"\rwithout_reads\x18\n" +
+	" \x01(\bR\fwithoutReads\"\xdc\x01\n" +
 	"\x12ListEventsResponse\x123\n" +
 	"\x06events\x18\x01 \x03(\v2\x1b.countersign.admin.v1.EventR\x06events\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
