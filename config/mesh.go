@@ -4,6 +4,8 @@ import (
 	"reflect"
 	"regexp"
 	"slices"
+
+	"countersign.io/countersign/identity"
 )
 
 // Mesh is the webhook that adds the mesh's proxy to pods (docs/MESH.md).
@@ -19,6 +21,8 @@ type Mesh struct {
 	// names of Secrets that are added to each pod's imagePullSecrets, and must exist in the pod's namespace
 	PullSecrets []string  `yaml:"pull_secrets"`
 	Resources   Resources `yaml:"resources"`
+	// SPIFFE IDs, or prefixes with /*, that may read each proxy's metrics with names; empty: proxies have no such port
+	MetricsReaders []string `yaml:"metrics_readers"`
 }
 
 // Resources are those of the proxy's container.
@@ -112,6 +116,11 @@ func (m *Mesh) validate(f *faults, namespace string) {
 	for _, name := range m.PullSecrets {
 		if !nameForm.MatchString(name) {
 			f.add("kubernetes.mesh.pull_secrets: %q does not have the form of a name", name)
+		}
+	}
+	for _, reader := range m.MetricsReaders {
+		if _, err := identity.ParsePattern(reader); err != nil {
+			f.add("kubernetes.mesh.metrics_readers: %v", err)
 		}
 	}
 	m.Resources.Requests.validate(f, "requests")

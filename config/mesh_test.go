@@ -14,6 +14,7 @@ func TestMesh(t *testing.T) {
 		"listen: ':10250'":                          "kubernetes.mesh.image",
 		"listen: '10250', image: a":                 "want host:port",
 		on + ", pull_policy: never":                 "pull_policy",
+		on + ", metrics_readers: [prometheus]":      "metrics_readers",
 		on + ", pull_secrets: [A]":                  "pull_secrets",
 		on + ", service: a.b":                       "kubernetes.mesh.service",
 		on + ", resources: {limits: {memory: 1GB}}": "want a quantity",

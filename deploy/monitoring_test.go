@@ -13,6 +13,7 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/deploy"
+	"countersign.io/countersign/mesh"
 )
 
 // monitor holds the fields of the chart's two Prometheus operator kinds.
@@ -66,6 +67,26 @@ func TestMonitors(t *testing.T) {
 		}
 		if has != want || s.Labels["app.kubernetes.io/name"] != "countersign" {
 			t.Errorf("Service %s: %+v", name, s.Spec)
+		}
+	}
+}
+
+func TestProxiesAreScrapedOnRequest(t *testing.T) {
+	const reader = "spiffe://example.org/ns/monitoring/sa/prometheus"
+	for proxy, want := range map[string]bool{"{}": false, "null": false, "{metricsReaders: ['" + reader + "']}": true} {
+		got := render(t, deploy.Options{Values: values(t, withMonitoring+"mesh: {enabled: true, proxy: "+proxy+"}")})
+		o, scraped := got["PodMonitor/countersign-proxy"]
+		if scraped != want || strings.Contains(got["ConfigMap/countersign"].text, reader) != want {
+			t.Fatalf("with %s, proxies are scraped: %v", proxy, scraped)
+		}
+		if !want {
+			continue
+		}
+		var m monitor
+		err := yaml.Unmarshal([]byte(o.text), &m)
+		if ends := m.Spec.PodMetricsEndpoints; err != nil || len(ends) != 2 ||
+			ends[0].Port != mesh.TotalsPortName || ends[1].Port != mesh.MetricsPortName {
+			t.Errorf("%v: %s", err, o.text)
 		}
 	}
 }

@@ -57,6 +57,8 @@ const (
 	// The container's environment, from the downward API.
 	EnvNamespace = "COUNTERSIGN_POD_NAMESPACE"
 	EnvPodIP     = "COUNTERSIGN_POD_IP"
+	// The names of the container's ports, by which the chart's PodMonitor finds Pod.ProbePort and Pod.MetricsPort.
+	TotalsPortName, MetricsPortName = "cs-proxy-totals", "cs-proxy-named"
 	// ProxyUser is the proxy's user and group ID. Its connections are not captured, so no other container may have it.
 	ProxyUser = 48100
 )

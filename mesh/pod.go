@@ -32,6 +32,8 @@ type Pod struct {
 	Protocols    map[uint16]string `json:"protocols,omitempty"`
 	Outside      []Outside         `json:"outside,omitempty"`
 	Probes       []Probe           `json:"probes,omitempty"`
+	// MetricsReaders are the patterns of the IDs that may read MetricsPort. No annotation sets them.
+	MetricsReaders []string `json:"metrics_readers,omitempty"`
 }
 
 // OutboundPort receives the program's captured connections, on loopback.
@@ -42,6 +44,27 @@ func (p *Pod) InboundPort() uint16 { return p.Port + 1 }
 
 // ProbePort serves /live, /ready, /metrics and the paths of Probes in plain HTTP. It is not captured.
 func (p *Pod) ProbePort() uint16 { return p.Port + 2 }
+
+// MetricsPort serves the metrics with names by mutual TLS, and exists only if there are MetricsReaders. It is not
+// captured, so neither an intention nor the permissive mode can open it. To a caller's proxy it is a port of the mesh.
+func (p *Pod) MetricsPort() uint16 { return p.Port + 3 }
+
+// Uncaptured returns the inbound ports beside ProbePort whose connections are not redirected.
+func (p *Pod) Uncaptured() []uint16 {
+	if len(p.MetricsReaders) == 0 {
+		return p.SkipInbound
+	}
+	return append(slices.Clone(p.SkipInbound), p.MetricsPort())
+}
+
+// CheckMetrics says why a pod with MetricsReaders cannot have a MetricsPort.
+func (p *Pod) CheckMetrics() error {
+	if len(p.MetricsReaders) > 0 && (p.MetricsPort() < p.Port || len(p.Uncaptured()) > maxListed) {
+		return fmt.Errorf("the proxy's metrics need a fourth port: want %s below 65533, and fewer than %d ports in %s",
+			AnnotationProxyPort, maxListed, AnnotationSkipInbound)
+	}
+	return nil
+}
 
 // Probe is a probe or a lifecycle hook of the kubelet that the proxy carries out at the pod's own address.
 type Probe struct {
@@ -74,7 +97,7 @@ func DecodePod(text string) (*Pod, error) {
 	case slices.Contains(raw.Outside, nil) || slices.Contains(p.SkipInbound, 0) || slices.Contains(p.SkipOutbound, 0):
 		err = errors.New("a list has an empty item")
 	default:
-		err = checkProxyPort(p.Port)
+		err = errors.Join(checkProxyPort(p.Port), p.CheckMetrics())
 	}
 	if err != nil {
 		return nil, fmt.Errorf("reading the pod's mesh settings: %w", err)

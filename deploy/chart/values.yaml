@@ -175,6 +175,8 @@ mesh:
       limits: {memory: 256Mi}
     # names of Secrets that are added to each pod's imagePullSecrets, and must exist in the pod's own namespace
     pullSecrets: []
+    # SPIFFE IDs that may read who calls whom from each proxy, such as Prometheus's; with monitoring.enabled, proxies are then scraped
+    metricsReaders: []
   webhook:
     # in the pods that serve it; firewalls usually let the API server reach this one, because kubelets have it
     port: 10250

@@ -17,7 +17,7 @@ func NewWebhook(k config.Kubernetes, name string, log *slog.Logger) *webhook.Web
 	return webhook.New(webhook.Config{
 		Listen: m.Listen, Name: name, Host: m.Service + "." + k.Namespace + ".svc", Configuration: m.Configuration,
 		Proxy: inject.Settings{
-			Image: m.Image, PullPolicy: m.PullPolicy, PullSecrets: m.PullSecrets,
+			Image: m.Image, PullPolicy: m.PullPolicy, PullSecrets: m.PullSecrets, MetricsReaders: m.MetricsReaders,
 			Requests: m.Resources.Requests.Map(), Limits: m.Resources.Limits.Map(),
 		},
 		REST: func() (*rest.Config, error) { return kube.RESTConfig(k.Kubeconfig) }, Log: log,

@@ -94,7 +94,7 @@ func Request(ctx context.Context, socketPath string, pod *mesh.Pod) error {
 	r := request{
 		Version: version, UID: uint32(os.Geteuid()),
 		Outbound: pod.OutboundPort(), Inbound: pod.InboundPort(), Probe: pod.ProbePort(),
-		SkipInbound: pod.SkipInbound, SkipOutbound: pod.SkipOutbound,
+		SkipInbound: pod.Uncaptured(), SkipOutbound: pod.SkipOutbound,
 	}
 	if err := r.validate(); err != nil {
 		return err

@@ -90,6 +90,9 @@ func distance(a, b string) int {
 
 // check refuses what would collide with the proxy, or get around it.
 func (in *injection) check(settings *mesh.Pod) {
+	if err := settings.CheckMetrics(); err != nil {
+		in.refuse("%v", err)
+	}
 	for _, port := range settings.SkipInbound {
 		in.checkPort(settings, int(port), "annotation "+mesh.AnnotationSkipInbound)
 	}
@@ -118,8 +121,12 @@ func (in *injection) check(settings *mesh.Pod) {
 }
 
 func (in *injection) checkPort(settings *mesh.Pod, port int, where string) {
-	if first, last := int(settings.Port), int(settings.ProbePort()); first <= port && port <= last {
-		in.refuse("%.100s uses port %d, and the proxy needs %d to %d: name the first of three free ports in the "+
-			"annotation %s", where, port, first, last, mesh.AnnotationProxyPort)
+	first, last, count := int(settings.Port), int(settings.ProbePort()), "three"
+	if len(settings.MetricsReaders) > 0 {
+		last, count = int(settings.MetricsPort()), "four"
+	}
+	if first <= port && port <= last {
+		in.refuse("%.100s uses port %d, and the proxy needs %d to %d: name the first of %s free ports in the "+
+			"annotation %s", where, port, first, last, count, mesh.AnnotationProxyPort)
 	}
 }

@@ -34,6 +34,8 @@ type Settings struct {
 	PullSecrets []string
 	// Requests and Limits map resource names to quantities. If both are empty, small defaults apply.
 	Requests, Limits map[string]string
+	// MetricsReaders become mesh.Pod.MetricsReaders. With any, the container names its ports for a scraper.
+	MetricsReaders []string
 	// HookKey is a secret from which the paths of hooks are derived. Without it they are random.
 	HookKey []byte
 }
@@ -122,6 +124,7 @@ func Pod(data []byte, s Settings) (Result, error) {
 			in.replace("volumes", mesh.Volume, nil)
 		}
 	} else if settings := in.readAnnotations(); settings != nil {
+		settings.MetricsReaders = s.MetricsReaders
 		in.check(settings)
 		in.rewriteHandlers(settings, hooks, s.HookKey)
 		in.addProxy(settings, s)
@@ -223,7 +226,7 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 		s.PullPolicy = "Always"
 	}
 	s.PullPolicy = cmp.Or(s.PullPolicy, "IfNotPresent")
-	in.replace("initContainers", mesh.Container, object{
+	proxy := object{
 		"name": mesh.Container, "image": s.Image, "imagePullPolicy": s.PullPolicy, "restartPolicy": "Always",
 		"args": []any{"proxy", mesh.PodFlag + encoded},
 		"env": []any{
@@ -242,7 +245,16 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 		},
 		"terminationMessagePolicy": "FallbackToLogsOnError",
 		"volumeMounts":             []any{object{"name": mesh.Volume, "mountPath": mesh.VolumePath, "readOnly": true}},
-	})
+	}
+	if len(settings.MetricsReaders) > 0 {
+		port := func(name string, number uint16) object {
+			return object{"name": name, "containerPort": int64(number), "protocol": "TCP"}
+		}
+		proxy["ports"] = []any{
+			port(mesh.TotalsPortName, settings.ProbePort()), port(mesh.MetricsPortName, settings.MetricsPort()),
+		}
+	}
+	in.replace("initContainers", mesh.Container, proxy)
 	in.replace("volumes", mesh.Volume, object{"name": mesh.Volume, "csi": object{
 		"driver": driver, "readOnly": true, "volumeAttributes": object{mesh.VolumeAttribute: "true"},
 	}})

@@ -74,6 +74,30 @@ func reinjected(t *testing.T, p corev1.Pod, s Settings) (corev1.Pod, *mesh.Pod) 
 	return injected(t, data, s)
 }
 
+func TestMetricsReaders(t *testing.T) {
+	on := Settings{Image: "agent:1", MetricsReaders: []string{"spiffe://example.org/prometheus"}}
+	p, got := injected(t, fromYAML(t, web), on)
+	ports := p.Spec.InitContainers[0].Ports
+	// The directory reads SkipInbound. A port in it would be dialled without TLS.
+	if len(got.MetricsReaders) != 1 || len(got.SkipInbound) != 0 || fmt.Sprint(got.Uncaptured()) != "[4813]" ||
+		len(ports) != 2 || ports[0].ContainerPort != 4812 || ports[1].ContainerPort != 4813 {
+		t.Errorf("the settings are %+v, the ports %+v", got, ports)
+	}
+	// A pod cannot bring readers of its own.
+	if p, got = reinjected(t, p, settings); len(got.Uncaptured())+len(p.Spec.InitContainers[0].Ports) != 0 {
+		t.Errorf("without readers: %+v", got)
+	}
+	for _, text := range []string{
+		"spec: {containers: [{name: a, ports: [{containerPort: 4813}]}]}",
+		"{metadata: {annotations: {countersign.io/proxy-port: '65533'}}, spec: {containers: [{name: a}]}}",
+	} {
+		injected(t, fromYAML(t, text), settings)
+		if _, err := Pod(fromYAML(t, text), on); err == nil || !strings.Contains(err.Error(), "four") {
+			t.Errorf("%s: %v", text, err)
+		}
+	}
+}
+
 func TestProxy(t *testing.T) {
 	p, _ := injected(t, fromYAML(t, web), Settings{Image: "agent:1", PullSecrets: []string{"registry"}})
 	c, v := p.Spec.InitContainers[0], p.Spec.Volumes[0]

@@ -69,6 +69,9 @@ func parseMesh(c *Config) (*pod, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s is %.80q: --mesh needs the pod's address there", mesh.EnvPodIP, c.Mesh.PodIP)
 	}
+	if len(settings.MetricsReaders) > 0 {
+		c.Monitoring.Metrics, c.Monitoring.Readers = fmt.Sprint(":", settings.MetricsPort()), settings.MetricsReaders
+	}
 	p := &pod{Pod: settings, namespace: c.Mesh.Namespace, test: capture.Test}
 	p.request = func(ctx context.Context) error {
 		return capture.Request(ctx, path.Join(mesh.VolumePath, mesh.CaptureSocket), settings)

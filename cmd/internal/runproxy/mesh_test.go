@@ -61,8 +61,8 @@ func meshFlags(port int) Mesh {
 	return Mesh{Pod: fmt.Sprintf(`{"port":%d}`, port), Namespace: "shop", PodIP: "127.0.0.1"}
 }
 
-// newPodRig tries ports below those that the kernel hands out, until three in a row are free.
-func newPodRig(t *testing.T) *rig {
+// newPodRig tries ports below those that the kernel hands out, until enough in a row are free.
+func newPodRig(t *testing.T, metricsReaders ...string) *rig {
 	r := &rig{
 		t: t, socket: filepath.Join(t.TempDir(), "s"), svids: make(chan any), rules: make(chan any),
 		directory: &fakeDirectory{},
@@ -70,7 +70,8 @@ func newPodRig(t *testing.T) *rig {
 	c := Config{Endpoint: func() (string, error) { return "unix://" + r.socket, nil }, Log: quiet}
 	var err error
 	for range 20 {
-		c.Mesh = meshFlags(20000 + rand.N(10000))
+		c.Mesh = meshFlags(0)
+		c.Mesh.Pod = (&mesh.Pod{Port: 20000 + rand.N[uint16](10000), MetricsReaders: metricsReaders}).Encode()
 		if r.Service, err = New(t.Context(), c); err == nil {
 			t.Cleanup(r.Close)
 			return r
@@ -144,6 +145,35 @@ func TestPodProxy(t *testing.T) {
 	r.svids <- issue(webID)
 	if err := <-done; err == nil || !strings.Contains(err.Error(), "identity has changed") {
 		t.Errorf("under another name: %v", err)
+	}
+}
+
+// A scraper speaks plain HTTP, and the proxy of its own pod adds mutual TLS.
+func TestPodMetricsAreForReaders(t *testing.T) {
+	db, issue := newPodRig(t, webID), authority()
+	db.pod.request = func(context.Context) error { return nil }
+	db.pod.test = db.pod.request
+	db.run(true)
+	db.svids <- issue(dbID)
+	db.client.await(t.Context(), func(st *state) bool { return !st.id.IsZero() })
+	for id, want := range map[string]bool{webID: true, dbID: false, "": false} {
+		address := fmt.Sprint("127.0.0.1:", db.pod.MetricsPort())
+		if id != "" {
+			r := newRig(t, Config{Outbound: []string{"127.0.0.1:0=" + address + "," + dbID}})
+			r.run(true)
+			r.svids <- issue(id)
+			if err := r.awaitReady(t.Context(), time.Minute); err != nil {
+				t.Fatal(err)
+			}
+			address = r.bound(0)
+		}
+		res, err := http.Get("http://" + address + "/metrics")
+		if err == nil {
+			res.Body.Close()
+		}
+		if got := err == nil && res.StatusCode == http.StatusOK; got != want {
+			t.Errorf("as %q: %v, %v", id, res, err)
+		}
 	}
 }
 

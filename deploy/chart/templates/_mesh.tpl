@@ -33,6 +33,9 @@ countersign-controller
 {{- with (.Values.mesh.proxy).pullSecrets -}}
 {{- $mesh = set $mesh "pull_secrets" . -}}
 {{- end -}}
+{{- with (.Values.mesh.proxy).metricsReaders -}}
+{{- $mesh = set $mesh "metrics_readers" . -}}
+{{- end -}}
 {{ toJson $mesh }}
 {{- end }}
 

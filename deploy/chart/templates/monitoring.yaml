@@ -36,6 +36,32 @@ spec:
   podMetricsEndpoints:
     - {port: health, path: /metrics, interval: {{ .Values.monitoring.interval }}}
 {{- end }}
+{{- if and .Values.monitoring.enabled (.Values.mesh).enabled ((.Values.mesh).proxy).metricsReaders }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: countersign-proxy
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: countersign-proxy
+    {{- include "countersign.labels" . | nindent 4 }}
+    {{- with .Values.monitoring.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  # The injection adds no label, so the names of the ports select. Any pod can use them, so it must not speak for members.
+  namespaceSelector: {any: true}
+  selector: {}
+  # The totals answer without an SVID too. To the other port, the proxy of Prometheus's own pod speaks mutual TLS.
+  podMetricsEndpoints:
+    {{- range list "cs-proxy-totals" "cs-proxy-named" }}
+    - port: {{ . }}
+      path: /metrics
+      interval: {{ $.Values.monitoring.interval }}
+      metricRelabelings: [{action: keep, sourceLabels: [__name__], regex: countersign_proxy_.+}]
+    {{- end }}
+{{- end }}
 {{- if .Values.monitoring.rules }}
 {{- /* Where no member runs, the members' alerts would fire for ever. */}}
 {{- $groups := list }}
