@@ -4,7 +4,7 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration slow nodes mesh thirdparty vaultclients soak bench generate man clean
+.PHONY: help demo test build image race fuzz lint integration slow nodes mesh thirdparty vaultclients consumers soak bench generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -68,6 +68,9 @@ thirdparty: ## The tests with Helm and gVisor, which take ten minutes to build (
 
 vaultclients: ## Vault's clients, with consul-template, Spring Cloud Vault and External Secrets, which are slow to build (root)
 	SECRETS_SLOW=1 ./integration/run -run '^TestVaultAPI'
+
+consumers: ## Every recipe of docs/consumers against its real program; CI runs only the quick ones (root)
+	CONSUMERS=1 ./integration/run -run '^TestConsumer'
 
 SOAK ?= -for 30m
 soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h -seed 1")

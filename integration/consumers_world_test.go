@@ -1,0 +1,322 @@
+//go:build integration
+
+package integration
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/spiffetls/tlsconfig"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"github.com/spiffe/go-spiffe/v2/workloadapi"
+
+	"countersign.io/countersign/integration/cluster"
+)
+
+// consumerWorld is one member and one agent with short-lived SVIDs, for tests that run the recipes of docs/consumers
+// against programs that are not ours. Such a test reads:
+//
+//	w := newConsumerWorld(t)
+//	w.entryFor("web", "--dns", "web.shop")               // only if the default identity is not enough
+//	r := w.recipes("proxies.md", "/etc/nginx", "8443")   // the folders and ports to replace
+//	conf := r.write("/etc/nginx/nginx.conf", r.block("nginx", "nginx"))
+//	w.launch("nginx", w.envOf("web"), "nginx", "-c", conf) // its log is shown after a failure
+//	good, wrong := w.peer("client"), w.peer("wrong")
+//	w.rotateUnder(consumerLoads{"nginx": good.get(r.address("8443"), w.idOf("web"))})
+//	w.refuses("the wrong client", wrong.get(r.address("8443"), w.idOf("web")), "403")
+//
+// Any name is an identity, spiffe://DOMAIN/ns/shop/sa/NAME (idOf). A process has it, and no other, if it starts with
+// envOf(NAME), under any user. A rotation takes about 20 s, so start many programs and pass all their loads to one.
+// No method may be called from two goroutines, but the functions that get returns may.
+type consumerWorld struct {
+	*accessWorld
+	partner *consumerWorld // only in a federated world
+}
+
+// The trust domains as the pages name them, and the partner's as the tests do.
+const (
+	pageDomain        = "example.org"
+	pagePartnerDomain = "partner.example"
+	partnerDomain     = "partner.test"
+)
+
+// needConsumers keeps a test out of CI.
+func needConsumers(t *testing.T) {
+	t.Helper()
+	if os.Getenv("CONSUMERS") == "" {
+		t.Skip("make consumers runs it")
+	}
+}
+
+// newConsumerWorld starts the world. An edit may add to ServerYAML and AgentYAML, or replace them. SVIDs are renewed
+// after ten seconds, which leaves a program on a busy machine another ten to load them.
+func newConsumerWorld(t *testing.T, edits ...func(*cluster.Cluster)) *consumerWorld {
+	t.Helper()
+	w := &consumerWorld{accessWorld: newAccessWorld(t, 1, "x509_ttl: 20s\nmax_staleness: 1m\n", edits...)}
+	w.must(os.Chmod(w.Dir, 0o711)) // some programs run as another user
+	return w
+}
+
+// newFederatedWorld also starts w.partner, and lets the two trust each other. An identity of either gets the other's
+// bundle by entryFor or peer, and not by default.
+func newFederatedWorld(t *testing.T, edits ...func(*cluster.Cluster)) *consumerWorld {
+	t.Helper()
+	public := func(c *cluster.Cluster) {
+		address := freeAddress(t)
+		c.ServerYAML += fmt.Sprintf("public: {listen: %q, url: %q}\nfederation: {refresh_hint: 1s}\n",
+			address, "https://"+address)
+	}
+	w := newConsumerWorld(t, append(edits, public)...)
+	w.partner = newConsumerWorld(t, public, func(c *cluster.Cluster) { c.TrustDomain = partnerDomain })
+	w.partner.partner = w
+	answer := w.partner.admin("federation", "accept", w.admin("federation", "invite"))
+	w.admin("federation", "accept", "--no-token", answer)
+	return w
+}
+
+// entryFor gives name's processes an entry with these flags of "entry create". Call it before they start.
+func (w *consumerWorld) entryFor(name string, flags ...string) string {
+	w.t.Helper()
+	return w.entryOf(name, append(flags, "-s", "k8s:ns:shop", "-s", "k8s:sa:"+name))
+}
+
+func (w *consumerWorld) entryOf(name string, flags []string) string {
+	w.t.Helper()
+	if w.partner != nil {
+		flags = append(flags, "--federates-with", w.partner.TrustDomain)
+	}
+	return w.createEntry(append(flags, "--id", w.idOf(name))...)
+}
+
+// consumerPeer is go-spiffe inside the test, as the other side of a program. Source also serves for tlsconfig.
+type consumerPeer struct {
+	w      *consumerWorld
+	Source *workloadapi.X509Source
+}
+
+// peer gives the test itself an identity, by an entry with these flags. w.partner.peer is a federated peer.
+func (w *consumerWorld) peer(name string, flags ...string) *consumerPeer {
+	w.t.Helper()
+	self, err := os.Executable()
+	w.must(err)
+	w.entryOf(name, append(flags, "-s", "unix:path:"+self, "-s", "agent:kind:join_token"))
+	pick := func(all []*x509svid.SVID) *x509svid.SVID {
+		if i := slices.IndexFunc(all, func(s *x509svid.SVID) bool { return s.ID.String() == w.idOf(name) }); i >= 0 {
+			return all[i]
+		}
+		return nil
+	}
+	at := workloadapi.WithAddr(w.node.Endpoint())
+	w.eventually("the SVID of "+name, func() error {
+		all, err := workloadapi.FetchX509SVIDs(w.ctx, at)
+		if err == nil && pick(all) == nil {
+			err = fmt.Errorf("it is not among %d", len(all))
+		}
+		return err
+	})
+	source, err := workloadapi.NewX509Source(w.ctx, workloadapi.WithClientOptions(at),
+		workloadapi.WithDefaultX509SVIDPicker(pick))
+	w.must(err)
+	w.t.Cleanup(func() { source.Close() })
+	return &consumerPeer{w, source}
+}
+
+// clientTLS accepts only the server with this SPIFFE ID.
+func (p *consumerPeer) clientTLS(serverID string) *tls.Config {
+	return tlsconfig.MTLSClientConfig(p.Source, p.Source, tlsconfig.AuthorizeID(spiffeid.RequireFromString(serverID)))
+}
+
+// get returns a load: one HTTPS request on a new connection, with a full handshake.
+func (p *consumerPeer) get(address, serverID string) func() error {
+	return httpLoad("https://"+address, p.clientTLS(serverID))
+}
+
+// serve answers HTTPS requests of any trusted client with the client's SPIFFE ID, and returns its address.
+func (p *consumerPeer) serve() string {
+	conf := tlsconfig.MTLSServerConfig(p.Source, p.Source, tlsconfig.AuthorizeAny())
+	l, err := tls.Listen("tcp", freeAddress(p.w.t), conf)
+	p.w.must(err)
+	return p.w.serveHTTP(l, func(r *http.Request) string { return r.TLS.PeerCertificates[0].URIs[0].String() })
+}
+
+func (w *consumerWorld) serveHTTP(l net.Listener, answer func(*http.Request) string) string {
+	s := &http.Server{
+		Handler:  http.HandlerFunc(func(out http.ResponseWriter, r *http.Request) { fmt.Fprint(out, answer(r)) }),
+		ErrorLog: log.New(io.Discard, "", 0), // the client reports a failed handshake
+	}
+	w.t.Cleanup(func() { s.Close() })
+	go func() { _ = s.Serve(l) }()
+	return l.Addr().String()
+}
+
+// httpLoad returns a load: one GET on a new connection, whose answer must be 200 and contain each of the texts.
+func httpLoad(url string, conf *tls.Config, texts ...string) func() error {
+	client := &http.Client{
+		Transport: &http.Transport{TLSClientConfig: conf, DisableKeepAlives: true}, Timeout: 30 * time.Second,
+	}
+	return func() error {
+		res, err := client.Get(url)
+		if err != nil {
+			return err
+		}
+		defer res.Body.Close()
+		body, err := io.ReadAll(res.Body)
+		lacks := func(text string) bool { return !strings.Contains(string(body), text) }
+		if err == nil && (res.StatusCode != http.StatusOK || slices.ContainsFunc(texts, lacks)) {
+			err = fmt.Errorf("status %s: %.200q", res.Status, body)
+		}
+		return err
+	}
+}
+
+// consumerLoads are requests by name. Each should make a new connection, or it shows nothing of a rotation.
+type consumerLoads map[string]func() error
+
+// rotateUnder waits until each load works. Then it repeats them side by side while the root is replaced, until the old
+// one is revoked and each has run ten times more. One failed request fails the test.
+func (w *consumerWorld) rotateUnder(loads consumerLoads) {
+	w.t.Helper()
+	for name, once := range loads {
+		w.eventually(name+" works before the rotation", once)
+	}
+	rotating, ended := context.WithCancel(w.ctx)
+	var wg sync.WaitGroup
+	for name, once := range loads {
+		wg.Go(func() {
+			n := 0
+			for after := 0; after < 10 && pause(w.ctx, 50*time.Millisecond); n++ {
+				if rotating.Err() != nil {
+					after++
+				}
+				if err := once(); err != nil {
+					w.t.Errorf("%s: request %d failed at %s: %v", name, n+1, time.Now().Format(time.StampMilli), err)
+					return
+				}
+			}
+			w.t.Logf("%s: %d requests, none failed", name, n)
+		})
+	}
+	_, err := w.Admin(w.ctx, "bundle", "rotate", "--watch", "--timeout", "3m")
+	ended()
+	wg.Wait()
+	w.must(err)
+}
+
+// refuses wants a request to fail with one of the reasons in its error, so that a program that is down does not pass.
+func (w *consumerWorld) refuses(what string, once func() error, reasons ...string) {
+	w.t.Helper()
+	err := once()
+	if err == nil || !slices.ContainsFunc(reasons, func(r string) bool { return strings.Contains(err.Error(), r) }) {
+		w.t.Errorf("%s: got %v, want a refusal with one of %q", what, err, reasons)
+	}
+}
+
+// consumerRecipes is a page of docs/consumers, with this machine's ports, folders and trust domains.
+type consumerRecipes struct {
+	w          *consumerWorld
+	page, text string
+	places     map[string]string // by what the page says
+}
+
+// recipes reads a page. Each place is a folder ("/etc/nginx"), which is made below a new one, or a port ("8443"), for
+// which a free one is taken. The trust domains and the agent's socket, /run/countersign/agent.sock, are always
+// replaced. Call it again for a second copy of a program.
+func (w *consumerWorld) recipes(page string, places ...string) *consumerRecipes {
+	w.t.Helper()
+	text, err := os.ReadFile(filepath.Join("../docs/consumers", page))
+	w.must(err)
+	root, err := os.MkdirTemp(w.Dir, "r")
+	w.must(err)
+	w.must(os.Chmod(root, 0o755))
+	r := &consumerRecipes{w, page, string(text), map[string]string{
+		pageDomain: w.TrustDomain, pagePartnerDomain: partnerDomain, "/run/countersign/agent.sock": w.node.Socket,
+	}}
+	for _, place := range places {
+		if !strings.HasPrefix(place, "/") {
+			r.point(place, freeAddress(w.t))
+			continue
+		}
+		r.places[place] = root + place
+		w.must(os.MkdirAll(root+place, 0o755))
+	}
+	return r
+}
+
+// point replaces a port of the page by that of an address where something listens already.
+func (r *consumerRecipes) point(port, address string) {
+	_, r.places[port], _ = strings.Cut(address, ":")
+}
+
+// address returns the loopback address of a port of the page.
+func (r *consumerRecipes) address(port string) string { return "127.0.0.1:" + r.places[port] }
+
+// here replaces the places in a text, such as a path. It replaces whole words, and the longest place first.
+func (r *consumerRecipes) here(text string) string {
+	var patterns []string
+	for place := range r.places {
+		pattern := regexp.QuoteMeta(place) + `\b`
+		if !strings.HasPrefix(place, "/") {
+			pattern = `\b` + pattern
+		}
+		patterns = append(patterns, pattern)
+	}
+	places := regexp.MustCompile(strings.Join(patterns, "|"))
+	places.Longest()
+	return places.ReplaceAllStringFunc(text, func(place string) string { return r.places[place] })
+}
+
+// blocks returns the fenced blocks of one language between a heading, given without its #, and the next heading.
+func (r *consumerRecipes) blocks(heading, language string) (found []string) {
+	r.w.t.Helper()
+	var under, fence, block string
+	for line := range strings.Lines(r.text) {
+		switch isFence := strings.HasPrefix(line, "```"); {
+		case fence == "" && isFence:
+			fence, block = strings.TrimSpace(line), ""
+		case isFence:
+			if under == heading && fence == "```"+language {
+				found = append(found, r.here(block))
+			}
+			fence = ""
+		case fence != "":
+			block += line
+		case strings.HasPrefix(line, "#"):
+			under = strings.TrimSpace(strings.TrimLeft(line, "#"))
+		}
+	}
+	if len(found) == 0 {
+		r.w.t.Fatalf("%s has no block of %s under %q", r.page, language, heading)
+	}
+	return found
+}
+
+// block returns the first of blocks.
+func (r *consumerRecipes) block(heading, language string) string {
+	r.w.t.Helper()
+	return r.blocks(heading, language)[0]
+}
+
+// write puts text into a file that is named as on the page, and returns its real path.
+func (r *consumerRecipes) write(path, text string) string {
+	r.w.t.Helper()
+	real := r.here(path)
+	if !strings.HasPrefix(real, r.w.Dir+"/") {
+		r.w.t.Fatalf("%s is in none of the folders that were given to recipes", path)
+	}
+	writeFile(r.w.t, real, []byte(text))
+	return real
+}
