@@ -32,6 +32,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/internal/vault"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/control"
@@ -51,6 +53,8 @@ import (
 type member struct {
 	c       *config.Server
 	log     *slog.Logger
+	level   *loglevel.Switch
+	tracer  *trace.Tracer
 	version string
 	td      spiffeid.TrustDomain
 	tcp     net.Listener
@@ -94,13 +98,15 @@ type member struct {
 type Options struct {
 	Version string // of the program
 	Log     *slog.Logger
-	Ready   func() // if set, it is called once the member can issue
+	Level   *loglevel.Switch // of Log; nil: its level is fixed
+	Tracer  *trace.Tracer    // nil: no traces
+	Ready   func()           // if set, it is called once the member can issue
 }
 
 // Run runs a member until ctx ends or the member fails.
 func Run(ctx context.Context, c *config.Server, o Options) error {
 	m := newMember(c, o.Log)
-	m.version = o.Version
+	m.version, m.level, m.tracer = o.Version, o.Level, o.Tracer
 	return m.serve(ctx, o.Ready)
 }
 
@@ -389,7 +395,7 @@ func (m *member) replicate(ctx context.Context) error {
 	m.server, err = server.New(server.Config{
 		Self: peers.Self{
 			TrustDomain: m.td, MemberID: c.Name, Version: m.version, Level: store.Level, Key: m.data.MemberKey.Public,
-			MaxStaleness: c.MaxStaleness, Now: m.hooks.now, Log: m.log,
+			MaxStaleness: c.MaxStaleness, Now: m.hooks.now, Log: m.log, LogLevel: m.level, Tracer: m.tracer,
 		},
 		Ports: server.Ports{
 			Agents: m.port.Agents(), Guests: m.port.Guests(), Admins: m.port.Admins(), Candidates: m.port.Candidates(),

@@ -33,6 +33,9 @@ func (s *Server) Stats() Stats {
 	}
 }
 
+// CountReason counts the error, if there is one, of a request that came outside gRPC.
+func (s *Server) CountReason(err error) { s.rpc.CountReason(err) }
+
 // IsAdmin reports whether an identity has any role now, for ListenConfig.Admin.
 func (s *Server) IsAdmin(id spiffeid.ID) bool { return s.access.IsAdmin(id) }
 

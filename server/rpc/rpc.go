@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/trace"
 )
 
 // Policy judges callers by the member's state. Its methods run on every call: they must be safe for concurrent use and
@@ -60,7 +61,8 @@ type Config struct {
 	Operator    func(uid uint32) bool // who may use the admin socket; nil: root and this process's user
 	Now         func() time.Time
 	Log         *slog.Logger
-	Timer       Timer // nil: nothing is timed
+	Tracer      *trace.Tracer // nil: no traces
+	Timer       Timer         // nil: nothing is timed
 }
 
 // Server has one gRPC server for each class of connection, all behind the same interceptors. Its owner registers the
