@@ -2,44 +2,65 @@ package main
 
 import (
 	"context"
-	"encoding/pem"
 	"fmt"
 	"sync"
 	"time"
 
+	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/runfiles"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi/files"
 )
 
-func publishedX509(x *workloadapi.X509Context) ([]files.File, error) {
-	svid := x.DefaultSVID()
-	certs, key, err := svid.Marshal()
-	if err != nil {
-		return nil, fmt.Errorf("encoding the SVID: %w", err)
-	}
-	bundle, err := x.Bundles.GetX509BundleForTrustDomain(svid.ID.TrustDomain())
-	if err != nil {
-		return nil, fmt.Errorf("finding the bundle of %s: %w", svid.ID.TrustDomain(), err)
-	}
-	out := []files.File{
-		{Name: "key.pem", Data: key, Mode: 0o600}, {Name: "svid.pem", Data: certs, Mode: 0o644},
-		{Name: "bundle.pem", Mode: 0o644},
-	}
-	for _, r := range bundle.X509Authorities() {
-		out[2].Data = append(out[2].Data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: r.Raw})...)
-	}
-	for _, b := range x.Bundles.Bundles() { // each federated trust domain gets its own file: bundles are never merged
-		if td := b.TrustDomain(); td != svid.ID.TrustDomain() && !b.Empty() {
-			var data []byte
-			for _, r := range b.X509Authorities() {
-				data = append(data, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: r.Raw})...)
+func filesCommand() *cobra.Command {
+	var path string
+	var once bool
+	w := &workload{}
+	cmd := &cobra.Command{
+		Use: "files -c FILE", Short: "Keep identities in files, and tell programs to reload them", Args: cobra.NoArgs,
+		Long: `Keep identities in files, and tell programs to reload them.
+
+The files are PEM, PKCS#12, JKS, JWTs, JWKS or a SPIFFE bundle map. A reload is a signal, a command or an HTTP request,
+and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
+		Example: `  countersign-agent files -c /etc/web/files.yaml
+  countersign-agent files -c helper.conf --once`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if path == "" {
+				return fmt.Errorf("%w: --config is needed: the file that says what to write", identity.ErrInvalid)
 			}
-			out = append(out, files.File{Name: "bundle-" + td.Name() + ".pem", Data: data, Mode: 0o644})
-		}
+			c, err := runfiles.Load(path)
+			if err != nil {
+				return err
+			}
+			if w.endpoint == "" && c.Endpoint != "" {
+				if err := checkEndpoint(c.Endpoint); err != nil {
+					return fmt.Errorf("configuration %s: %w", path, err)
+				}
+				w.endpoint = c.Endpoint
+			}
+			ctx, cancel := context.WithCancel(cmd.Context())
+			defer cancel()
+			if c.Once = c.Once || once; c.Once {
+				defer time.AfterFunc(w.timeout, cancel).Stop()
+			}
+			log := cli.Logger(cmd.ErrOrStderr(), config.Log{Level: "info"})
+			return w.connect(ctx, func(client *workloadapi.Client) error { return runfiles.Run(ctx, c, client, log) })
+		},
 	}
-	return out, nil
+	cmd.Flags().StringVarP(&path, "config", "c", "", "the configuration file")
+	cmd.Flags().BoolVar(&once, "once", false, "write the files, run no reload, and exit")
+	cmd.Flags().StringVar(&w.endpoint, "endpoint", "", endpointHelp)
+	cmd.Flags().DurationVar(&w.timeout, "timeout", time.Minute, "how long --once waits for the identity")
+	return cmd
+}
+
+func publishedX509(x *workloadapi.X509Context) ([]files.File, error) {
+	return runfiles.Standard(x.DefaultSVID(), x.Bundles)
 }
 
 // publisher writes each update of the Workload API to a folder, and then triggers a reload. A client calls it from one

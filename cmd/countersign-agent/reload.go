@@ -7,16 +7,12 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strconv"
-	"strings"
 	"sync"
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
+	"countersign.io/countersign/cmd/internal/runfiles"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 )
@@ -52,7 +48,7 @@ func (r *reload) parseFlags(with bool) error {
 	case r.signal == "":
 		return nil
 	}
-	if r.number = unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(r.signal), "SIG")); r.number == 0 {
+	if r.number = runfiles.SignalNumber(r.signal); r.number == 0 {
 		return fmt.Errorf("%w: --signal %q: want a name such as HUP or USR1", identity.ErrInvalid, r.signal)
 	}
 	return nil
@@ -66,11 +62,8 @@ func (r *reload) logf(format string, args ...any) {
 // program need not run yet, because it reads them when it starts.
 func (r *reload) changed(ctx context.Context, first bool) {
 	if r.run != "" {
-		rctx, cancel := context.WithTimeout(ctx, runTime)
-		defer cancel()
-		cmd := exec.CommandContext(rctx, "/bin/sh", "-c", r.run)
-		cmd.Stdout, cmd.Stderr = r.errOut, r.errOut
-		if err := cmd.Run(); err != nil && ctx.Err() == nil {
+		hook := runfiles.Hook{Command: []string{"/bin/sh", "-c", r.run}, Timeout: runTime}
+		if err := hook.RunCommand(ctx, r.errOut); err != nil && ctx.Err() == nil {
 			r.logf("running %q: %v", r.run, err)
 		}
 	}
@@ -102,29 +95,8 @@ func (r *reload) retrySignal(ctx context.Context) {
 	}
 }
 
-// sendSignal sends the signal to the one process that the file names: never to a group, to all, or to this one.
 func (r *reload) sendSignal() error {
-	raw, err := os.ReadFile(r.pidFile)
-	if err != nil {
-		return fmt.Errorf("sending %s: %w", r.signal, err)
-	}
-	pid, err := strconv.Atoi(strings.TrimSpace(string(raw)))
-	switch {
-	case err != nil || pid <= 0:
-		return fmt.Errorf("sending %s: %s does not hold the number of a process", r.signal, r.pidFile)
-	case pid == os.Getpid():
-		return fmt.Errorf("sending %s: %s names process %d, which is this one: containers of a pod know each other's "+
-			"processes with shareProcessNamespace: true", r.signal, r.pidFile, pid)
-	}
-	switch err := syscall.Kill(pid, r.number); {
-	case errors.Is(err, syscall.ESRCH):
-		return fmt.Errorf("sending %s: there is no process %d, which %s names", r.signal, pid, r.pidFile)
-	case errors.Is(err, syscall.EPERM):
-		return fmt.Errorf("sending %s to process %d: it is another user's: run both as the same one", r.signal, pid)
-	case err != nil:
-		return fmt.Errorf("sending %s to process %d: %w", r.signal, pid, err)
-	}
-	return nil
+	return (&runfiles.Hook{Signal: r.signal, PIDFile: r.pidFile}).SendSignal()
 }
 
 // follow polls a folder that another process maintains, such as the CSI driver. All files change together with the link

@@ -4,111 +4,202 @@
 // volume. Each generation has its own folder, ..data links to the newest, and svid.pem and the others link through
 // ..data. The previous generation stays until the next change. A program that reads several files should open the
 // folder ..data once, or reload when it is told that all files are in place.
+//
+// The folder may belong to the program's user while root writes. So every change goes through the open folder, every
+// file is newly made, and its owner and mode are set through the open file.
 package files
 
 import (
+	"cmp"
+	"crypto/rand"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/durable"
 )
 
 const (
 	DataLink   = "..data" // links to the newest generation
 	generation = "..at-"  // followed by a random suffix
+	nextSuffix = ".next"  // of a file or link that is about to be renamed
 )
 
-// File is one file of a generation. Its name has no slash, does not begin with two dots or end in .next.
+// File is one file of a generation. Its name must pass IsName.
 type File struct {
 	Name string
 	Data []byte
 	Mode os.FileMode
+	UID  int // 0: this process's user
 	GID  int // 0: the default group
+
+	Inherit bool // for Replace: take the mode of the regular file that is there, and if possible its owner and group
+}
+
+// IsName reports whether a file may have this name.
+func IsName(name string) bool {
+	return name != "" && name != "." && len(name) <= 250 && !strings.ContainsAny(name, "/\x00") &&
+		!strings.HasPrefix(name, "..") && !strings.HasSuffix(name, nextSuffix)
 }
 
 // Publish makes files the newest generation in dir. A crash leaves the one before, and a folder that the next call
 // removes.
-func Publish(dir string, files []File) (err error) {
-	if err := os.MkdirAll(dir, 0o755); err != nil {
+func Publish(dir string, files []File) error {
+	root, err := openFolder(dir, true)
+	if err != nil {
 		return fmt.Errorf("making the folder: %w", err)
 	}
+	defer root.Close()
 	for _, f := range files { // never replace a file that someone else put there
-		if info, err := os.Lstat(filepath.Join(dir, f.Name)); err == nil && info.Mode().Type() != fs.ModeSymlink {
+		if info, err := root.Lstat(f.Name); err == nil && info.Mode().Type() != fs.ModeSymlink {
 			return fmt.Errorf("%w: %s is there and is no link of ours: move it away, or name another folder",
 				identity.ErrExists, filepath.Join(dir, f.Name))
 		}
 	}
-	at, err := os.MkdirTemp(dir, generation)
+	before, err := root.Readlink(DataLink)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("reading the link to the newest files in %s: %w", dir, err)
+	}
+	at := generation + rand.Text()[:12]
+	if err = writeGeneration(root, at, files); err == nil {
+		err = relink(root, DataLink, at)
+	}
 	if err != nil {
+		_ = root.RemoveAll(at) // or the next call does
+		return fmt.Errorf("in %s: %w", dir, err)
+	}
+	for _, f := range files {
+		if err := relink(root, f.Name, filepath.Join(DataLink, f.Name)); err != nil {
+			return fmt.Errorf("in %s: %w", dir, err)
+		}
+	}
+	return removeOld(root, at, before) // readers of the previous generation may finish
+}
+
+func writeGeneration(root *os.Root, name string, files []File) error {
+	if err := root.Mkdir(name, 0o700); err != nil {
 		return fmt.Errorf("making a folder for the files: %w", err)
 	}
-	defer func() {
-		if err != nil {
-			os.RemoveAll(at)
-		}
-	}()
-	if err := os.Chmod(at, 0o755); err != nil { // the key is 0600
+	at, err := root.OpenRoot(name + "/.")
+	if err != nil {
 		return err
 	}
-	for _, f := range files {
-		if err := durable.WriteFile(filepath.Join(at, f.Name), f.Data, f.Mode); err != nil {
-			return err
-		}
-		if f.GID != 0 { // readers cannot find the file before it is linked below
-			if err := os.Lchown(filepath.Join(at, f.Name), -1, f.GID); err != nil {
-				return fmt.Errorf("giving %s to its group: %w", f.Name, err)
-			}
-		}
-	}
-	before, err := os.Readlink(filepath.Join(dir, DataLink))
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("reading the link to the newest files: %w", err)
-	}
-	if err := relink(filepath.Join(dir, DataLink), filepath.Base(at)); err != nil {
+	defer at.Close()
+	d, err := at.Open(".")
+	if err != nil {
 		return err
 	}
+	defer d.Close()
+	if _, err := d.ReadDir(1); !errors.Is(err, io.EOF) { // the chmod below must not open up some other folder
+		return fmt.Errorf("the new folder %s was replaced by another", name)
+	}
 	for _, f := range files {
-		if err := relink(filepath.Join(dir, f.Name), filepath.Join(DataLink, f.Name)); err != nil {
+		if err := create(at, f.Name, f); err != nil {
 			return err
 		}
 	}
-	return removeOld(dir, filepath.Base(at), before) // readers of the previous generation may finish
+	return errors.Join(d.Chmod(0o755), d.Sync()) // each file has its own mode
+}
+
+// create writes a new file. It fails if the name exists, even as a link.
+func create(root *os.Root, name string, f File) error {
+	out, err := root.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return fmt.Errorf("writing %s: %w", f.Name, err)
+	}
+	defer out.Close()
+	if _, err := out.Write(f.Data); err != nil {
+		return fmt.Errorf("writing %s: %w", f.Name, err)
+	}
+	if f.GID != 0 {
+		if err := out.Chown(-1, f.GID); err != nil && !f.Inherit {
+			return fmt.Errorf("giving %s to its group: %w", f.Name, err)
+		} else if err != nil {
+			f.Mode &^= 0o070 // those rights were meant for another group
+		}
+	}
+	if err := out.Chmod(f.Mode); err != nil {
+		return fmt.Errorf("setting the mode of %s: %w", f.Name, err)
+	}
+	if err := out.Chown(cmp.Or(f.UID, -1), -1); err != nil && f.UID != 0 && !f.Inherit {
+		return fmt.Errorf("giving %s to its owner, which needs root: %w", f.Name, err)
+	}
+	if err := out.Sync(); err != nil {
+		return fmt.Errorf("writing %s: %w", f.Name, err)
+	}
+	return nil
+}
+
+// Replace writes regular files into dir. It writes all before it renames any, so a full disk changes nothing. A reader,
+// or a crash, between two renames finds some old files and some new.
+func Replace(dir string, files []File) error {
+	root, err := openFolder(dir, true)
+	if err != nil {
+		return fmt.Errorf("making the folder: %w", err)
+	}
+	defer root.Close()
+	removeNext := func() {
+		for _, f := range files {
+			_ = root.Remove(f.Name + nextSuffix) // create reports one that stays
+		}
+	}
+	removeNext()
+	defer removeNext()
+	for _, f := range files {
+		info, err := root.Lstat(f.Name)
+		if err == nil && info.IsDir() {
+			return fmt.Errorf("%w: %s is a folder: move it away", identity.ErrExists, filepath.Join(dir, f.Name))
+		}
+		if err == nil && f.Inherit && info.Mode().IsRegular() {
+			st := info.Sys().(*syscall.Stat_t)
+			f.Mode, f.UID, f.GID = info.Mode().Perm(), int(st.Uid), int(st.Gid)
+		}
+		if err := create(root, f.Name+nextSuffix, f); err != nil {
+			return fmt.Errorf("in %s: %w", dir, err)
+		}
+	}
+	for _, f := range files {
+		if err := root.Rename(f.Name+nextSuffix, f.Name); err != nil {
+			return fmt.Errorf("in %s: %w", dir, err)
+		}
+	}
+	return nil
 }
 
 // relink replaces a link atomically.
-func relink(path, target string) error {
-	if old, err := os.Readlink(path); err == nil && old == target {
+func relink(root *os.Root, name, target string) error {
+	if old, err := root.Readlink(name); err == nil && old == target {
 		return nil
 	}
-	next := path + ".next"
-	if err := os.Remove(next); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("linking %s: %w", path, err)
+	next := name + nextSuffix
+	if err := root.Remove(next); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("linking %s: %w", name, err)
 	}
-	if err := os.Symlink(target, next); err != nil {
-		return fmt.Errorf("linking %s: %w", path, err)
+	if err := root.Symlink(target, next); err != nil {
+		return fmt.Errorf("linking %s: %w", name, err)
 	}
-	if err := os.Rename(next, path); err != nil {
-		return fmt.Errorf("linking %s: %w", path, err)
+	if err := root.Rename(next, name); err != nil {
+		return fmt.Errorf("linking %s: %w", name, err)
 	}
 	return nil
 }
 
 // removeOld deletes older generations, including their keys.
-func removeOld(dir string, kept ...string) error {
-	names, err := os.ReadDir(dir)
+func removeOld(root *os.Root, kept ...string) error {
+	names, err := fs.ReadDir(root.FS(), ".")
 	if err != nil {
 		return fmt.Errorf("looking for older files: %w", err)
 	}
 	var errs []error
 	for _, n := range names {
 		if strings.HasPrefix(n.Name(), generation) && !slices.Contains(kept, n.Name()) && n.IsDir() {
-			errs = append(errs, os.RemoveAll(filepath.Join(dir, n.Name())))
+			errs = append(errs, root.RemoveAll(n.Name()))
 		}
 	}
 	return errors.Join(errs...)
@@ -116,17 +207,27 @@ func removeOld(dir string, kept ...string) error {
 
 // Prune deletes all generations but the newest.
 func Prune(dir string) error {
-	newest, err := os.Readlink(filepath.Join(dir, DataLink))
+	root, err := openFolder(dir, false)
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	newest, err := root.Readlink(DataLink)
 	if err != nil {
 		return fmt.Errorf("reading the link to the newest files: %w", err)
 	}
-	return removeOld(dir, newest)
+	return removeOld(root, newest)
 }
 
 // Withdraw removes a file from every generation, and overwrites it for those who have it open. A missing file is no
 // error.
-func Withdraw(dir, name string) error {
-	root, err := os.OpenRoot(dir)
+func Withdraw(dir, name string) error { return remove(dir, name, shred) }
+
+// Remove is Withdraw without the overwriting, for a folder in which another user could put a link to any file.
+func Remove(dir, name string) error { return remove(dir, name, (*os.Root).Remove) }
+
+func remove(dir, name string, unlink func(*os.Root, string) error) error {
+	root, err := openFolder(dir, false)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	} else if err != nil {
@@ -137,7 +238,7 @@ func Withdraw(dir, name string) error {
 	errs := []error{err, root.Remove(name)}
 	for _, e := range entries {
 		if e.IsDir() && strings.HasPrefix(e.Name(), generation) {
-			errs = append(errs, shred(root, filepath.Join(e.Name(), name)))
+			errs = append(errs, unlink(root, filepath.Join(e.Name(), name)))
 		}
 	}
 	return errors.Join(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, fs.ErrNotExist) })...)
