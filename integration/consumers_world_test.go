@@ -158,6 +158,7 @@ func (w *consumerWorld) serveHTTP(l net.Listener, answer func(*http.Request) str
 		Handler:  http.HandlerFunc(func(out http.ResponseWriter, r *http.Request) { fmt.Fprint(out, answer(r)) }),
 		ErrorLog: log.New(io.Discard, "", 0), // the client reports a failed handshake
 	}
+	s.SetKeepAlivesEnabled(false) // so that a proxy's every request is a handshake
 	w.t.Cleanup(func() { s.Close() })
 	go func() { _ = s.Serve(l) }()
 	return l.Addr().String()
