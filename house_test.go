@@ -78,6 +78,7 @@ var house = map[string][]string{
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
 		"mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 	},
+	"workloadapi/envoy":   {"identity", "api", "workloadapi"},
 	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi"},
 	"workloadapi/csi": {
 		"identity", "attestor", "internal/durable", "mesh", "workloadapi", "workloadapi/secrets",

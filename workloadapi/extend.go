@@ -80,3 +80,14 @@ func (s *Server) Pod(ctx context.Context) (uid string, err error) {
 	defer w.Wipe()
 	return w.PodUID, nil
 }
+
+// PerUpdate holds a V for each update, for as long as that update is reachable. A V must not point at its update.
+type PerUpdate[V any] struct{ values cache[identity.Update, V] }
+
+// Of returns the update's V, which all calls share and which starts as the zero value.
+func (p *PerUpdate[V]) Of(u *identity.Update) *V {
+	return p.values.of(u, func(*identity.Update) *V { return new(V) })
+}
+
+// CheckSVID returns an error for an X.509-SVID that the Workload API would not serve.
+func CheckSVID(s *identity.X509SVID) error { return checkSVID(s) }

@@ -6,6 +6,7 @@ import (
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/internal/metrics"
 	"countersign.io/countersign/workloadapi/csi"
+	"countersign.io/countersign/workloadapi/envoy"
 )
 
 func metricsTable() []metrics.Def {
@@ -78,6 +79,13 @@ func metricsTable() []metrics.Def {
 			Name: "countersign_agent_counts_lost_total",
 			Help: "Counts that were given up because members refuse them for good.",
 		},
+		{Name: "countersign_agent_sds_streams", Help: "Open SDS streams."},
+		{Name: "countersign_agent_sds_responses_total", Help: "SDS responses that were sent."},
+		{Name: "countersign_agent_sds_rejections_total", Help: "SDS responses that a client rejected (NACK)."},
+		{
+			Name: "countersign_agent_sds_unknown_names_total",
+			Help: "Times that an SDS client wanted a secret that its workload does not have.",
+		},
 		{
 			Name: "countersign_agent_csi_ready",
 			Help: "1 if the kubelet has taken the CSI driver. Absent without the driver.",
@@ -90,7 +98,7 @@ func metricsTable() []metrics.Def {
 }
 
 // newMetrics exports the metrics of the agent and of the optional CSI driver.
-func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func() error,
+func newMetrics(version string, a *agent.Agent, sds *envoy.SDS, driver *csi.Driver, ready func() error,
 	log *slog.Logger) (*metrics.Metrics, error) {
 	return metrics.New(version, metricsTable(), func(set metrics.Sink) {
 		s := a.Status()
@@ -120,6 +128,11 @@ func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func()
 		set("countersign_agent_counts_waiting", float64(mesh.Waiting))
 		set("countersign_agent_counts_folded_total", float64(mesh.Folded))
 		set("countersign_agent_counts_lost_total", float64(mesh.Lost))
+		served := sds.Stats()
+		set("countersign_agent_sds_streams", float64(served.Streams))
+		set("countersign_agent_sds_responses_total", float64(served.Responses))
+		set("countersign_agent_sds_rejections_total", float64(served.Rejections))
+		set("countersign_agent_sds_unknown_names_total", float64(served.UnknownNames))
 		if driver != nil {
 			set("countersign_agent_csi_ready", metrics.Bool(driver.Ready() == nil))
 			set("countersign_agent_csi_volumes", float64(driver.Volumes()))

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/workloadapi/envoy"
 )
 
 // The metrics show that an agent has not reached a member yet.
@@ -23,7 +24,7 @@ func TestMetricsBeforeReady(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m, err := newMetrics("v", a, nil, a.Ready, slog.New(slog.DiscardHandler))
+	m, err := newMetrics("v", a, new(envoy.SDS), nil, a.Ready, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -30,6 +30,7 @@ import (
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
+	"countersign.io/countersign/workloadapi/envoy"
 	"countersign.io/countersign/workloadapi/mesh"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -90,6 +91,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	mesh.Register(api, a.Relay())
 	held := secrets.New(a, o.Log)
 	secrets.Register(api, held)
+	sds := envoy.RegisterSDS(api, o.Log)
 	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, directory)
 	healthPort, err := net.Listen("tcp", c.Health)
@@ -113,7 +115,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		}
 		ready = func() error { return errors.Join(a.Ready(), api.Ready(), driver.Ready()) }
 	}
-	numbers, err := newMetrics(o.Version, a, driver, ready, o.Log)
+	numbers, err := newMetrics(o.Version, a, sds, driver, ready, o.Log)
 	if err != nil {
 		healthPort.Close()
 		return err

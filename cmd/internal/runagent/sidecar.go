@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/workloadapi"
+	"countersign.io/countersign/workloadapi/envoy"
 	"countersign.io/countersign/workloadapi/mesh"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -64,13 +65,14 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	mesh.Register(api, a.Relay())
 	held := secrets.New(a, c.Log)
 	secrets.Register(api, held)
+	sds := envoy.RegisterSDS(api, c.Log)
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (--health %s): %w: end what uses the port, or name another",
 			c.Health, err)
 	}
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
-	numbers, err := newMetrics(c.Version, a, nil, ready, c.Log)
+	numbers, err := newMetrics(c.Version, a, sds, nil, ready, c.Log)
 	if err != nil {
 		healthPort.Close()
 		return err
