@@ -124,6 +124,7 @@ func EntryToWire(e *identity.Entry) *adminv1.Entry {
 		Selectors: SelectorsToWire(e.Selectors),
 		ExpiresAt: TimeToWire(e.ExpiresAt), CreatedAt: TimeToWire(e.CreatedAt), ManagedBy: e.ManagedBy,
 		KeepDefault: e.KeepDefault,
+		CommonName:  e.CommonName, IpAddresses: e.IPAddresses, AllowChosenNames: e.AllowChosenNames,
 	}
 	if e.X509TTL != 0 {
 		out.X509Ttl = durationpb.New(e.X509TTL)
@@ -145,6 +146,7 @@ func EntryFromWire(e *adminv1.Entry) (*identity.Entry, error) {
 		DNSNames: e.DnsNames, Hint: e.Hint, FederatesWith: e.FederatesWith, Admin: e.Admin,
 		AdminRole: identity.AdminRole(e.AdminRole), Downstream: e.Downstream,
 		ExpiresAt: TimeFromWire(e.ExpiresAt), Revision: e.Revision, ManagedBy: e.ManagedBy, KeepDefault: e.KeepDefault,
+		CommonName: e.CommonName, IPAddresses: e.IpAddresses, AllowChosenNames: e.AllowChosenNames,
 	}, nil
 }
 

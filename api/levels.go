@@ -9,26 +9,35 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// keepDefaultLevel is the cluster's level from which every member knows Entry.keep_default.
-const keepDefaultLevel = 3
+// entryFieldsLevel is the cluster's level from which every member knows an entry's keep_default, common_name,
+// ip_addresses and allow_chosen_names.
+const entryFieldsLevel = 3
 
 // Levels caches which features all members support. That is safe because a cluster's level only goes up.
-type Levels struct{ keepDefault atomic.Bool }
+type Levels struct{ entryFields atomic.Bool }
 
-// MayKeepDefault refuses an entry with keep_default while a member may run a release that does not know the field. That
-// member would silently ignore it, and the entry would take from pods the very ID that they should keep.
-func (l *Levels) MayKeepDefault(ctx context.Context, c adminv1.AdminClient, e *adminv1.Entry) error {
-	if e.KeepDefault == "" || l.keepDefault.Load() {
+// CheckEntry refuses an entry while a member may run a release that does not know one of its fields. That member would
+// silently ignore the field: pods would lose the very ID that they should keep, or get SVIDs without their names.
+func (l *Levels) CheckEntry(ctx context.Context, c adminv1.AdminClient, e *adminv1.Entry) error {
+	var what string
+	switch {
+	case l.entryFields.Load():
+		return nil
+	case e.KeepDefault != "":
+		what = "an entry that keeps the default ID"
+	case e.CommonName != "" || len(e.IpAddresses) > 0 || e.AllowChosenNames:
+		what = "an entry with a common name or IP addresses"
+	default:
 		return nil
 	}
 	st, err := c.ClusterStatus(ctx, &adminv1.Empty{})
 	if err != nil {
-		return fmt.Errorf("asking whether every member knows entries that keep the default ID: %w", FromStatus(err))
+		return fmt.Errorf("asking whether every member can store %s: %w", what, FromStatus(err))
 	}
-	if st.Level < keepDefaultLevel {
-		return fmt.Errorf("%w: an entry that keeps the default ID must wait until every member runs this version: "+
-			"countersign cluster status shows versions", identity.ErrPrecondition)
+	if st.Level < entryFieldsLevel {
+		return fmt.Errorf("%w: %s must wait until every member runs this version: "+
+			"countersign cluster status shows versions", identity.ErrPrecondition, what)
 	}
-	l.keepDefault.Store(true)
+	l.entryFields.Store(true)
 	return nil
 }

@@ -23,21 +23,26 @@ func (a *atLevel) ClusterStatus(context.Context, *adminv1.Empty,
 	return &adminv1.ClusterStatusResponse{Level: a.level}, nil
 }
 
-// TestMayKeepDefault: a member of the previous release would ignore the field, so it is not asked to make such an
+// TestLevelsCheckEntry: a member of the previous release would ignore the field, so it is not asked to make such an
 // entry.
-func TestMayKeepDefault(t *testing.T) {
+func TestLevelsCheckEntry(t *testing.T) {
 	var l Levels
 	c := &atLevel{level: 2}
 	keeps := &adminv1.Entry{KeepDefault: identity.DefaultFirst}
-	if err := l.MayKeepDefault(t.Context(), c, &adminv1.Entry{}); err != nil || c.asked != 0 {
+	if err := l.CheckEntry(t.Context(), c, &adminv1.Entry{}); err != nil || c.asked != 0 {
 		t.Errorf("without the field: %v, asked %d times", err, c.asked)
 	}
-	if err := l.MayKeepDefault(t.Context(), c, keeps); !errors.Is(err, identity.ErrPrecondition) {
+	if err := l.CheckEntry(t.Context(), c, keeps); !errors.Is(err, identity.ErrPrecondition) {
 		t.Errorf("while a member does not know it: %v", err)
+	}
+	for _, e := range []*adminv1.Entry{{CommonName: "web"}, {IpAddresses: []string{"10.0.0.7"}}} {
+		if err := l.CheckEntry(t.Context(), &atLevel{level: 2}, e); !errors.Is(err, identity.ErrPrecondition) {
+			t.Errorf("%v while a member does not know it: %v", e, err)
+		}
 	}
 	c.level = 3
 	for range 2 {
-		if err := l.MayKeepDefault(t.Context(), c, keeps); err != nil {
+		if err := l.CheckEntry(t.Context(), c, keeps); err != nil {
 			t.Error(err)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"fmt"
+	"net"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,14 +18,14 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// maxCachedNames limits an issuer's cache of checked DNS names. Names come from templates, so their number is
+// maxCachedNames limits an issuer's cache of checked names. Names come from templates, so their number is
 // unbounded.
 const maxCachedNames = 4096
 
-// dnsRules decides which DNS names an issuer may sign. Its chain may have name constraints, and one name outside them
+// nameRules decides which names an issuer may sign. Its chain may have name constraints, and one name outside them
 // invalidates the whole certificate. Package x509 makes the decision, on a copy of the chain that has only the
 // constraints and an untrusted key.
-type dnsRules struct {
+type nameRules struct {
 	now                  time.Time
 	key                  *ecdsa.PrivateKey
 	last                 *x509.Certificate // the lowest certificate of the copy, which signs the trial leaves
@@ -33,13 +34,15 @@ type dnsRules struct {
 	verdicts             *lru.Cache[string, bool]
 }
 
-// newDNSRules returns nil where no certificate of the chain constrains DNS names.
-func newDNSRules(chain []*x509.Certificate) (*dnsRules, error) {
-	says := func(c *x509.Certificate) bool { return len(c.PermittedDNSDomains)+len(c.ExcludedDNSDomains) > 0 }
+// newNameRules returns nil where no certificate of the chain constrains DNS names or IP addresses.
+func newNameRules(chain []*x509.Certificate) (*nameRules, error) {
+	says := func(c *x509.Certificate) bool {
+		return len(c.PermittedDNSDomains)+len(c.ExcludedDNSDomains)+len(c.PermittedIPRanges)+len(c.ExcludedIPRanges) > 0
+	}
 	if !slices.ContainsFunc(chain, says) {
 		return nil, nil
 	}
-	r := &dnsRules{now: time.Now(), roots: x509.NewCertPool(), intermediates: x509.NewCertPool()}
+	r := &nameRules{now: time.Now(), roots: x509.NewCertPool(), intermediates: x509.NewCertPool()}
 	var err error
 	if r.verdicts, err = lru.New[string, bool](maxCachedNames); err != nil {
 		return nil, err
@@ -58,18 +61,24 @@ func newDNSRules(chain []*x509.Certificate) (*dnsRules, error) {
 		tmpl := &x509.Certificate{
 			IsCA: true, PermittedDNSDomainsCritical: true, PermittedDNSDomains: c.PermittedDNSDomains,
 			ExcludedDNSDomains: c.ExcludedDNSDomains,
+			PermittedIPRanges:  c.PermittedIPRanges, ExcludedIPRanges: c.ExcludedIPRanges,
 		}
 		if r.last, err = r.sign(tmpl, i+1); err != nil {
 			return nil, err
 		}
 		r.intermediates.AddCert(r.last)
 		r.constrained = append(r.constrained, fmt.Sprintf("%s permits %s, excludes %s",
-			c.Subject, listed(c.PermittedDNSDomains, "all"), listed(c.ExcludedDNSDomains, "none")))
+			c.Subject, listed(c.PermittedDNSDomains, c.PermittedIPRanges, "all"),
+			listed(c.ExcludedDNSDomains, c.ExcludedIPRanges, "none")))
 	}
 	return r, nil
 }
 
-func listed(names []string, none string) string {
+func listed(names []string, ranges []*net.IPNet, none string) string {
+	names = slices.Clone(names)
+	for _, r := range ranges {
+		names = append(names, r.String())
+	}
 	if len(names) == 0 {
 		return none
 	}
@@ -77,7 +86,7 @@ func listed(names []string, none string) string {
 }
 
 // sign signs a certificate of the copy by the one before it.
-func (r *dnsRules) sign(tmpl *x509.Certificate, n int) (*x509.Certificate, error) {
+func (r *nameRules) sign(tmpl *x509.Certificate, n int) (*x509.Certificate, error) {
 	tmpl.SerialNumber, tmpl.Subject = newSerial(), pkix.Name{CommonName: strconv.Itoa(n)}
 	tmpl.NotBefore, tmpl.NotAfter, tmpl.BasicConstraintsValid = r.now.Add(-time.Hour), r.now.Add(time.Hour), true
 	if tmpl.IsCA {
@@ -94,45 +103,76 @@ func (r *dnsRules) sign(tmpl *x509.Certificate, n int) (*x509.Certificate, error
 	return x509.ParseCertificate(der)
 }
 
-// checkNames returns an error for the first name that violates a constraint.
-func (r *dnsRules) checkNames(names []string) error {
+// check returns an error for the first name that violates a constraint.
+func (r *nameRules) check(iss identity.Issuance) error {
 	if r == nil {
 		return nil
 	}
-	for _, name := range names {
-		good, known := r.verdicts.Get(name)
-		if !known {
-			leaf, err := r.sign(&x509.Certificate{DNSNames: []string{name}}, -1)
-			if err != nil {
-				return fmt.Errorf("trying the DNS name %q: %w", name, err)
-			}
-			_, err = leaf.Verify(x509.VerifyOptions{
-				Roots: r.roots, Intermediates: r.intermediates, CurrentTime: r.now,
-				KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
-			})
-			good = err == nil
-			r.verdicts.Add(name, good)
+	for _, name := range iss.DNSNames {
+		if err := r.try("DNS name", name, nil); err != nil {
+			return err
 		}
-		if !good {
-			return fmt.Errorf("%w: the authorities above this trust domain do not allow the DNS name %q, "+
-				"and nobody would accept a certificate with it: leave it out, or have them allow it (%s)",
-				identity.ErrInvalid, name, strings.Join(r.constrained, "; "))
+	}
+	for _, a := range iss.IPAddresses {
+		if err := r.try("IP address", a, net.ParseIP(a)); err != nil {
+			return err
 		}
+	}
+	name := iss.CommonName
+	if ip := net.ParseIP(name); ip != nil || readsAsHost(name, len(iss.DNSNames) > 0) {
+		return r.try("common name", strings.ToLower(name), ip)
 	}
 	return nil
 }
 
-// CheckDNSNames refuses names that a name constraint in this member's chain forbids, because verifiers would reject a
-// certificate with any of them. The error wraps identity.ErrInvalid. The result is nil while this member cannot sign.
-func (c *CA) CheckDNSNames(names []string) error {
+// readsAsHost reports whether a verifier may apply DNS constraints to a common name, which package x509 does not.
+// OpenSSL does so for a name with a dot. Java does so even for a single label, if the certificate has no DNS name.
+func readsAsHost(name string, hasDNSNames bool) bool {
+	if name == "" || strings.ContainsAny(name, ":@") {
+		return false
+	}
+	return strings.Contains(name, ".") || !hasDNSNames && !strings.Contains(name, "_")
+}
+
+// try verifies a trial leaf with the IP address, or without one with the name as a DNS name.
+func (r *nameRules) try(kind, name string, ip net.IP) error {
+	key, tmpl := name, &x509.Certificate{DNSNames: []string{name}}
+	if ip != nil {
+		key, tmpl = "IP "+name, &x509.Certificate{IPAddresses: []net.IP{ip}}
+	}
+	good, known := r.verdicts.Get(key)
+	if !known {
+		leaf, err := r.sign(tmpl, -1)
+		if err != nil {
+			return fmt.Errorf("trying the %s %q: %w", kind, name, err)
+		}
+		_, err = leaf.Verify(x509.VerifyOptions{
+			Roots: r.roots, Intermediates: r.intermediates, CurrentTime: r.now,
+			KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
+		})
+		good = err == nil
+		r.verdicts.Add(key, good)
+	}
+	if !good {
+		return fmt.Errorf("%w: the authorities above this trust domain do not allow the %s %q, "+
+			"and verifiers would refuse a certificate with it: leave it out, or have them allow it (%s)",
+			identity.ErrInvalid, kind, name, strings.Join(r.constrained, "; "))
+	}
+	return nil
+}
+
+// CheckNames refuses the DNS names, IP addresses and common name of a request if a name constraint in this member's
+// chain forbids one, because verifiers would reject the certificate. The error wraps identity.ErrInvalid. The result is
+// nil while this member cannot sign.
+func (c *CA) CheckNames(iss identity.Issuance) error {
 	if is := c.state.Load().issuer; is != nil {
-		return is.dnsRules.checkNames(names)
+		return is.nameRules.check(iss)
 	}
 	return nil
 }
 
-// dnsRules returns the rules of the authority's whole chain, starting at the root.
-func (u *authority) dnsRules() (*dnsRules, error) {
+// nameRules returns the rules of the authority's whole chain, starting at the root.
+func (u *authority) nameRules() (*nameRules, error) {
 	chain := []*x509.Certificate{u.root}
 	for _, der := range slices.Backward(u.intermediates) {
 		c, err := x509.ParseCertificate(der)
@@ -141,5 +181,5 @@ func (u *authority) dnsRules() (*dnsRules, error) {
 		}
 		chain = append(chain, c)
 	}
-	return newDNSRules(chain)
+	return newNameRules(chain)
 }

@@ -12,7 +12,7 @@ import (
 // TestDNSNamesOutside issues below authorities that permit and exclude DNS names.
 func TestDNSNamesOutside(t *testing.T) {
 	r := newRig(t)
-	if err := r.CheckDNSNames([]string{"anything.example"}); err != nil {
+	if err := r.CheckNames(identity.Issuance{DNSNames: []string{"anything.example"}}); err != nil {
 		t.Errorf("without an upstream: %v", err)
 	}
 	u := newAbove(t, r.clock.now, func(root, mid *x509.Certificate) {
@@ -32,7 +32,7 @@ func TestDNSNamesOutside(t *testing.T) {
 			req := r.request(t)
 			req.DNSNames = []string{"web.acme.example", name}
 			p, err := r.PrepareX509(req)
-			if (err == nil) != good || (r.CheckDNSNames(req.DNSNames) == nil) != good {
+			if (err == nil) != good || (r.CheckNames(req) == nil) != good {
 				t.Errorf("%s: %v", name, err)
 			}
 			if err != nil {

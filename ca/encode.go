@@ -7,6 +7,8 @@ import (
 	"crypto/x509"
 	"fmt"
 	"math/big"
+	"net/netip"
+	"strings"
 	"time"
 
 	"golang.org/x/crypto/cryptobyte"
@@ -26,9 +28,10 @@ const (
 	derLeafExtensions = "\x30\x0e\x06\x03\x55\x1d\x0f\x01\x01\xff\x04\x04\x03\x02\x07\x80" +
 		"\x30\x1d\x06\x03\x55\x1d\x25\x04\x16\x30\x14\x06\x08\x2b\x06\x01\x05\x05\x07\x03\x01\x06\x08\x2b\x06\x01\x05\x05\x07\x03\x02" +
 		"\x30\x0c\x06\x03\x55\x1d\x13\x01\x01\xff\x04\x02\x30\x00"
-	derSubjectKeyID   = "\x06\x03\x55\x1d\x0e"             // OID
-	derAuthorityKeyID = "\x06\x03\x55\x1d\x23"             // OID
-	derSANCritical    = "\x06\x03\x55\x1d\x11\x01\x01\xff" // OID, critical: the subject is empty
+	derSubjectKeyID   = "\x06\x03\x55\x1d\x0e" // OID
+	derAuthorityKeyID = "\x06\x03\x55\x1d\x23" // OID
+	derSAN            = "\x06\x03\x55\x1d\x11" // OID
+	derCommonName     = "\x06\x03\x55\x04\x03" // OID
 )
 
 // leaf holds the fields that differ from one leaf of an issuer to the next. The times are UTC and whole seconds.
@@ -37,7 +40,9 @@ type leaf struct {
 	notBefore, notAfter time.Time
 	publicKey           []byte // DER SubjectPublicKeyInfo
 	keyID               []byte
+	commonName          string // empty: no subject
 	dnsNames            []string
+	addresses           []netip.Addr
 	id                  string // SPIFFE ID
 }
 
@@ -75,7 +80,7 @@ func (e *leafEncoder) encode(l *leaf) ([]byte, error) {
 			addTime(b, l.notBefore)
 			addTime(b, l.notAfter)
 		})
-		b.AddASN1(cbasn1.SEQUENCE, func(*cryptobyte.Builder) {}) // no subject
+		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) { addCommonName(b, l.commonName) })
 		b.AddBytes(l.publicKey)
 		b.AddASN1(cbasn1.Tag(3).ContextSpecific().Constructed(), func(b *cryptobyte.Builder) {
 			b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) { e.addExtensions(b, l) })
@@ -97,14 +102,37 @@ func (e *leafEncoder) addExtensions(b *cryptobyte.Builder, l *leaf) {
 	})
 	b.AddBytes(e.authority)
 	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-		b.AddBytes([]byte(derSANCritical))
+		b.AddBytes([]byte(derSAN))
+		if l.commonName == "" { // critical only without a subject (RFC 5280 section 4.2.1.6)
+			b.AddASN1Boolean(true)
+		}
 		b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) {
 			b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
 				for _, name := range l.dnsNames {
 					b.AddASN1(cbasn1.Tag(2).ContextSpecific(), func(b *cryptobyte.Builder) { b.AddBytes([]byte(name)) })
 				}
+				for _, a := range l.addresses {
+					b.AddASN1(cbasn1.Tag(7).ContextSpecific(), func(b *cryptobyte.Builder) { b.AddBytes(a.AsSlice()) })
+				}
 				b.AddASN1(cbasn1.Tag(6).ContextSpecific(), func(b *cryptobyte.Builder) { b.AddBytes([]byte(l.id)) })
 			})
+		})
+	})
+}
+
+// addCommonName writes a subject's only attribute, or nothing. The name has passed identity.ParseCommonName.
+func addCommonName(b *cryptobyte.Builder, name string) {
+	if name == "" {
+		return
+	}
+	tag := cbasn1.PrintableString
+	if strings.ContainsAny(name, "_@") {
+		tag = cbasn1.UTF8String
+	}
+	b.AddASN1(cbasn1.SET, func(b *cryptobyte.Builder) {
+		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
+			b.AddBytes([]byte(derCommonName))
+			b.AddASN1(tag, func(b *cryptobyte.Builder) { b.AddBytes([]byte(name)) })
 		})
 	})
 }

@@ -25,7 +25,7 @@ type issuer struct {
 	cert      *x509.Certificate
 	key       *ecdsa.PrivateKey // P-256
 	encoder   *leafEncoder
-	dnsRules  *dnsRules // nil: any DNS name will do
+	nameRules *nameRules // nil: any name will do
 	renewAt   time.Time
 }
 
@@ -82,13 +82,13 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority) (*issuer, error) {
 	if err != nil {
 		return nil, err
 	}
-	rules, err := above.dnsRules()
+	rules, err := above.nameRules()
 	if err != nil {
 		return nil, fmt.Errorf("reading the name constraints above it: %w", err)
 	}
 	return &issuer{
 		authority: above, cert: cert, key: key,
-		encoder: newLeafEncoder(cert), dnsRules: rules, renewAt: halfLife(now, cert.NotAfter),
+		encoder: newLeafEncoder(cert), nameRules: rules, renewAt: halfLife(now, cert.NotAfter),
 	}, nil
 }
 

@@ -122,7 +122,8 @@ func (l *linter) extension(oid ...int) *pkix.Extension {
 	return &l.cert.Extensions[i]
 }
 
-// names checks the subject alternative name: one SPIFFE ID of the trust domain, optional DNS names and nothing else.
+// names checks the subject alternative name: one SPIFFE ID of the trust domain, optional DNS names and IP
+// addresses, and nothing else.
 func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	const section = "X509-SVID section 2"
 	san := l.extension(2, 5, 29, 17)
@@ -140,8 +141,10 @@ func (l *linter) names(td spiffeid.TrustDomain, kind Kind) {
 	}
 	l.require(san.Critical || !l.emptySubject(), "RFC 5280 section 4.2.1.6",
 		"the subject is empty and the subject alternative name is not critical")
-	uris, dns, others := countNames(san.Value)
-	l.require(others == 0, section, "names that are neither URI nor DNS name")
+	uris, dns, ips, others := countNames(san.Value)
+	l.require(others == 0, section, "names that are neither URI nor DNS name nor IP address")
+	l.require(ips <= identity.MaxIPAddresses, "house", "%d IP addresses: at the most %d", ips, identity.MaxIPAddresses)
+	l.require(kind == KindLeaf || ips == 0, section, "a CA certificate with IP addresses")
 	l.require(uris == 1 && len(l.cert.URIs) == 1, section, "%d URI names, not exactly one", uris)
 	l.require(dns <= identity.MaxDNSNames, "house", "%d DNS names: at the most %d", dns, identity.MaxDNSNames)
 	if len(l.cert.URIs) == 1 {
@@ -172,28 +175,30 @@ func (l *linter) spiffeID(td spiffeid.TrustDomain, kind Kind, s string) {
 func (l *linter) emptySubject() bool { return bytes.Equal(l.cert.RawSubject, []byte{0x30, 0x00}) }
 
 // countNames walks the raw extension, because parsing it drops the kinds of name that it does not know.
-func countNames(der []byte) (uris, dns, others int) {
+func countNames(der []byte) (uris, dns, ips, others int) {
 	in := cryptobyte.String(der)
 	var names cryptobyte.String
 	if !in.ReadASN1(&names, cbasn1.SEQUENCE) || !in.Empty() {
-		return 0, 0, 1
+		return 0, 0, 0, 1
 	}
 	for !names.Empty() {
 		var value cryptobyte.String
 		var tag cbasn1.Tag
 		if !names.ReadAnyASN1(&value, &tag) {
-			return uris, dns, others + 1
+			return uris, dns, ips, others + 1
 		}
 		switch tag {
 		case cbasn1.Tag(2).ContextSpecific():
 			dns++
 		case cbasn1.Tag(6).ContextSpecific():
 			uris++
+		case cbasn1.Tag(7).ContextSpecific():
+			ips++
 		default:
 			others++
 		}
 	}
-	return uris, dns, others
+	return uris, dns, ips, others
 }
 
 func (l *linter) authority(td spiffeid.TrustDomain, kind Kind) {
@@ -249,6 +254,9 @@ func (l *linter) constrained(td spiffeid.TrustDomain) {
 func (l *linter) leaf() {
 	c := l.cert
 	l.require(!c.IsCA, "X509-SVID section 4.1", "a leaf that says it is a CA")
+	// Another attribute could be a group elsewhere, as the organization is in Kubernetes.
+	l.require(l.emptySubject() || len(c.Subject.Names) == 1 && identity.ParseCommonName(c.Subject.CommonName) == nil,
+		"house", "the subject of a leaf is neither empty nor one plain common name")
 	l.require(c.KeyUsage == x509.KeyUsageDigitalSignature, "X509-SVID section 4.3",
 		"the key usage of a leaf is not digitalSignature alone")
 	l.require(slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}) &&

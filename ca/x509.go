@@ -58,18 +58,29 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance) (*Pre
 	if err != nil {
 		return fail(err)
 	}
-	if err := is.dnsRules.checkNames(names); err != nil {
+	addresses, err := identity.ParseIPAddresses(iss.IPAddresses)
+	if err != nil {
+		return fail(err)
+	}
+	if iss.CommonName != "" {
+		if err := identity.ParseCommonName(iss.CommonName); err != nil {
+			return fail(err)
+		}
+	}
+	if err := is.nameRules.check(iss); err != nil {
 		return fail(err)
 	}
 	if err := CheckPublicKey(iss.PublicKey); err != nil {
 		return fail(err)
 	}
 	l := leaf{
-		serial:    iss.Basis.Serial(newSerial()),
-		notBefore: later(now.Add(-backdate), is.cert.NotBefore).UTC().Truncate(time.Second),
-		notAfter:  earlier(now.Add(ttl), is.cert.NotAfter).UTC().Truncate(time.Second),
-		id:        iss.ID.String(),
-		dnsNames:  names,
+		serial:     iss.Basis.Serial(newSerial()),
+		notBefore:  later(now.Add(-backdate), is.cert.NotBefore).UTC().Truncate(time.Second),
+		notAfter:   earlier(now.Add(ttl), is.cert.NotAfter).UTC().Truncate(time.Second),
+		id:         iss.ID.String(),
+		dnsNames:   names,
+		addresses:  addresses,
+		commonName: iss.CommonName,
 	}
 	if l.publicKey, err = x509.MarshalPKIXPublicKey(iss.PublicKey); err != nil {
 		return fail(fmt.Errorf("%w: encoding the public key: %v", identity.ErrInvalid, err))
@@ -104,6 +115,9 @@ func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
 	}
 	if err := checkUnder(cert, is.cert); err != nil {
 		return err
+	}
+	if bytes.Equal(cert.RawSubject, cert.RawIssuer) {
+		return fmt.Errorf("%w: its subject is its issuer's", identity.ErrInvalid)
 	}
 	if bytes.Equal(cert.SubjectKeyId, is.authority.cert.SubjectKeyId) {
 		return fmt.Errorf("%w: its key is the authority's", identity.ErrInvalid)

@@ -366,7 +366,7 @@ func (r *identities) syncEntries(ctx context.Context, owner string, want []*admi
 			have = have[1:]
 			errs = append(errs, r.update(ctx, e))
 		default:
-			if err := r.levels.MayKeepDefault(ctx, r.cfg.Admin, e); err != nil {
+			if err := r.levels.CheckEntry(ctx, r.cfg.Admin, e); err != nil {
 				errs = append(errs, err)
 				continue
 			}
@@ -393,7 +393,7 @@ func (r *identities) syncEntries(ctx context.Context, owner string, want []*admi
 }
 
 func (r *identities) update(ctx context.Context, e *adminv1.Entry) error {
-	if err := r.levels.MayKeepDefault(ctx, r.cfg.Admin, e); err != nil {
+	if err := r.levels.CheckEntry(ctx, r.cfg.Admin, e); err != nil {
 		return err
 	}
 	res, err := r.cfg.Admin.UpdateEntry(ctx, e)

@@ -59,6 +59,7 @@ func CheckChange(td spiffeid.TrustDomain, old, e *Entry) error {
 	for _, n := range e.DNSNames {
 		errs = append(errs, checkDNSTemplate(n))
 	}
+	errs = append(errs, checkSubject(e))
 	for _, ttl := range []struct {
 		name string
 		v    time.Duration

@@ -96,7 +96,12 @@ type Entry struct {
 	// KeepDefault says that a pod keeps its kube cluster's default ID beside this one: DefaultFirst or DefaultLast.
 	// Empty: it does not. From level 3 on.
 	KeepDefault string `json:"keep_default,omitempty"`
-	Revision    uint64 `json:"revision,omitempty"` // of the last change
+	// CommonName is a Template of the subject's only attribute; empty: no subject. AllowChosenNames accepts that a
+	// workload's owner can choose that name, or obtain the addresses. All three from level 3 on.
+	CommonName       string   `json:"common_name,omitempty"`
+	IPAddresses      []string `json:"ip_addresses,omitempty"`
+	AllowChosenNames bool     `json:"allow_chosen_names,omitempty"`
+	Revision         uint64   `json:"revision,omitempty"` // of the last change
 }
 
 // The position of the default ID among a pod's identities. Programs use the first one by default.
@@ -406,11 +411,13 @@ type Evidence struct {
 
 // Issuance is one certificate to be signed: decided, not yet signed.
 type Issuance struct {
-	ID        spiffeid.ID
-	PublicKey crypto.PublicKey
-	DNSNames  []string
-	TTL       time.Duration // zero: the default of the trust domain
-	Basis     Basis
+	ID          spiffeid.ID
+	PublicKey   crypto.PublicKey
+	DNSNames    []string
+	CommonName  string // empty: no subject
+	IPAddresses []string
+	TTL         time.Duration // zero: the default of the trust domain
+	Basis       Basis
 }
 
 // X509SVID is an issued X.509-SVID with, at the agent only, its private key.

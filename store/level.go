@@ -13,9 +13,9 @@ import (
 // members can apply. Every log begins at level 1. Level 2 adds set_level itself, admit_agent, the seal's terms, the
 // lifecycle and rotation of authorities, other clusters' keys, downstream entries, admin roles, selectors of labels and
 // owners, and federation. Level 3 adds the lasting keys of members and agents, tracking and forgetting absent agents,
-// several issuers of a kube cluster, entries beside the default ID, intentions, and the commands that schema.go lists
-// for it. The level is part of the state and only rises. Apply refuses a feature below its level. The Writer refuses it
-// before proposing, because an older member would stop.
+// several issuers of a kube cluster, entries beside the default ID or with a subject, intentions, and the commands that
+// schema.go lists for it. The level is part of the state and only rises. Apply refuses a feature below its level. The
+// Writer refuses it before proposing, because an older member would stop.
 const Level = 3
 
 // The levels that additions need.
@@ -58,11 +58,14 @@ func needOfEntry(e *identity.Entry) (uint32, string) {
 	if e.KeepDefault != "" {
 		return level, "an entry that keeps the default ID"
 	}
+	if e.HasSubject() {
+		return level, "an entry with a common name or IP addresses"
+	}
 	return level, "a downstream entry, an admin's role, a managed entry, or a selector of labels or owners,"
 }
 
 func levelOfEntry(e *identity.Entry) uint32 {
-	if e.KeepDefault != "" {
+	if e.KeepDefault != "" || e.HasSubject() {
 		return level3
 	}
 	if e.Downstream || e.AdminRole != "" || !e.PowerSince.IsZero() || e.ManagedBy != "" ||

@@ -26,7 +26,7 @@ func entryCommand(a *admin) *cobra.Command {
 spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/SERVICEACCOUNT.
 
 Selectors: ` + strings.Join(identity.SelectorNames(), ", ") + `.
-Placeholders such as {k8s:ns} in the ID and the DNS names are filled from the workload's selectors.`,
+Placeholders such as {k8s:ns} in the ID, the DNS names and the common name are filled from the workload's selectors.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(entryCreate(a), entryUpdate(a), entryList(a), entryShow(a), entryDelete(a))
@@ -49,6 +49,10 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	p.DurationVar(&f.x509, "x509-ttl", 0, "lifetime of X.509-SVIDs (default the trust domain's)")
 	p.DurationVar(&f.jwt, "jwt-ttl", 0, "lifetime of JWT-SVIDs (default the trust domain's)")
 	p.StringSliceVar(&f.e.DnsNames, "dns", nil, "DNS name in the certificate, or a template (repeatable)")
+	p.StringVar(&f.e.CommonName, "common-name", "", "common name in the certificate, or a template (default: none)")
+	p.StringSliceVar(&f.e.IpAddresses, "ip", nil, "IP address in the certificate (repeatable)")
+	p.BoolVar(&f.e.AllowChosenNames, "allow-chosen-names", false,
+		"accept that a workload's owner can choose the common name, or obtain the addresses (docs/TRUST.md)")
 	p.StringVar(&f.e.Hint, "hint", "", "a hint for workloads with several identities")
 	p.StringSliceVar(&f.e.FederatesWith, "federates-with", nil,
 		"foreign trust domain whose bundle the workload gets (repeatable)")
@@ -108,7 +112,7 @@ func entryCreate(a *admin) *cobra.Command {
 					})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-				if err := new(api.Levels).MayKeepDefault(ctx, c, f.e); err != nil {
+				if err := new(api.Levels).CheckEntry(ctx, c, f.e); err != nil {
 					return err
 				}
 				res, err := c.CreateEntry(ctx, f.e)
@@ -146,7 +150,7 @@ func entryUpdate(a *admin) *cobra.Command {
 							return c.UpdateEntry(ctx, e)
 						})
 				}
-				if err := new(api.Levels).MayKeepDefault(ctx, c, e); err != nil {
+				if err := new(api.Levels).CheckEntry(ctx, c, e); err != nil {
 					return err
 				}
 				// The request carries e.Revision, so that the update fails instead of overwriting a concurrent change.
@@ -166,18 +170,21 @@ func entryUpdate(a *admin) *cobra.Command {
 // merge copies the flags that were given.
 func (f *entryFlags) merge(cmd *cobra.Command, e *adminv1.Entry) {
 	for name, set := range map[string]func(){
-		"selector":       func() { e.Selectors = f.e.Selectors },
-		"id":             func() { e.SpiffeId = f.e.SpiffeId },
-		"x509-ttl":       func() { e.X509Ttl = f.e.X509Ttl },
-		"jwt-ttl":        func() { e.JwtTtl = f.e.JwtTtl },
-		"dns":            func() { e.DnsNames = f.e.DnsNames },
-		"hint":           func() { e.Hint = f.e.Hint },
-		"federates-with": func() { e.FederatesWith = f.e.FederatesWith },
-		"keep-default":   func() { e.KeepDefault = f.e.KeepDefault },
-		"admin":          func() { e.Admin = f.e.Admin },
-		"admin-role":     func() { e.AdminRole, e.Admin = f.e.AdminRole, false },
-		"downstream":     func() { e.Downstream = f.e.Downstream },
-		"expires-in":     func() { e.ExpiresAt = f.e.ExpiresAt },
+		"selector":           func() { e.Selectors = f.e.Selectors },
+		"id":                 func() { e.SpiffeId = f.e.SpiffeId },
+		"x509-ttl":           func() { e.X509Ttl = f.e.X509Ttl },
+		"jwt-ttl":            func() { e.JwtTtl = f.e.JwtTtl },
+		"dns":                func() { e.DnsNames = f.e.DnsNames },
+		"common-name":        func() { e.CommonName = f.e.CommonName },
+		"ip":                 func() { e.IpAddresses = f.e.IpAddresses },
+		"allow-chosen-names": func() { e.AllowChosenNames = f.e.AllowChosenNames },
+		"hint":               func() { e.Hint = f.e.Hint },
+		"federates-with":     func() { e.FederatesWith = f.e.FederatesWith },
+		"keep-default":       func() { e.KeepDefault = f.e.KeepDefault },
+		"admin":              func() { e.Admin = f.e.Admin },
+		"admin-role":         func() { e.AdminRole, e.Admin = f.e.AdminRole, false },
+		"downstream":         func() { e.Downstream = f.e.Downstream },
+		"expires-in":         func() { e.ExpiresAt = f.e.ExpiresAt },
 	} {
 		if cmd.Flags().Changed(name) {
 			set()

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -15,9 +14,15 @@ import (
 
 // grant is one identity that a workload is entitled to.
 type grant struct {
-	entry *identity.Entry
-	ID    spiffeid.ID
-	dns   []string
+	entry      *identity.Entry
+	ID         spiffeid.ID
+	dns        []string
+	commonName string
+}
+
+// issuance returns the grant's names as a request to the CA.
+func (g grant) issuance() identity.Issuance {
+	return identity.Issuance{ID: g.ID, DNSNames: g.dns, CommonName: g.commonName, IPAddresses: g.entry.IPAddresses}
 }
 
 // Entitled returns the identities of a workload with these selectors (sorted), its default identity first, or an error
@@ -29,7 +34,7 @@ func (s *Service) Entitled(sel []identity.Selector, now time.Time) (grants []gra
 		return nil, nil, fmt.Errorf("%w: kube cluster %q is not registered", identity.ErrDenied, cluster)
 	}
 	entries := slices.DeleteFunc(s.cfg.State.Match(sel), func(e *identity.Entry) bool {
-		return e.Expired(now) || cluster != "" && processesOnly(e)
+		return e.Expired(now) || cluster != "" && e.ProcessesOnly()
 	})
 	entries = s.withDefault(cluster, entries)
 	if len(entries) == 0 {
@@ -76,20 +81,6 @@ func idsOf(grants []grant) (ids []string, until time.Time) {
 		}
 	}
 	return ids, until
-}
-
-// processesOnly reports whether an entry is for host processes: it has a selector that an agent asserts, and none that
-// a pod proves. A pod must not match it. Its image determines its user IDs and paths, so any image could pose as a host
-// daemon.
-func processesOnly(e *identity.Entry) bool {
-	asserted := false
-	for _, s := range e.Selectors {
-		if strings.HasPrefix(string(s), "k8s:") {
-			return false
-		}
-		asserted = asserted || !s.Proven()
-	}
-	return asserted
 }
 
 // clampTTL returns the lifetime to request. An SVID expires with its entry, but lasts at least identity.MinTTL.
@@ -147,7 +138,10 @@ func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant
 		}
 		g.dns = append(g.dns, name)
 	}
-	return g, nil
+	if e.CommonName != "" {
+		g.commonName, err = identity.ExpandCommonName(e.CommonName, sel)
+	}
+	return g, err
 }
 
 // A kube cluster's pods get its default identity if no entry matches them, or if a matching entry keeps the default.
@@ -188,14 +182,14 @@ func (s *Service) defaultEntry(cluster string) *identity.Entry {
 	}
 }
 
-// certifiable returns the grants whose DNS names the upstream chain permits. outside explains the others and wraps
+// certifiable returns the grants whose names the upstream chain permits. outside explains the others and wraps
 // identity.ErrDenied.
 func (s *Service) certifiable(grants []grant) (can []grant, outside error) {
-	if !slices.ContainsFunc(grants, func(g grant) bool { return s.cfg.CA.CheckDNSNames(g.dns) != nil }) {
+	if !slices.ContainsFunc(grants, func(g grant) bool { return s.cfg.CA.CheckNames(g.issuance()) != nil }) {
 		return grants, nil // the usual case copies nothing
 	}
 	for _, g := range grants {
-		if err := s.cfg.CA.CheckDNSNames(g.dns); err != nil {
+		if err := s.cfg.CA.CheckNames(g.issuance()); err != nil {
 			outside = errors.Join(outside,
 				fmt.Errorf("%w: %s by entry %s: %v", identity.ErrDenied, g.ID, g.entry.ID, err))
 			continue

@@ -234,10 +234,10 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 	w.prepared = make([]*ca.PreparedX509, len(grants))
 	w.events = make([]audit.Event, len(grants))
 	for i, g := range grants {
-		p, err := s.cfg.CA.PrepareX509(identity.Issuance{
-			ID: g.ID, PublicKey: key, DNSNames: g.dns, TTL: clampTTL(g.entry.X509TTL, s.cfg.X509TTL, g.entry, now),
-			Basis: s.basisOf(who, g.entry, sel),
-		})
+		iss := g.issuance()
+		iss.PublicKey, iss.Basis = key, s.basisOf(who, g.entry, sel)
+		iss.TTL = clampTTL(g.entry.X509TTL, s.cfg.X509TTL, g.entry, now)
+		p, err := s.cfg.CA.PrepareX509(iss)
 		if err != nil {
 			return fail(fmt.Errorf("preparing the SVID of entry %s: %w", g.entry.ID, err))
 		}
@@ -245,6 +245,7 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
 			[]string{g.ID.String()}, w.workload, g.entry.ID, g.entry.Revision, rev
 		e.Serial, e.NotAfter = p.Serial(), p.NotAfter()
+		e.Details = append(e.Details, rpc.SubjectDetails(iss.CommonName, iss.IPAddresses)...)
 		w.prepared[i], w.events[i] = p, e
 		if who.Kind == rpc.Agent { // the agent reports the SVID once it has it
 			s.cfg.Ledger.RecordSent(p.Authority(), now)

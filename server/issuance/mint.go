@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 )
 
 // MintX509 signs an X.509-SVID for the caller's key. It takes the steps of issue.go without evidence: prepare (which
@@ -35,6 +36,7 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 	bundle := s.cfg.State.Bundle() // read before signing, so that it holds the signer's root
 	p, err := s.cfg.CA.PrepareX509(identity.Issuance{
 		ID: id, PublicKey: key, DNSNames: req.DnsNames, TTL: req.Ttl.AsDuration(),
+		CommonName: req.CommonName, IPAddresses: req.IpAddresses,
 	})
 	if err != nil {
 		return nil, err
@@ -45,6 +47,7 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 	if len(req.DnsNames) > 0 {
 		e.Details = audit.Details{{Key: "dns_names", Value: strings.Join(req.DnsNames, " ")}}
 	}
+	e.Details = append(e.Details, rpc.SubjectDetails(req.CommonName, req.IpAddresses)...)
 	if err := s.cfg.Ledger.RecordIssued(p.Authority(), p.NotAfter(), s.cfg.Now()); err != nil {
 		return nil, err
 	}

@@ -102,7 +102,7 @@ func (s *Service) entryFromWire(req *adminv1.Entry) (*identity.Entry, error) {
 		return nil, fmt.Errorf("%w: the entry would have expired at %s already",
 			identity.ErrInvalid, e.ExpiresAt.UTC().Format(time.RFC3339))
 	}
-	if err := s.cfg.CA.CheckDNSNames(plainNames(e)); err != nil {
+	if err := s.cfg.CA.CheckNames(plainNames(e)); err != nil {
 		return nil, err
 	}
 	return e, nil
@@ -170,7 +170,14 @@ func (s *Service) checkPowerChange(old, e *identity.Entry) error {
 	return nil
 }
 
-// plainNames are an entry's DNS names that are the same for every workload.
-func plainNames(e *identity.Entry) []string {
-	return slices.DeleteFunc(slices.Clone(e.DNSNames), func(n string) bool { return strings.Contains(n, "{") })
+// plainNames are an entry's names that are the same for every workload.
+func plainNames(e *identity.Entry) identity.Issuance {
+	plain := identity.Issuance{IPAddresses: e.IPAddresses}
+	varies := func(n string) bool { return strings.Contains(n, "{") }
+	plain.DNSNames = slices.DeleteFunc(slices.Clone(e.DNSNames), varies)
+	// Whether a constraint applies to a common name depends on whether there are DNS names.
+	if len(plain.DNSNames) > 0 || len(e.DNSNames) == 0 {
+		plain.CommonName = e.FixedCommonName()
+	}
+	return plain
 }

@@ -104,6 +104,10 @@ func entryDetails(req any) audit.Details {
 	if len(r.DnsNames) > 0 {
 		d = append(d, audit.Detail{Key: "dns_names", Value: strings.Join(r.DnsNames, " ")})
 	}
+	d = append(d, SubjectDetails(r.CommonName, r.IpAddresses)...)
+	if r.AllowChosenNames {
+		d = append(d, audit.Detail{Key: "allow_chosen_names", Value: "true"})
+	}
 	if len(r.FederatesWith) > 0 {
 		d = append(d, audit.Detail{Key: "federates_with", Value: strings.Join(r.FederatesWith, " ")})
 	}
@@ -115,6 +119,17 @@ func entryDetails(req any) audit.Details {
 	}
 	if r.ExpiresAt != nil {
 		d = append(d, audit.Detail{Key: "expires_at", Value: r.ExpiresAt.AsTime().UTC().Format("2006-01-02T15:04:05Z")})
+	}
+	return d
+}
+
+// SubjectDetails describes a common name and IP addresses, either of which may be absent.
+func SubjectDetails(commonName string, addresses []string) (d audit.Details) {
+	if commonName != "" {
+		d = append(d, audit.Detail{Key: "common_name", Value: commonName})
+	}
+	if len(addresses) > 0 {
+		d = append(d, audit.Detail{Key: "ip_addresses", Value: strings.Join(addresses, " ")})
 	}
 	return d
 }

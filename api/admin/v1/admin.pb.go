@@ -1102,26 +1102,29 @@ func (x *KubeClusterStatus) GetIssuer() string {
 }
 
 type Entry struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // empty on create: the server makes it
-	Selectors     []string               `protobuf:"bytes,2,rep,name=selectors,proto3" json:"selectors,omitempty"`
-	SpiffeId      string                 `protobuf:"bytes,3,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
-	X509Ttl       *durationpb.Duration   `protobuf:"bytes,4,opt,name=x509_ttl,json=x509Ttl,proto3" json:"x509_ttl,omitempty"`
-	JwtTtl        *durationpb.Duration   `protobuf:"bytes,5,opt,name=jwt_ttl,json=jwtTtl,proto3" json:"jwt_ttl,omitempty"`
-	DnsNames      []string               `protobuf:"bytes,6,rep,name=dns_names,json=dnsNames,proto3" json:"dns_names,omitempty"`
-	Hint          string                 `protobuf:"bytes,7,opt,name=hint,proto3" json:"hint,omitempty"`
-	FederatesWith []string               `protobuf:"bytes,8,rep,name=federates_with,json=federatesWith,proto3" json:"federates_with,omitempty"`
-	Admin         bool                   `protobuf:"varint,9,opt,name=admin,proto3" json:"admin,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	Revision      uint64                 `protobuf:"varint,12,opt,name=revision,proto3" json:"revision,omitempty"` // on update: the revision that was read, or 0 for any
-	Downstream    bool                   `protobuf:"varint,13,opt,name=downstream,proto3" json:"downstream,omitempty"`
-	AdminRole     string                 `protobuf:"bytes,14,opt,name=admin_role,json=adminRole,proto3" json:"admin_role,omitempty"`       // reader, operator or security: what whoever has the identity may do as an admin; admin alone means security
-	Warnings      []string               `protobuf:"bytes,15,rep,name=warnings,proto3" json:"warnings,omitempty"`                          // in answers: what of it has no effect yet, or will not last
-	ManagedBy     string                 `protobuf:"bytes,16,opt,name=managed_by,json=managedBy,proto3" json:"managed_by,omitempty"`       // what keeps it as it is, such as workloadidentity/main/web; empty: nothing does
-	KeepDefault   string                 `protobuf:"bytes,17,opt,name=keep_default,json=keepDefault,proto3" json:"keep_default,omitempty"` // first or last: a pod keeps its kube cluster's default ID, before or after this one; empty: this one takes its place
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Id               string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // empty on create: the server makes it
+	Selectors        []string               `protobuf:"bytes,2,rep,name=selectors,proto3" json:"selectors,omitempty"`
+	SpiffeId         string                 `protobuf:"bytes,3,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
+	X509Ttl          *durationpb.Duration   `protobuf:"bytes,4,opt,name=x509_ttl,json=x509Ttl,proto3" json:"x509_ttl,omitempty"`
+	JwtTtl           *durationpb.Duration   `protobuf:"bytes,5,opt,name=jwt_ttl,json=jwtTtl,proto3" json:"jwt_ttl,omitempty"`
+	DnsNames         []string               `protobuf:"bytes,6,rep,name=dns_names,json=dnsNames,proto3" json:"dns_names,omitempty"`
+	Hint             string                 `protobuf:"bytes,7,opt,name=hint,proto3" json:"hint,omitempty"`
+	FederatesWith    []string               `protobuf:"bytes,8,rep,name=federates_with,json=federatesWith,proto3" json:"federates_with,omitempty"`
+	Admin            bool                   `protobuf:"varint,9,opt,name=admin,proto3" json:"admin,omitempty"`
+	ExpiresAt        *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	CreatedAt        *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	Revision         uint64                 `protobuf:"varint,12,opt,name=revision,proto3" json:"revision,omitempty"` // on update: the revision that was read, or 0 for any
+	Downstream       bool                   `protobuf:"varint,13,opt,name=downstream,proto3" json:"downstream,omitempty"`
+	AdminRole        string                 `protobuf:"bytes,14,opt,name=admin_role,json=adminRole,proto3" json:"admin_role,omitempty"`                         // reader, operator or security: what whoever has the identity may do as an admin; admin alone means security
+	Warnings         []string               `protobuf:"bytes,15,rep,name=warnings,proto3" json:"warnings,omitempty"`                                            // in answers: what of it has no effect yet, or will not last
+	ManagedBy        string                 `protobuf:"bytes,16,opt,name=managed_by,json=managedBy,proto3" json:"managed_by,omitempty"`                         // what keeps it as it is, such as workloadidentity/main/web; empty: nothing does
+	KeepDefault      string                 `protobuf:"bytes,17,opt,name=keep_default,json=keepDefault,proto3" json:"keep_default,omitempty"`                   // first or last: a pod keeps its kube cluster's default ID, before or after this one; empty: this one takes its place
+	CommonName       string                 `protobuf:"bytes,18,opt,name=common_name,json=commonName,proto3" json:"common_name,omitempty"`                      // a template of the common name in X.509-SVIDs; empty: they have no subject
+	IpAddresses      []string               `protobuf:"bytes,19,rep,name=ip_addresses,json=ipAddresses,proto3" json:"ip_addresses,omitempty"`                   // in X.509-SVIDs
+	AllowChosenNames bool                   `protobuf:"varint,20,opt,name=allow_chosen_names,json=allowChosenNames,proto3" json:"allow_chosen_names,omitempty"` // accepts that a workload's owner can choose the common name, or obtain the addresses
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Entry) Reset() {
@@ -1271,6 +1274,27 @@ func (x *Entry) GetKeepDefault() string {
 		return x.KeepDefault
 	}
 	return ""
+}
+
+func (x *Entry) GetCommonName() string {
+	if x != nil {
+		return x.CommonName
+	}
+	return ""
+}
+
+func (x *Entry) GetIpAddresses() []string {
+	if x != nil {
+		return x.IpAddresses
+	}
+	return nil
+}
+
+func (x *Entry) GetAllowChosenNames() bool {
+	if x != nil {
+		return x.AllowChosenNames
+	}
+	return false
 }
 
 type ListEntriesResponse struct {
@@ -2337,7 +2361,7 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bproblems\x18\x02 \x03(\tR\bproblems\x12\x1a\n" +
 	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12\x16\n" +
-	"\x06issuer\x18\x04 \x01(\tR\x06issuer\"\xd9\x04\n" +
+	"\x06issuer\x18\x04 \x01(\tR\x06issuer\"\xcb\x05\n" +
 	"\x05Entry\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
 	"\tselectors\x18\x02 \x03(\tR\tselectors\x12\x1b\n" +
@@ -2362,7 +2386,11 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\bwarnings\x18\x0f \x03(\tR\bwarnings\x12\x1d\n" +
 	"\n" +
 	"managed_by\x18\x10 \x01(\tR\tmanagedBy\x12!\n" +
-	"\fkeep_default\x18\x11 \x01(\tR\vkeepDefault\"t\n" +
+	"\fkeep_default\x18\x11 \x01(\tR\vkeepDefault\x12\x1f\n" +
+	"\vcommon_name\x18\x12 \x01(\tR\n" +
+	"commonName\x12!\n" +
+	"\fip_addresses\x18\x13 \x03(\tR\vipAddresses\x12,\n" +
+	"\x12allow_chosen_names\x18\x14 \x01(\bR\x10allowChosenNames\"t\n" +
 	"\x13ListEntriesResponse\x125\n" +
 	"\aentries\x18\x01 \x03(\v2\x1b.countersign.admin.v1.EntryR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x81\x04\n" +

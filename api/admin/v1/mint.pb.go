@@ -31,7 +31,9 @@ type MintX509Request struct {
 	SpiffeId      string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
 	PublicKey     []byte                 `protobuf:"bytes,2,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // PKIX; the private key stays with the caller
 	DnsNames      []string               `protobuf:"bytes,3,rep,name=dns_names,json=dnsNames,proto3" json:"dns_names,omitempty"`
-	Ttl           *durationpb.Duration   `protobuf:"bytes,4,opt,name=ttl,proto3" json:"ttl,omitempty"` // 0: the trust domain's default; at the most 24 hours
+	Ttl           *durationpb.Duration   `protobuf:"bytes,4,opt,name=ttl,proto3" json:"ttl,omitempty"`                                 // 0: the trust domain's default; at the most 24 hours
+	CommonName    string                 `protobuf:"bytes,5,opt,name=common_name,json=commonName,proto3" json:"common_name,omitempty"` // empty: no subject. An older member ignores this field and the next: check the certificate
+	IpAddresses   []string               `protobuf:"bytes,6,rep,name=ip_addresses,json=ipAddresses,proto3" json:"ip_addresses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -90,6 +92,20 @@ func (x *MintX509Request) GetDnsNames() []string {
 func (x *MintX509Request) GetTtl() *durationpb.Duration {
 	if x != nil {
 		return x.Ttl
+	}
+	return nil
+}
+
+func (x *MintX509Request) GetCommonName() string {
+	if x != nil {
+		return x.CommonName
+	}
+	return ""
+}
+
+func (x *MintX509Request) GetIpAddresses() []string {
+	if x != nil {
+		return x.IpAddresses
 	}
 	return nil
 }
@@ -286,13 +302,16 @@ var File_api_admin_v1_mint_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_mint_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/admin/v1/mint.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eapi/workload/v1/workload.proto\"\x97\x01\n" +
+	"\x17api/admin/v1/mint.proto\x12\x14countersign.admin.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eapi/workload/v1/workload.proto\"\xdb\x01\n" +
 	"\x0fMintX509Request\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1d\n" +
 	"\n" +
 	"public_key\x18\x02 \x01(\fR\tpublicKey\x12\x1b\n" +
 	"\tdns_names\x18\x03 \x03(\tR\bdnsNames\x12+\n" +
-	"\x03ttl\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\"\xb2\x01\n" +
+	"\x03ttl\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x1f\n" +
+	"\vcommon_name\x18\x05 \x01(\tR\n" +
+	"commonName\x12!\n" +
+	"\fip_addresses\x18\x06 \x03(\tR\vipAddresses\"\xb2\x01\n" +
 	"\x10MintX509Response\x12\x14\n" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\x127\n" +
 	"\x06bundle\x18\x02 \x01(\v2\x1f.countersign.workload.v1.BundleR\x06bundle\x12\x16\n" +

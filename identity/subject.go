@@ -1,0 +1,155 @@
+package identity
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// Limits of the names that an X.509-SVID has beside its SPIFFE ID.
+const (
+	MaxCommonName  = 64 // RFC 5280 appendix A.1, ub-common-name
+	MaxIPAddresses = 16
+)
+
+// ParseCommonName accepts 1 to MaxCommonName letters, digits and . - _ : @. Programs compare a subject in a text form
+// of their own, where other characters could start another attribute, need escaping, or be a wildcard.
+func ParseCommonName(s string) error {
+	if s == "" || len(s) > MaxCommonName {
+		return fmt.Errorf("%w: common name %.80q has %d bytes: want 1 to %d", ErrInvalid, s, len(s), MaxCommonName)
+	}
+	for _, r := range s {
+		if !isAlphanumeric(r) && !strings.ContainsRune(".-_:@", r) {
+			return fmt.Errorf("%w: common name %q has the character %q, which a program could misread in the "+
+				"subject: use letters, digits and . - _ : @", ErrInvalid, s, r)
+		}
+	}
+	return nil
+}
+
+func isAlphanumeric(r rune) bool {
+	return 'a' <= r && r <= 'z' || 'A' <= r && r <= 'Z' || '0' <= r && r <= '9'
+}
+
+// ExpandCommonName fills a common name template and checks the result.
+func ExpandCommonName(template string, sel []Selector) (string, error) {
+	t, err := ParseTemplate(template)
+	if err != nil {
+		return "", err
+	}
+	name, err := t.Expand(sel)
+	if err != nil {
+		return "", err
+	}
+	return name, ParseCommonName(name)
+}
+
+// ParseIPAddresses accepts at most MaxIPAddresses addresses that a client can dial, and drops repetitions.
+func ParseIPAddresses(in []string) ([]netip.Addr, error) {
+	if len(in) > MaxIPAddresses {
+		return nil, fmt.Errorf("%w: %d IP addresses: at the most %d", ErrInvalid, len(in), MaxIPAddresses)
+	}
+	var out []netip.Addr
+	for _, s := range in {
+		a, err := netip.ParseAddr(s)
+		if err != nil || a.Zone() != "" || a.Is4In6() || a.IsUnspecified() || a.IsMulticast() {
+			return nil, fmt.Errorf("%w: IP address %.80q: want one host's address, such as 10.0.0.7 or fd00::7, "+
+				"without a mask, port, zone or placeholder", ErrInvalid, s)
+		}
+		if !slices.Contains(out, a) {
+			out = append(out, a)
+		}
+	}
+	return out, nil
+}
+
+// HasSubject reports whether the entry uses a field for common names or IP addresses. Those need level 3.
+func (e *Entry) HasSubject() bool {
+	return e.CommonName != "" || len(e.IPAddresses) > 0 || e.AllowChosenNames
+}
+
+// FixedCommonName returns the common name if the selectors make it the same for every workload, and otherwise "".
+func (e *Entry) FixedCommonName() string {
+	name, err := ExpandCommonName(e.CommonName, e.Selectors)
+	if err != nil {
+		return ""
+	}
+	return name
+}
+
+// ProcessesOnly reports whether an entry is for host processes: it has a selector that an agent asserts, and none that
+// a pod proves. A pod must not match it. Its image determines its user IDs and paths, so any image could pose as a host
+// daemon.
+func (e *Entry) ProcessesOnly() bool {
+	asserted := false
+	for _, s := range e.Selectors {
+		if strings.HasPrefix(string(s), "k8s:") {
+			return false
+		}
+		asserted = asserted || !s.Proven()
+	}
+	return asserted
+}
+
+func (e *Entry) selects(names ...string) bool {
+	return slices.ContainsFunc(e.Selectors, func(s Selector) bool { return slices.Contains(names, s.Name()) })
+}
+
+// checkSubject refuses what would fail for every workload, and names that a workload's owner could choose.
+func checkSubject(e *Entry) error {
+	_, errIP := ParseIPAddresses(e.IPAddresses)
+	t, err := ParseTemplate(e.CommonName)
+	if err == nil && e.CommonName != "" {
+		// The shortest name that any workload could get.
+		sel := slices.DeleteFunc(sample(t), func(s Selector) bool { return e.selects(s.Name()) })
+		_, err = ExpandCommonName(e.CommonName, append(sel, e.Selectors...))
+	}
+	if err := errors.Join(err, errIP); err != nil || e.AllowChosenNames {
+		return err
+	}
+	if why := e.chosen(t); why != "" {
+		return fmt.Errorf("%w: %s; or accept that with --allow-chosen-names", ErrInvalid, why)
+	}
+	return nil
+}
+
+// chosen says how a workload's owner could obtain a common name or address that is meant for another, or returns "".
+func (e *Entry) chosen(commonName Template) string {
+	var open, between []string // the placeholders that the selectors leave open, and the text around them
+	text := ""
+	for _, p := range commonName.parts {
+		switch {
+		case p.name == "":
+			text += p.literal
+		case e.selects(p.name):
+			text += "x"
+		default:
+			open, between, text = append(open, p.name), append(between, text), ""
+		}
+	}
+	if len(open) > 0 && !strings.ContainsFunc(between[0]+text, isAlphanumeric) {
+		return fmt.Sprintf("whoever chooses {%s} chooses the common name, even postgres or root: select one value "+
+			"of it, or begin the name with fixed text, such as app_%s", open[0], commonName)
+	}
+	// A namespace's labels are not its tenant's to set, so they select namespaces as its name does.
+	if e.ProcessesOnly() || e.selects("k8s:ns", "k8s:pod-uid", SelectorNSLabel, SelectorNSLabelKey) {
+		return ""
+	}
+	const anyNamespace = "a pod of any namespace can match the entry and have "
+	if len(e.IPAddresses) > 0 {
+		return anyNamespace + "its IP addresses: add a selector k8s:ns:NAME, or unix:user:NAME for a process"
+	}
+	// A namespace's name has only letters, digits and hyphens, so any other character ends it.
+	apart := func(s string) bool { return strings.ContainsAny(s, "._:@") }
+	switch last := len(open) - 1; {
+	case e.CommonName == "":
+	case last >= 0 && open[0] == "k8s:ns" && (last == 0 || apart(between[1])):
+	case last > 0 && open[last] == "k8s:ns" && apart(between[last]):
+	default:
+		return anyNamespace + "another's common name: add a selector k8s:ns:NAME, or unix:user:NAME for a process, " +
+			"or set the namespace apart in the name, as in app_{k8s:ns}_{k8s:sa}"
+	}
+	return ""
+}
