@@ -14,5 +14,5 @@ func TestManPages(t *testing.T) { clidoc.CheckMan(t, newRoot(), docFlags) }
 
 func TestEveryCommandIsWhole(t *testing.T) {
 	clidoc.CheckWhole(t, newRoot(), 7, "countersign-agent run", "countersign-agent sidecar", "countersign-agent health",
-		"countersign-agent proxy", "countersign-agent exec", "countersign-agent gateway")
+		"countersign-agent proxy", "countersign-agent exec", "countersign-agent gateway", "countersign-agent files")
 }

@@ -16,7 +16,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -42,29 +41,23 @@ func parseHelper(data []byte) (*Config, error) {
 		c.Endpoint = "unix://" + path
 	}
 	dir, hint := s.text("cert_dir"), s.text("hint")
-	// A name may have a folder in it. Files of one kind share an item if they share their folder.
-	add := func(list ...file) {
-		from := len(c.Folders)
+	add := func(hooks []Hook, program *child, list ...file) {
 		for _, o := range list {
-			path := filepath.Join(dir, o.Name)
-			if o.Name = filepath.Base(path); !files.IsName(o.Name) {
-				f.add("%q cannot be the name of a file", path)
+			if !files.IsName(filepath.Base(o.Name)) { // it may have a folder in it
+				f.add("%q cannot be the name of a file", o.Name)
 			}
-			if len(c.Folders) == from || c.Folders[len(c.Folders)-1].Path != filepath.Dir(path) {
-				c.Folders = append(c.Folders, folder{Path: filepath.Dir(path), Hint: hint, Layout: "plain"})
-			}
-			d := &c.Folders[len(c.Folders)-1]
-			d.Files = append(d.Files, o)
+		}
+		if len(list) > 0 {
+			c.Folders = append(c.Folders, folder{
+				Path: filepath.Clean(dir), Hint: hint, Layout: "plain", Files: list, Reload: hooks, child: program,
+			})
 		}
 	}
-	add(s.certificateFiles()...)
 	hooks, program := s.reloads(c.Once)
-	for i := range c.Folders { // each runs them, so that one run follows the last write
-		c.Folders[i].Reload, c.Folders[i].child = hooks, program
-	}
+	add(hooks, program, s.certificateFiles()...)
 	bundleMode, tokenMode := s.mode("jwt_bundle_file_mode", 0o600), s.mode("jwt_svid_file_mode", 0o600)
 	if name := s.text("jwt_bundle_file_name"); name != "" {
-		add(file{Name: name, Format: helperJWKS, mode: bundleMode})
+		add(nil, nil, file{Name: name, Format: helperJWKS, mode: bundleMode})
 	}
 	for _, j := range s.blocks("jwt_svids") {
 		audience, name := j.text("jwt_audience"), j.text("jwt_svid_file_name")
@@ -72,7 +65,7 @@ func parseHelper(data []byte) (*Config, error) {
 			f.add("each of jwt_svids needs jwt_audience and jwt_svid_file_name")
 		}
 		all := append([]string{audience}, j.texts("jwt_extra_audiences")...)
-		add(file{Name: cmp.Or(name, "jwt"), Format: "jwt", Audience: all, mode: tokenMode})
+		add(nil, nil, file{Name: cmp.Or(name, "jwt"), Format: "jwt", Audience: all, mode: tokenMode})
 		j.refuseRest()
 	}
 	for _, h := range s.blocks("health_checks") { // spiffe-helper ignores unknown keys in this block
@@ -233,15 +226,13 @@ type child struct {
 	args   []string
 	signal syscall.Signal
 
-	mu      sync.Mutex // several folders may share a child
+	// Only the keeper's reload uses these.
 	process *os.Process
 	ended   chan struct{}
 }
 
 // renew signals the child, or starts it if it does not run. It ends with ctx.
 func (c *child) renew(ctx context.Context, log *slog.Logger) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
 	if c.process != nil {
 		if err := c.process.Signal(c.signal); !errors.Is(err, os.ErrProcessDone) { // signal 0 sends nothing
 			return err
@@ -268,8 +259,6 @@ func (c *child) renew(ctx context.Context, log *slog.Logger) error {
 
 // wait returns when the child has ended.
 func (c *child) wait() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
 	if c.ended != nil {
 		<-c.ended
 	}
@@ -292,7 +281,7 @@ func (h *helperHealth) answer(w http.ResponseWriter, req *http.Request, keepers 
 		}
 		if f := k.Files[0]; f.Format != "pem" {
 			tokens[filepath.Join(k.Path, f.Name)] = state
-		} else if states["x509_write_status"] == nil || state != "written" {
+		} else {
 			states["x509_write_status"] = state
 		}
 	}

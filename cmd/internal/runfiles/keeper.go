@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"path/filepath"
 	"slices"
 	"sync"
 	"time"
@@ -86,8 +87,8 @@ func (k *keeper) keep(ctx context.Context, once bool) error {
 	}
 }
 
-// update writes the files if they have changed. The first write is all or nothing. Later, a file that cannot be made
-// keeps its content and does not hold back the others.
+// update writes the files if they have changed. It is all or nothing, so that no key meets another key's
+// certificate. Only a token that cannot be renewed keeps its content while the others change.
 func (k *keeper) update(ctx context.Context) error {
 	m, err := k.feed.material(k.folder)
 	if errors.Is(err, errEnded) && k.WhenEnded == "remove" {
@@ -103,8 +104,8 @@ func (k *keeper) update(ctx context.Context) error {
 		var c *content
 		if f.Format == "jwt" {
 			c, err = k.token(ctx, f, m.svid.ID, last)
-		} else {
-			c, err = f.render(m, last)
+		} else if c, err = f.render(m, last); err != nil {
+			return fmt.Errorf("making %s: %w", f.Name, err)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("making %s: %w", f.Name, err))
@@ -137,11 +138,12 @@ func (k *keeper) token(ctx context.Context, f *file, id spiffeid.ID, last *conte
 }
 
 func (k *keeper) write(m material) error {
-	var list []files.File
+	lists := map[string][]files.File{} // by folder, because a name of spiffe-helper's may have one in it
 	var endsAt time.Time
 	for i, f := range k.Files {
-		list = append(list, files.File{
-			Name: f.Name, Data: k.made[i].data, Mode: f.mode, UID: k.uid, GID: k.gid, Inherit: k.inherit,
+		dir, name := filepath.Split(filepath.Join(k.Path, f.Name))
+		lists[dir] = append(lists[dir], files.File{
+			Name: name, Data: k.made[i].data, Mode: f.mode, UID: k.uid, GID: k.gid, Inherit: k.inherit,
 		})
 		end := k.made[i].endsAt
 		if f.holds("chain") || f.holds("leaf") {
@@ -155,8 +157,10 @@ func (k *keeper) write(m material) error {
 	if k.Layout == "plain" {
 		put = files.Replace
 	}
-	if err := put(k.Path, list); err != nil {
-		return fmt.Errorf("%w: %w", errWriting, err)
+	for dir, list := range lists {
+		if err := put(filepath.Clean(dir), list); err != nil {
+			return fmt.Errorf("%w: %w", errWriting, err)
+		}
 	}
 	k.dirty = false
 	k.mu.Lock()
