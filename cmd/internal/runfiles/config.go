@@ -80,6 +80,9 @@ func Load(path string) (*Config, error) {
 		parse = parseYAML
 	}
 	c, err := parse(data)
+	if before, _, found := strings.Cut(string(data), "\u00a0"); err != nil && found {
+		err = fmt.Errorf("%w\nline %d has a no-break space: type a plain one", err, 1+strings.Count(before, "\n"))
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: configuration %s:\n%v", identity.ErrInvalid, path, err)
 	}
@@ -136,6 +139,15 @@ func parseYAML(data []byte) (*Config, error) {
 	}
 	if len(c.Folders) == 0 {
 		f.add("folders is missing: name at least one")
+	}
+	var raw struct{ Folders []map[string]any }
+	_ = yaml.Unmarshal(data, &raw) // it has been read above
+	for _, keys := range raw.Folders {
+		for _, key := range []string{"identity", "hint"} { // a template that lost its value must not choose another SVID
+			if v, given := keys[key]; given && (v == nil || v == "") {
+				f.add("%s is empty: give it a value, or leave it out to take the first SVID", key)
+			}
+		}
 	}
 	for i := range c.Folders {
 		d := &c.Folders[i]

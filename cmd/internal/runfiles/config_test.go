@@ -55,6 +55,7 @@ func TestYAMLFaults(t *testing.T) {
 		`files: [{name: a, format: jwks}, {name: a, format: jwks}]`:  "twice",
 		`files: [{name: a, password: x}]`:                            "field password not found",
 		`owner: no-such-user`:                                        "not known",
+		`hint: ""`:                                                   "hint is empty",
 		`identity: web`:                                              "SPIFFE ID",
 		`reload: [{signal: HUP}]`:                                    "pid_file",
 		`reload: [{signal: HUP, pid_file: /p, url: "http://x/"}]`:    "exactly one",
@@ -89,7 +90,7 @@ func TestHelperFaults(t *testing.T) {
 func TestHCLSpellings(t *testing.T) {
 	want := hclBlock{"a": "x\n", "b": []any{hclBlock{"c": hclWord("1")}, hclBlock{}}}
 	for _, text := range []string{
-		`a = "x\n" b { c = 1 } b {}`, "\ufeffA = <<-E\r\n  x\r\n  E\r\n\"b\" = [{c=1}, {},]",
+		"# old Mac\r" + `a = "x\n" b { c = 1 } b {}`, "\ufeffA = <<-E\r\n  x\r\n  E\r\n\"b\" = [{c=1}, {},]",
 		`{"a": "\u0078\n", "b": [{"c": 1}, {}]}`,
 	} {
 		if got, err := parseHCL([]byte(text)); err != nil || !reflect.DeepEqual(got, want) {

@@ -29,7 +29,7 @@ type hclParser struct {
 }
 
 func parseHCL(data []byte) (hclBlock, error) {
-	text := strings.ReplaceAll(strings.TrimPrefix(string(data), byteOrderMark), "\r\n", "\n")
+	text := strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(strings.TrimPrefix(string(data), byteOrderMark))
 	p := &hclParser{all: text, rest: text}
 	if strings.Contains(text, "\x00") {
 		p.fail("the file has zero bytes: save it as UTF-8")
