@@ -2,6 +2,8 @@ package api
 
 import (
 	"context"
+	"crypto/x509"
+	"errors"
 	"fmt"
 	"sync/atomic"
 
@@ -39,5 +41,22 @@ func (l *Levels) CheckEntry(ctx context.Context, c adminv1.AdminClient, e *admin
 			"countersign cluster status shows versions", identity.ErrPrecondition, what)
 	}
 	l.entryFields.Store(true)
+	return nil
+}
+
+// CheckMinted refuses a certificate that lacks the common name or the IP addresses that were asked for. A member of the
+// previous release ignores those fields.
+func CheckMinted(req *adminv1.MintX509Request, res *adminv1.MintX509Response) error {
+	if len(res.Chain) == 0 {
+		return errors.New("the member answered without a certificate")
+	}
+	leaf, err := x509.ParseCertificate(res.Chain[0])
+	if err != nil {
+		return fmt.Errorf("parsing the minted certificate: %w", err)
+	}
+	if leaf.Subject.CommonName != req.CommonName || len(req.IpAddresses) > 0 && len(leaf.IPAddresses) == 0 {
+		return fmt.Errorf("%w: the member left out the common name or the IP addresses: ask one that runs this "+
+			"version (countersign cluster status shows versions)", identity.ErrPrecondition)
+	}
 	return nil
 }

@@ -5,8 +5,11 @@ import (
 	"crypto"
 	"crypto/rand"
 	"crypto/x509"
+	"crypto/x509/pkix"
 	"fmt"
 	"math/big"
+	"net"
+	"net/netip"
 	"net/url"
 	"strings"
 	"testing"
@@ -26,7 +29,12 @@ func (l *leaf) template(pub crypto.PublicKey) *x509.Certificate {
 	if err != nil {
 		panic(err)
 	}
+	var addresses []net.IP
+	for _, a := range l.addresses {
+		addresses = append(addresses, a.AsSlice())
+	}
 	return &x509.Certificate{
+		Subject: pkix.Name{CommonName: l.commonName}, IPAddresses: addresses,
 		SerialNumber: l.serial, NotBefore: l.notBefore, NotAfter: l.notAfter,
 		SubjectKeyId: l.keyID, PublicKey: pub,
 		KeyUsage:              x509.KeyUsageDigitalSignature,
@@ -88,15 +96,21 @@ func TestLeafEncoderMatchesLibrary(t *testing.T) {
 		"serial with leading 0": func(l *leaf) {
 			l.serial = new(big.Int).SetBytes(append([]byte{0, 0x80}, make([]byte, 14)...))
 		},
-		"one DNS name":    func(l *leaf) { l.dnsNames = []string{"web"} },
-		"wildcard":        func(l *leaf) { l.dnsNames = []string{"*.web.example.org"} },
-		"all DNS names":   func(l *leaf) { l.dnsNames = names },
-		"short ID":        func(l *leaf) { l.id = "spiffe://example.org/a" },
-		"every character": func(l *leaf) { l.id = "spiffe://example.org/aZ09.-_/..." },
-		"longest ID":      func(l *leaf) { l.id = ("spiffe://example.org" + long)[:2048] },
-		"longest of all":  func(l *leaf) { l.id, l.dnsNames = ("spiffe://example.org" + long)[:2048], names },
-		"end of 2049":     func(l *leaf) { l.notAfter = time.Date(2049, 12, 31, 23, 59, 59, 0, time.UTC) },
-		"start of 2050":   func(l *leaf) { l.notAfter = time.Date(2050, 1, 1, 0, 0, 0, 0, time.UTC) },
+		"names of each kind": func(l *leaf) {
+			l.commonName, l.dnsNames = "system:Web-1.shop", []string{"web"}
+			l.addresses = []netip.Addr{netip.MustParseAddr("10.0.0.7"), netip.IPv6Loopback()}
+		},
+		"common name with _": func(l *leaf) { l.commonName = "app_web" },
+		"common name with @": func(l *leaf) { l.commonName = "web@shop" },
+		"one DNS name":       func(l *leaf) { l.dnsNames = []string{"web"} },
+		"wildcard":           func(l *leaf) { l.dnsNames = []string{"*.web.example.org"} },
+		"all DNS names":      func(l *leaf) { l.dnsNames = names },
+		"short ID":           func(l *leaf) { l.id = "spiffe://example.org/a" },
+		"every character":    func(l *leaf) { l.id = "spiffe://example.org/aZ09.-_/..." },
+		"longest ID":         func(l *leaf) { l.id = ("spiffe://example.org" + long)[:2048] },
+		"longest of all":     func(l *leaf) { l.id, l.dnsNames = ("spiffe://example.org" + long)[:2048], names },
+		"end of 2049":        func(l *leaf) { l.notAfter = time.Date(2049, 12, 31, 23, 59, 59, 0, time.UTC) },
+		"start of 2050":      func(l *leaf) { l.notAfter = time.Date(2050, 1, 1, 0, 0, 0, 0, time.UTC) },
 		"after 2050": func(l *leaf) {
 			l.notBefore, l.notAfter = l.notBefore.AddDate(50, 0, 0), l.notAfter.AddDate(50, 0, 0)
 		},

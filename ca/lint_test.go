@@ -136,7 +136,11 @@ func TestLintRefuses(t *testing.T) {
 		{"an e-mail address", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
 			c.EmailAddresses = []string{"a@example.org"}
 		}},
-		{"an IP address", KindLeaf, "X509-SVID section 2", func(c *x509.Certificate) {
+		{"a subject with a group", KindLeaf, "house", func(c *x509.Certificate) {
+			c.Subject = pkix.Name{CommonName: "web", Organization: []string{"system:masters"}}
+		}},
+		{"a common name with a comma", KindLeaf, "house", func(c *x509.Certificate) { c.Subject.CommonName = "a,O=b" }},
+		{"a CA with an IP address", KindIssuer, "X509-SVID section 2", func(c *x509.Certificate) {
 			c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)}
 		}},
 		{"a name that parsing drops", KindLeaf, "X509-SVID section 2", otherName},

@@ -38,6 +38,9 @@ type Kubernetes struct {
 	// the leader follows WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster (docs/KUBERNETES.md says
 	// whom that trusts)
 	Resources bool `yaml:"resources"`
+	// the common name templates and IP ranges that a WorkloadIdentity may ask for, such as "app_{k8s:ns}_{k8s:sa}" and
+	// 10.96.0.0/16; empty: none
+	Subjects []string `yaml:"subjects"`
 	// the leader follows SecretSync, and writes Kubernetes Secrets
 	SecretSync bool `yaml:"secret_sync"`
 	Mesh       Mesh `yaml:"mesh"`
@@ -122,7 +125,7 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	if k.Cluster == "" {
 		if k.StatefulSet != "" || k.Kubeconfig != "" || k.Namespace != "" || k.JoinTokenPath != "" ||
 			k.Audience != "" || len(k.AgentAccounts) > 0 || k.DefaultID != "" || k.Bundle != (Bundle{}) ||
-			k.Resources || k.SecretSync || k.Mesh.isSet() {
+			k.Resources || len(k.Subjects) > 0 || k.SecretSync || k.Mesh.isSet() {
 			f.add("kubernetes.cluster is missing: the name under which the kube cluster is registered " +
 				"turns the others on")
 		}
@@ -141,6 +144,9 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 	}
 	if len(k.Audience) > identity.MaxAudienceBytes {
 		f.add("kubernetes.audience %q: want at the most %d bytes", k.Audience, identity.MaxAudienceBytes)
+	}
+	if err := identity.CheckAllowedSubjects(k.Subjects); err != nil {
+		f.add("kubernetes.subjects: %v", err)
 	}
 	k.Bundle.validate(f, k)
 	k.Mesh.validate(f, k.Namespace)

@@ -46,6 +46,8 @@ type Config struct {
 	Cluster     string // the name under which that kube cluster is registered
 	// Resources says whether custom resources are followed; Bundle what is published.
 	Resources bool
+	// Subjects lists the common name templates and the IP ranges that a WorkloadIdentity may ask for.
+	Subjects []string
 	// Definitions of the resources, YAML: where the API server has older ones, they are replaced.
 	Definitions [][]byte
 	Bundle      BundleConfig

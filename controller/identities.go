@@ -124,6 +124,9 @@ func (r *identities) put(ctx context.Context, w *v1alpha1.WorkloadIdentity) (str
 	if left != nil {
 		good += ", without some of the DNS names: see condition " + conditionNames
 	}
+	if r.setSubjectCondition(w) {
+		good += ", without the common name or some IP addresses: see condition " + conditionSubject
+	}
 	if r.setPartnersCondition(ctx, w) {
 		good += ", without the bundles of some trust domains: see condition " + conditionPartners
 	}
@@ -218,12 +221,15 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 	if err != nil {
 		return nil, nil, err
 	}
+	commonName, addresses, _ := r.subjectOf(w) // put reports what is left out
 	for _, set := range sets {
 		e := &adminv1.Entry{
 			Selectors: selectorTexts(set), SpiffeId: w.Spec.SPIFFEIDTemplate, DnsNames: w.Spec.DNSNames,
 			Hint:          w.Spec.Hint,
 			FederatesWith: w.Spec.FederatesWith, ManagedBy: r.owner(w.Name),
 			KeepDefault: strings.ToLower(w.Spec.KeepDefaultID),
+			CommonName:  commonName, IpAddresses: addresses,
+			AllowChosenNames: commonName != "" || len(addresses) > 0, // by the operator's list
 		}
 		if d := w.Spec.X509TTL; d != nil {
 			e.X509Ttl = durationpb.New(d.Duration)

@@ -13,8 +13,9 @@ import (
 
 // The condition of every resource, and its reasons.
 const (
-	conditionReady = "Ready"
-	conditionNames = "DNSNames" // of a WorkloadIdentity, and only where some of the names are not given
+	conditionReady   = "Ready"
+	conditionNames   = "DNSNames" // of a WorkloadIdentity, and only where some of the names are not given
+	conditionSubject = "Subject"  // the same, for its common name and IP addresses
 
 	conditionPartners = "FederatesWith" // of a WorkloadIdentity, and only where a trust domain that it names is unknown
 

@@ -153,3 +153,21 @@ func (e *Entry) chosen(commonName Template) string {
 	}
 	return ""
 }
+
+// CheckAllowedSubjects checks an operator's list of what resources may ask for: common name templates, and ranges of
+// IP addresses.
+func CheckAllowedSubjects(list []string) error {
+	var errs []error
+	for _, s := range list {
+		if _, err := netip.ParsePrefix(s); err == nil {
+			continue
+		}
+		if _, err := netip.ParseAddr(s); err == nil || s == "" || strings.Contains(s, "/") {
+			errs = append(errs, fmt.Errorf("%w: %.80q: want a common name template, or a range such as 10.0.0.7/32",
+				ErrInvalid, s))
+			continue
+		}
+		errs = append(errs, checkSubject(&Entry{CommonName: s, AllowChosenNames: true}))
+	}
+	return errors.Join(errs...)
+}

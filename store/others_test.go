@@ -393,6 +393,21 @@ func TestEntryBesideTheDefault(t *testing.T) {
 	checkConsistent(t, s)
 }
 
+// So do a common name and IP addresses, which an older member would drop.
+func TestEntryWithSubject(t *testing.T) {
+	_, before, _ := newStore(t)
+	for _, edit := range []func(*identity.Entry){
+		func(e *identity.Entry) { e.CommonName = "web" },
+		func(e *identity.Entry) { e.IPAddresses = []string{"10.0.0.7"} },
+		func(e *identity.Entry) { e.AllowChosenNames = true },
+	} {
+		e := entryFor("e", "/e", "k8s:ns:e")
+		edit(&e)
+		_, err := before.CreateEntry(t.Context(), now, e)
+		wantErr(t, err, identity.ErrPrecondition, "common name or IP addresses", "every member")
+	}
+}
+
 // Deleting a kube cluster evicts its agents, because another cluster may take its name.
 func TestDeleteKubeClusterEvictsItsAgents(t *testing.T) {
 	s, w, _ := newStore(t)

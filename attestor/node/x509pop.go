@@ -10,6 +10,7 @@ import (
 	"crypto/x509"
 	"encoding/hex"
 	"fmt"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -165,6 +166,11 @@ func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x
 		return nil, fmt.Errorf("verifying x509pop certificate: %w: "+
 			"the certificate of %q is a CA's or not for signatures: want a leaf with key usage digitalSignature",
 			identity.ErrUnauthenticated, leaf.Subject.CommonName)
+	}
+	// The nodes' roots may also be above a trust domain. An entry's common name must not make a workload a node.
+	if leaf.Subject.CommonName != "" && slices.Contains(leaf.Issuer.Organization, "Countersign") {
+		return nil, fmt.Errorf("verifying x509pop certificate: %w: the certificate of %q is a workload's SVID: "+
+			"want one from the CA of the nodes", identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	pool := x509.NewCertPool()
 	for _, c := range certs[1:] {

@@ -284,3 +284,25 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 		t.Errorf("signing a short challenge: %v", err)
 	}
 }
+
+// A trust domain below the nodes' root must not make nodes by giving SVIDs a common name.
+func TestX509PopRefusesNamedSVID(t *testing.T) {
+	root, _ := newCA(t, nil, "root")
+	roots := x509.NewCertPool()
+	roots.AddCert(root.cert)
+	for organization, want := range map[string]error{"Acme": nil, "Countersign": identity.ErrUnauthenticated} {
+		key := ecKey(t)
+		der := root.issue(t, key, "issuer", func(c *x509.Certificate) {
+			asCA(c)
+			c.Subject.Organization = []string{organization}
+		})
+		cert, err := x509.ParseCertificate(der)
+		if err != nil {
+			t.Fatal(err)
+		}
+		leaf := (&testCA{cert, key}).issue(t, ecKey(t), "node-1", nil)
+		if _, err := VerifyX509PopChain([][]byte{leaf, der}, roots, popNow); !errors.Is(err, want) {
+			t.Errorf("below %s: %v", organization, err)
+		}
+	}
+}

@@ -30,6 +30,7 @@ func controllerCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "controller", Short: "Follow custom resources of a Kubernetes cluster"}
 	a.flags(cmd)
 	var kubeconfig, cluster, lease, mesh string
+	var subjects []string
 	var log config.Log
 	run := &cobra.Command{
 		Use:   "run",
@@ -42,6 +43,9 @@ that it does not have is refused, and its resource says so. Where a member canno
 server cannot, it waits, and says so. What waiting does not mend ends it at once: another cluster's name, rights that it lacks.`,
 		Example: `  countersign controller run --kubeconfig in-cluster --cluster edge --member ca-1.example.org:8443 --leader-election countersign`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := identity.CheckAllowedSubjects(subjects); err != nil {
+				return fmt.Errorf("--subjects: %w", err)
+			}
 			rc, err := kube.RESTConfig(kubeconfig)
 			if err != nil {
 				return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
@@ -62,6 +66,7 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 			cfg := controller.Config{
 				REST: rc, Cluster: cluster, Resources: true, Definitions: definitions, ParseBundle: federation.Parse,
 				LeaderElection: lease,
+				Subjects:       subjects,
 				Admin:          adminv1.NewAdminClient(conn),
 				Federation:     adminv1.NewFederationClient(conn),
 				Intentions:     adminv1.NewIntentionsClient(conn),
@@ -77,6 +82,7 @@ server cannot, it waits, and says so. What waiting does not mend ends it at once
 	f.StringVar(&cluster, "cluster", "", "the name under which the Kubernetes cluster is registered")
 	f.StringVar(&lease, "leader-election", "",
 		"namespace of a Lease by which one of several controllers works at a time (default: there is but this one)")
+	f.StringSliceVar(&subjects, "subjects", nil, "common name templates and IP ranges that resources may ask for")
 	f.StringVar(&mesh, "mesh", "", "serve the mesh's webhook too: a member's section kubernetes.mesh, as YAML or JSON")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -105,15 +106,16 @@ func entryCreate(a *admin) *cobra.Command {
   countersign entry create -s unix:user:postgres -s agent:kind:join_token --id spiffe://example.org/db --x509-ttl 30m`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.times()
-			if *f.dry {
-				return a.preview(cmd,
-					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.CreateEntry(ctx, f.e)
-					})
-			}
-			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
+			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				c := adminv1.NewAdminClient(conn)
 				if err := new(api.Levels).CheckEntry(ctx, c, f.e); err != nil {
 					return err
+				}
+				if *f.dry {
+					return a.previewOn(ctx, cmd, conn,
+						func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+							return c.CreateEntry(ctx, f.e)
+						})
 				}
 				res, err := c.CreateEntry(ctx, f.e)
 				if err != nil {
@@ -144,14 +146,14 @@ func entryUpdate(a *admin) *cobra.Command {
 					return err
 				}
 				f.merge(cmd, e)
+				if err := new(api.Levels).CheckEntry(ctx, c, e); err != nil {
+					return err
+				}
 				if *f.dry {
 					return a.previewOn(ctx, cmd, conn,
 						func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
 							return c.UpdateEntry(ctx, e)
 						})
-				}
-				if err := new(api.Levels).CheckEntry(ctx, c, e); err != nil {
-					return err
 				}
 				// The request carries e.Revision, so that the update fails instead of overwriting a concurrent change.
 				res, err := c.UpdateEntry(ctx, e)
@@ -276,6 +278,12 @@ func entryTable(entries ...*adminv1.Entry) cli.Table {
 			e.Id, e.SpiffeId, strings.Join(e.Selectors, " "), ttl(e.X509Ttl), ttl(e.JwtTtl), timeCell(e.ExpiresAt),
 			orDash(strings.Join(words.Privileges(e), " ")),
 		})
+	}
+	if slices.ContainsFunc(entries, func(e *adminv1.Entry) bool { return e.CommonName != "" || e.IpAddresses != nil }) {
+		t.Header = append(t.Header, "COMMON NAME", "IP ADDRESSES")
+		for i, e := range entries {
+			t.Rows[i] = append(t.Rows[i], orDash(e.CommonName), orDash(strings.Join(e.IpAddresses, " ")))
+		}
 	}
 	return t
 }

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
@@ -39,6 +40,8 @@ type minted struct {
 	Serial      string    `json:"serial"`
 	NotAfter    time.Time `json:"not_after"`
 	DNSNames    []string  `json:"dns_names,omitempty"`
+	CommonName  string    `json:"common_name,omitempty"`
+	IPAddresses []string  `json:"ip_addresses,omitempty"`
 	Files       []string  `json:"files,omitempty"`
 	Certificate string    `json:"certificate,omitempty"` // PEM, where no files were written
 	PrivateKey  string    `json:"private_key,omitempty"`
@@ -80,8 +83,10 @@ role operator, and security for the ID of an admin or of a cluster below. Each i
 			}
 			var res *adminv1.MintX509Response
 			if err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-				res, err = adminv1.NewMintClient(conn).MintX509(ctx, req)
-				return err
+				if res, err = adminv1.NewMintClient(conn).MintX509(ctx, req); err != nil {
+					return err
+				}
+				return api.CheckMinted(req, res)
 			}); err != nil {
 				return err
 			}
@@ -98,6 +103,8 @@ role operator, and security for the ID of an admin or of a cluster below. Each i
 	f := cmd.Flags()
 	f.StringVar(&req.SpiffeId, "id", "", "the SPIFFE ID")
 	f.StringSliceVar(&req.DnsNames, "dns", nil, "DNS name in the certificate (repeatable)")
+	f.StringVar(&req.CommonName, "common-name", "", "common name in the certificate (default: none)")
+	f.StringSliceVar(&req.IpAddresses, "ip", nil, "IP address in the certificate (repeatable)")
 	f.DurationVar(&ttl, "ttl", 0, "lifetime, 5s to 24h (default the trust domain's)")
 	f.StringVar(&keyType, "key-type", "ec-p256", "ec-p256, ec-p384, rsa-2048 or rsa-4096")
 	f.StringVar(&dir, "write", "", "write svid.pem, key.pem (0600) and bundle.pem into this folder")
@@ -134,6 +141,7 @@ func mintedOf(req *adminv1.MintX509Request, res *adminv1.MintX509Response, key c
 	certs, bundle := pemOf(res.Chain), pemOf(res.Bundle.GetX509Authorities())
 	out := &minted{
 		SPIFFEID: req.SpiffeId, Serial: res.Serial, NotAfter: res.NotAfter.AsTime().UTC(), DNSNames: req.DnsNames,
+		CommonName: req.CommonName, IPAddresses: req.IpAddresses,
 	}
 	if dir != "" {
 		if err := os.MkdirAll(dir, 0o700); err != nil {

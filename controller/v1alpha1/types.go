@@ -52,6 +52,8 @@ type WorkloadIdentitySpec struct {
 	X509TTL           *metav1.Duration      `json:"x509TTL,omitempty"`
 	JWTTTL            *metav1.Duration      `json:"jwtTTL,omitempty"`
 	DNSNames          []string              `json:"dnsNames,omitempty"`
+	CommonName        string                `json:"commonName,omitempty"`
+	IPAddresses       []string              `json:"ipAddresses,omitempty"`
 	FederatesWith     []string              `json:"federatesWith,omitempty"`
 	Hint              string                `json:"hint,omitempty"`
 }
@@ -159,6 +161,7 @@ func (in *WorkloadIdentity) DeepCopyObject() runtime.Object {
 	s.PodSelector, s.NamespaceSelector = s.PodSelector.DeepCopy(), s.NamespaceSelector.DeepCopy()
 	s.X509TTL, s.JWTTTL = copied(s.X509TTL), copied(s.JWTTTL)
 	s.DNSNames, s.FederatesWith = slices.Clone(s.DNSNames), slices.Clone(s.FederatesWith)
+	s.IPAddresses = slices.Clone(s.IPAddresses)
 	out.Status.Conditions, out.Status.Entries = slices.Clone(in.Status.Conditions), slices.Clone(in.Status.Entries)
 	return &out
 }

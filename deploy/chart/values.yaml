@@ -89,6 +89,9 @@ bundle:
 # Whether the members follow the resources WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster.
 resources: false
 
+# The common name templates and IP ranges that a WorkloadIdentity may ask for, such as "app_{k8s:ns}_{k8s:sa}" and 10.96.0.0/16.
+subjects: []
+
 # Whether the members follow the resource SecretSync. They may then write Secrets in every namespace; guard limits which.
 secretSync: false
 

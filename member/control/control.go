@@ -200,7 +200,7 @@ func (c Config) followResources(ctx context.Context, report func(string, error))
 		return fmt.Errorf("connecting to unix:%s: %w", c.AdminSocket, err)
 	}
 	defer conn.Close()
-	cfg.Resources, cfg.ParseBundle = true, federation.Parse
+	cfg.Resources, cfg.ParseBundle, cfg.Subjects = true, federation.Parse, c.Kubernetes.Subjects
 	if cfg.Definitions, err = deploy.Definitions(); err != nil {
 		return err
 	}

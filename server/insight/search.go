@@ -60,6 +60,7 @@ func (s *Service) searchEntries(q *query, ids, entries *group) {
 			ids.add(e.SPIFFEID, func() string { return "by entry " + e.ID })
 		}
 		missing = q.without(q.without(q.without(missing, e.ID), e.Hint), e.ManagedBy)
+		missing = missingFrom(q.without(missing, e.CommonName), q, e.IPAddresses)
 		if missingFrom(missingFrom(missing, q, e.DNSNames), q, e.Selectors) == 0 {
 			entries.add(e.ID, func() string { return "gives " + e.SPIFFEID })
 		}

@@ -1,6 +1,7 @@
 package operator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -54,6 +55,10 @@ func (s *Service) checkStorable(e *identity.Entry) error {
 		return fmt.Errorf("%w: an entry that keeps the default ID must wait until every member runs this version: "+
 			"countersign cluster status shows versions", identity.ErrPrecondition)
 	}
+	if e.HasSubject() && s.cfg.State.Level() < peers.LevelLastingKeys {
+		return fmt.Errorf("%w: an entry with a common name or IP addresses must wait until every member runs this "+
+			"version: countersign cluster status shows versions", identity.ErrPrecondition)
+	}
 	for _, o := range s.cfg.State.Match(e.Selectors) {
 		if o.ID != e.ID && o.SPIFFEID == e.SPIFFEID && slices.Equal(o.Selectors, e.Selectors) {
 			return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one",
@@ -72,6 +77,13 @@ func (s *Service) describeGains(out *checkup.Effects, e *identity.Entry) {
 	} else {
 		out.Addf("%d workloads that agents serve at this member have these selectors now",
 			s.cfg.Push.CountWorkloads(e.Selectors))
+	}
+	if e.CommonName != "" {
+		out.Addf("they can log in as %s wherever a common name from this trust domain is a user name",
+			cmp.Or(e.FixedCommonName(), e.CommonName))
+	}
+	if len(e.IPAddresses) > 0 {
+		out.Addf("they can answer for the addresses %s", strings.Join(e.IPAddresses, " "))
 	}
 	if role := e.Power(); role != "" {
 		out.Addf("whoever has %s becomes an admin with the role %s, with the next SVID", e.SPIFFEID, role)

@@ -7,7 +7,7 @@ metadata:
     countersign.io/keep: "true"
   annotations:
     # Raised with each change, by go test ./deploy -update: members replace an older definition by their own.
-    countersign.io/revision: "2"
+    countersign.io/revision: "3"
 spec:
   group: countersign.io
   scope: Cluster
@@ -126,6 +126,19 @@ spec:
                     x-kubernetes-validations:
                       - rule: self.matches('^([*][.])?([a-z0-9.-]|[{]k8s:(cluster|ns|sa|pod-name|pod-uid|node-name)[}])+$')
                         message: want a lower-case DNS name, with placeholders such as {k8s:ns} if need be
+                commonName:
+                  description: Common name of X.509-SVIDs, with placeholders as in the ID. It is left out unless the operator's list of subjects has this template.
+                  type: string
+                  maxLength: 256
+                  x-kubernetes-validations:
+                    - rule: self.matches('^([A-Za-z0-9._:@-]|[{]k8s:(cluster|ns|sa|pod-name|pod-uid|node-name)[}]){1,64}$')
+                      message: want 1 to 64 letters, digits and '.', '-', '_', ':', '@', with placeholders such as {k8s:ns} if need be
+                ipAddresses:
+                  description: IP addresses of X.509-SVIDs. Those outside the ranges in the operator's list of subjects are left out.
+                  type: array
+                  maxItems: 16
+                  x-kubernetes-list-type: set
+                  items: {type: string, maxLength: 45, pattern: '^[0-9A-Fa-f.:]+$'}
                 federatesWith:
                   description: Trust domains whose bundles the pods get as well.
                   type: array

@@ -48,6 +48,9 @@ countersign.io/trust-domain-hash: {{ .Values.trustDomain | sha256sum | trunc 16 
 {{- if ne .Values.audience "countersign" -}}
 {{- $kube = set $kube "audience" .Values.audience -}}
 {{- end -}}
+{{- if .Values.subjects -}}
+{{- $kube = set $kube "subjects" .Values.subjects -}}
+{{- end -}}
 {{- if .Values.secretSync -}}
 {{- $kube = set $kube "secret_sync" true -}}
 {{- end -}}

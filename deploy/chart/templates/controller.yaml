@@ -158,6 +158,9 @@ spec:
             - --cluster={{ .Values.cluster }}
             - --leader-election={{ .Release.Namespace }}
             - --log-format={{ .Values.logFormat }}
+            {{- range .Values.subjects }}
+            - {{ printf "--subjects=%s" . | quote }}
+            {{- end }}
             {{- with .Values.controller.spiffeID }}
             - --as={{ . }}
             {{- end }}
