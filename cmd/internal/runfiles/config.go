@@ -143,7 +143,7 @@ func parseYAML(data []byte) (*Config, error) {
 	var raw struct{ Folders []map[string]any }
 	_ = yaml.Unmarshal(data, &raw) // it has been read above
 	for _, keys := range raw.Folders {
-		for _, key := range []string{"identity", "hint"} { // a template that lost its value must not choose another SVID
+		for _, key := range []string{"identity", "hint"} { // a lost value must not choose another SVID
 			if v, given := keys[key]; given && (v == nil || v == "") {
 				f.add("%s is empty: give it a value, or leave it out to take the first SVID", key)
 			}

@@ -74,7 +74,8 @@ func (r *rig) FetchJWTSVID(_ context.Context, p jwtsvid.Params) (*jwtsvid.SVID, 
 	}
 	signer, _ := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: ecKey()}, nil)
 	token, _ := jwt.Signed(signer).Claims(jwt.Claims{
-		Subject: p.Subject.String(), Audience: []string{p.Audience}, Expiry: jwt.NewNumericDate(time.Now().Add(time.Hour)),
+		Subject: p.Subject.String(), Audience: []string{p.Audience},
+		Expiry: jwt.NewNumericDate(time.Now().Add(time.Hour)),
 	}).Serialize()
 	s, err := jwtsvid.ParseInsecure(token, []string{p.Audience})
 	if err == nil {
