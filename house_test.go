@@ -78,7 +78,9 @@ var house = map[string][]string{
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
 		"mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 	},
-	"workloadapi/envoy":   {"identity", "api", "workloadapi"},
+	"workloadapi/envoy":   {"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh"},
+	"workloadapi/wit":     {"identity", "api", "attestor"},
+	"workloadapi/broker":  {"identity", "attestor", "workloadapi"},
 	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi"},
 	"workloadapi/csi": {
 		"identity", "attestor", "internal/durable", "mesh", "workloadapi", "workloadapi/secrets",
@@ -243,7 +245,7 @@ func TestHouseServerLayers(t *testing.T) {
 
 // oversizedConfigs lists the exceptions to TestHouseServerConfigs, with their exact field counts.
 var oversizedConfigs = map[string]int{
-	"server.Config": 31, // not a service: it carries the inputs of all of them
+	"server.Config": 32, // not a service: it carries the inputs of all of them
 }
 
 // A service that needs more than a dozen things has more than one job. An embedded group counts with all its fields,

@@ -14,6 +14,7 @@ type Action string
 const (
 	IssueX509       Action = "issue.x509"
 	IssueJWT        Action = "issue.jwt"
+	IssueWIT        Action = "issue.wit"
 	IssueDownstream Action = "issue.downstream" // the authority of a downstream cluster
 	MintX509        Action = "mint.x509"        // by an admin's decision, without evidence
 	MintJWT         Action = "mint.jwt"

@@ -68,7 +68,7 @@ func newJWTSigner(a *identity.Authority, open func(identity.Authority) (crypto.S
 
 // sign gives the compact serialization (RFC 7515 section 7.1). The library would encode the header anew each time,
 // which costs half as much again as the signature.
-func (s *jwtSigner) sign(c *claims) (string, error) {
+func (s *jwtSigner) sign(c any) (string, error) {
 	payload, err := json.Marshal(c)
 	if err != nil {
 		return "", fmt.Errorf("encoding the claims: %w", err)

@@ -31,6 +31,7 @@ type Agent struct {
 	KeyType  string        `yaml:"key_type"` // the type of workloads' keys: ec-p256, ec-p384, ed25519 or rsa-2048
 	Workload AgentWorkload `yaml:"workload"`
 	CSI      *AgentCSI     `yaml:"csi"`
+	Drafts   AgentDrafts   `yaml:"drafts"`
 	Log      Log           `yaml:"log"`
 	Traces   Traces        `yaml:"traces"`
 }
@@ -178,6 +179,9 @@ func (c *Agent) Check() error {
 	f.absolute("workload.token_path", c.Workload.TokenPath)
 	if c.CSI != nil {
 		c.CSI.validate(&f)
+	}
+	if c.Drafts.Broker != nil {
+		c.Drafts.Broker.validate(&f, c)
 	}
 	f.log(c.Log)
 	c.Traces.validate(&f)

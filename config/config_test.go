@@ -316,6 +316,7 @@ func document(t *testing.T) string {
 		return true
 	}
 	for _, name := range []string{
+		"drafts.go",
 		"config.go", "server.go", "kubernetes.go", "mesh.go", "public.go", "oidc.go", "agent.go", "vaultapi.go",
 	} {
 		file, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ParseComments)

@@ -44,6 +44,7 @@ type Server struct {
 	Federation   Federation    `yaml:"federation"`
 	OIDC         OIDC          `yaml:"oidc"`
 	VaultAPI     VaultAPI      `yaml:"vault_api"`
+	Drafts       ServerDrafts  `yaml:"drafts"`
 	Log          Log           `yaml:"log"`
 	Traces       Traces        `yaml:"traces"`
 }

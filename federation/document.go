@@ -28,6 +28,7 @@ const MaxDocument = 1 << 20
 const (
 	useX509 = "x509-svid"
 	useJWT  = "jwt-svid"
+	useWIT  = "wit-svid"
 )
 
 // document is the SPIFFE bundle format (SPIFFE Trust Domain and Bundle, section 4).
@@ -38,7 +39,10 @@ type document struct {
 }
 
 // Marshal writes the document of a bundle. The same bundle gives the same bytes, on every member.
-func Marshal(b *identity.Bundle, hint time.Duration) ([]byte, error) {
+func Marshal(b *identity.Bundle, hint time.Duration) ([]byte, error) { return marshal(b, hint, nil) }
+
+// marshal also lists the keys of WIT-SVIDs, by kid.
+func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]byte, error) {
 	doc := document{
 		Keys: []jose.JSONWebKey{}, Sequence: b.Sequence, RefreshHint: int64((hint + time.Second - 1) / time.Second),
 	}
@@ -57,6 +61,13 @@ func Marshal(b *identity.Bundle, hint time.Duration) ([]byte, error) {
 			return nil, fmt.Errorf("writing the bundle's document: JWT authority %q: %w", kid, err)
 		}
 		doc.Keys = append(doc.Keys, jose.JSONWebKey{Key: key, KeyID: kid, Use: useJWT})
+	}
+	for _, kid := range slices.Sorted(maps.Keys(wit)) {
+		key, err := x509.ParsePKIXPublicKey(wit[kid])
+		if err != nil {
+			return nil, fmt.Errorf("writing the bundle's document: WIT authority %q: %w", kid, err)
+		}
+		doc.Keys = append(doc.Keys, jose.JSONWebKey{Key: key, KeyID: kid, Use: useWIT})
 	}
 	raw, err := json.Marshal(doc)
 	if err != nil {

@@ -24,6 +24,7 @@ type EndpointConfig struct {
 	Bundle func() *identity.Bundle
 	// RefreshHint is how often partners are to ask.
 	RefreshHint time.Duration
+	WIT         bool // also publish the keys of WIT-SVIDs
 	Log         *slog.Logger
 }
 
@@ -32,7 +33,12 @@ type EndpointConfig struct {
 func NewEndpoint(cfg EndpointConfig) http.Handler {
 	return &endpoint{
 		bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.RefreshHint / freshShare,
-		marshal: func(b *identity.Bundle) ([]byte, error) { return Marshal(b, cfg.RefreshHint) },
+		marshal: func(b *identity.Bundle) ([]byte, error) {
+			if cfg.WIT {
+				return marshal(b, cfg.RefreshHint, b.WITKeys())
+			}
+			return Marshal(b, cfg.RefreshHint)
+		},
 	}
 }
 

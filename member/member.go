@@ -404,7 +404,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Issuing: server.Issuing{
 			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
 			X509PopRoots: m.popRoots, X509PopKubeCluster: c.X509Pop.KubeCluster,
-			MeshCluster: c.Kubernetes.MeshCluster(),
+			MeshCluster: c.Kubernetes.MeshCluster(), WIT: c.Drafts.WIT,
 		},
 		Disk: server.Disk{
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,

@@ -125,6 +125,7 @@ func (m *member) collectDecisions(set metrics.Sink) {
 	issued("x509", audit.IssueX509, audit.MintX509)
 	issued("agent", audit.AttestNode, audit.RenewAgent)
 	issued("jwt", audit.IssueJWT, audit.MintJWT)
+	issued("wit", audit.IssueWIT)
 	issued("downstream", audit.IssueDownstream)
 	events := map[string]uint64{}
 	for c, n := range log.Events {

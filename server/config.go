@@ -84,6 +84,7 @@ type Issuing struct {
 	X509PopKubeCluster string
 	ForgetAgentsAfter  time.Duration // see census.Config
 	MeshCluster        string        // see directory.Config
+	WIT                bool          // sign WIT-SVIDs
 }
 
 // Disk gives access to what this member stores outside the replicated state. Only Keep is required.

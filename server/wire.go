@@ -185,6 +185,7 @@ type (
 	exportCalls        = export.Service
 	insightCalls       = insight.Service
 	issuanceCalls      = issuance.Service
+	witCalls           = issuance.WIT
 	membershipCalls    = membership.Service
 	operatorCalls      = operator.Service
 	partnerCalls       = partners.Service
@@ -210,6 +211,7 @@ type (
 		*membershipCalls
 		*partnerCalls
 		*pushCalls
+		*witCalls
 	}
 	downstreamAPI struct {
 		downstreamv1.UnsafeDownstreamServer
@@ -269,7 +271,7 @@ type (
 func (s *Server) registerServices() {
 	peer := &peerAPIs{
 		admissionCalls: s.admission, censusCalls: s.census, issuanceCalls: s.issuance, membershipCalls: s.membership,
-		partnerCalls: s.partners, pushCalls: s.push,
+		partnerCalls: s.partners, pushCalls: s.push, witCalls: s.issuance.WIT(s.cfg.WIT),
 	}
 	for _, g := range []*grpc.Server{s.rpc.Agents, s.rpc.Guests} {
 		nodev1.RegisterNodeServer(g, peer)

@@ -73,7 +73,7 @@ func (c *cache[K, V]) of(k *K, fresh func(*K) *V) *V {
 
 // updateView holds the responses for one update. It must not point at the update, which would then never be collected.
 type updateView struct {
-	x509, x509Bundles, jwtBundles lazy
+	x509, x509Bundles, jwtBundles, witBundles lazy
 }
 
 // lazy makes one response on first use.

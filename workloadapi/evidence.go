@@ -84,6 +84,9 @@ func (e *evidence) drop() {
 // attest makes sure that the connection's caller is attested and is still the same process. It returns a function that
 // attests it again; see Source.
 func (s *Server) attest(ctx context.Context) (attestor.Func, error) {
+	if r, ok := ctx.Value(referentKey{}).(Referent); ok {
+		return r.Attest, nil
+	}
 	c, ok := connOf(ctx)
 	if !ok {
 		return nil, fmt.Errorf("%w: the call has no caller", identity.ErrUnauthenticated)
@@ -107,6 +110,9 @@ func (s *Server) attest(ctx context.Context) (attestor.Func, error) {
 
 // sameCaller reports an error unless the caller is the process that connected, and runs what it ran then.
 func sameCaller(ctx context.Context) error {
+	if r, ok := ctx.Value(referentKey{}).(Referent); ok {
+		return r.Check()
+	}
 	c, ok := connOf(ctx)
 	if !ok {
 		return fmt.Errorf("%w: the call has no caller", identity.ErrUnauthenticated)

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/structpb"
 
+	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 )
 
@@ -50,6 +51,12 @@ func (s *Server) updates(stream grpc.ServerStream, view func(*identity.Update) (
 // WatchIdentities calls send with the identities of a call's caller, at once and on every change, and keeps them
 // renewed. send must not block. It returns when the call, the server or the caller's last identity ends.
 func (s *Server) WatchIdentities(call context.Context, send func(*identity.Update) error) error {
+	return watch(s, call, s.source.Updates, func(u *identity.Update) bool { return len(u.SVIDs) > 0 }, send)
+}
+
+// watch passes the states that a source has for a call's caller to send, for as long as they have an identity.
+func watch[T any](s *Server, call context.Context, source func(context.Context, attestor.Func, func(T) error) error,
+	hasIdentity func(T) bool, send func(T) error) error {
 	ctx, cancel := context.WithCancel(call)
 	defer cancel()
 	defer context.AfterFunc(s.stopping, cancel)()
@@ -58,8 +65,8 @@ func (s *Server) WatchIdentities(call context.Context, send func(*identity.Updat
 		return err
 	}
 	first := true
-	err = s.source.Updates(ctx, attest, func(u *identity.Update) error {
-		if len(u.SVIDs) == 0 {
+	err = source(ctx, attest, func(u T) error {
+		if !hasIdentity(u) {
 			return errNoIdentity()
 		}
 		if !first { // a process may pass its connection to another one

@@ -67,6 +67,7 @@ type Config struct {
 	Mode     os.FileMode
 	Source   Source
 	Attestor Attestor
+	WIT      WITSource // nil: the WIT-SVID profile answers Unimplemented
 	// Pod is for a socket that only one pod can reach. It identifies every caller, at each call, as on a private socket
 	// (see Private).
 	Pod    attestor.Func
@@ -79,9 +80,10 @@ type Config struct {
 
 // Server is one Workload API socket.
 type Server struct {
-	workload.UnimplementedSpiffeWorkloadAPIServer // WIT-SVID profile: Workload API section 7
+	workload.UnimplementedSpiffeWorkloadAPIServer
 
 	source   Source
+	wit      WITSource
 	attestor Attestor
 	log      *slog.Logger
 	tracer   *trace.Tracer
@@ -161,7 +163,7 @@ func New(c Config) (*Server, error) {
 	if c.Pod != nil {
 		s.listener.private = &Private{server: s, attest: c.Pod, who: "pod", socket: socket}
 	}
-	s.shared = c.Shared
+	s.shared, s.wit = c.Shared, c.WIT
 	s.shareAgain()
 	s.stopping, s.stop = context.WithCancel(context.Background())
 	s.grpc = s.grpcServer()

@@ -86,6 +86,7 @@ func (p *Ports) listen() error {
 	}
 	endpoint := federation.NewEndpoint(federation.EndpointConfig{
 		Bundle: p.c.Bundle, RefreshHint: p.c.Server.Federation.RefreshHint, Log: p.c.Log,
+		WIT: p.c.Server.Drafts.WIT,
 	})
 	for _, port := range p.ports {
 		port.Handle(federation.EndpointPath, endpoint)

@@ -21,6 +21,10 @@ var calls = map[string]Row{
 		By:     Agent | Guest,
 		Action: audit.IssueJWT, Mode: AuditByHandler,
 	},
+	workloadv1.Workload_IssueWIT_FullMethodName: {
+		By:     Agent,
+		Action: audit.IssueWIT, Mode: AuditByHandler,
+	},
 
 	nodev1.Node_Attest_FullMethodName: {
 		By: anyone, Limit: asStranger,

@@ -825,6 +825,170 @@ func (x *JWTKey) GetPublicKey() []byte {
 	return nil
 }
 
+type IssueWITRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Evidence      *Evidence              `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	PublicKey     []byte                 `protobuf:"bytes,2,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // PKIX, P-256
+	Proof         []byte                 `protobuf:"bytes,3,opt,name=proof,proto3" json:"proof,omitempty"`                          // that key's signature, ASN.1, of identity.WITProofDigest
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IssueWITRequest) Reset() {
+	*x = IssueWITRequest{}
+	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IssueWITRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IssueWITRequest) ProtoMessage() {}
+
+func (x *IssueWITRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IssueWITRequest.ProtoReflect.Descriptor instead.
+func (*IssueWITRequest) Descriptor() ([]byte, []int) {
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *IssueWITRequest) GetEvidence() *Evidence {
+	if x != nil {
+		return x.Evidence
+	}
+	return nil
+}
+
+func (x *IssueWITRequest) GetPublicKey() []byte {
+	if x != nil {
+		return x.PublicKey
+	}
+	return nil
+}
+
+func (x *IssueWITRequest) GetProof() []byte {
+	if x != nil {
+		return x.Proof
+	}
+	return nil
+}
+
+type IssueWITResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Svids         []*WITSVID             `protobuf:"bytes,1,rep,name=svids,proto3" json:"svids,omitempty"`
+	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IssueWITResponse) Reset() {
+	*x = IssueWITResponse{}
+	mi := &file_api_workload_v1_workload_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IssueWITResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IssueWITResponse) ProtoMessage() {}
+
+func (x *IssueWITResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_workload_v1_workload_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IssueWITResponse.ProtoReflect.Descriptor instead.
+func (*IssueWITResponse) Descriptor() ([]byte, []int) {
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *IssueWITResponse) GetSvids() []*WITSVID {
+	if x != nil {
+		return x.Svids
+	}
+	return nil
+}
+
+func (x *IssueWITResponse) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+type WITSVID struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	EntryId       string                 `protobuf:"bytes,1,opt,name=entry_id,json=entryId,proto3" json:"entry_id,omitempty"`
+	Token         string                 `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WITSVID) Reset() {
+	*x = WITSVID{}
+	mi := &file_api_workload_v1_workload_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WITSVID) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WITSVID) ProtoMessage() {}
+
+func (x *WITSVID) ProtoReflect() protoreflect.Message {
+	mi := &file_api_workload_v1_workload_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WITSVID.ProtoReflect.Descriptor instead.
+func (*WITSVID) Descriptor() ([]byte, []int) {
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *WITSVID) GetEntryId() string {
+	if x != nil {
+		return x.EntryId
+	}
+	return ""
+}
+
+func (x *WITSVID) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
 // Ending is an authority that is still trusted and signs no longer.
 type Bundle_Ending struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -837,7 +1001,7 @@ type Bundle_Ending struct {
 
 func (x *Bundle_Ending) Reset() {
 	*x = Bundle_Ending{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -849,7 +1013,7 @@ func (x *Bundle_Ending) String() string {
 func (*Bundle_Ending) ProtoMessage() {}
 
 func (x *Bundle_Ending) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -958,10 +1122,22 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x06JWTKey\x12\x10\n" +
 	"\x03kid\x18\x01 \x01(\tR\x03kid\x12\x1d\n" +
 	"\n" +
-	"public_key\x18\x02 \x01(\fR\tpublicKey2\xcf\x01\n" +
+	"public_key\x18\x02 \x01(\fR\tpublicKey\"\x85\x01\n" +
+	"\x0fIssueWITRequest\x12=\n" +
+	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1d\n" +
+	"\n" +
+	"public_key\x18\x02 \x01(\fR\tpublicKey\x12\x14\n" +
+	"\x05proof\x18\x03 \x01(\fR\x05proof\"f\n" +
+	"\x10IssueWITResponse\x126\n" +
+	"\x05svids\x18\x01 \x03(\v2 .countersign.workload.v1.WITSVIDR\x05svids\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\":\n" +
+	"\aWITSVID\x12\x19\n" +
+	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12\x14\n" +
+	"\x05token\x18\x02 \x01(\tR\x05token2\xb0\x02\n" +
 	"\bWorkload\x12b\n" +
 	"\tIssueX509\x12).countersign.workload.v1.IssueX509Request\x1a*.countersign.workload.v1.IssueX509Response\x12_\n" +
-	"\bIssueJWT\x12(.countersign.workload.v1.IssueJWTRequest\x1a).countersign.workload.v1.IssueJWTResponseB7Z5countersign.io/countersign/api/workload/v1;workloadv1b\x06proto3"
+	"\bIssueJWT\x12(.countersign.workload.v1.IssueJWTRequest\x1a).countersign.workload.v1.IssueJWTResponse\x12_\n" +
+	"\bIssueWIT\x12(.countersign.workload.v1.IssueWITRequest\x1a).countersign.workload.v1.IssueWITResponseB7Z5countersign.io/countersign/api/workload/v1;workloadv1b\x06proto3"
 
 var (
 	file_api_workload_v1_workload_proto_rawDescOnce sync.Once
@@ -975,7 +1151,7 @@ func file_api_workload_v1_workload_proto_rawDescGZIP() []byte {
 	return file_api_workload_v1_workload_proto_rawDescData
 }
 
-var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_api_workload_v1_workload_proto_goTypes = []any{
 	(*Evidence)(nil),              // 0: countersign.workload.v1.Evidence
 	(*IssueX509Request)(nil),      // 1: countersign.workload.v1.IssueX509Request
@@ -989,8 +1165,11 @@ var file_api_workload_v1_workload_proto_goTypes = []any{
 	(*JWTSVID)(nil),               // 9: countersign.workload.v1.JWTSVID
 	(*Bundle)(nil),                // 10: countersign.workload.v1.Bundle
 	(*JWTKey)(nil),                // 11: countersign.workload.v1.JWTKey
-	(*Bundle_Ending)(nil),         // 12: countersign.workload.v1.Bundle.Ending
-	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
+	(*IssueWITRequest)(nil),       // 12: countersign.workload.v1.IssueWITRequest
+	(*IssueWITResponse)(nil),      // 13: countersign.workload.v1.IssueWITResponse
+	(*WITSVID)(nil),               // 14: countersign.workload.v1.WITSVID
+	(*Bundle_Ending)(nil),         // 15: countersign.workload.v1.Bundle.Ending
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
 }
 var file_api_workload_v1_workload_proto_depIdxs = []int32{
 	2,  // 0: countersign.workload.v1.IssueX509Request.requests:type_name -> countersign.workload.v1.X509Request
@@ -1000,24 +1179,28 @@ var file_api_workload_v1_workload_proto_depIdxs = []int32{
 	10, // 4: countersign.workload.v1.IssueX509Response.federated:type_name -> countersign.workload.v1.Bundle
 	5,  // 5: countersign.workload.v1.X509Result.error:type_name -> countersign.workload.v1.Error
 	6,  // 6: countersign.workload.v1.X509Result.svids:type_name -> countersign.workload.v1.X509SVID
-	13, // 7: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
-	13, // 8: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
+	16, // 7: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
+	16, // 8: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
 	0,  // 9: countersign.workload.v1.IssueJWTRequest.evidence:type_name -> countersign.workload.v1.Evidence
 	9,  // 10: countersign.workload.v1.IssueJWTResponse.svids:type_name -> countersign.workload.v1.JWTSVID
 	10, // 11: countersign.workload.v1.IssueJWTResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	13, // 12: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
-	13, // 13: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
+	16, // 12: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
+	16, // 13: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
 	11, // 14: countersign.workload.v1.Bundle.jwt_authorities:type_name -> countersign.workload.v1.JWTKey
-	12, // 15: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
-	1,  // 16: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
-	7,  // 17: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
-	3,  // 18: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
-	8,  // 19: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
-	18, // [18:20] is the sub-list for method output_type
-	16, // [16:18] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	15, // 15: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
+	0,  // 16: countersign.workload.v1.IssueWITRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	14, // 17: countersign.workload.v1.IssueWITResponse.svids:type_name -> countersign.workload.v1.WITSVID
+	1,  // 18: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
+	7,  // 19: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
+	12, // 20: countersign.workload.v1.Workload.IssueWIT:input_type -> countersign.workload.v1.IssueWITRequest
+	3,  // 21: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
+	8,  // 22: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
+	13, // 23: countersign.workload.v1.Workload.IssueWIT:output_type -> countersign.workload.v1.IssueWITResponse
+	21, // [21:24] is the sub-list for method output_type
+	18, // [18:21] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_api_workload_v1_workload_proto_init() }
@@ -1031,7 +1214,7 @@ func file_api_workload_v1_workload_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_workload_v1_workload_proto_rawDesc), len(file_api_workload_v1_workload_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Workload_IssueX509_FullMethodName = "/countersign.workload.v1.Workload/IssueX509"
 	Workload_IssueJWT_FullMethodName  = "/countersign.workload.v1.Workload/IssueJWT"
+	Workload_IssueWIT_FullMethodName  = "/countersign.workload.v1.Workload/IssueWIT"
 )
 
 // WorkloadClient is the client API for Workload service.
@@ -32,6 +33,8 @@ const (
 type WorkloadClient interface {
 	IssueX509(ctx context.Context, in *IssueX509Request, opts ...grpc.CallOption) (*IssueX509Response, error)
 	IssueJWT(ctx context.Context, in *IssueJWTRequest, opts ...grpc.CallOption) (*IssueJWTResponse, error)
+	// IssueWIT is for agents only. A member without drafts.wit answers Unimplemented.
+	IssueWIT(ctx context.Context, in *IssueWITRequest, opts ...grpc.CallOption) (*IssueWITResponse, error)
 }
 
 type workloadClient struct {
@@ -62,12 +65,24 @@ func (c *workloadClient) IssueJWT(ctx context.Context, in *IssueJWTRequest, opts
 	return out, nil
 }
 
+func (c *workloadClient) IssueWIT(ctx context.Context, in *IssueWITRequest, opts ...grpc.CallOption) (*IssueWITResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(IssueWITResponse)
+	err := c.cc.Invoke(ctx, Workload_IssueWIT_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // WorkloadServer is the server API for Workload service.
 // All implementations must embed UnimplementedWorkloadServer
 // for forward compatibility.
 type WorkloadServer interface {
 	IssueX509(context.Context, *IssueX509Request) (*IssueX509Response, error)
 	IssueJWT(context.Context, *IssueJWTRequest) (*IssueJWTResponse, error)
+	// IssueWIT is for agents only. A member without drafts.wit answers Unimplemented.
+	IssueWIT(context.Context, *IssueWITRequest) (*IssueWITResponse, error)
 	mustEmbedUnimplementedWorkloadServer()
 }
 
@@ -83,6 +98,9 @@ func (UnimplementedWorkloadServer) IssueX509(context.Context, *IssueX509Request)
 }
 func (UnimplementedWorkloadServer) IssueJWT(context.Context, *IssueJWTRequest) (*IssueJWTResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method IssueJWT not implemented")
+}
+func (UnimplementedWorkloadServer) IssueWIT(context.Context, *IssueWITRequest) (*IssueWITResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method IssueWIT not implemented")
 }
 func (UnimplementedWorkloadServer) mustEmbedUnimplementedWorkloadServer() {}
 func (UnimplementedWorkloadServer) testEmbeddedByValue()                  {}
@@ -141,6 +159,24 @@ func _Workload_IssueJWT_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Workload_IssueWIT_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(IssueWITRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WorkloadServer).IssueWIT(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Workload_IssueWIT_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WorkloadServer).IssueWIT(ctx, req.(*IssueWITRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Workload_ServiceDesc is the grpc.ServiceDesc for Workload service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -155,6 +191,10 @@ var Workload_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "IssueJWT",
 			Handler:    _Workload_IssueJWT_Handler,
+		},
+		{
+			MethodName: "IssueWIT",
+			Handler:    _Workload_IssueWIT_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -1,0 +1,204 @@
+package broker
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"io"
+	"log/slog"
+	"net"
+	"net/url"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	brokerpb "github.com/spiffe/go-spiffe/v2/exp/proto/spiffe/broker"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/anypb"
+
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/workloadapi"
+)
+
+// rig is an endpoint on a node with one pod, whose UID is 1.
+type rig struct {
+	workloadapi.Source
+	t       *testing.T
+	server  *Server
+	root    *tls.Certificate
+	bundle  atomic.Pointer[identity.Bundle]
+	pod     context.Context // ends with the pod
+	unmount func()
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// sign makes a root if there is no parent.
+func sign(parent *tls.Certificate, path string, life time.Duration) *tls.Certificate {
+	key := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
+	c := &x509.Certificate{
+		URIs: []*url.URL{{Scheme: "spiffe", Host: "example.org", Path: path}}, NotAfter: time.Now().Add(life),
+		KeyUsage: x509.KeyUsageDigitalSignature, BasicConstraintsValid: true,
+	}
+	if parent == nil {
+		c.IsCA, c.KeyUsage, c.Subject.CommonName = true, x509.KeyUsageCertSign, "root"
+		parent = &tls.Certificate{Leaf: c, PrivateKey: key}
+	}
+	der := must(x509.CreateCertificate(rand.Reader, c, parent.Leaf, key.Public(), parent.PrivateKey))
+	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: must(x509.ParseCertificate(der))}
+}
+
+func (r *rig) trust(root *tls.Certificate) {
+	r.bundle.Store(&identity.Bundle{
+		TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), X509: root.Certificate,
+	})
+}
+
+func newRig(t *testing.T) *rig {
+	r := &rig{t: t, root: sign(nil, "", time.Hour)}
+	r.trust(r.root)
+	r.pod, r.unmount = context.WithCancel(t.Context())
+	attest := func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{}, r.pod.Err() }
+	dir := must(os.MkdirTemp("", "broker")) // short: sockets live in it
+	api := must(workloadapi.New(workloadapi.Config{Path: filepath.Join(dir, "a"), Source: r, Pod: attest}))
+	own := sign(r.root, "/agent", time.Hour)
+	r.server = must(New(Config{
+		Path: filepath.Join(dir, "b"), Allow: []string{"spiffe://example.org/broker"}, API: api,
+		Own: func() (*tls.Certificate, *identity.Bundle) { return own, r.bundle.Load() },
+		Log: slog.New(slog.DiscardHandler),
+		FindPod: func(_, _, uid string) (attestor.Func, error) {
+			if uid != "1" {
+				return nil, identity.ErrNotFound
+			}
+			return attest, nil
+		},
+	}))
+	done := make(chan error)
+	go func() { done <- r.server.Run(t.Context()) }()
+	t.Cleanup(func() { <-done; api.Close(); os.RemoveAll(dir) })
+	return r
+}
+
+func (r *rig) Updates(ctx context.Context, _ attestor.Func, send func(*identity.Update) error) error {
+	b := r.bundle.Load()
+	if err := send(&identity.Update{
+		SVIDs:   []identity.X509SVID{{ID: spiffeid.RequireFromPath(b.TrustDomain, "/web")}},
+		Bundles: map[spiffeid.TrustDomain]*identity.Bundle{b.TrustDomain: b},
+	}); err != nil {
+		return err
+	}
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-r.pod.Done():
+		return identity.ErrDenied
+	}
+}
+
+// dial connects as the broker, with an SVID of this lifetime.
+func (r *rig) dial(life time.Duration) brokerpb.APIClient {
+	conn := must(grpc.NewClient("unix://"+r.server.cfg.Path, grpc.WithTransportCredentials(credentials.NewTLS(
+		&tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{*sign(r.root, "/broker", life)}}))))
+	r.t.Cleanup(func() { conn.Close() })
+	return brokerpb.NewAPIClient(conn)
+}
+
+func object(plural string, key *brokerpb.KubernetesObjectKey, uid string) *brokerpb.WorkloadReference {
+	return &brokerpb.WorkloadReference{Reference: must(anypb.New(&brokerpb.KubernetesObjectReference{
+		Type: &brokerpb.KubernetesObjectType{Plural: plural, Group: "core"}, Key: key, Uid: uid,
+	}))}
+}
+
+// subscribe checks a stream's first result, and returns a function that checks the next.
+func (r *rig) subscribe(c brokerpb.APIClient, ref *brokerpb.WorkloadReference, first codes.Code) func(codes.Code) {
+	r.t.Helper()
+	stream, err := c.SubscribeToX509Bundles(metadata.AppendToOutgoingContext(r.t.Context(), "broker.spiffe.io", "true"),
+		&brokerpb.SubscribeToX509BundlesRequest{Reference: ref})
+	next := func(want codes.Code) {
+		r.t.Helper()
+		if err == nil {
+			_, err = stream.Recv()
+		}
+		if status.Code(err) != want {
+			r.t.Fatalf("got %v, want %v", err, want)
+		}
+	}
+	next(first)
+	return next
+}
+
+func TestPodReferences(t *testing.T) {
+	r := newRig(t)
+	c := r.dial(time.Hour)
+	r.subscribe(c, object("nodes", nil, "1"), codes.InvalidArgument)
+	r.subscribe(c, object("pods", nil, ""), codes.InvalidArgument)
+	r.subscribe(c, object("pods", &brokerpb.KubernetesObjectKey{Name: "web"}, "1"), codes.InvalidArgument)
+	r.subscribe(c, object("pods", nil, "2"), codes.NotFound)
+	next := r.subscribe(c, object("pods", nil, "1"), codes.OK)
+	r.unmount()
+	next(codes.NotFound)
+}
+
+func TestConnectionEndsWithItsSVID(t *testing.T) {
+	r, pod := newRig(t), object("pods", nil, "1")
+	r.subscribe(r.dial(3*time.Second), pod, codes.OK)(codes.Unavailable)
+	c := r.dial(time.Hour)
+	next := r.subscribe(c, pod, codes.OK)
+	r.trust(sign(nil, "", time.Hour))
+	r.subscribe(c, pod, codes.Unavailable)
+	next(codes.Unavailable)
+}
+
+func TestLimits(t *testing.T) {
+	r, pod := newRig(t), object("pods", nil, "1")
+	c := r.dial(time.Hour)
+	r.server.calls.Add(maxCalls - 1)
+	r.subscribe(c, pod, codes.OK)
+	r.subscribe(c, pod, codes.Unavailable)
+	var last net.Conn
+	for range maxConnections {
+		last = must(net.Dial("unix", r.server.cfg.Path))
+		defer last.Close()
+	}
+	last.SetDeadline(time.Now().Add(handshakeTimeout / 2))
+	if _, err := last.Read(make([]byte, 1)); err != io.EOF {
+		t.Errorf("one connection too many: %v", err)
+	}
+}
+
+func TestPIDsOfAnotherNamespace(t *testing.T) {
+	if _, err := new(Server).resolve(&conn{}, reference{pid: os.Getpid()}); err == nil {
+		t.Error("the PID was resolved")
+	}
+}
+
+func FuzzReference(f *testing.F) {
+	f.Add(must(proto.Marshal(object("pods", &brokerpb.KubernetesObjectKey{Namespace: "a", Name: "b"}, "1"))))
+	f.Add(must(proto.Marshal(&brokerpb.WorkloadReference{
+		Reference: must(anypb.New(&brokerpb.WorkloadPIDReference{Pid: 1})),
+	})))
+	f.Fuzz(func(t *testing.T, data []byte) {
+		var in brokerpb.WorkloadReference
+		_ = proto.Unmarshal(data, &in)
+		if r, err := parseReference(&in); err == nil && (r.pid > 0) == (r.name != "" || r.uid != "") {
+			t.Errorf("%+v names neither a process nor a pod, or both", r)
+		}
+	})
+}

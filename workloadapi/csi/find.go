@@ -1,0 +1,32 @@
+package csi
+
+import (
+	"fmt"
+
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
+)
+
+// FindPod returns the attestation that a pod's own calls get through its volume. The pod must match the UID, the name
+// with its namespace, or both; what is empty is not compared. Of several volumes, the first by ID counts. The
+// attestation fails with identity.ErrDenied once that volume is unmounted.
+func (d *Driver) FindPod(namespace, name, uid string) (attestor.Func, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	var found *volume
+	for _, v := range d.volumes {
+		switch {
+		case uid == "" && name == "", uid != "" && v.Pod.UID != uid:
+		case name != "" && (v.Pod.Name != name || v.Pod.Namespace != namespace):
+		case found != nil && found.Pod.UID != v.Pod.UID:
+			return nil, fmt.Errorf("%w: two pods on this node have that name at the moment: give the UID too",
+				identity.ErrUnavailable)
+		case found == nil || v.ID < found.ID:
+			found = v
+		}
+	}
+	if found == nil {
+		return nil, fmt.Errorf("%w: no such pod has a volume of Countersign's on this node", identity.ErrNotFound)
+	}
+	return found.attest, nil
+}
