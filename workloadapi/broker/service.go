@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi"
 )
@@ -109,7 +110,7 @@ func (s *Server) serve(ctx context.Context, in *brokerpb.WorkloadReference, call
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
-	return s.status(method, err, false)
+	return s.status(method, err, errors.Is(err, attestor.ErrPeerChanged))
 }
 
 // status gives an error the code and the reason of section 4.8.

@@ -122,7 +122,8 @@ func TestRevokedKeyIsNotServed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, began := newFake(), time.Now()
 		time.AfterFunc(time.Second, func() { f.down.Store(true); f.updates <- f.update("next") })
-		if _, err := f.watch(t.Context()); !errors.Is(err, identity.ErrUnavailable) || time.Since(began) != time.Second {
+		_, err := f.watch(t.Context())
+		if !errors.Is(err, identity.ErrUnavailable) || time.Since(began) != time.Second {
 			t.Errorf("after %v: %v", time.Since(began), err)
 		}
 	})
