@@ -51,6 +51,9 @@ func TestConsumerEnvoy(t *testing.T) {
 	web, partnerWeb := w.peer("web").serve(), w.partner.peer("web").serve()
 	const badCertificate, noAnswer = "remote error: tls:", "EOF"
 	asDelta := []string{"api_type: GRPC", "api_type: DELTA_GRPC"}
+	through := func(server string, edits ...string) func() error {
+		return httpLoad("http://"+w.sdsRecipe("Client", "client", server, edits...), nil, w.idOf("client"))
+	}
 
 	loads := consumerLoads{}
 	var servers []string
@@ -59,9 +62,9 @@ func TestConsumerEnvoy(t *testing.T) {
 		servers = append(servers, server)
 		loads[name+", server"] = client.get(server, w.idOf("web"))
 		loads[name+", server of a partner"] = partner.get(server, w.idOf("web"))
-		loads[name+", client"] = httpLoad("http://"+w.sdsRecipe("Client", "client", web, edits...), nil, w.idOf("client"))
+		loads[name+", client"] = through(web, edits...)
 	}
-	loads["client of a partner"] = httpLoad("http://"+w.sdsRecipe("Client", "client", partnerWeb), nil, w.idOf("client"))
+	loads["client of a partner"] = through(partnerWeb)
 	plain := w.sdsRecipe("Server", "web", app,
 		"node: {id: web, cluster: web}", w.recipes("envoy.md").block("Without the SPIFFE validator", "yaml"))
 	loads["plain server"] = client.get(plain, w.idOf("web"))
@@ -69,7 +72,7 @@ func TestConsumerEnvoy(t *testing.T) {
 	// This client's server changes its identity later, so the refusal cannot be due to an Envoy that is not ready.
 	wrongServer := wrong.serve()
 	target := make(chan string, 1)
-	switched := httpLoad("http://"+w.sdsRecipe("Client", "client", w.forwardTo(target)), nil, w.idOf("client"))
+	switched := through(w.forwardTo(target))
 
 	// These two lose what they have: one its certificate, and one its trust in the partner.
 	ownEntry := func() string { return w.entryOf("extra", []string{"-s", "k8s:ns:shop", "-s", "k8s:sa:loser"}) }

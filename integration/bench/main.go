@@ -59,6 +59,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if len(args) == 1 && args[0] == "play-pod" {
 		return exit(stderr, playPod(ctx, stdout))
 	}
+	if len(args) == 3 && args[0] == "play-envoys" {
+		return exit(stderr, playEnvoys(ctx, stdout, args[1], args[2]))
+	}
 	b := &bench{stdout: stdout, stderr: stderr, started: time.Now(), rows: table(), results: map[string]*result{}}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(stderr)
@@ -134,6 +137,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		}},
 		{"", b.accessGroups()},
 		{"", b.secretGroups()},
+		{"", b.sdsGroups()},
 		{"", []group{{[]string{"taint"}, b.taint}}},
 		{"", []group{{[]string{resourcesKey}, b.resources}}},
 		{fleetYAML, []group{{[]string{"fleet", "fleet-back"}, b.fleet}}},

@@ -134,6 +134,9 @@ func table() []*row {
 			"5 s, 100 MiB, 50 ms", "-",
 		},
 		{"secret-crowd", "10,000 new identities read one secret at one member", "-", "a token check each", "-", "-"},
+		{"sds-push", "SDS: a push to 100 streams, first to last", "-", "100 writes", "p50 10 ms", "p50 5 ms"},
+		{"authz", "ext_authz: agent CPU per decision", "-", "an empty gRPC call", "100 us", "50 us"},
+		{"sds-memory", "agent memory: 1,000 SDS streams on 500 connections", "-", "-", "-", "-"},
 	}
 }
 

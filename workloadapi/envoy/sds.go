@@ -69,7 +69,8 @@ func RegisterSDS(api *workloadapi.Server, log *slog.Logger) *SDS {
 		Streams: []grpc.StreamDesc{stream("StreamSecrets", stateOfTheWorld{}), stream("DeltaSecrets", delta{})},
 		Methods: []grpc.MethodDesc{{
 			MethodName: "FetchSecrets",
-			Handler: func(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+			Handler: func(_ any, ctx context.Context, read func(any) error,
+				_ grpc.UnaryServerInterceptor) (any, error) {
 				req := new(envoyv1.DiscoveryRequest)
 				if err := read(req); err != nil {
 					return nil, err

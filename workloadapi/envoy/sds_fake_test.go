@@ -103,7 +103,8 @@ func (n *sdsNode) update(generation string, ids ...string) *identity.Update {
 	for _, text := range ids {
 		id := spiffeid.RequireFromString(text)
 		template := &x509.Certificate{URIs: []*url.URL{id.URL()}}
-		der, err := x509.CreateCertificate(strings.NewReader(strings.Repeat("1", 64)), template, template, key.Public(), key)
+		serial := strings.NewReader(strings.Repeat("1", 64))
+		der, err := x509.CreateCertificate(serial, template, template, key.Public(), key)
 		n.check(err)
 		u.SVIDs = append(u.SVIDs, identity.X509SVID{ID: id, Chain: [][]byte{der}, Key: []byte("key" + generation)})
 	}
