@@ -83,6 +83,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	api, err := workloadapi.New(workloadapi.Config{
 		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log, Tracer: tracer,
+		WIT: witSource(c.Drafts, a, o.Log),
 	})
 	if err != nil {
 		return err
@@ -120,6 +121,11 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		healthPort.Close()
 		return err
 	}
+	serveBrokers, err := openBroker(c.Drafts.Broker, a, api, workloads, driver, o.Log)
+	if err != nil {
+		healthPort.Close()
+		return err
+	}
 	if shared != "" {
 		if err := errors.Join(csi.LabelSocket(c.Socket), csi.LabelSocket(shared)); err != nil {
 			o.Log.Warn("where SELinux enforces, pods may not be able to open the node's shared socket",
@@ -139,6 +145,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
+	g.Go(func() error { return serveBrokers(ctx) })
 	g.Go(func() error { return held.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
 	g.Go(func() error { return directory.run(ctx, a) })
