@@ -191,6 +191,15 @@ type consumerLoads map[string]func() error
 // one is revoked and each has run ten times more. One failed request fails the test.
 func (w *consumerWorld) rotateUnder(loads consumerLoads) {
 	w.t.Helper()
+	w.underLoad(loads, func() error {
+		_, err := w.Admin(w.ctx, "bundle", "rotate", "--watch", "--timeout", "3m")
+		return err
+	})
+}
+
+// underLoad is rotateUnder with another way to rotate.
+func (w *consumerWorld) underLoad(loads consumerLoads, rotate func() error) {
+	w.t.Helper()
 	for name, once := range loads {
 		w.eventually(name+" works before the rotation", once)
 	}
@@ -211,7 +220,7 @@ func (w *consumerWorld) rotateUnder(loads consumerLoads) {
 			w.t.Logf("%s: %d requests, none failed", name, n)
 		})
 	}
-	_, err := w.Admin(w.ctx, "bundle", "rotate", "--watch", "--timeout", "3m")
+	err := rotate()
 	ended()
 	wg.Wait()
 	w.must(err)

@@ -1,0 +1,29 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <!-- Only a list of libraries: integration/tools/languages copies them, and java runs each recipe from its source. -->
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>io.countersign</groupId>
+  <artifactId>recipes</artifactId>
+  <version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>io.spiffe</groupId>
+      <artifactId>java-spiffe-provider</artifactId>
+      <version>0.8.17</version>
+    </dependency>
+    <dependency>
+      <groupId>io.spiffe</groupId>
+      <artifactId>grpc-netty-linux</artifactId>
+      <version>0.8.17</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.tomcat.embed</groupId>
+      <artifactId>tomcat-embed-core</artifactId>
+      <version>10.1.46</version>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.security</groupId>
+      <artifactId>spring-security-oauth2-jose</artifactId>
+      <version>6.5.5</version>
+    </dependency>
+  </dependencies>
+</project>
