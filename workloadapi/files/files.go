@@ -156,7 +156,7 @@ func Replace(dir string, files []File) error {
 		if err == nil && info.IsDir() {
 			return fmt.Errorf("%w: %s is a folder: move it away", identity.ErrExists, filepath.Join(dir, f.Name))
 		}
-		if err == nil && f.Inherit && info.Mode().IsRegular() {
+		if err == nil && f.Inherit && info.Mode().IsRegular() && !mayBePlanted(root, info) {
 			st := info.Sys().(*syscall.Stat_t)
 			f.Mode, f.UID, f.GID = info.Mode().Perm(), int(st.Uid), int(st.Gid)
 		}
@@ -170,6 +170,18 @@ func Replace(dir string, files []File) error {
 		}
 	}
 	return nil
+}
+
+// mayBePlanted reports whether a file is a stranger's in a folder like /tmp, where anybody could have made it to get
+// the key. The kernel's protected_regular has the same rule.
+func mayBePlanted(root *os.Root, file fs.FileInfo) bool {
+	folder, err := root.Stat(".")
+	if err != nil {
+		return true
+	}
+	owner := file.Sys().(*syscall.Stat_t).Uid
+	return folder.Mode()&fs.ModeSticky != 0 && folder.Mode()&0o002 != 0 &&
+		owner != folder.Sys().(*syscall.Stat_t).Uid && int(owner) != os.Geteuid()
 }
 
 // relink replaces a link atomically.

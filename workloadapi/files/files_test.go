@@ -2,6 +2,7 @@ package files
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -55,29 +56,102 @@ func TestWritesThroughNoLink(t *testing.T) {
 	}
 }
 
-func TestRootFollowsOnlyItsOwnLinks(t *testing.T) {
+func needRoot(t *testing.T) {
+	t.Helper()
 	if os.Geteuid() != 0 {
 		t.Skip("needs root")
 	}
+}
+
+func TestLinksThatRootFollows(t *testing.T) {
+	needRoot(t)
+	const user = 1234
+	for _, c := range []struct {
+		what, target string
+		his          []string
+		open, twice  bool // everybody may write in the link's folder; the link has a second name
+		want         error
+	}{
+		{what: "root's link in his folder", target: "../b/c", his: []string{"a"}},
+		{what: "his link in root's folder", target: "../b/c", his: []string{"a/link"}},
+		{what: "his link to his folder", target: "../b/c", his: []string{"a", "a/link", "b/c"}},
+		{what: "his link into his folder", target: "../b/c/", his: []string{"a", "a/link", "b"}},
+		{what: "his link to root's folder", target: "../b/c", his: []string{"a", "a/link"}, want: ErrLink},
+		{what: "his link in an open folder", target: "../b/c", his: []string{"a/link"}, open: true, want: ErrLink},
+		{what: "his link to above his folder", target: "..", his: []string{"a", "a/link"}, want: ErrLink},
+		{what: "his link to root's link", target: "second", his: []string{"a", "a/link"}, want: ErrLink},
+		{what: "a second name of root's link", target: "../b/c", his: []string{"a"}, twice: true, want: ErrLink},
+		{what: "his link to nothing", target: "../b/c/new", his: []string{"a", "a/link"}, want: unix.ENOENT},
+	} {
+		for name, put := range layouts {
+			dir := t.TempDir()
+			must(t, errors.Join(os.Mkdir(dir+"/a", 0o755), os.MkdirAll(dir+"/b/c", 0o755),
+				os.Symlink(c.target, dir+"/a/link"), os.Symlink(dir+"/b/c", dir+"/a/second")))
+			for _, path := range c.his {
+				must(t, os.Lchown(dir+"/"+path, user, user))
+			}
+			if c.open {
+				must(t, os.Chmod(dir+"/a", 0o777))
+			}
+			if c.twice {
+				must(t, os.Link(dir+"/a/link", dir+"/b/link"))
+			}
+			web := dir + "/a/link/web"
+			putErr := put(web, pair("c", "k"))
+			_, _, readErr := Read(web+"/key", 100)
+			if !errors.Is(putErr, c.want) || !errors.Is(readErr, c.want) {
+				t.Errorf("%s, %s: %v, %v", c.what, name, putErr, readErr)
+			}
+			if made, _ := os.ReadDir(dir + "/b/c"); (len(made) > 0) != (c.want == nil) {
+				t.Errorf("%s, %s: the target has %v", c.what, name, made)
+			}
+			if err := Remove(web, "key"); errors.Is(err, ErrLink) != (c.want == ErrLink) {
+				t.Errorf("%s, %s: removing: %v", c.what, name, err)
+			}
+		}
+	}
+}
+
+// A path through /proc can lead where the link's text does not, such as into a container.
+func TestPathThroughProc(t *testing.T) {
+	needRoot(t)
+	dir := t.TempDir()
+	runtime.LockOSThread() // never unlocked, so the thread and its mounts end with the test
+	if err := unix.Unshare(unix.CLONE_NEWNS); err != nil {
+		t.Skipf("needs to mount: %v", err)
+	}
+	must(t, unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""))
+	hidden, err := os.Open(dir)
+	must(t, err)
+	defer hidden.Close()
+	must(t, unix.Mount("tmpfs", dir, "tmpfs", 0, "size=256k"))
+	defer unix.Unmount(dir, unix.MNT_DETACH)
+	web := fmt.Sprintf("/proc/self/fd/%d/web", hidden.Fd())
+	must(t, Publish(web, pair("c", "k")))
+	wantFile(t, web+"/key", "k", 0o600)
+}
+
+func TestOwners(t *testing.T) {
+	needRoot(t)
+	ownerOf := func(path string) string {
+		var st unix.Stat_t
+		must(t, unix.Stat(path, &st))
+		return fmt.Sprint(st.Uid, st.Gid)
+	}
+	list := pair("c", "k")
+	list[1].UID, list[1].GID = 1234, 2345
 	for name, put := range layouts {
-		for _, given := range []string{"/link", ""} { // the link, or its folder
-			dir, other := t.TempDir(), t.TempDir()
-			must(t, os.Symlink(other, dir+"/link"))
-			list := pair("c", "k")
-			list[1].UID, list[1].GID = 1234, 2345
-			must(t, put(dir+"/link/web", list))
-			var st unix.Stat_t
-			if must(t, unix.Stat(other+"/web/key", &st)); st.Uid != 1234 || st.Gid != 2345 {
-				t.Errorf("%s: the key belongs to %d:%d", name, st.Uid, st.Gid)
-			}
-			must(t, os.Lchown(dir+given, 1234, 1234))
-			_, _, readErr := Read(dir+"/link/web/key", 100)
-			for _, err := range []error{readErr, put(dir+"/link/web", pair("2", "2")), Remove(dir+"/link/web", "key")} {
-				if !errors.Is(err, ErrLink) {
-					t.Errorf("%s, %q: %v", name, given, err)
-				}
-			}
-			wantFile(t, other+"/web/key", "k", 0o600)
+		dir := t.TempDir()
+		if must(t, put(dir, list)); ownerOf(dir+"/key") != "1234 2345" {
+			t.Errorf("%s: the key belongs to %s", name, ownerOf(dir+"/key"))
+		}
+	}
+	heir := []File{{Name: "key", Mode: 0o600, Inherit: true}}
+	for mode, inherits := range map[os.FileMode]bool{0o777: true, 0o777 | os.ModeSticky: false} {
+		dir := t.TempDir()
+		must(t, errors.Join(os.Chmod(dir, mode), Replace(dir, list), Replace(dir, heir)))
+		if got := ownerOf(dir + "/key"); (got == "1234 2345") != inherits {
+			t.Errorf("in a folder with mode %v, the key belongs to %s", mode, got)
 		}
 	}
 }

@@ -7,85 +7,120 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"golang.org/x/sys/unix"
 )
 
 // ErrLink is wrapped when root refuses to follow a link.
-var ErrLink = errors.New("another user could point this link anywhere: name the real path, " +
-	"or give the link and its folder to root")
+var ErrLink = errors.New("another user's link leads out of that user's folders: name the real path, " +
+	"or give the link to root with chown -h")
 
 const maxLinks = 40 // the kernel's limit
 
+// place is a file or folder that a walk has reached.
+type place struct {
+	fd     int // it only identifies the file
+	stat   unix.Stat_t
+	parent uint32 // the owner of the folder that it was found in; 0 if that is not known
+}
+
+// walker follows one path and its links.
+type walker struct {
+	links   int
+	foreign int // how many links of other users are being followed
+}
+
 // resolve finds path one element at a time, and returns a handle that only identifies it. With create it makes missing
-// folders. For root, it follows a link only if root owns the link and its folder, because the owner of either could
-// send root anywhere.
+// folders, but none that a link names. Root follows another user's link only to what that user owns, or has directly in
+// a folder that he owns. He could have moved that to the link's place anyway.
 func resolve(path string, create bool) (*os.File, error) {
+	found, err := new(walker).walk(unix.AT_FDCWD, path, create)
+	if err != nil {
+		return nil, fmt.Errorf("finding %s, %w", path, err)
+	}
+	return os.NewFile(uintptr(found.fd), path), nil
+}
+
+func openPlace(at int, name string, flags int) (p place, err error) {
+	if p.fd, err = unix.Openat(at, name, unix.O_PATH|unix.O_CLOEXEC|flags, 0); err != nil {
+		return p, err
+	}
+	if err = unix.Fstat(p.fd, &p.stat); err != nil {
+		unix.Close(p.fd)
+	}
+	return p, err
+}
+
+func (w *walker) walk(from int, path string, create bool) (place, error) {
 	start := "."
 	if filepath.IsAbs(path) {
 		start = "/"
 	}
-	at, err := unix.Open(start, unix.O_PATH|unix.O_CLOEXEC, 0)
+	at, err := openPlace(from, start, 0)
 	if err != nil {
-		return nil, &fs.PathError{Op: "open", Path: start, Err: err}
+		return place{}, fmt.Errorf("at %s: %w", start, err)
 	}
-	for todo, links := strings.Split(path, "/"), 0; len(todo) > 0; {
-		name := todo[0]
-		if todo = todo[1:]; name == "" {
+	for name := range strings.SplitSeq(path, "/") {
+		if name == "" || name == "." {
 			continue
 		}
-		next, target, err := step(at, name, create)
-		if target != "" {
-			if links++; links > maxLinks {
-				err = unix.ELOOP
-			} else if todo = slices.Concat(strings.Split(target, "/"), todo); filepath.IsAbs(target) {
-				todo = slices.Insert(todo, 0, "/") // openat ignores its folder for an absolute name
-			}
-		}
+		next, err := w.step(at, name, create)
+		unix.Close(at.fd)
 		if err != nil {
-			unix.Close(at)
-			return nil, fmt.Errorf("finding %s, at %s: %w", path, name, err)
+			return place{}, fmt.Errorf("at %s: %w", name, err)
 		}
-		if target == "" {
-			unix.Close(at)
-			at = next
-		}
+		at = next
 	}
-	return os.NewFile(uintptr(at), path), nil
+	return at, nil
 }
 
-// step opens name in the folder at. If it is a link, step returns its target instead.
-func step(at int, name string, create bool) (fd int, target string, err error) {
-	const flags = unix.O_PATH | unix.O_NOFOLLOW | unix.O_CLOEXEC
-	fd, err = unix.Openat(at, name, flags, 0)
+// step opens name in a folder, or what it leads to if it is a link.
+func (w *walker) step(folder place, name string, create bool) (place, error) {
+	p, err := openPlace(folder.fd, name, unix.O_NOFOLLOW)
 	if create && errors.Is(err, unix.ENOENT) {
-		if err = unix.Mkdirat(at, name, 0o755); err == nil || errors.Is(err, unix.EEXIST) {
-			fd, err = unix.Openat(at, name, flags, 0)
+		if err = unix.Mkdirat(folder.fd, name, 0o755); err == nil || errors.Is(err, unix.EEXIST) {
+			p, err = openPlace(folder.fd, name, unix.O_NOFOLLOW)
 		}
 	}
-	if err != nil {
-		return -1, "", err
+	if err != nil || p.stat.Mode&unix.S_IFMT != unix.S_IFLNK {
+		if name != ".." {
+			p.parent = folder.stat.Uid
+		}
+		return p, err
 	}
-	var st, folder unix.Stat_t
-	err = errors.Join(unix.Fstat(fd, &st), unix.Fstat(at, &folder))
-	if err == nil && st.Mode&unix.S_IFMT != unix.S_IFLNK {
-		return fd, "", nil
+	defer unix.Close(p.fd)
+	if w.links++; w.links > maxLinks {
+		return place{}, unix.ELOOP
 	}
-	defer unix.Close(fd)
-	if err != nil {
-		return -1, "", err
+	// Only the kernel can follow a link such as /proc/PID/root. Another user must not lead us into his own mounts.
+	var system unix.Statfs_t
+	if w.foreign == 0 && unix.Fstatfs(p.fd, &system) == nil && system.Type == unix.PROC_SUPER_MAGIC {
+		return openPlace(folder.fd, name, 0)
 	}
-	if os.Geteuid() == 0 && (st.Uid != 0 || folder.Uid != 0) {
-		return -1, "", ErrLink
-	}
+	return w.follow(folder, p)
+}
+
+func (w *walker) follow(folder, link place) (place, error) {
 	buf := make([]byte, unix.PathMax)
-	n, err := unix.Readlinkat(fd, "", buf)
+	n, err := unix.Readlinkat(link.fd, "", buf)
 	if err != nil {
-		return -1, "", err
+		return place{}, err
 	}
-	return -1, string(buf[:n]), nil
+	user := link.stat.Uid
+	onlyRootWrites := folder.stat.Uid == 0 && folder.stat.Mode&0o022 == 0
+	// A second name of root's link may be another user's work.
+	if os.Geteuid() != 0 || onlyRootWrites || user == 0 && link.stat.Nlink <= 1 {
+		return w.walk(folder.fd, string(buf[:n]), false)
+	}
+	w.foreign++
+	to, err := w.walk(folder.fd, string(buf[:n]), false)
+	w.foreign--
+	if err == nil && (user == 0 || to.stat.Uid != user && to.parent != user) {
+		unix.Close(to.fd)
+		return place{}, ErrLink
+	}
+	return to, err
 }
 
 // isSame checks that a path has led to what resolve found.
