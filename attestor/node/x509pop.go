@@ -10,6 +10,7 @@ import (
 	"crypto/x509"
 	"encoding/hex"
 	"fmt"
+	"net/url"
 	"slices"
 	"time"
 
@@ -168,7 +169,8 @@ func VerifyX509PopChain(chain [][]byte, roots *x509.CertPool, now time.Time) (*x
 			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
 	// The nodes' roots may also be above a trust domain. An entry's common name must not make a workload a node.
-	if leaf.Subject.CommonName != "" && slices.Contains(leaf.Issuer.Organization, "Countersign") {
+	isSVID := slices.ContainsFunc(leaf.URIs, func(u *url.URL) bool { return u.Scheme == "spiffe" })
+	if isSVID && leaf.Subject.CommonName != "" && slices.Contains(leaf.Issuer.Organization, "Countersign") {
 		return nil, fmt.Errorf("verifying x509pop certificate: %w: the certificate of %q is a workload's SVID: "+
 			"want one from the CA of the nodes", identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}

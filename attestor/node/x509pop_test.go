@@ -15,6 +15,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"math/big"
+	"net/url"
 	"strings"
 	"testing"
 	"time"
@@ -300,7 +301,14 @@ func TestX509PopRefusesNamedSVID(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		leaf := (&testCA{cert, key}).issue(t, ecKey(t), "node-1", nil)
+		issuer := &testCA{cert, key}
+		leaf := issuer.issue(t, ecKey(t), "node-1", nil)
+		if _, err := VerifyX509PopChain([][]byte{leaf, der}, roots, popNow); err != nil {
+			t.Errorf("a node's certificate below %s: %v", organization, err)
+		}
+		leaf = issuer.issue(t, ecKey(t), "node-1", func(c *x509.Certificate) {
+			c.URIs = []*url.URL{{Scheme: "spiffe", Host: "example.org", Path: "/web"}}
+		})
 		if _, err := VerifyX509PopChain([][]byte{leaf, der}, roots, popNow); !errors.Is(err, want) {
 			t.Errorf("below %s: %v", organization, err)
 		}
