@@ -46,6 +46,9 @@ func foldPath(path string) string {
 	return string(folded)
 }
 
+// FoldPath returns a decoded path in the form in which a deny compares it.
+func FoldPath(path string) string { return foldPath(path) }
+
 func (m *httpMatch) matches(r *Request) bool {
 	if m.rule.Action == identity.Allow {
 		return m.allows(r)

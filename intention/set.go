@@ -45,6 +45,15 @@ func NewSet(rules []*identity.Intention) *Set {
 // Len is the number of rules.
 func (s *Set) Len() int { return len(s.rules) }
 
+// Rules returns the rules, the oldest first. The caller must not modify them.
+func (s *Set) Rules() []*identity.Intention {
+	rules := make([]*identity.Intention, len(s.rules))
+	for i := range s.rules {
+		rules[i] = s.rules[i].Intention
+	}
+	return rules
+}
+
 // HasShadow reports whether any rule is a shadow rule.
 func (s *Set) HasShadow() bool { return s.hasShadow }
 

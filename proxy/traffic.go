@@ -39,11 +39,13 @@ func (p *Proxy) TrafficWake() <-chan struct{} { return p.traffic.wake }
 
 // TakeTraffic returns what was decided about inbound and outside connections since the last call, the oldest first.
 // Beyond about 4,000 different flows the counts are folded, but none is lost.
-func (p *Proxy) TakeTraffic() []identity.Traffic {
-	p.traffic.mu.Lock()
-	counts := p.traffic.counts
-	p.traffic.counts = nil
-	p.traffic.mu.Unlock()
+func (p *Proxy) TakeTraffic() []identity.Traffic { return p.traffic.take() }
+
+func (t *traffic) take() []identity.Traffic {
+	t.mu.Lock()
+	counts := t.counts
+	t.counts = nil
+	t.mu.Unlock()
 	out := make([]identity.Traffic, 0, len(counts))
 	for _, t := range counts {
 		out = append(out, *t)

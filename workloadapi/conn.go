@@ -126,6 +126,8 @@ type conn struct {
 	// debt is the work caused since the last Read. Owned by the goroutine that reads, which is the one that taps
 	// calls too.
 	debt int
+	// credit is how much of the coming work is discounted: see Server.Discount.
+	credit atomic.Int64
 
 	peer        atomic.Pointer[attestor.Peer] // set when the caller is pinned, which it is not on a private socket
 	prefaceSeen atomic.Bool                   // the client's preface has arrived
@@ -140,7 +142,7 @@ type conn struct {
 // memory, and gives the client no error to handle: its own socket just fills up.
 func (c *conn) Read(b []byte) (int, error) {
 	n, err := c.UnixConn.Read(b)
-	wait := c.server.admit.chargeWork(c, c.debt+workOfRead+n/bytesPerWork)
+	wait := c.server.admit.chargeWork(c, c.discounted(c.debt+workOfRead+n/bytesPerWork))
 	c.debt = 0
 	if wait <= 0 {
 		return n, err

@@ -31,6 +31,6 @@ func newRoot() *cobra.Command {
 	w := &workload{}
 	root.AddCommand(runCommand(), sidecarCommand(), fetchCommand(w), watchCommand(w), validateCommand(w),
 		healthCommand(), proxyCommand(), execCommand(), gatewayCommand(), secretCommand(w), transitCommand(w),
-		logLevelCommand(), filesCommand())
+		logLevelCommand(), filesCommand(), envoyCommand())
 	return root
 }

@@ -31,6 +31,7 @@ func (b *bench) accessGroups() []group {
 		{[]string{"proxy-round-trip"}, on((*rig).roundTrip)},
 		{[]string{"proxy-http"}, on((*rig).request)},
 		{[]string{"proxy-memory"}, on((*rig).memory)},
+		{[]string{"authz"}, on((*rig).authz)},
 	}
 }
 

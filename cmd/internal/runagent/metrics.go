@@ -86,6 +86,8 @@ func metricsTable() []metrics.Def {
 			Name: "countersign_agent_sds_unknown_names_total",
 			Help: "Times that an SDS client wanted a secret that its workload does not have.",
 		},
+		{Name: "countersign_agent_authz_allowed_total", Help: "Checks of ext_authz that were allowed."},
+		{Name: "countersign_agent_authz_denied_total", Help: "Checks of ext_authz that were denied."},
 		{
 			Name: "countersign_agent_csi_ready",
 			Help: "1 if the kubelet has taken the CSI driver. Absent without the driver.",
@@ -98,8 +100,8 @@ func metricsTable() []metrics.Def {
 }
 
 // newMetrics exports the metrics of the agent and of the optional CSI driver.
-func newMetrics(version string, a *agent.Agent, sds *envoy.SDS, driver *csi.Driver, ready func() error,
-	log *slog.Logger) (*metrics.Metrics, error) {
+func newMetrics(version string, a *agent.Agent, sds *envoy.SDS, authz *envoy.Authz, driver *csi.Driver,
+	ready func() error, log *slog.Logger) (*metrics.Metrics, error) {
 	return metrics.New(version, metricsTable(), func(set metrics.Sink) {
 		s := a.Status()
 		set("countersign_agent_ready", metrics.Bool(ready() == nil))
@@ -133,6 +135,9 @@ func newMetrics(version string, a *agent.Agent, sds *envoy.SDS, driver *csi.Driv
 		set("countersign_agent_sds_responses_total", float64(served.Responses))
 		set("countersign_agent_sds_rejections_total", float64(served.Rejections))
 		set("countersign_agent_sds_unknown_names_total", float64(served.UnknownNames))
+		allowed, denied := authz.Decisions()
+		set("countersign_agent_authz_allowed_total", float64(allowed))
+		set("countersign_agent_authz_denied_total", float64(denied))
 		if driver != nil {
 			set("countersign_agent_csi_ready", metrics.Bool(driver.Ready() == nil))
 			set("countersign_agent_csi_volumes", float64(driver.Volumes()))

@@ -24,7 +24,7 @@ func TestMetricsBeforeReady(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m, err := newMetrics("v", a, new(envoy.SDS), nil, a.Ready, slog.New(slog.DiscardHandler))
+	m, err := newMetrics("v", a, new(envoy.SDS), new(envoy.Authz), nil, a.Ready, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -93,6 +93,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	held := secrets.New(a, o.Log)
 	secrets.Register(api, held)
 	sds := envoy.RegisterSDS(api, o.Log)
+	authz := envoy.RegisterAuthz(api, a.Relay(), o.Log)
 	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, directory)
 	healthPort, err := net.Listen("tcp", c.Health)
@@ -116,7 +117,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		}
 		ready = func() error { return errors.Join(a.Ready(), api.Ready(), driver.Ready()) }
 	}
-	numbers, err := newMetrics(o.Version, a, sds, driver, ready, o.Log)
+	numbers, err := newMetrics(o.Version, a, sds, authz, driver, ready, o.Log)
 	if err != nil {
 		healthPort.Close()
 		return err
@@ -147,6 +148,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	g.Go(func() error { return api.Run(ctx) })
 	g.Go(func() error { return serveBrokers(ctx) })
 	g.Go(func() error { return held.Run(ctx) })
+	g.Go(func() error { return authz.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
 	g.Go(func() error { return directory.run(ctx, a) })
 	g.Go(func() error {

@@ -66,13 +66,14 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	held := secrets.New(a, c.Log)
 	secrets.Register(api, held)
 	sds := envoy.RegisterSDS(api, c.Log)
+	authz := envoy.RegisterAuthz(api, a.Relay(), c.Log)
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("listening for health (--health %s): %w: end what uses the port, or name another",
 			c.Health, err)
 	}
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
-	numbers, err := newMetrics(c.Version, a, sds, nil, ready, c.Log)
+	numbers, err := newMetrics(c.Version, a, sds, authz, nil, ready, c.Log)
 	if err != nil {
 		healthPort.Close()
 		return err
@@ -81,6 +82,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
 	g.Go(func() error { return held.RunWithoutChanges(ctx) })
+	g.Go(func() error { return authz.Run(ctx) })
 	g.Go(func() error { return health.Serve(ctx, healthPort, ready, numbers, a.Notes) })
 	if c.Ready != nil {
 		c.Ready()

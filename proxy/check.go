@@ -1,0 +1,111 @@
+package proxy
+
+import (
+	"net"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+)
+
+// Reasons for Check.Refused that the proxy gives too.
+const (
+	ReasonNoRules      = reasonNoRules
+	ReasonNotFederated = reasonNotFederated
+	ReasonRevoked      = reasonRevoked
+	ReasonBadSVID      = reasonBadSVID
+)
+
+const reasonNotParsed = "an HTTP rule applies, and the port is checked only by connection"
+
+// Check is a connection or a request that another proxy asks about.
+type Check struct {
+	From, To string // verified SPIFFE IDs; From may be empty only if Refused is set
+	Port     uint16
+	Client   net.Addr // may be nil
+	// Request has Method, RequestURI, Host, ProtoMajor and Header. Nil stands for a connection that nobody parses.
+	Request *http.Request
+	Refused string // a reason that no rule can overrule
+}
+
+// Checker decides and counts for another proxy, as a Proxy does for itself. It is safe for concurrent use.
+type Checker struct {
+	traffic traffic
+
+	mu              sync.Mutex
+	allowed, denied patterns
+	hour            int64 // of the patterns
+}
+
+// NewChecker returns a Checker that signals on wake, without blocking, when TakeTraffic has something new.
+func NewChecker(wake chan struct{}) *Checker { return &Checker{traffic: traffic{wake: wake}} }
+
+// TakeTraffic is like Proxy.TakeTraffic.
+func (k *Checker) TakeTraffic() []identity.Traffic { return k.traffic.take() }
+
+// Decide returns Allowed or Denied. It deletes the headers that the rules do not see from the request. They must not
+// reach the program. The rules may be nil only if c.Refused is set.
+func (k *Checker) Decide(rules *intention.Set, c *Check, now time.Time) intention.Decision {
+	f := identity.Flow{Kind: identity.TrafficConnection, From: c.From, To: c.To, Port: c.Port}
+	var h *head
+	if c.Request != nil {
+		parsed := newHead(c.Request, "", nil)
+		h, f.Kind = &parsed, identity.TrafficRequest
+	}
+	ask := func(by func(intention.Query, time.Time) intention.Decision) intention.Decision {
+		one := func(_ *state, r *intention.Request, now time.Time) intention.Decision {
+			return by(intention.Query{From: c.From, To: c.To, Port: c.Port, Request: r}, now)
+		}
+		if h != nil {
+			return h.decide(one, nil, now)
+		}
+		d := one(nil, nil, now)
+		if d.Verdict == intention.PerRequest {
+			if d = one(nil, &intention.Request{}, now); d.Verdict != intention.Allowed {
+				d.Reason = reasonNotParsed
+			}
+		}
+		return d
+	}
+	d := refusal(c.Refused)
+	if c.Refused == "" {
+		d = ask(rules.Decide)
+		if rules.HasShadow() {
+			if shadow := ask(rules.Shadow); shadow.Rule != nil && shadow.Rule.Shadow {
+				f.ShadowRule, f.ShadowDenied = shadow.Rule.ID, shadow.Verdict == intention.Denied
+			}
+		}
+	}
+	if f.Rule = d.RuleID(); d.Verdict != intention.Allowed {
+		f.Denied, f.Reason = true, d.Reason
+	}
+	if h != nil {
+		f.Method, f.Path = k.patternOf(h, f.Denied, now)
+	}
+	k.traffic.add(f, c.Client, now)
+	return d
+}
+
+func (k *Checker) patternOf(h *head, denied bool, now time.Time) (method, path string) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if hour := now.Unix() / 3600; hour != k.hour {
+		k.allowed, k.denied, k.hour = nil, nil, hour
+	}
+	if denied {
+		return k.denied.of(h.method, h.path)
+	}
+	return k.allowed.of(h.method, h.path)
+}
+
+// MethodOverrides returns the headers from which some frameworks take a request's method.
+func MethodOverrides() []string { return slices.Clone(methodOverrides) }
+
+// PathOverrides returns the headers from which some frameworks take a request's path.
+func PathOverrides() []string { return slices.Clone(pathOverrides) }
+
+// TunnelMethods returns the methods that are refused wherever HTTP is parsed.
+func TunnelMethods() []string { return slices.Clone(tunnelMethods) }

@@ -1,0 +1,146 @@
+package envoy
+
+import (
+	"context"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/hex"
+	"encoding/pem"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"google.golang.org/grpc/metadata"
+
+	"countersign.io/countersign/api"
+	envoyv1 "countersign.io/countersign/api/envoy/v1"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/proxy"
+)
+
+const (
+	headerXFCC = "X-Forwarded-Client-Cert"
+	maxChains  = 1024 // verdicts kept for one destination
+	maxChain   = 16   // certificates, as in the proxy
+)
+
+// portOf has no default. With the listener's port, a deny that names the program's would not match.
+func portOf(ctx context.Context, at *envoyv1.AttributeContext) (uint16, error) {
+	values := metadata.ValueFromIncomingContext(ctx, PortKey)
+	if len(values) != 1 {
+		return 0, errNoPort
+	}
+	port, _ := strconv.ParseUint(values[0], 10, 32)
+	if values[0] == "destination" {
+		port = uint64(at.GetDestination().GetAddress().GetSocketAddress().GetPortValue())
+	}
+	if port == 0 || port > 65535 {
+		return 0, errNoPort
+	}
+	return uint16(port), nil
+}
+
+func clientOf(source *envoyv1.AttributeContext_Peer) net.Addr {
+	address := source.GetAddress().GetSocketAddress()
+	ip, err := netip.ParseAddr(address.GetAddress())
+	if err != nil {
+		return nil
+	}
+	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(ip.WithZone(""), uint16(address.GetPortValue())))
+}
+
+// requestOf also returns the names of the headers. Envoy has by now rewritten HTTP/2 into the form of HTTP/1.1.
+func requestOf(h *envoyv1.AttributeContext_HttpRequest) (*http.Request, []string) {
+	lines, joined := h.GetHeaderMap().GetHeaders(), h.HeaderMap == nil
+	if joined {
+		lines = h.Headers
+	}
+	r := &http.Request{
+		ProtoMajor: 1, Method: string(h.Method), RequestURI: string(h.Path), Host: string(h.Host),
+		Header: make(http.Header, len(lines)),
+	}
+	names, values := make([]string, 0, len(lines)), make([]string, len(lines))
+	for i, line := range lines {
+		if values[i] = string(line.RawValue); len(line.Value) > 0 {
+			values[i] = string(line.Value)
+		}
+		if string(line.Key) == ":path" { // the field has lost the bytes that are not UTF-8
+			r.RequestURI = values[i]
+		}
+		if len(line.Key) == 0 || line.Key[0] == ':' {
+			continue
+		}
+		name := http.CanonicalHeaderKey(string(line.Key))
+		if earlier := r.Header[name]; earlier != nil {
+			r.Header[name] = append(earlier, values[i])
+			continue
+		}
+		names, r.Header[name] = append(names, name), values[i:i+1:i+1]
+		if joined && strings.Contains(values[i], ",") &&
+			slices.ContainsFunc(proxy.PathOverrides(), func(o string) bool { return intention.SimilarName(name, o) }) {
+			r.Header[name] = append(r.Header[name], strings.Split(values[i], ",")...) // each may have been a line
+		}
+	}
+	if length := r.Header.Get("Content-Length"); length != "" && length != "0" {
+		r.ContentLength = -1
+	}
+	return r, names
+}
+
+// chains finds revoked authorities in clients' chains. A check holds the leaf at most, but Envoy can put the chain that
+// it verified into X-Forwarded-Client-Cert. That header can only ever deny.
+type chains struct {
+	mu       sync.Mutex
+	revoked  *api.Revoked
+	verdicts map[[sha256.Size]byte]string
+}
+
+// refusal returns a reason to deny, or "".
+func (c *chains) refusal(xfcc []string, revoked *api.Revoked) string {
+	header := strings.Join(xfcc, ",")
+	const field = `Chain="`
+	i := strings.LastIndex(header, field) // Envoy appends its own element
+	if i < 0 {
+		return ""
+	}
+	chain, _, _ := strings.Cut(header[i+len(field):], `"`)
+	key := sha256.Sum256([]byte(chain))
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.revoked != revoked || len(c.verdicts) >= maxChains {
+		c.revoked, c.verdicts = revoked, map[[sha256.Size]byte]string{}
+	}
+	reason, known := c.verdicts[key]
+	if !known {
+		reason = chainRefusal(chain, revoked.IDs)
+		c.verdicts[key] = reason
+	}
+	return reason
+}
+
+func chainRefusal(escaped string, revoked []string) string {
+	text, _ := url.PathUnescape(escaped)
+	block, rest := pem.Decode([]byte(text))
+	if block == nil {
+		return proxy.ReasonBadSVID
+	}
+	for n := 1; block != nil; n++ {
+		cert, err := x509.ParseCertificate(block.Bytes)
+		if err != nil || n > maxChain {
+			return proxy.ReasonBadSVID
+		}
+		own, above := hex.EncodeToString(cert.SubjectKeyId), hex.EncodeToString(cert.AuthorityKeyId)
+		for _, id := range revoked {
+			if strings.EqualFold(id, own) || strings.EqualFold(id, above) {
+				return proxy.ReasonRevoked
+			}
+		}
+		block, rest = pem.Decode(rest)
+	}
+	return ""
+}

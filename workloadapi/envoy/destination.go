@@ -1,0 +1,168 @@
+package envoy
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/workloadapi/mesh"
+)
+
+const (
+	// rulesWait is how long a check waits for rules, which the first one for a destination asks a member for.
+	rulesWait = 2 * time.Second
+	// reportPause follows each report, as in the proxy. The first count after a quiet time goes out at once.
+	reportPause = 250 * time.Millisecond
+	// idleTime is how long a destination's index stays without a check.
+	idleTime = 10 * time.Minute
+)
+
+var (
+	errRulesDue = errors.New("no member has sent them: check that the agent reaches one")
+	errNoRoom   = errors.New("the agent has no room for them")
+)
+
+// destination is an identity that Envoy has asked about.
+type destination struct {
+	checker *proxy.Checker
+	chains  chains
+
+	// Of the last check. Guarded by Authz.mu.
+	svid *identity.X509SVID
+	used time.Time
+
+	mu     sync.Mutex
+	digest []byte // of the rules that set and err come from
+	set    *intention.Set
+	err    error
+}
+
+func (a *Authz) destination(svid *identity.X509SVID) *destination {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	d := a.destinations[svid.ID]
+	if d == nil {
+		d = &destination{checker: proxy.NewChecker(a.wake)}
+		a.destinations[svid.ID] = d
+	}
+	d.svid, d.used = svid, time.Now()
+	return d
+}
+
+// await returns the agent's present rules and revoked authorities. It waits only if the agent lacks them.
+func (d *destination) await(ctx context.Context, source mesh.Source,
+	svid *identity.X509SVID) (*intention.Set, *api.Revoked, error) {
+	var timeout <-chan time.Time
+	for {
+		revoked, revokedChanged := source.Revoked()
+		rules, rulesChanged, err := source.Rules(svid)
+		switch {
+		case err != nil:
+			return nil, nil, err
+		case rules != nil && rules.ValidUntil.IsZero():
+			return nil, nil, errNoRoom
+		case rules != nil && revoked != nil:
+			set, err := d.index(svid, rules)
+			return set, revoked, err
+		case timeout == nil:
+			timeout = time.After(rulesWait)
+		}
+		select {
+		case <-revokedChanged:
+		case <-rulesChanged:
+		case <-timeout:
+			return nil, nil, errRulesDue
+		case <-ctx.Done():
+			return nil, nil, errRulesDue
+		}
+	}
+}
+
+// index reads a set once. Other checks of the destination wait meanwhile, because the new set may hold a deny.
+func (d *destination) index(svid *identity.X509SVID, rules *api.Rules) (*intention.Set, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.digest == nil || !bytes.Equal(d.digest, rules.Digest) {
+		d.digest = rules.Digest
+		d.set, d.err = readSet(svid, rules.Parts)
+	}
+	return d.set, d.err
+}
+
+func readSet(svid *identity.X509SVID, parts [][]byte) (*intention.Set, error) {
+	var rules []*identity.Intention
+	for _, part := range parts {
+		var m meshv1.RuleSet
+		if err := proto.Unmarshal(part, &m); err != nil {
+			return nil, fmt.Errorf("reading the rules: %w", err)
+		}
+		for _, w := range m.Rules {
+			r, err := api.ReadRule(svid.ID.TrustDomain(), w)
+			if err != nil {
+				return nil, fmt.Errorf("rule %.64q: %w: delete it, or upgrade the agent", w.GetId(), err)
+			}
+			rules = append(rules, r)
+		}
+	}
+	return intention.NewSet(rules), nil
+}
+
+// Run hands the counts to the source until ctx ends.
+func (a *Authz) Run(ctx context.Context) error {
+	for ctx.Err() == nil {
+		var idle <-chan time.Time
+		if a.report() > 0 {
+			idle = time.After(idleTime)
+			retry.Sleep(ctx, reportPause)
+		}
+		select {
+		case <-a.wake:
+		case <-idle:
+		case <-ctx.Done():
+		}
+	}
+	a.report()
+	return nil
+}
+
+// report also forgets the idle destinations. It returns how many there were before.
+func (a *Authz) report() int {
+	now, all := time.Now(), map[*destination]*identity.X509SVID{}
+	a.mu.Lock()
+	for id, d := range a.destinations {
+		if all[d] = d.svid; now.Sub(d.used) >= idleTime {
+			delete(a.destinations, id)
+		}
+	}
+	a.mu.Unlock()
+	for d, svid := range all {
+		var traffic []identity.Traffic
+		var lost error
+		for _, t := range d.checker.TakeTraffic() {
+			if t, err := identity.NormalizeTraffic(t, time.Now()); err != nil {
+				lost = err
+			} else {
+				traffic = append(traffic, t)
+			}
+		}
+		if len(traffic) > 0 {
+			a.sequence++
+			lost = errors.Join(lost, a.source.Report(svid, a.reporter, a.sequence, traffic, false))
+		}
+		if lost != nil {
+			a.log.Error("the audit log lacks decisions of ext_authz", "id", svid.ID.String(), "error", lost)
+		}
+	}
+	return len(all)
+}
