@@ -44,6 +44,8 @@ var house = map[string][]string{
 	"dbcreds":           {},
 	"secret":            {"identity"},
 	"proxy":             {"identity", "intention", "mesh"},
+	"proxy/feed":        {"identity", "api", "intention"},
+	"sdk":               {"identity", "api", "intention", "proxy", "proxy/feed"},
 	"mesh":              {"identity"},
 	"mesh/capture":      {"identity", "attestor", "mesh"},
 	"mesh/gateway":      {"identity", "api", "mesh"},

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"slices"
 	"sync"
@@ -12,12 +13,14 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
 	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/proxy/feed"
 )
 
 // answer is what the directory said, in the form that each connection needs. Whatever it lacks fails closed.
@@ -82,7 +85,7 @@ func outsideRules(td spiffeid.TrustDomain, s *meshv1.OutsideService) *intention.
 	}
 	var rules []*identity.Intention
 	for _, w := range s.GetRules() {
-		r, err := readRule(td, w)
+		r, err := api.ReadRule(td, w)
 		if err != nil {
 			return nil
 		}
@@ -178,16 +181,16 @@ func (d *directory) notes() []string {
 	return nil
 }
 
-// watchDirectory keeps the cache current until ctx ends. Each stream waits until mayAsk holds.
-func (c *client) watchDirectory(ctx context.Context, d *directory, mayAsk func(*state) bool) {
+// watch keeps the cache current until ctx ends. Each stream waits until mayAsk holds.
+func (d *directory) watch(ctx context.Context, c *feed.Client, log *slog.Logger, mayAsk func(*feed.State) bool) {
 	var logging sync.WaitGroup
 	defer logging.Wait()
-	logging.Go(func() { d.cache.LogProblems(ctx, c.log) })
-	c.keepOpen(ctx, func(ctx context.Context) error {
-		if !c.await(ctx, mayAsk) {
+	logging.Go(func() { d.cache.LogProblems(ctx, log) })
+	c.KeepOpen(ctx, func(ctx context.Context) error {
+		if !c.Await(ctx, mayAsk) {
 			return ctx.Err()
 		}
-		return d.cache.Follow(ctx, meshv1.NewDirectoryClient(c.conn))
+		return d.cache.Follow(ctx, meshv1.NewDirectoryClient(c.Conn))
 	}, func(code codes.Code, detail string) {
 		if code == codes.Unimplemented {
 			d.cache.SetProblem("the agent is too old for the mesh: upgrade the agent")

@@ -72,7 +72,7 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 	var supplied []string
 	var supplyErr error
 	if err = s.awaitReady(ctx, wait); err == nil {
-		supplied, supplyErr = supply.Start(starting, s.client.state.Load().endpoint, log)
+		supplied, supplyErr = supply.Start(starting, s.client.State().Endpoint, log)
 	}
 	signal.Notify(signals, unix.SIGPIPE) // a log that nobody reads must not kill the program
 	// What nohup has ignored stays ignored, for the program too.
@@ -115,9 +115,9 @@ func startError(err error) error {
 
 // environment adds the program's variables to env. Of two with the same name, exec.Cmd takes the last.
 func (s *Service) environment(env []string) []string {
-	st := s.client.state.Load()
+	st := s.client.State()
 	env = slices.DeleteFunc(env, func(v string) bool { return strings.HasPrefix(v, outboundVariable) })
-	env = append(env, "SPIFFE_ENDPOINT_SOCKET="+st.endpoint, "COUNTERSIGN_SPIFFE_ID="+st.id.String())
+	env = append(env, "SPIFFE_ENDPOINT_SOCKET="+st.Endpoint, "COUNTERSIGN_SPIFFE_ID="+st.ID.String())
 	for _, r := range s.routes {
 		switch name, a := outboundVariable+r.name, r.listen; {
 		case !r.outbound:

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/gateway"
 	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/proxy/feed"
 )
 
 const gatewayPrefix = "countersign_gateway_"
@@ -41,7 +42,7 @@ type GatewayConfig struct {
 type Gateway struct {
 	log            *slog.Logger
 	gateway        *gateway.Gateway
-	client         *client
+	client         *feed.Client
 	directory      *directory
 	listen, health net.Listener // health may be nil
 	metrics        http.Handler
@@ -83,7 +84,7 @@ func (g *Gateway) open(c *GatewayConfig) (err error) {
 			return err
 		}
 	}
-	if g.client, err = newClient(c.Endpoint, spiffeid.ID{}, nil, false, c.Log); err != nil {
+	if g.client, err = feed.New(c.Endpoint, spiffeid.ID{}, nil, false, c.Log); err != nil {
 		return fmt.Errorf("making the agent's client: %w", err)
 	}
 	g.gateway, err = gateway.New(gateway.Config{
@@ -107,7 +108,7 @@ func (g *Gateway) Close() {
 		}
 	}
 	if g.client != nil {
-		g.client.conn.Close()
+		g.client.Conn.Close()
 	}
 }
 
@@ -135,7 +136,7 @@ func (g *Gateway) Run(ctx context.Context) error {
 	serving, drained := context.WithCancel(context.WithoutCancel(ctx))
 	group.Go(func() error { defer drained(); return g.gateway.Run(ctx) })
 	group.Go(func() error {
-		g.client.watchDirectory(serving, g.directory, func(*state) bool { return true })
+		g.directory.watch(serving, g.client, g.log, func(*feed.State) bool { return true })
 		return nil
 	})
 	if g.health != nil {

@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/mesh/probe"
 	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/proxy/feed"
 )
 
 const captureTimeout = 10 * time.Second // of a request, and of a test
@@ -94,7 +95,7 @@ func (s *Service) bindPod(host string, port uint16) (net.Listener, error) {
 // openMesh binds the ports that the pod's connections are redirected to.
 func (s *Service) openMesh() (*proxy.Mesh, error) {
 	p := s.pod
-	p.directory = newDirectory(func() spiffeid.TrustDomain { return s.client.state.Load().id.TrustDomain() })
+	p.directory = newDirectory(func() spiffeid.TrustDomain { return s.client.State().ID.TrustDomain() })
 	m := &proxy.Mesh{Pod: p.Pod, Directory: p.directory, StartGrace: startGrace}
 	for _, host := range []string{"127.0.0.1", "::1"} {
 		l, err := s.bindPod(host, p.OutboundPort())
@@ -142,7 +143,7 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 	g.Go(func() error { s.capture(ctx); return nil })
 	g.Go(func() error { return s.awaitOtherName(ctx) })
 	g.Go(func() error {
-		s.client.watchDirectory(watching, p.directory, func(st *state) bool { return st.identity == fault{} })
+		p.directory.watch(watching, s.client, s.log, func(st *feed.State) bool { return st.Identity == feed.Fault{} })
 		return nil
 	})
 	g.Go(func() error {
@@ -188,20 +189,20 @@ func (s *Service) capture(ctx context.Context) {
 // awaitOtherName fails when the pod has lost the proxy's name but has another. A proxy never changes its name, so the
 // kubelet must start a new one.
 func (s *Service) awaitOtherName(ctx context.Context) error {
-	var f fault
-	if !s.client.await(ctx, func(st *state) bool { f = st.identity; return f.reason == faultOtherID }) {
+	var f feed.Fault
+	if !s.client.Await(ctx, func(st *feed.State) bool { f = st.Identity; return f.Reason == feed.FaultOtherID }) {
 		return nil
 	}
 	return fmt.Errorf("%w: the pod's identity has changed (%s): the proxy exits, so that the kubelet restarts it",
-		identity.ErrUnavailable, f.detail)
+		identity.ErrUnavailable, f.Detail)
 }
 
 // ready takes the proxy's own readiness, and adds the pod's.
-func (p *pod) ready(err error, streams fault) error {
+func (p *pod) ready(err error, streams feed.Fault) error {
 	switch {
 	case !p.captured.Load():
 		return errors.New(faultNoCapture)
-	case !p.hasMode.Load() && streams == fault{}:
+	case !p.hasMode.Load() && streams == feed.Fault{}:
 		return errors.New(faultNoMode)
 	}
 	return err

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/mesh/gateway"
 	"countersign.io/countersign/mesh/lookup"
 	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/proxy/feed"
 )
 
 // fakeDirectory knows the answers that the test has set.
@@ -110,7 +111,7 @@ func TestPodProxy(t *testing.T) {
 	awaitPage(t, probes, "/ready", faultNoCapture)
 	awaitPage(t, probes, "/probe/app/liveness", "probed")
 	redirected.Store(true)
-	awaitPage(t, probes, "/ready", faultAway)
+	awaitPage(t, probes, "/ready", feed.FaultAway)
 	agent := r.startAgent(false)
 	r.svids <- issue(dbID)
 	r.rules <- &meshv1.RuleSet{Revoked: &meshv1.Revoked{}}

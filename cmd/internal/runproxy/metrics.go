@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/internal/metrics"
 	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/proxy/feed"
 )
 
 // The two ports use different names, so that a sum over both counts nothing twice.
@@ -74,14 +75,14 @@ func metricsTable() []metrics.Def {
 }
 
 func (s *Service) readTotals(set metrics.Sink) {
-	st, rows := s.client.state.Load(), s.proxy.Stats()
+	st, rows := s.client.State(), s.proxy.Stats()
 	set(totalPrefix+"ready", metrics.Bool(s.ready() == nil))
-	set(totalPrefix+"agent_connected", metrics.Bool(s.fault() == fault{}))
-	set.Time(totalPrefix+"svid_not_after_timestamp_seconds", st.svidEnds)
-	set.Time(totalPrefix+"rules_not_after_timestamp_seconds", st.rulesEnds)
-	set(totalPrefix+"rules", float64(st.ruleCount))
-	set(totalPrefix+"rules_revision", float64(st.revision))
-	set(totalPrefix+"unrecorded_total", float64(s.reporter.lost.Load()))
+	set(totalPrefix+"agent_connected", metrics.Bool(s.fault() == feed.Fault{}))
+	set.Time(totalPrefix+"svid_not_after_timestamp_seconds", st.SVIDEnds)
+	set.Time(totalPrefix+"rules_not_after_timestamp_seconds", st.RulesEnds)
+	set(totalPrefix+"rules", float64(st.RuleCount))
+	set(totalPrefix+"rules_revision", float64(st.Revision))
+	set(totalPrefix+"unrecorded_total", float64(s.reporter.Lost.Load()))
 	sum := func(outbound bool, value func(*stats) uint64) (n float64) {
 		for i := range rows {
 			if rows[i].Outbound == outbound {
@@ -100,7 +101,7 @@ func (s *Service) readTotals(set metrics.Sink) {
 }
 
 func (s *Service) collectByService(to chan<- prometheus.Metric) {
-	own := s.client.state.Load().id.String()
+	own := s.client.State().ID.String()
 	for _, row := range s.proxy.Stats() {
 		labels := prometheus.Labels{
 			"direction": direction(row.Outbound), "from": row.Peer, "to": own, "port": strconv.Itoa(int(row.Port)),

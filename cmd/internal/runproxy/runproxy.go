@@ -19,6 +19,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/proxy/feed"
 )
 
 // startGrace is how long the first clients wait in the listeners' queues for the identity and the rules.
@@ -45,8 +46,8 @@ type Service struct {
 	routes   []*route // with the ports that were bound
 	pod      *pod     // nil without --mesh
 	proxy    *proxy.Proxy
-	client   *client
-	reporter *reporter
+	client   *feed.Client
+	reporter *feed.Reporter
 	ports    []func(context.Context) error // serve health and metrics
 	closers  []io.Closer
 	draining atomic.Bool
@@ -115,11 +116,11 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 	if len(c.Outbound) > 0 || s.pod != nil { // inbound listeners wait for the rules, which come after the list
 		s.proxy.AwaitRevoked()
 	}
-	if s.client, err = newClient(c.Endpoint, id, s.proxy, len(c.Inbound) > 0 || s.pod != nil, c.Log); err != nil {
+	if s.client, err = feed.New(c.Endpoint, id, s.proxy, len(c.Inbound) > 0 || s.pod != nil, c.Log); err != nil {
 		return fmt.Errorf("making the agent's client: %w", err)
 	}
-	s.closers = append(s.closers, s.client.conn)
-	s.reporter = newReporter(meshv1.NewMeshClient(s.client.conn), s.proxy, c.Log)
+	s.closers = append(s.closers, s.client.Conn)
+	s.reporter = feed.NewReporter(meshv1.NewMeshClient(s.client.Conn), s.proxy, c.Log)
 	if s.pod != nil {
 		if err := s.openProbes(c.Version); err != nil {
 			return err
@@ -166,10 +167,10 @@ func (s *Service) Run(ctx context.Context) error {
 	// The streams keep the workload known to the agent, so they end after the last report.
 	watching, reported := context.WithCancel(context.WithoutCancel(ctx))
 	g.Go(func() error { defer drained(); return s.serve(ctx) })
-	g.Go(func() error { defer reported(); s.reporter.run(serving); return nil })
-	g.Go(func() error { s.client.watchIdentity(watching); return nil })
+	g.Go(func() error { defer reported(); s.reporter.Run(serving); return nil })
+	g.Go(func() error { s.client.WatchIdentity(watching); return nil })
 	if len(s.routes) > 0 || s.pod != nil {
-		g.Go(func() error { s.client.watchRules(watching); return nil })
+		g.Go(func() error { s.client.WatchRules(watching); return nil })
 	}
 	if s.pod != nil {
 		s.runMesh(ctx, watching, g)
@@ -195,26 +196,26 @@ func (s *Service) awaitReady(ctx context.Context, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	var err error
-	if s.client.await(ctx, func(*state) bool { err = s.ready(); return err == nil }) {
+	if s.client.Await(ctx, func(*feed.State) bool { err = s.ready(); return err == nil }) {
 		return nil
 	}
 	f, kind := s.fault(), identity.ErrUnavailable
-	if f.reason == faultNoIdentity || f.reason == faultOtherID || f.reason == faultNoRules {
+	if f.Reason == feed.FaultNoIdentity || f.Reason == feed.FaultOtherID || f.Reason == feed.FaultNoRules {
 		kind = identity.ErrDenied
 	}
-	if f.detail != "" {
-		return fmt.Errorf("%w: %v (%s)", kind, err, f.detail)
+	if f.Detail != "" {
+		return fmt.Errorf("%w: %v (%s)", kind, err, f.Detail)
 	}
 	return fmt.Errorf("%w: %v", kind, err)
 }
 
 // fault returns the first fault of the streams that the proxy needs.
-func (s *Service) fault() fault {
-	st := s.client.state.Load()
-	if !s.client.inbound {
-		return st.identity
+func (s *Service) fault() feed.Fault {
+	st := s.client.State()
+	if !s.client.Inbound {
+		return st.Identity
 	}
-	return cmp.Or(st.identity, st.rules)
+	return cmp.Or(st.Identity, st.Rules)
 }
 
 // ready returns nil, or why connections are refused, without names.
@@ -222,11 +223,11 @@ func (s *Service) ready() error {
 	if s.draining.Load() {
 		return errors.New("the proxy is stopping")
 	}
-	known := !s.client.state.Load().id.IsZero() // the proxy learns its name a moment before the state does
+	known := !s.client.State().ID.IsZero() // the proxy learns its name a moment before the state does
 	err := s.proxy.Ready()
 	f := s.fault()
-	if (err != nil || !known) && f.reason != "" {
-		err = errors.New(f.reason)
+	if (err != nil || !known) && f.Reason != "" {
+		err = errors.New(f.Reason)
 	}
 	if s.pod != nil {
 		return s.pod.ready(err, f)
@@ -236,8 +237,8 @@ func (s *Service) ready() error {
 
 // notes says why a ready proxy will not stay so.
 func (s *Service) notes() []string {
-	if f := s.fault(); f.reason != "" {
-		return []string{f.reason + "; the last SVID and rules count until they end"}
+	if f := s.fault(); f.Reason != "" {
+		return []string{f.Reason + "; the last SVID and rules count until they end"}
 	}
 	return nil
 }

@@ -26,9 +26,20 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/proxy/feed"
 )
+
+// wireSet has one rule for each action, from the whole trust domain to db.
+func wireSet(actions ...string) *meshv1.RuleSet {
+	s := &meshv1.RuleSet{SpiffeId: dbID, Revision: 1, ValidUntil: api.TimeToWire(time.Now().Add(time.Hour))}
+	for _, a := range actions {
+		s.Rules = append(s.Rules, &meshv1.Intention{Id: a, From: "spiffe://example.org/*", To: dbID, Action: a})
+	}
+	return s
+}
 
 // authority returns a function that issues SVIDs.
 func authority() func(ids ...string) *workload.X509SVIDResponse {
@@ -74,7 +85,7 @@ func newRig(t *testing.T, c Config) *rig {
 func (r *rig) run(oldAgent bool) (agent *grpc.Server) {
 	done := make(chan error)
 	go func() { done <- r.Run(r.t.Context()) }()
-	r.expect(faultAway, false)
+	r.expect(feed.FaultAway, false)
 	agent = r.startAgent(oldAgent)
 	r.t.Cleanup(func() {
 		if err := <-done; err != nil {
@@ -130,7 +141,8 @@ func (r *rig) expect(reason string, ready bool) {
 	r.t.Helper()
 	ctx, cancel := context.WithTimeout(r.t.Context(), time.Minute)
 	defer cancel()
-	if !r.client.await(ctx, func(*state) bool { return r.fault().reason == reason }) || (r.ready() == nil) != ready {
+	if !r.client.Await(ctx, func(*feed.State) bool { return r.fault().Reason == reason }) ||
+		(r.ready() == nil) != ready {
 		r.t.Fatalf("fault %q, want %q; ready: %v", r.fault(), reason, r.ready())
 	}
 }
@@ -170,23 +182,23 @@ func TestClient(t *testing.T) {
 	r := newRig(t, Config{Inbound: program(t)})
 	agent := r.run(false)
 	r.svids <- issue(dbID, webID)
-	r.expect(faultRulesDue, false)
+	r.expect(feed.FaultRulesDue, false)
 	r.rules <- wireSet("allow")
 	r.expect("", true)
 
 	r.rules <- &meshv1.RuleSet{More: true, Rules: wireSet("deny").Rules}
 	agent.Stop()
-	r.expect(faultAway, true)
-	r.client.await(t.Context(), func(s *state) bool { return s.identity.reason != "" && s.rules.reason != "" })
+	r.expect(feed.FaultAway, true)
+	r.client.Await(t.Context(), func(s *feed.State) bool { return s.Identity.Reason != "" && s.Rules.Reason != "" })
 	r.startAgent(false)
 	r.svids <- issue(webID, dbID)
 	r.rules <- wireSet("allow")
 	r.expect("", true)
-	if s := r.client.state.Load(); s.id.String() != dbID || s.ruleCount != 1 {
+	if s := r.client.State(); s.ID.String() != dbID || s.RuleCount != 1 {
 		t.Errorf("after the agent's restart: %+v", s)
 	}
 
-	for reason, answer := range map[string]any{faultOtherID: issue(webID), faultNoIdentity: denied} {
+	for reason, answer := range map[string]any{feed.FaultOtherID: issue(webID), feed.FaultNoIdentity: denied} {
 		r.svids <- answer
 		r.expect(reason, false)
 		if err := r.awaitReady(t.Context(), 0); !errors.Is(err, identity.ErrDenied) {
@@ -196,15 +208,15 @@ func TestClient(t *testing.T) {
 		r.expect("", true)
 	}
 	r.rules <- denied
-	r.expect(faultNoRules, false)
+	r.expect(feed.FaultNoRules, false)
 	r.rules <- wireSet("allow")
 	r.expect("", true)
 	r.rules <- &meshv1.RuleSet{SpiffeId: dbID, Revision: 1}
-	r.expect(faultNoRoom, false)
+	r.expect(feed.FaultNoRoom, false)
 	r.rules <- wireSet("allow")
 	r.expect("", true)
 	r.rules <- wireSet("allow", "quarantine")
-	r.expect(faultBadRules, false)
+	r.expect(feed.FaultBadRules, false)
 }
 
 func TestAgentThatLostItsState(t *testing.T) {
@@ -215,14 +227,14 @@ func TestAgentThatLostItsState(t *testing.T) {
 	r.rules <- deny
 	r.rules <- status.Error(codes.Unavailable, "restarting")
 	r.rules <- wireSet("allow")
-	r.expect(faultOlderRules, true)
+	r.expect(feed.FaultOlderRules, true)
 }
 
 func TestOldAgent(t *testing.T) {
 	r := newRig(t, Config{Inbound: program(t)})
 	r.run(true)
 	r.svids <- authority()(dbID)
-	r.expect(faultOldAgent, false)
+	r.expect(feed.FaultOldAgent, false)
 }
 
 func TestOutboundWaitsForRevoked(t *testing.T) {
@@ -262,7 +274,7 @@ func TestFirstCallAndMetrics(t *testing.T) {
 	early := request(caller(webID, db.bound(0)), "/")
 	db.run(false)
 	db.svids <- issue(dbID)
-	db.expect(faultRulesDue, false)
+	db.expect(feed.FaultRulesDue, false)
 	db.rules <- wireSet("allow")
 	if got := early(); got != "hello" {
 		t.Fatalf("the first client got %q", got)
@@ -280,7 +292,7 @@ func TestFirstCallAndMetrics(t *testing.T) {
 	}
 	stranger := request(caller(dbID, db.bound(2)), "/metrics")() + request(db.bound(2), "/metrics")()
 	db.svids <- issue(webID)
-	db.expect(faultOtherID, false)
+	db.expect(feed.FaultOtherID, false)
 	if open := plain + stranger + request(db.bound(1), "/ready")(); strings.Contains(open, "example.org") {
 		t.Errorf("anybody can read a name:\n%s", open)
 	}

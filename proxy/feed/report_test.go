@@ -1,4 +1,4 @@
-package runproxy
+package feed
 
 import (
 	"context"
@@ -25,7 +25,7 @@ type reportRig struct {
 	calls   chan *meshv1.ReportRequest
 	answers chan codes.Code
 
-	reporter *reporter
+	reporter *Reporter
 	stop     func()
 	done     chan struct{}
 }
@@ -37,8 +37,8 @@ func withReporter(t *testing.T, test func(*testing.T, *reportRig)) {
 			wake: retry.NewSignal(), batches: make(chan []identity.Traffic, 1), calls: make(chan *meshv1.ReportRequest),
 			answers: make(chan codes.Code), stop: stop, done: make(chan struct{}),
 		}
-		r.reporter = newReporter(r, r, quiet)
-		go func() { defer close(r.done); r.reporter.run(ctx) }()
+		r.reporter = NewReporter(r, r, quiet)
+		go func() { defer close(r.done); r.reporter.Run(ctx) }()
 		defer func() { stop(); <-r.done }()
 		test(t, r)
 	})
@@ -122,8 +122,8 @@ func TestReportsAreRepeated(t *testing.T) {
 			}
 		}
 		second := r.answer(codes.Unavailable)
-		if second.Sequence != 2 || len(second.Traffic) != 3 || r.reporter.lost.Load() != 2 {
-			t.Errorf("after a refusal: %v; lost %d", second, r.reporter.lost.Load())
+		if second.Sequence != 2 || len(second.Traffic) != 3 || r.reporter.Lost.Load() != 2 {
+			t.Errorf("after a refusal: %v; lost %d", second, r.reporter.Lost.Load())
 		}
 		r.count(4)
 		r.stop()
@@ -139,8 +139,8 @@ func TestExitWithoutAgent(t *testing.T) {
 		began := time.Now()
 		r.count(5)
 		r.stop()
-		if <-r.done; time.Since(began) != flushTimeout || r.reporter.lost.Load() != 5 {
-			t.Errorf("took %s, lost %d", time.Since(began), r.reporter.lost.Load())
+		if <-r.done; time.Since(began) != flushTimeout || r.reporter.Lost.Load() != 5 {
+			t.Errorf("took %s, lost %d", time.Since(began), r.reporter.Lost.Load())
 		}
 	})
 }
@@ -151,8 +151,8 @@ func TestBadCountSpoilsNoReport(t *testing.T) {
 		r.batches <- []identity.Traffic{{Count: 2}, {Count: 1, Flow: flow}}
 		r.wake.Notify()
 		req := r.answer(codes.OK)
-		if _, err := proto.Marshal(req); err != nil || occurrences(req) != 1 || r.reporter.lost.Load() != 2 {
-			t.Errorf("%v: %v; lost %d", req, err, r.reporter.lost.Load())
+		if _, err := proto.Marshal(req); err != nil || occurrences(req) != 1 || r.reporter.Lost.Load() != 2 {
+			t.Errorf("%v: %v; lost %d", req, err, r.reporter.Lost.Load())
 		}
 	})
 }

@@ -1,4 +1,4 @@
-package runproxy
+package feed
 
 import (
 	"context"
@@ -30,34 +30,35 @@ const (
 	maxRefusals    = 3               // of one report, before it is given up
 )
 
-// trafficSource is the part of proxy.Proxy that counts. It MUST bound the counts that nobody takes.
-type trafficSource interface {
+// TrafficSource is the part of proxy.Proxy that counts. It MUST bound the counts that nobody takes.
+type TrafficSource interface {
 	TrafficWake() <-chan struct{}
 	TakeTraffic() []identity.Traffic
 }
 
-// reporter hands the proxy's counts to the agent. All but lost belongs to run.
-type reporter struct {
+// Reporter hands the proxy's counts to the agent. All but Lost belongs to Run.
+type Reporter struct {
 	mesh     meshv1.MeshClient
-	source   trafficSource
+	source   TrafficSource
 	log      *slog.Logger
 	logLimit rate.Sometimes
-	lost     atomic.Uint64 // connections and requests that the agent never confirmed
+	Lost     atomic.Uint64 // connections and requests that the agent never confirmed
 
 	name     string
 	sequence uint64
 	queue    []*meshv1.ReportRequest // never modified once they may have been sent
 }
 
-func newReporter(mesh meshv1.MeshClient, source trafficSource, log *slog.Logger) *reporter {
-	return &reporter{
+// NewReporter starts nothing.
+func NewReporter(mesh meshv1.MeshClient, source TrafficSource, log *slog.Logger) *Reporter {
+	return &Reporter{
 		mesh: mesh, source: source, log: log, logLimit: rate.Sometimes{Interval: time.Minute}, name: rand.Text(),
 	}
 }
 
-// run reports until ctx ends, and then flushes. While the agent is away it holds one batch, and the proxy holds the
+// Run reports until ctx ends, and then flushes. While the agent is away it holds one batch, and the proxy holds the
 // rest.
-func (r *reporter) run(ctx context.Context) {
+func (r *Reporter) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
 		case <-r.source.TrafficWake():
@@ -75,12 +76,12 @@ func (r *reporter) run(ctx context.Context) {
 	defer cancel()
 	r.sendQueue(ctx)
 	if n := occurrences(r.queue...); n > 0 {
-		r.lost.Add(n)
+		r.Lost.Add(n)
 		r.log.Error("the agent is away at the proxy's exit, so the audit log may lack connections", "count", n)
 	}
 }
 
-func (r *reporter) newReport() *meshv1.ReportRequest {
+func (r *Reporter) newReport() *meshv1.ReportRequest {
 	r.sequence++
 	req := &meshv1.ReportRequest{Reporter: r.name, Sequence: r.sequence}
 	r.queue = append(r.queue, req)
@@ -88,7 +89,7 @@ func (r *reporter) newReport() *meshv1.ReportRequest {
 }
 
 // takeBatch moves the proxy's counts into new reports, the denials first.
-func (r *reporter) takeBatch() {
+func (r *Reporter) takeBatch() {
 	batch := r.source.TakeTraffic()
 	var req *meshv1.ReportRequest
 	room := 0
@@ -114,7 +115,7 @@ func (r *reporter) takeBatch() {
 }
 
 // sendQueue returns when the queue is empty or ctx has ended.
-func (r *reporter) sendQueue(ctx context.Context) {
+func (r *Reporter) sendQueue(ctx context.Context) {
 	for len(r.queue) > 0 && r.send(ctx, r.queue[0]) {
 		r.queue[0] = nil
 		if r.queue = r.queue[1:]; len(r.queue) > 0 && !r.queue[0].Last {
@@ -124,7 +125,7 @@ func (r *reporter) sendQueue(ctx context.Context) {
 }
 
 // send repeats a report until the agent has taken it or refused it for good. It returns false if ctx ends first.
-func (r *reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
+func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 	delay := retry.Backoff{Min: 50 * time.Millisecond, Max: time.Second}
 	for refusals := 0; ; {
 		call, cancel := context.WithTimeout(withHeader(ctx), reportTimeout)
@@ -146,8 +147,8 @@ func (r *reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 	}
 }
 
-func (r *reporter) giveUp(count uint64, err error) {
-	total := r.lost.Add(count)
+func (r *Reporter) giveUp(count uint64, err error) {
+	total := r.Lost.Add(count)
 	r.logLimit.Do(func() {
 		r.log.Error("a report was refused, so the audit log lacks connections", "total", total, "error", err)
 	})

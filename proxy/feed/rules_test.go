@@ -1,7 +1,8 @@
-package runproxy
+package feed
 
 import (
 	"crypto/x509"
+	"log/slog"
 	"slices"
 	"testing"
 	"time"
@@ -14,6 +15,17 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 )
+
+const dbID, webID = "spiffe://example.org/db", "spiffe://example.org/web"
+
+var quiet = slog.New(slog.DiscardHandler)
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
 
 // wireSet has one rule for each action, from the whole trust domain to db.
 func wireSet(actions ...string) *meshv1.RuleSet {
@@ -58,7 +70,7 @@ func TestAssembly(t *testing.T) {
 }
 
 type fakePlane struct {
-	plane
+	Plane
 	revoked []string
 }
 
@@ -67,8 +79,8 @@ func (p *fakePlane) SetRevoked(ids []string)                         { p.revoked
 
 func newKeeper() (*ruleKeeper, *fakePlane) {
 	p := &fakePlane{}
-	c := &client{plane: p, log: quiet}
-	c.state.Store(&state{roots: rootsOf("first")})
+	c := &Client{plane: p, log: quiet}
+	c.state.Store(&State{roots: rootsOf("first")})
 	return &ruleKeeper{client: c}, p
 }
 
@@ -101,10 +113,10 @@ func TestRulesNeverStepBack(t *testing.T) {
 		{"a new cluster that the agent sees first", "second", setAt(3, 1, 'f'), true, true},
 		{"its member that lags", "second", setAt(2, 1, 'g'), false, false},
 	} {
-		k.client.update(func(s *state) { s.roots = rootsOf(step.roots) })
-		k.withdraw(fault{reason: faultNoRules})
+		k.client.update(func(s *State) { s.roots = rootsOf(step.roots) })
+		k.withdraw(Fault{Reason: FaultNoRules})
 		k.inStep = k.inStep && step.sameStream
-		if got := k.offer(step.set); got != step.counts || got == k.client.state.Load().rulesEnds.IsZero() {
+		if got := k.offer(step.set); got != step.counts || got == k.client.state.Load().RulesEnds.IsZero() {
 			t.Errorf("%s: counts: %v", step.what, got)
 		}
 	}

@@ -1,4 +1,6 @@
-package runproxy
+// Package feed brings an identity, its rules and the revoked authorities from the agent to a proxy, and takes the
+// proxy's counts back. The SDK uses it too.
+package feed
 
 import (
 	"context"
@@ -28,9 +30,9 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
-// plane is the part of proxy.Proxy that the client feeds. Its methods MUST be safe for concurrent use, and it MUST stop
+// Plane is the part of proxy.Proxy that the client feeds. Its methods MUST be safe for concurrent use, and it MUST stop
 // using an SVID or rules at their end without being told.
-type plane interface {
+type Plane interface {
 	SetIdentity(*x509svid.SVID, *x509bundle.Set)
 	SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Time)
 	SetRevoked(keyIDs []string)
@@ -38,53 +40,54 @@ type plane interface {
 
 // The reasons why a stream from the agent delivers nothing. They hold no names, because /ready shows them.
 const (
-	faultStarting   = "waiting for the agent's first answer"
-	faultAway       = "waiting for the agent, which is not running or cannot answer now"
-	faultNoIdentity = "the agent refuses this process its identity: see countersign entry list"
-	faultOtherID    = "the proxy's identity is not among those of this process: restore its entry, or restart with --id"
-	faultRulesDue   = "waiting for the rules: the agent must reach a member of this version or later"
-	faultOldAgent   = "the agent is too old to serve rules, and inbound connections need them: upgrade the agent"
-	faultNoRules    = "the agent refuses this process its rules: see the agent's log"
-	faultNoRoom     = "the agent has no room for the rules, so inbound connections are refused: see the agent's log"
-	faultOlderRules = "the agent's rules are older than the proxy's: if the cluster was made anew, restart the proxy"
-	faultBadRules   = "the rules cannot be used, so inbound connections are refused"
+	FaultStarting   = "waiting for the agent's first answer"
+	FaultAway       = "waiting for the agent, which is not running or cannot answer now"
+	FaultNoIdentity = "the agent refuses this process its identity: see countersign entry list"
+	FaultOtherID    = "the proxy's identity is not among those of this process: restore its entry, or restart with --id"
+	FaultRulesDue   = "waiting for the rules: the agent must reach a member of this version or later"
+	FaultOldAgent   = "the agent is too old to serve rules, and inbound connections need them: upgrade the agent"
+	FaultNoRules    = "the agent refuses this process its rules: see the agent's log"
+	FaultNoRoom     = "the agent has no room for the rules, so inbound connections are refused: see the agent's log"
+	FaultOlderRules = "the agent's rules are older than the proxy's: if the cluster was made anew, restart the proxy"
+	FaultBadRules   = "the rules cannot be used, so inbound connections are refused"
 )
 
-// fault is the state of one stream. The zero value means that the stream delivers.
-type fault struct {
-	reason string // one of the constants
-	detail string // may hold names
+// Fault is the state of one stream. The zero value means that the stream delivers.
+type Fault struct {
+	Reason string // one of the constants
+	Detail string // may hold names
 }
 
-// state is what the client knows.
-type state struct {
-	endpoint            string             // fixed by the first connection
-	id                  spiffeid.ID        // fixed by --id or by the first SVID
+// State is what the client knows.
+type State struct {
+	Endpoint            string             // fixed by the first connection
+	ID                  spiffeid.ID        // fixed by --id or by the first SVID
 	roots               *x509bundle.Bundle // of the own trust domain; set with the first SVID
-	identity, rules     fault
-	svidEnds, rulesEnds time.Time
-	revision            uint64
-	ruleCount           int
+	Identity, Rules     Fault
+	SVIDEnds, RulesEnds time.Time
+	Revision            uint64
+	RuleCount           int
 }
 
-// client brings identity and rules from the agent to the proxy.
-type client struct {
-	conn    *grpc.ClientConn
-	plane   plane
+// Client brings identity and rules from the agent to the proxy.
+type Client struct {
+	Conn    *grpc.ClientConn
+	plane   Plane
 	log     *slog.Logger
-	inbound bool // without inbound listeners, the stream of rules serves only to learn of revoked authorities
+	Inbound bool // without inbound listeners, the stream of rules serves only to learn of revoked authorities
 
 	mu      sync.Mutex // orders the writers of state
-	state   atomic.Pointer[state]
+	state   atomic.Pointer[State]
 	changed retry.Broadcast // after the plane and state have changed
 }
 
-func newClient(endpoint func() (string, error), id spiffeid.ID, p plane, inbound bool,
-	log *slog.Logger) (*client, error) {
-	c := &client{plane: p, log: log, inbound: inbound}
-	c.state.Store(&state{id: id, identity: fault{reason: faultStarting}, rules: fault{reason: faultRulesDue}})
+// New starts nothing. A zero id means the first identity that the agent names. The caller must close Conn.
+func New(endpoint func() (string, error), id spiffeid.ID, p Plane, inbound bool,
+	log *slog.Logger) (*Client, error) {
+	c := &Client{plane: p, log: log, Inbound: inbound}
+	c.state.Store(&State{ID: id, Identity: Fault{Reason: FaultStarting}, Rules: Fault{Reason: FaultRulesDue}})
 	var err error
-	c.conn, err = grpc.NewClient("passthrough:///localhost",
+	c.Conn, err = grpc.NewClient("passthrough:///localhost",
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return c.dial(ctx, endpoint) }),
 		grpc.WithConnectParams(grpc.ConnectParams{
@@ -97,10 +100,13 @@ func newClient(endpoint func() (string, error), id spiffeid.ID, p plane, inbound
 	return c, err
 }
 
+// State returns what the client knows now. The caller must not modify it.
+func (c *Client) State() *State { return c.state.Load() }
+
 // dial looks for the agent until one has answered. It then stays with that socket: another could be another trust
 // domain's.
-func (c *client) dial(ctx context.Context, find func() (string, error)) (conn net.Conn, err error) {
-	endpoint := c.state.Load().endpoint
+func (c *Client) dial(ctx context.Context, find func() (string, error)) (conn net.Conn, err error) {
+	endpoint := c.state.Load().Endpoint
 	if endpoint == "" {
 		if endpoint, err = find(); err != nil {
 			return nil, err
@@ -111,7 +117,7 @@ func (c *client) dial(ctx context.Context, find func() (string, error)) (conn ne
 		return nil, err
 	}
 	if conn, err = new(net.Dialer).DialContext(ctx, u.Scheme, u.Host+u.Path); err == nil {
-		c.update(func(s *state) { s.endpoint = endpoint })
+		c.update(func(s *State) { s.Endpoint = endpoint })
 	}
 	return conn, err
 }
@@ -122,7 +128,7 @@ func withHeader(ctx context.Context) context.Context {
 }
 
 // update changes the state. It logs a fault when it begins and when it ends, not at every attempt.
-func (c *client) update(change func(*state)) {
+func (c *Client) update(change func(*State)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	was := c.state.Load()
@@ -130,24 +136,24 @@ func (c *client) update(change func(*state)) {
 	change(&s)
 	c.state.Store(&s)
 	c.changed.Notify()
-	switch s.identity.reason {
-	case was.identity.reason:
+	switch s.Identity.Reason {
+	case was.Identity.Reason:
 	case "":
-		c.log.Info("the proxy has its identity", "id", s.id.String(), "until", s.svidEnds)
+		c.log.Info("the proxy has its identity", "id", s.ID.String(), "until", s.SVIDEnds)
 	default:
-		c.log.Warn(s.identity.reason, "stream", "identity", "error", s.identity.detail)
+		c.log.Warn(s.Identity.Reason, "stream", "identity", "error", s.Identity.Detail)
 	}
 	switch {
-	case s.rules.reason == was.rules.reason, !c.inbound:
-	case s.rules.reason == "":
-		c.log.Info("the proxy has its rules", "rules", s.ruleCount, "revision", s.revision)
+	case s.Rules.Reason == was.Rules.Reason, !c.Inbound:
+	case s.Rules.Reason == "":
+		c.log.Info("the proxy has its rules", "rules", s.RuleCount, "revision", s.Revision)
 	default:
-		c.log.Warn(s.rules.reason, "stream", "rules", "error", s.rules.detail)
+		c.log.Warn(s.Rules.Reason, "stream", "rules", "error", s.Rules.Detail)
 	}
 }
 
-// await returns true once ok holds, or false when ctx ends.
-func (c *client) await(ctx context.Context, ok func(*state) bool) bool {
+// Await returns true once ok holds, or false when ctx ends.
+func (c *Client) Await(ctx context.Context, ok func(*State) bool) bool {
 	for {
 		changed := c.changed.Changed()
 		if ok(c.state.Load()) {
@@ -161,8 +167,8 @@ func (c *client) await(ctx context.Context, ok func(*state) bool) bool {
 	}
 }
 
-// keepOpen runs stream again and again until ctx ends, and passes each of its errors to failed.
-func (c *client) keepOpen(ctx context.Context, stream func(context.Context) error, failed func(codes.Code, string)) {
+// KeepOpen runs stream again and again until ctx ends, and passes each of its errors to failed.
+func (c *Client) KeepOpen(ctx context.Context, stream func(context.Context) error, failed func(codes.Code, string)) {
 	delay := retry.Backoff{Min: 50 * time.Millisecond}
 	for {
 		began := time.Now()
@@ -179,18 +185,18 @@ func (c *client) keepOpen(ctx context.Context, stream func(context.Context) erro
 		if time.Since(began) > delay.Max {
 			delay.Reset()
 		}
-		if c.conn.GetState() == connectivity.TransientFailure {
-			c.conn.WaitForStateChange(ctx, connectivity.TransientFailure)
+		if c.Conn.GetState() == connectivity.TransientFailure {
+			c.Conn.WaitForStateChange(ctx, connectivity.TransientFailure)
 		} else {
 			retry.Sleep(ctx, retry.Jitter(delay.Next()))
 		}
 	}
 }
 
-// watchIdentity follows the SVID. Only the agent's refusal withdraws it; after any other failure it lasts to its end.
-func (c *client) watchIdentity(ctx context.Context) {
-	c.keepOpen(ctx, func(ctx context.Context) error {
-		stream, err := workload.NewSpiffeWorkloadAPIClient(c.conn).FetchX509SVID(ctx, &workload.X509SVIDRequest{})
+// WatchIdentity follows the SVID. Only the agent's refusal withdraws it; after any other failure it lasts to its end.
+func (c *Client) WatchIdentity(ctx context.Context) {
+	c.KeepOpen(ctx, func(ctx context.Context) error {
+		stream, err := workload.NewSpiffeWorkloadAPIClient(c.Conn).FetchX509SVID(ctx, &workload.X509SVIDRequest{})
 		for err == nil {
 			var res *workload.X509SVIDResponse
 			if res, err = stream.Recv(); err == nil {
@@ -200,26 +206,26 @@ func (c *client) watchIdentity(ctx context.Context) {
 		return err
 	}, func(code codes.Code, detail string) {
 		if code == codes.PermissionDenied {
-			c.withdrawIdentity(fault{faultNoIdentity, detail})
+			c.withdrawIdentity(Fault{FaultNoIdentity, detail})
 		} else {
-			c.update(func(s *state) { s.identity = fault{faultAway, detail} })
+			c.update(func(s *State) { s.Identity = Fault{FaultAway, detail} })
 		}
 	})
 }
 
-func (c *client) withdrawIdentity(f fault) {
+func (c *Client) withdrawIdentity(f Fault) {
 	c.plane.SetIdentity(nil, nil)
-	c.update(func(s *state) { s.identity, s.svidEnds = f, time.Time{} })
+	c.update(func(s *State) { s.Identity, s.SVIDEnds = f, time.Time{} })
 }
 
 // takeIdentity never changes the proxy's name, because another name's rules would then guard the program.
-func (c *client) takeIdentity(res *workload.X509SVIDResponse) error {
+func (c *Client) takeIdentity(res *workload.X509SVIDResponse) error {
 	var ids []string
 	for _, s := range res.Svids {
 		ids = append(ids, s.SpiffeId)
 		defer clear(s.X509SvidKey)
 	}
-	want := c.state.Load().id.String()
+	want := c.state.Load().ID.String()
 	if want == "" && len(ids) > 0 {
 		if want = ids[0]; len(ids) > 1 {
 			c.log.Warn("this process has several identities, and the proxy takes the first: choose one with --id",
@@ -228,7 +234,7 @@ func (c *client) takeIdentity(res *workload.X509SVIDResponse) error {
 	}
 	i := slices.Index(ids, want)
 	if i < 0 {
-		c.withdrawIdentity(fault{faultOtherID, fmt.Sprintf("want %s, have %q", want, ids)})
+		c.withdrawIdentity(Fault{FaultOtherID, fmt.Sprintf("want %s, have %q", want, ids)})
 		return nil
 	}
 	svid, err := x509svid.ParseRaw(res.Svids[i].X509Svid, res.Svids[i].X509SvidKey)
@@ -245,14 +251,14 @@ func (c *client) takeIdentity(res *workload.X509SVIDResponse) error {
 	bundles := c.federatedBundles(res)
 	bundles.Add(own)
 	c.plane.SetIdentity(svid, bundles)
-	c.update(func(s *state) {
-		s.id, s.roots, s.identity, s.svidEnds = svid.ID, own, fault{}, svid.Certificates[0].NotAfter
+	c.update(func(s *State) {
+		s.ID, s.roots, s.Identity, s.SVIDEnds = svid.ID, own, Fault{}, svid.Certificates[0].NotAfter
 	})
 	return nil
 }
 
 // federatedBundles leaves out a bundle that cannot be read, so that a partner's fault does not stop our renewals.
-func (c *client) federatedBundles(res *workload.X509SVIDResponse) *x509bundle.Set {
+func (c *Client) federatedBundles(res *workload.X509SVIDResponse) *x509bundle.Set {
 	bundles := x509bundle.NewSet()
 	for name, der := range res.FederatedBundles {
 		var b *x509bundle.Bundle

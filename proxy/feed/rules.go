@@ -1,4 +1,4 @@
-package runproxy
+package feed
 
 import (
 	"context"
@@ -44,7 +44,7 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 		return nil, fmt.Errorf("the rules have more than %d MiB: delete some", maxSetBytes>>20)
 	}
 	for _, w := range part.Rules {
-		r, err := readRule(a.id.TrustDomain(), w)
+		r, err := api.ReadRule(a.id.TrustDomain(), w)
 		if err != nil {
 			return nil, fmt.Errorf("rule %.64q: %w: delete it, or upgrade the proxy", w.GetId(), err)
 		}
@@ -67,26 +67,6 @@ func (a *assembly) add(part *meshv1.RuleSet) (*ruleSet, error) {
 	return &set, nil
 }
 
-func readRule(td spiffeid.TrustDomain, w *meshv1.Intention) (*identity.Intention, error) {
-	if hasUnknownFields(w) {
-		return nil, errors.New("it has a condition of a later release")
-	}
-	r, err := identity.NormalizeIntention(td, api.IntentionFromWire(w))
-	return &r, err
-}
-
-// hasUnknownFields reports whether a rule says more than this release reads. Without it, an allow might allow more.
-func hasUnknownFields(w *meshv1.Intention) bool {
-	n := len(w.ProtoReflect().GetUnknown())
-	for _, m := range w.GetHttp() {
-		n += len(m.ProtoReflect().GetUnknown())
-		for _, h := range m.GetHeaders() {
-			n += len(h.ProtoReflect().GetUnknown())
-		}
-	}
-	return n > 0
-}
-
 func digestOf(rules []*identity.Intention) [sha256.Size]byte {
 	h := sha256.New()
 	for _, r := range rules {
@@ -95,44 +75,44 @@ func digestOf(rules []*identity.Intention) [sha256.Size]byte {
 	return [sha256.Size]byte(h.Sum(nil))
 }
 
-// ruleKeeper decides which set counts. It outlives the streams, and belongs to watchRules.
+// ruleKeeper decides which set counts. It outlives the streams, and belongs to WatchRules.
 type ruleKeeper struct {
-	client  *client
+	client  *Client
 	held    ruleSet
 	roots   []*x509.Certificate // of the cluster that held came from
 	inStep  bool                // the present stream has reached the position of held
 	revoked *api.Revoked        // nil until the agent has told
 }
 
-// watchRules follows the rules of the proxy's identity.
-func (c *client) watchRules(ctx context.Context) {
+// WatchRules follows the rules of the proxy's identity.
+func (c *Client) WatchRules(ctx context.Context) {
 	k := &ruleKeeper{client: c}
-	c.keepOpen(ctx, k.readStream, func(code codes.Code, detail string) {
+	c.KeepOpen(ctx, k.readStream, func(code codes.Code, detail string) {
 		k.inStep = false
 		switch code {
 		case codes.PermissionDenied:
-			k.withdraw(fault{faultNoRules, detail})
+			k.withdraw(Fault{FaultNoRules, detail})
 		case codes.DataLoss, codes.ResourceExhausted:
-			k.withdraw(fault{faultBadRules, detail})
+			k.withdraw(Fault{FaultBadRules, detail})
 		case codes.Aborted:
-			c.update(func(s *state) { s.rules = fault{faultOlderRules, detail} })
+			c.update(func(s *State) { s.Rules = Fault{FaultOlderRules, detail} })
 		case codes.Unimplemented:
 			k.addRevoked(api.Revoked{}) // this agent has no list to wait for
-			c.update(func(s *state) { s.rules = fault{faultOldAgent, detail} })
+			c.update(func(s *State) { s.Rules = Fault{FaultOldAgent, detail} })
 		default:
-			c.update(func(s *state) { s.rules = fault{faultRulesDue, detail} })
+			c.update(func(s *State) { s.Rules = Fault{FaultRulesDue, detail} })
 		}
 	})
 }
 
 func (k *ruleKeeper) readStream(ctx context.Context) error {
 	c := k.client
-	if !c.await(ctx, func(s *state) bool { return s.identity == fault{} }) {
+	if !c.Await(ctx, func(s *State) bool { return s.Identity == Fault{} }) {
 		return ctx.Err()
 	}
-	a := assembly{id: c.state.Load().id}
-	stream, err := meshv1.NewMeshClient(c.conn).WatchRules(ctx,
-		&meshv1.WatchRulesRequest{SpiffeId: a.id.String(), OnlyRevoked: !c.inbound})
+	a := assembly{id: c.state.Load().ID}
+	stream, err := meshv1.NewMeshClient(c.Conn).WatchRules(ctx,
+		&meshv1.WatchRulesRequest{SpiffeId: a.id.String(), OnlyRevoked: !c.Inbound})
 	if err != nil {
 		return err
 	}
@@ -180,12 +160,12 @@ func (k *ruleKeeper) offer(s ruleSet) bool {
 func (k *ruleKeeper) apply(s *ruleSet) {
 	c := k.client
 	if k.held = *s; s.until.IsZero() {
-		k.withdraw(fault{reason: faultNoRoom})
+		k.withdraw(Fault{Reason: FaultNoRoom})
 		return
 	}
-	c.plane.SetRules(c.state.Load().id, s.rules, s.until)
-	c.update(func(to *state) {
-		to.rules, to.rulesEnds, to.revision, to.ruleCount = fault{}, s.until, s.Revision, s.rules.Len()
+	c.plane.SetRules(c.state.Load().ID, s.rules, s.until)
+	c.update(func(to *State) {
+		to.Rules, to.RulesEnds, to.Revision, to.RuleCount = Fault{}, s.until, s.Revision, s.rules.Len()
 	})
 }
 
@@ -199,8 +179,8 @@ func (k *ruleKeeper) addRevoked(answer api.Revoked) {
 }
 
 // withdraw takes the rules from the proxy. Their revision still counts against older sets.
-func (k *ruleKeeper) withdraw(f fault) {
+func (k *ruleKeeper) withdraw(f Fault) {
 	c := k.client
-	c.plane.SetRules(c.state.Load().id, nil, time.Time{})
-	c.update(func(s *state) { s.rules, s.rulesEnds, s.ruleCount = f, time.Time{}, 0 })
+	c.plane.SetRules(c.state.Load().ID, nil, time.Time{})
+	c.update(func(s *State) { s.Rules, s.RulesEnds, s.RuleCount = f, time.Time{}, 0 })
 }
