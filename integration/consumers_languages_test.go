@@ -37,6 +37,7 @@ type languageRecipe struct {
 }
 
 func TestConsumerNodeTLS(t *testing.T) {
+	t.Parallel() // it mostly waits
 	needTools(t, "node")
 	testLanguageRecipes(t, languageRecipe{heading: "Node's tls", language: "js", speaks: "line", partnerPort: true})
 }
@@ -107,7 +108,9 @@ func testLanguageRecipes(t *testing.T, recipes ...languageRecipe) {
 			links, programs[l] = append(links, l), program
 		}
 	}
-	links = slices.DeleteFunc(links, func(l *languageLink) bool { return !w.listens(l.heading, programs[l], l.address) })
+	links = slices.DeleteFunc(links, func(l *languageLink) bool {
+		return !w.listens(l.heading, programs[l], l.address)
+	})
 	loads := consumerLoads{}
 	for _, l := range links {
 		for _, p := range l.peers {
@@ -120,7 +123,8 @@ func testLanguageRecipes(t *testing.T, recipes ...languageRecipe) {
 		strangers := map[string]*consumerPeer{"another ID": wrong, "another ID of the partner": wrongPartner}
 		if l.partnerPort {
 			// It has the right DNS name, so only separate roots keep it out of grpcio.
-			strangers["the other trust domain's ID"] = map[*consumerPeer]*consumerPeer{own: partner, partner: own}[l.peers[0]]
+			other := map[*consumerPeer]*consumerPeer{own: partner, partner: own}
+			strangers["the other trust domain's ID"] = other[l.peers[0]]
 		}
 		l.refusesAll(strangers)
 	}
