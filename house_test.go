@@ -44,6 +44,8 @@ var house = map[string][]string{
 	"dbcreds":           {},
 	"secret":            {"identity"},
 	"proxy":             {"identity", "intention", "mesh"},
+	"proxy/feed":        {"identity", "api", "intention"},
+	"sdk":               {"identity", "api", "intention", "proxy", "proxy/feed"},
 	"mesh":              {"identity"},
 	"mesh/capture":      {"identity", "attestor", "mesh"},
 	"mesh/gateway":      {"identity", "api", "mesh"},
@@ -78,6 +80,9 @@ var house = map[string][]string{
 		"internal/durable", "internal/health", "internal/input", "internal/metrics", "internal/vault",
 		"secret", "server/rpc", "mesh/inject", "mesh/webhook", "vaultapi", "internal/loglevel",
 	},
+	"workloadapi/envoy":   {"identity", "api", "intention", "proxy", "workloadapi", "workloadapi/mesh"},
+	"workloadapi/wit":     {"identity", "api", "attestor"},
+	"workloadapi/broker":  {"identity", "attestor", "workloadapi"},
 	"workloadapi/secrets": {"identity", "api", "attestor", "secret", "workloadapi"},
 	"workloadapi/csi": {
 		"identity", "attestor", "internal/durable", "mesh", "workloadapi", "workloadapi/secrets",
@@ -242,7 +247,7 @@ func TestHouseServerLayers(t *testing.T) {
 
 // oversizedConfigs lists the exceptions to TestHouseServerConfigs, with their exact field counts.
 var oversizedConfigs = map[string]int{
-	"server.Config": 31, // not a service: it carries the inputs of all of them
+	"server.Config": 32, // not a service: it carries the inputs of all of them
 }
 
 // A service that needs more than a dozen things has more than one job. An embedded group counts with all its fields,

@@ -28,7 +28,7 @@ func decisionMetrics() []metrics.Def {
 		{Name: "countersign_issued_total",
 			Help: "What this member recorded as issued since it started: SVIDs of workloads by kind, of agents, " +
 				"and authorities of clusters below.",
-			Labels: label("kind", "x509", "jwt", "agent", "downstream")},
+			Labels: label("kind", "x509", "jwt", "wit", "agent", "downstream")},
 		{Name: "countersign_refused_total",
 			Help: "Questions that this member refused or could not answer since it started, by gRPC code; " +
 				"those of strangers too.",
@@ -103,6 +103,7 @@ func (m *member) collectAudit(set metrics.Sink) {
 	issued("x509", audit.IssueX509, audit.MintX509)
 	issued("agent", audit.AttestNode, audit.RenewAgent)
 	issued("jwt", audit.IssueJWT, audit.MintJWT)
+	issued("wit", audit.IssueWIT)
 	issued("downstream", audit.IssueDownstream)
 	events := map[string]uint64{}
 	for c, n := range log.Events {

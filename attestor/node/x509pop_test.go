@@ -15,6 +15,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"math/big"
+	"net/url"
 	"strings"
 	"testing"
 	"time"
@@ -282,5 +283,34 @@ func TestX509PopRefusesCertificates(t *testing.T) {
 	}
 	if _, err := SignX509Pop(key, []byte("short"), []byte("k")); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("signing a short challenge: %v", err)
+	}
+}
+
+// A trust domain below the nodes' root must not make nodes by giving SVIDs a common name.
+func TestX509PopRefusesNamedSVID(t *testing.T) {
+	root, _ := newCA(t, nil, "root")
+	roots := x509.NewCertPool()
+	roots.AddCert(root.cert)
+	for organization, want := range map[string]error{"Acme": nil, "Countersign": identity.ErrUnauthenticated} {
+		key := ecKey(t)
+		der := root.issue(t, key, "issuer", func(c *x509.Certificate) {
+			asCA(c)
+			c.Subject.Organization = []string{organization}
+		})
+		cert, err := x509.ParseCertificate(der)
+		if err != nil {
+			t.Fatal(err)
+		}
+		issuer := &testCA{cert, key}
+		leaf := issuer.issue(t, ecKey(t), "node-1", nil)
+		if _, err := VerifyX509PopChain([][]byte{leaf, der}, roots, popNow); err != nil {
+			t.Errorf("a node's certificate below %s: %v", organization, err)
+		}
+		leaf = issuer.issue(t, ecKey(t), "node-1", func(c *x509.Certificate) {
+			c.URIs = []*url.URL{{Scheme: "spiffe", Host: "example.org", Path: "/web"}}
+		})
+		if _, err := VerifyX509PopChain([][]byte{leaf, der}, roots, popNow); !errors.Is(err, want) {
+			t.Errorf("below %s: %v", organization, err)
+		}
 	}
 }

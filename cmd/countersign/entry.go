@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -26,7 +27,7 @@ func entryCommand(a *admin) *cobra.Command {
 spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/SERVICEACCOUNT.
 
 Selectors: ` + strings.Join(identity.SelectorNames(), ", ") + `.
-Placeholders such as {k8s:ns} in the ID and the DNS names are filled from the workload's selectors.`,
+Placeholders such as {k8s:ns} in the ID, the DNS names and the common name are filled from the workload's selectors.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(entryCreate(a), entryUpdate(a), entryList(a), entryShow(a), entryDelete(a))
@@ -49,6 +50,10 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	p.DurationVar(&f.x509, "x509-ttl", 0, "lifetime of X.509-SVIDs (default the trust domain's)")
 	p.DurationVar(&f.jwt, "jwt-ttl", 0, "lifetime of JWT-SVIDs (default the trust domain's)")
 	p.StringSliceVar(&f.e.DnsNames, "dns", nil, "DNS name in the certificate, or a template (repeatable)")
+	p.StringVar(&f.e.CommonName, "common-name", "", "common name in the certificate, or a template (default: none)")
+	p.StringSliceVar(&f.e.IpAddresses, "ip", nil, "IP address in the certificate (repeatable)")
+	p.BoolVar(&f.e.AllowChosenNames, "allow-chosen-names", false,
+		"accept that a workload's owner can choose the common name, or obtain the addresses (docs/TRUST.md)")
 	p.StringVar(&f.e.Hint, "hint", "", "a hint for workloads with several identities")
 	p.StringSliceVar(&f.e.FederatesWith, "federates-with", nil,
 		"foreign trust domain whose bundle the workload gets (repeatable)")
@@ -101,15 +106,16 @@ func entryCreate(a *admin) *cobra.Command {
   countersign entry create -s unix:user:postgres -s agent:kind:join_token --id spiffe://example.org/db --x509-ttl 30m`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.times()
-			if *f.dry {
-				return a.preview(cmd,
-					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.CreateEntry(ctx, f.e)
-					})
-			}
-			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-				if err := new(api.Levels).MayKeepDefault(ctx, c, f.e); err != nil {
+			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				c := adminv1.NewAdminClient(conn)
+				if err := new(api.Levels).CheckEntry(ctx, c, f.e); err != nil {
 					return err
+				}
+				if *f.dry {
+					return a.previewOn(ctx, cmd, conn,
+						func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
+							return c.CreateEntry(ctx, f.e)
+						})
 				}
 				res, err := c.CreateEntry(ctx, f.e)
 				if err != nil {
@@ -140,14 +146,14 @@ func entryUpdate(a *admin) *cobra.Command {
 					return err
 				}
 				f.merge(cmd, e)
+				if err := new(api.Levels).CheckEntry(ctx, c, e); err != nil {
+					return err
+				}
 				if *f.dry {
 					return a.previewOn(ctx, cmd, conn,
 						func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
 							return c.UpdateEntry(ctx, e)
 						})
-				}
-				if err := new(api.Levels).MayKeepDefault(ctx, c, e); err != nil {
-					return err
 				}
 				// The request carries e.Revision, so that the update fails instead of overwriting a concurrent change.
 				res, err := c.UpdateEntry(ctx, e)
@@ -166,18 +172,21 @@ func entryUpdate(a *admin) *cobra.Command {
 // merge copies the flags that were given.
 func (f *entryFlags) merge(cmd *cobra.Command, e *adminv1.Entry) {
 	for name, set := range map[string]func(){
-		"selector":       func() { e.Selectors = f.e.Selectors },
-		"id":             func() { e.SpiffeId = f.e.SpiffeId },
-		"x509-ttl":       func() { e.X509Ttl = f.e.X509Ttl },
-		"jwt-ttl":        func() { e.JwtTtl = f.e.JwtTtl },
-		"dns":            func() { e.DnsNames = f.e.DnsNames },
-		"hint":           func() { e.Hint = f.e.Hint },
-		"federates-with": func() { e.FederatesWith = f.e.FederatesWith },
-		"keep-default":   func() { e.KeepDefault = f.e.KeepDefault },
-		"admin":          func() { e.Admin = f.e.Admin },
-		"admin-role":     func() { e.AdminRole, e.Admin = f.e.AdminRole, false },
-		"downstream":     func() { e.Downstream = f.e.Downstream },
-		"expires-in":     func() { e.ExpiresAt = f.e.ExpiresAt },
+		"selector":           func() { e.Selectors = f.e.Selectors },
+		"id":                 func() { e.SpiffeId = f.e.SpiffeId },
+		"x509-ttl":           func() { e.X509Ttl = f.e.X509Ttl },
+		"jwt-ttl":            func() { e.JwtTtl = f.e.JwtTtl },
+		"dns":                func() { e.DnsNames = f.e.DnsNames },
+		"common-name":        func() { e.CommonName = f.e.CommonName },
+		"ip":                 func() { e.IpAddresses = f.e.IpAddresses },
+		"allow-chosen-names": func() { e.AllowChosenNames = f.e.AllowChosenNames },
+		"hint":               func() { e.Hint = f.e.Hint },
+		"federates-with":     func() { e.FederatesWith = f.e.FederatesWith },
+		"keep-default":       func() { e.KeepDefault = f.e.KeepDefault },
+		"admin":              func() { e.Admin = f.e.Admin },
+		"admin-role":         func() { e.AdminRole, e.Admin = f.e.AdminRole, false },
+		"downstream":         func() { e.Downstream = f.e.Downstream },
+		"expires-in":         func() { e.ExpiresAt = f.e.ExpiresAt },
 	} {
 		if cmd.Flags().Changed(name) {
 			set()
@@ -269,6 +278,12 @@ func entryTable(entries ...*adminv1.Entry) cli.Table {
 			e.Id, e.SpiffeId, strings.Join(e.Selectors, " "), ttl(e.X509Ttl), ttl(e.JwtTtl), timeCell(e.ExpiresAt),
 			orDash(strings.Join(words.Privileges(e), " ")),
 		})
+	}
+	if slices.ContainsFunc(entries, func(e *adminv1.Entry) bool { return e.CommonName != "" || e.IpAddresses != nil }) {
+		t.Header = append(t.Header, "COMMON NAME", "IP ADDRESSES")
+		for i, e := range entries {
+			t.Rows[i] = append(t.Rows[i], orDash(e.CommonName), orDash(strings.Join(e.IpAddresses, " ")))
+		}
 	}
 	return t
 }

@@ -87,7 +87,8 @@ func (t *entryText) add(e *identity.Entry) {
 	start := len(t.text)
 	t.text = append(t.text, e.SPIFFEID...)
 	idEnd := len(t.text)
-	t.text = appendFields(t.text, e.ID, e.Hint, e.ManagedBy)
+	t.text = appendFields(t.text, e.ID, e.Hint, e.ManagedBy, e.CommonName)
+	t.text = appendFields(t.text, e.IPAddresses...)
 	t.text = appendFields(appendFields(t.text, e.DNSNames...), e.Selectors...)
 	// A SPIFFE ID is ASCII, so it keeps its length.
 	t.text = append(t.text[:start], bytes.ToLower(t.text[start:])...)

@@ -6,6 +6,7 @@ import (
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/internal/metrics"
 	"countersign.io/countersign/workloadapi/csi"
+	"countersign.io/countersign/workloadapi/envoy"
 )
 
 func metricsTable() []metrics.Def {
@@ -79,6 +80,15 @@ func metricsTable() []metrics.Def {
 			Name: "countersign_agent_counts_lost_total",
 			Help: "Counts that were given up because members refuse them for good.",
 		},
+		{Name: "countersign_agent_sds_streams", Help: "Open SDS streams."},
+		{Name: "countersign_agent_sds_responses_total", Help: "SDS responses that were sent."},
+		{Name: "countersign_agent_sds_rejections_total", Help: "SDS responses that a client rejected (NACK)."},
+		{
+			Name: "countersign_agent_sds_unknown_names_total",
+			Help: "Times that an SDS client wanted a secret that its workload does not have.",
+		},
+		{Name: "countersign_agent_authz_allowed_total", Help: "Checks of ext_authz that were allowed."},
+		{Name: "countersign_agent_authz_denied_total", Help: "Checks of ext_authz that were denied."},
 		{
 			Name: "countersign_agent_csi_ready",
 			Help: "1 if the kubelet has taken the CSI driver. Absent without the driver.",
@@ -91,8 +101,8 @@ func metricsTable() []metrics.Def {
 }
 
 // newMetrics exports the metrics of the agent and of the optional CSI driver.
-func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func() error,
-	log *slog.Logger) (*metrics.Metrics, error) {
+func newMetrics(version string, a *agent.Agent, sds *envoy.SDS, authz *envoy.Authz, driver *csi.Driver,
+	ready func() error, log *slog.Logger) (*metrics.Metrics, error) {
 	return metrics.New(version, metricsTable(), func(set metrics.Sink) {
 		s := a.Status()
 		set("countersign_agent_ready", metrics.Bool(ready() == nil))
@@ -122,6 +132,14 @@ func newMetrics(version string, a *agent.Agent, driver *csi.Driver, ready func()
 		set("countersign_agent_counts_waiting", float64(mesh.Waiting))
 		set("countersign_agent_counts_folded_total", float64(mesh.Folded))
 		set("countersign_agent_counts_lost_total", float64(mesh.Lost))
+		served := sds.Stats()
+		set("countersign_agent_sds_streams", float64(served.Streams))
+		set("countersign_agent_sds_responses_total", float64(served.Responses))
+		set("countersign_agent_sds_rejections_total", float64(served.Rejections))
+		set("countersign_agent_sds_unknown_names_total", float64(served.UnknownNames))
+		allowed, denied := authz.Decisions()
+		set("countersign_agent_authz_allowed_total", float64(allowed))
+		set("countersign_agent_authz_denied_total", float64(denied))
 		if driver != nil {
 			set("countersign_agent_csi_ready", metrics.Bool(driver.Ready() == nil))
 			set("countersign_agent_csi_volumes", float64(driver.Volumes()))

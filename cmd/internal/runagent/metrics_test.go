@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/internal/metrics/metricstest"
+	"countersign.io/countersign/workloadapi/envoy"
 )
 
 // The metrics show that an agent has not reached a member yet.
@@ -23,7 +24,7 @@ func TestMetricsBeforeReady(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m, err := newMetrics("v", a, nil, a.Ready, slog.New(slog.DiscardHandler))
+	m, err := newMetrics("v", a, new(envoy.SDS), new(envoy.Authz), nil, a.Ready, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -30,6 +30,7 @@ import (
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
+	"countersign.io/countersign/workloadapi/envoy"
 	"countersign.io/countersign/workloadapi/mesh"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -82,6 +83,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	api, err := workloadapi.New(workloadapi.Config{
 		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log, Tracer: tracer,
+		WIT: witSource(c.Drafts, a, o.Log),
 	})
 	if err != nil {
 		return err
@@ -90,6 +92,8 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	mesh.Register(api, a.Relay())
 	held := secrets.New(a, o.Log)
 	secrets.Register(api, held)
+	sds := envoy.RegisterSDS(api, o.Log)
+	authz := envoy.RegisterAuthz(api, a.Relay(), o.Log)
 	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, directory)
 	healthPort, err := net.Listen("tcp", c.Health)
@@ -113,7 +117,12 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		}
 		ready = func() error { return errors.Join(a.Ready(), api.Ready(), driver.Ready()) }
 	}
-	numbers, err := newMetrics(o.Version, a, driver, ready, o.Log)
+	numbers, err := newMetrics(o.Version, a, sds, authz, driver, ready, o.Log)
+	if err != nil {
+		healthPort.Close()
+		return err
+	}
+	serveBrokers, err := openBroker(c.Drafts.Broker, a, api, workloads, driver, o.Log)
 	if err != nil {
 		healthPort.Close()
 		return err
@@ -137,7 +146,9 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
+	g.Go(func() error { return serveBrokers(ctx) })
 	g.Go(func() error { return held.Run(ctx) })
+	g.Go(func() error { return authz.Run(ctx) })
 	g.Go(func() error { return programs.run(ctx) })
 	g.Go(func() error { return directory.run(ctx, a) })
 	g.Go(func() error {
