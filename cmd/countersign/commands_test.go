@@ -65,7 +65,7 @@ func TestCommands(t *testing.T) {
 		if c.HasSubCommands() {
 			usage(`unknown command "bogus": see `+path+" --help", with("bogus")...)
 		} else {
-			usage("see "+path+" --help", with("too", "many", "words")...)
+			usage("see "+path+" --help", with(strings.Fields("these are too many words even for a search")...)...)
 		}
 		if f := c.Flags().Lookup("output"); f != nil || c.InheritedFlags().Lookup("output") != nil {
 			usage("want table, json or yaml", with("-o", "xml")...)

@@ -26,7 +26,7 @@ func Search(a operate.Admin) *cobra.Command {
 selectors, and an identity by the name of its pod. Pods and Services are known only in kube clusters with a kubeconfig;
 in one with more than 1,000 pods they may be 30 seconds old. The values of secrets are never searched.`,
 		Example: "  countersign search billing\n  countersign search shop web -o json",
-		Args:    cobra.MinimumNArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
+		Args:    cobra.RangeArgs(1, 8), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.Connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				res, err := adminv1.NewInsightClient(conn).Search(ctx,
