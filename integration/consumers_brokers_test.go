@@ -96,7 +96,8 @@ func speakKafka(address string, conf *tls.Config) error {
 	defer c.Close()
 	// Metadata in version 4, request 1, no client ID, one topic, which is not to be created.
 	const topic = "\x00\x06orders"
-	answer, err := exchangeFrame(c, sized("\x00\x03\x00\x04\x00\x00\x00\x01\xff\xff\x00\x00\x00\x01"+topic+"\x00"), 0, 0)
+	const request = "\x00\x03\x00\x04\x00\x00\x00\x01\xff\xff\x00\x00\x00\x01" + topic + "\x00"
+	answer, err := exchangeFrame(c, sized(request), 0, 0)
 	if err != nil {
 		return err
 	}

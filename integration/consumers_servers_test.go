@@ -170,6 +170,9 @@ func testServerRecipes(t *testing.T, ttl string, recipes ...serverRecipe) {
 				}
 				if s.heading == "Redis" {
 					refuses("AUTH", s.login(wrong, "ACL WHOAMI", "AUTH shop_web x"), "WRONGPASS")
+					if err := s.login(web, "127.0.0.1", "localhost")(); err != nil {
+						t.Errorf("the page says that redis-cli checks no name: %v", err)
+					}
 				}
 				if err := s.login(web)(); err != nil {
 					t.Error(err)
@@ -249,14 +252,17 @@ func (s *recipeServer) rotateInSteps(c serverClient) error {
 	}
 	for i, line := range slices.Collect(strings.Lines(s.r.block("A slow reload", "sh"))) {
 		line, _, _ = strings.Cut(line, "#")
-		for {
+		for inRow := 0; ; {
 			err := look()
-			if err == nil && ready[i]() { // a step is refused while an agent lags
+			if inRow++; err != nil || !ready[i]() {
+				inRow = 0
+			}
+			if inRow >= 15 { // Kafka's network threads load the files one by one, and take connections in turn
 				if _, err = s.w.Admin(s.w.ctx, strings.Fields(line)[1:]...); err == nil {
-					break
+					break // it is refused while an agent lags
 				}
 			}
-			if !pause(s.w.ctx, time.Second) {
+			if !pause(s.w.ctx, 300*time.Millisecond) {
 				return fmt.Errorf("%s: the server has %d roots: %v", line, roots, err)
 			}
 		}
