@@ -117,7 +117,7 @@ func testLanguageRecipes(t *testing.T, recipes ...languageRecipe) {
 			loads[l.heading+", called from "+p.w.TrustDomain] = l.call(p.clientTLS(w.idOf("web")))
 		}
 	}
-	w.underLoad(loads, w.rotateByHand)
+	w.rotateUnder(loads)
 
 	for _, l := range links {
 		strangers := map[string]*consumerPeer{"another ID": wrong, "another ID of the partner": wrongPartner}
@@ -128,25 +128,6 @@ func testLanguageRecipes(t *testing.T, recipes ...languageRecipe) {
 		}
 		l.refusesAll(strangers)
 	}
-}
-
-// rotateByHand takes the page's steps. "bundle rotate" would revoke the old root before the files are read again.
-func (w *consumerWorld) rotateByHand() error {
-	for _, step := range []string{"prepare", "activate", "revoke"} {
-		if step == "revoke" {
-			pause(w.ctx, 15*time.Second) // the page's wait: half an SVID's life, and a few seconds
-		}
-		for { // a step is refused until it is safe
-			_, err := w.Admin(w.ctx, "bundle", step, "--kind", "x509")
-			if err == nil {
-				break
-			}
-			if !pause(w.ctx, 500*time.Millisecond) {
-				return err
-			}
-		}
-	}
-	return nil
 }
 
 // underAnotherRoot returns a well-formed copy of the peer's SVID, whose only fault is a root that nobody trusts.

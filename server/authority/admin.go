@@ -187,7 +187,7 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 		d = r.UseDeadline
 		if a, ok := s.findAuthority(r.Kind, r.Old, ""); ok &&
 			(a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted) {
-			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.useGate(ctx, a) })
+			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.settledUseGate(ctx, a) })
 		}
 	}
 	if d > 0 {

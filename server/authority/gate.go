@@ -277,6 +277,20 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	return g
 }
 
+// settledUseGate is useGate for a rotation, which would otherwise revoke within a second of the last renewal. An agent
+// stops counting an SVID once it has sent the next, but a program that reads files presents the old one a little
+// longer. A tainted authority gets no such grace, and a new leader knows only what it has seen itself.
+func (s *Gates) settledUseGate(ctx context.Context, a *identity.Authority) gate {
+	g := s.useGate(ctx, a)
+	if a.State != identity.AuthorityRetiring || a.Kind != identity.AuthorityX509 {
+		return g
+	}
+	if at := s.lastHeld(a, g.svids, g.at).Add(ackSettle); g.at.Before(at) && g.open() {
+		g.wait(at, "settling", "programs behind the agents load the SVIDs that they were sent")
+	}
+	return g
+}
+
 func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest time.Duration,
 	bound, end, now time.Time) {
 	p, known := c.Parties[rec.ID]

@@ -52,6 +52,7 @@ type Gates struct {
 
 	mu    sync.Mutex
 	acked map[identity.AuthorityKind]fullAck
+	held  lastUse
 }
 
 // NewGates starts nothing.
@@ -79,6 +80,25 @@ func (s *Gates) ackedSince(a *identity.Authority, all bool, now time.Time) time.
 	}
 	s.acked[a.Kind] = fullAck{a.ID, now}
 	return now
+}
+
+// lastUse is when this member last saw that agents held SVIDs under an authority.
+type lastUse struct {
+	authority string
+	at        time.Time
+}
+
+// lastHeld records how many SVIDs agents hold under an authority, and returns when they last held any; zero: never.
+func (s *Gates) lastHeld(a *identity.Authority, svids uint64, now time.Time) time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if svids > 0 || s.held.authority == a.ID && s.held.at.After(now) { // or the clock was set back
+		s.held = lastUse{a.ID, now}
+	}
+	if s.held.authority != a.ID {
+		return time.Time{}
+	}
+	return s.held.at
 }
 
 // sequenceGate is open once all parties have the bundle with this sequence number.

@@ -443,7 +443,7 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) error {
 		return fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
-	g := s.cfg.Gates.useGate(ctx, old)
+	g := s.cfg.Gates.settledUseGate(ctx, old)
 	if r.Taint && old.State == identity.AuthorityRetiring {
 		spread := s.spreadOf(g)
 		if err := s.changeState(ctx, old, identity.AuthorityTainted, func() error {

@@ -60,6 +60,9 @@ func TestRotationWalk(t *testing.T) {
 	r.at(x509Kind, identity.RotationRevoke)
 	r.says(s, used(fresh[0].ID, 2, time.Time{}))
 	r.led(x509Kind)
+	r.at(x509Kind, identity.RotationRevoke) // programs may not have loaded the new SVIDs
+	r.Now = r.Now.Add(ackSettle)
+	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationDone)
 	if got := r.authorityNow(x509Kind, old.ID); got.State != identity.AuthorityRevoked || got.SealedKey != nil ||
 		len(r.State.Bundle().X509) != 1 {
@@ -358,6 +361,7 @@ func TestRollback(t *testing.T) {
 				r.led(x509Kind)
 				if name == "done" {
 					r.says(s)
+					r.Now = r.Now.Add(ackSettle)
 					r.led(x509Kind)
 				}
 				r.at(x509Kind, identity.RotationPhase(name))
