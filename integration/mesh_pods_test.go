@@ -224,3 +224,27 @@ func meshForeignNamespaces(p *meshPlay) {
 			strings.Contains(n.unmeshed("nats"), "countersign.io/inject")
 	})
 }
+
+// meshMetrics scrapes as Prometheus does from a pod of the mesh. Neither the mode nor a rule lets others read names.
+func meshMetrics(p *meshPlay) {
+	p = p.namespace("metrics", "permissive")
+	p.allowAll()
+	p.deploy(clientApp("prometheus", ""), clientApp("client", ""), natsApp())
+	prometheus, client, server := p.ready("prometheus", 1), p.ready("client", 1), p.ready("nats", 1)
+	client.reaches(byNATS("nats.metrics:4222"))
+	scrape := func(from *meshPod, port string) (string, error) {
+		return p.n.Exec(p.ctx, p.ns, from.Name, "main", byHTTP(server.Status.PodIP+port)("metrics")...)
+	}
+	for port, want := range map[string]string{":4812": "countersign_proxy_ready 1", ":4813": p.id("client")} {
+		p.eventually("Prometheus reads "+port, func() error {
+			if page, err := scrape(prometheus, port); err != nil || !strings.Contains(page, want) {
+				return fmt.Errorf("%v: %.300s", err, page)
+			}
+			return nil
+		})
+	}
+	if page, err := scrape(client, ":4813"); err == nil {
+		p.t.Errorf("another pod reads %.300s", page)
+	}
+	p.m.ok("! curl -sSf --noproxy '*' -m 10 http://" + server.Status.PodIP + ":4813/metrics")
+}

@@ -18,9 +18,11 @@ import (
 func TestMesh(t *testing.T) {
 	p := newMeshCluster(t, kubeDomain)
 	// A rotation waits for renewals at half of this time, and running pods outlast the members by the other half.
-	p.installMesh("members.config={x509_ttl: 2m}")
+	p.installMesh("members.config={x509_ttl: 2m}",
+		"mesh.proxy.metricsReaders=[spiffe://"+kubeDomain+"/ns/metrics/sa/prometheus]")
 	p.sideBySide(map[string]func(*meshPlay){
 		"adoption": meshAdoption, "pods": meshPods, "bad_input": meshBadInput, "under_load": meshUnderLoad,
+		"metrics": meshMetrics,
 	})
 	t.Run("away", func(t *testing.T) { meshAway(p.in(t, "")) }) // it would disturb the others
 }
