@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -32,8 +33,9 @@ func (p *Proxy) RunEmbedded() {
 // Accepted is the connection below the TLS of an admitted client. Every request on it must pass Begin.
 type Accepted struct {
 	net.Conn
-	http   httpConn
-	finish sync.Once
+	http     httpConn
+	finish   sync.Once
+	hijacked atomic.Bool
 }
 
 // Accept runs the handshake and decides the connection. The result's NetConn is an *Accepted. After an error, raw is
@@ -98,6 +100,9 @@ func (a *Accepted) authenticate(protocol Protocol) (*tls.Conn, error) {
 // Peer returns the SPIFFE ID that the client has proven.
 func (a *Accepted) Peer() string { return a.http.conn.service.Peer }
 
+// Hijacked says that the present request lasts as long as the connection, even after its handler has returned.
+func (a *Accepted) Hijacked() { a.hijacked.Store(true) }
+
 // Close takes the connection out of the table. What was written still reaches the client.
 func (a *Accepted) Close() error {
 	a.finish.Do(func() {
@@ -128,7 +133,9 @@ func (a *Accepted) Begin(r *http.Request, cut func()) (end func(), _ *Denial) {
 		return func() {
 			c.mu.Lock()
 			defer c.mu.Unlock()
-			delete(c.exchanges, x)
+			if !a.hijacked.Load() {
+				delete(c.exchanges, x)
+			}
 		}, nil
 	}
 	c.logDenial("refused a request", d)

@@ -47,6 +47,31 @@ func ExampleWorkload_Serve() {
 	// Output: hello spiffe://example.org/web
 }
 
+func ExampleWorkload_Middleware() {
+	api, stop := connect(apiID, sdk.Config{AcceptWithoutIntentions: []string{webID}})
+	defer stop()
+	router := http.NewServeMux()
+	router.HandleFunc("GET /orders/{id}", func(w http.ResponseWriter, r *http.Request) {
+		fmt.Fprintln(w, "order", r.PathValue("id"), "for", sdk.PeerID(r.Context()))
+	})
+	server := &http.Server{}
+	defer server.Close()
+	guard, secured, err := api.Middleware(server, must(net.Listen("tcp", "127.0.0.1:0")))
+	if err != nil {
+		log.Fatal(err)
+	}
+	server.Handler = http.MaxBytesHandler(guard(router), 1<<20) // or router.Use(guard), where a router has that
+	go server.Serve(secured)
+
+	web, stop := connect(webID, sdk.Config{ClientOnly: true})
+	defer stop()
+	client := &http.Client{Transport: &http.Transport{TLSClientConfig: web.ClientTLS(apiID)}}
+	res := must(client.Get("https://" + secured.Addr().String() + "/orders/7"))
+	defer res.Body.Close()
+	io.Copy(os.Stdout, res.Body)
+	// Output: order 7 for spiffe://example.org/web
+}
+
 func ExampleWorkload_GRPCOptions() {
 	api, stop := connect(apiID, sdk.Config{AcceptWithoutIntentions: []string{"spiffe://example.org/*"}})
 	defer stop()

@@ -19,56 +19,85 @@ import (
 // A caller that may do nothing has its connection reset, and a denied request gets status 403. When a request in
 // progress is no longer allowed, its stream or connection is reset, even if it was hijacked.
 func (w *Workload) Serve(s *http.Server, l net.Listener) error {
-	if _, again := s.Handler.(middleware); again || s.TLSConfig != nil {
-		l.Close()
-		return errors.New("sdk: Serve needs an http.Server of its own, without a TLSConfig")
-	}
-	if err := needPort(l.Addr()); err != nil {
+	guard, secured, err := w.Middleware(s, l)
+	if err != nil {
 		l.Close()
 		return err
 	}
-	next, connContext := s.Handler, s.ConnContext
-	if next == nil {
-		next = http.DefaultServeMux
+	if s.Handler == nil {
+		s.Handler = http.DefaultServeMux
 	}
-	s.Handler, s.DisableGeneralOptionsHandler = middleware{next}, true
+	s.Handler = guard(s.Handler)
+	return s.Serve(secured)
+}
+
+// Middleware is [Workload.Serve] in parts, for a program that places the middleware itself, such as in a router or
+// inside its access log. Wrap the handlers in guard, and pass secured to s.Serve in place of l. Middleware adds to
+// s.ConnContext and s.ConnState, so set those and s.Protocols first.
+//
+// The guard answers 403 to every request that did not come to s through secured. It judges the path that the client
+// sent, so nothing may rewrite a request into another. A handler outside the guard is open to every caller that the
+// intentions allow any request on the port, and to no other.
+func (w *Workload) Middleware(s *http.Server, l net.Listener) (guard func(http.Handler) http.Handler,
+	secured net.Listener, err error) {
+	if _, again := s.Handler.(middleware); again || s.TLSConfig != nil {
+		return nil, nil, errors.New("sdk: each listener needs an http.Server of its own, without a TLSConfig")
+	}
+	if a := l.Addr(); a.Network() != "tcp" {
+		return nil, nil, fmt.Errorf("sdk: intentions are about ports, and %s has none: listen on TCP", a)
+	}
+	own := &listener{
+		Listener: l, proxy: w.proxy, protocol: proxy.ProtocolHTTP2,
+		results: make(chan accepted), closed: make(chan struct{}),
+	}
+	if s.Protocols != nil && !s.Protocols.HTTP2() || s.Protocols == nil && s.TLSNextProto != nil {
+		own.protocol = proxy.ProtocolHTTP1
+	}
+	connContext, connState := s.ConnContext, s.ConnState
+	s.DisableGeneralOptionsHandler = true
 	s.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
 		if connContext != nil {
 			ctx = connContext(ctx, c)
 		}
-		return context.WithValue(ctx, connKey{}, c.(*tls.Conn).NetConn())
+		return context.WithValue(ctx, connKey{own}, admitted(c))
 	}
-	protocol := proxy.ProtocolHTTP2
-	if s.Protocols != nil && !s.Protocols.HTTP2() || s.Protocols == nil && s.TLSNextProto != nil {
-		protocol = proxy.ProtocolHTTP1
+	s.ConnState = func(c net.Conn, state http.ConnState) {
+		if a := admitted(c); a != nil && state == http.StateHijacked {
+			a.Hijacked()
+		}
+		if connState != nil {
+			connState(c, state)
+		}
 	}
-	secured := &listener{Listener: l, results: make(chan accepted), closed: make(chan struct{})}
-	go secured.run(w.proxy, protocol)
-	return s.Serve(secured)
+	return func(next http.Handler) http.Handler { return middleware{connKey{own}, next} }, own, nil
 }
 
-func needPort(a net.Addr) error {
-	if a.Network() != "tcp" {
-		return fmt.Errorf("sdk: intentions are about ports, and %s has none: listen on TCP", a)
+// admitted returns nil for a connection of any other kind of listener.
+func admitted(c net.Conn) (a *proxy.Accepted) {
+	if secure, ok := c.(*tls.Conn); ok {
+		a, _ = secure.NetConn().(*proxy.Accepted)
 	}
-	return nil
+	return a
 }
 
-type connKey struct{}
+type connKey struct{ of *listener }
 
-type middleware struct{ next http.Handler }
+type middleware struct {
+	key  connKey
+	next http.Handler
+}
 
 func (m middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	conn, ok := r.Context().Value(connKey{}).(*proxy.Accepted)
-	if !ok {
-		http.Error(w, "countersign: denied: the connection did not come through Serve", http.StatusForbidden)
+	conn, _ := r.Context().Value(m.key).(*proxy.Accepted)
+	if conn == nil {
+		http.Error(w, "countersign: denied: the request did not come through the SDK's listener", http.StatusForbidden)
 		return
 	}
 	ctx, cancel := context.WithCancel(context.WithValue(r.Context(), peerKey{}, conn.Peer()))
 	defer cancel()
 	r = r.WithContext(ctx)
 	r.Header = r.Header.Clone()
-	s := &http2Stream{w: w, cancel: cancel}
+	s := &http2Stream{w: w, cancel: cancel, conn: conn.Conn}
 	var cut func()
 	if r.ProtoMajor == 2 {
 		cut = s.cut
@@ -91,6 +120,7 @@ func (m middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // http2Stream resets a stream even if its handler ignores the context.
 type http2Stream struct {
 	cancel func()
+	conn   net.Conn
 
 	mu     sync.Mutex
 	w      http.ResponseWriter // nil once the handler has returned, after which it must not be used
@@ -103,7 +133,9 @@ func (s *http2Stream) cut() {
 	if s.w != nil {
 		s.wasCut = true
 		control, past := http.NewResponseController(s.w), time.Unix(1, 0)
-		_, _ = control.SetReadDeadline(past), control.SetWriteDeadline(past)
+		if errors.Join(control.SetReadDeadline(past), control.SetWriteDeadline(past)) != nil {
+			s.conn.Close() // an outer middleware hides the stream behind a ResponseWriter without Unwrap
+		}
 		s.cancel()
 	}
 }
@@ -119,9 +151,11 @@ func (s *http2Stream) end() {
 // listener hands out admitted connections. The handshakes run side by side, and the proxy limits their number.
 type listener struct {
 	net.Listener
-	results chan accepted
-	closed  chan struct{}
-	closing sync.Once
+	proxy             *proxy.Proxy
+	protocol          proxy.Protocol
+	results           chan accepted
+	closed            chan struct{}
+	starting, closing sync.Once
 }
 
 type accepted struct {
@@ -129,7 +163,7 @@ type accepted struct {
 	err  error
 }
 
-func (l *listener) run(p *proxy.Proxy, protocol proxy.Protocol) {
+func (l *listener) run() {
 	for {
 		raw, err := l.Listener.Accept()
 		if err != nil {
@@ -139,7 +173,7 @@ func (l *listener) run(p *proxy.Proxy, protocol proxy.Protocol) {
 			continue
 		}
 		go func() {
-			if c, err := p.Accept(raw, protocol); err == nil && !l.hand(accepted{conn: c}) {
+			if c, err := l.proxy.Accept(raw, l.protocol); err == nil && !l.hand(accepted{conn: c}) {
 				c.Close()
 			}
 		}()
@@ -156,6 +190,7 @@ func (l *listener) hand(a accepted) bool {
 }
 
 func (l *listener) Accept() (net.Conn, error) {
+	l.starting.Do(func() { go l.run() })
 	select {
 	case a := <-l.results:
 		return a.conn, a.err

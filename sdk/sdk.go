@@ -2,7 +2,8 @@
 //
 // [Connect] gets the identity from any SPIFFE agent, and keeps it fresh. [Workload.Serve] and [Workload.GRPCOptions]
 // add mutual TLS to a server and apply Countersign's intentions to each connection and request, with the code of
-// Countersign's proxy. [PeerID] tells a handler who is calling. [Workload.ClientTLS] is for clients.
+// Countersign's proxy. [Workload.Middleware] does so for a program that places the middleware itself. [PeerID] tells a
+// handler who is calling. [Workload.ClientTLS] is for clients.
 //
 // Nothing here accepts everybody. An agent of another make has no intentions, so there the program must say whom it
 // accepts: see [Config].
@@ -170,7 +171,7 @@ func (w *Workload) ServerTLS(clientIDs ...string) *tls.Config {
 type peerKey struct{}
 
 // PeerID returns the caller's SPIFFE ID from the context of an HTTP request or a gRPC call. It returns "" unless that
-// came through [Workload.Serve] or [Workload.GRPCOptions].
+// came through [Workload.Serve], the guard of [Workload.Middleware], or [Workload.GRPCOptions].
 func PeerID(ctx context.Context) string {
 	id, _ := ctx.Value(peerKey{}).(string)
 	return id

@@ -176,6 +176,59 @@ func TestHTTPIntentions(t *testing.T) {
 	}
 }
 
+func TestMiddlewareFailsClosed(t *testing.T) {
+	me, _ := withRules(t, ruleSet(&meshv1.HTTPMatch{Path: "/admin/*"}))
+	s := &http.Server{}
+	defer s.Close()
+	guard, secured, err := me.Middleware(s, must(net.Listen("tcp", "127.0.0.1:0")))
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.Handler = guard(http.NotFoundHandler())
+	plain, other := must(net.Listen("tcp", "127.0.0.1:0")), must(tls.Listen("tcp", "127.0.0.1:0", me.ServerTLS(webID)))
+	for _, l := range []net.Listener{secured, plain, other} {
+		go s.Serve(l)
+	}
+	url, web := "https://"+secured.Addr().String(), httpClient(clientTLS(t, webID, apiID), true)
+	expect(t, "an allowed request", get(web, url), "404")
+	expect(t, "a denied request", get(web, url+"/admin/x"), "403")
+	expect(t, "a caller without a rule", get(httpClient(clientTLS(t, otherID, apiID), true), url), "failed")
+	expect(t, "a plain listener", get(web, "http://"+plain.Addr().String()), "403")
+	expect(t, "another TLS listener", get(web, "https://"+other.Addr().String()), "403")
+}
+
+func TestCutReachesWhatTheGuardCannotSee(t *testing.T) {
+	for _, http2 := range []bool{false, true} {
+		me, sets := withRules(t, ruleSet())
+		s, returned := &http.Server{}, make(chan struct{})
+		defer s.Close()
+		guard, secured, _ := me.Middleware(s, must(net.Listen("tcp", "127.0.0.1:0")))
+		s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			guard(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+				if http2 { // a stream whose writer is hidden
+					w.(http.Flusher).Flush()
+					close(returned)
+					<-t.Context().Done()
+					return
+				}
+				c, _, _ := w.(http.Hijacker).Hijack() // a connection that outlives its handler
+				t.Cleanup(func() { c.Close() })
+				io.WriteString(c, "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n")
+			})).ServeHTTP(struct{ http.ResponseWriter }{w}, r)
+			if !http2 {
+				close(returned)
+			}
+		})
+		go s.Serve(secured)
+		open := must(httpClient(clientTLS(t, webID, apiID), http2).Get("https://" + secured.Addr().String() + "/open"))
+		<-returned
+		sets <- ruleSet(&meshv1.HTTPMatch{Path: "/open"})
+		if _, err := io.ReadAll(open.Body); err == nil {
+			t.Error("an answer that was cut looks whole")
+		}
+	}
+}
+
 func TestGRPCIntentions(t *testing.T) {
 	me, sets := withRules(t, ruleSet(&meshv1.HTTPMatch{Headers: []*meshv1.Header{{Name: "x-role", Value: "root"}}}))
 	waitForMore := func(_ any, s grpc.ServerStream) error {
