@@ -3,6 +3,7 @@ package envoy
 import (
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -32,6 +33,7 @@ const (
 	PortKey = "countersign-port"
 
 	reasonNoCertificate = "the client showed no certificate with a SPIFFE ID"
+	reasonNoIdentity    = "the workload has no identity"
 	reasonNotOurs       = "the certificate that Envoy showed is not one of the workload's identities"
 )
 
@@ -39,6 +41,7 @@ const (
 type Sockets interface {
 	grpc.ServiceRegistrar
 	Identities(ctx context.Context) (*identity.Update, error)
+	ChargeMemberCall(ctx context.Context, refused bool)
 	Discount(ctx context.Context, size int)
 }
 
@@ -98,7 +101,10 @@ func (a *Authz) Decisions() (allowed, denied int64) { return a.allowed.Load(), a
 // check answers with a denial where it can, because Envoy's failure_mode_allow turns an error into an allow.
 func (a *Authz) check(ctx context.Context, req *envoyv1.CheckRequest) (*envoyv1.CheckResponse, error) {
 	u, err := a.sockets.Identities(ctx)
-	if err != nil {
+	if errors.Is(err, identity.ErrDenied) { // open connections outlive the identity
+		a.sockets.ChargeMemberCall(ctx, true)
+		return a.deny(reasonNoIdentity), nil
+	} else if err != nil {
 		return nil, err
 	}
 	at := req.GetAttributes()

@@ -35,12 +35,19 @@ type authzAgent struct {
 	rules    *api.Rules
 	revoked  *api.Revoked
 	reported []identity.Traffic
+	ended    bool
+	refusals int
 }
 
 func (*authzAgent) RegisterService(*grpc.ServiceDesc, any) {}
 func (*authzAgent) Discount(context.Context, int)          {}
 
-func (*authzAgent) Identities(context.Context) (*identity.Update, error) {
+func (f *authzAgent) ChargeMemberCall(context.Context, bool) { f.refusals++ }
+
+func (f *authzAgent) Identities(context.Context) (*identity.Update, error) {
+	if f.ended {
+		return nil, identity.ErrDenied
+	}
 	to := spiffeid.RequireFromString(authzTo)
 	return &identity.Update{
 		SVIDs:   []identity.X509SVID{{ID: spiffeid.RequireFromString(authzOther)}, {ID: to}},
@@ -163,6 +170,16 @@ func TestAuthzDeniesWithoutRules(t *testing.T) {
 				t.Errorf("%s: got %v", name, got)
 			}
 		})
+	}
+}
+
+// With failure_mode_allow, an error would let every request in.
+func TestAuthzDeniesOnceTheIdentityHasEnded(t *testing.T) {
+	f, a := newAuthzAgent()
+	f.ended = true
+	got := authzCall{authzFrom, authzTo, "80", "/orders/7", nil}.ask(t, a)
+	if got.Status.Message != reasonNoIdentity || f.refusals != 1 {
+		t.Errorf("got %v, and %d charges", got, f.refusals)
 	}
 }
 
