@@ -151,7 +151,9 @@ func testServerRecipes(t *testing.T, ttl string, recipes ...serverRecipe) {
 	}
 
 	// A client may see only that its connection was closed, so the right one must get in afterwards.
-	unknownRoot := append([]string{"unknown ca", "tls: ", "ERROR 2013", "ERROR 2026", "closed"}, connectionClosed...)
+	unknownRoot := append([]string{
+		"unknown ca", "tls: ", "closed", "Connection reset", "Broken pipe", "ERROR 2006", "ERROR 2013", "ERROR 2026",
+	}, connectionClosed...)
 	t.Run("refusals", func(t *testing.T) {
 		for _, s := range servers {
 			t.Run(s.heading, func(t *testing.T) {
