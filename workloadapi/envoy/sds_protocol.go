@@ -40,6 +40,16 @@ const someVersion = "?"
 
 func (s subscriptions) sorted() []string { return slices.Sorted(maps.Keys(s)) }
 
+// unanswered reports whether a request after the first has added a name, or has asked for one again.
+func (s subscriptions) unanswered() bool {
+	for _, sub := range s {
+		if sub.owed || sub.version == "" && !sub.missing {
+			return true
+		}
+	}
+	return false
+}
+
 // replace makes names the subscriptions. The client has the given version of the new ones.
 func (s subscriptions) replace(names []string, version string) error {
 	if len(names) > maxNames {

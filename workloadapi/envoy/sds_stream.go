@@ -34,7 +34,9 @@ type sdsStream struct {
 	plain   bool
 	update  *identity.Update // nil before the first, and once ended
 	ended   bool             // the workload has no identity
+	secrets *secretCache     // of update
 	sending bool
+	behind  bool // something has changed since the last response was made
 	nonce   int
 }
 
@@ -70,7 +72,9 @@ func (s *SDS) serve(call grpc.ServerStream, p protocol) error {
 func (st *sdsStream) setUpdate(u *identity.Update) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	st.update, st.ended = u, u == nil
+	if st.update, st.ended, st.secrets = u, u == nil, nil; u != nil {
+		st.secrets = st.sds.secrets.Of(u)
+	}
 	st.wakeSender()
 }
 
@@ -113,13 +117,15 @@ func (st *sdsStream) takeRequest(req sdsRequest) error {
 				"workload", st.update.SVIDs[0].ID.String(), "node", st.node, "reason", shorten(nack.Message))
 		})
 	}
-	st.wakeSender()
+	if first || st.names.unanswered() { // most requests are only ACKs
+		st.wakeSender()
+	}
 	return nil
 }
 
 // wakeSender is called with mu held.
 func (st *sdsStream) wakeSender() {
-	if !st.sending && st.asked && (st.update != nil || st.ended) {
+	if st.behind = true; !st.sending && st.asked && (st.update != nil || st.ended) {
 		st.sending = true
 		go st.send()
 	}
@@ -131,7 +137,7 @@ func (st *sdsStream) send() {
 		st.mu.Lock()
 		resp, err := st.nextResponse()
 		ended := st.ended
-		st.sending = resp != nil || err != nil || ended
+		st.sending, st.behind = resp != nil || err != nil || ended, false
 		st.mu.Unlock()
 		if resp != nil {
 			// A request can cause a response too, so the check of each update is not enough.
@@ -145,11 +151,19 @@ func (st *sdsStream) send() {
 			st.fail(err)
 		case ended:
 			close(st.told)
-		case resp != nil:
+		case resp != nil && st.keepSending():
 			continue
 		}
 		return
 	}
+}
+
+// keepSending reports whether anything changed during a send. If not, the sender must return.
+func (st *sdsStream) keepSending() bool {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	st.sending = st.behind
+	return st.sending
 }
 
 // nextResponse returns what the client lacks, or nil, and records it as sent. The caller holds mu.
@@ -189,7 +203,7 @@ func (st *sdsStream) lookUp(name string) (*secret, error) {
 	if st.ended {
 		return nil, nil
 	}
-	return st.sds.secrets.Of(st.update).get(st.update, name, st.plain)
+	return st.secrets.get(st.update, name, st.plain)
 }
 
 // replaceMissing reports a name that the workload does not have, and returns a stand-in if the client holds a secret of
