@@ -29,7 +29,7 @@ type serverRecipe struct {
 	wrong      []string // how it refuses another identity
 	wrongHost  string   // how the page's client refuses a server with other names, if it does
 	bySPIFFEID bool
-	slow       bool // its reload needs a rotation in steps; it must run alone
+	slow       bool // its reload may outlast any fixed wait in a rotation; it must run alone
 }
 
 // recipeServer is a recipe that runs.
@@ -147,7 +147,7 @@ func testServerRecipes(t *testing.T, ttl string, recipes ...serverRecipe) {
 	if s := servers[0]; s.slow {
 		w.underLoad(loads, func() error { return s.rotateInSteps(web) })
 	} else {
-		w.rotateUnder(loads)
+		w.underLoad(loads, w.rotateByHand)
 	}
 
 	// A client may see only that its connection was closed, so the right one must get in afterwards.
@@ -216,6 +216,10 @@ func startRecipeServer(w *consumerWorld, p serverRecipe) *recipeServer {
 	}
 	r.write("/etc/db/files.yaml", r.block(p.heading, "yaml"))
 	once, _, _ := strings.Cut(r.block("The files", "sh"), "\n")
+	if s.supervised { // its first reload must not stop a server that is still making its data
+		s.keep(r.block(p.heading, "yaml"))
+		once = r.here("test -e /run/db/joined.pem; test -e /run/db-roots/bundle.pem")
+	}
 	w.eventually("the files of "+p.heading, func() error { _, err := s.shell(once); return err })
 	s.run(s.script["before"])
 	command := "exec " + s.as + s.script["server"] + s.flags
@@ -226,7 +230,9 @@ func startRecipeServer(w *consumerWorld, p serverRecipe) *recipeServer {
 	if p.heading == "PostgreSQL" {
 		w.t.Cleanup(func() { server.Signal(syscall.SIGINT); <-server.Done() }) // its fast shutdown
 	}
-	s.keep(r.block(p.heading, "yaml"))
+	if !s.supervised {
+		s.keep(r.block(p.heading, "yaml"))
+	}
 	return s
 }
 
@@ -252,7 +258,7 @@ func (s *recipeServer) rotateInSteps(c serverClient) error {
 	ready := []func() bool{
 		func() bool { return true }, func() bool { return roots == 2 }, func() bool { return issuer != old },
 	}
-	for i, line := range slices.Collect(strings.Lines(s.r.block("A slow reload", "sh"))) {
+	for i, line := range slices.Collect(strings.Lines(s.r.block("Replacing the root", "sh"))) {
 		line, _, _ = strings.Cut(line, "#")
 		for inRow := 0; ; {
 			err := look()
