@@ -156,7 +156,7 @@ func TestPodMetricsAreForReaders(t *testing.T) {
 	db.pod.test = db.pod.request
 	db.run(true)
 	db.svids <- issue(dbID)
-	db.client.await(t.Context(), func(st *state) bool { return !st.id.IsZero() })
+	db.client.Await(t.Context(), func(st *feed.State) bool { return !st.ID.IsZero() })
 	for id, want := range map[string]bool{webID: true, dbID: false, "": false} {
 		address := fmt.Sprint("127.0.0.1:", db.pod.MetricsPort())
 		if id != "" {
