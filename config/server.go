@@ -66,6 +66,8 @@ type CA struct {
 	OldKeys []string `yaml:"old_keys"`
 	// auto: prepare the next authority at half of the current one's lifetime, and activate it at five sixths; or manual
 	Rotation string `yaml:"rotation"`
+	// how long a rotation lets programs load a new root, and then their new SVIDs; raise it for slow reloads
+	Settle time.Duration `yaml:"settle"`
 	// constrain the CA certificates to the trust domain's URIs, for a root that another trust domain shares. Many
 	// verifiers refuse all SVIDs then, see UPSTREAM. It must be the same on every member
 	NameConstraint bool     `yaml:"name_constraint"`
@@ -240,6 +242,7 @@ func (c *Server) complete() {
 	defDuration(&c.CA.TTL, 365*24*time.Hour)
 	def(&c.CA.JWTAlgorithm, "ES256")
 	def(&c.CA.Rotation, RotationAuto)
+	defDuration(&c.CA.Settle, 5*time.Second)
 	def(&c.Seal.Key, "file:"+filepath.Join(c.DataDir, "kek"))
 	defDuration(&c.Cluster.RemoveDeadAfter, 24*time.Hour)
 	defDuration(&c.Cluster.ForgetAgentsAfter, 90*24*time.Hour)
@@ -300,6 +303,7 @@ func (c *Server) Check() error {
 	f.ttl("x509_ttl", c.X509TTL, identity.MinTTL, identity.MaxX509TTL)
 	f.ttl("jwt_ttl", c.JWTTTL, identity.MinTTL, identity.MaxJWTTL)
 	f.ttl("max_staleness", c.MaxStaleness, time.Second, 7*24*time.Hour)
+	f.ttl("ca.settle", c.CA.Settle, 5*time.Second, 10*time.Minute)
 	f.ttl("ca.ttl", c.CA.TTL, time.Hour, 10*365*24*time.Hour)
 	if c.CA.JWTAlgorithm != "ES256" && c.CA.JWTAlgorithm != "RS256" {
 		f.add("ca.jwt_algorithm %q: want ES256 or RS256", c.CA.JWTAlgorithm)

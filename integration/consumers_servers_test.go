@@ -147,7 +147,7 @@ func testServerRecipes(t *testing.T, ttl string, recipes ...serverRecipe) {
 	if s := servers[0]; s.slow {
 		w.underLoad(loads, func() error { return s.rotateInSteps(web) })
 	} else {
-		w.underLoad(loads, w.rotateByHand)
+		w.rotateUnder(loads)
 	}
 
 	// A client may see only that its connection was closed, so the right one must get in afterwards.

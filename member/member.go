@@ -420,6 +420,7 @@ func (m *member) replicate(ctx context.Context) error {
 				JWTAlgorithm: c.CA.JWTAlgorithm, NameConstraint: c.CA.NameConstraint,
 			},
 			Upstream: up, PublishAhead: m.publishAhead,
+			Settle:   c.CA.Settle,
 			Rotating: authority.Rotating{Enabled: true, Manual: c.CA.Rotation == config.RotationManual},
 		},
 		State: replicatedState{m.store, m.store.Writer(m.node)}, Cluster: m.cluster(), CA: m.ca, Audit: m.audit,

@@ -60,6 +60,7 @@ type Authorities struct {
 	Upstream     authority.Upstream
 	Rotating     authority.Rotating
 	RootSettle   time.Duration
+	Settle       time.Duration
 	PublishAhead func(identity.AuthorityKind) time.Duration
 }
 

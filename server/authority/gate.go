@@ -20,8 +20,8 @@ import (
 // A gate guards an authority's next state. A key does not sign before every party that must trust it has it, and stays
 // trusted while a valid SVID depends on it. A condition that cannot be verified counts as not met.
 
-// ackSettle is the delay between the last acknowledgement and activation. An acknowledgement means that the agent has
-// forwarded the bundle, not that every workload has read it.
+// ackSettle is the least delay between the last acknowledgement and activation. An acknowledgement means that the agent
+// has forwarded the bundle, not that every workload has read it.
 const ackSettle = 5 * time.Second
 
 // maxNamed is how many waiters a message names.
@@ -154,7 +154,7 @@ func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 	if prepared.After(since) {
 		since = prepared
 	}
-	if at := since.Add(ackSettle); now.Before(at) {
+	if at := since.Add(s.cfg.Settle); now.Before(at) {
 		g.wait(at, "settling", "programs behind the agents read the bundle that they were sent")
 	}
 	if !a.PreparedAt.IsZero() {
@@ -285,7 +285,7 @@ func (s *Gates) settledUseGate(ctx context.Context, a *identity.Authority) gate 
 	if a.State != identity.AuthorityRetiring || a.Kind != identity.AuthorityX509 {
 		return g
 	}
-	if at := s.lastHeld(a, g.svids, g.at).Add(ackSettle); g.at.Before(at) && g.open() {
+	if at := s.lastHeld(a, g.svids, g.at).Add(s.cfg.Settle); g.at.Before(at) && g.open() {
 		g.wait(at, "settling", "programs behind the agents load the SVIDs that they were sent")
 	}
 	return g

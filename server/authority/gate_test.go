@@ -453,3 +453,37 @@ func TestGateNames(t *testing.T) {
 		t.Error("nobody ignored, and somebody gone")
 	}
 }
+
+// A longer settling time holds back both steps of a rotation, but not the end of a tainted authority.
+func TestSettleIsASetting(t *testing.T) {
+	for _, taint := range []bool{false, true} {
+		r := newRotor(t)
+		r.srv.cfg.Gates.cfg.Settle = time.Minute
+		s, old := r.connect(r.Node("a")), r.Active(x509Kind)
+		after := func(d time.Duration, phase identity.RotationPhase) {
+			t.Helper()
+			r.Now = r.Now.Add(d)
+			r.led(x509Kind)
+			r.at(x509Kind, phase)
+		}
+		r.begin(x509Kind)
+		r.led(x509Kind)
+		r.says(s, used(old.ID, 1, time.Time{}))
+		after(0, identity.RotationActivate)
+		after(time.Minute-time.Second, identity.RotationActivate)
+		after(time.Second, identity.RotationRevoke)
+		after(0, identity.RotationRevoke)
+		if taint {
+			if err := r.State.TaintAuthority(t.Context(), r.Now, x509Kind, old.ID, time.Second, false); err != nil {
+				t.Fatal(err)
+			}
+		}
+		r.says(s)
+		if taint {
+			after(0, identity.RotationDone)
+			continue
+		}
+		after(time.Minute-time.Second, identity.RotationRevoke)
+		after(time.Second, identity.RotationDone)
+	}
+}

@@ -21,6 +21,8 @@ type GatesConfig struct {
 	// PublishAhead returns how long a new key must be published before it signs, for readers that poll; nil or 0: none
 	// do.
 	PublishAhead func(identity.AuthorityKind) time.Duration
+	// Settle is how long programs get to load what their agent has sent; at least ackSettle.
+	Settle time.Duration
 }
 
 // GateState is the part of the replicated state that gates read.
@@ -57,6 +59,7 @@ type Gates struct {
 
 // NewGates starts nothing.
 func NewGates(cfg GatesConfig) *Gates {
+	cfg.Settle = max(cfg.Settle, ackSettle)
 	return &Gates{cfg: cfg, acked: map[identity.AuthorityKind]fullAck{}}
 }
 
