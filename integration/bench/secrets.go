@@ -14,6 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/workloadapi/secrets"
 )
 
 const (
@@ -66,8 +67,14 @@ func putSecret(ctx context.Context, c adminv1.SecretsClient, name string) (uint6
 	return res.GetVersion(), err
 }
 
+// broker reads secrets as an agent does.
+type broker struct {
+	conn   *grpc.ClientConn
+	reader secrets.Reader
+}
+
 // brokers are connections to one member as agents of node-1.
-func (s *stage) brokers(ctx context.Context, member int) (out []secretv1.BrokerClient, _ error) {
+func (s *stage) brokers(ctx context.Context, member int) (out []*broker, _ error) {
 	for range callers {
 		cl, err := s.c.NewClient(ctx, kubeCluster+"/node-1")
 		if err != nil {
@@ -77,13 +84,15 @@ func (s *stage) brokers(ctx context.Context, member int) (out []secretv1.BrokerC
 		if err != nil {
 			return nil, err
 		}
-		s.undo, out = append(s.undo, func() { conn.Close() }), append(out, secretv1.NewBrokerClient(conn))
+		s.undo, out = append(s.undo, func() { conn.Close() }), append(out, &broker{conn: conn})
 	}
 	return out, s.everywhere(ctx)
 }
 
-func readSecret(ctx context.Context, c secretv1.BrokerClient, ev *workloadv1.Evidence, name string) error {
-	res, err := c.ReadSecret(ctx, &secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: name}})
+func readSecret(ctx context.Context, c *broker, ev *workloadv1.Evidence, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute) // an agent's reads have a deadline, which costs a timer
+	defer cancel()
+	res, err := c.reader.Read(ctx, c.conn, &secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: name}})
 	if err == nil && len(res.GetSecret().GetValue()) != secretBytes {
 		err = fmt.Errorf("no value of %s: %s", name, res.GetRefused().GetMessage())
 	}
@@ -299,7 +308,7 @@ func (b *bench) readSecrets(ctx context.Context, s *stage, member, size int) err
 	}
 	load := &issueLoad{tokens: tokens}
 	var next atomic.Int64
-	read := func(ctx context.Context, c secretv1.BrokerClient) error {
+	read := func(ctx context.Context, c *broker) error {
 		return readSecret(ctx, c, load.evidence(), manyName(int(next.Add(7919))%size))
 	}
 	if err := each(ctx, 0, len(tokens), callers, func(ctx context.Context, i int) error { // the member meets each token

@@ -45,14 +45,20 @@ func CallOf(ctx context.Context) Call {
 
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	growStack(0)
+	resp, request, err := s.call(ctx, info.FullMethod, req, next)
+	_ = grpc.SetTrailer(ctx, metadata.Pairs(RequestIDKey, request)) // the call works without it
+	return resp, err
+}
+
+// call serves one request, whether it came alone or on a kept stream. It also returns the call's ID.
+func (s *Server) call(ctx context.Context, method string, req any, next grpc.UnaryHandler) (any, string, error) {
 	who, start := callerOf(ctx), time.Now()
-	ctx, a := s.beginAudit(ctx, who, info.FullMethod)
-	_ = grpc.SetTrailer(ctx, metadata.Pairs(RequestIDKey, a.request)) // the call works without it
+	ctx, a := s.beginAudit(ctx, who, method)
 	who.request = a.request
-	ctx, span := s.beginSpan(ctx, a, who, info.FullMethod)
+	ctx, span := s.beginSpan(ctx, a, who, method)
 	var resp any
 	step := trace.Step(ctx, "member.admit")
-	c, err := s.admitCall(ctx, a, who, info.FullMethod, req)
+	c, err := s.admitCall(ctx, a, who, method, req)
 	step.End(err)
 	if err == nil {
 		resp, err = next(WithCall(ctx, c), req)
@@ -60,12 +66,12 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	if auditErr := s.recordOutcome(ctx, a, resp, err); err == nil {
 		err = auditErr
 	}
-	s.timeCall(a, who, info.FullMethod, start, req, resp, err)
+	s.timeCall(a, who, method, start, req, resp, err)
 	EndSpan(span, err)
 	if err != nil {
-		return nil, s.Report(who, info.FullMethod, err)
+		return nil, a.request, s.Report(who, method, err)
 	}
-	return resp, nil
+	return resp, a.request, nil
 }
 
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
@@ -85,7 +91,7 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 			err = run(ctx)
 		}
 	}
-	if err != nil || a.row.Mode == AuditChange {
+	if _, done := err.(reported); !done && (err != nil || a.row.Mode == AuditChange) {
 		err = errors.Join(err, s.recordOutcome(ctx, a, nil, err))
 	}
 	s.timeCall(a, who, info.FullMethod, start, nil, nil, err)

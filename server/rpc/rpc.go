@@ -78,6 +78,8 @@ type Server struct {
 	refusals, faults *lineLimit    // bound the log lines that strangers cause
 	requestPrefix    string        // of the call IDs of this run
 	requestCount     atomic.Uint64
+	stopping         context.Context // ends when Stop begins
+	beginStop        context.CancelFunc
 	byCode           [lastCode + 1]atomic.Uint64 // counts refusals
 	byReason         [identity.Refusals]atomic.Uint64
 }
@@ -109,6 +111,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: cfg, limits: limits, refusals: newLineLimit(), faults: newLineLimit()}
 	s.verifying = make(chan struct{}, MaxVerifications)
+	s.stopping, s.beginStop = context.WithCancel(context.Background())
 	s.requestPrefix = rand.Text()[:10] + "-"
 	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 64, keepalive.ServerParameters{})
 	s.Agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{
@@ -152,6 +155,7 @@ func (s *Server) newGRPC(creds credentials.TransportCredentials, maxMessage int,
 
 // Stop closes the listeners, gives running calls a few seconds, and then cancels them.
 func (s *Server) Stop() {
+	s.beginStop()
 	var wg sync.WaitGroup
 	for _, srv := range []*grpc.Server{s.Agents, s.Guests, s.Socket, s.Admins, s.Candidates} {
 		wg.Go(func() {

@@ -17,6 +17,11 @@ var secretCalls = map[string]Row{
 		By:     Agent | Guest,
 		Action: audit.ReadSecret, Mode: AuditByHandler,
 	},
+	// Each message is a call of ReadSecret, to which that row applies. A guest's connection is too brief to gain.
+	secretv1.Broker_ReadSecrets_FullMethodName: {
+		By:     Agent,
+		Action: audit.ReadSecret, Mode: AuditByHandler, Streams: true,
+	},
 	secretv1.Broker_WriteSecret_FullMethodName: {
 		By:     Agent | Guest,
 		Action: audit.WriteSecret, Mode: AuditByHandler,

@@ -18,7 +18,8 @@ type wipeList struct {
 	secrets [][]byte
 }
 
-// WipeAfter clears a secret when the call ends, however it ends. It has no effect outside a call on Server.Guests.
+// WipeAfter clears a secret when the call ends, however it ends. It has an effect only on Server.Guests and on a
+// kept stream.
 func WipeAfter(ctx context.Context, secret []byte) {
 	if l, ok := ctx.Value(wipeKey{}).(*wipeList); ok {
 		l.mu.Lock()
@@ -35,14 +36,18 @@ func (wiper) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
 // HandleRPC clears the secrets at the end of the call, when gRPC needs the answer no longer.
 func (wiper) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	l, ok := ctx.Value(wipeKey{}).(*wipeList)
-	if _, end := s.(*stats.End); !end || !ok {
-		return
+	if _, end := s.(*stats.End); end && ok {
+		l.wipe()
 	}
+}
+
+func (l *wipeList) wipe() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, secret := range l.secrets {
 		clear(secret)
 	}
+	l.secrets = l.secrets[:0]
 }
 
 // TagConn adds nothing.

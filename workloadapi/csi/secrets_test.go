@@ -15,6 +15,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
@@ -26,7 +27,6 @@ import (
 
 // broker is the agent and its member, as far as secrets go. It refuses the names that it does not have.
 type broker struct {
-	grpc.ClientConnInterface
 	source workloadapi.Source
 	mu     sync.Mutex
 	values map[string]string // nil: it is away
@@ -49,6 +49,10 @@ func (b *broker) Ask(ctx context.Context, _ attestor.Func, _ uint64, _ bool, _ t
 }
 
 func (*broker) WithMembers(context.Context, func(error), func(context.Context, grpc.ClientConnInterface)) {
+}
+
+func (*broker) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
+	return nil, status.Error(codes.Unimplemented, "no streams")
 }
 
 func (b *broker) Invoke(_ context.Context, _ string, in, out any, _ ...grpc.CallOption) error {

@@ -85,6 +85,7 @@ type Store struct {
 	perID  quota
 	needed chan struct{} // closed by the first follower
 	edited retry.Signal  // the followed names have changed
+	reader Reader
 
 	mu       sync.Mutex
 	entries  map[entryKey]*entry

@@ -123,8 +123,11 @@ type changesStream struct {
 	names chan []string // nil breaks the stream
 }
 
-func (r *rig) NewStream(ctx context.Context, _ *grpc.StreamDesc, _ string,
+func (r *rig) NewStream(ctx context.Context, _ *grpc.StreamDesc, method string,
 	_ ...grpc.CallOption) (grpc.ClientStream, error) {
+	if method != secretv1.Broker_Changes_FullMethodName {
+		return nil, status.Error(codes.Unimplemented, method)
+	}
 	s := &changesStream{ctx: ctx, names: make(chan []string, 100)}
 	r.with(func() { r.streams++; r.stream = s })
 	return s, nil

@@ -789,6 +789,110 @@ func (x *ReadSecretResponse) GetSecret() *Secret {
 	return nil
 }
 
+type ReadSecretsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Read          *ReadSecretRequest     `protobuf:"bytes,1,opt,name=read,proto3" json:"read,omitempty"`
+	TimeoutMs     uint32                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"` // 0: none
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadSecretsRequest) Reset() {
+	*x = ReadSecretsRequest{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadSecretsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadSecretsRequest) ProtoMessage() {}
+
+func (x *ReadSecretsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadSecretsRequest.ProtoReflect.Descriptor instead.
+func (*ReadSecretsRequest) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ReadSecretsRequest) GetRead() *ReadSecretRequest {
+	if x != nil {
+		return x.Read
+	}
+	return nil
+}
+
+func (x *ReadSecretsRequest) GetTimeoutMs() uint32 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
+}
+
+type ReadSecretsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Read          *ReadSecretResponse    `protobuf:"bytes,1,opt,name=read,proto3" json:"read,omitempty"`
+	RequestId     string                 `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"` // what a call has in its trailer
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadSecretsResponse) Reset() {
+	*x = ReadSecretsResponse{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadSecretsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadSecretsResponse) ProtoMessage() {}
+
+func (x *ReadSecretsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadSecretsResponse.ProtoReflect.Descriptor instead.
+func (*ReadSecretsResponse) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ReadSecretsResponse) GetRead() *ReadSecretResponse {
+	if x != nil {
+		return x.Read
+	}
+	return nil
+}
+
+func (x *ReadSecretsResponse) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
 type WriteSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
@@ -799,7 +903,7 @@ type WriteSecretRequest struct {
 
 func (x *WriteSecretRequest) Reset() {
 	*x = WriteSecretRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -811,7 +915,7 @@ func (x *WriteSecretRequest) String() string {
 func (*WriteSecretRequest) ProtoMessage() {}
 
 func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -824,7 +928,7 @@ func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteSecretRequest.ProtoReflect.Descriptor instead.
 func (*WriteSecretRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{12}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WriteSecretRequest) GetEvidence() *v1.Evidence {
@@ -851,7 +955,7 @@ type ListSecretNamesRequest struct {
 
 func (x *ListSecretNamesRequest) Reset() {
 	*x = ListSecretNamesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -863,7 +967,7 @@ func (x *ListSecretNamesRequest) String() string {
 func (*ListSecretNamesRequest) ProtoMessage() {}
 
 func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -876,7 +980,7 @@ func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSecretNamesRequest.ProtoReflect.Descriptor instead.
 func (*ListSecretNamesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{13}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListSecretNamesRequest) GetEvidence() *v1.Evidence {
@@ -903,7 +1007,7 @@ type UseTransitRequest struct {
 
 func (x *UseTransitRequest) Reset() {
 	*x = UseTransitRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -915,7 +1019,7 @@ func (x *UseTransitRequest) String() string {
 func (*UseTransitRequest) ProtoMessage() {}
 
 func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -928,7 +1032,7 @@ func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UseTransitRequest.ProtoReflect.Descriptor instead.
 func (*UseTransitRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{14}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UseTransitRequest) GetEvidence() *v1.Evidence {
@@ -955,7 +1059,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -967,7 +1071,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -980,7 +1084,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{15}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ChangesRequest) GetWatch() []string {
@@ -1006,7 +1110,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +1122,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +1135,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ChangesResponse) GetNames() []string {
@@ -1108,7 +1212,15 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x128\n" +
 	"\arefused\x18\x03 \x01(\v2\x1e.countersign.workload.v1.ErrorR\arefused\x12\x1c\n" +
 	"\tunchanged\x18\x04 \x01(\bR\tunchanged\x125\n" +
-	"\x06secret\x18\x05 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\"\x88\x01\n" +
+	"\x06secret\x18\x05 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\"q\n" +
+	"\x12ReadSecretsRequest\x12<\n" +
+	"\x04read\x18\x01 \x01(\v2(.countersign.secret.v1.ReadSecretRequestR\x04read\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x02 \x01(\rR\ttimeoutMs\"s\n" +
+	"\x13ReadSecretsResponse\x12=\n" +
+	"\x04read\x18\x01 \x01(\v2).countersign.secret.v1.ReadSecretResponseR\x04read\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\"\x88\x01\n" +
 	"\x12WriteSecretRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x123\n" +
 	"\x03put\x18\x02 \x01(\v2!.countersign.secret.v1.PutRequestR\x03put\"\x8f\x01\n" +
@@ -1128,10 +1240,11 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x05Watch\x12#.countersign.secret.v1.WatchRequest\x1a\x1d.countersign.secret.v1.Update0\x01\x12L\n" +
 	"\x03Put\x12!.countersign.secret.v1.PutRequest\x1a\".countersign.secret.v1.PutResponse\x12O\n" +
 	"\x04List\x12\".countersign.secret.v1.ListRequest\x1a#.countersign.secret.v1.ListResponse\x12X\n" +
-	"\aTransit\x12%.countersign.secret.v1.TransitRequest\x1a&.countersign.secret.v1.TransitResponse2\xee\x03\n" +
+	"\aTransit\x12%.countersign.secret.v1.TransitRequest\x1a&.countersign.secret.v1.TransitResponse2\xd8\x04\n" +
 	"\x06Broker\x12a\n" +
 	"\n" +
-	"ReadSecret\x12(.countersign.secret.v1.ReadSecretRequest\x1a).countersign.secret.v1.ReadSecretResponse\x12\\\n" +
+	"ReadSecret\x12(.countersign.secret.v1.ReadSecretRequest\x1a).countersign.secret.v1.ReadSecretResponse\x12h\n" +
+	"\vReadSecrets\x12).countersign.secret.v1.ReadSecretsRequest\x1a*.countersign.secret.v1.ReadSecretsResponse(\x010\x01\x12\\\n" +
 	"\vWriteSecret\x12).countersign.secret.v1.WriteSecretRequest\x1a\".countersign.secret.v1.PutResponse\x12e\n" +
 	"\x0fListSecretNames\x12-.countersign.secret.v1.ListSecretNamesRequest\x1a#.countersign.secret.v1.ListResponse\x12^\n" +
 	"\n" +
@@ -1150,7 +1263,7 @@ func file_api_secret_v1_secret_proto_rawDescGZIP() []byte {
 	return file_api_secret_v1_secret_proto_rawDescData
 }
 
-var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_api_secret_v1_secret_proto_goTypes = []any{
 	(*GetRequest)(nil),             // 0: countersign.secret.v1.GetRequest
 	(*Secret)(nil),                 // 1: countersign.secret.v1.Secret
@@ -1164,58 +1277,64 @@ var file_api_secret_v1_secret_proto_goTypes = []any{
 	(*TransitResponse)(nil),        // 9: countersign.secret.v1.TransitResponse
 	(*ReadSecretRequest)(nil),      // 10: countersign.secret.v1.ReadSecretRequest
 	(*ReadSecretResponse)(nil),     // 11: countersign.secret.v1.ReadSecretResponse
-	(*WriteSecretRequest)(nil),     // 12: countersign.secret.v1.WriteSecretRequest
-	(*ListSecretNamesRequest)(nil), // 13: countersign.secret.v1.ListSecretNamesRequest
-	(*UseTransitRequest)(nil),      // 14: countersign.secret.v1.UseTransitRequest
-	(*ChangesRequest)(nil),         // 15: countersign.secret.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 16: countersign.secret.v1.ChangesResponse
-	(*timestamppb.Timestamp)(nil),  // 17: google.protobuf.Timestamp
-	(*v1.Error)(nil),               // 18: countersign.workload.v1.Error
-	(*v1.Evidence)(nil),            // 19: countersign.workload.v1.Evidence
+	(*ReadSecretsRequest)(nil),     // 12: countersign.secret.v1.ReadSecretsRequest
+	(*ReadSecretsResponse)(nil),    // 13: countersign.secret.v1.ReadSecretsResponse
+	(*WriteSecretRequest)(nil),     // 14: countersign.secret.v1.WriteSecretRequest
+	(*ListSecretNamesRequest)(nil), // 15: countersign.secret.v1.ListSecretNamesRequest
+	(*UseTransitRequest)(nil),      // 16: countersign.secret.v1.UseTransitRequest
+	(*ChangesRequest)(nil),         // 17: countersign.secret.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 18: countersign.secret.v1.ChangesResponse
+	(*timestamppb.Timestamp)(nil),  // 19: google.protobuf.Timestamp
+	(*v1.Error)(nil),               // 20: countersign.workload.v1.Error
+	(*v1.Evidence)(nil),            // 21: countersign.workload.v1.Evidence
 }
 var file_api_secret_v1_secret_proto_depIdxs = []int32{
-	17, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
-	17, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
-	17, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
+	19, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
+	19, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
+	19, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
-	18, // 4: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
-	17, // 5: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
-	17, // 6: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
-	19, // 7: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	20, // 4: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
+	19, // 5: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
+	19, // 6: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
+	21, // 7: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
 	0,  // 8: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
-	18, // 9: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
+	20, // 9: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
 	1,  // 10: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
-	19, // 11: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	4,  // 12: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
-	19, // 13: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	6,  // 14: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
-	19, // 15: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	8,  // 16: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
-	0,  // 17: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
-	2,  // 18: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
-	4,  // 19: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
-	6,  // 20: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
-	8,  // 21: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
-	10, // 22: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
-	12, // 23: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
-	13, // 24: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
-	14, // 25: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
-	15, // 26: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
-	1,  // 27: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
-	3,  // 28: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
-	5,  // 29: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
-	7,  // 30: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
-	9,  // 31: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
-	11, // 32: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
-	5,  // 33: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
-	7,  // 34: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
-	9,  // 35: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
-	16, // 36: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
-	27, // [27:37] is the sub-list for method output_type
-	17, // [17:27] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	10, // 11: countersign.secret.v1.ReadSecretsRequest.read:type_name -> countersign.secret.v1.ReadSecretRequest
+	11, // 12: countersign.secret.v1.ReadSecretsResponse.read:type_name -> countersign.secret.v1.ReadSecretResponse
+	21, // 13: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	4,  // 14: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
+	21, // 15: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	6,  // 16: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
+	21, // 17: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	8,  // 18: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
+	0,  // 19: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
+	2,  // 20: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
+	4,  // 21: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
+	6,  // 22: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
+	8,  // 23: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
+	10, // 24: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
+	12, // 25: countersign.secret.v1.Broker.ReadSecrets:input_type -> countersign.secret.v1.ReadSecretsRequest
+	14, // 26: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
+	15, // 27: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
+	16, // 28: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
+	17, // 29: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
+	1,  // 30: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
+	3,  // 31: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
+	5,  // 32: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
+	7,  // 33: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
+	9,  // 34: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
+	11, // 35: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
+	13, // 36: countersign.secret.v1.Broker.ReadSecrets:output_type -> countersign.secret.v1.ReadSecretsResponse
+	5,  // 37: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
+	7,  // 38: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
+	9,  // 39: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
+	18, // 40: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
+	30, // [30:41] is the sub-list for method output_type
+	19, // [19:30] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_api_secret_v1_secret_proto_init() }
@@ -1230,7 +1349,7 @@ func file_api_secret_v1_secret_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_secret_v1_secret_proto_rawDesc), len(file_api_secret_v1_secret_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

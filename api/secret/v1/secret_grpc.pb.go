@@ -35,7 +35,7 @@ const (
 // Secrets is served by agents, on the Workload API's sockets and with its security header.
 type SecretsClient interface {
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Secret, error)
-	// Watch sends the state of each name, and again whenever it changes.
+	// Watch sends the state of each name, and again whenever it changes or the workload's SVIDs are renewed.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Update], error)
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
@@ -116,7 +116,7 @@ func (c *secretsClient) Transit(ctx context.Context, in *TransitRequest, opts ..
 // Secrets is served by agents, on the Workload API's sockets and with its security header.
 type SecretsServer interface {
 	Get(context.Context, *GetRequest) (*Secret, error)
-	// Watch sends the state of each name, and again whenever it changes.
+	// Watch sends the state of each name, and again whenever it changes or the workload's SVIDs are renewed.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error
 	Put(context.Context, *PutRequest) (*PutResponse, error)
 	List(context.Context, *ListRequest) (*ListResponse, error)
@@ -286,6 +286,7 @@ var Secrets_ServiceDesc = grpc.ServiceDesc{
 
 const (
 	Broker_ReadSecret_FullMethodName      = "/countersign.secret.v1.Broker/ReadSecret"
+	Broker_ReadSecrets_FullMethodName     = "/countersign.secret.v1.Broker/ReadSecrets"
 	Broker_WriteSecret_FullMethodName     = "/countersign.secret.v1.Broker/WriteSecret"
 	Broker_ListSecretNames_FullMethodName = "/countersign.secret.v1.Broker/ListSecretNames"
 	Broker_UseTransit_FullMethodName      = "/countersign.secret.v1.Broker/UseTransit"
@@ -299,6 +300,10 @@ const (
 // Broker is served by members. Its callers are those of countersign.workload.v1.Workload.
 type BrokerClient interface {
 	ReadSecret(ctx context.Context, in *ReadSecretRequest, opts ...grpc.CallOption) (*ReadSecretResponse, error)
+	// ReadSecrets carries an agent's calls of ReadSecret, one at a time, which costs less than a call each. A call that
+	// fails ends the stream with its status. The status OK says that no call is left half done: one without an answer
+	// was not begun.
+	ReadSecrets(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReadSecretsRequest, ReadSecretsResponse], error)
 	WriteSecret(ctx context.Context, in *WriteSecretRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	ListSecretNames(ctx context.Context, in *ListSecretNamesRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	UseTransit(ctx context.Context, in *UseTransitRequest, opts ...grpc.CallOption) (*TransitResponse, error)
@@ -323,6 +328,19 @@ func (c *brokerClient) ReadSecret(ctx context.Context, in *ReadSecretRequest, op
 	}
 	return out, nil
 }
+
+func (c *brokerClient) ReadSecrets(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReadSecretsRequest, ReadSecretsResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Broker_ServiceDesc.Streams[0], Broker_ReadSecrets_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ReadSecretsRequest, ReadSecretsResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Broker_ReadSecretsClient = grpc.BidiStreamingClient[ReadSecretsRequest, ReadSecretsResponse]
 
 func (c *brokerClient) WriteSecret(ctx context.Context, in *WriteSecretRequest, opts ...grpc.CallOption) (*PutResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -356,7 +374,7 @@ func (c *brokerClient) UseTransit(ctx context.Context, in *UseTransitRequest, op
 
 func (c *brokerClient) Changes(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ChangesRequest, ChangesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Broker_ServiceDesc.Streams[0], Broker_Changes_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Broker_ServiceDesc.Streams[1], Broker_Changes_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -374,6 +392,10 @@ type Broker_ChangesClient = grpc.BidiStreamingClient[ChangesRequest, ChangesResp
 // Broker is served by members. Its callers are those of countersign.workload.v1.Workload.
 type BrokerServer interface {
 	ReadSecret(context.Context, *ReadSecretRequest) (*ReadSecretResponse, error)
+	// ReadSecrets carries an agent's calls of ReadSecret, one at a time, which costs less than a call each. A call that
+	// fails ends the stream with its status. The status OK says that no call is left half done: one without an answer
+	// was not begun.
+	ReadSecrets(grpc.BidiStreamingServer[ReadSecretsRequest, ReadSecretsResponse]) error
 	WriteSecret(context.Context, *WriteSecretRequest) (*PutResponse, error)
 	ListSecretNames(context.Context, *ListSecretNamesRequest) (*ListResponse, error)
 	UseTransit(context.Context, *UseTransitRequest) (*TransitResponse, error)
@@ -391,6 +413,9 @@ type UnimplementedBrokerServer struct{}
 
 func (UnimplementedBrokerServer) ReadSecret(context.Context, *ReadSecretRequest) (*ReadSecretResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadSecret not implemented")
+}
+func (UnimplementedBrokerServer) ReadSecrets(grpc.BidiStreamingServer[ReadSecretsRequest, ReadSecretsResponse]) error {
+	return status.Error(codes.Unimplemented, "method ReadSecrets not implemented")
 }
 func (UnimplementedBrokerServer) WriteSecret(context.Context, *WriteSecretRequest) (*PutResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method WriteSecret not implemented")
@@ -442,6 +467,13 @@ func _Broker_ReadSecret_Handler(srv interface{}, ctx context.Context, dec func(i
 	}
 	return interceptor(ctx, in, info, handler)
 }
+
+func _Broker_ReadSecrets_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(BrokerServer).ReadSecrets(&grpc.GenericServerStream[ReadSecretsRequest, ReadSecretsResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Broker_ReadSecretsServer = grpc.BidiStreamingServer[ReadSecretsRequest, ReadSecretsResponse]
 
 func _Broker_WriteSecret_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(WriteSecretRequest)
@@ -529,6 +561,12 @@ var Broker_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "ReadSecrets",
+			Handler:       _Broker_ReadSecrets_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
 		{
 			StreamName:    "Changes",
 			Handler:       _Broker_Changes_Handler,
