@@ -65,7 +65,7 @@ func TestKeptReadsAreCheckedOneByOne(t *testing.T) {
 	all, trailer := w.audit.Find(audit.ReadSecret, audit.Refused), banned.Trailer().Get(rpc.RequestIDKey)
 	if len(all) != records+1 || all[records].RequestID != trailer[len(trailer)-1] ||
 		w.srv.rpc.Refusals()[codes.PermissionDenied] != counted+1 {
-		t.Errorf("want the refusal recorded and counted once: %+v, %v, %v", all[records:], trailer, w.srv.rpc.Refusals())
+		t.Errorf("want one record and one count: %+v, %v, %v", all[records:], trailer, w.srv.rpc.Refusals())
 	}
 	w.wantNoSecrets(t, nil, secretValue)
 }

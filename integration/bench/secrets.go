@@ -92,7 +92,8 @@ func (s *stage) brokers(ctx context.Context, member int) (out []*broker, _ error
 func readSecret(ctx context.Context, c *broker, ev *workloadv1.Evidence, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute) // an agent's reads have a deadline, which costs a timer
 	defer cancel()
-	res, err := c.reader.Read(ctx, c.conn, &secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: name}})
+	res, err := c.reader.Read(ctx, c.conn,
+		&secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: name}})
 	if err == nil && len(res.GetSecret().GetValue()) != secretBytes {
 		err = fmt.Errorf("no value of %s: %s", name, res.GetRefused().GetMessage())
 	}

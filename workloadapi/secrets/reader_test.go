@@ -2,7 +2,9 @@ package secrets
 
 import (
 	"context"
+	"fmt"
 	"net"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -24,7 +26,8 @@ type echoMember struct {
 	calls, streams atomic.Int32
 }
 
-func (m *echoMember) ReadSecret(_ context.Context, r *secretv1.ReadSecretRequest) (*secretv1.ReadSecretResponse, error) {
+func (m *echoMember) ReadSecret(_ context.Context,
+	r *secretv1.ReadSecretRequest) (*secretv1.ReadSecretResponse, error) {
 	m.calls.Add(1)
 	return &secretv1.ReadSecretResponse{Secret: &secretv1.Secret{Name: r.Have}}, nil
 }
@@ -104,4 +107,24 @@ func TestReaderChoosesCallOrStream(t *testing.T) {
 		want("which is older", codes.OK, 2, 1)
 		want("and not asked again", codes.OK, 3, 1)
 	})
+}
+
+func TestReaderKeepsConcurrentReadsApart(t *testing.T) {
+	var r Reader
+	var wg sync.WaitGroup
+	conn := (&echoMember{}).dial(t)
+	for i := range 2 * maxKept {
+		wg.Go(func() {
+			for j := range 5 {
+				name := fmt.Sprint(i, "/", j)
+				resp, err := r.Read(t.Context(), conn, &secretv1.ReadSecretRequest{Have: name})
+				if resp.GetSecret().GetName() != name {
+					t.Errorf("%s: %v, %v", name, resp, err)
+				}
+			}
+		})
+	}
+	if wg.Wait(); len(r.kept) > maxKept {
+		t.Errorf("%d streams are kept", len(r.kept))
+	}
 }
