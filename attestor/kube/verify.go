@@ -80,21 +80,24 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 // findByIssuer finds the cluster of a token among those that are registered with its issuer: by audience, then by key.
 func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time) (*cluster, error) {
 	var candidates []*cluster
-	var wanted []string
-	for _, c := range set.byIssuer[t.claims.Issuer] {
-		wanted = append(wanted, fmt.Sprintf("%q", c.Audience))
+	registered := set.byIssuer[t.claims.Issuer]
+	for _, c := range registered {
 		if c.Audience != "" && t.claims.Audience.Contains(c.Audience) {
 			candidates = append(candidates, c)
 		}
 	}
-	slices.Sort(wanted)
 	switch {
-	case len(wanted) == 0:
+	case len(registered) == 0:
 		return nil, refused(badIssuer,
 			"its issuer %s is not that of any of the %d registered kube clusters: compare with countersign kube list",
 			short(t.claims.Issuer), len(set.all))
 	case len(candidates) == 0:
-		t.noteAudience(ctx, set.byIssuer[t.claims.Issuer], now)
+		var wanted []string
+		for _, c := range registered {
+			wanted = append(wanted, fmt.Sprintf("%q", c.Audience))
+		}
+		slices.Sort(wanted)
+		t.noteAudience(ctx, registered, now)
 		return nil, refused(badAudience,
 			"it is for audience %s, not for %s: set the audience of the pod's serviceAccountToken volume",
 			short(strings.Join(t.claims.Audience, " ")), strings.Join(slices.Compact(wanted), " or "))

@@ -150,7 +150,8 @@ func (c Caller) IssuedUnder(authorities []identity.Authority, now time.Time) boo
 			return false
 		}
 		if c.above != nil {
-			c.above.authority.Store(&a.ID)
+			id := a.ID // &a.ID would put every authority of every call on the heap
+			c.above.authority.Store(&id)
 		}
 		return true
 	})
