@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"time"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
@@ -24,7 +25,9 @@ func (m *member) connectVaultPort() (err error) {
 	}
 	m.vaultPort.Handler, err = vaultapi.New(vaultapi.Config{
 		TrustDomain: m.td, Audience: c.Audience, TokenTTL: c.TokenTTL,
-		Service:     vaultSecrets{m.server.Secrets(), m.server.CountReason, m.server.CheckSVID},
+		Service: vaultSecrets{
+			m.server.Secrets(), m.server.CountReason, m.server.CheckSVID, m.node.ReadBarrier, m.hooks.now,
+		},
 		Authorities: m.store.Authorities,
 		Seal:        m.sealForAll, Open: m.data.Keyring.Open, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
 	})
@@ -36,7 +39,15 @@ type vaultSecrets struct {
 	secrets   *secrets.Service
 	count     func(error) // counts a refusal; ignores nil
 	checkSVID func(id string, b identity.Basis) error
+	catchUp   func(context.Context) error
+	now       func() time.Time
 }
+
+const (
+	// freshFor is how long an SVID may rest on something that another member has seen, and this one not yet.
+	freshFor     = 2 * time.Minute
+	catchUpLimit = 2 * time.Second
+)
 
 func whoIs(c vaultapi.Caller) audit.Who {
 	if c.ID.IsZero() {
@@ -71,7 +82,18 @@ func (v vaultSecrets) establish(ctx context.Context, c vaultapi.Caller) (p secre
 	p.Basis, p.Still = c.Basis, func() ([]string, error) {
 		return []string{c.ID.String()}, v.checkSVID(c.ID.String(), c.Basis)
 	}
-	p.IDs, err = p.Still()
+	if p.IDs, err = p.Still(); err == nil || v.now().Sub(c.Issued) > freshFor {
+		return p, err
+	}
+	// Clients give up after a 403, and try again after a 503.
+	ctx, cancel := context.WithTimeout(ctx, catchUpLimit)
+	defer cancel()
+	if behind := v.catchUp(ctx); behind != nil {
+		return p, fmt.Errorf("%w: %v, but this member may be behind: %v", identity.ErrUnavailable, err, behind)
+	}
+	if p.IDs, err = p.Still(); errors.Is(err, identity.ErrNotFound) {
+		err = fmt.Errorf("%w: this member has not seen the pod of %s yet", identity.ErrUnavailable, c.ID)
+	}
 	return p, err
 }
 

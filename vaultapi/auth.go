@@ -29,8 +29,9 @@ type credential struct {
 	From     int64  `json:"from,omitempty"` // in Unix seconds
 	Until    int64  `json:"until"`
 
-	Basis identity.Basis    `json:"basis,omitzero"` // of the SVID
-	sum   [sha256.Size]byte // of the token that it came in, if any
+	Basis  identity.Basis    `json:"basis,omitzero"`   // of the SVID
+	Issued int64             `json:"issued,omitempty"` // the start of the SVID, in Unix seconds
+	sum    [sha256.Size]byte // of the token that it came in, if any
 }
 
 func (h *Handler) tokenAD() []byte {
@@ -91,6 +92,7 @@ func (h *Handler) admit(r *request, c credential) error {
 			return fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
 		}
 		r.caller.ID, r.caller.Serial, r.caller.Basis = id, c.Serial, c.Basis
+		r.caller.Issued = time.Unix(c.Issued, 0)
 	}
 	r.shown, r.caller.PodToken, r.caller.Until = c, c.PodToken, time.Unix(c.Until, 0)
 	return h.limits.callers.take(c.ID, now)

@@ -114,7 +114,7 @@ func (h *Handler) verifyX509(shown []*x509.Certificate) (credential, error) {
 	return credential{
 		Method: "cert", ID: id.String(), Serial: chain[0].SerialNumber.Text(16), Authority: ids[string(root.Raw)],
 		From: chain[0].NotBefore.Unix(), Until: first.NotAfter.Unix(),
-		Basis: identity.BasisOfSerial(chain[0].SerialNumber),
+		Basis: identity.BasisOfSerial(chain[0].SerialNumber), Issued: chain[0].NotBefore.Unix(),
 	}, nil
 }
 
@@ -159,6 +159,9 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 		return credential{}, fmt.Errorf("its only audience must be %q", h.cfg.Audience)
 	}
 	c := credential{Method: "jwt", ID: claims.Subject, Authority: all[i].ID, Until: claims.Expiry.Time().Unix()}
+	if claims.IssuedAt != nil {
+		c.Issued = claims.IssuedAt.Time().Unix()
+	}
 	if c.Basis = claims.Basis; claims.NotBefore != nil {
 		c.From = claims.NotBefore.Time().Unix()
 	}

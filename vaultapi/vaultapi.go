@@ -32,6 +32,7 @@ type Caller struct {
 	ID       spiffeid.ID
 	Serial   string         // of the X.509-SVID, in hex
 	Basis    identity.Basis // of the SVID; the Service must check it at every call
+	Issued   time.Time      // the start of the SVID
 	PodToken string         // the Service must verify it at every call
 	Until    time.Time      // when the credential of this request ends; zero at a login
 	Addr     netip.AddrPort

@@ -294,3 +294,20 @@ func TestLoginEndsWithTheBasisOfItsSVID(t *testing.T) {
 		w.expect(0)
 	})
 }
+
+func TestLoginWaitsForALaggingWatch(t *testing.T) {
+	for later, want := range map[error]int{nil: 1, identity.ErrNotFound: 0} {
+		inWorld(t, func(t *testing.T, w *world) {
+			g := grant("shop")
+			g.Selectors, g.Basis = nil, identity.Basis{0x40}
+			_, _, err := w.Login(t.Context(), g, "")
+			w.must(err)
+			w.set(func() { w.banned = identity.ErrNotFound })
+			w.lead()
+			w.expect(1)
+			w.set(func() { w.banned = later })
+			w.pass(watchLag)
+			w.expect(want)
+		})
+	}
+}

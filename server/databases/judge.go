@@ -2,6 +2,7 @@ package databases
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -18,6 +19,8 @@ const (
 	// abandonedAfter is how long a lease may be without its login. Ending it earlier would be safe too, because the
 	// sweep first ends the session that creates the login.
 	abandonedAfter = createTime + 10*time.Second
+	// watchLag is how long the leader's watch gets to show the pod of an SVID that another member has accepted.
+	watchLag = time.Minute
 	// lookPause lets one look at the leases serve a burst of events.
 	lookPause    = 50 * time.Millisecond
 	retryFirst   = 500 * time.Millisecond
@@ -92,6 +95,7 @@ type watched struct {
 	seen    time.Duration // the uptime when it first saw the lease
 	pod     *kube.Claims  // nil: the holder is no pod
 	judged  bool
+	unseen  bool      // the pod of its SVID must show up within watchLag
 	until   time.Time // when an entry of the holder expires; zero: never
 	verdict string    // why it must end, until that is on record
 }
@@ -137,7 +141,9 @@ func (j *judge) look(ctx context.Context) time.Duration {
 		if w.verdict == "" {
 			var left time.Duration
 			w.verdict, left = j.expired(l, w, knownTime)
-			next = min(next, left)
+			if next = min(next, left); w.unseen {
+				next = min(next, j.lagLeft(w))
+			}
 		}
 	}
 	j.leases = current
@@ -205,6 +211,16 @@ func valueOf(sel []identity.Selector, name string) string {
 	return ""
 }
 
+func (j *judge) lagLeft(w *watched) time.Duration {
+	return max(0, w.seen+watchLag-j.cfg.Clock.Uptime())
+}
+
+func (j *judge) svidEnded(l *secret.Lease, w *watched) bool {
+	err := j.cfg.CheckSVID(l.Identity, l.Basis)
+	w.unseen = errors.Is(err, identity.ErrNotFound) && j.lagLeft(w) > 0
+	return err != nil && !w.unseen
+}
+
 // lost says why the holder may no longer have the login; empty: it may.
 func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
 	switch d, ok := j.cfg.State.Database(l.Database); {
@@ -212,8 +228,8 @@ func (j *judge) lost(l *secret.Lease, w *watched, events doubts) string {
 		return "its database is deleted"
 	case w.pod != nil && events.gone[podKey(w.pod.Cluster, w.pod.PodUID)]:
 		return "its pod is gone"
-	case l.Basis != identity.Basis{} && (!w.judged || events.all || len(events.gone) > 0) &&
-		j.cfg.CheckSVID(l.Identity, l.Basis) != nil:
+	case l.Basis != identity.Basis{} && (!w.judged || events.all || len(events.gone) > 0 ||
+		w.unseen && j.lagLeft(w) == 0) && j.svidEnded(l, w):
 		return "the entry, node or pod of its SVID has ended"
 	case w.judged && !events.all && (w.until.IsZero() || j.cfg.Now().Before(w.until)):
 		return ""

@@ -45,7 +45,8 @@ func (s *Service) Standing(r Records, w PodWatch, checkServed func(agent string)
 }
 
 // Check refuses a verified SVID, with identity.ErrDenied, if something that it was issued on has ended. It uses only
-// this member's memory.
+// this member's memory. If the watch has never seen the pod, the error also wraps identity.ErrNotFound: that pod may
+// be long gone, or too new.
 func (s *Standing) Check(id string, b identity.Basis) error {
 	if b == (identity.Basis{}) {
 		return nil
@@ -62,6 +63,9 @@ func (s *Standing) Check(id string, b identity.Basis) error {
 		func(n named) bool { return s.issuer.cfg.State.NodeBanned(n.cluster, n.name) }):
 		why = "its node is banned"
 	case b[0]&basisWatched != 0 && !s.podRuns(b[0]&clusterBits, pod):
+		if len(s.pods.last.Load().of[pod]) == 0 {
+			return fmt.Errorf("%w: the pod of the SVID of %s: %w", identity.ErrDenied, id, identity.ErrNotFound)
+		}
 		why = "its pod is gone"
 	case b[0]&basisWatched == 0 && pod != 0 && !slices.ContainsFunc(s.issuer.cfg.State.KubeClusters(),
 		func(k identity.KubeCluster) bool { return tagOf(k.Name) == pod }):

@@ -91,7 +91,12 @@ func TestStanding(t *testing.T) {
 		standing := s.Standing(g, g, g.checkServed)
 		for _, ends := range [][]string{nil, strings.Fields(row.ends)} {
 			for kind, b := range svids {
-				if err := standing.Check(id, b); errors.Is(err, identity.ErrDenied) != slices.Contains(ends, kind) {
+				err := standing.Check(id, b)
+				if unseen := errors.Is(err, identity.ErrNotFound); unseen && len(g.pods) > 0 ||
+					!unseen && err != nil && g.restart {
+					t.Errorf("%s, %s: %v; want ErrNotFound only for a pod that was never seen", name, kind, err)
+				}
+				if errors.Is(err, identity.ErrDenied) != slices.Contains(ends, kind) {
 					t.Errorf("%s, %s: %v; want an end of %v", name, kind, err, ends)
 				}
 			}
