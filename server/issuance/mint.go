@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -28,6 +29,11 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 	}
 	if err := checkMintTTL(req.Ttl.AsDuration(), identity.MaxX509TTL); err != nil {
 		return nil, err
+	}
+	// An older member could take such an SVID for the certificate of a node (x509pop).
+	if (req.CommonName != "" || len(req.IpAddresses) > 0) && s.cfg.State.Level() < peers.LevelLastingKeys {
+		return nil, fmt.Errorf("%w: an SVID with a common name or IP addresses must wait until every member runs this "+
+			"version: countersign cluster status shows versions", identity.ErrPrecondition)
 	}
 	key, err := ca.ParsePublicKey(req.PublicKey)
 	if err != nil {
