@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/go-jose/go-jose/v4"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 
 	"countersign.io/countersign/api"
@@ -103,7 +103,7 @@ func (k *keeper) update(ctx context.Context) error {
 		f, last := &k.Files[i], k.made[i]
 		var c *content
 		if f.Format == "jwt" {
-			c, err = k.token(ctx, f, m.svid.ID, last)
+			c, err = k.token(ctx, f, m, last)
 		} else if c, err = f.render(m, last); err != nil {
 			return fmt.Errorf("making %s: %w", f.Name, err)
 		}
@@ -120,10 +120,10 @@ func (k *keeper) update(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// token returns last until half of its time is over.
-func (k *keeper) token(ctx context.Context, f *file, id spiffeid.ID, last *content) (*content, error) {
-	now := time.Now().Round(0) // by the wall clock, like the token's end
-	if last != nil && last.id == id && now.Before(last.renewAt) {
+// token returns last until half of its time is over, or its key has left the bundle.
+func (k *keeper) token(ctx context.Context, f *file, m material, last *content) (*content, error) {
+	id, now := m.svid.ID, time.Now().Round(0) // by the wall clock, like the token's end
+	if last != nil && last.id == id && now.Before(last.renewAt) && !m.lacksKey(last.keyID) {
 		return last, nil
 	}
 	s, err := k.feed.client.FetchJWTSVID(ctx,
@@ -134,7 +134,28 @@ func (k *keeper) token(ctx context.Context, f *file, id spiffeid.ID, last *conte
 	data := []byte(s.Marshal())
 	return &content{
 		data: data, from: sha256.Sum256(data), id: id, renewAt: now.Add(s.Expiry.Sub(now) / 2), endsAt: s.Expiry,
+		keyID: keyIDOf(s.Marshal()),
 	}, nil
+}
+
+// keyIDOf returns "" if the token names no key.
+func keyIDOf(token string) string {
+	parsed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{
+		jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512,
+	})
+	if err != nil {
+		return ""
+	}
+	return parsed.Signatures[0].Header.KeyID
+}
+
+// lacksKey reports whether the JWT bundle of the SVID's trust domain is known, and does not have the key.
+func (m material) lacksKey(keyID string) bool {
+	if m.jwt == nil || keyID == "" {
+		return false
+	}
+	b, ok := m.jwt.Get(m.svid.ID.TrustDomain())
+	return ok && !b.HasJWTAuthority(keyID)
 }
 
 func (k *keeper) write(m material) error {

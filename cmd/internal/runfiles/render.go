@@ -39,6 +39,7 @@ type content struct {
 	data    []byte
 	from    [sha256.Size]byte // a hash of what it was made from, because a store's bytes differ each time
 	id      spiffeid.ID       // a token's subject
+	keyID   string            // only of a token
 	renewAt time.Time         // only of a token
 	endsAt  time.Time         // only of a token
 }

@@ -84,7 +84,7 @@ func (r *runner) run(ctx context.Context) error {
 	outer := ctx
 	writers, ctx := errgroup.WithContext(ctx)
 	background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchX509Context(outer, r.feed))) })
-	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.needsJWTBundles() }) {
+	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.needsJWTBundles() || d.hasTokens() && !r.Once }) {
 		background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchJWTBundles(outer, r.feed))) })
 	}
 	for _, k := range r.keepers {
@@ -112,6 +112,10 @@ var errGaveUp = errors.New("the Workload API refused the request for good")
 
 func (d *folder) needsJWTBundles() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.isJWTBundle() })
+}
+
+func (d *folder) hasTokens() bool {
+	return slices.ContainsFunc(d.Files, func(f file) bool { return f.Format == "jwt" })
 }
 
 // ServeHTTP answers health checks.

@@ -21,6 +21,7 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
+	"github.com/spiffe/go-spiffe/v2/bundle/jwtbundle"
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
@@ -35,9 +36,11 @@ import (
 // rig is a runner whose agent is the test. DIR in its configuration is a new folder.
 type rig struct {
 	*runner
-	t        *testing.T
-	dir      string
-	noTokens atomic.Bool
+	t          *testing.T
+	dir        string
+	noTokens   atomic.Bool
+	keyID      atomic.Pointer[string] // if set, tokens name it and last an hour
+	watchesJWT atomic.Bool
 }
 
 func newRig(t *testing.T, parse func([]byte) (*Config, error), text string) *rig {
@@ -64,6 +67,7 @@ func (r *rig) WatchX509Context(ctx context.Context, _ workloadapi.X509ContextWat
 }
 
 func (r *rig) WatchJWTBundles(ctx context.Context, _ workloadapi.JWTBundleWatcher) error {
+	r.watchesJWT.Store(true)
 	return r.WatchX509Context(ctx, nil)
 }
 
@@ -72,13 +76,17 @@ func (r *rig) FetchJWTSVID(_ context.Context, p jwtsvid.Params) (*jwtsvid.SVID, 
 	if r.noTokens.Load() {
 		return nil, status.Error(codes.Unavailable, "no member")
 	}
-	signer, _ := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: ecKey()}, nil)
+	options, keyID := new(jose.SignerOptions), r.keyID.Load()
+	if keyID != nil {
+		options.WithHeader("kid", *keyID)
+	}
+	signer, _ := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: ecKey()}, options)
 	token, _ := jwt.Signed(signer).Claims(jwt.Claims{
 		Subject: p.Subject.String(), Audience: []string{p.Audience},
 		Expiry: jwt.NewNumericDate(time.Now().Add(time.Hour)),
 	}).Serialize()
 	s, err := jwtsvid.ParseInsecure(token, []string{p.Audience})
-	if err == nil {
+	if err == nil && keyID == nil {
 		s.Expiry = time.Now().Add(50 * time.Millisecond)
 	}
 	return s, err
@@ -225,6 +233,20 @@ func TestTokens(t *testing.T) {
 	r.untilHealth(503, "expired")
 	if r.renew(); r.read("jwt") == "" {
 		t.Error("the token is gone")
+	}
+}
+
+func TestTokenEndsWithItsKey(t *testing.T) {
+	r := folderRig(t, "files: [{name: jwt, format: jwt, audience: [a]}]")
+	r.start()
+	r.until("a watch of the JWT bundles", r.watchesJWT.Load)
+	r.issue(ecKey())
+	for _, keyID := range []string{"old", "new"} {
+		r.keyID.Store(&keyID)
+		r.feed.OnJWTBundlesUpdate(jwtbundle.NewSet(jwtbundle.FromJWTAuthorities(
+			spiffeid.RequireTrustDomainFromString("example.org"),
+			map[string]crypto.PublicKey{keyID: ecKey().Public()})))
+		r.until("a token under "+keyID, func() bool { return keyIDOf(r.read("jwt")) == keyID })
 	}
 }
 
