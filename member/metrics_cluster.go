@@ -20,6 +20,7 @@ func clusterMetrics() []metrics.Def {
 				"Absent if it has not since it started."},
 		{Name: "countersign_members", Help: "Members as this one knows them.",
 			Labels: label("role", "voter", "non_voter")},
+		{Name: "countersign_voter", Help: "1 if this member has a vote."},
 		{Name: "countersign_applied_index", Help: "Last entry of the replicated log that this member has applied."},
 		{Name: "countersign_raft_term", Help: "Election term. It grows with each election."},
 		{Name: "countersign_raft_commit_index", Help: "Last entry that this member knows to be committed."},
@@ -52,16 +53,18 @@ func (m *member) collectCluster(set metrics.Sink) {
 		set("countersign_leader_last_contact_seconds", since.Seconds())
 	}
 	set("countersign_applied_index", float64(m.node.AppliedIndex()))
-	voters, others := 0, 0
+	voters, others, votes := 0, 0, false
 	for _, x := range m.node.Members() {
 		if x.Voter {
 			voters++
+			votes = votes || x.ID == m.c.Name
 		} else {
 			others++
 		}
 	}
 	set("countersign_members", float64(voters), "voter")
 	set("countersign_members", float64(others), "non_voter")
+	set("countersign_voter", metrics.Bool(votes))
 	if m.backups != nil {
 		_, newest := m.backups.Newest()
 		set.Time("countersign_backup_newest_timestamp_seconds", newest)

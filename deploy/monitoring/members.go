@@ -11,8 +11,9 @@ func membersReady() panel {
 }
 
 func membersToSpare() panel {
-	return number("Members that may fail", "Those that issue, less a majority of the voters.", count,
-		`sum(countersign_ready) - floor(max(countersign_members{role="voter"}) / 2) - 1`, redBelow(1))
+	return number("Members that may fail", "Voters that issue, less a majority of the voters.", count,
+		`sum(countersign_ready unless on (job, instance) countersign_voter == 0)`+
+			` - floor(max(countersign_members{role="voter"}) / 2) - 1`, redBelow(1))
 }
 
 func leaders() panel {

@@ -6,6 +6,9 @@ groups:
     rules:
       - record: job:countersign_ready:sum
         expr: sum by (job) (countersign_ready)
+      # A member of an older release does not say whether it votes, and counts.
+      - record: job:countersign_ready_voters:sum
+        expr: sum by (job) (countersign_ready unless on (job, instance) countersign_voter == 0)
       - record: job:countersign_voters:max
         expr: max by (job) (countersign_members{role="voter"})
       - record: job:countersign_issuance_failures:rate5m
@@ -37,8 +40,8 @@ groups:
 
       - alert: CountersignNoMemberToSpare
         expr: >-
-          job:countersign_ready:sum < job:countersign_voters:max
-          and job:countersign_ready:sum <= floor(job:countersign_voters:max / 2) + 1
+          job:countersign_ready_voters:sum < job:countersign_voters:max
+          and job:countersign_ready_voters:sum <= floor(job:countersign_voters:max / 2) + 1
         for: 15m
         labels: {severity: critical}
         annotations:
@@ -74,7 +77,7 @@ groups:
           or sum by (job) (increase(countersign_audit_failures_total[15m])) > 0
           or sum by (job) (countersign_kube_cluster_faults) > 0
           or min by (job) (countersign_disk_free_bytes / countersign_disk_size_bytes) < 0.1
-          or job:countersign_ready:sum < job:countersign_voters:max
+          or job:countersign_ready_voters:sum < job:countersign_voters:max
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -66,6 +66,18 @@ tests:
       - {eval_time: 40m, expr: *firing, exp_samples: [&care {labels: '{alertname="CountersignNeedsCare"}', value: 1}]}
       - {eval_time: 1h, expr: *firing, exp_samples: [*care, {labels: '{alertname="CountersignNoMemberToSpare"}', value: 1}]}
 
+  - name: of three voters one is down, beside a ready member without a vote
+    interval: 1m
+    input_series:
+      - *ready
+      - {series: 'countersign_ready{job="m", instance="b"}', values: 1x120}
+      - {series: 'countersign_ready{job="m", instance="d"}', values: 1x120}
+      - {series: 'countersign_voter{job="m", instance="a"}', values: 1x120}
+      - {series: 'countersign_voter{job="m", instance="d"}', values: 0x120}
+      - {series: 'countersign_members{job="m", instance="a", role="voter"}', values: 3x120}
+    promql_expr_test:
+      - {eval_time: 1h, expr: *firing, exp_samples: [*care, {labels: '{alertname="CountersignNoMemberToSpare"}', value: 1}]}
+
   - name: a member that is meant to be alone
     interval: 1m
     input_series: [*ready, {series: 'countersign_members{job="m", instance="a", role="voter"}', values: 1x120}]
