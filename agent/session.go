@@ -90,7 +90,7 @@ func (a *Agent) dial(addr string, tlsConfig *tls.Config, patience time.Duration,
 		grpc.WithContextDialer(dial),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithIdleTimeout(0),
-		a.cfg.Tracer.Calls(requestIDKey),
+		a.cfg.Tracer.Calls(api.RequestIDKey),
 		grpc.WithReadBufferSize(4<<10), // TLS buffers whole records already
 		grpc.WithStaticStreamWindowSize(api.Window), grpc.WithStaticConnWindowSize(api.Window),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: grpcbackoff.DefaultConfig, MinConnectTimeout: patience}),

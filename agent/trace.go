@@ -6,9 +6,6 @@ import (
 	"countersign.io/countersign/internal/trace"
 )
 
-// requestIDKey is the trailer in which a member names its request ID.
-const requestIDKey = "countersign-request"
-
 // DroppedSpans returns how many spans did not reach the collector.
 func (a *Agent) DroppedSpans() uint64 { return a.cfg.Tracer.Dropped() }
 

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
@@ -111,7 +112,7 @@ func TestIssuanceIsRecorded(t *testing.T) {
 			got.Revision == 0 {
 			t.Errorf("who and what: %+v", got)
 		}
-		if ids := trailer.Get(RequestIDKey); len(ids) != 1 || ids[0] != got.RequestID {
+		if ids := trailer.Get(api.RequestIDKey); len(ids) != 1 || ids[0] != got.RequestID {
 			t.Errorf("the caller is told the request ID %v, the record has %q", ids, got.RequestID)
 		}
 	}

@@ -3,6 +3,7 @@ package server
 import (
 	"net"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -16,7 +17,7 @@ type (
 // The gRPC metadata that clients use; see package rpc.
 const (
 	MetadataStale = rpc.MetadataStale
-	RequestIDKey  = rpc.RequestIDKey
+	RequestIDKey  = api.RequestIDKey
 )
 
 // NewListener makes the TLS port for Config; see rpc.NewListener.

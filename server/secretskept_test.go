@@ -6,10 +6,10 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -62,7 +62,7 @@ func TestKeptReadsAreCheckedOneByOne(t *testing.T) {
 	w.state.Must(servertest.ErrOf(w.admin(t).BanAgent(t.Context(), &adminv1.NameRequest{Name: w.node.ID})))
 	records, counted := len(w.audit.Find(audit.ReadSecret, audit.Refused)), w.srv.rpc.Refusals()[codes.PermissionDenied]
 	servertest.WantCode(t, servertest.ErrOf(read(banned, "shop/a")), codes.PermissionDenied, "banned")
-	all, trailer := w.audit.Find(audit.ReadSecret, audit.Refused), banned.Trailer().Get(rpc.RequestIDKey)
+	all, trailer := w.audit.Find(audit.ReadSecret, audit.Refused), banned.Trailer().Get(api.RequestIDKey)
 	if len(all) != records+1 || all[records].RequestID != trailer[len(trailer)-1] ||
 		w.srv.rpc.Refusals()[codes.PermissionDenied] != counted+1 {
 		t.Errorf("want one record and one count: %+v, %v, %v", all[records:], trailer, w.srv.rpc.Refusals())

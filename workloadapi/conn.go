@@ -14,13 +14,13 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/tap"
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/peercred"
 )
 
 // caller identifies the account that a new connection is charged to before attestation.
@@ -44,16 +44,9 @@ func (c caller) user() string {
 // identifyPeer reads the peer's uid and control group. It does no more, because a client that is refused every time can
 // trigger it thousands of times a second.
 func identifyPeer(uc *net.UnixConn) (caller, error) {
-	raw, err := uc.SyscallConn()
+	cred, err := peercred.Of(uc)
 	if err != nil {
 		return caller{}, err
-	}
-	var cred *unix.Ucred
-	ctlErr := raw.Control(func(fd uintptr) {
-		cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
-	})
-	if err := errors.Join(ctlErr, err); err != nil {
-		return caller{}, fmt.Errorf("reading the caller's credentials: %w", err)
 	}
 	c := caller{uid: cred.Uid}
 	c.key = c.user() + " without a control group"

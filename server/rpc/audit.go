@@ -15,9 +15,6 @@ import (
 	"countersign.io/countersign/audit"
 )
 
-// RequestIDKey is the gRPC trailer that tells a caller the ID of its call, by which operators find its records.
-const RequestIDKey = "countersign-request"
-
 // nextRequest returns a call ID that is unique across all members and all their runs.
 func (s *Server) nextRequest() string {
 	return s.requestPrefix + strconv.FormatUint(s.requestCount.Add(1), 36)

@@ -7,8 +7,9 @@ import (
 	"net"
 	"os"
 
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc/credentials"
+
+	"countersign.io/countersign/internal/peercred"
 )
 
 // handshaken is what gRPC gets in place of TLS: the Listener has done the handshake, under its own limits.
@@ -50,12 +51,12 @@ func rootOrSelf(uid uint32) bool { return uid == 0 || int(uid) == os.Geteuid() }
 
 // ServerHandshake reads SO_PEERCRED, which names the user who connected, even if the socket was passed on since.
 func (l localPeer) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	uid, err := peerUID(c)
+	cred, err := peercred.Of(c)
 	if err != nil {
-		return nil, nil, fmt.Errorf("reading the peer's credentials: %w", err)
+		return nil, nil, err
 	}
-	who := Caller{uid: uid}
-	if l.operator(uid) {
+	who := Caller{uid: cred.Uid}
+	if l.operator(cred.Uid) {
 		who.Kind = Local
 	}
 	return c, who, nil
@@ -63,25 +64,3 @@ func (l localPeer) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, 
 
 // Clone returns the same.
 func (l localPeer) Clone() credentials.TransportCredentials { return l }
-
-func peerUID(c net.Conn) (uint32, error) {
-	u, ok := c.(*net.UnixConn)
-	if !ok {
-		return 0, fmt.Errorf("%T is not a Unix socket", c)
-	}
-	raw, err := u.SyscallConn()
-	if err != nil {
-		return 0, err
-	}
-	var cred *unix.Ucred
-	var credErr error
-	if err := raw.Control(func(fd uintptr) {
-		cred, credErr = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
-	}); err != nil {
-		return 0, err
-	}
-	if credErr != nil {
-		return 0, credErr
-	}
-	return cred.Uid, nil
-}

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/trace"
 )
@@ -44,9 +45,9 @@ func CallOf(ctx context.Context) Call {
 }
 
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	growStack(0)
+	api.GrowStack(0)
 	resp, request, err := s.call(ctx, info.FullMethod, req, next)
-	_ = grpc.SetTrailer(ctx, metadata.Pairs(RequestIDKey, request)) // the call works without it
+	_ = grpc.SetTrailer(ctx, metadata.Pairs(api.RequestIDKey, request)) // the call works without it
 	return resp, err
 }
 
@@ -77,7 +78,7 @@ func (s *Server) call(ctx context.Context, method string, req any, next grpc.Una
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 	who, start := callerOf(ss.Context()), time.Now()
 	ctx, a := s.beginAudit(ss.Context(), who, info.FullMethod)
-	ss.SetTrailer(metadata.Pairs(RequestIDKey, a.request))
+	ss.SetTrailer(metadata.Pairs(api.RequestIDKey, a.request))
 	who.request = a.request
 	c, err := s.admitCall(ctx, a, who, info.FullMethod, nil)
 	if err == nil && (a.row.Mode == AuditRead || a.row.Mode == AuditBestEffort) {

@@ -10,6 +10,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/api"
 )
 
 // keptIdle is how long a kept stream lasts at least without a call. It ends within twice that time, so that a quiet
@@ -42,7 +44,7 @@ func ServeKept[In, Out, Req, Resp any](s *Server, stream grpc.BidiStreamingServe
 		}
 		resp, request, err := s.call(ctx, method, req, next)
 		if err != nil {
-			stream.SetTrailer(metadata.Pairs(RequestIDKey, request))
+			stream.SetTrailer(metadata.Pairs(api.RequestIDKey, request))
 			return Reported(err)
 		}
 		return stream.Send(wrap(resp.(*Resp), request))

@@ -8,13 +8,13 @@ import (
 	"net"
 	"time"
 
-	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	registration "k8s.io/kubelet/pkg/apis/pluginregistration/v1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/peercred"
 )
 
 // rootOnly closes connections from any user but root. The sockets' modes already keep other users out; this guards
@@ -43,22 +43,8 @@ func (l *rootOnly) Accept() (net.Conn, error) {
 
 // peerUID asks the kernel who connected.
 func peerUID(c net.Conn) (uint32, error) {
-	uc, ok := c.(*net.UnixConn)
-	if !ok {
-		return 0, fmt.Errorf("%w: not a Unix socket", identity.ErrInvalid)
-	}
-	raw, err := uc.SyscallConn()
-	if err != nil {
-		return 0, err
-	}
-	var cred *unix.Ucred
-	ctlErr := raw.Control(func(fd uintptr) {
-		cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
-	})
-	if err := errors.Join(ctlErr, err); err != nil {
-		return 0, fmt.Errorf("reading the caller's credentials: %w", err)
-	}
-	return cred.Uid, nil
+	cred, err := peercred.Of(c)
+	return cred.Uid, err
 }
 
 // server returns a gRPC server that never logs requests, because they hold tokens.

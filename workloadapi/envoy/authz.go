@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/api"
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
@@ -75,7 +76,7 @@ func RegisterAuthz(sockets Sockets, source mesh.Source, log *slog.Logger) *Authz
 			MethodName: "Check",
 			Handler: func(_ any, ctx context.Context, read func(any) error,
 				_ grpc.UnaryServerInterceptor) (any, error) {
-				growStack(0)
+				api.GrowStack(0)
 				req := new(envoyv1.CheckRequest)
 				if err := read(req); err != nil {
 					return nil, err
@@ -85,14 +86,6 @@ func RegisterAuthz(sockets Sockets, source mesh.Source, log *slog.Logger) *Authz
 		}},
 	}, a)
 	return a
-}
-
-// growStack grows a call's small stack once, while it has few frames to move.
-//
-//go:noinline
-func growStack(i int) byte {
-	var room [8 << 10]byte
-	return room[i]
 }
 
 // Decisions returns how many checks were allowed and denied.

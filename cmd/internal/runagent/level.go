@@ -11,10 +11,9 @@ import (
 	"path/filepath"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/peercred"
 )
 
 // The operator changes the agent's log level through a socket in state_dir. That folder is private, and whoever can
@@ -84,10 +83,11 @@ func answerLevel(c *net.UnixConn, level *loglevel.Switch, self int) (loglevel.St
 	if json.NewDecoder(io.LimitReader(c, maxLevelText)).Decode(&req) != nil {
 		return loglevel.State{}, errors.New("this is not a request of countersign-agent log-level")
 	}
-	uid, err := peerUID(c)
+	cred, err := peercred.Of(c)
 	if err != nil {
 		return loglevel.State{}, err
 	}
+	uid := int(cred.Uid)
 	if !isOperator(uid, self) { // in case somebody has opened up the folder and the socket
 		return loglevel.State{}, fmt.Errorf("uid %d is neither root nor the agent's user", uid)
 	}
@@ -98,21 +98,6 @@ func answerLevel(c *net.UnixConn, level *loglevel.Switch, self int) (loglevel.St
 }
 
 func isOperator(uid, self int) bool { return uid == 0 || uid == self }
-
-func peerUID(c *net.UnixConn) (int, error) {
-	raw, err := c.SyscallConn()
-	if err != nil {
-		return 0, err
-	}
-	var cred *unix.Ucred
-	closed := raw.Control(func(fd uintptr) {
-		cred, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
-	})
-	if err = errors.Join(closed, err); err != nil {
-		return 0, fmt.Errorf("asking the kernel who calls: %w", err)
-	}
-	return int(cred.Uid), nil
-}
 
 // AskLevel returns the log level of the agent that uses stateDir. Unless level is empty, it first sets it for a time.
 func AskLevel(ctx context.Context, stateDir, level string, d time.Duration) (loglevel.State, error) {
