@@ -43,7 +43,7 @@ var house = map[string][]string{
 	"intention":         {"identity"},
 	"dbcreds":           {},
 	"secret":            {"identity"},
-	"proxy":             {"identity", "intention", "mesh"},
+	"proxy":             {"identity", "intention", "mesh", "internal/rawio"},
 	"proxy/feed":        {"identity", "api", "intention"},
 	"sdk":               {"identity", "api", "intention", "proxy", "proxy/feed"},
 	"mesh":              {"identity"},
@@ -58,7 +58,7 @@ var house = map[string][]string{
 	"ca/upstream":       {"identity", "api", "ca/kmskey", "internal/vault", "internal/certfile"},
 	"audit":             {"identity", "internal/durable"},
 	"backup":            {"identity", "seal", "internal/durable"},
-	"attestor":          {"identity", "internal/certfile"},
+	"attestor":          {"identity", "internal/certfile", "internal/rawio"},
 	// see also serverLayers
 	"server": {
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
@@ -66,8 +66,8 @@ var house = map[string][]string{
 	},
 	"server/rpc":        {"identity", "api", "audit", "internal/peercred"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
-	"agent":             {"identity", "api", "attestor", "internal/durable"},
-	"workloadapi":       {"identity", "attestor", "internal/durable", "internal/peercred", "mesh"},
+	"agent":             {"identity", "api", "attestor", "internal/durable", "internal/footprint"},
+	"workloadapi":       {"identity", "attestor", "internal/durable", "internal/peercred", "internal/rawio", "mesh"},
 	"workloadapi/mesh":  {"identity", "api", "attestor", "intention", "mesh", "mesh/lookup", "workloadapi"},
 	"federation":        {"identity"},
 	"vaultapi":          {"identity", "secret"},
@@ -89,6 +89,8 @@ var house = map[string][]string{
 	},
 	"internal/freepages": {},
 	"internal/peercred":  {},
+	"internal/rawio":     {},
+	"internal/footprint": {},
 
 	"cmd":         {"*"},
 	"integration": {"*"},

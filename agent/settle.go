@@ -2,10 +2,10 @@ package agent
 
 import (
 	"context"
-	"runtime/debug"
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/retry"
 )
 
@@ -45,7 +45,7 @@ func (a *Agent) runSettler(ctx context.Context) error {
 			quiet = ctx.Err() != nil || a.burst.answers.Load() == before
 		}
 		for i := 0; i < settleRounds && ctx.Err() == nil; i++ {
-			debug.FreeOSMemory()
+			footprint.Release()
 			retry.Sleep(ctx, 100*time.Millisecond)
 		}
 		a.burst.answers.Store(0)

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/rawio"
 )
 
 // ErrPeerChanged says that the process at the other end of the connection has exited, or has executed
@@ -232,19 +233,13 @@ func (p *Peer) alive() error {
 	if p.pidfd < 0 {
 		return fmt.Errorf("using a closed peer: %w", ErrPeerChanged)
 	}
-	fds := []unix.PollFd{{Fd: int32(p.pidfd), Events: unix.POLLIN}}
-	for {
-		n, err := unix.Poll(fds, 0)
-		switch {
-		case errors.Is(err, unix.EINTR):
-			continue
-		case err != nil:
-			return fmt.Errorf("%w: polling the pidfd of process %d: %v", identity.ErrUnavailable, p.pid, err)
-		case n != 0:
-			return fmt.Errorf("process %d has exited: %w", p.pid, ErrPeerChanged)
-		}
-		return nil
+	switch exited, err := rawio.Readable(p.pidfd); {
+	case err != nil:
+		return fmt.Errorf("%w: polling the pidfd of process %d: %v", identity.ErrUnavailable, p.pid, err)
+	case exited:
+		return fmt.Errorf("process %d has exited: %w", p.pid, ErrPeerChanged)
 	}
+	return nil
 }
 
 func (p *Peer) startTime() (uint64, error) {

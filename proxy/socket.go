@@ -9,9 +9,10 @@ import (
 	"sync"
 	"syscall"
 	"time"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/internal/rawio"
 )
 
 const (
@@ -47,26 +48,13 @@ func (all *sockets) yield() {
 	_ = all.rawTurn.Read(func(fd uintptr) bool {
 		count := [8]byte{1}
 		if rung {
-			transfer(unix.SYS_READ, fd, count[:], 0)
+			rawio.Transfer(unix.SYS_READ, fd, count[:], 0)
 			return true
 		}
 		rung = true
-		_, errno := transfer(unix.SYS_WRITE, fd, count[:], 0)
+		_, errno := rawio.Transfer(unix.SYS_WRITE, fd, count[:], 0)
 		return errno != 0
 	})
-}
-
-// transfer reads or writes a non-blocking descriptor without telling the scheduler. An ordinary system call wakes the
-// runtime's monitor thread after every idle moment, which costs more than forwarding a small message.
-func transfer(call, fd uintptr, p []byte, flags uintptr) (int, syscall.Errno) {
-	for {
-		n, _, errno := syscall.RawSyscall6(call, fd, uintptr(unsafe.Pointer(&p[0])), uintptr(len(p)), flags, 0, 0)
-		if errno == 0 {
-			return int(n), 0
-		} else if errno != unix.EINTR {
-			return 0, errno
-		}
-	}
 }
 
 func outOfFiles(err error) bool { return errors.Is(err, unix.EMFILE) || errors.Is(err, unix.ENFILE) }
@@ -126,7 +114,7 @@ func (s *socket) setLinger(seconds int) {
 // with the data raises no event of its own.
 func (s *socket) receive(fd uintptr) bool {
 	b := s.all.get(readSizes[s.class])
-	n, errno := transfer(unix.SYS_RECVFROM, fd, b.room[:readSizes[s.class]], 0)
+	n, errno := rawio.Transfer(unix.SYS_RECVFROM, fd, b.room[:readSizes[s.class]], 0)
 	if n > 0 {
 		b.data, s.in, s.class = b.room[:n], b, 0
 		for s.class < len(readSizes)-1 && n >= readSizes[s.class] {
@@ -231,7 +219,7 @@ func (s *socket) send(fd uintptr) bool {
 	s.sending.Lock()
 	defer s.sending.Unlock()
 	for len(s.out) > 0 && s.writeErr == 0 {
-		n, errno := transfer(unix.SYS_SENDTO, fd, s.out, unix.MSG_NOSIGNAL)
+		n, errno := rawio.Transfer(unix.SYS_SENDTO, fd, s.out, unix.MSG_NOSIGNAL)
 		if errno == unix.EAGAIN {
 			return false
 		}

@@ -97,6 +97,11 @@ func (s *Server) attest(ctx context.Context) (attestor.Func, error) {
 	if err := c.ensureAttested(ctx); err != nil {
 		return nil, err
 	}
+	return c.attestFunc(), nil
+}
+
+// attestFunc gives the cached evidence once, and new evidence after that.
+func (c *conn) attestFunc() attestor.Func {
 	var asked atomic.Bool
 	return func(ctx context.Context) (*attestor.Workload, error) {
 		if !asked.Swap(true) {
@@ -105,7 +110,7 @@ func (s *Server) attest(ctx context.Context) (attestor.Func, error) {
 			}
 		}
 		return c.collect(ctx)
-	}, nil
+	}
 }
 
 // sameCaller reports an error unless the caller is the process that connected, and runs what it ran then.

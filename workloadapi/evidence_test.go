@@ -1,17 +1,21 @@
 package workloadapi
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
@@ -182,6 +186,45 @@ func TestCallerGone(t *testing.T) {
 	wantCode(t, err, codes.PermissionDenied)
 	_, err = client.FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}})
 	wantCode(t, err, codes.PermissionDenied)
+}
+
+func TestRecognizeNoticesAnotherProgram(t *testing.T) {
+	f := start(t)
+	must(f.x509("web").Recv())
+	child := exec.Command("sh", "-c", "echo; read line; exec cat")
+	in, out := must(child.StdinPipe()), bufio.NewReader(must(child.StdoutPipe()))
+	if err := child.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer child.Process.Kill()
+	must(out.ReadString('\n'))
+	c := f.only()
+	c.peer.Swap(must(attestor.PeerFromPID(child.Process.Pid))).Close()
+	ctx := peer.NewContext(t.Context(), &peer.Peer{AuthInfo: authInfo{conn: c}})
+	recognize := func(checked time.Duration) error {
+		c.checkedAt.Store(new(time.Now().Add(checked)))
+		_, err := f.server.Recognize(ctx)
+		return err
+	}
+	if err := recognize(-recheckAfter); err != nil {
+		t.Fatal(err)
+	}
+	must(in.Write([]byte("to sh\nto cat\n")))
+	must(out.ReadString('\n'))
+	if err := recognize(time.Hour); err != nil {
+		t.Errorf("right after a check: %v", err)
+	}
+	if _, err := f.server.Identities(ctx); !errors.Is(err, attestor.ErrPeerChanged) {
+		t.Errorf("a call that gives out keys, right after a check: %v", err)
+	}
+	if err := recognize(-recheckAfter); !errors.Is(err, attestor.ErrPeerChanged) {
+		t.Errorf("when the check is due: %v", err)
+	}
+	in.Close()
+	child.Wait()
+	if err := recognize(time.Hour); !errors.Is(err, attestor.ErrPeerChanged) {
+		t.Errorf("after the exit, right after a check: %v", err)
+	}
 }
 
 // A failed attestation reaches the caller with the standard's code, and is retried at the next call.

@@ -1,19 +1,28 @@
 package main
 
 import (
+	"time"
+
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/agent"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/runagent"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/footprint"
 )
+
+// startOver is when an agent has usually attested and served its first callers.
+const startOver = 2 * time.Second
 
 func runCommand() *cobra.Command {
 	var file, devPods string
 	cmd := &cobra.Command{
 		Use: "run -c FILE", Short: "Run the node agent", Args: cobra.NoArgs,
 		Long: `Run the node agent until it is interrupted: it proves its node to a member, and serves the SPIFFE Workload API on a Unix
-socket. docs/CONFIG.md lists the settings.`,
+socket. docs/CONFIG.md lists the settings.
+
+The agent uses one core while that is enough, and all under load. GOMAXPROCS in its environment fixes the number.`,
 		Example: `  countersign-agent run -c /etc/countersign/agent.yaml
 
   # agent.yaml
@@ -27,6 +36,10 @@ socket. docs/CONFIG.md lists the settings.`,
 			if err != nil {
 				return err
 			}
+			if c.KeyType != string(agent.KeyRSA2048) { // one such key would hold up every caller
+				go footprint.AdaptCores(cmd.Context())
+			}
+			defer time.AfterFunc(startOver, footprint.Release).Stop()
 			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
 			return runagent.Run(cmd.Context(), c,
 				runagent.Options{Version: version, Log: level.Log, Level: level, DevPods: devPods})

@@ -41,7 +41,7 @@ const (
 // Sockets identifies callers. *workloadapi.Server implements it, and describes the methods.
 type Sockets interface {
 	grpc.ServiceRegistrar
-	Identities(ctx context.Context) (*identity.Update, error)
+	Recognize(ctx context.Context) (*identity.Update, error)
 	ChargeMemberCall(ctx context.Context, refused bool)
 	Discount(ctx context.Context, size int)
 }
@@ -93,7 +93,7 @@ func (a *Authz) Decisions() (allowed, denied int64) { return a.allowed.Load(), a
 
 // check answers with a denial where it can, because Envoy's failure_mode_allow turns an error into an allow.
 func (a *Authz) check(ctx context.Context, req *envoyv1.CheckRequest) (*envoyv1.CheckResponse, error) {
-	u, err := a.sockets.Identities(ctx)
+	u, err := a.sockets.Recognize(ctx)
 	if errors.Is(err, identity.ErrDenied) { // open connections outlive the identity
 		a.sockets.ChargeMemberCall(ctx, true)
 		return a.deny(reasonNoIdentity), nil

@@ -44,7 +44,7 @@ func (*authzAgent) Discount(context.Context, int)          {}
 
 func (f *authzAgent) ChargeMemberCall(context.Context, bool) { f.refusals++ }
 
-func (f *authzAgent) Identities(context.Context) (*identity.Update, error) {
+func (f *authzAgent) Recognize(context.Context) (*identity.Update, error) {
 	if f.ended {
 		return nil, identity.ErrDenied
 	}

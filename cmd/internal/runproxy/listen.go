@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/internal/peercred"
 	"golang.org/x/sys/unix"
 	"golang.org/x/time/rate"
 )
@@ -86,18 +87,8 @@ func callerUID(c net.Conn) (uid uint32, err error) {
 	if !ok {
 		return socketOwner(c.RemoteAddr().(*net.TCPAddr), c.LocalAddr().(*net.TCPAddr))
 	}
-	raw, err := u.SyscallConn()
-	if err != nil {
-		return 0, err
-	}
-	err = control(raw, func(fd int) error {
-		cred, err := unix.GetsockoptUcred(fd, unix.SOL_SOCKET, unix.SO_PEERCRED)
-		if err == nil {
-			uid = cred.Uid
-		}
-		return err
-	})
-	return uid, err
+	cred, err := peercred.Of(u)
+	return cred.Uid, err
 }
 
 // The messages of sock_diag(7): inet_diag_sockid, inet_diag_req_v2 and inet_diag_msg.

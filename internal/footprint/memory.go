@@ -1,4 +1,4 @@
-package runproxy
+package footprint
 
 import (
 	"fmt"
@@ -9,10 +9,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// releaseStartup gives back what only the start has used: its garbage, and the pages of the program's file. The proxy
-// shares that file with the agent, and initializing all its packages maps nearly the whole of it. The kernel maps a
-// page again when it is used. A failure only leaves the memory as it is.
-func releaseStartup() {
+// Release gives back what only the start or a burst has used: its garbage, and the pages of the program's file. Agent
+// and proxy share that file, and initializing all its packages maps nearly the whole of it. The kernel maps a page
+// again when it is used. A failure only leaves the memory as it is.
+func Release() {
 	smaps, _ := os.ReadFile("/proc/self/smaps")
 	ranges := unmodifiedMappings(string(smaps))
 	debug.FreeOSMemory()

@@ -1,4 +1,4 @@
-package runproxy
+package footprint
 
 import (
 	"os"
@@ -29,7 +29,7 @@ func TestOwnCodeIsUnmodified(t *testing.T) {
 	if err != nil {
 		t.Skip(err)
 	}
-	code := reflect.ValueOf(releaseStartup).Pointer()
+	code := reflect.ValueOf(Release).Pointer()
 	if !slices.ContainsFunc(unmodifiedMappings(string(smaps)), func(r addressRange) bool {
 		return r.from <= code && code < r.to
 	}) {
