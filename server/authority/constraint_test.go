@@ -56,7 +56,7 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 			}
 			for range 5 { // and again, when it could be asked again
 				w.pass(time.Hour)
-				servertest.Eventually(t, "the leader looked", func() bool { return len(w.srv.upstreamWake) == 0 })
+				w.looked()
 			}
 			active := w.x509By(identity.AuthorityActive)
 			if n := u.Signings(); n != row.signed || (active.ID != first.ID) != row.goes ||

@@ -55,7 +55,7 @@ func TestAuthorityIsRenewedAtHalfLife(t *testing.T) {
 	w.start(t)
 	first := w.x509By(identity.AuthorityActive).ID
 	w.pass(4 * 24 * time.Hour)
-	servertest.Eventually(t, "the leader looked", func() bool { return len(w.srv.upstreamWake) == 0 })
+	w.looked()
 	if u.Signings() != 1 {
 		t.Fatal("it was renewed before half its life")
 	}
@@ -83,8 +83,9 @@ func TestNewRootIsOutBeforeItIsUsed(t *testing.T) {
 	if n := len(w.State.Bundle().X509); n != 2 {
 		t.Fatalf("%d roots in the bundle", n)
 	}
+	w.looked() // the wait begins when the leader has noted the authority, a moment after the state has it
 	w.pass(9 * time.Minute) // twice the hint is 10
-	servertest.Eventually(t, "the leader looked", func() bool { return len(w.srv.upstreamWake) == 0 })
+	w.looked()
 	if w.x509By(identity.AuthorityActive).ID != first {
 		t.Fatal("it signs below a root that not everybody can know")
 	}

@@ -140,6 +140,15 @@ func (r *rotor) pass(d time.Duration) {
 	r.srv.WakeUpstream()
 }
 
+// looked returns when the upstream's loop has made a whole step: it takes the second signal only after that.
+func (r *rotor) looked() {
+	r.T.Helper()
+	for range 2 {
+		r.srv.WakeUpstream()
+		servertest.Eventually(r.T, "the leader looked", func() bool { return len(r.srv.upstreamWake) == 0 })
+	}
+}
+
 func (r *rotor) x509By(state identity.AuthorityState) *identity.Authority {
 	a, _ := r.srv.findAuthority(x509Kind, "", state)
 	return a
