@@ -24,10 +24,9 @@ type proxyRecipe struct {
 	program           string   // that must be installed
 	files             []string // where the section's blocks of that language go
 	runsAs            string   // the section with files.yaml and the commands, if it is another
-	clientOnly        bool
-	script            string // where the section's block of "shell" goes
-	dropsAtReload     bool   // the page says so
-	resolves          bool   // it dials api.shop by name
+	script            string   // where the section's block of "shell" goes
+	dropsAtReload     bool     // the page says so
+	resolves          bool     // it dials api.shop by name
 	// How the proxy refuses a client with the wrong identity, and how it reports a server with the wrong one.
 	wrongClient, wrongServer []string
 }
@@ -64,9 +63,9 @@ func TestConsumerProxies(t *testing.T) {
 			wrongClient: []string{"status 403"}, wrongServer: []string{"status 502"}, dropsAtReload: true,
 		},
 		proxyRecipe{
-			heading: "Traefik", language: "yaml", program: "traefik", clientOnly: true,
+			heading: "Traefik", language: "yaml", program: "traefik",
 			files:       []string{"/etc/traefik/traefik.yaml", "/etc/traefik/routes.yaml"},
-			wrongServer: []string{"status 500", "status 502"},
+			wrongClient: []string{"status 404"}, wrongServer: []string{"status 500", "status 502"},
 		})
 }
 
@@ -110,24 +109,25 @@ func testProxyRecipes(t *testing.T, recipes ...proxyRecipe) {
 	for _, p := range recipes {
 		r := w.recipes("proxies.md", "/run/web", "/etc/countersign", filepath.Dir(p.files[0]), "8443", "8081")
 		r.places["/usr/lib/nginx"] = tools + "/usr/lib/nginx"
+		r.places["2F"+pageDomain] = "2F" + r.places[pageDomain] // in an escaped ID
 		r.point("8080", program)
 		r.point("9443", upstream.l.Addr().String())
 		p.start(w, r)
 		loads[p.heading+" as a client"] = p.load(httpLoad("http://"+r.address("8081"), nil, w.idOf("web")))
-		if !p.clientOnly {
-			inbound[p.heading] = "https://" + r.address("8443")
-			conf := client.clientTLS(w.idOf("web"))
-			loads[p.heading+" as a server"] = p.load(httpLoad(inbound[p.heading], conf, "the program"))
-		}
+		inbound[p.heading] = "https://" + r.address("8443")
+		conf := client.clientTLS(w.idOf("web"))
+		loads[p.heading+" as a server"] = p.load(httpLoad(inbound[p.heading], conf, "the program"))
 	}
 	w.rotateUnder(loads)
 
 	for _, p := range recipes {
-		if p.clientOnly {
-			continue
-		}
 		url, conf := inbound[p.heading], wrong.clientTLS(w.idOf("web"))
 		w.refuses(p.heading+", the wrong client", httpLoad(url, conf), p.wrongClient...)
+		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return wrong.followedBy(client), nil
+		}
+		w.refuses(p.heading+", the wrong client with the right one's certificate after its own", httpLoad(url, conf),
+			p.wrongClient...)
 		for what, cert := range map[string]*tls.Certificate{"no certificate": {}, "another root": client.selfSigned()} {
 			conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 				return cert, nil
@@ -164,8 +164,8 @@ func (p proxyRecipe) load(once func() error) func() error {
 // start writes the recipe's files and runs its commands as the identity web.
 func (p proxyRecipe) start(w *consumerWorld, r *consumerRecipes) {
 	w.t.Helper()
-	for i, block := range r.blocks(p.heading, p.language) {
-		r.write(p.files[i], block)
+	for i, file := range p.files {
+		r.write(file, r.blocks(p.heading, p.language)[i])
 	}
 	if p.script != "" {
 		r.write(p.script, r.block(p.heading, "shell"))
@@ -174,9 +174,8 @@ func (p proxyRecipe) start(w *consumerWorld, r *consumerRecipes) {
 	if p.runsAs != "" {
 		section = p.runsAs
 	}
-	if !p.clientOnly {
-		r.write("/etc/countersign/files.yaml", r.block(section, "yaml"))
-	}
+	yaml := r.blocks(section, "yaml")
+	r.write("/etc/countersign/files.yaml", yaml[len(yaml)-1])
 	home := r.here("/run/web") // Caddy writes below it
 	env := append(w.envOf("web"), "HOME="+home, "XDG_CONFIG_HOME="+home, "XDG_DATA_HOME="+home)
 	shell, before := []string{"sh", "-c"}, ""
@@ -192,6 +191,19 @@ func (p proxyRecipe) start(w *consumerWorld, r *consumerRecipes) {
 			w.t.Fatalf("%s: %v: %s", line, err, out)
 		}
 	}
+}
+
+// followedBy returns the peer's SVID with another's certificate, which is no secret, at the end of its chain.
+func (p *consumerPeer) followedBy(other *consumerPeer) *tls.Certificate {
+	own, err := p.Source.GetX509SVID()
+	p.w.must(err)
+	theirs, err := other.Source.GetX509SVID()
+	p.w.must(err)
+	cert := &tls.Certificate{PrivateKey: own.PrivateKey}
+	for _, c := range slices.Concat(own.Certificates, theirs.Certificates) {
+		cert.Certificate = append(cert.Certificate, c.Raw)
+	}
+	return cert
 }
 
 // selfSigned returns a certificate with the names of the peer's SVID, which no authority has signed.
