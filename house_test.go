@@ -21,7 +21,7 @@ import (
 const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
-// import each other. Every package may import internal/retry and internal/trace.
+// import each other. Every package may import internal/retry, internal/textfile and internal/trace.
 var house = map[string][]string{
 	"identity":          {},
 	"internal/durable":  {},
@@ -32,6 +32,7 @@ var house = map[string][]string{
 	"internal/health":   {},
 	"internal/metrics":  {},
 	"internal/retry":    {},
+	"internal/textfile": {},
 	"internal/trace":    {},
 	"internal/loglevel": {"identity"},
 	"seal":              {"internal/durable", "internal/hsm", "internal/vault"},
@@ -210,7 +211,8 @@ func TestHouseImportsGoDown(t *testing.T) {
 		for _, imp := range imports(s) {
 			to, ok := owner(imp)
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
-			if !ok || to != own && to != "internal/retry" && to != "internal/trace" && !listed && !s.test {
+			common := to == "internal/retry" || to == "internal/textfile" || to == "internal/trace"
+			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
 			}
 			if to == "controller" && own != "cmd" && own != "member" && own != "controller" {
