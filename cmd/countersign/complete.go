@@ -39,13 +39,7 @@ func (a *admin) completeBy(cmd *cobra.Command, args []string,
 }
 
 func (a *admin) completeEntries(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
-	return a.complete(cmd, args, func(ctx context.Context, c adminv1.AdminClient) (out []string, err error) {
-		res, err := c.ListEntries(ctx, &adminv1.ListRequest{PageSize: 1000})
-		for _, e := range res.GetEntries() {
-			out = append(out, e.Id+"\t"+e.SpiffeId)
-		}
-		return out, err
-	})
+	return a.forGroups().CompleteEntries(cmd, args, "")
 }
 
 func (a *admin) completeAgents(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
@@ -59,13 +53,7 @@ func (a *admin) completeAgents(cmd *cobra.Command, args []string, _ string) ([]s
 }
 
 func (a *admin) completeKube(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
-	return a.complete(cmd, args, func(ctx context.Context, c adminv1.AdminClient) (out []string, err error) {
-		res, err := c.ListKubeClusters(ctx, &adminv1.ListRequest{})
-		for _, k := range res.GetKubeClusters() {
-			out = append(out, k.Name+"\t"+k.Issuer)
-		}
-		return out, err
-	})
+	return a.forGroups().CompleteKube(cmd, args, "")
 }
 
 func (a *admin) completeMembers(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {

@@ -8,12 +8,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
 )
 
-// dryRun adds --dry-run to a command that changes whom the trust domain trusts.
-func dryRun(cmd *cobra.Command) *bool {
-	return cmd.Flags().Bool("dry-run", false, "check it, say what it would do, and change nothing")
-}
+func dryRun(cmd *cobra.Command) *bool { return operate.DryRun(cmd) }
 
 // preview asks what a change would do, and prints it.
 func (a *admin) preview(cmd *cobra.Command,
@@ -34,7 +32,7 @@ func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 		for _, e := range res.Effects {
 			t.Rows = append(t.Rows, []string{e})
 		}
-		t.Rows = append(t.Rows, []string{nothingChanged})
+		t.Rows = append(t.Rows, []string{operate.NothingChanged})
 		return t
 	})
 }

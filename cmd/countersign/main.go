@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/consolecmd"
 	"countersign.io/countersign/cmd/internal/databasecmd"
 	"countersign.io/countersign/cmd/internal/insightcmd"
+	"countersign.io/countersign/cmd/internal/intentioncmd"
 	"countersign.io/countersign/cmd/internal/meshinject"
 	"countersign.io/countersign/cmd/internal/secretcmd"
 )
@@ -41,7 +42,8 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 	root.AddCommand(serverCommand(a), devCommand(), tokenCommand(a), kubeCommand(a), entryCommand(a), agentCommand(a),
 		bundleCommand(a), statusCommand(a), sealCommand(a), authorityCommand(a), federationCommand(a),
 		clusterCommand(a), backupCommand(a), auditCommand(a), x509Command(a), jwtCommand(a), checkCommand(a),
-		intentionCommand(a), meshCommand(a), controllerCommand(a), installCommand(), uninstallCommand())
+		controllerCommand(a), installCommand(), uninstallCommand())
+	root.AddCommand(intentioncmd.Intention(a.forGroups()), intentioncmd.Mesh(a.forGroups()))
 	root.AddCommand(meshinject.Command(version))
 	root.AddCommand(secretcmd.Secret(a.forGroups()), secretcmd.Transit(a.forGroups()))
 	root.AddCommand(databasecmd.Command(a.forGroups()))

@@ -37,6 +37,14 @@ type Admin struct {
 		f func(context.Context, *grpc.ClientConn) ([]string, error)) ([]string, cobra.ShellCompDirective)
 }
 
+// NothingChanged is the last line of a dry run.
+const NothingChanged = "nothing was changed (--dry-run)"
+
+// DryRun adds --dry-run to a command that changes whom the trust domain trusts.
+func DryRun(cmd *cobra.Command) *bool {
+	return cmd.Flags().Bool("dry-run", false, "check it, say what it would do, and change nothing")
+}
+
 // Confirmed requires the name of a kind of thing, given by --confirm or typed at the prompt.
 func Confirmed(kind, name, given string, in io.Reader, out io.Writer) error {
 	if given == "" {

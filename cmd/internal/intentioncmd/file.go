@@ -1,4 +1,4 @@
-package main
+package intentioncmd
 
 import (
 	"cmp"
@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/cmd/internal/rulefile"
 	"countersign.io/countersign/identity"
 )
@@ -92,8 +93,8 @@ func (a *admin) withRulePlan(cmd *cobra.Command, path string, replaceAll bool,
 	if path == "-" {
 		path = "stdin"
 	}
-	return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-		statusCtx, cancel := a.oneCall(ctx)
+	return a.ConnectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		statusCtx, cancel := a.OneCall(ctx)
 		defer cancel()
 		status, err := adminv1.NewAdminClient(conn).Status(statusCtx, &adminv1.Empty{})
 		if err != nil {
@@ -150,12 +151,12 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string, dry bool) (err e
 		case len(p.steps) == 0:
 			t = cli.Table{Rows: [][]string{{"nothing to change; rules that the file does not mention stay"}}}
 		case dry:
-			t.Rows = append(t.Rows, cells(nothingChanged))
+			t.Rows = append(t.Rows, cells(operate.NothingChanged))
 		case err != nil:
 			err = fmt.Errorf("%w; %d of %d changes are confirmed, and a later run makes only the rest",
 				err, len(done), len(p.steps))
 		}
-		return cmp.Or(err, a.out.Print(cmd.OutOrStdout(), map[string]any{"changes": done}, func() cli.Table {
+		return cmp.Or(err, a.Out.Print(cmd.OutOrStdout(), map[string]any{"changes": done}, func() cli.Table {
 			return t
 		}))
 	})
@@ -183,7 +184,7 @@ func (a *admin) applySteps(ctx context.Context, c adminv1.IntentionsClient, step
 
 func (a *admin) applyStep(ctx context.Context, c adminv1.IntentionsClient, s rulefile.Step,
 	dry bool) (_ *ruleChange, err error) {
-	ctx, cancel := a.oneCall(ctx)
+	ctx, cancel := a.OneCall(ctx)
 	defer cancel()
 	out := &ruleChange{Change: "create", Place: s.Place}
 	if s.Old != nil {

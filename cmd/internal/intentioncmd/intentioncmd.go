@@ -1,4 +1,5 @@
-package main
+// Package intentioncmd holds the commands intention and mesh.
+package intentioncmd
 
 import (
 	"cmp"
@@ -15,10 +16,16 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/identity"
 )
 
-func intentionCommand(a *admin) *cobra.Command {
+// admin carries the methods that the commands share.
+type admin struct{ operate.Admin }
+
+// Intention returns the group of commands that says who may call whom.
+func Intention(common operate.Admin) *cobra.Command {
+	a := &admin{common}
 	cmd := &cobra.Command{
 		Use:   "intention",
 		Short: "Say who may call whom",
@@ -28,7 +35,7 @@ Any deny that matches wins, else any allow, else the call is denied. Rules have 
 A name is a SPIFFE ID (spiffe://example.org/web), everything below a path ('spiffe://example.org/ns/shop/*'),
 or a trust domain (spiffe://example.org). See docs/ACCESS.md.`,
 	}
-	a.flags(cmd)
+	a.Flags(cmd)
 	cmd.AddCommand(intentionCreate(a), intentionUpdate(a), intentionList(a), intentionShow(a), intentionDelete(a),
 		intentionCheck(a), intentionExplain(a), intentionSimulate(a), intentionTraffic(a))
 	return cmd
@@ -36,7 +43,7 @@ or a trust domain (spiffe://example.org). See docs/ACCESS.md.`,
 
 // intentions is call for the Intentions service.
 func (a *admin) intentions(cmd *cobra.Command, f func(context.Context, adminv1.IntentionsClient) error) error {
-	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+	return a.Connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 		return f(ctx, adminv1.NewIntentionsClient(conn))
 	})
 }
@@ -46,7 +53,7 @@ func (a *admin) listIntentions(ctx context.Context, conn *grpc.ClientConn,
 	req *adminv1.ListIntentionsRequest) ([]*identity.Intention, error) {
 	all := []*identity.Intention{}
 	for req.PageSize = 1000; ; {
-		ctx, cancel := a.oneCall(ctx)
+		ctx, cancel := a.OneCall(ctx)
 		res, err := adminv1.NewIntentionsClient(conn).ListIntentions(ctx, req)
 		cancel()
 		if err != nil {
@@ -68,7 +75,7 @@ func intentionList(a *admin) *cobra.Command {
 		Example: `  countersign intention list --to spiffe://example.org/db
   countersign intention list -o yaml > rules.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return a.ConnectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				all, err := a.listIntentions(ctx, conn, req)
 				if err != nil {
 					return err
@@ -76,7 +83,7 @@ func intentionList(a *admin) *cobra.Command {
 				slices.SortStableFunc(all, func(x, y *identity.Intention) int {
 					return cmp.Or(cmp.Compare(x.To, y.To), cmp.Compare(x.From, y.From))
 				})
-				return a.out.Print(cmd.OutOrStdout(), map[string]any{"intentions": all},
+				return a.Out.Print(cmd.OutOrStdout(), map[string]any{"intentions": all},
 					func() cli.Table { return intentionTable(all...) })
 			})
 		},
@@ -159,17 +166,15 @@ func warn(cmd *cobra.Command, warnings ...string) {
 	}
 }
 
-const nothingChanged = "nothing was changed (--dry-run)"
-
 func (a *admin) printIntention(cmd *cobra.Command, r shownIntention, dry bool) error {
 	warn(cmd, r.Warnings...)
-	return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table {
+	return a.Out.Print(cmd.OutOrStdout(), r, func() cli.Table {
 		t := intentionTable(&r.Intention)
 		if r.Status != nil {
 			t.Rows = append(t.Rows, nil, []string{r.Status.String()})
 		}
 		if dry {
-			t.Rows = append(t.Rows, []string{nothingChanged})
+			t.Rows = append(t.Rows, []string{operate.NothingChanged})
 		}
 		return t
 	})
@@ -202,14 +207,14 @@ func intentionTable(rules ...*identity.Intention) cli.Table {
 // cells makes a table row of texts that others wrote.
 func cells(texts ...string) []string {
 	for i, text := range texts {
-		texts[i] = orDash(identity.Printable(text))
+		texts[i] = operate.OrDash(identity.Printable(text))
 	}
 	return texts
 }
 
 func (a *admin) completeIntentions(cmd *cobra.Command, args []string,
 	typed string) ([]string, cobra.ShellCompDirective) {
-	return a.completeBy(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) (out []string, err error) {
+	return a.Complete(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) (out []string, err error) {
 		// A page token is the ID after which the page begins.
 		req := &adminv1.ListIntentionsRequest{PageSize: 1000, PageToken: typed[:max(0, len(typed)-1)]}
 		res, err := adminv1.NewIntentionsClient(conn).ListIntentions(ctx, req)
@@ -225,7 +230,7 @@ func (a *admin) nameFlags(cmd *cobra.Command, from, to *string, usage string) {
 	cmd.Flags().Var(&onceFlag{value: from}, "from", fmt.Sprintf(usage, "source"))
 	cmd.Flags().Var(&onceFlag{value: to}, "to", fmt.Sprintf(usage, "destination"))
 	names := func(cmd *cobra.Command, _ []string, _ string) (out []string, _ cobra.ShellCompDirective) {
-		entries, directive := a.completeEntries(cmd, nil, "")
+		entries, directive := a.CompleteEntries(cmd, nil, "")
 		for _, e := range entries {
 			if _, id, _ := strings.Cut(e, "\t"); !strings.Contains(id, "{") {
 				out = append(out, id)

@@ -1,4 +1,4 @@
-package main
+package intentioncmd
 
 import (
 	"context"
@@ -68,7 +68,7 @@ the port, or the request.`,
 	}
 	return a.asksAboutCall(cmd, func(res *adminv1.ExplainIntentionResponse) error {
 		d := res.Decision
-		err := a.out.Print(cmd.OutOrStdout(), d, func() cli.Table {
+		err := a.Out.Print(cmd.OutOrStdout(), d, func() cli.Table {
 			return cli.Table{Rows: [][]string{cells(words.Decision(d))}}
 		})
 		if err != nil {
@@ -110,7 +110,7 @@ Each rule has one part:
 			"spiffe://example.org/db --port 5432",
 	}
 	return a.asksAboutCall(cmd, func(res *adminv1.ExplainIntentionResponse) error {
-		return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return explanationTable(res) })
+		return a.Out.Print(cmd.OutOrStdout(), res, func() cli.Table { return explanationTable(res) })
 	})
 }
 

@@ -1,4 +1,4 @@
-package main
+package intentioncmd
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/identity"
 )
 
@@ -32,7 +33,7 @@ const (
 )
 
 func (f *intentionFlags) add(a *admin, cmd *cobra.Command) {
-	f.dry = dryRun(cmd)
+	f.dry = operate.DryRun(cmd)
 	a.nameFlags(cmd, &f.from, &f.to, "the %s: a SPIFFE ID, a path that ends in /*, or a trust domain")
 	p := cmd.Flags()
 	p.BoolVar(&f.allow, "allow", false, "allow what matches, unless a rule denies it")
@@ -280,6 +281,6 @@ func intentionDelete(a *admin) *cobra.Command {
 			})
 		},
 	}
-	dry = dryRun(cmd)
+	dry = operate.DryRun(cmd)
 	return cmd
 }

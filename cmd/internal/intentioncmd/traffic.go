@@ -1,4 +1,4 @@
-package main
+package intentioncmd
 
 import (
 	"cmp"
@@ -49,11 +49,13 @@ type seenTraffic struct {
 
 func (a *admin) fetchTraffic(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
 	f trafficFlags) (seenTraffic, error) {
-	patient := *a
+	limit := a.OneCall
 	if !cmd.Flags().Changed("timeout") {
-		patient.timeout = trafficTimeout
+		limit = func(ctx context.Context) (context.Context, context.CancelFunc) {
+			return context.WithTimeout(ctx, trafficTimeout)
+		}
 	}
-	ctx, cancel := patient.oneCall(ctx)
+	ctx, cancel := limit(ctx)
 	defer cancel()
 	seen := seenTraffic{Traffic: []identity.Traffic{}}
 	stream, err := adminv1.NewIntentionsClient(conn).ListTraffic(ctx,
@@ -84,7 +86,7 @@ In the mesh, (plain) marks a caller without a proxy, and (outside) a destination
 		Example: `  countersign intention traffic --to spiffe://example.org/db
   countersign intention traffic --denied --since 10m`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return a.ConnectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				seen, err := a.fetchTraffic(ctx, cmd, conn, f)
 				if err != nil {
 					return err
@@ -98,7 +100,7 @@ In the mesh, (plain) marks a caller without a proxy, and (outside) a destination
 						cmp.Compare(x.Method, y.Method), x.Last.Compare(y.Last))
 				})
 				warn(cmd, seen.Gaps...)
-				return a.out.Print(cmd.OutOrStdout(), seen, func() cli.Table { return traffictext.Table(seen.Traffic) })
+				return a.Out.Print(cmd.OutOrStdout(), seen, func() cli.Table { return traffictext.Table(seen.Traffic) })
 			})
 		},
 	}
@@ -147,7 +149,7 @@ them. Print what differs, and what the records cannot tell. Nothing is changed: 
 					warn(cmd,
 						"create -f keeps the rules that the file lacks: list them under delete to get this result")
 				}
-				return a.out.Print(cmd.OutOrStdout(), report, report.table)
+				return a.Out.Print(cmd.OutOrStdout(), report, report.table)
 			})
 	}
 	return cmd

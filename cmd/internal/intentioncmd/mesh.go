@@ -1,4 +1,4 @@
-package main
+package intentioncmd
 
 import (
 	"context"
@@ -12,9 +12,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/meshexport"
 	"countersign.io/countersign/cmd/internal/meshstatus"
+	"countersign.io/countersign/cmd/internal/operate"
 )
 
-func meshCommand(a *admin) *cobra.Command {
+// Mesh returns the group of commands for the mesh on Kubernetes.
+func Mesh(common operate.Admin) *cobra.Command {
+	a := &admin{common}
 	cmd := &cobra.Command{Use: "mesh", Short: "See the mesh on Kubernetes, and connect it across clusters"}
 	cmd.AddCommand(meshStatus(a), meshexport.ExportCommand(), meshexport.ImportCommand())
 	return cmd
@@ -29,7 +32,7 @@ func meshStatus(a *admin) *cobra.Command {
 		Example: `  countersign mesh status
   countersign mesh status shop --since 168h`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return a.ConnectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				shown, err := a.listMesh(ctx, conn, cluster, append(args, "")[0])
 				all, seen := shown, seenTraffic{}
 				if err == nil && (cluster != "" || len(args) > 0) {
@@ -45,16 +48,16 @@ func meshStatus(a *admin) *cobra.Command {
 					Shown: shown.namespaces, All: all.namespaces, Traffic: seen.Traffic, Since: f.since,
 					Gaps: append(shown.gaps, seen.Gaps...), Elsewhere: shown.elsewhere, Now: time.Now(),
 				})
-				return a.out.Print(cmd.OutOrStdout(), s, s.Table)
+				return a.Out.Print(cmd.OutOrStdout(), s, s.Table)
 			})
 		},
 	}
-	a.flags(cmd)
+	a.Flags(cmd)
 	f.addSince(cmd)
 	cmd.Flags().StringVar(&cluster, "cluster", "", "only this kube cluster")
 	_ = cmd.RegisterFlagCompletionFunc("cluster",
 		func(cmd *cobra.Command, _ []string, typed string) ([]string, cobra.ShellCompDirective) {
-			return a.completeKube(cmd, nil, typed)
+			return a.CompleteKube(cmd, nil, typed)
 		})
 	return cmd
 }
@@ -65,7 +68,7 @@ type meshList struct {
 }
 
 func (a *admin) listMesh(ctx context.Context, conn *grpc.ClientConn, cluster, namespace string) (l meshList, _ error) {
-	ctx, cancel := a.oneCall(ctx)
+	ctx, cancel := a.OneCall(ctx)
 	defer cancel()
 	req := &adminv1.ListMeshRequest{Cluster: cluster, Namespace: namespace}
 	stream, err := adminv1.NewMeshClient(conn).ListMesh(ctx, req)
@@ -84,7 +87,7 @@ func (a *admin) listMesh(ctx context.Context, conn *grpc.ClientConn, cluster, na
 }
 
 func (a *admin) completeNamespaces(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
-	return a.completeBy(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) (out []string, _ error) {
+	return a.Complete(cmd, args, func(ctx context.Context, conn *grpc.ClientConn) (out []string, _ error) {
 		all, err := a.listMesh(ctx, conn, "", "")
 		for _, n := range all.namespaces {
 			out = append(out, n.Name+"\t"+n.Cluster)
