@@ -67,8 +67,9 @@ func rightsToFollow(plural string) (out []right) {
 }
 
 func errLacking(lacking []string) error {
-	return fmt.Errorf("%w: at the API server the controller's account may not: %s. docs/KUBERNETES.md lists what "+
-		"it needs; the chart gives that", identity.ErrDenied, strings.Join(lacking, "; "))
+	return fmt.Errorf("%w: at the API server the controller's account may not: %s. "+
+		"docs/kubernetes/clusters.md lists what it needs; the chart gives that",
+		identity.ErrDenied, strings.Join(lacking, "; "))
 }
 
 // checkKube reports unknown kinds and missing permissions at the start. Otherwise the controller would silently do

@@ -26,11 +26,11 @@ import (
 	"countersign.io/countersign/deploy"
 )
 
-var update = flag.Bool("update", false, "write deploy/kustomize and the table of values in docs/KUBERNETES.md anew")
+var update = flag.Bool("update", false, "rewrite deploy/kustomize and docs/kubernetes/values.md")
 
-// TestValuesPage: docs/KUBERNETES.md lists the chart's values with their defaults, by the comments of values.yaml.
+// TestValuesPage: docs/kubernetes/values.md lists the chart's values with their defaults and comments.
 func TestValuesPage(t *testing.T) {
-	const page = "../docs/KUBERNETES.md"
+	const page = "../docs/kubernetes/values.md"
 	const begin, end = "<!-- begin values -->\n", "<!-- end values -->\n"
 	var doc yamlv3.Node
 	if err := yamlv3.Unmarshal(mustRead(t, "chart/values.yaml"), &doc); err != nil {

@@ -182,7 +182,7 @@ func TestSecondInstallation(t *testing.T) {
 	}
 }
 
-// TestDocumentedManifests: the API server takes the examples of docs/KUBERNETES.md as they are written, and those that
+// TestDocumentedManifests: the API server takes the examples of docs/kubernetes as they are written, and those that
 // need nothing of the node keep Pod Security's "restricted" without a warning.
 func TestDocumentedManifests(t *testing.T) {
 	k := newKubeAPI(t, "--allow-privileged=true")
@@ -192,12 +192,8 @@ func TestDocumentedManifests(t *testing.T) {
 	for _, level := range []string{"restricted", "privileged"} {
 		k.secured(level, level)
 	}
-	raw, err := os.ReadFile("../docs/KUBERNETES.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	ran := 0
-	for _, block := range strings.Split(string(raw), "```yaml\n")[1:] {
+	for _, block := range strings.Split(manualPage(t, "KUBERNETES.md"), "```yaml\n")[1:] {
 		text, _, _ := strings.Cut(block, "```")
 		if !strings.HasPrefix(text, "apiVersion:") {
 			continue

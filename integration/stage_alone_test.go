@@ -24,7 +24,7 @@ const aloneVolumes = `
 
 const agentImage = "node.test/countersign-agent:it"
 
-// sidecarOf is the sidecar as docs/KUBERNETES.md writes it.
+// sidecarOf is the sidecar as docs/kubernetes/pods.md writes it.
 func sidecarOf() string {
 	return fmt.Sprintf(`
   initContainers:
@@ -126,12 +126,12 @@ func TestStageAgentless(t *testing.T) {
 	}
 }
 
-// TestStageExamples runs the pods of docs/KUBERNETES.md. Only their images, names and trust domain are the test's.
+// TestStageExamples runs the pods of docs/kubernetes/pods.md. Only their images, names and trust domain are the test's.
 func TestStageExamples(t *testing.T) {
 	p := onStage(t)
 	p.withBundle()
 	p.account("default")
-	page, err := os.ReadFile("../docs/KUBERNETES.md")
+	page, err := os.ReadFile("../docs/kubernetes/pods.md")
 	if err != nil {
 		t.Fatal(err)
 	}

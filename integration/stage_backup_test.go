@@ -16,14 +16,14 @@ import (
 // backupsPage are the lines of code in a part of the documentation of backups, as they are to be typed.
 func backupsPage(t *testing.T, begins, ends string) (lines []string) {
 	t.Helper()
-	raw, err := os.ReadFile("../docs/KUBERNETES.md")
+	raw, err := os.ReadFile("../docs/kubernetes/backup.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, part, ok := strings.Cut(string(raw), begins)
 	part, _, ok2 := strings.Cut(part, ends)
 	if !ok || !ok2 {
-		t.Fatalf("docs/KUBERNETES.md has nothing from %q to %q", begins, ends)
+		t.Fatalf("docs/kubernetes/backup.md has nothing from %q to %q", begins, ends)
 	}
 	for _, l := range strings.Split(part, "\n") {
 		if code, ok := strings.CutPrefix(l, "    "); ok {
@@ -71,12 +71,12 @@ func TestStageBackup(t *testing.T) {
 	m := p.terminal()
 	values := "image: {registry: node.test, tag: it}\nlogFormat: text\nmembers: {antiAffinity: preferred, config: " +
 		"{x509_ttl: 20s, max_staleness: 1m}}\nbundle: {namespaces: countersign.io/bundle=true}\n"
-	page := backupsPage(t, "## Backups\n", "## Uninstall\n")
+	page := backupsPage(t, "## On a shared volume\n", "## In a bucket of S3\n")
 	from := slices.Index(page, "backup:")
 	if from < 0 {
 		t.Fatal("the values are not there")
 	}
-	raw, err := os.ReadFile("../docs/KUBERNETES.md")
+	raw, err := os.ReadFile("../docs/kubernetes/backup.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -153,7 +153,7 @@ func TestStageBackup(t *testing.T) {
 	}
 	m.ok(documented(t, "KUBERNETES.md", "kubectl exec -n countersign countersign-0 -- /countersign backup save"))
 	p.volumes(2)
-	typed(backupsPage(t, "**Into the same installation**", "**Into a new cluster**"))
+	typed(backupsPage(t, "### Into the same installation", "### Into a new cluster"))
 	back("a restore into the same installation")
 	seen := len(r.seen())
 	r.until("a renewal by the restored cluster", seen, func(g glimpse) bool { return g.Event == "svid" })
@@ -164,7 +164,7 @@ func TestStageBackup(t *testing.T) {
 	m.ok(documented(t, "KUBERNETES.md", "kubectl label namespace countersign countersign.io/keep-"))
 	m.ok(documented(t, "KUBERNETES.md", "kubectl delete namespace countersign"))
 	p.volumes(3)
-	typed(backupsPage(t, "**Into a new cluster**", "## Uninstall\n"))
+	typed(backupsPage(t, "### Into a new cluster", "### After the restore"))
 	back("a restore into a new installation")
 	p.follow("again", "web", "").identity()
 }

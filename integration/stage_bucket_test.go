@@ -29,7 +29,7 @@ func TestStageBucket(t *testing.T) {
 	t.Cleanup(func() { stop(); <-ended })
 	s.makeBucket(t, p.n.Dial)
 
-	page := backupsPage(t, "### In a bucket of S3\n", "### Restore\n")
+	page := backupsPage(t, "## In a bucket of S3\n", "## Restore\n")
 	from := slices.Index(page, "backup:")
 	if from != 1 {
 		t.Fatalf("the page has %q", page)
@@ -76,7 +76,7 @@ func TestStageBucket(t *testing.T) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	p.volumes(9)
-	for _, l := range backupsPage(t, "**Into the same installation**", "**Into a new cluster**") {
+	for _, l := range backupsPage(t, "### Into the same installation", "### Into a new cluster") {
 		m.ok(strings.Replace(l, "example.org", kubeDomain, 1))
 	}
 	p.rolled("a restore from the bucket")

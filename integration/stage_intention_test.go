@@ -3,7 +3,6 @@
 package integration
 
 import (
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -11,20 +10,19 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
-// documentedYAML returns the first manifest after a heading of docs/KUBERNETES.md.
+// documentedYAML returns the first manifest after a heading of docs/kubernetes.
 func documentedYAML(t *testing.T, heading string) string {
 	t.Helper()
-	raw, err := os.ReadFile("../docs/KUBERNETES.md")
-	_, text, _ := strings.Cut(string(raw), heading+"\n")
+	_, text, _ := strings.Cut(manualPage(t, "KUBERNETES.md"), heading+"\n")
 	_, text, _ = strings.Cut(text, "```yaml\n")
 	text, _, found := strings.Cut(text, "```")
 	if !found {
-		t.Fatalf("no manifest after %q: %v", heading, err)
+		t.Fatalf("no manifest after %q", heading)
 	}
 	return text
 }
 
-// TestStageIntention runs the pods and the Intention of docs/KUBERNETES.md, as an editor of their namespace.
+// TestStageIntention runs the pods and the Intention of docs/kubernetes, as an editor of their namespace.
 func TestStageIntention(t *testing.T) {
 	p, other := onStage(t), onStage(t)
 	p.withController()
@@ -36,7 +34,7 @@ func TestStageIntention(t *testing.T) {
 		"image: web", "image: "+appImage+"\n      command: [/pod, visit, '127.0.0.1:9000']").Replace
 	m.ok(here("kubectl create rolebinding -n shop team --clusterrole=edit --user=team"))
 	m.ok(here("kubectl create rolebinding -n shop guest --clusterrole=view --user=guest"))
-	web := p.start("web", here(documentedYAML(t, "### A pod with the proxy")))
+	web := p.start("web", here(documentedYAML(t, "## A pod with the proxy")))
 	event := func(name string) func(glimpse) bool { return func(g glimpse) bool { return g.Event == name } }
 	recorded := func(words string) {
 		t.Helper()
@@ -58,7 +56,7 @@ func TestStageIntention(t *testing.T) {
 
 	// Without a rule the call reaches the other proxy, and is refused there. Another namespace cannot change that.
 	recorded(here("/ns/shop/sa/web"))
-	allow := here(documentedYAML(t, "## Who may call whom: Intention"))
+	allow := here(documentedYAML(t, "## Write a rule"))
 	other.apply(strings.NewReplacer("namespace: "+p.ns, "namespace: "+other.ns,
 		"{serviceAccount:", "{namespace: "+p.ns+", serviceAccount:").Replace(allow))
 	m.ok("kubectl wait -n " + other.ns + " intention/web-to-api --for=condition=Ready=False --timeout=1m")

@@ -26,7 +26,7 @@ func nginxImage(t *testing.T) node.Image {
 	return image
 }
 
-// TestStageNginx runs the recipe of docs/KUBERNETES.md: nginx goes on with files that are replaced every few seconds,
+// TestStageNginx runs the recipe of docs/kubernetes: nginx goes on with files that are replaced every few seconds,
 // and with another root, and no handshake fails.
 func TestStageNginx(t *testing.T) {
 	p := onStage(t)
@@ -34,7 +34,7 @@ func TestStageNginx(t *testing.T) {
 	if err := p.n.Build(p.ctx, nginxImage(t)); err != nil {
 		t.Fatal(err)
 	}
-	raw, err := os.ReadFile("../docs/KUBERNETES.md")
+	raw, err := os.ReadFile("../docs/kubernetes/pods.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -150,7 +150,7 @@ func TestStageSandboxedShared(t *testing.T) {
 }
 
 // TestStageSandboxedSidecar gives a pod in gVisor its identity from a sidecar, where the annotations of
-// docs/KUBERNETES.md have its containers share the volume's sockets.
+// docs/kubernetes/pods.md have its containers share the volume's sockets.
 func TestStageSandboxedSidecar(t *testing.T) {
 	p := inSandboxes(t)
 	p.withBundle()

@@ -1,4 +1,4 @@
-// Package server assembles the services of one member, which are its subpackages (docs/WALK.md lists them). It wires
+// Package server assembles the services of one member, which are its subpackages (see docs/dev/WALK.md). It wires
 // them (wire.go), runs them and passes them the changes of the state (server.go), runs the leader's loops (leader.go),
 // and combines their health (ready.go).
 //

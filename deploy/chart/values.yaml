@@ -1,4 +1,4 @@
-# Every value, with its default. docs/KUBERNETES.md explains those that need more than a line; values.schema.json checks them.
+# Every value, with its default. docs/kubernetes/install.md explains those that need more than a line; values.schema.json checks them.
 
 # The trust domain, such as example.org: the first part of every identity. Needed. It cannot be changed later.
 trustDomain: ""
