@@ -242,6 +242,10 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	rootPool, between := x509.NewCertPool(), x509.NewCertPool()
 	for i, r := range roots {
 		what := fmt.Sprintf("root %d (%s)", i+1, r.Subject)
+		if r.PublicKey == nil {
+			return fmt.Errorf("%w: %s has a key of a type that Go programs cannot use, such as RSA-PSS: "+
+				"want plain RSA, ECDSA or Ed25519", identity.ErrInvalid, what)
+		}
 		if err := CheckPublicKey(r.PublicKey); err != nil {
 			return fmt.Errorf("%s: %w", what, err)
 		}
@@ -295,6 +299,10 @@ func checkStrength(c *x509.Certificate, what string) error {
 	case x509.SHA256WithRSA, x509.SHA384WithRSA, x509.SHA512WithRSA, x509.SHA256WithRSAPSS, x509.SHA384WithRSAPSS,
 		x509.SHA512WithRSAPSS,
 		x509.ECDSAWithSHA256, x509.ECDSAWithSHA384, x509.ECDSAWithSHA512, x509.PureEd25519:
+	case x509.UnknownSignatureAlgorithm:
+		return fmt.Errorf("%w: %s (%s) is signed by an algorithm that Go programs cannot verify, such as RSA-PSS "+
+			"with a salt that is not as long as the hash: have it signed again (OpenSSL: -sigopt "+
+			"rsa_pss_saltlen:digest)", identity.ErrInvalid, what, c.Subject)
 	default:
 		return fmt.Errorf(
 			"%w: %s is signed by %v, which is not safe any longer: have the upstream sign by SHA-256 or better",

@@ -14,6 +14,7 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // maxValues bounds a file of values.
@@ -27,6 +28,9 @@ func ReadValues(r io.Reader) (map[string]any, error) {
 	}
 	if len(raw) > maxValues {
 		return nil, fmt.Errorf("%w: it is larger than %d bytes", identity.ErrInvalid, maxValues)
+	}
+	if raw, err = textfile.Decode(raw); err != nil {
+		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
 	out := map[string]any{}
 	if err := yaml.UnmarshalStrict(raw, &out); err != nil {

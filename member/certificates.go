@@ -25,6 +25,8 @@ func CertificateFiles(c *config.Server) (out []CertificateFile) {
 		add("public.tls.acme.ca_file", a.CAFile)
 	}
 	add("vault_api.cert_file", c.VaultAPI.CertFile)
+	add("backup.ca_file", c.Backup.CAFile)
+	add("traces.ca_file", c.Traces.CAFile)
 	add("federation.web_ca_file", c.Federation.WebCAFile)
 	if v := c.Seal.Vault; v != nil {
 		add("seal.vault.ca_file", v.CAFile)

@@ -6,7 +6,6 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/member/control"
@@ -27,7 +26,7 @@ func (m *member) newHome() (*kube.Home, error) {
 
 // joinToken reads the pod's token. It ignores the file's mode, which the kubelet sets.
 func joinToken(c *config.Server) func() ([]byte, error) {
-	return func() ([]byte, error) { return input.ReadFile(c.Kubernetes.JoinTokenPath, identity.MaxTokenBytes) }
+	return func() ([]byte, error) { return input.ReadToken(c.Kubernetes.JoinTokenPath) }
 }
 
 // homeConfig is what the server does for its kube cluster.

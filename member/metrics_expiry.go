@@ -29,7 +29,8 @@ func expiryMetrics() []metrics.Def {
 	}
 }
 
-// certificateUses gives the label of each of CertificateFiles, except those that package public reports.
+// certificateUses gives the label of each of CertificateFiles, except those that package public reports, and
+// the roots of backups and traces, which have no metric.
 var certificateUses = map[string]certificateUse{
 	"audit.syslog.cert_file":      {label: "syslog", reread: true},
 	"ca.upstream.disk.cert_file":  {label: "upstream_disk", reread: true},

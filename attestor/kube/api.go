@@ -20,7 +20,6 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/client-go/metadata"
 	"k8s.io/client-go/rest"
-	"k8s.io/client-go/tools/clientcmd"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
@@ -209,47 +208,6 @@ func newAPIClient(kubeconfig string) (*apiClient, error) {
 		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
 	}
 	return &apiClient{host: host, http: &hc, review: review, meta: meta, whole: whole}, nil
-}
-
-// loadKubeconfig never quotes the file: a wrong path may lead to a secret.
-func loadKubeconfig(path string) (*rest.Config, error) {
-	if path == inCluster {
-		cfg, err := rest.InClusterConfig()
-		if err != nil {
-			return nil, fmt.Errorf("taking in-cluster credentials: %w: "+
-				"give the path of a kubeconfig if this member does not run in a pod of that cluster", err)
-		}
-		// The address is internal to the cluster, so an outbound proxy cannot reach it.
-		cfg.Proxy = func(*http.Request) (*url.URL, error) { return nil, nil }
-		return cfg, nil
-	}
-	const hint = "each member needs this file, readable by the server's user"
-	info, err := os.Stat(path)
-	if err != nil {
-		return nil, fmt.Errorf("reading kubeconfig: %w: %s", err, hint)
-	}
-	if !info.Mode().IsRegular() || info.Size() > maxKubeconfigBytes {
-		return nil, fmt.Errorf("reading kubeconfig %s: it is not a regular file of at the most %d bytes",
-			path, maxKubeconfigBytes)
-	}
-	f, err := os.Open(path)
-	if err != nil {
-		return nil, fmt.Errorf("reading kubeconfig: %w: %s", err, hint)
-	}
-	f.Close()
-	raw, err := clientcmd.LoadFromFile(path)
-	if err != nil {
-		return nil, fmt.Errorf("reading kubeconfig %s: it is not one: check it with kubectl --kubeconfig %s version",
-			path, path)
-	}
-	if err := clientcmd.ResolveLocalPaths(raw); err != nil {
-		return nil, fmt.Errorf("reading kubeconfig %s: %w", path, err)
-	}
-	cfg, err := clientcmd.NewDefaultClientConfig(*raw, &clientcmd.ConfigOverrides{}).ClientConfig()
-	if err != nil {
-		return nil, fmt.Errorf("reading kubeconfig %s: %w", path, err)
-	}
-	return cfg, nil
 }
 
 // limitAnswers keeps one API server from filling the memory that all clusters share.

@@ -23,6 +23,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // Limits of a JWKS; that of a real cluster has two or three keys in 2 KiB.
@@ -244,6 +245,9 @@ func (s *keySource) fetch(ctx context.Context) (keySet, error) {
 	if err != nil {
 		return nil, fmt.Errorf("reading %s: %w", shown, err)
 	}
+	if len(b) <= maxJWKSBytes { // a longer one was cut off, and must stay too long
+		b = textfile.Value(b) // somebody may have uploaded it from an editor
+	}
 	keys, err := parseJWKS(b)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", shown, err)
@@ -273,9 +277,17 @@ func parseJWKS(b []byte) (keySet, error) {
 	}
 	var raw struct {
 		Keys []json.RawMessage `json:"keys"`
+		URI  any               `json:"jwks_uri"`
+		Type any               `json:"kty"`
 	}
 	if err := json.Unmarshal(b, &raw); err != nil {
-		return nil, errors.New("it is not a JWKS (JSON with a list of keys)")
+		return nil, errors.New("it is not a JWKS (JSON with a list of keys)" + whyNoJSON(b, err))
+	}
+	switch {
+	case raw.Keys == nil && raw.URI != nil:
+		return nil, errors.New("it is a discovery document, not a JWKS: the keys are at its jwks_uri")
+	case raw.Keys == nil && raw.Type != nil:
+		return nil, errors.New(`it is one key, not a JWKS: put it into {"keys": [...]}`)
 	}
 	if len(raw.Keys) > maxJWKSKeys {
 		return nil, fmt.Errorf("the JWKS has %d keys, at the most %d", len(raw.Keys), maxJWKSKeys)
@@ -301,6 +313,18 @@ func parseJWKS(b []byte) (keySet, error) {
 			len(raw.Keys), minRSABits)
 	}
 	return keys, nil
+}
+
+// whyNoJSON does not pass on the decoder's message, which may quote a private key.
+func whyNoJSON(b []byte, err error) string {
+	syntax, ok := errors.AsType[*json.SyntaxError](err)
+	switch {
+	case bytes.Contains(b, []byte("-----BEGIN ")):
+		return ", but PEM"
+	case ok:
+		return fmt.Sprintf(": its JSON is broken at line %d", 1+bytes.Count(b[:max(0, syntax.Offset-1)], []byte("\n")))
+	}
+	return ""
 }
 
 func usable(key any) bool {

@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"context"
 	"crypto"
+	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"fmt"
 	"net/http"
 	"slices"
@@ -17,6 +17,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/certfile"
 )
 
 // sameTimeout bounds the requests of CheckSame.
@@ -108,16 +109,9 @@ func shareCA(a, b []byte) bool {
 	if bytes.Equal(a, b) {
 		return true
 	}
-	have := map[string]bool{}
-	for block, rest := pem.Decode(a); block != nil; block, rest = pem.Decode(rest) {
-		have[string(block.Bytes)] = true
-	}
-	for block, rest := pem.Decode(b); block != nil; block, rest = pem.Decode(rest) {
-		if have[string(block.Bytes)] {
-			return true
-		}
-	}
-	return false
+	x, _ := certfile.Parse(a) // what is damaged is not trusted, so it is not in common
+	y, _ := certfile.Parse(b)
+	return slices.ContainsFunc(x, func(c *x509.Certificate) bool { return slices.ContainsFunc(y, c.Equal) })
 }
 
 // getDiscovery reads a discovery document, which every account may read unless the cluster's administrator revoked

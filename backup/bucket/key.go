@@ -13,6 +13,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // maxKeyFile is how long a file with credentials may be: it may have many profiles.
@@ -59,7 +60,9 @@ func FindKey(file string, env func(string) string) (Key, error) {
 		return Key{}, fmt.Errorf("%w: reading the credentials for the bucket: %w", identity.ErrInvalid, err)
 	}
 	defer clear(raw)
-	k := parseKey(raw, profile)
+	text := textfile.Value(raw)
+	defer clear(text)
+	k := parseKey(text, profile)
 	if k.ID == "" || k.Secret == "" {
 		return Key{}, fmt.Errorf("%w: %s has no aws_access_key_id and aws_secret_access_key below [%s]",
 			identity.ErrInvalid, file, profile)

@@ -1,12 +1,10 @@
 package upstream
 
 import (
-	"bytes"
 	"context"
 	"crypto"
 	"crypto/rand"
 	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"io"
 	"math/big"
@@ -92,6 +90,10 @@ func (d *Disk) readFiles() (*diskCA, error) {
 			"%w: the first certificate of %s (%s) is not a certificate authority's: put the one that signs first",
 			identity.ErrInvalid, d.cfg.CertFile, out.cert.Subject)
 	}
+	if out.cert.PublicKey == nil {
+		return nil, fmt.Errorf("%w: the first certificate of %s (%s) has a key of an unsupported type, such as "+
+			"RSA-PSS: want plain RSA, ECDSA or Ed25519", identity.ErrInvalid, d.cfg.CertFile, out.cert.Subject)
+	}
 	out.chain, out.roots = split(certs)
 	if d.cfg.RootsFile != "" {
 		if raw, err = readFile(d.cfg.RootsFile, false); err != nil {
@@ -122,30 +124,11 @@ func (d *Disk) signer(ctx context.Context, public crypto.PublicKey) (crypto.Sign
 		return nil, err
 	}
 	defer clear(raw)
-	for block, rest := pem.Decode(certfile.TrimMark(raw)); block != nil; block, rest = pem.Decode(rest) {
-		var key any
-		switch block.Type {
-		case "PRIVATE KEY":
-			key, err = x509.ParsePKCS8PrivateKey(block.Bytes)
-		case "EC PRIVATE KEY":
-			key, err = x509.ParseECPrivateKey(block.Bytes)
-		case "RSA PRIVATE KEY":
-			key, err = x509.ParsePKCS1PrivateKey(block.Bytes)
-		case "ENCRYPTED PRIVATE KEY":
-			err = fmt.Errorf("it is encrypted: there is nobody to ask for the passphrase. Keep it in an HSM instead")
-		default: // EC PARAMETERS, which openssl writes first
-			continue
-		}
-		clear(block.Bytes)
-		if err != nil {
-			return nil, fmt.Errorf("%w: the key in %s: %v", identity.ErrInvalid, d.cfg.KeyFile, err)
-		}
-		if s, ok := key.(crypto.Signer); ok {
-			return s, nil
-		}
-		return nil, fmt.Errorf("%w: the key in %s cannot sign", identity.ErrInvalid, d.cfg.KeyFile)
+	key, err := certfile.PrivateKey(raw)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s: %v", identity.ErrInvalid, d.cfg.KeyFile, err)
 	}
-	return nil, fmt.Errorf("%w: %s holds no PEM private key", identity.ErrInvalid, d.cfg.KeyFile)
+	return key, nil
 }
 
 // openKey opens the key and compares it with the certificate.
@@ -175,6 +158,9 @@ func (d *Disk) Sign(ctx context.Context, req *x509.CertificateRequest,
 	c, err := d.read()
 	if err != nil {
 		return nil, nil, nil, err
+	}
+	if d.cfg.Now().After(c.cert.NotAfter) {
+		return nil, nil, nil, d.checkDates(c)
 	}
 	length := pathLength
 	if n := c.cert.MaxPathLen; n > 0 || c.cert.MaxPathLenZero {
@@ -233,12 +219,17 @@ func (d *Disk) rootsNow(ctx context.Context) ([][]byte, error) {
 		return nil, err
 	}
 	closeSigner(key)
-	if now := d.cfg.Now(); now.After(c.cert.NotAfter) || now.Before(c.cert.NotBefore) {
-		return nil, fmt.Errorf("%w: ca.upstream.disk.cert_file: "+
-			"the certificate in %s is valid from %v to %v: have another one signed, and replace both files",
-			identity.ErrUnavailable, d.cfg.CertFile, c.cert.NotBefore, c.cert.NotAfter)
+	if err := d.checkDates(c); err != nil {
+		return nil, err
 	}
 	return c.roots, nil
+}
+
+func (d *Disk) checkDates(c *diskCA) error {
+	if err := certfile.CheckDates(c.cert, d.cfg.Now()); err != nil {
+		return fmt.Errorf("%w: ca.upstream.disk.cert_file %s: %v", identity.ErrUnavailable, d.cfg.CertFile, err)
+	}
+	return nil
 }
 
 // Follow reports the roots, now and whenever the files change. It watches the folders, because a watch on a file is
@@ -323,5 +314,5 @@ func readFile(path string, secret bool) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: reading %s: %v", identity.ErrUnavailable, path, err)
 	}
-	return bytes.TrimSpace(raw), nil
+	return raw, nil
 }

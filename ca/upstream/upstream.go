@@ -60,14 +60,14 @@ func parsePEM(what string, raw []byte) ([]*x509.Certificate, error) {
 }
 
 // selfSigned reports whether c is a root. A root is trusted for its key, so its own signature may be by SHA-1 or MD5,
-// as many old ones are. Go does not check such a signature: the key IDs then tell a root from a certificate with the
-// same name that the previous key signed.
+// as many old ones are, or by RSA-PSS with a salt of any length. Go does not check such a signature: the key IDs then
+// tell a root from a certificate with the same name that the previous key signed.
 func selfSigned(c *x509.Certificate) bool {
 	if !c.IsCA || !bytes.Equal(c.RawIssuer, c.RawSubject) {
 		return false
 	}
 	err := c.CheckSignatureFrom(c)
-	if insecure := x509.InsecureAlgorithmError(0); errors.As(err, &insecure) {
+	if _, old := errors.AsType[x509.InsecureAlgorithmError](err); old || errors.Is(err, x509.ErrUnsupportedAlgorithm) {
 		return len(c.AuthorityKeyId) == 0 || bytes.Equal(c.AuthorityKeyId, c.SubjectKeyId)
 	}
 	return err == nil

@@ -244,7 +244,7 @@ func TestDiskRefuses(t *testing.T) {
 			folder(t, pemOf(mid), mid.keyPEM(t), pemOf(root, other)[:len(pemOf(root))+99]), "roots.pem: line ",
 		},
 		"no key":     {folder(t, pemOf(mid, root), []byte("hello"), nil), "no PEM private key"},
-		"half a key": {folder(t, pemOf(mid, root), leaf, nil), "the key in"},
+		"half a key": {folder(t, pemOf(mid, root), leaf, nil), "a part of the key is missing"},
 		"too many":   {folder(t, bytes.Repeat(pemOf(mid), 100), mid.keyPEM(t), nil), "more than 32"},
 		"a mebibyte and more": {
 			folder(t, bytes.Repeat([]byte("-"), maxPEM+1), mid.keyPEM(t), nil), "more than 1048576",

@@ -38,7 +38,7 @@ func (d *direct) flags(cmd *cobra.Command) {
 }
 
 func (d *direct) config() (agent.DirectConfig, error) {
-	token, err := input.ReadFile(d.tokenPath, identity.MaxTokenBytes)
+	token, err := input.ReadToken(d.tokenPath)
 	if err != nil {
 		return agent.DirectConfig{}, fmt.Errorf("%w: reading the pod's token: %v", identity.ErrInvalid, err)
 	}

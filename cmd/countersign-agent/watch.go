@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
@@ -17,6 +16,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 func watchCommand(w *workload) *cobra.Command {
@@ -98,11 +98,11 @@ func (p *printer) OnX509ContextUpdate(x *workloadapi.X509Context) {
 	defer p.mu.Unlock()
 	rows := x509Rows(x.SVIDs)
 	if p.json {
-		_ = json.NewEncoder(p.out).Encode(map[string]any{"time": time.Now().UTC(), "svids": rows})
+		_ = cli.JSONLine(p.out, map[string]any{"time": time.Now().UTC(), "svids": rows})
 		return
 	}
 	for _, r := range rows {
-		fmt.Fprintf(p.out, "%s  %s  serial %s  until %s\n",
+		cli.Linef(p.out, "%s  %s  serial %s  until %s",
 			time.Now().Format("15:04:05.000"), r.SPIFFEID, r.Serial, r.NotAfter.Format(time.RFC3339))
 	}
 }
@@ -110,7 +110,7 @@ func (p *printer) OnX509ContextUpdate(x *workloadapi.X509Context) {
 func (p *printer) OnX509ContextWatchError(err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	fmt.Fprintf(p.errOut, "%s  %v (trying again)\n", time.Now().Format("15:04:05.000"), api.FromStatus(err))
+	cli.Linef(p.errOut, "%s  %v (trying again)", time.Now().Format("15:04:05.000"), api.FromStatus(err))
 }
 
 func validateCommand(w *workload) *cobra.Command {
@@ -143,7 +143,7 @@ func validateCommand(w *workload) *cobra.Command {
 			ctx, cancel := context.WithTimeout(cmd.Context(), w.timeout)
 			defer cancel()
 			return w.connect(ctx, func(c *workloadapi.Client) error {
-				svid, err := c.ValidateJWTSVID(ctx, strings.TrimSpace(string(data)), audience)
+				svid, err := c.ValidateJWTSVID(ctx, string(textfile.Value(data)), audience)
 				if err != nil {
 					return err
 				}
@@ -182,7 +182,9 @@ func healthCommand() *cobra.Command {
 			if err != nil {
 				return fmt.Errorf("%w: reading the answer of %s: %v", identity.ErrUnavailable, addr, err)
 			}
-			fmt.Fprintln(cmd.OutOrStdout(), strings.TrimSpace(string(body)))
+			for line := range strings.SplitSeq(strings.TrimSpace(string(body)), "\n") {
+				cli.Linef(cmd.OutOrStdout(), "%s", line)
+			}
 			if res.StatusCode != http.StatusOK {
 				return fmt.Errorf("%w: the agent is not ready", identity.ErrUnavailable)
 			}

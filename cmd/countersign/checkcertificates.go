@@ -20,8 +20,8 @@ func examineCertificates(r *checkReport, c *localConfig, now time.Time) {
 		if err != nil {
 			continue // the member reports a missing file if it needs it
 		}
-		blocks, err := certfile.Blocks(raw)
-		if err != nil {
+		blocks, _ := certfile.Blocks(raw)
+		if _, err := certfile.Parse(raw); err != nil {
 			r.addFinding(isWarning, "certificates", f.Path, f.Setting+": "+err.Error(),
 				"mend the file, and restart the member")
 		}

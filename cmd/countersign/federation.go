@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/textfile"
 )
 
 func federationCommand(a *admin) *cobra.Command {
@@ -120,7 +121,7 @@ printed is the token by which the other side trusts this one; its "accept" needs
 			}
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				var token string
-				if !quiet && !dryRun { // a trust domain without an endpoint must fail before anything changes
+				if !quiet { // a trust domain without an endpoint must fail before anything changes
 					if token, _, err = ownInvite(ctx, c, profile); err != nil {
 						return fmt.Errorf("making the token for the way back (--no-token leaves it out): %w", err)
 					}
@@ -135,7 +136,7 @@ printed is the token by which the other side trusts this one; its "accept" needs
 				if err != nil {
 					return err
 				}
-				if token == "" {
+				if token == "" || dryRun {
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 				}
 				fmt.Fprintf(cmd.ErrOrStderr(),
@@ -158,11 +159,11 @@ printed is the token by which the other side trusts this one; its "accept" needs
 
 func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
 	if arg == "-" {
-		raw, err := io.ReadAll(io.LimitReader(stdin, federation.MaxInvite+64))
+		raw, err := io.ReadAll(io.LimitReader(stdin, 2*federation.MaxInvite+64)) // UTF-16 doubles it
 		if err != nil {
 			return nil, fmt.Errorf("reading the invite: %w", err)
 		}
-		arg = string(raw)
+		arg = string(textfile.Value(raw))
 	}
 	return federation.ParseInvite(strings.TrimSpace(arg))
 }
@@ -395,6 +396,7 @@ func in(t *timestamppb.Timestamp) string {
 
 func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 	t := cli.Table{Rows: [][]string{{"trust domain", f.TrustDomain}, {"url", f.Url}, {"profile", f.Profile}}}
+	t.Names = []string{f.TrustDomain}
 	if f.EndpointId != "" {
 		t.Rows = append(t.Rows, []string{"endpoint ID", f.EndpointId})
 	}

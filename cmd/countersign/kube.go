@@ -1,9 +1,7 @@
 package main
 
 import (
-	"bytes"
 	"context"
-	"encoding/pem"
 	"fmt"
 	"slices"
 	"strings"
@@ -47,7 +45,7 @@ themselves. Where not, name both for as long as tokens of the old one last: --is
 				k.Issuer, k.OtherIssuers = issuers[0], issuers[1:]
 			}
 			var err error
-			if k.Jwks, err = input.Read(jwksFile); err != nil {
+			if k.Jwks, err = input.ReadJSON(jwksFile); err != nil {
 				return err
 			}
 			if caFile != "" {
@@ -133,6 +131,7 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 	if states == nil {
 		t.Header = t.Header[:5]
 	}
+	t.Header, t.Wide = append(t.Header, "AGENT ACCOUNTS", "KUBECONFIG", "MANAGED BY"), 3
 	for _, k := range ks {
 		var by []string
 		if len(k.Jwks) > 0 {
@@ -151,7 +150,8 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 		if states != nil {
 			row = append(row, kubeState(states, k.Name))
 		}
-		t.Rows = append(t.Rows, row)
+		t.Rows = append(t.Rows,
+			append(row, orDash(strings.Join(k.AgentAccounts, " ")), orDash(k.Kubeconfig), orDash(k.ManagedBy)))
 	}
 	return t
 }
@@ -178,18 +178,9 @@ func wholeCertificates(flag, path string) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("reading %s: %w", flag, err)
 	}
-	all, err := certfile.Clean(raw)
+	all, err := certfile.Portable(raw)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s %s: %v", identity.ErrInvalid, flag, path, err)
 	}
-	var plain []byte
-	for block, rest := pem.Decode(raw); block != nil; block, rest = pem.Decode(rest) {
-		if block.Type == "CERTIFICATE" {
-			plain = append(plain, pem.EncodeToMemory(&pem.Block{Type: block.Type, Bytes: block.Bytes})...)
-		}
-	}
-	if !bytes.Equal(plain, all) {
-		return all, nil
-	}
-	return raw, nil
+	return all, nil
 }

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -27,6 +28,7 @@ import (
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/typed"
 )
 
 const (
@@ -64,7 +66,7 @@ func (a *admin) members() []string {
 	}
 	if env := os.Getenv("COUNTERSIGN_MEMBER"); env != "" && a.socket == "" &&
 		os.Getenv("COUNTERSIGN_ADMIN_SOCKET") == "" {
-		return strings.Split(env, ",")
+		return typed.List(env)
 	}
 	return nil
 }
@@ -142,15 +144,11 @@ func readPair(what string, read func() (certPEM, keyPEM []byte, err error)) (*x5
 	for range 2 {
 		certPEM, keyPEM, err := read()
 		if err == nil {
-			chain, damage := certfile.Clean(certPEM)
 			var svid *x509svid.SVID
-			svid, err = x509svid.Parse(chain, certfile.TrimMark(keyPEM))
+			svid, err = parseSVID(certPEM, keyPEM)
 			clear(keyPEM)
 			if err == nil {
 				return svid, nil
-			}
-			if damage != nil { // the damaged block may be the key's certificate
-				err = fmt.Errorf("%v (%v)", err, damage)
 			}
 			err = fmt.Errorf("%w: %s: %v", identity.ErrInvalid, what, err)
 		}
@@ -159,6 +157,19 @@ func readPair(what string, read func() (certPEM, keyPEM []byte, err error)) (*x5
 		}
 	}
 	return nil, first
+}
+
+func parseSVID(certPEM, keyPEM []byte) (*x509svid.SVID, error) {
+	pair, err := certfile.KeyPair(certPEM, keyPEM)
+	if err != nil {
+		return nil, err
+	}
+	key, err := x509.MarshalPKCS8PrivateKey(pair.PrivateKey)
+	if err != nil {
+		return nil, err
+	}
+	defer clear(key)
+	return x509svid.ParseRaw(slices.Concat(pair.Certificate...), key)
 }
 
 func (r *remote) fromWorkloadAPI(ctx context.Context, socket string) (*identitySource, error) {
@@ -219,10 +230,8 @@ func workloadSocket(explicit string) (string, error) {
 	if dir, err := devDataDir(); err == nil {
 		candidates = append(candidates, filepath.Join(dir, "agent.sock"))
 	}
-	for _, c := range candidates {
-		if _, err := os.Stat(c); err == nil {
-			return "unix://" + c, nil
-		}
+	if found, ok := cli.FindSocket(candidates); ok {
+		return "unix://" + found, nil
 	}
 	return "", fmt.Errorf("%w: no agent is running here that could tell who you are: looked for %s; "+
 		"name its socket with --socket, or use --svid", identity.ErrUnavailable, strings.Join(candidates, " and "))
@@ -260,6 +269,11 @@ func (s *identitySource) tls() *tls.Config {
 
 // reach connects to the first member that answers. The link records its address.
 func (a *admin) reach(ctx context.Context, servers []string) (*link, error) {
+	for _, server := range servers {
+		if err := typed.Address(server, config.DefaultPort); err != nil {
+			return nil, fmt.Errorf("%w: --member %q: %v", identity.ErrInvalid, identity.RedactURL(server), err)
+		}
+	}
 	source, err := a.remote.source(ctx, a.socket)
 	if err != nil {
 		return nil, err
@@ -267,9 +281,6 @@ func (a *admin) reach(ctx context.Context, servers []string) (*link, error) {
 	dialer := &tls.Dialer{NetDialer: &net.Dialer{Timeout: dialTime}, Config: source.tls()}
 	var errs []error
 	for _, server := range servers {
-		if _, _, err := net.SplitHostPort(server); err != nil {
-			return nil, fmt.Errorf("%w: --member %q: want host:port: %v", identity.ErrInvalid, server, err)
-		}
 		first, err := dialOnce(ctx, dialer, server)
 		if err != nil {
 			errs = append(errs, err)

@@ -16,6 +16,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // maxPIN bounds the file with the PIN.
@@ -164,7 +165,13 @@ func (s *session) login() error {
 		return fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
 	}
 	defer clear(raw)
-	pin := bytes.TrimRight(raw, "\r\n")
+	pin := raw
+	// A token locks itself after a few wrong PINs, and a PIN with an editor's byte-order mark is a wrong one.
+	if text, err := textfile.Decode(raw); err == nil {
+		defer clear(text)
+		pin = text
+	}
+	pin = bytes.TrimRight(pin, "\r\n")
 	if len(pin) == 0 {
 		return fmt.Errorf("%w is missing: %s is empty", ErrPIN, s.uri.PINSource)
 	}

@@ -6,11 +6,14 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"strings"
+	"time"
 
 	"github.com/go-jose/go-jose/v4"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/textfile"
 )
 
 const (
@@ -34,30 +37,46 @@ func ReadBundle(path string) ([][]byte, error) {
 	return roots, nil
 }
 
-// WarnOfDamage logs a warning if part of a PEM file is unreadable and gets skipped. If the file cannot be opened, the
-// code that needs it reports that.
+// WarnOfDamage logs a warning if part of a PEM file is unreadable and gets skipped, or if the file is out of date. If
+// the file cannot be opened, the code that needs it reports that.
 func WarnOfDamage(log *slog.Logger, setting, path string) {
 	raw, err := ReadFile(path, MaxBundleBytes)
 	if err != nil {
 		return
 	}
-	if _, err := certfile.Blocks(raw); err != nil {
+	certs, err := certfile.Parse(raw)
+	if err != nil && !isJSON(raw) {
 		log.Warn("a file with certificates is damaged", "setting", setting, "file", path, "error", err)
 	}
+	if err := outOfDate(certs, strings.HasSuffix(setting, "cert_file"), time.Now()); err != nil {
+		log.Warn("a certificate is out of date", "setting", setting, "file", path, "error", err)
+	}
 }
+
+// outOfDate judges a chain by its first certificate. A set of roots is out of date only if all of them are, because
+// the bundles of systems contain old ones.
+func outOfDate(certs []*x509.Certificate, chain bool, now time.Time) (err error) {
+	for _, c := range certs {
+		if err = certfile.CheckDates(c, now); err == nil || chain {
+			break
+		}
+	}
+	return err
+}
+
+func isJSON(raw []byte) bool { return bytes.HasPrefix(textfile.Value(raw), []byte("{")) }
 
 // ParseRoots reads the X.509 authorities (DER) from PEM or a SPIFFE bundle. Any fault fails the whole bundle, because
 // half a bundle would verify only half of the members. The exception is damage that encoding/pem skips: see
 // WarnOfDamage. Its errors wrap identity.ErrInvalid.
 func ParseRoots(raw []byte) ([][]byte, error) {
-	raw = bytes.TrimSpace(raw)
 	if len(raw) > MaxBundleBytes {
 		return nil, fmt.Errorf("%w: the bundle has %d bytes: at the most %d",
 			identity.ErrInvalid, len(raw), MaxBundleBytes)
 	}
 	parse := rootsFromPEM
-	if bytes.HasPrefix(raw, []byte("{")) {
-		parse = rootsFromSPIFFE
+	if isJSON(raw) {
+		parse, raw = rootsFromSPIFFE, textfile.Value(raw)
 	}
 	roots, err := parse(raw)
 	if err != nil {
@@ -86,7 +105,7 @@ func rootsFromPEM(raw []byte) (roots [][]byte, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(blocks) == 0 && len(raw) > 0 {
+	if len(blocks) == 0 && len(bytes.TrimSpace(raw)) > 0 {
 		return nil, fmt.Errorf("it is neither PEM nor SPIFFE JSON")
 	}
 	for _, b := range blocks {

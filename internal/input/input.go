@@ -2,6 +2,7 @@
 package input
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -10,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // ReadFile reads a regular file of at most limit bytes; it never waits on a FIFO.
@@ -34,6 +36,25 @@ func ReadFile(path string, limit int64) ([]byte, error) {
 
 // MaxBytes bounds what an operator's file may hold.
 const MaxBytes = 1 << 20
+
+// ReadJSON is Read for a JSON document that members will parse. It converts what editors and shells save to plain
+// UTF-8, and leaves valid JSON unchanged, because registrations are compared by their text.
+func ReadJSON(path string) ([]byte, error) {
+	raw, err := Read(path)
+	if err != nil || len(raw) == 0 || json.Valid(raw) {
+		return raw, err
+	}
+	if raw, err = textfile.Decode(raw); err != nil {
+		return nil, fmt.Errorf("%w: %s: %v", identity.ErrInvalid, path, err)
+	}
+	return raw, nil
+}
+
+// ReadToken reads a file with one token, and returns the token without the white space around it.
+func ReadToken(path string) ([]byte, error) {
+	raw, err := ReadFile(path, identity.MaxTokenBytes)
+	return textfile.Value(raw), err
+}
 
 // Read reads a small file an operator named; "-" is standard input, "" nothing.
 func Read(path string) ([]byte, error) {

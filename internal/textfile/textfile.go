@@ -22,7 +22,7 @@ func Decode(raw []byte) ([]byte, error) {
 		return nil, errors.New("it is saved as UTF-32: save it as UTF-8")
 	}
 	text := raw
-	if order := utf16Order(raw); order != nil {
+	if order := UTF16Order(raw); order != nil {
 		var err error
 		if text, err = fromUTF16(raw, order); err != nil {
 			return nil, err
@@ -46,8 +46,8 @@ func Decode(raw []byte) ([]byte, error) {
 	return text, nil
 }
 
-// utf16Order recognises UTF-16 by its mark, or by two ASCII characters at the beginning. It returns nil for other text.
-func utf16Order(b []byte) binary.ByteOrder {
+// UTF16Order recognises UTF-16 by its mark, or by two ASCII characters at the beginning. It returns nil for other text.
+func UTF16Order(b []byte) binary.ByteOrder {
 	ascii := func(c byte) bool { return c >= '\t' && c < utf8.RuneSelf }
 	switch {
 	case bytes.HasPrefix(b, []byte("\xff\xfe")), len(b) >= 4 && ascii(b[0]) && b[1] == 0 && ascii(b[2]) && b[3] == 0:

@@ -23,6 +23,7 @@ import (
 
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // The sentinel errors.
@@ -352,7 +353,7 @@ func readSecret(path string, private bool) (string, error) {
 		return "", fmt.Errorf("%w: %v", ErrUnavailable, err)
 	}
 	defer clear(raw)
-	s := string(bytes.TrimSpace(raw))
+	s := string(textfile.Value(raw))
 	if s == "" || strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r >= 0x7f }) {
 		return "", fmt.Errorf("%w: %s does not hold one token", ErrInvalid, path)
 	}

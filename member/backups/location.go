@@ -4,7 +4,6 @@ package backups
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -19,6 +18,7 @@ import (
 	"countersign.io/countersign/backup/bucket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/input"
 )
@@ -176,8 +176,8 @@ func (b *bucketLocation) client() (*bucket.Bucket, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%w: backup.ca_file: %w", identity.ErrInvalid, err)
 		}
-		if conf.Roots = x509.NewCertPool(); !conf.Roots.AppendCertsFromPEM(raw) {
-			return nil, fmt.Errorf("%w: backup.ca_file %s holds no certificate", identity.ErrInvalid, b.c.CAFile)
+		if conf.Roots, err = certfile.Pool(raw); err != nil {
+			return nil, fmt.Errorf("%w: backup.ca_file %s: %v", identity.ErrInvalid, b.c.CAFile, err)
 		}
 	}
 	var err error

@@ -11,12 +11,11 @@ import (
 	"unicode/utf8"
 
 	yamlv3 "go.yaml.in/yaml/v3"
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
 	kubejson "k8s.io/apimachinery/pkg/util/json"
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 	"countersign.io/countersign/mesh"
 )
 
@@ -43,11 +42,11 @@ type manifests struct {
 // objects. Documents without a change keep their text; the others lose their comments and the order of their fields.
 // The result is UTF-8 with Unix line ends. An error wraps identity.ErrInvalid, and names the document.
 func Manifests(data []byte, s Settings) (out []byte, warnings []string, err error) {
-	data, _, err = transform.Bytes(unicode.BOMOverride(transform.Nop), data)
-	if err != nil || !utf8.Valid(data) || bytes.IndexByte(data, 0) >= 0 {
+	data, err = textfile.Decode(data)
+	if err != nil || !utf8.Valid(data) {
 		return nil, nil, fmt.Errorf("%w: it is not text: save it as UTF-8", identity.ErrInvalid)
 	}
-	text := strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(string(data))
+	text := string(data)
 	if strings.TrimSpace(text) == "" {
 		return nil, nil, fmt.Errorf("%w: it is empty", identity.ErrInvalid)
 	}

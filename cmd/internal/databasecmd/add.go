@@ -14,6 +14,8 @@ import (
 	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/textfile"
 )
 
 func (g group) add() *cobra.Command {
@@ -51,6 +53,11 @@ Then "database rotate" makes the password one that nobody knows, and a policy on
 				ca, err := readFile("--ca-file", caFile, dbcreds.MaxCA)
 				if err != nil {
 					return err
+				}
+				if len(ca) <= dbcreds.MaxCA && !bytes.Contains(ca, []byte("PRIVATE KEY")) { // Check refuses the others
+					if ca, err = certfile.Portable(ca); err != nil {
+						return fmt.Errorf("%w: --ca-file: %v", identity.ErrInvalid, err)
+					}
 				}
 				d.Ca = string(bytes.ToValidUTF8(ca, nil))
 			}
@@ -102,6 +109,10 @@ func readPassword(path string, stdin io.Reader) (raw []byte, err error) {
 	}
 	if err != nil {
 		return nil, err
+	}
+	// A longer file was cut off, and must stay too long.
+	if text, err := textfile.Decode(raw); err == nil && len(raw) <= dbcreds.MaxPassword+2 {
+		raw = text
 	}
 	raw = bytes.TrimSuffix(bytes.TrimSuffix(raw, []byte("\n")), []byte("\r"))
 	if err := dbcreds.CheckPassword(string(raw)); err != nil {

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/textfile"
 	"countersign.io/countersign/internal/trace"
 )
 
@@ -177,6 +178,9 @@ func readHeaders(path string) (http.Header, error) {
 		return http.Header{}, nil
 	}
 	raw, err := input.ReadFile(path, maxHeaders)
+	if err == nil {
+		raw, err = textfile.Decode(raw)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("reading traces.headers_file: %w", err)
 	}

@@ -19,6 +19,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 const (
@@ -42,6 +43,11 @@ type Rule struct {
 // Parse returns the file's content, or its first faults with their places. The error wraps identity.ErrInvalid.
 func Parse(td spiffeid.TrustDomain, name string, data []byte) (*File, error) {
 	p, empty := &parser{td: td, name: name}, true
+	data, err := textfile.Decode(data)
+	if err != nil {
+		p.add(name, "%v", err)
+		return nil, p.err()
+	}
 	for d := yaml.NewDecoder(bytes.NewReader(fromJSON(data))); !p.full(); {
 		var doc yaml.Node
 		if err := d.Decode(&doc); errors.Is(err, io.EOF) {
@@ -70,7 +76,6 @@ var jsonEscape = regexp.MustCompile(`\\[\\/]|\\u[dD][89abAB]..\\u[dD][c-fC-F]..`
 
 // fromJSON rewrites the parts of JSON that the YAML parser refuses. The lines stay.
 func fromJSON(data []byte) []byte {
-	data = bytes.TrimPrefix(data, []byte("\ufeff"))
 	if !json.Valid(data) {
 		return data
 	}

@@ -47,7 +47,7 @@ func devPods(dir string) func(*attestor.Peer) (attestor.Place, error) {
 
 // podUID reads the pod's UID from a token without verifying it. Without a kubelet, no cgroup names the pod.
 func podUID(path string) (string, error) {
-	token, err := input.ReadFile(path, identity.MaxTokenBytes)
+	token, err := input.ReadToken(path)
 	if err != nil {
 		return "", fmt.Errorf("%w: reading the development token: %v", identity.ErrDenied, err)
 	}

@@ -39,7 +39,7 @@ type Sidecar struct {
 // RunSidecar serves the Workload API inside one pod until ctx ends. Every process that can reach the socket gets the
 // pod's identity.
 func RunSidecar(ctx context.Context, c Sidecar) error {
-	token := func() ([]byte, error) { return input.ReadFile(c.TokenPath, identity.MaxTokenBytes) }
+	token := func() ([]byte, error) { return input.ReadToken(c.TokenPath) }
 	conf, err := c.agentConfig()
 	if err != nil {
 		return err

@@ -1,11 +1,9 @@
 package runfiles
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"net"
 	"os/user"
@@ -15,10 +13,11 @@ import (
 	"strings"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"go.yaml.in/yaml/v3"
 
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/textfile"
 	"countersign.io/countersign/workloadapi/files"
 )
 
@@ -36,8 +35,8 @@ type Config struct {
 // folder is a set of files that change together.
 type folder struct {
 	Path      string `yaml:"path"`
-	Identity  string `yaml:"identity"`
-	Hint      string `yaml:"hint"`
+	Identity  string `yaml:"identity" empty:"leave it out to take the first SVID"`
+	Hint      string `yaml:"hint" empty:"leave it out to take the first SVID"`
 	Owner     string `yaml:"owner"`
 	Group     string `yaml:"group"`
 	Layout    string `yaml:"layout"`
@@ -75,6 +74,9 @@ func Load(path string) (*Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: reading the configuration: %v", identity.ErrInvalid, err)
 	}
+	if data, err = textfile.Decode(data); err != nil {
+		return nil, fmt.Errorf("%w: configuration %s: %v", identity.ErrInvalid, path, err)
+	}
 	parse := parseHelper
 	if ext := strings.ToLower(filepath.Ext(path)); ext == ".yaml" || ext == ".yml" || hasVersionLine(data) {
 		parse = parseYAML
@@ -89,10 +91,8 @@ func Load(path string) (*Config, error) {
 	return c, nil
 }
 
-const byteOrderMark = "\ufeff"
-
 func hasVersionLine(data []byte) bool {
-	return strings.Contains("\n"+strings.TrimPrefix(string(data), byteOrderMark), "\nversion:")
+	return strings.Contains("\n"+string(data), "\nversion:")
 }
 
 // faults collects what is wrong with a configuration.
@@ -120,15 +120,8 @@ func (f *faults) absolute(key, path string) {
 
 func parseYAML(data []byte) (*Config, error) {
 	var c Config
-	dec := yaml.NewDecoder(bytes.NewReader(data))
-	dec.KnownFields(true)
-	if err := dec.Decode(&c); errors.Is(err, io.EOF) {
-		return nil, errors.New("the file is empty")
-	} else if err != nil {
-		return nil, errors.New(strings.ReplaceAll(err.Error(), "in type runfiles.", "in "))
-	}
-	if err := dec.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
-		return nil, errors.New("there is something after the first document")
+	if err := config.Decode(data, &c); err != nil {
+		return nil, err
 	}
 	var f faults
 	if c.Version != 1 {
@@ -139,15 +132,6 @@ func parseYAML(data []byte) (*Config, error) {
 	}
 	if len(c.Folders) == 0 {
 		f.add("folders is missing: name at least one")
-	}
-	var raw struct{ Folders []map[string]any }
-	_ = yaml.Unmarshal(data, &raw) // it has been read above
-	for _, keys := range raw.Folders {
-		for _, key := range []string{"identity", "hint"} { // a lost value must not choose another SVID
-			if v, given := keys[key]; given && (v == nil || v == "") {
-				f.add("%s is empty: give it a value, or leave it out to take the first SVID", key)
-			}
-		}
 	}
 	for i := range c.Folders {
 		d := &c.Folders[i]

@@ -29,7 +29,7 @@ type hclParser struct {
 }
 
 func parseHCL(data []byte) (hclBlock, error) {
-	text := strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(strings.TrimPrefix(string(data), byteOrderMark))
+	text := string(data)
 	p := &hclParser{all: text, rest: text}
 	if strings.Contains(text, "\x00") {
 		p.fail("the file has zero bytes: save it as UTF-8")

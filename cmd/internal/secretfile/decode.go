@@ -11,8 +11,8 @@ import (
 	"unicode/utf8"
 
 	"go.yaml.in/yaml/v3"
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
+
+	"countersign.io/countersign/internal/textfile"
 )
 
 const maxDepth = 100
@@ -21,11 +21,7 @@ var yamlLine = regexp.MustCompile(`^yaml: (line \d+):`)
 
 // decode returns a file's documents. JSON has its own decoder, because YAML's differs in escapes and long keys.
 func decode(data []byte) (documents []*yaml.Node, isJSON bool, err error) {
-	// PowerShell redirects to UTF-16, and some editors begin UTF-8 with a byte order mark.
-	if bytes.HasPrefix(data, []byte("\xff\xfe")) || bytes.HasPrefix(data, []byte("\xfe\xff")) {
-		data, _, err = transform.Bytes(unicode.BOMOverride(transform.Nop), data)
-	}
-	if data = bytes.TrimPrefix(data, []byte("\ufeff")); err != nil || !utf8.Valid(data) {
+	if data, err = textfile.Decode(data); err != nil || !utf8.Valid(data) {
 		return nil, false, errors.New("it is not text in UTF-8 or UTF-16: convert it to UTF-8")
 	}
 	if start := bytes.TrimSpace(data); len(start) == 0 || start[0] != '{' && start[0] != '[' {

@@ -1,0 +1,155 @@
+package kube
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"regexp"
+	"time"
+
+	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/clientcmd"
+
+	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/textfile"
+)
+
+// loadKubeconfig never quotes the file: a wrong path may lead to a secret.
+func loadKubeconfig(path string) (*rest.Config, error) {
+	if path == inCluster {
+		cfg, err := rest.InClusterConfig()
+		if err != nil {
+			return nil, fmt.Errorf("taking in-cluster credentials: %w: "+
+				"give the path of a kubeconfig if this member does not run in a pod of that cluster", err)
+		}
+		// The address is internal to the cluster, so an outbound proxy cannot reach it.
+		cfg.Proxy = func(*http.Request) (*url.URL, error) { return nil, nil }
+		return cfg, nil
+	}
+	raw, err := readSmall(path)
+	if err != nil {
+		return nil, fmt.Errorf("reading kubeconfig: %w: each member needs this file, readable by the server's user",
+			err)
+	}
+	cfg, err := parseKubeconfig(path, raw)
+	if err == nil {
+		err = takeRoots(cfg)
+	}
+	if err == nil {
+		err = takeCredentials(cfg)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("reading kubeconfig %s: %w", path, err)
+	}
+	return cfg, nil
+}
+
+func readSmall(path string) ([]byte, error) {
+	info, err := os.Stat(path) // before opening it: a FIFO would block
+	if err != nil {
+		return nil, err
+	}
+	if !info.Mode().IsRegular() || info.Size() > maxKubeconfigBytes {
+		return nil, fmt.Errorf("%s is not a regular file of at the most %d bytes", path, maxKubeconfigBytes)
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	return io.ReadAll(io.LimitReader(f, maxKubeconfigBytes))
+}
+
+var yamlLine = regexp.MustCompile(`yaml: (line \d+):`)
+
+func parseKubeconfig(path string, raw []byte) (*rest.Config, error) {
+	text, err := textfile.Decode(raw)
+	if err != nil {
+		return nil, err
+	}
+	c, err := clientcmd.Load(text)
+	if err != nil {
+		where := ""
+		if m := yamlLine.FindStringSubmatch(err.Error()); m != nil {
+			where = " (its YAML is broken at " + m[1] + ")"
+		}
+		return nil, fmt.Errorf("it is not one%s: check it with kubectl --kubeconfig %s version", where, path)
+	}
+	switch {
+	case len(c.Clusters) == 0:
+		return nil, errors.New("it names no cluster")
+	case c.CurrentContext == "":
+		return nil, fmt.Errorf("it has no current-context: choose one with kubectl --kubeconfig %s config use-context",
+			path)
+	}
+	// Relative paths start at the kubeconfig's folder.
+	for _, cluster := range c.Clusters {
+		cluster.LocationOfOrigin = path
+	}
+	for _, user := range c.AuthInfos {
+		user.LocationOfOrigin = path
+	}
+	if err := clientcmd.ResolveLocalPaths(c); err != nil {
+		return nil, err
+	}
+	return clientcmd.NewDefaultClientConfig(*c, &clientcmd.ConfigOverrides{}).ClientConfig()
+}
+
+func dataOrFile(data []byte, path string) ([]byte, error) {
+	if len(data) > 0 || path == "" {
+		return data, nil
+	}
+	return readSmall(path)
+}
+
+// takeRoots hands client-go the certificates that it would not find by itself. It leaves a file that client-go can read
+// in place, so that client-go follows its changes.
+func takeRoots(cfg *rest.Config) error {
+	raw, err := dataOrFile(cfg.CAData, cfg.CAFile)
+	if err != nil || len(raw) == 0 {
+		return err
+	}
+	if _, err := certfile.Pool(raw); err != nil {
+		return fmt.Errorf("its certificate-authority: %w", err)
+	}
+	if all, _ := certfile.Portable(raw); !bytes.Equal(all, raw) { // a damaged block costs only its own root
+		cfg.CAData, cfg.CAFile = all, ""
+	}
+	return nil
+}
+
+// takeCredentials names the faults that the API server would answer with a bare 401. client-go rereads the files with
+// credentials, so a copy in another form would miss their renewal: those files must be plain.
+func takeCredentials(cfg *rest.Config) error {
+	if cfg.BearerTokenFile != "" {
+		raw, err := readSmall(cfg.BearerTokenFile)
+		if err == nil && !bytes.Equal(textfile.Value(raw), bytes.TrimSpace(raw)) {
+			return fmt.Errorf("its tokenFile %s %s", cfg.BearerTokenFile, notPlain)
+		}
+	}
+	cert, err1 := dataOrFile(cfg.CertData, cfg.CertFile)
+	key, err2 := dataOrFile(cfg.KeyData, cfg.KeyFile)
+	if err := cmp.Or(err1, err2); err != nil || len(cert) == 0 || len(key) == 0 {
+		return err
+	}
+	pair, err := certfile.KeyPair(cert, key)
+	if err != nil {
+		return fmt.Errorf("its client-certificate and client-key: %w", err)
+	}
+	if _, err := tls.X509KeyPair(cert, key); err != nil {
+		return errors.New("its client-certificate or client-key " + notPlain)
+	}
+	only := cfg.BearerToken == "" && cfg.BearerTokenFile == "" && cfg.ExecProvider == nil && cfg.AuthProvider == nil
+	if now := time.Now(); only && now.After(pair.Leaf.NotAfter) {
+		return fmt.Errorf("its client-certificate: %w", certfile.CheckDates(pair.Leaf, now))
+	}
+	return nil
+}
+
+const notPlain = "is not plain text as Kubernetes' client needs it: save it as UTF-8 without a byte-order mark"

@@ -1,0 +1,118 @@
+package kube
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"math/big"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/internal/textfile/textfiletest"
+)
+
+// saveKubeconfig writes the files into one folder, and returns the path of the one named config.
+func saveKubeconfig(t *testing.T, files map[string]string) string {
+	t.Helper()
+	dir := t.TempDir()
+	for name, text := range files {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return filepath.Join(dir, "config")
+}
+
+func kubeconfigText(server, user string) string {
+	return fmt.Sprintf(`clusters: [{name: c, cluster: {server: %q, certificate-authority: ca.pem}}]
+users: [{name: u, user: {%s}}]
+contexts: [{name: x, context: {cluster: c, user: u}}]
+current-context: x
+`, server, user)
+}
+
+func clientPair(t *testing.T, left time.Duration) (cert, key string) {
+	t.Helper()
+	k, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	tmpl := &x509.Certificate{SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(left)}
+	der, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, k.Public(), k)
+	if err != nil {
+		t.Fatal(err)
+	}
+	secret, _ := x509.MarshalECPrivateKey(k)
+	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})),
+		string(pem.EncodeToMemory(&pem.Block{Type: "EC PRIVATE KEY", Bytes: secret}))
+}
+
+func TestKubeconfigInEveryForm(t *testing.T) {
+	f := newFakeAPI(t)
+	other, _ := clientPair(t, time.Hour)
+	roots := textfiletest.Forms(strings.TrimSpace(other) + string(f.caPEM())) // joined by cat
+	for form, raw := range textfiletest.Forms(kubeconfigText(f.URL, "token: t")) {
+		c, err := newAPIClient(saveKubeconfig(t, map[string]string{
+			"config": string(raw), "ca.pem": string(roots[form]),
+		}))
+		if err != nil {
+			t.Fatalf("%s: %v", form, err)
+		}
+		res, err := c.http.Get(f.URL + "/version")
+		if err != nil {
+			t.Fatalf("%s: %v", form, err)
+		}
+		res.Body.Close()
+	}
+}
+
+func TestKubeconfigNamesTheCause(t *testing.T) {
+	cert, key := clientPair(t, time.Hour)
+	oldCert, oldKey := clientPair(t, -time.Hour)
+	const server, pair = "https://api.test", "client-certificate: cert, client-key: key"
+	good := kubeconfigText(server, pair)
+	for says, changed := range map[string]map[string]string{
+		"":                                    {},
+		"YAML is broken at line 2":            {"config": "a: b\n\tsecret: c\n"},
+		"no current-context":                  {"config": strings.Replace(good, "current-context: x", "", 1)},
+		"names no cluster":                    {"config": ""},
+		"UTF-16":                              {"config": "\xff\xfea"},
+		"certificate-authority: line 1":       {"ca.pem": cert[:90]},
+		"expired at":                          {"cert": oldCert, "key": oldKey},
+		"does not match":                      {"key": oldKey},
+		"is encrypted":                        {"key": strings.ReplaceAll(key, "EC PRIVATE", "ENCRYPTED PRIVATE")},
+		"client-key is not plain":             {"key": "\ufeff" + key},
+		"token is not plain text as Kubernet": {"config": kubeconfigText(server, "tokenFile: token")},
+	} {
+		files := map[string]string{"config": good, "ca.pem": cert, "cert": cert, "key": key, "token": "\ufeffsecret"}
+		for name, text := range changed {
+			files[name] = text
+		}
+		cfg, err := RESTConfig(saveKubeconfig(t, files))
+		switch {
+		case says == "":
+			if err != nil || cfg.CAFile == "" || cfg.CertFile == "" {
+				t.Errorf("client-go does not follow plain files: %v", err)
+			}
+		case err == nil || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "secret"):
+			t.Errorf("%v: want %q", err, says)
+		}
+	}
+}
+
+func TestJWKSNamesTheCause(t *testing.T) {
+	for says, text := range map[string]string{
+		"but PEM":            "-----BEGIN PUBLIC KEY-----\n",
+		"broken at line 3":   "{\n\"keys\": [\n}",
+		"broken at line 1":   "",
+		"discovery document": `{"issuer": "https://a", "jwks_uri": "https://a/keys"}`,
+		"one key":            `{"kty": "EC"}`,
+	} {
+		if _, err := parseJWKS([]byte(text)); err == nil || !strings.Contains(err.Error(), says) {
+			t.Errorf("%v: want %q", err, says)
+		}
+	}
+}

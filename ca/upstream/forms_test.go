@@ -1,0 +1,64 @@
+package upstream
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/x509"
+	"encoding/pem"
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/internal/textfile/textfiletest"
+)
+
+func TestDiskInEveryForm(t *testing.T) {
+	root := newCA(t, "root", -1, nil)
+	mid := newCA(t, "mid", 3, root)
+	keys := textfiletest.Forms(string(mid.keyPEM(t)))
+	for form, chain := range textfiletest.Forms(string(pemOf(mid, root))) {
+		if _, err := newAuthority(disk(t, folder(t, chain, keys[form], nil))); err != nil {
+			t.Errorf("%s: %v", form, err)
+		}
+	}
+	old := newCA(t, "old", 3, root, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
+	locked := bytes.Replace(mid.keyPEM(t), []byte("\n"), []byte("\nProc-Type: 4,ENCRYPTED\n\n"), 1)
+	for says, cfg := range map[string]DiskConfig{
+		`"CN=old" expired at`: folder(t, pemOf(old, root), old.keyPEM(t), nil),
+		"is encrypted":        folder(t, pemOf(mid, root), locked, nil),
+	} {
+		if _, err := newAuthority(disk(t, cfg)); err == nil || !strings.Contains(err.Error(), says) {
+			t.Errorf("%v: want %s", err, says)
+		}
+	}
+}
+
+// Go verifies RSA-PSS only if the salt is as long as the hash, and OpenSSL may choose a longer one.
+func TestDiskTakesRootsSignedByPSS(t *testing.T) {
+	key, err := rsa.GenerateKey(rand.Reader, 2048)
+	if err != nil {
+		t.Fatal(err)
+	}
+	root, mid := newCA(t, "root", -1, nil), newCA(t, "mid", 3, nil)
+	root.cert.PublicKey, mid.cert.AuthorityKeyId = key.Public(), root.cert.SubjectKeyId
+	sign := func(c *x509.Certificate, salt byte) []byte {
+		c.SignatureAlgorithm = x509.SHA256WithRSAPSS
+		der, err := x509.CreateCertificate(rand.Reader, c, root.cert, c.PublicKey, key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		der = bytes.ReplaceAll(der, []byte{0xa2, 3, 2, 1, 32}, []byte{0xa2, 3, 2, 1, salt})
+		return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+	}
+	for _, row := range []struct {
+		root, mid byte   // lengths of the salts
+		want      string // "": it signs
+	}{{32, 32, ""}, {94, 32, ""}, {32, 94, "rsa_pss_saltlen"}} {
+		chain := append(sign(mid.cert, row.mid), sign(root.cert, row.root)...)
+		_, err := newAuthority(disk(t, folder(t, chain, mid.keyPEM(t), nil)))
+		if (err == nil) != (row.want == "") || err != nil && !strings.Contains(err.Error(), row.want) {
+			t.Errorf("%+v: %v", row, err)
+		}
+	}
+}
