@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"crypto/x509"
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -20,8 +21,11 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"golang.org/x/sys/unix"
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/unicode"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // FaultKind classifies a fault in a log.
@@ -181,7 +185,10 @@ func (v *Verifier) read(file string, r io.Reader, at readPosition) (readPosition
 		case err != nil:
 			return at, fmt.Errorf("reading %s: %w", file, err)
 		default:
-			v.Line(file, at.lines+1, line[:size-1])
+			// An editor or a shell that saves a copy may add these. No record contains them, so they hide nothing.
+			if line = bytes.TrimRight(bytes.TrimPrefix(line, []byte("\ufeff")), "\r\n"); len(line) > 0 {
+				v.Line(file, at.lines+1, line)
+			}
 		}
 		at.offset, at.lines = at.offset+int64(size), at.lines+1
 	}
@@ -308,6 +315,9 @@ func (v *Verifier) checkpoint(at place, r *Record) {
 		if err := v.signature(r); err != nil {
 			detail := err.Error() +
 				": something since the checkpoint before was altered and chained anew, or this checkpoint was"
+			if _, unknown := errors.AsType[x509.UnknownAuthorityError](err); unknown {
+				detail = err.Error() + ": the bundle lacks the root of that time, or the checkpoint is forged"
+			}
 			v.fault(Fault{File: at.file, Line: at.line, Seq: at.seq, Kind: BadSigning, Detail: detail})
 			return
 		}
@@ -339,7 +349,7 @@ func (v *Verifier) signature(r *Record) error {
 		Roots: v.c.Roots, Intermediates: between, CurrentTime: r.Time,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}); err != nil {
-		return fmt.Errorf("its chain does not lead to the trust bundle: %v", err)
+		return fmt.Errorf("its chain does not lead to the trust bundle: %w", err)
 	}
 	id, err := x509svid.IDFromCert(leaf)
 	if err != nil {
@@ -451,6 +461,12 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 			return at, fmt.Errorf("verifying the log: %w", err)
 		}
 		lines = io.NewSectionReader(f, at.offset, max(0, end-at.offset))
+		if at.offset == 0 && utf16Of(bufio.NewReader(io.NewSectionReader(f, 0, 4))) != nil {
+			lines = f // its last byte may be a zero that belongs to the text
+		}
+	}
+	if at.offset == 0 {
+		lines = fromUTF16(lines)
 	}
 	name := filepath.Base(path)
 	if at, err = v.read(name, lines, at); err != nil {
@@ -464,6 +480,26 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 		v.junk = true
 	}
 	return at, nil
+}
+
+// fromUTF16 converts a log that the > of Windows PowerShell saved. It passes any other log unchanged.
+func fromUTF16(r io.Reader) io.Reader {
+	in := bufio.NewReader(r)
+	if wide := utf16Of(in); wide != nil {
+		return wide.NewDecoder().Reader(in)
+	}
+	return in
+}
+
+func utf16Of(in *bufio.Reader) encoding.Encoding {
+	head, _ := in.Peek(4) // a read error comes again at the next read
+	switch textfile.UTF16Order(head) {
+	case binary.LittleEndian:
+		return unicode.UTF16(unicode.LittleEndian, unicode.UseBOM)
+	case binary.BigEndian:
+		return unicode.UTF16(unicode.BigEndian, unicode.UseBOM)
+	}
+	return nil
 }
 
 // Hash returns a line's hash in hex, as the next record holds it.

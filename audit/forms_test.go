@@ -1,0 +1,37 @@
+package audit
+
+import (
+	"bytes"
+	"crypto/x509"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/internal/textfile/textfiletest"
+)
+
+// A copy that an editor or a shell saved has the same records, and an altered one is found in every form.
+func TestVerifyCopiesInEveryForm(t *testing.T) {
+	all, s := signedLog(t)
+	good := string(bytes.Join(all, nil))
+	path := filepath.Join(t.TempDir(), "copy.jsonl")
+	for text, faults := range map[string]bool{good: false, strings.Replace(good, `"ok"`, `"no"`, 1): true} {
+		for form, raw := range textfiletest.Forms(text) {
+			if form == "CR" || form == "no last newline" { // both are reported as a torn line
+				continue
+			}
+			if err := os.WriteFile(path, raw, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			rep, err := VerifyFiles([]string{path}, VerifyConfig{Roots: s.roots})
+			if err != nil || (len(rep.Faults) > 0) != faults || rep.Last != uint64(len(all)) || rep.Torn > 0 {
+				t.Errorf("%s: %+v, %v", form, rep, err)
+			}
+		}
+	}
+	rep := verify(t, all, VerifyConfig{Roots: x509.NewCertPool()})
+	if len(rep.Faults) == 0 || !strings.Contains(rep.Faults[0].Detail, "the bundle lacks the root") {
+		t.Errorf("with another bundle: %+v", rep.Faults)
+	}
+}
