@@ -1,5 +1,5 @@
 // Package countersign holds nothing but this test, which keeps the house in order: who may import whom, and the
-// conventions that a reader relies on. docs/WALK.md draws the house.
+// conventions that a reader relies on. docs/dev/WALK.md draws the house.
 package countersign
 
 import (
@@ -30,6 +30,7 @@ var house = map[string][]string{
 	"internal/vault":    {"internal/certfile"},
 	"internal/input":    {"identity", "internal/certfile"},
 	"internal/health":   {},
+	"internal/manual":   {},
 	"internal/metrics":  {},
 	"internal/retry":    {},
 	"internal/textfile": {},
@@ -38,7 +39,8 @@ var house = map[string][]string{
 	"seal":              {"internal/durable", "internal/hsm", "internal/vault"},
 	"raft":              {"raft/disk", "internal/durable", "internal/retry"},
 	"raft/disk":         {"internal/durable", "internal/freepages"},
-	"config":            {"identity"},
+	"config":            {"identity", "internal/typed"},
+	"internal/typed":    {},
 	"api":               {"identity"},
 	"store":             {"identity", "secret", "raft", "internal/durable", "internal/freepages"},
 	"intention":         {"identity"},
@@ -74,7 +76,7 @@ var house = map[string][]string{
 	"vaultapi":          {"identity", "secret"},
 	"controller":        {"identity", "api", "intention"},
 	"deploy":            {"identity"},
-	"console":           {"identity", "api"},
+	"console":           {"identity", "api", "internal/typed"},
 	"member": {
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",

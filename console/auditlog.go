@@ -12,6 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 )
 
 // An eventPage is one page of audit records.
@@ -57,7 +58,7 @@ func loadAudit(ctx context.Context, r request) (any, error) {
 			continue
 		}
 		t, err := time.Parse(time.RFC3339, text)
-		if d, notAgo := time.ParseDuration(text); notAgo == nil {
+		if d, notAgo := typed.Duration(text); notAgo == nil {
 			t = time.Now().Add(-d)
 		} else if err != nil {
 			return nil, fmt.Errorf(

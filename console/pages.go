@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 )
 
 // pageRows is the length of every paged list.
@@ -159,7 +160,7 @@ func (r request) lookBack(byDefault time.Duration) (time.Duration, error) {
 	if text == "" {
 		return byDefault, nil
 	}
-	d, err := time.ParseDuration(text)
+	d, err := typed.Duration(text)
 	if err != nil || d <= 0 {
 		return 0, fmt.Errorf("%w: since %.40q: want how far to look back, such as 24h", identity.ErrInvalid, text)
 	}

@@ -9,6 +9,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 )
 
 const maxFaults = 20
@@ -66,7 +67,11 @@ func (p *parser) mapping(n *yaml.Node, known fields) {
 	for i := 0; i < len(n.Content) && !p.full(); i += 2 {
 		switch key := resolve(n.Content[i]); {
 		case known[key.Value] == nil:
-			p.bad(key, "unknown field %.40q: want one of %s", key.Value, known)
+			near := typed.Or(typed.Nearest(key.Value, slices.Sorted(maps.Keys(known))))
+			if near != "" {
+				near = ", perhaps " + near
+			}
+			p.bad(key, "unknown field %.40q%s: want one of %s", key.Value, near, known)
 		case slices.Contains(seen, key.Value):
 			p.bad(key, "field %s is given twice", key.Value)
 		default:

@@ -19,6 +19,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 	"countersign.io/countersign/internal/textfile"
 )
 
@@ -194,7 +195,7 @@ func (p *parser) number(n *yaml.Node, bits int, want string) uint64 {
 }
 
 func (p *parser) boolean(n *yaml.Node) bool {
-	v, err := strconv.ParseBool(n.Value)
+	v, err := typed.Bool(n.Value)
 	if err != nil {
 		p.bad(n, "%.40q: want true or false", n.Value)
 	}
