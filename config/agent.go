@@ -1,7 +1,6 @@
 package config
 
 import (
-	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -38,7 +37,8 @@ type Agent struct {
 
 // AgentAttest is how the agent proves its node: exactly one kind.
 type AgentAttest struct {
-	JoinTokenFile string      `yaml:"join_token_file"` // a file with the output of "countersign token create --agent"
+	// a file with the output of "countersign token create --agent", or /dev/stdin
+	JoinTokenFile string      `yaml:"join_token_file"`
 	Kube          *AgentKube  `yaml:"kube"`
 	X509Pop       *AgentCerts `yaml:"x509pop"`
 }
@@ -123,11 +123,12 @@ func (c *Agent) complete() {
 }
 
 // Check reports every fault of an agent's values, joined.
-func (c *Agent) Check() error {
+func (c *Agent) Check() error { return c.check().err() }
+
+func (c *Agent) check() *faults {
 	var f faults
 	f.version(c.Version)
 	join := c.Attest.JoinTokenFile != ""
-	f.trustDomain(c.TrustDomain, !join)
 	kinds := 0
 	for _, set := range []bool{join, c.Attest.Kube != nil, c.Attest.X509Pop != nil} {
 		if set {
@@ -137,8 +138,13 @@ func (c *Agent) Check() error {
 	if kinds != 1 {
 		f.add("attest: name exactly one of join_token_file, kube, x509pop (%d are set)", kinds)
 	}
+	// Without a kind it is open whether a join token will bring the trust domain, the members and the pin.
+	join = join || kinds == 0
+	f.trustDomain(c.TrustDomain, !join)
 	if k := c.Attest.Kube; k != nil && k.Cluster == "" {
 		f.add("attest.kube.cluster is missing: the name given to countersign kube add")
+	} else if k != nil && !isClusterName(k.Cluster) {
+		f.value("attest.kube.cluster %q: want the name given to countersign kube add, such as prod", k.Cluster)
 	}
 	if x := c.Attest.X509Pop; x != nil && (x.CertFile == "" || x.KeyFile == "") {
 		f.add("attest.x509pop: cert_file and key_file are both needed")
@@ -154,7 +160,7 @@ func (c *Agent) Check() error {
 		f.add("ca_pin is missing: countersign bundle show prints it; or name a file with the bundle (bundle_file)")
 	case c.BundleFile != "" && c.CAPin != "":
 		f.add("ca_pin and bundle_file: leave one of the two out")
-	case c.BundleFile != "" && join:
+	case c.BundleFile != "" && join && kinds == 1:
 		f.add("bundle_file: the join token has the CA pin: leave bundle_file out")
 	case c.BundleFile != "":
 		f.absolute("bundle_file", c.BundleFile)
@@ -167,14 +173,14 @@ func (c *Agent) Check() error {
 	case !join && c.KeyFile != "" && c.KeyFile != "none":
 		f.add("key_file: only an agent that joins by a token keeps a lasting key: " +
 			"the others prove themselves anew, and need none")
-	case join && c.KeyFile != "none":
+	case join && c.KeyFile != "none" && kinds > 0:
 		f.absolute("key_file", c.KeyFile)
 	}
 	f.address("health", c.Health)
 	switch c.KeyType {
 	case "ec-p256", "ec-p384", "ed25519", "rsa-2048":
 	default:
-		f.add("key_type %q: want ec-p256, ec-p384, ed25519 or rsa-2048", c.KeyType)
+		f.value("key_type %q: want ec-p256, ec-p384, ed25519 or rsa-2048", c.KeyType)
 	}
 	f.absolute("workload.token_path", c.Workload.TokenPath)
 	if c.CSI != nil {
@@ -185,5 +191,5 @@ func (c *Agent) Check() error {
 	}
 	f.log(c.Log)
 	c.Traces.validate(&f)
-	return errors.Join(f.errs...)
+	return &f
 }

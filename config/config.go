@@ -1,23 +1,21 @@
-// Package config is the one versioned file that each binary reads. Parsing is strict: an unknown field, a second
-// document or a version from the future is an error, and every fault is reported at once with its line. Only cmd and
-// member import it; the other packages take values.
+// Package config is the one versioned file that each binary reads. It accepts any spelling that has only one meaning.
+// An unknown field, a second document or a version from the future is an error, and each fault gets one message with
+// its line. Only cmd and member import it; the other packages take values.
 package config
 
 import (
-	"bytes"
-	"errors"
 	"fmt"
 	"io"
 	"net"
 	"os"
 	"path/filepath"
-	"strings"
+	"reflect"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 )
 
 // Version is the file format that this release writes and reads.
@@ -87,50 +85,19 @@ func read(path string) ([]byte, error) {
 // ParseServer parses a member's file; name is for messages.
 func ParseServer(name string, data []byte) (*Server, error) {
 	var c Server
-	faults := decode(data, &c)
+	d := decode(data, &c)
+	d.blameFile(c.Version, reflect.TypeFor[Agent](), "an agent: this looks like a file for countersign-agent run")
 	c.complete()
-	return &c, report(name, faults, c.Check())
+	return &c, d.report(name, c.check())
 }
 
 // ParseAgent parses an agent's file.
 func ParseAgent(name string, data []byte) (*Agent, error) {
 	var c Agent
-	faults := decode(data, &c)
+	d := decode(data, &c)
+	d.blameFile(c.Version, reflect.TypeFor[Server](), "a member: this looks like a file for countersign server run")
 	c.complete()
-	return &c, report(name, faults, c.Check())
-}
-
-// decode returns all syntax and type errors. It keeps the values that it could decode, so that Check can report their
-// faults too.
-func decode(data []byte, into any) error {
-	dec := yaml.NewDecoder(bytes.NewReader(data))
-	dec.KnownFields(true)
-	err := dec.Decode(into)
-	var te *yaml.TypeError
-	switch {
-	case errors.As(err, &te):
-		errs := make([]error, len(te.Errors))
-		for i, e := range te.Errors {
-			errs[i] = fmt.Errorf("%w: %s", identity.ErrInvalid, strings.ReplaceAll(e, "in type config.", "in "))
-		}
-		return errors.Join(errs...)
-	case errors.Is(err, io.EOF):
-		return fmt.Errorf("%w: the file is empty", identity.ErrInvalid)
-	case err != nil:
-		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
-	}
-	var more yaml.Node
-	if err := dec.Decode(&more); !errors.Is(err, io.EOF) {
-		return fmt.Errorf("%w: there is something after the first document", identity.ErrInvalid)
-	}
-	return nil
-}
-
-func report(name string, faults ...error) error {
-	if err := errors.Join(faults...); err != nil {
-		return fmt.Errorf("configuration %s:\n%w", name, err)
-	}
-	return nil
+	return &c, d.report(name, c.check())
 }
 
 func (l *Log) complete() { def(&l.Level, "info"); def(&l.Format, "text") }
@@ -145,13 +112,6 @@ func defDuration(d *time.Duration, v time.Duration) {
 	if *d == 0 {
 		*d = v
 	}
-}
-
-// faults collects what is wrong, each with the field and what to do.
-type faults struct{ errs []error }
-
-func (f *faults) add(format string, args ...any) {
-	f.errs = append(f.errs, fmt.Errorf("%w: "+format, append([]any{identity.ErrInvalid}, args...)...))
 }
 
 func (f *faults) version(v int) {
@@ -173,35 +133,63 @@ func (f *faults) trustDomain(s string, required bool) {
 		return
 	}
 	if td, err := spiffeid.TrustDomainFromString(s); err != nil {
-		f.add("trust_domain %q: %v", s, err)
+		f.value("trust_domain %q: want a name of letters, digits, dots, dashes and underscores, such as example.org", s)
 	} else if td.Name() != s {
-		f.add("trust_domain %q: write the bare name %q", s, td.Name())
+		f.value("trust_domain %q: write the bare name %q", s, td.Name())
 	}
 }
 
 func (f *faults) absolute(field, path string) {
-	if !filepath.IsAbs(path) {
-		f.add("%s %q: want an absolute path", field, path)
+	switch {
+	case filepath.IsAbs(path):
+	case path == "":
+		f.add("%s is missing: want an absolute path", field)
+	case path[0] == '~' || path[0] == '$':
+		f.value("%s %q: want an absolute path: ~ and variables are not expanded in this file", field, path)
+	default:
+		f.value("%s %q: want an absolute path, which begins with /", field, path)
 	}
 }
 
 func (f *faults) address(field, addr string) {
-	host, port, err := net.SplitHostPort(addr)
-	if err != nil {
-		f.add("%s %q: want host:port: %v", field, addr, err)
+	if addr == "" {
+		f.add("%s is missing: want host:port", field)
 		return
 	}
+	if err := typed.Address(addr, usualPort(field)); err != nil {
+		f.value("%s %q: %v", field, identity.RedactURL(addr), err)
+		return
+	}
+	host, port, _ := net.SplitHostPort(addr)
 	if n, err := net.LookupPort("tcp", port); err != nil || n < 0 {
-		f.add("%s %q: bad port %q", field, addr, port)
+		f.value("%s %q: bad port %q: want a number up to 65535", field, addr, port)
+	} else if host == "" && field != "listen" {
+		f.value("%s %q has no host: want host:port, such as 127.0.0.1:%s", field, addr, port)
 	}
-	if host == "" && field != "listen" {
-		f.add("%s %q has no host", field, addr)
+}
+
+// usualPort returns the port that a message suggests for an address.
+func usualPort(field string) string {
+	switch field {
+	case "health":
+		return "8080"
+	case "public.listen":
+		return "443"
+	case "public.tls.acme.http_listen":
+		return "80"
+	case "vault_api.listen":
+		return "8200"
+	case "audit.syslog.address":
+		return "6514"
+	case "kubernetes.mesh.listen":
+		return "10250"
 	}
+	return DefaultPort
 }
 
 func (f *faults) ttl(field string, v, min, max time.Duration) {
 	if v < min || v > max {
-		f.add("%s is %v: it must be from %v to %v", field, v, min, max)
+		f.value("%s is %s: it must be from %s to %s", field, typed.Format(v), typed.Format(min), typed.Format(max))
 	}
 }
 
@@ -209,9 +197,9 @@ func (f *faults) log(l Log) {
 	switch l.Level {
 	case "debug", "info", "warn", "error":
 	default:
-		f.add("log.level %q: want debug, info, warn or error", l.Level)
+		f.value("log.level %q: want debug, info, warn or error", l.Level)
 	}
 	if l.Format != "text" && l.Format != "json" {
-		f.add("log.format %q: want text or json", l.Format)
+		f.value("log.format %q: want text or json", l.Format)
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 )
 
 const goodServer = `version: 1
@@ -111,7 +112,7 @@ func TestServerFaults(t *testing.T) {
 		yaml string
 		want []string // all of them, in one error
 	}{
-		"empty":              {"", []string{"the file is empty", "version is missing", "trust_domain is missing"}},
+		"empty":              {"", []string{"the file is empty"}},
 		"unknown field":      {goodServer + "listn: x\n", []string{"line 4", "listn"}},
 		"two faults at once": {goodServer + "listn: x\nx509_ttl: 1s\n", []string{"listn", "x509_ttl is 1s"}},
 		"from the future": {
@@ -126,8 +127,8 @@ func TestServerFaults(t *testing.T) {
 		"not yaml":        {"\t{", []string{"invalid input"}},
 		"wrong type":      {goodServer + "x509_ttl: [1]\n", []string{"line 4"}},
 		"trust domain":    {strings.Replace(goodServer, "example.org", "Example.org/x", 1), []string{"trust_domain"}},
-		"trust domain as URI": {
-			strings.Replace(goodServer, "example.org", "spiffe://example.org", 1), []string{"write the bare name"},
+		"trust domain as ID": {
+			strings.Replace(goodServer, "example.org", "spiffe://example.org/a", 1), []string{"write the bare name"},
 		},
 		"name":                  {strings.Replace(goodServer, "ca-1", "a/b", 1), []string{"name \"a/b\""}},
 		"relative folder":       {goodServer + "data_dir: x\n", []string{"data_dir", "absolute"}},
@@ -280,6 +281,11 @@ func TestCSIDefaults(t *testing.T) {
 func TestDocumentation(t *testing.T) {
 	update := flag.Lookup("update").Value.String() == "true"
 	want := document(t)
+	for line := range strings.Lines(want) {
+		if strings.HasPrefix(line, "| `") && strings.HasSuffix(line, "|  |\n") {
+			t.Errorf("a setting has no description: give its field a comment: %s", line)
+		}
+	}
 	path := filepath.Join("..", "docs", "CONFIG.md")
 	if update {
 		if err := os.WriteFile(path, []byte(want), 0o644); err != nil {
@@ -315,10 +321,11 @@ func document(t *testing.T) string {
 		}
 		return true
 	}
-	for _, name := range []string{
-		"drafts.go",
-		"config.go", "server.go", "kubernetes.go", "mesh.go", "public.go", "oidc.go", "agent.go", "vaultapi.go",
-	} {
+	sources, err := filepath.Glob("*.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, name := range sources {
 		file, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ParseComments)
 		if err != nil {
 			t.Fatal(err)
@@ -326,14 +333,16 @@ func document(t *testing.T) string {
 		ast.Inspect(file, inspect)
 	}
 	var b strings.Builder
-	b.WriteString("# Configuration\n\nGenerated from the comments in config/ (`go test ./config " +
-		"-update`). Every field has a default unless it says so in its description or is\n" +
-		"`version`, `trust_domain`. Durations are written as `1h30m`. An unknown field is an error.\n")
+	intro, err := os.ReadFile("testdata/intro.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	b.Write(intro)
 	s, _ := ParseServer("", []byte("version: 1\nname: HOSTNAME\nadvertise: HOSTNAME:8443\n"))
 	a, _ := ParseAgent("", []byte("version: 1\nattest: {kube: {}, x509pop: {}}\ncsi: {}\n"))
-	b.WriteString("\n## `countersign server run -c FILE`\n\n| field | default | |\n| --- | --- | --- |\n")
+	b.WriteString("\n## `countersign server run -c FILE`\n\n| setting | default | meaning |\n| --- | --- | --- |\n")
 	fields(&b, "", reflect.ValueOf(*s), comments)
-	b.WriteString("\n## `countersign-agent run -c FILE`\n\n| field | default | |\n| --- | --- | --- |\n")
+	b.WriteString("\n## `countersign-agent run -c FILE`\n\n| setting | default | meaning |\n| --- | --- | --- |\n")
 	fields(&b, "", reflect.ValueOf(*a), comments)
 	return b.String()
 }
@@ -357,6 +366,9 @@ func fields(b *strings.Builder, prefix string, v reflect.Value, comments map[str
 			continue
 		}
 		def := fmt.Sprint(x.Interface())
+		if d, ok := x.Interface().(time.Duration); ok {
+			def = typed.Format(d)
+		}
 		switch {
 		case def == "false" || x.IsZero() || def == "[]":
 			def = ""

@@ -39,7 +39,8 @@ func (c *AgentBroker) validate(f *faults, agent *Agent) {
 		}
 		if err != nil {
 			f.add("drafts.broker.allow: %q is not a workload's exact SPIFFE ID: %v", s, err)
-		} else if agent.TrustDomain != "" && id.TrustDomain().Name() != agent.TrustDomain {
+		} else if _, bad := spiffeid.TrustDomainFromString(agent.TrustDomain); bad == nil &&
+			id.TrustDomain().Name() != agent.TrustDomain {
 			f.add("drafts.broker.allow: %s is not in trust domain %q", s, agent.TrustDomain)
 		}
 	}

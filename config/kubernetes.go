@@ -132,7 +132,8 @@ func (k *Kubernetes) validate(f *faults, name, joinTokenFile string) {
 		return
 	}
 	if !isClusterName(k.Cluster) {
-		f.add("kubernetes.cluster %q: want lower-case letters, digits, - and .", k.Cluster)
+		f.add("kubernetes.cluster %q: want lower-case letters, digits, - and ., at the most 63, "+
+			"with a letter or digit at each end", k.Cluster)
 	}
 	if k.Kubeconfig != "in-cluster" && !filepath.IsAbs(k.Kubeconfig) {
 		f.add("kubernetes.kubeconfig %q: want in-cluster or an absolute path", k.Kubeconfig)

@@ -68,13 +68,13 @@ func IsImage(s string) bool { return imageForm.MatchString(s) }
 func ParseMesh(name string, data []byte, namespace string) (Mesh, error) {
 	var m Mesh
 	var f faults
-	err := decode(data, &m)
+	d := decode(data, &m)
 	m.complete()
 	if !m.isSet() {
 		f.add("kubernetes.mesh.listen and kubernetes.mesh.image are missing")
 	}
 	m.validate(&f, namespace)
-	return m, report(name, append(f.errs, err)...)
+	return m, d.report(name, &f)
 }
 
 func (m *Mesh) isSet() bool { return !reflect.ValueOf(*m).IsZero() }

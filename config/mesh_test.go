@@ -13,7 +13,7 @@ func TestMesh(t *testing.T) {
 		"image: a":                                  "kubernetes.mesh.listen is missing",
 		"listen: ':10250'":                          "kubernetes.mesh.image",
 		"listen: '10250', image: a":                 "want host:port",
-		on + ", pull_policy: never":                 "pull_policy",
+		on + ", pull_policy: seldom":                "pull_policy",
 		on + ", metrics_readers: [prometheus]":      "metrics_readers",
 		on + ", pull_secrets: [A]":                  "pull_secrets",
 		on + ", service: a.b":                       "kubernetes.mesh.service",

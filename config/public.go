@@ -40,6 +40,10 @@ type PublicACME struct {
 	CAFile    string   `yaml:"ca_file"`   // PEM, for the directory itself; empty: the system's roots
 	// host:port, for challenges by http-01; empty: tls-alpn-01 on public.listen alone
 	HTTPListen string `yaml:"http_listen"`
+	// the key ID for external account binding, if the CA demands that
+	EABKeyID string `yaml:"eab_key_id"`
+	// a file with the HMAC key of eab_key_id, in base64 as the CA hands it out; 0600
+	EABKeyFile string `yaml:"eab_key_file"`
 }
 
 // Federation is how the bundle is kept in step with other trust domains'.
@@ -61,7 +65,7 @@ func (p *Public) complete(advertise string) {
 	p.URL, p.SPIFFEURL = strings.TrimSuffix(p.URL, "/"), strings.TrimSuffix(p.SPIFFEURL, "/")
 	if a := p.TLS.ACME; a != nil {
 		def(&a.Directory, "https://acme-v02.api.letsencrypt.org/directory")
-		if u, err := url.Parse(p.URL); err == nil && len(a.Hosts) == 0 {
+		if u, err := url.Parse(p.URL); err == nil && len(a.Hosts) == 0 && p.URL != "" {
 			a.Hosts = []string{u.Hostname()}
 		}
 	}
@@ -109,7 +113,7 @@ func (p *Public) validate(f *faults) {
 	case t.CertFile != "" && t.ACME != nil:
 		f.add("public.tls: name cert_file and key_file, or acme, not both")
 	}
-	if t.CertFile != "" {
+	if t.CertFile != "" && t.KeyFile != "" {
 		f.absolute("public.tls.cert_file", t.CertFile)
 		f.absolute("public.tls.key_file", t.KeyFile)
 	}
@@ -130,12 +134,20 @@ func (a *PublicACME) validate(f *faults) {
 		f.add("public.tls.acme.directory: %v", strings.TrimPrefix(err.Error(), identity.ErrInvalid.Error()+": "))
 	}
 	for _, h := range a.Hosts {
-		if net.ParseIP(h) != nil || identity.ParseDNSName(h) != nil || strings.HasPrefix(h, "*") {
-			f.add("public.tls.acme.hosts %q: want a host name, in lower case", h)
+		if net.ParseIP(h) != nil || strings.HasPrefix(h, "*") {
+			f.add("public.tls.acme.hosts %q: want a host name, not an IP address or a wildcard", h)
+		} else if err := identity.ParseDNSName(h); err != nil {
+			f.add("public.tls.acme.hosts: %v", err)
 		}
 	}
 	if a.CAFile != "" {
 		f.absolute("public.tls.acme.ca_file", a.CAFile)
+	}
+	if (a.EABKeyID == "") != (a.EABKeyFile == "") {
+		f.add("public.tls.acme: eab_key_id and eab_key_file go together")
+	}
+	if a.EABKeyFile != "" {
+		f.absolute("public.tls.acme.eab_key_file", a.EABKeyFile)
 	}
 	if a.HTTPListen != "" {
 		f.listenAddress("public.tls.acme.http_listen", a.HTTPListen)

@@ -1,7 +1,6 @@
 package config
 
 import (
-	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -12,6 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 )
 
 // Server is the configuration of a member.
@@ -110,9 +110,9 @@ type UpstreamGoogle struct {
 
 // Vault says how to reach Vault or OpenBao and how to log in. Exactly one login method must be set.
 type Vault struct {
-	Address    string           `yaml:"address"` // https://host:port
-	CAFile     string           `yaml:"ca_file"` // PEM; empty: the system's roots
-	Namespace  string           `yaml:"namespace"`
+	Address    string           `yaml:"address"`    // https://host:port
+	CAFile     string           `yaml:"ca_file"`    // PEM; empty: the system's roots
+	Namespace  string           `yaml:"namespace"`  // Vault's namespace; empty: the root namespace
 	TokenFile  string           `yaml:"token_file"` // a file with a token, which is renewed; 0600
 	AppRole    *VaultAppRole    `yaml:"approle"`
 	Kubernetes *VaultKubernetes `yaml:"kubernetes"`
@@ -120,16 +120,16 @@ type Vault struct {
 
 // VaultAppRole logs in by AppRole.
 type VaultAppRole struct {
-	Mount        string `yaml:"mount"` // default approle
-	RoleID       string `yaml:"role_id"`
-	SecretIDFile string `yaml:"secret_id_file"`
+	Mount        string `yaml:"mount"`          // default approle
+	RoleID       string `yaml:"role_id"`        // required; the ID of the role to log in with
+	SecretIDFile string `yaml:"secret_id_file"` // required; a file with the role's secret ID, 0600
 }
 
 // VaultKubernetes logs in by this pod's service account token.
 type VaultKubernetes struct {
-	Mount     string `yaml:"mount"` // default kubernetes
-	Role      string `yaml:"role"`
-	TokenPath string `yaml:"token_path"`
+	Mount     string `yaml:"mount"`      // default kubernetes
+	Role      string `yaml:"role"`       // required; the role to log in with
+	TokenPath string `yaml:"token_path"` // the service account token to log in with; default the pod's own
 }
 
 // Seal configures the key that wraps the member's keyring on disk.
@@ -142,6 +142,7 @@ type Seal struct {
 // Admins lists the SPIFFE IDs that may administer the cluster, in addition to those that entries make admins
 // (docs/ADMIN.md). It should be the same on every member, because each member applies its own list.
 type Admins struct {
+	// remote admins: a list of {id: SPIFFE-ID, role: reader, operator or security}, the same on every member
 	IDs []AdminID `yaml:"ids"`
 }
 
@@ -155,17 +156,17 @@ type AdminID struct {
 type Cluster struct {
 	// host:port of some members, for the case that all addresses have changed since the last contact
 	Peers []string `yaml:"peers"`
-	// how long a member may be silent before it is removed, never below quorum; "never" is -1s
+	// how long a member may be silent before it is removed, never below quorum; at least 1m, or never
 	RemoveDeadAfter time.Duration `yaml:"remove_dead_after"`
-	// how long an agent may be absent before its record is deleted and it must attest again, at least 336h; "never" is
-	// -1s. A ban stays for ever. It must be the same on every member
+	// how long an agent may be absent before its record is deleted and it must attest again, at least 14d, or never.
+	// A ban stays for ever. It must be the same on every member
 	ForgetAgentsAfter time.Duration `yaml:"forget_agents_after"`
 }
 
 // Audit is where decisions are recorded before they take effect.
 type Audit struct {
-	File     *AuditFile    `yaml:"file"` // default: in data_dir
-	Stdout   bool          `yaml:"stdout"`
+	File     *AuditFile    `yaml:"file"`   // default: in data_dir
+	Stdout   bool          `yaml:"stdout"` // also write each record to standard output
 	Syslog   *AuditSyslog  `yaml:"syslog"`
 	Deadline time.Duration `yaml:"deadline"` // how long a decision waits for its record before it is refused
 }
@@ -173,7 +174,7 @@ type Audit struct {
 // AuditFile configures the audit files, which need a folder of their own.
 type AuditFile struct {
 	Dir     string        `yaml:"dir"`      // default: audit in data_dir
-	MaxSize int64         `yaml:"max_size"` // the size limit of one file, in bytes
+	MaxSize int64         `yaml:"max_size"` // the size limit of one file, such as 64MiB
 	Keep    time.Duration `yaml:"keep"`     // how long a full file is kept
 	// the size limit of all files together; the oldest are deleted first, and sooner if the disk fills up. 0: 80 % of
 	// the space that other data leaves on the file system that holds dir
@@ -184,11 +185,11 @@ type AuditFile struct {
 
 // AuditSyslog is a collector that speaks RFC 5424 over TLS (RFC 5425).
 type AuditSyslog struct {
-	Address  string `yaml:"address"` // host:port
-	CAFile   string `yaml:"ca_file"`
+	Address  string `yaml:"address"`   // host:port
+	CAFile   string `yaml:"ca_file"`   // PEM, for the collector's certificate; empty: the system's roots
 	CertFile string `yaml:"cert_file"` // this member's client certificate; empty: none
-	KeyFile  string `yaml:"key_file"`
-	Required bool   `yaml:"required"` // a decision also waits for this sink
+	KeyFile  string `yaml:"key_file"`  // PEM, the key of cert_file
+	Required bool   `yaml:"required"`  // a decision also waits for this sink
 }
 
 // RestoreNewest is the value of backup.restore that selects the newest backup.
@@ -196,10 +197,10 @@ const RestoreNewest = "newest"
 
 // Backup configures scheduled snapshots of the cluster's state, made by this member.
 type Backup struct {
-	Dir   string        `yaml:"dir"` // a folder, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
-	Every time.Duration `yaml:"every"`
-	Keep  int           `yaml:"keep"` // how many backups are kept
-	Key   string        `yaml:"key"`  // URI of the key that opens backups; default seal.key
+	Dir   string        `yaml:"dir"`   // a folder, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
+	Every time.Duration `yaml:"every"` // how often a backup is made, 1m to 365d
+	Keep  int           `yaml:"keep"`  // how many backups are kept
+	Key   string        `yaml:"key"`   // URI of the key that opens backups; default seal.key
 	// newest, or the name of a file in dir: a pod of kubernetes.stateful_set that would begin a new cluster restores
 	// the lost one from this backup instead
 	Restore string `yaml:"restore"`
@@ -283,12 +284,14 @@ func (a *Audit) complete(dataDir string) {
 }
 
 // Check reports every fault of a member's values, joined.
-func (c *Server) Check() error {
+func (c *Server) Check() error { return c.check().err() }
+
+func (c *Server) check() *faults {
 	var f faults
 	f.version(c.Version)
 	f.trustDomain(c.TrustDomain, true)
 	if err := spiffeid.ValidatePathSegment(c.Name); err != nil {
-		f.add("name %q: a member's name is part of its SPIFFE ID: %v", c.Name, err)
+		f.value("name %q: a member's name is part of its SPIFFE ID: %v", c.Name, err)
 	}
 	f.absolute("data_dir", c.DataDir)
 	f.absolute("admin_socket", c.AdminSocket)
@@ -306,12 +309,12 @@ func (c *Server) Check() error {
 	f.ttl("ca.settle", c.CA.Settle, 5*time.Second, 10*time.Minute)
 	f.ttl("ca.ttl", c.CA.TTL, time.Hour, 10*365*24*time.Hour)
 	if c.CA.JWTAlgorithm != "ES256" && c.CA.JWTAlgorithm != "RS256" {
-		f.add("ca.jwt_algorithm %q: want ES256 or RS256", c.CA.JWTAlgorithm)
+		f.value("ca.jwt_algorithm %q: want ES256 or RS256", c.CA.JWTAlgorithm)
 	}
 	c.CA.Upstream.validate(&f, c.CA.Key)
 	c.Admin.validate(&f, c.TrustDomain)
 	if c.CA.Rotation != RotationAuto && c.CA.Rotation != RotationManual {
-		f.add("ca.rotation: %q: want auto or manual", c.CA.Rotation)
+		f.value("ca.rotation %q: want auto or manual", c.CA.Rotation)
 	}
 	for i, uri := range c.CA.OldKeys {
 		f.uri(fmt.Sprintf("ca.old_keys[%d]", i), uri)
@@ -324,11 +327,11 @@ func (c *Server) Check() error {
 		f.address("cluster.peers", p)
 	}
 	if d := c.Cluster.RemoveDeadAfter; d > 0 && d < time.Minute {
-		f.add("cluster.remove_dead_after is %v: it must be at least 1m, or -1s for never", d)
+		f.add("cluster.remove_dead_after is %s: it must be at least 1m, or never", typed.Format(d))
 	}
 	if d := c.Cluster.ForgetAgentsAfter; d > 0 && d < 14*24*time.Hour {
-		f.add("cluster.forget_agents_after is %v: it must be at least 336h, or -1s for never: "+
-			"the cluster itself may be off for a week", d)
+		f.add("cluster.forget_agents_after is %s: it must be at least 14d (336h), or never: "+
+			"the cluster itself may be off for a week", typed.Format(d))
 	}
 	c.Kubernetes.validate(&f, c.Name, c.JoinTokenFile)
 	c.Audit.validate(&f)
@@ -373,7 +376,7 @@ func (c *Server) Check() error {
 	}
 	f.log(c.Log)
 	c.Traces.validate(&f)
-	return errors.Join(f.errs...)
+	return &f
 }
 
 // uri checks a key's URI. It must contain no secret, because it is stored in the clear next to the wrapped data.
@@ -510,11 +513,12 @@ func (a *Audit) validate(f *faults) {
 	if !a.File.Off {
 		f.absolute("audit.file.dir", a.File.Dir)
 		if a.File.MaxSize < 1<<20 || a.File.MaxSize > 1<<40 {
-			f.add("audit.file.max_size is %d: it must be from 1048576 bytes", a.File.MaxSize)
+			f.add("audit.file.max_size is %d bytes: it must be from 1MiB to 1TiB", a.File.MaxSize)
+		} else if a.File.KeepBytes != 0 && a.File.KeepBytes < 2*a.File.MaxSize {
+			f.add("audit.file.keep_bytes is %d: it must be 0, or at least twice max_size", a.File.KeepBytes)
 		}
-		if a.File.Reserve < 1<<16 || a.File.KeepBytes < 0 ||
-			a.File.KeepBytes != 0 && a.File.KeepBytes < 2*a.File.MaxSize {
-			f.add("audit.file: reserve must be at least 65536 bytes, and keep_bytes 0 or at least twice max_size")
+		if a.File.Reserve < 1<<16 {
+			f.add("audit.file.reserve is %d bytes: it must be at least 64KiB", a.File.Reserve)
 		}
 		f.ttl("audit.file.keep", a.File.Keep, time.Hour, 100*365*24*time.Hour)
 	}

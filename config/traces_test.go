@@ -14,7 +14,7 @@ func TestTraces(t *testing.T) {
 		`{endpoint: "https://c?key=hunter2"}`: "headers_file",
 		`{endpoint: "http://c", ca_file: /c}`: "write https",
 		`{sample_ratio: 1.5}`:                 "from 0 to 1",
-		`{sample_ratio: .nan}`:                "from 0 to 1",
+		`{sample_ratio: NaN}`:                 "from 0 to 1",
 		`{headers_file: h}`:                   "absolute",
 	} {
 		_, server := ParseServer("s",

@@ -1,7 +1,6 @@
 package config
 
 import (
-	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -22,7 +21,7 @@ func TestVaultAPI(t *testing.T) {
 		v.complete("example.org")
 		var f faults
 		v.validate(&f)
-		err := errors.Join(f.errs...)
+		err := f.err()
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
 		}

@@ -27,15 +27,18 @@ var choices = map[string][]string{
 	"key_type": {"ec-p256", "ec-p384", "ed25519", "rsa-2048"},
 }
 
-// settings is the JSON schema of a configuration file's part. It refuses exactly the settings whose name or type the
-// pods would refuse. A scalar may be written in any way that YAML turns into the right type.
+// settings is the JSON schema of a configuration file's part. It refuses the settings whose name or type the pods would
+// refuse, and the looser spellings of package typed. A scalar may be written in any way that YAML turns into its type.
 func settings(t reflect.Type, path string) map[string]any {
 	switch {
 	case t == reflect.TypeFor[time.Duration]():
-		return map[string]any{
-			"type":    []string{"string", "null"},
-			"pattern": `^[-+]?(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h))+$`,
+		pattern := `^[-+]?(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h|d|w))+$`
+		if path == "cluster.remove_dead_after" || path == "cluster.forget_agents_after" {
+			pattern += "|^never$"
 		}
+		return map[string]any{"type": []string{"string", "null"}, "pattern": pattern}
+	case t.Kind() == reflect.Int64: // a size
+		return map[string]any{"type": []string{"number", "string", "null"}, "pattern": `^[0-9]+[KMGT]iB?$`}
 	case t.Kind() == reflect.Pointer:
 		return settings(t.Elem(), path)
 	case t.Kind() == reflect.Slice:
@@ -105,7 +108,7 @@ func TestConfigSchema(t *testing.T) {
 	}
 }
 
-// TestConfigSchemaIsNoStricter: for every setting, Helm accepts each value that the pods can decode.
+// TestConfigSchemaIsNoStricter: for every setting, Helm accepts each value that YAML's own decoder reads.
 func TestConfigSchemaIsNoStricter(t *testing.T) {
 	doc, err := jsonschema.UnmarshalJSON(bytes.NewReader(mustRead(t, "chart/values.schema.json")))
 	if err != nil {
@@ -201,13 +204,14 @@ func TestConfigTypos(t *testing.T) {
 	}
 }
 
-// TestConfigFormsStay: the values accept every notation that a pod accepts.
+// TestConfigFormsStay: the values accept the notations of docs/CONFIG.md, and the pods read them.
 func TestConfigFormsStay(t *testing.T) {
 	for _, text := range []string{
 		"members: {config: {x509_ttl: 1.5h, max_staleness: 1h30m, cluster: {remove_dead_after: -1s}, audit: {stdout: " +
 			"yes, file: {max_size: 67108864, keep: 0s}}}}",
 		"members: {config: {ca: {upstream: {vault: {address: 'https://v:8200', token_file: /t, pki: p}}}, seal: " +
 			"null, kubernetes: {agent_accounts: null}}}",
+		"members: {config: {x509_ttl: 1d, cluster: {remove_dead_after: never}, audit: {file: {max_size: 64MiB}}}}",
 		"members: {config: {backup: {dir: /b, keep: 3.0}, log: {level: '', format: text}, audit: {stdout: 'on'}}}",
 		"agent: {config: {workload: {sha256: true}, attest: {kube: {token_path: /t}}, log: {level: debug}}}",
 	} {

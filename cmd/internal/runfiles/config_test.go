@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+
+	"countersign.io/countersign/internal/textfile"
 )
 
 func must(t testing.TB, err error) {
@@ -53,7 +55,7 @@ func TestYAMLFaults(t *testing.T) {
 		`files: [{name: a, holds: [chain], key_form: sec1}]`:         "goes only with",
 		`files: [{name: a, format: jwt}]`:                            "audience",
 		`files: [{name: a, format: jwks}, {name: a, format: jwks}]`:  "twice",
-		`files: [{name: a, password: x}]`:                            "field password not found",
+		`files: [{name: a, password: x}]`:                            "password_file",
 		`owner: no-such-user`:                                        "not known",
 		`hint: ""`:                                                   "hint is empty",
 		`identity: web`:                                              "SPIFFE ID",
@@ -93,7 +95,8 @@ func TestHCLSpellings(t *testing.T) {
 		"# old Mac\r" + `a = "x\n" b { c = 1 } b {}`, "\ufeffA = <<-E\r\n  x\r\n  E\r\n\"b\" = [{c=1}, {},]",
 		`{"a": "\u0078\n", "b": [{"c": 1}, {}]}`,
 	} {
-		if got, err := parseHCL([]byte(text)); err != nil || !reflect.DeepEqual(got, want) {
+		plain, _ := textfile.Decode([]byte(text)) // as Load does
+		if got, err := parseHCL(plain); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%q: %v, %v", text, got, err)
 		}
 	}

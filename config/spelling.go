@@ -1,0 +1,87 @@
+package config
+
+import (
+	"errors"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+
+	"countersign.io/countersign/internal/typed"
+)
+
+// spell returns the usual spelling of a setting's text. It returns text that it does not recognise unchanged, for Check
+// to refuse. The paths below folders are those of countersign-agent files.
+func spell(path, s string) string {
+	choose := func(choices ...string) string {
+		if c, err := typed.Choice(s, choices...); err == nil {
+			return c
+		}
+		return s
+	}
+	switch withoutIndexes(path) {
+	case "trust_domain", "folders.files.trust_domain":
+		return typed.TrustDomain(s)
+	case "admin.ids.id", "folders.identity": // the one must be of the own trust domain, and the other selects an SVID
+		return typed.ID(s)
+	case "drafts.broker.allow", "kubernetes.mesh.metrics_readers", "metrics_readers":
+		return typed.WholeID(s)
+	case "admin.ids.role", "log.format", "ca.rotation", "ca_pin", "public.tls.acme.hosts",
+		"kubernetes.bundle.cluster_trust_bundle", "folders.layout", "folders.when_ended", "folders.files.format",
+		"folders.files.holds", "folders.files.key_form", "attest.kube.cluster", "kubernetes.cluster":
+		return typed.Word(s)
+	case "log.level":
+		if level, err := typed.Level(s); err == nil {
+			return level
+		}
+	case "ca.jwt_algorithm":
+		return choose("ES256", "RS256")
+	case "key_type":
+		return choose("ec-p256", "ec-p384", "ed25519", "rsa-2048")
+	case "kubernetes.mesh.pull_policy", "pull_policy":
+		return choose("Always", "IfNotPresent", "Never")
+	case "state_dir", "key_file":
+		return choose("none")
+	case "kubernetes.kubeconfig":
+		return choose("in-cluster")
+	}
+	return s
+}
+
+// withoutIndexes turns a[0].b into a.b.
+func withoutIndexes(path string) string {
+	list, item, ok := strings.Cut(path, "[")
+	if !ok {
+		return path
+	}
+	_, rest, _ := strings.Cut(item, "]")
+	return list + withoutIndexes(rest)
+}
+
+// isWordList reports whether the items of a list can contain no comma or space, so that text can be split at them.
+func isWordList(path string) bool {
+	switch withoutIndexes(path) {
+	case "servers", "cluster.peers", "ca.upstream.countersign.servers", "public.tls.acme.hosts", "drafts.broker.allow",
+		"kubernetes.agent_accounts", "kubernetes.mesh.pull_secrets", "kubernetes.mesh.metrics_readers",
+		"folders.files.holds":
+		return true
+	}
+	return false
+}
+
+func isSize(path string) bool {
+	return path == "audit.file.max_size" || path == "audit.file.keep_bytes" || path == "audit.file.reserve"
+}
+
+func duration(n *yaml.Node, path string) (time.Duration, error) {
+	mayBeNever := path == "cluster.remove_dead_after" || path == "cluster.forget_agents_after"
+	switch {
+	case mayBeNever && typed.Word(n.Value) == "never":
+		return -time.Second, nil
+	case mayBeNever && n.ShortTag() == "!!int" && (n.Value == "0" || n.Value == "-1"):
+		return 0, errors.New("want never, or a duration such as 30d")
+	case n.ShortTag() == "!!int" && n.Value == "0": // it would select the default
+		return 0, errors.New("0 does not switch this off: write a duration such as 1h, or leave the line out")
+	}
+	return typed.Duration(n.Value)
+}
