@@ -154,12 +154,29 @@ func isDNSName(s string) bool {
 
 // ParseDNSName accepts a lower-case DNS name of at most 253 bytes, with at the most one leading wildcard label.
 func ParseDNSName(s string) error {
-	if !isDNSName(s) {
-		return fmt.Errorf(
-			"%w: DNS name %q: want lower-case labels of letters, digits and hyphens, such as web.prod.svc",
-			ErrInvalid, s)
+	if isDNSName(s) {
+		return nil
 	}
-	return nil
+	return fmt.Errorf("%w: DNS name %.300q: %s", ErrInvalid, s, whyNoDNSName(s))
+}
+
+func whyNoDNSName(s string) string {
+	if len(s) > 253 {
+		return fmt.Sprintf("it has %d characters: at the most 253", len(s))
+	}
+	for i, label := range strings.Split(s, ".") {
+		switch {
+		case len(label) > 63:
+			return fmt.Sprintf("label %d has %d characters: at the most 63 between two dots", i+1, len(label))
+		case label == "" && s != "":
+			return "it has a dot at one end, or two in a row: want a name such as web.prod.svc"
+		case strings.Trim(label, "-") != label:
+			return "a label begins or ends with a hyphen: want a name such as web.prod.svc"
+		case strings.Contains(label, "*") && (i > 0 || label != "*"):
+			return "a star can only be the whole first label, as in *.prod.svc"
+		}
+	}
+	return "want lower-case labels of letters, digits and hyphens, such as web.prod.svc"
 }
 
 func checkDNSTemplate(s string) error {
@@ -188,7 +205,8 @@ func CheckKubeCluster(td spiffeid.TrustDomain, k *KubeCluster) error {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...))
 	}
 	if !isKubeName(k.Name) {
-		bad("kube cluster name %q: want lower-case letters, digits, - and .", k.Name)
+		bad("kube cluster name %q: want lower-case letters, digits, - and ., at the most 63, "+
+			"with a letter or digit at each end", k.Name)
 	}
 	if k.Issuer == "" {
 		bad("kube cluster %q has no issuer: "+

@@ -39,8 +39,8 @@ type Intention struct {
 	From   Pattern     `json:"from"`
 	To     Pattern     `json:"to"`
 	Action Action      `json:"action"`
-	Ports  []uint16    `json:"ports,omitempty"` // the program's own, behind the proxy; sorted; empty: all
-	HTTP   []HTTPMatch `json:"http,omitempty"`  // any of them; empty: the rule is about whole connections
+	Ports  []uint16    `json:"ports,omitempty" absent:"all"` // the program's own, behind the proxy; sorted; empty: all
+	HTTP   []HTTPMatch `json:"http,omitempty" absent:"all"`  // any of them; empty: the rule is about whole connections
 	// Shadow rules are evaluated and counted, and enforce nothing.
 	Shadow    bool      `json:"shadow,omitempty"`
 	Note      string    `json:"note,omitempty"`
@@ -78,6 +78,10 @@ func ParsePattern(s string) (Pattern, error) {
 	base, below := strings.CutSuffix(s, "/*")
 	id, err := spiffeid.FromString(base)
 	if err != nil {
+		if whole, notID := spiffeid.FromString("spiffe://" + base); notID == nil && whole.Path() != "" &&
+			strings.Contains(whole.TrustDomain().Name(), ".") {
+			return "", fmt.Errorf("%q: %w, which a rule needs: write spiffe://%s", s, err, s)
+		}
 		return "", fmt.Errorf("%q: %w; want an ID (spiffe://example.org/web), whole segments and a star "+
 			"(spiffe://example.org/ns/shop/*) or a trust domain (spiffe://example.org)", s, err)
 	}
@@ -109,7 +113,7 @@ func PatternsOf(id string) (out []Pattern) {
 type HTTPMatch struct {
 	Method  string        `json:"method,omitempty"`
 	Path    string        `json:"path,omitempty"` // exact, or a prefix if it ends in "/*"
-	Headers []HeaderMatch `json:"headers,omitempty"`
+	Headers []HeaderMatch `json:"headers,omitempty" absent:"all"`
 }
 
 // HeaderMatch requires a header. An empty Value matches any value.

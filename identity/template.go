@@ -120,6 +120,9 @@ func ParseWorkloadID(td spiffeid.TrustDomain, s string) (spiffeid.ID, error) {
 	}
 	id, err := spiffeid.FromString(s)
 	switch {
+	case err != nil && !strings.Contains(s, "://"):
+		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: %v: want the whole ID, such as %s/web",
+			ErrInvalid, s, err, td.IDString())
 	case err != nil:
 		return spiffeid.ID{}, fmt.Errorf("%w: SPIFFE ID %q: %v", ErrInvalid, s, err)
 	case id.TrustDomain() != td:
