@@ -1,20 +1,28 @@
 package cli
 
 import (
+	"errors"
 	"fmt"
+	"io/fs"
 	"net"
 	"strings"
 	"time"
+
+	"countersign.io/countersign/identity"
 )
 
 // Asking adds the server and its socket to the error of a failed call. It adds "is it running?" only if nothing listens
-// on the socket, because the question would mislead if the server merely has no leader. hint is the command that starts
-// the server, or empty.
+// on the socket, because the question would mislead if the server merely has no leader, or is closed to this user. hint
+// is the command that starts the server, or empty.
 func Asking(what, socket, hint string, err error) error {
 	if strings.HasPrefix(socket, "tcp:") {
 		return fmt.Errorf("asking the %s at %s: %w", what, socket, err)
 	}
 	conn, dialErr := net.DialTimeout("unix", strings.TrimPrefix(strings.TrimPrefix(socket, "unix:"), "//"), time.Second)
+	if errors.Is(dialErr, fs.ErrPermission) {
+		return fmt.Errorf("%w: your user may not open the %s's socket %s: run this with sudo, or as the %[2]s's user",
+			identity.ErrDenied, what, socket)
+	}
 	if dialErr != nil {
 		if hint != "" {
 			hint = " " + hint

@@ -39,7 +39,7 @@ func (l *wholeList) Set(text string) error {
 		return l.Value.Set(text)
 	}
 	r := csv.NewReader(strings.NewReader(text))
-	r.FieldsPerRecord = -1
+	r.FieldsPerRecord, r.TrimLeadingSpace = -1, true
 	lines, err := r.ReadAll()
 	if err != nil {
 		return fmt.Errorf("%w; values are separated by commas or line breaks, and one that holds a comma or a quote "+

@@ -1,0 +1,146 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"countersign.io/countersign/internal/typed"
+)
+
+// lenient makes root accept the spellings of a command line that have only one meaning. It only suggests what needs a
+// guess, because a guess might run a command that changes something.
+func lenient(root *cobra.Command, args []string) {
+	acceptNames(root, args)
+	if cmd, _, err := root.Find(args); err == nil {
+		cmd.SetGlobalNormalizationFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
+			return pflag.NormalizedName(strings.ReplaceAll(typed.Word(name), "_", "-"))
+		})
+		typedValues(cmd)
+	}
+}
+
+// acceptNames adds a typed word as an alias of the one command whose name it is in another case or in the plural.
+func acceptNames(group *cobra.Command, args []string) {
+	for _, word := range args {
+		var same []*cobra.Command
+		for _, c := range group.Commands() {
+			if c.Name() == word || c.HasAlias(word) {
+				same = []*cobra.Command{c}
+				break
+			}
+			if singular(c.Name()) == singular(word) && !strings.HasPrefix(word, "-") {
+				same = append(same, c)
+			}
+		}
+		if len(same) != 1 {
+			continue
+		}
+		if c := same[0]; c.Name() != word && !c.HasAlias(word) {
+			c.Aliases = append(c.Aliases, word)
+		}
+		acceptNames(same[0], args)
+	}
+}
+
+func singular(word string) string {
+	if stem, ok := strings.CutSuffix(typed.Fold(word), "ies"); ok {
+		return stem + "y"
+	}
+	return strings.TrimSuffix(typed.Fold(word), "s")
+}
+
+// unknownCommand names the commands of a group that may be meant. args are the unknown word and those after it.
+func unknownCommand(group *cobra.Command, args []string) error {
+	var names, below []string
+	for _, c := range group.Commands() {
+		if !c.IsAvailableCommand() {
+			continue
+		}
+		names = append(names, c.Name())
+		// The words may be in the wrong order, or the first may be missing.
+		for _, sub := range c.Commands() {
+			if sub.Name() == args[0] && (len(args) == 1 || singular(args[1]) == singular(c.Name())) {
+				below = append(below, c.Name()+" "+sub.Name())
+			}
+		}
+	}
+	near := slices.DeleteFunc(synonyms(args[0]), func(name string) bool { return !slices.Contains(names, name) })
+	if len(near) == 0 && len(below) <= 3 {
+		near = below
+	}
+	if len(near) == 0 {
+		near = typed.Nearest(args[0], names)
+	}
+	if len(near) == 0 {
+		near = group.SuggestionsFor(args[0])
+	}
+	return fmt.Errorf("unknown command %q%s", args[0], perhaps(near))
+}
+
+// synonyms returns our words for those of other tools.
+func synonyms(word string) []string {
+	switch word {
+	case "ls":
+		return []string{"list"}
+	case "get", "describe", "inspect":
+		return []string{"show", "list"}
+	case "add", "new", "create", "generate":
+		return []string{"create", "add"}
+	case "rm", "del", "remove", "delete":
+		return []string{"delete", "remove", "evict"}
+	case "edit", "set":
+		return []string{"update"}
+	case "start", "serve":
+		return []string{"run"}
+	}
+	return nil
+}
+
+func perhaps(names []string) string {
+	if len(names) == 0 {
+		return ""
+	}
+	return ", perhaps " + typed.Or(names)
+}
+
+// flagError adds the nearest names to the error for an unknown flag.
+func flagError(c *cobra.Command, err error) error {
+	if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
+		name := unknown.GetSpecifiedName()
+		if letters := unknown.GetSpecifiedShortnames(); letters != "" { // a long name after one dash
+			name, _, _ = strings.Cut(letters, "=")
+		}
+		var names []string
+		c.Flags().VisitAll(func(f *pflag.Flag) {
+			if !f.Hidden {
+				names = append(names, "--"+f.Name)
+			}
+		})
+		if near := typed.Nearest(name, names); len(name) > 1 {
+			err = fmt.Errorf("%w%s", err, perhaps(near))
+		}
+	}
+	return usage(c, err)
+}
+
+// argsError says what Cobra's errors about the number of arguments leave open. It calls an argument an unknown command
+// even where no command can follow.
+func argsError(c *cobra.Command, args []string, err error) error {
+	switch text := err.Error(); {
+	case len(args) > 0 && (strings.HasPrefix(args[0], "–") || strings.HasPrefix(args[0], "—")):
+		err = errors.New("a flag begins with a typographic dash, as web pages have them: type --")
+	case strings.HasPrefix(text, "unknown command") && !c.HasSubCommands():
+		err = fmt.Errorf("the command takes only flags, but got %q", args[0])
+		if _, notBool := typed.Bool(args[0]); notBool == nil {
+			err = fmt.Errorf("%w (a switch takes its value after =, as in --NAME=%s)", err, args[0])
+		}
+	case strings.Contains(text, " arg(s)") && c.HasParent():
+		err = fmt.Errorf("%w: write %s %s", err, c.Parent().CommandPath(), c.Use)
+	}
+	return usage(c, err)
+}

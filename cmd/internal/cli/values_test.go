@@ -1,0 +1,114 @@
+package cli
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/identity"
+)
+
+// typedLine runs a command line, whose words are separated by |. It returns what the command got, or the error.
+func typedLine(line string) string {
+	var out bytes.Buffer
+	root, group := &cobra.Command{Use: "tool"}, &cobra.Command{Use: "entry"}
+	group.PersistentFlags().Duration("timeout", 0, "")
+	show := &cobra.Command{
+		Use: "show [SPIFFE-ID]", Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			fmt.Fprint(&out, args)
+			cmd.Flags().Visit(func(f *pflag.Flag) { fmt.Fprintf(&out, " %s=%s", f.Name, f.Value) })
+			return nil
+		},
+	}
+	f := show.Flags()
+	f.Uint16("port", 0, "")
+	f.Int("max-bytes", 0, "")
+	f.Bool("deny", false, "")
+	f.StringSlice("dns", nil, "")
+	for _, name := range []string{"id", "from", "trust-domain", "log", "note"} {
+		f.String(name, "", "")
+	}
+	policy := &cobra.Command{Use: "policy", Args: cobra.NoArgs, RunE: show.RunE}
+	policy.Flags().StringArray("id", nil, "")
+	group.AddCommand(show, policy)
+	root.AddCommand(group)
+	Execute(root, strings.Split(line, "|"), &out, &out)
+	return out.String()
+}
+
+func TestTypedCommandLines(t *testing.T) {
+	for line, want := range map[string]string{
+		"Entries|SHOW|Example.org/Web":                         "[spiffe://example.org/Web]",
+		"entry|show|entries":                                   "[entries]",
+		"entry|--timeout|1 day|show":                           "[] timeout=24h0m0s",
+		"entry|show|--Max_Bytes|4KiB|--deny=yes":               "[] deny=true max-bytes=4096",
+		"entry|show|--deny|--note|Mixed Case":                  "[] deny=true note=Mixed Case",
+		"entry|show|--dns|A.org, B.org|--dns|{k8s:x:App}.org":  "[] dns=[a.org,b.org,{k8s:x:App}.org]",
+		"entry|show|--id|a.org/x|--trust-domain|spiffe://A.io": "[] id=spiffe://a.org/x trust-domain=a.io",
+		"entry|show|--log|WARNING":                             "[] log=warn",
+		// A rule or a policy never gets a guessed scheme.
+		"entry|show|--from|a.org/x":                     "[] from=a.org/x",
+		"entry|policy|--id|a.org/*|--id|SPIFFE://A.org": "[] id=[a.org/*,spiffe://a.org]",
+	} {
+		if got := typedLine(line); got != want {
+			t.Errorf("%s: %q, want %q", line, got, want)
+		}
+	}
+	for line, want := range map[string]string{
+		"entry|show|--timeout|60":     "the unit is missing",
+		"entry|show|--port|0443":      "write 443",
+		"entry|show|--port|65536":     "up to 65535",
+		"entry|show|--port|-1":        "not negative",
+		"entry|show|--deny=":          "true or false",
+		"entry|show|--log|verbose":    "want debug, info, warn or error",
+		"entry|show|--trustdomain|a":  "perhaps --trust-domain",
+		"entry|show|-timeout|1s":      "perhaps --timeout",
+		"entry|show|—port|1":          "typographic dash",
+		"entry|policy|x":              "takes only flags",
+		"entry|shwo":                  "perhaps show",
+		"entry|describe":              "perhaps show",
+		"show|entries":                "perhaps entry show",
+		"entry|show|a|b":              "write tool entry show [SPIFFE-ID]",
+		"entry|show|--zzz|--port|443": "unknown flag: --zzz: see",
+	} {
+		if got := typedLine(line); !strings.HasPrefix(got, "tool: invalid input: ") || !strings.Contains(got, want) {
+			t.Errorf("%s: %q, want %q", line, got, want)
+		}
+	}
+	if help := typedLine("entry|show|--help"); strings.Contains(help, "(default") {
+		t.Errorf("the help names an empty default: %s", help)
+	}
+}
+
+func TestAClosedSocketIsNotCalledDead(t *testing.T) {
+	socket := filepath.Join(t.TempDir(), "s")
+	l, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	if err := os.Chmod(socket, 0); err != nil {
+		t.Fatal(err)
+	}
+	answer := make(chan error)
+	go func() {
+		// Root may open anything, so this thread becomes an ordinary user. It ends with the goroutine.
+		runtime.LockOSThread()
+		_ = unix.Setfsuid(65534)
+		answer <- Asking("member", socket, "", identity.ErrUnavailable)
+	}()
+	if err := <-answer; !errors.Is(err, identity.ErrDenied) || strings.Contains(err.Error(), "running") {
+		t.Error(err)
+	}
+}
