@@ -14,7 +14,6 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"os"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -30,6 +29,7 @@ import (
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/internal/loglevel"
@@ -77,6 +77,7 @@ type member struct {
 	closers []io.Closer
 
 	timings          *timings
+	notifier         *health.Notifier
 	vaultPort        vaultPort
 	controlFaults    control.Faults
 	savedRevision    uint64 // revision of what was written last into authorities.json; saveKnown's
@@ -102,12 +103,14 @@ type Options struct {
 	Level   *loglevel.Switch // of Log; nil: its level is fixed
 	Tracer  *trace.Tracer    // nil: no traces
 	Ready   func()           // if set, it is called once the member can issue
+	// Notifier, if not nil, tells the service manager what /ready says.
+	Notifier *health.Notifier
 }
 
 // Run runs a member until ctx ends or the member fails.
 func Run(ctx context.Context, c *config.Server, o Options) error {
 	m := newMember(c, o.Log)
-	m.version, m.level, m.tracer = o.Version, o.Level, o.Tracer
+	m.version, m.level, m.tracer, m.notifier = o.Version, o.Level, o.Tracer, o.Notifier
 	return m.serve(ctx, o.Ready)
 }
 
@@ -139,6 +142,7 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	m.run(ctx, func(ctx context.Context) error {
 		return health.Serve(ctx, m.health, m.ready, metricsHandler, m.healthWarnings)
 	})
+	m.run(ctx, func(ctx context.Context) error { m.notifier.Watch(ctx, m.ready, m.healthWarnings); return nil })
 	m.startWebhook(ctx)
 	if err := m.open(ctx); err != nil {
 		return err
@@ -246,7 +250,7 @@ func (m *member) listen() error {
 			c.Health, err)
 	}
 	m.closers = append(m.closers, ignoreClosed(m.health))
-	if err := os.MkdirAll(filepath.Dir(c.AdminSocket), 0o755); err != nil {
+	if err := durable.MakeDirs(filepath.Dir(c.AdminSocket), 0o755); err != nil {
 		return fmt.Errorf("making the folder of admin_socket: %w", err)
 	}
 	if m.admin, err = server.ListenAdmin(c.AdminSocket); err != nil {

@@ -9,6 +9,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/configcmd"
+	"countersign.io/countersign/cmd/internal/versioncmd"
 )
 
 // version is set by the linker.
@@ -26,11 +28,13 @@ func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:     "countersign-agent",
 		Short:   "The node agent, and commands that use its SPIFFE Workload API",
-		Version: version,
+		Version: versioncmd.Version(version),
 	}
 	w := &workload{}
 	root.AddCommand(runCommand(), sidecarCommand(), fetchCommand(w), watchCommand(w), validateCommand(w),
 		healthCommand(), proxyCommand(), execCommand(), gatewayCommand(), secretCommand(w), transitCommand(w),
 		logLevelCommand(), filesCommand(), envoyCommand())
+	root.AddCommand(versioncmd.Command(root.Name(), version),
+		configcmd.Command(root.Name(), "/etc/countersign/agent.yaml", configcmd.Agent))
 	return root
 }

@@ -1,11 +1,14 @@
 package main
 
 import (
+	"os"
+
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/runagent"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/health"
 )
 
 func runCommand() *cobra.Command {
@@ -28,8 +31,12 @@ socket. docs/CONFIG.md lists the settings.`,
 				return err
 			}
 			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
-			return runagent.Run(cmd.Context(), c,
-				runagent.Options{Version: version, Log: level.Log, Level: level, DevPods: devPods})
+			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
+			err = runagent.Run(cmd.Context(), c, runagent.Options{
+				Version: cmd.Root().Version, Log: level.Log, Level: level, DevPods: devPods, Notifier: notifier,
+			})
+			notifier.Ended(err)
+			return err
 		},
 	}
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "configuration file")

@@ -9,13 +9,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/beginning"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/configcmd"
 	"countersign.io/countersign/cmd/internal/consolecmd"
 	"countersign.io/countersign/cmd/internal/databasecmd"
+	"countersign.io/countersign/cmd/internal/initcmd"
 	"countersign.io/countersign/cmd/internal/insightcmd"
 	"countersign.io/countersign/cmd/internal/intentioncmd"
 	"countersign.io/countersign/cmd/internal/meshinject"
 	"countersign.io/countersign/cmd/internal/secretcmd"
+	"countersign.io/countersign/cmd/internal/versioncmd"
+	"countersign.io/countersign/config"
 )
 
 // version is set by the linker.
@@ -36,7 +41,7 @@ func newRoot() *cobra.Command {
 		Long: `Countersign gives every workload a short-lived SPIFFE identity, proven by the workload itself.
 
 Start with "countersign dev", then in another terminal "countersign-agent fetch x509".`,
-		Version: version,
+		Version: versioncmd.Version(version),
 	}
 	a := &admin{}
 	root.AddCommand(serverCommand(a), devCommand(), tokenCommand(a), kubeCommand(a), entryCommand(a), agentCommand(a),
@@ -49,5 +54,8 @@ Start with "countersign dev", then in another terminal "countersign-agent fetch 
 	root.AddCommand(databasecmd.Command(a.forGroups()))
 	root.AddCommand(insightcmd.Search(a.forGroups()), insightcmd.Identity(a.forGroups()))
 	root.AddCommand(consolecmd.Command(a.forGroups(), a.connectConsole))
+	root.AddCommand(initcmd.Command(), versioncmd.Command(root.Name(), version),
+		configcmd.Command(root.Name(), config.DefaultServerFile, configcmd.Either(eachCertificateFile)))
+	beginning.Allow(root, a.forGroups())
 	return root
 }

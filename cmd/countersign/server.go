@@ -1,12 +1,15 @@
 package main
 
 import (
+	"os"
+
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/levelcmd"
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/member"
 )
 
@@ -31,17 +34,28 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 				return err
 			}
 			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
+			version := cmd.Root().Version
 			tracer, stop, err := otlp.Start(c.Traces,
 				otlp.Service{Name: "countersign", Instance: c.Name, Version: version}, level.Log)
 			if err != nil {
 				return err
 			}
 			defer stop()
-			return member.Run(cmd.Context(), c,
-				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer})
+			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
+			err = member.Run(cmd.Context(), c,
+				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})
+			notifier.Ended(err)
+			return err
 		},
 	}
 	run.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file")
 	cmd.AddCommand(run, levelcmd.Command(a.forGroups()))
 	return cmd
+}
+
+// eachCertificateFile serves configcmd, which the agent links too and which therefore cannot import member.
+func eachCertificateFile(c *config.Server, visit func(setting, path string)) {
+	for _, f := range member.CertificateFiles(c) {
+		visit(f.Setting, f.Path)
+	}
 }

@@ -10,7 +10,8 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"strings"
+	"sync"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/sync/errgroup"
@@ -26,6 +27,7 @@ import (
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/internal/input"
 	"countersign.io/countersign/internal/loglevel"
+	"countersign.io/countersign/internal/textfile"
 	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/workloadapi"
@@ -44,12 +46,14 @@ type Options struct {
 	DevPods string
 	// Ready, if not nil, is called once the Workload API socket is open.
 	Ready func()
+	// Notifier, if not nil, tells the service manager what /ready says.
+	Notifier *health.Notifier
 }
 
 // Run runs a node agent until ctx ends. It gets identities from the members, and serves the Workload API and the health
 // port.
 func Run(ctx context.Context, c *config.Agent, o Options) error {
-	conf, err := agentConfig(c, o)
+	conf, err := agentConfig(ctx, c, o)
 	if err != nil {
 		return err
 	}
@@ -154,6 +158,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	g.Go(func() error {
 		return health.Serve(ctx, healthPort, ready, numbers, a.Notes, api.Notes, directory.notes)
 	})
+	g.Go(func() error { o.Notifier.Watch(ctx, ready, a.Notes, api.Notes, directory.notes); return nil })
 	if o.Ready != nil {
 		o.Ready()
 	}
@@ -179,7 +184,7 @@ func nodeName() string {
 	return cmp.Or(os.Getenv("NODE_NAME"), host)
 }
 
-func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
+func agentConfig(ctx context.Context, c *config.Agent, o Options) (agent.Config, error) {
 	conf := agent.Config{
 		Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: o.Version, Log: o.Log,
 	}
@@ -205,12 +210,12 @@ func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
 	}
 	switch {
 	case c.Attest.JoinTokenFile != "":
-		return conf, joinToken(&conf, c)
+		return conf, joinToken(ctx, &conf, c)
 	case c.Attest.Kube != nil:
 		path := c.Attest.Kube.TokenPath
 		// The kubelet's file may be readable by the pod's group, so its mode is not checked.
 		conf.Credential = agent.KubeToken(c.Attest.Kube.Cluster, func() ([]byte, error) {
-			return input.ReadFile(path, identity.MaxTokenBytes)
+			return input.ReadToken(path)
 		})
 	default:
 		x := c.Attest.X509Pop
@@ -222,11 +227,23 @@ func agentConfig(c *config.Agent, o Options) (agent.Config, error) {
 	return conf, nil
 }
 
+// stdinPatience is how long an agent that is already admitted waits for a new token on standard input.
+const stdinPatience = 5 * time.Second
+
 // joinToken takes the addresses and the pin from the token if the configuration has none. An agent whose lasting key is
 // registered no longer needs the token, but uses one that is supplied later.
-func joinToken(conf *agent.Config, c *config.Agent) error {
+func joinToken(ctx context.Context, conf *agent.Config, c *config.Agent) error {
+	source := func() (node.Token, error) { return readToken(ctx, c.Attest.JoinTokenFile) }
+	if durable.IsStdin(c.Attest.JoinTokenFile) {
+		source = sync.OnceValues(source)
+		if agent.Admitted(conf.KeyFile) { // a restart must not hang on a pipe that nobody closes
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeout(ctx, stdinPatience)
+			defer cancel()
+		}
+	}
 	read := func() (node.Token, error) {
-		t, err := readToken(c.Attest.JoinTokenFile)
+		t, err := source()
 		if len(c.Servers) > 0 {
 			t.Addresses = nil
 		}
@@ -257,12 +274,12 @@ func joinToken(conf *agent.Config, c *config.Agent) error {
 	return nil
 }
 
-func readToken(path string) (node.Token, error) {
-	raw, err := durable.ReadPrivateFile(path, node.MaxTokenString+2)
+func readToken(ctx context.Context, path string) (node.Token, error) {
+	raw, err := durable.ReadPrivate(ctx, path, node.MaxTokenString+2)
 	if err != nil {
 		return node.Token{}, fmt.Errorf("reading attest.join_token_file: %w", err)
 	}
-	t, err := node.ParseToken(strings.TrimSpace(string(raw)))
+	t, err := node.ParseToken(string(textfile.Value(raw)))
 	if err != nil {
 		return node.Token{}, fmt.Errorf("reading attest.join_token_file %s: %w", path, err)
 	}
@@ -288,9 +305,5 @@ func loadPair(certFile, keyFile string) ([][]byte, crypto.Signer, error) {
 	if err != nil {
 		return nil, nil, fmt.Errorf("%w: %s and %s: %v", identity.ErrInvalid, certFile, keyFile, err)
 	}
-	signer, ok := pair.PrivateKey.(crypto.Signer)
-	if !ok {
-		return nil, nil, fmt.Errorf("%w: the key in %s cannot sign", identity.ErrInvalid, keyFile)
-	}
-	return pair.Certificate, signer, nil
+	return pair.Certificate, pair.PrivateKey.(crypto.Signer), nil
 }
