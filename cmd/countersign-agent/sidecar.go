@@ -22,7 +22,7 @@ func sidecarCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "sidecar", Short: "Serve the Workload API to one pod, from inside of it", Args: cobra.NoArgs,
 		Long: `Serve the SPIFFE Workload API to the pod that this runs in, by the pod's own projected token: no agent on the node, no host access.
-Whoever reaches the socket is the pod, whatever process it is: keep the socket in a volume of this pod alone. docs/KUBERNETES.md shows
+Whoever reaches the socket is the pod, whatever process it is: keep the socket in a volume of this pod alone. docs/kubernetes/pods.md shows
 the container. Each flag can be set by an environment variable: --bundle-file by COUNTERSIGN_BUNDLE_FILE, and so on.`,
 		Example: `  countersign-agent sidecar --servers countersign.countersign.svc:8443 --trust-domain example.org --bundle-file /etc/countersign/bundle.pem`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
