@@ -40,7 +40,7 @@ func loadEntry(ctx context.Context, r request) (any, error) {
 
 func loadAgents(ctx context.Context, r request) (any, error) {
 	res, err := adminv1.NewAdminClient(r.conn).ListAgents(ctx,
-		&adminv1.ListRequest{PageSize: pageRows, PageToken: r.field("after")})
+		&adminv1.ListRequest{PageSize: pageRows, PageToken: r.field("after"), Status: true})
 	links := r.pager("agents", "after", res.GetNextPageToken())
 	return listing[*adminv1.Agent]{Rows: res.GetAgents(), Pager: links}, err
 }

@@ -172,7 +172,7 @@ func TestExamine(t *testing.T) {
 		},
 		"key beside data": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.KEK = "file:/var/lib/countersign/kek" }),
-			[]string{"warning kek member m3: its key-encryption key is a file"},
+			[]string{"notice kek member m3: its key-encryption key is a file"},
 		},
 		"old backup": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupAt = time.Now().Add(-3 * time.Hour) }),
@@ -203,7 +203,7 @@ func TestExamine(t *testing.T) {
 	none := func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupEvery = 0 }
 	x.health = []peers.MemberHealth{memberSays("m1", none), memberSays("m2", none), memberSays("m3", none)}
 	if got := x.examine(t); len(got) != 1 ||
-		!strings.HasPrefix(got[0], "warning backups cluster: no member makes backups") {
+		!strings.HasPrefix(got[0], "notice backups cluster: no member makes backups") {
 		t.Errorf("found %q", got)
 	}
 	x.health, x.err = nil, fmt.Errorf("%w: nobody answers", identity.ErrUnavailable)

@@ -94,7 +94,10 @@ func (s *Server) makeServices() (err error) {
 	s.operator = operator.New(operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
 		Clock: s.clock, Push: s.push, Partners: s.partners,
-		Health: operator.Health{Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks},
+		Health: operator.Health{
+			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
+			Census: func(ctx context.Context) census.Result { return s.census.Take(ctx, identity.AuthorityX509, "") },
+		},
 	})
 	s.rules = rules.New(rules.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CurrentMember: s.access.CurrentMember,

@@ -14,15 +14,18 @@ import (
 // Outside follows the name of a destination without a proxy.
 const Outside = " (outside)"
 
-// AgentState says how an agent stands at the member that answered.
+// AgentState says how an agent stands in the cluster. An older member knows only its own agents, so it cannot say
+// that one is away.
 func AgentState(g *adminv1.Agent) string {
 	switch {
+	case g.State != "":
+		return g.State
 	case g.Banned:
 		return "banned"
 	case g.Connected:
 		return "connected"
 	}
-	return "away"
+	return "unknown"
 }
 
 // AgentNode returns the agent's Kubernetes node as CLUSTER/NODE, or nothing.

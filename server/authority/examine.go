@@ -41,6 +41,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 		x.Add(checkup.Warning, where,
 			"it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
 			"countersign bundle rotate")
+		x.Command("countersign bundle rotate")
 	case constrained:
 		x.Add(checkup.Notice, where,
 			"it has a name constraint, with which rustls, Python's cryptography and others refuse every SVID",
@@ -138,6 +139,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			if a.Upstream != "" {
 				warn = lifeUpstream
 			}
+			found := len(x.Findings)
 			switch part := float64(left) / float64(max(life, 1)); {
 			case left <= 0:
 				x.Add(checkup.Error, where,
@@ -147,6 +149,9 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 					"it ends in "+left.Round(time.Minute).String()+", and what it signs with it", todo)
 			case part < warn:
 				x.Add(checkup.Warning, where, "it ends in "+left.Round(time.Hour).String(), todo)
+			}
+			if len(x.Findings) > found && a.Upstream == "" {
+				x.Command("countersign bundle rotate --kind " + string(a.Kind))
 			}
 		}
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {

@@ -620,7 +620,7 @@ func TestByHand(t *testing.T) {
 		"--ignore", "--force")
 	r.Now = r.Now.Add(ackSettle)
 	if dry, err := trust.ActivateAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", DryRun: true}); err != nil ||
-		dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun {
+		dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun || !strings.Contains(dry.Refusal, "waits for 1") {
 		t.Errorf("%v, %v", dry, err)
 	}
 	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Ignore: []string{"spiffe://example.org/another"}}),

@@ -77,9 +77,24 @@ func (s *Service) checkGate(ctx context.Context, req *adminv1.AuthorityRequest, 
 			"%w: authority %s waits for %d of %d: %s; --ignore NAME goes on without one, --force without all",
 			identity.ErrPrecondition, a.ID, len(left.waiting), left.total, strings.Join(why, "; "))
 	}
+	if req.DryRun {
+		return nil
+	}
 	rpc.About(ctx, "", audit.Detail{Key: "without", Value: strings.Join(g.names(), " ")})
 	s.cfg.Log.Warn("an authority is changed without everyone", "authority", a.ID, "without", g.names())
 	return nil
+}
+
+// previewStep answers a dry run. It returns the gate's refusal as part of the answer, which lists those waited for.
+func (s *Service) previewStep(ctx context.Context, req *adminv1.AuthorityRequest, a *identity.Authority,
+	to identity.AuthorityState, g gate) (*adminv1.AuthorityResponse, error) {
+	out, err := answer(a, to, g, true), s.checkGate(ctx, req, a, g)
+	if errors.Is(err, identity.ErrPrecondition) {
+		out.Refusal = err.Error()
+	} else if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func answer(a *identity.Authority, to identity.AuthorityState, g gate, dry bool) *adminv1.AuthorityResponse {
@@ -125,7 +140,7 @@ func (s *Service) ActivateAuthority(ctx context.Context,
 	}
 	g := s.cfg.Gates.ackGate(ctx, a)
 	if req.DryRun {
-		return answer(a, identity.AuthorityActive, g, true), nil
+		return s.previewStep(ctx, req, a, identity.AuthorityActive, g)
 	}
 	if err := s.checkGate(ctx, req, a, g); err != nil {
 		return nil, err
@@ -141,17 +156,18 @@ func (s *Service) TaintAuthority(ctx context.Context,
 		return nil, err
 	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
-	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) &&
-		!req.DryRun {
+	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) {
 		if err := s.checkChangeable(ctx); err != nil {
 			return nil, err
 		}
-		hurried := r
-		hurried.Taint = true
-		if _, err := s.putRotation(ctx, hurried, r.Revision); err != nil {
-			return nil, err
+		if r.Taint = true; !req.DryRun {
+			if _, err := s.putRotation(ctx, r, r.Revision); err != nil {
+				return nil, err
+			}
 		}
-		return &adminv1.AuthorityResponse{Kind: req.Kind, Id: r.Old, State: string(identity.AuthorityTainted)}, nil
+		return &adminv1.AuthorityResponse{
+			Kind: req.Kind, Id: r.Old, State: string(identity.AuthorityTainted), DryRun: req.DryRun,
+		}, nil
 	}
 	a, err := s.manualTarget(ctx, req, identity.AuthorityRetiring)
 	if err != nil {
@@ -186,7 +202,7 @@ func (s *Service) RevokeAuthority(ctx context.Context,
 	}
 	g := s.cfg.Gates.useGate(ctx, a)
 	if req.DryRun {
-		return answer(a, identity.AuthorityRevoked, g, true), nil
+		return s.previewStep(ctx, req, a, identity.AuthorityRevoked, g)
 	}
 	if err := s.checkGate(ctx, req, a, g); err != nil {
 		return nil, err

@@ -204,6 +204,7 @@ func (s *Service) Report(req *memberv1.ReportRequest,
 		msg.Parties = append(msg.Parties, &memberv1.ReportResponse_Party{
 			Id: p.ID, Connected: p.Connected, SeenAt: api.TimeToWire(p.Seen), BundleSequence: p.Sequence,
 			Tells: p.ReportsUse, Svids: p.SVIDs, Until: api.TimeToWire(p.Until),
+			Version: p.Version, AckedRevision: p.Revision, Workloads: p.Workloads,
 		})
 		if len(msg.Parties) == PartyChunk {
 			if err := stream.Send(msg); err != nil {
@@ -262,6 +263,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 				ID: p.GetId(), Connected: p.GetConnected(), Seen: toLocalTime(p.GetSeenAt(), off),
 				Sequence:   p.GetBundleSequence(),
 				ReportsUse: p.GetTells(), SVIDs: p.GetSvids(), Until: api.TimeFromWire(p.GetUntil()),
+				Version: rpc.ShortText(p.GetVersion()), Revision: p.GetAckedRevision(), Workloads: p.GetWorkloads(),
 			})
 		}
 	}

@@ -35,6 +35,7 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 		x.Add(checkup.Warning, "agent "+id, fmt.Sprintf(
 			"it has acknowledged bundle %d, and the trust domain is at %d: its workloads may not trust what is new",
 			behind[id], want), "see the agent's log; countersign agent evict makes it attest again")
+		x.Command("countersign agent show " + id)
 	}
 	if len(c.Failed) > 0 { // agents may be connected to those members, which another check reports
 		return
@@ -54,6 +55,7 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 			x.Add(checkup.Warning, "agent "+a.ID,
 				"it is connected to no member, at least since "+last.UTC().Format(time.RFC3339),
 				"start it; if its node is gone, countersign agent evict "+a.ID)
+			x.Command("countersign agent show " + a.ID)
 		}
 	}
 }

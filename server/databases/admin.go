@@ -285,6 +285,7 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 		case "rotating":
 			x.Add(checkup.Warning, where, "a rotation of the broker's password has not finished",
 				"countersign database rotate "+d.Name)
+			x.Command("countersign database rotate " + d.Name)
 		}
 		for _, l := range s.cfg.State.Leases(d.Name) {
 			if t := s.trouble(l); t != "" {
@@ -295,6 +296,7 @@ func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 			x.Add(checkup.Error, where,
 				fmt.Sprintf("%d of its logins cannot be ended, and may still work: %s", stuck, why),
 				"remove the cause; the leader keeps trying. countersign database leases "+d.Name+" lists them")
+			x.Command("countersign database leases " + d.Name)
 		}
 	}
 }

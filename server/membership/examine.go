@@ -58,6 +58,9 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 	case voters == 1:
 		x.Add(checkup.Notice, "cluster", "there is one member: if it is down, nothing is issued",
 			"let two more join: "+s.joinBy())
+		if !s.cfg.Home.Forms() {
+			x.Command(s.joinBy())
+		}
 	case voters%2 == 0:
 		x.Add(checkup.Notice, "cluster", fmt.Sprintf("%d members survive no more losses than %d", voters, voters-1),
 			"let one more join, or remove one")
@@ -138,6 +141,7 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 		if old > 0 {
 			x.Add(checkup.Warning, "cluster", fmt.Sprintf("%d keys are sealed under an old data key", old),
 				"countersign seal rewrap")
+			x.Command("countersign seal rewrap")
 		}
 	}
 	for _, t := range s.cfg.State.SealTerms() {
@@ -165,7 +169,7 @@ func (s *Service) ExamineSeal(ctx context.Context, x *checkup.Report) {
 func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if strings.HasPrefix(info.KEK, "file:") {
-			x.Add(checkup.Warning, "member "+id,
+			x.Add(checkup.Notice, "member "+id,
 				"its key-encryption key is a file on its machine ("+info.KEK+"): whoever has the disk has both",
 				"name an HSM, a KMS, or Vault in seal.key, or put the file on another disk (docs/SEALING.md)")
 		}
@@ -192,8 +196,9 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 		}
 	}
 	if !some && len(x.Infos) > 0 {
-		x.Add(checkup.Warning, "cluster", "no member makes backups by itself", "set backup.dir on one or more "+
+		x.Add(checkup.Notice, "cluster", "no member makes backups by itself", "set backup.dir on one or more "+
 			"members, or call countersign backup save from a timer (then --ignore backups)")
+		x.Command("countersign backup save ca.backup")
 	}
 }
 

@@ -21,11 +21,11 @@ func (s *Service) Previews() Previews { return Previews{s} }
 func (s Previews) RemoveMember(ctx context.Context, req *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
 	all, err := s.cfg.Cluster.Health(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("asking the members: %w", err)
+		return nil, fmt.Errorf("removing member %q: asking the members: %w", req.Name, err)
 	}
 	m, err := checkRemovable(all, req.Name)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("removing member %q: %w", req.Name, err)
 	}
 	rest := slices.DeleteFunc(slices.Clone(all), func(h peers.MemberHealth) bool { return h.ID == m.ID })
 	var out checkup.Effects

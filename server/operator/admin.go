@@ -189,10 +189,10 @@ func (s *Service) Status(ctx context.Context, _ *adminv1.Empty) (*adminv1.Status
 		TrustDomain: s.cfg.TrustDomain.Name(), MemberId: s.cfg.MemberID, Version: s.cfg.Version,
 		Revision: s.cfg.State.Revision(), Issuing: true, AgentsConnected: uint32(s.cfg.Push.ConnectedAgents()),
 		BundleSequence: s.cfg.State.Bundle().Sequence, Staleness: durationpb.New(s.cfg.Cluster.Staleness()),
-		Degraded: s.cfg.Degraded(),
+		Degraded: s.cfg.Health.Degraded(),
 	}
 	resp.Degraded = append(resp.Degraded, s.cfg.Partners.TroublesAtLeader(ctx)...)
-	if err := s.cfg.Ready(); err != nil {
+	if err := s.cfg.Health.Ready(); err != nil {
 		resp.Issuing, resp.NotIssuingBecause = false, err.Error()
 	}
 	for _, m := range s.cfg.Cluster.Members() {

@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-// ListAgents lists agents by SPIFFE ID.
-func (s *Service) ListAgents(_ context.Context, req *adminv1.ListRequest) (*adminv1.ListAgentsResponse, error) {
+// ListAgents lists agents by SPIFFE ID. It asks the other members about them if the request says so.
+func (s *Service) ListAgents(ctx context.Context, req *adminv1.ListRequest) (*adminv1.ListAgentsResponse, error) {
 	limit, err := pageSize(req)
 	if err != nil {
 		return nil, err
@@ -21,16 +21,21 @@ func (s *Service) ListAgents(_ context.Context, req *adminv1.ListRequest) (*admi
 	for _, a := range agents {
 		resp.Agents = append(resp.Agents, s.agentToWire(a))
 	}
+	if req.Status {
+		s.whereaboutsForPage(ctx, req.PageToken == "", next == "").describe(resp.Agents...)
+	}
 	return resp, nil
 }
 
-// GetAgent returns one agent's record and what this member knows of its stream.
-func (s *Service) GetAgent(_ context.Context, req *adminv1.NameRequest) (*adminv1.Agent, error) {
+// GetAgent returns one agent's record and what the members know of its stream.
+func (s *Service) GetAgent(ctx context.Context, req *adminv1.NameRequest) (*adminv1.Agent, error) {
 	a, ok := s.cfg.State.Agent(req.Name)
 	if !ok {
 		return nil, fmt.Errorf("%w: agent %q", identity.ErrNotFound, req.Name)
 	}
-	return s.agentToWire(a), nil
+	out := s.agentToWire(a)
+	s.askWhereabouts(ctx).describe(out)
+	return out, nil
 }
 
 func (s *Service) agentToWire(a *identity.Agent) *adminv1.Agent {

@@ -17,7 +17,7 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 	input.Healths, input.HealthErr = s.cfg.Cluster.Health(ctx)
 	input.Now, input.Took = s.cfg.Now(), s.cfg.Clock.Uptime()-began
 	input.Infos = peers.InfosOf(input.Healths)
-	for _, c := range s.cfg.Checks() {
+	for _, c := range s.cfg.Health.Checks() {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}

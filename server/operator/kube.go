@@ -28,8 +28,7 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	}
 	old, ok := s.cfg.State.KubeCluster(k.Name)
 	if ok && !req.Replace {
-		return nil, fmt.Errorf("registering kube cluster %q: %w: ask for it to be replaced, or choose another name",
-			k.Name, identity.ErrExists)
+		return nil, kubeTaken(k.Name)
 	}
 	var warnings []string
 	if req.Try {
@@ -69,6 +68,11 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	out := api.KubeClusterToWire(&kept)
 	out.Warnings = warnings
 	return out, nil
+}
+
+func kubeTaken(name string) error {
+	return fmt.Errorf("registering kube cluster %q: %w: ask for it to be replaced (--replace), or choose another name",
+		name, identity.ErrExists)
 }
 
 // kubeFromWire validates a registration. It does not check whether the name is taken.

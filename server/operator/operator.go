@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
@@ -18,7 +19,7 @@ import (
 // Config is what a Service needs. Every field is required.
 type Config struct {
 	peers.Self
-	Health
+	Health   Health
 	State    State
 	Cluster  Cluster
 	CA       *ca.CA
@@ -38,11 +39,12 @@ type Cluster interface {
 	Staleness() time.Duration
 }
 
-// Health reports on the member as a whole.
+// Health reports on the member as a whole, and on the agents of all members.
 type Health struct {
-	Ready    func() error           // why the member does not issue
-	Degraded func() []string        // what needs attention although it issues
-	Checks   func() []checkup.Check // what countersign check runs, in order
+	Ready    func() error                        // why the member does not issue
+	Degraded func() []string                     // what needs attention although it issues
+	Checks   func() []checkup.Check              // what countersign check runs, in order
+	Census   func(context.Context) census.Result // who is connected to which member
 }
 
 // Clock tells the time and how far it can be trusted. *clock.Service implements it.
@@ -83,7 +85,8 @@ type Pods interface {
 // Service serves most of the Admin API, and Examine of the Checkup API.
 type Service struct {
 	cfg       Config
-	staleness atomic.Int64 // the longest max_staleness that another member has reported
+	staleness atomic.Int64                // the longest max_staleness that another member has reported
+	listing   atomic.Pointer[whereabouts] // what the first page of a list of agents learned, for its other pages
 }
 
 // New starts nothing.

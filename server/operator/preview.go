@@ -3,7 +3,6 @@ package operator
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -27,7 +26,7 @@ type Previews struct {
 }
 
 // CreateEntry previews a new entry.
-func (s Previews) CreateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.PreviewResponse, error) {
+func (s Previews) CreateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1.PreviewResponse, error) {
 	if req.Id != "" {
 		return nil, fmt.Errorf("%w: entry ID %q: leave it out, the server makes it", identity.ErrInvalid, req.Id)
 	}
@@ -35,13 +34,26 @@ func (s Previews) CreateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.P
 	if err != nil {
 		return nil, err
 	}
-	if err := s.checkStorable(e); err != nil {
+	if _, err := s.cfg.Clock.EntryTime(ctx, e); err != nil {
 		return nil, err
+	}
+	if err := s.checkStorable(e); err != nil {
+		return nil, fmt.Errorf("creating the entry: %w", err)
 	}
 	var out checkup.Effects
 	out.Addf("an entry would be created: workloads with %s get %s", api.SelectorsToWire(e.Selectors), e.SPIFFEID)
 	s.describeGains(&out, e)
-	return out.Response()
+	return s.withWarnings(out, e), nil
+}
+
+func (s Previews) withWarnings(effects checkup.Effects, e *identity.Entry) *adminv1.PreviewResponse {
+	return &adminv1.PreviewResponse{Effects: effects, Warnings: s.entryToWire(e).Warnings}
+}
+
+// missing is the state's answer to a change of something that is not there.
+func missing(doing, kind, plural, name string) error {
+	return fmt.Errorf("%s %s %q: %w: %s %s: list the %s to see which there are",
+		doing, kind, name, identity.ErrNotFound, kind, name, plural)
 }
 
 // checkStorable makes the checks that the state makes.
@@ -97,7 +109,7 @@ func (s *Service) describeGains(out *checkup.Effects, e *identity.Entry) {
 }
 
 // UpdateEntry previews a change of an entry.
-func (s Previews) UpdateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.PreviewResponse, error) {
+func (s Previews) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1.PreviewResponse, error) {
 	if req.Id == "" {
 		return nil, fmt.Errorf("%w: which entry? give its ID", identity.ErrInvalid)
 	}
@@ -105,22 +117,29 @@ func (s Previews) UpdateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.P
 	if err != nil {
 		return nil, err
 	}
+	if _, err := s.cfg.Clock.EntryTime(ctx, e); err != nil {
+		return nil, err
+	}
 	old, ok := s.cfg.State.Entry(req.Id)
 	switch {
 	case !ok:
-		return nil, fmt.Errorf("%w: entry %q", identity.ErrNotFound, req.Id)
+		return nil, missing("updating", "entry", "entries", req.Id)
 	case req.Revision != 0 && req.Revision != old.Revision:
 		return nil, fmt.Errorf("%w: entry %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
 			identity.ErrPrecondition, old.ID, old.Revision, req.Revision)
 	}
-	if err := errors.Join(s.checkStorable(e), s.checkPowerChange(old, e)); err != nil {
+	if err := s.checkPowerChange(old, e); err != nil {
 		return nil, err
 	}
+	if err := s.checkStorable(e); err != nil {
+		return nil, fmt.Errorf("updating entry %q: %w", req.Id, err)
+	}
+	e.ManagedBy = cmp.Or(e.ManagedBy, old.ManagedBy)
 	var out checkup.Effects
 	changed := changedFields(old, e)
 	if len(changed) == 0 {
 		out.Addf("nothing would change")
-		return out.Response()
+		return s.withWarnings(out, e), nil
 	}
 	out.Addf("entry %s would change: %s", old.ID, strings.Join(changed, ", "))
 	out.Addf("%d workloads that agents serve at this member have an SVID by it now, and get another or none",
@@ -129,7 +148,7 @@ func (s Previews) UpdateEntry(_ context.Context, req *adminv1.Entry) (*adminv1.P
 		out.Addf("whoever has %s is no longer an admin with the role %s by it", old.SPIFFEID, role)
 	}
 	s.describeGains(&out, e)
-	return out.Response()
+	return s.withWarnings(out, e), nil
 }
 
 // changedFields names the fields that differ, as they are called on the wire.
@@ -151,7 +170,7 @@ func changedFields(a, b *identity.Entry) (out []string) {
 func (s Previews) DeleteEntry(_ context.Context, req *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
 	e, ok := s.cfg.State.Entry(req.Name)
 	if !ok {
-		return nil, fmt.Errorf("%w: entry %q", identity.ErrNotFound, req.Name)
+		return nil, missing("deleting", "entry", "entries", req.Name)
 	}
 	var out checkup.Effects
 	out.Addf("entry %s would be deleted: workloads with %s get %s by it no longer",
@@ -178,7 +197,7 @@ func (s Previews) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	old, ok := s.cfg.State.KubeCluster(k.Name)
 	switch {
 	case ok && !req.Replace:
-		return nil, fmt.Errorf("%w: kube cluster %q: say --replace to change it", identity.ErrExists, k.Name)
+		return nil, kubeTaken(k.Name)
 	case ok:
 		if err := s.checkKubeconfigKept(old, k); err != nil {
 			return nil, err
@@ -204,6 +223,10 @@ func (s Previews) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		}
 		out = append(out, warnings...)
 	}
+	if len(k.OtherIssuers) > 0 && s.cfg.State.Level() < peers.LevelLastingKeys {
+		return nil, fmt.Errorf("%w: a kube cluster with several issuers must wait until every member runs this "+
+			"version: countersign cluster status shows versions", identity.ErrPrecondition)
+	}
 	if k.Kubeconfig == "" && !s.cfg.State.Interests()[k.Name].Empty() {
 		out.Addf("there are entries for labels or owners of its pods, which match nobody without a kubeconfig")
 	}
@@ -221,7 +244,7 @@ func (s Previews) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 // DeleteKubeCluster previews the end of a registration.
 func (s Previews) DeleteKubeCluster(_ context.Context, req *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
 	if _, ok := s.cfg.State.KubeCluster(req.Name); !ok {
-		return nil, fmt.Errorf("%w: kube cluster %q", identity.ErrNotFound, req.Name)
+		return nil, fmt.Errorf("deleting kube cluster %q: %w: kube cluster %[1]s", req.Name, identity.ErrNotFound)
 	}
 	var out checkup.Effects
 	out.Addf("kube cluster %s would be forgotten: its pods and agents get nothing more", req.Name)
@@ -232,14 +255,11 @@ func (s Previews) DeleteKubeCluster(_ context.Context, req *adminv1.NameRequest)
 
 // BanAgent previews a ban.
 func (s Previews) BanAgent(_ context.Context, req *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
-	out, err := s.previewAgentRemoval(req.Name, "would be shut out for good: it cannot attest again")
-	if err != nil {
-		return nil, err
-	}
 	a, ok := s.cfg.State.Agent(req.Name)
 	if !ok {
-		return nil, fmt.Errorf("%w: agent %q", identity.ErrNotFound, req.Name)
+		return nil, missing("banning", "agent", "agents", req.Name)
 	}
+	out := s.previewAgentRemoval(a, "would be shut out for good: it cannot attest again")
 	if s.cfg.State.Level() < peers.LevelLastingKeys { // below that level, a ban covers only this agent
 		return out, nil
 	}
@@ -261,25 +281,34 @@ func (s Previews) BanAgent(_ context.Context, req *adminv1.NameRequest) (*adminv
 
 // EvictAgent previews an eviction, or the end of a ban.
 func (s Previews) EvictAgent(_ context.Context, req *adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
+	doing := "evicting"
 	if req.Banned {
 		if err := s.checkOwnBan(req.Name); err != nil {
 			return nil, err
 		}
+		if s.cfg.State.Level() < peers.LevelLastingKeys {
+			return nil, fmt.Errorf("%w: the end of a ban must wait until every member runs this version: "+
+				"countersign cluster status shows versions", identity.ErrPrecondition)
+		}
+		doing = "ending the ban of"
 	}
-	if a, ok := s.cfg.State.Agent(req.Name); ok && a.Banned && req.Banned {
+	a, ok := s.cfg.State.Agent(req.Name)
+	switch {
+	case !ok:
+		return nil, missing(doing, "agent", "agents", req.Name)
+	case a.Banned && !req.Banned:
+		return nil, fmt.Errorf("evicting agent %q: %w: agent %[1]s is banned: its record is what keeps it out; "+
+			"to end the ban, countersign agent evict --banned", a.ID, identity.ErrPrecondition)
+	case a.Banned:
 		var out checkup.Effects
 		out.Addf("agent %s would not be banned any more: it may attest again, and so may whoever was shut out with "+
 			"it, unless another agent of the machine is banned too", a.ID)
 		return out.Response()
 	}
-	return s.previewAgentRemoval(req.Name, "would be forgotten: it must attest again")
+	return s.previewAgentRemoval(a, "would be forgotten: it must attest again"), nil
 }
 
-func (s Previews) previewAgentRemoval(id, what string) (*adminv1.PreviewResponse, error) {
-	a, ok := s.cfg.State.Agent(id)
-	if !ok {
-		return nil, fmt.Errorf("%w: agent %q", identity.ErrNotFound, id)
-	}
+func (s Previews) previewAgentRemoval(a *identity.Agent, what string) *adminv1.PreviewResponse {
 	var out checkup.Effects
 	out.Addf("agent %s %s", a.ID, what)
 	if a.Banned {
@@ -292,11 +321,11 @@ func (s Previews) previewAgentRemoval(id, what string) (*adminv1.PreviewResponse
 	if a.KubeNode != "" {
 		out.Addf("it speaks for node %s of kube cluster %s", a.KubeNode, a.KubeCluster)
 	}
-	if st := s.cfg.Push.AgentStatus(id); st.Connected {
+	if st := s.cfg.Push.AgentStatus(a.ID); st.Connected {
 		out.Addf("it is connected to this member and serves %d workloads, which get no new SVIDs meanwhile",
 			st.Workloads)
 	} else {
 		out.Addf("it is not connected to this member")
 	}
-	return out.Response()
+	return &adminv1.PreviewResponse{Effects: out}
 }

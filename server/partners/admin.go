@@ -52,6 +52,9 @@ func (s *Service) putFederation(ctx context.Context, req *adminv1.PutFederationR
 		return nil, fmt.Errorf(
 			"%w: the federation with %q is at revision %d, not %d: somebody changed it meanwhile; read it again",
 			identity.ErrPrecondition, f.TrustDomain, old.Revision, req.Revision)
+	case !there && len(s.cfg.State.Federations()) >= identity.MaxFederations:
+		return nil, fmt.Errorf("%w: there are %d federations already: delete one that is no more",
+			identity.ErrExhausted, identity.MaxFederations)
 	case f.Profile == identity.ProfileSPIFFE && f.Bundle == nil && (old.Bundle == nil || len(old.Bundle.X509) == 0):
 		return nil, fmt.Errorf("%w: profile %s needs the partner's bundle as it is now, to know its endpoint by: "+
 			"pin it (--bundle-file), or use its invite (countersign federation accept)",

@@ -65,6 +65,7 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 		if held == nil {
 			x.Add(checkup.Error, where, "there is no bundle of it: nothing of it is trusted",
 				"countersign federation refresh "+f.TrustDomain+" says why")
+			x.Command("countersign federation refresh " + f.TrustDomain)
 		}
 		st := known[f.TrustDomain]
 		if st == nil {
@@ -78,6 +79,7 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 			x.Add(severity, where, unreadable(st),
 				"see that its URL is right and reachable from every member (countersign federation show "+f.TrustDomain+
 					"), and ask its operators")
+			x.Command("countersign federation show " + f.TrustDomain)
 		}
 		if st.Warning != "" {
 			x.Add(checkup.Warning, where, "what it publishes is odd: "+st.Warning, "ask its operators")

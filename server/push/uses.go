@@ -37,7 +37,10 @@ func (h *hub) Parties(authority string, longest time.Duration, now time.Time) []
 			_, seq := x.acked()
 			p.Sequence = max(p.Sequence, seq)
 		}
-		u := sessions[len(sessions)-1].lastUses()
+		newest := sessions[len(sessions)-1]
+		p.Version, p.Workloads = newest.version, uint32(newest.holding)
+		p.Revision, _ = newest.acked()
+		u := newest.lastUses()
 		p.ReportsUse = u.reportsUse
 		p.SVIDs, p.Until = u.by[authority].svids, u.by[authority].until
 		if end := u.since.Add(longest); !u.since.IsZero() && end.After(p.Until) {

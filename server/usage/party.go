@@ -28,6 +28,9 @@ func (p Party) Merge(o Party) Party {
 		}
 		return p
 	}
+	if o.Revision > p.Revision { // its newer stream
+		p.Version, p.Revision, p.Workloads = o.Version, o.Revision, o.Workloads
+	}
 	p.Sequence = max(p.Sequence, o.Sequence) // a party never loses a bundle
 	p.ReportsUse = p.ReportsUse && o.ReportsUse
 	p.SVIDs = max(p.SVIDs, o.SVIDs)
@@ -46,6 +49,11 @@ type Party struct {
 	ReportsUse bool
 	SVIDs      uint32
 	Until      time.Time // the latest expiry of the SVIDs that it no longer renews
+
+	// These describe a connected agent to operators. An older member leaves them out.
+	Version   string
+	Revision  uint64 // acknowledged
+	Workloads uint32
 }
 
 // MaxUses bounds the authorities that one agent may name.

@@ -624,7 +624,7 @@ type ListRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	PageSize      uint32                 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"` // 0: 500; at the most 1000
 	PageToken     string                 `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	Status        bool                   `protobuf:"varint,3,opt,name=status,proto3" json:"status,omitempty"` // of kube clusters: also ask every member how each stands, which takes some seconds where one is away
+	Status        bool                   `protobuf:"varint,3,opt,name=status,proto3" json:"status,omitempty"` // of kube clusters and agents: also ask every member how each stands, which takes some seconds where one is away
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1359,14 +1359,18 @@ type Agent struct {
 	AttestedAt          *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=attested_at,json=attestedAt,proto3" json:"attested_at,omitempty"`
 	Banned              bool                   `protobuf:"varint,7,opt,name=banned,proto3" json:"banned,omitempty"`
 	Revision            uint64                 `protobuf:"varint,8,opt,name=revision,proto3" json:"revision,omitempty"`
-	Connected           bool                   `protobuf:"varint,9,opt,name=connected,proto3" json:"connected,omitempty"` // to the member that answers
+	Connected           bool                   `protobuf:"varint,9,opt,name=connected,proto3" json:"connected,omitempty"` // to any member if state is set, else to the member that answers
 	Version             string                 `protobuf:"bytes,10,opt,name=version,proto3" json:"version,omitempty"`
 	AckedRevision       uint64                 `protobuf:"varint,11,opt,name=acked_revision,json=ackedRevision,proto3" json:"acked_revision,omitempty"`
 	AckedBundleSequence uint64                 `protobuf:"varint,12,opt,name=acked_bundle_sequence,json=ackedBundleSequence,proto3" json:"acked_bundle_sequence,omitempty"`
 	Workloads           uint32                 `protobuf:"varint,13,opt,name=workloads,proto3" json:"workloads,omitempty"`
 	// SHA-256 of the lasting key by which the agent is let in again, as audit records have it; empty: it would need a new join token, or proves itself anew
-	LastingKey    string                 `protobuf:"bytes,14,opt,name=lasting_key,json=lastingKey,proto3" json:"lasting_key,omitempty"`
-	SeenAt        *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=seen_at,json=seenAt,proto3" json:"seen_at,omitempty"` // when it was connected to any member, give or take days; absent: that was not noted yet
+	LastingKey string                 `protobuf:"bytes,14,opt,name=lasting_key,json=lastingKey,proto3" json:"lasting_key,omitempty"`
+	SeenAt     *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=seen_at,json=seenAt,proto3" json:"seen_at,omitempty"` // when it was connected to any member, give or take days; absent: that was not noted yet
+	// connected, away, banned, or unknown where it may be connected to a member that did not answer; empty: only this member was asked
+	State         string   `protobuf:"bytes,16,opt,name=state,proto3" json:"state,omitempty"`
+	Members       []string `protobuf:"bytes,17,rep,name=members,proto3" json:"members,omitempty"`                                  // that it is connected to; several while it moves
+	SilentMembers []string `protobuf:"bytes,18,rep,name=silent_members,json=silentMembers,proto3" json:"silent_members,omitempty"` // that did not answer, if its state is unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1502,6 +1506,27 @@ func (x *Agent) GetLastingKey() string {
 func (x *Agent) GetSeenAt() *timestamppb.Timestamp {
 	if x != nil {
 		return x.SeenAt
+	}
+	return nil
+}
+
+func (x *Agent) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *Agent) GetMembers() []string {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *Agent) GetSilentMembers() []string {
+	if x != nil {
+		return x.SilentMembers
 	}
 	return nil
 }
@@ -2393,7 +2418,7 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\x12allow_chosen_names\x18\x14 \x01(\bR\x10allowChosenNames\"t\n" +
 	"\x13ListEntriesResponse\x125\n" +
 	"\aentries\x18\x01 \x03(\v2\x1b.countersign.admin.v1.EntryR\aentries\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x81\x04\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd8\x04\n" +
 	"\x05Agent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1c\n" +
@@ -2412,7 +2437,10 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\tworkloads\x18\r \x01(\rR\tworkloads\x12\x1f\n" +
 	"\vlasting_key\x18\x0e \x01(\tR\n" +
 	"lastingKey\x123\n" +
-	"\aseen_at\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\x06seenAt\"q\n" +
+	"\aseen_at\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\x06seenAt\x12\x14\n" +
+	"\x05state\x18\x10 \x01(\tR\x05state\x12\x18\n" +
+	"\amembers\x18\x11 \x03(\tR\amembers\x12%\n" +
+	"\x0esilent_members\x18\x12 \x03(\tR\rsilentMembers\"q\n" +
 	"\x12ListAgentsResponse\x123\n" +
 	"\x06agents\x18\x01 \x03(\v2\x1b.countersign.admin.v1.AgentR\x06agents\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"`\n" +

@@ -135,6 +135,7 @@ type Finding struct {
 	Where         string                 `protobuf:"bytes,3,opt,name=where,proto3" json:"where,omitempty"`
 	What          string                 `protobuf:"bytes,4,opt,name=what,proto3" json:"what,omitempty"`
 	Todo          string                 `protobuf:"bytes,5,opt,name=todo,proto3" json:"todo,omitempty"`
+	Command       string                 `protobuf:"bytes,6,opt,name=command,proto3" json:"command,omitempty"` // the next command to type, if it is special to this finding
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -200,6 +201,13 @@ func (x *Finding) GetWhat() string {
 func (x *Finding) GetTodo() string {
 	if x != nil {
 		return x.Todo
+	}
+	return ""
+}
+
+func (x *Finding) GetCommand() string {
+	if x != nil {
+		return x.Command
 	}
 	return ""
 }
@@ -294,13 +302,14 @@ const file_api_admin_v1_check_proto_rawDesc = "" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12\x1a\n" +
 	"\bexamined\x18\x03 \x03(\tR\bexamined\x129\n" +
-	"\bfindings\x18\x04 \x03(\v2\x1d.countersign.admin.v1.FindingR\bfindings\"y\n" +
+	"\bfindings\x18\x04 \x03(\v2\x1d.countersign.admin.v1.FindingR\bfindings\"\x93\x01\n" +
 	"\aFinding\x12\x1a\n" +
 	"\bseverity\x18\x01 \x01(\tR\bseverity\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\tR\x05check\x12\x14\n" +
 	"\x05where\x18\x03 \x01(\tR\x05where\x12\x12\n" +
 	"\x04what\x18\x04 \x01(\tR\x04what\x12\x12\n" +
-	"\x04todo\x18\x05 \x01(\tR\x04todo\"\x0e\n" +
+	"\x04todo\x18\x05 \x01(\tR\x04todo\x12\x18\n" +
+	"\acommand\x18\x06 \x01(\tR\acommand\"\x0e\n" +
 	"\fClockRequest\"=\n" +
 	"\rClockResponse\x12,\n" +
 	"\x03now\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x03now2\xb3\x01\n" +

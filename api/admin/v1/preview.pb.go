@@ -26,7 +26,8 @@ const (
 
 type PreviewResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Effects       []string               `protobuf:"bytes,1,rep,name=effects,proto3" json:"effects,omitempty"` // sentences, each about one
+	Effects       []string               `protobuf:"bytes,1,rep,name=effects,proto3" json:"effects,omitempty"`   // sentences, each about one
+	Warnings      []string               `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"` // that the change itself would give
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -68,13 +69,21 @@ func (x *PreviewResponse) GetEffects() []string {
 	return nil
 }
 
+func (x *PreviewResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
 var File_api_admin_v1_preview_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_preview_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/admin/v1/preview.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\"+\n" +
+	"\x1aapi/admin/v1/preview.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\"G\n" +
 	"\x0fPreviewResponse\x12\x18\n" +
-	"\aeffects\x18\x01 \x03(\tR\aeffects2\xed\x06\n" +
+	"\aeffects\x18\x01 \x03(\tR\aeffects\x12\x1a\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings2\xed\x06\n" +
 	"\aPreview\x12Q\n" +
 	"\vCreateEntry\x12\x1b.countersign.admin.v1.Entry\x1a%.countersign.admin.v1.PreviewResponse\x12Q\n" +
 	"\vUpdateEntry\x12\x1b.countersign.admin.v1.Entry\x1a%.countersign.admin.v1.PreviewResponse\x12W\n" +

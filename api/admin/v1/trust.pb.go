@@ -651,6 +651,7 @@ type AuthorityResponse struct {
 	State         string                 `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"` // that it has now, or would have
 	Gate          *Gate                  `protobuf:"bytes,4,opt,name=gate,proto3" json:"gate,omitempty"`
 	DryRun        bool                   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Refusal       string                 `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"` // of a dry run: why the gate would refuse the step itself
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -718,6 +719,13 @@ func (x *AuthorityResponse) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *AuthorityResponse) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
 }
 
 type Gate_Waiting struct {
@@ -840,13 +848,14 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x16\n" +
 	"\x06ignore\x18\x03 \x03(\tR\x06ignore\x12\x14\n" +
 	"\x05force\x18\x04 \x01(\bR\x05force\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\x96\x01\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xb0\x01\n" +
 	"\x11AuthorityResponse\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x14\n" +
 	"\x05state\x18\x03 \x01(\tR\x05state\x12.\n" +
 	"\x04gate\x18\x04 \x01(\v2\x1a.countersign.admin.v1.GateR\x04gate\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun2\xce\x06\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x18\n" +
+	"\arefusal\x18\x06 \x01(\tR\arefusal2\xce\x06\n" +
 	"\x05Trust\x12M\n" +
 	"\x06Rotate\x12#.countersign.admin.v1.RotateRequest\x1a\x1e.countersign.admin.v1.Rotation\x12X\n" +
 	"\vGetRotation\x12%.countersign.admin.v1.RotationRequest\x1a\".countersign.admin.v1.RotationList\x12X\n" +

@@ -531,8 +531,12 @@ type ReportResponse_Party struct {
 	Tells          bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"`                                         // it tells what is under an authority; older versions do not
 	Svids          uint32                 `protobuf:"varint,6,opt,name=svids,proto3" json:"svids,omitempty"`                                         // under the authority
 	Until          *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=until,proto3" json:"until,omitempty"`                                          // as in node.v1.Ack.Use
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Of a connected agent; older versions leave them out.
+	Version       string `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`
+	AckedRevision uint64 `protobuf:"varint,9,opt,name=acked_revision,json=ackedRevision,proto3" json:"acked_revision,omitempty"`
+	Workloads     uint32 `protobuf:"varint,10,opt,name=workloads,proto3" json:"workloads,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReportResponse_Party) Reset() {
@@ -614,6 +618,27 @@ func (x *ReportResponse_Party) GetUntil() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *ReportResponse_Party) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
+func (x *ReportResponse_Party) GetAckedRevision() uint64 {
+	if x != nil {
+		return x.AckedRevision
+	}
+	return 0
+}
+
+func (x *ReportResponse_Party) GetWorkloads() uint32 {
+	if x != nil {
+		return x.Workloads
+	}
+	return 0
+}
+
 var File_api_member_v1_member_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_member_proto_rawDesc = "" +
@@ -621,7 +646,7 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\x1aapi/member/v1/member.proto\x12\x15countersign.member.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"A\n" +
 	"\rReportRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1c\n" +
-	"\tauthority\x18\x02 \x01(\tR\tauthority\"\xec\x05\n" +
+	"\tauthority\x18\x02 \x01(\tR\tauthority\"\xcb\x06\n" +
 	"\x0eReportResponse\x12>\n" +
 	"\x04self\x18\x01 \x01(\v2*.countersign.member.v1.ReportResponse.SelfR\x04self\x12E\n" +
 	"\aparties\x18\x02 \x03(\v2+.countersign.member.v1.ReportResponse.PartyR\aparties\x1a\xde\x02\n" +
@@ -637,7 +662,7 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\n" +
 	"longest_ms\x18\x06 \x01(\x03R\tlongestMs\x12\x15\n" +
 	"\x06no_key\x18\a \x01(\tR\x05noKey\x12,\n" +
-	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\xf1\x01\n" +
+	"\x03now\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x1a\xd0\x02\n" +
 	"\x05Party\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x123\n" +
@@ -645,7 +670,11 @@ const file_api_member_v1_member_proto_rawDesc = "" +
 	"\x0fbundle_sequence\x18\x04 \x01(\x04R\x0ebundleSequence\x12\x14\n" +
 	"\x05tells\x18\x05 \x01(\bR\x05tells\x12\x14\n" +
 	"\x05svids\x18\x06 \x01(\rR\x05svids\x120\n" +
-	"\x05until\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x10\n" +
+	"\x05until\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x05until\x12\x18\n" +
+	"\aversion\x18\b \x01(\tR\aversion\x12%\n" +
+	"\x0eacked_revision\x18\t \x01(\x04R\rackedRevision\x12\x1c\n" +
+	"\tworkloads\x18\n" +
+	" \x01(\rR\tworkloads\"\x10\n" +
 	"\x0eKeyringRequest\"+\n" +
 	"\x0fKeyringResponse\x12\x18\n" +
 	"\akeyring\x18\x01 \x01(\fR\akeyring\"\xae\x01\n" +

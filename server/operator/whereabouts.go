@@ -1,0 +1,77 @@
+package operator
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/usage"
+)
+
+const (
+	// whereaboutsTime is how long an operator waits for a member that does not answer.
+	whereaboutsTime = 2 * time.Second
+	// listingTime is how long the pages of a list share one census. Each would otherwise fetch all agents again.
+	listingTime = 10 * time.Second
+)
+
+// whereabouts says which agents are connected to which members. It does not change.
+type whereabouts struct {
+	taken   time.Duration // this member's uptime
+	parties map[string]usage.Party
+	members map[string][]string // by agent
+	silent  []string            // the members that did not answer
+}
+
+func (s *Service) askWhereabouts(ctx context.Context) *whereabouts {
+	ctx, cancel := peers.WithinDeadline(ctx, whereaboutsTime)
+	defer cancel()
+	c := s.cfg.Health.Census(ctx)
+	w := &whereabouts{
+		taken: s.cfg.Clock.Uptime(), parties: c.Parties, members: map[string][]string{},
+		silent: slices.Sorted(maps.Keys(c.Failed)),
+	}
+	for _, r := range c.Reports {
+		for _, p := range r.Parties {
+			if p.Connected {
+				w.members[p.ID] = append(w.members[p.ID], r.Member)
+			}
+		}
+	}
+	return w
+}
+
+func (s *Service) whereaboutsForPage(ctx context.Context, first, last bool) *whereabouts {
+	w := s.listing.Load()
+	if first || w == nil || s.cfg.Clock.Uptime()-w.taken > listingTime {
+		w = s.askWhereabouts(ctx)
+	}
+	if last {
+		s.listing.CompareAndSwap(w, nil)
+	} else {
+		s.listing.Store(w)
+	}
+	return w
+}
+
+// describe replaces this member's view of the agents with the cluster's.
+func (w *whereabouts) describe(agents ...*adminv1.Agent) {
+	for _, a := range agents {
+		p := w.parties[a.Id]
+		a.Connected, a.Members = p.Connected, slices.Sorted(slices.Values(w.members[a.Id]))
+		a.Version, a.Workloads, a.AckedRevision, a.AckedBundleSequence = p.Version, p.Workloads, p.Revision, p.Sequence
+		switch {
+		case a.Banned:
+			a.State = "banned"
+		case a.Connected:
+			a.State = "connected"
+		case len(w.silent) > 0:
+			a.State, a.SilentMembers = "unknown", w.silent
+		default:
+			a.State = "away"
+		}
+	}
+}

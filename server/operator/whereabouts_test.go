@@ -1,0 +1,46 @@
+package operator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/usage"
+)
+
+func TestWhereabouts(t *testing.T) {
+	s := newRotor(t).srv
+	there := usage.Party{ID: "there", Connected: true, Version: "v2", Workloads: 3, Revision: 7}
+	result := census.Result{
+		Parties: map[string]usage.Party{"there": there, "gone": {ID: "gone"}},
+		Reports: []census.Report{
+			{Member: "m1", Parties: []usage.Party{{ID: "gone"}, {ID: "there"}}},
+			{Member: "m2", Parties: []usage.Party{there}},
+		},
+	}
+	asked := 0
+	s.cfg.Health.Census = func(context.Context) census.Result { asked++; return result }
+	page := func(first, last bool, want ...string) {
+		t.Helper()
+		agents := []*adminv1.Agent{{Id: "there"}, {Id: "gone"}, {Id: "out", Banned: true}}
+		s.whereaboutsForPage(t.Context(), first, last).describe(agents...)
+		var got []string
+		for _, a := range agents {
+			got = append(got, fmt.Sprint(a.State, a.Members, a.SilentMembers, a.Workloads))
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+	page(true, false, "connected[m2] [] 3", "away[] [] 0", "banned[] [] 0")
+	result.Failed = map[string]error{"m3": errors.New("no answer")}
+	page(false, true, "connected[m2] [] 3", "away[] [] 0", "banned[] [] 0")
+	if asked != 1 || s.listing.Load() != nil {
+		t.Errorf("two pages took %d censuses, and left %v", asked, s.listing.Load())
+	}
+	page(true, true, "connected[m2] [] 3", "unknown[] [m3] 0", "banned[] [] 0")
+}
