@@ -286,9 +286,9 @@ func TestCheck(t *testing.T) {
 	// with it.
 	const known = "--ignore=kek,backups,disk"
 	check(0, func(fs []finding) bool { return len(fs) == 0 }, with(there, known)...)
-	check(1, func(fs []finding) bool {
+	check(0, func(fs []finding) bool { // these are notices
 		return has(fs, "kek", "ca-2") && has(fs, "kek-here", "kek") && has(fs, "backups", "cluster")
-	}, here...)
+	}, with(here, "--ignore=disk")...)
 	if err := os.Chmod(filepath.Join(m.Dir, "data", "keyring"), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -299,7 +299,7 @@ func TestCheck(t *testing.T) {
 		with(here, known)...)
 	// The table is for people.
 	if r := w.countersign(nil, append([]string{"check"}, there...)...); r.code != 1 ||
-		!strings.Contains(r.out, "WHAT TO DO") {
+		!strings.Contains(r.out, "\n  $ countersign cluster status\n") {
 		t.Errorf("exit code %d: %s%s", r.code, r.out, r.errs)
 	}
 }

@@ -9,12 +9,14 @@ import (
 	"crypto/x509/pkix"
 	"encoding/json"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"math/big"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -189,12 +191,17 @@ func (w *world) connectedTo() *cluster.Member {
 			if err != nil {
 				return err
 			}
-			var list struct{ Agents []struct{ Connected bool } }
+			var list struct {
+				Agents []struct {
+					Connected bool
+					Members   []string // an older member lists none, and knows only its own agents
+				}
+			}
 			if err := json.Unmarshal([]byte(out), &list); err != nil {
 				return err
 			}
 			for _, g := range list.Agents {
-				if g.Connected {
+				if g.Connected && (len(g.Members) == 0 || slices.Contains(g.Members, m.Name)) {
 					found = m
 					return nil
 				}
@@ -203,6 +210,38 @@ func (w *world) connectedTo() *cluster.Member {
 		return fmt.Errorf("none does")
 	})
 	return found
+}
+
+// TestAgentListIsTheClusters: every member says the same about an agent, and none calls it away while a member that
+// might serve it does not answer.
+func TestAgentListIsTheClusters(t *testing.T) {
+	t.Parallel()
+	w := worldOf(t, 3, "")
+	a := w.agent()
+	holder := w.connectedTo()
+	says := func(m *cluster.Member, want string) {
+		t.Helper()
+		for _, args := range [][]string{{"list"}, {"show", "join/"}} {
+			w.eventually(fmt.Sprintf("agent %v on %s says %s", args, m.Name, want), func() error {
+				out, err := m.Admin(w.ctx, bin, slices.Concat([]string{"agent", "-o", "wide"}, args)...)
+				if err == nil && !regexp.MustCompile(want).MatchString(out) {
+					err = errors.New(out)
+				}
+				return err
+			})
+		}
+	}
+	for _, m := range w.Members {
+		says(m, ` connected +\d+ +\d+ +`+holder.Name)
+	}
+	id := strings.TrimSpace(w.admin("agent", "list", "-o", "name"))
+	if _, err := holder.Admin(w.ctx, bin, "agent", "evict", id[:len(id)-1]); err == nil {
+		t.Error("a beginning evicts an agent")
+	}
+	a.Stop()
+	says(w.Members[0], " away ")
+	w.Members[2].Kill()
+	says(w.Members[0], " unknown ")
 }
 
 // TestAgentFailsOver kills the member that an agent is connected to: the workload's stream stays open, another member

@@ -70,7 +70,7 @@ func (w timeWorld) says(m *cluster.Member, command string, words ...string) {
 			append(strings.Fields(command), "--socket", m.Socket)...)
 		said, _ := cmd.CombinedOutput() // the exit code does not matter
 		for _, word := range words {
-			if !strings.Contains(string(said), word) {
+			if !strings.Contains(strings.Join(strings.Fields(string(said)), " "), word) {
 				return fmt.Errorf("%q is not in: %s", word, said)
 			}
 		}

@@ -778,7 +778,7 @@ func TestBundlePublished(t *testing.T) {
 			out, _ := exec.CommandContext(w.ctx, filepath.Join(w.Bin, "countersign"), "check",
 				"--socket", w.Members[0].Socket).CombinedOutput()
 			for _, word := range words {
-				if !strings.Contains(string(out), word) {
+				if !strings.Contains(strings.Join(strings.Fields(string(out)), " "), word) {
 					return fmt.Errorf("%q is not in\n%s", word, out)
 				}
 			}

@@ -58,7 +58,7 @@ func TestCommands(t *testing.T) {
 			usage("see "+path+" --help", with("too", "many", "words")...)
 		}
 		if f := c.Flags().Lookup("output"); f != nil || c.InheritedFlags().Lookup("output") != nil {
-			usage("want table, json or yaml", with("-o", "xml")...)
+			usage("want table, wide, name, json or yaml", with("-o", "xml")...)
 		}
 	})
 	if n < 8 {

@@ -90,7 +90,7 @@ func (p *publisher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 			p.stop()
 			return
 		}
-		fmt.Fprintf(p.errOut, "%s  %v\n", time.Now().Format("15:04:05.000"), err)
+		cli.Linef(p.errOut, "%s  %v", time.Now().Format("15:04:05.000"), err)
 		return
 	}
 	first := !p.any
@@ -102,6 +102,6 @@ func (p *publisher) OnX509ContextUpdate(x *workloadapi.X509Context) {
 func (p *publisher) OnX509ContextWatchError(err error) {
 	p.wmu.Lock()
 	defer p.wmu.Unlock()
-	fmt.Fprintf(p.errOut, "%s  %v (trying again; the files stay)\n",
+	cli.Linef(p.errOut, "%s  %v (trying again; the files stay)",
 		time.Now().Format("15:04:05.000"), api.FromStatus(err))
 }

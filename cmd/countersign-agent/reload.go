@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/runfiles"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
@@ -55,7 +56,7 @@ func (r *reload) parseFlags(with bool) error {
 }
 
 func (r *reload) logf(format string, args ...any) {
-	fmt.Fprintf(r.errOut, "%s  %s\n", time.Now().Format("15:04:05.000"), fmt.Sprintf(format, args...))
+	cli.Linef(r.errOut, "%s  %s", time.Now().Format("15:04:05.000"), fmt.Sprintf(format, args...))
 }
 
 // changed triggers the reload after the files have changed. first marks the files found or written at startup: then the
@@ -119,7 +120,7 @@ func (r *reload) follow(ctx context.Context, dir string, out io.Writer) error {
 		}
 		if now, err := os.Readlink(link); err == nil && now != last {
 			last = now
-			fmt.Fprintf(out, "%s  %s has new files\n", time.Now().Format("15:04:05.000"), dir)
+			cli.Linef(out, "%s  %s has new files", time.Now().Format("15:04:05.000"), dir)
 			r.changed(ctx, false)
 		}
 	}

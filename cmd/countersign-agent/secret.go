@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -108,7 +107,7 @@ type secretEvent struct {
 
 func (e *secretEvent) print(out io.Writer, asJSON bool) error {
 	if asJSON {
-		return json.NewEncoder(out).Encode(e)
+		return cli.JSONLine(out, e)
 	}
 	state := fmt.Sprintf("version %d  %d bytes", e.Version, len(e.Value))
 	if e.Withdrawn != "" {
@@ -116,7 +115,8 @@ func (e *secretEvent) print(out io.Writer, asJSON bool) error {
 	} else if !e.ExpiresAt.IsZero() {
 		state += "  until " + e.ExpiresAt.Format(time.RFC3339)
 	}
-	_, err := fmt.Fprintf(out, "%s  %s  %s\n", e.Time.Local().Format("15:04:05.000"), e.Name, state)
+	_, err := fmt.Fprintf(out, "%s  %s  %s\n", e.Time.Local().Format("15:04:05.000"), identity.Printable(e.Name),
+		identity.Printable(state))
 	return err
 }
 
@@ -140,7 +140,7 @@ func secretWatchCommand(w *workload) *cobra.Command {
 				last := map[string]string{} // a new stream repeats each state
 				err := c.Follow(ctx, names, func(st secrets.State) {
 					if secrets.Passing(st.Err) {
-						fmt.Fprintf(cmd.ErrOrStderr(), "%s  %s  %v (trying again)\n",
+						cli.Linef(cmd.ErrOrStderr(), "%s  %s  %v (trying again)",
 							time.Now().Format("15:04:05.000"), st.Name, st.Err)
 						return
 					}

@@ -3,70 +3,19 @@ package main
 import (
 	"context"
 	"fmt"
-	"strconv"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/operate"
-	"countersign.io/countersign/identity"
 )
-
-func tokenCommand(a *admin) *cobra.Command {
-	cmd := &cobra.Command{Use: "token", Short: "Make one-time tokens by which members and agents join"}
-	a.flags(cmd)
-	var server, agent bool
-	var node string
-	var ttl time.Duration
-	create := &cobra.Command{
-		Use:   "create --server | --agent",
-		Short: "Print a token: addresses, the CA's pin and a one-time secret",
-		Example: `  countersign token create --server > /run/join          # for a new member: join_token_file: /run/join
-  countersign token create --agent --kube-node prod/node-7  # the agent there may speak for that node's pods
-  countersign token create --agent --ttl 1h`,
-		Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			if server == agent {
-				return fmt.Errorf("%w: say --server or --agent", identity.ErrInvalid)
-			}
-			req := &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent, Ttl: durationpb.New(ttl)}
-			if server {
-				req.Purpose = identity.JoinServer
-			}
-			if node != "" {
-				cluster, name, ok := strings.Cut(node, "/")
-				if !ok || server {
-					return fmt.Errorf("%w: --kube-node %q: want CLUSTER/NODE, with --agent", identity.ErrInvalid, node)
-				}
-				req.KubeCluster, req.KubeNode = cluster, name
-			}
-			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-				res, err := c.CreateToken(ctx, req)
-				if err != nil {
-					return err
-				}
-				// The bare token, so that it can be piped into a file.
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-					return cli.Table{Rows: [][]string{{res.Token}}}
-				})
-			})
-		},
-	}
-	create.Flags().BoolVar(&server, "server", false, "the token admits a member of the CA cluster")
-	create.Flags().BoolVar(&agent, "agent", false, "the token admits a node agent")
-	create.Flags().StringVar(&node, "kube-node", "",
-		"CLUSTER/NODE: you vouch that the agent runs on this Kubernetes node")
-	create.Flags().DurationVar(&ttl, "ttl", 10*time.Minute, "how long the token can be used (at the most 24h)")
-	cmd.AddCommand(create)
-	return cmd
-}
 
 func agentCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "agent", Short: "See and judge node agents"}
@@ -75,10 +24,12 @@ func agentCommand(a *admin) *cobra.Command {
 	banned := false
 	list := &cobra.Command{
 		Use: "list", Short: "List the attested agents", Args: cobra.NoArgs, Example: "  countersign agent list",
+		Long: `List the attested agents. Every member is asked who is connected to it. An agent is connected, away, or banned.
+Its state is unknown if it may be connected to a member that does not answer within two seconds.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				all := &adminv1.ListAgentsResponse{}
-				for page := (&adminv1.ListRequest{}); ; page.PageToken = all.NextPageToken {
+				for page := (&adminv1.ListRequest{PageSize: 1000, Status: true}); ; page.PageToken = all.NextPageToken {
 					res, err := c.ListAgents(ctx, page)
 					if err != nil {
 						return err
@@ -88,20 +39,21 @@ func agentCommand(a *admin) *cobra.Command {
 						break
 					}
 				}
-				return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return agentTable(all.Agents...) })
+				return a.printAgents(cmd, all, all.Agents...)
 			})
 		},
 	}
 	show := &cobra.Command{
 		Use: "show SPIFFE-ID", Short: "Show one agent", Args: cobra.ExactArgs(1),
-		Example: "  countersign agent show spiffe://example.org/countersign/agent/kube/prod/node-7 -o yaml",
+		Example: "  countersign agent show spiffe://example.org/countersign/agent/kube/prod/node-7 -o yaml\n" +
+			"  countersign agent show kube/prod/node-7",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				res, err := c.GetAgent(ctx, &adminv1.NameRequest{Name: args[0]})
 				if err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return agentTable(res) })
+				return a.printAgents(cmd, res, res)
 			})
 		},
 	}
@@ -161,19 +113,40 @@ func (a *admin) printAlsoBanned(cmd *cobra.Command, id string) {
 		res, err := adminv1.NewPreviewClient(conn).BanAgent(ctx, &adminv1.NameRequest{Name: id})
 		for _, e := range res.GetEffects() {
 			if who, why, ok := strings.Cut(e, " would be shut out too: "); ok {
-				fmt.Fprintf(cmd.ErrOrStderr(), "%s is shut out too: %s\n", who, why)
+				cli.Linef(cmd.ErrOrStderr(), "%s is shut out too: %s", who, why)
 			}
 		}
 		return err
 	})
 }
 
+// printAgents prints an answer, and says why the state of any of its agents is unknown.
+func (a *admin) printAgents(cmd *cobra.Command, answer any, agents ...*adminv1.Agent) error {
+	i := slices.IndexFunc(agents, func(g *adminv1.Agent) bool { return words.AgentState(g) == "unknown" })
+	if i >= 0 && agents[i].State == "" {
+		cli.Linef(cmd.ErrOrStderr(), "warning: this member runs an older version, which knows only its own agents")
+	} else if i >= 0 {
+		cli.Linef(cmd.ErrOrStderr(), "warning: no answer from member %s: agents whose state is unknown may be "+
+			"connected there (countersign cluster status)", strings.Join(agents[i].SilentMembers, ", "))
+	}
+	return a.out.Print(cmd.OutOrStdout(), answer, func() cli.Table { return agentTable(agents...) })
+}
+
 func agentTable(agents ...*adminv1.Agent) cli.Table {
-	t := cli.Table{Header: []string{"ID", "KIND", "NODE", "ATTESTED", "STATE", "WORKLOADS", "ACKED"}}
+	t := cli.Table{Wide: 4, Header: []string{
+		"ID", "KIND", "NODE", "ATTESTED", "STATE", "WORKLOADS", "ACKED", "MEMBER", "VERSION", "BUNDLE", "SELECTORS",
+	}}
 	for _, g := range agents {
+		workloads, acked, bundle := "-", "-", "-"
+		if g.Connected {
+			bundle = fmt.Sprint(g.AckedBundleSequence)
+		}
+		if g.Version != "" || g.AckedRevision > 0 { // an older member reports neither, nor the workloads
+			workloads, acked = fmt.Sprint(g.Workloads), fmt.Sprint(g.AckedRevision)
+		}
 		t.Rows = append(t.Rows, []string{
-			g.Id, g.Kind, orDash(words.AgentNode(g)), timeCell(g.AttestedAt), words.AgentState(g),
-			strconv.Itoa(int(g.Workloads)), strconv.FormatUint(g.AckedRevision, 10),
+			g.Id, g.Kind, orDash(words.AgentNode(g)), timeCell(g.AttestedAt), words.AgentState(g), workloads, acked,
+			orDash(strings.Join(g.Members, " ")), orDash(g.Version), bundle, orDash(strings.Join(g.Selectors, " ")),
 		})
 	}
 	return t

@@ -14,8 +14,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/traffictext"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 )
 
 func auditCommand(a *admin) *cobra.Command {
@@ -55,14 +57,15 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, error) {
 		if x.value == "" {
 			continue
 		}
-		if d, err := time.ParseDuration(x.value); err == nil {
+		d, notAgo := typed.Duration(x.value)
+		if notAgo == nil {
 			*x.to = timestamppb.New(now.Add(-d))
 			continue
 		}
 		t, err := time.Parse(time.RFC3339, x.value)
 		if err != nil {
-			return nil, fmt.Errorf("%w: %s %q: want a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h",
-				identity.ErrInvalid, x.name, x.value)
+			return nil, fmt.Errorf("%w: %s %q: want a time such as 2027-01-31T12:00:00Z, or how long ago (%v)",
+				identity.ErrInvalid, x.name, x.value, notAgo)
 		}
 		*x.to = timestamppb.New(t)
 	}
@@ -153,7 +156,7 @@ func (a *admin) auditStream(cmd *cobra.Command, q *adminv1.AuditQuery, f func(li
 // printRecord prints a log line unchanged, or a summary of it in table format.
 func (a *admin) printRecord(w io.Writer, line string) error {
 	if a.out.JSON() {
-		_, err := fmt.Fprintln(w, line)
+		_, err := fmt.Fprintln(w, cli.HarmlessJSON([]byte(line))) // it changes only a damaged line
 		return err
 	}
 	r, err := audit.Parse([]byte(line))
@@ -161,7 +164,7 @@ func (a *admin) printRecord(w io.Writer, line string) error {
 		_, err := fmt.Fprintf(w, "%q is damaged: run countersign audit verify\n", line)
 		return err
 	}
-	_, err = fmt.Fprintln(w, recordLine(r))
+	_, err = fmt.Fprintln(w, identity.Printable(recordLine(r)))
 	return err
 }
 

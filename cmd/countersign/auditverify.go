@@ -43,7 +43,7 @@ What is behind the last checkpoint is chained and not signed: whoever owns the d
 					return fmt.Errorf("%w: --bundle %s: %v", identity.ErrInvalid, bundle, err)
 				}
 				if _, err := certfile.Clean(raw); err != nil {
-					fmt.Fprintf(cmd.ErrOrStderr(), "warning: --bundle %s: %v\n", bundle, err)
+					cli.Linef(cmd.ErrOrStderr(), "warning: --bundle %s: %v", bundle, err)
 				}
 			} else if len(args) > 0 && !unsigned {
 				return fmt.Errorf("%w: name the trust bundle (--bundle FILE, from countersign bundle show --format "+

@@ -117,7 +117,7 @@ func writeJWKS(w io.Writer, b *workloadv1.Bundle) error {
 	if err != nil {
 		return fmt.Errorf("encoding the JWKS: %w", err)
 	}
-	_, err = fmt.Fprintln(w, string(data))
+	_, err = fmt.Fprintln(w, cli.HarmlessJSON(data))
 	return err
 }
 
@@ -130,7 +130,7 @@ func writeSPIFFE(w io.Writer, b *workloadv1.Bundle) error {
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintln(w, string(doc))
+	_, err = fmt.Fprintln(w, cli.HarmlessJSON(doc))
 	return err
 }
 
@@ -139,6 +139,7 @@ func bundleTable(b *workloadv1.Bundle, pin string) cli.Table {
 		{"trust domain", b.TrustDomain}, {"sequence", strconv.FormatUint(b.Sequence, 10)},
 		{"refresh hint", (time.Duration(b.RefreshHintSeconds) * time.Second).String()},
 	}}
+	t.Names = []string{b.TrustDomain}
 	if pin != "" {
 		t.Rows = append(t.Rows, []string{"ca pin", pin})
 	}

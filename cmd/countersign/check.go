@@ -11,7 +11,6 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/clock"
@@ -39,10 +38,11 @@ type findingJSON struct {
 	Where    string `json:"where"`
 	What     string `json:"what"`
 	Todo     string `json:"todo"`
+	Command  string `json:"command"`
 }
 
 func (r *checkReport) addFinding(severity, check, where, what, todo string) {
-	r.Findings = append(r.Findings, findingJSON{severity, check, where, what, todo})
+	r.Findings = append(r.Findings, findingJSON{severity, check, where, what, todo, commandFor(check, "")})
 }
 
 func checkCommand(a *admin) *cobra.Command {
@@ -54,8 +54,8 @@ func checkCommand(a *admin) *cobra.Command {
 agents that lag behind; and on a member's own machine, with its configuration (-c, or /etc/countersign/server.yaml if it can be read), who may read and write its files,
 and whether certificates in them are damaged or end soon.
 
-Each finding says how bad it is (error, warning, notice), what, where, and what to do. The exit code is 0 if there is none but notices, 1 if there is, and 5 if no
-member answers. What you know of and accept you leave out with --ignore and the word in the column CHECK.`,
+Each finding says how bad it is (error, warning, notice), what, where, what to do, and the command to type next. The exit code is 0 if there is none but notices, 1 if there is, and 5 if no
+member answers. What you know of and accept you leave out with --ignore and the word in brackets.`,
 		Example: `  countersign check
   countersign check -c /etc/countersign/server.yaml -o json
   countersign check --member ca-1.example.org:8443 --ignore kek,backups`,
@@ -76,7 +76,7 @@ member answers. What you know of and accept you leave out with --ignore and the 
 			asked := a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error { return r.askMember(ctx, c) })
 			stop()
 			r.sortAndFilter(ignore)
-			if err := a.printReport(cmd, r); err != nil {
+			if err := a.out.Print(cmd.OutOrStdout(), r, r.blocks); err != nil {
 				return err
 			}
 			if asked != nil {
@@ -132,7 +132,8 @@ func (r *checkReport) askMember(ctx context.Context, conn grpc.ClientConnInterfa
 	r.TrustDomain, r.Member = res.TrustDomain, res.MemberId
 	r.Examined = append(r.Examined, res.Examined...)
 	for _, f := range res.Findings {
-		r.addFinding(f.Severity, f.Check, f.Where, f.What, f.Todo)
+		r.Findings = append(r.Findings,
+			findingJSON{f.Severity, f.Check, f.Where, f.What, f.Todo, commandFor(f.Check, f.Command)})
 	}
 	return nil
 }
@@ -176,27 +177,10 @@ func (r *checkReport) sortAndFilter(ignore []string) {
 
 // verdict returns an error if a finding needs attention, so that scripts see it in the exit code.
 func (r *checkReport) verdict() error {
-	n := map[string]int{}
-	for _, f := range r.Findings {
-		n[f.Severity]++
-	}
-	if n[isError]+n[isWarning] == 0 {
+	if r.count(isError)+r.count(isWarning) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%d errors and %d warnings: each says what to do", n[isError], n[isWarning])
-}
-
-func (a *admin) printReport(cmd *cobra.Command, r *checkReport) error {
-	return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table {
-		if len(r.Findings) == 0 {
-			return cli.Table{Rows: [][]string{{"nothing found; examined: " + strings.Join(r.Examined, ", ")}}}
-		}
-		t := cli.Table{Header: []string{"SEVERITY", "CHECK", "WHERE", "WHAT", "WHAT TO DO"}}
-		for _, f := range r.Findings {
-			t.Rows = append(t.Rows, []string{f.Severity, f.Check, oneLine(f.Where), oneLine(f.What), oneLine(f.Todo)})
-		}
-		return t
-	})
+	return fmt.Errorf("%s: each says what to do", r.counts(isError, isWarning))
 }
 
 // oneLine puts untrusted text on one line, without terminal control characters. The result goes into a table, so quotes

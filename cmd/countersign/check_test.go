@@ -56,7 +56,7 @@ func TestCheckFiles(t *testing.T) {
 		slices.Sort(out)
 		return out
 	}
-	const beside = "warning kek-here data/kek"
+	const beside = "notice kek-here data/kek"
 	if got := found(installation(t, "")); !slices.Equal(got, []string{beside}) {
 		t.Errorf("found %q", got)
 	}
@@ -110,6 +110,30 @@ func TestCheckClock(t *testing.T) {
 	}
 }
 
+func TestCheckBlocks(t *testing.T) {
+	r := &checkReport{Examined: strings.Fields(strings.Repeat("members ", 30))}
+	r.addFinding(isError, "members", "member ca-3", strings.Repeat("it is down\n", 20), strings.Repeat("start it ", 20))
+	r.addFinding(isNotice, "new", "cluster", "what", "edit it")
+	var text string
+	for _, row := range r.blocks().Rows {
+		line := strings.Join(row, "")
+		if text += line + "\n"; len(line) > 80 {
+			t.Errorf("too wide: %s", line)
+		}
+	}
+	if !strings.Contains(text, "start it\n  $ countersign cluster status\n\nnotice [new] cluster\n  what\n"+
+		"  to do: edit it\n  $ countersign check\n\n1 error, 0 warnings, 1 notice; examined: ") {
+		t.Error(text)
+	}
+	for check, line := range nextCommand {
+		if args, ours := strings.CutPrefix(line, "countersign "); ours {
+			if c, _, err := newRoot().Find(strings.Fields(args)); err != nil || c.HasSubCommands() {
+				t.Errorf("%s: there is no command %s", check, line)
+			}
+		}
+	}
+}
+
 func TestCheckOrderAndVerdict(t *testing.T) {
 	r := &checkReport{}
 	r.addFinding(isNotice, "members", "a", "x", "y")
@@ -125,7 +149,7 @@ func TestCheckOrderAndVerdict(t *testing.T) {
 		t.Errorf("%v, %d ignored", got, r.Ignored)
 	}
 	if err := r.verdict(); cli.ExitCode(err) != cli.ExitFailure ||
-		!strings.Contains(err.Error(), "1 errors and 1 warnings") {
+		!strings.Contains(err.Error(), "1 error, 1 warning:") {
 		t.Errorf("got %v", err)
 	}
 	r.sortAndFilter([]string{"clock", "backups"})

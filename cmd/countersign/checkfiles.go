@@ -41,13 +41,13 @@ func examineFiles(r *checkReport, c *localConfig) {
 	if path, err := filepath.EvalSymlinks(c.Backup.CredentialsFile); err == nil && c.Backup.CredentialsFile != "" {
 		f.requirePrivate(path, "it holds the credentials for backups")
 	}
-	if c.JoinTokenFile != "" {
+	if c.JoinTokenFile != "" && !durable.IsStdin(c.JoinTokenFile) {
 		f.requirePrivate(c.JoinTokenFile, "a token that was not spent admits a member")
 	}
 	for _, key := range append([]string{c.Seal.Key, c.Backup.Key}, c.Seal.OldKeys...) {
 		if path, ok := strings.CutPrefix(key, "file:"); ok {
 			f.requirePrivate(path, "it opens the member's keyring")
-			f.warnOfSharedDisk(path, c.DataDir)
+			f.noteSharedDisk(path, c.DataDir)
 		}
 	}
 	for _, v := range []*config.Vault{c.Seal.Vault, vaultOf(c.CA.Upstream.Vault)} {
@@ -99,6 +99,9 @@ func (f fileCheck) reportOnce(severity, check, path, what, todo string) {
 		}
 	}
 	f.r.addFinding(severity, check, path, what, todo)
+	if strings.HasPrefix(todo, "chmod ") {
+		f.r.Findings[len(f.r.Findings)-1].Command = todo
+	}
 }
 
 // requirePrivate reports a file or folder that anyone but its owner can open.
@@ -109,7 +112,7 @@ func (f fileCheck) requirePrivate(path, why string) {
 	}
 	if mode := info.Mode().Perm(); mode&0o077 != 0 && !durable.HandedOver(path) {
 		f.reportOnce(isError, "files", path, fmt.Sprintf("others than its owner can open it (%#o): %s", mode, why),
-			"chmod go= "+path)
+			"chmod go= "+shellWord(path))
 	}
 }
 
@@ -122,18 +125,18 @@ func (f fileCheck) writableByOthers(path, why string) {
 	}
 	if mode := info.Mode(); mode.Perm()&0o022 != 0 && mode&fs.ModeSticky == 0 {
 		f.reportOnce(isError, "files", path, fmt.Sprintf("others can change it (%#o): %s", mode.Perm(), why),
-			"chmod go-w "+path)
+			"chmod go-w "+shellWord(path))
 	}
 }
 
-// warnOfSharedDisk warns if a key is on the same file system as the data that it protects, because a stolen disk would
+// noteSharedDisk says if a key is on the same file system as the data that it protects, because a stolen disk would
 // hold both.
-func (f fileCheck) warnOfSharedDisk(key, data string) {
+func (f fileCheck) noteSharedDisk(key, data string) {
 	var k, d unix.Stat_t
 	if unix.Stat(key, &k) != nil || unix.Stat(data, &d) != nil || k.Dev != d.Dev {
 		return
 	}
-	f.reportOnce(isWarning, "kek-here", key,
+	f.reportOnce(isNotice, "kek-here", key,
 		"the key-encryption key is on the file system of what it protects ("+data+"): whoever has the disk has both",
 		"put it on another, or name an HSM, a KMS or Vault (docs/SEALING.md)")
 }

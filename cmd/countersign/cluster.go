@@ -156,7 +156,7 @@ func clusterHealth(s *adminv1.ClusterStatusResponse) error {
 			why = append(why, m.Id+": "+m.UnhealthyBecause)
 		}
 	}
-	return errors.New("the cluster is not well: " + strings.Join(why, "; "))
+	return errors.New("the cluster is not well: " + oneLine(strings.Join(why, "; ")))
 }
 
 func clusterTable(s *adminv1.ClusterStatusResponse) cli.Table {

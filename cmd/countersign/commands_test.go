@@ -68,7 +68,7 @@ func TestCommands(t *testing.T) {
 			usage("see "+path+" --help", with(strings.Fields("these are too many words even for a search")...)...)
 		}
 		if f := c.Flags().Lookup("output"); f != nil || c.InheritedFlags().Lookup("output") != nil {
-			usage("want table, json or yaml", with("-o", "xml")...)
+			usage("want table, wide, name, json or yaml", with("-o", "xml")...)
 		}
 	})
 	if n < 20 {

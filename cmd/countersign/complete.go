@@ -2,12 +2,14 @@ package main
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 )
 
 // completeTime limits how long shell completion waits for the member.
@@ -35,6 +37,12 @@ func (a *admin) completeBy(cmd *cobra.Command, args []string,
 		names, err = f(ctx, conn)
 		return err
 	})
+	for i, line := range names {
+		name, about, described := strings.Cut(line, "\t")
+		if names[i] = identity.Printable(name); described {
+			names[i] += "\t" + identity.Printable(about)
+		}
+	}
 	return names, cobra.ShellCompDirectiveNoFileComp
 }
 

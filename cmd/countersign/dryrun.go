@@ -27,8 +27,9 @@ func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 	if err != nil {
 		return err
 	}
+	printWarnings(cmd, res.Warnings)
 	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
-		var t cli.Table
+		t := cli.Table{Names: []string{}}
 		for _, e := range res.Effects {
 			t.Rows = append(t.Rows, []string{e})
 		}

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -27,7 +26,9 @@ func entryCommand(a *admin) *cobra.Command {
 spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/SERVICEACCOUNT.
 
 Selectors: ` + strings.Join(identity.SelectorNames(), ", ") + `.
-Placeholders such as {k8s:ns} in the ID, the DNS names and the common name are filled from the workload's selectors.`,
+Placeholders such as {k8s:ns} in the ID, the DNS names and the common name are filled from the workload's selectors.
+
+An ENTRY-ID may be shortened to a beginning that no other has. The SPIFFE ID of an entry also names it, if no other entry has that.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(entryCreate(a), entryUpdate(a), entryList(a), entryShow(a), entryDelete(a))
@@ -121,7 +122,7 @@ func entryCreate(a *admin) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				printWarnings(cmd, res)
+				printWarnings(cmd, res.Warnings)
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},
@@ -160,7 +161,7 @@ func entryUpdate(a *admin) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				printWarnings(cmd, res)
+				printWarnings(cmd, res.Warnings)
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},
@@ -219,7 +220,8 @@ func entryList(a *admin) *cobra.Command {
 func entryShow(a *admin) *cobra.Command {
 	return &cobra.Command{
 		Use: "show ENTRY-ID", Short: "Show one entry", Args: cobra.ExactArgs(1),
-		Example:           "  countersign entry show 7c1e0f -o yaml",
+		Example: "  countersign entry show 7c1e0f -o yaml\n" +
+			"  countersign entry show spiffe://example.org/web",
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
@@ -227,7 +229,7 @@ func entryShow(a *admin) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				printWarnings(cmd, res)
+				printWarnings(cmd, res.Warnings)
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},
@@ -236,9 +238,9 @@ func entryShow(a *admin) *cobra.Command {
 
 // printWarnings names the parts of an entry that have no effect yet. It writes to stderr, because a script may parse
 // stdout.
-func printWarnings(cmd *cobra.Command, e *adminv1.Entry) {
-	for _, w := range e.Warnings {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", w)
+func printWarnings(cmd *cobra.Command, warnings []string) {
+	for _, w := range warnings {
+		cli.Linef(cmd.ErrOrStderr(), "warning: %s", w)
 	}
 }
 
@@ -279,11 +281,15 @@ func entryTable(entries ...*adminv1.Entry) cli.Table {
 			orDash(strings.Join(words.Privileges(e), " ")),
 		})
 	}
+	t.Wide = 6
 	if slices.ContainsFunc(entries, func(e *adminv1.Entry) bool { return e.CommonName != "" || e.IpAddresses != nil }) {
-		t.Header = append(t.Header, "COMMON NAME", "IP ADDRESSES")
-		for i, e := range entries {
-			t.Rows[i] = append(t.Rows[i], orDash(e.CommonName), orDash(strings.Join(e.IpAddresses, " ")))
-		}
+		t.Wide = 4
+	}
+	t.Header = append(t.Header, "COMMON NAME", "IP ADDRESSES", "DNS NAMES", "FEDERATES WITH", "HINT", "MANAGED BY")
+	for i, e := range entries {
+		t.Rows[i] = append(t.Rows[i], orDash(e.CommonName), orDash(strings.Join(e.IpAddresses, " ")),
+			orDash(strings.Join(e.DnsNames, " ")), orDash(strings.Join(e.FederatesWith, " ")), orDash(e.Hint),
+			orDash(e.ManagedBy))
 	}
 	return t
 }

@@ -85,7 +85,7 @@ func installKube() *cobra.Command {
 		Use: "kube --trust-domain NAME", Short: "Print the objects that install Countersign on Kubernetes",
 		Args: cobra.NoArgs,
 		Long: `Print the objects that install Countersign on Kubernetes, for kubectl apply: members, agents, the CSI driver, and what each of them may do.
-They are those of the Helm chart (deploy/chart), which this program carries, with the same values: docs/KUBERNETES.md explains them. It asks no
+They are those of the Helm chart (deploy/chart), which this program carries, with the same values: docs/kubernetes/values.md lists them. It asks no
 cluster, and the same values give the same output.`,
 		Example: `  countersign install kube --trust-domain example.org --kube-version "$(kubectl version)" | kubectl apply -f -
   countersign install kube --trust-domain example.org --set members.replicas=5 --set 'members.config={x509_ttl: 30m}' | kubectl diff -f -
@@ -117,7 +117,7 @@ cluster, and the same values give the same output.`,
 				return err
 			}
 			for _, w := range deploy.Warnings(o) {
-				fmt.Fprintln(cmd.ErrOrStderr(), "warning:", w)
+				fmt.Fprintln(cmd.ErrOrStderr(), "warning:", oneLine(w))
 			}
 			_, err = cmd.OutOrStdout().Write(out)
 			return err

@@ -36,7 +36,7 @@ of its own, seal.key. docs/SEALING.md says more.`,
 				if err != nil {
 					return err
 				}
-				if a.out.String() != "table" {
+				if a.out.JSON() {
 					return a.out.Print(cmd.OutOrStdout(), res, nil)
 				}
 				for _, t := range sealTables(res) {
@@ -150,11 +150,9 @@ func sealProgress(cmd *cobra.Command, a *admin,
 			if err != nil {
 				return err
 			}
-			if a.out.String() == "table" {
-				_, err = fmt.Fprintln(cmd.OutOrStdout(), progressLine(p))
-			} else {
-				err = a.out.Print(cmd.OutOrStdout(), p, nil)
-			}
+			err = a.out.Print(cmd.OutOrStdout(), p, func() cli.Table {
+				return cli.Table{Rows: [][]string{{progressLine(p)}}}
+			})
 			if err != nil {
 				return fmt.Errorf("writing the progress: %w", err)
 			}

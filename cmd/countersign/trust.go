@@ -233,7 +233,7 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 	}); err != nil {
 		return err
 	}
-	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+	err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 		t := cli.Table{Rows: [][]string{{"authority", orDash(res.Id)}, {"kind", res.Kind}, {"state", res.State}}}
 		if res.DryRun {
 			t.Rows = append(t.Rows, []string{"dry run", "nothing was changed"})
@@ -241,6 +241,10 @@ func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(
 		t.Rows = append(t.Rows, gateRows(res.Gate)...)
 		return t
 	})
+	if err == nil && res.Refusal != "" {
+		return errors.New(oneLine(res.Refusal))
+	}
+	return err
 }
 
 // taintCommand belongs to the bundle group with the other steps, and to the authority group, where an operator looks
@@ -348,22 +352,30 @@ func (a *admin) watchRotation(cmd *cobra.Command, kind string) error {
 		switch {
 		case err == nil:
 			p.end()
-			if a.out.String() != "table" {
+			if a.out.JSON() {
 				return a.out.Print(cmd.OutOrStdout(), last, nil)
 			}
 			if last.GetPhase() == string(identity.RotationRolledBack) {
 				return fmt.Errorf("%w: the rotation was rolled back: %s", identity.ErrPrecondition, last.Why)
 			}
-			fmt.Fprintf(cmd.OutOrStdout(), "%s authority %s has taken the place of %s\n",
+			cli.Linef(cmd.OutOrStdout(), "%s authority %s has taken the place of %s",
 				last.GetKind(), last.GetNewAuthority(), orDash(last.GetOldAuthority()))
 			return nil
-		case cmd.Context().Err() != nil, !errors.Is(err, identity.ErrUnavailable), last == nil:
+		case cmd.Context().Err() != nil:
+			p.end()
+			return stoppedWatching(kind)
+		case !errors.Is(err, identity.ErrUnavailable), last == nil:
 			p.end()
 			return err
 		}
 		p.note("the member that is asked went away: the rotation goes on; asking again")
 		if !retry.Sleep(cmd.Context(), watchPause) {
-			return cmd.Context().Err()
+			return stoppedWatching(kind)
 		}
 	}
+}
+
+func stoppedWatching(kind string) error {
+	return fmt.Errorf("stopped watching, and the rotation goes on by itself: "+
+		"countersign bundle status --kind %s --watch shows it again", kind)
 }

@@ -15,7 +15,7 @@ import (
 
 // printRotations prints the status of rotations.
 func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) error {
-	if a.out.String() != "table" {
+	if a.out.JSON() {
 		return a.out.Print(cmd.OutOrStdout(), res, nil)
 	}
 	if len(res.Rotations) == 0 {
@@ -119,14 +119,14 @@ func (p *rotationProgress) show(r *adminv1.Rotation) {
 	if !p.bar {
 		if line := rotationLine(r); line != p.last {
 			p.last = line
-			fmt.Fprintln(p.w, line)
+			fmt.Fprintln(p.w, oneLine(line))
 		}
 		return
 	}
 	p.erase()
 	picture := rotationFrame(r)
 	for _, line := range picture {
-		fmt.Fprintln(p.w, line)
+		fmt.Fprintln(p.w, oneLine(line))
 	}
 	p.lines = len(picture)
 }
@@ -141,7 +141,7 @@ func (p *rotationProgress) erase() {
 
 func (p *rotationProgress) note(line string) {
 	p.erase()
-	fmt.Fprintln(p.w, line)
+	fmt.Fprintln(p.w, oneLine(line))
 }
 
 // end leaves the last frame on the terminal.

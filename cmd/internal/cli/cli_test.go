@@ -58,7 +58,7 @@ func TestOutput(t *testing.T) {
 	// The YAML keeps the order of the fields, and strings that look like other types stay strings.
 	e := &adminv1.Entry{
 		Id: "7", SpiffeId: "spiffe://example.org/web", Selectors: []string{"k8s:ns:shop"},
-		X509Ttl: durationpb.New(90e9), Hint: "2026-01-02T03:04:05Z",
+		X509Ttl: durationpb.New(90e9), Hint: "2026-01-02T03:04:05Z", Admin: true,
 	}
 	table := Table{Header: []string{"ID", "SPIFFE ID"}, Rows: [][]string{{"7", "spiffe://example.org/web"}}}
 	for format, want := range map[string]string{
@@ -70,7 +70,14 @@ func TestOutput(t *testing.T) {
   ],
   "spiffe_id": "spiffe://example.org/web",
   "x509_ttl": "90s",
-  "hint": "2026-01-02T03:04:05Z"
+  "dns_names": [],
+  "hint": "2026-01-02T03:04:05Z",
+  "federates_with": [],
+  "admin": true,
+  "downstream": false,
+  "warnings": [],
+  "ip_addresses": [],
+  "allow_chosen_names": false
 }
 `,
 		"yaml": `id: "7"
@@ -78,7 +85,14 @@ selectors:
     - k8s:ns:shop
 spiffe_id: spiffe://example.org/web
 x509_ttl: 90s
+dns_names: []
 hint: "2026-01-02T03:04:05Z"
+federates_with: []
+admin: true
+downstream: false
+warnings: []
+ip_addresses: []
+allow_chosen_names: false
 `,
 	} {
 		if got := output(t, format, e, table); got != want {
@@ -94,7 +108,7 @@ hint: "2026-01-02T03:04:05Z"
 	if o.String() != "table" || o.JSON() {
 		t.Errorf("the default is %s", o.String())
 	}
-	for _, bad := range []string{"", "xml", "JSON", "json "} {
+	for _, bad := range []string{"", "xml", "json "} {
 		if err := o.Set(bad); err == nil || o.String() != "table" {
 			t.Errorf("%q: %v, %s", bad, err, o.String())
 		}
@@ -120,7 +134,10 @@ func TestExecute(t *testing.T) {
 		"":           {ExitOK, ""},
 		"group":      {ExitOK, ""},
 		"group do x": {ExitNotFound, "tool: not found\n"},
-		"group do":   {ExitUsage, "tool: invalid input: accepts 1 arg(s), received 0: see tool group do --help\n"},
+		"group do": {
+			ExitUsage,
+			"tool: invalid input: accepts 1 arg(s), received 0: write tool group do NAME: see tool group do --help\n",
+		},
 		"group dp x": {
 			ExitUsage, "tool: invalid input: unknown command \"dp\", perhaps do: see tool group --help\n",
 		},

@@ -2,109 +2,18 @@
 package cli
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"strings"
-	"text/tabwriter"
 
 	"github.com/spf13/cobra"
-	"go.yaml.in/yaml/v3"
-	"google.golang.org/protobuf/encoding/protojson"
-	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/loglevel"
 )
-
-// Output is the -o flag: parsing refuses an unknown format, before any work is done.
-type Output struct{ format string }
-
-// Flag adds -o to a command.
-func (o *Output) Flag(cmd *cobra.Command) {
-	o.format = "table"
-	cmd.PersistentFlags().VarP(o, "output", "o", "output format: table, json or yaml")
-	_ = cmd.RegisterFlagCompletionFunc("output",
-		cobra.FixedCompletions([]string{"table", "json", "yaml"}, cobra.ShellCompDirectiveNoFileComp))
-}
-
-// String is the format.
-func (o *Output) String() string { return o.format }
-
-// Type names the flag's values in a command's help.
-func (o *Output) Type() string { return "format" }
-
-// Set takes the flag's value.
-func (o *Output) Set(format string) error {
-	switch format {
-	case "table", "json", "yaml":
-		o.format = format
-		return nil
-	}
-	return errors.New("want table, json or yaml")
-}
-
-// Table is the human-readable form of an answer.
-type Table struct {
-	Header []string
-	Rows   [][]string
-}
-
-// Print writes v, a proto message or a plain value, as json or yaml; or the table.
-func (o *Output) Print(w io.Writer, v any, table func() Table) error {
-	if o.format == "table" {
-		t := table()
-		tw := tabwriter.NewWriter(w, 0, 4, 2, ' ', 0)
-		if len(t.Header) > 0 {
-			fmt.Fprintln(tw, strings.Join(t.Header, "\t"))
-		}
-		for _, r := range t.Rows {
-			fmt.Fprintln(tw, strings.Join(r, "\t"))
-		}
-		return tw.Flush()
-	}
-	data, err := marshal(v)
-	if err != nil {
-		return err
-	}
-	if o.format == "yaml" {
-		// JSON is YAML: going through a node keeps the order of the fields.
-		var n yaml.Node
-		if err := yaml.Unmarshal(data, &n); err != nil {
-			return fmt.Errorf("converting to yaml: %w", err)
-		}
-		blockStyle(&n)
-		data, err = yaml.Marshal(&n)
-		if err != nil {
-			return fmt.Errorf("converting to yaml: %w", err)
-		}
-		_, err = w.Write(data)
-		return err
-	}
-	_, err = fmt.Fprintln(w, string(data))
-	return err
-}
-
-func marshal(v any) ([]byte, error) {
-	if m, ok := v.(proto.Message); ok {
-		data, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(m)
-		if err != nil {
-			return nil, fmt.Errorf("converting to json: %w", err)
-		}
-		v = json.RawMessage(data) // re-indented below: protojson's own spacing is random on purpose
-	}
-	return json.MarshalIndent(v, "", "  ")
-}
-
-func blockStyle(n *yaml.Node) {
-	n.Style = 0
-	for _, c := range n.Content {
-		blockStyle(c)
-	}
-}
 
 // Logger writes to w as the configuration says.
 func Logger(w io.Writer, c config.Log) *slog.Logger { return LogSwitch(w, c).Log }
@@ -181,27 +90,39 @@ func Execute(root *cobra.Command, args []string, stdout, stderr io.Writer) int {
 	root.SetErr(stderr)
 	root.SilenceErrors = true
 	root.SilenceUsage = true
-	root.SetFlagErrorFunc(usage)
+	root.SetFlagErrorFunc(flagError)
 	root.InitDefaultHelpCmd()
 	root.InitDefaultCompletionCmd(args...)
 	strict(root)
+	settleFormats(root) // before anything wraps the value of -o
 	wholeLists(root)
+	lenient(root, args)
+	foldGlobalFlags(root)
 	err := root.Execute()
 	if exit, ok := errors.AsType[*ExitError](err); ok {
 		if exit.Err != nil {
-			printError(stderr, root, exit.Err)
+			printError(stderr, root, args, exit.Err)
 		}
 		return exit.Code
 	}
 	if err != nil {
-		printError(stderr, root, err)
+		printError(stderr, root, args, err)
 	}
 	return ExitCode(err)
 }
 
 // printError keeps an error from driving the terminal or reordering a line. It may quote an argument, a file or a peer.
-func printError(w io.Writer, root *cobra.Command, err error) {
-	lines := strings.Split(strings.ReplaceAll(err.Error(), "\t", " "), "\n")
+func printError(w io.Writer, root *cobra.Command, args []string, err error) {
+	text := err.Error()
+	for _, arg := range args { // an error may have several lines, but an argument must not add one
+		if lines := strings.Split(arg, "\n"); len(lines) > 1 && strings.HasPrefix(arg, "-") {
+			arg = arg[strings.Index(lines[0], "=")+1:]
+		}
+		if strings.Contains(arg, "\n") && strings.TrimSpace(arg) != "" {
+			text = strings.ReplaceAll(text, arg, identity.Printable(arg))
+		}
+	}
+	lines := strings.Split(strings.ReplaceAll(text, "\t", " "), "\n")
 	for i, line := range lines {
 		lines[i] = identity.Printable(line)
 	}
@@ -221,17 +142,13 @@ func strict(c *cobra.Command) {
 			if len(args) == 0 {
 				return c.Help()
 			}
-			msg := fmt.Sprintf("unknown command %q", args[0])
-			if near := c.SuggestionsFor(args[0]); len(near) > 0 {
-				msg += ", perhaps " + strings.Join(near, " or ")
-			}
-			return usage(c, errors.New(msg))
+			return usage(c, unknownCommand(c, args))
 		}
 	}
 	if check := c.Args; check != nil {
 		c.Args = func(c *cobra.Command, args []string) error {
 			if err := check(c, args); err != nil {
-				return usage(c, err)
+				return argsError(c, args, err)
 			}
 			return nil
 		}
@@ -240,6 +157,3 @@ func strict(c *cobra.Command) {
 		strict(sub)
 	}
 }
-
-// JSON reports whether a streaming command should print machine-readable lines.
-func (o *Output) JSON() bool { return o.format != "table" }

@@ -5,6 +5,8 @@
 //
 //	PROGRAM ARGS [< FILE]           run a program, with FILE as its standard input
 //	exit CODE PROGRAM ARGS          run a program that must exit with CODE
+//	rehearse CODE PROGRAM ARGS      likewise, after a --dry-run that must have the same code and stderr
+//	interrupt TEXT CODE PROGRAM...  likewise, interrupted once its stderr has TEXT
 //	eventually REGEXP PROGRAM ARGS  repeat a program until it succeeds and its stdout matches
 //	formats PROGRAM ARGS            check -o table, yaml and json; stdout is the JSON afterwards
 //	PROGRAM ARGS &                  start a process in the background
@@ -95,6 +97,8 @@ func scriptCommands(programs map[string]Program, commands map[string]Command) ma
 		}
 	}
 	add("exit", (*shell).exit)
+	add("rehearse", (*shell).rehearse)
+	add("interrupt", (*shell).interrupt)
 	add("eventually", (*shell).eventually)
 	add("formats", (*shell).formats)
 	add("await", (*shell).await)

@@ -25,7 +25,9 @@ import (
 const timeout = time.Minute
 
 // exported lists the script's variables that programs see.
-var exported = []string{"HOME", "COUNTERSIGN_ADMIN_SOCKET", "COUNTERSIGN_MEMBER", "SPIFFE_ENDPOINT_SOCKET"}
+var exported = []string{
+	"HOME", "COUNTERSIGN_ADMIN_SOCKET", "COUNTERSIGN_MEMBER", "SPIFFE_ENDPOINT_SOCKET", "COUNTERSIGN_OUTPUT",
+}
 
 // shell runs the programs of one script.
 type shell struct {
@@ -115,6 +117,45 @@ func (s *shell) exit(args []string) {
 	code, err := strconv.Atoi(args[0])
 	s.ts.Check(err)
 	s.finish(s.run(args[1:]), code)
+}
+
+// rehearse runs a program with --dry-run and then without. Both runs must have the exit code and the same stderr.
+func (s *shell) rehearse(args []string) {
+	code, err := strconv.Atoi(args[0])
+	s.ts.Check(err)
+	dry := s.run(slices.Concat(args[1:], []string{"--dry-run"}))
+	s.verify(dry, code)
+	done := s.run(args[1:])
+	id := regexp.MustCompile(` \(request ID .*\)`)
+	if id.ReplaceAllString(dry.stderr, "") != id.ReplaceAllString(done.stderr, "") {
+		s.ts.Fatalf("the dry run says\n%sand the command\n%s", dry.stderr, done.stderr)
+	}
+	s.finish(done, code)
+}
+
+// interrupt ends a program in this process as Ctrl-C does, once it writes the text to stderr.
+func (s *shell) interrupt(args []string) {
+	code, err := strconv.Atoi(args[1])
+	s.ts.Check(err)
+	s.exportVariables()
+	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
+	defer cancel()
+	var stdout strings.Builder
+	stderr := &trigger{text: args[0], fire: cancel}
+	got := s.programs[args[2]](ctx, args[3:], strings.NewReader(""), &stdout, stderr)
+	s.finish(result{got, stdout.String(), stderr.seen}, code)
+}
+
+type trigger struct {
+	text, seen string
+	fire       func()
+}
+
+func (t *trigger) Write(p []byte) (int, error) {
+	if t.seen += string(p); strings.Contains(t.seen, t.text) {
+		t.fire()
+	}
+	return len(p), nil
 }
 
 func (s *shell) eventually(args []string) {

@@ -78,6 +78,7 @@ domain. Rules are listed, not evaluated: countersign intention check decides a c
 }
 
 func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
+	t.Names = []string{d.Id}
 	addRow(&t, "identity", d.Id)
 	if len(d.Sources) == 0 {
 		addRow(&t, "given by", "nothing in this cluster: see countersign entry create")

@@ -260,6 +260,15 @@ func deleteIntention(ctx context.Context, c adminv1.IntentionsClient, id string,
 		remove = c.GetIntention
 	}
 	r, err := remove(ctx, &adminv1.IntentionRequest{Id: id})
+	if dry && errors.Is(api.FromStatus(err), identity.ErrNotFound) {
+		err = fmt.Errorf("deleting the intention: %w", api.FromStatus(err))
+	}
+	if dry && err == nil { // a reader may get a rule, but a preview needs the role that deleting needs
+		_, refused := c.PreviewIntention(ctx, &adminv1.PutIntentionRequest{Intention: r})
+		if errors.Is(api.FromStatus(refused), identity.ErrDenied) {
+			err = refused
+		}
+	}
 	return shownIntention{Intention: api.IntentionFromWire(r), Warnings: managedWarning(r.GetManagedBy())}, err
 }
 

@@ -61,7 +61,7 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 				return fmt.Errorf("%s: %w", name, err)
 			}
 			for _, w := range warnings {
-				fmt.Fprintln(cmd.ErrOrStderr(), "warning:", w)
+				fmt.Fprintln(cmd.ErrOrStderr(), "warning:", identity.Printable(w))
 			}
 			_, err = cmd.OutOrStdout().Write(out)
 			return err

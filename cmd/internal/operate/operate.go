@@ -48,7 +48,7 @@ func DryRun(cmd *cobra.Command) *bool {
 // Confirmed requires the name of a kind of thing, given by --confirm or typed at the prompt.
 func Confirmed(kind, name, given string, in io.Reader, out io.Writer) error {
 	if given == "" {
-		fmt.Fprintf(out, "Type the %s's name (%s) to go on: ", kind, name)
+		fmt.Fprintf(out, "Type the %s's name (%s) to go on: ", kind, identity.Printable(name))
 		line, err := bufio.NewReader(io.LimitReader(in, 4096)).ReadString('\n')
 		fmt.Fprintln(out)
 		if err != nil && !errors.Is(err, io.EOF) {

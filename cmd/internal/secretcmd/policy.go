@@ -192,6 +192,7 @@ func policyTable(all ...*adminv1.SecretPolicy) cli.Table {
 			effect = "deny"
 		}
 		t.Rows = append(t.Rows, []string{p.Prefix, p.Id, effect, strings.Join(p.Can, ","), yesNo(p.Guarded)})
+		t.Names = append(t.Names, p.Prefix+" "+p.Id)
 	}
 	return t
 }

@@ -144,7 +144,7 @@ func (a commands) show() *cobra.Command {
 				}
 				w := cmd.OutOrStdout()
 				err = a.Out.Print(w, res, func() cli.Table { return secretTable(res.Secret) })
-				if err != nil || a.Out.JSON() {
+				if err != nil || a.Out.JSON() || a.Out.Names() {
 					return err
 				}
 				if fmt.Fprintln(w); len(res.Policies) == 0 {
@@ -256,7 +256,7 @@ part of them cannot be read, the command says so on standard error.`,
 
 func warn(cmd *cobra.Command, warnings ...string) {
 	for _, w := range warnings {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", w)
+		cli.Linef(cmd.ErrOrStderr(), "warning: %s", w)
 	}
 }
 

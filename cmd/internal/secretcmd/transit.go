@@ -1,6 +1,7 @@
 package secretcmd
 
 import (
+	"encoding/pem"
 	"context"
 	"fmt"
 	"strings"
@@ -134,7 +135,12 @@ func versionRows(k *adminv1.TransitKey) [][]string {
 		if v.Version < k.MinVersion {
 			text += ", below the minimum"
 		}
-		rows = append(rows, []string{strings.TrimSpace(text + "\n" + v.PublicKey)})
+		rows = append(rows, []string{text})
+		if key, _ := pem.Decode([]byte(v.PublicKey)); key != nil {
+			for line := range strings.Lines(string(pem.EncodeToMemory(key))) {
+				rows = append(rows, []string{strings.TrimSpace(line)})
+			}
+		}
 	}
 	return rows
 }
@@ -182,7 +188,7 @@ them. The command asks for the key's name, unless --confirm gives it.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			const lost = "what it encrypted is lost, and its HMACs cannot be verified"
 			if confirm == "" {
-				fmt.Fprintf(cmd.ErrOrStderr(), "This deletes transit key %s for good: %s.\n", args[0], lost)
+				cli.Linef(cmd.ErrOrStderr(), "This deletes transit key %s for good: %s.", args[0], lost)
 			}
 			if err := operate.Confirmed("key", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
 				return err

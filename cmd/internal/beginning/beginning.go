@@ -1,0 +1,99 @@
+// Package beginning lets an operator shorten a name to a beginning that no other name has. Allow lists the commands
+// that accept one. A command that changes an agent, a member or a cluster is never among them: after the thing that was
+// meant is gone, the same beginning would hit another.
+package beginning
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/operate"
+	"countersign.io/countersign/identity"
+)
+
+// Allow changes the commands below root.
+func Allow(root *cobra.Command, a operate.Admin) {
+	for path, k := range map[string]kind{
+		"entry show": entries(), "entry update": entries(), "entry delete": entries(),
+		"agent show": agents(), "intention show": intentions(),
+		"federation show": federations(), "bundle show": federations(),
+		// secret get is left out: a program would be handed the value of another secret.
+		"secret show": secrets(), "secret versions": secrets(), "secret uses": secrets(),
+		"transit show": transitKeys(), "database leases": databases(), "mesh status": namespaces(),
+	} {
+		if cmd, rest, err := root.Find(strings.Fields(path)); err == nil && len(rest) == 0 {
+			k.wrap(cmd, a)
+		}
+	}
+}
+
+// kind is one kind of named things.
+type kind struct {
+	plural string
+	// page returns those names of one page of the list that given may stand for, and the token of the next page.
+	page func(ctx context.Context, conn *grpc.ClientConn, given, token string) (names []string, next string, _ error)
+	// whole tells a whole name by its form. If it is nil, the command is tried first, and so must only read.
+	whole func(given string) bool
+}
+
+func (k kind) wrap(cmd *cobra.Command, a operate.Admin) {
+	run := cmd.RunE
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		// An empty name is probably an unset variable. --format makes a file of roots, which must be the right ones.
+		if len(args) != 1 || args[0] == "" || cmd.Flags().Changed("format") || k.whole != nil && k.whole(args[0]) {
+			return run(cmd, args)
+		}
+		var notFound error
+		if k.whole == nil {
+			if notFound = run(cmd, args); !errors.Is(notFound, identity.ErrNotFound) {
+				return notFound
+			}
+		}
+		names, err := k.find(cmd, a, args[0])
+		switch {
+		case notFound != nil && (err != nil || len(names) == 0 || slices.Contains(names, args[0])):
+			return notFound
+		case err != nil:
+			return err
+		case len(names) == 0 || slices.Contains(names, args[0]):
+			return run(cmd, args)
+		case len(names) > 1:
+			return k.ambiguous(args[0], names)
+		}
+		cli.Linef(cmd.ErrOrStderr(), "%s stands for %s", args[0], names[0])
+		return run(cmd, names)
+	}
+}
+
+func (k kind) find(cmd *cobra.Command, a operate.Admin, given string) (all []string, err error) {
+	err = a.ConnectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		for token, more := "", true; more; more = token != "" {
+			ctx, cancel := a.OneCall(ctx)
+			names, next, err := k.page(ctx, conn, given, token)
+			if cancel(); err != nil {
+				return err
+			}
+			all, token = append(all, names...), next
+		}
+		return nil
+	})
+	slices.Sort(all)
+	return slices.Compact(all), err
+}
+
+func (k kind) ambiguous(given string, names []string) error {
+	const shown = 5
+	list := strings.Join(names[:min(len(names), shown)], ", ")
+	if len(names) > shown {
+		list += fmt.Sprintf(" and %d more", len(names)-shown)
+	}
+	return fmt.Errorf("%w: %q fits %d %s: give one of %s",
+		identity.ErrInvalid, given, len(names), k.plural, identity.Printable(list))
+}

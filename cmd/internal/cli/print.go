@@ -1,0 +1,153 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+	"text/tabwriter"
+
+	"github.com/spf13/cobra"
+
+	"countersign.io/countersign/identity"
+)
+
+// outputVariable sets the default of -o.
+const outputVariable = "COUNTERSIGN_OUTPUT"
+
+var formats = []string{"table", "wide", "name", "json", "yaml"}
+
+// givesNames lists the verbs whose answer is one or more named things. Only they accept -o name.
+var givesNames = []string{"list", "members", "show", "create", "add", "update"}
+
+// Output is the -o flag: parsing refuses an unknown format, before any work is done.
+type Output struct{ format string }
+
+// Flag adds -o to a command.
+func (o *Output) Flag(cmd *cobra.Command) {
+	o.format = "table"
+	cmd.PersistentFlags().VarP(o, "output", "o",
+		"output format: table, wide, name, json or yaml; $"+outputVariable+" sets the default")
+	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
+}
+
+// String is the format.
+func (o *Output) String() string { return o.format }
+
+// Type names the flag's values in a command's help.
+func (o *Output) Type() string { return "format" }
+
+// Set takes the flag's value.
+func (o *Output) Set(format string) error {
+	if format = strings.ToLower(format); !slices.Contains(formats, format) {
+		return errors.New("want table, wide, name, json or yaml")
+	}
+	o.format = format
+	return nil
+}
+
+// JSON reports whether the output is for a program: JSON or YAML.
+func (o *Output) JSON() bool { return o.format == "json" || o.format == "yaml" }
+
+// Names reports whether the output is nothing but names.
+func (o *Output) Names() bool { return o.format == "name" }
+
+// settleFormats makes every command decide its format before it does any work.
+func settleFormats(c *cobra.Command) {
+	for _, sub := range c.Commands() {
+		settleFormats(sub)
+	}
+	run, f := c.RunE, c.Flag("output")
+	if run == nil || f == nil || c.HasSubCommands() {
+		return
+	}
+	if o, ok := f.Value.(*Output); ok {
+		c.RunE = func(c *cobra.Command, args []string) error {
+			if err := o.settle(c, f.Changed); err != nil {
+				return usage(c, err)
+			}
+			return run(c, args)
+		}
+	}
+}
+
+func (o *Output) settle(c *cobra.Command, given bool) error {
+	if format := os.Getenv(outputVariable); !given && format != "" {
+		if err := o.Set(format); err != nil {
+			return fmt.Errorf("$%s is %.40q: %w", outputVariable, format, err)
+		}
+	}
+	if !o.Names() || slices.Contains(givesNames, c.Name()) {
+		return nil
+	}
+	if given {
+		return errors.New("-o name: this command prints no names: use table, json or yaml")
+	}
+	o.format = "table" // a default must suit every command
+	return nil
+}
+
+// Table is the human-readable form of an answer. Its cells may hold any text.
+type Table struct {
+	Header []string
+	Rows   [][]string
+	// Wide is how many columns at the end only -o wide shows.
+	Wide int
+	// Names is what -o name prints. If it is nil, that is the column ID or else the first, and without a header the
+	// whole table.
+	Names []string
+}
+
+// Print writes v, a proto message or a plain value, as json or yaml; or the table.
+func (o *Output) Print(w io.Writer, v any, table func() Table) error {
+	if o.JSON() {
+		return printDocument(w, v, o.format == "yaml")
+	}
+	t := table()
+	if o.Names() && (t.Names != nil || t.Header != nil) {
+		t = t.onlyNames()
+	}
+	tw := tabwriter.NewWriter(w, 0, 4, 2, ' ', 0)
+	line := func(cells []string) {
+		if t.Wide > 0 && o.format != "wide" {
+			cells = cells[:min(len(cells), len(t.Header)-t.Wide)]
+		}
+		safe := make([]string, len(cells))
+		for i, cell := range cells {
+			safe[i] = identity.Printable(cell)
+		}
+		fmt.Fprintln(tw, strings.Join(safe, "\t"))
+	}
+	if len(t.Header) > 0 {
+		line(t.Header)
+	}
+	for _, r := range t.Rows {
+		line(r)
+	}
+	return tw.Flush()
+}
+
+func (t Table) onlyNames() (out Table) {
+	for _, name := range t.Names {
+		out.Rows = append(out.Rows, []string{name})
+	}
+	if t.Names != nil {
+		return out
+	}
+	column := max(0, slices.Index(t.Header, "ID"))
+	for _, r := range t.Rows {
+		// A shorter row is a remark, and a dry run has no ID yet.
+		if len(r) == len(t.Header) && cmp.Or(r[column], "-") != "-" {
+			out.Rows = append(out.Rows, r[column:column+1])
+		}
+	}
+	return out
+}
+
+// Linef prints one line. Its arguments cannot add another line, drive the terminal or reorder the text.
+func Linef(w io.Writer, format string, args ...any) {
+	fmt.Fprintln(w, identity.Printable(fmt.Sprintf(format, args...)))
+}
