@@ -1,7 +1,6 @@
 package kube
 
 import (
-	"encoding/pem"
 	"errors"
 	"net/http"
 	"path/filepath"
@@ -103,8 +102,9 @@ func TestOtherKeys(t *testing.T) {
 
 // While an API server's root is replaced, a kubeconfig has both.
 func TestShareCA(t *testing.T) {
-	one, two := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: []byte("1")}),
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: []byte("2")})
+	first, _ := clientPair(t, time.Hour)
+	second, _ := clientPair(t, time.Hour)
+	one, two := []byte(first), []byte(second)
 	both := slices.Concat([]byte("# of 2026\n"), one, two)
 	for name, row := range map[string]struct {
 		a, b []byte

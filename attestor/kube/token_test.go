@@ -337,7 +337,7 @@ func TestSetClustersFaults(t *testing.T) {
 		"kubeconfig a folder":   {review("bad", "https://bad", t.TempDir()), "not a regular file"},
 		"kubeconfig a device":   {review("bad", "https://bad", "/dev/zero"), "not a regular file"},
 		"kubeconfig is none":    {review("bad", "https://bad", notConfig), "it is not one"},
-		"kubeconfig empty":      {review("bad", "https://bad", empty), "no configuration"},
+		"kubeconfig empty":      {review("bad", "https://bad", empty), "names no cluster"},
 		"kubeconfig insecure":   {review("bad", "https://bad", insecure), "insecure-skip-tls-verify"},
 		"kubeconfig plain http": {review("bad", "https://bad", plain), "not an https URL"},
 		"not in a cluster":      {review("bad", "https://bad", "in-cluster"), "in-cluster"},

@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 )
 
@@ -55,9 +56,24 @@ func whyNone(blocks []Block, damage error) error {
 	case damage != nil:
 		return damage
 	case len(blocks) > 0:
-		return fmt.Errorf("it holds no PEM certificate, but a %.40q", blocks[0].Type)
+		return fmt.Errorf("it holds no PEM certificate, but %s", kindOf(blocks[0]))
 	}
 	return errors.New("it holds no PEM certificate")
+}
+
+// kindOf names a block in words. Its label would make scanners of logs report a leaked key.
+func kindOf(b Block) string {
+	switch {
+	case strings.HasSuffix(b.Type, "PRIVATE KEY"):
+		return "a private key"
+	case strings.HasSuffix(b.Type, "PUBLIC KEY"):
+		return "a public key"
+	case strings.HasSuffix(b.Type, "CERTIFICATE REQUEST"):
+		return "a request for a certificate"
+	case b.Type == "CERTIFICATE":
+		return "a certificate"
+	}
+	return fmt.Sprintf("a block of type %.40q", b.Type)
 }
 
 // Parse returns the certificates that Go can use, and an error for the first part of the file that is left out.

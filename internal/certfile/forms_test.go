@@ -83,7 +83,7 @@ func TestParseNamesTheCause(t *testing.T) {
 		"base64 -d":                    base64.StdEncoding.EncodeToString([]byte(c)),
 		"line 1: a PEM block has lost": strings.ReplaceAll(c, "\n", " "),
 		"has lost its line breaks":     `"` + strings.ReplaceAll(c, "\n", `\n`) + `"`,
-		`but a "CERTIFICATE REQUEST"`:  block("CERTIFICATE REQUEST", derOf(c)),
+		"but a request":                block("CERTIFICATE REQUEST", derOf(c)),
 		"line 1: a TRUSTED":            block("TRUSTED CERTIFICATE", derOf(c)) + c,
 		"line 2: the certificate":      "\n" + block("CERTIFICATE", []byte{0x30, 0}) + c,
 		"no PEM certificate":           "",
@@ -137,8 +137,8 @@ func TestPrivateKeyNamesTheCause(t *testing.T) {
 		"encrypted PKCS#8":       {block("ENCRYPTED PRIVATE KEY", encrypted), "is encrypted"},
 		"encrypted, traditional": {traditional, "is encrypted"},
 		"OpenSSH":                {block("OPENSSH PRIVATE KEY", der), "OpenSSH"},
-		"a public key":           {block("PUBLIC KEY", der), `but a "PUBLIC KEY"`},
-		"a certificate":          {certificates(t, 1)[0], `but a "CERTIFICATE"`},
+		"a public key":           {block("PUBLIC KEY", der), "but a public key"},
+		"a certificate":          {certificates(t, 1)[0], "but a certificate"},
 		"a line is missing":      {block("EC PRIVATE KEY", der[:48]), "a part of the key is missing"},
 		"cut off":                {block("EC PRIVATE KEY", der)[:100], "a part of a PEM block"},
 		"RSA-PSS":                {block("PRIVATE KEY", must(asn1.Marshal([]any{0, pss, der}))), "RSA-PSS"},
@@ -165,8 +165,8 @@ func TestKeyPairNamesTheCause(t *testing.T) {
 	other := certificates(t, 1)[0]
 	for says, files := range map[string][2]string{
 		`certificate 2 ("CN=web"): put that one first`: {other + own, secret},
-		"does not match":         {other, secret},
-		`but a "EC PRIVATE KEY"`: {secret, own},
+		"does not match":    {other, secret},
+		"but a private key": {secret, own},
 	} {
 		_, err := KeyPair([]byte(files[0]), []byte(files[1]))
 		wantSays(t, says, err, says)

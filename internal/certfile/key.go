@@ -42,7 +42,7 @@ func PrivateKey(raw []byte) (crypto.Signer, error) {
 	case damage != nil:
 		return nil, damage
 	case len(blocks) > 0:
-		return nil, fmt.Errorf("it holds no PEM private key, but a %.40q", blocks[0].Type)
+		return nil, fmt.Errorf("it holds no PEM private key, but %s", kindOf(blocks[0]))
 	}
 	return nil, errors.New("it holds no PEM private key")
 }
