@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -29,6 +30,9 @@ type ACMEConfig struct {
 	Directory string   // https URL
 	Hosts     []string // each host gets its own certificate
 	Email     string   // for the CA's notices; empty: none
+	// EABKeyID and EABKey bind the account to one that exists at the CA (RFC 8555, section 7.3.4); empty: none.
+	EABKeyID string
+	EABKey   []byte
 	// Roots vouch for the directory; nil: the system's.
 	Roots *x509.CertPool
 	// HTTP also enables http-01 challenges. The caller must then serve Challenges where the CA reaches it on port 80.
@@ -63,6 +67,9 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 	if len(cfg.Hosts) == 0 || cfg.Cache == nil || cfg.Log == nil {
 		return nil, fmt.Errorf("%w: ACME needs hosts, a cache and a log", identity.ErrInvalid)
 	}
+	if (cfg.EABKeyID == "") != (len(cfg.EABKey) == 0) {
+		return nil, fmt.Errorf("%w: external account binding needs a key and its ID", identity.ErrInvalid)
+	}
 	transport := &http.Transport{
 		Proxy:           http.ProxyFromEnvironment,
 		TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: cfg.Roots}, TLSHandshakeTimeout: acmeCall,
@@ -77,6 +84,9 @@ func NewACME(cfg ACMEConfig) (*ACME, error) {
 			},
 		},
 	}}
+	if cfg.EABKeyID != "" {
+		a.m.ExternalAccountBinding = &acme.ExternalAccountBinding{KID: cfg.EABKeyID, Key: cfg.EABKey}
+	}
 	if cfg.HTTP { // must precede the first order, because HTTPHandler enables http-01
 		inner := a.m.HTTPHandler(http.NotFoundHandler())
 		a.challenges = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -148,7 +158,7 @@ func (a *ACME) Run(ctx context.Context) error {
 			if err != nil {
 				failed = err
 				a.cfg.Log.Error("cannot get a certificate from the ACME CA: trying again",
-					"host", host, "directory", a.cfg.Directory, "error", cut(err.Error(), 500), "in", wait)
+					"host", host, "directory", a.cfg.Directory, "error", a.explain(err), "in", wait)
 			}
 		}
 		if first != nil {
@@ -162,6 +172,20 @@ func (a *ACME) Run(ctx context.Context) error {
 			return nil
 		}
 	}
+}
+
+// explain adds what to do if the CA refuses the account for its binding.
+func (a *ACME) explain(err error) string {
+	text := cut(err.Error(), 500)
+	problem, ok := errors.AsType[*acme.Error](err)
+	switch {
+	case !ok:
+	case strings.HasSuffix(problem.ProblemType, ":externalAccountRequired"):
+		text += ": the CA demands external account binding: set eab_key_id and eab_key_file in public.tls.acme"
+	case a.cfg.EABKeyID != "" && strings.HasSuffix(problem.ProblemType, ":unauthorized"):
+		text += ": compare eab_key_id and eab_key_file in public.tls.acme with what the CA gave you"
+	}
+	return text
 }
 
 // orderURLs adds the order's URL to the response to a finalization. x/crypto/acme expects it there, but RFC 8555

@@ -31,9 +31,10 @@ func TestNewACMERefuses(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, change := range map[string]func(*ACMEConfig){
-		"plain HTTP": func(c *ACMEConfig) { c.Directory = "http://ca.test/dir" },
-		"no hosts":   func(c *ACMEConfig) { c.Hosts = nil },
-		"no cache":   func(c *ACMEConfig) { c.Cache = nil },
+		"plain HTTP":     func(c *ACMEConfig) { c.Directory = "http://ca.test/dir" },
+		"no hosts":       func(c *ACMEConfig) { c.Hosts = nil },
+		"half a binding": func(c *ACMEConfig) { c.EABKeyID = "id" },
+		"no cache":       func(c *ACMEConfig) { c.Cache = nil },
 	} {
 		c := good
 		change(&c)

@@ -20,6 +20,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // MaxDocument bounds a bundle document, in bytes. Real ones are a few KiB.
@@ -91,8 +92,14 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	if len(raw) > MaxDocument {
 		return nil, fmt.Errorf("it has more than %d bytes", MaxDocument)
 	}
+	if text, err := textfile.Decode(raw); err == nil { // otherwise one of the next checks fails
+		raw = text
+	}
 	if !utf8.Valid(raw) {
 		return nil, errors.New("it is not UTF-8")
+	}
+	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("-----BEGIN ")) {
+		return nil, errors.New("it is PEM, not the SPIFFE format: countersign bundle set --format pem takes that")
 	}
 	var doc struct {
 		Keys        *[]json.RawMessage `json:"keys"`
@@ -112,6 +119,10 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	if len(*doc.Keys) > maxKeys {
 		return nil, fmt.Errorf("it has %d keys: at the most %d", len(*doc.Keys), maxKeys)
 	}
+	if doc.Sequence == nil && doc.RefreshHint == nil && forOIDC(*doc.Keys) {
+		return nil, fmt.Errorf("it has keys for OIDC and none for SPIFFE: "+
+			"a Countersign serves those at %s, and its bundle at %s", KeysPath, EndpointPath)
+	}
 	b := &identity.Bundle{TrustDomain: td, JWT: map[string][]byte{}}
 	if doc.Sequence != nil {
 		b.Sequence = *doc.Sequence
@@ -130,6 +141,17 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	slices.SortFunc(b.X509, bytes.Compare)
 	b.X509 = slices.CompactFunc(b.X509, bytes.Equal)
 	return b, CheckBounds(b)
+}
+
+// forOIDC reports whether there are keys, and all have a use of plain JOSE or none. The standard would have them
+// ignored, but the result would be an empty bundle that looks healthy, and the cause is always a wrong URL.
+func forOIDC(keys []json.RawMessage) bool {
+	return len(keys) > 0 && !slices.ContainsFunc(keys, func(raw json.RawMessage) bool {
+		var k struct {
+			Use string `json:"use"`
+		}
+		return json.Unmarshal(raw, &k) != nil || k.Use != "" && k.Use != "sig" && k.Use != "enc"
+	})
 }
 
 const (

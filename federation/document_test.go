@@ -20,6 +20,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile/textfiletest"
 )
 
 func TestDocumentRoundTrip(t *testing.T) {
@@ -74,8 +75,9 @@ func TestParse(t *testing.T) {
 	for name, doc := range map[string]string{
 		"empty, all revoked":         `{"keys":[]}`,
 		"unknown parameters":         `{"keys":[],"spiffe_colour":"red","x":{"y":[1]}}`,
-		"unknown use":                keys(`{"kty":"EC","use":"sig","crv":"nonsense"}`),
-		"no use":                     keys(`{"kty":"EC"}`),
+		"unknown use":                keys(`{"kty":"EC","use":"sig","crv":"nonsense"}`, good),
+		"no use":                     `{"keys":[{"kty":"EC"}],"spiffe_sequence":1}`,
+		"a use of the future":        keys(`{"kty":"EC","use":"new-svid"}`),
 		"wit-svid, of no use here":   keys(`{"kty":"EC","use":"wit-svid","kid":"w"}`),
 		"unknown type":               keys(`{"kty":"AKP","use":"x509-svid","x5c":["!"]}`),
 		"a symmetric key":            keys(`{"kty":"oct","use":"jwt-svid","kid":"s","k":"AAAA"}`),
@@ -89,7 +91,14 @@ func TestParse(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+	for form, raw := range textfiletest.Forms(keys(good+"\n", root) + "\n") {
+		if b, err := Parse(p.td, raw); err != nil || len(b.X509) != 1 || len(b.JWT) != 1 {
+			t.Errorf("%s: %v", form, err)
+		}
+	}
 	for name, c := range map[string]struct{ doc, says string }{
+		"the keys for OIDC":            {keys(strings.Replace(good, "jwt-svid", "sig", 1)), "bundle at /bundle"},
+		"PEM":                          {"-----BEGIN CERTIFICATE-----\n", "--format pem"},
 		"nothing":                      {"", "no JSON Web Key Set"},
 		"garbage":                      {"\x00\x01garbage", "no JSON Web Key Set"},
 		"HTML":                         {"<html>login</html>", "no JSON Web Key Set"},

@@ -25,6 +25,8 @@ import (
 const (
 	DiscoveryPath = "/.well-known/openid-configuration"
 	KeysPath      = "/keys"
+	// AuthorizePath is the authorization endpoint, which section 3 requires. Nobody logs in there.
+	AuthorizePath = "/authorize"
 )
 
 // OIDCConfig configures the discovery document and the keys.
@@ -43,21 +45,21 @@ type OIDCConfig struct {
 // maxAge. An HTTP cache may already have held them that long, and not every consumer accounts for that.
 func PublishAhead(maxAge time.Duration) time.Duration { return 2 * maxAge }
 
-// NewDiscovery returns the handler of DiscoveryPath. The document names no authorization endpoint, because there is no
-// login.
+// NewDiscovery returns the handler of DiscoveryPath.
 func NewDiscovery(cfg OIDCConfig) (http.Handler, error) {
 	if err := identity.CheckIssuer(cfg.Issuer); err != nil {
 		return nil, fmt.Errorf("making the discovery document: %w", err)
 	}
 	raw, err := json.Marshal(struct {
 		Issuer        string   `json:"issuer"`
+		Authorize     string   `json:"authorization_endpoint"`
 		Keys          string   `json:"jwks_uri"`
 		ResponseTypes []string `json:"response_types_supported"`
 		SubjectTypes  []string `json:"subject_types_supported"`
 		Algorithms    []string `json:"id_token_signing_alg_values_supported"`
 		Claims        []string `json:"claims_supported"`
 	}{
-		cfg.Issuer, cfg.Issuer + KeysPath, []string{"id_token"}, []string{"public"},
+		cfg.Issuer, cfg.Issuer + AuthorizePath, cfg.Issuer + KeysPath, []string{"id_token"}, []string{"public"},
 		[]string{string(jose.ES256), string(jose.RS256)},
 		[]string{"iss", "sub", "aud", "iat", "exp"},
 	})
@@ -68,6 +70,13 @@ func NewDiscovery(cfg OIDCConfig) (http.Handler, error) {
 		bundle: cfg.Bundle, log: cfg.Log, fresh: cfg.MaxAge, anyone: true,
 		marshal: func(*identity.Bundle) ([]byte, error) { return raw, nil },
 	}, nil
+}
+
+// RefuseLogin is the handler of AuthorizePath. It never redirects, because no client is registered (RFC 6749, section
+// 4.2.2.1).
+func RefuseLogin(w http.ResponseWriter, _ *http.Request) {
+	http.Error(w, "Nobody logs in here: workloads get their tokens from the SPIFFE Workload API.",
+		http.StatusBadRequest)
 }
 
 // NewKeys returns the handler of KeysPath. It serves only the trust domain's own JWT keys, including prepared ones.

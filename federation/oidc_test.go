@@ -45,10 +45,13 @@ func TestDiscovery(t *testing.T) {
 		t.Fatalf("%d %v %v", r.StatusCode, r.Header, err)
 	}
 	if doc["issuer"] != "https://ca.partner.org/a" || doc["jwks_uri"] != "https://ca.partner.org/a/keys" ||
-		doc["authorization_endpoint"] != nil ||
+		doc["authorization_endpoint"] != "https://ca.partner.org/a/authorize" ||
 		!reflect.DeepEqual(doc["response_types_supported"], []any{"id_token"}) ||
 		!reflect.DeepEqual(doc["subject_types_supported"], []any{"public"}) {
 		t.Errorf("%v", doc)
+	}
+	if r := ask(t, http.HandlerFunc(RefuseLogin), http.MethodGet); r.StatusCode != http.StatusBadRequest {
+		t.Errorf("the authorization endpoint answers %d", r.StatusCode)
 	}
 	for issuer, want := range map[string][2]string{
 		"https://ca.partner.org":        {DiscoveryPath, KeysPath},

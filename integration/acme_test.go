@@ -21,12 +21,14 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/internal/input"
 )
 
 const acmeHost = "bundle.acme.test"
 
 // startPebble starts an ACME CA that looks for challenges at the ports; it returns its address and its folder.
-func startPebble(t *testing.T, tlsPort, httpPort string) (address, dir string, proc *cluster.Process) {
+func startPebble(t *testing.T, tlsPort, httpPort string, flags ...string) (address, dir string,
+	proc *cluster.Process) {
 	t.Helper()
 	program, err := filepath.Abs("pebble/bin/pebbled")
 	if err != nil {
@@ -39,8 +41,8 @@ func startPebble(t *testing.T, tlsPort, httpPort string) (address, dir string, p
 	c := &cluster.Cluster{Dir: dir}
 	t.Cleanup(c.Close)
 	r, w := io.Pipe()
-	proc, err = c.Start("pebbled", []string{"PEBBLE_VA_NOSLEEP=1"}, w, program, "-dir", dir, "-tls-port", tlsPort,
-		"-http-port", httpPort, "-validity", "30s")
+	argv := []string{program, "-dir", dir, "-tls-port", tlsPort, "-http-port", httpPort, "-validity", "30s"}
+	proc, err = c.Start("pebbled", []string{"PEBBLE_VA_NOSLEEP=1"}, w, append(argv, flags...)...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -66,6 +68,61 @@ func startPebble(t *testing.T, tlsPort, httpPort string) (address, dir string, p
 func TestACME(t *testing.T) {
 	for _, challenge := range []string{"tls-alpn-01", "http-01"} {
 		t.Run(challenge, func(t *testing.T) { testACME(t, challenge == "http-01") })
+	}
+}
+
+// TestACMEExternalAccount: a CA that demands external account binding issues for the right key, and the log says what
+// to do about a wrong or missing one.
+func TestACMEExternalAccount(t *testing.T) {
+	const key = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
+	for name, row := range map[string]struct{ key, says string }{
+		"right": {key, ""}, "wrong": {strings.ToLower(key), "compare eab_key_id"}, "missing": {"", "set eab_key_id"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			public := freeAddress(t)
+			_, port, _ := net.SplitHostPort(public)
+			address, dir, _ := startPebble(t, port, port, "-eab-key-id", "team-1", "-eab-key", key)
+			binding := ""
+			if row.key != "" {
+				file := filepath.Join(dir, "eab.key")
+				if err := os.WriteFile(file, []byte(row.key+"\r\n"), 0o600); err != nil {
+					t.Fatal(err)
+				}
+				binding = ", eab_key_id: team-1, eab_key_file: " + file
+			}
+			w := newWorld(t, 1, fmt.Sprintf("public: {listen: '%s', url: 'https://%s:%s', tls: {acme: {directory: "+
+				"'https://%s/dir', ca_file: %s/ca.pem%s}}}\n", public, acmeHost, port, address, dir, binding))
+			roots, err := input.CertPool("Pebble's root", filepath.Join(dir, "root.pem"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			handshake := func() error {
+				d := tls.Dialer{Config: &tls.Config{ServerName: acmeHost, RootCAs: roots}}
+				c, err := d.DialContext(w.ctx, "tcp", public)
+				if err == nil {
+					c.Close()
+				}
+				return err
+			}
+			if row.says == "" {
+				w.eventually("the certificate is there", handshake)
+				return
+			}
+			w.eventually("the log says why", func() error {
+				raw, _ := os.ReadFile(filepath.Join(w.Members[0].Dir, "log"))
+				log := string(raw)
+				if strings.Contains(strings.ToLower(log), strings.ToLower(key)) {
+					t.Fatal("the key is in the log")
+				}
+				if !strings.Contains(log, row.says) {
+					return errors.New(log)
+				}
+				return nil
+			})
+			if handshake() == nil {
+				t.Error("the CA has issued a certificate")
+			}
+		})
 	}
 }
 

@@ -3,12 +3,14 @@ package public
 import (
 	"context"
 	"crypto/tls"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net/url"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -17,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/certfile"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // certFiles is a certificate in files, read again when they change.
@@ -71,6 +74,23 @@ func (f *certFiles) load(now time.Time) (*tls.Certificate, error) {
 	}
 	f.loaded = &c
 	return f.loaded, nil
+}
+
+// readEABKey reads the key of an external account. RFC 8555 (section 7.3.4) asks CAs to hand it out in base64url, and
+// some use plain base64 or add padding.
+func readEABKey(path string) ([]byte, error) {
+	raw, err := durable.ReadPrivateFile(path, 4<<10)
+	if err != nil {
+		return nil, err
+	}
+	defer clear(raw)
+	text := strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(string(textfile.Value(raw)))
+	key, err := base64.RawURLEncoding.DecodeString(text)
+	if err != nil || len(key) == 0 {
+		return nil, fmt.Errorf("%s holds no key in base64: write the HMAC key that the CA gave you into it, "+
+			"and nothing else", path)
+	}
+	return key, nil
 }
 
 // acmeFiles is the ACME client's cache, in a folder that only the member can read.

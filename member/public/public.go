@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/http"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -107,6 +108,8 @@ func (p *Ports) listen() error {
 	at, keys := federation.OIDCPaths(p.c.Server.OIDC.Issuer)
 	p.ports[0].Handle(at, discovery)
 	p.ports[0].Handle(keys, federation.NewKeys(oidc))
+	base := strings.TrimSuffix(keys, federation.KeysPath)
+	p.ports[0].Handle(base+federation.AuthorizePath, http.HandlerFunc(federation.RefuseLogin))
 	return nil
 }
 
@@ -207,6 +210,13 @@ func (p *Ports) openACME() (*federation.ACME, error) {
 			return nil, err
 		}
 	}
+	var key []byte
+	if c.EABKeyFile != "" {
+		var err error
+		if key, err = readEABKey(c.EABKeyFile); err != nil {
+			return nil, fmt.Errorf("%w: public.tls.acme.eab_key_file: %w", identity.ErrInvalid, err)
+		}
+	}
 	if c.HTTPListen != "" {
 		l, err := net.Listen("tcp", c.HTTPListen)
 		if err != nil {
@@ -219,6 +229,7 @@ func (p *Ports) openACME() (*federation.ACME, error) {
 	}
 	a, err := federation.NewACME(federation.ACMEConfig{
 		Directory: c.Directory, Hosts: c.Hosts, Email: c.Email, HTTP: c.HTTPListen != "", Roots: roots,
+		EABKeyID: c.EABKeyID, EABKey: key,
 		Cache: acmeFiles(filepath.Join(p.c.Server.DataDir, "acme")), Log: p.c.Log,
 	})
 	if err != nil {

@@ -12,10 +12,13 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
 	"golang.org/x/crypto/acme/autocert"
+
+	"countersign.io/countersign/internal/textfile/textfiletest"
 )
 
 // writeWebCert writes a self-signed certificate of a host, and its key.
@@ -46,6 +49,21 @@ func writeWebCert(t *testing.T, certFile, keyFile, host string) []byte {
 		}
 	}
 	return der
+}
+
+func TestReadEABKey(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "key")
+	for text, good := range map[string]bool{"-_8\n": true, "+/8=\n": true, "\n": false, "key: secret\n": false} {
+		for form, raw := range textfiletest.Forms(text) {
+			if err := os.WriteFile(path, raw, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			key, err := readEABKey(path)
+			if good && string(key) != "\xfb\xff" || !good && (err == nil || strings.Contains(err.Error(), "secret")) {
+				t.Errorf("%q, %s: %q, %v", text, form, key, err)
+			}
+		}
+	}
 }
 
 // A changed certificate file is reloaded. If it is invalid, the previous certificate stays.

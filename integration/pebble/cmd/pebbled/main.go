@@ -45,6 +45,8 @@ func run() error {
 	tlsPort := flag.Int("tls-port", 0, "where tls-alpn-01 is looked for")
 	httpPort := flag.Int("http-port", 0, "where http-01 is looked for")
 	validity := flag.Duration("validity", time.Hour, "of what is issued")
+	keyID := flag.String("eab-key-id", "", "demand external account binding, with this key")
+	key := flag.String("eab-key", "", "the key of -eab-key-id, in base64url")
 	flag.Parse()
 	if *dir == "" {
 		return errors.New("-dir is missing")
@@ -55,10 +57,15 @@ func run() error {
 	}
 	logger := log.New(os.Stderr, "", log.LstdFlags)
 	store := db.NewMemoryStore()
+	if *keyID != "" {
+		if err := store.AddExternalAccountKeyByID(*keyID, *key); err != nil {
+			return err
+		}
+	}
 	authority := ca.New(logger, store, "", "ecdsa", 0, 1,
 		map[string]ca.Profile{"default": {Description: "short", ValidityPeriod: uint64(validity.Seconds())}})
 	front := wfe.New(logger, store, va.New(logger, *httpPort, *tlsPort, true, resolver, store), authority,
-		[]string{"pebble.test"}, true, false, 1, 1)
+		[]string{"pebble.test"}, true, *keyID != "", 1, 1)
 	cert, raw, err := selfSigned()
 	if err != nil {
 		return err
