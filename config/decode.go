@@ -128,8 +128,8 @@ func (d *decoder) section(n *yaml.Node, v reflect.Value, path string, merged boo
 			merges = append(merges, value)
 		}
 	}
+	d.steps += len(merges)
 	for _, m := range merges {
-		d.steps += faultSteps // a mapping may merge itself
 		d.section(resolve(m), v, path, true)
 	}
 }

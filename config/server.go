@@ -197,7 +197,8 @@ const RestoreNewest = "newest"
 
 // Backup configures scheduled snapshots of the cluster's state, made by this member.
 type Backup struct {
-	Dir   string        `yaml:"dir"`   // a folder, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
+	// a folder, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
+	Dir   string        `yaml:"dir"`
 	Every time.Duration `yaml:"every"` // how often a backup is made, 1m to 365d
 	Keep  int           `yaml:"keep"`  // how many backups are kept
 	Key   string        `yaml:"key"`   // URI of the key that opens backups; default seal.key
