@@ -47,6 +47,10 @@ type stateDir struct {
 }
 
 func openStateDir(path string, memory func(string) (bool, error)) (*stateDir, error) {
+	// By default the parent also holds the Workload API socket, which every user must reach.
+	if err := durable.MakeDirs(filepath.Dir(path), 0o755); err != nil {
+		return nil, fmt.Errorf("opening the agent's state folder (state_dir): %w: %w", identity.ErrInvalid, err)
+	}
 	for _, p := range []string{path, filepath.Join(path, "svid")} {
 		if err := durable.PrivateDir(p); err != nil {
 			return nil, fmt.Errorf("opening the agent's state folder: %w: %w", identity.ErrInvalid, err)

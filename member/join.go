@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -19,6 +18,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/textfile"
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/seal"
@@ -57,11 +57,11 @@ func newCluster(c *config.Server) (datadir.Origin, error) {
 // joinByToken spends the token at the first member that answers.
 func (m *member) joinByToken(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
 	c := m.c
-	raw, err := durable.ReadPrivateFile(c.JoinTokenFile, node.MaxTokenString+2)
+	raw, err := durable.ReadPrivate(ctx, c.JoinTokenFile, node.MaxTokenString+2)
 	if err != nil {
 		return datadir.Origin{}, fmt.Errorf("reading join_token_file: %w", err)
 	}
-	t, err := node.ParseToken(strings.TrimSpace(string(raw)))
+	t, err := node.ParseToken(string(textfile.Value(raw)))
 	clear(raw)
 	if err != nil {
 		return datadir.Origin{}, fmt.Errorf("reading join_token_file %s: %w", c.JoinTokenFile, err)

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
 )
 
 // maxPath is what sockaddr_un holds besides the final zero.
@@ -134,7 +135,7 @@ func checkPath(path string, folder os.FileMode) error {
 	}
 	dir := filepath.Dir(path)
 	if folder != 0 {
-		if err := os.MkdirAll(dir, folder); err != nil {
+		if err := durable.MakeDirs(dir, folder); err != nil {
 			return fmt.Errorf("making the folder of the Workload API socket: %w", err)
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net"
 	"net/url"
 	"os"
@@ -81,8 +80,7 @@ func (w *workload) completeIDs(cmd *cobra.Command, _ []string, _ string) ([]stri
 	return out, cobra.ShellCompDirectiveNoFileComp
 }
 
-// endpoint returns the Workload API address from the flag or the environment, or else the first default socket that
-// exists.
+// endpoint returns the Workload API address from the flag or the environment, or else a default socket.
 func endpoint(explicit string) (string, error) {
 	from := "--endpoint"
 	if explicit == "" {
@@ -98,14 +96,12 @@ func endpoint(explicit string) (string, error) {
 	if home, err := os.UserHomeDir(); err == nil {
 		candidates = append(candidates, filepath.Join(home, ".countersign", "dev", "agent.sock"))
 	}
-	for _, c := range candidates {
-		if _, err := os.Stat(c); err == nil || !errors.Is(err, fs.ErrNotExist) {
-			return "unix://" + c, nil
-		}
+	if found, ok := cli.FindSocket(candidates); ok {
+		return "unix://" + found, nil
 	}
 	return "", fmt.Errorf(
-		"%w: no agent is running here: looked for %s; set SPIFFE_ENDPOINT_SOCKET=unix:///PATH or start countersign dev",
-		identity.ErrUnavailable, strings.Join(candidates, " and "))
+		"%w: found no agent's socket at %s: set SPIFFE_ENDPOINT_SOCKET=unix:///PATH or start countersign dev",
+		identity.ErrUnavailable, strings.Join(candidates, " or "))
 }
 
 // checkEndpoint accepts the forms in section 4 of the SPIFFE Workload Endpoint standard: unix:///absolute/path or

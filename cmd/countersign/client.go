@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/typed"
 	"countersign.io/countersign/server"
 )
 
@@ -155,25 +156,23 @@ func (s notedStream) RecvMsg(m any) error {
 // unimplemented reports whether the member does not know the method.
 func unimplemented(err error) bool { return status.Code(err) == codes.Unimplemented }
 
-// adminSocket returns the socket named by the flag or the environment, or else the first default socket that exists.
+// adminSocket returns the socket named by the flag or the environment, or else a default socket.
 func adminSocket(explicit string) (string, error) {
 	if explicit == "" {
 		explicit = os.Getenv("COUNTERSIGN_ADMIN_SOCKET")
 	}
 	if explicit != "" {
-		return filepath.Abs(explicit)
+		return filepath.Abs(strings.TrimPrefix(explicit, "unix://"))
 	}
 	candidates := []string{config.DefaultAdminSocket}
 	if dir, err := devDataDir(); err == nil {
 		candidates = append(candidates, filepath.Join(dir, "admin.sock"))
 	}
-	for _, c := range candidates {
-		if _, err := os.Stat(c); err == nil || !errors.Is(err, fs.ErrNotExist) {
-			return c, nil
-		}
+	if found, ok := cli.FindSocket(candidates); ok {
+		return found, nil
 	}
-	return "", fmt.Errorf("%w: no member is running here: looked for %v; name its socket with --socket",
-		identity.ErrUnavailable, candidates)
+	return "", fmt.Errorf("%w: found no member's socket at %s: start a member, or name its socket with --socket",
+		identity.ErrUnavailable, typed.Or(candidates))
 }
 
 // devDataDir returns the default folder of countersign dev.

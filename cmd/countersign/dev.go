@@ -6,10 +6,13 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"os"
 	"os/user"
 	"path/filepath"
+	"regexp"
 	"strconv"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -32,11 +35,15 @@ func devCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "dev", Short: "Run a member and an agent in one process, for development", Args: cobra.NoArgs,
 		Long: `Run a whole trust domain in one process: one member, one agent, everything in one folder, and an entry that gives every
-process of yours an identity. For development: one member is no cluster, and your processes are not told apart.`,
+process of yours an identity. For development: one member is no cluster, and your processes are not told apart.
+If a default port is taken, it uses a free one.`,
 		Example: `  countersign dev
   countersign-agent fetch x509            # in another terminal
   countersign entry create -s unix:path:/usr/bin/curl -s agent:kind:join_token --id spiffe://dev.test/curl`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := d.findPorts(cmd); err != nil {
+				return err
+			}
 			return d.run(cmd.Context(), cmd.OutOrStdout(),
 				cli.Logger(cmd.ErrOrStderr(), config.Log{Level: d.level, Format: "text"}))
 		},
@@ -52,6 +59,27 @@ process of yours an identity. For development: one member is no cluster, and you
 }
 
 type dev struct{ dir, trustDomain, listen, health, agentHealth, level string }
+
+// findPorts replaces each default address that is taken by a free one. An address that the user names stays.
+func (d *dev) findPorts(cmd *cobra.Command) error {
+	for flag, address := range map[string]*string{
+		"listen": &d.listen, "health": &d.health, "agent-health": &d.agentHealth,
+	} {
+		if cmd.Flags().Changed(flag) {
+			continue
+		}
+		l, err := net.Listen("tcp", *address)
+		if err != nil {
+			l, err = net.Listen("tcp", "127.0.0.1:0")
+		}
+		if err != nil {
+			return fmt.Errorf("finding a free port for --%s: %w", flag, err)
+		}
+		defer l.Close() // not earlier, so that the ports differ
+		*address = l.Addr().String()
+	}
+	return nil
+}
 
 func (d *dev) run(ctx context.Context, out io.Writer, log *slog.Logger) error {
 	if d.dir == "" {
@@ -93,38 +121,68 @@ log: {level: %q}
 			return nil
 		case <-up:
 		}
-		return d.agent(ctx, dir, server.AdminSocket, out, log)
+		return d.agent(ctx, dir, server, out, log)
 	})
 	return g.Wait()
 }
 
 // agent runs the agent half once the member issues.
-func (d *dev) agent(ctx context.Context, dir, socket string, out io.Writer, log *slog.Logger) error {
+func (d *dev) agent(ctx context.Context, dir string, server *config.Server, out io.Writer, log *slog.Logger) error {
 	token := filepath.Join(dir, "join")
-	if err := d.prepare(ctx, socket, token); err != nil {
+	if err := d.prepare(ctx, server.AdminSocket, token); err != nil {
 		return err
 	}
+	// The token may still name the port of the last run, so the configuration names the member.
 	agent, err := config.ParseAgent("(countersign dev)", fmt.Appendf(nil, `version: 1
 trust_domain: %q
+servers: [%q]
 attest: {join_token_file: %q}
 socket: %q
 state_dir: none
 key_file: none
 health: %q
-`, d.trustDomain, token, filepath.Join(dir, "agent.sock"), d.agentHealth))
+`, d.trustDomain, server.Advertise, token, filepath.Join(dir, "agent.sock"), d.agentHealth))
 	if err != nil {
 		return err
 	}
 	return runagent.Run(ctx, agent, runagent.Options{Version: version, Log: log, Ready: func() {
-		fmt.Fprintf(out, `Countersign is running, for development, in %s.
-
-  countersign-agent fetch x509
-  countersign status
-  export SPIFFE_ENDPOINT_SOCKET=unix://%s      # for any SPIFFE library
-
-Interrupt (Ctrl-C) to stop.
-`, dir, agent.Socket)
+		d.greet(out, dir, server.AdminSocket, agent.Socket)
 	}})
+}
+
+// greet prints commands that work as they stand in another terminal, in the same folder.
+func (d *dev) greet(out io.Writer, dir, admin, agent string) {
+	exportAgent := "export SPIFFE_ENDPOINT_SOCKET=" + shellWord("unix://"+agent)
+	var exports string // needed with --data, and beside an installed member or agent
+	if found, _ := adminSocket(""); found != admin {
+		exports += "  export COUNTERSIGN_ADMIN_SOCKET=" + shellWord(admin) + "\n"
+	}
+	if found, _ := workloadSocket(""); found != "unix://"+agent {
+		exports += "  " + exportAgent + "\n"
+	}
+	bin, _ := filepath.Split(os.Args[0])
+	fmt.Fprintf(out, `Countersign is running, for development, in %s.
+Try these in another terminal:
+
+%s  %[3]s fetch x509
+  %[3]s fetch jwt --audience me
+  %s status
+
+For any SPIFFE library: %s
+The member listens on %s. Health and metrics are on %s (member) and %s (agent).
+Interrupt (Ctrl-C) to stop.
+`, dir, exports, shellWord(bin+"countersign-agent"), shellWord(bin+"countersign"), exportAgent,
+		d.listen, d.health, d.agentHealth)
+}
+
+var plainWord = regexp.MustCompile(`^[\w/.:@+-]+$`)
+
+// shellWord quotes s if a shell would change it.
+func shellWord(s string) string {
+	if plainWord.MatchString(s) {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
 }
 
 // prepare makes the agent's join token and the entry for the user's own processes.

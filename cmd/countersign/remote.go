@@ -233,8 +233,8 @@ func workloadSocket(explicit string) (string, error) {
 	if found, ok := cli.FindSocket(candidates); ok {
 		return "unix://" + found, nil
 	}
-	return "", fmt.Errorf("%w: no agent is running here that could tell who you are: looked for %s; "+
-		"name its socket with --socket, or use --svid", identity.ErrUnavailable, strings.Join(candidates, " and "))
+	return "", fmt.Errorf("%w: an agent must tell who you are, but there is no socket at %s: "+
+		"name its socket with --socket, or use --svid", identity.ErrUnavailable, typed.Or(candidates))
 }
 
 // tls returns a configuration that presents the SVID and accepts only members of the caller's own cluster.

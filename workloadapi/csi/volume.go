@@ -154,7 +154,7 @@ func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
 // ownFolder makes a folder that no other user may enter. If the kubelet created it for a hostPath, ownFolder removes
 // the read permission of others.
 func ownFolder(path string) error {
-	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+	if err := durable.MakeDirs(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
 	info, err := os.Lstat(path)

@@ -10,6 +10,8 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/internal/durable"
 )
 
 // ErrLink is wrapped when root refuses to follow a link.
@@ -79,7 +81,7 @@ func (w *walker) walk(from int, path string, create bool) (place, error) {
 func (w *walker) step(folder place, name string, create bool) (place, error) {
 	p, err := openPlace(folder.fd, name, unix.O_NOFOLLOW)
 	if create && errors.Is(err, unix.ENOENT) {
-		if err = unix.Mkdirat(folder.fd, name, 0o755); err == nil || errors.Is(err, unix.EEXIST) {
+		if err = durable.MakeDirAt(folder.fd, name, 0o755); err == nil || errors.Is(err, unix.EEXIST) {
 			p, err = openPlace(folder.fd, name, unix.O_NOFOLLOW)
 		}
 	}

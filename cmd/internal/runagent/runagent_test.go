@@ -79,7 +79,7 @@ func TestJoinTokenFile(t *testing.T) {
 		return []byte(s + "\n")
 	}
 	good := write(t, filepath.Join(dir, "good"), token("agent"), 0o600)
-	conf, err := agentConfig(&config.Agent{
+	conf, err := agentConfig(t.Context(), &config.Agent{
 		TrustDomain: "example.org", KeyType: "ec-p256", StateDir: "none",
 		Attest: config.AgentAttest{JoinTokenFile: good},
 	}, Options{})
@@ -88,7 +88,7 @@ func TestJoinTokenFile(t *testing.T) {
 		t.Errorf("%+v, %v", conf, err)
 	}
 	// The configuration overrides the token.
-	conf, err = agentConfig(&config.Agent{
+	conf, err = agentConfig(t.Context(), &config.Agent{
 		Servers: []string{"other:1"}, CAPin: "sha256:00", StateDir: "/run/x",
 		Attest: config.AgentAttest{JoinTokenFile: good},
 	}, Options{})
@@ -123,7 +123,7 @@ func TestJoinTokenFile(t *testing.T) {
 		if name == "trust domain" {
 			conf.TrustDomain = "not/one"
 		}
-		if _, err := agentConfig(conf, Options{}); !errors.Is(err, c.is) || !strings.Contains(err.Error(), c.says) ||
+		if _, err := agentConfig(t.Context(), conf, Options{}); !errors.Is(err, c.is) || !strings.Contains(err.Error(), c.says) ||
 			strings.Contains(err.Error(), secret) {
 			t.Errorf("%s: %v", name, err)
 		}

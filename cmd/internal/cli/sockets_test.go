@@ -1,0 +1,29 @@
+package cli
+
+import (
+	"net"
+	"testing"
+)
+
+func TestFindSocket(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, name := range []string{"live", "live2", "dead", "dead2"} {
+		l, err := net.ListenUnix("unix", &net.UnixAddr{Net: "unix", Name: name})
+		if err != nil {
+			t.Fatal(err)
+		}
+		l.SetUnlinkOnClose(false)
+		defer l.Close()
+		if name[0] == 'd' {
+			l.Close()
+		}
+	}
+	for _, c := range [][3]string{
+		{"dead", "live", "live"}, {"live", "live2", "live"}, {"dead", "dead2", "dead"}, {"absent", "dead", "dead"},
+		{"absent", "absent2", ""},
+	} {
+		if got, ok := FindSocket(c[:2]); got != c[2] || ok != (got != "") {
+			t.Errorf("%v: got %q, %t", c, got, ok)
+		}
+	}
+}
