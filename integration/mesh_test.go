@@ -24,6 +24,7 @@ func TestMesh(t *testing.T) {
 		"adoption": meshAdoption, "pods": meshPods, "bad_input": meshBadInput, "under_load": meshUnderLoad,
 		"metrics": meshMetrics,
 	})
+	t.Run("manual", func(t *testing.T) { meshManual(p.in(t, "")) })
 	t.Run("away", func(t *testing.T) { meshAway(p.in(t, "")) }) // it would disturb the others
 }
 

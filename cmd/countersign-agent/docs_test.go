@@ -17,3 +17,5 @@ func TestEveryCommandIsWhole(t *testing.T) {
 		"countersign-agent proxy", "countersign-agent exec", "countersign-agent gateway", "countersign-agent files",
 		"countersign-agent envoy bootstrap", "countersign-agent envoy rbac")
 }
+
+func TestManualParses(t *testing.T) { clidoc.CheckManual(t, newRoot) }

@@ -1,0 +1,34 @@
+//go:build integration
+
+package integration
+
+import (
+	"fmt"
+	"strings"
+)
+
+// meshManual types the manual's lines that need a Kubernetes and that no test of their subject runs. It changes only
+// the names of the namespace and of pods, and runs countersign in a member's pod.
+func meshManual(p *meshPlay) {
+	shop := p.namespace("manual", "")
+	shop.deploy(shop.webApp("web", 1))
+	p.apply(`{apiVersion: countersign.io/v1alpha1, kind: Intention, metadata: {name: web, namespace: manual},
+  spec: {from: {serviceAccount: web}, to: {serviceAccount: web}, action: allow}}`)
+	p.apply(`{apiVersion: countersign.io/v1alpha1, kind: WorkloadIdentity, metadata: {name: web},
+  spec: {podSelector: {matchLabels: {app: none}}, spiffeIDTemplate: "spiffe://` + kubeDomain + `/apps/{k8s:ns}/web"}}`)
+	agent := p.m.ok("kubectl get pods -n countersign -o name | grep countersign-agent | tr -d '\\n'")
+	here := strings.NewReplacer(" shop", " manual", "NAMESPACE", "manual", "countersign-1", "countersign-0",
+		"AGENT-POD", agent, "countersign-agent-x7k2p", agent)
+	const inPod = `countersign() { kubectl exec -n countersign countersign-0 -- /countersign "$@"; }; `
+	for _, l := range manualLines(p.t) {
+		if !onKubernetes(l) {
+			continue
+		}
+		p.eventually(l.Where(), func() error { // a line may need the rollout that the one before has begun
+			if _, faults, err := p.m.run(inPod + here.Replace(l.Text)); err != nil {
+				return fmt.Errorf("%w: %s", err, faults)
+			}
+			return nil
+		})
+	}
+}

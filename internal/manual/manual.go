@@ -1,0 +1,139 @@
+// Package manual finds the command lines in README.md and the user pages of docs. Only tests import it.
+//
+// A command line is a line of a block that is fenced as sh, a line after "$ " in another block, or a line of an
+// indented block in which some line starts with a known program. Fence anything else that looks like that as text.
+package manual
+
+import (
+	"fmt"
+	"io/fs"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// Line is one command line, with its continuation lines and its comment.
+type Line struct {
+	Page    string // from the root of the project, such as docs/ADMIN.md
+	Number  int
+	Heading string // the nearest above it
+	Fenced  bool
+	Text    string
+}
+
+// Where returns the line's place as editors write it.
+func (l Line) Where() string { return fmt.Sprintf("%s:%d", l.Page, l.Number) }
+
+// Read returns the command lines of the project at root, in the order of each page. It leaves out docs/dev, and
+// docs/CLI.md, which is generated from the commands.
+func Read(root fs.FS) ([]Line, error) {
+	pages := []string{"README.md"}
+	err := fs.WalkDir(root, "docs", func(path string, _ fs.DirEntry, err error) error {
+		if strings.HasSuffix(path, ".md") && !strings.HasPrefix(path, "docs/dev/") && path != "docs/CLI.md" {
+			pages = append(pages, path)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	var all []Line
+	for _, page := range pages {
+		text, err := fs.ReadFile(root, page)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, parse(page, string(text))...)
+	}
+	return all, nil
+}
+
+var program = regexp.MustCompile(`^([A-Z_]+=|\.?/\S+ -|\./|(bin|integration)/|(countersign|countersign-agent|kubectl|` +
+	`helm|make|go|curl|ssh|sudo|runuser|systemctl|journalctl|apt|apt-get|dpkg|dnf|rpm|tar|openssl|export|echo|printf|` +
+	`cat|head|cp|rm|mkdir|chmod|chown|install|docker|aws|gcloud|az|vault|bao)( |$))`)
+
+func parse(page, text string) (found []Line) {
+	var block []Line
+	var heading, fence string
+	end := func() {
+		found, block = append(found, commands(block, fence)...), nil
+	}
+	for i, text := range strings.Split(text+"\n", "\n") {
+		code := strings.TrimSpace(text)
+		switch {
+		case strings.HasPrefix(code, "```"):
+			end()
+			if fence != "" {
+				code = ""
+			}
+			fence = code
+		case fence != "" || strings.HasPrefix(text, "    ") && code != "":
+			block = append(block, Line{page, i + 1, heading, fence != "", code})
+		default:
+			end()
+			if strings.HasPrefix(text, "#") {
+				heading = strings.TrimLeft(text, "# ")
+			}
+		}
+	}
+	return found
+}
+
+// commands returns the command lines of one block.
+func commands(block []Line, fence string) (found []Line) {
+	isShell := fence == "```sh" || fence == "```bash" || (fence == "" || fence == "```") &&
+		slices.ContainsFunc(block, func(l Line) bool { return program.MatchString(l.Text) })
+	for _, l := range block {
+		var prompt bool
+		if n := len(found) - 1; n >= 0 && continues(found[n].Text) {
+			found[n].Text += "\n" + l.Text
+		} else if l.Text, prompt = strings.CutPrefix(l.Text, "$ "); prompt || isShell && len(words(l.Text)) > 0 {
+			found = append(found, l)
+		}
+	}
+	return found
+}
+
+var (
+	word         = regexp.MustCompile(`(?:'[^']*'|"[^"]*"|[^\s'"])+|['"]`)
+	substitution = regexp.MustCompile(`\$\([^()]*\)`)
+)
+
+// words splits a line as far as its comment. A quote that is not closed is a word of its own.
+func words(text string) []string {
+	all := word.FindAllString(substitution.ReplaceAllString(strings.ReplaceAll(text, "\\\n", " "), "output"), -1)
+	if i := slices.IndexFunc(all, func(w string) bool { return w[0] == '#' }); i >= 0 {
+		return all[:i]
+	}
+	return all
+}
+
+func continues(text string) bool {
+	return slices.ContainsFunc(words(text), func(w string) bool { return w == `\` || w == `'` || w == `"` })
+}
+
+var (
+	operator = regexp.MustCompile(`^([|&;<>]|2>)`)
+	// A program's name follows one of these words, or an operator, or starts the line.
+	launcher = regexp.MustCompile(`^(\|\|?|&&|;|--|exec|sudo|[A-Z_]+=.*)$`)
+)
+
+// Calls returns the arguments of each call of a program in the line, also after a pipe, ssh or kubectl exec.
+func (l Line) Calls(name string) (calls [][]string) {
+	all := words(l.Text)
+	for i, w := range all {
+		if w != name && w != "/"+name && w != "bin/"+name ||
+			i > 0 && !launcher.MatchString(all[i-1]) && (i < 2 || all[i-2] != "ssh") {
+			continue
+		}
+		args := []string{}
+		for _, arg := range all[i+1:] {
+			if operator.MatchString(arg) {
+				break
+			}
+			args = append(args, strings.NewReplacer(`'`, "", `"`, "").Replace(arg))
+		}
+		calls = append(calls, args)
+	}
+	return calls
+}
