@@ -25,8 +25,8 @@ type Server struct {
 	Advertise   string `yaml:"advertise"`    // host:port by which the others reach it
 	AdminSocket string `yaml:"admin_socket"` // for operators on this machine: root and the member's own user
 	Health      string `yaml:"health"`       // host:port of /live, /ready and /metrics, plain HTTP
-	// a file with the output of "countersign token create --server"; without it, and without data, the member begins a
-	// new cluster
+	// a file with the output of "countersign token create --server", or /dev/stdin; without it, and without data, the
+	// member begins a new cluster
 	JoinTokenFile string        `yaml:"join_token_file"`
 	X509TTL       time.Duration `yaml:"x509_ttl"` // lifetime of X.509-SVIDs whose entry names none, 5s to 24h
 	JWTTTL        time.Duration `yaml:"jwt_ttl"`  // lifetime of JWT-SVIDs whose entry names none, 5s to 24h

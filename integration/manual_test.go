@@ -244,5 +244,5 @@ var notRun = []excused{
 		"it needs a second Kubernetes cluster",
 	},
 	{"docs/MESH.md", regexp.MustCompile(`--context`), "it needs two Kubernetes clusters"},
-	{"docs/OPERATIONS.md", regexp.MustCompile(`^systemctl `), "it needs a machine that systemd has booted"},
+	{"", regexp.MustCompile(`^systemctl `), "plans have no systemd; TestPackage has, with its own copy of such lines"},
 }
