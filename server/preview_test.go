@@ -170,6 +170,7 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 		{"a ban", ban(a.ID), "shut out for good"},
 		{"a ban of nobody", ban("spiffe://example.org/countersign/agent/join/none"), ""},
 		{"an eviction", evict("spiffe://example.org/countersign/agent/join/none"), ""},
+		{"of a banned agent", evict(a.ID), ""},
 		{"a removal", remove("m3"), "could fail"},
 		{"one of nobody", remove("m9"), ""},
 	} {

@@ -25,7 +25,8 @@ func Allow(root *cobra.Command, a operate.Admin) {
 		"agent show": agents(), "intention show": intentions(),
 		"federation show": federations(), "bundle show": federations(),
 		// secret get is left out: a program would be handed the value of another secret.
-		"secret show": secrets(), "secret versions": secrets(), "secret uses": secrets(),
+		// So is secret uses, which also answers for a secret that was destroyed.
+		"secret show": secrets(), "secret versions": secrets(),
 		"transit show": transitKeys(), "database leases": databases(), "mesh status": namespaces(),
 	} {
 		if cmd, rest, err := root.Find(strings.Fields(path)); err == nil && len(rest) == 0 {

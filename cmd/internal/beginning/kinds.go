@@ -127,5 +127,6 @@ func namespaces() kind {
 		}
 		return nil, "", err
 	}
-	return kind{plural: "namespaces", page: page}
+	// The name only filters a list, so the command would succeed with an unknown one.
+	return kind{plural: "namespaces", page: page, whole: func(string) bool { return false }}
 }

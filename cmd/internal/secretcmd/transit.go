@@ -1,8 +1,8 @@
 package secretcmd
 
 import (
-	"encoding/pem"
 	"context"
+	"encoding/pem"
 	"fmt"
 	"strings"
 
