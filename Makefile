@@ -4,13 +4,14 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration slow alerts nodes mesh thirdparty vaultclients consumers soak bench generate man clean
+.PHONY: help demo test build package image race fuzz lint integration slow alerts nodes mesh thirdparty vaultclients consumers soak bench generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
 
 demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing stops (KEEP=1 leaves it running)
-	@$(GO) run ./integration/demo
+	@GO=$(GO) integration/demo/build bin/demo
+	@bin/demo/demo
 
 # Many tests wait more than they compute, so one more package runs than there are cores, and the longest start first.
 # By default the race runtime sleeps for a second at the end of every process. GOGC trades memory for CPU time.
@@ -23,10 +24,29 @@ test: ## Unit, conformance and process tests, race detector on
 # PKCS#11 needs cgo; the clouds' keys need TAGS="aws gcp azure".
 CGO_ENABLED ?= 0
 TAGS ?=
+BINDIR := bin
 COMMA := ,
 # grpcnotrace leaves out gRPC's debug pages, whose templates keep the linker from dropping unused methods.
 build: ## Both binaries, static, into bin/ (CGO_ENABLED=1 for PKCS#11; TAGS="aws gcp azure")
-	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath -tags '$(subst $() ,$(COMMA),$(strip grpcnotrace $(TAGS)))' -ldflags '$(LDFLAGS)' -o bin/ ./cmd/...
+	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath -tags '$(subst $() ,$(COMMA),$(strip grpcnotrace $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ ./cmd/...
+
+# The programs for this machine print the completions, so they are built whatever ARCHS is.
+ARCHS  ?= amd64 arm64
+FORMATS ?= deb rpm tar.gz
+PKGDIR ?= bin/package
+SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || date +%s)
+package: STAGE = $(abspath $(PKGDIR))/stage
+package: HOSTARCH = $(shell $(GO) env GOHOSTARCH)
+package: ## .deb, .rpm and a tarball for amd64 and arm64, into bin/package/ (ARCHS=amd64 for one; TAGS as for build)
+	rm -rf $(STAGE)/{man,completions} $(PKGDIR)/countersign[-_]*.{deb,rpm,tar.gz}
+	set -e; for arch in $(sort $(HOSTARCH) $(ARCHS)); do GOOS=linux GOARCH=$$arch $(MAKE) build BINDIR=$(STAGE)/$$arch; done
+	SOURCE_DATE_EPOCH=$(SOURCE_DATE_EPOCH) $(MAKE) man MANDIR=$(STAGE)/man
+	gzip -9n $(STAGE)/man/*.1
+	mkdir -p $(STAGE)/completions/{bash,zsh,fish}
+	set -e; cd $(STAGE)/completions; for p in countersign countersign-agent; do \
+	  ../$(HOSTARCH)/$$p completion bash >bash/$$p; ../$(HOSTARCH)/$$p completion zsh >zsh/_$$p; \
+	  ../$(HOSTARCH)/$$p completion fish >fish/$$p.fish; done
+	cd deploy/packages && $(GO) run . -stage $(STAGE) -out $(abspath $(PKGDIR)) -arch '$(ARCHS)' -format '$(FORMATS)' -version $(VERSION) -time $(SOURCE_DATE_EPOCH)
 
 PUSH ?=
 image: ## Container images for amd64 and arm64 with their bills of materials, into bin/image/ (PUSH=registry/repo pushes them)
@@ -46,8 +66,10 @@ lint: ## Formatting, vet, staticcheck, tidy module files
 	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { echo "not gofmt-ed:"; gofmt -l $$(git ls-files '*.go'); exit 1; }
 	$(GO) vet ./...
 	$(GO) vet -tags 'aws gcp azure' ./seal ./ca/... ./member/... ./cmd/countersign
+	$(GO) test -tags aws -run AWS ./ca/kmskey
 	$(GO) vet -tags 'integration faults' ./integration/... ./member/... ./cmd/countersign
 	cd deploy/image && $(GO) vet ./... && $(GO) mod tidy -diff
+	cd deploy/packages && $(GO) vet ./... && $(GO) mod tidy -diff && $(GO) test ./...
 	cd deploy/monitoring && $(GO) vet ./... && $(GO) mod tidy -diff && $(GO) test ./...
 	$(GO) run $(STATICCHECK) ./...
 	$(GO) mod tidy -diff

@@ -1,0 +1,42 @@
+#!/bin/sh
+# Installs or upgrades Countersign below /usr/local, with its configuration in /etc/countersign.
+#
+#   ./install.sh            install or upgrade; configuration and data stay
+#   ./install.sh --remove   remove the programs; configuration and data stay
+set -eu
+umask 022
+cd "$(dirname "$0")"
+fail() { echo "install.sh: $*" >&2; exit 1; }
+
+case "$*" in "" | --remove) ;; *) fail "the only option is --remove" ;; esac
+[ "$(id -u)" = 0 ] || fail "run it as root, or use the programs where they are: $PWD/usr/bin"
+[ ! -e /usr/bin/countersign ] || fail "a package has installed /usr/bin/countersign: upgrade or remove that instead"
+
+if [ "$*" = --remove ]; then
+  sh scripts/stop.sh remove
+  find usr -type f | while read -r file; do rm -f "/usr/local/${file#usr/}"; done
+  sh scripts/reload.sh
+  echo "Countersign is removed. Its configuration and data are still in /etc/countersign and /var/lib."
+  exit 0
+fi
+
+usr/bin/countersign-agent --version >/dev/null || fail "these programs do not run on this machine ($(uname -m))"
+find usr -type f | while read -r file; do
+  to=/usr/local/${file#usr/}
+  mkdir -p "${to%/*}"
+  case $file in
+    *.service) sed 's|^ExecStart=/usr/bin/|ExecStart=/usr/local/bin/|' "$file" >"$to.new" ;;
+    *) cp "$file" "$to.new" ;;
+  esac
+  case $file in
+    usr/bin/*) chmod 0755 "$to.new" ;;
+    *) chmod 0644 "$to.new" ;;
+  esac
+  mv -f "$to.new" "$to" # a running program cannot be overwritten, but it can be replaced
+done
+mkdir -p /etc/countersign
+for file in etc/countersign/*; do
+  [ -e "/$file" ] || [ -L "/$file" ] || cat "$file" >"/$file"
+done
+sh scripts/configure.sh
+echo "Countersign is installed. On a new machine, continue with: countersign init"

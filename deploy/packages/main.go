@@ -1,0 +1,99 @@
+// Command packages packs built programs as .deb, .rpm and a tarball with an install script. "make package" builds its
+// inputs and runs it. It is a module of its own, so that its dependencies reach no binary of the product.
+package main
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"time"
+)
+
+// options are what the packages depend on.
+type options struct {
+	root       string // folder of the product's module
+	stage      string // has ARCH/ with the programs, man/ and completions/
+	out        string
+	version    string // as a package manager orders it
+	maintainer string
+	created    time.Time // of every file
+}
+
+func main() {
+	if err := run(os.Args[1:], os.Stdout); err != nil {
+		fmt.Fprintln(os.Stderr, "packages:", err)
+		os.Exit(1)
+	}
+}
+
+func run(args []string, stdout io.Writer) error {
+	var o options
+	f := flag.NewFlagSet("packages", flag.ContinueOnError)
+	f.StringVar(&o.root, "root", "../..", "folder of the product's module")
+	f.StringVar(&o.stage, "stage", "", "folder with ARCH/, man/ and completions/")
+	f.StringVar(&o.out, "out", "", "folder for the packages")
+	f.StringVar(&o.maintainer, "maintainer", "The Countersign authors", "who answers for these packages")
+	described := f.String("version", "dev", "what git describe prints")
+	seconds := f.Int64("time", 0, "the commit's time, in seconds since 1970")
+	archs := f.String("arch", "amd64 arm64", "architectures")
+	formats := f.String("format", "deb rpm tar.gz", "formats")
+	if err := f.Parse(args); err != nil {
+		return err
+	}
+	if o.stage == "" || o.out == "" || f.NArg() > 0 {
+		return fmt.Errorf("-stage and -out are needed, and no argument: make package sets them")
+	}
+	o.created = time.Unix(*seconds, 0).UTC()
+	o.version = packageVersion(*described, o.created)
+	if err := os.MkdirAll(o.out, 0o755); err != nil {
+		return err
+	}
+	var sums bytes.Buffer
+	for _, arch := range strings.Fields(*archs) {
+		files, err := o.files(arch)
+		if err != nil {
+			return err
+		}
+		for _, format := range strings.Fields(*formats) {
+			var packed bytes.Buffer
+			name, err := o.pack(&packed, format, arch, files)
+			if err != nil {
+				return fmt.Errorf("packing the %s for %s: %w", format, arch, err)
+			}
+			if err := os.WriteFile(filepath.Join(o.out, name), packed.Bytes(), 0o644); err != nil {
+				return err
+			}
+			fmt.Fprintf(&sums, "%x  %s\n", sha256.Sum256(packed.Bytes()), name)
+			fmt.Fprintf(stdout, "%s (%d MiB)\n", filepath.Join(o.out, name), packed.Len()>>20)
+		}
+	}
+	return os.WriteFile(filepath.Join(o.out, "SHA256SUMS"), sums.Bytes(), 0o644)
+}
+
+// packageVersion turns the output of git describe into a version that dpkg and rpm order as the history does. A
+// prerelease comes before its release, and later commits come after it. Without a release's tag the commit's time
+// gives the order.
+func packageVersion(described string, committed time.Time) string {
+	m := regexp.MustCompile(`^v?(\d+\.\d+\.\d+)(?:-([0-9A-Za-z.-]+?))??(?:-(\d+)-g([0-9a-f]+))?(-dirty)?$`).
+		FindStringSubmatch(described)
+	if m == nil {
+		return "0.0.0+" + committed.Format("20060102150405")
+	}
+	v := m[1]
+	if m[2] != "" {
+		v += "~" + strings.ReplaceAll(m[2], "-", ".")
+	}
+	if m[3] != "" {
+		v += "+" + m[3] + ".g" + m[4]
+	}
+	if m[5] != "" {
+		v += "+dirty"
+	}
+	return v
+}

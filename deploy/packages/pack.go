@@ -1,0 +1,133 @@
+package main
+
+import (
+	"archive/tar"
+	"compress/gzip"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"strings"
+
+	"github.com/goreleaser/nfpm/v2"
+	"github.com/goreleaser/nfpm/v2/deb"
+	"github.com/goreleaser/nfpm/v2/files"
+	"github.com/goreleaser/nfpm/v2/rpm"
+)
+
+// file is one installed file. Its mode does not depend on the umask of whoever builds.
+type file struct {
+	from, to string
+	mode     fs.FileMode
+}
+
+func (o *options) own(name string) string {
+	return filepath.Join(o.root, "deploy/packages/files", name)
+}
+
+// files lists what all formats install.
+func (o *options) files(arch string) (out []file, err error) {
+	if arch != "amd64" && arch != "arm64" {
+		return nil, fmt.Errorf("-arch %s: it is amd64 or arm64", arch)
+	}
+	for _, set := range []struct {
+		pattern, folder string
+		mode            fs.FileMode
+	}{
+		{filepath.Join(o.stage, arch, "countersign"), "/usr/bin", 0o755},
+		{filepath.Join(o.stage, arch, "countersign-agent"), "/usr/bin", 0o755},
+		{filepath.Join(o.root, "cmd/internal/initcmd/defaults/*.yaml"), "/etc/countersign", 0o644},
+		{o.own("*.service"), "/usr/lib/systemd/system", 0o644},
+		{filepath.Join(o.stage, "man/*.1.gz"), "/usr/share/man/man1", 0o644},
+		{filepath.Join(o.stage, "completions/bash/*"), "/usr/share/bash-completion/completions", 0o644},
+		{filepath.Join(o.stage, "completions/zsh/*"), "/usr/share/zsh/site-functions", 0o644},
+		{filepath.Join(o.stage, "completions/fish/*"), "/usr/share/fish/vendor_completions.d", 0o644},
+		{filepath.Join(o.root, "LICENSE"), "/usr/share/doc/countersign", 0o644},
+		{filepath.Join(o.root, "docs/*.md"), "/usr/share/doc/countersign", 0o644},
+	} {
+		found, err := filepath.Glob(set.pattern)
+		if err != nil || len(found) == 0 {
+			return nil, fmt.Errorf("there is no %s: make package builds it", set.pattern)
+		}
+		for _, from := range found {
+			out = append(out, file{from, path.Join(set.folder, filepath.Base(from)), set.mode})
+		}
+	}
+	return out, nil
+}
+
+// pack writes one package and returns its usual file name.
+func (o *options) pack(w io.Writer, format, arch string, all []file) (string, error) {
+	var packager nfpm.Packager
+	switch format {
+	case "deb":
+		packager = deb.Default
+	case "rpm":
+		packager = rpm.DefaultRPM
+	case "tar.gz":
+		folder := "countersign-" + o.version + "-linux-" + arch
+		return folder + ".tar.gz", o.tarball(w, folder, all)
+	default:
+		return "", errors.New("the format is deb, rpm or tar.gz")
+	}
+	info := &nfpm.Info{
+		Name: "countersign", Arch: arch, Platform: "linux", Version: o.version, VersionSchema: "none", Release: "1",
+		Section: "admin", Priority: "optional", License: "Apache-2.0", Maintainer: o.maintainer, MTime: o.created,
+		Description: "Certificate authority and workload identity server\n" +
+			"A member of the cluster, the agent that serves the SPIFFE Workload API,\nand the commands that operate them.",
+	}
+	info.Scripts = nfpm.Scripts{
+		PostInstall: o.own("configure.sh"), PreRemove: o.own("stop.sh"), PostRemove: o.own("reload.sh"),
+	}
+	info.RPM.BuildHost = "localhost"
+	info.Depends = []string{map[string]string{"deb": "passwd", "rpm": "/usr/sbin/useradd"}[format]}
+	for _, dir := range []string{"/etc/countersign", "/usr/share/doc/countersign"} {
+		info.Contents = append(info.Contents, &files.Content{
+			Destination: dir, Type: files.TypeDir, FileInfo: &files.ContentFileInfo{Mode: 0o755, MTime: o.created},
+		})
+	}
+	for _, f := range all {
+		c := &files.Content{
+			Source: f.from, Destination: f.to, FileInfo: &files.ContentFileInfo{Mode: f.mode, MTime: o.created},
+		}
+		if strings.HasPrefix(f.to, "/etc/") {
+			c.Type = files.TypeConfigNoReplace
+		}
+		if format == "deb" { // Debian's zsh does not look into site-functions below /usr/share
+			c.Destination = strings.Replace(f.to, "/zsh/site-functions/", "/zsh/vendor-completions/", 1)
+		}
+		info.Contents = append(info.Contents, c)
+	}
+	info = nfpm.WithDefaults(info)
+	return packager.ConventionalFileName(info), packager.Package(info, w)
+}
+
+// tarball packs the files below one folder, with install.sh and the scripts that the other formats run.
+func (o *options) tarball(w io.Writer, folder string, all []file) error {
+	scripts := []file{{o.own("install.sh"), "install.sh", 0o755}}
+	for _, name := range []string{"configure.sh", "stop.sh", "reload.sh"} {
+		scripts = append(scripts, file{o.own(name), "scripts/" + name, 0o644})
+	}
+	zipped := gzip.NewWriter(w)
+	archive := tar.NewWriter(zipped)
+	for _, f := range append(scripts, all...) {
+		data, err := os.ReadFile(f.from)
+		if err != nil {
+			return err
+		}
+		err = archive.WriteHeader(&tar.Header{
+			Name: path.Join(folder, f.to), Mode: int64(f.mode), Size: int64(len(data)), ModTime: o.created,
+			Uname: "root", Gname: "root",
+		})
+		if err != nil {
+			return err
+		}
+		if _, err := archive.Write(data); err != nil {
+			return err
+		}
+	}
+	return errors.Join(archive.Close(), zipped.Close())
+}
