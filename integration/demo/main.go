@@ -2,8 +2,8 @@
 // processes; the pods get SVIDs from the agent's socket and talk mutual TLS; intentions decide between two proxies; the
 // root of trust is replaced; the leader is killed; nothing stops.
 //
-//	go run ./integration/demo            runs and cleans up
-//	KEEP=1 go run ./integration/demo     leaves everything running and prints what to try
+//	make demo            builds it beside the programs that it starts, runs it, and cleans up
+//	KEEP=1 make demo     leaves everything running and prints what to try
 package main
 
 import (
@@ -50,21 +50,20 @@ func (s *stage) say(what, format string, args ...any) {
 }
 
 func run(ctx context.Context) error {
-	root, err := moduleRoot()
+	self, err := os.Executable()
 	if err != nil {
-		return err
+		return fmt.Errorf("finding the programs: %w", err)
+	}
+	bin := filepath.Dir(self)
+	if _, err := os.Stat(filepath.Join(bin, "countersign")); err != nil {
+		return fmt.Errorf("%w: make demo builds the programs", err)
 	}
 	dir, err := os.MkdirTemp("", "cs-demo-")
 	if err != nil {
 		return fmt.Errorf("making a folder: %w", err)
 	}
 	defer os.RemoveAll(dir)
-	bin := filepath.Join(root, "bin")
 	fmt.Println("Countersign demo: three CA members, one node agent, two pods, all on this machine.")
-	fmt.Println("Building (the first time takes a minute) ...")
-	if err := cluster.Build(ctx, root, bin, false); err != nil {
-		return err
-	}
 	s := &stage{start: time.Now(), c: &cluster.Cluster{
 		Dir: dir, Bin: bin, TrustDomain: trustDomain,
 		// Ten seconds, so that rotations can be seen. An hour is the default.
@@ -288,17 +287,4 @@ func (s *stage) logs() {
 		lines := strings.Split(strings.TrimSpace(string(data)), "\n")
 		fmt.Fprintf(os.Stderr, "\n--- %s\n%s\n", f, strings.Join(lines[max(0, len(lines)-15):], "\n"))
 	}
-}
-
-func moduleRoot() (string, error) {
-	dir, err := os.Getwd()
-	if err != nil {
-		return "", fmt.Errorf("finding the project: %w", err)
-	}
-	for ; dir != "/"; dir = filepath.Dir(dir) {
-		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
-			return dir, nil
-		}
-	}
-	return "", errors.New("run the demo inside the project's folder")
 }

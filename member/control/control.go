@@ -14,16 +14,11 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"k8s.io/apimachinery/pkg/labels"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/controller"
-	"countersign.io/countersign/deploy"
-	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/store"
@@ -45,7 +40,7 @@ type Config struct {
 	KubeStates  func(context.Context) ([]*adminv1.KubeClusterStatus, error)
 	Federations func(context.Context) (*adminv1.ListFederationsResponse, error)
 	Rules       Rules
-	Secrets     controller.SecretSource
+	Secrets     secretSource
 	Faults      *Faults
 	Log         *slog.Logger
 }
@@ -133,49 +128,6 @@ func (c Config) supervise(ctx context.Context, task string, run func(context.Con
 	}
 }
 
-func (c Config) controllerConfig(report func(string, error)) (controller.Config, error) {
-	k := c.Kubernetes
-	rc, err := kube.RESTConfig(k.Kubeconfig)
-	if err != nil {
-		return controller.Config{}, err
-	}
-	return controller.Config{
-		REST: rc, TrustDomain: c.TrustDomain, Cluster: k.Cluster, Watch: c.State.Watch, Log: c.Log, Report: report,
-	}, nil
-}
-
-func (c Config) publishBundle(ctx context.Context, report func(string, error)) error {
-	cfg, err := c.controllerConfig(report)
-	if err != nil {
-		return err
-	}
-	k := c.Kubernetes
-	cfg.Bundle = controller.BundleConfig{
-		Current: c.State.Bundle, Data: BundleData, Roots: kube.BundlePEM, Namespace: k.Namespace,
-		ClusterTrustBundle: k.Bundle.ClusterTrustBundle != config.BundleOff,
-	}
-	if k.Bundle.ConfigMap != config.BundleOff {
-		cfg.Bundle.ConfigMap = k.Bundle.ConfigMap
-	}
-	return controller.Run(ctx, cfg)
-}
-
-func (c Config) publishBundleElsewhere(ctx context.Context, report func(string, error)) error {
-	cfg, err := c.controllerConfig(report)
-	if err != nil {
-		return err
-	}
-	k := c.Kubernetes
-	cfg.Bundle = controller.BundleConfig{
-		Current: c.State.Bundle, Data: BundleData, Roots: kube.BundlePEM, ConfigMap: k.Bundle.ConfigMap,
-		Namespace: k.Namespace, OthersOnly: true,
-	}
-	if cfg.Bundle.Namespaces, err = ParseNamespaces(k.Bundle.Namespaces); err != nil {
-		return err
-	}
-	return controller.Run(ctx, cfg)
-}
-
 // ParseNamespaces parses a selector of namespaces. It returns nil if none are chosen.
 func ParseNamespaces(selector string) (labels.Selector, error) {
 	if selector == "" {
@@ -188,38 +140,6 @@ func ParseNamespaces(selector string) (labels.Selector, error) {
 			identity.ErrInvalid, selector, err)
 	}
 	return s, nil
-}
-
-func (c Config) followResources(ctx context.Context, report func(string, error)) error {
-	cfg, err := c.controllerConfig(report)
-	if err != nil {
-		return err
-	}
-	conn, err := grpc.NewClient("unix:"+c.AdminSocket, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		return fmt.Errorf("connecting to unix:%s: %w", c.AdminSocket, err)
-	}
-	defer conn.Close()
-	cfg.Resources, cfg.ParseBundle, cfg.Subjects = true, federation.Parse, c.Kubernetes.Subjects
-	if cfg.Definitions, err = deploy.Definitions(); err != nil {
-		return err
-	}
-	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
-	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
-	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.Rules}
-	return controller.Run(ctx, cfg)
-}
-
-func (c Config) followSecretSyncs(ctx context.Context, report func(string, error)) error {
-	cfg, err := c.controllerConfig(report)
-	if err != nil {
-		return err
-	}
-	cfg.Secrets = c.Secrets
-	if cfg.Definitions, err = deploy.Definitions(); err != nil {
-		return err
-	}
-	return controller.Run(ctx, cfg)
 }
 
 // BundleData is what the ConfigMap holds.

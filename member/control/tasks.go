@@ -1,0 +1,95 @@
+//go:build !nocontroller
+
+package control
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/controller"
+	"countersign.io/countersign/deploy"
+	"countersign.io/countersign/federation"
+)
+
+type secretSource = controller.SecretSource
+
+func (c Config) controllerConfig(report func(string, error)) (controller.Config, error) {
+	k := c.Kubernetes
+	rc, err := kube.RESTConfig(k.Kubeconfig)
+	if err != nil {
+		return controller.Config{}, err
+	}
+	return controller.Config{
+		REST: rc, TrustDomain: c.TrustDomain, Cluster: k.Cluster, Watch: c.State.Watch, Log: c.Log, Report: report,
+	}, nil
+}
+
+func (c Config) publishBundle(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	k := c.Kubernetes
+	cfg.Bundle = controller.BundleConfig{
+		Current: c.State.Bundle, Data: BundleData, Roots: kube.BundlePEM, Namespace: k.Namespace,
+		ClusterTrustBundle: k.Bundle.ClusterTrustBundle != config.BundleOff,
+	}
+	if k.Bundle.ConfigMap != config.BundleOff {
+		cfg.Bundle.ConfigMap = k.Bundle.ConfigMap
+	}
+	return controller.Run(ctx, cfg)
+}
+
+func (c Config) publishBundleElsewhere(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	k := c.Kubernetes
+	cfg.Bundle = controller.BundleConfig{
+		Current: c.State.Bundle, Data: BundleData, Roots: kube.BundlePEM, ConfigMap: k.Bundle.ConfigMap,
+		Namespace: k.Namespace, OthersOnly: true,
+	}
+	if cfg.Bundle.Namespaces, err = ParseNamespaces(k.Bundle.Namespaces); err != nil {
+		return err
+	}
+	return controller.Run(ctx, cfg)
+}
+
+func (c Config) followResources(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	conn, err := grpc.NewClient("unix:"+c.AdminSocket, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return fmt.Errorf("connecting to unix:%s: %w", c.AdminSocket, err)
+	}
+	defer conn.Close()
+	cfg.Resources, cfg.ParseBundle, cfg.Subjects = true, federation.Parse, c.Kubernetes.Subjects
+	if cfg.Definitions, err = deploy.Definitions(); err != nil {
+		return err
+	}
+	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
+	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
+	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.Rules}
+	return controller.Run(ctx, cfg)
+}
+
+func (c Config) followSecretSyncs(ctx context.Context, report func(string, error)) error {
+	cfg, err := c.controllerConfig(report)
+	if err != nil {
+		return err
+	}
+	cfg.Secrets = c.Secrets
+	if cfg.Definitions, err = deploy.Definitions(); err != nil {
+		return err
+	}
+	return controller.Run(ctx, cfg)
+}

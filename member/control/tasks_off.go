@@ -1,0 +1,21 @@
+//go:build nocontroller
+
+// make demo builds with this tag, because the controller's libraries take longest to compile.
+
+package control
+
+import (
+	"context"
+	"errors"
+)
+
+type secretSource = any
+
+var errNoController = errors.New("this program was built for the demo, without the controller: use make build")
+
+func (Config) publishBundle(context.Context, func(string, error)) error { return errNoController }
+func (Config) publishBundleElsewhere(context.Context, func(string, error)) error {
+	return errNoController
+}
+func (Config) followResources(context.Context, func(string, error)) error   { return errNoController }
+func (Config) followSecretSyncs(context.Context, func(string, error)) error { return errNoController }
