@@ -236,7 +236,7 @@ type excused struct {
 
 // notRun lists the command lines that no test runs as they stand. TestManualParses checks their commands and flags.
 var notRun = []excused{
-	{"", regexp.MustCompile(`^(\w+=\w+ )?(make|go test|go run) |^(\./)?integration/`), "it builds or tests the project itself"},
+	{"", regexp.MustCompile(`^(\w+=\w+ )?(make|go test|go run) |^(\./)?integration/`), "it builds or tests the code"},
 	{"docs/BACKUP.md", regexp.MustCompile(`s3://BUCKET`), "it needs a bucket"},
 	{"docs/kubernetes/backup.md", regexp.MustCompile(`countersign-s3`), "it needs a bucket"},
 	{

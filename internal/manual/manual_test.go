@@ -53,7 +53,8 @@ func FuzzParse(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		for _, l := range parse("p", text) {
 			l.Calls("countersign")
-			if first, _, _ := strings.Cut(l.Text, "\n"); !strings.Contains(strings.Split(text, "\n")[l.Number-1], first) {
+			first, _, _ := strings.Cut(l.Text, "\n")
+			if !strings.Contains(strings.Split(text, "\n")[l.Number-1], first) {
 				t.Errorf("line %d is not %q", l.Number, first)
 			}
 		}

@@ -123,7 +123,8 @@ func TestJoinTokenFile(t *testing.T) {
 		if name == "trust domain" {
 			conf.TrustDomain = "not/one"
 		}
-		if _, err := agentConfig(t.Context(), conf, Options{}); !errors.Is(err, c.is) || !strings.Contains(err.Error(), c.says) ||
+		_, err := agentConfig(t.Context(), conf, Options{})
+		if !errors.Is(err, c.is) || !strings.Contains(err.Error(), c.says) ||
 			strings.Contains(err.Error(), secret) {
 			t.Errorf("%s: %v", name, err)
 		}

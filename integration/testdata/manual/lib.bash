@@ -102,7 +102,7 @@ machine() {
     printf '#!/bin/sh\nto=$1; shift\nexec nsenter -t "$(cat %s/$to/pid)" -m -u -n bash -c "$*"\n' "$WORK" >"$WORK/bin/ssh"
     chmod 755 "$WORK/bin/ssh"
   fi
-  mkdir -p "$WORK/$1/lib"
+  mkdir "$WORK/$1"
   echo "192.0.2.$machines $1.example.org $*" >>"$WORK/hosts"
   local pid
   read -r pid < <(unshare --mount --uts --net sh -ec '
@@ -112,7 +112,7 @@ machine() {
     mount -t overlay -o lowerdir=/etc,upperdir=/run/.etc,workdir=/run/.work etc /etc
     rm -rf /etc/countersign && mkdir /etc/countersign
     touch /etc/hosts && mount --bind "$WORK/hosts" /etc/hosts
-    mount --bind "$WORK/$0/lib" /var/lib
+    mount -t tmpfs -o mode=755 lib /var/lib # countersign check would report a full disk of the host
     echo $$ && exec sleep infinity' "$1")
   echo "$pid" >"$WORK/$1/pid"
   ip link add "to$machines" master lan up type veth peer name eth0 netns "$pid"
