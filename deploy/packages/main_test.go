@@ -72,7 +72,8 @@ func TestRefusals(t *testing.T) {
 		"amd64 or arm64":         {"-stage", stage(t), "-arch", "386"},
 		"deb, rpm or tar.gz":     {"-stage", stage(t), "-format", "zip"},
 	} {
-		if err := run(append(args, "-out", t.TempDir()), io.Discard); err == nil || !strings.Contains(err.Error(), want) {
+		err := run(append(args, "-out", t.TempDir()), io.Discard)
+		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v: %v", args, err)
 		}
 	}

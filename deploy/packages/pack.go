@@ -77,7 +77,8 @@ func (o *options) pack(w io.Writer, format, arch string, all []file) (string, er
 		Name: "countersign", Arch: arch, Platform: "linux", Version: o.version, VersionSchema: "none", Release: "1",
 		Section: "admin", Priority: "optional", License: "Apache-2.0", Maintainer: o.maintainer, MTime: o.created,
 		Description: "Certificate authority and workload identity server\n" +
-			"A member of the cluster, the agent that serves the SPIFFE Workload API,\nand the commands that operate them.",
+			"A member of the cluster, the agent that serves the SPIFFE Workload API,\n" +
+			"and the commands that operate them.",
 	}
 	info.Scripts = nfpm.Scripts{
 		PostInstall: o.own("configure.sh"), PreRemove: o.own("stop.sh"), PostRemove: o.own("reload.sh"),

@@ -38,7 +38,7 @@ func Command() *cobra.Command {
 	var a answers
 	roles := []string{roleFirst, roleJoin, roleAgent}
 	cmd := &cobra.Command{
-		Use: "init [first|join|agent]", Short: "Write the configuration of a first member, a joining member or an agent",
+		Use: "init [first|join|agent]", Short: "Write the first configuration of a member or an agent",
 		Args: cobra.MaximumNArgs(1), ValidArgs: roles,
 		Long: `Write the configuration of this machine: server.yaml for the first member of a new cluster or for a member that
 joins one, agent.yaml for an agent. On a terminal the command asks for what the flags leave open. It stores a join

@@ -75,7 +75,8 @@ func TestJoinByQuestions(t *testing.T) {
 	if info, err := os.Stat(c.JoinTokenFile); err != nil || info.Mode() != 0o600 || string(stored) != secret+"\n" {
 		t.Errorf("the token's file: %v, %v", info, err)
 	}
-	if out, err := typing(t.Context(), a, "first"); !errors.Is(err, identity.ErrExists) || strings.Contains(out, "Trust") {
+	out, err = typing(t.Context(), a, "first")
+	if !errors.Is(err, identity.ErrExists) || strings.Contains(out, "Trust") {
 		t.Errorf("a second time: %v: %s", err, out)
 	}
 }
