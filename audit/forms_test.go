@@ -25,7 +25,8 @@ func TestVerifyCopiesInEveryForm(t *testing.T) {
 				t.Fatal(err)
 			}
 			rep, err := VerifyFiles([]string{path}, VerifyConfig{Roots: s.roots})
-			if err != nil || (len(rep.Faults) > 0) != faults || rep.Last != uint64(len(all)) || rep.Torn > 0 {
+			if err != nil || (len(rep.Faults) > 0) != faults || rep.Last != uint64(len(all)) || rep.Torn > 0 ||
+				rep.Resaved == (string(raw) == text) {
 				t.Errorf("%s: %+v, %v", form, rep, err)
 			}
 		}
@@ -33,5 +34,23 @@ func TestVerifyCopiesInEveryForm(t *testing.T) {
 	rep := verify(t, all, VerifyConfig{Roots: x509.NewCertPool()})
 	if len(rep.Faults) == 0 || !strings.Contains(rep.Faults[0].Detail, "the bundle lacks the root") {
 		t.Errorf("with another bundle: %+v", rep.Faults)
+	}
+}
+
+// A member's searches skip a record with a mark before it, so in its folder any other form is a fault.
+func TestVerifyDirWantsTheExactBytes(t *testing.T) {
+	all, s := signedLog(t)
+	good := string(bytes.Join(all, nil))
+	forms := textfiletest.Forms(good)
+	forms["one hidden record"] = []byte(strings.Replace(good, "\n", "\n\ufeff", 1))
+	dir := t.TempDir()
+	for form, raw := range forms {
+		if err := os.WriteFile(filepath.Join(dir, fileName(1)), raw, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		rep, err := VerifyDir(dir, VerifyConfig{Roots: s.roots})
+		if clean := len(rep.Faults) == 0 && rep.Torn == 0; err != nil || clean != (string(raw) == good) {
+			t.Errorf("%s: %+v, %v", form, rep, err)
+		}
 	}
 }

@@ -83,6 +83,7 @@ type Report struct {
 	// later records, which anyone with access to the disk could have changed or removed
 	Unsigned uint64  `json:"unsigned"`
 	Removed  uint64  `json:"removed"`     // retention deleted the records up to this one
+	Resaved  bool    `json:"resaved"`     // the lines are a copy in another encoding, or with other line ends
 	Torn     int     `json:"torn"`        // bytes of an incomplete last line, from a crash or a write in progress
 	Faults   []Fault `json:"faults"`      // in the order of the lines; at the most 100
 	More     uint64  `json:"more_faults"` // beyond those
@@ -101,7 +102,7 @@ type VerifyConfig struct {
 	// TrustDomain is the members' trust domain. The zero value accepts any.
 	TrustDomain spiffeid.TrustDomain
 	// Whole says that the lines are a member's complete log: only records that retention deleted may be missing at the
-	// start.
+	// start. They must be the exact bytes that it wrote, because its searches skip a record in any other form.
 	Whole bool
 	// Collected says that the lines are from a collector, which may hold duplicates, and several runs of a member that
 	// keeps no files.
@@ -184,11 +185,14 @@ func (v *Verifier) read(file string, r io.Reader, at readPosition) (readPosition
 			v.Line(file, at.lines+1, nil)
 		case err != nil:
 			return at, fmt.Errorf("reading %s: %w", file, err)
+		case v.c.Whole:
+			v.Line(file, at.lines+1, line[:size-1])
 		default:
-			// An editor or a shell that saves a copy may add these. No record contains them, so they hide nothing.
+			// An editor or a shell that saves a copy may add these. No record contains them.
 			if line = bytes.TrimRight(bytes.TrimPrefix(line, []byte("\ufeff")), "\r\n"); len(line) > 0 {
 				v.Line(file, at.lines+1, line)
 			}
+			v.r.Resaved = v.r.Resaved || len(line) == 0 || len(line) != size-1
 		}
 		at.offset, at.lines = at.offset+int64(size), at.lines+1
 	}
@@ -461,12 +465,12 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 			return at, fmt.Errorf("verifying the log: %w", err)
 		}
 		lines = io.NewSectionReader(f, at.offset, max(0, end-at.offset))
-		if at.offset == 0 && utf16Of(bufio.NewReader(io.NewSectionReader(f, 0, 4))) != nil {
+		if !v.c.Whole && utf16Of(bufio.NewReader(io.NewSectionReader(f, 0, 4))) != nil {
 			lines = f // its last byte may be a zero that belongs to the text
 		}
 	}
-	if at.offset == 0 {
-		lines = fromUTF16(lines)
+	if !v.c.Whole {
+		lines = v.fromUTF16(lines)
 	}
 	name := filepath.Base(path)
 	if at, err = v.read(name, lines, at); err != nil {
@@ -483,9 +487,10 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 }
 
 // fromUTF16 converts a log that the > of Windows PowerShell saved. It passes any other log unchanged.
-func fromUTF16(r io.Reader) io.Reader {
+func (v *Verifier) fromUTF16(r io.Reader) io.Reader {
 	in := bufio.NewReader(r)
 	if wide := utf16Of(in); wide != nil {
+		v.r.Resaved = true
 		return wide.NewDecoder().Reader(in)
 	}
 	return in

@@ -130,6 +130,11 @@ func verifyTable(r *audit.Report, unsigned bool) cli.Table {
 	if r.Removed > 0 {
 		t.Rows = append(t.Rows, []string{"retention", fmt.Sprintf("took away the records up to %d", r.Removed)})
 	}
+	if r.Resaved {
+		t.Rows = append(t.Rows, []string{
+			"saved anew", "the encoding or the line ends are not the member's: a search may miss records",
+		})
+	}
 	if r.Torn > 0 {
 		t.Rows = append(t.Rows, []string{
 			"torn", fmt.Sprintf("the last line has no end (%d bytes): a write under way, or a crash", r.Torn),
