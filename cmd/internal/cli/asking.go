@@ -19,9 +19,9 @@ func Asking(what, socket, hint string, err error) error {
 		return fmt.Errorf("asking the %s at %s: %w", what, socket, err)
 	}
 	conn, dialErr := net.DialTimeout("unix", strings.TrimPrefix(strings.TrimPrefix(socket, "unix:"), "//"), time.Second)
-	if errors.Is(dialErr, fs.ErrPermission) {
+	if errors.Is(dialErr, fs.ErrPermission) { // scripts rely on one exit code for every socket that does not answer
 		return fmt.Errorf("%w: your user may not open the %s's socket %s: run this with sudo, or as the %[2]s's user",
-			identity.ErrDenied, what, socket)
+			identity.ErrUnavailable, what, socket)
 	}
 	if dialErr != nil {
 		if hint != "" {

@@ -21,10 +21,15 @@ func Logger(w io.Writer, c config.Log) *slog.Logger { return LogSwitch(w, c).Log
 // LogSwitch is like Logger for a process whose level an operator may change.
 func LogSwitch(w io.Writer, c config.Log) *loglevel.Switch {
 	var level slog.Level
-	if err := level.UnmarshalText([]byte(c.Level)); err != nil {
-		level = slog.LevelInfo
+	unknown := level.UnmarshalText([]byte(c.Level)) != nil // which leaves it at info
+	s := loglevel.New(w, c.Format == "json", level)
+	if unknown && c.Level != "" {
+		s.Log.Warn("the log level is unknown, so it is info: want debug, info, warn or error", "given", c.Level)
 	}
-	return loglevel.New(w, c.Format == "json", level)
+	if c.Format != "" && c.Format != "text" && c.Format != "json" {
+		s.Log.Warn("the log format is unknown, so it is text: want text or json", "given", c.Format)
+	}
+	return s
 }
 
 // Exit codes, stable for scripts.

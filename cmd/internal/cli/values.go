@@ -56,9 +56,15 @@ func argument(name, s string) string {
 	case "TRUST-DOMAIN":
 		return typed.TrustDomain(s)
 	case "LEVEL":
-		if level, err := typed.Level(s); err == nil {
-			return level
-		}
+		return level(s)
+	}
+	return s
+}
+
+// level returns an unknown level unchanged.
+func level(s string) string {
+	if known, err := typed.Level(s); err == nil {
+		return known
 	}
 	return s
 }
@@ -70,6 +76,8 @@ func readerOf(name, kind string) respell {
 		return readWith(typed.Duration)
 	case kind == "bool":
 		return readWith(typed.Bool)
+	case name == "lines": // scripts may pass what only Go's own parser reads, such as 010
+		return nil
 	case strings.Contains(kind, "int") && !strings.HasSuffix(kind, "Slice"):
 		return numberOf(kind, strings.HasSuffix(name, "bytes"))
 	case (name == "server" || name == "servers") && kind == "stringSlice":
@@ -85,13 +93,11 @@ func readerOf(name, kind string) respell {
 		return always(typed.TrustDomain)
 	case "selector":
 		return always(typed.Selector)
-	case "admin-role", "ca-pin", "can", "dns", "engine", "format", "keep-default", "key-type", "kind", "outcome",
-		"output", "profile", "type":
+	case "admin-role", "ca-pin", "can", "dns", "engine", "format", "keep-default", "key-type", "kind", "log-format",
+		"outcome", "output", "profile", "type":
 		return always(typed.Word)
-	case "log", "log-level":
-		return unlessEmpty(typed.Level)
-	case "log-format":
-		return unlessEmpty(func(s string) (string, error) { return typed.Choice(s, "text", "json") })
+	case "log", "log-level": // an unknown one must not keep a pod from starting: LogSwitch warns of it
+		return always(level)
 	case "endpoint":
 		return always(func(s string) string {
 			if strings.HasPrefix(s, "/") {
@@ -107,16 +113,6 @@ func readWith[T any](read func(string) (T, error)) respell {
 	return func(s string) (string, error) {
 		v, err := read(s)
 		return fmt.Sprint(v), err
-	}
-}
-
-// unlessEmpty passes on the empty value of an unset variable, which selects the default.
-func unlessEmpty(read respell) respell {
-	return func(s string) (string, error) {
-		if s == "" {
-			return "", nil
-		}
-		return read(s)
 	}
 }
 

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -15,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 	"golang.org/x/sys/unix"
 
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 )
 
@@ -33,10 +33,11 @@ func typedLine(line string) string {
 	}
 	f := show.Flags()
 	f.Uint16("port", 0, "")
+	f.Uint32("lines", 0, "")
 	f.Int("max-bytes", 0, "")
 	f.Bool("deny", false, "")
 	f.StringSlice("dns", nil, "")
-	for _, name := range []string{"id", "from", "trust-domain", "log", "note"} {
+	for _, name := range []string{"id", "from", "trust-domain", "log", "log-format", "note"} {
 		f.String(name, "", "")
 	}
 	policy := &cobra.Command{Use: "policy", Args: cobra.NoArgs, RunE: show.RunE}
@@ -57,6 +58,8 @@ func TestTypedCommandLines(t *testing.T) {
 		"entry|show|--dns|A.org, B.org|--dns|{k8s:x:App}.org":  "[] dns=[a.org,b.org,{k8s:x:App}.org]",
 		"entry|show|--id|a.org/x|--trust-domain|spiffe://A.io": "[] id=spiffe://a.org/x trust-domain=a.io",
 		"entry|show|--log|WARNING":                             "[] log=warn",
+		"entry|show|--log|trace|--log-format|logfmt":           "[] log=trace log-format=logfmt",
+		"entry|show|--lines|010":                               "[] lines=8",
 		// A rule or a policy never gets a guessed scheme.
 		"entry|show|--from|a.org/x":                     "[] from=a.org/x",
 		"entry|policy|--id|a.org/*|--id|SPIFFE://A.org": "[] id=[a.org/*,spiffe://a.org]",
@@ -71,7 +74,6 @@ func TestTypedCommandLines(t *testing.T) {
 		"entry|show|--port|65536":     "up to 65535",
 		"entry|show|--port|-1":        "not negative",
 		"entry|show|--deny=":          "true or false",
-		"entry|show|--log|verbose":    "want debug, info, warn or error",
 		"entry|show|--trustdomain|a":  "perhaps --trust-domain",
 		"entry|show|-timeout|1s":      "perhaps --timeout",
 		"entry|show|—port|1":          "typographic dash",
@@ -108,7 +110,17 @@ func TestAClosedSocketIsNotCalledDead(t *testing.T) {
 		_ = unix.Setfsuid(65534)
 		answer <- Asking("member", socket, "", identity.ErrUnavailable)
 	}()
-	if err := <-answer; !errors.Is(err, identity.ErrDenied) || strings.Contains(err.Error(), "running") {
+	if err := <-answer; ExitCode(err) != ExitUnavailable || !strings.Contains(err.Error(), "may not open") {
 		t.Error(err)
+	}
+}
+
+func TestUnknownLogSettingsOnlyWarn(t *testing.T) {
+	var b bytes.Buffer
+	Logger(&b, config.Log{Level: "trace", Format: "logfmt"}).Info("started")
+	for _, want := range []string{"given=trace", "given=logfmt", "msg=started"} {
+		if !strings.Contains(b.String(), want) {
+			t.Errorf("%q lacks %s", &b, want)
+		}
 	}
 }
