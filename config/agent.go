@@ -143,8 +143,6 @@ func (c *Agent) check() *faults {
 	f.trustDomain(c.TrustDomain, !join)
 	if k := c.Attest.Kube; k != nil && k.Cluster == "" {
 		f.add("attest.kube.cluster is missing: the name given to countersign kube add")
-	} else if k != nil && !isClusterName(k.Cluster) {
-		f.value("attest.kube.cluster %q: want the name given to countersign kube add, such as prod", k.Cluster)
 	}
 	if x := c.Attest.X509Pop; x != nil && (x.CertFile == "" || x.KeyFile == "") {
 		f.add("attest.x509pop: cert_file and key_file are both needed")

@@ -220,7 +220,11 @@ func setScalar(n *yaml.Node, v reflect.Value, path string) error {
 		v.SetInt(int64(x))
 		return err
 	case v.Kind() == reflect.String:
-		v.SetString(spell(path, n.Value))
+		text := n.Value
+		if n.ShortTag() == "!!binary" && n.Decode(&text) != nil {
+			return errors.New("want base64 after !!binary")
+		}
+		v.SetString(spell(path, text))
 		return nil
 	case v.Kind() == reflect.Bool:
 		x, err := typed.Bool(n.Value)
@@ -230,6 +234,9 @@ func setScalar(n *yaml.Node, v reflect.Value, path string) error {
 		x, err := typed.Ratio(n.Value)
 		v.SetFloat(x)
 		return err
+	}
+	if takesAnyNumber(path) && n.Decode(v.Addr().Interface()) == nil {
+		return nil
 	}
 	read := typed.Number
 	if isSize(path) {

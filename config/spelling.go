@@ -73,6 +73,12 @@ func isSize(path string) bool {
 	return path == "audit.file.max_size" || path == "audit.file.keep_bytes" || path == "audit.file.reserve"
 }
 
+// takesAnyNumber reports whether a setting takes all that the YAML library makes a whole number of, such as 010 (8) and
+// 7.5 (7). Files in use may rely on that, and must go on starting a member.
+func takesAnyNumber(path string) bool {
+	return path == "version" || path == "backup.keep" || isSize(path)
+}
+
 func duration(n *yaml.Node, path string) (time.Duration, error) {
 	mayBeNever := path == "cluster.remove_dead_after" || path == "cluster.forget_agents_after"
 	switch {

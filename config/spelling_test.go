@@ -54,6 +54,27 @@ func TestSpellingsWithOneMeaning(t *testing.T) {
 	}
 }
 
+// An upgrade must not stop a process, or change a value, for a file that the YAML library's own decoder reads.
+func TestFilesInUseKeepTheirMeaning(t *testing.T) {
+	const s = goodServer
+	for _, row := range [][2]string{
+		{s + "backup: {keep: 7.5}", s + "backup: {keep: 7}"},
+		{s + "backup: {keep: 010}", s + "backup: {keep: 8}"},
+		{s + "backup: {keep: 09}", s + "backup: {keep: 9}"},
+		{s + "audit: {file: {max_size: 2097152.5}}", s + "audit: {file: {max_size: 2MiB}}"},
+		{s + "data_dir: !!binary L3g=", s + "data_dir: /x"},
+		{strings.Replace(s, "version: 1", "version: 1.000", 1), s},
+	} {
+		got, err := either(row[0])
+		if want, _ := either(row[1]); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%q: %v\n%+v\nwant\n%+v", row[0], err, got, want)
+		}
+	}
+	if _, err := either(strings.Replace(goodAgent, "prod", "prod_1", 1)); err != nil { // the member judges the name
+		t.Error(err)
+	}
+}
+
 func TestFilesAsEditorsSaveThem(t *testing.T) {
 	for name, data := range textfiletest.Forms(goodServer + "# Zürich\nlog:\n  level: warn\n") {
 		if c, err := ParseServer("f", data); err != nil || c.Log.Level != "warn" {
@@ -89,7 +110,6 @@ func TestOneFaultBringsOneMessage(t *testing.T) {
 		{s + "log:\n\u00a0\u00a0level: warn", "line 5: the line has a no-break space"},
 		{s + "log:\nlevel: warn", "line 5: unknown setting \"level\": perhaps log.level; check the indentation"},
 		{"```yaml\n" + s + "```", "line 1: the line is the fence"},
-		{strings.Replace(a, "prod", "prod.", 1), `line 5: attest.kube.cluster "prod."`},
 		{s + "log: warn", "line 4: log is a section"},
 		{s + "log:\n  level: warn\n   format: json", "line 6: this is not YAML"},
 		{s + "data_dir: “/x”", "line 4: data_dir has typographic quotes"},
@@ -109,7 +129,7 @@ func TestOneFaultBringsOneMessage(t *testing.T) {
 		{s + "public: {listen: ':443', tls: {cert_file: /c}}", "go together"},
 		{s + "seal: {key: /kek}", "line 4: seal.key"},
 		{s + "seal: {old_keys: 'file:/a, file:/b'}", "one item or several"},
-		{s + "backup: {keep: 7.5}", "want a whole number"},
+		{s + "backup: {keep: '1,000'}", "want a whole number"},
 		{s + "audit: {file: {max_size: 64MB}}", "write 64MiB"},
 		{s + "admin: {ids: [{id: other.org/a, role: reader}]}", "is not of trust domain"},
 		{s + "admin: {ids: [spiffe://example.org/a]}", "admin.ids[0] is a section"},

@@ -114,7 +114,7 @@ func strange(n *yaml.Node) string {
 	case strings.ContainsRune("“”„‘’‚«", first):
 		return `has typographic quotes: type " or '`
 	case strings.TrimFunc(n.Value, isInvisible) != n.Value:
-		return "has a no-break space or an invisible character at one end: type it anew"
+		return "has a no-break space or an invisible character at one end: type it anew, or quote it if that is meant"
 	}
 	return ""
 }
