@@ -165,13 +165,8 @@ func (s *session) login() error {
 		return fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
 	}
 	defer clear(raw)
-	pin := raw
-	// A token locks itself after a few wrong PINs, and a PIN with an editor's byte-order mark is a wrong one.
-	if text, err := textfile.Decode(raw); err == nil {
-		defer clear(text)
-		pin = text
-	}
-	pin = bytes.TrimRight(pin, "\r\n")
+	pin := pinOf(raw)
+	defer clear(pin)
 	if len(pin) == 0 {
 		return fmt.Errorf("%w is missing: %s is empty", ErrPIN, s.uri.PINSource)
 	}
@@ -189,11 +184,26 @@ func (s *session) login() error {
 	case hasCode(err, pkcs11.CKR_PIN_INCORRECT), hasCode(err, pkcs11.CKR_PIN_INVALID),
 		hasCode(err, pkcs11.CKR_PIN_LEN_RANGE), hasCode(err, pkcs11.CKR_PIN_EXPIRED):
 		s.refused.Store(&sum)
+		if bytes.HasPrefix(pin, []byte("\ufeff")) {
+			err = fmt.Errorf("%w: the file begins with a byte-order mark: save it without one", err)
+		}
 		return fmt.Errorf("%w in %s is refused by %s: %w", ErrPIN, s.uri.PINSource, s.uri.token(), err)
 	case hasCode(err, pkcs11.CKR_USER_PIN_NOT_INITIALIZED):
 		return fmt.Errorf("%w was never set: %s has only its officer's: set a user's PIN", ErrPIN, s.uri.token())
 	}
 	return fmt.Errorf("%w: logging in to %s: %w", ErrAway, s.uri.token(), err)
+}
+
+// pinOf returns the PIN in a file. It decodes only UTF-16, whose zero bytes no tool can have put into a PIN. Any other
+// byte may be a part of it, even a byte-order mark if the token was set up from the same file. There is no second
+// guess, because a token locks itself after a few wrong PINs.
+func pinOf(raw []byte) []byte {
+	if bytes.IndexByte(raw, 0) >= 0 {
+		if text, err := textfile.Decode(raw); err == nil {
+			raw = text
+		}
+	}
+	return bytes.TrimRight(raw, "\r\n")
 }
 
 // pinFingerprint returns a hash that changes whenever the PIN file is rewritten.
