@@ -7,4 +7,6 @@ import (
 	"crypto"
 )
 
-func openAWS(context.Context, string) (crypto.Signer, error) { return nil, untagged("awskms", "aws") }
+func openAWS(context.Context, string, crypto.PublicKey) (crypto.Signer, error) {
+	return nil, untagged("awskms", "aws")
+}

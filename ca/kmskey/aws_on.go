@@ -16,27 +16,33 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-func openAWS(ctx context.Context, uri string) (crypto.Signer, error) {
+// openAWS opens a key. public is the key that the caller expects, or nil.
+func openAWS(ctx context.Context, uri string, public crypto.PublicKey) (crypto.Signer, error) {
 	exact, err := keepAliasCase(uri)
 	if err != nil {
 		return nil, err
 	}
 	km, err := awskms.New(ctx, kmsapi.Options{URI: uri})
 	s, err := signerOf(exact, km, err)
-	var answer interface{ ErrorCode() string }
-	if !errors.As(err, &answer) {
-		return s, err
+	code := ""
+	if answer := interface{ ErrorCode() string }(nil); errors.As(err, &answer) {
+		code = answer.ErrorCode()
 	}
-	// Earlier releases asked for the alias in lower case, so a configuration may rely on that.
-	if exact != uri && answer.ErrorCode() == "NotFoundException" {
-		if s, lowerErr := signerOf(uri, km, nil); lowerErr == nil {
-			return s, nil
+	expected := func(s crypto.Signer) bool {
+		key, ok := public.(interface{ Equal(crypto.PublicKey) bool })
+		return ok && key.Equal(s.Public())
+	}
+	// Earlier releases asked for the alias in lower case, so a key that is in use may be there.
+	absent := code == "NotFoundException"
+	if exact != uri && (absent || public != nil && (code != "" || err == nil && !expected(s))) {
+		if lower, lowerErr := signerOf(uri, km, nil); lowerErr == nil && (absent || expected(lower)) {
+			return lower, nil
 		}
 	}
-	if strings.HasPrefix(answer.ErrorCode(), "AccessDenied") {
+	if strings.HasPrefix(code, "AccessDenied") {
 		return nil, fmt.Errorf("%w (the member's role needs kms:GetPublicKey and kms:Sign on the key)", err)
 	}
-	return nil, err
+	return s, err
 }
 
 // keepAliasCase returns a URI for the same key that survives being put into lower case. The library does that to the

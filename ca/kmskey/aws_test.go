@@ -76,3 +76,20 @@ func TestAWSAliasKeepsItsCapitals(t *testing.T) {
 		}
 	}
 }
+
+func TestAWSKeyInUseStaysInLowerCase(t *testing.T) {
+	keys := map[string]*ecdsa.PrivateKey{}
+	for _, name := range []string{"alias/Root", "alias/root", "alias/denied"} {
+		keys[name], _ = ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	}
+	fakeKMS(t, keys)
+	for inUse, id := range map[string]string{
+		"alias/Root": "alias/Root", "alias/root": "alias/Root", "alias/denied": "alias/Denied",
+	} {
+		want := &keys[inUse].PublicKey
+		key, err := Open(t.Context(), "awskms:key-id="+id+";region=eu-west-1", want)
+		if err != nil || !want.Equal(key.Public()) {
+			t.Errorf("%s did not open %s: %v", id, inUse, err)
+		}
+	}
+}

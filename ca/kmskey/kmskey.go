@@ -31,7 +31,8 @@ type Key struct {
 //	azurekms:name=K;vault=V?version=N        tag azure
 //
 // For an Azure key without a version, Open picks the version whose public key equals public, or the newest if public is
-// nil. In all other cases it does not compare public. The opened version keeps signing even if newer ones are created.
+// nil. The opened version keeps signing even if newer ones are created. For an AWS alias with capitals, public chooses
+// between that alias and the one in lower case. In all other cases Open does not compare public.
 //
 // Errors wrap identity.ErrInvalid (the URI, or a key of another kind), ErrNotFound (no such key), ErrUnavailable (its
 // service, token or PIN). They name the key, and hold no secret.
@@ -125,7 +126,7 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 			return nil, sentinel(err)
 		}
 	case "awskms":
-		s, err = openAWS(ctx, uri)
+		s, err = openAWS(ctx, uri, public)
 	case "cloudkms":
 		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google requires a version
 			return nil, fmt.Errorf("%w: it names no version of the key: append /cryptoKeyVersions/N",
