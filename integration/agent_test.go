@@ -219,9 +219,11 @@ func TestAgentListIsTheClusters(t *testing.T) {
 	w := worldOf(t, 3, "")
 	a := w.agent()
 	holder := w.connectedTo()
+	id := strings.TrimSpace(w.admin("agent", "list", "-o", "name"))
+	_, short, _ := strings.Cut(id, "/countersign/agent/")
 	says := func(m *cluster.Member, want string) {
 		t.Helper()
-		for _, args := range [][]string{{"list"}, {"show", "join/"}} {
+		for _, args := range [][]string{{"list"}, {"show", short}} {
 			w.eventually(fmt.Sprintf("agent %v on %s says %s", args, m.Name, want), func() error {
 				out, err := m.Admin(w.ctx, bin, slices.Concat([]string{"agent", "-o", "wide"}, args)...)
 				if err == nil && !regexp.MustCompile(want).MatchString(out) {
@@ -234,7 +236,6 @@ func TestAgentListIsTheClusters(t *testing.T) {
 	for _, m := range w.Members {
 		says(m, ` connected +\d+ +\d+ +`+holder.Name)
 	}
-	id := strings.TrimSpace(w.admin("agent", "list", "-o", "name"))
 	if _, err := holder.Admin(w.ctx, bin, "agent", "evict", id[:len(id)-1]); err == nil {
 		t.Error("a beginning evicts an agent")
 	}

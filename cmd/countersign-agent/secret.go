@@ -91,7 +91,7 @@ port, database and url. A login may be replaced between two calls, so take field
 		},
 	}
 	cmd.Flags().Uint64Var(&req.Version, "version", 0, "an earlier version (default the newest)")
-	return cmd
+	return cli.BareValue(cmd)
 }
 
 // secretEvent is a line of secret watch.

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/runsecrets"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
@@ -33,7 +34,7 @@ func transitCommand(w *workload) *cobra.Command {
 	} {
 		sub := transitKeyCommand(w, c.use)
 		sub.Short, sub.Example = c.short, "  countersign-agent transit "+c.example
-		cmd.AddCommand(sub)
+		cmd.AddCommand(cli.BareValue(sub))
 	}
 	req := &secretv1.TransitRequest{Operation: "random"}
 	random := &cobra.Command{
@@ -42,7 +43,7 @@ func transitCommand(w *workload) *cobra.Command {
 		RunE:    func(cmd *cobra.Command, _ []string) error { return w.transit(cmd, req) },
 	}
 	random.Flags().Uint32Var(&req.Length, "bytes", 32, "how many")
-	cmd.AddCommand(random)
+	cmd.AddCommand(cli.BareValue(random))
 	return cmd
 }
 

@@ -28,7 +28,8 @@ spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/SERVICEACCOUNT.
 Selectors: ` + strings.Join(identity.SelectorNames(), ", ") + `.
 Placeholders such as {k8s:ns} in the ID, the DNS names and the common name are filled from the workload's selectors.
 
-An ENTRY-ID may be shortened to a beginning that no other has. The SPIFFE ID of an entry also names it, if no other entry has that.`,
+An ENTRY-ID may be shortened to a beginning that no other has: update and delete need at least 12 characters.
+The SPIFFE ID of an entry also names it, if no other entry has that.`,
 	}
 	a.flags(cmd)
 	cmd.AddCommand(entryCreate(a), entryUpdate(a), entryList(a), entryShow(a), entryDelete(a))
@@ -135,7 +136,7 @@ func entryUpdate(a *admin) *cobra.Command {
 	var f entryFlags
 	cmd := &cobra.Command{
 		Use: "update ENTRY-ID", Short: "Change the named fields of an entry", Args: cobra.ExactArgs(1),
-		Example: "  countersign entry update 7c1e0f --x509-ttl 30m --dns " +
+		Example: "  countersign entry update 7C2E4FKQ3MZA --x509-ttl 30m --dns " +
 			"web.prod.svc,web.prod.svc.cluster.local",
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -220,7 +221,7 @@ func entryList(a *admin) *cobra.Command {
 func entryShow(a *admin) *cobra.Command {
 	return &cobra.Command{
 		Use: "show ENTRY-ID", Short: "Show one entry", Args: cobra.ExactArgs(1),
-		Example: "  countersign entry show 7c1e0f -o yaml\n" +
+		Example: "  countersign entry show 7C2E4FKQ3M -o yaml\n" +
 			"  countersign entry show spiffe://example.org/web",
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -249,7 +250,7 @@ func entryDelete(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "delete ENTRY-ID", Short: "Delete an entry: its workloads lose the identity at once",
 		Args:              cobra.ExactArgs(1),
-		Example:           "  countersign entry delete 7c1e0f --dry-run\n  countersign entry delete 7c1e0f",
+		Example:           "  countersign entry delete 7C2E4FKQ3MZA --dry-run\n  countersign entry delete 7C2E4FKQ3MZA",
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.changeByName(cmd, *dry, args[0],

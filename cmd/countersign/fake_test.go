@@ -25,6 +25,7 @@ func startFakeMember(t *testing.T, ts *testscript.TestScript, args []string) {
 	s, calls := grpc.NewServer(), make(callLog, 100)
 	adminv1.RegisterAdminServer(s, fakeMember{callLog: calls})
 	adminv1.RegisterPreviewServer(s, fakePreview{callLog: calls})
+	adminv1.RegisterDatabasesServer(s, fakeDatabases{})
 	adminv1.RegisterMeshServer(s, fakeMesh{})
 	adminv1.RegisterIntentionsServer(s, fakeMesh{})
 	done := make(chan error, 1)
@@ -60,6 +61,23 @@ type fakeMember struct {
 type fakePreview struct {
 	adminv1.UnimplementedPreviewServer
 	callLog
+}
+
+// fakeDatabases has the database shop, with one login.
+type fakeDatabases struct {
+	adminv1.UnimplementedDatabasesServer
+}
+
+func (fakeDatabases) ListDatabases(context.Context,
+	*adminv1.ListDatabasesRequest) (*adminv1.ListDatabasesResponse, error) {
+	return &adminv1.ListDatabasesResponse{Databases: []*adminv1.Database{{Name: "shop"}}}, nil
+}
+
+func (fakeDatabases) ListLeases(_ context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
+	if r.Name != "shop" {
+		return nil, api.ToStatus(fmt.Errorf("%w: database %s", identity.ErrNotFound, r.Name))
+	}
+	return &adminv1.ListLeasesResponse{Leases: []*adminv1.Lease{{Database: "shop", Username: "login1"}}}, nil
 }
 
 func (fakeMember) ListEntries(context.Context, *adminv1.ListRequest) (*adminv1.ListEntriesResponse, error) {

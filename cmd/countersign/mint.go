@@ -112,7 +112,7 @@ role operator, and security for the ID of an admin or of a cluster below. Each i
 	_ = cmd.RegisterFlagCompletionFunc("key-type",
 		cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "rsa-2048", "rsa-4096"},
 			cobra.ShellCompDirectiveNoFileComp))
-	return cmd
+	return cli.BareValue(cmd)
 }
 
 func mintKey(kind string) (crypto.Signer, error) {
@@ -223,6 +223,6 @@ without the token.`,
 	f.StringVar(&req.SpiffeId, "id", "", "the SPIFFE ID")
 	f.StringSliceVar(&req.Audience, "audience", nil, "who is to accept the token (repeatable)")
 	f.DurationVar(&ttl, "ttl", 0, "lifetime, 5s to 24h (default the trust domain's)")
-	cmd.AddCommand(mint)
+	cmd.AddCommand(cli.BareValue(mint))
 	return cmd
 }

@@ -84,7 +84,7 @@ only its owner may read. With join_token_file: /dev/stdin, the member or agent r
 		"CLUSTER/NODE: you vouch that the agent runs on this Kubernetes node")
 	create.Flags().DurationVar(&ttl, "ttl", 10*time.Minute, "how long the token can be used (at the most 24h)")
 	create.Flags().StringVar(&file, "write", "", "write the token to this file (mode 0600) instead of printing it")
-	cmd.AddCommand(create)
+	cmd.AddCommand(cli.BareValue(create))
 	return cmd
 }
 

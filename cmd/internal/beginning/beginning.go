@@ -4,6 +4,7 @@
 package beginning
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,7 +22,7 @@ import (
 // Allow changes the commands below root.
 func Allow(root *cobra.Command, a operate.Admin) {
 	for path, k := range map[string]kind{
-		"entry show": entries(), "entry update": entries(), "entry delete": entries(),
+		"entry show": entries(), "entry update": entriesToChange(), "entry delete": entriesToChange(),
 		"agent show": agents(), "intention show": intentions(),
 		"federation show": federations(), "bundle show": federations(),
 		// secret get is left out: a program would be handed the value of another secret.
@@ -42,6 +43,11 @@ type kind struct {
 	page func(ctx context.Context, conn *grpc.ClientConn, given, token string) (names []string, next string, _ error)
 	// whole tells a whole name by its form. If it is nil, the command is tried first, and so must only read.
 	whole func(given string) bool
+	// shortest is the least length of a beginning.
+	shortest int
+	// certain reports whether given can only be a short form of name. If it is nil or says no, given may also be the
+	// whole name of something that is not there, and a script that asks for that must hear so.
+	certain func(given, name string) bool
 }
 
 func (k kind) wrap(cmd *cobra.Command, a operate.Admin) {
@@ -66,10 +72,23 @@ func (k kind) wrap(cmd *cobra.Command, a operate.Admin) {
 		case len(names) == 0 || slices.Contains(names, args[0]):
 			return run(cmd, args)
 		case len(names) > 1:
-			return k.ambiguous(args[0], names)
+			return k.ambiguous(args[0], names, notFound)
+		case len(args[0]) < k.shortest && !strings.Contains(args[0], "/"):
+			return fmt.Errorf("%w: %q is too short to name what to change: give at least %d characters of %s",
+				identity.ErrInvalid, args[0], k.shortest, identity.Printable(names[0]))
+		}
+		certain := k.certain != nil && k.certain(args[0], names[0])
+		if !certain && (a.Out.JSON() || a.Out.Names()) { // a program would take the answer for the name that it gave
+			if notFound == nil {
+				return run(cmd, args)
+			}
+			return fmt.Errorf("%w; perhaps %s", notFound, identity.Printable(names[0]))
 		}
 		cli.Linef(cmd.ErrOrStderr(), "%s stands for %s", args[0], names[0])
-		return run(cmd, names)
+		if err := run(cmd, names); err != nil || certain || notFound == nil {
+			return err
+		}
+		return &cli.ExitError{Code: cli.ExitNotFound}
 	}
 }
 
@@ -89,12 +108,13 @@ func (k kind) find(cmd *cobra.Command, a operate.Admin, given string) (all []str
 	return slices.Compact(all), err
 }
 
-func (k kind) ambiguous(given string, names []string) error {
+// ambiguous keeps the exit code of notFound, the answer to given as a whole name, if there is one.
+func (k kind) ambiguous(given string, names []string, notFound error) error {
 	const shown = 5
 	list := strings.Join(names[:min(len(names), shown)], ", ")
 	if len(names) > shown {
 		list += fmt.Sprintf(" and %d more", len(names)-shown)
 	}
 	return fmt.Errorf("%w: %q fits %d %s: give one of %s",
-		identity.ErrInvalid, given, len(names), k.plural, identity.Printable(list))
+		cmp.Or(notFound, identity.ErrInvalid), given, len(names), k.plural, identity.Printable(list))
 }

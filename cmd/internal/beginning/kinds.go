@@ -14,6 +14,8 @@ import (
 const (
 	pageSize = 1000
 	idLength = 26 // of the IDs that members make: base32 in upper case
+	// safeLength leaves 20 random bits in a beginning even where the first eight characters of an ID tell the time.
+	safeLength = 12
 )
 
 // beginWith returns the names that begin with given.
@@ -42,7 +44,14 @@ func entries() kind {
 	whole := func(given string) bool {
 		return len(given) >= idLength && !strings.Contains(given, "/") && given == strings.ToUpper(given)
 	}
-	return kind{plural: "entries", page: page, whole: whole}
+	return kind{plural: "entries", page: page, whole: whole, certain: func(_, _ string) bool { return true }}
+}
+
+// entriesToChange refuses a beginning so short that it may fit another entry once the one that was meant is gone.
+func entriesToChange() kind {
+	k := entries()
+	k.shortest = safeLength
+	return k
 }
 
 // agents are also found without the part that all their IDs share, as in kube/prod/node-7.
@@ -51,7 +60,7 @@ func agents() kind {
 		res, err := adminv1.NewAdminClient(conn).ListAgents(ctx,
 			&adminv1.ListRequest{PageSize: pageSize, PageToken: token})
 		for _, g := range res.GetAgents() {
-			_, own, _ := strings.Cut(g.Id, "/countersign/agent/")
+			own := ownPart(g.Id)
 			if own == given { // node-1 is not ambiguous because there is a node-10
 				return []string{g.Id}, "", nil
 			}
@@ -61,7 +70,12 @@ func agents() kind {
 		}
 		return ids, res.GetNextPageToken(), err
 	}
-	return kind{plural: "agents", page: page}
+	return kind{plural: "agents", page: page, certain: func(given, id string) bool { return given == ownPart(id) }}
+}
+
+func ownPart(agentID string) string {
+	_, own, _ := strings.Cut(agentID, "/countersign/agent/")
+	return own
 }
 
 func intentions() kind {
@@ -69,7 +83,7 @@ func intentions() kind {
 		res, err := adminv1.NewIntentionsClient(conn).ListIntentions(ctx,
 			&adminv1.ListIntentionsRequest{PageSize: pageSize, PageToken: token})
 		for _, r := range res.GetIntentions() {
-			if strings.HasPrefix(r.Id, strings.ToUpper(given)) {
+			if strings.HasPrefix(strings.ToUpper(r.Id), strings.ToUpper(given)) {
 				ids = append(ids, r.Id)
 			}
 		}

@@ -23,6 +23,16 @@ var formats = []string{"table", "wide", "name", "json", "yaml"}
 // givesNames lists the verbs whose answer is one or more named things. Only they accept -o name.
 var givesNames = []string{"list", "members", "show", "create", "add", "update"}
 
+// bareValue is the annotation that BareValue sets.
+const bareValue = "bare-value"
+
+// BareValue marks a command whose plain output is a value that scripts pass on, such as a token or a secret. It ignores
+// the default format: a variable in somebody's profile must not turn a password into a JSON document.
+func BareValue(cmd *cobra.Command) *cobra.Command {
+	cmd.Annotations = map[string]string{bareValue: "true"}
+	return cmd
+}
+
 // Output is the -o flag: parsing refuses an unknown format, before any work is done.
 type Output struct{ format string }
 
@@ -75,12 +85,13 @@ func settleFormats(c *cobra.Command) {
 }
 
 func (o *Output) settle(c *cobra.Command, given bool) error {
-	if format := os.Getenv(outputVariable); !given && format != "" {
+	if format := os.Getenv(outputVariable); !given && format != "" && c.Annotations[bareValue] == "" {
 		if err := o.Set(format); err != nil {
 			return fmt.Errorf("$%s is %.40q: %w", outputVariable, format, err)
 		}
 	}
-	if !o.Names() || slices.Contains(givesNames, c.Name()) {
+	dry, _ := c.Flags().GetBool("dry-run") // false without the flag
+	if !o.Names() || slices.Contains(givesNames, c.Name()) && (given || !dry) {
 		return nil
 	}
 	if given {

@@ -16,6 +16,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
@@ -128,7 +129,7 @@ written to a terminal. With -o json or -o yaml the value is in base64.`,
 		},
 	})
 	cmd.Flags().Uint64Var(&version, "version", 0, "the version to print (default the newest)")
-	return cmd
+	return cli.BareValue(cmd)
 }
 
 // writeValue keeps whoever wrote a value from sending commands to the reader's terminal.
