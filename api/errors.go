@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -109,11 +110,13 @@ func ErrorFromWire(e *workloadv1.Error) error {
 	return err
 }
 
-// FromCode is the error for a code and its message; nil for OK.
+// FromCode is the error for a code and its message; nil for OK. The text is one line, because a peer's message may
+// quote a name whose line break would forge a line of output.
 func FromCode(code codes.Code, message string) error {
 	if code == codes.OK {
 		return nil
 	}
+	message = strings.ReplaceAll(message, "\n", "; ")
 	for _, row := range table() {
 		if row.code == code {
 			return &remoteError{sentinel: row.err, message: message}

@@ -385,7 +385,7 @@ func (l *link) translateError(err error) error {
 	if unimplemented(err) {
 		return fmt.Errorf(
 			"%w: the member at %s runs a version that cannot do this: upgrade it, or ask one that can (%v)",
-			identity.ErrPrecondition, l.where, err)
+			identity.ErrPrecondition, l.where, oneLine(err.Error()))
 	}
 	text := err.Error()
 	err = api.FromStatus(err)

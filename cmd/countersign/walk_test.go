@@ -164,8 +164,7 @@ func TestEveryCommandIsHarmless(t *testing.T) {
 	}
 	anyMember(t, oddName, "")
 	walk(t, "a", "wide", harmless)
-	// A member's error may have several lines, so only an argument brings a line break.
-	anyMember(t, "", "no "+strings.ReplaceAll(oddName, "\n", ""))
+	anyMember(t, "", "no other\nFORGED "+oddName)
 	walk(t, oddName, "table", harmless)
 	if seen < 120 {
 		t.Errorf("only %d commands printed the name", seen)
