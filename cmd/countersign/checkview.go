@@ -46,6 +46,9 @@ func (r *checkReport) blocks() (t cli.Table) {
 		}
 		t.Rows = append(t.Rows, []string{"  $ " + f.Command}, nil)
 	}
+	if r.Member == "" && len(r.Findings) == 0 { // no member examined anything, and the error says why
+		return t
+	}
 	summary := "nothing found"
 	if len(r.Findings) > 0 {
 		summary = r.counts(isError, isWarning, isNotice)
@@ -53,7 +56,7 @@ func (r *checkReport) blocks() (t cli.Table) {
 	if r.Ignored > 0 {
 		summary += fmt.Sprintf(", %d ignored", r.Ignored)
 	}
-	add("", "  ", summary+"; examined: "+cmp.Or(strings.Join(r.Examined, ", "), "nothing"))
+	add("", "  ", summary+"; examined: "+strings.Join(r.Examined, ", "))
 	return t
 }
 
