@@ -546,6 +546,12 @@ func TestTaintOfARotation(t *testing.T) {
 	r.Now = r.Now.Add(ackSettle)
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationRevoke)
+	dry, err := trust.TaintAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", Id: old.ID, DryRun: true})
+	r.led(x509Kind)
+	if got := r.authorityNow(x509Kind, old.ID); err != nil || !dry.DryRun || dry.Id != old.ID ||
+		got.State != identity.AuthorityRetiring {
+		t.Errorf("a dry run says %v, %v, and leaves the authority %s", dry, err, got.State)
+	}
 	if _, err := trust.TaintAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", Id: old.ID}); err != nil {
 		t.Fatal(err)
 	}
