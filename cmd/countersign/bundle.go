@@ -229,7 +229,7 @@ func bundleList(a *admin) *cobra.Command {
 }
 
 func bundleCount(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return cli.BareValue(&cobra.Command{
 		Use: "count", Short: "Count the bundles, the own one included", Args: cobra.NoArgs,
 		Example: "  countersign bundle count",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -247,7 +247,7 @@ func bundleCount(a *admin) *cobra.Command {
 				return cli.Table{Rows: [][]string{{strconv.Itoa(n)}}}
 			})
 		},
-	}
+	})
 }
 
 func bundleSet(a *admin) *cobra.Command {
@@ -285,6 +285,7 @@ reached, or that was set up anew. A newer one that its endpoint publishes takes 
 				if err != nil {
 					return fmt.Errorf("reading --file %s: %w", file, err)
 				}
+				warnOfDates(cmd, b)
 				res, err := c.UpdateFederation(ctx, &adminv1.PutFederationRequest{
 					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId,
 					Revision: old.Revision, Bundle: b, DryRun: dry,
@@ -306,6 +307,18 @@ reached, or that was set up anew. A newer one that its endpoint publishes takes 
 	cmd.Flags().StringVar(&format, "format", "spiffe", "of the file: spiffe, or pem")
 	cmd.Flags().BoolVar(&dry, "dry-run", false, "show what would be trusted, and change nothing")
 	return cmd
+}
+
+// warnOfDates names each authority of a bundle that is not valid now. It refuses none, because a partner's bundle may
+// hold its previous or its next root.
+func warnOfDates(cmd *cobra.Command, b *workloadv1.Bundle) {
+	for i, der := range b.GetX509Authorities() {
+		if c, err := x509.ParseCertificate(der); err == nil {
+			if err := certfile.CheckDates(c, time.Now()); err != nil {
+				cli.Linef(cmd.ErrOrStderr(), "warning: X.509 authority %d vouches for nobody now: %v", i+1, err)
+			}
+		}
+	}
 }
 
 // readBundle reads a bundle for another trust domain.

@@ -69,7 +69,7 @@ trust. The other side gives it to "countersign federation accept".`,
 	}
 	profileFlag(cmd, &profile, "how partners reach this trust domain's bundle: "+
 		"https_spiffe or https_web (default https_spiffe, if it is served)")
-	return cmd
+	return cli.BareValue(cmd)
 }
 
 func profileFlag(cmd *cobra.Command, into *string, usage string) {
@@ -154,7 +154,7 @@ printed is the token by which the other side trusts this one; its "accept" needs
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be trusted, and change nothing")
 	cmd.Flags().BoolVar(&quiet, "no-token", false, "print no token for the way back")
 	profileFlag(cmd, &profile, "of the token for the way back: https_spiffe or https_web")
-	return cmd
+	return cli.BareValue(cmd)
 }
 
 func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
@@ -212,6 +212,7 @@ whatever its sequence: for a partner whose trust domain was set up anew.`
 				return fmt.Errorf("reading --bundle-file: %w", err)
 			}
 			req.Bundle = api.BundleToWire(b)
+			warnOfDates(cmd, req.Bundle)
 		}
 		return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 			put := c.CreateFederation
