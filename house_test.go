@@ -1,5 +1,5 @@
 // Package countersign holds nothing but this test, which keeps the house in order: who may import whom, and the
-// conventions that a reader relies on. docs/WALK.md draws the house.
+// conventions that a reader relies on. docs/dev/WALK.md draws the house.
 package countersign
 
 import (
@@ -21,7 +21,7 @@ import (
 const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
-// import each other. Every package may import internal/retry and internal/trace.
+// import each other. Every package may import internal/retry, internal/textfile and internal/trace.
 var house = map[string][]string{
 	"identity":          {},
 	"internal/durable":  {},
@@ -30,14 +30,17 @@ var house = map[string][]string{
 	"internal/vault":    {"internal/certfile"},
 	"internal/input":    {"identity", "internal/certfile"},
 	"internal/health":   {},
+	"internal/manual":   {},
 	"internal/metrics":  {},
 	"internal/retry":    {},
+	"internal/textfile": {},
 	"internal/trace":    {},
 	"internal/loglevel": {"identity"},
 	"seal":              {"internal/durable", "internal/hsm", "internal/vault"},
 	"raft":              {"raft/disk", "internal/durable", "internal/retry"},
 	"raft/disk":         {"internal/durable", "internal/freepages"},
-	"config":            {"identity"},
+	"config":            {"identity", "internal/typed"},
+	"internal/typed":    {},
 	"api":               {"identity"},
 	"store":             {"identity", "secret", "raft", "internal/durable", "internal/freepages"},
 	"intention":         {"identity"},
@@ -73,7 +76,7 @@ var house = map[string][]string{
 	"vaultapi":          {"identity", "secret"},
 	"controller":        {"identity", "api", "intention"},
 	"deploy":            {"identity"},
-	"console":           {"identity", "api"},
+	"console":           {"identity", "api", "internal/typed"},
 	"member": {
 		"identity", "api", "attestor", "audit", "backup", "ca", "ca/kmskey", "ca/upstream", "config", "controller",
 		"deploy", "federation", "raft", "seal", "server", "store", "workloadapi", "internal/certfile",
@@ -212,7 +215,8 @@ func TestHouseImportsGoDown(t *testing.T) {
 		for _, imp := range imports(s) {
 			to, ok := owner(imp)
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
-			if !ok || to != own && to != "internal/retry" && to != "internal/trace" && !listed && !s.test {
+			common := to == "internal/retry" || to == "internal/textfile" || to == "internal/trace"
+			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
 			}
 			if to == "controller" && own != "cmd" && own != "member" && own != "controller" {

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"crypto/x509"
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -20,8 +21,11 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"golang.org/x/sys/unix"
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/unicode"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/textfile"
 )
 
 // FaultKind classifies a fault in a log.
@@ -79,6 +83,7 @@ type Report struct {
 	// later records, which anyone with access to the disk could have changed or removed
 	Unsigned uint64  `json:"unsigned"`
 	Removed  uint64  `json:"removed"`     // retention deleted the records up to this one
+	Resaved  bool    `json:"resaved"`     // the lines are a copy in another encoding, or with other line ends
 	Torn     int     `json:"torn"`        // bytes of an incomplete last line, from a crash or a write in progress
 	Faults   []Fault `json:"faults"`      // in the order of the lines; at the most 100
 	More     uint64  `json:"more_faults"` // beyond those
@@ -97,7 +102,7 @@ type VerifyConfig struct {
 	// TrustDomain is the members' trust domain. The zero value accepts any.
 	TrustDomain spiffeid.TrustDomain
 	// Whole says that the lines are a member's complete log: only records that retention deleted may be missing at the
-	// start.
+	// start. They must be the exact bytes that it wrote, because its searches skip a record in any other form.
 	Whole bool
 	// Collected says that the lines are from a collector, which may hold duplicates, and several runs of a member that
 	// keeps no files.
@@ -180,8 +185,14 @@ func (v *Verifier) read(file string, r io.Reader, at readPosition) (readPosition
 			v.Line(file, at.lines+1, nil)
 		case err != nil:
 			return at, fmt.Errorf("reading %s: %w", file, err)
-		default:
+		case v.c.Whole:
 			v.Line(file, at.lines+1, line[:size-1])
+		default:
+			// An editor or a shell that saves a copy may add these. No record contains them.
+			if line = bytes.TrimRight(bytes.TrimPrefix(line, []byte("\ufeff")), "\r\n"); len(line) > 0 {
+				v.Line(file, at.lines+1, line)
+			}
+			v.r.Resaved = v.r.Resaved || len(line) == 0 || len(line) != size-1
 		}
 		at.offset, at.lines = at.offset+int64(size), at.lines+1
 	}
@@ -308,6 +319,9 @@ func (v *Verifier) checkpoint(at place, r *Record) {
 		if err := v.signature(r); err != nil {
 			detail := err.Error() +
 				": something since the checkpoint before was altered and chained anew, or this checkpoint was"
+			if _, unknown := errors.AsType[x509.UnknownAuthorityError](err); unknown {
+				detail = err.Error() + ": the bundle lacks the root of that time, or the checkpoint is forged"
+			}
 			v.fault(Fault{File: at.file, Line: at.line, Seq: at.seq, Kind: BadSigning, Detail: detail})
 			return
 		}
@@ -339,7 +353,7 @@ func (v *Verifier) signature(r *Record) error {
 		Roots: v.c.Roots, Intermediates: between, CurrentTime: r.Time,
 		KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 	}); err != nil {
-		return fmt.Errorf("its chain does not lead to the trust bundle: %v", err)
+		return fmt.Errorf("its chain does not lead to the trust bundle: %w", err)
 	}
 	id, err := x509svid.IDFromCert(leaf)
 	if err != nil {
@@ -451,6 +465,12 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 			return at, fmt.Errorf("verifying the log: %w", err)
 		}
 		lines = io.NewSectionReader(f, at.offset, max(0, end-at.offset))
+		if !v.c.Whole && utf16Of(bufio.NewReader(io.NewSectionReader(f, 0, 4))) != nil {
+			lines = f // its last byte may be a zero that belongs to the text
+		}
+	}
+	if !v.c.Whole {
+		lines = v.fromUTF16(lines)
 	}
 	name := filepath.Base(path)
 	if at, err = v.read(name, lines, at); err != nil {
@@ -464,6 +484,27 @@ func (v *Verifier) file(path string, at readPosition, last bool) (readPosition, 
 		v.junk = true
 	}
 	return at, nil
+}
+
+// fromUTF16 converts a log that the > of Windows PowerShell saved. It passes any other log unchanged.
+func (v *Verifier) fromUTF16(r io.Reader) io.Reader {
+	in := bufio.NewReader(r)
+	if wide := utf16Of(in); wide != nil {
+		v.r.Resaved = true
+		return wide.NewDecoder().Reader(in)
+	}
+	return in
+}
+
+func utf16Of(in *bufio.Reader) encoding.Encoding {
+	head, _ := in.Peek(4) // a read error comes again at the next read
+	switch textfile.UTF16Order(head) {
+	case binary.LittleEndian:
+		return unicode.UTF16(unicode.LittleEndian, unicode.UseBOM)
+	case binary.BigEndian:
+		return unicode.UTF16(unicode.BigEndian, unicode.UseBOM)
+	}
+	return nil
 }
 
 // Hash returns a line's hash in hex, as the next record holds it.

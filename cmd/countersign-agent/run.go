@@ -1,6 +1,7 @@
 package main
 
 import (
+	"os"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -10,6 +11,7 @@ import (
 	"countersign.io/countersign/cmd/internal/runagent"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/footprint"
+	"countersign.io/countersign/internal/health"
 )
 
 // startOver is when an agent has usually attested and served its first callers.
@@ -41,8 +43,12 @@ The agent uses one core while that is enough, and all under load. GOMAXPROCS in 
 			}
 			defer time.AfterFunc(startOver, footprint.Release).Stop()
 			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
-			return runagent.Run(cmd.Context(), c,
-				runagent.Options{Version: version, Log: level.Log, Level: level, DevPods: devPods})
+			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
+			err = runagent.Run(cmd.Context(), c, runagent.Options{
+				Version: cmd.Root().Version, Log: level.Log, Level: level, DevPods: devPods, Notifier: notifier,
+			})
+			notifier.Ended(err)
+			return err
 		},
 	}
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "configuration file")

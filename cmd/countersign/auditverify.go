@@ -43,7 +43,7 @@ What is behind the last checkpoint is chained and not signed: whoever owns the d
 					return fmt.Errorf("%w: --bundle %s: %v", identity.ErrInvalid, bundle, err)
 				}
 				if _, err := certfile.Clean(raw); err != nil {
-					fmt.Fprintf(cmd.ErrOrStderr(), "warning: --bundle %s: %v\n", bundle, err)
+					cli.Linef(cmd.ErrOrStderr(), "warning: --bundle %s: %v", bundle, err)
 				}
 			} else if len(args) > 0 && !unsigned {
 				return fmt.Errorf("%w: name the trust bundle (--bundle FILE, from countersign bundle show --format "+
@@ -129,6 +129,11 @@ func verifyTable(r *audit.Report, unsigned bool) cli.Table {
 	}}
 	if r.Removed > 0 {
 		t.Rows = append(t.Rows, []string{"retention", fmt.Sprintf("took away the records up to %d", r.Removed)})
+	}
+	if r.Resaved {
+		t.Rows = append(t.Rows, []string{
+			"saved anew", "the encoding or the line ends are not the member's: a search may miss records",
+		})
 	}
 	if r.Torn > 0 {
 		t.Rows = append(t.Rows, []string{

@@ -117,7 +117,7 @@ func writeJWKS(w io.Writer, b *workloadv1.Bundle) error {
 	if err != nil {
 		return fmt.Errorf("encoding the JWKS: %w", err)
 	}
-	_, err = fmt.Fprintln(w, string(data))
+	_, err = fmt.Fprintln(w, cli.HarmlessJSON(data))
 	return err
 }
 
@@ -130,7 +130,7 @@ func writeSPIFFE(w io.Writer, b *workloadv1.Bundle) error {
 	if err != nil {
 		return err
 	}
-	_, err = fmt.Fprintln(w, string(doc))
+	_, err = fmt.Fprintln(w, cli.HarmlessJSON(doc))
 	return err
 }
 
@@ -139,6 +139,7 @@ func bundleTable(b *workloadv1.Bundle, pin string) cli.Table {
 		{"trust domain", b.TrustDomain}, {"sequence", strconv.FormatUint(b.Sequence, 10)},
 		{"refresh hint", (time.Duration(b.RefreshHintSeconds) * time.Second).String()},
 	}}
+	t.Names = []string{b.TrustDomain}
 	if pin != "" {
 		t.Rows = append(t.Rows, []string{"ca pin", pin})
 	}
@@ -228,7 +229,7 @@ func bundleList(a *admin) *cobra.Command {
 }
 
 func bundleCount(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return cli.BareValue(&cobra.Command{
 		Use: "count", Short: "Count the bundles, the own one included", Args: cobra.NoArgs,
 		Example: "  countersign bundle count",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -246,7 +247,7 @@ func bundleCount(a *admin) *cobra.Command {
 				return cli.Table{Rows: [][]string{{strconv.Itoa(n)}}}
 			})
 		},
-	}
+	})
 }
 
 func bundleSet(a *admin) *cobra.Command {
@@ -284,6 +285,7 @@ reached, or that was set up anew. A newer one that its endpoint publishes takes 
 				if err != nil {
 					return fmt.Errorf("reading --file %s: %w", file, err)
 				}
+				warnOfDates(cmd, b)
 				res, err := c.UpdateFederation(ctx, &adminv1.PutFederationRequest{
 					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId,
 					Revision: old.Revision, Bundle: b, DryRun: dry,
@@ -305,6 +307,18 @@ reached, or that was set up anew. A newer one that its endpoint publishes takes 
 	cmd.Flags().StringVar(&format, "format", "spiffe", "of the file: spiffe, or pem")
 	cmd.Flags().BoolVar(&dry, "dry-run", false, "show what would be trusted, and change nothing")
 	return cmd
+}
+
+// warnOfDates names each authority of a bundle that is not valid now. It refuses none, because a partner's bundle may
+// hold its previous or its next root.
+func warnOfDates(cmd *cobra.Command, b *workloadv1.Bundle) {
+	for i, der := range b.GetX509Authorities() {
+		if c, err := x509.ParseCertificate(der); err == nil {
+			if err := certfile.CheckDates(c, time.Now()); err != nil {
+				cli.Linef(cmd.ErrOrStderr(), "warning: X.509 authority %d vouches for nobody now: %v", i+1, err)
+			}
+		}
+	}
 }
 
 // readBundle reads a bundle for another trust domain.

@@ -2,12 +2,14 @@ package main
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 )
 
 // completeTime limits how long shell completion waits for the member.
@@ -35,17 +37,17 @@ func (a *admin) completeBy(cmd *cobra.Command, args []string,
 		names, err = f(ctx, conn)
 		return err
 	})
+	for i, line := range names {
+		name, about, described := strings.Cut(line, "\t")
+		if names[i] = identity.Printable(name); described {
+			names[i] += "\t" + identity.Printable(about)
+		}
+	}
 	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
 func (a *admin) completeEntries(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
-	return a.complete(cmd, args, func(ctx context.Context, c adminv1.AdminClient) (out []string, err error) {
-		res, err := c.ListEntries(ctx, &adminv1.ListRequest{PageSize: 1000})
-		for _, e := range res.GetEntries() {
-			out = append(out, e.Id+"\t"+e.SpiffeId)
-		}
-		return out, err
-	})
+	return a.forGroups().CompleteEntries(cmd, args, "")
 }
 
 func (a *admin) completeAgents(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
@@ -59,13 +61,7 @@ func (a *admin) completeAgents(cmd *cobra.Command, args []string, _ string) ([]s
 }
 
 func (a *admin) completeKube(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
-	return a.complete(cmd, args, func(ctx context.Context, c adminv1.AdminClient) (out []string, err error) {
-		res, err := c.ListKubeClusters(ctx, &adminv1.ListRequest{})
-		for _, k := range res.GetKubeClusters() {
-			out = append(out, k.Name+"\t"+k.Issuer)
-		}
-		return out, err
-	})
+	return a.forGroups().CompleteKube(cmd, args, "")
 }
 
 func (a *admin) completeMembers(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/input"
+	"countersign.io/countersign/internal/textfile"
 )
 
 func federationCommand(a *admin) *cobra.Command {
@@ -68,7 +69,7 @@ trust. The other side gives it to "countersign federation accept".`,
 	}
 	profileFlag(cmd, &profile, "how partners reach this trust domain's bundle: "+
 		"https_spiffe or https_web (default https_spiffe, if it is served)")
-	return cmd
+	return cli.BareValue(cmd)
 }
 
 func profileFlag(cmd *cobra.Command, into *string, usage string) {
@@ -120,7 +121,7 @@ printed is the token by which the other side trusts this one; its "accept" needs
 			}
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				var token string
-				if !quiet && !dryRun { // a trust domain without an endpoint must fail before anything changes
+				if !quiet { // a trust domain without an endpoint must fail before anything changes
 					if token, _, err = ownInvite(ctx, c, profile); err != nil {
 						return fmt.Errorf("making the token for the way back (--no-token leaves it out): %w", err)
 					}
@@ -135,7 +136,7 @@ printed is the token by which the other side trusts this one; its "accept" needs
 				if err != nil {
 					return err
 				}
-				if token == "" {
+				if token == "" || dryRun {
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 				}
 				fmt.Fprintf(cmd.ErrOrStderr(),
@@ -153,16 +154,16 @@ printed is the token by which the other side trusts this one; its "accept" needs
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be trusted, and change nothing")
 	cmd.Flags().BoolVar(&quiet, "no-token", false, "print no token for the way back")
 	profileFlag(cmd, &profile, "of the token for the way back: https_spiffe or https_web")
-	return cmd
+	return cli.BareValue(cmd)
 }
 
 func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
 	if arg == "-" {
-		raw, err := io.ReadAll(io.LimitReader(stdin, federation.MaxInvite+64))
+		raw, err := io.ReadAll(io.LimitReader(stdin, 2*federation.MaxInvite+64)) // UTF-16 doubles it
 		if err != nil {
 			return nil, fmt.Errorf("reading the invite: %w", err)
 		}
-		arg = string(raw)
+		arg = string(textfile.Value(raw))
 	}
 	return federation.ParseInvite(strings.TrimSpace(arg))
 }
@@ -211,6 +212,7 @@ whatever its sequence: for a partner whose trust domain was set up anew.`
 				return fmt.Errorf("reading --bundle-file: %w", err)
 			}
 			req.Bundle = api.BundleToWire(b)
+			warnOfDates(cmd, req.Bundle)
 		}
 		return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 			put := c.CreateFederation
@@ -395,6 +397,7 @@ func in(t *timestamppb.Timestamp) string {
 
 func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 	t := cli.Table{Rows: [][]string{{"trust domain", f.TrustDomain}, {"url", f.Url}, {"profile", f.Profile}}}
+	t.Names = []string{f.TrustDomain}
 	if f.EndpointId != "" {
 		t.Rows = append(t.Rows, []string{"endpoint ID", f.EndpointId})
 	}

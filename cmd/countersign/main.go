@@ -9,12 +9,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/beginning"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/configcmd"
 	"countersign.io/countersign/cmd/internal/consolecmd"
 	"countersign.io/countersign/cmd/internal/databasecmd"
+	"countersign.io/countersign/cmd/internal/initcmd"
 	"countersign.io/countersign/cmd/internal/insightcmd"
+	"countersign.io/countersign/cmd/internal/intentioncmd"
 	"countersign.io/countersign/cmd/internal/meshinject"
 	"countersign.io/countersign/cmd/internal/secretcmd"
+	"countersign.io/countersign/cmd/internal/versioncmd"
+	"countersign.io/countersign/config"
 )
 
 // version is set by the linker.
@@ -35,17 +41,21 @@ func newRoot() *cobra.Command {
 		Long: `Countersign gives every workload a short-lived SPIFFE identity, proven by the workload itself.
 
 Start with "countersign dev", then in another terminal "countersign-agent fetch x509".`,
-		Version: version,
+		Version: versioncmd.Version(version),
 	}
 	a := &admin{}
 	root.AddCommand(serverCommand(a), devCommand(), tokenCommand(a), kubeCommand(a), entryCommand(a), agentCommand(a),
 		bundleCommand(a), statusCommand(a), sealCommand(a), authorityCommand(a), federationCommand(a),
 		clusterCommand(a), backupCommand(a), auditCommand(a), x509Command(a), jwtCommand(a), checkCommand(a),
-		intentionCommand(a), meshCommand(a), controllerCommand(a), installCommand(), uninstallCommand())
+		controllerCommand(a), installCommand(), uninstallCommand())
+	root.AddCommand(intentioncmd.Intention(a.forGroups()), intentioncmd.Mesh(a.forGroups()))
 	root.AddCommand(meshinject.Command(version))
 	root.AddCommand(secretcmd.Secret(a.forGroups()), secretcmd.Transit(a.forGroups()))
 	root.AddCommand(databasecmd.Command(a.forGroups()))
 	root.AddCommand(insightcmd.Search(a.forGroups()), insightcmd.Identity(a.forGroups()))
 	root.AddCommand(consolecmd.Command(a.forGroups(), a.connectConsole))
+	root.AddCommand(initcmd.Command(), versioncmd.Command(root.Name(), version),
+		configcmd.Command(root.Name(), config.DefaultServerFile, configcmd.Either(eachCertificateFile)))
+	beginning.Allow(root, a.forGroups())
 	return root
 }

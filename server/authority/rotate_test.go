@@ -546,6 +546,12 @@ func TestTaintOfARotation(t *testing.T) {
 	r.Now = r.Now.Add(ackSettle)
 	r.led(x509Kind)
 	r.at(x509Kind, identity.RotationRevoke)
+	dry, err := trust.TaintAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", Id: old.ID, DryRun: true})
+	r.led(x509Kind)
+	if got := r.authorityNow(x509Kind, old.ID); err != nil || !dry.DryRun || dry.Id != old.ID ||
+		got.State != identity.AuthorityRetiring {
+		t.Errorf("a dry run says %v, %v, and leaves the authority %s", dry, err, got.State)
+	}
 	if _, err := trust.TaintAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", Id: old.ID}); err != nil {
 		t.Fatal(err)
 	}
@@ -620,7 +626,7 @@ func TestByHand(t *testing.T) {
 		"--ignore", "--force")
 	r.Now = r.Now.Add(ackSettle)
 	if dry, err := trust.ActivateAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509", DryRun: true}); err != nil ||
-		dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun {
+		dry.Gate.Open || len(dry.Gate.Waiting) != 1 || !dry.DryRun || !strings.Contains(dry.Refusal, "waits for 1") {
 		t.Errorf("%v, %v", dry, err)
 	}
 	servertest.WantCode(t, activate(&adminv1.AuthorityRequest{Ignore: []string{"spiffe://example.org/another"}}),
