@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/store/ruleindex"
 )
 
 // change describes the effect of a command for the view and its watchers.
@@ -86,7 +87,7 @@ func (s *Store) applyAll(entries []raft.Entry) (batch, error) {
 		return b, fmt.Errorf("beginning a transaction: %w", err)
 	}
 	defer tx.Rollback() // does nothing once committed
-	a, err := newApplier(tx, s.td)
+	a, err := newApplier(tx, s.td, s.view.rules)
 	if err != nil {
 		return b, err
 	}
@@ -126,15 +127,16 @@ func (s *Store) AppliedIndex() (uint64, error) {
 type applier struct {
 	state
 	td      spiffeid.TrustDomain
-	level   uint32    // of the cluster, as of the current command
-	index   uint64    // of the current command
-	now     time.Time // by the proposer's clock
+	rules   ruleindex.Index // not rolled back with the transaction: the store then stops, and discards its file
+	level   uint32          // of the cluster, as of the current command
+	index   uint64          // of the current command
+	now     time.Time       // by the proposer's clock
 	changes []change
 	erased  bool // a value or a wrapped key of a secret was removed
 }
 
-func newApplier(tx *bbolt.Tx, td spiffeid.TrustDomain) (*applier, error) {
-	a := &applier{state: state{tx}, td: td}
+func newApplier(tx *bbolt.Tx, td spiffeid.TrustDomain, rules ruleindex.Index) (*applier, error) {
+	a := &applier{state: state{tx}, td: td, rules: rules}
 	var err error
 	if a.level, err = a.state.level(); err != nil {
 		return nil, fmt.Errorf("reading the cluster's level: %w", err)

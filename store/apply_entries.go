@@ -23,6 +23,7 @@ func (a *applier) createEntry(e *identity.Entry) (any, error) {
 	if err := a.checkRule(&r.Entry); err != nil {
 		return nil, err
 	}
+	entryTable.in(a.state).FillPercent = 0.9 // new IDs sort last, so a split page gets no more keys
 	if err := entryTable.put(a.state, r); err != nil {
 		return nil, err
 	}
@@ -54,7 +55,7 @@ func (a *applier) checkEntryLevel(e *identity.Entry) error {
 }
 
 func (a *applier) checkRule(e *identity.Entry) error {
-	if owner := a.ruleOwner(e); owner != "" && owner != e.ID {
+	if owner := a.rules.Owner(e); owner != "" && owner != e.ID {
 		return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one",
 			identity.ErrExists, owner, e.SPIFFEID)
 	}

@@ -25,7 +25,6 @@ type entryRecord struct {
 
 // These buckets are derived from the tables, so snapshots omit them.
 const (
-	bucketRules    = "entries_by_rule" // hash of selectors and ID template -> entry ID
 	bucketTokenIDs = "join_tokens_by_id"
 	bucketExpiry   = "expiry"                // see expiryKey -> nothing
 	bucketTwins    = "intentions_by_content" // see twinKey -> nothing
@@ -52,7 +51,7 @@ const tokenMemory = 24 * time.Hour
 
 func createBuckets(tx *bbolt.Tx) error {
 	names := [][]byte{
-		[]byte(bucketMeta), []byte(bucketRules), []byte(bucketTokenIDs), []byte(bucketExpiry), []byte(bucketTwins),
+		[]byte(bucketMeta), []byte(bucketTokenIDs), []byte(bucketExpiry), []byte(bucketTwins),
 	}
 	for _, tb := range tables {
 		names = append(names, []byte(tb.info().bucket))
@@ -109,40 +108,20 @@ func (r *entryRecord) check() error {
 	return nil
 }
 
-// ruleKey is equal for entries that are duplicates of each other.
-func ruleKey(e *identity.Entry) []byte {
-	h := sha256.New()
-	var n [8]byte
-	write := func(s string) {
-		h.Write(binary.BigEndian.AppendUint64(n[:0], uint64(len(s))))
-		h.Write([]byte(s))
+func (a *applier) indexEntry(r *entryRecord) error {
+	a.rules.Add(&r.Entry)
+	if r.ExpiresAt.IsZero() {
+		return nil
 	}
-	write(e.SPIFFEID)
-	for _, s := range e.Selectors {
-		write(string(s))
-	}
-	return h.Sum(nil)
+	return a.expiry().Put(expiryKey(r.ExpiresAt, kindEntry, r.ID), nil)
 }
 
-// ruleOwner is the ID of the entry with the same selectors and ID template; empty if there is none.
-func (t state) ruleOwner(e *identity.Entry) string {
-	return string(t.tx.Bucket([]byte(bucketRules)).Get(ruleKey(e)))
-}
-
-func (t state) indexEntry(r *entryRecord) error {
-	err := t.tx.Bucket([]byte(bucketRules)).Put(ruleKey(&r.Entry), []byte(r.ID))
-	if err == nil && !r.ExpiresAt.IsZero() {
-		err = t.expiry().Put(expiryKey(r.ExpiresAt, kindEntry, r.ID), nil)
+func (a *applier) unindexEntry(r *entryRecord) error {
+	a.rules.Remove(&r.Entry)
+	if r.ExpiresAt.IsZero() {
+		return nil
 	}
-	return err
-}
-
-func (t state) unindexEntry(r *entryRecord) error {
-	err := t.tx.Bucket([]byte(bucketRules)).Delete(ruleKey(&r.Entry))
-	if err == nil && !r.ExpiresAt.IsZero() {
-		err = t.expiry().Delete(expiryKey(r.ExpiresAt, kindEntry, r.ID))
-	}
-	return err
+	return a.expiry().Delete(expiryKey(r.ExpiresAt, kindEntry, r.ID))
 }
 
 func (t state) putToken(j *identity.JoinToken) error {

@@ -3,6 +3,7 @@ package store
 import (
 	"bytes"
 	"errors"
+	"maps"
 	"math"
 	"math/rand/v2"
 	"os"
@@ -52,7 +53,7 @@ func FuzzCommand(f *testing.F) {
 				t.Fatal(err)
 			}
 			defer tx.Rollback()
-			a, err := newApplier(tx, td)
+			a, err := newApplier(tx, td, maps.Clone(s.view.rules))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -190,7 +190,7 @@ func checkConsistent(t testing.TB, s *Store) {
 		count := func(name string) int { return tx.Bucket([]byte(name)).Stats().KeyN }
 		expiring := checkIntentionIndexes(t, state{tx}, v)
 		for _, r := range v.entries {
-			if owner := (state{tx}).ruleOwner(&r.Entry); owner != r.ID {
+			if owner := have.rules.Owner(&r.Entry); owner != r.ID {
 				t.Errorf("rule of entry %s is owned by %q", r.ID, owner)
 			}
 			if !r.ExpiresAt.IsZero() {
@@ -199,7 +199,7 @@ func checkConsistent(t testing.TB, s *Store) {
 		}
 		tokens := count("join_tokens")
 		if got := [3]int{
-			count(bucketRules), count(bucketTokenIDs), count(bucketExpiry),
+			len(have.rules), count(bucketTokenIDs), count(bucketExpiry),
 		}; got != [3]int{len(v.entries), tokens, expiring + tokens} {
 			t.Errorf("derived buckets have %v records: %d entries (%d expire), %d tokens",
 				got, len(v.entries), expiring, tokens)

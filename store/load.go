@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/ruleindex"
 	"countersign.io/countersign/store/secretdb"
 )
 
@@ -15,7 +16,7 @@ import (
 type loader struct {
 	state
 	recordChecker
-	rules    map[string]string // see bucketRules
+	rules    ruleindex.Index
 	tokenIDs map[string]string
 	expiry   map[string]string
 	twins    map[string]string
@@ -23,7 +24,7 @@ type loader struct {
 
 func newLoader(t state) *loader {
 	return &loader{
-		state: t, rules: make(map[string]string), tokenIDs: make(map[string]string), expiry: make(map[string]string),
+		state: t, rules: ruleindex.Index{}, tokenIDs: make(map[string]string), expiry: make(map[string]string),
 		twins: make(map[string]string),
 	}
 }
@@ -41,11 +42,10 @@ func (l *loader) load(k kind, key string, value []byte) error {
 }
 
 func (l *loader) reindexEntry(r *entryRecord) error {
-	rule := string(ruleKey(&r.Entry))
-	if owner, ok := l.rules[rule]; ok {
+	if owner := l.rules.Owner(&r.Entry); owner != "" {
 		return fmt.Errorf("entry %s duplicates entry %s", r.ID, owner)
 	}
-	l.rules[rule] = r.ID
+	l.rules.Add(&r.Entry)
 	if !r.ExpiresAt.IsZero() {
 		l.expiry[string(expiryKey(r.ExpiresAt, kindEntry, r.ID))] = ""
 	}
@@ -100,7 +100,7 @@ func (c *recordChecker) end() error {
 
 func (l *loader) finish() error {
 	for bucket, rows := range map[string]map[string]string{
-		bucketRules: l.rules, bucketTokenIDs: l.tokenIDs, bucketExpiry: l.expiry, bucketTwins: l.twins,
+		bucketTokenIDs: l.tokenIDs, bucketExpiry: l.expiry, bucketTwins: l.twins,
 	} {
 		for _, key := range slices.Sorted(maps.Keys(rows)) {
 			if err := l.tx.Bucket([]byte(bucket)).Put([]byte(key), []byte(rows[key])); err != nil {

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
@@ -57,7 +58,7 @@ func success(data any) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(result{Data: raw})
+	return slices.Concat([]byte(`{"data":`), raw, []byte("}")), nil // a result, without reading raw again
 }
 
 // decodeResult gives back the data, or an error that wraps the sentinel again. Fields it does not know are

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/ruleindex"
 )
 
 // toy is a record that exists only in tests. It has nothing but its declaration.
@@ -51,7 +52,7 @@ func addToyTable(t *testing.T) {
 // It also tests the commands and the sealed fields that a table declares.
 func TestEveryTable(t *testing.T) {
 	addToyTable(t)
-	buckets := map[string]bool{bucketMeta: true, bucketRules: true, bucketTokenIDs: true, bucketExpiry: true}
+	buckets := map[string]bool{bucketMeta: true, ruleindex.Bucket: true, bucketTokenIDs: true, bucketExpiry: true}
 	for i, tb := range tables {
 		info := tb.info()
 		if info.kind != kind(i+1) || buckets[info.bucket] || info.level < 1 || info.level > Level {

@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/store/ruleindex"
 )
 
 // view is the decoded state that reads are answered from. Its maps change under Store.mu; the values they hold
@@ -20,6 +21,7 @@ type view struct {
 	level       uint32
 	agentsFrom  time.Time // see clusterRecord
 	entries     map[string]*entryRecord
+	rules       ruleindex.Index // the applier's: it changes under Store.applying, ahead of the rest
 	index       *matchIndex
 	facts       *factIndex
 	intentions  *intentionIndex
@@ -62,6 +64,10 @@ func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 		if err := tb.fill(v, t); err != nil {
 			return nil, err
 		}
+	}
+	v.rules = make(ruleindex.Index, len(v.entries))
+	for _, r := range v.entries {
+		v.rules.Add(&r.Entry)
 	}
 	v.trust, err = loadTrust(t, td, v.level)
 	return v, err

@@ -24,7 +24,7 @@ func (s *Service) CreateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1
 	if err != nil {
 		return nil, err
 	}
-	e.ID, e.Revision = newID(), 0
+	e.ID, e.Revision = newEntryID(s.cfg.Now()), 0
 	now, err := s.cfg.Clock.EntryTime(ctx, e)
 	if err != nil {
 		return nil, err
@@ -37,6 +37,17 @@ func (s *Service) CreateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1
 	s.cfg.Log.Info("entry created", "entry", kept.ID, "spiffe_id", kept.SPIFFEID, "selectors", kept.Selectors)
 	kept = s.beginSoon(ctx, kept)
 	return s.entryToWire(&kept), nil
+}
+
+// newEntryID returns an ID that begins with the time, in steps of 64 ms, and ends with 90 random bits. New entries thus
+// lie side by side in the state's file, where a batch of them rewrites one page and not one for each.
+func newEntryID(now time.Time) string {
+	const digits = "234567ABCDEFGHIJKLMNOPQRSTUVWXYZ" // those of newID, sorted
+	id := []byte(newID())
+	for i, t := 7, uint64(now.UnixMilli())>>6; i >= 0; i, t = i-1, t>>5 {
+		id[i] = digits[t%32]
+	}
+	return string(id)
 }
 
 // UpdateEntry replaces an entry.
