@@ -130,6 +130,7 @@ func (c Config) hraft(restore bool, notify chan<- bool) *hraft.Config {
 	h.ElectionTimeout = c.HeartbeatTimeout
 	h.LeaderLeaseTimeout = c.LeaseTimeout
 	h.CommitTimeout = c.commitTimeout
+	h.MaxAppendEntries, h.BatchApplyCh = maxBatch, true // one goroutine hands over a whole batch
 	h.SnapshotThreshold = c.SnapshotThreshold
 	h.SnapshotInterval = c.SnapshotInterval
 	h.TrailingLogs = c.TrailingLogs

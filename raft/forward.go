@@ -91,8 +91,7 @@ type link struct {
 	n    *Node
 	to   peerAddress
 	conn net.Conn
-
-	write sync.Mutex // one frame at a time
+	out  sender
 
 	mu      sync.Mutex
 	next    uint64
@@ -116,7 +115,7 @@ func (n *Node) connect(ctx context.Context, to peerAddress) (*link, error) {
 		return nil, err
 	}
 	l := &link{
-		n: n, to: to, conn: conn, pending: map[uint64]chan frame{},
+		n: n, to: to, conn: conn, out: sender{conn: conn, timeout: n.cfg.RPCTimeout}, pending: map[uint64]chan frame{},
 		done: make(chan struct{}), greeted: make(chan struct{}),
 	}
 	n.spawn(l.read)
@@ -186,15 +185,13 @@ func (l *link) ask(ctx context.Context, req request) (answer, error) {
 	l.mu.Unlock()
 	defer l.forget(id)
 
-	b, err := appendFrame(make([]byte, 0, frameHeader+len(req.payload)), frame{req.kind, id, req.payload})
-	if err != nil {
-		return answer{}, err
-	}
 	if ctx.Err() != nil {
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, ctx.Err())
 	}
 	// Once sending starts, the leader may receive the whole request.
-	if err := l.send(b); err != nil {
+	if err := l.out.send(frame{req.kind, id, req.payload}); errors.Is(err, errFrame) {
+		return answer{}, err // it was not queued
+	} else if err != nil {
 		l.fail(err)
 		return answer{}, fmt.Errorf("%w: sending to the leader at %s: %w", ErrUnknownOutcome, l.to.Address, err)
 	}
@@ -224,14 +221,6 @@ func (l *link) forget(id uint64) {
 	}
 }
 
-func (l *link) send(b []byte) error {
-	l.write.Lock()
-	defer l.write.Unlock()
-	l.conn.SetWriteDeadline(time.Now().Add(l.n.cfg.RPCTimeout))
-	_, err := l.conn.Write(b)
-	return err
-}
-
 func (l *link) outcome(f frame) (answer, error) {
 	why := func(sentinel error) error {
 		return fmt.Errorf("the leader at %s: %s: %w", l.to.Address, f.payload, sentinel)
@@ -254,13 +243,8 @@ func (n *Node) pingEvery() time.Duration { return n.cfg.HeartbeatTimeout }
 func (l *link) ping() {
 	tick := time.NewTicker(l.n.pingEvery())
 	defer tick.Stop()
-	b, err := appendFrame(nil, frame{kind: kindPing})
-	if err != nil {
-		l.fail(err)
-		return
-	}
 	for { // the first at once: awaitPong waits for its answer
-		if err := l.send(b); err != nil {
+		if err := l.out.send(frame{kind: kindPing}); err != nil {
 			l.fail(err)
 			return
 		}

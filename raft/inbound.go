@@ -54,6 +54,7 @@ func (t *transport) serve(conn *trackedConn) {
 		Timeout: t.n.cfg.RPCTimeout,
 		Logger:  newHCLog(t.n.log, slog.LevelWarn, func() bool { return conn.ended() || t.n.closing.Load() }),
 	})
+	defer t.n.succession.wake.Notify() // after the connection is forgotten
 	defer in.Close()
 	if beat := t.heartbeat.Load(); beat != nil { // heartbeats bypass the queue, so they never wait for the disk
 		in.SetHeartbeatHandler(func(rpc hraft.RPC) {

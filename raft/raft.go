@@ -75,6 +75,9 @@ type Node struct {
 	admission admission    // who was a member
 	purges    purges
 
+	succession succession
+	proposals  chan *proposal // see runBatches
+
 	opened   time.Time    // when Open was called
 	replayed atomic.Int64 // Stats.Replayed
 
@@ -109,7 +112,7 @@ func Open(cfg Config) (_ *Node, err error) {
 	}
 	n := &Node{
 		cfg: cfg, self: hraft.ServerID(cfg.ID), log: cfg.Log, opened: time.Now(),
-		failed: make(chan struct{}), goodbye: make(chan struct{}),
+		failed: make(chan struct{}), goodbye: make(chan struct{}), proposals: make(chan *proposal, maxServed),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.inflight.init()
@@ -117,6 +120,7 @@ func Open(cfg Config) (_ *Node, err error) {
 	n.out.init(n)
 	n.peers.init(n)
 	n.removal.init()
+	n.succession.wake = retry.NewSignal()
 	defer func() {
 		if err != nil {
 			n.undo()

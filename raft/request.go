@@ -175,17 +175,10 @@ func (n *Node) carryOut(ctx context.Context, req request) (answer, error) {
 	if ctx.Err() != nil {
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, ctx.Err())
 	}
-	type outcome struct {
-		a   answer
-		err error
+	done, err := n.begin(ctx, req)
+	if err != nil {
+		return answer{}, err
 	}
-	done := make(chan outcome, 1)
-	n.inflight.add()
-	go func() { // ends with raft's answer, at the latest when raft shuts down
-		defer n.inflight.done()
-		a, err := n.execute(req)
-		done <- outcome{a, err}
-	}()
 	select {
 	case o := <-done:
 		return o.a, o.err
@@ -195,23 +188,23 @@ func (n *Node) carryOut(ctx context.Context, req request) (answer, error) {
 	return answer{}, n.unknown(ctx)
 }
 
+// begin starts a request, and returns the channel on which it ends.
+func (n *Node) begin(ctx context.Context, req request) (<-chan outcome, error) {
+	if req.kind == kindPropose {
+		return n.enqueue(ctx, req.payload)
+	}
+	done := make(chan outcome, 1)
+	n.inflight.add()
+	go func() { // ends with raft's answer
+		defer n.inflight.done()
+		a, err := n.execute(req)
+		done <- outcome{a, err}
+	}()
+	return done, nil
+}
+
 func (n *Node) execute(req request) (answer, error) {
 	switch req.kind {
-	case kindPropose:
-		if check := n.cfg.Check; check != nil {
-			if err := check(req.payload); err != nil {
-				return answer{}, fmt.Errorf("%w: %w", ErrRefused, err)
-			}
-		}
-		f := n.raft.Apply(req.payload, n.cfg.LeaderWait)
-		if err := f.Error(); err != nil {
-			return answer{}, classify(err)
-		}
-		result, ok := f.Response().([]byte)
-		if err, stopped := f.Response().(error); !ok && stopped {
-			return answer{}, fmt.Errorf("%w: the command is in the log, but %w", ErrUnknownOutcome, err)
-		}
-		return answer{index: f.Index(), result: result}, nil
 	case kindBarrier:
 		if err := n.raft.Barrier(n.cfg.LeaderWait).Error(); err != nil {
 			return answer{}, classify(err)

@@ -26,13 +26,12 @@ type served struct {
 	n    *Node
 	conn net.Conn
 	peer string // who asks, "" if not known
-
-	write sync.Mutex
+	out  sender
 }
 
 // serve answers the requests of another member until the connection ends.
 func (n *Node) serve(conn net.Conn) {
-	s := &served{n: n, conn: conn, peer: n.peer(conn)}
+	s := &served{n: n, conn: conn, peer: n.peer(conn), out: sender{conn: conn, timeout: n.cfg.RPCTimeout}}
 	ctx, cancel := context.WithCancel(n.ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -43,7 +42,7 @@ func (n *Node) serve(conn net.Conn) {
 	wg.Go(func() {
 		select {
 		case <-n.goodbye:
-			s.reply(frame{kind: kindGoodbye}) // the other side closes when it has its answers
+			s.out.send(frame{kind: kindGoodbye}) // the other side closes when it has its answers
 		case <-ctx.Done():
 		}
 	})
@@ -61,9 +60,9 @@ func (n *Node) serve(conn net.Conn) {
 		}
 		switch f.kind {
 		case kindPing:
-			err = s.reply(frame{kind: kindPong, id: f.id, payload: []byte{protocol}})
+			err = s.out.send(frame{kind: kindPong, id: f.id, payload: []byte{protocol}})
 		case kindTerm:
-			err = s.reply(frame{kind: kindOK, id: f.id, payload: answer{index: n.raft.CurrentTerm()}.payload()})
+			err = s.out.send(frame{kind: kindOK, id: f.id, payload: answer{index: n.raft.CurrentTerm()}.payload()})
 		case kindPropose, kindBarrier, kindAdd, kindRemove, kindStatus, kindReadIndex, kindTransfer:
 			select {
 			case slots <- struct{}{}:
@@ -75,7 +74,7 @@ func (n *Node) serve(conn net.Conn) {
 				})
 			default:
 				// Never block here: pings behind this request would go unanswered.
-				err = s.reply(frame{kindNotExecuted, f.id, []byte("too many requests are under way")})
+				err = s.out.send(frame{kindNotExecuted, f.id, []byte("too many requests are under way")})
 			}
 		default:
 			n.log.Warn("closing a member's connection: an answer where a request was due",
@@ -125,19 +124,7 @@ func (s *served) handle(ctx context.Context, f frame) {
 	default:
 		out.kind, out.payload = kindUnknown, []byte(err.Error())
 	}
-	if err := s.reply(out); err != nil {
+	if err := s.out.send(out); err != nil {
 		s.conn.Close() // the asker must not wait for an answer that will not come
 	}
-}
-
-func (s *served) reply(f frame) error {
-	b, err := appendFrame(make([]byte, 0, frameHeader+len(f.payload)), f)
-	if err != nil {
-		return err
-	}
-	s.write.Lock()
-	defer s.write.Unlock()
-	s.conn.SetWriteDeadline(time.Now().Add(s.n.cfg.RPCTimeout))
-	_, err = s.conn.Write(b)
-	return err
 }

@@ -43,6 +43,8 @@ func (n *Node) start(restore bool) error {
 	n.spawn(n.enforceAdmission)
 	n.spawn(n.mux.accept)
 	n.spawn(func() { n.watchLeadership(notify) })
+	n.spawn(n.watchSuccession)
+	n.spawn(n.runBatches)
 	n.spawn(n.runDiscovery)
 	n.spawn(n.replay)
 	n.spawn(n.persistApplied)

@@ -37,6 +37,8 @@ type status struct {
 	Member bool `json:"member,omitempty"`
 	// Gone is set in the leader's answer if the sender of the request is not a member.
 	Gone bool `json:"gone,omitempty"`
+	// Lost is the term whose leader this member has just found dead: see succession.
+	Lost uint64 `json:"lost,omitempty"`
 }
 
 func (st status) marshal() ([]byte, error) {
@@ -79,6 +81,7 @@ func (n *Node) status() status {
 	st := status{
 		ID: n.cfg.ID, Address: n.cfg.Address, Peers: n.addresses.first(),
 		Applied: n.fsm.appliedIndex(), Last: n.raft.LastIndex(), Commit: n.raft.CommitIndex(), Contact: n.contact(),
+		Lost: n.succession.lost.Load(),
 	}
 	st.LastTerm = n.logs.LastTerm(n.raft.CurrentTerm())
 	if n.cfg.Info != nil {

@@ -1,0 +1,103 @@
+package raft
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+)
+
+const (
+	// maxBatch is how many commands raft writes, sends and applies at once. It is raft's default.
+	maxBatch = 64
+	// batchHold is how long commands wait at the most for the batch before them. Where a commit takes longer, as
+	// between distant members, several batches are under way.
+	batchHold = 10 * time.Millisecond
+)
+
+// outcome is how a request has ended.
+type outcome struct {
+	a   answer
+	err error
+}
+
+// proposal is a command on its way into this member's raft.
+type proposal struct {
+	cmd    []byte
+	until  time.Time // raft must have taken it by then
+	done   chan outcome
+	future hraft.ApplyFuture
+}
+
+// enqueue checks a command and hands it to runBatches, which answers on the channel.
+func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) {
+	if check := n.cfg.Check; check != nil {
+		if err := check(cmd); err != nil {
+			return nil, fmt.Errorf("%w: %w", ErrRefused, err)
+		}
+	}
+	p := &proposal{cmd: cmd, until: time.Now().Add(n.cfg.LeaderWait), done: make(chan outcome, 1)}
+	n.inflight.add()
+	select {
+	case n.proposals <- p:
+		return p.done, nil
+	case <-ctx.Done():
+	case <-n.ctx.Done():
+	}
+	n.inflight.done()
+	return nil, fmt.Errorf("%w: too many commands are waiting", errNotExecuted)
+}
+
+// runBatches gives raft the commands that came while the batch before was being committed. A batch costs every member
+// the same syncs, messages and transactions, whatever its size. Raft by itself would start one whenever its own disk is
+// free, with the few commands that came meanwhile. A lone command does not wait.
+func (n *Node) runBatches() {
+	hold := time.NewTimer(batchHold)
+	defer hold.Stop()
+	for {
+		var batch []*proposal
+		select {
+		case <-n.ctx.Done():
+			return
+		case p := <-n.proposals:
+			batch = append(make([]*proposal, 0, 1+len(n.proposals)), p)
+		}
+		for len(batch) < maxBatch && len(n.proposals) > 0 {
+			batch = append(batch, <-n.proposals)
+		}
+		for _, p := range batch {
+			p.future = n.raft.Apply(p.cmd, max(time.Until(p.until), time.Nanosecond)) // 0 would be for ever
+		}
+		answered := make(chan struct{})
+		go func() { // not spawned: raft leaves some futures unanswered when it shuts down
+			defer close(answered)
+			for _, p := range batch {
+				a, err := answerOf(p.future)
+				p.done <- outcome{a, err}
+				n.inflight.done()
+			}
+		}()
+		if len(n.proposals) >= maxBatch {
+			continue // the next batch cannot grow
+		}
+		hold.Reset(batchHold)
+		select {
+		case <-answered:
+		case <-hold.C:
+		case <-n.ctx.Done():
+		}
+	}
+}
+
+// answerOf waits until a command is applied or has failed.
+func answerOf(f hraft.ApplyFuture) (answer, error) {
+	if err := f.Error(); err != nil {
+		return answer{}, classify(err)
+	}
+	if err, stopped := f.Response().(error); stopped {
+		return answer{}, fmt.Errorf("%w: the command is in the log, but %w", ErrUnknownOutcome, err)
+	}
+	result, _ := f.Response().([]byte)
+	return answer{index: f.Index(), result: result}, nil
+}

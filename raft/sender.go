@@ -1,0 +1,59 @@
+package raft
+
+import (
+	"net"
+	"runtime"
+	"sync"
+	"time"
+)
+
+// sender writes the frames of many goroutines to one connection. Frames that are ready together go in one write.
+type sender struct {
+	conn    net.Conn
+	timeout time.Duration // of a write
+
+	mu     sync.Mutex
+	queued []byte
+	count  uint64 // of the frames that were ever queued
+
+	writing sync.Mutex // taken before mu; guards the following
+	written uint64     // how many frames are out
+	err     error      // after a failed write the peer cannot find the next frame
+}
+
+// send returns once the frame is written. After an error the peer may or may not have it.
+func (s *sender) send(f frame) error {
+	s.mu.Lock()
+	queued, err := appendFrame(s.queued, f)
+	if err != nil {
+		s.mu.Unlock()
+		return err
+	}
+	s.queued = queued
+	s.count++
+	own := s.count
+	s.mu.Unlock()
+	if f.kind == kindPropose || f.kind == kindOK {
+		runtime.Gosched() // a batch wakes its goroutines together: let the others queue their frames
+	}
+
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	if s.written >= own {
+		return nil
+	}
+	s.mu.Lock()
+	b, count := s.queued, s.count
+	s.queued = nil
+	s.mu.Unlock()
+	for len(b) > 0 && s.err == nil {
+		part := min(len(b), frameHeader+maxPayload) // the timeout is meant for one frame
+		s.conn.SetWriteDeadline(time.Now().Add(s.timeout))
+		_, s.err = s.conn.Write(b[:part])
+		b = b[part:]
+	}
+	if s.err == nil {
+		s.written = count
+	}
+	return s.err
+}

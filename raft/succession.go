@@ -1,0 +1,136 @@
+package raft
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"countersign.io/countersign/internal/retry"
+)
+
+// succession replaces a leader whose process has ended, without waiting for the heartbeat timeout. Silence never starts
+// it, so a leader that is only slow keeps its place. DESIGN.md has the argument.
+type succession struct {
+	wake retry.Signal  // a raft connection from another member has ended
+	lost atomic.Uint64 // the term whose leader this member has found dead; 0 if none
+}
+
+// watchSuccession looks after the leader whenever a connection ends.
+func (n *Node) watchSuccession() {
+	for {
+		select {
+		case <-n.ctx.Done():
+			return
+		case <-n.succession.wake:
+			n.succeed()
+		}
+	}
+}
+
+// succeed starts an election if a majority finds the leader dead and this member is the best to follow it. It gives up
+// after a heartbeat timeout, when raft's own election is due.
+func (n *Node) succeed() {
+	term := n.raft.CurrentTerm()
+	address, leader := n.raft.LeaderWithID()
+	orphaned := func() bool {
+		_, now := n.raft.LeaderWithID()
+		return now == leader && n.raft.CurrentTerm() == term && !n.mux.hearsLeader(string(leader), term)
+	}
+	if leader == "" || leader == n.self || !orphaned() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(n.ctx, n.cfg.HeartbeatTimeout)
+	defer cancel()
+	defer n.succession.lost.Store(0)
+	// A dying process may close its listener after its connections, and the others may notice later than this member.
+	backoff := retry.Backoff{Min: 2 * time.Millisecond, Max: max(2*time.Millisecond, n.cfg.HeartbeatTimeout/10)}
+	for orphaned() && !n.closing.Load() {
+		if n.succession.lost.Load() != term && n.portRefuses(ctx, string(leader), string(address)) {
+			n.succession.lost.Store(term)
+		}
+		if n.succession.lost.Load() == term && n.isSuccessor(ctx, string(leader), term) && orphaned() {
+			n.log.Info("the leader's process has ended; starting an election", "leader", leader, "term", term)
+			n.campaign(ctx)
+			return
+		}
+		if !backoff.Wait(ctx) {
+			return
+		}
+	}
+}
+
+// hearsLeader reports whether a connection is open on which the member has led in the term.
+func (m *mux) hearsLeader(id string, term uint64) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for c := range m.conns {
+		if c.leads == term && (c.peer == id || c.peer == "") {
+			return true
+		}
+	}
+	return false
+}
+
+// portRefuses reports whether the member's host says that nobody listens at the address.
+func (n *Node) portRefuses(ctx context.Context, id, address string) bool {
+	conn, err := n.cfg.Dial(ctx, id, address)
+	if err == nil {
+		conn.Close()
+	}
+	return errors.Is(err, syscall.ECONNREFUSED)
+}
+
+// isSuccessor asks the other voters. It takes the place of raft's pre-vote, which they would refuse.
+func (n *Node) isSuccessor(ctx context.Context, leader string, term uint64) bool {
+	ctx, cancel := context.WithTimeout(ctx, n.cfg.HeartbeatTimeout/4)
+	defer cancel()
+	voters := slices.DeleteFunc(n.Members(), func(m Member) bool { return !m.Voter })
+	all := make([]status, len(voters)) // it stays empty for a member that does not answer
+	var wg sync.WaitGroup
+	for i, m := range voters {
+		switch m.ID {
+		case leader:
+		case n.cfg.ID:
+			all[i] = n.status()
+		default:
+			wg.Go(func() { all[i], _ = n.askStatus(ctx, m) })
+		}
+	}
+	wg.Wait()
+	return successor(all, term) == n.cfg.ID
+}
+
+// successor takes one status for each voter. If a majority has lost the leader of the term, it returns the voter with
+// the longest log, and of several the first by name, so that the votes are not split.
+func successor(voters []status, term uint64) string {
+	lost := 0
+	for _, st := range voters {
+		if st.Lost == term {
+			lost++
+		}
+	}
+	if lost <= len(voters)/2 {
+		return ""
+	}
+	return slices.MaxFunc(voters, func(a, b status) int {
+		return cmp.Or(cmp.Compare(a.LastTerm, b.LastTerm), cmp.Compare(a.Last, b.Last), cmp.Compare(b.ID, a.ID))
+	}).ID
+}
+
+// campaign gives raft the request with which a leader hands over. Raft then asks for votes at once, and the others
+// grant them although they still know a leader.
+func (n *Node) campaign(ctx context.Context) {
+	header := hraft.RPCHeader{ProtocolVersion: hraft.ProtocolVersionMax, ID: []byte(n.self)}
+	rpc := hraft.RPC{Command: &hraft.TimeoutNowRequest{RPCHeader: header}, RespChan: make(chan hraft.RPCResponse, 1)}
+	select {
+	case n.transport.rpcs <- rpc:
+	case <-ctx.Done():
+	}
+}
