@@ -91,6 +91,7 @@ func (s *Store) applyAll(entries []raft.Entry) (batch, error) {
 	if err != nil {
 		return b, err
 	}
+	a.changes = make([]change, 0, len(entries))
 	for _, e := range entries {
 		if e.Index <= b.applied {
 			b.results = append(b.results, nil)

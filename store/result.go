@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/store/plainjson"
 )
 
 // result is the outcome of a command. Members also send it to each other.
@@ -54,7 +55,7 @@ func success(data any) ([]byte, error) {
 	if data == nil {
 		return []byte("{}"), nil
 	}
-	raw, err := json.Marshal(data)
+	raw, err := marshal(data)
 	if err != nil {
 		return nil, err
 	}
@@ -64,6 +65,11 @@ func success(data any) ([]byte, error) {
 // decodeResult gives back the data, or an error that wraps the sentinel again. Fields it does not know are
 // ignored: the answer may come from a newer member.
 func decodeResult(raw []byte, data any) error {
+	if e, ok := data.(*identity.Entry); ok {
+		if entry, ok := plainjson.ParseSuccess(raw); ok && plainjson.ParseEntry(entry, nil, e) {
+			return nil
+		}
+	}
 	var r result
 	if err := json.Unmarshal(raw, &r); err != nil {
 		return fmt.Errorf("%w: decoding the answer to a command: %v", identity.ErrUnavailable, err)

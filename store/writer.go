@@ -72,7 +72,7 @@ func (w *Writer) CreateEntry(ctx context.Context, now time.Time, e identity.Entr
 		return identity.Entry{}, fmt.Errorf("%w: the entry expires at %s, which is past",
 			identity.ErrInvalid, e.ExpiresAt.Format(time.RFC3339))
 	}
-	return propose[identity.Entry](ctx, w, createEntry, now, e)
+	return propose[identity.Entry](ctx, w, createEntry, now, &e)
 }
 
 // UpdateEntry replaces all fields of an entry except its ID and creation time. It returns ErrPrecondition if ifRevision

@@ -1,0 +1,221 @@
+// Package plainjson writes and reads the JSON of ordinary entries without reflection. Each new entry is encoded or
+// decoded over a dozen times on its way to three members, and a start decodes all of them.
+//
+// It is only a short cut. Whatever a function accepts, encoding/json treats the same, byte for byte. For everything
+// else (a rare field, a character that needs an escape, another order, a space) the function reports false, and the
+// caller uses encoding/json. So members with and without it keep the same state.
+package plainjson
+
+import (
+	"bytes"
+	"encoding/json"
+	"reflect"
+	"slices"
+	"strconv"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// Entry encodes an entry. If created is not nil, it comes first, in a field of that name.
+func Entry(created *uint64, e *identity.Entry) ([]byte, bool) {
+	rest := *e // a field that this package does not know keeps its value
+	rest.ID, rest.Selectors, rest.SPIFFEID, rest.X509TTL, rest.JWTTTL, rest.DNSNames = "", nil, "", 0, 0, nil
+	rest.Hint, rest.CreatedAt, rest.ManagedBy, rest.Revision = "", time.Time{}, "", 0
+	if len(e.Selectors) == 0 || e.X509TTL < 0 || e.JWTTTL < 0 || !reflect.ValueOf(&rest).Elem().IsZero() {
+		return nil, false
+	}
+	w := writer{b: append(make([]byte, 0, 320), '{')}
+	if created != nil {
+		w.b = append(strconv.AppendUint(append(w.b, `"created":`...), *created, 10), ',')
+	}
+	w.text(`"id":`, e.ID)
+	writeList(&w, `,"selectors":[`, e.Selectors)
+	w.text(`,"spiffe_id":`, e.SPIFFEID)
+	w.number(`,"x509_ttl":`, uint64(e.X509TTL))
+	w.number(`,"jwt_ttl":`, uint64(e.JWTTTL))
+	writeList(&w, `,"dns_names":[`, e.DNSNames)
+	if e.Hint != "" {
+		w.text(`,"hint":`, e.Hint)
+	}
+	w.time(`,"created_at":`, e.CreatedAt)
+	if e.ManagedBy != "" {
+		w.text(`,"managed_by":`, e.ManagedBy)
+	}
+	w.number(`,"revision":`, e.Revision)
+	return append(w.b, '}'), !w.failed
+}
+
+// ParseEntry decodes what Entry wrote into an empty entry. It changes nothing if it reports false.
+func ParseEntry(raw []byte, created *uint64, into *identity.Entry) bool {
+	r := reader{b: raw}
+	var e identity.Entry
+	var index uint64
+	r.need("{")
+	if created != nil {
+		index = r.number(`"created":`)
+		r.need(",")
+		r.failed = r.failed || index == 0
+	}
+	r.need(`"id":`)
+	e.ID = string(r.quoted())
+	e.Selectors = readList[identity.Selector](&r, `,"selectors":[`)
+	e.SPIFFEID = r.text(`,"spiffe_id":`)
+	e.X509TTL = time.Duration(r.number(`,"x509_ttl":`))
+	e.JWTTTL = time.Duration(r.number(`,"jwt_ttl":`))
+	e.DNSNames = readList[string](&r, `,"dns_names":[`)
+	e.Hint = r.text(`,"hint":`)
+	e.CreatedAt = r.time(`,"created_at":`)
+	e.ManagedBy = r.text(`,"managed_by":`)
+	e.Revision = r.number(`,"revision":`)
+	if r.failed || string(r.b) != "}" {
+		return false
+	}
+	if *into = e; created != nil {
+		*created = index
+	}
+	return true
+}
+
+// Command encodes the envelope of a command after prefix. data must come from json.Marshal or Entry.
+func Command(prefix byte, typ string, now time.Time, data []byte) ([]byte, bool) {
+	w := writer{b: append(make([]byte, 0, 96+len(data)), prefix)}
+	w.text(`{"type":`, typ)
+	w.time(`,"time":`, now)
+	return append(append(append(w.b, `,"data":`...), data...), '}'), !w.failed
+}
+
+// ParseCommand decodes an envelope. data is a part of raw.
+func ParseCommand(raw []byte) (typ string, now time.Time, data []byte, ok bool) {
+	r := reader{b: raw}
+	r.need(`{"type":`)
+	typ, now = string(r.quoted()), r.time(`,"time":`)
+	r.need(`,"data":`)
+	data, ok = lastObject(r.b)
+	return typ, now, data, ok && !r.failed
+}
+
+// ParseSuccess returns the data of a result that has nothing else. data is a part of raw.
+func ParseSuccess(raw []byte) (data []byte, ok bool) {
+	if data, ok = bytes.CutPrefix(raw, []byte(`{"data":`)); !ok {
+		return nil, false
+	}
+	return lastObject(data)
+}
+
+// maxData is too short for the nesting at which encoding/json gives up, and which the envelope would add to.
+const maxData = 8 << 10
+
+// lastObject takes one JSON object and the brace that ends the object around it.
+func lastObject(b []byte) ([]byte, bool) {
+	if len(b) > maxData || !bytes.HasPrefix(b, []byte("{")) || !bytes.HasSuffix(b, []byte("}}")) {
+		return nil, false
+	}
+	b = b[:len(b)-1]
+	return b, json.Valid(b)
+}
+
+// plain reports whether encoding/json writes and reads the text as it is.
+func plain[T ~string | ~[]byte](s T) bool {
+	for i := range len(s) {
+		if c := s[i]; c < ' ' || c > '~' || c == '"' || c == '\\' || c == '<' || c == '>' || c == '&' {
+			return false
+		}
+	}
+	return true
+}
+
+// writer appends fields. Each method takes the bytes that come before the value; all but text omit an empty value.
+type writer struct {
+	b      []byte
+	failed bool
+}
+
+func (w *writer) text(before, s string) {
+	w.failed = w.failed || !plain(s)
+	w.b = append(append(append(append(w.b, before...), '"'), s...), '"')
+}
+
+func (w *writer) number(before string, n uint64) {
+	if n != 0 {
+		w.b = strconv.AppendUint(append(w.b, before...), n, 10)
+	}
+}
+
+func (w *writer) time(before string, t time.Time) {
+	if t.IsZero() {
+		return
+	}
+	b, err := t.AppendText(append(append(w.b, before...), '"'))
+	w.b, w.failed = append(b, '"'), w.failed || err != nil
+}
+
+func writeList[T ~string](w *writer, before string, list []T) {
+	for _, s := range list {
+		w.text(before, string(s))
+		before = ","
+	}
+	if len(list) > 0 {
+		w.b = append(w.b, ']')
+	}
+}
+
+// reader consumes fields. A method that takes the bytes before a value returns the zero value if they are not next.
+type reader struct {
+	b      []byte
+	failed bool
+}
+
+func (r *reader) next(s string) bool {
+	if len(r.b) < len(s) || string(r.b[:len(s)]) != s {
+		return false
+	}
+	r.b = r.b[len(s):]
+	return true
+}
+
+func (r *reader) need(s string) { r.failed = !r.next(s) || r.failed }
+
+func (r *reader) quoted() []byte {
+	r.need(`"`)
+	s, rest, ok := bytes.Cut(r.b, []byte(`"`))
+	r.b, r.failed = rest, r.failed || !ok || !plain(s)
+	return s
+}
+
+func (r *reader) text(before string) string {
+	if !r.next(before) {
+		return ""
+	}
+	return string(r.quoted())
+}
+
+// number takes 1 to 2^63-1.
+func (r *reader) number(before string) uint64 {
+	if !r.next(before) {
+		return 0
+	}
+	rest := bytes.TrimLeft(r.b, "0123456789")
+	n, err := strconv.ParseUint(string(r.b[:len(r.b)-len(rest)]), 10, 63)
+	r.b, r.failed = rest, r.failed || err != nil || r.b[0] == '0'
+	return n
+}
+
+func (r *reader) time(before string) (t time.Time) {
+	if r.next(before) && t.UnmarshalText(r.quoted()) != nil {
+		r.failed = true
+	}
+	return t
+}
+
+func readList[T ~string](r *reader, before string) []T {
+	if !r.next(before) {
+		return nil
+	}
+	list := make([]T, 0, 8)
+	for more := true; more; more = r.next(",") {
+		list = append(list, T(r.quoted()))
+	}
+	r.need("]")
+	return slices.Clone(list) // the view keeps it, so it gets no spare room
+}
