@@ -24,13 +24,14 @@ type mirror struct {
 	touched func(*identity.Entry)
 	all     *cached[struct{}]
 
-	mu      sync.Mutex
-	listed  bool
-	changes uint64 // counts changes, to detect a list that they have overtaken
-	byID    map[string]*identity.Entry
-	byOwner map[string]map[string]*identity.Entry // ManagedBy -> ID
-	others  templates[*identity.Entry]            // those that are not ours
-	own     templates[*identity.Entry]
+	mu     sync.Mutex
+	listed bool
+	// IDs of the entries that changed while a list is being read, which may be behind on them; otherwise nil
+	overtaken map[string]struct{}
+	byID      map[string]*identity.Entry
+	byOwner   map[string]map[string]*identity.Entry // ManagedBy -> ID
+	others    templates[*identity.Entry]            // those that are not ours
+	own       templates[*identity.Entry]
 	// IDs of entries that this controller deleted, until the feed confirms it
 	ended map[string]struct{}
 	// owners whose entries are being written, with the changes held back meanwhile
@@ -118,7 +119,7 @@ func (m *mirror) applyChange(c identity.Change) (changed []*identity.Entry) {
 		if _, ended := m.ended[e.ID]; ended || have != nil && have.Revision >= e.Revision {
 			return nil
 		}
-		m.changes++
+		m.overtake(e.ID)
 		m.put(e)
 		if have != nil {
 			changed = append(changed, have)
@@ -126,11 +127,11 @@ func (m *mirror) applyChange(c identity.Change) (changed []*identity.Entry) {
 		return append(changed, e)
 	}
 	delete(m.ended, c.OldEntry.ID)
+	m.overtake(c.OldEntry.ID)
 	have := m.byID[c.OldEntry.ID]
 	if have == nil {
 		return nil
 	}
-	m.changes++
 	m.drop(have.ID)
 	return append(changed, have)
 }
@@ -158,31 +159,44 @@ func (m *mirror) fresh(ctx context.Context) error {
 	return err
 }
 
-func (m *mirror) read(ctx context.Context) (struct{}, error) {
-	for range 5 {
-		m.mu.Lock()
-		before := m.changes
-		m.mu.Unlock()
-		all, err := m.list(ctx)
-		if err != nil {
-			return struct{}{}, err
-		}
-		if m.replace(all, before) {
-			return struct{}{}, nil
-		}
+// overtake notes that the mirror knows an entry better than a list that is being read. The caller holds m.mu.
+func (m *mirror) overtake(id string) {
+	if m.overtaken != nil {
+		m.overtaken[id] = struct{}{}
 	}
-	return struct{}{}, fmt.Errorf("%w: the entries change faster than they can be read", identity.ErrUnavailable)
 }
 
-// replace installs a complete list, unless changes arrived while it was read.
-func (m *mirror) replace(all []*identity.Entry, before uint64) bool {
+// read lists the entries once, however many of them change meanwhile. m.all runs one read at a time.
+func (m *mirror) read(ctx context.Context) (struct{}, error) {
 	m.mu.Lock()
-	if m.changes != before {
-		m.mu.Unlock()
-		return false
+	m.overtaken = map[string]struct{}{}
+	m.mu.Unlock()
+	all, err := m.list(ctx)
+	if err != nil {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.overtaken = nil
+		return struct{}{}, err
 	}
-	old := m.byID
+	m.replace(all)
+	return struct{}{}, nil
+}
+
+// replace installs a complete list. Entries that changed while it was read stay as the mirror has them.
+func (m *mirror) replace(all []*identity.Entry) {
+	m.mu.Lock()
+	old, ended := m.byID, m.ended
 	m.clear()
+	all = slices.DeleteFunc(all, func(e *identity.Entry) bool { _, ok := m.overtaken[e.ID]; return ok })
+	for id := range m.overtaken {
+		if e := old[id]; e != nil {
+			all = append(all, e)
+		}
+		if _, ok := ended[id]; ok {
+			m.ended[id] = struct{}{}
+		}
+	}
+	m.overtaken = nil
 	var changed []*identity.Entry
 	for _, e := range all {
 		have := old[e.ID]
@@ -209,7 +223,6 @@ func (m *mirror) replace(all []*identity.Entry, before uint64) bool {
 		m.changed(e)
 		m.touched(e)
 	}
-	return true
 }
 
 func (m *mirror) list(ctx context.Context) ([]*identity.Entry, error) {
@@ -261,7 +274,7 @@ func (m *mirror) has(e *adminv1.Entry) bool {
 func (m *mirror) recordWrite(e *identity.Entry) {
 	m.mu.Lock()
 	old := m.byID[e.ID]
-	m.changes++
+	m.overtake(e.ID)
 	m.put(e)
 	m.mu.Unlock()
 	if m.touched(e); old != nil {
@@ -272,7 +285,7 @@ func (m *mirror) recordWrite(e *identity.Entry) {
 func (m *mirror) recordDelete(id string) {
 	m.mu.Lock()
 	old := m.byID[id]
-	m.changes++
+	m.overtake(id)
 	m.drop(id)
 	m.ended[id] = struct{}{}
 	m.mu.Unlock()
