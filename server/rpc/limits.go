@@ -25,8 +25,8 @@ type Limits struct {
 	// 20,000, more than any node needs.
 	AgentRate  float64
 	AgentBurst int
-	// AdminRate and AdminBurst are the calls per second of one remote admin; 0: 400 and 400, a third of what members
-	// can write.
+	// AdminRate and AdminBurst are the calls per second of one remote admin; 0: 1000 and 1000, a third of what
+	// members can write.
 	AdminRate  float64
 	AdminBurst int
 }
@@ -60,8 +60,8 @@ func newLimits(cfg Limits) (*limits, error) {
 	cfg.TotalBurst = cmp.Or(cfg.TotalBurst, 2000)
 	cfg.AgentRate = cmp.Or(cfg.AgentRate, 4000)
 	cfg.AgentBurst = cmp.Or(cfg.AgentBurst, 20000)
-	cfg.AdminRate = cmp.Or(cfg.AdminRate, 400)
-	cfg.AdminBurst = cmp.Or(cfg.AdminBurst, 400)
+	cfg.AdminRate = cmp.Or(cfg.AdminRate, 1000)
+	cfg.AdminBurst = cmp.Or(cfg.AdminBurst, 1000)
 	byAddr, err := lru.New[netip.Addr, *rate.Limiter](trackedAddresses)
 	if err != nil {
 		return nil, err
