@@ -257,7 +257,7 @@ func (l *link) ping() {
 }
 
 func (l *link) read() {
-	r := bufio.NewReader(l.conn)
+	r := bufio.NewReaderSize(l.conn, readBuffer)
 	for {
 		l.conn.SetReadDeadline(time.Now().Add(4 * l.n.pingEvery()))
 		f, err := readFrame(r)

@@ -1,11 +1,11 @@
 package raft
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 )
 
 // A frame on a forwarding connection, version 1, big endian:
@@ -92,19 +92,17 @@ func readFrame(r io.Reader) (frame, error) {
 	if n > maxPayload {
 		return frame{}, fmt.Errorf("frame payload of %d bytes, the limit is %d: %w", n, maxPayload, errFrame)
 	}
-	if n == 0 {
-		return f, nil
-	}
 	// The buffer grows with the bytes received, not with the length that the header claims.
-	var b bytes.Buffer
-	b.Grow(int(min(n, 64<<10)))
-	if _, err := io.CopyN(&b, r, int64(n)); err != nil {
-		if err == io.EOF {
-			err = io.ErrUnexpectedEOF
+	for have := 0; have < int(n); have = len(f.payload) {
+		more := min(int(n)-have, 64<<10)
+		f.payload = slices.Grow(f.payload, more)[:have+more]
+		if _, err := io.ReadFull(r, f.payload[have:]); err != nil {
+			if err == io.EOF {
+				err = io.ErrUnexpectedEOF
+			}
+			return frame{}, fmt.Errorf("reading frame payload: %w", err)
 		}
-		return frame{}, fmt.Errorf("reading frame payload: %w", err)
 	}
-	f.payload = b.Bytes()
 	return f, nil
 }
 

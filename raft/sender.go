@@ -7,6 +7,9 @@ import (
 	"time"
 )
 
+// readBuffer takes what a sender has joined in one TLS record.
+const readBuffer = 16 << 10
+
 // sender writes the frames of many goroutines to one connection. Frames that are ready together go in one write.
 type sender struct {
 	conn    net.Conn

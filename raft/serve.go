@@ -47,7 +47,7 @@ func (n *Node) serve(conn net.Conn) {
 		}
 	})
 	slots := make(chan struct{}, maxServed)
-	r := bufio.NewReader(conn)
+	r := bufio.NewReaderSize(conn, readBuffer)
 	for {
 		conn.SetReadDeadline(time.Now().Add(serveIdle))
 		f, err := readFrame(r)

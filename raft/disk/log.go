@@ -32,9 +32,20 @@ type Log struct {
 	last    uint64
 	term    uint64 // of the last entry
 	command uint64 // index of the last command in the log, 0 if none
+	// recent has the newest small records, by index modulo its length. Raft reads each entry back right after writing
+	// it, once for each follower or to apply it, and would open a transaction every time.
+	recent [256]recentRecord
 
 	runFrom uint64 // as found on opening: from here to the last entry there is no gap
 }
+
+type recentRecord struct {
+	index  uint64
+	record []byte
+}
+
+// maxRecent is the size of the largest record in Log.recent.
+const maxRecent = 2 << 10
 
 var (
 	_ hraft.LogStore    = (*Log)(nil)
@@ -232,6 +243,12 @@ func (s *Log) LastTerm(other uint64) uint64 {
 
 // GetLog implements hraft.LogStore.
 func (s *Log) GetLog(index uint64, l *hraft.Log) error {
+	s.mu.Lock()
+	r := s.recent[index%uint64(len(s.recent))]
+	s.mu.Unlock()
+	if r.index == index && r.record != nil {
+		return parseRecord(index, r.record, l)
+	}
 	return s.db.View(func(tx *bolt.Tx) error {
 		v := tx.Bucket(bucketLog()).Get(indexKey(index))
 		if v == nil {
@@ -248,16 +265,20 @@ func (s *Log) StoreLog(l *hraft.Log) error { return s.StoreLogs([]*hraft.Log{l})
 func (s *Log) StoreLogs(logs []*hraft.Log) error {
 	s.writing.Lock()
 	defer s.writing.Unlock()
+	records := make([][]byte, len(logs))
 	err := s.db.Update(func(tx *bolt.Tx) error {
 		b := tx.Bucket(bucketLog())
 		b.FillPercent = 1 // keys only grow: full pages, half the writes
-		for _, l := range logs {
+		for i, l := range logs {
 			v, err := marshalRecord(l)
 			if err != nil {
 				return err
 			}
 			if err := b.Put(indexKey(l.Index), v); err != nil {
 				return err
+			}
+			if len(v) <= maxRecent {
+				records[i] = v
 			}
 		}
 		return nil
@@ -267,8 +288,9 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, l := range logs {
+	for i, l := range logs {
 		s.noteLocked(l)
+		s.recent[l.Index%uint64(len(s.recent))] = recentRecord{l.Index, records[i]}
 	}
 	return nil
 }
@@ -295,6 +317,9 @@ func (s *Log) DeleteRange(from, to uint64) error {
 func (s *Log) deleteOnce(from, to uint64) error {
 	s.writing.Lock()
 	defer s.writing.Unlock()
+	s.mu.Lock()
+	clear(s.recent[:])
+	s.mu.Unlock()
 	var first, last, term, command uint64
 	err := s.db.Update(func(tx *bolt.Tx) error {
 		c := tx.Bucket(bucketLog()).Cursor()

@@ -36,3 +36,31 @@ func TestCommandUpTo(t *testing.T) {
 		t.Errorf("last term %d", s.LastTerm(99))
 	}
 }
+
+// The newest records are read from memory, which must not outlive their deletion or replacement.
+func TestRecentRecords(t *testing.T) {
+	t.Parallel()
+	s, err := OpenLog(t.TempDir()+"/log.db", "m1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	var l hraft.Log
+	for _, size := range []int{1, 2, 2 * maxRecent, 3} {
+		if err := s.StoreLog(&hraft.Log{Index: 1, Data: make([]byte, size)}); err != nil {
+			t.Fatal(err)
+		}
+		if err := s.GetLog(1, &l); err != nil || len(l.Data) != size {
+			t.Errorf("read %d bytes of %d: %v", len(l.Data), size, err)
+		}
+	}
+	if err := s.GetLog(1+uint64(len(s.recent)), &l); err != hraft.ErrLogNotFound {
+		t.Errorf("another index in the same place: %v", err)
+	}
+	if err := s.DeleteRange(1, 1); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.GetLog(1, &l); err != hraft.ErrLogNotFound {
+		t.Errorf("a deleted entry: %v", err)
+	}
+}
