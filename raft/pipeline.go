@@ -2,6 +2,7 @@ package raft
 
 import (
 	"sync"
+	"sync/atomic"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -20,9 +21,12 @@ type pipeline struct {
 	t   *transport
 	out chan hraft.AppendFuture // the answers, for raft
 
-	send sync.Mutex // one append at a time; guards the following
-	last hraft.AppendEntriesRequest
-	sent uint64 // index of the last entry sent
+	send     sync.Mutex // one append at a time; guards the following
+	last     hraft.AppendEntriesRequest
+	sent     uint64 // index of the last entry sent
+	sentTerm uint64 // and its term
+
+	early atomic.Pointer[earlyBatch] // nil unless the leader is writing
 
 	mu    sync.Mutex
 	index uint64 // the newest entry that is applied here
@@ -69,6 +73,7 @@ func (p *pipeline) drain() {
 		case <-p.done:
 			return
 		case f := <-p.AppendPipeline.Consumer():
+			p.awaitOwnWrite(f)
 			select {
 			case p.out <- f:
 			case <-p.done:
@@ -96,16 +101,32 @@ func (p *pipeline) AppendEntries(
 ) (hraft.AppendFuture, error) {
 	p.send.Lock()
 	defer p.send.Unlock()
+	rest := p.withoutSent(args)
+	if len(args.Entries) > 0 && len(rest.Entries) == 0 && rest.LeaderCommitIndex <= p.last.LeaderCommitIndex {
+		return nil, nil // there is nothing new in it; raft takes its futures from Consumer only
+	}
+	return p.appendLocked(rest, resp)
+}
+
+func (p *pipeline) appendLocked(
+	args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse,
+) (hraft.AppendFuture, error) {
 	f, err := p.AppendPipeline.AppendEntries(args, resp)
 	if err == nil {
-		p.last, p.sent = *args, args.PrevLogEntry
+		p.last, p.sent, p.sentTerm = *args, args.PrevLogEntry, args.PrevLogTerm
 		if n := len(args.Entries); n > 0 {
-			p.sent = args.Entries[n-1].Index
+			p.sent, p.sentTerm = args.Entries[n-1].Index, args.Entries[n-1].Term
 		}
 		p.last.Entries = nil
 		p.wake.Notify() // the entry may have been committed by others while this append was on its way here
 	}
 	return f, err
+}
+
+func (p *pipeline) newestApplied() (index, term uint64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.index, p.term
 }
 
 // Close implements hraft.AppendPipeline.
@@ -127,6 +148,7 @@ func (p *pipeline) run() {
 		case <-p.t.n.ctx.Done():
 			return
 		case <-p.wake:
+			p.sendEarly()
 			p.sendCommitIndex()
 		}
 	}
@@ -137,9 +159,7 @@ func (p *pipeline) run() {
 func (p *pipeline) sendCommitIndex() {
 	p.send.Lock()
 	defer p.send.Unlock()
-	p.mu.Lock()
-	index, term := p.index, p.term
-	p.mu.Unlock()
+	index, term := p.newestApplied()
 	if term != p.last.Term || p.sent != index || p.last.LeaderCommitIndex >= index {
 		return
 	}

@@ -32,7 +32,8 @@ func (n *Node) start(restore bool) error {
 		}
 	}
 	n.failStop = disk.NewFailStop(n.logs, n.fail)
-	r, err := hraft.NewRaft(conf, n.fsm, n.failStop, n.failStop, n.folder.Snapshots, n.transport)
+	logs := earlyLog{n.failStop, n.transport}
+	r, err := hraft.NewRaft(conf, n.fsm, logs, n.failStop, n.folder.Snapshots, n.transport)
 	if err != nil {
 		return fmt.Errorf("starting raft: %w", errors.Join(err, n.fsm.restoreFailure()))
 	}
