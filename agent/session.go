@@ -22,6 +22,7 @@ import (
 
 	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/keptcall"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
@@ -39,6 +40,7 @@ var errHung = fmt.Errorf("%w: the member hangs: it did not answer a probe", iden
 type session struct {
 	addr        string
 	conn        *grpc.ClientConn
+	kept        keptcall.Client
 	connectedAs *ownSVID
 	stream      grpc.BidiStreamingClient[nodev1.SyncRequest, nodev1.SyncResponse]
 	cancel      context.CancelCauseFunc // ends the stream

@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/keptcall"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/workloadapi/secrets"
 )
 
 const (
@@ -70,7 +70,7 @@ func putSecret(ctx context.Context, c adminv1.SecretsClient, name string) (uint6
 // broker reads secrets as an agent does.
 type broker struct {
 	conn   *grpc.ClientConn
-	reader secrets.Reader
+	reader keptcall.Client
 }
 
 // brokers are connections to one member as agents of node-1.
@@ -92,7 +92,7 @@ func (s *stage) brokers(ctx context.Context, member int) (out []*broker, _ error
 func readSecret(ctx context.Context, c *broker, ev *workloadv1.Evidence, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute) // an agent's reads have a deadline, which costs a timer
 	defer cancel()
-	res, err := c.reader.Read(ctx, c.conn,
+	res, err := c.reader.ReadSecret(ctx, c.conn,
 		&secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: name}})
 	if err == nil && len(res.GetSecret().GetValue()) != secretBytes {
 		err = fmt.Errorf("no value of %s: %s", name, res.GetRefused().GetMessage())

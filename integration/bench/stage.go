@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/keptcall"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/issuer"
@@ -165,7 +166,7 @@ func (s *stage) callers(ctx context.Context, member, n int) ([]workloadv1.Worklo
 			return nil, nil, err
 		}
 		conns = append(conns, conn)
-		out = append(out, workloadv1.NewWorkloadClient(conn))
+		out = append(out, new(keptcall.Client).Workload(conn)) // as an agent asks
 	}
 	return out, stop, nil
 }

@@ -21,6 +21,15 @@ var calls = map[string]Row{
 		By:     Agent | Guest,
 		Action: audit.IssueJWT, Mode: AuditByHandler,
 	},
+	// Each message of these two is a call, to which its own row applies. A guest's connection is too brief to gain.
+	workloadv1.Workload_StreamX509_FullMethodName: {
+		By:     Agent,
+		Action: audit.IssueX509, Mode: AuditByHandler, Streams: true,
+	},
+	workloadv1.Workload_StreamJWT_FullMethodName: {
+		By:     Agent,
+		Action: audit.IssueJWT, Mode: AuditByHandler, Streams: true,
+	},
 	workloadv1.Workload_IssueWIT_FullMethodName: {
 		By:     Agent,
 		Action: audit.IssueWIT, Mode: AuditByHandler,

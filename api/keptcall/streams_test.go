@@ -1,4 +1,4 @@
-package secrets
+package keptcall
 
 import (
 	"context"
@@ -49,7 +49,7 @@ func (m *echoMember) ReadSecrets(s secretv1.Broker_ReadSecretsServer) error {
 			return status.Error(codes.PermissionDenied, "banned")
 		case "late":
 			time.Sleep(time.Duration(in.TimeoutMs) * time.Millisecond)
-		case "empty":
+		case "":
 			out = nil
 		}
 		if err := s.Send(&secretv1.ReadSecretsResponse{Read: out}); err != nil || in.Read.Have == "end after" {
@@ -72,18 +72,18 @@ func (m *echoMember) dial(t *testing.T) *grpc.ClientConn {
 	return conn
 }
 
-func TestReaderChoosesCallOrStream(t *testing.T) {
+func TestClientChoosesCallOrStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var r Reader
+		var r Client
 		m := &echoMember{}
 		conn := m.dial(t)
 		want := func(name string, code codes.Code, calls, streams int32) {
 			t.Helper()
 			ctx, cancel := context.WithTimeout(t.Context(), busyWithin/10)
 			defer cancel()
-			resp, err := r.Read(ctx, conn, &secretv1.ReadSecretRequest{Have: name})
+			resp, err := r.ReadSecret(ctx, conn, &secretv1.ReadSecretRequest{Have: name})
 			synctest.Wait()
-			if status.Code(err) != code || err == nil && resp.Secret.Name != name ||
+			if status.Code(err) != code || err == nil && (resp == nil || resp.Secret.GetName() != name) ||
 				m.calls.Load() != calls || m.streams.Load() != streams {
 				t.Fatalf("%s: %v, %v, after %d calls and %d streams", name, resp, err, m.calls.Load(), m.streams.Load())
 			}
@@ -94,12 +94,12 @@ func TestReaderChoosesCallOrStream(t *testing.T) {
 		want("on an ended stream", codes.OK, 2, 1)
 		want("end before", codes.OK, 3, 2)
 		want("fail", codes.PermissionDenied, 3, 3)
-		want("empty", codes.Unknown, 3, 4)
-		want("late", codes.DeadlineExceeded, 3, 5)
-		want("not the late answer", codes.OK, 3, 6)
+		want("", codes.OK, 3, 4)
+		want("late", codes.DeadlineExceeded, 3, 4)
+		want("not the late answer", codes.OK, 3, 5)
 		time.Sleep(busyWithin)
-		want("lone again", codes.OK, 4, 6)
-		want("second again", codes.OK, 4, 7)
+		want("lone again", codes.OK, 4, 5)
+		want("second again", codes.OK, 4, 6)
 
 		m = &echoMember{older: true}
 		conn = m.dial(t)
@@ -109,22 +109,22 @@ func TestReaderChoosesCallOrStream(t *testing.T) {
 	})
 }
 
-func TestReaderKeepsConcurrentReadsApart(t *testing.T) {
-	var r Reader
+func TestClientKeepsConcurrentReadsApart(t *testing.T) {
+	var r Client
 	var wg sync.WaitGroup
 	conn := (&echoMember{}).dial(t)
 	for i := range 2 * maxKept {
 		wg.Go(func() {
 			for j := range 5 {
 				name := fmt.Sprint(i, "/", j)
-				resp, err := r.Read(t.Context(), conn, &secretv1.ReadSecretRequest{Have: name})
+				resp, err := r.ReadSecret(t.Context(), conn, &secretv1.ReadSecretRequest{Have: name})
 				if resp.GetSecret().GetName() != name {
 					t.Errorf("%s: %v, %v", name, resp, err)
 				}
 			}
 		})
 	}
-	if wg.Wait(); len(r.kept) > maxKept {
-		t.Errorf("%d streams are kept", len(r.kept))
+	if wg.Wait(); len(r.secrets.kept) > maxKept {
+		t.Errorf("%d streams are kept", len(r.secrets.kept))
 	}
 }
