@@ -53,6 +53,8 @@ func (l *issueLoad) x509(ctx context.Context, c workloadv1.WorkloadClient, n int
 	for i := range req.Requests {
 		req.Requests[i] = &workloadv1.X509Request{Evidence: l.evidence(), PublicKey: l.keys[i%len(l.keys)]}
 	}
+	ctx, cancel := context.WithTimeout(ctx, time.Minute) // an agent's requests have a deadline, which costs a timer
+	defer cancel()
 	res, err := c.IssueX509(ctx, req)
 	if err != nil {
 		return err
@@ -68,7 +70,13 @@ func (l *issueLoad) x509(ctx context.Context, c workloadv1.WorkloadClient, n int
 	return nil
 }
 
+func (l *issueLoad) batch(ctx context.Context, c workloadv1.WorkloadClient) error {
+	return l.x509(ctx, c, batch)
+}
+
 func (l *issueLoad) jwt(ctx context.Context, c workloadv1.WorkloadClient) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
 	res, err := c.IssueJWT(ctx, &workloadv1.IssueJWTRequest{Evidence: l.evidence(), Audience: []string{audience}})
 	if err == nil && len(res.Svids) != 1 {
 		err = fmt.Errorf("%d JWT-SVIDs", len(res.Svids))
@@ -131,87 +139,130 @@ func (w work) ratio() float64 {
 	return w.cost / w.signature
 }
 
+// issueRig is one member, its callers, and tokens of both kinds.
+type issueRig struct {
+	*bench
+	pid          int
+	conns        []workloadv1.WorkloadClient
+	known, fresh *issueLoad
+}
+
 // issuance measures what an SVID costs the leader.
 func (b *bench) issuance(ctx context.Context, s *stage) error {
 	leader, err := s.leader(ctx)
 	if err != nil {
 		return err
 	}
-	tokens, err := s.pods(freshPods)
+	tokens, err := s.pods(knownPods + freshPods)
 	if err != nil {
 		return err
 	}
-	fresh, err := newIssueLoad(tokens)
-	if err != nil {
+	r := &issueRig{bench: b, pid: s.c.Members[leader].PID()}
+	if r.known, err = newIssueLoad(tokens[:knownPods]); err != nil {
 		return err
 	}
-	known, err := newIssueLoad(tokens[:knownPods])
-	if err != nil {
-		return err
-	}
-	conns, stop, err := s.callers(ctx, leader, callers)
-	if err != nil {
+	r.fresh = &issueLoad{tokens: tokens[knownPods:], keys: r.known.keys}
+	var stop func()
+	if r.conns, stop, err = s.callers(ctx, leader, callers); err != nil {
 		return err
 	}
 	defer stop()
-	batched := func(ctx context.Context, c workloadv1.WorkloadClient, l *issueLoad) error {
-		return l.x509(ctx, c, batch)
-	}
-	single := func(ctx context.Context, c workloadv1.WorkloadClient, l *issueLoad) error { return l.x509(ctx, c, 1) }
-	jwt := func(ctx context.Context, c workloadv1.WorkloadClient, l *issueLoad) error { return l.jwt(ctx, c) }
-	for _, row := range []struct {
-		key, name   string
-		ops         int
-		bar, moon   float64
-		f           func(context.Context, workloadv1.WorkloadClient, *issueLoad) error
-		load, other *issueLoad
-		otherwise   string
-	}{
-		{
-			"x509-batch", "MemberX509Batch50", batch, 250, 120, batched, fresh, known,
-			"with tokens that the member has seen before, as at a renewal",
-		},
-		{
-			"x509-single", "MemberX509Single", 1, 400, 250, single, fresh, known,
-			"with tokens that the member has seen before, as at a renewal",
-		},
-		{"jwt", "MemberJWT", 1, 250, 130, jwt, known, fresh, "with tokens that the member has not seen before"},
+	single := func(ctx context.Context, c workloadv1.WorkloadClient) error { return r.known.x509(ctx, c, 1) }
+	for _, row := range []issueRow{
+		{"x509-batch", "MemberX509Batch50", batch, 3, 2, r.known.batch},
+		{"x509-single", "MemberX509Single", 1, 6, 4, single},
+		{"jwt", "MemberJWT", 1, 4, 2.5, r.known.jwt},
 	} {
 		if !b.only.MatchString(row.key) {
 			continue
 		}
-		costs, ratios, rates, err := b.issueCost(ctx, s.c.Members[leader].PID(), row.name, conns, row.ops, b.n(6, 3),
-			func(ctx context.Context, c workloadv1.WorkloadClient) error { return row.f(ctx, c, row.load) })
-		if err != nil {
+		if err := r.perSVID(ctx, row); err != nil {
 			return fmt.Errorf("%s: %w", row.key, err)
 		}
-		others, _, _, err := b.issueCost(ctx, s.c.Members[leader].PID(), row.name+"Otherwise", conns, row.ops,
-			b.n(3, 2), func(ctx context.Context, c workloadv1.WorkloadClient) error { return row.f(ctx, c, row.other) })
-		if err != nil {
-			return fmt.Errorf("%s: %w", row.key, err)
-		}
-		r := b.result(row.key)
-		r.add(check{got: costs.p50, bar: row.bar, moonshot: row.moon}, "%.0f us", costs.p50)
-		r.note("%.0f to %.0f us, as much as %.1f P-256 signatures on the same cores at the same time; %.0f a second "+
-			"from one member; %s %.0f us", costs.min, costs.max, ratios.p50, rates.p50, row.otherwise, others.p50)
+	}
+	if b.only.MatchString("new-token") {
+		return r.newToken(ctx)
 	}
 	return nil
 }
 
-// issueCost takes samples of perOp; in the first, connections, caches and the heap's size settle.
-func (b *bench) issueCost(ctx context.Context, pid int, name string, conns []workloadv1.WorkloadClient,
-	ops, samples int, f func(context.Context, workloadv1.WorkloadClient) error) (cost, ratio, rate spread, err error) {
-	var costs, ratios, rates []float64
-	for i := range samples {
-		w, err := perOp(ctx, pid, 1500*time.Millisecond, conns, ops, f)
-		if err != nil {
-			return cost, ratio, rate, err
+// issueRow is one way to ask for SVIDs: f asks for ops of them. Its bar and moonshot are in signatures.
+type issueRow struct {
+	key, name string
+	ops       int
+	bar, moon float64
+	f         func(context.Context, workloadv1.WorkloadClient) error
+}
+
+const issueSample = 1500 * time.Millisecond
+
+// introduce shows the member each of the known tokens.
+func (r *issueRig) introduce(ctx context.Context) error {
+	for i := range knownPods / batch {
+		if err := r.known.batch(ctx, r.conns[i%callers]); err != nil {
+			return err
 		}
-		if i == 0 {
+	}
+	return nil
+}
+
+// perSVID measures a row with tokens that the member knows, as at a renewal.
+func (r *issueRig) perSVID(ctx context.Context, row issueRow) error {
+	if err := r.introduce(ctx); err != nil {
+		return err
+	}
+	var costs, ratios, rates []float64
+	for i := range r.n(6, 3) {
+		w, err := perOp(ctx, r.pid, issueSample, r.conns, row.ops, row.f)
+		if err != nil {
+			return err
+		}
+		if w.signature == 0 {
+			return errNoMeter
+		}
+		if i == 0 { // connections, caches and the heap's size settle
 			continue
 		}
-		b.sample(name, w.n, w.cost, "cpu-us/op", w.ratio(), "signatures/op", w.rate, "op/s")
+		r.sample(row.name, w.n, w.cost, "cpu-us/op", w.ratio(), "signatures/op", w.rate, "op/s")
 		costs, ratios, rates = append(costs, w.cost), append(ratios, w.ratio()), append(rates, w.rate)
 	}
-	return spreadOf(costs), spreadOf(ratios), spreadOf(rates), nil
+	got, res := spreadOf(ratios), r.result(row.key)
+	res.add(check{got: got.p50, bar: row.bar, moonshot: row.moon}, "%.1f sig (%.0f us)", got.p50, spreadOf(costs).p50)
+	res.note("%.1f to %.1f P-256 signatures on the same cores at the same time, with a pod's token that the member "+
+		"has seen before; %.0f a second from one member", got.min, got.max, spreadOf(rates).p50)
+	return nil
+}
+
+var errNoMeter = errors.New("the CPU time of a signature or a verification could not be read")
+
+// newToken measures what a token adds that the member has not seen. Batches with known and with new tokens take turns,
+// so that the machine's drift meets both. Each is held against a verification that is measured meanwhile.
+func (r *issueRig) newToken(ctx context.Context) error {
+	var verifications, signatures []float64
+	for range r.n(5, 3) {
+		if err := r.introduce(ctx); err != nil { // the new tokens have pushed them out
+			return err
+		}
+		var w [2]work
+		var verification [2]float64
+		for i, l := range []*issueLoad{r.known, r.fresh} {
+			m := startMeterOf(verifyOnce)
+			var err error
+			w[i], err = perOp(ctx, r.pid, issueSample, r.conns, batch, l.batch)
+			if verification[i] = m.signature(); err != nil {
+				return err
+			}
+			if verification[i] == 0 || w[i].signature == 0 {
+				return errNoMeter
+			}
+		}
+		more, sigs := w[1].cost/verification[1]-w[0].cost/verification[0], w[1].ratio()-w[0].ratio()
+		r.sample("MemberNewToken", w[1].n, more, "verifications/op", sigs, "signatures/op")
+		verifications, signatures = append(verifications, more), append(signatures, sigs)
+	}
+	got, res := spreadOf(verifications), r.result("new-token")
+	res.add(check{got: got.p50, bar: 1.2, moonshot: 1.05}, "%.2f verifications (%.1f sig)", got.p50,
+		spreadOf(signatures).p50)
+	res.note("%.2f to %.2f; the tokens are signed with ES256, and come in batches of %d", got.min, got.max, batch)
+	return nil
 }

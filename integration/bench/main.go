@@ -4,7 +4,9 @@
 //
 //	go run ./integration/bench                    every row, and writes docs/BENCHMARKS.md
 //	go run ./integration/bench -only 'jwt|memory' the rows whose key matches
+//	go run ./integration/bench -only jwt -update  the same, and replaces these rows in docs/BENCHMARKS.md
 //	go run ./integration/bench -quick             fewer and shorter samples
+//	go run ./integration/bench scale              the worst day at three sizes, and writes into docs/SCALE.md
 //
 // The load runs on the same machine as what it measures. CPU figures are of the measured process alone; latencies are
 // what a client sees that shares the cores with all of them.
@@ -63,6 +65,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return exit(stderr, playEnvoys(ctx, stdout, args[1], args[2]))
 	}
 	b := &bench{stdout: stdout, stderr: stderr, started: time.Now(), rows: table(), results: map[string]*result{}}
+	if len(args) > 0 && args[0] == "scale" {
+		return b.scale(ctx, args[1:])
+	}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(stderr)
 	only := flags.String("only", "",
@@ -105,16 +110,8 @@ func exit(stderr io.Writer, err error) int {
 // measure builds the binaries and takes every measurement that is asked for. One that fails does not keep the
 // others from being taken.
 func (b *bench) measure(ctx context.Context) (failed bool, err error) {
-	if b.root, err = moduleRoot(); err != nil {
-		return false, err
-	}
-	if b.dir, err = os.MkdirTemp("", "cs-bench-"); err != nil {
-		return false, fmt.Errorf("making a folder: %w", err)
-	}
-	defer os.RemoveAll(b.dir)
-	b.bin = filepath.Join(b.dir, "bin")
-	b.say("building")
-	if err := b.build(ctx); err != nil {
+	defer func() { os.RemoveAll(b.dir) }()
+	if err := b.prepare(ctx); err != nil {
 		return false, err
 	}
 	for _, s := range []struct {
@@ -127,7 +124,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			{[]string{"cached-x509", "cached-jwt", "agent-memory"}, b.cached},
 			{[]string{"entry-created", "entry-deleted"}, b.push},
 			{[]string{"first-svid"}, b.firstSVID},
-			{[]string{"x509-batch", "x509-single", "jwt"}, b.issuance},
+			{[]string{"x509-batch", "x509-single", "jwt", "new-token"}, b.issuance},
 			{[]string{"telemetry", "scrape"}, b.telemetry},
 			{[]string{"agent-start", "agent-memory"}, b.agentStart},
 			{[]string{"failover-write", "failover-issue"}, b.failover},
@@ -151,6 +148,22 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 	}
 	failed = b.onKubernetes(ctx, false, b.measureKubePods, kubeInstallKey, kubePodsKey) || failed
 	return b.onKubernetes(ctx, true, b.measureMesh, meshLatencyKey, meshMemoryKey, meshDirectoryKey) || failed, nil
+}
+
+// prepare makes the run's folder, which the caller removes, and builds the binaries unless b.bin names them.
+func (b *bench) prepare(ctx context.Context) (err error) {
+	if b.root, err = moduleRoot(); err != nil {
+		return err
+	}
+	if b.dir, err = os.MkdirTemp("", "cs-bench-"); err != nil {
+		return fmt.Errorf("making a folder: %w", err)
+	}
+	if b.bin != "" {
+		return nil
+	}
+	b.bin = filepath.Join(b.dir, "bin")
+	b.say("building")
+	return b.build(ctx)
 }
 
 // build makes the binaries as make build does, and the program that stands in for a large node.

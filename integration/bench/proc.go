@@ -5,6 +5,7 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
+	"crypto/sha256"
 	"fmt"
 	"os"
 	"runtime"
@@ -118,7 +119,13 @@ type meter struct {
 	samples chan []float64
 }
 
-func startMeter() *meter {
+func startMeter() *meter { return startMeterOf(signOnce) }
+
+func signOnce(key *ecdsa.PrivateKey, sum, _ []byte)     { _, _ = ecdsa.SignASN1(rand.Reader, key, sum) }
+func verifyOnce(key *ecdsa.PrivateKey, sum, sig []byte) { ecdsa.VerifyASN1(&key.PublicKey, sum, sig) }
+
+// startMeterOf measures op in place of a signature. sig is the key's signature of sum.
+func startMeterOf(op func(key *ecdsa.PrivateKey, sum, sig []byte)) *meter {
 	m := &meter{stop: make(chan struct{}), samples: make(chan []float64, 1)}
 	go func() {
 		runtime.LockOSThread() // its CPU time is this goroutine's alone
@@ -129,7 +136,11 @@ func startMeter() *meter {
 		if err != nil {
 			return
 		}
-		var sum [32]byte
+		sum := sha256.Sum256(nil)
+		sig, err := ecdsa.SignASN1(rand.Reader, key, sum[:])
+		if err != nil {
+			return
+		}
 		tick := time.NewTicker(25 * time.Millisecond)
 		defer tick.Stop()
 		for {
@@ -144,7 +155,7 @@ func startMeter() *meter {
 				return
 			}
 			for range rounds {
-				_, _ = ecdsa.SignASN1(rand.Reader, key, sum[:])
+				op(key, sum[:], sig)
 			}
 			if unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &after) != nil {
 				return
@@ -159,4 +170,25 @@ func startMeter() *meter {
 func (m *meter) signature() float64 {
 	close(m.stop)
 	return spreadOf(<-m.samples).p50
+}
+
+// sigs shows a CPU time as a number of signatures. Both are in microseconds.
+func sigs(cost, signature float64) string {
+	if signature == 0 {
+		return "? sig"
+	}
+	return figure(cost/signature) + " sig"
+}
+
+// figure shows at least two significant digits, and no exponent.
+func figure(x float64) string {
+	digits := 0
+	for limit := 9.95; x != 0 && x < limit && digits < 6; limit /= 10 {
+		digits++
+	}
+	s := strconv.FormatFloat(x, 'f', digits, 64)
+	for i := len(s) - 3; digits == 0 && i > 0; i -= 3 {
+		s = s[:i] + "," + s[i:]
+	}
+	return s
 }

@@ -16,14 +16,18 @@ type row struct {
 func table() []*row {
 	return []*row{
 		{
-			"x509-batch", "member CPU per X.509-SVID, batch 50, 8 callers", "502 us", "one P-256 signature",
-			"250 us", "120 us",
+			"x509-batch", "member CPU per X.509-SVID, batch 50, 8 callers", "7 to 10 sig", "1.3 sig (sign, wrap)",
+			"3 sig", "2 sig",
 		},
 		{
-			"x509-single", "member CPU per X.509-SVID, single calls, 8 callers", "1056 us", "as above + one RPC",
-			"400 us", "250 us",
+			"x509-single", "member CPU per X.509-SVID, single calls, 8 callers", "15 to 20 sig", "as above + one RPC",
+			"6 sig", "4 sig",
 		},
-		{"jwt", "member CPU per JWT-SVID, 8 callers", "733 us", "one P-256 signature + one RPC", "250 us", "130 us"},
+		{"jwt", "member CPU per JWT-SVID, 8 callers", "12 to 15 sig", "1 sig + one RPC", "4 sig", "2.5 sig"},
+		{
+			"new-token", "a pod token never seen before costs more by", "-", "one verification", "1.2 verifications",
+			"1.05",
+		},
 		{
 			"entry-created", "entry created -> SVID on an open Workload API stream", "p50 3.2 s, max 9.4 s (polled)",
 			"one commit + two hops", "p50 20 ms, p99 100 ms", "p50 5 ms",
