@@ -1,13 +1,16 @@
 package ca
 
 import (
+	"bytes"
 	"crypto"
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/x509"
+	"encoding/binary"
 	"fmt"
 	"math/big"
 	"net/netip"
+	"slices"
 	"strings"
 	"time"
 
@@ -21,6 +24,7 @@ import (
 
 // DER that is the same in every leaf. Strings, because those cannot be written to.
 const (
+	derVersion3 = "\xa0\x03\x02\x01\x02"
 	// AlgorithmIdentifier ecdsa-with-SHA256.
 	derECDSAWithSHA256 = "\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02"
 	// Extensions: key usage (critical, digitalSignature), extended key usage (serverAuth, clientAuth), basic
@@ -32,7 +36,13 @@ const (
 	derAuthorityKeyID = "\x06\x03\x55\x1d\x23" // OID
 	derSAN            = "\x06\x03\x55\x1d\x11" // OID
 	derCommonName     = "\x06\x03\x55\x04\x03" // OID
+	derCritical       = "\x01\x01\xff"
+	// A SubjectPublicKeyInfo of P-256, up to its uncompressed point.
+	derP256Key = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07" +
+		"\x03\x42\x00"
 )
+
+const p256PointBytes = 65
 
 // leaf holds the fields that differ from one leaf of an issuer to the next. The times are UTC and whole seconds.
 type leaf struct {
@@ -67,61 +77,85 @@ func newLeafEncoder(issuer *x509.Certificate) *leafEncoder {
 	return &leafEncoder{issuerName: issuer.RawSubject, authority: b.BytesOrPanic()}
 }
 
+// derWriter writes nested elements into one buffer. A cryptobyte.Builder would allocate for each of them.
+type derWriter struct{ b []byte }
+
+// element writes a tag, and a length for what contents writes.
+func (w *derWriter) element(tag cbasn1.Tag, contents func()) {
+	w.b = append(w.b, byte(tag), 0)
+	start := len(w.b)
+	contents()
+	n := len(w.b) - start
+	if n < 0x80 {
+		w.b[start-1] = byte(n)
+		return
+	}
+	var room [8]byte
+	length := bytes.TrimLeft(binary.BigEndian.AppendUint64(room[:0], uint64(n)), "\x00")
+	w.b[start-1] = 0x80 | byte(len(length))
+	w.b = slices.Insert(w.b, start, length...)
+}
+
+func (w *derWriter) sequence(contents func()) { w.element(cbasn1.SEQUENCE, contents) }
+func (w *derWriter) bytes(b []byte)           { w.b = append(w.b, b...) }
+func (w *derWriter) text(s string)            { w.b = append(w.b, s...) }
+
 // encode writes a TBSCertificate (RFC 5280 section 4.1).
 func (e *leafEncoder) encode(l *leaf) ([]byte, error) {
-	b := cryptobyte.NewBuilder(make([]byte, 0, 1024))
-	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-		// v3
-		b.AddASN1(cbasn1.Tag(0).ContextSpecific().Constructed(), func(b *cryptobyte.Builder) { b.AddASN1Int64(2) })
-		b.AddASN1BigInt(l.serial)
-		b.AddBytes([]byte(derECDSAWithSHA256))
-		b.AddBytes(e.issuerName)
-		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-			addTime(b, l.notBefore)
-			addTime(b, l.notAfter)
-		})
-		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) { addCommonName(b, l.commonName) })
-		b.AddBytes(l.publicKey)
-		b.AddASN1(cbasn1.Tag(3).ContextSpecific().Constructed(), func(b *cryptobyte.Builder) {
-			b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) { e.addExtensions(b, l) })
-		})
-	})
-	tbs, err := b.Bytes()
+	serial := cryptobyte.NewBuilder(make([]byte, 0, 32))
+	serial.AddASN1BigInt(l.serial)
+	number, err := serial.Bytes()
 	if err != nil {
 		return nil, fmt.Errorf("encoding the certificate: %w", err)
 	}
-	return tbs, nil
+	w := derWriter{make([]byte, 0, 384+len(e.issuerName)+len(l.id))}
+	w.sequence(func() {
+		w.text(derVersion3)
+		w.bytes(number)
+		w.text(derECDSAWithSHA256)
+		w.bytes(e.issuerName)
+		w.sequence(func() {
+			w.time(l.notBefore)
+			w.time(l.notAfter)
+		})
+		w.sequence(func() { w.commonName(l.commonName) })
+		w.bytes(l.publicKey)
+		w.element(cbasn1.Tag(3).ContextSpecific().Constructed(), func() {
+			w.sequence(func() { e.addExtensions(&w, l) })
+		})
+	})
+	return w.b, nil
 }
 
 // addExtensions writes them in the order of x509.CreateCertificate.
-func (e *leafEncoder) addExtensions(b *cryptobyte.Builder, l *leaf) {
-	b.AddBytes([]byte(derLeafExtensions))
-	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-		b.AddBytes([]byte(derSubjectKeyID))
-		b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) { b.AddASN1OctetString(l.keyID) })
+func (e *leafEncoder) addExtensions(w *derWriter, l *leaf) {
+	w.text(derLeafExtensions)
+	w.sequence(func() {
+		w.text(derSubjectKeyID)
+		w.element(cbasn1.OCTET_STRING, func() { w.element(cbasn1.OCTET_STRING, func() { w.bytes(l.keyID) }) })
 	})
-	b.AddBytes(e.authority)
-	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-		b.AddBytes([]byte(derSAN))
+	w.bytes(e.authority)
+	w.sequence(func() {
+		w.text(derSAN)
 		if l.commonName == "" { // critical only without a subject (RFC 5280 section 4.2.1.6)
-			b.AddASN1Boolean(true)
+			w.text(derCritical)
 		}
-		b.AddASN1(cbasn1.OCTET_STRING, func(b *cryptobyte.Builder) {
-			b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
+		w.element(cbasn1.OCTET_STRING, func() {
+			w.sequence(func() {
 				for _, name := range l.dnsNames {
-					b.AddASN1(cbasn1.Tag(2).ContextSpecific(), func(b *cryptobyte.Builder) { b.AddBytes([]byte(name)) })
+					w.element(cbasn1.Tag(2).ContextSpecific(), func() { w.text(name) })
 				}
 				for _, a := range l.addresses {
-					b.AddASN1(cbasn1.Tag(7).ContextSpecific(), func(b *cryptobyte.Builder) { b.AddBytes(a.AsSlice()) })
+					w.element(cbasn1.Tag(7).ContextSpecific(), func() { w.bytes(a.AsSlice()) })
 				}
-				b.AddASN1(cbasn1.Tag(6).ContextSpecific(), func(b *cryptobyte.Builder) { b.AddBytes([]byte(l.id)) })
+				w.element(cbasn1.Tag(6).ContextSpecific(), func() { w.text(l.id) })
 			})
 		})
 	})
 }
 
-// addCommonName writes a subject's only attribute, or nothing. The name has passed identity.ParseCommonName.
-func addCommonName(b *cryptobyte.Builder, name string) {
+// commonName writes a subject's only attribute, or nothing. The name has passed identity.ParseCommonName.
+func (w *derWriter) commonName(name string) {
 	if name == "" {
 		return
 	}
@@ -129,21 +163,21 @@ func addCommonName(b *cryptobyte.Builder, name string) {
 	if strings.ContainsAny(name, "_@") {
 		tag = cbasn1.UTF8String
 	}
-	b.AddASN1(cbasn1.SET, func(b *cryptobyte.Builder) {
-		b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-			b.AddBytes([]byte(derCommonName))
-			b.AddASN1(tag, func(b *cryptobyte.Builder) { b.AddBytes([]byte(name)) })
+	w.element(cbasn1.SET, func() {
+		w.sequence(func() {
+			w.text(derCommonName)
+			w.element(tag, func() { w.text(name) })
 		})
 	})
 }
 
-// addTime writes a Time: UTCTime through 2049, GeneralizedTime from then on (RFC 5280 section 4.1.2.5).
-func addTime(b *cryptobyte.Builder, t time.Time) {
-	if t.Year() < 2050 {
-		b.AddASN1UTCTime(t)
-	} else {
-		b.AddASN1GeneralizedTime(t)
+// time writes a Time: UTCTime from 1950 through 2049, and otherwise GeneralizedTime (RFC 5280 section 4.1.2.5).
+func (w *derWriter) time(t time.Time) {
+	tag, layout := cbasn1.UTCTime, "060102150405Z"
+	if y := t.Year(); y < 1950 || y >= 2050 {
+		tag, layout = cbasn1.GeneralizedTime, "20060102150405Z"
 	}
+	w.element(tag, func() { w.b = t.UTC().AppendFormat(w.b, layout) })
 }
 
 // sign signs a TBSCertificate and wraps it into a Certificate, DER.
@@ -153,19 +187,18 @@ func (is *issuer) sign(tbs []byte) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("signing: %w", err)
 	}
-	return wrapSigned(tbs, signature)
+	return wrapSigned(tbs, signature), nil
 }
 
-func wrapSigned(tbs, signature []byte) ([]byte, error) {
-	b := cryptobyte.NewBuilder(make([]byte, 0, len(tbs)+len(signature)+32))
-	b.AddASN1(cbasn1.SEQUENCE, func(b *cryptobyte.Builder) {
-		b.AddBytes(tbs)
-		b.AddBytes([]byte(derECDSAWithSHA256))
-		b.AddASN1BitString(signature)
+func wrapSigned(tbs, signature []byte) []byte {
+	w := derWriter{make([]byte, 0, len(tbs)+len(signature)+32)}
+	w.sequence(func() {
+		w.bytes(tbs)
+		w.text(derECDSAWithSHA256)
+		w.element(cbasn1.BIT_STRING, func() {
+			w.text("\x00") // no bit is unused
+			w.bytes(signature)
+		})
 	})
-	der, err := b.Bytes()
-	if err != nil {
-		return nil, fmt.Errorf("wrapping the certificate: %w", err)
-	}
-	return der, nil
+	return w.b
 }

@@ -69,8 +69,8 @@ func sameAsLibrary(t *testing.T, is *issuer, l *leaf, pub crypto.PublicKey) {
 			got, want.RawTBSCertificate)
 	}
 	// With the library's signature, the whole certificate is equal too.
-	if wrapped, err := wrapSigned(got, want.Signature); err != nil || !bytes.Equal(wrapped, whole) {
-		t.Errorf("the Certificate is not that of x509.CreateCertificate: %v", err)
+	if !bytes.Equal(wrapSigned(got, want.Signature), whole) {
+		t.Error("the Certificate is not that of x509.CreateCertificate")
 	}
 }
 

@@ -13,7 +13,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/big"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -73,9 +72,8 @@ func (s *jwtSigner) sign(c any) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("encoding the claims: %w", err)
 	}
-	b := make([]byte, 0,
-		len(s.header)+base64.RawURLEncoding.EncodedLen(len(payload))+1+base64.RawURLEncoding.EncodedLen(512))
-	b = append(b, s.header...)
+	var room [768]byte // enough for a usual token with ES256
+	b := append(room[:0], s.header...)
 	b = base64.RawURLEncoding.AppendEncode(b, payload)
 	sum := sha256.Sum256(b)
 	sig, err := s.key.Sign(rand.Reader, sum[:], crypto.SHA256)
@@ -92,19 +90,19 @@ func (s *jwtSigner) sign(c any) (string, error) {
 
 // rawSignature is the form of an ES256 signature in a token (RFC 7518 section 3.4): both numbers in 32 bytes each.
 func rawSignature(der []byte) ([]byte, error) {
-	var r, s big.Int
+	var r, s []byte // without leading zeros; reading refuses a negative number
 	in := cryptobyte.String(der)
 	var seq cryptobyte.String
 	if !in.ReadASN1(&seq, asn1.SEQUENCE) || !in.Empty() || !seq.ReadASN1Integer(&r) ||
 		!seq.ReadASN1Integer(&s) || !seq.Empty() {
 		return nil, errors.New("the key's signature is not ECDSA's")
 	}
-	if r.Sign() <= 0 || s.Sign() <= 0 || r.BitLen() > 256 || s.BitLen() > 256 {
+	if r[0] == 0 || s[0] == 0 || len(r) > 32 || len(s) > 32 {
 		return nil, errors.New("the key's signature is not one of P-256")
 	}
 	out := make([]byte, 64)
-	r.FillBytes(out[:32])
-	s.FillBytes(out[32:])
+	copy(out[32-len(r):], r)
+	copy(out[64-len(s):], s)
 	return out, nil
 }
 
@@ -210,9 +208,9 @@ func checkAudience(audience []string) error {
 }
 
 // SetBasis has the token say what it is issued on, if it is for Config.BasisAudience. Call it before Issue.
-func (p *PreparedJWT) SetBasis(b identity.Basis) {
+func (p *PreparedJWT) SetBasis(basis func() identity.Basis) {
 	if slices.Contains(p.claims.Audience, p.ca.cfg.BasisAudience) {
-		p.claims.Basis = b
+		p.claims.Basis = basis()
 	}
 }
 

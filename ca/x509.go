@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"go.step.sm/crypto/x509util"
 
 	"countersign.io/countersign/identity"
 )
@@ -70,9 +69,6 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance) (*Pre
 	if err := is.nameRules.check(iss); err != nil {
 		return fail(err)
 	}
-	if err := CheckPublicKey(iss.PublicKey); err != nil {
-		return fail(err)
-	}
 	l := leaf{
 		serial:     iss.Basis.Serial(newSerial()),
 		notBefore:  later(now.Add(-backdate), is.cert.NotBefore).UTC().Truncate(time.Second),
@@ -82,11 +78,8 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance) (*Pre
 		addresses:  addresses,
 		commonName: iss.CommonName,
 	}
-	if l.publicKey, err = x509.MarshalPKIXPublicKey(iss.PublicKey); err != nil {
-		return fail(fmt.Errorf("%w: encoding the public key: %v", identity.ErrInvalid, err))
-	}
-	if l.keyID, err = x509util.GenerateSubjectKeyID(iss.PublicKey); err != nil {
-		return fail(fmt.Errorf("%w: identifying the public key: %v", identity.ErrInvalid, err))
+	if l.publicKey, l.keyID, err = encodePublicKey(iss.PublicKey); err != nil {
+		return fail(err)
 	}
 	tbs, err := is.encoder.encode(&l)
 	if err != nil {
@@ -100,13 +93,21 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance) (*Pre
 	}}, nil
 }
 
-// lintLeaf parses the bytes that will be signed, with a placeholder signature, and lints the result.
+// lintLeaf lints the bytes that will be signed.
 func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
-	der, err := wrapSigned(tbs, make([]byte, 64))
-	if err != nil {
+	if is.passesAsPlain(c.cfg.TrustDomain, tbs) {
+		return nil
+	}
+	if err := c.lintParsed(is, tbs); err != nil {
 		return err
 	}
-	cert, err := x509.ParseCertificate(der)
+	is.takeAsModel(tbs)
+	return nil
+}
+
+// lintParsed parses a leaf, with a placeholder signature, and lints the result.
+func (c *CA) lintParsed(is *issuer, tbs []byte) error {
+	cert, err := x509.ParseCertificate(wrapSigned(tbs, make([]byte, 64)))
 	if err != nil {
 		return fmt.Errorf("%w: parsing what is to be signed: %v", identity.ErrInvalid, err)
 	}

@@ -3,7 +3,6 @@ package issuance
 import (
 	"crypto/sha256"
 	"encoding/binary"
-	"strings"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
@@ -25,7 +24,14 @@ const (
 
 // tagOf is never 0.
 func tagOf(parts ...string) uint32 {
-	sum := sha256.Sum256([]byte(strings.Join(parts, "\x00")))
+	text := make([]byte, 0, 256)
+	for i, p := range parts {
+		if i > 0 {
+			text = append(text, 0)
+		}
+		text = append(text, p...)
+	}
+	sum := sha256.Sum256(text)
 	return max(1, binary.BigEndian.Uint32(sum[:]))
 }
 

@@ -107,7 +107,7 @@ func (s *Service) clusterOf(sel []identity.Selector) (name string, known bool) {
 
 func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant, error) {
 	g := grant{entry: e}
-	t, err := identity.ParseTemplate(e.SPIFFEID)
+	t, err := s.templateOf(e)
 	if err != nil {
 		return g, err
 	}
@@ -177,9 +177,31 @@ func (s *Service) defaultEntry(cluster string) *identity.Entry {
 	if !ok || k.DefaultID == "" {
 		return nil
 	}
-	return &identity.Entry{
-		ID: DefaultEntryID(cluster), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID, Revision: k.Revision,
+	if d := s.lastDefault.Load(); d != nil && d.cluster == cluster && d.path == k.DefaultID &&
+		d.entry.Revision == k.Revision {
+		return &d.entry
 	}
+	d := &parsedDefault{cluster: cluster, path: k.DefaultID, entry: identity.Entry{
+		ID: DefaultEntryID(cluster), SPIFFEID: s.cfg.TrustDomain.IDString() + k.DefaultID, Revision: k.Revision,
+	}}
+	d.template, d.err = identity.ParseTemplate(d.entry.SPIFFEID)
+	s.lastDefault.Store(d)
+	return &d.entry
+}
+
+// parsedDefault is a kube cluster's default entry with its template, which most requests need. It is immutable.
+type parsedDefault struct {
+	cluster, path string
+	entry         identity.Entry
+	template      identity.Template
+	err           error // of parsing
+}
+
+func (s *Service) templateOf(e *identity.Entry) (identity.Template, error) {
+	if d := s.lastDefault.Load(); d != nil && e == &d.entry {
+		return d.template, d.err
+	}
+	return identity.ParseTemplate(e.SPIFFEID)
 }
 
 // certifiable returns the grants whose names the upstream chain permits. outside explains the others and wraps

@@ -96,6 +96,8 @@ type Service struct {
 	cfg Config
 	// clusters holds the revisions of the kube clusters that the verifier has, by name; nil before LoadClusters.
 	clusters atomic.Pointer[map[string]uint64]
+	// lastDefault is the default entry that was needed last.
+	lastDefault atomic.Pointer[parsedDefault]
 }
 
 // New starts nothing.

@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"slices"
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"countersign.io/countersign/api"
@@ -119,26 +119,17 @@ func (s *Service) issueBatch(ctx context.Context, who rpc.Call,
 		defer cancel()
 	}
 	walks := make([]*walk, len(reqs))
-	var g errgroup.Group
-	g.SetLimit(batchWidth)
-	for i, r := range reqs {
-		g.Go(func() error {
-			ctx, span := trace.Start(ctx, "member.issue")
-			span.SetInt("countersign.batch.index", i)
-			walks[i] = s.prepareX509(ctx, who, r, span)
-			return nil
-		})
-	}
-	g.Wait()
+	spread(len(reqs), batchWidth, func(i int) {
+		ctx, span := trace.Start(ctx, "member.issue")
+		span.SetInt("countersign.batch.index", i)
+		walks[i] = s.prepareX509(ctx, who, reqs[i], span)
+	})
 	s.recordBatch(recordCtx, who, walks)
-	for _, w := range walks {
-		g.Go(func() error {
-			s.signX509(trace.With(recordCtx, w.span), w)
-			w.span.End(nil)
-			return nil
-		})
-	}
-	g.Wait()
+	spread(len(walks), min(batchWidth, runtime.GOMAXPROCS(0)), func(i int) { // signing waits for nothing
+		w := walks[i]
+		s.signX509(trace.With(recordCtx, w.span), w)
+		w.span.End(nil)
+	})
 	results = make([]*workloadv1.X509Result, len(reqs))
 	for i, w := range walks {
 		results[i] = w.res
@@ -258,7 +249,7 @@ func (s *Service) prepareX509(ctx context.Context, who rpc.Call, req *workloadv1
 
 // recordBatch records all prepared SVIDs in one write. If that fails, none is signed.
 func (s *Service) recordBatch(ctx context.Context, who rpc.Call, walks []*walk) {
-	var events []audit.Event
+	events := make([]audit.Event, 0, len(walks))
 	more := 0
 	for _, w := range walks {
 		if w.res.Error == nil {
@@ -346,7 +337,7 @@ func (s *Service) IssueJWT(ctx context.Context,
 			clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
 			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
 		}
-		prepared[i].SetBasis(s.basisOf(who, g.entry, sel))
+		prepared[i].SetBasis(func() identity.Basis { return s.basisOf(who, g.entry, sel) })
 		e := s.cfg.RPC.Event(ctx, audit.IssueJWT, audit.OK)
 		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
 			[]string{g.ID.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
@@ -415,6 +406,9 @@ func WorkloadOf(sel []identity.Selector) []string {
 		switch x.Name() {
 		case "k8s:cluster", "k8s:ns", "k8s:pod-name", "k8s:pod-uid", "unix:uid", "unix:path",
 			"unix:sha256", "systemd:unit":
+			if out == nil {
+				out = make([]string, 0, 8)
+			}
 			out = append(out, string(x))
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -33,6 +34,7 @@ func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 	}
 	token := ev.GetToken()
 	var pod *kube.Claims
+	var proven, ofAgent []identity.Selector
 	if who.Kind == rpc.Guest {
 		if len(seen) > 0 || token == "" {
 			return nil, fmt.Errorf(
@@ -73,12 +75,12 @@ func (s *Service) prove(ctx context.Context, who rpc.Call, ev *workloadv1.Eviden
 				"%w: the agent of node %q of kube cluster %q is banned, and so are the node's pods without an agent",
 				identity.RefusedBanned, claims.NodeName, claims.Cluster)
 		}
-		seen, pod = append(seen, claims.Selectors()...), claims
+		proven, pod = claims.Selectors(), claims
 	}
 	if who.Agent != nil {
-		seen = append(seen, who.Agent.Selectors...)
+		ofAgent = who.Agent.Selectors
 	}
-	seen = identity.SortSelectors(seen)
+	seen = identity.SortSelectors(slices.Concat(ofAgent, proven, seen)) // in this order they are sorted already
 	if pod == nil {
 		return seen, nil
 	}
