@@ -314,10 +314,11 @@ func (c *cluster) review(ctx context.Context, t *token) error {
 	}
 	rctx, cancel := context.WithTimeout(ctx, c.api.cfg.RequestTimeout)
 	defer cancel()
-	ask := &authv1.TokenReview{Spec: authv1.TokenReviewSpec{Token: t.raw, Audiences: []string{c.Audience}}}
+	raw := string(t.raw)
+	ask := &authv1.TokenReview{Spec: authv1.TokenReviewSpec{Token: raw, Audiences: []string{c.Audience}}}
 	var answer authv1.TokenReview
 	if err := client.review.Post().Resource("tokenreviews").Body(ask).Do(rctx).Into(&answer); err != nil {
-		err = c.api.failure(client, "asking for a TokenReview", reviewRight, err, t.raw)
+		err = c.api.failure(client, "asking for a TokenReview", reviewRight, err, raw)
 		if ctx.Err() == nil { // a caller that gave up says nothing about the API server
 			c.api.setReviewFault(err)
 		}
@@ -333,7 +334,7 @@ func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 	if !s.Authenticated || s.Error != "" {
 		why := ""
 		if s.Error != "" {
-			why = " (" + scrub(s.Error, t.raw) + ")"
+			why = " (" + scrub(s.Error, string(t.raw)) + ")"
 		}
 		return refused(reviewRefused,
 			"the API server of kube cluster %q does not accept it%s: its pod or service account may be gone",

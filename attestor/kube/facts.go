@@ -128,7 +128,7 @@ func controllerOf(m *metav1.PartialObjectMetadata) owner {
 		return owner{}
 	}
 	if _, err := identity.ParseSelector(identity.SelectorPodOwner + ":" + ref.Kind + ":" + ref.Name); err != nil ||
-		!uid.MatchString(string(ref.UID)) {
+		!isUID(string(ref.UID)) {
 		return owner{}
 	}
 	return owner{unique.Make(ref.Kind), unique.Make(ref.Name), unique.Make(string(ref.UID))}

@@ -15,6 +15,7 @@ import (
 	"net/http"
 	"net/url"
 	"reflect"
+	"slices"
 	"sync"
 	"time"
 
@@ -316,19 +317,20 @@ func usable(key any) bool {
 // signedBy reports whether one of the keys signed the token, with the algorithm that the key is published for.
 func (t *token) signedBy(keys []jose.JSONWebKey) bool {
 	jws := t.jws
-	if jws == nil {
+	if jws == nil && !t.usual {
 		var err error
-		if jws, err = jose.ParseSignedCompact(t.raw, allowedAlgorithms()); err != nil {
+		if jws, err = jose.ParseSignedCompact(string(t.raw), allowedAlgorithms()); err != nil {
 			return false
 		}
 	}
-	for _, k := range keys {
+	return slices.ContainsFunc(keys, func(k jose.JSONWebKey) bool {
 		if k.Algorithm != "" && k.Algorithm != string(t.alg) {
-			continue
+			return false
 		}
-		if _, err := jws.Verify(k.Key); err == nil {
-			return true
+		if t.usual {
+			return t.usualSignedBy(k.Key)
 		}
-	}
-	return false
+		_, err := jws.Verify(k.Key)
+		return err == nil
+	})
 }

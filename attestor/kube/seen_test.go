@@ -84,7 +84,7 @@ func TestKnownTokens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if known, err := r.read(append(bytes.Clone(token), '\n')); err != nil || known.jws != nil {
+	if known, err := r.read(append(bytes.Clone(token), '\n')); err != nil || !known.known {
 		t.Errorf("it was parsed again: %v", err)
 	}
 	want := *first

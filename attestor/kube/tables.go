@@ -22,7 +22,7 @@ func (t *podTable) begin() {
 
 func (t *podTable) listed(m *metav1.PartialObjectMetadata) {
 	id := string(m.UID)
-	if !uid.MatchString(id) {
+	if !isUID(id) {
 		return
 	}
 	f := podFacts(m, t.want)
@@ -50,13 +50,13 @@ func (t *podTable) commit() {
 }
 
 func (t *podTable) put(m *metav1.PartialObjectMetadata) {
-	if id := string(m.UID); uid.MatchString(id) && t.a.pods.add(m, podFacts(m, t.want)) {
+	if id := string(m.UID); isUID(id) && t.a.pods.add(m, podFacts(m, t.want)) {
 		t.events.Changed(t.a.cluster, m.Namespace, id)
 	}
 }
 
 func (t *podTable) drop(m *metav1.PartialObjectMetadata) {
-	if id := string(m.UID); uid.MatchString(id) {
+	if id := string(m.UID); isUID(id) {
 		t.a.pods.remove(id)
 		t.events.Gone(t.a.cluster, id)
 	}
@@ -160,7 +160,7 @@ func (t *replicaSetTable) commit() {
 // storeFacts reports whether pods may be affected.
 func (t *replicaSetTable) storeFacts(m *metav1.PartialObjectMetadata) bool {
 	id := string(m.UID)
-	if !uid.MatchString(id) {
+	if !isUID(id) {
 		return false
 	}
 	f := replicaSetFacts(m, t.want)

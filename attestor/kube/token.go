@@ -5,7 +5,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"regexp"
+	"strings"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -47,9 +47,10 @@ func allowedAlgorithms() []jose.SignatureAlgorithm {
 
 // token is a parsed token: well formed, its claims consistent; not yet verified.
 type token struct {
-	raw string
-	sum [sha256.Size]byte      // of raw
-	jws *jose.JSONWebSignature // nil if the contents come from Verifier.known
+	raw   []byte                 // the caller's, who may wipe it after Verify
+	sum   [sha256.Size]byte      // of raw
+	jws   *jose.JSONWebSignature // nil unless the library has parsed it
+	known bool                   // the contents come from Verifier.known
 	*contents
 }
 
@@ -58,18 +59,20 @@ type contents struct {
 	kid    string
 	alg    jose.SignatureAlgorithm
 	claims tokenClaims
+	usual  bool // readUsual has read it
 }
 
 // read is parseToken, but does not parse a token again that was accepted lately. Parsing depends on nothing but the
 // bytes, and takes longer than all other checks of a known token together.
 func (v *Verifier) read(in []byte) (*token, error) {
-	if in := bytes.TrimSpace(in); len(in) <= identity.MaxTokenBytes {
-		sum := sha256.Sum256(in)
-		if known, ok := v.known.Get(sum); ok {
-			return &token{raw: string(in), sum: sum, contents: known}, nil
-		}
+	t, err := newToken(in)
+	if err != nil {
+		return nil, err
 	}
-	return parseToken(in)
+	if t.contents, t.known = v.known.Get(t.sum); t.known {
+		return t, nil
+	}
+	return t.parse()
 }
 
 // Bounds of Verifier.known. A real token has 1.2 KiB, of which less than 1 KiB is kept.
@@ -81,7 +84,7 @@ const (
 // remember keeps the contents of an accepted token for read. Refused tokens never get here, so a stranger cannot push
 // out those of pods.
 func (v *Verifier) remember(t *token) {
-	if t.jws != nil && len(t.raw) <= maxKnownBytes {
+	if !t.known && len(t.raw) <= maxKnownBytes {
 		v.known.Add(t.sum, t.contents)
 	}
 }
@@ -118,6 +121,15 @@ func refused(why reason, format string, args ...any) error {
 // parseToken reads a compact JWS (RFC 7515 section 3.1) and runs the checks that need no key and no clock. Errors omit
 // the messages of the parsing libraries, which may quote the token.
 func parseToken(in []byte) (*token, error) {
+	t, err := newToken(in)
+	if err != nil {
+		return nil, err
+	}
+	return t.parse()
+}
+
+// newToken returns a token without contents.
+func newToken(in []byte) (*token, error) {
 	in = bytes.TrimSpace(in)
 	switch {
 	case len(in) == 0:
@@ -127,28 +139,19 @@ func parseToken(in []byte) (*token, error) {
 	case bytes.Count(in, []byte{'.'}) != 2:
 		return nil, malformed("it is not three parts with dots between: %s", bindHint)
 	}
-	t := &token{raw: string(in), sum: sha256.Sum256(in), contents: &contents{}}
+	return &token{raw: in, sum: sha256.Sum256(in)}, nil
+}
+
+// parse gives the token its contents.
+func (t *token) parse() (*token, error) {
 	// The base64 decoder would accept embedded white space, which would then reach the TokenReview.
-	if !identity.IsCompact(in) {
+	if !identity.IsCompact(t.raw) {
 		return nil, malformed("it has bytes that are not base64url: %s", bindHint)
 	}
-	var err error
-	var alg *jose.ErrUnexpectedSignatureAlgorithm
-	t.jws, err = jose.ParseSignedCompact(t.raw, allowedAlgorithms())
-	if errors.As(err, &alg) {
-		return nil, refused(badForm, "its algorithm %s is not accepted: want RS, ES or PS with 256, 384 or 512",
-			short(string(alg.Got)))
-	}
-	if err != nil || len(t.jws.Signatures) != 1 {
-		return nil, malformed("it is not a compact JWS: %s", bindHint)
-	}
-	h := t.jws.Signatures[0].Protected
-	t.kid, t.alg = h.KeyID, jose.SignatureAlgorithm(h.Algorithm)
-	if t.kid == "" {
-		return nil, refused(badForm, "it has no key ID (kid): %s", bindHint)
-	}
-	if err := json.Unmarshal(t.jws.UnsafePayloadWithoutVerification(), &t.claims); err != nil {
-		return nil, malformed("its claims are not those of a service account token: %s", bindHint)
+	if t.contents = readUsual(t.raw); t.contents == nil || t.kid == "" {
+		if err := t.readAny(); err != nil {
+			return nil, err
+		}
 	}
 	if err := t.claims.checkForm(); err != nil {
 		return nil, err
@@ -156,11 +159,52 @@ func parseToken(in []byte) (*token, error) {
 	return t, nil
 }
 
-var (
-	dnsLabel = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$`)
-	dnsName  = regexp.MustCompile(`^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$`)
-	uid      = regexp.MustCompile(`^[A-Za-z0-9][-A-Za-z0-9._]{0,127}$`)
-)
+// readAny reads the contents however they are spelled.
+func (t *token) readAny() (err error) {
+	var alg *jose.ErrUnexpectedSignatureAlgorithm
+	t.jws, err = jose.ParseSignedCompact(string(t.raw), allowedAlgorithms())
+	if errors.As(err, &alg) {
+		return refused(badForm, "its algorithm %s is not accepted: want RS, ES or PS with 256, 384 or 512",
+			short(string(alg.Got)))
+	}
+	if err != nil || len(t.jws.Signatures) != 1 {
+		return malformed("it is not a compact JWS: %s", bindHint)
+	}
+	h := t.jws.Signatures[0].Protected
+	t.contents = &contents{kid: h.KeyID, alg: jose.SignatureAlgorithm(h.Algorithm)}
+	if t.kid == "" {
+		return refused(badForm, "it has no key ID (kid): %s", bindHint)
+	}
+	if err := json.Unmarshal(t.jws.UnsafePayloadWithoutVerification(), &t.claims); err != nil {
+		return malformed("its claims are not those of a service account token: %s", bindHint)
+	}
+	return nil
+}
+
+// The forms that Kubernetes gives names and UIDs. Regular expressions would cost a tenth of a signature's check.
+func isDNSLabel(s string) bool { return len(s) <= 63 && isLowerName(s, "-") }
+func isDNSName(s string) bool  { return len(s) <= 253 && isLowerName(s, "-.") }
+
+// isLowerName reports whether s has only lower-case letters and digits, and between them the bytes of inner.
+func isLowerName(s, inner string) bool {
+	for i := range len(s) {
+		if !isLowerOrDigit(s[i]) && (i == 0 || i == len(s)-1 || strings.IndexByte(inner, s[i]) < 0) {
+			return false
+		}
+	}
+	return s != ""
+}
+
+func isUID(s string) bool {
+	for i := range len(s) {
+		if c := s[i]; !isLowerOrDigit(c) && (c < 'A' || c > 'Z') && (i == 0 || c != '-' && c != '.' && c != '_') {
+			return false
+		}
+	}
+	return s != "" && len(s) <= 128
+}
+
+func isLowerOrDigit(c byte) bool { return c >= 'a' && c <= 'z' || c >= '0' && c <= '9' }
 
 // checkForm makes sure that every claim that is used later is there, has the form that Kubernetes gives it, and
 // agrees with the subject.
@@ -182,19 +226,19 @@ func (c *tokenClaims) checkForm() error {
 	}
 	for _, f := range []struct {
 		what, value string
-		form        *regexp.Regexp
+		form        func(string) bool
 	}{
-		{"namespace", k.Namespace, dnsLabel},
-		{"service account", k.ServiceAccount.Name, dnsName},
-		{"pod name", k.Pod.Name, dnsName},
-		{"pod UID", k.Pod.UID, uid},
-		{"node name", k.Node.Name, dnsName},
+		{"namespace", k.Namespace, isDNSLabel},
+		{"service account", k.ServiceAccount.Name, isDNSName},
+		{"pod name", k.Pod.Name, isDNSName},
+		{"pod UID", k.Pod.UID, isUID},
+		{"node name", k.Node.Name, isDNSName},
 	} {
-		if !f.form.MatchString(f.value) {
+		if !f.form(f.value) {
 			return refused(badForm, "its %s %s does not have the form of one", f.what, short(f.value))
 		}
 	}
-	if k.Node.UID != "" && !uid.MatchString(k.Node.UID) {
+	if k.Node.UID != "" && !isUID(k.Node.UID) {
 		return refused(badForm, "its node UID %s does not have the form of one", short(k.Node.UID))
 	}
 	if c.Subject != c.username() {

@@ -459,7 +459,7 @@ func FuzzParseToken(f *testing.F) {
 				t.Fatal(err)
 			}
 		}
-		if again, err := parseToken([]byte(tok.raw)); err != nil || again.claims.Subject != tok.claims.Subject {
+		if again, err := parseToken(tok.raw); err != nil || again.claims.Subject != tok.claims.Subject {
 			t.Fatalf("parsing what was parsed: %v", err)
 		}
 	})
