@@ -89,8 +89,17 @@ func appendBody(b []byte, member string, e *Event, c *Checkpoint) []byte {
 	return append(b, '}')
 }
 
+// appendTime appends t in timeFormat or dateFormat.
 func appendTime(b []byte, t time.Time, format string) []byte {
-	return clampTime(t).AppendFormat(b, format)
+	t = clampTime(t)
+	b = t.AppendFormat(b, time.RFC3339) // for UTC this is dateFormat, and the library is quicker at it
+	if format == timeFormat {
+		dot := len(b) - 1
+		b = strconv.AppendInt(b[:dot], int64(1e6+t.Nanosecond()/1e3), 10) // the 1 keeps the leading zeros
+		b[dot] = '.'
+		b = append(b, 'Z')
+	}
+	return b
 }
 
 // clampTime limits t to the years that the format can represent.

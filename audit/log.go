@@ -66,6 +66,8 @@ const (
 	maxBytes = 8 << 20 // of their records
 	maxGroup = 1 << 20 // bytes that are written and synced at once
 	stopTime = 5 * time.Second
+	// usualBody is room for the record of a pod's SVID, in bytes.
+	usualBody = 896
 	// diskShare is the default size limit of the files, in percent of their current size plus the free space. The
 	// oldest files are deleted before the disk is full, because a full disk stops all decisions.
 	diskShare = 80
@@ -234,7 +236,7 @@ func unrecorded(why any) error {
 }
 
 func (l *Log) newCall(events []Event) *call {
-	c := &call{buf: make([]byte, 0, 640*len(events))}
+	c := &call{buf: make([]byte, 0, usualBody*len(events))}
 	if c.meta = c.one[:0]; len(events) > 1 {
 		c.meta = make([]meta, 0, len(events))
 	}

@@ -196,3 +196,17 @@ func FuzzVerify(f *testing.F) {
 		}
 	})
 }
+
+func TestTimesAreWrittenInTheirFormats(t *testing.T) {
+	for _, ns := range []int{0, 999, 1000, 20_300_000, 999_999_999} {
+		for _, year := range []int{-1, 1, 2026, 9999, 10000} {
+			at := time.Date(year, 3, 4, 5, 6, 7, ns, time.FixedZone("", 3600))
+			for _, format := range []string{timeFormat, dateFormat} {
+				got, want := string(appendTime([]byte("x"), at, format)), "x"+clampTime(at).Format(format)
+				if got != want {
+					t.Errorf("%s, want %s", got, want)
+				}
+			}
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/gcroom"
 	"countersign.io/countersign/cmd/internal/levelcmd"
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
@@ -37,6 +38,7 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 				return err
 			}
 			defer stop()
+			defer gcroom.Start()()
 			return member.Run(cmd.Context(), c,
 				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer})
 		},

@@ -9,7 +9,6 @@ import (
 	"sync"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
@@ -69,11 +68,11 @@ func (s *Server) beginAudit(ctx context.Context, who Caller, method string) (con
 	if row.By == 0 {
 		row = Row{Action: audit.Call, Mode: AuditByHandler} // it admits nobody, and the refusal is recorded
 	}
-	a := &callRecord{row: row, request: s.nextRequest(), who: s.auditWho(ctx, who)}
+	a := &callRecord{row: row, request: s.nextRequest(), who: s.auditWho(who)}
 	return context.WithValue(ctx, auditKey{}, a), a
 }
 
-func (s *Server) auditWho(ctx context.Context, c Caller) audit.Who {
+func (s *Server) auditWho(c Caller) audit.Who {
 	w := audit.Who{Serial: c.serial}
 	switch c.Kind {
 	case Remote:
@@ -102,9 +101,7 @@ func (s *Server) auditWho(ctx context.Context, c Caller) audit.Who {
 		w.UID = strconv.FormatUint(uint64(c.uid), 10)
 		return w
 	}
-	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
-		w.Address = p.Addr.String()
-	}
+	w.Address = c.address
 	return w
 }
 

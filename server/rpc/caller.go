@@ -59,6 +59,7 @@ type Caller struct {
 	Proven  func()               // exempts a stranger's connection from the Listener's limits; nil for others
 
 	serial  string // of its SVID's certificate, in hex
+	address string // of its TLS connection, with the port
 	above   *above // of Chain
 	uid     uint32 // on the Unix socket
 	request string // the ID of the current call, for the log; empty outside a call

@@ -21,7 +21,9 @@ func (handshaken) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, e
 	if !ok {
 		return nil, nil, fmt.Errorf("a connection of type %T did not come through the TLS listener", c)
 	}
-	return done, done.caller, nil
+	who := done.caller
+	who.address = c.RemoteAddr().String()
+	return done, who, nil
 }
 
 // ClientHandshake is not for servers.

@@ -1,0 +1,131 @@
+// Package gcroom gives the garbage collector room while a process is busy. By default a heap of a few MiB is collected
+// dozens of times a second under load, which costs a tenth of a member's CPU. A fixed floor would be an idle member's
+// memory too.
+package gcroom
+
+import (
+	"context"
+	"io/fs"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"runtime/metrics"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const (
+	// maxRoom is how much garbage may gather between collections. A heap that is larger than that gets the default.
+	maxRoom = 32 << 20
+	// limitShare is the part of a container's memory limit that the room takes at most. The runtime itself respects
+	// GOMEMLIMIT.
+	limitShare = 16
+	// A process is busy from busyCycles collections within busyWithin, which a start alone does not reach, until there
+	// is none for calmAfter.
+	busyCycles = 8
+	busyWithin = 4 * time.Second
+	calmAfter  = 5 * time.Second
+
+	defaultPercent = 100
+	minHeap        = 4 << 20 // the runtime applies its percentage to at least this
+)
+
+// Start adjusts the collector until stop is called. It does nothing if GOGC is set.
+func Start() (stop func()) {
+	if os.Getenv("GOGC") != "" {
+		return func() {}
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	cycles, done := make(chan struct{}, 1), make(chan struct{})
+	notify(ctx, cycles)
+	t := &tuner{room: roomWithin(os.DirFS("/sys/fs/cgroup")), heap: scanned, set: func(p int) { debug.SetGCPercent(p) },
+		release: debug.FreeOSMemory}
+	go func() {
+		defer close(done)
+		t.run(ctx, cycles)
+	}()
+	return func() {
+		cancel()
+		<-done
+	}
+}
+
+// notify signals after each collection, until ctx ends.
+func notify(ctx context.Context, cycles chan<- struct{}) {
+	runtime.AddCleanup(new(*int), func(struct{}) {
+		select {
+		case cycles <- struct{}{}:
+		default:
+		}
+		if ctx.Err() == nil {
+			notify(ctx, cycles)
+		}
+	}, struct{}{})
+}
+
+// roomWithin returns the room that the memory limit of a container's cgroup allows.
+func roomWithin(cgroup fs.FS) uint64 {
+	for _, file := range []string{"memory.max", "memory/memory.limit_in_bytes"} {
+		text, _ := fs.ReadFile(cgroup, file) // a missing file sets no limit, and neither does "max"
+		if limit, err := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 64); err == nil {
+			return min(maxRoom, limit/limitShare)
+		}
+	}
+	return maxRoom
+}
+
+// scanned returns the bytes to which the runtime applies its percentage.
+func scanned() (sum uint64) {
+	samples := []metrics.Sample{
+		{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"},
+	}
+	metrics.Read(samples)
+	for _, s := range samples {
+		if s.Value.Kind() == metrics.KindUint64 {
+			sum += s.Value.Uint64()
+		}
+	}
+	return sum
+}
+
+type tuner struct {
+	room    uint64
+	heap    func() uint64
+	set     func(percent int)
+	release func() // returns the garbage to the system
+}
+
+func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
+	percent := defaultPercent
+	change := func(to int) {
+		if to != percent { // each change stops the world
+			percent = to
+			t.set(to)
+		}
+	}
+	defer change(defaultPercent)
+	var (
+		recent [busyCycles]time.Time // of the last collections, as a ring
+		n      int
+		calm   <-chan time.Time // nil unless the process is busy
+	)
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-calm:
+			if calm = nil; percent != defaultPercent {
+				change(defaultPercent)
+				t.release()
+			}
+		case <-cycles:
+			recent[n], n = time.Now(), (n+1)%busyCycles
+			if calm != nil || time.Since(recent[n]) <= busyWithin {
+				calm = time.After(calmAfter)
+				// The percentage goes in steps of 50, so that it seldom changes.
+				change(max(defaultPercent, int(2*t.room/max(t.heap(), minHeap))*50))
+			}
+		}
+	}
+}

@@ -1,0 +1,78 @@
+package gcroom
+
+import (
+	"context"
+	"runtime"
+	"testing"
+	"testing/fstest"
+	"testing/synctest"
+	"time"
+)
+
+func TestRoomOnlyWhileBusy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		heap, percent, released := uint64(8<<20), defaultPercent, 0
+		cycles := make(chan struct{})
+		ctx, stop := context.WithCancel(t.Context())
+		go (&tuner{
+			room: maxRoom, heap: func() uint64 { return heap }, set: func(p int) { percent = p },
+			release: func() { released++ },
+		}).run(ctx, cycles)
+		want := func(what string, n int, apart time.Duration, p, r int) {
+			t.Helper()
+			for range n {
+				cycles <- struct{}{}
+				time.Sleep(apart)
+			}
+			if synctest.Wait(); percent != p || released != r {
+				t.Fatalf("%s: %d %%, released %d times", what, percent, released)
+			}
+		}
+		want("a start", busyCycles-1, time.Millisecond, defaultPercent, 0)
+		time.Sleep(time.Minute)
+		want("light work", 20, time.Second, defaultPercent, 0)
+		want("load", busyCycles, 50*time.Millisecond, 400, 0)
+		want("the same load with room", 10, time.Second, 400, 0)
+		heap = 10 * maxRoom
+		want("a large heap", 1, time.Second, defaultPercent, 0)
+		heap = 1 << 20
+		want("a tiny heap", 1, time.Second, 800, 0)
+		want("calm", 1, calmAfter+time.Second, defaultPercent, 1)
+		want("load again", busyCycles, 50*time.Millisecond, 800, 1)
+		stop()
+		want("stopped", 0, 0, defaultPercent, 1)
+	})
+}
+
+func TestRoomFollowsTheMemoryLimit(t *testing.T) {
+	for _, c := range []struct {
+		file, text string
+		want       uint64
+	}{
+		{"other", "1", maxRoom},
+		{"memory.max", "max\n", maxRoom},
+		{"memory.max", "1073741824\n", maxRoom},
+		{"memory.max", "134217728\n", 8 << 20},
+		{"memory/memory.limit_in_bytes", "67108864\n", 4 << 20},
+	} {
+		if got := roomWithin(fstest.MapFS{c.file: {Data: []byte(c.text)}}); got != c.want {
+			t.Errorf("%+v: %d", c, got)
+		}
+	}
+}
+
+func TestEachCollectionIsNoticed(t *testing.T) {
+	cycles := make(chan struct{}, 1)
+	notify(t.Context(), cycles)
+	for seen := 0; seen < 3; {
+		runtime.GC()
+		select {
+		case <-cycles:
+			seen++
+		default:
+		}
+	}
+	if scanned() == 0 {
+		t.Error("the runtime does not know the metrics")
+	}
+}
