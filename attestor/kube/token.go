@@ -144,10 +144,6 @@ func newToken(in []byte) (*token, error) {
 
 // parse gives the token its contents.
 func (t *token) parse() (*token, error) {
-	// The base64 decoder would accept embedded white space, which would then reach the TokenReview.
-	if !identity.IsCompact(t.raw) {
-		return nil, malformed("it has bytes that are not base64url: %s", bindHint)
-	}
 	if t.contents = readUsual(t.raw); t.contents == nil || t.kid == "" {
 		if err := t.readAny(); err != nil {
 			return nil, err
@@ -161,6 +157,10 @@ func (t *token) parse() (*token, error) {
 
 // readAny reads the contents however they are spelled.
 func (t *token) readAny() (err error) {
+	// The base64 decoder would accept embedded white space, which would then reach the TokenReview.
+	if !identity.IsCompact(t.raw) {
+		return malformed("it has bytes that are not base64url: %s", bindHint)
+	}
 	var alg *jose.ErrUnexpectedSignatureAlgorithm
 	t.jws, err = jose.ParseSignedCompact(string(t.raw), allowedAlgorithms())
 	if errors.As(err, &alg) {

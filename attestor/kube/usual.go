@@ -8,7 +8,6 @@ import (
 	"crypto/rsa"
 	"crypto/sha256"
 	"encoding/base64"
-	"math/big"
 	"strings"
 
 	"github.com/go-jose/go-jose/v4"
@@ -19,8 +18,11 @@ import (
 // This file reads exactly that spelling, because the general parsers cost half as much again as the signature's check.
 // It refuses nothing: any other spelling goes to the library. FuzzUsualToken holds the two to the same results.
 
-// readUsual returns what a token says, or nil if it is not spelled as usual. in has passed identity.IsCompact.
+// readUsual returns what a token says, or nil if it is not spelled as usual.
 func readUsual(in []byte) *contents {
+	if bytes.IndexByte(in, '\n') >= 0 || bytes.IndexByte(in, '\r') >= 0 { // the decoder refuses all else but base64url
+		return nil
+	}
 	header, rest, _ := bytes.Cut(in, []byte{'.'})
 	payload, signature, _ := bytes.Cut(rest, []byte{'.'})
 	var room [1024]byte // enough for a usual part
@@ -31,14 +33,22 @@ func readUsual(in []byte) *contents {
 	if _, ok := decode(signature); !ok {
 		return nil
 	}
-	c := &contents{usual: true}
-	if text, ok := decode(header); !ok || !c.readHeader(string(text)) {
+	u := &usualContents{contents: contents{usual: true}}
+	if text, ok := decode(header); !ok || !u.readHeader(string(text)) {
 		return nil
 	}
-	if text, ok := decode(payload); !ok || !c.claims.readUsual(string(text)) {
+	if text, ok := decode(payload); !ok || !u.readClaims(string(text)) {
 		return nil
 	}
-	return c
+	return &u.contents
+}
+
+// usualContents has room for what the claims point to. Thousands are kept, and one object is less work to collect.
+type usualContents struct {
+	contents
+	audience      [1]string
+	exp, iat, nbf jwt.NumericDate
+	node, pod     ref
 }
 
 func (c *contents) readHeader(text string) bool {
@@ -49,26 +59,27 @@ func (c *contents) readHeader(text string) bool {
 	return s.endsWith(`}`) && (c.alg == jose.RS256 || c.alg == jose.ES256)
 }
 
-func (c *tokenClaims) readUsual(text string) bool {
-	s, k := spelling{rest: text}, &c.Kubernetes
-	c.Audience = jwt.Audience{s.text(`{"aud":[`)}
+func (u *usualContents) readClaims(text string) bool {
+	s, c, k := spelling{rest: text}, &u.claims, &u.claims.Kubernetes
+	c.Expiry, c.IssuedAt, c.NotBefore, k.Node, k.Pod = &u.exp, &u.iat, &u.nbf, &u.node, &u.pod
+	c.Audience = append(u.audience[:0], s.text(`{"aud":[`))
 	for s.skip(`,`) {
 		c.Audience = append(c.Audience, s.text(``))
 	}
-	c.Expiry = s.date(`],"exp":`)
-	c.IssuedAt = s.date(`,"iat":`)
+	u.exp = s.date(`],"exp":`)
+	u.iat = s.date(`,"iat":`)
 	c.Issuer = s.text(`,"iss":`)
 	if s.skip(`,"jti":`) {
 		c.ID = s.text(``)
 	}
 	k.Namespace = s.text(`,"kubernetes.io":{"namespace":`)
-	k.Node = s.ref(`,"node":`)
-	k.Pod = s.ref(`,"pod":`)
-	k.ServiceAccount = *s.ref(`,"serviceaccount":`)
+	u.node = s.ref(`,"node":`)
+	u.pod = s.ref(`,"pod":`)
+	k.ServiceAccount = s.ref(`,"serviceaccount":`)
 	if s.skip(`,"warnafter":`) {
 		s.date(``)
 	}
-	c.NotBefore = s.date(`},"nbf":`)
+	u.nbf = s.date(`},"nbf":`)
 	c.Subject = s.text(`,"sub":`)
 	return s.endsWith(`}`)
 }
@@ -108,21 +119,20 @@ func (s *spelling) text(before string) (value string) {
 }
 
 // date reads before, and then a positive whole number of at most 12 digits.
-func (s *spelling) date(before string) *jwt.NumericDate {
+func (s *spelling) date(before string) (date jwt.NumericDate) {
 	s.expect(before)
-	var date jwt.NumericDate
 	n := 0
 	for ; n < min(len(s.rest), 12) && s.rest[n] >= '0' && s.rest[n] <= '9'; n++ {
 		date = 10*date + jwt.NumericDate(s.rest[n]-'0')
 	}
 	s.surprised = s.surprised || n == 0 || s.rest[0] == '0'
 	s.rest = s.rest[n:]
-	return &date
+	return date
 }
 
-func (s *spelling) ref(before string) *ref {
+func (s *spelling) ref(before string) ref {
 	s.expect(before)
-	r := &ref{Name: s.text(`{"name":`)}
+	r := ref{Name: s.text(`{"name":`)}
 	r.UID = s.text(`,"uid":`)
 	s.expect(`}`)
 	return r
@@ -131,7 +141,7 @@ func (s *spelling) ref(before string) *ref {
 // usualSignedBy verifies the signature of a token that readUsual has read (RFC 7518 sections 3.3 and 3.4).
 func (t *token) usualSignedBy(key crypto.PublicKey) bool {
 	dot := bytes.LastIndexByte(t.raw, '.')
-	signature, err := base64.RawURLEncoding.AppendDecode(nil, t.raw[dot+1:])
+	signature, err := base64.RawURLEncoding.AppendDecode(make([]byte, 0, 64), t.raw[dot+1:])
 	if err != nil {
 		return false
 	}
@@ -141,7 +151,22 @@ func (t *token) usualSignedBy(key crypto.PublicKey) bool {
 		return t.alg == jose.RS256 && rsa.VerifyPKCS1v15(key, crypto.SHA256, sum[:], signature) == nil
 	case *ecdsa.PublicKey:
 		return t.alg == jose.ES256 && key.Curve == elliptic.P256() && len(signature) == 64 &&
-			ecdsa.Verify(key, sum[:], new(big.Int).SetBytes(signature[:32]), new(big.Int).SetBytes(signature[32:]))
+			ecdsa.VerifyASN1(key, sum[:], derSignature(signature[:32], signature[32:]))
 	}
 	return false
+}
+
+// derSignature returns the DER of an ECDSA signature whose two numbers have 32 bytes each.
+func derSignature(r, s []byte) []byte {
+	der := append(make([]byte, 0, 72), 0x30, 0) // SEQUENCE
+	for _, n := range [][]byte{r, s} {
+		if n = bytes.TrimLeft(n, "\x00"); len(n) == 0 || n[0] >= 0x80 {
+			der = append(der, 0x02, byte(len(n)+1), 0) // INTEGER, which a leading 0 keeps from being negative
+		} else {
+			der = append(der, 0x02, byte(len(n)))
+		}
+		der = append(der, n...)
+	}
+	der[1] = byte(len(der) - 2)
+	return der
 }

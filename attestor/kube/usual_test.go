@@ -2,11 +2,16 @@ package kube
 
 import (
 	"bytes"
+	"encoding/asn1"
 	"encoding/base64"
+	"math/big"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
+
+	"countersign.io/countersign/identity"
 )
 
 // The parts of a token as an API server writes them.
@@ -81,6 +86,33 @@ func TestUsualSignatures(t *testing.T) {
 		}
 		if tok.raw = raw[:bytes.LastIndexByte(raw, '.')+5]; tok.usualSignedBy(signer.key.Public()) {
 			t.Errorf("%s: a short signature counts", signer.alg)
+		}
+	}
+}
+
+func TestUsualTokensHaveOnlyBase64(t *testing.T) {
+	raw := newIssuer(t, "k", newClock().now).token(t)
+	for b := range 256 {
+		for _, at := range []int{4, len(raw) / 2, len(raw) - 4, len(raw)} {
+			for _, n := range []int{1, 2, 4} {
+				other := slices.Concat(raw[:at], bytes.Repeat([]byte{byte(b)}, n), raw[at:])
+				if !identity.IsCompact(other) && readUsual(other) != nil {
+					t.Errorf("byte %#x at %d counts as usual", b, at)
+				}
+			}
+		}
+	}
+}
+
+func TestSignaturesAreConvertedToDER(t *testing.T) {
+	for _, r := range []int64{0, 1, 0x7f, 0x80, 0x100} {
+		for _, shift := range []uint{0, 240, 247, 248} {
+			sig := struct{ R, S *big.Int }{big.NewInt(r), new(big.Int).Lsh(big.NewInt(0x81), shift)}
+			want, _ := asn1.Marshal(sig)
+			got := derSignature(sig.R.FillBytes(make([]byte, 32)), sig.S.FillBytes(make([]byte, 32)))
+			if !bytes.Equal(got, want) {
+				t.Errorf("%x, want %x", got, want)
+			}
 		}
 	}
 }
