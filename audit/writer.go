@@ -66,36 +66,40 @@ func (l *Log) opened() Event {
 }
 
 // A sync costs the same for one record as for many, so a group waits for the expected callers: those of the previous
-// group and those that arrived during its sync. If they do not return at once, gatherTime is lost one time. A single
-// caller does not wait, and neither does a group of gatherBytes.
+// group and those that arrived during its sync. If they do not return at once, gatherTime is lost one time. While they
+// keep arriving, as on a busy machine, the group waits up to gatherRounds times as long. A single caller does not wait,
+// and neither does a group of gatherBytes.
 const (
-	gatherTime  = 500 * time.Microsecond // an idle process's timers are up to a millisecond late
-	gatherBytes = 32 << 10
+	gatherTime   = 500 * time.Microsecond // an idle process's timers are up to a millisecond late
+	gatherRounds = 4
+	gatherBytes  = 32 << 10
 )
 
 // gather waits for the expected callers, and reports whether it timed out.
 func (l *Log) gather() bool {
 	l.mu.Lock()
-	if len(l.queue) == 0 || l.expected < 2 || l.gathered() {
-		l.mu.Unlock()
-		return false
-	}
-	l.gathering = true
-	l.mu.Unlock()
-	l.timer.Reset(gatherTime)
-	select {
-	case <-l.complete:
-		l.timer.Stop()
-		return false
-	case <-l.timer.C:
-	}
-	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !l.gathering {
-		<-l.complete // the group became complete just now
+	if len(l.queue) == 0 || l.expected < 2 || l.gathered() {
 		return false
 	}
-	l.gathering = false
+	for round, before := 0, 0; round < gatherRounds && len(l.queue) > before; round++ {
+		before, l.gathering = len(l.queue), true
+		l.mu.Unlock()
+		l.timer.Reset(gatherTime)
+		select {
+		case <-l.complete:
+			l.timer.Stop()
+			l.mu.Lock()
+			return false
+		case <-l.timer.C:
+		}
+		l.mu.Lock()
+		if !l.gathering {
+			<-l.complete // the group became complete just now
+			return false
+		}
+		l.gathering = false
+	}
 	return true
 }
 
