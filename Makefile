@@ -4,7 +4,7 @@ GO    ?= go
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 LDFLAGS := -s -w -X main.version=$(VERSION)
 
-.PHONY: help demo test build image race fuzz lint integration slow alerts nodes mesh thirdparty vaultclients consumers soak bench generate man clean
+.PHONY: help demo test build image race fuzz lint integration slow alerts nodes mesh thirdparty vaultclients consumers soak bench scale generate man clean
 
 help: ## Show this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -80,8 +80,11 @@ SOAK ?= -for 30m
 soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h -seed 1")
 	$(GO) run ./integration/soak $(SOAK)
 
-bench: ## Measure what docs/BENCHMARKS.md shows, and say what is short of its bar
-	$(GO) run ./integration/bench
+bench: ## Measure what docs/BENCHMARKS.md shows, and say what is short of its bar (BENCH="-only jwt -update")
+	$(GO) run ./integration/bench $(BENCH)
+
+scale: ## The worst day of 1,000 to 100,000 workloads, for docs/SCALE.md (SCALE="-sizes 10000,1000000")
+	$(GO) run ./integration/bench scale $(SCALE)
 
 PROTOC_GEN_GO      := google.golang.org/protobuf/cmd/protoc-gen-go
 PROTOC_GEN_GO_GRPC := google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2

@@ -55,6 +55,8 @@ func (b *bench) decide(context.Context, *stage) error {
 	set, request := intention.NewSet(rules), intention.NewRequest("GET", "/orders/7", "service", nil)
 	for i, kind := range []string{"connection", "request"} {
 		var samples []float64
+		meter := startMeter()
+		defer meter.signature()
 		for range 51 {
 			begin := time.Now()
 			for _, q := range queries {
@@ -66,7 +68,8 @@ func (b *bench) decide(context.Context, *stage) error {
 		}
 		took := spreadOf(samples).p50
 		b.sample("IntentionDecide/"+kind, n, took, "us/op")
-		b.result("intention-decide").add(check{got: took, bar: 1, moonshot: 0.25}, "a %s %.2f us", kind, took)
+		b.result("intention-decide").add(check{got: took, bar: 1, moonshot: 0.25}, "a %s %.2f us (%s)", kind, took,
+			sigs(took, meter.signature()))
 	}
 	return nil
 }

@@ -61,6 +61,8 @@ func (r *rig) authz(ctx context.Context) error {
 func (r *rig) authzSamples(ctx context.Context, atOnce int, one func(context.Context, int) error) error {
 	const n = 5000
 	var samples, rates []float64
+	meter := startMeter()
+	defer meter.signature()
 	for range r.n(9, 5) {
 		before, err := cpu(r.agent.PID())
 		if err != nil {
@@ -78,7 +80,8 @@ func (r *rig) authzSamples(ctx context.Context, atOnce int, one func(context.Con
 	}
 	took, res := spreadOf(samples).p50, r.result("authz")
 	r.sample(fmt.Sprint("Authz/", atOnce), n, took, "us/op")
-	res.add(check{got: took, bar: 100, moonshot: 50}, "%d at once %.0f us", atOnce, took)
+	res.add(check{got: took, bar: 100, moonshot: 50}, "%d at once %.0f us (%s)", atOnce, took,
+		sigs(took, meter.signature()))
 	res.note("%d at once: at least %.0f a second", atOnce, slices.Min(rates))
 	return nil
 }

@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"countersign.io/countersign/integration/cluster"
 )
 
 // absence is all members away until every SVID of the fleet has ended, and back.
@@ -57,10 +59,8 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 		if err := f.s.c.LaunchMember(m); err != nil {
 			return err
 		}
-		// Real agents have processors of their own. As one process beside three members they would get a quarter of the
-		// machine, and the run would measure their starvation. So the members get what the agents leave.
-		if err := syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 5); err != nil {
-			return fmt.Errorf("lowering the priority of %s: %w", m.Name, err)
+		if err := yieldToAgents(m); err != nil {
+			return err
 		}
 	}
 	want, unready, up := int(f.live.Load()), 0, map[string]bool{}
@@ -96,6 +96,19 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 		"the agents are on the same cores", o.waits[len(o.waits)/2].Seconds(), o.waits[len(o.waits)*99/100].Seconds())
 	b.sample("FleetBack", len(o.waits), last, "last-s", o.waits[len(o.waits)/2].Seconds(), "p50-s",
 		float64(unready), "not-ready")
+	return nil
+}
+
+// yieldToAgents puts a member five steps of nice behind this process. Real agents have processors of their own. As one
+// process beside three members they would get a quarter of the machine, and the run would measure their starvation.
+func yieldToAgents(m *cluster.Member) error {
+	own, err := syscall.Getpriority(syscall.PRIO_PROCESS, 0) // the system call returns 20 minus nice
+	if err == nil {
+		err = syscall.Setpriority(syscall.PRIO_PGRP, m.PID(), 20-own+5)
+	}
+	if err != nil {
+		return fmt.Errorf("lowering the priority of %s: %w", m.Name, err)
+	}
 	return nil
 }
 

@@ -65,7 +65,7 @@ func (b *bench) console(ctx context.Context, s *stage) error {
 
 // leaveAgents puts agents on record that are not connected, so that all of them lag.
 func (s *stage) leaveAgents(ctx context.Context, n int) error {
-	f, err := newFleet(ctx, s)
+	f, err := newFleet(ctx, s, n, fleetWorkloads)
 	if err != nil {
 		return err
 	}
@@ -73,7 +73,7 @@ func (s *stage) leaveAgents(ctx context.Context, n int) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer stop()
-	return f.start(ctx, &wg, n)
+	return f.start(ctx, &wg)
 }
 
 // openConsole starts a console and its session. get takes an address relative to the first page.

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"net"
@@ -30,9 +31,14 @@ type fleet struct {
 	s       *stage
 	pin     string
 	servers []string
+	each    int                                  // workloads of each agent
+	account func(workload int) (ns, name string) // a workload's service account
+	// agents and held are by number, and nil until the agent runs or the workload has an SVID
+	agents []atomic.Pointer[agent.Agent]
+	held   []atomic.Pointer[identity.Update]
 
 	live    atomic.Int64 // workloads with an SVID
-	updates atomic.Int64 // received after the first of each
+	updates atomic.Int64 // SVIDs received after the first of each
 	lost    atomic.Int64 // streams that ended once there were SVIDs on them
 	why     atomic.Pointer[error]
 	expired atomic.Int64 // workloads that were given nothing newer in time
@@ -43,17 +49,17 @@ type fleet struct {
 func (b *bench) fleet(ctx context.Context, s *stage) error {
 	// thousands of agents share this process: theirs is not the memory that counts
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
-	f, err := newFleet(ctx, s)
+	agents := b.n(fleetAgents, 200)
+	f, err := newFleet(ctx, s, agents, fleetWorkloads)
 	if err != nil {
 		return err
 	}
-	agents := b.n(fleetAgents, 200)
 	ctx, stop := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer stop()
 	begin := time.Now()
-	if err := f.start(ctx, &wg, agents); err != nil {
+	if err := f.start(ctx, &wg); err != nil {
 		return err
 	}
 	ramp := time.Since(begin)
@@ -67,9 +73,9 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 	if err != nil {
 		return err
 	}
-	from, updates := time.Now(), f.updates.Load()
+	from, updates, meter := time.Now(), f.updates.Load(), startMeter()
 	pause(ctx, time.Duration(b.n(66, 10))*time.Second) // over every renewal once: half-life and its jitter
-	window := time.Since(from)
+	window, signature := time.Since(from), meter.signature()
 	after, err := cpu(pids...)
 	if err != nil {
 		return err
@@ -94,7 +100,8 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 		"members-rss-MiB", float64(renewals)/window.Seconds(), "renewals/s", ramp.Seconds(), "start-s",
 		float64(f.lost.Load()), "lost")
 	r.add(check{got: cores, bar: 1}, "%d workloads on %d agents, renewing %d times as often as by default: "+
-		"all members together %.0f %% of one core, %.0f MiB", f.live.Load(), agents, fleetSpeed, 100*cores, total)
+		"all members together %.0f %% of one core (%s for each renewal), %.0f MiB", f.live.Load(), agents, fleetSpeed,
+		100*cores, sigs(us(after-before)/float64(max(renewals, 1)), signature), total)
 	r.add(check{got: float64(f.lost.Load() + f.expired.Load()), bar: 0.5}, "%d identities lost",
 		f.lost.Load()+f.expired.Load())
 	if want := f.live.Load() * 9 / 10; !b.quick && renewals < want {
@@ -114,7 +121,7 @@ func (b *bench) fleet(ctx context.Context, s *stage) error {
 	return b.fleetBack(ctx, f)
 }
 
-func newFleet(ctx context.Context, s *stage) (*fleet, error) {
+func newFleet(ctx context.Context, s *stage, agents, each int) (*fleet, error) {
 	raw, err := s.c.Admin(ctx, "token", "create", "--agent")
 	if err != nil {
 		return nil, err
@@ -123,7 +130,12 @@ func newFleet(ctx context.Context, s *stage) (*fleet, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := &fleet{s: s, pin: t.Pin}
+	f := &fleet{
+		s: s, pin: t.Pin, each: each,
+		account: func(n int) (string, string) { return "shop", fmt.Sprint("app-", n%each) },
+		agents:  make([]atomic.Pointer[agent.Agent], agents),
+		held:    make([]atomic.Pointer[identity.Update], agents*each),
+	}
 	for _, m := range s.c.Members {
 		f.servers = append(f.servers, m.Address)
 	}
@@ -131,11 +143,15 @@ func newFleet(ctx context.Context, s *stage) (*fleet, error) {
 }
 
 // start brings the agents up, some at a time, and returns when every workload is live.
-func (f *fleet) start(ctx context.Context, wg *sync.WaitGroup, n int) error {
+func (f *fleet) start(ctx context.Context, wg *sync.WaitGroup) error {
 	slots := make(chan struct{}, 48)
 	deadline := time.After(90 * time.Second)
 	failed := make(chan error, 1)
-	for i := range n {
+	for i := range f.agents {
+		tokens, err := f.tokens(i)
+		if err != nil {
+			return err
+		}
 		select {
 		case slots <- struct{}{}:
 		case err := <-failed:
@@ -146,7 +162,7 @@ func (f *fleet) start(ctx context.Context, wg *sync.WaitGroup, n int) error {
 			return ctx.Err()
 		}
 		wg.Go(func() {
-			if err := f.run(ctx, i, func() { <-slots }); err != nil {
+			if err := f.run(ctx, i, tokens, func() { <-slots }); err != nil {
 				select {
 				case failed <- err:
 				default:
@@ -166,50 +182,67 @@ func (f *fleet) start(ctx context.Context, wg *sync.WaitGroup, n int) error {
 	return nil
 }
 
-// run is one agent on a node of its own until ctx ends. live is called once all its workloads have SVIDs.
-func (f *fleet) run(ctx context.Context, i int, live func()) error {
-	name := fmt.Sprintf("node-%d", i)
-	own, err := f.s.iss.Token(agentNamespace, agentAccount, name)
-	if err != nil {
-		return err
+// nodeTokens are the tokens of the pods on one node.
+type nodeTokens struct {
+	agent     string
+	workloads []string
+}
+
+func (f *fleet) tokens(i int) (t nodeTokens, err error) {
+	node := fmt.Sprint("node-", i)
+	t.agent, err = f.s.iss.Token(agentNamespace, agentAccount, node)
+	t.workloads = make([]string, f.each)
+	for k := 0; k < f.each && err == nil; k++ {
+		ns, name := f.account(i*f.each + k)
+		t.workloads[k], err = f.s.iss.Token(ns, name, node)
 	}
+	return t, err
+}
+
+// run is one agent on a node of its own until ctx ends. live is called once all its workloads have SVIDs.
+func (f *fleet) run(ctx context.Context, i int, tokens nodeTokens, live func()) error {
 	// A node has an address of its own, and members limit strangers by address.
 	d := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 1, byte(i>>8), byte(i))}}
 	a, err := agent.New(agent.Config{
 		Servers: f.servers, Pin: f.pin,
-		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(own), nil }),
+		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(tokens.agent), nil }),
 		Dial:       func(ctx context.Context, addr string) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) },
 	})
 	if err != nil {
 		return err
 	}
-	var first sync.WaitGroup
-	var all sync.WaitGroup
-	for k := range fleetWorkloads {
-		token, err := f.s.iss.Token("shop", fmt.Sprintf("app-%d", k), name)
-		if err != nil {
-			return err
+	f.agents[i].Store(a)
+	var first, all sync.WaitGroup
+	all.Go(func() {
+		// What workloads ask before their agent is connected reaches no member, and would only burden this process.
+		for wait := 5 * time.Millisecond; a.Ready() != nil && ctx.Err() == nil; wait = min(2*wait, time.Second/2) {
+			pause(ctx, wait)
 		}
-		first.Add(1)
-		all.Go(func() { f.workload(ctx, a, fmt.Sprintf("%s/%d", name, k), token, first.Done) })
-	}
-	all.Go(func() { first.Wait(); live() })
+		for k, token := range tokens.workloads {
+			first.Add(1)
+			all.Go(func() { f.workload(ctx, a, i*f.each+k, token, first.Done) })
+		}
+		first.Wait()
+		live()
+	})
 	err = a.Run(ctx)
 	all.Wait()
 	return err
 }
 
 // workload holds a stream at the agent, and opens it anew when it ends.
-func (f *fleet) workload(ctx context.Context, a *agent.Agent, name, token string, live func()) {
-	attest := caller.Pod(name, func() ([]byte, error) { return []byte(token), nil })
+func (f *fleet) workload(ctx context.Context, a *agent.Agent, n int, token string, live func()) {
+	attest := caller.Pod(fmt.Sprint("pod-", n), func() ([]byte, error) { return []byte(token), nil })
 	had := false
 	var expires time.Time
 	var waits time.Duration
 	after := false // the outage
 	for ctx.Err() == nil {
 		err := a.Updates(ctx, attest, func(u *identity.Update) error {
-			if had {
-				f.updates.Add(1)
+			if was := f.held[n].Swap(u); had {
+				if !bytes.Equal(was.SVIDs[0].Chain[0], u.SVIDs[0].Chain[0]) { // else only the bundle is new
+					f.updates.Add(1)
+				}
 				if time.Now().After(expires) {
 					f.expired.Add(1)
 				}
@@ -233,7 +266,7 @@ func (f *fleet) workload(ctx context.Context, a *agent.Agent, name, token string
 			f.why.CompareAndSwap(nil, &err)
 		}
 		pause(ctx, 100*time.Millisecond+waits)
-		if f.away.begun.Load() { // as clients of the Workload API do: ever more slowly
+		if !had || f.away.begun.Load() { // as clients of the Workload API do: ever more slowly
 			waits = min(2*waits+100*time.Millisecond, 5*time.Second)
 		}
 	}

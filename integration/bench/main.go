@@ -72,8 +72,13 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	flags.SetOutput(stderr)
 	only := flags.String("only", "",
 		"measure only the rows whose key matches this expression; docs/BENCHMARKS.md is not written")
+	update := flags.Bool("update", false, "with -only: replace these rows in docs/BENCHMARKS.md, and keep the others")
 	flags.BoolVar(&b.quick, "quick", false, "fewer and shorter samples; docs/BENCHMARKS.md is not written")
 	if err := flags.Parse(args); err != nil {
+		return 2
+	}
+	if *update && b.quick {
+		fmt.Fprintln(stderr, "-update: the figures of -quick are too rough for docs/BENCHMARKS.md; leave one of them out")
 		return 2
 	}
 	var err error
@@ -87,7 +92,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	}
 	m := describe(ctx, b.started)
 	b.print(stdout, m)
-	if *only == "" && !b.quick && !failed {
+	if (*only == "" || *update) && !b.quick && !failed {
 		if err := b.write(filepath.Join(b.root, "docs", "BENCHMARKS.md"), m); err != nil {
 			return exit(stderr, err)
 		}

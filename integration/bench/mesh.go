@@ -194,6 +194,8 @@ func (r *meshRig) directory(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	meter := startMeter()
+	defer meter.signature()
 	if _, err := r.ask(ctx, "strict", "fresh", connections, r.servers["strict"]); err != nil {
 		return err
 	}
@@ -205,8 +207,8 @@ func (r *meshRig) directory(ctx context.Context) error {
 	r.sample("MeshDirectory", 10*services, full.anon-empty.anon, "MiB", each, "us/connection")
 	res.add(check{}, "the member has %.0f MiB, %.0f before", full.rss, empty.rss)
 	res.add(check{got: later.rss, bar: 1.05 * full.rss},
-		"after %d connections %.0f MiB, and %.0f us of its CPU for each, its idle work included",
-		connections, later.rss, each)
+		"after %d connections %.0f MiB, and %.0f us (%s) of its CPU for each, its idle work included",
+		connections, later.rss, each, sigs(each, meter.signature()))
 	return nil
 }
 

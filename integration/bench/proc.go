@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -117,6 +118,8 @@ func us(d time.Duration) float64 { return float64(d) / float64(time.Microsecond)
 type meter struct {
 	stop    chan struct{}
 	samples chan []float64
+	once    sync.Once
+	median  float64
 }
 
 func startMeter() *meter { return startMeterOf(signOnce) }
@@ -166,10 +169,14 @@ func startMeterOf(op func(key *ecdsa.PrivateKey, sum, sig []byte)) *meter {
 	return m
 }
 
-// signature ends the measurement: microseconds of CPU per signature, the median; 0 if it could not be told.
+// signature ends the measurement: microseconds of CPU per signature, the median; 0 if it could not be told. Further
+// calls return the same.
 func (m *meter) signature() float64 {
-	close(m.stop)
-	return spreadOf(<-m.samples).p50
+	m.once.Do(func() {
+		close(m.stop)
+		m.median = spreadOf(<-m.samples).p50
+	})
+	return m.median
 }
 
 // sigs shows a CPU time as a number of signatures. Both are in microseconds.

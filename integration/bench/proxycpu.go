@@ -41,6 +41,8 @@ func (r *rig) compete(ctx context.Context, c contest) error {
 		pairs[i] = p
 	}
 	var both, inbound [2][]float64
+	meter := startMeter()
+	defer meter.signature()
 	for range r.n(5, 3) {
 		for i, p := range pairs {
 			in, out, err := c.sample(ctx, p)
@@ -57,8 +59,10 @@ func (r *rig) compete(ctx context.Context, c contest) error {
 		best = min(best, c.ghostunnel)
 	}
 	res := r.result(c.key)
-	res.add(check{got: ours.p50 / best, bar: c.bar, moonshot: c.moonshot}, "%s: %.3g %s, HAProxy %.3g %s (%.2f times)",
-		c.label, ours.p50, c.unit, theirs.p50, c.unit, ours.p50/theirs.p50)
+	res.add(check{got: ours.p50 / best, bar: c.bar, moonshot: c.moonshot},
+		"%s: %.3g %s (%s), HAProxy %.3g %s (%.2f times)", c.label, ours.p50, c.unit,
+		sigs(ours.p50*map[string]float64{"us": 1, "ms": 1e3, "s": 1e6}[c.unit], meter.signature()),
+		theirs.p50, c.unit, ours.p50/theirs.p50)
 	res.note("%s: samples from %.3g to %.3g %s, HAProxy %.3g to %.3g; the inbound end alone %.3g, HAProxy %.3g",
 		c.label, ours.min, ours.max, c.unit, theirs.min, theirs.max, spreadOf(inbound[0]).p50, spreadOf(inbound[1]).p50)
 	return nil

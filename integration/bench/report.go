@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -9,8 +8,10 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"math/big"
 	"os"
 	"os/exec"
@@ -97,45 +98,7 @@ func primitives() (sign, verify, create time.Duration) {
 		median(func() { _, _ = x509.CreateCertificate(rand.Reader, tmpl, tmpl, &key.PublicKey, key) })
 }
 
-// markdown is the table, the notes and what is short.
-func (b *bench) markdown(w io.Writer, m machine) {
-	fmt.Fprintln(w, "| what a user feels or pays | reference | limit | our bar | moonshot | measured | verdict |")
-	fmt.Fprintln(w, "| --- | --- | --- | --- | --- | --- | --- |")
-	var short, notes []string
-	for _, r := range b.rows {
-		res := b.results[r.key]
-		if res == nil && !b.only.MatchString(r.key) {
-			continue
-		}
-		v := res.verdict()
-		fmt.Fprintf(w, "| %s | %s | %s | %s | %s | %s | %s |\n",
-			r.what, r.reference, r.limit, r.bar, r.moonshot, res.measured(), v)
-		if v != "meets" && v != "meets, moonshot too" && v != "no bar" {
-			short = append(short,
-				fmt.Sprintf("- %s (`%s`): %s: bar %s, measured %s", r.what, r.key, v, r.bar, res.measured()))
-		}
-		if res != nil {
-			for _, n := range res.notes {
-				notes = append(notes, fmt.Sprintf("- `%s`: %s", r.key, n))
-			}
-		}
-	}
-	if len(short) == 0 {
-		fmt.Fprintln(w, "\nNothing is short of its bar.")
-	} else {
-		fmt.Fprintf(w, "\nShort of its bar:\n\n%s\n", strings.Join(short, "\n"))
-	}
-	if len(notes) > 0 {
-		fmt.Fprintf(w, "\nIn detail:\n\n%s\n", strings.Join(notes, "\n"))
-	}
-	fmt.Fprintf(w, "\nOn the same machine, right after: one P-256 signature %.0f us, one verification %.0f us, "+
-		"x509.CreateCertificate %.0f us.\n", us(m.sign), us(m.verify), us(m.create))
-}
-
-func (b *bench) print(w io.Writer, m machine) {
-	fmt.Fprintf(w, "\n%s\n\n", m)
-	b.markdown(w, m)
-}
+func (b *bench) print(w io.Writer, m machine) { fmt.Fprintf(w, "\n%s", b.page(m).render(b.rows)) }
 
 func (m machine) String() string {
 	return fmt.Sprintf("%s, %d cores, %s RAM, Linux %s, %s, %s, commit %s; run of %s, load average at its end %s, "+
@@ -149,19 +112,23 @@ const preamble = `# Benchmarks
 Written by ` + "`make bench`" + ` (` + "`go run ./integration/bench`" + `); do not edit. Real processes: members and agents as a user builds them,
 three members unless a row says otherwise, on loopback and one disk, with the load on the same cores. CPU is the measured
 process's own (user and system time from /proc/PID/stat), not the load's; memory is its resident set (VmRSS).
+` + "`go run ./integration/bench -only KEY -update`" + ` measures some rows again and keeps the others. [SCALE.md](SCALE.md) has large fleets.
 
 The reference is the field's leading workload identity server on one shared 2-core machine; what counts is CPU per operation and the
 ratio to what the cryptography alone takes on the same machine. A figure of CPU per operation is the median of several samples.
+A "sig" is the CPU time of one P-256 signature on the same cores at the same time, so that slow and fast machines compare.
 
 `
 
+// write puts this run's rows into the page, and keeps those of other runs that it has not measured.
 func (b *bench) write(path string, m machine) error {
-	var out bytes.Buffer
-	out.WriteString(preamble)
-	fmt.Fprintf(&out, "%s.\n\n", m)
-	b.markdown(&out, m)
-	out.WriteString(methods)
-	if err := os.WriteFile(path, out.Bytes(), 0o644); err != nil {
+	old, err := os.ReadFile(path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("reading the results of other runs: %w", err)
+	}
+	p := parsePage(string(old), b.rows)
+	p.merge(b.page(m), b.rows, b.only.String())
+	if err := os.WriteFile(path, []byte(preamble+p.render(b.rows)+methods), 0o644); err != nil {
 		return fmt.Errorf("writing the results: %w", err)
 	}
 	b.say("wrote %s", filepath.Base(path))

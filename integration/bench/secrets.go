@@ -179,13 +179,14 @@ func (b *bench) secretCrowd(ctx context.Context, s *stage) error {
 	if err != nil {
 		return err
 	}
-	start := time.Now()
+	start, meter := time.Now(), startMeter()
+	defer meter.signature()
 	if err := each(ctx, 0, len(tokens), 16*callers, func(ctx context.Context, i int) error {
 		return readSecret(ctx, conns[i%callers], &workloadv1.Evidence{Token: tokens[i]}, benchSecret)
 	}); err != nil {
 		return err
 	}
-	took := time.Since(start)
+	took, signature := time.Since(start), meter.signature()
 	after, err := cpu(pid)
 	if err != nil {
 		return err
@@ -196,8 +197,8 @@ func (b *bench) secretCrowd(ctx context.Context, s *stage) error {
 	}
 	cost := us(after-before) / float64(len(tokens))
 	b.sample("SecretCrowd", len(tokens), took.Seconds(), "s", cost, "member-cpu-us")
-	b.result("secret-crowd").add(check{}, "%d served in %.1f s, %.0f us each; `secret uses` %.2f s", len(tokens),
-		took.Seconds(), cost, time.Since(asked).Seconds())
+	b.result("secret-crowd").add(check{}, "%d served in %.1f s, %.0f us each (%s); `secret uses` %.2f s", len(tokens),
+		took.Seconds(), cost, sigs(cost, signature), time.Since(asked).Seconds())
 	return nil
 }
 
@@ -323,6 +324,6 @@ func (b *bench) readSecrets(ctx context.Context, s *stage, member, size int) err
 	}
 	b.sample(fmt.Sprint("SecretRead/", size+1), w.n, w.cost, "member-cpu-us", w.rate, "reads/s")
 	b.result("secret-read").add(check{got: w.cost, bar: 150, moonshot: 80},
-		"among %d: %.0f us (%.0f a second; a signature took %.0f us)", size+1, w.cost, w.rate, w.signature)
+		"among %d: %.0f us (%s; %.0f a second)", size+1, w.cost, sigs(w.cost, w.signature), w.rate)
 	return nil
 }

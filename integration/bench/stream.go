@@ -217,7 +217,7 @@ func (b *bench) cached(ctx context.Context, s *stage) error {
 		if !b.only.MatchString(row.key) {
 			continue
 		}
-		var costs, latencies []float64
+		var costs, signatures, latencies []float64
 		for i := range b.n(6, 3) {
 			var took []float64
 			w, err := perOp(ctx, s.agent.PID(), 1200*time.Millisecond, []int{0}, 1,
@@ -236,10 +236,12 @@ func (b *bench) cached(ctx context.Context, s *stage) error {
 			p := spreadOf(took)
 			b.sample(row.name, w.n, p.p50, "p50-ms", p.p99, "p99-ms", w.cost, "cpu-us/op", w.ratio(), "signatures/op")
 			costs, latencies = append(costs, w.cost), append(latencies, p.p50)
+			signatures = append(signatures, w.signature)
 		}
 		c, l, r := spreadOf(costs), spreadOf(latencies), b.result(row.key)
 		r.add(check{got: l.p50, bar: row.p50}, "p50 %.2f ms", l.p50)
-		r.add(check{got: c.p50, bar: row.bar, moonshot: row.moon}, "agent CPU %.0f us", c.p50)
+		r.add(check{got: c.p50, bar: row.bar, moonshot: row.moon}, "agent CPU %.0f us (%s)", c.p50,
+			sigs(c.p50, spreadOf(signatures).p50))
 	}
 	return nil
 }

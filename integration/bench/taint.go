@@ -41,7 +41,8 @@ func (b *bench) taint(ctx context.Context, s *stage) error {
 	if err != nil {
 		return err
 	}
-	began := time.Now()
+	began, meter := time.Now(), startMeter()
+	defer meter.signature()
 	if _, err := conn.Rotate(ctx, req); err != nil {
 		return fmt.Errorf("beginning: %w", err)
 	}
@@ -78,8 +79,8 @@ func (b *bench) taint(ctx context.Context, s *stage) error {
 		most.Seconds())
 	r.note("the new authority signs after %.1f s, of which 5 are for programs to read the bundle; "+
 		"then %d SVIDs are replaced and the old one is revoked in %.1f s, %.0f a second; "+
-		"the agent took %.1f s of CPU for it, its callers included",
+		"the agent took %.1f s of CPU for it (%s for each), its callers included",
 		signs.Seconds(), identities, (most - signs).Seconds(), identities/(most-signs).Seconds(),
-		(after - before).Seconds())
+		(after - before).Seconds(), sigs(us(after-before)/identities, meter.signature()))
 	return nil
 }

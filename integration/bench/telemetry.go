@@ -75,7 +75,8 @@ func (b *bench) telemetry(ctx context.Context, s *stage) error {
 	b.sample("Scrape", scrapes.n, times.p50, "p50-ms", scrapes.cost, "cpu-us/op")
 	r = b.result("scrape")
 	r.add(check{got: times.p50, bar: 10, moonshot: 3}, "p50 %.1f ms", times.p50)
-	r.note("%d KiB of OpenMetrics, %.1f ms of the member's CPU", len(after)>>10, scrapes.cost/1000)
+	r.note("%d KiB of OpenMetrics, %.1f ms (%s) of the member's CPU", len(after)>>10, scrapes.cost/1000,
+		sigs(scrapes.cost, scrapes.signature))
 	return nil
 }
 

@@ -1,0 +1,136 @@
+package main
+
+import (
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+)
+
+func wantText(t *testing.T, text string, present bool, parts ...string) {
+	t.Helper()
+	text, _, _ = strings.Cut(text, "## How each row")
+	for _, p := range parts {
+		if strings.Contains(text, p) != present {
+			t.Errorf("%q: want present = %v in\n%s", p, present, text)
+		}
+	}
+}
+
+func TestRunsReplaceTheirOwnRows(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "page.md")
+	run := func(commit, only string, got map[string]float64) string {
+		b := &bench{rows: table(), results: map[string]*result{}, only: regexp.MustCompile(only), stderr: io.Discard}
+		for key, x := range got {
+			b.result(key).add(check{got: x, bar: 5, moonshot: 0.5}, "%s is %v", key, x)
+			b.result(key).note("seen by %s", commit)
+		}
+		err := b.write(file, machine{commit: commit})
+		text, readErr := os.ReadFile(file)
+		if err := errors.Join(err, readErr); err != nil {
+			t.Fatal(err)
+		}
+		return string(text)
+	}
+	wantText(t, run("aaa", "", map[string]float64{"jwt": 9, "taint": 1, "authz": 2}), true, "(`jwt`): SHORT")
+
+	page := run("bbb", "^jwt$", map[string]float64{"jwt": 3, "taint": 7}) // taint was not asked for
+	wantText(t, page, true, "jwt is 3 | meets"+anotherRun, "taint is 1 | meets |", "`taint`: seen by aaa",
+		"`jwt`: from `go run ./integration/bench -only '^jwt$' -update`", "commit bbb", "commit aaa")
+	wantText(t, page, false, "(`jwt`): SHORT", "`jwt`: seen by aaa", "taint is 7")
+	wantText(t, run("ccc", "^jwt$", map[string]float64{"jwt": 4}), false, "bbb")
+
+	page = run("ddd", "", map[string]float64{"authz": 1})
+	wantText(t, page, true, "authz is 1 | meets |", "jwt is 4 | meets"+anotherRun+" |", "commit ccc",
+		"taint is 1 | meets"+anotherRun+" |", "`taint`: from an earlier run", "commit aaa", "commit ddd")
+	wantText(t, page, false, "`authz`: seen by aaa")
+}
+
+func TestThePageOfTheDocsLosesNothing(t *testing.T) {
+	text, err := os.ReadFile("../../docs/BENCHMARKS.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	again := parsePage(string(text), table()).render(table())
+	figures, _, _ := strings.Cut(string(text), "## How each row")
+	for line := range strings.Lines(figures) {
+		if strings.HasPrefix(line, "- `") {
+			_, line, _ = strings.Cut(line, ": ")
+		} else if !strings.HasPrefix(line, "| ") && !strings.Contains(line, "stolen") {
+			continue
+		}
+		if !strings.Contains(again, line) {
+			t.Errorf("an update would drop this, so its row has another name or key now: %s", line)
+		}
+	}
+}
+
+// madeUpDay costs the members cost in each step, which takes a second. The load takes own.
+func madeUpDay(workloads int, cost, own time.Duration) *outcome {
+	o := &outcome{workloads: workloads, agents: 1, ttl: time.Minute, svids: 1, auditBytes: 1 << 10}
+	for _, r := range append(stepRows(), stepRow{key: "rest"}) {
+		s := &step{key: r.key, took: time.Second, signature: 50, tally: tally{cost, own, cost + own, 1}}
+		o.steps = append(o.steps, s)
+	}
+	return o
+}
+
+func TestScaleReport(t *testing.T) {
+	report := func(days ...*outcome) string {
+		var w strings.Builder
+		scaleReport(&w, days, machine{cores: 2})
+		return w.String()
+	}
+	small := madeUpDay(1000, time.Second/20, 0)
+	page := report(small, madeUpDay(10000, time.Second/2, time.Second/2))
+	// 10,000 workloads renew 480,000 times a day, 1 KiB each, at three members
+	wantText(t, page, true, "Nothing grows faster", "1.0 s; 1.0 sig; 20,000/s | 1.00 |", "| 156 MiB (c) |",
+		"| 1.5 GiB (e) |")
+	wantText(t, page, false, `\*`, "FAILED", "NaN", "Inf")
+	wantText(t, report(small, madeUpDay(10000, 3*time.Second/4, time.Second)), true, "Faster than linear", "1.50", `\*`)
+	failed := &outcome{workloads: 10000, err: errors.New("3 workloads lost their stream")}
+	wantText(t, report(small, failed), true, "10,000 workloads FAILED**: 3 workloads", "One size")
+}
+
+func TestOnlyABoundGeneratorGetsAnotherTry(t *testing.T) {
+	for _, c := range []struct {
+		name          string
+		members, own  time.Duration
+		fits, agents  int
+		failed, noted bool
+	}{
+		{"no failure", time.Second / 2, 3 * time.Second / 2, 5000, 5000, false, false},
+		{"the generator", time.Second / 2, 3 * time.Second / 2, 2500, 2500, false, true},
+		{"the generator, to the end", time.Second / 2, 3 * time.Second / 2, 1, 1250, true, true},
+		{"the members", 3 * time.Second / 2, time.Second / 2, 2500, 5000, true, false},
+		{"an idle machine", 0, time.Second / 2, 2500, 5000, true, false},
+	} {
+		o := fitDay(1_000_000, 2, func(agents int) *outcome {
+			o := madeUpDay(1_000_000, c.members, c.own)
+			if o.agents = agents; agents > c.fits {
+				o.err = errors.New("too late")
+			}
+			return o
+		})
+		if o.agents != c.agents || (o.err != nil) != c.failed || (len(o.notes) > 0) != c.noted {
+			t.Errorf("%s: %d agents, error %v, notes %q", c.name, o.agents, o.err, o.notes)
+		}
+	}
+}
+
+func TestReplaceGenerated(t *testing.T) {
+	text, err := os.ReadFile("../../docs/SCALE.md")
+	file := filepath.Join(t.TempDir(), "page.md")
+	if err := errors.Join(err, os.WriteFile(file, text, 0o600), replaceGenerated(file, "figures\n")); err != nil {
+		t.Fatal(err)
+	}
+	text, _ = os.ReadFile(file)
+	wantText(t, string(text), true, "# Scale", generatedBegin+"\nfigures\n\n"+generatedEnd, "## What breaks first")
+	if err := os.WriteFile(file, []byte(generatedBegin), 0o600); err != nil || replaceGenerated(file, "") == nil {
+		t.Errorf("a page without its end mark was written: %v", err)
+	}
+}
