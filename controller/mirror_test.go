@@ -23,8 +23,9 @@ func (b *busyMember) ListEntries(context.Context, *adminv1.ListRequest,
 	...grpc.CallOption) (*adminv1.ListEntriesResponse, error) {
 	res := &adminv1.ListEntriesResponse{}
 	for _, id := range b.ids {
-		res.Entries = append(res.Entries,
-			&adminv1.Entry{Id: id, SpiffeId: "spiffe://example.org/" + id, Selectors: []string{"k8s:ns:x"}, Revision: 1})
+		res.Entries = append(res.Entries, &adminv1.Entry{
+			Id: id, SpiffeId: "spiffe://example.org/" + id, Selectors: []string{"k8s:ns:x"}, Revision: 1,
+		})
 	}
 	b.meanwhile()
 	return res, nil

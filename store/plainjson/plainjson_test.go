@@ -35,8 +35,9 @@ var samples = map[string]bool{
 
 	``: false, `{` + short: false, `{` + short + `} `: false, `{` + short + `}{}`: false, `{,` + short + `}`: false,
 	`{` + short + `,"admin":true}`: false, `{` + short + `,"new":1}`: false, `{` + short + `,"id":"b"}`: false,
-	`{` + short + `,"hint":"\u0041"}`: false, `{` + short + `,"hint":"<é"}`: false, `{` + short + `,"hint":null}`: false,
-	`{` + short + `,"revision":01}`: false, `{` + short + `,"revision":1e3}`: false, `{` + short + `,"revision":`: false,
+	`{` + short + `,"hint":"\u0041"}`: false, `{` + short + `,"hint":"<é"}`: false,
+	`{` + short + `,"hint":null}`: false, `{` + short + `,"revision":`: false,
+	`{` + short + `,"revision":01}`: false, `{` + short + `,"revision":1e3}`: false,
 	`{` + short + `,"jwt_ttl":-1}`: false, `{` + short + `,"jwt_ttl":9223372036854775808}`: false,
 	`{` + short + `,"dns_names":[]}`: false, `{` + short + `,"dns_names":["a",]}`: false,
 	`{` + short + `,"created_at":"noon"}`: false, `{` + short + `,"expires_at":"2026-01-02T03:04:05Z"}`: false,
