@@ -205,8 +205,8 @@ func TestCheckUnderRefuses(t *testing.T) {
 // A signer that signs wrongly is noticed when the issuer is made, before anything is issued.
 func TestBrokenIssuerIsNotUsed(t *testing.T) {
 	r := newRig(t)
-	broken := *r.state.Load().issuer
-	broken.key = newP256(t)
+	is := r.state.Load().issuer
+	broken := issuer{authority: is.authority, cert: is.cert, key: newP256(t), encoder: is.encoder}
 	if _, err := r.makeMember(r.clock.now(), &broken); err == nil {
 		t.Error("a certificate that does not verify was made the member's")
 	}
