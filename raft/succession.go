@@ -34,8 +34,8 @@ func (n *Node) watchSuccession() {
 	}
 }
 
-// succeed starts an election if a majority finds the leader dead and this member is the best to follow it. It gives up
-// after a heartbeat timeout, when raft's own election is due.
+// succeed starts an election if a majority finds the leader dead and this member is the best to follow it. It ends
+// at the latest when raft's heartbeat timeout makes this member forget the leader.
 func (n *Node) succeed() {
 	term := n.raft.CurrentTerm()
 	address, leader := n.raft.LeaderWithID()
@@ -46,8 +46,7 @@ func (n *Node) succeed() {
 	if leader == "" || leader == n.self || !orphaned() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(n.ctx, n.cfg.HeartbeatTimeout)
-	defer cancel()
+	ctx := n.ctx
 	defer n.succession.lost.Store(0)
 	// A dying process may close its listener after its connections, and the others may notice later than this member.
 	backoff := retry.Backoff{Min: 2 * time.Millisecond, Max: max(2*time.Millisecond, n.cfg.HeartbeatTimeout/10)}
@@ -57,7 +56,7 @@ func (n *Node) succeed() {
 		}
 		if n.succession.lost.Load() == term && n.isSuccessor(ctx, string(leader), term) && orphaned() {
 			n.log.Info("the leader's process has ended; starting an election", "leader", leader, "term", term)
-			n.campaign(ctx)
+			n.campaign()
 			return
 		}
 		if !backoff.Wait(ctx) {
@@ -80,6 +79,8 @@ func (m *mux) hearsLeader(id string, term uint64) bool {
 
 // portRefuses reports whether the member's host says that nobody listens at the address.
 func (n *Node) portRefuses(ctx context.Context, id, address string) bool {
+	ctx, cancel := context.WithTimeout(ctx, n.cfg.HeartbeatTimeout)
+	defer cancel()
 	conn, err := n.cfg.Dial(ctx, id, address)
 	if err == nil {
 		conn.Close()
@@ -126,11 +127,12 @@ func successor(voters []status, term uint64) string {
 
 // campaign gives raft the request with which a leader hands over. Raft then asks for votes at once, and the others
 // grant them although they still know a leader.
-func (n *Node) campaign(ctx context.Context) {
+func (n *Node) campaign() {
 	header := hraft.RPCHeader{ProtocolVersion: hraft.ProtocolVersionMax, ID: []byte(n.self)}
 	rpc := hraft.RPC{Command: &hraft.TimeoutNowRequest{RPCHeader: header}, RespChan: make(chan hraft.RPCResponse, 1)}
 	select {
 	case n.transport.rpcs <- rpc:
-	case <-ctx.Done():
+	case <-time.After(n.cfg.HeartbeatTimeout): // raft hangs, and later the request would depose the next leader
+	case <-n.ctx.Done():
 	}
 }

@@ -66,7 +66,12 @@ func TestOneRefusedMemberStartsNoElection(t *testing.T) {
 	rejected.Store(new(pair(leader.name, cut.name)))
 	c.net.set(true, leader.name, cut.name)
 	eventually(t, "it finds the leader dead", func() bool { return cut.succession.lost.Load() == term })
-	eventually(t, "it gives up", func() bool { return cut.succession.lost.Load() == 0 })
+	if cut.isSuccessor(within(t), leader.name, term) {
+		t.Error("it would campaign alone")
+	}
+	rejected.Store(nil)
+	c.net.set(false, leader.name, cut.name)
+	eventually(t, "it hears the leader again", func() bool { return cut.succession.lost.Load() == 0 })
 	if got := cut.raft.CurrentTerm(); got != term {
 		t.Errorf("the term went from %d to %d", term, got)
 	}
