@@ -2,7 +2,6 @@ package store
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -23,6 +22,7 @@ func (a *applier) createEntry(e *identity.Entry) (any, error) {
 	if err := a.checkRule(&r.Entry); err != nil {
 		return nil, err
 	}
+	entryTable.in(a.state).FillPercent = 0.9 // new IDs sort last, so a split page gets no more keys
 	if err := entryTable.put(a.state, r); err != nil {
 		return nil, err
 	}
@@ -54,7 +54,7 @@ func (a *applier) checkEntryLevel(e *identity.Entry) error {
 }
 
 func (a *applier) checkRule(e *identity.Entry) error {
-	if owner := a.ruleOwner(e); owner != "" && owner != e.ID {
+	if owner := a.rules.Owner(e); owner != "" && owner != e.ID {
 		return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one",
 			identity.ErrExists, owner, e.SPIFFEID)
 	}
@@ -105,8 +105,8 @@ func (a *applier) updateEntry(d *updateEntryData) (any, error) {
 
 // same reports whether two values have the same stored form.
 func same(a, b any) bool {
-	x, errX := json.Marshal(a)
-	y, errY := json.Marshal(b)
+	x, errX := marshal(a)
+	y, errY := marshal(b)
 	return errX == nil && errY == nil && bytes.Equal(x, y)
 }
 

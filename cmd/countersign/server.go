@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/gcroom"
 	"countersign.io/countersign/cmd/internal/levelcmd"
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
@@ -41,6 +42,7 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 				return err
 			}
 			defer stop()
+			defer gcroom.Start()()
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = member.Run(cmd.Context(), c,
 				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})

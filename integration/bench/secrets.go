@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/keptcall"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/workloadapi/secrets"
 )
 
 const (
@@ -70,7 +70,7 @@ func putSecret(ctx context.Context, c adminv1.SecretsClient, name string) (uint6
 // broker reads secrets as an agent does.
 type broker struct {
 	conn   *grpc.ClientConn
-	reader secrets.Reader
+	reader keptcall.Client
 }
 
 // brokers are connections to one member as agents of node-1.
@@ -92,7 +92,7 @@ func (s *stage) brokers(ctx context.Context, member int) (out []*broker, _ error
 func readSecret(ctx context.Context, c *broker, ev *workloadv1.Evidence, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute) // an agent's reads have a deadline, which costs a timer
 	defer cancel()
-	res, err := c.reader.Read(ctx, c.conn,
+	res, err := c.reader.ReadSecret(ctx, c.conn,
 		&secretv1.ReadSecretRequest{Evidence: ev, Get: &secretv1.GetRequest{Name: name}})
 	if err == nil && len(res.GetSecret().GetValue()) != secretBytes {
 		err = fmt.Errorf("no value of %s: %s", name, res.GetRefused().GetMessage())
@@ -179,13 +179,14 @@ func (b *bench) secretCrowd(ctx context.Context, s *stage) error {
 	if err != nil {
 		return err
 	}
-	start := time.Now()
+	start, meter := time.Now(), startMeter()
+	defer meter.signature()
 	if err := each(ctx, 0, len(tokens), 16*callers, func(ctx context.Context, i int) error {
 		return readSecret(ctx, conns[i%callers], &workloadv1.Evidence{Token: tokens[i]}, benchSecret)
 	}); err != nil {
 		return err
 	}
-	took := time.Since(start)
+	took, signature := time.Since(start), meter.signature()
 	after, err := cpu(pid)
 	if err != nil {
 		return err
@@ -196,8 +197,8 @@ func (b *bench) secretCrowd(ctx context.Context, s *stage) error {
 	}
 	cost := us(after-before) / float64(len(tokens))
 	b.sample("SecretCrowd", len(tokens), took.Seconds(), "s", cost, "member-cpu-us")
-	b.result("secret-crowd").add(check{}, "%d served in %.1f s, %.0f us each; `secret uses` %.2f s", len(tokens),
-		took.Seconds(), cost, time.Since(asked).Seconds())
+	b.result("secret-crowd").add(check{}, "%d served in %.1f s, %.0f us each (%s); `secret uses` %.2f s", len(tokens),
+		took.Seconds(), cost, sigs(cost, signature), time.Since(asked).Seconds())
 	return nil
 }
 
@@ -323,6 +324,6 @@ func (b *bench) readSecrets(ctx context.Context, s *stage, member, size int) err
 	}
 	b.sample(fmt.Sprint("SecretRead/", size+1), w.n, w.cost, "member-cpu-us", w.rate, "reads/s")
 	b.result("secret-read").add(check{got: w.cost, bar: 150, moonshot: 80},
-		"among %d: %.0f us (%.0f a second; a signature took %.0f us)", size+1, w.cost, w.rate, w.signature)
+		"among %d: %.0f us (%s; %.0f a second)", size+1, w.cost, sigs(w.cost, w.signature), w.rate)
 	return nil
 }
