@@ -2,7 +2,6 @@ package main
 
 import (
 	"os"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -13,9 +12,6 @@ import (
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/health"
 )
-
-// startOver is when an agent has usually attested and served its first callers.
-const startOver = 2 * time.Second
 
 func runCommand() *cobra.Command {
 	var file, devPods string
@@ -41,7 +37,7 @@ The agent uses one core while that is enough, and all under load. GOMAXPROCS in 
 			if c.KeyType != string(agent.KeyRSA2048) { // one such key would hold up every caller
 				go footprint.AdaptCores(cmd.Context())
 			}
-			defer time.AfterFunc(startOver, footprint.Release).Stop()
+			defer footprint.Tune(footprint.AgentRoom)()
 			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = runagent.Run(cmd.Context(), c, runagent.Options{

@@ -6,10 +6,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/gcroom"
 	"countersign.io/countersign/cmd/internal/levelcmd"
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/health"
 	"countersign.io/countersign/member"
 )
@@ -42,7 +42,7 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 				return err
 			}
 			defer stop()
-			defer gcroom.Start()()
+			defer footprint.Tune(footprint.MemberRoom)()
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = member.Run(cmd.Context(), c,
 				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})

@@ -1,4 +1,4 @@
-// Package footprint keeps agents and proxies small: there is one on every node, or beside every program.
+// Package footprint fits the memory and the cores of a long-running process to its load.
 package footprint
 
 import (
@@ -27,9 +27,10 @@ func AdaptCores(ctx context.Context) {
 	if os.Getenv("GOMAXPROCS") != "" || runtime.GOMAXPROCS(0) == 1 {
 		return
 	}
+	collected := collections(ctx)
 	for awaitQuiet(ctx, usedCPU) {
 		runtime.GOMAXPROCS(1)
-		awaitFull(ctx, nextCollection, schedulerTimes)
+		awaitFull(ctx, collected, schedulerTimes)
 		runtime.SetDefaultGOMAXPROCS()
 	}
 }
@@ -46,16 +47,16 @@ func awaitQuiet(ctx context.Context, used func() time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// awaitFull returns when the one core was nearly always in use, or when ctx ends. It looks after garbage collections:
-// load causes them, and an idle process needs no timer. It counts the scheduler's idle time and not CPU time, of which
-// a process on a busy machine gets little however much it wants.
-func awaitFull(ctx context.Context, collected func() <-chan struct{}, times func() (idle, total float64)) {
+// awaitFull returns true when the one core was nearly always in use, and false when ctx ends. It looks after garbage
+// collections: load causes them, and an idle process needs no timer. It counts the scheduler's idle time and not CPU
+// time, of which a process on a busy machine gets little however much it wants.
+func awaitFull(ctx context.Context, collected <-chan struct{}, times func() (idle, total float64)) bool {
 	var idleBefore, totalBefore float64
 	for {
 		select {
 		case <-ctx.Done():
-			return
-		case <-collected():
+			return false
+		case <-collected:
 		}
 		idle, total := times()
 		period := total - totalBefore
@@ -63,17 +64,10 @@ func awaitFull(ctx context.Context, collected func() <-chan struct{}, times func
 			continue
 		}
 		if totalBefore > 0 && idle-idleBefore < (1-full)*period {
-			return
+			return true
 		}
 		idleBefore, totalBefore = idle, total
 	}
-}
-
-// nextCollection returns a channel that the next garbage collection closes.
-func nextCollection() <-chan struct{} {
-	done := make(chan struct{})
-	runtime.AddCleanup(new(*byte), func(done chan struct{}) { close(done) }, done)
-	return done
 }
 
 // schedulerTimes returns seconds, summed over the cores, as of the last garbage collection.

@@ -35,20 +35,18 @@ func TestAllCoresOnlyWhenOneIsFull(t *testing.T) {
 		"the load before it had one core": {[][2]float64{{0, 10}, {1, 11}}, false},
 	} {
 		ctx, cancel := context.WithCancel(t.Context())
-		done, left := make(chan struct{}), tc.times
-		close(done)
-		awaitFull(ctx, func() <-chan struct{} {
-			if len(left) == 0 {
-				cancel()
-				return nil
-			}
-			return done
-		}, func() (idle, total float64) {
+		collected, left := make(chan struct{}, len(tc.times)), tc.times
+		for range left {
+			collected <- struct{}{}
+		}
+		full := awaitFull(ctx, collected, func() (idle, total float64) {
 			now := left[0]
-			left = left[1:]
+			if left = left[1:]; len(left) == 0 {
+				cancel()
+			}
 			return now[0], now[1]
 		})
-		if full := ctx.Err() == nil; full != tc.full || len(left) > 0 {
+		if full != tc.full || len(left) > 0 {
 			t.Errorf("%s: full is %v with %d collections to come", name, full, len(left))
 		}
 		cancel()

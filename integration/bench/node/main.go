@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/bench/caller"
+	"countersign.io/countersign/internal/footprint"
 )
 
 func main() {
@@ -50,6 +51,8 @@ func run(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
+	go footprint.AdaptCores(ctx)
+	defer footprint.Tune(footprint.AgentRoom)()
 	begin := time.Now()
 	a, err := agent.New(agent.Config{
 		Servers: t.Addresses, Pin: t.Pin, Credential: agent.JoinToken(t.Secret), StateDir: *state,

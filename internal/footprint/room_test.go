@@ -1,4 +1,4 @@
-package gcroom
+package footprint
 
 import (
 	"context"
@@ -15,7 +15,7 @@ func TestRoomOnlyWhileBusy(t *testing.T) {
 		cycles := make(chan struct{})
 		ctx, stop := context.WithCancel(t.Context())
 		go (&tuner{
-			room: maxRoom, heap: func() uint64 { return heap }, set: func(p int) { percent = p },
+			room: MemberRoom, heap: func() uint64 { return heap }, set: func(p int) { percent = p },
 			release: func() { released++ },
 		}).run(ctx, cycles)
 		want := func(what string, n int, apart time.Duration, p, r int) {
@@ -33,7 +33,7 @@ func TestRoomOnlyWhileBusy(t *testing.T) {
 		want("light work", 20, time.Second, defaultPercent, 0)
 		want("load", busyCycles, 50*time.Millisecond, 400, 0)
 		want("the same load with room", 10, time.Second, 400, 0)
-		heap = 10 * maxRoom
+		heap = 10 * MemberRoom
 		want("a large heap", 1, time.Second, defaultPercent, 0)
 		heap = 1 << 20
 		want("a tiny heap", 1, time.Second, 800, 0)
@@ -49,21 +49,20 @@ func TestRoomFollowsTheMemoryLimit(t *testing.T) {
 		file, text string
 		want       uint64
 	}{
-		{"other", "1", maxRoom},
-		{"memory.max", "max\n", maxRoom},
-		{"memory.max", "1073741824\n", maxRoom},
+		{"other", "1", MemberRoom},
+		{"memory.max", "max\n", MemberRoom},
+		{"memory.max", "1073741824\n", MemberRoom},
 		{"memory.max", "134217728\n", 8 << 20},
 		{"memory/memory.limit_in_bytes", "67108864\n", 4 << 20},
 	} {
-		if got := roomWithin(fstest.MapFS{c.file: {Data: []byte(c.text)}}); got != c.want {
+		if got := roomWithin(fstest.MapFS{c.file: {Data: []byte(c.text)}}, MemberRoom); got != c.want {
 			t.Errorf("%+v: %d", c, got)
 		}
 	}
 }
 
 func TestEachCollectionIsNoticed(t *testing.T) {
-	cycles := make(chan struct{}, 1)
-	notify(t.Context(), cycles)
+	cycles := collections(t.Context())
 	for seen := 0; seen < 3; {
 		runtime.GC()
 		select {

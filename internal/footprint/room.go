@@ -1,7 +1,4 @@
-// Package gcroom gives the garbage collector room while a process is busy. By default a heap of a few MiB is collected
-// dozens of times a second under load, which costs a tenth of a member's CPU. A fixed floor would be an idle member's
-// memory too.
-package gcroom
+package footprint
 
 import (
 	"context"
@@ -12,12 +9,18 @@ import (
 	"runtime/metrics"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 const (
-	// maxRoom is how much garbage may gather between collections. A heap that is larger than that gets the default.
-	maxRoom = 32 << 20
+	// MemberRoom and AgentRoom are how much garbage may gather between collections. A larger heap gets the default.
+	MemberRoom = 32 << 20
+	AgentRoom  = 8 << 20
+	// startOver is when a process has usually opened its state and served its first callers.
+	startOver = 2 * time.Second
 	// limitShare is the part of a container's memory limit that the room takes at most. The runtime itself respects
 	// GOMEMLIMIT.
 	limitShare = 16
@@ -31,48 +34,51 @@ const (
 	minHeap        = 4 << 20 // the runtime applies its percentage to at least this
 )
 
-// Start adjusts the collector until stop is called. It does nothing if GOGC is set.
-func Start() (stop func()) {
-	if os.Getenv("GOGC") != "" {
-		return func() {}
-	}
+// Tune calls Release once the start is over, and gives the garbage collector room while the process is busy, until stop
+// is called. By default a heap of a few MiB is collected dozens of times a second under load, which costs a tenth of
+// the CPU. A fixed floor would be an idle process's memory too. GOGC in the environment turns the room off.
+func Tune(room uint64) (stop func()) {
+	started := time.AfterFunc(startOver, Release)
 	ctx, cancel := context.WithCancel(context.Background())
-	cycles, done := make(chan struct{}, 1), make(chan struct{})
-	notify(ctx, cycles)
-	t := &tuner{room: roomWithin(os.DirFS("/sys/fs/cgroup")), heap: scanned, set: func(p int) { debug.SetGCPercent(p) },
-		release: debug.FreeOSMemory}
-	go func() {
-		defer close(done)
-		t.run(ctx, cycles)
-	}()
+	var running sync.WaitGroup
+	if os.Getenv("GOGC") == "" {
+		t := &tuner{
+			room: roomWithin(os.DirFS("/sys/fs/cgroup"), room), heap: scanned,
+			set: func(p int) { debug.SetGCPercent(p) }, release: debug.FreeOSMemory,
+		}
+		running.Go(func() { t.run(ctx, collections(ctx)) })
+	}
 	return func() {
+		started.Stop()
 		cancel()
-		<-done
+		running.Wait()
 	}
 }
 
-// notify signals after each collection, until ctx ends.
-func notify(ctx context.Context, cycles chan<- struct{}) {
-	runtime.AddCleanup(new(*int), func(struct{}) {
-		select {
-		case cycles <- struct{}{}:
-		default:
-		}
-		if ctx.Err() == nil {
-			notify(ctx, cycles)
-		}
-	}, struct{}{})
+// collections signals after each garbage collection, until ctx ends.
+func collections(ctx context.Context) <-chan struct{} {
+	cycles := retry.NewSignal()
+	var await func()
+	await = func() {
+		runtime.AddCleanup(new(*int), func(struct{}) {
+			if cycles.Notify(); ctx.Err() == nil {
+				await()
+			}
+		}, struct{}{})
+	}
+	await()
+	return cycles
 }
 
 // roomWithin returns the room that the memory limit of a container's cgroup allows.
-func roomWithin(cgroup fs.FS) uint64 {
+func roomWithin(cgroup fs.FS, most uint64) uint64 {
 	for _, file := range []string{"memory.max", "memory/memory.limit_in_bytes"} {
 		text, _ := fs.ReadFile(cgroup, file) // a missing file sets no limit, and neither does "max"
 		if limit, err := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 64); err == nil {
-			return min(maxRoom, limit/limitShare)
+			return min(most, limit/limitShare)
 		}
 	}
-	return maxRoom
+	return most
 }
 
 // scanned returns the bytes to which the runtime applies its percentage.
