@@ -75,6 +75,8 @@ func (t *transport) serve(conn *trackedConn) {
 			}
 			if a, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok {
 				t.n.fresh.observeCommit(a.Term, a.LeaderCommitIndex)
+				// Raft would commit up to the end of this member's log, where entries may be that the leader never had.
+				a.LeaderCommitIndex = min(a.LeaderCommitIndex, a.PrevLogEntry+uint64(len(a.Entries)))
 			}
 			if t.skipStaleSnapshot(rpc) {
 				continue
