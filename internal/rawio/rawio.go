@@ -3,6 +3,7 @@
 package rawio
 
 import (
+	"errors"
 	"io"
 	"net"
 	"os"
@@ -14,7 +15,7 @@ import (
 )
 
 // Transfer makes the system call read, write, recvfrom or sendto. p must not be empty, and fd must never block: the
-// whole process would wait for it at its next garbage collection.
+// whole process would wait for it at its next garbage collection. To read a Unix socket, use Conn.
 func Transfer(call, fd uintptr, p []byte, flags uintptr) (int, syscall.Errno) {
 	for {
 		n, _, errno := syscall.RawSyscall6(call, fd, uintptr(unsafe.Pointer(&p[0])), uintptr(len(p)), flags, 0, 0)
@@ -44,7 +45,10 @@ func Readable(fd int) (bool, error) {
 // wakes the monitor, which then preempts a goroutine whose peer never stops sending.
 const ordinaryEvery = 8
 
-// Conn reads and writes a stream socket by Transfer. Deadlines and Close work on the socket itself.
+// Conn reads and writes a Unix stream socket by Transfer. Deadlines and Close work on the socket itself.
+//
+// A peer may attach descriptors to its bytes. The read that takes those bytes closes them, and that can block whatever
+// the flags say. So Conn peeks first, and leaves such bytes to an ordinary system call.
 type Conn struct {
 	socket  net.Conn
 	raw     syscall.RawConn
@@ -57,7 +61,8 @@ type direction struct {
 	p      []byte             // what remains to be transferred
 	n      int
 	errno  syscall.Errno
-	streak int // reads since the last wait
+	streak int  // reads since the last wait
+	rights bool // the next bytes carry descriptors, and were not read
 }
 
 // New wraps a socket of package net.
@@ -67,6 +72,12 @@ func New(socket interface {
 }) (*Conn, error) {
 	raw, err := socket.SyscallConn()
 	if err != nil {
+		return nil, err
+	}
+	// Otherwise a peek skips an out-of-band byte, and the read drops it with its descriptors.
+	var refused error
+	err = raw.Control(func(fd uintptr) { refused = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_OOBINLINE, 1) })
+	if err = errors.Join(err, refused); err != nil {
 		return nil, err
 	}
 	c := &Conn{socket: socket, raw: raw}
@@ -83,6 +94,9 @@ func (c *Conn) Read(p []byte) (int, error) {
 		return c.socket.Read(p)
 	}
 	n, err := d.run(c.raw.Read, "read", p)
+	if d.rights {
+		return c.socket.Read(p)
+	}
 	if n == 0 && err == nil {
 		err = io.EOF
 	}
@@ -97,7 +111,7 @@ func (c *Conn) Write(p []byte) (int, error) {
 }
 
 func (d *direction) run(whenReady func(func(uintptr) bool) error, op string, p []byte) (int, error) {
-	d.p, d.n, d.errno = p, 0, 0
+	d.p, d.n, d.errno, d.rights = p, 0, 0, false
 	err := whenReady(d.try)
 	d.p = nil
 	if err == nil && d.errno != 0 {
@@ -107,13 +121,31 @@ func (d *direction) run(whenReady func(func(uintptr) bool) error, op string, p [
 }
 
 func (d *direction) receive(fd uintptr) bool {
-	n, errno := Transfer(unix.SYS_RECVFROM, fd, d.p, unix.MSG_DONTWAIT)
+	n, rights, errno := peek(fd, d.p)
 	if errno == unix.EAGAIN {
 		d.streak = 0
 		return false
 	}
-	d.n, d.errno = n, errno
+	if d.rights, d.errno = rights, errno; n > 0 && !rights {
+		d.n, d.errno = Transfer(unix.SYS_RECVFROM, fd, d.p[:n], unix.MSG_DONTWAIT) // later bytes may carry some
+	}
 	return true
+}
+
+// peek returns how many bytes a read into p would take, and whether they carry descriptors.
+func peek(fd uintptr, p []byte) (n int, rights bool, _ syscall.Errno) {
+	part := unix.Iovec{Base: &p[0]}
+	part.SetLen(len(p))
+	message := unix.Msghdr{Iov: &part, Iovlen: 1}
+	for {
+		n, _, errno := syscall.RawSyscall(unix.SYS_RECVMSG, fd, uintptr(unsafe.Pointer(&message)),
+			unix.MSG_PEEK|unix.MSG_DONTWAIT)
+		if errno == 0 {
+			return int(n), message.Flags&unix.MSG_CTRUNC != 0, 0
+		} else if errno != unix.EINTR {
+			return 0, false, errno
+		}
+	}
 }
 
 func (d *direction) send(fd uintptr) bool {

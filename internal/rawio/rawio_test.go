@@ -47,6 +47,44 @@ func TestMoreThanTheSocketHolds(t *testing.T) {
 	}
 }
 
+// ordinaryReads keeps what was read by ordinary system calls.
+type ordinaryReads struct {
+	net.Conn
+	got []byte
+}
+
+func (o *ordinaryReads) Read(p []byte) (int, error) {
+	n, err := o.Conn.Read(p)
+	o.got = append(o.got, p[:max(n, 0)]...)
+	return n, err
+}
+
+func TestDescriptorsAreLeftToOrdinaryReads(t *testing.T) {
+	null, err := os.Open(os.DevNull)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer null.Close()
+	for _, flags := range []int{0, syscall.MSG_OOB} {
+		ends := pair(t)
+		ordinary := &ordinaryReads{Conn: ends[1].socket}
+		ends[1].socket = ordinary
+		ends[0].Write([]byte("a"))
+		ends[0].raw.Control(func(fd uintptr) {
+			err = syscall.Sendmsg(int(fd), []byte("R"), syscall.UnixRights(int(null.Fd())), nil, flags)
+		})
+		if err == syscall.EOPNOTSUPP { // a kernel without out-of-band bytes
+			continue
+		}
+		ends[0].Write([]byte("z"))
+		ends[0].socket.Close()
+		got, err := io.ReadAll(ends[1])
+		if err != nil || string(got) != "aRz" || !bytes.HasSuffix(ordinary.got, []byte("R")) {
+			t.Errorf("flags %d: read %q, of it %q by ordinary calls: %v", flags, got, ordinary.got, err)
+		}
+	}
+}
+
 func TestFailures(t *testing.T) {
 	ends, p := pair(t), make([]byte, 1)
 	if n, err := ends[0].Read(nil); n != 0 || err != nil {
