@@ -14,7 +14,8 @@ import (
 // again when it is used. A failure only leaves the memory as it is.
 func Release() {
 	smaps, _ := os.ReadFile("/proc/self/smaps")
-	ranges := unmodifiedMappings(string(smaps))
+	program, _ := os.Readlink("/proc/self/exe")
+	ranges := unmodifiedMappings(string(smaps), program)
 	debug.FreeOSMemory()
 	for _, r := range ranges {
 		_, _, _ = unix.Syscall(unix.SYS_MADVISE, r.from, r.to-r.from, unix.MADV_DONTNEED)
@@ -23,16 +24,18 @@ func Release() {
 
 type addressRange struct{ from, to uintptr }
 
-// unmodifiedMappings returns the read-only mappings of files that have no private copy of a page. Such copies, which
-// a dynamic linker or a debugger makes, could not be read from the file again.
-func unmodifiedMappings(smaps string) (ranges []addressRange) {
+// unmodifiedMappings returns the read-only mappings of the program that have no private copy of a page. Such copies,
+// which a dynamic linker or a debugger makes, could not be read from the file again. Mappings of other files may be
+// gone by the time of the release, as while a library is being loaded, and live data may have their addresses.
+func unmodifiedMappings(smaps, program string) (ranges []addressRange) {
 	var r addressRange
 	candidate := false
 	for line := range strings.Lines(smaps) {
 		switch f := strings.Fields(line); {
-		case len(f) >= 5 && !strings.HasSuffix(f[0], ":"): // range, permissions, offset, device, inode
+		case len(f) >= 5 && !strings.HasSuffix(f[0], ":"): // range, permissions, offset, device, inode, path
 			_, err := fmt.Sscanf(f[0], "%x-%x", &r.from, &r.to)
-			candidate = err == nil && (f[1] == "r--p" || f[1] == "r-xp") && f[4] != "0"
+			candidate = err == nil && (f[1] == "r--p" || f[1] == "r-xp") && strings.HasSuffix(line, " "+program+"\n") &&
+				f[4] != "0"
 		case candidate && len(f) > 1 && (f[0] == "Anonymous:" || f[0] == "Swap:") && f[1] != "0":
 			candidate = false
 		case candidate && len(f) > 0 && f[0] == "VmFlags:": // the last line of a mapping
