@@ -14,7 +14,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
@@ -31,7 +30,7 @@ type jwtSigner struct {
 	kid                 string
 	publicKey           []byte // PKIX DER
 	key                 crypto.Signer
-	header              string // base64url, with the dot behind it
+	header, witHeader   string // base64url, with the dot behind it
 	notBefore, notAfter time.Time
 }
 
@@ -51,29 +50,26 @@ func newJWTSigner(a *identity.Authority, open func(identity.Authority) (crypto.S
 	if err != nil {
 		return nil, err
 	}
-	header, err := json.Marshal(struct {
-		Algorithm jose.SignatureAlgorithm `json:"alg"`
-		KeyID     string                  `json:"kid"`
-		Type      string                  `json:"typ"`
-	}{alg, a.ID, "JWT"})
-	if err != nil {
-		return nil, fmt.Errorf("encoding the header of its tokens: %w", err)
-	}
 	return &jwtSigner{
-		kid: a.ID, publicKey: a.PublicKey, key: key, header: base64.RawURLEncoding.EncodeToString(header) + ".",
-		notBefore: a.NotBefore, notAfter: a.NotAfter,
+		kid: a.ID, publicKey: a.PublicKey, key: key, notBefore: a.NotBefore, notAfter: a.NotAfter,
+		header: encodeHeader(alg, a.ID, "JWT"), witHeader: encodeHeader(alg, identity.WITKeyID(a.ID), identity.WITType),
 	}, nil
+}
+
+func encodeHeader(alg jose.SignatureAlgorithm, kid, typ string) string {
+	header, _ := json.Marshal(map[string]string{"alg": string(alg), "kid": kid, "typ": typ}) // strings cannot fail
+	return base64.RawURLEncoding.EncodeToString(header) + "."
 }
 
 // sign gives the compact serialization (RFC 7515 section 7.1). The library would encode the header anew each time,
 // which costs half as much again as the signature.
-func (s *jwtSigner) sign(c any) (string, error) {
+func (s *jwtSigner) sign(header string, c any) (string, error) {
 	payload, err := json.Marshal(c)
 	if err != nil {
 		return "", fmt.Errorf("encoding the claims: %w", err)
 	}
 	var room [768]byte // enough for a usual token with ES256
-	b := append(room[:0], s.header...)
+	b := append(room[:0], header...)
 	b = base64.RawURLEncoding.AppendEncode(b, payload)
 	sum := sha256.Sum256(b)
 	sig, err := s.key.Sign(rand.Reader, sum[:], crypto.SHA256)
@@ -142,11 +138,8 @@ type claims struct {
 
 // PreparedJWT is a JWT-SVID that was checked and is not signed yet. It is good for one Issue.
 type PreparedJWT struct {
-	ca     *CA
-	signer *jwtSigner
+	preparedToken
 	claims claims
-	svid   identity.JWTSVID
-	used   atomic.Bool
 }
 
 // PrepareJWT checks a request without touching a key. The ID is one of the trust domain's workloads, the audience
@@ -154,40 +147,15 @@ type PreparedJWT struct {
 // identity.ErrInvalid, identity.ErrDenied (an ID of the cluster's own) or identity.ErrUnavailable (this member
 // cannot sign now).
 func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*PreparedJWT, error) {
-	fail := func(err error) (*PreparedJWT, error) {
-		return nil, fmt.Errorf("preparing JWT-SVID for %.200q: %w", id, err)
-	}
-	if err := c.checkID(id); err != nil {
-		return fail(err)
-	}
-	if identity.RoleOf(id) != identity.RoleWorkload {
-		return fail(fmt.Errorf("%w: members and agents have no tokens, which whoever sees them could replay",
-			identity.ErrDenied))
-	}
-	if err := checkAudience(audience); err != nil {
-		return fail(err)
-	}
-	ttl, err := checkTTL(ttl, c.cfg.JWTTTL, identity.MaxJWTTL)
-	if err != nil {
-		return fail(err)
-	}
-	now := c.cfg.Now()
-	signer, err := c.state.Load().jwtAt(now)
-	if err != nil {
+	p := &PreparedJWT{}
+	if err := p.prepare(c, "JWT-SVID", id, ttl, checkAudience(audience)); err != nil {
 		return nil, err
 	}
-	// Tokens carry whole seconds, so the returned times do too.
-	issued := now.UTC().Truncate(time.Second)
-	expires := earlier(now.Add(ttl), signer.notAfter).UTC().Truncate(time.Second)
-	return &PreparedJWT{
-		ca:     c,
-		signer: signer,
-		claims: claims{
-			Issuer: c.cfg.JWTIssuer, Subject: id.String(), Audience: slices.Clone(audience), IssuedAt: issued.Unix(),
-			Expiry: expires.Unix(),
-		},
-		svid: identity.JWTSVID{ID: id, IssuedAt: issued, ExpiresAt: expires},
-	}, nil
+	p.claims = claims{
+		Issuer: c.cfg.JWTIssuer, Subject: id.String(), Audience: slices.Clone(audience), IssuedAt: p.issued.Unix(),
+		Expiry: p.expires.Unix(),
+	}
+	return p, nil
 }
 
 // checkAudience requires at least one audience (JWT-SVID section 3.2).
@@ -214,12 +182,6 @@ func (p *PreparedJWT) SetBasis(basis func() identity.Basis) {
 	}
 }
 
-// KeyID returns the kid of the key that will sign, for the audit record that precedes the signature.
-func (p *PreparedJWT) KeyID() string { return p.signer.kid }
-
-// ExpiresAt returns the token's expiry.
-func (p *PreparedJWT) ExpiresAt() time.Time { return p.svid.ExpiresAt }
-
 // Issue signs what was prepared. Only the first call can succeed; the error of another wraps identity.ErrPrecondition,
 // and identity.ErrUnavailable says that the trust domain has stopped trusting the authority meanwhile. The token has
 // the compact serialization and no header but alg, kid and typ (JWT-SVID sections 1 and 2).
@@ -227,20 +189,9 @@ func (p *PreparedJWT) Issue() (identity.JWTSVID, error) {
 	if p == nil || p.signer == nil {
 		return identity.JWTSVID{}, errors.New("issuing JWT-SVID: it was not prepared")
 	}
-	if p.used.Swap(true) {
-		return identity.JWTSVID{}, fmt.Errorf("issuing JWT-SVID for %s: %w: it was issued already",
-			p.svid.ID, identity.ErrPrecondition)
-	}
-	if !p.ca.state.Load().vouched[p.signer.kid] {
-		return identity.JWTSVID{}, fmt.Errorf(
-			"issuing JWT-SVID for %s: %w: authority %s is no longer trusted: try again",
-			p.svid.ID, identity.ErrUnavailable, p.signer.kid)
-	}
-	token, err := p.signer.sign(&p.claims)
+	token, err := p.sign(p.signer.header, &p.claims)
 	if err != nil {
-		return identity.JWTSVID{}, fmt.Errorf("issuing JWT-SVID for %s: signing: %w", p.svid.ID, err)
+		return identity.JWTSVID{}, err
 	}
-	svid := p.svid
-	svid.Token = token
-	return svid, nil
+	return identity.JWTSVID{ID: p.id, Token: token, IssuedAt: p.issued, ExpiresAt: p.expires}, nil
 }

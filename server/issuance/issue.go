@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// This file holds the only path from evidence to a workload's SVID:
+// This file and tokens.go hold the only path from evidence to a workload's SVID:
 //
 //	1  can this member decide and sign?   Config.Ready
 //	2  who is the caller?                 rpc/calls.go admits an agent with a live record, or a guest
@@ -302,75 +302,6 @@ func (s *Service) signX509(ctx context.Context, w *walk) {
 		}
 	}
 	w.res.Svids = svids
-}
-
-// IssueJWT signs JWT-SVIDs for one workload.
-func (s *Service) IssueJWT(ctx context.Context,
-	req *workloadv1.IssueJWTRequest) (_ *workloadv1.IssueJWTResponse, err error) {
-	who := rpc.CallOf(ctx)
-	if err := s.accept(ctx, who, 1, checkAudience(req.Audience)); err != nil {
-		return nil, err
-	}
-	resp := &workloadv1.IssueJWTResponse{Revision: s.cfg.State.Revision()}
-	sel, err := s.Prove(ctx, who, req.Evidence)
-	if err != nil {
-		return nil, err
-	}
-	now := s.cfg.Now()
-	grants, _, err := s.entitle(ctx, sel, now)
-	if err != nil {
-		return nil, err
-	}
-	if req.SpiffeId != "" {
-		grants = slices.DeleteFunc(grants, func(g grant) bool { return g.ID.String() != req.SpiffeId })
-		if len(grants) == 0 {
-			return nil, fmt.Errorf("%w: the workload is not entitled to %q", identity.RefusedNoEntry, req.SpiffeId)
-		}
-	}
-	step := trace.Step(ctx, "member.prepare")
-	defer func() { step.End(err) }()
-	prepared := make([]*ca.PreparedJWT, len(grants))
-	events := make([]audit.Event, len(grants))
-	workload := WorkloadOf(sel)
-	for i, g := range grants {
-		if prepared[i], err = s.cfg.CA.PrepareJWT(g.ID, req.Audience,
-			clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now)); err != nil {
-			return nil, fmt.Errorf("preparing the JWT-SVID of entry %s: %w", g.entry.ID, err)
-		}
-		prepared[i].SetBasis(func() identity.Basis { return s.basisOf(who, g.entry, sel) })
-		e := s.cfg.RPC.Event(ctx, audit.IssueJWT, audit.OK)
-		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
-			[]string{g.ID.String()}, workload, g.entry.ID, g.entry.Revision, resp.Revision
-		e.Audience, e.NotAfter, e.Details =
-			req.Audience, prepared[i].ExpiresAt(), audit.Details{{Key: "kid", Value: prepared[i].KeyID()}}
-		events[i] = e
-		if err := s.cfg.Ledger.RecordIssued(prepared[i].KeyID(), prepared[i].ExpiresAt(), now); err != nil {
-			return nil, err
-		}
-	}
-	step.End(nil)
-	if err := s.record(ctx, who, len(grants)-1, events); err != nil {
-		return nil, err
-	}
-	step = trace.Step(ctx, "member.sign")
-	for i, g := range grants {
-		svid, err := prepared[i].Issue()
-		if err != nil {
-			for _, e := range events { // none of them is handed out
-				s.cfg.RPC.RecordFailure(e, err)
-			}
-			return nil, fmt.Errorf("issuing %s: %w", g.ID, err)
-		}
-		resp.Svids = append(resp.Svids, &workloadv1.JWTSVID{
-			EntryId: g.entry.ID, EntryRevision: g.entry.Revision, SpiffeId: g.ID.String(), Token: svid.Token,
-			Hint:     g.entry.Hint,
-			IssuedAt: timestamppb.New(svid.IssuedAt), ExpiresAt: timestamppb.New(svid.ExpiresAt),
-		})
-	}
-	if who.Kind == rpc.Guest {
-		resp.Bundle = api.BundleToWire(s.cfg.State.Bundle())
-	}
-	return resp, nil
 }
 
 func checkBatch(n int, who rpc.Call) error {

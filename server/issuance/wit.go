@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/ecdsa"
 	"fmt"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -12,7 +13,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/trace"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -26,8 +26,7 @@ type WIT struct {
 func (s *Service) WIT(on bool) *WIT { return &WIT{s, on} }
 
 // IssueWIT signs a WIT-SVID for each identity of one workload. It takes the steps of issue.go.
-func (w *WIT) IssueWIT(ctx context.Context,
-	req *workloadv1.IssueWITRequest) (_ *workloadv1.IssueWITResponse, err error) {
+func (w *WIT) IssueWIT(ctx context.Context, req *workloadv1.IssueWITRequest) (*workloadv1.IssueWITResponse, error) {
 	if !w.on {
 		return nil, rpc.Reported(status.Error(codes.Unimplemented, "this member has WIT-SVIDs off: see drafts.wit"))
 	}
@@ -40,51 +39,22 @@ func (w *WIT) IssueWIT(ctx context.Context,
 		return nil, err
 	}
 	resp := &workloadv1.IssueWITResponse{Revision: s.cfg.State.Revision()}
-	sel, err := s.Prove(ctx, who, req.Evidence)
-	if err != nil {
-		return nil, err
-	}
-	now := s.cfg.Now()
-	grants, _, err := s.entitle(ctx, sel, now)
-	if err != nil {
-		return nil, err
-	}
-	step := trace.Step(ctx, "member.prepare")
-	defer func() { step.End(err) }()
-	prepared := make([]*ca.PreparedWIT, len(grants))
-	events := make([]audit.Event, len(grants))
-	for i, g := range grants {
-		p, err := s.cfg.CA.PrepareWIT(g.ID, key, clampTTL(g.entry.JWTTTL, s.cfg.JWTTTL, g.entry, now))
+	prepare := func(g grant, _ []identity.Selector, ttl time.Duration, e *audit.Event) (*ca.PreparedWIT, error) {
+		p, err := s.cfg.CA.PrepareWIT(g.ID, key, ttl)
 		if err != nil {
 			return nil, fmt.Errorf("preparing the WIT-SVID of entry %s: %w", g.entry.ID, err)
 		}
-		e := s.cfg.RPC.Event(ctx, audit.IssueWIT, audit.OK)
-		e.Subjects, e.Workload, e.Entry, e.EntryRevision, e.Revision =
-			[]string{g.ID.String()}, WorkloadOf(sel), g.entry.ID, g.entry.Revision, resp.Revision
-		e.NotAfter = p.ExpiresAt()
-		e.Details = audit.Details{
-			{Key: "jti", Value: p.TokenID()}, {Key: "kid", Value: identity.WITKeyID(p.Authority())},
-		}
-		prepared[i], events[i] = p, e
-		// No agent reports these tokens, so the ledger makes the authority's retirement wait for them.
-		if err := s.cfg.Ledger.RecordIssued(p.Authority(), p.ExpiresAt(), now); err != nil {
-			return nil, err
-		}
+		e.Details = audit.Details{{Key: "jti", Value: p.TokenID()}, {Key: "kid", Value: identity.WITKeyID(p.KeyID())}}
+		return p, nil
 	}
-	step.End(nil)
-	if err := s.record(ctx, who, len(grants)-1, events); err != nil {
-		return nil, err
-	}
-	step = trace.Step(ctx, "member.sign")
-	for i, g := range grants {
-		token, err := prepared[i].Issue()
-		if err != nil {
-			for _, e := range events { // none of them is handed out
-				s.cfg.RPC.RecordFailure(e, err)
-			}
-			return nil, err
-		}
+	sign := func(g grant, p *ca.PreparedWIT) error {
+		token, err := p.Issue()
 		resp.Svids = append(resp.Svids, &workloadv1.WITSVID{EntryId: g.entry.ID, Token: token})
+		return err
+	}
+	ask := tokenRequest{action: audit.IssueWIT, evidence: req.Evidence, revision: resp.Revision}
+	if err := issueTokens(ctx, s, who, ask, prepare, sign); err != nil {
+		return nil, err
 	}
 	return resp, nil
 }
