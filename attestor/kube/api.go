@@ -150,6 +150,18 @@ func (a *apiServer) setReviewFault(err error) {
 // RESTConfig reads a kubeconfig, or takes the pod's own credentials for "in-cluster". It refuses a kubeconfig that does
 // not authenticate the API server.
 func RESTConfig(kubeconfig string) (*rest.Config, error) {
+	cfg, err := serverConfig(kubeconfig)
+	if err != nil {
+		return nil, err
+	}
+	if err := takeCredentials(cfg); err != nil {
+		return nil, fmt.Errorf("reading kubeconfig %s: %w", kubeconfig, err)
+	}
+	return cfg, nil
+}
+
+// serverConfig is RESTConfig without a look at the credentials.
+func serverConfig(kubeconfig string) (*rest.Config, error) {
 	cfg, err := loadKubeconfig(kubeconfig)
 	if err != nil {
 		return nil, err

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -13,6 +14,7 @@ import (
 	"regexp"
 	"time"
 
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/clientcmd"
 
@@ -40,9 +42,6 @@ func loadKubeconfig(path string) (*rest.Config, error) {
 	cfg, err := parseKubeconfig(path, raw)
 	if err == nil {
 		err = takeRoots(cfg)
-	}
-	if err == nil {
-		err = takeCredentials(cfg)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("reading kubeconfig %s: %w", path, err)
@@ -127,29 +126,59 @@ func takeRoots(cfg *rest.Config) error {
 // takeCredentials names the faults that the API server would answer with a bare 401. client-go rereads the files with
 // credentials, so a copy in another form would miss their renewal: those files must be plain.
 func takeCredentials(cfg *rest.Config) error {
-	if cfg.BearerTokenFile != "" {
+	leaf, err := clientCertificate(cfg.TLSClientConfig)
+	if err != nil {
+		return err
+	}
+	if leaf == nil && cfg.BearerTokenFile != "" {
 		raw, err := readSmall(cfg.BearerTokenFile)
 		if err == nil && !bytes.Equal(textfile.Value(raw), bytes.TrimSpace(raw)) {
 			return fmt.Errorf("its tokenFile %s %s", cfg.BearerTokenFile, notPlain)
 		}
 	}
-	cert, err1 := dataOrFile(cfg.CertData, cfg.CertFile)
-	key, err2 := dataOrFile(cfg.KeyData, cfg.KeyFile)
+	if leaf != nil && cfg.ExecProvider == nil && cfg.AuthProvider == nil { // a plugin needs the 401 to renew its token
+		files := cfg.TLSClientConfig
+		cfg.Wrap(func(next http.RoundTripper) http.RoundTripper { return explainRefusal{next, files} })
+	}
+	return nil
+}
+
+// clientCertificate returns nil if there is none.
+func clientCertificate(c rest.TLSClientConfig) (*x509.Certificate, error) {
+	cert, err1 := dataOrFile(c.CertData, c.CertFile)
+	key, err2 := dataOrFile(c.KeyData, c.KeyFile)
 	if err := cmp.Or(err1, err2); err != nil || len(cert) == 0 || len(key) == 0 {
-		return err
+		return nil, err
 	}
 	pair, err := certfile.KeyPair(cert, key)
 	if err != nil {
-		return fmt.Errorf("its client-certificate and client-key: %w", err)
+		return nil, fmt.Errorf("its client-certificate and client-key: %w", err)
 	}
 	if _, err := tls.X509KeyPair(cert, key); err != nil {
-		return errors.New("its client-certificate or client-key " + notPlain)
+		return nil, errors.New("its client-certificate or client-key " + notPlain)
 	}
-	only := cfg.BearerToken == "" && cfg.BearerTokenFile == "" && cfg.ExecProvider == nil && cfg.AuthProvider == nil
-	if now := time.Now(); only && now.After(pair.Leaf.NotAfter) {
-		return fmt.Errorf("its client-certificate: %w", certfile.CheckDates(pair.Leaf, now))
+	return pair.Leaf, nil
+}
+
+// explainRefusal names a client certificate that is out of date, once the API server has answered 401. The dates alone
+// refuse nothing: this machine's clock may be wrong, or another credential may be accepted.
+type explainRefusal struct {
+	next  http.RoundTripper
+	files rest.TLSClientConfig
+}
+
+func (e explainRefusal) RoundTrip(req *http.Request) (*http.Response, error) {
+	res, err := e.next.RoundTrip(req)
+	if err != nil || res.StatusCode != http.StatusUnauthorized {
+		return res, err
 	}
-	return nil
+	if leaf, _ := clientCertificate(e.files); leaf != nil { // without one, the bare 401 stays
+		if err := certfile.CheckDates(leaf, time.Now()); err != nil {
+			res.Body.Close()
+			return nil, apierrors.NewUnauthorized("the kubeconfig's client-certificate is refused: " + err.Error())
+		}
+	}
+	return res, nil
 }
 
 const notPlain = "is not plain text as Kubernetes' client needs it: save it as UTF-8 without a byte-order mark"

@@ -8,11 +8,15 @@ import (
 	"encoding/pem"
 	"fmt"
 	"math/big"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 	"time"
+
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
 	"countersign.io/countersign/internal/textfile/textfiletest"
 )
@@ -71,7 +75,7 @@ func TestKubeconfigInEveryForm(t *testing.T) {
 
 func TestKubeconfigNamesTheCause(t *testing.T) {
 	cert, key := clientPair(t, time.Hour)
-	oldCert, oldKey := clientPair(t, -time.Hour)
+	_, oldKey := clientPair(t, -time.Hour)
 	const server, pair = "https://api.test", "client-certificate: cert, client-key: key"
 	good := kubeconfigText(server, pair)
 	for says, changed := range map[string]map[string]string{
@@ -81,7 +85,6 @@ func TestKubeconfigNamesTheCause(t *testing.T) {
 		"names no cluster":                    {"config": ""},
 		"UTF-16":                              {"config": "\xff\xfea"},
 		"certificate-authority: line 1":       {"ca.pem": cert[:90]},
-		"expired at":                          {"cert": oldCert, "key": oldKey},
 		"does not match":                      {"key": oldKey},
 		"is encrypted":                        {"key": strings.ReplaceAll(key, "EC PRIVATE", "ENCRYPTED PRIVATE")},
 		"client-key is not plain":             {"key": "\ufeff" + key},
@@ -91,7 +94,14 @@ func TestKubeconfigNamesTheCause(t *testing.T) {
 		for name, text := range changed {
 			files[name] = text
 		}
-		cfg, err := RESTConfig(saveKubeconfig(t, files))
+		path := saveKubeconfig(t, files)
+		credentials := changed["key"] != "" || strings.Contains(changed["config"], "tokenFile")
+		if credentials && !sameServer(path, saveKubeconfig(t, map[string]string{
+			"config": kubeconfigText(server, "token: t"), "ca.pem": cert,
+		})) {
+			t.Errorf("%s: new credentials count as another API server", says)
+		}
+		cfg, err := RESTConfig(path)
 		switch {
 		case says == "":
 			if err != nil || cfg.CAFile == "" || cfg.CertFile == "" {
@@ -100,6 +110,39 @@ func TestKubeconfigNamesTheCause(t *testing.T) {
 		case err == nil || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "secret"):
 			t.Errorf("%v: want %q", err, says)
 		}
+	}
+}
+
+func TestOnlyTheAPIServerRefusesAnExpiredCertificate(t *testing.T) {
+	api := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/refused" {
+			w.WriteHeader(http.StatusUnauthorized)
+		}
+		fmt.Fprint(w, "{}")
+	}))
+	defer api.Close()
+	cert, key := clientPair(t, -time.Hour)
+	path := saveKubeconfig(t, map[string]string{
+		"config": kubeconfigText(api.URL, "client-certificate: pair, client-key: pair"), "pair": cert + key,
+		"ca.pem": string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw})),
+	})
+	c, err := newAPIClient(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ask := func(path string) error { return c.call(t.Context(), http.MethodGet, path, nil, new(struct{})) }
+	if err := ask("/accepted"); err != nil {
+		t.Errorf("by the API server's clock it is valid: %v", err)
+	}
+	if err := ask("/refused"); !apierrors.IsUnauthorized(err) || !strings.Contains(err.Error(), "expired at") {
+		t.Errorf("the cause is not named: %v", err)
+	}
+	cert, key = clientPair(t, time.Hour)
+	if err := os.WriteFile(filepath.Join(filepath.Dir(path), "pair"), []byte(cert+key), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := ask("/refused"); !apierrors.IsUnauthorized(err) || strings.Contains(err.Error(), "expired at") {
+		t.Errorf("after the renewal: %v", err)
 	}
 }
 

@@ -90,13 +90,13 @@ func OtherKeys(before, after *identity.KubeCluster) bool {
 }
 
 // sameServer reports whether this member can read both kubeconfigs and they name the same API server. It makes no
-// request.
+// request, and takes faulty credentials, because those are the usual reason for a new kubeconfig.
 func sameServer(a, b string) bool {
 	if a == b {
 		return true
 	}
-	x, err1 := RESTConfig(a)
-	y, err2 := RESTConfig(b)
+	x, err1 := serverConfig(a)
+	y, err2 := serverConfig(b)
 	if err1 != nil || err2 != nil || rest.LoadTLSFiles(x) != nil || rest.LoadTLSFiles(y) != nil {
 		return false
 	}
@@ -121,7 +121,10 @@ func (c *apiClient) getDiscovery(ctx context.Context, path string, out any) erro
 	switch {
 	case err == nil:
 		return nil
-	case apierrors.IsForbidden(err), apierrors.IsUnauthorized(err):
+	case apierrors.IsUnauthorized(err):
+		return fmt.Errorf("%w: reading %s of the API server, to know it by: %v: the kubeconfig needs new credentials",
+			identity.ErrDenied, path, err)
+	case apierrors.IsForbidden(err):
 		return fmt.Errorf("%w: reading %s of the API server, to know it by: %v: its account needs get on that path "+
 			"(ClusterRole system:service-account-issuer-discovery)", identity.ErrDenied, path, err)
 	}
