@@ -11,14 +11,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// FindSocket chooses among the usual places of a Unix socket. It passes over one that a dead process has left, or that
-// this user may not open, if a later one is in use. Otherwise it returns the first that exists, so that the caller's
-// error names it.
-func FindSocket(places []string) (string, bool) {
-	places = slices.DeleteFunc(slices.Clone(places), func(path string) bool {
-		_, err := os.Stat(path)
-		return errors.Is(err, fs.ErrNotExist)
-	})
+// FindSocket chooses between the machine's Unix socket, which is the first place, and those in the user's home folder.
+// It passes over one that a dead process has left, or that this user may not open, if a later one is in use. Otherwise
+// it returns the first that exists, so that the caller's error names it.
+func FindSocket(places []string) (string, bool) { return findSocket(places, os.Geteuid()) }
+
+func findSocket(all []string, user int) (string, bool) {
+	var places []string
+	for i, path := range all {
+		var st unix.Stat_t
+		err := unix.Stat(path, &st)
+		// HOME may be another user's, as under sudo, or open to all. That user must not get our secrets or name our CA.
+		if i == 0 && !errors.Is(err, fs.ErrNotExist) || err == nil && int64(st.Uid) == int64(user) {
+			places = append(places, path)
+		}
+	}
 	if len(places) == 0 {
 		return "", false
 	}

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"net"
+	"os"
 	"testing"
 )
 
@@ -24,6 +25,11 @@ func TestFindSocket(t *testing.T) {
 	} {
 		if got, ok := FindSocket(c[:2]); got != c[2] || ok != (got != "") {
 			t.Errorf("%v: got %q, %t", c, got, ok)
+		}
+	}
+	for machine, want := range map[string]string{"live2": "live2", "dead": "dead", "absent": ""} {
+		if got, _ := findSocket([]string{machine, "live"}, os.Geteuid()+1); got != want {
+			t.Errorf("%s, and another user's socket at home: got %q", machine, got)
 		}
 	}
 }
