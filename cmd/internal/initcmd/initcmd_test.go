@@ -10,6 +10,7 @@ import (
 	"reflect"
 	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 
 	"countersign.io/countersign/attestor/node"
@@ -95,6 +96,17 @@ func TestTokenIsNotOverwritten(t *testing.T) {
 	}
 	if c, err := config.LoadAgent(a.service().file); err != nil || c.Attest.JoinTokenFile != a.tokenFile {
 		t.Errorf("%+v: %v", c, err)
+	}
+}
+
+func TestFoldersAreOpenUnderAnyUmask(t *testing.T) {
+	parent := filepath.Join(t.TempDir(), "etc")
+	defer syscall.Umask(syscall.Umask(0o077))
+	if _, err := typing(t.Context(), answers{dir: parent + "/cs"}, "agent", token(t, identity.JoinAgent)); err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(parent); err != nil || info.Mode().Perm() != 0o755 {
+		t.Errorf("%v, %v", info.Mode(), err)
 	}
 }
 

@@ -166,11 +166,8 @@ func (a *answers) write(out io.Writer) (err error) {
 			err = fmt.Errorf("%w: run init as root, or try Countersign without root by countersign dev", err)
 		}
 	}()
-	if _, err := os.Stat(a.dir); errors.Is(err, fs.ErrNotExist) {
-		// The service must be able to enter the folder, whatever the umask is.
-		if err := cmp.Or(os.MkdirAll(a.dir, 0o755), os.Chmod(a.dir, 0o755)); err != nil {
-			return fmt.Errorf("making the configuration's folder: %w", err)
-		}
+	if err := durable.MakeDirs(a.dir, 0o755); err != nil {
+		return fmt.Errorf("making the configuration's folder: %w", err)
 	}
 	owner := a.packagedUser()
 	if token != nil {
