@@ -5,6 +5,7 @@
 #   ./install.sh --remove   remove the programs; configuration and data stay
 set -eu
 umask 022
+export COUNTERSIGN_BINDIR=/usr/local/bin
 cd "$(dirname "$0")"
 fail() { echo "install.sh: $*" >&2; exit 1; }
 

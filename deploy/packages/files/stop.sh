@@ -4,8 +4,12 @@
 set -e
 case "${1:-}" in remove | 0) ;; *) exit 0 ;; esac
 
-if [ -d /run/systemd/system ]; then
-  systemctl stop countersign-agent.service countersign.service
-fi
-rm -f /etc/systemd/system/multi-user.target.wants/countersign.service \
-  /etc/systemd/system/multi-user.target.wants/countersign-agent.service
+for program in countersign countersign-agent; do
+  if [ -d /run/systemd/system ]; then
+    case $(systemctl show -p ExecStart "$program.service") in
+      *"path=${COUNTERSIGN_BINDIR:-/usr/bin}/$program "*) systemctl stop "$program.service" ;;
+      *path=*) continue ;; # a unit of the administrator's, which runs another program
+    esac
+  fi
+  rm -f "/etc/systemd/system/multi-user.target.wants/$program.service"
+done
