@@ -59,7 +59,7 @@ func bind(path string, mode, folder os.FileMode) (*net.UnixListener, os.FileInfo
 	l.SetUnlinkOnClose(false)
 	file, err := os.Lstat(path)
 	if err == nil {
-		err = os.Chmod(path, mode)
+		err = durable.ChmodSocket(path, mode)
 	}
 	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("setting the permissions of the Workload API socket: %w", err),

@@ -83,7 +83,7 @@ func TestNewRootIsOutBeforeItIsUsed(t *testing.T) {
 	if n := len(w.State.Bundle().X509); n != 2 {
 		t.Fatalf("%d roots in the bundle", n)
 	}
-	w.looked() // the wait begins when the leader has noted the authority, a moment after the state has it
+	w.looked()              // the wait begins when the leader has noted the authority, a moment after the state has it
 	w.pass(9 * time.Minute) // twice the hint is 10
 	w.looked()
 	if w.x509By(identity.AuthorityActive).ID != first {

@@ -19,8 +19,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/typed"
 	"countersign.io/countersign/internal/textfile"
+	"countersign.io/countersign/internal/typed"
 )
 
 const (

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/loglevel"
 	"countersign.io/countersign/internal/peercred"
 )
@@ -46,7 +47,7 @@ func listenForLevel(stateDir string) (*net.UnixListener, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := os.Chmod(path, 0o600); err != nil {
+	if err := durable.ChmodSocket(path, 0o600); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
 	return l, nil

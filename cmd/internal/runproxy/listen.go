@@ -12,9 +12,11 @@ import (
 	"syscall"
 	"time"
 
-	"countersign.io/countersign/internal/peercred"
 	"golang.org/x/sys/unix"
 	"golang.org/x/time/rate"
+
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/peercred"
 )
 
 // listen binds a. mode is for a Unix socket, which replaces only the socket of a process that has died.
@@ -37,7 +39,7 @@ func listen(a address, mode fs.FileMode) (net.Listener, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := os.Chmod(a.path, mode); err != nil {
+	if err := durable.ChmodSocket(a.path, mode); err != nil {
 		l.Close()
 		return nil, err
 	}
