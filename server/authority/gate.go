@@ -41,6 +41,7 @@ type waiter struct {
 	name, because string
 	until         time.Time // when the wait expires; zero: never
 	member        bool      // a member on the list that does not answer, or is behind
+	moves         bool      // an agent that may be between two members: see ackedSince
 }
 
 func (g *gate) wait(until time.Time, name, because string, args ...any) {
@@ -53,6 +54,12 @@ func (g *gate) pass() { g.ready, g.total = g.ready+1, g.total+1 }
 func (g *gate) waitMember(name, because string, args ...any) {
 	g.wait(time.Time{}, name, because, args...)
 	g.waiting[len(g.waiting)-1].member = true
+}
+
+// waitAgent waits for an agent's acknowledgement. A new stream has none yet, and an older one may be gone already.
+func (g *gate) waitAgent(p usage.Party, name, because string, args ...any) {
+	g.wait(time.Time{}, name, because, args...)
+	g.waiting[len(g.waiting)-1].moves = !p.Connected || p.Sequence == 0
 }
 
 // lacksMember reports whether a member is waited for.
@@ -123,12 +130,11 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 		case p.Connected && behind(p) == "":
 			g.pass()
 		case p.Connected:
-			g.wait(time.Time{}, rec.ID, "%s", behind(p))
+			g.waitAgent(p, rec.ID, "%s", behind(p))
 		case s.agentExpired(c, rec, p, now):
 			g.timed = true
 		case known:
-			g.wait(time.Time{}, rec.ID, "it has not been connected to any member since %s",
-				p.Seen.UTC().Format(time.RFC3339))
+			g.waitAgent(p, rec.ID, "it has not been connected to any member since %s", p.Seen.UTC().Format(time.RFC3339))
 		default:
 			g.wait(time.Time{}, rec.ID, "it is connected to no member")
 		}
@@ -149,7 +155,7 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 	now := s.cfg.Now()
 	g := s.bundleGate(s.cfg.Census.Take(ctx, a.Kind, a.ID), a.Sequence, now)
-	since := s.ackedSince(a, g.open(), now)
+	since := s.ackedSince(a, &g, now)
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
 	if prepared.After(since) {
 		since = prepared

@@ -11,6 +11,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -169,6 +170,42 @@ func TestAckGate(t *testing.T) {
 				waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), c.want...)
 			}
 		})
+	}
+}
+
+// In a large fleet every census finds some agent between two members. Only one that stays away restarts the wait.
+func TestAgentsThatMoveLetTheGateSettle(t *testing.T) {
+	for _, stays := range []bool{false, true} {
+		r := newRotor(t)
+		a, err := r.srv.prepareNew(t.Context(), x509Kind, false)
+		if err != nil {
+			t.Fatal(err)
+		}
+		open := func() bool { g := r.srv.cfg.Gates.ackGate(t.Context(), &a); return g.open() }
+		agents := []identity.Agent{r.Node("a"), r.Node("b")}
+		sessions := []*push.Session{r.connect(agents[0]), r.connect(agents[1])}
+		r.says(sessions[0])
+		r.says(sessions[1])
+		open()
+		for i := range int(ackSettle / rotatePoll) {
+			r.Now = r.Now.Add(rotatePoll)
+			k := i % 2
+			if stays {
+				k = 0
+			}
+			if r.push.RemoveSession(sessions[k]); i%3 == 0 {
+				sessions[k] = r.connect(agents[k]) // its new stream has acknowledged nothing yet
+			}
+			if open() {
+				t.Fatal("the gate is open while an agent is missed")
+			}
+			r.push.RemoveSession(sessions[k])
+			sessions[k] = r.connect(agents[k])
+			r.says(sessions[k])
+		}
+		if open() == stays {
+			t.Errorf("the same agent was missed each time: %v; the gate is open: %v", stays, stays)
+		}
 	}
 }
 

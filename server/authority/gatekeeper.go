@@ -67,22 +67,42 @@ func NewGates(cfg GatesConfig) *Gates {
 type fullAck struct {
 	authority string
 	since     time.Time
+	missed    map[string]bool // the parties that the last census since then did not find with the bundle
+	checked   time.Time       // when that census was
 }
 
-// ackedSince records whether all parties have acknowledged an authority, and returns since when.
-func (s *Gates) ackedSince(a *identity.Authority, all bool, now time.Time) time.Time {
+// moveWithin is how soon a census must find an agent that the one before has missed.
+const moveWithin = 3 * rotatePoll
+
+// ackedSince records whether all parties have acknowledged an authority, and returns since when; zero: not all have.
+//
+// A census can miss an agent that moves from one member to another, as each does when it renews its own SVID. In a
+// large fleet some agent always does, and the time to settle would never pass. So that time runs on if the next
+// census comes soon and finds the agent. The gate is shut while anybody is missed.
+func (s *Gates) ackedSince(a *identity.Authority, g *gate, now time.Time) time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	was := s.acked[a.Kind]
+	ack := s.acked[a.Kind]
+	holds := ack.authority == a.ID && !ack.since.After(now) &&
+		(len(ack.missed) == 0 || now.Sub(ack.checked) <= moveWithin)
+	missed := map[string]bool{}
+	for _, w := range g.waiting {
+		holds = holds && w.moves && !ack.missed[w.name]
+		missed[w.name] = true
+	}
 	switch {
-	case !all:
+	case holds:
+	case g.open():
+		ack.since = now
+	default:
 		delete(s.acked, a.Kind)
 		return time.Time{}
-	case was.authority == a.ID && !was.since.After(now):
-		return was.since
 	}
-	s.acked[a.Kind] = fullAck{a.ID, now}
-	return now
+	s.acked[a.Kind] = fullAck{a.ID, ack.since, missed, now}
+	if !g.open() {
+		return time.Time{}
+	}
+	return ack.since
 }
 
 // lastUse is when this member last saw that agents held SVIDs under an authority.
