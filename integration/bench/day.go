@@ -74,6 +74,7 @@ func (b *bench) runDay(ctx context.Context, workloads, agents int) *outcome {
 	o := &outcome{workloads: workloads / agents * agents, agents: agents}
 	// The agents' own SVIDs are short-lived all day, or a rotation would wait half an hour for them.
 	o.agentTTL = (30*time.Second + time.Duration(workloads)*2*time.Millisecond).Round(10 * time.Second)
+	o.agentTTL *= time.Duration(usualAgents(workloads) / agents) // a second try has fewer renewals too
 	b.stages++
 	b.say("%d workloads on %d agents", o.workloads, agents)
 	s, err := newStage(ctx, b, fmt.Sprintf("x509_ttl: %v\nmax_staleness: 1h\n", o.agentTTL))
@@ -146,7 +147,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	limit := 2*time.Minute + time.Duration(d.out.workloads)*2*time.Millisecond + d.out.ttl
 	limited, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("not done after %v", limit))
 	defer cancel()
-	meter, begin := startMeter(), time.Now()
+	meter, begin, dials := startMeter(), time.Now(), d.f.dials.Load()
 	err = run(limited, s)
 	s.took, s.signature = time.Since(begin), meter.signature()
 	after, tallyErr := d.tally(ctx)
@@ -158,8 +159,9 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 		sign, _, _ := primitives()
 		s.signature = us(sign)
 	}
-	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; sig %.0f us; %s", key,
-		s.took.Seconds(), s.members.Seconds(), s.own.Seconds(), s.machine.Seconds(), s.signed, s.signature, s.detail)
+	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; %d dials; sig %.0f us; %s",
+		key, s.took.Seconds(), s.members.Seconds(), s.own.Seconds(), s.machine.Seconds(), s.signed,
+		d.f.dials.Load()-dials, s.signature, s.detail)
 	if err == nil {
 		err = d.f.losses()
 	}
@@ -240,7 +242,7 @@ func (d *day) await(ctx context.Context, what string, n int, done func(i int) bo
 		if err != nil {
 			return fmt.Errorf("waiting for %d of %d %s: %w", left, n, what, err)
 		}
-		d.say("waiting for %d of %d %s", left, n, what)
+		d.say("waiting for %d of %d %s; %d dials so far", left, n, what, d.f.dials.Load())
 		said = time.Now()
 	}
 }

@@ -97,7 +97,12 @@ func (d *day) startAll(ctx, life context.Context, tokens []nodeTokens, s *step) 
 // rest is a time in which no workload's SVID is due.
 func (d *day) rest(ctx context.Context, s *step) error {
 	const keepAlive = 10 * time.Second // each agent sends one; those of a few agents are too little to wait for
+	dials := d.f.dials.Load()
 	pause(ctx, min(2*time.Second+time.Duration(d.out.agents)*20*time.Millisecond, keepAlive))
+	if dials = d.f.dials.Load() - dials; dials > int64(d.out.agents/100) {
+		d.out.notes = append(d.out.notes, fmt.Sprintf("the cores at rest are too high: the start took so long that "+
+			"agents renewed their own SVIDs meanwhile, with %d new connections", dials))
+	}
 	for _, pid := range d.memberPIDs() {
 		m, err := memoryOf(pid)
 		if err != nil {

@@ -37,6 +37,7 @@ type fleet struct {
 	agents []atomic.Pointer[agent.Agent]
 	held   []atomic.Pointer[identity.Update]
 
+	dials   atomic.Int64 // connections that agents have begun
 	live    atomic.Int64 // workloads with an SVID
 	updates atomic.Int64 // SVIDs received after the first of each
 	lost    atomic.Int64 // streams that ended once there were SVIDs on them
@@ -206,7 +207,10 @@ func (f *fleet) run(ctx context.Context, i int, tokens nodeTokens, live func()) 
 	a, err := agent.New(agent.Config{
 		Servers: f.servers, Pin: f.pin,
 		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(tokens.agent), nil }),
-		Dial:       func(ctx context.Context, addr string) (net.Conn, error) { return d.DialContext(ctx, "tcp", addr) },
+		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
+			f.dials.Add(1)
+			return d.DialContext(ctx, "tcp", addr)
+		},
 	})
 	if err != nil {
 		return err

@@ -67,10 +67,10 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	var page bytes.Buffer
 	scaleReport(&page, days, describe(ctx, b.started))
 	fmt.Fprintf(b.stdout, "\n%s", &page)
-	if err = days[len(days)-1].err; err == nil && (*update || *list == defaultSizes) {
+	if days[0].err == nil && (*update || *list == defaultSizes) { // the page names a larger size that failed
 		err = replaceGenerated(filepath.Join(b.root, "docs", "SCALE.md"), page.String())
 	}
-	return exit(b.stderr, err)
+	return exit(b.stderr, errors.Join(days[len(days)-1].err, err))
 }
 
 func parseSizes(list string) (sizes []int, err error) {
@@ -85,11 +85,13 @@ func parseSizes(list string) (sizes []int, err error) {
 	return sizes, nil
 }
 
+func usualAgents(workloads int) int { return min(workloads/perNode, fleetAgents) }
+
 // fitDay runs a day. If that fails in a step whose limit was the load generator, it runs it again with the same
 // workloads on fewer agents, and says so. Any other failure is the product's.
 func fitDay(size, cores int, run func(agents int) *outcome) *outcome {
 	var notes []string
-	for agents, try := min(size/perNode, fleetAgents), 0; ; agents, try = agents/2, try+1 {
+	for agents, try := usualAgents(size), 0; ; agents, try = agents/2, try+1 {
 		o := run(agents)
 		o.notes = append(notes, o.notes...)
 		if o.err == nil || errors.Is(o.err, context.Canceled) || try == heavierTries || agents < 2 ||
@@ -97,7 +99,7 @@ func fitDay(size, cores int, run func(agents int) *outcome) *outcome {
 			return o
 		}
 		notes = append(o.notes, fmt.Sprintf("with %s agents the load generator was the limit, and the day failed "+
-			"(%s); it was run again with half as many", figure(float64(agents)), firstLine(o.err.Error())))
+			"(%s); it was run again with half as many, and lifetimes twice as long", figure(float64(agents)), firstLine(o.err.Error())))
 	}
 }
 
