@@ -69,12 +69,12 @@ func (s *step) generatorBound(cores int) bool {
 	return 3*s.own >= 2*s.members && s.machine.Seconds() > 0.8*float64(cores)*s.took.Seconds()
 }
 
-// runDay takes a new cluster through the day.
-func (b *bench) runDay(ctx context.Context, workloads, agents int) *outcome {
+// runDay takes a new cluster through the day. stretch multiplies the short lifetimes, for fewer renewals.
+func (b *bench) runDay(ctx context.Context, workloads, agents, stretch int) *outcome {
 	o := &outcome{workloads: workloads / agents * agents, agents: agents}
 	// The agents' own SVIDs are short-lived all day, or a rotation would wait half an hour for them.
 	o.agentTTL = (30*time.Second + time.Duration(workloads)*2*time.Millisecond).Round(10 * time.Second)
-	o.agentTTL *= time.Duration(usualAgents(workloads) / agents) // a second try has fewer renewals too
+	o.agentTTL *= time.Duration(stretch)
 	b.stages++
 	b.say("%d workloads on %d agents", o.workloads, agents)
 	s, err := newStage(ctx, b, fmt.Sprintf("x509_ttl: %v\nmax_staleness: 1h\n", o.agentTTL))

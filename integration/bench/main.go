@@ -78,7 +78,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return 2
 	}
 	if *update && b.quick {
-		fmt.Fprintln(stderr, "-update: the figures of -quick are too rough for docs/BENCHMARKS.md; leave one of them out")
+		fmt.Fprintln(stderr, "-update: the figures of -quick are too rough for docs/BENCHMARKS.md; leave one out")
 		return 2
 	}
 	var err error

@@ -136,7 +136,8 @@ func (p *page) render(rows []*row) string {
 			fmt.Fprintln(&w, line)
 			bar, measured, v := cells(line)
 			if v = strings.TrimSuffix(v, anotherRun); !strings.HasPrefix(v, "meets") && v != "no bar" {
-				short = append(short, fmt.Sprintf("- %s (`%s`): %s: bar %s, measured %s", r.what, r.key, v, bar, measured))
+				short = append(short,
+					fmt.Sprintf("- %s (`%s`): %s: bar %s, measured %s", r.what, r.key, v, bar, measured))
 			}
 		}
 		for _, n := range p.notes {

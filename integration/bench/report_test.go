@@ -109,7 +109,7 @@ func TestOnlyABoundGeneratorGetsAnotherTry(t *testing.T) {
 		{"the members", 3 * time.Second / 2, time.Second / 2, 2500, 5000, true, false},
 		{"an idle machine", 0, time.Second / 2, 2500, 5000, true, false},
 	} {
-		o := fitDay(1_000_000, 2, func(agents int) *outcome {
+		o := fitDay(5000, 2, func(agents int) *outcome {
 			o := madeUpDay(1_000_000, c.members, c.own)
 			if o.agents = agents; agents > c.fits {
 				o.err = errors.New("too late")

@@ -28,14 +28,15 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	flags.SetOutput(b.stderr)
 	list := flags.String("sizes", defaultSizes, "numbers of workloads, ascending; other than the default, they write "+
 		"docs/SCALE.md only with -update")
+	most := flags.Int("agents", fleetAgents, "the most agents of a fleet; fewer carry more workloads each")
 	update := flags.Bool("update", false, "write docs/SCALE.md whatever the sizes")
 	flags.StringVar(&b.bin, "bin", "", "the `folder` of a countersign that is built already")
 	if err := flags.Parse(args); err != nil {
 		return 2
 	}
 	sizes, err := parseSizes(*list)
-	if err != nil || flags.NArg() > 0 {
-		fmt.Fprintln(b.stderr, "want -sizes with ascending numbers from 20, such as "+defaultSizes+", and no arguments")
+	if err != nil || flags.NArg() > 0 || *most < 1 {
+		fmt.Fprintln(b.stderr, "want -sizes with ascending numbers from 20, -agents from 1, and no arguments")
 		return 2
 	}
 	defer func() { os.RemoveAll(b.dir) }()
@@ -56,7 +57,8 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 				break
 			}
 		}
-		o := fitDay(size, runtime.NumCPU(), func(agents int) *outcome { return b.runDay(ctx, size, agents) })
+		first := min(size/perNode, *most)
+		o := fitDay(first, runtime.NumCPU(), func(n int) *outcome { return b.runDay(ctx, size, n, first/n) })
 		if days = append(days, o); o.err != nil {
 			break
 		}
@@ -85,13 +87,11 @@ func parseSizes(list string) (sizes []int, err error) {
 	return sizes, nil
 }
 
-func usualAgents(workloads int) int { return min(workloads/perNode, fleetAgents) }
-
 // fitDay runs a day. If that fails in a step whose limit was the load generator, it runs it again with the same
 // workloads on fewer agents, and says so. Any other failure is the product's.
-func fitDay(size, cores int, run func(agents int) *outcome) *outcome {
+func fitDay(agents, cores int, run func(agents int) *outcome) *outcome {
 	var notes []string
-	for agents, try := usualAgents(size), 0; ; agents, try = agents/2, try+1 {
+	for try := 0; ; agents, try = agents/2, try+1 {
 		o := run(agents)
 		o.notes = append(notes, o.notes...)
 		if o.err == nil || errors.Is(o.err, context.Canceled) || try == heavierTries || agents < 2 ||
@@ -99,7 +99,8 @@ func fitDay(size, cores int, run func(agents int) *outcome) *outcome {
 			return o
 		}
 		notes = append(o.notes, fmt.Sprintf("with %s agents the load generator was the limit, and the day failed "+
-			"(%s); it was run again with half as many, and lifetimes twice as long", figure(float64(agents)), firstLine(o.err.Error())))
+			"(%s); it was run again with half as many, and lifetimes twice as long",
+			figure(float64(agents)), firstLine(o.err.Error())))
 	}
 }
 

@@ -134,7 +134,8 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 		case s.agentExpired(c, rec, p, now):
 			g.timed = true
 		case known:
-			g.waitAgent(p, rec.ID, "it has not been connected to any member since %s", p.Seen.UTC().Format(time.RFC3339))
+			g.waitAgent(p, rec.ID, "it has not been connected to any member since %s",
+				p.Seen.UTC().Format(time.RFC3339))
 		default:
 			g.wait(time.Time{}, rec.ID, "it is connected to no member")
 		}
