@@ -490,7 +490,7 @@ func TestNewRefuses(t *testing.T) {
 			cfg.TrustDomain, cfg.Bundle = spiffeid.RequireTrustDomainFromString("other.org"), c.bundle
 		},
 		"state on a disk": func(cfg *Config) { cfg.StateDir = t.TempDir() },
-		"no state folder": func(cfg *Config) { cfg.StateDir = "/dev/shm/no/such/folder" },
+		"no state folder": func(cfg *Config) { cfg.StateDir = "/dev/null/no/folder" },
 	} {
 		cfg := good
 		spoil(&cfg)

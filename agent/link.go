@@ -200,6 +200,7 @@ func (l *link) fail(s *session, err error) {
 		l.sess, l.last = nil, time.Now()
 		if errors.Is(err, errHung) {
 			l.hung, l.hungAt = l.hung+1, l.last
+			l.extendRush(s.agent.returnTime()) // all its agents move, or all members are overloaded
 		}
 		l.changed.Notify()
 	}

@@ -257,6 +257,7 @@ func (a *Agent) setTrust(t *trust) {
 		a.beginHistory(0)
 		a.relay.BeginHistory()
 	}
+	a.expectTaint(old, t)
 	a.trust.Store(t)
 	a.kept.wake.Notify()
 	a.cache.bundlesChanged()

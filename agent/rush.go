@@ -38,6 +38,17 @@ func (l *link) expectRush(d time.Duration) {
 	}
 }
 
+// expectTaint notes that all agents replace their SVIDs, if t has a taint that old had not.
+func (a *Agent) expectTaint(old, t *trust) {
+	a.link.mu.Lock()
+	defer a.link.mu.Unlock()
+	for id, e := range t.ending {
+		if d := a.returnTime(); d > 0 && e.Tainted && (old == nil || !old.ending[id].Tainted) {
+			a.link.extendRush(e.Spread + d)
+		}
+	}
+}
+
 // rushFactor times the duration of a slow admission is how long the agent expects further slow answers.
 const rushFactor = 8
 

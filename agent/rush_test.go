@@ -74,6 +74,38 @@ func TestRushWaitsForASlowCall(t *testing.T) {
 	}
 }
 
+// A taint, or a member that its agents take for dead, makes every member slow. Handshakes would make that worse.
+func TestRushWithoutAnOutage(t *testing.T) {
+	for name, tt := range map[string]struct {
+		agents    uint32
+		taint     bool
+		wantDials int32
+	}{
+		"a taint":                    {5000, true, 1},
+		"a taint in a small cluster": {10, true, 4},
+		"slow members":               {5000, false, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				slow := make(chan struct{})
+				a, _, dials := afterOutage(t, tt.agents, func(m *member) { m.hangIssue, m.dead = slow, true })
+				time.Sleep(time.Minute) // the rush after the outage is over
+				if tt.taint {
+					next := *a.trust.Load()
+					next.ending = map[string]identity.Ending{"old": {ID: "old", Tainted: true, Spread: time.Minute}}
+					a.setTrust(&next)
+				}
+				defer time.AfterFunc(2*callTimeout, func() { close(slow) }).Stop()
+				_, err := a.Current(t.Context(), caller("web"))
+				synctest.Wait()
+				if n := dials.Load(); n != tt.wantDials || (err == nil) != (tt.agents > 10) {
+					t.Errorf("%d connections, error %v", n, err)
+				}
+			})
+		})
+	}
+}
+
 func TestRushWaitsInOneQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, members, dials := afterOutage(t, 5000, func(m *member) { m.hangSync = true })
