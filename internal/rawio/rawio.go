@@ -128,6 +128,7 @@ func (d *direction) receive(fd uintptr) bool {
 	}
 	if d.rights, d.errno = rights, errno; n > 0 && !rights {
 		d.n, d.errno = Transfer(unix.SYS_RECVFROM, fd, d.p[:n], unix.MSG_DONTWAIT) // later bytes may carry some
+		afterReceive(fd)
 	}
 	return true
 }
@@ -149,6 +150,7 @@ func peek(fd uintptr, p []byte) (n int, rights bool, _ syscall.Errno) {
 }
 
 func (d *direction) send(fd uintptr) bool {
+	beforeSend()
 	for len(d.p) > 0 && d.errno == 0 {
 		n, errno := Transfer(unix.SYS_SENDTO, fd, d.p, unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL)
 		if errno == unix.EAGAIN {
