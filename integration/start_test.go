@@ -569,7 +569,7 @@ func TestStartConfiguration(t *testing.T) {
 		says []string
 	}{
 		"an unknown field":   {"listn: 127.0.0.1:1\n", nil, []string{"line 8", "listn"}},
-		"two faults at once": {"x509_ttl: 1s\njwt_ttl: 48h\n", nil, []string{"x509_ttl is 1s", "jwt_ttl is 48h"}},
+		"two faults at once": {"x509_ttl: 1s\njwt_ttl: 48h\n", nil, []string{"x509_ttl is 1s", "jwt_ttl is 2d"}},
 		"a fault of form and one of content": {
 			"listn: 127.0.0.1:1\nx509_ttl: 1s\n", nil, []string{"listn", "x509_ttl is 1s"},
 		},
