@@ -1,9 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -318,11 +320,20 @@ func (b *bench) readSecrets(ctx context.Context, s *stage, member, size int) err
 	}); err != nil {
 		return err
 	}
-	w, err := perOp(ctx, s.c.Members[member].PID(), time.Duration(b.n(5, 2))*time.Second, conns, 1, read)
-	if err != nil {
-		return err
+	// One of the samples may hold the Raft snapshot that follows the writes.
+	samples := make([]work, b.n(7, 3))
+	for i := range samples {
+		w, err := perOp(ctx, s.c.Members[member].PID(), 2*time.Second, conns, 1, read)
+		if err != nil {
+			return err
+		}
+		b.sample(fmt.Sprint("SecretRead/", size+1), w.n, w.cost, "member-cpu-us", w.rate, "reads/s")
+		samples[i] = w
 	}
-	b.sample(fmt.Sprint("SecretRead/", size+1), w.n, w.cost, "member-cpu-us", w.rate, "reads/s")
+	slices.SortFunc(samples, func(x, y work) int { return cmp.Compare(x.cost, y.cost) })
+	w := samples[len(samples)/2]
+	b.result("secret-read").note("among %d: samples from %.0f to %.0f us", size+1, samples[0].cost,
+		samples[len(samples)-1].cost)
 	b.result("secret-read").add(check{got: w.cost, bar: 150, moonshot: 80},
 		"among %d: %.0f us (%s; %.0f a second)", size+1, w.cost, sigs(w.cost, w.signature), w.rate)
 	return nil
