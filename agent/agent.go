@@ -100,6 +100,8 @@ type Config struct {
 	Tracer   *trace.Tracer // nil: no traces
 	// Dial opens a connection to a member; nil: TCP.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
+	// OneOfMany is for agents that share a process. None of them then collects the process's garbage after a burst.
+	OneOfMany bool
 }
 
 // Agent is a node agent. Its methods may be called at any time; callers who want an identity wait for Run.
@@ -266,7 +268,9 @@ func (a *Agent) Run(ctx context.Context) error {
 	g.Go(func() error { return a.runLink(linked) })
 	g.Go(func() error { return a.runTimers(ctx) })
 	g.Go(func() error { return a.runClock(ctx) })
-	g.Go(func() error { return a.runSettler(ctx) })
+	if !a.cfg.OneOfMany {
+		g.Go(func() error { return a.runSettler(ctx) })
+	}
 	for range issueWorkers {
 		g.Go(func() error { return a.runIssuer(ctx, &a.pods) })
 		g.Go(func() error { return a.runIssuer(ctx, &a.processes) })
