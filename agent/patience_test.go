@@ -170,12 +170,12 @@ func TestProbeTimeout(t *testing.T) {
 		if got := l.probeTimeout(); got != want {
 			t.Errorf("after %d that hung: %v, want %v", i, got, want)
 		}
-		s := &session{cancel: func(error) {}, done: make(chan struct{})}
+		s := &session{agent: new(Agent), cancel: func(error) {}, done: make(chan struct{})}
 		l.set(s, nil)
 		l.fail(s, errHung)
 		l.fail(s, errHung) // once for each session
 	}
-	other := &session{cancel: func(error) {}, done: make(chan struct{})}
+	other := &session{agent: new(Agent), cancel: func(error) {}, done: make(chan struct{})}
 	l.set(other, nil)
 	l.fail(other, errAnswer)
 	if l.hung != 7 {
