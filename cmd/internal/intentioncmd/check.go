@@ -12,6 +12,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/traffictext"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 )
@@ -69,7 +70,7 @@ the port, or the request.`,
 	return a.asksAboutCall(cmd, func(res *adminv1.ExplainIntentionResponse) error {
 		d := res.Decision
 		err := a.Out.Print(cmd.OutOrStdout(), d, func() cli.Table {
-			return cli.Table{Rows: [][]string{cells(words.Decision(d))}}
+			return cli.Table{Rows: [][]string{traffictext.Cells(words.Decision(d))}}
 		})
 		if err != nil {
 			return err
@@ -115,19 +116,19 @@ Each rule has one part:
 }
 
 func explanationTable(res *adminv1.ExplainIntentionResponse) cli.Table {
-	rows := [][]string{cells(words.Decision(res.Decision))}
+	rows := [][]string{traffictext.Cells(words.Decision(res.Decision))}
 	if res.Shadow != nil {
-		rows = append(rows, cells("if the shadow rules were enforced, "+words.Decision(res.Shadow)))
+		rows = append(rows, traffictext.Cells("if the shadow rules were enforced, "+words.Decision(res.Shadow)))
 	}
 	for i, r := range res.Rules {
 		t := intentionTable(new(api.IntentionFromWire(r.Intention)))
 		if i == 0 {
-			rows = append(rows, nil, append(cells("PART"), t.Header...))
+			rows = append(rows, nil, append(traffictext.Cells("PART"), t.Header...))
 		}
-		rows = append(rows, append(cells(r.Part), t.Rows[0]...))
+		rows = append(rows, append(traffictext.Cells(r.Part), t.Rows[0]...))
 	}
 	if res.Omitted > 0 {
-		rows = append(rows, cells(fmt.Sprintf("and %d more: see countersign intention list", res.Omitted)))
+		rows = append(rows, traffictext.Cells(fmt.Sprintf("and %d more: see countersign intention list", res.Omitted)))
 	}
 	return cli.Table{Rows: rows}
 }

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/operate"
 	"countersign.io/countersign/cmd/internal/rulefile"
+	"countersign.io/countersign/cmd/internal/traffictext"
 	"countersign.io/countersign/identity"
 )
 
@@ -140,9 +141,9 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string, dry bool) (err e
 	}
 	return a.withRulePlan(cmd, path, false, func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
 		done, err := a.applySteps(ctx, adminv1.NewIntentionsClient(conn), p.steps, dry)
-		t := cli.Table{Header: append(cells("CHANGE"), intentionTable().Header...)}
+		t := cli.Table{Header: append(traffictext.Cells("CHANGE"), intentionTable().Header...)}
 		for _, c := range done {
-			t.Rows = append(t.Rows, append(cells(c.Change), intentionTable(&c.Intention).Rows[0]...))
+			t.Rows = append(t.Rows, append(traffictext.Cells(c.Change), intentionTable(&c.Intention).Rows[0]...))
 			for _, w := range c.Warnings {
 				warn(cmd, c.Place+": "+w)
 			}
@@ -151,7 +152,7 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string, dry bool) (err e
 		case len(p.steps) == 0:
 			t = cli.Table{Rows: [][]string{{"nothing to change; rules that the file does not mention stay"}}}
 		case dry:
-			t.Rows = append(t.Rows, cells(operate.NothingChanged))
+			t.Rows = append(t.Rows, traffictext.Cells(operate.NothingChanged))
 		case err != nil:
 			err = fmt.Errorf("%w; %d of %d changes are confirmed, and a later run makes only the rest",
 				err, len(done), len(p.steps))

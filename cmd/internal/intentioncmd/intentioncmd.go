@@ -17,6 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/operate"
+	"countersign.io/countersign/cmd/internal/traffictext"
 	"countersign.io/countersign/identity"
 )
 
@@ -198,18 +199,10 @@ func intentionTable(rules ...*identity.Intention) cli.Table {
 			matches = append(matches, m.String())
 		}
 		t.Rows = append(t.Rows,
-			cells(r.ID, action, string(r.From), string(r.To), cmp.Or(strings.Join(ports, ","), "all"),
+			traffictext.Cells(r.ID, action, string(r.From), string(r.To), cmp.Or(strings.Join(ports, ","), "all"),
 				strings.Join(matches, ", "), expires, r.ManagedBy, r.Note))
 	}
 	return t
-}
-
-// cells makes a table row of texts that others wrote.
-func cells(texts ...string) []string {
-	for i, text := range texts {
-		texts[i] = operate.OrDash(identity.Printable(text))
-	}
-	return texts
 }
 
 func (a *admin) completeIntentions(cmd *cobra.Command, args []string,

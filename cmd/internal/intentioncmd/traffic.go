@@ -190,15 +190,17 @@ func (p rulePlan) simulate(ctx context.Context, seen seenTraffic) (r simulationR
 }
 
 func (r *simulationReport) table() cli.Table {
-	rows := [][]string{cells(fmt.Sprintf("rules: %d added, %d replaced, %d deleted", r.Added, r.Replaced, r.Deleted))}
+	rows := [][]string{
+		traffictext.Cells(fmt.Sprintf("rules: %d added, %d replaced, %d deleted", r.Added, r.Replaced, r.Deleted)),
+	}
 	rows = append(rows, traffictext.Findings(&r.Result)...)
 	if len(r.Changes)+len(r.Unknown) == 0 {
-		rows = append(rows, nil, cells("nothing on record would change"))
+		rows = append(rows, nil, traffictext.Cells("nothing on record would change"))
 	}
-	rows = append(rows, nil, cells(fmt.Sprintf("unchanged: %d connections and requests", r.Unchanged)),
-		cells("not covered:"))
+	rows = append(rows, nil, traffictext.Cells(fmt.Sprintf("unchanged: %d connections and requests", r.Unchanged)),
+		traffictext.Cells("not covered:"))
 	for _, gap := range r.Gaps {
-		rows = append(rows, cells("  - "+gap))
+		rows = append(rows, traffictext.Cells("  - "+gap))
 	}
 	return cli.Table{Rows: rows}
 }

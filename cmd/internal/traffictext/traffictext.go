@@ -22,7 +22,7 @@ func Table(all []identity.Traffic) cli.Table {
 		}
 		from, to := words.TrafficEnds(&t.Flow)
 		table.Rows = append(table.Rows,
-			cells(from, to, words.TrafficPort(t.Port), what,
+			Cells(from, to, words.TrafficPort(t.Port), what,
 				fmt.Sprint(t.Count), t.Last.UTC().Format(time.RFC3339), verdictText(t.Denied, t.Rule, t.Reason),
 				shadowText(&t.Flow)))
 	}
@@ -78,12 +78,12 @@ func Findings(r *simulate.Result) (rows [][]string) {
 			return
 		}
 		header := append([]string{"FROM", "TO", "PORT", "WHAT", "COUNT", "LAST", "NOW", "WITH THE FILE"}, more...)
-		rows = append(rows, nil, cells(title), header)
+		rows = append(rows, nil, Cells(title), header)
 		for _, f := range findings {
 			if f.Kind == identity.TrafficOutside {
 				f.To = f.Peer + words.Outside
 			}
-			row := cells(f.From, f.To, words.TrafficPort(f.Port), words.TrafficWhat(f.Kind, f.Method, f.Path),
+			row := Cells(f.From, f.To, words.TrafficPort(f.Port), words.TrafficWhat(f.Kind, f.Method, f.Path),
 				fmt.Sprint(f.Count), f.Last.UTC().Format(time.RFC3339), withRule(f.Before.Verdict, f.Before.Rule),
 				withRule(f.After.Verdict, f.After.Rule), f.Why)
 			rows = append(rows, row[:len(header)])
@@ -94,7 +94,8 @@ func Findings(r *simulate.Result) (rows [][]string) {
 	return rows
 }
 
-func cells(texts ...string) []string {
+// Cells makes the texts printable, and puts a dash for an empty one.
+func Cells(texts ...string) []string {
 	for i, text := range texts {
 		texts[i] = cmp.Or(identity.Printable(text), "-")
 	}
