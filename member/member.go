@@ -386,6 +386,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Log:               m.log,
 		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
 		TrailingLogs: m.hooks.trailingLogs, Proposed: m.timings.proposed, Applied: m.timings.applied,
+		UseTail: func() bool { return m.store.Level() >= 3 }, // below it the first release may take the folder over
 	})
 	if err != nil {
 		return err

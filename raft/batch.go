@@ -61,10 +61,7 @@ func (n *Node) runBatches() {
 		case <-n.ctx.Done():
 			return
 		case p := <-n.proposals:
-			batch = append(make([]*proposal, 0, 1+len(n.proposals)), p)
-		}
-		for len(batch) < maxBatch && len(n.proposals) > 0 {
-			batch = append(batch, <-n.proposals)
+			batch = batchFrom(p, n.proposals)
 		}
 		for _, p := range batch {
 			p.future = n.raft.Apply(p.cmd, max(time.Until(p.until), time.Nanosecond)) // 0 would be for ever
@@ -88,6 +85,15 @@ func (n *Node) runBatches() {
 		case <-n.ctx.Done():
 		}
 	}
+}
+
+// batchFrom returns a command and those that wait behind it, as many as a batch takes.
+func batchFrom(first *proposal, waiting <-chan *proposal) []*proposal {
+	batch := append(make([]*proposal, 0, min(maxBatch, 1+len(waiting))), first)
+	for len(batch) < maxBatch && len(waiting) > 0 {
+		batch = append(batch, <-waiting)
+	}
+	return batch
 }
 
 // answerOf waits until a command is applied or has failed.

@@ -33,6 +33,9 @@ type Config struct {
 	// Check, if set, is called on the leader before a command enters the log. If it fails, the command is refused with
 	// ErrRefused and that error's text.
 	Check func(cmd []byte) error
+	// UseTail reports whether the log may keep its newest commands in a second file, which halves its syncs. After a
+	// crash the first release refuses such a folder. Nil means never.
+	UseTail func() bool
 	// Peers are further addresses to try if all known addresses of the other members are out of date.
 	Peers []string
 	// Bootstrap makes this member the first of a new cluster if its folder is empty, and is ignored otherwise.

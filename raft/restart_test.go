@@ -272,7 +272,7 @@ func TestDamage(t *testing.T) {
 		}, nil, "run the newer program"},
 		{"a log of a newer program", false, func(t *testing.T, m *member) {
 			edit(t, m, func(_ *bolt.Bucket, tx *bolt.Tx) error {
-				return tx.Bucket([]byte("meta")).Put([]byte("format"), []byte("2"))
+				return tx.Bucket([]byte("meta")).Put([]byte("format"), []byte("3"))
 			})
 		}, nil, "run the newer program"},
 		{"the file truncated", false, func(t *testing.T, m *member) {

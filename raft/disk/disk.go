@@ -2,6 +2,7 @@
 //
 //	lock        held by the process that uses the folder
 //	log.db      the entries, the term and the vote, in bbolt (Log)
+//	log.tail    the newest commands, until they move into log.db
 //	snapshots/  the two newest snapshots (Snapshots)
 //	applied     how far the state machine had got (Applied)
 //	purge       there while the others may hold what the state machine has erased

@@ -3,7 +3,9 @@ package disk
 import (
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"fmt"
+	"io/fs"
 	"runtime/debug"
 	"sync"
 	"time"
@@ -23,9 +25,16 @@ const deleteBatch = 1024
 // After a crash the file holds each write whole or not at all: bbolt writes the pages, syncs, then a
 // checksummed meta page. A record that does not fit its checksum is therefore damage, never a torn write
 // that may be dropped, and the store refuses to open.
+//
+// After AllowTail the newest commands are in a file of their own, until they move into bbolt in bulk (tail.go).
 type Log struct {
 	db      *bolt.DB
 	writing sync.Mutex // held over a write and its effect on the indexes below; taken before mu
+
+	failed      error     // of the first write that failed; guarded by writing
+	tail        *tailFile // nil until it is used; guarded by writing
+	tailAllowed func() bool
+	stepped     func() // is called after each durable step with the tail, for tests
 
 	mu      sync.Mutex
 	first   uint64 // 0 when empty
@@ -35,6 +44,9 @@ type Log struct {
 	// recent has the newest small records, by index modulo its length. Raft reads each entry back right after writing
 	// it, once for each follower or to apply it, and would open a transaction every time.
 	recent [256]recentRecord
+	// pending has the records that only the tail holds, from the index pendingFrom on.
+	pending     [][]byte
+	pendingFrom uint64
 
 	runFrom uint64 // as found on opening: from here to the last entry there is no gap
 }
@@ -81,7 +93,7 @@ func OpenLog(path, member string) (s *Log, err error) {
 		db.Close()
 		return nil, fmt.Errorf("checking %s: %w; "+rejoin, path, err)
 	}
-	s = &Log{db: db}
+	s = &Log{db: db, stepped: func() {}}
 	if err := s.load(member); err != nil {
 		db.Close()
 		return nil, fmt.Errorf("reading %s: %w", path, err)
@@ -90,6 +102,7 @@ func OpenLog(path, member string) (s *Log, err error) {
 }
 
 func (s *Log) load(member string) error {
+	var format string
 	err := s.db.Update(func(tx *bolt.Tx) error {
 		for _, name := range [][]byte{bucketLog(), bucketStable()} {
 			if _, err := tx.CreateBucketIfNotExists(name); err != nil {
@@ -100,25 +113,18 @@ func (s *Log) load(member string) error {
 		if err != nil {
 			return err
 		}
+		format = string(meta.Get([]byte("format")))
 		return checkMeta(meta, member)
 	})
 	if err != nil {
 		return err
 	}
-	return s.db.View(func(tx *bolt.Tx) error {
-		var l hraft.Log
+	err = s.db.View(func(tx *bolt.Tx) error {
 		err := tx.Bucket(bucketLog()).ForEach(func(k, v []byte) error {
 			if len(k) != 8 {
 				return fmt.Errorf("log key %x: %w", k, ErrCorrupt)
 			}
-			if err := parseRecord(binary.BigEndian.Uint64(k), v, &l); err != nil {
-				return fmt.Errorf("%w; "+rejoin, err)
-			}
-			if l.Index != s.last+1 || s.runFrom == 0 {
-				s.runFrom = l.Index
-			}
-			s.noteLocked(&l)
-			return nil
+			return s.noteRecord(binary.BigEndian.Uint64(k), v)
 		})
 		if err != nil {
 			return err
@@ -128,6 +134,23 @@ func (s *Log) load(member string) error {
 			return err
 		})
 	})
+	if err != nil {
+		return err
+	}
+	return s.recoverTail(format)
+}
+
+// noteRecord checks a record that is found on opening, and updates the cached indexes.
+func (s *Log) noteRecord(index uint64, record []byte) error {
+	var l hraft.Log
+	if err := parseRecord(index, record, &l); err != nil {
+		return fmt.Errorf("%w; "+rejoin, err)
+	}
+	if l.Index != s.last+1 || s.runFrom == 0 {
+		s.runFrom = l.Index
+	}
+	s.noteLocked(&l)
+	return nil
 }
 
 // checkMeta writes the format and the member's name into a new file, or checks those of an existing file.
@@ -148,10 +171,10 @@ func checkMeta(meta *bolt.Bucket, member string) error {
 			if err := meta.Put([]byte(f.key), []byte(f.want)); err != nil {
 				return err
 			}
-		case string(got) == f.want:
+		case string(got) == f.want, f.key == "format" && string(got) == tailFormat:
 		case f.key == "format":
-			return fmt.Errorf("the log has format %q, this program reads format %s; run the newer program",
-				got, logFormat)
+			return fmt.Errorf("the log has format %q, this program reads up to format %s; run the newer program",
+				got, tailFormat)
 		default:
 			return fmt.Errorf(
 				"the log is that of member %q, this is member %q; give each member its own data folder: %w",
@@ -172,8 +195,21 @@ func (s *Log) noteLocked(l *hraft.Log) {
 	}
 }
 
+// Close leaves the whole log in bbolt, unless a write has failed.
 func (s *Log) Close() error {
-	if err := s.db.Close(); err != nil {
+	s.writing.Lock()
+	defer s.writing.Unlock()
+	var err error
+	if s.tail != nil {
+		if err = s.tail.f.Close(); err == nil && s.failed == nil {
+			err = s.endTail(s.pendingFrom, s.pending)
+		}
+		s.tail = nil
+	}
+	if s.failed == nil {
+		s.failed = fs.ErrClosed
+	}
+	if err := errors.Join(err, s.db.Close()); err != nil {
 		return fmt.Errorf("closing raft log: %w", err)
 	}
 	return nil
@@ -214,6 +250,9 @@ func (s *Log) CommandUpTo(index uint64) (command uint64, err error) {
 	if newest := s.LastCommand(); newest <= index {
 		return newest, nil
 	}
+	if s.inTail(index) != nil {
+		return index, nil // it holds only commands
+	}
 	err = s.db.View(func(tx *bolt.Tx) error {
 		b := tx.Bucket(bucketLog())
 		for i := index; i > 0; i-- { // mostly one step: under load nearly every entry is a command
@@ -249,6 +288,9 @@ func (s *Log) GetLog(index uint64, l *hraft.Log) error {
 	if r.index == index && r.record != nil {
 		return parseRecord(index, r.record, l)
 	}
+	if v := s.inTail(index); v != nil {
+		return parseRecord(index, v, l)
+	}
 	return s.db.View(func(tx *bolt.Tx) error {
 		v := tx.Bucket(bucketLog()).Get(indexKey(index))
 		if v == nil {
@@ -266,30 +308,22 @@ func (s *Log) StoreLogs(logs []*hraft.Log) error {
 	s.writing.Lock()
 	defer s.writing.Unlock()
 	records := make([][]byte, len(logs))
-	err := s.db.Update(func(tx *bolt.Tx) error {
-		b := tx.Bucket(bucketLog())
-		b.FillPercent = 1 // keys only grow: full pages, half the writes
-		for i, l := range logs {
-			v, err := marshalRecord(l)
-			if err != nil {
-				return err
-			}
-			if err := b.Put(indexKey(l.Index), v); err != nil {
-				return err
-			}
-			if len(v) <= maxRecent {
-				records[i] = v
-			}
+	for i, l := range logs {
+		var err error
+		if records[i], err = marshalRecord(l); err != nil {
+			return err
 		}
-		return nil
-	})
-	if err != nil {
+	}
+	if err := s.guarded(func() error { return s.write(logs, records) }); err != nil {
 		return fmt.Errorf("storing log entries: %w", err)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for i, l := range logs {
 		s.noteLocked(l)
+		if len(records[i]) > maxRecent {
+			records[i] = nil
+		}
 		s.recent[l.Index%uint64(len(s.recent))] = recentRecord{l.Index, records[i]}
 	}
 	return nil
@@ -321,7 +355,7 @@ func (s *Log) deleteOnce(from, to uint64) error {
 	clear(s.recent[:])
 	s.mu.Unlock()
 	var first, last, term, command uint64
-	err := s.db.Update(func(tx *bolt.Tx) error {
+	remove := func(tx *bolt.Tx) error {
 		c := tx.Bucket(bucketLog()).Cursor()
 		start, end := indexKey(from), indexKey(to)
 		for k, _ := c.Seek(start); k != nil && bytes.Compare(k, end) <= 0; k, _ = c.Seek(start) {
@@ -346,8 +380,8 @@ func (s *Log) deleteOnce(from, to uint64) error {
 			}
 		}
 		return nil
-	})
-	if err != nil {
+	}
+	if err := s.guarded(func() error { return s.update(remove) }); err != nil {
 		return err
 	}
 	s.mu.Lock()

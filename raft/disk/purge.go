@@ -54,16 +54,15 @@ func (s *Snapshots) RemoveBefore(index uint64) error {
 			return err
 		}
 	}
-	dir, err := os.Open(s.path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
+	return syncDir(s.path)
 }
 
-// Wipe overwrites what deleted entries have left in the file. It touches only pages that the next write could take, so
+// Wipe overwrites what deleted entries have left in the files. It touches only what the next write could take, so
 // a crash during it leaves no more than a crash during that write.
 func (s *Log) Wipe(ctx context.Context) error {
+	if err := s.wipeTail(); err != nil {
+		return err
+	}
 	if err := freepages.Wipe(ctx, s.db, &s.writing); err != nil {
 		return err
 	}

@@ -17,9 +17,8 @@ const (
 func (s *Log) Set(key, val []byte) error {
 	s.writing.Lock()
 	defer s.writing.Unlock()
-	err := s.db.Update(func(tx *bolt.Tx) error {
-		return tx.Bucket(bucketStable()).Put(key, marshalStable(key, val))
-	})
+	put := func(tx *bolt.Tx) error { return tx.Bucket(bucketStable()).Put(key, marshalStable(key, val)) }
+	err := s.guarded(func() error { return s.db.Update(put) })
 	if err != nil {
 		return fmt.Errorf("storing raft's %q: %w", key, err)
 	}
