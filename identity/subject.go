@@ -72,6 +72,9 @@ func (e *Entry) HasSubject() bool {
 
 // FixedCommonName returns the common name if the selectors make it the same for every workload, and otherwise "".
 func (e *Entry) FixedCommonName() string {
+	if e.CommonName == "" {
+		return ""
+	}
 	name, err := ExpandCommonName(e.CommonName, e.Selectors)
 	if err != nil {
 		return ""

@@ -14,6 +14,10 @@ const (
 	// batchHold is how long commands wait at the most for the batch before them. Where a commit takes longer, as
 	// between distant members, several batches are under way.
 	batchHold = 10 * time.Millisecond
+	// A crowd of writers, from minCrowd on, comes back one by one after a batch. The next batch waits for them, up to
+	// gatherTime after that one, so that the first of them do not get a batch to themselves.
+	minCrowd   = 8
+	gatherTime = 3 * time.Millisecond
 )
 
 // outcome is how a request has ended.
@@ -30,14 +34,34 @@ type proposal struct {
 	future hraft.ApplyFuture
 }
 
-// enqueue checks a command and hands it to runBatches, which answers on the channel.
-func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) {
+// newProposal checks a command.
+func (n *Node) newProposal(cmd []byte) (*proposal, error) {
 	if check := n.cfg.Check; check != nil {
 		if err := check(cmd); err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrRefused, err)
 		}
 	}
-	p := &proposal{cmd: cmd, until: time.Now().Add(n.cfg.LeaderWait), done: make(chan outcome, 1)}
+	return &proposal{cmd: cmd, until: time.Now().Add(n.cfg.LeaderWait), done: make(chan outcome, 1)}, nil
+}
+
+// offer hands a proposal to runBatches if that needs no waiting.
+func (n *Node) offer(p *proposal) bool {
+	n.inflight.add()
+	select {
+	case n.proposals <- p:
+		return true
+	default:
+		n.inflight.done()
+		return false
+	}
+}
+
+// enqueue checks a command and hands it to runBatches, which answers on the channel.
+func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) {
+	p, err := n.newProposal(cmd)
+	if err != nil {
+		return nil, err
+	}
 	n.inflight.add()
 	select {
 	case n.proposals <- p:
@@ -55,13 +79,16 @@ func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) 
 func (n *Node) runBatches() {
 	hold := time.NewTimer(batchHold)
 	defer hold.Stop()
+	var crowd int       // writers in the last batch and behind it
+	var ended time.Time // of that batch
 	for {
 		var batch []*proposal
 		select {
 		case <-n.ctx.Done():
 			return
 		case p := <-n.proposals:
-			batch = batchFrom(p, n.proposals)
+			hold.Reset(time.Until(ended.Add(gatherTime)))
+			batch = batchFrom(p, n.proposals, crowd, hold.C)
 		}
 		for _, p := range batch {
 			p.future = n.raft.Apply(p.cmd, max(time.Until(p.until), time.Nanosecond)) // 0 would be for ever
@@ -76,6 +103,7 @@ func (n *Node) runBatches() {
 			}
 		}()
 		if len(n.proposals) >= maxBatch {
+			crowd = 0
 			continue // the next batch cannot grow
 		}
 		hold.Reset(batchHold)
@@ -84,12 +112,22 @@ func (n *Node) runBatches() {
 		case <-hold.C:
 		case <-n.ctx.Done():
 		}
+		crowd, ended = len(batch)+len(n.proposals), time.Now()
 	}
 }
 
-// batchFrom returns a command and those that wait behind it, as many as a batch takes.
-func batchFrom(first *proposal, waiting <-chan *proposal) []*proposal {
-	batch := append(make([]*proposal, 0, min(maxBatch, 1+len(waiting))), first)
+// batchFrom returns a command and those that wait behind it, as many as a batch takes. It waits for the rest of a crowd
+// until late fires.
+func batchFrom(first *proposal, waiting <-chan *proposal, crowd int, late <-chan time.Time) []*proposal {
+	batch := append(make([]*proposal, 0, min(maxBatch, max(crowd, 1+len(waiting)))), first)
+	for crowd >= minCrowd && len(batch) < min(crowd, maxBatch) {
+		select {
+		case p := <-waiting:
+			batch = append(batch, p)
+		case <-late:
+			crowd = 0
+		}
+	}
 	for len(batch) < maxBatch && len(waiting) > 0 {
 		batch = append(batch, <-waiting)
 	}

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 )
@@ -30,13 +32,72 @@ func TestBatchTakesWhatWaits(t *testing.T) {
 	}
 	for _, want := range []int{maxBatch, 3} {
 		first := <-waiting
-		if got := batchFrom(first, waiting); len(got) != want || got[0] != first {
+		if got := batchFrom(first, waiting, 0, nil); len(got) != want || got[0] != first {
 			t.Errorf("a batch of %d, want %d", len(got), want)
 		}
 	}
-	if got := batchFrom(&proposal{}, waiting); len(got) != 1 {
-		t.Errorf("a lone command is in a batch of %d", len(got))
+	if got := batchFrom(&proposal{}, waiting, minCrowd-1, nil); len(got) != 1 {
+		t.Errorf("a command without a crowd is in a batch of %d", len(got))
 	}
+}
+
+// A batch waits for a crowd until it is complete or late.
+func TestBatchWaitsForACrowd(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct{ crowd, coming int }{{minCrowd, minCrowd}, {maxBatch + 9, maxBatch}, {minCrowd, 3}} {
+		waiting, late := make(chan *proposal), make(chan time.Time)
+		go func() {
+			for range c.coming - 1 {
+				waiting <- &proposal{}
+			}
+			if c.coming < min(c.crowd, maxBatch) {
+				close(late)
+			}
+		}()
+		if got := batchFrom(&proposal{}, waiting, c.crowd, late); len(got) != c.coming {
+			t.Errorf("%+v: a batch of %d", c, len(got))
+		}
+	}
+}
+
+// Forwarded commands get their own answers, also among those that take another way because they are large or refused.
+func TestBatchOfForwardedCommands(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2, func(c *Config) { c.Check = refuseBad })
+	m := c.follower()
+	var writers sync.WaitGroup
+	for i := range 3 * maxBatch {
+		writers.Go(func() {
+			cmd := fmt.Sprint("forwarded-", i)
+			if i%50 == 0 {
+				cmd += strings.Repeat("x", readBuffer)
+			} else if i%50 == 1 {
+				cmd = "bad"
+			}
+			got, err := m.Propose(within(t), []byte(cmd))
+			if errors.Is(err, ErrUnknownOutcome) { // a starved machine changes leaders
+				return
+			}
+			if cmd == "bad" && !errors.Is(err, ErrRefused) || cmd != "bad" && string(got) != "done:"+cmd {
+				t.Errorf("command %d: %.30q, %v", i, got, err)
+			}
+		})
+	}
+	writers.Wait()
+	for _, m := range c.members {
+		eventually(t, "nothing in flight", func() bool {
+			m.inflight.mu.Lock()
+			defer m.inflight.mu.Unlock()
+			return m.inflight.n == 0
+		})
+	}
+}
+
+func refuseBad(cmd []byte) error {
+	if string(cmd) == "bad" {
+		return errors.New("unknown command")
+	}
+	return nil
 }
 
 // A batch that is not answered holds up the next only for a while. All commands keep their order and their own answers.
@@ -83,12 +144,7 @@ func TestBatchRefusals(t *testing.T) {
 	t.Parallel()
 	n := &Node{ctx: t.Context(), proposals: make(chan *proposal, 1)}
 	n.inflight.init()
-	n.cfg = Config{LeaderWait: time.Minute, Check: func(cmd []byte) error {
-		if string(cmd) == "bad" {
-			return errors.New("unknown command")
-		}
-		return nil
-	}}
+	n.cfg = Config{LeaderWait: time.Minute, Check: refuseBad}
 	if _, err := n.enqueue(t.Context(), []byte("bad")); !errors.Is(err, ErrRefused) {
 		t.Errorf("a bad command: %v", err)
 	}
@@ -97,6 +153,9 @@ func TestBatchRefusals(t *testing.T) {
 	cancel()
 	if _, err := n.enqueue(ended, []byte("late")); !errors.Is(err, errNotExecuted) {
 		t.Errorf("a full queue: %v", err)
+	}
+	if n.offer(&proposal{}) {
+		t.Error("a full queue takes an offer")
 	}
 	if len(n.proposals) != 1 || n.inflight.n != 1 {
 		t.Errorf("%d are queued and %d in flight, want 1", len(n.proposals), n.inflight.n)

@@ -59,7 +59,7 @@ func (p *pipeline) sendEarly() {
 	}
 	say := p.last // header, term and leader as raft sets them
 	say.PrevLogEntry, say.PrevLogTerm, say.Entries = p.sent, p.sentTerm, b.entries
-	if index, term := p.newestApplied(); term == say.Term && index <= p.sent {
+	if index, term := p.newestCommitted(); term == say.Term && index <= p.sent {
 		say.LeaderCommitIndex = max(say.LeaderCommitIndex, index)
 	}
 	_, _ = p.appendLocked(&say, new(hraft.AppendEntriesResponse)) // an error shows in raft's own next append

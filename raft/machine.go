@@ -68,8 +68,8 @@ type fsm struct {
 	fail    func(error)
 	timed   func(time.Duration) // Config.Applied
 
-	// onApplied, if set, is told the last entry of each applied batch. Set before raft starts.
-	onApplied func(index, term uint64)
+	// onCommitted, if set, is told the last entry of each batch before it is applied. Set before raft starts.
+	onCommitted func(index, term uint64)
 	// onConfigured, if set, is told each committed configuration. Set before raft starts.
 	onConfigured func(term uint64, data []byte)
 	// onChanged, if set, is called with driving held after the machine has changed. Set before raft starts.
@@ -118,6 +118,9 @@ func (f *fsm) applyLocked(logs []*hraft.Log) []any {
 	}
 	var results [][]byte
 	if !stopped {
+		if last := entries[len(entries)-1]; f.onCommitted != nil {
+			f.onCommitted(last.Index, last.Term) // the followers apply it at the same time
+		}
 		start := time.Now()
 		results = f.machine.ApplyBatch(entries)
 		if f.timed != nil {
@@ -134,9 +137,6 @@ func (f *fsm) applyLocked(logs []*hraft.Log) []any {
 	}
 	if done > 0 {
 		f.advance(entries[done-1].Index)
-		if f.onApplied != nil {
-			f.onApplied(entries[done-1].Index, entries[done-1].Term)
-		}
 	}
 	if done < len(entries) && !stopped {
 		f.mu.Lock()

@@ -14,8 +14,9 @@ import (
 // follower would see a lone write some 75 ms late.
 //
 // This is safe. The message is an empty append with the entry (index, term) as the previous entry and index as the
-// commit index. It is sent only after this member applied the entry, so the entry is committed under any later leader
-// too. A follower acts on it only if it has exactly that entry, and logs that share an entry share all earlier ones.
+// commit index. It is sent only after raft gave the entry to the state machine, so it is committed under any later
+// leader too. A follower acts on it only if it has exactly that entry, and logs that share an entry share all earlier
+// ones.
 type pipeline struct {
 	hraft.AppendPipeline
 	t   *transport
@@ -29,7 +30,7 @@ type pipeline struct {
 	early atomic.Pointer[earlyBatch] // nil unless the leader is writing
 
 	mu    sync.Mutex
-	index uint64 // the newest entry that is applied here
+	index uint64 // the newest entry that is known to be committed
 	term  uint64
 	wake  retry.Signal
 	done  chan struct{}
@@ -83,8 +84,8 @@ func (p *pipeline) drain() {
 	}
 }
 
-// applied tells every pipeline of the newest applied entry. It does not block.
-func (t *transport) applied(index, term uint64) {
+// committed tells every pipeline of the newest committed entry. It does not block.
+func (t *transport) committed(index, term uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for p := range t.pipelines {
@@ -123,7 +124,7 @@ func (p *pipeline) appendLocked(
 	return f, err
 }
 
-func (p *pipeline) newestApplied() (index, term uint64) {
+func (p *pipeline) newestCommitted() (index, term uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.index, p.term
@@ -159,7 +160,7 @@ func (p *pipeline) run() {
 func (p *pipeline) sendCommitIndex() {
 	p.send.Lock()
 	defer p.send.Unlock()
-	index, term := p.newestApplied()
+	index, term := p.newestCommitted()
 	if term != p.last.Term || p.sent != index || p.last.LeaderCommitIndex >= index {
 		return
 	}

@@ -97,20 +97,20 @@ func TestPipelineSays(t *testing.T) {
 	}
 	send(3, 6, entry(7, 3), entry(8, 3))
 
-	p.t.applied(7, 3) // entry 8 is under way: its commit will be said
-	p.t.applied(8, 2) // an entry of an earlier term under that index: not the one that was sent
-	p.t.applied(9, 3) // not sent to this follower yet
-	p.t.applied(8, 3) // this one
+	p.t.committed(7, 3) // entry 8 is under way: its commit will be said
+	p.t.committed(8, 2) // an entry of an earlier term under that index: not the one that was sent
+	p.t.committed(9, 3) // not sent to this follower yet
+	p.t.committed(8, 3) // this one
 	r := next()
 	if r.Term != 3 || r.PrevLogEntry != 8 || r.PrevLogTerm != 3 || r.LeaderCommitIndex != 8 || len(r.Entries) != 0 ||
 		string(r.ID) != "m1" || string(r.Addr) != "a:1" {
 		t.Fatalf("said %+v", r)
 	}
-	p.t.applied(8, 3) // said already
+	p.t.committed(8, 3) // said already
 	send(3, 8, entry(9, 3))
 
 	// Committed by the others before it was sent here: said after the append.
-	p.t.applied(10, 3)
+	p.t.committed(10, 3)
 	p.AppendEntries(&hraft.AppendEntriesRequest{
 		RPCHeader: header, Term: 3, PrevLogEntry: 9, PrevLogTerm: 3, Entries: []*hraft.Log{entry(10, 3)},
 		LeaderCommitIndex: 9,
@@ -123,7 +123,7 @@ func TestPipelineSays(t *testing.T) {
 	}
 	p.Close()
 	p.Close()
-	p.t.applied(10, 3)
+	p.t.committed(10, 3)
 	if len(p.t.pipelines) != 0 || len(inner.sent) != 0 {
 		t.Error("a closed pipeline is still told")
 	}

@@ -142,7 +142,7 @@ func Open(cfg Config) (_ *Node, err error) {
 	n.lastRun = n.loadApplied()
 	n.mux = newMux(n)
 	n.transport = newTransport(n)
-	n.fsm.onApplied, n.fsm.onConfigured = n.transport.applied, n.configured
+	n.fsm.onCommitted, n.fsm.onConfigured = n.transport.committed, n.configured
 	if err := n.start(restore); err != nil {
 		return nil, err
 	}

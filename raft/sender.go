@@ -26,20 +26,31 @@ type sender struct {
 
 // send returns once the frame is written. After an error the peer may or may not have it.
 func (s *sender) send(f frame) error {
-	s.mu.Lock()
-	queued, err := appendFrame(s.queued, f)
+	own, err := s.queue(f)
 	if err != nil {
-		s.mu.Unlock()
 		return err
 	}
-	s.queued = queued
-	s.count++
-	own := s.count
-	s.mu.Unlock()
 	if f.kind == kindPropose || f.kind == kindOK {
 		runtime.Gosched() // a batch wakes its goroutines together: let the others queue their frames
 	}
+	return s.flush(own)
+}
 
+// queue adds a frame to the next write, and returns its number.
+func (s *sender) queue(f frame) (uint64, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	queued, err := appendFrame(s.queued, f)
+	if err != nil {
+		return 0, err
+	}
+	s.queued = queued
+	s.count++
+	return s.count, nil
+}
+
+// flush returns once the frames up to that number are written.
+func (s *sender) flush(own uint64) error {
 	s.writing.Lock()
 	defer s.writing.Unlock()
 	if s.written >= own {
