@@ -149,3 +149,14 @@ func TestInterruptEndsAQuestion(t *testing.T) {
 		t.Error("no error")
 	}
 }
+
+func TestUnitNeeds(t *testing.T) {
+	for dir, want := range map[string]string{
+		"": "", "/var/lib/countersign/": "", "/var/lib/countersign/a": "", "/home/a/data": "cannot see",
+		"/var/lib/countersign2": `ReadWritePaths="/var/lib/countersign2"`, "/srv/1 %": `ReadWritePaths="/srv/1 %%"`,
+	} {
+		if got := unitNeeds(dir); !strings.Contains(got, want) || want == "" && got != "" {
+			t.Errorf("%q: got %q, want %q", dir, got, want)
+		}
+	}
+}

@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/user"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -183,11 +184,29 @@ func (a *answers) write(out io.Writer) (err error) {
 		return err
 	}
 	start := s.command + " -c " + s.file
+	fmt.Fprintln(out, "wrote", s.file)
 	if owner != nil {
 		start = "systemctl enable --now " + s.unit
+		fmt.Fprint(out, unitNeeds(a.dataDir))
 	}
-	fmt.Fprintf(out, "wrote %s\n\nStart it:\n\n  %s\n", s.file, start)
+	fmt.Fprintf(out, "\nStart it:\n\n  %s\n", start)
 	return nil
+}
+
+// unitNeeds says what the packaged unit lacks for a data folder. It is empty for the unit's own folder.
+func unitNeeds(dataDir string) string {
+	dir, err := filepath.Abs(cmp.Or(dataDir, config.DefaultDataDir))
+	below := func(top string) bool { return strings.HasPrefix(dir+"/", top+"/") }
+	if err != nil || below(config.DefaultDataDir) {
+		return ""
+	}
+	if slices.ContainsFunc([]string{"/home", "/root", "/run/user", "/tmp", "/var/tmp"}, below) {
+		return fmt.Sprintf("\nThe service cannot see %q. Set data_dir to another folder, such as %s.\n",
+			dir, config.DefaultDataDir)
+	}
+	return fmt.Sprintf("\nThe service cannot write to %[1]q yet. Make that folder, with the owner %[2]s and the "+
+		"mode 0700.\nThen run systemctl edit countersign, and add:\n\n  [Service]\n  ReadWritePaths=%[3]q\n",
+		dir, serviceUser, strings.ReplaceAll(dir, "%", "%%"))
 }
 
 // packagedUser returns the user of the package's units if they will read these files, and otherwise nil.
