@@ -26,7 +26,12 @@ func (l Line) Where() string { return fmt.Sprintf("%s:%d", l.Page, l.Number) }
 
 // Read returns the command lines of the project at root, in the order of each page. It leaves out docs/dev, and
 // docs/CLI.md, which is generated from the commands.
-func Read(root fs.FS) ([]Line, error) {
+func Read(root fs.FS) ([]Line, error) { return read(root, parse) }
+
+// Mentions returns the code spans in the prose and the tables of the same pages.
+func Mentions(root fs.FS) ([]Line, error) { return read(root, spans) }
+
+func read(root fs.FS, parse func(page, text string) []Line) ([]Line, error) {
 	pages := []string{"README.md"}
 	err := fs.WalkDir(root, "docs", func(path string, _ fs.DirEntry, err error) error {
 		if strings.HasSuffix(path, ".md") && !strings.HasPrefix(path, "docs/dev/") && path != "docs/CLI.md" {
@@ -46,6 +51,19 @@ func Read(root fs.FS) ([]Line, error) {
 		all = append(all, parse(page, string(text))...)
 	}
 	return all, nil
+}
+
+// A span may go on in the next line. The first two choices skip fenced and indented blocks.
+var span = regexp.MustCompile("(?m)^ *```(?s:.*?)^ *```|^\n(?:    .*\n)+|`([^`\n]+(?:\n[^`\n]+)?)`")
+
+func spans(page, text string) (found []Line) {
+	for _, at := range span.FindAllStringSubmatchIndex(text, -1) {
+		if at[2] >= 0 {
+			code := strings.Join(strings.Fields(strings.ReplaceAll(text[at[2]:at[3]], `\|`, "|")), " ")
+			found = append(found, Line{Page: page, Number: strings.Count(text[:at[2]], "\n") + 1, Text: code})
+		}
+	}
+	return found
 }
 
 var program = regexp.MustCompile(`^([A-Z_]+=|\.?/\S+ -|\./|(bin|integration)/|(countersign|countersign-agent|kubectl|` +
@@ -131,7 +149,7 @@ func (l Line) Calls(name string) (calls [][]string) {
 			if operator.MatchString(arg) {
 				break
 			}
-			args = append(args, strings.NewReplacer(`'`, "", `"`, "").Replace(arg))
+			args = append(args, unquote(arg))
 		}
 		calls = append(calls, args)
 	}

@@ -48,9 +48,40 @@ p:22 Two coun [["seal" "status"]]
 	}
 }
 
+func TestSpans(t *testing.T) {
+	text := "`a\n  b` and\n\n    `no`\n\n```\n`no`\n```\n| `c \\| d` |\n"
+	if got := fmt.Sprint(spans("p", text)); got != "[{p 1  false a b} {p 9  false c | d}]" {
+		t.Errorf("got %s", got)
+	}
+}
+
+func TestRanIn(t *testing.T) {
+	l := Line{Text: "kubectl drain NODE \\\n--selector 'a.b'   # why"}
+	for script, want := range map[string]bool{
+		"kubectl drain node-1 --selector a.b":                    true,
+		"cd /\nexec kubectl drain n --selector 'a.b' & wait\nls": true,
+		"kubectl drain n --selector a.b\nls":                     true,
+		"kubectl drain n --selector a.b --force":                 false,
+		"kubectl drain n --force --selector a.b":                 false,
+		"kubectl drain n --selector axb":                         false,
+		"kubectl drain n":                                        false,
+		"mykubectl drain n --selector a.b":                       false,
+		"true # kubectl drain n --selector a.b":                  false,
+	} {
+		if l.RanIn(script, []string{"NODE"}) != want {
+			t.Errorf("%q: want %t", script, want)
+		}
+	}
+	if l.RanIn("kubectl drain n --selector a.b", nil) {
+		t.Error("a placeholder counts that nobody has declared")
+	}
+}
+
 func FuzzParse(f *testing.F) {
 	f.Add(strings.ReplaceAll(sample, "~~~", "```"))
 	f.Fuzz(func(t *testing.T, text string) {
+		spans("p", text)
+		plain(text)
 		for _, l := range parse("p", text) {
 			l.Calls("countersign")
 			first, _, _ := strings.Cut(l.Text, "\n")

@@ -3,15 +3,17 @@ package clidoc
 import (
 	"errors"
 	"os"
+	"slices"
 	"testing"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"countersign.io/countersign/internal/manual"
 )
 
-// CheckManual checks that each call of the program in the manual names a command with its flags and arguments. It also
-// covers the lines that no test runs.
+// CheckManual checks that each call of the program in the manual names a command with its flags and arguments. A call
+// in prose or in a table may leave out arguments and values.
 func CheckManual(t *testing.T, newRoot func() *cobra.Command) {
 	t.Helper()
 	lines, err := manual.Read(os.DirFS("../.."))
@@ -27,14 +29,52 @@ func CheckManual(t *testing.T, newRoot func() *cobra.Command) {
 			}
 		}
 	}
+	mentions, err := manual.Mentions(os.DirFS("../.."))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, l := range mentions {
+		for _, args := range l.Calls(name) {
+			args = slices.DeleteFunc(args, func(arg string) bool { return arg == "FLAGS" })
+			if err := names(newRoot(), args); err != nil {
+				t.Errorf("%s: %s: %v", l.Where(), l.Text, err)
+			}
+		}
+	}
 	if calls < 20 {
 		t.Errorf("found only %d calls of %s", calls, name)
 	}
-	for _, args := range [][]string{{"nonsense"}, {"version", "--nonsense"}} {
-		if parses(newRoot(), args) == nil {
+	for _, args := range [][]string{{"nonsense"}, {"completion", "nonsense"}, {"version", "--nonsense"}} {
+		if parses(newRoot(), args) == nil || names(newRoot(), args) == nil {
 			t.Errorf("%q passes the check", args)
 		}
 	}
+}
+
+// names checks that the commands and the flags exist, and that there are not too many arguments.
+func names(root *cobra.Command, args []string) error {
+	root.InitDefaultCompletionCmd()
+	root.InitDefaultHelpCmd()
+	cmd, args, err := root.Find(args)
+	if err != nil {
+		return err
+	}
+	cmd.InitDefaultHelpFlag()
+	cmd.InitDefaultVersionFlag()
+	cmd.InheritedFlags() // this adds them to Flags
+	if err := cmd.Flags().ParseAll(args, func(*pflag.Flag, string) error { return nil }); err != nil {
+		if _, lacksValue := errors.AsType[*pflag.ValueRequiredError](err); !lacksValue {
+			return err
+		}
+	}
+	rest := cmd.Flags().Args()
+	if len(rest) == 0 {
+		return nil
+	}
+	if cmd.HasSubCommands() && (cmd.Args == nil || !cmd.Runnable()) {
+		return errors.New("no such command")
+	}
+	return cmd.ValidateArgs(rest)
 }
 
 func parses(root *cobra.Command, args []string) error {
