@@ -62,6 +62,7 @@ func rawRequest(address string, conf *tls.Config, head string) (int, string, err
 
 func TestConsumerEnvoyAccess(t *testing.T) {
 	t.Parallel()
+	typesManual(t)
 	w := newConsumerWorld(t)
 	r := w.recipes("envoy-access.md", "/etc/envoy", "8443", "8444", "8445", "9001")
 	r.point("8080", w.echoHeaders())
@@ -117,14 +118,8 @@ func TestConsumerEnvoyAccess(t *testing.T) {
 		}
 	}
 	allRefuse("without rules")
-	for command := range strings.Lines(strings.NewReplacer("\\\n", "", "'GET /", "GET\x00/", "'", "").Replace(
-		r.block("Allow", "sh"))) {
-		args := strings.Fields(command)[1:]
-		for i := range args {
-			args[i] = strings.ReplaceAll(args[i], "\x00", " ")
-		}
-		w.admin(args...)
-	}
+	_, err = w.types(r.block("Allow", "sh"))
+	w.must(err)
 	allWork()
 
 	for _, port := range []string{"8443", "8445"} {

@@ -38,12 +38,14 @@ type languageRecipe struct {
 
 func TestConsumerNodeTLS(t *testing.T) {
 	t.Parallel() // it mostly waits
+	typesManual(t)
 	needTools(t, "node")
 	testLanguageRecipes(t, languageRecipe{heading: "Node's tls", language: "js", speaks: "line", partnerPort: true})
 }
 
 func TestConsumerLanguages(t *testing.T) {
 	needConsumers(t)
+	typesManual(t)
 	recipes := []languageRecipe{
 		{heading: "Go", language: "go", speaks: "http"},
 		{heading: "py-spiffe and cryptography", language: "python", speaks: "line"},
@@ -80,7 +82,7 @@ func testLanguageRecipes(t *testing.T, recipes ...languageRecipe) {
 	wrong := w.peer("api-2", "--dns", "api.shop.other")
 	wrongPartner := w.partner.peer("api-2", "--dns", "api.shop.other")
 	shared := w.recipes("languages.md", "/run/web", "/etc/web")
-	w.admin(strings.Fields(shared.block("Before you start", "sh"))[1:]...)
+	w.typesEntry(shared.block("Before you start", "sh"))
 	w.must(os.WriteFile(shared.here("/etc/web/password"), []byte("only for this test\n"), 0o600))
 	conf := shared.write("/etc/web/files.yaml", shared.block("Before you start", "yaml"))
 	files := []string{filepath.Join(bin, "countersign-agent"), "files", "-c", conf}

@@ -35,6 +35,7 @@ type proxyRecipe struct {
 var connectionClosed = []string{"EOF", "connection reset", "broken pipe", "server closed idle connection"}
 
 func TestConsumerNginx(t *testing.T) {
+	typesManual(t)
 	nginx := []string{"/etc/nginx/nginx.conf"}
 	testProxyRecipes(t,
 		proxyRecipe{
@@ -49,6 +50,7 @@ func TestConsumerNginx(t *testing.T) {
 
 func TestConsumerProxies(t *testing.T) {
 	needConsumers(t)
+	typesManual(t)
 	testProxyRecipes(t,
 		proxyRecipe{
 			heading: "HAProxy", language: "haproxy", program: "haproxy", files: []string{"/etc/haproxy/haproxy.cfg"},
@@ -88,7 +90,7 @@ func testProxyRecipes(t *testing.T, recipes ...proxyRecipe) {
 	flags := map[string][]string{}
 	for line := range strings.Lines(w.recipes("proxies.md").block("The entries", "sh")) {
 		words := strings.Fields(line)
-		w.admin(words[1:]...)
+		w.typesEntry(line)
 		flags[filepath.Base(words[len(words)-3])] = words[len(words)-2:]
 	}
 	client, api := w.peer("client", flags["client"]...), w.peer("api", flags["api"]...)
@@ -187,8 +189,8 @@ func (p proxyRecipe) start(w *consumerWorld, r *consumerRecipes) {
 	for line := range strings.Lines(r.block(section, "sh")) {
 		if !strings.Contains(line, "--once") {
 			w.launch(p.program, env, append(shell, before+"exec "+line)...)
-		} else if out, err := w.tool("", env, "sh", "-c", line); err != nil {
-			w.t.Fatalf("%s: %v: %s", line, err, out)
+		} else if _, err := subjectShell(w, line, slices.Clone(env)...); err != nil {
+			w.t.Fatalf("%s: %v", line, err)
 		}
 	}
 }

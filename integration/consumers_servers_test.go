@@ -38,7 +38,7 @@ type recipeServer struct {
 	w          *consumerWorld
 	r          *consumerRecipes
 	env        []string
-	as, flags  string // before and after the server's command; as also before those that set it up
+	as         string // before the server's command, and before those that set it up
 	supervised bool
 	keeper     *cluster.Process // countersign-agent files
 	script     map[string]string
@@ -80,12 +80,14 @@ var serverRecipes = []serverRecipe{
 
 func TestConsumerServers(t *testing.T) {
 	needConsumers(t)
+	typesManual(t)
 	testServerRecipes(t, "20s", serverRecipes...)
 }
 
 // TestConsumerKafka has longer SVIDs, because each reload starts a JVM.
 func TestConsumerKafka(t *testing.T) {
 	needConsumers(t)
+	typesManual(t)
 	testServerRecipes(t, "90s", serverRecipe{
 		heading: "Kafka", program: "kafka-configs.sh", files: []string{"server.properties"},
 		ports: []string{"9093", "9092", "9094"}, steps: []string{"before", "server", "after"},
@@ -115,7 +117,7 @@ func testServerRecipes(t *testing.T, ttl string, recipes ...serverRecipe) {
 		c.ServerYAML = strings.Replace(c.ServerYAML, "x509_ttl: 20s", "x509_ttl: "+ttl, 1)
 	})
 	for line := range strings.Lines(w.recipes("servers.md").block("The entries", "sh")) {
-		w.admin(append(strings.Fields(line)[1:], "--federates-with", partnerDomain)...)
+		w.admin("entry", "update", w.typesEntry(line), "--federates-with", partnerDomain)
 	}
 	client := func(of *consumerWorld, name string, flags ...string) serverClient {
 		r := of.recipes("servers.md", "/run/web", "/etc/web")
@@ -222,7 +224,7 @@ func startRecipeServer(w *consumerWorld, p serverRecipe) *recipeServer {
 	}
 	w.eventually("the files of "+p.heading, func() error { _, err := s.shell(once); return err })
 	s.run(s.script["before"])
-	command := "exec " + s.as + s.script["server"] + s.flags
+	command := "exec " + s.as + s.script["server"]
 	if s.supervised {
 		command = `trap 'kill $!; wait; exit' TERM; while :; do ` + command + ` & wait $! || sleep 0.1; done`
 	}
@@ -259,14 +261,13 @@ func (s *recipeServer) rotateInSteps(c serverClient) error {
 		func() bool { return true }, func() bool { return roots == 2 }, func() bool { return issuer != old },
 	}
 	for i, line := range slices.Collect(strings.Lines(s.r.block("Replacing the root", "sh"))) {
-		line, _, _ = strings.Cut(line, "#")
 		for inRow := 0; ; {
 			err := look()
 			if inRow++; err != nil || !ready[i]() {
 				inRow = 0
 			}
 			if inRow >= 15 { // Kafka's network threads load the files one by one, and take connections in turn
-				if _, err = s.w.Admin(s.w.ctx, strings.Fields(line)[1:]...); err == nil {
+				if _, err = s.w.types(line); err == nil {
 					break // it is refused while an agent lags
 				}
 			}
@@ -331,13 +332,14 @@ func preparePostgres(s *recipeServer) {
 
 func prepareMaria(s *recipeServer) {
 	usr, _ := filepath.Abs(unpackedServers + "/usr")
-	s.flags = fmt.Sprintf(" --user=root --basedir=%s --lc-messages-dir=%[1]s/share/mysql --skip-innodb"+
+	flags := fmt.Sprintf(" --user=root --basedir=%s --lc-messages-dir=%[1]s/share/mysql --skip-innodb"+
 		" --default-storage-engine=Aria --skip-name-resolve --tmpdir=%s", usr, s.r.here("/var/lib/db"))
+	s.r.write("/etc/db/my.cnf", s.r.block(s.heading, "conf")+"[mariadbd]"+strings.ReplaceAll(flags, " --", "\n")+"\n")
 	root := s.r.write("/etc/db/root.sql", `INSERT INTO global_priv VALUES ('localhost', 'root', `+
 		`'{"access":18446744073709551615,"plugin":"unix_socket"}');`+"\n")
 	s.run(fmt.Sprintf(`mkdir %s; { echo 'CREATE DATABASE mysql;'; echo 'USE mysql;'
 		cat %s/share/mysql/mysql_system_tables.sql %s; } | mariadbd --no-defaults --datadir=%[1]s --bootstrap %[4]s`,
-		s.r.here("/var/lib/db/data"), usr, root, s.flags))
+		s.r.here("/var/lib/db/data"), usr, root, flags))
 }
 
 // prepareRabbit keeps Erlang on loopback, and starts its port mapper, which would otherwise outlive the test.

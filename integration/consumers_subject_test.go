@@ -23,19 +23,21 @@ func subjectShell(w *consumerWorld, script string, env ...string) (string, error
 	cmd.Env = append(env, "HOME="+w.Dir, "PATH="+bin+":"+kube+":"+os.Getenv("PATH"))
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		err = fmt.Errorf("%w: %s", err, out)
+		return string(out), fmt.Errorf("%w: %s", err, out)
 	}
-	return string(out), err
+	noteRun(w.t, script)
+	return string(out), nil
 }
 
 // subjectEntry runs a block's first command, an "entry create", and returns the entry's ID and the rest of the block.
 func subjectEntry(w *consumerWorld, block string) (id, rest string) {
-	line, rest, _ := strings.Cut(strings.NewReplacer("\\\n", "", "'", "").Replace(block), "\n")
-	return w.createEntry(strings.Fields(strings.TrimPrefix(line, "countersign entry create"))...), rest
+	line, rest, _ := strings.Cut(strings.ReplaceAll(block, "\\\n", ""), "\n")
+	return w.typesEntry(line), rest
 }
 
 // TestConsumerSubject has OpenSSL read and verify the names, from an entry's creation to their removal.
 func TestConsumerSubject(t *testing.T) {
+	typesManual(t)
 	w := &consumerWorld{accessWorld: newAccessWorld(t, 1, "")} // SVIDs of an hour: only a change renews one
 	id, _ := subjectEntry(w, w.recipes("subject.md").block("Give a workload a common name", "sh"))
 	has := func(out string, texts ...string) error {
@@ -112,6 +114,7 @@ func TestConsumerSubject(t *testing.T) {
 // TestConsumerKubernetesLogin logs kubectl in to a real API server by its common name.
 func TestConsumerKubernetesLogin(t *testing.T) {
 	needConsumers(t)
+	typesManual(t)
 	k := newKubeAPI(t)
 	w := newConsumerWorld(t)
 	r := w.recipes("subject.md", "/run/kube-trust", "/run/deployer", "/etc/kubernetes/pki")

@@ -24,6 +24,7 @@ import (
 // TestConsumerOIDC takes the OIDC recipes of docs/consumers/languages.md through a rotation of the JWT key.
 func TestConsumerOIDC(t *testing.T) {
 	needConsumers(t)
+	typesManual(t)
 	pki, issuer := t.TempDir(), freeAddress(t)
 	webPKI(t, pki)
 	ca, store := filepath.Join(pki, "ca.pem"), filepath.Join(pki, "ca.jks")

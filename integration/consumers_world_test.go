@@ -88,6 +88,23 @@ func newFederatedWorld(t *testing.T, edits ...func(*cluster.Cluster)) *consumerW
 	return w
 }
 
+// types runs a page's commands in an operator's shell. They answer in JSON.
+func (w *consumerWorld) types(script string) (string, error) {
+	return subjectShell(w, script, "COUNTERSIGN_ADMIN_SOCKET="+w.Members[0].Socket, "COUNTERSIGN_OUTPUT=json")
+}
+
+// typesEntry runs a page's "entry create", and returns the entry's ID.
+func (w *consumerWorld) typesEntry(line string) string {
+	w.t.Helper()
+	out, err := w.types(line)
+	w.must(err)
+	id := regexp.MustCompile(`"id": *"([^"]+)"`).FindStringSubmatch(out) // a warning may stand beside it
+	if id == nil {
+		w.t.Fatalf("%s: no ID in %s", line, out)
+	}
+	return id[1]
+}
+
 // entryFor gives name's processes an entry with these flags of "entry create". Call it before they start.
 func (w *consumerWorld) entryFor(name string, flags ...string) string {
 	w.t.Helper()
@@ -255,6 +272,7 @@ func (w *consumerWorld) recipes(page string, places ...string) *consumerRecipes 
 	r := &consumerRecipes{w, page, string(text), map[string]string{
 		pageDomain: w.TrustDomain, pagePartnerDomain: partnerDomain, "/run/countersign/agent.sock": w.node.Socket,
 	}}
+	declarePlaces(w.t, r.places)
 	for _, place := range places {
 		if !strings.HasPrefix(place, "/") {
 			r.point(place, freeAddress(w.t))

@@ -42,6 +42,7 @@ func (m *terminal) refuses(line, because string) {
 // TestDeletedByThePipe: piping the output of install kube to kubectl delete, once or twice, deletes only the running
 // parts: not the namespace, with the claims that hold the CA, and not the resources. The same line installs it again.
 func TestDeletedByThePipe(t *testing.T) {
+	typesManual(t)
 	k := newKubeAPI(t, "--allow-privileged=true")
 	m := k.terminal()
 	install := documented(t, "KUBERNETES.md", installLine)

@@ -13,6 +13,7 @@ import (
 // with the values that it has, rolled back, refused where a value is misspelt and where there is one already, and
 // uninstalled without its CA.
 func TestHelmRelease(t *testing.T) {
+	typesManual(t)
 	if _, err := os.Stat("helm/bin/helm"); err != nil {
 		t.Skipf("%v: make thirdparty builds it", err)
 	}

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"countersign.io/countersign/backup/bucket/standin"
 )
 
 // TestManualOnMachines runs the plans that need machines of their own. Each plan has its own network, with no route
@@ -22,4 +24,13 @@ func TestManualOnMachines(t *testing.T) {
 			runPlan(t, file, "unshare", "--net", "--pid", "--mount-proc", "--kill-child")
 		})
 	}
+}
+
+// TestManualBucket restores from a stand-in for S3.
+func TestManualBucket(t *testing.T) {
+	t.Parallel()
+	s := standin.New(t)
+	runPlan(t, filepath.Join(plans, "bucket.bash"), "env", "BUCKET="+standin.Name, "KEY_ID="+standin.ID,
+		"HOST="+strings.TrimPrefix(s.URL, "https://"), "CA_FILE="+s.CAFile,
+		"LISTEN="+freeAddress(t), "HEALTH="+freeAddress(t))
 }

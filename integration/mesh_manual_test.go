@@ -19,11 +19,9 @@ func meshManual(p *meshPlay) {
 	agent := p.m.ok("kubectl get pods -n countersign -o name | grep countersign-agent | tr -d '\\n'")
 	here := strings.NewReplacer(" shop", " manual", "NAMESPACE", "manual", "countersign-1", "countersign-0",
 		"AGENT-POD", agent, "countersign-agent-x7k2p", agent)
+	p.m.ok("echo '[default]' > s3-credentials")
 	const inPod = `countersign() { kubectl exec -n countersign countersign-0 -- /countersign "$@"; }; `
-	for _, l := range manualLines(p.t) {
-		if !onKubernetes(l) {
-			continue
-		}
+	for _, l := range dutyLines(p.t) {
 		p.eventually(l.Where(), func() error { // a line may need the rollout that the one before has begun
 			if _, faults, err := p.m.run(inPod + here.Replace(l.Text)); err != nil {
 				return fmt.Errorf("%w: %s", err, faults)

@@ -24,7 +24,10 @@ func TestMesh(t *testing.T) {
 		"adoption": meshAdoption, "pods": meshPods, "bad_input": meshBadInput, "under_load": meshUnderLoad,
 		"metrics": meshMetrics,
 	})
-	t.Run("manual", func(t *testing.T) { meshManual(p.in(t, "")) })
+	t.Run("manual", func(t *testing.T) {
+		typesManual(t)
+		meshManual(p.in(t, ""))
+	})
 	t.Run("away", func(t *testing.T) { meshAway(p.in(t, "")) }) // it would disturb the others
 }
 

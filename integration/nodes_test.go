@@ -161,6 +161,7 @@ func (p *pool) identityOn(nodeName, app, id string) *corev1.Pod {
 // TestNodesDrainedAndLost installs the default chart on three real kubelets. It drains a node, adds one, reboots one
 // and loses one. Members move with their volumes, pods get their identity on every node, and no handshake fails.
 func TestNodesDrainedAndLost(t *testing.T) {
+	typesManual(t)
 	began := time.Now()
 	step := func(what string) { t.Logf("after %v: %s", since(began), what) }
 	p := newPool(t)
@@ -179,7 +180,7 @@ func TestNodesDrainedAndLost(t *testing.T) {
 	p.accepted(evicted)
 
 	step("drain node-2; the budget protects the other members until node-4 takes its member")
-	p.retry(p.line("kubectl drain", "node-2") + " --timeout=2m")
+	p.retry("timeout 2m " + p.line("kubectl drain", "node-2"))
 	p.m.refuses(p.line("kubectl drain", "node-3")+" --dry-run=server --timeout=3s", "disruption budget")
 	p.addNode()
 	if got := p.memberOn("node-4"); got != second {

@@ -20,7 +20,10 @@ import (
 
 // TestPackage installs the .deb under a real systemd, sets a member and an agent up, upgrades and removes it. The steps
 // are in testdata/packages/steps.
-func TestPackage(t *testing.T) { runPackageSteps(t, "deb", "deb") }
+func TestPackage(t *testing.T) {
+	typesManual(t)
+	runPackageSteps(t, "deb", "deb")
+}
 
 // TestPackageOtherFormats goes on with the tarball, the .rpm, and a member that joins.
 func TestPackageOtherFormats(t *testing.T) {
@@ -40,6 +43,11 @@ func runPackageSteps(t *testing.T, formats string, parts ...string) {
 			t.Fatalf("%v: %v\n%s", argv, err, out)
 		}
 		t.Logf("%s", out)
+		for line := range strings.Lines(string(out)) {
+			if line, ok := strings.CutPrefix(line, "ran: "); ok {
+				noteRun(t, line)
+			}
+		}
 	}
 	dir := t.TempDir()
 	run("make", "-s", "-C", "..", "package", "ARCHS="+runtime.GOARCH, "FORMATS="+formats, "VERSION=v0.2.0",
@@ -59,6 +67,10 @@ func runPackageSteps(t *testing.T, formats string, parts ...string) {
 func bootMachine(t *testing.T, packages string) int {
 	group := machineCgroup(t)
 	cmd := exec.Command("testdata/packages/boot", t.TempDir(), packages)
+	// Where the kernel has systemd's own hierarchy, the agent reads a caller's unit from it, so the machine needs one.
+	if _, err := os.Stat("/sys/fs/cgroup/systemd/tasks"); err == nil {
+		cmd.Args = append(cmd.Args, ownCgroup(t, "/sys/fs/cgroup/systemd"))
+	}
 	var out strings.Builder
 	cmd.Stdout, cmd.Stderr = &out, &out
 	cmd.SysProcAttr = &syscall.SysProcAttr{
@@ -94,17 +106,7 @@ func machineCgroup(t *testing.T) *os.File {
 		if unix.Statfs(root, &fs) != nil || fs.Type != unix.CGROUP2_SUPER_MAGIC {
 			continue
 		}
-		dir := filepath.Join(root, fmt.Sprintf("cs-it-%d-machine", os.Getpid()))
-		if err := os.Mkdir(dir, 0o755); err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() {
-			out, err := exec.Command("find", dir, "-depth", "-type", "d", "-exec", "rmdir", "{}", "+").CombinedOutput()
-			if err != nil {
-				t.Errorf("removing %s: %v: %s", dir, err, out)
-			}
-		})
-		f, err := os.Open(dir)
+		f, err := os.Open(ownCgroup(t, root))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -113,4 +115,19 @@ func machineCgroup(t *testing.T) *os.File {
 	}
 	t.Skip("needs control groups of version 2")
 	return nil
+}
+
+// ownCgroup makes a control group that goes with the test.
+func ownCgroup(t *testing.T, root string) string {
+	dir := filepath.Join(root, fmt.Sprintf("cs-it-%d-machine", os.Getpid()))
+	if err := os.Mkdir(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		out, err := exec.Command("find", dir, "-depth", "-type", "d", "-exec", "rmdir", "{}", "+").CombinedOutput()
+		if err != nil {
+			t.Errorf("removing %s: %v: %s", dir, err, out)
+		}
+	})
+	return dir
 }

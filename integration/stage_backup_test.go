@@ -67,6 +67,7 @@ spec:
 // with what was written, and a pod that runs meanwhile is renewed by it.
 func TestStageBackup(t *testing.T) {
 	needSlow(t)
+	typesManual(t)
 	p := onStage(t)
 	m := p.terminal()
 	values := "image: {registry: node.test, tag: it}\nlogFormat: text\nmembers: {antiAffinity: preferred, config: " +
@@ -130,6 +131,7 @@ func TestStageBackup(t *testing.T) {
 			t.Fatalf("no rehearsal with the entry: %v: %s", err, out)
 		}
 	}
+	m.ok(rehearse)
 	back := func(what string) {
 		t.Helper()
 		p.rolled(what)

@@ -48,6 +48,7 @@ func TestStageScale(t *testing.T) {
 // TestStageUninstall: a pod that has a volume cannot end once the agents are gone. The documented commands find such a
 // pod beforehand, and release it afterwards without a member. Installed again, it is the same trust domain.
 func TestStageUninstall(t *testing.T) {
+	typesManual(t)
 	p := onStage(t)
 	t.Cleanup(func() { // for the tests that follow
 		p.install()
@@ -98,6 +99,7 @@ func (p *play) agentPod() string {
 
 // TestStageTried: the documented way to try an installation without Helm shows an SVID.
 func TestStageTried(t *testing.T) {
+	typesManual(t)
 	p := onStage(t)
 	m := p.terminal()
 	t.Cleanup(func() { m.ok("kubectl delete pod -n countersign countersign-test --ignore-not-found") })

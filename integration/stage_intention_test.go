@@ -24,10 +24,11 @@ func documentedYAML(t *testing.T, heading string) string {
 
 // TestStageIntention runs the pods and the Intention of docs/kubernetes, as an editor of their namespace.
 func TestStageIntention(t *testing.T) {
+	typesManual(t)
 	p, other := onStage(t), onStage(t)
 	p.withController()
 	m := p.terminal()
-	t.Cleanup(func() { m.ok(documented(t, "KUBERNETES.md", "kubectl delete intentions") + " --timeout=1m") })
+	t.Cleanup(func() { m.ok("timeout 1m " + documented(t, "KUBERNETES.md", "kubectl delete intentions")) })
 	here := strings.NewReplacer("shop", p.ns, "example.org", kubeDomain,
 		"image: countersign-agent", "image: "+agentImage,
 		"image: api", "image: "+appImage+"\n      command: [/pod, greet, '127.0.0.1:8080']",
@@ -76,6 +77,10 @@ func TestStageIntention(t *testing.T) {
 	apply := func(manifest string) { m.ok("kubectl apply --as team -f - <<'END'\n" + manifest + "END") }
 	apply(allow)
 	m.ok(here(documented(t, "KUBERNETES.md", "kubectl wait -n shop intention/")))
+	if out := m.ok(here(documented(t, "KUBERNETES.md", "kubectl get intentions -n shop"))); !strings.Contains(out,
+		"web-to-api") {
+		t.Errorf("the list lacks the rule:\n%s", out)
+	}
 	web.until("a connection", 0, event("through"))
 	message := m.ok(here("kubectl get -n shop intention/web-to-api --as guest -o jsonpath={..message}"))
 	if !strings.Contains(message, "1 of 1 agents have it") {

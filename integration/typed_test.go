@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -20,6 +21,8 @@ type terminal struct {
 	env []string
 	// enter calls f in the network of the cluster.
 	enter func(f func() error) error
+	// launcher is a command that starts each shell, if there is one.
+	launcher []string
 }
 
 // newTerminal has the values that make image leaves for the chart, as given.
@@ -45,17 +48,20 @@ func newTerminal(t *testing.T, ctx context.Context, kubeconfig, values string) *
 	}, ":")
 	return &terminal{
 		t, ctx, dir, append(os.Environ(), "HOME="+dir, "PATH="+path, "KUBECONFIG="+kubeconfig),
-		func(f func() error) error { return f() },
+		func(f func() error) error { return f() }, nil,
 	}
 }
 
 // run runs one shell line and returns its output.
 func (m *terminal) run(line string) (stdout, stderr string, err error) {
-	cmd := exec.CommandContext(m.ctx, "bash", "-o", "pipefail", "-c", line)
+	argv := slices.Concat(m.launcher, []string{"bash", "-o", "pipefail", "-c", line})
+	cmd := exec.CommandContext(m.ctx, argv[0], argv[1:]...)
 	cmd.Dir, cmd.Env = m.dir, m.env
 	var out, faults bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &faults
-	err = m.enter(cmd.Run)
+	if err = m.enter(cmd.Run); err == nil {
+		noteRun(m.t, line)
+	}
 	m.t.Logf("$ %s\n%s%s", line, faults.String(), out.String())
 	return out.String(), faults.String(), err
 }

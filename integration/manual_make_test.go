@@ -1,0 +1,87 @@
+//go:build integration
+
+package integration
+
+import (
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"strings"
+	"sync"
+	"testing"
+)
+
+// inCheckout returns a shell at the root of the project.
+func inCheckout(t *testing.T) *terminal {
+	here := func(f func() error) error { return f() }
+	return &terminal{t: t, ctx: t.Context(), dir: "..", env: os.Environ(), enter: here}
+}
+
+// TestManualBuilds runs the manual's make commands. They see an empty folder in place of bin, so that the checkout's
+// own stays as it is.
+func TestManualBuilds(t *testing.T) {
+	needSlow(t)
+	needRoot(t)
+	typesManual(t)
+	m := inCheckout(t)
+	m.ok("mkdir -p bin")
+	m.launcher = []string{"unshare", "--mount", "sh", "-ec", `mount --bind "$0" bin; exec "$@"`, t.TempDir()}
+	m.env = append(m.env, "DOCKER_CONFIG="+t.TempDir()) // the registry gets nobody's login
+	registry, pushed := startRegistry(t)
+	done := map[string]bool{}
+	for _, l := range dutyLines(t) {
+		if !done[l.Text] {
+			done[l.Text] = true
+			m.ok(strings.Replace(l.Text, "registry.example", registry, 1))
+		}
+	}
+	m.ok("bin/countersign version && bin/countersign-agent version")
+	m.ok("grep " + registry + "/team bin/image/values.yaml")
+	m.ok("cd bin/package && sha256sum -c SHA256SUMS && ls *{amd64,arm64}*.{deb,tar.gz} *{x86_64,aarch64}.rpm")
+	for _, image := range []string{"countersign", "countersign-agent"} {
+		if _, ok := pushed.Load("/v2/team/" + image); !ok {
+			t.Errorf("the registry has no manifest of %s", image)
+		}
+	}
+}
+
+// startRegistry starts a registry that claims to have every layer, and notes the repositories that get a manifest.
+// TestPush in deploy/image checks what is pushed.
+func startRegistry(t *testing.T) (address string, pushed *sync.Map) {
+	pushed = &sync.Map{}
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		repository, _, manifest := strings.Cut(r.URL.Path, "/manifests/")
+		switch {
+		case manifest && r.Method == http.MethodPut:
+			pushed.Store(repository, true)
+			w.WriteHeader(http.StatusCreated)
+		case manifest:
+			w.WriteHeader(http.StatusNotFound)
+		case strings.Contains(r.URL.Path, "/referrers/"):
+			w.Header().Set("Content-Type", "application/vnd.oci.image.index.v1+json")
+			_, _ = io.WriteString(w, `{"schemaVersion": 2, "manifests": []}`)
+		}
+	}))
+	t.Cleanup(s.Close)
+	return s.Listener.Addr().String(), pushed
+}
+
+// TestManualSuites takes the lines that start a test suite or a benchmark, which cannot run inside a test. Make prints
+// their commands, and the real programs parse those.
+func TestManualSuites(t *testing.T) {
+	needSlow(t)
+	typesManual(t)
+	m := inCheckout(t)
+	for _, l := range dutyLines(t) {
+		command := strings.TrimSpace(m.ok("MAKEFLAGS='-n --no-print-directory' " + l.Text))
+		if strings.Contains(command, "go test ") {
+			m.ok("GOFLAGS=-n " + command + " 2>&1 | tail -n 5")
+			continue
+		}
+		// Go's flag package stops at the first wrong flag, and names it before the usage.
+		if _, faults, _ := m.run(command + " -h"); !strings.HasPrefix(faults, "Usage of ") {
+			t.Errorf("%s: %s: %s", l.Where(), command, faults)
+		}
+	}
+}
