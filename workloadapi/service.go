@@ -199,6 +199,7 @@ func (s *Server) asStreams(d grpc.ServiceDesc) *grpc.ServiceDesc {
 // intercept wraps every call, including reflection.
 func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo,
 	handler grpc.StreamHandler) error {
+	growStack(0)
 	held, err := s.begin(stream.Context())
 	if err != nil {
 		return s.status(info.FullMethod, err)
@@ -224,6 +225,16 @@ func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamS
 		}
 	}
 	return st
+}
+
+// growStack gives a call's new goroutine the stack that it will need, while there are only four frames to move. Deep in
+// the call, that costs a twentieth of a cached answer. gRPC's stream workers would keep their stacks, but the first
+// open streams would occupy them all.
+//
+//go:noinline
+func growStack(i int) byte {
+	var frame [4 << 10]byte
+	return frame[i]
 }
 
 // begin checks the security header, which a request forged through a workload's server cannot carry (Workload

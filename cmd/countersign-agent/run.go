@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/health"
+	"countersign.io/countersign/mesh/capture"
 )
 
 func runCommand() *cobra.Command {
@@ -34,6 +35,7 @@ The agent uses one core while that is enough, and all under load. GOMAXPROCS in 
 			if err != nil {
 				return err
 			}
+			footprint.CoarsenTimers()
 			if c.KeyType != string(agent.KeyRSA2048) { // one such key would hold up every caller
 				go footprint.AdaptCores(cmd.Context())
 			}
@@ -42,6 +44,7 @@ The agent uses one core while that is enough, and all under load. GOMAXPROCS in 
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = runagent.Run(cmd.Context(), c, runagent.Options{
 				Version: cmd.Root().Version, Log: level.Log, Level: level, DevPods: devPods, Notifier: notifier,
+				Capture: capture.NewServer(level.Log).Open,
 			})
 			notifier.Ended(err)
 			return err

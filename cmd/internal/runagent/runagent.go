@@ -7,6 +7,7 @@ import (
 	"crypto"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"os"
@@ -29,7 +30,6 @@ import (
 	"countersign.io/countersign/internal/loglevel"
 	"countersign.io/countersign/internal/textfile"
 	"countersign.io/countersign/internal/trace"
-	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/workloadapi"
 	"countersign.io/countersign/workloadapi/csi"
 	"countersign.io/countersign/workloadapi/envoy"
@@ -44,6 +44,8 @@ type Options struct {
 	Level   *loglevel.Switch // of Log; nil: its level is fixed
 	// DevPods, if not empty, is a folder of service account tokens for processes that play pods. Development only.
 	DevPods string
+	// Capture is for csi.Config. The caller supplies it, so that countersign dev does not link nftables.
+	Capture func(path, podUID, podName string) (io.Closer, error)
 	// Ready, if not nil, is called once the Workload API socket is open.
 	Ready func()
 	// Notifier, if not nil, tells the service manager what /ready says.
@@ -113,7 +115,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 			Node:     c.CSI.Node,
 			Audience: c.CSI.Audience, Version: o.Version, Forget: a.Forget, API: api, Log: o.Log,
 			Source:  volumeSource{a, tracer},
-			Capture: capture.NewServer(o.Log).Open, Secrets: held,
+			Capture: o.Capture, Secrets: held,
 		})
 		if err != nil {
 			healthPort.Close()

@@ -51,6 +51,7 @@ func run(ctx context.Context, args []string) error {
 	if err != nil {
 		return err
 	}
+	footprint.CoarsenTimers()
 	go footprint.AdaptCores(ctx)
 	defer footprint.Tune(footprint.AgentRoom)()
 	begin := time.Now()
