@@ -24,8 +24,8 @@ const bucketScheme = "s3://"
 const defaultRegion = "us-east-1"
 
 var (
-	bucketName   = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]$`)
-	bucketRegion = regexp.MustCompile(`^[a-zA-Z0-9-]{1,64}$`)
+	bucketName   = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]+[a-z0-9]$`)
+	bucketRegion = regexp.MustCompile(`^[a-zA-Z0-9-]+$`)
 )
 
 // IsBucket reports whether a backup location is a bucket rather than a folder.
@@ -42,7 +42,7 @@ func ParseBucket(raw string) (Bucket, error) {
 			"the URL of a bucket has no credentials: put them into a file and name that by backup.credentials_file")
 	}
 	b := Bucket{Name: u.Host, Prefix: strings.Trim(u.Path, "/"), query: u.RawQuery}
-	if !bucketName.MatchString(b.Name) {
+	if len(b.Name) > 63 || !bucketName.MatchString(b.Name) {
 		return Bucket{}, fmt.Errorf("%q is no name of a bucket", b.Name)
 	}
 	if b.Prefix != "" && path.Clean("/"+b.Prefix) != "/"+b.Prefix ||
@@ -65,7 +65,7 @@ func ParseBucket(raw string) (Bucket, error) {
 	}
 	b.Endpoint, b.Region = q.Get("endpoint"), q.Get("region")
 	switch {
-	case b.Region != "" && !bucketRegion.MatchString(b.Region):
+	case len(b.Region) > 64 || b.Region != "" && !bucketRegion.MatchString(b.Region):
 		return Bucket{}, fmt.Errorf("region %.70q is none", b.Region)
 	case b.Endpoint == "" && b.Region == "":
 		return Bucket{}, fmt.Errorf(

@@ -54,3 +54,16 @@ func TestFormsAreTheSame(t *testing.T) {
 		}
 	}
 }
+
+func TestBucketNamesAreBounded(t *testing.T) {
+	a := strings.Repeat("a", 63)
+	for url, ok := range map[string]bool{
+		"s3://aa?region=a": false, "s3://aaa?region=a": true,
+		"s3://" + a + "?region=a": true, "s3://a" + a + "?region=a": false,
+		"s3://aaa?region=a" + a: true, "s3://aaa?region=aa" + a: false,
+	} {
+		if _, err := ParseBucket(url); (err == nil) != ok {
+			t.Errorf("%s: %v", url, err)
+		}
+	}
+}

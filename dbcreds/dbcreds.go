@@ -41,7 +41,7 @@ const (
 var ErrPassword = errors.New("the database refuses the broker's user or password")
 
 var (
-	hostPattern = regexp.MustCompile(`^[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9.])?$`)
+	hostPattern = regexp.MustCompile(`^[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9.])?$`)
 	idPattern   = regexp.MustCompile(`^[a-z2-7]{26}$`)
 )
 
@@ -63,7 +63,8 @@ func (t Target) Check() error {
 		errs = append(errs, fmt.Errorf("the engine must be %s or %s", PostgreSQL, MariaDB))
 	}
 	// The address is not quoted, because it may be a URL with a password.
-	if host, port := t.HostPort(); port == 0 || net.ParseIP(host) == nil && !hostPattern.MatchString(host) {
+	host, port := t.HostPort()
+	if port == 0 || net.ParseIP(host) == nil && (len(host) > 253 || !hostPattern.MatchString(host)) {
 		errs = append(errs, errors.New("the address must be HOST:PORT, such as db.example.org:5432"))
 	}
 	for _, n := range [][2]string{{"database", t.Database}, {"user", t.User}, {"group", t.Group}} {

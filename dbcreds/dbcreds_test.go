@@ -27,6 +27,7 @@ func TestCheck(t *testing.T) {
 		"two hosts":       func(t *Target) { t.Address = "a,b:5432" },
 		"a URL":           func(t *Target) { t.Address = "postgres://u:s3cret@db:5432" },
 		"NUL":             func(t *Target) { t.Group = "a\x00b" },
+		"a long host":     func(t *Target) { t.Address = strings.Repeat("a", 254) + ":5432" },
 		"a long name":     func(t *Target) { t.Group = strings.Repeat("a", 64) },
 		"broker as group": func(t *Target) { t.Group = t.User },
 		"no PEM":          func(t *Target) { t.CA = "s3cret" },

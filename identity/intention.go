@@ -55,11 +55,11 @@ func (r *Intention) Expired(now time.Time) bool {
 	return !r.ExpiresAt.IsZero() && !now.Before(r.ExpiresAt)
 }
 
-var intentionID = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_-]{0,63}$`)
+var intentionID = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_-]*$`)
 
 // CheckIntentionID checks an ID that a caller chose. The error wraps ErrInvalid.
 func CheckIntentionID(id string) error {
-	if !intentionID.MatchString(id) {
+	if len(id) > 64 || !intentionID.MatchString(id) {
 		return fmt.Errorf("%w: intention ID %.80q: want a letter or digit, then up to 63 of those, - and _",
 			ErrInvalid, id)
 	}

@@ -113,3 +113,9 @@ func FuzzIntentionText(f *testing.F) {
 		}
 	})
 }
+
+func TestIntentionIDsAreBounded(t *testing.T) {
+	if id := strings.Repeat("a", 64); CheckIntentionID(id) != nil || CheckIntentionID(id+"a") == nil {
+		t.Error("the longest ID does not have 64 characters")
+	}
+}

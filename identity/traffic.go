@@ -71,9 +71,9 @@ const (
 )
 
 var (
-	trafficRule = regexp.MustCompile(`^([A-Za-z0-9_-]{0,64}|\*)$`)
+	trafficRule = regexp.MustCompile(`^([A-Za-z0-9_-]*|\*)$`)
 	// peerName is SERVICE.NAMESPACE or NAMESPACE/WORKLOAD. It can pass neither for a SPIFFE ID nor for a flag.
-	peerName = regexp.MustCompile(`^([a-z0-9][a-z0-9-]{0,62}/)?[A-Za-z0-9][A-Za-z0-9._-]{0,252}$`)
+	peerName = regexp.MustCompile(`^([a-z0-9][a-z0-9-]*/)?[A-Za-z0-9][A-Za-z0-9._-]*$`)
 )
 
 // NormalizeTraffic checks reported traffic, and moves its times into the MaxTrafficAge up to latest. It folds an
@@ -111,7 +111,7 @@ func normalPeer(peer string) string {
 	if err == nil {
 		return addr.WithZone("").Unmap().String()
 	}
-	if peerName.MatchString(peer) {
+	if slash := strings.IndexByte(peer, '/'); slash <= 63 && len(peer[slash+1:]) <= 253 && peerName.MatchString(peer) {
 		return peer
 	}
 	return Folded
@@ -143,7 +143,8 @@ func (t *Traffic) fault() string {
 		return "want a port from 1 to 65535"
 	case t.Count == 0:
 		return "the count is zero"
-	case !trafficRule.MatchString(t.Rule) || !trafficRule.MatchString(t.ShadowRule):
+	case max(len(t.Rule), len(t.ShadowRule)) > 64 ||
+		!trafficRule.MatchString(t.Rule) || !trafficRule.MatchString(t.ShadowRule):
 		return "a rule is not an intention's ID"
 	case !shortText(t.Reason):
 		return fmt.Sprintf("want a reason of at the most %d printable bytes", maxTrafficText)

@@ -45,10 +45,12 @@ func TestNormalizeTraffic(t *testing.T) {
 }
 
 func TestPeersAreBounded(t *testing.T) {
+	longest := strings.Repeat("a", 63) + "/" + strings.Repeat("a", 253)
 	for peer, want := range map[string]string{
 		"shop/web": "shop/web", "db.legacy": "db.legacy", "192.0.2.1": "192.0.2.1", "192.0.2.1:4000": "192.0.2.1",
 		"[fe80::1%\n]:1": "fe80::1", "::ffff:192.0.2.1": "192.0.2.1", "": Folded, Folded: Folded, "a b": Folded,
 		"spiffe://example.org/a": Folded, "\x1b[2J": Folded, "--flag": Folded, strings.Repeat("a", 254): Folded,
+		longest: longest, "a" + longest: Folded, longest + "a": Folded,
 	} {
 		f := Flow{Kind: TrafficOutside, To: "spiffe://example.org/a", Peer: peer, Port: 1}
 		got, err := NormalizeTraffic(Traffic{Flow: f, Count: 1}, time.Unix(1e9, 0))

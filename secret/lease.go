@@ -9,7 +9,7 @@ import (
 )
 
 var (
-	databasePattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$`)
+	databasePattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]*$`)
 	leasePattern    = regexp.MustCompile(`^[a-z2-7]{26}$`)
 )
 
@@ -28,7 +28,7 @@ type Database struct {
 
 // Check accepts a name of one segment. The error wraps identity.ErrInvalid.
 func (d *Database) Check() error {
-	if !databasePattern.MatchString(d.Name) {
+	if len(d.Name) > 63 || !databasePattern.MatchString(d.Name) {
 		return fmt.Errorf(`%w: a database's name has 1 to 63 ASCII letters, digits, ".", "_" and "-", `+
 			"and begins with a letter or digit", identity.ErrInvalid)
 	}

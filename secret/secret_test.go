@@ -201,3 +201,10 @@ func BenchmarkDecide(b *testing.B) {
 		})
 	}
 }
+
+func TestDatabaseNamesAreBounded(t *testing.T) {
+	if name := strings.Repeat("a", 63); (&Database{Name: name}).Check() != nil ||
+		(&Database{Name: name + "a"}).Check() == nil {
+		t.Error("the longest name does not have 63 characters")
+	}
+}

@@ -124,14 +124,14 @@ func parsePorts(values []string) ([]uint16, error) {
 	return mesh.ParsePorts(list)
 }
 
-var hostName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9.-]{0,252}$`)
+var hostName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9.-]*$`)
 
 func checkGateway(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	ports, portErr := mesh.ParsePorts(port)
 	addr, addrErr := netip.ParseAddr(host)
 	if err != nil || portErr != nil || len(ports) != 1 || addr.Zone() != "" ||
-		addrErr != nil && !hostName.MatchString(host) {
+		addrErr != nil && (len(host) > 253 || !hostName.MatchString(host)) {
 		return fmt.Errorf("%.300q: want HOST:PORT, such as gateway.example.org:8443 or [2001:db8::1]:8443", address)
 	}
 	return nil

@@ -37,3 +37,9 @@ func TestImportIsAServiceWithoutASelector(t *testing.T) {
 		t.Errorf("%s: %v", data, err)
 	}
 }
+
+func TestGatewayNamesAreBounded(t *testing.T) {
+	if address := strings.Repeat("a", 253) + ":1"; checkGateway(address) != nil || checkGateway("a"+address) == nil {
+		t.Error("the longest host does not have 253 characters")
+	}
+}

@@ -9,9 +9,9 @@ import (
 )
 
 var (
-	kubeKind = regexp.MustCompile(`^[A-Z][A-Za-z0-9]{0,62}$`)
+	kubeKind = regexp.MustCompile(`^[A-Z][A-Za-z0-9]*$`)
 	// kubeName has no slash, so that a manifest cannot reach into the prefix of another namespace or Secret.
-	kubeName = regexp.MustCompile(`^[A-Za-z0-9._-]{1,253}$`)
+	kubeName = regexp.MustCompile(`^[A-Za-z0-9._-]+$`)
 )
 
 var skippedTypes = map[string]string{
@@ -46,7 +46,7 @@ func (p *parser) manifest(n *yaml.Node, kind string) {
 	}
 	metadata := field(n, "metadata")
 	switch {
-	case !kubeKind.MatchString(kind), strings.HasPrefix(kind, "SECRET"):
+	case len(kind) > 63, !kubeKind.MatchString(kind), strings.HasPrefix(kind, "SECRET"):
 		p.bad(n, "the manifest has no valid kind: want kind: Secret")
 		return
 	case kind != "Secret":
@@ -67,13 +67,13 @@ func (p *parser) manifest(n *yaml.Node, kind string) {
 	}
 	path := namespace + "/" + name
 	switch why := skippedTypes[text(field(n, "type"))]; {
-	case !kubeName.MatchString(name):
+	case !isKubeName(name):
 		p.bad(metadata, "the Secret has no valid metadata.name")
 	case why != "":
 		p.skip(n, "Secret "+name, why)
 	case namespace == "": // policies go by it, so it is not guessed
 		p.bad(metadata, "Secret %s names no namespace: give one with --namespace", name)
-	case !kubeName.MatchString(namespace):
+	case !isKubeName(namespace):
 		p.bad(metadata, "Secret %s has no valid namespace", name)
 	default:
 		p.values(n, path)
@@ -114,7 +114,7 @@ func (p *parser) value(key, n *yaml.Node, path string, encoded bool) {
 		p.bad(key, "a value of Secret %s is missing or is not text: put it in quotes", path)
 		return
 	}
-	if !kubeName.MatchString(key.Value) {
+	if !isKubeName(key.Value) {
 		p.bad(key, `a key of Secret %s is not valid: want letters, digits, ".", "_" and "-"`, path)
 		return
 	}
@@ -133,3 +133,5 @@ func (p *parser) value(key, n *yaml.Node, path string, encoded bool) {
 	}
 	p.add(key, name, value)
 }
+
+func isKubeName(s string) bool { return len(s) <= 253 && kubeName.MatchString(s) }

@@ -153,3 +153,9 @@ func FuzzParse(f *testing.F) {
 		}
 	})
 }
+
+func TestKubeNamesAreBounded(t *testing.T) {
+	if name := strings.Repeat("a", 253); !isKubeName(name) || isKubeName(name+"a") {
+		t.Error("the longest name does not have 253 characters")
+	}
+}
