@@ -2,6 +2,7 @@ package main
 
 import (
 	"os"
+	"runtime"
 
 	"github.com/spf13/cobra"
 
@@ -42,7 +43,9 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 				return err
 			}
 			defer stop()
+			runtime.MemProfileRate = 0 // a library links the profiler, but nothing reads its samples
 			defer footprint.Tune(footprint.MemberRoom)()
+			go footprint.ReleaseAtRest(cmd.Context())
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = member.Run(cmd.Context(), c,
 				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})
