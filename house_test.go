@@ -50,7 +50,7 @@ var house = map[string][]string{
 	"proxy/feed":        {"identity", "api", "intention"},
 	"sdk":               {"identity", "api", "intention", "proxy", "proxy/feed"},
 	"mesh":              {"identity"},
-	"mesh/capture":      {"identity", "attestor", "mesh"},
+	"mesh/capture":      {"identity", "attestor", "mesh", "internal/durable"},
 	"mesh/gateway":      {"identity", "api", "mesh"},
 	"mesh/inject":       {"identity", "mesh"},
 	"mesh/lookup":       {"identity", "api", "mesh"},
@@ -312,6 +312,24 @@ func countFields(structs map[string]*ast.StructType, typ string) (n int) {
 }
 
 func TestHouseAgentLinksOnlyItsSide(t *testing.T) {
+	visitLinked(t, "cmd/countersign-agent", func(pkg, via string) {
+		if own, _ := owner(pkg); slices.Contains(agentMustNotLink, own) || pkg == "attestor/kube" {
+			t.Errorf("countersign-agent links %s by way of %s", pkg, via)
+		}
+	})
+}
+
+// The server links the agent for countersign dev, but not what only a real node or a pod needs.
+func TestHouseServerLinksNothingOfANode(t *testing.T) {
+	visitLinked(t, "cmd/countersign", func(pkg, via string) {
+		if slices.Contains([]string{"mesh/capture", "mesh/gateway", "cmd/internal/runproxy"}, pkg) {
+			t.Errorf("countersign links %s by way of %s: see docs/dev/BINARIES.md", pkg, via)
+		}
+	})
+}
+
+// visitLinked calls check for each package of ours that a program links.
+func visitLinked(t *testing.T, program string, check func(pkg, via string)) {
 	all := map[string][]string{}
 	for _, s := range sources(t) {
 		if !s.test {
@@ -325,15 +343,12 @@ func TestHouseAgentLinksOnlyItsSide(t *testing.T) {
 			return
 		}
 		seen[pkg] = true
-		own, _ := owner(pkg)
-		if slices.Contains(agentMustNotLink, own) || pkg == "attestor/kube" {
-			t.Errorf("countersign-agent links %s by way of %s", pkg, via)
-		}
+		check(pkg, via)
 		for _, i := range all[pkg] {
 			visit(i, via+" > "+i)
 		}
 	}
-	visit("cmd/countersign-agent", "cmd/countersign-agent")
+	visit(program, program)
 	if len(seen) < 5 {
 		t.Fatalf("saw only %d packages", len(seen))
 	}

@@ -53,7 +53,7 @@ type Config struct {
 // Bucket holds files below a prefix.
 type Bucket struct {
 	cfg  Config
-	core *minio.Core
+	core calls
 	part int
 }
 
@@ -85,7 +85,7 @@ func New(c Config) (*Bucket, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: bucket %s at %s: %v", identity.ErrInvalid, c.Name, c.Endpoint, err)
 	}
-	return &Bucket{cfg: c, core: core, part: partBytes}, nil
+	return &Bucket{cfg: c, core: callsOf(core), part: partBytes}, nil
 }
 
 // idleConn is a connection with an idle timeout.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"path/filepath"
 	"syscall"
 	"time"
@@ -137,19 +136,9 @@ func (r *rig) memory(context.Context) error {
 	if err := r.linkedMemory(); err != nil {
 		return err
 	}
-	linked, err := os.Open(r.program)
-	if err != nil {
-		return err
-	}
-	defer linked.Close()
 	installed := *r
 	installed.program = filepath.Join(r.c.Dir, "installed-agent")
-	f, err := os.OpenFile(installed.program, os.O_CREATE|os.O_WRONLY, 0o755)
-	if err != nil {
-		return err
-	}
-	copyBy(f, linked, 32<<10) // an incomplete copy does not start
-	if err := f.Close(); err != nil {
+	if err := installProgram(r.program, installed.program); err != nil {
 		return err
 	}
 	return installed.growingMemory()

@@ -119,6 +119,12 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 	if err := b.prepare(ctx); err != nil {
 		return false, err
 	}
+	if b.only.MatchString("binaries") {
+		if err := b.binaries(ctx); err != nil {
+			b.fail([]group{{keys: []string{"binaries"}}}, err)
+			failed = true
+		}
+	}
 	for _, s := range []struct {
 		yaml   string
 		groups []group
@@ -141,6 +147,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		{"", b.accessGroups()},
 		{"", b.secretGroups()},
 		{"", b.sdsGroups()},
+		{"", []group{{[]string{memberResourcesKey}, b.memberWithResources}}},
 		{"", []group{{[]string{"taint"}, b.taint}}},
 		{"", []group{{[]string{resourcesKey}, b.resources}}},
 		{fleetYAML, []group{{[]string{"fleet", "fleet-back"}, b.fleet}}},

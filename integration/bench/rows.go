@@ -58,6 +58,11 @@ func table() []*row {
 			"-", "30 / 60 MiB", "20 / 40 MiB",
 		},
 		{"member-memory", "member memory, idle", "144 MiB", "-", "60 MiB", "40 MiB"},
+		{memberResourcesKey, "member memory, idle, resources on", "144 MiB", "-", "60 MiB", "40 MiB"},
+		{
+			"binaries", "size of the programs, without cloud tags", "-", "57.0 / 14.8 MB at c55a31e",
+			"71 / 19.5 MB with the capabilities since", "-",
+		},
 		{
 			"fleet", "10,000 workloads on 5,000 agents", "published sizing: 8 servers x 16 cores, 16 GB",
 			"-", "3 members on one 2-core machine, with headroom", "100,000 workloads on the same",

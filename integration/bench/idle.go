@@ -1,0 +1,154 @@
+package main
+
+import (
+	"context"
+	"debug/buildinfo"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"time"
+
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"sigs.k8s.io/controller-runtime/pkg/client"
+
+	"countersign.io/countersign/integration/cluster"
+)
+
+const memberResourcesKey = "member-resources"
+
+// memberWithResources looks at idle members whose leader follows the custom resources of a real API server. They run
+// from the linker's own output first, and then from a copy, as the proxy does for its memory.
+func (b *bench) memberWithResources(ctx context.Context, s *stage) error {
+	r := b.result(memberResourcesKey)
+	binary := filepath.Join(b.root, "integration", "kube", "bin", "kubeapi")
+	if _, err := os.Stat(binary); err != nil {
+		r.err = errors.New("it needs what make integration builds")
+		return nil
+	}
+	k, err := s.startKubeAPI(ctx, binary)
+	if err != nil {
+		return err
+	}
+	defer k.close()
+	linked, installed := filepath.Join(b.bin, "countersign"), filepath.Join(s.c.Dir, "installed-countersign")
+	if err := installProgram(linked, installed); err != nil {
+		return err
+	}
+	for _, program := range []string{linked, installed} {
+		m, err := s.idleWithResources(ctx, k, program)
+		if err != nil {
+			return err
+		}
+		b.sample("MemberMemoryResources", 1, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
+		if program == linked {
+			r.note("run from the linker's own output: %.1f MiB, of which %.1f are its own", m.rss, m.anon)
+		} else {
+			r.add(check{got: m.rss, bar: 60, moonshot: 40}, "%.0f MiB (%.1f its own; the largest of three)",
+				m.rss, m.anon)
+		}
+	}
+	return nil
+}
+
+// idleWithResources starts three members of a program, and returns the most memory that one has at rest.
+func (s *stage) idleWithResources(ctx context.Context, k *kubeAPI, program string) (largest memory, err error) {
+	c := &cluster.Cluster{
+		Dir: filepath.Join(s.c.Dir, "of-"+filepath.Base(program)[:4]), Bin: s.bin, TrustDomain: trustDomain,
+		ServerYAML: fmt.Sprintf("kubernetes: {cluster: kube, kubeconfig: %q, namespace: %s, resources: true}\n",
+			k.admin, chartNamespace),
+		Prepare: func(m *cluster.Member) error { m.Bin = program; return nil },
+	}
+	defer c.Close()
+	for range 3 {
+		if _, err := c.StartMember(ctx); err != nil {
+			return largest, err
+		}
+	}
+	if err := errors.Join(c.AllVote(ctx), k.followed(ctx, filepath.Base(program))); err != nil {
+		return largest, err
+	}
+	pause(ctx, time.Duration(s.n(10, 4))*time.Second)
+	for range s.n(40, 2) { // an idle member grows for 30 s, and then gives the growth back
+		pause(ctx, time.Second)
+		for _, m := range c.Members {
+			x, err := memoryOf(m.PID())
+			if err != nil {
+				return largest, err
+			}
+			if x.rss > largest.rss {
+				largest = x
+			}
+		}
+	}
+	return largest, ctx.Err()
+}
+
+// followed makes a WorkloadIdentity, and waits until a controller has given it a status.
+func (k *kubeAPI) followed(ctx context.Context, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	w := workloadIdentity()
+	w.SetName(name)
+	w.Object["spec"] = map[string]any{
+		"podSelector":      map[string]any{"matchLabels": map[string]any{"app": name}},
+		"spiffeIDTemplate": "spiffe://" + trustDomain + "/apps/{k8s:ns}/" + name,
+	}
+	if err := k.Create(ctx, w); err != nil {
+		return fmt.Errorf("making a resource: %w", err)
+	}
+	return eventually(ctx, 100*time.Millisecond, func() error {
+		if err := k.Get(ctx, client.ObjectKeyFromObject(w), w); err != nil {
+			return fmt.Errorf("reading a resource: %w", err)
+		}
+		if conditions, _, _ := unstructured.NestedSlice(w.Object, "status", "conditions"); len(conditions) == 0 {
+			return errors.New("the leader does not follow the resources")
+		}
+		return nil
+	})
+}
+
+// installProgram copies a program in small pieces, as an installer does.
+func installProgram(from, to string) error {
+	linked, err := os.Open(from)
+	if err != nil {
+		return err
+	}
+	defer linked.Close()
+	f, err := os.OpenFile(to, os.O_CREATE|os.O_WRONLY, 0o755)
+	if err != nil {
+		return err
+	}
+	copyBy(f, linked, 32<<10) // an incomplete copy does not start
+	return f.Close()
+}
+
+// binaries measures the programs that make build writes. docs/dev/BINARIES.md explains the bars.
+func (b *bench) binaries(ctx context.Context) error {
+	dir := filepath.Join(b.dir, "released")
+	cmd := exec.CommandContext(ctx, "make", "build", "BINDIR="+dir, "CGO_ENABLED=0", "TAGS=")
+	cmd.Dir, cmd.Env = b.root, append(os.Environ(), "GOARCH=amd64")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("building: %w\n%s", err, out)
+	}
+	r := b.result("binaries")
+	for _, p := range []struct {
+		name string
+		bar  float64
+	}{{"countersign", 71}, {"countersign-agent", 19.5}} {
+		file, err := os.Stat(filepath.Join(dir, p.name))
+		if err != nil {
+			return err
+		}
+		build, err := buildinfo.ReadFile(filepath.Join(dir, p.name))
+		if err != nil {
+			return err
+		}
+		mb := float64(file.Size()) / 1e6
+		b.sample("Binary/"+p.name, 1, mb, "MB", float64(len(build.Deps)), "modules")
+		r.add(check{got: mb, bar: p.bar}, "%s %.1f MB", p.name, mb)
+		r.note("%s links %d modules", p.name, len(build.Deps))
+	}
+	return nil
+}
