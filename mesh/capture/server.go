@@ -18,6 +18,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
 )
 
 const (
@@ -118,7 +119,7 @@ func listen(path string) (*net.UnixListener, error) {
 		return nil, err
 	}
 	l.SetUnlinkOnClose(false) // the path may be a newer socket's by then
-	if err := os.Chmod(path, 0o777); err != nil {
+	if err := durable.ChmodSocket(path, 0o777); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
 	return l, nil
