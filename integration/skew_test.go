@@ -145,7 +145,11 @@ func TestSkew(t *testing.T) {
 		// read.
 		f.swap(t, a, old)
 		f.works(t, other)
-		f.swap(t, b, old)
+		// It works after a kill too: at this level the whole log is where the old version looks for it.
+		f.stand(b).down()
+		b.Kill()
+		f.progress()
+		f.restart(t, b)
 		f.works(t, other)
 		for _, m := range []*cluster.Member{b, a} {
 			f.swap(t, m, bin)

@@ -286,10 +286,16 @@ func TestStartOnFoldersThatAreNotRight(t *testing.T) {
 			})
 		}, "", exitFailure, []string{"raft/log.db", "log entry ", "checksum does not match", "join it again"}},
 		"flipped byte in the log, state lost": {killed, func(t *testing.T, p *place) {
-			change(t, p.data("raft/log.db"), func(b []byte) []byte {
-				return bytes.ReplaceAll(b, []byte("entry-1"), []byte("entry-7"))
-			})
+			for _, file := range []string{"raft/log.db", "raft/log.tail"} {
+				change(t, p.data(file), func(b []byte) []byte {
+					return bytes.ReplaceAll(b, []byte("entry-1"), []byte("entry-7"))
+				})
+			}
 		}, "", exitFailure, []string{"raft/log.db", "log entry ", "checksum does not match", "join it again"}},
+		"no tail of the log": {
+			killed, func(t *testing.T, p *place) { removeAll(t, p.data("raft/log.tail")) }, "", exitFailure,
+			[]string{"raft/log.tail is missing", "join it again"},
+		},
 		"truncated log": {stopped, func(t *testing.T, p *place) {
 			change(t, p.data("raft/log.db"), func(b []byte) []byte { return b[:bytes.LastIndex(b, []byte("entry-1"))] })
 		}, "", exitFailure, []string{"raft/log.db", "damaged on disk", "join it again"}},

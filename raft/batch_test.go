@@ -113,7 +113,8 @@ func TestBatchesGoOnBehindASlowOne(t *testing.T) {
 	cmds, answers := queue(t, m.Node, 2*maxBatch+5)
 	func() {
 		defer close(gate)
-		eventually(t, "all commands in the log", func() bool { return m.logs.LastCommand() == before+uint64(len(cmds)) })
+		last := before + uint64(len(cmds))
+		eventually(t, "all commands in the log", func() bool { return m.logs.LastCommand() == last })
 		if len(answers[0]) != 0 {
 			t.Error("a command is answered before it is applied")
 		}
