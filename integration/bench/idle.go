@@ -36,24 +36,25 @@ func (b *bench) memberWithResources(ctx context.Context, s *stage) error {
 	if err := installProgram(linked, installed); err != nil {
 		return err
 	}
-	for _, program := range []string{linked, installed} {
-		m, err := s.idleWithResources(ctx, k, program)
-		if err != nil {
-			return err
-		}
-		b.sample("MemberMemoryResources", 1, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
-		if program == linked {
-			r.note("run from the linker's own output: %.1f MiB, of which %.1f are its own", m.rss, m.anon)
-		} else {
-			r.add(check{got: m.rss, bar: 60, moonshot: 40}, "%.0f MiB (%.1f its own; the largest of three)",
-				m.rss, m.anon)
-		}
+	rss, own, err := s.idleWithResources(ctx, k, linked, b.n(10, 2))
+	if err != nil {
+		return err
 	}
+	r.note("run from the linker's own output, for 10 s: %.1f MiB, of which %.1f are its own", rss.p50, own.p50)
+	// The leader has tasks that run once a minute, and gives back what it has gathered twice a minute.
+	if rss, own, err = s.idleWithResources(ctx, k, installed, b.n(70, 2)); err != nil {
+		return err
+	}
+	b.sample("MemberMemoryResources", 1, rss.p50, "rss-MiB", own.p50, "anon-MiB", rss.max, "max-rss-MiB")
+	r.add(check{got: rss.p50, bar: 60, moonshot: 40}, "p50 %.0f MiB (%.1f its own)", rss.p50, own.p50)
+	r.add(check{got: rss.max, bar: 60}, "at most %.0f MiB (%.1f its own)", rss.max, own.max)
 	return nil
 }
 
-// idleWithResources starts three members of a program, and returns the most memory that one has at rest.
-func (s *stage) idleWithResources(ctx context.Context, k *kubeAPI, program string) (largest memory, err error) {
+// idleWithResources starts three members of a program. Once they are at rest, it notes each second the resident and
+// the own memory of the largest.
+func (s *stage) idleWithResources(ctx context.Context, k *kubeAPI, program string,
+	seconds int) (rss, own spread, err error) {
 	c := &cluster.Cluster{
 		Dir: filepath.Join(s.c.Dir, "of-"+filepath.Base(program)[:4]), Bin: s.bin, TrustDomain: trustDomain,
 		ServerYAML: fmt.Sprintf("kubernetes: {cluster: kube, kubeconfig: %q, namespace: %s, resources: true}\n",
@@ -63,26 +64,25 @@ func (s *stage) idleWithResources(ctx context.Context, k *kubeAPI, program strin
 	defer c.Close()
 	for range 3 {
 		if _, err := c.StartMember(ctx); err != nil {
-			return largest, err
+			return rss, own, err
 		}
 	}
 	if err := errors.Join(c.AllVote(ctx), k.followed(ctx, filepath.Base(program))); err != nil {
-		return largest, err
+		return rss, own, err
 	}
 	pause(ctx, time.Duration(s.n(10, 4))*time.Second)
-	for range s.n(40, 2) { // an idle member grows for 30 s, and then gives the growth back
+	resident, anonymous := make([]float64, seconds), make([]float64, seconds)
+	for i := range seconds {
 		pause(ctx, time.Second)
 		for _, m := range c.Members {
 			x, err := memoryOf(m.PID())
 			if err != nil {
-				return largest, err
+				return rss, own, err
 			}
-			if x.rss > largest.rss {
-				largest = x
-			}
+			resident[i], anonymous[i] = max(resident[i], x.rss), max(anonymous[i], x.anon)
 		}
 	}
-	return largest, ctx.Err()
+	return spreadOf(resident), spreadOf(anonymous), ctx.Err()
 }
 
 // followed makes a WorkloadIdentity, and waits until a controller has given it a status.
