@@ -70,7 +70,6 @@ func (w *accessWorld) launch(name string, env []string, argv ...string) *cluster
 	defer log.Close()
 	p, err := w.Start(name, env, log, argv...)
 	w.must(err)
-	noteRun(w.t, argv[len(argv)-1]) // the script, if the program is a shell
 	return p
 }
 

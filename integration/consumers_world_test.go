@@ -88,6 +88,13 @@ func newFederatedWorld(t *testing.T, edits ...func(*cluster.Cluster)) *consumerW
 	return w
 }
 
+// launch also notes the last argument for typesManual, which is the script if the program is a shell.
+func (w *consumerWorld) launch(name string, env []string, argv ...string) *cluster.Process {
+	w.t.Helper()
+	noteRun(w.t, argv[len(argv)-1])
+	return w.accessWorld.launch(name, env, argv...)
+}
+
 // types runs a page's commands in an operator's shell. They answer in JSON.
 func (w *consumerWorld) types(script string) (string, error) {
 	return subjectShell(w, script, "COUNTERSIGN_ADMIN_SOCKET="+w.Members[0].Socket, "COUNTERSIGN_OUTPUT=json")
