@@ -14,10 +14,6 @@ const (
 	// batchHold is how long commands wait at the most for the batch before them. Where a commit takes longer, as
 	// between distant members, several batches are under way.
 	batchHold = 10 * time.Millisecond
-	// A crowd of writers, from minCrowd on, comes back one by one after a batch. The next batch waits for them, up to
-	// gatherTime after that one, so that the first of them do not get a batch to themselves.
-	minCrowd   = 8
-	gatherTime = 3 * time.Millisecond
 )
 
 // outcome is how a request has ended.
@@ -79,16 +75,13 @@ func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) 
 func (n *Node) runBatches() {
 	hold := time.NewTimer(batchHold)
 	defer hold.Stop()
-	var crowd int       // writers in the last batch and behind it
-	var ended time.Time // of that batch
 	for {
 		var batch []*proposal
 		select {
 		case <-n.ctx.Done():
 			return
 		case p := <-n.proposals:
-			hold.Reset(time.Until(ended.Add(gatherTime)))
-			batch = batchFrom(p, n.proposals, crowd, hold.C)
+			batch = batchFrom(p, n.proposals)
 		}
 		for _, p := range batch {
 			p.future = n.raft.Apply(p.cmd, max(time.Until(p.until), time.Nanosecond)) // 0 would be for ever
@@ -103,7 +96,6 @@ func (n *Node) runBatches() {
 			}
 		}()
 		if len(n.proposals) >= maxBatch {
-			crowd = 0
 			continue // the next batch cannot grow
 		}
 		hold.Reset(batchHold)
@@ -112,22 +104,12 @@ func (n *Node) runBatches() {
 		case <-hold.C:
 		case <-n.ctx.Done():
 		}
-		crowd, ended = len(batch)+len(n.proposals), time.Now()
 	}
 }
 
-// batchFrom returns a command and those that wait behind it, as many as a batch takes. It waits for the rest of a crowd
-// until late fires.
-func batchFrom(first *proposal, waiting <-chan *proposal, crowd int, late <-chan time.Time) []*proposal {
-	batch := append(make([]*proposal, 0, min(maxBatch, max(crowd, 1+len(waiting)))), first)
-	for crowd >= minCrowd && len(batch) < min(crowd, maxBatch) {
-		select {
-		case p := <-waiting:
-			batch = append(batch, p)
-		case <-late:
-			crowd = 0
-		}
-	}
+// batchFrom returns a command and those that wait behind it, as many as a batch takes.
+func batchFrom(first *proposal, waiting <-chan *proposal) []*proposal {
+	batch := append(make([]*proposal, 0, min(maxBatch, 1+len(waiting))), first)
 	for len(batch) < maxBatch && len(waiting) > 0 {
 		batch = append(batch, <-waiting)
 	}

@@ -32,31 +32,12 @@ func TestBatchTakesWhatWaits(t *testing.T) {
 	}
 	for _, want := range []int{maxBatch, 3} {
 		first := <-waiting
-		if got := batchFrom(first, waiting, 0, nil); len(got) != want || got[0] != first {
+		if got := batchFrom(first, waiting); len(got) != want || got[0] != first {
 			t.Errorf("a batch of %d, want %d", len(got), want)
 		}
 	}
-	if got := batchFrom(&proposal{}, waiting, minCrowd-1, nil); len(got) != 1 {
-		t.Errorf("a command without a crowd is in a batch of %d", len(got))
-	}
-}
-
-// A batch waits for a crowd until it is complete or late.
-func TestBatchWaitsForACrowd(t *testing.T) {
-	t.Parallel()
-	for _, c := range []struct{ crowd, coming int }{{minCrowd, minCrowd}, {maxBatch + 9, maxBatch}, {minCrowd, 3}} {
-		waiting, late := make(chan *proposal), make(chan time.Time)
-		go func() {
-			for range c.coming - 1 {
-				waiting <- &proposal{}
-			}
-			if c.coming < min(c.crowd, maxBatch) {
-				close(late)
-			}
-		}()
-		if got := batchFrom(&proposal{}, waiting, c.crowd, late); len(got) != c.coming {
-			t.Errorf("%+v: a batch of %d", c, len(got))
-		}
+	if got := batchFrom(&proposal{}, waiting); len(got) != 1 {
+		t.Errorf("a lone command is in a batch of %d", len(got))
 	}
 }
 
