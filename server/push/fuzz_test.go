@@ -86,11 +86,11 @@ func (m *hubModel) step(op, a, b byte) {
 	case 0: // a workload, with what it would have been issued
 		var holds []held
 		for _, e := range m.matching(bits(b)) {
-			holds = append(holds, held{e.ID, e.Revision})
+			holds = append(holds, held{id: e.ID, revision: e.Revision})
 		}
 		m.set(s, handle, bits(b), holds)
 	case 1: // a workload with something old
-		m.set(s, handle, bits(b), []held{{id, uint64(b)}})
+		m.set(s, handle, bits(b), []held{{id: id, revision: uint64(b)}})
 	case 2:
 		m.h.unsetWatch(s, handle)
 	case 3: // create or update
@@ -111,7 +111,7 @@ func (m *hubModel) step(op, a, b byte) {
 			var holds []held
 			sel := selectorsOf(w)
 			for _, e := range m.matching(sel) {
-				holds = append(holds, held{e.ID, e.Revision})
+				holds = append(holds, held{id: e.ID, revision: e.Revision})
 			}
 			m.set(s, handle, sel, holds)
 		}
@@ -122,6 +122,7 @@ func (m *hubModel) set(s *Session, handle uint64, sel []identity.Selector, holds
 	if err := m.h.setWatch(s, handle, sel, holds); err != nil {
 		m.t.Fatal(err)
 	}
+	m.h.proceed()
 }
 
 func selectorsOf(w *watch) []identity.Selector {
@@ -138,7 +139,7 @@ func (m *hubModel) check() {
 	for _, s := range m.sessions {
 		for handle, w := range s.watches {
 			_, told := s.mail.changed[handle]
-			if !told && w.retry == nil && !m.h.upToDate(w) {
+			if !told && w.retry == nil && m.h.compare(w) != upToDate {
 				m.t.Fatalf("workload %v holds %v, and nobody was told", selectorsOf(w), w.held)
 			}
 		}

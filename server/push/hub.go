@@ -32,6 +32,7 @@ type hub struct {
 	seen map[string]time.Time
 	// federating are the streams that get the bundle of a trust domain, see watch.federates
 	federating map[string]map[*Session]struct{}
+	line       line
 	pods       int   // how many sessions are of pods without an agent
 	ended      error // set: no new session
 }
@@ -53,12 +54,14 @@ type watch struct {
 	federates []string
 	notified  int // consecutive notifications after which the agent still held the wrong entries
 	retry     *time.Timer
+	told      *time.Timer // while it counts against maxTold
 }
 
 // held is an entry, at a revision, that a workload's SVID was issued by.
 type held struct {
 	id       string
 	revision uint64
+	entry    *identity.Entry // nil: the hub has not seen it at that revision
 }
 
 type expiry struct {
@@ -126,6 +129,7 @@ func (h *hub) RemoveSession(s *Session) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.removeLocked(s)
+	h.tellNext()
 }
 
 func (h *hub) removeLocked(s *Session) {
@@ -135,6 +139,7 @@ func (h *hub) removeLocked(s *Session) {
 	for _, w := range s.watches {
 		h.dropWatch(w)
 	}
+	h.stepOut(s)
 	delete(h.sessions, s)
 	if s.proven != nil {
 		h.pods--
@@ -154,8 +159,8 @@ func (h *hub) removeLocked(s *Session) {
 	}
 }
 
-// setWatch adds or replaces a workload, and notifies the agent if the workload does not hold the matching entries. sel
-// must be sorted and without facts, which this member looks up itself.
+// setWatch adds or replaces a workload, and announces a change if the workload does not hold the matching entries. sel
+// must be sorted and without facts, which this member looks up itself. The caller calls proceed after its last.
 func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds []held) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -197,14 +202,15 @@ func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds
 		}
 		h.holders[e.id][w] = struct{}{}
 	}
-	if h.upToDate(w) {
+	how := h.compare(w)
+	if how == upToDate {
 		w.notified = 0
 		return nil
 	}
 	// A notified agent that reports the same entries again may have asked a member that is behind. Notify it again,
 	// with growing delays.
 	if w.notified == 0 {
-		s.notifyChanged(handle)
+		h.announce(w, how)
 	} else {
 		w.retry = time.AfterFunc(min(time.Second<<min(w.notified-1, 6), time.Minute), func() { h.recheck([]*watch{w}) })
 	}
@@ -259,30 +265,50 @@ func (h *hub) dropWatch(w *watch) {
 	if w.retry != nil {
 		w.retry.Stop()
 	}
+	w.session.place.remove(w)
+	h.cameBack(w)
 	h.federate(w, nil)
 }
 
-// upToDate reports whether a workload holds exactly the matching entries, or those are unknown. It schedules another
-// check for when an entry expires.
-func (h *hub) upToDate(w *watch) bool {
+// compare holds a workload's entries against the matching ones. While those are unknown, it counts as up to date. It
+// schedules another check for when an entry expires.
+func (h *hub) compare(w *watch) urgency {
 	sel := make([]identity.Selector, len(w.postings))
 	for i, p := range w.postings {
 		sel[i] = p.sel
 	}
 	entries, decided := h.matching(sel)
 	if !decided {
-		return true
+		return upToDate
 	}
 	h.federate(w, entries)
-	same := len(entries) == len(w.held)
+	how, still := upToDate, 0
 	for _, e := range entries {
 		i, ok := slices.BinarySearchFunc(w.held, e.ID, func(x held, id string) int { return cmp.Compare(x.id, id) })
-		same = same && ok && w.held[i].revision == e.Revision
-		if ok && !e.ExpiresAt.IsZero() {
+		if !ok {
+			how = max(how, routine)
+			continue
+		}
+		still++
+		switch x := &w.held[i]; {
+		case x.revision == e.Revision:
+			x.entry = e
+		case x.entry == nil || givesTheSame(x.entry, e):
+			how = max(how, routine)
+		default:
+			how = pressing
+		}
+		if !e.ExpiresAt.IsZero() {
 			h.scheduleExpiry(e)
 		}
 	}
-	return same
+	switch {
+	case still < len(w.held):
+		return withdrawn
+	case still == 0 && len(entries) > 0:
+		return pressing
+	}
+	return how
 }
 
 func (h *hub) scheduleExpiry(e *identity.Entry) {
@@ -308,10 +334,11 @@ func (h *hub) recheck(concerned []*watch) {
 	for chunk := range slices.Chunk(concerned, recheckChunk) {
 		h.mu.Lock()
 		for _, w := range chunk {
-			if w.session.watches[w.handle] == w && !h.upToDate(w) {
-				w.session.notifyChanged(w.handle)
+			if w.session.watches[w.handle] == w {
+				h.announce(w, h.compare(w))
 			}
 		}
+		h.tellNext()
 		h.mu.Unlock()
 	}
 }

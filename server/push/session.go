@@ -28,6 +28,7 @@ type Session struct {
 	watches map[uint64]*watch // guarded by hub.mu
 	weight  int               // of watches; guarded by hub.mu
 	holding int               // how many of watches have an identity; guarded by hub.mu
+	place   place
 	// federates counts the workloads that federate with each trust domain. granted holds until when a trust domain
 	// counts for a new SVID that is not in watches yet. Both are guarded by hub.mu.
 	federates map[string]int
@@ -79,12 +80,14 @@ func (s *Session) refresh(bundles, members bool) {
 	s.post(func(m *mail) { m.bundles, m.members = m.bundles || bundles, m.members || members })
 }
 
-func (s *Session) notifyChanged(handle uint64) {
+func (s *Session) notifyChanged(handles ...uint64) {
 	s.post(func(m *mail) {
 		if m.changed == nil {
 			m.changed = map[uint64]struct{}{}
 		}
-		m.changed[handle] = struct{}{}
+		for _, handle := range handles {
+			m.changed[handle] = struct{}{}
+		}
 	})
 }
 

@@ -165,6 +165,7 @@ func (s *Service) agentChanged() {
 
 // HandleWatch validates and applies an agent's changes to its workloads.
 func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
+	defer s.hub.proceed()
 	for _, handle := range w.GetUnset() {
 		s.hub.unsetWatch(sess, handle)
 	}

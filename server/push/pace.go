@@ -1,0 +1,152 @@
+package push
+
+import (
+	"container/list"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// An agent that is told of a change asks at once, and ends the workload's streams if it gets no answer within ten
+// seconds. A change that concerns more workloads than a member signs in that time would so take their identities. The
+// hub therefore tells only some hundred at a time, and the next ones as those come back with new SVIDs. Its pace thus
+// follows what the member and the agents achieve. The loss of an entry does not wait.
+
+const (
+	// maxTold is how many workloads may have been told and not be back. An agent's turn may exceed it.
+	maxTold = 512
+	// maxToldOfOne is the same for one stream, so that an agent that does not come back holds up nobody else.
+	maxToldOfOne = 2 * identity.MaxBatch
+	// toldFor is how long a workload that does not come back counts.
+	toldFor = 5 * time.Second
+)
+
+// urgency says how the entries that match a workload differ from those that it holds.
+type urgency int
+
+const (
+	upToDate  urgency = iota
+	routine           // it keeps all that it has, as far as the hub knows
+	pressing          // it has no identity yet, or an entry now gives other names or rights
+	withdrawn         // an entry that it holds no longer matches
+)
+
+// line holds the streams with workloads to be told. hub.mu guards it.
+type line struct {
+	sessions list.List // of *Session
+	told     int
+}
+
+// place is a stream's part in the line. hub.mu guards it.
+type place struct {
+	element           *list.Element // nil: it is not in line
+	pressing, routine map[*watch]struct{}
+	told              int
+}
+
+// givesTheSame reports whether SVIDs by the entry before say what those by the entry after would.
+func givesTheSame(before, after *identity.Entry) bool {
+	return before.SPIFFEID == after.SPIFFEID && before.CommonName == after.CommonName &&
+		before.ExpiresAt.Equal(after.ExpiresAt) && slices.Equal(before.DNSNames, after.DNSNames) &&
+		slices.Equal(before.IPAddresses, after.IPAddresses) && slices.Equal(before.FederatesWith, after.FederatesWith)
+}
+
+// announce tells a workload's agent of a change, or puts it in line for the next tellNext. The caller holds mu.
+func (h *hub) announce(w *watch, how urgency) {
+	p := &w.session.place
+	if how == upToDate {
+		return
+	}
+	if how == withdrawn || w.told != nil { // the latter is asking already
+		w.session.notifyChanged(w.handle)
+		p.remove(w)
+		return
+	}
+	p.remove(w)
+	set := &p.routine
+	if how == pressing {
+		set = &p.pressing
+	}
+	if *set == nil {
+		*set = map[*watch]struct{}{}
+	}
+	(*set)[w] = struct{}{}
+	h.lineUp(w.session)
+}
+
+func (p *place) remove(w *watch) {
+	delete(p.pressing, w)
+	delete(p.routine, w)
+}
+
+// lineUp puts a stream in line if it has workloads to be told and room for them, in front if some are pressing.
+func (h *hub) lineUp(s *Session) {
+	p := &s.place
+	if len(p.pressing)+len(p.routine) == 0 || p.told >= maxToldOfOne {
+		return
+	}
+	if p.element == nil {
+		p.element = h.line.sessions.PushBack(s)
+	}
+	if len(p.pressing) > 0 {
+		h.line.sessions.MoveToFront(p.element)
+	}
+}
+
+// stepOut takes a stream out of the line.
+func (h *hub) stepOut(s *Session) {
+	if p := &s.place; p.element != nil {
+		h.line.sessions.Remove(p.element)
+		p.element = nil
+	}
+}
+
+// tellNext tells the streams at the front of the line, each of all its workloads at once, which makes one batch of
+// them. The caller holds mu.
+func (h *hub) tellNext() {
+	for h.line.told < maxTold && h.line.sessions.Len() > 0 {
+		s := h.line.sessions.Front().Value.(*Session)
+		h.stepOut(s)
+		var handles []uint64
+		for _, set := range []map[*watch]struct{}{s.place.pressing, s.place.routine} {
+			for w := range set {
+				if s.place.told >= maxToldOfOne {
+					break
+				}
+				delete(set, w)
+				s.place.told++
+				h.line.told++
+				w.told = time.AfterFunc(toldFor, func() {
+					h.mu.Lock()
+					defer h.mu.Unlock()
+					h.cameBack(w)
+					h.tellNext()
+				})
+				handles = append(handles, w.handle)
+			}
+		}
+		if len(handles) > 0 {
+			s.notifyChanged(handles...)
+		}
+	}
+}
+
+// proceed is tellNext for a caller without the lock.
+func (h *hub) proceed() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.tellNext()
+}
+
+// cameBack stops counting a workload that was told. The caller holds mu, and calls tellNext.
+func (h *hub) cameBack(w *watch) {
+	if w.told == nil {
+		return
+	}
+	w.told.Stop()
+	w.told = nil
+	w.session.place.told--
+	h.line.told--
+	h.lineUp(w.session)
+}
