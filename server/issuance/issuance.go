@@ -93,7 +93,8 @@ type Pods interface {
 
 // Service serves the Workload and Mint APIs.
 type Service struct {
-	cfg Config
+	cfg   Config
+	turns turns
 	// clusters holds the revisions of the kube clusters that the verifier has, by name; nil before LoadClusters.
 	clusters atomic.Pointer[map[string]uint64]
 	// lastDefault is the default entry that was needed last.
@@ -101,4 +102,4 @@ type Service struct {
 }
 
 // New starts nothing.
-func New(cfg Config) *Service { return &Service{cfg: cfg} }
+func New(cfg Config) *Service { return &Service{cfg: cfg, turns: newTurns()} }

@@ -24,7 +24,7 @@ import (
 //
 //	1  can this member decide and sign?   Config.Ready
 //	2  who is the caller?                 rpc/calls.go admits an agent with a live record, or a guest
-//	3  is the request within bounds?      checkBatch, checkAudience, CountSVIDs
+//	3  is the request within bounds?      checkBatch, checkAudience, CountSVIDs; then it waits for its turn
 //	4  what does the evidence prove?      Prove: the token is valid, and its node is the agent's
 //	5  which identities does that give?   Entitled: entries, or the kube cluster's default
 //	6  can each be signed as it stands?   ca.PrepareX509, ca.PrepareJWT: no key has been used so far
@@ -47,6 +47,13 @@ func (s *Service) IssueX509(ctx context.Context,
 	who := rpc.CallOf(ctx)
 	if err := s.accept(ctx, who, len(req.Requests), checkBatch(len(req.Requests), who)); err != nil {
 		return nil, err
+	}
+	if who.Kind == rpc.Agent { // guests have limits of their own, and must not be able to fill this line
+		end, err := s.turns.take(ctx, len(req.Requests))
+		if err != nil {
+			return nil, err
+		}
+		defer end()
 	}
 	resp := &workloadv1.IssueX509Response{Revision: s.cfg.State.Revision()}
 	// The chain is sent once for the batch. A batch during which the issuer was renewed is done again.
