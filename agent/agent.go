@@ -55,7 +55,7 @@ const (
 	probeTimeout      = 500 * time.Millisecond
 	probeEvery        = time.Second
 	callTries         = 3               // members that one call is tried at
-	issueWorkers      = 4               // IssueX509 calls in flight for pods, and for processes
+	issueWorkers      = 4               // IssueX509 calls in flight for each queue
 	renewWorkers      = 32              // workloads being attested anew at once
 	attestTimeout     = 5 * time.Second // to attest one workload anew
 	// how long a caller waits for a newer SVID than a live one past half-life
@@ -129,15 +129,14 @@ type Agent struct {
 	saves persister
 	early early
 	clock memberClock
-	// Pods and plain processes have separate queues, because a pod's token may make a member wait for a slow API
-	// server.
-	pods, processes issueQueue
-	jwts            *lru.Cache[jwtKey, jwtAnswer]
-	jwtGo           singleflight.Group
-	jwtsIssued      atomic.Uint64
-	keygen          chan struct{} // bounds the keys being made at once
-	ownSooner       retry.Signal  // the renewal of the agent's own SVID was moved forward
-	loaded          chan struct{} // closed once the state dir has been read: callers wait for it
+	// Renewals can wait for a slow member, and must not keep callers waiting meanwhile.
+	callers, renewals queues
+	jwts              *lru.Cache[jwtKey, jwtAnswer]
+	jwtGo             singleflight.Group
+	jwtsIssued        atomic.Uint64
+	keygen            chan struct{} // bounds the keys being made at once
+	ownSooner         retry.Signal  // the renewal of the agent's own SVID was moved forward
+	loaded            chan struct{} // closed once the state dir has been read: callers wait for it
 }
 
 // New checks the configuration and starts nothing. Every fault is in the error.
@@ -207,8 +206,7 @@ func New(cfg Config) (*Agent, error) {
 	a.cache.pod = cfg.Pod != nil
 	a.saves.backoff = retry.Backoff{Min: retrySave, Max: maxRetrySave}
 	a.burst.init()
-	a.pods.init()
-	a.processes.init()
+	a.callers, a.renewals = newQueues(a.slack), newQueues(a.leisure)
 	return a, nil
 }
 
@@ -271,10 +269,8 @@ func (a *Agent) Run(ctx context.Context) error {
 	if !a.cfg.OneOfMany {
 		g.Go(func() error { return a.runSettler(ctx) })
 	}
-	for range issueWorkers {
-		g.Go(func() error { return a.runIssuer(ctx, &a.pods) })
-		g.Go(func() error { return a.runIssuer(ctx, &a.processes) })
-	}
+	g.Go(func() error { return a.runIssuer(ctx, a.callers) })
+	g.Go(func() error { return a.runIssuer(ctx, a.renewals) })
 	g.Go(func() error { return a.runKeeper(ctx) })
 	if a.state != nil {
 		g.Go(func() error { return a.runPersister(ctx) })
@@ -282,7 +278,8 @@ func (a *Agent) Run(ctx context.Context) error {
 	err := g.Wait()
 	stopped := fmt.Errorf("%w: the agent is stopping", identity.ErrUnavailable)
 	a.link.down(stopped)
-	for _, r := range slices.Concat(a.pods.stop(), a.processes.stop()) {
+	for _, r := range slices.Concat(a.callers.pods.Stop(), a.callers.processes.Stop(), a.renewals.pods.Stop(),
+		a.renewals.processes.Stop()) {
 		a.finish(r, nil, stopped)
 	}
 	if a.state != nil {

@@ -199,7 +199,7 @@ func TestOverTheLimit(t *testing.T) {
 		w, f, _ := a.cache.find(fmt.Sprint("late", i), time.Now(), false)
 		batch = append(batch, &issueRequest{w: w, f: f, key: must(a.cfg.KeyType.makePair())})
 	}
-	a.issueBatch(t.Context(), batch)
+	a.issueBatch(t.Context(), a.callers, batch)
 	for _, r := range batch {
 		if <-r.f.done; !errors.Is(r.f.err, identity.ErrUnavailable) {
 			t.Errorf("got %v", r.f.err)

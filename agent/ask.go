@@ -71,7 +71,7 @@ func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, onc
 		}
 		return nil
 	}
-	err = s.try(ctx, slow, func(ctx context.Context, s *session) error { return at(ctx, s.conn) })
+	err = s.try(ctx, a.slack(), slow, func(ctx context.Context, s *session) error { return at(ctx, s.conn) })
 	if errors.Is(err, errHung) {
 		a.link.fail(s, err)
 	}

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
@@ -112,6 +113,7 @@ type cache struct {
 	byKey    map[string]*workload
 	byHandle map[uint64]*workload
 	timers   timers
+	diary    pace.Diary
 	handles  uint64 // the last one given
 	epochs   uint64
 	streams  int
@@ -138,6 +140,7 @@ func (c *cache) init(persist bool) {
 	c.past = map[string]uint64{}
 	c.unsaved.keys = map[string]struct{}{}
 	c.uses.init()
+	c.diary.Seats = identity.MaxBatch
 	c.persist = persist
 	c.rearm = retry.NewSignal()
 	c.saveWake = retry.NewSignal()
@@ -236,7 +239,8 @@ func (c *cache) finishFlight(w *workload, f *flight, key string, res *issued, no
 		c.replace(w, res.svids)
 		w.selectors, w.update, w.late = res.selectors, nil, nil
 		w.changedAt, w.minRevision = time.Time{}, 0
-		w.renewAt = halfLife(now, w.expires())
+		earliest, within := aroundHalfLife(now, w.expires())
+		w.renewAt = c.diary.Book(now, earliest, within)
 		if slices.ContainsFunc(w.svids, func(s identity.X509SVID) bool { return c.uses.ending[s.Authority].Tainted }) {
 			w.renewAt = now.Add(lagging) // the member that answered does not know yet
 		}

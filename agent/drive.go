@@ -23,7 +23,7 @@ func (a *Agent) runLink(ctx context.Context) error {
 		var s *session
 		if err == nil {
 			a.link.expectRush(a.returnTime())
-			s, err = a.connect(ctx, patience(rounds))
+			s, err = a.connect(ctx, patience(rounds), a.slack())
 			if err != nil && ctx.Err() == nil {
 				err = a.notConnected(ctx, err, rounds)
 			}
@@ -163,7 +163,7 @@ func (a *Agent) serve(ctx context.Context, s *session) (string, error) {
 				continue
 			}
 		}
-		next, err := a.connect(ctx, patience(moves))
+		next, err := a.connectBeside(ctx, s, patience(moves), looks)
 		if err != nil {
 			moves++
 			timer.Reset(max(time.Second, a.backoff(moves)))
@@ -188,6 +188,18 @@ func (a *Agent) serve(ctx context.Context, s *session) (string, error) {
 		s = next
 		timer.Reset(a.untilRenewal())
 	}
+}
+
+// connectBeside opens the session that is to replace s. While s serves, that can wait, unless hurry is set. It gives up
+// when s ends, because a failover must not wait.
+func (a *Agent) connectBeside(ctx context.Context, s *session, patience time.Duration, hurry bool) (*session, error) {
+	if hurry {
+		return a.connect(ctx, patience, a.slack())
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.stream.Context(), cancel)()
+	return a.connect(ctx, patience, a.leisure())
 }
 
 // untilRenewal returns how long serve waits before it checks the connection again.

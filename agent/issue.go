@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
@@ -34,53 +35,28 @@ type issued struct {
 	shown     [sha256.Size]byte // the hash of the token in the request
 }
 
-// issueQueue holds the waiting requests. A worker takes all of them, up to a batch, so batches grow under load and add
-// no delay otherwise.
-type issueQueue struct {
-	mu      sync.Mutex
-	waiting []*issueRequest
-	stopped bool
-	wake    chan struct{}
+// queues holds the waiting requests of callers, or those of renewals. Pods and plain processes are apart, because a
+// pod's token may make a member wait for a slow API server.
+type queues struct {
+	pods, processes *pace.Queue[*issueRequest]
+	slack           func() time.Duration // how much longer than usual a member may take for them
 }
 
-func (q *issueQueue) init() { q.wake = make(chan struct{}, issueWorkers) }
-
-func (q *issueQueue) put(r *issueRequest) bool {
-	q.mu.Lock()
-	ok := !q.stopped
-	if ok {
-		q.waiting = append(q.waiting, r)
+func newQueues(slack func() time.Duration) queues {
+	return queues{
+		pods:      pace.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers),
+		processes: pace.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers), slack: slack,
 	}
-	q.mu.Unlock()
-	select { // not a retry.Signal: each worker has a slot
-	case q.wake <- struct{}{}:
-	default:
-	}
-	return ok
 }
 
-func (q *issueQueue) takeBatch() []*issueRequest {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	n := min(len(q.waiting), identity.MaxBatch)
-	batch := slices.Clone(q.waiting[:n])
-	q.waiting = slices.Delete(q.waiting, 0, n)
-	if len(q.waiting) == 0 {
-		q.waiting = nil // a burst's array is not kept
-	}
-	return batch
-}
-
-func (q *issueQueue) stop() []*issueRequest {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	out := q.waiting
-	q.waiting, q.stopped = nil, true
-	return out
+// expect is pace.Queue.Expect for requests of either kind.
+func (q queues) expect(n int) {
+	q.pods.Expect(n)
+	q.processes.Expect(n)
 }
 
 // launch generates a key for the workload and queues the request. It does not wait: the flight delivers the result.
-func (a *Agent) launch(ctx context.Context, w *workload, f *flight, ev identity.Evidence) {
+func (a *Agent) launch(ctx context.Context, to queues, w *workload, f *flight, ev identity.Evidence) {
 	ctx, span := trace.Start(ctx, "agent.request")
 	var key keyPair
 	err := tokenNeeded(w.who, ev.Token)
@@ -94,11 +70,11 @@ func (a *Agent) launch(ctx context.Context, w *workload, f *flight, ev identity.
 	}
 	r := &issueRequest{w: w, f: f, cacheKey: cacheKey(w.who, ev.Token), evidence: cloneEvidence(ev), key: key}
 	r.span, f.span = span, span
-	q := &a.processes
+	q := to.processes
 	if len(ev.Token) > 0 {
-		q = &a.pods
+		q = to.pods
 	}
-	if err == nil && !q.put(r) {
+	if err == nil && !q.Put(r) {
 		err = fmt.Errorf("%w: the agent is stopping", identity.ErrUnavailable)
 	}
 	if err != nil {
@@ -131,31 +107,31 @@ func (a *Agent) finish(r *issueRequest, res *issued, err error) {
 	a.logLateTokens(res.err)
 }
 
-func (a *Agent) runIssuer(ctx context.Context, q *issueQueue) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-q.wake:
+// runIssuer serves the queues until ctx ends.
+func (a *Agent) runIssuer(ctx context.Context, q queues) error {
+	serve := func(batch []*issueRequest) {
+		api.GrowStack(0)
+		if a.cfg.Pod == nil {
+			a.issueBatch(ctx, q, batch)
+			return
 		}
-		for batch := q.takeBatch(); len(batch) > 0; batch = q.takeBatch() {
-			if a.cfg.Pod == nil {
-				a.issueBatch(ctx, batch)
-				continue
-			}
-			for _, r := range batch { // a member answers a pod one at a time
-				a.issueBatch(ctx, []*issueRequest{r})
-			}
+		for _, r := range batch { // a member answers a pod one at a time
+			a.issueBatch(ctx, q, []*issueRequest{r})
 		}
 	}
+	var wg sync.WaitGroup
+	wg.Go(func() { q.processes.Run(ctx, serve) })
+	q.pods.Run(ctx, serve)
+	wg.Wait()
+	return nil
 }
 
-func (a *Agent) issueBatch(ctx context.Context, batch []*issueRequest) {
+func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest) {
 	var results []issued
 	var at *session
 	asked := wall()
 	traced, span := traceBatch(ctx, batch)
-	err := a.call(traced, func(ctx context.Context, s *session) (err error) {
+	err := a.call(traced, q.slack, func(ctx context.Context, s *session) (err error) {
 		at = s
 		results, err = a.issueAt(ctx, s, batch)
 		return err
@@ -174,7 +150,7 @@ func (a *Agent) issueBatch(ctx context.Context, batch []*issueRequest) {
 		// A connected member rejected the batch. One bad request must not fail the others.
 		a.log.Warn("a batch was not served: asking one by one", "requests", len(batch), "error", err)
 		for _, r := range batch {
-			a.issueBatch(ctx, []*issueRequest{r})
+			a.issueBatch(ctx, q, []*issueRequest{r})
 		}
 	default:
 		for _, r := range batch {

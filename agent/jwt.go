@@ -152,7 +152,7 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 		a.jwtsIssued.Add(uint64(len(out.svids)))
 		return err
 	}
-	err := a.call(ctx, ask)
+	err := a.call(ctx, a.slack, ask)
 	if err == nil && errors.Is(verdict, identity.ErrWrongTime) && inTime(ev.Token, wall()) {
 		a.askOtherMembers(ctx, at, func(ctx context.Context, s *session) (otherwise bool, err error) {
 			first := verdict

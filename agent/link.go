@@ -211,14 +211,15 @@ func (l *link) fail(s *session, err error) {
 }
 
 // call runs f against a member, and against the next one when that fails in a way that another may not.
-func (a *Agent) call(ctx context.Context, f func(context.Context, *session) error) error {
+// slack is Agent.slack or Agent.leisure.
+func (a *Agent) call(ctx context.Context, slack func() time.Duration, f func(context.Context, *session) error) error {
 	var last error
 	for range callTries {
 		s, err := a.link.acquire(ctx)
 		if err != nil {
 			return errors.Join(err, last)
 		}
-		err = s.try(ctx, 0, f)
+		err = s.try(ctx, slack(), 0, f)
 		a.link.release(s)
 		switch {
 		case err == nil:
@@ -274,13 +275,12 @@ func (a *Agent) addresses() []string {
 // answers but its member is slow, the agent waits a little longer, because thousands of returning agents would
 // otherwise each contact every member. A member that fails is retried while others are pending, so that their long
 // timeout does not delay its use.
-func (a *Agent) connect(ctx context.Context, patience time.Duration) (best *session, err error) {
+func (a *Agent) connect(ctx context.Context, patience, slack time.Duration) (best *session, err error) {
 	type result struct {
 		addr string
 		s    *session
 		err  error
 	}
-	slack := a.slack()
 	patience += slack
 	var second *session // a lagging member, used if no other answers
 	var enough <-chan time.Time

@@ -54,8 +54,14 @@ func newOwnSVID(t *trust, id string, chain [][]byte, key keyPair, reattestable b
 
 // halfLife returns the renewal time: halfway between now and notAfter, with 10 % jitter.
 func halfLife(now, notAfter time.Time) time.Time {
+	earliest, within := aroundHalfLife(now, notAfter)
+	return earliest.Add(spread(within))
+}
+
+// aroundHalfLife returns the period for the renewal.
+func aroundHalfLife(now, notAfter time.Time) (earliest time.Time, within time.Duration) {
 	half := notAfter.Sub(now) / 2
-	return now.Add(half - half/10 + spread(half/5))
+	return now.Add(half - half/10), half / 5
 }
 
 // spread is a random part of d.
@@ -335,7 +341,7 @@ func (a *Agent) cfgDomain(t *trust) spiffeid.TrustDomain {
 
 // renewOwn gets a new SVID for the agent's own ID over the session.
 func (a *Agent) renewOwn(ctx context.Context, s *session) error {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout+a.slack())
+	ctx, cancel := context.WithTimeout(ctx, callTimeout+a.leisure())
 	defer cancel()
 	defer context.AfterFunc(s.stream.Context(), cancel)() // a failover must not wait for this call
 	key, err := KeyP256.makePair()

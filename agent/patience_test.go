@@ -114,7 +114,7 @@ func TestBackWithinTheRound(t *testing.T) {
 		}
 		close(back)
 	}()
-	s, err := a.connect(ctx, time.Minute)
+	s, err := a.connect(ctx, time.Minute, a.slack())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -150,7 +150,7 @@ func TestBusyMember(t *testing.T) {
 	a.link.blame(cfg.Servers[0]) // so that the busy one comes first
 	first.Store(nil)
 	second.Store(nil)
-	s, err := a.connect(t.Context(), time.Minute)
+	s, err := a.connect(t.Context(), time.Minute, a.slack())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -86,6 +86,19 @@ func (a *Agent) slack() time.Duration {
 	return a.cache.untilFirstLoss(wall(), slackShare*slack) / slackShare
 }
 
+// leisure is slack for work that no caller waits for. In a large cluster, that work always gets as much as in a rush:
+// whatever overloads the members, agents that moved for it would keep them overloaded.
+func (a *Agent) leisure() time.Duration {
+	if a.returnTime() < busyAfter {
+		return a.slack()
+	}
+	now, limit := wall(), slackShare*maxSlack
+	if o := a.own.Load(); o != nil {
+		limit = min(limit, max(o.notAfter.Sub(now), 0))
+	}
+	return a.cache.untilFirstLoss(now, limit) / slackShare
+}
+
 // untilFirstLoss is the time, up to limit, until a workload loses a live SVID unless a member answers.
 func (c *cache) untilFirstLoss(now time.Time, limit time.Duration) time.Duration {
 	c.mu.Lock()

@@ -191,7 +191,7 @@ func TestRushKeepsIdleConnections(t *testing.T) {
 			a := run(t, cfg)
 			synctest.Wait()
 			a.link.admittedAfter(rush)
-			s, err := a.connect(t.Context(), attemptTimeout)
+			s, err := a.connect(t.Context(), attemptTimeout, a.slack())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -278,7 +278,7 @@ func TestOwnRenewalEndsWithItsSession(t *testing.T) {
 		m.set(func() { m.hangRenew = true })
 		a := run(t, c.config())
 		synctest.Wait()
-		s, err := a.connect(t.Context(), attemptTimeout) // the agent does not close this session's connection
+		s, err := a.connect(t.Context(), attemptTimeout, a.slack()) // the agent does not close this session's connection
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -296,7 +296,7 @@ func TestRushFailsOverWithinTheCallersDeadline(t *testing.T) {
 		a, _, dials := afterOutage(t, 5000, func(m *member) { m.dead = true })
 		ctx, cancel := context.WithTimeout(t.Context(), maxSlack/2)
 		defer cancel()
-		err := a.call(ctx, func(ctx context.Context, _ *session) error {
+		err := a.call(ctx, a.slack, func(ctx context.Context, _ *session) error {
 			if dials.Load() == 1 { // the first member is frozen
 				<-ctx.Done()
 			}
@@ -304,6 +304,52 @@ func TestRushFailsOverWithinTheCallersDeadline(t *testing.T) {
 		})
 		if err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+// No rush was announced here: the members are simply too slow for the renewals of a large fleet.
+func TestRenewalsWaitForASlowMember(t *testing.T) {
+	for agents, stays := range map[uint32]bool{5000: true, 10: false} {
+		synctest.Test(t, func(t *testing.T) {
+			a, members, dials := afterOutage(t, agents, func(*member) {})
+			go a.Updates(t.Context(), caller("web"), func(*identity.Update) error { return nil })
+			time.Sleep(2 * time.Minute)
+			slow := make(chan struct{})
+			for _, m := range members {
+				m.set(func() { m.hangIssue, m.dead = slow, true })
+			}
+			a.cache.mu.Lock()
+			for _, w := range a.cache.byKey {
+				a.cache.schedule(w, wall())
+			}
+			a.cache.mu.Unlock()
+			time.Sleep(2 * callTimeout)
+			close(slow)
+			synctest.Wait()
+			if stayed := dials.Load() == 1 && a.cache.stats().Renewed == 1; stayed != stays {
+				t.Errorf("%d agents: %d connections, %+v", agents, dials.Load(), a.cache.stats())
+			}
+		})
+	}
+}
+
+func TestPlannedMoveEndsWithItsSession(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, members, _ := afterOutage(t, 5000, func(*member) {})
+		s, err := a.connect(t.Context(), attemptTimeout, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.close()
+		for _, m := range members {
+			m.set(func() { m.hangSync = true })
+		}
+		time.AfterFunc(time.Second, func() { s.end(errHung) })
+		begun := time.Now()
+		if _, err := a.connectBeside(t.Context(), s, attemptTimeout, false); err == nil ||
+			time.Since(begun) != time.Second {
+			t.Errorf("got %v after %v", err, time.Since(begun))
 		}
 	})
 }

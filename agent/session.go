@@ -204,8 +204,7 @@ func (s *session) stopSync() {
 
 // try runs one call. A concurrent health probe distinguishes a member that hangs from one that is slow, for example
 // because it waits for an API server. Any response to the probe will do.
-func (s *session) try(ctx context.Context, slow time.Duration, f func(context.Context, *session) error) error {
-	slack := s.agent.slack()
+func (s *session) try(ctx context.Context, slack, slow time.Duration, f func(context.Context, *session) error) error {
 	if deadline, ok := ctx.Deadline(); ok {
 		slack = min(slack, time.Until(deadline)/slackShare)
 	}

@@ -122,10 +122,12 @@ func (a *Agent) runTimers(ctx context.Context) error {
 			a.log.Warn("the clock was set back: looking at all SVIDs again")
 			a.cache.rescheduleAll(wall())
 		}
-		waiting = append(waiting, a.cache.expire(wall())...)
+		due := a.cache.expire(wall())
+		a.renewals.expect(len(due))
+		waiting = append(waiting, due...)
 		for len(waiting) > 0 {
 			w := waiting[0]
-			if !workers.TryGo(func() error { a.renew(ctx, w); return nil }) {
+			if !workers.TryGo(func() error { a.renew(ctx, w); a.renewals.expect(-1); return nil }) {
 				break
 			}
 			waiting = waiting[1:]
@@ -218,7 +220,7 @@ func (a *Agent) renew(ctx context.Context, w *workload) {
 		}
 		if f := a.cache.beginRenewal(w); f != nil {
 			f.renewal, span = span, nil
-			a.launch(ctx, w, f, wl.Evidence)
+			a.launch(ctx, a.renewals, w, f, wl.Evidence)
 		}
 		wl.Wipe()
 		return

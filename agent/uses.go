@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"countersign.io/countersign/agent/pace"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 )
@@ -228,6 +229,7 @@ func (c *cache) replaceDistrusted(t *trust, now time.Time) {
 	c.uses.ending = t.ending
 	c.reportUses()
 	g := &distrustCheck{t: t, now: now, known: map[*byte]bool{}}
+	diary := pace.Diary{Seats: identity.MaxBatch}
 	for _, w := range c.byKey {
 		up, within := g.anyDistrusted(w.svids)
 		if !up {
@@ -240,7 +242,7 @@ func (c *cache) replaceDistrusted(t *trust, now time.Time) {
 		}
 		at := now
 		if len(w.streams) > 0 {
-			at = now.Add(spread(within))
+			at = diary.Book(now, now, within)
 		}
 		if at.Before(w.renewAt) {
 			w.renewAt = at
