@@ -162,6 +162,9 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; %d dials; sig %.0f us; %s",
 		key, s.took.Seconds(), s.members.Seconds(), s.own.Seconds(), s.machine.Seconds(), s.signed,
 		d.f.dials.Load()-dials, s.signature, s.detail)
+	for _, line := range d.f.said.take(4) {
+		d.say("%s", line)
+	}
 	if err == nil {
 		err = d.f.losses()
 	}

@@ -153,13 +153,15 @@ func (d *day) loseMember(ctx context.Context, s *step) error {
 }
 
 // changeEntries changes every entry, to the short lifetime of the steady state. Its half is to outlast this step and
-// the next, so it follows from how long this machine took for the start: a slow load gets fewer renewals.
+// the next, so it follows from how long this machine took for the entries and the start: a slow load gets fewer
+// renewals.
 func (d *day) changeEntries(ctx context.Context, s *step) error {
 	leader, err := d.leader(ctx)
 	if err != nil {
 		return err
 	}
-	d.out.ttl = max(d.out.agentTTL, (2 * (d.out.step("start").took + 10*time.Second)).Round(10*time.Second))
+	expected := d.out.step("create").took + d.out.step("start").took + 10*time.Second
+	d.out.ttl = max(d.out.agentTTL, (2 * expected).Round(10*time.Second))
 	begin := time.Now()
 	if err := d.write(ctx, leader, len(d.entries), func(_ int, e *adminv1.Entry) {
 		e.X509Ttl = durationpb.New(d.out.ttl)

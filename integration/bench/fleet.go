@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"runtime/debug"
@@ -37,6 +38,7 @@ type fleet struct {
 	agents []atomic.Pointer[agent.Agent]
 	held   []atomic.Pointer[identity.Update]
 
+	said    *complaints
 	dials   atomic.Int64 // connections that agents have begun
 	live    atomic.Int64 // workloads with an SVID
 	updates atomic.Int64 // SVIDs received after the first of each
@@ -132,7 +134,7 @@ func newFleet(ctx context.Context, s *stage, agents, each int) (*fleet, error) {
 		return nil, err
 	}
 	f := &fleet{
-		s: s, pin: t.Pin, each: each,
+		s: s, pin: t.Pin, each: each, said: newComplaints(),
 		account: func(n int) (string, string) { return "shop", fmt.Sprint("app-", n%each) },
 		agents:  make([]atomic.Pointer[agent.Agent], agents),
 		held:    make([]atomic.Pointer[identity.Update], agents*each),
@@ -205,7 +207,7 @@ func (f *fleet) run(ctx context.Context, i int, tokens nodeTokens, live func()) 
 	// A node has an address of its own, and members limit strangers by address.
 	d := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 1, byte(i>>8), byte(i))}}
 	a, err := agent.New(agent.Config{
-		Servers: f.servers, Pin: f.pin, OneOfMany: true,
+		Servers: f.servers, Pin: f.pin, OneOfMany: true, Log: slog.New(f.said),
 		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(tokens.agent), nil }),
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			f.dials.Add(1)
