@@ -27,7 +27,7 @@ type workload struct {
 	key       string // see cacheKey
 	handle    uint64 // the name that members know it by; never used twice
 	svids     []identity.X509SVID
-	selectors []string // as the member accepted them
+	selectors selectorList // as the member accepted them
 	update    *identity.Update
 	renewAt   time.Time
 	// changedAt is when a member reported that the entries changed; zero once a response has followed. A response

@@ -354,7 +354,7 @@ func TestRefusalsAreRemembered(t *testing.T) {
 func TestRefusalsAreForgottenWithTheClock(t *testing.T) {
 	var c cache
 	c.init(false)
-	c.refuse("web", nil, identity.ErrDenied, wall().Add(time.Hour))
+	c.refuse("web", "", identity.ErrDenied, wall().Add(time.Hour))
 	c.rescheduleAll(wall())
 	if len(c.byKey) != 0 {
 		t.Error("it is refused for an hour")

@@ -29,7 +29,7 @@ type issueRequest struct {
 // issued is a member's verified answer for one workload: its SVIDs, or err.
 type issued struct {
 	svids     []identity.X509SVID
-	selectors []string // that the member accepted
+	selectors selectorList // that the member accepted
 	revision  uint64
 	err       error
 	shown     [sha256.Size]byte // the hash of the token in the request
@@ -55,7 +55,7 @@ func (q queues) expect(n int) {
 	q.processes.Expect(n)
 }
 
-// launch generates a key for the workload and queues the request. It does not wait: the flight delivers the result.
+// launch queues the request for a workload. It does not wait: the flight delivers the result.
 func (a *Agent) launch(ctx context.Context, to queues, w *workload, f *flight, ev identity.Evidence) {
 	ctx, span := trace.Start(ctx, "agent.request")
 	var key keyPair
@@ -63,7 +63,7 @@ func (a *Agent) launch(ctx context.Context, to queues, w *workload, f *flight, e
 	if err == nil {
 		err = a.link.outage() // callers ask again and again meanwhile, and each key would be made in vain
 	}
-	if err == nil {
+	if err == nil && a.cfg.KeyType == KeyRSA2048 { // too slow for a batch to wait for; see makeKeys
 		step := trace.Step(ctx, "agent.key")
 		key, err = a.newKey(ctx)
 		step.End(err)
@@ -93,6 +93,23 @@ func (a *Agent) newKey(ctx context.Context) (keyPair, error) {
 	}
 }
 
+// makeKeys gives each request a key, and returns those that have one. On the callers' goroutines this would grow
+// thousands of stacks, at the cost of the keys themselves.
+func (a *Agent) makeKeys(ctx context.Context, batch []*issueRequest) []*issueRequest {
+	return slices.DeleteFunc(batch, func(r *issueRequest) bool {
+		if r.key.public != nil {
+			return false
+		}
+		var err error
+		step := trace.Step(trace.With(ctx, r.span), "agent.key")
+		r.key, err = a.cfg.KeyType.makePair()
+		if step.End(err); err != nil {
+			a.finish(r, nil, err)
+		}
+		return err != nil
+	})
+}
+
 // finish hands the answer, or the reason why there is none, to the cache.
 func (a *Agent) finish(r *issueRequest, res *issued, err error) {
 	if res == nil {
@@ -111,6 +128,9 @@ func (a *Agent) finish(r *issueRequest, res *issued, err error) {
 func (a *Agent) runIssuer(ctx context.Context, q queues) error {
 	serve := func(batch []*issueRequest) {
 		api.GrowStack(0)
+		if batch = a.makeKeys(ctx, batch); len(batch) == 0 {
+			return
+		}
 		if a.cfg.Pod == nil {
 			a.issueBatch(ctx, q, batch)
 			return
@@ -225,7 +245,7 @@ func checkEvidence(ev *identity.Evidence) error {
 // response itself is invalid.
 func verifyResult(t *trust, r *workloadv1.X509Result, issuer [][]byte, revision uint64, key keyPair,
 	now time.Time) (issued, error) {
-	out := issued{revision: revision, selectors: r.GetSelectors()}
+	out := issued{revision: revision, selectors: packSelectors(r.GetSelectors())}
 	if e := r.GetError(); e != nil {
 		if out.err = api.ErrorFromWire(e); out.err == nil {
 			return out, fmt.Errorf("%w: an error without a code", errAnswer)

@@ -82,6 +82,8 @@ func (a *Agent) live() bool {
 	return o != nil && now.Before(o.notAfter) && !ahead(o.tls.Leaf.NotBefore, now)
 }
 
+var errBusy = fmt.Errorf("%w: its host answers, but it did not complete the handshake", identity.ErrUnavailable)
+
 // attestBy proves the node to one member after the other until one gives an SVID. The error is a definite refusal if
 // any member refused (wrapping identity.ErrDenied, ErrUnauthenticated, ErrPrecondition or ErrInvalid), else
 // ErrUnavailable.
@@ -101,6 +103,9 @@ func (a *Agent) attestBy(ctx context.Context, c Credential, patience time.Durati
 			return ctx.Err()
 		}
 		a.link.blame(addr)
+		if errors.Is(err, errBusy) { // one member may be frozen, but a second is more likely in a rush like this one
+			patience = min(3*patience, maxPatience)
+		}
 		errs = append(errs, fmt.Errorf("member %s: %w", addr, err))
 	}
 	for _, err := range errs {
@@ -139,6 +144,9 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 		}
 	}).Stop()
 	stream, err := nodev1.NewNodeClient(conn).Attest(ctx)
+	if err != nil && reached.Load() && time.Since(begun) >= patience {
+		return fmt.Errorf("%w within %v", errBusy, patience)
+	}
 	if err != nil {
 		return api.FromStatus(err)
 	}

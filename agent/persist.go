@@ -179,7 +179,7 @@ func (c *cache) restore(s *savedWorkload, now time.Time) {
 	c.replace(w, s.svids)
 	c.watch(w.handle)
 	c.countDetached(w.svids) // earlier callers may not reconnect
-	w.selectors = s.selectors
+	w.selectors = packSelectors(s.selectors)
 	for i := range w.svids {
 		at := renewRestored(w.svids[i].NotBefore, w.svids[i].NotAfter, now)
 		if w.renewAt.IsZero() || at.Before(w.renewAt) {
@@ -234,5 +234,5 @@ func (c *cache) saved(key string, now time.Time) *savedWorkload {
 	if w == nil || !w.live(now) {
 		return nil
 	}
-	return &savedWorkload{key: w.key, selectors: w.selectors, svids: w.svids}
+	return &savedWorkload{key: w.key, selectors: w.selectors.unpack(), svids: w.svids}
 }

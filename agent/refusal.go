@@ -23,7 +23,7 @@ type refusal struct {
 }
 
 // refuse remembers a refusal. The caller holds mu.
-func (c *cache) refuse(key string, selectors []string, err error, now time.Time) {
+func (c *cache) refuse(key string, selectors selectorList, err error, now time.Time) {
 	if c.byKey[key] != nil {
 		return
 	}

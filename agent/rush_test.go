@@ -278,7 +278,7 @@ func TestOwnRenewalEndsWithItsSession(t *testing.T) {
 		m.set(func() { m.hangRenew = true })
 		a := run(t, c.config())
 		synctest.Wait()
-		s, err := a.connect(t.Context(), attemptTimeout, a.slack()) // the agent does not close this session's connection
+		s, err := a.connect(t.Context(), attemptTimeout, 0) // the agent does not close this session's connection
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -352,4 +352,39 @@ func TestPlannedMoveEndsWithItsSession(t *testing.T) {
 			t.Errorf("got %v after %v", err, time.Since(begun))
 		}
 	})
+}
+
+func TestAttestationWaitsLongerAtEachBusyMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.memoryMember("b")
+		cfg := c.config()
+		dial, dials := cfg.Dial, new(atomic.Int32)
+		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			dials.Add(1)
+			conn, err := dial(ctx, addr)
+			if err != nil {
+				return nil, err
+			}
+			return &lateConn{conn, time.Now().Add(2 * attemptTimeout)}, nil
+		}
+		a := run(t, cfg)
+		time.Sleep(3*attemptTimeout + time.Millisecond)
+		if own, _ := a.Own(); own == nil || dials.Load() != 3 { // the third is its session
+			t.Errorf("attested: %v, after %d connections", own != nil, dials.Load())
+		}
+		time.Sleep(time.Minute)
+	})
+}
+
+// lateConn is a connection to a member that has a line of handshakes.
+type lateConn struct {
+	net.Conn
+	turn time.Time
+}
+
+func (c *lateConn) Read(b []byte) (int, error) {
+	time.Sleep(time.Until(c.turn))
+	return c.Conn.Read(b)
 }

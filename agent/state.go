@@ -43,7 +43,7 @@ const (
 // first member the next process connects to says so, since it is told what the agent serves.
 type stateDir struct {
 	path  string
-	write func(path string, data []byte, perm os.FileMode) error // durable.WriteFile; a test has one that fails
+	write func(path string, data []byte, perm os.FileMode) error // a test has one that fails
 }
 
 func openStateDir(path string, memory func(string) (bool, error)) (*stateDir, error) {
@@ -64,7 +64,7 @@ func openStateDir(path string, memory func(string) (bool, error)) (*stateDir, er
 				"and keys are not written to a disk: use a folder below /run, or none", identity.ErrInvalid, p)
 		}
 	}
-	return &stateDir{path: path, write: durable.WriteFile}, nil
+	return &stateDir{path: path, write: durable.WriteInMemory}, nil
 }
 
 func (d *stateDir) lock() (io.Closer, error) { return durable.Lock(filepath.Join(d.path, "lock")) }

@@ -225,13 +225,20 @@ func TestTaintReplacesEverything(t *testing.T) {
 		c.locked(func() { before = len(c.acks) })
 		began := time.Now()
 		c.rotate(next, true, spread)
-		time.Sleep(spread / 2)
-		if u, _ := c.said(c.ca.id()); u.GetSvids() < workloads/6 || u.GetSvids() > workloads*5/6 {
-			t.Errorf("after half of the time %v are left", u)
+		time.Sleep(time.Millisecond)
+		if s := a.cache.stats(); s.Renewed == workloads {
+			t.Error("all were replaced at once")
 		}
+		moments := map[int64]bool{}
 		for _, w := range watchers {
-			for u := <-w.got; u.SVIDs[0].Authority != next.id(); u = <-w.got {
+			u := <-w.got
+			for u.SVIDs[0].Authority != next.id() {
+				u = <-w.got
 			}
+			moments[u.SVIDs[0].NotBefore.Unix()] = true
+		}
+		if len(moments) > 2 {
+			t.Errorf("replaced at %d moments, though two batches would do", len(moments))
 		}
 		if took := time.Since(began); took > spread+time.Second {
 			t.Errorf("replaced in %v", took)

@@ -59,6 +59,28 @@ func WriteFile(path string, data []byte, perm os.FileMode) (err error) {
 	return syncDir(dir)
 }
 
+// WriteInMemory is WriteFile for a private folder on a tmpfs that has one writer. Nothing is to be synced there and no
+// name needs to be random, which saves two thirds of the time.
+func WriteInMemory(path string, data []byte, perm os.FileMode) error {
+	dir, name := filepath.Split(path)
+	tmp := dir + "." + name + ".0.tmp"
+	fd, err := unix.Open(tmp, unix.O_WRONLY|unix.O_CREAT|unix.O_TRUNC|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0o600)
+	if err != nil {
+		return fmt.Errorf("writing %s: making a temporary file: %w", path, err)
+	}
+	for n := 0; len(data) > 0 && err == nil; data = data[max(n, 0):] {
+		n, err = unix.Write(fd, data)
+	}
+	if err = errors.Join(err, unix.Fchmod(fd, uint32(perm)), unix.Close(fd)); err == nil {
+		err = unix.Rename(tmp, path)
+	}
+	if err != nil {
+		os.Remove(tmp)
+		return fmt.Errorf("writing %s: %w", path, err)
+	}
+	return nil
+}
+
 // syncDir makes the names in a folder durable: without it a power cut can undo a rename.
 func syncDir(dir string) error {
 	d, err := os.Open(dir)

@@ -273,3 +273,28 @@ func TestLockOfDeadProcess(t *testing.T) {
 	}
 	again.Close()
 }
+
+func TestWriteInMemory(t *testing.T) {
+	dir := t.TempDir()
+	path, left := filepath.Join(dir, "a.json"), filepath.Join(dir, ".a.json.0.tmp")
+	if err := os.WriteFile(left, []byte("what a crash has left"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"first", ""} {
+		err := WriteInMemory(path, []byte(want), 0o600)
+		got, _ := os.ReadFile(path)
+		all, _ := os.ReadDir(dir)
+		if err != nil || string(got) != want || len(all) != 1 {
+			t.Fatalf("%q and %d files, error %v", got, len(all), err)
+		}
+		if info, _ := all[0].Info(); info.Mode() != 0o600 {
+			t.Errorf("mode %v", info.Mode())
+		}
+	}
+	if err := os.Symlink(path, left); err != nil {
+		t.Fatal(err)
+	}
+	if err := WriteInMemory(path, []byte("x"), 0o600); err == nil {
+		t.Error("it wrote through a link")
+	}
+}
