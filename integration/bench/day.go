@@ -125,7 +125,7 @@ func (d *day) run(ctx context.Context) (err error) {
 		{"create", d.createEntries},
 		{"start", func(stepCtx context.Context, s *step) error { return d.startAll(stepCtx, ctx, tokens, s) }},
 		{"rest", d.rest}, {"member", d.loseMember}, {"taint", d.taintAll}, {"change", d.changeEntries},
-		{"rotate", d.activate}, {"steady", d.renewAll}, {"revoke", d.awaitRevocation},
+		{"rotate", d.activate}, {"steady", d.drain}, {"revoke", d.awaitRevocation},
 	} {
 		if err := d.measure(ctx, s.key, s.run); err != nil {
 			return fmt.Errorf("%s: %w", s.key, err)

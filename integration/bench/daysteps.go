@@ -256,6 +256,16 @@ func (d *day) renewAll(ctx context.Context, _ *step) error {
 	})
 }
 
+// drain waits until the members count no SVID under the old root, of workloads or of agents.
+func (d *day) drain(ctx context.Context, s *step) error {
+	if err := d.renewAll(ctx, s); err != nil {
+		return err
+	}
+	return d.trust(ctx, func(conn adminv1.TrustClient) error {
+		return d.follow(ctx, conn, func(r *adminv1.Rotation) bool { return r.Gate != nil && r.Gate.Svids == 0 })
+	})
+}
+
 // taintAll declares the authority compromised, while every workload's SVID has most of an hour left.
 func (d *day) taintAll(ctx context.Context, s *step) error {
 	old, err := d.signer(ctx)
@@ -267,10 +277,10 @@ func (d *day) taintAll(ctx context.Context, s *step) error {
 		return err
 	}
 	signs := time.Since(begin)
-	if err := d.renewAll(ctx, s); err != nil {
+	if err := d.drain(ctx, s); err != nil {
 		return err
 	}
-	s.detail = fmt.Sprintf("the new authority signed after %s s; every workload was under it after %s s",
+	s.detail = fmt.Sprintf("the new authority signed after %s s; every SVID was under it after %s s",
 		figure(signs.Seconds()), figure(time.Since(begin).Seconds()))
 	return d.awaitRevocation(ctx, s)
 }
@@ -283,14 +293,10 @@ func (d *day) activate(ctx context.Context, _ *step) error {
 // awaitRevocation waits until the rotation is over, and every workload's bundle has the new root alone.
 //
 // The simulated agents have no state folder, so they cannot vouch for what an earlier process may have handed out, and
-// the rotation would wait an hour for that. So it gets a deadline once the members count no SVID under the old root.
+// the rotation would wait an hour for that. So it gets a deadline, which is safe after drain.
 func (d *day) awaitRevocation(ctx context.Context, _ *step) error {
 	if err := d.trust(ctx, func(conn adminv1.TrustClient) error {
-		err := d.follow(ctx, conn, func(r *adminv1.Rotation) bool { return r.Gate != nil && r.Gate.Svids == 0 })
-		if err != nil {
-			return err
-		}
-		_, err = conn.ChangeRotation(ctx, &adminv1.ChangeRotationRequest{
+		_, err := conn.ChangeRotation(ctx, &adminv1.ChangeRotationRequest{
 			Kind: "x509", UseDeadline: durationpb.New(time.Second),
 		})
 		if status.Code(err) == codes.FailedPrecondition { // it is over

@@ -70,6 +70,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.SetOutput(stderr)
+	flags.StringVar(&b.bin, "bin", "", "the `folder` of programs that are built already, as a profiler needs them")
 	only := flags.String("only", "",
 		"measure only the rows whose key matches this expression; docs/BENCHMARKS.md is not written")
 	update := flags.Bool("update", false, "with -only: replace these rows in docs/BENCHMARKS.md, and keep the others")

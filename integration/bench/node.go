@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -60,6 +61,13 @@ func (b *bench) agentStart(ctx context.Context, s *stage) error {
 				"%.1f MiB, of which %.1f are its own; peak %.1f MiB", m.rss, m.anon, m.peak)
 		}
 	}
+	if b.only.MatchString("agent-memory") {
+		_, m, err := s.startNode(ctx, tokens, rounds, true, "-leave")
+		if err != nil {
+			return err
+		}
+		b.result("agent-memory").note("5,000 identities whose callers have left: %.1f MiB", m.rss)
+	}
 	if b.only.MatchString("agent-start") {
 		t, r := spreadOf(took), b.result("agent-start")
 		r.add(check{got: t.p50, bar: 2.5, moonshot: 1}, "%.1f s", t.p50)
@@ -89,8 +97,8 @@ func (s *stage) podTokens() (string, error) {
 
 // startNode runs the program node once. With rest, it looks at its memory a while later.
 func (s *stage) startNode(ctx context.Context, tokens string, round int,
-	rest bool) (seconds float64, m memory, err error) {
-	seconds, p, done, err := s.runNode(ctx, tokens, "many-"+strconv.Itoa(round))
+	rest bool, args ...string) (seconds float64, m memory, err error) {
+	seconds, p, done, err := s.runNode(ctx, tokens, "many-"+strconv.Itoa(round), args...)
 	if err != nil {
 		return 0, m, err
 	}
@@ -104,7 +112,7 @@ func (s *stage) startNode(ctx context.Context, tokens string, round int,
 
 // runNode starts the program node and waits until all its callers have their SVIDs.
 func (s *stage) runNode(ctx context.Context,
-	tokens, name string) (seconds float64, p *cluster.Process, done func(), err error) {
+	tokens, name string, args ...string) (seconds float64, p *cluster.Process, done func(), err error) {
 	raw, err := s.c.Admin(ctx, "token", "create", "--agent", "--kube-node", kubeCluster+"/node-1")
 	if err != nil {
 		return 0, nil, nil, err
@@ -118,8 +126,8 @@ func (s *stage) runNode(ctx context.Context,
 		state = ""
 	}
 	out := &lineWriter{lines: make(chan string, 64)}
-	p, err = s.c.Start(name, nil, out, filepath.Join(s.bin, "node"), "-join", join, "-tokens", tokens,
-		"-callers", strconv.Itoa(identities), "-state", state)
+	p, err = s.c.Start(name, nil, out, slices.Concat([]string{filepath.Join(s.bin, "node"), "-join", join,
+		"-tokens", tokens, "-callers", strconv.Itoa(identities), "-state", state}, args)...)
 	if err != nil {
 		return 0, nil, nil, err
 	}

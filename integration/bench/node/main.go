@@ -40,6 +40,7 @@ func run(ctx context.Context, args []string) error {
 	tokens := flags.String("tokens", "", "folder of the callers' tokens, named 0, 1, 2 ...")
 	callers := flags.Int("callers", 1, "how many callers")
 	state := flags.String("state", "", "state folder")
+	leave := flags.Bool("leave", false, "callers leave once they have their SVIDs")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
@@ -66,7 +67,7 @@ func run(ctx context.Context, args []string) error {
 	live := make(chan struct{}, *callers)
 	for i := range *callers {
 		g.Go(func() error {
-			err := call(ctx, a, filepath.Join(*tokens, strconv.Itoa(i)), live)
+			err := call(ctx, a, filepath.Join(*tokens, strconv.Itoa(i)), *leave, live)
 			if err != nil && ctx.Err() == nil {
 				return fmt.Errorf("caller %d: %w", i, err)
 			}
@@ -87,8 +88,15 @@ func run(ctx context.Context, args []string) error {
 }
 
 // call is one caller: it tells live when it has its SVID.
-func call(ctx context.Context, a *agent.Agent, token string, live chan<- struct{}) error {
+func call(ctx context.Context, a *agent.Agent, token string, leave bool, live chan<- struct{}) error {
 	attest := caller.Pod(filepath.Base(token), func() ([]byte, error) { return os.ReadFile(token) })
+	if leave {
+		_, err := a.Current(ctx, attest)
+		if err == nil {
+			live <- struct{}{}
+		}
+		return err
+	}
 	first := true
 	return a.Updates(ctx, attest, func(*identity.Update) error {
 		if first {
