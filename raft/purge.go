@@ -124,7 +124,7 @@ func (n *Node) purge() error {
 			return err
 		}
 	}
-	if err := n.logs.Wipe(n.ctx); err != nil {
+	if err := n.failStop.Wipe(n.ctx); err != nil {
 		return err
 	}
 	p.mu.Lock()

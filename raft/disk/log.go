@@ -35,6 +35,8 @@ type Log struct {
 	tail        *tailFile // nil until it is used; guarded by writing
 	tailAllowed func() bool
 	stepped     func() // is called after each durable step with the tail, for tests
+	// createTail is the function of that name, unless a test makes it fail.
+	createTail func(path string, stepped func()) (*tailFile, error)
 
 	mu      sync.Mutex
 	first   uint64 // 0 when empty
@@ -93,7 +95,7 @@ func OpenLog(path, member string) (s *Log, err error) {
 		db.Close()
 		return nil, fmt.Errorf("checking %s: %w; "+rejoin, path, err)
 	}
-	s = &Log{db: db, stepped: func() {}}
+	s = &Log{db: db, stepped: func() {}, createTail: createTail}
 	if err := s.load(member); err != nil {
 		db.Close()
 		return nil, fmt.Errorf("reading %s: %w", path, err)

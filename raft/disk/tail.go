@@ -105,9 +105,10 @@ func (s *Log) update(change func(*bolt.Tx) error) error {
 }
 
 func (s *Log) beginTail() (err error) {
-	s.tail, err = createTail(s.tailPath(), s.stepped)
-	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
-		s.tailAllowed = nil // until the next start; bbolt may still have free pages
+	s.tail, err = s.createTail(s.tailPath(), s.stepped)
+	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) ||
+		errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
+		s.tailAllowed = nil // until the next start; bbolt's file is open, and may still have free pages
 		return os.RemoveAll(s.tailPath())
 	} else if err != nil {
 		return err

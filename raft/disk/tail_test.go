@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"testing"
 
 	hraft "github.com/hashicorp/raft"
@@ -39,6 +40,10 @@ func commands(from, to, term uint64, size int) (logs []*hraft.Log) {
 		logs = append(logs, &hraft.Log{Index: i, Term: term, Data: data})
 	}
 	return logs
+}
+
+func wipe(t testing.TB, s *Log) error {
+	return NewFailStop(s, func(err error) { t.Error(err) }).Wipe(t.Context())
 }
 
 // image is what a kill would leave of a log: its files by name.
@@ -132,7 +137,7 @@ func TestTailCrashes(t *testing.T) {
 		{"the largest frame", 1, store(commands(12, 12, 2, tailSize-2*tailBlock-100)...)},
 		{"a batch that does not fit", 2, store(commands(13, 14, 2, 10)...)},
 		{"a batch of the next round", 1, store(commands(15, 16, 2, 10)...)},
-		{"a wipe", 3, func() error { return s.Wipe(t.Context()) }},
+		{"a wipe", 3, func() error { return wipe(t, s) }},
 		{"a batch after it", 1, store(commands(17, 17, 2, 10)...)},
 		{"closing", 1, s.Close},
 	} {
@@ -228,6 +233,51 @@ func TestTailDamage(t *testing.T) {
 	}
 }
 
+// A copy of a running member's folder can have a log.db of the round before. The entries of that round are overwritten.
+func TestTailAheadOfLog(t *testing.T) {
+	t.Parallel()
+	for name, goOn := range map[string]func(*Log) error{
+		"the next round": func(s *Log) error { return errors.Join(s.moveTail(), s.StoreLogs(commands(3, 4, 1, 10))) },
+		"a wipe":         func(s *Log) error { return wipe(t, s) },
+	} {
+		s := tailed(t)
+		check(t, s.StoreLogs(commands(1, 2, 1, 10)))
+		files := imageOf(t, dirOf(s))
+		check(t, goOn(s))
+		files[TailFile] = imageOf(t, dirOf(s))[TailFile]
+		if got, err := files.open(t); !errors.Is(err, ErrCorrupt) || !contains(err, "older copy") {
+			t.Errorf("after %s: %v, %v", name, got, err)
+		}
+	}
+}
+
+// Without room or a descriptor for the tail, the log goes on in bbolt alone. Any other failure is a failed write.
+func TestTailCannotBeMade(t *testing.T) {
+	t.Parallel()
+	for errno, want := range map[syscall.Errno]int{
+		syscall.ENOSPC: 4, syscall.EDQUOT: 4, syscall.EMFILE: 4, syscall.ENFILE: 4, syscall.EIO: 0,
+	} {
+		s, tries := tailed(t), 0
+		s.createTail = func(path string, _ func()) (*tailFile, error) {
+			tries++
+			check(t, os.WriteFile(path, make([]byte, tailBlock), 0o600))
+			return nil, &os.PathError{Op: "write", Path: path, Err: errno}
+		}
+		err := errors.Join(s.StoreLogs(commands(1, 2, 1, 10)), s.StoreLogs(commands(3, 4, 1, 10)))
+		files := imageOf(t, dirOf(s))
+		if goesOn := want > 0; (err == nil) != goesOn || goesOn && files[TailFile] != nil {
+			t.Errorf("%v: %v; %d bytes of a tail are left", errno, err, len(files[TailFile]))
+		}
+		if tries != 1 || formatOf(t, s) != logFormat {
+			t.Errorf("%v: %d tries, format %s", errno, tries, formatOf(t, s))
+		}
+		if got, err := files.open(t); err != nil || len(got) != want {
+			t.Errorf("%v: after a kill: %v, %v", errno, got, err)
+		}
+		check(t, s.Close())
+	}
+}
+
 // The first release reads only format 1. So the log has that format unless the tail is allowed, and no other while the
 // tail has entries.
 func TestTailOnlyWhenAllowed(t *testing.T) {
@@ -263,9 +313,21 @@ func TestTailIsWiped(t *testing.T) {
 	if !holds("command-2-") {
 		t.Fatal("the test leaves nothing to wipe")
 	}
-	check(t, s.Wipe(t.Context()))
+	check(t, wipe(t, s))
 	if holds("command-1-") || holds("command-2-") || !holds("command-3-") || !holds("command-4-") {
 		t.Error("the wipe has left a deleted entry, or taken another")
+	}
+}
+
+// A member whose log takes no more writes must stop at once, and not at its next write.
+func TestFailedWipeStops(t *testing.T) {
+	t.Parallel()
+	s := tailed(t)
+	check(t, s.StoreLogs(commands(1, 2, 1, 10)), s.tail.f.Close())
+	var failure error
+	running := NewFailStop(s, func(err error) { failure = err })
+	if err := running.Wipe(t.Context()); err == nil || failure == nil || !running.Broken() {
+		t.Errorf("the wipe: %v; the reason to stop: %v", err, failure)
 	}
 }
 

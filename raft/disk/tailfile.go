@@ -185,6 +185,10 @@ func parseTail(file []byte, r round) (first uint64, records [][]byte, err error)
 		}
 		at += frameSpan(size)
 	}
+	// Only a round with entries is ended. If they are gone, the next round has begun, which log.db would name.
+	if r != now && len(records) == 0 {
+		return 0, nil, fmt.Errorf("its first entries are gone, as when %s is an older copy: %w", LogFile, ErrCorrupt)
+	}
 	for later := at + tailBlock; later < tailSize; later += tailBlock {
 		if next, _, ok := parseHead(file, r, later); ok {
 			return 0, nil, fmt.Errorf("a log entry before %d, from byte %d on: its checksum does not match: %w",
