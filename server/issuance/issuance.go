@@ -69,6 +69,8 @@ type clusterReader interface {
 type Access interface {
 	// CheckGrant must refuse an entry that would give an admin's ID without being meant to.
 	CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.Selector) error
+	// LiveAgent must refuse an agent that is banned or evicted.
+	LiveAgent(c rpc.Caller) (*identity.Agent, error)
 }
 
 // Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
@@ -94,7 +96,7 @@ type Pods interface {
 // Service serves the Workload and Mint APIs.
 type Service struct {
 	cfg   Config
-	turns turns
+	turns *turns
 	// clusters holds the revisions of the kube clusters that the verifier has, by name; nil before LoadClusters.
 	clusters atomic.Pointer[map[string]uint64]
 	// lastDefault is the default entry that was needed last.

@@ -20,6 +20,7 @@ import (
 type allowAll struct{}
 
 func (allowAll) CheckGrant(*identity.Entry, spiffeid.ID, []identity.Selector) error { return nil }
+func (allowAll) LiveAgent(rpc.Caller) (*identity.Agent, error)                      { return nil, nil }
 
 // An SVID is signed only after both the ledger and the audit log have recorded it.
 func TestRecordsBeforeSigning(t *testing.T) {

@@ -49,7 +49,7 @@ func (s *Service) IssueX509(ctx context.Context,
 		return nil, err
 	}
 	if who.Kind == rpc.Agent { // guests have limits of their own, and must not be able to fill this line
-		end, err := s.turns.take(ctx, len(req.Requests))
+		end, err := s.awaitTurn(ctx, who, len(req.Requests))
 		if err != nil {
 			return nil, err
 		}
