@@ -139,7 +139,7 @@ func (h *hub) removeLocked(s *Session) {
 	for _, w := range s.watches {
 		h.dropWatch(w)
 	}
-	h.stepOut(s)
+	s.place.stepOut()
 	delete(h.sessions, s)
 	if s.proven != nil {
 		h.pods--

@@ -32,15 +32,29 @@ const (
 	withdrawn         // an entry that it holds no longer matches
 )
 
-// line holds the streams with workloads to be told. hub.mu guards it.
+// line holds the streams with workloads to be told. Any agent or sidecar can claim pressing workloads without end, so
+// each list is in order of arrival, and the two lists alternate. hub.mu guards it.
 type line struct {
-	sessions list.List // of *Session
-	told     int
+	pressing, routine list.List // of *Session
+	pressingWent      bool      // the last turn was of that list
+	told              int
+}
+
+func (l *line) len() int { return l.pressing.Len() + l.routine.Len() }
+
+// next returns the stream whose turn has come. The line must not be empty.
+func (l *line) next() *Session {
+	from := &l.routine
+	if l.pressingWent = from.Len() == 0 || l.pressing.Len() > 0 && !l.pressingWent; l.pressingWent {
+		from = &l.pressing
+	}
+	return from.Front().Value.(*Session)
 }
 
 // place is a stream's part in the line. hub.mu guards it.
 type place struct {
-	element           *list.Element // nil: it is not in line
+	in                *list.List // nil: it is not in line
+	element           *list.Element
 	pressing, routine map[*watch]struct{}
 	told              int
 }
@@ -80,34 +94,36 @@ func (p *place) remove(w *watch) {
 	delete(p.routine, w)
 }
 
-// lineUp puts a stream in line if it has workloads to be told and room for them, in front if some are pressing.
+// lineUp puts a stream in line if it has workloads to be told and room for them.
 func (h *hub) lineUp(s *Session) {
 	p := &s.place
 	if len(p.pressing)+len(p.routine) == 0 || p.told >= maxToldOfOne {
 		return
 	}
-	if p.element == nil {
-		p.element = h.line.sessions.PushBack(s)
+	to := &h.line.routine
+	if len(p.pressing) > 0 || p.in == &h.line.pressing {
+		to = &h.line.pressing
 	}
-	if len(p.pressing) > 0 {
-		h.line.sessions.MoveToFront(p.element)
+	if p.in != to {
+		p.stepOut()
+		p.in, p.element = to, to.PushBack(s)
 	}
 }
 
-// stepOut takes a stream out of the line.
-func (h *hub) stepOut(s *Session) {
-	if p := &s.place; p.element != nil {
-		h.line.sessions.Remove(p.element)
-		p.element = nil
+// stepOut takes the stream out of the line.
+func (p *place) stepOut() {
+	if p.in != nil {
+		p.in.Remove(p.element)
+		p.in, p.element = nil, nil
 	}
 }
 
 // tellNext tells the streams at the front of the line, each of all its workloads at once, which makes one batch of
 // them. The caller holds mu.
 func (h *hub) tellNext() {
-	for h.line.told < maxTold && h.line.sessions.Len() > 0 {
-		s := h.line.sessions.Front().Value.(*Session)
-		h.stepOut(s)
+	for h.line.told < maxTold && h.line.len() > 0 {
+		s := h.line.next()
+		s.place.stepOut()
 		var handles []uint64
 		for _, set := range []map[*watch]struct{}{s.place.pressing, s.place.routine} {
 			for w := range set {

@@ -98,9 +98,9 @@ func TestMassChangeIsToldAsItIsAnswered(t *testing.T) {
 			}
 			c.answer(told)
 		}
-		if total != agents*each || c.h.line.told != 0 || c.h.line.sessions.Len() != 0 {
+		if total != agents*each || c.h.line.told != 0 || c.h.line.len() != 0 {
 			t.Errorf("%d were told; %d still count, %d streams are in line", total, c.h.line.told,
-				c.h.line.sessions.Len())
+				c.h.line.len())
 		}
 	})
 }
@@ -167,8 +167,42 @@ func TestAgentsThatDoNotAnswerStallNoChange(t *testing.T) {
 			t.Errorf("%d were told after %d had stayed silent", n, first)
 		}
 		c.h.EndAll(errReplaced, true)
-		if c.h.line.told != 0 || c.h.line.sessions.Len() != 0 {
+		if c.h.line.told != 0 || c.h.line.len() != 0 {
 			t.Error("streams that have ended are still in line")
 		}
 	})
+}
+
+func TestEndlessClaimsStallNoChange(t *testing.T) {
+	for name, change := range map[string]func(*identity.Entry){
+		"routine": shorter, "pressing": func(e *identity.Entry) { e.SPIFFEID = "other" },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c, handle := newCrowd(t, 2*MaxSessions, 0), uint64(0)
+				claim := func() { // workloads that have no identity yet, and never come back
+					for _, s := range c.sessions {
+						for range 2 * maxToldOfOne {
+							handle++
+							if err := c.h.setWatch(s, handle, c.entries["all"].Selectors, nil); err != nil {
+								t.Fatal(err)
+							}
+						}
+						c.h.proceed()
+					}
+				}
+				claim()
+				c.change("one", change)
+				for range 2 {
+					claim()
+					time.Sleep(toldFor)
+					synctest.Wait()
+				}
+				if len(c.lone.takeMail().changed) != 1 {
+					t.Error("two agents keep all others from being told")
+				}
+				c.h.EndAll(errReplaced, true)
+			})
+		})
+	}
 }
