@@ -49,6 +49,7 @@ func (t *turns) take(ctx context.Context, agent string, n int) (end func(), wait
 		if err := t.wait(ctx, agent, weight); err != nil {
 			return nil, true, fmt.Errorf("waiting behind other requests for SVIDs: %w", err)
 		}
+		runtime.Gosched() // or the runtime runs this batch before all that the network has brought meanwhile
 	}
 	release := sync.OnceFunc(func() { t.room.Release(weight) })
 	over := time.AfterFunc(turnLasts, release)

@@ -300,16 +300,15 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 		queued: func() error { limit.Reset(maxWait); return l.queue(s) },
 		begun:  func(first bool) error { limit.Reset(l.cfg.HandshakeTimeout); return l.serve(s, first) },
 	}
-	defer its.end()
 	tc := tls.Server(its, l.tls)
 	c := &conn{Conn: tc, forget: func() { l.forget(s) }}
-	if err := tc.HandshakeContext(ctx); err != nil {
+	err := tc.HandshakeContext(ctx)
+	if its.finish(); err != nil {
 		l.cfg.Log.Debug("TLS handshake failed", "address", s.addr, "error", err)
 		c.Close()
 		return
 	}
 	st := tc.ConnectionState()
-	var err error
 	if c.caller, err = tlsCaller(st.PeerCertificates, s.addr); err != nil {
 		l.cfg.Log.Debug("refused a certificate", "address", s.addr, "error", err)
 		c.Close()

@@ -7,7 +7,6 @@ import (
 	"net"
 	"runtime"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -21,6 +20,7 @@ import (
 type turns struct {
 	taken  chan struct{}
 	theirs chan struct{} // by members and admins, who have a line of their own
+	second chan struct{} // for the second halves of those in taken, which a slow network may deliver together
 	queued atomic.Int64  // how many connections wait
 }
 
@@ -35,22 +35,24 @@ var errLongHello = errors.New("its first message is too long")
 // newTurns allows enough handshakes to keep the processors busy.
 func newTurns() *turns {
 	n := 2 * runtime.GOMAXPROCS(0)
-	return &turns{taken: make(chan struct{}, n), theirs: make(chan struct{}, n)}
+	return &turns{taken: make(chan struct{}, n), theirs: make(chan struct{}, n), second: make(chan struct{}, n)}
 }
 
 // errLeft means that the client hung up while it waited.
 var errLeft = errors.New("it hung up before its turn")
 
-// turn is a connection that holds a turn from its ClientHello until the answer is sent, so a slow client delays nobody.
+// turn is a connection that holds a turn from its ClientHello until the answer is sent, and again while it works on what
+// the client sends next. So a slow client delays nobody. Only the handshake's goroutine changes it.
 type turn struct {
 	net.Conn
 	of     *turns
 	queued func() error           // called when it has to wait
 	begun  func(first bool) error // called when its turn has come; first: it claims to be a member or an admin
 
-	once  sync.Once
 	held  chan struct{} // nil: no turn
-	early int           // bytes read before its turn
+	next  chan struct{} // the line for the rest of the handshake; nil: none
+	began bool          // it has had a turn
+	early int           // bytes read before that
 }
 
 // configure makes each handshake wait for its turn. Members and admins have their own line, because the cluster serves
@@ -86,8 +88,11 @@ func (t *turn) wait(ctx context.Context, line chan struct{}) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+		yield()
 	}
-	t.held = line
+	if t.held, t.began = line, true; line == t.of.taken {
+		t.next = t.of.second
+	}
 	if hungUp(t.Conn) { // before another connection is evicted for it
 		t.end()
 		return errLeft
@@ -102,18 +107,38 @@ func (t *turn) wait(ctx context.Context, line chan struct{}) error {
 // end releases the turn.
 func (t *turn) end() {
 	if t.held != nil {
-		t.once.Do(func() { <-t.held })
+		<-t.held
+		t.held = nil
 	}
 }
+
+// finish is called after the handshake, and before anybody else uses the connection.
+func (t *turn) finish() {
+	t.end()
+	t.next = nil
+}
+
+// yield lets everything run that is ready. The runtime prefers a goroutine that another has woken to one that the
+// network has, so turns that follow each other would starve Raft's heartbeats and all that they have begun themselves.
+func yield() { runtime.Gosched() }
 
 // Read releases the turn, because the handshake now waits for the client.
 func (t *turn) Read(b []byte) (int, error) {
 	t.end()
 	n, err := t.Conn.Read(b)
-	if t.held == nil {
+	if !t.began {
 		if t.early += n; t.early > maxHello {
 			return 0, errLongHello
 		}
+	}
+	if t.next != nil && n > 0 {
+		select {
+		case t.next <- struct{}{}:
+		default:
+			t.next <- struct{}{} // nobody holds it while waiting for a client
+			yield()
+		}
+		t.held = t.next
 	}
 	return n, err
 }

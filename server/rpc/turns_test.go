@@ -81,6 +81,36 @@ func TestNewcomersWaitForATurn(t *testing.T) {
 	w.waits(t, 0)
 }
 
+// A client that has had its turn, sends a little and stalls holds no turn for the rest of its handshake.
+func TestStalledSecondHalves(t *testing.T) {
+	w := newWorldOn(t, ListenConfig{HandshakeTimeout: 2 * deadline}).start(t)
+	cert := w.certificate(t, "/countersign/agent/join/a1")
+	for range cap(w.port.turns.second) + 1 {
+		raw, err := net.Dial("tcp", w.port.Addr().String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer raw.Close()
+		_ = tls.Client(&cutShort{Conn: raw}, w.tlsClient(t, cert, ALPN)).Handshake()
+	}
+	hello(t, w, cert, ALPN)
+	eventually(t, "the agent is in", func() bool { _, known := w.port.Counts(); return known == 1 })
+}
+
+// cutShort sends its first message, and one byte of each later one.
+type cutShort struct {
+	net.Conn
+	writes int
+}
+
+func (c *cutShort) Write(b []byte) (int, error) {
+	if c.writes++; c.writes == 1 {
+		return c.Conn.Write(b)
+	}
+	_, err := c.Conn.Write(b[:1])
+	return len(b), err
+}
+
 // When the line is full, the newcomer is refused and the waiting connections stay.
 func TestLineIsKept(t *testing.T) {
 	w := newWorldOn(t, ListenConfig{MaxStrangers: 1, HandshakeTimeout: time.Hour}).start(t)
