@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -81,12 +82,22 @@ func (s *Server) refreshHealth() {
 	s.health.SetServingStatus("", st)
 }
 
+// diskPause is how long agents may stay at a member that cannot record. One that needs an SVID meanwhile is refused and
+// moves. The others lose nothing, and thousands of handshakes for a disk's pause would load the other members.
+const diskPause = 3 * time.Second
+
+// agentsMustMove reports whether agents are to leave a member that has not been ready for that long, and why.
+func agentsMustMove(why error, lasts time.Duration) bool {
+	return !errors.Is(why, identity.RefusedUnrecorded) || lasts >= diskPause
+}
+
 // watchReady updates the health service, and ends the agents' streams while this member is not ready, so that they move
 // to another.
 func (s *Server) watchReady(ctx context.Context) error {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 	var was error
+	var since time.Time // of not being ready
 	for first := true; ; first = false {
 		s.refreshHealth()
 		err := s.Ready()
@@ -96,8 +107,13 @@ func (s *Server) watchReady(ctx context.Context) error {
 		case err == nil && (was != nil || first):
 			s.cfg.Log.Info("this member issues")
 		}
+		if was == nil {
+			since = time.Now()
+		}
 		if err != nil { // every time, because streams may have opened since the last check
-			s.push.EndAll(err, false)
+			if agentsMustMove(err, time.Since(since)) {
+				s.push.EndAll(err, false)
+			}
 			s.secrets.EndAll(err, false)
 		}
 		s.directory.SetReady(err == nil)

@@ -339,6 +339,18 @@ func TestSyncEnds(t *testing.T) {
 	servertest.WantCode(t, err, codes.Unavailable, "max_staleness")
 }
 
+func TestAgentsSitOutAPauseOfTheDisk(t *testing.T) {
+	hung := fmt.Errorf("%w: a write hangs", identity.RefusedUnrecorded)
+	if agentsMustMove(hung, diskPause-1) || !agentsMustMove(hung, diskPause) {
+		t.Error("agents are to stay for a pause, and no longer")
+	}
+	for _, why := range []error{identity.RefusedStale, identity.RefusedCannotSign, identity.ErrUnavailable} {
+		if !agentsMustMove(why, 0) {
+			t.Errorf("agents stay in spite of: %v", why)
+		}
+	}
+}
+
 func TestSyncEndsWithTheServer(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
