@@ -36,6 +36,7 @@ func (a *Agent) runLink(ctx context.Context) error {
 				return nil
 			}
 			a.link.blame(addr)
+			a.link.expectMove(a.returnTime())
 			a.log.Warn("lost the member: trying the next", "member", addr, "error", err)
 			if time.Since(up) > provenAfter {
 				rounds = 0

@@ -140,8 +140,9 @@ func TestReturnsByLastingKey(t *testing.T) {
 	cfg, _ := c.keeping(t)
 	a := run(t, cfg)
 	id := idOf(t, a)
-	if s := a.Status(); s.LastingKey == nil || !*s.LastingKey || len(a.Notes()) != 0 {
-		t.Errorf("status: %+v, notes: %v", s, a.Notes())
+	eventually(t, "the key file written", func() bool { s := a.Status(); return s.LastingKey != nil && *s.LastingKey })
+	if len(a.Notes()) != 0 {
+		t.Errorf("notes: %v", a.Notes())
 	}
 	a.halt()
 	if !Admitted(cfg.KeyFile) {

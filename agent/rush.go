@@ -28,8 +28,15 @@ func (a *Agent) untilNextRound(rounds int) time.Duration {
 	return period - time.Since(a.slot)%period
 }
 
-// expectRush notes that members will be slow for d, if the agent returns from an outage. The loss of one member is no
-// outage, so a failover stays quick.
+// expectMove notes that the other members will be slow while they admit the agents of a lost one. That member is tried
+// last, so the slack delays a failover only if a second one is frozen.
+func (l *link) expectMove(all time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.extendRush(all / 2)
+}
+
+// expectRush notes that members will be slow for d, if the agent returns from an outage.
 func (l *link) expectRush(d time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

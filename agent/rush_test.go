@@ -388,3 +388,24 @@ func (c *lateConn) Read(b []byte) (int, error) {
 	time.Sleep(time.Until(c.turn))
 	return c.Conn.Read(b)
 }
+
+// All agents of a lost member move, so the next one is slow. To try the third as well would double the handshakes.
+func TestMoveWaitsInOneQueue(t *testing.T) {
+	for agents, want := range map[uint32]int32{5000: 1, 10: 2} {
+		synctest.Test(t, func(t *testing.T) {
+			a, members, dials := afterOutage(t, agents, func(*member) {})
+			time.Sleep(2 * time.Minute)
+			for _, m := range members {
+				m.set(func() { m.slowSync = 2 * busyAfter })
+			}
+			dials.Store(0)
+			s, _ := a.link.acquire(t.Context())
+			a.link.release(s)
+			s.end(nil)
+			time.Sleep(attemptTimeout)
+			if n := dials.Load(); n != want || a.Status().Member == "" {
+				t.Errorf("%d agents: %d connections, and the agent is at %q", agents, n, a.Status().Member)
+			}
+		})
+	}
+}
