@@ -52,6 +52,7 @@ type step struct {
 type tally struct {
 	members, own, machine time.Duration // CPU time; the machine's is that of all its processes
 	signed                float64       // SVIDs of workloads
+	term                  float64       // Raft's
 }
 
 func (o *outcome) step(key string) *step {
@@ -114,10 +115,6 @@ func (d *day) run(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	term, err := metric(ctx, d.c.Members[0], "countersign_raft_term")
-	if err != nil {
-		return err
-	}
 	for _, s := range []struct {
 		key string
 		run func(context.Context, *step) error
@@ -131,9 +128,8 @@ func (d *day) run(ctx context.Context) (err error) {
 			return fmt.Errorf("%s: %w", s.key, err)
 		}
 	}
-	last, err := metric(ctx, d.c.Members[0], "countersign_raft_term")
-	d.out.elections = int(last-term) - 1
-	return errors.Join(err, d.readMemory(), d.checkEntries(ctx), d.checkAudit())
+	d.out.elections-- // the one after the kill
+	return errors.Join(d.readMemory(), d.checkEntries(ctx), d.checkAudit())
 }
 
 // measure runs a step, and fails it if it takes far too long or a workload has lost its identity.
@@ -153,15 +149,16 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	after, tallyErr := d.tally(ctx)
 	s.tally = tally{
 		after.members - before.members, after.own - before.own, after.machine - before.machine,
-		after.signed - before.signed,
+		after.signed - before.signed, after.term - before.term,
 	}
+	d.out.elections += int(s.term)
 	if s.signature == 0 { // the step was over before the meter's first sample
 		sign, _, _ := primitives()
 		s.signature = us(sign)
 	}
-	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; %d dials; sig %.0f us; %s",
-		key, s.took.Seconds(), s.members.Seconds(), s.own.Seconds(), s.machine.Seconds(), s.signed,
-		d.f.dials.Load()-dials, s.signature, s.detail)
+	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; %d dials; %.0f elections; "+
+		"sig %.0f us; %s", key, s.took.Seconds(), s.members.Seconds(), s.own.Seconds(), s.machine.Seconds(),
+		s.signed, d.f.dials.Load()-dials, s.term, s.signature, s.detail)
 	for _, line := range d.f.said.take(4) {
 		d.say("%s", line)
 	}
@@ -185,8 +182,9 @@ func (d *day) tally(ctx context.Context) (t tally, err error) {
 func (t *tally) add(ctx context.Context, m *cluster.Member) error {
 	used, cpuErr := cpu(m.PID())
 	signed, err := metric(ctx, m, `countersign_issued_total{kind="x509"}`)
-	t.signed, t.members = t.signed+signed, t.members+used
-	return errors.Join(err, cpuErr)
+	term, termErr := metric(ctx, m, "countersign_raft_term")
+	t.signed, t.members, t.term = t.signed+signed, t.members+used, max(t.term, term)
+	return errors.Join(err, cpuErr, termErr)
 }
 
 // metric reads one series of a member.
