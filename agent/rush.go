@@ -1,6 +1,12 @@
 package agent
 
-import "time"
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
 
 // After an outage of all members every agent returns, and members answer slowly until that rush is over. An agent that
 // takes a slow member for a dead one repeats its handshake at the next member. If thousands do so, the rush never ends.
@@ -104,6 +110,29 @@ func (a *Agent) leisure() time.Duration {
 		limit = min(limit, max(o.notAfter.Sub(now), 0))
 	}
 	return a.cache.untilFirstLoss(now, limit) / slackShare
+}
+
+// changePatience is how long a member may leave a change unconfirmed. The rest of changedGrace is for the next member.
+const changePatience = changedGrace * 3 / 4
+
+// boundChange leaves a member that does not answer for these workloads in time. Their requests may wait behind
+// renewals that began before the change, and so have more leisure than is left.
+func (a *Agent) boundChange(s *session, handles []uint64) {
+	if len(handles) == 0 || a.leisure() == 0 {
+		return
+	}
+	time.AfterFunc(changePatience, func() {
+		a.cache.mu.Lock()
+		late := slices.ContainsFunc(handles, func(h uint64) bool {
+			w := a.cache.byHandle[h]
+			return w != nil && w.flight != nil && !w.changedAt.IsZero() && wall().Sub(w.changedAt) >= changePatience
+		})
+		a.cache.mu.Unlock()
+		if late {
+			a.link.fail(s, fmt.Errorf("%w: the member has not confirmed a change within %v", identity.ErrUnavailable,
+				changePatience))
+		}
+	})
 }
 
 // untilFirstLoss is the time, up to limit, until a workload loses a live SVID unless a member answers.

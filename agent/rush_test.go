@@ -409,3 +409,27 @@ func TestMoveWaitsInOneQueue(t *testing.T) {
 		})
 	}
 }
+
+func TestChangeDoesNotWaitForAPatientRenewal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, members, _ := afterOutage(t, 5000, func(*member) {})
+		go a.Updates(t.Context(), caller("web"), func(*identity.Update) error { return nil })
+		time.Sleep(2 * time.Minute)
+		for _, m := range members {
+			if m.addr == a.Status().Member {
+				m.set(func() { m.hangIssue = make(chan struct{}) })
+			}
+		}
+		a.cache.mu.Lock()
+		for _, w := range a.cache.byKey {
+			a.cache.schedule(w, wall())
+		}
+		a.cache.mu.Unlock()
+		time.Sleep(time.Second)
+		members[0].c.pushChanged(false)
+		time.Sleep(changedGrace + time.Second)
+		if s := a.Status(); s.Streams != 1 || s.Renewed == 0 {
+			t.Errorf("%d streams are left, %d workloads were renewed", s.Streams, s.Renewed)
+		}
+	})
+}

@@ -287,6 +287,7 @@ func (a *Agent) handle(s *session, m *nodev1.SyncResponse) error {
 		c := m.GetChanged()
 		a.cache.ended(c.Ended)
 		a.cache.changed(c.Handles, m.Revision, wall())
+		a.boundChange(s, c.Handles)
 	}
 	a.caughtUp(s, m.Revision, sequenceOf(m))
 	s.ackMu.Lock()
