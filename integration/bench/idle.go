@@ -41,7 +41,7 @@ func (b *bench) memberWithResources(ctx context.Context, s *stage) error {
 		return err
 	}
 	r.note("run from the linker's own output, for 10 s: %.1f MiB, of which %.1f are its own", rss.p50, own.p50)
-	// The leader has tasks that run once a minute, and gives back what it has gathered twice a minute.
+	// The leader has tasks that run once a minute.
 	if rss, own, err = s.idleWithResources(ctx, k, installed, b.n(70, 2)); err != nil {
 		return err
 	}

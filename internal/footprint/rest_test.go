@@ -7,26 +7,20 @@ import (
 	"time"
 )
 
-func TestOnlyASmallIdleProcessIsReleased(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var heap, released atomic.Uint64
-		cycles := make(chan struct{})
-		go releaseAtRest(t.Context(), cycles, heap.Load, func() { released.Add(1) })
-		want := func(what string, n int, apart time.Duration, releases uint64) {
-			t.Helper()
-			for range n {
+func TestOnlyASmallProcessIsReleasedAtItsFirstRest(t *testing.T) {
+	for heap, want := range map[uint64]uint64{smallHeap: 1, smallHeap + 1: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			var released atomic.Uint64
+			cycles := make(chan struct{})
+			go releaseAtRest(t.Context(), cycles, func() uint64 { return heap }, func() { released.Add(1) })
+			for range 10 {
 				cycles <- struct{}{}
-				time.Sleep(apart)
+				time.Sleep(calmAfter - time.Second)
 			}
-			if synctest.Wait(); released.Load() != releases {
-				t.Fatalf("%s: released %d times", what, released.Load())
+			during := released.Load()
+			if time.Sleep(time.Hour); during != 0 || released.Load() != want {
+				t.Errorf("heap of %d: released %d times during the start, %d in all", heap, during, released.Load())
 			}
-		}
-		want("a long start", 10, calmAfter-time.Second, 0)
-		want("its end", 1, calmAfter, 1)
-		want("light work", 10, restAfter-time.Second, 1)
-		want("rest", 1, 2*restAfter, 3)
-		heap.Store(smallHeap + 1)
-		want("a large heap", 1, time.Hour, 3)
-	})
+		})
+	}
 }
