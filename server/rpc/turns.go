@@ -41,8 +41,8 @@ func newTurns() *turns {
 // errLeft means that the client hung up while it waited.
 var errLeft = errors.New("it hung up before its turn")
 
-// turn is a connection that holds a turn from its ClientHello until the answer is sent, and again while it works on what
-// the client sends next. So a slow client delays nobody. Only the handshake's goroutine changes it.
+// turn is a connection that holds a turn from its ClientHello until the answer is made, and again while it works on
+// what the client sends next. So a slow client delays nobody. Only the handshake's goroutine changes it.
 type turn struct {
 	net.Conn
 	of     *turns
@@ -141,6 +141,12 @@ func (t *turn) Read(b []byte) (int, error) {
 		t.held = t.next
 	}
 	return n, err
+}
+
+// Write releases the turn, because the work is done, and a client that does not read can make a write block.
+func (t *turn) Write(b []byte) (int, error) {
+	t.end()
+	return t.Conn.Write(b)
 }
 
 // hungUp reports whether the other side has closed a connection on which nothing is left to read.

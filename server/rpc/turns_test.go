@@ -97,6 +97,27 @@ func TestStalledSecondHalves(t *testing.T) {
 	eventually(t, "the agent is in", func() bool { _, known := w.port.Counts(); return known == 1 })
 }
 
+// A client that lets the write of the answer block holds no turn meanwhile.
+func TestBlockedAnswerHoldsNoTurn(t *testing.T) {
+	w := newWorldOn(t, ListenConfig{HandshakeTimeout: time.Hour}).start(t)
+	ours, theirs := net.Pipe() // a write blocks until all of it is read
+	defer theirs.Close()
+	theirs.SetDeadline(time.Now().Add(deadline))
+	go w.port.handshake(t.Context(), w.port.admit(ours))
+	_ = tls.Client(oneByte{theirs}, w.tlsClient(t, nil, ALPN)).Handshake()
+	if served, _ := w.port.Counts(); served != 1 || len(w.port.turns.taken) != 0 {
+		t.Errorf("%d are served, and %d turns are held", served, len(w.port.turns.taken))
+	}
+}
+
+// oneByte reads the first byte of the answer, and gives up without a word.
+type oneByte struct{ net.Conn }
+
+func (c oneByte) Read(b []byte) (int, error) {
+	_, err := c.Conn.Read(b[:1])
+	return 0, errors.Join(err, errors.ErrUnsupported)
+}
+
 // cutShort sends its first message, and one byte of each later one.
 type cutShort struct {
 	net.Conn
