@@ -31,7 +31,7 @@ func (n *Node) start(restore bool) error {
 			return fmt.Errorf("bootstrapping raft: %w", err)
 		}
 	}
-	n.logs.AllowTail(n.cfg.UseTail)
+	n.logs.AllowTail(n.cfg.UseTail, n.log)
 	n.failStop = disk.NewFailStop(n.logs, n.fail)
 	logs := earlyLog{n.failStop, n.transport}
 	r, err := hraft.NewRaft(conf, n.fsm, logs, n.failStop, n.folder.Snapshots, n.transport)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"runtime/debug"
 	"sync"
 	"time"
@@ -34,7 +35,8 @@ type Log struct {
 	failed      error     // of the first write that failed; guarded by writing
 	tail        *tailFile // nil until it is used; guarded by writing
 	tailAllowed func() bool
-	stepped     func() // is called after each durable step with the tail, for tests
+	log         *slog.Logger // set with tailAllowed
+	stepped     func()       // is called after each durable step with the tail, for tests
 	// createTail is the function of that name, unless a test makes it fail.
 	createTail func(path string, stepped func()) (*tailFile, error)
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -25,8 +26,8 @@ const (
 )
 
 // AllowTail lets commands go into the tail file from when allowed first returns true. A batch then costs one sync
-// instead of bbolt's two. It is called before the first write.
-func (s *Log) AllowTail(allowed func() bool) { s.tailAllowed = allowed }
+// instead of bbolt's two. It is called before the first write. If the file cannot be made, log gets one warning.
+func (s *Log) AllowTail(allowed func() bool, log *slog.Logger) { s.tailAllowed, s.log = allowed, log }
 
 func (s *Log) tailPath() string { return filepath.Join(filepath.Dir(s.db.Path()), TailFile) }
 
@@ -109,6 +110,8 @@ func (s *Log) beginTail() (err error) {
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) ||
 		errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
 		s.tailAllowed = nil // until the next start; bbolt's file is open, and may still have free pages
+		s.log.Warn("cannot make the Raft log's tail file, so writes are slower: "+
+			"free disk space or file descriptors, and restart this member", "error", err)
 		return os.RemoveAll(s.tailPath())
 	} else if err != nil {
 		return err

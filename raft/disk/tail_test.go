@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -29,7 +30,7 @@ func tailed(t testing.TB) *Log {
 	s, err := OpenLog(filepath.Join(t.TempDir(), LogFile), "m1")
 	check(t, err)
 	t.Cleanup(func() { s.Close() })
-	s.AllowTail(func() bool { return true })
+	s.AllowTail(func() bool { return true }, slog.New(slog.DiscardHandler))
 	return s
 }
 
@@ -258,6 +259,8 @@ func TestTailCannotBeMade(t *testing.T) {
 		syscall.ENOSPC: 4, syscall.EDQUOT: 4, syscall.EMFILE: 4, syscall.ENFILE: 4, syscall.EIO: 0,
 	} {
 		s, tries := tailed(t), 0
+		var said bytes.Buffer
+		s.log = slog.New(slog.NewTextHandler(&said, nil))
 		s.createTail = func(path string, _ func()) (*tailFile, error) {
 			tries++
 			check(t, os.WriteFile(path, make([]byte, tailBlock), 0o600))
@@ -267,6 +270,9 @@ func TestTailCannotBeMade(t *testing.T) {
 		files := imageOf(t, dirOf(s))
 		if goesOn := want > 0; (err == nil) != goesOn || goesOn && files[TailFile] != nil {
 			t.Errorf("%v: %v; %d bytes of a tail are left", errno, err, len(files[TailFile]))
+		}
+		if bytes.Count(said.Bytes(), []byte("level=WARN")) != min(want, 1) {
+			t.Errorf("%v: it logs %q", errno, &said)
 		}
 		if tries != 1 || formatOf(t, s) != logFormat {
 			t.Errorf("%v: %d tries, format %s", errno, tries, formatOf(t, s))
@@ -283,7 +289,7 @@ func TestTailCannotBeMade(t *testing.T) {
 func TestTailOnlyWhenAllowed(t *testing.T) {
 	t.Parallel()
 	s, allowed := tailed(t), false
-	s.AllowTail(func() bool { return allowed })
+	s.AllowTail(func() bool { return allowed }, s.log)
 	check(t, s.StoreLogs(commands(1, 2, 1, 10)))
 	if _, there := imageOf(t, dirOf(s))[TailFile]; there || formatOf(t, s) != "1" {
 		t.Errorf("not allowed: format %s; there is a tail: %v", formatOf(t, s), there)
