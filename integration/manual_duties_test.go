@@ -97,9 +97,17 @@ func selects(s string, l manual.Line) bool { return s == "#"+l.Heading || string
 // TestManualIsRun fails for a command line of the manual that no plan types and that is no test's duty.
 func TestManualIsRun(t *testing.T) {
 	lines, duties := manualLines(t), manualDuties()
-	files, _ := filepath.Glob(filepath.Join(plans, "*"))
+	var source string
+	files, _ := filepath.Glob("*_test.go")
+	for _, file := range files {
+		source += textOf(t, file)
+	}
+	files, _ = filepath.Glob(filepath.Join(plans, "*"))
 	var typed []manual.Line
 	for _, file := range files {
+		if filepath.Ext(file) != ".plan" && !strings.Contains(source, `(plans, "`+filepath.Base(file)+`")`) {
+			t.Errorf("no test runs %s: name it *.plan, or pass it to runPlan", file)
+		}
 		_, more := expandPlan(t, file, lines)
 		typed = append(typed, more...)
 	}
@@ -108,11 +116,6 @@ func TestManualIsRun(t *testing.T) {
 			t.Errorf("%s: no test runs this line; add it to a plan in integration/%s, or to manualDuties:\n%s",
 				l.Where(), plans, l.Text)
 		}
-	}
-	var source string
-	files, _ = filepath.Glob("*_test.go")
-	for _, file := range files {
-		source += textOf(t, file)
 	}
 	for _, d := range duties {
 		test, _, _ := strings.Cut(d.test, "/")
