@@ -254,6 +254,10 @@ func (w *consumerWorld) underLoad(loads consumerLoads, rotate func() error) {
 func (w *consumerWorld) refuses(what string, once func() error, reasons ...string) {
 	w.t.Helper()
 	err := once()
+	// In TLS 1.3 a client's write can meet the closed connection before its read meets the alert.
+	for try := 0; try < 3 && err != nil && strings.Contains(err.Error(), "write: broken pipe"); try++ {
+		err = once()
+	}
 	if err == nil || !slices.ContainsFunc(reasons, func(r string) bool { return strings.Contains(err.Error(), r) }) {
 		w.t.Errorf("%s: got %v, want a refusal with one of %q", what, err, reasons)
 	}

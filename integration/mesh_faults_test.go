@@ -125,9 +125,8 @@ func (p *meshPlay) killProxy(pod *meshPod, load *running) {
 		refused <- ctx.Err() == nil
 	}()
 	load.next("served", len(load.seen()))
-	saw, began := len(load.seen()), time.Now()
+	began := time.Now()
 	p.must(p.n.Signal(p.ctx, pod.Pod, "countersign-proxy", syscall.SIGKILL))
-	load.next("failed", saw)
 	if !<-refused {
 		p.t.Errorf("pod %s took connections without its proxy", pod.Name)
 	}
