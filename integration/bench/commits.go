@@ -66,7 +66,6 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 		return err
 	}
 	var numbers atomic.Int64
-	numbers.Store(1 << 40) // apart from what flat loads
 	r := b.result("commits")
 	for _, way := range []struct {
 		name, text string

@@ -141,10 +141,8 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			{[]string{"agent-start", "agent-memory"}, b.agentStart},
 			{[]string{"failover-write", "failover-issue"}, b.failover},
 		}},
-		{"", []group{
-			{[]string{"commits"}, b.commits},
-			{[]string{"flat"}, b.flat},
-		}},
+		{"", []group{{[]string{"commits"}, b.commits}}},
+		{"", []group{{[]string{"flat"}, b.flat}}},
 		{"", b.accessGroups()},
 		{"", b.secretGroups()},
 		{"", b.sdsGroups()},
