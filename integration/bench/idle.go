@@ -22,13 +22,8 @@ const memberResourcesKey = "member-resources"
 // from the linker's own output first, and then from a copy, as the proxy does for its memory.
 func (b *bench) memberWithResources(ctx context.Context, s *stage) error {
 	r := b.result(memberResourcesKey)
-	binary := filepath.Join(b.root, "integration", "kube", "bin", "kubeapi")
-	if _, err := os.Stat(binary); err != nil {
-		r.err = errors.New("it needs what make integration builds")
-		return nil
-	}
-	k, err := s.startKubeAPI(ctx, binary)
-	if err != nil {
+	k, err := s.kubeAPIFor(ctx, r)
+	if k == nil || err != nil {
 		return err
 	}
 	defer k.close()

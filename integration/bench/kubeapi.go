@@ -243,3 +243,13 @@ func eventually(ctx context.Context, every time.Duration, f func() error) error 
 		}
 	}
 }
+
+// kubeAPIFor starts an API server for a row. If none is built, the row says so, and both results are nil.
+func (s *stage) kubeAPIFor(ctx context.Context, r *result) (*kubeAPI, error) {
+	binary := filepath.Join(s.root, "integration", "kube", "bin", "kubeapi")
+	if _, err := os.Stat(binary); err != nil {
+		r.err = errors.New("it needs what make integration builds")
+		return nil, nil
+	}
+	return s.startKubeAPI(ctx, binary)
+}

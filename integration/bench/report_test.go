@@ -73,7 +73,7 @@ func TestThePageOfTheDocsLosesNothing(t *testing.T) {
 func madeUpDay(workloads int, cost, own time.Duration) *outcome {
 	o := &outcome{workloads: workloads, agents: 1, ttl: time.Minute, svids: 1, auditBytes: 1 << 10}
 	for _, r := range append(stepRows(), stepRow{key: "rest"}) {
-		s := &step{key: r.key, took: time.Second, signature: 50, tally: tally{cost, own, cost + own, 1}}
+		s := &step{key: r.key, took: time.Second, signature: 50, tally: tally{cost, own, cost + own, 1, 0}}
 		o.steps = append(o.steps, s)
 	}
 	return o

@@ -42,14 +42,9 @@ type crowd struct {
 // resources measures what thousands of WorkloadIdentities cost and how soon they are followed. It needs what make
 // integration builds; without that the row says so, and nothing else suffers.
 func (b *bench) resources(ctx context.Context, s *stage) error {
-	binary := filepath.Join(b.root, "integration", "kube", "bin", "kubeapi")
 	r := b.result(resourcesKey)
-	if _, err := os.Stat(binary); err != nil {
-		r.err = errors.New("it needs what make integration builds")
-		return nil
-	}
-	k, err := s.startKubeAPI(ctx, binary)
-	if err != nil {
+	k, err := s.kubeAPIFor(ctx, r)
+	if k == nil || err != nil {
 		return err
 	}
 	defer k.close()
