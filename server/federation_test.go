@@ -474,6 +474,7 @@ func TestSyncFederation(t *testing.T) {
 	if b := s.wantBundles("a.org"); !slices.Equal(b.FederatesWith, []string{"a.org", "nobody.org"}) {
 		t.Errorf("it is told of %q", b.FederatesWith)
 	}
+	w.wantNothing(s) // the member has noted by then what it has sent
 	if again := issue("prod"); len(again.Federated) != 0 {
 		t.Errorf("what the stream has was sent again: %v", again.Federated)
 	}
@@ -530,7 +531,9 @@ func TestSyncFederation(t *testing.T) {
 	put("b.org", 5)
 	s.wantBundles("b.org")
 	// The workload that federates is gone, and its bundle with it.
-	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Unset: []uint64{1, 2}}}})
+	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Unset: []uint64{1}}}})
+	s.wantBundles("b.org")
+	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Unset: []uint64{2}}}})
 	s.wantBundles()
 	put("b.org", 6)
 	w.wantNothing(s)
