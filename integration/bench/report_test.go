@@ -134,3 +134,13 @@ func TestReplaceGenerated(t *testing.T) {
 		t.Errorf("a page without its end mark was written: %v", err)
 	}
 }
+
+func TestNoMoonshotIsClaimedThatNothingChecked(t *testing.T) {
+	for want, c := range map[string]check{
+		"meets": {got: 1, bar: 2}, "meets, moonshot too": {got: 1, bar: 3, moonshot: 2},
+	} {
+		if got := (&result{checks: []check{c}}).verdict(); got != want {
+			t.Errorf("%+v: %q, want %q", c, got, want)
+		}
+	}
+}

@@ -199,7 +199,7 @@ func (r *result) verdict() string {
 	if !slices.ContainsFunc(r.checks, func(c check) bool { return c.bar != 0 || c.moonshot != 0 }) {
 		return "no bar"
 	}
-	moon := true
+	moon := slices.ContainsFunc(r.checks, func(c check) bool { return c.moonshot != 0 })
 	for _, c := range r.checks {
 		if c.bar != 0 && !c.meets(c.bar) {
 			return "SHORT"
