@@ -10,6 +10,7 @@
 package files
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/rand"
 	"errors"
@@ -40,6 +41,9 @@ type File struct {
 	GID  int // 0: the default group
 
 	Inherit bool // for Replace: take the mode of the regular file that is there, and if possible its owner and group
+	// Carry, for Publish, keeps the previous generation's file if it has the same data and mode, so that Withdraw still
+	// reaches those who opened it long ago. Nobody else may write to the folder.
+	Carry bool
 }
 
 // IsName reports whether a file may have this name.
@@ -67,7 +71,7 @@ func Publish(dir string, files []File) error {
 		return fmt.Errorf("reading the link to the newest files in %s: %w", dir, err)
 	}
 	at := generation + rand.Text()[:12]
-	if err = writeGeneration(root, at, files); err == nil {
+	if err = writeGeneration(root, at, before, files); err == nil {
 		err = relink(root, DataLink, at)
 	}
 	if err != nil {
@@ -82,7 +86,7 @@ func Publish(dir string, files []File) error {
 	return removeOld(root, at, before) // readers of the previous generation may finish
 }
 
-func writeGeneration(root *os.Root, name string, files []File) error {
+func writeGeneration(root *os.Root, name, before string, files []File) error {
 	if err := root.Mkdir(name, 0o700); err != nil {
 		return fmt.Errorf("making a folder for the files: %w", err)
 	}
@@ -100,11 +104,25 @@ func writeGeneration(root *os.Root, name string, files []File) error {
 		return fmt.Errorf("the new folder %s was replaced by another", name)
 	}
 	for _, f := range files {
+		if old := filepath.Join(before, f.Name); f.Carry && holds(root, old, f) &&
+			root.Link(old, filepath.Join(name, f.Name)) == nil {
+			continue
+		}
 		if err := create(at, f.Name, f); err != nil {
 			return err
 		}
 	}
 	return errors.Join(d.Chmod(0o755), d.Sync()) // each file has its own mode
+}
+
+// holds reports whether path is a regular file with f's data and mode.
+func holds(root *os.Root, path string, f File) bool {
+	if info, err := root.Lstat(path); err != nil || info.Mode() != f.Mode || info.Size() != int64(len(f.Data)) {
+		return false
+	}
+	data, err := root.ReadFile(path)
+	defer clear(data)
+	return err == nil && bytes.Equal(data, f.Data)
 }
 
 // create writes a new file. It fails if the name exists, even as a link.
@@ -231,8 +249,8 @@ func Prune(dir string) error {
 	return removeOld(root, newest)
 }
 
-// Withdraw removes a file from every generation, and overwrites it for those who have it open. A missing file is no
-// error.
+// Withdraw removes a file from every generation, and overwrites it for those who have it open. It cannot reach a file
+// whose generations are all gone. A missing file is no error.
 func Withdraw(dir, name string) error { return remove(dir, name, shred) }
 
 // Remove is Withdraw without the overwriting, for a folder in which another user could put a link to any file.

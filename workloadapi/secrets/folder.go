@@ -103,7 +103,7 @@ func (f *Folder) publish() error {
 	}
 	list := []files.File{{Name: endsFile, Data: data, Mode: 0o600}}
 	for _, key := range slices.Sorted(maps.Keys(f.values)) {
-		list = append(list, files.File{Name: key, Data: f.values[key], Mode: f.Mode, GID: f.GID})
+		list = append(list, files.File{Name: key, Data: f.values[key], Mode: f.Mode, GID: f.GID, Carry: true})
 	}
 	return files.Publish(f.Dir, list)
 }

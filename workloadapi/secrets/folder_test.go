@@ -68,6 +68,38 @@ func TestFolder(t *testing.T) {
 	})
 }
 
+// Every new SVID makes a generation. A program that opened a value before must read it on, until it is withdrawn.
+func TestWithdrawalReachesOldReaders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFolder(t.TempDir())
+		f.Apply(state(`{"user":"a","port":1}`, time.Time{}))
+		wantFiles(t, f, "a1", 1)
+		user, err := os.Open(filepath.Join(f.Dir, "user"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer user.Close()
+		wantOpen := func(want byte) {
+			t.Helper()
+			got := []byte{'?'}
+			if _, err := user.ReadAt(got, 0); err != nil || got[0] != want {
+				t.Fatalf("the open file has %q, %v: want %q", got, err, want)
+			}
+		}
+		f.Apply(state(`{"user":"a","port":2}`, time.Time{}))
+		wantFiles(t, f, "a2", 2)
+		f = newFolder(f.Dir)
+		f.Restore()
+		wantFiles(t, f, "a2", 2)
+		time.Sleep(readersTime)
+		wantFiles(t, f, "a2", 1)
+		wantOpen('a')
+		f.Fail(identity.ErrDenied)
+		wantFiles(t, f, "", 0)
+		wantOpen(0)
+	})
+}
+
 func TestEndsFile(t *testing.T) {
 	sample, _ := os.ReadFile("testdata/ends.json")
 	f := newFolder(t.TempDir())
