@@ -76,12 +76,8 @@ func (t KeyType) makePair() (keyPair, error) {
 	return p, nil
 }
 
-// The DER of a P-256 key differs only in the scalar and the point (RFC 5480 section 2, RFC 5915 section 3).
-const (
-	p256Algorithm    = "\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07"
-	p256BeforePoint  = "\x03\x42\x00"
-	p256BeforeScalar = "\x30\x81\x87\x02\x01\x00" + p256Algorithm + "\x04\x6d\x30\x6b\x02\x01\x01\x04\x20"
-)
+// p256BeforeScalar is a PKCS #8 key up to its scalar (RFC 5915 section 3).
+const p256BeforeScalar = "\x30\x81\x87\x02\x01\x00" + identity.P256Algorithm + "\x04\x6d\x30\x6b\x02\x01\x01\x04\x20"
 
 // encodeP256 gives the same bytes as package x509, whose reflection costs as much as making the key.
 func encodeP256(key *ecdsa.PrivateKey) (keyPair, error) {
@@ -92,7 +88,7 @@ func encodeP256(key *ecdsa.PrivateKey) (keyPair, error) {
 		return keyPair{}, fmt.Errorf("encoding a %s key: %w", KeyP256, err)
 	}
 	return keyPair{
-		private: slices.Concat([]byte(p256BeforeScalar), scalar, []byte("\xa1\x44"+p256BeforePoint), point),
-		public:  slices.Concat([]byte("\x30\x59"+p256Algorithm+p256BeforePoint), point),
+		private: slices.Concat([]byte(p256BeforeScalar), scalar, []byte("\xa1\x44"+identity.P256BeforePoint), point),
+		public:  slices.Concat([]byte(identity.P256KeyPrefix), point),
 	}, nil
 }

@@ -37,9 +37,6 @@ const (
 	derSAN            = "\x06\x03\x55\x1d\x11" // OID
 	derCommonName     = "\x06\x03\x55\x04\x03" // OID
 	derCritical       = "\x01\x01\xff"
-	// A SubjectPublicKeyInfo of P-256, up to its uncompressed point.
-	derP256Key = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07" +
-		"\x03\x42\x00"
 )
 
 const p256PointBytes = 65

@@ -31,7 +31,7 @@ func ParsePublicKey(der []byte) (crypto.PublicKey, error) {
 		return nil, fmt.Errorf("%w: public key of %d bytes: at the most %d",
 			identity.ErrInvalid, len(der), identity.MaxPublicKeyBytes)
 	}
-	if point := cryptobyte.String(der); skip(&point, derP256Key) { // the usual key needs no reflection
+	if point := cryptobyte.String(der); skip(&point, identity.P256KeyPrefix) { // the usual key needs no reflection
 		if pub, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), point); err == nil {
 			return pub, nil
 		}
@@ -55,7 +55,7 @@ func encodePublicKey(pub crypto.PublicKey) (der, id []byte, err error) {
 		!fips140.Enabled() {
 		if point, err := k.Bytes(); err == nil { // Bytes checks the point
 			sum := sha1.Sum(point) // RFC 5280 section 4.2.1.2
-			return append([]byte(derP256Key), point...), sum[:], nil
+			return append([]byte(identity.P256KeyPrefix), point...), sum[:], nil
 		}
 	}
 	if err := CheckPublicKey(pub); err != nil {

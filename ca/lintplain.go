@@ -39,7 +39,7 @@ func (p *plainLeaf) split(tbs cryptobyte.String) bool {
 		body.ReadASN1(&p.serial, cbasn1.INTEGER) &&
 		body.ReadASN1Element(&f[1], sequence) && body.ReadASN1Element(&f[2], sequence) &&
 		body.ReadASN1(&p.validity, sequence) &&
-		skip(&body, "\x30\x00"+derP256Key) && body.ReadBytes((*[]byte)(&p.point), p256PointBytes) &&
+		skip(&body, "\x30\x00"+identity.P256KeyPrefix) && body.ReadBytes((*[]byte)(&p.point), p256PointBytes) &&
 		readLast(&body, &list, cbasn1.Tag(3).ContextSpecific().Constructed()) && unwrap(&list, sequence) &&
 		list.ReadASN1Element(&f[3], sequence) && list.ReadASN1Element(&f[4], sequence) &&
 		list.ReadASN1Element(&f[5], sequence) &&
