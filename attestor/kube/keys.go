@@ -59,8 +59,9 @@ type keySource struct {
 
 // maxSeen bounds the cache of verified signatures, at 100 bytes per token. A pod presents the same token for most of an
 // hour, with every JWT-SVID and renewal, and the result cannot change while the keys stay the same. All other checks
-// run each time.
-const maxSeen = 8192
+// run each time. Agents move between the members, so each member comes to see the tokens of the whole kube cluster,
+// which Kubernetes limits to 150,000 pods.
+const maxSeen = 150_000
 
 // setKeys installs keys and empties the cache of verified signatures.
 func (s *keySource) setKeys(keys keySet) {
