@@ -100,8 +100,6 @@ type Config struct {
 	Tracer   *trace.Tracer // nil: no traces
 	// Dial opens a connection to a member; nil: TCP.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
-	// OneOfMany is for agents that share a process. None of them then collects the process's garbage after a burst.
-	OneOfMany bool
 }
 
 // Agent is a node agent. Its methods may be called at any time; callers who want an identity wait for Run.
@@ -125,7 +123,6 @@ type Agent struct {
 	link  link
 	cache cache
 	late  lateTokens
-	burst burst
 	saves persister
 	early early
 	clock memberClock
@@ -205,7 +202,6 @@ func New(cfg Config) (*Agent, error) {
 	a.cache.init(a.state != nil)
 	a.cache.pod = cfg.Pod != nil
 	a.saves.backoff = retry.Backoff{Min: retrySave, Max: maxRetrySave}
-	a.burst.init()
 	a.callers, a.renewals = newQueues(a.slack), newQueues(a.leisure)
 	return a, nil
 }
@@ -266,9 +262,6 @@ func (a *Agent) Run(ctx context.Context) error {
 	g.Go(func() error { return a.runLink(linked) })
 	g.Go(func() error { return a.runTimers(ctx) })
 	g.Go(func() error { return a.runClock(ctx) })
-	if !a.cfg.OneOfMany {
-		g.Go(func() error { return a.runSettler(ctx) })
-	}
 	g.Go(func() error { return a.runIssuer(ctx, a.callers) })
 	g.Go(func() error { return a.runIssuer(ctx, a.renewals) })
 	g.Go(func() error { return a.runKeeper(ctx) })

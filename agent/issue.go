@@ -119,7 +119,6 @@ func (a *Agent) finish(r *issueRequest, res *issued, err error) {
 	clear(r.evidence.Token)
 	r.span.End(res.err)
 	r.f.renewal.End(res.err)
-	a.burst.answered()
 	a.cache.finishFlight(r.w, r.f, r.cacheKey, res, wall())
 	a.logLateTokens(res.err)
 }

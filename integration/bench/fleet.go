@@ -207,7 +207,7 @@ func (f *fleet) run(ctx context.Context, i int, tokens nodeTokens, live func()) 
 	// A node has an address of its own, and members limit strangers by address.
 	d := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 1, byte(i>>8), byte(i))}}
 	a, err := agent.New(agent.Config{
-		Servers: f.servers, Pin: f.pin, OneOfMany: true, Log: slog.New(f.said),
+		Servers: f.servers, Pin: f.pin, Log: slog.New(f.said),
 		Credential: agent.KubeToken(kubeCluster, func() ([]byte, error) { return []byte(tokens.agent), nil }),
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) {
 			f.dials.Add(1)

@@ -16,9 +16,20 @@ func Release() {
 	smaps, _ := os.ReadFile("/proc/self/smaps")
 	program, _ := os.Readlink("/proc/self/exe")
 	ranges := unmodifiedMappings(string(smaps), program)
-	debug.FreeOSMemory()
+	collect()
 	for _, r := range ranges {
 		_, _, _ = unix.Syscall(unix.SYS_MADVISE, r.from, r.to-r.from, unix.MADV_DONTNEED)
+	}
+}
+
+// collect repeats the collection while that shrinks the stacks, which each one only halves.
+func collect() {
+	const stacks, mostRounds = "/memory/classes/heap/stacks:bytes", 5
+	for range mostRounds {
+		before := sumOf(stacks)
+		if debug.FreeOSMemory(); sumOf(stacks)+leastGrowth > before {
+			return
+		}
 	}
 }
 

@@ -29,25 +29,30 @@ const (
 	busyCycles = 8
 	busyWithin = 4 * time.Second
 	calmAfter  = 5 * time.Second
+	// smallHeap bounds the cost of a release, which collects the whole heap a few times: some 40 ms of CPU each.
+	smallHeap = 64 << 20
+	// leastGrowth, or a quarter of the heap if that is more, shows that a start or a burst has happened.
+	leastGrowth = 1 << 20
 
 	defaultPercent = 100
 	minHeap        = 4 << 20 // the runtime applies its percentage to at least this
 )
 
-// Tune calls Release once the start is over, and gives the garbage collector room while the process is busy, until stop
-// is called. By default a heap of a few MiB is collected dozens of times a second under load, which costs a tenth of
-// the CPU. A fixed floor would be an idle process's memory too. GOGC in the environment turns the room off.
+// Tune gives the garbage collector room while the process is busy, until stop is called. By default a heap of a few MiB
+// is collected dozens of times a second under load, which costs a tenth of the CPU. A fixed floor would be an idle
+// process's memory too. GOGC in the environment turns the room off.
+//
+// It calls Release once the start is over, and when a small process comes to rest after it was busy or has grown. The
+// collector is driven by growth, and would keep a burst's memory for minutes.
 func Tune(room uint64) (stop func()) {
 	started := time.AfterFunc(startOver, Release)
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
+	t := &tuner{heap: scanned, set: func(p int) { debug.SetGCPercent(p) }, release: Release}
 	if os.Getenv("GOGC") == "" {
-		t := &tuner{
-			room: roomWithin(os.DirFS("/sys/fs/cgroup"), room), heap: scanned,
-			set: func(p int) { debug.SetGCPercent(p) }, release: debug.FreeOSMemory,
-		}
-		running.Go(func() { t.run(ctx, collections(ctx)) })
+		t.room = roomWithin(os.DirFS("/sys/fs/cgroup"), room)
 	}
+	running.Go(func() { t.run(ctx, collections(ctx)) })
 	return func() {
 		started.Stop()
 		cancel()
@@ -82,9 +87,13 @@ func roomWithin(cgroup fs.FS, most uint64) uint64 {
 }
 
 // scanned returns the bytes to which the runtime applies its percentage.
-func scanned() (sum uint64) {
-	samples := []metrics.Sample{
-		{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"},
+func scanned() uint64 { return sumOf("/gc/heap/live:bytes", "/gc/scan/stack:bytes", "/gc/scan/globals:bytes") }
+
+// sumOf adds up metrics of the runtime.
+func sumOf(names ...string) (sum uint64) {
+	samples := make([]metrics.Sample, len(names))
+	for i, name := range names {
+		samples[i].Name = name
 	}
 	metrics.Read(samples)
 	for _, s := range samples {
@@ -96,7 +105,7 @@ func scanned() (sum uint64) {
 }
 
 type tuner struct {
-	room    uint64
+	room    uint64 // 0: the percentage is left alone
 	heap    func() uint64
 	set     func(percent int)
 	release func() // returns the garbage to the system
@@ -114,21 +123,27 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 	var (
 		recent [busyCycles]time.Time // of the last collections, as a ring
 		n      int
-		calm   <-chan time.Time // nil unless the process is busy
+		busy   bool
+		rested uint64 // the least heap since the last release
 	)
+	calm := time.NewTimer(calmAfter)
+	defer calm.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-calm:
-			if calm = nil; percent != defaultPercent {
-				change(defaultPercent)
+		case <-calm.C:
+			change(defaultPercent)
+			heap := t.heap()
+			if heap <= smallHeap && (busy || heap >= rested+max(leastGrowth, rested/4)) {
 				t.release()
+				rested = t.heap()
 			}
+			busy, rested = false, min(rested, heap)
 		case <-cycles:
+			calm.Reset(calmAfter)
 			recent[n], n = time.Now(), (n+1)%busyCycles
-			if calm != nil || time.Since(recent[n]) <= busyWithin {
-				calm = time.After(calmAfter)
+			if busy = busy || time.Since(recent[n]) <= busyWithin; busy {
 				// The percentage goes in steps of 50, so that it seldom changes.
 				change(max(defaultPercent, int(2*t.room/max(t.heap(), minHeap))*50))
 			}

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-func TestRoomOnlyWhileBusy(t *testing.T) {
+func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		heap, percent, released := uint64(8<<20), defaultPercent, 0
 		cycles := make(chan struct{})
@@ -29,8 +29,10 @@ func TestRoomOnlyWhileBusy(t *testing.T) {
 			}
 		}
 		want("a start", busyCycles-1, time.Millisecond, defaultPercent, 0)
-		time.Sleep(time.Minute)
+		want("the first rest", 1, time.Minute, defaultPercent, 1)
+		released = 0
 		want("light work", 20, time.Second, defaultPercent, 0)
+		want("rests between light work", 3, time.Minute, defaultPercent, 0)
 		want("load", busyCycles, 50*time.Millisecond, 400, 0)
 		want("the same load with room", 10, time.Second, 400, 0)
 		heap = 10 * MemberRoom
@@ -39,8 +41,16 @@ func TestRoomOnlyWhileBusy(t *testing.T) {
 		want("a tiny heap", 1, time.Second, 800, 0)
 		want("calm", 1, calmAfter+time.Second, defaultPercent, 1)
 		want("load again", busyCycles, 50*time.Millisecond, 800, 1)
+		want("calm again", 1, time.Minute, defaultPercent, 2)
+		heap = smallHeap
+		want("during a burst", 3, calmAfter-time.Second, defaultPercent, 2)
+		want("after it, once", 3, time.Minute, defaultPercent, 3)
+		heap = 2 * smallHeap
+		want("too large to collect for nothing", 1, time.Minute, defaultPercent, 3)
+		heap = 1 << 20
+		want("a last load", busyCycles, 50*time.Millisecond, 800, 3)
 		stop()
-		want("stopped", 0, 0, defaultPercent, 1)
+		want("stopped", 0, 0, defaultPercent, 3)
 	})
 }
 
