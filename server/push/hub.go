@@ -26,8 +26,8 @@ type hub struct {
 	sessions map[*Session]struct{}
 	byAgent  map[string][]*Session // the oldest first
 	postings map[identity.Selector]*posting
-	holders  map[string]map[*watch]struct{} // by the ID of an entry that their SVIDs were issued by
-	expiries map[string]*expiry             // by the ID of an entry that will expire and is held
+	holders  map[string]watchSet // by the ID of an entry that their SVIDs were issued by
+	expiries map[string]*expiry  // by the ID of an entry that will expire and is held
 	// the steady time at which each disconnected agent left, kept for usage.GoneAfter
 	seen map[string]time.Time
 	// federating are the streams that get the bundle of a trust domain, see watch.federates
@@ -40,7 +40,7 @@ type hub struct {
 // posting is the workloads that have a selector. Each selector's text is kept once, here.
 type posting struct {
 	sel     identity.Selector
-	watches map[*watch]struct{}
+	watches watchSet
 }
 
 // watch is one workload that an agent serves. A recently refused workload is a watch that holds no entry.
@@ -86,7 +86,7 @@ func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now fu
 	return &hub{
 		matching: matching, now: now, steady: now,
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
-		holders: map[string]map[*watch]struct{}{}, expiries: map[string]*expiry{},
+		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]time.Time{},
 	}
 }
@@ -167,40 +167,17 @@ func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds
 	if _, ok := h.sessions[s]; !ok {
 		return nil // it is ending
 	}
-	w := &watch{session: s, handle: handle, held: holds, weight: weigh(sel, holds)}
-	slices.SortFunc(w.held, func(a, b held) int { return cmp.Compare(a.id, b.id) })
-	w.held = slices.Compact(w.held)
-	if old := s.watches[handle]; old != nil {
-		w.notified = old.notified
-		w.federates, old.federates = old.federates, nil // no bundle is sent again for a workload that was issued anew
-		h.dropWatch(old)
-	}
-	if s.proven != nil && len(s.watches) >= MaxPodWatches {
-		return errTooManyOfPod
-	}
-	if len(s.watches) >= maxWatches || s.weight+w.weight > maxWeight {
-		return errTooManyWatches
-	}
-	s.watches[handle] = w
-	s.weight += w.weight
-	if len(w.held) > 0 {
-		s.holding++
-	}
-	w.postings = make([]*posting, len(sel))
-	for i, x := range sel {
-		p := h.postings[x]
-		if p == nil {
-			p = &posting{sel: x, watches: map[*watch]struct{}{}}
-			h.postings[x] = p
+	slices.SortFunc(holds, func(a, b held) int { return cmp.Compare(a.id, b.id) })
+	holds = slices.Compact(holds)
+	w := s.watches[handle]
+	if w != nil && w.indexedAs(sel, holds) { // a renewal, usually
+		h.stopTelling(w)
+		w.held = holds
+	} else {
+		w = &watch{session: s, handle: handle, held: holds, weight: weigh(sel, holds)}
+		if err := h.addWatch(w, sel); err != nil {
+			return err
 		}
-		p.watches[w] = struct{}{}
-		w.postings[i] = p
-	}
-	for _, e := range w.held {
-		if h.holders[e.id] == nil {
-			h.holders[e.id] = map[*watch]struct{}{}
-		}
-		h.holders[e.id][w] = struct{}{}
 	}
 	how := h.compare(w)
 	if how == upToDate {
@@ -215,6 +192,53 @@ func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds
 		w.retry = time.AfterFunc(min(time.Second<<min(w.notified-1, 6), time.Minute), func() { h.recheck([]*watch{w}) })
 	}
 	w.notified++
+	return nil
+}
+
+// indexedAs reports whether a workload has these selectors, and these entries at any revision.
+func (w *watch) indexedAs(sel []identity.Selector, holds []held) bool {
+	return slices.EqualFunc(w.postings, sel, func(p *posting, x identity.Selector) bool { return p.sel == x }) &&
+		slices.EqualFunc(w.held, holds, func(a, b held) bool { return a.id == b.id })
+}
+
+// addWatch enters a workload into the indexes, in the place of the one that had its handle.
+func (h *hub) addWatch(w *watch, sel []identity.Selector) error {
+	s := w.session
+	if old := s.watches[w.handle]; old != nil {
+		w.notified = old.notified
+		w.federates, old.federates = old.federates, nil // no bundle is sent again for a workload that was issued anew
+		h.dropWatch(old)
+	}
+	var err error
+	if s.proven != nil && len(s.watches) >= MaxPodWatches {
+		err = errTooManyOfPod
+	} else if len(s.watches) >= maxWatches || s.weight+w.weight > maxWeight {
+		err = errTooManyWatches
+	}
+	if err != nil {
+		h.federate(w, nil)
+		return err
+	}
+	s.watches[w.handle] = w
+	s.weight += w.weight
+	if len(w.held) > 0 {
+		s.holding++
+	}
+	w.postings = make([]*posting, len(sel))
+	for i, x := range sel {
+		p := h.postings[x]
+		if p == nil {
+			p = &posting{sel: x}
+			h.postings[x] = p
+		}
+		p.watches.add(w)
+		w.postings[i] = p
+	}
+	for _, e := range w.held {
+		holders := h.holders[e.id]
+		holders.add(w)
+		h.holders[e.id] = holders
+	}
 	return nil
 }
 
@@ -247,27 +271,34 @@ func (h *hub) dropWatch(w *watch) {
 		w.session.holding--
 	}
 	for _, p := range w.postings {
-		delete(p.watches, w)
-		if len(p.watches) == 0 {
+		if p.watches.remove(w); p.watches.len() == 0 {
 			delete(h.postings, p.sel)
 		}
 	}
 	for _, e := range w.held {
-		delete(h.holders[e.id], w)
-		if len(h.holders[e.id]) == 0 {
-			delete(h.holders, e.id)
-			if x := h.expiries[e.id]; x != nil {
-				x.timer.Stop()
-				delete(h.expiries, e.id)
-			}
+		holders := h.holders[e.id]
+		if holders.remove(w); holders.len() > 0 {
+			h.holders[e.id] = holders
+			continue
+		}
+		delete(h.holders, e.id)
+		if x := h.expiries[e.id]; x != nil {
+			x.timer.Stop()
+			delete(h.expiries, e.id)
 		}
 	}
+	h.stopTelling(w)
+	h.federate(w, nil)
+}
+
+// stopTelling ends what was under way to tell a workload of a change.
+func (h *hub) stopTelling(w *watch) {
 	if w.retry != nil {
 		w.retry.Stop()
+		w.retry = nil
 	}
 	w.session.place.remove(w)
 	h.cameBack(w)
-	h.federate(w, nil)
 }
 
 // compare holds a workload's entries against the matching ones. While those are unknown, it counts as up to date. It
@@ -323,7 +354,7 @@ func (h *hub) scheduleExpiry(e *identity.Entry) {
 	h.expiries[id] = &expiry{at: e.ExpiresAt, timer: time.AfterFunc(e.ExpiresAt.Sub(h.now()), func() {
 		h.mu.Lock()
 		delete(h.expiries, id)
-		concerned := keys(h.holders[id])
+		concerned := slices.Collect(h.holders[id].all())
 		h.mu.Unlock()
 		h.recheck(concerned)
 	})}
@@ -372,7 +403,7 @@ func (h *hub) Apply(changes []identity.Change) {
 			h.collectWatches([]identity.Selector{identity.Selector("k8s:cluster:" + c.KubeCluster)}, concerned)
 		case c.OldEntry != nil || c.NewEntry != nil:
 			if c.OldEntry != nil {
-				for w := range h.holders[c.OldEntry.ID] {
+				for w := range h.holders[c.OldEntry.ID].all() {
 					concerned[w] = struct{}{}
 				}
 			}
@@ -406,21 +437,17 @@ func (h *hub) collectWatches(sel []identity.Selector, into map[*watch]struct{}) 
 		if all[i] = h.postings[x]; all[i] == nil {
 			return
 		}
-		if rarest == nil || len(all[i].watches) < len(rarest.watches) {
+		if rarest == nil || all[i].watches.len() < rarest.watches.len() {
 			rarest = all[i]
 		}
 	}
 	if rarest == nil {
 		return
 	}
-next:
-	for w := range rarest.watches {
-		for _, p := range all {
-			if _, ok := p.watches[w]; !ok {
-				continue next
-			}
+	for w := range rarest.watches.all() {
+		if !slices.ContainsFunc(all, func(p *posting) bool { return !p.watches.has(w) }) {
+			into[w] = struct{}{}
 		}
-		into[w] = struct{}{}
 	}
 }
 
@@ -510,5 +537,5 @@ func (h *hub) CountWorkloads(sel []identity.Selector) int {
 func (h *hub) CountHolders(entry string) int {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return len(h.holders[entry])
+	return h.holders[entry].len()
 }
