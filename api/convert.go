@@ -25,8 +25,9 @@ const (
 // RequestIDKey is the gRPC trailer that tells a caller the ID of its call, by which operators find its records.
 const RequestIDKey = "countersign-request"
 
-// Window is the HTTP/2 flow-control window, in bytes, at both ends of an agent's connection. It is fixed because gRPC
-// otherwise sizes it with a ping for every call, which doubles the packets. It allows 10 MiB/s over a 0.1 s round trip.
+// Window is the HTTP/2 flow-control window, in bytes, at both ends of an agent's connection and at the member's end of
+// an admin's. It is fixed because gRPC otherwise sizes it with a ping for every call, which doubles the packets. It
+// allows 10 MiB/s over a 0.1 s round trip.
 const Window = 1 << 20
 
 // BundleToWire converts a bundle.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -65,6 +66,7 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 	if err != nil {
 		return err
 	}
+	defer debug.SetGCPercent(debug.SetGCPercent(800)) // the writers share the members' cores
 	var numbers atomic.Int64
 	r := b.result("commits")
 	for _, way := range []struct {

@@ -120,7 +120,8 @@ func NewKey() (crypto.Signer, []byte, error) {
 
 // AdminConn connects to a member's admin socket, for many calls.
 func (m *Member) AdminConn() (adminv1.AdminClient, func(), error) {
-	conn, err := grpc.NewClient("unix:"+m.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := grpc.NewClient("unix:"+m.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(api.Window), grpc.WithStaticConnWindowSize(api.Window))
 	if err != nil {
 		return nil, nil, err
 	}

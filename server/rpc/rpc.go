@@ -113,15 +113,17 @@ func New(cfg Config) (*Server, error) {
 	s.verifying = make(chan struct{}, MaxVerifications)
 	s.stopping, s.beginStop = context.WithCancel(context.Background())
 	s.requestPrefix = rand.Text()[:10] + "-"
-	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 64, keepalive.ServerParameters{})
+	window := []grpc.ServerOption{grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window)}
+	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 64, keepalive.ServerParameters{},
+		window...)
 	s.Agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{
 		Time: 30 * time.Second, Timeout: 10 * time.Second,
-	}, grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window))
+	}, window...)
 	// An admin's connection ends now and then, between calls, so that a former admin comes back as a candidate.
 	s.Admins = s.newGRPC(handshaken{}, maxAgentMessage, 64, keepalive.ServerParameters{
 		MaxConnectionIdle: time.Minute, MaxConnectionAge: 5 * time.Minute,
 		Time: 30 * time.Second, Timeout: 10 * time.Second,
-	})
+	}, window...)
 	// Strangers get little memory and little time.
 	brief := func(grace time.Duration) keepalive.ServerParameters {
 		return keepalive.ServerParameters{
