@@ -39,7 +39,7 @@ The agent uses one core while that is enough, and all under load. GOMAXPROCS in 
 			if c.KeyType != string(agent.KeyRSA2048) { // one such key would hold up every caller
 				go footprint.AdaptCores(cmd.Context())
 			}
-			defer footprint.Tune(footprint.AgentRoom)()
+			defer footprint.TuneAgent()()
 			level := cli.LogSwitch(cmd.ErrOrStderr(), c.Log)
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = runagent.Run(cmd.Context(), c, runagent.Options{

@@ -44,7 +44,8 @@ begins a new cluster. docs/CONFIG.md lists the settings.`,
 			}
 			defer stop()
 			runtime.MemProfileRate = 0 // a library links the profiler, but nothing reads its samples
-			defer footprint.Tune(footprint.MemberRoom)()
+			footprint.CoarsenTimers()
+			defer footprint.TuneMember()()
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
 			err = member.Run(cmd.Context(), c,
 				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})

@@ -2,13 +2,10 @@ package footprint
 
 import (
 	"context"
-	"io/fs"
 	"os"
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
-	"strconv"
-	"strings"
 	"sync"
 	"time"
 
@@ -16,12 +13,14 @@ import (
 )
 
 const (
-	// MemberRoom and AgentRoom are how much garbage may gather between collections. A larger heap gets the default.
-	MemberRoom = 32 << 20
-	AgentRoom  = 8 << 20
+	// memberRoom and agentRoom are how much garbage may gather between the collections of a busy process.
+	memberRoom = 128 << 20
+	agentRoom  = 8 << 20
+	// largePercent is for a member's heap above smallHeap. At the default, collecting it is a fifth of the work.
+	largePercent = 200
 	// startOver is when a process has usually opened its state and served its first callers.
 	startOver = 2 * time.Second
-	// limitShare is the part of a container's memory limit that the room takes at most. The runtime itself respects
+	// limitShare is the part of the process's memory limit that the room takes at most. The runtime itself respects
 	// GOMEMLIMIT.
 	limitShare = 16
 	// A process is busy from busyCycles collections within busyWithin, which a start alone does not reach, until there
@@ -38,19 +37,25 @@ const (
 	minHeap        = 4 << 20 // the runtime applies its percentage to at least this
 )
 
-// Tune gives the garbage collector room while the process is busy, until stop is called. By default a heap of a few MiB
+// TuneMember fits the garbage collector to a member until stop is called.
+func TuneMember() (stop func()) { return tune(memberRoom, largePercent) }
+
+// TuneAgent does so for an agent, whose memory every node pays for.
+func TuneAgent() (stop func()) { return tune(agentRoom, defaultPercent) }
+
+// tune gives the garbage collector room while the process is busy, until stop is called. By default a heap of a few MiB
 // is collected dozens of times a second under load, which costs a tenth of the CPU. A fixed floor would be an idle
 // process's memory too. GOGC in the environment turns the room off.
 //
 // It calls Release once the start is over, and when a small process comes to rest after it was busy or has grown. The
 // collector is driven by growth, and would keep a burst's memory for minutes.
-func Tune(room uint64) (stop func()) {
+func tune(room uint64, large int) (stop func()) {
 	started := time.AfterFunc(startOver, Release)
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	t := &tuner{heap: scanned, set: func(p int) { debug.SetGCPercent(p) }, release: Release}
+	t := &tuner{room: room, large: large, heap: scanned, set: func(p int) { debug.SetGCPercent(p) }, release: Release}
 	if os.Getenv("GOGC") == "" {
-		t.room = roomWithin(os.DirFS("/sys/fs/cgroup"), room)
+		t.spare = memoryLimit(os.DirFS("/")) / limitShare
 	}
 	running.Go(func() { t.run(ctx, collections(ctx)) })
 	return func() {
@@ -75,19 +80,10 @@ func collections(ctx context.Context) <-chan struct{} {
 	return cycles
 }
 
-// roomWithin returns the room that the memory limit of a container's cgroup allows.
-func roomWithin(cgroup fs.FS, most uint64) uint64 {
-	for _, file := range []string{"memory.max", "memory/memory.limit_in_bytes"} {
-		text, _ := fs.ReadFile(cgroup, file) // a missing file sets no limit, and neither does "max"
-		if limit, err := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 64); err == nil {
-			return min(most, limit/limitShare)
-		}
-	}
-	return most
-}
-
 // scanned returns the bytes to which the runtime applies its percentage.
-func scanned() uint64 { return sumOf("/gc/heap/live:bytes", "/gc/scan/stack:bytes", "/gc/scan/globals:bytes") }
+func scanned() uint64 {
+	return sumOf("/gc/heap/live:bytes", "/gc/scan/stack:bytes", "/gc/scan/globals:bytes")
+}
 
 // sumOf adds up metrics of the runtime.
 func sumOf(names ...string) (sum uint64) {
@@ -105,10 +101,24 @@ func sumOf(names ...string) (sum uint64) {
 }
 
 type tuner struct {
-	room    uint64 // 0: the percentage is left alone
+	room    uint64
+	large   int    // the percentage for a heap above smallHeap
+	spare   uint64 // bounds the garbage that either allows; 0: the percentage is left alone
 	heap    func() uint64
 	set     func(percent int)
 	release func() // returns the garbage to the system
+}
+
+// percent goes in steps of 50, so that it seldom changes.
+func (t *tuner) percent(busy bool) int {
+	heap, room := max(t.heap(), minHeap), uint64(0)
+	if busy {
+		room = t.room
+	}
+	if heap > smallHeap {
+		room = max(room, heap*uint64(t.large)/100)
+	}
+	return max(defaultPercent, int(2*min(room, t.spare)/heap)*50)
 }
 
 func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
@@ -133,7 +143,7 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 		case <-ctx.Done():
 			return
 		case <-calm.C:
-			change(defaultPercent)
+			change(t.percent(false))
 			heap := t.heap()
 			if heap <= smallHeap && (busy || heap >= rested+max(leastGrowth, rested/4)) {
 				t.release()
@@ -143,10 +153,8 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 		case <-cycles:
 			calm.Reset(calmAfter)
 			recent[n], n = time.Now(), (n+1)%busyCycles
-			if busy = busy || time.Since(recent[n]) <= busyWithin; busy {
-				// The percentage goes in steps of 50, so that it seldom changes.
-				change(max(defaultPercent, int(2*t.room/max(t.heap(), minHeap))*50))
-			}
+			busy = busy || time.Since(recent[n]) <= busyWithin
+			change(t.percent(busy))
 		}
 	}
 }

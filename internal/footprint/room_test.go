@@ -4,7 +4,6 @@ import (
 	"context"
 	"runtime"
 	"testing"
-	"testing/fstest"
 	"testing/synctest"
 	"time"
 )
@@ -15,8 +14,8 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 		cycles := make(chan struct{})
 		ctx, stop := context.WithCancel(t.Context())
 		go (&tuner{
-			room: MemberRoom, heap: func() uint64 { return heap }, set: func(p int) { percent = p },
-			release: func() { released++ },
+			room: 32 << 20, large: defaultPercent, spare: 1 << 40, heap: func() uint64 { return heap },
+			set: func(p int) { percent = p }, release: func() { released++ },
 		}).run(ctx, cycles)
 		want := func(what string, n int, apart time.Duration, p, r int) {
 			t.Helper()
@@ -35,7 +34,7 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 		want("rests between light work", 3, time.Minute, defaultPercent, 0)
 		want("load", busyCycles, 50*time.Millisecond, 400, 0)
 		want("the same load with room", 10, time.Second, 400, 0)
-		heap = 10 * MemberRoom
+		heap = 10 * smallHeap
 		want("a large heap", 1, time.Second, defaultPercent, 0)
 		heap = 1 << 20
 		want("a tiny heap", 1, time.Second, 800, 0)
@@ -56,17 +55,18 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 
 func TestRoomFollowsTheMemoryLimit(t *testing.T) {
 	for _, c := range []struct {
-		file, text string
-		want       uint64
+		heap, spare uint64 // MiB
+		busy        bool
+		want        int
 	}{
-		{"other", "1", MemberRoom},
-		{"memory.max", "max\n", MemberRoom},
-		{"memory.max", "1073741824\n", MemberRoom},
-		{"memory.max", "134217728\n", 8 << 20},
-		{"memory/memory.limit_in_bytes", "67108864\n", 4 << 20},
+		{16, 1000, true, 800}, {16, 64, true, 400}, {16, 1000, false, 100}, {16, 0, true, 100},
+		{300, 1000, false, 200}, {300, 1000, true, 200}, {300, 500, true, 150}, {300, 64, true, 100},
 	} {
-		if got := roomWithin(fstest.MapFS{c.file: {Data: []byte(c.text)}}, MemberRoom); got != c.want {
-			t.Errorf("%+v: %d", c, got)
+		member := tuner{
+			room: memberRoom, large: largePercent, spare: c.spare << 20, heap: func() uint64 { return c.heap << 20 },
+		}
+		if got := member.percent(c.busy); got != c.want {
+			t.Errorf("%+v: %d %%", c, got)
 		}
 	}
 }

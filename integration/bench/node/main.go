@@ -54,7 +54,7 @@ func run(ctx context.Context, args []string) error {
 	}
 	footprint.CoarsenTimers()
 	go footprint.AdaptCores(ctx)
-	defer footprint.Tune(footprint.AgentRoom)()
+	defer footprint.TuneAgent()()
 	begin := time.Now()
 	a, err := agent.New(agent.Config{
 		Servers: t.Addresses, Pin: t.Pin, Credential: agent.JoinToken(t.Secret), StateDir: *state,
