@@ -284,6 +284,15 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	return g
 }
 
+// lull is how much longer than rotatePoll the next census may wait. A census costs by the size of the fleet, and a
+// large fleet drains for longer, so a fixed period would cost by its square. After a taint, three members replace about
+// a tenth of the SVIDs in that time. In a small fleet no agent can cause a lull by what it reports.
+func (g *gate) lull() time.Duration {
+	const perSVID, perParty, longest = 100 * time.Microsecond, 2 * time.Millisecond, 10 * time.Second
+	bySVIDs := time.Duration(min(g.svids, uint64(longest/perSVID))) * perSVID
+	return max(min(bySVIDs, time.Duration(g.total)*perParty)-rotatePoll, 0)
+}
+
 // settledUseGate is useGate for a rotation, which would otherwise revoke within a second of the last renewal. An agent
 // stops counting an SVID once it has sent the next, but a program that reads files presents the old one a little
 // longer. A tainted authority gets no such grace, and a new leader knows only what it has seen itself.
@@ -292,7 +301,7 @@ func (s *Gates) settledUseGate(ctx context.Context, a *identity.Authority) gate 
 	if a.State != identity.AuthorityRetiring || a.Kind != identity.AuthorityX509 {
 		return g
 	}
-	if at := s.lastHeld(a, g.svids, g.at).Add(s.cfg.Settle); g.at.Before(at) && g.open() {
+	if at := s.lastHeld(a, g).Add(s.cfg.Settle); g.at.Before(at) && g.open() {
 		g.wait(at, "settling", "programs behind the agents load the SVIDs that they were sent")
 	}
 	return g

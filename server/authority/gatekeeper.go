@@ -112,11 +112,12 @@ type lastUse struct {
 }
 
 // lastHeld records how many SVIDs agents hold under an authority, and returns when they last held any; zero: never.
-func (s *Gates) lastHeld(a *identity.Authority, svids uint64, now time.Time) time.Time {
+// They count as held throughout a lull, in which nobody looks.
+func (s *Gates) lastHeld(a *identity.Authority, g gate) time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if svids > 0 || s.held.authority == a.ID && s.held.at.After(now) { // or the clock was set back
-		s.held = lastUse{a.ID, now}
+	if g.svids > 0 || s.held.authority == a.ID && s.held.at.After(g.at) { // or the clock was set back
+		s.held = lastUse{a.ID, g.at.Add(g.lull())}
 	}
 	if s.held.authority != a.ID {
 		return time.Time{}

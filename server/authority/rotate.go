@@ -151,7 +151,8 @@ func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind)
 	case identity.RotationActivate:
 		return rotatePoll, s.rotateActivate(ctx, r)
 	case identity.RotationRevoke:
-		return rotatePoll, s.rotateRevoke(ctx, r)
+		lull, err := s.rotateRevoke(ctx, r)
+		return rotatePoll + lull, err
 	}
 	return rotateIdle, nil
 }
@@ -431,16 +432,16 @@ func (s *Service) changeState(ctx context.Context, a *identity.Authority, to ide
 	return nil
 }
 
-func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) error {
+func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull time.Duration, _ error) {
 	old, ok := s.findAuthority(r.Kind, r.Old, "")
 	switch {
 	case !ok, old.State == identity.AuthorityRevoked: // or it expired and was swept
-		return s.enterPhase(ctx, r, identity.RotationDone)
+		return 0, s.enterPhase(ctx, r, identity.RotationDone)
 	case s.wentBack(&r, old): // a rollback was interrupted before its second write
 		r.New, r.Old = r.Old, r.New
-		return s.enterPhase(ctx, r, identity.RotationRevoke)
+		return 0, s.enterPhase(ctx, r, identity.RotationRevoke)
 	case old.State != identity.AuthorityRetiring && old.State != identity.AuthorityTainted:
-		return fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another",
+		return 0, fmt.Errorf("%w: authority %s is to be revoked and is %s: roll back, or activate another",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
 	g := s.cfg.Gates.settledUseGate(ctx, old)
@@ -449,24 +450,27 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) error {
 		if err := s.changeState(ctx, old, identity.AuthorityTainted, func() error {
 			return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), r.Kind, r.Old, spread, r.Compromised)
 		}); err != nil {
-			return err
+			return 0, err
 		}
 		s.WakeRotations()
-		return nil
+		return 0, nil
 	}
 	ok, err := s.passGate(ctx, &r, g, r.UseDeadline, s.cfg.Clock.KnownTime)
 	if err != nil && !r.NotBefore.IsZero() && s.cfg.Clock.Alone() && !s.cfg.Now().Before(old.NotAfter) {
 		// For a scheduled rotation, the sweep removes the old authority once the time is known. The next rotation must
 		// not wait for that, or the active authority would expire.
-		return s.enterPhase(ctx, r, identity.RotationDone)
+		return 0, s.enterPhase(ctx, r, identity.RotationDone)
 	}
 	if !ok || err != nil {
-		return err
+		if r.UseDeadline > 0 { // an operator's short deadline must not be missed
+			return min(g.lull(), r.UseDeadline/100), err
+		}
+		return g.lull(), err
 	}
 	if err := s.revoke(ctx, old); err != nil {
-		return err
+		return 0, err
 	}
-	return s.enterPhase(ctx, r, identity.RotationDone)
+	return 0, s.enterPhase(ctx, r, identity.RotationDone)
 }
 
 // revoke takes an authority out of the bundle.
