@@ -137,7 +137,7 @@ func (b *bench) flat(ctx context.Context, s *stage) error {
 	if _, err := s.create(ctx, leader, "/flat/web", "k8s:ns:shop", "k8s:sa:web"); err != nil {
 		return err
 	}
-	tokens, err := s.pods(b.n(20000, 4000))
+	tokens, err := s.pods(knownPods)
 	if err != nil {
 		return err
 	}

@@ -45,6 +45,7 @@ type step struct {
 	took      time.Duration
 	tally             // the difference
 	signature float64 // microseconds
+	dials     int64   // connections that agents began
 	detail    string
 }
 
@@ -145,7 +146,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	defer cancel()
 	meter, begin, dials := startMeter(), time.Now(), d.f.dials.Load()
 	err = run(limited, s)
-	s.took, s.signature = time.Since(begin), meter.signature()
+	s.took, s.signature, s.dials = time.Since(begin), meter.signature(), d.f.dials.Load()-dials
 	after, tallyErr := d.tally(ctx)
 	s.tally = tally{
 		after.members - before.members, after.own - before.own, after.machine - before.machine,
@@ -158,7 +159,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 	}
 	d.say("%-6s %5.1f s; CPU: members %.1f s, load %.1f s, machine %.1f s; %.0f SVIDs; %d dials; %.0f elections; "+
 		"sig %.0f us; %s", key, s.took.Seconds(), s.members.Seconds(), s.own.Seconds(), s.machine.Seconds(),
-		s.signed, d.f.dials.Load()-dials, s.term, s.signature, s.detail)
+		s.signed, s.dials, s.term, s.signature, s.detail)
 	for _, line := range d.f.said.take(4) {
 		d.say("%s", line)
 	}

@@ -16,8 +16,7 @@ const (
 	callers  = 8
 	audience = "bench"
 	batch    = 50
-	// freshPods take turns showing their tokens: so many that a member has forgotten each when it comes again.
-	// knownPods are so few that it has not.
+	// freshPods is how many tokens a sample shows for the first time, at most. Those of knownPods come again and again.
 	freshPods, knownPods = 30000, 1000
 )
 
@@ -74,6 +73,17 @@ func (l *issueLoad) batch(ctx context.Context, c workloadv1.WorkloadClient) erro
 	return l.x509(ctx, c, batch)
 }
 
+// errUsedUp ends a caller's part in a sample early.
+var errUsedUp = errors.New("no token is left that the member has not seen")
+
+// freshBatch is batch, but shows no token twice.
+func (l *issueLoad) freshBatch(ctx context.Context, c workloadv1.WorkloadClient) error {
+	if int(l.next.Load())+callers*batch > len(l.tokens) {
+		return errUsedUp
+	}
+	return l.batch(ctx, c)
+}
+
 func (l *issueLoad) jwt(ctx context.Context, c workloadv1.WorkloadClient) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
@@ -106,7 +116,9 @@ func perOp[T any](ctx context.Context, pid int, d time.Duration, conns []T, ops 
 	for _, c := range conns {
 		wg.Go(func() {
 			for time.Since(start) < d && first.Load() == nil {
-				if err := f(ctx, c); err != nil {
+				if err := f(ctx, c); errors.Is(err, errUsedUp) {
+					return
+				} else if err != nil {
 					first.CompareAndSwap(nil, &err)
 					return
 				}
@@ -139,12 +151,12 @@ func (w work) ratio() float64 {
 	return w.cost / w.signature
 }
 
-// issueRig is one member, its callers, and tokens of both kinds.
+// issueRig is one member, its callers, and the tokens that it knows.
 type issueRig struct {
-	*bench
-	pid          int
-	conns        []workloadv1.WorkloadClient
-	known, fresh *issueLoad
+	*stage
+	pid   int
+	conns []workloadv1.WorkloadClient
+	known *issueLoad
 }
 
 // issuance measures what an SVID costs the leader.
@@ -153,15 +165,14 @@ func (b *bench) issuance(ctx context.Context, s *stage) error {
 	if err != nil {
 		return err
 	}
-	tokens, err := s.pods(knownPods + freshPods)
+	tokens, err := s.pods(knownPods)
 	if err != nil {
 		return err
 	}
-	r := &issueRig{bench: b, pid: s.c.Members[leader].PID()}
-	if r.known, err = newIssueLoad(tokens[:knownPods]); err != nil {
+	r := &issueRig{stage: s, pid: s.c.Members[leader].PID()}
+	if r.known, err = newIssueLoad(tokens); err != nil {
 		return err
 	}
-	r.fresh = &issueLoad{tokens: tokens[knownPods:], keys: r.known.keys}
 	var stop func()
 	if r.conns, stop, err = s.callers(ctx, leader, callers); err != nil {
 		return err
@@ -240,15 +251,16 @@ var errNoMeter = errors.New("the CPU time of a signature or a verification could
 func (r *issueRig) newToken(ctx context.Context) error {
 	var verifications, signatures []float64
 	for range r.n(5, 3) {
-		if err := r.introduce(ctx); err != nil { // the new tokens have pushed them out
+		tokens, err := r.pods(freshPods)
+		if err = errors.Join(err, r.introduce(ctx)); err != nil { // the new tokens push out what was parsed
 			return err
 		}
+		fresh := &issueLoad{tokens: tokens, keys: r.known.keys}
 		var w [2]work
 		var verification [2]float64
-		for i, l := range []*issueLoad{r.known, r.fresh} {
+		for i, ask := range []func(context.Context, workloadv1.WorkloadClient) error{r.known.batch, fresh.freshBatch} {
 			m := startMeterOf(verifyOnce)
-			var err error
-			w[i], err = perOp(ctx, r.pid, issueSample, r.conns, batch, l.batch)
+			w[i], err = perOp(ctx, r.pid, issueSample, r.conns, batch, ask)
 			if verification[i] = m.signature(); err != nil {
 				return err
 			}

@@ -40,14 +40,10 @@ func (w *lineWriter) Write(p []byte) (int, error) {
 
 // agentStart measures an agent of 5,000 pods: how long until all have their SVIDs, and how much memory it holds then.
 func (b *bench) agentStart(ctx context.Context, s *stage) error {
-	tokens, err := s.podTokens()
-	if err != nil {
-		return err
-	}
-	rounds := b.n(3, 1)
+	rounds := b.n(5, 1)
 	var took []float64
 	for i := range rounds {
-		seconds, m, err := s.startNode(ctx, tokens, i, i == rounds-1 && b.only.MatchString("agent-memory"))
+		seconds, m, err := s.startNode(ctx, i, i == rounds-1 && b.only.MatchString("agent-memory"))
 		if err != nil {
 			return err
 		}
@@ -56,17 +52,17 @@ func (b *bench) agentStart(ctx context.Context, s *stage) error {
 		if m.rss > 0 {
 			b.sample("AgentMemory5000Identities", identities, m.rss, "rss-MiB", m.anon, "anon-MiB", m.peak, "peak-MiB")
 			r := b.result("agent-memory")
-			r.add(check{got: m.rss, bar: 60, moonshot: 40}, "5,000: %.0f MiB", m.rss)
+			r.add(check{got: m.rss, bar: 60, moonshot: 40}, "5,000: %.0f MiB with as many callers", m.rss)
 			r.note("5,000 identities with a stream each, 10 s after the last was had: "+
 				"%.1f MiB, of which %.1f are its own; peak %.1f MiB", m.rss, m.anon, m.peak)
 		}
 	}
 	if b.only.MatchString("agent-memory") {
-		_, m, err := s.startNode(ctx, tokens, rounds, true, "-leave")
+		_, m, err := s.startNode(ctx, rounds, true, "-leave")
 		if err != nil {
 			return err
 		}
-		b.result("agent-memory").note("5,000 identities whose callers have left: %.1f MiB", m.rss)
+		b.result("agent-memory").add(check{got: m.rss, bar: 60, moonshot: 40}, "%.0f MiB once they have left", m.rss)
 	}
 	if b.only.MatchString("agent-start") {
 		t, r := spreadOf(took), b.result("agent-start")
@@ -79,8 +75,8 @@ func (b *bench) agentStart(ctx context.Context, s *stage) error {
 
 // podTokens writes the tokens of as many pods as there are identities, and returns their folder.
 func (s *stage) podTokens() (string, error) {
-	tokens := filepath.Join(s.c.Dir, "pods")
-	if err := os.Mkdir(tokens, 0o700); err != nil {
+	tokens, err := os.MkdirTemp(s.c.Dir, "pods")
+	if err != nil {
 		return "", fmt.Errorf("making a folder: %w", err)
 	}
 	for i := range identities {
@@ -95,9 +91,14 @@ func (s *stage) podTokens() (string, error) {
 	return tokens, nil
 }
 
-// startNode runs the program node once. With rest, it looks at its memory a while later.
-func (s *stage) startNode(ctx context.Context, tokens string, round int,
+// startNode runs the program node once, with tokens that no member has seen. With rest, it looks at its
+// memory a while later.
+func (s *stage) startNode(ctx context.Context, round int,
 	rest bool, args ...string) (seconds float64, m memory, err error) {
+	tokens, err := s.podTokens()
+	if err != nil {
+		return 0, m, err
+	}
 	seconds, p, done, err := s.runNode(ctx, tokens, "many-"+strconv.Itoa(round), args...)
 	if err != nil {
 		return 0, m, err

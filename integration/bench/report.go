@@ -139,14 +139,13 @@ const methods = `
 ## How each row is measured
 
 - X.509-SVID and JWT-SVID: eight callers, each with its own mTLS connection as an agent, ask one member, the leader, which also
-  does a leader's work meanwhile. Every request shows a pod's service account token (ES256). For X.509-SVIDs the member has not seen
-  it before, or has forgotten it: it verifies the signature. For JWT-SVIDs it has: an agent asks for a pod's X.509-SVID first,
-  by the same token, and a member remembers for some thousands of tokens that their signature was good.
+  does a leader's work meanwhile. Every request shows a pod's service account token (ES256). The member has seen it before, as at a renewal,
+  and remembers that its signature was good. The row of new tokens shows each one only once.
 - Entry created, deleted: from before the operator's call, at each member in turn, until the message has arrived on a stream that a
   workload holds open at a node agent. The workload has another identity all the time.
 - New pod: 200 processes one after the other, each another pod: from before the connection to the agent's socket until the X.509-SVID
   is there. The process's own start is not counted.
-- Agent start: package agent, in a process of its own, with 5,000 callers whose tokens lie in files, from before the node's
+- Agent start: package agent, in a process of its own, with 5,000 callers whose tokens lie in files and are new to all members, from before the node's
   attestation until the last caller has its SVID, its state kept on tmpfs. The memory for 5,000 is that process's 10 s later, every
   caller still waiting for updates (without the 5,000 connections that real callers would have); for 1 it is
   countersign-agent's with one open stream.

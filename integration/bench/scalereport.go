@@ -141,6 +141,10 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 	row("audit log per SVID", func(o *outcome) (string, float64) {
 		return figure(o.auditBytes/o.svids) + " bytes", o.auditBytes / o.svids
 	})
+	row("connections per agent: at the start; while every entry is changed", func(o *outcome) (string, float64) {
+		each := func(key string) float64 { return float64(o.step(key).dials) / float64(o.agents) }
+		return fmt.Sprintf("%.1f; %.1f", each("start"), each("change")), 0
+	})
 	row("elections without a lost leader", func(o *outcome) (string, float64) { return fmt.Sprint(o.elections), 0 })
 	row("share of the machine that other programs took", func(o *outcome) (string, float64) {
 		var others, all time.Duration
