@@ -251,7 +251,22 @@ func Prune(dir string) error {
 
 // Withdraw removes a file from every generation, and overwrites it for those who have it open. It cannot reach a file
 // whose generations are all gone. A missing file is no error.
-func Withdraw(dir, name string) error { return remove(dir, name, shred) }
+//
+// It overwrites only after the last unlink, because generations share a carried file. Neither a program that opens it
+// meanwhile nor the next process after a crash may find zeros under its name.
+func Withdraw(dir, name string) error {
+	var unlinked []*os.File
+	err := remove(dir, name, func(root *os.Root, path string) error {
+		if f, err := root.OpenFile(path, os.O_WRONLY, 0); err == nil {
+			unlinked = append(unlinked, f)
+		}
+		return root.Remove(path)
+	})
+	for _, f := range unlinked {
+		err = errors.Join(err, overwrite(f), f.Close())
+	}
+	return err
+}
 
 // Remove is Withdraw without the overwriting, for a folder in which another user could put a link to any file.
 func Remove(dir, name string) error { return remove(dir, name, (*os.Root).Remove) }
@@ -274,17 +289,10 @@ func remove(dir, name string, unlink func(*os.Root, string) error) error {
 	return errors.Join(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, fs.ErrNotExist) })...)
 }
 
-// shred unlinks first, so that nobody who opens the file later reads zeros.
-func shred(root *os.Root, path string) error {
-	f, err := root.OpenFile(path, os.O_WRONLY, 0)
-	if err != nil {
-		return root.Remove(path)
-	}
-	defer f.Close()
-	removed := root.Remove(path)
+func overwrite(f *os.File) error {
 	info, err := f.Stat()
 	if err == nil {
 		_, err = f.Write(make([]byte, min(info.Size(), 1<<20)))
 	}
-	return errors.Join(removed, err)
+	return err
 }

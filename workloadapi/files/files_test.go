@@ -1,6 +1,7 @@
 package files
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"os"
@@ -178,6 +179,32 @@ func TestReplaceInherits(t *testing.T) {
 	list[1].Inherit = true
 	must(t, Replace(dir, list))
 	wantFile(t, dir+"/key", "k", 0o440)
+}
+
+// Zeros under a name would pass for the value.
+func TestWithdrawUnlinksAllBeforeItOverwrites(t *testing.T) {
+	dir, list := t.TempDir(), []File{{Name: "key", Data: []byte("k"), Mode: 0o600, Carry: true}}
+	must(t, Publish(dir, list))
+	must(t, Publish(dir, list))
+	watch, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
+	must(t, err)
+	defer unix.Close(watch)
+	generations, _ := filepath.Glob(filepath.Join(dir, generation+"*"))
+	for _, at := range generations {
+		_, err := unix.InotifyAddWatch(watch, at, unix.IN_DELETE|unix.IN_MODIFY)
+		must(t, err)
+	}
+	must(t, Withdraw(dir, "key"))
+	events := make([]byte, 4096)
+	n, err := unix.Read(watch, events)
+	must(t, err)
+	word, unlinks := binary.NativeEndian.Uint32, 0
+	for e := events[:n]; len(e) > 0 && word(e[4:]) == unix.IN_DELETE; e = e[unix.SizeofInotifyEvent+word(e[12:]):] {
+		unlinks++
+	}
+	if unlinks != 2 {
+		t.Errorf("it was overwritten after %d of 2 unlinks", unlinks)
+	}
 }
 
 func TestFullOrReadOnlyDisk(t *testing.T) {
