@@ -53,19 +53,24 @@ type keySource struct {
 
 	mu   sync.Mutex
 	keys keySet
-	read time.Time                               // the start of the last successful fetch
-	seen *lru.Cache[[sha256.Size]byte, struct{}] // SHA-256 of tokens that keys signed; replaced with keys
+	read time.Time // the start of the last successful fetch
+	// seen has the Unix time at which keys verified a token, by its SHA-256. It is replaced with keys.
+	seen *lru.Cache[[sha256.Size]byte, int64]
 }
 
-// maxSeen bounds the cache of verified signatures, at 100 bytes per token. A pod presents the same token for most of an
+// maxSeen bounds the cache of verified signatures, at 260 bytes per token. A pod presents the same token for most of an
 // hour, with every JWT-SVID and renewal, and the result cannot change while the keys stay the same. All other checks
 // run each time. Agents move between the members, so each member comes to see the tokens of the whole kube cluster,
 // which Kubernetes limits to 150,000 pods.
 const maxSeen = 150_000
 
+// seenFor is how long a signature stays in the cache at least, if there is room. Pods get new tokens all the time, so
+// without it the smallest kube cluster would fill its cache in the end.
+const seenFor = time.Hour
+
 // setKeys installs keys and empties the cache of verified signatures.
 func (s *keySource) setKeys(keys keySet) {
-	seen, _ := lru.New[[sha256.Size]byte, struct{}](maxSeen) // fails only for a size that is not positive
+	seen, _ := lru.New[[sha256.Size]byte, int64](maxSeen) // fails only for a size that is not positive
 	s.keys, s.seen = keys, seen
 }
 
@@ -83,7 +88,13 @@ func (s *keySource) signed(t *token) bool {
 	if !t.signedBy(keys) {
 		return false
 	}
-	seen.Add(t.sum, struct{}{})
+	now := s.cfg.Now().Unix()
+	for range 2 { // more than are added, so that the cache shrinks after a burst
+		if sum, at, ok := seen.GetOldest(); ok && max(now-at, at-now) > int64(seenFor.Seconds()) {
+			seen.Remove(sum)
+		}
+	}
+	seen.Add(t.sum, now)
 	return true
 }
 

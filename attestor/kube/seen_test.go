@@ -57,6 +57,23 @@ func TestSeenTokens(t *testing.T) {
 	}
 }
 
+// A pod that gets a new token every 48 minutes must not fill the cache over the months.
+func TestSeenTokensAge(t *testing.T) {
+	c := newClock()
+	i := newIssuer(t, "key-1", c.now)
+	r := newRig(t, c.now)
+	r.set(t, offline("east", jwksOf(t, i)))
+	for range 10 {
+		c.add(48 * time.Minute)
+		if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if n := r.clusters.Load().all[0].keys.seen.Len(); n != 2 {
+		t.Errorf("%d signatures are kept, want the 2 of the last hour", n)
+	}
+}
+
 func BenchmarkVerifySeen(b *testing.B) {
 	c := newClock()
 	i := newIssuer(b, "key-1", c.now)
