@@ -53,15 +53,31 @@ func tune(room uint64, large int) (stop func()) {
 	started := time.AfterFunc(startOver, Release)
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	t := &tuner{room: room, large: large, heap: scanned, set: func(p int) { debug.SetGCPercent(p) }, release: Release}
+	limit := memoryLimit(os.DirFS("/"))
+	t := &tuner{room: room, large: large, heap: scanned, set: setPercentWithin(limit / 2), release: Release}
 	if os.Getenv("GOGC") == "" {
-		t.spare = memoryLimit(os.DirFS("/")) / limitShare
+		t.spare = limit / limitShare
 	}
 	running.Go(func() { t.run(ctx, collections(ctx)) })
 	return func() {
 		started.Stop()
 		cancel()
 		running.Wait()
+	}
+}
+
+// setPercentWithin returns a function that sets the collector's percentage. While that is above the default, it also
+// gives the runtime a soft memory limit of at most ceiling. In a rush the heap grows before the tuner gets its turn,
+// and a percentage that was meant for a few MiB would then apply to hundreds.
+func setPercentWithin(ceiling uint64) func(percent int) {
+	configured := debug.SetMemoryLimit(-1) // reads GOMEMLIMIT
+	return func(percent int) {
+		if percent > defaultPercent {
+			debug.SetMemoryLimit(min(configured, int64(ceiling)))
+		}
+		if debug.SetGCPercent(percent); percent <= defaultPercent {
+			debug.SetMemoryLimit(configured)
+		}
 	}
 }
 

@@ -3,6 +3,7 @@ package footprint
 import (
 	"context"
 	"runtime"
+	"runtime/debug"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -68,6 +69,23 @@ func TestRoomFollowsTheMemoryLimit(t *testing.T) {
 		if got := member.percent(c.busy); got != c.want {
 			t.Errorf("%+v: %d %%", c, got)
 		}
+	}
+}
+
+func TestStalePercentHasACeiling(t *testing.T) {
+	const ceiling, configured = 256 << 20, 1 << 40
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(configured))
+	defer debug.SetGCPercent(debug.SetGCPercent(defaultPercent))
+	set := setPercentWithin(ceiling)
+	set(3200)
+	grown := make([]byte, 32<<20)
+	runtime.GC()
+	if goal := sumOf("/gc/heap/goal:bytes"); goal > ceiling {
+		t.Errorf("the next collection is at %d MiB", goal>>20)
+	}
+	runtime.KeepAlive(grown)
+	if set(defaultPercent); debug.SetMemoryLimit(-1) != configured {
+		t.Error("the ceiling stays at the default percentage")
 	}
 }
 
