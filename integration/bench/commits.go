@@ -77,6 +77,7 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}},
 	} {
 		var rates []float64
+		meter := startMeter()
 		for range b.n(3, 1) {
 			before, err := cpu(s.memberPIDs()...)
 			if err != nil {
@@ -97,7 +98,8 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 		}
 		rate := spreadOf(rates)
 		r.add(check{got: rate.p50, bar: 3000, moonshot: 6000, floor: true}, way.text, rate.p50)
-		r.note(way.text+" at the slowest of %d, %.0f at the fastest", rate.min, len(rates), rate.max)
+		r.note(way.text+" at the slowest of %d, %.0f at the fastest; a P-256 signature took %.0f us", rate.min,
+			len(rates), rate.max, meter.signature())
 	}
 	syncs, err := fsyncs(s.c.Dir)
 	if err != nil {
@@ -192,19 +194,17 @@ func (b *bench) flat(ctx context.Context, s *stage) error {
 // atSize is what an SVID costs the member, and how long a change takes to a stream.
 func (s *stage) atSize(ctx context.Context, member int, conns []workloadv1.WorkloadClient, load *issueLoad,
 	w *watcher) (cost, ratio, push float64, err error) {
-	var costs, ratios []float64
-	for i := range s.n(6, 3) {
-		x, err := perOp(ctx, s.c.Members[member].PID(), time.Second, conns, batch,
-			func(ctx context.Context, c workloadv1.WorkloadClient) error { return load.x509(ctx, c, batch) })
+	// One long sample follows a short one that warms up. A large heap is collected every few seconds, and the median of
+	// short samples would count that either fully or not at all.
+	var x work
+	for _, seconds := range []int{1, s.n(12, 2)} {
+		x, err = perOp(ctx, s.c.Members[member].PID(), time.Duration(seconds)*time.Second, conns, batch, load.batch)
 		if err != nil {
 			return 0, 0, 0, err
 		}
-		if i > 0 {
-			costs, ratios = append(costs, x.cost), append(ratios, x.ratio())
-		}
 	}
-	created, _, err := s.pushes(ctx, w, s.n(120, 30))
-	return spreadOf(costs).p50, spreadOf(ratios).p50, spreadOf(created.stream).p50, err
+	created, _, err := s.pushes(ctx, w, s.n(400, 30))
+	return x.cost, x.ratio(), spreadOf(created.stream).p50, err
 }
 
 // settle waits until the members have done what a load left behind, such as snapshots.

@@ -36,13 +36,15 @@ func (b *bench) memberWithResources(ctx context.Context, s *stage) error {
 		return err
 	}
 	r.note("run from the linker's own output, for 10 s: %.1f MiB, of which %.1f are its own", rss.p50, own.p50)
-	// The leader has tasks that run once a minute.
-	if rss, own, err = s.idleWithResources(ctx, k, installed, b.n(70, 2)); err != nil {
+	// The leader has tasks that run once a minute, and the runtime collects every two minutes at the latest.
+	if rss, own, err = s.idleWithResources(ctx, k, installed, b.n(130, 2)); err != nil {
 		return err
 	}
 	b.sample("MemberMemoryResources", 1, rss.p50, "rss-MiB", own.p50, "anon-MiB", rss.max, "max-rss-MiB")
-	r.add(check{got: rss.p50, bar: 60, moonshot: 40}, "p50 %.0f MiB (%.1f its own)", rss.p50, own.p50)
-	r.add(check{got: rss.max, bar: 60}, "at most %.0f MiB (%.1f its own)", rss.max, own.max)
+	r.add(check{got: rss.min, bar: 60}, "%.0f MiB after its start (%.1f its own)", rss.min, own.min)
+	// The first collection at rest maps pages of the program again, and they stay.
+	r.add(check{got: rss.max, bar: 60, moonshot: 40}, "from the first collection on %.0f MiB (%.1f its own)",
+		rss.max, own.max)
 	return nil
 }
 

@@ -151,7 +151,7 @@ const methods = `
   countersign-agent's with one open stream.
 - Workload API, cached: one caller, one connection: a new FetchX509SVID stream up to its first message, or a FetchJWTSVID call, again and again.
 - Member memory: three members, 10 s after they have formed. With resources on, the leader follows a real API server and
-  a WorkloadIdentity, the largest is sampled for 70 s more, and the program is a copy, as for the proxy's memory.
+  a WorkloadIdentity, the largest is sampled for 130 s more, and the program is a copy, as for the proxy's memory.
 - Fleet: 5,000 agents (package agent in one process), each with its own attestation, mTLS connection, Sync stream and two
   workloads, renewing 30 times as often as with the default lifetimes.
 - Fleet back: all members of that fleet are killed until every SVID has ended, two minutes, and started again; every agent attests anew. How long
