@@ -284,12 +284,15 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	return g
 }
 
+// longestPoll bounds rotatePoll and a lull together.
+const longestPoll = 10 * time.Second
+
 // lull is how much longer than rotatePoll the next census may wait. A census costs by the size of the fleet, and a
 // large fleet drains for longer, so a fixed period would cost by its square. After a taint, three members replace about
 // a tenth of the SVIDs in that time. In a small fleet no agent can cause a lull by what it reports.
 func (g *gate) lull() time.Duration {
-	const perSVID, perParty, longest = 100 * time.Microsecond, 2 * time.Millisecond, 10 * time.Second
-	bySVIDs := time.Duration(min(g.svids, uint64(longest/perSVID))) * perSVID
+	const perSVID, perParty = 100 * time.Microsecond, 2 * time.Millisecond
+	bySVIDs := time.Duration(min(g.svids, uint64(longestPoll/perSVID))) * perSVID
 	return max(min(bySVIDs, time.Duration(g.total)*perParty)-rotatePoll, 0)
 }
 
@@ -314,7 +317,9 @@ func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest t
 	if !rec.FirstAt.IsZero() { // an earlier process of the agent may have handed out SVIDs that this one does not know
 		until = clock.Later(until, clock.Sooner(rec.AttestedAt.Add(longest), bound))
 	}
-	g.svids += uint64(p.SVIDs)
+	if now.Before(end) { // or an agent that lies would keep the time to settle from ever passing
+		g.svids += uint64(p.SVIDs)
+	}
 	switch {
 	// all SVIDs expire by end, whatever the agent reports
 	case p.Connected && p.ReportsUse && p.SVIDs > 0 && now.Before(end):

@@ -420,8 +420,8 @@ func TestUseGate(t *testing.T) {
 				t.Errorf("open before %v", c.until)
 			}
 			r.Now = retired.Add(c.until + time.Second)
-			if g := r.srv.cfg.Gates.useGate(t.Context(), &old); !g.open() {
-				t.Errorf("after %v: %+v", c.until, g.waiting)
+			if g := r.srv.cfg.Gates.useGate(t.Context(), &old); !g.open() || g.svids > 0 {
+				t.Errorf("after %v: %d SVIDs, %+v", c.until, g.svids, g.waiting)
 			}
 		})
 	}

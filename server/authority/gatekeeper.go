@@ -112,12 +112,15 @@ type lastUse struct {
 }
 
 // lastHeld records how many SVIDs agents hold under an authority, and returns when they last held any; zero: never.
-// They count as held throughout a lull, in which nobody looks.
+// They count as held throughout a lull, whatever a census for a status finds meanwhile.
 func (s *Gates) lastHeld(a *identity.Authority, g gate) time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if g.svids > 0 || s.held.authority == a.ID && s.held.at.After(g.at) { // or the clock was set back
-		s.held = lastUse{a.ID, g.at.Add(g.lull())}
+	if s.held.at.After(g.at.Add(longestPoll)) { // the clock was set back
+		s.held.at = g.at
+	}
+	if until := g.at.Add(g.lull()); g.svids > 0 && (s.held.authority != a.ID || until.After(s.held.at)) {
+		s.held = lastUse{a.ID, until}
 	}
 	if s.held.authority != a.ID {
 		return time.Time{}

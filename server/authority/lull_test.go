@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"fmt"
 	"math"
 	"testing"
 	"time"
@@ -25,14 +26,40 @@ func TestOnlyALargeFleetFarFromDrainedGetsALull(t *testing.T) {
 
 // Programs must get their time to settle even if all SVIDs were replaced at the end of a lull.
 func TestSVIDsCountAsHeldThroughALull(t *testing.T) {
-	a, begin := &identity.Authority{ID: "old"}, time.Now()
-	for next, want := range map[time.Duration]time.Duration{
-		10 * time.Second: 9 * time.Second, 2 * time.Second: 2 * time.Second, // the latter was woken early
+	a, begin, s := &identity.Authority{ID: "old"}, time.Now(), NewGates(GatesConfig{})
+	for _, c := range []struct {
+		what     string
+		at, want time.Duration
+		svids    uint64
+	}{
+		{"a lull begins", 0, 9 * time.Second, 100_000},
+		{"a status while agents move", 3 * time.Second, 9 * time.Second, 10},
+		{"a status that finds none", 4 * time.Second, 9 * time.Second, 0},
+		{"the lull is over", 10 * time.Second, 9 * time.Second, 0},
+		{"one is back", 11 * time.Second, 11 * time.Second, 1},
+		{"the clock was set back", -time.Hour, -time.Hour, 0},
 	} {
-		s := NewGates(GatesConfig{})
-		s.lastHeld(a, gate{total: 5000, svids: 100_000, at: begin})
-		if got := s.lastHeld(a, gate{total: 5000, at: begin.Add(next)}).Sub(begin); got != want {
-			t.Errorf("none after %v: last held after %v, want %v", next, got, want)
+		if got := s.lastHeld(a, gate{total: 5000, svids: c.svids, at: begin.Add(c.at)}).Sub(begin); got != c.want {
+			t.Errorf("%s: last held at %v, want %v", c.what, got, c.want)
 		}
+	}
+}
+
+func TestNoLullPassesADeadline(t *testing.T) {
+	r := newRotor(t)
+	old := r.toRevokeQuietly()
+	for i := range 600 {
+		r.Node(fmt.Sprint("away-", i))
+	}
+	r.says(r.connect(r.Node("a")), used(old.ID, 100_000, time.Time{}))
+	rotation := identity.Rotation{
+		Kind: x509Kind, Old: old.ID, Phase: identity.RotationRevoke, PhaseAt: r.Now, UseDeadline: time.Hour,
+	}
+	if lull, err := r.srv.rotateRevoke(t.Context(), rotation); lull == 0 || err != nil {
+		t.Errorf("an hour before it: %v, %v", lull, err)
+	}
+	r.Now = r.Now.Add(time.Hour - longestPoll)
+	if lull, err := r.srv.rotateRevoke(t.Context(), rotation); lull != 0 || err != nil {
+		t.Errorf("just before it: %v, %v", lull, err)
 	}
 }

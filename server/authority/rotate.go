@@ -462,8 +462,10 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 		return 0, s.enterPhase(ctx, r, identity.RotationDone)
 	}
 	if !ok || err != nil {
-		if r.UseDeadline > 0 { // an operator's short deadline must not be missed
-			return min(g.lull(), r.UseDeadline/100), err
+		if r.UseDeadline > 0 {
+			if near, _ := s.overdue(&r, max(r.UseDeadline-longestPoll, 1)); near { // a lull would pass the deadline
+				return 0, err
+			}
 		}
 		return g.lull(), err
 	}
