@@ -62,7 +62,8 @@ func (b *bench) agentStart(ctx context.Context, s *stage) error {
 		if err != nil {
 			return err
 		}
-		b.result("agent-memory").add(check{got: m.rss, bar: 60, moonshot: 40}, "%.0f MiB once they have left", m.rss)
+		b.result("agent-memory").add(check{got: m.rss, bar: 60, moonshot: 40},
+			"%.0f MiB with callers that fetch once and leave", m.rss)
 	}
 	if b.only.MatchString("agent-start") {
 		t, r := spreadOf(took), b.result("agent-start")
@@ -160,9 +161,10 @@ func (s *stage) runNode(ctx context.Context,
 	}
 }
 
-// memberMemory looks at members that have nothing to do, right after they have come up.
+// memberMemory looks at members that have had nothing to do for long enough to collect their garbage, which maps
+// pages of the program again.
 func (b *bench) memberMemory(ctx context.Context, s *stage) error {
-	pause(ctx, time.Duration(b.n(10, 4))*time.Second)
+	pause(ctx, time.Duration(b.n(140, 4))*time.Second)
 	var all []float64
 	for _, m := range s.c.Members {
 		x, err := memoryOf(m.PID())

@@ -148,10 +148,11 @@ const methods = `
 - Agent start: package agent, in a process of its own, with 5,000 callers whose tokens lie in files and are new to all members, from before the node's
   attestation until the last caller has its SVID, its state kept on tmpfs. The memory for 5,000 is that process's 10 s later, every
   caller still waiting for updates (without the 5,000 connections that real callers would have); for 1 it is
-  countersign-agent's with one open stream.
+  countersign-agent's with one open stream. A further start has callers that fetch once and leave. These figures precede the
+  first garbage collection at rest, which maps some of the program's pages again.
 - Workload API, cached: one caller, one connection: a new FetchX509SVID stream up to its first message, or a FetchJWTSVID call, again and again.
-- Member memory: three members, 10 s after they have formed. With resources on, the leader follows a real API server and
-  a WorkloadIdentity, the largest is sampled for 130 s more, and the program is a copy, as for the proxy's memory.
+- Member memory: three members, 140 s after they have formed. With resources on, the leader follows a real API server and
+  a WorkloadIdentity, the largest is sampled from 10 s to 140 s, and the program is a copy, as for the proxy's memory.
 - Fleet: 5,000 agents (package agent in one process), each with its own attestation, mTLS connection, Sync stream and two
   workloads, renewing 30 times as often as with the default lifetimes.
 - Fleet back: all members of that fleet are killed until every SVID has ended, two minutes, and started again; every agent attests anew. How long
@@ -162,14 +163,14 @@ const methods = `
 - Leader killed: SIGKILL, while writers at both other members try and try again; issuance goes on at both from before until
   after, and every call must succeed.
 - Raft commits: 64 writers create entries by the admin socket of the leader, and of all three members. An acknowledged entry is on
-  the disks of two members at least and readable at the member that took it.
+  the disks of two members at least and readable at the member that took it. The writers run with GOGC=800.
 - 200 pods: a Deployment of them on a real node (API server, controllers, kubelet, containerd, runc, three members and the agent by the chart,
   all on the same cores): from the program's first statement until it has its X.509-SVID from the socket in its CSI volume. First with the
   volume as it is by default, which holds the container back until the identity is there; then with volumes that do not wait.
 - WorkloadIdentities: 10,000 of them on a real API server, whose etcd does not sync, are there before the controller starts, which has a
   process and an SVID of its own. Until all say Ready; then 30 are changed and 30 deleted, one after the other, each until a member,
   in turn, has its entry so. In detail: the controller at rest, its restart, and as many resources again while it runs.
-- Flatness: the first and the fourth row again with 1,000, 10,000 and 100,000 entries of other workloads.
+- Flatness: the rows "batch 50" and "entry created" again with 1,000, 10,000 and 100,000 entries of other workloads. CPU is one sample of 12 s.
 - Proxy, CPU: a client, an outbound proxy, an inbound proxy and a program. Samples alternate between two countersign-agent processes and
   two of the installed HAProxy, with one thread each, the same SVIDs, mutual TLS 1.3 and AES-128-GCM. HAProxy has its default buffers of
   16 KiB, checks the chain but no name, and records nothing. The agent's and members' CPU for our records is not counted. ghostunnel's
