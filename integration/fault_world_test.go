@@ -197,6 +197,14 @@ type gaps struct {
 	gone    []string // when it had run out
 }
 
+// eager replaces the client's backoff, which grows by a second with each restart of the agent that it misses, and can
+// outlast a short SVID.
+type eager struct{}
+
+func (eager) NewBackoff() workloadapi.Backoff { return eager{} }
+func (eager) Next() time.Duration             { return 100 * time.Millisecond }
+func (eager) Reset()                          {}
+
 // watchAgent has this process be a workload that must never be without an SVID.
 func (f *faultWorld) watchAgent() {
 	f.gaps = &gaps{}
@@ -205,7 +213,8 @@ func (f *faultWorld) watchAgent() {
 	f.t.Cleanup(func() { cancel(); <-done })
 	go func() {
 		defer close(done)
-		_ = workloadapi.WatchX509Context(ctx, watcher{f}, workloadapi.WithAddr(f.agent.Endpoint()))
+		_ = workloadapi.WatchX509Context(ctx, watcher{f}, workloadapi.WithAddr(f.agent.Endpoint()),
+			workloadapi.WithDialOptions(soonAgain()), workloadapi.WithBackoffStrategy(eager{}))
 	}()
 	go func() {
 		for pause(ctx, 100*time.Millisecond) {
