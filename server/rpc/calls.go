@@ -383,7 +383,7 @@ var calls = map[string]Row{
 	},
 
 	"/grpc.health.v1.Health/Check": {
-		By: anyone | Remote, Role: identity.AdminReader,
+		By: anyone | Remote, Role: identity.AdminReader, Probe: true,
 		Action: audit.Call, Mode: AuditNever,
 	},
 	"/grpc.health.v1.Health/List": {
