@@ -14,6 +14,12 @@ const (
 	// batchHold is how long commands wait at the most for the batch before them. Where a commit takes longer, as
 	// between distant members, several batches are under way.
 	batchHold = 10 * time.Millisecond
+	// fairBatch commands are worth a batch without waiting for anything. Many proposers so form two groups, and the
+	// processors work for one while the disks work for the other.
+	fairBatch = maxBatch / 2
+	// After a batch of at least returnFrom commands, the next waits up to returnTime for its proposers to come back.
+	returnFrom = 4
+	returnTime = 4 * time.Millisecond
 )
 
 // outcome is how a request has ended.
@@ -73,43 +79,60 @@ func (n *Node) enqueue(ctx context.Context, cmd []byte) (<-chan outcome, error) 
 // the same syncs, messages and transactions, whatever its size. Raft by itself would start one whenever its own disk is
 // free, with the few commands that came meanwhile. A lone command does not wait.
 func (n *Node) runBatches() {
-	hold := time.NewTimer(batchHold)
-	defer hold.Stop()
+	var batch []*proposal
 	for {
-		var batch []*proposal
-		select {
-		case <-n.ctx.Done():
-			return
-		case p := <-n.proposals:
-			batch = batchFrom(p, n.proposals)
+		if len(batch) == 0 {
+			select {
+			case <-n.ctx.Done():
+				return
+			case p := <-n.proposals:
+				batch = topUp([]*proposal{p}, n.proposals)
+			}
 		}
 		for _, p := range batch {
 			p.future = n.raft.Apply(p.cmd, max(time.Until(p.until), time.Nanosecond)) // 0 would be for ever
 		}
 		answered := make(chan struct{})
-		go func() { // not spawned: raft leaves some futures unanswered when it shuts down
-			defer close(answered)
-			for _, p := range batch {
-				a, err := answerOf(p.future)
-				p.done <- outcome{a, err}
-				n.inflight.done()
-			}
-		}()
-		if len(n.proposals) >= maxBatch {
-			continue // the next batch cannot grow
-		}
-		hold.Reset(batchHold)
-		select {
-		case <-answered:
-		case <-hold.C:
-		case <-n.ctx.Done():
+		go n.answerBatch(batch, answered) // not spawned: raft leaves some futures unanswered when it shuts down
+		if batch = gather(n.ctx, n.proposals, len(batch), answered); n.ctx.Err() != nil {
+			return
 		}
 	}
 }
 
-// batchFrom returns a command and those that wait behind it, as many as a batch takes.
-func batchFrom(first *proposal, waiting <-chan *proposal) []*proposal {
-	batch := append(make([]*proposal, 0, min(maxBatch, 1+len(waiting))), first)
+func (n *Node) answerBatch(batch []*proposal, answered chan<- struct{}) {
+	defer close(answered)
+	for _, p := range batch {
+		a, err := answerOf(p.future)
+		p.done <- outcome{a, err}
+		n.inflight.done()
+	}
+}
+
+// gather returns the commands that follow a batch of the given size, which may be none.
+func gather(ctx context.Context, waiting <-chan *proposal, before int, answered <-chan struct{}) (batch []*proposal) {
+	enough := time.NewTimer(batchHold)
+	defer enough.Stop()
+	for expected := fairBatch; len(batch) < expected; {
+		select {
+		case p := <-waiting:
+			batch = append(batch, p)
+		case <-answered:
+			if answered, expected = nil, min(before+len(batch), fairBatch); before < returnFrom {
+				expected = 0
+			}
+			enough.Reset(returnTime)
+		case <-enough.C:
+			expected = 0
+		case <-ctx.Done():
+			expected = 0
+		}
+	}
+	return topUp(batch, waiting)
+}
+
+// topUp adds the commands that wait, as many as a batch takes.
+func topUp(batch []*proposal, waiting <-chan *proposal) []*proposal {
 	for len(batch) < maxBatch && len(waiting) > 0 {
 		batch = append(batch, <-waiting)
 	}

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -24,20 +25,41 @@ func queue(t *testing.T, n *Node, count int) (cmds []string, answers []<-chan ou
 	return cmds, answers
 }
 
-func TestBatchTakesWhatWaits(t *testing.T) {
+func TestWhenTheNextBatchStarts(t *testing.T) {
 	t.Parallel()
-	waiting := make(chan *proposal, 2*maxBatch)
-	for range maxBatch + 3 {
-		waiting <- &proposal{}
-	}
-	for _, want := range []int{maxBatch, 3} {
-		first := <-waiting
-		if got := batchFrom(first, waiting); len(got) != want || got[0] != first {
-			t.Errorf("a batch of %d, want %d", len(got), want)
-		}
-	}
-	if got := batchFrom(&proposal{}, waiting); len(got) != 1 {
-		t.Errorf("a lone command is in a batch of %d", len(got))
+	const ms, never = time.Millisecond, time.Hour
+	for name, c := range map[string]struct {
+		before      int           // the size of the batch under way
+		takes       time.Duration // until that is answered
+		early, late int           // commands that wait already, and those that come a millisecond after the answer
+		size        int
+		at          time.Duration
+	}{
+		"a lone proposer does not wait":     {1, ms, 0, 1, 0, ms},
+		"neither do a few":                  {returnFrom - 1, ms, 2, 3, 2, ms},
+		"many are waited for":               {10, ms, 5, 10, 15, 2 * ms},
+		"but not for long":                  {10, ms, 5, 0, 5, ms + returnTime},
+		"nobody comes":                      {10, ms, 0, 0, 0, ms + returnTime},
+		"a fair batch waits for nothing":    {10, never, fairBatch, 0, fairBatch, 0},
+		"a batch has a limit":               {10, never, maxBatch + 3, 0, maxBatch, 0},
+		"a slow batch holds up only a time": {10, never, 5, 0, 5, batchHold},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			waiting, answered := make(chan *proposal, 2*maxBatch), make(chan struct{})
+			put := func(n int) {
+				for range n {
+					waiting <- &proposal{}
+				}
+			}
+			put(c.early)
+			defer time.AfterFunc(c.takes, func() { close(answered) }).Stop()
+			defer time.AfterFunc(c.takes+ms, func() { put(c.late) }).Stop()
+			begin := time.Now()
+			got := gather(t.Context(), waiting, c.before, answered)
+			if len(got) != c.size || time.Since(begin) != c.at {
+				t.Errorf("%s: %d commands after %v, want %d after %v", name, len(got), time.Since(begin), c.size, c.at)
+			}
+		})
 	}
 }
 
