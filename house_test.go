@@ -61,7 +61,7 @@ var house = map[string][]string{
 	"ca/upstream":       {"identity", "api", "ca/kmskey", "internal/vault", "internal/certfile"},
 	"audit":             {"identity", "internal/durable"},
 	"backup":            {"identity", "seal", "internal/durable"},
-	"attestor":          {"identity", "internal/certfile", "internal/rawio"},
+	"attestor":          {"identity", "internal/certfile", "internal/fixedkey", "internal/rawio"},
 	// see also serverLayers
 	"server": {
 		"identity", "api", "ca", "attestor", "audit", "intention", "mesh", "mesh/lookup", "secret", "server/rpc",
@@ -69,7 +69,7 @@ var house = map[string][]string{
 	},
 	"server/rpc":        {"identity", "api", "audit", "internal/peercred"},
 	"server/servertest": {"identity", "api", "ca", "attestor", "audit", "seal", "server", "server/rpc", "store"},
-	"agent":             {"identity", "api", "attestor", "internal/durable"},
+	"agent":             {"identity", "api", "attestor", "internal/durable", "internal/fixedkey"},
 	"workloadapi":       {"identity", "attestor", "internal/durable", "internal/peercred", "internal/rawio", "mesh"},
 	"workloadapi/mesh":  {"identity", "api", "attestor", "intention", "mesh", "mesh/lookup", "workloadapi"},
 	"federation":        {"identity"},
@@ -94,6 +94,7 @@ var house = map[string][]string{
 	"internal/peercred":  {},
 	"internal/rawio":     {},
 	"internal/footprint": {},
+	"internal/fixedkey":  {},
 
 	"cmd":         {"*"},
 	"integration": {"*"},

@@ -24,6 +24,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/certfile"
+	"countersign.io/countersign/internal/fixedkey"
 	"countersign.io/countersign/internal/textfile"
 )
 
@@ -50,6 +51,7 @@ type keySource struct {
 	api        *apiServer   // may be nil
 	http       *http.Client // nil: fetch through api only
 	fetched    sharedRequest
+	ecdsa      fixedkey.Verifier
 
 	mu   sync.Mutex
 	keys keySet
@@ -85,7 +87,7 @@ func (s *keySource) signed(t *token) bool {
 	if _, ok := seen.Get(t.sum); ok {
 		return true
 	}
-	if !t.signedBy(keys) {
+	if !t.signedBy(&s.ecdsa, keys) {
 		return false
 	}
 	now := s.cfg.Now().Unix()
@@ -351,7 +353,7 @@ func usable(key any) bool {
 }
 
 // signedBy reports whether one of the keys signed the token, with the algorithm that the key is published for.
-func (t *token) signedBy(keys []jose.JSONWebKey) bool {
+func (t *token) signedBy(v *fixedkey.Verifier, keys []jose.JSONWebKey) bool {
 	jws := t.jws
 	if jws == nil && !t.usual {
 		var err error
@@ -364,7 +366,7 @@ func (t *token) signedBy(keys []jose.JSONWebKey) bool {
 			return false
 		}
 		if t.usual {
-			return t.usualSignedBy(k.Key)
+			return t.usualSignedBy(v, k.Key)
 		}
 		_, err := jws.Verify(k.Key)
 		return err == nil

@@ -8,10 +8,13 @@ import (
 	"crypto/rsa"
 	"crypto/sha256"
 	"encoding/base64"
+	"math/big"
 	"strings"
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
+
+	"countersign.io/countersign/internal/fixedkey"
 )
 
 // An API server writes every token in the same way: the same members in the same order, without white space or escapes.
@@ -139,7 +142,7 @@ func (s *spelling) ref(before string) ref {
 }
 
 // usualSignedBy verifies the signature of a token that readUsual has read (RFC 7518 sections 3.3 and 3.4).
-func (t *token) usualSignedBy(key crypto.PublicKey) bool {
+func (t *token) usualSignedBy(v *fixedkey.Verifier, key crypto.PublicKey) bool {
 	dot := bytes.LastIndexByte(t.raw, '.')
 	signature, err := base64.RawURLEncoding.AppendDecode(make([]byte, 0, 64), t.raw[dot+1:])
 	if err != nil {
@@ -151,22 +154,7 @@ func (t *token) usualSignedBy(key crypto.PublicKey) bool {
 		return t.alg == jose.RS256 && rsa.VerifyPKCS1v15(key, crypto.SHA256, sum[:], signature) == nil
 	case *ecdsa.PublicKey:
 		return t.alg == jose.ES256 && key.Curve == elliptic.P256() && len(signature) == 64 &&
-			ecdsa.VerifyASN1(key, sum[:], derSignature(signature[:32], signature[32:]))
+			v.Verify(key, sum, new(big.Int).SetBytes(signature[:32]), new(big.Int).SetBytes(signature[32:]))
 	}
 	return false
-}
-
-// derSignature returns the DER of an ECDSA signature whose two numbers have 32 bytes each.
-func derSignature(r, s []byte) []byte {
-	der := append(make([]byte, 0, 72), 0x30, 0) // SEQUENCE
-	for _, n := range [][]byte{r, s} {
-		if n = bytes.TrimLeft(n, "\x00"); len(n) == 0 || n[0] >= 0x80 {
-			der = append(der, 0x02, byte(len(n)+1), 0) // INTEGER, which a leading 0 keeps from being negative
-		} else {
-			der = append(der, 0x02, byte(len(n)))
-		}
-		der = append(der, n...)
-	}
-	der[1] = byte(len(der) - 2)
-	return der
 }

@@ -2,9 +2,7 @@ package kube
 
 import (
 	"bytes"
-	"encoding/asn1"
 	"encoding/base64"
-	"math/big"
 	"reflect"
 	"regexp"
 	"slices"
@@ -12,6 +10,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/fixedkey"
 )
 
 // The parts of a token as an API server writes them.
@@ -64,13 +63,14 @@ func FuzzUsualToken(f *testing.F) {
 func TestUsualSignatures(t *testing.T) {
 	now := newClock().now
 	all := []*issuer{newIssuer(t, "k", now), newIssuer(t, "k", now), newRSAIssuer(t, "k", now)}
+	var v fixedkey.Verifier
 	for _, signer := range all {
 		tok, err := parseToken(signer.token(t))
 		if err != nil || !tok.usual {
 			t.Fatalf("%s: it is not usual: %v", signer.alg, err)
 		}
 		for _, other := range all {
-			if got := tok.usualSignedBy(other.key.Public()); got != (other == signer) {
+			if got := tok.usualSignedBy(&v, other.key.Public()); got != (other == signer) {
 				t.Errorf("signed with %s, checked with %s: %v", signer.alg, other.alg, got)
 			}
 		}
@@ -80,11 +80,11 @@ func TestUsualSignatures(t *testing.T) {
 			if tok.raw[at] = 'A'; raw[at] == 'A' {
 				tok.raw[at] = 'B'
 			}
-			if tok.usualSignedBy(signer.key.Public()) {
+			if tok.usualSignedBy(&v, signer.key.Public()) {
 				t.Errorf("%s: byte %d is not signed", signer.alg, at)
 			}
 		}
-		if tok.raw = raw[:bytes.LastIndexByte(raw, '.')+5]; tok.usualSignedBy(signer.key.Public()) {
+		if tok.raw = raw[:bytes.LastIndexByte(raw, '.')+5]; tok.usualSignedBy(&v, signer.key.Public()) {
 			t.Errorf("%s: a short signature counts", signer.alg)
 		}
 	}
@@ -99,19 +99,6 @@ func TestUsualTokensHaveOnlyBase64(t *testing.T) {
 				if !identity.IsCompact(other) && readUsual(other) != nil {
 					t.Errorf("byte %#x at %d counts as usual", b, at)
 				}
-			}
-		}
-	}
-}
-
-func TestSignaturesAreConvertedToDER(t *testing.T) {
-	for _, r := range []int64{0, 1, 0x7f, 0x80, 0x100} {
-		for _, shift := range []uint{0, 240, 247, 248} {
-			sig := struct{ R, S *big.Int }{big.NewInt(r), new(big.Int).Lsh(big.NewInt(0x81), shift)}
-			want, _ := asn1.Marshal(sig)
-			got := derSignature(sig.R.FillBytes(make([]byte, 32)), sig.S.FillBytes(make([]byte, 32)))
-			if !bytes.Equal(got, want) {
-				t.Errorf("%x, want %x", got, want)
 			}
 		}
 	}
