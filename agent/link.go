@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/retry"
@@ -345,7 +346,7 @@ func (a *Agent) connect(ctx context.Context, patience, slack time.Duration) (bes
 			}
 			last[r.addr], failed, next = r.err, append(failed, r.addr), true
 		case <-beside.C:
-			next = !reached.Load() || time.Since(begun) >= busyAfter+slack
+			next = !pace.Behind() && (!reached.Load() || time.Since(begun) >= busyAfter+slack)
 		case <-enough:
 			return second, nil
 		case <-again.C:

@@ -13,6 +13,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
@@ -126,7 +127,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 	begin.PublicKey, begin.LastingKey = key.public, a.kept.publicKey()
 	seen, asked, begun := make(memberSeen, 1), wall(), time.Now()
 	var reached atomic.Bool
-	conn, err := a.dial(addr, clientTLS(a.firstContact, nil, seen), patience, &reached)
+	conn, err := a.dial(addr, clientTLS(a.firstContact, nil, seen), attestNodeTimeout, &reached)
 	if err != nil {
 		return err
 	}
@@ -134,12 +135,12 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 	// Give up sooner on a member that does not complete the handshake, because no token has been spent there. Members
 	// are tried one by one, so a dead host must not delay the others for long.
 	defer time.AfterFunc(patience, func() {
-		if len(seen) == 0 {
+		if pace.CatchUp(ctx); len(seen) == 0 {
 			cancel()
 		}
 	}).Stop()
 	defer time.AfterFunc(min(patience, 2*attemptTimeout), func() {
-		if !reached.Load() {
+		if pace.CatchUp(ctx); !reached.Load() {
 			cancel()
 		}
 	}).Stop()

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/keptcall"
@@ -226,7 +227,7 @@ func (s *session) probe(ctx context.Context, slack time.Duration, hung context.C
 		pctx, cancel := context.WithTimeout(ctx, s.agent.link.probeTimeout()+slack)
 		_, err := healthv1.NewHealthClient(s.conn).Check(pctx, &healthv1.HealthCheckRequest{})
 		cancel()
-		if ctx.Err() == nil && status.Code(err) == codes.DeadlineExceeded {
+		if ctx.Err() == nil && status.Code(err) == codes.DeadlineExceeded && !pace.Behind() {
 			hung(errHung)
 			return
 		}
