@@ -48,7 +48,9 @@ func (b *bench) fleetBack(ctx context.Context, f *fleet) error {
 	}
 	b.say("all members are away, until the last SVID has ended")
 	pause(ctx, fleetTTL+5*time.Second)
-	if err := f.useDefaultLifetimes(); err != nil {
+	// Short lifetimes have made two minutes stand for an outage of an hour. The return is measured in real time, where
+	// no SVID is due again after a minute.
+	if err := f.replaceSetting(fleetYAML, ""); err != nil {
 		return err
 	}
 	o.mu.Lock()
@@ -112,16 +114,15 @@ func yieldToAgents(m *cluster.Member) error {
 	return nil
 }
 
-// useDefaultLifetimes takes fleetYAML out of the members' settings. Short lifetimes make two minutes stand for an
-// outage of an hour. The return is measured in real time, where no SVID is due again after a minute.
-func (f *fleet) useDefaultLifetimes() error {
+// replaceSetting replaces a line of the members' settings, for their next start.
+func (f *fleet) replaceSetting(old, with string) error {
 	for _, m := range f.s.c.Members {
 		file := filepath.Join(m.Dir, "server.yaml")
 		settings, err := os.ReadFile(file)
 		if err != nil {
 			return err
 		}
-		if err := os.WriteFile(file, bytes.Replace(settings, []byte(fleetYAML), nil, 1), 0o600); err != nil {
+		if err := os.WriteFile(file, bytes.Replace(settings, []byte(old), []byte(with), 1), 0o600); err != nil {
 			return err
 		}
 	}

@@ -29,12 +29,12 @@ type day struct {
 // outcome is what a day has shown.
 type outcome struct {
 	workloads, agents int
-	agentTTL, ttl     time.Duration // of the agents' SVIDs, and of the workloads' in the steady state
+	ttl               time.Duration // of all SVIDs in the steady state
 	steps             []*step       // the last is the one that failed, if err is set
 	// In MiB. Those of members are the largest of the three.
 	restMemory, peakMemory, ownMemory, stateDisk float64
 	auditBytes, svids                            float64 // of all members' audit logs, and the workloads' SVIDs in them
-	elections                                    int     // other than the one after the leader was killed
+	elections                                    int     // in the steps that stop no member
 	notes                                        []string
 	err                                          error
 }
@@ -74,12 +74,12 @@ func (s *step) generatorBound(cores int) bool {
 // runDay takes a new cluster through the day. stretch multiplies the short lifetimes, for fewer renewals.
 func (b *bench) runDay(ctx context.Context, workloads, agents, stretch int) *outcome {
 	o := &outcome{workloads: workloads / agents * agents, agents: agents}
-	// The agents' own SVIDs are short-lived all day, or a rotation would wait half an hour for them.
-	o.agentTTL = (30*time.Second + time.Duration(workloads)*2*time.Millisecond).Round(10 * time.Second)
-	o.agentTTL *= time.Duration(stretch)
+	// Half of it outlasts the taint, which members spread at about a millisecond per workload, and the next step.
+	o.ttl = (30*time.Second + time.Duration(workloads)*3*time.Millisecond).Round(10 * time.Second)
+	o.ttl *= time.Duration(stretch)
 	b.stages++
 	b.say("%d workloads on %d agents", o.workloads, agents)
-	s, err := newStage(ctx, b, fmt.Sprintf("x509_ttl: %v\nmax_staleness: 1h\n", o.agentTTL))
+	s, err := newStage(ctx, b, hourYAML+"max_staleness: 1h\n")
 	if o.err = err; err != nil {
 		return o
 	}
@@ -122,14 +122,13 @@ func (d *day) run(ctx context.Context) (err error) {
 	}{
 		{"create", d.createEntries},
 		{"start", func(stepCtx context.Context, s *step) error { return d.startAll(stepCtx, ctx, tokens, s) }},
-		{"rest", d.rest}, {"member", d.loseMember}, {"taint", d.taintAll}, {"change", d.changeEntries},
-		{"rotate", d.activate}, {"steady", d.drain}, {"revoke", d.awaitRevocation},
+		{"rest", d.rest}, {"member", d.loseMember}, {"change", d.changeEntries}, {"restart", d.shortenLifetimes},
+		{"taint", d.taintAll}, {"rotate", d.activate}, {"steady", d.drain}, {"revoke", d.awaitRevocation},
 	} {
 		if err := d.measure(ctx, s.key, s.run); err != nil {
 			return fmt.Errorf("%s: %w", s.key, err)
 		}
 	}
-	d.out.elections-- // the one after the kill
 	return errors.Join(d.readMemory(), d.checkEntries(ctx), d.checkAudit())
 }
 
@@ -152,7 +151,9 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 		after.members - before.members, after.own - before.own, after.machine - before.machine,
 		after.signed - before.signed, after.term - before.term,
 	}
-	d.out.elections += int(s.term)
+	if key != "member" && key != "restart" { // these take the leader away
+		d.out.elections += int(s.term)
+	}
 	if s.signature == 0 { // the step was over before the meter's first sample
 		sign, _, _ := primitives()
 		s.signature = us(sign)

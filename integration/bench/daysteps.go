@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/integration/cluster"
 )
 
 // write creates or updates the first n entries by 64 writers, at the given member.
@@ -94,15 +95,10 @@ func (d *day) startAll(ctx, life context.Context, tokens []nodeTokens, s *step) 
 	return nil
 }
 
-// rest is a time in which no workload's SVID is due.
-func (d *day) rest(ctx context.Context, s *step) error {
+// rest is a time in which no SVID is due.
+func (d *day) rest(ctx context.Context, _ *step) error {
 	const keepAlive = 10 * time.Second // each agent sends one; those of a few agents are too little to wait for
-	dials := d.f.dials.Load()
 	pause(ctx, min(2*time.Second+time.Duration(d.out.agents)*20*time.Millisecond, keepAlive))
-	if dials = d.f.dials.Load() - dials; dials > int64(d.out.agents/100) {
-		d.out.notes = append(d.out.notes, fmt.Sprintf("the cores at rest are too high: the start took so long that "+
-			"agents renewed their own SVIDs meanwhile, with %d new connections", dials))
-	}
 	for _, pid := range d.memberPIDs() {
 		m, err := memoryOf(pid)
 		if err != nil {
@@ -113,22 +109,53 @@ func (d *day) rest(ctx context.Context, s *step) error {
 	return d.readMemory()
 }
 
+// kill kills a member, and waits until its agents are at the others.
+func (d *day) kill(ctx context.Context, m *cluster.Member) error {
+	if err := errors.Join(d.gone.add(ctx, m), d.readMemory()); err != nil {
+		return err
+	}
+	m.Kill()
+	return d.await(ctx, "agents to be at another member", len(d.f.agents), func(i int) bool {
+		at := d.f.agents[i].Load().Status().Member
+		return at != "" && at != m.Address
+	})
+}
+
+func (d *day) revive(ctx context.Context, m *cluster.Member) error {
+	if err := d.c.LaunchMember(m); err != nil {
+		return err
+	}
+	return errors.Join(yieldToAgents(m), d.c.WaitReady(ctx, m))
+}
+
+// hourYAML is the members' setting until shortenLifetimes. No SVID falls due by then, so a step has only its own work.
+const hourYAML = "x509_ttl: 1h\n"
+
+// shortenLifetimes restarts one member after the other with the lifetime of the steady state. Agents and workloads get
+// it in the taint.
+func (d *day) shortenLifetimes(ctx context.Context, _ *step) error {
+	if err := d.f.replaceSetting(hourYAML, fmt.Sprintf("x509_ttl: %v\n", d.out.ttl)); err != nil {
+		return err
+	}
+	for _, m := range d.c.Members {
+		if err := d.kill(ctx, m); err != nil {
+			return err
+		}
+		if err := d.revive(ctx, m); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // loseMember kills the leader, changes one entry in a hundred without it, and starts it again.
 func (d *day) loseMember(ctx context.Context, s *step) error {
 	leader, err := d.leader(ctx)
 	if err != nil {
 		return err
 	}
-	m := d.c.Members[leader]
-	if err := d.gone.add(ctx, m); err != nil {
-		return err
-	}
-	m.Kill()
-	begin := time.Now()
-	if err := d.await(ctx, "agents to be at another member", len(d.f.agents), func(i int) bool {
-		at := d.f.agents[i].Load().Status().Member
-		return at != "" && at != m.Address
-	}); err != nil {
+	m, begin := d.c.Members[leader], time.Now()
+	if err := d.kill(ctx, m); err != nil {
 		return err
 	}
 	moved := time.Since(begin)
@@ -141,10 +168,7 @@ func (d *day) loseMember(ctx context.Context, s *step) error {
 		return err
 	}
 	begin = time.Now()
-	if err := d.c.LaunchMember(m); err != nil {
-		return err
-	}
-	if err := errors.Join(yieldToAgents(m), d.c.WaitReady(ctx, m)); err != nil {
+	if err := d.revive(ctx, m); err != nil {
 		return err
 	}
 	s.detail = fmt.Sprintf("its agents were at other members after %s s; it was ready %s s after its start",
@@ -152,19 +176,15 @@ func (d *day) loseMember(ctx context.Context, s *step) error {
 	return nil
 }
 
-// changeEntries changes every entry, to the short lifetime of the steady state. Its half is to outlast this step and
-// the next, so it follows from how long this machine took for the entries and the start: a slow load gets fewer
-// renewals.
+// changeEntries changes every entry, to the members' default lifetime.
 func (d *day) changeEntries(ctx context.Context, s *step) error {
 	leader, err := d.leader(ctx)
 	if err != nil {
 		return err
 	}
-	expected := d.out.step("create").took + d.out.step("start").took + 10*time.Second
-	d.out.ttl = max(d.out.agentTTL, (2 * expected).Round(10*time.Second))
 	begin := time.Now()
 	if err := d.write(ctx, leader, len(d.entries), func(_ int, e *adminv1.Entry) {
-		e.X509Ttl = durationpb.New(d.out.ttl)
+		e.X509Ttl = nil
 	}); err != nil {
 		return err
 	}

@@ -20,8 +20,9 @@ func stepRows() []stepRow {
 		{"create", "one entry per workload is created"},
 		{"start", "all agents start at once"},
 		{"member", "the leader is lost, and back"},
-		{"taint", "emergency taint, until the old root is gone"},
 		{"change", "every entry is changed, until every SVID has followed"},
+		{"restart", "each member is killed and started, one after the other"},
+		{"taint", "emergency taint, until the old root is gone"},
 		{"rotate", "root rotation, until the new root signs"},
 		{"steady", "steady state: every SVID is renewed, which also drains the old root"},
 		{"revoke", "root rotation, from then until the old root is gone"},
@@ -141,9 +142,8 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 	row("audit log per SVID", func(o *outcome) (string, float64) {
 		return figure(o.auditBytes/o.svids) + " bytes", o.auditBytes / o.svids
 	})
-	row("connections per agent: at the start; while every entry is changed", func(o *outcome) (string, float64) {
-		each := func(key string) float64 { return float64(o.step(key).dials) / float64(o.agents) }
-		return fmt.Sprintf("%.1f; %.1f", each("start"), each("change")), 0
+	row("connections per agent at the start, of which 2 are needed", func(o *outcome) (string, float64) {
+		return fmt.Sprintf("%.1f", float64(o.step("start").dials)/float64(o.agents)), 0
 	})
 	row("elections without a lost leader", func(o *outcome) (string, float64) { return fmt.Sprint(o.elections), 0 })
 	row("share of the machine that other programs took", func(o *outcome) (string, float64) {
