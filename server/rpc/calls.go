@@ -383,7 +383,7 @@ var calls = map[string]Row{
 	},
 
 	"/grpc.health.v1.Health/Check": {
-		By: anyone | Remote, Role: identity.AdminReader, Probe: true,
+		By: anyone | Remote, Role: identity.AdminReader,
 		Action: audit.Call, Mode: AuditNever,
 	},
 	"/grpc.health.v1.Health/List": {

@@ -60,10 +60,6 @@ func (s *Server) call(ctx context.Context, method string, req any, next grpc.Una
 	var resp any
 	step := trace.Step(ctx, "member.admit")
 	c, err := s.admitCall(ctx, a, who, method, req)
-	if err == nil && queues(who, &a.row) {
-		err = s.turnstile.enter(ctx)
-		defer s.turnstile.leave()
-	}
 	step.End(err)
 	if err == nil {
 		resp, err = next(WithCall(ctx, c), req)
@@ -85,9 +81,6 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 	ss.SetTrailer(metadata.Pairs(api.RequestIDKey, a.request))
 	who.request = a.request
 	c, err := s.admitCall(ctx, a, who, info.FullMethod, nil)
-	if err == nil && queues(who, &a.row) {
-		err = s.turnstile.pass(ctx)
-	}
 	if err == nil && (a.row.Mode == AuditRead || a.row.Mode == AuditBestEffort) {
 		err = s.recordOutcome(ctx, a, nil, nil) // a read is recorded before the first message leaves
 	}

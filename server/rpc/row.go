@@ -11,7 +11,6 @@ type Row struct {
 	Role   identity.AdminRole // the least role of a remote admin; Policy.RoleFor raises it for some messages
 	Leader confirmation
 	Limit  limitClass
-	Probe  bool // the call costs next to nothing, and does not wait at the turnstile
 
 	Action  audit.Action
 	Mode    AuditMode

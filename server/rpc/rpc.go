@@ -74,7 +74,6 @@ type Server struct {
 
 	cfg              Config
 	limits           *limits
-	turnstile        *turnstile
 	verifying        chan struct{} // one element for each token of a stranger that is being verified
 	refusals, faults *lineLimit    // bound the log lines that strangers cause
 	requestPrefix    string        // of the call IDs of this run
@@ -110,7 +109,7 @@ func New(cfg Config) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Server{cfg: cfg, limits: limits, turnstile: newTurnstile(), refusals: newLineLimit(), faults: newLineLimit()}
+	s := &Server{cfg: cfg, limits: limits, refusals: newLineLimit(), faults: newLineLimit()}
 	s.verifying = make(chan struct{}, MaxVerifications)
 	s.stopping, s.beginStop = context.WithCancel(context.Background())
 	s.requestPrefix = rand.Text()[:10] + "-"
