@@ -30,7 +30,7 @@ func plainlySigned(v *fixedkey.Verifier, issuer, leaf *x509.Certificate, now tim
 	valid := func(c *x509.Certificate) bool { return !now.Before(c.NotBefore) && !now.After(c.NotAfter) }
 	key, ok := issuer.PublicKey.(*ecdsa.PublicKey)
 	if !ok || leaf.SignatureAlgorithm != x509.ECDSAWithSHA256 || !bytes.Equal(leaf.RawIssuer, issuer.RawSubject) ||
-		len(leaf.UnhandledCriticalExtensions) > 0 || !valid(issuer) || !valid(leaf) {
+		len(leaf.UnhandledCriticalExtensions) > 0 || leaf.RequireExplicitPolicyZero || !valid(issuer) || !valid(leaf) {
 		return false
 	}
 	var r, s big.Int

@@ -38,6 +38,7 @@ func TestPlainlySigned(t *testing.T) {
 		return c
 	}
 	unknown := []pkix.Extension{{Id: asn1.ObjectIdentifier{1, 2, 3}, Critical: true, Value: []byte{5, 0}}}
+	needsPolicy := []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, 36}, Value: []byte{0x30, 3, 0x80, 1, 0}}}
 	type parts struct {
 		issuer, leaf x509.Certificate
 		named        string // by the leaf, as its issuer
@@ -55,6 +56,7 @@ func TestPlainlySigned(t *testing.T) {
 		"the issuer is to come": func(p *parts) { p.issuer.NotBefore = now.Add(time.Minute) },
 		"an unknown leaf":       func(p *parts) { p.leaf.ExtraExtensions = unknown },
 		"an unknown issuer":     func(p *parts) { p.issuer.ExtraExtensions = unknown },
+		"a policy is needed":    func(p *parts) { p.leaf.ExtraExtensions = needsPolicy },
 		"no CA":                 func(p *parts) { p.issuer.IsCA = false },
 		"no signer":             func(p *parts) { p.issuer.KeyUsage = x509.KeyUsageCRLSign },
 		"a name outside":        func(p *parts) { p.issuer.PermittedURIDomains = []string{"other.test"} },

@@ -346,7 +346,10 @@ func (a *Agent) connect(ctx context.Context, patience, slack time.Duration) (bes
 			}
 			last[r.addr], failed, next = r.err, append(failed, r.addr), true
 		case <-beside.C:
-			next = !pace.Behind() && (!reached.Load() || time.Since(begun) >= busyAfter+slack)
+			next = !reached.Load() || time.Since(begun) >= busyAfter+slack
+			if next && time.Since(begun) < patience/2 { // the rest is for the next member in any case
+				next = !pace.Behind()
+			}
 		case <-enough:
 			return second, nil
 		case <-again.C:

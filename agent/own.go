@@ -126,16 +126,17 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 	}
 	begin.PublicKey, begin.LastingKey = key.public, a.kept.publicKey()
 	seen, asked, begun := make(memberSeen, 1), wall(), time.Now()
-	var reached atomic.Bool
+	var reached, connected atomic.Bool
 	conn, err := a.dial(addr, clientTLS(a.firstContact, nil, seen), attestNodeTimeout, &reached)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
 	// Give up sooner on a member that does not complete the handshake, because no token has been spent there. Members
-	// are tried one by one, so a dead host must not delay the others for long.
+	// are tried one by one, so a dead host must not delay the others for long. gRPC's own limit is not used
+	// for that, because it would also count the time in which this process is behind.
 	defer time.AfterFunc(patience, func() {
-		if pace.CatchUp(ctx); len(seen) == 0 {
+		if pace.CatchUp(ctx); !connected.Load() {
 			cancel()
 		}
 	}).Stop()
@@ -145,6 +146,7 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key key
 		}
 	}).Stop()
 	stream, err := nodev1.NewNodeClient(conn).Attest(ctx)
+	connected.Store(true)
 	if err != nil && reached.Load() && time.Since(begun) >= patience {
 		return fmt.Errorf("%w within %v", errBusy, patience)
 	}

@@ -34,7 +34,7 @@ type outcome struct {
 	// In MiB. Those of members are the largest of the three.
 	restMemory, peakMemory, ownMemory, stateDisk float64
 	auditBytes, svids                            float64 // of all members' audit logs, and the workloads' SVIDs in them
-	elections                                    int     // in the steps that stop no member
+	elections                                    int     // other than one for each leader that was killed
 	notes                                        []string
 	err                                          error
 }
@@ -151,9 +151,7 @@ func (d *day) measure(ctx context.Context, key string, run func(context.Context,
 		after.members - before.members, after.own - before.own, after.machine - before.machine,
 		after.signed - before.signed, after.term - before.term,
 	}
-	if key != "member" && key != "restart" { // these take the leader away
-		d.out.elections += int(s.term)
-	}
+	d.out.elections += int(s.term)
 	if s.signature == 0 { // the step was over before the meter's first sample
 		sign, _, _ := primitives()
 		s.signature = us(sign)

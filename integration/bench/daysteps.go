@@ -111,8 +111,12 @@ func (d *day) rest(ctx context.Context, _ *step) error {
 
 // kill kills a member, and waits until its agents are at the others.
 func (d *day) kill(ctx context.Context, m *cluster.Member) error {
-	if err := errors.Join(d.gone.add(ctx, m), d.readMemory()); err != nil {
+	leader, err := d.leader(ctx)
+	if err = errors.Join(err, d.gone.add(ctx, m), d.readMemory()); err != nil {
 		return err
+	}
+	if d.c.Members[leader] == m {
+		d.out.elections--
 	}
 	m.Kill()
 	return d.await(ctx, "agents to be at another member", len(d.f.agents), func(i int) bool {
