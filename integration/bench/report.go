@@ -140,7 +140,8 @@ const methods = `
 
 - X.509-SVID and JWT-SVID: eight callers, each with its own mTLS connection as an agent, ask one member, the leader, which also
   does a leader's work meanwhile. Every request shows a pod's service account token (ES256). The member has seen it before, as at a renewal,
-  and remembers that its signature was good. The row of new tokens shows each one only once.
+  and remembers that its signature was good. The row of new tokens shows each one only once. Its unit is a verification by the standard
+  library; in such a burst a member takes a faster way for ES256 (internal/fixedkey), but not for RS256.
 - Entry created, deleted: from before the operator's call, at each member in turn, until the message has arrived on a stream that a
   workload holds open at a node agent. The workload has another identity all the time.
 - New pod: 200 processes one after the other, each another pod: from before the connection to the agent's socket until the X.509-SVID
@@ -148,8 +149,7 @@ const methods = `
 - Agent start: package agent, in a process of its own, with 5,000 callers whose tokens lie in files and are new to all members, from before the node's
   attestation until the last caller has its SVID, its state kept on tmpfs. The memory for 5,000 is that process's 10 s later, every
   caller still waiting for updates (without the 5,000 connections that real callers would have); for 1 it is
-  countersign-agent's with one open stream. A further start has callers that fetch once and leave. These figures precede the
-  first garbage collection at rest, which maps some of the program's pages again.
+  countersign-agent's with one open stream. A further start has callers that fetch once and leave.
 - Workload API, cached: one caller, one connection: a new FetchX509SVID stream up to its first message, or a FetchJWTSVID call, again and again.
 - Member memory: three members, 140 s after they have formed. With resources on, the leader follows a real API server and
   a WorkloadIdentity, the largest is sampled from 10 s to 140 s, and the program is a copy, as for the proxy's memory.
