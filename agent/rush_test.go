@@ -378,6 +378,43 @@ func TestAttestationWaitsLongerAtEachBusyMember(t *testing.T) {
 	})
 }
 
+// The member shows its certificate and then freezes. No token was sent there, so the agent need not wait long.
+func TestAttestationLeavesAHalfHandshake(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.memoryMember("b")
+		cfg := c.config()
+		dial, dials := cfg.Dial, new(atomic.Int32)
+		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			conn, err := dial(ctx, addr)
+			if err != nil || dials.Add(1) > 1 {
+				return conn, err
+			}
+			return &helloOnly{Conn: conn}, nil
+		}
+		a := run(t, cfg)
+		time.Sleep(attemptTimeout + time.Millisecond)
+		if own, _ := a.Own(); own == nil {
+			t.Errorf("not attested, after %d connections", dials.Load())
+		}
+		time.Sleep(time.Minute)
+	})
+}
+
+// helloOnly is a connection that loses all but its first write.
+type helloOnly struct {
+	net.Conn
+	wrote atomic.Bool
+}
+
+func (c *helloOnly) Write(b []byte) (int, error) {
+	if c.wrote.Swap(true) {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
 // lateConn is a connection to a member that has a line of handshakes.
 type lateConn struct {
 	net.Conn
