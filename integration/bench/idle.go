@@ -42,6 +42,7 @@ func (b *bench) memberWithResources(ctx context.Context, s *stage) error {
 	}
 	b.sample("MemberMemoryResources", 1, rss.p50, "rss-MiB", own.p50, "anon-MiB", rss.max, "max-rss-MiB")
 	r.add(check{got: rss.min, bar: 60}, "least %.0f MiB (%.1f its own)", rss.min, own.min)
+	// The first collection at rest and those tasks map pages of the program again, and they stay.
 	r.add(check{got: rss.max, bar: 60, moonshot: 40}, "most %.0f MiB (%.1f its own)", rss.max, own.max)
 	return nil
 }

@@ -149,7 +149,8 @@ const methods = `
 - Agent start: package agent, in a process of its own, with 5,000 callers whose tokens lie in files and are new to all members, from before the node's
   attestation until the last caller has its SVID, its state kept on tmpfs. The memory for 5,000 is that process's 10 s later, every
   caller still waiting for updates (without the 5,000 connections that real callers would have); for 1 it is
-  countersign-agent's with one open stream. A further start has callers that fetch once and leave.
+  countersign-agent's with one open stream. A further start has callers that fetch once and leave. These figures precede the
+  first garbage collection at rest, which maps some of the program's pages again.
 - Workload API, cached: one caller, one connection: a new FetchX509SVID stream up to its first message, or a FetchJWTSVID call, again and again.
 - Member memory: three members, 140 s after they have formed. With resources on, the leader follows a real API server and
   a WorkloadIdentity, the largest is sampled from 10 s to 140 s, and the program is a copy, as for the proxy's memory.

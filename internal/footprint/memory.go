@@ -12,14 +12,11 @@ import (
 // Release gives back what only the start or a burst has used: its garbage, and the pages of the program's file. Agent
 // and proxy share that file, and initializing all its packages maps nearly the whole of it. The kernel maps a page
 // again when it is used. A failure only leaves the memory as it is.
-func Release() { unmapAfter(collect) }
-
-// unmapAfter gives back the pages of the program's file, including those that work has used.
-func unmapAfter(work func()) {
+func Release() {
 	smaps, _ := os.ReadFile("/proc/self/smaps")
 	program, _ := os.Readlink("/proc/self/exe")
 	ranges := unmodifiedMappings(string(smaps), program)
-	work()
+	collect()
 	for _, r := range ranges {
 		_, _, _ = unix.Syscall(unix.SYS_MADVISE, r.from, r.to-r.from, unix.MADV_DONTNEED)
 	}

@@ -28,9 +28,6 @@ const (
 	busyCycles = 8
 	busyWithin = 4 * time.Second
 	calmAfter  = 5 * time.Second
-	// idleAfter without a collection, the next is the runtime's own, which comes every two minutes. It reads the
-	// program's tables of types and stacks, and the kernel maps many times as much around them.
-	idleAfter = 100 * time.Second
 	// smallHeap bounds the cost of a release, which collects the whole heap a few times: some 40 ms of CPU each.
 	smallHeap = 64 << 20
 	// leastGrowth, or a quarter of the heap if that is more, shows that a start or a burst has happened.
@@ -57,10 +54,7 @@ func tune(room uint64, large int) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	limit := memoryLimit(os.DirFS("/"))
-	t := &tuner{
-		room: room, large: large, heap: scanned, set: setPercentWithin(limit / 2), release: Release,
-		unmap: func() { unmapAfter(func() {}) },
-	}
+	t := &tuner{room: room, large: large, heap: scanned, set: setPercentWithin(limit / 2), release: Release}
 	if os.Getenv("GOGC") == "" {
 		t.spare = limit / limitShare
 	}
@@ -129,7 +123,6 @@ type tuner struct {
 	heap    func() uint64
 	set     func(percent int)
 	release func() // returns the garbage to the system
-	unmap   func() // the part of release that needs no collection
 }
 
 // percent goes in steps of 50, so that it seldom changes.
@@ -175,9 +168,6 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 			busy, rested = false, min(rested, heap)
 		case <-cycles:
 			calm.Reset(calmAfter)
-			if last := recent[(n+busyCycles-1)%busyCycles]; !last.IsZero() && time.Since(last) >= idleAfter {
-				t.unmap()
-			}
 			recent[n], n = time.Now(), (n+1)%busyCycles
 			busy = busy || time.Since(recent[n]) <= busyWithin
 			change(t.percent(busy))

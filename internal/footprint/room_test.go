@@ -11,12 +11,12 @@ import (
 
 func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		heap, percent, released, unmapped := uint64(8<<20), defaultPercent, 0, 0
+		heap, percent, released := uint64(8<<20), defaultPercent, 0
 		cycles := make(chan struct{})
 		ctx, stop := context.WithCancel(t.Context())
 		go (&tuner{
 			room: 32 << 20, large: defaultPercent, spare: 1 << 40, heap: func() uint64 { return heap },
-			set: func(p int) { percent = p }, release: func() { released++ }, unmap: func() { unmapped++ },
+			set: func(p int) { percent = p }, release: func() { released++ },
 		}).run(ctx, cycles)
 		want := func(what string, n int, apart time.Duration, p, r int) {
 			t.Helper()
@@ -47,9 +47,6 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 		want("after it, once", 3, time.Minute, defaultPercent, 3)
 		heap = 2 * smallHeap
 		want("too large to collect for nothing", 1, time.Minute, defaultPercent, 3)
-		if want("idle", 3, 2*time.Minute, defaultPercent, 3); unmapped != 2 {
-			t.Errorf("the program was unmapped %d times, want twice: after each long rest", unmapped)
-		}
 		heap = 1 << 20
 		want("a last load", busyCycles, 50*time.Millisecond, 800, 3)
 		stop()
