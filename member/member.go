@@ -387,6 +387,8 @@ func (m *member) replicate(ctx context.Context) error {
 		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
 		TrailingLogs: m.hooks.trailingLogs, Proposed: m.timings.proposed, Applied: m.timings.applied,
 		UseTail: func() bool { return m.store.Level() >= 3 }, // below it the first release may take the folder over
+		// A leader counts as up to date for as long as its lease lasts.
+		MaxHeartbeatTimeout: min(raft.DefaultMaxHeartbeatTimeout, c.MaxStaleness/2),
 	})
 	if err != nil {
 		return err

@@ -112,11 +112,11 @@ func (n *Node) refusesPeer(peer string) bool {
 		slices.ContainsFunc(members, func(m Member) bool { return m.ID == peer }) {
 		return false
 	}
-	if !slices.ContainsFunc(members, func(m Member) bool { return (m.ID == n.cfg.ID) != m.Voter }) {
+	if n.votesAlone(members) {
 		return true
 	}
 	removedIn, removed := n.admission.removedIn(peer)
-	silence := n.cfg.HeartbeatTimeout
+	silence := n.leeway.current()
 	if removed {
 		silence *= readmitTimeouts
 	}

@@ -65,7 +65,7 @@ func (n *Node) runAutopilot(leading context.Context) {
 func (c *pilot) AutopilotConfig() *autopilot.Config {
 	return &autopilot.Config{
 		CleanupDeadServers:      c.n.cfg.RemoveDeadAfter > 0,
-		LastContactThreshold:    max(2*time.Second, 4*c.n.cfg.HeartbeatTimeout),
+		LastContactThreshold:    max(2*time.Second, 2*c.n.cfg.HeartbeatTimeout),
 		MaxTrailingLogs:         caughtUp,
 		MinQuorum:               minVoters,
 		ServerStabilizationTime: c.n.cfg.StableFor,

@@ -11,6 +11,10 @@ import (
 	hraft "github.com/hashicorp/raft"
 )
 
+// DefaultMaxHeartbeatTimeout is twice the longest delay that members had when 5,000 agents started, with a third of a
+// core for each member.
+const DefaultMaxHeartbeatTimeout = 4 * time.Second
+
 // Config is what a node needs. The zero value of each timing field means its default.
 type Config struct {
 	// ID names this member for all time. Address is where the others dial it.
@@ -47,8 +51,12 @@ type Config struct {
 	Applied  func(time.Duration)
 
 	// HeartbeatTimeout is how long a follower waits for a leader before it asks for votes; the actual wait
-	// is random between this and twice this. At least 20 ms; default 500 ms. The election timeout is the same.
+	// is random, and up to a quarter longer. An election is repeated after once to twice this. At least 20 ms; default
+	// 1 s, or MaxHeartbeatTimeout if that is less.
 	HeartbeatTimeout time.Duration
+	// MaxHeartbeatTimeout is how far that timeout grows while heartbeats come late. The lease grows by as much.
+	// Default DefaultMaxHeartbeatTimeout; a value up to HeartbeatTimeout keeps both fixed.
+	MaxHeartbeatTimeout time.Duration
 	// LeaseTimeout is how long a leader goes on without hearing from a quorum; not above HeartbeatTimeout,
 	// which is the default.
 	LeaseTimeout time.Duration
@@ -99,7 +107,9 @@ func (c Config) withDefaults() (Config, error) {
 			*d = v
 		}
 	}
-	def(&c.HeartbeatTimeout, 500*time.Millisecond)
+	def(&c.MaxHeartbeatTimeout, DefaultMaxHeartbeatTimeout)
+	def(&c.HeartbeatTimeout, min(time.Second, c.MaxHeartbeatTimeout))
+	c.MaxHeartbeatTimeout = max(c.MaxHeartbeatTimeout, c.HeartbeatTimeout)
 	def(&c.LeaseTimeout, c.HeartbeatTimeout)
 	def(&c.LeaderWait, 10*time.Second)
 	def(&c.RPCTimeout, 5*time.Second)

@@ -46,7 +46,7 @@ func (n *Node) needsDiscovery() bool {
 	if n.raft.State() == hraft.Leader || n.removal.happened() {
 		return false
 	}
-	if n.contact() > 2*n.cfg.HeartbeatTimeout {
+	if n.contact() > n.leeway.current() {
 		return true
 	}
 	return slices.ContainsFunc(n.Members(), func(m Member) bool {

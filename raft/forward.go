@@ -238,7 +238,8 @@ func (l *link) outcome(f frame) (answer, error) {
 }
 
 // pingEvery is the interval between pings. A link fails after four unanswered pings, even if the connection stays open.
-func (n *Node) pingEvery() time.Duration { return n.cfg.HeartbeatTimeout }
+// It waits longer while heartbeats come late.
+func (n *Node) pingEvery() time.Duration { return min(n.cfg.HeartbeatTimeout, 500*time.Millisecond) }
 
 func (l *link) ping() {
 	tick := time.NewTicker(l.n.pingEvery())
@@ -259,7 +260,7 @@ func (l *link) ping() {
 func (l *link) read() {
 	r := bufio.NewReaderSize(l.conn, readBuffer)
 	for {
-		l.conn.SetReadDeadline(time.Now().Add(4 * l.n.pingEvery()))
+		l.conn.SetReadDeadline(time.Now().Add(l.n.pingEvery() + max(3*l.n.pingEvery(), l.n.leeway.current())))
 		f, err := readFrame(r)
 		if err != nil {
 			if errors.Is(err, errFrame) {

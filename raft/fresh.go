@@ -20,8 +20,8 @@ type freshness struct {
 	raft *hraft.Raft
 	fsm  *fsm
 	logs *disk.Log
-	// lease is subtracted when a leadership ends, because the leader last had a quorum one lease before it noticed the
-	// loss.
+	// lease is the longest that the leeway allows. It is subtracted when a leadership ends, because the leader last had
+	// a quorum one lease before it noticed the loss.
 	lease time.Duration
 
 	mu       sync.Mutex

@@ -59,6 +59,9 @@ func (t *transport) serve(conn *trackedConn) {
 	if beat := t.heartbeat.Load(); beat != nil { // heartbeats bypass the queue, so they never wait for the disk
 		in.SetHeartbeatHandler(func(rpc hraft.RPC) {
 			if t.admit(conn, rpc) {
+				if a, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok {
+					t.heartbeats.receive(a.Term)
+				}
 				(*beat)(rpc)
 			}
 		})

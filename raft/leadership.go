@@ -49,6 +49,7 @@ func (n *Node) watchLeadership(notify <-chan bool) {
 		case <-n.ctx.Done():
 			return
 		case leads := <-notify:
+			n.leeway.changed.Notify()
 			if leads {
 				n.becomeLeader()
 				continue

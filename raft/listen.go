@@ -173,7 +173,7 @@ func (m *mux) Accept() (net.Conn, error) {
 // Dial implements hraft.StreamLayer.
 func (m *mux) Dial(address hraft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	// A dial whose packets are dropped must not delay heartbeats once the member is back.
-	ctx, cancel := context.WithTimeout(m.n.ctx, min(timeout, max(time.Second, 2*m.n.cfg.HeartbeatTimeout)))
+	ctx, cancel := context.WithTimeout(m.n.ctx, min(timeout, max(time.Second, m.n.leeway.current())))
 	defer cancel()
 	id, at := splitTarget(address)
 	return m.dial(ctx, id, at, connRaft)

@@ -111,3 +111,9 @@ func soleVoter(id, address string) hraft.Configuration {
 		Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(address),
 	}}}
 }
+
+// votesAlone reports whether this member is the only voter among the members.
+func (n *Node) votesAlone(members []Member) bool {
+	contradicts := func(m Member) bool { return (m.ID == n.cfg.ID) != m.Voter }
+	return len(members) > 0 && !slices.ContainsFunc(members, contradicts)
+}

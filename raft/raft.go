@@ -65,6 +65,7 @@ type Node struct {
 	transport *transport
 	raft      *hraft.Raft
 
+	leeway    *leeway
 	fresh     *freshness
 	lead      leadership
 	out       dialer       // the connection to the leader for forwarded requests
@@ -111,7 +112,7 @@ func Open(cfg Config) (_ *Node, err error) {
 		return nil, err
 	}
 	n := &Node{
-		cfg: cfg, self: hraft.ServerID(cfg.ID), log: cfg.Log, opened: time.Now(),
+		cfg: cfg, self: hraft.ServerID(cfg.ID), log: cfg.Log, opened: time.Now(), leeway: newLeeway(cfg),
 		failed: make(chan struct{}), goodbye: make(chan struct{}), proposals: make(chan *proposal, maxServed),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())

@@ -65,12 +65,8 @@ func (n *Node) checkRemoval(peer string, st status) {
 	if !st.Gone {
 		return
 	}
-	known, sole := false, true
-	for _, m := range n.Members() {
-		known = known || m.ID == peer
-		sole = sole && (m.ID == n.cfg.ID) == m.Voter
-	}
-	if known && !sole {
+	members := n.Members()
+	if slices.ContainsFunc(members, func(m Member) bool { return m.ID == peer }) && !n.votesAlone(members) {
 		n.removed(peer, eraOf(st.LastTerm) > eraOf(n.raft.CurrentTerm()))
 	}
 }

@@ -40,11 +40,12 @@ func (n *Node) start(restore bool) error {
 	}
 	n.failStop.MarkRunning()
 	n.raft = r
-	n.fresh = newFreshness(r, n.fsm, n.logs, n.cfg.LeaseTimeout)
+	n.fresh = newFreshness(r, n.fsm, n.logs, n.cfg.LeaseTimeout+n.leeway.most-n.leeway.least)
 	n.admission.begin(n.Members())
 	n.spawn(n.enforceAdmission)
 	n.spawn(n.mux.accept)
 	n.spawn(func() { n.watchLeadership(notify) })
+	n.spawn(n.followLeeway)
 	n.spawn(n.watchSuccession)
 	n.spawn(n.runBatches)
 	n.spawn(n.runDiscovery)
@@ -53,6 +54,9 @@ func (n *Node) start(restore bool) error {
 	n.spawn(n.checkSnapshots)
 	n.spawn(func() { n.keepPurging(purgeDue) })
 	n.watchLeader()
+	if n.votesAlone(n.Members()) { // no timeout could bring another leader
+		n.spawn(n.campaign)
+	}
 	return nil
 }
 

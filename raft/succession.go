@@ -79,7 +79,7 @@ func (m *mux) hearsLeader(id string, term uint64) bool {
 
 // portRefuses reports whether the member's host says that nobody listens at the address.
 func (n *Node) portRefuses(ctx context.Context, id, address string) bool {
-	ctx, cancel := context.WithTimeout(ctx, n.cfg.HeartbeatTimeout)
+	ctx, cancel := context.WithTimeout(ctx, n.leeway.current())
 	defer cancel()
 	conn, err := n.cfg.Dial(ctx, id, address)
 	if err == nil {
@@ -90,7 +90,7 @@ func (n *Node) portRefuses(ctx context.Context, id, address string) bool {
 
 // isSuccessor asks the other voters. It takes the place of raft's pre-vote, which they would refuse.
 func (n *Node) isSuccessor(ctx context.Context, leader string, term uint64) bool {
-	ctx, cancel := context.WithTimeout(ctx, n.cfg.HeartbeatTimeout/4)
+	ctx, cancel := context.WithTimeout(ctx, n.leeway.current()/4)
 	defer cancel()
 	voters := slices.DeleteFunc(n.Members(), func(m Member) bool { return !m.Voter })
 	all := make([]status, len(voters)) // it stays empty for a member that does not answer

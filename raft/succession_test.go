@@ -26,8 +26,8 @@ func neverTimeOut(t *testing.T, c *cluster) {
 	}
 }
 
-// patient leaves a starved machine the time to ask the others.
-func patient(c *Config) { c.HeartbeatTimeout = time.Second }
+// patient leaves a starved machine the time to ask the others. No leeway undoes neverTimeOut.
+func patient(c *Config) { c.HeartbeatTimeout, c.MaxHeartbeatTimeout = time.Second, time.Second }
 
 func TestDeadLeaderIsReplacedWithoutTimeout(t *testing.T) {
 	t.Parallel()

@@ -21,7 +21,8 @@ type transport struct {
 	n    *Node
 	rpcs chan hraft.RPC // incoming requests, see inbound.go
 
-	heartbeat atomic.Pointer[func(hraft.RPC)]
+	heartbeat  atomic.Pointer[func(hraft.RPC)]
+	heartbeats heartbeats
 
 	mu        sync.Mutex
 	pipelines map[*pipeline]struct{} // to the followers, while this member leads
@@ -41,9 +42,10 @@ func newTransport(n *Node) *transport {
 			Timeout: n.cfg.RPCTimeout,
 			Logger:  newHCLog(n.log, slog.LevelWarn, n.closing.Load),
 		}),
-		n:         n,
-		rpcs:      make(chan hraft.RPC),
-		pipelines: map[*pipeline]struct{}{},
+		n:          n,
+		heartbeats: heartbeats{leeway: n.leeway},
+		rpcs:       make(chan hraft.RPC),
+		pipelines:  map[*pipeline]struct{}{},
 	}
 }
 
@@ -69,7 +71,15 @@ func splitTarget(target hraft.ServerAddress) (id, address string) {
 func (t *transport) AppendEntries(
 	id hraft.ServerID, at hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse,
 ) error {
-	return t.NetworkTransport.AppendEntries(id, t.target(id, at), args, resp)
+	if !isHeartbeat(args) {
+		return t.NetworkTransport.AppendEntries(id, t.target(id, at), args, resp)
+	}
+	beat := *args // the exchange may outlast this call
+	answer, err := t.heartbeats.send(id, beat.Term, func(resp *hraft.AppendEntriesResponse) error {
+		return t.NetworkTransport.AppendEntries(id, t.target(id, at), &beat, resp)
+	})
+	*resp = answer
+	return err
 }
 
 // RequestVote implements hraft.Transport.
