@@ -20,14 +20,14 @@ type heartbeats struct {
 
 // followerBeat is what the leader knows of its heartbeats to one follower.
 type followerBeat struct {
-	answered time.Time
+	answered time.Time       // when the last heartbeat that it answered was sent
 	pending  chan beatAnswer // of the heartbeat that is under way or not yet collected; nil if there is none
 }
 
 type beatAnswer struct {
 	resp hraft.AppendEntriesResponse
 	err  error
-	at   time.Time
+	sent time.Time
 }
 
 // isHeartbeat tells a heartbeat from an append, which names an entry or carries one.
@@ -59,7 +59,6 @@ func (h *heartbeats) receive(term uint64) {
 
 // send makes a heartbeat through call. While the leeway excuses a late answer, send returns at once, without an answer
 // and without an error: raft then renews its lease, and nothing else. A later send collects the answer.
-// Raft makes one heartbeat at a time for each follower.
 func (h *heartbeats) send(
 	id hraft.ServerID, term uint64, call func(*hraft.AppendEntriesResponse) error,
 ) (hraft.AppendEntriesResponse, error) {
@@ -84,22 +83,21 @@ func (h *heartbeats) send(
 func (f *followerBeat) collect() (hraft.AppendEntriesResponse, error) {
 	a := <-f.pending
 	if f.pending = nil; a.err == nil {
-		f.answered = a.at
+		f.answered = a.sent
 	}
 	return a.resp, a.err
 }
 
 func (h *heartbeats) exchange(call func(*hraft.AppendEntriesResponse) error, answer chan<- beatAnswer) {
-	var a beatAnswer
-	sent := time.Now()
-	a.err = call(&a.resp)
-	if a.at = time.Now(); a.err == nil {
-		h.leeway.observe(a.at.Sub(sent), a.at)
+	a := beatAnswer{sent: time.Now()}
+	if a.err = call(&a.resp); a.err == nil {
+		h.leeway.observe(time.Since(a.sent), time.Now())
 	}
 	answer <- a
 }
 
-// load returns what is known of a follower. Like raft, it takes the first heartbeat of a term for a contact.
+// load returns what is known of a follower. Like raft, it takes the first heartbeat of a term for a contact. The
+// pending answer goes to one caller only: raft has two goroutines for a member that was just removed and added again.
 func (h *heartbeats) load(id hraft.ServerID, term uint64) followerBeat {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -107,6 +105,7 @@ func (h *heartbeats) load(id hraft.ServerID, term uint64) followerBeat {
 		return followerBeat{}
 	}
 	if f, ok := h.followers[id]; ok {
+		h.followers[id] = followerBeat{answered: f.answered}
 		return f
 	}
 	return followerBeat{answered: time.Now()}

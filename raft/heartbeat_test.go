@@ -3,6 +3,7 @@ package raft
 import (
 	"errors"
 	"os"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -71,5 +72,25 @@ func TestOnlyOneLeadersHeartbeatsAreCompared(t *testing.T) {
 		if h.receive(8); h.leeway.current() != 2400*time.Millisecond {
 			t.Errorf("the timeout is %v after a heartbeat that was 300 ms late", h.leeway.current())
 		}
+	})
+}
+
+// Raft's goroutine for a removed member may outlive that member's return, and neither may wait for the other's answer.
+func TestTwoSendersToOneMemberBothEnd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := heartbeats{leeway: testLeeway()}
+		h.leeway.observe(time.Second, time.Now())
+		slow := func(*hraft.AppendEntriesResponse) error { time.Sleep(5 * time.Second); return nil }
+		h.send("m2", 7, slow)
+		time.Sleep(4 * time.Second) // the excuse has ended
+		var senders sync.WaitGroup
+		for range 2 {
+			senders.Go(func() {
+				if _, err := h.send("m2", 7, slow); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		senders.Wait()
 	})
 }

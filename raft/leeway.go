@@ -122,7 +122,8 @@ func (n *Node) reload(conf hraft.ReloadableConfig) {
 // checkSilence makes raft look at its leader if that has been silent for the timeout, and returns when to check again.
 // By itself raft would notice up to twice the timeout later. The wait is random, so that the votes are not split.
 func (n *Node) checkSilence() time.Duration {
-	wait := n.leeway.current() - time.Since(n.raft.LastContact())
+	timeout := n.leeway.current()
+	wait := timeout - time.Since(n.raft.LastContact())
 	if wait <= 0 {
 		if _, leader := n.raft.LeaderWithID(); leader != "" && n.raft.State() == hraft.Follower {
 			conf := n.raft.ReloadableConfig()
@@ -134,5 +135,5 @@ func (n *Node) checkSilence() time.Duration {
 		}
 		wait = n.leeway.least
 	}
-	return wait + rand.N(n.leeway.least/4)
+	return wait + rand.N(timeout/4)
 }

@@ -238,7 +238,8 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 		return g
 	}
 	c := s.cfg.Census.Take(ctx, a.Kind, a.ID)
-	// SVIDs of entries expire by bound, because a partitioned member signs for MaxStaleness at most.
+	// SVIDs of entries expire by bound, because a partitioned member signs for MaxStaleness at most. One that is cut
+	// off together with the leader signs a lease longer; those SVIDs may lose their last five seconds.
 	longest := s.cfg.Ledger.LongestTTL(a.Kind)
 	for _, r := range c.Reports {
 		longest = max(longest, r.Longest)
