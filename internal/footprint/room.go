@@ -32,16 +32,22 @@ const (
 	smallHeap = 64 << 20
 	// leastGrowth, or a quarter of the heap if that is more, shows that a start or a burst has happened.
 	leastGrowth = 1 << 20
+	// An idle member's heartbeats leave garbage, which would double a heap of up to idleHeap. It is released after each
+	// memberIdle without a collection, for some 10 ms of CPU.
+	memberIdle = 15 * time.Second
+	idleHeap   = 16 << 20
 
 	defaultPercent = 100
 	minHeap        = 4 << 20 // the runtime applies its percentage to at least this
 )
 
 // TuneMember fits the garbage collector to a member until stop is called.
-func TuneMember() (stop func()) { return tune(memberRoom, largePercent) }
+func TuneMember() (stop func()) {
+	return tune(&tuner{room: memberRoom, large: largePercent, idle: memberIdle})
+}
 
 // TuneAgent does so for an agent, whose memory every node pays for.
-func TuneAgent() (stop func()) { return tune(agentRoom, defaultPercent) }
+func TuneAgent() (stop func()) { return tune(&tuner{room: agentRoom, large: defaultPercent}) }
 
 // tune gives the garbage collector room while the process is busy, until stop is called. By default a heap of a few MiB
 // is collected dozens of times a second under load, which costs a tenth of the CPU. A fixed floor would be an idle
@@ -49,12 +55,12 @@ func TuneAgent() (stop func()) { return tune(agentRoom, defaultPercent) }
 //
 // It calls Release once the start is over, and when a small process comes to rest after it was busy or has grown. The
 // collector is driven by growth, and would keep a burst's memory for minutes.
-func tune(room uint64, large int) (stop func()) {
+func tune(t *tuner) (stop func()) {
 	started := time.AfterFunc(startOver, Release)
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	limit := memoryLimit(os.DirFS("/"))
-	t := &tuner{room: room, large: large, heap: scanned, set: setPercentWithin(limit / 2), release: Release}
+	t.heap, t.set, t.release = scanned, setPercentWithin(limit/2), Release
 	if os.Getenv("GOGC") == "" {
 		t.spare = limit / limitShare
 	}
@@ -118,8 +124,9 @@ func sumOf(names ...string) (sum uint64) {
 
 type tuner struct {
 	room    uint64
-	large   int    // the percentage for a heap above smallHeap
-	spare   uint64 // bounds the garbage that either allows; 0: the percentage is left alone
+	large   int           // the percentage for a heap above smallHeap
+	spare   uint64        // bounds the garbage that either allows; 0: the percentage is left alone
+	idle    time.Duration // after which a calm process releases again; 0: never
 	heap    func() uint64
 	set     func(percent int)
 	release func() // returns the garbage to the system
@@ -151,6 +158,7 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 		n      int
 		busy   bool
 		rested uint64 // the least heap since the last release
+		idle   <-chan time.Time
 	)
 	calm := time.NewTimer(calmAfter)
 	defer calm.Stop()
@@ -166,7 +174,13 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 				rested = t.heap()
 			}
 			busy, rested = false, min(rested, heap)
+			if t.idle > 0 && heap <= idleHeap {
+				idle = time.After(t.idle - calmAfter)
+			}
+		case <-idle:
+			t.release() // its collection starts the next period
 		case <-cycles:
+			idle = nil
 			calm.Reset(calmAfter)
 			recent[n], n = time.Now(), (n+1)%busyCycles
 			busy = busy || time.Since(recent[n]) <= busyWithin

@@ -4,9 +4,12 @@ import (
 	"context"
 	"runtime"
 	"runtime/debug"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"countersign.io/countersign/internal/retry"
 )
 
 func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
@@ -52,6 +55,36 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 		stop()
 		want("stopped", 0, 0, defaultPercent, 3)
 	})
+}
+
+func TestIdleMemberReleasesAgainAndAgain(t *testing.T) {
+	for what, c := range map[string]struct {
+		heap uint64
+		work time.Duration // between the collections that calls cause
+		want int
+	}{
+		"idle":         {idleHeap, time.Hour, 4},
+		"light work":   {idleHeap, memberIdle - time.Second, 0},
+		"a large heap": {idleHeap + 1, time.Hour, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var released atomic.Int64
+			cycles := retry.NewSignal()
+			go (&tuner{
+				large: defaultPercent, idle: memberIdle, heap: func() uint64 { return c.heap },
+				release: func() { released.Add(1); cycles.Notify() },
+			}).run(t.Context(), cycles)
+			go func() {
+				for retry.Sleep(t.Context(), c.work) {
+					cycles.Notify()
+				}
+			}()
+			time.Sleep(calmAfter + 4*memberIdle + time.Second)
+			if got := int(released.Load()) - 1; got != c.want { // the first is for the start
+				t.Errorf("%s: released %d times, want %d", what, got, c.want)
+			}
+		})
+	}
 }
 
 func TestRoomFollowsTheMemoryLimit(t *testing.T) {
