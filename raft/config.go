@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
 	"time"
 
@@ -73,7 +74,8 @@ type Config struct {
 	// HeartbeatTimeouts.
 	RemoveDeadAfter time.Duration
 
-	// SnapshotThreshold is how many log entries make a snapshot worth taking; default 8192.
+	// SnapshotThreshold is how many log entries make a snapshot worth taking; default 8192. A large state also waits
+	// until they have half its size.
 	SnapshotThreshold uint64
 	// SnapshotInterval is how often that is checked (up to twice this, at random); default 30 s.
 	SnapshotInterval time.Duration
@@ -129,7 +131,8 @@ func (c Config) withDefaults() (Config, error) {
 	need(c.StableFor > 0, "StableFor is negative")
 	need(c.RemoveDeadAfter == 0 || c.RemoveDeadAfter >= 10*c.HeartbeatTimeout,
 		"RemoveDeadAfter is below ten times HeartbeatTimeout")
-	need(c.LeaderWait > 0 && c.RPCTimeout > 0, "LeaderWait or RPCTimeout is negative")
+	need(c.LeaderWait > 0 && c.RPCTimeout > 0 && c.SnapshotInterval > 0,
+		"LeaderWait, RPCTimeout or SnapshotInterval is negative")
 	if err := errors.Join(errs...); err != nil {
 		return c, fmt.Errorf("checking raft configuration: %w", err)
 	}
@@ -144,8 +147,7 @@ func (c Config) hraft(restore bool, notify chan<- bool) *hraft.Config {
 	h.LeaderLeaseTimeout = c.LeaseTimeout
 	h.CommitTimeout = c.commitTimeout
 	h.MaxAppendEntries, h.BatchApplyCh = maxBatch, true // one goroutine hands over a whole batch
-	h.SnapshotThreshold = c.SnapshotThreshold
-	h.SnapshotInterval = c.SnapshotInterval
+	h.SnapshotThreshold = math.MaxUint64                // see keepCompacting
 	h.TrailingLogs = c.TrailingLogs
 	// A removed member goes on as a follower without a vote: its state is then stale, which Staleness says.
 	h.ShutdownOnRemove = false

@@ -77,11 +77,12 @@ type fsm struct {
 
 	driving sync.Mutex // held over each use of the machine
 
-	mu         sync.Mutex
-	applied    uint64          // last entry in the state machine
-	advanced   retry.Broadcast // when applied grows
-	stopped    bool            // the machine refused an entry
-	restoreErr error           // of the last Restore
+	mu            sync.Mutex
+	applied       uint64          // last entry in the state machine
+	advanced      retry.Broadcast // when applied grows
+	stopped       bool            // the machine refused an entry
+	restoreErr    error           // of the last Restore
+	logged, saved uint64          // bytes of all entries that raft has delivered, and of those that a snapshot has
 }
 
 var _ hraft.BatchingFSM = (*fsm)(nil)
@@ -94,7 +95,31 @@ func newFSM(m StateMachine, fail func(error)) *fsm {
 func (f *fsm) ApplyBatch(logs []*hraft.Log) []any {
 	f.driving.Lock()
 	defer f.driving.Unlock()
+	f.mu.Lock()
+	for _, l := range logs {
+		f.logged += uint64(len(l.Data))
+	}
+	f.mu.Unlock()
 	return f.applyLocked(logs)
+}
+
+// unsavedBytes is the size of the commands behind the newest snapshot. After a start, raft delivers them all again.
+func (f *fsm) unsavedBytes() uint64 {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.logged - f.saved
+}
+
+// saving returns the function to call once a snapshot has all that raft has delivered until now.
+func (f *fsm) saving() (saved func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	logged := f.logged
+	return func() {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.saved = max(f.saved, logged)
+	}
 }
 
 func (f *fsm) applyLocked(logs []*hraft.Log) []any {
@@ -236,7 +261,7 @@ func (f *fsm) Snapshot() (hraft.FSMSnapshot, error) {
 	if err != nil {
 		return nil, err
 	}
-	return snapshot{s}, nil
+	return snapshot{s, f.saving()}, nil
 }
 
 // Restore implements hraft.FSM.
@@ -249,7 +274,7 @@ func (f *fsm) Restore(r io.ReadCloser) error {
 		index, err = f.machine.AppliedIndex()
 	}
 	f.mu.Lock()
-	f.restoreErr = err
+	f.restoreErr, f.saved = err, f.logged
 	f.mu.Unlock()
 	if err != nil {
 		return fmt.Errorf("restoring the state machine: %w", err)
@@ -265,14 +290,21 @@ func (f *fsm) restoreFailure() error {
 }
 
 // snapshot lets raft store a Snapshot.
-type snapshot struct{ s Snapshot }
+type snapshot struct {
+	s     Snapshot
+	saved func()
+}
 
 func (s snapshot) Persist(sink hraft.SnapshotSink) error {
 	if _, err := s.s.WriteTo(sink); err != nil {
 		sink.Cancel()
 		return fmt.Errorf("writing snapshot: %w", err)
 	}
-	return sink.Close()
+	if err := sink.Close(); err != nil {
+		return err
+	}
+	s.saved()
+	return nil
 }
 
 func (s snapshot) Release() { s.s.Release() }

@@ -52,6 +52,7 @@ func (n *Node) start(restore bool) error {
 	n.spawn(n.replay)
 	n.spawn(n.persistApplied)
 	n.spawn(n.checkSnapshots)
+	n.spawn(n.keepCompacting)
 	n.spawn(func() { n.keepPurging(purgeDue) })
 	n.watchLeader()
 	if n.votesAlone(n.Members()) { // no timeout could bring another leader

@@ -1,0 +1,46 @@
+package raft
+
+import (
+	"bytes"
+	"testing"
+	"time"
+)
+
+func TestLargeStateIsWrittenOnceTheLogHasHalfItsSize(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, func(c *Config) { c.SnapshotInterval = time.Hour })
+	m := c.leader()
+	write := func(n, size int) {
+		t.Helper()
+		for range n {
+			if _, err := m.Propose(within(t), bytes.Repeat([]byte("x"), size)); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	write(5, 1<<20)
+	if err := m.await(m.raft.Snapshot()); err != nil {
+		t.Fatal(err)
+	}
+	before := m.Stats()
+	if before.SnapshotBytes <= smallSnapshot || m.fsm.unsavedBytes() != 0 {
+		t.Fatalf("a snapshot of %d bytes, and %d behind it", before.SnapshotBytes, m.fsm.unsavedBytes())
+	}
+	write(2, 1<<20) // these still count after a restart
+	m.Close()
+	c.tune = func(c *Config) { c.SnapshotThreshold, c.SnapshotInterval = 2, time.Millisecond }
+	c.start(m, false)
+	write(50, 10)
+	if got := m.Stats().SnapshotIndex; got != before.SnapshotIndex {
+		t.Errorf("a snapshot at entry %d, for two fifths of the state", got)
+	}
+	write(1, 1<<20)
+	eventually(t, "the next snapshot", func() bool { return m.Stats().SnapshotIndex > before.SnapshotIndex })
+}
+
+func TestEmptyEntriesLeadToASnapshotToo(t *testing.T) {
+	t.Parallel()
+	if !worthSnapshot(1<<20, 0, 100<<20) || worthSnapshot(10_000, 0, 100<<20) {
+		t.Error("entries without a command are not weighed by their place in the log")
+	}
+}
