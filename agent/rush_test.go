@@ -354,22 +354,28 @@ func TestPlannedMoveEndsWithItsSession(t *testing.T) {
 	})
 }
 
+// dialThrough runs an agent of two members. wrap gets each of its connections, numbered from 1.
+func dialThrough(t *testing.T, wrap func(n int32, conn net.Conn) net.Conn) (*Agent, *atomic.Int32) {
+	c := newCluster(t)
+	c.memoryMember("a")
+	c.memoryMember("b")
+	cfg := c.config()
+	dial, dials := cfg.Dial, new(atomic.Int32)
+	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+		conn, err := dial(ctx, addr)
+		if err != nil {
+			return nil, err
+		}
+		return wrap(dials.Add(1), conn), nil
+	}
+	return run(t, cfg).Agent, dials
+}
+
 func TestAttestationWaitsLongerAtEachBusyMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t)
-		c.memoryMember("a")
-		c.memoryMember("b")
-		cfg := c.config()
-		dial, dials := cfg.Dial, new(atomic.Int32)
-		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
-			dials.Add(1)
-			conn, err := dial(ctx, addr)
-			if err != nil {
-				return nil, err
-			}
-			return &lateConn{conn, time.Now().Add(2 * attemptTimeout)}, nil
-		}
-		a := run(t, cfg)
+		a, dials := dialThrough(t, func(_ int32, conn net.Conn) net.Conn {
+			return &lateConn{conn, time.Now().Add(2 * attemptTimeout)}
+		})
 		time.Sleep(3*attemptTimeout + time.Millisecond)
 		if own, _ := a.Own(); own == nil || dials.Load() != 3 { // the third is its session
 			t.Errorf("attested: %v, after %d connections", own != nil, dials.Load())
@@ -381,19 +387,12 @@ func TestAttestationWaitsLongerAtEachBusyMember(t *testing.T) {
 // The member shows its certificate and then freezes. No token was sent there, so the agent need not wait long.
 func TestAttestationLeavesAHalfHandshake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t)
-		c.memoryMember("a")
-		c.memoryMember("b")
-		cfg := c.config()
-		dial, dials := cfg.Dial, new(atomic.Int32)
-		cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
-			conn, err := dial(ctx, addr)
-			if err != nil || dials.Add(1) > 1 {
-				return conn, err
+		a, dials := dialThrough(t, func(n int32, conn net.Conn) net.Conn {
+			if n > 1 {
+				return conn
 			}
-			return &helloOnly{Conn: conn}, nil
-		}
-		a := run(t, cfg)
+			return &helloOnly{Conn: conn}
+		})
 		time.Sleep(attemptTimeout + time.Millisecond)
 		if own, _ := a.Own(); own == nil {
 			t.Errorf("not attested, after %d connections", dials.Load())
