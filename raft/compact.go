@@ -19,8 +19,13 @@ func (n *Node) keepCompacting() {
 	for retry.Sleep(n.ctx, n.cfg.SnapshotInterval+rand.N(n.cfg.SnapshotInterval)) {
 		s := n.Stats()
 		entries := max(n.raft.LastIndex(), s.SnapshotIndex) - s.SnapshotIndex
-		if entries >= n.cfg.SnapshotThreshold && worthSnapshot(entries, n.fsm.unsavedBytes(), uint64(s.SnapshotBytes)) {
-			_ = n.await(n.raft.Snapshot()) // raft logs a failure, and the next round tries again
+		size := uint64(s.SnapshotBytes)
+		if entries < n.cfg.SnapshotThreshold || !worthSnapshot(entries, n.fsm.unsavedBytes(), size) {
+			continue
+		}
+		err := n.await(n.raft.Snapshot()) // raft logs a failure, and the next round tries again
+		if err == nil && size > smallSnapshot && entries > n.cfg.TrailingLogs {
+			n.takeSpare(s.SnapshotIndex + 1) // the log no longer reaches back to the older snapshot
 		}
 	}
 }

@@ -28,14 +28,18 @@ func TestLargeStateIsWrittenOnceTheLogHasHalfItsSize(t *testing.T) {
 	}
 	write(2, 1<<20) // these still count after a restart
 	m.Close()
-	c.tune = func(c *Config) { c.SnapshotThreshold, c.SnapshotInterval = 2, time.Millisecond }
+	c.tune = func(c *Config) { c.SnapshotThreshold, c.SnapshotInterval, c.TrailingLogs = 2, time.Millisecond, 5 }
 	c.start(m, false)
 	write(50, 10)
 	if got := m.Stats().SnapshotIndex; got != before.SnapshotIndex {
 		t.Errorf("a snapshot at entry %d, for two fifths of the state", got)
 	}
 	write(1, 1<<20)
-	eventually(t, "the next snapshot", func() bool { return m.Stats().SnapshotIndex > before.SnapshotIndex })
+	eventually(t, "the next snapshot, and one to fall back on that the shortened log continues", func() bool {
+		list, _ := m.folder.Snapshots.List()
+		first, _ := m.logs.FirstIndex()
+		return len(list) > 1 && first > before.SnapshotIndex+1 && first <= list[1].Index+1
+	})
 }
 
 func TestEmptyEntriesLeadToASnapshotToo(t *testing.T) {

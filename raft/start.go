@@ -90,12 +90,6 @@ func (n *Node) checkSnapshots() {
 		"error", damage)
 	// After a start raft takes no snapshot until it has applied an entry from a leader.
 	backoff := retry.Backoff{Min: n.cfg.HeartbeatTimeout, Max: max(n.cfg.HeartbeatTimeout, n.cfg.SnapshotInterval)}
-	err = n.await(n.raft.Snapshot())
-	for errors.Is(err, hraft.ErrNothingNewToSnapshot) && backoff.Wait(n.ctx) {
-		err = n.await(n.raft.Snapshot())
-	}
-	if err != nil && n.ctx.Err() == nil {
-		n.log.Warn("taking a new snapshot in the place of a damaged one failed; the next will be taken in its time",
-			"error", err)
+	for n.await(n.raft.Snapshot()) != nil && backoff.Wait(n.ctx) { // raft logs each failure
 	}
 }

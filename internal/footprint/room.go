@@ -63,6 +63,8 @@ func tune(t *tuner) (stop func()) {
 	t.heap, t.set, t.release = scanned, setPercentWithin(limit/2), Release
 	if os.Getenv("GOGC") == "" {
 		t.spare = limit / limitShare
+	} else {
+		t.idle = 0 // rare collections then do not show that the process is idle
 	}
 	running.Go(func() { t.run(ctx, collections(ctx)) })
 	return func() {
