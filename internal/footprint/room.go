@@ -23,8 +23,7 @@ const (
 	// limitShare is the part of the process's memory limit that the room takes at most. The runtime itself respects
 	// GOMEMLIMIT.
 	limitShare = 16
-	// A process is busy from busyCycles collections within busyWithin, which a start alone does not reach, until there
-	// is none for calmAfter.
+	// A process is busy from busyCycles collections within busyWithin, until there is none for calmAfter.
 	busyCycles = 8
 	busyWithin = 4 * time.Second
 	calmAfter  = 5 * time.Second
@@ -43,7 +42,7 @@ const (
 
 // TuneMember fits the garbage collector to a member until stop is called.
 func TuneMember() (stop func()) {
-	return tune(&tuner{room: memberRoom, large: largePercent, idle: memberIdle})
+	return tune(&tuner{room: memberRoom, large: largePercent, idle: memberIdle, start: startOver})
 }
 
 // TuneAgent does so for an agent, whose memory every node pays for.
@@ -129,6 +128,7 @@ type tuner struct {
 	large   int           // the percentage for a heap above smallHeap
 	spare   uint64        // bounds the garbage that either allows; 0: the percentage is left alone
 	idle    time.Duration // after which a calm process releases again; 0: never
+	start   time.Duration // for which it is not busy: a member reads its log, and leaves all of it as garbage
 	heap    func() uint64
 	set     func(percent int)
 	release func() // returns the garbage to the system
@@ -162,7 +162,7 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 		rested uint64 // the least heap since the last release
 		idle   <-chan time.Time
 	)
-	calm := time.NewTimer(calmAfter)
+	begun, calm := time.Now(), time.NewTimer(calmAfter)
 	defer calm.Stop()
 	for {
 		select {
@@ -185,7 +185,7 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 			idle = nil
 			calm.Reset(calmAfter)
 			recent[n], n = time.Now(), (n+1)%busyCycles
-			busy = busy || time.Since(recent[n]) <= busyWithin
+			busy = busy || time.Since(recent[n]) <= busyWithin && time.Since(begun) >= t.start
 			change(t.percent(busy))
 		}
 	}

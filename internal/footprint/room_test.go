@@ -57,6 +57,25 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 	})
 }
 
+func TestMembersStartGetsNoRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		percent, cycles := defaultPercent, make(chan struct{})
+		go (&tuner{
+			room: 32 << 20, spare: 1 << 40, start: startOver, heap: func() uint64 { return 8 << 20 },
+			set: func(p int) { percent = p },
+		}).run(t.Context(), cycles)
+		for _, want := range []int{defaultPercent, 400} {
+			for range 2 * busyCycles {
+				cycles <- struct{}{}
+			}
+			if synctest.Wait(); percent != want {
+				t.Errorf("%d %%, want %d", percent, want)
+			}
+			time.Sleep(startOver)
+		}
+	})
+}
+
 func TestIdleMemberReleasesAgainAndAgain(t *testing.T) {
 	for what, c := range map[string]struct {
 		heap uint64
