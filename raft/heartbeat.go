@@ -43,7 +43,7 @@ func (h *heartbeats) inTermLocked(term uint64) bool {
 	return term == h.term && term != 0
 }
 
-// receive notes a heartbeat from the leader. It pauses for up to a fifth of the timeout between an answer and the next.
+// receive notes a heartbeat from the leader, which pauses for up to a fifth of the least timeout between two.
 func (h *heartbeats) receive(term uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
