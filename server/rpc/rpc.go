@@ -114,9 +114,8 @@ func New(cfg Config) (*Server, error) {
 	s.stopping, s.beginStop = context.WithCancel(context.Background())
 	s.requestPrefix = rand.Text()[:10] + "-"
 	window := []grpc.ServerOption{grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window)}
-	// Workers keep their stacks between calls. The socket has no agents, whose lasting streams would occupy them.
 	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 64, keepalive.ServerParameters{},
-		append(window, grpc.NumStreamWorkers(64))...)
+		window...)
 	s.Agents = s.newGRPC(handshaken{}, maxAgentMessage, 256, keepalive.ServerParameters{
 		Time: 30 * time.Second, Timeout: 10 * time.Second,
 	}, window...)
