@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"context"
 	"fmt"
 	"testing"
 
@@ -70,7 +71,8 @@ func TestLeaderDiesBeforeItsOwnWrite(t *testing.T) {
 	}
 	command := &hraft.Log{Index: old.raft.LastIndex() + 1, Term: old.raft.CurrentTerm(), Data: []byte("early")}
 	eventually(t, "both followers have the command", func() bool {
-		old.transport.offer([]*hraft.Log{command}) // again, for a pipeline that is new
+		written := old.transport.offer([]*hraft.Log{command}) // again, for a pipeline that is new
+		context.AfterFunc(old.ctx, written)                   // raft cannot stop while the answers are held back
 		rest := c.others(old)
 		return rest[0].logs.LastCommand() == command.Index && rest[1].logs.LastCommand() == command.Index
 	})
