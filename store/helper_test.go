@@ -18,6 +18,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/store/entryset"
 )
 
 var (
@@ -171,7 +172,7 @@ func checkConsistent(t testing.TB, s *Store) {
 			name       string
 			have, want any
 		}{
-			{"revision", have.revision, v.revision}, {"entries", have.entries, v.entries},
+			{"revision", have.revision, v.revision}, {"entries", entriesOf(have), entriesOf(v)},
 			{"agents", have.agents, v.agents}, {"banned nodes", have.bannedNodes, v.bannedNodes},
 			{"nodes shut out", have.nodeBans, v.nodeBans}, {"names shut out", have.nameBans, v.nameBans},
 			{"bundle", have.bundle, v.bundle},
@@ -189,7 +190,16 @@ func checkConsistent(t testing.TB, s *Store) {
 		// The derived buckets are what loading every record anew would make.
 		count := func(name string) int { return tx.Bucket([]byte(name)).Stats().KeyN }
 		expiring := checkIntentionIndexes(t, state{tx}, v)
-		for _, r := range v.entries {
+		stored, err := entryTable.all(state{tx})
+		if err != nil {
+			return err
+		}
+		for _, r := range stored {
+			if !slices.ContainsFunc(have.entries.Match(r.Selectors), func(e *identity.Entry) bool {
+				return same(e, &r.Entry)
+			}) {
+				t.Errorf("the selectors of %+v do not find it", r)
+			}
 			if owner := have.rules.Owner(&r.Entry); owner != r.ID {
 				t.Errorf("rule of entry %s is owned by %q", r.ID, owner)
 			}
@@ -200,17 +210,18 @@ func checkConsistent(t testing.TB, s *Store) {
 		tokens := count("join_tokens")
 		if got := [3]int{
 			len(have.rules), count(bucketTokenIDs), count(bucketExpiry),
-		}; got != [3]int{len(v.entries), tokens, expiring + tokens} {
+		}; got != [3]int{len(stored), tokens, expiring + tokens} {
 			t.Errorf("derived buckets have %v records: %d entries (%d expire), %d tokens",
-				got, len(v.entries), expiring, tokens)
+				got, len(stored), expiring, tokens)
 		}
 		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.view.index.check(t, &s.view.index.root)
 }
+
+func entriesOf(v *view) []entryset.Packed { return slices.Sorted(v.entries.All()) }
 
 func cachedRows(v *view) (out []cachedRow) {
 	for _, tb := range tables {
@@ -239,30 +250,4 @@ func adminIDs(v *view) map[string][]string {
 		slices.Sort(out[id])
 	}
 	return out
-}
-
-// check walks the index: sizes add up and every entry hangs below its own selectors.
-func (x *matchIndex) check(t testing.TB, n *node) int {
-	t.Helper()
-	size := len(n.own)
-	for s, kid := range n.kids {
-		if kid.parent != n || kid.via != s || kid.size == 0 {
-			t.Errorf("node below %s is not linked right", s)
-		}
-		size += x.check(t, kid)
-	}
-	if size != n.size {
-		t.Errorf("node below %q says it has %d entries, and has %d", n.via, n.size, size)
-	}
-	for _, r := range n.own {
-		if x.home[r.ID] != n {
-			t.Errorf("entry %s is not where the index says", r.ID)
-		}
-		for p := n; p.parent != nil; p = p.parent {
-			if !identity.Subset([]identity.Selector{p.via}, r.Selectors) {
-				t.Errorf("entry %s hangs below %s, which is not its own", r.ID, p.via)
-			}
-		}
-	}
-	return size
 }

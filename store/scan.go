@@ -2,32 +2,33 @@ package store
 
 import (
 	"iter"
+	"maps"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store/entryset"
 )
 
-// AllEntries yields the entries in no order, and copies nothing. It yields each entry that does not change meanwhile
-// exactly once. The caller holds no lock.
+// AllEntries yields the entries in no order. It yields each entry that does not change meanwhile exactly once.
+// The caller holds no lock.
 func (s *Store) AllEntries() iter.Seq[*identity.Entry] {
-	return scan(s, func(v *view) map[string]*entryRecord { return v.entries },
-		func(r *entryRecord) *identity.Entry { return &r.Entry })
+	return scan(s, func(v *view) iter.Seq[entryset.Packed] { return v.entries.All() }, entryset.Packed.Entry)
 }
 
 // AllAgents yields the agents, including banned ones, as AllEntries does.
 func (s *Store) AllAgents() iter.Seq[*identity.Agent] {
-	return scan(s, func(v *view) map[string]*identity.Agent { return v.agents },
+	return scan(s, func(v *view) iter.Seq[*identity.Agent] { return maps.Values(v.agents) },
 		func(a *identity.Agent) *identity.Agent { return a })
 }
 
 // scan releases the lock after each batch, because a write that waits for it would hold up issuance. A map may change
 // between two steps of an iteration.
-func scan[R, T any](s *Store, of func(*view) map[string]R, value func(R) T) iter.Seq[T] {
+func scan[R, T any](s *Store, of func(*view) iter.Seq[R], value func(R) T) iter.Seq[T] {
 	return func(yield func(T) bool) {
-		batch := make([]T, 0, 256)
+		batch := make([]R, 0, 256)
 		flush := func() bool {
 			s.mu.RUnlock()
 			for _, x := range batch {
-				if !yield(x) {
+				if !yield(value(x)) {
 					return false
 				}
 			}
@@ -35,8 +36,8 @@ func scan[R, T any](s *Store, of func(*view) map[string]R, value func(R) T) iter
 			return true
 		}
 		s.mu.RLock()
-		for _, r := range of(s.view) {
-			if batch = append(batch, value(r)); len(batch) == cap(batch) {
+		for r := range of(s.view) {
+			if batch = append(batch, r); len(batch) == cap(batch) {
 				if !flush() {
 					return
 				}

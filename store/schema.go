@@ -56,7 +56,7 @@ var entryTable = table[entryRecord]{
 	revision:  func(r *entryRecord) uint64 { return max(r.Created, r.Revision) },
 	count:     func(s *Summary, _ *entryRecord) { s.Entries++ },
 	reindex:   (*loader).reindexEntry,
-	load:      (*view).putEntry,
+	load:      (*view).loadEntry,
 }
 
 var kubeTable = table[identity.KubeCluster]{

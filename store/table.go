@@ -93,16 +93,19 @@ func (tb *table[T]) get(t state, key string) (*T, error) {
 	return tb.decode([]byte(key), raw)
 }
 
-// all decodes the table in key order.
-func (tb *table[T]) all(t state) ([]*T, error) {
-	var out []*T
-	err := tb.in(t).ForEach(func(key, raw []byte) error {
+// each decodes the table in key order.
+func (tb *table[T]) each(t state, f func(*T)) error {
+	return tb.in(t).ForEach(func(key, raw []byte) error {
 		r, err := tb.decode(key, raw)
 		if err == nil {
-			out = append(out, r)
+			f(r)
 		}
 		return err
 	})
+}
+
+func (tb *table[T]) all(t state) (out []*T, err error) {
+	err = tb.each(t, func(r *T) { out = append(out, r) })
 	return out, err
 }
 
@@ -163,15 +166,13 @@ func (tb *table[T]) fill(v *view, t state) error {
 	if tb.notify == nil && tb.load == nil {
 		return nil
 	}
-	records, err := tb.all(t)
-	for _, r := range records {
+	return tb.each(t, func(r *T) {
 		if tb.notify != nil {
 			v.cached[tb.kind] = append(v.cached[tb.kind], tb.newRow(r))
 		} else {
 			tb.load(v, r)
 		}
-	}
-	return err
+	})
 }
 
 // save writes a record of a cached table. Reads and watchers see it once the batch is committed.

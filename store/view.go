@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/store/entryset"
 	"countersign.io/countersign/store/ruleindex"
 )
 
@@ -20,10 +21,8 @@ type view struct {
 	revision    uint64
 	level       uint32
 	agentsFrom  time.Time // see clusterRecord
-	entries     map[string]*entryRecord
+	entries     *entryset.Set
 	rules       ruleindex.Index // the applier's: it changes under Store.applying, ahead of the rest
-	index       *matchIndex
-	facts       *factIndex
 	intentions  *intentionIndex
 	policies    secret.Policies
 	agents      map[string]*identity.Agent
@@ -49,9 +48,9 @@ type ban struct {
 func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 	t := state{tx}
 	v := &view{
-		revision: t.counter(metaApplied), entries: make(map[string]*entryRecord), index: newMatchIndex(),
-		facts: newFactIndex(), intentions: newIntentionIndex(),
-		agents: make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}),
+		revision: t.counter(metaApplied), entries: entryset.New(), rules: ruleindex.Index{},
+		intentions: newIntentionIndex(),
+		agents:     make(map[string]*identity.Agent), bannedNodes: make(map[kubeNode]struct{}),
 		nodeBans: make(map[kubeNode]ban), nameBans: make(map[string]ban),
 		downstream: make(map[string][]*entryRecord), admins: make(map[string][]*identity.Entry),
 		cached: make(map[kind][]cachedRow),
@@ -65,19 +64,17 @@ func loadView(tx *bbolt.Tx, td spiffeid.TrustDomain) (*view, error) {
 			return nil, err
 		}
 	}
-	v.rules = make(ruleindex.Index, len(v.entries))
-	for _, r := range v.entries {
-		v.rules.Add(&r.Entry)
-	}
 	v.trust, err = loadTrust(t, td, v.level)
 	return v, err
 }
 
-func (v *view) putEntry(r *entryRecord) {
-	v.removeEntry(r.ID)
-	v.entries[r.ID] = r
-	v.index.insert(r)
-	v.facts.insert(r)
+func (v *view) loadEntry(r *entryRecord) {
+	v.addEntry(r)
+	v.rules.Add(&r.Entry)
+}
+
+func (v *view) addEntry(r *entryRecord) {
+	v.entries.Add(r.Created, &r.Entry)
 	if r.Downstream {
 		all := append(slices.Clone(v.downstream[r.SPIFFEID]), r)
 		slices.SortFunc(all, compareExpiry)
@@ -88,20 +85,19 @@ func (v *view) putEntry(r *entryRecord) {
 	}
 }
 
-func (v *view) removeEntry(id string) {
-	old := v.entries[id]
+// removeEntry returns the entry, or nil if there is none.
+func (v *view) removeEntry(id string) *identity.Entry {
+	old := v.entries.Remove(id)
 	if old == nil {
-		return
+		return nil
 	}
-	delete(v.entries, id)
-	v.index.remove(id)
-	v.facts.remove(old)
 	if old.Downstream {
 		without(v.downstream, old.SPIFFEID, func(r *entryRecord) bool { return r.ID == id })
 	}
 	if old.Power() != "" {
 		without(v.admins, old.SPIFFEID, func(e *identity.Entry) bool { return e.ID == id })
 	}
+	return old
 }
 
 // without removes the matching elements from m[key]. It copies the slice, because readers may hold it.
@@ -152,16 +148,10 @@ func (v *view) apply(c change) identity.Change {
 	}
 	switch {
 	case c.putEntry != nil:
-		if old := v.entries[c.putEntry.ID]; old != nil {
-			out.OldEntry = &old.Entry
-		}
-		out.NewEntry = &c.putEntry.Entry
-		v.putEntry(c.putEntry)
+		out.OldEntry, out.NewEntry = v.removeEntry(c.putEntry.ID), &c.putEntry.Entry
+		v.addEntry(c.putEntry)
 	case c.deleteEntry != "":
-		if old := v.entries[c.deleteEntry]; old != nil {
-			out.OldEntry = &old.Entry
-		}
-		v.removeEntry(c.deleteEntry)
+		out.OldEntry = v.removeEntry(c.deleteEntry)
 	case c.putIntention != nil:
 		out.OldIntention, out.NewIntention = v.intentions.put(c.putIntention), c.putIntention
 	case c.deleteIntention != "":
@@ -201,8 +191,8 @@ func (s *Store) Revision() uint64 {
 func (s *Store) Entry(id string) (*identity.Entry, bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	if r := s.view.entries[id]; r != nil {
-		return &r.Entry, true
+	if p, ok := s.view.entries.Get(id); ok {
+		return p.Entry(), true
 	}
 	return nil, false
 }
@@ -214,14 +204,22 @@ func (s *Store) Match(sel []identity.Selector) []*identity.Entry {
 		sel = identity.SortSelectors(slices.Clone(sel))
 	}
 	s.mu.RLock()
-	found := s.view.index.match(sel)
-	s.mu.RUnlock()
-	slices.SortFunc(found, func(a, b *entryRecord) int { return cmp.Compare(a.Created, b.Created) })
-	out := make([]*identity.Entry, len(found))
-	for i, r := range found {
-		out[i] = &r.Entry
-	}
-	return out
+	defer s.mu.RUnlock()
+	return s.view.entries.Match(sel)
+}
+
+// FactsMatter reports whether an entry could match a workload with these selectors, if its labels or owner were known.
+func (s *Store) FactsMatter(sel []identity.Selector) bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.view.entries.FactsMatter(sel)
+}
+
+// Interests returns the facts that entries select on, by kube cluster. It omits clusters that have none.
+func (s *Store) Interests() map[string]identity.Interest {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.view.entries.Interests()
 }
 
 // DownstreamIDs returns the SPIFFE IDs that downstream entries have, sorted.
@@ -383,7 +381,7 @@ type Counts struct{ Entries, Agents, Banned, Intentions, SecretPolicies int }
 func (s *Store) Counts() Counts {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	c := Counts{Entries: len(s.view.entries), Agents: len(s.view.agents), Intentions: len(s.view.intentions.byID)}
+	c := Counts{Entries: s.view.entries.Len(), Agents: len(s.view.agents), Intentions: len(s.view.intentions.byID)}
 	c.SecretPolicies = s.view.policies.Len()
 	for _, a := range s.view.agents {
 		if a.Banned {
@@ -418,8 +416,8 @@ func (s *Store) Entries(after string, limit int) (page []*identity.Entry, next s
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	for _, k := range keys {
-		if r := s.view.entries[k]; r != nil {
-			page = append(page, &r.Entry)
+		if p, ok := s.view.entries.Get(k); ok {
+			page = append(page, p.Entry())
 		}
 	}
 	return page, next

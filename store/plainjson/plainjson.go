@@ -217,5 +217,5 @@ func readList[T ~string](r *reader, before string) []T {
 		list = append(list, T(r.quoted()))
 	}
 	r.need("]")
-	return slices.Clone(list) // the view keeps it, so it gets no spare room
+	return slices.Clone(list)
 }

@@ -1,4 +1,4 @@
-package store
+package entryset
 
 import (
 	"maps"
@@ -10,7 +10,7 @@ import (
 // factIndex indexes the entries that select on facts (labels and owners). It tells which pods they could match, and
 // which facts are needed to decide.
 type factIndex struct {
-	possible *matchIndex         // by their other selectors
+	possible *node               // by their other selectors
 	uses     map[string]*factUse // by kube cluster
 }
 
@@ -21,24 +21,25 @@ type factUse struct {
 }
 
 func newFactIndex() *factIndex {
-	return &factIndex{possible: newMatchIndex(), uses: make(map[string]*factUse)}
+	return &factIndex{possible: newTree(), uses: make(map[string]*factUse)}
 }
 
-func (x *factIndex) insert(r *entryRecord) {
-	rest := identity.WithoutFacts(r.Selectors)
-	if len(rest) == len(r.Selectors) {
-		return
+func (x *factIndex) insert(e *identity.Entry) {
+	if e.NamesFacts() {
+		x.possible.insert(withoutFacts(e), nil)
+		x.count(e, 1)
 	}
-	x.possible.insert(&entryRecord{Created: r.Created, Entry: identity.Entry{ID: r.ID, Selectors: rest}})
-	x.count(&r.Entry, 1)
 }
 
-func (x *factIndex) remove(r *entryRecord) {
-	if len(identity.WithoutFacts(r.Selectors)) == len(r.Selectors) {
-		return
+func (x *factIndex) remove(e *identity.Entry) {
+	if e.NamesFacts() {
+		x.possible.remove(withoutFacts(e))
+		x.count(e, -1)
 	}
-	x.possible.remove(r.ID)
-	x.count(&r.Entry, -1)
+}
+
+func withoutFacts(e *identity.Entry) Packed {
+	return pack(0, &identity.Entry{ID: e.ID, Selectors: identity.WithoutFacts(e.Selectors)})
 }
 
 func (x *factIndex) count(e *identity.Entry, by int) {
@@ -69,18 +70,12 @@ func (x *factIndex) count(e *identity.Entry, by int) {
 }
 
 // FactsMatter reports whether an entry could match a workload with these selectors, if its labels or owner were known.
-func (s *Store) FactsMatter(sel []identity.Selector) bool {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return s.view.facts.possible.root.any(sel)
-}
+func (x *Set) FactsMatter(sel []identity.Selector) bool { return x.facts.possible.any(sel) }
 
 // Interests returns the facts that entries select on, by kube cluster. It omits clusters that have none.
-func (s *Store) Interests() map[string]identity.Interest {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	out := make(map[string]identity.Interest, len(s.view.facts.uses))
-	for cluster, u := range s.view.facts.uses {
+func (x *Set) Interests() map[string]identity.Interest {
+	out := make(map[string]identity.Interest, len(x.facts.uses))
+	for cluster, u := range x.facts.uses {
 		out[cluster] = identity.Interest{
 			PodLabels: slices.Sorted(maps.Keys(u.podLabels)), NamespaceLabels: slices.Sorted(maps.Keys(u.nsLabels)),
 			Owners: u.owners > 0,

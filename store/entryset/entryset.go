@@ -1,0 +1,68 @@
+// Package entryset holds all entries in memory, and finds those that match a workload.
+//
+// Each entry is one string, which is decoded for each read. As structs, entries would be a dozen objects each, and
+// every garbage collection would follow their pointers: with 100,000 entries, a tenth of a busy member's CPU.
+package entryset
+
+import (
+	"cmp"
+	"iter"
+	"maps"
+	"slices"
+
+	"countersign.io/countersign/identity"
+)
+
+// Set is for one writer, or for any number of readers.
+type Set struct {
+	byID  map[string]Packed // the key is a part of the value
+	tree  *node
+	facts *factIndex
+}
+
+// New returns an empty set.
+func New() *Set { return &Set{byID: make(map[string]Packed), tree: newTree(), facts: newFactIndex()} }
+
+// Len is the number of entries.
+func (x *Set) Len() int { return len(x.byID) }
+
+// Add adds an entry whose ID the set does not have. Its selectors must be sorted and unique.
+func (x *Set) Add(created uint64, e *identity.Entry) {
+	p := pack(created, e)
+	x.byID[p.id()] = p
+	x.tree.insert(p, nil)
+	x.facts.insert(e)
+}
+
+// Remove removes the entry with the ID and returns it; nil if there is none.
+func (x *Set) Remove(id string) *identity.Entry {
+	p, ok := x.byID[id]
+	if !ok {
+		return nil
+	}
+	e := p.Entry()
+	delete(x.byID, id)
+	x.tree.remove(p)
+	x.facts.remove(e)
+	return e
+}
+
+// Get returns the entry with the ID.
+func (x *Set) Get(id string) (Packed, bool) {
+	p, ok := x.byID[id]
+	return p, ok
+}
+
+// All yields the entries in no order. The set may change between two steps, as a map may.
+func (x *Set) All() iter.Seq[Packed] { return maps.Values(x.byID) }
+
+// Match returns the entries whose selectors are all among sel, the earliest created first. sel must be sorted.
+func (x *Set) Match(sel []identity.Selector) []*identity.Entry {
+	found := x.tree.match(sel, make([]Packed, 0, 8))
+	slices.SortFunc(found, func(a, b Packed) int { return cmp.Compare(a.created(), b.created()) })
+	out := make([]*identity.Entry, len(found))
+	for i, p := range found {
+		out[i] = p.Entry()
+	}
+	return out
+}
