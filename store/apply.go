@@ -79,15 +79,20 @@ type batch struct {
 	unknown error // set if an unknown command ended the batch early
 }
 
-// applyAll commits the entries up to the first unknown command. After an error nothing is committed.
-func (s *Store) applyAll(entries []raft.Entry) (batch, error) {
-	b := batch{applied: s.applied, results: make([][]byte, 0, len(entries))}
-	tx, err := s.db.Begin(true)
+// applyAll applies the entries up to the first unknown command. After an error nothing is committed.
+func (s *Store) applyAll(entries []raft.Entry) (b batch, err error) {
+	b = batch{applied: s.applied, results: make([][]byte, 0, len(entries))}
+	h, err := s.begin()
 	if err != nil {
-		return b, fmt.Errorf("beginning a transaction: %w", err)
+		return b, err
 	}
-	defer tx.Rollback() // does nothing once committed
-	a, err := newApplier(tx, s.td, s.view.rules)
+	defer func() {
+		if err != nil {
+			h.tx.Rollback() // does nothing after a failed commit
+			s.held.Store(nil)
+		}
+	}()
+	a, err := newApplier(h.tx, s.td, s.view.rules)
 	if err != nil {
 		return b, err
 	}
@@ -108,10 +113,11 @@ func (s *Store) applyAll(entries []raft.Entry) (batch, error) {
 		b.results, b.applied = append(b.results, res), e.Index
 	}
 	b.changes, b.erased = a.changes, a.erased
-	if b.applied > s.applied {
-		if err := errors.Join(a.setCounter(metaApplied, b.applied), tx.Commit()); err != nil {
-			return b, fmt.Errorf("committing up to log entry %d: %w", b.applied, err)
-		}
+	if err = a.setCounter(metaApplied, b.applied); err == nil {
+		err = s.end(h, a, len(b.results))
+	}
+	if err != nil {
+		return b, fmt.Errorf("committing up to log entry %d: %w", b.applied, err)
 	}
 	return b, nil
 }
@@ -134,6 +140,8 @@ type applier struct {
 	now     time.Time       // by the proposer's clock
 	changes []change
 	erased  bool // a value or a wrapped key of a secret was removed
+	// beyondEntries is set once a command may have done more than put an entry into its table: see heldTx.
+	beyondEntries bool
 }
 
 func newApplier(tx *bbolt.Tx, td spiffeid.TrustDomain, rules ruleindex.Index) (*applier, error) {
@@ -151,6 +159,7 @@ func (a *applier) apply(e raft.Entry) ([]byte, error) {
 		return nil, err
 	}
 	a.index, a.now = e.Index, c.Time.UTC()
+	a.beyondEntries = a.beyondEntries || c.Type != createEntry && c.Type != updateEntry
 	v, err := h.apply(a, c)
 	if err == nil {
 		return success(v)

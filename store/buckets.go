@@ -113,6 +113,7 @@ func (a *applier) indexEntry(r *entryRecord) error {
 	if r.ExpiresAt.IsZero() {
 		return nil
 	}
+	a.beyondEntries = true
 	return a.expiry().Put(expiryKey(r.ExpiresAt, kindEntry, r.ID), nil)
 }
 
@@ -121,6 +122,7 @@ func (a *applier) unindexEntry(r *entryRecord) error {
 	if r.ExpiresAt.IsZero() {
 		return nil
 	}
+	a.beyondEntries = true
 	return a.expiry().Delete(expiryKey(r.ExpiresAt, kindEntry, r.ID))
 }
 

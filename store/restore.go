@@ -23,7 +23,7 @@ import (
 // another trust domain or of a newer version changes nothing. After such an error the state is behind what raft
 // believes it to be, so the next start rebuilds it.
 func (s *Store) Restore(r io.Reader) error {
-	s.applying.Lock()
+	wholeFile{s}.Lock()
 	defer s.applying.Unlock()
 	err := s.Err()
 	if err == nil {

@@ -36,9 +36,12 @@ type snapshot struct {
 	td string
 }
 
-// Snapshot captures the state as of the last applied command. It neither stops nor waits for writers. A store that
-// has stopped applying gives none, because raft would then drop log entries that the snapshot lacks.
+// Snapshot captures the state as of the last applied command. It may wait for one batch, and writers go on
+// while it is read. A store that has stopped applying gives none, because raft would then drop log entries that the
+// snapshot lacks.
 func (s *Store) Snapshot() (raft.Snapshot, error) {
+	wholeFile{s}.Lock()
+	defer s.applying.Unlock()
 	if err := s.Err(); err != nil {
 		return nil, fmt.Errorf("taking a snapshot: %w", err)
 	}

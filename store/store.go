@@ -10,8 +10,8 @@
 // peers. New features therefore wait for the cluster's level, which lets two versions run in one cluster.
 //
 // On disk the state is a bbolt file without fsyncs. The file is used again only if a clean shutdown left a marker;
-// after a crash raft rebuilds it from its newest snapshot and its log. Memory holds the decoded values and the match
-// index, which change under a short lock after the transaction commits. Values returned by reads are shared: never
+// after a crash raft rebuilds it from its newest snapshot and its log. Memory holds the values and their indexes,
+// which change under a short lock after each batch. Values returned by reads are shared: never
 // modify them.
 package store
 
@@ -60,8 +60,9 @@ type Store struct {
 
 	// applying serializes batches, restores and Close.
 	applying sync.Mutex
-	applied  uint64 // index of the last applied command; guarded by applying
-	discard  bool   // the next start must rebuild the file; guarded by applying
+	applied  uint64                 // index of the last applied command; guarded by applying
+	discard  bool                   // the next start must rebuild the file; guarded by applying
+	held     atomic.Pointer[heldTx] // nil: the file has all that the view has; changes under applying
 
 	mu       sync.RWMutex // guards what follows; never held over I/O
 	view     *view
@@ -208,7 +209,7 @@ func (s *Store) Close() error {
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
 		wipeErr := s.wipe(ctx)
-		s.applying.Lock()
+		wholeFile{s}.Lock()
 		defer s.applying.Unlock()
 		s.discard = s.discard || wipeErr != nil // the next start then removes the file
 		s.closeErr = errors.Join(s.closeState(), s.lock.Close())

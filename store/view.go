@@ -409,10 +409,17 @@ func values[T any](in []*T) []T {
 // DefaultPage is the page size of listings that ask for none.
 const DefaultPage = 500
 
+func pageSize(limit int) int {
+	if limit <= 0 {
+		return DefaultPage
+	}
+	return limit
+}
+
 // Entries returns up to limit entries (0: DefaultPage) with IDs above after, in order. next is the after of the next
 // page, or empty at the end. Paging returns each entry that exists throughout exactly once, despite concurrent writes.
 func (s *Store) Entries(after string, limit int) (page []*identity.Entry, next string) {
-	keys, next := s.keys(kindEntry, after, limit)
+	keys, next := s.entryIDs(after, limit)
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	for _, k := range keys {
@@ -439,9 +446,7 @@ func (s *Store) Agents(after string, limit int) (page []*identity.Agent, next st
 // keys lists from the file, which keeps its keys in order. While a command is being applied, the file and the view may
 // differ; callers then follow the view.
 func (s *Store) keys(k kind, after string, limit int) (page []string, next string) {
-	if limit <= 0 {
-		limit = DefaultPage
-	}
+	limit = pageSize(limit)
 	err := s.db.View(func(tx *bbolt.Tx) error {
 		c := state{tx}.table(k).Cursor()
 		key, _ := c.Seek([]byte(after))

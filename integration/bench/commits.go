@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -67,6 +68,7 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 		return err
 	}
 	defer debug.SetGCPercent(debug.SetGCPercent(800)) // the writers share the members' cores
+	syscall.Sync()                                    // or the kernel writes the programs just built during a sample
 	var numbers atomic.Int64
 	r := b.result("commits")
 	for _, way := range []struct {
