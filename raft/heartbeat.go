@@ -69,11 +69,15 @@ func (h *heartbeats) send(
 			return resp, err
 		}
 	}
+	excused := time.Since(f.answered) < h.leeway.current()-h.leeway.least
 	if f.pending == nil {
-		f.pending = make(chan beatAnswer, 1)
-		go h.exchange(call, f.pending)
+		if f.pending = make(chan beatAnswer, 1); excused {
+			go h.exchange(call, f.pending)
+		} else {
+			h.exchange(call, f.pending)
+		}
 	}
-	if time.Since(f.answered) < h.leeway.current()-h.leeway.least {
+	if excused {
 		return hraft.AppendEntriesResponse{}, nil
 	}
 	return f.collect()

@@ -56,7 +56,7 @@ func (t *transport) serve(conn *trackedConn) {
 	})
 	defer t.n.succession.wake.Notify() // after the connection is forgotten
 	defer in.Close()
-	if beat := t.heartbeat.Load(); beat != nil { // heartbeats bypass the queue, so they never wait for the disk
+	if beat := t.onHeartbeat.Load(); beat != nil { // heartbeats bypass the queue, so they never wait for the disk
 		in.SetHeartbeatHandler(func(rpc hraft.RPC) {
 			if t.admit(conn, rpc) {
 				if a, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok {
@@ -110,7 +110,7 @@ func (t *transport) skipStaleSnapshot(rpc hraft.RPC) bool {
 }
 
 // SetHeartbeatHandler implements hraft.Transport. Raft calls it before the first connection is taken.
-func (t *transport) SetHeartbeatHandler(f func(hraft.RPC)) { t.heartbeat.Store(&f) }
+func (t *transport) SetHeartbeatHandler(f func(hraft.RPC)) { t.onHeartbeat.Store(&f) }
 
 // admit checks a request before raft sees it. On failure it closes the connection without an answer, which would reveal
 // this member's term.

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	hraft "github.com/hashicorp/raft"
 )
 
 // TestSnapshotInterrupted: a crash at any step of taking a snapshot leaves a folder that opens, has everything, and
@@ -200,4 +202,38 @@ func TestUnreadSnapshotDamaged(t *testing.T) {
 	})
 	c.propose(m, "last")
 	c.same("0", "last")
+}
+
+// Raft takes no snapshot before a leader has sent an entry, so the first attempts to replace a damaged one fail.
+func TestDamagedSnapshotIsReplacedOnceThereIsALeader(t *testing.T) {
+	t.Parallel()
+	logged := &syncBuffer{}
+	c := newCluster(t, 3, func(c *Config) { c.Log = slog.New(slog.NewTextHandler(logged, nil)) })
+	m, i := c.members[2], 0
+	eventually(t, "a snapshot that the next start does not need", func() bool {
+		i++
+		c.propose(m, fmt.Sprint(i))
+		if m.raft.Snapshot().Error() != nil {
+			return false
+		}
+		applied, err := m.machine.AppliedIndex()
+		return err == nil && applied >= m.Stats().SnapshotIndex
+	})
+	m.Close()
+	flipSnapshot(t, m)
+	c.isolate(m, true)
+	c.start(m, false)
+	replaced := func() bool {
+		list, _ := m.folder.Snapshots.List()
+		return len(list) > 0 && m.folder.Snapshots.Verify(list[0].ID) == nil
+	}
+	eventually(t, "the damage is named, and a timeout has passed", func() bool {
+		return strings.Contains(logged.String(), "a snapshot is damaged on disk") && m.raft.State() == hraft.Candidate
+	})
+	if replaced() {
+		t.Fatal("the first attempt has succeeded")
+	}
+	c.isolate(m, false)
+	c.propose(m, "last")
+	eventually(t, "it is replaced", replaced)
 }

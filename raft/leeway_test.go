@@ -56,20 +56,25 @@ func (d delayed) Write(b []byte) (int, error) {
 	return d.Conn.Write(b)
 }
 
+// delayRequests delays what a member sends on the connections that it makes.
+func delayRequests(t *testing.T, c *Config, by *atomic.Int64) {
+	dial := c.Dial
+	c.Dial = func(ctx context.Context, id, address string) (net.Conn, error) {
+		conn, err := dial(ctx, id, address)
+		if err != nil {
+			return nil, err
+		}
+		return delayed{conn, t.Context(), by}, nil
+	}
+}
+
 // Heartbeats come later and later, in the end later than the timeout. The leader stays, until it is cut off.
 func TestLateHeartbeatsStartNoElection(t *testing.T) {
 	t.Parallel()
 	var delay atomic.Int64
 	c := newCluster(t, 3, func(c *Config) {
 		c.HeartbeatTimeout, c.MaxHeartbeatTimeout, c.RPCTimeout = time.Second, 8*time.Second, patience
-		dial := c.Dial
-		c.Dial = func(ctx context.Context, id, address string) (net.Conn, error) {
-			conn, err := dial(ctx, id, address)
-			if err != nil {
-				return nil, err
-			}
-			return delayed{conn, t.Context(), &delay}, nil
-		}
+		delayRequests(t, c, &delay)
 	})
 	leader := c.leader()
 	term := leader.raft.CurrentTerm()

@@ -229,7 +229,12 @@ func (n *Node) handOver() {
 	}
 	if err := n.raft.LeadershipTransfer().Error(); err != nil {
 		n.log.Warn("handing over leadership failed, the others will elect", "error", err)
+		return
 	}
+	// Raft reports success when this member steps down, which may be before it is asked for its vote.
+	ctx, cancel := context.WithTimeout(n.ctx, n.leeway.current())
+	defer cancel()
+	n.awaitSuccessor(ctx, n.cfg.ID)
 }
 
 // undo undoes Open in reverse, from wherever it got to.

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	hraft "github.com/hashicorp/raft"
 )
 
 func TestProposeAnywhere(t *testing.T) {
@@ -208,6 +210,25 @@ func TestCloseHandsOver(t *testing.T) {
 	if err := failed.Load(); err != nil && got == term+1 { // beyond that, a starved machine has elected as well
 		t.Errorf("write during a hand-over: %v", *err)
 	}
+}
+
+// The leader steps down at the first answer with a higher term. The request for its vote may come much later.
+func TestCloseStaysToVote(t *testing.T) {
+	t.Parallel()
+	var delay atomic.Int64
+	c := newCluster(t, 2, func(c *Config) {
+		if c.HeartbeatTimeout = 20 * time.Second; c.ID == "m2" {
+			delayRequests(t, c, &delay)
+		}
+	})
+	old, heir := c.members[0], c.members[1]
+	c.propose(heir, "before")
+	delay.Store(int64(500 * time.Millisecond))
+	err := old.Close()
+	if state := heir.raft.State(); err != nil || state != hraft.Leader {
+		t.Errorf("the other member is %v; closing says %v", state, err)
+	}
+	heir.crash() // it would wait for the other to take over
 }
 
 // TestPreVote: a member that was cut off comes back without forcing an election. Without pre-vote it would

@@ -90,6 +90,6 @@ func (n *Node) checkSnapshots() {
 		"error", damage)
 	// After a start raft takes no snapshot until it has applied an entry from a leader.
 	backoff := retry.Backoff{Min: n.cfg.HeartbeatTimeout, Max: max(n.cfg.HeartbeatTimeout, n.cfg.SnapshotInterval)}
-	for n.await(n.raft.Snapshot()) != nil && backoff.Wait(n.ctx) { // raft logs each failure
+	for n.await(n.raft.Snapshot()) != nil && backoff.Wait(n.ctx) { // raft logs other failures
 	}
 }

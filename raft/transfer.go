@@ -27,13 +27,21 @@ func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	}
 	wait, cancel := context.WithTimeout(ctx, n.cfg.LeaderWait)
 	defer cancel()
+	if !n.awaitSuccessor(wait, former) {
+		return fmt.Errorf("handing over leadership: %w", n.noLeader(ctx, nil))
+	}
+	return nil
+}
+
+// awaitSuccessor reports whether this member hears of another leader than the former one before ctx ends.
+func (n *Node) awaitSuccessor(ctx context.Context, former string) bool {
 	for {
 		seen := n.lead.elected.Changed()
 		if now, _ := n.Leader(); now != "" && now != former {
-			return nil
+			return true
 		}
-		if !retry.SleepOrWake(wait, retryPause, seen) { // raft does not report every change
-			return fmt.Errorf("handing over leadership: %w", n.noLeader(ctx, nil))
+		if !retry.SleepOrWake(ctx, retryPause, seen) { // raft does not report every change
+			return false
 		}
 	}
 }

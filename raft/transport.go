@@ -21,8 +21,8 @@ type transport struct {
 	n    *Node
 	rpcs chan hraft.RPC // incoming requests, see inbound.go
 
-	heartbeat  atomic.Pointer[func(hraft.RPC)]
-	heartbeats heartbeats
+	onHeartbeat atomic.Pointer[func(hraft.RPC)]
+	heartbeats  heartbeats
 
 	mu        sync.Mutex
 	pipelines map[*pipeline]struct{} // to the followers, while this member leads
