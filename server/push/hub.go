@@ -2,6 +2,7 @@ package push
 
 import (
 	"cmp"
+	"hash/maphash"
 	"maps"
 	"slices"
 	"sync"
@@ -21,6 +22,7 @@ type hub struct {
 	matching func(sel []identity.Selector) ([]*identity.Entry, bool)
 	now      func() time.Time
 	steady   func() time.Time // see Config.Steady
+	seed     maphash.Seed
 
 	mu       sync.Mutex
 	sessions map[*Session]struct{}
@@ -61,7 +63,7 @@ type watch struct {
 type held struct {
 	id       string
 	revision uint64
-	entry    *identity.Entry // nil: the hub has not seen it at that revision
+	digest   uint64 // 0: the hub has not seen it at that revision
 }
 
 type expiry struct {
@@ -84,7 +86,7 @@ const (
 
 func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now func() time.Time) *hub {
 	return &hub{
-		matching: matching, now: now, steady: now,
+		matching: matching, now: now, steady: now, seed: maphash.MakeSeed(),
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
 		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]time.Time{},
@@ -323,8 +325,8 @@ func (h *hub) compare(w *watch) urgency {
 		still++
 		switch x := &w.held[i]; {
 		case x.revision == e.Revision:
-			x.entry = e
-		case x.entry == nil || givesTheSame(x.entry, e):
+			x.digest = h.digest(e)
+		case x.digest == 0 || x.digest == h.digest(e):
 			how = max(how, routine)
 		default:
 			how = pressing

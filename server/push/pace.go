@@ -2,7 +2,7 @@ package push
 
 import (
 	"container/list"
-	"slices"
+	"hash/maphash"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -59,11 +59,19 @@ type place struct {
 	told              int
 }
 
-// givesTheSame reports whether SVIDs by the entry before say what those by the entry after would.
-func givesTheSame(before, after *identity.Entry) bool {
-	return before.SPIFFEID == after.SPIFFEID && before.CommonName == after.CommonName &&
-		before.ExpiresAt.Equal(after.ExpiresAt) && slices.Equal(before.DNSNames, after.DNSNames) &&
-		slices.Equal(before.IPAddresses, after.IPAddresses) && slices.Equal(before.FederatesWith, after.FederatesWith)
+// digest is equal for entries whose SVIDs say the same, and never 0. A collision would only delay a notification.
+func (h *hub) digest(e *identity.Entry) uint64 {
+	var d maphash.Hash
+	d.SetSeed(h.seed)
+	maphash.WriteComparable(&d, e.ExpiresAt.UnixNano())
+	for _, list := range [][]string{{e.SPIFFEID, e.CommonName}, e.DNSNames, e.IPAddresses, e.FederatesWith} {
+		for _, s := range list {
+			d.WriteString(s)
+			d.WriteByte(0)
+		}
+		d.WriteByte(1)
+	}
+	return d.Sum64() | 1
 }
 
 // announce tells a workload's agent of a change, or puts it in line for the next tellNext. The caller holds mu.
