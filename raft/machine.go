@@ -37,7 +37,7 @@ type StateMachine interface {
 	// further entry, takes no further snapshot, and its Run returns an error.
 	ApplyBatch([]Entry) [][]byte
 
-	// Snapshot captures the state at this moment. It MUST return without waiting for disk or network:
+	// Snapshot captures the state at this moment. It MUST return without waiting for a sync or the network:
 	// ApplyBatch waits for it, and is called again while the snapshot is still being written out.
 	Snapshot() (Snapshot, error)
 

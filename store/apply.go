@@ -41,7 +41,7 @@ type change struct {
 	level uint32 // when not 0
 }
 
-// ApplyBatch applies committed commands in order, in one transaction, and returns one result per entry. Entries at or
+// ApplyBatch applies committed commands in order, all or none, and returns one result per entry. Entries at or
 // below AppliedIndex were applied before a restart; their results are nil. It returns fewer results than entries if the
 // store stops, either at an unknown command (earlier commands stay applied) or because the disk fails.
 func (s *Store) ApplyBatch(entries []raft.Entry) [][]byte {
@@ -52,8 +52,7 @@ func (s *Store) ApplyBatch(entries []raft.Entry) [][]byte {
 	}
 	b, err := s.applyAll(entries)
 	if err != nil {
-		s.discard = true
-		s.stop(err)
+		s.fail(err)
 		return nil
 	}
 	if b.applied > s.applied {
@@ -79,7 +78,7 @@ type batch struct {
 	unknown error // set if an unknown command ended the batch early
 }
 
-// applyAll applies the entries up to the first unknown command. After an error nothing is committed.
+// applyAll applies the entries up to the first unknown command. An error also undoes the held transaction.
 func (s *Store) applyAll(entries []raft.Entry) (b batch, err error) {
 	b = batch{applied: s.applied, results: make([][]byte, 0, len(entries))}
 	h, err := s.begin()
@@ -89,7 +88,6 @@ func (s *Store) applyAll(entries []raft.Entry) (b batch, err error) {
 	defer func() {
 		if err != nil {
 			h.tx.Rollback() // does nothing after a failed commit
-			s.held.Store(nil)
 		}
 	}()
 	a, err := newApplier(h.tx, s.td, s.view.rules)

@@ -14,7 +14,7 @@ const maxHeld = 256
 // file is discarded after a crash. So batches that only put entries share one, and reads of entries are answered from
 // the view. A snapshot, and whoever else writes to the file, commits it first.
 type heldTx struct {
-	tx       *bbolt.Tx
+	tx       *bbolt.Tx // nil after a failure: the store has stopped, and the file will never get the entries
 	commands int
 	entries  []string // the IDs that it has put; readers share the slice, so it is only appended to
 }
@@ -33,15 +33,47 @@ func (s *Store) begin() (heldTx, error) {
 
 // end holds or commits the transaction of a batch. The caller holds s.applying.
 func (s *Store) end(h heldTx, a *applier, commands int) error {
-	if h.commands += commands; a.beyondEntries || h.commands >= maxHeld {
-		defer s.held.Store(nil)
-		return h.tx.Commit()
+	h.commands += commands
+	hold := !a.beyondEntries && h.commands < maxHeld
+	for i := 0; hold && i < len(a.changes); i++ {
+		r := a.changes[i].putEntry
+		if hold = r != nil; hold {
+			h.entries = append(h.entries, r.ID)
+		}
 	}
-	for _, c := range a.changes {
-		h.entries = append(h.entries, c.putEntry.ID)
+	if hold {
+		s.held.Store(&h)
+		return nil
 	}
-	s.held.Store(&h)
+	err := h.tx.Commit()
+	if err == nil {
+		s.held.Store(nil)
+	}
+	return err
+}
+
+// commitHeld brings the file up to the view. If it cannot, the store stops. The caller holds s.applying.
+func (s *Store) commitHeld() error {
+	h := s.held.Load()
+	if h == nil || h.tx == nil {
+		return nil
+	}
+	if err := h.tx.Commit(); err != nil {
+		err = fmt.Errorf("committing up to log entry %d: %w", s.applied, err)
+		s.fail(err)
+		return err
+	}
+	s.held.Store(nil)
 	return nil
+}
+
+// fail stops the store after a transaction has failed and ended. The caller holds s.applying.
+func (s *Store) fail(err error) {
+	if h := s.held.Load(); h != nil {
+		s.held.Store(&heldTx{entries: h.entries}) // listings still need them
+	}
+	s.discard = true
+	s.stop(err)
 }
 
 // entryIDs is keys for entries, with those that the file does not show yet.
@@ -63,20 +95,12 @@ func (s *Store) entryIDs(after string, limit int) (page []string, next string) {
 	return page, next
 }
 
-// wholeFile is s.applying for whoever needs the file to have all that the view has, or writes to it outside a batch.
-type wholeFile struct{ s *Store }
+// wipeLock is s.applying for a wipe, which makes transactions of its own.
+type wipeLock struct{ s *Store }
 
-// Lock commits the held transaction. If it cannot, the store stops.
-func (w wholeFile) Lock() {
-	s := w.s
-	s.applying.Lock()
-	if h := s.held.Load(); h != nil {
-		defer s.held.Store(nil)
-		if err := h.tx.Commit(); err != nil {
-			s.discard = true
-			s.stop(fmt.Errorf("committing up to log entry %d: %w", s.applied, err))
-		}
-	}
+func (w wipeLock) Lock() {
+	w.s.applying.Lock()
+	_ = w.s.commitHeld() // a failure stops the store, and the wipe is still due
 }
 
-func (w wholeFile) Unlock() { w.s.applying.Unlock() }
+func (w wipeLock) Unlock() { w.s.applying.Unlock() }

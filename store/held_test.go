@@ -12,8 +12,8 @@ import (
 )
 
 func (s *Store) flush() {
-	wholeFile{s}.Lock()
-	s.applying.Unlock()
+	wipeLock{s}.Lock()
+	wipeLock{s}.Unlock()
 }
 
 // createEntries applies one batch for each ID.
@@ -123,14 +123,22 @@ func TestAHeldTransactionIsBounded(t *testing.T) {
 
 // The view has entries that the file will never get, so the file must not be used again.
 func TestAFailedCommitOfHeldEntriesStops(t *testing.T) {
-	s := openAt(t, stateDir(t))
-	createEntries(t, s, "a")
-	noErr(t, s.held.Load().tx.Rollback())
-	if _, err := s.Snapshot(); err == nil || s.Err() == nil {
-		t.Fatalf("the snapshot says %v, and the store %v", err, s.Err())
-	}
-	noErr(t, s.Close())
-	if revision := openAt(t, s.dir).Revision(); revision != 0 {
-		t.Errorf("revision %d", revision)
+	for name, commit := range map[string]func(*Store) error{
+		"a snapshot": func(s *Store) error { _, err := s.Snapshot(); return err },
+		"a stop":     (*Store).Close,
+	} {
+		s := openAt(t, stateDir(t))
+		createEntries(t, s, "a")
+		noErr(t, s.held.Load().tx.Rollback())
+		if err := commit(s); err == nil || s.Err() == nil {
+			t.Fatalf("%s says %v, and the store %v", name, err, s.Err())
+		}
+		if page, _ := s.Entries("", 0); len(page) != 1 {
+			t.Errorf("after %s, the list has %d entries", name, len(page))
+		}
+		s.Close()
+		if revision := openAt(t, s.dir).Revision(); revision != 0 {
+			t.Errorf("after %s, the revision is %d", name, revision)
+		}
 	}
 }

@@ -196,8 +196,8 @@ func checkConsistent(t testing.TB, s *Store) {
 			return err
 		}
 		for _, r := range stored {
-			if !slices.ContainsFunc(have.entries.Match(r.Selectors), func(e *identity.Entry) bool {
-				return same(e, &r.Entry)
+			if !slices.ContainsFunc(have.entries.Match(nil, r.Selectors), func(p entryset.Packed) bool {
+				return same(p.Entry(), &r.Entry)
 			}) {
 				t.Errorf("the selectors of %+v do not find it", r)
 			}

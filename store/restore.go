@@ -23,9 +23,9 @@ import (
 // another trust domain or of a newer version changes nothing. After such an error the state is behind what raft
 // believes it to be, so the next start rebuilds it.
 func (s *Store) Restore(r io.Reader) error {
-	wholeFile{s}.Lock()
+	s.applying.Lock()
 	defer s.applying.Unlock()
-	err := s.Err()
+	err := cmp.Or(s.commitHeld(), s.Err())
 	if err == nil {
 		err = s.restore(r)
 	}

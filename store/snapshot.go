@@ -2,6 +2,7 @@ package store
 
 import (
 	"bufio"
+	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
@@ -36,13 +37,13 @@ type snapshot struct {
 	td string
 }
 
-// Snapshot captures the state as of the last applied command. It may wait for one batch, and writers go on
-// while it is read. A store that has stopped applying gives none, because raft would then drop log entries that the
-// snapshot lacks.
+// Snapshot captures the state as of the last applied command. It waits for a batch or a restore that runs;
+// writers go on while it is read. A store that has stopped applying gives none, because raft would then drop
+// log entries that the snapshot lacks.
 func (s *Store) Snapshot() (raft.Snapshot, error) {
-	wholeFile{s}.Lock()
+	s.applying.Lock()
 	defer s.applying.Unlock()
-	if err := s.Err(); err != nil {
+	if err := cmp.Or(s.commitHeld(), s.Err()); err != nil {
 		return nil, fmt.Errorf("taking a snapshot: %w", err)
 	}
 	tx, err := s.db.Begin(false)

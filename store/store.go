@@ -209,10 +209,10 @@ func (s *Store) Close() error {
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
 		wipeErr := s.wipe(ctx)
-		wholeFile{s}.Lock()
+		s.applying.Lock()
 		defer s.applying.Unlock()
 		s.discard = s.discard || wipeErr != nil // the next start then removes the file
-		s.closeErr = errors.Join(s.closeState(), s.lock.Close())
+		s.closeErr = errors.Join(s.commitHeld(), s.closeState(), s.lock.Close())
 	})
 	return s.closeErr
 }

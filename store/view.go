@@ -190,8 +190,9 @@ func (s *Store) Revision() uint64 {
 // Entry returns the entry with the ID.
 func (s *Store) Entry(id string) (*identity.Entry, bool) {
 	s.mu.RLock()
-	defer s.mu.RUnlock()
-	if p, ok := s.view.entries.Get(id); ok {
+	p, ok := s.view.entries.Get(id)
+	s.mu.RUnlock()
+	if ok {
 		return p.Entry(), true
 	}
 	return nil, false
@@ -204,8 +205,9 @@ func (s *Store) Match(sel []identity.Selector) []*identity.Entry {
 		sel = identity.SortSelectors(slices.Clone(sel))
 	}
 	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return s.view.entries.Match(sel)
+	found := s.view.entries.Match(make([]entryset.Packed, 0, 8), sel)
+	s.mu.RUnlock()
+	return entryset.OldestFirst(found)
 }
 
 // FactsMatter reports whether an entry could match a workload with these selectors, if its labels or owner were known.
@@ -420,11 +422,9 @@ func pageSize(limit int) int {
 // page, or empty at the end. Paging returns each entry that exists throughout exactly once, despite concurrent writes.
 func (s *Store) Entries(after string, limit int) (page []*identity.Entry, next string) {
 	keys, next := s.entryIDs(after, limit)
-	s.mu.RLock()
-	defer s.mu.RUnlock()
 	for _, k := range keys {
-		if p, ok := s.view.entries.Get(k); ok {
-			page = append(page, p.Entry())
+		if e, ok := s.Entry(k); ok {
+			page = append(page, e)
 		}
 	}
 	return page, next

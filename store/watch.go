@@ -58,7 +58,7 @@ func (s *Store) Watch(ctx context.Context, f func([]identity.Change)) error {
 	}
 }
 
-// publish makes committed changes visible to reads, and then known to watchers.
+// publish makes applied changes visible to reads, and then known to watchers.
 func (s *Store) publish(changes []change, revision uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

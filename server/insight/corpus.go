@@ -15,8 +15,8 @@ const (
 	maxPending = 4096
 )
 
-// corpus holds the searchable text of all entries in one piece and in lower case. The entries themselves lie all over
-// the heap, which makes a search of them ten times slower. It exists only after a search.
+// corpus holds the searchable text of all entries in one piece and in lower case. Decoding the entries for each
+// search would be ten times slower. It exists only after a search.
 type corpus struct {
 	searching sync.Mutex // held during a search, and taken before mu
 

@@ -137,7 +137,7 @@ func trueFirst(a, b bool) int {
 
 func (s *Service) sourcesOf(id string) (out []*source) {
 	var entries []*identity.Entry
-	for e := range s.cfg.State.AllEntries() {
+	for e := range s.cfg.State.EntriesFor(func(template string) bool { return beginsLike(template, id) }) {
 		if mayGive(e.SPIFFEID, e.Selectors, id) {
 			entries = append(entries, e)
 		}
@@ -169,10 +169,14 @@ func (s *Service) sourcesOf(id string) (out []*source) {
 
 func isTemplate(id string) bool { return strings.Contains(id, "{") }
 
-// mayGive rules out most entries without parsing their templates.
-func mayGive(template string, sel []identity.Selector, id string) bool {
+// beginsLike rules out most entries without parsing their templates.
+func beginsLike(template, id string) bool {
 	fixed, _, more := strings.Cut(template, "{")
-	return template == id || more && strings.HasPrefix(id, fixed) && access.MayGive(template, sel, identity.Pattern(id))
+	return template == id || more && strings.HasPrefix(id, fixed)
+}
+
+func mayGive(template string, sel []identity.Selector, id string) bool {
+	return template == id || beginsLike(template, id) && access.MayGive(template, sel, identity.Pattern(id))
 }
 
 func (s *Service) entrySource(e *identity.Entry) *source {

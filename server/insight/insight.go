@@ -53,8 +53,9 @@ type State interface {
 }
 
 type recordScanner interface {
-	// AllEntries and AllAgents must not hold up writes while the caller works.
+	// AllEntries, EntriesFor and AllAgents must not hold up writes while the caller works.
 	AllEntries() iter.Seq[*identity.Entry]
+	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
 	AllAgents() iter.Seq[*identity.Agent]
 	KubeClusters() []identity.KubeCluster
 	SecretNames(prefix, after string, limit int) (page []string, next string, err error)

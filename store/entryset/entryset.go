@@ -56,9 +56,17 @@ func (x *Set) Get(id string) (Packed, bool) {
 // All yields the entries in no order. The set may change between two steps, as a map may.
 func (x *Set) All() iter.Seq[Packed] { return maps.Values(x.byID) }
 
-// Match returns the entries whose selectors are all among sel, the earliest created first. sel must be sorted.
-func (x *Set) Match(sel []identity.Selector) []*identity.Entry {
-	found := x.tree.match(sel, make([]Packed, 0, 8))
+// Match appends the entries whose selectors are all among sel, in no order. sel must be sorted.
+func (x *Set) Match(found []Packed, sel []identity.Selector) []Packed {
+	x.tree.visit(sel, func(p Packed) bool {
+		found = append(found, p)
+		return true
+	})
+	return found
+}
+
+// OldestFirst decodes the entries in the order in which they were created. It sorts the slice.
+func OldestFirst(found []Packed) []*identity.Entry {
 	slices.SortFunc(found, func(a, b Packed) int { return cmp.Compare(a.created(), b.created()) })
 	out := make([]*identity.Entry, len(found))
 	for i, p := range found {

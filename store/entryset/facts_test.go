@@ -33,7 +33,7 @@ func TestFactIndex(t *testing.T) {
 			t.Errorf("%v: %t", tc.sel, got)
 		}
 	}
-	if len(s.Match(sel("k8s:cluster:main", "k8s:ns:prod"))) != 1 {
+	if len(s.Match(nil, sel("k8s:cluster:main", "k8s:ns:prod"))) != 1 {
 		t.Error("an entry matches without its label")
 	}
 	i := s.Interests()

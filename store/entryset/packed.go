@@ -12,9 +12,9 @@ import (
 // may change: varints and strings with their length, in the order of pack.
 type Packed string
 
-// fields points to all of an entry but its ID, selectors and revision.
+// fields points to all of an entry but its IDs, selectors and revision.
 type fields struct {
-	texts     [6]*string
+	texts     [5]*string
 	lists     [3]*[]string
 	durations [2]*time.Duration
 	times     [3]*time.Time
@@ -23,9 +23,7 @@ type fields struct {
 
 func fieldsOf(e *identity.Entry) fields {
 	return fields{
-		texts: [...]*string{
-			&e.SPIFFEID, &e.Hint, (*string)(&e.AdminRole), &e.ManagedBy, &e.KeepDefault, &e.CommonName,
-		},
+		texts:     [...]*string{&e.Hint, (*string)(&e.AdminRole), &e.ManagedBy, &e.KeepDefault, &e.CommonName},
 		lists:     [...]*[]string{&e.DNSNames, &e.FederatesWith, &e.IPAddresses},
 		durations: [...]*time.Duration{&e.X509TTL, &e.JWTTTL},
 		times:     [...]*time.Time{&e.PowerSince, &e.ExpiresAt, &e.CreatedAt},
@@ -35,7 +33,8 @@ func fieldsOf(e *identity.Entry) fields {
 
 func pack(created uint64, e *identity.Entry) Packed {
 	b := binary.AppendUvarint(make([]byte, 0, 512), created)
-	b = binary.AppendUvarint(appendList(appendText(b, e.ID), e.Selectors), e.Revision)
+	b = appendText(appendText(b, e.ID), e.SPIFFEID)
+	b = binary.AppendUvarint(appendList(b, e.Selectors), e.Revision)
 	f := fieldsOf(e)
 	for _, s := range f.texts {
 		b = appendText(b, *s)
@@ -75,8 +74,7 @@ func appendList[T ~string](b []byte, list []T) []byte {
 // Entry returns a new entry, whose strings are parts of p. Its times are in UTC, and its empty lists are nil.
 func (p Packed) Entry() *identity.Entry {
 	r, e := reader(p), new(identity.Entry)
-	r.number()
-	e.ID = r.text()
+	_, e.ID, e.SPIFFEID = r.head()
 	e.Selectors = readList[identity.Selector](&r)
 	e.Revision = r.number()
 	f := fieldsOf(e)
@@ -98,22 +96,23 @@ func (p Packed) Entry() *identity.Entry {
 	return e
 }
 
-func (p Packed) created() uint64 {
-	r := reader(p)
-	return r.number()
+// SPIFFEID is that of the entry, without decoding the rest.
+func (p Packed) SPIFFEID() string {
+	_, _, id := (*reader)(&p).head()
+	return id
 }
 
+func (p Packed) created() uint64 { return (*reader)(&p).number() }
+
 func (p Packed) id() string {
-	r := reader(p)
-	r.number()
-	return r.text()
+	_, id, _ := (*reader)(&p).head()
+	return id
 }
 
 func (p Packed) selectors() iter.Seq[identity.Selector] {
 	return func(yield func(identity.Selector) bool) {
 		r := reader(p)
-		r.number()
-		r.text()
+		r.head()
 		for range r.number() {
 			if !yield(identity.Selector(r.text())) {
 				return
@@ -137,6 +136,8 @@ func (p Packed) among(sel []identity.Selector) bool {
 
 // reader is the unread part of a Packed. It checks nothing, because only pack makes one.
 type reader string
+
+func (r *reader) head() (created uint64, id, spiffeID string) { return r.number(), r.text(), r.text() }
 
 func (r *reader) number() (n uint64) {
 	for shift := 0; ; shift += 7 {

@@ -38,7 +38,8 @@ func TestEveryFieldSurvives(t *testing.T) {
 		for _, e := range []*identity.Entry{&one, &all} {
 			fill(t, reflect.ValueOf(e).Elem().Field(i), i+1)
 			p := pack(math.MaxUint64, e)
-			if got := p.Entry(); !reflect.DeepEqual(got, e) || p.id() != e.ID || p.created() != math.MaxUint64 {
+			if got := p.Entry(); !reflect.DeepEqual(got, e) || p.id() != e.ID || p.SPIFFEID() != e.SPIFFEID ||
+				p.created() != math.MaxUint64 {
 				t.Fatalf("with %s: got %+v, want %+v", reflect.TypeOf(all).Field(i).Name, got, e)
 			}
 		}

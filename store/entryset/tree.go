@@ -100,21 +100,12 @@ func (n *node) remove(p Packed) bool {
 	return false
 }
 
-// match appends the entries whose selectors are all among sel, which is sorted.
-func (n *node) match(sel []identity.Selector, found []Packed) []Packed {
-	n.visit(sel, func(p Packed) bool {
-		found = append(found, p)
-		return true
-	})
-	return found
-}
-
-// any reports whether match would find anything.
+// any reports whether there is a match.
 func (n *node) any(sel []identity.Selector) bool {
 	return !n.visit(sel, func(Packed) bool { return false })
 }
 
-// visit calls f for each match until f reports false, and then reports false itself.
+// visit calls f for each entry whose selectors are all among sel, which is sorted. It reports false as soon as f does.
 func (n *node) visit(sel []identity.Selector, f func(Packed) bool) bool {
 	for _, p := range n.own {
 		if p.among(sel) && !f(p) {
@@ -124,10 +115,16 @@ func (n *node) visit(sel []identity.Selector, f func(Packed) bool) bool {
 	if len(n.edges) == 0 {
 		return true
 	}
-	for _, s := range sel {
-		switch e, ok := n.edges[s]; {
-		case !ok:
-		case e.to != nil && !e.to.visit(sel, f), e.to == nil && e.only.among(sel) && !f(e.only):
+	for i, s := range sel {
+		e, ok := n.edges[s]
+		if !ok || i > 0 && s == sel[i-1] {
+			continue
+		}
+		if e.to != nil {
+			if !e.to.visit(sel, f) {
+				return false
+			}
+		} else if e.only.among(sel) && !f(e.only) {
 			return false
 		}
 	}

@@ -71,6 +71,7 @@ func TestIndexAgreesWithBruteForce(t *testing.T) {
 				continue
 			}
 			own := pick(0, 12)
+			twice := slices.Sorted(slices.Values(slices.Repeat(own, 2)))
 			var want []*identity.Entry
 			for _, e := range all {
 				if identity.Subset(e.Selectors, own) {
@@ -78,7 +79,7 @@ func TestIndexAgreesWithBruteForce(t *testing.T) {
 				}
 			}
 			slices.SortFunc(want, func(a, b *identity.Entry) int { return cmp.Compare(a.Revision, b.Revision) })
-			if got := x.Match(own); len(got)+len(want) > 0 && !reflect.DeepEqual(got, want) {
+			if got := OldestFirst(x.Match(nil, twice)); len(got)+len(want) > 0 && !reflect.DeepEqual(got, want) {
 				t.Fatalf("seed %d, step %d: %v matches %v, want %v", seed, step, own, got, want)
 			}
 			if n := x.tree.check(t, nil); n != len(all) || x.Len() != n {
@@ -171,7 +172,7 @@ func TestMatchWorkIsBounded(t *testing.T) {
 				}
 			}
 			walk(x.tree)
-			if found := x.Match(workload); len(found) != 1 || compared > 4*crowded || visited > len(workload) {
+			if found := x.Match(nil, workload); len(found) != 1 || compared > 4*crowded || visited > len(workload) {
 				t.Errorf("%s of %d: %d found, %d entries compared, %d nodes visited",
 					name, n, len(found), compared, visited)
 			}
@@ -187,7 +188,7 @@ func BenchmarkMatch(b *testing.B) {
 				s := setOf(entries)
 				b.ReportAllocs()
 				for b.Loop() {
-					if len(s.Match(workload)) != 1 {
+					if len(OldestFirst(s.Match(nil, workload))) != 1 {
 						b.Fatal("no match")
 					}
 				}
