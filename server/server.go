@@ -161,6 +161,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	s.membership.Apply(changes)
 	s.access.Apply(changes)
 	s.ledger.Apply(changes)
+	s.standing.Apply(changes)
 	for _, c := range changes {
 		reset = reset || c.Reset
 		bundle = bundle || c.Bundle || c.Reset

@@ -44,6 +44,18 @@ func (s *Service) Standing(r Records, w PodWatch, checkServed func(agent string)
 	return st
 }
 
+// Apply notes new entries, so that the first use of one needs no new table of all.
+func (s *Standing) Apply(changes []identity.Change) {
+	if s.entries.last.Load() == nil {
+		return
+	}
+	for _, c := range changes {
+		if e := c.NewEntry; e != nil {
+			s.entries.note(entryTag(e), named{name: e.ID})
+		}
+	}
+}
+
 // Check refuses a verified SVID, with identity.ErrDenied, if something that it was issued on has ended. It uses only
 // this member's memory. If the watch has never seen the pod, the error also wraps identity.ErrNotFound: that pod may
 // be long gone, or too new.
@@ -159,6 +171,21 @@ type tagIndex struct {
 	revision func() uint64 // nil: a table may be out of date at any time
 	filling  sync.Mutex
 	last     atomic.Pointer[tagTable]
+
+	mu    sync.Mutex
+	noted map[uint32]named // candidates that the last table may lack
+}
+
+// maxNoted is how many candidates are noted before they are dropped. The next that is missed then makes a new table.
+const maxNoted = 4096
+
+func (x *tagIndex) note(tag uint32, n named) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.noted == nil || len(x.noted) >= maxNoted {
+		x.noted = map[uint32]named{}
+	}
+	x.noted[tag] = n
 }
 
 // any reports whether something with the tag is good. It says no only by a current table.
@@ -166,7 +193,10 @@ func (x *tagIndex) any(tag uint32, good func(named) bool) bool {
 	if t := x.last.Load(); t != nil && slices.ContainsFunc(t.of[tag], good) {
 		return true
 	}
-	return slices.ContainsFunc(x.current().of[tag], good)
+	x.mu.Lock()
+	n, noted := x.noted[tag]
+	x.mu.Unlock()
+	return noted && good(n) || slices.ContainsFunc(x.current().of[tag], good)
 }
 
 // current returns a table that is as new as this call. Callers that wait share the next one.

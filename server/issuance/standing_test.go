@@ -107,3 +107,26 @@ func TestStanding(t *testing.T) {
 		}
 	}
 }
+
+func TestANewEntryNeedsNoNewTable(t *testing.T) {
+	const id = "spiffe://example.org/web"
+	g := &ground{entry: &identity.Entry{ID: "old", SPIFFEID: id}, agents: []*identity.Agent{{ID: "a"}}}
+	s := New(Config{Self: servertest.NewMember(t).Self, State: g})
+	standing := s.Standing(g, g, g.checkServed)
+	check := func(e *identity.Entry) error {
+		return standing.Check(id, s.basisOf(rpc.Call{Agent: g.agents[0]}, e, nil))
+	}
+	if err := check(g.entry); err != nil {
+		t.Fatal(err)
+	}
+	table, next := standing.entries.last.Load(), &identity.Entry{ID: "new", SPIFFEID: id}
+	g.entry, g.revision = next, 1
+	standing.Apply([]identity.Change{{NewEntry: next}})
+	if err := check(next); err != nil || standing.entries.last.Load() != table {
+		t.Errorf("the check says %v; the table is kept: %v", err, standing.entries.last.Load() == table)
+	}
+	g.entry, g.revision = &identity.Entry{ID: "other"}, 2
+	if err := check(next); !errors.Is(err, identity.ErrDenied) {
+		t.Errorf("a noted entry that is gone: %v", err)
+	}
+}
