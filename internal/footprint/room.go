@@ -184,8 +184,10 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 		case <-cycles:
 			idle = nil
 			calm.Reset(calmAfter)
-			recent[n], n = time.Now(), (n+1)%busyCycles
-			busy = busy || time.Since(recent[n]) <= busyWithin && time.Since(begun) >= t.start
+			if time.Since(begun) >= t.start {
+				recent[n], n = time.Now(), (n+1)%busyCycles
+				busy = busy || time.Since(recent[n]) <= busyWithin
+			}
 			change(t.percent(busy))
 		}
 	}

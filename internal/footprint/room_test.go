@@ -64,8 +64,10 @@ func TestMembersStartGetsNoRoom(t *testing.T) {
 			room: 32 << 20, spare: 1 << 40, start: startOver, heap: func() uint64 { return 8 << 20 },
 			set: func(p int) { percent = p },
 		}).run(t.Context(), cycles)
-		for _, want := range []int{defaultPercent, 400} {
-			for range 2 * busyCycles {
+		// The second step is the release that ends the start.
+		for _, step := range [][2]int{{2 * busyCycles, defaultPercent}, {1, defaultPercent}, {busyCycles, 400}} {
+			cycled, want := step[0], step[1]
+			for range cycled {
 				cycles <- struct{}{}
 			}
 			if synctest.Wait(); percent != want {
