@@ -1,7 +1,11 @@
 package raft
 
 import (
+	"errors"
 	"math/rand/v2"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
 
 	"countersign.io/countersign/internal/retry"
 )
@@ -16,18 +20,43 @@ const (
 // keepCompacting takes snapshots, after which raft shortens the log, until the node closes. Raft's own rule counts only
 // entries, so that changing everything would cost the square of the state's size.
 func (n *Node) keepCompacting() {
-	for retry.Sleep(n.ctx, n.cfg.SnapshotInterval+rand.N(n.cfg.SnapshotInterval)) {
-		s := n.Stats()
-		entries := max(n.raft.LastIndex(), s.SnapshotIndex) - s.SnapshotIndex
-		size := uint64(s.SnapshotBytes)
-		if entries < n.cfg.SnapshotThreshold || !worthSnapshot(entries, n.fsm.unsavedBytes(), size) {
+	pause, before := n.cfg.SnapshotInterval, n.raft.LastIndex()
+	for retry.Sleep(n.ctx, pause+rand.N(n.cfg.SnapshotInterval)) {
+		last := n.raft.LastIndex()
+		// Under more writes than these, the log would soon not reach back to a spare either.
+		calm := last <= before+n.cfg.TrailingLogs/2
+		if before = last; !n.snapshotDue(last) && !(calm && n.lacksFallback()) {
 			continue
 		}
-		err := n.await(n.raft.Snapshot()) // raft logs a failure, and the next round tries again
-		if err == nil && size > smallSnapshot && entries > n.cfg.TrailingLogs {
-			n.takeSpare(s.SnapshotIndex + 1) // the log no longer reaches back to the older snapshot
+		if err := n.await(n.raft.Snapshot()); err == nil || errors.Is(err, hraft.ErrNothingNewToSnapshot) {
+			pause = n.cfg.SnapshotInterval
+		} else { // raft has logged it
+			pause = min(2*pause, n.longestSnapshotPause())
 		}
 	}
+}
+
+// longestSnapshotPause is for snapshots that keep failing. Each attempt may fill the disk for a moment.
+func (n *Node) longestSnapshotPause() time.Duration { return 32 * n.cfg.SnapshotInterval }
+
+func (n *Node) snapshotDue(last uint64) bool {
+	s := n.Stats()
+	entries := max(last, s.SnapshotIndex) - s.SnapshotIndex
+	return entries >= n.cfg.SnapshotThreshold && worthSnapshot(entries, n.fsm.unsavedBytes(), uint64(s.SnapshotBytes))
+}
+
+// lacksFallback reports whether a start after a crash would depend on the newest snapshot alone.
+func (n *Node) lacksFallback() bool {
+	list, _ := n.folder.Snapshots.List()
+	if len(list) == 0 {
+		return false
+	}
+	var older uint64 // without one, the log must be whole
+	if len(list) > 1 {
+		older = list[1].Index
+	}
+	inLog := func(index uint64) bool { return n.logs.GetLog(index, new(hraft.Log)) == nil }
+	return older < list[0].Index && !(inLog(older+1) && inLog(list[0].Index))
 }
 
 // worthSnapshot reports whether the log behind a snapshot has grown to half of its size.

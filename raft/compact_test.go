@@ -2,6 +2,7 @@ package raft
 
 import (
 	"bytes"
+	"fmt"
 	"testing"
 	"time"
 )
@@ -21,6 +22,9 @@ func TestLargeStateIsWrittenOnceTheLogHasHalfItsSize(t *testing.T) {
 	write(5, 1<<20)
 	if err := m.await(m.raft.Snapshot()); err != nil {
 		t.Fatal(err)
+	}
+	if m.lacksFallback() {
+		t.Error("the whole log does not count as a fallback")
 	}
 	before := m.Stats()
 	if before.SnapshotBytes <= smallSnapshot || m.fsm.unsavedBytes() != 0 {
@@ -46,5 +50,27 @@ func TestEmptyEntriesLeadToASnapshotToo(t *testing.T) {
 	t.Parallel()
 	if !worthSnapshot(1<<20, 0, 100<<20) || worthSnapshot(10_000, 0, 100<<20) {
 		t.Error("entries without a command are not weighed by their place in the log")
+	}
+}
+
+func TestASnapshotFromTheLeaderGetsASpare(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, func(c *Config) { c.SnapshotInterval, c.TrailingLogs = time.Millisecond, 2 })
+	leader := c.leader()
+	for i := range 5 {
+		c.propose(leader, fmt.Sprint(i))
+	}
+	if err := leader.await(leader.raft.Snapshot()); err != nil {
+		t.Fatal(err)
+	}
+	c.join("m2")
+	c.voting(2)
+	c.propose(c.members[1], "last")
+	for _, m := range c.members {
+		eventually(t, m.name+" has two snapshots, and the log between them", func() bool {
+			list, _ := m.folder.Snapshots.List()
+			first, _ := m.logs.FirstIndex()
+			return len(list) > 1 && first <= list[1].Index+1 && !m.lacksFallback()
+		})
 	}
 }

@@ -225,7 +225,8 @@ func TestDamagedSnapshotIsReplacedOnceThereIsALeader(t *testing.T) {
 	c.start(m, false)
 	replaced := func() bool {
 		list, _ := m.folder.Snapshots.List()
-		return len(list) > 0 && m.folder.Snapshots.Verify(list[0].ID) == nil
+		damage, _ := m.folder.Snapshots.VerifyAll()
+		return len(list) > 1 && damage == nil
 	}
 	eventually(t, "the damage is named, and a timeout has passed", func() bool {
 		return strings.Contains(logged.String(), "a snapshot is damaged on disk") && m.raft.State() == hraft.Candidate

@@ -89,7 +89,9 @@ func (n *Node) checkSnapshots() {
 	n.log.Error("a snapshot is damaged on disk; the state is whole, and a new snapshot is taken; look after the disk",
 		"error", damage)
 	// After a start raft takes no snapshot until it has applied an entry from a leader.
-	backoff := retry.Backoff{Min: n.cfg.HeartbeatTimeout, Max: max(n.cfg.HeartbeatTimeout, n.cfg.SnapshotInterval)}
-	for n.await(n.raft.Snapshot()) != nil && backoff.Wait(n.ctx) { // raft logs other failures
+	backoff := retry.Backoff{Min: n.cfg.HeartbeatTimeout, Max: max(n.cfg.HeartbeatTimeout, n.longestSnapshotPause())}
+	for range 2 { // two are kept, so the second pushes the damaged one out
+		for n.await(n.raft.Snapshot()) != nil && backoff.Wait(n.ctx) { // raft logs other failures
+		}
 	}
 }
