@@ -81,6 +81,10 @@ func (t *transport) serve(conn *trackedConn) {
 				// Raft would commit up to the end of this member's log, where entries may be that the leader never had.
 				a.LeaderCommitIndex = min(a.LeaderCommitIndex, a.PrevLogEntry+uint64(len(a.Entries)))
 			}
+			if _, ok := rpc.Command.(*hraft.TimeoutNowRequest); ok && t.n.closing.Load() {
+				rpc.Respond(&hraft.TimeoutNowResponse{}, errors.New("this member is stopping"))
+				continue
+			}
 			if t.skipStaleSnapshot(rpc) {
 				continue
 			}

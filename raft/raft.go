@@ -218,23 +218,12 @@ func (n *Node) handOver() {
 	if n.raft.State() != hraft.Leader || n.failStop.Broken() { // a failed write may have ended raft's main goroutine
 		return
 	}
-	others := 0
-	for _, m := range n.Members() {
-		if m.Voter && m.ID != n.cfg.ID {
-			others++
-		}
-	}
-	if others == 0 {
+	if len(n.otherVoters()) == 0 {
 		return
 	}
-	if err := n.raft.LeadershipTransfer().Error(); err != nil {
+	if _, err := n.transferNow(""); err != nil {
 		n.log.Warn("handing over leadership failed, the others will elect", "error", err)
-		return
 	}
-	// Raft reports success when this member steps down, which may be before it is asked for its vote.
-	ctx, cancel := context.WithTimeout(n.ctx, n.leeway.current())
-	defer cancel()
-	n.awaitSuccessor(ctx, n.cfg.ID)
 }
 
 // undo undoes Open in reverse, from wherever it got to.

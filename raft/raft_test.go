@@ -231,6 +231,24 @@ func TestCloseStaysToVote(t *testing.T) {
 	heir.crash() // it would wait for the other to take over
 }
 
+func TestHandOverPassesOverMembersThatStop(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 5, func(c *Config) { c.HeartbeatTimeout = 20 * time.Second })
+	c.propose(c.members[0], "before")
+	c.same("before")
+	c.members[1].Close()
+	c.members[2].closing.Store(true)
+	if err := c.members[4].TransferLeader(within(t), ""); err != nil {
+		t.Fatal(err)
+	}
+	if leader, _ := c.members[4].Leader(); leader != "m4" && leader != "m5" {
+		t.Errorf("the leader is %q", leader)
+	}
+	for _, m := range c.members {
+		m.crash() // they could not all hand over
+	}
+}
+
 // TestPreVote: a member that was cut off comes back without forcing an election. Without pre-vote it would
 // return with a term that its failed candidacies had raised.
 func TestPreVote(t *testing.T) {

@@ -93,19 +93,24 @@ func (n *Node) isSuccessor(ctx context.Context, leader string, term uint64) bool
 	ctx, cancel := context.WithTimeout(ctx, n.leeway.current()/4)
 	defer cancel()
 	voters := slices.DeleteFunc(n.Members(), func(m Member) bool { return !m.Voter })
-	all := make([]status, len(voters)) // it stays empty for a member that does not answer
+	all := make([]status, len(voters)) // the leader's stays empty
+	copy(all, n.statuses(ctx, slices.DeleteFunc(voters, func(m Member) bool { return m.ID == leader })))
+	return successor(all, term) == n.cfg.ID
+}
+
+// statuses asks the members at once. The status of one that does not answer is empty.
+func (n *Node) statuses(ctx context.Context, members []Member) []status {
+	all := make([]status, len(members))
 	var wg sync.WaitGroup
-	for i, m := range voters {
-		switch m.ID {
-		case leader:
-		case n.cfg.ID:
+	for i, m := range members {
+		if m.ID == n.cfg.ID {
 			all[i] = n.status()
-		default:
+		} else {
 			wg.Go(func() { all[i], _ = n.askStatus(ctx, m) })
 		}
 	}
 	wg.Wait()
-	return successor(all, term) == n.cfg.ID
+	return all
 }
 
 // successor takes one status for each voter. If a majority has lost the leader of the term, it returns the voter with

@@ -1,19 +1,22 @@
 package raft
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
 
 	"countersign.io/countersign/internal/retry"
 )
 
-// TransferLeader transfers leadership to the voter with this ID, or to the most advanced voter if id is empty. It
-// returns once another member leads, which is that voter unless an election intervened. It works on any member; a
-// transfer to the current leader changes nothing. It returns the errors of Propose, and ErrRefused if there is no other
-// voter or the target does not answer in time.
+// TransferLeader transfers leadership to the voter with this ID. If id is empty, that is the most advanced one that
+// accepts. It returns once another member leads, which is that voter unless an election intervened. It works on any
+// member; a transfer to the current leader changes nothing. It returns the errors of Propose, and ErrRefused if there
+// is no other voter or the target does not answer in time.
 func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	if len(id) > 1024 {
 		return fmt.Errorf("handing over leadership: an id of %d bytes: %w", len(id), ErrRefused)
@@ -22,12 +25,13 @@ func (n *Node) TransferLeader(ctx context.Context, id string) error {
 	if former != "" && former == id {
 		return nil
 	}
-	if _, err := n.ask(ctx, request{kindTransfer, []byte(id)}); err != nil {
+	a, err := n.ask(ctx, request{kindTransfer, []byte(id)})
+	if err != nil {
 		return fmt.Errorf("handing over leadership: %w", err)
 	}
 	wait, cancel := context.WithTimeout(ctx, n.cfg.LeaderWait)
 	defer cancel()
-	if !n.awaitSuccessor(wait, former) {
+	if !n.awaitSuccessor(wait, cmp.Or(string(a.result), former)) {
 		return fmt.Errorf("handing over leadership: %w", n.noLeader(ctx, nil))
 	}
 	return nil
@@ -46,7 +50,7 @@ func (n *Node) awaitSuccessor(ctx context.Context, former string) bool {
 	}
 }
 
-// transferNow is TransferLeader on the leader.
+// transferNow is TransferLeader on the leader. Its answer names the member that has stepped down.
 func (n *Node) transferNow(id string) (answer, error) {
 	if n.raft.State() != hraft.Leader {
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, hraft.ErrNotLeader)
@@ -54,35 +58,66 @@ func (n *Node) transferNow(id string) (answer, error) {
 	if id == n.cfg.ID {
 		return answer{}, nil
 	}
-	voters, address, known := 0, "", false
-	for _, m := range n.Members() {
-		if m.Voter && m.ID != n.cfg.ID {
-			voters++
-			if m.ID == id {
-				address, known = m.Address, true
-			}
-		}
-	}
-	switch {
-	case voters == 0:
+	heirs := n.otherVoters()
+	if len(heirs) == 0 {
 		return answer{}, fmt.Errorf("%w: no other member has a vote", ErrRefused)
-	case id != "" && !known:
+	}
+	if id == "" {
+		n.rank(heirs)
+	} else if heirs = slices.DeleteFunc(heirs, func(m Member) bool { return m.ID != id }); len(heirs) == 0 {
 		return answer{}, fmt.Errorf("%w: %q is not a member with a vote", ErrRefused, id)
 	}
-	var f hraft.Future
-	if id == "" {
-		f = n.raft.LeadershipTransfer()
-	} else {
-		f = n.raft.LeadershipTransferToServer(hraft.ServerID(id), hraft.ServerAddress(address))
-	}
-	err := n.await(f)
-	switch {
+	switch err := n.transferToFirst(heirs); {
 	case err == nil:
-		return answer{}, nil
+		// Raft reports success when this member steps down, which may be before it is asked for its vote. Close waits
+		// for requests like this one.
+		ctx, cancel := context.WithTimeout(n.ctx, n.leeway.current())
+		defer cancel()
+		n.awaitSuccessor(ctx, n.cfg.ID)
+		return answer{result: []byte(n.cfg.ID)}, nil
 	case errors.Is(err, hraft.ErrNotLeader), errors.Is(err, hraft.ErrEnqueueTimeout),
 		errors.Is(err, hraft.ErrLeadershipTransferInProgress): // it ends within an election timeout
 		return answer{}, fmt.Errorf("%w: %w", errNotExecuted, err)
 	default: // the next leader cannot be reached; nothing has changed
 		return answer{}, fmt.Errorf("%w: %w", ErrRefused, err)
 	}
+}
+
+func (n *Node) otherVoters() []Member {
+	return slices.DeleteFunc(n.Members(), func(m Member) bool { return !m.Voter || m.ID == n.cfg.ID })
+}
+
+// rank puts the voter with the longest log first, and those that do not answer last. Raft's own choice may be a member
+// that has been down since the last write.
+func (n *Node) rank(voters []Member) {
+	ctx, cancel := context.WithTimeout(n.ctx, n.leeway.current()/10)
+	defer cancel()
+	reach := map[string]uint64{}
+	for _, st := range n.statuses(ctx, voters) {
+		reach[st.ID] = st.Last + 1
+	}
+	slices.SortStableFunc(voters, func(a, b Member) int { return cmp.Compare(reach[b.ID], reach[a.ID]) })
+}
+
+// transferToFirst tries one heir after the other for about a heartbeat timeout. If none takes over, it returns the
+// first failure.
+func (n *Node) transferToFirst(heirs []Member) error {
+	ctx, cancel := context.WithTimeout(n.ctx, n.leeway.current())
+	defer cancel()
+	try := func(m Member) error {
+		return n.await(n.raft.LeadershipTransferToServer(hraft.ServerID(m.ID), hraft.ServerAddress(m.Address)))
+	}
+	first := try(heirs[0])
+	if first == nil || errors.Is(first, hraft.ErrLeadershipTransferInProgress) {
+		return first
+	}
+	for heirs = heirs[1:]; len(heirs) > 0 && retry.Sleep(ctx, time.Millisecond); {
+		switch err := try(heirs[0]); {
+		case err == nil, errors.Is(err, hraft.ErrNotLeader):
+			return err
+		case !errors.Is(err, hraft.ErrLeadershipTransferInProgress): // raft ends one only after it has answered
+			heirs = heirs[1:]
+		}
+	}
+	return first
 }
