@@ -23,12 +23,17 @@ func (n *Node) keepCompacting() {
 	pause, before := n.cfg.SnapshotInterval, n.raft.LastIndex()
 	for retry.Sleep(n.ctx, pause+rand.N(n.cfg.SnapshotInterval)) {
 		last := n.raft.LastIndex()
-		// Under more writes than these, the log would soon not reach back to a spare either.
-		calm := last <= before+n.cfg.TrailingLogs/2
-		if before = last; !n.snapshotDue(last) && !(calm && n.lacksFallback()) {
-			continue
+		due, calm := n.snapshotDue(last), last <= before+n.cfg.TrailingLogs/2
+		before = last
+		var err error
+		if due {
+			err = n.await(n.raft.Snapshot())
 		}
-		if err := n.await(n.raft.Snapshot()); err == nil || errors.Is(err, hraft.ErrNothingNewToSnapshot) {
+		// A spare that is too far from the newest snapshot is no fallback, and each round would take another.
+		if err == nil && (due || calm) && n.lacksFallback() {
+			err = n.await(n.raft.Snapshot())
+		}
+		if err == nil || errors.Is(err, hraft.ErrNothingNewToSnapshot) {
 			pause = n.cfg.SnapshotInterval
 		} else { // raft has logged it
 			pause = min(2*pause, n.longestSnapshotPause())

@@ -2,7 +2,10 @@ package raft
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
+	"os"
+	"path/filepath"
 	"testing"
 	"time"
 )
@@ -73,4 +76,31 @@ func TestASnapshotFromTheLeaderGetsASpare(t *testing.T) {
 			return len(list) > 1 && first <= list[1].Index+1 && !m.lacksFallback()
 		})
 	}
+}
+
+// Raft's store keeps the two snapshots that claim the latest terms.
+func TestASnapshotThatClaimsALaterTermIsRemoved(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, nil)
+	m := c.leader()
+	for _, cmd := range []string{"a", "b"} {
+		c.propose(m, cmd)
+		if err := m.await(m.raft.Snapshot()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	list, _ := m.folder.Snapshots.List()
+	m.Close()
+	damaged := *list[1]
+	damaged.Term += 64
+	meta, _ := json.Marshal(damaged)
+	if err := os.WriteFile(filepath.Join(m.dir, "snapshots", damaged.ID, "meta.json"), meta, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	c.start(m, false)
+	c.propose(m, "c")
+	eventually(t, "two sound snapshots, of which one is new", func() bool {
+		now, _ := m.folder.Snapshots.List()
+		return len(now) == 2 && now[0].ID != list[0].ID
+	})
 }

@@ -77,7 +77,8 @@ type Config struct {
 	// SnapshotThreshold is how many log entries make a snapshot worth taking; default 8192. A large state also waits
 	// until they have half its size.
 	SnapshotThreshold uint64
-	// SnapshotInterval is how often that is checked (up to twice this, at random); default 30 s.
+	// SnapshotInterval is how often that is checked (up to twice this, at random, and more rarely while snapshots
+	// fail); default 30 s.
 	SnapshotInterval time.Duration
 	// TrailingLogs is how many entries stay in the log behind a snapshot, for followers that lag; default 10240.
 	TrailingLogs uint64

@@ -201,7 +201,7 @@ func (n *Node) Close() error {
 		n.closing.Store(true)
 		if n.raft != nil {
 			// 1. Answer the accepted requests, so that no caller is left with an unknown outcome.
-			n.inflight.drain(2 * n.cfg.HeartbeatTimeout)
+			n.inflight.drain(2 * n.leeway.current())
 			// 2. The connections still work: the next leader may need this member's vote.
 			n.handOver()
 			// 3. Answer later requests as not executed before their connections close.

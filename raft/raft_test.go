@@ -249,6 +249,25 @@ func TestHandOverPassesOverMembersThatStop(t *testing.T) {
 	}
 }
 
+func TestASlowVoterRanksBeforeASilentOne(t *testing.T) {
+	t.Parallel()
+	var delay atomic.Int64
+	c := newCluster(t, 3, func(c *Config) {
+		if c.HeartbeatTimeout = 10 * time.Second; c.ID == "m1" {
+			delayRequests(t, c, &delay)
+		}
+	})
+	c.members[1].crash()
+	delay.Store(int64(1100 * time.Millisecond))
+	heirs := c.members[0].otherVoters()
+	if c.members[0].rank(heirs); heirs[0].ID != "m3" {
+		t.Errorf("the heirs are %+v", heirs)
+	}
+	for _, m := range c.members {
+		m.crash()
+	}
+}
+
 // TestPreVote: a member that was cut off comes back without forcing an election. Without pre-vote it would
 // return with a term that its failed candidacies had raised.
 func TestPreVote(t *testing.T) {

@@ -88,10 +88,25 @@ func (n *Node) checkSnapshots() {
 	}
 	n.log.Error("a snapshot is damaged on disk; the state is whole, and a new snapshot is taken; look after the disk",
 		"error", damage)
-	// After a start raft takes no snapshot until it has applied an entry from a leader.
+	if !n.insistOnSnapshot() {
+		return
+	}
+	if err := n.folder.Snapshots.RemoveDamaged(); err != nil {
+		n.log.Warn("removing a damaged snapshot failed", "error", err)
+	}
+	n.insistOnSnapshot() // two are kept, so this pushes out one whose state is damaged
+}
+
+// insistOnSnapshot reports false if the node closes before a snapshot is taken.
+func (n *Node) insistOnSnapshot() bool {
 	backoff := retry.Backoff{Min: n.cfg.HeartbeatTimeout, Max: max(n.cfg.HeartbeatTimeout, n.longestSnapshotPause())}
-	for range 2 { // two are kept, so the second pushes the damaged one out
-		for n.await(n.raft.Snapshot()) != nil && backoff.Wait(n.ctx) { // raft logs other failures
+	for {
+		err := n.await(n.raft.Snapshot())                  // raft logs a failure
+		if errors.Is(err, hraft.ErrNothingNewToSnapshot) { // after a start, until a leader has sent an entry
+			backoff.Reset()
+		}
+		if err == nil || !backoff.Wait(n.ctx) {
+			return err == nil
 		}
 	}
 }

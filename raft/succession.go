@@ -94,20 +94,26 @@ func (n *Node) isSuccessor(ctx context.Context, leader string, term uint64) bool
 	defer cancel()
 	voters := slices.DeleteFunc(n.Members(), func(m Member) bool { return !m.Voter })
 	all := make([]status, len(voters)) // the leader's stays empty
-	copy(all, n.statuses(ctx, slices.DeleteFunc(voters, func(m Member) bool { return m.ID == leader })))
+	voters = slices.DeleteFunc(voters, func(m Member) bool { return m.ID == leader })
+	copy(all, n.statuses(ctx, voters, func() {}))
 	return successor(all, term) == n.cfg.ID
 }
 
-// statuses asks the members at once. The status of one that does not answer is empty.
-func (n *Node) statuses(ctx context.Context, members []Member) []status {
+// statuses asks the members at once, and calls answered after each answer. The status of a silent one is empty.
+func (n *Node) statuses(ctx context.Context, members []Member, answered func()) []status {
 	all := make([]status, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
 		if m.ID == n.cfg.ID {
 			all[i] = n.status()
-		} else {
-			wg.Go(func() { all[i], _ = n.askStatus(ctx, m) })
+			continue
 		}
+		wg.Go(func() {
+			if st, err := n.askStatus(ctx, m); err == nil {
+				all[i] = st
+				answered()
+			}
+		})
 	}
 	wg.Wait()
 	return all

@@ -90,10 +90,11 @@ func (n *Node) otherVoters() []Member {
 // rank puts the voter with the longest log first, and those that do not answer last. Raft's own choice may be a member
 // that has been down since the last write.
 func (n *Node) rank(voters []Member) {
-	ctx, cancel := context.WithTimeout(n.ctx, n.leeway.current()/10)
+	ctx, cancel := context.WithTimeout(n.ctx, n.leeway.current()/2)
 	defer cancel()
+	enough := func() { time.AfterFunc(n.leeway.least/10, cancel) } // a silent member must not cost the whole wait
 	reach := map[string]uint64{}
-	for _, st := range n.statuses(ctx, voters) {
+	for _, st := range n.statuses(ctx, voters, enough) {
 		reach[st.ID] = st.Last + 1
 	}
 	slices.SortStableFunc(voters, func(a, b Member) int { return cmp.Compare(reach[b.ID], reach[a.ID]) })

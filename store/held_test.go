@@ -12,8 +12,9 @@ import (
 )
 
 func (s *Store) flush() {
-	wipeLock{s}.Lock()
-	wipeLock{s}.Unlock()
+	s.applying.Lock()
+	defer s.applying.Unlock()
+	_ = s.commitHeld() // a failure stops the store
 }
 
 // createEntries applies one batch for each ID.

@@ -117,6 +117,16 @@ func (s *Snapshots) damage() error {
 	return errors.Join(errs...)
 }
 
+// RemoveDamaged removes the snapshots that List hides. One whose metadata claims a later term would otherwise stay, in
+// the place of a sound one.
+func (s *Snapshots) RemoveDamaged() error {
+	var errs []error
+	for name := range s.damaged {
+		errs = append(errs, os.RemoveAll(filepath.Join(s.path, name)))
+	}
+	return errors.Join(errs...)
+}
+
 // List implements hraft.SnapshotStore, without what is damaged.
 func (s *Snapshots) List() ([]*hraft.SnapshotMeta, error) {
 	all, err := s.FileSnapshotStore.List()
