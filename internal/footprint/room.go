@@ -23,8 +23,9 @@ const (
 	// limitShare is the part of the process's memory limit that the room takes at most. The runtime itself respects
 	// GOMEMLIMIT.
 	limitShare = 16
-	// A process is busy from busyCycles collections within busyWithin, until there is none for calmAfter.
-	busyCycles = 8
+	// A process is busy once it has allocated busyBytes within busyWithin. It is calm again after calmAfter without a
+	// collection, unless it still allocates that fast and only the room puts the collection off.
+	busyBytes  = 24 << 20
 	busyWithin = 4 * time.Second
 	calmAfter  = 5 * time.Second
 	// smallHeap bounds the cost of a release, which collects the whole heap a few times: some 40 ms of CPU each.
@@ -59,7 +60,7 @@ func tune(t *tuner) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	limit := memoryLimit(os.DirFS("/"))
-	t.heap, t.set, t.release = scanned, setPercentWithin(limit/2), Release
+	t.heap, t.allocated, t.set, t.release = scanned, allocated, setPercentWithin(limit/2), Release
 	if os.Getenv("GOGC") == "" {
 		t.spare = limit / limitShare
 	} else {
@@ -108,6 +109,9 @@ func scanned() uint64 {
 	return sumOf("/gc/heap/live:bytes", "/gc/scan/stack:bytes", "/gc/scan/globals:bytes")
 }
 
+// allocated returns the bytes that were ever allocated.
+func allocated() uint64 { return sumOf("/gc/heap/allocs:bytes") }
+
 // sumOf adds up metrics of the runtime.
 func sumOf(names ...string) (sum uint64) {
 	samples := make([]metrics.Sample, len(names))
@@ -124,14 +128,14 @@ func sumOf(names ...string) (sum uint64) {
 }
 
 type tuner struct {
-	room    uint64
-	large   int           // the percentage for a heap above smallHeap
-	spare   uint64        // bounds the garbage that either allows; 0: the percentage is left alone
-	idle    time.Duration // after which a calm process releases again; 0: never
-	start   time.Duration // for which it is not busy: a member reads its log, and leaves all of it as garbage
-	heap    func() uint64
-	set     func(percent int)
-	release func() // returns the garbage to the system
+	room            uint64
+	large           int           // the percentage for a heap above smallHeap
+	spare           uint64        // bounds the garbage that either allows; 0: the percentage is left alone
+	idle            time.Duration // after which a calm process releases again; 0: never
+	start           time.Duration // for which it is not busy: a member reads its log, and leaves all of it as garbage
+	heap, allocated func() uint64
+	set             func(percent int)
+	release         func() // returns the garbage to the system
 }
 
 // percent goes in steps of 50, so that it seldom changes.
@@ -146,6 +150,19 @@ func (t *tuner) percent(busy bool) int {
 	return max(defaultPercent, int(2*min(room, t.spare)/heap)*50)
 }
 
+// mark is how much had been allocated at a time.
+type mark struct {
+	at    time.Time
+	bytes uint64
+}
+
+func (t *tuner) mark() mark { return mark{time.Now(), t.allocated()} }
+
+// fastSince reports whether the process has allocated like a busy one between the marks.
+func (m mark) fastSince(before mark) bool {
+	return float64(m.bytes-before.bytes) >= busyBytes*max(1, m.at.Sub(before.at).Seconds()/busyWithin.Seconds())
+}
+
 func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 	percent := defaultPercent
 	change := func(to int) {
@@ -156,8 +173,8 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 	}
 	defer change(defaultPercent)
 	var (
-		recent [busyCycles]time.Time // of the last collections, as a ring
-		n      int
+		last   = t.mark() // the last collection or look
+		period = last     // the first of the collections within busyWithin
 		busy   bool
 		rested uint64 // the least heap since the last release
 		idle   <-chan time.Time
@@ -169,6 +186,11 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 		case <-ctx.Done():
 			return
 		case <-calm.C:
+			before := last
+			if last = t.mark(); busy && percent > t.percent(false) && last.fastSince(before) {
+				calm.Reset(calmAfter)
+				continue
+			}
 			change(t.percent(false))
 			heap := t.heap()
 			if heap <= smallHeap && (busy || heap >= rested+max(leastGrowth, rested/4)) {
@@ -184,9 +206,11 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 		case <-cycles:
 			idle = nil
 			calm.Reset(calmAfter)
-			if time.Since(begun) >= t.start {
-				recent[n], n = time.Now(), (n+1)%busyCycles
-				busy = busy || time.Since(recent[n]) <= busyWithin
+			if last = t.mark(); period.at.Sub(begun) < t.start {
+				period = last
+			}
+			if busy = busy || last.fastSince(period); last.at.Sub(period.at) >= busyWithin {
+				period = last
 			}
 			change(t.percent(busy))
 		}

@@ -12,18 +12,23 @@ import (
 	"countersign.io/countersign/internal/retry"
 )
 
+const busyCycles = 8 // of a small heap, in which busyBytes are allocated
+
 func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		heap, percent, released := uint64(8<<20), defaultPercent, 0
+		var allocated atomic.Uint64
 		cycles := make(chan struct{})
 		ctx, stop := context.WithCancel(t.Context())
 		go (&tuner{
 			room: 32 << 20, large: defaultPercent, spare: 1 << 40, heap: func() uint64 { return heap },
-			set: func(p int) { percent = p }, release: func() { released++ },
+			set: func(p int) { percent = p }, release: func() { released++ }, allocated: allocated.Load,
 		}).run(ctx, cycles)
+		synctest.Wait()
 		want := func(what string, n int, apart time.Duration, p, r int) {
 			t.Helper()
 			for range n {
+				allocated.Add(busyBytes / busyCycles)
 				cycles <- struct{}{}
 				time.Sleep(apart)
 			}
@@ -36,14 +41,14 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 		released = 0
 		want("light work", 20, time.Second, defaultPercent, 0)
 		want("rests between light work", 3, time.Minute, defaultPercent, 0)
-		want("load", busyCycles, 50*time.Millisecond, 400, 0)
+		want("load", 2*busyCycles, 50*time.Millisecond, 400, 0)
 		want("the same load with room", 10, time.Second, 400, 0)
 		heap = 10 * smallHeap
 		want("a large heap", 1, time.Second, defaultPercent, 0)
 		heap = 1 << 20
 		want("a tiny heap", 1, time.Second, 800, 0)
 		want("calm", 1, calmAfter+time.Second, defaultPercent, 1)
-		want("load again", busyCycles, 50*time.Millisecond, 800, 1)
+		want("load again", 2*busyCycles, 50*time.Millisecond, 800, 1)
 		want("calm again", 1, time.Minute, defaultPercent, 2)
 		heap = smallHeap
 		want("during a burst", 3, calmAfter-time.Second, defaultPercent, 2)
@@ -51,23 +56,55 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 		heap = 2 * smallHeap
 		want("too large to collect for nothing", 1, time.Minute, defaultPercent, 3)
 		heap = 1 << 20
-		want("a last load", busyCycles, 50*time.Millisecond, 800, 3)
+		want("a last load", 2*busyCycles, 50*time.Millisecond, 800, 3)
 		stop()
 		want("stopped", 0, 0, defaultPercent, 3)
+	})
+}
+
+// A heap of 16 MiB is collected once a second under this load, and with room only every eight seconds.
+func TestSteadyLoadKeepsItsRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const heap = 16 << 20
+		var percent, released atomic.Int64
+		var allocated atomic.Uint64
+		percent.Store(defaultPercent)
+		cycles := make(chan struct{})
+		go (&tuner{
+			room: memberRoom, spare: 1 << 40, heap: func() uint64 { return heap }, allocated: allocated.Load,
+			set: func(p int) { percent.Store(int64(p)) }, release: func() { released.Add(1) },
+		}).run(t.Context(), cycles)
+		collections, garbage := 0, int64(0)
+		for range 60 {
+			time.Sleep(time.Second)
+			allocated.Add(heap)
+			if garbage += 100; garbage >= percent.Load() {
+				cycles <- struct{}{}
+				collections, garbage = collections+1, 0
+			}
+		}
+		if collections > 10 || released.Load() != 0 {
+			t.Errorf("under load: %d collections, %d releases", collections, released.Load())
+		}
+		if time.Sleep(2*calmAfter + time.Second); percent.Load() != defaultPercent || released.Load() != 1 {
+			t.Errorf("after it: %d %%, %d releases", percent.Load(), released.Load())
+		}
 	})
 }
 
 func TestMembersStartGetsNoRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		percent, cycles := defaultPercent, make(chan struct{})
+		var allocated atomic.Uint64
 		go (&tuner{
 			room: 32 << 20, spare: 1 << 40, start: startOver, heap: func() uint64 { return 8 << 20 },
-			set: func(p int) { percent = p },
+			set: func(p int) { percent = p }, allocated: allocated.Load,
 		}).run(t.Context(), cycles)
 		// The second step is the release that ends the start.
 		for _, step := range [][2]int{{2 * busyCycles, defaultPercent}, {1, defaultPercent}, {busyCycles, 400}} {
 			cycled, want := step[0], step[1]
 			for range cycled {
+				allocated.Add(busyBytes / busyCycles)
 				cycles <- struct{}{}
 			}
 			if synctest.Wait(); percent != want {
@@ -93,7 +130,7 @@ func TestIdleMemberReleasesAgainAndAgain(t *testing.T) {
 			cycles := retry.NewSignal()
 			go (&tuner{
 				large: defaultPercent, idle: memberIdle, heap: func() uint64 { return c.heap },
-				release: func() { released.Add(1); cycles.Notify() },
+				release: func() { released.Add(1); cycles.Notify() }, allocated: func() uint64 { return 0 },
 			}).run(t.Context(), cycles)
 			go func() {
 				for retry.Sleep(t.Context(), c.work) {
