@@ -21,7 +21,7 @@ import (
 const module = "countersign.io/countersign"
 
 // house says for each package what of ours it may import. A package's subfolders live under the same rule and may
-// import each other. Every package may import internal/retry, internal/textfile and internal/trace.
+// import each other. Every package may import internal/retry, internal/stack, internal/textfile and internal/trace.
 var house = map[string][]string{
 	"identity":          {},
 	"internal/durable":  {},
@@ -93,6 +93,7 @@ var house = map[string][]string{
 	"internal/freepages": {},
 	"internal/peercred":  {},
 	"internal/rawio":     {},
+	"internal/stack":     {},
 	"internal/footprint": {},
 	"internal/fixedkey":  {},
 
@@ -216,7 +217,9 @@ func TestHouseImportsGoDown(t *testing.T) {
 		for _, imp := range imports(s) {
 			to, ok := owner(imp)
 			listed := slices.Contains(house[own], to) || slices.Contains(house[own], "*")
-			common := to == "internal/retry" || to == "internal/textfile" || to == "internal/trace"
+			common := slices.Contains([]string{
+				"internal/retry", "internal/stack", "internal/textfile", "internal/trace",
+			}, to)
 			if !ok || to != own && !common && !listed && !s.test {
 				t.Errorf("%s: %s may not import %s (it may: %v)", s.path, own, imp, house[own])
 			}

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/stack"
 	"countersign.io/countersign/internal/trace"
 )
 
@@ -126,7 +127,7 @@ func (a *Agent) finish(r *issueRequest, res *issued, err error) {
 // runIssuer serves the queues until ctx ends.
 func (a *Agent) runIssuer(ctx context.Context, q queues) error {
 	serve := func(batch []*issueRequest) {
-		api.GrowStack(0)
+		stack.ForCall()
 		if batch = a.makeKeys(ctx, batch); len(batch) == 0 {
 			return
 		}

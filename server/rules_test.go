@@ -28,7 +28,7 @@ type servedRPC struct {
 	streaming bool
 }
 
-func rpcsOf(s *grpc.Server) []servedRPC {
+func rpcsOf(s rpc.GRPC) []servedRPC {
 	var out []servedRPC
 	for name, info := range s.GetServiceInfo() {
 		for _, m := range info.Methods {
@@ -75,7 +75,7 @@ func TestEveryRPCHasARule(t *testing.T) {
 		return codes.PermissionDenied
 	}
 	seen := map[string]bool{}
-	for _, srv := range []*grpc.Server{w.srv.rpc.Agents, w.srv.rpc.Guests} {
+	for _, srv := range []rpc.GRPC{w.srv.rpc.Agents, w.srv.rpc.Guests} {
 		for _, r := range rpcsOf(srv) {
 			if rpc.RowOf(r.method).By == 0 {
 				t.Errorf("%s has no rule", r.method)

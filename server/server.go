@@ -15,7 +15,6 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/health"
 
 	"countersign.io/countersign/attestor/kube"
@@ -113,7 +112,7 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { return s.keeper.run(ctx, s.membership.WakeSeal) })
 	g.Go(func() error { return s.membership.Run(ctx) })
 	for _, x := range []struct {
-		srv *grpc.Server
+		srv rpc.GRPC
 		on  net.Listener
 	}{
 		{s.rpc.Agents, s.cfg.Agents}, {s.rpc.Guests, s.cfg.Guests}, {s.rpc.Socket, s.cfg.Admin},

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"google.golang.org/grpc"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
 
@@ -276,7 +275,7 @@ func (s *Server) registerServices() {
 		admissionCalls: s.admission, censusCalls: s.census, issuanceCalls: s.issuance, membershipCalls: s.membership,
 		partnerCalls: s.partners, pushCalls: s.push, witCalls: s.issuance.WIT(s.cfg.WIT),
 	}
-	for _, g := range []*grpc.Server{s.rpc.Agents, s.rpc.Guests} {
+	for _, g := range []rpc.GRPC{s.rpc.Agents, s.rpc.Guests} {
 		nodev1.RegisterNodeServer(g, peer)
 		workloadv1.RegisterWorkloadServer(g, peer)
 		memberv1.RegisterMemberServer(g, peer)
@@ -294,7 +293,7 @@ func (s *Server) registerServices() {
 		exportCalls: s.export, operatorCalls: s.operator, partnerCalls: s.partners,
 	}
 	preview := previewAPI{membershipPreviews: s.membership.Previews(), operatorPreviews: s.operator.Previews()}
-	for _, g := range []*grpc.Server{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {
+	for _, g := range []rpc.GRPC{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {
 		adminv1.RegisterAdminServer(g, admin)
 		adminv1.RegisterFederationServer(g, admin)
 		adminv1.RegisterTrustServer(g, admin)

@@ -17,6 +17,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/stack"
 )
 
 // FetchX509SVID streams all identities of the caller with their keys and bundles.
@@ -180,10 +181,11 @@ func (s *Server) ValidateJWTSVID(ctx context.Context,
 func (s *Server) asStreams(d grpc.ServiceDesc) *grpc.ServiceDesc {
 	d.Streams = slices.Clone(d.Streams)
 	for _, m := range d.Methods {
+		s.brief["/"+d.ServiceName+"/"+m.MethodName] = true
 		d.Streams = append(d.Streams, grpc.StreamDesc{
 			StreamName: m.MethodName, ServerStreams: true, Handler: func(srv any, stream grpc.ServerStream) error {
-				ctx, cancel := context.WithTimeout(stream.Context(), s.callTimeout)
-				defer cancel()
+				ctx := withLazyTimeout(stream.Context(), s.callTimeout)
+				defer ctx.stop()
 				resp, err := m.Handler(srv, ctx, stream.RecvMsg, nil)
 				if err != nil {
 					return err
@@ -199,7 +201,11 @@ func (s *Server) asStreams(d grpc.ServiceDesc) *grpc.ServiceDesc {
 // intercept wraps every call, including reflection.
 func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo,
 	handler grpc.StreamHandler) error {
-	growStack(0)
+	if s.brief[info.FullMethod] {
+		stack.ForCall()
+	} else {
+		stack.ForStream()
+	}
 	held, err := s.begin(stream.Context())
 	if err != nil {
 		return s.status(info.FullMethod, err)
@@ -225,16 +231,6 @@ func (s *Server) intercept(srv any, stream grpc.ServerStream, info *grpc.StreamS
 		}
 	}
 	return st
-}
-
-// growStack gives a call's new goroutine the stack that it will need, while there are only four frames to move. Deep in
-// the call, that costs a twentieth of a cached answer. gRPC's stream workers would keep their stacks, but the first
-// open streams would occupy them all.
-//
-//go:noinline
-func growStack(i int) byte {
-	var frame [4 << 10]byte
-	return frame[i]
 }
 
 // begin checks the security header, which a request forged through a workload's server cannot carry (Workload

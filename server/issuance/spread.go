@@ -4,7 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"countersign.io/countersign/api"
+	"countersign.io/countersign/internal/stack"
 )
 
 // spread calls f for 0 to n-1, at most width at a time, and returns when all have returned. The caller takes part, and
@@ -20,7 +20,7 @@ func spread(n, width int, f func(int)) {
 	for range min(n, width) - 1 {
 		wg.Go(func() {
 			if int(next.Load()) < n {
-				api.GrowStack(0)
+				stack.ForCall()
 				work()
 			}
 		})

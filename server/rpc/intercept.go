@@ -45,7 +45,6 @@ func CallOf(ctx context.Context) Call {
 }
 
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	api.GrowStack(0)
 	resp, request, err := s.call(ctx, info.FullMethod, req, next)
 	_ = grpc.SetTrailer(ctx, metadata.Pairs(api.RequestIDKey, request)) // the call works without it
 	return resp, err

@@ -11,6 +11,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,6 +23,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/stack"
 	"countersign.io/countersign/internal/trace"
 )
 
@@ -69,8 +71,8 @@ type Config struct {
 // Server has one gRPC server for each class of connection, all behind the same interceptors. Its owner registers the
 // services and calls Serve on each.
 type Server struct {
-	Agents, Guests, Admins, Candidates *grpc.Server // for the Listener's methods of the same names
-	Socket                             *grpc.Server // for ListenAdmin
+	Agents, Guests, Admins, Candidates GRPC // for the Listener's methods of the same names
+	Socket                             GRPC // for ListenAdmin
 
 	cfg              Config
 	limits           *limits
@@ -137,8 +139,8 @@ func New(cfg Config) (*Server, error) {
 }
 
 func (s *Server) newGRPC(creds credentials.TransportCredentials, maxMessage int, maxStreams uint32,
-	ka keepalive.ServerParameters, more ...grpc.ServerOption) *grpc.Server {
-	return grpc.NewServer(append(more,
+	ka keepalive.ServerParameters, more ...grpc.ServerOption) GRPC {
+	return GRPC{grpc.NewServer(append(more,
 		grpc.Creds(creds),
 		grpc.MaxRecvMsgSize(maxMessage),
 		grpc.MaxConcurrentStreams(maxStreams),
@@ -152,14 +154,31 @@ func (s *Server) newGRPC(creds credentials.TransportCredentials, maxMessage int,
 		grpc.ReadBufferSize(4<<10),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),
-	)...)
+	)...)}
+}
+
+// GRPC is the gRPC server of one class of connection.
+type GRPC struct{ *grpc.Server }
+
+// RegisterService makes each unary method grow its stack first. An interceptor runs only once the request is read.
+func (g GRPC) RegisterService(d *grpc.ServiceDesc, impl any) {
+	grown := *d
+	grown.Methods = slices.Clone(d.Methods)
+	for i, m := range d.Methods {
+		grown.Methods[i].Handler = func(srv any, ctx context.Context, read func(any) error,
+			intercept grpc.UnaryServerInterceptor) (any, error) {
+			stack.ForCall()
+			return m.Handler(srv, ctx, read, intercept)
+		}
+	}
+	g.Server.RegisterService(&grown, impl)
 }
 
 // Stop closes the listeners, gives running calls a few seconds, and then cancels them.
 func (s *Server) Stop() {
 	s.beginStop()
 	var wg sync.WaitGroup
-	for _, srv := range []*grpc.Server{s.Agents, s.Guests, s.Socket, s.Admins, s.Candidates} {
+	for _, srv := range []GRPC{s.Agents, s.Guests, s.Socket, s.Admins, s.Candidates} {
 		wg.Go(func() {
 			t := time.AfterFunc(stopTime, srv.Stop)
 			defer t.Stop()

@@ -85,7 +85,7 @@ func newWorldOn(t *testing.T, lc ListenConfig) *world {
 func (w *world) start(t *testing.T) *world {
 	var wg sync.WaitGroup
 	wg.Go(func() { w.port.Run(t.Context()) })
-	for g, on := range map[*grpc.Server]net.Listener{
+	for g, on := range map[GRPC]net.Listener{
 		w.srv.Agents: w.port.Agents(), w.srv.Guests: w.port.Guests(), w.srv.Candidates: w.port.Candidates(),
 	} {
 		healthv1.RegisterHealthServer(g, health.NewServer())

@@ -17,7 +17,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	"countersign.io/countersign/api"
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
@@ -76,7 +75,6 @@ func RegisterAuthz(sockets Sockets, source mesh.Source, log *slog.Logger) *Authz
 			MethodName: "Check",
 			Handler: func(_ any, ctx context.Context, read func(any) error,
 				_ grpc.UnaryServerInterceptor) (any, error) {
-				api.GrowStack(0)
 				req := new(envoyv1.CheckRequest)
 				if err := read(req); err != nil {
 					return nil, err
