@@ -2,10 +2,12 @@ package raft
 
 import (
 	"context"
+	"io"
 	"net"
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -111,4 +113,47 @@ func TestOnlyVoterLeadsWithoutTimeout(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1, func(c *Config) { c.HeartbeatTimeout = time.Hour })
 	c.propose(c.leader(), "at once")
+}
+
+// By itself raft takes up to three timeouts, and in most rounds more than the one and a half that are allowed here.
+func TestSilentLeaderIsNoticedSoonAfterTheTimeout(t *testing.T) {
+	for round := range 20 {
+		synctest.Test(t, func(t *testing.T) {
+			n := &Node{ctx: t.Context(), leeway: testLeeway(), log: testLog(t)}
+			conf, logs, snapshots := hraft.DefaultConfig(), hraft.NewInmemStore(), hraft.NewInmemSnapshotStore()
+			conf.LocalID, conf.LogOutput = "follower", io.Discard
+			address, transport := hraft.NewInmemTransport("follower")
+			_, leader := hraft.NewInmemTransport("leader")
+			leader.Connect(address, transport)
+			err := hraft.BootstrapCluster(conf, logs, logs, snapshots, transport, hraft.Configuration{
+				Servers: []hraft.Server{{ID: "follower", Address: address}, {ID: "leader", Address: "leader"}},
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+			if n.raft, err = hraft.NewRaft(conf, &hraft.MockFSM{}, logs, logs, snapshots, transport); err != nil {
+				t.Fatal(err)
+			}
+			defer func() { _ = n.raft.Shutdown().Error() }()
+			go n.followLeeway()
+			beat := &hraft.AppendEntriesRequest{Term: 2, RPCHeader: hraft.RPCHeader{
+				ProtocolVersion: conf.ProtocolVersion, ID: []byte("leader"), Addr: []byte("leader"),
+			}}
+			for range round + 1 {
+				time.Sleep(n.leeway.least / 10)
+				var answer hraft.AppendEntriesResponse
+				if err := leader.AppendEntries("follower", address, beat, &answer); err != nil {
+					t.Fatal(err)
+				}
+			}
+			time.Sleep(n.leeway.least - 1)
+			if _, id := n.raft.LeaderWithID(); id != "leader" {
+				t.Fatalf("round %d: the leader is given up before the timeout", round)
+			}
+			time.Sleep(n.leeway.least / 2)
+			if _, id := n.raft.LeaderWithID(); id != "" {
+				t.Fatalf("round %d: the silent leader is still followed", round)
+			}
+		})
+	}
 }
