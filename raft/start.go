@@ -101,7 +101,8 @@ func (n *Node) checkSnapshots() {
 func (n *Node) insistOnSnapshot() bool {
 	backoff := retry.Backoff{Min: n.cfg.HeartbeatTimeout, Max: max(n.cfg.HeartbeatTimeout, n.longestSnapshotPause())}
 	for {
-		err := n.await(n.raft.Snapshot())                  // raft logs a failure
+		// Raft logs a failure.
+		err := n.await(n.raft.Snapshot())
 		if errors.Is(err, hraft.ErrNothingNewToSnapshot) { // after a start, until a leader has sent an entry
 			backoff.Reset()
 		}

@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/freepages"
@@ -42,15 +41,7 @@ func (s *Snapshots) RemoveBefore(index uint64) error {
 		if _, err := fmt.Sscanf(e.Name(), "%d-%d-", &term, &at); err != nil || at >= index {
 			continue
 		}
-		// A crash leaves an unfinished snapshot, which the next start removes, and not a damaged one.
-		path := filepath.Join(s.path, e.Name())
-		doomed := strings.TrimSuffix(path, ".tmp") + ".tmp"
-		if doomed != path {
-			if err := os.Rename(path, doomed); err != nil && !errors.Is(err, fs.ErrNotExist) {
-				return err
-			}
-		}
-		if err := os.RemoveAll(doomed); err != nil {
+		if err := s.remove(e.Name()); err != nil {
 			return err
 		}
 	}

@@ -122,9 +122,22 @@ func (s *Snapshots) damage() error {
 func (s *Snapshots) RemoveDamaged() error {
 	var errs []error
 	for name := range s.damaged {
-		errs = append(errs, os.RemoveAll(filepath.Join(s.path, name)))
+		errs = append(errs, s.remove(name))
 	}
 	return errors.Join(errs...)
+}
+
+// remove deletes a snapshot's folder. A crash leaves an unfinished snapshot, which the next start removes, and not a
+// damaged one.
+func (s *Snapshots) remove(name string) error {
+	path := filepath.Join(s.path, name)
+	doomed := strings.TrimSuffix(path, ".tmp") + ".tmp"
+	if doomed != path {
+		if err := os.Rename(path, doomed); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+	}
+	return os.RemoveAll(doomed)
 }
 
 // List implements hraft.SnapshotStore, without what is damaged.
