@@ -68,7 +68,8 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 		return err
 	}
 	defer debug.SetGCPercent(debug.SetGCPercent(800)) // the writers share the members' cores
-	syscall.Sync()                                    // or the kernel writes the programs just built during a sample
+	// Otherwise the kernel writes the programs just built during a sample.
+	syscall.Sync()
 	var numbers atomic.Int64
 	r := b.result("commits")
 	for _, way := range []struct {
