@@ -24,7 +24,8 @@ const (
 	// GOMEMLIMIT.
 	limitShare = 16
 	// A process is busy once it has allocated busyBytes within busyWithin. It is calm again after calmAfter without a
-	// collection, unless it still allocates that fast and only the room puts the collection off.
+	// collection. If it has allocated that fast since, it is looked at after each lookAgain until it has slowed down.
+	lookAgain  = 2 * time.Second
 	busyBytes  = 24 << 20
 	busyWithin = 4 * time.Second
 	calmAfter  = 5 * time.Second
@@ -158,9 +159,10 @@ type mark struct {
 
 func (t *tuner) mark() mark { return mark{time.Now(), t.allocated()} }
 
-// fastSince reports whether the process has allocated like a busy one between the marks.
-func (m mark) fastSince(before mark) bool {
-	return float64(m.bytes-before.bytes) >= busyBytes*max(1, m.at.Sub(before.at).Seconds()/busyWithin.Seconds())
+// fastSince reports whether the process has allocated like a busy one between the marks. Less time than least counts
+// as that much.
+func (m mark) fastSince(before mark, least time.Duration) bool {
+	return float64(m.bytes-before.bytes) >= busyBytes*max(least, m.at.Sub(before.at)).Seconds()/busyWithin.Seconds()
 }
 
 func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
@@ -187,8 +189,8 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 			return
 		case <-calm.C:
 			before := last
-			if last = t.mark(); busy && percent > t.percent(false) && last.fastSince(before) {
-				calm.Reset(calmAfter)
+			if last = t.mark(); busy && last.fastSince(before, lookAgain) {
+				calm.Reset(lookAgain)
 				continue
 			}
 			change(t.percent(false))
@@ -197,7 +199,7 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 				t.release()
 				rested = t.heap()
 			}
-			busy, rested = false, min(rested, heap)
+			busy, period, rested = false, t.mark(), min(rested, heap)
 			if t.idle > 0 && heap <= idleHeap {
 				idle = time.After(t.idle - calmAfter)
 			}
@@ -209,7 +211,7 @@ func (t *tuner) run(ctx context.Context, cycles <-chan struct{}) {
 			if last = t.mark(); period.at.Sub(begun) < t.start {
 				period = last
 			}
-			if busy = busy || last.fastSince(period); last.at.Sub(period.at) >= busyWithin {
+			if busy = busy || last.fastSince(period, busyWithin); last.at.Sub(period.at) >= busyWithin {
 				period = last
 			}
 			change(t.percent(busy))

@@ -64,32 +64,41 @@ func TestRoomWhileBusyAndReleaseAtRest(t *testing.T) {
 
 // A heap of 16 MiB is collected once a second under this load, and with room only every eight seconds.
 func TestSteadyLoadKeepsItsRoom(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const heap = 16 << 20
-		var percent, released atomic.Int64
-		var allocated atomic.Uint64
-		percent.Store(defaultPercent)
-		cycles := make(chan struct{})
-		go (&tuner{
-			room: memberRoom, spare: 1 << 40, heap: func() uint64 { return heap }, allocated: allocated.Load,
-			set: func(p int) { percent.Store(int64(p)) }, release: func() { released.Add(1) },
-		}).run(t.Context(), cycles)
-		collections, garbage := 0, int64(0)
-		for range 60 {
-			time.Sleep(time.Second)
-			allocated.Add(heap)
-			if garbage += 100; garbage >= percent.Load() {
-				cycles <- struct{}{}
-				collections, garbage = collections+1, 0
+	for what, c := range map[string]struct {
+		spare uint64
+		gogc  int64
+	}{"room": {1 << 40, defaultPercent}, "a high GOGC": {0, 800}} {
+		synctest.Test(t, func(t *testing.T) {
+			const heap = 16 << 20
+			var percent, released atomic.Int64
+			var allocated atomic.Uint64
+			percent.Store(c.gogc)
+			cycles := retry.NewSignal()
+			go (&tuner{
+				room: memberRoom, spare: c.spare, heap: func() uint64 { return heap }, allocated: allocated.Load,
+				set: func(p int) { percent.Store(int64(p)) }, release: func() { released.Add(1); cycles.Notify() },
+			}).run(t.Context(), cycles)
+			time.Sleep(time.Minute + time.Millisecond)
+			released.Store(0) // that of the start
+			collections, garbage := 0, int64(0)
+			for range 60 {
+				time.Sleep(time.Second)
+				allocated.Add(heap)
+				if garbage += 100; garbage >= percent.Load() {
+					cycles.Notify()
+					collections, garbage = collections+1, 0
+				}
 			}
-		}
-		if collections > 10 || released.Load() != 0 {
-			t.Errorf("under load: %d collections, %d releases", collections, released.Load())
-		}
-		if time.Sleep(2*calmAfter + time.Second); percent.Load() != defaultPercent || released.Load() != 1 {
-			t.Errorf("after it: %d %%, %d releases", percent.Load(), released.Load())
-		}
-	})
+			if collections > 12 || released.Load() != 0 {
+				t.Errorf("%s, under load: %d collections, %d releases", what, collections, released.Load())
+			}
+			for _, pause := range []time.Duration{calmAfter + lookAgain + time.Second, time.Minute} {
+				if time.Sleep(pause); percent.Load() != c.gogc || released.Load() != 1 {
+					t.Errorf("%s, after %v more: %d %%, %d releases", what, pause, percent.Load(), released.Load())
+				}
+			}
+		})
+	}
 }
 
 func TestMembersStartGetsNoRoom(t *testing.T) {
