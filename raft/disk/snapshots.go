@@ -118,11 +118,13 @@ func (s *Snapshots) damage() error {
 }
 
 // RemoveDamaged removes the snapshots that List hides. One whose metadata claims a later term would otherwise stay, in
-// the place of a sound one.
+// the place of a sound one. A folder that raft has not named is somebody else's, and stays.
 func (s *Snapshots) RemoveDamaged() error {
 	var errs []error
 	for name := range s.damaged {
-		errs = append(errs, s.remove(name))
+		if strings.Count(name, "-") == 2 && strings.Trim(name, "-0123456789") == "" { // term-index-time
+			errs = append(errs, s.remove(name))
+		}
 	}
 	return errors.Join(errs...)
 }
