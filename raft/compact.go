@@ -28,9 +28,10 @@ func (n *Node) keepCompacting() {
 		var err error
 		if due {
 			err = n.await(n.raft.Snapshot())
+			calm = n.raft.LastIndex() <= last+n.cfg.TrailingLogs/2
 		}
 		// A spare that is too far from the newest snapshot is no fallback, and each round would take another.
-		if err == nil && (due || calm) && n.lacksFallback() {
+		if err == nil && calm && n.lacksFallback() {
 			err = n.await(n.raft.Snapshot())
 		}
 		if err == nil || errors.Is(err, hraft.ErrNothingNewToSnapshot) {
