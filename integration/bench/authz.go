@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	"countersign.io/countersign/workloadapi/envoy"
@@ -31,11 +32,15 @@ func (r *rig) authz(ctx context.Context) error {
 	} {
 		headers.Headers = append(headers.Headers, &envoyv1.HeaderValue{Key: []byte(name), RawValue: []byte(value)})
 	}
+	headerMap, err := proto.Marshal(headers)
+	if err != nil {
+		return err
+	}
 	req := &envoyv1.CheckRequest{Attributes: &envoyv1.AttributeContext{
 		Source:      &envoyv1.AttributeContext_Peer{Principal: []byte(callerID)},
 		Destination: &envoyv1.AttributeContext_Peer{Principal: []byte(serviceID)},
 		Request: &envoyv1.AttributeContext_Request{Http: &envoyv1.AttributeContext_HttpRequest{
-			Method: []byte("GET"), Path: []byte("/orders/7"), Host: []byte("service"), HeaderMap: headers,
+			Method: []byte("GET"), Path: []byte("/orders/7"), Host: []byte("service"), HeaderMap: headerMap,
 		}},
 	}}
 	_, port, _ := strings.Cut(r.web, ":")

@@ -109,7 +109,9 @@ func (a *Authz) check(ctx context.Context, req *envoyv1.CheckRequest) (*envoyv1.
 	c := proxy.Check{To: svid.ID.String(), Port: port, Client: clientOf(at.GetSource())}
 	var names []string
 	if r := at.GetRequest().GetHttp(); r != nil {
-		c.Request, names = requestOf(r)
+		if c.Request, names, err = requestOf(r); err != nil {
+			return a.deny(err.Error()), nil
+		}
 	}
 	var rules *intention.Set
 	switch from, err := spiffeid.FromString(string(at.GetSource().GetPrincipal())); {

@@ -91,7 +91,7 @@ type authzCall struct {
 	headers              []string
 }
 
-func (c authzCall) ask(t testing.TB, a *Authz) *envoyv1.CheckResponse {
+func (c authzCall) request() *envoyv1.CheckRequest {
 	at := &envoyv1.AttributeContext{
 		Source: &envoyv1.AttributeContext_Peer{Principal: []byte(c.from)},
 		Destination: &envoyv1.AttributeContext_Peer{
@@ -106,8 +106,12 @@ func (c authzCall) ask(t testing.TB, a *Authz) *envoyv1.CheckResponse {
 		}
 		at.Request = &envoyv1.AttributeContext_Request{Http: h}
 	}
+	return &envoyv1.CheckRequest{Attributes: at}
+}
+
+func (c authzCall) ask(t testing.TB, a *Authz) *envoyv1.CheckResponse {
 	ctx := metadata.NewIncomingContext(context.Background(), metadata.Pairs(PortKey, c.port))
-	res, err := a.check(ctx, &envoyv1.CheckRequest{Attributes: at})
+	res, err := a.check(ctx, c.request())
 	if err != nil || (res.Status.Code == 0) != (res.Status.Message == "") {
 		t.Fatalf("%v: %v, %v", c, res, err)
 	}
@@ -152,6 +156,35 @@ func TestAuthzDecides(t *testing.T) {
 	res := authzCall{from, to, "80", "/orders/7", []string{"connection:x-a", "x-a:1", "x-b:1"}}.ask(t, a)
 	if got := res.GetOkResponse().GetHeadersToRemove(); !slices.Equal(got, []string{"Connection", "X-A"}) {
 		t.Errorf("Envoy is to remove %q", got)
+	}
+}
+
+func TestAuthzReadsRawHeaders(t *testing.T) {
+	_, a := newAuthzAgent()
+	ask := func(headerMap []byte) string {
+		req := authzCall{authzFrom, authzTo, "80", "/orders/7", nil}.request()
+		req.Attributes.Request.Http.HeaderMap = headerMap
+		res, err := a.check(metadata.NewIncomingContext(t.Context(), metadata.Pairs(PortKey, "80")), req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return res.Status.Message
+	}
+	good := rawHeaders(":path:/orders/7", xfccUnder(1)[0])
+	for name, c := range map[string]struct {
+		headerMap []byte
+		reason    string
+	}{
+		"allowed":       {good, ""},
+		"no lines":      {rawHeaders(), ""},
+		"revoked":       {rawHeaders(xfccUnder(0x0b, 0xad)...), proxy.ReasonRevoked},
+		"the raw path":  {rawHeaders(":path:/admin"), intention.ReasonNoRule},
+		"a second line": {rawHeaders("x-original-url:/orders/7", "x-original-url:/admin"), intention.ReasonNoRule},
+		"cut short":     {good[:len(good)-1], errHeaderMap.Error()},
+	} {
+		if got := ask(c.headerMap); !strings.Contains(got, c.reason) || c.reason == "" && got != "" {
+			t.Errorf("%s: got %q", name, got)
+		}
 	}
 }
 

@@ -27,6 +27,7 @@ const (
 	headerXFCC = "X-Forwarded-Client-Cert"
 	maxChains  = 1024 // verdicts kept for one destination
 	maxChain   = 16   // certificates, as in the proxy
+	usualLines = 24   // headers that fit on the stack
 )
 
 // portOf has no default. With the listener's port, a deny that names the program's would not match.
@@ -55,27 +56,26 @@ func clientOf(source *envoyv1.AttributeContext_Peer) net.Addr {
 }
 
 // requestOf also returns the names of the headers. Envoy has by now rewritten HTTP/2 into the form of HTTP/1.1.
-func requestOf(h *envoyv1.AttributeContext_HttpRequest) (*http.Request, []string) {
-	lines, joined := h.GetHeaderMap().GetHeaders(), h.HeaderMap == nil
-	if joined {
-		lines = h.Headers
+func requestOf(h *envoyv1.AttributeContext_HttpRequest) (*http.Request, []string, error) {
+	lines, err := appendLines(make([]headerLine, 0, usualLines), h)
+	if err != nil {
+		return nil, nil, err
 	}
+	joined := h.HeaderMap == nil
 	r := &http.Request{
 		ProtoMajor: 1, Method: string(h.Method), RequestURI: string(h.Path), Host: string(h.Host),
 		Header: make(http.Header, len(lines)),
 	}
 	names, values := make([]string, 0, len(lines)), make([]string, len(lines))
 	for i, line := range lines {
-		if values[i] = string(line.RawValue); len(line.Value) > 0 {
-			values[i] = string(line.Value)
+		values[i] = line.value
+		if line.key == ":path" && line.value != r.RequestURI { // the field has lost the bytes that are not UTF-8
+			r.RequestURI = strings.Clone(line.value)
 		}
-		if string(line.Key) == ":path" { // the field has lost the bytes that are not UTF-8
-			r.RequestURI = values[i]
-		}
-		if len(line.Key) == 0 || line.Key[0] == ':' {
+		if line.key == "" || line.key[0] == ':' {
 			continue
 		}
-		name := http.CanonicalHeaderKey(string(line.Key))
+		name := http.CanonicalHeaderKey(line.key)
 		if earlier := r.Header[name]; earlier != nil {
 			r.Header[name] = append(earlier, values[i])
 			continue
@@ -89,7 +89,7 @@ func requestOf(h *envoyv1.AttributeContext_HttpRequest) (*http.Request, []string
 	if length := r.Header.Get("Content-Length"); length != "" && length != "0" {
 		r.ContentLength = -1
 	}
-	return r, names
+	return r, names, nil
 }
 
 // chains finds revoked authorities in clients' chains. A check holds the leaf at most, but Envoy can put the chain that

@@ -525,7 +525,7 @@ type AttributeContext_HttpRequest struct {
 	Headers       []*HeaderValue         `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"` // Envoy's map, whose entries are encoded alike; it joins lines by commas
 	Path          []byte                 `protobuf:"bytes,4,opt,name=path,proto3" json:"path,omitempty"`
 	Host          []byte                 `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
-	HeaderMap     *HeaderMap             `protobuf:"bytes,13,opt,name=header_map,json=headerMap,proto3" json:"header_map,omitempty"` // in place of headers, with encode_raw_headers
+	HeaderMap     []byte                 `protobuf:"bytes,13,opt,name=header_map,json=headerMap,proto3,oneof" json:"header_map,omitempty"` // a HeaderMap, in place of headers, with encode_raw_headers
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -588,7 +588,7 @@ func (x *AttributeContext_HttpRequest) GetHost() []byte {
 	return nil
 }
 
-func (x *AttributeContext_HttpRequest) GetHeaderMap() *HeaderMap {
+func (x *AttributeContext_HttpRequest) GetHeaderMap() []byte {
 	if x != nil {
 		return x.HeaderMap
 	}
@@ -603,7 +603,7 @@ const file_api_envoy_v1_auth_proto_rawDesc = "" +
 	"\fCheckRequest\x12F\n" +
 	"\n" +
 	"attributes\x18\x01 \x01(\v2&.countersign.envoy.v1.AttributeContextR\n" +
-	"attributes\"\xef\x04\n" +
+	"attributes\"\xe2\x04\n" +
 	"\x10AttributeContext\x12C\n" +
 	"\x06source\x18\x01 \x01(\v2+.countersign.envoy.v1.AttributeContext.PeerR\x06source\x12M\n" +
 	"\vdestination\x18\x02 \x01(\v2+.countersign.envoy.v1.AttributeContext.PeerR\vdestination\x12H\n" +
@@ -612,14 +612,15 @@ const file_api_envoy_v1_auth_proto_rawDesc = "" +
 	"\aaddress\x18\x01 \x01(\v2\x1d.countersign.envoy.v1.AddressR\aaddress\x12\x1c\n" +
 	"\tprincipal\x18\x04 \x01(\fR\tprincipal\x1aQ\n" +
 	"\aRequest\x12F\n" +
-	"\x04http\x18\x02 \x01(\v22.countersign.envoy.v1.AttributeContext.HttpRequestR\x04http\x1a\xca\x01\n" +
+	"\x04http\x18\x02 \x01(\v22.countersign.envoy.v1.AttributeContext.HttpRequestR\x04http\x1a\xbd\x01\n" +
 	"\vHttpRequest\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\fR\x06method\x12;\n" +
 	"\aheaders\x18\x03 \x03(\v2!.countersign.envoy.v1.HeaderValueR\aheaders\x12\x12\n" +
 	"\x04path\x18\x04 \x01(\fR\x04path\x12\x12\n" +
-	"\x04host\x18\x05 \x01(\fR\x04host\x12>\n" +
+	"\x04host\x18\x05 \x01(\fR\x04host\x12\"\n" +
 	"\n" +
-	"header_map\x18\r \x01(\v2\x1f.countersign.envoy.v1.HeaderMapR\theaderMap\"\x8c\x01\n" +
+	"header_map\x18\r \x01(\fH\x00R\theaderMap\x88\x01\x01B\r\n" +
+	"\v_header_map\"\x8c\x01\n" +
 	"\rCheckResponse\x124\n" +
 	"\x06status\x18\x01 \x01(\v2\x1c.countersign.envoy.v1.StatusR\x06status\x12E\n" +
 	"\vok_response\x18\x03 \x01(\v2$.countersign.envoy.v1.OkHttpResponseR\n" +
@@ -678,12 +679,11 @@ var file_api_envoy_v1_auth_proto_depIdxs = []int32{
 	4,  // 8: countersign.envoy.v1.AttributeContext.Peer.address:type_name -> countersign.envoy.v1.Address
 	10, // 9: countersign.envoy.v1.AttributeContext.Request.http:type_name -> countersign.envoy.v1.AttributeContext.HttpRequest
 	7,  // 10: countersign.envoy.v1.AttributeContext.HttpRequest.headers:type_name -> countersign.envoy.v1.HeaderValue
-	6,  // 11: countersign.envoy.v1.AttributeContext.HttpRequest.header_map:type_name -> countersign.envoy.v1.HeaderMap
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_api_envoy_v1_auth_proto_init() }
@@ -692,6 +692,7 @@ func file_api_envoy_v1_auth_proto_init() {
 		return
 	}
 	file_api_envoy_v1_sds_proto_init()
+	file_api_envoy_v1_auth_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
