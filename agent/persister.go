@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"sync/atomic"
 	"time"
@@ -15,6 +16,8 @@ import (
 const (
 	retrySave    = time.Second // after the first failure; then twice as long each time
 	maxRetrySave = time.Minute
+	// postponeFor is how long the files of SVIDs wait while callers crowd. A file costs a quarter of what its SVID did.
+	postponeFor = 2 * time.Second
 )
 
 // persister tracks the state files that could not be updated, for example on a full tmpfs. runPersister owns all fields
@@ -24,6 +27,19 @@ type persister struct {
 	backoff retry.Backoff    // between retries
 	again   <-chan time.Time // nil: there is nothing to retry
 	summary atomic.Pointer[unwritten]
+
+	postponed map[string]struct{} // keys of workloads
+	resume    <-chan time.Time    // nil: nothing is postponed
+}
+
+// lags reports whether the files lack something that the agent has tried or chosen not to write.
+func (p *persister) lags() bool { return len(p.faults) > 0 || p.resume != nil }
+
+func (p *persister) postpone(key string) {
+	if p.resume == nil {
+		p.postponed, p.resume = map[string]struct{}{}, time.After(postponeFor)
+	}
+	p.postponed[key] = struct{}{}
 }
 
 type fault struct {
@@ -46,20 +62,24 @@ func (a *Agent) runPersister(ctx context.Context) error {
 			a.persistDirty(false)
 		case <-a.saves.again:
 			a.persistDirty(true)
+		case <-a.saves.resume:
+			a.persistDirty(true)
 		}
 	}
 }
 
-// persistDirty writes the changed files and, with all, retries the failed ones. Only one goroutine runs it at a time,
-// and it reads the current state, so a later pass always removes the file of a dropped workload.
+// persistDirty writes the changed files and, with all, the failed and postponed ones. Only one goroutine runs it at a
+// time, and it reads the current state, so a later pass always removes the file of a dropped workload.
 func (a *Agent) persistDirty(all bool) {
 	p, dirty := &a.saves, a.cache.takeUnsaved()
-	unsure := len(p.faults) > 0
+	unsure, crowded := p.lags(), !all && a.callers.pods.Crowded()
 	if all {
 		for _, f := range p.faults {
 			f.mark(&dirty)
 		}
 		clear(p.faults)
+		maps.Copy(dirty.keys, p.postponed)
+		p.postponed, p.resume = nil, nil
 	}
 	if t := a.trust.Load(); dirty.bundles && t != nil { // first: the others mean nothing without it
 		var members []string
@@ -78,18 +98,20 @@ func (a *Agent) persistDirty(all bool) {
 	}
 	for key := range dirty.keys {
 		path, mark := a.state.svid(key), func(u *unsaved) { u.keys[key] = struct{}{} }
-		w := a.cache.saved(key, wall())
-		if w == nil {
+		switch w := a.cache.saved(key, wall()); {
+		case w == nil:
 			p.recordResult(path, removeFile(path), mark)
-			continue
+		case crowded:
+			p.postpone(key)
+		default:
+			data, err := encodeWorkload(w)
+			a.saveFile(path, data, err, mark)
 		}
-		data, err := encodeWorkload(w)
-		a.saveFile(path, data, err, mark)
 	}
-	if unsure && len(p.faults) == 0 {
+	if unsure && !p.lags() {
 		a.saveUses()
 	}
-	if len(p.faults) > 0 { // a restart must not assume that it knows every SVID in use; see restoreUses
+	if p.lags() { // a restart must not assume that it knows every SVID in use; see restoreUses
 		if err := removeFile(a.state.uses()); err != nil {
 			p.recordResult(a.state.uses(), err, func(u *unsaved) { u.uses = true })
 		}

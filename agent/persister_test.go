@@ -3,12 +3,15 @@ package agent
 import (
 	"log/slog"
 	"os"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"countersign.io/countersign/identity"
 )
 
 // TestStateFolderIsFull: failed writes are retried once there is room, even without further changes.
@@ -70,4 +73,51 @@ func TestStateFolderIsFull(t *testing.T) {
 			t.Errorf("after a restart: %+v", u)
 		}
 	})
+}
+
+// While callers crowd, their files wait. A process that ends meanwhile must not leave a state that claims to be whole.
+func TestFilesWaitForACrowd(t *testing.T) {
+	const callers = (issueWorkers + 3) * identity.MaxBatch
+	for _, end := range []string{"time passes", "the agent stops"} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			m := c.memoryMember("a")
+			cfg := c.config()
+			cfg.StateDir = memoryDir(t)
+			for i := range callers {
+				c.grant(strconv.Itoa(i), web())
+			}
+			c.grant("first", web())
+			a := run(t, cfg)
+			want := func(files int, whole bool) {
+				t.Helper()
+				synctest.Wait()
+				_, err := os.Stat(a.state.uses())
+				if n := len(workloadFiles(t, a.state)); n != files || (err == nil) != whole {
+					t.Fatalf("%s: %d files, want %d; the file of uses: %v", end, n, files, err)
+				}
+			}
+			watchUpdates(t, a.Agent, caller("first"))
+			want(1, true) // one caller is no crowd
+
+			turn := make(chan struct{})
+			m.set(func() { m.hangIssue = turn })
+			for i := range callers {
+				watchUpdates(t, a.Agent, caller(strconv.Itoa(i)))
+			}
+			synctest.Wait()
+			turn <- struct{}{} // for one batch
+			want(1, false)
+			live := a.Status().Workloads
+			if live < 2 {
+				t.Fatal("nobody of the crowd has an SVID")
+			}
+			if end == "time passes" {
+				time.Sleep(postponeFor) // the crowd is still there
+			} else {
+				a.halt()
+			}
+			want(live, true)
+		})
+	}
 }

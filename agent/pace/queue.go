@@ -52,6 +52,13 @@ func (q *Queue[T]) Expect(n int) {
 	}
 }
 
+// Crowded reports whether more requests wait than a batch takes.
+func (q *Queue[T]) Crowded() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return len(q.waiting) > q.size
+}
+
 // Run serves batches until ctx ends, and waits for those under way.
 func (q *Queue[T]) Run(ctx context.Context, serve func([]T)) {
 	var wg sync.WaitGroup
