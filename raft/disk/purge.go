@@ -3,10 +3,10 @@ package disk
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/freepages"
@@ -37,8 +37,7 @@ func (s *Snapshots) RemoveBefore(index uint64) error {
 		return err
 	}
 	for _, e := range all {
-		var term, at uint64
-		if _, err := fmt.Sscanf(e.Name(), "%d-%d-", &term, &at); err != nil || at >= index {
+		if at, ours := s.indexOf(strings.TrimSuffix(e.Name(), ".tmp")); !ours || at >= index {
 			continue
 		}
 		if err := s.remove(e.Name()); err != nil {

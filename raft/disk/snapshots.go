@@ -47,13 +47,49 @@ func OpenSnapshots(dir string, log hclog.Logger) (*Snapshots, error) {
 				return nil, fmt.Errorf("removing unfinished snapshot: %w", err)
 			}
 		case e.IsDir():
-			if err := s.checkMeta(e.Name()); err != nil {
+			if _, ours := s.indexOf(e.Name()); !ours {
+				if err := s.setAside(e.Name(), log); err != nil {
+					return nil, err
+				}
+			} else if err := s.checkMeta(e.Name()); err != nil {
 				s.damaged[e.Name()] = fmt.Errorf("snapshot %s: %w", e.Name(), err)
 			}
 		}
 	}
 	s.FileSnapshotStore, err = hraft.NewFileSnapshotStoreWithLogger(dir, keepSnapshots, log)
 	return s, err
+}
+
+// indexOf returns the last entry of a snapshot by its folder's name, which is term-index-milliseconds. It reports false
+// for somebody else's folder, such as lost+found or one named by a date.
+func (s *Snapshots) indexOf(name string) (index uint64, ours bool) {
+	var term uint64
+	var ms int64
+	if _, err := fmt.Sscanf(name, "%d-%d-%d", &term, &index, &ms); err != nil {
+		return 0, false
+	}
+	// A clock that began at 1970 gives a small number too.
+	return index, name == fmt.Sprintf("%d-%d-%d", term, index, ms) && (ms >= 1e9 || s.checkMeta(name) == nil)
+}
+
+// setAside moves somebody's copy of a snapshot out of the folder. Hraft would count it among those that it keeps, and
+// delete the original for it.
+func (s *Snapshots) setAside(name string, log hclog.Logger) error {
+	if !s.has(filepath.Join(name, "meta.json")) {
+		return nil
+	}
+	from := filepath.Join(s.path, name)
+	to, err := os.MkdirTemp(filepath.Dir(s.path), "set-aside-")
+	if err == nil {
+		if err = os.Rename(from, filepath.Join(to, name)); err != nil {
+			os.Remove(to)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("%s is a copy of a snapshot; move it out of that folder: %w", from, err)
+	}
+	log.Warn("a copy of a snapshot was moved out of raft's folder; delete it when you no longer need it", "to", to)
+	return nil
 }
 
 // has tells whether the snapshot is still there.
@@ -118,13 +154,11 @@ func (s *Snapshots) damage() error {
 }
 
 // RemoveDamaged removes the snapshots that List hides. One whose metadata claims a later term would otherwise stay, in
-// the place of a sound one. A folder that raft has not named is somebody else's, and stays.
+// the place of a sound one.
 func (s *Snapshots) RemoveDamaged() error {
 	var errs []error
 	for name := range s.damaged {
-		if strings.Count(name, "-") == 2 && strings.Trim(name, "-0123456789") == "" { // term-index-time
-			errs = append(errs, s.remove(name))
-		}
+		errs = append(errs, s.remove(name))
 	}
 	return errors.Join(errs...)
 }

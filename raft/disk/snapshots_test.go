@@ -1,6 +1,7 @@
 package disk
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"testing"
@@ -8,24 +9,43 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-func TestRemoveDamagedLeavesOtherPeoplesFolders(t *testing.T) {
+func TestOtherPeoplesFoldersAmongSnapshots(t *testing.T) {
+	const sound, early, damaged = "2-10-1700000000000", "2-11-5000", "2-9-1700000000000"
 	dir := t.TempDir()
-	stays := map[string]bool{"2-10-1700000000000": false, "2-10-1700000000000.bak": true, "lost+found": true}
-	for name := range stays {
-		if err := os.MkdirAll(filepath.Join(dir, "snapshots", name), 0o700); err != nil {
+	for name, index := range map[string]int{
+		sound: 10, early: 11, sound + ".bak": 10, "old": 10, damaged: 0, "lost+found": 0, "2026-1-1": 0,
+	} {
+		path := filepath.Join(dir, "snapshots", name)
+		if err := os.MkdirAll(path, 0o700); err != nil {
 			t.Fatal(err)
+		}
+		if id := map[int]string{10: sound, 11: early}[index]; id != "" {
+			meta := fmt.Appendf(nil, `{"Version":1,"ID":%q,"Term":2,"Index":%d}`, id, index)
+			if err := os.WriteFile(filepath.Join(path, "meta.json"), meta, 0o600); err != nil {
+				t.Fatal(err)
+			}
 		}
 	}
 	s, err := OpenSnapshots(dir, hclog.NewNullLogger())
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.RemoveDamaged(); err != nil {
+	if list, err := s.List(); err != nil || len(list) != 2 || list[0].ID != early || list[1].ID != sound {
+		t.Errorf("listed %v, %v", list, err)
+	}
+	if len(s.damaged) != 1 {
+		t.Errorf("damage: %v", s.damage())
+	}
+	if aside, _ := filepath.Glob(filepath.Join(dir, "set-aside-*", "*", "meta.json")); len(aside) != 2 {
+		t.Errorf("set aside: %q", aside)
+	}
+	if err := s.RemoveDamaged(); err != nil || s.has(damaged) {
+		t.Errorf("the damaged one stays: %v", err)
+	}
+	if err := s.RemoveBefore(100); err != nil {
 		t.Fatal(err)
 	}
-	for name, want := range stays {
-		if s.has(name) != want {
-			t.Errorf("%s is there: %t", name, !want)
-		}
+	if left, _ := os.ReadDir(s.path); len(left) != 2 || !s.has("lost+found") || !s.has("2026-1-1") {
+		t.Errorf("left: %v", left)
 	}
 }
