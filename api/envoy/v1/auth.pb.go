@@ -525,7 +525,7 @@ type AttributeContext_HttpRequest struct {
 	Headers       []*HeaderValue         `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"` // Envoy's map, whose entries are encoded alike; it joins lines by commas
 	Path          []byte                 `protobuf:"bytes,4,opt,name=path,proto3" json:"path,omitempty"`
 	Host          []byte                 `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
-	HeaderMap     []byte                 `protobuf:"bytes,13,opt,name=header_map,json=headerMap,proto3,oneof" json:"header_map,omitempty"` // a HeaderMap, in place of headers, with encode_raw_headers
+	HeaderMap     []byte                 `protobuf:"bytes,13,opt,name=header_map,json=headerMap,proto3,oneof" json:"header_map,omitempty"` // a HeaderMap, sent once; in place of headers, with encode_raw_headers
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
