@@ -39,6 +39,7 @@ type workload struct {
 	epoch       uint64   // of the JWTs that belong to it; replaced on a change
 	streams     []*stream
 	handed      bool // a caller has received svids; requests for JWT-SVIDs do not count
+	filed       bool // it was restored, or the persister has seen it
 	flight      *flight
 	late        *lateToken // refused when the workload was to be renewed; nil: none was
 	gone        error      // why it was dropped; it is in no map then

@@ -179,7 +179,7 @@ func (c *cache) restore(s *savedWorkload, now time.Time) {
 	c.replace(w, s.svids)
 	c.watch(w.handle)
 	c.countDetached(w.svids) // earlier callers may not reconnect
-	w.selectors = packSelectors(s.selectors)
+	w.selectors, w.filed = packSelectors(s.selectors), true
 	for i := range w.svids {
 		at := renewRestored(w.svids[i].NotBefore, w.svids[i].NotAfter, now)
 		if w.renewAt.IsZero() || at.Before(w.renewAt) {
@@ -226,13 +226,15 @@ func (c *cache) takeUnsaved() unsaved {
 	return u
 }
 
-// saved returns the state of a workload that a restart should find, or nil.
-func (c *cache) saved(key string, now time.Time) *savedWorkload {
+// saved returns the state of a workload that a restart should find, or nil. first says that no restart could
+// have found it so far.
+func (c *cache) saved(key string, now time.Time) (_ *savedWorkload, first bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	w := c.byKey[key]
 	if w == nil || !w.live(now) {
-		return nil
+		return nil, false
 	}
-	return &savedWorkload{key: w.key, selectors: w.selectors.unpack(), svids: w.svids}
+	first, w.filed = !w.filed, true
+	return &savedWorkload{key: w.key, selectors: w.selectors.unpack(), svids: w.svids}, first
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"maps"
 	"os"
 	"sync/atomic"
 	"time"
@@ -16,7 +15,7 @@ import (
 const (
 	retrySave    = time.Second // after the first failure; then twice as long each time
 	maxRetrySave = time.Minute
-	// postponeFor is how long the files of SVIDs wait while callers crowd. A file costs a quarter of what its SVID did.
+	// postponeFor is how long a workload's first file waits while pods crowd. It costs a quarter of what the SVID did.
 	postponeFor = 2 * time.Second
 )
 
@@ -28,18 +27,25 @@ type persister struct {
 	again   <-chan time.Time // nil: there is nothing to retry
 	summary atomic.Pointer[unwritten]
 
-	postponed map[string]struct{} // keys of workloads
-	resume    <-chan time.Time    // nil: nothing is postponed
+	postponed     []string             // keys of workloads
+	postponedUses map[string]time.Time // the latest expiry of their SVIDs, by authority; the file of uses has it too
+	resume        <-chan time.Time     // nil: nothing is postponed
 }
 
-// lags reports whether the files lack something that the agent has tried or chosen not to write.
-func (p *persister) lags() bool { return len(p.faults) > 0 || p.resume != nil }
-
-func (p *persister) postpone(key string) {
+func (p *persister) postpone(w *savedWorkload) {
 	if p.resume == nil {
-		p.postponed, p.resume = map[string]struct{}{}, time.After(postponeFor)
+		p.postponedUses, p.resume = map[string]time.Time{}, time.After(postponeFor)
 	}
-	p.postponed[key] = struct{}{}
+	p.postponed = append(p.postponed, w.key)
+	for _, s := range w.svids {
+		extendUse(p.postponedUses, s.Authority, s.NotAfter)
+	}
+}
+
+func extendUse(uses map[string]time.Time, authority string, until time.Time) {
+	if until.After(uses[authority]) {
+		uses[authority] = until
+	}
 }
 
 type fault struct {
@@ -72,14 +78,15 @@ func (a *Agent) runPersister(ctx context.Context) error {
 // time, and it reads the current state, so a later pass always removes the file of a dropped workload.
 func (a *Agent) persistDirty(all bool) {
 	p, dirty := &a.saves, a.cache.takeUnsaved()
-	unsure, crowded := p.lags(), !all && a.callers.pods.Crowded()
+	unsure, postponed := len(p.faults) > 0, len(p.postponed)
 	if all {
 		for _, f := range p.faults {
 			f.mark(&dirty)
 		}
 		clear(p.faults)
-		maps.Copy(dirty.keys, p.postponed)
-		p.postponed, p.resume = nil, nil
+		for _, key := range p.postponed {
+			dirty.keys[key] = struct{}{}
+		}
 	}
 	if t := a.trust.Load(); dirty.bundles && t != nil { // first: the others mean nothing without it
 		var members []string
@@ -96,22 +103,28 @@ func (a *Agent) persistDirty(all bool) {
 	if (dirty.uses || dirty.bundles) && !unsure {
 		a.saveUses()
 	}
+	crowded := !all && a.callers.pods.Crowded()
 	for key := range dirty.keys {
 		path, mark := a.state.svid(key), func(u *unsaved) { u.keys[key] = struct{}{} }
-		switch w := a.cache.saved(key, wall()); {
-		case w == nil:
-			p.recordResult(path, removeFile(path), mark)
-		case crowded:
-			p.postpone(key)
-		default:
-			data, err := encodeWorkload(w)
-			a.saveFile(path, data, err, mark)
+		w, first := a.cache.saved(key, wall())
+		if first && crowded {
+			p.postpone(w)
+			w = nil // a file under that name is a dropped workload's
 		}
+		if w == nil {
+			p.recordResult(path, removeFile(path), mark)
+			continue
+		}
+		data, err := encodeWorkload(w)
+		a.saveFile(path, data, err, mark)
 	}
-	if unsure && !p.lags() {
+	if all {
+		p.postponed, p.postponedUses, p.resume = nil, nil, nil
+	}
+	if (unsure || len(p.postponed) != postponed) && len(p.faults) == 0 {
 		a.saveUses()
 	}
-	if p.lags() { // a restart must not assume that it knows every SVID in use; see restoreUses
+	if len(p.faults) > 0 { // a restart must not assume that it knows every SVID in use; see restoreUses
 		if err := removeFile(a.state.uses()); err != nil {
 			p.recordResult(a.state.uses(), err, func(u *unsaved) { u.uses = true })
 		}
@@ -126,7 +139,11 @@ func (a *Agent) saveUses() {
 		a.saves.recordResult(a.state.uses(), removeFile(a.state.uses()), func(u *unsaved) { u.uses = true })
 		return
 	}
-	data, err := encodeUses(a.cache.detachedUses(wall()))
+	uses := a.cache.detachedUses(wall())
+	for id, until := range a.saves.postponedUses {
+		extendUse(uses, id, until)
+	}
+	data, err := encodeUses(uses)
 	a.saveFile(a.state.uses(), data, err, func(u *unsaved) { u.uses = true })
 }
 

@@ -75,8 +75,8 @@ func TestStateFolderIsFull(t *testing.T) {
 	})
 }
 
-// While callers crowd, their files wait. A process that ends meanwhile must not leave a state that claims to be whole.
-func TestFilesWaitForACrowd(t *testing.T) {
+// While pods crowd, their first files wait. A process that is killed meanwhile must still know which SVIDs are out.
+func TestFirstFilesWaitForACrowd(t *testing.T) {
 	const callers = (issueWorkers + 3) * identity.MaxBatch
 	for _, end := range []string{"time passes", "the agent stops"} {
 		synctest.Test(t, func(t *testing.T) {
@@ -87,18 +87,18 @@ func TestFilesWaitForACrowd(t *testing.T) {
 			for i := range callers {
 				c.grant(strconv.Itoa(i), web())
 			}
-			c.grant("first", web())
+			c.grant("running", web())
 			a := run(t, cfg)
-			want := func(files int, whole bool) {
+			want := func(files, authorities int) {
 				t.Helper()
 				synctest.Wait()
-				_, err := os.Stat(a.state.uses())
-				if n := len(workloadFiles(t, a.state)); n != files || (err == nil) != whole {
-					t.Fatalf("%s: %d files, want %d; the file of uses: %v", end, n, files, err)
+				uses := must(parseUses(must(os.ReadFile(a.state.uses()))))
+				if n := len(workloadFiles(t, a.state)); n != files || len(uses) != authorities {
+					t.Fatalf("%s: %d files, want %d; the file of uses has %v", end, n, files, uses)
 				}
 			}
-			watchUpdates(t, a.Agent, caller("first"))
-			want(1, true) // one caller is no crowd
+			watchUpdates(t, a.Agent, caller("running"))
+			want(1, 0) // one caller is no crowd
 
 			turn := make(chan struct{})
 			m.set(func() { m.hangIssue = turn })
@@ -107,17 +107,19 @@ func TestFilesWaitForACrowd(t *testing.T) {
 			}
 			synctest.Wait()
 			turn <- struct{}{} // for one batch
-			want(1, false)
+			want(1, 1)
+			a.cache.mu.Lock()
+			a.cache.save(cacheKey("key of running", []byte("running"))) // as after a renewal
+			a.cache.mu.Unlock()
+			want(1, 1)
+
 			live := a.Status().Workloads
-			if live < 2 {
-				t.Fatal("nobody of the crowd has an SVID")
-			}
 			if end == "time passes" {
 				time.Sleep(postponeFor) // the crowd is still there
-			} else {
-				a.halt()
+				want(live, 0)
+			} else if a.halt(); len(workloadFiles(t, a.state)) != live {
+				t.Errorf("the agent has stopped without the files of %d workloads", live)
 			}
-			want(live, true)
 		})
 	}
 }

@@ -35,7 +35,7 @@ const (
 //	lock         held while an agent runs
 //	agent.json   the agent's own SVID
 //	trust.json   bundles and members
-//	uses.json    expiry of the SVIDs that disconnected callers may still use
+//	uses.json    expiry of the SVIDs that callers may use and that have no file
 //	svid/HEX.json  one workload each
 //	mesh/        rules and counts of proxies: see package relay
 //

@@ -155,7 +155,7 @@ func (a *Agent) restoreUses(now time.Time, bare bool) error {
 		if bare {
 			return nil
 		}
-		err = fmt.Errorf("%w: it is not there: the agent was killed in a rush, could not write it, or was older",
+		err = fmt.Errorf("%w: it is not there: an older version ran before, or it could not be written",
 			identity.ErrInvalid)
 	}
 	var detached map[string]time.Time
