@@ -4,6 +4,7 @@
 //	log.db      the entries, the term and the vote, in bbolt (Log)
 //	log.tail    the newest commands, until they move into log.db
 //	snapshots/  the two newest snapshots (Snapshots)
+//	set-aside-* an operator's copies that were among the snapshots
 //	applied     how far the state machine had got (Applied)
 //	purge       there while the others may hold what the state machine has erased
 //

@@ -24,6 +24,7 @@ const keepSnapshots = 2
 type Snapshots struct {
 	*hraft.FileSnapshotStore
 	path    string
+	log     hclog.Logger
 	damaged map[string]error // by name; found when the folder was opened, never changed after
 }
 
@@ -39,7 +40,7 @@ func OpenSnapshots(dir string, log hclog.Logger) (*Snapshots, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Snapshots{path: path, damaged: map[string]error{}}
+	s := &Snapshots{path: path, log: log, damaged: map[string]error{}}
 	for _, e := range names {
 		switch {
 		case strings.HasSuffix(e.Name(), ".tmp"):
@@ -48,48 +49,18 @@ func OpenSnapshots(dir string, log hclog.Logger) (*Snapshots, error) {
 			}
 		case e.IsDir():
 			if _, ours := s.indexOf(e.Name()); !ours {
-				if err := s.setAside(e.Name(), log); err != nil {
-					return nil, err
-				}
-			} else if err := s.checkMeta(e.Name()); err != nil {
+				continue
+			}
+			if err := s.checkMeta(e.Name()); err != nil {
 				s.damaged[e.Name()] = fmt.Errorf("snapshot %s: %w", e.Name(), err)
 			}
 		}
 	}
+	if err := s.setCopiesAside(); err != nil {
+		return nil, err
+	}
 	s.FileSnapshotStore, err = hraft.NewFileSnapshotStoreWithLogger(dir, keepSnapshots, log)
 	return s, err
-}
-
-// indexOf returns the last entry of a snapshot by its folder's name, which is term-index-milliseconds. It reports false
-// for somebody else's folder, such as lost+found or one named by a date.
-func (s *Snapshots) indexOf(name string) (index uint64, ours bool) {
-	var term uint64
-	var ms int64
-	if _, err := fmt.Sscanf(name, "%d-%d-%d", &term, &index, &ms); err != nil {
-		return 0, false
-	}
-	// A clock that began at 1970 gives a small number too.
-	return index, name == fmt.Sprintf("%d-%d-%d", term, index, ms) && (ms >= 1e9 || s.checkMeta(name) == nil)
-}
-
-// setAside moves somebody's copy of a snapshot out of the folder. Hraft would count it among those that it keeps, and
-// delete the original for it.
-func (s *Snapshots) setAside(name string, log hclog.Logger) error {
-	if !s.has(filepath.Join(name, "meta.json")) {
-		return nil
-	}
-	from := filepath.Join(s.path, name)
-	to, err := os.MkdirTemp(filepath.Dir(s.path), "set-aside-")
-	if err == nil {
-		if err = os.Rename(from, filepath.Join(to, name)); err != nil {
-			os.Remove(to)
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("%s is a copy of a snapshot; move it out of that folder: %w", from, err)
-	}
-	log.Warn("a copy of a snapshot was moved out of raft's folder; delete it when you no longer need it", "to", to)
-	return nil
 }
 
 // has tells whether the snapshot is still there.
@@ -195,6 +166,9 @@ func (s *Snapshots) List() ([]*hraft.SnapshotMeta, error) {
 func (s *Snapshots) Create(
 	v hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, at uint64, t hraft.Transport,
 ) (hraft.SnapshotSink, error) {
+	if err := s.setCopiesAside(); err != nil {
+		s.log.Warn("a copy is in the place of a snapshot to fall back on", "error", err)
+	}
 	sink, err := s.FileSnapshotStore.Create(v, index, term, c, at, t)
 	if err != nil {
 		return nil, err

@@ -7,10 +7,11 @@ import (
 	"testing"
 
 	"github.com/hashicorp/go-hclog"
+	hraft "github.com/hashicorp/raft"
 )
 
 func TestOtherPeoplesFoldersAmongSnapshots(t *testing.T) {
-	const sound, early, damaged = "2-10-1700000000000", "2-11-5000", "2-9-1700000000000"
+	const sound, early, damaged = "2-10-1700000000000", "2-11-5000", "2-9-50000"
 	dir := t.TempDir()
 	for name, index := range map[string]int{
 		sound: 10, early: 11, sound + ".bak": 10, "old": 10, damaged: 0, "lost+found": 0, "2026-1-1": 0,
@@ -36,7 +37,14 @@ func TestOtherPeoplesFoldersAmongSnapshots(t *testing.T) {
 	if len(s.damaged) != 1 {
 		t.Errorf("damage: %v", s.damage())
 	}
-	if aside, _ := filepath.Glob(filepath.Join(dir, "set-aside-*", "*", "meta.json")); len(aside) != 2 {
+	if err := os.CopyFS(filepath.Join(s.path, "later"), os.DirFS(filepath.Join(s.path, sound))); err != nil {
+		t.Fatal(err)
+	}
+	sink, err := s.Create(1, 12, 2, hraft.Configuration{}, 0, nil)
+	if err != nil || sink.Cancel() != nil {
+		t.Fatal("beginning a snapshot:", err)
+	}
+	if aside, _ := filepath.Glob(filepath.Join(dir, "set-aside-*", "*", "meta.json")); len(aside) != 3 {
 		t.Errorf("set aside: %q", aside)
 	}
 	if err := s.RemoveDamaged(); err != nil || s.has(damaged) {
