@@ -18,6 +18,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
+	"countersign.io/countersign/agent/plaincert"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/fixedkey"
@@ -47,7 +48,7 @@ type trust struct {
 
 type verifiedIssuer struct {
 	pool      *x509.CertPool
-	plain     *x509.Certificate // nil unless it is a plainIssuer
+	plain     *x509.Certificate // nil unless plaincert.IsIssuer
 	authority string            // ID of the one that signed it
 	notAfter  time.Time
 }
@@ -187,7 +188,7 @@ func (t *trust) verifySVID(chain [][]byte, public []byte, now time.Time) (verifi
 	if err != nil {
 		return none, err
 	}
-	if issuer.plain == nil || !plainlySigned(&t.leaves, issuer.plain, leaf, now) {
+	if issuer.plain == nil || !plaincert.Signed(&t.leaves, issuer.plain, leaf, now) {
 		if _, err := leaf.Verify(x509.VerifyOptions{
 			Roots: issuer.pool, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 		}); err != nil {
@@ -239,7 +240,7 @@ func (t *trust) issuer(chain [][]byte, now time.Time) (verifiedIssuer, error) {
 	v := verifiedIssuer{
 		pool: poolOf(certs[:1]), authority: hex.EncodeToString(certs[0].AuthorityKeyId), notAfter: certs[0].NotAfter,
 	}
-	if plainIssuer(certs[0]) {
+	if plaincert.IsIssuer(certs[0]) {
 		v.plain = certs[0]
 	}
 	for _, c := range path[0] {

@@ -1,4 +1,5 @@
-package agent
+// Package plaincert verifies the usual SVID, a leaf under an unrestricted ECDSA issuer, faster than crypto/x509.
+package plaincert
 
 import (
 	"bytes"
@@ -17,16 +18,16 @@ import (
 	"countersign.io/countersign/internal/fixedkey"
 )
 
-// plainIssuer reports whether a CA's certificate restricts its leaves by nothing but its lifetime.
-func plainIssuer(c *x509.Certificate) bool {
+// IsIssuer reports whether a CA's certificate restricts its leaves by nothing but its lifetime.
+func IsIssuer(c *x509.Certificate) bool {
 	nameConstraints := func(e pkix.Extension) bool { return e.Id.Equal(asn1.ObjectIdentifier{2, 5, 29, 30}) }
 	return c.IsCA && c.KeyUsage&x509.KeyUsageCertSign != 0 && len(c.UnhandledCriticalExtensions) == 0 &&
 		!slices.ContainsFunc(c.Extensions, nameConstraints)
 }
 
-// plainlySigned reports whether a plain issuer has signed the leaf with ECDSA and both are valid now. It accepts only
+// Signed reports whether a plain issuer has signed the leaf with ECDSA and both are valid now. It accepts only
 // what x509.Certificate.Verify accepts, and is faster in a burst. That method decides about everything else.
-func plainlySigned(v *fixedkey.Verifier, issuer, leaf *x509.Certificate, now time.Time) bool {
+func Signed(v *fixedkey.Verifier, issuer, leaf *x509.Certificate, now time.Time) bool {
 	valid := func(c *x509.Certificate) bool { return !now.Before(c.NotBefore) && !now.After(c.NotAfter) }
 	key, ok := issuer.PublicKey.(*ecdsa.PublicKey)
 	if !ok || leaf.SignatureAlgorithm != x509.ECDSAWithSHA256 || !bytes.Equal(leaf.RawIssuer, issuer.RawSubject) ||

@@ -1,4 +1,4 @@
-package agent
+package plaincert
 
 import (
 	"crypto/ecdsa"
@@ -15,7 +15,7 @@ import (
 )
 
 // The short way accepts the usual leaf, and none that package x509 refuses.
-func TestPlainlySigned(t *testing.T) {
+func TestSigned(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	newKey := func() *ecdsa.PrivateKey {
@@ -71,11 +71,13 @@ func TestPlainlySigned(t *testing.T) {
 		issuer := sign(&p.issuer, &p.issuer, key, key)
 		leaf := sign(&p.leaf, &x509.Certificate{Subject: pkix.Name{CommonName: p.named}}, other, p.by)
 		leaf.Signature = append(leaf.Signature, p.appended...)
+		roots := x509.NewCertPool()
+		roots.AddCert(issuer)
 		_, err := leaf.Verify(x509.VerifyOptions{
-			Roots: poolOf([]*x509.Certificate{issuer}), CurrentTime: now,
+			Roots: roots, CurrentTime: now,
 			KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
 		})
-		got := plainIssuer(issuer) && plainlySigned(new(fixedkey.Verifier), issuer, leaf, now)
+		got := IsIssuer(issuer) && Signed(new(fixedkey.Verifier), issuer, leaf, now)
 		if want := name == "usual"; got != want || (err == nil) != want {
 			t.Errorf("%s: accepted: %v; package x509 says: %v", name, got, err)
 		}
