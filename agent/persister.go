@@ -37,15 +37,7 @@ func (p *persister) postpone(w *savedWorkload) {
 		p.postponedUses, p.resume = map[string]time.Time{}, time.After(postponeFor)
 	}
 	p.postponed = append(p.postponed, w.key)
-	for _, s := range w.svids {
-		extendUse(p.postponedUses, s.Authority, s.NotAfter)
-	}
-}
-
-func extendUse(uses map[string]time.Time, authority string, until time.Time) {
-	if until.After(uses[authority]) {
-		uses[authority] = until
-	}
+	addUses(p.postponedUses, w.svids)
 }
 
 type fault struct {
@@ -141,7 +133,9 @@ func (a *Agent) saveUses() {
 	}
 	uses := a.cache.detachedUses(wall())
 	for id, until := range a.saves.postponedUses {
-		extendUse(uses, id, until)
+		if until.After(uses[id]) {
+			uses[id] = until
+		}
 	}
 	data, err := encodeUses(uses)
 	a.saveFile(a.state.uses(), data, err, func(u *unsaved) { u.uses = true })

@@ -123,3 +123,41 @@ func TestFirstFilesWaitForACrowd(t *testing.T) {
 		})
 	}
 }
+
+// A pod whose entries have changed has no file until a member answers. It keeps its SVID, and a rotation must know.
+func TestUsesOutliveARestartDuringAChange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		cfg := c.config()
+		cfg.StateDir = memoryDir(t)
+		c.grant("web", web())
+		a := run(t, cfg)
+		watchUpdates(t, a.Agent, caller("web"))
+		want := func(files, authorities int) {
+			t.Helper()
+			time.Sleep(time.Second)
+			synctest.Wait()
+			uses := must(parseUses(must(os.ReadFile(a.state.uses()))))
+			if n := len(workloadFiles(t, a.state)); n != files || len(uses) != authorities {
+				t.Fatalf("%d files, want %d; the file of uses has %v", n, files, uses)
+			}
+		}
+		want(1, 0)
+		turn := make(chan struct{})
+		m.set(func() { m.hangIssue = turn })
+		c.pushChanged(false)
+		want(0, 1)
+		turn <- struct{}{}
+		want(1, 0)
+		c.pushChanged(false)
+		want(0, 1)
+		a.halt()
+		m.stop()
+		b := run(t, cfg)
+		synctest.Wait()
+		if uses, _ := b.cache.listUses(nil, wall()); len(uses) != 1 || uses[0].Until == nil {
+			t.Errorf("after the restart it reports %v", uses)
+		}
+	})
+}

@@ -26,13 +26,15 @@ type uses struct {
 	held     map[string]int       // SVIDs in the cache: replaced when they are renewed
 	detached map[string]time.Time // the latest expiry among SVIDs whose callers receive no updates
 	ending   map[string]identity.Ending
-	since    time.Time // SVIDs handed out before this are unknown; zero: all are known
+	changed  map[*workload]struct{} // whose files are removed until a member answers; pruned by detachedUses
+	since    time.Time              // SVIDs handed out before this are unknown; zero: all are known
 	dirty    bool
 	timer    bool // a pending timer will set dirty
 }
 
 func (u *uses) init() {
 	u.held, u.detached, u.ending = map[string]int{}, map[string]time.Time{}, map[string]identity.Ending{}
+	u.changed = map[*workload]struct{}{}
 }
 
 // replace replaces a workload's SVIDs. The old ones stop counting if every caller receives the new ones.
@@ -144,7 +146,30 @@ func (c *cache) detachedUses(now time.Time) map[string]time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.uses.detached, func(_ string, until time.Time) bool { return now.After(until) })
-	return maps.Clone(c.uses.detached)
+	maps.DeleteFunc(c.uses.changed, func(w *workload, _ struct{}) bool { return w.gone != nil || w.changedAt.IsZero() })
+	out := maps.Clone(c.uses.detached)
+	for w := range c.uses.changed {
+		addUses(out, w.svids)
+	}
+	return out
+}
+
+// setChanged sets w.changedAt. The workload has no file while that is not zero, but its callers keep their SVIDs.
+func (c *cache) setChanged(w *workload, at time.Time) {
+	if c.persist && at.IsZero() != w.changedAt.IsZero() {
+		c.uses.changed[w], c.unsaved.uses = struct{}{}, true
+		c.saveWake.Notify()
+	}
+	w.changedAt = at
+}
+
+// addUses records the latest expiry under each authority.
+func addUses(uses map[string]time.Time, svids []identity.X509SVID) {
+	for i := range svids {
+		if s := &svids[i]; s.NotAfter.After(uses[s.Authority]) {
+			uses[s.Authority] = s.NotAfter
+		}
+	}
 }
 
 // restoreUses loads the uses of an earlier process. If they are lost, the agent reports since when its list is
