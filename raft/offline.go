@@ -19,7 +19,7 @@ import (
 type RecoverConfig struct {
 	// Dir is the member's raft folder, and ID the member. Address is where the members to come will dial it.
 	Dir, ID, Address string
-	// Confirm, if set, is shown what was found before anything is changed; its error ends Recover.
+	// Confirm, if set, is shown what was found before the state is changed; its error ends Recover.
 	Confirm func(Recovery) error
 }
 

@@ -43,7 +43,7 @@ func (s *Snapshots) setCopiesAside() error {
 				os.Remove(to)
 			}
 		}
-		if err != nil {
+		if err != nil && s.has(name) { // else another snapshot has moved it
 			return fmt.Errorf("%s is a copy of a snapshot; move it out of that folder: %w", from, err)
 		}
 	}

@@ -37,12 +37,15 @@ func TestOtherPeoplesFoldersAmongSnapshots(t *testing.T) {
 	if len(s.damaged) != 1 {
 		t.Errorf("damage: %v", s.damage())
 	}
-	if err := os.CopyFS(filepath.Join(s.path, "later"), os.DirFS(filepath.Join(s.path, sound))); err != nil {
+	sink, err := s.Create(1, 12, 2, hraft.Configuration{}, 0, nil)
+	if err != nil {
 		t.Fatal(err)
 	}
-	sink, err := s.Create(1, 12, 2, hraft.Configuration{}, 0, nil)
-	if err != nil || sink.Cancel() != nil {
-		t.Fatal("beginning a snapshot:", err)
+	if err := os.CopyFS(filepath.Join(s.path, "later"), os.DirFS(filepath.Join(s.path, early))); err != nil {
+		t.Fatal(err)
+	}
+	if err := sink.Close(); err != nil || !s.has(early) {
+		t.Fatalf("the snapshot to fall back on is gone: %v", err)
 	}
 	if aside, _ := filepath.Glob(filepath.Join(dir, "set-aside-*", "*", "meta.json")); len(aside) != 3 {
 		t.Errorf("set aside: %q", aside)

@@ -166,9 +166,6 @@ func (s *Snapshots) List() ([]*hraft.SnapshotMeta, error) {
 func (s *Snapshots) Create(
 	v hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, at uint64, t hraft.Transport,
 ) (hraft.SnapshotSink, error) {
-	if err := s.setCopiesAside(); err != nil {
-		s.log.Warn("a copy is in the place of a snapshot to fall back on", "error", err)
-	}
 	sink, err := s.FileSnapshotStore.Create(v, index, term, c, at, t)
 	if err != nil {
 		return nil, err
@@ -192,6 +189,11 @@ func (k *snapshotSink) Cancel() error {
 
 // Close implements hraft.SnapshotSink.
 func (k *snapshotSink) Close() error {
+	if !k.cancelled && !k.closed { // hraft is about to choose the two that it keeps
+		if err := k.s.setCopiesAside(); err != nil {
+			k.s.log.Warn("a copy is in the place of a snapshot to fall back on", "error", err)
+		}
+	}
 	if err := k.SnapshotSink.Close(); err != nil || k.cancelled || k.closed {
 		return err
 	}
