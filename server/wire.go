@@ -311,6 +311,7 @@ func (s *Server) registerServices() {
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)
 	}
+	adminv1.RegisterEntriesServer(s.rpc.Socket, operator.KeptEntries{Service: s.operator, RPC: s.rpc})
 }
 
 // checks lists what countersign check runs, in order.

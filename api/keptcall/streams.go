@@ -1,5 +1,5 @@
-// Package keptcall makes an agent's frequent calls of a member. While calls follow each other closely, it sends them on
-// kept streams, one at a time on each, which costs the member less. rpc.ServeKept is the other end.
+// Package keptcall makes the frequent calls of agents and of the controller. While calls follow each other closely, it
+// sends them on kept streams, one at a time on each, which costs the member less. rpc.ServeKept is the other end.
 package keptcall
 
 import (

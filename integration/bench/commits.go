@@ -14,6 +14,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/integration/cluster"
 )
 
 const writers = 64
@@ -22,9 +23,14 @@ const writers = 64
 // entries apart.
 func (s *stage) load(ctx context.Context, members []int, n int, d time.Duration,
 	numbers *atomic.Int64) (rate float64, err error) {
+	return s.loadBy(ctx, (*cluster.Member).ControllerConn, members, n, d, numbers)
+}
+
+func (s *stage) loadBy(ctx context.Context, dial func(*cluster.Member) (adminv1.AdminClient, func(), error),
+	members []int, n int, d time.Duration, numbers *atomic.Int64) (rate float64, err error) {
 	var conns []adminv1.AdminClient
-	for i := range 9 { // a connection carries 64 calls at the most
-		c, stop, err := s.c.Members[members[i%len(members)]].AdminConn()
+	for i := range 9 {
+		c, stop, err := dial(s.c.Members[members[i%len(members)]])
 		if err != nil {
 			return 0, err
 		}
@@ -75,10 +81,16 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 	for _, way := range []struct {
 		name, text string
 		members    []int
+		lone       bool
 	}{
-		{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}},
-		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}},
+		{"RaftCommitsLeader", "%.0f/s by the leader", []int{leader}, false},
+		{"RaftCommitsAllMembers", "%.0f/s by all three", []int{0, 1, 2}, false},
+		{"RaftCommitsLoneCalls", "%.0f/s there with a gRPC call for each", []int{0, 1, 2}, true},
 	} {
+		dial := (*cluster.Member).ControllerConn
+		if way.lone {
+			dial = (*cluster.Member).AdminConn
+		}
 		var rates []float64
 		meter := startMeter()
 		for range b.n(3, 1) {
@@ -87,7 +99,7 @@ func (b *bench) commits(ctx context.Context, s *stage) error {
 				return err
 			}
 			d := 2 * time.Second
-			rate, err := s.load(ctx, way.members, 0, d, &numbers)
+			rate, err := s.loadBy(ctx, dial, way.members, 0, d, &numbers)
 			if err != nil {
 				return fmt.Errorf("%s: %w", way.name, err)
 			}

@@ -17,9 +17,9 @@ import (
 
 // write creates or updates the first n entries by 64 writers, at the given member.
 func (d *day) write(ctx context.Context, member, n int, change func(i int, e *adminv1.Entry)) error {
-	var conns [4]adminv1.AdminClient // a connection carries 64 calls at the most
+	var conns [4]adminv1.AdminClient
 	for i := range conns {
-		c, stop, err := d.c.Members[member].AdminConn()
+		c, stop, err := d.c.Members[member].ControllerConn()
 		if err != nil {
 			return err
 		}

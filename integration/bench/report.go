@@ -164,7 +164,8 @@ const methods = `
 - Leader killed: SIGKILL, while writers at both other members try and try again; issuance goes on at both from before until
   after, and every call must succeed.
 - Raft commits: 64 writers create entries by the admin socket of the leader, and of all three members. An acknowledged entry is on
-  the disks of two members at least and readable at the member that took it. The writers run with GOGC=800.
+  the disks of two members at least and readable at the member that took it. The writers keep their streams, as the controller
+  does; for the last figure they make a gRPC call for each entry, as commands and remote admins do. They run with GOGC=800.
 - 200 pods: a Deployment of them on a real node (API server, controllers, kubelet, containerd, runc, three members and the agent by the chart,
   all on the same cores): from the program's first statement until it has its X.509-SVID from the socket in its CSI volume. First with the
   volume as it is by default, which holds the container back until the identity is there; then with volumes that do not wait.

@@ -128,6 +128,15 @@ var calls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminOperator,
 		Action: "admin.update_entry", Mode: AuditChange, On: entrySubjects, With: entryDetails,
 	},
+	// Each message of these two is a call, to which its own row applies.
+	adminv1.Entries_Create_FullMethodName: {
+		By: Local, Role: identity.AdminOperator,
+		Action: "admin.create_entry", Mode: AuditByHandler, Streams: true,
+	},
+	adminv1.Entries_Update_FullMethodName: {
+		By: Local, Role: identity.AdminOperator,
+		Action: "admin.update_entry", Mode: AuditByHandler, Streams: true,
+	},
 	adminv1.Admin_DeleteEntry_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminOperator,
 		Action: "admin.delete_entry", Mode: AuditChange, On: named,
