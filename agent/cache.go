@@ -239,8 +239,7 @@ func (c *cache) finishFlight(w *workload, f *flight, key string, res *issued, no
 		}
 		c.replace(w, res.svids)
 		w.selectors, w.update, w.late = res.selectors, nil, nil
-		c.setChanged(w, time.Time{})
-		w.minRevision = 0
+		w.changedAt, w.minRevision = time.Time{}, 0
 		earliest, within := aroundHalfLife(now, w.expires())
 		w.renewAt = c.diary.Book(now, earliest, within)
 		if slices.ContainsFunc(w.svids, func(s identity.X509SVID) bool { return c.uses.ending[s.Authority].Tainted }) {
@@ -380,7 +379,10 @@ func (c *cache) changed(handles []uint64, revision uint64, now time.Time) {
 		}
 		w.minRevision = max(w.minRevision, revision)
 		if w.changedAt.IsZero() {
-			c.setChanged(w, now)
+			w.changedAt = now
+		}
+		if c.persist { // its callers keep their SVIDs
+			c.uses.changed[w], c.unsaved.uses = struct{}{}, true
 		}
 		c.save(w.key) // a restart must not restore the old SVIDs either
 		c.schedule(w, now)

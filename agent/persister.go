@@ -104,6 +104,9 @@ func (a *Agent) persistDirty(all bool) {
 			w = nil // a file under that name is a dropped workload's
 		}
 		if w == nil {
+			if !unsure && a.cache.takeUnsavedUses() { // before the file that it takes over from is gone
+				a.saveUses()
+			}
 			p.recordResult(path, removeFile(path), mark)
 			continue
 		}
@@ -113,7 +116,7 @@ func (a *Agent) persistDirty(all bool) {
 	if all {
 		p.postponed, p.postponedUses, p.resume = nil, nil, nil
 	}
-	if (unsure || len(p.postponed) != postponed) && len(p.faults) == 0 {
+	if (a.cache.forgetChanged() || unsure || len(p.postponed) != postponed) && len(p.faults) == 0 {
 		a.saveUses()
 	}
 	if len(p.faults) > 0 { // a restart must not assume that it knows every SVID in use; see restoreUses

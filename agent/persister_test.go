@@ -132,7 +132,17 @@ func TestUsesOutliveARestartDuringAChange(t *testing.T) {
 		cfg := c.config()
 		cfg.StateDir = memoryDir(t)
 		c.grant("web", web())
-		a := run(t, cfg)
+		first := must(New(cfg))
+		var watched atomic.Bool
+		write := first.state.write
+		first.state.write = func(path string, data []byte, perm os.FileMode) error {
+			if watched.Load() && path == first.state.uses() && len(must(parseUses(data))) == 0 &&
+				len(workloadFiles(t, first.state)) == 0 {
+				t.Error("a kill at this moment would leave no trace of the SVID")
+			}
+			return write(path, data, perm)
+		}
+		a := start(t, first)
 		watchUpdates(t, a.Agent, caller("web"))
 		want := func(files, authorities int) {
 			t.Helper()
@@ -144,6 +154,7 @@ func TestUsesOutliveARestartDuringAChange(t *testing.T) {
 			}
 		}
 		want(1, 0)
+		watched.Store(true)
 		turn := make(chan struct{})
 		m.set(func() { m.hangIssue = turn })
 		c.pushChanged(false)

@@ -26,7 +26,7 @@ type uses struct {
 	held     map[string]int       // SVIDs in the cache: replaced when they are renewed
 	detached map[string]time.Time // the latest expiry among SVIDs whose callers receive no updates
 	ending   map[string]identity.Ending
-	changed  map[*workload]struct{} // whose files are removed until a member answers; pruned by detachedUses
+	changed  map[*workload]struct{} // that have no file because their entries changed
 	since    time.Time              // SVIDs handed out before this are unknown; zero: all are known
 	dirty    bool
 	timer    bool // a pending timer will set dirty
@@ -146,7 +146,6 @@ func (c *cache) detachedUses(now time.Time) map[string]time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.DeleteFunc(c.uses.detached, func(_ string, until time.Time) bool { return now.After(until) })
-	maps.DeleteFunc(c.uses.changed, func(w *workload, _ struct{}) bool { return w.gone != nil || w.changedAt.IsZero() })
 	out := maps.Clone(c.uses.detached)
 	for w := range c.uses.changed {
 		addUses(out, w.svids)
@@ -154,13 +153,25 @@ func (c *cache) detachedUses(now time.Time) map[string]time.Time {
 	return out
 }
 
-// setChanged sets w.changedAt. The workload has no file while that is not zero, but its callers keep their SVIDs.
-func (c *cache) setChanged(w *workload, at time.Time) {
-	if c.persist && at.IsZero() != w.changedAt.IsZero() {
-		c.uses.changed[w], c.unsaved.uses = struct{}{}, true
-		c.saveWake.Notify()
-	}
-	w.changedAt = at
+// forgetChanged ends the uses of changed workloads that are gone or have a file again, and reports whether there were
+// any. The persister calls it after a pass.
+func (c *cache) forgetChanged() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	before := len(c.uses.changed)
+	maps.DeleteFunc(c.uses.changed, func(w *workload, _ struct{}) bool {
+		_, unsaved := c.unsaved.keys[w.key]
+		return w.gone != nil || w.changedAt.IsZero() && !unsaved
+	})
+	return len(c.uses.changed) < before
+}
+
+// takeUnsavedUses reports whether the file of uses lacks something, which the caller then writes.
+func (c *cache) takeUnsavedUses() (unsaved bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	unsaved, c.unsaved.uses = c.unsaved.uses, false
+	return unsaved
 }
 
 // addUses records the latest expiry under each authority.
